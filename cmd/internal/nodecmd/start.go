@@ -262,6 +262,7 @@ func serve(ctx context.Context, cfg server.Config, memory int64, out, talk io.Wr
 			"block_cache", sizeText(cfg.CacheBytes), "row_cache", sizeText(cfg.RowCacheBytes))
 	}
 	collectOften()
+	relaxTimers()
 	began := time.Now()
 	if err := server.Certify(ctx, cfg); err != nil {
 		return err
