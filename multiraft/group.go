@@ -42,6 +42,8 @@ type Group struct {
 	sending     []sending
 	incoming    *incoming
 	parked      []*raftpb.Message // to be applied later, in order; see park.go
+	backlog     *backlog          // nil: none; see backlog.go
+	busyUntil   uint64            // tick before which committed entries go into the backlog
 	matching    *matching         // a wait for all replicas; see park.go
 	knowing     *matching         // a wait until a majority knows; see known.go
 	change      lastChange        // last configuration change; see known.go
@@ -217,6 +219,7 @@ func (g *Group) retire() {
 	g.endMatching(false)
 	g.endKnown(false)
 	g.parked = nil
+	g.dropBacklog()
 	if g.leadTerm != 0 {
 		g.announceDeparture(g.leadTerm)
 		g.leadTerm = 0

@@ -118,6 +118,9 @@ type GroupConfig struct {
 	// crash, that all entries are committed that were committed when it was proposed.
 	// Called on the shard for every appended entry; nil: false. See stageAppend.
 	Seals func(payload []byte) bool
+	// Plain says, from its payload, whether nobody waits until a follower has applied an entry.
+	// Called on the shard; nil: false. See backlog.go.
+	Plain func(payload []byte) bool
 	// Grows says, from its payload, whether an entry adds more data than it removes. Called
 	// on the shard while the disk is full; nil: false. See budget.go.
 	Grows func(payload []byte) bool

@@ -26,10 +26,14 @@ func (h *Host) Poll(shard int) (more bool) {
 	s.elect()
 	s.flush()
 	for round := 0; round < maxRounds && h.failure.Load() == nil; round++ {
-		if len(s.work) == 0 && len(s.appends) == 0 && !s.canPayOwed() {
+		due := round == 0 && s.hasDueBacklog()
+		if len(s.work) == 0 && len(s.appends) == 0 && !s.canPayOwed() && !due {
 			break
 		}
 		s.collect()
+		if due {
+			s.endDueBacklogs()
+		}
 		s.send() // a leader's appends leave before its own fsync
 		s.writeLog()
 		s.apply()
@@ -37,7 +41,7 @@ func (h *Host) Poll(shard int) (more bool) {
 	s.send()
 	work, _ := s.inbox.pending()
 	left := len(s.work) > 0 || len(s.appends) > 0 || len(s.walks) > 0 || s.canPayOwed() ||
-		s.mayElect()
+		s.mayElect() || s.hasDueBacklog()
 	s.more.Store(left)
 	return (work || left) && h.failure.Load() == nil
 }

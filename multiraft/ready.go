@@ -44,7 +44,7 @@ func (g *Group) collect() {
 			}
 			g.shard.appends = append(g.shard.appends, storageWork{group: g, msg: m})
 		case raftpb.MsgStorageApply:
-			g.shard.applies = append(g.shard.applies, storageWork{group: g, msg: m})
+			g.takeCommitted(m)
 		case raftpb.MsgSnap:
 			g.sendSnapshot(m)
 		case raftpb.MsgTimeoutNow:
@@ -57,6 +57,9 @@ func (g *Group) collect() {
 		default:
 			g.route(m)
 		}
+	}
+	if rd.SoftState != nil || g.installs() {
+		g.endBacklog()
 	}
 	if len(rd.ReadStates) > 0 {
 		g.confirmReads(rd.ReadStates)

@@ -16,8 +16,8 @@ type shard struct {
 	host  *Host
 	inbox inbox
 	more  atomic.Bool // the last pass has left work
-	// needsTicks says that a group is awake, or that a message waits for a group to be
-	// created.
+	// needsTicks says that a group is awake or has a backlog, or that a message waits for a
+	// group to be created.
 	needsTicks atomic.Bool
 	metrics    metrics
 	logger     raftLogger
@@ -28,6 +28,8 @@ type shard struct {
 	work   []*Group               // groups that may have a Ready, in order of arrival
 	unborn unborn
 	walks  []news
+
+	backlogs []*backlog // in the order in which they are due
 
 	active      []*Group // awake: ticked
 	spareActive []*Group

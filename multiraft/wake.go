@@ -72,7 +72,7 @@ func (s *shard) tick() {
 	s.spareActive = list[:0]
 	s.electUnlikely()
 	s.metrics.awake.Store(int64(len(s.active)))
-	if len(s.active) == 0 && len(s.unborn.order) == 0 {
+	if len(s.active) == 0 && len(s.unborn.order) == 0 && len(s.backlogs) == 0 {
 		s.needsTicks.Store(false)
 	}
 }

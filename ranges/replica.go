@@ -76,6 +76,7 @@ func (r *Replica) groupConfig(campaign bool) multiraft.GroupConfig {
 		Contested: r.table.contests.get(r.id),
 		Outlives:  r.outlives,
 		Seals:     logentry.IsSeal,
+		Plain:     logentry.IsWrite,
 		Grows:     r.grows,
 		Span: func() (start, end []byte) {
 			if s := r.state.Load(); s.initialised() {

@@ -49,9 +49,14 @@ type generation struct {
 	index  ids.Index     // highest index at which one of its notes was applied
 }
 
-func newGeneration() *generation {
+// newGeneration returns the generation after another one (nil: none), which it will resemble.
+func newGeneration(before *generation) *generation {
+	var keys, idents int
+	if before != nil {
+		keys, idents = min(len(before.keys), recentEntries), min(len(before.idents), recentEntries)
+	}
 	return &generation{
-		keys: make(map[string]*keyRecord), idents: make(map[identity]*identRecord),
+		keys: make(map[string]*keyRecord, keys), idents: make(map[identity]*identRecord, idents),
 	}
 }
 
@@ -146,7 +151,7 @@ type undo struct {
 func (m *recent) note(k string, newest mvcc.Newest, id identity, rec *identRecord) undo {
 	m.rotateIfFull()
 	if m.young == nil {
-		m.young = newGeneration()
+		m.young = newGeneration(m.old)
 	}
 	g, u := m.young, undo{in: m.young, key: k, epoch: m.epoch}
 	r := m.key(k)

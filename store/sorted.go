@@ -2,6 +2,7 @@ package store
 
 import (
 	"bytes"
+	"cmp"
 	"slices"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -14,8 +15,11 @@ const leastSorted = 8
 // maxSpareBatch is the size of the largest buffer that is kept for the next batch.
 const maxSpareBatch = 1 << 20
 
-// operation is one of a batch, encoded.
-type operation struct{ key, raw []byte }
+// operation is one of a batch.
+type operation struct {
+	key      []byte
+	from, to uint32 // in the encoding of the batch, which Pebble limits to 4 GiB
+}
 
 // sort puts the operations of a batch in the order of their keys. A memtable finds the place of a
 // key much faster if it is near that of the key before it, and what the entries of many ranges
@@ -36,12 +40,17 @@ func (b *Batch) sort() error {
 		if kind != pebble.InternalKeyKindSet && kind != pebble.InternalKeyKindDelete {
 			return nil
 		}
-		ops = append(ops, operation{key, data[from : len(data)-len(rest)]})
+		ops = append(ops, operation{key, uint32(from), uint32(len(data) - len(rest))})
 	}
-	slices.SortStableFunc(ops, func(x, y operation) int { return bytes.Compare(x.key, y.key) })
+	slices.SortFunc(ops, func(x, y operation) int {
+		if order := bytes.Compare(x.key, y.key); order != 0 {
+			return order
+		}
+		return cmp.Compare(x.from, y.from)
+	})
 	next := append(slices.Grow(b.spare[:0], len(data)), data[:batchrepr.HeaderLen]...)
 	for i := range ops {
-		next = append(next, ops[i].raw...)
+		next = append(next, data[ops[i].from:ops[i].to]...)
 	}
 	clear(ops)
 	b.operations = ops[:0]

@@ -40,8 +40,13 @@ const (
 
 // IsSeal says whether an entry is a seal. Group.stageAppend in multiraft explains the
 // purpose of seals.
-func IsSeal(data []byte) bool {
-	return len(data) >= fixedHeader && data[0] == format && Kind(data[1]) == Seal
+func IsSeal(data []byte) bool { return is(Seal, data) }
+
+// IsWrite says whether an entry only changes keys.
+func IsWrite(data []byte) bool { return is(Write, data) }
+
+func is(k Kind, data []byte) bool {
+	return len(data) >= fixedHeader && data[0] == format && Kind(data[1]) == k
 }
 
 // ErrUnknown says that this binary cannot apply an entry. The replica halts: if it skipped

@@ -1,0 +1,89 @@
+package multiraft
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// withBacklog returns a leader, and a follower whose backlog has entries.
+func withBacklog(t *testing.T) (c *cluster, leader, follower *machine) {
+	t.Helper()
+	c = newCluster(t, 3, func(cfg *Config) { cfg.TruncateEntries = 4 })
+	c.bootstrap(7, 1, 2, 3)
+	leader, follower = c.elect(7, 1), c.nodes[3].machines[7]
+	follower.g.cfg.Plain = func(p []byte) bool { return strings.HasPrefix(string(p), "plain") }
+	for i := range 10 {
+		leader.put(fmt.Sprint("plain ", i))
+		c.settle()
+	}
+	if b := follower.g.backlog; b == nil || len(b.entries) < 8 {
+		t.Fatalf("no backlog: applied %v", follower.log)
+	}
+	return c, leader, follower
+}
+
+func TestWhatEndsABacklog(t *testing.T) {
+	t.Parallel()
+	commit := func(payload string) func(*cluster, *machine) {
+		return func(c *cluster, leader *machine) {
+			leader.put(payload)
+			c.settle()
+			leader.do(leader.g.SendDelayed)
+		}
+	}
+	for name, end := range map[string]func(*cluster, *machine){
+		"time":          func(c *cluster, _ *machine) { c.tick(backlogTicks) },
+		"another entry": commit("split"),
+		"size":          commit("plain" + strings.Repeat("x", maxBacklogBytes)),
+		"leadership":    func(_ *cluster, m *machine) { m.do(func() { m.g.TransferLeader(3) }) },
+		"a new leader":  func(_ *cluster, m *machine) { m.do(func() { m.g.TransferLeader(2) }) },
+		"a stop":        func(c *cluster, _ *machine) { c.nodes[3].host.drain() },
+	} {
+		t.Run(name, func(t *testing.T) {
+			c, leader, follower := withBacklog(t)
+			before := follower.applies
+			end(c, leader)
+			c.settle()
+			n := len(follower.log)
+			if n < 9 || !slices.Equal(follower.log, leader.log[:n]) || follower.applies > before+3 {
+				t.Fatalf("applied %d entries in %d steps", n, follower.applies-before)
+			}
+		})
+	}
+}
+
+// Raft counts the bytes that it has handed out until it hears that they are applied. If a backlog
+// reported only a part, raft would stop after maxCommittedBytes.
+func TestRaftHearsOfAllThatABacklogHasApplied(t *testing.T) {
+	t.Parallel()
+	c, leader, follower := withBacklog(t)
+	const size = maxBacklogBytes / 8
+	for range 2 * maxCommittedBytes / size {
+		leader.put("plain" + strings.Repeat("x", size))
+		c.settle()
+	}
+	c.tick(2 * backlogTicks)
+	if len(follower.log) != len(leader.log) {
+		t.Fatalf("applied %d of %d", len(follower.log), len(leader.log))
+	}
+}
+
+func TestASnapshotReplacesABacklog(t *testing.T) {
+	t.Parallel()
+	c, leader, follower := withBacklog(t)
+	follower.g.backlog.due += 15 // so that it outlasts the probes
+	c.nodes[3].down = true
+	for i := range 60 {
+		leader.put(fmt.Sprint("plain later ", i))
+		c.tick(1)
+	}
+	c.nodes[3].down = false
+	c.tick(30)
+	if follower.restored == 0 {
+		t.Fatal("no snapshot was sent: the setup failed")
+	}
+	leader.put("and on")
+	c.agree(7, 1, 3)
+}
