@@ -86,6 +86,7 @@ type Log struct {
 	// Of the writer; it changes only in a turn.
 	file    vfs.File
 	current uint32 // segment of file
+	ahead   ahead
 
 	files files
 }
@@ -257,6 +258,9 @@ func (l *Log) writePieces(w work) error {
 		if _, err := l.file.Write(w.buf[p.from:p.to]); err != nil {
 			return err
 		}
+		if err := l.ahead.wrote(l.file, p.to-p.from); err != nil {
+			return err
+		}
 	}
 	return nil
 }
@@ -273,12 +277,13 @@ func (l *Log) nextFile(segment uint32, room int) error {
 	if err != nil {
 		return err
 	}
+	l.ahead = ahead{mean: l.ahead.mean}
 	// A log that begins, or has little to write, takes only what it uses: on a full disk the next
 	// write shows that.
 	if room > leastSegmentBytes {
 		disk, err := l.o.FS.GetDiskUsage(l.o.Dir)
-		if err == nil && disk.AvailBytes/roomShare >= uint64(room) {
-			makeRoom(f, room)
+		if err == nil && disk.AvailBytes/roomShare >= uint64(room) && makeRoom(f, room) {
+			l.ahead.room = room
 		}
 	}
 	l.file, l.current = f, segment
