@@ -253,6 +253,29 @@ func ExampleClient_NewSession() {
 	// true
 }
 
+func ExampleClient_Sessions() {
+	ctx, c, done := example()
+	defer done()
+	if _, err := c.NewSession(ctx, time.Minute, client.WithSessionName("billing")); err != nil {
+		log.Fatal(err)
+	}
+	for s, err := range c.Sessions(ctx) {
+		fmt.Println(s.Name, s.TTL, err)
+	}
+	// Output: billing 1m0s <nil>
+}
+
+func ExampleClient_EndSession() {
+	ctx, c, done := example()
+	defer done()
+	stuck, err := c.NewSession(ctx, time.Hour)
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(c.EndSession(ctx, stuck.ID())) // any client may, and the session's keys go
+	// Output: true <nil>
+}
+
 func ExampleClient_Add() {
 	ctx, c, done := example()
 	defer done()

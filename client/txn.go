@@ -44,6 +44,9 @@ const (
 // reads is always the state of one instant. If f returns an error, nothing is written, and Txn
 // returns that error. ErrUnavailable means that nothing was written and nothing will be,
 // ErrUnknownOutcome that the answer was lost.
+//
+// Others wait for 5 s at most for a transaction that has lost to them. A function that keeps
+// taking longer, and keeps losing, ends with ErrUnavailable.
 func (c *Client) Txn(ctx context.Context, f func(tx *Tx) error) error {
 	queue := line{c: c}
 	defer queue.leave()
@@ -67,8 +70,10 @@ func (c *Client) try(
 ) (again bool, err error) {
 	began := time.Now()
 	tx := &Tx{c: c, ctx: ctx, writes: make(map[string]kv.Op), reads: make(map[string]*txRead)}
+	tx.retries = queue.losses
 	defer tx.giveUpClaims()
 	t := tx.end(f(tx))
+	function := time.Since(began)
 	if t == nil {
 		return false, tx.fault
 	}
@@ -82,8 +87,9 @@ func (c *Client) try(
 		}
 		return false, tx.fault
 	case kv.CodeConflict, kv.CodeLocked, kv.CodeBelowThreshold:
-		queue.lost(t, time.Since(began))
-		return true, nil
+		queue.lost(t, function, time.Since(began))
+		err := queue.hopeless()
+		return err == nil, err
 	default:
 		var key []byte
 		if r.Code == kv.CodeTooLarge && len(t.Contested) == 1 {
@@ -147,8 +153,9 @@ func (c *Client) commit(ctx context.Context, t *core.Commit) (kv.Response, error
 // Tx is a transaction while its function runs. Its methods may be called by several goroutines at
 // once.
 type Tx struct {
-	c   *Client
-	ctx context.Context
+	c       *Client
+	ctx     context.Context
+	retries int
 
 	first sync.Mutex // held by the read that fixes the instant
 
@@ -174,6 +181,10 @@ type Tx struct {
 // Version returns the version of all that the transaction has written or, if it has written
 // nothing, of what it has read. It is 0 until Txn has returned without an error.
 func (tx *Tx) Version() Version { return Version(tx.version.Load()) }
+
+// Retries returns how often the function has run before. From the second run on, other writers may
+// be waiting for the transaction, and so would a write that the function made beside tx.
+func (tx *Tx) Retries() int { return tx.retries }
 
 // txRead is what a transaction has read of a key.
 type txRead struct {

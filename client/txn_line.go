@@ -3,6 +3,7 @@ package client
 import (
 	"bytes"
 	"context"
+	"fmt"
 	mathrand "math/rand/v2"
 	"slices"
 	"time"
@@ -16,13 +17,14 @@ import (
 // that it reads, waits for all that it reads and writes, one range after the other in the order of
 // their keys: so no two of them wait for each other.
 type line struct {
-	c      *Client
-	key    []byte     // internal key that was lost last; nil: it is not known which was contested
-	all    []kv.Check // what the last run has read and written, in order
-	losses int
-	ran    time.Duration // for how long
-	ticket uint64
-	places [][]byte // a key of each range in which it stands
+	c        *Client
+	key      []byte     // internal key that was lost last; nil: it is not known which was contested
+	all      []kv.Check // what the last run has read and written, in order
+	losses   int
+	ran      time.Duration // for how long
+	overruns int           // the last runs whose function took longer than a turn
+	ticket   uint64
+	places   [][]byte // a key of each range in which it stands
 }
 
 const (
@@ -32,6 +34,8 @@ const (
 	// fewPlaces are waited for at once: who stood at one of them would lose the others to those who
 	// stand there.
 	fewPlaces = 16
+	// maxOverruns is how many turns in a row a transaction may let pass.
+	maxOverruns = 3
 )
 
 // wantsAll says whether the transaction waits for all that it reads and writes.
@@ -41,8 +45,22 @@ func (l *line) wantsAll() bool {
 	return len(l.all) > 0 && (few || l.losses > lossesAtOneKey)
 }
 
-// lost notes what a run has lost, which has taken some time.
-func (l *line) lost(t *core.Commit, ran time.Duration) {
+// hopeless returns an error if the transaction is too slow to win.
+func (l *line) hopeless() error {
+	if l.overruns < maxOverruns {
+		return nil
+	}
+	return &Error{Verb: txnVerb, Kind: ErrUnavailable, Detail: fmt.Sprintf(
+		"others were first %d times, and nothing is written: they wait for %v at most, and it takes "+
+			"%v. Do the slow work before the transaction, or under a lock",
+		l.losses, kv.MaxTurn, l.ran.Round(time.Millisecond))}
+}
+
+// lost notes what a run has lost, and how long it took: its function, and all of it.
+func (l *line) lost(t *core.Commit, function, ran time.Duration) {
+	if l.overruns++; function < kv.MaxTurn || len(l.places) == 0 {
+		l.overruns = 0
+	}
 	l.losses++
 	l.ran = ran
 	l.all = t.Places()

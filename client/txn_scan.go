@@ -34,13 +34,12 @@ func (tx *Tx) Scan(start, end []byte, opts ...ScanOption) iter.Seq2[KeyValue, er
 			s.limit += len(own) // so many rows may be deleted by the transaction itself
 		}
 		check := kv.Check{Key: lo, End: hi}
-		defer func() {
-			if m.left { // the loop has seen no more than this
-				check = m.seen(check)
-			}
-			tx.noteSpan(check)
-		}()
+		// The span counts from the start, since the function may return before this loop does.
+		noted := tx.noteSpan(check)
 		m.run(&s, yield)
+		if m.left {
+			tx.narrowSpan(noted, m.seen(check))
+		}
 	}
 }
 
@@ -64,12 +63,24 @@ func (tx *Tx) ownWrites(s *scan) ([]kv.Op, error) {
 	return own, nil
 }
 
-func (tx *Tx) noteSpan(c kv.Check) {
+// noteSpan notes that a span is read, and returns its number; -1: it does not count.
+func (tx *Tx) noteSpan(c kv.Check) int {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
-	if bytes.Compare(c.Key, c.End) < 0 {
-		tx.spans = append(tx.spans, c)
-		tx.count()
+	if tx.ended || bytes.Compare(c.Key, c.End) >= 0 {
+		return -1
+	}
+	tx.spans = append(tx.spans, c)
+	tx.count()
+	return len(tx.spans) - 1
+}
+
+// narrowSpan notes that only a part of a span was seen.
+func (tx *Tx) narrowSpan(number int, seen kv.Check) {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	if number >= 0 && !tx.ended && bytes.Compare(seen.Key, seen.End) < 0 {
+		tx.spans[number] = seen
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"testing"
 	"time"
 
@@ -130,5 +131,28 @@ func TestWritesAfterTheEndOfATransactionAreIgnored(t *testing.T) {
 	}
 	if _, err := c.Get(t.Context(), []byte("late")); !errors.Is(err, client.ErrNotFound) {
 		t.Errorf("a late write: %v", err)
+	}
+}
+
+// What a scan has shown counts even if its loop has not ended when the function returns.
+func TestAScanThatIsLeftOpenIsCheckedAtTheCommit(t *testing.T) {
+	t.Parallel()
+	ctx, c, done := example()
+	defer done()
+	if _, err := c.Put(ctx, []byte("k"), []byte("old")); err != nil {
+		t.Fatal(err)
+	}
+	err := c.Txn(ctx, func(tx *client.Tx) error {
+		next, stop := iter.Pull2(tx.Scan([]byte("k"), []byte("l")))
+		t.Cleanup(stop)
+		row, err, _ := next()
+		if string(row.Value) == "old" {
+			_, err = c.Put(ctx, []byte("k"), []byte("new"))
+		}
+		tx.Put([]byte("copy"), row.Value)
+		return err
+	})
+	if r, _ := c.Get(ctx, []byte("copy")); err != nil || string(r.Value) != "new" {
+		t.Errorf("the copy is %q: %v", r.Value, err)
 	}
 }

@@ -23,7 +23,7 @@ import (
 // these limits.
 const (
 	reservedFor    = time.Second
-	maxReservedFor = 5 * time.Second
+	maxReservedFor = kv.MaxTurn
 	briefly        = 100 * time.Millisecond // see kv.FlagBrief
 	// maxReservations bounds the places of one request.
 	maxReservations = 128

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/client/recipes"
 )
 
 // open returns a client of a node without certificates.
@@ -118,5 +119,43 @@ func TestTransactionsOfOneKeyTakeTurns(t *testing.T) {
 		if runs > 8 {
 			t.Errorf("a transaction of client %d ran %d times", i, runs)
 		}
+	}
+}
+
+// A transaction that has lost often has its turn for everything between its first and its last
+// key. A queue that counted beside the transaction then would wait for that very turn.
+func TestAQueueDoesNotWaitForItsOwnTransaction(t *testing.T) {
+	t.Parallel()
+	c := run(t, testConfig(t)).open(t)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	todo, done := recipes.NewQueue(c, []byte("todo/")), recipes.NewQueue(c, []byte("done/"))
+	const workers, each = 4, 25
+	if err := todo.Put(ctx, make([][]byte, workers*each)...); err != nil {
+		t.Fatal(err)
+	}
+	move := func(tx *client.Tx) error {
+		for range tx.Scan([]byte("done/m"), []byte("done/o")) { // its counter is there
+		}
+		items, err := todo.TakeIn(tx, 1)
+		if err != nil {
+			return err
+		}
+		return done.PutIn(ctx, tx, items...)
+	}
+	var all sync.WaitGroup
+	for range workers {
+		all.Go(func() {
+			for range each {
+				if err := c.Txn(ctx, move); err != nil {
+					t.Error(err)
+					return
+				}
+			}
+		})
+	}
+	all.Wait()
+	if items, err := done.TakeUpTo(ctx, 1000); len(items) != workers*each {
+		t.Errorf("%d items were moved: %v", len(items), err)
 	}
 }

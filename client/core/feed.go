@@ -103,6 +103,9 @@ func (c *Core) Watched(now time.Duration, from ids.NodeID, r *kv.Response) {
 	if r.Found {
 		c.progress(now, c.feed(from), r)
 	} else if p := c.watching.pieces[r.ID]; p != nil && p.feed.node == from {
+		if p.feed.asked != 0 && r.More { // the answer waits behind this
+			c.timers.arm(&p.feed.alarm, now+askPatience)
+		}
 		c.arrived(now, p, r)
 	}
 	c.finish(now)

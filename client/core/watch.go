@@ -69,7 +69,7 @@ type Batch struct {
 
 const (
 	// watchWindow bounds what a watch holds in memory, in bytes of keys and values, but for one
-	// version and for pieceWindow of each piece.
+	// version and for minPieceWindow of each piece.
 	watchWindow    = 32 << 20
 	minPieceWindow = 64 << 10
 	maxPieceWindow = 4 << 20
@@ -85,6 +85,7 @@ type piece struct {
 	start, end []byte
 	at         hlc.Timestamp // everything at or below has arrived
 	held       []Change      // arrived and not taken, in order
+	parts      []Change      // of a response whose last part has not arrived
 
 	id     uint64 // of the watch at the node; 0: there is none
 	feed   *feed  // of the node
@@ -222,13 +223,20 @@ func (c *Core) subscribe(now time.Duration, p *piece, n ids.NodeID) {
 	p.id, p.feed, p.joined = c.nextID, c.feed(n), false
 	p.feed.pieces[p.id] = p
 	c.watching.pieces[p.id] = p
-	p.window = min(max(watchWindow/len(p.watch.pieces), minPieceWindow), maxPieceWindow)
-	p.used = 0
+	p.window, p.used = p.watch.share(), 0
+	if p.watch.toldAt == 0 && len(p.watch.pieces) > 1 {
+		p.window = minPieceWindow // how many there are is not known yet
+	}
 	room := max(p.window-p.bytes, 1) // what is held was allowed before
 	c.sendWatch(now, p.feed, &kv.Request{
 		ID: p.id, Verb: kv.VerbWatch, Key: p.start, End: p.end, Timestamp: p.at,
-		Limit: uint32(room),
+		Limit: uint32(room), Flags: kv.FlagParts,
 	})
+}
+
+// share returns the window that is due to each piece.
+func (w *Watch) share() int {
+	return min(max(watchWindow/len(w.pieces), minPieceWindow), maxPieceWindow)
 }
 
 // leave ends the watch of a piece at its node. tell: the node does not know.
@@ -241,5 +249,5 @@ func (c *Core) leave(p *piece, tell bool) {
 	if tell {
 		c.sendWatch(c.now, p.feed, &kv.Request{ID: p.id, Verb: kv.VerbWatchEnd})
 	}
-	p.id, p.feed = 0, nil
+	p.id, p.feed, p.parts = 0, nil, nil
 }

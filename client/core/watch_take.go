@@ -12,12 +12,20 @@ import (
 
 // arrived handles a response to the watch of a piece.
 func (c *Core) arrived(now time.Duration, p *piece, r *kv.Response) {
+	changes := slices.Grow(p.parts, len(r.Rows))
+	for i := range r.Rows {
+		changes = append(changes, Change{r.Rows[i], r.Deleted(i)})
+	}
+	if p.parts = nil; r.More {
+		p.parts = changes
+		return
+	}
 	c.touch(p.watch)
 	if r.Timestamp > p.at {
-		for i := range r.Rows {
-			p.held = append(p.held, Change{r.Rows[i], r.Deleted(i)})
-			p.bytes += kv.ChangeBytes(&r.Rows[i])
+		for i := range changes {
+			p.bytes += kv.ChangeBytes(&changes[i].KeyValue)
 		}
+		p.held = append(p.held, changes...)
 		if n := len(p.held); n > 0 {
 			p.watch.next = min(p.watch.next, p.held[0].Version)
 			p.watch.highest = max(p.watch.highest, p.held[n-1].Version)
@@ -202,7 +210,8 @@ func (c *Core) consumed(now time.Duration, p *piece, n int) {
 		p.held = nil
 	}
 	p.bytes -= size
-	p.used += size
+	share := p.watch.share()
+	p.used, p.window = p.used+size+share-p.window, share
 	if p.id != 0 && p.used >= p.window/2 {
 		c.sendWatch(now, p.feed, &kv.Request{
 			ID: p.id, Verb: kv.VerbWatchMore, Limit: uint32(p.used),

@@ -265,3 +265,53 @@ func BenchmarkAChangeOfManyRanges(b *testing.B) {
 		})
 	}
 }
+
+// A watch finds its ranges one after the other, and the first must not take the room of all.
+func TestThePiecesOfAWatchShareItsWindow(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 2, 3)
+	for i := range 47 {
+		w.cluster.Split(key(fmt.Sprintf("k%02d", i)))
+	}
+	f := w.newFan("a", "z")
+	for _, writes := range []int{1, 47} {
+		f.got = nil
+		for i := range writes {
+			f.put(fmt.Sprintf("k%02d", i))
+		}
+		f.until("the changes", 10*time.Second, func() bool { return len(f.got) == writes })
+		sum := 0
+		for _, p := range f.watch.pieces {
+			sum += p.window
+		}
+		if sum > watchWindow+maxPieceWindow || writes > 1 && sum < watchWindow/2 {
+			t.Fatalf("after %d writes %d pieces may hold %d MiB", writes, len(f.watch.pieces), sum>>20)
+		}
+	}
+}
+
+// Parts count when the last one is there, and go with their stream. While they come, the node is
+// not silent, although its answer to a question waits behind them.
+func TestAResponseInPartsCountsWholeOrNotAtAll(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 1, 3)
+	f := w.newFan("a", "z")
+	f.put("first")
+	f.until("the watch", 10*time.Second, func() bool { return len(f.got) == 1 })
+	p := f.watch.pieces[0]
+	node, id := p.feed.node, p.id
+	f.streams[node].broken = true
+	for range 10 {
+		part := kv.Response{ID: id, More: true, Rows: []kv.KeyValue{{Key: key("x"), Version: p.at + 1}}}
+		f.do(func(now time.Duration) { f.core.Watched(now, node, &part) })
+		w.run(askPatience/2, nil)
+	}
+	if p.id != id || len(f.got) != 1 {
+		t.Fatalf("watch %d became %d, and has %d changes", id, p.id, len(f.got))
+	}
+	f.put("second")
+	f.until("another stream", 20*time.Second, func() bool { return len(f.got) > 1 })
+	if len(f.got) != 2 {
+		t.Fatalf("%+v", f.got)
+	}
+}

@@ -12,6 +12,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
 	"github.com/flotilla-kv/flotilla/client/recipes"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 const jobs = "jobs/"
@@ -222,5 +223,24 @@ func TestAQueueSaysWhatIsWrong(t *testing.T) {
 		if _, err := q.Take(t.Context()); !errors.Is(err, client.ErrInvalid) {
 			t.Errorf("with a foreign %s a take returned %v", key, err)
 		}
+	}
+}
+
+// Whoever gets ErrUnknownOutcome may not simply try again, so it is not for numbers that nobody uses.
+func TestAPutThatLosesItsNumbersIsKnownToHaveFailed(t *testing.T) {
+	t.Parallel()
+	s := clienttest.Start(t, 3)
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	s.Fates(func(_ int, r *kv.Request) clienttest.Fate {
+		if r.Verb != kv.VerbAdd {
+			return clienttest.Serve
+		}
+		cancel()
+		return clienttest.LoseAnswer
+	})
+	err := queue(t, s).Put(ctx, []byte("item"))
+	if !errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrUnknownOutcome) {
+		t.Error(err)
 	}
 }

@@ -169,3 +169,36 @@ func (c *cluster) names(numbered ...*process) *strings.Replacer {
 	}
 	return strings.NewReplacer(pairs...)
 }
+
+// All nodes are of the first release, and are upgraded one after the other under load.
+func TestARollingUpgradeFromTheFirstReleaseFailsNoOperation(t *testing.T) {
+	long(t)
+	t.Parallel()
+	old := releasedPrograms(t)
+	c := clusterOf(t, 3, "--merge-below", "0")
+	for _, p := range c.nodes {
+		p.program = filepath.Join(old, "flotilla-node")
+	}
+	c.startAll()
+	for _, at := range []string{"w1/", "w2/", "w3/"} {
+		c.soon("ranges", "split", "--at", at)
+	}
+	w := startWriters(c, c.open(), 4)
+	for _, p := range c.nodes {
+		w.grows(t, 100, 60*time.Second)
+		if err := p.stop(); err != nil {
+			t.Errorf("node %d: %v", p.id, err)
+		}
+		p.program = "" // of today
+		p.start()
+		c.healthy(90 * time.Second)
+	}
+	if r := c.flotillaInput(everywhere, "txn"); r.code != 0 {
+		t.Errorf("transaction after the upgrade: exit code %d: %s", r.code, r.stderr)
+	}
+	w.grows(t, 100, 60*time.Second)
+	if failed := w.fails.Load(); failed != 0 {
+		t.Errorf("%d writes failed", failed)
+	}
+	w.verify(t, c.open())
+}

@@ -73,6 +73,8 @@ const (
 	FlagBrief = 1 << 7
 	// FlagCreate: run: make the keyspace first if there is none.
 	FlagCreate = FlagInstant
+	// FlagParts: watch: the client takes a large response in parts.
+	FlagParts = FlagInstant
 )
 
 // Identity identifies a write permanently, so that it applies only once, regardless of which
@@ -97,6 +99,9 @@ type Op struct {
 
 // Check is a key, or all keys of [Key, End), that must have no version above an instant.
 type Check struct{ Key, End []byte }
+
+// MaxTurn is for how long others wait at most for a transaction whose turn it is (VerbReserve).
+const MaxTurn = 5 * time.Second
 
 // TicketClient are the bits of a ticket that all tickets of a client share.
 const TicketClient = ^uint64(1<<24 - 1)

@@ -17,6 +17,8 @@ import (
 //   - CodeOK: the changes in Rows, in order of their versions (and by key within one), and
 //     Timestamp, up to which this is all. The first response comes at once. A version is never
 //     cut in two. Bit i of Value says that Rows[i] is a deletion.
+//   - With FlagParts a large response comes in parts, one after the other. All but the last have
+//     More and no Timestamp, and count only together with the last.
 //   - Any other code ends the watch: the node does not lead the range, or no longer; the span
 //     is not in one range; the version is too old. Timestamp, if it is not 0, is how far the
 //     watch got: there was no change up to there since the last response.

@@ -134,16 +134,18 @@ func (k *Service) write(
 ) {
 	leaving := k.leaving
 	for {
-		f := kv.Frame{Kind: kv.FrameResponses, Responses: session.Fill()}
-		if len(f.Responses) > 0 {
-			if k.send(s, &f) != nil {
+		list := session.Fill()
+		for rest := list; len(rest) > 0; {
+			n := frameful(rest)
+			if k.send(s, &kv.Frame{Kind: kv.FrameResponses, Responses: rest[:n]}) != nil {
 				return
 			}
+			rest = rest[n:]
 		}
 		if session.More() {
 			continue
 		}
-		if len(f.Responses) > 0 {
+		if len(list) > 0 {
 			k.cfg.Pause(ctx, gatherFor)
 		}
 		select {

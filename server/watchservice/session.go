@@ -53,6 +53,7 @@ type watch struct {
 	id      uint64
 
 	start, end []byte // what it watches
+	inParts    bool   // see kv.FlagParts
 
 	// Under the session's lock.
 	source *ranges.Watch // nil until the table has returned it
@@ -141,6 +142,7 @@ func (s *Session) enter(r *kv.Request) *watch {
 		return nil
 	}
 	x := &watch{session: s, id: r.ID, start: r.Key, end: r.End, room: int(r.Limit)}
+	x.inParts = r.Flags&kv.FlagParts != 0
 	s.watches[x.id] = x
 	s.order = append(s.order, x)
 	return x
@@ -248,7 +250,7 @@ func (s *Session) Close() {
 	}
 }
 
-// Fill returns the responses for the next frame, none if there is nothing to say. It may read
+// Fill returns the next responses, none if there is nothing to say. It may read
 // from the store. What a client learns of its progress follows the changes up to there, since
 // both come from here.
 func (s *Session) Fill() (list []kv.Response) {
@@ -269,8 +271,18 @@ func (s *Session) Fill() (list []kv.Response) {
 		}
 		out := *kvservice.VeilRanges(resp, s.caller.Rights()) // a refusal may be shared
 		out.ID = x.id
-		size += out.Size()
-		list = append(list, out)
+		n := out.Size()
+		size += n
+		switch {
+		case x.inParts && n > targetFrame && len(out.Rows) > 0:
+			list = appendParts(list, &out)
+		case n > kv.MaxFrameBytes-kv.FrameOverhead:
+			out = kv.Response{ID: x.id, Code: kv.CodeTooLarge, Message: fmt.Sprintf(
+				"the next changes have %d bytes, more than this client takes at once: upgrade it", n)}
+			fallthrough
+		default:
+			list = append(list, out)
+		}
 		if out.Code != kv.CodeOK {
 			s.end(x.id)
 			continue

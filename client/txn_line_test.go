@@ -1,0 +1,29 @@
+package client
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// A function that is slower than any turn would lose, and hold up others, until its deadline. One
+// that is slow now and then, in a failover say, goes on.
+func TestAFunctionThatOutlastsItsTurnsIsRefused(t *testing.T) {
+	t.Parallel()
+	l := line{places: [][]byte{{kv.UserPrefix}}}
+	for range 3 * maxOverruns {
+		l.lost(&core.Commit{}, 2*kv.MaxTurn, 2*kv.MaxTurn)
+		l.lost(&core.Commit{}, kv.MaxTurn/2, 2*kv.MaxTurn)
+	}
+	for range maxOverruns {
+		if err := l.hopeless(); err != nil {
+			t.Fatal(err)
+		}
+		l.lost(&core.Commit{}, 2*kv.MaxTurn, 2*kv.MaxTurn)
+	}
+	if err := l.hopeless(); !errors.Is(err, ErrUnavailable) {
+		t.Errorf("after %d turns: %v", maxOverruns, err)
+	}
+}

@@ -1,0 +1,33 @@
+package watchservice
+
+import "github.com/flotilla-kv/flotilla/proto/kv"
+
+// appendParts appends a response with changes to a list, in parts of about a frame. One version may
+// be larger than any frame, and a client that waits for a large frame takes the node for silent.
+func appendParts(list []kv.Response, whole *kv.Response) []kv.Response {
+	part, from, size := kv.Response{ID: whole.ID}, 0, 0
+	for i := range whole.Rows {
+		if size >= targetFrame {
+			part.Rows, part.More = whole.Rows[from:i], true
+			list = append(list, part)
+			part, from, size = kv.Response{ID: whole.ID}, i, 0
+		}
+		if whole.Deleted(i) {
+			part.MarkDeleted(i - from)
+		}
+		size += kv.ChangeBytes(&whole.Rows[i])
+	}
+	part.Rows, part.Timestamp = whole.Rows[from:], whole.Timestamp
+	return append(list, part)
+}
+
+// frameful returns how many responses go into the next frame: a large one goes alone.
+func frameful(list []kv.Response) int {
+	size := 0
+	for i := range list {
+		if size += list[i].Size(); i > 0 && size > targetFrame || i == kv.MaxFrameItems {
+			return i
+		}
+	}
+	return len(list)
+}
