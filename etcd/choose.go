@@ -36,10 +36,9 @@ func (s *Server) headOf(ctx context.Context) ([]byte, error) {
 
 // hostOf returns for which host a call is.
 func hostOf(ctx context.Context) string {
-	md, _ := metadata.FromIncomingContext(ctx)
-	hosts := md.Get(hostKey)
+	hosts := metadata.ValueFromIncomingContext(ctx, hostKey)
 	if len(hosts) == 0 {
-		hosts = md.Get(":authority")
+		hosts = metadata.ValueFromIncomingContext(ctx, ":authority")
 	}
 	if len(hosts) == 0 {
 		return ""

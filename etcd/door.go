@@ -217,7 +217,7 @@ func (s *Server) stream(
 	}
 	defer caller.Watch(look)()
 	look() // the rights may have changed since they were looked at
-	err = handle(srv, &admitted{stream, ctx})
+	err = handle(srv, &admitted{stream, ctx, look})
 	if errors.Is(context.Cause(ctx), errTaken) {
 		return rpctypes.ErrGRPCPermissionDenied
 	}
@@ -227,7 +227,32 @@ func (s *Server) stream(
 // admitted is a stream with the context of its call.
 type admitted struct {
 	grpc.ServerStream
-	ctx context.Context
+	ctx  context.Context
+	look func() // ends ctx if the caller has lost the right to the stream
+}
+
+// allowed is asked for each message, since nothing tells when a token expires.
+func (a *admitted) allowed() error {
+	if a.look(); errors.Is(context.Cause(a.ctx), errTaken) {
+		return rpctypes.ErrGRPCPermissionDenied
+	}
+	return nil
+}
+
+// SendMsg implements grpc.ServerStream.
+func (a *admitted) SendMsg(m any) error {
+	if err := a.allowed(); err != nil {
+		return err
+	}
+	return a.ServerStream.SendMsg(m)
+}
+
+// RecvMsg implements grpc.ServerStream.
+func (a *admitted) RecvMsg(m any) error {
+	if err := a.ServerStream.RecvMsg(m); err != nil {
+		return err
+	}
+	return a.allowed()
 }
 
 // Context implements grpc.ServerStream.

@@ -84,7 +84,7 @@ type Call struct {
 func (t *Table) SubmitBatch(calls []Call) {
 	gets := 0
 	for i := range calls {
-		if calls[i].Request.Verb == kv.VerbGet {
+		if readsOneKey(calls[i].Request) {
 			gets++
 		} else {
 			t.Submit(calls[i].Request, calls[i].Done)
@@ -100,7 +100,7 @@ func (t *Table) SubmitBatch(calls []Call) {
 	}
 	for i := range calls {
 		c := &calls[i]
-		if c.Request.Verb != kv.VerbGet {
+		if !readsOneKey(c.Request) {
 			continue
 		}
 		if r := t.route(c.Request, c.Done); r != nil {
@@ -108,6 +108,11 @@ func (t *Table) SubmitBatch(calls []Call) {
 		}
 	}
 	b.begin()
+}
+
+// readsOneKey says whether a request is a get, or what a keyspace has for one.
+func readsOneKey(req *kv.Request) bool {
+	return req.Verb == kv.VerbGet || req.Verb == kv.VerbAsk && req.Limit == 1
 }
 
 // pause continues with the next step, now or when the simulator decides.

@@ -352,6 +352,7 @@ func (x *running) repeat(at hlc.Timestamp) {
 		})
 		return
 	}
+	w.leave() // here, since lanes belong to the shard
 	r.table.cfg.Execute(func() {
 		it, err := r.openKeyspace(w.req.Key)
 		if err != nil {

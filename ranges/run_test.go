@@ -369,3 +369,25 @@ func TestAKeyspaceIsNeverMerged(t *testing.T) {
 		t.Fatalf("%+v", o)
 	}
 }
+
+// The answer to a program that is sent again is made outside the shard, and lanes belong to the shard.
+func TestARepeatedProgramLeavesItsLaneOnTheShard(t *testing.T) {
+	t.Parallel()
+	s := newSpace(t, nil)
+	n, first := s.leader(s.id), s.request(put("k", "1"))
+	want, jobs := revision(t, n.do(first)), 0
+	execute := n.table.cfg.Execute
+	n.table.cfg.Execute = func(job func()) {
+		execute(func() {
+			lane := &n.table.replica(s.id).room.small
+			before := lane.bytes
+			job()
+			if jobs++; lane.bytes != before {
+				t.Error("a job has changed the lane")
+			}
+		})
+	}
+	if got := revision(t, n.do(first)); got != want || jobs == 0 {
+		t.Errorf("revision %d after %d, by %d jobs", got, want, jobs)
+	}
+}

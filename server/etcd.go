@@ -65,6 +65,10 @@ func (s *Server) EtcdAddr() string { return s.etcdAddr() }
 // if keys come in any order.
 const etcdFileRatio = 2
 
+// etcdWorkers is how many goroutines of a node wait for calls of etcd's API. One that is started
+// for a call spends a tenth of a get on growing its stack. When all are busy, gRPC does start one.
+const etcdWorkers = 128
+
 // serveEtcd serves the API of etcd until ctx ends.
 func (n *node) serveEtcd(ctx context.Context) error {
 	if len(n.s.etcdPorts) == 0 {
@@ -87,7 +91,8 @@ func (n *node) serveEtcdAt(ctx context.Context, b *etcdBackend, p etcdPort) erro
 			return n.store.Scratch("etcd"+p.keyspace, etcdFileRatio*uint64(max(size, 0)))
 		},
 	}
-	opts := []grpc.ServerOption{grpc.WaitForHandlers(true)}
+	workers := uint32(etcdWorkers / len(n.s.etcdPorts))
+	opts := []grpc.ServerOption{grpc.WaitForHandlers(true), grpc.NumStreamWorkers(workers)}
 	if t := &n.s.trust; t.id != nil {
 		cfg.Callers, cfg.TLS = etcdCallers{t}, t.id.Callers()
 		opts = append(opts, grpc.Creds(t.creds))

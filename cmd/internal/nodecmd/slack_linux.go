@@ -27,5 +27,6 @@ func relaxTimers() {
 		return
 	}
 	// A program that was linked with cgo gets ENOTSUP, and is only slower.
-	_, _, _ = syscall.AllThreadsSyscall(unix.SYS_PRCTL, unix.PR_SET_TIMERSLACK, uintptr(timerSlack), 0)
+	_, _, _ = syscall.AllThreadsSyscall(unix.SYS_PRCTL, unix.PR_SET_TIMERSLACK,
+		uintptr(timerSlack), 0)
 }
