@@ -99,6 +99,7 @@ type Config struct {
 	QuorumReads  bool  // every read asks a quorum, to measure what leases save
 	ReserveBytes int64 // disk kept free of new data
 	Shards       int   // workers that drive the raft groups; 0: one per two cores
+	UserRate     int   // requests a second of each user; 0: no limit
 	ReadWorkers  int   // goroutines that run reads; default GOMAXPROCS
 	// ReplicationFactor is the number of replicas of every range.
 	ReplicationFactor int
@@ -266,6 +267,7 @@ func (c Config) Validate() error {
 		c.SupportInterval*requestsPerSupport <= c.SupportDuration,
 		"--support-interval is %v, it must be between %v and a third of --support-duration, %v",
 		c.SupportInterval, minSupportInterval, c.SupportDuration/requestsPerSupport)
+	fault(c.UserRate >= 0, "--user-rate is %d, it must not be negative", c.UserRate)
 	fault(c.Shards >= 0, "--shards is %d, it must not be negative", c.Shards)
 	fault(c.ReadWorkers > 0, "--read-workers is %d, the minimum is 1", c.ReadWorkers)
 	return errors.Join(faults...)

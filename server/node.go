@@ -195,7 +195,7 @@ func (n *node) wireServices() {
 	n.kv = kvservice.New(kvservice.Config{
 		Submit: n.table.SubmitBatch, Clock: n.clock, Heard: n.bound.heard, Hello: n.hello,
 		Self: n.self, Cluster: n.cluster, Bytes: n.s.cfg.ClientBytes,
-		Caller: n.s.trust.streamer, Denied: n.s.trust.denied,
+		Caller: n.s.trust.streamer, Denied: n.s.trust.denied, UserRate: n.s.cfg.UserRate,
 	})
 	n.watch = watchservice.New(watchservice.Config{
 		Table: n.table, Clock: n.clock, Greet: n.kv.Greet, Adopt: n.kv.Adopt,

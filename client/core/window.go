@@ -114,21 +114,6 @@ func (l *leg) countedBytes() int {
 	return n
 }
 
-// urgent reports whether others wait for a request, perhaps the very ones that are on the way:
-// those of a transaction that holds locks, and signs of life. They are few, and never wait for
-// room.
-func (l *leg) urgent() bool {
-	switch l.req.Verb {
-	case kv.VerbRefresh, kv.VerbDecide, kv.VerbResolve, kv.VerbKeepAlive:
-		return true
-	case kv.VerbCommit:
-		return len(l.req.Others) > 0
-	case kv.VerbReserve:
-		return !l.stands() // it gives its place back
-	}
-	return false
-}
-
 // enter reports whether an attempt may be sent. If not, its leg waits for room. Probes of a range
 // without a known leader may always be sent: they are few, and many requests wait for them.
 func (c *Core) enter(l *leg, k *link, bytes int, stands bool) bool {
@@ -140,7 +125,7 @@ func (c *Core) enter(l *leg, k *link, bytes int, stands bool) bool {
 	case bytes > 0:
 		q = &w.large
 	}
-	if l.gate != nil || l.urgent() || (q.first == nil || w.admitting) && room {
+	if l.gate != nil || l.req.Urgent() || (q.first == nil || w.admitting) && room {
 		w.take(1, bytes, stands)
 		return true
 	}

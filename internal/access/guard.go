@@ -152,6 +152,14 @@ func (g *Guard) Caller(name string, token *Hash, wall func() int64) *Caller {
 	return &Caller{guard: g, name: name, token: token, wall: wall}
 }
 
+// Name returns that of the user; it is empty for a nil Caller.
+func (c *Caller) Name() string {
+	if c == nil {
+		return ""
+	}
+	return c.name
+}
+
 // Rights returns what the caller may do now.
 func (c *Caller) Rights() *Set {
 	if c == nil {

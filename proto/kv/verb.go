@@ -121,3 +121,18 @@ func (v Verb) String() string {
 	}
 	return verbs[v].name
 }
+
+// Urgent reports whether others wait for a request, perhaps the very ones that are on the way:
+// those of a transaction that holds locks, and signs of life. They are few, and pass windows and
+// rates.
+func (r *Request) Urgent() bool {
+	switch r.Verb {
+	case VerbRefresh, VerbDecide, VerbResolve, VerbKeepAlive:
+		return true
+	case VerbCommit:
+		return len(r.Others) > 0
+	case VerbReserve:
+		return r.Flags&FlagDone != 0 // it gives its place back
+	}
+	return false
+}

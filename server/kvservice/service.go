@@ -65,6 +65,8 @@ type Config struct {
 	Denied func(s context.Context, verb, why string)
 	// Bytes is what the requests in flight of all clients may hold of memory.
 	Bytes int64
+	// UserRate is how many requests a second a user may make; 0: any number.
+	UserRate int
 }
 
 // Service serves the streams of clients. Any goroutine may call its methods.
@@ -73,6 +75,7 @@ type Service struct {
 	leaving chan struct{} // closed when clients are to go
 	metrics *metrics
 	budget  *budget
+	rates   rates
 }
 
 // New returns a service that Register makes reachable.
@@ -82,6 +85,7 @@ func New(cfg Config) *Service {
 	}
 	return &Service{
 		cfg: cfg, leaving: make(chan struct{}), metrics: newMetrics(), budget: newBudget(cfg.Bytes),
+		rates: rates{limit: cfg.UserRate, users: map[string]*allowance{}},
 	}
 }
 
@@ -117,6 +121,7 @@ type stream struct {
 	room   signal.Signal // something was sent
 	batch  []ranges.Call // the reader's, for reuse
 	caller *access.Caller
+	rate   *allowance
 	lines  lines // the reader's
 
 	mu       sync.Mutex
@@ -161,6 +166,9 @@ func (k *Service) serve(s grpc.ServerStream) error {
 		k: k, s: s, ctx: ctx, caller: k.cfg.Caller(ctx),
 		answer: signal.New(), room: signal.New(),
 	}
+	var done func()
+	c.rate, done = k.rates.open(c.caller.Name())
+	defer done()
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer cancel()
@@ -272,7 +280,11 @@ func (c *stream) submit(f *kv.Frame, refusal error) error {
 				return err
 			}
 		}
-		if bad := refuse(req, refusal, rights); bad != nil {
+		bad := refuse(req, refusal, rights)
+		if bad == nil {
+			bad = c.rate.refuse(req, began)
+		}
+		if bad != nil {
 			if bad.Code == kv.CodeDenied {
 				c.k.cfg.Denied(c.ctx, req.Verb.String(), bad.Message)
 			}

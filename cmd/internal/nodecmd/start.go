@@ -137,6 +137,9 @@ func (f *flags) registerWork(fs *pflag.FlagSet, d server.Config) {
 	fs.BoolVar(&f.leaseReads, "lease-reads", true,
 		"read without asking other nodes while a lease allows it; false: ask a majority for\n"+
 			"every read")
+	fs.IntVar(&c.UserRate, "user-rate", 0,
+		"requests a second that the node takes of each user, or of each client without\n"+
+			"certificates (0: any number)")
 	fs.IntVar(&c.Shards, "shards", 0, "workers for replication (0: one for two processors)")
 	fs.IntVar(&c.ReadWorkers, "read-workers", 0, "workers for reads (0: one for each processor)")
 }

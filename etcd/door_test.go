@@ -1,0 +1,53 @@
+package etcd
+
+import (
+	"context"
+	"errors"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+
+	"github.com/flotilla-kv/flotilla/internal/access"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// oneCaller makes all calls, on a stream that takes everything.
+type oneCaller struct {
+	grpc.ServerStream
+	caller *access.Caller
+}
+
+func (o oneCaller) Caller(context.Context) (*access.Caller, error) { return o.caller, nil }
+func (oneCaller) Refused(context.Context, string, string, string)  {}
+func (oneCaller) Context() context.Context                         { return context.Background() }
+func (oneCaller) SendMsg(any) error                                { return nil }
+func (oneCaller) RecvMsg(any) error                                { return nil }
+
+func TestAStreamCarriesNothingAfterItsTokenHasExpired(t *testing.T) {
+	t.Parallel()
+	var guard access.Guard
+	hash := access.Hash{1}
+	guard.Take(&metapb.AccessList{Version: 1, Entries: []*metapb.AccessEntry{{
+		Name:   "ann",
+		Grants: []*metapb.AccessGrant{{Rights: uint32(access.Read | access.Write | access.Admin)}},
+		Tokens: []*metapb.AccessToken{{Hash: hash[:], ExpiresMillis: 100}},
+	}}})
+	for name, use := range map[string]func(grpc.ServerStream, any) error{
+		"send": grpc.ServerStream.SendMsg, "receive": grpc.ServerStream.RecvMsg,
+	} {
+		wall := int64(99)
+		ann := oneCaller{caller: guard.Caller("ann", &hash, func() int64 { return wall })}
+		info := &grpc.StreamServerInfo{FullMethod: pb.Watch_Watch_FullMethodName}
+		err := New(Config{Callers: ann}).stream(nil, ann, info, func(_ any, s grpc.ServerStream) error {
+			for wall < 200 && use(s, nil) == nil {
+				wall++
+			}
+			return nil
+		})
+		if wall != 100 || !errors.Is(err, rpctypes.ErrGRPCPermissionDenied) {
+			t.Errorf("%s until %d: %v", name, wall, err)
+		}
+	}
+}

@@ -1,0 +1,76 @@
+package kvservice
+
+import (
+	"fmt"
+	"sync"
+	"time"
+
+	"golang.org/x/time/rate"
+
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// rateWindow is for how long a user can save up his rate, and how long he waits after a refusal: so
+// he loses nothing by waiting.
+const rateWindow = 50 * time.Millisecond
+
+// rates limit the requests a second of each user. Nodes whose processors are full answer everybody
+// late, in whichever order they serve; only a limit for the busy leaves time for the quiet.
+type rates struct {
+	limit int // 0: none
+
+	mu    sync.Mutex
+	users map[string]*allowance // who has a stream
+}
+
+// allowance is shared by the streams of a user.
+type allowance struct {
+	bucket  *rate.Limiter
+	refusal kv.Response
+	streams int // guarded by rates.mu
+}
+
+// open returns the allowance of a user's stream, nil if there is no limit, and what ends its use.
+// A client whom nobody knows has one of its own.
+func (r *rates) open(user string) (a *allowance, done func()) {
+	if r.limit == 0 {
+		return nil, func() {}
+	}
+	if user == "" {
+		return r.newAllowance(), func() {}
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if a = r.users[user]; a == nil {
+		a = r.newAllowance()
+		r.users[user] = a
+	}
+	a.streams++
+	return a, func() {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		if a.streams--; a.streams == 0 {
+			delete(r.users, user)
+		}
+	}
+}
+
+func (r *rates) newAllowance() *allowance {
+	return &allowance{
+		bucket: rate.NewLimiter(rate.Limit(r.limit), 1+r.limit/int(time.Second/rateWindow)),
+		refusal: kv.Response{
+			Code: kv.CodeOverloaded, RetryAfterMillis: uint32(rateWindow.Milliseconds()),
+			Message: fmt.Sprintf("the node takes %d requests a second of a user (--user-rate)", r.limit),
+		},
+	}
+}
+
+// refuse counts a request, and returns the refusal of one that exceeds the rate. Not counted is what
+// others wait for, and what nodes pass on for clients of etcd.
+func (a *allowance) refuse(req *kv.Request, now time.Time) *kv.Response {
+	if a == nil || req.Urgent() || req.Verb == kv.VerbRun || req.Verb == kv.VerbAsk ||
+		a.bucket.AllowN(now, 1) {
+		return nil
+	}
+	return &a.refusal
+}
