@@ -65,17 +65,19 @@ func (q *Queue) Put(ctx context.Context, items ...[]byte) error {
 	return q.c.Txn(ctx, func(tx *client.Tx) error { return q.PutIn(ctx, tx, items...) })
 }
 
-// PutIn is Put as a part of a transaction: the items are there when it commits.
+// PutIn is Put as a part of a transaction: the items are there when it commits. It counts outside
+// of the transaction, which must not have read all keys of the queue before: it would run again and
+// again.
 func (q *Queue) PutIn(ctx context.Context, tx *client.Tx, items ...[]byte) error {
 	if len(items) == 0 {
 		return nil
 	}
 	// The floor must be read first. Whatever it is, the counter has passed it, so the numbers lie
 	// above it.
-	if _, err := readNumber(tx, q.floor); err != nil {
+	if _, err := q.lowest(tx); err != nil {
 		return err
 	}
-	last, err := q.count(ctx, tx, int64(len(items)))
+	last, err := q.c.Add(ctx, q.next, int64(len(items)))
 	if err != nil {
 		return err
 	}
@@ -83,26 +85,6 @@ func (q *Queue) PutIn(ctx context.Context, tx *client.Tx, items ...[]byte) error
 		tx.Put(q.item(last-int64(len(items)-1-i)), item)
 	}
 	return nil
-}
-
-// count draws n numbers and returns the last. A first run counts beside its transaction, so that
-// producers do not conflict. A later one counts within it: it may have its turn for the counter's
-// key, and would wait for itself.
-func (q *Queue) count(ctx context.Context, tx *client.Tx, n int64) (int64, error) {
-	if tx.Retries() > 0 {
-		last, err := readNumber(tx, q.next)
-		if err == nil {
-			tx.Put(q.next, strconv.AppendInt(nil, last+n, 10))
-		}
-		return last + n, err
-	}
-	last, err := q.c.Add(ctx, q.next, n)
-	if e, ok := errors.AsType[*client.Error](err); ok && e.Kind == client.ErrUnknownOutcome {
-		// Whether numbers were drawn does not matter: no item has them.
-		err = &client.Error{Verb: "queue", Key: q.next, Kind: client.ErrUnavailable, Cause: e.Cause,
-			Detail: "its counter did not answer, and nothing is put in"}
-	}
-	return last, err
 }
 
 // Take takes the first item out of the queue. If there is none, it waits for one until ctx ends.
@@ -175,7 +157,7 @@ func (q *Queue) TakeIn(tx *client.Tx, n int) ([][]byte, error) {
 		return nil, &client.Error{Verb: "take", Kind: client.ErrInvalid,
 			Detail: fmt.Sprintf("%d items were asked for: ask for at least one", n)}
 	}
-	floor, err := readNumber(tx, q.floor)
+	floor, err := q.lowest(tx)
 	if err != nil {
 		return nil, err
 	}
@@ -207,16 +189,16 @@ func (q *Queue) TakeIn(tx *client.Tx, n int) ([][]byte, error) {
 	return items, nil
 }
 
-// readNumber returns the number in a key, 0 if there is no such key.
-func readNumber(tx *client.Tx, key []byte) (int64, error) {
-	r, err := tx.Get(key)
+// lowest returns the floor.
+func (q *Queue) lowest(tx *client.Tx) (int64, error) {
+	r, err := tx.Get(q.floor)
 	if errors.Is(err, client.ErrNotFound) {
 		return 0, nil
 	}
 	if err != nil {
 		return 0, err
 	}
-	return number(key, r.Value)
+	return number(q.floor, r.Value)
 }
 
 // number reads a number that a queue has written into a key or its value.

@@ -11,8 +11,8 @@ import "github.com/cockroachdb/pebble/v2/vfs"
 
 const (
 	// smallWrite is the mean size of writes below which zeros go ahead of them.
-	smallWrite = 16 << 10
-	aheadBytes = 256 << 10
+	smallWrite = 64 << 10
+	aheadBytes = 1 << 20
 	// zeroPage is the size of one write of zeros. The kernel caches a file in pieces as large as
 	// the writes that made them, and each later sync would handle a whole piece.
 	zeroPage = 4 << 10
@@ -22,7 +22,7 @@ const (
 
 // ahead writes zeros ahead of the records of one file.
 type ahead struct {
-	room   int // of the file; 0: it grows with its records
+	room   int // of the file; 0: it gets no zeros
 	end    int // of the records
 	zeroed int // the blocks before it were written
 	mean   int
