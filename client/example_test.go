@@ -276,6 +276,19 @@ func ExampleClient_EndSession() {
 	// Output: true <nil>
 }
 
+func ExampleTx_Sequence() {
+	ctx, c, done := example()
+	defer done()
+	var id int64
+	err := c.Txn(ctx, func(tx *client.Tx) (err error) {
+		id, err = tx.Sequence([]byte("last-order"), 1)
+		tx.Put(fmt.Appendf(nil, "orders/%08d", id), []byte("tea"))
+		return err
+	})
+	fmt.Println(id, err)
+	// Output: 1 <nil>
+}
+
 func ExampleClient_Add() {
 	ctx, c, done := example()
 	defer done()

@@ -83,10 +83,9 @@ func (b *Choice) Run(ctx context.Context) (Chosen, error) {
 		return Chosen{}, err
 	}
 	out.Version = last.Version()
-	ops := b.chosen(out.Held)
-	for i := range ops {
-		if !ops[i].reads() {
-			out.Results[i].Version = out.Version
+	for i := range out.Results {
+		if r := &out.Results[i]; r.Version == 0 && r.Err == nil { // a write, or a get of one
+			r.Version = out.Version
 		}
 	}
 	return out, nil

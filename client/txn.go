@@ -70,7 +70,7 @@ func (c *Client) try(
 ) (again bool, err error) {
 	began := time.Now()
 	tx := &Tx{c: c, ctx: ctx, writes: make(map[string]kv.Op), reads: make(map[string]*txRead)}
-	tx.retries = queue.losses
+	tx.hasTurn = len(queue.places) > 0
 	defer tx.giveUpClaims()
 	t := tx.end(f(tx))
 	function := time.Since(began)
@@ -155,9 +155,10 @@ func (c *Client) commit(ctx context.Context, t *core.Commit) (kv.Response, error
 type Tx struct {
 	c       *Client
 	ctx     context.Context
-	retries int
+	hasTurn bool // others may be waiting for it
 
-	first sync.Mutex // held by the read that fixes the instant
+	first   sync.Mutex // held by the read that fixes the instant
+	drawing sync.Mutex // held while a counter is read and written
 
 	version atomic.Uint64 // 0: not committed
 
@@ -181,10 +182,6 @@ type Tx struct {
 // Version returns the version of all that the transaction has written or, if it has written
 // nothing, of what it has read. It is 0 until Txn has returned without an error.
 func (tx *Tx) Version() Version { return Version(tx.version.Load()) }
-
-// Retries returns how often the function has run before. From the second run on, other writers may
-// be waiting for the transaction, and so would a write that the function made beside tx.
-func (tx *Tx) Retries() int { return tx.retries }
 
 // txRead is what a transaction has read of a key.
 type txRead struct {

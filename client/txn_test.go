@@ -156,3 +156,14 @@ func TestAScanThatIsLeftOpenIsCheckedAtTheCommit(t *testing.T) {
 		t.Errorf("the copy is %q: %v", r.Value, err)
 	}
 }
+
+func TestAGetAfterAPutOfIfHasItsVersion(t *testing.T) {
+	t.Parallel()
+	ctx, c, done := example()
+	defer done()
+	k := []byte("k")
+	got, err := c.If().Then(client.GetOp(k), client.PutOp(k, nil), client.GetOp(k)).Run(ctx)
+	if err != nil || got.Results[0].Version != 0 || got.Results[2].Version != got.Version {
+		t.Errorf("%+v: %v", got, err)
+	}
+}

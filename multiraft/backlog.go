@@ -20,8 +20,7 @@ const (
 	// apply for so long is not busy.
 	backlogTicks = 2
 	// maxBacklogBytes bounds a backlog, and what one pass takes of those that are due, since
-	// requests wait meanwhile. It is far below maxCommittedBytes, so raft never holds back an entry
-	// that would end the backlog.
+	// requests wait meanwhile.
 	maxBacklogBytes = 64 << 10
 )
 
@@ -56,6 +55,12 @@ func (g *Group) takeCommitted(m *raftpb.Message) {
 }
 
 func (g *Group) mayApplyLater(entries []*raftpb.Entry) bool {
+	// If the next committed entry did not fit into maxCommittedBytes, raft hands out nothing until
+	// these are applied (raftLog.acceptApplying). Only a large log can have such an entry.
+	if entries[len(entries)-1].GetIndex() < uint64(g.status.Commit) &&
+		g.log.Bytes() > maxCommittedBytes/2 {
+		return false
+	}
 	return !g.status.IsLeader && g.status.Leader != 0 && g.cfg.Plain != nil &&
 		!slices.ContainsFunc(entries, func(e *raftpb.Entry) bool {
 			return e.GetType() != raftpb.EntryNormal || !g.cfg.Plain(e.GetData())

@@ -87,3 +87,22 @@ func TestASnapshotReplacesABacklog(t *testing.T) {
 	leader.put("and on")
 	c.agree(7, 1, 3)
 }
+
+// Raft hands out nothing more behind small entries if the next one is too large to go with them.
+func TestABacklogDoesNotSlowDownAFollowerThatCatchesUp(t *testing.T) {
+	t.Parallel()
+	c, leader, follower := withBacklog(t)
+	c.nodes[3].down = true
+	for i := range 10 {
+		leader.put("plain and small")
+		leader.put("plain" + strings.Repeat("x", maxCommittedBytes))
+		if c.settle(); i == 1 {
+			c.nodes[3].down = false
+			c.tick(1)
+		}
+	}
+	c.tick(2 * backlogTicks)
+	if len(follower.log) != len(leader.log) {
+		t.Fatalf("applied %d of %d", len(follower.log), len(leader.log))
+	}
+}

@@ -168,8 +168,9 @@ func (e *ending) Granted() {
 		// The version that would prove the commit may have been collected.
 		if !e.commits() {
 			// The record of a commit would be here as long as there are locks, and what the client
-			// still sends is refused. So nothing is written down.
-			e.end(&kv.Response{Timestamp: r.state.Load().threshold})
+			// still sends is refused. So nothing is written down. That is enough for a node with a
+			// lock; but a client must not run again what may have committed long ago.
+			e.end(&kv.Response{Timestamp: r.state.Load().threshold, MaybeApplied: true})
 			return
 		}
 		e.end(&kv.Response{

@@ -186,3 +186,19 @@ func TestARecordGoesWithTheNextEntryIfOneIsRefused(t *testing.T) {
 	p.leader(p.left).put("a", "takes the record along")
 	p.nothingLeft()
 }
+
+// A client that comes back after record and version have gone must not hear "aborted": it would run
+// its transaction a second time.
+func TestAnAnchorThatHasForgottenACommitSaysSo(t *testing.T) {
+	t.Parallel()
+	p := newPair(t, nil)
+	at := p.lock()
+	p.decide(kv.FlagCommit, at)
+	wantCode(t, p.leader(p.right).do(p.resolveRequest("x", kv.FlagCommit, at)), kv.CodeOK)
+	wantCode(t, p.leader(p.left).do(p.resolveRequest("b", kv.FlagCommit|kv.FlagDone, at)), kv.CodeOK)
+	p.leader(p.left).put("b", "later")
+	p.collectGarbage(p.left)
+	if r := p.decide(0, 0); r.Found || !r.MaybeApplied {
+		t.Fatalf("the anchor says %+v", r)
+	}
+}

@@ -130,13 +130,11 @@ func TestAQueueDoesNotWaitForItsOwnTransaction(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	todo, done := recipes.NewQueue(c, []byte("todo/")), recipes.NewQueue(c, []byte("done/"))
-	const workers, each = 4, 25
+	const workers, each = 4, 100
 	if err := todo.Put(ctx, make([][]byte, workers*each)...); err != nil {
 		t.Fatal(err)
 	}
 	move := func(tx *client.Tx) error {
-		for range tx.Scan([]byte("done/m"), []byte("done/o")) { // its counter is there
-		}
 		items, err := todo.TakeIn(tx, 1)
 		if err != nil {
 			return err
@@ -157,5 +155,38 @@ func TestAQueueDoesNotWaitForItsOwnTransaction(t *testing.T) {
 	all.Wait()
 	if items, err := done.TakeUpTo(ctx, 1000); len(items) != workers*each {
 		t.Errorf("%d items were moved: %v", len(items), err)
+	}
+}
+
+// Whoever has lost once, at another key, does not conflict with all others who draw numbers; and who
+// has read the counter does not conflict with himself.
+func TestDrawingFromASequenceIsNoConflict(t *testing.T) {
+	t.Parallel()
+	c, ctx := run(t, testConfig(t)).open(t), t.Context()
+	counter, runs := []byte("counter"), 0
+	err := c.Txn(ctx, func(tx *client.Tx) error {
+		_, _ = tx.Get([]byte("x"))
+		if runs++; runs == 1 {
+			_, _ = c.Put(ctx, []byte("x"), nil)
+		}
+		tx.Put([]byte("y"), nil)
+		_, err := tx.Sequence(counter, 1)
+		if runs <= 2 {
+			_, _ = c.Add(ctx, counter, 1) // somebody else
+		}
+		return err
+	})
+	if err != nil || runs != 2 {
+		t.Errorf("%d runs: %v", runs, err)
+	}
+	var last int64
+	err = c.Txn(ctx, func(tx *client.Tx) (err error) {
+		for range tx.Scan(nil, nil) {
+		}
+		last, err = tx.Sequence(counter, 10)
+		return err
+	})
+	if err != nil || last != 14 {
+		t.Errorf("drew up to %d: %v", last, err)
 	}
 }

@@ -317,7 +317,7 @@ func (m *commit) ask(r *kv.Response) {
 		Verb: kv.VerbDecide, Identity: m.id, Ops: []kv.Op{{Key: m.Writes[0].Key}},
 	}, m.Deadline, func(r *kv.Response) {
 		switch {
-		case r.Code != kv.CodeOK:
+		case r.Code != kv.CodeOK, r.MaybeApplied:
 			m.end(&lost)
 		case r.Found:
 			m.end(&kv.Response{Timestamp: r.Timestamp})

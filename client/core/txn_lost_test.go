@@ -55,3 +55,46 @@ func TestATransactionOfOneKeyKnowsWhatItHasLost(t *testing.T) {
 		}
 	}
 }
+
+// A transaction over several ranges may have been taken for abandoned while an attempt was lost.
+// Then it is refused for good, and must find that out instead of asking again and again.
+func TestATransactionThatIsRefusedAfterALostAttemptEnds(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		lost   kv.Verb
+		anchor kv.Response // what it says when it is asked
+		want   kv.Code
+	}{
+		"lock":      {kv.VerbLock, kv.Response{}, kv.CodeLocked},
+		"aborted":   {kv.VerbCommit, kv.Response{Timestamp: 900}, kv.CodeLocked},
+		"committed": {kv.VerbCommit, kv.Response{Timestamp: 900, Found: true}, kv.CodeOK},
+		"forgotten": {kv.VerbCommit, kv.Response{Timestamp: 900, MaybeApplied: true}, kv.CodeUnknownOutcome},
+	} {
+		s := newWindowStory(t)
+		s.core.cfg.PartBytes = 1
+		var got []kv.Code
+		s.core.Commit(s.now, &Commit{
+			Writes: []kv.Op{{Key: key("a")}, {Key: key("b")}},
+			Done:   func(r *kv.Response) { got = append(got, r.Code) },
+		})
+		for step, lost := 0, false; step < 1000 && got == nil; step++ {
+			switch {
+			case len(s.sent) == 0:
+				s.now += 10 * time.Millisecond
+				s.core.Tick(s.now)
+			case s.sent[0].Verb == c.lost && !lost:
+				s.sent, lost = s.sent[1:], true
+				s.core.Lost(s.now, 1)
+			case s.sent[0].Verb == c.lost:
+				s.answer(time.Millisecond, kv.Response{Code: kv.CodeLocked})
+			case s.sent[0].Verb == kv.VerbDecide:
+				s.answer(time.Millisecond, c.anchor)
+			default:
+				s.answer(time.Millisecond, kv.Response{Timestamp: 800})
+			}
+		}
+		if len(got) != 1 || got[0] != c.want {
+			t.Errorf("%s: it ends with %v, want %v", name, got, c.want)
+		}
+	}
+}

@@ -51,7 +51,9 @@ func (c *Core) answered(now time.Duration, l *leg, from ids.NodeID, r *kv.Respon
 		c.led(now, l, from)
 		c.yield(now, l, r, current)
 	case kv.CodeLocked:
-		if !settled(l, r) {
+		// The batch that commits locks is refused for good once a node has taken them for
+		// abandoned. Its transaction asks the anchor instead (commit.ask).
+		if !settled(l, r) && len(l.req.Others) == 0 {
 			// An earlier attempt may have applied. When the other transaction has ended, this one
 			// finds that out, or applies, or its comparisons have failed for good.
 			l.note(from, orElse(r.Message, "another transaction is first"))

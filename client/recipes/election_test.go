@@ -53,3 +53,16 @@ func TestLeadersAreSeenInTheirOrder(t *testing.T) {
 		t.Errorf("after the last resignation there is a leader: %v", err)
 	}
 }
+
+func TestAnElectionIgnoresThoseWhoseNamesBeginWithItsKeys(t *testing.T) {
+	t.Parallel()
+	p := start(t, clienttest.Start(t, 3))
+	for _, name := range []string{"plant/line", "plant/line/0", "plant/line/007", "plant/line/3"} {
+		_, err := recipes.NewElection(p.Client, []byte(name)).Campaign(t.Context(), p.Session, nil)
+		must(t, err)
+		_, err = recipes.NewElection(p.Client, []byte("plant")).Leader(t.Context())
+		if !errors.Is(err, client.ErrNotFound) {
+			t.Errorf("beside %s: %v", name, err)
+		}
+	}
+}

@@ -52,12 +52,9 @@ func (l *line) from(ticket int64) []byte {
 	return fmt.Appendf(bytes.Clone(l.places), "%0*d", ticketDigits, ticket)
 }
 
-// end returns the end of the span of all places.
-func (l *line) end() []byte {
-	end := bytes.Clone(l.places)
-	end[len(end)-1]++
-	return end
-}
+// end returns the end of the span of all places: the first six digits of a ticket are zeros for
+// centuries. Beyond it there may be keys of a line whose name begins with this one's keys.
+func (l *line) end() []byte { return l.from(1e13) }
 
 // tickets are what the line's own key says.
 type tickets struct {

@@ -65,10 +65,9 @@ func (q *Queue) Put(ctx context.Context, items ...[]byte) error {
 	return q.c.Txn(ctx, func(tx *client.Tx) error { return q.PutIn(ctx, tx, items...) })
 }
 
-// PutIn is Put as a part of a transaction: the items are there when it commits. It counts outside
-// of the transaction, which must not have read all keys of the queue before: it would run again and
-// again.
-func (q *Queue) PutIn(ctx context.Context, tx *client.Tx, items ...[]byte) error {
+// PutIn is Put as a part of a transaction: the items are there when it commits. The deadline
+// that counts is that of the transaction.
+func (q *Queue) PutIn(_ context.Context, tx *client.Tx, items ...[]byte) error {
 	if len(items) == 0 {
 		return nil
 	}
@@ -77,7 +76,7 @@ func (q *Queue) PutIn(ctx context.Context, tx *client.Tx, items ...[]byte) error
 	if _, err := q.lowest(tx); err != nil {
 		return err
 	}
-	last, err := q.c.Add(ctx, q.next, int64(len(items)))
+	last, err := tx.Sequence(q.next, int64(len(items)))
 	if err != nil {
 		return err
 	}

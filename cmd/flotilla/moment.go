@@ -61,6 +61,10 @@ func parseMoment(text string, now time.Time) (client.ReadOption, error) {
 		return client.AtVersion(client.Version(n)), nil
 	}
 	if age, err := time.ParseDuration(text); err == nil {
+		if text[0] == '+' {
+			return nil, usageError{fmt.Sprintf("--at %s lies in the future; %s is so long ago",
+				text, text[1:])}
+		}
 		return client.AtTime(now.Add(-age.Abs())), nil // 5m and -5m are both five minutes ago
 	}
 	for _, layout := range []string{

@@ -38,7 +38,7 @@ func TestAMomentIsReadAsPeopleWriteIt(t *testing.T) {
 	if err != nil || utc != client.AtTime(time.Date(2026, 5, 1, 7, 30, 0, 0, time.UTC)) {
 		t.Errorf("a time in UTC is %v: %v", utc, err)
 	}
-	for _, text := range []string{"1", "1777620600", "yesterday", "2026-13-01", "5 minutes", "-"} {
+	for _, text := range []string{"1", "1777620600", "yesterday", "2026-13-01", "5 minutes", "-", "+5m"} {
 		if got, err := parseMoment(text, now); err == nil || !strings.Contains(err.Error(), "--at "+text) {
 			t.Errorf("%q is %v: %v", text, got, err)
 		}

@@ -36,7 +36,7 @@ func (a *app) sessionLsCommand() *cobra.Command {
 		Use:   "ls",
 		Short: "List the sessions: name, time to live, age and number of keys",
 		Long: `List the sessions. TTL is how long a session outlives the last sign of life of its program.
-KEYS is how many keys are attached to it: they are deleted when it ends.`,
+KEYS is how many keys were attached to it: those that nobody has written since go when it ends.`,
 		Args: exactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.with(cmd.Context(), func(ctx context.Context, c *client.Client) error {

@@ -16,7 +16,7 @@ const (
 )
 
 // codesKnown is how many codes are counted; those that this program does not know, as the last.
-const codesKnown = int(kv.CodeUnknownVerb) + 1
+const codesKnown = int(kv.CodeDenied) + 1
 
 // metrics counts requests by verb and verdict, and the time from when their frame was read to
 // when they were answered. Any goroutine.

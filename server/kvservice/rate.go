@@ -65,8 +65,8 @@ func (r *rates) newAllowance() *allowance {
 	}
 }
 
-// refuse counts a request, and returns the refusal of one that exceeds the rate. Not counted is what
-// others wait for, and what nodes pass on for clients of etcd.
+// refuse counts a request, and returns the refusal of one that exceeds the rate. Not counted is
+// what others wait for, and what nodes pass on for clients of etcd.
 func (a *allowance) refuse(req *kv.Request, now time.Time) *kv.Response {
 	if a == nil || req.Urgent() || req.Verb == kv.VerbRun || req.Verb == kv.VerbAsk ||
 		a.bucket.AllowN(now, 1) {
