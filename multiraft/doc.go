@@ -8,6 +8,7 @@
 // state machines. Then, for all groups with work at once, it collects their Readys, sends
 // what may leave before the sync, writes all log entries and hard states in one batch whose
 // sync runs beside the next passes, and applies what is committed in one unsynced batch.
+// (Busy followers collect committed entries for a moment first: backlog.go.)
 // Production calls Poll from one worker for each shard; the simulator calls the same function
 // from its loop.
 //
@@ -62,6 +63,8 @@
 //   - A goroutine or a raft.Node per group: it costs memory and a channel per message, and no
 //     two groups could share a sync.
 //   - Waiting for the sync inside the pass: a slow disk would stop heartbeats.
+//   - Holding proposals back while a sync, or an entry of the group, is in flight: entries have up
+//     to twice the writes, which gains nothing that can be measured, and commits wait.
 //   - Stopping the shard when too many syncs are in flight, for the same reason. Instead,
 //     writes go to the log unsynced, their responses wait, and one later sync covers all of
 //     them. Only when too many bytes wait for a sync are proposals refused and appends dropped

@@ -383,3 +383,26 @@ func TestALogIsKeptForASnapshotInFlight(t *testing.T) {
 		t.Fatalf("%d snapshots", sent)
 	}
 }
+
+// What is written while a follower restarts, or gets a snapshot, is little beside a large state.
+func TestALargeGroupKeepsALongerLog(t *testing.T) {
+	t.Parallel()
+	for size, snapshots := range map[int64]uint64{0: 1, 16 << 10: 1, 1 << 20: 0} {
+		c := newCluster(t, 3, func(cfg *Config) { cfg.TruncateEntries, cfg.MaxLogBytes = 4, 1<<10 })
+		c.bootstrap(7, 1, 2, 3)
+		m := c.elect(7, 1)
+		m.g.cfg.Size = func() int64 { return size }
+		for _, down := range []bool{true, false} {
+			c.nodes[3].down = down
+			for i := range 2 * activeElections * electionTicks {
+				m.put(fmt.Sprintf("%0200d", i))
+				c.tick(1)
+			}
+		}
+		c.agree(7, 1, 2, 3)
+		sent, kept := c.nodes[1].host.Metrics().SnapshotsSent, m.status().LogBytes
+		if sent != snapshots || kept > 2<<10 {
+			t.Errorf("a state of %d bytes: %d snapshots, and %d bytes of log stay", size, sent, kept)
+		}
+	}
+}

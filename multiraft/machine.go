@@ -124,6 +124,9 @@ type GroupConfig struct {
 	// Grows says, from its payload, whether an entry adds more data than it removes. Called
 	// on the shard while the disk is full; nil: false. See budget.go.
 	Grows func(payload []byte) bool
+	// Size returns the bytes of a state that no split keeps small, and 0 for others. Called on the
+	// shard; nil: 0. See truncate.go.
+	Size func() int64
 	// Span returns the user span of this replica, which is cleared when a snapshot replaces
 	// the replica (nil or empty: none). Called on the shard.
 	Span func() (start, end []byte)

@@ -6,6 +6,7 @@ import (
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/tracker"
 
+	"github.com/flotilla-kv/flotilla/internal/fullness"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/store"
 )
@@ -17,6 +18,9 @@ const earlyCutShare = 16
 // followerLogFactor is how many times longer than MaxLogBytes a log may become on a
 // follower, which waits for the leader's safe index, or while a snapshot is being sent.
 const followerLogFactor = 2
+
+// largeLogShare: a log may have this part of GroupConfig.Size, if that is more than MaxLogBytes.
+const largeLogShare = 4
 
 // truncation is what a group knows about where its log may be truncated.
 //
@@ -47,7 +51,7 @@ func (g *Group) stageTruncation(b *store.Batch, applied ids.Index) {
 	}
 	cfg := &g.host.cfg
 	size := g.log.Bytes()
-	limit := cfg.MaxLogBytes
+	limit := g.logLimit()
 	if !g.status.IsLeader || len(g.sending) > 0 {
 		limit *= followerLogFactor
 	}
@@ -80,15 +84,26 @@ func (g *Group) stageTruncation(b *store.Batch, applied ids.Index) {
 	g.shard.metrics.truncations.Add(1)
 }
 
+// logLimit returns how long the log may become for followers that are behind. The snapshot of a
+// group of gigabytes takes minutes: its log must hold what is written meanwhile, or one snapshot
+// would follow the other.
+func (g *Group) logLimit() int64 {
+	if g.cfg.Size == nil || g.host.cfg.Store.Fullness() != fullness.Roomy {
+		return g.host.cfg.MaxLogBytes
+	}
+	return max(g.host.cfg.MaxLogBytes, g.cfg.Size()/largeLogShare)
+}
+
 // safeIndex returns the smallest match of the replicas that were heard within some election
-// timeouts. A replica that is not in the descriptor yet counts as heard.
+// timeouts. A replica that is not in the descriptor yet counts as heard. So do all replicas of
+// a large group: a restart must not cost a snapshot there.
 func (g *Group) safeIndex() ids.Index {
 	grace := uint64(activeElections * electionTicks)
-	safe := g.applied
+	safe, large := g.applied, g.logLimit() > g.host.cfg.MaxLogBytes
 	g.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
 		p := g.peer(ids.ReplicaID(id))
 		silent := p != nil && id != uint64(g.cfg.Replica) && g.shard.now-p.seen > grace
-		if !silent {
+		if !silent || large {
 			safe = min(safe, ids.Index(pr.Match))
 		}
 	})

@@ -145,8 +145,8 @@ func (op *operator) advance(c *cluster) (outcome, string) {
 			c.phaseOf(r, c.node(op.blame)) > phaseDead {
 			return cancelled, fmt.Sprintf("the copy on %v is back", op.blame)
 		}
-		if c.now-op.begun > s.timeout() {
-			why := fmt.Sprintf("could not %v within %s", s, words(s.timeout()))
+		if c.now-op.begun > s.timeout(r) {
+			why := fmt.Sprintf("could not %v within %s", s, words(s.timeout(r)))
 			if held := s.held(c, r); held != "" {
 				why += ": " + held
 			}

@@ -153,11 +153,15 @@ func (s step) mergeHindrance(c *cluster, left *rangeState) string {
 	return ""
 }
 
+// slowestSnapshot is the bytes a second that the copy of a large keyspace is given time for.
+const slowestSnapshot = 8 << 20
+
 // timeout is how long the step may take.
-func (s step) timeout() time.Duration {
+func (s step) timeout(r *rangeState) time.Duration {
 	switch s.kind {
 	case catchUp:
-		return catchUpTimeout
+		bytes := r.stats.GetKeyBytes() + r.stats.GetValueBytes()
+		return max(catchUpTimeout, time.Duration(bytes/slowestSnapshot)*time.Second)
 	case transferLeader:
 		return transferTimeout
 	case merge:

@@ -77,6 +77,7 @@ func (r *Replica) groupConfig(campaign bool) multiraft.GroupConfig {
 		Outlives:  r.outlives,
 		Seals:     logentry.IsSeal,
 		Plain:     logentry.IsWrite,
+		Size:      r.keyspaceSize,
 		Grows:     r.grows,
 		Span: func() (start, end []byte) {
 			if s := r.state.Load(); s.initialised() {
