@@ -74,6 +74,10 @@ func (c *Client) try(
 	defer tx.giveUpClaims()
 	t := tx.end(f(tx))
 	function := time.Since(began)
+	if tx.collected.Load() && t != nil {
+		queue.lost(t, function, function)
+		return true, nil
+	}
 	if t == nil {
 		return false, tx.fault
 	}
@@ -160,7 +164,8 @@ type Tx struct {
 	first   sync.Mutex // held by the read that fixes the instant
 	drawing sync.Mutex // held while a counter is read and written
 
-	version atomic.Uint64 // 0: not committed
+	version   atomic.Uint64 // 0: not committed
+	collected atomic.Bool   // a read came after the garbage of the instant was collected
 
 	mu     sync.Mutex
 	ended  bool
@@ -210,7 +215,7 @@ func (tx *Tx) get(key, k []byte) (Result, error) {
 	r, cause := tx.c.do(tx.ctx, request)
 	switch {
 	case r.Code != kv.CodeOK && r.Code != kv.CodeNotFound:
-		return Result{}, failure("get", key, &r, cause)
+		return Result{}, tx.readFailed(failure("get", key, &r, cause))
 	case at == 0 && r.Instant == 0:
 		return Result{}, &Error{
 			Verb: txnVerb, Kind: ErrInvalid,
@@ -256,7 +261,7 @@ func (tx *Tx) GetAll(keys ...[]byte) ([]Result, error) {
 	}
 	for i, r := range tx.c.batch(tx.ctx, ops, tx.now()) {
 		if r.Err != nil && !isNotFound(r.Err) {
-			return nil, r.Err
+			return nil, tx.readFailed(r.Err)
 		}
 		tx.note(kv.UserKey(nil, ops[i].op.Key), &txRead{
 			result: Result{Value: r.Value, Version: r.Version}, err: r.Err,
@@ -271,6 +276,14 @@ func (tx *Tx) GetAll(keys ...[]byte) ([]Result, error) {
 		all[i] = r
 	}
 	return all, nil
+}
+
+// readFailed returns the error of a read, and notes if another run would not have it.
+func (tx *Tx) readFailed(err error) error {
+	if errors.Is(err, ErrTooOld) {
+		tx.collected.Store(true)
+	}
+	return err
 }
 
 func isNotFound(err error) bool { return errors.Is(err, ErrNotFound) }

@@ -126,7 +126,7 @@ func (m *merged) run(s *scan, yield func(KeyValue, error) bool) {
 		release()
 		release = func() {}
 		if r.Code != kv.CodeOK {
-			yield(KeyValue{}, failure("scan", nil, &r, cause))
+			yield(KeyValue{}, m.tx.readFailed(failure("scan", nil, &r, cause)))
 			return
 		}
 		ended := false

@@ -12,7 +12,7 @@ import (
 )
 
 // Sequence draws the next n numbers from a counter (see Client.Add), and returns the last of them.
-// No two transactions that commit get the same number, and drawing does not make them conflict. As
+// No two transactions that commit get the same number, and drawing seldom makes them conflict. As
 // with the sequences of SQL, numbers of a run that does not commit may stay unused.
 //
 // Client.Add cannot do that within a function, since it may wait for the function's own turn.

@@ -7,9 +7,12 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"google.golang.org/grpc"
+
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/ranges"
+	"github.com/flotilla-kv/flotilla/server/kvservice"
 )
 
 const (
@@ -49,7 +52,7 @@ func newSettler(n *node) *settler {
 		sessions: make(chan uint64, maxAbandoned),
 	}
 	s.open = func(ctx context.Context) (finisher, error) {
-		return client.Open(ctx, s.n.endpoints(), client.WithDialOptions(s.n.s.trust.options()...))
+		return n.openClient(ctx)
 	}
 	return s
 }
@@ -150,4 +153,11 @@ func (n *node) endpoints() []string {
 
 func (n *node) tendTransactions(ctx context.Context) error {
 	return every(ctx, tendEvery, n.table.TendTransactions)
+}
+
+// openClient opens a client of the cluster for the node's own work.
+func (n *node) openClient(ctx context.Context) (*client.Client, error) {
+	dial := append([]grpc.DialOption{grpc.WithUserAgent(kvservice.NodeAgent)},
+		n.s.trust.options()...)
+	return client.Open(ctx, n.endpoints(), client.WithDialOptions(dial...))
 }

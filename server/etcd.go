@@ -146,8 +146,7 @@ func (b *etcdBackend) connect(ctx context.Context) (*client.Client, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.client == nil {
-		dial := client.WithDialOptions(b.n.s.trust.options()...)
-		c, err := client.Open(ctx, b.n.endpoints(), dial)
+		c, err := b.n.openClient(ctx)
 		if err != nil {
 			return nil, err
 		}

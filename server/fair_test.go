@@ -2,8 +2,10 @@ package server
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strconv"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -188,5 +190,80 @@ func TestDrawingFromASequenceIsNoConflict(t *testing.T) {
 	})
 	if err != nil || last != 14 {
 		t.Errorf("drew up to %d: %v", last, err)
+	}
+}
+
+// The rate holds for a client, which hears why, and not for the node that ends its session.
+func TestTheRateOfUsersIsNotThatOfNodes(t *testing.T) {
+	t.Parallel()
+	cfg := testConfig(t)
+	cfg.UserRate = 10
+	r := run(t, cfg)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	c, other := r.open(t), r.open(t)
+	s, err := c.NewSession(ctx, 5*time.Second)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var gets []client.Op
+	err = c.Txn(ctx, func(tx *client.Tx) (err error) {
+		for i := 0; i < 1000 && err == nil; i++ {
+			key := fmt.Appendf(nil, "k%d", i)
+			gets, err = append(gets, client.GetOp(key)), tx.PutDuring(s, key, nil)
+		}
+		return err
+	})
+	if err = errors.Join(err, c.Close()); err != nil {
+		t.Fatal(err)
+	}
+	brief, stop := context.WithTimeout(ctx, 3*time.Second)
+	defer stop()
+	if got := fmt.Sprint(other.Batch(brief, gets[:100])); !strings.Contains(got, "--user-rate") {
+		t.Errorf("too many gets: %.300s", got)
+	}
+	for ; err == nil; pause(ctx, 100*time.Millisecond) {
+		_, err = other.Get(ctx, []byte("k7"))
+	}
+	if !errors.Is(err, client.ErrNotFound) {
+		t.Errorf("the keys of the session stay: %v", err)
+	}
+}
+
+func TestAFunctionThatOutlivesItsInstantRunsAgain(t *testing.T) {
+	t.Parallel()
+	cfg := testConfig(t)
+	cfg.GCWindow = time.Second
+	c := run(t, cfg).open(t)
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	var all sync.WaitGroup
+	defer all.Wait()
+	for name, read := range map[string]func(tx *client.Tx) error{
+		"get": func(tx *client.Tx) error {
+			_, err := tx.Get([]byte("b"))
+			return err
+		},
+		"get all": func(tx *client.Tx) error {
+			_, err := tx.GetAll([]byte("b"), []byte("c"))
+			return err
+		},
+	} {
+		all.Go(func() {
+			runs := 0
+			err := c.Txn(ctx, func(tx *client.Tx) (err error) {
+				_, _ = tx.Get([]byte("a"))
+				later, _ := c.Put(ctx, []byte("later"), nil)
+				for runs++; runs == 1 && !errors.Is(err, client.ErrTooOld) && ctx.Err() == nil; {
+					_, _ = c.Put(ctx, []byte("b"), make([]byte, 64<<10)) // garbage
+					pause(ctx, 50*time.Millisecond)
+					_, err = c.Get(ctx, []byte("b"), client.AtVersion(later))
+				}
+				return read(tx)
+			})
+			if err != nil || runs < 2 {
+				t.Errorf("%s: %d runs, %v", name, runs, err)
+			}
+		})
 	}
 }

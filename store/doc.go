@@ -50,6 +50,10 @@
 //     engine (splits, removals, snapshots) would need a log or an order of its own.
 //   - Pebble snapshots for outgoing snapshots: they see excised spans as empty and hold up
 //     compaction everywhere. An iterator does neither (outgoing.go).
+//   - MinLZ instead of Snappy: it loads large values no faster.
+//   - Values of 1 KB and more in blob files: values of 16 KB load a fifth faster, but a compaction
+//     would not free the space of deleted ones, which full disks rely on (reclaim.go).
+//   - Blocks of 4 KiB: a get that misses the cache is a twelfth cheaper, a scan two fifths dearer.
 //   - A reserve file from the first day: while there is space, the limits on free space have
 //     the same effect and need none (reserve.go).
 package store

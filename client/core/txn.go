@@ -128,7 +128,7 @@ func (c *Core) CancelCommit(now time.Duration, t *Commit) {
 }
 
 // call starts a request of the transaction, whose answer it waits for.
-func (m *commit) call(r kv.Request, deadline time.Duration, done func(*kv.Response)) {
+func (m *commit) call(r kv.Request, deadline time.Duration, done func(*kv.Response)) *Call {
 	call := &Call{Request: r, Deadline: deadline}
 	m.calls[call] = struct{}{}
 	call.Done = func(r *kv.Response) {
@@ -136,6 +136,7 @@ func (m *commit) call(r kv.Request, deadline time.Duration, done func(*kv.Respon
 		done(r)
 	}
 	m.core.Start(m.core.now, call)
+	return call
 }
 
 func (m *commit) end(r *kv.Response) {
@@ -151,7 +152,15 @@ func (m *commit) atomic() {
 		Verb: kv.VerbAtomic, Ops: m.Writes, Checks: m.Reads, ExpectedVersion: m.Since,
 		Ticket: m.Ticket,
 	}
-	m.call(r, m.Deadline, func(r *kv.Response) {
+	var batch *Call
+	batch = m.call(r, m.Deadline, func(r *kv.Response) {
+		if r.Code == kv.CodeUnknownOutcome { // so it was sent, and batch is set
+			if l := &batch.op.page; l.held != nil && l.held.Code == kv.CodeCrossRange {
+				m.id = l.req.Identity
+				m.ask(r)
+				return
+			}
+		}
 		if r.Code == kv.CodeCrossRange {
 			m.distrust(0, len(m.Writes))
 			m.begin()
@@ -306,7 +315,8 @@ func (m *commit) commitLast(p *part) {
 	})
 }
 
-// ask finds out what became of a batch that may have committed: if it has not, it never will.
+// ask finds out what became of a batch that may have committed. If one of VerbCommit has not, it
+// never will.
 func (m *commit) ask(r *kv.Response) {
 	lost := *r
 	if m.Deadline != 0 && m.core.now >= m.Deadline {
@@ -322,6 +332,8 @@ func (m *commit) ask(r *kv.Response) {
 		case r.Found:
 			m.end(&kv.Response{Timestamp: r.Timestamp})
 			m.resolve(r.Timestamp)
+		case len(m.parts) == 0: // no record stops an atomic batch that comes late, after a merge
+			m.end(&lost)
 		default:
 			m.giveBack(&kv.Response{Code: kv.CodeLocked, Message: "an attempt to commit was lost"})
 		}

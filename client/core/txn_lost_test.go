@@ -15,7 +15,7 @@ func TestALostBatchAsksAgainWhileOthersAreFirst(t *testing.T) {
 	var got []*kv.Response
 	s.core.Commit(s.now, &Commit{
 		Since: 400, Writes: []kv.Op{{Key: []byte("\x20k"), Expect: kv.ExpectUnchanged, ExpectedVersion: 400}},
-		Done: func(r *kv.Response) { got = append(got, r) },
+		Ticket: 7, Done: func(r *kv.Response) { got = append(got, r) },
 	})
 	s.core.Lost(s.now, 1)
 	s.sent = s.sent[1:]
@@ -32,6 +32,9 @@ func TestALostBatchAsksAgainWhileOthersAreFirst(t *testing.T) {
 	for len(s.sent) == 0 {
 		s.now += 10 * time.Millisecond
 		s.core.Tick(s.now)
+	}
+	if s.sent[0].Ticket != 0 {
+		t.Error("it goes on with the ticket of a place that it has lost, and never has its turn")
 	}
 	s.answer(time.Millisecond, kv.Response{Timestamp: 900})
 	if len(got) != 1 || got[0].Code != kv.CodeOK {
@@ -95,6 +98,32 @@ func TestATransactionThatIsRefusedAfterALostAttemptEnds(t *testing.T) {
 		}
 		if len(got) != 1 || got[0] != c.want {
 			t.Errorf("%s: it ends with %v, want %v", name, got, c.want)
+		}
+	}
+}
+
+// After a split the batch cannot be sent again, but its first key shows whether it has applied.
+func TestALostBatchWhoseRangeHasSplitIsLookedFor(t *testing.T) {
+	t.Parallel()
+	for found, want := range map[bool]kv.Code{true: kv.CodeOK, false: kv.CodeUnknownOutcome} {
+		s := newWindowStory(t)
+		var got []kv.Code
+		s.core.Commit(s.now, &Commit{
+			Writes: []kv.Op{{Key: key("a")}, {Key: key("z")}},
+			Done:   func(r *kv.Response) { got = append(got, r.Code) },
+		})
+		id := s.sent[0].Identity
+		s.core.Lost(s.now, 1)
+		for s.sent = s.sent[1:]; len(s.sent) == 0; s.now += 10 * time.Millisecond {
+			s.core.Tick(s.now)
+		}
+		s.answer(time.Millisecond, kv.Response{Code: kv.CodeCrossRange})
+		if len(s.sent) != 1 || s.sent[0].Verb != kv.VerbDecide || s.sent[0].Identity != id {
+			t.Fatalf("it ends with %v, and sends %+v", got, s.sent)
+		}
+		s.answer(time.Millisecond, kv.Response{Timestamp: 900, Found: found})
+		if len(got) != 1 || got[0] != want {
+			t.Errorf("found: %v, it ends with %v", found, got)
 		}
 	}
 }

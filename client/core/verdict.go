@@ -51,11 +51,12 @@ func (c *Core) answered(now time.Duration, l *leg, from ids.NodeID, r *kv.Respon
 		c.led(now, l, from)
 		c.yield(now, l, r, current)
 	case kv.CodeLocked:
-		// The batch that commits locks is refused for good once a node has taken them for
-		// abandoned. Its transaction asks the anchor instead (commit.ask).
-		if !settled(l, r) && len(l.req.Others) == 0 {
+		// After other verbs than a batch the transaction can go on without knowing: see commit.ask.
+		if !settled(l, r) && l.req.Verb == kv.VerbAtomic {
 			// An earlier attempt may have applied. When the other transaction has ended, this one
-			// finds that out, or applies, or its comparisons have failed for good.
+			// finds that out, or applies, or its comparisons have failed for good. It waits in
+			// order: with a ticket it would be refused as long as anybody stands in line.
+			l.req.Ticket = 0
 			l.note(from, orElse(r.Message, "another transaction is first"))
 			c.led(now, l, from)
 			c.yield(now, l, r, current)

@@ -105,9 +105,6 @@ func BenchmarkIdleKeyspaces(b *testing.B) {
 	began := time.Now()
 	each(b, n, 32, func(i int) error { return put(i * 7919 % n) })
 	fmt.Printf("%d keyspaces made in %.0f s\n", n, time.Since(began).Seconds())
-	if r := c.run("", "flotilla-loadtest", "spread", "--endpoints", c.nodes[0].listen); r.code != 0 {
-		b.Fatal(r.stderr)
-	}
 	time.Sleep(rest)
 	before, _ := c.used()
 	time.Sleep(rest)

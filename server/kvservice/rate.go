@@ -2,10 +2,12 @@ package kvservice
 
 import (
 	"fmt"
+	"strings"
 	"sync"
 	"time"
 
 	"golang.org/x/time/rate"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -13,6 +15,17 @@ import (
 // rateWindow is for how long a user can save up his rate, and how long he waits after a refusal: so
 // he loses nothing by waiting.
 const rateWindow = 50 * time.Millisecond
+
+// NodeAgent is the user agent of nodes as clients of their cluster. They end what others have left
+// behind, and pass requests of etcd's API on: no rate applies to that.
+const NodeAgent = "flotilla-node"
+
+// isNode says whether a stream is of a node. A user cannot claim that; where there are none,
+// everybody may do everything.
+func (c *stream) isNode() bool {
+	agent := metadata.ValueFromIncomingContext(c.ctx, "user-agent")
+	return c.caller == nil && len(agent) == 1 && strings.HasPrefix(agent[0], NodeAgent+" ")
+}
 
 // rates limit the requests a second of each user. Nodes whose processors are full answer everybody
 // late, in whichever order they serve; only a limit for the busy leaves time for the quiet.
@@ -66,10 +79,9 @@ func (r *rates) newAllowance() *allowance {
 }
 
 // refuse counts a request, and returns the refusal of one that exceeds the rate. Not counted is
-// what others wait for, and what nodes pass on for clients of etcd.
+// what others wait for.
 func (a *allowance) refuse(req *kv.Request, now time.Time) *kv.Response {
-	if a == nil || req.Urgent() || req.Verb == kv.VerbRun || req.Verb == kv.VerbAsk ||
-		a.bucket.AllowN(now, 1) {
+	if a == nil || req.Urgent() || a.bucket.AllowN(now, 1) {
 		return nil
 	}
 	return &a.refusal

@@ -166,9 +166,11 @@ func (k *Service) serve(s grpc.ServerStream) error {
 		k: k, s: s, ctx: ctx, caller: k.cfg.Caller(ctx),
 		answer: signal.New(), room: signal.New(),
 	}
-	var done func()
-	c.rate, done = k.rates.open(c.caller.Name())
-	defer done()
+	if !c.isNode() {
+		var done func()
+		c.rate, done = k.rates.open(c.caller.Name())
+		defer done()
+	}
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer cancel()
