@@ -28,6 +28,12 @@ const (
 	// getBuffer is how many accesses the library collects before it counts them. If they
 	// come faster than it can count, it skips some.
 	getBuffer = 64
+	// A full cache considers one new row in 1<<offerBits. To weigh a row against those that it has
+	// costs a fifth of a read from the engine, and when reads spread over much more than fits,
+	// nearly all of that is in vain. A hot row comes again soon.
+	offerBits = 3
+	// odd spreads consecutive numbers over all bits, without a short period.
+	odd = 0x9e3779b97f4a7c15
 )
 
 // Stamp describes the state in which a row was read. Two stamps are equal only if nothing
@@ -69,6 +75,9 @@ type Cache struct {
 
 	hits, misses, stale, ahead atomic.Uint64
 
+	full   atomic.Bool   // it stays so, since rows go only to make room
+	offers atomic.Uint64 // of rows since then
+
 	// closing serialises Set and Close: the library panics if they overlap.
 	closing sync.RWMutex
 	closed  bool
@@ -79,23 +88,25 @@ type Cache struct {
 func New(size int64) (*Cache, error) {
 	size = max(size, MinBytes)
 	counters := size / counterCost
+	c := &Cache{most: int(size / maxRowPart)}
 	rows, err := ristretto.NewCache(&ristretto.Config[uint64, *entry]{
 		NumCounters:        counters,
 		MaxCost:            size - 3*counters,
 		BufferItems:        getBuffer,
 		IgnoreInternalCost: true, // rowOverhead includes it
+		OnEvict:            func(*ristretto.Item[*entry]) { c.full.Store(true) },
 		KeyToHash:          func(hash uint64) (uint64, uint64) { return hash, 0 },
 	})
 	if err != nil {
 		return nil, fmt.Errorf("make row cache of %d bytes: %w", size, err)
 	}
-	return &Cache{rows: rows, most: int(size / maxRowPart)}, nil
+	c.rows = rows
+	return c, nil
 }
 
 // Hash is the hash under which a key of a range is stored. Other tables may use it as well:
 // all its bits depend on both arguments.
 func Hash(id ids.RangeID, key []byte) uint64 {
-	const odd = 0x9e3779b97f4a7c15 // spreads small ids over all bits
 	h := xxhash.Sum64(key) ^ uint64(id)*odd
 	return h ^ h>>32
 }
@@ -128,6 +139,12 @@ func (c *Cache) Get(
 func (c *Cache) Put(hash uint64, id ids.RangeID, key []byte, s Stamp, r Row) {
 	if c == nil || len(key)+len(r.Value)+rowOverhead > c.most {
 		return
+	}
+	if c.full.Load() && c.offers.Add(1)*odd>>(64-offerBits) != 0 {
+		// GetTTL does not count as an access. A row that is there is replaced in any case.
+		if _, there := c.rows.GetTTL(hash); !there {
+			return
+		}
 	}
 	e := &entry{id: id, key: bytes.Clone(key), stamp: s, row: r}
 	c.closing.RLock()

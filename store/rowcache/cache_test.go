@@ -166,3 +166,23 @@ func BenchmarkHit(b *testing.B) {
 		c.Get(Hash(testRange, k), testRange, k, Stamp{}, now)
 	}
 }
+
+func TestAFullCacheTakesHotRowsAndKeepsThemFresh(t *testing.T) {
+	t.Parallel()
+	c := newCache(t, MinBytes)
+	for i := 0; !c.full.Load(); i++ {
+		c.put(fmt.Sprint("cold ", i), 1, 5, "value")
+	}
+	for i := range 50 {
+		key := fmt.Sprint("hot ", i)
+		for reads := 0; c.get(key, 1, 9) != "old@5"; reads++ {
+			if reads > 1000 {
+				t.Fatalf("%s does not get in", key)
+			}
+			c.put(key, 1, 5, "old")
+		}
+		if c.put(key, 2, 6, "new"); c.get(key, 2, 9) != "new@6" {
+			t.Fatalf("%s is not replaced at the first try", key)
+		}
+	}
+}
