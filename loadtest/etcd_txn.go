@@ -56,8 +56,7 @@ func (e *Etcd) Transact(
 		for i, k := range keys {
 			request = compareRevision(request, k, pairs[i].revision)
 			if writes[i] != nil {
-				put := appendField(appendField(nil, putKey, k), putValue, writes[i])
-				puts = appendField(puts, txnSuccess, appendField(nil, operationPut, put))
+				puts = appendPut(puts, k, writes[i])
 			}
 		}
 		if puts == nil {
@@ -69,6 +68,22 @@ func (e *Etcd) Transact(
 		}
 		pairs = now
 	}
+}
+
+// PutAll writes the keys in one transaction.
+func (e *Etcd) PutAll(ctx context.Context, keys, values [][]byte) error {
+	var request []byte
+	for i, key := range keys {
+		request = appendPut(request, key, values[i])
+	}
+	_, err := e.call(ctx, etcdTxn, request)
+	return err
+}
+
+// appendPut appends a put to what a transaction does if its comparisons hold.
+func appendPut(dst, key, value []byte) []byte {
+	put := appendField(appendField(nil, putKey, key), putValue, value)
+	return appendField(dst, txnSuccess, appendField(nil, operationPut, put))
 }
 
 func appendNumber(dst []byte, number protowire.Number, x uint64) []byte {

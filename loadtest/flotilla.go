@@ -65,6 +65,20 @@ func (f *Flotilla) Put(ctx context.Context, key, value []byte) error {
 	return err
 }
 
+// PutAll writes the keys in one batch.
+func (f *Flotilla) PutAll(ctx context.Context, keys, values [][]byte) error {
+	ops := make([]client.Op, len(keys))
+	for i, key := range keys {
+		ops[i] = client.PutOp(key, values[i])
+	}
+	for _, r := range f.client().Batch(ctx, ops) {
+		if r.Err != nil {
+			return r.Err
+		}
+	}
+	return nil
+}
+
 // ReadModifyWrite reads a key, then writes it.
 func (f *Flotilla) ReadModifyWrite(ctx context.Context, key, value []byte) (bool, error) {
 	found, err := f.Get(ctx, key)

@@ -106,10 +106,22 @@ const (
 // append appends the key of a record: hashed, neighbours by index lie apart
 // and inserts spread over all ranges; ordered, they lie side by side.
 func (k keyspace) append(dst []byte, index uint64) []byte {
+	return k.appendNumbered(dst, k.number(index))
+}
+
+// number returns the number in the key of a record. Keys are in the order of their numbers.
+func (k keyspace) number(index uint64) uint64 {
 	if k.ordered {
-		return appendPadded(append(dst, k.prefix...), index, 10, orderedDigits)
+		return index
 	}
-	return appendPadded(append(dst, k.prefix...), mix(index), 16, hashedDigits)
+	return mix(index)
+}
+
+func (k keyspace) appendNumbered(dst []byte, number uint64) []byte {
+	if k.ordered {
+		return appendPadded(append(dst, k.prefix...), number, 10, orderedDigits)
+	}
+	return appendPadded(append(dst, k.prefix...), number, 16, hashedDigits)
 }
 
 // makes reports whether a key may be that of a record.

@@ -36,6 +36,7 @@ type run struct {
 	recorders []*recorder
 	inserts   *inserts
 	gaps      *gaps
+	bulk      *bulk        // nil: no bulk load
 	bank      *bank        // nil: another workload
 	watchers  *watchers    // nil: another workload
 	done      atomic.Int64 // successes, warm-up included
@@ -83,19 +84,28 @@ func Run(ctx context.Context, c Config, s Store, out Reporter) (*Result, error) 
 func Load(
 	ctx context.Context, c Config, from uint64, s Store, out Reporter,
 ) (*Result, uint64, error) {
-	c.Workload, c.Distribution = loading(), Uniform
-	c.Duration, c.Warmup = 0, 0
 	if from >= c.Records {
 		return nil, 0, fmt.Errorf("load: --from %d leaves none of %d records", from, c.Records)
 	}
-	c.Operations = int64(c.Records - from)
+	r, err := newLoad(c, s, from, c.Records)
+	if err != nil {
+		return nil, 0, err
+	}
+	result, err := r.execute(ctx, out)
+	return result, r.inserts.contiguous(), err
+}
+
+// newLoad returns a run of the inserts with the numbers [from, to).
+func newLoad(c Config, s Store, from, to uint64) (*run, error) {
+	c.Workload, c.Distribution = loading(), Uniform
+	c.Duration, c.Warmup = 0, 0
+	c.Operations = int64(to - from)
 	if err := c.Validate(); err != nil {
-		return nil, 0, fmt.Errorf("load: %w", err)
+		return nil, fmt.Errorf("load: %w", err)
 	}
 	r := newRun(c, s)
 	r.inserts, r.load = newInserts(from), true
-	result, err := r.execute(ctx, out)
-	return result, r.inserts.contiguous(), err
+	return r, nil
 }
 
 func newRun(c Config, s Store) *run {
@@ -206,6 +216,7 @@ type worker struct {
 	*run
 	random  *rand.Rand
 	records chooser
+	index   uint64 // of the present operation's record, or batch
 	key     []byte
 	value   []byte
 	to      *recorder
@@ -258,13 +269,12 @@ func growStack() {
 // operate runs one operation, records its outcome, and returns when it ended.
 func (w *worker) operate(ctx context.Context, intended time.Duration) (now time.Duration) {
 	o := outcome{operation: w.draw(), intended: intended, warm: intended < w.config.Warmup}
-	var index uint64
 	if o.operation == Insert {
-		index = w.inserts.take()
+		w.index = w.inserts.take()
 	} else {
-		index = w.records.next(w.random)
+		w.index = w.records.next(w.random)
 	}
-	w.key = w.config.keys().append(w.key[:0], index)
+	w.key = w.config.keys().append(w.key[:0], w.index)
 	now = intended
 	if w.pace.interval > 0 {
 		now = w.pace.now() // it may be late
@@ -289,7 +299,7 @@ func (w *worker) operate(ctx context.Context, intended time.Duration) (now time.
 		now = w.pace.now()
 	}
 	if o.operation == Insert && (o.errorKind == "" || !w.load) {
-		w.inserts.finished(index)
+		w.inserts.finished(w.index)
 	}
 	w.to.add(o)
 	return now
@@ -322,6 +332,9 @@ func (w *worker) attempt(ctx context.Context, now time.Duration, o *outcome) (er
 	default:
 		if w.watchers != nil {
 			return w.publish(ctx, o)
+		}
+		if w.bulk != nil {
+			return w.putBatch(ctx)
 		}
 		fillValue(w.random, w.value, w.config.Compressible)
 		err = w.store.Put(ctx, w.key, w.value)

@@ -105,6 +105,9 @@ func loadCommand(f *flags) *cobra.Command {
 			if err := f.complete(c.Flags()); err != nil {
 				return err
 			}
+			if f.bulk && f.from > 0 {
+				return usageError{errors.New("--from resumes a load without --bulk: give one of them")}
+			}
 			// The number of records determines the work; the other flags have the same
 			// meaning as for a workload.
 			config := f.config(loadtest.Workload{Distribution: loadtest.Uniform}, c.Flags())
@@ -113,6 +116,13 @@ func loadCommand(f *flags) *cobra.Command {
 			}
 			s, err := open(c.Context(), f)
 			if err != nil {
+				return err
+			}
+			if f.bulk {
+				_, whole, err := loadtest.LoadBulk(c.Context(), config, s, reporter(f))
+				if err = errors.Join(err, s.Close()); err == nil && !whole {
+					err = errors.New("load: interrupted; a load with --bulk has to begin again")
+				}
 				return err
 			}
 			result, next, err := loadtest.Load(c.Context(), config, f.from, s, reporter(f))
@@ -127,6 +137,8 @@ func loadCommand(f *flags) *cobra.Command {
 		},
 	}
 	c.Flags().Uint64Var(&f.from, "from", 0, "the first record, to resume an interrupted load")
+	c.Flags().BoolVar(&f.bulk, "bulk", false,
+		"write in the order of the keys, up to 100 records in an operation: several times as fast")
 	return c
 }
 

@@ -34,6 +34,7 @@ type flags struct {
 	rate         float64
 	records      uint64
 	from         uint64
+	bulk         bool
 	valueSize    int
 	compressible float64
 	certs, user  string
