@@ -75,6 +75,7 @@ type Config struct {
 	InboxBytes      int64 // node-wide, raft messages in and tasks
 	TruncateEntries int   // truncate when at least this many entries may go, default 64
 	MaxLogBytes     int64 // per group; beyond it followers that are behind need a snapshot
+	Crowd           int   // busy groups of a shard from which followers may lag more (coast.go), default 32
 	SnapshotsOut    int   // snapshots being sent at once by this node, default 2
 }
 
@@ -93,6 +94,7 @@ func (c Config) withDefaults() (Config, error) {
 	orDefault(&c.InboxBytes, defaultInboxBytes)
 	orDefault(&c.TruncateEntries, defaultTruncateEntries)
 	orDefault(&c.MaxLogBytes, defaultMaxLogBytes)
+	orDefault(&c.Crowd, defaultCrowd)
 	orDefault(&c.SnapshotsOut, defaultSnapshotsOut)
 	if c.Logger == nil {
 		c.Logger = slog.Default()

@@ -44,6 +44,7 @@ type cluster struct {
 	snapshots []func()
 	dead      map[ids.ReplicaID]bool        // gone for ever, known to all nodes
 	gone      map[ids.RangeID]ids.ReplicaID // replicas below are gone, known to all nodes
+	plain     func([]byte) bool             // GroupConfig.Plain
 	seals     func([]byte) bool             // GroupConfig.Seals
 }
 
@@ -248,6 +249,7 @@ func (n *node) addGroup(gc GroupConfig) *machine {
 		n.onAdd(m)
 	}
 	gc.Machine, gc.Born, gc.Seals = m, func(g *Group) { m.g = g }, n.c.seals
+	gc.Plain = n.c.plain
 	g, err := n.host.AddGroup(gc)
 	if err != nil {
 		n.c.t.Fatal(err)

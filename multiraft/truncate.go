@@ -59,10 +59,7 @@ func (g *Group) stageTruncation(b *store.Batch, applied ids.Index) {
 		g.cut.safe = max(g.cut.safe, g.safeIndex())
 		g.cut.next = applied + ids.Index(max(1, cfg.TruncateEntries/2))
 	}
-	to := min(g.cut.safe, applied)
-	for _, sn := range g.sending {
-		to = min(to, sn.index)
-	}
+	to := g.spent(applied)
 	step := uint64(cfg.TruncateEntries)
 	if size > cfg.MaxLogBytes/earlyCutShare {
 		step = 1
@@ -77,11 +74,57 @@ func (g *Group) stageTruncation(b *store.Batch, applied ids.Index) {
 	if uint64(to)+1 < first+step {
 		return
 	}
+	g.truncate(b, to)
+}
+
+// spent returns the index up to which no replica needs the log.
+func (g *Group) spent(applied ids.Index) ids.Index {
+	to := min(g.cut.safe, applied)
+	for _, sn := range g.sending {
+		to = min(to, sn.index)
+	}
+	return to
+}
+
+func (g *Group) truncate(b *store.Batch, to ids.Index) {
 	if err := g.log.Truncate(b, to); err != nil {
 		g.halt("truncate", fmt.Errorf("cut log at %d: %w", to, err))
 		return
 	}
 	g.shard.metrics.truncations.Add(1)
+}
+
+// renewLog frees old segments of the journal from this log, and says whether it had entries there.
+// What no replica needs is truncated, however little that is; the rest is written again. A log that
+// a snapshot is replacing stays as it is.
+func (g *Group) renewLog() bool {
+	if g.log == nil || g.detached || g.incoming != nil && g.incoming.running || !g.log.HasOld() {
+		return false
+	}
+	commit := func(stage func(*store.Batch)) {
+		b := g.host.cfg.Store.NewBatch()
+		defer b.Close()
+		stage(b)
+		if err := g.host.cfg.Store.CommitNoSync(b); err != nil {
+			g.host.fail(fmt.Errorf("renew log: %w", err))
+		}
+	}
+	first, _ := g.log.FirstIndex()
+	if to := g.spent(g.applied); g.live() && !g.stopped.Load() && uint64(to) >= first {
+		commit(func(b *store.Batch) { g.truncate(b, to) })
+	}
+	for left := true; left && g.host.failure.Load() == nil; {
+		commit(func(b *store.Batch) {
+			var err error
+			if left, err = g.log.Renew(b); err != nil {
+				b.Reset()
+				if g.live() {
+					g.halt("renew log", err)
+				}
+			}
+		})
+	}
+	return true
 }
 
 // logLimit returns how long the log may become for followers that are behind. The snapshot of a

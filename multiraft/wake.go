@@ -58,6 +58,7 @@ func (s *shard) tick() {
 	s.now++
 	s.logger.budget = maxWarningsPerTick
 	s.unborn.expire(s.now)
+	s.crowded = len(s.active)+len(s.backlogs) >= s.host.cfg.Crowd
 	list := s.active
 	s.active = s.spareActive[:0]
 	s.metrics.ticks.Add(uint64(len(list)))
@@ -94,8 +95,11 @@ func (g *Group) tick() bool {
 }
 
 func (g *Group) tickLeader() bool {
-	g.SendDelayed()
 	st := g.rn.BasicStatus()
+	if g.coasts(st.LeadTransferee != 0) {
+		return true
+	}
+	g.SendDelayed()
 	if g.settled(st.LeadTransferee != 0) {
 		return false
 	}
@@ -145,20 +149,24 @@ func (g *Group) reportActive() {
 	}
 }
 
-// settled says whether a leader may go to sleep: nothing is in progress, and there is
-// nothing to send to any replica that could receive it.
-func (g *Group) settled(transferring bool) bool {
-	last, _ := g.log.LastIndex()
+// undisturbed says whether a leader has nothing in progress but writes.
+func (g *Group) undisturbed(transferring bool) bool {
 	switch {
 	case g.host.cfg.Support == nil: // no notification would come when a follower returns
 		return false
 	case transferring || g.relinquished == g.status.Term || g.shard.now < g.stirred:
 		return false
-	case uint64(g.applied) != last || g.appliedTerm != uint64(g.status.Term):
-		return false
 	case len(g.conf.VotersOutgoing) > 0 || len(g.sending) > 0 || g.incoming != nil:
 		return false
-	case !g.reads.idle():
+	}
+	return g.appliedTerm == uint64(g.status.Term) && g.reads.idle()
+}
+
+// settled says whether a leader may go to sleep: nothing is in progress, and there is
+// nothing to send to any replica that could receive it.
+func (g *Group) settled(transferring bool) bool {
+	last, _ := g.log.LastIndex()
+	if !g.undisturbed(transferring) || uint64(g.applied) != last {
 		return false
 	}
 	for i := range g.peers {

@@ -1,7 +1,6 @@
 package multiraft
 
 import (
-	"fmt"
 	"slices"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
@@ -137,32 +136,6 @@ func (g *Group) handleNews(k newsKind, n ids.NodeID) bool {
 		return false
 	}
 	return true
-}
-
-// renewLog writes old entries again, and says whether there were any. A log that a snapshot is
-// replacing stays as it is.
-func (g *Group) renewLog() bool {
-	if g.log == nil || g.detached || g.incoming != nil && g.incoming.running {
-		return false
-	}
-	busy := false
-	for left := true; left; {
-		b := g.host.cfg.Store.NewBatch()
-		var err error
-		if left, err = g.log.Renew(b); err != nil {
-			b.Close()
-			if g.live() {
-				g.halt("renew log", err)
-			}
-			return true
-		}
-		busy = busy || !b.Empty()
-		if err := g.host.cfg.Store.CommitNoSync(b); err != nil {
-			g.host.fail(fmt.Errorf("renew log: %w", err))
-		}
-		b.Close()
-	}
-	return busy
 }
 
 func (g *Group) hasMemberOn(n ids.NodeID) bool {

@@ -105,8 +105,12 @@ func (x *logIndex) termAt(index uint64) uint64 {
 	if index == x.trunc.index {
 		return x.trunc.term
 	}
-	invariant.Check(index > x.trunc.index && index <= x.last(),
-		"term of entry %d of log (%d, %d]", index, x.trunc.index, x.last())
+	if index < x.trunc.index || index > x.last() { // Check would allocate its arguments
+		invariant.Failf("term of entry %d of log (%d, %d]", index, x.trunc.index, x.last())
+	}
+	if last := x.terms[len(x.terms)-1]; index >= last.index {
+		return last.term
+	}
 	return x.terms[x.runOf(index)].term
 }
 

@@ -2,6 +2,7 @@ package store
 
 import (
 	"fmt"
+	"slices"
 
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
@@ -124,6 +125,14 @@ func (g *GroupLog) Reset(
 
 // renewBytes is how much Renew writes at once.
 const renewBytes = 1 << 20
+
+// HasOld says whether the log has entries in old segments of the journal.
+func (g *GroupLog) HasOld() bool {
+	old := g.s.journal.old.Load()
+	return slices.ContainsFunc(g.places, func(p place) bool {
+		return p.Segment != 0 && p.Segment < old
+	})
+}
 
 // Renew stages the log's entries in old segments of the journal once more, so that these can be
 // deleted. left: there are more. A group that has halted may do this, too, while others read its
