@@ -2,6 +2,7 @@ package etcd
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -37,8 +38,15 @@ func (s *Server) MemberList(
 // Alarm implements pb.MaintenanceServer.
 func (s *Server) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.AlarmResponse, error) {
 	resp := &pb.AlarmResponse{}
+	unnamed := r.Action == pb.AlarmRequest_DEACTIVATE && r.Alarm == pb.AlarmType_NONE
+	if unnamed { // etcd disarms nothing then
+		r = &pb.AlarmRequest{}
+	}
 	if err := s.run(ctx, r, resp, kv.FlagDelete); err != nil {
 		return nil, err
+	}
+	if unnamed {
+		resp.Alarms = nil
 	}
 	s.header(resp.Header)
 	for _, a := range resp.Alarms {
@@ -47,6 +55,9 @@ func (s *Server) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.AlarmRespon
 	return resp, nil
 }
 
+// release is that of etcd whose API is served, as etcd names it for a cluster and its storage.
+func release() string { return version.Cluster(version.Version) + ".0" }
+
 // Status implements pb.MaintenanceServer.
 func (s *Server) Status(ctx context.Context, r *pb.StatusRequest) (*pb.StatusResponse, error) {
 	resp := &pb.StatusResponse{}
@@ -54,7 +65,11 @@ func (s *Server) Status(ctx context.Context, r *pb.StatusRequest) (*pb.StatusRes
 		return nil, err
 	}
 	s.header(resp.Header)
-	resp.Version, resp.StorageVersion = version.Version, version.MinClusterVersion
+	resp.Version, resp.StorageVersion = version.Version, release()
+	resp.DowngradeInfo = &pb.DowngradeInfo{}
+	for i, alarm := range resp.Errors {
+		resp.Errors[i] = fmt.Sprintf("memberID:%d alarm:%s", s.cfg.Self, alarm)
+	}
 	resp.RaftTerm, resp.RaftIndex = term, uint64(resp.Header.Revision)
 	resp.RaftAppliedIndex = resp.RaftIndex
 	resp.Leader = s.cfg.Self
@@ -74,8 +89,8 @@ const defragPatience = 10 * time.Second
 func (s *Server) Defragment(
 	ctx context.Context, _ *pb.DefragmentRequest,
 ) (*pb.DefragmentResponse, error) {
+	now := &pb.StatusResponse{}
 	for end := time.Now().Add(defragPatience); time.Now().Before(end); {
-		now := &pb.StatusResponse{}
 		if err := s.ask(ctx, &pb.StatusRequest{}, now, false); err != nil {
 			return nil, err
 		}
@@ -90,7 +105,7 @@ func (s *Server) Defragment(
 			return nil, lost(ctx, ctx.Err())
 		}
 	}
-	return &pb.DefragmentResponse{Header: s.header(nil)}, nil
+	return &pb.DefragmentResponse{Header: s.header(now.Header)}, nil
 }
 
 // HashKV implements pb.MaintenanceServer.
@@ -100,6 +115,9 @@ func (s *Server) HashKV(ctx context.Context, r *pb.HashKVRequest) (*pb.HashKVRes
 		return nil, err
 	}
 	s.header(resp.Header)
+	if resp.CompactRevision == 0 {
+		resp.CompactRevision = -1 // etcd's word for never
+	}
 	return resp, nil
 }
 

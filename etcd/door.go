@@ -9,6 +9,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
@@ -187,7 +188,10 @@ func (s *Server) Options() []grpc.ServerOption {
 func (s *Server) unary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler,
 ) (any, error) {
-	if _, begins := req.(*pb.AuthenticateRequest); !begins {
+	switch req.(type) {
+	case *pb.AuthenticateRequest:
+	case *healthpb.HealthCheckRequest: // it tells no more than that a connection is taken
+	default:
 		var err error
 		if ctx, _, err = s.admit(ctx, info.FullMethod, needs(req)); err != nil {
 			return nil, err

@@ -73,6 +73,11 @@ func (s *Server) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, er
 	if err := checkTxn(r, maxOps); err != nil {
 		return nil, err
 	}
+	for _, list := range [...][]*pb.RequestOp{r.Success, r.Failure} {
+		if _, err := writesOf(list); err != nil {
+			return nil, err
+		}
+	}
 	resp, flags := &pb.TxnResponse{}, uint8(0)
 	if frees(r) {
 		flags = kv.FlagDelete
@@ -133,7 +138,7 @@ func (s *Server) RangeStream(
 		return err
 	}
 	if !keyspace.Plain(r) {
-		return rpctypes.ErrGRPCInvalidSortOption
+		return s.streamSorted(r, stream)
 	}
 	r.Limit = max(r.Limit, 0)
 	count := int64(0)
@@ -145,6 +150,25 @@ func (s *Server) RangeStream(
 		}
 		return stream.Send(&pb.RangeStreamResponse{RangeResponse: out})
 	})
+}
+
+// streamSorted answers what cannot be sent in the order of the keys. Of that, etcd takes only a
+// target without an order.
+func (s *Server) streamSorted(
+	r *pb.RangeRequest, stream grpc.ServerStreamingServer[pb.RangeStreamResponse],
+) error {
+	byKey := r.SortTarget == pb.RangeRequest_KEY && r.SortOrder == pb.RangeRequest_ASCEND
+	switch {
+	case r.SortOrder != pb.RangeRequest_NONE && !byKey:
+		return status.Error(codes.Unimplemented, "RangeStream does not support custom sort orders")
+	case r.MinModRevision|r.MaxModRevision|r.MinCreateRevision|r.MaxCreateRevision != 0:
+		return status.Error(codes.Unimplemented, "RangeStream does not support revision filters")
+	}
+	all, err := s.Range(stream.Context(), r)
+	if err != nil {
+		return err
+	}
+	return stream.Send(&pb.RangeStreamResponse{RangeResponse: all})
 }
 
 // pages asks for a range, in as many parts as it needs, all as of one moment. The revision in the
@@ -243,9 +267,6 @@ func checkTxn(r *pb.TxnRequest, most int) error {
 			if err := checkOp(op, most-ops); err != nil {
 				return err
 			}
-		}
-		if _, err := writesOf(list); err != nil {
-			return err
 		}
 	}
 	return nil

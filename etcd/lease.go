@@ -67,11 +67,18 @@ func (s *Server) LeaseKeepAlive(
 		if err != nil {
 			return err
 		}
+		// The revision comes first, so that the lease is known to have lived at it.
+		now := &pb.StatusResponse{}
+		if err := s.ask(stream.Context(), &pb.StatusRequest{}, now, false); err != nil {
+			return err
+		}
 		granted, _, err := s.lives(stream.Context(), r.ID, true)
 		if err != nil {
 			return err
 		}
-		resp := &pb.LeaseKeepAliveResponse{Header: s.header(nil), ID: r.ID, TTL: max(granted, 0)}
+		resp := &pb.LeaseKeepAliveResponse{
+			Header: s.header(now.Header), ID: r.ID, TTL: max(granted, 0),
+		}
 		if err := stream.Send(resp); err != nil {
 			return err
 		}

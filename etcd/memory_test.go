@@ -57,6 +57,12 @@ func (m *memory) Do(ctx context.Context, r *kv.Request) (*kv.Response, error) {
 	if r.Timestamp != 0 {
 		rows.at = r.Timestamp
 	}
+	if r.Verb == kv.VerbKeepAlive { // no time passes here
+		if ttl, found := rows.Get(r.Key); found {
+			return &kv.Response{Value: ttl}, nil
+		}
+		return &kv.Response{Code: kv.CodeNotFound}, nil
+	}
 	if r.Verb == kv.VerbAsk {
 		answer, err := keyspace.Language{Counts: &m.counts}.Ask(r.Key, r.Value, rows)
 		return &kv.Response{Value: answer, Timestamp: rows.at}, err

@@ -19,6 +19,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/health"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
@@ -115,6 +117,11 @@ func (s *Server) Register(g *grpc.Server) {
 	pb.RegisterClusterServer(g, s)
 	pb.RegisterMaintenanceServer(g, s)
 	pb.RegisterAuthServer(g, s)
+	// For probes. Clients that watch the health take a server without that call for healthy, but
+	// would shun one that refuses them.
+	probes := healthpb.Health_ServiceDesc
+	probes.Streams = nil
+	g.RegisterService(&probes, health.NewServer())
 }
 
 // header completes the header of an answer, which has the revision.

@@ -67,7 +67,7 @@ func (s *Server) sendFile(
 		}
 		left -= int64(len(part))
 		err := stream.Send(&pb.SnapshotResponse{
-			Header: s.header(header), RemainingBytes: uint64(left), Blob: part,
+			Header: s.header(header), RemainingBytes: uint64(left), Blob: part, Version: release(),
 		})
 		if err != nil {
 			return err

@@ -56,6 +56,8 @@ type watcher struct {
 	prev       bool
 	fragments  bool
 	notify     bool
+	created    int64 // the revision at which it was asked for
+	first      int64 // the revision at which it begins
 	cancel     context.CancelFunc
 	wake       signal.Signal
 	from       int64 // the next revision that it has not got; its own goroutine's
@@ -153,28 +155,30 @@ func (ws *watches) create(r *pb.WatchCreateRequest) error {
 		return err
 	}
 	header := ws.s.header(now.Header)
-	if w.from <= 0 {
+	if w.from == 0 {
 		w.from = header.Revision + 1
 	}
+	w.created, w.first = header.Revision, w.from
 	ws.mu.Lock()
 	defer ws.mu.Unlock()
 	if ws.over {
 		cancel()
 		return nil
 	}
-	if w.id == 0 {
+	refused := ""
+	switch {
+	case w.first < 0:
+		refused = rpctypes.ErrCompacted.Error()
+	case len(w.end) > 0 && string(w.end) != "\x00" && bytes.Compare(w.key, w.end) >= 0:
+		refused = "mvcc: watcher range is empty"
+	case w.id == 0:
 		for ws.all[ws.next] != nil {
 			ws.next++
 		}
 		w.id = ws.next
 		ws.next++
-	}
-	refused := ""
-	switch {
 	case ws.all[w.id] != nil:
 		refused = "mvcc: duplicate watch ID provided on the WatchStream"
-	case len(w.end) > 0 && string(w.end) != "\x00" && bytes.Compare(w.key, w.end) >= 0:
-		refused = "mvcc: watcher range is empty"
 	}
 	if refused != "" {
 		cancel()
@@ -195,56 +199,9 @@ func (ws *watches) cancelled(id int64) error {
 		return nil
 	}
 	delete(ws.all, id)
+	h := ws.s.header(&pb.ResponseHeader{Revision: max(w.created, w.sent, w.complete())})
 	w.cancel()
-	return ws.stream.Send(&pb.WatchResponse{Header: ws.s.header(nil), WatchId: id, Canceled: true})
-}
-
-// progress answers when every watch of the stream has everything that its hub has.
-func (ws *watches) progress() error {
-	ws.mu.Lock()
-	defer ws.mu.Unlock()
-	ws.wanted = true
-	return ws.tell()
-}
-
-// tell sends the progress of all watches, if somebody wants it and none is behind. No change can be
-// sent meanwhile. REQUIRES: mu is held.
-func (ws *watches) tell() error {
-	revision, sent := int64(0), int64(0)
-	for _, w := range ws.all {
-		at := w.complete()
-		if at == 0 {
-			return nil
-		}
-		if revision == 0 || at < revision {
-			revision = at
-		}
-		sent = max(sent, w.sent)
-	}
-	// A client goes on after the revision that it hears, and must not hear an event again.
-	if !ws.wanted || revision == 0 || revision < sent {
-		return nil
-	}
-	ws.wanted = false
-	h := ws.s.header(nil)
-	h.Revision = revision
-	return ws.stream.Send(&pb.WatchResponse{Header: h, WatchId: noWatch})
-}
-
-// complete returns the revision up to which the watcher has sent everything; 0: it is behind.
-func (w *watcher) complete() int64 {
-	b := w.at()
-	if b == nil {
-		return 0
-	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.hub != b || w.lags || w.busy || len(w.queue) > 0 || b.ended {
-		return 0
-	}
-	return b.revision
+	return ws.stream.Send(&pb.WatchResponse{Header: h, WatchId: id, Canceled: true})
 }
 
 // at returns the hub that the watcher is at; nil: none yet.
@@ -258,6 +215,9 @@ func (w *watcher) at() *hub {
 func (w *watcher) offer(g *group) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	if g.revision+1 == w.first {
+		w.wake.Give() // progress may have waited for this
+	}
 	if w.lags || !slices.ContainsFunc(g.events, w.wants) {
 		return
 	}
@@ -392,7 +352,7 @@ func (w *watcher) fail(ctx context.Context, err error) {
 	}
 	var c *compacted
 	if errors.As(err, &c) {
-		resp.CompactRevision = c.revision
+		resp.CompactRevision, resp.CancelReason = c.revision, "" // etcd gives none
 	}
 	_ = ws.stream.Send(resp) // a stream that is broken ends by itself
 }
@@ -479,18 +439,4 @@ func (w *watcher) send(
 		events = events[n:]
 	}
 	return nil
-}
-
-// notifyProgress tells a client that wants to know it that nothing has changed for some time.
-func (w *watcher) notifyProgress() {
-	ws := w.of
-	ws.mu.Lock()
-	defer ws.mu.Unlock()
-	at := w.complete()
-	if !w.notify || at == 0 || at < w.sent || time.Since(w.lastAnswer) < ws.s.cfg.ProgressEvery {
-		return
-	}
-	h := ws.s.header(nil)
-	h.Revision = at
-	_ = ws.stream.Send(&pb.WatchResponse{Header: h, WatchId: w.id})
 }

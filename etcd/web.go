@@ -136,10 +136,14 @@ func (s *Server) newGateway() (*gateway, error) {
 	}
 	mux := http.NewServeMux()
 	mux.Handle("/v3/", s.known(api))
+	mux.HandleFunc("/v3beta/", func(w http.ResponseWriter, r *http.Request) { // of older clients
+		r = r.Clone(r.Context())
+		r.URL.Path, r.URL.RawPath = "/v3"+strings.TrimPrefix(r.URL.Path, "/v3beta"), ""
+		mux.ServeHTTP(w, r)
+	})
 	mux.HandleFunc("GET /version", func(w http.ResponseWriter, _ *http.Request) {
 		write(w, map[string]string{
-			"etcdserver": version.Version, "etcdcluster": version.Cluster(version.Version) + ".0",
-			"storage": version.Cluster(version.Version) + ".0",
+			"etcdserver": version.Version, "etcdcluster": release(), "storage": release(),
 		})
 	})
 	mux.HandleFunc("GET /health", s.health)

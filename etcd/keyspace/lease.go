@@ -100,6 +100,8 @@ func (Language) Kept(value []byte) hlc.Timestamp {
 
 func (x *txn) compact(r *pb.CompactionRequest) proto.Message {
 	switch {
+	case r.Revision == 0 && x.now.Compacted == 0: // nothing to do, and no fault with etcd
+		return &pb.CompactionResponse{Header: x.header()}
 	case r.Revision <= x.now.Compacted:
 		x.fail(faultCompacted)
 		return nil

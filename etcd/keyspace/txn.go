@@ -213,8 +213,14 @@ func branch(r *pb.TxnRequest, holds bool) []*pb.RequestOp {
 	return r.Failure
 }
 
+func puts(op *pb.RequestOp) bool { return op.GetRequestPut() != nil }
+
 func (x *txn) txn(r *pb.TxnRequest) proto.Message {
 	if x.chosen == nil {
+		if x.now.Full && slices.ContainsFunc(slices.Concat(r.Success, r.Failure), puts) {
+			x.fail(faultFull) // whatever the comparisons say, as with etcd
+			return nil
+		}
 		x.decide(r)
 	}
 	resp := &pb.TxnResponse{Succeeded: x.chosen[0]}
@@ -250,6 +256,11 @@ func (x *txn) txn(r *pb.TxnRequest) proto.Message {
 
 // read is a range within a transaction.
 func (x *txn) read(r *pb.RangeRequest) proto.Message {
+	// Only here does etcd compare a negative revision with that of its compaction, at first -1.
+	if r.Revision < 0 && r.Revision < cmp.Or(x.before.Compacted, -1) {
+		x.fail(faultCompacted)
+		return nil
+	}
 	var list []*mvccpb.KeyValue
 	if r.Revision > 0 && (x.changed || r.Revision != x.before.Revision) {
 		old, f := at(x.rows.Past(), x.head, x.before, r.Revision)
