@@ -100,6 +100,17 @@ test-process: ## real processes on loopback, killed and stopped
 test-kubernetes: build ## the storage tests that Kubernetes exports, against three nodes
 	cd tools/kubernetes && $(GO) vet ./... && $(GO) test -count=1 -timeout 10m ./...
 
+# The releases of etcdctl, and of the library for Node.js, that test-etcd-clients runs.
+ETCDCTL   := 3.5.37 3.6.18 3.7.4
+NPM_ETCD3 := 1.1.2
+
+.PHONY: test-etcd-clients
+test-etcd-clients: build ## etcdctl, libraries and Patroni against three nodes and against etcd
+	$(GO) build -modfile=peers.mod -trimpath -o $(BIN)/etcd go.etcd.io/etcd/server/v3
+	GO=$(GO) tools/etcdclients/fetch $(BIN) $(NPM_ETCD3) $(ETCDCTL)
+	$(GO) vet -tags clients ./tools/etcdclients
+	$(GO) test -count=1 -timeout 20m -tags clients -v ./tools/etcdclients
+
 .PHONY: process-quick
 process-quick: ## the quick ones of them
 	$(GO) test -count=1 -short -parallel $(PROCESSES) -timeout 10m ./internal/process

@@ -1,0 +1,34 @@
+//go:build clients
+
+package etcdclients
+
+import "testing"
+
+// refused begins what Flotilla says to what it does in another way.
+const refused = "etcdserver: not capable: "
+
+func TestEtcdctl(t *testing.T) {
+	for _, version := range []string{"3.5", "3.6", "3.7"} {
+		t.Run(version, func(t *testing.T) {
+			etcdctl := built(t, "etcdctl-"+version)
+			need(t, "make test-etcd-clients", etcdctl, "version")
+			compare(t, map[string]string{"refused ": refused}, func(endpoint string) string {
+				return script(t, nil, "bash", "etcdctl.sh", etcdctl, endpoint)
+			})
+		})
+	}
+}
+
+// python is the one that sees Debian's packages.
+const python = "/usr/bin/python3"
+
+func TestPython(t *testing.T) {
+	need(t, "apt-get install python3-etcd3", python, "-c", "import etcd3; print(etcd3.__version__)")
+	compare(t, nil, func(endpoint string) string { return script(t, nil, python, "client.py", endpoint) })
+}
+
+func TestNode(t *testing.T) {
+	need(t, "apt-get install nodejs npm", "node", "--version")
+	env := []string{"NODE_PATH=" + built(t, "node_modules/etcd3") + "/.."}
+	compare(t, nil, func(endpoint string) string { return script(t, env, "node", "client.js", endpoint) })
+}
