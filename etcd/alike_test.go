@@ -245,12 +245,14 @@ func TestProbesAndOlderClientsFindWhatEtcdServes(t *testing.T) {
 	t.Parallel()
 	s, closed := serve(t, newMemory()), serve(t, newMemory())
 	closed.cfg.Callers = nobody{}
-	for _, s := range []*Server{s, closed} {
-		c := healthpb.NewHealthClient(connect(t, s))
-		r := must(c.Check(t.Context(), &healthpb.HealthCheckRequest{}))(t)
-		if r.Status != healthpb.HealthCheckResponse_SERVING {
-			t.Errorf("the health is %v", r)
-		}
+	probe := &healthpb.HealthCheckRequest{}
+	r := must(healthpb.NewHealthClient(connect(t, s)).Check(t.Context(), probe))(t)
+	if r.Status != healthpb.HealthCheckResponse_SERVING {
+		t.Errorf("the health is %v", r)
+	}
+	_, err := healthpb.NewHealthClient(connect(t, closed)).Check(t.Context(), probe)
+	if err == nil {
+		t.Error("who is no user is answered")
 	}
 	g, err := s.newGateway()
 	if err != nil {

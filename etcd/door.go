@@ -190,7 +190,10 @@ func (s *Server) unary(
 ) (any, error) {
 	switch req.(type) {
 	case *pb.AuthenticateRequest:
-	case *healthpb.HealthCheckRequest: // it tells no more than that a connection is taken
+	case *healthpb.HealthCheckRequest: // for every user, as /health is
+		if _, err := s.caller(ctx); err != nil {
+			return nil, err
+		}
 	default:
 		var err error
 		if ctx, _, err = s.admit(ctx, info.FullMethod, needs(req)); err != nil {

@@ -195,7 +195,7 @@ func TestBenchmarksRefuseWhatTheyCannotRunBeforeTheyStart(t *testing.T) {
 	for _, setting := range []string{
 		"DURATION=10", "DURATION=0s", "CLIENTS=1 many", "CLIENTS= ", "LOADS=puts", "RANGES=1 48", "RANGES=0",
 		"TURNS=-1", "RECORDS=1e5", "BASE_PORT=80", "BASE_PORT=65500",
-		"PROTOCOL=http",
+		"PROTOCOL=http", "STORES=redis",
 	} {
 		for _, script := range []string{"bench-peers", "bench-cluster"} {
 			cmd := b.command(script, setting)
