@@ -6,3 +6,6 @@ func (s *Session) ForgetKeys() {
 	defer s.mu.Unlock()
 	clear(s.keys)
 }
+
+// Outlive gives a transaction an instant of which nothing is kept, as if its function were slow.
+func (tx *Tx) Outlive() { tx.fix(1) }

@@ -46,7 +46,8 @@ const (
 // ErrUnknownOutcome that the answer was lost.
 //
 // Others wait for 5 s at most for a transaction that has lost to them. A function that keeps
-// taking longer, and keeps losing, ends with ErrUnavailable.
+// taking longer, and keeps losing, ends with ErrUnavailable. So does one that keeps running for
+// longer than old versions are kept.
 func (c *Client) Txn(ctx context.Context, f func(tx *Tx) error) error {
 	queue := line{c: c}
 	defer queue.leave()
@@ -76,7 +77,8 @@ func (c *Client) try(
 	function := time.Since(began)
 	if tx.collected.Load() && t != nil {
 		queue.lost(t, function, function)
-		return true, nil
+		err := queue.outlived(function)
+		return err == nil, err
 	}
 	if t == nil {
 		return false, tx.fault

@@ -23,6 +23,7 @@ type line struct {
 	losses   int
 	ran      time.Duration // for how long
 	overruns int           // the last runs whose function took longer than a turn
+	outlives int           // the runs that came to read when their instant was collected
 	ticket   uint64
 	places   [][]byte // a key of each range in which it stands
 }
@@ -34,7 +35,8 @@ const (
 	// fewPlaces are waited for at once: who stood at one of them would lose the others to those who
 	// stand there.
 	fewPlaces = 16
-	// maxOverruns is how many turns in a row a transaction may let pass.
+	// maxOverruns is how many turns in a row a transaction may let pass, and how often it may
+	// outlive its instant.
 	maxOverruns = 3
 )
 
@@ -54,6 +56,18 @@ func (l *line) hopeless() error {
 		"others were first %d times, and nothing is written: they wait for %v at most, and it takes "+
 			"%v. Do the slow work before the transaction, or under a lock",
 		l.losses, kv.MaxTurn, l.ran.Round(time.Millisecond))}
+}
+
+// outlived notes that a function has outlived its instant, and returns an error if it is likely to
+// do so every time.
+func (l *line) outlived(function time.Duration) error {
+	if l.outlives++; l.outlives < maxOverruns {
+		return nil
+	}
+	return &Error{Verb: txnVerb, Kind: ErrUnavailable, Detail: fmt.Sprintf(
+		"%d times it ran for longer than old versions are kept (--gc-window), last for %v, and "+
+			"nothing is written. Do the slow work before the transaction",
+		l.outlives, function.Round(time.Millisecond))}
 }
 
 // lost notes what a run has lost, and how long it took: its function, and all of it.

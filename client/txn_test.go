@@ -5,6 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -165,5 +168,57 @@ func TestAGetAfterAPutOfIfHasItsVersion(t *testing.T) {
 	got, err := c.If().Then(client.GetOp(k), client.PutOp(k, nil), client.GetOp(k)).Run(ctx)
 	if err != nil || got.Results[0].Version != 0 || got.Results[2].Version != got.Version {
 		t.Errorf("%+v: %v", got, err)
+	}
+}
+
+func TestAFunctionThatAlwaysOutlivesItsInstantEnds(t *testing.T) {
+	t.Parallel()
+	ctx, c, done := example()
+	defer done()
+	runs := 0
+	err := c.Txn(ctx, func(tx *client.Tx) error {
+		if runs++; runs < 10 {
+			tx.Outlive()
+		}
+		_, _ = tx.Get([]byte("k")) // it must not commit, even if it overlooks the error
+		tx.Put([]byte("k"), nil)
+		return nil
+	})
+	if !errors.Is(err, client.ErrUnavailable) || !strings.Contains(err.Error(), "--gc-window") {
+		t.Errorf("after %d runs: %v", runs, err)
+	}
+}
+
+// The stream breaks before or after the batch has applied, and its range splits before it is sent
+// again.
+func TestACommitThatIsLostWhileItsRangeSplitsAppliesOnce(t *testing.T) {
+	t.Parallel()
+	for lost, want := range map[clienttest.Fate]int{clienttest.CutBefore: 2, clienttest.CutAfter: 1} {
+		s := clienttest.Start(t, 1)
+		var sent, split atomic.Bool
+		var splitter sync.WaitGroup
+		s.Fates(func(_ int, r *kv.Request) clienttest.Fate {
+			switch {
+			case r.Verb != kv.VerbAtomic || split.Load():
+				return clienttest.Serve
+			case sent.Swap(true):
+				return clienttest.Refuse
+			}
+			splitter.Go(func() {
+				s.Split("m")
+				split.Store(true)
+			})
+			return lost
+		})
+		runs := 0
+		err := open(t, s).Txn(t.Context(), func(tx *client.Tx) error {
+			runs++
+			tx.Put([]byte("a"), nil)
+			tx.Put([]byte("z"), nil)
+			return nil
+		})
+		if splitter.Wait(); err != nil || runs != want {
+			t.Errorf("%d runs, want %d: %v", runs, want, err)
+		}
 	}
 }

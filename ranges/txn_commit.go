@@ -61,8 +61,9 @@ func (w *write) enterCommit() {
 
 // decided returns the answer if there is a word about the transaction already: of an earlier
 // attempt, or of a node that took it for abandoned, perhaps while this one waited for its latches.
+// An atomic batch may have one, too: its client has asked what became of it.
 func (w *write) decided() *kv.Response {
-	if w.commit == nil && w.locks == nil {
+	if w.commit == nil && w.locks == nil && w.req.Verb != kv.VerbAtomic {
 		return nil
 	}
 	switch o := w.r.txns.records[txnOf(w.req.Identity)]; {

@@ -6,6 +6,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges/latch"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
@@ -26,8 +27,8 @@ import (
 type ending struct {
 	pendingWrite
 	id     txnID
-	record *outcome // decide: what is being written
-	looked bool     // decide: the disk was asked for a version of the transaction
+	record *outcome  // decide: what is being written
+	looked ids.Index // decide: what was applied when the disk was asked; 0: it was not
 	before hlc.Timestamp
 	list   []*locks // that end with it
 }
@@ -164,6 +165,12 @@ func (e *ending) Granted() {
 		if !e.abort(o) {
 			return
 		}
+	case !e.knowsVersion():
+		return
+	case e.before != 0:
+		// It committed, and its record is gone or it needed none: the first answer was lost.
+		e.end(&kv.Response{Found: true, Timestamp: e.before})
+		return
 	case e.req.Identity.Floor < r.state.Load().threshold:
 		// The version that would prove the commit may have been collected.
 		if !e.commits() {
@@ -178,12 +185,6 @@ func (e *ending) Granted() {
 			Message: "the transaction's floor is below the garbage collection threshold",
 		})
 		return
-	case !e.knowsVersion():
-		return
-	case e.before != 0:
-		// It committed, and its record is gone: the first answer was lost.
-		e.end(&kv.Response{Found: true, Timestamp: e.before})
-		return
 	case !e.abort(o):
 		return
 	}
@@ -197,8 +198,13 @@ func (e *ending) Granted() {
 	e.stage()
 }
 
-// abort makes a record say so.
+// abort makes a record say so. Its time lies above the transaction's floor, which may come from a
+// faster clock: when the threshold reaches the record, it must have passed the floor.
 func (e *ending) abort(o *outcome) (ok bool) {
+	if err := e.r.table.cfg.Clock.Update(o.Identity.Floor); err != nil {
+		e.end(clockError(err))
+		return false
+	}
 	at, err := e.r.table.cfg.Clock.Now()
 	if err != nil {
 		e.end(unavailable(err.Error()))
@@ -220,9 +226,12 @@ func (t *txns) locked(id txnID, key []byte) bool {
 
 // knowsVersion finds out whether the anchor has a version of the transaction, in e.before. It
 // returns false if the disk has to be asked: then Granted runs again.
+//
+// Memory is asked after the disk as well. The latch of the record does not stop a batch that waited
+// before it came, or that has a reservation: it may have been evaluated meanwhile.
 func (e *ending) knowsVersion() bool {
 	r, id := e.r, e.req.Identity
-	if e.looked {
+	if e.before != 0 {
 		return true
 	}
 	if rec := r.recent.ident(identityOf(id)); rec != nil && rec.flight != nil {
@@ -232,10 +241,10 @@ func (e *ending) knowsVersion() bool {
 		e.before = rec.at
 		return true
 	}
-	if id.Floor >= r.recent.memFloor {
+	if id.Floor >= r.recent.memFloor || e.looked != 0 && r.recent.trusts(e.looked) {
 		return true
 	}
-	key := e.req.Ops[0].Key
+	key, applied := e.req.Ops[0].Key, r.state.Load().applied
 	r.offShard(func() func() {
 		p, err := probe(r.table.cfg.Store.State().DB(), key, id)
 		return func() {
@@ -245,7 +254,7 @@ func (e *ending) knowsVersion() bool {
 			case err != nil:
 				e.end(internalError(err))
 			default:
-				e.looked = true
+				e.looked = applied
 				if p.Duplicate {
 					e.before = p.DuplicateAt
 				}

@@ -154,12 +154,12 @@ func (m *commit) atomic() {
 	}
 	var batch *Call
 	batch = m.call(r, m.Deadline, func(r *kv.Response) {
-		if r.Code == kv.CodeUnknownOutcome { // so it was sent, and batch is set
-			if l := &batch.op.page; l.held != nil && l.held.Code == kv.CodeCrossRange {
-				m.id = l.req.Identity
-				m.ask(r)
-				return
-			}
+		// An unknown outcome means that it was sent, so batch is set.
+		if r.Code == kv.CodeUnknownOutcome && batch.op.page.held != nil {
+			// One attempt was lost, and the next refused unseen: the range has split, say.
+			m.id = batch.op.page.req.Identity
+			m.ask(r)
+			return
 		}
 		if r.Code == kv.CodeCrossRange {
 			m.distrust(0, len(m.Writes))
@@ -315,8 +315,8 @@ func (m *commit) commitLast(p *part) {
 	})
 }
 
-// ask finds out what became of a batch that may have committed. If one of VerbCommit has not, it
-// never will.
+// ask finds out what became of a batch that may have committed. If it has not, it never will: the
+// range of its first key writes that down.
 func (m *commit) ask(r *kv.Response) {
 	lost := *r
 	if m.Deadline != 0 && m.core.now >= m.Deadline {
@@ -332,8 +332,6 @@ func (m *commit) ask(r *kv.Response) {
 		case r.Found:
 			m.end(&kv.Response{Timestamp: r.Timestamp})
 			m.resolve(r.Timestamp)
-		case len(m.parts) == 0: // no record stops an atomic batch that comes late, after a merge
-			m.end(&lost)
 		default:
 			m.giveBack(&kv.Response{Code: kv.CodeLocked, Message: "an attempt to commit was lost"})
 		}

@@ -102,28 +102,36 @@ func TestATransactionThatIsRefusedAfterALostAttemptEnds(t *testing.T) {
 	}
 }
 
-// After a split the batch cannot be sent again, but its first key shows whether it has applied.
-func TestALostBatchWhoseRangeHasSplitIsLookedFor(t *testing.T) {
+// After a split, or with a full disk, the batch cannot be sent again. The range of its first key
+// says whether it has applied, and sees to it that it does not later.
+func TestALostBatchThatIsRefusedIsLookedFor(t *testing.T) {
 	t.Parallel()
-	for found, want := range map[bool]kv.Code{true: kv.CodeOK, false: kv.CodeUnknownOutcome} {
-		s := newWindowStory(t)
-		var got []kv.Code
-		s.core.Commit(s.now, &Commit{
-			Writes: []kv.Op{{Key: key("a")}, {Key: key("z")}},
-			Done:   func(r *kv.Response) { got = append(got, r.Code) },
-		})
-		id := s.sent[0].Identity
-		s.core.Lost(s.now, 1)
-		for s.sent = s.sent[1:]; len(s.sent) == 0; s.now += 10 * time.Millisecond {
-			s.core.Tick(s.now)
-		}
-		s.answer(time.Millisecond, kv.Response{Code: kv.CodeCrossRange})
-		if len(s.sent) != 1 || s.sent[0].Verb != kv.VerbDecide || s.sent[0].Identity != id {
-			t.Fatalf("it ends with %v, and sends %+v", got, s.sent)
-		}
-		s.answer(time.Millisecond, kv.Response{Timestamp: 900, Found: found})
-		if len(got) != 1 || got[0] != want {
-			t.Errorf("found: %v, it ends with %v", found, got)
+	for _, refusal := range []kv.Code{kv.CodeCrossRange, kv.CodeReadOnly} {
+		for want, anchor := range map[kv.Code]kv.Response{
+			kv.CodeOK:             {Timestamp: 900, Found: true},
+			kv.CodeLocked:         {Timestamp: 900},
+			kv.CodeUnknownOutcome: {Timestamp: 900, MaybeApplied: true},
+		} {
+			s := newWindowStory(t)
+			var got []kv.Code
+			s.core.Commit(s.now, &Commit{
+				Writes: []kv.Op{{Key: key("a")}, {Key: key("z")}},
+				Done:   func(r *kv.Response) { got = append(got, r.Code) },
+			})
+			id := s.sent[0].Identity
+			s.core.Lost(s.now, 1)
+			for s.sent = s.sent[1:]; len(s.sent) == 0; s.now += 10 * time.Millisecond {
+				s.core.Tick(s.now)
+			}
+			s.answer(time.Millisecond, kv.Response{Code: refusal})
+			if len(s.sent) != 1 || s.sent[0].Verb != kv.VerbDecide || s.sent[0].Identity != id {
+				t.Errorf("%v: it ends with %v, and sends %+v", refusal, got, s.sent)
+				continue
+			}
+			s.answer(time.Millisecond, anchor)
+			if len(got) != 1 || got[0] != want {
+				t.Errorf("%v: it ends with %v, want %v", refusal, got, want)
+			}
 		}
 	}
 }

@@ -62,12 +62,15 @@ func (q *Queue) end() []byte {
 
 // Put puts items at the end of the queue: all of them at once, in their order, or none.
 func (q *Queue) Put(ctx context.Context, items ...[]byte) error {
-	return q.c.Txn(ctx, func(tx *client.Tx) error { return q.PutIn(ctx, tx, items...) })
+	// The end of ctx is left to Txn, whose error says that nothing is written.
+	endless := context.WithoutCancel(ctx)
+	return q.c.Txn(ctx, func(tx *client.Tx) error { return q.PutIn(endless, tx, items...) })
 }
 
-// PutIn is Put as a part of a transaction: the items are there when it commits. The deadline
-// that counts is that of the transaction.
-func (q *Queue) PutIn(_ context.Context, tx *client.Tx, items ...[]byte) error {
+// PutIn is Put as a part of a transaction: the items are there when it commits. If ctx has ended
+// by the time they have their numbers, it puts nothing and returns the error of ctx. How long it
+// waits for nodes is bounded by the context of the transaction, as with every read of tx.
+func (q *Queue) PutIn(ctx context.Context, tx *client.Tx, items ...[]byte) error {
 	if len(items) == 0 {
 		return nil
 	}
@@ -78,6 +81,9 @@ func (q *Queue) PutIn(_ context.Context, tx *client.Tx, items ...[]byte) error {
 	}
 	last, err := tx.Sequence(q.next, int64(len(items)))
 	if err != nil {
+		return err
+	}
+	if err := ctx.Err(); err != nil {
 		return err
 	}
 	for i, item := range items {

@@ -244,3 +244,20 @@ func TestAPutThatLosesItsNumbersIsKnownToHaveFailed(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+func TestPutInPutsNothingAfterItsContextHasEnded(t *testing.T) {
+	t.Parallel()
+	s := clienttest.Start(t, 1)
+	c, q := open(t, s), queue(t, s)
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+	must(t, c.Txn(t.Context(), func(tx *client.Tx) error {
+		if err := q.PutIn(ended, tx, []byte("too late")); !errors.Is(err, context.Canceled) {
+			t.Errorf("PutIn: %v", err)
+		}
+		return q.PutIn(t.Context(), tx, []byte("in time"))
+	}))
+	if item, err := q.Take(t.Context()); string(item) != "in time" {
+		t.Errorf("the first item is %q: %v", item, err)
+	}
+}

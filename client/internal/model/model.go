@@ -378,6 +378,10 @@ func (c *Cluster) atomic(rg *Range, r *kv.Request, out *kv.Response) {
 			return
 		}
 	}
+	if o, known := c.outcomes[txnOf(r.Identity)]; known && !o.commit {
+		out.Code = kv.CodeLocked
+		return
+	}
 	c.write(rg, r.Ops, r.Identity, out)
 }
 

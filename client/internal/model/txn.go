@@ -210,6 +210,9 @@ func (c *Cluster) decide(r *kv.Request, out *kv.Response) {
 		l := c.locks[string(anchor)]
 		o.commit = r.Flags&kv.FlagCommit != 0 && l != nil && l.id == id
 		o.at = r.Timestamp
+		if v, applied := c.done(anchor, r.Identity); applied { // as an atomic batch
+			o = outcome{commit: true, at: v.At}
+		}
 		c.outcomes[id] = o
 	}
 	c.endAll(r.Ops[0].Key, id, o)

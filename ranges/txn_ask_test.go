@@ -1,0 +1,92 @@
+package ranges
+
+import (
+	"testing"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/multiraft"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// A client that has lost a batch asks the range of its first key what became of it, and runs its
+// function again if it hears that the batch has not committed.
+
+// batch is a request that commits the transaction within the range of its anchor.
+func (p *pair) batch(verb kv.Verb) *kv.Request {
+	return &kv.Request{Verb: verb, Identity: p.id, Ops: []kv.Op{
+		{Key: key("b"), Value: []byte("one")},
+		{Key: key("c"), Expect: kv.ExpectAbsent},
+	}}
+}
+
+// A new leader looks for the batch on its disk. Meanwhile the batch, which has waited, is evaluated.
+func TestABatchThatCommitsWhileTheDiskIsAskedIsNotCalledAborted(t *testing.T) {
+	t.Parallel()
+	for _, verb := range []kv.Verb{kv.VerbCommit, kv.VerbAtomic} {
+		p := newPair(t, nil)
+		p.leader(p.left).put("a", "the next leader remembers nothing as old as the floor")
+		p.transfer(p.left, p.leader(p.left).id%3+1)
+		p.tick(3)
+		l := p.leader(p.left)
+		p.drop = func(from, _ ids.NodeID, _ *multiraft.Message) bool { return from == l.id }
+		before := l.start(l.putRequest("b", "in flight"))
+		commit := l.start(p.batch(verb))
+		l.holdJobs = true
+		ask := l.start(&kv.Request{Verb: kv.VerbDecide, Identity: p.id, Ops: []kv.Op{{Key: key("b")}}})
+		p.settle()
+		p.drop = func(from, _ ids.NodeID, _ *multiraft.Message) bool {
+			return from == l.id && before.count > 0
+		}
+		p.tick(3)
+		if before.count != 1 || commit.count+ask.count != 0 || len(l.jobs) == 0 {
+			t.Fatalf("the setup failed: put %+v, batch %+v, question %+v, %d jobs",
+				before.resp, commit.resp, ask.resp, len(l.jobs))
+		}
+		l.holdJobs = false
+		p.settle()
+		p.drop = nil
+		p.tick(5)
+		wantCode(t, commit.resp, kv.CodeOK)
+		if ask.resp.Code == kv.CodeOK && !ask.resp.Found || !p.decide(0, 0).Found {
+			t.Errorf("%v has committed, and who asked was told %+v", verb, ask.resp)
+		}
+	}
+}
+
+func TestABatchThatComesAfterTheQuestionIsRefused(t *testing.T) {
+	t.Parallel()
+	for _, verb := range []kv.Verb{kv.VerbCommit, kv.VerbAtomic} {
+		p := newPair(t, nil)
+		if r := p.decide(0, 0); r.Found || r.MaybeApplied {
+			t.Fatalf("the anchor says %+v", r)
+		}
+		if r := p.leader(p.left).do(p.batch(verb)); r.Code != kv.CodeLocked {
+			t.Errorf("%v was called aborted, and is answered with %+v", verb, r)
+		}
+	}
+}
+
+// The record of an abort goes when the threshold reaches it. From then on only a floor below the
+// threshold stops a batch that comes late.
+func TestAnAbortLiesAboveTheFloorOfItsTransaction(t *testing.T) {
+	t.Parallel()
+	p := newPair(t, nil)
+	p.id.Floor = hlc.New(p.leader(p.left).clock.Peek().Wall()+200, 0) // from a faster clock
+	if r := p.decide(0, 0); r.Found || r.Timestamp <= p.id.Floor {
+		t.Fatalf("the floor is %d, and the anchor says %+v", p.id.Floor, r)
+	}
+}
+
+func TestAnOldCommitIsKnownAsLongAsItsVersionIsThere(t *testing.T) {
+	t.Parallel()
+	p := newPair(t, nil)
+	first := p.leader(p.left).do(p.batch(kv.VerbCommit))
+	wantCode(t, first, kv.CodeOK)
+	p.collectGarbage(p.left)
+	for _, flags := range []uint8{0, kv.FlagCommit} {
+		if r := p.decide(flags, first.Timestamp); !r.Found || r.Timestamp != first.Timestamp {
+			t.Errorf("it committed at %d, and the anchor says %+v", first.Timestamp, r)
+		}
+	}
+}
