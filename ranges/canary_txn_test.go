@@ -9,8 +9,8 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-// plantedTxns lists the rules of transactions that chance seldom needs, each switched off in the
-// story of its test. The simulator finds the others.
+// plantedTxns lists the rules of transactions that have a story, each switched off in it. The
+// simulator finds these, and all others.
 func plantedTxns() []plantedCase {
 	return []plantedCase{
 		{canary.TxnAbortUnwritten, func(t *testing.T) bool {

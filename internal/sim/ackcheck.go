@@ -65,6 +65,30 @@ func (c *ackChecker) watched(
 	return done
 }
 
+// timed wraps the callback of a request, and checks the timestamp of what it has written. That lies
+// above the floor, or a retry would not find it. And the node's clock has reached it, or the next
+// write of the key could lie below.
+func (c *ackChecker) timed(n *node, r *kv.Request, done func(*kv.Response)) func(*kv.Response) {
+	switch r.Verb {
+	case kv.VerbPut, kv.VerbCompareAndSwap, kv.VerbAtomic, kv.VerbLock, kv.VerbCommit,
+		kv.VerbResolve:
+	default:
+		return done
+	}
+	return func(out *kv.Response) {
+		switch {
+		case out.Code != kv.CodeOK, out.Timestamp == 0, r.Verb == kv.VerbResolve && !out.Found:
+		case out.Timestamp <= r.Identity.Floor:
+			c.sim.fail("%s acknowledges a %s at %d, not above its floor %d",
+				n, r.Verb, out.Timestamp, r.Identity.Floor)
+		case out.Timestamp > n.clock.Peek():
+			c.sim.fail("%s acknowledges a %s at %d, and its clock shows %d",
+				n, r.Verb, out.Timestamp, n.clock.Peek())
+		}
+		done(out)
+	}
+}
+
 // read checks the answer of a get: it must include every put that any node had acknowledged
 // when the get came (known), and all puts at or below its timestamp (at, 0 if only the node
 // knows it).

@@ -22,9 +22,7 @@ func transacting(seed uint64) Options {
 }
 
 // TestPlantedTransactionBugsAreCaughtByChance plants the bugs of transactions that the ordinary
-// checks find within a bounded number of seeds. The others need clocks that are far apart, or a
-// request that is long on the way: stories of package ranges catch them, and again some of these
-// (canary_txn_test.go).
+// checks find within a bounded number of seeds, with faults at random times.
 func TestPlantedTransactionBugsAreCaughtByChance(t *testing.T) {
 	for _, bug := range []canary.Bug{
 		canary.TxnReadPassesLock, canary.TxnRefreshEarly, canary.TxnRefreshMissesVersions,
@@ -32,18 +30,44 @@ func TestPlantedTransactionBugsAreCaughtByChance(t *testing.T) {
 		canary.TxnLocksNotLoaded, canary.TxnAbortUnasked, canary.TxnReadNotRaised,
 		canary.TxnRefreshClockStays, canary.TxnAbortUnwritten,
 	} {
-		t.Run(string(bug), func(t *testing.T) {
-			canary.Plant(bug)
-			defer canary.Plant("")
-			for seed := uint64(1); seed <= uint64(*canarySeeds); seed++ {
-				var err error
-				t.Run(fmt.Sprint(seed), func(t *testing.T) { err = runSeed(t, transacting(seed)).Err })
-				if err != nil {
-					t.Logf("caught by seed %d: %.400s", seed, err.Error())
-					return
-				}
-			}
-			t.Errorf("%s was not caught within %d seeds", bug, *canarySeeds)
+		t.Run(string(bug), func(t *testing.T) { catch(t, bug, transacting) })
+	}
+}
+
+// TestPlantedTransactionBugsAreCaughtAfterMishaps plants those that show only if a fault falls
+// between two steps of a commit, or if there are many ranges. Each is caught by half of the seeds or
+// more.
+func TestPlantedTransactionBugsAreCaughtAfterMishaps(t *testing.T) {
+	for _, c := range []struct {
+		bug   canary.Bug
+		needs Mishaps
+	}{
+		{canary.TxnResolveClockStays, Divisions},     // no frame brings the time of the commit
+		{canary.TxnWritesBelowReads, Divisions},      // nor that of the floor
+		{canary.TxnRecordGoesEarly, Stalls},          // locks stand long after their commit
+		{canary.TxnCommitsAborted, Stalls},           // the batch comes after a node has aborted it
+		{canary.TxnReadsBeforeLocks, HandOvers},      // a read is faster than the loading of locks
+		{canary.TxnResolvedUnconfirmed, Depositions}, // the old leader is told to resolve
+		{canary.TxnWaitsForLocks, 0},                 // two transactions lock the same two ranges
+	} {
+		t.Run(string(c.bug), func(t *testing.T) {
+			catch(t, c.bug, func(seed uint64) Options { return unlucky(seed, c.needs) })
 		})
 	}
+}
+
+// catch plants a bug, and runs seeds until one fails.
+func catch(t *testing.T, bug canary.Bug, options func(seed uint64) Options) {
+	t.Helper()
+	canary.Plant(bug)
+	defer canary.Plant("")
+	for seed := uint64(1); seed <= uint64(*canarySeeds); seed++ {
+		var err error
+		t.Run(fmt.Sprint(seed), func(t *testing.T) { err = runSeed(t, options(seed)).Err })
+		if err != nil {
+			t.Logf("caught by seed %d: %.400s", seed, err.Error())
+			return
+		}
+	}
+	t.Errorf("%s was not caught within %d seeds", bug, *canarySeeds)
 }

@@ -30,6 +30,9 @@ type client struct {
 	fuse  int                  // so many requests of transactions until it dies, 0: it does not
 	died  func()               // called then
 	feeds map[ids.NodeID]*feed // watch streams
+
+	stalledUntil time.Duration // nothing that it sends arrives earlier
+	forgotten    bool          // a node has said that the traces of a write may have been collected
 }
 
 var _ core.Effects = (*client)(nil)
@@ -95,8 +98,11 @@ func (c *client) Send(to ids.NodeID, r *kv.Request) {
 		s.loop.after(s.net.delay(), func() { c.lost(to) })
 		return
 	}
+	if s.mishaps.meet(c, n, r) {
+		return
+	}
 	incarnation := n.incarnation
-	s.loop.after(s.net.delay(), func() {
+	s.loop.after(max(c.stalledUntil-s.loop.now, 0)+s.net.delay(), func() {
 		if n.incarnation != incarnation || c.life[to] != life {
 			return
 		}
@@ -122,15 +128,6 @@ func (c *client) dies(r *kv.Request) bool {
 	return true
 }
 
-// traced says whether the trace has the answers to a request.
-func (c *client) traced(r *kv.Request) bool {
-	switch r.Verb {
-	case kv.VerbAtomic, kv.VerbLock, kv.VerbRefresh, kv.VerbDecide, kv.VerbResolve:
-		return true
-	}
-	return false
-}
-
 // serve is the node's side of the stream.
 func (c *client) serve(n *node, life int, data []byte) {
 	s := c.sim
@@ -150,9 +147,12 @@ func (c *client) serve(n *node, life int, data []byte) {
 			return
 		}
 		answered = true
-		if id := request.Identity; c.traced(request) {
+		if id := request.Identity; ofCommit(request) {
 			s.loop.tracef("%s answers %s %d.%d of client %d: %s at %d %s", n, request.Verb,
 				id.Sequence, id.Operation, c.id, r.Code, r.Timestamp, r.Message)
+		}
+		if r.Code == kv.CodeUnknownOutcome || r.Code == kv.CodeOK && r.MaybeApplied {
+			c.forgotten = true
 		}
 		out := *r
 		out.ID = request.ID

@@ -22,7 +22,9 @@
 // merges, moves, transfers and scattering, drain nodes, change rules and pause placement
 // (people.go); at the end some of these requests are repeated until they are granted. The
 // nemesis also orders merges without placement, and causes faults while they are in progress,
-// most often when a range has just frozen (merge.go).
+// most often when a range has just frozen (merge.go). In some runs faults wait for a step of a
+// commit (mishap.go): its coordinator stalls, a request arrives although its stream broke, a range
+// splits, changes its leader or has two, or the cluster is cut between two ranges.
 //
 // # What is checked
 //
@@ -37,7 +39,8 @@
 //   - At every read and write: a range that is frozen or was absorbed serves nothing, on any
 //     node; no leader writes at or below a timestamp at which it or an earlier leader has
 //     served a read of the same keys (also after splits); a get sees every put that was
-//     acknowledged when the get came, and all puts at or below its timestamp.
+//     acknowledged when the get came, and all puts at or below its timestamp; an acknowledged
+//     write lies above its floor, and not above the clock of its node.
 //   - Every few hundred milliseconds: no two replicas of a node overlap; replicas with an
 //     equal applied index have equal fingerprints, statistics and descriptors; for a sample,
 //     statistics and fingerprint equal a recount of the data.
@@ -52,6 +55,9 @@
 //     serializable: one order explains what each of them has seen and overwritten, and keeps to
 //     real time (judge.go). No transaction is half there, and each client was told the truth. A
 //     scan sees one instant. Soon after the healing no lock and no record of a commit is left.
+//     A transaction's version lies above those that it has read. Its outcome is unknown only at the
+//     deadline, or if its traces may have been collected. No transactions wait for each other's
+//     locks, and a commit has its record as long as it has a lock (lockcheck.go).
 //   - Progress: after the faults are healed, every call ends and every range has a leader
 //     within a bound of simulated time.
 //   - Placement: some minutes after the healing no operator runs; every range has as many

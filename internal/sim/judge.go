@@ -78,6 +78,11 @@ func judge(deeds []*deed, keys map[string][]stored) error {
 		if err := d.sawRightly(keys); err != nil {
 			return err
 		}
+		// A scan at that instant, had there been one, would see an effect without its cause.
+		above := func(g glimpse) bool { return g.version >= d.at }
+		if d.at != 0 && slices.ContainsFunc(d.saw, above) {
+			return fmt.Errorf("it has written below what it has read:\n  %s", d)
+		}
 	}
 	strict := slices.DeleteFunc(slices.Clone(deeds), func(d *deed) bool { return d.instant })
 	return errors.Join(

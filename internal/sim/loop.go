@@ -97,6 +97,7 @@ const (
 	concernWatch
 	concernTenant
 	concernCreator
+	concernMishap
 )
 
 func stream(seed uint64, concern uint64) *rand.Rand {

@@ -46,6 +46,8 @@ type node struct {
 	disk        time.Duration // latency of a sync
 	stalled     bool          // no sync ends
 	stalledAt   time.Duration
+	resumedAt   time.Duration       // the end of the last pause
+	busyUntil   time.Duration       // its jobs are slow
 	doom        int                 // commits until the machine loses power, 0: it does not
 	isolated    bool                // all its links are cut
 	standing    metapb.NodeStanding // as placement has reported it last
@@ -313,7 +315,7 @@ func (n *node) heard() {
 
 // execute queues a read job; jobs with the same time run in order, a little later.
 func (n *node) execute(job func()) {
-	n.after(between(n.rand, 0, 300*time.Microsecond), job)
+	n.after(between(n.rand, 0, 300*time.Microsecond)+n.sim.mishaps.jobDelay(n), job)
 }
 
 // receiveSnapshot is the receiving side of a snapshot stream.
@@ -375,7 +377,7 @@ func (n *node) trimJournal() {
 func (n *node) pause() { n.paused = true }
 
 func (n *node) resume() {
-	n.paused = false
+	n.paused, n.resumedAt = false, n.sim.loop.now
 	waiting := n.deferred
 	n.deferred = nil
 	for _, f := range waiting {

@@ -73,6 +73,10 @@ func Derive(seed uint64) Options {
 	if chance(r, 0.4) {
 		o.Txns.PartBytes = 16 << r.IntN(5)
 	}
+	if chance(r, 0.4) {
+		o.Txns.Mishaps = Mishaps(r.Uint32()) & AllMishaps
+		o.Txns.MishapEvery = between(r, 1000, 6000) * time.Millisecond
+	}
 	if r = stream(seed, concernTenant); chance(r, 0.6) {
 		o.Tenants = 1 + r.IntN(3)
 	}

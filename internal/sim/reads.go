@@ -11,6 +11,8 @@ import (
 // directly, and checks the answer.
 func (n *node) submit(r *kv.Request, done func(*kv.Response)) {
 	done = n.sim.checker.acks.watched(n, r, done)
+	done = n.sim.checker.acks.timed(n, r, done)
+	done = n.sim.deadlocks.watched(n, r, done)
 	if r.ID%2 == 0 {
 		n.table.Submit(r, done)
 		return

@@ -46,6 +46,8 @@ type Sim struct {
 	// transactors use transactions; chronicle has what they did.
 	transactors []*transactor
 	chronicle   *chronicle
+	mishaps     *mishaps
+	deadlocks   *deadlocks
 	txnsAllowed bool
 	checker     *checker
 	history     *history
@@ -98,6 +100,7 @@ func newSim(o Options) *Sim {
 	}
 	s.checker = newChecker(s)
 	s.chronicle = newChronicle(s)
+	s.mishaps, s.deadlocks = newMishaps(s), &deadlocks{sim: s}
 	s.txnsAllowed = !o.Txns.Late
 	s.people = newPeople(s)
 	s.rewinds = newRewinds(s)
@@ -162,6 +165,7 @@ func (s *Sim) run() {
 	s.work()
 	s.splitSome()
 	s.nemesis()
+	s.mishaps.begin()
 	s.people.begin()
 	s.watching.begin()
 	s.tenants.begin()
@@ -274,6 +278,8 @@ func (s *Sim) watch() {
 	s.loop.after(400*time.Millisecond, func() {
 		s.checker.states()
 		s.chronicle.look()
+		s.checkRecords()
+		s.deadlocks.check()
 		s.watch()
 	})
 }

@@ -42,7 +42,7 @@ var sometimes = []string{
 	"requests_for_scatters", "requests_for_transfers", "drains", "machines_replaced",
 	"outages", "rules_changed", "pauses_of_placement",
 	"transactions_ok", "transactions_conflict", "transactions_locked", "transactions_abandoned",
-	"scans_beside_transactions", "coordinators_died", "turns_ok",
+	"scans_beside_transactions", "coordinators_died", "turns_ok", "locks_of_commits_seen",
 }
 
 func replayCommand(seed uint64) string {

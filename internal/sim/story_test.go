@@ -14,7 +14,7 @@ func calm(seed uint64) Options {
 	o := Derive(seed)
 	o.Nodes, o.Clients = 5, 4
 	o.Think = 20 * time.Millisecond
-	o.FaultEvery = 24 * time.Hour
+	o.FaultEvery, o.Txns.Mishaps = 24*time.Hour, 0
 	o.RangeSize = 1 << 30
 	o.Placement = Placing{Replicas: 3, DeadAfter: time.Minute, LoadSplitOps: -1}
 	return o

@@ -23,6 +23,10 @@ type Transacting struct {
 	Lines bool
 	// PartBytes bounds one request for locks; 0: as clients do.
 	PartBytes int
+	// Mishaps are the faults that wait for a step of a commit, and MishapEvery is the mean time
+	// between two of a kind.
+	Mishaps     Mishaps
+	MishapEvery time.Duration
 	// Late: the nodes allow transactions only after some time.
 	Late bool
 }

@@ -199,6 +199,7 @@ func (x *txn) refreshEarly(m *core.Commit) {
 
 func (x *txn) send(m *core.Commit) {
 	t, s := x.t, x.t.s
+	t.c.forgotten = false
 	t.c.core.Commit(s.loop.now, m)
 	t.c.arm()
 	if c := t.c; chance(t.rand, 0.03) {
@@ -215,6 +216,10 @@ func (x *txn) answered(r *kv.Response, m *core.Commit) {
 	s := x.t.s
 	s.loop.tracef("transaction %s -> %s at %d", x.d.value, r.Code, r.Timestamp)
 	s.count("transactions_" + r.Code.String())
+	if r.Code == kv.CodeUnknownOutcome && s.loop.now < m.Deadline && !x.t.c.forgotten {
+		s.fail("the outcome is called unknown, with %s left to find it out: %s",
+			m.Deadline-s.loop.now, x.d)
+	}
 	switch {
 	case len(x.writes) > 0:
 		s.chronicle.wrote(x.d, r)

@@ -1,0 +1,156 @@
+package sim
+
+import (
+	"bytes"
+	"slices"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/store/mvcc"
+)
+
+// Two things can go wrong with locks and leave a right history, because something else makes up for
+// them. Nodes end a deadlock, as they take its transactions for abandoned. And without the record
+// of a commit its version at the anchor gives the answer, until that is collected. So both are
+// looked for in the stores.
+
+// txnID names one attempt of a transaction.
+type txnID struct{ client, sequence uint64 }
+
+func txnOf(id kv.Identity) txnID { return txnID{id.Client, id.Sequence} }
+
+// leaseholder returns the node that serves a key and has its lease, or nil.
+func (s *Sim) leaseholder(key []byte) *node {
+	for _, n := range s.machines {
+		if id, _, ok := pick(n, key); ok && n.table.Leads(id) {
+			if _, holds := n.holds(id); holds {
+				return n
+			}
+		}
+	}
+	return nil
+}
+
+// txnsAt returns the lock on a key, if there is one, and the records beside it.
+func (n *node) txnsAt(key []byte) ([]mvcc.Lock, []mvcc.Record) {
+	locks, records, err := mvcc.Txns(n.store.State().DB(), key, append(bytes.Clone(key), 0))
+	if err != nil {
+		n.sim.fail("read the locks of %s: %v", n, err)
+	}
+	return locks, records
+}
+
+// checkRecords demands the record of each commit that still has a lock.
+func (s *Sim) checkRecords() {
+	for _, k := range txnKeys() {
+		key := userKey("%s", k)
+		n := s.leaseholder(key)
+		if n == nil {
+			continue
+		}
+		locks, _ := n.txnsAt(key)
+		for i := range locks {
+			l := &locks[i]
+			anchor := s.leaseholder(l.Anchor)
+			if anchor == nil || !anchor.hasCommitted(l) {
+				continue
+			}
+			s.count("locks_of_commits_seen")
+			_, records := anchor.txnsAt(l.Anchor)
+			if !slices.ContainsFunc(records, func(r mvcc.Record) bool {
+				return r.Committed && txnOf(r.Identity) == txnOf(l.Version.Identity)
+			}) {
+				s.fail("%s has a lock on %s of a transaction that has committed, but %s has no "+
+					"record of that beside %q", n, k, anchor, l.Anchor)
+			}
+		}
+	}
+}
+
+// hasCommitted says whether the anchor of a lock has a version of the lock's transaction here.
+func (n *node) hasCommitted(l *mvcc.Lock) bool {
+	it, err := mvcc.NewIterator(n.store.State().DB(), l.Anchor, append(bytes.Clone(l.Anchor), 0))
+	var p mvcc.Probe
+	if err == nil {
+		id := l.Version.Identity
+		id.Operation, id.Floor = 0, l.At-1
+		p, err = it.Probe(l.Anchor, id)
+		_ = it.Close()
+	}
+	if err != nil {
+		n.sim.fail("read the versions of %q on %s: %v", l.Anchor, n, err)
+	}
+	return p.Duplicate
+}
+
+// stuckAfter is how long a request is unanswered before it counts as waiting. It is less than nodes
+// let a lock stand that somebody waits for.
+const stuckAfter = 200 * time.Millisecond
+
+// waiter is a request of a transaction that may have locks elsewhere.
+type waiter struct {
+	request     *kv.Request
+	n           *node
+	incarnation int
+	came        hlc.Timestamp // by the node's clock
+	since       time.Duration
+	answered    bool
+}
+
+// deadlocks finds transactions that wait for each other's locks.
+type deadlocks struct {
+	sim   *Sim
+	stuck []*waiter
+}
+
+// watched wraps the callback of a request at the node that serves it.
+func (d *deadlocks) watched(n *node, r *kv.Request, done func(*kv.Response)) func(*kv.Response) {
+	if r.Verb != kv.VerbLock && r.Verb != kv.VerbCommit {
+		return done
+	}
+	w := &waiter{
+		request: r, n: n, incarnation: n.incarnation, came: n.clock.Peek(), since: d.sim.loop.now,
+	}
+	d.stuck = append(d.stuck, w)
+	return func(out *kv.Response) {
+		w.answered = true
+		done(out)
+	}
+}
+
+// check looks for a cycle. Only a lock counts that was there when the request came: one that came
+// later may have passed a request whose refusal waits for a quorum.
+func (d *deadlocks) check() {
+	d.stuck = slices.DeleteFunc(d.stuck, func(w *waiter) bool {
+		return w.answered || w.n.incarnation != w.incarnation
+	})
+	waitsFor := map[txnID][]txnID{}
+	for _, w := range d.stuck {
+		if w.n.paused || d.sim.loop.now-max(w.since, w.n.resumedAt) < stuckAfter {
+			continue
+		}
+		me := txnOf(w.request.Identity)
+		for i := range w.request.Ops {
+			key := w.request.Ops[i].Key
+			locks, _ := w.n.txnsAt(key)
+			if len(locks) == 0 || locks[0].At > w.came || txnOf(locks[0].Version.Identity) == me {
+				continue
+			}
+			owner := txnOf(locks[0].Version.Identity)
+			if reaches(waitsFor, owner, me) {
+				d.sim.fail("deadlock: transaction %v waits on %s for the lock of %v on %q, which "+
+					"waits for it in turn", me, w.n, owner, key)
+				return
+			}
+			waitsFor[me] = append(waitsFor[me], owner)
+		}
+	}
+}
+
+// reaches says whether one transaction waits for another. REQUIRES: there is no cycle.
+func reaches(waitsFor map[txnID][]txnID, from, to txnID) bool {
+	return from == to || slices.ContainsFunc(waitsFor[from], func(next txnID) bool {
+		return reaches(waitsFor, next, to)
+	})
+}

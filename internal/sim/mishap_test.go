@@ -1,0 +1,52 @@
+package sim
+
+import (
+	"fmt"
+	"testing"
+	"time"
+)
+
+// unlucky is a short run with many transactions, whose commits meet many mishaps, and little else.
+func unlucky(seed uint64, kinds Mishaps) Options {
+	o := Derive(seed)
+	o.Duration, o.Nodes, o.Clients, o.Think = 30*time.Second, maxMachines, 1, time.Second
+	o.Promise, o.AskEvery, o.MaxSplits = 250*time.Millisecond, 80*time.Millisecond, 16
+	o.FaultEvery, o.Tenants = 5*time.Second, 0
+	// Ranges lie on different machines, and stay apart.
+	o.Placement = Placing{
+		Replicas: 3, DeadAfter: time.Minute, LoadSplitOps: -1, AskEvery: 500 * time.Millisecond,
+	}
+	o.Txns = Transacting{
+		Clients: 5, Think: 10 * time.Millisecond, Deaths: 0.03, Lines: seed%4 == 0,
+		Mishaps: kinds | LossesWithSplits, MishapEvery: 700 * time.Millisecond,
+	}
+	return o
+}
+
+// The runs that catch planted bugs prove something only if they pass without one.
+func TestTransactionsOutliveMishaps(t *testing.T) {
+	for i, c := range []struct {
+		kinds Mishaps
+		count string
+	}{
+		{Stalls, "coordinators_stalled"},
+		{Losses, "splits_of_lost_batches"},
+		{HandOvers, "locks_handed_over"},
+		{Depositions, "steps_sent_to_old_leaders"},
+		{Divisions, "divisions"},
+	} {
+		happened := false
+		for seed := uint64(i + 1); !happened && seed < 50; seed += 5 {
+			t.Run(fmt.Sprint(c.count, "/", seed), func(t *testing.T) {
+				r := runSeed(t, unlucky(seed, c.kinds))
+				if r.Err != nil {
+					t.Error(r.Err)
+				}
+				happened = r.Err != nil || r.Counters[c.count] > 0
+			})
+		}
+		if !happened {
+			t.Errorf("%s never happened", c.count)
+		}
+	}
+}
