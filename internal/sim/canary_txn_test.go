@@ -27,23 +27,24 @@ func TestPlantedTransactionBugsAreCaughtByChance(t *testing.T) {
 	for _, bug := range []canary.Bug{
 		canary.TxnReadPassesLock, canary.TxnRefreshEarly, canary.TxnRefreshMissesVersions,
 		canary.TxnRefreshMissesLocks, canary.TxnCommitsBelowLocks, canary.TxnReadsUnchecked,
-		canary.TxnLocksNotLoaded, canary.TxnAbortUnasked, canary.TxnReadNotRaised,
-		canary.TxnRefreshClockStays, canary.TxnAbortUnwritten,
+		canary.TxnLocksNotLoaded, canary.TxnAbortUnasked, canary.TxnRefreshClockStays,
+		canary.TxnAbortUnwritten,
 	} {
 		t.Run(string(bug), func(t *testing.T) { catch(t, bug, transacting) })
 	}
 }
 
 // TestPlantedTransactionBugsAreCaughtAfterMishaps plants those that show only if a fault falls
-// between two steps of a commit, or if there are many ranges. Each is caught by half of the seeds or
-// more.
+// between two steps of a commit, or if there are many ranges. Each is caught by a third of the seeds
+// or more.
 func TestPlantedTransactionBugsAreCaughtAfterMishaps(t *testing.T) {
 	for _, c := range []struct {
 		bug   canary.Bug
 		needs Mishaps
 	}{
 		{canary.TxnResolveClockStays, Divisions},     // no frame brings the time of the commit
-		{canary.TxnWritesBelowReads, Divisions},      // nor that of the floor
+		{canary.TxnReadNotRaised, Divisions},         // likewise, and a get overtakes the resolution
+		{canary.TxnWritesBelowReads, Divisions},      // no frame brings the time of the floor
 		{canary.TxnRecordGoesEarly, Stalls},          // locks stand long after their commit
 		{canary.TxnCommitsAborted, Stalls},           // the batch comes after a node has aborted it
 		{canary.TxnReadsBeforeLocks, HandOvers},      // a read is faster than the loading of locks

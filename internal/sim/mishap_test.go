@@ -17,7 +17,7 @@ func unlucky(seed uint64, kinds Mishaps) Options {
 		Replicas: 3, DeadAfter: time.Minute, LoadSplitOps: -1, AskEvery: 500 * time.Millisecond,
 	}
 	o.Txns = Transacting{
-		Clients: 5, Think: 10 * time.Millisecond, Deaths: 0.03, Lines: seed%4 == 0,
+		Clients: 5, Think: 10 * time.Millisecond, Deaths: 0.03, Lines: seed%4 == 0, ReadsBack: 0.5,
 		Mishaps: kinds | LossesWithSplits, MishapEvery: 700 * time.Millisecond,
 	}
 	return o

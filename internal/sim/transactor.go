@@ -19,6 +19,9 @@ type Transacting struct {
 	Think   time.Duration // maximum pause between their operations
 	// Deaths is how many commits get a coordinator that dies, at any of its steps or later.
 	Deaths float64
+	// ReadsBack is how many commits are followed at once by a get of their last key, which may
+	// overtake the resolution of its lock.
+	ReadsBack float64
 	// Lines: transactions that have lost stand in line. So there are fewer at the same time.
 	Lines bool
 	// PartBytes bounds one request for locks; 0: as clients do.
@@ -73,7 +76,7 @@ func (t *transactor) operate() {
 	case p < 60:
 		t.transact(t.plan(), 0)
 	case p < 70:
-		t.get()
+		t.get(t.key())
 	case p < 80:
 		t.put(chance(t.rand, 0.2))
 	case p < 88:
@@ -92,8 +95,7 @@ func (t *transactor) call(r kv.Request, done func(*kv.Response)) {
 }
 
 // get reads the newest value.
-func (t *transactor) get() {
-	name := t.key()
+func (t *transactor) get(name string) {
 	d := t.s.chronicle.begin("get")
 	t.call(kv.Request{Verb: kv.VerbGet, Key: userKey("%s", name)}, func(r *kv.Response) {
 		if seen(d, name, r) {

@@ -229,6 +229,17 @@ func (x *txn) answered(r *kv.Response, m *core.Commit) {
 		x.d.fail()
 	}
 	x.line.leave(x.t)
+	back := s.options.Txns.ReadsBack
+	if back > 0 && r.Code == kv.CodeOK && len(x.writes) > 1 && chance(x.t.rand, back) {
+		// A moment later: only then the judge knows that the get came after the answer.
+		c := x.t.c
+		s.loop.after(time.Microsecond, func() {
+			if !c.dead {
+				x.t.get(slices.Max(x.writes))
+			}
+		})
+		return
+	}
 	again := r.Code == kv.CodeConflict || r.Code == kv.CodeLocked || r.Code == kv.CodeBelowThreshold
 	if !again || x.tries > 4 || s.quiet {
 		x.t.next()
