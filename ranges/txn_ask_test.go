@@ -58,8 +58,10 @@ func TestABatchThatComesAfterTheQuestionIsRefused(t *testing.T) {
 	t.Parallel()
 	for _, verb := range []kv.Verb{kv.VerbCommit, kv.VerbAtomic} {
 		p := newPair(t, nil)
-		if r := p.decide(0, 0); r.Found || r.MaybeApplied {
-			t.Fatalf("the anchor says %+v", r)
+		for range 2 { // the second answer is from the record
+			if r := p.decide(0, 0); r.Found || r.MaybeApplied || r.Count != kv.StopsBatches {
+				t.Fatalf("the anchor says %+v", r)
+			}
 		}
 		if r := p.leader(p.left).do(p.batch(verb)); r.Code != kv.CodeLocked {
 			t.Errorf("%v was called aborted, and is answered with %+v", verb, r)

@@ -137,7 +137,7 @@ func (e *ending) repeat(o *outcome) {
 		o.waits = append(o.waits, e.again)
 		return
 	}
-	e.end(&kv.Response{Found: o.Committed, Timestamp: o.At})
+	e.end(&kv.Response{Found: o.Committed, Timestamp: o.At, Count: kv.StopsBatches})
 }
 
 func (e *ending) Aborted() { e.answer(e.r.notLeader(false)) }
@@ -342,6 +342,9 @@ func (e *ending) stage() {
 		}
 	}
 	e.resp = kv.Response{Found: commit, Timestamp: at}
+	if e.record != nil {
+		e.resp.Count = kv.StopsBatches
+	}
 	r.open.writes = append(r.open.writes, &e.pendingWrite)
 }
 

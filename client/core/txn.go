@@ -332,6 +332,8 @@ func (m *commit) ask(r *kv.Response) {
 		case r.Found:
 			m.end(&kv.Response{Timestamp: r.Timestamp})
 			m.resolve(r.Timestamp)
+		case len(m.parts) == 0 && r.Count != kv.StopsBatches: // it may still arrive
+			m.end(&lost)
 		default:
 			m.giveBack(&kv.Response{Code: kv.CodeLocked, Message: "an attempt to commit was lost"})
 		}

@@ -107,10 +107,11 @@ func TestATransactionThatIsRefusedAfterALostAttemptEnds(t *testing.T) {
 func TestALostBatchThatIsRefusedIsLookedFor(t *testing.T) {
 	t.Parallel()
 	for _, refusal := range []kv.Code{kv.CodeCrossRange, kv.CodeReadOnly} {
-		for want, anchor := range map[kv.Code]kv.Response{
-			kv.CodeOK:             {Timestamp: 900, Found: true},
-			kv.CodeLocked:         {Timestamp: 900},
-			kv.CodeUnknownOutcome: {Timestamp: 900, MaybeApplied: true},
+		for anchor, want := range map[*kv.Response]kv.Code{
+			{Timestamp: 900, Found: true}:            kv.CodeOK,
+			{Timestamp: 900, Count: kv.StopsBatches}: kv.CodeLocked,
+			{Timestamp: 900}:                         kv.CodeUnknownOutcome, // of an older node
+			{Timestamp: 900, MaybeApplied: true}:     kv.CodeUnknownOutcome,
 		} {
 			s := newWindowStory(t)
 			var got []kv.Code
@@ -128,7 +129,7 @@ func TestALostBatchThatIsRefusedIsLookedFor(t *testing.T) {
 				t.Errorf("%v: it ends with %v, and sends %+v", refusal, got, s.sent)
 				continue
 			}
-			s.answer(time.Millisecond, anchor)
+			s.answer(time.Millisecond, *anchor)
 			if len(got) != 1 || got[0] != want {
 				t.Errorf("%v: it ends with %v, want %v", refusal, got, want)
 			}

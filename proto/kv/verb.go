@@ -85,6 +85,10 @@ var verbs = [verbCount]struct {
 	VerbAsk:            {name: "ask", read: true},
 }
 
+// StopsBatches is the Count of an answer to VerbDecide from a node at which the record of an abort
+// stops a late VerbAtomic, too. Older nodes let it pass, and say nothing.
+const StopsBatches = 1
+
 // Verbs returns all verbs, in order of their numbers.
 func Verbs() []Verb {
 	all := make([]Verb, 0, verbCount-1)

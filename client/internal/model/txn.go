@@ -216,7 +216,7 @@ func (c *Cluster) decide(r *kv.Request, out *kv.Response) {
 		c.outcomes[id] = o
 	}
 	c.endAll(r.Ops[0].Key, id, o)
-	out.Found, out.Timestamp = o.commit, o.at
+	out.Found, out.Timestamp, out.Count = o.commit, o.at, kv.StopsBatches
 }
 
 func (c *Cluster) resolve(r *kv.Request, out *kv.Response) {
