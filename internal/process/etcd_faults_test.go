@@ -188,7 +188,8 @@ func TestClientsOfEtcdAreToldOneHistoryWhileLeadersAreCutOff(t *testing.T) {
 	var reached [3]atomic.Int64
 	for i := range c.nodes {
 		conn := etcdIn(t, net.of(i+1), address)
-		for _, act := range []func(context.Context, *grpc.ClientConn){h.readAndWrite, h.readAndWrite, h.lock} {
+		acts := []func(context.Context, *grpc.ClientConn){h.readAndWrite, h.readAndWrite, h.lock}
+		for _, act := range acts {
 			clients.Go(func() {
 				for ; ctx.Err() == nil; time.Sleep(10 * time.Millisecond) {
 					call, end := context.WithTimeout(ctx, time.Second)

@@ -167,7 +167,7 @@ type Response struct {
 	MaybeApplied     bool // with NotLeader, Unavailable: the attempt may still apply
 	Leader           ids.NodeID
 	RetryAfterMillis uint32
-	Count            uint32        // range deletion: keys deleted by this identity's page; see StopsBatches
+	Count            uint32        // range deletion: keys deleted by this page; or StopsBatches
 	Operation        uint32        // refusals: which of Ops it is about, from 1; 0: no one
 	Timestamp        hlc.Timestamp // version written, version read, or timestamp of the scan
 	Value            []byte
