@@ -18,7 +18,8 @@ import (
 const (
 	// backlogTicks is after how many ticks a backlog is due, and longBacklogTicks the same in a
 	// crowded shard (coast.go). A group that has had nothing to apply for so long is not busy.
-	// Together with coastTicks it is below a second, the age from which clients ask followers.
+	// Clients ask followers for data from the age of a second on, and the leader if that fails:
+	// together with coastTicks the wait should not be longer.
 	backlogTicks     = 2
 	longBacklogTicks = 5
 	// maxBacklogBytes bounds a backlog, and what one pass takes of those that are due, since

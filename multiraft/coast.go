@@ -23,7 +23,7 @@ import (
 
 const defaultCrowd = 32
 
-// coastTicks is for how many ticks after its last entry a leader coasts. So much later do the
+// coastTicks is how many ticks a leader lets pass after its last entry. With the next one the
 // followers learn that this entry is committed.
 const coastTicks = 3
 

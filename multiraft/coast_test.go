@@ -1,10 +1,8 @@
 package multiraft
 
 import (
-	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -89,38 +87,6 @@ func TestCoastingDelaysNoEntryThatFollowersWaitFor(t *testing.T) {
 	l.pass(defaultTickInterval)
 	if f := l.nodes[2].machines[7]; !slices.Contains(f.log, "awaited") {
 		t.Fatalf("after a tick the follower has applied %q", f.log)
-	}
-}
-
-func TestOldEntriesAreTruncatedUnlessAReplicaNeedsThem(t *testing.T) {
-	t.Parallel()
-	l, m := coastingLeader(t)
-	l.bootstrap(8, 1, 2)
-	busy := l.lead(8, 1)
-	l.nodes[3].crash()
-	had := m.index
-	writeSlowly(l, m, "missed", 3)
-	for _, id := range []ids.NodeID{1, 2} {
-		n := l.nodes[id]
-		for i := 0; !n.machines[7].g.log.HasOld(); i++ {
-			if l.put(busy, fmt.Sprint(i, strings.Repeat("x", 20<<10))); i > 1000 {
-				t.Fatal("no entries become old")
-			}
-			if err := errors.Join(n.store.Flush(), n.store.ForgetSegments()); err != nil {
-				t.Fatal(err)
-			}
-		}
-		n.host.RenewLogs()
-		l.settle()
-		if st := n.machines[7].status(); st.FirstIndex != had+1 || n.machines[7].g.log.HasOld() {
-			t.Errorf("node %d: %+v, and the node that is away has %d", id, st, had)
-		}
-	}
-	l.nodes[3].restart()
-	l.pass(3 * time.Second)
-	l.agree(7, 1, 2, 3)
-	if len(l.snapshots) > 0 {
-		t.Error("the node that was away needed a snapshot")
 	}
 }
 

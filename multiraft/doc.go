@@ -37,9 +37,9 @@
 //     matters for a group with one voter: there the library answers from its commit index,
 //     which may have gone back in a restart, since a hard state in which only the commit index
 //     moved is not written.
-//   - The log is truncated at or below the applied index, in the batch that holds that applied
-//     index or in a later one. One journal has both, so no crash keeps the truncation and loses
-//     the state (truncate.go).
+//   - The log is truncated at or below the applied index as raft knows it, in the batch that
+//     holds that applied index or in a later one. One journal has both, so no crash keeps the
+//     truncation and loses the state (truncate.go).
 //   - A replica that a live promise binds to a leader neither votes nor campaigns, except in a
 //     transfer that this leader began.
 //   - A lease is published only while this replica leads, has applied an entry of its term and

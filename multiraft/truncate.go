@@ -33,7 +33,8 @@ const largeLogShare = 4
 // that were heard recently. All of them have the entries at or below it. That does not
 // become false later, so a follower keeps the largest safe index that it has received, from
 // whichever leader. A replica that joins, or returns after a long silence, may still find
-// that the entries are gone; it gets a snapshot.
+// that the entries are gone; it gets a snapshot. For logs that grow slowly, each tick of a leader
+// raises the safe index to the smallest match of all (Group.coasts).
 type truncation struct {
 	safe ids.Index // entries at or below it may be truncated
 	next ids.Index // applied index at which a leader computes safe again
@@ -77,11 +78,31 @@ func (g *Group) stageTruncation(b *store.Batch, applied ids.Index) {
 	g.truncate(b, to)
 }
 
-// spent returns the index up to which no replica needs the log.
+// spent returns the index up to which the log may be truncated.
 func (g *Group) spent(applied ids.Index) ids.Index {
 	to := min(g.cut.safe, applied)
 	for _, sn := range g.sending {
 		to = min(to, sn.index)
+	}
+	return to
+}
+
+// spentByAll is spent for a log that is short enough to stay; 0: nothing is to be truncated. A
+// replica on a dead node may lack what is below the safe index, and would need a snapshot for it.
+func (g *Group) spentByAll() ids.Index {
+	if !g.live() || g.stopped.Load() {
+		return 0
+	}
+	for i := range g.peers {
+		if p := &g.peers[i]; p.member && p.replica != g.cfg.Replica && !p.lives() {
+			return 0
+		}
+	}
+	// Raft hears that entries are applied only when all of their message are, which may take long
+	// (park.go). Until then it reads them before it campaigns (raft.hasUnappliedConfChanges).
+	to := g.spent(min(g.applied, ids.Index(g.rn.BasicStatus().Applied)))
+	if first, _ := g.log.FirstIndex(); uint64(to) < first {
+		return 0
 	}
 	return to
 }
@@ -109,8 +130,7 @@ func (g *Group) renewLog() bool {
 			g.host.fail(fmt.Errorf("renew log: %w", err))
 		}
 	}
-	first, _ := g.log.FirstIndex()
-	if to := g.spent(g.applied); g.live() && !g.stopped.Load() && uint64(to) >= first {
+	if to := g.spentByAll(); to != 0 {
 		commit(func(b *store.Batch) { g.truncate(b, to) })
 	}
 	for left := true; left && g.host.failure.Load() == nil; {

@@ -54,8 +54,8 @@ func (h *Host) Mismatch(n ids.NodeID) { h.notifyGroups(newsMismatch, n) }
 // MayVote reports that the boot wait is over. Any goroutine.
 func (h *Host) MayVote() { h.notifyGroups(newsVotes, 0) }
 
-// RenewLogs has the groups write entries again that hold old segments of the store's journal. Any
-// goroutine; call it while Store.HasOldEntries.
+// RenewLogs has the groups truncate, or write again, entries that hold old segments of the store's
+// journal. Any goroutine; call it while Store.HasOldEntries.
 func (h *Host) RenewLogs() { h.notifyGroups(newsOldEntries, 0) }
 
 func (h *Host) notifyGroups(k newsKind, n ids.NodeID) {

@@ -1,0 +1,83 @@
+package multiraft
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/ids"
+)
+
+// renewAt has another group of a node write until the entries of range 7 are old, and renews them.
+func renewAt(t *testing.T, l *leases, id ids.NodeID) {
+	t.Helper()
+	n, r := l.nodes[id], 100+ids.RangeID(id)
+	l.bootstrap(r, uint64(id))
+	busy := l.lead(r, id)
+	for i := 0; !n.machines[7].g.log.HasOld(); i++ {
+		if l.put(busy, fmt.Sprint(i, strings.Repeat("x", 20<<10))); i > 1000 {
+			t.Fatal("no entries become old")
+		}
+		if err := errors.Join(n.store.Flush(), n.store.ForgetSegments()); err != nil {
+			t.Fatal(err)
+		}
+	}
+	n.host.RenewLogs()
+	if l.settle(); n.machines[7].g.log.HasOld() {
+		t.Fatalf("node %d still has old entries", id)
+	}
+}
+
+func TestOldEntriesThatEverybodyHasAreTruncated(t *testing.T) {
+	t.Parallel()
+	l, m := coastingLeader(t)
+	l.pass(time.Second)
+	for _, id := range l.order {
+		renewAt(t, l, id)
+		if st := l.nodes[id].machines[7].status(); st.FirstIndex != m.index+1 {
+			t.Errorf("node %d: %+v", id, st)
+		}
+	}
+}
+
+// The leader's safe index leaves a silent replica behind, but a short log is kept all the same.
+func TestRenewalCostsAReplicaThatIsAwayNoSnapshot(t *testing.T) {
+	t.Parallel()
+	l, m := coastingLeader(t)
+	l.nodes[3].crash()
+	had := m.index
+	writeSlowly(l, m, "missed", defaultTruncateEntries/2+3)
+	for _, id := range []ids.NodeID{1, 2} {
+		renewAt(t, l, id)
+		if st := l.nodes[id].machines[7].status(); st.FirstIndex > had+1 {
+			t.Errorf("node %d: %+v, and the node that is away has %d", id, st, had)
+		}
+	}
+}
+
+// Before it campaigns, raft reads all entries that it has not heard to be applied.
+func TestAParkedReplicaCampaignsAfterItsLogWasRenewed(t *testing.T) {
+	t.Parallel()
+	l, m := coastingLeader(t)
+	slow := l.nodes[3].machines[7]
+	slow.notYet = func(p string) bool { return p == "awaited" }
+	writeSlowly(l, m, "more", 3)
+	l.put(m, "before")
+	l.put(m, "awaited")
+	l.pass(time.Second)
+	heard := ids.Index(slow.g.rn.BasicStatus().Applied)
+	if heard >= slow.index {
+		t.Fatalf("the setup failed: applied %d, and raft has heard of %d", slow.index, heard)
+	}
+	renewAt(t, l, 3)
+	if st := slow.status(); st.FirstIndex > heard+1 {
+		t.Fatalf("%+v, and raft has heard of %d", st, heard)
+	}
+	term := m.status().Term
+	m.do(func() { m.g.TransferLeader(3) })
+	if l.pass(time.Second); slow.status().Term == term {
+		t.Error("it did not campaign")
+	}
+}
