@@ -5,6 +5,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -58,10 +59,8 @@ func TestABatchThatComesAfterTheQuestionIsRefused(t *testing.T) {
 	t.Parallel()
 	for _, verb := range []kv.Verb{kv.VerbCommit, kv.VerbAtomic} {
 		p := newPair(t, nil)
-		for range 2 { // the second answer is from the record
-			if r := p.decide(0, 0); r.Found || r.MaybeApplied || r.Count != kv.StopsBatches {
-				t.Fatalf("the anchor says %+v", r)
-			}
+		if r := p.decide(0, 0); r.Found || r.MaybeApplied {
+			t.Fatalf("the anchor says %+v", r)
 		}
 		if r := p.leader(p.left).do(p.batch(verb)); r.Code != kv.CodeLocked {
 			t.Errorf("%v was called aborted, and is answered with %+v", verb, r)
@@ -89,6 +88,29 @@ func TestAnOldCommitIsKnownAsLongAsItsVersionIsThere(t *testing.T) {
 	for _, flags := range []uint8{0, kv.FlagCommit} {
 		if r := p.decide(flags, first.Timestamp); !r.Found || r.Timestamp != first.Timestamp {
 			t.Errorf("it committed at %d, and the anchor says %+v", first.Timestamp, r)
+		}
+	}
+}
+
+// An older node may lead when the batch arrives, and would apply it.
+func TestALostBatchIsGivenUpOnlyWhenEveryNodeWouldStopIt(t *testing.T) {
+	t.Parallel()
+	var needed version.Cluster
+	p := newPair(t, func(c *Config) { c.NeedVersion = func(v version.Cluster) { needed = v } })
+	ask := func() *kv.Response {
+		return p.leader(p.left).do(&kv.Request{
+			Verb: kv.VerbDecide, Identity: p.id, Limit: kv.StopsBatches, Ops: []kv.Op{{Key: key("b")}},
+		})
+	}
+	if wantCode(t, ask(), kv.CodeUnavailable); needed != version.Aborts {
+		t.Errorf("version %d is asked for", needed)
+	}
+	for _, n := range p.nodes[1:] {
+		must(t, n.store.Identity().Raise(version.Aborts))
+	}
+	for range 2 { // the second answer is from the record
+		if r := ask(); r.Code != kv.CodeOK || r.Found || r.Count != kv.StopsBatches {
+			t.Fatalf("the anchor says %+v", r)
 		}
 	}
 }

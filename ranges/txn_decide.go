@@ -7,6 +7,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges/latch"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
@@ -137,7 +138,15 @@ func (e *ending) repeat(o *outcome) {
 		o.waits = append(o.waits, e.again)
 		return
 	}
-	e.end(&kv.Response{Found: o.Committed, Timestamp: o.At, Count: kv.StopsBatches})
+	e.end(&kv.Response{Found: o.Committed, Timestamp: o.At, Count: e.stops()})
+}
+
+// stops returns what an answer may say about the record of an abort.
+func (e *ending) stops() uint32 {
+	if e.r.table.cfg.Store.Identity().Allows(version.Aborts) {
+		return kv.StopsBatches
+	}
+	return 0
 }
 
 func (e *ending) Aborted() { e.answer(e.r.notLeader(false)) }
@@ -201,6 +210,13 @@ func (e *ending) Granted() {
 // abort makes a record say so. Its time lies above the transaction's floor, which may come from a
 // faster clock: when the threshold reaches the record, it must have passed the floor.
 func (e *ending) abort(o *outcome) (ok bool) {
+	if e.req.Limit == kv.StopsBatches {
+		if resp := e.r.table.refuseBefore(version.Aborts, "a lost commit is given up when every "+
+			"node has a release that stops it, should it still arrive"); resp != nil {
+			e.end(resp)
+			return false
+		}
+	}
 	if err := e.r.table.cfg.Clock.Update(o.Identity.Floor); err != nil {
 		e.end(clockError(err))
 		return false
@@ -343,7 +359,7 @@ func (e *ending) stage() {
 	}
 	e.resp = kv.Response{Found: commit, Timestamp: at}
 	if e.record != nil {
-		e.resp.Count = kv.StopsBatches
+		e.resp.Count = e.stops()
 	}
 	r.open.writes = append(r.open.writes, &e.pendingWrite)
 }

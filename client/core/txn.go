@@ -323,16 +323,18 @@ func (m *commit) ask(r *kv.Response) {
 		m.end(&lost)
 		return
 	}
-	m.call(kv.Request{
-		Verb: kv.VerbDecide, Identity: m.id, Ops: []kv.Op{{Key: m.Writes[0].Key}},
-	}, m.Deadline, func(r *kv.Response) {
+	req := kv.Request{Verb: kv.VerbDecide, Identity: m.id, Ops: []kv.Op{{Key: m.Writes[0].Key}}}
+	if len(m.parts) == 0 {
+		req.Limit = kv.StopsBatches
+	}
+	m.call(req, m.Deadline, func(r *kv.Response) {
 		switch {
 		case r.Code != kv.CodeOK, r.MaybeApplied:
 			m.end(&lost)
 		case r.Found:
 			m.end(&kv.Response{Timestamp: r.Timestamp})
 			m.resolve(r.Timestamp)
-		case len(m.parts) == 0 && r.Count != kv.StopsBatches: // it may still arrive
+		case r.Count < req.Limit: // an older node: the batch may still arrive
 			m.end(&lost)
 		default:
 			m.giveBack(&kv.Response{Code: kv.CodeLocked, Message: "an attempt to commit was lost"})

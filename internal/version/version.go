@@ -48,7 +48,10 @@ const (
 	// Keyspaces brings ranges that only programs write (package kv, keyspace.go). Who does not know
 	// them would split them, merge them, and collect their history.
 	Keyspaces Cluster = 5
+	// Aborts gives the record of an abort one more meaning: it stops an atomic batch that comes
+	// late. Who does not know that would apply a transaction that its client has run again.
+	Aborts Cluster = 6
 	// Newest is the highest version that this program knows. It must not rise without
 	// a format that needs it: older programs would be refused without a reason.
-	Newest = Keyspaces
+	Newest = Aborts
 )

@@ -85,8 +85,8 @@ var verbs = [verbCount]struct {
 	VerbAsk:            {name: "ask", read: true},
 }
 
-// StopsBatches is the Count of an answer to VerbDecide from a node at which the record of an abort
-// stops a late VerbAtomic, too. Older nodes let it pass, and say nothing.
+// StopsBatches, as the Limit of a VerbDecide, asks for an abort that stops a late VerbAtomic, too.
+// As the Count of the answer it says that it does, whichever node leads then.
 const StopsBatches = 1
 
 // Verbs returns all verbs, in order of their numbers.
