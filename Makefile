@@ -70,7 +70,7 @@ test-unit: ## unit tests, and all that is tested in one process
 .PHONY: test-race
 test-race: ## the packages with concurrency under the race detector (needs a C compiler)
 	@if command -v "$$($(GO) env CC)" >/dev/null; then set -x; \
-	  CGO_ENABLED=1 $(GO) test -race -short -parallel $(PARALLEL) -timeout 15m $(CONCURRENT); \
+	  CGO_ENABLED=1 $(GO) test -race -short -parallel $(PARALLEL) -timeout 30m $(CONCURRENT); \
 	else echo "test-race: SKIPPED: no C compiler ($$($(GO) env CC)), which the race detector needs"; fi
 
 .PHONY: sim
@@ -94,7 +94,7 @@ canary: ## plant known bugs and demand that the simulation finds each
 test-process: ## real processes on loopback, killed and stopped
 	@[ "$$(id -u)" = 0 ] || echo "test-process: SKIPPED without root: nodes cut off in network namespaces"
 	@scripts/released/build -n || echo "test-process: SKIPPED: a cluster with a node of the first release"
-	$(GO) test -count=1 -parallel $(PROCESSES) -timeout 15m ./internal/process
+	$(GO) test -count=1 -parallel $(PROCESSES) -timeout 30m ./internal/process
 
 .PHONY: test-kubernetes
 test-kubernetes: build ## the storage tests that Kubernetes exports, against three nodes

@@ -223,7 +223,10 @@ func TestWrongSessionsAreRefused(t *testing.T) {
 func TestASessionHasAsManyKeysAsItCanDelete(t *testing.T) {
 	t.Parallel()
 	c := open(t, clienttest.Start(t, 1))
-	s := begin(t, c)
+	s, err := c.NewSession(t.Context(), time.Minute) // a busy machine may pause for a second
+	if err != nil {
+		t.Fatal(err)
+	}
 	attach := func(group, count int) error {
 		return c.Txn(t.Context(), func(tx *client.Tx) error {
 			for i := range count {

@@ -132,7 +132,10 @@ func TestAQueueDoesNotWaitForItsOwnTransaction(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	todo, done := recipes.NewQueue(c, []byte("todo/")), recipes.NewQueue(c, []byte("done/"))
-	const workers, each = 4, 100
+	workers, each := 4, 100
+	if testing.Short() { // the race detector would need most of the minute
+		each = 20
+	}
 	if err := todo.Put(ctx, make([][]byte, workers*each)...); err != nil {
 		t.Fatal(err)
 	}

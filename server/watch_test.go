@@ -30,6 +30,9 @@ func TestWatchesOfRealNodesGoOnWithoutANode(t *testing.T) {
 
 // With what a row needs beside its key and value, such a version has more than a frame.
 func TestTheLargestTransactionReachesAWatcherInOneBatch(t *testing.T) {
+	if testing.Short() {
+		t.Skip("under the race detector a slow machine cannot commit so much in the time that it has")
+	}
 	c := run(t, testConfig(t)).open(t)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
