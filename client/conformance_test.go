@@ -57,8 +57,8 @@ func TestAConflictNamesItsKeyThroughRetriesAndSplits(t *testing.T) {
 	}
 }
 
+// Not in parallel: it counts runs, and a commit that is starved for half a second runs again.
 func TestTransactionsInTheClusterInMemory(t *testing.T) {
-	t.Parallel()
 	conformance.Transactions(t, open(t, clienttest.Start(t, 3)))
 }
 

@@ -221,7 +221,7 @@ func TestWrongSessionsAreRefused(t *testing.T) {
 // However many transactions attach keys at once, a session has no more of them than its end can
 // delete at one moment; and a session that got more all the same leaves nothing either.
 func TestASessionHasAsManyKeysAsItCanDelete(t *testing.T) {
-	t.Parallel()
+	// Not in parallel: under the race detector it would starve tests with short sessions.
 	c := open(t, clienttest.Start(t, 1))
 	s, err := c.NewSession(t.Context(), time.Minute) // a busy machine may pause for a second
 	if err != nil {
