@@ -21,7 +21,9 @@ import (
 // bear witness to it if other disks go back in time (contest.go). So leaders coast only where it
 // pays: in a shard that is crowded with busy groups.
 
-const defaultCrowd = 32
+// defaultCrowd is never reached. With 32, puts over 1,000 ranges are a quarter faster, but some
+// failovers take a second and more (scripts/bench/unavailability kill), for an unknown reason.
+const defaultCrowd = 1 << 30
 
 // coastTicks is how many ticks a leader lets pass after its last entry. With the next one the
 // followers learn that this entry is committed.

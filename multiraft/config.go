@@ -75,7 +75,7 @@ type Config struct {
 	InboxBytes      int64 // node-wide, raft messages in and tasks
 	TruncateEntries int   // truncate when at least this many entries may go, default 64
 	MaxLogBytes     int64 // per group; beyond it followers that are behind need a snapshot
-	Crowd           int   // busy groups that make a shard crowded (coast.go), default 32
+	Crowd           int   // busy groups that make a shard crowded (coast.go), default never
 	SnapshotsOut    int   // snapshots being sent at once by this node, default 2
 }
 
