@@ -280,13 +280,3 @@ func (c *cluster) open(endpoints ...string) *client.Client {
 	c.t.Cleanup(func() { _ = cl.Close() })
 	return cl
 }
-
-// eventually waits until something is so.
-func eventually(t testing.TB, limit time.Duration, what string, so func() bool) {
-	t.Helper()
-	for end := time.Now().Add(limit); !so(); time.Sleep(20 * time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatalf("not within %v: %s", limit, what)
-		}
-	}
-}
