@@ -9,22 +9,19 @@ import (
 // No write waits until a follower has applied it, and applying many entries of a group together
 // costs much less than one by one: their keys are neighbours in the memtable, and the applied
 // state is written once. So a busy follower collects committed entries in a backlog, for
-// some ticks at most. For raft and for the StateMachine it is a follower that applies slowly.
+// backlogTicks at most. For raft and for the StateMachine it is a follower that applies slowly.
 //
 // A backlog ends at once with anything that others may wait for: an entry that is not a plain
 // write, a snapshot, a change of leader or role. A replica that campaigns has therefore applied
 // what it would have applied without one.
 
 const (
-	// backlogTicks is after how many ticks a backlog is due, and longBacklogTicks the same in a
-	// crowded shard (coast.go). A group that has had nothing to apply for so long is not busy.
-	// Clients ask followers for data from the age of a second on, and the leader if that fails:
-	// together with coastTicks the wait should not be longer.
-	backlogTicks     = 2
-	longBacklogTicks = 5
+	// backlogTicks is after how many ticks a backlog is due. A group that has had nothing to
+	// apply for so long is not busy.
+	backlogTicks = 2
 	// maxBacklogBytes bounds a backlog, and what one pass takes of those that are due, since
 	// requests wait meanwhile.
-	maxBacklogBytes = 128 << 10
+	maxBacklogBytes = 64 << 10
 )
 
 // backlog has committed entries that a follower has not applied yet.
@@ -41,18 +38,12 @@ func (g *Group) takeCommitted(m *raftpb.Message) {
 	s := g.shard
 	waits := s.now < g.busyUntil && g.mayApplyLater(m.GetEntries())
 	g.busyUntil = s.now + backlogTicks
-	if s.crowded {
-		g.busyUntil = s.now + longBacklogTicks
-	}
 	if g.backlog == nil {
 		if !waits {
 			s.applies = append(s.applies, storageWork{group: g, msg: m})
 			return
 		}
-		g.backlog = &backlog{group: g, due: g.busyUntil}
-		if n := len(s.backlogs); n > 0 { // the list stays in order when the crowd has gone
-			g.backlog.due = max(g.backlog.due, s.backlogs[n-1].due)
-		}
+		g.backlog = &backlog{group: g, due: s.now + backlogTicks}
 		s.backlogs = append(s.backlogs, g.backlog)
 		s.stir()
 	}
@@ -70,14 +61,10 @@ func (g *Group) mayApplyLater(entries []*raftpb.Entry) bool {
 		g.log.Bytes() > maxCommittedBytes/2 {
 		return false
 	}
-	return !g.status.IsLeader && g.status.Leader != 0 && g.plain(entries)
-}
-
-// plain says whether nobody waits until followers have applied these entries.
-func (g *Group) plain(entries []*raftpb.Entry) bool {
-	return g.cfg.Plain != nil && !slices.ContainsFunc(entries, func(e *raftpb.Entry) bool {
-		return e.GetType() != raftpb.EntryNormal || !g.cfg.Plain(e.GetData())
-	})
+	return !g.status.IsLeader && g.status.Leader != 0 && g.cfg.Plain != nil &&
+		!slices.ContainsFunc(entries, func(e *raftpb.Entry) bool {
+			return e.GetType() != raftpb.EntryNormal || !g.cfg.Plain(e.GetData())
+		})
 }
 
 // endBacklog has this round apply the backlog, if there is one, as one message. Of a response raft

@@ -75,7 +75,6 @@ type Config struct {
 	InboxBytes      int64 // node-wide, raft messages in and tasks
 	TruncateEntries int   // truncate when at least this many entries may go, default 64
 	MaxLogBytes     int64 // per group; beyond it followers that are behind need a snapshot
-	Crowd           int   // busy groups that make a shard crowded (coast.go), default never
 	SnapshotsOut    int   // snapshots being sent at once by this node, default 2
 }
 
@@ -94,7 +93,6 @@ func (c Config) withDefaults() (Config, error) {
 	orDefault(&c.InboxBytes, defaultInboxBytes)
 	orDefault(&c.TruncateEntries, defaultTruncateEntries)
 	orDefault(&c.MaxLogBytes, defaultMaxLogBytes)
-	orDefault(&c.Crowd, defaultCrowd)
 	orDefault(&c.SnapshotsOut, defaultSnapshotsOut)
 	if c.Logger == nil {
 		c.Logger = slog.Default()

@@ -82,7 +82,6 @@
 //	lease.go   the leader's side: what is published for reads (R1, R5, R8)
 //	record.go  the follower's side: which leader it follows, which votes it refuses (R2, R6, R7)
 //	wake.go    which groups are ticked: a group at rest is on no list
-//	coast.go   which ticks a leader lets pass while it is being written
 //	elect.go   which replica campaigns when, in turns
 //	walk.go    events of a node, passed on to its groups, some in each pass
 //	unborn.go     questions to a leader that may not lead any more

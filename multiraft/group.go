@@ -64,7 +64,6 @@ type Group struct {
 	// State for ticks and elections, in ticks; see wake.go and elect.go.
 	awake    uint64      // ticks since it woke
 	ticks    int         // a leader's ticks since raft last checked for an active quorum
-	coasting coasting    // see coast.go
 	stirred  uint64      // until when a leader stays awake
 	deadline uint64      // when this replica campaigns if there is no leader
 	tries    uint32      // makes each wait different from the one before

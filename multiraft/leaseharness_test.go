@@ -31,7 +31,7 @@ func newLeases(t testing.TB, n int, tune func(*Config)) *leases {
 	l := &leases{now: time.Hour, tables: map[ids.NodeID]*nodelease.Table{},
 		clocks: map[ids.NodeID]*hlc.Hybrid{}}
 	l.cluster = newCluster(t, n, func(cfg *Config) {
-		cfg.Shards, cfg.Crowd = 1, 1
+		cfg.Shards = 1
 		if tune != nil {
 			tune(cfg)
 		}

@@ -88,7 +88,6 @@ func (g *Group) stageAppend(b *store.Batch, m *raftpb.Message) (bool, error) {
 		g.shard.metrics.entriesAppended.Add(uint64(len(entries)))
 		write, sealed = true, g.hasSeal(entries)
 		g.noteChange(entries)
-		g.noteAwaited(entries)
 	}
 	term, vote, commit := g.term, g.vote, uint64(g.status.Commit)
 	if m.Term != nil {

@@ -111,7 +111,6 @@ func (g *Group) publish(rd *raft.Ready) {
 // leaderNow begins a leadership.
 func (g *Group) leaderNow() {
 	g.leadTerm, g.ticks, g.retries, g.barred = g.status.Term, 0, 0, 0
-	g.coasting = coasting{}
 	g.setRecord(record{}) // it follows no leader
 	g.deferred = nil
 	g.wake()
@@ -179,8 +178,8 @@ func (g *Group) emit(p *peer, m *raftpb.Message) {
 // Half of the messages for an entry only tell followers that it is committed, and are
 // acknowledged. Nothing waits for them: a follower serves nothing that depends on its
 // applied state. So such a message is delayed until another one to the same follower has
-// the same information (the next append does, and so does each heartbeat), or until a
-// tick that the leader does not let pass (coast.go), which sends those of all groups together.
+// the same information (the next append does, and so does each heartbeat), or until the
+// next tick, which sends those of all groups together.
 //
 // One message per peer is delayed. For raft, a message that is never sent is one that the
 // network has lost. Only a leader that has applied an entry of its term delays messages,

@@ -10,6 +10,25 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ids"
 )
 
+// writtenLeader returns the leader of range 7 right after some writes.
+func writtenLeader(t *testing.T) (*leases, *machine) {
+	t.Helper()
+	l := newLeases(t, 3, nil)
+	l.bootstrap(7, 1, 2, 3)
+	m := l.lead(7, 1)
+	l.pass(time.Second)
+	writeSlowly(l, m, "first", 3)
+	return l, m
+}
+
+// writeSlowly writes every other tick.
+func writeSlowly(l *leases, m *machine, name string, times int) {
+	for i := range times {
+		l.put(m, fmt.Sprint(name, i))
+		l.pass(170 * time.Millisecond)
+	}
+}
+
 // renewAt has another group of a node write until the entries of range 7 are old, and renews them.
 func renewAt(t *testing.T, l *leases, id ids.NodeID) {
 	t.Helper()
@@ -32,7 +51,7 @@ func renewAt(t *testing.T, l *leases, id ids.NodeID) {
 
 func TestOldEntriesThatEverybodyHasAreTruncated(t *testing.T) {
 	t.Parallel()
-	l, m := coastingLeader(t)
+	l, m := writtenLeader(t)
 	l.pass(time.Second)
 	for _, id := range l.order {
 		renewAt(t, l, id)
@@ -45,7 +64,7 @@ func TestOldEntriesThatEverybodyHasAreTruncated(t *testing.T) {
 // The leader's safe index leaves a silent replica behind, but a short log is kept all the same.
 func TestRenewalCostsAReplicaThatIsAwayNoSnapshot(t *testing.T) {
 	t.Parallel()
-	l, m := coastingLeader(t)
+	l, m := writtenLeader(t)
 	l.nodes[3].crash()
 	had := m.index
 	writeSlowly(l, m, "missed", defaultTruncateEntries/2+3)
@@ -60,7 +79,7 @@ func TestRenewalCostsAReplicaThatIsAwayNoSnapshot(t *testing.T) {
 // Before it campaigns, raft reads all entries that it has not heard to be applied.
 func TestAParkedReplicaCampaignsAfterItsLogWasRenewed(t *testing.T) {
 	t.Parallel()
-	l, m := coastingLeader(t)
+	l, m := writtenLeader(t)
 	slow := l.nodes[3].machines[7]
 	slow.notYet = func(p string) bool { return p == "awaited" }
 	writeSlowly(l, m, "more", 3)

@@ -29,7 +29,6 @@ type shard struct {
 	unborn unborn
 	walks  []news
 
-	crowded  bool       // many groups were busy at the last tick; see coast.go
 	backlogs []*backlog // in the order in which they are due
 
 	active      []*Group // awake: ticked

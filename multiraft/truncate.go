@@ -34,7 +34,7 @@ const largeLogShare = 4
 // become false later, so a follower keeps the largest safe index that it has received, from
 // whichever leader. A replica that joins, or returns after a long silence, may still find
 // that the entries are gone; it gets a snapshot. For logs that grow slowly, each tick of a leader
-// raises the safe index to the smallest match of all (Group.coasts).
+// raises the safe index to the smallest match of all (raiseSafeIndex).
 type truncation struct {
 	safe ids.Index // entries at or below it may be truncated
 	next ids.Index // applied index at which a leader computes safe again
@@ -76,6 +76,15 @@ func (g *Group) stageTruncation(b *store.Batch, applied ids.Index) {
 		return
 	}
 	g.truncate(b, to)
+}
+
+// raiseSafeIndex raises a leader's safe index to what every replica has.
+func (g *Group) raiseSafeIndex() {
+	least := g.applied
+	g.rn.WithProgress(func(_ uint64, _ raft.ProgressType, pr tracker.Progress) {
+		least = min(least, ids.Index(pr.Match))
+	})
+	g.cut.safe = max(g.cut.safe, least)
 }
 
 // spent returns the index up to which the log may be truncated.

@@ -58,7 +58,6 @@ func (s *shard) tick() {
 	s.now++
 	s.logger.budget = maxWarningsPerTick
 	s.unborn.expire(s.now)
-	s.crowded = len(s.active)+len(s.backlogs) >= s.host.cfg.Crowd
 	list := s.active
 	s.active = s.spareActive[:0]
 	s.metrics.ticks.Add(uint64(len(list)))
@@ -95,11 +94,9 @@ func (g *Group) tick() bool {
 }
 
 func (g *Group) tickLeader() bool {
-	st := g.rn.BasicStatus()
-	if g.coasts(st.LeadTransferee != 0) {
-		return true
-	}
+	g.raiseSafeIndex() // first, so that what is sent has it
 	g.SendDelayed()
+	st := g.rn.BasicStatus()
 	if g.settled(st.LeadTransferee != 0) {
 		return false
 	}
@@ -149,24 +146,20 @@ func (g *Group) reportActive() {
 	}
 }
 
-// undisturbed says whether a leader has nothing in progress but writes.
-func (g *Group) undisturbed(transferring bool) bool {
+// settled says whether a leader may go to sleep: nothing is in progress, and there is
+// nothing to send to any replica that could receive it.
+func (g *Group) settled(transferring bool) bool {
+	last, _ := g.log.LastIndex()
 	switch {
 	case g.host.cfg.Support == nil: // no notification would come when a follower returns
 		return false
 	case transferring || g.relinquished == g.status.Term || g.shard.now < g.stirred:
 		return false
+	case uint64(g.applied) != last || g.appliedTerm != uint64(g.status.Term):
+		return false
 	case len(g.conf.VotersOutgoing) > 0 || len(g.sending) > 0 || g.incoming != nil:
 		return false
-	}
-	return g.appliedTerm == uint64(g.status.Term) && g.reads.idle()
-}
-
-// settled says whether a leader may go to sleep: nothing is in progress, and there is
-// nothing to send to any replica that could receive it.
-func (g *Group) settled(transferring bool) bool {
-	last, _ := g.log.LastIndex()
-	if !g.undisturbed(transferring) || uint64(g.applied) != last {
+	case !g.reads.idle():
 		return false
 	}
 	for i := range g.peers {

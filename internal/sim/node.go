@@ -235,7 +235,7 @@ func (n *node) serve() error {
 		Background: func(job func()) {
 			n.after(between(n.rand, n.disk, 10*n.disk), job)
 		},
-		TruncateEntries: 16, MaxLogBytes: n.sim.options.MaxLogBytes, Crowd: n.sim.options.Crowd,
+		TruncateEntries: 16, MaxLogBytes: n.sim.options.MaxLogBytes,
 	})
 	if err != nil {
 		return fmt.Errorf("make host: %w", err)

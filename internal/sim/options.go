@@ -19,7 +19,6 @@ type Options struct {
 	BulkBytes             int
 	MaxSplits             int
 	MaxLogBytes           int64
-	Crowd                 int // as in multiraft.Config
 	SnapshotInMemoryBytes int64
 	Promise               time.Duration // how long a promise between nodes lasts
 	AskEvery              time.Duration // between requests for support
@@ -48,9 +47,6 @@ func Derive(seed uint64) Options {
 		RangeSize:  32<<10 + r.Int64N(128<<10), BulkBytes: 1 << (6 + r.IntN(6)),
 		MaxSplits: 4 + r.IntN(12), MaxLogBytes: 16<<10 + r.Int64N(256<<10),
 		SnapshotInMemoryBytes: 100 << 10,
-	}
-	if seed%3 == 0 {
-		o.Crowd = 1 // its few ranges are treated as hundreds would be
 	}
 	if chance(r, 0.3) {
 		o.SnapshotInMemoryBytes = 1
