@@ -79,6 +79,16 @@ func (s *Server) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, er
 		}
 	}
 	resp, flags := &pb.TxnResponse{}, uint8(0)
+	if keyspace.Scans(r) && !changes(r) && proto.Size(r) <= MaxRequestBytes {
+		// A leader that does not know this question runs the transaction as it does the others.
+		if err := s.ask(ctx, r, resp, false); status.Code(err) != codes.Internal {
+			if err != nil {
+				return nil, err
+			}
+			s.header(resp.Header)
+			return resp, nil
+		}
+	}
 	if frees(r) {
 		flags = kv.FlagDelete
 	}

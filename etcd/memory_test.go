@@ -31,6 +31,7 @@ type memory struct {
 	began   chan struct{} // gets something for each watch of the rows that begins
 	slow    sync.Mutex    // while it is locked, no watch of rows gets anything
 	counts  keyspace.Counts
+	scanned int // bytes of the values that scans have come to
 	// held, if it is set, is called before a question is answered.
 	held func(ctx context.Context, question []byte) error
 }
@@ -187,7 +188,8 @@ func (r *memoryRows) Scan(start, end []byte, visit func(key, value []byte) bool)
 	}
 	slices.SortFunc(keys, bytes.Compare)
 	for _, key := range slices.CompactFunc(keys, bytes.Equal) {
-		if value, found := r.Get(key); found && !visit(key, value) {
+		value, found := r.Get(key)
+		if r.m.scanned += len(value); found && !visit(key, value) {
 			return
 		}
 	}

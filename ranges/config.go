@@ -47,6 +47,10 @@ const (
 	maxReadsPerJob = 256
 	// maxScansPerJob bounds the scans among them.
 	maxScansPerJob = 8
+	// maxScanWait is how long a scan, or a program that scans, waits behind others. After so long
+	// its client has asked again or given up, and a queue of what nobody waits for would keep the
+	// range busy long after its load has gone.
+	maxScanWait = 2 * time.Second
 	// maxLag is the number of entries that a replica may be behind and still count as
 	// caught up.
 	maxLag = 64

@@ -2,8 +2,7 @@ package ranges
 
 import (
 	"bytes"
-	"sync"
-	"sync/atomic"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -32,6 +31,8 @@ type read struct {
 	leased     bool   // allowed by the lease, without a ReadIndex
 	copied     bool   // served by a copy that does not lead
 	raised     bool   // ts was raised above a transaction, see awaitsCommits
+
+	queued time.Duration // when a scan began to wait for a reader
 
 	// Used on the caller's goroutine, see read_lease.go.
 	gone  bool           // answered, or handed to another goroutine
@@ -285,67 +286,9 @@ func (rd *read) answer(resp *kv.Response) {
 	rd.done(resp)
 }
 
-// readQueue has the reads that wait for a reader. All reads that are ready when the reader
-// starts share its iterator, but for most of the scans, if there are many: they take long, and
-// others wait for their turn here and at other ranges.
-type readQueue struct {
-	mu        sync.Mutex
-	list      []*read // of single keys
-	scans     []*read
-	scheduled bool
-	// replacing is the number of snapshots and splits that are replacing the data. While it
-	// is above 0, the data of the replica may change under the readers in a way that its
-	// published state does not show yet.
-	replacing atomic.Int32
-}
-
-// long says whether the read may take so long that others have their turn first.
-func (rd *read) long() bool {
-	return rd.req.Verb.Keys() == kv.Span || rd.req.Verb == kv.VerbAsk && rd.req.Limit != 1
-}
-
-func (q *readQueue) push(rd *read, r *Replica) {
-	q.mu.Lock()
-	if rd.long() {
-		q.scans = append(q.scans, rd)
-	} else {
-		q.list = append(q.list, rd)
-	}
-	start := !q.scheduled
-	q.scheduled = true
-	q.mu.Unlock()
-	if start {
-		r.table.cfg.Execute(r.serveReads)
-	}
-}
-
-func (q *readQueue) take() (list []*read, more bool) {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	list = takeReads(&q.list, maxReadsPerJob)
-	list = append(list, takeReads(&q.scans, maxScansPerJob)...)
-	q.scheduled = len(q.list)+len(q.scans) > 0
-	return list, q.scheduled
-}
-
-func takeReads(from *[]*read, most int) []*read {
-	n := min(len(*from), most)
-	list := (*from)[:n:n]
-	if *from = (*from)[n:]; len(*from) == 0 {
-		*from = nil
-	}
-	return list
-}
-
-// replace is called before the data changes; replaced is called when the state shows the
-// new data, or when nothing has changed.
-func (q *readQueue) replace()  { q.replacing.Add(1) }
-func (q *readQueue) replaced() { q.replacing.Add(-1) }
-
-func (q *readQueue) isReplacing() bool { return q.replacing.Load() > 0 }
-
 // serveReads is a job outside the shard: one iterator for all reads that are ready.
 func (r *Replica) serveReads() {
+	r.reads.shed(r.table.cfg.Physical.Monotonic)
 	list, more := r.reads.take()
 	defer r.clockOutReads(r.clockInReads(list))
 	if more {

@@ -3,6 +3,8 @@ package ranges
 import (
 	"testing"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -10,7 +12,7 @@ import (
 func TestAReadOfOneKeyDoesNotWaitBehindManyScans(t *testing.T) {
 	t.Parallel()
 	jobs := 0
-	r := &Replica{table: &Table{cfg: Config{Execute: func(func()) { jobs++ }}}}
+	r := &Replica{table: &Table{cfg: Config{Execute: func(func()) { jobs++ }, Physical: &world{}}}}
 	q := &r.reads
 	scan, get := &kv.Request{Verb: kv.VerbScan}, &kv.Request{Verb: kv.VerbGet}
 	const scans = 3 * maxScansPerJob
@@ -29,5 +31,45 @@ func TestAReadOfOneKeyDoesNotWaitBehindManyScans(t *testing.T) {
 	}
 	if taken != scans+1 {
 		t.Errorf("%d of %d reads were taken", taken, scans+1)
+	}
+}
+
+// Callers that give up leave their scans behind. Those must not keep a range busy when the load
+// has gone, and yet a range whose readers are slow serves some.
+func TestScansThatHaveWaitedTooLongAreRefused(t *testing.T) {
+	t.Parallel()
+	everything := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
+	for name, c := range map[string]struct {
+		request func(*space) *kv.Request
+		served  int
+	}{
+		"questions": {func(s *space) *kv.Request { return s.question(everything) }, maxScansPerJob},
+		"programs": {func(s *space) *kv.Request {
+			return s.request(&pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte("b")})
+		}, 1},
+	} {
+		s := newSpace(t, nil)
+		l := s.leader(s.id)
+		var calls []*call
+		for range 5 * maxScansPerJob {
+			calls = append(calls, l.start(c.request(s)))
+		}
+		l.holdJobs = true
+		s.settle()
+		l.holdJobs = false
+		s.wall += maxScanWait.Milliseconds() + 1
+		s.settle()
+		served := 0
+		for _, call := range calls {
+			if call.resp.Code == kv.CodeOK {
+				served++
+			} else {
+				wantCode(t, call.resp, kv.CodeOverloaded)
+			}
+		}
+		if served != c.served {
+			t.Errorf("%d of %d %s are served, want %d", served, len(calls), name, c.served)
+		}
+		wantCode(t, l.do(c.request(s)), kv.CodeOK)
 	}
 }

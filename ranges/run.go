@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"runtime"
 	"runtime/debug"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
@@ -47,6 +48,7 @@ type running struct {
 	program program.Program
 	ahead   map[string]mvccRow // read before the shard had the program; see hint in write
 	failed  uint64             // failures of the replica when it ran
+	latest  time.Duration      // when one that scans must have had its turn; 0: it has time
 }
 
 // mvccRow is a row as the disk has it.
@@ -95,7 +97,9 @@ func (r *Replica) submitRun(req *kv.Request, done func(*kv.Response)) {
 		return
 	}
 	w.run.program = p
-	w.hold.Exclusive = p.Scans()
+	if w.hold.Exclusive = p.Scans(); w.hold.Exclusive {
+		w.run.latest = r.table.cfg.Physical.Monotonic() + maxScanWait
+	}
 	if err := w.run.readAhead(); err != nil {
 		w.answer(internalError(err))
 		return
@@ -168,6 +172,10 @@ func (x *running) begin(s *state) {
 			})
 			return
 		}
+	}
+	if x.latest != 0 && r.table.cfg.Physical.Monotonic() > x.latest {
+		w.end(waitedTooLong())
+		return
 	}
 	if x.program.Scans() {
 		x.runAlone(s.lead.term)

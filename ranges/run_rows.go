@@ -93,13 +93,19 @@ func (v *visible) close() {
 	}
 }
 
+// firstRows is how many rows scanRows reads at first. Most visitors want few, and who wants many
+// gets larger pages.
+const firstRows = 32
+
 func scanRows(
 	it *mvcc.Iterator, start, end []byte, at hlc.Timestamp, visit func(key, value []byte) bool,
 ) error {
-	for start != nil {
+	for limit := firstRows; start != nil; limit = min(2*limit, kv.MaxScanLimit) {
 		var rows []kv.KeyValue
 		var err error
-		rows, start, err = it.Scan(mvcc.ScanOptions{Start: start, End: end, Timestamp: at})
+		rows, start, err = it.Scan(mvcc.ScanOptions{
+			Start: start, End: end, Timestamp: at, Limit: limit,
+		})
 		if err != nil {
 			return err
 		}

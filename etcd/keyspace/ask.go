@@ -32,6 +32,9 @@ func (l Language) Ask(head, request []byte, past program.Past) ([]byte, error) {
 	if len(request) == 0 {
 		return nil, errMalformed
 	}
+	if request[0] == kindTxn {
+		return l.askTxn(head, request, past)
+	}
 	value, _ := past.At(past.Now()).Get(head)
 	now, err := DecodeHead(value)
 	if err != nil {
@@ -81,6 +84,19 @@ func (l Language) Ask(head, request []byte, past program.Past) ([]byte, error) {
 		return nil, errMalformed
 	}
 	return answer(q.fault, m), nil
+}
+
+// askTxn answers a transaction that only reads. As a question it keeps no write waiting.
+func (l Language) askTxn(head, request []byte, past program.Past) ([]byte, error) {
+	p, err := l.Parse(head, request)
+	if err != nil {
+		return nil, err
+	}
+	result := p.Run(past.At(past.Now()))
+	if len(result.Rows) > 0 {
+		return nil, errMalformed
+	}
+	return result.Answer, nil
 }
 
 func (q *question) header() *pb.ResponseHeader {

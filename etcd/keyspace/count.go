@@ -12,22 +12,39 @@ import (
 
 func nameRow(head, key []byte) []byte { return row(head, tagName, key) }
 
-// count returns how many keys [key, end) has.
-func (q *question) count(rows program.Rows, key, end []byte) (n int64) {
-	if len(end) == 0 {
+// nameRows returns the span of those rows for the keys of [key, end).
+func nameRows(head, key, end []byte) (from, to []byte) {
+	switch {
+	case len(end) == 0:
 		end = append(bytes.Clone(key), 0)
+	case len(end) == 1 && end[0] == 0:
+		return nameRow(head, key), row(head, tagName+1)
 	}
-	from, to := nameRow(q.head, key), row(q.head, tagName+1)
-	if len(end) != 1 || end[0] != 0 {
-		to = nameRow(q.head, end)
-	}
+	return nameRow(head, key), nameRow(head, end)
+}
+
+// count returns how many keys [key, end) has.
+func (q *question) count(rows program.Rows, key, end []byte) int64 {
+	return (&txn{task: &task{head: q.head}, rows: rows}).count(key, end)
+}
+
+// count returns how many keys [key, end) has, as the request has left them.
+func (x *txn) count(key, end []byte) (n int64) {
+	from, to := nameRows(x.head, key, end)
 	if bytes.Compare(from, to) >= 0 {
 		return 0
 	}
-	rows.Scan(from, to, func(_, _ []byte) bool {
-		n++
+	x.rows.Scan(from, to, func(name, _ []byte) bool {
+		if _, own := x.own[string(name)]; !own {
+			n++
+		}
 		return true
 	})
+	for _, r := range x.written {
+		if !r.Delete && bytes.Compare(from, r.Key) <= 0 && bytes.Compare(r.Key, to) < 0 {
+			n++
+		}
+	}
 	return n
 }
 

@@ -115,7 +115,7 @@ func (l Language) Parse(head, request []byte) (program.Program, error) {
 	case kindTxn:
 		r := &pb.TxnRequest{}
 		m, t.run = r, func(x *txn) proto.Message { return x.txn(r) }
-		t.scans = func() bool { return scans(r) }
+		t.scans = func() bool { return Scans(r) }
 		t.reads = func() [][]byte { return t.readsOfTxn(nil, r) }
 	case kindCompact:
 		r := &pb.CompactionRequest{}
@@ -237,8 +237,8 @@ func (t *task) readsOfTxn(keys [][]byte, r *pb.TxnRequest) [][]byte {
 	return keys
 }
 
-// scans says whether a transaction looks at more than single keys.
-func scans(r *pb.TxnRequest) bool {
+// Scans says whether a transaction looks at more than single keys.
+func Scans(r *pb.TxnRequest) bool {
 	for _, c := range r.Compare {
 		if len(c.RangeEnd) > 0 {
 			return true
@@ -247,7 +247,7 @@ func scans(r *pb.TxnRequest) bool {
 	for _, list := range [...][]*pb.RequestOp{r.Success, r.Failure} {
 		for _, op := range list {
 			read, t := op.GetRequestRange(), op.GetRequestTxn()
-			if len(read.GetRangeEnd()) > 0 || read.GetRevision() > 0 || t != nil && scans(t) ||
+			if len(read.GetRangeEnd()) > 0 || read.GetRevision() > 0 || t != nil && Scans(t) ||
 				len(op.GetRequestDeleteRange().GetRangeEnd()) > 0 {
 				return true
 			}

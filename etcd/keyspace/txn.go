@@ -79,7 +79,15 @@ func (x *txn) decode(key, value []byte) *mvccpb.KeyValue {
 }
 
 // span returns the keys of [key, end) in order, as the request has left them.
-func (x *txn) span(key, end []byte) (list []*mvccpb.KeyValue) {
+func (x *txn) span(key, end []byte) []*mvccpb.KeyValue {
+	return x.spanWhile(key, end, func(*mvccpb.KeyValue) bool { return true })
+}
+
+// spanWhile is span, which reads no more of the rows that were there once more has returned false.
+// The list is right up to the key for which it did.
+func (x *txn) spanWhile(
+	key, end []byte, more func(*mvccpb.KeyValue) bool,
+) (list []*mvccpb.KeyValue) {
 	if len(end) == 0 {
 		if kv := x.key(key); kv != nil {
 			list = append(list, kv)
@@ -92,10 +100,12 @@ func (x *txn) span(key, end []byte) (list []*mvccpb.KeyValue) {
 		return nil
 	}
 	x.rows.Scan(from, to, func(key, value []byte) bool {
-		if _, own := x.own[string(key)]; !own {
-			list = append(list, x.decode(key[prefix:], value))
+		if _, own := x.own[string(key)]; own {
+			return true
 		}
-		return x.fault == noFault
+		kv := x.decode(key[prefix:], value)
+		list = append(list, kv)
+		return x.fault == noFault && more(kv)
 	})
 	for _, r := range x.written {
 		if !r.Delete && bytes.Compare(from, r.Key) <= 0 && bytes.Compare(r.Key, to) < 0 {
@@ -109,6 +119,33 @@ func (x *txn) span(key, end []byte) (list []*mvccpb.KeyValue) {
 		slices.SortFunc(list, byKey)
 	}
 	return list
+}
+
+// choose answers a range. If that is in the order of the keys, it reads no more of their values
+// than an answer can have: the keyspace may be larger than the node's memory.
+func (x *txn) choose(r *pb.RangeRequest) *pb.RangeResponse {
+	whole, keys, size := true, int64(0), 0
+	list := x.spanWhile(r.Key, r.RangeEnd, func(kv *mvccpb.KeyValue) bool {
+		if !Plain(r) && !r.CountOnly {
+			return true
+		}
+		if r.KeysOnly {
+			kv.Key, kv.Value = bytes.Clone(kv.Key), nil // the key shares memory with values
+		}
+		keys++
+		if whole = !r.CountOnly && (r.Limit <= 0 || keys <= r.Limit); whole {
+			size += len(kv.Key) + len(kv.Value)
+		}
+		// Keys that the request has written may take the places of these, within a limit.
+		if size > MostAnswer && (r.Limit <= 0 || len(x.written) == 0) {
+			x.fail(faultTooLarge)
+		}
+		return whole && x.fault == noFault
+	})
+	if whole {
+		return Select(r, list, int64(len(list)))
+	}
+	return Select(r, list, x.count(r.Key, r.RangeEnd))
 }
 
 func byKey(a, b *mvccpb.KeyValue) int { return bytes.Compare(a.Key, b.Key) }
@@ -261,7 +298,7 @@ func (x *txn) read(r *pb.RangeRequest) proto.Message {
 		x.fail(faultCompacted)
 		return nil
 	}
-	var list []*mvccpb.KeyValue
+	var resp *pb.RangeResponse
 	if r.Revision > 0 && (x.changed || r.Revision != x.before.Revision) {
 		old, f := at(x.rows.Past(), x.head, x.before, r.Revision)
 		if f != noFault {
@@ -269,12 +306,11 @@ func (x *txn) read(r *pb.RangeRequest) proto.Message {
 			return nil
 		}
 		past := &txn{task: x.task, rows: old}
-		list = past.span(r.Key, r.RangeEnd)
+		resp = past.choose(r)
 		x.fail(past.fault)
 	} else {
-		list = x.span(r.Key, r.RangeEnd)
+		resp = x.choose(r)
 	}
-	resp := Select(r, list, int64(len(list)))
 	resp.Header = x.header()
 	return resp
 }

@@ -1,0 +1,122 @@
+package etcd
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+func rangeOp(r *pb.RangeRequest) *pb.RequestOp {
+	return &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: r}}
+}
+
+// writeOp returns a put of a key, or its deletion.
+func writeOp(key []byte, deletes bool) *pb.RequestOp {
+	if deletes {
+		return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{
+			RequestDeleteRange: &pb.DeleteRangeRequest{Key: key},
+		}}
+	}
+	return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{
+		RequestPut: &pb.PutRequest{Key: key, Value: key},
+	}}
+}
+
+// The last range of a transaction says what the same range says right after it, whatever the
+// transaction has written before.
+func TestARangeIsTheSameWithinATransaction(t *testing.T) {
+	t.Parallel()
+	s := serve(t, newMemory())
+	random := rand.New(rand.NewPCG(3, 4))
+	key := func(i int) []byte { return fmt.Appendf(nil, "k%02d", i) }
+	for range 500 {
+		txn := &pb.TxnRequest{}
+		for _, i := range random.Perm(20)[:random.IntN(4)] {
+			txn.Success = append(txn.Success, writeOp(key(i), random.IntN(3) == 0))
+		}
+		r := &pb.RangeRequest{
+			Key: key(random.IntN(10)), Limit: random.Int64N(8),
+			RangeEnd: [][]byte{nil, {0}, key(random.IntN(20))}[random.IntN(3)],
+			KeysOnly: random.IntN(3) == 0, CountOnly: random.IntN(5) == 0,
+			SortOrder: pb.RangeRequest_SortOrder(random.IntN(3)),
+		}
+		txn.Success = append(txn.Success, rangeOp(r))
+		resp, err := s.Txn(t.Context(), txn)
+		if err != nil {
+			t.Fatal(err)
+		}
+		got := resp.Responses[len(resp.Responses)-1].GetResponseRange()
+		want, err := s.Range(t.Context(), r)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got.Header, want.Header = nil, nil; !proto.Equal(got, want) {
+			t.Fatalf("%v\nanswers %v\nalone   %v", txn, got, want)
+		}
+	}
+}
+
+// A keyspace may be larger than the node's memory.
+func TestATransactionReadsNoMoreValuesThanItCanAnswer(t *testing.T) {
+	t.Parallel()
+	m := newMemory()
+	s := serve(t, m)
+	const keys = 12 // of 3 MB
+	fill(t, s, keys)
+	for _, c := range []struct {
+		limit int64
+		count bool
+		most  int
+	}{{limit: 2, most: 3}, {count: true, most: 1}, {most: keyspace.MostAnswer/(3<<20) + 1}} {
+		r := &pb.RangeRequest{Key: all.Key, RangeEnd: all.RangeEnd, Limit: c.limit, CountOnly: c.count}
+		m.scanned = 0
+		resp, err := s.Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{rangeOp(r)}})
+		if refused := c.limit == 0 && !c.count; refused != (err != nil) ||
+			!refused && resp.Responses[0].GetResponseRange().Count != keys {
+			t.Fatalf("%v: %v", r, err)
+		}
+		if values := m.scanned / (3 << 20); values > c.most {
+			t.Errorf("%v has read %d values", r, values)
+		}
+	}
+}
+
+// leaderOf is a backend that notes its verbs. An old one knows no transactions as questions.
+type leaderOf struct {
+	*memory
+	old   bool
+	verbs []kv.Verb
+}
+
+func (l *leaderOf) Do(ctx context.Context, r *kv.Request) (*kv.Response, error) {
+	if l.verbs = append(l.verbs, r.Verb); l.old && r.Verb == kv.VerbAsk {
+		return &kv.Response{Code: kv.CodeInvalid, Message: "upgrade this node"}, nil
+	}
+	return l.memory.Do(ctx, r)
+}
+
+// A program that scans runs alone, and all writes of its keyspace wait for it.
+func TestATransactionThatOnlyScansIsAQuestionWhereItCanBe(t *testing.T) {
+	t.Parallel()
+	for old, want := range map[bool][]kv.Verb{false: {kv.VerbAsk}, true: {kv.VerbAsk, kv.VerbRun}} {
+		l := &leaderOf{memory: newMemory(), old: old}
+		s := New(Config{Backend: l})
+		last := put(t, s, "k")
+		l.verbs = nil
+		resp, err := s.Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{rangeOp(all)}})
+		if err != nil || resp.Header.Revision != last || resp.Header.RaftTerm == 0 ||
+			len(resp.Responses[0].GetResponseRange().Kvs) != 1 {
+			t.Fatal(resp, err)
+		}
+		if fmt.Sprint(l.verbs) != fmt.Sprint(want) {
+			t.Errorf("old leader %v: %v, want %v", old, l.verbs, want)
+		}
+	}
+}
