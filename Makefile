@@ -128,6 +128,12 @@ bench-peers: build ## the same load against etcd too, which peers.mod brings, an
 	$(GO) build -modfile=peers.mod -trimpath -o $(BIN)/etcd go.etcd.io/etcd/server/v3
 	@DURATION=$(DURATION) scripts/bench-peers
 
+.PHONY: bench-etcd-tool
+bench-etcd-tool: build ## one keyspace against etcd, by etcd's own load tool
+	$(GO) build -modfile=peers.mod -trimpath -o $(BIN)/etcd go.etcd.io/etcd/server/v3
+	$(GO) build -modfile=peers.mod -trimpath -o $(BIN)/etcd-benchmark go.etcd.io/etcd/v3/tools/benchmark
+	@scripts/bench-etcd-tool
+
 .PHONY: generate
 generate: ## write the Go code of the .proto files
 	$(GO) run -modfile=tools.mod tools/protogen/main.go

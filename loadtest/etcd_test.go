@@ -23,6 +23,7 @@ type fakeEtcd struct {
 	revision  uint64
 	revisions map[string]uint64 // of the last change of each key
 	watches   []chan []byte     // answers for them
+	leased    int               // puts of transactions with fakeLease
 }
 
 // unread bounds the answers that a watch has not sent yet.
@@ -64,6 +65,8 @@ func (f *fakeEtcd) serve(_ any, stream grpc.ServerStream) error {
 		answer = f.scan(answer, fields, numbers)
 	case etcdTxn:
 		answer = f.txn(answer, whole)
+	case etcdGrant:
+		answer = appendNumber(answer, grantedID, fakeLease)
 	default:
 		return status.Error(codes.Unimplemented, method)
 	}

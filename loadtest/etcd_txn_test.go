@@ -44,8 +44,10 @@ func (f *fakeEtcd) txn(answer, request []byte) []byte {
 	for _, o := range operations {
 		_ = fields(o, func(number protowire.Number, _ uint64, b []byte) error {
 			texts := map[protowire.Number][]byte{}
-			_ = fields(b, func(number protowire.Number, _ uint64, b []byte) error {
-				texts[number] = b
+			_ = fields(b, func(number protowire.Number, x uint64, b []byte) error {
+				if texts[number] = b; number == putLease && x == fakeLease {
+					f.leased++
+				}
 				return nil
 			})
 			if number == operationPut {

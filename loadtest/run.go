@@ -56,6 +56,9 @@ func Run(ctx context.Context, c Config, s Store, out Reporter) (*Result, error) 
 	if err := c.Validate(); err != nil {
 		return nil, fmt.Errorf("load test: %w", err)
 	}
+	if _, ok := s.(*Etcd); c.Workload.Name == APIServerWorkload && !ok {
+		return nil, errNoAPIServer
+	}
 	r := newRun(c, s)
 	if c.Workload.Name == BankWorkload {
 		b, err := openBank(ctx, &c, s)
@@ -316,6 +319,11 @@ func (w *worker) draw() Operation {
 func (w *worker) attempt(ctx context.Context, now time.Duration, o *outcome) (err error) {
 	ctx = w.patience.next(ctx, now, w.config.Timeout)
 	found := true
+	if w.config.Workload.Name == APIServerWorkload {
+		found, err = w.asAPIServer(ctx, w.store.(*Etcd), o)
+		o.missing = err == nil && !found
+		return err
+	}
 	switch o.operation {
 	case Read:
 		found, err = w.store.Get(ctx, w.key)

@@ -23,6 +23,8 @@ const (
 	Transfer
 	// Event is a change that has come to a watcher; see watchers.go.
 	Event
+	// Lease creates a key with a lease; see apiserver.go.
+	Lease
 
 	operationCount = iota
 )
@@ -46,6 +48,8 @@ func (o Operation) String() string {
 		return "transfer"
 	case Event:
 		return "event"
+	case Lease:
+		return "lease"
 	default:
 		return "none"
 	}
@@ -76,8 +80,11 @@ const (
 	WatchWorkload = "watch"
 )
 
+// APIServerWorkload is the one that only a store with etcd's protocol can run.
+const APIServerWorkload = "apiserver"
+
 // Workloads lists all workloads that can be run: those of YCSB, one for each of
-// the two basic operations, those with transactions, and the one that is watched.
+// the two basic operations, those with transactions, the one that is watched, and Kubernetes'.
 func Workloads() []Workload {
 	mix := func(shares ...Share) []Share { return shares }
 	return []Workload{
@@ -92,6 +99,9 @@ func Workloads() []Workload {
 		{BankWorkload, mix(Share{Transfer, 100}), Uniform},
 		{TxnWorkload, mix(Share{Read, 50}, Share{Update, 50}, Share{Transaction, 0}), Uniform},
 		{WatchWorkload, mix(Share{Update, 100}, Share{Event, 0}), Uniform},
+		{APIServerWorkload, mix(
+			Share{Read, 30}, Share{Scan, 10}, Share{ReadModifyWrite, 50}, Share{Lease, 10},
+		), Uniform},
 	}
 }
 

@@ -75,6 +75,8 @@ func runCommand(f *flags) *cobra.Command {
   txn      half reads, half updates, and a share of transactions that read and write several records
   bank     transfers between two accounts, each a transaction; it needs no loaded records
   watch    updates of one record, or with --span of all, while others watch; it needs none either
+  apiserver  what Kubernetes asks of etcd (--store etcd): 30 % gets, 10 % lists of a 4,096th of the
+           records, 50 % updates that compare the revision, 10 % new keys with a lease each
 
 While bank runs, the command reads all accounts again and again, each time as of one instant, and
 once more at the end. If money was lost or made, or an account is below 0, it says so at once and
