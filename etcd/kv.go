@@ -116,11 +116,6 @@ func (s *Server) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeRespon
 	if err != nil {
 		return nil, err
 	}
-	if !keyspace.Plain(r) {
-		header := all.Header
-		all = keyspace.Select(r, all.Kvs, all.Count)
-		all.Header = header
-	}
 	s.header(all.Header)
 	return all, nil
 }
@@ -130,14 +125,26 @@ const attempts = 5
 
 // collect puts the parts of a range together.
 func (s *Server) collect(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
-	all := &pb.RangeResponse{}
-	return all, s.pages(ctx, r, func(part *pb.RangeResponse, _ bool) error {
+	all, chosen, wanted := &pb.RangeResponse{}, keyspace.Selection{Range: r}, true
+	err := s.pages(ctx, r, func(part *pb.RangeResponse, _ bool) error {
 		if all.Header == nil {
 			all.Header, all.Count = part.Header, part.Count
 		}
-		all.Kvs, all.More = append(all.Kvs, part.Kvs...), part.More
+		if keyspace.Plain(r) {
+			all.Kvs, all.More = append(all.Kvs, part.Kvs...), part.More
+			return nil
+		}
+		for _, kv := range part.Kvs {
+			wanted = wanted && chosen.Add(kv)
+		}
 		return nil
 	})
+	if err != nil || keyspace.Plain(r) {
+		return all, err
+	}
+	sorted := chosen.Answer(all.Count)
+	sorted.Header = all.Header
+	return sorted, nil
 }
 
 // RangeStream implements pb.KVServer: it sends each part as it comes.

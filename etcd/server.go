@@ -14,6 +14,7 @@ import (
 	"errors"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -88,6 +89,7 @@ type Server struct {
 	saving  sync.Mutex      // held while a snapshot is written and sent
 	answers answers
 	calls   calls
+	inside  atomic.Int64 // requests in progress
 
 	leaderless time.Duration
 
@@ -139,6 +141,10 @@ const term = 1
 
 // patience is how long a request without a deadline may take, as with etcd.
 const patience = 7 * time.Second
+
+// maxRequests bounds the requests in progress at a port. etcd refuses those beyond 5,000 that are
+// not applied yet, in the same words.
+const maxRequests = 16_384
 
 // run has a program run in the client's keyspace.
 func (s *Server) run(ctx context.Context, m, into proto.Message, flags uint8) error {
@@ -193,6 +199,11 @@ func (s *Server) do(ctx context.Context, r *kv.Request, into proto.Message) erro
 func (s *Server) call(
 	ctx context.Context, r *kv.Request, into proto.Message,
 ) (moment hlc.Timestamp, err error) {
+	defer s.inside.Add(-1)
+	// Signs of life go first: a lease that ends would add to the load.
+	if s.inside.Add(1) > maxRequests && r.Verb != kv.VerbKeepAlive {
+		return 0, rpctypes.ErrGRPCRequestTooManyRequests
+	}
 	if _, bounded := ctx.Deadline(); !bounded {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, patience)

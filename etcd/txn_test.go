@@ -2,11 +2,14 @@ package etcd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
@@ -45,7 +48,11 @@ func TestARangeIsTheSameWithinATransaction(t *testing.T) {
 			Key: key(random.IntN(10)), Limit: random.Int64N(8),
 			RangeEnd: [][]byte{nil, {0}, key(random.IntN(20))}[random.IntN(3)],
 			KeysOnly: random.IntN(3) == 0, CountOnly: random.IntN(5) == 0,
-			SortOrder: pb.RangeRequest_SortOrder(random.IntN(3)),
+			SortOrder:  pb.RangeRequest_SortOrder(random.IntN(3)),
+			SortTarget: pb.RangeRequest_SortTarget(random.IntN(5)),
+		}
+		if random.IntN(4) == 0 {
+			r.MinModRevision = random.Int64N(300)
 		}
 		txn.Success = append(txn.Success, rangeOp(r))
 		resp, err := s.Txn(t.Context(), txn)
@@ -59,6 +66,18 @@ func TestARangeIsTheSameWithinATransaction(t *testing.T) {
 		}
 		if got.Header, want.Header = nil, nil; !proto.Equal(got, want) {
 			t.Fatalf("%v\nanswers %v\nalone   %v", txn, got, want)
+		}
+		// With an order, a limit cuts what the answer without one has.
+		if limit := int(r.Limit); r.SortOrder != pb.RangeRequest_NONE && limit > 0 {
+			r.Limit = 0
+			if want, err = s.Range(t.Context(), r); err != nil {
+				t.Fatal(err)
+			}
+			want.Header, want.More = nil, len(want.Kvs) > limit
+			want.Kvs = want.Kvs[:min(limit, len(want.Kvs))]
+			if !proto.Equal(got, want) {
+				t.Fatalf("%v with a limit of %d\nanswers %v\nwithout %v", r, limit, got, want)
+			}
 		}
 	}
 }
@@ -85,6 +104,13 @@ func TestATransactionReadsNoMoreValuesThanItCanAnswer(t *testing.T) {
 		if values := m.scanned / (3 << 20); values > c.most {
 			t.Errorf("%v has read %d values", r, values)
 		}
+	}
+	// The bound is that of the whole transaction.
+	some := rangeOp(&pb.RangeRequest{Key: []byte("k2"), RangeEnd: []byte("k6")})
+	m.scanned = 0
+	_, err := s.Txn(t.Context(), &pb.TxnRequest{Success: slices.Repeat([]*pb.RequestOp{some}, maxOps)})
+	if !errors.Is(err, rpctypes.ErrGRPCRequestTooLarge) || m.scanned > 2*keyspace.MostAnswer {
+		t.Errorf("%d bytes were read: %v", m.scanned, err)
 	}
 }
 
@@ -118,5 +144,19 @@ func TestATransactionThatOnlyScansIsAQuestionWhereItCanBe(t *testing.T) {
 		if fmt.Sprint(l.verbs) != fmt.Sprint(want) {
 			t.Errorf("old leader %v: %v, want %v", old, l.verbs, want)
 		}
+	}
+}
+
+func TestRequestsBeyondTheLimitAreRefused(t *testing.T) {
+	t.Parallel()
+	s := serve(t, newMemory())
+	get := &pb.RangeRequest{Key: []byte("k")}
+	s.inside.Add(maxRequests)
+	if _, err := s.Range(t.Context(), get); !errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests) {
+		t.Errorf("beyond the limit: %v", err)
+	}
+	s.inside.Add(-1)
+	if _, err := s.Range(t.Context(), get); err != nil {
+		t.Errorf("below it: %v", err)
 	}
 }

@@ -77,32 +77,6 @@ func filters(r *pb.RangeRequest) bool {
 		r.MinCreateRevision != 0 || r.MaxCreateRevision != 0
 }
 
-// Select answers a range from all its keys, which are in order. count is how many there are.
-func Select(r *pb.RangeRequest, list []*mvccpb.KeyValue, count int64) *pb.RangeResponse {
-	resp := &pb.RangeResponse{Count: count}
-	if r.CountOnly {
-		return resp
-	}
-	if filters(r) {
-		list = slices.DeleteFunc(list, func(kv *mvccpb.KeyValue) bool { return !passes(r, kv) })
-	}
-	more := r.Limit > 0 && r.Limit < int64(len(list))
-	if r.SortOrder == pb.RangeRequest_NONE && !filters(r) && more {
-		list = list[:r.Limit+1] // etcd sorts so many
-	}
-	sortKeys(r, list)
-	if r.Limit > 0 && int64(len(list)) > r.Limit {
-		list, resp.More = list[:r.Limit], true
-	}
-	if r.KeysOnly {
-		for _, kv := range list {
-			kv.Value = nil
-		}
-	}
-	resp.Kvs = list
-	return resp
-}
-
 func passes(r *pb.RangeRequest, kv *mvccpb.KeyValue) bool {
 	return (r.MinModRevision == 0 || kv.ModRevision >= r.MinModRevision) &&
 		(r.MaxModRevision == 0 || kv.ModRevision <= r.MaxModRevision) &&

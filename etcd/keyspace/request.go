@@ -1,6 +1,7 @@
 package keyspace
 
 import (
+	"cmp"
 	"fmt"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -74,6 +75,19 @@ func Encode(m proto.Message) []byte {
 		kind = kindHash
 	}
 	return encodeAs(kind, m)
+}
+
+// Kind says in a word what a request does.
+func Kind(request []byte) string {
+	names := map[byte]string{
+		kindPut: "put", kindDelete: "delete", kindTxn: "transaction", kindCompact: "compact",
+		kindGrant: "grant lease", kindRevoke: "revoke lease", kindExpire: "revoke lease",
+		kindAlarm: "alarm", kindLoad: "import", kindSet: "settings",
+	}
+	if len(request) == 0 {
+		return "unknown"
+	}
+	return cmp.Or(names[request[0]], "unknown")
 }
 
 // AskSettings returns the question for a keyspace's settings.

@@ -24,6 +24,8 @@ type txn struct {
 	chosen  []bool         // for each transaction that will run, whether its comparisons hold
 	again   bool           // a part is done
 	fault   fault
+
+	answered int // bytes of keys and values, at least
 }
 
 // fail gives the whole request up: nothing of it will be written. The first reason counts.
@@ -78,77 +80,72 @@ func (x *txn) decode(key, value []byte) *mvccpb.KeyValue {
 	return kv
 }
 
-// span returns the keys of [key, end) in order, as the request has left them.
-func (x *txn) span(key, end []byte) []*mvccpb.KeyValue {
-	return x.spanWhile(key, end, func(*mvccpb.KeyValue) bool { return true })
-}
-
-// spanWhile is span, which reads no more of the rows that were there once more has returned false.
-// The list is right up to the key for which it did.
-func (x *txn) spanWhile(
-	key, end []byte, more func(*mvccpb.KeyValue) bool,
-) (list []*mvccpb.KeyValue) {
+// each visits the keys of [key, end) in order, as the request has left them, until visit returns
+// false or the request has failed.
+func (x *txn) each(key, end []byte, visit func(*mvccpb.KeyValue) bool) {
 	if len(end) == 0 {
 		if kv := x.key(key); kv != nil {
-			list = append(list, kv)
+			visit(kv)
 		}
-		return list
+		return
 	}
 	from, to := KeyRows(x.head, key, end)
-	prefix := len(x.head) + 1
 	if bytes.Compare(from, to) >= 0 {
-		return nil
+		return
 	}
-	x.rows.Scan(from, to, func(key, value []byte) bool {
-		if _, own := x.own[string(key)]; own {
-			return true
-		}
-		kv := x.decode(key[prefix:], value)
-		list = append(list, kv)
-		return x.fault == noFault && more(kv)
-	})
+	var own []program.Row
 	for _, r := range x.written {
 		if !r.Delete && bytes.Compare(from, r.Key) <= 0 && bytes.Compare(r.Key, to) < 0 {
-			list = append(list, x.decode(r.Key[prefix:], r.Value))
+			own = append(own, r)
 		}
 	}
-	if x.fault != noFault {
-		return nil
+	slices.SortFunc(own, func(a, b program.Row) int { return bytes.Compare(a.Key, b.Key) })
+	more := true
+	see := func(row, value []byte) {
+		if more {
+			kv := x.decode(row[len(x.head)+1:], value)
+			more = x.fault == noFault && visit(kv) && x.fault == noFault
+		}
 	}
-	if len(x.written) > 0 {
-		slices.SortFunc(list, byKey)
+	x.rows.Scan(from, to, func(row, value []byte) bool {
+		for ; len(own) > 0 && bytes.Compare(own[0].Key, row) < 0; own = own[1:] {
+			see(own[0].Key, own[0].Value)
+		}
+		if _, replaced := x.own[string(row)]; !replaced {
+			see(row, value)
+		}
+		return more
+	})
+	for _, r := range own {
+		see(r.Key, r.Value)
 	}
-	return list
 }
 
-// choose answers a range. If that is in the order of the keys, it reads no more of their values
-// than an answer can have: the keyspace may be larger than the node's memory.
-func (x *txn) choose(r *pb.RangeRequest) *pb.RangeResponse {
-	whole, keys, size := true, int64(0), 0
-	list := x.spanWhile(r.Key, r.RangeEnd, func(kv *mvccpb.KeyValue) bool {
-		if !Plain(r) && !r.CountOnly {
-			return true
-		}
-		if r.KeysOnly {
-			kv.Key, kv.Value = bytes.Clone(kv.Key), nil // the key shares memory with values
-		}
-		keys++
-		if whole = !r.CountOnly && (r.Limit <= 0 || keys <= r.Limit); whole {
-			size += len(kv.Key) + len(kv.Value)
-		}
-		// Keys that the request has written may take the places of these, within a limit.
-		if size > MostAnswer && (r.Limit <= 0 || len(x.written) == 0) {
+// choose answers a range, of which the answer may have so many bytes.
+func (x *txn) choose(r *pb.RangeRequest, room int) *pb.RangeResponse {
+	if r.Limit > 0 {
+		room += 2 * MostAnswer // more is held than answered
+	}
+	s, seen, whole := Selection{Range: r}, int64(0), true
+	x.each(r.Key, r.RangeEnd, func(kv *mvccpb.KeyValue) bool {
+		seen++
+		if whole = s.Add(kv); s.bytes > room {
 			x.fail(faultTooLarge)
 		}
-		return whole && x.fault == noFault
+		return whole
 	})
-	if whole {
-		return Select(r, list, int64(len(list)))
+	if !whole && len(r.RangeEnd) > 0 && x.fault == noFault {
+		seen = x.count(r.Key, r.RangeEnd)
 	}
-	return Select(r, list, x.count(r.Key, r.RangeEnd))
+	return s.Answer(seen)
 }
 
-func byKey(a, b *mvccpb.KeyValue) int { return bytes.Compare(a.Key, b.Key) }
+// answers notes that the answer has so many bytes more, and gives up one that is too large.
+func (x *txn) answers(n int) {
+	if x.answered += n; x.answered > MostAnswer {
+		x.fail(faultTooLarge)
+	}
+}
 
 // full says whether nothing new may be written.
 func (x *txn) full() bool {
@@ -213,7 +210,15 @@ func (x *txn) attach(key []byte, from, to int64) {
 }
 
 func (x *txn) deleteRange(r *pb.DeleteRangeRequest) proto.Message {
-	list := x.span(r.Key, r.RangeEnd)
+	var list []*mvccpb.KeyValue
+	x.each(r.Key, r.RangeEnd, func(kv *mvccpb.KeyValue) bool {
+		if !r.PrevKv { // the key shares memory with the value
+			kv.Key, kv.Value = bytes.Clone(kv.Key), nil
+		}
+		list = append(list, kv)
+		x.answers(len(kv.Key) + len(kv.Value)) // also without PrevKv: nobody can write so many keys
+		return true
+	})
 	for _, kv := range list {
 		x.remove(kv)
 	}
@@ -306,10 +311,13 @@ func (x *txn) read(r *pb.RangeRequest) proto.Message {
 			return nil
 		}
 		past := &txn{task: x.task, rows: old}
-		resp = past.choose(r)
+		resp = past.choose(r, MostAnswer-x.answered)
 		x.fail(past.fault)
 	} else {
-		resp = x.choose(r)
+		resp = x.choose(r, MostAnswer-x.answered)
+	}
+	for _, kv := range resp.Kvs {
+		x.answers(len(kv.Key) + len(kv.Value))
 	}
 	resp.Header = x.header()
 	return resp
@@ -317,17 +325,14 @@ func (x *txn) read(r *pb.RangeRequest) proto.Message {
 
 func (x *txn) holds(list []*pb.Compare) bool {
 	for _, c := range list {
-		keys := x.span(c.Key, c.RangeEnd)
-		if len(keys) == 0 {
-			// A key that is not there has no value to compare, and else all zeros.
-			if c.Target == pb.Compare_VALUE || !compares(c, &mvccpb.KeyValue{}) {
-				return false
-			}
-		}
-		for _, kv := range keys {
-			if !compares(c, kv) {
-				return false
-			}
+		// A key that is not there has no value to compare, and else all zeros.
+		holds := c.Target != pb.Compare_VALUE && compares(c, &mvccpb.KeyValue{})
+		x.each(c.Key, c.RangeEnd, func(kv *mvccpb.KeyValue) bool {
+			holds = compares(c, kv)
+			return holds
+		})
+		if !holds {
+			return false
 		}
 	}
 	return true
