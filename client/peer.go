@@ -254,6 +254,9 @@ func greet(c *Client, id ids.NodeID, stream grpc.ClientStream) error {
 	if err := c.directory.meet(theirs.GetClusterId()); err != nil {
 		return err
 	}
+	window := time.Duration(min(theirs.GetGcWindowMillis(), 1<<32)) * time.Millisecond
+	c.window.Store(int64(window))
+	c.step(func(k *core.Core, _ time.Duration) { k.Keeps(window) })
 	stamped := max(f.Stamp, hlc.Timestamp(theirs.GetStamp()))
 	c.received(id, &kv.Frame{Stamp: stamped})
 	return nil

@@ -94,6 +94,11 @@ func (c *Client) try(
 		return false, tx.fault
 	case kv.CodeConflict, kv.CodeLocked, kv.CodeBelowThreshold:
 		queue.lost(t, function, time.Since(began))
+		// What it has read so long ago cannot be looked at again, which counts as a conflict.
+		if window := time.Duration(c.window.Load()); window > 0 && function > window {
+			err := queue.outlived(function)
+			return err == nil, err
+		}
 		err := queue.hopeless()
 		return err == nil, err
 	default:

@@ -12,7 +12,9 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 const (
@@ -33,7 +35,7 @@ type audit struct {
 
 	mu      sync.Mutex
 	refusal map[string]*refusedCalls
-	since   time.Time
+	window  *time.Timer // ends the one that is open; nil: none is
 }
 
 type refusedCalls struct{ written, left int }
@@ -53,6 +55,7 @@ func newAudit(cfg *Config) (*audit, error) {
 }
 
 func (a *audit) close() error {
+	a.endWindow()
 	if a.file == nil {
 		return nil
 	}
@@ -68,14 +71,8 @@ func (a *audit) refused(c *caller, what, why string) {
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if time.Since(a.since) > auditWindow {
-		for who, r := range a.refusal {
-			if r.left > 0 {
-				a.logger.Warn("audit: refused more", "user", who, "times", r.left)
-			}
-		}
-		clear(a.refusal)
-		a.since = time.Now()
+	if a.window == nil {
+		a.window = time.AfterFunc(auditWindow, a.endWindow)
 	}
 	r := a.refusal[who]
 	if r == nil && len(a.refusal) < maxAudited {
@@ -90,6 +87,31 @@ func (a *audit) refused(c *caller, what, why string) {
 	default:
 		r.left++
 	}
+}
+
+// endWindow writes down how many refusals were only counted.
+func (a *audit) endWindow() {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.window != nil {
+		a.window.Stop()
+		a.window = nil
+	}
+	for who, r := range a.refusal {
+		if r.left > 0 {
+			a.logger.Warn("audit: refused more", "user", who, "times", r.left)
+		}
+	}
+	clear(a.refusal)
+}
+
+// changes notes an order to a keyspace: its kind, and nothing of keys or values.
+func (a *audit) changes(c *caller, head, request []byte) {
+	head, _, _ = kv.CutKeyspaceKey(head) // the door has checked it
+	name := head[1 : len(head)-1]
+	a.logger.Info("audit: order", "user", c.name, "address", c.from, "order", "ChangeKeyspace",
+		"details", fmt.Sprintf(`{"keyspace":%q,"kind":%q}`, name, keyspace.Kind(request)),
+		"outcome", "begun")
 }
 
 // ordered notes what somebody has changed, or has tried to. Questions are not noted.

@@ -128,6 +128,13 @@ func (t *trust) denied(ctx context.Context, verb, why string) {
 	}
 }
 
+// runs notes that an administrator changes a keyspace, as "flotilla etcd" does.
+func (t *trust) runs(ctx context.Context, head, request []byte) {
+	if c, err := t.who(ctx); err == nil {
+		t.audit.changes(&c, head, request)
+	}
+}
+
 // user returns the name of a user, empty for nodes and for those whom nobody knows.
 func (c *caller) user() string {
 	if c.isUser() {

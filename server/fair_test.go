@@ -270,3 +270,48 @@ func TestAFunctionThatOutlivesItsInstantRunsAgain(t *testing.T) {
 		})
 	}
 }
+
+// A client that has heard nothing for longer than old versions are kept must not take its last stamp
+// for a floor: the node could not tell whether its write is a repetition.
+func TestAShortWindowLeavesNoOutcomeUnknown(t *testing.T) {
+	t.Parallel()
+	cfg := testConfig(t)
+	cfg.GCWindow = time.Second
+	r := run(t, cfg)
+	busy := r.open(t)
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	outlive := func() {
+		later, err := busy.Put(ctx, []byte("later"), nil)
+		for !errors.Is(err, client.ErrTooOld) && ctx.Err() == nil {
+			_, _ = busy.Put(ctx, []byte("garbage"), make([]byte, 64<<10))
+			pause(ctx, 50*time.Millisecond)
+			_, err = busy.Get(ctx, []byte("garbage"), client.AtVersion(later))
+		}
+	}
+	var all sync.WaitGroup
+	defer all.Wait()
+	idle, slow := r.open(t), r.open(t)
+	all.Go(func() {
+		for range 2 {
+			if _, err := idle.Put(ctx, []byte("seldom"), nil); err != nil {
+				t.Errorf("a put after a pause: %v", err)
+			}
+			outlive()
+		}
+	})
+	// It reads nothing late, so only its commits find out that it is too slow.
+	runs := 0
+	err := slow.Txn(ctx, func(tx *client.Tx) error {
+		runs++
+		for _, err := range tx.Scan([]byte("a"), []byte("b")) {
+			return err
+		}
+		outlive()
+		tx.Put([]byte("a"), nil)
+		return nil
+	})
+	if runs != 3 || !errors.Is(err, client.ErrUnavailable) || !strings.Contains(err.Error(), "--gc-window") {
+		t.Errorf("a slow transaction, after %d runs: %v", runs, err)
+	}
+}

@@ -196,6 +196,7 @@ func (n *node) wireServices() {
 		Submit: n.table.SubmitBatch, Clock: n.clock, Heard: n.bound.heard, Hello: n.hello,
 		Self: n.self, Cluster: n.cluster, Bytes: n.s.cfg.ClientBytes,
 		Caller: n.s.trust.streamer, Denied: n.s.trust.denied, UserRate: n.s.cfg.UserRate,
+		Runs: n.s.trust.runs,
 	})
 	n.watch = watchservice.New(watchservice.Config{
 		Table: n.table, Clock: n.clock, Greet: n.kv.Greet, Adopt: n.kv.Adopt,
@@ -358,7 +359,8 @@ func (n *node) hello() *metapb.Hello {
 	return &metapb.Hello{
 		ProtocolMin: rpc.ProtocolMin, ProtocolMax: rpc.ProtocolMax,
 		ClusterId: n.cluster, NodeId: uint64(n.self), Life: uint64(rec.Life), Mark: rec.Nonce,
-		Stamp: uint64(n.clock.Peek()),
+		Stamp:          uint64(n.clock.Peek()),
+		GcWindowMillis: uint64(max(n.cfg.GCWindow.Milliseconds(), 1)),
 	}
 }
 

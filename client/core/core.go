@@ -1,6 +1,7 @@
 package core
 
 import (
+	"cmp"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -18,7 +19,7 @@ const (
 
 	// StampMaxAge is how old a server's stamp may be to serve as the floor of
 	// a new write. With an old floor the server must read old versions; with one below the
-	// garbage collection threshold it cannot tell the outcome.
+	// garbage collection threshold it cannot tell the outcome. See also Core.Keeps.
 	StampMaxAge = 30 * time.Second
 
 	maxLookups      = 8       // in flight; further legs queue
@@ -78,9 +79,10 @@ type Core struct {
 	timers   timers
 	watching watching
 
-	stamp   hlc.Timestamp // highest received
-	stampAt time.Duration // when it was received
-	risen   time.Duration // when it was received first
+	stamp      hlc.Timestamp // highest received
+	stampAt    time.Duration // when it was received
+	stampLasts time.Duration // as a floor; 0: StampMaxAge
+	risen      time.Duration // when it was received first
 
 	resolving int      // committed transactions some of whose locks are still there
 	resolved  []func() // to be called when there are none
@@ -171,6 +173,18 @@ func (c *Core) Stamp(now time.Duration, ts hlc.Timestamp) {
 	if ts >= c.stamp {
 		c.stamp, c.stampAt = ts, now
 	}
+}
+
+// Keeps notes for how long a node keeps old versions. Floors must be much younger than that.
+func (c *Core) Keeps(window time.Duration) {
+	if window > 0 {
+		c.stampLasts = min(cmp.Or(c.stampLasts, StampMaxAge), window/4)
+	}
+}
+
+// needsStamp says whether the highest stamp is too old to be the floor of a new write.
+func (c *Core) needsStamp(now time.Duration) bool {
+	return c.stamp == 0 || now-c.stampAt > cmp.Or(c.stampLasts, StampMaxAge)
 }
 
 // Present returns what the clocks of the cluster show now: the highest stamp, and the time since.

@@ -193,7 +193,7 @@ func (c *Core) dispatch(now time.Duration, l *leg) {
 		c.send(now, l, n, false)
 		return
 	}
-	if c.stamp == 0 || now-c.stampAt > StampMaxAge {
+	if c.needsStamp(now) {
 		c.send(now, l, n, true)
 		return
 	}

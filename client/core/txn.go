@@ -201,7 +201,7 @@ func (m *commit) lostAt(ops []kv.Op, r *kv.Response) {
 // begin gives the transaction its identity. The floor must be fresh, and above all that was read.
 func (m *commit) begin() {
 	c := m.core
-	if c.stamp == 0 || c.now-c.stampAt > StampMaxAge {
+	if c.needsStamp(c.now) {
 		m.call(kv.Request{Verb: kv.VerbReadTimestamp, Key: m.Writes[0].Key}, m.Deadline,
 			func(r *kv.Response) {
 				if r.Code != kv.CodeOK {

@@ -2352,9 +2352,11 @@ type Hello struct {
 	// A peer that has seen it further before that refuses it.
 	Beginnings []*Beginning `protobuf:"bytes,10,rep,name=beginnings,proto3" json:"beginnings,omitempty"`
 	// Between nodes with TLS: the key for datagrams from the receiver to the sender.
-	DatagramKey   []byte `protobuf:"bytes,11,opt,name=datagram_key,json=datagramKey,proto3" json:"datagram_key,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	DatagramKey []byte `protobuf:"bytes,11,opt,name=datagram_key,json=datagramKey,proto3" json:"datagram_key,omitempty"`
+	// To clients: for how long the node keeps old versions; 0: it does not say.
+	GcWindowMillis uint64 `protobuf:"varint,12,opt,name=gc_window_millis,json=gcWindowMillis,proto3" json:"gc_window_millis,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Hello) Reset() {
@@ -2462,6 +2464,13 @@ func (x *Hello) GetDatagramKey() []byte {
 		return x.DatagramKey
 	}
 	return nil
+}
+
+func (x *Hello) GetGcWindowMillis() uint64 {
+	if x != nil {
+		return x.GcWindowMillis
+	}
+	return 0
 }
 
 // Beginning is a life of a store, and its position when that life began.
@@ -2856,7 +2865,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x05rules\x18\x02 \x03(\v2\x13.flotilla.meta.RuleR\x05rules\"H\n" +
 	"\x11PlacementSettings\x12\x16\n" +
 	"\x06paused\x18\x01 \x01(\bR\x06paused\x12\x1b\n" +
-	"\tpaused_by\x18\x02 \x01(\tR\bpausedBy\"\xda\x02\n" +
+	"\tpaused_by\x18\x02 \x01(\tR\bpausedBy\"\x84\x03\n" +
 	"\x05Hello\x12!\n" +
 	"\fprotocol_min\x18\x01 \x01(\rR\vprotocolMin\x12!\n" +
 	"\fprotocol_max\x18\x02 \x01(\rR\vprotocolMax\x12\x1d\n" +
@@ -2873,7 +2882,8 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"beginnings\x18\n" +
 	" \x03(\v2\x18.flotilla.meta.BeginningR\n" +
 	"beginnings\x12!\n" +
-	"\fdatagram_key\x18\v \x01(\fR\vdatagramKey\"Q\n" +
+	"\fdatagram_key\x18\v \x01(\fR\vdatagramKey\x12(\n" +
+	"\x10gc_window_millis\x18\f \x01(\x04R\x0egcWindowMillis\"Q\n" +
 	"\tBeginning\x12\x12\n" +
 	"\x04life\x18\x01 \x01(\x04R\x04life\x12\x1a\n" +
 	"\bposition\x18\x02 \x01(\x04R\bposition\x12\x14\n" +

@@ -268,3 +268,14 @@ func (d *inspection) lack(rights access.Rights, at []byte) {
 		d.lacking, d.at = rights, at
 	}
 }
+
+// noteRun tells of a program. Its first byte is its kind.
+func (c *stream) noteRun(r *kv.Request) {
+	if c.node || c.k.cfg.Runs == nil || len(r.Value) == 0 {
+		return
+	}
+	if ran := string(r.Key) + string(r.Value[:1]); ran != c.ran {
+		c.ran = ran
+		c.k.cfg.Runs(c.ctx, r.Key, r.Value)
+	}
+}

@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"runtime"
 	"sync"
 	"time"
 
@@ -63,6 +62,9 @@ type Config struct {
 	Caller func(context.Context) *access.Caller
 	// Denied is told of requests that the caller has no right to.
 	Denied func(s context.Context, verb, why string)
+	// Runs, if set, is told of programs that others than nodes have a keyspace run: of the first of
+	// those that follow each other on a stream with the same head and kind.
+	Runs func(s context.Context, head, request []byte)
 	// Bytes is what the requests in flight of all clients may hold of memory.
 	Bytes int64
 	// UserRate is how many requests a second a user may make; 0: any number.
@@ -121,8 +123,10 @@ type stream struct {
 	room   signal.Signal // something was sent
 	batch  []ranges.Call // the reader's, for reuse
 	caller *access.Caller
+	node   bool // the caller is one
 	rate   *allowance
-	lines  lines // the reader's
+	lines  lines  // the reader's
+	ran    string // the reader's: head and kind of the last program
 
 	mu       sync.Mutex
 	out      []answered
@@ -166,7 +170,7 @@ func (k *Service) serve(s grpc.ServerStream) error {
 		k: k, s: s, ctx: ctx, caller: k.cfg.Caller(ctx),
 		answer: signal.New(), room: signal.New(),
 	}
-	if !c.isNode() {
+	if c.node = c.isNode(); !c.node {
 		var done func()
 		c.rate, done = k.rates.open(c.caller.Name())
 		defer done()
@@ -294,6 +298,9 @@ func (c *stream) submit(f *kv.Frame, refusal error) error {
 			continue
 		}
 		c.lines.note(req)
+		if req.Verb == kv.VerbRun {
+			c.noteRun(req)
+		}
 		batch = append(batch, ranges.Call{Request: req, Done: calls[i].done})
 	}
 	c.k.cfg.Submit(batch)
@@ -379,92 +386,6 @@ func (p *pending) done(r *kv.Response) {
 	}
 	c.mu.Unlock()
 	c.answer.Give()
-}
-
-// write sends all that is answered, as it comes, until the stream ends.
-func (c *stream) write() {
-	ticker := time.NewTicker(stampEvery)
-	defer ticker.Stop()
-	var spare []answered
-	quiet, leaving := true, c.k.leaving
-	for {
-		select {
-		case <-c.ctx.Done():
-			return
-		case <-leaving:
-			leaving = nil
-			bye := kv.AppendFrameHeader(nil, kv.FrameLeaving, c.k.cfg.Clock.Peek(), 0)
-			if c.s.SendMsg(&framecodec.Raw{Data: bye}) != nil {
-				return
-			}
-			continue
-		case <-ticker.C:
-			if !quiet {
-				quiet = true
-				continue
-			}
-			stamp := kv.AppendStamp(nil, c.k.cfg.Clock.NowOrLast())
-			if c.s.SendMsg(&framecodec.Raw{Data: stamp}) != nil {
-				return
-			}
-			continue
-		case <-c.answer:
-		}
-		// Shards and readers that are about to answer get their turn first.
-		runtime.Gosched()
-		c.mu.Lock()
-		out := c.out
-		c.out = spare[:0]
-		c.mu.Unlock()
-		if len(out) > 0 {
-			quiet = false
-			if c.send(out) != nil {
-				return
-			}
-		}
-		clear(out)
-		spare = out
-	}
-}
-
-// send sends responses in as many frames as they need.
-func (c *stream) send(out []answered) error {
-	pool := framecodec.Buffers()
-	for len(out) > 0 {
-		n, size, weight := 0, kv.FrameOverhead, 0
-		for n < len(out) && n < kv.MaxFrameItems && size < targetResponseFrame {
-			size += out[n].response.Size()
-			weight += out[n].weight
-			n++
-		}
-		buf := *pool.Get(size)
-		// All n answers are there: the stamp read now lies above each version
-		// that they name, and the clock never goes above its durable bound.
-		buf = kv.AppendFrameHeader(buf[:0], kv.FrameResponses, c.k.cfg.Clock.Peek(), n)
-		for i := range out[:n] {
-			buf = kv.AppendResponse(buf, out[i].response)
-		}
-		err := c.s.SendMsg(&framecodec.Raw{Data: buf, Pool: pool})
-		c.mu.Lock()
-		c.leave(n, weight)
-		c.mu.Unlock()
-		c.room.Give()
-		out = out[n:]
-		if err != nil {
-			c.drop(out)
-			return err
-		}
-	}
-	return nil
-}
-
-// drop forgets answers that nobody will get.
-func (c *stream) drop(out []answered) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for _, a := range out {
-		c.leave(1, a.weight)
-	}
 }
 
 // finish waits until everything in flight is answered and sent.

@@ -1,0 +1,95 @@
+package kvservice
+
+import (
+	"runtime"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/proto/framecodec"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// write sends all that is answered, as it comes, until the stream ends.
+func (c *stream) write() {
+	ticker := time.NewTicker(stampEvery)
+	defer ticker.Stop()
+	var spare []answered
+	quiet, leaving := true, c.k.leaving
+	for {
+		select {
+		case <-c.ctx.Done():
+			return
+		case <-leaving:
+			leaving = nil
+			bye := kv.AppendFrameHeader(nil, kv.FrameLeaving, c.k.cfg.Clock.Peek(), 0)
+			if c.s.SendMsg(&framecodec.Raw{Data: bye}) != nil {
+				return
+			}
+			continue
+		case <-ticker.C:
+			if !quiet {
+				quiet = true
+				continue
+			}
+			stamp := kv.AppendStamp(nil, c.k.cfg.Clock.NowOrLast())
+			if c.s.SendMsg(&framecodec.Raw{Data: stamp}) != nil {
+				return
+			}
+			continue
+		case <-c.answer:
+		}
+		// Shards and readers that are about to answer get their turn first.
+		runtime.Gosched()
+		c.mu.Lock()
+		out := c.out
+		c.out = spare[:0]
+		c.mu.Unlock()
+		if len(out) > 0 {
+			quiet = false
+			if c.send(out) != nil {
+				return
+			}
+		}
+		clear(out)
+		spare = out
+	}
+}
+
+// send sends responses in as many frames as they need.
+func (c *stream) send(out []answered) error {
+	pool := framecodec.Buffers()
+	for len(out) > 0 {
+		n, size, weight := 0, kv.FrameOverhead, 0
+		for n < len(out) && n < kv.MaxFrameItems && size < targetResponseFrame {
+			size += out[n].response.Size()
+			weight += out[n].weight
+			n++
+		}
+		buf := *pool.Get(size)
+		// All n answers are there: the stamp read now lies above each version
+		// that they name, and the clock never goes above its durable bound.
+		buf = kv.AppendFrameHeader(buf[:0], kv.FrameResponses, c.k.cfg.Clock.Peek(), n)
+		for i := range out[:n] {
+			buf = kv.AppendResponse(buf, out[i].response)
+		}
+		err := c.s.SendMsg(&framecodec.Raw{Data: buf, Pool: pool})
+		c.mu.Lock()
+		c.leave(n, weight)
+		c.mu.Unlock()
+		c.room.Give()
+		out = out[n:]
+		if err != nil {
+			c.drop(out)
+			return err
+		}
+	}
+	return nil
+}
+
+// drop forgets answers that nobody will get.
+func (c *stream) drop(out []answered) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, a := range out {
+		c.leave(1, a.weight)
+	}
+}
