@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// The workload apiserver makes the requests that Kubernetes' API server makes of etcd, in its shapes
+// The workload apiserver makes the requests that Kubernetes' API server makes of etcd
 // (k8s.io/apiserver/pkg/storage/etcd3): gets, lists of a namespace, updates that compare the
 // revision, and events, which are created with a lease. The shares are a choice, not a recording.
 

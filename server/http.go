@@ -5,6 +5,8 @@ import (
 	"net"
 	"net/http"
 	"net/http/pprof"
+	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -36,7 +38,7 @@ func (s *Server) mux() http.Handler {
 	mux.HandleFunc("GET /readyz", s.readyz)
 	for path, h := range map[string]http.HandlerFunc{
 		"":        pprof.Index,
-		"cmdline": pprof.Cmdline,
+		"cmdline": commandLine,
 		"profile": pprof.Profile,
 		"symbol":  pprof.Symbol,
 		"trace":   pprof.Trace,
@@ -44,6 +46,26 @@ func (s *Server) mux() http.Handler {
 		mux.HandleFunc(profilesPath+path, loopbackOnly(h))
 	}
 	return inTime(mux, httpAnswerTimeout)
+}
+
+// commandLine is pprof.Cmdline without tokens: every user may ask.
+func commandLine(w http.ResponseWriter, _ *http.Request) {
+	w.Header().Set("X-Content-Type-Options", "nosniff")
+	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
+	fmt.Fprint(w, strings.Join(withoutTokens(os.Args), "\x00"))
+}
+
+func withoutTokens(args []string) []string {
+	const flag, hidden = "--join-token", "(hidden)"
+	args = slices.Clone(args)
+	for i, arg := range args {
+		if strings.HasPrefix(arg, flag+"=") {
+			args[i] = flag + "=" + hidden
+		} else if arg == flag && i+1 < len(args) {
+			args[i+1] = hidden
+		}
+	}
+	return args
 }
 
 // inTime ends connections whose clients do not send their request or take its answer in time.

@@ -27,7 +27,7 @@ func (a *app) accessCommand() *cobra.Command {
 		Short: "Who may read, write and administer which keys",
 		Long: `Who may read, write and administer which keys. Users are known by their certificates (flotilla
 cert client) or tokens. As long as nobody was given a right, every user may do everything. Whoever
-gives the first one becomes an administrator of everything; others may do what they were given.
+gives the first one, or the first token, becomes an administrator of everything; others may do what they were given.
 Changes take effect on all nodes within seconds, for open watches, too.
 
 WHO is a user, or role:NAME. A role is what it was granted, and users can have roles.
@@ -301,13 +301,16 @@ It is shown once, and the cluster keeps only a hash of it.`,
 // changeAccess makes changes, all of them or none.
 func (a *app) changeAccess(ctx context.Context, changes ...*adminpb.AccessChange) error {
 	return a.with(ctx, func(ctx context.Context, c *client.Client) error {
-		_, err := askAccess(ctx, c, func(
+		reply, err := askAccess(ctx, c, func(
 			ctx context.Context, c adminpb.AccessClient,
 		) (*adminpb.ShowAccessReply, error) {
 			return c.ChangeAccess(ctx, &adminpb.ChangeAccessRequest{Changes: changes})
 		})
 		if err == nil {
 			a.talk("OK")
+		}
+		if reply.GetList().GetVersion() == 1 {
+			a.talk("from now on users may do only what they are given: see flotilla access ls")
 		}
 		return err
 	})

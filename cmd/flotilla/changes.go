@@ -67,7 +67,8 @@ the keys again.`,
 		},
 	}
 	s.flags(cmd, "watch")
-	cmd.Flags().Uint64Var(&after, "after", 0, "begin with the first change after this version")
+	cmd.Flags().Uint64Var(&after, "after", 0,
+		"begin with the first change after this version (0: with the next one)")
 	cmd.Flags().BoolVar(&progress, "progress", false,
 		"with -o json: while nothing changes, print newer versions for --after, without a key")
 	return cmd

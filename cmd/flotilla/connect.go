@@ -33,6 +33,9 @@ func (a *app) fromEnvironment(cmd *cobra.Command) error {
 		if f.Changed || !set || v == "" || f.Name == "endpoints" { // see package endpoints
 			return
 		}
+		if f.Name == "certs" && a.hasToken() { // as in the library; endpoints.Certs still finds it
+			return
+		}
 		if err := f.Value.Set(v); err != nil && fault == nil {
 			fault = usageError{fmt.Sprintf("%s=%q: %v", name, v, err)}
 		}
@@ -69,6 +72,8 @@ func (a *app) connect(ctx context.Context) (*client.Client, error) {
 	}
 	c, err := client.Open(ctx, list, opts...)
 	switch {
+	case errors.Is(err, client.ErrInvalid) && strings.Contains(err.Error(), "token"):
+		return nil, usageError{fmt.Sprintf("%v (from FLOTILLA_TOKEN)", err)}
 	case errors.Is(err, client.ErrInvalid):
 		return nil, usageError{fmt.Sprintf("%v (from %s)", err, source)}
 	case errors.Is(err, client.ErrUnavailable):
@@ -88,6 +93,9 @@ func (u unreachable) Error() string {
 	text := u.err.Error()
 	if e, ok := errors.AsType[*client.Error](u.err); ok {
 		text = "cannot reach the cluster: " + e.Detail
+	}
+	if strings.Contains(text, "certificate") { // a node has answered, and the text has the remedy
+		return text
 	}
 	return text + "; start its nodes (scripts/cluster up starts a cluster on this machine), or name " +
 		"other nodes with --endpoints (these came from " + u.source + ")"

@@ -274,7 +274,7 @@ func check(l *metapb.AccessList) error {
 		}
 	}
 	return fmt.Errorf("%w: nobody would be an administrator of everything any more: make somebody else "+
-		"one before", ErrBad)
+		"one before, with \"flotilla access grant USER admin --all\"", ErrBad)
 }
 
 // Seen returns what a caller may see of a list: an administrator of everything all but the hashes

@@ -34,7 +34,7 @@ func TestRightsByTheCommandLine(t *testing.T) {
 	}{
 		{"ann", "put b/k v", 0, ""},
 		{"ann", "access ls", 0, "every user may do everything"},
-		{"root", "access grant ann read app/", 0, "OK"},
+		{"root", "access grant ann read app/", 0, "from now on"},
 		{"ann", "put app/k v", 7, "permission denied"},
 		{"root", "access grant role:writers write app/", 0, "OK"},
 		{"root", "access grant ann role:writers", 0, "OK"},
@@ -49,6 +49,8 @@ func TestRightsByTheCommandLine(t *testing.T) {
 		{"root", "access grant ann fly app/", 2, "read, write and admin"},
 		{"ann", "access ls", 0, "role:writers"},
 		{"root", "access ls -o json", 0, `"prefix":"app/"`},
+		{"root", "etcd create orders", 0, ""},
+		{"root", "etcd rm orders", 0, ""},
 		{"root", "nodes invite", 0, "--join-token flotilla-join-"},
 	} {
 		r := as(step.user, step.line)
@@ -66,9 +68,18 @@ func TestRightsByTheCommandLine(t *testing.T) {
 		if get.code != 0 || get.stdout != "v\n" {
 			t.Errorf("by the token: exit code %d, %s%s", get.code, get.stdout, get.stderr)
 		}
+		get = run(t, "", "env", "FLOTILLA_TOKEN="+strings.TrimSpace(r.stdout), "FLOTILLA_CERTS="+dir,
+			"FLOTILLA_USER=root", binary(t, "flotilla"), "--endpoints", c.nodes[0].listen, "get", "b/k")
+		if get.code != 7 {
+			t.Errorf("a certificate in the environment counts more: %d, %s", get.code, get.stdout)
+		}
 	})
 	log := textOf(t, audit)
-	for _, want := range []string{`"order":"ChangeAccess"`, `"user":"ann"`, "audit: refused"} {
+	for _, want := range []string{
+		`"order":"ChangeAccess"`, `"user":"ann"`, "audit: refused",
+		`{\"keyspace\":\"orders\",\"kind\":\"settings\"}`,
+		`{\"keyspace\":\"orders\",\"kind\":\"compact\"}`,
+	} {
 		if !strings.Contains(log, want) {
 			t.Errorf("the audit log has no %s:\n%s", want, log)
 		}

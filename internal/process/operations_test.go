@@ -3,6 +3,7 @@ package process
 import (
 	"fmt"
 	"os"
+	"path"
 	"regexp"
 	"slices"
 	"strings"
@@ -99,8 +100,12 @@ func TestTheManualLeadsFromThreeMachinesToASecureCluster(t *testing.T) {
 		hasMetrics(t, n, m)
 	}
 
-	machines[2].powerOff()
 	daily := strings.Join(commands(t, n, "Add, stop and remove nodes"), "")
+	admin.run(line(t, daily, "flotilla nodes drain"))
+	admin.run(line(t, daily, "flotilla nodes undrain"))
+	renews(t, n, admin, machines[1])
+
+	machines[2].powerOff()
 	invitation = admin.run(line(t, daily, "flotilla nodes invite"))
 	machines[3].run(joining(t, n, next, machines[3], invitation))
 	admin.run(live(4))
@@ -115,6 +120,36 @@ func TestTheManualLeadsFromThreeMachinesToASecureCluster(t *testing.T) {
 		t.Errorf("the replaced cluster has %q", value)
 	}
 	machines[3].run(upgradeAndRemove)
+}
+
+// renews runs the manual's commands that renew the certificate of another machine. The machines have
+// no ssh, so the test carries the files of each scp.
+func renews(t *testing.T, n *network, admin, other *machine) {
+	t.Helper()
+	const own = "/var/lib/flotilla/certs/node.crt"
+	before := other.run("cat " + own)
+	place := func(name string) (*machine, string) {
+		if file, there := strings.CutPrefix(name, other.address+":"); there {
+			return other, file
+		}
+		return admin, name
+	}
+	for command := range strings.Lines(commands(t, n, "Certificates")[0]) {
+		words := strings.Fields(command)
+		if words[0] != "scp" {
+			admin.run(command)
+			continue
+		}
+		to, dir := place(words[len(words)-1])
+		for _, name := range words[1 : len(words)-1] {
+			from, file := place(name)
+			to.run(fmt.Sprintf("cat >%s <<'FILE'\n%sFILE", dir+path.Base(file), from.run("cat "+file)))
+		}
+	}
+	if other.run("cat "+own) == before {
+		t.Error("the certificate is the old one")
+	}
+	admin.run("flotilla health --wait 60s")
 }
 
 // upgradeAndRemove are commands that fail if an upgrade touches a node that runs or its settings, or
