@@ -49,21 +49,9 @@ func newPatientWriter(to io.Writer) *patientWriter {
 func (w *patientWriter) Write(line []byte) (int, error) {
 	timer := time.NewTimer(w.patience)
 	defer timer.Stop()
-	if w.stuck.Load() {
-		select {
-		case w.turn <- struct{}{}:
-		default:
-			w.dropped.Add(1)
-			return len(line), nil
-		}
-	} else {
-		select {
-		case w.turn <- struct{}{}:
-		case <-timer.C:
-			w.stuck.Store(true)
-			w.dropped.Add(1)
-			return len(line), nil
-		}
+	if !w.takeTurn(timer.C) {
+		w.dropped.Add(1)
+		return len(line), nil
 	}
 	w.stuck.Store(false)
 	written := make(chan struct{})
@@ -79,6 +67,26 @@ func (w *patientWriter) Write(line []byte) (int, error) {
 		w.stuck.Store(true)
 	}
 	return len(line), nil
+}
+
+// takeTurn takes a turn that is free, however late it is: a process that stood still has lost its
+// patience, but not its reader.
+func (w *patientWriter) takeTurn(late <-chan time.Time) bool {
+	select {
+	case w.turn <- struct{}{}:
+		return true
+	default:
+	}
+	if w.stuck.Load() {
+		return false
+	}
+	select {
+	case w.turn <- struct{}{}:
+		return true
+	case <-late:
+		w.stuck.Store(true)
+		return false
+	}
 }
 
 // text is the line, which its owner will use again, behind the count of those dropped.

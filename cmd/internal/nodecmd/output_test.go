@@ -129,3 +129,18 @@ func TestLinesThatNobodyReadsAreDroppedAndCounted(t *testing.T) {
 		}
 	}
 }
+
+func TestALineIsNotDroppedBecauseItsWriterWasLate(t *testing.T) {
+	t.Parallel()
+	var out strings.Builder
+	w := newPatientWriter(&out)
+	w.patience = 0
+	for range 100 {
+		_, _ = w.Write([]byte("x"))
+		w.writes.Wait()
+		w.stuck.Store(false)
+	}
+	if out.String() != strings.Repeat("x", 100) {
+		t.Errorf("written: %q", out.String())
+	}
+}
