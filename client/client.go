@@ -29,7 +29,7 @@ type Client struct {
 	waiters sync.Pool
 
 	stamp   atomic.Uint64 // highest stamp received; copied from the core for the writers
-	window  atomic.Int64  // for how long a node has said that it keeps old versions; 0: unknown
+	window  atomic.Int64  // ms for which all nodes say that they keep old versions; 0: unknown
 	running sync.WaitGroup
 
 	// mu guards the core and what its effects use. It is held only during steps, never while

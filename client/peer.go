@@ -2,6 +2,7 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -254,9 +255,12 @@ func greet(c *Client, id ids.NodeID, stream grpc.ClientStream) error {
 	if err := c.directory.meet(theirs.GetClusterId()); err != nil {
 		return err
 	}
-	window := time.Duration(min(theirs.GetGcWindowMillis(), 1<<32)) * time.Millisecond
-	c.window.Store(int64(window))
-	c.step(func(k *core.Core, _ time.Duration) { k.Keeps(window) })
+	if millis := int64(min(theirs.GetGcWindowMillis(), 1<<32)); millis > 0 {
+		c.step(func(k *core.Core, _ time.Duration) { // one at a time
+			c.window.Store(min(cmp.Or(c.window.Load(), millis), millis))
+			k.Keeps(time.Duration(millis) * time.Millisecond)
+		})
+	}
 	stamped := max(f.Stamp, hlc.Timestamp(theirs.GetStamp()))
 	c.received(id, &kv.Frame{Stamp: stamped})
 	return nil

@@ -95,7 +95,7 @@ func (c *Client) try(
 	case kv.CodeConflict, kv.CodeLocked, kv.CodeBelowThreshold:
 		queue.lost(t, function, time.Since(began))
 		// What it has read so long ago cannot be looked at again, which counts as a conflict.
-		if window := time.Duration(c.window.Load()); window > 0 && function > window {
+		if c.isCollectable(t.Since) {
 			err := queue.outlived(function)
 			return err == nil, err
 		}
@@ -108,6 +108,12 @@ func (c *Client) try(
 		}
 		return false, cmp.Or(tx.fault, failure(txnVerb, key, &r, cause))
 	}
+}
+
+// isCollectable says whether an instant is older than the nodes keep versions, as far as they say.
+func (c *Client) isCollectable(at hlc.Timestamp) bool {
+	window := c.window.Load()
+	return at != 0 && window > 0 && c.present().Wall()-at.Wall() > window
 }
 
 const txnVerb = "transaction"

@@ -5,7 +5,6 @@ import (
 	"sync"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -68,7 +67,7 @@ func (ws *watches) awaitLoss() error {
 		}
 		asked := time.Now()
 		call, cancel := context.WithTimeout(ws.ctx, pause)
-		err := s.askAt(call, ws.head, &pb.StatusRequest{}, &pb.StatusResponse{}, false)
+		_, err := s.askStatus(call, ws.head)
 		cancel()
 		switch status.Code(err) {
 		case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled:

@@ -68,8 +68,12 @@ func (s *Server) LeaseKeepAlive(
 			return err
 		}
 		// The revision comes first, so that the lease is known to have lived at it.
-		now := &pb.StatusResponse{}
-		if err := s.ask(stream.Context(), &pb.StatusRequest{}, now, false); err != nil {
+		head, err := s.headOf(stream.Context())
+		if err != nil {
+			return err
+		}
+		now, err := s.askStatus(stream.Context(), head)
+		if err != nil {
 			return err
 		}
 		granted, _, err := s.lives(stream.Context(), r.ID, true)

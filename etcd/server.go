@@ -174,6 +174,18 @@ func (s *Server) askAt(ctx context.Context, head []byte, m, into proto.Message, 
 	return s.do(ctx, r, into)
 }
 
+// urgentKey marks the context of a request that goes before the limit.
+type urgentKey struct{}
+
+// askStatus asks what keeps a lease alive, or tells that there is a leader. It waits behind no
+// scan and is refused for no load: leases that end would add to it, and a refusal of this node
+// says nothing about the leader. Each stream has one at most.
+func (s *Server) askStatus(ctx context.Context, head []byte) (*pb.StatusResponse, error) {
+	now := &pb.StatusResponse{}
+	ctx = context.WithValue(ctx, urgentKey{}, true)
+	return now, s.askAt(ctx, head, &pb.StatusRequest{}, now, true)
+}
+
 // askAsOf asks as of a moment, 0: now, and returns the moment that the answer is of. So several
 // answers fit together, whatever is written, or compacted, in between.
 func (s *Server) askAsOf(
@@ -200,8 +212,7 @@ func (s *Server) call(
 	ctx context.Context, r *kv.Request, into proto.Message,
 ) (moment hlc.Timestamp, err error) {
 	defer s.inside.Add(-1)
-	// Signs of life go first: a lease that ends would add to the load.
-	if s.inside.Add(1) > maxRequests && r.Verb != kv.VerbKeepAlive {
+	if s.inside.Add(1) > maxRequests && ctx.Value(urgentKey{}) == nil {
 		return 0, rpctypes.ErrGRPCRequestTooManyRequests
 	}
 	if _, bounded := ctx.Deadline(); !bounded {

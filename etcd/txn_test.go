@@ -4,12 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"math/rand/v2"
 	"slices"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
@@ -147,11 +149,41 @@ func TestATransactionThatOnlyScansIsAQuestionWhereItCanBe(t *testing.T) {
 	}
 }
 
+// oneKeepAlive is a stream that ends after its first answer.
+type oneKeepAlive struct {
+	grpc.ServerStream
+	ctx context.Context
+	id  int64
+	got *pb.LeaseKeepAliveResponse
+}
+
+func (o *oneKeepAlive) Context() context.Context { return o.ctx }
+
+func (o *oneKeepAlive) Recv() (*pb.LeaseKeepAliveRequest, error) {
+	if o.got != nil {
+		return nil, io.EOF
+	}
+	return &pb.LeaseKeepAliveRequest{ID: o.id}, nil
+}
+
+func (o *oneKeepAlive) Send(r *pb.LeaseKeepAliveResponse) error {
+	o.got = r
+	return nil
+}
+
 func TestRequestsBeyondTheLimitAreRefused(t *testing.T) {
 	t.Parallel()
 	s := serve(t, newMemory())
 	get := &pb.RangeRequest{Key: []byte("k")}
+	lease, err := s.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{TTL: 60})
+	if err != nil {
+		t.Fatal(err)
+	}
 	s.inside.Add(maxRequests)
+	alive := &oneKeepAlive{ctx: t.Context(), id: lease.ID}
+	if err := s.LeaseKeepAlive(alive); err != nil || alive.got.GetTTL() != 60 {
+		t.Errorf("a sign of life beyond the limit: %v, %v", alive.got, err)
+	}
 	if _, err := s.Range(t.Context(), get); !errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests) {
 		t.Errorf("beyond the limit: %v", err)
 	}

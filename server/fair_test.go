@@ -276,13 +276,17 @@ func TestAFunctionThatOutlivesItsInstantRunsAgain(t *testing.T) {
 func TestAShortWindowLeavesNoOutcomeUnknown(t *testing.T) {
 	t.Parallel()
 	cfg := testConfig(t)
-	cfg.GCWindow = time.Second
+	cfg.GCWindow = 4 * time.Second // no put takes three of them
 	r := run(t, cfg)
 	busy := r.open(t)
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
 	outlive := func() {
 		later, err := busy.Put(ctx, []byte("later"), nil)
+		if err != nil {
+			t.Errorf("a put: %v", err)
+			return
+		}
 		for !errors.Is(err, client.ErrTooOld) && ctx.Err() == nil {
 			_, _ = busy.Put(ctx, []byte("garbage"), make([]byte, 64<<10))
 			pause(ctx, 50*time.Millisecond)

@@ -211,12 +211,17 @@ func (x *txn) attach(key []byte, from, to int64) {
 
 func (x *txn) deleteRange(r *pb.DeleteRangeRequest) proto.Message {
 	var list []*mvccpb.KeyValue
+	names := 0
 	x.each(r.Key, r.RangeEnd, func(kv *mvccpb.KeyValue) bool {
-		if !r.PrevKv { // the key shares memory with the value
+		if r.PrevKv {
+			x.answers(len(kv.Key) + len(kv.Value))
+		} else { // the key shares memory with the value
 			kv.Key, kv.Value = bytes.Clone(kv.Key), nil
 		}
 		list = append(list, kv)
-		x.answers(len(kv.Key) + len(kv.Value)) // also without PrevKv: nobody can write so many keys
+		if names += len(kv.Key); names > MostAnswer { // no range writes so much at once
+			x.fail(faultTooLarge)
+		}
 		return true
 	})
 	for _, kv := range list {

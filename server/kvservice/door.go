@@ -3,6 +3,7 @@ package kvservice
 import (
 	"bytes"
 	"fmt"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -270,12 +271,13 @@ func (d *inspection) lack(rights access.Rights, at []byte) {
 }
 
 // noteRun tells of a program. Its first byte is its kind.
-func (c *stream) noteRun(r *kv.Request) {
+func (c *stream) noteRun(r *kv.Request, now time.Time) {
 	if c.node || c.k.cfg.Runs == nil || len(r.Value) == 0 {
 		return
 	}
-	if ran := string(r.Key) + string(r.Value[:1]); ran != c.ran {
-		c.ran = ran
+	ran := string(r.Key) + string(r.Value[:1])
+	if ran != c.ran || now.Sub(c.ranAt) >= time.Second {
+		c.ran, c.ranAt = ran, now
 		c.k.cfg.Runs(c.ctx, r.Key, r.Value)
 	}
 }

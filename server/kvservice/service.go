@@ -62,8 +62,8 @@ type Config struct {
 	Caller func(context.Context) *access.Caller
 	// Denied is told of requests that the caller has no right to.
 	Denied func(s context.Context, verb, why string)
-	// Runs, if set, is told of programs that others than nodes have a keyspace run: of the first of
-	// those that follow each other on a stream with the same head and kind.
+	// Runs, if set, is told of programs that others than nodes have a keyspace run: of a series on
+	// one stream with the same head and kind, such as an import, once a second.
 	Runs func(s context.Context, head, request []byte)
 	// Bytes is what the requests in flight of all clients may hold of memory.
 	Bytes int64
@@ -126,7 +126,8 @@ type stream struct {
 	node   bool // the caller is one
 	rate   *allowance
 	lines  lines  // the reader's
-	ran    string // the reader's: head and kind of the last program
+	ran    string // the reader's: head and kind of the last program that was told
+	ranAt  time.Time
 
 	mu       sync.Mutex
 	out      []answered
@@ -299,7 +300,7 @@ func (c *stream) submit(f *kv.Frame, refusal error) error {
 		}
 		c.lines.note(req)
 		if req.Verb == kv.VerbRun {
-			c.noteRun(req)
+			c.noteRun(req, began)
 		}
 		batch = append(batch, ranges.Call{Request: req, Done: calls[i].done})
 	}
