@@ -26,7 +26,8 @@ func fill(t *testing.T, s *Server, keys int) {
 	}
 }
 
-var all = &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
+// everyKey is made anew for each call, since a server may change the request that it is given.
+func everyKey() *pb.RangeRequest { return &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}} }
 
 // A large range is read in parts. Who asks for the present gets it, whatever others do meanwhile.
 func TestARangeIsOfOneMomentAlsoBesideCompactions(t *testing.T) {
@@ -35,14 +36,14 @@ func TestARangeIsOfOneMomentAlsoBesideCompactions(t *testing.T) {
 	s := serve(t, m)
 	fill(t, s, 5)
 	m.held = func(_ context.Context, question []byte) error {
-		if question[0] != keyspace.Encode(all)[0] {
+		if question[0] != keyspace.Encode(everyKey())[0] {
 			return nil
 		}
 		last := put(t, s, "k1")
 		_, err := s.Compact(t.Context(), &pb.CompactionRequest{Revision: last})
 		return err
 	}
-	r, err := s.Range(t.Context(), all)
+	r, err := s.Range(t.Context(), everyKey())
 	if err != nil || len(r.Kvs) != 5 || r.Count != 5 || r.Header.Revision != 7 {
 		t.Fatalf("%d keys at revision %d, %v", len(r.GetKvs()), r.GetHeader().GetRevision(), err)
 	}
@@ -68,7 +69,7 @@ func TestATransactionWithTooLargeAnAnswerDoesNothing(t *testing.T) {
 		},
 		"txn": func() error {
 			_, err := s.Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{
-				{Request: &pb.RequestOp_RequestRange{RequestRange: all}},
+				{Request: &pb.RequestOp_RequestRange{RequestRange: everyKey()}},
 			}})
 			return err
 		},

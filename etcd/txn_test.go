@@ -96,7 +96,8 @@ func TestATransactionReadsNoMoreValuesThanItCanAnswer(t *testing.T) {
 		count bool
 		most  int
 	}{{limit: 2, most: 3}, {count: true, most: 1}, {most: keyspace.MostAnswer/(3<<20) + 1}} {
-		r := &pb.RangeRequest{Key: all.Key, RangeEnd: all.RangeEnd, Limit: c.limit, CountOnly: c.count}
+		r := everyKey()
+		r.Limit, r.CountOnly = c.limit, c.count
 		m.scanned = 0
 		resp, err := s.Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{rangeOp(r)}})
 		if refused := c.limit == 0 && !c.count; refused != (err != nil) ||
@@ -138,7 +139,7 @@ func TestATransactionThatOnlyScansIsAQuestionWhereItCanBe(t *testing.T) {
 		s := New(Config{Backend: l})
 		last := put(t, s, "k")
 		l.verbs = nil
-		resp, err := s.Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{rangeOp(all)}})
+		resp, err := s.Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{rangeOp(everyKey())}})
 		if err != nil || resp.Header.Revision != last || resp.Header.RaftTerm == 0 ||
 			len(resp.Responses[0].GetResponseRange().Kvs) != 1 {
 			t.Fatal(resp, err)

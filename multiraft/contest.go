@@ -116,8 +116,8 @@ func (g *Group) lacksWhat(from ids.NodeID, m *raftpb.Message) bool {
 		index, term = m.GetIndex(), 0 // acknowledged beyond the end
 	}
 	if term > uint64(g.status.Term) {
-		// The response is of this term, but left only after a later one had begun: it waited for
-		// a sync, or this node was paused. What was committed since says nothing about this log.
+		// The response is of this term, but left only after a later one had begun (an older
+		// program does not hold it back: Group.overtaken). That says nothing about this log.
 		return false
 	}
 	own := uint64(0)

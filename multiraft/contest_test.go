@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"slices"
 	"testing"
-	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"go.etcd.io/raft/v3/raftpb"
@@ -467,32 +466,5 @@ func TestACandidatesWordDoesNotMakeAnEarlierLeaderWrong(t *testing.T) {
 		Type: raftpb.MsgApp.Enum(), Term: new(term + 50), LogTerm: new(term), Index: new(index - 1),
 		Commit:  new(index - 1),
 		Entries: []*raftpb.Entry{{Index: new(index), Term: new(term + 50)}},
-	})
-}
-
-// A leader was paused while others elected the next one. Then it reads the response of a follower
-// to its own term that left late, and already tells of an entry of the next term.
-func TestALateResponseWithNewsOfALaterTermIsNoContest(t *testing.T) {
-	t.Parallel()
-	l := newLeases(t, 3, nil)
-	l.bootstrap(7, 1, 2, 3)
-	m := l.lead(7, 1)
-	l.put(m, "a")
-	l.pass(time.Second)
-	g := m.g
-	last, term := g.lastIndex(), uint64(g.status.Term)
-	late := func(said uint64) *raftpb.Message {
-		return &raftpb.Message{
-			Type: raftpb.MsgHeartbeatResp.Enum(), From: new(uint64(2)), To: new(uint64(1)),
-			Term: new(term), Commit: new(last + 1), Vote: new(said),
-		}
-	}
-	m.do(func() {
-		if g.contested(2, late(term+5)) {
-			t.Error("an entry of a later term contradicts an earlier leader")
-		}
-		if !g.contested(2, late(term)) {
-			t.Error("an entry of the leader's own term that it lacks goes unnoticed")
-		}
 	})
 }

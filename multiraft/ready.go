@@ -51,7 +51,7 @@ func (g *Group) collect() {
 			g.relinquish()
 			g.route(m)
 		case raftpb.MsgPreVote, raftpb.MsgVote:
-			if !g.outdated(m) {
+			if !g.overtaken(m) {
 				g.route(m)
 			}
 		default:
@@ -157,6 +157,10 @@ func (g *Group) route(m *raftpb.Message) {
 }
 
 func (g *Group) emit(p *peer, m *raftpb.Message) {
+	if g.overtaken(m) {
+		g.shard.metrics.messagesUnsent.Add(1)
+		return
+	}
 	out := Message{Range: g.cfg.Range, Raft: m, ToLearner: p.learner}
 	switch m.GetType() {
 	case raftpb.MsgApp, raftpb.MsgHeartbeat:
@@ -173,6 +177,17 @@ func (g *Group) emit(p *peer, m *raftpb.Message) {
 		g.sayCommit(m, uint64(g.status.Commit)) // see learnCommit
 	}
 	g.shard.emit(p.node, out)
+}
+
+// overtaken says whether a response has waited for a sync until a later term began. It would leave
+// with the commit index of that term, which its receiver need not have and would take for a
+// contradiction (contest.go). Whoever it answers has lost that term anyway.
+func (g *Group) overtaken(m *raftpb.Message) bool {
+	switch m.GetType() {
+	case raftpb.MsgAppResp, raftpb.MsgHeartbeatResp, raftpb.MsgPreVoteResp, raftpb.MsgVoteResp:
+		return m.GetTerm() < uint64(g.status.Term)
+	}
+	return false
 }
 
 // Half of the messages for an entry only tell followers that it is committed, and are

@@ -85,6 +85,9 @@ func (s *Sim) ambush(d *metapb.RangeDescriptor) {
 		return
 	}
 	n := s.nodeOf(d.Replicas[s.nemesisRand.IntN(len(d.Replicas))].NodeId)
+	if n == nil {
+		return
+	}
 	soon := between(s.nemesisRand, 0, 40*time.Millisecond)
 	if n.alive && chance(s.nemesisRand, 0.3) {
 		n.doom = 1 + s.nemesisRand.IntN(10)

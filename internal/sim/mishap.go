@@ -141,7 +141,7 @@ func (m *mishaps) handOver(c *client, to *node, r *kv.Request) bool {
 		return false
 	}
 	heir := s.nodeOf(d.Replicas[m.rand.IntN(len(d.Replicas))].NodeId)
-	if heir == to {
+	if heir == nil || heir == to {
 		return false
 	}
 	s.count("locks_handed_over")

@@ -354,4 +354,5 @@ func (p *people) open() string {
 }
 
 // nodeOf returns the machine of a node.
+// nodeOf is nil for a node that is admitted, and may be given copies, but has not heard its id.
 func (s *Sim) nodeOf(id uint64) *node { return s.nodes[ids.NodeID(id)] }

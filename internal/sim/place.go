@@ -166,7 +166,7 @@ func (n *node) lingers() error {
 func (n *node) alone() bool {
 	for _, f := range n.table.Facts() {
 		for _, r := range f.Descriptor_.Replicas {
-			if n.sim.nodeOf(r.NodeId).standing == active {
+			if m := n.sim.nodeOf(r.NodeId); m != nil && m.standing == active {
 				return false
 			}
 		}
