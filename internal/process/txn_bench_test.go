@@ -60,6 +60,9 @@ func BenchmarkTransactions(b *testing.B) {
 				b.Fatal(err)
 			}
 			cases[i].took = append(cases[i].took, time.Since(began))
+			// A transaction is answered before its locks and its record are gone. The next case
+			// must not pay for that: it would make a put look dear, and a transaction cheap.
+			<-time.After(settles)
 		}
 	}
 	median := func(i int) float64 {
@@ -70,3 +73,6 @@ func BenchmarkTransactions(b *testing.B) {
 	b.ReportMetric(median(3)/median(0), cases[3].name+"/put")
 	b.ReportMetric(median(4)/median(0), cases[4].name+"/put")
 }
+
+// settles is several times what a transaction needs to clean up behind itself.
+const settles = 8 * time.Millisecond
