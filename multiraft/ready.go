@@ -51,7 +51,7 @@ func (g *Group) collect() {
 			g.relinquish()
 			g.route(m)
 		case raftpb.MsgPreVote, raftpb.MsgVote:
-			if !g.overtaken(m) {
+			if !g.outdated(m) {
 				g.route(m)
 			}
 		default:

@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"go.etcd.io/raft/v3/raftpb"
+
+	"github.com/flotilla-kv/flotilla/internal/ids"
 )
 
 // TestATransferThatRaftRefusesUnseatsNobody: a follower has a change of the configuration
@@ -37,5 +39,25 @@ func TestATransferThatRaftRefusesUnseatsNobody(t *testing.T) {
 	c.tick(2)
 	if !slow.status().IsLeader {
 		t.Error("it does not take over once it has applied the change")
+	}
+}
+
+// The heir of a transfer is a candidate twice: in the next term, and in the one that it draws.
+// Nobody may vote in the first, which another election could count up to as well.
+func TestVotesAreAskedForInTheDrawnTermAlone(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3, nil)
+	c.bootstrap(7, 1, 2, 3)
+	c.elect(7, 1)
+	c.tick(2)
+	asked := map[uint64]bool{}
+	c.drop = func(_, _ ids.NodeID, m *Message) bool {
+		if m.Raft.GetType() == raftpb.MsgVote {
+			asked[m.Raft.GetTerm()] = true
+		}
+		return false
+	}
+	if term := uint64(c.elect(7, 2).status().Term); len(asked) != 1 || !asked[term] {
+		t.Errorf("it leads in term %d, and has asked for votes in %v", term, asked)
 	}
 }

@@ -36,9 +36,6 @@ const (
 	// reclaimRest: after a step that took long it rests for so many times as long.
 	reclaimRest = 3
 	diskEvery   = 2 * time.Second
-	// usedChecks: every so many checks of the disk the size of the store is taken, which
-	// costs more and changes slowly.
-	usedChecks = 5
 )
 
 // node is a booted node: all parts, wired.
@@ -264,6 +261,7 @@ func (n *node) run(ctx context.Context) error {
 	part("peers", n.positions.keep)          // remembers how far their stores have come
 	part("founding", n.lookForOlder)         // gives way to a cluster that was there before
 	part("space", n.reclaimSpace)            // has what was deleted compacted away
+	part("journal", n.trimJournal)           // deletes the segments that nobody needs
 	part("memory", returnMemory)             // gives back what a burst of work has used
 	part("huge pages", useHugePages)         // fewer misses in the page tables
 	part("serve", func(context.Context) error { return n.serve(n.door) })
@@ -318,25 +316,31 @@ func (n *node) reclaimSpace(ctx context.Context) error {
 		if err := n.store.Reclaim(ctx); err != nil && ctx.Err() == nil {
 			n.cfg.Logger.Warn("space of deleted data not reclaimed", "error", err)
 		}
-		if n.store.HasOldEntries() {
-			n.host.RenewLogs()
-		}
 		pause(ctx, max(reclaimEvery, reclaimRest*time.Since(began)))
 	}
 	return nil
 }
 
-func (n *node) watchDisk(ctx context.Context) error {
-	checks := 0
-	check := func() {
-		if checks++; checks%usedChecks == 1 {
-			n.diskUsed.Store(n.store.Metrics().DiskBytes)
+// trimJournal does not wait for reclaimSpace, whose compactions and rests may take minutes.
+func (n *node) trimJournal(ctx context.Context) error {
+	return every(ctx, reclaimEvery, func() {
+		if err := n.store.ForgetSegments(); err != nil {
+			n.cfg.Logger.Warn("old segments of the journal not deleted", "error", err)
 		}
+		if n.store.HasOldEntries() {
+			n.host.RenewLogs()
+		}
+	})
+}
+
+func (n *node) watchDisk(ctx context.Context) error {
+	check := func() {
 		total, free, err := n.store.CheckDisk()
 		if err != nil {
 			n.cfg.Logger.Warn("free disk space not known", "error", err)
 			return
 		}
+		n.diskUsed.Store(n.store.Metrics().DiskBytes)
 		n.diskTotal.Store(total)
 		n.diskFree.Store(free)
 	}

@@ -39,7 +39,8 @@
 // CommitNoSync and CommitSync block only while Pebble stalls writes, which WriteStalled
 // predicts. Identity's writers, PendingSync.Wait and IncomingSnapshot.Install block for the
 // disk. What a node needs to introduce itself, to recognise its peers and to report its state
-// does not block: Record, MetPeer for a life that is known, Metrics, SyncStalled.
+// does not block: Record, MetPeer for a life that is known, SyncStalled, and Metrics once
+// CheckDisk was called.
 //
 // # Rejected
 //

@@ -53,10 +53,13 @@ type counters struct {
 	backgroundErrors     atomic.Uint64
 }
 
-// Metrics returns the metrics. It takes Pebble's lock and costs some tens of microseconds:
-// call it every few seconds, not for every request.
+// Metrics returns the metrics. Those of Pebble are as CheckDisk saw them last, since asking for
+// them blocks while the disk hangs. It asks only in a store whose disk nobody has checked.
 func (s *Store) Metrics() Metrics {
-	p := s.db.Metrics()
+	p := s.checked.Load()
+	if p == nil {
+		p = s.db.Metrics()
+	}
 	c := &s.metrics
 	m := Metrics{
 		Syncs:            c.syncs.Read(),

@@ -84,7 +84,8 @@ func (s *Store) migrate(outside IdentityRecord) error {
 	s.db = nil
 	if err != nil {
 		return unreadable(s.o.Dir, fmt.Errorf("change its layout: %w", err),
-			"check the disk and its free space, and start again: nothing is lost")
+			"check the disk and its free space, and start again: nothing is lost. If its data is "+
+				"damaged: "+remedyRebuild)
 	}
 	return nil
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"runtime"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -77,7 +78,7 @@ const (
 	// Pebble takes the memory of all memtables from the block cache: that of the present one,
 	// and of a flushed one that it keeps for reuse.
 	cachedMemTables = 2
-	l0Compaction    = 8         // level-0 depth at which compaction starts
+	l0Compaction    = 8         // Pebble scores twice the depth: it starts at 4
 	l0StopWrites    = 64        // level-0 depth at which Pebble stalls; l0Refuse is far below
 	l0Refuse        = 40        // depth at which WriteStalled begins,
 	l0Accept        = 30        // and ends
@@ -152,7 +153,7 @@ func (s *Store) pebbleOptions() *pebble.Options {
 		L0CompactionThreshold:       l0Compaction,
 		L0StopWritesThreshold:       l0StopWrites,
 		LBaseMaxBytes:               lBaseMaxBytes,
-		CompactionConcurrencyRange:  func() (int, int) { return 1, 2 },
+		CompactionConcurrencyRange:  compactions,
 		Logger:                      engineLogger{s},
 		EventListener:               s.eventListener(),
 	}
@@ -235,4 +236,11 @@ func (l engineLogger) Fatalf(format string, args ...any) {
 func (s *Store) fatal(msg string) {
 	s.o.Fatal(fmt.Sprintf("store %q: %s", s.o.Dir, msg))
 	invariant.Failf("store %q: %s", s.o.Dir, msg)
+}
+
+// compactions returns how many run at a time: one, and more only while they fall behind, on up to
+// a quarter of the processors.
+func compactions() (usual, most int) {
+	const least, share = 2, 4
+	return 1, max(least, runtime.GOMAXPROCS(0)/share)
 }

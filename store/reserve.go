@@ -87,6 +87,7 @@ func (s *Store) reserve() uint64 { return uint64(max(s.o.ReserveBytes, 0)) }
 // the data for WriteStalled.
 func (s *Store) CheckDisk() (total, free uint64, err error) {
 	m := s.db.Metrics()
+	s.checked.Store(m)
 	s.checkPressure(m)
 	u, err := s.fs.GetDiskUsage(s.o.Dir)
 	if errors.Is(err, vfs.ErrUnsupported) {

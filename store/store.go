@@ -46,7 +46,8 @@ type Store struct {
 	fullness   atomic.Uint32 // fullness.Level
 	checkAt    atomic.Uint64 // committed bytes at which the disk is measured again
 	checkNow   signal.Signal
-	snapshotID atomic.Uint64 // names of files in the snapshot directory
+	checked    atomic.Pointer[pebble.Metrics] // by CheckDisk
+	snapshotID atomic.Uint64                  // names of files in the snapshot directory
 }
 
 // Log returns the handle of the raft logs.

@@ -145,6 +145,9 @@ func (l *Log) Forget(before uint32) (n int, err error) {
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return n, err
 		}
+		if err := f.syncDir(); err != nil { // or the next removal might reach the disk alone
+			return n, err
+		}
 		if err := f.forget(); err != nil {
 			return n, err
 		}
