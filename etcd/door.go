@@ -177,12 +177,14 @@ func showing(ctx context.Context, token string) context.Context {
 
 // Options are those of a gRPC server that serves s: no call goes around them.
 func (s *Server) Options() []grpc.ServerOption {
-	if s.cfg.Callers == nil {
-		return nil
+	var opts []grpc.ServerOption
+	if s.cfg.Callers != nil || s.cfg.UserRate > 0 {
+		opts = append(opts, grpc.ChainUnaryInterceptor(s.unary))
 	}
-	return []grpc.ServerOption{
-		grpc.ChainUnaryInterceptor(s.unary), grpc.ChainStreamInterceptor(s.stream),
+	if s.cfg.Callers != nil {
+		opts = append(opts, grpc.ChainStreamInterceptor(s.stream))
 	}
+	return opts
 }
 
 func (s *Server) unary(
@@ -195,12 +197,24 @@ func (s *Server) unary(
 			return nil, err
 		}
 	default:
-		var err error
-		if ctx, _, err = s.admit(ctx, info.FullMethod, needs(req)); err != nil {
+		admitted, caller, err := s.admit(ctx, info.FullMethod, needs(req))
+		if err == nil && s.cfg.UserRate > 0 {
+			err = s.pacer.await(ctx, s.payer(ctx, caller))
+		}
+		if err != nil {
 			return nil, err
 		}
+		ctx = admitted
 	}
 	return handle(ctx, req)
+}
+
+// payer returns against whose rate a call counts.
+func (s *Server) payer(ctx context.Context, caller *access.Caller) string {
+	if caller != nil {
+		return "user " + caller.Rights().Name()
+	}
+	return s.chosen(ctx, nil)
 }
 
 // errTaken ends a stream whose caller has lost the right to it.

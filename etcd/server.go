@@ -19,6 +19,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
@@ -73,6 +74,9 @@ type Config struct {
 	Logger  *slog.Logger
 	// ProgressEvery is how often watches that ask for it hear that nothing has changed.
 	ProgressEvery time.Duration
+	// UserRate is how many calls a second a user may make, or a keyspace where nobody is known;
+	// 0: any number. Streams do not count.
+	UserRate int
 	// Scratch returns where a snapshot of so many bytes can be written, or why not.
 	Scratch func(size int64) (path string, err error)
 }
@@ -89,6 +93,7 @@ type Server struct {
 	saving  sync.Mutex      // held while a snapshot is written and sent
 	answers answers
 	calls   calls
+	pacer   pacer
 	inside  atomic.Int64 // requests in progress
 
 	leaderless time.Duration
@@ -107,6 +112,7 @@ func New(cfg Config) *Server {
 		cfg.ProgressEvery = DefaultProgressEvery
 	}
 	s := &Server{cfg: cfg, leaderless: leaderless}
+	s.pacer.limit, s.pacer.buckets = cfg.UserRate, map[string]*rate.Limiter{}
 	s.hubs.init(s)
 	return s
 }

@@ -86,7 +86,7 @@ func (n *node) serveEtcd(ctx context.Context) error {
 func (n *node) serveEtcdAt(ctx context.Context, b *etcdBackend, p etcdPort) error {
 	cfg := etcd.Config{
 		Backend: b, Keyspace: p.keyspace, Cluster: n.cluster, Self: uint64(n.self),
-		Logger: n.cfg.Logger,
+		Logger: n.cfg.Logger, UserRate: n.s.cfg.UserRate,
 		Scratch: func(size int64) (string, error) {
 			return n.store.Scratch("etcd"+p.keyspace, etcdFileRatio*uint64(max(size, 0)))
 		},

@@ -1,0 +1,73 @@
+package etcd
+
+import (
+	"context"
+	"maps"
+	"sync"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"golang.org/x/time/rate"
+)
+
+const (
+	// saved is for how long a user can save up his rate.
+	saved = 50 * time.Millisecond
+	// longestTurn is how long a call may wait for its turn. Clients of etcd do not repeat what is
+	// refused for load, so one that keeps few calls in flight is slowed down, and never fails.
+	longestTurn = time.Second
+)
+
+// pacer limits the calls a second of each user, or of each keyspace where nobody is known.
+type pacer struct {
+	limit int // 0: none
+
+	mu      sync.Mutex
+	buckets map[string]*rate.Limiter
+	sweepAt int // so many buckets
+}
+
+// turn returns how long a call must wait, or false if that is too long: then it does not count.
+func (p *pacer) turn(who string, now time.Time) (wait time.Duration, ok bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	b := p.buckets[who]
+	if b == nil {
+		p.sweep(now)
+		b = rate.NewLimiter(rate.Limit(p.limit), 1+p.limit/int(time.Second/saved))
+		p.buckets[who] = b
+	}
+	r := b.ReserveN(now, 1)
+	if wait = r.DelayFrom(now); wait > longestTurn {
+		r.CancelAt(now)
+		return 0, false
+	}
+	return wait, true
+}
+
+// sweep forgets the buckets that are as good as new, whenever their number has doubled.
+func (p *pacer) sweep(now time.Time) {
+	if len(p.buckets) < p.sweepAt {
+		return
+	}
+	maps.DeleteFunc(p.buckets, func(_ string, b *rate.Limiter) bool {
+		return b.TokensAt(now) >= float64(b.Burst())
+	})
+	p.sweepAt = 2 * len(p.buckets)
+}
+
+// await returns when it is the turn of a call.
+func (p *pacer) await(ctx context.Context, who string) error {
+	wait, ok := p.turn(who, time.Now())
+	if !ok {
+		return rpctypes.ErrGRPCRequestTooManyRequests
+	}
+	if wait > 0 {
+		select {
+		case <-time.After(wait):
+		case <-ctx.Done():
+			return lost(ctx, ctx.Err())
+		}
+	}
+	return nil
+}

@@ -1,0 +1,71 @@
+package etcd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+)
+
+// callIn sends a request through the door of a keyspace.
+func callIn(ctx context.Context, s *Server, keyspace string) error {
+	ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(":authority", keyspace+".keyspace"))
+	_, err := s.unary(ctx, &pb.PutRequest{}, &grpc.UnaryServerInfo{},
+		func(context.Context, any) (any, error) { return nil, nil })
+	return err
+}
+
+func TestABusyKeyspaceIsSlowedDownToItsRateAndNoOtherIs(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := New(Config{UserRate: 100})
+		if len(s.Options()) == 0 {
+			t.Fatal("calls go around the door")
+		}
+		began := time.Now()
+		for range 1000 {
+			if err := callIn(t.Context(), s, "busy"); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if took := time.Since(began); took < 9*time.Second || took > 10*time.Second {
+			t.Errorf("a thousand calls took %s", took)
+		}
+		answers := make(chan error, 300)
+		for range cap(answers) {
+			go func() { answers <- callIn(t.Context(), s, "busy") }()
+		}
+		synctest.Wait()
+		refused := len(answers)
+		began = time.Now()
+		if err := callIn(t.Context(), s, "quiet"); err != nil || time.Since(began) != 0 {
+			t.Errorf("another keyspace waited for %s: %v", time.Since(began), err)
+		}
+		for i := range cap(answers) {
+			if err := <-answers; errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests) != (i < refused) {
+				t.Fatalf("answer %d: %v", i, err)
+			}
+		}
+		if refused < 199 || refused > 201 {
+			t.Errorf("of calls for three seconds %d were refused at once", refused)
+		}
+	})
+}
+
+func TestKeyspacesThatCallNoMoreAreForgotten(t *testing.T) {
+	t.Parallel()
+	p, now := &New(Config{UserRate: 100}).pacer, time.Now()
+	for i := range 10_000 {
+		p.turn(fmt.Sprint(i), now.Add(time.Duration(i)*time.Millisecond))
+	}
+	if len(p.buckets) > 100 {
+		t.Errorf("%d are remembered", len(p.buckets))
+	}
+}
