@@ -3,6 +3,7 @@ package etcd
 import (
 	"context"
 	"errors"
+	"math"
 	"strings"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -177,7 +178,7 @@ func showing(ctx context.Context, token string) context.Context {
 
 // Options are those of a gRPC server that serves s: no call goes around them.
 func (s *Server) Options() []grpc.ServerOption {
-	var opts []grpc.ServerOption
+	opts := []grpc.ServerOption{grpc.MaxSendMsgSize(math.MaxInt32)} // see MaxAnswerBytes
 	if s.cfg.Callers != nil || s.cfg.UserRate > 0 {
 		opts = append(opts, grpc.ChainUnaryInterceptor(s.unary))
 	}

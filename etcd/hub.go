@@ -38,8 +38,8 @@ type group struct {
 	events   []*mvccpb.Event
 	size     int
 
-	once   sync.Once // fills before
-	before []*mvccpb.KeyValue
+	once   sync.Once       // fills before
+	before []*mvccpb.Event // the events, with the keys as they were
 	err    error
 }
 
@@ -267,41 +267,4 @@ func (b *hub) give(g *group) {
 	for w := range b.watchers {
 		w.offer(g)
 	}
-}
-
-// previous returns each key as it was before the event, nil if it was not there. The first watcher
-// asks for all of them, whether it still wants to know it or not.
-func (g *group) previous(s *Server, head []byte) ([]*mvccpb.KeyValue, error) {
-	g.once.Do(func() { g.before, g.err = s.previous(s.ctx, head, g.events) })
-	return g.before, g.err
-}
-
-// previous asks the keyspace how keys were before events.
-func (s *Server) previous(
-	ctx context.Context, head []byte, events []*mvccpb.Event,
-) ([]*mvccpb.KeyValue, error) {
-	list := make([]*mvccpb.KeyValue, len(events))
-	ask := &pb.WatchResponse{}
-	var at []int
-	for i, e := range events {
-		if e.Type == mvccpb.Event_DELETE || e.Kv.Version > 1 {
-			ask.Events = append(ask.Events, &mvccpb.Event{
-				Kv: &mvccpb.KeyValue{Key: e.Kv.Key, ModRevision: e.Kv.ModRevision},
-			})
-			at = append(at, i)
-		}
-	}
-	if len(at) == 0 {
-		return list, nil
-	}
-	resp := &pb.WatchResponse{}
-	if err := s.insist(ctx, head, ask, resp); err != nil {
-		return nil, err
-	}
-	for i, e := range resp.Events {
-		if i < len(at) {
-			list[at[i]] = e.PrevKv
-		}
-	}
-	return list, nil
 }

@@ -21,6 +21,9 @@ import (
 // MaxRequestBytes bounds a request that writes, as with etcd.
 const MaxRequestBytes = 1536 << 10
 
+// MaxAnswerBytes bounds the keys and values of an answer, which a node holds in memory.
+const MaxAnswerBytes = 1 << 30
+
 // Put implements pb.KVServer.
 func (s *Server) Put(ctx context.Context, r *pb.PutRequest) (*pb.PutResponse, error) {
 	if err := checkPut(r); err != nil {
@@ -126,16 +129,25 @@ const attempts = 5
 // collect puts the parts of a range together.
 func (s *Server) collect(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
 	all, chosen, wanted := &pb.RangeResponse{}, keyspace.Selection{Range: r}, true
+	size := 0
 	err := s.pages(ctx, r, func(part *pb.RangeResponse, _ bool) error {
 		if all.Header == nil {
 			all.Header, all.Count = part.Header, part.Count
 		}
 		if keyspace.Plain(r) {
 			all.Kvs, all.More = append(all.Kvs, part.Kvs...), part.More
-			return nil
+			for _, kv := range part.Kvs {
+				size += len(kv.Key) + len(kv.Value)
+			}
+		} else {
+			for _, kv := range part.Kvs {
+				wanted = wanted && chosen.Add(kv)
+			}
+			size = chosen.Bytes()
 		}
-		for _, kv := range part.Kvs {
-			wanted = wanted && chosen.Add(kv)
+		if size > s.mostAnswer {
+			return status.Errorf(codes.ResourceExhausted, "etcdserver: the range has more than the "+
+				"limit of %d bytes: ask for it in pages, or by RangeStream", s.mostAnswer)
 		}
 		return nil
 	})

@@ -26,7 +26,7 @@ func TestABusyKeyspaceIsSlowedDownToItsRateAndNoOtherIs(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := New(Config{UserRate: 100})
-		if len(s.Options()) == 0 {
+		if len(s.Options()) == len(New(Config{}).Options()) {
 			t.Fatal("calls go around the door")
 		}
 		began := time.Now()

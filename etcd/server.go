@@ -97,6 +97,7 @@ type Server struct {
 	inside  atomic.Int64 // requests in progress
 
 	leaderless time.Duration
+	mostAnswer int
 
 	pb.UnimplementedKVServer
 	pb.UnimplementedWatchServer
@@ -111,7 +112,7 @@ func New(cfg Config) *Server {
 	if cfg.ProgressEvery <= 0 {
 		cfg.ProgressEvery = DefaultProgressEvery
 	}
-	s := &Server{cfg: cfg, leaderless: leaderless}
+	s := &Server{cfg: cfg, leaderless: leaderless, mostAnswer: MaxAnswerBytes}
 	s.pacer.limit, s.pacer.buckets = cfg.UserRate, map[string]*rate.Limiter{}
 	s.hubs.init(s)
 	return s

@@ -70,8 +70,8 @@ type watcher struct {
 	queued int  // bytes in queue
 	lags   bool // it must read the history
 	busy   bool // something is not sent yet
-	// reached is the revision up to which nothing is missing, of a hub that has ended. Those who
-	// see few of the changes are far behind it with from.
+	// reached is the revision up to which nothing is missing, of a hub that it must leave. Those
+	// who see few of the changes are far behind it with from.
 	reached int64
 }
 
@@ -139,16 +139,23 @@ func (ws *watches) receive() error {
 	}
 }
 
-func (ws *watches) create(r *pb.WatchCreateRequest) error {
-	ctx, cancel := context.WithCancel(ws.ctx)
+func newWatcher(ws *watches, r *pb.WatchCreateRequest) *watcher {
 	w := &watcher{
 		of: ws, head: ws.head, id: r.WatchId, key: r.Key, end: r.RangeEnd, filters: r.Filters,
-		prev: r.PrevKv, fragments: r.Fragment, notify: r.ProgressNotify, cancel: cancel,
+		prev: r.PrevKv, fragments: r.Fragment, notify: r.ProgressNotify,
 		wake: signal.New(), from: r.StartRevision,
+		lags: true, // so that no hub says how far it is before it has read the history
 	}
 	if len(w.key) == 0 {
 		w.key = []byte{0}
 	}
+	return w
+}
+
+func (ws *watches) create(r *pb.WatchCreateRequest) error {
+	ctx, cancel := context.WithCancel(ws.ctx)
+	w := newWatcher(ws, r)
+	w.cancel = cancel
 	now := &pb.StatusResponse{}
 	if err := ws.s.insist(ctx, ws.head, &pb.StatusRequest{}, now); err != nil {
 		cancel()
@@ -222,7 +229,8 @@ func (w *watcher) offer(g *group) {
 		return
 	}
 	if w.queued += g.size; w.queued > maxQueueBytes && len(w.queue) > 0 {
-		w.queue, w.queued, w.lags = nil, 0, true
+		w.lags, w.reached = true, w.queue[0].revision-1
+		w.queue, w.queued = nil, 0
 	} else {
 		w.queue = append(w.queue, g)
 	}
@@ -236,6 +244,8 @@ func (w *watcher) wants(e *mvccpb.Event) bool {
 	}
 	return w.holds(e.Kv.Key) && !slices.Contains(w.filters, filter)
 }
+
+func (w *watcher) skips(e *mvccpb.Event) bool { return !w.wants(e) }
 
 func (w *watcher) holds(key []byte) bool {
 	if len(w.end) == 0 {
@@ -303,10 +313,8 @@ func (w *watcher) catchUp(ctx context.Context) error {
 		case resp.CompactRevision > 0:
 			return &compacted{resp.CompactRevision}
 		}
-		events := slices.DeleteFunc(resp.Events, func(e *mvccpb.Event) bool { return !w.wants(e) })
-		if err := w.send(ctx, resp.Header.Revision, events, func() ([]*mvccpb.KeyValue, error) {
-			return s.previous(ctx, w.head, events)
-		}); err != nil {
+		events := slices.DeleteFunc(resp.Events, w.skips)
+		if err := w.send(ctx, resp.Header.Revision, events, nil); err != nil {
 			return err
 		}
 		w.from = resp.Header.Revision + 1
@@ -374,23 +382,8 @@ func (w *watcher) drain(ctx context.Context) error {
 			if g.revision < w.from {
 				continue
 			}
-			events, at := make([]*mvccpb.Event, 0, len(g.events)), []int(nil)
-			for i, e := range g.events {
-				if w.wants(e) {
-					events, at = append(events, e), append(at, i)
-				}
-			}
-			if err := w.send(ctx, g.revision, events, func() ([]*mvccpb.KeyValue, error) {
-				all, err := g.previous(w.of.s, w.head)
-				if err != nil {
-					return nil, err
-				}
-				list := make([]*mvccpb.KeyValue, len(at))
-				for i := range at {
-					list[i] = all[at[i]]
-				}
-				return list, nil
-			}); err != nil {
+			events := slices.DeleteFunc(slices.Clone(g.events), w.skips)
+			if err := w.send(ctx, g.revision, events, g); err != nil {
 				return err
 			}
 			w.from = g.revision + 1
@@ -398,23 +391,31 @@ func (w *watcher) drain(ctx context.Context) error {
 	}
 }
 
-// send sends events with the keys as they were before, if the client wants them.
+// send sends the events up to a revision, with the keys as they were before if the client wants
+// them. g is the group that they are of, nil for those of the history.
 func (w *watcher) send(
-	ctx context.Context, revision int64, events []*mvccpb.Event,
-	previous func() ([]*mvccpb.KeyValue, error),
+	ctx context.Context, revision int64, events []*mvccpb.Event, g *group,
 ) error {
-	if len(events) == 0 {
-		return nil
-	}
-	if w.prev {
-		before, err := previous()
-		if err != nil {
+	for len(events) > 0 {
+		part, upto := events, revision
+		if w.prev {
+			var err error
+			if part, err = w.withPrevious(ctx, events, g); err != nil {
+				return err
+			}
+		}
+		if events = events[len(part):]; len(events) > 0 {
+			upto = part[len(part)-1].Kv.ModRevision
+		}
+		if err := w.answer(ctx, upto, part); err != nil {
 			return err
 		}
-		for i, e := range events {
-			events[i] = &mvccpb.Event{Type: e.Type, Kv: e.Kv, PrevKv: before[i]}
-		}
 	}
+	return nil
+}
+
+// answer sends one answer, or its fragments.
+func (w *watcher) answer(ctx context.Context, revision int64, events []*mvccpb.Event) error {
 	ws := w.of
 	ws.mu.Lock()
 	defer ws.mu.Unlock()

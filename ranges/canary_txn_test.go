@@ -10,7 +10,7 @@ import (
 )
 
 // plantedTxns lists the rules of transactions that have a story, each switched off in it. The
-// simulator finds these, and all others.
+// simulator finds all others, and these but for TxnBatchPassesAbort.
 func plantedTxns() []plantedCase {
 	return []plantedCase{
 		{canary.TxnAbortUnwritten, func(t *testing.T) bool {
@@ -41,6 +41,9 @@ func plantedTxns() []plantedCase {
 		{canary.TxnCommitsAborted, func(t *testing.T) bool {
 			commit, abort := newPair(t, nil).abortWaiting()
 			return commit.resp.Code == kv.CodeOK && !abort.resp.Found
+		}},
+		{canary.TxnBatchPassesAbort, func(t *testing.T) bool {
+			return newPair(t, nil).batchAfterAbort().Code == kv.CodeOK
 		}},
 		{canary.TxnResolvedUnconfirmed, func(t *testing.T) bool {
 			return newPair(t, nil).resolveCutOff().count != 0

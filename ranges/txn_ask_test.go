@@ -114,3 +114,21 @@ func TestALostBatchIsGivenUpOnlyWhenEveryNodeWouldStopIt(t *testing.T) {
 		}
 	}
 }
+
+// batchAfterAbort lets an atomic batch arrive whose client was told that it never applies.
+func (p *pair) batchAfterAbort() *kv.Response {
+	for _, n := range p.nodes[1:] {
+		must(p.t, n.store.Identity().Raise(version.Aborts))
+	}
+	wantCode(p.t, p.leader(p.left).do(&kv.Request{
+		Verb: kv.VerbDecide, Identity: p.id, Limit: kv.StopsBatches, Ops: []kv.Op{{Key: key("b")}},
+	}), kv.CodeOK)
+	return p.leader(p.left).do(&kv.Request{
+		Verb: kv.VerbAtomic, Identity: p.id, Ops: p.lockRequest("b", "late", 0).Ops,
+	})
+}
+
+func TestABatchThatWasGivenUpIsRefusedWhenItComes(t *testing.T) {
+	t.Parallel()
+	wantCode(t, newPair(t, nil).batchAfterAbort(), kv.CodeLocked)
+}

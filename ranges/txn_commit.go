@@ -69,6 +69,8 @@ func (w *write) decided() *kv.Response {
 	switch o := w.r.txns.records[txnOf(w.req.Identity)]; {
 	case o == nil || canary.On(canary.TxnCommitsAborted) && w.commit != nil && !o.Committed:
 		return nil
+	case canary.On(canary.TxnBatchPassesAbort) && w.req.Verb == kv.VerbAtomic:
+		return nil
 	case w.locks != nil:
 		return locked() // nobody waits for the answer any more
 	case !o.applied:

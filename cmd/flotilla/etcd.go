@@ -20,6 +20,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
 func (a *app) etcdCommand() *cobra.Command {
@@ -188,6 +189,9 @@ func (a *app) keyspaces(ctx context.Context, c *client.Client) ([]keyspaceReport
 		if err != nil {
 			return nil, err
 		}
+		if settings.GetRemoved() {
+			continue
+		}
 		all = append(all, keyspaceReport{
 			Name: string(head[1 : len(head)-1]), Range: r.GetDescriptor_().GetRangeId(),
 			Revision: status.Header.Revision, Bytes: status.DbSize, Full: len(status.Errors) > 0,
@@ -240,9 +244,12 @@ const removedAtOnce = 10_000
 func (a *app) etcdRmCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "rm NAME",
-		Short: "Delete everything that a keyspace has, its history included",
-		Long: `Delete everything that a keyspace has, its history included. The revisions go on, so that
-clients which still watch it see the deletions. There is no way back.`,
+		Short: "Delete a keyspace: keys, leases, history, settings and rule of placement",
+		Long: `Delete a keyspace: keys, leases, history, settings and rule of placement.
+There is no way back.
+
+An empty range stays, with the last revision: clients that still watch see the deletions, and if
+the name is used again its revisions go on.`,
 		Args: exactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.with(cmd.Context(), func(ctx context.Context, c *client.Client) error {
@@ -251,6 +258,13 @@ clients which still watch it see the deletions. There is no way back.`,
 					return err
 				}
 				deleted, err := k.empty(ctx)
+				if err == nil {
+					err = k.do(ctx, kv.VerbRun, kv.FlagDelete, &metapb.KeyspaceSettings{Removed: true},
+						&metapb.KeyspaceSettings{})
+				}
+				if err == nil {
+					err = dropPlace(ctx, c, args[0])
+				}
 				if err == nil {
 					a.talk("OK  %d keys of %s are deleted", deleted, args[0])
 				}

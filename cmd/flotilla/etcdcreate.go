@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -29,6 +31,7 @@ type keyspaceFlags struct {
 	keep    time.Duration
 	copies  uint32
 	require []string
+	zones   []string
 }
 
 func (a *app) etcdCreateCommand() *cobra.Command {
@@ -61,17 +64,8 @@ placement rules".`,
 				if err != nil {
 					return err
 				}
-				if cmd.Flags().Changed("copies") || cmd.Flags().Changed("require") {
-					if err := setPlace(ctx, c, args[0], func(r *metapb.Rule) {
-						if cmd.Flags().Changed("copies") {
-							r.Replicas = f.copies
-						}
-						if cmd.Flags().Changed("require") {
-							r.Require = f.require
-						}
-					}); err != nil {
-						return err
-					}
+				if err := f.place(ctx, c, args[0], cmd.Flags().Changed); err != nil {
+					return err
 				}
 				err = k.do(ctx, kv.VerbRun, kv.FlagCreate, settings, &metapb.KeyspaceSettings{})
 				if err == nil {
@@ -88,7 +82,100 @@ placement rules".`,
 	fs.Uint32Var(&f.copies, "copies", 0, "on how many nodes it is: 1, 3, 5 or 7")
 	fs.StringSliceVar(&f.require, "require", nil,
 		"labels that the nodes of its copies must have, such as region=eu (\"\": none)")
+	fs.StringSliceVar(&f.zones, "zones", nil,
+		"zones over which its copies are spread; the others of today are forbidden (\"\": all)")
 	return cmd
+}
+
+// place changes the rule of a keyspace by the flags that were given.
+func (f *keyspaceFlags) place(
+	ctx context.Context, c *client.Client, name string, given func(flag string) bool,
+) error {
+	if !given("copies") && !given("require") && !given("zones") {
+		return nil
+	}
+	others, err := otherZones(ctx, c, f.zones)
+	if err != nil {
+		return err
+	}
+	return setPlace(ctx, c, name, func(r *metapb.Rule) {
+		if given("copies") {
+			r.Replicas = f.copies
+		}
+		if given("require") {
+			r.Require = f.require
+		}
+		if given("zones") {
+			r.Forbid = append(slices.DeleteFunc(r.Forbid, func(label string) bool {
+				return strings.HasPrefix(label, zoneKey+"=")
+			}), others...)
+		}
+		if len(f.zones) > 1 {
+			r.Spread = zoneKey
+		}
+	})
+}
+
+const zoneKey = "zone"
+
+// otherZones returns the labels of the cluster's zones but those named. A rule cannot require one
+// of several labels, but it can forbid the rest.
+func otherZones(
+	ctx context.Context, c *client.Client, named []string,
+) (others []string, err error) {
+	if len(named) == 0 {
+		return nil, nil
+	}
+	status, err := bestStatus(ctx, c, false)
+	if err != nil {
+		return nil, err
+	}
+	zones := map[string]bool{}
+	for _, n := range status.reply.GetNodes() {
+		if n.GetStanding() == metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED {
+			continue
+		}
+		zone := ""
+		for _, label := range n.GetNode().GetLocality() {
+			if value, ok := strings.CutPrefix(label, zoneKey+"="); ok {
+				zone = value
+			}
+		}
+		if zones[zone] = true; zone == "" {
+			return nil, fmt.Errorf("n%d is in no zone: start it with --locality zone=NAME",
+				n.GetNode().GetNodeId())
+		}
+	}
+	all := slices.Sorted(maps.Keys(zones))
+	for _, zone := range named {
+		if !zones[zone] {
+			return nil, fmt.Errorf("no node is in zone %q: the zones are %q", zone, all)
+		}
+	}
+	for _, zone := range all {
+		if !slices.Contains(named, zone) {
+			others = append(others, zoneKey+"="+zone)
+		}
+	}
+	return others, nil
+}
+
+// dropPlace removes the rule of a keyspace, if it has one. A user who administers the keyspace
+// alone may not look at rules, and leaves them to those who may.
+func dropPlace(ctx context.Context, c *client.Client, name string) error {
+	set, err := fetchRules(ctx, c)
+	if errors.Is(err, client.ErrDenied) {
+		return nil
+	} else if err != nil {
+		return err
+	}
+	i := slices.IndexFunc(set.Rules, func(r *metapb.Rule) bool { return r.GetKeyspace() == name })
+	if i < 0 {
+		return nil
+	}
+	set.Rules = slices.Delete(set.Rules, i, i+1)
+	p, err := sendRules(ctx, c, set, false)
+	return errors.Join(err, p.refused())
 }
 
 // setPlace changes the rule of the keyspace. If there is none, it gets a copy of the general one.

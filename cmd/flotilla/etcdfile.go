@@ -25,9 +25,11 @@ func (a *app) etcdImportCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "import NAME FILE",
 		Short: "Load a snapshot of an etcd into a new keyspace",
-		Long: `Load a snapshot of an etcd into a new keyspace, with all revisions of its keys and its leases, so
-that clients go on where they were: a Kubernetes, say, that is stopped before the snapshot is
-taken, and started with other --etcd-servers. "etcdctl snapshot save" writes such a file.
+		Long: `Load a snapshot of an etcd into a new keyspace, so that clients go on where they were: a
+Kubernetes, say, that is stopped before the snapshot is taken, and started with other
+--etcd-servers. "etcdctl snapshot save" writes such a file. Keys keep their revisions, versions and
+leases; older values are left out, as after a compaction. If the name was used before, the
+revision of the keyspace is at least two above its last one.
 
 Until it has ended clients of the keyspace are refused. If it fails, run it again.`,
 		Example: `  etcdctl snapshot save old.db

@@ -83,7 +83,10 @@ func (l Language) Ask(head, request []byte, past program.Past) ([]byte, error) {
 	if err != nil {
 		return nil, errMalformed
 	}
-	return answer(q.fault, m), nil
+	if data := answer(q.fault, m); len(data) <= MostAnswer {
+		return data, nil
+	}
+	return answer(faultTooLarge, nil), nil
 }
 
 // askTxn answers a transaction that only reads. As a question it keeps no write waiting.
@@ -232,6 +235,9 @@ func (q *question) history(r *pb.WatchCreateRequest) *pb.WatchResponse {
 	after := hlc.Timestamp(0)
 	if r.StartRevision == q.now.Compacted {
 		after = q.now.Since
+		if q.keepsCompacted() {
+			after--
+		}
 	} else if r.StartRevision > firstRevision+1 {
 		after = locate(q.past, q.head, q.now, r.StartRevision-1)
 	}
@@ -239,7 +245,7 @@ func (q *question) history(r *pb.WatchCreateRequest) *pb.WatchResponse {
 	if bytes.Compare(from, to) >= 0 {
 		return resp
 	}
-	if r.StartRevision == q.now.Compacted {
+	if r.StartRevision == q.now.Compacted && after == q.now.Since {
 		resp.Events = q.since(r)
 	}
 	list, reached := q.past.Changes(from, to, after, PageBytes)
@@ -254,8 +260,19 @@ func (q *question) history(r *pb.WatchCreateRequest) *pb.WatchResponse {
 	return resp
 }
 
-// since returns the changes of the revision before which there is no history, as far as they are
-// kept: its deletions are not, as with etcd.
+// keepsCompacted says whether the revision of the last compaction was written at the moment from
+// which on all is kept. It is not if a snapshot has brought it, or an older node has compacted.
+func (q *question) keepsCompacted() bool {
+	if q.now.Since <= 1 {
+		return false
+	}
+	value, _ := q.past.At(q.now.Since - 1).Get(q.head)
+	h, err := DecodeHead(value)
+	return err == nil && h.Loading == 0 && h.Revision == q.now.Compacted-1
+}
+
+// since returns what the keys themselves still tell of the revision before which there is no
+// history: its puts.
 func (q *question) since(r *pb.WatchCreateRequest) (events []*mvccpb.Event) {
 	q.each(q.past.At(q.now.Since), r.Key, r.RangeEnd, func(key, value []byte) bool {
 		kv, err := Decode(key, value)
@@ -297,11 +314,14 @@ func (q *question) event(c *program.Change) *mvccpb.Event {
 }
 
 // before answers with the same events, and in each the key as it was before: none if it was not
-// there, or if that is not kept.
+// there, or if that is not kept. Who asks with Fragment gets those of the first page only.
 func (q *question) before(r *pb.WatchResponse) *pb.WatchResponse {
 	resp := &pb.WatchResponse{Header: q.header()}
-	revision, moment := int64(0), hlc.Timestamp(0)
+	revision, moment, size := int64(0), hlc.Timestamp(0), 0
 	for _, e := range r.Events {
+		if r.Fragment && size >= PageBytes {
+			break
+		}
 		if before := e.Kv.ModRevision - 1; before != revision {
 			revision = before
 			if moment = 0; before >= q.now.Compacted && before <= q.now.Revision {
@@ -319,7 +339,7 @@ func (q *question) before(r *pb.WatchResponse) *pb.WatchResponse {
 				q.fault = faultCorrupt
 				return nil
 			}
-			out.PrevKv = kv
+			out.PrevKv, size = kv, size+len(kv.Key)+len(value)
 		}
 	}
 	return resp

@@ -109,8 +109,7 @@ func (x *txn) compact(r *pb.CompactionRequest) proto.Message {
 		x.fail(faultFuture)
 		return nil
 	}
-	moment := locate(x.rows.Past(), x.head, x.now, r.Revision)
-	x.now.Compacted, x.now.Since = r.Revision, moment
+	x.now.Compacted, x.now.Since = r.Revision, writtenAt(x.rows.Past(), x.head, x.now, r.Revision)
 	return &pb.CompactionResponse{Header: x.header()}
 }
 

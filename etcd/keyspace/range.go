@@ -53,6 +53,32 @@ func locate(past program.Past, head []byte, now Head, revision int64) hlc.Timest
 	return high
 }
 
+// writtenAt returns the first moment of a revision above the compacted one: that of its changes.
+// Requests that change no key write the head again, with the same revision.
+func writtenAt(past program.Past, head []byte, now Head, revision int64) hlc.Timestamp {
+	low, high := now.Since, locate(past, head, now, revision)
+	reached := func(moment hlc.Timestamp) bool {
+		value, _ := past.At(moment).Get(head)
+		h, err := DecodeHead(value)
+		return err == nil && h.Revision >= revision
+	}
+	for revision > firstRevision { // which nobody has written
+		written, found := past.Version(head, high)
+		if !found || written <= low {
+			break
+		}
+		if high = written - 1; high == low || !reached(high) {
+			return written
+		}
+		if middle := high - (high-low)/2; reached(middle) {
+			high = middle
+		} else {
+			low = middle
+		}
+	}
+	return high
+}
+
 // at returns the keys as they were at a revision.
 func at(past program.Past, head []byte, now Head, revision int64) (program.Rows, fault) {
 	switch {

@@ -156,6 +156,7 @@ func (l Language) Parse(head, request []byte) (program.Program, error) {
 		t.whileLoading = true
 		r := &metapb.KeyspaceSettings{}
 		m, t.run = r, func(x *txn) proto.Message { return x.set(r) }
+		t.scans = r.GetRemoved
 	default:
 		return nil, fmt.Errorf("a request of kind %d: upgrade this node", request[0])
 	}
@@ -215,6 +216,7 @@ func (t *task) Run(rows program.Rows) program.Result {
 	}
 	result := program.Result{Answer: answer(noFault, m), Again: x.again}
 	if len(x.written) > 0 || x.now != before {
+		x.now.Removed = x.now.Removed && !before.Removed
 		head := program.Row{Key: t.head, Value: x.now.encode()}
 		result.Rows = append([]program.Row{head}, x.written...)
 		result.Compacts = x.now.Compacted > before.Compacted

@@ -32,12 +32,15 @@ type Head struct {
 	Quota, Keep int64
 	// Loading is the number of the load of a snapshot that has begun and not ended; 0: none has.
 	Loading uint64
+	// Removed: a person has deleted it, and nothing has been written since.
+	Removed bool
 }
 
 const (
 	firstRevision = 1
 	headFormat    = 1
 	headFull      = 1
+	headRemoved   = 2 // older nodes ignore it, and drop it when they write
 )
 
 // DecodeHead reads a head; no value is that of a new keyspace.
@@ -50,7 +53,8 @@ func DecodeHead(value []byte) (Head, error) {
 	format := d.next()
 	h.Revision, h.Compacted = int64(d.next()), int64(d.next())
 	h.Since = hlc.Timestamp(d.next())
-	h.Full = d.next()&headFull != 0
+	flags := d.next()
+	h.Full, h.Removed = flags&headFull != 0, flags&headRemoved != 0
 	h.Quota, h.Keep = int64(d.next()), int64(d.next())
 	h.Loading = d.next()
 	if format != headFormat || d.data == nil {
@@ -63,6 +67,9 @@ func (h *Head) encode() []byte {
 	flags := uint64(0)
 	if h.Full {
 		flags = headFull
+	}
+	if h.Removed {
+		flags |= headRemoved
 	}
 	b := make([]byte, 0, 24)
 	for _, n := range []uint64{

@@ -47,6 +47,9 @@ func (s *Selection) Add(kv *mvccpb.KeyValue) (more bool) {
 	return true
 }
 
+// Bytes returns the size of the keys and values that it holds.
+func (s *Selection) Bytes() int { return s.bytes }
+
 // Answer returns the answer to the range. count is how many keys it has in all.
 func (s *Selection) Answer(count int64) *pb.RangeResponse {
 	r := s.Range

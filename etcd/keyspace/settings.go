@@ -8,6 +8,9 @@ import (
 
 // set changes the settings that a request has, and leaves the others.
 func (x *txn) set(r *metapb.KeyspaceSettings) proto.Message {
+	if x.now.Removed = r.Removed && !x.used(); x.now.Removed {
+		x.now.Quota, x.now.Keep, x.now.Full = 0, 0, false
+	}
 	if r.QuotaBytes != nil {
 		x.now.Quota = max(r.GetQuotaBytes(), 0)
 	}
@@ -20,6 +23,6 @@ func (x *txn) set(r *metapb.KeyspaceSettings) proto.Message {
 func (h *Head) settings() *metapb.KeyspaceSettings {
 	return &metapb.KeyspaceSettings{
 		QuotaBytes: &h.Quota, KeepSeconds: &h.Keep, Revision: h.Revision, Compacted: h.Compacted,
-		Loading: h.Loading != 0,
+		Loading: h.Loading != 0, Removed: h.Removed,
 	}
 }

@@ -186,6 +186,8 @@ const (
 	TxnReadsBeforeLocks Bug = "txn-reads-before-locks"
 	// a batch commits a transaction that was aborted while the batch waited
 	TxnCommitsAborted Bug = "txn-commits-aborted"
+	// an atomic batch applies although its client was told that it never will
+	TxnBatchPassesAbort Bug = "txn-batch-passes-abort"
 	// a client that gets no answer to its commit gives the locks back without asking the anchor
 	TxnAbortUnasked Bug = "txn-abort-unasked"
 	// a leader that may have a successor says that no locks are left
@@ -221,6 +223,7 @@ func Bugs() []Bug {
 		TxnResolveClockStays, TxnRecordGoesEarly, TxnAbortUnwritten, TxnWaitsForLocks,
 		TxnWritesBelowReads, TxnCommitsBelowLocks, TxnReadsUnchecked, TxnLocksNotLoaded,
 		TxnReadsBeforeLocks, TxnCommitsAborted, TxnAbortUnasked, TxnResolvedUnconfirmed,
+		TxnBatchPassesAbort,
 		SessionReadEarly, SessionNotesKept, SessionUnclaimed,
 	}
 }

@@ -170,7 +170,7 @@ func TestNoRevisionOfEtcdIsLostWhileNodesDie(t *testing.T) {
 
 func TestKeyspacesAreManaged(t *testing.T) {
 	t.Parallel()
-	c := clusterOf(t, 1, "--locality", "region=eu")
+	c := clusterOf(t, 1, "--locality", "region=eu,zone=a")
 	conns := c.withEtcd()
 	c.startAll()
 	for _, v := range []string{"1", "2", "3"} {
@@ -182,6 +182,7 @@ func TestKeyspacesAreManaged(t *testing.T) {
 		}
 	}
 	file := filepath.Join(t.TempDir(), "db")
+	const lacks = -1 // it succeeds, and does not print that
 	for _, step := range []struct {
 		args, out string
 		code      int
@@ -200,11 +201,87 @@ func TestKeyspacesAreManaged(t *testing.T) {
 		{"etcd create orders --require region=eu", "", 0},
 		{"etcd create orders --require region=us", "", 1},
 		{"placement rules get -o json", `"region=eu"`, 0}, {"etcd create orders --require=", "", 0},
-		{"etcd rm nothing", "", 3}, {"etcd ls -o json", `"revision":5`, 0},
+		{"etcd rm nothing", "", 3}, {"etcd ls -o json", `"default"`, lacks},
+		{"etcd create default", "", 0}, {"etcd ls -o json", `"revision":5`, 0},
+		{"etcd create orders --zones b", "", 1}, {"etcd create orders --zones a", "", 0},
+		{"etcd rm orders", "", 0}, {"etcd ls", "orders", lacks}, {"etcd rm orders", "", 0},
+		{"etcd ls", "orders", lacks}, {"placement rules get", "orders", lacks},
+		{"etcd import orders " + file, "", 0}, {"etcd ls", "orders", 0}, {"etcd ls", "GiB", lacks},
 	} {
 		r := c.flotilla(strings.Fields(step.args)...)
-		if r.code != step.code || !strings.Contains(r.stdout, step.out) {
+		if r.code != max(step.code, 0) || strings.Contains(r.stdout, step.out) == (step.code == lacks) {
 			t.Errorf("flotilla %s: exit code %d, %s%s", step.args, r.code, r.stdout, r.stderr)
 		}
 	}
+}
+
+func TestAKeyspaceIsKeptToItsZones(t *testing.T) {
+	t.Parallel()
+	c := clusterOf(t, 3)
+	for i, p := range c.nodes {
+		p.flags = append(p.flags, "--locality", "zone="+"abc"[i:i+1])
+	}
+	c.startAll()
+	c.soon("etcd", "create", "orders", "--copies", "1", "--zones", "b,c")
+	rules := c.wantCode(0, "placement", "rules", "get", "-o", "json")
+	if !strings.Contains(rules, `"zone=a"`) || strings.Count(rules, "zone=") != 1 {
+		t.Errorf("the rules are %s", rules)
+	}
+	c.soon("etcd", "create", "orders", "--zones=")
+	if rules = c.wantCode(0, "placement", "rules", "get", "-o", "json"); strings.Contains(rules, "zone=") {
+		t.Errorf("the rules are %s", rules)
+	}
+}
+
+// Answers to clients of etcd may be larger than any frame between nodes.
+func TestLargeAnswersComeThroughEveryNode(t *testing.T) {
+	long(t)
+	t.Parallel()
+	c := clusterOf(t, 2)
+	conns := c.withEtcd()
+	c.startAll()
+	const keys = 45
+	large, every := grpc.MaxCallRecvMsgSize(1<<30), []byte{0}
+	for i := range keys {
+		r := &pb.PutRequest{Key: fmt.Append(nil, i), Value: make([]byte, 1<<20)}
+		if _, err := pb.NewKVClient(conns[0]).Put(t.Context(), r); err != nil {
+			t.Fatal(err)
+		}
+	}
+	gone, err := pb.NewKVClient(conns[0]).DeleteRange(t.Context(),
+		&pb.DeleteRangeRequest{Key: every, RangeEnd: every})
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	watch := func(conn *grpc.ClientConn) (r *pb.WatchResponse) {
+		stream, err := pb.NewWatchClient(conn).Watch(ctx, large)
+		if err == nil {
+			err = stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
+				CreateRequest: &pb.WatchCreateRequest{
+					Key: every, RangeEnd: every, PrevKv: true, StartRevision: gone.Header.Revision,
+				},
+			}})
+		}
+		for err == nil && len(r.GetEvents()) == 0 {
+			r, err = stream.Recv()
+		}
+		if err != nil || len(r.Events) != keys {
+			t.Fatalf("a watch gets %d events: %v", len(r.GetEvents()), err)
+		}
+		return r
+	}
+	for _, conn := range conns {
+		r, err := pb.NewKVClient(conn).Range(ctx,
+			&pb.RangeRequest{Key: every, RangeEnd: every, Revision: gone.Header.Revision - 1}, large)
+		if err != nil || len(r.Kvs) != keys {
+			t.Errorf("a range has %d keys: %v", len(r.GetKvs()), err)
+		}
+		if before := watch(conn).Events[keys-1].PrevKv; len(before.GetValue()) != 1<<20 {
+			t.Errorf("the last key has had %d bytes", len(before.GetValue()))
+		}
+	}
+	c.wantCode(0, "etcd", "compact", "default")
+	watch(conns[1]) // the deletions of the compacted revision stay
 }

@@ -2152,12 +2152,14 @@ func (x *Rule) GetKeyspace() string {
 
 // KeyspaceSettings is a change of a keyspace's settings, and the answer: how it is.
 type KeyspaceSettings struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	QuotaBytes    *int64                 `protobuf:"varint,1,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`    // with its history; 0: the nodes' --etcd-quota
-	KeepSeconds   *int64                 `protobuf:"varint,2,opt,name=keep_seconds,json=keepSeconds,proto3,oneof" json:"keep_seconds,omitempty"` // its history is dropped after as long; 0: never
-	Revision      int64                  `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`                                // the answer's: the newest one,
-	Compacted     int64                  `protobuf:"varint,4,opt,name=compacted,proto3" json:"compacted,omitempty"`                              // and the one before which there is no history,
-	Loading       bool                   `protobuf:"varint,5,opt,name=loading,proto3" json:"loading,omitempty"`                                  // and whether a snapshot is being loaded
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	QuotaBytes  *int64                 `protobuf:"varint,1,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`    // with its history; 0: the nodes' --etcd-quota
+	KeepSeconds *int64                 `protobuf:"varint,2,opt,name=keep_seconds,json=keepSeconds,proto3,oneof" json:"keep_seconds,omitempty"` // its history is dropped after as long; 0: never
+	Revision    int64                  `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`                                // the answer's: the newest one,
+	Compacted   int64                  `protobuf:"varint,4,opt,name=compacted,proto3" json:"compacted,omitempty"`                              // and the one before which there is no history,
+	Loading     bool                   `protobuf:"varint,5,opt,name=loading,proto3" json:"loading,omitempty"`                                  // and whether a snapshot is being loaded
+	// It was deleted, and has not been used since. In a request: it is; its settings and its alarm go.
+	Removed       bool `protobuf:"varint,6,opt,name=removed,proto3" json:"removed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2223,6 +2225,13 @@ func (x *KeyspaceSettings) GetCompacted() int64 {
 func (x *KeyspaceSettings) GetLoading() bool {
 	if x != nil {
 		return x.Loading
+	}
+	return false
+}
+
+func (x *KeyspaceSettings) GetRemoved() bool {
+	if x != nil {
+		return x.Removed
 	}
 	return false
 }
@@ -2850,14 +2859,15 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x06spread\x18\x06 \x01(\tR\x06spread\x12\x18\n" +
 	"\aleaders\x18\a \x03(\tR\aleaders\x12\x1c\n" +
 	"\tisolation\x18\b \x01(\tR\tisolation\x12\x1a\n" +
-	"\bkeyspace\x18\t \x01(\tR\bkeyspace\"\xd5\x01\n" +
+	"\bkeyspace\x18\t \x01(\tR\bkeyspace\"\xef\x01\n" +
 	"\x10KeyspaceSettings\x12$\n" +
 	"\vquota_bytes\x18\x01 \x01(\x03H\x00R\n" +
 	"quotaBytes\x88\x01\x01\x12&\n" +
 	"\fkeep_seconds\x18\x02 \x01(\x03H\x01R\vkeepSeconds\x88\x01\x01\x12\x1a\n" +
 	"\brevision\x18\x03 \x01(\x03R\brevision\x12\x1c\n" +
 	"\tcompacted\x18\x04 \x01(\x03R\tcompacted\x12\x18\n" +
-	"\aloading\x18\x05 \x01(\bR\aloadingB\x0e\n" +
+	"\aloading\x18\x05 \x01(\bR\aloading\x12\x18\n" +
+	"\aremoved\x18\x06 \x01(\bR\aremovedB\x0e\n" +
 	"\f_quota_bytesB\x0f\n" +
 	"\r_keep_seconds\"N\n" +
 	"\aRuleSet\x12\x18\n" +
