@@ -34,6 +34,7 @@ var (
 	program   = flag.String("node", "../../bin/flotilla-node", "the program of a node")
 	given     = flag.String("endpoint", "", "an endpoint of etcd's API on loopback to test instead")
 	endpoints []string
+	started   []*node
 )
 
 func TestMain(m *testing.M) {
@@ -79,21 +80,39 @@ func run(m *testing.M) (code int, err error) {
 		} else {
 			args = append(args, "--join", addresses[0])
 		}
-		cmd := exec.Command(*program, args...)
-		cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-		if err := cmd.Start(); err != nil {
-			return 0, fmt.Errorf("start a node, which make build makes: %w", err)
+		n := &node{args: args}
+		if err := n.start(); err != nil {
+			return 0, err
 		}
-		defer func() {
-			_ = cmd.Process.Kill()
-			_ = cmd.Wait()
-		}()
+		defer n.kill()
+		started = append(started, n)
 		endpoints = append(endpoints, at[2])
 	}
 	if err := answer(); err != nil {
 		return 0, fmt.Errorf("the nodes do not answer: %w", err)
 	}
 	return m.Run(), nil
+}
+
+// node is a process of the cluster.
+type node struct {
+	args []string
+	cmd  *exec.Cmd
+}
+
+func (n *node) start() error {
+	cmd := exec.Command(*program, n.args...)
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	if err := cmd.Start(); err != nil {
+		return fmt.Errorf("start a node, which make build makes: %w", err)
+	}
+	n.cmd = cmd
+	return nil
+}
+
+func (n *node) kill() {
+	_ = n.cmd.Process.Kill()
+	_ = n.cmd.Wait()
 }
 
 // free returns addresses on which nobody listens.
