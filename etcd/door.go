@@ -180,10 +180,8 @@ func showing(ctx context.Context, token string) context.Context {
 func (s *Server) Options() []grpc.ServerOption {
 	opts := []grpc.ServerOption{grpc.MaxSendMsgSize(math.MaxInt32)} // see MaxAnswerBytes
 	if s.cfg.Callers != nil || s.cfg.UserRate > 0 {
-		opts = append(opts, grpc.ChainUnaryInterceptor(s.unary))
-	}
-	if s.cfg.Callers != nil {
-		opts = append(opts, grpc.ChainStreamInterceptor(s.stream))
+		opts = append(opts,
+			grpc.ChainUnaryInterceptor(s.unary), grpc.ChainStreamInterceptor(s.stream))
 	}
 	return opts
 }
@@ -226,6 +224,9 @@ func (s *Server) stream(
 ) error {
 	need := streamNeeds(info.FullMethod)
 	ctx, caller, err := s.admit(stream.Context(), info.FullMethod, need)
+	if err == nil && s.cfg.UserRate > 0 && !info.IsClientStream {
+		err = s.pacer.await(ctx, s.payer(ctx, caller))
+	}
 	if err != nil {
 		return err
 	}

@@ -27,8 +27,9 @@ type pacer struct {
 	sweepAt int // so many buckets
 }
 
-// turn returns how long a call must wait, or false if that is too long: then it does not count.
-func (p *pacer) turn(who string, now time.Time) (wait time.Duration, ok bool) {
+// turn returns how long a call must wait, or false if that is longer than it may: then it does not
+// count.
+func (p *pacer) turn(who string, now time.Time, may time.Duration) (wait time.Duration, ok bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	b := p.buckets[who]
@@ -38,7 +39,7 @@ func (p *pacer) turn(who string, now time.Time) (wait time.Duration, ok bool) {
 		p.buckets[who] = b
 	}
 	r := b.ReserveN(now, 1)
-	if wait = r.DelayFrom(now); wait > longestTurn {
+	if wait = r.DelayFrom(now); wait > may {
 		r.CancelAt(now)
 		return 0, false
 	}
@@ -58,7 +59,11 @@ func (p *pacer) sweep(now time.Time) {
 
 // await returns when it is the turn of a call.
 func (p *pacer) await(ctx context.Context, who string) error {
-	wait, ok := p.turn(who, time.Now())
+	now, may := time.Now(), longestTurn
+	if deadline, ok := ctx.Deadline(); ok { // or all turns would go to calls that have ended by then
+		may = min(may, deadline.Sub(now)/2)
+	}
+	wait, ok := p.turn(who, now, may)
 	if !ok {
 		return rpctypes.ErrGRPCRequestTooManyRequests
 	}

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -63,9 +65,54 @@ func TestKeyspacesThatCallNoMoreAreForgotten(t *testing.T) {
 	t.Parallel()
 	p, now := &New(Config{UserRate: 100}).pacer, time.Now()
 	for i := range 10_000 {
-		p.turn(fmt.Sprint(i), now.Add(time.Duration(i)*time.Millisecond))
+		p.turn(fmt.Sprint(i), now.Add(time.Duration(i)*time.Millisecond), longestTurn)
 	}
 	if len(p.buckets) > 100 {
 		t.Errorf("%d are remembered", len(p.buckets))
 	}
+}
+
+func TestImpatientCallsGetTheirRate(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := New(Config{UserRate: 100})
+		var served atomic.Int64
+		var calls sync.WaitGroup
+		for range 5000 { // in ten seconds
+			calls.Go(func() {
+				ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
+				defer cancel()
+				if callIn(ctx, s, "busy") == nil {
+					served.Add(1)
+				}
+			})
+			<-time.After(2 * time.Millisecond)
+		}
+		if calls.Wait(); served.Load() < 950 || served.Load() > 1050 {
+			t.Errorf("%d were served", served.Load())
+		}
+	})
+}
+
+func TestARangeThatIsStreamedCountsAndAWatchDoesNot(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		for _, info := range []*grpc.StreamServerInfo{
+			{FullMethod: pb.KV_RangeStream_FullMethodName},
+			{FullMethod: pb.Watch_Watch_FullMethodName, IsClientStream: true},
+		} {
+			s, began := New(Config{UserRate: 10}), time.Now()
+			for range 20 {
+				err := s.stream(nil, oneCaller{}, info, func(_ any, s grpc.ServerStream) error {
+					return s.SendMsg(nil)
+				})
+				if err != nil {
+					t.Fatal(err)
+				}
+			}
+			if took := time.Since(began); took < time.Second != info.IsClientStream {
+				t.Errorf("20 calls of %s took %s", info.FullMethod, took)
+			}
+		}
+	})
 }

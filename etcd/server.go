@@ -75,7 +75,7 @@ type Config struct {
 	// ProgressEvery is how often watches that ask for it hear that nothing has changed.
 	ProgressEvery time.Duration
 	// UserRate is how many calls a second a user may make, or a keyspace where nobody is known;
-	// 0: any number. Streams do not count.
+	// 0: any number. Watches and keep-alives do not count.
 	UserRate int
 	// Scratch returns where a snapshot of so many bytes can be written, or why not.
 	Scratch func(size int64) (path string, err error)

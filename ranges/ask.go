@@ -30,6 +30,15 @@ func (rd *read) ask(it *mvcc.Iterator) *kv.Response {
 		return internalError(p.err)
 	case err != nil:
 		return invalid(err.Error())
+	case p.changed:
+		// Changes may lack what was collected since the head was read, after a compaction.
+		kept, err := rd.r.keptSince()
+		if err != nil {
+			return internalError(err)
+		}
+		if kept > p.after {
+			return unavailable("the keyspace was compacted while its history was read")
+		}
 	}
 	return &kv.Response{Found: true, Timestamp: rd.ts, Value: answer}
 }
@@ -41,6 +50,9 @@ type history struct {
 	size int64
 	now  hlc.Timestamp
 	err  error
+
+	changed bool          // Changes was called,
+	after   hlc.Timestamp // for what is newer than this
 }
 
 func (p *history) Now() hlc.Timestamp { return p.now }
@@ -54,12 +66,13 @@ func (p *history) Version(key []byte, moment hlc.Timestamp) (written hlc.Timesta
 }
 
 // Changes reads with an iterator of its own, opened later. What it may lack is garbage that was
-// collected since: whoever asks looks at the head once more.
+// collected since: read.ask looks at the head once more.
 func (p *history) Changes(
 	start, end []byte, after hlc.Timestamp, maxBytes int,
 ) (list []program.Change, reached hlc.Timestamp) {
 	found, reached, err := mvcc.Changes(p.db, start, end, after, p.now, maxBytes)
 	p.note(err)
+	p.changed, p.after = true, after
 	list = make([]program.Change, len(found))
 	for i := range found {
 		c := &found[i]

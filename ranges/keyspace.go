@@ -74,7 +74,7 @@ func (r *Replica) openKeyspace(head []byte) (*mvcc.Iterator, error) {
 	return mvcc.NewIterator(r.table.cfg.Store.State().DB(), head, kv.KeyspaceEnd(head))
 }
 
-// keptSince returns up to when the history of a keyspace may go. REQUIRES: the shard.
+// keptSince returns up to when the history of a keyspace may go. Any goroutine.
 func (r *Replica) keptSince() (hlc.Timestamp, error) {
 	if r.table.cfg.Language == nil {
 		return 0, nil

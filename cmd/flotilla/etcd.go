@@ -246,7 +246,7 @@ func (a *app) etcdRmCommand() *cobra.Command {
 		Use:   "rm NAME",
 		Short: "Delete a keyspace: keys, leases, history, settings and rule of placement",
 		Long: `Delete a keyspace: keys, leases, history, settings and rule of placement.
-There is no way back.
+There is no way back. The rule stays if the user may not change rules.
 
 An empty range stays, with the last revision: clients that still watch see the deletions, and if
 the name is used again its revisions go on.`,
@@ -259,8 +259,7 @@ the name is used again its revisions go on.`,
 				}
 				deleted, err := k.empty(ctx)
 				if err == nil {
-					err = k.do(ctx, kv.VerbRun, kv.FlagDelete, &metapb.KeyspaceSettings{Removed: true},
-						&metapb.KeyspaceSettings{})
+					err = k.markRemoved(ctx)
 				}
 				if err == nil {
 					err = dropPlace(ctx, c, args[0])
@@ -272,6 +271,17 @@ the name is used again its revisions go on.`,
 			})
 		},
 	}
+}
+
+// markRemoved ends a keyspace that is empty.
+func (k keyspaceOf) markRemoved(ctx context.Context) error {
+	now := &metapb.KeyspaceSettings{}
+	err := k.do(ctx, kv.VerbRun, kv.FlagDelete, &metapb.KeyspaceSettings{Removed: true}, now)
+	if err == nil && !now.GetRemoved() {
+		return errors.New("the keys are deleted, but the keyspace stays with its settings: a client " +
+			"has written meanwhile, or its leader is not upgraded yet; see to that, and run this again")
+	}
+	return err
 }
 
 // forget drops all history, and returns the revision that is left.

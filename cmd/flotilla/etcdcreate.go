@@ -110,7 +110,7 @@ func (f *keyspaceFlags) place(
 				return strings.HasPrefix(label, zoneKey+"=")
 			}), others...)
 		}
-		if len(f.zones) > 1 {
+		if len(f.zones) > 1 && r.Spread == "" && r.Isolation == "" {
 			r.Spread = zoneKey
 		}
 	})

@@ -93,7 +93,7 @@ func (a *app) etcdExportCommand() *cobra.Command {
 		Use:   "export NAME FILE",
 		Short: "Write a keyspace into a snapshot, which an etcd can restore",
 		Long: `Write a keyspace, as it is now, into a snapshot that "etcdutl snapshot restore" turns into the
-data of an etcd: with all revisions of the keys and the leases. What was there before is not in it.`,
+data of an etcd: keys with their revisions, and leases. Older values are not in it.`,
 		Args: exactArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if _, err := os.Stat(args[1]); err == nil {

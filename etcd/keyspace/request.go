@@ -206,7 +206,7 @@ func (t *task) Run(rows program.Rows) program.Result {
 	}
 	if x.fault != noFault {
 		if x.fault == faultFull && !before.Full { // the alarm stays until somebody disarms it
-			before.Full = true
+			before.Full, before.Removed = true, false
 			return program.Result{
 				Rows:   []program.Row{{Key: t.head, Value: before.encode()}},
 				Answer: answer(x.fault, nil), Refused: true,
@@ -216,7 +216,7 @@ func (t *task) Run(rows program.Rows) program.Result {
 	}
 	result := program.Result{Answer: answer(noFault, m), Again: x.again}
 	if len(x.written) > 0 || x.now != before {
-		x.now.Removed = x.now.Removed && !before.Removed
+		x.now.Removed = x.now.Removed && !before.Removed // whatever is written uses it again
 		head := program.Row{Key: t.head, Value: x.now.encode()}
 		result.Rows = append([]program.Row{head}, x.written...)
 		result.Compacts = x.now.Compacted > before.Compacted

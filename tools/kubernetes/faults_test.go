@@ -63,12 +63,12 @@ func TestAMutexAndAWatchHoldWhileNodesFail(t *testing.T) {
 	if len(started) == 0 {
 		t.Skip("only for nodes that the test has started")
 	}
-	key, c := "/counter/"+unique, newClient(t).Client
+	key, watcher := "/counter/"+unique, newClient(t).Client
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 	var all sync.WaitGroup
 	defer all.Wait()
 	defer cancel()
-	first, err := c.Put(ctx, key, "0")
+	first, err := watcher.Put(ctx, key, "0")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -78,6 +78,11 @@ func TestAMutexAndAWatchHoldWhileNodesFail(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+		t.Cleanup(func() { // or its end would be a revision that a later test does not expect
+			ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+			defer cancel()
+			_, _ = watcher.Revoke(ctx, s.Lease())
+		})
 		context.AfterFunc(ctx, func() { _ = c.Close() }) // a mutex that gives up has no deadline
 		all.Go(func() {
 			for ctx.Err() == nil {
@@ -87,7 +92,7 @@ func TestAMutexAndAWatchHoldWhileNodesFail(t *testing.T) {
 	}
 	var seen atomic.Int64
 	all.Go(func() {
-		for r := range c.Watch(ctx, key, clientv3.WithRev(first.Header.Revision+1)) {
+		for r := range watcher.Watch(ctx, key, clientv3.WithRev(first.Header.Revision+1)) {
 			for _, e := range r.Events {
 				if n := strconv.FormatInt(seen.Add(1), 10); string(e.Kv.Value) != n {
 					t.Errorf("event %s has the value %s", n, e.Kv.Value)
