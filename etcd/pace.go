@@ -60,7 +60,7 @@ func (p *pacer) sweep(now time.Time) {
 // await returns when it is the turn of a call.
 func (p *pacer) await(ctx context.Context, who string) error {
 	now, may := time.Now(), longestTurn
-	if deadline, ok := ctx.Deadline(); ok { // or all turns would go to calls that have ended by then
+	if deadline, ok := ctx.Deadline(); ok { // or all turns go to calls that have ended by then
 		may = min(may, deadline.Sub(now)/2)
 	}
 	wait, ok := p.turn(who, now, may)
