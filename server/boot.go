@@ -116,7 +116,9 @@ func (s *Server) boot(ctx context.Context) (*membership, error) {
 	if err != nil {
 		return nil, err
 	}
-	s.clocks.begin(m.cluster, m.node, rec.Bound)
+	if rec.ClusterID == 0 { // otherwise it is told, and others may be asking
+		s.clocks.begin(m.cluster, m.node, rec.Bound)
+	}
 	if err := s.serveStarting(); err != nil {
 		return nil, err
 	}

@@ -59,7 +59,7 @@ func receive(t *testing.T, c etcdClient, from pb.MaintenanceClient, path string)
 		t.Fatal(err)
 	}
 	defer func() { _ = f.Close() }()
-	for left := uint64(1); ; {
+	for left, parts := uint64(1), 0; ; parts++ {
 		r, err := s.Recv()
 		switch {
 		case errors.Is(err, io.EOF) && left == 0:
@@ -67,7 +67,9 @@ func receive(t *testing.T, c etcdClient, from pb.MaintenanceClient, path string)
 		case err != nil:
 			t.Fatalf("%v, %d bytes are missing", err, left)
 		}
-		c.put(t, "during", "it")
+		if parts%16 == 0 { // one for each would take a minute under the race detector
+			c.put(t, "during", "it")
+		}
 		if _, err := f.Write(r.Blob); err != nil {
 			t.Fatal(err)
 		}
