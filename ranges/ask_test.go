@@ -5,6 +5,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -28,5 +29,33 @@ func TestAHistoryThatWasCompactedMeanwhileIsNotAnswered(t *testing.T) {
 			Key: []byte("a"), StartRevision: from,
 		})}
 		wantCode(t, rd.ask(it), want)
+	}
+}
+
+func TestAllHistoryFromACompactionOnIsAnswered(t *testing.T) {
+	t.Parallel()
+	const last = 4
+	for compacted := int64(1); compacted <= last; compacted++ {
+		for at := compacted; at <= last; at++ { // the revision when it is compacted
+			s := newSpace(t, nil)
+			must(t, s.run(&pb.LeaseGrantRequest{ID: 7, TTL: 100}, &pb.LeaseGrantResponse{}))
+			for revision := int64(1); revision <= last; revision++ {
+				if revision > 1 {
+					must(t, s.run(put("a", "v"), &pb.PutResponse{}))
+				}
+				if revision == at {
+					must(t, s.run(&pb.CompactionRequest{Revision: compacted}, &pb.CompactionResponse{}))
+				}
+			}
+			for from := compacted; from <= last; from++ {
+				ask := &pb.WatchCreateRequest{Key: []byte("a"), StartRevision: from}
+				r, got := s.leader(s.id).do(s.question(ask)), &pb.WatchResponse{}
+				err := keyspace.Answer(r.Value, got)
+				if err != nil || int64(len(got.Events)) != last+1-max(from, 2) {
+					t.Errorf("compacted %d at %d, from %d: %d events, %s", compacted, at, from,
+						len(got.Events), r.Message)
+				}
+			}
+		}
 	}
 }

@@ -232,9 +232,8 @@ func (q *question) history(r *pb.WatchCreateRequest) *pb.WatchResponse {
 	if r.StartRevision > q.now.Revision {
 		return resp
 	}
-	after := hlc.Timestamp(0)
+	after := q.now.Since
 	if r.StartRevision == q.now.Compacted {
-		after = q.now.Since
 		if q.keepsCompacted() {
 			after--
 		}
