@@ -57,14 +57,10 @@ func New(cfg Config) (*Server, error) {
 	if s.connections, err = connectionLimit(); err != nil {
 		return nil, err
 	}
-	if s.grpcLn, err = listen("--listen", s.cfg.Listen); err != nil {
+	if s.grpcLn, s.supportConn, err = listenBoth(s.cfg.Listen, listenSupport); err != nil {
 		return nil, err
 	}
 	s.trust.at = s.grpcLn.Addr()
-	if s.supportConn, err = listenSupport(s.grpcLn.Addr()); err != nil {
-		s.closePorts()
-		return nil, err
-	}
 	if s.httpLn, err = listen("--http", s.cfg.HTTP); err != nil {
 		s.closePorts()
 		return nil, err
@@ -98,6 +94,31 @@ func listen(flag, addr string) (net.Listener, error) {
 		return nil, fmt.Errorf("%s %s: cannot listen: %w", flag, addr, err)
 	}
 	return ln, nil
+}
+
+// portDraws is how many ports the system is asked for, if the choice is left to it.
+const portDraws = 16
+
+// listenBoth opens the port of --listen for TCP and, by udp, for UDP. Asked for port 0, the system
+// picks a number that is free for TCP, and knows nothing of the wish for UDP.
+func listenBoth(
+	addr string, udp func(net.Addr) (*net.UDPConn, error),
+) (net.Listener, *net.UDPConn, error) {
+	_, port, _ := net.SplitHostPort(addr)
+	for draw := 1; ; draw++ {
+		ln, err := listen("--listen", addr)
+		if err != nil {
+			return nil, nil, err
+		}
+		conn, err := udp(ln.Addr())
+		if err == nil {
+			return ln, conn, nil
+		}
+		_ = ln.Close() // nothing was served on it
+		if port != "0" || draw == portDraws || !errors.Is(err, syscall.EADDRINUSE) {
+			return nil, nil, err
+		}
+	}
 }
 
 // listenSupport opens the UDP port with the number of the TCP one.
