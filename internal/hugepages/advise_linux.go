@@ -20,6 +20,7 @@ type mapping struct{ from, to uintptr }
 // Advisor asks for huge pages. The zero value is ready.
 type Advisor struct {
 	advice uintptr // what was last said
+	total  uint64  // what the runtime had mapped then
 	told   map[mapping]struct{}
 }
 
@@ -31,12 +32,17 @@ type Advisor struct {
 // (GOMEMLIMIT), Ask asks for small pages: else the process might take more than its container may.
 func (a *Advisor) Ask() {
 	advice := uintptr(unix.MADV_HUGEPAGE)
-	if exceeds() {
+	total, exceeds := mapped()
+	if exceeds {
 		advice = unix.MADV_NOHUGEPAGE
 	}
-	if advice != a.advice {
+	switch {
+	case advice != a.advice:
 		a.advice, a.told = advice, nil
+	case total == a.total: // reading the mappings costs as much as there are
+		return
 	}
+	a.total = total
 	now := make(map[mapping]struct{}, len(a.told))
 	for _, m := range anonymous() {
 		now[m] = struct{}{}
@@ -48,13 +54,13 @@ func (a *Advisor) Ask() {
 	a.told = now
 }
 
-// exceeds says whether the runtime's memory, with what it has given back, is clearly above its
-// limit: a container may have an eighth more.
-func exceeds() bool {
+// mapped returns the runtime's memory, with what it has given back, and whether that is clearly
+// above its limit: a container may have an eighth more.
+func mapped() (total uint64, exceeds bool) {
 	m := []metrics.Sample{{Name: "/memory/classes/total:bytes"}, {Name: "/gc/gomemlimit:bytes"}}
 	metrics.Read(m)
 	total, limit := m[0].Value.Uint64(), m[1].Value.Uint64()
-	return total > limit+limit/16
+	return total, total > limit+limit/16
 }
 
 // anonymous returns the large writable mappings that belong to no file. See proc_pid_maps(5).
