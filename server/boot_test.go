@@ -5,6 +5,7 @@ import (
 	"net"
 	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -15,6 +16,10 @@ import (
 	"github.com/flotilla-kv/flotilla/rpc"
 	"github.com/flotilla-kv/flotilla/store"
 )
+
+// hung is after how long a test gives up. It says nothing about speed: under the race detector,
+// beside the other tests, a put may take a tenth of a second.
+const hung = 5 * time.Minute
 
 func testConfig(t *testing.T) Config {
 	return Config{

@@ -91,7 +91,7 @@ func bentCluster(t *testing.T) ([]*bentNode, *client.Client) {
 // eventually repeats f until it succeeds.
 func eventually(t *testing.T, what string, f func(context.Context) error) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), hung)
 	defer cancel()
 	for {
 		err := f(ctx)

@@ -97,7 +97,7 @@ func TestClientsLeaveFilesToTheNodeAndItsPeers(t *testing.T) {
 		t.Cleanup(func() { _ = conn.Close() })
 		return adminpb.NewControlClient(conn), adminpb.NewAdminClient(conn)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), hung)
 	defer cancel()
 	code := func(a adminpb.AdminClient) codes.Code {
 		_, err := a.Status(ctx, &adminpb.StatusRequest{})

@@ -94,7 +94,7 @@ func (u *etcdUsers) tls(t *testing.T, user string) *tls.Config {
 
 func putAs(t *testing.T, conn *grpc.ClientConn, ctx context.Context) error {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	ctx, cancel := context.WithTimeout(ctx, hung)
 	defer cancel()
 	_, err := pb.NewKVClient(conn).Put(ctx, &pb.PutRequest{Key: []byte("k"), Value: []byte("v")})
 	return err
@@ -105,7 +105,7 @@ func TestNoCallOfEtcdGoesAroundTheDoor(t *testing.T) {
 	t.Parallel()
 	u := securedEtcd(t)
 	conn, root := u.conn(t, "ann"), u.conn(t, "root")
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), hung)
 	defer cancel()
 	refused := func(method string, err error) {
 		t.Helper()

@@ -20,9 +20,17 @@ func TestASnapshotOfEtcdHasOneRevision(t *testing.T) {
 	t.Parallel()
 	c := etcdNode(t)
 	const keys = 500
-	value := string(make([]byte, 20<<10)) // several pages
-	for i := range keys {
-		c.put(t, fmt.Sprintf("%03d", i), value)
+	value := make([]byte, 20<<10) // several pages
+	for i := 0; i < keys; {
+		var puts pb.TxnRequest
+		for end := i + 50; i < end; i++ {
+			puts.Success = append(puts.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{
+				RequestPut: &pb.PutRequest{Key: fmt.Appendf(nil, "%03d", i), Value: value},
+			}})
+		}
+		if _, err := c.Txn(c.ctx, &puts); err != nil {
+			t.Fatal(err)
+		}
 	}
 	c.put(t, "000", "again")
 	if _, err := c.LeaseGrant(c.ctx, &pb.LeaseGrantRequest{ID: 7, TTL: 900}); err != nil {

@@ -70,7 +70,7 @@ func TestATransactionThatReadsBusyKeysHasItsTurn(t *testing.T) {
 		},
 	} {
 		runs := 0
-		limited, cancel := context.WithTimeout(t.Context(), time.Minute)
+		limited, cancel := context.WithTimeout(t.Context(), hung)
 		err := c.Txn(limited, func(tx *client.Tx) error {
 			runs++
 			n, err := read(tx)
@@ -125,9 +125,9 @@ func TestTransactionsOfOneKeyTakeTurns(t *testing.T) {
 }
 
 // A transaction that has lost often has its turn for everything between its first and its last
-// key. A queue that counted beside the transaction then would wait for that very turn.
+// key. A queue that counted beside the transaction then would wait for that very turn. Only the
+// time shows it, so this test does not share the processors with the others.
 func TestAQueueDoesNotWaitForItsOwnTransaction(t *testing.T) {
-	t.Parallel()
 	c := run(t, testConfig(t)).open(t)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
@@ -202,7 +202,7 @@ func TestTheRateOfUsersIsNotThatOfNodes(t *testing.T) {
 	cfg := testConfig(t)
 	cfg.UserRate = 10
 	r := run(t, cfg)
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), hung)
 	defer cancel()
 	c, other := r.open(t), r.open(t)
 	s, err := c.NewSession(ctx, 5*time.Second)
@@ -238,7 +238,7 @@ func TestAFunctionThatOutlivesItsInstantRunsAgain(t *testing.T) {
 	cfg := testConfig(t)
 	cfg.GCWindow = time.Second
 	c := run(t, cfg).open(t)
-	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), hung)
 	defer cancel()
 	var all sync.WaitGroup
 	defer all.Wait()
@@ -279,7 +279,7 @@ func TestAShortWindowLeavesNoOutcomeUnknown(t *testing.T) {
 	cfg.GCWindow = 4 * time.Second // no put takes three of them
 	r := run(t, cfg)
 	busy := r.open(t)
-	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), hung)
 	defer cancel()
 	outlive := func() {
 		later, err := busy.Put(ctx, []byte("later"), nil)

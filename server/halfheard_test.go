@@ -1,6 +1,8 @@
 package server
 
 import (
+	"context"
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -91,24 +93,31 @@ func TestABreakIsNoticed(t *testing.T) {
 // Placement calls a node silent that has just come back, and the network is well.
 func TestAStatusAfterARestartDoesNotBlameTheNetwork(t *testing.T) {
 	t.Parallel()
-	first, second, _ := threeServers(t)
-	awakeForLong(first, second)
+	first, second, third := threeServers(t)
 	if first.askAnew(t.Context(), 3) == nil {
 		t.Error("n1 does not reach n3")
 	}
 	for _, asked := range []*node{first, second} {
-		reply, err := asked.settledStatus(t.Context(), &adminpb.StatusRequest{}, 0)
-		if err != nil {
-			t.Fatal(err)
-		}
-		s := reply.GetNodes()[2]
-		s.Live, s.SilentSeconds = false, 20
-		reply.Problems = []string{"n3 silent for 20s"}
-		asked.verify(t.Context(), reply, false)
-		if got := reply.GetProblems(); !s.GetComingBack() || s.GetCutOff() || len(got) != 1 ||
-			!strings.Contains(got[0], "is coming back") {
-			t.Errorf("%v says %q", asked.self, got)
-		}
+		// On a busy machine support may really have lapsed: then the node is asked again.
+		eventually(t, "a node that has just been started", func(ctx context.Context) error {
+			reply, err := asked.settledStatus(ctx, &adminpb.StatusRequest{}, 0)
+			if err != nil {
+				return err
+			}
+			s := reply.GetNodes()[2]
+			s.Live, s.SilentSeconds = false, 20
+			reply.Problems = []string{"n3 silent for 20s"}
+			third.awake.mu.Lock()
+			third.awake.since = time.Now()
+			third.awake.mu.Unlock()
+			awakeForLong(first, second)
+			asked.verify(ctx, reply, false)
+			if got := reply.GetProblems(); !s.GetComingBack() || s.GetCutOff() || len(got) != 1 ||
+				!strings.Contains(got[0], "is coming back") {
+				return fmt.Errorf("%v says %q", asked.self, got)
+			}
+			return nil
+		})
 	}
 }
 

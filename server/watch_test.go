@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"testing"
-	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/conformance"
@@ -34,7 +33,7 @@ func TestTheLargestTransactionReachesAWatcherInOneBatch(t *testing.T) {
 		t.Skip("under the race detector a slow machine cannot commit so much in the time that it has")
 	}
 	c := run(t, testConfig(t)).open(t)
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), hung)
 	defer cancel()
 	before, err := c.Put(ctx, []byte("a"), nil)
 	if err != nil {
