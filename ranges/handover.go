@@ -13,6 +13,10 @@ const (
 	// maxDepartures bounds the transfers in flight. Their elections share the syncs of
 	// three disks, and the more transfers there are, the longer each range has no leader.
 	maxDepartures = 8
+	// A node with thousands of leaders would not be done in time like that, and leave the rest to
+	// be elected after a failure, which takes each of them longer. So it may have one more transfer
+	// in flight for every leadersPerDeparture that wait.
+	leadersPerDeparture = 256
 	// departurePatience is how long one transfer may take before the next target is tried.
 	departurePatience = 200 * time.Millisecond
 	// scanEvery is how often the replicas are searched for leaders while few are left: a
@@ -77,12 +81,12 @@ func (h *Handover) Step(now time.Duration) (left int) {
 	if !h.began || now-h.scanned >= every {
 		h.scan(now)
 	}
-	rest := h.waiting[:0]
+	rest, most := h.waiting[:0], maxDepartures+len(h.waiting)/leadersPerDeparture
 	for _, r := range h.waiting {
 		s := r.state.Load()
 		switch {
 		case !s.lead.mine:
-		case len(h.moving) < maxDepartures && s.leads():
+		case len(h.moving) < most && s.leads():
 			h.depart(now, r, s.lead.term)
 		default:
 			rest = append(rest, r) // no transfer may be added, or the range is not ready yet
