@@ -76,6 +76,9 @@ const (
 	// groupsPerPass the groups that are checked for that. The rest follows in later passes.
 	newsPerPass   = 512
 	groupsPerPass = 8192
+	// waitersPerTick is about how many leaders of a shard are ticked that have nothing in
+	// progress and wait for answers of followers. If there are more, they take turns.
+	waitersPerTick = 512
 	// maxElections bounds the elections in progress of a shard for which clients wait, and
 	// quietElections those for which nobody does; other groups wait for their turn. There are
 	// few of the second kind, since they delay those of the first.

@@ -33,6 +33,7 @@ type shard struct {
 
 	active      []*Group // awake: ticked
 	spareActive []*Group
+	stride      uint64   // of this tick, see strideOf
 	nominees    []*Group // groups that wait for their election, in turn
 	urgent      []*Group // the same, before the nominees: a client waits for a leader
 	recent      []*Group // the same, between the two: their leader was heard until now

@@ -56,6 +56,7 @@ func (g *Group) startSnapshot(m *raftpb.Message) error {
 		return fmt.Errorf("the node of replica %d is unknown", to)
 	}
 	if !h.snapshots.take(g.cfg.Range, to, &h.cfg, h.cfg.Support.Now()) {
+		g.stir() // it keeps its place only by asking after each heartbeat
 		return fmt.Errorf("send snapshot: %w", ErrOverloaded)
 	}
 	data, err := h.cfg.Store.NewSnapshot(g.cfg.Range)

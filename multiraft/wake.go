@@ -61,6 +61,7 @@ func (s *shard) tick() {
 	list := s.active
 	s.active = s.spareActive[:0]
 	s.metrics.ticks.Add(uint64(len(list)))
+	s.stride = strideOf(list)
 	for _, g := range list {
 		g.active = false
 		if g.live() && g.tick() && !g.active {
@@ -75,6 +76,29 @@ func (s *shard) tick() {
 	if len(s.active) == 0 && len(s.unborn.order) == 0 && len(s.backlogs) == 0 {
 		s.needsTicks.Store(false)
 	}
+}
+
+// strideOf returns every how many ticks a leader that only waits is ticked.
+//
+// A node that comes back, or whose promise was withdrawn for a moment, wakes all leaders that have
+// followers there. If each of them repeated its heartbeats until the answer came, a node that is
+// behind would get more messages the further behind it is, and so would never catch up: elections
+// time out, support lapses, and that wakes all leaders again. So they take turns.
+func strideOf(awake []*Group) uint64 {
+	leaders := uint64(0)
+	for _, g := range awake {
+		if g.status.IsLeader {
+			leaders++
+		}
+	}
+	return 1 + leaders/waitersPerTick
+}
+
+// letsTickPass says whether this leader has nothing in progress, and it is not its turn to remind
+// followers that it waits for their answers. No lease depends on ticks.
+func (g *Group) letsTickPass(transferring bool) bool {
+	s := g.shard
+	return s.stride > 1 && (s.now+shuffle(g.cfg.Range, 0))%s.stride != 0 && !g.busy(transferring)
 }
 
 // tick ticks the group, and says whether it stays awake.
@@ -99,6 +123,9 @@ func (g *Group) tickLeader() bool {
 	st := g.rn.BasicStatus()
 	if g.settled(st.LeadTransferee != 0) {
 		return false
+	}
+	if g.letsTickPass(st.LeadTransferee != 0) {
+		return true
 	}
 	g.awake++
 	g.ticks++
@@ -146,22 +173,23 @@ func (g *Group) reportActive() {
 	}
 }
 
+// busy says whether a leader has anything in progress.
+func (g *Group) busy(transferring bool) bool {
+	last, _ := g.log.LastIndex()
+	return transferring || g.relinquished == g.status.Term || g.shard.now < g.stirred ||
+		uint64(g.applied) != last || g.appliedTerm != uint64(g.status.Term) ||
+		len(g.conf.VotersOutgoing) > 0 || len(g.sending) > 0 || g.incoming != nil ||
+		!g.reads.idle()
+}
+
 // settled says whether a leader may go to sleep: nothing is in progress, and there is
 // nothing to send to any replica that could receive it.
 func (g *Group) settled(transferring bool) bool {
-	last, _ := g.log.LastIndex()
-	switch {
-	case g.host.cfg.Support == nil: // no notification would come when a follower returns
-		return false
-	case transferring || g.relinquished == g.status.Term || g.shard.now < g.stirred:
-		return false
-	case uint64(g.applied) != last || g.appliedTerm != uint64(g.status.Term):
-		return false
-	case len(g.conf.VotersOutgoing) > 0 || len(g.sending) > 0 || g.incoming != nil:
-		return false
-	case !g.reads.idle():
+	// Without support no notification would come when a follower returns.
+	if g.host.cfg.Support == nil || g.busy(transferring) {
 		return false
 	}
+	last, _ := g.log.LastIndex()
 	for i := range g.peers {
 		p := &g.peers[i]
 		if p.replica == g.cfg.Replica || !p.member {
