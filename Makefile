@@ -100,6 +100,12 @@ test-process: ## real processes on loopback, killed and stopped
 test-kubernetes: build ## the storage tests that Kubernetes exports, against three nodes
 	cd tools/kubernetes && $(GO) vet ./... && $(GO) test -count=1 -timeout 10m ./...
 
+.PHONY: test-kubernetes-faults
+test-kubernetes-faults: ## the same while the leader is killed, paused and cut off (needs root)
+	cd tools/kubernetes && $(GO) test -c -o $(CURDIR)/$(BIN)/kubernetes.test .
+	$(GO) test -count=1 -timeout 20m -v ./internal/process -run KubernetesNotices \
+	  -process.kubernetes=$(CURDIR)/$(BIN)/kubernetes.test
+
 # The releases of etcdctl, and of the library for Node.js, that test-etcd-clients runs.
 ETCDCTL   := 3.5.37 3.6.18 3.7.4
 NPM_ETCD3 := 1.1.2

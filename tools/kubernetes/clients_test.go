@@ -15,6 +15,9 @@ import (
 
 // What programs build on with etcd's client: a mutex, an election, transactional memory.
 
+// held is how long a mutex is held: long enough for a second holder to show, and for nodes to fail.
+const held = 50 * time.Millisecond
+
 func each(t *testing.T, n int, f func(ctx context.Context, i int, c *clientv3.Client) error) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -48,6 +51,7 @@ func TestOneHoldsAMutex(t *testing.T) {
 				return fmt.Errorf("two hold the mutex")
 			}
 			turns.Add(1)
+			<-time.After(held)
 			inside.Add(-1)
 			if err := m.Unlock(ctx); err != nil {
 				return err
@@ -80,6 +84,7 @@ func TestALeaderIsElectedAfterTheOther(t *testing.T) {
 			return fmt.Errorf("%d leads, and the others see %v, %v", i, who, err)
 		}
 		elected.Add(1)
+		<-time.After(10 * held)
 		leads.Add(-1)
 		return e.Resign(ctx)
 	})

@@ -9,6 +9,7 @@ import (
 	"flag"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"net"
 	"os"
 	"os/exec"
@@ -115,15 +116,19 @@ func (n *node) kill() {
 	_ = n.cmd.Wait()
 }
 
-// free returns addresses on which nobody listens.
+// free returns addresses on which nobody listens. They are below those that the system gives to
+// outgoing connections, so a node that was killed finds its own free again; and below those of the
+// other tests.
 func free(n int) (list []string, err error) {
-	for range n {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			return nil, err
+	const first, last = 8000, 11000
+	for port := first + rand.IntN(last-first-100); port < last && len(list) < n; port++ {
+		if l, err := net.Listen("tcp", fmt.Sprint("127.0.0.1:", port)); err == nil {
+			list = append(list, l.Addr().String())
+			_ = l.Close()
 		}
-		defer func() { _ = l.Close() }()
-		list = append(list, l.Addr().String())
+	}
+	if len(list) < n {
+		return nil, fmt.Errorf("too few ports are free below %d", last)
 	}
 	return list, nil
 }
