@@ -8,6 +8,7 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges/program"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
+	"github.com/flotilla-kv/flotilla/store/rowcache"
 )
 
 // ask answers a question about a keyspace. The read is one of its head: as each program writes the
@@ -20,7 +21,11 @@ func (rd *read) ask(it *mvcc.Iterator) *kv.Response {
 	if len(rd.req.Value) == 0 { // somebody looks for the leader
 		return &kv.Response{Found: true, Timestamp: rd.ts}
 	}
-	p := &history{it: it, db: t.cfg.Store.State().DB(), now: rd.ts, size: rd.r.state.Load().size()}
+	s := rd.r.state.Load()
+	p := &history{it: it, db: t.cfg.Store.State().DB(), now: rd.ts, size: s.size()}
+	if rd.req.Timestamp == 0 && !rd.copied {
+		p.hot = rd.r.hotRows(s, rd.term)
+	}
 	answer, err := func() ([]byte, error) {
 		defer invariant.Rescue(t.failed(&p.err))
 		return t.cfg.Language.Ask(head, rd.req.Value, p)
@@ -47,6 +52,7 @@ func (rd *read) ask(it *mvcc.Iterator) *kv.Response {
 type history struct {
 	it   *mvcc.Iterator
 	db   mvcc.Reader // for Changes
+	hot  hotRows
 	size int64
 	now  hlc.Timestamp
 	err  error
@@ -100,12 +106,19 @@ func (r *pastRows) Size() int64 { return r.p.size }
 func (r *pastRows) Past() program.Past { return r.p }
 
 func (r *pastRows) Get(key []byte) ([]byte, bool) {
+	if row, ok := r.p.hot.get(key, r.at); ok {
+		return row.Value, true
+	}
 	v, found, err := r.p.it.Get(key, r.at)
 	r.p.note(err)
 	if !found || err != nil {
 		return nil, false
 	}
-	return append([]byte{}, v.Value...), true
+	value := append([]byte{}, v.Value...)
+	if r.at == r.p.now {
+		r.p.hot.offer(key, r.at, rowcache.Row{Version: v.Timestamp, Value: value})
+	}
+	return value, true
 }
 
 func (r *pastRows) Scan(start, end []byte, visit func(key, value []byte) bool) {

@@ -91,6 +91,7 @@ func (t *Table) openRowCache() error {
 	if t.rows, err = rowcache.New(t.cfg.RowCacheBytes); err != nil {
 		return fmt.Errorf("open row cache: %w", err)
 	}
+	t.staged = new(stagedAt)
 	return nil
 }
 

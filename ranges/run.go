@@ -116,36 +116,27 @@ func (x *running) readAhead() error {
 		return nil
 	}
 	s := w.r.state.Load()
-	it, err := w.r.openKeyspace(w.req.Key)
-	if err != nil {
-		return err
-	}
+	rows := w.r.lookup(w.req.Key)
 	x.ahead = make(map[string]mvccRow, len(keys))
+	var err error
 	for _, key := range keys {
 		var row mvccRow
-		if row, err = readRow(it, key); err != nil {
+		if row, err = rows.row(key); err != nil {
 			break
 		}
 		x.ahead[string(key)] = row
 	}
 	if old && err == nil {
-		w.ops[0].probe, err = it.Probe(w.req.Key, w.req.Identity)
+		var it *mvcc.Iterator
+		if it, err = rows.iterator(); err == nil {
+			w.ops[0].probe, err = it.Probe(w.req.Key, w.req.Identity)
+		}
 	}
-	if closeErr := it.Close(); err == nil {
-		err = closeErr
-	}
+	err = errors.Join(err, rows.close())
 	if err == nil && s.leads() {
 		w.hint = hint{term: s.lead.term, applied: s.applied}
 	}
 	return err
-}
-
-func readRow(it *mvcc.Iterator, key []byte) (row mvccRow, err error) {
-	n, v, err := it.Newest(key)
-	if err != nil || !n.Found || n.Tombstone {
-		return mvccRow{newest: n}, err
-	}
-	return mvccRow{newest: n, value: append([]byte{}, v.Value...)}, nil
 }
 
 // begin is the program's turn. REQUIRES: the shard, latches granted, ready leader.
@@ -181,7 +172,7 @@ func (x *running) begin(s *state) {
 		x.runAlone(s.lead.term)
 		return
 	}
-	v := &visible{x: x, read: make(map[string]mvccRow)}
+	v := x.visible(false)
 	x.finish(v, x.runOn(v))
 }
 
@@ -205,7 +196,7 @@ func (t *Table) failed(err *error) func(runtime.Error) {
 func (x *running) runAlone(term ids.Term) {
 	w, r := x.w, x.w.r
 	r.offShard(func() func() {
-		v := &visible{x: x, read: make(map[string]mvccRow), alone: true}
+		v := x.visible(true)
 		result := x.runOn(v)
 		return func() {
 			switch {
@@ -293,6 +284,7 @@ func (x *running) stage(v *visible, result program.Result, ts hlc.Timestamp) err
 			version.Identity = w.req.Identity
 		}
 		name := string(row.Key)
+		r.markRow(row.Key, ts)
 		err := r.stageVersion(&w.pendingWrite, name, row.Key, version, v.read[name].newest, rec)
 		if err != nil {
 			return r.dropStaged(&w.pendingWrite, err)

@@ -12,11 +12,17 @@ import (
 // visible is what a program sees when it runs: each row after everything that was evaluated before.
 type visible struct {
 	x      *running
-	alone  bool               // nothing is in flight: the disk has everything
-	it     *mvcc.Iterator     // nil: not needed yet
+	alone  bool // nothing is in flight: the disk has everything
+	disk   lookup
 	read   map[string]mvccRow // what it has read
 	flying bool               // some of that is not applied yet
 	err    error
+}
+
+func (x *running) visible(alone bool) *visible {
+	return &visible{
+		x: x, alone: alone, disk: x.w.r.lookup(x.w.req.Key), read: make(map[string]mvccRow),
+	}
 }
 
 func (v *visible) Get(key []byte) ([]byte, bool) {
@@ -52,15 +58,15 @@ func (v *visible) look(key []byte) mvccRow {
 }
 
 func (v *visible) fromDisk(key []byte) (row mvccRow) {
-	if v.opened() {
-		row, v.err = readRow(v.it, key)
+	if v.err == nil {
+		row, v.err = v.disk.row(key)
 	}
 	return row
 }
 
 func (v *visible) opened() bool {
-	if v.it == nil && v.err == nil {
-		v.it, v.err = v.x.w.r.openKeyspace(v.x.w.req.Key)
+	if v.err == nil {
+		_, v.err = v.disk.iterator()
 	}
 	return v.err == nil
 }
@@ -71,7 +77,7 @@ func (v *visible) Scan(start, end []byte, visit func(key, value []byte) bool) {
 		v.err = errors.New("a program scans that did not say so")
 	}
 	if v.opened() {
-		v.err = scanRows(v.it, start, end, hlc.MaxTimestamp, visit)
+		v.err = scanRows(v.disk.all, start, end, hlc.MaxTimestamp, visit)
 	}
 }
 
@@ -82,16 +88,11 @@ func (v *visible) Past() program.Past {
 	}
 	t := v.x.w.r.table
 	return &history{
-		it: v.it, db: t.cfg.Store.State().DB(), now: t.cfg.Clock.Peek(), size: v.Size(),
+		it: v.disk.all, db: t.cfg.Store.State().DB(), now: t.cfg.Clock.Peek(), size: v.Size(),
 	}
 }
 
-func (v *visible) close() {
-	if v.it != nil {
-		v.err = errors.Join(v.err, v.it.Close())
-		v.it = nil
-	}
-}
+func (v *visible) close() { v.err = errors.Join(v.err, v.disk.close()) }
 
 // firstRows is how many rows scanRows reads at first. Most visitors want few, and who wants many
 // gets larger pages.

@@ -45,6 +45,7 @@ type Table struct {
 	census    census
 	stripes   stripes         // counters of writes in flight
 	rows      *rowcache.Cache // nil: none
+	staged    *stagedAt       // nil without rows
 	newest    *newestCache    // nil: none
 	tails     tails
 	// lease is groupLease; tests replace it.

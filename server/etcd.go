@@ -67,7 +67,7 @@ const etcdFileRatio = 2
 
 // etcdWorkers is how many goroutines of a node wait for calls of etcd's API. One that is started
 // for a call spends a tenth of a get on growing its stack. When all are busy, gRPC does start one.
-const etcdWorkers = 128
+const etcdWorkers = 256
 
 // serveEtcd serves the API of etcd until ctx ends.
 func (n *node) serveEtcd(ctx context.Context) error {

@@ -276,6 +276,9 @@ func (s *Store) commitSlot(b *Batch) (n uint64, err error) {
 		err = b.sort()
 	}
 	if err == nil {
+		err = s.unflushed.note(b.b)
+	}
+	if err == nil {
 		err = s.db.Apply(b.b, pebble.NoSync)
 	}
 	if err != nil {

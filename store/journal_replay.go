@@ -210,6 +210,9 @@ func (r *replay) engine(d *decoder, slot byte, number uint64) error {
 	if err := b.Set(slotKey(int(slot)), done, nil); err != nil {
 		return err
 	}
+	if err := r.s.unflushed.note(b); err != nil {
+		return err
+	}
 	return r.s.db.Apply(b, pebble.NoSync)
 }
 

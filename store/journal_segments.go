@@ -47,6 +47,7 @@ func (s *Store) ForgetSegments() error {
 	if err != nil {
 		return err
 	}
+	s.unflushed.advance(j, &flushed)
 	durable, newest, before := log.Durable(), log.Newest(), log.Oldest()
 	j.mu.Lock() // the log's lock comes before this one
 	for ; before < newest; before++ {

@@ -27,6 +27,7 @@ type Store struct {
 
 	identity   Identity
 	journal    journal
+	unflushed  unflushed
 	logs       logs
 	positions  positions
 	cache      entryCache

@@ -34,16 +34,21 @@ func Put(b *pebble.Batch, key []byte, v Version, newest Newest) (Delta, Newest, 
 		d.Stats.shadow(newest.KeyBytes, newest.ValueBytes)
 	}
 	d.Stats.add(v.Tombstone, int64(keyLen), int64(valueLen))
-	now := Newest{
+	return d, NewestOf(key, v), nil
+}
+
+// NewestOf describes a version of a key as its newest.
+func NewestOf(key []byte, v Version) Newest {
+	n := Newest{
 		Found:      true,
 		Tombstone:  v.Tombstone,
 		Timestamp:  v.Timestamp,
 		Identity:   v.Identity,
-		KeyBytes:   int64(keyLen),
-		ValueBytes: int64(valueLen),
+		KeyBytes:   KeyBytes(len(key)),
+		ValueBytes: int64(valueSize(v)),
 	}
-	now.Identity.Floor = 0
-	return d, now, nil
+	n.Identity.Floor = 0
+	return n
 }
 
 // KeyBytes is the length of an encoded key, whose key has so many bytes.

@@ -1,0 +1,153 @@
+package ranges
+
+import (
+	"errors"
+	"sync/atomic"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/store"
+	"github.com/flotilla-kv/flotilla/store/mvcc"
+	"github.com/flotilla-kv/flotilla/store/rowcache"
+)
+
+// Rows of keyspaces are in the cache of hot rows, too, but under stamps of their own: a question
+// does not know its rows before its timestamp is fixed, as read_cache.go would need it to.
+//
+// A row's stamp has the term, the generation, and the highest timestamp at which this node has
+// staged a row of the same cell. Within a term only programs of this leader write the keyspace,
+// and each marks its rows before they can be applied.
+//
+// A question puts a row in if the cell is at or below its timestamp, which the leader has chosen.
+// It has waited for all writes up to that timestamp, and none above it was staged: so the row is
+// the newest. The next write of the row is above that timestamp, and changes the cell for ever. So
+// while the stamp is the same, the row is the newest, and right for each moment from its version on.
+
+// stagedAt has the cells, for all keyspaces of a node: 512 KiB. Any goroutine.
+type stagedAt [1 << 16]atomic.Uint64
+
+// rowHash differs from the hash of a get, whose stamps mean something else.
+func rowHash(r *Replica, key []byte) uint64 { return ^hashOf(r, key) }
+
+func (s *stagedAt) of(hash uint64) *atomic.Uint64 { return &s[hash%uint64(len(s))] }
+
+// markRow notes that a program writes a row.
+func (r *Replica) markRow(key []byte, ts hlc.Timestamp) {
+	if r.table.staged == nil {
+		return
+	}
+	cell := r.table.staged.of(rowHash(r, key))
+	for old := cell.Load(); old < uint64(ts) && !cell.CompareAndSwap(old, uint64(ts)); {
+		old = cell.Load()
+	}
+}
+
+// hotRows is the cache as the leader of a keyspace sees it in one state. The zero value has nothing.
+type hotRows struct {
+	r     *Replica
+	state *state
+}
+
+// hotRows returns the cache for somebody who began in a term.
+func (r *Replica) hotRows(s *state, term ids.Term) hotRows {
+	if r.table.staged == nil || !s.leads() || s.lead.term != term {
+		return hotRows{}
+	}
+	return hotRows{r, s}
+}
+
+// stamp returns the present stamp of a row; ok is false if it may have been written above ts.
+func (h hotRows) stamp(key []byte, ts hlc.Timestamp) (hash uint64, s rowcache.Stamp, ok bool) {
+	if h.r == nil {
+		return 0, s, false
+	}
+	hash = rowHash(h.r, key)
+	s = rowcache.Stamp{
+		Term: h.state.lead.term, Generation: ids.Generation(h.state.desc.GetGeneration()),
+		Word: h.r.table.staged.of(hash).Load(),
+	}
+	return hash, s, s.Word <= uint64(ts)
+}
+
+// get returns the newest version of a row, if the cache has it and it is at or below ts.
+func (h hotRows) get(key []byte, ts hlc.Timestamp) (rowcache.Row, bool) {
+	hash, stamp, ok := h.stamp(key, ts)
+	if !ok {
+		return rowcache.Row{}, false
+	}
+	return h.r.table.rows.Get(hash, h.r.id, key, stamp, ts)
+}
+
+// offer has the row that a question has read at its timestamp.
+func (h hotRows) offer(key []byte, ts hlc.Timestamp, row rowcache.Row) {
+	if hash, stamp, ok := h.stamp(key, ts); ok {
+		h.r.table.rows.Put(hash, h.r.id, key, stamp, row)
+	}
+}
+
+// lookup finds the newest versions of a keyspace's rows, each where that costs least. What it finds
+// is at least as new as the moment at which it was made.
+type lookup struct {
+	r       *Replica
+	head    []byte
+	hot     hotRows
+	tables  store.Tables
+	all     *mvcc.Iterator // nil: not needed yet
+	flushed *mvcc.Iterator // likewise; of the tables
+}
+
+func (r *Replica) lookup(head []byte) lookup {
+	s := r.state.Load()
+	return lookup{
+		r: r, head: head, hot: r.hotRows(s, s.lead.term), tables: r.table.cfg.Store.State().Tables(),
+	}
+}
+
+// iterator returns one that shows everything.
+func (l *lookup) iterator() (it *mvcc.Iterator, err error) {
+	if l.all == nil {
+		l.all, err = l.r.openKeyspace(l.head)
+	}
+	return l.all, err
+}
+
+func (l *lookup) row(key []byte) (row mvccRow, err error) {
+	if len(key) > len(l.head) { // versions of the head have an identity, which the cache lacks
+		if hot, ok := l.hot.get(key, hlc.MaxTimestamp); ok {
+			v := mvcc.Version{Timestamp: hot.Version, Value: hot.Value}
+			return mvccRow{newest: mvcc.NewestOf(key, v), value: hot.Value}, nil
+		}
+	}
+	if !l.tables.HasAll(key) {
+		it, err := l.iterator()
+		if err != nil {
+			return row, err
+		}
+		return readRow(it, key)
+	}
+	if l.flushed == nil {
+		if l.flushed, err = mvcc.NewIterator(l.tables, l.head, kv.KeyspaceEnd(l.head)); err != nil {
+			return row, err
+		}
+	}
+	return readRow(l.flushed, key)
+}
+
+func (l *lookup) close() (err error) {
+	for _, it := range [...]*mvcc.Iterator{l.all, l.flushed} {
+		if it != nil {
+			err = errors.Join(err, it.Close())
+		}
+	}
+	l.all, l.flushed = nil, nil
+	return err
+}
+
+func readRow(it *mvcc.Iterator, key []byte) (row mvccRow, err error) {
+	n, v, err := it.Newest(key)
+	if err != nil || !n.Found || n.Tombstone {
+		return mvccRow{newest: n}, err
+	}
+	return mvccRow{newest: n, value: append([]byte{}, v.Value...)}, nil
+}
