@@ -182,6 +182,9 @@ func (l *Latches) Lock(h *Hold, op Waiter) (taken int) {
 // reservation returns the granted reservation with a ticket that holds the key. Everybody else who
 // wants the key waits for it.
 func (l *Latches) reservation(k string, ticket uint64) *Hold {
+	if ticket == 0 {
+		return nil
+	}
 	h := Hold{Ticket: ticket}
 	if l.points != nil {
 		held, _ := l.points.Get(k)
@@ -414,6 +417,8 @@ func without(held []*Hold, h *Hold) []*Hold {
 		case o != h:
 		case len(held) == 1:
 			return nil // an empty slice would keep h, and the request that contains it, in memory
+		case i == 0: // writes end in the order of their arrival, and a busy key has hundreds
+			return held[1:]
 		default:
 			return append(held[:i:i], held[i+1:]...)
 		}
