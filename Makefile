@@ -111,7 +111,7 @@ ETCDCTL   := 3.5.37 3.6.18 3.7.4
 NPM_ETCD3 := 1.1.2
 
 .PHONY: test-etcd-clients
-test-etcd-clients: build ## etcdctl, libraries and Patroni against three nodes and against etcd
+test-etcd-clients: build ## etcdctl, libraries, Patroni and kube-apiserver against three nodes and against etcd
 	$(GO) build -modfile=peers.mod -trimpath -o $(BIN)/etcd go.etcd.io/etcd/server/v3
 	GO=$(GO) tools/etcdclients/fetch $(BIN) $(NPM_ETCD3) $(ETCDCTL)
 	$(GO) vet -tags clients ./tools/etcdclients

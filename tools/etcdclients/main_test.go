@@ -26,9 +26,10 @@ var (
 
 // Where the ports of each kind of server begin, from the base on.
 const (
-	etcdPorts    = 0
-	nodePorts    = 10
-	patroniPorts = 50
+	etcdPorts     = 0
+	nodePorts     = 10
+	patroniPorts  = 50
+	apiServerPort = 90
 )
 
 func address(offset int) string { return fmt.Sprint("127.0.0.1:", *basePort+offset) }
