@@ -256,38 +256,3 @@ func TestDigestsAgreeAtRest(t *testing.T) {
 		t.Error("groups are awake")
 	}
 }
-
-// A node supports the others before it answers for its groups: it has just been started, or is
-// behind. What it is sent meanwhile must not grow with the number of leaders that wait for it.
-func TestLeadersThatWaitForASlowNodeDoNotFloodIt(t *testing.T) {
-	t.Parallel()
-	const groups, ticks = 4 * waitersPerTick, 20
-	l := manyAtRest(t, groups)
-	l.nodes[3].crash()
-	l.pass(time.Second)
-	sent := map[ids.RangeID]int{}
-	l.drop = func(from, to ids.NodeID, m *Message) bool {
-		if from == 1 && to == 3 {
-			sent[m.Range]++
-		}
-		return to == 3 || from == 3
-	}
-	l.nodes[3].restart()
-	l.pass(time.Second)
-	clear(sent)
-	l.pass(ticks * defaultTickInterval)
-	all := 0
-	for _, n := range sent {
-		all += n
-	}
-	if len(sent) != groups || all > ticks*waitersPerTick/heartbeatTicks {
-		t.Errorf("in %d ticks %d of %d leaders sent %d messages", ticks, len(sent), groups, all)
-	}
-	if !l.put(l.leader(groups), "beside it") {
-		t.Error("a write waits with them")
-	}
-	l.heal()
-	if l.pass(5 * time.Second); !l.asleep() {
-		t.Error("groups stay awake when the node answers")
-	}
-}

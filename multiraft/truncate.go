@@ -170,7 +170,7 @@ func (g *Group) logLimit() int64 {
 // timeouts. A replica that is not in the descriptor yet counts as heard. So do all replicas of
 // a large group: a restart must not cost a snapshot there.
 func (g *Group) safeIndex() ids.Index {
-	grace := uint64(activeElections * electionTicks)
+	grace := activeElections*electionTicks + heartbeatTicks*(max(1, g.shard.stride)-1)
 	safe, large := g.applied, g.logLimit() > g.host.cfg.MaxLogBytes
 	g.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
 		p := g.peer(ids.ReplicaID(id))

@@ -98,7 +98,21 @@ func strideOf(awake []*Group) uint64 {
 // followers that it waits for their answers. No lease depends on ticks.
 func (g *Group) letsTickPass(transferring bool) bool {
 	s := g.shard
-	return s.stride > 1 && (s.now+shuffle(g.cfg.Range, 0))%s.stride != 0 && !g.busy(transferring)
+	return s.stride > 1 && (s.now+shuffle(g.cfg.Range, 0))%s.stride != 0 &&
+		!g.busy(transferring) && g.mostArePresent()
+}
+
+// mostArePresent says whether the nodes of a majority of the voters support this one. If not, ticks
+// decide when the leader steps down, and followers that still hear it are bound until then.
+func (g *Group) mostArePresent() bool {
+	n := 0
+	for i := range g.peers {
+		p := &g.peers[i]
+		if g.isVoter(uint64(p.replica)) && (p.replica == g.cfg.Replica || p.present()) {
+			n++
+		}
+	}
+	return 2*n > len(g.conf.Voters)
 }
 
 // tick ticks the group, and says whether it stays awake.
