@@ -153,8 +153,9 @@ func TestAWatcherGoesOnWithTheFirstRevisionThatItLacks(t *testing.T) {
 			w := newWatcher(&watches{}, &pb.WatchCreateRequest{Key: []byte("k"), StartRevision: 5})
 			b := &hub{
 				s: New(Config{}), revision: 100, began: make(chan struct{}),
-				watchers: map[*watcher]struct{}{w: {}},
+				watchers: newAudience(),
 			}
+			b.watchers.add(w)
 			if joined { // and has read the history, which had nothing for it
 				w.restart(b)
 			}

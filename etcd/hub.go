@@ -28,7 +28,7 @@ type hub struct {
 	mu       sync.Mutex
 	began    chan struct{} // closed when revision is known
 	revision int64         // everything up to it was handed out
-	watchers map[*watcher]struct{}
+	watchers audience
 	ended    bool // the watch was lost: watchers go to the next hub
 }
 
@@ -65,7 +65,7 @@ func (h *hubs) join(ctx context.Context, w *watcher) (revision int64, err error)
 			b = h.open(w.head)
 		}
 		b.mu.Lock()
-		b.watchers[w] = struct{}{}
+		b.watchers.add(w)
 		b.mu.Unlock()
 		h.mu.Unlock()
 		select {
@@ -100,7 +100,7 @@ func (h *hubs) open(head []byte) *hub {
 	ctx, cancel := context.WithCancel(h.s.ctx)
 	b := &hub{
 		s: h.s, head: bytes.Clone(head), stop: cancel, began: make(chan struct{}),
-		watchers: map[*watcher]struct{}{},
+		watchers: newAudience(),
 	}
 	h.all[string(head)] = b
 	h.s.running.Go(func() { b.run(ctx) })
@@ -113,8 +113,8 @@ func (h *hubs) leave(b *hub, w *watcher) {
 	defer h.mu.Unlock()
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	delete(b.watchers, w)
-	if len(b.watchers) == 0 {
+	b.watchers.remove(w)
+	if len(b.watchers.all) == 0 {
 		b.stop()
 		if h.all[string(b.head)] == b {
 			delete(h.all, string(b.head))
@@ -182,7 +182,7 @@ func (b *hub) end() {
 	default:
 		close(b.began)
 	}
-	for w := range b.watchers {
+	for w := range b.watchers.all {
 		w.mu.Lock()
 		if !w.lags {
 			w.lags, w.reached = true, b.revision
@@ -264,7 +264,7 @@ func (b *hub) give(g *group) {
 		return // it was there when the hub began
 	}
 	b.revision = g.revision
-	for w := range b.watchers {
+	for w := range b.watchers.of(g) {
 		w.offer(g)
 	}
 }

@@ -17,6 +17,9 @@ func (ws *watches) progress() error {
 // tell sends the progress of all watches, if somebody wants it and none is behind. No change can be
 // sent meanwhile. REQUIRES: mu is held.
 func (ws *watches) tell() error {
+	if !ws.wanted {
+		return nil
+	}
 	revision, sent := int64(0), int64(0)
 	for _, w := range ws.all {
 		at := w.complete()
@@ -29,7 +32,7 @@ func (ws *watches) tell() error {
 		sent = max(sent, w.sent)
 	}
 	// A client goes on after the revision that it hears, and must not hear an event again.
-	if !ws.wanted || revision == 0 || revision < sent {
+	if revision == 0 || revision < sent {
 		return nil
 	}
 	ws.wanted = false

@@ -1,0 +1,101 @@
+package etcd
+
+import (
+	"bytes"
+	"maps"
+)
+
+// audience has the watchers of a hub, so that a change finds its own without a look at the others.
+// Nearly all watch one key or a prefix. Each change is offered to those of any other span.
+type audience struct {
+	all      set
+	keys     map[string]set
+	prefixes map[string]set
+	lengths  map[int]int // how many of the prefixes have each length
+	spans    set
+	early    set // begin at a revision that is still to come
+}
+
+type set map[*watcher]struct{}
+
+func newAudience() audience {
+	return audience{
+		all: set{}, keys: map[string]set{}, prefixes: map[string]set{}, lengths: map[int]int{},
+		spans: set{}, early: set{},
+	}
+}
+
+// isPrefix says whether [key, end) are all keys that begin with key.
+func isPrefix(key, end []byte) bool {
+	last := len(end) - 1
+	return last >= 0 && len(key) == len(end) && bytes.Equal(key[:last], end[:last]) &&
+		int(key[last])+1 == int(end[last])
+}
+
+// index returns where a watcher belongs by its key; nil: to the spans.
+func (a *audience) index(w *watcher) map[string]set {
+	switch {
+	case len(w.end) == 0:
+		return a.keys
+	case isPrefix(w.key, w.end):
+		return a.prefixes
+	}
+	return nil
+}
+
+func (a *audience) add(w *watcher) {
+	a.all[w], a.early[w] = struct{}{}, struct{}{}
+	index, key := a.index(w), string(w.key)
+	if index == nil {
+		a.spans[w] = struct{}{}
+		return
+	}
+	if index[key] == nil {
+		index[key] = set{}
+		if len(w.end) > 0 {
+			a.lengths[len(key)]++
+		}
+	}
+	index[key][w] = struct{}{}
+}
+
+// remove ignores a watcher that is not there.
+func (a *audience) remove(w *watcher) {
+	delete(a.all, w)
+	delete(a.early, w)
+	delete(a.spans, w)
+	index, key := a.index(w), string(w.key)
+	if delete(index[key], w); index[key] == nil || len(index[key]) > 0 {
+		return
+	}
+	delete(index, key)
+	if len(w.end) > 0 {
+		if a.lengths[len(key)]--; a.lengths[len(key)] == 0 {
+			delete(a.lengths, len(key))
+		}
+	}
+}
+
+// of returns the watchers that a group may concern. Groups come in the order of their revisions.
+func (a *audience) of(g *group) set {
+	found := maps.Clone(a.spans)
+	for w := range a.early {
+		if g.revision+1 >= w.first {
+			found[w] = struct{}{}
+			delete(a.early, w)
+		}
+	}
+	var before []byte
+	for _, e := range g.events {
+		key := e.Kv.Key
+		maps.Copy(found, a.keys[string(key)])
+		for n := range a.lengths {
+			// Keys come in order, so the watchers of a prefix are added once.
+			if n <= len(key) && !bytes.HasPrefix(before, key[:n]) {
+				maps.Copy(found, a.prefixes[string(key[:n])])
+			}
+		}
+		before = key
+	}
+	return found
+}
