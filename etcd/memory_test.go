@@ -195,6 +195,11 @@ func (r *memoryRows) Scan(start, end []byte, visit func(key, value []byte) bool)
 	}
 }
 
+func (r *memoryRows) Count(start, end []byte) (n int64) {
+	r.Scan(start, end, func(_, _ []byte) bool { n++; return true })
+	return n
+}
+
 func (r *memoryRows) Changes(
 	start, end []byte, after hlc.Timestamp, _ int,
 ) (list []program.Change, reached hlc.Timestamp) {

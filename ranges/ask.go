@@ -124,3 +124,14 @@ func (r *pastRows) Get(key []byte) ([]byte, bool) {
 func (r *pastRows) Scan(start, end []byte, visit func(key, value []byte) bool) {
 	r.p.note(scanRows(r.p.it, start, end, r.at, visit))
 }
+
+func (r *pastRows) Count(start, end []byte) int64 {
+	if n, ok := r.p.hot.count(start, end, r.at); ok {
+		return n
+	}
+	n := countRows(r, start, end)
+	if r.at == r.p.now && r.p.err == nil {
+		r.p.hot.offerCount(start, end, r.at, n)
+	}
+	return n
+}

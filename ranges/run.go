@@ -284,7 +284,7 @@ func (x *running) stage(v *visible, result program.Result, ts hlc.Timestamp) err
 			version.Identity = w.req.Identity
 		}
 		name := string(row.Key)
-		r.markRow(row.Key, ts)
+		r.markRow(w.req.Key, row.Key, ts)
 		err := r.stageVersion(&w.pendingWrite, name, row.Key, version, v.read[name].newest, rec)
 		if err != nil {
 			return r.dropStaged(&w.pendingWrite, err)

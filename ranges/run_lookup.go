@@ -1,7 +1,10 @@
 package ranges
 
 import (
+	"bytes"
+	"encoding/binary"
 	"errors"
+	"math"
 	"sync/atomic"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -22,7 +25,7 @@ import (
 // A question puts a row in if the cell is at or below its timestamp, which the leader has chosen.
 // It has waited for all writes up to that timestamp, and none above it was staged: so the row is
 // the newest. The next write of the row is above that timestamp, and changes the cell for ever. So
-// while the stamp is the same, the row is the newest, and right for each moment from its version on.
+// while the stamp is the same, the row is the newest, and right from its version on.
 
 // stagedAt has the cells, for all keyspaces of a node: 512 KiB. Any goroutine.
 type stagedAt [1 << 16]atomic.Uint64
@@ -32,18 +35,20 @@ func rowHash(r *Replica, key []byte) uint64 { return ^hashOf(r, key) }
 
 func (s *stagedAt) of(hash uint64) *atomic.Uint64 { return &s[hash%uint64(len(s))] }
 
-// markRow notes that a program writes a row.
-func (r *Replica) markRow(key []byte, ts hlc.Timestamp) {
+// markRow notes that a program writes a row, and one of its kind.
+func (r *Replica) markRow(head, key []byte, ts hlc.Timestamp) {
 	if r.table.staged == nil {
 		return
 	}
-	cell := r.table.staged.of(rowHash(r, key))
-	for old := cell.Load(); old < uint64(ts) && !cell.CompareAndSwap(old, uint64(ts)); {
-		old = cell.Load()
+	for _, marked := range [...][]byte{key, key[:min(len(key), len(head)+1)]} {
+		cell := r.table.staged.of(rowHash(r, marked))
+		for old := cell.Load(); old < uint64(ts) && !cell.CompareAndSwap(old, uint64(ts)); {
+			old = cell.Load()
+		}
 	}
 }
 
-// hotRows is the cache as the leader of a keyspace sees it in one state. The zero value has nothing.
+// hotRows is the cache as a keyspace's leader sees it in one state. The zero value has nothing.
 type hotRows struct {
 	r     *Replica
 	state *state
@@ -86,6 +91,44 @@ func (h hotRows) offer(key []byte, ts hlc.Timestamp, row rowcache.Row) {
 	}
 }
 
+// A count is kept like a row that has the stamp of the kind of rows that it counts. Its version is
+// the timestamp at which it was counted.
+
+// countKey returns under which key and stamp the count of a span is kept; ok is false if the span
+// has rows of several kinds, or may have been written above ts.
+func (h hotRows) countKey(
+	start, end []byte, ts hlc.Timestamp,
+) (key []byte, s rowcache.Stamp, ok bool) {
+	if h.r == nil {
+		return nil, s, false
+	}
+	n := len(h.state.desc.GetStart())
+	if len(start) <= n || start[n] == math.MaxUint8 ||
+		bytes.Compare(end, append(start[:n:n], start[n]+1)) > 0 {
+		return nil, s, false
+	}
+	_, s, ok = h.stamp(start[:n+1], ts)
+	key = binary.AppendUvarint([]byte{0}, uint64(len(start))) // no row begins like this
+	return append(append(key, start...), end...), s, ok
+}
+
+func (h hotRows) count(start, end []byte, ts hlc.Timestamp) (n int64, ok bool) {
+	key, stamp, ok := h.countKey(start, end, ts)
+	if !ok {
+		return 0, false
+	}
+	row, ok := h.r.table.rows.Get(rowHash(h.r, key), h.r.id, key, stamp, ts)
+	n, _ = binary.Varint(row.Value)
+	return n, ok
+}
+
+func (h hotRows) offerCount(start, end []byte, ts hlc.Timestamp, n int64) {
+	if key, stamp, ok := h.countKey(start, end, ts); ok {
+		h.r.table.rows.Put(rowHash(h.r, key), h.r.id, key, stamp,
+			rowcache.Row{Version: ts, Value: binary.AppendVarint(nil, n)})
+	}
+}
+
 // lookup finds the newest versions of a keyspace's rows, each where that costs least. What it finds
 // is at least as new as the moment at which it was made.
 type lookup struct {
@@ -100,7 +143,8 @@ type lookup struct {
 func (r *Replica) lookup(head []byte) lookup {
 	s := r.state.Load()
 	return lookup{
-		r: r, head: head, hot: r.hotRows(s, s.lead.term), tables: r.table.cfg.Store.State().Tables(),
+		r: r, head: head, hot: r.hotRows(s, s.lead.term),
+		tables: r.table.cfg.Store.State().Tables(),
 	}
 }
 

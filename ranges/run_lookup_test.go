@@ -1,6 +1,7 @@
 package ranges
 
 import (
+	"cmp"
 	"fmt"
 	"math/rand/v2"
 	"testing"
@@ -63,7 +64,21 @@ func TestHotRowsOfAKeyspaceAreNeverOld(t *testing.T) {
 			revision = 1 + random.IntN(now)
 		}
 		c := ask(key, revision)
+		end := []string{"\x00", "2"}[random.IntN(2)]
+		counts := s.leader(s.id).start(s.question(&pb.RangeRequest{
+			Key: []byte(key), RangeEnd: []byte(end), Revision: int64(revision), CountOnly: true,
+		}))
 		s.settle()
+		got, want := &pb.RangeResponse{}, int64(0)
+		must(t, keyspace.Answer(counts.resp.Value, got))
+		for k, version := range past[cmp.Or(revision, int(got.Header.Revision))] {
+			if version > 0 && k >= key && (k < end || end == "\x00") {
+				want++
+			}
+		}
+		if got.Count != want {
+			t.Fatalf("step %d: [%s, %q) at revision %d has %v, want %d", step, key, end, revision, got, want)
+		}
 		judge(c, key, revision, now)
 	}
 	hits := uint64(0)

@@ -81,6 +81,17 @@ func (v *visible) Scan(start, end []byte, visit func(key, value []byte) bool) {
 	}
 }
 
+// Count is for programs that run alone, too.
+func (v *visible) Count(start, end []byte) int64 { return countRows(v, start, end) }
+
+func countRows(rows program.Rows, start, end []byte) (n int64) {
+	rows.Scan(start, end, func(_, _ []byte) bool {
+		n++
+		return true
+	})
+	return n
+}
+
 // Past implements program.Rows.
 func (v *visible) Past() program.Past {
 	if !v.alone || !v.opened() {

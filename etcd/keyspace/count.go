@@ -34,6 +34,9 @@ func (x *txn) count(key, end []byte) (n int64) {
 	if bytes.Compare(from, to) >= 0 {
 		return 0
 	}
+	if len(x.written) == 0 {
+		return x.rows.Count(from, to)
+	}
 	x.rows.Scan(from, to, func(name, _ []byte) bool {
 		if _, own := x.own[string(name)]; !own {
 			n++

@@ -7,6 +7,9 @@
 // for one another. A program is run again if leadership is lost in between, and then sees what is
 // there instead: it must depend on nothing but its rows.
 //
+// The byte after the head in a row's key is its kind. Counts of one kind are remembered while no
+// row of that kind is written.
+//
 // What a program writes has one version. The first row that it writes is the head of the keyspace.
 package program
 
@@ -25,6 +28,8 @@ type Rows interface {
 	Get(key []byte) (value []byte, found bool)
 	// Scan visits the rows of [start, end) in order, until visit returns false.
 	Scan(start, end []byte, visit func(key, value []byte) bool)
+	// Count returns how many rows Scan would visit.
+	Count(start, end []byte) int64
 	// Past returns what was there before; nil for a program that does not run alone.
 	Past() Past
 }
