@@ -237,7 +237,7 @@ func (r *Replica) takeSum(s *state) {
 		bounds: s.bounds,
 	}
 	leads, start, end := s.lead.mine, s.desc.GetStart(), s.desc.GetEnd()
-	t.cfg.Execute(func() {
+	t.cfg.Survey(func() {
 		var err error
 		c.Own.Data, err = mvcc.Compute(view{it}, start, end)
 		if closeErr := it.Close(); err == nil {

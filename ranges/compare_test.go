@@ -231,3 +231,40 @@ func TestMostVotersAreRightAndNobodyElseIs(t *testing.T) {
 		}
 	}
 }
+
+// Reading a whole range takes long. Reads and watches have few workers, and must not wait for it.
+func TestWholeRangesAreReadApartFromRequests(t *testing.T) {
+	t.Parallel()
+	var surveys []func()
+	led := 0
+	w := threeNodes(t, func(c *Config) {
+		c.CheckEvery, c.Compare = time.Second, func(Comparison) { led++ }
+		c.Survey = func(job func()) { surveys = append(surveys, job) }
+	})
+	l := w.leader(2)
+	for i := range 20 {
+		l.put(fmt.Sprint("k", i), "value")
+	}
+	w.maintain(3)
+	w.tick(5) // followers learn what is committed
+	if len(surveys) == 0 || led > 0 {
+		t.Fatalf("%d comparisons are done, %d wait apart", led, len(surveys))
+	}
+	for _, job := range surveys {
+		job()
+	}
+	surveys = nil
+	split := false
+	l.table.Split(2, nil, func(_, _ *metapb.RangeDescriptor, err error) { split = err == nil })
+	for _, what := range []string{"the middle", "the size of a half"} {
+		if w.settle(); len(surveys) != 1 {
+			t.Fatalf("%d jobs apart look for %s", len(surveys), what)
+		}
+		job := surveys[0]
+		surveys = nil
+		job()
+	}
+	if w.settle(); !split {
+		t.Error("the range is not split")
+	}
+}

@@ -101,6 +101,9 @@ type Config struct {
 	// Execute runs a read job outside the shard (in package server a small pool; in the
 	// simulator at once or as an event). It must not block the caller.
 	Execute func(job func())
+	// Survey is Execute for jobs that read a whole range. They take seconds, and for a large
+	// keyspace minutes, so no read and no watch may stand behind them. Default: Execute.
+	Survey func(job func())
 	// NextRangeID takes an id from this node's block; false: none is left, try later.
 	NextRangeID func() (ids.RangeID, bool)
 	// Witness sees every read served and every write evaluated, for the simulator's checks.
@@ -165,6 +168,9 @@ func (c Config) withDefaults() (Config, error) {
 	need(c.Clock != nil, "Clock")
 	need(c.Physical != nil, "Physical")
 	need(c.Execute != nil, "Execute")
+	if c.Survey == nil {
+		c.Survey = c.Execute
+	}
 	if c.RangeSize <= 0 {
 		c.RangeSize = defaults.RangeSize
 	}

@@ -278,6 +278,11 @@ func (r *Replica) offShard(job func() (then func())) {
 	})
 }
 
+// survey is offShard for a job that reads the whole range.
+func (r *Replica) survey(job func() (then func())) {
+	r.table.cfg.Survey(func() { r.onShard(job()) })
+}
+
 // onShard runs f on the shard, once, whatever bound is reached; if the replica is gone it
 // runs f at once. Any goroutine, including that of another range's shard.
 func (r *Replica) onShard(f func()) {

@@ -127,7 +127,7 @@ func (r *Replica) startSplit(key []byte, generation uint64, sticky int64,
 		return
 	}
 	d, db := s.desc, r.table.cfg.Store.State().DB()
-	r.offShard(func() func() {
+	r.survey(func() func() {
 		key, err := middleKey(db, d.GetStart(), d.GetEnd(), s.size())
 		return func() { sp.enter(key, err) }
 	})
@@ -191,7 +191,7 @@ func (sp *split) Granted() {
 		return
 	}
 	end, db := r.descriptor().GetEnd(), r.table.cfg.Store.State().DB()
-	r.offShard(func() func() {
+	r.survey(func() func() {
 		right, err := mvcc.Compute(db, sp.key, end)
 		return func() { sp.propose(right, err) }
 	})

@@ -39,9 +39,9 @@
 //
 // Per node: those of multiraft.Host and rpc.Transport, the clock bound, the comparison of the time
 // with other nodes, the withdrawal of promises of support (nodelease.go), the driver, the
-// reporter, the refill of range ids, maintenance, the comparison of replicas, the read pool, HTTP,
-// gRPC, and the one that waits for the end. Per client stream: its reader (the handler of grpc)
-// and its writer. No constructor starts a goroutine.
+// reporter, the refill of range ids, maintenance, the comparison of replicas, the read pools,
+// HTTP, gRPC, and the one that waits for the end. Per client stream: its reader (the handler of
+// grpc) and its writer. No constructor starts a goroutine.
 //
 // # Rejected
 //

@@ -58,6 +58,7 @@ type node struct {
 	reporter  *reporter
 	ids       *idBlocks
 	reads     *readPool
+	surveys   *readPool // of whole ranges
 	comparer  *comparer
 	settler   *settler
 	kv        *kvservice.Service
@@ -106,7 +107,8 @@ func newNode(s *Server, m *membership) (*node, error) {
 	}
 	n.reporter = newReporter(n)
 	n.ids = newIDBlocks(n.allocateIDs, n.registry.settled)
-	n.reads = newReadPool(n.cfg.ReadWorkers)
+	n.reads = newReadPool(n.cfg.ReadWorkers, maxReadBatch)
+	n.surveys = newReadPool(n.cfg.ReadWorkers+comparingWorkers, 1)
 	n.comparer, n.settler = newComparer(n), newSettler(n)
 	err := n.wireTable(phys)
 	if err != nil {
@@ -162,7 +164,7 @@ func (n *node) wireTable(phys hlc.Clock) (err error) {
 		QuorumReads:  n.cfg.QuorumReads,
 		LoadSplitCPU: n.cfg.LoadSplitCPU, LoadSplitOps: n.cfg.LoadSplitOps,
 		CheckEvery: n.cfg.CheckEvery, Compare: n.comparer.lead,
-		Logger: n.cfg.Logger, Execute: n.reads.execute,
+		Logger: n.cfg.Logger, Execute: n.reads.execute, Survey: n.surveys.execute,
 		NextRangeID: n.ids.next, OnFact: n.reporter.fact,
 		NeedVersion: n.reporter.need, Settle: n.settler.settle, EndSession: n.settler.endSession,
 		Language: keyspace.Language{Quota: n.cfg.EtcdQuota, Counts: &keyspace.Counts{}},
@@ -247,6 +249,7 @@ func (n *node) run(ctx context.Context) error {
 		return n.s.clocks.run(ctx, n.clock, n.registry.list)
 	})
 	part("reads", n.reads.run)               // the pool that runs reads
+	part("surveys", n.surveys.run)           // the one for reads of whole ranges
 	part("placement", n.driver.run)          // owns the driver
 	part("reports", n.reporter.run)          // facts up, orders down
 	part("range ids", n.ids.run)             // refills the stock of range ids

@@ -37,7 +37,7 @@ func background(t *testing.T, run func(context.Context) error) {
 
 func TestEveryReadRunsOnceAlsoWhenThePoolEnds(t *testing.T) {
 	t.Parallel()
-	p := newReadPool(3)
+	p := newReadPool(3, maxReadBatch)
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	ended := make(chan error, 1)
@@ -326,5 +326,16 @@ func TestQuestionsAreRefusedWhenTheDriverIsBusyOrElsewhere(t *testing.T) {
 		if !errors.Is(err, errDriverBusy) {
 			t.Fatalf("a node that does not lead the system range: %v", err)
 		}
+	}
+}
+
+// Jobs that come together must not go to one worker while another has nothing to do.
+func TestAJobDoesNotWaitBehindASlowOneWhileAWorkerIsFree(t *testing.T) {
+	t.Parallel()
+	p := newReadPool(2, maxReadBatch)
+	p.execute(func() {})
+	p.execute(func() {})
+	if first := p.take(nil); len(first) != 1 {
+		t.Errorf("one of two workers takes %d of two jobs", len(first))
 	}
 }

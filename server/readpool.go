@@ -13,12 +13,16 @@ const (
 	maxQueuedReads = 1 << 16
 	// maxReadBatch is how many jobs a worker takes at once at most.
 	maxReadBatch = 64
+	// comparingWorkers is how many workers the pool for whole ranges has beyond those for reads: a
+	// split, for which writes wait, finds one while replicas are compared.
+	comparingWorkers = 2
 )
 
 // readPool runs read jobs on a fixed number of goroutines. A goroutine per read
 // would cost more than most reads.
 type readPool struct {
 	workers int
+	batch   int // jobs that a worker takes at once, at most
 
 	mu      sync.Mutex
 	ready   sync.Cond // something is queued, or the pool ends
@@ -27,8 +31,8 @@ type readPool struct {
 	stopped bool
 }
 
-func newReadPool(workers int) *readPool {
-	p := &readPool{workers: workers}
+func newReadPool(workers, batch int) *readPool {
+	p := &readPool{workers: workers, batch: batch}
 	p.ready.L = &p.mu
 	return p
 }
@@ -63,7 +67,7 @@ func (p *readPool) run(ctx context.Context) error {
 }
 
 func (p *readPool) work() {
-	batch := make([]func(), 0, maxReadBatch)
+	batch := make([]func(), 0, p.batch)
 	for {
 		batch = p.take(batch[:0])
 		if len(batch) == 0 {
@@ -87,7 +91,7 @@ func (p *readPool) take(batch []func()) []func() {
 		p.ready.Wait()
 	}
 	// A share, not all: the jobs behind a slow one must find another worker.
-	n := min(1+(len(p.queue)-p.head)/p.workers, maxReadBatch, len(p.queue)-p.head)
+	n := min(max(1, (len(p.queue)-p.head)/p.workers), p.batch)
 	batch = append(batch, p.queue[p.head:p.head+n]...)
 	clear(p.queue[p.head : p.head+n])
 	if p.head += n; p.head == len(p.queue) {
