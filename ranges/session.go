@@ -52,6 +52,9 @@ const (
 	expireAgain = time.Second
 	// maxExpired bounds the sessions that end in one visit.
 	maxExpired = 1024
+	// maxEndingLeases bounds the leases of a keyspace that are being ended. Each takes an entry of
+	// its own, and a write waits for all that came before it.
+	maxEndingLeases = 4
 )
 
 // sessions is what a leader knows of the sessions in its range. Followers have none.
@@ -241,10 +244,10 @@ func (r *Replica) keepAlive(req *kv.Request) (refusal *kv.Response, left uint32)
 }
 
 // neverMind forgets a session that is not there. If it begins a moment later, the next keep-alive
-// notes it.
+// notes it. Not so with a lease: its grant has noted it, and may still be in flight.
 func (r *Replica) neverMind(key []byte) {
 	id := r.sessionAt(key)
-	if s := r.sessions; s != nil {
+	if s := r.sessions; s != nil && !r.isKeyspace() {
 		if at := s.known[id]; at != nil && !at.ending {
 			s.drop(at)
 		}
@@ -302,7 +305,15 @@ func (r *Replica) tendSessions(clock time.Duration) {
 		s.looking, s.looked = true, clock
 		r.lookForSessions(s)
 	}
+	r.expireDue(s)
+}
+
+// expireDue begins to end sessions whose time had passed at the last visit.
+func (r *Replica) expireDue(s *sessions) {
 	for n := 0; n < maxExpired && !s.unsure && len(s.due) > 0 && s.due[0].due <= s.passed; n++ {
+		if r.isKeyspace() && len(s.known)-len(s.due) >= maxEndingLeases {
+			return
+		}
 		r.expire(s, heap.Pop(&s.due).(*session))
 	}
 }
@@ -333,6 +344,10 @@ func (r *Replica) expire(s *sessions, at *session) {
 				return
 			}
 			s.forget(at)
+			if r.isKeyspace() && r.leadsIn(s.term) {
+				r.expireDue(s)
+				r.advance()
+			}
 		})
 	})
 	w.term = s.term
