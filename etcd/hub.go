@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"time"
 
@@ -35,7 +36,7 @@ type hub struct {
 // group is what one revision has changed.
 type group struct {
 	revision int64
-	events   []*mvccpb.Event
+	events   []*mvccpb.Event // in the order of their keys
 	size     int
 
 	once   sync.Once       // fills before
@@ -251,6 +252,9 @@ func (b *hub) group(list []Change) (*group, error) {
 	if len(g.events) == 0 {
 		return nil, nil
 	}
+	slices.SortFunc(g.events, func(a, b *mvccpb.Event) int {
+		return bytes.Compare(a.Kv.Key, b.Kv.Key)
+	})
 	for _, e := range g.events {
 		e.Kv.ModRevision = g.revision
 	}

@@ -20,10 +20,15 @@ func (ws *watches) tell() error {
 	if !ws.wanted {
 		return nil
 	}
+	if w := ws.last; w != nil && ws.all[w.id] == w && w.complete() == 0 {
+		return nil
+	}
+	ws.last = nil
 	revision, sent := int64(0), int64(0)
 	for _, w := range ws.all {
 		at := w.complete()
 		if at == 0 {
+			ws.last = w
 			return nil
 		}
 		if revision == 0 || at < revision {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"slices"
+	"sort"
 	"sync"
 	"time"
 
@@ -42,8 +43,9 @@ type watches struct {
 	mu     sync.Mutex // also serves those who send
 	all    map[int64]*watcher
 	next   int64
-	wanted bool // progress of all
-	over   bool // no watch begins any more
+	wanted bool     // progress of all
+	last   *watcher // has held that up: while it does, the others are not looked at
+	over   bool     // no watch begins any more
 }
 
 // watcher is one watch: a span, and how far it is.
@@ -208,7 +210,10 @@ func (ws *watches) cancelled(id int64) error {
 	delete(ws.all, id)
 	h := ws.s.header(&pb.ResponseHeader{Revision: max(w.created, w.sent, w.complete())})
 	w.cancel()
-	return ws.stream.Send(&pb.WatchResponse{Header: h, WatchId: id, Canceled: true})
+	if err := ws.stream.Send(&pb.WatchResponse{Header: h, WatchId: id, Canceled: true}); err != nil {
+		return err
+	}
+	return ws.tell() // progress may have waited for it
 }
 
 // at returns the hub that the watcher is at; nil: none yet.
@@ -225,7 +230,7 @@ func (w *watcher) offer(g *group) {
 	if g.revision+1 == w.first {
 		w.wake.Give() // progress may have waited for this
 	}
-	if w.lags || !slices.ContainsFunc(g.events, w.wants) {
+	if w.lags || !slices.ContainsFunc(w.part(g), w.wants) {
 		return
 	}
 	if w.queued += g.size; w.queued > maxQueueBytes && len(w.queue) > 0 {
@@ -235,6 +240,15 @@ func (w *watcher) offer(g *group) {
 		w.queue = append(w.queue, g)
 	}
 	w.wake.Give()
+}
+
+// part returns the events of a group that lie in the watcher's span.
+func (w *watcher) part(g *group) []*mvccpb.Event {
+	from := sort.Search(len(g.events), func(i int) bool {
+		return bytes.Compare(g.events[i].Kv.Key, w.key) >= 0
+	})
+	rest := g.events[from:]
+	return rest[:sort.Search(len(rest), func(i int) bool { return !w.holds(rest[i].Kv.Key) })]
 }
 
 func (w *watcher) wants(e *mvccpb.Event) bool {
@@ -363,6 +377,7 @@ func (w *watcher) fail(ctx context.Context, err error) {
 		resp.CompactRevision, resp.CancelReason = c.revision, "" // etcd gives none
 	}
 	_ = ws.stream.Send(resp) // a stream that is broken ends by itself
+	_ = ws.tell()
 }
 
 // drain sends what the hub has brought.
@@ -382,7 +397,7 @@ func (w *watcher) drain(ctx context.Context) error {
 			if g.revision < w.from {
 				continue
 			}
-			events := slices.DeleteFunc(slices.Clone(g.events), w.skips)
+			events := slices.DeleteFunc(slices.Clone(w.part(g)), w.skips)
 			if err := w.send(ctx, g.revision, events, g); err != nil {
 				return err
 			}

@@ -1,0 +1,30 @@
+package etcd
+
+import (
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+)
+
+func TestProgressComesWhenTheWatchThatHeldItUpIsCancelled(t *testing.T) {
+	t.Parallel()
+	s := serve(t, newMemory())
+	put(t, s, "a")
+	c := open(t, s)
+	c.watch(t, &pb.WatchCreateRequest{Key: []byte("a")})
+	c.requests <- progress
+	c.next(t)
+	id := c.watch(t, &pb.WatchCreateRequest{Key: []byte("b"), StartRevision: 1000})
+	c.requests <- progress
+	time.Sleep(50 * time.Millisecond)
+	c.requests <- &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{
+		CancelRequest: &pb.WatchCancelRequest{WatchId: id},
+	}}
+	c.next(t)
+	select {
+	case <-c.answers:
+	case <-time.After(2 * time.Second):
+		t.Error("no progress")
+	}
+}
