@@ -61,7 +61,7 @@ func release() string { return version.Cluster(version.Version) + ".0" }
 // Status implements pb.MaintenanceServer.
 func (s *Server) Status(ctx context.Context, r *pb.StatusRequest) (*pb.StatusResponse, error) {
 	resp := &pb.StatusResponse{}
-	if err := s.ask(ctx, r, resp, false); err != nil {
+	if err := s.ask(ctx, r, resp, true); err != nil {
 		return nil, err
 	}
 	s.header(resp.Header)

@@ -128,6 +128,10 @@ const attempts = 5
 
 // collect puts the parts of a range together.
 func (s *Server) collect(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
+	if len(r.RangeEnd) == 0 && keyspace.Plain(r) { // most are gets, which have one part
+		one := &pb.RangeResponse{}
+		return one, s.ask(ctx, r, one, true)
+	}
 	all, chosen, wanted := &pb.RangeResponse{}, keyspace.Selection{Range: r}, true
 	size := 0
 	err := s.pages(ctx, r, func(part *pb.RangeResponse, _ bool) error {

@@ -6,6 +6,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 )
@@ -53,6 +54,16 @@ func (s *Server) withPrevious(
 }
 
 func hadValue(e *mvccpb.Event) bool { return e.Type == mvccpb.Event_DELETE || e.Kv.Version > 1 }
+
+// fewEvents is of how many a question for previous values may be, and still go before scans.
+const fewEvents = 8
+
+// short says whether a question of a watch takes about as long as a get.
+func short(m proto.Message) bool {
+	before, asks := m.(*pb.WatchResponse)
+	_, status := m.(*pb.StatusRequest)
+	return status || asks && len(before.Events) <= fewEvents
+}
 
 // askedAtOnce bounds the keys of a question, of which the answer may cover only a few.
 const askedAtOnce = 1024

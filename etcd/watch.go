@@ -210,7 +210,8 @@ func (ws *watches) cancelled(id int64) error {
 	delete(ws.all, id)
 	h := ws.s.header(&pb.ResponseHeader{Revision: max(w.created, w.sent, w.complete())})
 	w.cancel()
-	if err := ws.stream.Send(&pb.WatchResponse{Header: h, WatchId: id, Canceled: true}); err != nil {
+	err := ws.stream.Send(&pb.WatchResponse{Header: h, WatchId: id, Canceled: true})
+	if err != nil {
 		return err
 	}
 	return ws.tell() // progress may have waited for it
@@ -339,7 +340,7 @@ func (w *watcher) catchUp(ctx context.Context) error {
 // insist asks until there is an answer: a watch outlives the loss of a leader.
 func (s *Server) insist(ctx context.Context, head []byte, m, into proto.Message) error {
 	for {
-		err := s.askAt(ctx, head, m, into, false)
+		err := s.askAt(ctx, head, m, into, short(m))
 		switch status.Code(err) {
 		case codes.Unavailable, codes.ResourceExhausted, codes.DeadlineExceeded:
 		default:

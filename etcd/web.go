@@ -178,7 +178,7 @@ func (s *Server) healthy(r *http.Request) (alarms []string, err error) {
 	if err != nil {
 		return nil, err
 	}
-	err = s.ask(ctx, &pb.StatusRequest{}, now, false)
+	err = s.ask(ctx, &pb.StatusRequest{}, now, true)
 	return now.Errors, err
 }
 

@@ -45,7 +45,7 @@ const (
 	recentEntries = 1024
 	// maxReadsPerJob bounds the reads that share one iterator.
 	maxReadsPerJob = 256
-	// maxScansPerJob bounds the scans among them.
+	// maxScansPerJob is the same for scans.
 	maxScansPerJob = 8
 	// maxScanWait is how long a scan, or a program that scans, waits behind others. After so long
 	// its client has asked again or given up, and a queue of what nobody waits for would keep the
@@ -101,6 +101,9 @@ type Config struct {
 	// Execute runs a read job outside the shard (in package server a small pool; in the
 	// simulator at once or as an event). It must not block the caller.
 	Execute func(job func())
+	// Scan is Execute for scans and long questions of clients: no get, no watch and no keep-alive
+	// may stand behind those. Default: Execute.
+	Scan func(job func())
 	// Survey is Execute for jobs that read a whole range. They take seconds, and for a large
 	// keyspace minutes, so no read and no watch may stand behind them. Default: Execute.
 	Survey func(job func())
@@ -168,6 +171,9 @@ func (c Config) withDefaults() (Config, error) {
 	need(c.Clock != nil, "Clock")
 	need(c.Physical != nil, "Physical")
 	need(c.Execute != nil, "Execute")
+	if c.Scan == nil {
+		c.Scan = c.Execute
+	}
 	if c.Survey == nil {
 		c.Survey = c.Execute
 	}

@@ -286,14 +286,9 @@ func (rd *read) answer(resp *kv.Response) {
 	rd.done(resp)
 }
 
-// serveReads is a job outside the shard: one iterator for all reads that are ready.
-func (r *Replica) serveReads() {
-	r.reads.shed(r.table.cfg.Physical.Monotonic)
-	list, more := r.reads.take()
+// serveReads runs outside the shard: one iterator for all reads of a job.
+func (r *Replica) serveReads(list []*read) {
 	defer r.clockOutReads(r.clockInReads(list))
-	if more {
-		r.table.cfg.Execute(r.serveReads) // another reader may be free
-	}
 	before := r.state.Load()
 	d := before.desc
 	lower, upper := d.GetStart(), d.GetEnd()

@@ -8,18 +8,23 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-// readQueue has the reads that wait for a reader. All reads that are ready when the reader
-// starts share its iterator, but for most of the scans, if there are many: they take long, and
-// others wait for their turn here and at other ranges.
+// readQueue has the reads that wait for a reader. Those of single keys that are ready when a reader
+// starts share its iterator. Scans have readers of their own, which take a few at a time: they take
+// long, and others wait for their turn here and at other ranges.
 type readQueue struct {
-	mu        sync.Mutex
-	list      []*read // of single keys
-	scans     []*read
-	scheduled bool
+	mu    sync.Mutex
+	short readLine
+	scans readLine
 	// replacing is the number of snapshots and splits that are replacing the data. While it
 	// is above 0, the data of the replica may change under the readers in a way that its
 	// published state does not show yet.
 	replacing atomic.Int32
+}
+
+// readLine is one of the two lines of a queue.
+type readLine struct {
+	list      []*read
+	scheduled bool // a job will take from it
 }
 
 // long says whether the read may take so long that others have their turn first.
@@ -28,21 +33,41 @@ func (rd *read) long() bool {
 }
 
 func (q *readQueue) push(rd *read, r *Replica) {
-	if rd.long() {
-		rd.queued = r.table.cfg.Physical.Monotonic()
+	long, line := rd.long(), &q.short
+	if long {
+		rd.queued, line = r.table.cfg.Physical.Monotonic(), &q.scans
 	}
 	q.mu.Lock()
-	if rd.long() {
-		q.scans = append(q.scans, rd)
-	} else {
-		q.list = append(q.list, rd)
-	}
-	start := !q.scheduled
-	q.scheduled = true
+	line.list = append(line.list, rd)
+	start := !line.scheduled
+	line.scheduled = true
 	q.mu.Unlock()
-	if start {
-		r.table.cfg.Execute(r.serveReads)
+	switch {
+	case !start:
+	case long:
+		r.table.cfg.Scan(r.serveScans)
+	default:
+		r.table.cfg.Execute(r.serveShort)
 	}
+}
+
+// serveShort is a job for the reads of single keys.
+func (r *Replica) serveShort() {
+	list, more := r.reads.take(&r.reads.short, maxReadsPerJob)
+	if more {
+		r.table.cfg.Execute(r.serveShort) // another reader may be free
+	}
+	r.serveReads(list)
+}
+
+// serveScans is a job for the others.
+func (r *Replica) serveScans() {
+	r.reads.shed(r.table.cfg.Physical.Monotonic)
+	list, more := r.reads.take(&r.reads.scans, maxScansPerJob)
+	if more {
+		r.table.cfg.Scan(r.serveScans)
+	}
+	r.serveReads(list)
 }
 
 // shed refuses the scans that have waited too long. It leaves enough for one job, so that a range
@@ -50,12 +75,12 @@ func (q *readQueue) push(rd *read, r *Replica) {
 func (q *readQueue) shed(now func() time.Duration) {
 	q.mu.Lock()
 	n := 0
-	if most := len(q.scans) - maxScansPerJob; most > 0 {
-		for before := now() - maxScanWait; n < most && q.scans[n].queued < before; {
+	if most := len(q.scans.list) - maxScansPerJob; most > 0 {
+		for before := now() - maxScanWait; n < most && q.scans.list[n].queued < before; {
 			n++
 		}
 	}
-	late := takeReads(&q.scans, n)
+	late := takeReads(&q.scans.list, n)
 	q.mu.Unlock()
 	for _, rd := range late {
 		rd.answer(waitedTooLong())
@@ -66,13 +91,12 @@ func waitedTooLong() *kv.Response {
 	return beyond("a scan waits for " + maxScanWait.String() + " at most behind others of its range")
 }
 
-func (q *readQueue) take() (list []*read, more bool) {
+func (q *readQueue) take(line *readLine, most int) (list []*read, more bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	list = takeReads(&q.list, maxReadsPerJob)
-	list = append(list, takeReads(&q.scans, maxScansPerJob)...)
-	q.scheduled = len(q.list)+len(q.scans) > 0
-	return list, q.scheduled
+	list = takeReads(&line.list, most)
+	line.scheduled = len(line.list) > 0
+	return list, line.scheduled
 }
 
 func takeReads(from *[]*read, most int) []*read {

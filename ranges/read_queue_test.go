@@ -11,26 +11,29 @@ import (
 // Who scans much must not delay those who read one key, nor other ranges.
 func TestAReadOfOneKeyDoesNotWaitBehindManyScans(t *testing.T) {
 	t.Parallel()
+	var scans []func()
+	s := newSpace(t, func(c *Config) { c.Scan = func(job func()) { scans = append(scans, job) } })
+	l := s.leader(s.id)
+	var lists []*call
+	for range 3 * maxScansPerJob {
+		lists = append(lists, l.start(s.question(&pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})))
+	}
+	l.start(s.request(put("k", "v"))) // a get that meets a write needs a reader
+	l.step()
+	get := s.question(&pb.RangeRequest{Key: []byte("k")})
+	get.Limit = 1
+	wantCode(t, l.do(get), kv.CodeOK)
 	jobs := 0
-	r := &Replica{table: &Table{cfg: Config{Execute: func(func()) { jobs++ }, Physical: &world{}}}}
-	q := &r.reads
-	scan, get := &kv.Request{Verb: kv.VerbScan}, &kv.Request{Verb: kv.VerbGet}
-	const scans = 3 * maxScansPerJob
-	for range scans {
-		q.push(&read{req: scan}, r)
+	for ; len(scans) > 0; jobs++ {
+		if lists[jobs*maxScansPerJob].resp != nil {
+			t.Fatalf("%d jobs have served more than their share", jobs)
+		}
+		job := scans[0]
+		scans = scans[1:]
+		job()
 	}
-	q.push(&read{req: get}, r)
-	list, more := q.take()
-	if jobs != 1 || !more || len(list) != 1+maxScansPerJob || list[0].req != get {
-		t.Fatalf("%d jobs; the first has %d reads, and more are left: %v", jobs, len(list), more)
-	}
-	taken := len(list)
-	for more {
-		list, more = q.take()
-		taken += len(list)
-	}
-	if taken != scans+1 {
-		t.Errorf("%d of %d reads were taken", taken, scans+1)
+	if jobs != 3 {
+		t.Errorf("the scans took %d jobs", jobs)
 	}
 }
 

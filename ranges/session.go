@@ -54,7 +54,7 @@ const (
 	maxExpired = 1024
 	// maxEndingLeases bounds the leases of a keyspace that are being ended. Each takes an entry of
 	// its own, and a write waits for all that came before it.
-	maxEndingLeases = 4
+	maxEndingLeases = 16
 )
 
 // sessions is what a leader knows of the sessions in its range. Followers have none.

@@ -58,6 +58,7 @@ type node struct {
 	reporter  *reporter
 	ids       *idBlocks
 	reads     *readPool
+	scans     *readPool
 	surveys   *readPool // of whole ranges
 	comparer  *comparer
 	settler   *settler
@@ -108,6 +109,7 @@ func newNode(s *Server, m *membership) (*node, error) {
 	n.reporter = newReporter(n)
 	n.ids = newIDBlocks(n.allocateIDs, n.registry.settled)
 	n.reads = newReadPool(n.cfg.ReadWorkers, maxReadBatch)
+	n.scans = newReadPool(n.cfg.ReadWorkers, 1)
 	n.surveys = newReadPool(n.cfg.ReadWorkers+comparingWorkers, 1)
 	n.comparer, n.settler = newComparer(n), newSettler(n)
 	err := n.wireTable(phys)
@@ -164,7 +166,8 @@ func (n *node) wireTable(phys hlc.Clock) (err error) {
 		QuorumReads:  n.cfg.QuorumReads,
 		LoadSplitCPU: n.cfg.LoadSplitCPU, LoadSplitOps: n.cfg.LoadSplitOps,
 		CheckEvery: n.cfg.CheckEvery, Compare: n.comparer.lead,
-		Logger: n.cfg.Logger, Execute: n.reads.execute, Survey: n.surveys.execute,
+		Logger:  n.cfg.Logger,
+		Execute: n.reads.execute, Scan: n.scans.execute, Survey: n.surveys.execute,
 		NextRangeID: n.ids.next, OnFact: n.reporter.fact,
 		NeedVersion: n.reporter.need, Settle: n.settler.settle, EndSession: n.settler.endSession,
 		Language: keyspace.Language{Quota: n.cfg.EtcdQuota, Counts: &keyspace.Counts{}},
@@ -249,6 +252,7 @@ func (n *node) run(ctx context.Context) error {
 		return n.s.clocks.run(ctx, n.clock, n.registry.list)
 	})
 	part("reads", n.reads.run)               // the pool that runs reads
+	part("scans", n.scans.run)               // the one for scans
 	part("surveys", n.surveys.run)           // the one for reads of whole ranges
 	part("placement", n.driver.run)          // owns the driver
 	part("reports", n.reporter.run)          // facts up, orders down

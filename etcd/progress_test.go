@@ -10,6 +10,7 @@ import (
 func TestProgressComesWhenTheWatchThatHeldItUpIsCancelled(t *testing.T) {
 	t.Parallel()
 	s := serve(t, newMemory())
+	s.cfg.ProgressEvery = time.Hour // no tick comes to help
 	put(t, s, "a")
 	c := open(t, s)
 	c.watch(t, &pb.WatchCreateRequest{Key: []byte("a")})
@@ -17,14 +18,11 @@ func TestProgressComesWhenTheWatchThatHeldItUpIsCancelled(t *testing.T) {
 	c.next(t)
 	id := c.watch(t, &pb.WatchCreateRequest{Key: []byte("b"), StartRevision: 1000})
 	c.requests <- progress
-	time.Sleep(50 * time.Millisecond)
 	c.requests <- &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{
 		CancelRequest: &pb.WatchCancelRequest{WatchId: id},
 	}}
 	c.next(t)
-	select {
-	case <-c.answers:
-	case <-time.After(2 * time.Second):
-		t.Error("no progress")
+	if r := c.next(t); r.WatchId != noWatch {
+		t.Errorf("instead of progress came %v", r)
 	}
 }
