@@ -68,7 +68,8 @@ func (s *Sim) relocated(key string, to []uint64) {
 func (s *Sim) merged(key string) {
 	left := s.tileOf(key)
 	right := s.tileOf(string(left.End[1:]))
-	s.operated(20*time.Second, &adminpb.OperateRequest{
+	// Placement may have added a learner on a node that has just gone silent, and waits for that.
+	s.operated(time.Minute, &adminpb.OperateRequest{
 		RangeId: left.RangeId, What: &adminpb.OperateRequest_Merge{Merge: &adminpb.MergeWith{}},
 	})
 	s.within(30*time.Second, "a merge", func() bool {
