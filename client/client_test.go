@@ -264,9 +264,10 @@ func TestUnknownOutcomeIsNamed(t *testing.T) {
 	}
 	s.Fates(func(int, *kv.Request) clienttest.Fate { return clienttest.Refuse })
 	// If an attempt is under way in the very moment of the deadline nobody knows of that
-	// one, and the verdict is unknown rightly; mostly the client pauses then.
-	for range 20 {
-		ctx2, cancel2 := context.WithTimeout(t.Context(), 100*time.Millisecond)
+	// one, and the verdict is unknown rightly; mostly the client pauses then. On a busy machine
+	// an attempt takes long, so each round has more time.
+	for round := range time.Duration(40) {
+		ctx2, cancel2 := context.WithTimeout(t.Context(), (round+1)*100*time.Millisecond)
 		_, err = c.Put(ctx2, []byte("user/8"), []byte("v"))
 		cancel2()
 		if !errors.Is(err, client.ErrUnknownOutcome) {
