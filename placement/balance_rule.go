@@ -63,6 +63,8 @@ func (n *node) mustNotLead() (k kind, why string) {
 		return kindDecommission, fmt.Sprintf("%v is being decommissioned", n.id)
 	case n.stopping || n.standing == standingDraining:
 		return kindDrain, fmt.Sprintf("%v is %s", n.id, n.shedWords())
+	case n.unfit:
+		return kindDrain, fmt.Sprintf("%v has an alarm (see flotilla status)", n.id)
 	case n.readOnly:
 		return kindRepair, fmt.Sprintf("%v takes no writes: its disk is nearly full", n.id)
 	}

@@ -119,6 +119,25 @@ func TestSizesThatWaverMoveNothing(t *testing.T) {
 	}
 }
 
+func TestAnUnfitNodeKeepsItsReplicasAndLeadsAgainWhenItsAlarmClears(t *testing.T) {
+	t.Parallel()
+	l := newLab(t, 5, 4)
+	l.addMany(80, 4, sized(mib))
+	n := l.c.nodes[2]
+	n.unfit = true
+	l.c.usable()
+	l.run(40 * time.Second)
+	if n.leads.Len() != 0 || l.moves != 0 {
+		t.Fatalf("the node leads %d ranges, and %d replicas moved", n.leads.Len(), l.moves)
+	}
+	n.unfit = false
+	l.c.usable()
+	l.run(2 * time.Minute)
+	if n.leads.Len() == 0 {
+		t.Fatal("the node got no leaders back")
+	}
+}
+
 func TestNodesThatDrainGiveAwayTheirLeadersAndGetNone(t *testing.T) {
 	t.Parallel()
 	l := newLab(t, 5, 4)

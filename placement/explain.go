@@ -184,6 +184,8 @@ func (e *explainer) leader() {
 	switch rank := r.rule.Preference(n.labels); {
 	case n.sheds():
 		e.say("%v leads it, but is %s: the leader will move", n.id, n.shedWords())
+	case n.unfit:
+		e.say("%v leads it, but has an alarm (see flotilla status): the leader will move", n.id)
 	case rank < len(r.rule.Leaders):
 		e.say("%v leads it: the rule prefers leaders on %v", n.id, r.rule.Leaders[rank])
 	case len(r.rule.Leaders) > 0:

@@ -81,7 +81,8 @@ func (l *lab) join(locality []string) *node {
 
 func (l *lab) hear(n *node) {
 	l.c.heard(n, &metapb.NodeReport{Node: n.desc, DiskBytes: n.disk, DiskFreeBytes: n.diskFree,
-		Draining: n.stopping, ReadOnly: n.readOnly, UptimeSeconds: l.c.now.Seconds()})
+		Draining: n.stopping, ReadOnly: n.readOnly, UnfitToLead: n.unfit,
+		UptimeSeconds: l.c.now.Seconds()})
 }
 
 // rule sets the rules.

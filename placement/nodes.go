@@ -62,6 +62,7 @@ type node struct {
 
 	readOnly  bool
 	stopping  bool
+	unfit     bool // it has an alarm that requires its leaders to move
 	crowded   bool // disk nearly full
 	disk      uint64
 	diskFree  uint64
@@ -126,7 +127,7 @@ func (n *node) mayHold() bool {
 // mayLead reports whether n may get leaders.
 func (n *node) mayLead() bool {
 	return n.desc != nil && n.full && n.phase == phaseSettled && n.standing == standingActive &&
-		!n.readOnly && !n.stopping
+		!n.readOnly && !n.stopping && !n.unfit
 }
 
 // sheds reports whether n must give away its leaders: a person wants it, or its process is
@@ -182,6 +183,10 @@ func (c *cluster) heard(n *node, r *metapb.NodeReport) {
 	crowded := r.GetDiskBytes() > 0 && r.GetDiskFreeBytes() < r.GetDiskBytes()/fullBelow
 	if n.readOnly != r.GetReadOnly() || n.stopping != r.GetDraining() || n.crowded != crowded {
 		n.readOnly, n.stopping, n.crowded = r.GetReadOnly(), r.GetDraining(), crowded
+		c.usable()
+	}
+	if n.unfit != r.GetUnfitToLead() {
+		n.unfit = r.GetUnfitToLead()
 		c.usable()
 	}
 	n.held = hlc.Timestamp(r.GetHeldInstant())

@@ -249,6 +249,9 @@ func (n *node) fullWords() string {
 
 // leadWords says why n may not lead.
 func (c *cluster) leadWords(n *node) string {
+	if n.unfit && n.phase >= phaseLive {
+		return "it has an alarm (see flotilla status)"
+	}
 	if why := c.settleWords(n); why != "" && n.full && !n.sheds() && !n.readOnly {
 		return why
 	}

@@ -89,6 +89,7 @@ func (n *node) localStatus() *adminpb.StatusReply {
 	if n.store.OutOfSpace() {
 		reply.Problems = append(reply.Problems, waitsForSpace)
 	}
+	n.s.addAlarms(reply)
 	return reply
 }
 

@@ -33,6 +33,7 @@ func (c *nodeCollector) Collect(ch chan<- prometheus.Metric) {
 		e.gauge("certificate_valid_seconds", "Time until the certificate of the node runs out.",
 			time.Until(id.Expires()).Seconds())
 	}
+	e.alarms(c.s.alarms.Active())
 	e.store(c.s.store.Metrics())
 	if n == nil {
 		return

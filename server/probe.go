@@ -316,7 +316,7 @@ const waitsForSpace = "writes nothing, its disk is full: free space there, no re
 // many ranges it leads.
 func takeOver(reply *adminpb.StatusReply, s *adminpb.NodeStatus, own *adminpb.StatusReply) uint32 {
 	self, id := own.GetNodes()[0], ids.NodeID(s.GetNode().GetNodeId())
-	s.Support = self.GetSupport()
+	s.Support, s.Alarms = self.GetSupport(), self.GetAlarms()
 	full, nearly := slices.Contains(own.GetProblems(), waitsForSpace), fmt.Sprintf(
 		"%v takes no new data: its disk is nearly full", id)
 	if full { // that is why, whatever else is seen of it

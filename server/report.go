@@ -272,6 +272,7 @@ func (r *reporter) compose() *metapb.NodeReport {
 		HeldInstant: uint64(n.table.ScanningSince()),
 		CpuLoad:     r.usage.sample(time.Since(n.s.began), processorTime()),
 		Beginnings:  n.s.beginnings(),
+		UnfitToLead: n.s.alarms.ShedsLeaders(),
 	}
 	report.NeedsVersion = r.takeNeed()
 	if v, known := n.s.trust.guard.Version(); known {

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/flotilla-kv/flotilla/internal/alarm"
 	"github.com/flotilla-kv/flotilla/internal/hlc/osclock"
 	"github.com/flotilla-kv/flotilla/store"
 )
@@ -35,6 +36,7 @@ type Server struct {
 	clock       *osclock.Clock
 	clocks      *clockKeeper
 	notice      *notices
+	alarms      alarm.Set
 	node        atomic.Pointer[node] // nil until booted
 
 	stopStarting func() // ends serveStarting; nil if that was not called

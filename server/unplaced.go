@@ -18,7 +18,7 @@ func (n *node) unplacedStatus(
 	ctx context.Context, r *adminpb.StatusRequest, failure error,
 ) *adminpb.StatusReply {
 	reply := n.selfStatus(r)
-	if self := reply.Nodes[0]; self.GetReadOnly() {
+	if self := reply.Nodes[0]; self.GetReadOnly() || len(self.GetAlarms()) > 0 {
 		reply.Problems = nil // said with this node's name, as of the others
 		takeOver(reply, &adminpb.NodeStatus{Node: self.GetNode()}, n.selfStatus(r))
 	}
@@ -38,7 +38,7 @@ func (n *node) unplacedStatus(
 			problem(reply, fmt.Sprintf("%v (%s) does not answer %v", id, s.GetNode().GetAddress(), n.self))
 			continue
 		}
-		if own.GetNodes()[0].GetReadOnly() {
+		if other := own.GetNodes()[0]; other.GetReadOnly() || len(other.GetAlarms()) > 0 {
 			takeOver(reply, s, own)
 		}
 		reply.Nodes = append(reply.Nodes, own.GetNodes()[0])

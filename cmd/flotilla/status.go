@@ -33,6 +33,8 @@ type statusReport struct {
 	// reports of all nodes yet.
 	Collecting bool     `json:"collecting,omitempty"`
 	Problems   []string `json:"problems"`
+	// Warnings are alarms of nodes that need attention, but leave the cluster healthy.
+	Warnings []string `json:"warnings,omitempty"`
 	// Notes are facts worth knowing that do not affect the health of the cluster.
 	Notes   []string        `json:"notes,omitempty"`
 	Leases  []leaseReport   `json:"leases,omitempty"`
@@ -107,6 +109,11 @@ func fetchStatus(ctx context.Context, c *client.Client, support bool) (*statusRe
 			s.LiveNodes++
 		}
 		s.Nodes = append(s.Nodes, report)
+		for _, a := range n.GetAlarms() {
+			if !a.GetProblem() { // problems are listed already
+				s.Warnings = append(s.Warnings, fmt.Sprintf("n%d %s", report.ID, a.GetText()))
+			}
+		}
 	}
 	s.addSupport(r.GetNodes())
 	s.addServed(best.served)
@@ -270,6 +277,9 @@ func (a *app) printStatus(s *statusReport) error {
 	fmt.Fprintln(a.stdout, s.headline())
 	for _, p := range s.Problems {
 		fmt.Fprintf(a.stdout, "          %s\n", p)
+	}
+	for _, w := range s.Warnings {
+		fmt.Fprintf(a.stdout, "warning   %s\n", w)
 	}
 	for _, n := range s.Notes {
 		fmt.Fprintf(a.stdout, "note      %s\n", n)

@@ -26,6 +26,7 @@ func layers() map[string]string {
 		"proto/framecodec":     "",
 		"internal/hlc":         "internal/canary",
 		"internal/hlc/osclock": "internal/hlc",
+		"internal/alarm":       "",
 		"internal/ids":         "",
 		"internal/fullness":    "",
 		"internal/bytesize":    "",

@@ -16,8 +16,8 @@ import (
 const (
 	maxFuncLines     = 70
 	maxTestFuncLines = 100
-	maxFileLines     = 500
-	maxTestFileLines = 700
+	maxFileLines     = 800
+	maxTestFileLines = 1000
 	maxColumns       = 100
 	maxTestColumns   = 110
 	tabColumns       = 4

@@ -948,7 +948,8 @@ type NodeStatus struct {
 	// just started or come back. The node does not count as live.
 	ComingBack bool `protobuf:"varint,21,opt,name=coming_back,json=comingBack,proto3" json:"coming_back,omitempty"`
 	// For how long it has run without a break, such as a pause of its process.
-	AwakeSeconds  float64 `protobuf:"fixed64,22,opt,name=awake_seconds,json=awakeSeconds,proto3" json:"awake_seconds,omitempty"`
+	AwakeSeconds  float64  `protobuf:"fixed64,22,opt,name=awake_seconds,json=awakeSeconds,proto3" json:"awake_seconds,omitempty"`
+	Alarms        []*Alarm `protobuf:"bytes,23,rep,name=alarms,proto3" json:"alarms,omitempty"` // only if the node has answered
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1137,6 +1138,82 @@ func (x *NodeStatus) GetAwakeSeconds() float64 {
 	return 0
 }
 
+func (x *NodeStatus) GetAlarms() []*Alarm {
+	if x != nil {
+		return x.Alarms
+	}
+	return nil
+}
+
+// Alarm is a condition that a node has detected in itself.
+type Alarm struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Text          string                 `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`                                      // the cause and the remedy, to be printed after the node's name
+	Problem       bool                   `protobuf:"varint,3,opt,name=problem,proto3" json:"problem,omitempty"`                               // the cluster is degraded; otherwise this is a warning
+	ShedsLeaders  bool                   `protobuf:"varint,4,opt,name=sheds_leaders,json=shedsLeaders,proto3" json:"sheds_leaders,omitempty"` // placement moves leaders off the node
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Alarm) Reset() {
+	*x = Alarm{}
+	mi := &file_proto_adminpb_admin_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Alarm) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Alarm) ProtoMessage() {}
+
+func (x *Alarm) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_adminpb_admin_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Alarm.ProtoReflect.Descriptor instead.
+func (*Alarm) Descriptor() ([]byte, []int) {
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *Alarm) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Alarm) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
+func (x *Alarm) GetProblem() bool {
+	if x != nil {
+		return x.Problem
+	}
+	return false
+}
+
+func (x *Alarm) GetShedsLeaders() bool {
+	if x != nil {
+		return x.ShedsLeaders
+	}
+	return false
+}
+
 type StatusReply struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId         uint64                 `protobuf:"fixed64,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -1162,7 +1239,7 @@ type StatusReply struct {
 
 func (x *StatusReply) Reset() {
 	*x = StatusReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[12]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1174,7 +1251,7 @@ func (x *StatusReply) String() string {
 func (*StatusReply) ProtoMessage() {}
 
 func (x *StatusReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[12]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1187,7 +1264,7 @@ func (x *StatusReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusReply.ProtoReflect.Descriptor instead.
 func (*StatusReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{12}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *StatusReply) GetClusterId() uint64 {
@@ -1314,7 +1391,7 @@ type LookupRequest struct {
 
 func (x *LookupRequest) Reset() {
 	*x = LookupRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[13]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1326,7 +1403,7 @@ func (x *LookupRequest) String() string {
 func (*LookupRequest) ProtoMessage() {}
 
 func (x *LookupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[13]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1339,7 +1416,7 @@ func (x *LookupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupRequest.ProtoReflect.Descriptor instead.
 func (*LookupRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{13}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *LookupRequest) GetStart() []byte {
@@ -1385,7 +1462,7 @@ type RangeInfo struct {
 
 func (x *RangeInfo) Reset() {
 	*x = RangeInfo{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[14]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1397,7 +1474,7 @@ func (x *RangeInfo) String() string {
 func (*RangeInfo) ProtoMessage() {}
 
 func (x *RangeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[14]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1410,7 +1487,7 @@ func (x *RangeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeInfo.ProtoReflect.Descriptor instead.
 func (*RangeInfo) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{14}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RangeInfo) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1472,7 +1549,7 @@ type LookupReply struct {
 
 func (x *LookupReply) Reset() {
 	*x = LookupReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[15]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1484,7 +1561,7 @@ func (x *LookupReply) String() string {
 func (*LookupReply) ProtoMessage() {}
 
 func (x *LookupReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[15]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1497,7 +1574,7 @@ func (x *LookupReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupReply.ProtoReflect.Descriptor instead.
 func (*LookupReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{15}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *LookupReply) GetRanges() []*RangeInfo {
@@ -1524,7 +1601,7 @@ type ListRangesRequest struct {
 
 func (x *ListRangesRequest) Reset() {
 	*x = ListRangesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[16]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1536,7 +1613,7 @@ func (x *ListRangesRequest) String() string {
 func (*ListRangesRequest) ProtoMessage() {}
 
 func (x *ListRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[16]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1549,7 +1626,7 @@ func (x *ListRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRangesRequest.ProtoReflect.Descriptor instead.
 func (*ListRangesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{16}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListRangesRequest) GetStart() []byte {
@@ -1575,7 +1652,7 @@ type ListRangesReply struct {
 
 func (x *ListRangesReply) Reset() {
 	*x = ListRangesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[17]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1587,7 +1664,7 @@ func (x *ListRangesReply) String() string {
 func (*ListRangesReply) ProtoMessage() {}
 
 func (x *ListRangesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[17]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1600,7 +1677,7 @@ func (x *ListRangesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRangesReply.ProtoReflect.Descriptor instead.
 func (*ListRangesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{17}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListRangesReply) GetRanges() []*RangeInfo {
@@ -1621,7 +1698,7 @@ type ShowRangeRequest struct {
 
 func (x *ShowRangeRequest) Reset() {
 	*x = ShowRangeRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[18]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1633,7 +1710,7 @@ func (x *ShowRangeRequest) String() string {
 func (*ShowRangeRequest) ProtoMessage() {}
 
 func (x *ShowRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[18]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1646,7 +1723,7 @@ func (x *ShowRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShowRangeRequest.ProtoReflect.Descriptor instead.
 func (*ShowRangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{18}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ShowRangeRequest) GetRangeId() uint64 {
@@ -1690,7 +1767,7 @@ type ReplicaInfo struct {
 
 func (x *ReplicaInfo) Reset() {
 	*x = ReplicaInfo{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[19]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1702,7 +1779,7 @@ func (x *ReplicaInfo) String() string {
 func (*ReplicaInfo) ProtoMessage() {}
 
 func (x *ReplicaInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[19]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1715,7 +1792,7 @@ func (x *ReplicaInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaInfo.ProtoReflect.Descriptor instead.
 func (*ReplicaInfo) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{19}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ReplicaInfo) GetNodeId() uint64 {
@@ -1812,7 +1889,7 @@ type ShowRangeReply struct {
 
 func (x *ShowRangeReply) Reset() {
 	*x = ShowRangeReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[20]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1824,7 +1901,7 @@ func (x *ShowRangeReply) String() string {
 func (*ShowRangeReply) ProtoMessage() {}
 
 func (x *ShowRangeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[20]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1837,7 +1914,7 @@ func (x *ShowRangeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShowRangeReply.ProtoReflect.Descriptor instead.
 func (*ShowRangeReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{20}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ShowRangeReply) GetRange() *RangeInfo {
@@ -1867,7 +1944,7 @@ type SplitRangeRequest struct {
 
 func (x *SplitRangeRequest) Reset() {
 	*x = SplitRangeRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[21]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1879,7 +1956,7 @@ func (x *SplitRangeRequest) String() string {
 func (*SplitRangeRequest) ProtoMessage() {}
 
 func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[21]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1892,7 +1969,7 @@ func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeRequest.ProtoReflect.Descriptor instead.
 func (*SplitRangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{21}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SplitRangeRequest) GetRangeId() uint64 {
@@ -1926,7 +2003,7 @@ type SplitRangeReply struct {
 
 func (x *SplitRangeReply) Reset() {
 	*x = SplitRangeReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1938,7 +2015,7 @@ func (x *SplitRangeReply) String() string {
 func (*SplitRangeReply) ProtoMessage() {}
 
 func (x *SplitRangeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1951,7 +2028,7 @@ func (x *SplitRangeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeReply.ProtoReflect.Descriptor instead.
 func (*SplitRangeReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{22}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SplitRangeReply) GetLeft() *metapb.RangeDescriptor {
@@ -1978,7 +2055,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1990,7 +2067,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2003,7 +2080,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{23}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *TransferLeaderRequest) GetRangeId() uint64 {
@@ -2029,7 +2106,7 @@ type TransferLeaderReply struct {
 
 func (x *TransferLeaderReply) Reset() {
 	*x = TransferLeaderReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2041,7 +2118,7 @@ func (x *TransferLeaderReply) String() string {
 func (*TransferLeaderReply) ProtoMessage() {}
 
 func (x *TransferLeaderReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2054,7 +2131,7 @@ func (x *TransferLeaderReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderReply.ProtoReflect.Descriptor instead.
 func (*TransferLeaderReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{24}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *TransferLeaderReply) GetLeaderNode() uint64 {
@@ -2075,7 +2152,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2087,7 +2164,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2100,7 +2177,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{25}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *JoinRequest) GetNode() *metapb.NodeDescriptor {
@@ -2144,7 +2221,7 @@ type JoinReply struct {
 
 func (x *JoinReply) Reset() {
 	*x = JoinReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2156,7 +2233,7 @@ func (x *JoinReply) String() string {
 func (*JoinReply) ProtoMessage() {}
 
 func (x *JoinReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2169,7 +2246,7 @@ func (x *JoinReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinReply.ProtoReflect.Descriptor instead.
 func (*JoinReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{26}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *JoinReply) GetClusterId() uint64 {
@@ -2244,7 +2321,7 @@ type TimeRequest struct {
 
 func (x *TimeRequest) Reset() {
 	*x = TimeRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2256,7 +2333,7 @@ func (x *TimeRequest) String() string {
 func (*TimeRequest) ProtoMessage() {}
 
 func (x *TimeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2269,7 +2346,7 @@ func (x *TimeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeRequest.ProtoReflect.Descriptor instead.
 func (*TimeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{27}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *TimeRequest) GetClusterId() uint64 {
@@ -2292,7 +2369,7 @@ type TimeReply struct {
 
 func (x *TimeReply) Reset() {
 	*x = TimeReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2304,7 +2381,7 @@ func (x *TimeReply) String() string {
 func (*TimeReply) ProtoMessage() {}
 
 func (x *TimeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2317,7 +2394,7 @@ func (x *TimeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeReply.ProtoReflect.Descriptor instead.
 func (*TimeReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{28}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *TimeReply) GetClusterId() uint64 {
@@ -2365,7 +2442,7 @@ type AllocateRangeIDsRequest struct {
 
 func (x *AllocateRangeIDsRequest) Reset() {
 	*x = AllocateRangeIDsRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2377,7 +2454,7 @@ func (x *AllocateRangeIDsRequest) String() string {
 func (*AllocateRangeIDsRequest) ProtoMessage() {}
 
 func (x *AllocateRangeIDsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2390,7 +2467,7 @@ func (x *AllocateRangeIDsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllocateRangeIDsRequest.ProtoReflect.Descriptor instead.
 func (*AllocateRangeIDsRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{29}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *AllocateRangeIDsRequest) GetNodeId() uint64 {
@@ -2418,7 +2495,7 @@ type AllocateRangeIDsReply struct {
 
 func (x *AllocateRangeIDsReply) Reset() {
 	*x = AllocateRangeIDsReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2430,7 +2507,7 @@ func (x *AllocateRangeIDsReply) String() string {
 func (*AllocateRangeIDsReply) ProtoMessage() {}
 
 func (x *AllocateRangeIDsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2443,7 +2520,7 @@ func (x *AllocateRangeIDsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllocateRangeIDsReply.ProtoReflect.Descriptor instead.
 func (*AllocateRangeIDsReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{30}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *AllocateRangeIDsReply) GetFirst() uint64 {
@@ -2479,7 +2556,7 @@ type SetStandingRequest struct {
 
 func (x *SetStandingRequest) Reset() {
 	*x = SetStandingRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2491,7 +2568,7 @@ func (x *SetStandingRequest) String() string {
 func (*SetStandingRequest) ProtoMessage() {}
 
 func (x *SetStandingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2504,7 +2581,7 @@ func (x *SetStandingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetStandingRequest.ProtoReflect.Descriptor instead.
 func (*SetStandingRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{31}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SetStandingRequest) GetNodeId() uint64 {
@@ -2538,7 +2615,7 @@ type SetStandingReply struct {
 
 func (x *SetStandingReply) Reset() {
 	*x = SetStandingReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2550,7 +2627,7 @@ func (x *SetStandingReply) String() string {
 func (*SetStandingReply) ProtoMessage() {}
 
 func (x *SetStandingReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2563,7 +2640,7 @@ func (x *SetStandingReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetStandingReply.ProtoReflect.Descriptor instead.
 func (*SetStandingReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{32}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SetStandingReply) GetNode() *NodeProgress {
@@ -2588,7 +2665,7 @@ type NodesRequest struct {
 
 func (x *NodesRequest) Reset() {
 	*x = NodesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2600,7 +2677,7 @@ func (x *NodesRequest) String() string {
 func (*NodesRequest) ProtoMessage() {}
 
 func (x *NodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2613,7 +2690,7 @@ func (x *NodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodesRequest.ProtoReflect.Descriptor instead.
 func (*NodesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{33}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{34}
 }
 
 // NodeProgress is a node as placement sees it, and what it still has to give.
@@ -2638,7 +2715,7 @@ type NodeProgress struct {
 
 func (x *NodeProgress) Reset() {
 	*x = NodeProgress{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2650,7 +2727,7 @@ func (x *NodeProgress) String() string {
 func (*NodeProgress) ProtoMessage() {}
 
 func (x *NodeProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2663,7 +2740,7 @@ func (x *NodeProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeProgress.ProtoReflect.Descriptor instead.
 func (*NodeProgress) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{34}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *NodeProgress) GetStatus() *NodeStatus {
@@ -2745,7 +2822,7 @@ type NodesReply struct {
 
 func (x *NodesReply) Reset() {
 	*x = NodesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2757,7 +2834,7 @@ func (x *NodesReply) String() string {
 func (*NodesReply) ProtoMessage() {}
 
 func (x *NodesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2770,7 +2847,7 @@ func (x *NodesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodesReply.ProtoReflect.Descriptor instead.
 func (*NodesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{35}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *NodesReply) GetNodes() []*NodeProgress {
@@ -2796,7 +2873,7 @@ type OperateRequest struct {
 
 func (x *OperateRequest) Reset() {
 	*x = OperateRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2808,7 +2885,7 @@ func (x *OperateRequest) String() string {
 func (*OperateRequest) ProtoMessage() {}
 
 func (x *OperateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2821,7 +2898,7 @@ func (x *OperateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperateRequest.ProtoReflect.Descriptor instead.
 func (*OperateRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{36}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *OperateRequest) GetRangeId() uint64 {
@@ -2912,7 +2989,7 @@ type MergeWith struct {
 
 func (x *MergeWith) Reset() {
 	*x = MergeWith{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2924,7 +3001,7 @@ func (x *MergeWith) String() string {
 func (*MergeWith) ProtoMessage() {}
 
 func (x *MergeWith) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2937,7 +3014,7 @@ func (x *MergeWith) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeWith.ProtoReflect.Descriptor instead.
 func (*MergeWith) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{37}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *MergeWith) GetRightId() uint64 {
@@ -2957,7 +3034,7 @@ type Relocate struct {
 
 func (x *Relocate) Reset() {
 	*x = Relocate{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2969,7 +3046,7 @@ func (x *Relocate) String() string {
 func (*Relocate) ProtoMessage() {}
 
 func (x *Relocate) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2982,7 +3059,7 @@ func (x *Relocate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Relocate.ProtoReflect.Descriptor instead.
 func (*Relocate) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{38}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Relocate) GetNodes() []uint64 {
@@ -3004,7 +3081,7 @@ type Scatter struct {
 
 func (x *Scatter) Reset() {
 	*x = Scatter{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3016,7 +3093,7 @@ func (x *Scatter) String() string {
 func (*Scatter) ProtoMessage() {}
 
 func (x *Scatter) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3029,7 +3106,7 @@ func (x *Scatter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scatter.ProtoReflect.Descriptor instead.
 func (*Scatter) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{39}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Scatter) GetStart() []byte {
@@ -3055,7 +3132,7 @@ type TransferTo struct {
 
 func (x *TransferTo) Reset() {
 	*x = TransferTo{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3067,7 +3144,7 @@ func (x *TransferTo) String() string {
 func (*TransferTo) ProtoMessage() {}
 
 func (x *TransferTo) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3080,7 +3157,7 @@ func (x *TransferTo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferTo.ProtoReflect.Descriptor instead.
 func (*TransferTo) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{40}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *TransferTo) GetNodeId() uint64 {
@@ -3104,7 +3181,7 @@ type OperateReply struct {
 
 func (x *OperateReply) Reset() {
 	*x = OperateReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3116,7 +3193,7 @@ func (x *OperateReply) String() string {
 func (*OperateReply) ProtoMessage() {}
 
 func (x *OperateReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3129,7 +3206,7 @@ func (x *OperateReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperateReply.ProtoReflect.Descriptor instead.
 func (*OperateReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{41}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *OperateReply) GetOperators() []*Operator {
@@ -3179,7 +3256,7 @@ type ScatterProgress struct {
 
 func (x *ScatterProgress) Reset() {
 	*x = ScatterProgress{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3191,7 +3268,7 @@ func (x *ScatterProgress) String() string {
 func (*ScatterProgress) ProtoMessage() {}
 
 func (x *ScatterProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3204,7 +3281,7 @@ func (x *ScatterProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScatterProgress.ProtoReflect.Descriptor instead.
 func (*ScatterProgress) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{42}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ScatterProgress) GetId() uint64 {
@@ -3296,7 +3373,7 @@ type Operator struct {
 
 func (x *Operator) Reset() {
 	*x = Operator{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3308,7 +3385,7 @@ func (x *Operator) String() string {
 func (*Operator) ProtoMessage() {}
 
 func (x *Operator) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3321,7 +3398,7 @@ func (x *Operator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operator.ProtoReflect.Descriptor instead.
 func (*Operator) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{43}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *Operator) GetId() uint64 {
@@ -3406,7 +3483,7 @@ type OperatorsRequest struct {
 
 func (x *OperatorsRequest) Reset() {
 	*x = OperatorsRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3418,7 +3495,7 @@ func (x *OperatorsRequest) String() string {
 func (*OperatorsRequest) ProtoMessage() {}
 
 func (x *OperatorsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3431,7 +3508,7 @@ func (x *OperatorsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperatorsRequest.ProtoReflect.Descriptor instead.
 func (*OperatorsRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{44}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *OperatorsRequest) GetHistory() bool {
@@ -3474,7 +3551,7 @@ type OperatorsReply struct {
 
 func (x *OperatorsReply) Reset() {
 	*x = OperatorsReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3486,7 +3563,7 @@ func (x *OperatorsReply) String() string {
 func (*OperatorsReply) ProtoMessage() {}
 
 func (x *OperatorsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3499,7 +3576,7 @@ func (x *OperatorsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperatorsReply.ProtoReflect.Descriptor instead.
 func (*OperatorsReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{45}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *OperatorsReply) GetOperators() []*Operator {
@@ -3540,7 +3617,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3552,7 +3629,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3565,7 +3642,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{46}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ExplainRequest) GetRangeId() uint64 {
@@ -3592,7 +3669,7 @@ type ExplainReply struct {
 
 func (x *ExplainReply) Reset() {
 	*x = ExplainReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3604,7 +3681,7 @@ func (x *ExplainReply) String() string {
 func (*ExplainReply) ProtoMessage() {}
 
 func (x *ExplainReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3617,7 +3694,7 @@ func (x *ExplainReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainReply.ProtoReflect.Descriptor instead.
 func (*ExplainReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{47}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ExplainReply) GetRange() *RangeInfo {
@@ -3644,7 +3721,7 @@ type PauseRequest struct {
 
 func (x *PauseRequest) Reset() {
 	*x = PauseRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3656,7 +3733,7 @@ func (x *PauseRequest) String() string {
 func (*PauseRequest) ProtoMessage() {}
 
 func (x *PauseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3669,7 +3746,7 @@ func (x *PauseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseRequest.ProtoReflect.Descriptor instead.
 func (*PauseRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{48}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *PauseRequest) GetPaused() bool {
@@ -3695,7 +3772,7 @@ type PauseReply struct {
 
 func (x *PauseReply) Reset() {
 	*x = PauseReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3707,7 +3784,7 @@ func (x *PauseReply) String() string {
 func (*PauseReply) ProtoMessage() {}
 
 func (x *PauseReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3720,7 +3797,7 @@ func (x *PauseReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseReply.ProtoReflect.Descriptor instead.
 func (*PauseReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{49}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *PauseReply) GetSettings() *metapb.PlacementSettings {
@@ -3738,7 +3815,7 @@ type GetRulesRequest struct {
 
 func (x *GetRulesRequest) Reset() {
 	*x = GetRulesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3750,7 +3827,7 @@ func (x *GetRulesRequest) String() string {
 func (*GetRulesRequest) ProtoMessage() {}
 
 func (x *GetRulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3763,7 +3840,7 @@ func (x *GetRulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRulesRequest.ProtoReflect.Descriptor instead.
 func (*GetRulesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{50}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{51}
 }
 
 type GetRulesReply struct {
@@ -3775,7 +3852,7 @@ type GetRulesReply struct {
 
 func (x *GetRulesReply) Reset() {
 	*x = GetRulesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3787,7 +3864,7 @@ func (x *GetRulesReply) String() string {
 func (*GetRulesReply) ProtoMessage() {}
 
 func (x *GetRulesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3800,7 +3877,7 @@ func (x *GetRulesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRulesReply.ProtoReflect.Descriptor instead.
 func (*GetRulesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{51}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *GetRulesReply) GetRules() *metapb.RuleSet {
@@ -3820,7 +3897,7 @@ type SetRulesRequest struct {
 
 func (x *SetRulesRequest) Reset() {
 	*x = SetRulesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3832,7 +3909,7 @@ func (x *SetRulesRequest) String() string {
 func (*SetRulesRequest) ProtoMessage() {}
 
 func (x *SetRulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3845,7 +3922,7 @@ func (x *SetRulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRulesRequest.ProtoReflect.Descriptor instead.
 func (*SetRulesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{52}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *SetRulesRequest) GetRules() *metapb.RuleSet {
@@ -3881,7 +3958,7 @@ type SetRulesReply struct {
 
 func (x *SetRulesReply) Reset() {
 	*x = SetRulesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3893,7 +3970,7 @@ func (x *SetRulesReply) String() string {
 func (*SetRulesReply) ProtoMessage() {}
 
 func (x *SetRulesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3906,7 +3983,7 @@ func (x *SetRulesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRulesReply.ProtoReflect.Descriptor instead.
 func (*SetRulesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{53}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *SetRulesReply) GetRules() *metapb.RuleSet {
@@ -3999,7 +4076,7 @@ type HeldRequest struct {
 
 func (x *HeldRequest) Reset() {
 	*x = HeldRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4011,7 +4088,7 @@ func (x *HeldRequest) String() string {
 func (*HeldRequest) ProtoMessage() {}
 
 func (x *HeldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4024,7 +4101,7 @@ func (x *HeldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldRequest.ProtoReflect.Descriptor instead.
 func (*HeldRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{54}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *HeldRequest) GetRangeId() uint64 {
@@ -4059,7 +4136,7 @@ type HeldReply struct {
 
 func (x *HeldReply) Reset() {
 	*x = HeldReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4071,7 +4148,7 @@ func (x *HeldReply) String() string {
 func (*HeldReply) ProtoMessage() {}
 
 func (x *HeldReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4084,7 +4161,7 @@ func (x *HeldReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldReply.ProtoReflect.Descriptor instead.
 func (*HeldReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{55}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *HeldReply) GetKnown() bool {
@@ -4119,7 +4196,7 @@ type ContestReply struct {
 
 func (x *ContestReply) Reset() {
 	*x = ContestReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4131,7 +4208,7 @@ func (x *ContestReply) String() string {
 func (*ContestReply) ProtoMessage() {}
 
 func (x *ContestReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4144,7 +4221,7 @@ func (x *ContestReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ContestReply.ProtoReflect.Descriptor instead.
 func (*ContestReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{56}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ContestReply) GetSettled() uint64 {
@@ -4164,7 +4241,7 @@ type ClaimRequest struct {
 
 func (x *ClaimRequest) Reset() {
 	*x = ClaimRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4176,7 +4253,7 @@ func (x *ClaimRequest) String() string {
 func (*ClaimRequest) ProtoMessage() {}
 
 func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4189,7 +4266,7 @@ func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRequest.ProtoReflect.Descriptor instead.
 func (*ClaimRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{57}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ClaimRequest) GetNodeId() uint64 {
@@ -4214,7 +4291,7 @@ type ClaimReply struct {
 
 func (x *ClaimReply) Reset() {
 	*x = ClaimReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4226,7 +4303,7 @@ func (x *ClaimReply) String() string {
 func (*ClaimReply) ProtoMessage() {}
 
 func (x *ClaimReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4239,7 +4316,7 @@ func (x *ClaimReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimReply.ProtoReflect.Descriptor instead.
 func (*ClaimReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{58}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{59}
 }
 
 // RangeCopy is what one node holds of a range.
@@ -4259,7 +4336,7 @@ type RangeCopy struct {
 
 func (x *RangeCopy) Reset() {
 	*x = RangeCopy{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4271,7 +4348,7 @@ func (x *RangeCopy) String() string {
 func (*RangeCopy) ProtoMessage() {}
 
 func (x *RangeCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4284,7 +4361,7 @@ func (x *RangeCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeCopy.ProtoReflect.Descriptor instead.
 func (*RangeCopy) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{59}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *RangeCopy) GetNodeId() uint64 {
@@ -4358,7 +4435,7 @@ type CopiesRequest struct {
 
 func (x *CopiesRequest) Reset() {
 	*x = CopiesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4370,7 +4447,7 @@ func (x *CopiesRequest) String() string {
 func (*CopiesRequest) ProtoMessage() {}
 
 func (x *CopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4383,7 +4460,7 @@ func (x *CopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiesRequest.ProtoReflect.Descriptor instead.
 func (*CopiesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{60}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *CopiesRequest) GetRangeId() uint64 {
@@ -4430,7 +4507,7 @@ type CopiesReply struct {
 
 func (x *CopiesReply) Reset() {
 	*x = CopiesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4442,7 +4519,7 @@ func (x *CopiesReply) String() string {
 func (*CopiesReply) ProtoMessage() {}
 
 func (x *CopiesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4455,7 +4532,7 @@ func (x *CopiesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiesReply.ProtoReflect.Descriptor instead.
 func (*CopiesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{61}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *CopiesReply) GetCopies() []*RangeCopy {
@@ -4476,7 +4553,7 @@ type ReadCopyRequest struct {
 
 func (x *ReadCopyRequest) Reset() {
 	*x = ReadCopyRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4488,7 +4565,7 @@ func (x *ReadCopyRequest) String() string {
 func (*ReadCopyRequest) ProtoMessage() {}
 
 func (x *ReadCopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4501,7 +4578,7 @@ func (x *ReadCopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopyRequest.ProtoReflect.Descriptor instead.
 func (*ReadCopyRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{62}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ReadCopyRequest) GetRangeId() uint64 {
@@ -4538,7 +4615,7 @@ type CopyRow struct {
 
 func (x *CopyRow) Reset() {
 	*x = CopyRow{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4550,7 +4627,7 @@ func (x *CopyRow) String() string {
 func (*CopyRow) ProtoMessage() {}
 
 func (x *CopyRow) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4563,7 +4640,7 @@ func (x *CopyRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRow.ProtoReflect.Descriptor instead.
 func (*CopyRow) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{63}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *CopyRow) GetKey() []byte {
@@ -4607,7 +4684,7 @@ type ReadCopyReply struct {
 
 func (x *ReadCopyReply) Reset() {
 	*x = ReadCopyReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4619,7 +4696,7 @@ func (x *ReadCopyReply) String() string {
 func (*ReadCopyReply) ProtoMessage() {}
 
 func (x *ReadCopyReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4632,7 +4709,7 @@ func (x *ReadCopyReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopyReply.ProtoReflect.Descriptor instead.
 func (*ReadCopyReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{64}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *ReadCopyReply) GetRows() []*CopyRow {
@@ -4673,7 +4750,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4685,7 +4762,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4698,7 +4775,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{65}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *SettleRequest) GetRangeId() uint64 {
@@ -4755,7 +4832,7 @@ type SettleAbove struct {
 
 func (x *SettleAbove) Reset() {
 	*x = SettleAbove{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4767,7 +4844,7 @@ func (x *SettleAbove) String() string {
 func (*SettleAbove) ProtoMessage() {}
 
 func (x *SettleAbove) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4780,7 +4857,7 @@ func (x *SettleAbove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleAbove.ProtoReflect.Descriptor instead.
 func (*SettleAbove) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{66}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *SettleAbove) GetGeneration() uint64 {
@@ -4821,7 +4898,7 @@ type CopyName struct {
 
 func (x *CopyName) Reset() {
 	*x = CopyName{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4833,7 +4910,7 @@ func (x *CopyName) String() string {
 func (*CopyName) ProtoMessage() {}
 
 func (x *CopyName) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4846,7 +4923,7 @@ func (x *CopyName) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyName.ProtoReflect.Descriptor instead.
 func (*CopyName) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{67}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *CopyName) GetRangeId() uint64 {
@@ -4872,7 +4949,7 @@ type SettleReply struct {
 
 func (x *SettleReply) Reset() {
 	*x = SettleReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4884,7 +4961,7 @@ func (x *SettleReply) String() string {
 func (*SettleReply) ProtoMessage() {}
 
 func (x *SettleReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4897,7 +4974,7 @@ func (x *SettleReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleReply.ProtoReflect.Descriptor instead.
 func (*SettleReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{68}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *SettleReply) GetRanges() []uint64 {
@@ -4983,7 +5060,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\bmay_vote\x18\t \x01(\bR\amayVote\x12!\n" +
 	"\fdisk_stalled\x18\n" +
 	" \x01(\bR\vdiskStalled\x12\x14\n" +
-	"\x05clock\x18\v \x03(\tR\x05clock\"\xbb\x06\n" +
+	"\x05clock\x18\v \x03(\tR\x05clock\"\xea\x06\n" +
 	"\n" +
 	"NodeStatus\x121\n" +
 	"\x04node\x18\x01 \x01(\v2\x1d.flotilla.meta.NodeDescriptorR\x04node\x12\x12\n" +
@@ -5010,7 +5087,13 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\arefused\x18\x14 \x01(\tR\arefused\x12\x1f\n" +
 	"\vcoming_back\x18\x15 \x01(\bR\n" +
 	"comingBack\x12#\n" +
-	"\rawake_seconds\x18\x16 \x01(\x01R\fawakeSeconds\"\xb6\x04\n" +
+	"\rawake_seconds\x18\x16 \x01(\x01R\fawakeSeconds\x12-\n" +
+	"\x06alarms\x18\x17 \x03(\v2\x15.flotilla.admin.AlarmR\x06alarms\"n\n" +
+	"\x05Alarm\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
+	"\x04text\x18\x02 \x01(\tR\x04text\x12\x18\n" +
+	"\aproblem\x18\x03 \x01(\bR\aproblem\x12#\n" +
+	"\rsheds_leaders\x18\x04 \x01(\bR\fshedsLeaders\"\xb6\x04\n" +
 	"\vStatusReply\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x06R\tclusterId\x12\x1f\n" +
@@ -5373,7 +5456,7 @@ func file_proto_adminpb_admin_proto_rawDescGZIP() []byte {
 	return file_proto_adminpb_admin_proto_rawDescData
 }
 
-var file_proto_adminpb_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 69)
+var file_proto_adminpb_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 70)
 var file_proto_adminpb_admin_proto_goTypes = []any{
 	(*ShowAccessRequest)(nil),        // 0: flotilla.admin.ShowAccessRequest
 	(*ShowAccessReply)(nil),          // 1: flotilla.admin.ShowAccessReply
@@ -5387,194 +5470,196 @@ var file_proto_adminpb_admin_proto_goTypes = []any{
 	(*SupportPair)(nil),              // 9: flotilla.admin.SupportPair
 	(*NodeSupport)(nil),              // 10: flotilla.admin.NodeSupport
 	(*NodeStatus)(nil),               // 11: flotilla.admin.NodeStatus
-	(*StatusReply)(nil),              // 12: flotilla.admin.StatusReply
-	(*LookupRequest)(nil),            // 13: flotilla.admin.LookupRequest
-	(*RangeInfo)(nil),                // 14: flotilla.admin.RangeInfo
-	(*LookupReply)(nil),              // 15: flotilla.admin.LookupReply
-	(*ListRangesRequest)(nil),        // 16: flotilla.admin.ListRangesRequest
-	(*ListRangesReply)(nil),          // 17: flotilla.admin.ListRangesReply
-	(*ShowRangeRequest)(nil),         // 18: flotilla.admin.ShowRangeRequest
-	(*ReplicaInfo)(nil),              // 19: flotilla.admin.ReplicaInfo
-	(*ShowRangeReply)(nil),           // 20: flotilla.admin.ShowRangeReply
-	(*SplitRangeRequest)(nil),        // 21: flotilla.admin.SplitRangeRequest
-	(*SplitRangeReply)(nil),          // 22: flotilla.admin.SplitRangeReply
-	(*TransferLeaderRequest)(nil),    // 23: flotilla.admin.TransferLeaderRequest
-	(*TransferLeaderReply)(nil),      // 24: flotilla.admin.TransferLeaderReply
-	(*JoinRequest)(nil),              // 25: flotilla.admin.JoinRequest
-	(*JoinReply)(nil),                // 26: flotilla.admin.JoinReply
-	(*TimeRequest)(nil),              // 27: flotilla.admin.TimeRequest
-	(*TimeReply)(nil),                // 28: flotilla.admin.TimeReply
-	(*AllocateRangeIDsRequest)(nil),  // 29: flotilla.admin.AllocateRangeIDsRequest
-	(*AllocateRangeIDsReply)(nil),    // 30: flotilla.admin.AllocateRangeIDsReply
-	(*SetStandingRequest)(nil),       // 31: flotilla.admin.SetStandingRequest
-	(*SetStandingReply)(nil),         // 32: flotilla.admin.SetStandingReply
-	(*NodesRequest)(nil),             // 33: flotilla.admin.NodesRequest
-	(*NodeProgress)(nil),             // 34: flotilla.admin.NodeProgress
-	(*NodesReply)(nil),               // 35: flotilla.admin.NodesReply
-	(*OperateRequest)(nil),           // 36: flotilla.admin.OperateRequest
-	(*MergeWith)(nil),                // 37: flotilla.admin.MergeWith
-	(*Relocate)(nil),                 // 38: flotilla.admin.Relocate
-	(*Scatter)(nil),                  // 39: flotilla.admin.Scatter
-	(*TransferTo)(nil),               // 40: flotilla.admin.TransferTo
-	(*OperateReply)(nil),             // 41: flotilla.admin.OperateReply
-	(*ScatterProgress)(nil),          // 42: flotilla.admin.ScatterProgress
-	(*Operator)(nil),                 // 43: flotilla.admin.Operator
-	(*OperatorsRequest)(nil),         // 44: flotilla.admin.OperatorsRequest
-	(*OperatorsReply)(nil),           // 45: flotilla.admin.OperatorsReply
-	(*ExplainRequest)(nil),           // 46: flotilla.admin.ExplainRequest
-	(*ExplainReply)(nil),             // 47: flotilla.admin.ExplainReply
-	(*PauseRequest)(nil),             // 48: flotilla.admin.PauseRequest
-	(*PauseReply)(nil),               // 49: flotilla.admin.PauseReply
-	(*GetRulesRequest)(nil),          // 50: flotilla.admin.GetRulesRequest
-	(*GetRulesReply)(nil),            // 51: flotilla.admin.GetRulesReply
-	(*SetRulesRequest)(nil),          // 52: flotilla.admin.SetRulesRequest
-	(*SetRulesReply)(nil),            // 53: flotilla.admin.SetRulesReply
-	(*HeldRequest)(nil),              // 54: flotilla.admin.HeldRequest
-	(*HeldReply)(nil),                // 55: flotilla.admin.HeldReply
-	(*ContestReply)(nil),             // 56: flotilla.admin.ContestReply
-	(*ClaimRequest)(nil),             // 57: flotilla.admin.ClaimRequest
-	(*ClaimReply)(nil),               // 58: flotilla.admin.ClaimReply
-	(*RangeCopy)(nil),                // 59: flotilla.admin.RangeCopy
-	(*CopiesRequest)(nil),            // 60: flotilla.admin.CopiesRequest
-	(*CopiesReply)(nil),              // 61: flotilla.admin.CopiesReply
-	(*ReadCopyRequest)(nil),          // 62: flotilla.admin.ReadCopyRequest
-	(*CopyRow)(nil),                  // 63: flotilla.admin.CopyRow
-	(*ReadCopyReply)(nil),            // 64: flotilla.admin.ReadCopyReply
-	(*SettleRequest)(nil),            // 65: flotilla.admin.SettleRequest
-	(*SettleAbove)(nil),              // 66: flotilla.admin.SettleAbove
-	(*CopyName)(nil),                 // 67: flotilla.admin.CopyName
-	(*SettleReply)(nil),              // 68: flotilla.admin.SettleReply
-	(*metapb.AccessList)(nil),        // 69: flotilla.meta.AccessList
-	(*metapb.AccessGrant)(nil),       // 70: flotilla.meta.AccessGrant
-	(*metapb.AccessToken)(nil),       // 71: flotilla.meta.AccessToken
-	(*metapb.KeyspaceGrant)(nil),     // 72: flotilla.meta.KeyspaceGrant
-	(*metapb.NodeDescriptor)(nil),    // 73: flotilla.meta.NodeDescriptor
-	(metapb.NodeStanding)(0),         // 74: flotilla.meta.NodeStanding
-	(*metapb.Contest)(nil),           // 75: flotilla.meta.Contest
-	(*metapb.RangeDescriptor)(nil),   // 76: flotilla.meta.RangeDescriptor
-	(*metapb.RangeStats)(nil),        // 77: flotilla.meta.RangeStats
-	(*metapb.Beginning)(nil),         // 78: flotilla.meta.Beginning
-	(*metapb.PlacementSettings)(nil), // 79: flotilla.meta.PlacementSettings
-	(*metapb.RuleSet)(nil),           // 80: flotilla.meta.RuleSet
-	(*metapb.NodeReport)(nil),        // 81: flotilla.meta.NodeReport
-	(*metapb.NodeReportReply)(nil),   // 82: flotilla.meta.NodeReportReply
+	(*Alarm)(nil),                    // 12: flotilla.admin.Alarm
+	(*StatusReply)(nil),              // 13: flotilla.admin.StatusReply
+	(*LookupRequest)(nil),            // 14: flotilla.admin.LookupRequest
+	(*RangeInfo)(nil),                // 15: flotilla.admin.RangeInfo
+	(*LookupReply)(nil),              // 16: flotilla.admin.LookupReply
+	(*ListRangesRequest)(nil),        // 17: flotilla.admin.ListRangesRequest
+	(*ListRangesReply)(nil),          // 18: flotilla.admin.ListRangesReply
+	(*ShowRangeRequest)(nil),         // 19: flotilla.admin.ShowRangeRequest
+	(*ReplicaInfo)(nil),              // 20: flotilla.admin.ReplicaInfo
+	(*ShowRangeReply)(nil),           // 21: flotilla.admin.ShowRangeReply
+	(*SplitRangeRequest)(nil),        // 22: flotilla.admin.SplitRangeRequest
+	(*SplitRangeReply)(nil),          // 23: flotilla.admin.SplitRangeReply
+	(*TransferLeaderRequest)(nil),    // 24: flotilla.admin.TransferLeaderRequest
+	(*TransferLeaderReply)(nil),      // 25: flotilla.admin.TransferLeaderReply
+	(*JoinRequest)(nil),              // 26: flotilla.admin.JoinRequest
+	(*JoinReply)(nil),                // 27: flotilla.admin.JoinReply
+	(*TimeRequest)(nil),              // 28: flotilla.admin.TimeRequest
+	(*TimeReply)(nil),                // 29: flotilla.admin.TimeReply
+	(*AllocateRangeIDsRequest)(nil),  // 30: flotilla.admin.AllocateRangeIDsRequest
+	(*AllocateRangeIDsReply)(nil),    // 31: flotilla.admin.AllocateRangeIDsReply
+	(*SetStandingRequest)(nil),       // 32: flotilla.admin.SetStandingRequest
+	(*SetStandingReply)(nil),         // 33: flotilla.admin.SetStandingReply
+	(*NodesRequest)(nil),             // 34: flotilla.admin.NodesRequest
+	(*NodeProgress)(nil),             // 35: flotilla.admin.NodeProgress
+	(*NodesReply)(nil),               // 36: flotilla.admin.NodesReply
+	(*OperateRequest)(nil),           // 37: flotilla.admin.OperateRequest
+	(*MergeWith)(nil),                // 38: flotilla.admin.MergeWith
+	(*Relocate)(nil),                 // 39: flotilla.admin.Relocate
+	(*Scatter)(nil),                  // 40: flotilla.admin.Scatter
+	(*TransferTo)(nil),               // 41: flotilla.admin.TransferTo
+	(*OperateReply)(nil),             // 42: flotilla.admin.OperateReply
+	(*ScatterProgress)(nil),          // 43: flotilla.admin.ScatterProgress
+	(*Operator)(nil),                 // 44: flotilla.admin.Operator
+	(*OperatorsRequest)(nil),         // 45: flotilla.admin.OperatorsRequest
+	(*OperatorsReply)(nil),           // 46: flotilla.admin.OperatorsReply
+	(*ExplainRequest)(nil),           // 47: flotilla.admin.ExplainRequest
+	(*ExplainReply)(nil),             // 48: flotilla.admin.ExplainReply
+	(*PauseRequest)(nil),             // 49: flotilla.admin.PauseRequest
+	(*PauseReply)(nil),               // 50: flotilla.admin.PauseReply
+	(*GetRulesRequest)(nil),          // 51: flotilla.admin.GetRulesRequest
+	(*GetRulesReply)(nil),            // 52: flotilla.admin.GetRulesReply
+	(*SetRulesRequest)(nil),          // 53: flotilla.admin.SetRulesRequest
+	(*SetRulesReply)(nil),            // 54: flotilla.admin.SetRulesReply
+	(*HeldRequest)(nil),              // 55: flotilla.admin.HeldRequest
+	(*HeldReply)(nil),                // 56: flotilla.admin.HeldReply
+	(*ContestReply)(nil),             // 57: flotilla.admin.ContestReply
+	(*ClaimRequest)(nil),             // 58: flotilla.admin.ClaimRequest
+	(*ClaimReply)(nil),               // 59: flotilla.admin.ClaimReply
+	(*RangeCopy)(nil),                // 60: flotilla.admin.RangeCopy
+	(*CopiesRequest)(nil),            // 61: flotilla.admin.CopiesRequest
+	(*CopiesReply)(nil),              // 62: flotilla.admin.CopiesReply
+	(*ReadCopyRequest)(nil),          // 63: flotilla.admin.ReadCopyRequest
+	(*CopyRow)(nil),                  // 64: flotilla.admin.CopyRow
+	(*ReadCopyReply)(nil),            // 65: flotilla.admin.ReadCopyReply
+	(*SettleRequest)(nil),            // 66: flotilla.admin.SettleRequest
+	(*SettleAbove)(nil),              // 67: flotilla.admin.SettleAbove
+	(*CopyName)(nil),                 // 68: flotilla.admin.CopyName
+	(*SettleReply)(nil),              // 69: flotilla.admin.SettleReply
+	(*metapb.AccessList)(nil),        // 70: flotilla.meta.AccessList
+	(*metapb.AccessGrant)(nil),       // 71: flotilla.meta.AccessGrant
+	(*metapb.AccessToken)(nil),       // 72: flotilla.meta.AccessToken
+	(*metapb.KeyspaceGrant)(nil),     // 73: flotilla.meta.KeyspaceGrant
+	(*metapb.NodeDescriptor)(nil),    // 74: flotilla.meta.NodeDescriptor
+	(metapb.NodeStanding)(0),         // 75: flotilla.meta.NodeStanding
+	(*metapb.Contest)(nil),           // 76: flotilla.meta.Contest
+	(*metapb.RangeDescriptor)(nil),   // 77: flotilla.meta.RangeDescriptor
+	(*metapb.RangeStats)(nil),        // 78: flotilla.meta.RangeStats
+	(*metapb.Beginning)(nil),         // 79: flotilla.meta.Beginning
+	(*metapb.PlacementSettings)(nil), // 80: flotilla.meta.PlacementSettings
+	(*metapb.RuleSet)(nil),           // 81: flotilla.meta.RuleSet
+	(*metapb.NodeReport)(nil),        // 82: flotilla.meta.NodeReport
+	(*metapb.NodeReportReply)(nil),   // 83: flotilla.meta.NodeReportReply
 }
 var file_proto_adminpb_admin_proto_depIdxs = []int32{
-	69, // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
+	70, // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
 	3,  // 1: flotilla.admin.ChangeAccessRequest.changes:type_name -> flotilla.admin.AccessChange
-	70, // 2: flotilla.admin.AccessChange.grant:type_name -> flotilla.meta.AccessGrant
-	70, // 3: flotilla.admin.AccessChange.revoke:type_name -> flotilla.meta.AccessGrant
-	71, // 4: flotilla.admin.AccessChange.add_token:type_name -> flotilla.meta.AccessToken
-	72, // 5: flotilla.admin.AccessChange.grant_keyspace:type_name -> flotilla.meta.KeyspaceGrant
-	72, // 6: flotilla.admin.AccessChange.revoke_keyspace:type_name -> flotilla.meta.KeyspaceGrant
+	71, // 2: flotilla.admin.AccessChange.grant:type_name -> flotilla.meta.AccessGrant
+	71, // 3: flotilla.admin.AccessChange.revoke:type_name -> flotilla.meta.AccessGrant
+	72, // 4: flotilla.admin.AccessChange.add_token:type_name -> flotilla.meta.AccessToken
+	73, // 5: flotilla.admin.AccessChange.grant_keyspace:type_name -> flotilla.meta.KeyspaceGrant
+	73, // 6: flotilla.admin.AccessChange.revoke_keyspace:type_name -> flotilla.meta.KeyspaceGrant
 	9,  // 7: flotilla.admin.NodeSupport.pairs:type_name -> flotilla.admin.SupportPair
-	73, // 8: flotilla.admin.NodeStatus.node:type_name -> flotilla.meta.NodeDescriptor
+	74, // 8: flotilla.admin.NodeStatus.node:type_name -> flotilla.meta.NodeDescriptor
 	10, // 9: flotilla.admin.NodeStatus.support:type_name -> flotilla.admin.NodeSupport
-	74, // 10: flotilla.admin.NodeStatus.standing:type_name -> flotilla.meta.NodeStanding
-	11, // 11: flotilla.admin.StatusReply.nodes:type_name -> flotilla.admin.NodeStatus
-	75, // 12: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
-	76, // 13: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	77, // 14: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
-	14, // 15: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
-	73, // 16: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	14, // 17: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
-	14, // 18: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
-	19, // 19: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
-	76, // 20: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
-	76, // 21: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
-	73, // 22: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
-	78, // 23: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
-	73, // 24: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	76, // 25: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
-	78, // 26: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
-	74, // 27: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
-	34, // 28: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
-	34, // 29: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
-	11, // 30: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
-	34, // 31: flotilla.admin.NodesReply.nodes:type_name -> flotilla.admin.NodeProgress
-	37, // 32: flotilla.admin.OperateRequest.merge:type_name -> flotilla.admin.MergeWith
-	38, // 33: flotilla.admin.OperateRequest.relocate:type_name -> flotilla.admin.Relocate
-	39, // 34: flotilla.admin.OperateRequest.scatter:type_name -> flotilla.admin.Scatter
-	40, // 35: flotilla.admin.OperateRequest.transfer:type_name -> flotilla.admin.TransferTo
-	43, // 36: flotilla.admin.OperateReply.operators:type_name -> flotilla.admin.Operator
-	42, // 37: flotilla.admin.OperateReply.scatter:type_name -> flotilla.admin.ScatterProgress
-	43, // 38: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
-	42, // 39: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
-	14, // 40: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
-	79, // 41: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
-	80, // 42: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	80, // 43: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
-	80, // 44: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	77, // 45: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
-	76, // 46: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
-	14, // 47: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
-	19, // 48: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
-	75, // 49: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
-	59, // 50: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
-	63, // 51: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
-	67, // 52: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
-	66, // 53: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
-	8,  // 54: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
-	13, // 55: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
-	16, // 56: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
-	18, // 57: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
-	21, // 58: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
-	23, // 59: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
-	31, // 60: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
-	33, // 61: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
-	36, // 62: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
-	44, // 63: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
-	46, // 64: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
-	48, // 65: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
-	50, // 66: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
-	52, // 67: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
-	60, // 68: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
-	62, // 69: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
-	65, // 70: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
-	25, // 71: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
-	81, // 72: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
-	29, // 73: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
-	27, // 74: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
-	54, // 75: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
-	75, // 76: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
-	57, // 77: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
-	0,  // 78: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
-	2,  // 79: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
-	4,  // 80: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
-	6,  // 81: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
-	12, // 82: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
-	15, // 83: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
-	17, // 84: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
-	20, // 85: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
-	22, // 86: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
-	24, // 87: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
-	32, // 88: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
-	35, // 89: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
-	41, // 90: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
-	45, // 91: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
-	47, // 92: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
-	49, // 93: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
-	51, // 94: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
-	53, // 95: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
-	61, // 96: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
-	64, // 97: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
-	68, // 98: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
-	26, // 99: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
-	82, // 100: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
-	30, // 101: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
-	28, // 102: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
-	55, // 103: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
-	56, // 104: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
-	58, // 105: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
-	1,  // 106: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
-	1,  // 107: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
-	5,  // 108: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
-	7,  // 109: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
-	82, // [82:110] is the sub-list for method output_type
-	54, // [54:82] is the sub-list for method input_type
-	54, // [54:54] is the sub-list for extension type_name
-	54, // [54:54] is the sub-list for extension extendee
-	0,  // [0:54] is the sub-list for field type_name
+	75, // 10: flotilla.admin.NodeStatus.standing:type_name -> flotilla.meta.NodeStanding
+	12, // 11: flotilla.admin.NodeStatus.alarms:type_name -> flotilla.admin.Alarm
+	11, // 12: flotilla.admin.StatusReply.nodes:type_name -> flotilla.admin.NodeStatus
+	76, // 13: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
+	77, // 14: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	78, // 15: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
+	15, // 16: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
+	74, // 17: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	15, // 18: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
+	15, // 19: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
+	20, // 20: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
+	77, // 21: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
+	77, // 22: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
+	74, // 23: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
+	79, // 24: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
+	74, // 25: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	77, // 26: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
+	79, // 27: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
+	75, // 28: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
+	35, // 29: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
+	35, // 30: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
+	11, // 31: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
+	35, // 32: flotilla.admin.NodesReply.nodes:type_name -> flotilla.admin.NodeProgress
+	38, // 33: flotilla.admin.OperateRequest.merge:type_name -> flotilla.admin.MergeWith
+	39, // 34: flotilla.admin.OperateRequest.relocate:type_name -> flotilla.admin.Relocate
+	40, // 35: flotilla.admin.OperateRequest.scatter:type_name -> flotilla.admin.Scatter
+	41, // 36: flotilla.admin.OperateRequest.transfer:type_name -> flotilla.admin.TransferTo
+	44, // 37: flotilla.admin.OperateReply.operators:type_name -> flotilla.admin.Operator
+	43, // 38: flotilla.admin.OperateReply.scatter:type_name -> flotilla.admin.ScatterProgress
+	44, // 39: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
+	43, // 40: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
+	15, // 41: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
+	80, // 42: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
+	81, // 43: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	81, // 44: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
+	81, // 45: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	78, // 46: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
+	77, // 47: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
+	15, // 48: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
+	20, // 49: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
+	76, // 50: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
+	60, // 51: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
+	64, // 52: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
+	68, // 53: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
+	67, // 54: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
+	8,  // 55: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
+	14, // 56: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
+	17, // 57: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
+	19, // 58: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
+	22, // 59: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
+	24, // 60: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
+	32, // 61: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
+	34, // 62: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
+	37, // 63: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
+	45, // 64: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
+	47, // 65: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
+	49, // 66: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
+	51, // 67: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
+	53, // 68: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
+	61, // 69: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
+	63, // 70: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
+	66, // 71: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
+	26, // 72: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
+	82, // 73: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
+	30, // 74: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
+	28, // 75: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
+	55, // 76: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
+	76, // 77: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
+	58, // 78: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
+	0,  // 79: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
+	2,  // 80: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
+	4,  // 81: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
+	6,  // 82: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
+	13, // 83: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
+	16, // 84: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
+	18, // 85: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
+	21, // 86: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
+	23, // 87: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
+	25, // 88: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
+	33, // 89: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
+	36, // 90: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
+	42, // 91: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
+	46, // 92: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
+	48, // 93: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
+	50, // 94: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
+	52, // 95: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
+	54, // 96: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
+	62, // 97: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
+	65, // 98: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
+	69, // 99: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
+	27, // 100: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
+	83, // 101: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
+	31, // 102: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
+	29, // 103: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
+	56, // 104: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
+	57, // 105: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
+	59, // 106: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
+	1,  // 107: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
+	1,  // 108: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
+	5,  // 109: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
+	7,  // 110: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
+	83, // [83:111] is the sub-list for method output_type
+	55, // [55:83] is the sub-list for method input_type
+	55, // [55:55] is the sub-list for extension type_name
+	55, // [55:55] is the sub-list for extension extendee
+	0,  // [0:55] is the sub-list for field type_name
 }
 
 func init() { file_proto_adminpb_admin_proto_init() }
@@ -5593,8 +5678,8 @@ func file_proto_adminpb_admin_proto_init() {
 		(*AccessChange_GrantKeyspace)(nil),
 		(*AccessChange_RevokeKeyspace)(nil),
 	}
-	file_proto_adminpb_admin_proto_msgTypes[21].OneofWrappers = []any{}
-	file_proto_adminpb_admin_proto_msgTypes[36].OneofWrappers = []any{
+	file_proto_adminpb_admin_proto_msgTypes[22].OneofWrappers = []any{}
+	file_proto_adminpb_admin_proto_msgTypes[37].OneofWrappers = []any{
 		(*OperateRequest_Merge)(nil),
 		(*OperateRequest_Relocate)(nil),
 		(*OperateRequest_Scatter)(nil),
@@ -5606,7 +5691,7 @@ func file_proto_adminpb_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_adminpb_admin_proto_rawDesc), len(file_proto_adminpb_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   69,
+			NumMessages:   70,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

@@ -1295,6 +1295,7 @@ type NodeReport struct {
 	Beginnings    []*Beginning `protobuf:"bytes,19,rep,name=beginnings,proto3" json:"beginnings,omitempty"`                                   // as in a Hello, with the same check
 	NeedsVersion  uint64       `protobuf:"varint,20,opt,name=needs_version,json=needsVersion,proto3" json:"needs_version,omitempty"`          // of the cluster, for what somebody has asked for there; 0: none
 	AccessVersion *uint64      `protobuf:"varint,21,opt,name=access_version,json=accessVersion,proto3,oneof" json:"access_version,omitempty"` // of the AccessList in force there; absent: none is known
+	UnfitToLead   bool         `protobuf:"varint,22,opt,name=unfit_to_lead,json=unfitToLead,proto3" json:"unfit_to_lead,omitempty"`           // an alarm requires that its leaders move to other nodes
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1460,6 +1461,13 @@ func (x *NodeReport) GetAccessVersion() uint64 {
 		return *x.AccessVersion
 	}
 	return 0
+}
+
+func (x *NodeReport) GetUnfitToLead() bool {
+	if x != nil {
+		return x.UnfitToLead
+	}
+	return false
 }
 
 // Session is what a client that keeps it alive has written of its session.
@@ -2771,7 +2779,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x15read_bytes_per_second\x18\v \x01(\x04R\x12readBytesPerSecond\x12\x1f\n" +
 	"\vhot_because\x18\f \x01(\tR\n" +
 	"hotBecause\x12\x16\n" +
-	"\x06halted\x18\r \x03(\x04R\x06halted\"\x9d\x05\n" +
+	"\x06halted\x18\r \x03(\x04R\x06halted\"\xc1\x05\n" +
 	"\n" +
 	"NodeReport\x121\n" +
 	"\x04node\x18\x01 \x01(\v2\x1d.flotilla.meta.NodeDescriptorR\x04node\x12\x12\n" +
@@ -2797,7 +2805,8 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"beginnings\x18\x13 \x03(\v2\x18.flotilla.meta.BeginningR\n" +
 	"beginnings\x12#\n" +
 	"\rneeds_version\x18\x14 \x01(\x04R\fneedsVersion\x12*\n" +
-	"\x0eaccess_version\x18\x15 \x01(\x04H\x00R\raccessVersion\x88\x01\x01B\x11\n" +
+	"\x0eaccess_version\x18\x15 \x01(\x04H\x00R\raccessVersion\x88\x01\x01\x12\"\n" +
+	"\runfit_to_lead\x18\x16 \x01(\bR\vunfitToLeadB\x11\n" +
 	"\x0f_access_version\"<\n" +
 	"\aSession\x12\x1d\n" +
 	"\n" +

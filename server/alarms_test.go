@@ -1,0 +1,53 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"testing"
+
+	"github.com/flotilla-kv/flotilla/internal/alarm"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+)
+
+func TestAlarmsReachTheStatusAndMoveLeaders(t *testing.T) {
+	t.Parallel()
+	nodes := startNodes(t, 3)
+	nodes[0].split(t, 8)
+	nodes[0].healthy(t, 3, 0)
+	sick := nodes[slices.IndexFunc(nodes, func(r *running) bool { return r.leads() > 0 })]
+	other := nodes[slices.IndexFunc(nodes, func(r *running) bool { return r != sick })]
+	shows := func(alarms int, problems ...string) {
+		t.Helper()
+		eventually(t, "the status follows the alarms", func(ctx context.Context) error {
+			reply, err := (&adminService{n: other.n}).Status(ctx, &adminpb.StatusRequest{})
+			if err != nil {
+				return err
+			}
+			count := 0
+			for _, n := range reply.GetNodes() {
+				count += len(n.GetAlarms())
+			}
+			if count != alarms || !slices.Equal(reply.GetProblems(), problems) {
+				return fmt.Errorf("%d alarms, problems %q", count, reply.GetProblems())
+			}
+			return nil
+		})
+	}
+
+	sick.n.s.alarms.Raise("setting", alarm.Alarm{Text: "has a risky setting"})
+	shows(1)
+	sick.n.s.alarms.Raise("disk", alarm.Alarm{
+		Text: "has a bad disk", Severity: alarm.Problem, ShedLeaders: true,
+	})
+	shows(2, fmt.Sprintf("%v has a bad disk", sick.n.self))
+	eventually(t, "the leaders leave", func(context.Context) error {
+		if n := sick.leads(); n > 0 {
+			return fmt.Errorf("%d are left", n)
+		}
+		return nil
+	})
+
+	sick.n.s.alarms.Clear("disk")
+	shows(1)
+}
