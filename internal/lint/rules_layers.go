@@ -2,6 +2,7 @@ package lint
 
 import (
 	"go/ast"
+	"maps"
 	"slices"
 	"strings"
 )
@@ -19,7 +20,7 @@ const everything = "*"
 // missing on purpose, and ranges and placement never know one another. The client is embedded by
 // others: it has few packages, and few dependencies.
 func layers() map[string]string {
-	return map[string]string{
+	all := map[string]string{
 		"proto/kv":             "internal/hlc internal/ids",
 		"proto/metapb":         "",
 		"proto/adminpb":        "proto/metapb",
@@ -64,7 +65,15 @@ func layers() map[string]string {
 		"server":              everything,
 		"server/kvservice":    leaves + " ranges rpc internal/access",
 		"server/watchservice": leaves + " ranges server/kvservice internal/access",
-		"client/core":         "proto/kv proto/metapb proto/adminpb internal/hlc internal/ids",
+	}
+	maps.Copy(all, upperLayers())
+	return all
+}
+
+// upperLayers is the part of layers for the client and for the programs.
+func upperLayers() map[string]string {
+	return map[string]string{
+		"client/core": "proto/kv proto/metapb proto/adminpb internal/hlc internal/ids",
 		"client": "client/core proto/kv proto/metapb proto/adminpb proto/framecodec " +
 			"internal/hlc internal/ids internal/certs internal/endpoints",
 		"client/internal/model": "proto/kv proto/metapb proto/adminpb internal/hlc internal/ids",

@@ -92,7 +92,7 @@ func load(root string) (*module, error) {
 			return nil
 		}
 		relative, err := filepath.Rel(root, file)
-		if err != nil || !d.Type().IsRegular() {
+		if err != nil || !d.Type().IsRegular() || relative == ".git" { // a file in a linked worktree
 			return err
 		}
 		return m.read(file, filepath.ToSlash(relative))
