@@ -5,8 +5,6 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"google.golang.org/grpc"
 
 	"github.com/flotilla-kv/flotilla/client"
@@ -18,27 +16,20 @@ import (
 const (
 	// tendEvery is how often locks and records of transactions are looked after.
 	tendEvery = 250 * time.Millisecond
-	// maxAbandoned bounds the transactions, and the sessions, that wait to be settled. Others are
-	// found again.
+	// maxAbandoned bounds the transactions that wait to be settled. Others are found again.
 	maxAbandoned = 1024
-	// maxEnding bounds the sessions whose keys are being deleted, and endPatience the time that it
-	// may take.
-	maxEnding   = 32
-	endPatience = 30 * time.Second
 )
 
 // finisher is the client that finishes what others have left behind.
 type finisher interface {
 	Settle(left core.Abandoned)
-	SettleSession(ctx context.Context, id client.SessionID) error
 	Close() error
 }
 
 // settler ends the transactions that clients have left behind, as a client of the cluster.
 type settler struct {
-	n        *node
-	queue    chan ranges.Unsettled
-	sessions chan uint64
+	n     *node
+	queue chan ranges.Unsettled
 
 	open func(context.Context) (finisher, error)
 
@@ -47,22 +38,11 @@ type settler struct {
 }
 
 func newSettler(n *node) *settler {
-	s := &settler{
-		n: n, queue: make(chan ranges.Unsettled, maxAbandoned),
-		sessions: make(chan uint64, maxAbandoned),
-	}
+	s := &settler{n: n, queue: make(chan ranges.Unsettled, maxAbandoned)}
 	s.open = func(ctx context.Context) (finisher, error) {
 		return n.openClient(ctx)
 	}
 	return s
-}
-
-// endSession implements ranges.Config.EndSession.
-func (s *settler) endSession(id uint64) {
-	select {
-	case s.sessions <- id:
-	default:
-	}
 }
 
 // settle implements ranges.Config.Settle.
@@ -89,13 +69,9 @@ func (s *settler) connect(ctx context.Context) finisher {
 	return s.client
 }
 
-// run settles what comes. Sessions have a loop of their own: their keys may be locked by
-// transactions that are to be settled, so these must not wait for them.
+// run settles the transactions that are reported.
 func (s *settler) run(ctx context.Context) error {
-	var sessions sync.WaitGroup
-	sessions.Go(func() { s.endSessions(ctx) })
 	defer func() {
-		sessions.Wait()
 		if s.client != nil {
 			_ = s.client.Close()
 		}
@@ -110,34 +86,6 @@ func (s *settler) run(ctx context.Context) error {
 			}
 		}
 	}
-}
-
-func (s *settler) endSessions(ctx context.Context) {
-	var ending errgroup.Group
-	ending.SetLimit(maxEnding)
-	defer func() { _ = ending.Wait() }()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case id := <-s.sessions:
-			if c := s.connect(ctx); c != nil {
-				ending.Go(func() error { return s.deleteKeys(ctx, c, id) })
-			}
-		}
-	}
-}
-
-// deleteKeys deletes the keys of a session that has ended. If that fails, the leader of its range
-// finds them again.
-func (s *settler) deleteKeys(ctx context.Context, c finisher, id uint64) error {
-	ctx, cancel := context.WithTimeout(ctx, endPatience)
-	defer cancel()
-	if err := c.SettleSession(ctx, client.SessionID(id)); err != nil {
-		s.n.cfg.Logger.Warn("the keys of a session are not deleted yet",
-			"session", client.SessionID(id), "error", err)
-	}
-	return nil
 }
 
 // endpoints are this node, and those that it knows.

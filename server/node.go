@@ -62,6 +62,7 @@ type node struct {
 	surveys   *readPool // of whole ranges
 	comparer  *comparer
 	settler   *settler
+	cleaner   *sessionCleaner
 	kv        *kvservice.Service
 	watch     *watchservice.Service
 	relay     *relay
@@ -112,6 +113,7 @@ func newNode(s *Server, m *membership) (*node, error) {
 	n.scans = newReadPool(n.cfg.ReadWorkers, 1)
 	n.surveys = newReadPool(n.cfg.ReadWorkers+comparingWorkers, 1)
 	n.comparer, n.settler = newComparer(n), newSettler(n)
+	n.cleaner = newSessionCleaner(n)
 	err := n.wireTable(phys)
 	if err != nil {
 		return nil, err
@@ -169,7 +171,7 @@ func (n *node) wireTable(phys hlc.Clock) (err error) {
 		Logger:  n.cfg.Logger,
 		Execute: n.reads.execute, Scan: n.scans.execute, Survey: n.surveys.execute,
 		NextRangeID: n.ids.next, OnFact: n.reporter.fact,
-		NeedVersion: n.reporter.need, Settle: n.settler.settle, EndSession: n.settler.endSession,
+		NeedVersion: n.reporter.need, Settle: n.settler.settle, EndSession: n.cleaner.add,
 		Language: keyspace.Language{Quota: n.cfg.EtcdQuota, Counts: &keyspace.Counts{}},
 	})
 	if err != nil {
@@ -261,6 +263,7 @@ func (n *node) run(ctx context.Context) error {
 	part("replicas", n.comparer.run)         // compares them, stops the node if its own are wrong
 	part("transactions", n.tendTransactions) // finds those that were abandoned,
 	part("settler", n.settler.run)           // and settles them
+	part("sessions", n.cleaner.run)          // deletes the keys of expired sessions
 	part("disk", n.watchDisk)                // how full it is
 	part("awake", n.stayAwake)               // notes that the process is not paused
 	part("history", n.staysWhole)            // ends the node if its disk went back in time
