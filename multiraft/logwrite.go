@@ -130,7 +130,7 @@ func (s *shard) canPayOwed() bool {
 func (s *shard) commitLog(b *store.Batch, responses []response) {
 	st := s.host.cfg.Store
 	if s.inbox.inFlight() >= maxSyncs {
-		s.owedBytes += b.Len()
+		s.owedBytes += b.JournalLen()
 		s.metrics.syncsDeferred.Add(1)
 		err := st.CommitNoSync(b)
 		b.Close()

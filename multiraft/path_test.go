@@ -203,6 +203,22 @@ func TestAtTheSyncBoundWritesAreOwedALaterSync(t *testing.T) {
 	}
 }
 
+// Entries are nearly all of what waits for a sync, so the bound on unsynced bytes must count them.
+func TestUnsyncedEntriesCountTowardsBackpressure(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 1, func(cfg *Config) { cfg.Shards = 1 })
+	c.bootstrap(7, 1)
+	m := c.elect(7, 1)
+	for i := range maxSyncs {
+		m.propose(fmt.Sprint(i))
+	}
+	const size = 100 << 10
+	m.propose(string(make([]byte, size)))
+	if owed := c.nodes[1].host.shards[0].owedBytes; owed < size {
+		t.Fatalf("%d bytes wait for a sync after an entry of %d", owed, size)
+	}
+}
+
 // A write that still needs a sync may have no response of its own; responses that depend on
 // it must wait all the same, not only for the syncs that began before it.
 func TestAResponseWaitsForAnOwedWriteThatNobodyAskedFor(t *testing.T) {

@@ -54,6 +54,18 @@ func (b *Batch) Pebble() *pebble.Batch { return b.b }
 // Len returns the size in bytes of what the batch writes to the engine.
 func (b *Batch) Len() int { return b.b.Len() }
 
+// JournalLen returns the size in bytes of everything that the batch writes: Len, plus the Raft
+// entries, which go to the journal only.
+func (b *Batch) JournalLen() int {
+	size := b.Len()
+	for _, change := range b.logs {
+		for _, e := range change.entries {
+			size += entryValueLen(e)
+		}
+	}
+	return size
+}
+
 // Empty says whether the batch has no writes.
 func (b *Batch) Empty() bool { return b.b.Empty() && len(b.logs) == 0 }
 

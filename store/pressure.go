@@ -28,6 +28,9 @@ func (s *Store) WriteStalled() bool {
 		s.journal.log.Load().Behind()
 }
 
+// MaxMemTables bounds the memory of memtables, in multiples of Options.MemTableBytes.
+const MaxMemTables = memTableStopWrites
+
 // checkMemTables checks the size of the memtables.
 func (s *Store) checkMemTables(m *pebble.Metrics) {
 	written := s.metrics.commitBytes.Load()

@@ -7,40 +7,33 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// Writes are refused before Pebble stalls, and taken again when memtables were flushed. Whoever
-// asks must not wait for Pebble's lock, so another goroutine measures, as the node's does.
+// A store whose memtables were full asks for a new measurement when a flush ends, and then takes
+// writes again. The test plays the node's goroutine that measures.
 func TestCrowdedMemtablesRefuseWritesUntilTheyAreFlushed(t *testing.T) {
 	t.Parallel()
 	o := testOptions(vfs.NewMem())
 	o.MemTableBytes = 1 << 20
 	s := mustOpen(t, o)
 	defer func() { must(t, s.Close()) }()
-	stop, stopped := make(chan struct{}), make(chan struct{})
-	go func() {
-		defer close(stopped)
-		for {
-			select {
-			case <-s.CheckDiskNow():
-				if _, _, err := s.CheckDisk(); err != nil {
-					t.Error(err)
-				}
-			case <-stop:
-				return
-			}
-		}
-	}()
-	defer func() { close(stop); <-stopped }()
 	s.crowded.Store(true) // as if they had been full at the last look
-	value := make([]byte, 32<<10)
-	for i := 0; s.WriteStalled(); i++ {
-		b := s.NewBatch()
-		key := append([]byte{prefixData}, binary.BigEndian.AppendUint32(nil, uint32(i))...)
-		must(t, b.Pebble().Set(append(key, sentinel), value, nil))
-		must(t, s.CommitNoSync(b)) // what was in progress; a full memtable is flushed
-		b.Close()
-		if i > 1000 {
-			t.Fatal("refuses writes although the memtables were flushed")
-		}
+	select {
+	case <-s.CheckDiskNow():
+	default:
+	}
+	b := s.NewBatch()
+	must(t, b.Pebble().Set([]byte{prefixData, 'k', sentinel}, make([]byte, 32<<10), nil))
+	must(t, s.CommitNoSync(b)) // a write that was in progress
+	b.Close()
+	if !s.WriteStalled() {
+		t.Fatal("takes writes before a flush")
+	}
+
+	must(t, s.db.Flush())
+	<-s.CheckDiskNow()
+	_, _, err := s.CheckDisk()
+	must(t, err)
+	if s.WriteStalled() {
+		t.Fatal("refuses writes although the memtables were flushed")
 	}
 }
 

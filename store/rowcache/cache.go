@@ -58,6 +58,9 @@ type entry struct {
 	row   Row
 }
 
+// cost returns the bytes that the entry counts against the bound.
+func (e *entry) cost() int64 { return int64(len(e.key) + cap(e.row.Value) + rowOverhead) }
+
 // Stats count since New.
 type Stats struct {
 	Hits   uint64
@@ -140,18 +143,25 @@ func (c *Cache) Put(hash uint64, id ids.RangeID, key []byte, s Stamp, r Row) {
 	if c == nil || len(key)+len(r.Value)+rowOverhead > c.most {
 		return
 	}
-	if c.full.Load() && c.offers.Add(1)*odd>>(64-offerBits) != 0 {
-		// GetTTL does not count as an access. A row that is there is replaced in any case.
-		if _, there := c.rows.GetTTL(hash); !there {
-			return
-		}
+	// GetTTL does not count as an access. A row that is there is replaced in any case.
+	_, there := c.rows.GetTTL(hash)
+	if !there && c.full.Load() && c.offers.Add(1)*odd>>(64-offerBits) != 0 {
+		return
 	}
 	e := &entry{id: id, key: bytes.Clone(key), stamp: s, row: r}
 	c.closing.RLock()
 	defer c.closing.RUnlock()
-	if !c.closed {
-		c.rows.Set(hash, e, int64(len(key)+cap(r.Value)+rowOverhead))
+	if c.closed {
+		return
 	}
+	if there {
+		// Ristretto evicts only when it adds a key, never when it updates one. A row that has grown
+		// must be added again, so that others make room for it.
+		if old, ok := c.rows.Get(hash); ok && old.cost() < e.cost() {
+			c.rows.Del(hash)
+		}
+	}
+	c.rows.Set(hash, e, e.cost())
 }
 
 // Settle waits until all rows offered so far are stored or refused, for callers that need

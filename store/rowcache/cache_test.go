@@ -3,6 +3,7 @@ package rowcache
 import (
 	"fmt"
 	"runtime"
+	"strings"
 	"sync"
 	"testing"
 
@@ -36,6 +37,25 @@ func (c *Cache) get(k string, word uint64, ts hlc.Timestamp) string {
 		return ""
 	}
 	return fmt.Sprintf("%s@%d", r.Value, r.Version)
+}
+
+func TestRowsThatGrowStayWithinTheBound(t *testing.T) {
+	t.Parallel()
+	c := newCache(t, MinBytes)
+	const rows = 2000 // all fit while they are small
+	for word, size := range []int{1, 500, 3000} {
+		for i := range rows {
+			c.put(fmt.Sprint(i), uint64(word), 100, strings.Repeat("v", size))
+		}
+		kept := int64(0)
+		c.rows.IterValues(func(e *entry) bool {
+			kept += e.cost()
+			return false
+		})
+		if kept == 0 || kept > MinBytes {
+			t.Errorf("values of %d bytes: the cache holds %d bytes, with a bound of %d", size, kept, MinBytes)
+		}
+	}
 }
 
 func TestRowIsServedUnderItsStampOnly(t *testing.T) {

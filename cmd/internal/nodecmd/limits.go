@@ -12,6 +12,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/server"
+	"github.com/flotilla-kv/flotilla/store"
 )
 
 // A process that uses more memory than its container may have is killed, and Go knows of
@@ -137,6 +138,16 @@ func fitMemory(c *server.Config, fs *pflag.FlagSet, limit int64) {
 	c.EntryCacheBytes = min(defaults.EntryCacheBytes, limit/entryShare)
 	c.MemTableBytes = min(defaults.MemTableBytes, limit/memTableShare)
 	c.ClientBytes = min(defaults.ClientBytes, limit/clientShare)
+}
+
+// heapLimit returns the part of a memory limit that is left for the Go heap. If the engine's memory
+// is outside of the heap, that is the limit less the block cache and the memtables, but at least a
+// quarter: with less the runtime would do nothing but collect.
+func heapLimit(limit int64, c *server.Config, offHeap bool) int64 {
+	if !offHeap {
+		return limit
+	}
+	return max(limit-c.CacheBytes-store.MaxMemTables*c.MemTableBytes, limit/4)
 }
 
 // obeyMemory has the runtime collect more often rather than exceed a limit, unless

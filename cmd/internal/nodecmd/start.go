@@ -258,7 +258,7 @@ func serve(ctx context.Context, cfg server.Config, memory int64, out, talk io.Wr
 		fmt.Fprintln(w, text)
 	}
 	cfg.Notice = func(line string) { say(talk, line) }
-	soft := obeyMemory(memory)
+	soft := obeyMemory(heapLimit(memory, &cfg, engineIsOffHeap))
 	cfg.Ready = func(i server.Info) { // not before: a start that is refused says one line
 		say(out, startBlock(i))
 		cfg.Logger.Info("memory", "limit", sizeText(memory), "soft_limit", sizeText(soft),
