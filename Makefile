@@ -93,7 +93,7 @@ canary: ## plant known bugs and demand that the simulation finds each
 .PHONY: test-process
 test-process: ## real processes on loopback, killed and stopped
 	@[ "$$(id -u)" = 0 ] || echo "test-process: SKIPPED without root: nodes cut off in network namespaces"
-	@scripts/released/build -n || echo "test-process: SKIPPED: a cluster with a node of the first release"
+	@scripts/released/build 2cdab79 -n || echo "test-process: SKIPPED: clusters with nodes of earlier releases"
 	$(GO) test -count=1 -parallel $(PROCESSES) -timeout 30m ./internal/process
 
 .PHONY: test-kubernetes
@@ -149,7 +149,7 @@ generate-check: ## fail if "make generate" would change a file
 	$(GO) run -modfile=tools.mod tools/protogen/main.go -check
 
 .PHONY: api-check
-api-check: ## fail if a program that uses the client of the first release would not build any more
+api-check: ## fail if a program that uses the client of a release would not build any more
 	$(GO) run -modfile=tools.mod tools/apicheck/main.go
 
 .PHONY: dist

@@ -11,17 +11,17 @@ import (
 	"time"
 )
 
-// releasedPrograms builds the programs of the first release from git history.
-func releasedPrograms(t *testing.T) string {
+// releasedPrograms builds the programs of a release from git history.
+func releasedPrograms(t *testing.T, release string) string {
 	t.Helper()
 	dir := t.TempDir()
-	out, err := exec.Command("../../scripts/released/build", dir).CombinedOutput()
+	out, err := exec.Command("../../scripts/released/build", release, dir).CombinedOutput()
 	var exit *exec.ExitError
 	if errors.As(err, &exit) && exit.ExitCode() == 3 {
 		t.Skipf("SKIPPED: %s", out)
 	}
 	if err != nil {
-		t.Fatalf("build the first release: %v\n%s", err, out)
+		t.Fatalf("build release %s: %v\n%s", release, err, out)
 	}
 	return dir
 }
@@ -63,14 +63,18 @@ func talks(t *testing.T, flotilla string, p *process, key string) {
 	}
 }
 
-// One node of four is of the first release, whoever has founded the cluster. Ranges are led by either
+// One node of four runs a release, whoever has founded the cluster. Ranges are led by either
 // kind, are split, and their copies go from one kind to the other; each kind restarts; and the old
-// node is upgraded. Nothing that was acknowledged is lost, and nobody fails meanwhile. Transactions
-// over several ranges have to wait for the upgrade.
-func TestAClusterServesWithANodeOfTheFirstRelease(t *testing.T) {
+// node is upgraded. Nothing that was acknowledged is lost, and nobody fails meanwhile. Beside the
+// first release, transactions over several ranges have to wait for the upgrade.
+func TestAClusterServesWithANodeOfEachRelease(t *testing.T) {
 	long(t)
 	t.Parallel()
-	old := releasedPrograms(t)
+	forEachRelease(t, servesWithAnOldNode)
+}
+
+func servesWithAnOldNode(t *testing.T, release string) {
+	old := releasedPrograms(t, release)
 	for _, by := range []string{"old", "new"} {
 		t.Run("founded by the "+by+" program", func(t *testing.T) {
 			c := clusterOf(t, 4, "--merge-below", "0")
@@ -87,7 +91,7 @@ func TestAClusterServesWithANodeOfTheFirstRelease(t *testing.T) {
 			talks(t, filepath.Join(old, "flotilla"), today, "old-client")
 			talks(t, binary(t, "flotilla"), released, "new-client")
 			c.mixes(t, w, released, today)
-			c.upgrades(t, w, released, today)
+			c.upgrades(t, w, release, released, today)
 			if failed := w.fails.Load(); failed != 0 {
 				t.Errorf("%d writes failed", failed)
 			}
@@ -96,7 +100,7 @@ func TestAClusterServesWithANodeOfTheFirstRelease(t *testing.T) {
 	}
 }
 
-// mixes has ranges and their copies go from a node of the first release to those of today and back.
+// mixes has ranges and their copies go from a node of a release to those of today and back.
 func (c *cluster) mixes(t *testing.T, w *writers, released, today *process) {
 	t.Helper()
 	names := c.names(released, today, c.nodes[2], c.nodes[3])
@@ -122,7 +126,7 @@ func (c *cluster) mixes(t *testing.T, w *writers, released, today *process) {
 const everywhere = "put w0 x\nput w1/x x\nput w2/x x\nput w3/x x"
 
 // upgrades restarts a node of each kind, and then the old one with the program of today.
-func (c *cluster) upgrades(t *testing.T, w *writers, released, today *process) {
+func (c *cluster) upgrades(t *testing.T, w *writers, release string, released, today *process) {
 	t.Helper()
 	for _, p := range []*process{released, today} {
 		if err := p.stop(); err != nil {
@@ -132,9 +136,13 @@ func (c *cluster) upgrades(t *testing.T, w *writers, released, today *process) {
 		p.start()
 		c.healthy(90 * time.Second)
 	}
-	r := c.flotillaInput(everywhere, "txn", "--timeout", "2s")
-	if r.code == 0 || !strings.Contains(r.stderr, "upgrade") {
-		t.Errorf("transaction with a node of the first release: exit code %d: %s", r.code, r.stderr)
+	if release == firstRelease {
+		r := c.flotillaInput(everywhere, "txn", "--timeout", "2s")
+		if r.code == 0 || !strings.Contains(r.stderr, "upgrade") {
+			t.Errorf("transaction with a node of the first release: exit code %d: %s", r.code, r.stderr)
+		}
+	} else if r := c.flotillaInput(everywhere, "txn"); r.code != 0 {
+		t.Errorf("transaction in a mixed cluster: exit code %d: %s", r.code, r.stderr)
 	}
 	if err := released.stop(); err != nil {
 		t.Error(err)
@@ -170,11 +178,15 @@ func (c *cluster) names(numbered ...*process) *strings.Replacer {
 	return strings.NewReplacer(pairs...)
 }
 
-// All nodes are of the first release, and are upgraded one after the other under load.
-func TestARollingUpgradeFromTheFirstReleaseFailsNoOperation(t *testing.T) {
+// All nodes run a release, and are upgraded one after the other under load.
+func TestARollingUpgradeFromEachReleaseFailsNoOperation(t *testing.T) {
 	long(t)
 	t.Parallel()
-	old := releasedPrograms(t)
+	forEachRelease(t, rollingUpgrade)
+}
+
+func rollingUpgrade(t *testing.T, release string) {
+	old := releasedPrograms(t, release)
 	c := clusterOf(t, 3, "--merge-below", "0")
 	for _, p := range c.nodes {
 		p.program = filepath.Join(old, "flotilla-node")

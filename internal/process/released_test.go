@@ -9,9 +9,11 @@ import (
 	"io"
 	"maps"
 	"net"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"reflect"
 	"slices"
 	"strconv"
 	"strings"
@@ -22,8 +24,24 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 )
 
-// What the first release wrote and answered: see scripts/released/data.
+// releasedDir holds what each release wrote and answered: see scripts/released/data.
 const releasedDir = "testdata/released"
+
+// The releases, named by their commits.
+const (
+	firstRelease    = "2cdab79" // format 1
+	previousRelease = "f4a15d1" // format 2: the journal, transactions, sessions and keyspaces
+)
+
+// forEachRelease runs a subtest for each release.
+func forEachRelease(t *testing.T, test func(t *testing.T, release string)) {
+	for _, release := range []string{firstRelease, previousRelease} {
+		t.Run(release, func(t *testing.T) {
+			t.Parallel()
+			test(t, release)
+		})
+	}
+}
 
 func releasedFile(t *testing.T, elem ...string) []byte {
 	t.Helper()
@@ -118,11 +136,14 @@ func alone(t *testing.T, subnet string) {
 	t.Cleanup(func() { _ = f.Close() })
 }
 
-// releasedCluster starts today's nodes on the directories that the first release wrote.
+// releasedCluster starts today's nodes on the directories that a release wrote.
 // A store knows the addresses of its cluster, so they are the same.
 func releasedCluster(t *testing.T, name string) *cluster {
 	t.Helper()
-	subnet := map[string]string{"stopped": "127.77.1", "killed": "127.77.2"}[name]
+	subnet := map[string]string{
+		firstRelease + "/stopped": "127.77.1", firstRelease + "/killed": "127.77.2",
+		previousRelease + "/stopped": "127.77.3", previousRelease + "/killed": "127.77.4",
+	}[name]
 	alone(t, subnet)
 	dir := t.TempDir()
 	unpack(t, filepath.Join(releasedDir, name, "data.tar.gz"), dir)
@@ -136,6 +157,7 @@ func releasedCluster(t *testing.T, name string) *cluster {
 		p.flags = []string{
 			"start", "--listen", p.listen, "--http", p.http, "--data", p.data, "--merge-below", "0",
 			"--load-split-cpu=-1s", "--load-split-ops=-1", "--gc-window", "200000h",
+			"--etcd", ownAddress(t, host+":2379"),
 		}
 		c.nodes = append(c.nodes, p)
 	}
@@ -172,12 +194,17 @@ func sameLines(t *testing.T, what, got, want string, fields ...string) {
 	}
 }
 
-// Every key, version and range is there, whether the nodes of the first release stopped or
-// were killed; and the cluster takes writes.
-func TestDirectoriesOfTheFirstReleaseOpen(t *testing.T) {
+// Every key, version and range is there, whether the nodes of a release stopped or were killed;
+// and the cluster takes writes.
+func TestDirectoriesOfEachReleaseOpen(t *testing.T) {
 	t.Parallel()
-	for _, name := range []string{"stopped", "killed"} {
-		t.Run(name, func(t *testing.T) {
+	forEachRelease(t, directoriesOpen)
+}
+
+func directoriesOpen(t *testing.T, release string) {
+	for _, end := range []string{"stopped", "killed"} {
+		t.Run(end, func(t *testing.T) {
+			name := release + "/" + end
 			c := releasedCluster(t, name)
 			keys := c.flotilla("kv", "scan", "-o", "json")
 			sameLines(t, "keys", keys.stdout, string(releasedFile(t, name, "keys.json")),
@@ -201,7 +228,40 @@ func TestDirectoriesOfTheFirstReleaseOpen(t *testing.T) {
 			if _, err := cl.Put(t.Context(), []byte("user/150"), []byte("today")); err != nil {
 				t.Error(err)
 			}
+			if release != firstRelease {
+				rules := c.flotilla("placement", "rules", "get", "-o", "json")
+				if want := string(releasedFile(t, name, "rules.json")); rules.stdout != want {
+					t.Errorf("rules: got %s, want %s", rules.stdout, want)
+				}
+				sameKeyspace(t, c.nodes[1], string(releasedFile(t, name, "etcd.tsv")))
+			}
 		})
+	}
+}
+
+// sameKeyspace repeats the recorded range queries of etcd's JSON API, and compares the answers.
+func sameKeyspace(t *testing.T, p *process, recorded string) {
+	t.Helper()
+	type answer struct {
+		Header struct {
+			Cluster  string `json:"cluster_id"`
+			Revision string
+		}
+		KVs []map[string]string
+	}
+	url := "http://" + p.flags[slices.Index(p.flags, "--etcd")+1] + "/v3/kv/range"
+	for line := range strings.Lines(recorded) {
+		query, text, _ := strings.Cut(line, "\t")
+		r, err := http.Post(url, "application/json", strings.NewReader(query))
+		if err != nil {
+			t.Fatal(err)
+		}
+		var got, want answer
+		err = errors.Join(json.NewDecoder(r.Body).Decode(&got), r.Body.Close(),
+			json.Unmarshal([]byte(text), &want))
+		if err != nil || len(want.KVs) == 0 || !reflect.DeepEqual(got, want) {
+			t.Errorf("%s: got %v (%v), want %v", query, got, err, want)
+		}
 	}
 }
 
@@ -239,14 +299,18 @@ func shapeOf(t *testing.T, output string) map[string]string {
 	}
 }
 
-// Scripts read these fields: each that the first release had is there, with its type.
-func TestAnswersInJSONHaveAllFieldsOfTheFirstRelease(t *testing.T) {
+// Scripts read these fields: each that a release had is there, with its type.
+func TestAnswersInJSONHaveAllFieldsOfEachRelease(t *testing.T) {
 	t.Parallel()
-	c := releasedCluster(t, "stopped")
+	forEachRelease(t, answersHaveAllFields)
+}
+
+func answersHaveAllFields(t *testing.T, release string) {
+	c := releasedCluster(t, release+"/stopped")
 	for _, leader := range []string{"n1", "n2"} { // the history of placement has something to tell
 		c.soon("ranges", "transfer", "r2", leader)
 	}
-	for block := range strings.SplitSeq(string(releasedFile(t, "answers.txt")), "$ ") {
+	for block := range strings.SplitSeq(string(releasedFile(t, release, "answers.txt")), "$ ") {
 		question, answer, asked := strings.Cut(block, "\n")
 		if !asked {
 			continue
@@ -275,10 +339,14 @@ func cutLast(s, sep string) (before, after string, found bool) {
 	return s, "", false
 }
 
-// Every verb and flag of the first release exists, and a flag takes what it took.
-func TestVerbsAndFlagsOfTheFirstReleaseExist(t *testing.T) {
+// Every verb and flag of each release exists, and a flag takes what it took.
+func TestVerbsAndFlagsOfEachReleaseExist(t *testing.T) {
 	long(t)
 	t.Parallel()
+	forEachRelease(t, verbsAndFlagsExist)
+}
+
+func verbsAndFlagsExist(t *testing.T, release string) {
 	out, err := exec.Command("../../scripts/released/surface", binary(t, "flotilla"),
 		binary(t, "flotilla-loadtest"), binary(t, "flotilla-node")).Output()
 	if err != nil {
@@ -289,13 +357,13 @@ func TestVerbsAndFlagsOfTheFirstReleaseExist(t *testing.T) {
 		today[line] = true
 	}
 	count := 0
-	for line := range strings.Lines(string(releasedFile(t, "surface.txt"))) {
+	for line := range strings.Lines(string(releasedFile(t, release, "surface.txt"))) {
 		// What takes any text takes numbers as well: kv's own tests say what --at understands.
 		if count++; !today[line] && !today[strings.Replace(line, " uint\n", " string\n", 1)] {
 			t.Errorf("%s is gone", strings.TrimSpace(line))
 		}
 	}
 	if count < 100 {
-		t.Errorf("the list of the first release has %d lines only", count)
+		t.Errorf("the list of the release has %d lines only", count)
 	}
 }

@@ -1,12 +1,12 @@
 //go:build ignore
 
 // Apicheck compares what the packages that others import export with what they exported
-// in the first release.
+// in each release.
 //
 //	go run -modfile=tools.mod tools/apicheck/main.go
 //
-// It fails if a program that was built on that release would break. With -write DIR it
-// writes the API of the module in DIR, which is done once for a release.
+// It fails if a program that was built on a release would break. With -write DIR -release COMMIT
+// it records the API of the module in DIR, which is done once for each release.
 //
 // It runs in the module's root. The build tag keeps it, and what it imports, out of the
 // main module.
@@ -20,6 +20,7 @@ import (
 	"fmt"
 	"go/token"
 	"go/types"
+	"io/fs"
 	"log"
 	"os"
 	"path/filepath"
@@ -30,23 +31,29 @@ import (
 	"golang.org/x/tools/go/packages"
 )
 
-// released has the API of the first release: compressed export data of each package.
+// released has a directory for each release, with the compressed export data of each package.
 const released = "tools/apicheck/released"
 
 // promised are the packages whose API stays: the client, what tests of its users need, and
 // the messages that client.Client.Admin hands out.
 func promised() []string {
-	return []string{"./client", "./client/clienttest", "./proto/adminpb", "./proto/metapb"}
+	return []string{
+		"./client", "./client/clienttest", "./client/recipes", "./proto/adminpb", "./proto/metapb",
+	}
 }
 
 func main() {
 	log.SetFlags(0)
 	log.SetPrefix("apicheck: ")
 	write := flag.String("write", "", "write the API of the module in this directory")
+	release := flag.String("release", "", "the commit of the release that -write records")
 	flag.Parse()
+	if (*write == "") != (*release == "") {
+		log.Fatal("-write and -release must be used together")
+	}
 	do := check
 	if *write != "" {
-		do = func() error { return save(*write) }
+		do = func() error { return save(*write, *release) }
 	}
 	if err := do(); err != nil {
 		log.Fatal(err)
@@ -74,11 +81,14 @@ func load(dir string) (*token.FileSet, []*types.Package, error) {
 }
 
 // file is where the released API of a package stands.
-func file(path string) string {
-	return filepath.Join(released, strings.ReplaceAll(path, "/", "-")+".gz")
+func file(release, path string) string {
+	return filepath.Join(released, release, strings.ReplaceAll(path, "/", "-")+".gz")
 }
 
-func save(dir string) error {
+func save(dir, release string) error {
+	if err := os.MkdirAll(filepath.Join(released, release), 0o755); err != nil {
+		return err
+	}
 	fset, all, err := load(dir)
 	if err != nil {
 		return err
@@ -89,15 +99,15 @@ func save(dir string) error {
 		if err := errors.Join(gcexportdata.Write(z, fset, p), z.Close()); err != nil {
 			return err
 		}
-		if err := os.WriteFile(file(p.Path()), out.Bytes(), 0o644); err != nil {
+		if err := os.WriteFile(file(release, p.Path()), out.Bytes(), 0o644); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func read(path string) (*types.Package, error) {
-	f, err := os.Open(file(path))
+func read(release, path string) (*types.Package, error) {
+	f, err := os.Open(file(release, path))
 	if err != nil {
 		return nil, err
 	}
@@ -114,12 +124,25 @@ func check() error {
 	if err != nil {
 		return err
 	}
-	broken := 0
+	releases, err := os.ReadDir(released)
+	for _, r := range releases {
+		err = errors.Join(err, compare(r.Name(), today))
+	}
+	return err
+}
+
+// compare checks today's packages against one release.
+func compare(release string, today []*types.Package) error {
+	broken, compared := 0, 0
 	for _, p := range today {
-		before, err := read(p.Path())
-		if err != nil {
-			return fmt.Errorf("read the released API of %s: %w", p.Path(), err)
+		before, err := read(release, p.Path())
+		if errors.Is(err, fs.ErrNotExist) {
+			continue // the package is newer than the release
 		}
+		if err != nil {
+			return fmt.Errorf("read the API of %s in release %s: %w", p.Path(), release, err)
+		}
+		compared++
 		for _, change := range apidiff.Changes(before, p).Changes {
 			if !change.Compatible {
 				broken++
@@ -128,8 +151,11 @@ func check() error {
 		}
 	}
 	if broken > 0 {
-		return fmt.Errorf("%d changes would break programs that were built on the first release: "+
-			"keep what there was, and put the new beside it", broken)
+		return fmt.Errorf("%d changes would break programs that were built on release %s: keep the old API, and add the new one beside it",
+			broken, release)
+	}
+	if recorded, err := os.ReadDir(filepath.Join(released, release)); len(recorded) != compared {
+		return errors.Join(err, fmt.Errorf("a package of release %s is missing", release))
 	}
 	return nil
 }

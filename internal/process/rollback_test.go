@@ -1,0 +1,103 @@
+package process
+
+import (
+	"fmt"
+	"path/filepath"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+)
+
+// Nodes that ran today's binary go back to the previous release one at a time, after a kill or a
+// graceful stop. Every feature that the release has is used at each step, through every node, so
+// this also covers mixed clusters with one and with two old nodes.
+func TestNodesGoBackToThePreviousRelease(t *testing.T) {
+	long(t)
+	t.Parallel()
+	old := filepath.Join(releasedPrograms(t, previousRelease), "flotilla-node")
+	c := clusterOf(t, 3, "--merge-below", "0")
+	conns := c.withEtcd()
+	c.startAll()
+	for _, at := range []string{"w1/", "w2/", "w3/"} {
+		c.soon("ranges", "split", "--at", at)
+	}
+	cl := c.open()
+	session, err := cl.NewSession(t.Context(), time.Minute)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := session.Put(t.Context(), []byte("held"), nil); err != nil {
+		t.Fatal(err)
+	}
+	w := startWriters(c, cl, 4)
+
+	written := useKeyspace(t, conns, 0)
+	for i, p := range c.nodes {
+		w.grows(t, 100, 60*time.Second)
+		if i == 1 {
+			p.kill()
+		} else if err := p.stop(); err != nil {
+			t.Errorf("node %d: %v", p.id, err)
+		}
+		p.program = old
+		p.start()
+		c.healthy(90 * time.Second)
+
+		written = useKeyspace(t, conns, written)
+		if r := c.flotillaInput(everywhere, "txn"); r.code != 0 {
+			t.Errorf("transaction with %d old nodes: exit code %d: %s", i+1, r.code, r.stderr)
+		}
+		if _, err := cl.Get(t.Context(), []byte("held")); err != nil || session.Err() != nil {
+			t.Errorf("with %d old nodes: session %v, its key %v", i+1, session.Err(), err)
+		}
+	}
+	if failed := w.fails.Load(); failed != 0 {
+		t.Errorf("%d writes failed", failed)
+	}
+	w.verify(t, cl)
+}
+
+// useKeyspace checks through each node that the keys written so far exist, and updates one more,
+// with a lease, under a watch that asks for previous values. It returns the new number of keys.
+func useKeyspace(t *testing.T, conns []*grpc.ClientConn, written int64) int64 {
+	t.Helper()
+	ctx, ready := t.Context(), grpc.WaitForReady(true)
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatalf("after %d keys: %v", written, err)
+		}
+	}
+	for _, conn := range conns {
+		kv, key := pb.NewKVClient(conn), []byte(fmt.Sprint("k", written))
+		all, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}, ready)
+		must(err)
+		if all.Count != written {
+			t.Fatalf("%d keys, want %d", all.Count, written)
+		}
+		lease, err := pb.NewLeaseClient(conn).LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 3600})
+		must(err)
+		put, err := kv.Put(ctx, &pb.PutRequest{Key: key, Value: []byte("old"), Lease: lease.ID})
+		must(err)
+		watch, err := pb.NewWatchClient(conn).Watch(ctx)
+		must(err)
+		must(watch.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
+			CreateRequest: &pb.WatchCreateRequest{
+				Key: key, PrevKv: true, StartRevision: put.Header.Revision + 1,
+			},
+		}}))
+		_, err = watch.Recv() // the watch is created
+		must(err)
+		_, err = kv.Put(ctx, &pb.PutRequest{Key: key, Value: []byte("new"), Lease: lease.ID})
+		must(err)
+		seen, err := watch.Recv()
+		must(err)
+		if len(seen.Events) != 1 || string(seen.Events[0].GetPrevKv().GetValue()) != "old" {
+			t.Fatalf("the watch of %s saw %v", key, seen)
+		}
+		written++
+	}
+	return written
+}
