@@ -15,7 +15,12 @@ type asking struct {
 	sequence  uint64
 	sent      [outstanding]sent // by sequence modulo its length
 	roundTrip time.Duration
+	// roundTrips are those of the last answered requests, by their number modulo its length.
+	roundTrips [roundTripSamples]time.Duration
 }
+
+// roundTripSamples is how many round trips Status.MinRoundTrip covers.
+const roundTripSamples = 16
 
 // sent is a request that is not answered yet.
 type sent struct {
@@ -95,6 +100,7 @@ func (t *Table) HandleGrant(from ids.NodeID, g Grant) {
 func (t *Table) noteSupport(p *Peer, g Grant, r sent) {
 	now := t.Now()
 	p.asking.roundTrip = now - r.at
+	p.asking.roundTrips[p.counts.grants%roundTripSamples] = p.asking.roundTrip
 	p.offset.answered(now, g.Wall-(r.wall+t.cfg.Physical.Wall())/2)
 	p.counts.grants++
 

@@ -1,6 +1,7 @@
 package nodelease
 
 import (
+	"slices"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
@@ -25,6 +26,7 @@ type Status struct {
 	Lapses             uint64
 	Mismatches         uint64
 	RoundTrip          time.Duration // of the last answered request
+	MinRoundTrip       time.Duration // of the last few answers; 0 until there are enough
 	WallOffset         time.Duration // the peer's wall clock minus this node's, estimated
 	WallOffsetAt       time.Duration // lease clock of the estimate; 0: never
 }
@@ -60,7 +62,9 @@ func (p *Peer) status(now time.Duration) Status {
 		WithdrawnExpired: p.counts.expired, WithdrawnLaterLife: p.counts.laterLife,
 		WithdrawnUnused: p.counts.unused, Spared: p.counts.spared,
 		Lapses: p.counts.lapses, Mismatches: p.counts.mismatches,
-		RoundTrip: p.asking.roundTrip, WallOffset: p.offset.value, WallOffsetAt: p.offset.at,
+		RoundTrip:    p.asking.roundTrip,
+		MinRoundTrip: slices.Min(p.asking.roundTrips[:]),
+		WallOffset:   p.offset.value, WallOffsetAt: p.offset.at,
 	}
 	if s.PromiseEpoch = p.Promise(); s.PromiseEpoch != 0 {
 		s.PromiseLeft = p.promised.until - now

@@ -250,6 +250,7 @@ func (n *node) run(ctx context.Context) error {
 	part("trust", n.s.trust.watch)                 // warns of certificates that run out
 	part("transport", n.transport.Run)             // a sender per peer, snapshot senders
 	part("support", n.expireSupport)               // withdraws promises when their time has come
+	part("latency", n.reportLongLinks)             // warns if links are too long for the support
 	part("time", func(ctx context.Context) error { // agrees on it with the others
 		return n.s.clocks.run(ctx, n.clock, n.registry.list)
 	})

@@ -1,0 +1,59 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/alarm"
+	"github.com/flotilla-kv/flotilla/nodelease"
+)
+
+// The support duration is not adapted to the round trip automatically: it bounds failover time,
+// and a restarted node waits for the longest duration that it ever promised. The node recommends a
+// value instead.
+
+const (
+	longLinkAlarm = "long_round_trip"
+	longLinkEvery = 2 * time.Second
+)
+
+// reportLongLinks keeps a warning raised while a link is too long for --support-duration.
+func (n *node) reportLongLinks(ctx context.Context) error {
+	return every(ctx, longLinkEvery, func() {
+		text := longLinkAdvice(n.support.Status(), n.cfg.SupportDuration, n.cfg.SupportInterval)
+		if text == "" {
+			n.s.alarms.Clear(longLinkAlarm)
+		} else if n.s.alarms.Raise(longLinkAlarm, alarm.Alarm{Text: text}) {
+			n.cfg.Logger.Warn("this node " + text)
+		}
+	})
+}
+
+// longLinkAdvice returns the text of the warning, or "" if every link is short enough.
+//
+// A grant counts for 0.9 of the duration from the time of its request. The next grant arrives one
+// interval and one round trip after that time, so support lapses if their sum is larger. The
+// warning comes at 0.8, to allow for jitter. The recommended value also survives a lost datagram.
+func longLinkAdvice(peers []nodelease.Status, duration, interval time.Duration) string {
+	var farthest nodelease.Status
+	for _, p := range peers {
+		answers := p.SupportLeft > -2*maxSupport // the samples of a node that is gone are stale
+		if answers && p.MinRoundTrip > farthest.MinRoundTrip {
+			farthest = p
+		}
+	}
+	roundTrip := farthest.MinRoundTrip
+	if roundTrip+interval <= duration*8/10 {
+		return ""
+	}
+	const step = 50 * time.Millisecond
+	enough := ((roundTrip*5/4+2*interval)*10/9 + step - 1).Truncate(step)
+	remedy := fmt.Sprintf("restart all nodes, one at a time, with --support-duration %v", enough)
+	if enough > maxSupport {
+		remedy = fmt.Sprintf("use --support-duration %v, the maximum, and a shorter --support-interval, or a faster link",
+			maxSupport)
+	}
+	return fmt.Sprintf("has a round trip of %v to %v, too long for --support-duration %v, so leases lapse and reads wait for a quorum: %s",
+		roundTrip.Round(time.Millisecond), farthest.Node, duration, remedy)
+}
