@@ -3,8 +3,10 @@ package mvcc
 import (
 	"bytes"
 	"cmp"
+	"errors"
 	"fmt"
 	"slices"
+	"sort"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/batchrepr"
@@ -20,6 +22,8 @@ type Change struct {
 	Value     []byte
 	Timestamp hlc.Timestamp
 	Deleted   bool
+
+	omitted uint32 // stored size of a value that a ChangeIndex left out
 }
 
 // changeBytes is what a change takes of memory beside its key and its value.
@@ -65,25 +69,38 @@ func AppendChanges(dst []Change, batch []byte) ([]Change, error) {
 	}
 }
 
-// Changes returns the versions above after and at or below upto of the keys in [start, end),
-// in order of their versions. If they have more than maxBytes, it returns the oldest ones:
-// all up to reached, and whole versions (of which one always fits). Otherwise reached is
-// upto. It reads the span in one pass, without the blocks that hold nothing so new, and its
-// memory is bounded by maxBytes and the largest version.
+// ChangeIndex lists the changes of a span in the order of their versions. The engine is ordered by
+// key, so any page of changes costs a scan of the span. An index leaves out all but small values,
+// which lets one scan serve many pages.
+type ChangeIndex struct {
+	// Changes are all changes up to Upto. Read them through a ChangePage, which loads the values.
+	Changes []Change
+	Upto    hlc.Timestamp
+	Bytes   int // memory of Changes
+	Visited int // engine keys that the scan visited
+}
+
+// maxIndexedValue is the largest stored value that an index keeps, to save a seek for it later.
+const maxIndexedValue = 64
+
+// IndexChanges indexes the versions above after and at or below upto of the keys in [start, end).
+// If the index would exceed maxBytes, it has the oldest whole versions (at least one) and a lower
+// Upto. The scan skips the blocks that hold no version of the interval, and its memory is bounded
+// by twice maxBytes and the largest version.
 //
-// REQUIRES: nothing at or below upto will still be written, and garbage collection has not
-// passed after.
-func Changes(
+// REQUIRES: nothing at or below upto will still be written. The index is complete only above the
+// garbage collection threshold.
+func IndexChanges(
 	r Reader, start, end []byte, after, upto hlc.Timestamp, maxBytes int,
-) (list []Change, reached hlc.Timestamp, err error) {
+) (ChangeIndex, error) {
 	upto = min(upto, hlc.MaxTimestamp-1) // the filter's bound is exclusive
 	if after >= upto {
-		return nil, upto, nil
+		return ChangeIndex{Upto: upto}, nil
 	}
 	filter := cockroachkvs.NewMVCCTimeIntervalFilter(uint64(after)+1, uint64(upto))
 	it, err := newPebbleIterator(r, start, end, []sstable.BlockPropertyFilter{filter})
 	if err != nil {
-		return nil, 0, fmt.Errorf("read changes: %w", err)
+		return ChangeIndex{}, fmt.Errorf("read changes: %w", err)
 	}
 	most := max(maxBytes, 1)
 	c := changes{after: after, upto: upto, most: most, full: 2 * most}
@@ -92,25 +109,112 @@ func Changes(
 		err = closeErr
 	}
 	if err != nil {
-		return nil, 0, fmt.Errorf("read changes: %w", err)
+		return ChangeIndex{}, fmt.Errorf("read changes: %w", err)
 	}
 	c.cut()
-	return c.list, c.upto, nil
+	// The copy drops the spare capacity, which Bytes does not count.
+	return ChangeIndex{slices.Clone(c.list), c.upto, c.bytes, c.visited}, nil
 }
 
-// changes is a pass of Changes.
+// ChangePage collects the changes of [Start, End) that follow a position: whole versions, and at
+// most MaxBytes unless the first version is larger.
+type ChangePage struct {
+	Start, End []byte
+	MaxBytes   int
+	// Reached is the position. It advances as changes are added.
+	Reached hlc.Timestamp
+	// Changes are complete after Load. They share memory with the lists given to Add.
+	Changes []Change
+	Full    bool // the next version did not fit
+
+	bytes int
+}
+
+// Add adds the changes of a sorted list, which must have all that the span had after Reached and at
+// or below upto.
+func (p *ChangePage) Add(list []Change, upto hlc.Timestamp) {
+	i := sort.Search(len(list), func(i int) bool { return list[i].Timestamp > p.Reached })
+	for !p.Full && i < len(list) && list[i].Timestamp <= upto {
+		version, before := list[i].Timestamp, len(p.Changes)
+		for ; i < len(list) && list[i].Timestamp == version; i++ {
+			c := &list[i]
+			if bytes.Compare(p.Start, c.Key) <= 0 && bytes.Compare(c.Key, p.End) < 0 {
+				p.Changes = append(p.Changes, *c)
+				p.bytes += c.Bytes() + int(c.omitted)
+			}
+		}
+		if before > 0 && len(p.Changes) > before && p.bytes > p.MaxBytes {
+			p.Changes, p.Full = p.Changes[:before], true
+		} else {
+			p.Reached = version
+		}
+	}
+	if !p.Full {
+		p.Reached = max(p.Reached, upto)
+	}
+}
+
+// ErrCollected means that a version of a ChangeIndex is no longer in the store.
+var ErrCollected = errors.New("an indexed version was garbage collected")
+
+// Load reads the values that an index left out.
+func (p *ChangePage) Load(it *Iterator) error {
+	for i := range p.Changes {
+		c := &p.Changes[i]
+		if c.omitted == 0 {
+			continue
+		}
+		v, _, err := it.Get(c.Key, c.Timestamp)
+		if err != nil {
+			return fmt.Errorf("read changes: %w", err)
+		}
+		if v.Timestamp != c.Timestamp {
+			return ErrCollected
+		}
+		c.Value, c.Deleted, c.omitted = bytes.Clone(v.Value), v.Tombstone, 0
+	}
+	return nil
+}
+
+// Changes returns one page of the versions above after and at or below upto of the keys in
+// [start, end): all up to reached. Each call scans the span; to read many pages, keep a
+// ChangeIndex.
+//
+// REQUIRES: nothing at or below upto will still be written, and garbage collection has not
+// passed after.
+func Changes(
+	r Reader, start, end []byte, after, upto hlc.Timestamp, maxBytes int,
+) (list []Change, reached hlc.Timestamp, err error) {
+	index, err := IndexChanges(r, start, end, after, upto, maxBytes)
+	if err != nil {
+		return nil, 0, err
+	}
+	page := ChangePage{Start: start, End: end, MaxBytes: maxBytes, Reached: min(after, index.Upto)}
+	page.Add(index.Changes, index.Upto)
+	it, err := NewIterator(r, start, end)
+	if err != nil {
+		return nil, 0, fmt.Errorf("read changes: %w", err)
+	}
+	if err := errors.Join(page.Load(it), it.Close()); err != nil {
+		return nil, 0, err
+	}
+	return page.Changes, page.Reached, nil
+}
+
+// changes is the scan of IndexChanges.
 type changes struct {
 	after, upto hlc.Timestamp // upto falls when there is too much
 	most        int
 	list        []Change
 	bytes       int
 	full        int // so many bytes are cut
+	visited     int
 }
 
 func (c *changes) read(it *pebble.Iterator) error {
 	steps := 0 // over versions of one key above upto
 	var seek []byte
-	for it.First(); it.Valid(); {
+	for it.First(); it.Valid(); c.visited++ {
 		key, ts, ok := DecodeKey(it.Key())
 		switch {
 		case !ok:
@@ -130,7 +234,7 @@ func (c *changes) read(it *pebble.Iterator) error {
 			continue
 		}
 		steps = 0
-		if err := c.take(it); err != nil {
+		if err := c.take(it, key, ts); err != nil {
 			return err
 		}
 		it.Next()
@@ -141,17 +245,17 @@ func (c *changes) read(it *pebble.Iterator) error {
 // take copies the version at the iterator's position. When there is twice what is wanted,
 // the newer half goes, and when a single version is as large, it may double before the next look:
 // so each byte is sorted a bounded number of times.
-func (c *changes) take(it *pebble.Iterator) error {
-	e, err := currentEntry(it)
-	if err != nil {
-		return err
-	}
-	both := make([]byte, 0, len(e.key)+len(e.version.Value))
-	both = append(append(both, e.key...), e.version.Value...)
-	n := len(e.key)
-	ch := Change{
-		Key: both[:n:n], Value: both[n:], Timestamp: e.version.Timestamp,
-		Deleted: e.version.Tombstone,
+func (c *changes) take(it *pebble.Iterator, key []byte, ts hlc.Timestamp) error {
+	ch := Change{Timestamp: ts}
+	if stored := it.LazyValue(); stored.Len() > maxIndexedValue {
+		ch.Key, ch.omitted = bytes.Clone(key), uint32(stored.Len())
+	} else {
+		e, err := currentEntry(it)
+		if err != nil {
+			return err
+		}
+		both, n := slices.Concat(e.key, e.version.Value), len(e.key)
+		ch.Key, ch.Value, ch.Deleted = both[:n:n], both[n:], e.version.Tombstone
 	}
 	c.list = append(c.list, ch)
 	c.bytes += ch.Bytes()
