@@ -22,13 +22,21 @@ func (c *Client) Do(ctx context.Context, request *kv.Request) (*kv.Response, err
 func (c *Client) WatchRows(
 	ctx context.Context, start, end []byte, changed func(core.Batch) error,
 ) error {
+	return c.WatchRowsWithPrevious(ctx, start, end, nil, changed)
+}
+
+// WatchRowsWithPrevious is WatchRows with core.Change.Previous for the keys that have a prefix.
+func (c *Client) WatchRowsWithPrevious(
+	ctx context.Context, start, end, prefix []byte, changed func(core.Batch) error,
+) error {
 	woken := make(chan struct{}, oneWake)
-	w := &core.Watch{Start: start, End: end, Changed: func() {
+	w := &core.Watch{Start: start, End: end, PreviousPrefix: prefix, Prompt: true}
+	w.Changed = func() {
 		select {
 		case woken <- struct{}{}:
 		default:
 		}
-	}}
+	}
 	err := c.start(ctx, func(k *core.Core, now time.Duration) { k.StartWatch(now, w) })
 	if err != nil {
 		return err

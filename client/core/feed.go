@@ -29,6 +29,9 @@ const (
 	// the answer.
 	askEvery    = 2 * time.Second
 	askPatience = 1500 * time.Millisecond
+	// promptEvery replaces askEvery for a node with prompt watches. When an answer is overdue by as
+	// much, their pieces look for their leaders by calls, which is harmless if the node is only slow.
+	promptEvery = 200 * time.Millisecond
 	// Between two questions that changes wait for, the core leaves a node time, in which more
 	// changes come that one answer lets go. A look at a watch takes the node some 0.5 µs, so
 	// however many it has, questions take a twentieth of a processor.
@@ -48,6 +51,22 @@ type feed struct {
 	pieces map[uint64]*piece
 	asked  time.Duration // when the open question was sent; 0: there is none
 	heard  time.Duration // when the last answer came
+	giveUp time.Duration // when the open question times out
+	prompt int           // pieces of prompt watches
+}
+
+// interval returns the time between an answer and the next question.
+func (f *feed) interval() time.Duration {
+	if f.prompt > 0 {
+		return promptEvery
+	}
+	return askEvery
+}
+
+// awaitAnswer gives the node askPatience from now to answer the open question.
+func (c *Core) awaitAnswer(now time.Duration, f *feed) {
+	f.giveUp = now + askPatience
+	c.timers.arm(&f.alarm, min(now+f.interval(), f.giveUp))
 }
 
 // feed returns the feed of a node. There are few nodes, so feeds are never removed.
@@ -68,7 +87,7 @@ func (c *Core) sendWatch(now time.Duration, f *feed, r *kv.Request) {
 		e.SendWatch(f.node, r)
 	}
 	if f.index == notArmed && r.Verb == kv.VerbWatch {
-		c.timers.arm(&f.alarm, now+askEvery)
+		c.timers.arm(&f.alarm, now+f.interval())
 	}
 }
 
@@ -87,8 +106,15 @@ func (c *Core) question(now time.Duration, f *feed) {
 		f.asked = 0
 	case f.asked == 0:
 		f.asked = now
-		c.timers.arm(&f.alarm, now+askPatience)
+		c.awaitAnswer(now, f)
 		c.sendWatch(now, f, &kv.Request{Verb: kv.VerbWatchAsk})
+	case now < f.giveUp:
+		c.timers.arm(&f.alarm, min(now+f.interval(), f.giveUp))
+		for _, p := range f.inOrder() {
+			if p.watch.Prompt && p.call == nil {
+				c.knock(now, p)
+			}
+		}
 	default:
 		if e, ok := c.effects.(WatchEffects); ok {
 			e.ResetWatch(f.node)
@@ -104,7 +130,7 @@ func (c *Core) Watched(now time.Duration, from ids.NodeID, r *kv.Response) {
 		c.progress(now, c.feed(from), r)
 	} else if p := c.watching.pieces[r.ID]; p != nil && p.feed.node == from {
 		if p.feed.asked != 0 && r.More { // the answer waits behind this
-			c.timers.arm(&p.feed.alarm, now+askPatience)
+			c.awaitAnswer(now, p.feed)
 		}
 		c.arrived(now, p, r)
 	}
@@ -161,7 +187,7 @@ func (c *Core) dropFeed(now time.Duration, f *feed) {
 // progress handles the answer of a node to the question how far its watches are.
 func (c *Core) progress(now time.Duration, f *feed, r *kv.Response) {
 	f.asked, f.heard = 0, now
-	c.timers.arm(&f.alarm, now+askEvery)
+	c.timers.arm(&f.alarm, now+f.interval())
 	late := make(map[uint64]hlc.Timestamp)
 	r.Progress(func(id uint64, at hlc.Timestamp) { late[id] = at })
 	for _, p := range f.inOrder() {

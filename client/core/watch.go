@@ -34,6 +34,11 @@ type Watch struct {
 	// Unordered delivers changes as they arrive, in order for each key only. Then Version of a
 	// batch is a version up to which everything was delivered, and some changes above it were, too.
 	Unordered bool
+	// PreviousPrefix requests Change.Previous for the keys with this prefix; empty: for none.
+	PreviousPrefix []byte
+	// Prompt checks the leaders of the span several times a second, so that the watch leaves one
+	// that hangs about as fast as calls do. It is for the few watches that serve many others.
+	Prompt bool
 	// Changed is called when TakeWatch has something. It must not block or call the core.
 	Changed func()
 
@@ -59,6 +64,18 @@ type Watch struct {
 type Change struct {
 	kv.KeyValue
 	Deleted bool
+	// Previous is the value that the change replaced. It is nil if there was none, or if the node
+	// did not send it (proto/kv/watch.go).
+	Previous []byte
+}
+
+// bytes returns what the change counts against the window of its piece, as the node counts it.
+func (c *Change) bytes() int {
+	n := kv.ChangeBytes(&c.KeyValue)
+	if c.Previous != nil {
+		n += kv.ChangeBytes(&kv.KeyValue{Value: c.Previous})
+	}
+	return n
 }
 
 // Batch is what a watch has delivered: whole versions, in order.
@@ -222,6 +239,9 @@ func (c *Core) subscribe(now time.Duration, p *piece, n ids.NodeID) {
 	c.nextID++
 	p.id, p.feed, p.joined = c.nextID, c.feed(n), false
 	p.feed.pieces[p.id] = p
+	if p.watch.Prompt {
+		p.feed.prompt++
+	}
 	c.watching.pieces[p.id] = p
 	p.window, p.used = p.watch.share(), 0
 	if p.watch.toldAt == 0 && len(p.watch.pieces) > 1 {
@@ -230,7 +250,7 @@ func (c *Core) subscribe(now time.Duration, p *piece, n ids.NodeID) {
 	room := max(p.window-p.bytes, 1) // what is held was allowed before
 	c.sendWatch(now, p.feed, &kv.Request{
 		ID: p.id, Verb: kv.VerbWatch, Key: p.start, End: p.end, Timestamp: p.at,
-		Limit: uint32(room), Flags: kv.FlagParts,
+		Limit: uint32(room), Flags: kv.FlagParts, Value: p.watch.PreviousPrefix,
 	})
 }
 
@@ -246,6 +266,9 @@ func (c *Core) leave(p *piece, tell bool) {
 	}
 	delete(c.watching.pieces, p.id)
 	delete(p.feed.pieces, p.id)
+	if p.watch.Prompt {
+		p.feed.prompt--
+	}
 	if tell {
 		c.sendWatch(c.now, p.feed, &kv.Request{ID: p.id, Verb: kv.VerbWatchEnd})
 	}

@@ -14,7 +14,15 @@ import (
 func (c *Core) arrived(now time.Duration, p *piece, r *kv.Response) {
 	changes := slices.Grow(p.parts, len(r.Rows))
 	for i := range r.Rows {
-		changes = append(changes, Change{r.Rows[i], r.Deleted(i)})
+		switch row := &r.Rows[i]; {
+		case !kv.IsPrevious(row):
+			changes = append(changes, Change{KeyValue: *row, Deleted: r.Deleted(i)})
+		case len(changes) == 0: // no node sends this
+		case row.Value == nil:
+			changes[len(changes)-1].Previous = []byte{}
+		default:
+			changes[len(changes)-1].Previous = row.Value
+		}
 	}
 	if p.parts = nil; r.More {
 		p.parts = changes
@@ -23,7 +31,7 @@ func (c *Core) arrived(now time.Duration, p *piece, r *kv.Response) {
 	c.touch(p.watch)
 	if r.Timestamp > p.at {
 		for i := range changes {
-			p.bytes += kv.ChangeBytes(&changes[i].KeyValue)
+			p.bytes += changes[i].bytes()
 		}
 		p.held = append(p.held, changes...)
 		if n := len(p.held); n > 0 {
@@ -203,7 +211,7 @@ func (c *Core) TakeWatch(now time.Duration, w *Watch) (b Batch, ok bool, failure
 func (c *Core) consumed(now time.Duration, p *piece, n int) {
 	size := 0
 	for i := range p.held[:n] {
-		size += kv.ChangeBytes(&p.held[i].KeyValue)
+		size += p.held[i].bytes()
 	}
 	clear(p.held[:n])
 	if p.held = p.held[n:]; len(p.held) == 0 {

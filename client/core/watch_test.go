@@ -31,7 +31,7 @@ type watchStream struct {
 	broken   bool
 }
 
-func (w *world) newFan(start, end string) *fan {
+func (w *world) newFan(start, end string, options ...func(*Watch)) *fan {
 	f := &fan{
 		user:    &user{w: w, to: make(map[ids.NodeID]int), epoch: make(map[ids.NodeID]int)},
 		streams: make(map[ids.NodeID]*watchStream), old: make(map[ids.NodeID]bool),
@@ -41,6 +41,9 @@ func (w *world) newFan(start, end string) *fan {
 	f.watch = &Watch{Start: key(start), End: key(end), After: 1, Changed: func() {
 		w.after(0, f.take)
 	}}
+	for _, o := range options {
+		o(f.watch)
+	}
 	f.do(func(now time.Duration) { f.core.StartWatch(now, f.watch) })
 	return f
 }
@@ -187,6 +190,53 @@ func TestAWatchLeavesANodeThatHangs(t *testing.T) {
 		f.put(fmt.Sprint("b", i))
 	}
 	f.until("the others", 6*time.Second, func() bool { return len(f.got) == 4 })
+}
+
+// Writes resume a fraction of a second after their leader is cut off. The watch that feeds all etcd
+// watchers of a node must follow, whatever the phase of its questions. (The time is simulated.)
+func TestAPromptWatchLeavesANodeThatHangsWithinASecond(t *testing.T) {
+	t.Parallel()
+	for phase := range 10 {
+		w := newWorld(t, uint64(phase), 3)
+		f := w.newFan("a", "z", func(w *Watch) { w.Prompt = true })
+		f.put("a")
+		f.until("the first change", 5*time.Second, func() bool { return len(f.got) == 1 })
+		w.run(time.Duration(phase)*230*time.Millisecond, nil)
+		w.pause(1)
+		w.cluster.Ranges[0].Leader = 2
+		writer := w.newUser(2) // the watcher itself makes no call
+		began := w.now
+		if r := writer.wait(put("b", "v"), time.Minute); r.Code != kv.CodeOK {
+			t.Fatalf("put: %+v", r)
+		}
+		f.until("the next change", began+time.Second-w.now, func() bool { return len(f.got) == 2 })
+	}
+}
+
+func TestAPreviousValueJoinsItsChangeAcrossParts(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 1, 3)
+	f := w.newFan("a", "z")
+	f.until("the first batch", 5*time.Second, func() bool { return f.at != 0 })
+	p := f.watch.pieces[0]
+	version := p.at + 1
+	first := &kv.Response{ID: p.id, More: true, Rows: []kv.KeyValue{{Key: key("a"), Version: version}}}
+	last := &kv.Response{ID: p.id, Timestamp: version, Rows: []kv.KeyValue{
+		{Value: []byte("old")}, {Key: key("b"), Version: version}, {}, {Key: key("c"), Version: version},
+	}}
+	last.MarkDeleted(1)
+	f.do(func(now time.Duration) {
+		f.core.Watched(now, p.feed.node, first)
+		f.core.Watched(now, p.feed.node, last)
+	})
+	if want := first.ChangesBytes() + last.ChangesBytes(); p.bytes != want {
+		t.Errorf("the client counts %d bytes against its window, the node %d", p.bytes, want)
+	}
+	f.take()
+	if len(f.got) != 3 || string(f.got[0].Previous) != "old" || !f.got[1].Deleted ||
+		f.got[1].Previous == nil || f.got[2].Previous != nil || p.bytes != 0 {
+		t.Errorf("got %+v, and %d bytes are held", f.got, p.bytes)
+	}
 }
 
 var _ WatchEffects = (*fan)(nil)

@@ -19,6 +19,10 @@ import (
 //     cut in two. Bit i of Value says that Rows[i] is a deletion.
 //   - With FlagParts a large response comes in parts, one after the other. All but the last have
 //     More and no Timestamp, and count only together with the last.
+//   - If the request has a Value, a change of a key with that prefix may be followed by a row
+//     without a key, which has the value that the change replaced. The node leaves that row out if
+//     there was no value, if the value is no longer kept, or if one version replaced too much.
+//     Older nodes never send it.
 //   - Any other code ends the watch: the node does not lead the range, or no longer; the span
 //     is not in one range; the version is too old. Timestamp, if it is not 0, is how far the
 //     watch got: there was no change up to there since the last response.
@@ -50,6 +54,10 @@ func (r *Response) MarkDeleted(row int) {
 func (r *Response) Deleted(row int) bool {
 	return row/8 < len(r.Value) && r.Value[row/8]&(1<<(row%8)) != 0
 }
+
+// IsPrevious reports whether a row of a response to a watch is the previous value of the change
+// before it.
+func IsPrevious(row *KeyValue) bool { return len(row.Key) == 0 }
 
 // AppendProgress appends how far one watch is: for ResumeKey of a response with progress. 0:
 // no news.
