@@ -117,7 +117,9 @@ func TestPreviousValuesComeHoweverLargeTheyAre(t *testing.T) {
 
 func TestAnAnswerAboveTheLimitIsRefusedInWords(t *testing.T) {
 	t.Parallel()
-	s := serve(t, newMemory())
+	m := newMemory()
+	s := serve(t, m)
+	s.cfg.Backend = oldLeader{m} // no leader sends this much with the changes
 	s.mostAnswer = 8 << 20
 	fill(t, s, 4)
 	for order := range pb.RangeRequest_SortOrder_name {

@@ -10,6 +10,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -17,7 +18,7 @@ import (
 )
 
 // A hub brings the changes of a keyspace to all its watchers on this node. It watches the range
-// once, however many they are, and exists while there are any.
+// once, however many they are, and exists while there are any and for hubLinger afterwards.
 //
 // It hands out what is newer than its revision. Who begins earlier reads what is missing from the
 // keyspace's history (watcher.catchUp), and so does who is too slow: his changes are dropped here.
@@ -25,27 +26,32 @@ type hub struct {
 	s    *Server
 	head []byte
 	stop context.CancelFunc
+	// previous is set if the leader sends the previous value with each change. That costs it a
+	// read per change, so a hub requests it only when a watcher has asked for prev_kv.
+	previous bool
 
 	mu       sync.Mutex
 	began    chan struct{} // closed when revision is known
 	revision int64         // everything up to it was handed out
 	watchers audience
-	ended    bool // the watch was lost: watchers go to the next hub
+	ended    bool        // the watch was lost: watchers go to the next hub
+	linger   *time.Timer // closes the hub if it has no watchers by then
 }
 
 // group is what one revision has changed.
 type group struct {
 	revision int64
-	events   []*mvccpb.Event // in the order of their keys
+	events   []*mvccpb.Event // in the order of their keys; with PrevKv if the leader sent it
 	size     int
-
-	once   sync.Once       // fills before
-	before []*mvccpb.Event // the events, with the keys as they were
-	err    error
 }
 
 // againAfter is the pause after a watch that was lost.
 const againAfter = 200 * time.Millisecond
+
+// hubLinger is how long a hub outlives its last watcher. The leader buffers and indexes recent
+// changes only while the keyspace is watched, and without this each of a series of short watches
+// would make it scan the watched span again.
+const hubLinger = 10 * time.Second
 
 // hubs are the hubs of a node.
 type hubs struct {
@@ -56,14 +62,20 @@ type hubs struct {
 
 func (h *hubs) init(s *Server) { h.s, h.all = s, map[string]*hub{} }
 
-// join adds a watcher to the hub of its keyspace, and returns the revision from which on it gets
+// join adds a watcher to the hub of its keyspace, and returns the revision after which it gets
 // everything.
 func (h *hubs) join(ctx context.Context, w *watcher) (revision int64, err error) {
 	for {
+		if h.s.ctx.Err() != nil {
+			return 0, rpctypes.ErrGRPCStopped
+		}
 		h.mu.Lock()
 		b := h.all[string(w.head)]
 		if b == nil {
-			b = h.open(w.head)
+			b = h.open(w.head, w.prev)
+		} else if w.prev && !b.previous {
+			b.stop() // its watchers move to the new hub
+			b = h.open(w.head, true)
 		}
 		b.mu.Lock()
 		b.watchers.add(w)
@@ -97,24 +109,36 @@ func (w *watcher) restart(b *hub) {
 	w.from, w.reached = max(w.from, w.reached+1), 0
 }
 
-func (h *hubs) open(head []byte) *hub {
+func (h *hubs) open(head []byte, previous bool) *hub {
 	ctx, cancel := context.WithCancel(h.s.ctx)
 	b := &hub{
 		s: h.s, head: bytes.Clone(head), stop: cancel, began: make(chan struct{}),
-		watchers: newAudience(),
+		watchers: newAudience(), previous: previous,
 	}
 	h.all[string(head)] = b
 	h.s.running.Go(func() { b.run(ctx) })
 	return b
 }
 
-// leave removes a watcher, and the hub with the last one.
+// leave removes a watcher.
 func (h *hubs) leave(b *hub, w *watcher) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.watchers.remove(w)
+	switch {
+	case len(b.watchers.all) > 0 || b.ended:
+	case b.linger == nil:
+		b.linger = time.AfterFunc(hubLinger, func() { h.closeIfUnused(b) })
+	default:
+		b.linger.Reset(hubLinger)
+	}
+}
+
+func (h *hubs) closeIfUnused(b *hub) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.watchers.remove(w)
 	if len(b.watchers.all) == 0 {
 		b.stop()
 		if h.all[string(b.head)] == b {
@@ -125,9 +149,13 @@ func (h *hubs) leave(b *hub, w *watcher) {
 
 // run watches the range until nobody needs it, or the watch is lost.
 func (b *hub) run(ctx context.Context) {
+	defer b.stop()
 	defer b.end()
-	end := kv.KeyspaceEnd(b.head)
-	err := b.s.cfg.Backend.Watch(ctx, b.head, end, func(list []Change, upto hlc.Timestamp) error {
+	var previous []byte
+	if b.previous {
+		previous = keyspace.KeyRow(b.head, nil)
+	}
+	changed := func(list []Change, upto hlc.Timestamp) error {
 		select {
 		case <-b.began:
 		default:
@@ -136,7 +164,8 @@ func (b *hub) run(ctx context.Context) {
 			}
 		}
 		return b.take(list)
-	})
+	}
+	err := b.s.cfg.Backend.Watch(ctx, b.head, kv.KeyspaceEnd(b.head), previous, changed)
 	if err != nil && ctx.Err() == nil {
 		b.s.cfg.Logger.Warn("the watch of a keyspace begins anew", "error", err)
 		pause := time.NewTimer(againAfter)
@@ -236,17 +265,12 @@ func (b *hub) group(list []Change) (*group, error) {
 			g.revision = h.Revision
 		case bytes.Compare(c.Key, first) < 0 || bytes.Compare(c.Key, last) >= 0:
 		default:
-			key := c.Key[len(first):]
-			e := &mvccpb.Event{Type: mvccpb.Event_DELETE, Kv: &mvccpb.KeyValue{Key: key}}
-			if !c.Deleted {
-				kv, err := keyspace.Decode(key, c.Value)
-				if err != nil {
-					return nil, err
-				}
-				e.Type, e.Kv = mvccpb.Event_PUT, kv
+			e, err := decodeEvent(c.Key[len(first):], c)
+			if err != nil {
+				return nil, err
 			}
 			g.events = append(g.events, e)
-			g.size += len(c.Key) + len(c.Value)
+			g.size += len(c.Key) + len(c.Value) + len(c.Previous)
 		}
 	}
 	if len(g.events) == 0 {
@@ -259,6 +283,19 @@ func (b *hub) group(list []Change) (*group, error) {
 		e.Kv.ModRevision = g.revision
 	}
 	return g, nil
+}
+
+func decodeEvent(key []byte, c *Change) (e *mvccpb.Event, err error) {
+	e = &mvccpb.Event{}
+	if c.Deleted {
+		e.Type, e.Kv = mvccpb.Event_DELETE, &mvccpb.KeyValue{Key: key}
+	} else {
+		e.Kv, err = keyspace.Decode(key, c.Value)
+	}
+	if err == nil && c.Previous != nil {
+		e.PrevKv, err = keyspace.Decode(key, c.Previous)
+	}
+	return e, err
 }
 
 func (b *hub) give(g *group) {

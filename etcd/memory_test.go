@@ -104,7 +104,7 @@ func isClosed(c <-chan struct{}) bool {
 }
 
 func (m *memory) Watch(
-	ctx context.Context, _, _ []byte, changed func([]Change, hlc.Timestamp) error,
+	ctx context.Context, _, _, previous []byte, changed func([]Change, hlc.Timestamp) error,
 ) error {
 	m.mu.Lock()
 	after, lost := m.clock, m.lost
@@ -125,7 +125,11 @@ func (m *memory) Watch(
 		var list []Change
 		for _, c := range m.changes {
 			if c.Version > after {
-				list = append(list, Change(c))
+				out := Change{Key: c.Key, Value: c.Value, Version: c.Version, Deleted: c.Deleted}
+				if len(previous) > 0 && bytes.HasPrefix(c.Key, previous) {
+					out.Previous, _ = (&memoryRows{m, c.Version - 1}).Get(c.Key)
+				}
+				list = append(list, out)
 			}
 		}
 		m.mu.Unlock()

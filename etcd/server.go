@@ -37,8 +37,9 @@ type Backend interface {
 	Do(ctx context.Context, r *kv.Request) (*kv.Response, error)
 	// Watch calls changed with all changes of [start, end), in order, and with the moment up to
 	// which these are all, until ctx ends or changed returns an error. The first call has no
-	// changes, and the moment after which they come.
-	Watch(ctx context.Context, start, end []byte,
+	// changes, and the moment after which they come. Rows with the prefix previous, if it is not
+	// empty, may come with their previous values.
+	Watch(ctx context.Context, start, end, previous []byte,
 		changed func(list []Change, upto hlc.Timestamp) error) error
 	// Members returns the nodes of the cluster.
 	Members() []Member
@@ -49,6 +50,7 @@ type Change struct {
 	Key, Value []byte
 	Version    hlc.Timestamp
 	Deleted    bool
+	Previous   []byte // the value that it replaced; nil: none, or the leader did not send it
 }
 
 // Member is a node.

@@ -23,9 +23,7 @@ import (
 
 const (
 	// maxQueueBytes is how much may wait for a watcher. Who is slower reads the history later.
-	maxQueueBytes = 1 << 20
-	// fragmentBytes is the size from which an answer is divided, for clients that allow it.
-	fragmentBytes = 1536 << 10
+	maxQueueBytes = 4 << 20
 	// noWatch is the id in answers that are about no watch, or about all.
 	noWatch = -1
 )
@@ -103,6 +101,8 @@ func (s *Server) Watch(stream watchStream) error {
 	select {
 	case err := <-ended:
 		return err
+	case <-s.ctx.Done():
+		return rpctypes.ErrGRPCStopped
 	case <-ctx.Done():
 		return nil
 	}
@@ -320,7 +320,7 @@ func (w *watcher) catchUp(ctx context.Context) error {
 	for w.from <= upto {
 		resp := &pb.WatchResponse{}
 		err := s.insist(ctx, w.head, &pb.WatchCreateRequest{
-			Key: w.key, RangeEnd: w.end, StartRevision: w.from,
+			Key: w.key, RangeEnd: w.end, StartRevision: w.from, PrevKv: w.prev,
 		}, resp)
 		switch {
 		case err != nil:
@@ -329,7 +329,7 @@ func (w *watcher) catchUp(ctx context.Context) error {
 			return &compacted{resp.CompactRevision}
 		}
 		events := slices.DeleteFunc(resp.Events, w.skips)
-		if err := w.send(ctx, resp.Header.Revision, events, nil); err != nil {
+		if err := w.send(ctx, resp.Header.Revision, events); err != nil {
 			return err
 		}
 		w.from = resp.Header.Revision + 1
@@ -337,12 +337,14 @@ func (w *watcher) catchUp(ctx context.Context) error {
 	return nil
 }
 
-// insist asks until there is an answer: a watch outlives the loss of a leader.
+// insist retries a query until it is answered or ctx ends: a watch outlives the loss of a leader.
+// A query that is cancelled while ctx lives was cut short by a node that is stopping. Clients must
+// not see that error, because it makes them give up the watch instead of resuming it elsewhere.
 func (s *Server) insist(ctx context.Context, head []byte, m, into proto.Message) error {
 	for {
 		err := s.askAt(ctx, head, m, into, short(m))
 		switch status.Code(err) {
-		case codes.Unavailable, codes.ResourceExhausted, codes.DeadlineExceeded:
+		case codes.Unavailable, codes.ResourceExhausted, codes.DeadlineExceeded, codes.Canceled:
 		default:
 			return err
 		}
@@ -352,6 +354,9 @@ func (s *Server) insist(ctx context.Context, head []byte, m, into proto.Message)
 		case <-ctx.Done():
 			pause.Stop()
 			return rpctypes.ErrGRPCCanceled
+		case <-s.ctx.Done():
+			pause.Stop()
+			return rpctypes.ErrGRPCStopped
 		}
 	}
 }
@@ -363,10 +368,10 @@ func (*compacted) Error() string { return rpctypes.ErrorDesc(rpctypes.ErrGRPCCom
 
 // fail ends the watch, and tells the client why.
 func (w *watcher) fail(ctx context.Context, err error) {
-	if ctx.Err() != nil {
-		return
-	}
 	ws := w.of
+	if ctx.Err() != nil || ws.s.ctx.Err() != nil {
+		return // the stream is ending; a cancellation would stop the client from resuming
+	}
 	ws.mu.Lock()
 	defer ws.mu.Unlock()
 	delete(ws.all, w.id)
@@ -379,81 +384,4 @@ func (w *watcher) fail(ctx context.Context, err error) {
 	}
 	_ = ws.stream.Send(resp) // a stream that is broken ends by itself
 	_ = ws.tell()
-}
-
-// drain sends what the hub has brought.
-func (w *watcher) drain(ctx context.Context) error {
-	for {
-		w.mu.Lock()
-		queue := w.queue
-		w.queue, w.queued = nil, 0
-		w.busy = len(queue) > 0
-		w.mu.Unlock()
-		if len(queue) == 0 {
-			w.of.mu.Lock()
-			defer w.of.mu.Unlock()
-			return w.of.tell()
-		}
-		for _, g := range queue {
-			if g.revision < w.from {
-				continue
-			}
-			events := slices.DeleteFunc(slices.Clone(w.part(g)), w.skips)
-			if err := w.send(ctx, g.revision, events, g); err != nil {
-				return err
-			}
-			w.from = g.revision + 1
-		}
-	}
-}
-
-// send sends the events up to a revision, with the keys as they were before if the client wants
-// them. g is the group that they are of, nil for those of the history.
-func (w *watcher) send(
-	ctx context.Context, revision int64, events []*mvccpb.Event, g *group,
-) error {
-	for len(events) > 0 {
-		part, upto := events, revision
-		if w.prev {
-			var err error
-			if part, err = w.withPrevious(ctx, events, g); err != nil {
-				return err
-			}
-		}
-		if events = events[len(part):]; len(events) > 0 {
-			upto = part[len(part)-1].Kv.ModRevision
-		}
-		if err := w.answer(ctx, upto, part); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// answer sends one answer, or its fragments.
-func (w *watcher) answer(ctx context.Context, revision int64, events []*mvccpb.Event) error {
-	ws := w.of
-	ws.mu.Lock()
-	defer ws.mu.Unlock()
-	if ctx.Err() != nil || ws.all[w.id] != w {
-		return ctx.Err() // nothing follows the answer that a watch is cancelled
-	}
-	h := ws.s.header(nil)
-	h.Revision = revision
-	w.lastAnswer, w.sent = time.Now(), max(w.sent, revision)
-	for len(events) > 0 {
-		n, size := 0, 0
-		for n < len(events) && (n == 0 || !w.fragments || size < fragmentBytes) {
-			size += proto.Size(events[n])
-			n++
-		}
-		resp := &pb.WatchResponse{
-			Header: h, WatchId: w.id, Events: events[:n], Fragment: n < len(events),
-		}
-		if err := ws.stream.Send(resp); err != nil {
-			return err
-		}
-		events = events[n:]
-	}
-	return nil
 }

@@ -117,47 +117,6 @@ func TestProgressWaitsForTheOneThatIsBehind(t *testing.T) {
 	}
 }
 
-// What keys were before is asked for once for all who want it. Who asked may be gone by then.
-func TestAWatcherThatLeavesTakesNoAnswerAlong(t *testing.T) {
-	t.Parallel()
-	for range 10 { // either may be the one who asks
-		leaveWithAQuestion(t)
-	}
-}
-
-func leaveWithAQuestion(t *testing.T) {
-	t.Helper()
-	m := newMemory()
-	s := serve(t, m)
-	put(t, s, "k")
-	asked, leave := make(chan struct{}, 2), make(chan struct{})
-	m.held = func(ctx context.Context, question []byte) error {
-		if question[0] != keyspace.Encode(&pb.WatchResponse{})[0] {
-			return nil
-		}
-		asked <- struct{}{}
-		<-leave
-		return ctx.Err()
-	}
-	leaves, stays := open(t, s), open(t, s)
-	id := int64(0)
-	for _, c := range []*stream{stays, leaves} {
-		id = c.watch(t, &pb.WatchCreateRequest{Key: []byte("k"), PrevKv: true})
-		c.requests <- progress // it is at the hub before the write
-		c.next(t)
-	}
-	put(t, s, "k")
-	<-asked
-	leaves.requests <- &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{
-		CancelRequest: &pb.WatchCancelRequest{WatchId: id},
-	}}
-	leaves.next(t)
-	close(leave)
-	if r := stays.next(t); len(r.Events) != 1 || r.Events[0].PrevKv == nil {
-		t.Errorf("the other one got %v", r)
-	}
-}
-
 // A client that has said all that it wants to say still wants to hear.
 func TestAWatchOutlivesTheLastRequest(t *testing.T) {
 	t.Parallel()

@@ -2,8 +2,10 @@ package ranges
 
 import (
 	"bytes"
+	"errors"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/invariant"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges/program"
@@ -26,26 +28,42 @@ func (rd *read) ask(it *mvcc.Iterator) *kv.Response {
 	if rd.req.Timestamp == 0 && !rd.copied {
 		p.hot = rd.r.hotRows(s, rd.term)
 	}
+	if !rd.copied {
+		p.leader, p.term = rd.r, rd.term
+	}
 	answer, err := func() ([]byte, error) {
 		defer invariant.Rescue(t.failed(&p.err))
 		return t.cfg.Language.Ask(head, rd.req.Value, p)
 	}()
+	if p.changed {
+		if resp := rd.checkChanges(p, s); resp != nil {
+			return resp
+		}
+	}
 	switch {
 	case p.err != nil:
 		return internalError(p.err)
 	case err != nil:
 		return invalid(err.Error())
-	case p.changed:
-		// Changes may lack what was collected since the head was read, after a compaction.
-		kept, err := rd.r.keptSince()
-		if err != nil {
-			return internalError(err)
-		}
-		if kept > p.after {
-			return unavailable("the keyspace was compacted while its history was read")
-		}
 	}
 	return &kv.Response{Found: true, Timestamp: rd.ts, Value: answer}
+}
+
+// checkChanges refuses a query whose changes may be incomplete. They were listed with a later
+// iterator than the query's, and data may have been removed in between.
+func (rd *read) checkChanges(p *history, before *state) *kv.Response {
+	now, there := rd.r.afterOpen()
+	if !there || now.grown != before.grown {
+		return rd.r.notLeader(false)
+	}
+	kept, err := rd.r.keptSince()
+	if err != nil {
+		return internalError(err)
+	}
+	if kept > p.after {
+		return unavailable("the keyspace was compacted while its history was read")
+	}
+	return nil
 }
 
 // history has the rows of a keyspace up to a moment. Its keys lie within those of the iterator.
@@ -56,6 +74,9 @@ type history struct {
 	size int64
 	now  hlc.Timestamp
 	err  error
+
+	leader *Replica // serves the query as the leader of term; nil: unknown
+	term   ids.Term
 
 	changed bool          // Changes was called,
 	after   hlc.Timestamp // for what is newer than this
@@ -71,12 +92,12 @@ func (p *history) Version(key []byte, moment hlc.Timestamp) (written hlc.Timesta
 	return v.Timestamp, found
 }
 
-// Changes reads with an iterator of its own, opened later. What it may lack is garbage that was
-// collected since: read.ask looks at the head once more.
+// Changes lists the changes from the range's tail, which a watched keyspace has, or else by a scan.
+// read.checkChanges validates the result.
 func (p *history) Changes(
 	start, end []byte, after hlc.Timestamp, maxBytes int,
 ) (list []program.Change, reached hlc.Timestamp) {
-	found, reached, err := mvcc.Changes(p.db, start, end, after, p.now, maxBytes)
+	found, reached, err := p.changes(start, end, after, maxBytes)
 	p.note(err)
 	p.changed, p.after = true, after
 	list = make([]program.Change, len(found))
@@ -87,6 +108,28 @@ func (p *history) Changes(
 		}
 	}
 	return list, reached
+}
+
+func (p *history) changes(
+	start, end []byte, after hlc.Timestamp, maxBytes int,
+) (list []mvcc.Change, reached hlc.Timestamp, err error) {
+	var t *tail
+	if p.leader != nil {
+		t = p.leader.table.tails.of(p.leader, p.term)
+	}
+	if t != nil && after < p.now {
+		// The read has waited for every write at or below p.now, and a write is fed to the tail
+		// before it releases its latch.
+		t.advance(0)
+		page := &mvcc.ChangePage{Start: start, End: end, MaxBytes: maxBytes, Reached: after}
+		if err = t.fill(page, p.now); err == nil {
+			err = page.Load(p.it)
+		}
+		if !errors.Is(err, errTailEnded) {
+			return page.Changes, page.Reached, err
+		}
+	}
+	return mvcc.Changes(p.db, start, end, after, p.now, maxBytes)
 }
 
 func (p *history) note(err error) {

@@ -18,7 +18,7 @@ import (
 // applies; the tail sorts that by version and releases what is closed: nothing at or below
 // that timestamp will still appear (closed.go). All watches of the range read from the one
 // ring of released changes, so the cost of a write does not depend on their number, and a slow
-// watcher costs no memory. Who has fallen out of the ring reads from the store (watch.go).
+// watcher costs no memory. Who has fallen out of the ring reads from the store (catchup.go).
 //
 // A tail begins at a timestamp of the clock. What is above that is applied later, so the ring
 // gets it; what is at or below it is in the store once the tail has closed its beginning.
@@ -44,6 +44,8 @@ type tail struct {
 	ring   []mvcc.Change // in order
 	bytes  int           // of ring
 
+	indexes []*changeIndex // of changes that the ring does not have
+
 	fed    [][]byte // applied batches that nobody has looked at yet
 	closes hlc.Timestamp
 	open   []mvcc.Change // above closed, in no order
@@ -58,7 +60,7 @@ type tail struct {
 }
 
 const (
-	// maxRingBytes bounds the ring of a range, maxRingsBytes all rings of a node.
+	// maxRingBytes bounds the ring of a range, maxRingsBytes all rings and indexes of a node.
 	maxRingBytes  = 4 << 20
 	maxRingsBytes = 256 << 20
 )
@@ -122,7 +124,7 @@ func (r *Replica) endTail() {
 		}
 	}
 	t.points, t.spans, t.fed, t.open = nil, nil, nil, nil
-	t.drop(len(t.ring))
+	t.free()
 	t.mu.Unlock()
 	r.table.tails.remove(t)
 	wake(woken)
@@ -186,6 +188,7 @@ func (t *tail) release(now hlc.Timestamp) (woken []*Watch) {
 		t.early = nil
 	}
 	t.shrink()
+	t.expireIndexes()
 	return woken
 }
 
@@ -228,6 +231,12 @@ func (t *tail) drop(n int) {
 		t.ring = nil
 	}
 	t.weigh(-gone)
+}
+
+// free drops the ring and the indexes.
+func (t *tail) free() {
+	t.drop(len(t.ring))
+	t.dropIndexes(func(*changeIndex) bool { return true })
 }
 
 func (t *tail) weigh(bytes int) {
@@ -304,38 +313,49 @@ type tails struct {
 	watches  atomic.Int64
 	bytes    atomic.Int64
 	catchUps atomic.Uint64 // pages read from the store
+	visited  atomic.Uint64 // engine keys that scans for indexes have visited
 	clock    atomic.Uint64 // counts reads, for used
-	places   chan struct{} // of those who read from the store
+	places   chan struct{} // limits concurrent scans
 
 	mu  sync.Mutex
-	all map[*tail]struct{}
+	all map[*Replica]*tail
 }
 
 func (l *tails) add(t *tail) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.all == nil {
-		l.all = make(map[*tail]struct{})
+		l.all = make(map[*Replica]*tail)
 	}
-	l.all[t] = struct{}{}
+	l.all[t.r] = t
 }
 
 func (l *tails) remove(t *tail) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	delete(l.all, t)
+	delete(l.all, t.r)
+}
+
+// of returns the tail that a replica has in a term, or nil.
+func (l *tails) of(r *Replica, term ids.Term) *tail {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if t := l.all[r]; t != nil && t.term == term {
+		return t
+	}
+	return nil
 }
 
 func (l *tails) list() (all []*tail) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for t := range l.all {
+	for _, t := range l.all {
 		all = append(all, t)
 	}
 	return all
 }
 
-// trim empties the rings that were least used while all of them have too much.
+// trim frees the least recently used tails while all of them together hold too much.
 func (l *tails) trim() {
 	if l.bytes.Load() <= maxRingsBytes {
 		return
@@ -355,7 +375,7 @@ func (l *tails) trim() {
 			return
 		}
 		t.mu.Lock()
-		t.drop(len(t.ring))
+		t.free()
 		t.mu.Unlock()
 	}
 }

@@ -2,6 +2,7 @@ package ranges
 
 import (
 	"bytes"
+	"errors"
 	"sort"
 	"sync/atomic"
 	"time"
@@ -18,6 +19,7 @@ import (
 type Watch struct {
 	table      *Table
 	start, end []byte
+	previous   []byte // prefix of the keys whose previous values are wanted; empty: none
 	wake       func()
 
 	tail    atomic.Pointer[tail] // nil until the shard has taken the watch
@@ -32,14 +34,13 @@ type Watch struct {
 	number  uint64 // of those of the tail
 }
 
-// maxCatchUps bounds the passes over the store that run at once for watches.
-const maxCatchUps = 4
-
 // Watch begins to watch [Key, End) after the version Timestamp of a request of VerbWatch.
 // wake is called whenever Next may have something after it had nothing, even before Next has
 // returned; any goroutine may call it, and it must neither block nor call back.
 func (t *Table) Watch(req *kv.Request, wake func()) *Watch {
-	w := &Watch{table: t, start: req.Key, end: req.End, at: req.Timestamp, wake: wake}
+	w := &Watch{
+		table: t, start: req.Key, end: req.End, previous: req.Value, at: req.Timestamp, wake: wake,
+	}
 	if canary.On(canary.WatchResumesHigh) {
 		w.at++
 	}
@@ -143,7 +144,7 @@ func (t *tail) leave(w *Watch) {
 	}
 	t.early = without(t.early, w)
 	if len(t.points)+len(t.spans) == 0 {
-		t.drop(len(t.ring))
+		t.free()
 	}
 }
 
@@ -168,6 +169,14 @@ func wake(list []*Watch) {
 // changes unless one version has more; nil: there is nothing, and wake will be called. Any
 // code but OK is the end of the watch. It may read from the store. One call at a time.
 func (w *Watch) Next(maxBytes int) *kv.Response {
+	resp := w.next(maxBytes)
+	if len(w.previous) > 0 && resp != nil && len(resp.Rows) > 0 {
+		return w.withPrevious(resp, maxBytes)
+	}
+	return resp
+}
+
+func (w *Watch) next(maxBytes int) *kv.Response {
 	if resp := w.refusal.Load(); resp != nil {
 		return resp
 	}
@@ -246,30 +255,40 @@ func (t *tail) behind(w *Watch, maxBytes int) *kv.Response {
 		return nil
 	}
 	t.mu.Unlock()
-	l := &w.table.tails
-	l.places <- struct{}{}
-	defer func() { <-l.places }()
-	l.catchUps.Add(1)
+	w.table.tails.catchUps.Add(1)
 	before := t.r.state.Load()
-	list, reached, err := mvcc.Changes(w.table.cfg.Store.State().DB(), w.start, w.end,
-		w.at, upto, maxBytes)
+	page := &mvcc.ChangePage{Start: w.start, End: w.end, MaxBytes: maxBytes, Reached: w.at}
+	err := t.fill(page, upto)
+	if err == nil {
+		err = w.load(page)
+	}
 	now, there := t.r.afterOpen()
 	switch {
-	case err != nil:
-		return internalError(err)
 	case !there || now.grown != before.grown || !now.desc.HoldsSpan(w.start, w.end):
 		return t.r.elsewhere(w)
 	case w.at < now.threshold:
 		return belowThreshold()
+	case errors.Is(err, errTailEnded):
+		return w.next(maxBytes) // says where the watch resumes
+	case err != nil:
+		return internalError(err)
 	}
-	resp := &kv.Response{Timestamp: reached}
-	for i := range list {
-		addChange(resp, &list[i])
+	resp := &kv.Response{Timestamp: page.Reached}
+	for i := range page.Changes {
+		addChange(resp, &page.Changes[i])
 	}
 	t.mu.Lock()
-	w.at = reached
+	w.at = page.Reached
 	t.mu.Unlock()
 	return resp
+}
+
+func (w *Watch) load(page *mvcc.ChangePage) error {
+	it, err := mvcc.NewIterator(w.table.cfg.Store.State().DB(), w.start, w.end)
+	if err != nil {
+		return err
+	}
+	return errors.Join(page.Load(it), it.Close())
 }
 
 // Positions says how far watches are: everything up to there was returned by Next. 0: it has

@@ -21,6 +21,8 @@ type watcher struct {
 	pieces []*piece
 	bytes  int // of each page
 	ends   int // watches that ended
+
+	previous []byte // prefix of the keys whose previous values it requests
 }
 
 type piece struct {
@@ -30,6 +32,7 @@ type piece struct {
 	watch      *Watch
 	woken      bool
 	got        []mvcc.Change
+	previous   map[int]string // by the position of the change in got
 }
 
 func (w *world) watch(start, end string, after hlc.Timestamp) *watcher {
@@ -53,8 +56,9 @@ func (x *watcher) begin(p *piece) {
 			p.end = end
 		}
 		p.node, p.woken = n, true
-		p.watch = n.table.Watch(&kv.Request{Key: p.start, End: p.end, Timestamp: p.at},
-			func() { p.woken = true })
+		p.watch = n.table.Watch(&kv.Request{
+			Key: p.start, End: p.end, Timestamp: p.at, Value: x.previous,
+		}, func() { p.woken = true })
 		return
 	}
 }
@@ -97,6 +101,13 @@ func (x *watcher) page(p *piece) (more bool) {
 		return false
 	}
 	for i, row := range resp.Rows {
+		if kv.IsPrevious(&row) {
+			if p.previous == nil {
+				p.previous = map[int]string{}
+			}
+			p.previous[len(p.got)-1] = string(row.Value)
+			continue
+		}
 		if row.Version <= p.at || row.Version > resp.Timestamp {
 			x.w.t.Fatalf("a page of (%d, %d] has version %d", p.at, resp.Timestamp, row.Version)
 		}

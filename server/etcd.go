@@ -192,19 +192,20 @@ func (n *node) submit(ctx context.Context, r *kv.Request) (*kv.Response, error) 
 
 // Watch implements etcd.Backend.
 func (b *etcdBackend) Watch(
-	ctx context.Context, start, end []byte,
+	ctx context.Context, start, end, previous []byte,
 	changed func([]etcd.Change, hlc.Timestamp) error,
 ) error {
 	c, err := b.connect(ctx)
 	if err != nil {
 		return err
 	}
-	return c.WatchRows(ctx, start, end, func(got core.Batch) error {
+	return c.WatchRowsWithPrevious(ctx, start, end, previous, func(got core.Batch) error {
 		list := make([]etcd.Change, len(got.Changes))
 		for i := range got.Changes {
 			c := &got.Changes[i]
 			list[i] = etcd.Change{
 				Key: c.Key, Value: c.Value, Version: c.Version, Deleted: c.Deleted,
+				Previous: c.Previous,
 			}
 		}
 		return changed(list, got.Version)

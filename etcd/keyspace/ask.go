@@ -18,6 +18,10 @@ import (
 // PageBytes bounds what one answer has of keys and values, unless one key has more.
 const PageBytes = 4 << 20
 
+// historyBytes bounds the changes in one answer between nodes, and separately their previous
+// values. The node that serves the watch divides them into smaller responses.
+const historyBytes = 4 << 20
+
 // question is a question in progress.
 type question struct {
 	head   []byte
@@ -247,17 +251,48 @@ func (q *question) history(r *pb.WatchCreateRequest) *pb.WatchResponse {
 	if r.StartRevision == q.now.Compacted && after == q.now.Since {
 		resp.Events = q.since(r)
 	}
-	list, reached := q.past.Changes(from, to, after, PageBytes)
-	for i := range list {
-		if e := q.event(&list[i]); e != nil {
-			resp.Events = append(resp.Events, e)
-		}
+	list, reached := q.past.Changes(from, to, after, historyBytes)
+	events, n := q.events(list, r.PrevKv)
+	if resp.Events = append(resp.Events, events...); n < len(list) {
+		reached = list[n-1].Version
 	}
 	if reached < q.past.Now() {
 		resp.Header.Revision = q.revisionAt(reached)
 	}
 	return resp
 }
+
+// events converts the first n changes, whole revisions of them. Small changes may have replaced
+// large values, so it stops after the revision at which the previous values fill a page. If one
+// revision overfills the page, its remaining events get none, and the caller queries for those.
+func (q *question) events(list []program.Change, previous bool) (events []*mvccpb.Event, n int) {
+	room := historyBytes
+	for ; n < len(list); n++ {
+		c := &list[n]
+		if room <= 0 && c.Version != list[n-1].Version {
+			break
+		}
+		e := q.event(c)
+		if e == nil {
+			return nil, len(list)
+		}
+		events = append(events, e)
+		if !previous || room <= 0 || !HadValue(e) || e.Kv.ModRevision <= q.now.Compacted {
+			continue
+		}
+		if value, found := q.past.At(c.Version - 1).Get(c.Key); found {
+			var err error
+			if e.PrevKv, err = Decode(e.Kv.Key, value); err != nil {
+				q.fault = faultCorrupt
+			}
+			room -= len(c.Key) + len(value)
+		}
+	}
+	return events, n
+}
+
+// HadValue reports whether the key of an event existed before the event.
+func HadValue(e *mvccpb.Event) bool { return e.Type == mvccpb.Event_DELETE || e.Kv.Version > 1 }
 
 // keepsCompacted says whether the revision of the last compaction was written at the moment from
 // which on all is kept. It is not if a snapshot has brought it, or an older node has compacted.
@@ -318,7 +353,7 @@ func (q *question) before(r *pb.WatchResponse) *pb.WatchResponse {
 	resp := &pb.WatchResponse{Header: q.header()}
 	revision, moment, size := int64(0), hlc.Timestamp(0), 0
 	for _, e := range r.Events {
-		if r.Fragment && size >= PageBytes {
+		if r.Fragment && size >= historyBytes {
 			break
 		}
 		if before := e.Kv.ModRevision - 1; before != revision {

@@ -1,0 +1,152 @@
+package etcd
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/protobuf/proto"
+)
+
+// watchResponseBytes bounds the events of a watch response, previous values included, well below
+// the 4 MiB that gRPC clients accept by default. A larger revision is sent alone, or in fragments
+// if the client allows them.
+const watchResponseBytes = 1536 << 10
+
+// drain sends what the hub has queued.
+func (w *watcher) drain(ctx context.Context) error {
+	for {
+		w.mu.Lock()
+		queue := w.queue
+		w.queue, w.queued = nil, 0
+		w.busy = len(queue) > 0
+		w.mu.Unlock()
+		if len(queue) == 0 {
+			w.of.mu.Lock()
+			defer w.of.mu.Unlock()
+			return w.of.tell()
+		}
+		if err := w.sendGroups(ctx, queue); err != nil {
+			return err
+		}
+	}
+}
+
+// sendGroups sends one response per revision, as etcd does. From the first revision that lacks a
+// previous value, the rest goes as one batch, so that it shares the round trips to the leader.
+func (w *watcher) sendGroups(ctx context.Context, queue []*group) error {
+	var events []*mvccpb.Event
+	batch := false
+	for i, g := range queue {
+		if g.revision < w.from {
+			continue
+		}
+		for _, e := range w.part(g) {
+			if !w.wants(e) {
+				continue
+			}
+			if w.prev {
+				batch = batch || lacksPrevious(e)
+			} else if e.PrevKv != nil {
+				e = &mvccpb.Event{Type: e.Type, Kv: e.Kv}
+			}
+			events = append(events, e)
+		}
+		if batch && i+1 < len(queue) {
+			continue
+		}
+		if err := w.send(ctx, g.revision, events); err != nil {
+			return err
+		}
+		events, w.from = nil, g.revision+1
+	}
+	return nil
+}
+
+// send sends all of the watcher's events up to a revision.
+func (w *watcher) send(ctx context.Context, revision int64, events []*mvccpb.Event) error {
+	for len(events) > 0 {
+		ready := events
+		if w.prev && slices.ContainsFunc(events, lacksPrevious) {
+			var err error
+			if ready, err = w.of.s.withPrevious(ctx, w.head, events); err != nil {
+				return err
+			}
+		}
+		for len(ready) > 0 {
+			n := wholeRevisions(ready)
+			upto := ready[n-1].Kv.ModRevision
+			if n == len(events) {
+				upto = revision
+			}
+			if err := w.answer(ctx, upto, ready[:n]); err != nil {
+				return err
+			}
+			ready, events = ready[n:], events[n:]
+		}
+	}
+	return nil
+}
+
+// fitting returns how many of the events fit into one response, at least one.
+func fitting(events []*mvccpb.Event) int {
+	if len(events) == 1 {
+		return 1
+	}
+	size := 0
+	for i, e := range events {
+		if size += proto.Size(e); size > watchResponseBytes {
+			return max(i, 1)
+		}
+	}
+	return len(events)
+}
+
+// wholeRevisions is fitting for whole revisions. A client resumes after the revision of the last
+// event that it received, so a response must never end within a revision.
+func wholeRevisions(events []*mvccpb.Event) int {
+	n := fitting(events)
+	if n == len(events) {
+		return n
+	}
+	split := events[n].Kv.ModRevision
+	if split == events[0].Kv.ModRevision {
+		for n < len(events) && events[n].Kv.ModRevision == split {
+			n++
+		}
+		return n
+	}
+	for events[n-1].Kv.ModRevision == split {
+		n--
+	}
+	return n
+}
+
+// answer sends one response, or its fragments.
+func (w *watcher) answer(ctx context.Context, revision int64, events []*mvccpb.Event) error {
+	ws := w.of
+	ws.mu.Lock()
+	defer ws.mu.Unlock()
+	if ctx.Err() != nil || ws.all[w.id] != w {
+		return ctx.Err() // nothing follows the response that cancels a watch
+	}
+	h := ws.s.header(nil)
+	h.Revision = revision
+	w.lastAnswer, w.sent = time.Now(), max(w.sent, revision)
+	for len(events) > 0 {
+		n := len(events)
+		if w.fragments {
+			n = fitting(events)
+		}
+		resp := &pb.WatchResponse{
+			Header: h, WatchId: w.id, Events: events[:n], Fragment: n < len(events),
+		}
+		if err := ws.stream.Send(resp); err != nil {
+			return err
+		}
+		events = events[n:]
+	}
+	return nil
+}
