@@ -237,7 +237,9 @@ func TestShortWatchesInARowShareOneHub(t *testing.T) {
 	s := serve(t, m)
 	for range 5 {
 		ctx, disconnect := context.WithCancel(t.Context())
-		c := &stream{ctx: ctx, requests: make(chan *pb.WatchRequest), answers: make(chan *pb.WatchResponse, 9)}
+		c := &stream{
+			ctx: ctx, requests: make(chan *pb.WatchRequest), answers: make(chan *pb.WatchResponse, 100),
+		}
 		ended := make(chan error, 1)
 		s.running.Go(func() { ended <- s.Watch(c) })
 		watchSynced(t, c, &pb.WatchCreateRequest{Key: []byte("k")})

@@ -18,7 +18,7 @@ import (
 // applies; the tail sorts that by version and releases what is closed: nothing at or below
 // that timestamp will still appear (closed.go). All watches of the range read from the one
 // ring of released changes, so the cost of a write does not depend on their number, and a slow
-// watcher costs no memory. Who has fallen out of the ring reads from the store (catchup.go).
+// watcher costs no memory. A watch that falls out of the ring reads the store (catchup.go).
 //
 // A tail begins at a timestamp of the clock. What is above that is applied later, so the ring
 // gets it; what is at or below it is in the store once the tail has closed its beginning.

@@ -30,7 +30,8 @@ const (
 	askEvery    = 2 * time.Second
 	askPatience = 1500 * time.Millisecond
 	// promptEvery replaces askEvery for a node with prompt watches. When an answer is overdue by as
-	// much, their pieces look for their leaders by calls, which is harmless if the node is only slow.
+	// much, their pieces look for their leaders by calls. That is harmless if the node is just
+	// slow.
 	promptEvery = 200 * time.Millisecond
 	// Between two questions that changes wait for, the core leaves a node time, in which more
 	// changes come that one answer lets go. A look at a watch takes the node some 0.5 µs, so
