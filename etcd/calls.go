@@ -26,6 +26,9 @@ const ownKeys = "flotilla-"
 // callKey is the name of the number of a call.
 const callKey = ownKeys + "call"
 
+// tlsKey says whether the HTTP request came over TLS: "true" or "false".
+const tlsKey = ownKeys + "tls"
+
 // calls are those of the gateway that are in progress.
 type calls struct {
 	mu      sync.Mutex

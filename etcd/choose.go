@@ -46,24 +46,6 @@ func hostOf(ctx context.Context) string {
 	return hosts[0]
 }
 
-// reachedAs returns where a client finds its own keyspace at a node that serves others at an
-// address: by the same name, if that has chosen it, or at the same port of that node.
-func (s *Server) reachedAs(ctx context.Context, address string) string {
-	host := hostOf(ctx)
-	if s.cfg.Keyspace == "" {
-		if _, chosen := keyspaceOf(host); chosen {
-			return host
-		}
-		return address
-	}
-	node, _, err := net.SplitHostPort(address)
-	_, port, portErr := net.SplitHostPort(host)
-	if err != nil || portErr != nil {
-		return host
-	}
-	return net.JoinHostPort(node, port)
-}
-
 // keyspaceOf returns the keyspace that the name of a host chooses, valid or not.
 func keyspaceOf(host string) (name string, ok bool) {
 	if h, _, err := net.SplitHostPort(host); err == nil {

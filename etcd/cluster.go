@@ -16,25 +16,6 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-// MemberList implements pb.ClusterServer. Clients go on with the addresses that they find there,
-// and must stay in their keyspace.
-func (s *Server) MemberList(
-	ctx context.Context, _ *pb.MemberListRequest,
-) (*pb.MemberListResponse, error) {
-	resp, scheme := &pb.MemberListResponse{Header: s.header(nil)}, "http://"
-	if s.cfg.TLS != nil {
-		scheme = "https://"
-	}
-	for _, m := range s.cfg.Backend.Members() {
-		member := &pb.Member{ID: m.ID, Name: m.Name, PeerURLs: []string{scheme + m.Peer}}
-		if m.Clients != "" {
-			member.ClientURLs = []string{scheme + s.reachedAs(ctx, m.Clients)}
-		}
-		resp.Members = append(resp.Members, member)
-	}
-	return resp, nil
-}
-
 // Alarm implements pb.MaintenanceServer.
 func (s *Server) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.AlarmResponse, error) {
 	resp := &pb.AlarmResponse{}
@@ -60,8 +41,12 @@ func release() string { return version.Cluster(version.Version) + ".0" }
 
 // Status implements pb.MaintenanceServer.
 func (s *Server) Status(ctx context.Context, r *pb.StatusRequest) (*pb.StatusResponse, error) {
+	head, err := s.headOf(ctx)
+	if err != nil {
+		return nil, err
+	}
 	resp := &pb.StatusResponse{}
-	if err := s.ask(ctx, r, resp, true); err != nil {
+	if err := s.askAt(allowLocalRead(ctx), head, r, resp, true); err != nil {
 		return nil, err
 	}
 	s.header(resp.Header)
@@ -72,6 +57,10 @@ func (s *Server) Status(ctx context.Context, r *pb.StatusRequest) (*pb.StatusRes
 	}
 	resp.RaftTerm, resp.RaftIndex = term, uint64(resp.Header.Revision)
 	resp.RaftAppliedIndex = resp.RaftIndex
+	if s.leaders.isLost(head) {
+		resp.Errors = append(resp.Errors, rpctypes.ErrNoLeader.Error())
+		return resp, nil
+	}
 	resp.Leader = s.cfg.Self
 	for _, m := range s.cfg.Backend.Members() {
 		if m.Leads {
@@ -132,8 +121,11 @@ func (s *Server) Hash(ctx context.Context, _ *pb.HashRequest) (*pb.HashResponse,
 
 // AuthStatus implements pb.AuthServer.
 func (s *Server) AuthStatus(
-	context.Context, *pb.AuthStatusRequest,
+	ctx context.Context, _ *pb.AuthStatusRequest,
 ) (*pb.AuthStatusResponse, error) {
+	if err := s.checkLeader(ctx); err != nil {
+		return nil, err
+	}
 	return &pb.AuthStatusResponse{
 		Header: s.header(nil), Enabled: s.cfg.Callers != nil, AuthRevision: 1,
 	}, nil

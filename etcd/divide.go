@@ -3,6 +3,7 @@ package etcd
 import (
 	"bufio"
 	"bytes"
+	"context"
 	"crypto/tls"
 	"errors"
 	"io"
@@ -16,31 +17,25 @@ import (
 type divider struct {
 	ln         net.Listener
 	grpc, http *branch
-	tls        *tls.Config   // of HTTP; nil: there is none
-	places     chan struct{} // bounds the connections that have said nothing yet
+	tls        *tls.Config // of HTTP; nil: there is none
 	running    sync.WaitGroup
 }
 
-func (d *divider) run() error {
-	defer d.running.Wait()
-	defer d.grpc.end()
-	defer d.http.end()
+// run accepts connections until the listener fails or is closed. The listener bounds them, and
+// retries after transient errors. Connections that are still silent when ctx ends are closed.
+func (d *divider) run(ctx context.Context) error {
 	for {
 		c, err := d.ln.Accept()
 		if err != nil {
 			return err
 		}
-		select {
-		case d.places <- struct{}{}:
-			d.running.Go(func() { d.divide(c) })
-		default:
-			_ = c.Close()
-		}
+		d.running.Go(func() { d.divide(ctx, c) })
 	}
 }
 
-func (d *divider) divide(c net.Conn) {
-	defer func() { <-d.places }()
+func (d *divider) divide(ctx context.Context, c net.Conn) {
+	keep := context.AfterFunc(ctx, func() { _ = c.Close() })
+	defer keep()
 	r := bufio.NewReaderSize(c, len(preface))
 	_ = c.SetReadDeadline(time.Now().Add(sniffTimeout))
 	first, err := r.Peek(len("PRI"))
@@ -54,6 +49,9 @@ func (d *divider) divide(c net.Conn) {
 		http = begun.speaksHTTP() && d.tls != nil
 	}
 	_ = c.SetReadDeadline(time.Time{})
+	if !keep() {
+		return
+	}
 	switch {
 	case !http:
 		d.grpc.give(begun)

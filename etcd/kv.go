@@ -107,6 +107,9 @@ func (s *Server) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeRespon
 	if err := checkRange(r); err != nil {
 		return nil, err
 	}
+	if r.Serializable {
+		ctx = allowLocalRead(ctx)
+	}
 	r.Limit = max(r.Limit, 0)
 	all, err := s.collect(ctx, r)
 	// Its moment may be gone before the last part, although nobody has asked for the past.
@@ -174,15 +177,40 @@ func (s *Server) RangeStream(
 		return s.streamSorted(r, stream)
 	}
 	r.Limit = max(r.Limit, 0)
-	count := int64(0)
-	return s.pages(stream.Context(), r, func(part *pb.RangeResponse, last bool) error {
+	ctx, count := stream.Context(), int64(0)
+	if r.Serializable {
+		ctx = allowLocalRead(ctx)
+	}
+	return s.pages(ctx, r, func(part *pb.RangeResponse, last bool) error {
 		count = max(count, part.Count) // only the first part has it
 		out := &pb.RangeResponse{Kvs: part.Kvs}
 		if last {
 			out.Header, out.More, out.Count = s.header(part.Header), part.More, count
 		}
-		return stream.Send(&pb.RangeStreamResponse{RangeResponse: out})
+		return sendChunks(stream, out)
 	})
+}
+
+// chunkBytes bounds a message of RangeStream unless it has a single key. It is the size that etcd
+// aims for, and well below the 4 MiB that gRPC clients accept by default.
+const chunkBytes = MaxRequestBytes
+
+// sendChunks sends r in as many messages as it needs. The last one has the fields besides the keys.
+func sendChunks(stream pb.KV_RangeStreamServer, r *pb.RangeResponse) error {
+	const framing = 4 // the tag and the length of a key
+	all, from, size := r.Kvs, 0, 0
+	for i, kv := range all {
+		n := proto.Size(kv) + framing
+		if size += n; size > chunkBytes && i > from {
+			chunk := &pb.RangeResponse{Kvs: all[from:i]}
+			if err := stream.Send(&pb.RangeStreamResponse{RangeResponse: chunk}); err != nil {
+				return err
+			}
+			from, size = i, n
+		}
+	}
+	r.Kvs = all[from:]
+	return stream.Send(&pb.RangeStreamResponse{RangeResponse: r})
 }
 
 // streamSorted answers what cannot be sent in the order of the keys. Of that, etcd takes only a
@@ -201,7 +229,7 @@ func (s *Server) streamSorted(
 	if err != nil {
 		return err
 	}
-	return stream.Send(&pb.RangeStreamResponse{RangeResponse: all})
+	return sendChunks(stream, all)
 }
 
 // pages asks for a range, in as many parts as it needs, all as of one moment. The revision in the

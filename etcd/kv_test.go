@@ -2,14 +2,12 @@ package etcd
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc/metadata"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 )
@@ -81,37 +79,5 @@ func TestATransactionWithTooLargeAnAnswerDoesNothing(t *testing.T) {
 	r, err := s.Range(t.Context(), &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, CountOnly: true})
 	if err != nil || r.Count != keyspace.MostAnswer/(3<<20)+1 {
 		t.Errorf("%v, %v", r, err)
-	}
-}
-
-// Clients go on with the addresses of the members that they are told, and must stay in their
-// keyspace.
-func TestTheMembersAreThoseOfTheKeyspace(t *testing.T) {
-	t.Parallel()
-	s, own := serve(t, newMemory()), serve(t, newMemory())
-	own.cfg.Keyspace = "orders"
-	for _, c := range []struct {
-		s    *Server
-		host string
-		want string
-	}{
-		{s, "10.0.0.1:2379", "[http://10.0.0.1:2379] [http://10.0.0.2:2379] []"},
-		{s, "orders.keyspace:2379", "[http://orders.keyspace:2379] [http://orders.keyspace:2379] []"},
-		{own, "10.0.0.1:2380", "[http://10.0.0.1:2380] [http://10.0.0.2:2380] []"},
-	} {
-		ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(":authority", c.host))
-		r, err := c.s.MemberList(ctx, &pb.MemberListRequest{})
-		if err != nil {
-			t.Fatal(err)
-		}
-		got := fmt.Sprint(r.Members[0].ClientURLs, " ", r.Members[1].ClientURLs, " ", r.Members[2].ClientURLs)
-		if got != c.want {
-			t.Errorf("by way of %s the members are %s", c.host, got)
-		}
-	}
-	s.cfg.TLS = &tls.Config{MinVersion: tls.VersionTLS13}
-	r, err := s.MemberList(t.Context(), &pb.MemberListRequest{})
-	if err != nil || r.Members[0].ClientURLs[0] != "https://10.0.0.1:2379" {
-		t.Errorf("with certificates: %v, %v", r, err)
 	}
 }

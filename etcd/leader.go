@@ -1,84 +1,273 @@
 package etcd
 
 import (
+	"bytes"
 	"context"
+	"errors"
 	"sync"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/status"
+
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-// A client may ask for a leader of its watches: then it hears when this node is cut off from that,
-// and goes to another one. Otherwise it would just see no changes.
+// An etcd member knows from Raft whether it has a leader. A node may have no replica of a keyspace,
+// or may reach its leader only through another node, so it goes by responses instead. Every
+// response from a keyspace shows that its leader is reachable. When responses stop while calls or
+// streams depend on them, the monitor sends a probe. If nothing is answered for a while after
+// that, the keyspace has no leader as seen from this node. noleader.go says what clients get then.
+//
+// Time is counted in ticks, so a process that was paused does not conclude that it is cut off.
 
 const (
-	// leaderless is for how long nobody may answer. A lost leader is replaced much sooner.
-	leaderless = 5 * time.Second
-	// looks is how often it is looked in that time.
-	looks = 3
+	defaultTick = 250 * time.Millisecond
+
+	// suspectTicks is how long a probe may go unanswered while Config.LeaderSuspect is true: etcd's
+	// election timeout. A normal failover takes a third of it.
+	suspectTicks = 4
+	// unansweredTicks applies otherwise, since the cause may be overload or a slow link.
+	unansweredTicks = 20
+	// streamTicks is how much longer open streams survive, because clients pay more to reopen a
+	// watch than to repeat a call.
+	streamTicks = 10
+	// requestTicks is requestTimeout in ticks.
+	requestTicks = int(requestTimeout / defaultTick)
+	// quietTicks is how long a keyspace with only idle streams goes without a probe.
+	quietTicks = 6
+	// unusedTicks is how long the monitor remembers a keyspace without calls and streams.
+	unusedTicks = 40
 )
 
-func requiresLeader(ctx context.Context) bool {
-	md, _ := metadata.FromIncomingContext(ctx)
-	v := md.Get(rpctypes.MetadataRequireLeaderKey)
-	return len(v) > 0 && v[0] == rpctypes.MetadataHasLeader
+// errLeaderLost interrupts the reads that are in flight when a keyspace loses its leader.
+var errLeaderLost = errors.New("the leader is unreachable")
+
+// leaderMonitor tracks whether the leaders of the keyspaces in use are reachable. It also times
+// calls out, which saves each call a timer.
+type leaderMonitor struct {
+	s    *Server
+	tick time.Duration
+
+	mu        sync.Mutex
+	keyspaces map[string]*leaderState // by head; the tick loop runs while there are any
 }
 
-// answers says when each keyspace has answered last. One question is enough for all streams.
-type answers struct {
-	mu sync.Mutex
-	at map[string]time.Time
+// leaderState is the monitor's view of one keyspace, guarded by leaderMonitor.mu.
+type leaderState struct {
+	head    []byte
+	calls   map[*pendingCall]struct{}
+	streams map[*monitoredStream]struct{} // those that require a leader
+
+	silent      int                // ticks since the last response
+	unused      int                // ticks since the last call or stream
+	unanswered  int                // 1 + ticks since the first probe without a response; 0: none
+	cancelProbe context.CancelFunc // nil: no probe is in flight
+	lost        bool
+	lostTicks   int
+	// decided is not nil while new calls are held back. It is closed by the next response, and when
+	// the leader is declared lost.
+	decided chan struct{}
 }
 
-func (a *answers) last(head []byte) time.Time {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	return a.at[string(head)]
+// pendingCall is a request that waits for a leader, or for the leader's response.
+type pendingCall struct {
+	state  *leaderState
+	cancel context.CancelCauseFunc
+	ticks  int
+	// scan exempts the call from the timeout while there is a leader: like etcd, the node does not
+	// limit how long a large read takes.
+	scan bool
+	// interruptible calls are cancelled with errLeaderLost.
+	interruptible bool
 }
 
-func (a *answers) note(head []byte, at time.Time) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if a.at == nil {
-		a.at = map[string]time.Time{}
+// stateLocked returns the state of a keyspace that is about to be used.
+func (m *leaderMonitor) stateLocked(head []byte) *leaderState {
+	k := m.keyspaces[string(head)]
+	if k == nil {
+		if len(m.keyspaces) == 0 {
+			m.keyspaces = map[string]*leaderState{}
+			m.s.running.Go(m.run)
+		}
+		k = &leaderState{
+			head: bytes.Clone(head), silent: 1,
+			calls: map[*pendingCall]struct{}{}, streams: map[*monitoredStream]struct{}{},
+		}
+		m.keyspaces[string(head)] = k
 	}
-	a.at[string(head)] = at
+	k.unused = 0
+	// A write that was sent has an unknown outcome if no response comes. One that is held back can
+	// still be refused safely. A busy keyspace skips this check.
+	if k.silent > 0 && k.decided == nil && m.suspect(k) {
+		k.decided = make(chan struct{})
+		m.probeLocked(k)
+	}
+	return k
 }
 
-// awaitLoss returns an error when the keyspace has had no leader for some time, as seen from here,
-// and nil when the stream ends.
-func (ws *watches) awaitLoss() error {
-	s, began := ws.s, time.Now()
-	pause := s.leaderless / looks
-	ticker := time.NewTicker(pause)
+func (m *leaderMonitor) suspect(k *leaderState) bool {
+	return m.s.cfg.LeaderSuspect != nil && m.s.cfg.LeaderSuspect(k.head)
+}
+
+// begin registers a call. If decided is not nil, the call must wait for it and then use status.
+func (m *leaderMonitor) begin(head []byte, c *pendingCall) (lost bool, decided <-chan struct{}) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	c.state = m.stateLocked(head)
+	c.state.calls[c] = struct{}{}
+	return c.state.lost, c.state.decided
+}
+
+// status is like begin, for a keyspace on which a call or a stream is registered.
+func (m *leaderMonitor) status(k *leaderState) (lost bool, decided <-chan struct{}) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return k.lost, k.decided
+}
+
+// end removes a call. answered says that the leader has responded to it.
+func (m *leaderMonitor) end(c *pendingCall, answered bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	delete(c.state.calls, c)
+	if answered {
+		c.state.answered()
+	}
+}
+
+func (k *leaderState) answered() {
+	k.silent, k.unanswered, k.lost, k.lostTicks = 0, 0, false, 0
+	if k.decided != nil {
+		close(k.decided)
+		k.decided = nil
+	}
+}
+
+// fromLeader reports whether the result of Backend.Do shows that the leader is reachable.
+func fromLeader(resp *kv.Response, err error) bool {
+	return err == nil && resp.Code != kv.CodeUnavailable && resp.Code != kv.CodeNotLeader &&
+		resp.Code != kv.CodeWrongRange && resp.Code != kv.CodeUnknownOutcome
+}
+
+// probeLocked sends a probe unless one is in flight. It is a point read, so it waits behind no
+// scan, and it does not count against maxRequests.
+func (m *leaderMonitor) probeLocked(k *leaderState) {
+	k.unanswered = max(k.unanswered, 1)
+	if k.cancelProbe != nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(m.s.ctx, requestTimeout)
+	k.cancelProbe = cancel
+	m.s.running.Go(func() {
+		defer cancel()
+		answered := fromLeader(m.s.cfg.Backend.Do(ctx, &kv.Request{
+			Verb: kv.VerbAsk, Key: k.head, Value: keyspace.Encode(&pb.StatusRequest{}), Limit: 1,
+		}))
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		k.cancelProbe = nil
+		if answered {
+			k.answered()
+		}
+	})
+}
+
+// run ticks until no keyspace is in use.
+func (m *leaderMonitor) run() {
+	ticker := time.NewTicker(m.tick)
 	defer ticker.Stop()
 	for {
 		select {
-		case <-ws.ctx.Done():
-			return nil
+		case <-m.s.ctx.Done():
+			return
 		case <-ticker.C:
-		}
-		last := s.answers.last(ws.head)
-		if time.Since(last) < pause {
-			continue
-		}
-		asked := time.Now()
-		call, cancel := context.WithTimeout(ws.ctx, pause)
-		_, err := s.askStatus(call, ws.head)
-		cancel()
-		switch status.Code(err) {
-		case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled:
-			if last.Before(began) {
-				last = began
+			if !m.step() {
+				return
 			}
-			if time.Since(last) >= s.leaderless && ws.ctx.Err() == nil {
-				return rpctypes.ErrGRPCNoLeader
-			}
-		default:
-			s.answers.note(ws.head, asked)
 		}
 	}
+}
+
+// step is one tick. It reports whether any keyspace is still in use.
+func (m *leaderMonitor) step() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for head, k := range m.keyspaces {
+		if len(k.calls)+len(k.streams) > 0 {
+			k.unused = 0
+		} else if k.unused++; k.unused > unusedTicks {
+			if k.cancelProbe != nil {
+				k.cancelProbe()
+			}
+			delete(m.keyspaces, head)
+			continue
+		}
+		m.checkLocked(k)
+		for c := range k.calls {
+			if !c.scan || k.lost {
+				c.ticks++
+			}
+			if c.ticks > requestTicks {
+				c.cancel(rpctypes.ErrGRPCTimeout)
+			}
+		}
+	}
+	return len(m.keyspaces) > 0
+}
+
+// checkLocked probes a silent keyspace, and declares its leader lost when probes go unanswered.
+func (m *leaderMonitor) checkLocked(k *leaderState) {
+	if k.silent++; k.silent == 1 || k.unanswered+len(k.calls)+len(k.streams) == 0 {
+		return
+	}
+	suspect, waited := m.suspect(k), k.unanswered
+	if waited == 0 && len(k.calls) == 0 && k.silent <= quietTicks && !suspect {
+		return
+	}
+	k.unanswered++
+	m.probeLocked(k)
+	switch {
+	case k.lost:
+		if k.lostTicks++; k.lostTicks >= streamTicks {
+			for stream := range k.streams {
+				stream.interrupt(rpctypes.ErrGRPCNoLeader)
+			}
+		}
+	case waited >= unansweredTicks || waited >= suspectTicks && suspect:
+		k.lost = true
+		if k.decided != nil {
+			close(k.decided)
+		}
+		k.decided = make(chan struct{})
+		for c := range k.calls {
+			if c.interruptible {
+				c.cancel(errLeaderLost)
+			}
+		}
+	}
+}
+
+// addStream registers a stream that requires a leader.
+func (m *leaderMonitor) addStream(head []byte, stream *monitoredStream) *leaderState {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	k := m.stateLocked(head)
+	k.streams[stream] = struct{}{}
+	return k
+}
+
+func (m *leaderMonitor) removeStream(k *leaderState, stream *monitoredStream) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	delete(k.streams, stream)
+}
+
+// isLost reports whether a keyspace is known to have no reachable leader.
+func (m *leaderMonitor) isLost(head []byte) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	k := m.keyspaces[string(head)]
+	return k != nil && k.lost
 }

@@ -26,6 +26,9 @@ func (s *Server) LeaseGrant(
 		return nil, rpctypes.ErrGRPCLeaseTTLTooLarge
 	}
 	chosen := r.ID != 0
+	if !chosen { // each attempt of the client draws another ID
+		ctx = context.WithValue(ctx, redirectKey{}, keyspace.Encode(r))
+	}
 	for {
 		if !chosen {
 			r.ID = rand.Int64N(1<<63-1) + 1
@@ -59,34 +62,66 @@ func (s *Server) LeaseRevoke(
 func (s *Server) LeaseKeepAlive(
 	stream grpc.BidiStreamingServer[pb.LeaseKeepAliveRequest, pb.LeaseKeepAliveResponse],
 ) error {
-	for {
-		r, err := stream.Recv()
-		if errors.Is(err, io.EOF) {
-			return nil
+	ctx := stream.Context()
+	head, err := s.headOf(ctx)
+	if err != nil {
+		return err
+	}
+	monitored, err := s.openStream(ctx, head)
+	if err != nil {
+		return err
+	}
+	defer monitored.close()
+	// Only the return of the handler interrupts Recv, so it needs a goroutine of its own.
+	requests := make(chan *pb.LeaseKeepAliveRequest)
+	s.running.Go(func() {
+		for {
+			r, err := stream.Recv()
+			if err != nil {
+				monitored.interrupt(err)
+				return
+			}
+			select {
+			case requests <- r:
+			case <-ctx.Done():
+				return
+			}
 		}
-		if err != nil {
-			return err
-		}
-		// The revision comes first, so that the lease is known to have lived at it.
-		head, err := s.headOf(stream.Context())
-		if err != nil {
-			return err
-		}
-		now, err := s.askStatus(stream.Context(), head)
-		if err != nil {
-			return err
-		}
-		granted, _, err := s.lives(stream.Context(), r.ID, true)
-		if err != nil {
-			return err
-		}
-		resp := &pb.LeaseKeepAliveResponse{
-			Header: s.header(now.Header), ID: r.ID, TTL: max(granted, 0),
-		}
-		if err := stream.Send(resp); err != nil {
-			return err
+	})
+	for err == nil {
+		select {
+		case r := <-requests:
+			err = s.renew(stream, head, r.ID)
+		case err = <-monitored.ended:
+		case <-ctx.Done():
+			err = lost(ctx, ctx.Err())
 		}
 	}
+	switch {
+	case errors.Is(err, io.EOF):
+		return nil
+	case errors.Is(err, rpctypes.ErrGRPCNoLeader) && fromClientV3(ctx):
+		// On "no leader" clientv3 gives up the leases whose owners require a leader, although
+		// another node may have one. If it comes back here, openStream returns that error.
+		return errRedirect
+	}
+	return err
+}
+
+// renew renews a lease and sends the response.
+func (s *Server) renew(stream pb.Lease_LeaseKeepAliveServer, head []byte, id int64) error {
+	// The revision comes first, so that the lease is known to have lived at it.
+	now, err := s.askStatus(stream.Context(), head)
+	if err != nil {
+		return err
+	}
+	granted, _, err := s.lives(stream.Context(), id, true)
+	if err != nil {
+		return err
+	}
+	return stream.Send(&pb.LeaseKeepAliveResponse{
+		Header: s.header(now.Header), ID: id, TTL: max(granted, 0),
+	})
 }
 
 // lives asks for how many seconds a lease was granted, and how many it has left, and has it live
@@ -100,12 +135,10 @@ func (s *Server) lives(ctx context.Context, id int64, on bool) (granted, left in
 	if on {
 		r.Limit = 1
 	}
-	ctx, cancel := context.WithTimeout(ctx, patience)
-	defer cancel()
-	resp, err := s.cfg.Backend.Do(ctx, r)
+	resp, err := s.send(ctx, head, r)
 	switch {
 	case err != nil:
-		return 0, 0, lost(ctx, err)
+		return 0, 0, err
 	case resp.Code == kv.CodeNotFound:
 		return -1, -1, nil
 	case resp.Code != kv.CodeOK:
@@ -141,7 +174,7 @@ func (s *Server) LeaseLeases(
 	ctx context.Context, r *pb.LeaseLeasesRequest,
 ) (*pb.LeaseLeasesResponse, error) {
 	resp := &pb.LeaseLeasesResponse{}
-	if err := s.ask(ctx, r, resp, false); err != nil {
+	if err := s.ask(allowLocalRead(ctx), r, resp, false); err != nil {
 		return nil, err
 	}
 	s.header(resp.Header)

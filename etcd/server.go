@@ -59,7 +59,12 @@ type Member struct {
 	Name    string
 	Peer    string // address for nodes
 	Clients string // address at which it serves etcd's API; empty: nowhere
-	Leads   bool
+	// Host replaces a wildcard in the addresses for clients.
+	Host string
+	// Ports has the addresses of ports that serve one keyspace, by its name. It is nil if the node
+	// runs a release that does not publish them.
+	Ports map[string]string
+	Leads bool
 }
 
 // Config configures a Server.
@@ -81,6 +86,13 @@ type Config struct {
 	UserRate int
 	// Scratch returns where a snapshot of so many bytes can be written, or why not.
 	Scratch func(size int64) (path string, err error)
+	// LeaderSuspect reports whether the node's own state suggests that it cannot reach the leader
+	// of a keyspace. It must not block. It may be wrong, since a probe decides; nil: never.
+	LeaderSuspect func(head []byte) bool
+	// ReadLocal serves a read from the node's own replica, which may be stale; nil: unsupported.
+	ReadLocal func(ctx context.Context, r *kv.Request) (*kv.Response, error)
+	// Drain is closed to make Serve stop gracefully.
+	Drain <-chan struct{}
 }
 
 // DefaultProgressEvery is what Kubernetes asks for. etcd's is ten minutes.
@@ -93,12 +105,17 @@ type Server struct {
 	ctx     context.Context // of Serve
 	running sync.WaitGroup  // what its calls have started
 	saving  sync.Mutex      // held while a snapshot is written and sent
-	answers answers
 	calls   calls
 	pacer   pacer
 	inside  atomic.Int64 // requests in progress
 
-	leaderless time.Duration
+	leaders   leaderMonitor
+	redirects redirects
+	streams   atomic.Int64 // open watch and keep-alive streams
+	// stopping ends when those streams must end.
+	stopping    context.Context
+	stopStreams context.CancelFunc
+
 	mostAnswer int
 
 	pb.UnimplementedKVServer
@@ -114,7 +131,9 @@ func New(cfg Config) *Server {
 	if cfg.ProgressEvery <= 0 {
 		cfg.ProgressEvery = DefaultProgressEvery
 	}
-	s := &Server{cfg: cfg, leaderless: leaderless, mostAnswer: MaxAnswerBytes}
+	s := &Server{cfg: cfg, ctx: context.Background(), mostAnswer: MaxAnswerBytes}
+	s.leaders.s, s.leaders.tick = s, defaultTick
+	s.stopping, s.stopStreams = context.WithCancel(context.Background())
 	s.pacer.limit, s.pacer.buckets = cfg.UserRate, map[string]*rate.Limiter{}
 	s.hubs.init(s)
 	return s
@@ -148,8 +167,8 @@ func (s *Server) header(h *pb.ResponseHeader) *pb.ResponseHeader {
 // compare them with each other.
 const term = 1
 
-// patience is how long a request without a deadline may take, as with etcd.
-const patience = 7 * time.Second
+// requestTimeout is how long a request may take even if its deadline is later, as with etcd.
+const requestTimeout = 7 * time.Second
 
 // maxRequests bounds the requests in progress at a port. etcd refuses those beyond 5,000 that are
 // not applied yet, in the same words.
@@ -186,9 +205,8 @@ func (s *Server) askAt(ctx context.Context, head []byte, m, into proto.Message, 
 // urgentKey marks the context of a request that goes before the limit.
 type urgentKey struct{}
 
-// askStatus asks what keeps a lease alive, or tells that there is a leader. It waits behind no
-// scan and is refused for no load: leases that end would add to it, and a refusal of this node
-// says nothing about the leader. Each stream has one at most.
+// askStatus reads the revision for a keep-alive. It waits behind no scan and is never refused for
+// load, to which expired leases would add. Each stream has at most one in flight.
 func (s *Server) askStatus(ctx context.Context, head []byte) (*pb.StatusResponse, error) {
 	now := &pb.StatusResponse{}
 	ctx = context.WithValue(ctx, urgentKey{}, true)
@@ -224,28 +242,23 @@ func (s *Server) call(
 	if s.inside.Add(1) > maxRequests && ctx.Value(urgentKey{}) == nil {
 		return 0, rpctypes.ErrGRPCRequestTooManyRequests
 	}
-	if _, bounded := ctx.Deadline(); !bounded {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, patience)
-		defer cancel()
-	}
-	resp, err := s.cfg.Backend.Do(ctx, r)
+	resp, err := s.send(ctx, r.Key, r)
 	if err != nil {
-		return 0, lost(ctx, err)
+		return 0, err
 	}
 	if resp.Code == kv.CodeNotFound && r.Verb == kv.VerbAsk { // nobody has written there yet
 		if err := s.run(ctx, &pb.AlarmRequest{}, &pb.AlarmResponse{}, 0); err != nil {
 			return 0, err
 		}
-		if resp, err = s.cfg.Backend.Do(ctx, r); err != nil {
-			return 0, lost(ctx, err)
+		if resp, err = s.send(ctx, r.Key, r); err != nil {
+			return 0, err
 		}
 	}
 	if resp.Code != kv.CodeOK {
 		return 0, refusal(resp)
 	}
 	if r.Verb == kv.VerbRun && resp.Count > 0 { // a part of it is done
-		moment, err = s.call(ctx, r, into)
+		moment, err = s.call(withoutRedirect(ctx), r, into)
 		if errors.Is(err, rpctypes.ErrGRPCLeaseNotFound) { // it has expired in between
 			err = nil
 		}

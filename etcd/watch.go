@@ -75,31 +75,24 @@ type watcher struct {
 	reached int64
 }
 
-// twoEnds are those of a stream: what the client does, and the loss of a leader. Neither waits for
-// the other.
-const twoEnds = 2
-
 // Watch implements pb.WatchServer.
 func (s *Server) Watch(stream watchStream) error {
 	head, err := s.headOf(stream.Context())
 	if err != nil {
 		return err
 	}
+	monitored, err := s.openStream(stream.Context(), head)
+	if err != nil {
+		return err
+	}
+	defer monitored.close()
 	ctx, cancel := context.WithCancel(stream.Context())
 	ws := &watches{s: s, stream: stream, ctx: ctx, head: head, all: map[int64]*watcher{}}
 	defer ws.running.Wait()
 	defer ws.end(cancel)
-	ended := make(chan error, twoEnds)
-	s.running.Go(func() { ended <- ws.receive() }) // it ends with the stream
-	if requiresLeader(ctx) {
-		ws.running.Go(func() {
-			if err := ws.awaitLoss(); err != nil {
-				ended <- err
-			}
-		})
-	}
+	s.running.Go(func() { monitored.interrupt(ws.receive()) }) // it ends with the stream
 	select {
-	case err := <-ended:
+	case err := <-monitored.ended:
 		return err
 	case <-s.ctx.Done():
 		return rpctypes.ErrGRPCStopped

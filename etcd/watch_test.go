@@ -135,7 +135,7 @@ func TestAWatchThatRequiresALeaderEndsWithoutOne(t *testing.T) {
 	t.Parallel()
 	m := newMemory()
 	s := serve(t, m)
-	s.leaderless = 100 * time.Millisecond
+	s.leaders.tick = 20 * time.Millisecond
 	var cut atomic.Bool
 	m.held = func(context.Context, []byte) error {
 		if cut.Load() {
@@ -156,7 +156,7 @@ func TestAWatchThatRequiresALeaderEndsWithoutOne(t *testing.T) {
 		select {
 		case err := <-ended:
 			t.Fatalf("the watch ends although there is a leader: %v", err)
-		case <-time.After(s.leaderless):
+		case <-time.After(unansweredTicks * s.leaders.tick):
 		}
 	}
 	cut.Store(true)

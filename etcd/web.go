@@ -10,7 +10,10 @@ import (
 	"net"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
@@ -35,48 +38,97 @@ const (
 	sniffTimeout  = 10 * time.Second
 	idleTimeout   = 2 * time.Minute
 	healthTimeout = 2 * time.Second
-	maxSniffing   = 1024
+
+	// drainGrace is the time for messages that are already on their way when a drain takes a step.
+	drainGrace = 100 * time.Millisecond
+	// drainTimeout bounds a drain. Every call but a large read ends sooner.
+	drainTimeout = requestTimeout + time.Second
 )
 
-// Serve serves connections of clients of etcd until ctx ends. g has the services of s, and its
-// options.
+// Serve serves etcd clients until ctx ends, or until a drain is complete (Config.Drain). g has the
+// services and the options of s.
 func (s *Server) Serve(ctx context.Context, ln net.Listener, g *grpc.Server) error {
-	group, ctx := errgroup.WithContext(ctx)
-	s.ctx = ctx
+	// Background work outlives the handlers, or they would report its end to their clients.
+	var stop context.CancelFunc
+	s.ctx, stop = context.WithCancel(context.WithoutCancel(ctx))
 	defer s.running.Wait()
+	defer stop()
 	w, err := s.newGateway()
 	if err != nil {
 		return err
 	}
-	w.http.Handler = either(g, w.http.Handler)
-	d := &divider{
-		ln: ln, grpc: newBranch(ln.Addr()), http: newBranch(ln.Addr()), tls: s.cfg.TLS,
-		places: make(chan struct{}, maxSniffing),
+	// GracefulStop aborts calls that came through ServeHTTP, so they go to the inner server, which
+	// stops only after the HTTP server has drained.
+	w.http.Handler = either(w.inner, w.http.Handler)
+	d := &divider{ln: ln, grpc: newBranch(ln.Addr()), http: newBranch(ln.Addr()), tls: s.cfg.TLS}
+	defer d.running.Wait()
+	group, ctx := errgroup.WithContext(ctx)
+	var closing atomic.Bool
+	serve := func(f func() error) {
+		group.Go(func() error {
+			if err := f(); !closing.Load() {
+				return err
+			}
+			return nil
+		})
 	}
-	group.Go(func() error { return ended(ctx, w.inner.Serve(w.calls)) })
-	group.Go(func() error { return ended(ctx, w.http.Serve(d.http)) })
-	context.AfterFunc(ctx, func() {
-		_ = w.http.Close()
-		_ = w.conn.Close()
-		w.inner.Stop()
-	})
-	group.Go(func() error { return ended(ctx, g.Serve(d.grpc)) })
-	group.Go(func() error { return ended(ctx, d.run()) })
-	group.Go(func() error {
-		<-ctx.Done()
-		_ = ln.Close()
-		g.Stop()
-		return nil
-	})
+	serve(func() error { return w.inner.Serve(w.calls) })
+	serve(func() error { return w.http.Serve(d.http) })
+	serve(func() error { return g.Serve(d.grpc) })
+	sniffing, stopSniffing := context.WithCancel(ctx)
+	defer stopSniffing()
+	serve(func() error { return d.run(sniffing) })
+
+	select {
+	case <-ctx.Done():
+	case <-s.cfg.Drain:
+	}
+	closing.Store(true)
+	_ = ln.Close()
+	var draining sync.WaitGroup
+	if ctx.Err() == nil {
+		s.drain(ctx, g, w.http, &draining)
+	}
+	stopSniffing()
+	_ = w.http.Close()
+	_ = w.conn.Close()
+	w.inner.Stop()
+	g.Stop()
+	draining.Wait()
 	return group.Wait()
 }
 
-// ended turns what a server returns that was stopped into nil.
-func ended(ctx context.Context, err error) error {
-	if ctx.Err() != nil {
-		return nil
+// drain moves clients to other nodes without failing a call. The listener is closed already.
+//
+// GOAWAY makes a client send new calls elsewhere, and lets those in progress finish. Watch and
+// keep-alive streams never finish, so they are ended with an error that clients retry. That comes
+// after GOAWAY, or a client would reopen them on the same connection.
+func (s *Server) drain(
+	ctx context.Context, g *grpc.Server, web *http.Server, draining *sync.WaitGroup,
+) {
+	ctx, cancel := context.WithTimeout(ctx, drainTimeout)
+	defer cancel()
+	grace := func() {
+		select {
+		case <-time.After(drainGrace):
+		case <-ctx.Done():
+		}
 	}
-	return err
+	grace() // for the first request on connections that were just accepted
+	draining.Go(func() {
+		grace()
+		s.stopStreams()
+	})
+	stopped := make(chan struct{})
+	draining.Go(func() {
+		defer close(stopped)
+		g.GracefulStop() // Stop ends it at the latest
+	})
+	_ = web.Shutdown(ctx) // fails if ctx ends; the caller then closes the connections
+	select {
+	case <-stopped:
+	case <-ctx.Done():
+	}
 }
 
 // either gives calls of gRPC to its server: some clients say only then that they speak it.
@@ -100,7 +152,10 @@ type gateway struct {
 }
 
 func (s *Server) newGateway() (*gateway, error) {
-	w := &gateway{inner: grpc.NewServer(s.Options()...), calls: newBranch(&net.UnixAddr{Name: "gateway"})}
+	w := &gateway{
+		inner: grpc.NewServer(append(s.Options(), grpc.WaitForHandlers(true))...),
+		calls: newBranch(&net.UnixAddr{Name: "gateway"}),
+	}
 	s.Register(w.inner)
 	var err error
 	w.conn, err = grpc.NewClient("passthrough:///gateway",
@@ -120,7 +175,8 @@ func (s *Server) newGateway() (*gateway, error) {
 		UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
 	}), runtime.WithMetadata(func(_ context.Context, r *http.Request) metadata.MD {
 		id, _ := r.Context().Value(callID{}).(string)
-		return metadata.Pairs(hostKey, r.Host, callKey, id)
+		secure := strconv.FormatBool(r.TLS != nil)
+		return metadata.Pairs(hostKey, r.Host, callKey, id, tlsKey, secure)
 	}), runtime.WithIncomingHeaderMatcher(func(header string) (string, bool) {
 		name, ok := runtime.DefaultHeaderMatcher(header)
 		return name, ok && !strings.HasPrefix(strings.ToLower(name), ownKeys)
@@ -160,6 +216,7 @@ func (s *Server) newGateway() (*gateway, error) {
 	w.http = &http.Server{
 		Handler: mux, ReadHeaderTimeout: sniffTimeout, IdleTimeout: idleTimeout,
 		ErrorLog: slog.NewLogLogger(s.cfg.Logger.Handler(), slog.LevelDebug),
+		HTTP2:    &http.HTTP2Config{MaxConcurrentStreams: maxStreams},
 	}
 	return w, nil
 }
@@ -177,6 +234,9 @@ func (s *Server) healthy(r *http.Request) (alarms []string, err error) {
 	ctx, _, err = s.admit(calledBy(ctx, r), r.URL.Path, access.Read)
 	if err != nil {
 		return nil, err
+	}
+	if r.URL.Query().Get("serializable") == "true" {
+		ctx = allowLocalRead(ctx)
 	}
 	err = s.ask(ctx, &pb.StatusRequest{}, now, true)
 	return now.Errors, err

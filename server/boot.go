@@ -300,6 +300,7 @@ func (s *Server) descriptor(node ids.NodeID) *metapb.NodeDescriptor {
 
 		ClientAddress: s.cfg.AdvertiseClients,
 		EtcdAddress:   s.etcdAddr(),
+		EtcdPorts:     s.etcdPortList(),
 	}
 	if s.cfg.newest > version.First {
 		d.NewestVersion = uint64(s.cfg.newest)

@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"strings"
@@ -37,6 +38,10 @@ const (
 	// maxTrials bounds them, those of nodes included: more than nodes need, and few enough
 	// to leave files to the store.
 	maxTrials = 32
+
+	// The pause after a failed accept doubles between these limits.
+	minAcceptBackoff = 5 * time.Millisecond
+	maxAcceptBackoff = 200 * time.Millisecond
 
 	// maxCalls bounds the calls of clients in progress, those to look something up or to
 	// manage the cluster. Requests for keys are no calls: they have a stream.
@@ -124,6 +129,7 @@ type boundedListener struct {
 	open    atomic.Int64
 	calls   atomic.Int64 // of clients, in progress
 	refused func()       // called for each that was closed
+	failed  func(error)  // called for each accept that has failed
 
 	mu    sync.Mutex
 	extra map[string]*boundedConn // beyond the limit, by the address that they come from
@@ -132,7 +138,7 @@ type boundedListener struct {
 // Accept returns the next connection within the limit.
 func (l *boundedListener) Accept() (net.Conn, error) {
 	for {
-		conn, err := l.Listener.Accept()
+		conn, err := l.accept()
 		if err != nil {
 			return nil, err
 		}
@@ -149,6 +155,19 @@ func (l *boundedListener) Accept() (net.Conn, error) {
 		}
 		_ = conn.Close() // nothing was said on it
 		l.refused()
+	}
+}
+
+// accept fails only when the listener is closed. Any other error concerns one connection, or a
+// shortage of file descriptors or memory that passes, and must not end the node.
+func (l *boundedListener) accept() (net.Conn, error) {
+	for backoff := minAcceptBackoff; ; backoff = min(2*backoff, maxAcceptBackoff) {
+		conn, err := l.Listener.Accept()
+		if err == nil || errors.Is(err, net.ErrClosed) {
+			return conn, err
+		}
+		l.failed(err)
+		pause(context.Background(), backoff)
 	}
 }
 
@@ -258,17 +277,25 @@ func (c *boundedConn) Close() error {
 	return c.Conn.Close()
 }
 
-// bounded wraps a listener of the node; the first refusal of each burst is logged.
+// bounded wraps a listener of the node; the first refusal or error of each burst is logged.
 func (s *Server) bounded(ln net.Listener, limit int) *boundedListener {
 	l := &boundedListener{Listener: ln, limit: int64(limit)}
-	var last atomic.Int64
-	l.refused = func() {
+	var lastRefusal, lastError atomic.Int64
+	due := func(last *atomic.Int64) bool {
 		now, seen := int64(s.clock.Monotonic()), last.Load()
-		if seen != 0 && now-seen < int64(noticeEvery) || !last.CompareAndSwap(seen, now) {
-			return
+		return (seen == 0 || now-seen >= int64(noticeEvery)) && last.CompareAndSwap(seen, now)
+	}
+	l.refused = func() {
+		if due(&lastRefusal) {
+			s.cfg.Logger.Warn("too many connections, refusing new ones",
+				"address", ln.Addr().String(), "limit", limit, "files", openFilesLimit())
 		}
-		s.cfg.Logger.Warn("too many connections, refusing new ones",
-			"address", ln.Addr().String(), "limit", limit, "files", openFilesLimit())
+	}
+	l.failed = func(err error) {
+		if due(&lastError) {
+			s.cfg.Logger.Warn("cannot accept a connection, retrying; if there are too many open files, raise the limit (ulimit -n)",
+				"address", ln.Addr().String(), "error", err, "files", openFilesLimit())
+		}
 	}
 	return l
 }

@@ -12,12 +12,14 @@ import (
 //
 //  1. It announces that it is stopping: its health changes, and placement gives it no more
 //     leaders. It continues to serve.
-//  2. It hands over every leader, some at a time (ranges.Handover). A request for a range that is
+//  2. It sends etcd clients to other nodes and finishes their calls (etcd.Server.Serve). Slow ones
+//     may finish during the next step.
+//  3. It hands over every leader, some at a time (ranges.Handover). A request for a range that is
 //     being handed over is redirected to the new leader.
-//  3. It waits for drainGrace, and redirects clients that still send requests.
-//  4. It tells the clients to leave. They send nothing more, receive the answers to all requests
+//  4. It waits for drainGrace, and redirects clients that still send requests.
+//  5. It tells the clients to leave. They send nothing more, receive the answers to all requests
 //     that they have sent, and close their streams. So no request is interrupted.
-//  5. It closes the connections after flushTime, since answers may still be in their buffers.
+//  6. It closes the connections after flushTime, since answers may still be in their buffers.
 //
 // Each step has a time limit, so a node also stops if no other node can take over its leaders.
 
@@ -31,6 +33,8 @@ const (
 	drainGrace = 100 * time.Millisecond
 	// leavePatience is how long a node waits for its clients to leave.
 	leavePatience = 500 * time.Millisecond
+	// etcdHeadStart is how long the handover waits for etcd clients to leave.
+	etcdHeadStart = time.Second
 	// flushTime is how long the connections may take to write their buffers.
 	flushTime = 50 * time.Millisecond
 )
@@ -40,6 +44,12 @@ func (n *node) drain(ctx context.Context) {
 	n.draining.Store(true)
 	n.reporter.wake.Give()
 	n.health.Shutdown()
+	for _, p := range n.s.etcdPorts {
+		close(p.drain)
+	}
+	headStart, cancel := context.WithTimeout(ctx, etcdHeadStart)
+	defer cancel()
+	n.awaitEtcdPorts(headStart)
 	began := time.Now()
 	handing, cancel := context.WithTimeout(ctx, n.cfg.DrainTimeout)
 	defer cancel()
@@ -52,9 +62,20 @@ func (n *node) drain(ctx context.Context) {
 		n.cfg.Logger.Warn("stopping while still leading", "count", left)
 	}
 	handed := time.Since(began)
+	n.awaitEtcdPorts(ctx)
 	n.sendAway(ctx)
 	n.flush(ctx)
 	n.cfg.Logger.Info("drained", "leaders", led, "handed", handed, "took", time.Since(began))
+}
+
+// awaitEtcdPorts returns when the etcd ports have drained, or when ctx ends.
+func (n *node) awaitEtcdPorts(ctx context.Context) {
+	for _, p := range n.s.etcdPorts {
+		select {
+		case <-p.stopped:
+		case <-ctx.Done():
+		}
+	}
 }
 
 // handOver steps until nothing has been left for drainGrace, nothing moves any

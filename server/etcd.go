@@ -1,10 +1,14 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"net"
+	"slices"
+	"strconv"
 	"strings"
 	"sync"
 
@@ -26,6 +30,28 @@ import (
 type etcdPort struct {
 	keyspace string // of all its clients; empty: they choose one
 	ln       net.Listener
+	listen   string        // the address as it was configured
+	drain    chan struct{} // closed to start a graceful stop
+	stopped  chan struct{} // closed when the port is no longer served
+}
+
+func newEtcdPort(keyspace, listen string, ln net.Listener) etcdPort {
+	return etcdPort{keyspace, ln, listen, make(chan struct{}), make(chan struct{})}
+}
+
+// address returns the address of the port. It keeps a configured host name, which certificates
+// name and which may resolve differently for clients.
+func (p etcdPort) address() string {
+	bound := p.ln.Addr().(*net.TCPAddr)
+	if bound.IP.IsUnspecified() {
+		return bound.String()
+	}
+	return net.JoinHostPort(addressHost(p.listen), strconv.Itoa(bound.Port))
+}
+
+func addressHost(address string) string {
+	host, _, _ := net.SplitHostPort(address)
+	return host
 }
 
 func (s *Server) listenEtcd() error {
@@ -34,7 +60,7 @@ func (s *Server) listenEtcd() error {
 		if err != nil {
 			return err
 		}
-		s.etcdPorts = append(s.etcdPorts, etcdPort{ln: ln})
+		s.etcdPorts = append(s.etcdPorts, newEtcdPort("", s.cfg.Etcd, ln))
 	}
 	for _, k := range s.cfg.EtcdKeyspaces {
 		name, addr, _ := strings.Cut(k, "=")
@@ -42,7 +68,7 @@ func (s *Server) listenEtcd() error {
 		if err != nil {
 			return err
 		}
-		s.etcdPorts = append(s.etcdPorts, etcdPort{name, ln})
+		s.etcdPorts = append(s.etcdPorts, newEtcdPort(name, addr, ln))
 	}
 	return nil
 }
@@ -55,7 +81,25 @@ func (s *Server) etcdAddr() string {
 	case s.cfg.EtcdAdvertise != "":
 		return s.cfg.EtcdAdvertise
 	}
-	return s.etcdPorts[0].ln.Addr().String()
+	return s.etcdPorts[0].address()
+}
+
+// etcdPortList returns the value of NodeDescriptor.EtcdPorts.
+func (s *Server) etcdPortList() (list []string) {
+	for _, p := range s.etcdPorts {
+		address := p.address()
+		bound := p.ln.Addr().(*net.TCPAddr)
+		// The advertised host also holds for other ports on the interface of --etcd.
+		sameHost := s.cfg.Etcd != "" && addressHost(p.listen) == addressHost(s.cfg.Etcd)
+		switch {
+		case p.keyspace == "":
+			address = s.etcdAddr()
+		case s.cfg.EtcdAdvertise != "" && (sameHost || bound.IP.IsUnspecified()):
+			address = net.JoinHostPort(addressHost(s.cfg.EtcdAdvertise), strconv.Itoa(bound.Port))
+		}
+		list = append(list, p.keyspace+"="+address)
+	}
+	return list
 }
 
 // EtcdAddr is where the API of etcd is served, host:port; empty: nowhere.
@@ -84,15 +128,20 @@ func (n *node) serveEtcd(ctx context.Context) error {
 }
 
 func (n *node) serveEtcdAt(ctx context.Context, b *etcdBackend, p etcdPort) error {
+	defer close(p.stopped)
 	cfg := etcd.Config{
 		Backend: b, Keyspace: p.keyspace, Cluster: n.cluster, Self: uint64(n.self),
 		Logger: n.cfg.Logger, UserRate: n.s.cfg.UserRate,
+		LeaderSuspect: n.leaderSuspect, ReadLocal: n.readLocal, Drain: p.drain,
 		Scratch: func(size int64) (string, error) {
 			return n.store.Scratch("etcd"+p.keyspace, etcdFileRatio*uint64(max(size, 0)))
 		},
 	}
 	workers := uint32(etcdWorkers / len(n.s.etcdPorts))
-	opts := []grpc.ServerOption{grpc.WaitForHandlers(true), grpc.NumStreamWorkers(workers)}
+	opts := []grpc.ServerOption{
+		grpc.WaitForHandlers(true), grpc.NumStreamWorkers(workers),
+		grpc.MaxConcurrentStreams(math.MaxUint32), // package etcd has its own limits
+	}
 	if t := &n.s.trust; t.id != nil {
 		cfg.Callers, cfg.TLS = etcdCallers{t}, t.id.Callers()
 		opts = append(opts, grpc.Creds(t.creds))
@@ -104,6 +153,36 @@ func (n *node) serveEtcdAt(ctx context.Context, b *etcdBackend, p etcdPort) erro
 		return fmt.Errorf("serve the API of etcd: %w", err)
 	}
 	return nil
+}
+
+// leaderSuspect implements etcd.Config.LeaderSuspect.
+func (n *node) leaderSuspect(head []byte) bool {
+	d, leader, ok := n.table.Route(head)
+	if !ok { // any node may be the leader
+		return slices.ContainsFunc(n.registry.ids(), func(id ids.NodeID) bool {
+			return !n.host.Lives(id)
+		})
+	}
+	if leader != n.self {
+		return leader == 0 || !n.host.Lives(leader)
+	}
+	alive := 0
+	for _, r := range d.GetReplicas() {
+		if n.host.Lives(ids.NodeID(r.GetNodeId())) {
+			alive++
+		}
+	}
+	return alive <= len(d.GetReplicas())/2
+}
+
+// readLocal implements etcd.Config.ReadLocal as a follower read.
+func (n *node) readLocal(ctx context.Context, r *kv.Request) (*kv.Response, error) {
+	local := *r
+	local.Flags |= kv.FlagAnyCopy
+	if local.Timestamp == 0 {
+		local.Timestamp = n.table.ClosedTimestamp(r.Key)
+	}
+	return n.submit(ctx, &local)
 }
 
 // etcdCallers implements etcd.Callers.
@@ -216,10 +295,19 @@ func (b *etcdBackend) Watch(
 func (b *etcdBackend) Members() (all []etcd.Member) {
 	_, leader, _ := b.n.table.Route([]byte{kv.SystemPrefix})
 	for _, d := range b.n.registry.list() {
-		all = append(all, etcd.Member{
+		m := etcd.Member{
 			ID: d.GetNodeId(), Name: fmt.Sprint("n", d.GetNodeId()), Peer: d.GetAddress(),
 			Clients: d.GetEtcdAddress(), Leads: uint64(leader) == d.GetNodeId(),
-		})
+			Host: addressHost(cmp.Or(d.GetClientAddress(), d.GetAddress())),
+		}
+		for _, port := range d.GetEtcdPorts() {
+			if m.Ports == nil {
+				m.Ports = map[string]string{}
+			}
+			name, address, _ := strings.Cut(port, "=")
+			m.Ports[name] = address
+		}
+		all = append(all, m)
 	}
 	return all
 }

@@ -1017,6 +1017,9 @@ type NodeDescriptor struct {
 	Nonce         uint64                 `protobuf:"fixed64,8,opt,name=nonce,proto3" json:"nonce,omitempty"`                                     // random, drawn with each life; 0: not told
 	ClientAddress string                 `protobuf:"bytes,9,opt,name=client_address,json=clientAddress,proto3" json:"client_address,omitempty"`  // host:port for clients; empty: address is for them, too
 	EtcdAddress   string                 `protobuf:"bytes,10,opt,name=etcd_address,json=etcdAddress,proto3" json:"etcd_address,omitempty"`       // host:port for clients of etcd; empty: none
+	// Every port for etcd clients, as KEYSPACE=HOST:PORT. The keyspace of etcd_address is empty, so
+	// the list is empty only if the node has no such port or its release lacks this field.
+	EtcdPorts     []string `protobuf:"bytes,11,rep,name=etcd_ports,json=etcdPorts,proto3" json:"etcd_ports,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1119,6 +1122,13 @@ func (x *NodeDescriptor) GetEtcdAddress() string {
 		return x.EtcdAddress
 	}
 	return ""
+}
+
+func (x *NodeDescriptor) GetEtcdPorts() []string {
+	if x != nil {
+		return x.EtcdPorts
+	}
+	return nil
 }
 
 // RangeFact is what a leader reports to placement about its range when it changes.
@@ -2748,7 +2758,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x0fvoters_outgoing\x18\x03 \x03(\x04R\x0evotersOutgoing\x12#\n" +
 	"\rlearners_next\x18\x04 \x03(\x04R\flearnersNext\x12\x1d\n" +
 	"\n" +
-	"auto_leave\x18\x05 \x01(\bR\tautoLeave\"\xb8\x02\n" +
+	"auto_leave\x18\x05 \x01(\bR\tautoLeave\"\xd7\x02\n" +
 	"\x0eNodeDescriptor\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x19\n" +
 	"\bstore_id\x18\x02 \x01(\x06R\astoreId\x12\x18\n" +
@@ -2760,7 +2770,9 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x05nonce\x18\b \x01(\x06R\x05nonce\x12%\n" +
 	"\x0eclient_address\x18\t \x01(\tR\rclientAddress\x12!\n" +
 	"\fetcd_address\x18\n" +
-	" \x01(\tR\vetcdAddress\"\x90\x04\n" +
+	" \x01(\tR\vetcdAddress\x12\x1d\n" +
+	"\n" +
+	"etcd_ports\x18\v \x03(\tR\tetcdPorts\"\x90\x04\n" +
 	"\tRangeFact\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.flotilla.meta.RangeDescriptorR\n" +

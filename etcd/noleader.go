@@ -1,0 +1,229 @@
+package etcd
+
+import (
+	"context"
+	"errors"
+	"hash/maphash"
+	"sync"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// What clients get while a keyspace has no reachable leader. As with etcd:
+//
+//   - A call or a new stream that requires a leader fails at once with "no leader". An open stream
+//     that requires one fails a few seconds later (streams.go).
+//   - Serializable reads and Status are served by the local replica.
+//   - Every other call waits for a leader, and fails after requestTimeout whatever its deadline is.
+//
+// clientv3 spreads calls over all its endpoints, so with etcd a share of them wait like that for
+// as long as a member is cut off. Two such waits in a row cost a Kubernetes controller its
+// leadership. Therefore the node first redirects a call from clientv3. If the same call keeps
+// coming back, the client has no better endpoint, and the call waits as it would with etcd.
+
+// errRedirect makes clientv3 repeat a call at its next endpoint. It repeats a write only for this
+// exact text, by which it recognizes a request that was never sent (isSafeRetryMutableRPC). So the
+// error must not be returned for a write that was passed to the backend.
+//
+//lint:allow package-var an error value that nobody changes
+var errRedirect = status.Error(codes.Unavailable, "there is no connection available")
+
+const (
+	// maxRedirects is how often one call is redirected in a row. clientv3 makes 100 attempts.
+	maxRedirects = 8
+	// redirectMemory is longer than clientv3's pause between two attempts.
+	redirectMemory = time.Second
+	// redirectSlots bounds the calls that are remembered. A call whose slot was taken by another is
+	// merely redirected more often.
+	redirectSlots = 4096
+	// deadlineGrain absorbs the differences between the deadlines of the attempts of one call.
+	deadlineGrain = 100 * time.Millisecond
+)
+
+func requiresLeader(ctx context.Context) bool {
+	v := metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataRequireLeaderKey)
+	return len(v) > 0 && v[0] == rpctypes.MetadataHasLeader
+}
+
+// fromClientV3 reports whether a call comes from etcd's Go client, which names its version.
+func fromClientV3(ctx context.Context) bool {
+	return len(metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataClientAPIVersionKey)) > 0
+}
+
+// localReadKey marks the context of a read that the local replica may serve without a leader.
+type localReadKey struct{}
+
+func allowLocalRead(ctx context.Context) context.Context {
+	return context.WithValue(ctx, localReadKey{}, true)
+}
+
+// redirectKey overrides the bytes by which the attempts of a call are recognized, which are
+// normally those of its request. A nil slice means that the call must not be redirected.
+type redirectKey struct{}
+
+func withoutRedirect(ctx context.Context) context.Context {
+	return context.WithValue(ctx, redirectKey{}, []byte(nil))
+}
+
+// redirects counts how often recent calls were redirected.
+type redirects struct {
+	mu    sync.Mutex
+	seed  maphash.Seed
+	slots []redirectSlot // allocated on first use
+}
+
+type redirectSlot struct {
+	call  uint64
+	count int
+	last  time.Time
+}
+
+// allow reports whether a call should be redirected, and counts the redirection.
+func (r *redirects) allow(ctx context.Context, request []byte) bool {
+	if override, ok := ctx.Value(redirectKey{}).([]byte); ok {
+		request = override
+	}
+	if request == nil || !fromClientV3(ctx) {
+		return false
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.slots == nil {
+		r.seed, r.slots = maphash.MakeSeed(), make([]redirectSlot, redirectSlots)
+	}
+	var h maphash.Hash
+	h.SetSeed(r.seed)
+	_, _ = h.Write(request)
+	if p, ok := peer.FromContext(ctx); ok && p.Addr != nil {
+		_, _ = h.WriteString(p.Addr.String())
+	}
+	if deadline, ok := ctx.Deadline(); ok {
+		maphash.WriteComparable(&h, deadline.Truncate(deadlineGrain).UnixMilli())
+	}
+	call, now := h.Sum64(), time.Now()
+	slot := &r.slots[call%redirectSlots]
+	if slot.call != call || now.Sub(slot.last) > redirectMemory {
+		*slot = redirectSlot{call: call}
+	}
+	if slot.count >= maxRedirects {
+		return false
+	}
+	slot.count, slot.last = slot.count+1, now
+	return true
+}
+
+// send passes a request to the leader of a keyspace. The error is ready for the client.
+func (s *Server) send(ctx context.Context, head []byte, r *kv.Request) (*kv.Response, error) {
+	resp, err := s.attempt(ctx, head, r, r.Verb != kv.VerbRun)
+	if errors.Is(err, errLeaderLost) { // treat the read like one that arrives now
+		return s.attempt(ctx, head, r, false)
+	}
+	return resp, err
+}
+
+func (s *Server) attempt(
+	parent context.Context, head []byte, r *kv.Request, interruptible bool,
+) (*kv.Response, error) {
+	ctx, cancel := context.WithCancelCause(parent)
+	defer cancel(nil)
+	_, hasDeadline := parent.Deadline()
+	c := &pendingCall{
+		cancel: cancel, interruptible: interruptible,
+		scan: hasDeadline && r.Verb == kv.VerbAsk && r.Limit != 1,
+	}
+	answered := false
+	noLeader, decided := s.leaders.begin(head, c)
+	defer func() { s.leaders.end(c, answered) }()
+	for decided != nil {
+		if noLeader {
+			if resp, err := s.withoutLeader(ctx, r); resp != nil || err != nil {
+				return resp, err
+			}
+		}
+		select {
+		case <-decided:
+			noLeader, decided = s.leaders.status(c.state)
+		case <-ctx.Done():
+		}
+		if ctx.Err() != nil {
+			return nil, interrupted(ctx, ctx.Err())
+		}
+	}
+	resp, err := s.cfg.Backend.Do(ctx, r)
+	if answered = fromLeader(resp, err); err != nil {
+		return nil, interrupted(ctx, err)
+	}
+	return resp, nil
+}
+
+// withoutLeader handles a request that has not been sent, for a keyspace that has no leader. It
+// returns neither a response nor an error if the request should wait.
+func (s *Server) withoutLeader(ctx context.Context, r *kv.Request) (*kv.Response, error) {
+	if requiresLeader(ctx) {
+		return nil, rpctypes.ErrGRPCNoLeader
+	}
+	if r.Verb == kv.VerbAsk && s.cfg.ReadLocal != nil && ctx.Value(localReadKey{}) != nil {
+		if resp, err := s.cfg.ReadLocal(ctx, r); err == nil && resp.Code == kv.CodeOK {
+			return resp, nil
+		}
+	}
+	request := r.Value
+	if request == nil {
+		request = r.Key
+	}
+	if s.redirects.allow(ctx, request) {
+		return nil, errRedirect
+	}
+	return nil, nil
+}
+
+// interrupted is lost for a call that the monitor may have cancelled.
+func interrupted(ctx context.Context, err error) error {
+	cause := context.Cause(ctx)
+	if errors.Is(cause, errLeaderLost) || errors.Is(cause, rpctypes.ErrGRPCTimeout) {
+		return cause
+	}
+	return lost(ctx, err)
+}
+
+// checkLeader refuses a call that requires a leader while there is none. It is for calls that the
+// node answers without sending a request.
+func (s *Server) checkLeader(ctx context.Context) error {
+	if !requiresLeader(ctx) {
+		return nil
+	}
+	head, err := s.headOf(ctx)
+	if err != nil {
+		return err
+	}
+	return s.awaitDecision(ctx, head)
+}
+
+// awaitDecision returns the "no leader" error if a keyspace has no reachable leader. It waits only
+// while that is in doubt.
+func (s *Server) awaitDecision(ctx context.Context, head []byte) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	c := &pendingCall{cancel: cancel}
+	noLeader, decided := s.leaders.begin(head, c)
+	defer s.leaders.end(c, false)
+	for !noLeader && decided != nil {
+		select {
+		case <-decided:
+			noLeader, decided = s.leaders.status(c.state)
+		case <-ctx.Done():
+			return interrupted(ctx, ctx.Err())
+		}
+	}
+	if noLeader {
+		return rpctypes.ErrGRPCNoLeader
+	}
+	return nil
+}

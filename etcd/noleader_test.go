@@ -1,0 +1,324 @@
+package etcd
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// partitioned is a backend whose requests hang while it is cut off.
+type partitioned struct {
+	*memory
+	healed atomic.Pointer[chan struct{}] // nil: not cut off
+	writes atomic.Int64                  // that were passed to it
+}
+
+func (p *partitioned) cutOff() {
+	healed := make(chan struct{})
+	p.healed.CompareAndSwap(nil, &healed)
+}
+
+func (p *partitioned) heal() { close(*p.healed.Swap(nil)) }
+
+func (p *partitioned) Do(ctx context.Context, r *kv.Request) (*kv.Response, error) {
+	if r.Verb == kv.VerbRun {
+		p.writes.Add(1)
+	}
+	if healed := p.healed.Load(); healed != nil {
+		select {
+		case <-*healed:
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
+	return p.memory.Do(ctx, r)
+}
+
+// testPort is a server on a loopback port, with a client. The test ticks its monitor.
+type testPort struct {
+	pb.KVClient
+	pb.LeaseClient
+	pb.WatchClient
+	pb.ClusterClient
+	pb.MaintenanceClient
+
+	t       *testing.T
+	ctx     context.Context
+	s       *Server
+	backend *partitioned
+	address string
+	drain   chan struct{}
+	served  chan error
+}
+
+func newTestPort(t *testing.T) *testPort {
+	t.Helper()
+	ln, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	p := &testPort{
+		t: t, ctx: ctx, backend: &partitioned{memory: newMemory()}, address: ln.Addr().String(),
+		drain: make(chan struct{}), served: make(chan error, 1),
+	}
+	p.s = New(Config{
+		Backend: p.backend, Logger: slog.New(slog.DiscardHandler), Self: 1, Drain: p.drain,
+		LeaderSuspect: func([]byte) bool { return p.backend.healed.Load() != nil },
+		ReadLocal:     p.backend.memory.Do,
+	})
+	p.s.leaders.tick = time.Hour
+	g := grpc.NewServer(append(p.s.Options(), grpc.WaitForHandlers(true))...)
+	p.s.Register(g)
+	var serving sync.WaitGroup
+	serving.Go(func() { p.served <- p.s.Serve(ctx, ln, g) })
+	conn, err := grpc.NewClient("passthrough:///"+p.address,
+		grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		_ = conn.Close()
+		cancel()
+		serving.Wait()
+	})
+	p.KVClient, p.LeaseClient = pb.NewKVClient(conn), pb.NewLeaseClient(conn)
+	p.WatchClient, p.ClusterClient = pb.NewWatchClient(conn), pb.NewClusterClient(conn)
+	p.MaintenanceClient = pb.NewMaintenanceClient(conn)
+	if err := p.put(ctx); err != nil {
+		t.Fatal(err)
+	}
+	return p
+}
+
+func (p *testPort) put(ctx context.Context) error {
+	_, err := p.Put(ctx, &pb.PutRequest{Key: []byte("k"), Value: []byte("v")})
+	return err
+}
+
+func (p *testPort) get(ctx context.Context) error {
+	_, err := p.Range(ctx, &pb.RangeRequest{Key: []byte("k")})
+	return err
+}
+
+func (p *testPort) list(ctx context.Context) error {
+	_, err := p.Range(ctx, &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("z")})
+	return err
+}
+
+// openWatch returns a stream on which a watch has been created.
+func (p *testPort) openWatch(ctx context.Context) (pb.Watch_WatchClient, error) {
+	stream, err := p.Watch(ctx)
+	if err != nil {
+		return nil, err
+	}
+	_ = stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
+		CreateRequest: &pb.WatchCreateRequest{Key: []byte("watched")},
+	}}) // Recv reports the error
+	_, err = stream.Recv()
+	return stream, err
+}
+
+// openKeepAlive returns a stream on which a keep-alive has been answered.
+func (p *testPort) openKeepAlive(ctx context.Context) (pb.Lease_LeaseKeepAliveClient, error) {
+	stream, err := p.LeaseKeepAlive(ctx)
+	if err != nil {
+		return nil, err
+	}
+	_ = stream.Send(&pb.LeaseKeepAliveRequest{ID: 1}) // Recv reports the error
+	_, err = stream.Recv()
+	return stream, err
+}
+
+func (p *testPort) tick(n int) {
+	for range n {
+		p.s.leaders.step()
+	}
+}
+
+// start begins a call and returns when the server is waiting on its behalf.
+func (p *testPort) start(call func() error) <-chan error {
+	p.t.Helper()
+	pending := func() int {
+		p.s.leaders.mu.Lock()
+		defer p.s.leaders.mu.Unlock()
+		return len(p.s.leaders.keyspaces[string(kv.KeyspaceHead(DefaultKeyspace))].calls)
+	}
+	before, result := pending(), make(chan error, 1)
+	go func() { result <- call() }()
+	for pending() <= before {
+		select {
+		case err := <-result:
+			p.t.Fatalf("the call did not wait: %v", err)
+		case <-time.After(time.Millisecond):
+		}
+	}
+	return result
+}
+
+// loseLeader cuts the backend off until the monitor has noticed.
+func (p *testPort) loseLeader() {
+	p.t.Helper()
+	p.backend.cutOff()
+	result := p.start(func() error { return p.get(needingLeader(p.ctx)) })
+	p.tick(suspectTicks + 2)
+	expectError(p.t, "a read in flight", <-result, rpctypes.ErrGRPCNoLeader)
+}
+
+func needingLeader(ctx context.Context) context.Context {
+	return metadata.AppendToOutgoingContext(ctx,
+		rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader)
+}
+
+func asClientV3(ctx context.Context) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, rpctypes.MetadataClientAPIVersionKey, "3.7")
+}
+
+func expectError(t *testing.T, what string, got, want error) {
+	t.Helper()
+	if !errors.Is(got, want) {
+		t.Errorf("%s: got %v, want %v", what, got, want)
+	}
+}
+
+func errorOf[T any](_ T, err error) error { return err }
+
+func TestCallsThatRequireALeaderFailWithoutOne(t *testing.T) {
+	t.Parallel()
+	p := newTestPort(t)
+	p.loseLeader()
+	ctx := needingLeader(p.ctx)
+	for what, err := range map[string]error{
+		"put": p.put(ctx), "get": p.get(ctx), "list": p.list(ctx),
+		"txn":          errorOf(p.Txn(ctx, &pb.TxnRequest{})),
+		"serializable": errorOf(p.Range(ctx, &pb.RangeRequest{Key: []byte("k"), Serializable: true})),
+		"grant":        errorOf(p.LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 5})),
+		"time to live": errorOf(p.LeaseTimeToLive(ctx, &pb.LeaseTimeToLiveRequest{ID: 1})),
+		"member list":  errorOf(p.MemberList(ctx, &pb.MemberListRequest{})),
+		"status":       errorOf(p.Status(ctx, &pb.StatusRequest{})),
+		"watch":        errorOf(p.openWatch(ctx)),
+		"keep-alive":   errorOf(p.openKeepAlive(asClientV3(ctx))),
+	} {
+		expectError(t, what, err, rpctypes.ErrGRPCNoLeader)
+	}
+	waiting := p.start(func() error { return p.put(p.ctx) })
+	p.backend.heal()
+	expectError(t, "a put that has waited for the leader", <-waiting, nil)
+	expectError(t, "a put after the partition", p.put(ctx), nil)
+}
+
+func TestOpenStreamsEndWithoutALeader(t *testing.T) {
+	t.Parallel()
+	p := newTestPort(t)
+	idle, err := p.openKeepAlive(needingLeader(p.ctx))
+	busy, err2 := p.openKeepAlive(asClientV3(needingLeader(p.ctx)))
+	if err != nil || err2 != nil {
+		t.Fatal(err, err2)
+	}
+	p.backend.cutOff()
+	renewal := p.start(func() error {
+		_ = busy.Send(&pb.LeaseKeepAliveRequest{ID: 1})
+		return errorOf(busy.Recv())
+	})
+	p.tick(suspectTicks + 2)
+	expectError(t, "a renewal in flight", <-renewal, errRedirect)
+	p.tick(streamTicks)
+	expectError(t, "an idle stream", errorOf(idle.Recv()), rpctypes.ErrGRPCNoLeader)
+}
+
+func TestCallsWithLongDeadlinesTimeOut(t *testing.T) {
+	t.Parallel()
+	p := newTestPort(t)
+	p.backend.cutOff()
+	sent := p.start(func() error { return p.put(asClientV3(p.ctx)) })
+	p.loseLeader()
+	held := p.start(func() error { return p.put(p.ctx) })
+	get := p.start(func() error { return p.get(p.ctx) })
+	list := p.start(func() error { return p.list(p.ctx) })
+	p.tick(requestTicks + 1)
+	// The first put may have been applied, so it must not be redirected.
+	for what, result := range map[string]<-chan error{"sent": sent, "held": held, "get": get, "list": list} {
+		expectError(t, what, <-result, rpctypes.ErrGRPCTimeout)
+	}
+}
+
+func TestALongScanIsNotTimedOutWhileThereIsALeader(t *testing.T) {
+	t.Parallel()
+	p := newTestPort(t)
+	var scans atomic.Int64
+	scanning, finish := make(chan struct{}), make(chan struct{})
+	p.backend.held = func(ctx context.Context, _ []byte) error {
+		if scans.Add(1) == 1 {
+			close(scanning)
+			<-finish
+		}
+		return ctx.Err()
+	}
+	list := p.start(func() error { return p.list(p.ctx) })
+	<-scanning
+	for range 2 * requestTicks {
+		p.tick(1)
+		expectError(t, "a put beside the scan", p.put(p.ctx), nil)
+	}
+	close(finish)
+	expectError(t, "the scan", <-list, nil)
+}
+
+func TestClientV3IsRedirectedUntilItHasNoOtherEndpoint(t *testing.T) {
+	t.Parallel()
+	p := newTestPort(t)
+	p.loseLeader()
+	writes := p.backend.writes.Load()
+	ctx, cancel := context.WithCancel(asClientV3(context.WithoutCancel(p.ctx)))
+	defer context.AfterFunc(p.ctx, cancel)()
+	var waiting []<-chan error
+	for what, call := range map[string]func() error{
+		"put":   func() error { return p.put(ctx) },
+		"get":   func() error { return p.get(ctx) },
+		"grant": func() error { return errorOf(p.LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 5})) },
+	} {
+		for range maxRedirects {
+			expectError(t, what, call(), errRedirect)
+		}
+		waiting = append(waiting, p.start(call))
+	}
+	for range maxRedirects {
+		expectError(t, "watch", errorOf(p.openWatch(needingLeader(ctx))), errRedirect)
+	}
+	expectError(t, "watch", errorOf(p.openWatch(needingLeader(ctx))), rpctypes.ErrGRPCNoLeader)
+	if n := p.backend.writes.Load() - writes; n != 0 {
+		t.Errorf("%d redirected writes were sent", n)
+	}
+	p.backend.heal()
+	for _, result := range waiting {
+		expectError(t, "a call that has waited for the leader", <-result, nil)
+	}
+}
+
+func TestSerializableReadsAndStatusNeedNoLeader(t *testing.T) {
+	t.Parallel()
+	p := newTestPort(t)
+	p.loseLeader()
+	r, err := p.Range(p.ctx, &pb.RangeRequest{Key: []byte("k"), Serializable: true})
+	if err != nil || r.Count != 1 {
+		t.Errorf("a serializable read: %v, %v", r, err)
+	}
+	now, err := p.Status(p.ctx, &pb.StatusRequest{})
+	if err != nil || now.Leader != 0 || !slices.Contains(now.Errors, "etcdserver: no leader") {
+		t.Errorf("status: %v, %v", now, err)
+	}
+}

@@ -1,0 +1,83 @@
+package etcd
+
+import (
+	"context"
+	"errors"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// maxStreams bounds the watch and keep-alive streams of a port. A stream beyond it gets an error.
+// HTTP/2's limit per connection is not used: it would silently block every call of the client.
+const maxStreams = 1 << 17
+
+// firstError is the capacity of monitoredStream.ended. Later errors are dropped.
+const firstError = 1
+
+// monitoredStream is a watch or keep-alive stream. Clients keep these open forever, so the server
+// ends them when it stops, and when they require a leader and there is none.
+type monitoredStream struct {
+	// ended delivers the error that the handler must return.
+	ended chan error
+	// close must be called when the handler returns.
+	close func()
+}
+
+func (m *monitoredStream) interrupt(err error) {
+	select {
+	case m.ended <- err:
+	default:
+	}
+}
+
+// openStream admits a stream.
+func (s *Server) openStream(ctx context.Context, head []byte) (*monitoredStream, error) {
+	if s.streams.Add(1) > maxStreams {
+		s.streams.Add(-1)
+		return nil, status.Errorf(codes.ResourceExhausted, "etcdserver: this node has reached its limit of %d streams: put several watches on one stream, or use another node", maxStreams)
+	}
+	m := &monitoredStream{ended: make(chan error, firstError)}
+	// Clients reopen a stream that ends with Unavailable, and resume their watches on it.
+	release := context.AfterFunc(s.stopping, func() { m.interrupt(rpctypes.ErrGRPCStopped) })
+	var state *leaderState
+	m.close = func() {
+		release()
+		s.streams.Add(-1)
+		if state != nil {
+			s.leaders.removeStream(state, m)
+		}
+	}
+	if err := s.admitStream(ctx, head); err != nil {
+		m.close()
+		return nil, err
+	}
+	if requiresLeader(ctx) {
+		state = s.leaders.addStream(head, m)
+	}
+	return m, nil
+}
+
+// admitStream refuses a new stream that would find no leader.
+func (s *Server) admitStream(ctx context.Context, head []byte) error {
+	if !requiresLeader(ctx) && !fromClientV3(ctx) {
+		return nil
+	}
+	err := s.awaitDecision(ctx, head)
+	if !errors.Is(err, rpctypes.ErrGRPCNoLeader) {
+		return err
+	}
+	// clientv3 closes its watches for good on "no leader", but resumes them after a redirection.
+	// It reopens a keep-alive stream after either error.
+	method, _ := grpc.Method(ctx)
+	if method == pb.Watch_Watch_FullMethodName && s.redirects.allow(ctx, head) {
+		return errRedirect
+	}
+	if requiresLeader(ctx) {
+		return err
+	}
+	return nil
+}
