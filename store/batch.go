@@ -362,7 +362,7 @@ func (p *PendingSync) Wait() error {
 	p.record = 0
 	took := s.progress.end(&p.mark)
 	if err != nil {
-		s.fatal("log sync failed: " + err.Error())
+		s.syncFailed(err)
 	}
 	s.positions.reached(p.position)
 	s.metrics.syncs.Add(took)

@@ -10,8 +10,10 @@
 //  3. A store that opens has everything that was ever waited for, as far as one disk can know.
 //     Otherwise Open returns an error that names the file and the remedy. A store that has
 //     lost data never opens silently.
-//  4. If the store cannot keep a guarantee (a failed fsync, a damaged block), it calls
-//     Options.Fatal and answers nothing that was requested meanwhile.
+//  4. After a failed fsync the store calls Options.Fatal and answers nothing that was requested
+//     meanwhile. The next Open reads the disk, not what that fsync left in the page cache.
+//  5. A read of corrupt or unreadable data returns an error (IsDiskError, Explain). The store
+//     keeps running, and remembers the fault until it is gone, across restarts too (faults.go).
 //
 // # How lost data is detected
 //
@@ -34,7 +36,7 @@
 // goroutine, and to its PendingSync until Wait has returned. A GroupLog belongs to its group's
 // shard. An OutgoingSnapshot or IncomingSnapshot belongs to one goroutine. The package starts
 // no goroutine (Pebble has its own). The only clock that it reads for its state is
-// Options.Monotonic, with which SyncStalled detects a disk that hangs (progress.go).
+// Options.Monotonic, with which it times syncs and detects a disk that hangs (progress.go).
 //
 // CommitNoSync and CommitSync block only while Pebble stalls writes, which WriteStalled
 // predicts. Identity's writers, PendingSync.Wait and IncomingSnapshot.Install block for the

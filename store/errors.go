@@ -1,11 +1,10 @@
 package store
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
-	"io/fs"
 	"strings"
-	"syscall"
 )
 
 // Errors of Open. The returned error wraps one of them, and names in one line the directory
@@ -64,14 +63,8 @@ func openError(dir string, kind error, detail, remedy string) error {
 	return fmt.Errorf("open store %q: %w: %s: %s", dir, kind, line, remedy)
 }
 
-// unreadable is openError for an error of a file. If the file could not be opened, that is no
-// damage, and the remedy is another one.
+// unreadable is openError for an error of a file. The given remedy applies unless the cause of the
+// error has a remedy of its own.
 func unreadable(dir string, err error, remedy string) error {
-	switch {
-	case errors.Is(err, fs.ErrPermission):
-		remedy = "make the user who runs the node the owner of the directory and of all in it"
-	case errors.Is(err, syscall.EMFILE), errors.Is(err, syscall.ENFILE):
-		remedy = "raise the limit of open files, and start again"
-	}
-	return openError(dir, ErrUnreadable, err.Error(), remedy)
+	return openError(dir, ErrUnreadable, causeOf(err), cmp.Or(remedyFor(err), remedy))
 }

@@ -96,7 +96,12 @@ func (p *patience) until(do func() error) error {
 // pause waits; false: the store is closing.
 func (p *patience) pause(d time.Duration, cause error) bool {
 	p.log(cause)
-	timer := time.NewTimer(d) //lint:allow clock backoff between tries to write to a full disk
+	return p.sleep(d)
+}
+
+// sleep waits; false: the store is closing.
+func (p *patience) sleep(d time.Duration) bool {
+	timer := time.NewTimer(d) //lint:allow clock backoff between tries to use a full or failing disk
 	defer timer.Stop()
 	select {
 	case <-p.over:

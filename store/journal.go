@@ -227,6 +227,6 @@ func (s *Store) beforeFlush() {
 	case s.patience.stopped():
 		s.patience.refuse.Store(true)
 	default:
-		s.fatal("journal: " + err.Error())
+		s.syncFailed(err)
 	}
 }

@@ -40,7 +40,7 @@ func (s *Store) openJournal(first uint64) error {
 	j.ingests, j.tried = r.ingests, r.ingests
 	log, err := wal.Open(wal.Options{
 		FS: s.fs, Dir: s.path(journalDir), SegmentBytes: s.segmentBytes(), First: first,
-		Head: j.head,
+		Head: j.head, Monotonic: s.o.Monotonic,
 	}, wal.Handler{Head: r.head, Record: r.record})
 	if err != nil {
 		return err

@@ -122,7 +122,8 @@ func (s *Store) renewUnloaded() error {
 			index := log.first + uint64(i)
 			entry, err := s.readEntry(index, e.place)
 			if err != nil {
-				continue // it stays where it is, and the next start reports the damage
+				s.entryFailed(index, e.place, err)
+				continue // it stays where it is
 			}
 			// The commit notes the new place in an index that has only this entry.
 			x := &logIndex{trunc: position{index: index - 1}, places: []place{e.place}}

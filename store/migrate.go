@@ -177,6 +177,9 @@ func (s *Store) eachOldLog(f func(ids.RangeID, []*raftpb.Entry) error) (err erro
 			}
 			portion, size = append(portion, e), size+len(v)
 		}
+		if err := it.Error(); err != nil { // the next seek would clear it
+			return err
+		}
 		if len(portion) > 0 {
 			if err := f(r, portion); err != nil {
 				return err

@@ -12,6 +12,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/flotilla-kv/flotilla/internal/histogram"
+	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/store/wal"
 )
 
@@ -44,6 +45,7 @@ func Open(o Options) (*Store, error) {
 	if !s.o.Simulated {
 		s.fs = patientFS{s.fs, &s.patience}
 	}
+	s.faults.changed, s.faults.active = signal.New(), map[string]Fault{}
 	s.identity.s = s
 	s.progress.clock = s.o.Monotonic
 	s.cache.init(s.o.EntryCacheBytes)
@@ -173,7 +175,7 @@ func (s *Store) examine() (found, error) {
 	}
 	ours := []string{
 		engineDir, journalDir, newJournalDir, snapshotDir, lockFile, creatingFile, identityFile(0),
-		identityFile(1), reserveFile,
+		identityFile(1), reserveFile, faultsFile,
 	}
 	for _, name := range names {
 		// The root of a file system has a lost+found.
@@ -223,7 +225,9 @@ func (s *Store) makeFiles() error {
 	if err := syncDir(s.fs, s.o.Dir); err != nil {
 		return err
 	}
-	old := []string{engineDir, journalDir, newJournalDir, identityFile(0), identityFile(1)}
+	old := []string{
+		engineDir, journalDir, newJournalDir, identityFile(0), identityFile(1), faultsFile,
+	}
 	for _, name := range old {
 		if err := s.fs.RemoveAll(s.path(name)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return err
@@ -252,6 +256,10 @@ func (s *Store) makeFiles() error {
 
 // openExisting opens a store, and refuses it if it has lost data.
 func (s *Store) openExisting() error {
+	if err := s.revalidate(); err != nil {
+		return unreadable(s.o.Dir, err, remedyDevice)
+	}
+	s.loadFaults()
 	outside, err := s.readIdentityFiles()
 	if err != nil {
 		return err
@@ -288,6 +296,25 @@ func (s *Store) openExisting() error {
 	}
 	if err := s.deleteOldEntries(); err != nil {
 		return unreadable(s.o.Dir, err, remedyRebuild)
+	}
+	return nil
+}
+
+// revalidate keeps recovery from trusting what a failed sync has left in the page cache. If Pebble
+// read such an edit of its MANIFEST, it would delete the tables that the edit replaces, and the
+// store would delete journal segments that the MANIFEST on the disk still needs. The journal does
+// the same for itself. A table whose sync failed never gets into the MANIFEST.
+func (s *Store) revalidate() error {
+	desc, err := pebble.Peek(s.path(engineDir), s.fs)
+	if err != nil {
+		return err
+	}
+	paths := []string{desc.ManifestFilename, s.path(identityFile(0)), s.path(identityFile(1))}
+	for _, path := range paths {
+		// The code that reads a file knows whether it may be missing.
+		if err := wal.Revalidate(s.fs, path); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return err
+		}
 	}
 	return nil
 }

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"os"
 	"runtime"
+	"strings"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -140,7 +141,7 @@ func cryptoRandom() uint64 {
 func (s *Store) pebbleOptions() *pebble.Options {
 	schema := cockroachkvs.KeySchema
 	o := &pebble.Options{
-		FS:                          s.fs,
+		FS:                          engineFS{s.fs, s},
 		Comparer:                    &cockroachkvs.Comparer,
 		KeySchema:                   schema.Name,
 		KeySchemas:                  sstable.MakeKeySchemas(&schema),
@@ -181,13 +182,13 @@ func (s *Store) pebbleOptions() *pebble.Options {
 }
 
 // eventListener updates the metrics and the prediction of stalls. Its handlers run under
-// Pebble's locks: they only change atomics and log.
+// Pebble's locks: they only change memory and log.
 func (s *Store) eventListener() *pebble.EventListener {
 	m := &s.metrics
 	return &pebble.EventListener{
-		BackgroundError: func(err error) {
-			m.backgroundErrors.Add(1)
-			s.o.Logger.Error("engine background error", "op", "flush or compaction", "error", err)
+		BackgroundError: s.backgroundFailed,
+		DataCorruption: func(i pebble.DataCorruptionInfo) {
+			_ = s.tableFailed(i.Path, i.Details) // Pebble returns its own error to the reader
 		},
 		DiskSlow: s.onDiskSlow,
 		TableCreated: func(i pebble.TableCreateInfo) {
@@ -229,7 +230,13 @@ func (l engineLogger) Errorf(format string, args ...any) {
 // Fatalf never returns: if it did, Pebble would continue with a commit pipeline that has
 // lost a commit.
 func (l engineLogger) Fatalf(format string, args ...any) {
-	l.s.fatal(fmt.Sprintf(format, args...))
+	msg := fmt.Sprintf(format, args...)
+	for _, arg := range args {
+		if err, ok := arg.(error); ok && IsDiskError(err) {
+			msg = strings.Join(strings.Fields(msg), " ") + ": " + remedyFor(err)
+		}
+	}
+	l.s.fatal(msg)
 }
 
 // fatal reports that the store cannot keep a guarantee, and does not return.

@@ -102,6 +102,13 @@ func (s *Store) SyncAge() time.Duration {
 	return max(0, s.progress.clock()-time.Duration(began-1))
 }
 
+// SyncTimes returns how many syncs of the journal have ended, and the time that the disk took for
+// them (see wal.SyncTimes). It never waits for the disk.
+func (s *Store) SyncTimes() (count uint64, total time.Duration) {
+	t := s.journal.log.Load().SyncTimes()
+	return t.Count, t.Total
+}
+
 // SyncStalled says whether the disk makes no progress: a sync that was started has not
 // ended within limit. The result becomes false when that sync ends. See SyncAge for what is
 // covered. Identity.ExtendBound, which a node calls every second or two, makes it work on

@@ -7,6 +7,8 @@ import (
 
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
+
+	"github.com/flotilla-kv/flotilla/store/wal"
 )
 
 // This file has the reading half of GroupLog: raft.Storage.
@@ -97,6 +99,7 @@ func (g *GroupLog) readStored(index uint64) (*raftpb.Entry, error) {
 		}
 		before := p
 		if p, ok = find(); p == before {
+			g.s.entryFailed(index, p, err)
 			return nil, err
 		}
 	}
@@ -107,14 +110,19 @@ func (s *Store) readEntry(index uint64, p place) (*raftpb.Entry, error) {
 	raw := make([]byte, checksumBytes+p.size)
 	at := p.At
 	at.Offset -= checksumBytes
-	if err := s.journal.log.Load().Read(at, raw); err != nil {
-		return nil, err
-	}
+	err := s.journal.log.Load().Read(at, raw)
 	value := raw[checksumBytes:]
-	if binary.LittleEndian.Uint32(raw) != entrySum(value) {
-		return nil, fmt.Errorf("it is damaged in segment %d of the journal", p.Segment)
+	if err == nil && binary.LittleEndian.Uint32(raw) != entrySum(value) {
+		err = fmt.Errorf("%w at offset %d", errChecksum, at.Offset)
 	}
-	return decodeEntry(index, value)
+	switch {
+	case err == nil:
+		return decodeEntry(index, value)
+	case outOfFiles(err):
+		return nil, err
+	default:
+		return nil, &fileError{s.path(journalDir, wal.FileName(p.Segment)), err}
+	}
 }
 
 // Term returns the term of entry i, from memory. raft.ErrCompacted below the

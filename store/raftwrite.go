@@ -160,6 +160,7 @@ func (g *GroupLog) Renew(b *Batch) (left bool, err error) {
 		index := g.trunc.index + 1 + uint64(i)
 		e, err := g.s.readEntry(index, p)
 		if err != nil {
+			g.s.entryFailed(index, p, err)
 			return false, fmt.Errorf("read entry %d of %v again: %w", index, g.id, err)
 		}
 		entries, size = append(entries, e), size+p.size

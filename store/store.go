@@ -36,6 +36,7 @@ type Store struct {
 	metrics    counters
 	progress   progress
 	patience   patience
+	faults     faults
 	room       room
 	reclaim    reclaim
 	batches    sync.Pool // *Batch
@@ -70,6 +71,7 @@ func (s *Store) release() error {
 	s.patience.stop()
 	if s.db != nil {
 		errs = append(errs, s.db.Close()) // a flush under way needs the journal
+		errs = append(errs, s.SaveFaults())
 	}
 	if log := s.journal.log.Load(); log != nil {
 		errs = append(errs, log.Close())

@@ -7,6 +7,7 @@
 //  2. What Open replays is a prefix of what was appended, and contains all that was synced. If
 //     something synced is missing or damaged, Open returns ErrDamaged. Only if the oldest segments
 //     are missing it cannot tell whether they were forgotten: who needs them must notice.
+//  3. What Open replays is on the disk, even after a failed sync (Revalidate).
 //
 // How does Open tell a damaged record from the end of the log, where a crash may leave anything?
 // Each record says up to which one the log was durable when it was appended. If a record is
@@ -26,6 +27,7 @@ import (
 	"hash/crc32"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
@@ -45,6 +47,8 @@ type Options struct {
 	// Head returns what is written at the beginning of each segment. It is called under the
 	// log's lock, when everything before the segment was appended.
 	Head func() []byte
+	// Monotonic is the clock for SyncTimes; nil: syncs are not timed.
+	Monotonic func() time.Duration
 }
 
 const (
@@ -82,6 +86,7 @@ type Log struct {
 	limit    int    // size at which the present segment ends
 	todo     work
 	spare    []byte
+	times    SyncTimes
 
 	// Of the writer; it changes only in a turn.
 	file    vfs.File
@@ -219,10 +224,12 @@ func (l *Log) write(sync bool) {
 	l.busy.Store(true)
 	l.mu.Unlock()
 
+	began := l.now()
 	err := l.writePieces(w)
 	if err == nil && sync {
 		err = l.file.SyncData()
 	}
+	took := l.now() - began
 
 	l.busy.Store(false)
 	l.mu.Lock()
@@ -235,12 +242,37 @@ func (l *Log) write(sync bool) {
 		if sync {
 			l.durable.Store(last)
 			l.synced = l.current
+			l.times.Count++
+			l.times.Total += took / time.Duration(1+len(w.buf)/timedBytes)
 		}
 	}
 	if cap(w.buf) <= maxSpare {
 		l.spare = w.buf
 	}
 	l.turn.Broadcast()
+}
+
+// SyncTimes measures the disk alone: it leaves out the time that callers wait for their turn. A
+// large sync counts with its time per MiB, so that a busy disk does not look like a slow one.
+type SyncTimes struct {
+	Count uint64
+	Total time.Duration
+}
+
+const timedBytes = 1 << 20
+
+// SyncTimes returns the totals since Open. It does not wait for the disk.
+func (l *Log) SyncTimes() SyncTimes {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.times
+}
+
+func (l *Log) now() time.Duration {
+	if l.o.Monotonic == nil {
+		return 0
+	}
+	return l.o.Monotonic()
 }
 
 // writePieces writes to the segments. A segment is synced before anything goes to the next one, so

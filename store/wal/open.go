@@ -105,19 +105,19 @@ func (l *Log) replay(h Handler) error {
 }
 
 // load reads a segment into buf, or into a larger buffer. The newest one may have records that a
-// process has written and not synced before it was killed. From now on they count, so they are
-// synced first.
+// process wrote before it was killed, or before its sync failed. From now on they count, so only
+// those on the disk may be read. Older segments were synced before the next one was created.
 func (l *Log) load(number uint32, buf []byte, newest bool) (data []byte, err error) {
+	if newest {
+		if err := Revalidate(l.o.FS, l.files.path(number)); err != nil {
+			return nil, err
+		}
+	}
 	f, err := l.o.FS.Open(l.files.path(number))
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
-	if newest {
-		if err := f.Sync(); err != nil {
-			return nil, err
-		}
-	}
 	info, err := f.Stat()
 	if err != nil {
 		return nil, err

@@ -1,0 +1,126 @@
+package store
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"strings"
+	"syscall"
+
+	"github.com/cockroachdb/pebble/v2"
+)
+
+// Remedies for errors of the disk.
+const (
+	remedyCorrupt = "replace this node: " + remedyRebuild
+	remedyDevice  = "check the disk and the kernel log (dmesg); if the error persists, " +
+		"replace this node: " + remedyRebuild
+	remedySpace    = "free space on the file system, or in the pool of a thin-provisioned volume"
+	remedyReadOnly = "the file system is read-only, often after a disk error: check the kernel log (dmesg), repair it and mount it read-write"
+)
+
+// errChecksum says that a journal entry was read, but is not what was written.
+var errChecksum = errors.New("checksum mismatch")
+
+// fileError is a failed read of one of the store's files.
+type fileError struct {
+	path string
+	err  error
+}
+
+// Error says whether the file is corrupt or unreadable, and why.
+func (e *fileError) Error() string {
+	cause := e.err
+	if p, ok := errors.AsType[*fs.PathError](cause); ok {
+		cause = p.Err // the path is named already
+	}
+	text, _, _ := strings.Cut(cause.Error(), "\n")
+	if isCorruption(e.err) {
+		return fmt.Sprintf("%s is corrupt (%s)", e.path, text)
+	}
+	return fmt.Sprintf("%s cannot be read (%s)", e.path, text)
+}
+
+// Unwrap returns the cause.
+func (e *fileError) Unwrap() error { return e.err }
+
+func isCorruption(err error) bool {
+	return errors.Is(err, errChecksum) || pebble.IsCorruptionError(err)
+}
+
+// asFileError returns the failed read that caused err, or nil.
+func asFileError(err error) *fileError {
+	if e, ok := errors.AsType[*fileError](err); ok {
+		return e
+	}
+	if info := pebble.ExtractDataCorruptionInfo(err); info != nil {
+		return &fileError{info.Path, info.Details}
+	}
+	return nil
+}
+
+// remedyFor returns what an administrator should do about err. It returns "" if neither the disk
+// nor the operating system caused the error.
+func remedyFor(err error) string {
+	errno, _ := errors.AsType[syscall.Errno](err)
+	switch errno {
+	case syscall.ENOSPC, syscall.EDQUOT:
+		return remedySpace
+	case syscall.EROFS:
+		return remedyReadOnly
+	case syscall.EMFILE, syscall.ENFILE:
+		return "raise the limit of open files, and start again"
+	case syscall.EFBIG:
+		return "raise the limit on the size of files (ulimit -f), and start again"
+	case syscall.EIO, syscall.ENXIO, syscall.ENODEV, syscall.EBADMSG, syscall.ESTALE:
+		return remedyDevice
+	}
+	switch {
+	case errors.Is(err, fs.ErrPermission):
+		return "make the user who runs the node the owner of the directory and of all in it"
+	case isCorruption(err):
+		return remedyCorrupt
+	case asFileError(err) != nil:
+		return remedyDevice
+	}
+	return ""
+}
+
+// IsDiskError reports whether the disk or the operating system caused an error of the store, rather
+// than a bug or a bad request. Another node may well succeed.
+func IsDiskError(err error) bool { return remedyFor(err) != "" }
+
+// Explain returns a disk error as one line with the cause and the remedy. It returns other errors
+// unchanged.
+func Explain(err error) error {
+	if !IsDiskError(err) {
+		return err
+	}
+	return explainedError{err}
+}
+
+type explainedError struct{ err error }
+
+// Error returns the cause and the remedy.
+func (e explainedError) Error() string { return causeOf(e.err) + ": " + remedyFor(e.err) }
+
+// Unwrap returns the cause.
+func (e explainedError) Unwrap() error { return e.err }
+
+// causeOf describes an error in one line. For a failed read it leaves out the layers above the file.
+func causeOf(err error) string {
+	if e := asFileError(err); e != nil {
+		return e.Error()
+	}
+	return strings.Join(strings.Fields(err.Error()), " ")
+}
+
+// syncFailed stops the node after the journal could not be written or synced. It does not return.
+func (s *Store) syncFailed(err error) {
+	remedy := remedyFor(err)
+	if remedy == "" {
+		remedy = remedyDevice
+	}
+	s.fatal(fmt.Sprintf("log sync failed: %s: no acknowledged write is lost, and it is safe to start the node again: %s",
+		causeOf(err), remedy))
+}

@@ -1,0 +1,263 @@
+package store
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/cockroachdb/pebble/v2/sstable"
+
+	"github.com/flotilla-kv/flotilla/internal/signal"
+	"github.com/flotilla-kv/flotilla/store/wal"
+)
+
+// A file that is corrupt or unreadable does not stop the store. Checksums keep bad data from being
+// served, each read of it returns an error, and the rest of the store is intact: the node can still
+// vote and append, and may hold the last good replica of other keys. The store records a fault
+// instead, so that the node can report it and give up its leaders.
+//
+// A fault ends only when RecheckFaults finds that the file reads correctly or is no longer needed.
+// Faults of tables are saved in faultsFile, because nothing else would find them after a restart
+// until a client reads the same block. Open verifies the whole journal anyway.
+
+const (
+	// faultsFile lists the damaged tables. It is advisory: releases that do not know it ignore it.
+	faultsFile = "DAMAGED"
+	// maxFaults bounds the list. A dead disk fails every file, and a few of them tell the story.
+	maxFaults = 32
+	// backgroundFault is the key of the fault for flushes and compactions that fail.
+	backgroundFault = "background"
+)
+
+// Fault is a disk error that the store has survived, and that may still be present.
+type Fault struct {
+	Cause  string `json:"cause"` // one line, which names the file
+	Remedy string `json:"remedy"`
+
+	recheck func() error // returns nil if the fault is gone
+}
+
+// faults is the set of faults. It is safe for concurrent use.
+type faults struct {
+	changed signal.Signal
+	// backOff says that a flush or a compaction has failed, and its retry has not waited yet.
+	backOff atomic.Bool
+
+	mu     sync.Mutex       // never held over I/O
+	active map[string]Fault // by file name, or backgroundFault
+
+	saving sync.Mutex
+	saved  []byte // the content of faultsFile; guarded by saving
+}
+
+func (f *faults) snapshot() map[string]Fault {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return maps.Clone(f.active)
+}
+
+func (f *faults) has(key string) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	_, ok := f.active[key]
+	return ok
+}
+
+// add records a fault, and reports whether it is new.
+func (f *faults) add(key string, fault Fault) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if _, known := f.active[key]; known || len(f.active) >= maxFaults {
+		return false
+	}
+	f.active[key] = fault
+	f.changed.Give()
+	return true
+}
+
+func (f *faults) remove(key string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	delete(f.active, key)
+	f.changed.Give()
+}
+
+// Faults returns the present faults, ordered by file name. It never waits for the disk.
+func (s *Store) Faults() []Fault {
+	active := s.faults.snapshot()
+	var list []Fault
+	for _, key := range slices.Sorted(maps.Keys(active)) {
+		list = append(list, active[key])
+	}
+	return list
+}
+
+// FaultsChanged yields a token after the result of Faults has changed.
+func (s *Store) FaultsChanged() <-chan struct{} { return s.faults.changed }
+
+// recordFault does no I/O on the store, so it may run under Pebble's locks.
+func (s *Store) recordFault(key string, err error, recheck func() error) {
+	f := Fault{Cause: causeOf(err), Remedy: remedyFor(err), recheck: recheck}
+	if s.faults.add(key, f) {
+		s.o.Logger.Error("disk error", "error", f.Cause, "remedy", f.Remedy)
+	}
+}
+
+// tableFailed records that a table is corrupt or unreadable, and returns the error for the reader.
+func (s *Store) tableFailed(path string, cause error) error {
+	err, name := &fileError{path, cause}, s.fs.PathBase(path)
+	s.recordFault(name, err, func() error { return s.verifyTable(name) })
+	return err
+}
+
+// entryFailed records that an entry of a log is corrupt or unreadable.
+func (s *Store) entryFailed(index uint64, p place, err error) {
+	if asFileError(err) == nil {
+		return
+	}
+	s.recordFault(wal.FileName(p.Segment), err, func() error {
+		if p.Segment < s.journal.log.Load().Oldest() {
+			return nil
+		}
+		_, err := s.readEntry(index, p)
+		return err
+	})
+}
+
+// backgroundFailed handles a failed flush or compaction, which Pebble retries.
+func (s *Store) backgroundFailed(err error) {
+	count := s.metrics.backgroundErrors.Add(1)
+	if !IsDiskError(err) || s.patience.stopped() {
+		s.o.Logger.Error("engine background error", "op", "flush or compaction", "error", err)
+		return
+	}
+	s.faults.backOff.Store(true)
+	if asFileError(err) != nil {
+		return // tableFailed has recorded it
+	}
+	s.recordFault(backgroundFault, fmt.Errorf("a flush or compaction failed (%w)", err), func() error {
+		before := count
+		if count = s.metrics.backgroundErrors.Load(); count != before {
+			return err
+		}
+		return nil
+	})
+}
+
+// RecheckFaults drops the faults that are gone. It reads whole tables, so it may take long, but
+// stops at the first fault that persists. One goroutine at a time may call it.
+func (s *Store) RecheckFaults() {
+	active := s.faults.snapshot()
+	for _, key := range slices.Sorted(maps.Keys(active)) {
+		if active[key].recheck() != nil {
+			return
+		}
+		s.faults.remove(key)
+		s.o.Logger.Info("disk error has ended", "error", active[key].Cause)
+	}
+}
+
+// verifyTable checks every block of a table on the disk. A table that is no longer live passes.
+func (s *Store) verifyTable(name string) error {
+	levels, err := s.db.SSTables()
+	if err != nil {
+		return err
+	}
+	live := false
+	for _, tables := range levels {
+		for i := range tables {
+			live = live || tables[i].BackingSSTNum.String()+tableSuffix == name
+		}
+	}
+	if !live {
+		return nil
+	}
+	path := s.path(engineDir, name)
+	if err := wal.Revalidate(s.fs, path); err != nil {
+		return err
+	}
+	f, err := s.fs.Open(path)
+	if err != nil {
+		return err
+	}
+	readable, err := sstable.NewSimpleReadable(f)
+	if err != nil {
+		return errors.Join(err, f.Close())
+	}
+	r, err := sstable.NewReader(context.Background(), readable, s.options.MakeReaderOptions())
+	if err != nil {
+		return errors.Join(err, readable.Close())
+	}
+	return errors.Join(r.ValidateBlockChecksums(), r.Close())
+}
+
+// SaveFaults makes the faults of tables durable, if they have changed. Close calls it too.
+func (s *Store) SaveFaults() error {
+	f := &s.faults
+	f.saving.Lock()
+	defer f.saving.Unlock()
+	tables := f.snapshot()
+	maps.DeleteFunc(tables, func(key string, _ Fault) bool {
+		return !strings.HasSuffix(key, tableSuffix)
+	})
+	var data []byte
+	if len(tables) > 0 {
+		data, _ = json.MarshalIndent(tables, "", "  ") // strings always encode
+	}
+	if bytes.Equal(data, f.saved) {
+		return nil
+	}
+	if err := s.replaceFaultsFile(data); err != nil {
+		return fmt.Errorf("save the list of damaged tables in store %q: %w", s.o.Dir, err)
+	}
+	f.saved = data
+	return nil
+}
+
+// replaceFaultsFile writes faultsFile atomically, or removes it if there is no data. It does not
+// wait for space: the caller tries again later.
+func (s *Store) replaceFaultsFile(data []byte) (err error) {
+	path, temporary := s.path(faultsFile), s.path("."+faultsFile)
+	if data == nil {
+		err = s.innerFS.RemoveAll(path)
+	} else if err = writeFile(s.innerFS, temporary, data); err == nil {
+		err = s.innerFS.Rename(temporary, path)
+	}
+	if err != nil {
+		return err
+	}
+	return syncDir(s.innerFS, s.o.Dir)
+}
+
+// loadFaults restores the faults that an earlier process saved. The store opens even if the list
+// is damaged itself: the next read of a bad block records its table again.
+func (s *Store) loadFaults() {
+	var tables map[string]Fault
+	f, err := s.fs.Open(s.path(faultsFile))
+	if errors.Is(err, fs.ErrNotExist) {
+		return
+	}
+	if err == nil {
+		s.faults.saved, err = io.ReadAll(f)
+		err = errors.Join(err, f.Close(), json.Unmarshal(s.faults.saved, &tables))
+	}
+	if err != nil {
+		s.o.Logger.Warn("the list of damaged tables is unreadable", "file", faultsFile, "error", err)
+		return
+	}
+	for _, name := range slices.Sorted(maps.Keys(tables)) {
+		fault := tables[name]
+		fault.recheck = func() error { return s.verifyTable(name) }
+		s.faults.add(name, fault)
+		s.o.Logger.Error("disk error before this start", "error", fault.Cause, "remedy", fault.Remedy)
+	}
+}
