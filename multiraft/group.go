@@ -69,6 +69,8 @@ type Group struct {
 	tries    uint32      // makes each wait different from the one before
 	hurried  atomic.Bool // a client has asked since there was a leader
 
+	unreadable error // an entry that is not applied could not be read; see unreadable.go
+
 	queued    bool // on the shard's list of work
 	active    bool // on the shard's list of groups that are awake
 	nominated bool // on a list of groups that wait for their election
@@ -103,6 +105,7 @@ type peer struct {
 // stored one may be below the applied index.
 type storage struct {
 	*store.GroupLog
+	g    *Group
 	hard *raftpb.HardState
 	conf *raftpb.ConfState
 }
@@ -176,7 +179,7 @@ func (g *Group) loadRaft() error {
 		ID:                        uint64(g.cfg.Replica),
 		ElectionTick:              electionTicks,
 		HeartbeatTick:             heartbeatTicks,
-		Storage:                   storage{GroupLog: log, hard: hard, conf: g.conf},
+		Storage:                   storage{GroupLog: log, g: g, hard: hard, conf: g.conf},
 		Applied:                   uint64(g.applied),
 		AsyncStorageWrites:        true,
 		MaxSizePerMsg:             maxEntryBytes,

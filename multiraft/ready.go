@@ -21,7 +21,7 @@ func (s *shard) collect() {
 			continue // queued again when the install is over
 		}
 		g.askRead()
-		if g.rn.HasReady() {
+		if g.rn.HasReady() || g.unreadable != nil {
 			g.collect()
 		}
 	}
@@ -33,6 +33,10 @@ func (s *shard) collect() {
 // collect takes one Ready.
 func (g *Group) collect() {
 	rd := g.rn.Ready()
+	if g.unreadable != nil {
+		g.halt("read log", g.unreadable) // rd may hold placeholders, and is dropped
+		return
+	}
 	g.unstaged = rd.Entries
 	g.publish(&rd)
 	for _, m := range rd.Messages {
