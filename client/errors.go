@@ -42,7 +42,7 @@ var (
 	// error with ErrUnavailable.
 	ErrReadOnly = errors.New("read-only")
 	// ErrInternal: a defect of Flotilla. The outcome of a write is unknown: errors.Is also matches
-	// such an error with ErrUnknownOutcome.
+	// such an error with ErrUnknownOutcome, unless the call only reads.
 	ErrInternal = errors.New("internal error")
 	// ErrClosed: the client was closed.
 	ErrClosed = errors.New("client closed")
@@ -82,13 +82,18 @@ func (e *Error) Unwrap() []error {
 	if e.Kind == ErrReadOnly {
 		errs = append(errs, ErrUnavailable)
 	}
-	if e.Kind == ErrInternal {
+	if e.Kind == ErrInternal && !onlyReads(e.Verb) {
 		errs = append(errs, ErrUnknownOutcome)
 	}
 	if e.Cause != nil {
 		errs = append(errs, e.Cause)
 	}
 	return errs
+}
+
+// onlyReads reports whether the calls with this Error.Verb never write.
+func onlyReads(verb string) bool {
+	return verb == "get" || verb == "scan" || verb == "watch" || verb == "list sessions"
 }
 
 // ConflictError is the error of a compare-and-swap or an atomic batch whose comparison failed,

@@ -173,7 +173,10 @@ func (r *pastRows) Count(start, end []byte) int64 {
 		return n
 	}
 	n := countRows(r, start, end)
-	if r.at == r.p.now && r.p.err == nil {
+	if r.p.err != nil {
+		return 0 // the request fails, and the language must not cache a partial count
+	}
+	if r.at == r.p.now {
 		r.p.hot.offerCount(start, end, r.at, n)
 	}
 	return n

@@ -11,6 +11,7 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges/latch"
+	"github.com/flotilla-kv/flotilla/store"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
 
@@ -282,7 +283,7 @@ func (rd *read) clip(d *metapb.RangeDescriptor) *kv.Response {
 }
 
 func (rd *read) answer(resp *kv.Response) {
-	resp.ID = rd.req.ID
+	resp.ID, resp.MaybeApplied = rd.req.ID, false // a read has no effect, however it failed
 	rd.done(resp)
 }
 
@@ -312,10 +313,14 @@ func (r *Replica) serveReads(list []*read) {
 			rd.checkClosed(now)
 			resp = rd.serve(it)
 			rd.toCache(now, resp)
+			if rd.copied && resp.Code == kv.CodeUnavailable {
+				// This follower's disk has failed. Only a redirect makes the client try another replica.
+				resp = r.notLeader(false)
+			}
 		}
 		rd.answer(resp)
 	}
-	if err := it.Close(); err != nil {
+	if err := it.Close(); err != nil && !store.IsDiskError(err) { // the store has logged those
 		r.table.cfg.Logger.Error("close iterator", "range", r.id, "error", err)
 	}
 }

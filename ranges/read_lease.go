@@ -7,6 +7,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/store"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
 
@@ -341,7 +342,7 @@ func (b *leaseReads) serve() {
 		}
 		rd.respond(rd.finish(b.it))
 	}
-	if err := b.it.Close(); err != nil {
+	if err := b.it.Close(); err != nil && !store.IsDiskError(err) { // the store has logged those
 		t.cfg.Logger.Error("close iterator", "error", err)
 	}
 	b.clockOut()

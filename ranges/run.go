@@ -180,12 +180,16 @@ func (x *running) begin(s *state) {
 // bring down one leader after the other.
 func (x *running) runOn(v *visible) (result program.Result) {
 	defer invariant.Rescue(x.w.r.table.failed(&v.err))
+	defer v.notePastError()
 	return x.program.Run(v)
 }
 
 // failed returns what notes that a program has panicked.
 func (t *Table) failed(err *error) func(runtime.Error) {
 	return func(mistake runtime.Error) {
+		if *err != nil {
+			return // a read failed first, so the program ran on missing rows: that is the cause
+		}
 		t.cfg.Logger.Error("a program of a keyspace has failed", "error", mistake,
 			"stack", string(debug.Stack()))
 		*err = fmt.Errorf("the request makes its program fail: %w", mistake)

@@ -1,6 +1,7 @@
 package ranges
 
 import (
+	"cmp"
 	"errors"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -16,6 +17,7 @@ type visible struct {
 	disk   lookup
 	read   map[string]mvccRow // what it has read
 	flying bool               // some of that is not applied yet
+	past   *history           // nil until Past is called
 	err    error
 }
 
@@ -77,7 +79,8 @@ func (v *visible) Scan(start, end []byte, visit func(key, value []byte) bool) {
 		v.err = errors.New("a program scans that did not say so")
 	}
 	if v.opened() {
-		v.err = scanRows(v.disk.all, start, end, hlc.MaxTimestamp, visit)
+		err := scanRows(v.disk.all, start, end, hlc.MaxTimestamp, visit)
+		v.err = cmp.Or(v.err, err) // a read within visit may have failed
 	}
 }
 
@@ -98,8 +101,18 @@ func (v *visible) Past() program.Past {
 		return nil
 	}
 	t := v.x.w.r.table
-	return &history{
-		it: v.disk.all, db: t.cfg.Store.State().DB(), now: t.cfg.Clock.Peek(), size: v.Size(),
+	if v.past == nil {
+		v.past = &history{
+			it: v.disk.all, db: t.cfg.Store.State().DB(), now: t.cfg.Clock.Peek(), size: v.Size(),
+		}
+	}
+	return v.past
+}
+
+// notePastError makes a failed read of an older revision fail the program, like any other read.
+func (v *visible) notePastError() {
+	if v.past != nil {
+		v.err = cmp.Or(v.err, v.past.err)
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/store"
 )
 
 // Submit routes and runs a request. done is called exactly once, on any goroutine (possibly
@@ -265,7 +266,15 @@ func beyond(limit string) *kv.Response {
 	return resp
 }
 
+// internalError answers a request that this node failed to carry out. After a disk error the client
+// retries: the node is about to hand its leaders to nodes whose replicas are readable. A write may
+// have failed while it looked for its own earlier attempt, so its outcome stays open.
 func internalError(err error) *kv.Response {
+	if store.IsDiskError(err) {
+		resp := unavailable("disk error: " + store.Explain(err).Error())
+		resp.MaybeApplied = true
+		return resp
+	}
 	return &kv.Response{Code: kv.CodeInternal, Message: err.Error()}
 }
 
