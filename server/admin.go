@@ -76,6 +76,7 @@ func (n *node) localStatus() *adminpb.StatusReply {
 			ReadOnly: n.store.ReadOnly(), Version: n.cfg.Version,
 			UptimeSeconds: time.Since(n.s.began).Seconds(), Standing: n.standing(),
 			DiskStalled:  n.store.SyncStalled(diskStall),
+			SyncSeconds:  n.syncTime.load().Seconds(),
 			AwakeSeconds: n.awake.observe(time.Now()).Seconds(),
 		}},
 	}

@@ -79,6 +79,7 @@ type node struct {
 	retired     chan struct{} // closed when placement says that it is decommissioned
 	late        bool          // it was so before it began; written before retired closes
 
+	syncTime  syncTimer
 	awake     awake
 	refused   refusedPeers
 	positions positions
@@ -266,6 +267,8 @@ func (n *node) run(ctx context.Context) error {
 	part("settler", n.settler.run)           // and settles them
 	part("sessions", n.cleaner.run)          // deletes the keys of expired sessions
 	part("disk", n.watchDisk)                // how full it is
+	part("disk errors", n.reportDiskErrors)  // raises an alarm for corrupt or unreadable files
+	part("slow disk", n.reportSlowDisk)      // raises one for syncs far slower than the peers'
 	part("awake", n.stayAwake)               // notes that the process is not paused
 	part("history", n.staysWhole)            // ends the node if its disk went back in time
 	part("contests", n.tellContests)         // tells the others of ranges that a person has to settle

@@ -74,7 +74,7 @@ func New(cfg Config) (*Server, error) {
 	monotonic := func() time.Duration { return time.Since(s.began) }
 	if s.store, err = openStore(s.cfg, monotonic); err != nil {
 		s.closePorts()
-		return nil, err
+		return nil, store.Explain(err)
 	}
 	if s.advertise = s.cfg.Advertise; s.advertise == "" {
 		s.advertise = s.grpcLn.Addr().String() // port 0 has become a number
@@ -188,7 +188,7 @@ func (s *Server) Run(ctx context.Context) error {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
 		defer context.AfterFunc(gctx, cancel)()
-		return s.runNode(ctx)
+		return store.Explain(s.runNode(ctx))
 	})
 	err := g.Wait()
 	_ = s.grpcLn.Close() // closed already if it was served

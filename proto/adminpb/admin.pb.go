@@ -949,7 +949,8 @@ type NodeStatus struct {
 	ComingBack bool `protobuf:"varint,21,opt,name=coming_back,json=comingBack,proto3" json:"coming_back,omitempty"`
 	// For how long it has run without a break, such as a pause of its process.
 	AwakeSeconds  float64  `protobuf:"fixed64,22,opt,name=awake_seconds,json=awakeSeconds,proto3" json:"awake_seconds,omitempty"`
-	Alarms        []*Alarm `protobuf:"bytes,23,rep,name=alarms,proto3" json:"alarms,omitempty"` // only if the node has answered
+	Alarms        []*Alarm `protobuf:"bytes,23,rep,name=alarms,proto3" json:"alarms,omitempty"`                                // only if the node has answered
+	SyncSeconds   float64  `protobuf:"fixed64,30,opt,name=sync_seconds,json=syncSeconds,proto3" json:"sync_seconds,omitempty"` // typical recent sync of its disk, in its own status; 0: unknown
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1143,6 +1144,13 @@ func (x *NodeStatus) GetAlarms() []*Alarm {
 		return x.Alarms
 	}
 	return nil
+}
+
+func (x *NodeStatus) GetSyncSeconds() float64 {
+	if x != nil {
+		return x.SyncSeconds
+	}
+	return 0
 }
 
 // Alarm is a condition that a node has detected in itself.
@@ -5060,7 +5068,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\bmay_vote\x18\t \x01(\bR\amayVote\x12!\n" +
 	"\fdisk_stalled\x18\n" +
 	" \x01(\bR\vdiskStalled\x12\x14\n" +
-	"\x05clock\x18\v \x03(\tR\x05clock\"\xea\x06\n" +
+	"\x05clock\x18\v \x03(\tR\x05clock\"\x8d\a\n" +
 	"\n" +
 	"NodeStatus\x121\n" +
 	"\x04node\x18\x01 \x01(\v2\x1d.flotilla.meta.NodeDescriptorR\x04node\x12\x12\n" +
@@ -5088,7 +5096,8 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\vcoming_back\x18\x15 \x01(\bR\n" +
 	"comingBack\x12#\n" +
 	"\rawake_seconds\x18\x16 \x01(\x01R\fawakeSeconds\x12-\n" +
-	"\x06alarms\x18\x17 \x03(\v2\x15.flotilla.admin.AlarmR\x06alarms\"n\n" +
+	"\x06alarms\x18\x17 \x03(\v2\x15.flotilla.admin.AlarmR\x06alarms\x12!\n" +
+	"\fsync_seconds\x18\x1e \x01(\x01R\vsyncSeconds\"n\n" +
 	"\x05Alarm\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x18\n" +

@@ -1,0 +1,83 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/alarm"
+	"github.com/flotilla-kv/flotilla/store"
+)
+
+const (
+	diskErrorAlarm = "disk_error"
+	// firstRecheck is how long after a disk error the node first checks whether it is gone.
+	firstRecheck = 10 * time.Second
+	// recheckRest: the pause after a check is at least this many times as long as the check, which
+	// may read whole tables from a failing disk.
+	recheckRest = 50
+
+	// maxHoldDown bounds the hold-down time, and relapseWithin is how long a condition must stay
+	// away before the time is reset.
+	maxHoldDown   = 10 * time.Minute
+	relapseWithin = time.Hour
+)
+
+// holdDown keeps an intermittent condition from moving leaders back and forth: each time that the
+// condition returns, its alarm is held twice as long.
+type holdDown struct {
+	hold  time.Duration
+	ended time.Time
+}
+
+// begin starts an alarm whose hold-down time is at least base.
+func (h *holdDown) begin(now time.Time, base time.Duration) {
+	if h.ended.IsZero() || now.Sub(h.ended) > relapseWithin {
+		h.hold = base
+		return
+	}
+	h.hold = min(2*h.hold, maxHoldDown)
+}
+
+// reportDiskErrors keeps an alarm raised while the store has corrupt or unreadable files.
+func (n *node) reportDiskErrors(ctx context.Context) error {
+	var damper holdDown
+	recheck := time.NewTimer(firstRecheck)
+	recheck.Stop()
+	defer recheck.Stop()
+	for {
+		// The alarm comes first: saving may block on the same disk.
+		if faults := n.store.Faults(); len(faults) == 0 {
+			if n.s.alarms.Clear(diskErrorAlarm) {
+				damper.ended = time.Now()
+				recheck.Stop()
+			}
+		} else if n.s.alarms.Raise(diskErrorAlarm, alarmForFaults(faults)) {
+			damper.begin(time.Now(), firstRecheck)
+			recheck.Reset(damper.hold)
+		}
+		if err := n.store.SaveFaults(); err != nil {
+			n.cfg.Logger.Warn("disk errors not recorded on the disk", "error", err)
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-n.store.FaultsChanged():
+		case <-recheck.C:
+			began := time.Now()
+			n.store.RecheckFaults()
+			recheck.Reset(max(damper.hold, min(recheckRest*time.Since(began), maxHoldDown)))
+		}
+	}
+}
+
+func alarmForFaults(faults []store.Fault) alarm.Alarm {
+	cause := faults[0].Cause
+	if len(faults) > 1 {
+		cause += fmt.Sprintf(", and %d more in its log", len(faults)-1)
+	}
+	return alarm.Alarm{
+		Text:     fmt.Sprintf("has a disk error and gives up its leaders: %s: %s", cause, faults[0].Remedy),
+		Severity: alarm.Problem, ShedLeaders: true,
+	}
+}

@@ -1,0 +1,94 @@
+package server
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/store"
+	"github.com/flotilla-kv/flotilla/store/mvcc"
+)
+
+// corruptValue flushes the node's store, and flips a bit of the table that holds a value.
+func (r *running) corruptValue(t *testing.T, value []byte) {
+	t.Helper()
+	if err := r.n.store.Flush(); err != nil {
+		t.Fatal(err)
+	}
+	tables, _ := filepath.Glob(filepath.Join(r.cfg.Data, "engine", "*.sst"))
+	for _, path := range tables {
+		data, _ := os.ReadFile(path)
+		if at := bytes.Index(data, value[len(value)/2:][:16]); at >= 0 {
+			f, err := os.OpenFile(path, os.O_WRONLY, 0)
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer f.Close()
+			if _, err := f.WriteAt([]byte{data[at] ^ 1}, int64(at)); err != nil {
+				t.Fatal(err)
+			}
+			return
+		}
+	}
+	t.Fatal("no table holds the value")
+}
+
+func TestALeaderWithACorruptTableHandsOverAndStaysUnhealthy(t *testing.T) {
+	t.Parallel()
+	nodes := startNodes(t, 3)
+	nodes[0].healthy(t, 3, 0)
+	c := nodes[0].open(t)
+	ctx, cancel := context.WithTimeout(t.Context(), hung)
+	defer cancel()
+	values := map[string][]byte{}
+	for _, key := range []string{"a", "k", "z"} { // each fills a block
+		values[key] = make([]byte, 32<<10)
+		_, _ = rand.Read(values[key])
+		if _, err := c.Put(ctx, []byte(key), values[key]); err != nil {
+			t.Fatal(err)
+		}
+	}
+	d, _, _ := nodes[0].n.table.Route(inUsers("k"))
+	var sick *running
+	eventually(t, "a node leads", func(context.Context) error {
+		i := slices.IndexFunc(nodes, func(r *running) bool { return r.n.table.Leads(ids.RangeID(d.GetRangeId())) })
+		if i < 0 {
+			return fmt.Errorf("r%d has no leader", d.GetRangeId())
+		}
+		sick = nodes[i]
+		return nil
+	})
+	sick.corruptValue(t, values["k"])
+
+	// Placement may have moved the leader since, so a direct read makes sure that the damage is found.
+	if _, err := mvcc.Compute(sick.n.store.State().DB(), inUsers("a"), inUsers("z")); !store.IsDiskError(err) {
+		t.Fatalf("a read of the corrupt block: %v", err)
+	}
+	if got, err := c.Get(ctx, []byte("k")); err != nil || !bytes.Equal(got.Value, values["k"]) {
+		t.Fatalf("the get failed beside two intact replicas: %v", err)
+	}
+	other := nodes[slices.IndexFunc(nodes, func(r *running) bool { return r != sick })]
+	reported := func(ctx context.Context) error {
+		reply, err := other.Status(ctx, &adminpb.StatusRequest{})
+		problems := reply.GetProblems()
+		if len(problems) != 1 || !strings.HasPrefix(problems[0], sick.n.self.String()+" has a disk error") ||
+			!strings.Contains(problems[0], ".sst is corrupt") || !strings.Contains(problems[0], "new node") {
+			return fmt.Errorf("problems %q: %w", problems, err)
+		}
+		return nil
+	}
+	eventually(t, "the status names the damage", reported)
+
+	sick.stop()
+	<-sick.ended
+	sick = run(t, sick.cfg)
+	eventually(t, "the status names the damage after a restart", reported)
+}

@@ -1,0 +1,181 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/alarm"
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+)
+
+// Every write waits for its leader's disk, but only for the faster half of the followers' disks. So
+// a node whose syncs are far slower than those of most other nodes gives up its leaders.
+//
+// Each node times the syncs of its journal. Even an idle node syncs every two seconds (bound.go), so
+// a node without leaders notices when its disk recovers. Only a node whose syncs are slow in
+// absolute terms asks other nodes for theirs, so a healthy cluster sends nothing for this.
+
+const (
+	slowDiskAlarm = "slow_disk"
+
+	syncSampleEvery = 2 * time.Second
+	// syncSamples is the number of samples whose median is the node's sync time. A single long
+	// stall, or a pause of the process, does not move it.
+	syncSamples = 5
+
+	// A disk is slow if its syncs take at least slowSync, and slowFactor times as long as those of
+	// the other nodes, in slowChecks consecutive checks. The checks span more than the time by which
+	// the medians of nodes that become slow together can lag each other.
+	slowSync   = 20 * time.Millisecond
+	slowFactor = 5
+	slowChecks = 4
+	// It has recovered when it stays below half of either limit for slowHoldDown, or for longer
+	// after a relapse.
+	slowHoldDown = 20 * time.Second
+
+	maxComparedPeers = 8
+)
+
+// syncTimer turns the store's counters into the node's sync time.
+type syncTimer struct {
+	typical atomic.Int64 // a time.Duration, 0 while unknown; the only field for other goroutines
+
+	count   uint64
+	total   time.Duration
+	samples []time.Duration // the mean of each recent interval in which a sync ended
+}
+
+func (t *syncTimer) load() time.Duration { return time.Duration(t.typical.Load()) }
+
+// sample takes the counters at the end of an interval.
+func (t *syncTimer) sample(count uint64, total time.Duration) {
+	if count == t.count {
+		return
+	}
+	t.samples = append(t.samples, (total-t.total)/time.Duration(count-t.count))
+	t.count, t.total = count, total
+	if len(t.samples) > syncSamples {
+		t.samples = slices.Delete(t.samples, 0, 1)
+	}
+	if len(t.samples) > syncSamples/2 {
+		t.typical.Store(int64(max(upperMedian(t.samples), 1)))
+	}
+}
+
+func upperMedian(d []time.Duration) time.Duration {
+	return slices.Sorted(slices.Values(d))[len(d)/2]
+}
+
+// slowDiskDetector decides whether this node's disk is slow. It is a step function.
+type slowDiskDetector struct {
+	peers      func() []time.Duration // the sync times of other nodes, as far as they are known
+	wakeupTime func() time.Duration   // how long a runnable goroutine waits for a CPU
+
+	slow     bool
+	others   time.Duration // the sync time of most other nodes, when last compared
+	streak   int           // consecutive checks that found the disk slow, before the alarm
+	lastSlow time.Time
+	damper   holdDown
+}
+
+// check takes this node's sync time, and updates d.slow.
+func (d *slowDiskDetector) check(now time.Time, own time.Duration) {
+	if d.slow {
+		// Without peers to compare with, there is no evidence of a recovery.
+		if 2*own >= slowSync && (!d.compare() || 2*own >= slowFactor*d.others) {
+			d.lastSlow = now
+		} else if now.Sub(d.lastSlow) >= d.damper.hold {
+			d.slow, d.damper.ended = false, now
+		}
+		return
+	}
+	// A sync also looks slow if its thread waits for a CPU afterwards. That is not the disk's fault.
+	if own < slowSync || !d.compare() || own < slowFactor*d.others || own < slowFactor*d.wakeupTime() {
+		d.streak = 0
+		return
+	}
+	if d.streak++; d.streak == slowChecks {
+		d.slow, d.streak, d.lastSlow = true, 0, now
+		d.damper.begin(now, slowHoldDown)
+	}
+}
+
+// compare updates d.others, and reports whether any peer has answered. It takes the upper median, so
+// this node is an outlier only if more than half of its peers are fast. Otherwise every quorum has a
+// slow disk, and moving leaders would gain nothing.
+func (d *slowDiskDetector) compare() bool {
+	peers := d.peers()
+	if len(peers) == 0 {
+		return false
+	}
+	d.others = upperMedian(peers)
+	return true
+}
+
+// reportSlowDisk keeps an alarm raised while this node's disk is slow.
+func (n *node) reportSlowDisk(ctx context.Context) error {
+	d := slowDiskDetector{
+		peers:      func() []time.Duration { return n.peerSyncTimes(ctx) },
+		wakeupTime: func() time.Duration { return wakeupTime(ctx) },
+	}
+	return every(ctx, syncSampleEvery, func() {
+		n.syncTime.sample(n.store.SyncTimes())
+		own, now := n.syncTime.load(), time.Now()
+		d.check(now, own)
+		switch {
+		case !d.slow:
+			if n.s.alarms.Clear(slowDiskAlarm) {
+				n.cfg.Logger.Info("the disk is no longer slow", "took", own)
+			}
+		case d.lastSlow.Equal(now): // during the hold-down, the text keeps the times that caused it
+			if a := alarmForSlowDisk(own, d.others); n.s.alarms.Raise(slowDiskAlarm, a) {
+				n.cfg.Logger.Warn("this node " + a.Text)
+			}
+		}
+	})
+}
+
+func alarmForSlowDisk(own, others time.Duration) alarm.Alarm {
+	const precision = 100 * time.Microsecond
+	return alarm.Alarm{
+		Text: fmt.Sprintf("has a slow disk and gives up its leaders: a sync takes %v, and %v on other nodes: check the disk and what else writes to it",
+			own.Round(time.Millisecond), max(others.Round(precision), precision)),
+		Severity: alarm.Warning, ShedLeaders: true,
+	}
+}
+
+// peerSyncTimes asks a random sample of the other nodes for their sync times. Nodes that have just
+// started, and those of older releases, report none.
+func (n *node) peerSyncTimes(ctx context.Context) (times []time.Duration) {
+	var peers []*adminpb.NodeStatus
+	for _, d := range n.registry.list() {
+		if ids.NodeID(d.GetNodeId()) != n.self {
+			peers = append(peers, &adminpb.NodeStatus{Node: d})
+		}
+	}
+	rand.Shuffle(len(peers), func(i, j int) { peers[i], peers[j] = peers[j], peers[i] })
+	for _, p := range n.probe(ctx, peers[:min(len(peers), maxComparedPeers)], false) {
+		for _, s := range p.reply.GetNodes() {
+			if s.GetSyncSeconds() > 0 {
+				times = append(times, time.Duration(s.GetSyncSeconds()*float64(time.Second)))
+			}
+		}
+	}
+	return times
+}
+
+// wakeupTime measures by how much short sleeps overrun, on average. Together they cover one period
+// of a container's CPU quota.
+func wakeupTime(ctx context.Context) time.Duration {
+	const sleeps, each = 20, 5 * time.Millisecond
+	began := time.Now()
+	for range sleeps {
+		pause(ctx, each)
+	}
+	return time.Since(began)/sleeps - each
+}
