@@ -314,7 +314,7 @@ func (r *Replica) serveReads(list []*read) {
 			resp = rd.serve(it)
 			rd.toCache(now, resp)
 			if rd.copied && resp.Code == kv.CodeUnavailable {
-				// This follower's disk has failed. Only a redirect makes the client try another replica.
+				// A disk error: only a redirect makes the client try another replica.
 				resp = r.notLeader(false)
 			}
 		}

@@ -59,9 +59,10 @@ func TestALeaderWithACorruptTableHandsOverAndStaysUnhealthy(t *testing.T) {
 	d, _, _ := nodes[0].n.table.Route(inUsers("k"))
 	var sick *running
 	eventually(t, "a node leads", func(context.Context) error {
-		i := slices.IndexFunc(nodes, func(r *running) bool { return r.n.table.Leads(ids.RangeID(d.GetRangeId())) })
+		id := ids.RangeID(d.GetRangeId())
+		i := slices.IndexFunc(nodes, func(r *running) bool { return r.n.table.Leads(id) })
 		if i < 0 {
-			return fmt.Errorf("r%d has no leader", d.GetRangeId())
+			return fmt.Errorf("%v has no leader", id)
 		}
 		sick = nodes[i]
 		return nil

@@ -16,8 +16,8 @@ import (
 // Every write waits for its leader's disk, but only for the faster half of the followers' disks. So
 // a node whose syncs are far slower than those of most other nodes gives up its leaders.
 //
-// Each node times the syncs of its journal. Even an idle node syncs every two seconds (bound.go), so
-// a node without leaders notices when its disk recovers. Only a node whose syncs are slow in
+// Each node times the syncs of its journal. Even an idle node syncs every two seconds (bound.go),
+// so a node without leaders notices when its disk recovers. Only a node whose syncs are slow in
 // absolute terms asks other nodes for theirs, so a healthy cluster sends nothing for this.
 
 const (
@@ -29,8 +29,8 @@ const (
 	syncSamples = 5
 
 	// A disk is slow if its syncs take at least slowSync, and slowFactor times as long as those of
-	// the other nodes, in slowChecks consecutive checks. The checks span more than the time by which
-	// the medians of nodes that become slow together can lag each other.
+	// the other nodes, in slowChecks consecutive checks. Several checks are needed because the
+	// medians of nodes that become slow together may lag each other.
 	slowSync   = 20 * time.Millisecond
 	slowFactor = 5
 	slowChecks = 4
@@ -94,8 +94,9 @@ func (d *slowDiskDetector) check(now time.Time, own time.Duration) {
 		}
 		return
 	}
-	// A sync also looks slow if its thread waits for a CPU afterwards. That is not the disk's fault.
-	if own < slowSync || !d.compare() || own < slowFactor*d.others || own < slowFactor*d.wakeupTime() {
+	// A sync also looks slow if its thread waits for a CPU afterwards.
+	if own < slowSync || !d.compare() || own < slowFactor*d.others ||
+		own < slowFactor*d.wakeupTime() {
 		d.streak = 0
 		return
 	}
@@ -105,9 +106,9 @@ func (d *slowDiskDetector) check(now time.Time, own time.Duration) {
 	}
 }
 
-// compare updates d.others, and reports whether any peer has answered. It takes the upper median, so
-// this node is an outlier only if more than half of its peers are fast. Otherwise every quorum has a
-// slow disk, and moving leaders would gain nothing.
+// compare updates d.others, and reports whether any peer has answered. It takes the upper median,
+// so this node is an outlier only if more than half of its peers are fast. Otherwise most quorums
+// have a slow disk anyway, and moving leaders would gain little.
 func (d *slowDiskDetector) compare() bool {
 	peers := d.peers()
 	if len(peers) == 0 {

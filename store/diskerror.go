@@ -107,7 +107,7 @@ func (e explainedError) Error() string { return causeOf(e.err) + ": " + remedyFo
 // Unwrap returns the cause.
 func (e explainedError) Unwrap() error { return e.err }
 
-// causeOf describes an error in one line. For a failed read it leaves out the layers above the file.
+// causeOf describes an error in one line. For a failed read it omits the callers' context.
 func causeOf(err error) string {
 	if e := asFileError(err); e != nil {
 		return e.Error()

@@ -17,8 +17,8 @@ const (
 	retryPause = 500 * time.Millisecond
 )
 
-// engineFS is the file system that Pebble uses. It records failed reads of tables as faults, whoever
-// reads: Pebble has an event for corruption, but none for I/O errors.
+// engineFS is the file system that Pebble uses. It records failed reads of tables as faults:
+// Pebble has an event for corruption, but none for I/O errors.
 type engineFS struct {
 	vfs.FS
 	s *Store

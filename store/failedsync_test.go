@@ -113,7 +113,8 @@ func restartAndReboot(t *testing.T, disk *pageCacheFS) {
 
 func TestARestartAfterAFailedJournalSyncSurvivesAReboot(t *testing.T) {
 	t.Parallel()
-	for errno, remedy := range map[syscall.Errno]string{syscall.EIO: remedyDevice, syscall.ENOSPC: remedySpace} {
+	remedies := map[syscall.Errno]string{syscall.EIO: remedyDevice, syscall.ENOSPC: remedySpace}
+	for errno, remedy := range remedies {
 		disk := &pageCacheFS{MemFS: vfs.NewCrashableMem(), cached: map[string][]byte{}}
 		s := mustOpen(t, testOptions(disk))
 		s.put(t, true, "before", "1")
