@@ -2,14 +2,17 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"os"
 	"os/signal"
+	"strings"
 	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 )
 
 func main() {
@@ -104,9 +107,7 @@ func (a *app) rootCommand() *cobra.Command {
 		a.running = true
 		return nil
 	}
-	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
-		return usageError{fmt.Sprintf("%v (%s --help lists all flags)", err, cmd.CommandPath())}
-	})
+	root.SetFlagErrorFunc(flagError)
 	group(root)
 	root.AddCommand(
 		a.kvCommand(), a.txnCommand(), a.sessionCommand(), a.statusCommand(), a.healthCommand(),
@@ -128,11 +129,31 @@ func group(cmd *cobra.Command) *cobra.Command {
 		if len(args) == 0 {
 			return cmd.Help()
 		}
-		text := fmt.Sprintf("unknown command %q for %q", args[0], cmd.CommandPath())
-		if meant := commandMeant(cmd, args[0]); meant != "" {
-			text += fmt.Sprintf("; did you mean %q?", meant)
-		}
-		return usageError{text + fmt.Sprintf(" (%s --help lists them)", cmd.CommandPath())}
+		return unknownCommand(cmd, args[0])
 	}
 	return cmd
+}
+
+func unknownCommand(cmd *cobra.Command, name string) error {
+	text := fmt.Sprintf("unknown command %q for %q", name, cmd.CommandPath())
+	if meant := commandMeant(cmd, name); meant != "" {
+		text += fmt.Sprintf("; did you mean %q?", meant)
+	}
+	return usageError{text + fmt.Sprintf(" (%s --help lists them)", cmd.CommandPath())}
+}
+
+// flagError explains a flag that cannot be parsed. The cause is often not the flag, but a misspelled
+// command before it, or an argument that begins with a dash.
+func flagError(cmd *cobra.Command, err error) error {
+	if args := cmd.Flags().Args(); cmd.HasSubCommands() && len(args) > 0 {
+		return unknownCommand(cmd, args[0])
+	}
+	hint := ""
+	_, unknown := errors.AsType[*pflag.NotExistError](err)
+	_, invalid := errors.AsType[*pflag.InvalidSyntaxError](err)
+	if _, arguments, ok := strings.Cut(cmd.Use, " "); ok && (unknown || invalid) {
+		hint = fmt.Sprintf("; if it is an argument, put -- before the arguments: %s -- %s",
+			cmd.CommandPath(), arguments)
+	}
+	return usageError{fmt.Sprintf("%v%s (%s --help lists all flags)", err, hint, cmd.CommandPath())}
 }

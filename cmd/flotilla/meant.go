@@ -10,8 +10,8 @@ import (
 // habit is a command, and the words that users of etcdctl, redis-cli and shells may type for it.
 type habit struct{ command, words string }
 
-// habits returns the habits of a group of commands, by its path. Only a word that means deletion
-// elsewhere may stand beside a command that deletes.
+// habits returns the habits of a group of commands, by its path. A word may only stand beside a
+// command that has the same effect: "add" is not "put", which would overwrite a counter.
 func habits(group string) []habit {
 	switch group {
 	case "flotilla":
@@ -19,26 +19,28 @@ func habits(group string) []habit {
 			{"flotilla status", "info cluster stat stats state top"},
 			{"flotilla health", "ping endpoint healthcheck"},
 			{"flotilla nodes ls", "member members node ps"},
-			{"flotilla ranges ls", "shard shards region regions"},
+			{"flotilla ranges ls", "range shard shards region regions"},
+			{"flotilla access ls", "user users role roles auth acl"},
+			{"flotilla etcd export", "snapshot"},
 		}, habits("flotilla kv")...)
 	case "flotilla kv":
 		return []habit{
-			{"flotilla kv put", "set write store insert add create update upsert replace echo mset"},
+			{"flotilla kv put", "set write store update upsert replace"},
 			{"flotilla kv get", "cat read fetch print show exists mget value less more"},
-			{"flotilla kv scan", "ls list keys range find dir search query select head tail"},
+			{"flotilla kv scan", "ls list keys range find dir search query select head"},
 			{"flotilla kv count", "wc dbsize size len length"},
-			{"flotilla kv watch", "subscribe follow monitor changes listen"},
-			{"flotilla kv cas", "setnx swap compare"},
-			{"flotilla txn", "txn transaction multi exec begin atomic transact"},
-			{"flotilla kv export", "dump backup snapshot bgsave"},
+			{"flotilla kv watch", "subscribe follow tail monitor changes listen"},
+			{"flotilla kv cas", "setnx insert create swap compare"},
+			{"flotilla txn", "txn transaction multi exec begin atomic transact mset"},
+			{"flotilla kv export", "dump backup bgsave"},
 			{"flotilla kv import", "restore load"},
-			{"flotilla kv del", "delete remove rm unlink unset erase drop destroy purge rmdir " +
+			{"flotilla kv del", "delete delet remove rm unlink unset erase drop destroy purge rmdir " +
 				"delrange deleterange flushall flushdb"},
 		}
 	case "flotilla nodes":
 		return []habit{
 			{"flotilla nodes ls", "list show status ps get"},
-			{"flotilla nodes drain", "cordon stop evacuate"},
+			{"flotilla nodes drain", "cordon evacuate"},
 			{"flotilla nodes undrain", "uncordon resume"},
 			{"flotilla nodes decommission", "delete del remove rm forget"},
 		}
@@ -50,6 +52,12 @@ func habits(group string) []habit {
 			{"flotilla ranges relocate", "move mv"},
 			{"flotilla ranges scatter", "balance rebalance spread"},
 			{"flotilla ranges merge", "join"},
+		}
+	case "flotilla etcd":
+		return []habit{
+			{"flotilla etcd ls", "list"},
+			{"flotilla etcd export", "snapshot save backup dump"},
+			{"flotilla etcd import", "restore load"},
 		}
 	case "flotilla placement":
 		return []habit{
@@ -74,7 +82,7 @@ func commandMeant(cmd *cobra.Command, name string) string {
 	}
 	for _, g := range cmd.Commands() {
 		for _, c := range g.Commands() {
-			if c.Name() == name {
+			if c.Name() == name || c.HasAlias(name) {
 				return c.CommandPath()
 			}
 		}
@@ -90,8 +98,13 @@ func commandMeant(cmd *cobra.Command, name string) string {
 	return ""
 }
 
-// shortWord is the length up to which a word may have one wrong letter; longer words may have two.
-const shortWord = 4
+const (
+	// shortWord is the length up to which a word may have one wrong letter; longer words may have
+	// two. Two letters turn a short word into another one: "expire" is not a typo for "export".
+	shortWord = 7
+	// stemLetters is how many first letters identify a command that destroys something.
+	stemLetters = 4
+)
 
 // nearest returns the command of a group with the name most similar to a word, nil if none is.
 func nearest(group *cobra.Command, word string) (found *cobra.Command) {
@@ -114,12 +127,15 @@ func nearest(group *cobra.Command, word string) (found *cobra.Command) {
 // destroys reports whether a command removes data or nodes: a user who follows a wrong hint to it
 // would lose them.
 func destroys(c *cobra.Command) bool {
-	return slices.Contains([]string{"del", "decommission", "settle"}, c.Name())
+	return slices.Contains([]string{
+		"del", "decommission", "settle", "recover", "rm", "remove", "revoke", "end", "compact",
+	}, c.Name())
 }
 
-// begins reports whether a word begins like a name, so that it cannot mean anything else.
+// begins reports whether a word begins like a name, so that it cannot mean anything else. Two
+// letters are too few for that.
 func begins(word, name string) bool {
-	return strings.HasPrefix(word, name[:min(len(name), shortWord)])
+	return len(name) > 2 && strings.HasPrefix(word, name[:min(len(name), stemLetters)])
 }
 
 // distance counts the letters that are wrong, missing, superfluous or swapped with the next.

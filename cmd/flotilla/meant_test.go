@@ -33,6 +33,13 @@ func TestDidYouMean(t *testing.T) {
 		"nodes list":           "flotilla nodes ls",
 		"nodes remove n1":      "flotilla nodes decommission",
 		"nodes decomission n1": "decommission",
+		"range ls":             "flotilla ranges ls",
+		"range ls --bogus":     "flotilla ranges ls",
+		"kv range a":           "flotilla kv scan",
+		"roles":                "flotilla access ls",
+		"snapshot save a.db":   "flotilla etcd export",
+		"kv create a b":        "flotilla kv cas",
+		"kv set a -5":          "flotilla kv put",
 		"scatter":              "flotilla ranges scatter",
 	} {
 		code, _, errOut := s.run("", strings.Fields(line)...)
@@ -63,7 +70,7 @@ func TestNoHintDeletesWhatWasNotToBeDeleted(t *testing.T) {
 			groups = append(groups, c)
 		}
 	}
-	deletions := []string{"del", "rm", "delete", "remove", "settle"}
+	deletions := []string{"del", "rm", "delete", "remove", "settle", "end"}
 	for _, g := range groups {
 		for _, h := range habits(g.CommandPath()) {
 			c, rest, err := root.Find(strings.Fields(h.command)[1:])
@@ -82,5 +89,35 @@ func TestNoHintDeletesWhatWasNotToBeDeleted(t *testing.T) {
 				t.Errorf("%s %s: did you mean %q?", g.CommandPath(), w, meant)
 			}
 		}
+	}
+}
+
+func TestNoSuggestionHasAnotherEffect(t *testing.T) {
+	t.Parallel()
+	s := &shell{t, "127.0.0.1:1"}
+	for _, line := range []string{
+		"kv add visits 1", "add visits -1", "kv incr a", "kv append a b", "kv expire a 5", "echo a",
+		"rename a b", "reset", "report", "nodes stop n1", "session send", "placement resize",
+	} {
+		code, _, errOut := s.run("", strings.Fields(line)...)
+		if code != exitUsage || !strings.Contains(errOut, "unknown command") ||
+			strings.Contains(errOut, "did you mean") {
+			t.Errorf("%q: exit %d: %s", line, code, errOut)
+		}
+	}
+}
+
+func TestAnArgumentThatBeginsWithADashIsExplained(t *testing.T) {
+	t.Parallel()
+	s, _ := newShell(t)
+	for _, value := range []string{"-5", "-0.5", "-x", "--x", "-----BEGIN"} {
+		code, _, errOut := s.run("", "kv", "put", "balance", value)
+		if code != exitUsage || !strings.Contains(errOut, "flotilla kv put -- KEY VALUE") {
+			t.Errorf("%s: exit %d: %s", value, code, errOut)
+		}
+		s.want(exitOK, "", "kv", "put", "--", "balance", value)
+	}
+	if _, _, errOut := s.run("", "status", "--bogus"); strings.Contains(errOut, "put --") {
+		t.Errorf("status takes no arguments: %s", errOut)
 	}
 }

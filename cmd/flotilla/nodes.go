@@ -190,9 +190,9 @@ func (a *app) drainCommand() *cobra.Command {
 		Use:   "drain NODE...",
 		Short: "Move all leaders off nodes, before you stop them for a while",
 		Long: `Move all leaders off nodes. The nodes keep their replicas, lead no range and receive no
-		new replicas, so a node can then be stopped without a client waiting for an election.
-		If the nodes that remain could not lead every range, the cluster refuses the request and
-		changes none of the nodes.
+new replicas, so a node can then be stopped without a client waiting for an election.
+If the nodes that remain could not lead every range, the cluster refuses the request and
+changes none of the nodes.
 
 ` + watchHelp,
 		Example: `  flotilla nodes drain n2
@@ -210,11 +210,11 @@ func (a *app) decommissionCommand() *cobra.Command {
 		Use:   "decommission NODE...",
 		Short: "Move all replicas off nodes, and remove the nodes from the cluster for good",
 		Long: `Move all leaders and replicas off nodes, to other nodes that the placement rules allow.
-		When a node holds no replica it is decommissioned: the cluster stops counting it, and it
-		can only return as a new node, with an empty directory. A dead node can be decommissioned
-		too. The cluster refuses the request, and changes none of the nodes, if data would be lost
-		or if fewer nodes would remain than a rule wants replicas, not counting nodes that are
-		draining or dead.
+When a node holds no replica it is decommissioned: the cluster stops counting it, and it
+can only return as a new node, with an empty directory. A dead node can be decommissioned
+too. The cluster refuses the request, and changes none of the nodes, if data would be lost
+or if fewer nodes would remain than a rule wants replicas, not counting nodes that are
+draining or dead.
 
 ` + watchHelp,
 		Example: `  flotilla nodes decommission n4 n5
@@ -231,7 +231,7 @@ func (a *app) undrainCommand() *cobra.Command {
 		Use:   "undrain NODE...",
 		Short: "Let nodes lead and hold ranges again, after drain or during decommission",
 		Long: `Let nodes lead and hold ranges again that were drained, or are being decommissioned.
-		A node whose decommission is complete cannot be brought back.`,
+A node whose decommission is complete cannot be brought back.`,
 		Example: `  flotilla nodes undrain n2`,
 		Args:    atLeastOneNode,
 		RunE: func(cmd *cobra.Command, args []string) error {

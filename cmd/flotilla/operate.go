@@ -297,8 +297,8 @@ func (a *app) relocateCommand() *cobra.Command {
 		Use:   "relocate RANGE NODE...",
 		Short: "Move a range's replicas to exactly these nodes; the first one leads",
 		Long: `Move a range's replicas to exactly these nodes; the first one leads. The placement rule
-		of the range must allow these nodes and their number. Placement may move the range again
-		later: to keep ranges on certain nodes, change the rules.
+of the range must allow these nodes and their number. Placement may move the range again
+later: to keep ranges on certain nodes, change the rules.
 
 ` + operateHelp,
 		Example: `  flotilla ranges relocate r42 n4 n2 n5`,
@@ -331,7 +331,7 @@ func (a *app) transferCommand() *cobra.Command {
 		Use:   "transfer RANGE NODE",
 		Short: "Transfer the leadership of a range to its replica on another node",
 		Long: `Transfer the leadership of a range to its replica on another node. Placement may move
-		the leader again later, to balance the nodes or to follow a rule.
+the leader again later, to balance the nodes or to follow a rule.
 
 ` + operateHelp,
 		Example: `  flotilla ranges transfer r2 n3`,

@@ -110,7 +110,7 @@ func (a *app) historyCommand() *cobra.Command {
 		Use:   "history",
 		Short: "List the operators that have ended, newest first, with their outcome",
 		Long: `List the operators that have ended, newest first. The node that drives placement keeps
-		the last thousand in memory; when another node takes over, the history starts empty.`,
+the last thousand in memory; when another node takes over, the history starts empty.`,
 		Example: `  flotilla placement history --range r42`,
 		Args:    exactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -211,9 +211,9 @@ func (a *app) explainCommand() *cobra.Command {
 		Use:   "explain RANGE|KEY",
 		Short: "Explain why a range is where it is, and why it does or does not move",
 		Long: `Explain why a range is where it is: why each replica is on its node, why the leader is
-		where it is, what moves or does not move, and why the range was split or merged. The
-		arguments r42 and 42 name a range, any other argument is a key. Use --key for a key that
-		looks like a range.`,
+where it is, what moves or does not move, and why the range was split or merged. The
+arguments r42 and 42 name a range, any other argument is a key. Use --key for a key that
+looks like a range.`,
 		Example: `  flotilla placement explain r42
   flotilla placement explain user/7
   flotilla placement explain --key r42`,
@@ -279,8 +279,8 @@ func (a *app) pauseCommand() *cobra.Command {
 		Use:   "pause",
 		Short: "Pause placement: it starts no repair, no move and no merge",
 		Long: `Pause placement: it starts no repair, no move and no merge. Running operators finish,
-		ranges are still split, and the cluster still carries out changes that you request.
-		Placement stays paused, also across restarts, until flotilla placement resume.`,
+ranges are still split, and the cluster still carries out changes that you request.
+Placement stays paused, also across restarts, until flotilla placement resume.`,
 		Example: `  flotilla placement pause --why "switch s7 is replaced"`,
 		Args:    exactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {

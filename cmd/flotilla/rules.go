@@ -324,7 +324,7 @@ func (a *app) rulesCheckCommand() *cobra.Command {
 		Use:   "check FILE",
 		Short: "Print what a change of rules would move, without changing anything",
 		Long: `Print whether the cluster accepts the rules of a file (- is stdin) and what they would
-		move, without changing anything. The exit code is 1 if the cluster refuses them.`,
+move, without changing anything. The exit code is 1 if the cluster refuses them.`,
 		Example: `  flotilla placement rules check rules.json`,
 		Args:    exactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -356,10 +356,10 @@ func (a *app) rulesSetCommand() *cobra.Command {
 		Use:   "set FILE",
 		Short: "Replace all rules; requires --yes if data or leaders would move",
 		Long: `Replace all rules by those of a file (- is stdin). If data or leaders would move, the
-		command prints how much, and changes nothing without --yes. A file with a version only
-		replaces the rules of that version; version 0 is the rules that a new cluster has. So an
-		edited copy of rules get -o json cannot undo a change that somebody else has made in the
-		meantime (exit code 4).
+command prints how much, and changes nothing without --yes. A file with a version only
+replaces the rules of that version; version 0 is the rules that a new cluster has. So an
+edited copy of rules get -o json cannot undo a change that somebody else has made in the
+meantime (exit code 4).
 
 ` + rulesHelp,
 		Example: `  flotilla placement rules set rules.json

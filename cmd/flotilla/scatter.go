@@ -20,14 +20,14 @@ func (a *app) scatterCommand() *cobra.Command {
 		Use:   "scatter",
 		Short: "Spread the leaders and replicas of a span's ranges evenly over the nodes",
 		Long: `Spread the leaders and replicas of the ranges of a span evenly over the nodes that their
-		rules allow: after you have split ranges that will be hot, or before a load begins.
-		Placement moves them a few at a time. The command waits until the span is even, and
-		prints what has moved.
+rules allow: after you have split ranges that will be hot, or before a load begins.
+Placement moves them a few at a time. The command waits until the span is even, and
+prints what has moved.
 
-		It ends with an error if placement gives up earlier: at once if the rest cannot be moved
-		because nodes would then hold unequal amounts of data, after two minutes if a temporary
-		obstacle, which the error names, does not go away, or after half an hour. With -o json the
-		command prints how the scatter ended, also if the span was even from the start.
+It ends with an error if placement gives up earlier: at once if the rest cannot be moved
+because nodes would then hold unequal amounts of data, after two minutes if a temporary
+obstacle, which the error names, does not go away, or after half an hour. With -o json the
+command prints how the scatter ended, also if the span was even from the start.
 
 ` + operateHelp,
 		Example: `  flotilla ranges scatter --prefix user/
