@@ -2,9 +2,11 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"os"
+	"path/filepath"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -22,7 +24,8 @@ const (
 )
 
 func (a *app) etcdImportCommand() *cobra.Command {
-	return &cobra.Command{
+	var skipHash bool
+	cmd := &cobra.Command{
 		Use:   "import NAME FILE",
 		Short: "Load a snapshot of an etcd into a new keyspace",
 		Long: `Load a snapshot of an etcd into a new keyspace, so that clients go on where they were: a
@@ -31,14 +34,19 @@ Kubernetes, say, that is stopped before the snapshot is taken, and started with 
 leases; older values are left out, as after a compaction. If the name was used before, the
 revision of the keyspace is at least two above its last one.
 
+Users and roles are not imported: grant permissions with "flotilla access grant".
+
+The snapshot must match its checksum. The file member/snap/db from the data directory of a
+stopped etcd has none, and needs --skip-hash-check.
+
 Until it has ended clients of the keyspace are refused. If it fails, run it again.`,
 		Example: `  etcdctl snapshot save old.db
   flotilla etcd import kubernetes old.db`,
 		Args: exactArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			c, err := dbfile.Read(args[1])
+			c, err := readSnapshot(args[1], skipHash)
 			if err != nil {
-				return fmt.Errorf("%s: %w", args[1], err)
+				return err
 			}
 			client, err := a.connect(cmd.Context())
 			if err != nil {
@@ -55,9 +63,41 @@ Until it has ended clients of the keyspace are refused. If it fails, run it agai
 			}
 			a.talk("OK  %d keys and %d leases at revision %d are in the keyspace %s", len(c.Keys),
 				len(c.Leases), revision, args[0])
+			if text := authWarning(&c, args[0]); text != "" {
+				a.talk("warning  %s", text)
+			}
 			return nil
 		},
 	}
+	cmd.Flags().BoolVar(&skipHash, "skip-hash-check", false, "accept a file without a valid checksum, such as member/snap/db")
+	return cmd
+}
+
+func readSnapshot(path string, skipHash bool) (dbfile.Contents, error) {
+	read := dbfile.Read
+	if skipHash {
+		read = dbfile.ReadUnverified
+	}
+	c, err := read(path)
+	switch {
+	case errors.Is(err, dbfile.ErrNoChecksum):
+		return c, fmt.Errorf("%s: %w: save it again, or use --skip-hash-check if it is member/snap/db from etcd's data directory", path, err)
+	case err != nil:
+		return c, fmt.Errorf("%s: %w", path, err)
+	}
+	return c, nil
+}
+
+// authWarning says which authentication data of a snapshot the import ignores, "" if it has none.
+func authWarning(c *dbfile.Contents, name string) string {
+	what := plural(c.Users, "user") + " and " + plural(c.Roles, "role")
+	switch {
+	case c.AuthEnabled:
+		return fmt.Sprintf("the snapshot had authentication enabled, but its %s were not imported: only this cluster's permissions protect the keys, and without TLS anyone can read them; see flotilla access grant USER read,write --keyspace %s", what, name)
+	case c.Users+c.Roles > 0:
+		return fmt.Sprintf("the snapshot's %s were not imported (authentication was disabled)", what)
+	}
+	return ""
 }
 
 // load returns the revision with which the keyspace goes on.
@@ -93,7 +133,8 @@ func (a *app) etcdExportCommand() *cobra.Command {
 		Use:   "export NAME FILE",
 		Short: "Write a keyspace into a snapshot, which an etcd can restore",
 		Long: `Write a keyspace, as it is now, into a snapshot that "etcdutl snapshot restore" turns into the
-data of an etcd: keys with their revisions, and leases. Older values are not in it.`,
+data of an etcd: keys with their revisions, and leases. Older values are not in it. FILE appears
+only when the snapshot is complete.`,
 		Args: exactArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if _, err := os.Stat(args[1]); err == nil {
@@ -108,7 +149,7 @@ data of an etcd: keys with their revisions, and leases. Older values are not in 
 			if err != nil {
 				return err
 			}
-			saved, err := dbfile.Save(args[1], func(
+			saved, err := saveSnapshot(args[1], func(
 				question, into proto.Message, moment uint64,
 			) (uint64, error) {
 				return k.askAsOf(cmd.Context(), question, into, moment)
@@ -120,4 +161,23 @@ data of an etcd: keys with their revisions, and leases. Older values are not in 
 			return nil
 		},
 	}
+}
+
+// saveSnapshot writes a snapshot under a temporary name and then renames it, so that a killed
+// export leaves nothing at path.
+func saveSnapshot(path string, ask dbfile.Ask) (dbfile.Saved, error) {
+	dir, base := filepath.Dir(path), filepath.Base(path)
+	part, err := os.CreateTemp(dir, "."+base[:min(len(base), maxPartName)]+".*.part")
+	if err != nil {
+		return dbfile.Saved{}, fmt.Errorf("write %s: %w", path, err)
+	}
+	_ = part.Close() // nothing was written
+	saved, err := dbfile.Save(part.Name(), ask)
+	if err != nil {
+		return saved, err // Save has removed the file
+	}
+	if err := os.Rename(part.Name(), path); err != nil {
+		return saved, fmt.Errorf("%w; the complete snapshot is in %s", err, part.Name())
+	}
+	return saved, syncFolder(dir)
 }

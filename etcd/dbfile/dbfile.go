@@ -18,13 +18,22 @@ type Contents struct {
 	Revision int64
 	Keys     []*mvccpb.KeyValue // in the order of their revisions
 	Leases   map[int64]int64    // seconds that each one lives
+
+	// The file's authentication data is only counted.
+	AuthEnabled  bool
+	Users, Roles int
 }
 
 const (
 	bucketKey   = "key"
 	bucketMeta  = "meta"
 	bucketLease = "lease"
+	bucketAuth  = "auth"
+	bucketUsers = "authUsers"
+	bucketRoles = "authRoles"
+	authEnabled = "authEnabled"
 	compactedAt = "finishedCompactRev"
+	compactsAt  = "scheduledCompactRev"
 	revisionLen = 17 // main, '_', sub
 	tombstone   = 't'
 	fileMode    = 0o600
@@ -42,24 +51,24 @@ func encodeLease(id, ttl int64) []byte {
 	return protowire.AppendVarint(protowire.AppendTag(b, 2, protowire.VarintType), uint64(ttl))
 }
 
-func decodeLease(b []byte) (id, ttl int64) {
+func decodeLease(b []byte) (id, ttl int64, ok bool) {
 	for len(b) > 0 {
 		field, kind, n := protowire.ConsumeTag(b)
 		if n < 0 {
-			return 0, 0
+			return 0, 0, false
 		}
 		b = b[n:]
 		if kind != protowire.VarintType {
 			n = protowire.ConsumeFieldValue(field, kind, b)
 			if n < 0 {
-				return 0, 0
+				return 0, 0, false
 			}
 			b = b[n:]
 			continue
 		}
 		x, n := protowire.ConsumeVarint(b)
 		if n < 0 {
-			return 0, 0
+			return 0, 0, false
 		}
 		b = b[n:]
 		switch field {
@@ -69,5 +78,5 @@ func decodeLease(b []byte) (id, ttl int64) {
 			ttl = int64(x)
 		}
 	}
-	return id, ttl
+	return id, ttl, true
 }

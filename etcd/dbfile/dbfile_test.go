@@ -98,7 +98,10 @@ func TestADamagedSnapshotIsRefused(t *testing.T) {
 	if err := os.WriteFile(path, bare, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if c, err := Read(path); err != nil || len(c.Keys) != 8000 {
+	if _, err := Read(path); !errors.Is(err, ErrNoChecksum) {
+		t.Errorf("without a checksum: %v", err)
+	}
+	if c, err := ReadUnverified(path); err != nil || len(c.Keys) != 8000 {
 		t.Errorf("without a checksum: %d keys, %v", len(c.Keys), err)
 	}
 	// Pages that lead anywhere end in an error, or in what can still be read.
@@ -111,7 +114,7 @@ func TestADamagedSnapshotIsRefused(t *testing.T) {
 		if err := os.WriteFile(path, bad, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		_, _ = Read(path)
+		_, _ = ReadUnverified(path)
 	}
 }
 

@@ -19,21 +19,39 @@ import (
 
 // Reasons why a file is not read.
 var (
-	ErrNotEtcd = errors.New("the file is no snapshot of etcd (etcdctl snapshot save writes one)")
-	ErrDamaged = errors.New("the snapshot is damaged, or its end is missing: copy or save it again")
-	ErrLocked  = errors.New("the file is in use: a running etcd has it open; " +
-		"save a snapshot of that one with \"etcdctl snapshot save\"")
+	ErrNotEtcd = errors.New("the file is not an etcd snapshot (etcdctl snapshot save writes one)")
+	ErrDamaged = errors.New("the snapshot is damaged or truncated: copy or save it again")
+	ErrLocked  = errors.New(`the file is in use by a running etcd: save a snapshot with "etcdctl snapshot save"`)
+	// ErrNoChecksum is the error for a database from etcd's data directory, but also for a snapshot
+	// whose writer was killed. Nothing in the file tells them apart.
+	ErrNoChecksum = errors.New("the file has no checksum, so it may be an incomplete snapshot")
 )
 
 const (
 	// unit is what the sizes of databases are multiples of, whatever their pages.
 	unit        = 512
 	lockTimeout = time.Second
+	// magic identifies a bbolt database. It follows the header of the first page, in the byte order
+	// of the machine.
+	magic       = 0xED0CDAED
+	magicOffset = 16
 )
 
-// Read reads what a file has at its newest revision. Its memory is that of the keys and values.
-func Read(path string) (c Contents, err error) {
-	size, err := check(path)
+// HasMagic reports whether a file that begins with head is a bbolt database.
+func HasMagic(head []byte) bool {
+	return len(head) >= magicOffset+4 && binary.NativeEndian.Uint32(head[magicOffset:]) == magic
+}
+
+// Read reads a snapshot at its newest revision, after verifying its checksum. It holds all keys and
+// values in memory.
+func Read(path string) (Contents, error) { return read(path, true) }
+
+// ReadUnverified is like Read, but ignores a missing or wrong checksum, as etcdutl does with
+// --skip-hash-check. It still refuses a file that is shorter than its database.
+func ReadUnverified(path string) (Contents, error) { return read(path, false) }
+
+func read(path string, verify bool) (c Contents, err error) {
+	size, hasSum, err := check(path, verify)
 	if err != nil {
 		return c, err
 	}
@@ -49,62 +67,85 @@ func Read(path string) (c Contents, err error) {
 	case errors.Is(err, bbolterrors.ErrTimeout):
 		return c, ErrLocked
 	case err != nil:
-		return c, fmt.Errorf("%w: %w", ErrNotEtcd, err)
+		return c, fmt.Errorf("%w (%w)", ErrDamaged, err)
 	}
 	defer func() { err = errors.Join(err, db.Close()) }()
 	c.Leases = map[int64]int64{}
-	return c, db.View(func(tx *bbolt.Tx) error {
-		if tx.Size() > size {
+	err = db.View(func(tx *bbolt.Tx) error {
+		switch {
+		case tx.Size() > size, verify && !hasSum && size%unit != 0:
 			return ErrDamaged
+		case tx.Bucket([]byte(bucketKey)) == nil:
+			return ErrNotEtcd
+		case verify && !hasSum:
+			return ErrNoChecksum
 		}
 		return c.read(tx)
 	})
+	return c, err
 }
 
-// check compares a snapshot with its checksum, if it has one: a copy of a database has none. It
-// returns the size without it.
-func check(path string) (size int64, err error) {
+// check returns the size of a database without its checksum, and whether it has one. If verify is
+// set, the checksum must match.
+func check(path string, verify bool) (size int64, hasSum bool, err error) {
 	f, err := os.Open(path)
 	if err != nil {
-		return 0, err
+		return 0, false, err
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
 	info, err := f.Stat()
 	if err != nil {
-		return 0, err
+		return 0, false, err
 	}
 	size = info.Size()
-	if size == 0 {
-		return 0, fmt.Errorf("%w: it is empty", ErrNotEtcd)
-	}
-	if size%unit != sha256.Size {
-		return size, nil
+	head := make([]byte, magicOffset+4)
+	switch _, err := f.ReadAt(head, 0); {
+	case info.IsDir():
+		return 0, false, fmt.Errorf("%w: it is a directory; in a data directory, the database is member/snap/db", ErrNotEtcd)
+	case !info.Mode().IsRegular():
+		return 0, false, errors.New("a snapshot cannot be read from a pipe or device: copy it to a file")
+	case size == 0:
+		return 0, false, fmt.Errorf("%w: it is empty", ErrNotEtcd)
+	case err != nil && !errors.Is(err, io.EOF):
+		return 0, false, err
+	case !HasMagic(head):
+		return 0, false, ErrNotEtcd
+	case size%unit != sha256.Size:
+		return size, false, nil
 	}
 	size -= sha256.Size
+	if verify {
+		err = verifySum(f, size)
+	}
+	return size, true, err
+}
+
+// verifySum compares the first size bytes of f with the checksum that follows them.
+func verifySum(f io.Reader, size int64) error {
 	sum, want := sha256.New(), make([]byte, sha256.Size)
 	if _, err := io.CopyN(sum, f, size); err != nil {
-		return 0, err
+		return err
 	}
 	if _, err := io.ReadFull(f, want); err != nil {
-		return 0, err
+		return err
 	}
 	if !bytes.Equal(sum.Sum(nil), want) {
-		return 0, ErrDamaged
+		return fmt.Errorf("%w (its checksum does not match)", ErrDamaged)
 	}
-	return size, nil
+	return nil
 }
 
 func (c *Contents) read(tx *bbolt.Tx) error {
-	keys := tx.Bucket([]byte(bucketKey))
-	if keys == nil {
-		return ErrNotEtcd
-	}
-	if meta := tx.Bucket([]byte(bucketMeta)); meta != nil {
-		if at := meta.Get([]byte(compactedAt)); len(at) >= revisionLen {
-			c.Revision = int64(binary.BigEndian.Uint64(at))
+	// A compaction can remove the record of the newest revision. etcd then restores the revision
+	// from the compaction, even from one that has not finished.
+	for _, name := range []string{compactedAt, compactsAt} {
+		if at := get(tx, bucketMeta, name); len(at) >= revisionLen {
+			c.Revision = max(c.Revision, int64(binary.BigEndian.Uint64(at)))
 		}
 	}
-	if err := c.readKeys(keys); err != nil {
+	c.AuthEnabled = bytes.Equal(get(tx, bucketAuth, authEnabled), []byte{1})
+	c.Users, c.Roles = count(tx, bucketUsers), count(tx, bucketRoles)
+	if err := c.readKeys(tx.Bucket([]byte(bucketKey))); err != nil {
 		return err
 	}
 	leases := tx.Bucket([]byte(bucketLease))
@@ -112,12 +153,30 @@ func (c *Contents) read(tx *bbolt.Tx) error {
 		return nil
 	}
 	return leases.ForEach(func(_, value []byte) error {
-		id, ttl := decodeLease(value)
+		id, ttl, ok := decodeLease(value)
+		if !ok {
+			return fmt.Errorf("%w (a lease cannot be decoded)", ErrDamaged)
+		}
 		if id != 0 {
 			c.Leases[id] = ttl
 		}
 		return nil
 	})
+}
+
+// get returns nil if the bucket or the key does not exist.
+func get(tx *bbolt.Tx, bucket, key string) []byte {
+	if b := tx.Bucket([]byte(bucket)); b != nil {
+		return b.Get([]byte(key))
+	}
+	return nil
+}
+
+func count(tx *bbolt.Tx, bucket string) int {
+	if b := tx.Bucket([]byte(bucket)); b != nil {
+		return b.Stats().KeyN
+	}
+	return 0
 }
 
 func (c *Contents) readKeys(keys *bbolt.Bucket) error {
@@ -128,12 +187,16 @@ func (c *Contents) readKeys(keys *bbolt.Bucket) error {
 		}
 		kv := &mvccpb.KeyValue{}
 		if err := proto.Unmarshal(value, kv); err != nil {
-			return fmt.Errorf("%w: %w", ErrNotEtcd, err)
+			return fmt.Errorf("%w (%w)", ErrDamaged, err)
 		}
 		c.Revision = max(c.Revision, int64(binary.BigEndian.Uint64(at)))
-		if len(at) > revisionLen && at[revisionLen] == tombstone {
+		switch {
+		case len(kv.Key) == 0:
+			// No client can write an empty key. etcdutl's --bump-revision writes such a record only
+			// to raise the revision.
+		case len(at) > revisionLen && at[revisionLen] == tombstone:
 			delete(newest, string(kv.Key))
-		} else {
+		default:
 			newest[string(kv.Key)] = kv
 		}
 		return nil
