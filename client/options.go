@@ -165,6 +165,12 @@ func WithPageTimeout(d time.Duration) ScanOption {
 	return scanOption(func(s *scan) { s.patience = d })
 }
 
+// ReportSnapshot stores the version of the scan's snapshot in *v before the first row is yielded.
+// Pass it to AtVersion to read other keys from the same snapshot.
+func ReportSnapshot(v *Version) ScanOption {
+	return scanOption(func(s *scan) { s.snapshot = v })
+}
+
 // CompareOption sets the condition of a CompareAndSwap or of a write in an atomic batch, or what
 // the write does if the condition holds.
 type CompareOption func(*kv.Op)

@@ -28,6 +28,7 @@ type scan struct {
 	moment moment        // what the options ask for
 
 	patience time.Duration // timeout of each page; 0: only the deadline of the context
+	snapshot *Version      // receives at; may be nil
 }
 
 // touchEvery is how often the client reads at the instant of a scan while the body of the loop
@@ -152,6 +153,9 @@ func (s *scan) request() *kv.Request {
 // take yields the rows of a page and reports whether to fetch another one.
 func (s *scan) take(r *kv.Response, yield func(KeyValue, error) bool) (more bool, err error) {
 	s.at = r.Timestamp
+	if s.snapshot != nil {
+		*s.snapshot = Version(s.at)
+	}
 	for i := range r.Rows {
 		row := &r.Rows[i]
 		key, ok := kv.StripUserKey(row.Key)

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -31,6 +32,8 @@ type trial struct {
 	between int64 // of these, those below the first row that has the separator
 	titled  bool  // there was a header
 	named   bool  // the header named the columns key and value
+
+	unclosed error // the head ends inside quotes
 
 	first int64 // line of the first row, if it has one cell and later rows have two
 	top   int64 // line of the last row with one cell above them
@@ -104,7 +107,11 @@ func (t *trials) read(f form) *trial {
 	}()
 	for {
 		r, err := s.next()
-		if errors.Is(err, io.EOF) || errors.Is(err, errOpenQuote) && !t.whole {
+		if errors.Is(err, io.EOF) {
+			return x
+		}
+		if errors.Is(err, errOpenQuote) && !t.whole {
+			x.unclosed = err
 			return x
 		}
 		_, wide := errors.AsType[wideError](err)
@@ -122,7 +129,7 @@ func (t *trials) read(f form) *trial {
 		switch {
 		case !malformed, isForeign(err):
 			return x
-		case wide, errors.Is(err, errEmptyKey), errors.Is(err, errNarrow),
+		case wide, errors.Is(err, errEmptyKey), errors.Is(err, errLongKey), errors.Is(err, errNarrow),
 			f.separator == '\t' && errors.Is(err, errBehindQuote) && s.fields.torn:
 			x.apart++ // the quotes may be text
 		default:
@@ -245,7 +252,8 @@ func (t *trials) choose(f form, l *look) (form, error) {
 	}
 	var x *trial
 	var err error
-	object := f.format == "" && r.separator == "" && startsJSON(t.text) && l.fault != nil
+	object := f.format == "" && r.separator == "" && l.fault != nil &&
+		(startsJSON(t.text) || hasJSONRecord(t.text, f.skip))
 	switch {
 	case object && isList(t.text):
 		return f, &malformedError{1, errors.New("a JSON array instead of one record per line: " +
@@ -304,7 +312,7 @@ func (t *trials) separated(f form) (*trial, error) {
 	switch {
 	case len(bytes.TrimSpace(t.text)) == 0:
 		f.format = "tsv"
-		f.notes = append(f.notes, "the file is empty")
+		f.notes = append(f.notes, noteEmpty)
 		return &trial{form: f}, nil
 	case len(every) == 0:
 		return t.nearly(f, all), nil
@@ -361,6 +369,14 @@ func (t *trials) nearly(f form, all []*trial) *trial {
 	}
 	if m, ok := errors.AsType[*malformedError](best.fault); ok && isAlone(best.fault) &&
 		best.good+best.apart <= best.alone {
+		// The line does have a separator if splitting it there leads to another error.
+		for _, x := range all {
+			x.fault = cmp.Or(x.fault, x.unclosed)
+			other, ok := errors.AsType[*malformedError](x.fault)
+			if ok && other.line >= m.line && !isAlone(other) {
+				return x
+			}
+		}
 		best.first, best.top = 0, 0
 		remedy := "if another character separates them, name it with --separator"
 		for _, separator := range []byte("=:") {

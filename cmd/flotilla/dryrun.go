@@ -2,6 +2,7 @@ package main
 
 import (
 	"bufio"
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -37,25 +38,74 @@ func (im *importer) check() error {
 
 // open detects the format of the input. If it returns an error, nothing is imported.
 func (im *importer) open(ctx context.Context, in io.Reader) error {
-	im.reading.returned = endsInReturn(in)
+	err := im.prepare(ctx, in)
+	if _, usage := errors.AsType[usageError](err); usage || err == nil {
+		return err
+	}
+	if ctx.Err() != nil {
+		err = errors.New("interrupted")
+	}
+	return fmt.Errorf("%w; nothing is imported", err)
+}
+
+func (im *importer) prepare(ctx context.Context, in io.Reader) error {
+	r := &im.reading
+	r.returned = endsInReturn(in)
+	again := rereader(in)
 	source := newInput(ctx, in)
 	head, whole, err := source.head()
-	if err != nil && ctx.Err() != nil {
-		return errors.New("interrupted; nothing is imported")
-	}
 	if err != nil {
 		return fmt.Errorf("read the file: %w", err)
 	}
-	f, err := im.reading.recognise(head, whole)
-	if _, usage := errors.AsType[usageError](err); usage {
+	// A file is verified before the first write. A long pipe can only be verified as it is read.
+	if c := im.checker(head); c != nil && (whole || again != nil) {
+		all := io.Reader(bytes.NewReader(head))
+		if !whole {
+			ctx, cancel := context.WithCancel(ctx)
+			defer cancel()
+			all = newInput(ctx, again)
+		}
+		if err := newVerifier(all, c).drain(); err != nil {
+			return err
+		}
+	}
+	f, err := r.detect(head, whole)
+	if err != nil {
 		return err
 	}
-	if err != nil {
-		return fmt.Errorf("%w; nothing is imported", err)
+	text := io.Reader(source)
+	if im.verified = im.checker(head); im.verified != nil {
+		text = newVerifier(source, im.verified)
 	}
-	text, err := f.decode(source)
+	text, err = f.decode(text)
 	im.rows = newRows(text, f)
 	return err
+}
+
+// checker returns a new checker for an input, nil if the input is not to be verified.
+func (im *importer) checker(head []byte) lineChecker {
+	r := &im.reading
+	if f, ok := detectFraming(head); ok {
+		return &checksumChecker{framing: f, lenient: im.noVerify}
+	}
+	// Without a flag that says otherwise, a byte-order mark is the sign of an editor.
+	_, encoded := markedCharset(head)
+	encoded = encoded && r.format != "tsv" && !yes(r.exact)
+	// Lines that end with a carriage return alone are one endless line to the verifier.
+	mac := len(head) >= headBytes && bytes.IndexByte(head, '\n') < 0 &&
+		bytes.IndexByte(head, '\r') >= 0 && bytes.Count(head, []byte{'\t'}) != 1
+	if im.noVerify || !r.allowsExport() || encoded || mac {
+		return nil
+	}
+	return &newlineChecker{strict: yes(r.exact)}
+}
+
+// printNotes prints what the user should know about an input that was read to its end.
+func (im *importer) printNotes() {
+	if c, ok := im.verified.(*newlineChecker); ok && c.warning != "" {
+		im.app.talk("warning  %s", c.warning)
+	}
+	im.rows.tell(im.app)
 }
 
 // print carries out the dry run: it writes the records to stdout.
@@ -82,7 +132,7 @@ func (im *importer) print() error {
 	if err := w.Flush(); err != nil {
 		return err
 	}
-	im.rows.tell(im.app)
+	im.printNotes()
 	im.app.talk("%s, %s, read as %s; nothing is written", plural(records, "record"),
 		bytesText(size), im.rows.form)
 	return nil

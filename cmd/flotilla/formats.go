@@ -77,6 +77,7 @@ var (
 	errNoTab    = errors.New("no tab between key and value")
 	errTabs     = errors.New(`a second tab; write a tab inside a key or value as \t`)
 	errEmptyKey = errors.New("the key is empty")
+	errLongKey  = errors.New("key too long")
 	errEscape   = errors.New(`the escapes are \t, \n and \\ (a backslash)`)
 )
 

@@ -41,6 +41,9 @@ type importer struct {
 	writers sync.WaitGroup
 	flow    *importFlow
 
+	noVerify bool
+	verified lineChecker // nil: the input is not verified
+
 	mu struct {
 		sync.Mutex
 		records, bytes int64 // acknowledged
@@ -74,6 +77,11 @@ The command recognises a file that kv export wrote by its keys, which are in ord
 it byte for byte. If something in it looks like the output of a spreadsheet, the command
 writes nothing and asks which it is. Scripts should name the format: --format tsv takes every
 byte as it is, including a carriage return at the end of a line.
+
+The command refuses a truncated export. An export with --checksum must match its checksum.
+Any other file with ascending keys must end with a newline; below 4 KiB, where the file may be
+hand-written, a missing newline is only a warning. A file is verified before the first write, a
+long pipe when its end arrives.
 
 Each write takes effect once, even if the client retries it. If a later line is malformed, the
 import stops; all lines before it are written. If a write fails, the error names the
@@ -140,6 +148,7 @@ func (a *app) importCommand() *cobra.Command {
 	flags.BoolVar(&exact, "exact", false, "kv export wrote the file, and every byte counts; "+
 		"--exact=false: another program wrote it")
 	flags.BoolVar(&dry, "dry-run", false, "print the records in the format of kv scan, and write nothing")
+	flags.BoolVar(&im.noVerify, "no-verify", false, "accept a file that seems truncated or does not match its checksum")
 	flags.IntVar(&im.window, "window", defaultWindow, "the maximum number of writes in flight (fewer for large values)")
 	flags.Int64Var(&im.reading.skip, "skip-lines", 0, "skip this many lines at the beginning")
 	return cmd
@@ -178,7 +187,8 @@ func (im *importer) feed(queues []chan importLine) (number int64, err error) {
 		if errors.Is(err, io.EOF) {
 			return im.rows.line, nil
 		}
-		if _, malformed := errors.AsType[*malformedError](err); malformed {
+		_, malformed := errors.AsType[*malformedError](err)
+		if _, truncated := errors.AsType[*verifyError](err); malformed || truncated {
 			return im.rows.line, err
 		}
 		if err != nil {
@@ -295,11 +305,14 @@ func (im *importer) sumUp(line int64, malformed error) error {
 	records, failedLine, failed := im.mu.records, im.mu.failedLine, im.mu.failed
 	failedEnd := im.mu.failedEnd
 	im.mu.Unlock()
+	_, truncated := errors.AsType[*verifyError](malformed)
 	switch {
 	case failedLine != 0:
 		return fmt.Errorf("import stopped at line %d: %w; %s written: all before that line and "+
 			"perhaps some after it; %s", failedLine, failed, plural(records, "record"),
 			im.afterFailure(failed, failedLine, failedEnd))
+	case truncated:
+		return fmt.Errorf("%w; %s already written", malformed, plural(records, "record"))
 	case malformed != nil:
 		if m, ok := errors.AsType[*malformedError](malformed); ok {
 			line = m.line
@@ -311,7 +324,7 @@ func (im *importer) sumUp(line int64, malformed error) error {
 		return fmt.Errorf("%w; imported %s: all lines before it; %s", malformed,
 			plural(records, "record"), next)
 	}
-	im.rows.tell(im.app)
+	im.printNotes()
 	im.app.talk("imported %s", im.sofar(time.Now()))
 	if im.app.isJSON() {
 		return im.app.json(struct {

@@ -120,3 +120,20 @@ func endsInReturn(in io.Reader) bool {
 	_, err = f.ReadAt(last[:], info.Size()-1)
 	return err == nil && last[0] == '\r'
 }
+
+// rereader returns an independent reader of the rest of a regular file, nil for any other input.
+func rereader(in io.Reader) io.Reader {
+	f, ok := in.(*os.File)
+	if !ok {
+		return nil
+	}
+	info, err := f.Stat()
+	if err != nil || !info.Mode().IsRegular() {
+		return nil
+	}
+	at, err := f.Seek(0, io.SeekCurrent)
+	if err != nil {
+		return nil
+	}
+	return io.NewSectionReader(f, at, info.Size()-at)
+}

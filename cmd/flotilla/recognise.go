@@ -8,6 +8,8 @@ import (
 	"io"
 	"regexp"
 	"strings"
+
+	"github.com/flotilla-kv/flotilla/etcd/dbfile"
 )
 
 // How a file is read:
@@ -133,14 +135,48 @@ func (l *look) add(number int64, line []byte) {
 // allReturn reports whether every line ends with a carriage return.
 func (l *look) allReturn() bool { return l.returnAt > 0 && l.plainAt == 0 }
 
+// allowsExport reports whether the flags leave it open that kv export wrote the file.
+func (r *reading) allowsExport() bool {
+	return r.format != "csv" && r.encoding+r.separator == "" && !no(r.exact) && !yes(r.header) &&
+		len(r.columns) == 0
+}
+
+// detect returns the form of a file. If the file cannot be read in the format that --format names,
+// the error says what the file is instead.
+func (r *reading) detect(head []byte, whole bool) (form, error) {
+	if framed, ok := detectFraming(head); ok {
+		if !r.allowsExport() || r.format != "" && r.format != framed.format {
+			return form{}, usageError{fmt.Sprintf("the file is a %s export with a checksum: omit the flags that describe its format", framed.format)}
+		}
+		return form{format: framed.format, exact: true, silent: true, skip: r.skip}, nil
+	}
+	f, err := r.recognise(head, whole)
+	if err == nil && whole && len(head) == 0 {
+		f.notes = []string{noteEmpty}
+	}
+	if _, malformed := errors.AsType[*malformedError](err); !malformed || r.format == "" {
+		return f, err
+	}
+	if what := packed(head); what != "" {
+		return f, errors.New(what)
+	}
+	free := *r
+	free.format = ""
+	other, failed := free.recognise(head, whole)
+	if failed == nil && (other.name != "" && f.name == "" || other.format != r.format &&
+		(r.format == "jsonl" || other.separator != '\t')) {
+		return f, fmt.Errorf("%w; the file seems to be %s: omit --format", err, other)
+	}
+	return f, err
+}
+
 // recognise detects the form of a file from its first bytes, by reading them in several forms. The
 // head is the whole file, or ends anywhere within it.
 func (r *reading) recognise(head []byte, whole bool) (form, error) {
 	f := form{format: r.format, skip: r.skip, header: yes(r.header), trim: yes(r.trim),
 		columns: r.columns}
 	l := lookAt(head, whole, r.skip)
-	tsv := f.format != "csv" && f.format != "jsonl" && r.encoding+r.separator == "" &&
-		!no(r.exact) && !f.header && len(f.columns) == 0
+	tsv := f.format != "jsonl" && r.allowsExport()
 	t := &trials{text: head, whole: whole, reading: r, head: head, behind: l.behind}
 	switch {
 	case yes(r.exact) && f.format == "jsonl",
@@ -178,6 +214,7 @@ func (t *trials) released(f form, l *look) (form, error) {
 }
 
 const (
+	noteEmpty   = "the file is empty"
 	noteReturns = "removed the carriage returns of Windows line ends; --exact keeps them"
 	noteMark    = "removed the byte-order mark at the beginning; --exact keeps it"
 	whoWrote    = "; kv export writes such lines, too: use --exact if it wrote the file, so that every " +
@@ -231,7 +268,28 @@ func (t *trials) export(f form, l *look) (bool, error) {
 // startsJSON reports whether a text begins with a JSON object, or an array of objects.
 func startsJSON(text []byte) bool {
 	text = bytes.TrimLeft(text, " \t\r\n")
-	return bytes.HasPrefix(text, []byte{'{'}) || isList(text)
+	return bytes.HasPrefix(text, []byte{'{'}) && !hashTagPattern.Match(text) || isList(text)
+}
+
+// hashTagPattern is a line whose key begins with a tag in braces, as keys from Redis do.
+var hashTagPattern = regexp.MustCompile(`^\{[^"'{}\n]+\}[^\n]*[\t,;|]`)
+
+// hasJSONRecord reports whether one of the first two lines after the skipped ones is a JSON record.
+// The second line identifies a file whose first line is damaged.
+func hasJSONRecord(text []byte, skip int64) bool {
+	left := 2
+	for line := range bytes.SplitSeq(text, []byte{'\n'}) {
+		if skip--; skip >= 0 || blank(line) {
+			continue
+		}
+		if _, _, err := parseJSON(line); err == nil {
+			return true
+		}
+		if left--; left == 0 {
+			break
+		}
+	}
+	return false
 }
 
 func isList(text []byte) bool {
@@ -308,13 +366,16 @@ func newlinesInQuotes(text []byte) bool {
 	}
 }
 
-// packed returns what to do with a file that is a zip file or compressed, "" for any other.
+// packed returns what to do with a file that is a zip file, compressed or a database,
+// "" for any other.
 func packed(head []byte) string {
 	switch {
 	case bytes.HasPrefix(head, []byte("PK\x03\x04")):
 		return "this is a spreadsheet or another zip file: save it as CSV, or unpack it"
 	case bytes.HasPrefix(head, []byte("\x1f\x8b")), bytes.HasPrefix(head, []byte("\x28\xb5\x2f\xfd")):
 		return "the file is compressed: unpack it, as in gunzip -c FILE | flotilla kv import -"
+	case dbfile.HasMagic(head):
+		return "this is an etcd snapshot: load it with flotilla etcd import"
 	}
 	return ""
 }

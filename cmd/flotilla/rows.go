@@ -132,7 +132,8 @@ func (s *rows) next() (r row, err error) {
 		case err == nil && len(r.key) == 0:
 			err = errEmptyKey
 		case err == nil && len(r.key) > client.MaxKeyBytes:
-			err = fmt.Errorf("the key has %d bytes, the limit is %d", len(r.key), client.MaxKeyBytes)
+			err = fmt.Errorf("%w: the key has %d bytes, the limit is %d", errLongKey, len(r.key),
+				client.MaxKeyBytes)
 		}
 		if err != nil {
 			return r, &malformedError{r.line, err}

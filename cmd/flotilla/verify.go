@@ -1,0 +1,219 @@
+package main
+
+import (
+	"bufio"
+	"bytes"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"hash"
+	"io"
+)
+
+// How the import detects a truncated export:
+//
+//   - An export with a checksum must end with a trailer that matches (see framing).
+//   - An export without one is a list of records with ascending keys, and each line ends with a
+//     newline. If such a list ends within a line, it was probably truncated. A cut exactly between
+//     two lines leaves a valid export of fewer keys, which nothing can detect.
+//
+// People and scripts also write files without a final newline, and their keys may ascend. The
+// import therefore accepts a short file with a warning, and refuses a long one.
+
+// longFileBytes is the size from which a missing final newline is an error. A full disk, a killed
+// process and a broken copy cut a file after whole blocks.
+const longFileBytes = 4096
+
+// verifyError says that the input is a truncated or damaged export.
+type verifyError struct{ text string }
+
+// Error returns the text.
+func (e *verifyError) Error() string { return e.text }
+
+func verifyErrorf(format string, args ...any) error {
+	return &verifyError{fmt.Sprintf(format, args...)}
+}
+
+// lineChecker examines the lines of an export.
+type lineChecker interface {
+	// check returns what the parser gets in place of a line. Only the last line can lack its
+	// newline. After errNoExport, the checker is not called again.
+	check(number int64, line []byte) ([]byte, error)
+	// end is called after the last line.
+	end(lines int64) error
+}
+
+// errNoExport says that kv export did not write the input, so there is nothing to verify.
+var errNoExport = errors.New("not an export")
+
+// verifier is a reader that passes on a line only after its checker has accepted it, so a
+// truncated record never reaches the parser.
+type verifier struct {
+	in      *bufio.Reader
+	checker lineChecker // nil: the rest passes unchecked
+	lines   int64
+	pending []byte
+	err     error
+}
+
+func newVerifier(in io.Reader, c lineChecker) *verifier {
+	return &verifier{in: bufio.NewReaderSize(in, chunkBytes), checker: c}
+}
+
+// Read implements io.Reader.
+func (v *verifier) Read(b []byte) (int, error) {
+	for len(v.pending) == 0 {
+		switch {
+		case v.err != nil:
+			return 0, v.err
+		case v.checker == nil:
+			return v.in.Read(b)
+		}
+		v.pending, v.err = v.next()
+	}
+	n := copy(b, v.pending)
+	v.pending = v.pending[n:]
+	return n, nil
+}
+
+func (v *verifier) next() ([]byte, error) {
+	line, err := readLine(v.in, '\n')
+	if errors.Is(err, io.EOF) {
+		if err := v.checker.end(v.lines); err != nil {
+			return nil, err
+		}
+	}
+	if err != nil {
+		return nil, err
+	}
+	v.lines++
+	out, err := v.checker.check(v.lines, line)
+	if errors.Is(err, errNoExport) {
+		v.checker = nil
+		return line, nil
+	}
+	return out, err
+}
+
+// drain checks the input without parsing it.
+func (v *verifier) drain() error {
+	for v.checker != nil {
+		if _, err := v.next(); errors.Is(err, io.EOF) {
+			break
+		} else if errors.Is(err, errLongLine) {
+			return &malformedError{v.lines + 1, err}
+		} else if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// checksumChecker verifies one export with a checksum, or several in a row. It replaces headers
+// and trailers by blank lines, so that line numbers stay those of the file.
+type checksumChecker struct {
+	framing
+	lenient bool      // --no-verify
+	sum     hash.Hash // nil outside an export
+	records int64
+}
+
+func (c *checksumChecker) check(number int64, line []byte) (out []byte, err error) {
+	text, terminated := bytes.CutSuffix(line, []byte{'\n'})
+	out = []byte{'\n'}
+	switch {
+	case !terminated && !c.isTrailer(text), string(text) == c.failure:
+		out, err = nil, truncatedAt(number-1)
+	case c.isHeader(text):
+		if c.sum != nil {
+			err = truncatedAt(number - 1)
+		}
+		c.sum, c.records = sha256.New(), 0
+	case c.sum == nil && !blank(text):
+		out, err = line, verifyErrorf("line %d follows the checksum of the export: remove it, or use --no-verify to import it too", number)
+	case c.sum == nil:
+	case !c.isTrailer(text):
+		c.sum.Write(line)
+		c.records++
+		out = line
+	default:
+		if want := c.trailerFor(c.records, c.sum.Sum(nil)); !terminated && len(text) < len(want) {
+			err = truncatedAt(number - 1)
+		} else if string(text) != want {
+			err = verifyErrorf("the export does not match its checksum in line %d: copy or export it again, or use --no-verify if you have edited it", number)
+		}
+		c.sum = nil
+	}
+	if err != nil && !c.lenient {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *checksumChecker) end(lines int64) error {
+	if c.sum != nil && !c.lenient {
+		return truncatedAt(lines)
+	}
+	return nil
+}
+
+func truncatedAt(lines int64) error {
+	return verifyErrorf("the export is truncated after line %d, its checksum is missing: copy or export it again, or use --no-verify to import the complete lines", lines)
+}
+
+// newlineChecker checks that an input that looks like an export ends with a newline.
+type newlineChecker struct {
+	strict  bool // the user has said that kv export wrote the file
+	warning string
+
+	json    bool
+	size    int64
+	lastKey []byte
+	plain   bool // a line did not end with a carriage return
+}
+
+func (c *newlineChecker) check(number int64, line []byte) ([]byte, error) {
+	text, terminated := bytes.CutSuffix(line, []byte{'\n'})
+	if number == 1 {
+		c.json = bytes.HasPrefix(text, []byte(`{"key`)) && bytes.IndexByte(text, '\t') < 0
+	}
+	format, parse := "tsv", parseTSV
+	if c.json {
+		format, parse = "jsonl", parseJSON
+	}
+	if string(text) == framingOf(format).failure {
+		return nil, verifyErrorf("line %d says that the export failed, so records are missing: export again, or remove that line to import the others", number)
+	}
+	c.size += int64(len(line))
+	c.plain = c.plain || !bytes.HasSuffix(text, []byte{'\r'})
+	key, _, err := parse(text)
+	switch {
+	case err != nil && !terminated && number > 1 && !blank(text) && c.isCutRecord(text):
+		return nil, verifyErrorf("line %d is not a complete record and has no newline, so the file seems to be a truncated export: copy or export it again, or correct that line", number)
+	case err != nil && (terminated || number == 1 && !errors.Is(err, errEscape)),
+		err == nil && bytes.Compare(c.lastKey, key) >= 0:
+		return nil, errNoExport
+	case terminated:
+		c.lastKey = append(c.lastKey[:0], key...)
+	case !c.plain: // see outFile.leaveOpen
+	case !c.json && (c.strict || number > 1 && c.size >= longFileBytes):
+		return nil, verifyErrorf("line %d has no newline at its end, so the file seems to be a truncated export: copy or export it again; if it is complete, add the newline or use --no-verify", number)
+	case c.json: // the closing brace shows that the value is complete
+		c.warning = fmt.Sprintf("line %d has no newline at its end: if kv export wrote the file, it is truncated and later records are missing", number)
+	default:
+		c.warning = fmt.Sprintf("line %d has no newline at its end: if kv export wrote the file, it is truncated, the value of that line may be incomplete and later records are missing", number)
+	}
+	return line, nil
+}
+
+// isCutRecord reports whether a malformed line could be the beginning of a record.
+func (c *newlineChecker) isCutRecord(text []byte) bool {
+	if c.json {
+		err := json.NewDecoder(bytes.NewReader(text)).Decode(new(any))
+		return errors.Is(err, io.ErrUnexpectedEOF)
+	}
+	return bytes.IndexByte(text, '\t') < 0
+}
+
+func (*newlineChecker) end(int64) error { return nil }
