@@ -129,7 +129,8 @@ func (t *trials) read(f form) *trial {
 		switch {
 		case !malformed, isForeign(err):
 			return x
-		case wide, errors.Is(err, errEmptyKey), errors.Is(err, errLongKey), errors.Is(err, errNarrow),
+		case wide, errors.Is(err, errEmptyKey), errors.Is(err, errLongKey),
+			errors.Is(err, errNarrow),
 			f.separator == '\t' && errors.Is(err, errBehindQuote) && s.fields.torn:
 			x.apart++ // the quotes may be text
 		default:

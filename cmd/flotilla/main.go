@@ -142,8 +142,8 @@ func unknownCommand(cmd *cobra.Command, name string) error {
 	return usageError{text + fmt.Sprintf(" (%s --help lists them)", cmd.CommandPath())}
 }
 
-// flagError explains a flag that cannot be parsed. The cause is often not the flag, but a misspelled
-// command before it, or an argument that begins with a dash.
+// flagError explains a flag that cannot be parsed. The cause is often not the flag, but a
+// misspelled command before it, or an argument that begins with a dash.
 func flagError(cmd *cobra.Command, err error) error {
 	if args := cmd.Flags().Args(); cmd.HasSubCommands() && len(args) > 0 {
 		return unknownCommand(cmd, args[0])

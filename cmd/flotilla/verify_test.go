@@ -207,11 +207,13 @@ func TestAnErrorInTheFirstLineNamesItsCause(t *testing.T) {
 		"gzip as tsv":       {"\x1f\x8b\x08\x00\n", "compressed", []string{"--format", "tsv"}},
 		"an etcd snapshot":  {file: strings.Repeat("\x00", 16) + "\xed\xda\x0c\xed", cause: "etcd import"},
 	} {
-		if code, _, errOut := dry(t, x.file, x.args...); code != exitError || !strings.Contains(errOut, x.cause) {
+		code, _, errOut := dry(t, x.file, x.args...)
+		if code != exitError || !strings.Contains(errOut, x.cause) {
 			t.Errorf("%s: exit %d: %s", name, code, errOut)
 		}
 	}
-	if code, got, errOut := dry(t, "{user}:2,b\n{user}:1,a\n"); code != exitOK || got != "{user}:2=b|{user}:1=a" {
+	code, got, errOut := dry(t, "{user}:2,b\n{user}:1,a\n")
+	if code != exitOK || got != "{user}:2=b|{user}:1=a" {
 		t.Errorf("keys that begin with a brace: exit %d: %q\n%s", code, got, errOut)
 	}
 }
