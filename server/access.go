@@ -90,7 +90,11 @@ func (a *accessService) show(
 	if err != nil {
 		return nil, err
 	}
-	return &adminpb.ShowAccessReply{List: access.Seen(l, c.user()), Caller: c.name}, nil
+	// A node that forwarded the call puts the list in force, and redacts it for the caller itself.
+	if !c.node || !passedOn(ctx) {
+		l = access.Seen(l, c.user())
+	}
+	return &adminpb.ShowAccessReply{List: l, Caller: c.name}, nil
 }
 
 // ChangeAccess changes the rights of users.
@@ -128,7 +132,8 @@ func (a *accessService) ChangeAccess(
 		pause(ctx, statusPause)
 		reply, err = ask()
 	}
-	if err == nil {
+	// A driver of an older release redacts its answer. The list then arrives with the next report.
+	if err == nil && access.Complete(reply.GetList()) {
 		a.n.heardAccess(reply.GetList())
 	}
 	return a.show(ctx, reply.GetList(), err)

@@ -261,3 +261,17 @@ func TestRightsToKeyspaces(t *testing.T) {
 		t.Errorf("ann still has %v", got)
 	}
 }
+
+func TestARedactedListIsNotComplete(t *testing.T) {
+	t.Parallel()
+	l, err := Change(nil, "root", []*adminpb.AccessChange{change("ann", "a/=admin")}, 0)
+	if err != nil || !Complete(l) || Complete(Seen(l, "ann")) {
+		t.Fatalf("without tokens: %v, %v", l, err)
+	}
+	l, err = Change(l, "root", []*adminpb.AccessChange{{Name: "ann", What: &adminpb.AccessChange_AddToken{
+		AddToken: &metapb.AccessToken{Hash: make([]byte, len(Hash{})), ExpiresMillis: 100},
+	}}}, 0)
+	if err != nil || !Complete(l) || Complete(Seen(l, "root")) {
+		t.Errorf("with a token: %v, %v", l, err)
+	}
+}

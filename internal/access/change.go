@@ -277,6 +277,20 @@ func check(l *metapb.AccessList) error {
 		"one before, with \"flotilla access grant USER admin --all\"", ErrBad)
 }
 
+// Complete reports whether l is a whole list rather than what Seen has left of one. A whole list
+// has the hash of every token and an administrator of everything (see check). Seen removes the
+// hashes, and shows an administrator of everything to nobody else.
+func Complete(l *metapb.AccessList) bool {
+	for _, e := range l.GetEntries() {
+		for _, t := range e.GetTokens() {
+			if len(t.GetHash()) != len(Hash{}) {
+				return false
+			}
+		}
+	}
+	return check(l) == nil
+}
+
 // Seen returns what a caller may see of a list: an administrator of everything all but the hashes
 // of tokens, others what is theirs.
 func Seen(l *metapb.AccessList, caller string) *metapb.AccessList {
