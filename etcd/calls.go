@@ -108,7 +108,12 @@ func calledBy(ctx context.Context, r *http.Request) context.Context {
 		p.AuthInfo = credentials.TLSInfo{State: *r.TLS}
 	}
 	md := metadata.Pairs(hostKey, r.Host)
-	md.Set(certs.AuthorizationKey, r.Header.Values(certs.AuthorizationKey)...)
+	// etcd's gateway turns each of these headers into the metadata that carries a login token.
+	for _, header := range []string{
+		"Grpc-Metadata-Token", "Authorization", "Grpc-Metadata-Authorization",
+	} {
+		md.Append(certs.AuthorizationKey, r.Header.Values(header)...)
+	}
 	return metadata.NewIncomingContext(peer.NewContext(ctx, p), md)
 }
 

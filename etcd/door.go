@@ -24,7 +24,8 @@ import (
 // Callers knows who calls.
 type Callers interface {
 	// Caller returns who has made a call, or the refusal of one whom nobody knows; nil: one who may
-	// do everything.
+	// do everything. If the call carries a token, the token alone decides: as in etcd, a client
+	// certificate then counts for nothing, even if the token is invalid.
 	Caller(ctx context.Context) (*access.Caller, error)
 	// Refused notes that a user may not do what he asked for.
 	Refused(ctx context.Context, user, method, why string)
@@ -151,11 +152,8 @@ func (s *Server) caller(ctx context.Context) (*access.Caller, error) {
 	}
 	md, _ := metadata.FromIncomingContext(ctx)
 	shown := append(md.Get(rpctypes.TokenFieldNameGRPC), md.Get(rpctypes.TokenFieldNameSwagger)...)
-	for _, token := range shown {
-		if !strings.HasPrefix(token, certs.Bearer) {
-			ctx = showing(ctx, token)
-			break
-		}
+	if len(shown) > 0 {
+		ctx = showing(ctx, strings.TrimPrefix(shown[0], certs.Bearer))
 	}
 	caller, err := s.cfg.Callers.Caller(ctx)
 	switch {

@@ -59,11 +59,30 @@ func (t *trust) who(ctx context.Context) (c caller, err error) {
 		c.name = shown.Name
 		return c, nil
 	}
+	return t.byToken(c, md)
+}
+
+// whoAtEtcd is who for the etcd API, where a login token takes precedence over the connection.
+// etcd clients often share one certificate, which only opens the port, and log in as different
+// users. An invalid token must not fall back to the permissions of that certificate.
+func (t *trust) whoAtEtcd(ctx context.Context) (caller, error) {
+	p, ok := peer.FromContext(ctx)
+	if !ok || len(metadata.ValueFromIncomingContext(ctx, certs.AuthorizationKey)) == 0 ||
+		!certs.PeerOf(p.AuthInfo).TLS && !t.plaintext {
+		return t.who(ctx)
+	}
+	md, _ := metadata.FromIncomingContext(ctx)
+	return t.byToken(caller{from: p.Addr}, md)
+}
+
+// byToken completes c with the user whose token is in md.
+func (t *trust) byToken(c caller, md metadata.MD) (caller, error) {
 	token := certs.Shown(md.Get(certs.AuthorizationKey))
 	if token == nil {
 		return c, status.Error(codes.Unauthenticated, certs.ErrNobody.Error())
 	}
 	hash := access.Hash(token.Hash())
+	var ok bool
 	if c.name, ok = t.guard.Owner(hash, wall()); ok {
 		c.token = &hash
 		return c, nil

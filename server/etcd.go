@@ -189,7 +189,7 @@ func (n *node) readLocal(ctx context.Context, r *kv.Request) (*kv.Response, erro
 type etcdCallers struct{ t *trust }
 
 func (e etcdCallers) Caller(ctx context.Context) (*access.Caller, error) {
-	c, err := e.t.who(ctx)
+	c, err := e.t.whoAtEtcd(ctx)
 	if err != nil || !c.isUser() {
 		return nil, err
 	}
