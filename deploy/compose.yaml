@@ -35,6 +35,7 @@ services:
     environment:
       FLOTILLA_ADVERTISE: node2:7001
       FLOTILLA_JOIN: node1:7001,node3:7001
+      FLOTILLA_INSECURE: "true"
 
   node3:
     <<: *node
@@ -42,6 +43,7 @@ services:
     environment:
       FLOTILLA_ADVERTISE: node3:7001
       FLOTILLA_JOIN: node1:7001,node2:7001
+      FLOTILLA_INSECURE: "true"
 
   # The command line. It runs only when it is called.
   flotilla:

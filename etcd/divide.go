@@ -11,6 +11,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/certs"
 )
 
 // divider gives each connection to one of two servers.
@@ -56,7 +58,7 @@ func (d *divider) divide(ctx context.Context, c net.Conn) {
 	case !http:
 		d.grpc.give(begun)
 	case secure:
-		d.http.give(tls.Server(begun, d.tls))
+		d.http.give(certs.Accept(begun, d.tls))
 	default:
 		d.http.give(begun)
 	}

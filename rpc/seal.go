@@ -26,13 +26,13 @@ import (
 //
 // A nil *Seals leaves datagrams as they are.
 type Seals struct {
-	secret [sha256.Size]byte
-	only   bool // datagrams without a seal are neither sent nor heard
+	only bool // datagrams without a seal are neither sent nor heard
 
-	mu   sync.Mutex
-	out  map[ids.NodeID]*seal // with the keys of others
-	in   map[ids.NodeID]*seal // with keys of this process
-	sent uint64
+	mu     sync.Mutex
+	secret [sha256.Size]byte
+	out    map[ids.NodeID]*seal // with the keys of others
+	in     map[ids.NodeID]*seal // with keys of this process
+	sent   uint64
 }
 
 // seal is the cipher for datagrams of one process to another.
@@ -60,6 +60,15 @@ func NewSeals(secret [sha256.Size]byte, only bool) *Seals {
 	}
 }
 
+// Rekey replaces the secret, so that the keys that were given out no longer work. The caller must
+// then have the nodes that it still trusts reconnect: they learn their new keys from the hellos.
+func (s *Seals) Rekey(secret [sha256.Size]byte) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.secret = secret
+	clear(s.in)
+}
+
 func mac(key []byte, fields ...uint64) []byte {
 	h := hmac.New(sha256.New, key)
 	_, _ = h.Write(appendFields(nil, fields...)) // a hash never fails
@@ -71,8 +80,12 @@ func (s *Seals) keyFor(n ids.NodeID) []byte {
 	if s == nil {
 		return nil
 	}
-	return mac(s.secret[:], uint64(n))
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return keyOf(s.secret, n)
 }
+
+func keyOf(secret [sha256.Size]byte, n ids.NodeID) []byte { return mac(secret[:], uint64(n)) }
 
 func newSeal(key []byte, from ids.NodeID, life, nonce uint64) (*seal, error) {
 	block, err := aes.NewCipher(mac(key, life, nonce))
@@ -142,12 +155,12 @@ func (s *Seals) open(data []byte) ([]byte, error) {
 	head, body := data[:sealHead], data[sealHead:]
 	from, life, nonce := ids.NodeID(field(head[1:], 0)), field(head[1:], 1), field(head[1:], 2)
 	s.mu.Lock()
-	by := s.in[from]
+	by, secret := s.in[from], s.secret
 	s.mu.Unlock()
 	fresh := by == nil || by.life != life || by.nonce != nonce
 	if fresh {
 		var err error
-		if by, err = newSeal(s.keyFor(from), from, life, nonce); err != nil {
+		if by, err = newSeal(keyOf(secret, from), from, life, nonce); err != nil {
 			return nil, err
 		}
 	}
@@ -157,7 +170,9 @@ func (s *Seals) open(data []byte) ([]byte, error) {
 	}
 	if fresh { // it is from there: not everybody may fill the map
 		s.mu.Lock()
-		s.in[from] = by
+		if s.secret == secret { // not if Rekey ran meanwhile
+			s.in[from] = by
+		}
 		s.mu.Unlock()
 	}
 	return frame, nil

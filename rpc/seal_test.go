@@ -80,3 +80,25 @@ func TestDatagramsPassWithSeals(t *testing.T) {
 	sendDetoured(t, nodes[1], nodes[3], 1, bytes.Repeat([]byte{1}, 3*pieceBytes))
 	sendDetoured(t, nodes[1], nodes[2], 2, bytes.Repeat([]byte{1}, 3*pieceBytes))
 }
+
+func TestRekeyInvalidatesTheKeysThatWereGivenOut(t *testing.T) {
+	t.Parallel()
+	a, b := sealed(1, true), sealed(2, true)
+	hello := &metapb.Hello{NodeId: 1, Life: 4, Mark: 5}
+	opens := func() bool {
+		data, err := a.seal(2, []byte("frame"))
+		if err == nil {
+			_, err = b.open(data)
+		}
+		return err == nil
+	}
+	if a.note(2, b.keyFor(1), hello); !opens() {
+		t.Fatal("the first key does not work")
+	}
+	if b.Rekey([32]byte{3}); opens() {
+		t.Error("the first key still works")
+	}
+	if a.note(2, b.keyFor(1), hello); !opens() {
+		t.Error("the new key does not work")
+	}
+}

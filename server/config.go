@@ -77,8 +77,9 @@ type Config struct {
 	Certs string
 	// Plaintext also allows connections without TLS, while a cluster moves over to Certs.
 	Plaintext bool
-	// Insecure creates a new cluster without Certs, although other machines reach Listen.
-	Insecure bool
+	// Insecure acknowledges that other machines reach the node without TLS. Without it the node
+	// warns, and refuses to bootstrap such a cluster with the etcd API or with RefuseInsecure.
+	Insecure, RefuseInsecure bool
 	// JoinToken gets a certificate for Certs from a node of the cluster, if there is none yet.
 	JoinToken string
 	// AuditLog is the file that says who was refused, and what administrators do; empty: Logger.

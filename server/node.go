@@ -122,10 +122,6 @@ func newNode(s *Server, m *membership) (*node, error) {
 	if n.support, err = n.newSupport(phys); err != nil {
 		return nil, err
 	}
-	seals, err := s.trust.seals()
-	if err != nil {
-		return nil, err
-	}
 	n.transport = rpc.NewTransport(rpc.Config{
 		Self: n.self, Clock: n.clock, Hello: n.peerHello, Met: n.greet, Resolve: n.registry.resolve,
 		Version: n.store.Identity().Version, Newest: n.cfg.newest,
@@ -142,7 +138,7 @@ func newNode(s *Server, m *membership) (*node, error) {
 		SupportInterval: n.cfg.SupportInterval, Refused: n.bound.heard,
 		Fullness:  n.store.Fullness,
 		Positions: n.positions, WentBack: n.heardWentBack,
-		Dial: s.trust.options(), Seals: seals,
+		Dial: s.trust.options(), Seals: s.trust.seals(),
 	})
 	n.host, err = multiraft.NewHost(multiraft.Config{
 		Node: n.self, Store: n.store, Clock: n.clock, Transport: n.transport,

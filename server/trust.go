@@ -1,10 +1,8 @@
 package server
 
 import (
-	"context"
 	"crypto/rand"
-	"crypto/tls"
-	"errors"
+	"crypto/sha256"
 	"fmt"
 	"log/slog"
 	"net"
@@ -14,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/flotilla-kv/flotilla/internal/access"
+	"github.com/flotilla-kv/flotilla/internal/alarm"
 	"github.com/flotilla-kv/flotilla/internal/certs"
 	"github.com/flotilla-kv/flotilla/rpc"
 )
@@ -30,14 +29,10 @@ type trust struct {
 	plaintext bool
 	logger    *slog.Logger
 	at        net.Addr // of the gRPC port
-}
 
-const (
-	// renewWithin is how long before its end a certificate is to be renewed, and warnEvery how
-	// often the log says so.
-	renewWithin = 30 * 24 * time.Hour
-	warnEvery   = 12 * time.Hour
-)
+	alarms  *alarm.Set
+	exposed []string // the ports that other machines reach without TLS, unless --insecure is set
+}
 
 func newTrust(cfg *Config) (trust, error) {
 	t := trust{
@@ -48,10 +43,7 @@ func newTrust(cfg *Config) (trust, error) {
 	if t.audit, err = newAudit(cfg); err != nil || cfg.Certs == "" {
 		return t, err
 	}
-	t.id, err = certs.LoadNode(cfg.Certs, func(err error) {
-		cfg.Logger.Warn("new certificates cannot be used, the old ones stay", "error", err)
-	})
-	if err != nil {
+	if t.id, err = certs.LoadNode(cfg.Certs); err != nil {
 		return t, fmt.Errorf("--certs %s: %w", cfg.Certs, err)
 	}
 	var last atomic.Int64
@@ -63,6 +55,11 @@ func newTrust(cfg *Config) (trust, error) {
 			cfg.Logger.Warn("refused a connection", "address", from, "reason", why)
 		}
 	})
+	guard := t.guard
+	t.creds.ProveTokens(func(id certs.TokenID) ([sha256.Size]byte, bool) {
+		return guard.TokenHash(access.TokenID(id))
+	})
+	t.id.SetHooks(certs.Hooks{Closed: t.logClosed})
 	return t, nil
 }
 
@@ -94,55 +91,35 @@ func (t *trust) web(ln net.Listener) net.Listener {
 	if t.id == nil || t.openHTTP {
 		return ln
 	}
-	return tls.NewListener(ln, t.id.Server())
+	return certs.Listen(ln, t.id.Server())
 }
 
 // seals returns what protects datagrams; nil without certificates.
-func (t *trust) seals() (*rpc.Seals, error) {
+func (t *trust) seals() *rpc.Seals {
 	if t.id == nil {
-		return nil, nil
+		return nil
 	}
-	var secret [32]byte
-	if _, err := rand.Read(secret[:]); err != nil {
-		return nil, fmt.Errorf("draw the secret for datagrams: %w", err)
-	}
-	return rpc.NewSeals(secret, !t.plaintext), nil
+	seals := rpc.NewSeals(newSecret(), !t.plaintext)
+	t.id.SetHooks(certs.Hooks{
+		Closed: t.logClosed,
+		// Closing its connections is not enough: with its key for datagrams, a node that is no
+		// longer trusted could still keep its leases.
+		NodeDistrusted: func() { seals.Rekey(newSecret()) },
+	})
+	return seals
 }
 
-// watch warns as long as anybody may read and write everything, or a certificate is about to run
-// out.
-func (t *trust) watch(ctx context.Context) error {
-	for ctx.Err() == nil {
-		switch {
-		case t.id == nil && !isLoopback(t.at):
-			t.logger.Warn("nothing is encrypted, and whoever reaches this port may read and write "+
-				"everything: see --certs", "address", t.at)
-		case t.plaintext:
-			t.logger.Warn("connections without TLS are accepted: start the node without "+
-				"--accept-plaintext when all nodes and clients have certificates", "address", t.at)
-		}
-		if t.id != nil {
-			if left := time.Until(t.id.Expires()); left < renewWithin {
-				t.logger.Warn("this node's certificate is to be renewed: flotilla cert renew",
-					"valid_until", t.id.Expires(), "days_left", int(left.Hours()/24))
-			}
-		}
-		pause(ctx, warnEvery)
-	}
-	return nil
+func newSecret() (secret [sha256.Size]byte) {
+	_, _ = rand.Read(secret[:]) // it never fails
+	return secret
+}
+
+func (t *trust) logClosed(count int, name string, why error) {
+	t.logger.Warn("closed connections whose certificates are no longer trusted",
+		"connections", count, "name", name, "reason", why)
 }
 
 func isLoopback(at net.Addr) bool {
 	tcp, ok := at.(*net.TCPAddr)
 	return ok && tcp.IP.IsLoopback()
-}
-
-// mayFound refuses a new cluster that everybody could use.
-func (s *Server) mayFound() error {
-	if s.trust.id != nil || s.cfg.Insecure || isLoopback(s.grpcLn.Addr()) {
-		return nil
-	}
-	return errors.New("--listen " + s.cfg.Listen + " can be reached from other machines, and without " +
-		"certificates everybody there could read and write everything: give --certs DIR (\"flotilla " +
-		"cert --help\" makes them), or --insecure if the network is yours alone")
 }

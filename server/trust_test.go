@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -15,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/alarm"
 	"github.com/flotilla-kv/flotilla/internal/certs"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -128,33 +130,38 @@ func wantWeb(t *testing.T, at string, ann *certs.Identity) {
 	}
 }
 
-// Without certificates everybody who reaches a node may do anything, so a cluster begins so only on
-// one machine, or when somebody says that he wants it. What exists goes on.
-func TestAnOpenClusterIsNotCreatedByAccident(t *testing.T) {
+// A reachable node without TLS starts, as in the first release, and warns at every start until
+// --insecure acknowledges it. With the etcd API, it creates no cluster without that flag.
+func TestAReachableNodeWithoutTLSWarns(t *testing.T) {
 	t.Parallel()
 	cfg := testConfig(t)
-	cfg.Advertise = "127.0.0.1:1"
-	cfg.Listen = ":0"
-	start := func() error {
+	cfg.Advertise, cfg.Listen = "127.0.0.1:1", ":0"
+	start := func() (warned bool, err error) {
 		s, err := New(cfg)
 		if err != nil {
-			return err
+			return false, err
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		s.cfg.Ready = func(Info) { cancel() }
-		return s.Run(ctx)
+		err = s.Run(ctx)
+		return slices.ContainsFunc(s.alarms.Active(), func(a alarm.Alarm) bool {
+			return a.Severity == alarm.Warning && strings.Contains(a.Text, "--insecure")
+		}), err
 	}
-	if err := start(); err == nil || !strings.Contains(err.Error(), "--insecure") {
-		t.Fatalf("created: %v", err)
+	cfg.Etcd = "127.0.0.1:0"
+	if _, err := start(); err == nil || !strings.Contains(err.Error(), "--insecure") {
+		t.Fatalf("created with the etcd API: %v", err)
 	}
-	cfg.Insecure = true
-	if err := start(); err != nil {
-		t.Fatal(err)
+	cfg.Etcd, cfg.RefuseInsecure = "", true
+	if _, err := start(); err == nil || !strings.Contains(err.Error(), "--insecure") {
+		t.Fatalf("created with --refuse-insecure: %v", err)
 	}
-	cfg.Insecure = false
-	if err := start(); err != nil {
-		t.Errorf("a cluster that exists: %v", err)
+	cfg.RefuseInsecure = false
+	for _, cfg.Insecure = range []bool{false, true, false} {
+		if warned, err := start(); err != nil || warned == cfg.Insecure {
+			t.Errorf("--insecure=%v: warned %v, %v", cfg.Insecure, warned, err)
+		}
 	}
 }
 

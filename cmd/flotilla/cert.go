@@ -16,7 +16,7 @@ const defaultCerts = "certs"
 func (a *app) certCommand() *cobra.Command {
 	cmd := group(&cobra.Command{
 		Use:   "cert",
-		Short: "Make certificates for nodes and users, and renew them",
+		Short: "Make certificates for nodes and users, renew and revoke them",
 		Long: `Make the certificates by which nodes and users know one another. No cluster needs to run.
 
 The directory of --certs (default: certs) holds the authority that signs them. Its key, ca.key,
@@ -27,10 +27,11 @@ again when they change.`,
   flotilla cert node --out for-db1 db1.example 10.0.0.1
   flotilla cert client --out for-ann ann
   flotilla cert ls
-  flotilla cert renew`,
+  flotilla cert renew
+  flotilla cert revoke for-ann/client.ann.crt`,
 	})
 	cmd.AddCommand(a.certCreateCommand(), a.certNodeCommand(), a.certClientCommand(),
-		a.certLsCommand(), a.certRenewCommand())
+		a.certLsCommand(), a.certRenewCommand(), a.certRevokeCommand())
 	return cmd
 }
 
@@ -132,6 +133,7 @@ type certReport struct {
 	From     time.Time `json:"valid_from"`
 	Until    time.Time `json:"valid_until"`
 	DaysLeft int       `json:"days_left"`
+	Revoked  bool      `json:"revoked,omitempty"`
 }
 
 func (a *app) certLsCommand() *cobra.Command {
@@ -150,6 +152,7 @@ func (a *app) certLsCommand() *cobra.Command {
 					Path: i.Path, Kind: string(i.Kind), Names: i.Names(),
 					From: i.Cert.NotBefore.UTC(), Until: i.Cert.NotAfter.UTC(),
 					DaysLeft: int(math.Floor(time.Until(i.Cert.NotAfter).Hours() / 24)),
+					Revoked:  i.Revoked,
 				})
 			}
 			if a.isJSON() {
@@ -158,18 +161,42 @@ func (a *app) certLsCommand() *cobra.Command {
 			return a.table("FILE\tKIND\tFOR\tUNTIL\tDAYS LEFT", func(add func(string, ...any)) {
 				for _, c := range all {
 					add("%s\t%s\t%s\t%s\t%s", c.Path, c.Kind, printable(strings.Join(c.Names, " ")),
-						c.Until.Local().Format(time.DateOnly), daysLeft(c.DaysLeft))
+						c.Until.Local().Format(time.DateOnly), daysLeft(c))
 				}
 			})
 		},
 	}
 }
 
-func daysLeft(days int) string {
-	if days < 0 {
+func daysLeft(c certReport) string {
+	switch {
+	case c.Revoked:
+		return "revoked"
+	case c.DaysLeft < 0:
 		return "ran out"
 	}
-	return fmt.Sprint(days)
+	return fmt.Sprint(c.DaysLeft)
+}
+
+func (a *app) certRevokeCommand() *cobra.Command {
+	return &cobra.Command{
+		Use:   "revoke FILE...",
+		Short: "Revoke certificates of users or nodes whose keys have leaked",
+		Long: `Add the public key of each certificate FILE to revoked.pem in the directory of --certs. Copy that
+file to the --certs directory of every node. Within seconds a node refuses all certificates for
+these keys, renewed ones included, and closes their connections. The user keeps their permissions
+and can be given a new certificate. This command does not need ca.key.`,
+		Example: "  flotilla cert revoke for-ann/client.ann.crt",
+		Args:    rangeArgs(1, math.MaxInt),
+		RunE: func(_ *cobra.Command, files []string) error {
+			path, err := certs.Revoke(a.certsDir(), files)
+			if err != nil {
+				return err
+			}
+			a.talk("OK  copy %s to the --certs directory of every node: a node without it still accepts the certificate", path)
+			return nil
+		},
+	}
 }
 
 func (a *app) certRenewCommand() *cobra.Command {
@@ -192,7 +219,10 @@ the new files to nodes and users at any time before. Running programs take them 
 				dirs = []string{a.certsDir()}
 			}
 			for _, dir := range dirs {
-				files, err := by.Renew(dir, days)
+				files, skipped, err := by.Renew(dir, days)
+				for _, why := range skipped {
+					a.talk("not renewed: %s", why)
+				}
 				for _, f := range files {
 					a.talk("OK  %s", f)
 				}
@@ -200,7 +230,7 @@ the new files to nodes and users at any time before. Running programs take them 
 					return err
 				}
 				if len(files) == 0 {
-					return fmt.Errorf("%q has no certificate that this authority has signed", dir)
+					return fmt.Errorf("%q has no certificate that this CA can renew", dir)
 				}
 			}
 			return nil

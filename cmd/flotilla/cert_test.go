@@ -45,5 +45,12 @@ func TestCertificatesAreMadeListedAndRenewed(t *testing.T) {
 		t.Errorf("renewed for %d days", n)
 	}
 	cert(exitOK, "renew")
+	cert(exitError, "revoke", filepath.Join(dir, "ca.crt"))
+	cert(exitError, "revoke", filepath.Join(dir, "nowhere.crt"))
+	cert(exitOK, "revoke", filepath.Join(out, "client.ann.crt"), filepath.Join(dir, "node.crt"))
+	cert(exitError, "renew", out)
+	if list := cert(exitOK, "ls"); strings.Count(list, "revoked") != 1 {
+		t.Errorf("listed as %q", list)
+	}
 	s.want(exitError, "", "cert", "ls", "--certs", filepath.Join(dir, "nowhere"))
 }

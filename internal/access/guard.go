@@ -17,6 +17,9 @@ const RolePrefix = "role:"
 // Hash is what the cluster knows of a token.
 type Hash [sha256.Size]byte
 
+// TokenID names a token without revealing its hash: it is the first half of the hash.
+type TokenID [sha256.Size / 2]byte
+
 // Guard has the rights that are in force on a node. Any goroutine may call its methods.
 type Guard struct {
 	now atomic.Pointer[book] // nil: it is not known whether there is a list
@@ -31,6 +34,7 @@ type book struct {
 	version uint64
 	users   map[string]*Set // nil: there is no list
 	tokens  map[Hash]token
+	hashes  map[TokenID]Hash
 }
 
 type token struct {
@@ -102,12 +106,20 @@ func (g *Guard) Owner(h Hash, wall int64) (user string, ok bool) {
 	return t.user, ok && wall < t.expires
 }
 
+// TokenHash returns the hash of the token with this ID, even if the token has expired.
+func (g *Guard) TokenHash(id TokenID) (h Hash, ok bool) {
+	if b := g.now.Load(); b != nil {
+		h, ok = b.hashes[id]
+	}
+	return h, ok
+}
+
 func newBook(l *metapb.AccessList) *book {
 	b := &book{version: l.GetVersion(), tokens: make(map[Hash]token)}
 	if l.GetVersion() == 0 {
 		return b
 	}
-	b.users = make(map[string]*Set)
+	b.users, b.hashes = make(map[string]*Set), make(map[TokenID]Hash)
 	roles := make(map[string]*metapb.AccessEntry)
 	for _, e := range l.GetEntries() {
 		if strings.HasPrefix(e.GetName(), RolePrefix) {
@@ -123,6 +135,7 @@ func newBook(l *metapb.AccessList) *book {
 		b.users[e.GetName()] = set
 		for _, t := range e.GetTokens() {
 			b.tokens[Hash(t.GetHash())] = token{e.GetName(), t.GetExpiresMillis()}
+			b.hashes[TokenID(t.GetHash())] = Hash(t.GetHash())
 		}
 	}
 	return b

@@ -36,7 +36,7 @@ func node(t *testing.T, a *Authority, hosts ...string) *Identity {
 	if err := a.IssueNode(out, hosts, 10); err != nil {
 		t.Fatal(err)
 	}
-	return must(LoadNode(out, nil))(t)
+	return must(loadClient(out, nodeFile))(t) // unvalidated: tests need bad ones too
 }
 
 func user(t *testing.T, a *Authority, name string) *Identity {
@@ -117,7 +117,7 @@ func TestEveryWrongCertificateIsNamed(t *testing.T) {
 	good, ann := node(t, a, "127.0.0.1"), user(t, a, "ann")
 	// Both believe the authority, and the certificate is another's.
 	mixed := func(of *Identity) *Identity {
-		of.now.trusts, of.now.server.ClientCAs = ann.now.trusts, ann.now.trusts
+		of.now.roots = ann.now.roots
 		return of
 	}
 	posing := func(kind string, of *Identity) *Identity {
@@ -215,8 +215,7 @@ func TestNewFilesCountWithoutARestart(t *testing.T) {
 	if err := a.IssueNode(dir, []string{"127.0.0.1"}, 10); err != nil {
 		t.Fatal(err)
 	}
-	var faults []string
-	id := must(LoadNode(dir, func(err error) { faults = append(faults, err.Error()) }))(t)
+	id := must(LoadNode(dir))(t)
 	look := func() time.Time {
 		id.looked = time.Time{}
 		return id.Expires()
@@ -231,14 +230,14 @@ func TestNewFilesCountWithoutARestart(t *testing.T) {
 		t.Fatal(err)
 	}
 	for range 2 {
-		if at := look(); !at.Equal(before) || len(faults) != 1 {
-			t.Errorf("half a file: valid until %v, not %v; %v", at, before, faults)
+		if at := look(); !at.Equal(before) || id.Condition(time.Now()).Reload == "" {
+			t.Errorf("half a file: valid until %v, not %v; %+v", at, before, id.Condition(time.Now()))
 		}
 	}
 	if err := os.WriteFile(path, whole, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if files, err := a.Renew(dir, 50); err != nil || len(files) != 1 || !look().After(before) {
+	if files, _, err := a.Renew(dir, 50); err != nil || len(files) != 1 || !look().After(before) {
 		t.Errorf("renewed %v, %v: valid until %v, before %v", files, err, look(), before)
 	}
 }
@@ -248,7 +247,7 @@ func TestARenewedAuthorityIsTheSame(t *testing.T) {
 	t.Parallel()
 	a := authority(t)
 	old := node(t, a, "127.0.0.1")
-	if files, err := a.Renew(a.dir, 0); err != nil || len(files) != 1 {
+	if files, _, err := a.Renew(a.dir, 0); err != nil || len(files) != 1 {
 		t.Fatalf("renewed %v, %v", files, err)
 	}
 	again, err := OpenAuthority(a.dir)
@@ -273,7 +272,7 @@ func TestAKeyOfAnotherCertificateIsNoticed(t *testing.T) {
 	if err := os.Rename(filepath.Join(other, "node.key"), filepath.Join(dir, "node.key")); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := LoadNode(dir, nil); err == nil || !strings.Contains(err.Error(), "belong together") {
+	if _, err := LoadNode(dir); err == nil || !strings.Contains(err.Error(), "belong together") {
 		t.Error(err)
 	}
 }
@@ -327,10 +326,11 @@ func TestACertificateLastsNoLongerThanItsAuthority(t *testing.T) {
 	}
 	soon := *a.cert
 	soon.NotAfter = time.Now().Add(time.Hour)
-	if got := lasts(n.now.pair.Leaf, []*x509.Certificate{&soon}); !got.Equal(soon.NotAfter) {
+	chains := [][]*x509.Certificate{{n.now.pair.Leaf, &soon}}
+	if got := firstToExpire(chains).NotAfter; !got.Equal(soon.NotAfter) {
 		t.Errorf("valid until %v, its authority until %v", got, soon.NotAfter)
 	}
-	if _, err := a.Renew(a.dir, 5); err != nil {
+	if _, _, err := a.Renew(a.dir, 5); err != nil {
 		t.Fatal(err)
 	}
 	if left := time.Until(a.cert.NotAfter); left < (AuthorityDays-1)*24*time.Hour {
@@ -344,7 +344,7 @@ func TestANodeMustBeReachedAtAHostOfItsCertificate(t *testing.T) {
 	for host, fine := range map[string]bool{
 		"db1": true, "10.0.0.1": true, "127.0.0.1": false, "db2": false,
 	} {
-		if err := n.Covers(host); (err == nil) != fine {
+		if err := n.Require(host); (err == nil) != fine {
 			t.Errorf("%s: %v", host, err)
 		}
 	}

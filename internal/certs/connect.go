@@ -15,8 +15,9 @@ import (
 
 // Credentials are how gRPC connects and accepts with an identity.
 type Credentials struct {
-	id     *Identity // nil: of a client with a token
-	client func() *tls.Config
+	id    *Identity // nil: of a client with a token
+	token *Token    // nil: of an identity
+	keys  ProofKeys // nil: the server offers no proof of tokens
 	// plaintext also lets connections be without TLS, to and from those who have none yet.
 	plaintext bool
 	refused   func(from net.Addr, why error)
@@ -51,7 +52,7 @@ func (i *Identity) Credentials(plaintext bool, refused func(net.Addr, error)) *C
 		refused = func(net.Addr, error) {}
 	}
 	return &Credentials{
-		id: i, client: i.Client, plaintext: plaintext, refused: refused,
+		id: i, plaintext: plaintext, refused: refused,
 		plain: &plainPeers{until: make(map[string]time.Time)},
 	}
 }
@@ -78,13 +79,12 @@ func (c *Credentials) ClientHandshake(
 	if c.plaintext && c.plain.has(authority) {
 		return raw, peerOf("", credentials.NoSecurity), nil
 	}
-	config := c.client()
-	config.ServerName = authority
-	if host, _, err := net.SplitHostPort(authority); err == nil {
-		config.ServerName = host
+	host := authority
+	if name, _, err := net.SplitHostPort(authority); err == nil {
+		host = name
 	}
-	conn := tls.Client(raw, config)
-	if err := conn.HandshakeContext(ctx); err != nil {
+	conn, err := c.dial(ctx, raw, host)
+	if err != nil {
 		// A gRPC server without TLS closes the connection, or answers in plain HTTP.
 		if _, noTLS := errors.AsType[tls.RecordHeaderError](err); noTLS ||
 			errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) {
@@ -93,6 +93,22 @@ func (c *Credentials) ClientHandshake(
 		return nil, nil, explain(err, authority)
 	}
 	return &explained{Conn: conn}, peerOf(NodeName, credentials.PrivacyAndIntegrity), nil
+}
+
+// dial runs the client's handshake with the node at host.
+func (c *Credentials) dial(ctx context.Context, raw net.Conn, host string) (*tls.Conn, error) {
+	if c.token != nil {
+		return c.token.dial(ctx, raw, host)
+	}
+	tracked := &trackedConn{Conn: raw}
+	config := c.id.clientConfig(tracked)
+	config.ServerName = host
+	conn := tls.Client(tracked, config)
+	if err := conn.HandshakeContext(ctx); err != nil {
+		tracked.forget() // gRPC closes raw, not tracked
+		return nil, err
+	}
+	return conn, nil
 }
 
 // PeerOf returns who is at the other end of a connection, whether gRPC serves it or HTTP.
@@ -136,8 +152,8 @@ func (c *Credentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthI
 		time.AfterFunc(refusalTime, func() { _ = raw.Close() })
 		return begun, peerOf("", credentials.NoSecurity), nil
 	}
-	conn := tls.Server(begun, c.id.Callers())
-	if err := conn.Handshake(); err != nil {
+	conn, err := c.accept(begun)
+	if err != nil {
 		err = explainCaller(err)
 		c.refused(raw.RemoteAddr(), err)
 		// What the caller has sent already must be read: otherwise the system resets the
@@ -154,6 +170,25 @@ func (c *Credentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthI
 		}
 	}
 	return conn, peerOf(name, credentials.PrivacyAndIntegrity), nil
+}
+
+// accept runs the server's handshake.
+func (c *Credentials) accept(raw net.Conn) (*tls.Conn, error) {
+	var extra []string
+	if c.keys != nil {
+		extra = []string{proofProtocol}
+	}
+	tracked := &trackedConn{Conn: raw}
+	conn := tls.Server(tracked, c.id.serverConfig(tls.VerifyClientCertIfGiven, extra...))
+	err := conn.Handshake()
+	if err == nil && conn.ConnectionState().NegotiatedProtocol == proofProtocol {
+		err = c.prove(conn)
+	}
+	if err != nil {
+		tracked.forget() // gRPC closes raw, not tracked
+		return nil, err
+	}
+	return conn, nil
 }
 
 // Info describes the credentials for gRPC.

@@ -7,16 +7,19 @@
 //	ca.key            its key, only where certificates are made
 //	node.crt, .key    of a node: its common name is "node", and it names the node's hosts
 //	client.X.crt .key of the user X: its common name is X
+//	revoked.pem       optional: public keys whose certificates are refused
 //
-// Certificates of another authority work as well if they follow these rules. A process reads its
-// files again when they change, so it takes new certificates without a restart. An error of a
-// connection is one line that says which certificate is wrong, and what to do.
+// Certificates of another CA work as well if they follow these rules. A process reloads its files
+// when they change, and keeps the previous ones if the new ones cannot work (load.go). It closes
+// connections whose peer it no longer trusts (recheck.go). A token outlives the CA that it pins
+// (proof.go). A connection error is one line that names the certificate and the remedy.
 package certs
 
 // Names of files, and the common name of nodes.
 const (
 	authorityCert = "ca.crt"
 	authorityKey  = "ca.key"
+	revokedFile   = "revoked.pem"
 	nodeFile      = "node"
 	clientPrefix  = "client."
 	certSuffix    = ".crt"

@@ -63,6 +63,9 @@ func inWords(err error, whose, asked string) string {
 	if errors.Is(err, io.EOF) && asked != "" {
 		return asked + " has ended the connection: it may not speak TLS"
 	}
+	if errors.Is(err, errRevoked) {
+		return whose + " was revoked: its key is in " + revokedFile + "; issue a certificate with a new key"
+	}
 	if _, ok := errors.AsType[x509.UnknownAuthorityError](err); ok {
 		return whose + " was signed by another authority than those in " + authorityCert +
 			": copy that file from where the certificate was made"
@@ -117,7 +120,7 @@ func alerted(text string) string {
 	case tls.AlertError(required).Error():
 		return "the node wants a certificate: give --certs, the directory with one of this cluster"
 	case tls.AlertError(badCertificate).Error():
-		return "the node refuses this program's certificate: it is made for something else, or damaged"
+		return "the node refuses this program's certificate: it was revoked, is made for something else, or is damaged; get a new one with \"flotilla cert client\""
 	}
 	return ""
 }

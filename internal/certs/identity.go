@@ -3,18 +3,17 @@ package certs
 import (
 	"crypto/tls"
 	"crypto/x509"
-	"errors"
 	"fmt"
+	"net"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"sync"
 	"time"
 )
 
 const (
-	// lookEvery is how often the files are looked at, by connections that begin.
+	// lookEvery is how often the files are checked for changes, and open connections against them.
 	lookEvery = time.Second
 	// What is spoken within TLS: gRPC needs the first.
 	http2, http1 = "h2", "http/1.1"
@@ -23,42 +22,39 @@ const (
 // Identity is what a process shows of itself, and whom it trusts. Any goroutine.
 type Identity struct {
 	dir, file string // the file's name without its end
-	fault     func(error)
+	serves    bool   // the process is a node, so its certificate must work in both directions
+	open      connections
 
-	mu     sync.Mutex
-	now    *state
-	looked time.Time
-	faulty string // the last fault, told once
+	mu        sync.Mutex
+	now       *state
+	hosts     []string  // that the certificate must name
+	looked    time.Time // when the files were last checked for changes
+	loaded    stamps    // of the files when they were last read
+	reloadErr error     // why some of the files are not in use
 }
 
-// state is what the files said when they were last whole.
-type state struct {
-	pair   tls.Certificate
-	trusts *x509.CertPool
-	until  time.Time   // when the certificate or that of its authority runs out
-	stamps [3]string   // of the files that it came from
-	server *tls.Config // callers need a certificate
-	calls  *tls.Config // or say in each call who they are
-}
-
-// LoadNode reads the certificate of a node. fault is called when newer files cannot be used: those
-// from before count on. It may be nil.
-func LoadNode(dir string, fault func(error)) (*Identity, error) {
-	return load(dir, nodeFile, fault)
+// LoadNode reads the certificate of a node, and refuses one that other nodes or clients would not
+// accept.
+func LoadNode(dir string) (*Identity, error) {
+	i := &Identity{dir: dir, file: nodeFile, serves: true}
+	if err := i.load(); err != nil {
+		return nil, err
+	}
+	return i, nil
 }
 
 // LoadClient reads the certificate of a user: of the only one in the directory if user is empty. On
 // the machine of a node, where there may be none, the node's own will do.
 func LoadClient(dir, user string) (*Identity, error) {
 	if user != "" {
-		return load(dir, clientPrefix+user, nil)
+		return loadClient(dir, clientPrefix+user)
 	}
 	files, err := filepath.Glob(filepath.Join(escape(dir), clientPrefix+"*"+certSuffix))
 	switch {
 	case err != nil:
 		return nil, fmt.Errorf("look for certificates: %w", err)
 	case len(files) == 0 && exists(filepath.Join(dir, nodeFile+certSuffix)):
-		return load(dir, nodeFile, nil)
+		return loadClient(dir, nodeFile)
 	case len(files) == 0:
 		return nil, fmt.Errorf("%q has no certificate of a user (%sNAME%s): \"flotilla cert client "+
 			"NAME\" makes one", dir, clientPrefix, certSuffix)
@@ -71,7 +67,7 @@ func LoadClient(dir, user string) (*Identity, error) {
 		return nil, fmt.Errorf("%q has certificates of several users (%s): say who you are with "+
 			"--user", dir, strings.Join(names, ", "))
 	}
-	return load(dir, strings.TrimSuffix(filepath.Base(files[0]), certSuffix), nil)
+	return loadClient(dir, strings.TrimSuffix(filepath.Base(files[0]), certSuffix))
 }
 
 func exists(path string) bool {
@@ -84,170 +80,76 @@ func escape(dir string) string {
 	return strings.NewReplacer(`\`, `\\`, "*", `\*`, "?", `\?`, "[", `\[`).Replace(dir)
 }
 
-func load(dir, file string, fault func(error)) (*Identity, error) {
-	if fault == nil {
-		fault = func(error) {}
-	}
-	i := &Identity{dir: dir, file: file, fault: fault, looked: time.Now()}
-	now, err := i.read()
-	if err != nil {
+// loadClient does not validate the certificate: a client's ca.crt need not contain its own issuer,
+// and the node says why it refuses a certificate.
+func loadClient(dir, file string) (*Identity, error) {
+	i := &Identity{dir: dir, file: file}
+	if err := i.load(); err != nil {
 		return nil, err
 	}
-	i.now = now
 	return i, nil
 }
 
-func (i *Identity) paths() [3]string {
-	return [3]string{
-		filepath.Join(i.dir, authorityCert), filepath.Join(i.dir, i.file+certSuffix),
-		filepath.Join(i.dir, i.file+keySuffix),
-	}
-}
+// Expires returns when the first certificate in the chain of this identity expires.
+func (i *Identity) Expires() time.Time { return i.state().expiring.NotAfter }
 
-// stamps change when a file does.
-func (i *Identity) stamps() (all [3]string) {
-	for n, path := range i.paths() {
-		if info, err := os.Stat(path); err == nil {
-			all[n] = fmt.Sprint(info.ModTime().UnixNano(), info.Size())
-		}
-	}
-	return all
-}
-
-func (i *Identity) read() (*state, error) {
-	s, paths := &state{stamps: i.stamps(), trusts: x509.NewCertPool()}, i.paths()
-	for _, path := range paths {
-		if _, err := os.Stat(path); errors.Is(err, os.ErrNotExist) {
-			return nil, fmt.Errorf("%s is missing: \"flotilla cert --help\" says how certificates are "+
-				"made", path)
-		}
-	}
-	trusted, err := readCerts(paths[0])
-	if err != nil {
-		return nil, err
-	}
-	for _, cert := range trusted {
-		s.trusts.AddCert(cert)
-	}
-	chain, err := readCerts(paths[1])
-	if err != nil {
-		return nil, err
-	}
-	data, err := os.ReadFile(paths[2])
-	if err != nil {
-		return nil, fmt.Errorf("read a key: %w", err)
-	}
-	key, err := parseKey(data)
-	if err != nil {
-		return nil, fmt.Errorf("%s: %w", paths[2], err)
-	}
-	leaf := chain[0]
-	if !isKeyOf(leaf, key) {
-		return nil, fmt.Errorf("%s and %s do not belong together: copy both from where they were made",
-			paths[1], paths[2])
-	}
-	if name := leaf.Subject.CommonName; (name == NodeName) != (i.file == nodeFile) {
-		return nil, fmt.Errorf("%s is of %q, which is not what its file's name says", paths[1], name)
-	}
-	s.pair, s.until = tls.Certificate{PrivateKey: key, Leaf: leaf}, lasts(leaf, trusted)
-	for _, cert := range chain {
-		s.pair.Certificate = append(s.pair.Certificate, cert.Raw)
-	}
-	s.server = &tls.Config{
-		MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{s.pair}, ClientCAs: s.trusts,
-		ClientAuth: tls.RequireAndVerifyClientCert, NextProtos: []string{http2, http1},
-	}
-	// Who has a token knows the authority by a hash only, so it comes with the certificate.
-	whole := s.pair
-	whole.Certificate = slices.Clone(whole.Certificate)
-	for _, cert := range trusted {
-		whole.Certificate = append(whole.Certificate, cert.Raw)
-	}
-	s.calls = s.server.Clone()
-	s.calls.Certificates, s.calls.ClientAuth = []tls.Certificate{whole}, tls.VerifyClientCertIfGiven
-	return s, nil
-}
-
-// state returns what counts now.
-func (i *Identity) state() *state {
+// Require returns an error if the certificate does not name host. From then on, a reload also
+// refuses a certificate that does not name it.
+func (i *Identity) Require(host string) error {
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	if time.Since(i.looked) < lookEvery {
-		return i.now
+	if err := i.covers(i.now.pair.Leaf, host); err != nil {
+		return err
 	}
-	i.looked = time.Now()
-	if i.stamps() == i.now.stamps {
-		return i.now
-	}
-	next, err := i.read()
-	if err != nil {
-		if text := err.Error(); text != i.faulty {
-			i.faulty = text
-			i.fault(err)
-		}
-		return i.now
-	}
-	i.now, i.faulty = next, ""
-	return next
+	i.hosts = append(i.hosts, host)
+	return nil
 }
 
-// lasts returns until when others take a certificate: until it runs out, or the authority that has
-// signed it.
-func lasts(leaf *x509.Certificate, trusted []*x509.Certificate) time.Time {
-	var authority time.Time
-	for _, by := range trusted {
-		if leaf.CheckSignatureFrom(by) == nil && by.NotAfter.After(authority) {
-			authority = by.NotAfter
-		}
-	}
-	if authority.IsZero() || leaf.NotAfter.Before(authority) {
-		return leaf.NotAfter
-	}
-	return authority
-}
+// Server is for listeners: callers need a certificate. Use it with Accept.
+func (i *Identity) Server() *tls.Config { return i.serverConfig(tls.RequireAndVerifyClientCert) }
 
-// Expires returns when the certificate runs out, or that of its authority if that is earlier.
-func (i *Identity) Expires() time.Time { return i.state().until }
-
-// Covers says what is wrong if others cannot reach a node at a host with its certificate.
-func (i *Identity) Covers(host string) error {
-	leaf := i.state().pair.Leaf
-	if leaf.VerifyHostname(host) == nil {
-		return nil
-	}
-	return fmt.Errorf("the certificate is for %s, but others reach this node at %s: make one with "+
-		"\"flotilla cert node %s\"", strings.Join(hostsOf(leaf), ", "), host, host)
-}
-
-// Server is for listeners: callers need a certificate.
-func (i *Identity) Server() *tls.Config {
-	return newest(func() *tls.Config { return i.state().server })
-}
-
-// Callers is for listeners whose callers may have a token instead, or show who they are later.
+// Callers is for listeners whose callers may have a token instead, or show who they are later. Use
+// it with Accept.
 func (i *Identity) Callers() *tls.Config {
-	return newest(func() *tls.Config { return i.state().calls })
+	return i.serverConfig(tls.VerifyClientCertIfGiven)
 }
 
-func newest(config func() *tls.Config) *tls.Config {
+// serverConfig uses the files that are current when a connection arrives. It prefers the ALPN
+// protocols in extra to HTTP.
+func (i *Identity) serverConfig(auth tls.ClientAuthType, extra ...string) *tls.Config {
+	protocols := append(extra, http2, http1)
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13,
-		GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
-			return config(), nil
+		GetConfigForClient: func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+			s, conn := i.state(), hello.Conn
+			return &tls.Config{
+				MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{s.served},
+				ClientCAs: s.roots, ClientAuth: auth, NextProtos: protocols,
+				// Unlike VerifyPeerCertificate, this is also called for a resumed session.
+				VerifyConnection: func(c tls.ConnectionState) error {
+					return i.admit(s, conn, c, x509.ExtKeyUsageClientAuth)
+				},
+			}, nil
 		},
 	}
 }
 
 // Client is for connections to nodes of the cluster.
-func (i *Identity) Client() *tls.Config {
+func (i *Identity) Client() *tls.Config { return i.clientConfig(nil) }
+
+// clientConfig is Client for one connection, which is closed when the node is no longer trusted.
+func (i *Identity) clientConfig(conn net.Conn) *tls.Config {
 	s := i.state()
 	return &tls.Config{
-		MinVersion: tls.VersionTLS13, RootCAs: s.trusts, NextProtos: []string{http2},
+		MinVersion: tls.VersionTLS13, RootCAs: s.roots, NextProtos: []string{http2},
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			return &s.pair, nil // whatever authorities the node names: it will say why it refuses
 		},
 		VerifyConnection: func(c tls.ConnectionState) error {
-			return isNode(c.PeerCertificates[0])
+			if err := isNode(c.PeerCertificates[0]); err != nil {
+				return err
+			}
+			return i.admit(s, conn, c, x509.ExtKeyUsageServerAuth)
 		},
 	}
 }

@@ -1,7 +1,7 @@
 package certs
 
 import (
-	"cmp"
+	"bytes"
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/elliptic"
@@ -54,36 +54,19 @@ func CreateAuthority(dir string, days int) (*Authority, error) {
 		return nil, err
 	}
 	a := &Authority{dir: dir, key: key, now: time.Now}
-	a.cert = &x509.Certificate{
+	of := &x509.Certificate{
 		Subject: pkix.Name{CommonName: "Flotilla CA", Organization: []string{"Flotilla"}},
 		KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign |
 			x509.KeyUsageDigitalSignature,
 		BasicConstraintsValid: true, IsCA: true, MaxPathLenZero: true,
 	}
-	if err := a.renewOwn(days); err != nil {
+	if a.cert, err = a.sign(of, of, key.Public(), days); err != nil {
+		return nil, err
+	}
+	if err := writeFile(filepath.Join(dir, authorityCert), encodeCerts(a.cert), 0o644); err != nil {
 		return nil, err
 	}
 	return a, writeKey(filepath.Join(dir, authorityKey), key)
-}
-
-// renewOwn signs the authority's certificate anew, for the same name and key: what it has signed
-// before stays valid.
-func (a *Authority) renewOwn(days int) error {
-	of := &x509.Certificate{
-		Subject: a.cert.Subject, KeyUsage: a.cert.KeyUsage, SubjectKeyId: a.cert.SubjectKeyId,
-		BasicConstraintsValid: true, IsCA: true, MaxPathLenZero: a.cert.MaxPathLenZero,
-	}
-	signed, err := a.sign(of, of, a.key.Public(), days)
-	if err != nil {
-		return err
-	}
-	all := []*x509.Certificate{signed}
-	path := filepath.Join(a.dir, authorityCert)
-	if there, err := readCerts(path); err == nil { // others may be trusted, too
-		all = append(all, slices.DeleteFunc(there, a.cert.Equal)...)
-	}
-	a.cert = signed
-	return writeFile(path, encodeCerts(all...), 0o644)
 }
 
 // OpenAuthority reads the authority of a directory.
@@ -104,10 +87,14 @@ func OpenAuthority(dir string) (*Authority, error) {
 	if err != nil {
 		return nil, err
 	}
+	a := &Authority{dir: dir, key: key, now: time.Now}
 	for _, cert := range all {
-		if isKeyOf(cert, key) {
-			return &Authority{dir: dir, cert: cert, key: key, now: time.Now}, nil
+		if isKeyOf(cert, key) && (a.cert == nil || cert.NotAfter.After(a.cert.NotAfter)) {
+			a.cert = cert
 		}
+	}
+	if a.cert != nil {
+		return a, nil
 	}
 	return nil, fmt.Errorf("%s has no certificate for the key in %s: one of the two is of another "+
 		"authority", filepath.Join(dir, authorityCert), path)
@@ -198,11 +185,7 @@ func (a *Authority) issue(out, file string, of *x509.Certificate, days int) erro
 		return err
 	}
 	if out != a.dir {
-		all, err := os.ReadFile(filepath.Join(a.dir, authorityCert))
-		if err != nil {
-			return fmt.Errorf("read the authority's certificate: %w", err)
-		}
-		if err := writeFile(filepath.Join(out, authorityCert), all, 0o644); err != nil {
+		if err := a.copyTrust(out); err != nil {
 			return err
 		}
 	}
@@ -214,45 +197,39 @@ func (a *Authority) issue(out, file string, of *x509.Certificate, days int) erro
 	return writeFile(filepath.Join(out, file+certSuffix), encodeCerts(signed), 0o644)
 }
 
-// Renew signs certificates of a directory anew, for the same names and keys: all that the authority
-// has signed, its own among them if it is there. It returns the files.
-func (a *Authority) Renew(dir string, days int) (files []string, err error) {
-	list, err := List(dir)
+// copyTrust adds the CAs and the revoked keys of the CA's directory to out. It removes none that
+// out already has: processes may be using that directory.
+func (a *Authority) copyTrust(out string) error {
+	all, err := readCerts(filepath.Join(a.dir, authorityCert))
 	if err != nil {
-		return nil, err
+		return err
 	}
-	for _, i := range list {
-		old := i.Cert
-		switch {
-		case i.Kind == KindAuthority && dir == a.dir && old.Equal(a.cert):
-			err = a.renewOwn(max(days, AuthorityDays)) // never for less than it had
-		case i.Kind == KindAuthority || old.CheckSignatureFrom(a.cert) != nil:
-			continue
-		default:
-			usual := ClientDays
-			if i.Kind == KindNode {
-				usual = NodeDays
-			}
-			var signed *x509.Certificate
-			signed, err = a.sign(&x509.Certificate{
-				Subject: old.Subject, KeyUsage: old.KeyUsage, ExtKeyUsage: old.ExtKeyUsage,
-				DNSNames: old.DNSNames, IPAddresses: old.IPAddresses, URIs: old.URIs,
-				EmailAddresses: old.EmailAddresses,
-			}, a.cert, old.PublicKey, cmp.Or(days, usual))
-			if err == nil {
-				err = writeFile(i.Path, encodeCerts(signed), 0o644)
-			}
-		}
-		if err != nil {
-			return files, err
-		}
-		if !slices.Contains(files, i.Path) {
-			files = append(files, i.Path)
-		}
+	path := filepath.Join(out, authorityCert)
+	there, err := readCerts(path)
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		return err
 	}
-	return files, nil
+	there = slices.DeleteFunc(there, func(old *x509.Certificate) bool {
+		return slices.ContainsFunc(all, func(c *x509.Certificate) bool { return sameCA(c, old) })
+	})
+	if err := writeFile(path, encodeCerts(append(all, there...)...), 0o644); err != nil {
+		return err
+	}
+	revoked, err := readRevoked(a.dir)
+	if err != nil {
+		return err
+	}
+	return addRevoked(out, revoked)
 }
 
+// sameCA reports whether two CA certificates verify the same certificates.
+func sameCA(a, b *x509.Certificate) bool {
+	return bytes.Equal(a.RawSubject, b.RawSubject) &&
+		bytes.Equal(a.RawSubjectPublicKeyInfo, b.RawSubjectPublicKeyInfo)
+}
+
+// sign makes a certificate that is valid for so many days. A CA that signs itself (by == of) keeps
+// the serial number that of has, and its validity only grows.
 func (a *Authority) sign(
 	of, by *x509.Certificate, public crypto.PublicKey, days int,
 ) (*x509.Certificate, error) {
@@ -265,10 +242,20 @@ func (a *Authority) sign(
 		return nil, fmt.Errorf("draw a serial number: %w", err)
 	}
 	now := a.now()
-	of.SerialNumber, of.NotBefore, of.NotAfter = serial, now.Add(-early), now.AddDate(0, 0, days)
-	if by != of && of.NotAfter.After(by.NotAfter) {
-		of.NotAfter = by.NotAfter // nobody would accept it any longer
+	from, until := now.Add(-early), now.AddDate(0, 0, days)
+	switch {
+	case by == of && of.SerialNumber != nil:
+		serial = of.SerialNumber
+		from = slices.MinFunc([]time.Time{from, of.NotBefore}, time.Time.Compare)
+		until = slices.MaxFunc([]time.Time{until, of.NotAfter}, time.Time.Compare)
+	case by == of:
+	case now.After(by.NotAfter):
+		return nil, fmt.Errorf("the CA in %s expired on %s, so nothing that it signs is valid: renew it first with \"flotilla cert renew\"",
+			filepath.Join(a.dir, authorityCert), day(by.NotAfter))
+	case until.After(by.NotAfter):
+		until = by.NotAfter // nobody would accept it any longer
 	}
+	of.SerialNumber, of.NotBefore, of.NotAfter = serial, from, until
 	der, err := x509.CreateCertificate(rand.Reader, of, by, public, a.key)
 	if err != nil {
 		return nil, fmt.Errorf("sign a certificate: %w", err)
@@ -286,7 +273,7 @@ func newKey() (crypto.Signer, error) {
 
 func encodeCerts(all ...*x509.Certificate) (data []byte) {
 	for _, cert := range all {
-		data = append(data, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert.Raw})...)
+		data = append(data, pem.EncodeToMemory(&pem.Block{Type: certBlock, Bytes: cert.Raw})...)
 	}
 	return data
 }

@@ -1,6 +1,7 @@
 package certs
 
 import (
+	"bytes"
 	"crypto"
 	"crypto/x509"
 	"encoding/pem"
@@ -11,6 +12,9 @@ import (
 	"strings"
 	"time"
 )
+
+// Types of PEM blocks.
+const certBlock, publicKeyBlock = "CERTIFICATE", "PUBLIC KEY"
 
 // Kind is whose a certificate is.
 type Kind string
@@ -27,6 +31,8 @@ type Info struct {
 	Path string
 	Kind Kind
 	Cert *x509.Certificate
+	// Revoked reports whether the directory's revoked.pem has the certificate's key.
+	Revoked bool
 }
 
 // Names are what the certificate is for: a user, or hosts.
@@ -53,6 +59,10 @@ func List(dir string) (list []Info, err error) {
 	} else if err != nil {
 		return nil, fmt.Errorf("read the directory of certificates: %w", err)
 	}
+	revoked, err := readRevoked(dir)
+	if err != nil {
+		return nil, err
+	}
 	for _, e := range entries {
 		name := e.Name()
 		path, kind := filepath.Join(dir, name), KindClient
@@ -72,23 +82,46 @@ func List(dir string) (list []Info, err error) {
 			certs = certs[:1] // the others are between it and the authority
 		}
 		for _, cert := range certs {
-			list = append(list, Info{Path: path, Kind: kind, Cert: cert})
+			list = append(list, Info{
+				Path: path, Kind: kind, Cert: cert, Revoked: revoked.has(cert),
+			})
 		}
 	}
 	return list, nil
 }
 
-func readCerts(path string) (all []*x509.Certificate, err error) {
+// decodePEM returns the blocks of a file. pem.Decode skips a damaged block silently, which would
+// drop a CA or a revocation from a file that is half written.
+func decodePEM(path string, data []byte) (blocks []*pem.Block, err error) {
+	for block, rest := pem.Decode(data); block != nil; block, rest = pem.Decode(rest) {
+		blocks = append(blocks, block)
+	}
+	const begin = "-----BEGIN "
+	begun := bytes.Count(data, []byte("\n"+begin)) + bytes.Count(data, []byte("-----"+begin))
+	if bytes.HasPrefix(data, []byte(begin)) {
+		begun++
+	}
+	if begun > len(blocks) {
+		return nil, fmt.Errorf("%s has a truncated or damaged PEM block: copy the file again, and end each block with a newline", path)
+	}
+	return blocks, nil
+}
+
+func readPEM(path string) ([]*pem.Block, error) {
 	data, err := os.ReadFile(path)
 	if err != nil {
 		return nil, fmt.Errorf("read a certificate: %w", err)
 	}
-	for rest := data; ; {
-		var block *pem.Block
-		if block, rest = pem.Decode(rest); block == nil {
-			break
-		}
-		if block.Type != "CERTIFICATE" {
+	return decodePEM(path, data)
+}
+
+func readCerts(path string) (all []*x509.Certificate, err error) {
+	blocks, err := readPEM(path)
+	if err != nil {
+		return nil, err
+	}
+	for _, block := range blocks {
+		if block.Type != certBlock {
 			continue
 		}
 		cert, err := x509.ParseCertificate(block.Bytes)

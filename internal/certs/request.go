@@ -37,7 +37,8 @@ func NewRequest(hosts []string) (*Request, error) {
 	return &Request{Data: data, key: key}, nil
 }
 
-// Certify returns the certificate that a new node asks for, and those of the authority.
+// Certify returns the certificate that a new node asks for, and those of the authority followed by
+// the revoked keys. A node that does not know revocation ignores the keys.
 func (a *Authority) Certify(request []byte) (certificate, authority []byte, err error) {
 	r, err := x509.ParseCertificateRequest(request)
 	if err == nil {
@@ -60,6 +61,13 @@ func (a *Authority) Certify(request []byte) (certificate, authority []byte, err 
 	if err != nil {
 		return nil, nil, fmt.Errorf("read the authority's certificate: %w", err)
 	}
+	revoked, err := readRevoked(a.dir)
+	if err != nil {
+		return nil, nil, err
+	}
+	if len(revoked) > 0 {
+		authority = append(append(authority, '\n'), revoked.encode()...)
+	}
 	return encodeCerts(signed), authority, nil
 }
 
@@ -75,6 +83,23 @@ func (r *Request) Store(dir string, certificate, authority []byte) error {
 	}
 	if !isKeyOf(cert, r.key) {
 		return errors.New("the new certificate is for another key")
+	}
+	blocks, err := decodePEM("the answer", authority)
+	if err != nil {
+		return err
+	}
+	authority = nil
+	revoked := revokedKeys{}
+	for _, block := range blocks {
+		switch block.Type {
+		case certBlock:
+			authority = append(authority, pem.EncodeToMemory(block)...)
+		case publicKeyBlock:
+			revoked[string(block.Bytes)] = true
+		}
+	}
+	if err := addRevoked(dir, revoked); err != nil {
+		return err
 	}
 	if err := writeFile(filepath.Join(dir, authorityCert), authority, 0o644); err != nil {
 		return err

@@ -5,13 +5,12 @@ import (
 	"crypto/hmac"
 	"crypto/rand"
 	"crypto/sha256"
-	"crypto/tls"
 	"crypto/x509"
 	"encoding/base64"
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"slices"
+	"path/filepath"
 	"strings"
 	"time"
 
@@ -19,7 +18,7 @@ import (
 )
 
 // Tokens, for callers without a certificate. Each begins with the start of a hash of the
-// authority's key, so that the caller knows the cluster by it:
+// authority's key, so that the caller knows the cluster by it (proof.go covers a replaced CA):
 //
 //	flotilla-user-  authority(16) secret(24)
 //	flotilla-join-  authority(16) expires(8) nonce(8) mac(16)
@@ -55,7 +54,7 @@ func pinOf(cert *x509.Certificate) [pinBytes]byte {
 
 // NewUserToken returns one for a cluster whose authority is in a directory.
 func NewUserToken(dir string) (*Token, error) {
-	all, err := readCerts((&Identity{dir: dir}).paths()[0])
+	all, err := readCerts(filepath.Join(dir, authorityCert))
 	if err != nil {
 		return nil, err
 	}
@@ -156,42 +155,12 @@ func (a *Authority) mac(claim []byte) ([]byte, error) {
 
 // Credentials are for connections to the cluster of the token.
 func (t *Token) Credentials() *Credentials {
-	return &Credentials{client: t.client, plain: &plainPeers{until: make(map[string]time.Time)}}
+	return &Credentials{token: t, plain: &plainPeers{until: make(map[string]time.Time)}}
 }
 
-// client checks the node's certificate with the authority that comes with it, if that is the one
-// of the token.
-func (t *Token) client() *tls.Config {
-	config := &tls.Config{
-		MinVersion: tls.VersionTLS13, NextProtos: []string{http2}, InsecureSkipVerify: true,
-	}
-	config.VerifyConnection = func(c tls.ConnectionState) error {
-		options := x509.VerifyOptions{
-			Roots: x509.NewCertPool(), Intermediates: x509.NewCertPool(),
-			DNSName: config.ServerName,
-		}
-		known := slices.IndexFunc(c.PeerCertificates[1:], func(cert *x509.Certificate) bool {
-			return cert.IsCA && pinOf(cert) == t.pin
-		})
-		if known < 0 {
-			return ErrOtherCluster
-		}
-		options.Roots.AddCert(c.PeerCertificates[1+known])
-		for _, cert := range c.PeerCertificates[1:] {
-			options.Intermediates.AddCert(cert)
-		}
-		if _, err := c.PeerCertificates[0].Verify(options); err != nil {
-			return &tls.CertificateVerificationError{
-				UnverifiedCertificates: c.PeerCertificates, Err: err,
-			}
-		}
-		return isNode(c.PeerCertificates[0])
-	}
-	return config
-}
-
-// ErrOtherCluster refuses a node that does not know the authority of a token.
-var ErrOtherCluster = errors.New("the node is of another cluster than the token: check the address")
+// ErrOtherCluster refuses a node that neither has a certificate of the token's CA nor knows the
+// token.
+var ErrOtherCluster = errors.New("the node belongs to another cluster than the token, or the token was withdrawn and its CA replaced: check the address, or get a new token")
 
 // Caller shows the token in every call.
 func (t *Token) Caller() credentials.PerRPCCredentials { return shown{t.String()} }

@@ -88,7 +88,10 @@ func (f *flags) register(fs *pflag.FlagSet) {
 	fs.BoolVar(&c.OpenHTTP, "open-http", false,
 		"with --certs: serve HTTP without TLS, to everybody who reaches the port")
 	fs.BoolVar(&c.Insecure, "insecure", false,
-		"create a new cluster without --certs, although other machines reach --listen")
+		"acknowledge that other machines reach this node without TLS: silences the warning, and\n"+
+			"lets --init create such a cluster with --etcd or --refuse-insecure")
+	fs.BoolVar(&c.RefuseInsecure, "refuse-insecure", false,
+		"do not create a cluster that other machines reach without TLS, unless --insecure is given")
 	fs.BoolVar(&c.Init, "init", false,
 		"create a new cluster, if the directory is empty and --join names no node of one")
 	fs.StringSliceVar(&c.Join, "join", nil, "addresses of nodes of the cluster to join")

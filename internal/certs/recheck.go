@@ -1,0 +1,243 @@
+package certs
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"maps"
+	"net"
+	"slices"
+	"sync"
+	"time"
+)
+
+// TLS verifies a peer once, but connections last for months. An identity therefore tracks the
+// connections whose peers showed a certificate, and closes those that it would no longer accept:
+// the CA was removed from ca.crt, the key was revoked, or a user's certificate has expired.
+//
+// Expiry alone does not close a connection with a node. The node needs it to hand over its leaders
+// and to report the problem. Besides, the certificates of a cluster tend to expire on the same day,
+// and closing those connections would stop the whole cluster for the clients that still have one.
+
+// maxNodeCerts bounds the node certificates that an identity remembers.
+const maxNodeCerts = 4096
+
+// connections are those of an identity.
+type connections struct {
+	checking sync.Mutex // held by Recheck
+
+	mu    sync.Mutex
+	peers map[*trackedConn]*peerCert
+	// nodes has the certificates of nodes that were connected at some time, by their DER. Such a
+	// node may still hold secrets of this process (see Hooks.NodeDistrusted).
+	nodes map[string]*peerCert
+	timer *time.Timer // nil: no Recheck is scheduled
+	hooks Hooks
+}
+
+// peerCert is the result of verifying a peer. Only Recheck modifies it.
+type peerCert struct {
+	shown []*x509.Certificate
+	usage x509.ExtKeyUsage
+	trust uint64    // the state.trust that it was verified against
+	until time.Time // when its chain expires
+}
+
+func (p *peerCert) name() string { return p.shown[0].Subject.CommonName }
+
+// Hooks report what Recheck does. Each may be nil.
+type Hooks struct {
+	// Closed is called once for each Recheck that closed connections, and names one of them.
+	Closed func(count int, name string, why error)
+	// NodeDistrusted is called when a node that was once connected is no longer trusted, after its
+	// connections were closed. The process replaces the secrets that it has shared with nodes. Then
+	// the connections with all other nodes are closed, so that they reconnect and get the new ones.
+	NodeDistrusted func()
+}
+
+// SetHooks replaces the hooks.
+func (i *Identity) SetHooks(h Hooks) {
+	i.open.mu.Lock()
+	defer i.open.mu.Unlock()
+	i.open.hooks = h
+}
+
+// trackedConn is the connection under a tls.Conn.
+type trackedConn struct {
+	net.Conn
+
+	mu     sync.Mutex
+	in     *connections // nil: not tracked yet
+	closed bool
+}
+
+// Close closes the connection and stops tracking it.
+func (c *trackedConn) Close() error {
+	c.forget()
+	return c.Conn.Close()
+}
+
+func (c *trackedConn) forget() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.closed = true; c.in != nil {
+		c.in.mu.Lock()
+		defer c.in.mu.Unlock()
+		delete(c.in.peers, c)
+	}
+}
+
+// Accept is tls.Server for a config from Identity.Server or Identity.Callers. The identity closes
+// the connection when it no longer trusts the client's certificate.
+func Accept(conn net.Conn, config *tls.Config) *tls.Conn {
+	return tls.Server(&trackedConn{Conn: conn}, config)
+}
+
+// Listen is tls.NewListener with Accept.
+func Listen(ln net.Listener, config *tls.Config) net.Listener { return listener{ln, config} }
+
+type listener struct {
+	net.Listener
+	config *tls.Config
+}
+
+// Accept implements net.Listener.
+func (l listener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	return Accept(conn, l.config), nil
+}
+
+// admit completes the verification of a peer against s, and tracks its connection. If the files
+// changed during the handshake, the next Recheck notices that s is out of date.
+func (i *Identity) admit(
+	s *state, conn net.Conn, c tls.ConnectionState, usage x509.ExtKeyUsage,
+) error {
+	if len(c.VerifiedChains) == 0 {
+		return nil // a client without a certificate: its token is checked with every call
+	}
+	chains, err := s.revoked.filter(c.VerifiedChains)
+	tracked, ok := conn.(*trackedConn)
+	if err != nil || !ok {
+		return err
+	}
+	p := peerCert{
+		shown: c.PeerCertificates, usage: usage, trust: s.trust,
+		until: firstToExpire(chains).NotAfter,
+	}
+	tracked.mu.Lock()
+	defer tracked.mu.Unlock()
+	if tracked.closed {
+		return net.ErrClosed
+	}
+	o := &i.open
+	tracked.in = o
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.peers == nil {
+		o.peers, o.nodes = make(map[*trackedConn]*peerCert), make(map[string]*peerCert)
+	}
+	o.peers[tracked] = &p
+	if key := string(p.shown[0].Raw); i.serves && p.name() == NodeName && o.nodes[key] == nil {
+		if len(o.nodes) >= maxNodeCerts {
+			delete(o.nodes, oldest(o.nodes))
+		}
+		o.nodes[key] = &p
+	}
+	i.schedule()
+	return nil
+}
+
+func oldest(nodes map[string]*peerCert) string {
+	return slices.MinFunc(slices.Collect(maps.Keys(nodes)), func(a, b string) int {
+		return byExpiry(nodes[a].shown[0], nodes[b].shown[0])
+	})
+}
+
+// schedule has Recheck run while there are connections, so that an identity needs no Close.
+// i.open.mu is held.
+func (i *Identity) schedule() {
+	o := &i.open
+	if o.timer != nil || len(o.peers) == 0 {
+		return
+	}
+	o.timer = time.AfterFunc(lookEvery, func() {
+		i.Recheck(time.Now())
+		o.mu.Lock()
+		defer o.mu.Unlock()
+		o.timer = nil
+		i.schedule()
+	})
+}
+
+// Recheck reloads the files if they changed, and closes the connections that are no longer trusted.
+// It runs by itself while the identity has connections.
+func (i *Identity) Recheck(now time.Time) {
+	o := &i.open
+	o.checking.Lock()
+	defer o.checking.Unlock()
+	i.mu.Lock()
+	i.refresh()
+	s := i.now
+	i.mu.Unlock()
+	o.mu.Lock()
+	nodes, hooks := maps.Clone(o.nodes), o.hooks
+	o.mu.Unlock()
+
+	var count int
+	var name string
+	var why error
+	for conn, p := range o.matching(func(p *peerCert) bool { return p.due(s, now) }) {
+		if err := p.recheck(s, now); err != nil {
+			_ = conn.Close() // the peer learns the reason when it reconnects
+			count, name, why = count+1, p.name(), err
+		}
+	}
+	if count > 0 && hooks.Closed != nil {
+		hooks.Closed(count, name, explain(why, ""))
+	}
+	distrusted := false
+	for key, p := range nodes {
+		if p.due(s, now) && p.recheck(s, now) != nil {
+			distrusted = true
+			o.mu.Lock()
+			delete(o.nodes, key)
+			o.mu.Unlock()
+		}
+	}
+	if distrusted && hooks.NodeDistrusted != nil {
+		hooks.NodeDistrusted()
+		for conn := range o.matching(func(p *peerCert) bool { return p.name() == NodeName }) {
+			_ = conn.Close()
+		}
+	}
+}
+
+func (o *connections) matching(match func(*peerCert) bool) map[*trackedConn]*peerCert {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	found := make(map[*trackedConn]*peerCert)
+	for conn, p := range o.peers {
+		if match(p) {
+			found[conn] = p
+		}
+	}
+	return found
+}
+
+func (p *peerCert) due(s *state, now time.Time) bool {
+	return p.trust != s.trust || now.After(p.until) && p.name() != NodeName
+}
+
+func (p *peerCert) recheck(s *state, now time.Time) error {
+	chains, err := s.verify(p.shown, p.usage, now)
+	if err != nil && now.After(p.until) && p.name() == NodeName {
+		// Expiry alone does not count: would the node be trusted at the last moment it was valid?
+		chains, err = s.verify(p.shown, p.usage, p.until)
+	}
+	if err == nil {
+		p.trust, p.until = s.trust, firstToExpire(chains).NotAfter
+	}
+	return err
+}

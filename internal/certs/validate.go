@@ -1,0 +1,208 @@
+package certs
+
+import (
+	"bytes"
+	"crypto/ecdsa"
+	"crypto/ed25519"
+	"crypto/elliptic"
+	"crypto/rsa"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+)
+
+const (
+	// renewWithin is how long before a certificate expires its node begins to warn.
+	renewWithin = 30 * 24 * time.Hour
+	// minRSABits is the smallest key that crypto/rsa signs with.
+	minRSABits = 1024
+)
+
+// verify returns the chains from shown[0] to a trusted CA that contain no revoked key.
+func (s *state) verify(
+	shown []*x509.Certificate, usage x509.ExtKeyUsage, at time.Time,
+) ([][]*x509.Certificate, error) {
+	chains, err := shown[0].Verify(x509.VerifyOptions{
+		Roots: s.roots, Intermediates: poolOf(shown[1:]), CurrentTime: at,
+		KeyUsages: []x509.ExtKeyUsage{usage},
+	})
+	if err != nil {
+		return nil, err
+	}
+	return s.revoked.filter(chains)
+}
+
+func byExpiry(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }
+
+// firstToExpire returns the certificate whose expiry ends the longest-lived of the chains.
+func firstToExpire(chains [][]*x509.Certificate) *x509.Certificate {
+	first := make([]*x509.Certificate, len(chains))
+	for n, chain := range chains {
+		first[n] = slices.MinFunc(chain, byExpiry)
+	}
+	return slices.MaxFunc(first, byExpiry)
+}
+
+// validate returns why peers would refuse the certificate of s, and what to change. Of a client it
+// checks only the dates (see loadClient). i.mu is held, or i is not shared yet.
+func (i *Identity) validate(s *state, now time.Time) error {
+	leaf := s.pair.Leaf
+	if err := i.inDate(s, leaf, now); err != nil || !i.serves {
+		return err
+	}
+	if !signsInTLS(leaf) {
+		return fmt.Errorf("%s has a key that TLS 1.3 cannot use: issue it for an ECDSA P-256, Ed25519 or 2048-bit RSA key",
+			i.certPath())
+	}
+	if _, err := s.verify(s.chain, x509.ExtKeyUsageAny, now); err != nil {
+		return i.explainChain(s, err, now)
+	}
+	for _, need := range []struct {
+		usage x509.ExtKeyUsage
+		name  string
+	}{{x509.ExtKeyUsageServerAuth, "serverAuth"}, {x509.ExtKeyUsageClientAuth, "clientAuth"}} {
+		if _, err := s.verify(s.chain, need.usage, now); err != nil {
+			return fmt.Errorf("%s, or a CA that signed it, lacks the extended key usage %s: nodes are both servers and clients of one another, so issue it with extendedKeyUsage=serverAuth,clientAuth",
+				i.certPath(), need.name)
+		}
+	}
+	for _, host := range i.hosts {
+		if err := i.covers(leaf, host); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func signsInTLS(cert *x509.Certificate) bool {
+	switch key := cert.PublicKey.(type) {
+	case *ecdsa.PublicKey:
+		return key.Curve != elliptic.P224()
+	case *rsa.PublicKey:
+		return key.N.BitLen() >= minRSABits
+	case ed25519.PublicKey:
+		return true
+	}
+	return false
+}
+
+func (i *Identity) covers(leaf *x509.Certificate, host string) error {
+	if leaf.VerifyHostname(host) == nil {
+		return nil
+	}
+	names := "no host (it has no subject alternative names)"
+	if hosts := hostsOf(leaf); len(hosts) > 0 {
+		names = strings.Join(hosts, ", ")
+	}
+	return fmt.Errorf("%s is for %s, but others reach this node at %s: make one with \"flotilla cert node %s\"",
+		i.certPath(), names, host, host)
+}
+
+// describe names a certificate of s with its file, and says how it is renewed.
+func (i *Identity) describe(s *state, cert *x509.Certificate) (name, remedy string) {
+	switch {
+	case cert.Equal(s.pair.Leaf):
+		return "the certificate " + i.certPath(),
+			"renew it where ca.key is with \"flotilla cert renew\", and replace the file"
+	case slices.ContainsFunc(s.cas, cert.Equal):
+		return fmt.Sprintf("the CA certificate %q in %s", cert.Subject, i.path(authorityCert)),
+			"renew it where ca.key is with \"flotilla cert renew\", and copy ca.crt to all nodes and users"
+	}
+	return fmt.Sprintf("the intermediate CA certificate %q in %s", cert.Subject, i.certPath()),
+		"replace it with a renewed one from its issuer"
+}
+
+func (i *Identity) inDate(s *state, cert *x509.Certificate, now time.Time) error {
+	switch name, remedy := i.describe(s, cert); {
+	case now.After(cert.NotAfter):
+		return fmt.Errorf("%s expired on %s: %s", name, day(cert.NotAfter), remedy)
+	case now.Before(cert.NotBefore):
+		return fmt.Errorf("%s is not valid until %s: check the clocks of this machine and of the one that issued it",
+			name, day(cert.NotBefore))
+	}
+	return nil
+}
+
+// explainChain says why the certificate of s does not verify. x509 reports most faults of a CA as
+// "unknown authority", so it follows the issuers itself to find the certificate at fault.
+func (i *Identity) explainChain(s *state, cause error, now time.Time) error {
+	if errors.Is(cause, errRevoked) {
+		return fmt.Errorf("%s was revoked (its key, or that of its CA, is in %s): issue a new one with \"flotilla cert node\"",
+			i.certPath(), i.path(revokedFile))
+	}
+	known := slices.Concat(s.cas, s.chain[1:])
+	cert := s.pair.Leaf
+	for range len(known) + 1 {
+		if slices.ContainsFunc(s.cas, cert.Equal) {
+			break
+		}
+		issuers := slices.DeleteFunc(slices.Clone(known), func(by *x509.Certificate) bool {
+			err := by.CheckSignature(cert.SignatureAlgorithm, cert.RawTBSCertificate,
+				cert.Signature)
+			return err != nil || by.Equal(cert) || !bytes.Equal(by.RawSubject, cert.RawIssuer)
+		})
+		if len(issuers) == 0 {
+			return fmt.Errorf("%s does not chain to a CA in %s, because the certificate of its issuer %q is missing (one with the same name may have another key): add that CA to ca.crt, or append it to %s if it is an intermediate CA",
+				i.certPath(), i.path(authorityCert), cert.Issuer, i.file+certSuffix)
+		}
+		by := slices.MaxFunc(issuers, byExpiry)
+		if err := i.inDate(s, by, now); err != nil {
+			return err
+		}
+		if _, ok := errors.AsType[x509.ConstraintViolationError](cert.CheckSignatureFrom(by)); ok {
+			name, _ := i.describe(s, by)
+			return fmt.Errorf("%s may not sign certificates: issue it with basicConstraints=CA:TRUE and keyUsage=keyCertSign", name)
+		}
+		cert = by
+	}
+	return fmt.Errorf("%s does not verify against %s (%w): issue a new one, for example with \"flotilla cert node\"",
+		i.certPath(), i.path(authorityCert), cause)
+}
+
+// Condition is what an administrator must know about a node's certificates. Each text names the
+// file and the remedy, and is empty if there is nothing to report.
+type Condition struct {
+	Invalid  string // why peers refuse the certificate that is in use
+	Expiring string // which certificate expires soon
+	Usage    string // why some clients refuse the certificate, although nodes accept it
+	Reload   string // why changed files are not in use
+}
+
+// Condition returns the condition of the certificates at a time.
+func (i *Identity) Condition(now time.Time) (c Condition) {
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	s := i.now
+	if err := i.validate(s, now); err != nil {
+		c.Invalid = err.Error()
+	} else if cert := s.nextToExpire(now); cert.NotAfter.Sub(now) < renewWithin {
+		name, remedy := i.describe(s, cert)
+		c.Expiring = fmt.Sprintf("%s expires on %s: %s", name, day(cert.NotAfter), remedy)
+	}
+	if i.reloadErr != nil && i.reloadErr.Error() != c.Invalid {
+		c.Reload = i.reloadErr.Error()
+	}
+	// Go ignores this usage, so a cluster works without it. OpenSSL and Java follow RFC 8446.
+	if usage := s.pair.Leaf.KeyUsage; usage != 0 && usage&x509.KeyUsageDigitalSignature == 0 {
+		c.Usage = i.certPath() + " lacks the key usage digitalSignature, so some TLS clients refuse the certificate: issue it with keyUsage=digitalSignature"
+	}
+	return c
+}
+
+// nextToExpire also considers the other CAs of ca.crt, since users depend on them. It ignores a CA
+// that has already expired, or whose renewal is in the file as well.
+func (s *state) nextToExpire(now time.Time) *x509.Certificate {
+	next := s.expiring
+	for _, ca := range s.cas {
+		renewed := slices.ContainsFunc(s.cas, func(other *x509.Certificate) bool {
+			return sameCA(ca, other) && other.NotAfter.After(ca.NotAfter)
+		})
+		if !renewed && ca.NotAfter.After(now) && ca.NotAfter.Before(next.NotAfter) {
+			next = ca
+		}
+	}
+	return next
+}
