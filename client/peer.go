@@ -59,6 +59,8 @@ type peer struct {
 		broken bool
 	}
 
+	bypass chan kv.Request // queue of the second stream, nil if none is open; guarded by Client.mu
+
 	// writer only
 	spare []kv.Request
 	frame kv.Frame

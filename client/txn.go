@@ -51,21 +51,21 @@ const (
 func (c *Client) Txn(ctx context.Context, f func(tx *Tx) error) error {
 	queue := line{c: c}
 	defer queue.leave()
-	for try := 0; ; try++ {
+	for {
 		again, err := c.try(ctx, f, &queue)
 		if !again {
 			return err
 		}
 		if err := queue.wait(ctx); err != nil {
 			return &Error{
-				Verb: txnVerb, Kind: ErrUnavailable, Cause: err, Detail: fmt.Sprintf(
-					"%s; others were first %d times, and nothing is written", causeText(err), try+1),
+				Verb: txnVerb, Kind: ErrUnavailable, Cause: err, Detail: causeText(err) + "; " +
+					queue.failures() + ", and nothing is written",
 			}
 		}
 	}
 }
 
-// try runs the function of a transaction once. again: others were first.
+// try runs the function of a transaction once. again: it has to run again.
 func (c *Client) try(
 	ctx context.Context, f func(tx *Tx) error, queue *line,
 ) (again bool, err error) {
@@ -83,7 +83,7 @@ func (c *Client) try(
 	if t == nil {
 		return false, tx.fault
 	}
-	t.Ticket = queue.ticket
+	t.Ticket, t.Timeouts = queue.ticket, queue.timeouts
 	r, cause := c.commit(ctx, t)
 	switch r.Code {
 	case kv.CodeOK:
@@ -93,6 +93,10 @@ func (c *Client) try(
 		}
 		return false, tx.fault
 	case kv.CodeConflict, kv.CodeLocked, kv.CodeBelowThreshold:
+		if t.TimedOut && len(t.Contested) == 0 && r.Code == kv.CodeLocked {
+			queue.timeouts++
+			return true, nil
+		}
 		queue.lost(t, function, time.Since(began))
 		// What it has read so long ago cannot be looked at again, which counts as a conflict.
 		if c.isCollectable(t.Since) {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	mathrand "math/rand/v2"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client/core"
@@ -21,6 +22,7 @@ type line struct {
 	key      []byte     // internal key that was lost last; nil: it is not known which was contested
 	all      []kv.Check // what the last run has read and written, in order
 	losses   int
+	timeouts int           // commits that were aborted without a conflict
 	ran      time.Duration // for how long
 	overruns int           // the last runs whose function took longer than a turn
 	outlives int           // the runs that came to read when their instant was collected
@@ -70,6 +72,24 @@ func (l *line) outlived(function time.Duration) error {
 		l.outlives, function.Round(time.Millisecond))}
 }
 
+// failures says why the runs so far have failed.
+func (l *line) failures() string {
+	var causes []string
+	if conflicts := l.losses - l.outlives; conflicts > 0 {
+		causes = append(causes, fmt.Sprintf("others were first %d times", conflicts))
+	}
+	if l.outlives > 0 {
+		causes = append(causes, fmt.Sprintf(
+			"%d times it ran for longer than old versions are kept (--gc-window)", l.outlives))
+	}
+	if l.timeouts > 0 {
+		causes = append(causes, fmt.Sprintf(
+			"%d times its commit timed out (check the network, and upgrade nodes of older releases)",
+			l.timeouts))
+	}
+	return strings.Join(causes, ", ")
+}
+
 // lost notes what a run has lost, and how long it took: its function, and all of it.
 func (l *line) lost(t *core.Commit, function, ran time.Duration) {
 	if l.overruns++; function < kv.MaxTurn || len(l.places) == 0 {
@@ -98,7 +118,7 @@ func (l *line) wait(ctx context.Context) error {
 	if l.wantsAll() {
 		rest = l.all
 	} else if l.key == nil {
-		return l.c.stepBack(ctx, l.losses)
+		return l.c.stepBack(ctx, l.losses+l.timeouts)
 	}
 	for len(rest) > 0 {
 		l.places = append(l.places, rest[0].Key)

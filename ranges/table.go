@@ -40,6 +40,8 @@ type Table struct {
 	claims    claims
 	ripening  ripening
 	tended    tended // ranges with transactions
+
+	heartbeats heartbeats // of transactions that are committing
 	tallies   tallies
 	protected protectedInstants
 	census    census

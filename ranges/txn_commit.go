@@ -72,13 +72,13 @@ func (w *write) decided() *kv.Response {
 	case canary.On(canary.TxnBatchPassesAbort) && w.req.Verb == kv.VerbAtomic:
 		return nil
 	case w.locks != nil:
-		return locked() // nobody waits for the answer any more
+		return aborted() // if it committed, nobody waits for this response any more
 	case !o.applied:
 		return overloaded() // it is being written: ask again
 	case o.Committed:
 		return &kv.Response{Timestamp: o.At}
 	default:
-		return locked()
+		return aborted()
 	}
 }
 

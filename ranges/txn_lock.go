@@ -96,13 +96,20 @@ func locked() *kv.Response {
 	}
 }
 
+// aborted is the response to a step of a transaction that has an abort record.
+func aborted() *kv.Response {
+	return &kv.Response{
+		Code: kv.CodeLocked, Count: kv.WasAborted, Message: "the transaction was aborted",
+	}
+}
+
 // answerLocked answers a request whose transaction has locked these keys already, or has ended.
 // The request has no latches yet.
 func (r *Replica) answerLocked(w *write) bool {
 	id := w.locks.id
 	if o := r.txns.records[id]; o != nil {
-		// It comes late: nobody waits for the answer any more.
-		w.answer(locked())
+		// If the record is that of a commit, nobody waits for this response any more.
+		w.answer(aborted())
 		return true
 	}
 	for _, l := range r.txns.held[id] {

@@ -206,6 +206,12 @@ func (v *reservation) lasts() time.Duration {
 	return min(max(time.Duration(v.req.Limit)*time.Millisecond, reservedFor), maxReservedFor)
 }
 
+// committing reports whether the function has returned, and the commit that will use the
+// reservation is still running.
+func (v *reservation) committing(now time.Duration) bool {
+	return v.req.Flags&kv.FlagBrief == 0 && v.r.table.heartbeats.alive(ticketID(v.req.Ticket), now)
+}
+
 // leave ends the reservations with a ticket.
 func (t *txns) leave(ticket uint64, l *latch.Latches) {
 	for _, v := range t.reserved {
@@ -231,7 +237,7 @@ func (r *Replica) latchAll(h *latch.Hold, op latch.Waiter) {
 func (r *Replica) tendReservations(now time.Duration) {
 	var dead map[uint64]bool // clients
 	for _, v := range r.txns.reserved {
-		if v.since != 0 && now-v.since > v.lasts() && !v.ended() {
+		if v.since != 0 && now-v.since > v.lasts() && !v.ended() && !v.committing(now) {
 			if dead == nil {
 				dead = make(map[uint64]bool)
 			}

@@ -14,20 +14,21 @@ import (
 	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
 
-// What a client leaves behind that stops in the middle of a transaction, nodes settle. There are no
-// heartbeats: the leader measures how long it has known a lock or a record. Config.Settle then asks
-// the anchor's range for the word that counts, or carries out what a record says.
+// What a client leaves behind that stops in the middle of a transaction, nodes settle. The leader
+// measures how long it has known a lock or a record, and leaves locks alone while their client sends
+// heartbeats (txn_heartbeat.go). Config.Settle then asks the anchor's range for the outcome, or
+// carries out what a record says.
 
 const (
-	// abandonedAfter is the age from which a transaction is taken for abandoned, and
-	// abandonedIfMet the age if somebody is kept waiting. A client that was merely slow finds that
+	// abandonedAfter is the age from which a transaction without heartbeats counts as abandoned,
+	// and abandonedIfMet the age if it blocks a request. A client that was only paused finds that
 	// its transaction is aborted, and runs it again.
 	abandonedAfter = 2 * time.Second
 	abandonedIfMet = 500 * time.Millisecond
 	// askEvery is how often settling is tried.
 	askEvery = time.Second
-	// expelAfter is how long requests wait for a lock that cannot be settled, since its anchor's
-	// range does not answer. Otherwise they would hold up everybody behind them.
+	// expelAfter is how long requests wait for a lock whose commit is slow, or whose anchor's range
+	// does not answer. Then they have to retry, or they would block every request behind them.
 	expelAfter = 3 * time.Second
 )
 
@@ -69,6 +70,7 @@ func (t *tended) take() map[ids.RangeID]struct{} {
 // TendTransactions looks after what transactions have left in the ranges that this node leads. It
 // is called a few times a second, and does nothing without them. Any goroutine.
 func (t *Table) TendTransactions() {
+	t.heartbeats.expire(t.cfg.Physical.Monotonic())
 	for _, id := range slices.Sorted(maps.Keys(t.tended.take())) {
 		if r := t.replica(id); r != nil && r.enqueue(multiraft.TaskFunc(r.tendTxns), 0) != nil {
 			t.tended.add(id)
@@ -123,7 +125,8 @@ func (r *Replica) settle(u Unsettled) {
 
 func (r *Replica) tendLocks(l *locks, now time.Duration) {
 	age, met := now-l.since, l.w.hold.Met()
-	if (age > abandonedAfter || met && age > abandonedIfMet) && now-l.asked > askEvery {
+	old := age > abandonedAfter || met && age > abandonedIfMet
+	if old && now-l.asked > askEvery && !r.table.heartbeats.alive(l.id, now) {
 		l.asked = now
 		id := l.w.ops[0].identity
 		id.Operation, id.Floor = 0, l.at()-1

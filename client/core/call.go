@@ -111,9 +111,14 @@ func (op *operation) trouble() string {
 	if op.page.state == legWaits {
 		return "it waited behind earlier requests that the node has not answered yet"
 	}
+	if a := op.page.attempt(op.page.drives); op.page.state == legSent && a.bytes >= 1<<20 {
+		return fmt.Sprintf(
+			"node %v has not answered a request of %d MiB yet: on a slow link, allow more time",
+			a.node, a.bytes>>20)
+	}
 	if op.page.state == legSent && op.page.write() {
 		// It may wait there for a transaction, or for whoever is first in line.
-		return fmt.Sprintf("node %v has not answered yet: others may be first at the key",
+		return fmt.Sprintf("node %v has not answered yet: it is slow, or a transaction holds the key",
 			op.page.attempt(op.page.drives).node)
 	}
 	if op.page.last != "" {

@@ -51,7 +51,7 @@
 //   - Legs that look for the leader of a range: one. For all ranges of a silent node, while its
 //     peers still name it as the leader: one.
 //   - Probes of all ranges together: one per probeSpacing.
-//   - Pings in flight to a node: one.
+//   - Pings in flight to a node: one, and one per PingAfter on the second stream (upload.go).
 //   - Unanswered attempts of one leg: maxAttempts. The core then forgets the oldest, and treats its
 //     outcome as open.
 //   - Requests in flight to a node: its window (window.go). Those that nobody waits for any more

@@ -306,7 +306,7 @@ func (c *Core) release(now time.Duration, g *gate, leader ids.NodeID) {
 		probe.gate = nil
 		switch probe.state {
 		case legSent:
-			c.setTimer(probe, now+c.cfg.AttemptTimeout)
+			c.await(now, probe)
 		case legPaused:
 			c.dispatch(now, probe)
 		}
@@ -320,11 +320,11 @@ func (c *Core) release(now time.Duration, g *gate, leader ids.NodeID) {
 }
 
 // resume makes a leg wait for an earlier attempt instead of sending the same request again, unless
-// the attempt is older than AttemptTimeout.
+// the attempt has timed out.
 func (c *Core) resume(now time.Duration, l *leg, n ids.NodeID) bool {
 	for i := len(l.attempts) - 1; i >= 0; i-- {
 		a := &l.attempts[i]
-		if a.node != n || now-a.at >= c.cfg.AttemptTimeout {
+		if a.node != n || now-a.at >= a.timeout {
 			continue
 		}
 		l.state, l.drives = legSent, a.id
@@ -340,7 +340,7 @@ func (c *Core) await(now time.Duration, l *leg) {
 		c.setTimer(l, now+probePatience)
 		return
 	}
-	c.setTimer(l, now+c.cfg.AttemptTimeout)
+	c.setTimer(l, now+l.attempt(l.drives).timeout)
 }
 
 // impatient is called when a probe has waited too long for an answer. If a hint led it to the

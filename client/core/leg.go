@@ -65,6 +65,8 @@ type attempt struct {
 	at   time.Duration // when it was sent
 	ping bool          // carried verbPing instead of the request
 
+	timeout time.Duration // after which the request is sent again
+
 	counted bool // it counts against the window of its link
 	bytes   int  // the bytes that it counts there
 	stands  bool // it stands in line, and counts as a place there
@@ -250,10 +252,14 @@ func (c *Core) send(now time.Duration, l *leg, n ids.NodeID, ping bool) {
 		l.open = l.open || !oldest.ping
 		c.forget(l, oldest.id)
 	}
+	timeout := c.cfg.AttemptTimeout
+	if bytes > 0 {
+		timeout += k.window.uploadTime()
+	}
 	c.nextID++
 	l.attempts = append(l.attempts, attempt{
 		id: c.nextID, node: n, link: k, at: now, ping: ping, key: l.req.Key, end: l.req.End,
-		counted: true, bytes: bytes, stands: stands,
+		counted: true, bytes: bytes, stands: stands, timeout: timeout,
 	})
 	c.attempts[c.nextID] = l
 	l.state, l.drives = legSent, c.nextID
@@ -352,14 +358,14 @@ func (c *Core) timeUp(now time.Duration, l *leg) {
 		}
 		// This does not make the node suspect: only this request may be slow, and pings find out
 		// whether the node lives.
-		n := l.attempt(l.drives).node
+		late := l.attempt(l.drives)
 		for i := range l.attempts {
 			if a := &l.attempts[i]; a.id == l.drives {
 				c.leaves(a) // it may never be answered, and other legs wait for its room
 			}
 		}
-		l.note(n, "no answer for "+c.cfg.AttemptTimeout.String())
-		c.elsewhere(now, l, n)
+		l.note(late.node, "no answer for "+late.timeout.Round(time.Millisecond).String())
+		c.elsewhere(now, l, late.node)
 	case legPaused:
 		c.dispatch(now, l)
 	case legHeld:

@@ -109,7 +109,11 @@ func (c *Core) watch(now time.Duration, k *link, late time.Duration) {
 		return
 	}
 	quiet := k.heard + c.cfg.PingAfter
-	patience := max(c.cfg.PingAfter, 2*k.trip)
+	patience := max(c.cfg.PingAfter, 2*k.trip) + k.window.bufferDelay()
+	if now >= quiet {
+		c.bypass(k, &kv.Request{Verb: verbPing, Key: []byte{kv.UserPrefix}})
+	}
+	defer c.pingSoon(now, k)
 	switch {
 	case now < quiet:
 		c.timers.arm(&k.alarm, quiet)
@@ -132,6 +136,13 @@ func (c *Core) watch(now time.Duration, k *link, late time.Duration) {
 		}
 		k.owed-- // without Resetter, a stream may lose messages, such as this ping
 		c.sendPing(now, k)
+	}
+}
+
+// pingSoon keeps pings flowing on the second stream while large requests block the first.
+func (c *Core) pingSoon(now time.Duration, k *link) {
+	if next := now + c.cfg.PingAfter; k.window.bytes > 0 && k.due > next {
+		c.timers.arm(&k.alarm, next)
 	}
 }
 

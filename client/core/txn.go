@@ -49,7 +49,8 @@ import (
 //
 // Every step may be asked again: the first answer stands. Until decide is sent, a transaction that
 // fails gives its locks back, and has certainly not happened. If the answer to decide is lost until
-// the deadline, the outcome is unknown to the caller, and nodes settle it (settle.go).
+// the deadline, the outcome is unknown to the caller, and nodes settle it (settle.go). While the
+// commit runs, heartbeats keep nodes from doing that (txn_heartbeat.go).
 
 // Commit is a transaction that is to take effect. The core owns it from Commit until Done.
 type Commit struct {
@@ -67,6 +68,11 @@ type Commit struct {
 	// Contested is set before Done if another transaction was first: the keys at which, as far as
 	// they are known.
 	Contested [][]byte
+	// Timeouts is how many earlier runs of the transaction ended with TimedOut.
+	Timeouts int
+	// TimedOut is set before Done if the commit was aborted for lack of heartbeats, or because one
+	// of its requests was lost. No other transaction is to blame.
+	TimedOut bool
 
 	m commit // core only
 }
@@ -82,6 +88,9 @@ type commit struct {
 	at      hlc.Timestamp // C
 	ended   bool
 	calls   map[*Call]struct{} // that must end before the caller is answered
+
+	timer    alarm         // of the next heartbeat
+	progress time.Duration // when the last call ended
 }
 
 const (
@@ -96,7 +105,7 @@ const (
 func (c *Core) Commit(now time.Duration, t *Commit) {
 	c.now = now
 	m := &t.m
-	*m = commit{Commit: t, core: c, calls: make(map[*Call]struct{})}
+	*m = commit{Commit: t, core: c, calls: make(map[*Call]struct{}), timer: alarm{index: notArmed}}
 	switch {
 	case len(t.Writes) == 0:
 		m.at = t.Since
@@ -133,6 +142,7 @@ func (m *commit) call(r kv.Request, deadline time.Duration, done func(*kv.Respon
 	m.calls[call] = struct{}{}
 	call.Done = func(r *kv.Response) {
 		delete(m.calls, call)
+		m.progress = m.core.now
 		done(r)
 	}
 	m.core.Start(m.core.now, call)
@@ -142,6 +152,7 @@ func (m *commit) call(r kv.Request, deadline time.Duration, done func(*kv.Respon
 func (m *commit) end(r *kv.Response) {
 	if !m.ended {
 		m.ended = true
+		m.core.timers.disarm(&m.timer)
 		m.Done(r)
 	}
 }
@@ -151,6 +162,9 @@ func (m *commit) atomic() {
 	r := kv.Request{
 		Verb: kv.VerbAtomic, Ops: m.Writes, Checks: m.Reads, ExpectedVersion: m.Since,
 		Ticket: m.Ticket,
+	}
+	if m.Ticket != 0 { // there are no locks, but the reservation must outlast the upload
+		m.startHeartbeats()
 	}
 	var batch *Call
 	batch = m.call(r, m.Deadline, func(r *kv.Response) {
@@ -177,6 +191,9 @@ func (m *commit) lostAt(ops []kv.Op, r *kv.Response) {
 	at := int(r.Operation) - 1
 	lost := r.Code == kv.CodeConflict || r.Code == kv.CodeLocked
 	switch {
+	case r.Code == kv.CodeLocked && r.Count == kv.WasAborted:
+		m.TimedOut = true
+		return
 	case at < 0 && len(ops) == 1 && lost: // a refusal names an operation only if there are several
 		m.Contested = append(m.Contested, ops[0].Key)
 		return
@@ -215,6 +232,7 @@ func (m *commit) begin() {
 	}
 	c.nextSequence++
 	m.id = kv.Identity{Client: c.cfg.Client, Sequence: c.nextSequence, Floor: c.stamp}
+	m.startHeartbeats()
 	m.cut(0, len(m.Writes))
 	if p := m.parts[0]; m.readsAreIn(p) {
 		p.last, p.sent, p.free = true, true, true
@@ -279,7 +297,7 @@ func (m *commit) allLocked() {
 	case m.pending > 0:
 	case m.refused != nil:
 		if m.refused.Code == kv.CodeUnknownOutcome { // of a lock: nothing is committed
-			m.refused.Code = kv.CodeLocked
+			m.refused.Code, m.TimedOut = kv.CodeLocked, true
 		}
 		m.giveBack(m.refused)
 	case m.parts[0].last:
@@ -337,6 +355,7 @@ func (m *commit) ask(r *kv.Response) {
 		case r.Count < req.Limit: // an older node: the batch may still arrive
 			m.end(&lost)
 		default:
+			m.TimedOut = true
 			m.giveBack(&kv.Response{Code: kv.CodeLocked, Message: "an attempt to commit was lost"})
 		}
 	})
@@ -394,6 +413,7 @@ func (m *commit) decide() {
 			m.end(&kv.Response{Timestamp: r.Timestamp})
 			m.resolve(r.Timestamp)
 		case r.Code == kv.CodeOK:
+			m.TimedOut = true
 			m.giveBack(&kv.Response{
 				Code: kv.CodeLocked, Message: "a node took the transaction for abandoned",
 			})
@@ -462,6 +482,7 @@ func (c *Core) resolveAt(
 
 // giveBack removes the locks of a transaction that has failed, and then answers.
 func (m *commit) giveBack(r *kv.Response) {
+	m.core.timers.disarm(&m.timer)
 	answer := *r
 	deadline := m.core.now + giveBackPatience
 	if m.Deadline != 0 {

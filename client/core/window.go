@@ -106,9 +106,12 @@ func (w *window) bytesLimit() int {
 func (l *leg) countedBytes() int {
 	n := len(l.req.Value) + len(l.req.Expected)
 	for i := range l.req.Ops {
-		n += len(l.req.Ops[i].Value) + len(l.req.Ops[i].Expected)
+		n += len(l.req.Ops[i].Key) + len(l.req.Ops[i].Value) + len(l.req.Ops[i].Expected)
 	}
-	if n < largeRequest {
+	for i := range l.req.Checks {
+		n += len(l.req.Checks[i].Key) + len(l.req.Checks[i].End)
+	}
+	if n < largeRequest || l.stands() {
 		return 0
 	}
 	return n

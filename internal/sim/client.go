@@ -84,7 +84,7 @@ func (c *client) Send(to ids.NodeID, r *kv.Request) {
 	if to == 0 {
 		to = s.machines[c.rand.IntN(len(s.machines))].id
 	}
-	if r.Identity.Client != 0 {
+	if r.Identity.Client != 0 && r.Verb != kv.VerbHeartbeat {
 		k := [2]uint64{r.Identity.Sequence, uint64(r.Identity.Operation)}
 		if c.sent[k] {
 			s.count("retries_of_writes")

@@ -103,6 +103,9 @@ type Check struct{ Key, End []byte }
 // MaxTurn is for how long others wait at most for a transaction whose turn it is (VerbReserve).
 const MaxTurn = 5 * time.Second
 
+// MaxHeartbeatTTL bounds how long one VerbHeartbeat keeps a transaction alive.
+const MaxHeartbeatTTL = 10 * time.Second
+
 // TicketClient are the bits of a ticket that all tickets of a client share.
 const TicketClient = ^uint64(1<<24 - 1)
 

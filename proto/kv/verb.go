@@ -40,7 +40,11 @@ const (
 	VerbRun Verb = 17
 	VerbAsk Verb = 18
 
-	verbCount = int(VerbAsk) + 1 // with 0, which stands for unknown ones
+	// VerbHeartbeat says that the commit with this Identity and Ticket is alive for Limit more
+	// milliseconds. Any replica of Key accepts it, on behalf of all replicas on its node.
+	VerbHeartbeat Verb = 19
+
+	verbCount = int(VerbHeartbeat) + 1 // with 0, which stands for unknown ones
 )
 
 // Keys says which keys a request is for.
@@ -83,11 +87,15 @@ var verbs = [verbCount]struct {
 	VerbKeepAlive:      {name: "keep-alive", read: true},
 	VerbRun:            {name: "run"},
 	VerbAsk:            {name: "ask", read: true},
+	VerbHeartbeat:      {name: "heartbeat", read: true},
 }
 
 // StopsBatches, as the Limit of a VerbDecide, asks for an abort that stops a late VerbAtomic, too.
 // As the Count of the answer it says that it does, whichever node leads then.
 const StopsBatches = 1
+
+// WasAborted, as the Count of a CodeLocked, says that the transaction already has an abort record.
+const WasAborted = 1
 
 // Verbs returns all verbs, in order of their numbers.
 func Verbs() []Verb {
@@ -131,7 +139,7 @@ func (v Verb) String() string {
 // rates.
 func (r *Request) Urgent() bool {
 	switch r.Verb {
-	case VerbRefresh, VerbDecide, VerbResolve, VerbKeepAlive:
+	case VerbRefresh, VerbDecide, VerbResolve, VerbKeepAlive, VerbHeartbeat:
 		return true
 	case VerbCommit:
 		return len(r.Others) > 0

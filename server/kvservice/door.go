@@ -72,7 +72,7 @@ func needs(v kv.Verb) (rights access.Rights, known bool) {
 		return access.Read, true
 	case kv.VerbReserve:
 		return 0, true // see reserve
-	case kv.VerbPut, kv.VerbResolve, kv.VerbKeepAlive,
+	case kv.VerbPut, kv.VerbResolve, kv.VerbKeepAlive, kv.VerbHeartbeat,
 		kv.VerbAtomic, kv.VerbLock, kv.VerbDecide, kv.VerbCommit:
 		return access.Write, true
 	case kv.VerbDelete, kv.VerbCompareAndSwap, kv.VerbDeleteRange, kv.VerbAdd:

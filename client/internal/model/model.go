@@ -223,6 +223,8 @@ func (c *Cluster) serve(rg *Range, r *kv.Request, out *kv.Response) {
 		c.decide(r, out)
 	case kv.VerbResolve:
 		c.resolve(r, out)
+	case kv.VerbHeartbeat:
+		c.heartbeat(r)
 	case kv.VerbReserve: // each request is served alone: there is no line
 	case kv.VerbReadTimestamp:
 		out.Timestamp = rg.Clock

@@ -58,7 +58,7 @@ func (c *Cluster) meets(r *kv.Request, at hlc.Timestamp, out *kv.Response) bool 
 func touches(r *kv.Request, key string) bool {
 	switch r.Verb {
 	case kv.VerbLock, kv.VerbRefresh, kv.VerbDecide, kv.VerbResolve, kv.VerbReserve,
-		kv.VerbCommit:
+		kv.VerbCommit, kv.VerbHeartbeat:
 		return false // they are refused, or end it
 	}
 	for i := range r.Ops {
@@ -79,6 +79,15 @@ func within(start, end []byte, key string) bool {
 		return string(start) == key
 	}
 	return string(start) <= key && key < string(end)
+}
+
+// heartbeat keeps a transaction from being taken for abandoned.
+func (c *Cluster) heartbeat(r *kv.Request) {
+	for _, l := range c.locks {
+		if l.id == txnOf(r.Identity) {
+			l.met = 0
+		}
+	}
 }
 
 // abandon settles a transaction whose client is gone.
@@ -117,7 +126,7 @@ func (c *Cluster) endLock(k string, l *lock, o outcome) {
 func (c *Cluster) lock(rg *Range, r *kv.Request, out *kv.Response) {
 	id := txnOf(r.Identity)
 	if _, ended := c.outcomes[id]; ended {
-		out.Code = kv.CodeLocked
+		out.Code, out.Count = kv.CodeLocked, kv.WasAborted
 		return
 	}
 	held := 0
@@ -162,7 +171,7 @@ func (c *Cluster) commit(rg *Range, r *kv.Request, out *kv.Response) {
 	id := txnOf(r.Identity)
 	if o, known := c.outcomes[id]; known {
 		if out.Timestamp = o.at; !o.commit {
-			out.Code = kv.CodeLocked
+			out.Code, out.Count = kv.CodeLocked, kv.WasAborted
 		}
 		return
 	}

@@ -1,0 +1,84 @@
+package client
+
+import (
+	"context"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+const (
+	// maxBypassQueue bounds the requests that wait for the second stream to a node.
+	maxBypassQueue = 256
+	// bypassIdleTimeout is how long that stream stays open without requests.
+	bypassIdleTimeout = 10 * time.Second
+)
+
+var _ core.Bypasser = (*effects)(nil)
+
+// Bypass sends a ping or heartbeat on a second stream, which it opens on demand. HTTP/2 interleaves
+// streams, so the request overtakes a large message on the first.
+func (e *effects) Bypass(n ids.NodeID, r *kv.Request) {
+	c := (*Client)(e)
+	p := c.peerLocked(n)
+	if c.mu.closed {
+		return
+	}
+	if p.bypass == nil {
+		queue := make(chan kv.Request, maxBypassQueue)
+		p.bypass = queue
+		c.running.Go(func() {
+			p.runBypass(queue)
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			p.bypass = nil
+		})
+	}
+	select {
+	case p.bypass <- *r:
+	default: // the next ping or heartbeat replaces it
+	}
+}
+
+// runBypass sends requests until the stream is idle or fails. Failures are not reported: the first
+// stream decides whether the node is reachable.
+func (p *peer) runBypass(queue <-chan kv.Request) {
+	c := p.client
+	ctx, cancel := context.WithCancel(c.ctx)
+	defer cancel()
+	s, err := c.race(ctx, p.id, streamMethod, c.directory.ways(p.id), true)
+	if err != nil {
+		return
+	}
+	c.running.Go(func() {
+		defer s.end()
+		defer cancel()
+		var in inbox
+		for {
+			f, err := in.next(s)
+			if err != nil || f.Kind == kv.FrameLeaving {
+				return
+			}
+			c.received(p.id, &kv.Frame{Stamp: f.Stamp})
+		}
+	})
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(bypassIdleTimeout):
+			return
+		case r := <-queue:
+			f := kv.Frame{
+				Kind: kv.FrameRequests, Requests: []kv.Request{r},
+				Stamp: hlc.Timestamp(c.stamp.Load()),
+			}
+			if sendFrame(s, &f) != nil {
+				return
+			}
+		}
+	}
+}
