@@ -48,6 +48,7 @@ type Client struct {
 	}
 
 	directory directory
+	readSets  readSets
 }
 
 // refusal is an attempt that was never sent.

@@ -45,6 +45,10 @@ const (
 // returns that error. ErrUnavailable means that nothing was written and nothing will be,
 // ErrUnknownOutcome that the answer was lost.
 //
+// If f writes nothing, writes of others do not abort it, however long it runs, and do not wait for
+// it. It runs once if it reads within one range or makes one scan. Otherwise it may run a second
+// time, at a snapshot that was verified for the keys that it read.
+//
 // Others wait for 5 s at most for a transaction that has lost to them. A function that keeps
 // taking longer, and keeps losing, ends with ErrUnavailable. So does one that keeps running for
 // longer than old versions are kept.
@@ -72,6 +76,7 @@ func (c *Client) try(
 	began := time.Now()
 	tx := &Tx{c: c, ctx: ctx, writes: make(map[string]kv.Op), reads: make(map[string]*txRead)}
 	tx.hasTurn = len(queue.places) > 0
+	tx.use(queue.snapshot)
 	defer tx.giveUpClaims()
 	t := tx.end(f(tx))
 	function := time.Since(began)
@@ -82,6 +87,9 @@ func (c *Client) try(
 	}
 	if t == nil {
 		return false, tx.fault
+	}
+	if tx.predicted != nil && (len(t.Writes) > 0 || !core.Covers(t.Places(), tx.predicted)) {
+		c.readSets.forget(tx.firstKey)
 	}
 	t.Ticket, t.Timeouts = queue.ticket, queue.timeouts
 	r, cause := c.commit(ctx, t)
@@ -98,6 +106,9 @@ func (c *Client) try(
 			return true, nil
 		}
 		queue.lost(t, function, time.Since(began))
+		if queue.readOnly && tx.fault == nil && tx.firstKey != nil {
+			c.readSets.remember(tx.firstKey, queue.all)
+		}
 		// What it has read so long ago cannot be looked at again, which counts as a conflict.
 		if c.isCollectable(t.Since) {
 			err := queue.outlived(function)
@@ -188,6 +199,11 @@ type Tx struct {
 	ended  bool
 	at     hlc.Timestamp // the instant of all reads; 0: not fixed
 	chosen bool          // by this client
+	// current has the spans in which at is known to be current, see txn_snapshot.go.
+	current   []kv.Check
+	firstKey  []byte     // of the read that fixed at; nil if an earlier run chose at
+	predicted []kv.Check // what readSets had for firstKey
+
 	reads  map[string]*txRead
 	spans  []kv.Check
 	writes map[string]kv.Op
@@ -226,6 +242,7 @@ func (tx *Tx) get(key, k []byte) (Result, error) {
 	if r, known, err := tx.known(key, k); known {
 		return r, err
 	}
+	tx.predict(k)
 	at, release := tx.instant()
 	defer release()
 	request := &kv.Request{Verb: kv.VerbGet, Key: k, Timestamp: at, Flags: kv.FlagInstant}
@@ -246,7 +263,7 @@ func (tx *Tx) get(key, k []byte) (Result, error) {
 		read.err = &Error{Verb: "get", Key: bytes.Clone(key), Kind: ErrNotFound}
 	}
 	if at == 0 {
-		tx.fix(r.Instant)
+		tx.fixExact(r.Instant, request, &r)
 	}
 	tx.note(k, read)
 	return read.copy()
@@ -256,7 +273,9 @@ func (tx *Tx) get(key, k []byte) (Result, error) {
 // not exist has the version 0. The transaction's own writes have no version yet either, but a
 // value.
 func (tx *Tx) GetAll(keys ...[]byte) ([]Result, error) {
-	if len(keys) > 1 {
+	// With many keys the extra round trip is worth a snapshot that needs no refresh.
+	if len(keys) > 1 && len(keys) <= fewPlaces {
+		tx.predict(kv.UserKey(nil, keys[0]))
 		tx.fixPresent()
 	}
 	var ops []Op
@@ -359,10 +378,7 @@ func errTxEnded() error {
 // wait until it calls release.
 func (tx *Tx) instant() (at hlc.Timestamp, release func()) {
 	tx.first.Lock()
-	tx.mu.Lock()
-	at = tx.at
-	tx.mu.Unlock()
-	if at != 0 {
+	if at = tx.now(); at != 0 {
 		tx.first.Unlock()
 		return at, func() {}
 	}
@@ -463,7 +479,7 @@ func (tx *Tx) end(err error) *core.Commit {
 	if err != nil {
 		tx.fault = err
 	}
-	t := &core.Commit{Since: tx.at, Chosen: tx.chosen, Reads: tx.spans}
+	t := &core.Commit{Since: tx.at, Chosen: tx.chosen, Reads: tx.spans, Current: tx.current}
 	if tx.fault != nil {
 		if tx.at == 0 || tx.ctx.Err() != nil {
 			return nil

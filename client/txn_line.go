@@ -28,6 +28,10 @@ type line struct {
 	outlives int           // the runs that came to read when their instant was collected
 	ticket   uint64
 	places   [][]byte // a key of each range in which it stands
+
+	readOnly   bool     // the last run wrote nothing
+	snapshot   snapshot // verified for the next run
+	unverified int      // how often in a row no snapshot could be verified
 }
 
 const (
@@ -37,6 +41,8 @@ const (
 	// fewPlaces are waited for at once: who stood at one of them would lose the others to those who
 	// stand there.
 	fewPlaces = 16
+	// lossesBeforeTurn is how often a read-only transaction loses before it takes a turn.
+	lossesBeforeTurn = 3
 	// maxOverruns is how many turns in a row a transaction may let pass, and how often it may
 	// outlive its instant.
 	maxOverruns = 3
@@ -46,11 +52,14 @@ const (
 func (l *line) wantsAll() bool {
 	few := len(l.all) <= fewPlaces &&
 		!slices.ContainsFunc(l.all, func(c kv.Check) bool { return len(c.End) > 0 })
-	return len(l.all) > 0 && (few || l.losses > lossesAtOneKey)
+	return len(l.all) > 0 && (few || l.readOnly || l.losses > lossesAtOneKey)
 }
 
 // hopeless returns an error if the transaction is too slow to win.
 func (l *line) hopeless() error {
+	if l.readOnly && l.unverified >= maxOverruns {
+		return &Error{Verb: txnVerb, Kind: ErrUnavailable, Detail: "no snapshot could be verified: what it reads in several ranges is written too often for this client's round trip. Run it closer to the cluster, or read with Scan or AtVersion"}
+	}
 	if l.overruns < maxOverruns {
 		return nil
 	}
@@ -97,7 +106,7 @@ func (l *line) lost(t *core.Commit, function, ran time.Duration) {
 	}
 	l.losses++
 	l.ran = ran
-	l.all = t.Places()
+	l.all, l.readOnly = t.Places(), len(t.Writes) == 0
 	if len(t.Contested) == 0 {
 		return
 	}
@@ -113,32 +122,51 @@ func (l *line) lost(t *core.Commit, function, ran time.Duration) {
 // wait returns when the transaction may run again, or the error of ctx.
 func (l *line) wait(ctx context.Context) error {
 	l.leave()
-	l.ticket = l.c.ticket()
-	rest := []kv.Check{{Key: l.key}}
-	if l.wantsAll() {
-		rest = l.all
-	} else if l.key == nil {
-		return l.c.stepBack(ctx, l.losses+l.timeouts)
+	l.snapshot = snapshot{}
+	// A function that reads other keys in each run defeats verification. It takes a turn instead.
+	if l.readOnly && l.losses%(lossesBeforeTurn+1) != 0 {
+		if l.snapshot = l.c.verifySnapshot(ctx, l.all); l.snapshot.at != 0 {
+			l.unverified = 0
+			return nil
+		}
+		l.unverified++
 	}
+	var choices [][]kv.Check
+	if l.wantsAll() {
+		choices = append(choices, l.all)
+	}
+	if l.key != nil { // also if the user may only read some of the rest, and is refused there
+		choices = append(choices, []kv.Check{{Key: l.key}})
+	}
+	for _, places := range choices {
+		if granted, err := l.reserve(ctx, places, 0); granted || err != nil {
+			return err
+		}
+	}
+	return l.c.stepBack(ctx, l.losses+l.timeouts)
+}
+
+// reserve waits for the turn at all places. If a node refuses, it holds none of them.
+func (l *line) reserve(
+	ctx context.Context, rest []kv.Check, flags uint8,
+) (granted bool, err error) {
+	l.ticket = l.c.ticket()
 	for len(rest) > 0 {
 		l.places = append(l.places, rest[0].Key)
 		r, cause := l.c.do(ctx, &kv.Request{
-			Verb: kv.VerbReserve, Key: rest[0].Key, Checks: rest, Ticket: l.ticket,
+			Verb: kv.VerbReserve, Key: rest[0].Key, Checks: rest, Ticket: l.ticket, Flags: flags,
 			Limit: uint32(2 * l.ran.Milliseconds()), // for which a place is kept
 		})
-		if cause != nil {
-			return cause
-		}
-		if r.Code != kv.CodeOK { // the user may not write there, say: it stands in no line
+		if r.Code != kv.CodeOK {
 			l.leave()
-			return l.c.stepBack(ctx, l.losses)
+			return false, cause
 		}
 		if !r.More {
 			break
 		}
 		rest = core.Beyond(rest, r.ResumeKey)
 	}
-	return nil
+	return true, nil
 }
 
 // ticket draws one that shows whose it is.

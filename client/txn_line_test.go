@@ -2,6 +2,7 @@ package client
 
 import (
 	"errors"
+	"strings"
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/client/core"
@@ -25,5 +26,13 @@ func TestAFunctionThatOutlastsItsTurnsIsRefused(t *testing.T) {
 	}
 	if err := l.hopeless(); !errors.Is(err, ErrUnavailable) {
 		t.Errorf("after %d turns: %v", maxOverruns, err)
+	}
+}
+
+func TestTimeoutsAreNotBlamedOnOthers(t *testing.T) {
+	t.Parallel()
+	l := line{timeouts: 3}
+	if got := l.failures(); strings.Contains(got, "others") || !strings.Contains(got, "timed out") {
+		t.Errorf("the error says %q", got)
 	}
 }

@@ -115,13 +115,18 @@ func (m *merged) before(a, b []byte) bool {
 }
 
 func (m *merged) run(s *scan, yield func(KeyValue, error) bool) {
+	m.tx.predict(s.lo)
 	at, release := m.tx.instant()
 	s.at = at
 	for more := true; more; {
 		r, cause := m.tx.c.page(m.tx.ctx, s)
 		if at == 0 && r.Code == kv.CodeOK {
-			at = r.Timestamp
-			m.tx.fix(at)
+			m.tx.fixExact(r.Timestamp, s.request(), &r)
+			if m.tx.verifyScan(s) {
+				s.at = m.tx.now()
+				r, cause = m.tx.c.page(m.tx.ctx, s)
+			}
+			at = m.tx.now()
 		}
 		release()
 		release = func() {}

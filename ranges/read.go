@@ -384,10 +384,13 @@ func (rd *read) get(it *mvcc.Iterator) *kv.Response {
 	case err != nil:
 		return internalError(err)
 	case !found:
-		return &kv.Response{Code: kv.CodeNotFound, Timestamp: rd.ts, Instant: rd.instant()}
+		return &kv.Response{
+			Code: kv.CodeNotFound, Timestamp: rd.ts, Instant: rd.instant(), Count: rd.exact(),
+		}
 	}
 	return &kv.Response{
 		Found: true, Timestamp: v.Timestamp, Value: bytes.Clone(v.Value), Instant: rd.instant(),
+		Count: rd.exact(),
 	}
 }
 
@@ -430,5 +433,6 @@ func (rd *read) scan(it *mvcc.Iterator) *kv.Response {
 	}
 	return &kv.Response{
 		Timestamp: rd.ts, Rows: rows, More: resume != nil, ResumeKey: bytes.Clone(resume),
+		Count: rd.exact(),
 	}
 }

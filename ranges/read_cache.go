@@ -66,6 +66,7 @@ func (rd *read) fromCache() *kv.Response {
 	rd.r.countRead(rd.req.Key, nil, len(rd.req.Key)+len(row.Value))
 	return &kv.Response{
 		Found: true, Timestamp: row.Version, Value: row.Value, Instant: rd.instant(),
+		Count: rd.exact(),
 	}
 }
 
@@ -169,6 +170,8 @@ type moving struct {
 	// resolved is the highest timestamp at which a transaction over several ranges has committed
 	// here in this term, published before its versions are: see "Rules for reads" in txn.go.
 	resolved atomic.Uint64
+	// unlocked is the clock when locks last ended, published before they are gone: see read.exact.
+	unlocked atomic.Uint64
 }
 
 // resolvedAt notes a commit. Shard only.

@@ -148,8 +148,8 @@ func (b *leaseReads) begin() {
 		// Until an entry of the own term is applied, writes that earlier leaders
 		// acknowledged may be missing here (R8).
 		rd.slow = !s.lead.ready && !canary.On(canary.LeaseBeforeOwnTerm)
+		rd.born = ids.Generation(s.desc.GetGeneration())
 		if rd.req.Verb.Keys() == kv.OneKey {
-			rd.born = ids.Generation(s.desc.GetGeneration())
 			rd.hash = hashOf(rd.r, rd.req.Key)
 			rd.word = t.stripes.of(rd.hash).word.Load()
 		}

@@ -85,7 +85,9 @@ type txns struct {
 	spent   []*outcome
 	// reserved has the reservations, those that have ended included until the next visit.
 	reserved []*reservation
-	tended   bool // the table visits the range, see txn_settle.go
+	// briefAfter is the monotonic time before which brief reservations are refused.
+	briefAfter time.Duration
+	tended     bool // the table visits the range, see txn_settle.go
 }
 
 func (t *txns) empty() bool {

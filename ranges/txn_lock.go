@@ -83,6 +83,7 @@ func (w *write) lock() {
 // latchOrRefuse acquires the latches of a request for which others may wait elsewhere, unless it
 // would have to wait for somebody who may wait for it.
 func (w *write) latchOrRefuse() {
+	w.preemptBrief()
 	if i := w.r.latches.Lock(&w.hold, w); i >= 0 {
 		resp := locked()
 		resp.Operation = uint32(i + 1)

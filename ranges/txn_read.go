@@ -36,6 +36,23 @@ func (rd *read) awaitsCommits() bool {
 	return true
 }
 
+// exact returns the Count of a response: kv.ExactIn, or 0 if the read cannot promise that.
+//
+// A lock that existed when the timestamp was fixed would break the promise: its transaction takes
+// its version from the clocks of other ranges too, so it may land on either side of the timestamp,
+// whenever it commits. Such a lock either still exists, or has ended at or above the timestamp.
+func (rd *read) exact() uint32 {
+	if rd.req.Timestamp != 0 || rd.copied || rd.req.Verb == kv.VerbGet && rd.newestWanted() {
+		return 0
+	}
+	m, generation := &rd.r.moving, rd.r.descriptor().GetGeneration()
+	if m.locks.Load() > 0 || hlc.Timestamp(m.unlocked.Load()) >= rd.ts ||
+		generation != uint64(rd.born) {
+		return 0
+	}
+	return kv.ExactIn(generation)
+}
+
 // passesLocks is a planted bug.
 func (rd *read) passesLocks() bool {
 	return canary.On(canary.TxnReadPassesLock) && rd.r.moving.locks.Load() > 0

@@ -24,7 +24,6 @@ import (
 const (
 	reservedFor    = time.Second
 	maxReservedFor = kv.MaxTurn
-	briefly        = 100 * time.Millisecond // see kv.FlagBrief
 	// maxReservations bounds the places of one request.
 	maxReservations = 128
 )
@@ -36,6 +35,7 @@ type reservation struct {
 	holds []latch.Hold
 	waits int           // holds that are not granted yet
 	since time.Duration // when the last one was
+	came  time.Duration // when the request arrived
 	rest  []byte        // the end of the range, if some places lie beyond it
 }
 
@@ -99,7 +99,10 @@ func (v *reservation) Run() {
 		r.txns.leave(v.req.Ticket, &r.latches)
 		v.answer(&kv.Response{})
 	case r.txns.standsAgain(v):
+	case v.brief() && r.table.cfg.Physical.Monotonic() < r.txns.briefAfter:
+		v.answer(briefRefused())
 	default:
+		v.came = r.table.cfg.Physical.Monotonic()
 		v.place(s.desc)
 		r.txns.reserved = append(r.txns.reserved, v)
 		r.tend()
@@ -200,16 +203,13 @@ func (v *reservation) lasts() time.Duration {
 	if v.rest != nil {
 		return maxReservedFor
 	}
-	if v.req.Flags&kv.FlagBrief != 0 {
-		return briefly
-	}
 	return min(max(time.Duration(v.req.Limit)*time.Millisecond, reservedFor), maxReservedFor)
 }
 
 // committing reports whether the function has returned, and the commit that will use the
 // reservation is still running.
 func (v *reservation) committing(now time.Duration) bool {
-	return v.req.Flags&kv.FlagBrief == 0 && v.r.table.heartbeats.alive(ticketID(v.req.Ticket), now)
+	return v.r.table.heartbeats.alive(ticketID(v.req.Ticket), now)
 }
 
 // leave ends the reservations with a ticket.
@@ -235,6 +235,7 @@ func (r *Replica) latchAll(h *latch.Hold, op latch.Waiter) {
 // tendReservations ends those that nobody has used. Whose turn has passed unused is most likely
 // dead, and its other places go, too: each would hold up everybody for as long.
 func (r *Replica) tendReservations(now time.Duration) {
+	r.expireBrief(now)
 	var dead map[uint64]bool // clients
 	for _, v := range r.txns.reserved {
 		if v.since != 0 && now-v.since > v.lasts() && !v.ended() && !v.committing(now) {

@@ -13,7 +13,7 @@ func TestEveryVerbIsCarriedOut(t *testing.T) {
 	for _, v := range kv.Verbs() {
 		// Decide and resolve end what lock has filled in.
 		has, fills := verbs[v], !v.Reads() && v.Keys() != kv.Span &&
-			v != kv.VerbDecide && v != kv.VerbResolve && v != kv.VerbReserve
+			v != kv.VerbDecide && v != kv.VerbResolve && v != kv.VerbReserve && v != kv.VerbHeartbeat
 		looks := v.Reads() && v.Keys() != kv.KeyAndSpan && v != kv.VerbKeepAlive // begins with a get
 		if has.check == nil || has.submit == nil || has.frees == nil != v.Reads() ||
 			has.fill != nil != fills || has.read != nil != looks {

@@ -113,6 +113,7 @@ func (w *pendingWrite) retract() {
 		s.word.Add(^uint64(0)) // minus 1
 	}
 	if w.hold.Owner != nil {
+		w.r.moving.unlocked.Store(uint64(w.r.table.cfg.Clock.Peek()))
 		w.r.moving.locks.Add(-int32(len(w.announced)))
 	}
 	w.announced = nil

@@ -58,6 +58,11 @@ type Commit struct {
 	Chosen bool          // by the client; otherwise a leader has fixed it, for the first read
 	Reads  []kv.Check    // keys and spans that it has read
 	Writes []kv.Op       // by key, one for each; with ExpectUnchanged if it has read the key
+	// Current has the spans in which Since is known to be current. A transaction that reads nothing
+	// else and writes nothing commits at once. See txn_snapshot.go.
+	Current []kv.Check
+	// Verify makes a commit without writes prove that of Reads, before anything was read.
+	Verify bool
 	// Deadline is monotonic, 0: none.
 	Deadline time.Duration
 	// Done is called once. Besides the codes of an atomic batch it may get CodeLocked: like
@@ -87,6 +92,7 @@ type commit struct {
 	refused *kv.Response
 	at      hlc.Timestamp // C
 	ended   bool
+	again   bool               // Verify: the second round has begun
 	calls   map[*Call]struct{} // that must end before the caller is answered
 
 	timer    alarm         // of the next heartbeat
@@ -107,6 +113,8 @@ func (c *Core) Commit(now time.Duration, t *Commit) {
 	m := &t.m
 	*m = commit{Commit: t, core: c, calls: make(map[*Call]struct{}), timer: alarm{index: notArmed}}
 	switch {
+	case len(t.Writes) == 0 && Covers(t.Current, t.Reads):
+		m.end(&kv.Response{Timestamp: t.Since})
 	case len(t.Writes) == 0:
 		m.at = t.Since
 		m.refresh()
@@ -364,7 +372,7 @@ func (m *commit) ask(r *kv.Response) {
 // refresh looks at everything that was read and is not locked.
 func (m *commit) refresh() {
 	one := len(m.Writes) == 0 && len(m.Reads) == 1 && len(m.Reads[0].End) == 0
-	if one && !m.Chosen || len(m.Reads) == 0 {
+	if one && !m.Chosen && !m.Verify || len(m.Reads) == 0 {
 		m.refreshed() // one key was read, at a moment when its leader had nothing newer
 		return
 	}
@@ -391,6 +399,9 @@ func (m *commit) refreshed() {
 	switch {
 	case m.refused != nil:
 		m.giveBack(m.refused)
+	case m.Verify && !m.again:
+		m.again = true
+		m.refresh()
 	case len(m.Writes) == 0:
 		m.end(&kv.Response{Timestamp: m.Since})
 	default:

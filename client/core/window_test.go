@@ -16,13 +16,19 @@ type windowStory struct {
 	now  time.Duration
 	sent []kv.Request // and not answered
 	done []*kv.Response
+
+	heartbeats int // sent
 }
 
 func newWindowStory(t *testing.T) *windowStory {
 	s := &windowStory{t: t, now: 1}
 	s.core = New(Config{Client: 1, Random: func() uint64 { return 0 }}, recorder{
 		send: func(_ ids.NodeID, r *kv.Request) {
-			if r.Verb != verbPing {
+			switch r.Verb {
+			case verbPing:
+			case kv.VerbHeartbeat:
+				s.heartbeats++
+			default:
 				s.sent = append(s.sent, *r)
 			}
 		},

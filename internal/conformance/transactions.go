@@ -24,6 +24,7 @@ func Transactions(t *testing.T, c *client.Client) {
 		s.versions()
 		s.seesItsOwnWrites()
 		s.runsAgain()
+		s.readOnly()
 		s.scans()
 		s.chooses()
 		s.refusals()
@@ -173,6 +174,51 @@ func (s *transactions) runsAgain() {
 	s.want("a", "1+1++")
 	s.want("x", "1+1+1")
 	s.want("w", "1+1++1+1+1")
+}
+
+// readOnly: a transaction that writes nothing commits although its keys are overwritten during
+// every run, and the writer does not wait for it.
+func (s *transactions) readOnly() {
+	generation := 0
+	overwrite := func() {
+		generation++
+		s.put("b", fmt.Sprint(generation))
+		s.put("y", fmt.Sprint(generation))
+	}
+	overwrite()
+	get := func(tx *client.Tx, k string) string {
+		r, err := tx.Get(s.key(k))
+		s.check(err)
+		return string(r.Value)
+	}
+	// runs overwrites both keys after first, and then reads y.
+	runs := func(first func(*client.Tx)) (n int) {
+		s.check(s.c.Txn(s.Context(), func(tx *client.Tx) error {
+			if n++; n > 2 {
+				s.Fatal("a read-only transaction keeps running again")
+			}
+			want := fmt.Sprint(generation)
+			first(tx)
+			overwrite()
+			if b, y := get(tx, "b"), get(tx, "y"); b != want || y != want {
+				s.Errorf("the snapshot has b=%s and y=%s, want %s", b, y, want)
+			}
+			return nil
+		}))
+		return n
+	}
+	// The first of these learns the ranges, and that the function reads two of them.
+	runs(func(tx *client.Tx) { get(tx, "b") })
+	if n := runs(func(tx *client.Tx) { get(tx, "b") }); n != 1 {
+		s.Errorf("repeated gets ran %d times", n)
+	}
+	if n := runs(func(tx *client.Tx) {
+		for _, err := range tx.Scan(s.key(""), s.key("~")) {
+			s.check(err)
+		}
+	}); n != 1 {
+		s.Errorf("a scan ran %d times", n)
+	}
 }
 
 func (s *transactions) scans() {

@@ -43,6 +43,7 @@ var sometimes = []string{
 	"outages", "rules_changed", "pauses_of_placement",
 	"transactions_ok", "transactions_conflict", "transactions_locked", "transactions_abandoned",
 	"scans_beside_transactions", "coordinators_died", "turns_ok", "locks_of_commits_seen",
+	"snapshots_exact", "snapshots_verified",
 }
 
 func replayCommand(seed uint64) string {

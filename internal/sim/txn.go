@@ -18,6 +18,9 @@ type plan struct {
 	writes     []string
 	deletes    bool // the last of writes
 	line       line
+
+	verified hlc.Timestamp // the snapshot of the next run, in the spans of current; 0: none
+	current  []kv.Check
 }
 
 // plan draws a transaction: one that only reads or only writes, or one of both kinds.
@@ -64,6 +67,12 @@ type txn struct {
 
 func (t *transactor) transact(p *plan, tries int) {
 	x := &txn{plan: p, t: t, d: t.s.chronicle.begin("transaction"), tries: tries}
+	if p.verified != 0 {
+		x.at, x.chosen, p.verified = p.verified, true, 0
+		x.read()
+		return
+	}
+	p.current = nil
 	if chance(t.rand, 0.5) { // as client.Tx.GetAll; otherwise the first read fixes the instant
 		x.at = t.c.core.Present(t.s.loop.now)
 		x.chosen = x.at != 0
@@ -79,19 +88,47 @@ func (x *txn) read() {
 	}
 	name := x.reads[x.done]
 	x.done++
-	x.t.call(kv.Request{
+	request := kv.Request{
 		Verb: kv.VerbGet, Key: userKey("%s", name), Timestamp: x.at, Flags: kv.FlagInstant,
-	}, func(r *kv.Response) {
+	}
+	x.t.call(request, func(r *kv.Response) {
 		if !seen(x.d, name, r) {
 			x.failed(r)
 			return
 		}
 		if x.at == 0 {
 			x.at = r.Instant
+			x.noteExact(&request, r)
 		}
 		x.d.saw[len(x.d.saw)-1].instant = x.at
 		x.read()
 	})
+}
+
+// noteExact notes where the snapshot that the first read has fixed needs no refresh.
+func (x *txn) noteExact(first *kv.Request, r *kv.Response) {
+	if span, ok := x.t.c.core.ExactSpan(first, r.Count); ok {
+		x.t.s.count("snapshots_exact")
+		x.current = []kv.Check{span}
+	}
+}
+
+// verify looks for a snapshot of what a read-only transaction has read, and then calls run.
+func (x *txn) verify(spans []kv.Check, run func()) {
+	t, now := x.t, x.t.s.loop.now
+	m := &core.Commit{
+		Since: t.c.core.Present(now), Reads: spans, Verify: true, Deadline: now + callTimeout,
+	}
+	m.Done = func(r *kv.Response) {
+		if r.Code == kv.CodeOK {
+			t.s.count("snapshots_verified")
+			x.verified, x.current = m.Since, spans
+		}
+		x.line.leave(t)
+		run()
+	}
+	t.c.core.Commit(now, m)
+	t.c.arm()
 }
 
 func (x *txn) scan() {
@@ -107,6 +144,9 @@ func (x *txn) scan() {
 				if r.Code != kv.CodeOK {
 					x.failed(r)
 					return
+				}
+				if x.at == 0 {
+					x.noteExact(&kv.Request{Verb: kv.VerbScan, Key: from}, r)
 				}
 				x.at = r.Timestamp
 				rows = append(rows, r.Rows...)
@@ -143,6 +183,7 @@ func (x *txn) commit() {
 	x.d.wrote = x.writes
 	m := &core.Commit{
 		Since: x.at, Chosen: x.chosen, Deadline: s.loop.now + callTimeout, Ticket: x.line.ticket,
+		Current: x.current,
 	}
 	m.Done = func(r *kv.Response) { x.answered(r, m) }
 	if len(x.end) > 0 {
@@ -250,6 +291,14 @@ func (x *txn) answered(r *kv.Response, m *core.Commit) {
 		if !c.dead {
 			x.t.transact(x.plan, x.tries+1)
 		}
+	}
+	if rerun := run; len(x.writes) == 0 {
+		run = func() {
+			if !c.dead {
+				x.verify(m.Places(), rerun)
+			}
+		}
+		x.line.flags = kv.FlagBrief
 	}
 	if !s.options.Txns.Lines || chance(x.t.rand, 0.3) {
 		s.loop.after(between(x.t.rand, 0, time.Millisecond<<x.tries), run)

@@ -8,6 +8,7 @@ import (
 // line is where a transaction stands that has lost to others, as client.Txn does it.
 type line struct {
 	ticket uint64
+	flags  uint8
 	places [][]byte // a key of each range in which it stands
 }
 
@@ -19,7 +20,7 @@ func (l *line) wait(t *transactor, places []kv.Check, run func()) {
 	}
 	l.places = append(l.places, places[0].Key)
 	t.call(kv.Request{
-		Verb: kv.VerbReserve, Key: places[0].Key, Checks: places, Ticket: l.ticket,
+		Verb: kv.VerbReserve, Key: places[0].Key, Checks: places, Ticket: l.ticket, Flags: l.flags,
 	}, func(r *kv.Response) {
 		t.s.count("turns_" + r.Code.String())
 		rest := core.Beyond(places, r.ResumeKey)

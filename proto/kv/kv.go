@@ -69,7 +69,7 @@ const (
 	// FlagAnyCopy: get, scan: any replica may answer that has everything up to Timestamp. The
 	// client takes the flag to the leader only after a replica has refused.
 	FlagAnyCopy = 1 << 6
-	// FlagBrief: reserve: for a moment only. Nodes set it for callers who may not write there.
+	// FlagBrief: reserve: for a moment only. Nodes also set it for callers who may not write there.
 	FlagBrief = 1 << 7
 	// FlagCreate: run: make the keyspace first if there is none.
 	FlagCreate = FlagInstant
@@ -170,7 +170,7 @@ type Response struct {
 	MaybeApplied     bool // with NotLeader, Unavailable: the attempt may still apply
 	Leader           ids.NodeID
 	RetryAfterMillis uint32
-	Count            uint32        // range deletion: keys deleted by this page; or StopsBatches
+	Count            uint32        // range deletion: keys deleted by this page; also see verb.go
 	Operation        uint32        // refusals: which of Ops it is about, from 1; 0: no one
 	Timestamp        hlc.Timestamp // version written, version read, or timestamp of the scan
 	Value            []byte

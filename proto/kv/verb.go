@@ -87,7 +87,7 @@ var verbs = [verbCount]struct {
 	VerbKeepAlive:      {name: "keep-alive", read: true},
 	VerbRun:            {name: "run"},
 	VerbAsk:            {name: "ask", read: true},
-	VerbHeartbeat:      {name: "heartbeat", read: true},
+	VerbHeartbeat:      {name: "heartbeat", step: true},
 }
 
 // StopsBatches, as the Limit of a VerbDecide, asks for an abort that stops a late VerbAtomic, too.
@@ -96,6 +96,11 @@ const StopsBatches = 1
 
 // WasAborted, as the Count of a CodeLocked, says that the transaction already has an abort record.
 const WasAborted = 1
+
+// ExactIn is the Count of the response to a get with FlagInstant, or to a scan, whose timestamp the
+// leader has fixed while its range had no locks. The timestamp then separates earlier from later
+// writes in the whole range, which has this generation. Otherwise Count is 0.
+func ExactIn(generation uint64) uint32 { return uint32(generation) | 1<<31 }
 
 // Verbs returns all verbs, in order of their numbers.
 func Verbs() []Verb {

@@ -235,10 +235,11 @@ func (c *Cluster) serve(rg *Range, r *kv.Request, out *kv.Response) {
 			out.Code = kv.CodeNotFound
 		}
 		if r.Flags&kv.FlagInstant != 0 {
-			out.Instant = at
+			out.Instant, out.Count = at, c.exact(rg, r)
 		}
 	case kv.VerbScan:
 		c.scan(r, at, out)
+		out.Count = c.exact(rg, r)
 	case kv.VerbDeleteRange:
 		c.deleteRange(rg, r, out)
 	case kv.VerbAtomic:

@@ -81,6 +81,19 @@ func within(start, end []byte, key string) bool {
 	return string(start) <= key && key < string(end)
 }
 
+// exact returns the Count of the response to a read: see kv.ExactIn.
+func (c *Cluster) exact(rg *Range, r *kv.Request) uint32 {
+	if r.Timestamp != 0 {
+		return 0
+	}
+	for k := range c.locks {
+		if c.Holder([]byte(k)) == rg {
+			return 0
+		}
+	}
+	return kv.ExactIn(rg.Desc.Generation)
+}
+
 // heartbeat keeps a transaction from being taken for abandoned.
 func (c *Cluster) heartbeat(r *kv.Request) {
 	for _, l := range c.locks {

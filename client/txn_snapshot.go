@@ -1,0 +1,169 @@
+package client
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// A read-only transaction needs no check at its commit if its snapshot is known to be current for
+// everything that it reads (client/core/txn_snapshot.go). Within one range the first read
+// establishes that. Over several ranges the snapshot is verified before the function uses it, which
+// requires knowing what the function will read: the span of its first scan, or the reads of an
+// earlier run.
+
+const (
+	// optimisticVerifications is how often a verification is tried without delaying writers.
+	optimisticVerifications = 4
+	// maxVerifications spans about two seconds of backoff: a node that has ended a brief
+	// reservation refuses them for one second.
+	maxVerifications = 32
+	// maxVerifiedRanges bounds a first scan that is verified: the loop may read little of it.
+	maxVerifiedRanges = 64
+	// The bounds of readSets: entries, and bytes of keys in each.
+	maxReadSets     = 64
+	maxReadSetBytes = 64 << 10
+)
+
+// snapshot is a read timestamp, and the spans in which it is known to be current.
+type snapshot struct {
+	at    hlc.Timestamp // 0: none
+	spans []kv.Check
+}
+
+// verifySnapshot finds a snapshot of ordered spans; the zero value if it cannot. Verification fails
+// if a span is written within its two round trips. If that keeps happening, writers are held back
+// for those round trips by a brief reservation. Only progress depends on the reservation.
+func (c *Client) verifySnapshot(ctx context.Context, spans []kv.Check) snapshot {
+	ctx, cancel := context.WithTimeout(ctx, kv.MaxTurn) // the function may not need a range that is down
+	defer cancel()
+	queue := line{c: c}
+	for try := range maxVerifications {
+		if try > optimisticVerifications && c.stepBack(ctx, try-optimisticVerifications) != nil {
+			break
+		}
+		if try >= optimisticVerifications {
+			_, _ = queue.reserve(ctx, spans, kv.FlagBrief) // commit reports a context that has ended
+		}
+		at := c.present()
+		r, _ := c.commit(ctx, &core.Commit{Since: at, Reads: spans, Verify: true})
+		queue.leave()
+		switch r.Code {
+		case kv.CodeOK:
+			return snapshot{at: at, spans: spans}
+		case kv.CodeConflict, kv.CodeLocked:
+		default: // the function's own reads report it
+			return snapshot{}
+		}
+	}
+	return snapshot{}
+}
+
+// use makes a snapshot that of the transaction. It reports whether there is one.
+func (tx *Tx) use(s snapshot) bool {
+	if s.at == 0 {
+		return false
+	}
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	tx.at, tx.chosen, tx.current = s.at, true, s.spans
+	return true
+}
+
+// fixExact sets the snapshot to the timestamp that a leader has chosen for the first read.
+func (tx *Tx) fixExact(at hlc.Timestamp, first *kv.Request, r *kv.Response) {
+	var current []kv.Check
+	if r.Count != 0 {
+		tx.c.step(func(k *core.Core, _ time.Duration) {
+			if span, ok := k.ExactSpan(first, r.Count); ok {
+				current = []kv.Check{span}
+			}
+		})
+	}
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	tx.at, tx.current = at, current
+}
+
+// predict verifies a snapshot before the first read, which begins at key, if readSets knows what
+// will follow.
+func (tx *Tx) predict(key []byte) {
+	at, release := tx.instant()
+	defer release()
+	if at != 0 || tx.hasTurn {
+		return
+	}
+	spans := tx.c.readSets.find(key)
+	tx.mu.Lock()
+	repeated := tx.firstKey != nil
+	tx.firstKey, tx.predicted = key, spans
+	tx.mu.Unlock()
+	if spans != nil && !repeated {
+		tx.use(tx.c.verifySnapshot(tx.ctx, spans))
+	}
+}
+
+// verifyScan replaces the snapshot that the first page of a scan has fixed by a verified one, if
+// the scan crosses ranges and the transaction may be read-only. It reports whether it has.
+// REQUIRES: tx.first is held.
+func (tx *Tx) verifyScan(s *scan) bool {
+	tx.mu.Lock()
+	writes := len(tx.writes) > 0
+	tx.mu.Unlock()
+	if writes || tx.hasTurn || s.limit > 0 {
+		return false
+	}
+	span, ranges := kv.Check{Key: s.lo, End: s.hi}, 0
+	tx.c.step(func(k *core.Core, _ time.Duration) { ranges = k.RangesIn(span) })
+	return ranges > 1 && ranges <= maxVerifiedRanges &&
+		tx.use(tx.c.verifySnapshot(tx.ctx, []kv.Check{span}))
+}
+
+// readSets has the reads of recent read-only transactions that had to run again, by the first key
+// that they read. Applications repeat such transactions, and the next one then runs only once.
+type readSets struct {
+	mu      sync.RWMutex
+	byFirst map[string][]kv.Check
+	order   []string // oldest first
+}
+
+func (s *readSets) find(first []byte) []kv.Check {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.byFirst[string(first)]
+}
+
+func (s *readSets) remember(first []byte, spans []kv.Check) {
+	size := 0
+	for _, span := range spans {
+		size += len(span.Key) + len(span.End)
+	}
+	if size > maxReadSetBytes {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.byFirst == nil {
+		s.byFirst = make(map[string][]kv.Check)
+	}
+	if s.byFirst[string(first)] == nil {
+		s.order = append(s.order, string(first))
+	}
+	s.byFirst[string(first)] = spans
+	if len(s.order) > maxReadSets {
+		delete(s.byFirst, s.order[0])
+		s.order = s.order[1:]
+	}
+}
+
+func (s *readSets) forget(first []byte) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.byFirst, string(first))
+	s.order = slices.DeleteFunc(s.order, func(k string) bool { return k == string(first) })
+}

@@ -1,0 +1,72 @@
+package ranges
+
+import (
+	"testing"
+
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// briefReservation is for all keys from "a", so it continues in the next range.
+func briefReservation(ticket uint64) *kv.Request {
+	return &kv.Request{
+		Verb: kv.VerbReserve, Key: key("a"), Ticket: ticket, Flags: kv.FlagBrief,
+		Checks: []kv.Check{{Key: key("a"), End: key("z")}},
+	}
+}
+
+func TestReadersCannotStallAWriterWithReservations(t *testing.T) {
+	t.Parallel()
+	p := newPair(t, nil)
+	l := p.leader(p.left)
+	for client := range uint64(20) {
+		l.start(briefReservation((client + 1) << 40))
+	}
+	put := l.start(l.putRequest("b", "v"))
+	if p.settle(); put.count != 0 {
+		t.Fatal("the put passed a reservation")
+	}
+	if p.tendFor(250, nil); put.count != 1 {
+		t.Fatal("the put still waits")
+	}
+	wantCode(t, l.do(briefReservation(1)), kv.CodeLocked)
+	p.tendFor(int(briefCooldown.Milliseconds()), nil)
+	wantCode(t, l.do(briefReservation(1)), kv.CodeOK)
+}
+
+func TestAReadersReservationDoesNotAbortASlowCommit(t *testing.T) {
+	t.Parallel()
+	p := newPair(t, nil)
+	l := p.leader(p.left)
+	wantCode(t, l.do(briefReservation(1)), kv.CodeOK)
+	l.do(&kv.Request{Verb: kv.VerbHeartbeat, Key: key("b"), Identity: p.id, Limit: 1000})
+	wantCode(t, l.do(p.lockRequest("b", "one", 0)), kv.CodeOK)
+}
+
+// A transaction with a lock anywhere in the range may have been acknowledged above the snapshot.
+func TestASnapshotIsExactOnlyInARangeWithoutLocks(t *testing.T) {
+	t.Parallel()
+	p := newPair(t, nil)
+	l := p.leader(p.right)
+	check := func(when string, want uint32) {
+		t.Helper()
+		for _, r := range []*kv.Request{
+			{Verb: kv.VerbGet, Key: key("n"), Flags: kv.FlagInstant},
+			{Verb: kv.VerbScan, Key: key("n"), End: key("o")},
+		} {
+			if got := l.do(r).Count; got != want {
+				t.Errorf("%s: the %v has count %x, want %x", when, r.Verb, got, want)
+			}
+		}
+	}
+	exact := kv.ExactIn(p.descriptor(p.right).GetGeneration())
+	check("before the lock", exact)
+	at := p.lock()
+	check("beside the lock", 0)
+	waits := l.start(&kv.Request{Verb: kv.VerbGet, Key: key("x"), Flags: kv.FlagInstant})
+	p.decide(kv.FlagCommit, at)
+	l.do(p.resolveRequest("x", kv.FlagCommit, at))
+	if !waits.resp.Found || waits.resp.Count != 0 {
+		t.Errorf("a read that waited for the lock got %+v", waits.resp)
+	}
+	check("after the lock", exact)
+}
