@@ -40,7 +40,8 @@ type snapshot struct {
 // if a span is written within its two round trips. If that keeps happening, writers are held back
 // for those round trips by a brief reservation. Only progress depends on the reservation.
 func (c *Client) verifySnapshot(ctx context.Context, spans []kv.Check) snapshot {
-	ctx, cancel := context.WithTimeout(ctx, kv.MaxTurn) // the function may not need a range that is down
+	// The function may not need a range that is down.
+	ctx, cancel := context.WithTimeout(ctx, kv.MaxTurn)
 	defer cancel()
 	queue := line{c: c}
 	for try := range maxVerifications {
@@ -48,7 +49,7 @@ func (c *Client) verifySnapshot(ctx context.Context, spans []kv.Check) snapshot 
 			break
 		}
 		if try >= optimisticVerifications {
-			_, _ = queue.reserve(ctx, spans, kv.FlagBrief) // commit reports a context that has ended
+			_, _ = queue.reserve(ctx, spans, kv.FlagBrief) // commit reports an ended context
 		}
 		at := c.present()
 		r, _ := c.commit(ctx, &core.Commit{Since: at, Reads: spans, Verify: true})

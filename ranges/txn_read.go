@@ -3,6 +3,7 @@ package ranges
 import (
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -45,9 +46,9 @@ func (rd *read) exact() uint32 {
 	if rd.req.Timestamp != 0 || rd.copied || rd.req.Verb == kv.VerbGet && rd.newestWanted() {
 		return 0
 	}
-	m, generation := &rd.r.moving, rd.r.descriptor().GetGeneration()
+	m, generation := &rd.r.moving, ids.Generation(rd.r.descriptor().GetGeneration())
 	if m.locks.Load() > 0 || hlc.Timestamp(m.unlocked.Load()) >= rd.ts ||
-		generation != uint64(rd.born) {
+		generation != rd.born {
 		return 0
 	}
 	return kv.ExactIn(generation)

@@ -3,6 +3,7 @@ package ranges
 import (
 	"testing"
 
+	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -58,7 +59,7 @@ func TestASnapshotIsExactOnlyInARangeWithoutLocks(t *testing.T) {
 			}
 		}
 	}
-	exact := kv.ExactIn(p.descriptor(p.right).GetGeneration())
+	exact := kv.ExactIn(ids.Generation(p.descriptor(p.right).GetGeneration()))
 	check("before the lock", exact)
 	at := p.lock()
 	check("beside the lock", 0)

@@ -15,9 +15,9 @@ import (
 )
 
 // What a client leaves behind that stops in the middle of a transaction, nodes settle. The leader
-// measures how long it has known a lock or a record, and leaves locks alone while their client sends
-// heartbeats (txn_heartbeat.go). Config.Settle then asks the anchor's range for the outcome, or
-// carries out what a record says.
+// measures how long it has known a lock or a record, and leaves locks alone while their client
+// sends heartbeats (txn_heartbeat.go). Config.Settle then asks the anchor's range for the outcome,
+// or carries out what a record says.
 
 const (
 	// abandonedAfter is the age from which a transaction without heartbeats counts as abandoned,

@@ -77,9 +77,7 @@ func newVerbs() []verb {
 	verbs[kv.VerbResolve] = verb{
 		check: checkResolve, submit: (*Replica).submitEnding, frees: always,
 	}
-	verbs[kv.VerbHeartbeat] = verb{
-		check: checkKey, submit: (*Replica).submitHeartbeat, frees: always,
-	}
+	verbs[kv.VerbHeartbeat] = verb{check: checkKey, submit: (*Replica).submitHeartbeat, frees: always}
 	verbs[kv.VerbKeepAlive] = verb{
 		check: checkKeepAlive, submit: (*Replica).submitKeepAlive,
 	}

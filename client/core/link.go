@@ -109,7 +109,7 @@ func (c *Core) watch(now time.Duration, k *link, late time.Duration) {
 		return
 	}
 	quiet := k.heard + c.cfg.PingAfter
-	patience := max(c.cfg.PingAfter, 2*k.trip) + k.window.bufferDelay()
+	timeout := max(c.cfg.PingAfter, 2*k.trip) + k.window.bufferDelay()
 	if now >= quiet {
 		c.bypass(k, &kv.Request{Verb: verbPing, Key: []byte{kv.UserPrefix}})
 	}
@@ -119,9 +119,9 @@ func (c *Core) watch(now time.Duration, k *link, late time.Duration) {
 		c.timers.arm(&k.alarm, quiet)
 	case k.ping == 0:
 		c.sendPing(now, k)
-		c.timers.arm(&k.alarm, now+patience)
-	case now < max(quiet, k.pinged)+patience:
-		c.timers.arm(&k.alarm, max(quiet, k.pinged)+patience)
+		c.timers.arm(&k.alarm, now+timeout)
+	case now < max(quiet, k.pinged)+timeout:
+		c.timers.arm(&k.alarm, max(quiet, k.pinged)+timeout)
 	case !k.suspect:
 		c.timers.arm(&k.alarm, now+resetAfter)
 		c.suspect(now, k)

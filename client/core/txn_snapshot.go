@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"slices"
 
+	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -22,9 +23,9 @@ import (
 //     can be added. The second round finds nothing above S, and no lock. So the state at S was
 //     current between the rounds.
 //
-// Taking the highest clock of all leaders, as a scan does, is not enough. A leader with a fast clock
-// may acknowledge a write above S, and afterwards one with a slow clock another write below S. The
-// snapshot would have the later write without the earlier one.
+// Taking the highest clock of all leaders, as a scan does, is not enough. A leader with a fast
+// clock may acknowledge a write above S, and afterwards one with a slow clock another write below
+// S. The snapshot would have the later write without the earlier one.
 
 // ExactSpan returns the span in which the snapshot that a get or scan has just fixed needs no
 // refresh. count is the Count of its response.
@@ -35,7 +36,7 @@ func (c *Core) ExactSpan(r *kv.Request, count uint32) (span kv.Check, ok bool) {
 		return span, false
 	}
 	// The generation only rises for each key, so the key and the generation identify the bounds.
-	if count != kv.ExactIn(e.desc.Generation) {
+	if count != kv.ExactIn(ids.Generation(e.desc.Generation)) {
 		e.suspect = true
 		return span, false
 	}

@@ -1,6 +1,10 @@
 package kv
 
-import "strconv"
+import (
+	"strconv"
+
+	"github.com/flotilla-kv/flotilla/internal/ids"
+)
 
 // Verb says what a request does.
 type Verb uint8
@@ -100,7 +104,7 @@ const WasAborted = 1
 // ExactIn is the Count of the response to a get with FlagInstant, or to a scan, whose timestamp the
 // leader has fixed while its range had no locks. The timestamp then separates earlier from later
 // writes in the whole range, which has this generation. Otherwise Count is 0.
-func ExactIn(generation uint64) uint32 { return uint32(generation) | 1<<31 }
+func ExactIn(generation ids.Generation) uint32 { return uint32(generation) | 1<<31 }
 
 // Verbs returns all verbs, in order of their numbers.
 func Verbs() []Verb {

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -91,7 +92,7 @@ func (c *Cluster) exact(rg *Range, r *kv.Request) uint32 {
 			return 0
 		}
 	}
-	return kv.ExactIn(rg.Desc.Generation)
+	return kv.ExactIn(ids.Generation(rg.Desc.Generation))
 }
 
 // heartbeat keeps a transaction from being taken for abandoned.
