@@ -28,28 +28,27 @@ import (
 // Table has all replicas of a node: the routing table and the state that they share. Safe
 // for concurrent use.
 type Table struct {
-	cfg      Config
-	host     *multiraft.Host // set by Start
-	leaders  atomic.Int64
-	waiting  atomic.Int64 // bytes of the writes that wait for room
-	shared   sharing
-	verbs    []verb // how to carry out requests, by their verb
-	dirty    dirtySet
-	checks   checks
-	contests contests
-	claims   claims
-	ripening ripening
-	tended   tended // ranges with transactions
-
-	heartbeats heartbeats // of transactions that are committing
-	tallies    tallies
-	protected  protectedInstants
-	census     census
-	stripes    stripes         // counters of writes in flight
-	rows       *rowcache.Cache // nil: none
-	staged     *stagedAt       // nil without rows
-	newest     *newestCache    // nil: none
-	tails      tails
+	cfg       Config
+	host      *multiraft.Host // set by Start
+	leaders   atomic.Int64
+	waiting   atomic.Int64 // bytes of the writes that wait for room
+	shared    sharing
+	verbs     []verb // how to carry out requests, by their verb
+	dirty     dirtySet
+	checks    checks
+	contests  contests
+	claims    claims
+	ripening  ripening
+	tended    tended // ranges with transactions
+	beats     heartbeats
+	tallies   tallies
+	protected protectedInstants
+	census    census
+	stripes   stripes         // counters of writes in flight
+	rows      *rowcache.Cache // nil: none
+	staged    *stagedAt       // nil without rows
+	newest    *newestCache    // nil: none
+	tails     tails
 	// lease is groupLease; tests replace it.
 	lease func(r *Replica, term ids.Term, ts hlc.Timestamp) multiraft.LeaseState
 	// gcTrigger is the amount of garbage in bytes at which a range is collected.

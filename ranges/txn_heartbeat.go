@@ -56,10 +56,10 @@ func (r *Replica) submitHeartbeat(req *kv.Request, done func(*kv.Response)) {
 	ttl := min(time.Duration(req.Limit)*time.Millisecond, kv.MaxHeartbeatTTL)
 	until := t.cfg.Physical.Monotonic() + ttl
 	if req.Identity.Client != 0 {
-		t.heartbeats.extend(txnOf(req.Identity), until)
+		t.beats.extend(txnOf(req.Identity), until)
 	}
 	if req.Ticket != 0 {
-		t.heartbeats.extend(ticketID(req.Ticket), until)
+		t.beats.extend(ticketID(req.Ticket), until)
 	}
 	done(&kv.Response{ID: req.ID})
 }

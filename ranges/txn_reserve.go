@@ -209,7 +209,7 @@ func (v *reservation) lasts() time.Duration {
 // committing reports whether the function has returned, and the commit that will use the
 // reservation is still running.
 func (v *reservation) committing(now time.Duration) bool {
-	return v.r.table.heartbeats.alive(ticketID(v.req.Ticket), now)
+	return v.r.table.beats.alive(ticketID(v.req.Ticket), now)
 }
 
 // leave ends the reservations with a ticket.

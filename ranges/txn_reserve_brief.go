@@ -49,7 +49,7 @@ func (r *Replica) expireBrief(now time.Duration) {
 func (w *write) preemptBrief() {
 	r := w.r
 	if len(r.txns.reserved) == 0 ||
-		!r.table.heartbeats.alive(txnOf(w.req.Identity), r.table.cfg.Physical.Monotonic()) {
+		!r.table.beats.alive(txnOf(w.req.Identity), r.table.cfg.Physical.Monotonic()) {
 		return
 	}
 	for _, v := range r.txns.reserved {

@@ -70,7 +70,7 @@ func (t *tended) take() map[ids.RangeID]struct{} {
 // TendTransactions looks after what transactions have left in the ranges that this node leads. It
 // is called a few times a second, and does nothing without them. Any goroutine.
 func (t *Table) TendTransactions() {
-	t.heartbeats.expire(t.cfg.Physical.Monotonic())
+	t.beats.expire(t.cfg.Physical.Monotonic())
 	for _, id := range slices.Sorted(maps.Keys(t.tended.take())) {
 		if r := t.replica(id); r != nil && r.enqueue(multiraft.TaskFunc(r.tendTxns), 0) != nil {
 			t.tended.add(id)
@@ -126,7 +126,7 @@ func (r *Replica) settle(u Unsettled) {
 func (r *Replica) tendLocks(l *locks, now time.Duration) {
 	age, met := now-l.since, l.w.hold.Met()
 	old := age > abandonedAfter || met && age > abandonedIfMet
-	if old && now-l.asked > askEvery && !r.table.heartbeats.alive(l.id, now) {
+	if old && now-l.asked > askEvery && !r.table.beats.alive(l.id, now) {
 		l.asked = now
 		id := l.w.ops[0].identity
 		id.Operation, id.Floor = 0, l.at()-1

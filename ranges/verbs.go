@@ -77,10 +77,10 @@ func newVerbs() []verb {
 	verbs[kv.VerbResolve] = verb{
 		check: checkResolve, submit: (*Replica).submitEnding, frees: always,
 	}
-	verbs[kv.VerbHeartbeat] = verb{check: checkKey, submit: (*Replica).submitHeartbeat, frees: always}
-	verbs[kv.VerbKeepAlive] = verb{
-		check: checkKeepAlive, submit: (*Replica).submitKeepAlive,
+	verbs[kv.VerbHeartbeat] = verb{
+		check: checkKey, submit: (*Replica).submitHeartbeat, frees: always,
 	}
+	verbs[kv.VerbKeepAlive] = verb{check: checkKeepAlive, submit: (*Replica).submitKeepAlive}
 	verbs[kv.VerbRun] = verb{
 		check: checkProgram, submit: (*Replica).submitRun, frees: deletesIfEqual, fill: fillRun,
 	}
