@@ -241,12 +241,22 @@ func (c *cluster) evict(r *rangeState) {
 func (c *cluster) hold(r *rangeState, holds bool) {
 	for _, replica := range r.desc.GetReplicas() {
 		n := c.node(ids.NodeID(replica.GetNodeId()))
-		if holds {
-			n.holds.Insert(r.id())
+		if c.setHolds(n, r, holds); holds {
 			n.sched.barrenUntil = never // half of a range may go where all of it could not
-		} else {
-			n.holds.Delete(r.id())
 		}
+	}
+}
+
+// setHolds records whether a node has a replica of r.
+func (c *cluster) setHolds(n *node, r *rangeState, holds bool) {
+	was := n.awaitsReplacement()
+	if holds {
+		n.holds.Insert(r.id())
+	} else {
+		n.holds.Delete(r.id())
+	}
+	if was != n.awaitsReplacement() {
+		c.topology++
 	}
 }
 
@@ -256,12 +266,12 @@ func (c *cluster) rehold(r *rangeState, d *metapb.RangeDescriptor) {
 	r.desc = d
 	for _, p := range old.GetReplicas() {
 		if n := ids.NodeID(p.GetNodeId()); d.ReplicaOn(uint64(n)) == nil {
-			c.node(n).holds.Delete(r.id())
+			c.setHolds(c.node(n), r, false)
 		}
 	}
 	for _, p := range d.GetReplicas() {
 		if n := ids.NodeID(p.GetNodeId()); old.ReplicaOn(uint64(n)) == nil {
-			c.node(n).holds.Insert(r.id())
+			c.setHolds(c.node(n), r, true)
 		}
 	}
 }

@@ -139,7 +139,7 @@ func (c *cluster) current(u *ruling) *ruling {
 	goal, ideal, fresh := u.goal(), u.ideal, u.at == 0
 	var usable []rules.Labels
 	u.at, u.fit = c.topology, c.fitting(u.Rule, func(n *node) bool {
-		return n.standing < standingDecommissioning
+		return n.standing < standingDecommissioning || n.awaitsReplacement()
 	})
 	for _, id := range c.order {
 		n := c.nodes[id]

@@ -182,6 +182,13 @@ func (d *Driver) toChange(of []ids.NodeID, want metapb.NodeStanding) (todo []*no
 
 // storeStanding writes the standing of a node into range 1.
 func (d *Driver) storeStanding(id ids.NodeID, want metapb.NodeStanding, done func(error)) {
+	d.writeStanding(id, want, false, done)
+}
+
+// writeStanding is storeStanding. With force, a node may become decommissioned from any standing.
+func (d *Driver) writeStanding(
+	id ids.NodeID, want metapb.NodeStanding, force bool, done func(error),
+) {
 	d.standingOpen = true
 	key := standingKey(id)
 	d.edits.start(&edit{
@@ -194,7 +201,7 @@ func (d *Driver) storeStanding(id ids.NodeID, want metapb.NodeStanding, done fun
 			if known == standingDecommissioned && want != known {
 				return nil, false, fmt.Errorf("%w: %v is decommissioned", ErrRefused, id)
 			}
-			if want == standingDecommissioned && known != want && known != standingDecommissioning {
+			if want == standingDecommissioned && known < standingDecommissioning && !force {
 				// Another driver took it back, of which this one has not heard.
 				return nil, false, fmt.Errorf("%w: %v is not being decommissioned", ErrRefused, id)
 			}

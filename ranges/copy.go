@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/cockroachdb/pebble/v2"
 	"go.etcd.io/raft/v3/raftpb"
@@ -34,7 +35,19 @@ const (
 
 // ReadCopy returns a page of the newest versions in this node's copy of a range, in key
 // order, beginning after the key after. It reads the store.
-func (t *Table) ReadCopy(id ids.RangeID, after []byte) (page *adminpb.ReadCopyReply, err error) {
+func (t *Table) ReadCopy(id ids.RangeID, after []byte) (*adminpb.ReadCopyReply, error) {
+	return t.readCopy(id, after, readPage)
+}
+
+// ReadIntents is ReadCopy for the locks and commit records of transactions.
+func (t *Table) ReadIntents(id ids.RangeID, after []byte) (*adminpb.ReadCopyReply, error) {
+	return t.readCopy(id, after, readIntents)
+}
+
+func (t *Table) readCopy(
+	id ids.RangeID, after []byte,
+	read func(r mvcc.Reader, start, end []byte) (*adminpb.ReadCopyReply, error),
+) (page *adminpb.ReadCopyReply, err error) {
 	r := t.replica(id)
 	if r == nil || r.descriptor() == nil {
 		return nil, fmt.Errorf("read the copy of %v: %w", id, ErrNoReplica)
@@ -63,7 +76,7 @@ func (t *Table) ReadCopy(id ids.RangeID, after []byte) (page *adminpb.ReadCopyRe
 	if bytes.Compare(start, s.desc.GetEnd()) >= 0 {
 		return &adminpb.ReadCopyReply{}, nil
 	}
-	if page, err = readPage(view, start, s.desc.GetEnd()); page != nil {
+	if page, err = read(view, start, s.desc.GetEnd()); page != nil {
 		page.Threshold = uint64(s.threshold)
 	}
 	return page, err
@@ -104,6 +117,43 @@ func readPage(r mvcc.Reader, start, end []byte) (page *adminpb.ReadCopyReply, er
 		size += len(key) + len(v.Value)
 	}
 	return page, it.Error()
+}
+
+// readIntents returns a page of intents. A page ends between two keys, since the next one begins
+// after a key.
+func readIntents(r mvcc.Reader, start, end []byte) (*adminpb.ReadCopyReply, error) {
+	locks, records, err := mvcc.Txns(r, start, end)
+	if err != nil {
+		return nil, err
+	}
+	var all []*adminpb.CopyIntent
+	for _, l := range locks {
+		v := l.Version
+		all = append(all, &adminpb.CopyIntent{
+			Key: l.Key, Client: v.Identity.Client, Sequence: v.Identity.Sequence,
+			Timestamp: uint64(l.At), Value: v.Value, Deleted: v.Tombstone,
+		})
+	}
+	for _, rec := range records {
+		if rec.Committed {
+			all = append(all, &adminpb.CopyIntent{
+				Key: rec.Anchor, Client: rec.Identity.Client, Sequence: rec.Identity.Sequence,
+				Timestamp: uint64(rec.At), CommitRecord: true,
+			})
+		}
+	}
+	slices.SortStableFunc(all, func(a, b *adminpb.CopyIntent) int {
+		return bytes.Compare(a.GetKey(), b.GetKey())
+	})
+	size := 0
+	for i, intent := range all {
+		full := size >= copyPageBytes || i >= copyPageRows
+		if full && !bytes.Equal(intent.GetKey(), all[i-1].GetKey()) {
+			return &adminpb.ReadCopyReply{Intents: all[:i], More: true}, nil
+		}
+		size += len(intent.GetKey()) + len(intent.GetValue())
+	}
+	return &adminpb.ReadCopyReply{Intents: all}, nil
 }
 
 // beyond returns the entries of a log that are not applied.

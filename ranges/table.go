@@ -412,7 +412,14 @@ func (t *Table) erase(id ids.RangeID, next ids.ReplicaID, d *metapb.RangeDescrip
 // Bootstrap commits a new cluster into an empty store: range 1 (the system range) and range
 // 2 (the first user range), with one replica each, on this node. It is one durable batch,
 // so a crash leaves all or nothing. If the ranges exist already, it does nothing.
-func Bootstrap(s *store.Store, node ids.NodeID) error {
+func Bootstrap(s *store.Store, node ids.NodeID) error { return BootstrapAt(s, node, 0) }
+
+// BootstrapAt is Bootstrap for a cluster that is created at a timestamp. That becomes the first GC
+// threshold of the users' keys, so reads and watches at earlier versions fail as too old. Such
+// versions come from another cluster, whose data is not here.
+//
+// REQUIRES: the node's clock only issues timestamps above created.
+func BootstrapAt(s *store.Store, node ids.NodeID, created hlc.Timestamp) error {
 	existing, err := s.State().Replica(1)
 	if err != nil {
 		return fmt.Errorf("bootstrap: %w", err)
@@ -433,7 +440,7 @@ func Bootstrap(s *store.Store, node ids.NodeID) error {
 			},
 			NextReplicaId: 2,
 		}
-		if err := stageFirst(s, b, d); err != nil {
+		if err := stageFirst(s, b, d, created); err != nil {
 			b.Close()
 			return fmt.Errorf("bootstrap %v: %w", id, err)
 		}
@@ -451,9 +458,14 @@ func Bootstrap(s *store.Store, node ids.NodeID) error {
 	return nil
 }
 
-func stageFirst(s *store.Store, b *store.Batch, d *metapb.RangeDescriptor) error {
+func stageFirst(
+	s *store.Store, b *store.Batch, d *metapb.RangeDescriptor, created hlc.Timestamp,
+) error {
 	id := ids.RangeID(d.GetRangeId())
 	st := &state{desc: d, applied: firstIndex, term: firstTerm, conf: confOf(d)}
+	if d.GetStart()[0] == kv.UserPrefix { // etcd keyspaces have revisions, not versions
+		st.threshold = created
+	}
 	if err := s.State().PutDescriptor(b, id, 1, d); err != nil {
 		return err
 	}

@@ -65,7 +65,9 @@ func (a *adminService) SetStanding(
 		return nil, bad("name one node or several, not both")
 	case len(of) > maxTogether:
 		return nil, bad("%d nodes at once: the maximum is %d", len(of), maxTogether)
-	case want == metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED:
+	case r.GetGone() && want != metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED:
+		return nil, bad("nodes that are gone can only become DECOMMISSIONED")
+	case !r.GetGone() && want == metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED:
 		return nil, bad("a node becomes DECOMMISSIONED by itself when it is empty: " +
 			"request DECOMMISSIONING")
 	case metapb.NodeStanding_name[int32(want)] == "":
@@ -74,6 +76,10 @@ func (a *adminService) SetStanding(
 	return placementCall(ctx, a.n, func(
 		d *placement.Driver, _ time.Duration, reply func(*adminpb.SetStandingReply, error),
 	) {
+		if r.GetGone() {
+			d.RemoveGone(of, func(err error) { reply(&adminpb.SetStandingReply{}, err) })
+			return
+		}
 		d.SetStanding(of, r.GetStanding(), func(all []*adminpb.NodeProgress, err error) {
 			answer := &adminpb.SetStandingReply{}
 			if err == nil && r.GetNodeId() != 0 {
@@ -92,13 +98,15 @@ func (a *adminService) SetStanding(
 func (a *adminService) Nodes(
 	ctx context.Context, r *adminpb.NodesRequest,
 ) (*adminpb.NodesReply, error) {
-	return placementCall(ctx, a.n, func(
+	reply, err := placementCall(ctx, a.n, func(
 		d *placement.Driver, now time.Duration, reply func(*adminpb.NodesReply, error),
 	) {
 		reply(d.Nodes(now), nil)
 	}, func(ctx context.Context, c adminpb.AdminClient) (*adminpb.NodesReply, error) {
 		return c.Nodes(ctx, r)
 	})
+	a.n.noteSplitBrain(ctx, reply)
+	return reply, err
 }
 
 // Operate asks placement for an operator.

@@ -8,8 +8,10 @@ import (
 	"strings"
 	"time"
 
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -125,7 +127,10 @@ func (s *Server) boot(ctx context.Context) (*membership, error) {
 	if err := s.checkTwin(ctx, m); err != nil {
 		return nil, err
 	}
-	if err := s.clocks.settle(ctx, m.known.GetNodes()); err != nil {
+	g, checking := errgroup.WithContext(ctx) // both wait for the other members
+	g.Go(func() error { return s.refuseIfGone(checking, m) })
+	g.Go(func() error { return s.clocks.settle(checking, m.known.GetNodes()) })
+	if err := g.Wait(); err != nil {
 		return nil, err
 	}
 	return m, nil
@@ -213,7 +218,12 @@ func (s *Server) found() (*membership, error) {
 	if err := s.mayFound(); err != nil {
 		return nil, err
 	}
-	if err := ranges.Bootstrap(s.store, founder); err != nil {
+	// The clock begins at the bound, so it is above created even if the wall clock steps back.
+	created := hlc.New(s.clock.Wall()-1, 0)
+	if err := s.store.Identity().ExtendBound(created + 1); err != nil {
+		return nil, fmt.Errorf("create the cluster: %w", err)
+	}
+	if err := ranges.BootstrapAt(s.store, founder, created); err != nil {
 		return nil, fmt.Errorf("create the first ranges: %w", err)
 	}
 	cluster := s.cfg.Cluster

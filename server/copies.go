@@ -171,7 +171,11 @@ func (s *copiesService) ReadCopy(
 		}
 		return adminpb.NewCopiesClient(conn).ReadCopy(hop(ctx), r)
 	}
-	page, err := s.n.table.ReadCopy(ids.RangeID(r.GetRangeId()), r.GetAfter())
+	read := s.n.table.ReadCopy
+	if r.GetIntents() {
+		read = s.n.table.ReadIntents
+	}
+	page, err := read(ids.RangeID(r.GetRangeId()), r.GetAfter())
 	switch {
 	case errors.Is(err, ranges.ErrNoReplica):
 		return nil, status.Error(codes.NotFound, err.Error())

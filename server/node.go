@@ -86,6 +86,8 @@ type node struct {
 	wentBack  chan error             // a peer has seen this node's store further than it is
 	outdated  atomic.Bool            // one has said so
 	beside    atomic.Pointer[string] // a second cluster, in words for people
+
+	splitBrainSeen atomic.Pointer[time.Time] // when a decommissioned node last said that it drives
 }
 
 // newNode wires the parts. Nothing runs, and no frame has left, when it
@@ -270,6 +272,7 @@ func (n *node) run(ctx context.Context) error {
 	part("contests", n.tellContests)         // tells the others of ranges that a person has to settle
 	part("peers", n.positions.keep)          // remembers how far their stores have come
 	part("founding", n.lookForOlder)         // gives way to a cluster that was there before
+	part("membership", n.watchSplitBrain)    // ends the node if it serves in a second cluster
 	part("space", n.reclaimSpace)            // has what was deleted compacted away
 	part("journal", n.trimJournal)           // deletes the segments that nobody needs
 	part("memory", returnMemory)             // gives back what a burst of work has used

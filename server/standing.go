@@ -62,7 +62,13 @@ func (n *node) heardStanding(told *metapb.NodeStanding) {
 		log.Info("this node is being decommissioned: it continues to serve while its replicas move away")
 	case metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED:
 		log.Error("this node has been decommissioned and stops")
-		if n.late = first; !first {
+		// A node that was declared gone has skipped the stage in which its replicas move away.
+		switch n.late = first; {
+		case first:
+		case was != metapb.NodeStanding_NODE_STANDING_DECOMMISSIONING:
+			n.s.notice.say(fmt.Sprintf("%v has been decommissioned while it was cut off, and stops to avoid a split brain: %s",
+				n.self, keepDirectory))
+		default:
 			n.s.notice.say(fmt.Sprintf("%v has been decommissioned: it holds nothing any more, "+
 				"and stops", n.self))
 		}
@@ -97,7 +103,6 @@ func (n *node) farewell() error {
 	if !n.late {
 		return nil
 	}
-	return fmt.Errorf("%w: %v cannot return, because its replicas have been replaced; to use this "+
-		"machine again, start a new node: --data with an empty directory, and --join",
-		ErrDecommissioned, n.self)
+	return fmt.Errorf("%w: %v cannot return, because it could cause a split brain: %s",
+		ErrDecommissioned, n.self, keepDirectory)
 }

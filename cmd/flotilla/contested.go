@@ -33,6 +33,7 @@ type copyReport struct {
 	Error      string `json:"error,omitempty"` // the node does not answer
 	waits      bool   // no node serves the range, although it is not contested
 	serves     bool   // its node leads the range
+	bounds
 	*tally
 }
 
@@ -41,6 +42,9 @@ func newCopyReport(c *adminpb.RangeCopy) copyReport {
 	r := copyReport{
 		Range: d.GetRangeId(), Node: c.GetNodeId(),
 		Superseded: c.GetSuperseded(), Error: c.GetError(), serves: c.GetServes(),
+	}
+	if d != nil {
+		r.bounds = boundsOf(d)
 	}
 	if d != nil && r.Range != systemRange {
 		r.Start, r.End = quoteKey(d.GetStart()), quoteKey(d.GetEnd())
@@ -191,7 +195,7 @@ func (a *app) printCopies(id uint64, reports []copyReport) error {
 	default:
 		fmt.Fprintf(a.stdout, "\nTo continue from the copies that one node has of these ranges: "+
 			"flotilla ranges settle r%d --keep NODE\n"+
-			"The command first saves what the other copies have that is newer, in files for kv import.\n", id)
+			"The command first saves what the other copies have that is newer, in files.\n", id)
 	}
 	return err
 }
@@ -209,7 +213,7 @@ func (a *app) printLeft(id uint64, reports []copyReport) {
 	}
 	fmt.Fprintf(a.stdout, "\nTo remove the copies that were not chosen: "+
 		"flotilla ranges settle r%d --keep n%d\n"+
-		"The command first saves what they have that is newer, in files for kv import.\n", id, reports[i].Node)
+		"The command first saves what they have that is newer, in files.\n", id, reports[i].Node)
 }
 
 // when formats a time in milliseconds for people.
@@ -234,6 +238,10 @@ func (a *app) settleCommand() *cobra.Command {
 		since. Old values of keys that the chosen copies do not have are in rRANGE-nNODE.unsure.jsonl:
 		nobody knows whether the key is missing there, or was deleted long ago.
 
+		Keys of etcd keyspaces are saved in rRANGE-nNODE.etcd, and keys that belong to a session in
+		rRANGE-nNODE.ephemeral. Everything else is in rRANGE-nNODE.records: users, rules, sessions,
+		etcd leases, and unresolved transactions. These files have one JSON object per line.
+
 		The cluster then removes the other copies, and replaces them by copies of the chosen one. A
 		node that does not answer keeps its copy: when it is back, run the same command again.
 
@@ -241,8 +249,9 @@ func (a *app) settleCommand() *cobra.Command {
 		same keys. The command settles all of them together, and keeps the copies of NODE.
 
 		The command also recovers ranges that have lost a majority of their copies for good. --gone
-		names the nodes that will never start again with their old data; if one of them did, there
-		would be two clusters. --all selects every range that has a copy on NODE and no leader.`,
+		names the nodes that will never start again with their old data, and decommissions them.
+		If they did start where they cannot reach this cluster, there would be a split brain: two
+		clusters that both accept writes. --all selects every range that has a copy on NODE and no leader.`,
 		Example: `  flotilla ranges settle r7 --keep n3
   flotilla kv import --format jsonl r7-n1.jsonl
   flotilla ranges settle --all --keep n1 --gone n2,n3`,
@@ -271,16 +280,13 @@ func (a *app) settleCommand() *cobra.Command {
 				ctx context.Context, c *client.Client, alive func(),
 			) error {
 				s.client, s.alive = c, alive
-				if all {
-					return s.all(ctx)
-				}
-				return s.one(ctx, s.id)
+				return s.run(ctx)
 			})
 		},
 	}
 	cmd.Flags().BoolVar(&all, "all", false, "settle every range that has a copy on the chosen node and no leader")
 	cmd.Flags().StringSliceVar(&gone, "gone", nil,
-		"the nodes that will never start again with their old data")
+		"the nodes that will never start again with their old data; they are decommissioned")
 	cmd.Flags().StringVar(&keep, "keep", "", "the node whose copy is chosen")
 	cmd.Flags().StringVar(&folder, "save", ".", "the folder for the newer data of other copies")
 	return cmd
@@ -291,11 +297,13 @@ type settling struct {
 	app    *app
 	client *client.Client
 	alive  func()
-	id     uint64
+	id     uint64 // 0: all ranges
 	keep   uint64
 	gone   []uint64
 	folder string
 	done   map[uint64]bool // ranges that continue from the chosen copies
+
+	attached map[attachment]bool // the keys of sessions; nil: not read yet
 }
 
 // all settles every range that has a copy on the chosen node and no leader. The system range comes

@@ -88,6 +88,7 @@ func TestManyRangesAreSettledHoweverLongThatTakes(t *testing.T) {
 		<-time.After(each)
 		return &adminpb.SettleReply{Ranges: []uint64{r.GetRangeId()}}, nil
 	}
+	f.nodes = []*adminpb.NodeProgress{progress(2, 0), progress(3, 0)}
 	s.want(exitOK, "", "--timeout", timeout.String(), "ranges", "settle", "--all", "--keep", "n1",
 		"--gone", "n2,n3")
 }

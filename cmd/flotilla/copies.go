@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"context"
+	"encoding/json"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -149,7 +150,24 @@ type saved struct {
 	count int64
 }
 
-func (s *saved) add(row client.KeyValue) (err error) {
+func (s *saved) add(row client.KeyValue) error {
+	if err := s.next(); err != nil {
+		return err
+	}
+	return s.write(s.buf, row)
+}
+
+func (s *saved) addJSON(line any) error {
+	if err := s.next(); err != nil {
+		return err
+	}
+	e := json.NewEncoder(s.buf)
+	e.SetEscapeHTML(false)
+	return e.Encode(line)
+}
+
+// next counts a line, and creates the file for the first one.
+func (s *saved) next() (err error) {
 	if s.out == nil {
 		if s.out, err = s.app.create(s.path); err != nil {
 			return err
@@ -157,7 +175,7 @@ func (s *saved) add(row client.KeyValue) (err error) {
 		s.buf = bufio.NewWriterSize(s.out, outputBuffer)
 	}
 	s.count++
-	return s.write(s.buf, row)
+	return nil
 }
 
 func (s *saved) finish(err error) error {

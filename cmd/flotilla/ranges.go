@@ -21,11 +21,9 @@ import (
 const systemRange = 1
 
 // rangeReport is a range as JSON. Start and End are users' keys as people read them: quoted, or ∞.
-// StartHex and EndHex are for programs; "" is the first key and the end of the keyspace. The
-// system range has none of them.
+// Scripts use the fields of bounds.
 type rangeReport struct {
 	ID         uint64          `json:"id"`
-	System     bool            `json:"system,omitempty"`
 	Start      string          `json:"start"`
 	End        string          `json:"end"`
 	Generation uint64          `json:"generation"`
@@ -41,8 +39,28 @@ type rangeReport struct {
 	Sticky            bool   `json:"sticky,omitempty"`
 	StickyUntilMillis *int64 `json:"sticky_until_unix_ms,omitempty"`
 
+	bounds
+}
+
+// bounds says in JSON what a range holds. Exactly one of these applies: it is the system range, an
+// etcd keyspace, or a span of users' keys, where "" is the first key and the end of all keys.
+type bounds struct {
+	System   bool    `json:"system,omitempty"`
+	Keyspace string  `json:"keyspace,omitempty"`
 	StartHex *string `json:"start_hex,omitempty"`
 	EndHex   *string `json:"end_hex,omitempty"`
+}
+
+func boundsOf(d *metapb.RangeDescriptor) bounds {
+	if d.GetRangeId() == systemRange {
+		return bounds{System: true}
+	}
+	if head, _, ok := kv.CutKeyspaceKey(d.GetStart()); ok {
+		return bounds{Keyspace: keyspaceName(head)}
+	}
+	return bounds{
+		StartHex: new(internalKeyHex(d.GetStart())), EndHex: new(internalKeyHex(d.GetEnd())),
+	}
 }
 
 // replicaReport is a replica as JSON. Only show fills in the fields after Role.
@@ -64,7 +82,7 @@ type replicaReport struct {
 func newRangeReport(i *adminpb.RangeInfo) rangeReport {
 	d, s := i.GetDescriptor_(), i.GetStats()
 	r := rangeReport{
-		ID: d.GetRangeId(), System: d.GetRangeId() == systemRange,
+		ID: d.GetRangeId(), bounds: boundsOf(d),
 		Start: quoteKey(d.GetStart()), End: quoteKey(d.GetEnd()), Generation: d.GetGeneration(),
 		Leader: i.GetLeaderNode(), SizeBytes: s.GetKeyBytes() + s.GetValueBytes(),
 		Keys: s.GetKeys(), Versions: s.GetVersions(), Replicas: []replicaReport{},
@@ -75,9 +93,6 @@ func newRangeReport(i *adminpb.RangeInfo) rangeReport {
 	}
 	if r.System {
 		r.Start, r.End = "", ""
-	} else {
-		r.StartHex = new(internalKeyHex(d.GetStart()))
-		r.EndHex = new(internalKeyHex(d.GetEnd()))
 	}
 	for _, p := range d.GetReplicas() {
 		r.Replicas = append(r.Replicas, replicaReport{

@@ -99,6 +99,8 @@ type served struct {
 	unsure  uint64 // ranges that may or may not have a majority
 	hole    bool   // some keys belong to no known range
 	unknown bool   // no node reports where the replicas are
+
+	survivors map[uint64]int // by node, its replicas of the lost ranges
 }
 
 // listPatience bounds each request for the list of replicas.
@@ -117,6 +119,7 @@ func serves(
 	if well {
 		return served{}
 	}
+	found.survivors = make(map[uint64]int)
 	all, holes, err := everyCopy(ctx, admin, r.GetCollecting())
 	if err != nil || len(all) == 0 {
 		// The placement driver is gone, maybe with the majority: use the node's own replicas.
@@ -127,6 +130,9 @@ func serves(
 		switch majority(i.GetDescriptor_(), at) {
 		case absent:
 			found.lost++
+			for _, r := range i.GetDescriptor_().GetReplicas() {
+				found.survivors[r.GetNodeId()]++
+			}
 		case uncertain:
 			found.unsure++
 		}
@@ -135,7 +141,7 @@ func serves(
 	return found
 }
 
-// everyCopy lists all ranges, and the holes between those of users. While a new placement driver
+// everyCopy lists all ranges, and the holes between them. While a new placement driver
 // is collecting reports, holes are expected and not returned.
 func everyCopy(
 	ctx context.Context, admin adminpb.AdminClient, collecting bool,
@@ -145,11 +151,18 @@ func everyCopy(
 	request := &adminpb.ListRangesRequest{}
 	page := func() (*adminpb.ListRangesReply, error) { return admin.ListRanges(ctx, request) }
 	all, err = everyPage(request, page)
-	users := []byte{kv.UserPrefix}
-	if err != nil || collecting || len(all) == 0 || len(unlisted(all, users, nil)) == 0 {
+	if err != nil || collecting || len(all) == 0 {
 		return all, nil, err
 	}
-	request.Start = users
+	// Etcd keyspaces lie between the system range, which answers, and the keys of users.
+	from := []byte{kv.UserPrefix}
+	if d := all[0].GetDescriptor_(); d.GetRangeId() == systemRange {
+		from = d.GetStart()
+	}
+	if len(unlisted(all, from, nil)) == 0 {
+		return all, nil, nil
+	}
+	request.Start = from
 	_, holes, err = everyRange(ctx, request, page)
 	return all, holes, err
 }
@@ -236,7 +249,7 @@ func (s *statusReport) addServed(found served) {
 
 // works says what a degraded cluster still serves, or that this is not known.
 func (s *statusReport) works() string {
-	if s.Health != "degraded" {
+	if s.Health != "degraded" || s.twoClusters {
 		return ""
 	}
 	works := "reads and writes work"

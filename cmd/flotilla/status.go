@@ -46,7 +46,8 @@ type statusReport struct {
 	// join.
 	ClusterVersion uint64 `json:"cluster_version,omitempty"`
 
-	served served
+	served      served
+	twoClusters bool // a second cluster serves at an endpoint
 }
 
 // nodeReport is a node as JSON.
@@ -92,7 +93,7 @@ func fetchStatus(ctx context.Context, c *client.Client, support bool) (*statusRe
 	}
 	r := best.reply
 	s := &statusReport{
-		ClusterID: fmt.Sprintf("%016x", r.GetClusterId()), AnsweredBy: r.GetAnsweredBy(),
+		ClusterID: clusterText(r), AnsweredBy: r.GetAnsweredBy(),
 		Ranges: r.GetRanges(), UnderReplicated: r.GetUnderReplicated(),
 		Leaderless: r.GetLeaderless(), ReplicationFactor: r.GetReplicationFactor(),
 		Tolerates: r.GetTolerates(), Operators: r.GetOperators(), PausedBy: r.GetPausedBy(),
@@ -259,6 +260,7 @@ func (a *app) statusCommand() *cobra.Command {
 				if err != nil {
 					return err
 				}
+				a.checkEndpoints(ctx, s)
 				if a.isJSON() {
 					return a.json(s)
 				}
@@ -303,11 +305,16 @@ func (a *app) printStatus(s *statusReport) error {
 
 // next advises what to do. It only names commands that the cluster currently accepts.
 func (s *statusReport) next() string {
+	if s.twoClusters {
+		return "stop one of the two clusters before anything else"
+	}
 	var start, away, stay []string
 	for _, n := range s.Nodes {
 		name := fmt.Sprintf("n%d", n.ID)
 		room := fmt.Sprintf("free space on the disk of %s (%s)", name, n.Address)
 		switch {
+		case n.gone() && n.Replicas > 0 && s.served.lost == 0:
+			start = append(start, fmt.Sprintf("add a new node with --join to take over the replicas of %s", name))
 		case n.gone():
 		case n.ReadOnly && (n.Live || n.DiskStalled):
 			start = append(start, room)
@@ -346,6 +353,9 @@ func (s *statusReport) next() string {
 		}
 		text += fmt.Sprintf("; if %s %s gone for good: start a new node with --join",
 			strings.Join(stay, " and "), is)
+	}
+	if recovery := s.recoveryAdvice(); recovery != "" {
+		text = strings.TrimPrefix(text+"; "+recovery, "; ")
 	}
 	return text
 }
@@ -410,7 +420,7 @@ func (a *app) checkHealth(ctx context.Context) (s *statusReport, err error) {
 		if s, err = fetchStatus(ctx, c, false); err != nil {
 			return err
 		}
-		switch {
+		switch a.checkEndpoints(ctx, s); {
 		case s.Health != "healthy":
 			return unhealthyError{strings.Join(append([]string{s.headline()}, s.Problems...), "; ")}
 		case s.addresses() < len(endpoints):

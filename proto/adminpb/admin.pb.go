@@ -2557,7 +2557,9 @@ type SetStandingRequest struct {
 	NodeId   uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	Standing metapb.NodeStanding    `protobuf:"varint,2,opt,name=standing,proto3,enum=flotilla.meta.NodeStanding" json:"standing,omitempty"`
 	// Several nodes, instead of node_id: if one of them is refused none is changed.
-	NodeIds       []uint64 `protobuf:"varint,3,rep,packed,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`
+	NodeIds []uint64 `protobuf:"varint,3,rep,packed,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`
+	// With DECOMMISSIONED: the nodes are lost for good, and are removed at once, whatever they hold.
+	Gone          bool `protobuf:"varint,4,opt,name=gone,proto3" json:"gone,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2611,6 +2613,13 @@ func (x *SetStandingRequest) GetNodeIds() []uint64 {
 		return x.NodeIds
 	}
 	return nil
+}
+
+func (x *SetStandingRequest) GetGone() bool {
+	if x != nil {
+		return x.Gone
+	}
+	return false
 }
 
 type SetStandingReply struct {
@@ -4554,7 +4563,8 @@ type ReadCopyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	After         []byte                 `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"` // internal key to go on after; empty: from the start
+	After         []byte                 `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`      // internal key to go on after; empty: from the start
+	Intents       bool                   `protobuf:"varint,4,opt,name=intents,proto3" json:"intents,omitempty"` // return intents instead of rows
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4610,6 +4620,106 @@ func (x *ReadCopyRequest) GetAfter() []byte {
 	return nil
 }
 
+func (x *ReadCopyRequest) GetIntents() bool {
+	if x != nil {
+		return x.Intents
+	}
+	return false
+}
+
+// CopyIntent is a lock or a commit record of a transaction that is not fully resolved.
+type CopyIntent struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`         // internal: the locked key, or the anchor of a commit record
+	Client        uint64                 `protobuf:"fixed64,2,opt,name=client,proto3" json:"client,omitempty"` // with sequence, the ID of the transaction
+	Sequence      uint64                 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	Timestamp     uint64                 `protobuf:"fixed64,4,opt,name=timestamp,proto3" json:"timestamp,omitempty"`
+	CommitRecord  bool                   `protobuf:"varint,5,opt,name=commit_record,json=commitRecord,proto3" json:"commit_record,omitempty"`
+	Value         []byte                 `protobuf:"bytes,6,opt,name=value,proto3" json:"value,omitempty"` // of a lock: what the transaction writes
+	Deleted       bool                   `protobuf:"varint,7,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CopyIntent) Reset() {
+	*x = CopyIntent{}
+	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CopyIntent) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CopyIntent) ProtoMessage() {}
+
+func (x *CopyIntent) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CopyIntent.ProtoReflect.Descriptor instead.
+func (*CopyIntent) Descriptor() ([]byte, []int) {
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{64}
+}
+
+func (x *CopyIntent) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *CopyIntent) GetClient() uint64 {
+	if x != nil {
+		return x.Client
+	}
+	return 0
+}
+
+func (x *CopyIntent) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
+}
+
+func (x *CopyIntent) GetTimestamp() uint64 {
+	if x != nil {
+		return x.Timestamp
+	}
+	return 0
+}
+
+func (x *CopyIntent) GetCommitRecord() bool {
+	if x != nil {
+		return x.CommitRecord
+	}
+	return false
+}
+
+func (x *CopyIntent) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
+func (x *CopyIntent) GetDeleted() bool {
+	if x != nil {
+		return x.Deleted
+	}
+	return false
+}
+
 // CopyRow is the newest version of a key in one copy.
 type CopyRow struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -4623,7 +4733,7 @@ type CopyRow struct {
 
 func (x *CopyRow) Reset() {
 	*x = CopyRow{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4635,7 +4745,7 @@ func (x *CopyRow) String() string {
 func (*CopyRow) ProtoMessage() {}
 
 func (x *CopyRow) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4648,7 +4758,7 @@ func (x *CopyRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRow.ProtoReflect.Descriptor instead.
 func (*CopyRow) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{64}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *CopyRow) GetKey() []byte {
@@ -4685,14 +4795,15 @@ type ReadCopyReply struct {
 	More  bool                   `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
 	// Garbage collection may have removed versions of the copy up to this one: a key without a row
 	// may have been deleted.
-	Threshold     uint64 `protobuf:"fixed64,3,opt,name=threshold,proto3" json:"threshold,omitempty"`
+	Threshold     uint64        `protobuf:"fixed64,3,opt,name=threshold,proto3" json:"threshold,omitempty"`
+	Intents       []*CopyIntent `protobuf:"bytes,4,rep,name=intents,proto3" json:"intents,omitempty"` // in key order
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReadCopyReply) Reset() {
 	*x = ReadCopyReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4704,7 +4815,7 @@ func (x *ReadCopyReply) String() string {
 func (*ReadCopyReply) ProtoMessage() {}
 
 func (x *ReadCopyReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4717,7 +4828,7 @@ func (x *ReadCopyReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopyReply.ProtoReflect.Descriptor instead.
 func (*ReadCopyReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{65}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ReadCopyReply) GetRows() []*CopyRow {
@@ -4741,6 +4852,13 @@ func (x *ReadCopyReply) GetThreshold() uint64 {
 	return 0
 }
 
+func (x *ReadCopyReply) GetIntents() []*CopyIntent {
+	if x != nil {
+		return x.Intents
+	}
+	return nil
+}
+
 type SettleRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	RangeId  uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
@@ -4758,7 +4876,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4770,7 +4888,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4783,7 +4901,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{66}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *SettleRequest) GetRangeId() uint64 {
@@ -4840,7 +4958,7 @@ type SettleAbove struct {
 
 func (x *SettleAbove) Reset() {
 	*x = SettleAbove{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4852,7 +4970,7 @@ func (x *SettleAbove) String() string {
 func (*SettleAbove) ProtoMessage() {}
 
 func (x *SettleAbove) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4865,7 +4983,7 @@ func (x *SettleAbove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleAbove.ProtoReflect.Descriptor instead.
 func (*SettleAbove) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{67}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *SettleAbove) GetGeneration() uint64 {
@@ -4906,7 +5024,7 @@ type CopyName struct {
 
 func (x *CopyName) Reset() {
 	*x = CopyName{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4918,7 +5036,7 @@ func (x *CopyName) String() string {
 func (*CopyName) ProtoMessage() {}
 
 func (x *CopyName) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4931,7 +5049,7 @@ func (x *CopyName) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyName.ProtoReflect.Descriptor instead.
 func (*CopyName) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{68}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *CopyName) GetRangeId() uint64 {
@@ -4957,7 +5075,7 @@ type SettleReply struct {
 
 func (x *SettleReply) Reset() {
 	*x = SettleReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4969,7 +5087,7 @@ func (x *SettleReply) String() string {
 func (*SettleReply) ProtoMessage() {}
 
 func (x *SettleReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4982,7 +5100,7 @@ func (x *SettleReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleReply.ProtoReflect.Descriptor instead.
 func (*SettleReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{69}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *SettleReply) GetRanges() []uint64 {
@@ -5228,11 +5346,12 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x15AllocateRangeIDsReply\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\x04R\x05first\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12#\n" +
-	"\rredirect_node\x18\x03 \x01(\x04R\fredirectNode\"\x81\x01\n" +
+	"\rredirect_node\x18\x03 \x01(\x04R\fredirectNode\"\x95\x01\n" +
 	"\x12SetStandingRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x127\n" +
 	"\bstanding\x18\x02 \x01(\x0e2\x1b.flotilla.meta.NodeStandingR\bstanding\x12\x19\n" +
-	"\bnode_ids\x18\x03 \x03(\x04R\anodeIds\"x\n" +
+	"\bnode_ids\x18\x03 \x03(\x04R\anodeIds\x12\x12\n" +
+	"\x04gone\x18\x04 \x01(\bR\x04gone\"x\n" +
 	"\x10SetStandingReply\x120\n" +
 	"\x04node\x18\x01 \x01(\v2\x1c.flotilla.admin.NodeProgressR\x04node\x122\n" +
 	"\x05nodes\x18\x02 \x03(\v2\x1c.flotilla.admin.NodeProgressR\x05nodes\"\x0e\n" +
@@ -5380,20 +5499,31 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"leaderless\x18\x05 \x01(\bR\n" +
 	"leaderless\"@\n" +
 	"\vCopiesReply\x121\n" +
-	"\x06copies\x18\x01 \x03(\v2\x19.flotilla.admin.RangeCopyR\x06copies\"[\n" +
+	"\x06copies\x18\x01 \x03(\v2\x19.flotilla.admin.RangeCopyR\x06copies\"u\n" +
 	"\x0fReadCopyRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x14\n" +
-	"\x05after\x18\x03 \x01(\fR\x05after\"e\n" +
+	"\x05after\x18\x03 \x01(\fR\x05after\x12\x18\n" +
+	"\aintents\x18\x04 \x01(\bR\aintents\"\xc5\x01\n" +
+	"\n" +
+	"CopyIntent\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x16\n" +
+	"\x06client\x18\x02 \x01(\x06R\x06client\x12\x1a\n" +
+	"\bsequence\x18\x03 \x01(\x04R\bsequence\x12\x1c\n" +
+	"\ttimestamp\x18\x04 \x01(\x06R\ttimestamp\x12#\n" +
+	"\rcommit_record\x18\x05 \x01(\bR\fcommitRecord\x12\x14\n" +
+	"\x05value\x18\x06 \x01(\fR\x05value\x12\x18\n" +
+	"\adeleted\x18\a \x01(\bR\adeleted\"e\n" +
 	"\aCopyRow\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x06R\aversion\x12\x14\n" +
 	"\x05value\x18\x03 \x01(\fR\x05value\x12\x18\n" +
-	"\adeleted\x18\x04 \x01(\bR\adeleted\"n\n" +
+	"\adeleted\x18\x04 \x01(\bR\adeleted\"\xa4\x01\n" +
 	"\rReadCopyReply\x12+\n" +
 	"\x04rows\x18\x01 \x03(\v2\x17.flotilla.admin.CopyRowR\x04rows\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04more\x12\x1c\n" +
-	"\tthreshold\x18\x03 \x01(\x06R\tthreshold\"\xe1\x01\n" +
+	"\tthreshold\x18\x03 \x01(\x06R\tthreshold\x124\n" +
+	"\aintents\x18\x04 \x03(\v2\x1a.flotilla.admin.CopyIntentR\aintents\"\xe1\x01\n" +
 	"\rSettleRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1b\n" +
 	"\tkeep_node\x18\x02 \x01(\x04R\bkeepNode\x12,\n" +
@@ -5465,7 +5595,7 @@ func file_proto_adminpb_admin_proto_rawDescGZIP() []byte {
 	return file_proto_adminpb_admin_proto_rawDescData
 }
 
-var file_proto_adminpb_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 70)
+var file_proto_adminpb_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 71)
 var file_proto_adminpb_admin_proto_goTypes = []any{
 	(*ShowAccessRequest)(nil),        // 0: flotilla.admin.ShowAccessRequest
 	(*ShowAccessReply)(nil),          // 1: flotilla.admin.ShowAccessReply
@@ -5531,57 +5661,58 @@ var file_proto_adminpb_admin_proto_goTypes = []any{
 	(*CopiesRequest)(nil),            // 61: flotilla.admin.CopiesRequest
 	(*CopiesReply)(nil),              // 62: flotilla.admin.CopiesReply
 	(*ReadCopyRequest)(nil),          // 63: flotilla.admin.ReadCopyRequest
-	(*CopyRow)(nil),                  // 64: flotilla.admin.CopyRow
-	(*ReadCopyReply)(nil),            // 65: flotilla.admin.ReadCopyReply
-	(*SettleRequest)(nil),            // 66: flotilla.admin.SettleRequest
-	(*SettleAbove)(nil),              // 67: flotilla.admin.SettleAbove
-	(*CopyName)(nil),                 // 68: flotilla.admin.CopyName
-	(*SettleReply)(nil),              // 69: flotilla.admin.SettleReply
-	(*metapb.AccessList)(nil),        // 70: flotilla.meta.AccessList
-	(*metapb.AccessGrant)(nil),       // 71: flotilla.meta.AccessGrant
-	(*metapb.AccessToken)(nil),       // 72: flotilla.meta.AccessToken
-	(*metapb.KeyspaceGrant)(nil),     // 73: flotilla.meta.KeyspaceGrant
-	(*metapb.NodeDescriptor)(nil),    // 74: flotilla.meta.NodeDescriptor
-	(metapb.NodeStanding)(0),         // 75: flotilla.meta.NodeStanding
-	(*metapb.Contest)(nil),           // 76: flotilla.meta.Contest
-	(*metapb.RangeDescriptor)(nil),   // 77: flotilla.meta.RangeDescriptor
-	(*metapb.RangeStats)(nil),        // 78: flotilla.meta.RangeStats
-	(*metapb.Beginning)(nil),         // 79: flotilla.meta.Beginning
-	(*metapb.PlacementSettings)(nil), // 80: flotilla.meta.PlacementSettings
-	(*metapb.RuleSet)(nil),           // 81: flotilla.meta.RuleSet
-	(*metapb.NodeReport)(nil),        // 82: flotilla.meta.NodeReport
-	(*metapb.NodeReportReply)(nil),   // 83: flotilla.meta.NodeReportReply
+	(*CopyIntent)(nil),               // 64: flotilla.admin.CopyIntent
+	(*CopyRow)(nil),                  // 65: flotilla.admin.CopyRow
+	(*ReadCopyReply)(nil),            // 66: flotilla.admin.ReadCopyReply
+	(*SettleRequest)(nil),            // 67: flotilla.admin.SettleRequest
+	(*SettleAbove)(nil),              // 68: flotilla.admin.SettleAbove
+	(*CopyName)(nil),                 // 69: flotilla.admin.CopyName
+	(*SettleReply)(nil),              // 70: flotilla.admin.SettleReply
+	(*metapb.AccessList)(nil),        // 71: flotilla.meta.AccessList
+	(*metapb.AccessGrant)(nil),       // 72: flotilla.meta.AccessGrant
+	(*metapb.AccessToken)(nil),       // 73: flotilla.meta.AccessToken
+	(*metapb.KeyspaceGrant)(nil),     // 74: flotilla.meta.KeyspaceGrant
+	(*metapb.NodeDescriptor)(nil),    // 75: flotilla.meta.NodeDescriptor
+	(metapb.NodeStanding)(0),         // 76: flotilla.meta.NodeStanding
+	(*metapb.Contest)(nil),           // 77: flotilla.meta.Contest
+	(*metapb.RangeDescriptor)(nil),   // 78: flotilla.meta.RangeDescriptor
+	(*metapb.RangeStats)(nil),        // 79: flotilla.meta.RangeStats
+	(*metapb.Beginning)(nil),         // 80: flotilla.meta.Beginning
+	(*metapb.PlacementSettings)(nil), // 81: flotilla.meta.PlacementSettings
+	(*metapb.RuleSet)(nil),           // 82: flotilla.meta.RuleSet
+	(*metapb.NodeReport)(nil),        // 83: flotilla.meta.NodeReport
+	(*metapb.NodeReportReply)(nil),   // 84: flotilla.meta.NodeReportReply
 }
 var file_proto_adminpb_admin_proto_depIdxs = []int32{
-	70, // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
+	71, // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
 	3,  // 1: flotilla.admin.ChangeAccessRequest.changes:type_name -> flotilla.admin.AccessChange
-	71, // 2: flotilla.admin.AccessChange.grant:type_name -> flotilla.meta.AccessGrant
-	71, // 3: flotilla.admin.AccessChange.revoke:type_name -> flotilla.meta.AccessGrant
-	72, // 4: flotilla.admin.AccessChange.add_token:type_name -> flotilla.meta.AccessToken
-	73, // 5: flotilla.admin.AccessChange.grant_keyspace:type_name -> flotilla.meta.KeyspaceGrant
-	73, // 6: flotilla.admin.AccessChange.revoke_keyspace:type_name -> flotilla.meta.KeyspaceGrant
+	72, // 2: flotilla.admin.AccessChange.grant:type_name -> flotilla.meta.AccessGrant
+	72, // 3: flotilla.admin.AccessChange.revoke:type_name -> flotilla.meta.AccessGrant
+	73, // 4: flotilla.admin.AccessChange.add_token:type_name -> flotilla.meta.AccessToken
+	74, // 5: flotilla.admin.AccessChange.grant_keyspace:type_name -> flotilla.meta.KeyspaceGrant
+	74, // 6: flotilla.admin.AccessChange.revoke_keyspace:type_name -> flotilla.meta.KeyspaceGrant
 	9,  // 7: flotilla.admin.NodeSupport.pairs:type_name -> flotilla.admin.SupportPair
-	74, // 8: flotilla.admin.NodeStatus.node:type_name -> flotilla.meta.NodeDescriptor
+	75, // 8: flotilla.admin.NodeStatus.node:type_name -> flotilla.meta.NodeDescriptor
 	10, // 9: flotilla.admin.NodeStatus.support:type_name -> flotilla.admin.NodeSupport
-	75, // 10: flotilla.admin.NodeStatus.standing:type_name -> flotilla.meta.NodeStanding
+	76, // 10: flotilla.admin.NodeStatus.standing:type_name -> flotilla.meta.NodeStanding
 	12, // 11: flotilla.admin.NodeStatus.alarms:type_name -> flotilla.admin.Alarm
 	11, // 12: flotilla.admin.StatusReply.nodes:type_name -> flotilla.admin.NodeStatus
-	76, // 13: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
-	77, // 14: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	78, // 15: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
+	77, // 13: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
+	78, // 14: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	79, // 15: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
 	15, // 16: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
-	74, // 17: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	75, // 17: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
 	15, // 18: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
 	15, // 19: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
 	20, // 20: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
-	77, // 21: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
-	77, // 22: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
-	74, // 23: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
-	79, // 24: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
-	74, // 25: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	77, // 26: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
-	79, // 27: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
-	75, // 28: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
+	78, // 21: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
+	78, // 22: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
+	75, // 23: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
+	80, // 24: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
+	75, // 25: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	78, // 26: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
+	80, // 27: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
+	76, // 28: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
 	35, // 29: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
 	35, // 30: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
 	11, // 31: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
@@ -5595,80 +5726,81 @@ var file_proto_adminpb_admin_proto_depIdxs = []int32{
 	44, // 39: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
 	43, // 40: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
 	15, // 41: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
-	80, // 42: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
-	81, // 43: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	81, // 44: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
-	81, // 45: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	78, // 46: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
-	77, // 47: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
+	81, // 42: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
+	82, // 43: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	82, // 44: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
+	82, // 45: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	79, // 46: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
+	78, // 47: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
 	15, // 48: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
 	20, // 49: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
-	76, // 50: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
+	77, // 50: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
 	60, // 51: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
-	64, // 52: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
-	68, // 53: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
-	67, // 54: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
-	8,  // 55: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
-	14, // 56: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
-	17, // 57: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
-	19, // 58: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
-	22, // 59: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
-	24, // 60: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
-	32, // 61: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
-	34, // 62: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
-	37, // 63: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
-	45, // 64: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
-	47, // 65: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
-	49, // 66: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
-	51, // 67: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
-	53, // 68: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
-	61, // 69: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
-	63, // 70: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
-	66, // 71: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
-	26, // 72: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
-	82, // 73: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
-	30, // 74: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
-	28, // 75: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
-	55, // 76: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
-	76, // 77: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
-	58, // 78: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
-	0,  // 79: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
-	2,  // 80: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
-	4,  // 81: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
-	6,  // 82: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
-	13, // 83: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
-	16, // 84: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
-	18, // 85: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
-	21, // 86: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
-	23, // 87: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
-	25, // 88: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
-	33, // 89: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
-	36, // 90: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
-	42, // 91: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
-	46, // 92: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
-	48, // 93: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
-	50, // 94: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
-	52, // 95: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
-	54, // 96: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
-	62, // 97: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
-	65, // 98: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
-	69, // 99: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
-	27, // 100: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
-	83, // 101: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
-	31, // 102: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
-	29, // 103: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
-	56, // 104: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
-	57, // 105: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
-	59, // 106: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
-	1,  // 107: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
-	1,  // 108: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
-	5,  // 109: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
-	7,  // 110: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
-	83, // [83:111] is the sub-list for method output_type
-	55, // [55:83] is the sub-list for method input_type
-	55, // [55:55] is the sub-list for extension type_name
-	55, // [55:55] is the sub-list for extension extendee
-	0,  // [0:55] is the sub-list for field type_name
+	65, // 52: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
+	64, // 53: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
+	69, // 54: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
+	68, // 55: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
+	8,  // 56: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
+	14, // 57: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
+	17, // 58: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
+	19, // 59: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
+	22, // 60: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
+	24, // 61: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
+	32, // 62: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
+	34, // 63: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
+	37, // 64: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
+	45, // 65: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
+	47, // 66: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
+	49, // 67: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
+	51, // 68: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
+	53, // 69: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
+	61, // 70: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
+	63, // 71: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
+	67, // 72: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
+	26, // 73: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
+	83, // 74: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
+	30, // 75: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
+	28, // 76: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
+	55, // 77: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
+	77, // 78: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
+	58, // 79: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
+	0,  // 80: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
+	2,  // 81: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
+	4,  // 82: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
+	6,  // 83: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
+	13, // 84: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
+	16, // 85: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
+	18, // 86: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
+	21, // 87: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
+	23, // 88: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
+	25, // 89: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
+	33, // 90: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
+	36, // 91: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
+	42, // 92: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
+	46, // 93: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
+	48, // 94: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
+	50, // 95: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
+	52, // 96: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
+	54, // 97: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
+	62, // 98: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
+	66, // 99: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
+	70, // 100: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
+	27, // 101: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
+	84, // 102: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
+	31, // 103: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
+	29, // 104: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
+	56, // 105: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
+	57, // 106: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
+	59, // 107: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
+	1,  // 108: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
+	1,  // 109: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
+	5,  // 110: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
+	7,  // 111: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
+	84, // [84:112] is the sub-list for method output_type
+	56, // [56:84] is the sub-list for method input_type
+	56, // [56:56] is the sub-list for extension type_name
+	56, // [56:56] is the sub-list for extension extendee
+	0,  // [0:56] is the sub-list for field type_name
 }
 
 func init() { file_proto_adminpb_admin_proto_init() }
@@ -5700,7 +5832,7 @@ func file_proto_adminpb_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_adminpb_admin_proto_rawDesc), len(file_proto_adminpb_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   70,
+			NumMessages:   71,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

@@ -1,0 +1,129 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// decommissionPause is the time between two attempts to decommission nodes that are gone.
+const decommissionPause = 200 * time.Millisecond
+
+// run recovers the selected ranges, and then decommissions the nodes that are gone.
+func (s *settling) run(ctx context.Context) error {
+	err := s.checkGone(ctx)
+	switch {
+	case err != nil:
+	case s.id == 0:
+		err = s.all(ctx)
+	default:
+		err = s.one(ctx, s.id)
+	}
+	if err != nil || len(s.gone) == 0 {
+		return err
+	}
+	return s.decommission(ctx)
+}
+
+// checkGone refuses to change anything if a node of --gone answers.
+func (s *settling) checkGone(ctx context.Context) error {
+	if len(s.gone) == 0 {
+		return nil
+	}
+	copies, err := copiesOf(ctx, s.client, systemRange) // every member has an entry
+	s.alive()
+	for _, x := range copies {
+		if x.GetError() == "" && slices.Contains(s.gone, x.GetNodeId()) {
+			return fmt.Errorf("n%d is not gone: it answers", x.GetNodeId())
+		}
+	}
+	return err
+}
+
+// decommission removes the nodes of --gone from the cluster, so that nothing advises starting them
+// and the cluster refuses them if they start. It needs placement, and so the system range.
+func (s *settling) decommission(ctx context.Context) error {
+	names := nodeList(s.gone, ",")
+	again := fmt.Sprintf("flotilla ranges settle --all --keep n%d --gone %s", s.keep, names)
+	if s.id != 0 && !s.done[systemRange] {
+		copies, err := copiesOf(ctx, s.client, systemRange)
+		if err == nil && !slices.ContainsFunc(copies, (*adminpb.RangeCopy).GetServes) {
+			s.app.talk("note   %s cannot be decommissioned until the system range has a leader; do not start them, and run: %s",
+				names, again)
+			return nil
+		}
+	}
+	request := &adminpb.SetStandingRequest{
+		NodeIds: s.gone, Standing: metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED, Gone: true,
+	}
+	var last error
+	for s.alive(); ctx.Err() == nil; time.Sleep(decommissionPause) {
+		_, err := ask(ctx, s.client, func(
+			ctx context.Context, admin adminpb.AdminClient,
+		) (*adminpb.SetStandingReply, error) {
+			return admin.SetStanding(ctx, request)
+		})
+		switch {
+		case err == nil:
+			s.app.talk("decommissioned %s; add replacements with an empty directory and --join", names)
+			return nil
+		case strings.Contains(err.Error(), "becomes DECOMMISSIONED by itself"):
+			// An older release ignores the field Gone, and refuses the request with these words.
+			s.app.talk("note   the nodes run a release that cannot decommission %s yet; do not start them; add new nodes, then run: flotilla nodes decommission %s",
+				names, nodeList(s.gone, " "))
+			return nil
+		case !errors.Is(err, client.ErrUnavailable):
+			return fmt.Errorf("the ranges are recovered, but --gone %s is not decommissioned: %w", names, err)
+		case last == nil || ctx.Err() == nil:
+			last = err
+		}
+	}
+	return fmt.Errorf("%s must not be started, and are not decommissioned yet: %w; to finish, run: %s",
+		names, errors.Join(last, ctx.Err()), again)
+}
+
+// nodeList names nodes.
+func nodeList(nodes []uint64, separator string) string {
+	names := make([]string, len(nodes))
+	for i, id := range nodes {
+		names[i] = fmt.Sprintf("n%d", id)
+	}
+	return strings.Join(names, separator)
+}
+
+// recoveryAdvice returns the command that recovers from a lost quorum, "" if none is lost.
+func (s *statusReport) recoveryAdvice() string {
+	// Without placement the ranges are unknown, but the node says if that is for lack of a quorum.
+	systemLost := slices.ContainsFunc(s.Problems, func(p string) bool {
+		return strings.HasSuffix(p, "most of the nodes on which it could run do not answer")
+	})
+	if s.served.lost == 0 && !systemLost {
+		return ""
+	}
+	var gone []uint64
+	var keep *nodeReport
+	for i, n := range s.Nodes {
+		switch {
+		case n.gone() && n.Replicas == 0:
+		case n.Live && !n.gone():
+			if keep == nil || s.served.survivors[n.ID] > s.served.survivors[keep.ID] ||
+				s.served.lost == 0 && n.Replicas > keep.Replicas {
+				keep = &s.Nodes[i]
+			}
+		case !n.CutOff && !n.ComingBack && !n.DiskStalled:
+			gone = append(gone, n.ID)
+		}
+	}
+	if keep == nil || len(gone) == 0 || s.served.lost > 0 && s.served.survivors[keep.ID] == 0 {
+		return ""
+	}
+	return fmt.Sprintf("if the data of %s is lost for good: flotilla ranges settle --all --keep n%d --gone %s (writes that are only there are lost)",
+		nodeList(gone, " and "), keep.ID, nodeList(gone, ","))
+}

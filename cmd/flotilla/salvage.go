@@ -1,0 +1,222 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"path/filepath"
+	"slices"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// goingOn returns readers of the copies with which a removed copy must be compared, among those
+// that hold its keys: the copies of the chosen node and, for ranges of which that node has none, a
+// copy that serves.
+func (s *settling) goingOn(
+	gone *adminpb.RangeCopy, copies []*adminpb.RangeCopy,
+) (readers []*copyReader) {
+	from, span := make(map[uint64]*adminpb.RangeCopy), gone.GetRange().GetDescriptor_()
+	for _, x := range copies {
+		d := x.GetRange().GetDescriptor_()
+		if bytes.Compare(d.GetStart(), span.GetEnd()) < 0 &&
+			bytes.Compare(span.GetStart(), d.GetEnd()) < 0 && (x.GetNodeId() == s.keep ||
+			x.GetContest() == nil && from[d.GetRangeId()].GetNodeId() != s.keep) {
+			from[d.GetRangeId()] = x
+		}
+	}
+	for _, id := range slices.Sorted(maps.Keys(from)) {
+		d := from[id].GetRange().GetDescriptor_()
+		readers = append(readers, &copyReader{
+			client: s.client, id: id, node: from[id].GetNodeId(), alive: s.alive,
+			start: d.GetStart(), end: d.GetEnd(),
+		})
+	}
+	return readers
+}
+
+// salvage holds the files for the data that would be lost with one replica. Every newer row goes
+// into one of them: a kind of row that this binary does not know is saved among the records.
+type salvage struct {
+	values  *saved
+	deleted *saved // keys
+	// unsure are old values of keys that the replicas that continue do not have. If the key was
+	// deleted there, garbage collection has removed the tombstone.
+	unsure *saved
+	// ephemeral are values of keys that belong to a session. An import would make them permanent.
+	ephemeral *saved
+	etcd      *saved // keys of etcd keyspaces
+	records   *saved // everything else
+
+	attached map[attachment]bool
+	warnings []string
+}
+
+// attachment is a version of a key that belongs to a session.
+type attachment struct {
+	key     string
+	version uint64
+}
+
+// add saves the row of a removed replica if ours, the newest one that continues, is older. Versions
+// up to collected may have been removed there.
+func (s *salvage) add(theirs, ours *adminpb.CopyRow, collected uint64) error {
+	key := theirs.GetKey()
+	if warning := rollbackWarning(theirs, ours); warning != "" {
+		s.warnings = append(s.warnings, warning)
+	}
+	if theirs.GetVersion() <= ours.GetVersion() ||
+		theirs.GetDeleted() && (ours == nil || ours.GetDeleted()) {
+		return nil
+	}
+	unsure := ours == nil && theirs.GetVersion() <= collected
+	user, isUser := kv.StripUserKey(key)
+	if !isUser {
+		r := newSalvageRecord(theirs)
+		if r.Unsure = unsure; r.Kind == kindEtcdKey {
+			return s.etcd.addJSON(r)
+		}
+		return s.records.addJSON(r)
+	}
+	row := client.KeyValue{Key: user, Value: theirs.GetValue()}
+	switch {
+	case theirs.GetDeleted():
+		return s.deleted.add(row)
+	case s.attached[attachment{string(key), theirs.GetVersion()}]:
+		return s.ephemeral.add(row)
+	case unsure:
+		return s.unsure.add(row)
+	}
+	return s.values.add(row)
+}
+
+// saveNewer saves what a removed replica has that is newer than in the replicas that continue.
+func (s *settling) saveNewer(
+	ctx context.Context, x *adminpb.RangeCopy, copies []*adminpb.RangeCopy,
+) error {
+	a, keep, id, from := s.app, s.keep, rangeOf(x), x.GetNodeId()
+	if err := s.loadAttachments(ctx); err != nil {
+		return err
+	}
+	name := filepath.Join(s.folder, fmt.Sprintf("r%d-n%d", id, from))
+	// Only files that are meant for kv import end in .jsonl: scripts import all of those.
+	n := salvage{
+		values:    &saved{app: a, path: name + ".jsonl", write: writeJSON},
+		deleted:   &saved{app: a, path: name + ".deleted", write: hexKeys(writeKey)},
+		unsure:    &saved{app: a, path: name + ".unsure.jsonl", write: writeJSON},
+		ephemeral: &saved{app: a, path: name + ".ephemeral", write: writeJSON},
+		etcd:      &saved{app: a, path: name + ".etcd"},
+		records:   &saved{app: a, path: name + ".records"},
+		attached:  s.attached,
+	}
+	others := s.goingOn(x, copies)
+	readers := append(slices.Clone(others),
+		&copyReader{client: s.client, id: id, node: from, alive: s.alive})
+	err := walkCopies(ctx, readers, func(key []byte, rows []*adminpb.CopyRow) error {
+		ours, collected := (*adminpb.CopyRow)(nil), uint64(0)
+		for i, c := range others {
+			if rows[i].GetVersion() > ours.GetVersion() {
+				ours = rows[i]
+			}
+			if bytes.Compare(c.start, key) <= 0 && bytes.Compare(key, c.end) < 0 {
+				collected = max(collected, c.threshold)
+			}
+		}
+		return n.add(rows[len(others)], ours, collected)
+	})
+	if err == nil {
+		err = s.saveIntents(ctx, x, n.records)
+	}
+	for _, f := range []struct {
+		file         *saved
+		noun, format string
+	}{
+		{n.values, "value", "n%d has %s newer than n%d%s"},
+		{n.deleted, "key", "n%d has deleted %s that n%d still has%s"},
+		{n.unsure, "old value", "n%d has %s of keys that n%d does not have, and may have deleted long ago%s"},
+		{n.ephemeral, "session key", "n%d has %s newer than n%d%s"},
+		{n.etcd, "etcd key", "n%d has %s newer than n%d%s"},
+		{n.records, "other record", "n%d has %s that n%d may lack%s"},
+	} {
+		// "0 values" is only reported if nothing else was saved, where it cannot mislead.
+		show := f.file.count > 0 ||
+			f.file == n.values && n.ephemeral.count+n.etcd.count+n.records.count == 0
+		if err = f.file.finish(err); err == nil && show {
+			a.talk(f.format, from, plural(f.file.count, f.noun), keep, f.file.where())
+		}
+	}
+	if err != nil {
+		return err
+	}
+	for _, warning := range n.warnings {
+		a.talk("n%d %s", from, warning)
+	}
+	return nil
+}
+
+// saveIntents saves the locks and commit records of a replica. A transaction is acknowledged before
+// its locks become versions, so these may be all that the replica has of an acknowledged write.
+func (s *settling) saveIntents(ctx context.Context, x *adminpb.RangeCopy, to *saved) error {
+	request := &adminpb.ReadCopyRequest{RangeId: rangeOf(x), NodeId: x.GetNodeId(), Intents: true}
+	for {
+		page, err := askCopies(ctx, s.client, func(
+			ctx context.Context, copies adminpb.CopiesClient,
+		) (*adminpb.ReadCopyReply, error) {
+			return copies.ReadCopy(ctx, request)
+		})
+		if err != nil {
+			return err
+		}
+		s.alive()
+		// An older release ignores the flag and returns rows.
+		if len(page.GetRows()) > 0 && x.GetRange().GetStats().GetIntents() > 0 {
+			return errors.New("the replica has unresolved transactions, and its node runs a release that cannot list them: upgrade that node")
+		}
+		for _, i := range page.GetIntents() {
+			if err := to.addJSON(newIntentRecord(i)); err != nil {
+				return err
+			}
+			request.After = i.GetKey()
+		}
+		if !page.GetMore() || len(page.GetIntents()) == 0 {
+			return nil
+		}
+	}
+}
+
+// loadAttachments reads which keys belong to sessions, from every replica of the system range that
+// answers. It does so once, before the first replica is removed, which may be one of those.
+func (s *settling) loadAttachments(ctx context.Context) error {
+	if s.attached != nil {
+		return nil
+	}
+	copies, err := copiesOf(ctx, s.client, systemRange)
+	if err != nil {
+		return err
+	}
+	attached := make(map[attachment]bool)
+	for _, x := range copies {
+		if rangeOf(x) != systemRange {
+			continue
+		}
+		r := &copyReader{client: s.client, id: systemRange, node: x.GetNodeId(), alive: s.alive}
+		row, err := r.at(ctx, []byte{kv.SessionPrefix})
+		for ; err == nil && row != nil; row, err = r.peek(ctx) {
+			if _, key, ok := kv.CutSessionKey(row.GetKey()); ok && !row.GetDeleted() {
+				attached[attachment{string(key), row.GetVersion()}] = true
+			}
+			if err := r.next(ctx); err != nil {
+				return err
+			}
+		}
+		if err != nil {
+			return err
+		}
+	}
+	s.attached = attached
+	return nil
+}

@@ -1,0 +1,149 @@
+package main
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// salvageRecord is a saved row that is not a user's key, as one line of JSON.
+type salvageRecord struct {
+	Kind     string `json:"kind"`
+	Keyspace string `json:"keyspace,omitempty"`
+	// The key and the value as their owner wrote them; the _b64 fields if they are not UTF-8.
+	Key      *string `json:"key,omitempty"`
+	KeyB64   *string `json:"key_b64,omitempty"`
+	Value    *string `json:"value,omitempty"`
+	ValueB64 *string `json:"value_b64,omitempty"`
+	Deleted  bool    `json:"deleted,omitempty"`
+	// Unsure: the chosen replica lacks the row, and may have deleted it long ago.
+	Unsure      bool   `json:"unsure,omitempty"`
+	Version     uint64 `json:"version_string,string"`
+	ModRevision int64  `json:"mod_revision,omitempty"`
+	Lease       int64  `json:"lease,omitempty,string"`
+	Session     uint64 `json:"session,omitempty,string"`
+	Transaction string `json:"transaction,omitempty"`
+	// RowHex is the internal key of a row that has no key of a user. Its value is as stored.
+	RowHex  string          `json:"row_hex,omitempty"`
+	Decoded json.RawMessage `json:"decoded,omitempty"`
+}
+
+const kindEtcdKey = "etcd_key"
+
+// clusterSettings are the rows of the system range that administrators write, by their keys (see
+// placement/keys.go).
+var clusterSettings = map[string]struct {
+	kind, name, command string
+	message             proto.Message
+}{
+	"\x10a/list":     {"access_list", "users, permissions and tokens", "access ls", &metapb.AccessList{}},
+	"\x10p/rules":    {"rules", "placement rules", "placement rules get", &metapb.RuleSet{}},
+	"\x10p/settings": {"placement_settings", "placement settings", "status", &metapb.PlacementSettings{}},
+}
+
+// newSalvageRecord describes a row. A row that cannot be decoded is kept as it is stored.
+func newSalvageRecord(row *adminpb.CopyRow) salvageRecord {
+	key := row.GetKey()
+	r := salvageRecord{
+		Kind: "internal", Version: row.GetVersion(), Deleted: row.GetDeleted(), RowHex: keyHex(key),
+	}
+	r.setValue(row.GetValue())
+	if head, _, ok := kv.CutKeyspaceKey(key); ok {
+		r.describeEtcd(head, row)
+	} else if id, attached, ok := kv.CutSessionKey(key); ok {
+		r.Kind, r.Session = "session", id
+		if user, ok := kv.StripUserKey(attached); ok {
+			r.Kind = "session_key"
+			r.Key, r.KeyB64 = textOrBase64(user)
+		} else {
+			r.Decoded = decoded(&metapb.Session{}, row.GetValue())
+		}
+	} else if s, ok := clusterSettings[string(key)]; ok {
+		r.Kind, r.Decoded = s.kind, decoded(s.message, row.GetValue())
+	}
+	return r
+}
+
+func (r *salvageRecord) setValue(value []byte) {
+	if !r.Deleted {
+		r.Value, r.ValueB64 = textOrBase64(value)
+	}
+}
+
+// describeEtcd fills in a row of an etcd keyspace.
+func (r *salvageRecord) describeEtcd(head []byte, row *adminpb.CopyRow) {
+	r.Kind, r.Keyspace = "etcd_metadata", keyspaceName(head)
+	key, isKey := bytes.CutPrefix(row.GetKey(), keyspace.KeyRow(head, nil))
+	if !isKey {
+		return
+	}
+	if !r.Deleted {
+		stored, err := keyspace.Decode(key, row.GetValue())
+		if err != nil {
+			return
+		}
+		r.ModRevision, r.Lease = stored.ModRevision, stored.Lease
+		r.setValue(stored.Value)
+	}
+	r.Kind, r.RowHex = kindEtcdKey, ""
+	r.Key, r.KeyB64 = textOrBase64(key)
+}
+
+// decoded returns a stored message of the type of like as JSON, nil if it is not one.
+func decoded(like proto.Message, value []byte) json.RawMessage {
+	m := like.ProtoReflect().New().Interface()
+	if len(value) == 0 || proto.Unmarshal(value, m) != nil {
+		return nil
+	}
+	text, _ := protojson.Marshal(m) // the stored value is saved in any case
+	return text
+}
+
+func newIntentRecord(i *adminpb.CopyIntent) salvageRecord {
+	r := salvageRecord{
+		Kind: "transaction_commit", Version: i.GetTimestamp(), Deleted: i.GetDeleted(),
+		Transaction: fmt.Sprintf("%016x/%d", i.GetClient(), i.GetSequence()),
+	}
+	if !i.GetCommitRecord() {
+		r.Kind = "transaction_write"
+		r.setValue(i.GetValue())
+	}
+	if user, ok := kv.StripUserKey(i.GetKey()); ok {
+		r.Key, r.KeyB64 = textOrBase64(user)
+	} else {
+		r.RowHex = keyHex(i.GetKey())
+	}
+	return r
+}
+
+// rollbackWarning returns what the administrator must do because a row of a removed replica is
+// replaced by ours, if importing keys does not cover it. The text follows the name of the node.
+func rollbackWarning(theirs, ours *adminpb.CopyRow) string {
+	key := theirs.GetKey()
+	if kv.IsKeyspaceHead(key) {
+		lost, err := keyspace.DecodeHead(theirs.GetValue())
+		kept, keptErr := keyspace.DecodeHead(ours.GetValue())
+		if err != nil || keptErr != nil ||
+			lost.Revision <= kept.Revision && theirs.GetVersion() <= ours.GetVersion() {
+			return ""
+		}
+		return fmt.Sprintf("has etcd keyspace %q at revision %d, and it continues from revision %d: restart its clients, whose caches and watches may rest on discarded revisions",
+			keyspaceName(key), lost.Revision, kept.Revision)
+	}
+	if s, ok := clusterSettings[string(key)]; ok && theirs.GetVersion() > ours.GetVersion() {
+		return fmt.Sprintf("has newer %s, which are discarded: check flotilla %s, and repeat the changes",
+			s.name, s.command)
+	}
+	return ""
+}
+
+// keyspaceName returns the name of the etcd keyspace that begins with head.
+func keyspaceName(head []byte) string { return string(head[1 : len(head)-1]) }

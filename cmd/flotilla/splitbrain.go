@@ -1,0 +1,101 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// Nodes detect a split brain when its two sides reach each other (server/splitbrain.go). While they
+// do not, a client may still reach both. So the status also asks those endpoints that are not live
+// members of the cluster that answered.
+
+// strangerTimeout bounds the wait for such an endpoint, which usually belongs to a dead node.
+const strangerTimeout = 300 * time.Millisecond
+
+// checkEndpoints adds a problem for each endpoint at which a second cluster serves.
+func (a *app) checkEndpoints(ctx context.Context, s *statusReport) {
+	endpoints, _, _ := a.endpointList() // the client was opened with them
+	if len(endpoints) < 2 {
+		return
+	}
+	problems := make([]string, len(endpoints))
+	var wg sync.WaitGroup
+	for i, e := range endpoints {
+		live := func(n nodeReport) bool { return n.Live && !n.gone() && n.Address == e }
+		if !slices.ContainsFunc(s.Nodes, live) {
+			wg.Go(func() { problems[i] = s.secondCluster(e, a.statusAt(ctx, e, s)) })
+		}
+	}
+	wg.Wait()
+	for _, p := range problems {
+		if p == "" {
+			continue
+		}
+		s.Problems, s.twoClusters = append(s.Problems, p), true
+		if s.Health == "healthy" {
+			s.Health = "degraded"
+		}
+	}
+}
+
+// statusAt returns the status at one endpoint; nil if it does not answer, or is a live member of s
+// under another address.
+func (a *app) statusAt(ctx context.Context, endpoint string, s *statusReport) (r *adminpb.StatusReply) {
+	one := *a
+	one.endpoints = endpoint
+	opening, cancel := context.WithTimeout(ctx, strangerTimeout)
+	defer cancel()
+	c, err := one.connect(opening)
+	if err != nil {
+		return nil
+	}
+	defer c.Close() //nolint:errcheck // it only asked
+	_ = c.Admin(ctx, func(ctx context.Context, admin adminpb.AdminClient) error {
+		local, err := admin.Status(ctx, &adminpb.StatusRequest{LocalOnly: true})
+		member := func(n nodeReport) bool { return n.Live && n.ID == local.GetAnsweredBy() }
+		switch {
+		case err != nil:
+		case clusterText(local) != s.ClusterID:
+			r = local
+		case !slices.ContainsFunc(s.Nodes, member):
+			r, _ = admin.Status(ctx, &adminpb.StatusRequest{}) // no answer, no finding
+		}
+		return nil
+	})
+	return r
+}
+
+// secondCluster describes the cluster that answers at an endpoint, "" if it is the one of s.
+func (s *statusReport) secondCluster(endpoint string, other *adminpb.StatusReply) string {
+	if other == nil {
+		return ""
+	}
+	if id := clusterText(other); id != s.ClusterID {
+		return fmt.Sprintf("two clusters: this status is of %s, but %s belongs to %s, and clients with these endpoints may use either: remove the wrong endpoint, or stop that node",
+			s.ClusterID, endpoint, id)
+	}
+	if other.GetRanges() == 0 || s.Ranges == 0 {
+		return "" // one side has no placement, so it has no opinion on who is a member
+	}
+	// A node that a driver of its own considers active is decommissioned on the other side.
+	for _, theirs := range other.GetNodes() {
+		id := theirs.GetNode().GetNodeId()
+		goneThere := theirs.GetStanding() == metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED
+		for _, ours := range s.Nodes {
+			if ours.ID == id && ours.gone() != goneThere && ours.Standing != "decommissioning" &&
+				(id == other.GetAnsweredBy() && ours.gone() || id == s.AnsweredBy && goneThere) {
+				return fmt.Sprintf(`split brain: n%d and n%d (%s) serve in separate clusters that both accept writes; n%d (%s) was decommissioned: stop it and the nodes of its side, and keep their data (see "Split brain" in docs/OPERATIONS.md)`,
+					s.AnsweredBy, other.GetAnsweredBy(), endpoint, id, ours.Address)
+			}
+		}
+	}
+	return ""
+}
+
+func clusterText(r *adminpb.StatusReply) string { return fmt.Sprintf("%016x", r.GetClusterId()) }

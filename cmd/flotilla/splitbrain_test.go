@@ -1,0 +1,43 @@
+package main
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+func TestStatusNamesASecondClusterAtAnEndpoint(t *testing.T) {
+	t.Parallel()
+	// view is the status at one of three nodes, for which some nodes are decommissioned.
+	view := func(cluster, at uint64, gone ...uint64) *adminpb.StatusReply {
+		r := &adminpb.StatusReply{ClusterId: cluster, AnsweredBy: at, Ranges: 2}
+		for id := range uint64(3) {
+			r.Nodes = append(r.Nodes, progress(id+1, 0).GetStatus())
+		}
+		for _, id := range gone {
+			r.Nodes[id-1].Standing = metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED
+		}
+		return r
+	}
+	for name, c := range map[string]struct {
+		ours, theirs *adminpb.StatusReply
+		want         string
+	}{
+		"one cluster":             {view(7, 1), view(7, 2), ""},
+		"about to stop":           {view(7, 1, 2), view(7, 2, 2), ""},
+		"from the recovered side": {view(7, 1, 2, 3), view(7, 2), "split brain"},
+		"from the other side":     {view(7, 2), view(7, 1, 2, 3), "split brain"},
+		"both were recovered":     {view(7, 1, 2, 3), view(7, 2, 1, 3), "split brain"},
+		"another cluster ID":      {view(7, 1), view(8, 1), "two clusters"},
+	} {
+		s := &statusReport{ClusterID: clusterText(c.ours), AnsweredBy: c.ours.GetAnsweredBy(), Ranges: 2}
+		for _, n := range c.ours.GetNodes() {
+			s.Nodes = append(s.Nodes, newNodeReport(n))
+		}
+		if got, _, _ := strings.Cut(s.secondCluster("10.0.0.2:7001", c.theirs), ":"); got != c.want {
+			t.Errorf("%s: %q, want %q", name, got, c.want)
+		}
+	}
+}

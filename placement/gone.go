@@ -1,0 +1,54 @@
+package placement
+
+import (
+	"fmt"
+
+	"github.com/flotilla-kv/flotilla/internal/ids"
+)
+
+// RemoveGone decommissions nodes that an administrator has declared lost for good. Unlike
+// SetStanding, it neither waits until they are empty nor requires room for their replicas: the
+// administrator has already recovered ranges without them, so they must be refused from now on.
+// Their remaining replicas are replaced like those of dead nodes.
+//
+// A node that still reports is not removed. The error then wraps ErrAskAgain, because a node that
+// has only just died counts as live for a moment. done is called once, possibly before RemoveGone
+// returns. Repeating a request is harmless.
+func (d *Driver) RemoveGone(of []ids.NodeID, done func(error)) {
+	if !d.Active() || d.standingOpen {
+		done(fmt.Errorf("%w: placement cannot change the membership at the moment", ErrAskAgain))
+		return
+	}
+	var next *node
+	for _, id := range of {
+		switch n := d.cluster.nodes[id]; {
+		case n == nil || n.desc == nil:
+			done(fmt.Errorf("%w: %w: %v", ErrRefused, ErrUnknownNode, id))
+			return
+		case n.gone():
+		case id == d.cfg.Self || n.reported && n.phase >= phaseLive:
+			done(fmt.Errorf("%w: %v is not gone: it still reports to placement", ErrAskAgain, id))
+			return
+		default:
+			next = n
+		}
+	}
+	if next == nil {
+		done(nil)
+		return
+	}
+	d.log.Warn("decommissioning a node that was declared gone", "node", uint64(next.id))
+	d.writeStanding(next.id, standingDecommissioned, true, func(err error) {
+		if err != nil {
+			done(err)
+			return
+		}
+		d.relieve(next)
+		d.RemoveGone(of, done)
+	})
+}
+
+// awaitsReplacement reports whether n was declared gone and still has replicas. It keeps counting
+// towards the number of replicas that a range should have. Otherwise, when one of three nodes is
+// gone, placement would go on to remove one of the two replicas that are left.
+func (n *node) awaitsReplacement() bool { return n.gone() && n.holds.Len() > 0 }

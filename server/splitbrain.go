@@ -1,0 +1,162 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/metadata"
+
+	"github.com/flotilla-kv/flotilla/internal/alarm"
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/placement"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// "ranges settle --gone" lets a minority continue, and decommissions the nodes that it names. If
+// those nodes run again, they still form a quorum among themselves, with a placement driver that
+// considers them active. That is a split brain: two clusters with one ID that both accept writes.
+//
+// Only the recovered side knows of the decision, so the other side asks:
+//
+//   - A node that restarts asks the members that it remembers before it serves (refuseIfGone).
+//   - The node that drives placement keeps asking the members that are silent (watchSplitBrain).
+//     It stops when it learns that it is decommissioned. So does each next driver, and the nodes
+//     that are left without one learn the same when they search for it (search.go).
+//
+// The side that stops is the one that the administrator gave up, and its data stays on disk.
+// Stopping is safe whenever the answer arrives, because a decommissioning is final.
+
+const (
+	splitBrainEvery = 2 * time.Second
+	// splitBrainAlarmFor is how long the recovered side reports a split brain that has ended.
+	splitBrainAlarmFor = 24 * time.Hour
+	splitBrainAlarm    = "split_brain"
+	// drivesKey is the metadata in which a caller says that it drives placement, with its node ID.
+	drivesKey = "flotilla-drives"
+)
+
+// keepDirectory is the advice for a node that was declared gone.
+const keepDirectory = `keep its data directory, which may hold writes that the cluster lacks (see "Split brain" in docs/OPERATIONS.md); to use this machine again, start a new node: --data with an empty directory, and --join`
+
+// decommissionedAt asks the clusters at some addresses for their members. It returns an address
+// whose cluster has decommissioned this node, "" if there is none.
+func (s *Server) decommissionedAt(ctx context.Context, addrs []string) string {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	self := s.store.Identity().Record()
+	var found atomic.Pointer[string]
+	var wg sync.WaitGroup
+	for _, addr := range addrs {
+		wg.Go(func() {
+			conn, err := s.trust.dial(addr)
+			if err != nil {
+				return
+			}
+			defer conn.Close()
+			// An error says nothing about this node.
+			reply, _ := adminpb.NewAdminClient(conn).Nodes(ctx, &adminpb.NodesRequest{})
+			// The store ID is random, so a node of an unrelated cluster does not match.
+			if decommissionedIn(reply, self.Node).GetStoreId() == self.StoreID {
+				found.Store(&addr)
+				cancel()
+			}
+		})
+	}
+	wg.Wait()
+	if addr := found.Load(); addr != nil {
+		return *addr
+	}
+	return ""
+}
+
+// decommissionedIn returns a node if a list has it as decommissioned, else nil.
+func decommissionedIn(list *adminpb.NodesReply, id ids.NodeID) *metapb.NodeDescriptor {
+	for _, p := range list.GetNodes() {
+		if s := p.GetStatus(); s.GetNode().GetNodeId() == uint64(id) &&
+			s.GetStanding() == metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED {
+			return s.GetNode()
+		}
+	}
+	return nil
+}
+
+// refuseIfGone returns an error if a member says that this restarted node is decommissioned.
+// Silence does not delay the start for long: the other members may be down, too.
+func (s *Server) refuseIfGone(ctx context.Context, m *membership) error {
+	if m.origin != originRestarted {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, seedCheckTimeout)
+	defer cancel()
+	addrs := new(search).addresses(s.otherSeeds(), m.known.GetNodes(), m.node, time.Now())
+	slices.Sort(addrs)
+	if at := s.decommissionedAt(ctx, slices.Compact(addrs)); at != "" {
+		return fmt.Errorf("%w, says %s: %v cannot return, because it could cause a split brain: %s",
+			ErrDecommissioned, at, m.node, keepDirectory)
+	}
+	return nil
+}
+
+// watchSplitBrain ends the node if it drives placement while a silent member belongs to a cluster
+// that has decommissioned it.
+func (n *node) watchSplitBrain(ctx context.Context) error {
+	var turns search
+	for ; ctx.Err() == nil; pause(ctx, splitBrainEvery) {
+		if seen := n.splitBrainSeen.Load(); seen != nil && time.Since(*seen) > splitBrainAlarmFor {
+			n.s.alarms.Clear(splitBrainAlarm)
+		}
+		addrs := turns.addresses(nil, n.silentMembers(ctx), n.self, time.Now())
+		asking, cancel := context.WithTimeout(ctx, joinTimeout)
+		at := n.s.decommissionedAt(metadata.AppendToOutgoingContext(asking, drivesKey,
+			strconv.FormatUint(uint64(n.self), 10)), addrs)
+		cancel()
+		if at != "" {
+			return fmt.Errorf("split brain: %w, says %s, but %v has been serving in a second cluster, and stops: %s",
+				ErrDecommissioned, at, n.self, keepDirectory)
+		}
+	}
+	return nil
+}
+
+// silentMembers returns the members that do not report, if this node drives placement.
+func (n *node) silentMembers(ctx context.Context) (silent []*metapb.NodeDescriptor) {
+	reply, err := askDriver(ctx, n.driver, func(
+		d *placement.Driver, now time.Duration, reply func(*adminpb.StatusReply, error),
+	) {
+		reply(d.Status(now), nil)
+	})
+	if err != nil {
+		return nil
+	}
+	for _, s := range reply.GetNodes() {
+		if !s.GetLive() && s.GetStanding() != metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED {
+			silent = append(silent, s.GetNode())
+		}
+	}
+	return silent
+}
+
+// noteSplitBrain raises an alarm if the caller that receives a list of members drives placement
+// although the list has it as decommissioned.
+func (n *node) noteSplitBrain(ctx context.Context, list *adminpb.NodesReply) {
+	for _, text := range metadata.ValueFromIncomingContext(ctx, drivesKey) {
+		id, _ := strconv.ParseUint(text, 10, 64) // 0 is no node
+		other := decommissionedIn(list, ids.NodeID(id))
+		if other == nil {
+			continue
+		}
+		now := time.Now()
+		n.splitBrainSeen.Store(&now)
+		text := fmt.Sprintf(`saw a split brain at %s: n%d (%s) is decommissioned, but served in a second cluster, which was told to stop; writes that it accepted are missing here (see "Split brain" in docs/OPERATIONS.md)`,
+			now.UTC().Format(time.RFC3339), id, other.GetAddress())
+		if n.s.alarms.Raise(splitBrainAlarm, alarm.Alarm{Text: text, Severity: alarm.Warning}) {
+			n.cfg.Logger.Error("split brain: a decommissioned node serves in a second cluster", "other", id)
+		}
+	}
+}
