@@ -151,9 +151,12 @@ func (c *Client) batch(ctx context.Context, ops []Op, at hlc.Timestamp) []OpResu
 func (c *Client) await(
 	ctx context.Context, calls []*core.Call, done chan struct{},
 ) (cause error) {
+	interrupted := c.interruption()
 	select {
 	case <-done:
 		return nil
+	case <-interrupted.Done():
+		cause = context.Cause(interrupted)
 	case <-ctx.Done():
 		cause = ctx.Err()
 	case <-c.ctx.Done():

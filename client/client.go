@@ -32,6 +32,8 @@ type Client struct {
 	window  atomic.Int64  // ms for which all nodes say that they keep old versions; 0: unknown
 	running sync.WaitGroup
 
+	interrupted atomic.Pointer[interruption]
+
 	// mu guards the core and what its effects use. It is held only during steps, never while
 	// sending or waiting. Lock order: mu, then the mutex of a peer.
 	mu struct {
@@ -45,6 +47,8 @@ type Client struct {
 		timer   *time.Timer
 		timerAt time.Duration // when timer fires; 0: not armed
 		closed  bool
+
+		checking bool // whether the cluster was replaced; see replaced.go
 	}
 
 	directory directory
@@ -101,6 +105,7 @@ func OpenProfile(ctx context.Context, opts ...Option) (*Client, error) {
 func newClient(o options, endpoints []string) *Client {
 	c := &Client{options: o, started: time.Now()}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
+	c.interrupted.Store(newInterruption())
 	c.waiters.New = c.newWaiter
 	c.id = randomID()
 	c.mu.peers = make(map[ids.NodeID]*peer)
@@ -140,15 +145,20 @@ func (c *Client) Close() error {
 	c.step(func(k *core.Core, now time.Duration) {
 		c.mu.closed = true
 		c.mu.timer.Stop()
-		for c.mu.waiting.first != nil {
-			w := c.mu.waiting.first
-			w.closed = true
-			k.Cancel(now, &w.call)
-		}
+		c.cancelWaitingLocked(k, now, ErrClosed)
 	})
 	c.cancel()
 	c.running.Wait()
 	return c.directory.close()
+}
+
+// cancelWaitingLocked ends the calls of all callers of do. REQUIRES: mu is held.
+func (c *Client) cancelWaitingLocked(k *core.Core, now time.Duration, cause error) {
+	for c.mu.waiting.first != nil {
+		w := c.mu.waiting.first
+		w.cause = cause
+		k.Cancel(now, &w.call)
+	}
 }
 
 // awaitResolved waits until no committed transaction of this client holds a lock. Without it nodes
@@ -204,12 +214,12 @@ func (c *Client) tick() {
 	})
 }
 
-// do runs one call and waits for its response. The cause is the error of ctx, or ErrClosed, if that
-// ended the call.
+// do runs one call and waits for its response. The cause is the error of ctx, ErrClosed or that
+// of an interrupt, if that ended the call.
 func (c *Client) do(ctx context.Context, request *kv.Request) (r kv.Response, cause error) {
 	w := c.waiters.Get().(*waiter)
 	defer c.waiters.Put(w)
-	w.call.Request, w.closed = *request, false
+	w.call.Request, w.cause = *request, nil
 	cause = c.start(ctx, func(k *core.Core, now time.Duration) {
 		c.mu.waiting.push(w)
 		k.Start(now, &w.call)
@@ -227,8 +237,8 @@ func (c *Client) do(ctx context.Context, request *kv.Request) (r kv.Response, ca
 		<-w.done
 	}
 	r = w.response
-	if w.closed {
-		cause = ErrClosed
+	if w.cause != nil {
+		cause = w.cause
 	}
 	if r.Code != kv.CodeUnavailable && r.Code != kv.CodeUnknownOutcome {
 		cause = nil // the response came first

@@ -290,7 +290,7 @@ func (c *Client) Admin(
 	ctx context.Context, f func(context.Context, adminpb.AdminClient) error,
 ) error {
 	var tried []string
-	candidates := c.directory.candidates()
+	candidates, foreign := c.directory.candidates(), 0
 	for i, addr := range candidates {
 		err := c.adminShare(ctx, addr, len(candidates)-i-1, f)
 		if err == nil {
@@ -309,11 +309,18 @@ func (c *Client) Admin(
 			return &Error{Verb: "ask the cluster", Kind: ErrUnavailable, Detail: over, Cause: cause}
 		}
 		tried = append(tried, fmt.Sprintf("%s (%s)", addr, reason(err)))
+		if isForeign(err) {
+			foreign++
+		}
 	}
 	c.directory.answered("")
-	return &Error{
+	failed := &Error{
 		Verb: "ask the cluster", Kind: ErrUnavailable, Detail: "tried " + strings.Join(tried, ", "),
 	}
+	if foreign == len(candidates) {
+		failed.Cause = ErrClusterReplaced
+	}
+	return failed
 }
 
 // adminShare calls f with one endpoint. If there are others to ask after it, f only gets a part of
@@ -340,9 +347,15 @@ func (c *Client) adminAt(
 	}
 	ctx, cancel := context.WithTimeout(ctx, adminTimeout)
 	defer cancel()
-	return f(ctx, adminClient{
+	if id := c.directory.clusterID(); id != 0 {
+		// Otherwise a lookup would fill the cache with the ranges and nodes of another cluster.
+		ctx = metadata.AppendToOutgoingContext(ctx, clusterKey, strconv.FormatUint(id, 10))
+	}
+	err = f(ctx, adminClient{
 		adminpb.NewAdminClient(conn), adminpb.NewCopiesClient(conn), adminpb.NewAccessClient(conn),
 	})
+	c.noteError(err)
+	return err
 }
 
 // adminClient is the client that Admin passes to f. The interface of a released service must not
@@ -359,7 +372,7 @@ func passedOver(err error) bool {
 	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled, codes.ResourceExhausted:
 		return true
 	default:
-		return false
+		return isForeign(err)
 	}
 }
 
@@ -467,10 +480,10 @@ func (c *Client) greet(ctx context.Context, addr string) error {
 		if err != nil {
 			return err
 		}
-		c.hearStamp(header)
 		if err := c.directory.meet(reply.GetClusterId()); err != nil {
 			return err
 		}
+		c.hearStamp(header)
 		c.directory.isBehind(addr, ids.NodeID(reply.GetAnsweredBy()))
 		for _, n := range reply.GetNodes() {
 			c.directory.learn(n.GetNode())

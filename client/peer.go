@@ -220,7 +220,8 @@ func (p *peer) session() (*opened, error) {
 }
 
 // greet exchanges hellos with a node, on any stream.
-func greet(c *Client, id ids.NodeID, stream grpc.ClientStream) error {
+func greet(c *Client, id ids.NodeID, stream grpc.ClientStream) (err error) {
+	defer func() { c.noteError(err) }()
 	stamp := c.stamp.Load()
 	hello, err := proto.Marshal(&metapb.Hello{
 		ProtocolMin: protocolMin, ProtocolMax: protocolMax,

@@ -189,6 +189,9 @@ func (s *Session) run(ctx context.Context) {
 		case errors.Is(err, ErrSessionEnded):
 			s.ended(err)
 			return
+		case errors.Is(err, ErrClusterReplaced):
+			s.ended(&Error{Verb: sessionVerb, Kind: ErrSessionEnded, Detail: err.Error(), Cause: ErrClusterReplaced})
+			return
 		case err != nil && ctx.Err() == nil && !time.Now().Before(until):
 			s.ended(s.lost())
 			return

@@ -166,9 +166,12 @@ func (c *Client) commit(ctx context.Context, t *core.Commit) (kv.Response, error
 		return nothingSent(), err
 	}
 	var cause error
+	interrupted := c.interruption()
 	select {
 	case <-done:
 		return r, nil
+	case <-interrupted.Done():
+		cause = context.Cause(interrupted)
 	case <-ctx.Done():
 		cause = ctx.Err()
 	case <-c.ctx.Done():

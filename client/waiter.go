@@ -10,7 +10,7 @@ type waiter struct {
 	call     core.Call
 	response kv.Response // once done is signalled
 	done     chan struct{}
-	closed   bool // Close ended the call
+	cause    error // why the client ended the call; nil: it did not
 
 	prev, next *waiter // in a list
 }

@@ -117,6 +117,7 @@ func (c *Client) nextBatch(
 func (c *Client) nextRows(
 	ctx context.Context, w *core.Watch, changed <-chan struct{},
 ) (b core.Batch, r *kv.Response, cause error) {
+	interrupted := c.interruption()
 	for {
 		select {
 		case <-ctx.Done():
@@ -138,6 +139,8 @@ func (c *Client) nextRows(
 		case <-ctx.Done():
 		case <-c.ctx.Done():
 		case <-changed:
+		case <-interrupted.Done():
+			return b, &kv.Response{Code: kv.CodeUnavailable}, context.Cause(interrupted)
 		}
 	}
 }

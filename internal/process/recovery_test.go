@@ -1,0 +1,110 @@
+package process
+
+import (
+	"context"
+	"errors"
+	"os"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/client"
+)
+
+// loseQuorum stops two of three nodes, and continues from n1 as the status advises.
+func loseQuorum(t *testing.T) *cluster {
+	t.Helper()
+	c := startCluster(t, 3)
+	c.wantCode(0, "kv", "put", "k", "before")
+	c.process(2).kill()
+	c.process(3).kill()
+	const advice = "ranges settle --all --keep n1 --gone n2,n3"
+	c.says("status", "flotilla "+advice)
+	wantWords(t, c.wantCode(0, append(strings.Fields(advice), "--save", t.TempDir())...),
+		"decommissioned n2,n3")
+	c.wantCode(0, "kv", "put", "k", "after")
+	return c
+}
+
+func TestNodesThatAreGoneAreDecommissionedAndDoNotStartAgain(t *testing.T) {
+	t.Parallel()
+	c := loseQuorum(t)
+	c.says("status", "1 of 1 node live")
+	if out := c.wantCode(0, "status"); strings.Contains(out, "start n") {
+		t.Errorf("the status advises starting a node that is gone:\n%s", out)
+	}
+	for _, p := range c.nodes[1:] {
+		p.start()
+	}
+	for _, p := range c.nodes[1:] {
+		wantWords(t, p.ends(60*time.Second), "decommissioned", "split brain", "keep its data directory")
+	}
+	c.says("kv get k", "after")
+}
+
+// The nodes that were declared gone start while n1 is frozen, and form a second cluster.
+func TestASplitBrainIsNamedAndTheSideThatWasDeclaredGoneStops(t *testing.T) {
+	t.Parallel()
+	c := loseQuorum(t)
+	n1, gone := c.process(1), c.nodes[1:]
+	n1.signal(syscall.SIGSTOP)
+	for _, p := range gone {
+		p.start()
+	}
+	second := c.open(gone[0].listen, gone[1].listen)
+	if _, err := second.Put(t.Context(), []byte("k"), []byte("second cluster")); err != nil {
+		t.Fatal(err)
+	}
+	c.says("--endpoints "+gone[0].listen+" status", "2 of 3 nodes live")
+	n1.signal(syscall.SIGCONT)
+	for _, p := range gone {
+		wantWords(t, p.ends(60*time.Second), "split brain", "keep its data directory")
+	}
+	c.says("status", "n1 saw a split brain")
+	c.says("kv get k", "after")
+}
+
+func TestAClientFailsWhenItsClusterWasReplaced(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t, 1)
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	key, p, old := []byte("k"), c.process(1), c.open(c.endpoints()...)
+	version, err := old.Put(ctx, key, key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	replaced := false
+	for _, watchErr := range old.Watch(ctx, nil, nil) {
+		if err = watchErr; err == nil && !replaced {
+			p.kill()
+			if err := os.RemoveAll(p.data); err != nil {
+				t.Fatal(err)
+			}
+			p.start()
+			replaced = true
+		}
+	}
+	_, putErr := old.Put(ctx, key, key)
+	txnErr := old.Txn(ctx, func(tx *client.Tx) error {
+		tx.Put(key, key)
+		return nil
+	})
+	for call, err := range map[string]error{"watch": err, "put": putErr, "transaction": txnErr} {
+		if !errors.Is(err, client.ErrClusterReplaced) {
+			t.Errorf("%s of the old client: %v", call, err)
+		}
+	}
+
+	c.healthy(60 * time.Second)
+	fresh := c.open(c.endpoints()...)
+	_, getErr := fresh.Get(ctx, key, client.AtVersion(version))
+	for _, err = range fresh.Watch(ctx, nil, nil, client.After(version)) {
+	}
+	for call, err := range map[string]error{"watch": err, "get": getErr} {
+		if !errors.Is(err, client.ErrTooOld) || !strings.Contains(err.Error(), "before this cluster") {
+			t.Errorf("%s at a version of the old cluster: %v", call, err)
+		}
+	}
+}
