@@ -80,7 +80,7 @@ func storeWithMany(t testing.TB, fs vfs.FS, count int) {
 	must(t, err)
 	b := s.NewBatch()
 	for i := range count {
-		must(t, stageFirst(s, b, manyDescriptor(i, count)))
+		must(t, stageFirst(s, b, manyDescriptor(i, count), 0))
 		if i%1000 == 999 || i == count-1 {
 			must(t, s.CommitNoSync(b))
 			b.Close()

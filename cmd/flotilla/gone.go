@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,11 +11,12 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
-// decommissionPause is the time between two attempts to decommission nodes that are gone.
-const decommissionPause = 200 * time.Millisecond
+// gonePause is the time between two attempts while the cluster has not noticed that nodes are gone.
+const gonePause = 200 * time.Millisecond
 
 // run recovers the selected ranges, and then decommissions the nodes that are gone.
 func (s *settling) run(ctx context.Context) error {
@@ -22,7 +24,9 @@ func (s *settling) run(ctx context.Context) error {
 	switch {
 	case err != nil:
 	case s.id == 0:
-		err = s.all(ctx)
+		if err = s.awaitLeaderless(ctx); err == nil {
+			err = s.all(ctx)
+		}
 	default:
 		err = s.one(ctx, s.id)
 	}
@@ -47,6 +51,41 @@ func (s *settling) checkGone(ctx context.Context) error {
 	return err
 }
 
+// awaitLeaderless waits until no replica believes in a leader of a range that has no quorum without
+// the nodes of --gone. That takes a moment after they fail, and all would skip such a range.
+func (s *settling) awaitLeaderless(ctx context.Context) error {
+	if len(s.gone) == 0 {
+		return nil
+	}
+	stale := func(x *adminpb.RangeCopy) bool {
+		d, at := x.GetRange().GetDescriptor_(), map[uint64]presence{}
+		for _, r := range d.GetReplicas() {
+			if !slices.Contains(s.gone, r.GetNodeId()) {
+				at[r.GetNodeId()] = present
+			}
+		}
+		return x.GetRange().GetLeaderNode() != 0 && x.GetContest() == nil &&
+			d.ReplicaOn(s.keep) != nil && majority(d, at) == absent
+	}
+	for ; ; time.Sleep(gonePause) {
+		reply, err := askCopies(ctx, s.client, func(
+			ctx context.Context, copies adminpb.CopiesClient,
+		) (*adminpb.CopiesReply, error) {
+			return copies.Copies(ctx, &adminpb.CopiesRequest{
+				Start: []byte{kv.SystemPrefix}, End: []byte{kv.EndPrefix},
+			})
+		})
+		if ctx.Err() != nil {
+			return fmt.Errorf("nothing has changed: ranges without a quorum still report a leader, run the command again: %w", cmp.Or(err, ctx.Err()))
+		}
+		// Another error, such as a list that is too large, must not prevent the recovery.
+		if !slices.ContainsFunc(reply.GetCopies(), stale) {
+			s.alive()
+			return nil
+		}
+	}
+}
+
 // decommission removes the nodes of --gone from the cluster, so that nothing advises starting them
 // and the cluster refuses them if they start. It needs placement, and so the system range.
 func (s *settling) decommission(ctx context.Context) error {
@@ -64,7 +103,7 @@ func (s *settling) decommission(ctx context.Context) error {
 		NodeIds: s.gone, Standing: metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED, Gone: true,
 	}
 	var last error
-	for s.alive(); ctx.Err() == nil; time.Sleep(decommissionPause) {
+	for s.alive(); ctx.Err() == nil; time.Sleep(gonePause) {
 		_, err := ask(ctx, s.client, func(
 			ctx context.Context, admin adminpb.AdminClient,
 		) (*adminpb.SetStandingReply, error) {
@@ -86,7 +125,7 @@ func (s *settling) decommission(ctx context.Context) error {
 		}
 	}
 	return fmt.Errorf("%s must not be started, and are not decommissioned yet: %w; to finish, run: %s",
-		names, errors.Join(last, ctx.Err()), again)
+		names, cmp.Or(last, ctx.Err()), again)
 }
 
 // nodeList names nodes.

@@ -23,6 +23,10 @@ func Past(t *testing.T, c *client.Client) {
 	// Each value is written well after the one before, so that a time lies between.
 	var versions []client.Version
 	var times []time.Time
+	before, err := c.Put(ctx, []byte("before-past"), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
 	for i := range 3 {
 		var version client.Version
 		for _, k := range []string{"past/a", "past/z"} {
@@ -39,9 +43,9 @@ func Past(t *testing.T, c *client.Client) {
 		wantAll(ctx, t, c, fmt.Append(nil, i), client.AtVersion(versions[i]))
 		wantAll(ctx, t, c, fmt.Append(nil, i), client.AtTime(times[i]))
 	}
-	_, err := c.Get(ctx, []byte("past/a"), client.AtTime(times[0].Add(-time.Minute)))
+	_, err = c.Get(ctx, []byte("past/a"), client.AtVersion(before))
 	if !errors.Is(err, client.ErrNotFound) {
-		t.Errorf("a minute before the first write: %v", err)
+		t.Errorf("before the first write: %v", err)
 	}
 	wantAll(ctx, t, c, []byte("2"), client.AtTime(now()))
 	for _, age := range []time.Duration{0, -time.Second} {
