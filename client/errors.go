@@ -30,8 +30,8 @@ var (
 	// ErrTooLarge: a key, value or batch exceeds its limit.
 	ErrTooLarge = errors.New("too large")
 	// ErrTooOld: the requested version has been garbage collected, or is from before the cluster
-	// was created. A scan ends with this error if it runs for longer than the nodes keep the data of
-	// its instant: for a day, or until a disk is nearly full.
+	// was created. A scan ends with this error if it runs for longer than the nodes keep the data
+	// of its instant: for a day, or until a disk is nearly full.
 	ErrTooOld = errors.New("version too old")
 	// ErrSessionEnded: the session has ended, or may have, since no node has answered in time.
 	ErrSessionEnded = errors.New("the session has ended")
@@ -45,8 +45,8 @@ var (
 	// such an error with ErrUnknownOutcome, unless the call only reads.
 	ErrInternal = errors.New("internal error")
 	// ErrClusterReplaced: another cluster answers at the client's addresses, and no node of the one
-	// that Open reached does. It is the cause of an ErrUnavailable or an ErrUnknownOutcome, and ends
-	// watches and sessions. Open a new client, and discard the versions that this one returned.
+	// that Open reached does. It is the cause of an ErrUnavailable or an ErrUnknownOutcome, and
+	// ends watches and sessions. Open a new client, and discard the versions of this one.
 	ErrClusterReplaced = errors.New("the cluster was replaced")
 	// ErrClosed: the client was closed.
 	ErrClosed = errors.New("client closed")
@@ -59,7 +59,7 @@ type Error struct {
 	Key    []byte // nil if the error is not about a single key
 	Kind   error  // one of the errors of this package, such as ErrNotFound
 	Detail string // for people; may be empty
-	Cause  error  // the error of the context, if that ended the call; may be ErrClosed or ErrClusterReplaced
+	Cause  error  // what ended the call: the context's error, ErrClosed or ErrClusterReplaced
 }
 
 // Error returns, for example, `put "user/7": outcome unknown: node n2: the

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"strings"
+	"sync"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -87,13 +88,19 @@ func (c *Client) checkCluster() (cause error) {
 	ctx, cancel := context.WithCancel(c.ctx)
 	defer cancel()
 	addrs := c.directory.candidates()
-	answers := make(chan greeted, len(addrs))
-	for _, addr := range addrs {
-		c.running.Go(func() { answers <- greeted{addr, c.greet(ctx, addr)} })
+	answers := make([]greeted, len(addrs))
+	var wg sync.WaitGroup
+	for i, addr := range addrs {
+		wg.Go(func() {
+			if answers[i] = (greeted{addr, c.greet(ctx, addr)}); answers[i].err == nil {
+				cancel() // the cluster is alive
+			}
+		})
 	}
+	wg.Wait()
 	var replaced, denied error
-	for range addrs {
-		switch a := <-answers; {
+	for _, a := range answers {
+		switch {
 		case a.err == nil:
 			return nil
 		case isForeign(a.err):

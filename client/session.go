@@ -190,7 +190,9 @@ func (s *Session) run(ctx context.Context) {
 			s.ended(err)
 			return
 		case errors.Is(err, ErrClusterReplaced):
-			s.ended(&Error{Verb: sessionVerb, Kind: ErrSessionEnded, Detail: err.Error(), Cause: ErrClusterReplaced})
+			s.ended(&Error{
+				Verb: sessionVerb, Kind: ErrSessionEnded, Detail: err.Error(), Cause: err,
+			})
 			return
 		case err != nil && ctx.Err() == nil && !time.Now().Before(until):
 			s.ended(s.lost())

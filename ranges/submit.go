@@ -280,7 +280,7 @@ func internalError(err error) *kv.Response {
 
 func belowThreshold() *kv.Response {
 	return &kv.Response{
-		Code: kv.CodeBelowThreshold,
+		Code:    kv.CodeBelowThreshold,
 		Message: "data of that time is no longer kept: nodes keep it for their --gc-window, and have none from before this cluster was created (a version of another cluster is not valid here); read newer data, or all keys again",
 	}
 }

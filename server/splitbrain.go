@@ -45,7 +45,7 @@ const (
 const keepDirectory = `keep its data directory, which may hold writes that the cluster lacks (see "Split brain" in docs/OPERATIONS.md); to use this machine again, start a new node: --data with an empty directory, and --join`
 
 // decommissionedAt asks the clusters at some addresses for their members. It returns an address
-// whose cluster has decommissioned this node, "" if there is none.
+// whose cluster has decommissioned this node, or "".
 func (s *Server) decommissionedAt(ctx context.Context, addrs []string) string {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

@@ -40,6 +40,8 @@ const kindEtcdKey = "etcd_key"
 
 // clusterSettings are the rows of the system range that administrators write, by their keys (see
 // placement/keys.go).
+//
+//lint:allow package-var a table that nobody changes
 var clusterSettings = map[string]struct {
 	kind, name, command string
 	message             proto.Message

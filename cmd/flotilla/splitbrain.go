@@ -46,7 +46,9 @@ func (a *app) checkEndpoints(ctx context.Context, s *statusReport) {
 
 // statusAt returns the status at one endpoint; nil if it does not answer, or is a live member of s
 // under another address.
-func (a *app) statusAt(ctx context.Context, endpoint string, s *statusReport) (r *adminpb.StatusReply) {
+func (a *app) statusAt(
+	ctx context.Context, endpoint string, s *statusReport,
+) (r *adminpb.StatusReply) {
 	one := *a
 	one.endpoints = endpoint
 	opening, cancel := context.WithTimeout(ctx, strangerTimeout)
