@@ -160,7 +160,7 @@ func (t *Token) Credentials() *Credentials {
 
 // ErrOtherCluster refuses a node that neither has a certificate of the token's CA nor knows the
 // token.
-var ErrOtherCluster = errors.New("the node belongs to another cluster than the token, or the token was withdrawn and its CA replaced: check the address, or get a new token")
+var ErrOtherCluster = errors.New("the node is of another cluster than the token: check the address, or get a new token if this one was withdrawn")
 
 // Caller shows the token in every call.
 func (t *Token) Caller() credentials.PerRPCCredentials { return shown{t.String()} }
