@@ -252,3 +252,26 @@ func TestShortWatchesInARowShareOneHub(t *testing.T) {
 		t.Errorf("%d hubs began, and %d are left", len(m.began), len(s.hubs.all))
 	}
 }
+
+func TestABacklogIsSentInBatches(t *testing.T) {
+	t.Parallel()
+	const updates = 500
+	s := serve(t, newMemory())
+	put(t, s, "k")
+	slow, other := open(t, s), open(t, s)
+	watchSynced(t, slow, &pb.WatchCreateRequest{Key: []byte("k")})
+	watchSynced(t, other, &pb.WatchCreateRequest{Key: []byte("end")})
+	for range updates {
+		put(t, s, "k")
+	}
+	put(t, s, "end")
+	other.next(t) // so the hub has queued every update
+	responses := 0
+	for events := 0; events < updates; responses++ {
+		events += len(slow.next(t).Events)
+	}
+	// The stream buffers some responses, and the watcher blocks within a short queue.
+	if limit := cap(slow.answers) + 2*maxUnbatched + 2; responses > limit {
+		t.Errorf("%d revisions came in %d responses, want at most %d", updates, responses, limit)
+	}
+}

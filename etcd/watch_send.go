@@ -15,6 +15,10 @@ import (
 // if the client allows them.
 const watchResponseBytes = 1536 << 10
 
+// maxUnbatched is the longest queue that is sent as one response per revision. A longer one means
+// that the client or this node is behind, and a batch costs both far less per event.
+const maxUnbatched = 32
+
 // drain sends what the hub has queued.
 func (w *watcher) drain(ctx context.Context) error {
 	for {
@@ -34,11 +38,12 @@ func (w *watcher) drain(ctx context.Context) error {
 	}
 }
 
-// sendGroups sends one response per revision, as etcd does. From the first revision that lacks a
-// previous value, the rest goes as one batch, so that it shares the round trips to the leader.
+// sendGroups sends one response per revision, as etcd does for a watcher that keeps up. A backlog
+// goes as one batch. So does everything from the first revision that lacks a previous value, which
+// then shares the round trips to the leader.
 func (w *watcher) sendGroups(ctx context.Context, queue []*group) error {
 	var events []*mvccpb.Event
-	batch := false
+	batch := len(queue) > maxUnbatched
 	for i, g := range queue {
 		if g.revision < w.from {
 			continue

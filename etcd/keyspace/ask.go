@@ -19,8 +19,9 @@ import (
 const PageBytes = 4 << 20
 
 // historyBytes bounds the changes in one answer between nodes, and separately their previous
-// values. The node that serves the watch divides them into smaller responses.
-const historyBytes = 4 << 20
+// values. An overloaded leader must still finish a page before the query times out, or the watcher
+// would repeat it forever; and a large answer delays the writes that share its stream.
+const historyBytes = 1 << 20
 
 // question is a question in progress.
 type question struct {

@@ -18,8 +18,9 @@ const (
 	// is a few hundred bytes, and a span needs one for each range.
 	maxStreamWatches = 1 << 16
 	maxNodeWatches   = 1 << 18
-	// pageBytes bounds the changes of one response, but for single versions that are larger.
-	pageBytes = 4 << 20
+	// pageBytes bounds the changes of one response, but for single versions that are larger. The
+	// client gives up on a node that takes too long to read one.
+	pageBytes = 1 << 20
 	// targetFrame ends a frame.
 	targetFrame = 1 << 20
 )
