@@ -60,11 +60,11 @@ func (a *app) contestedCommand() *cobra.Command {
 		Use:   "contested [RANGE]",
 		Short: "Show ranges whose copies contradict each other, and compare the copies",
 		Long: `Show the ranges that serve nothing because their copies contradict each other about what
-		was committed. That happens if a disk has gone back in time. If ranges were split since
-		then, two histories may have different ranges for the same keys.
+was committed. That happens if a disk has gone back in time. If ranges were split since
+then, two histories may have different ranges for the same keys.
 
-		With a RANGE, the command reads and compares its copies, and those of all ranges with the
-		same keys. It changes nothing; flotilla ranges settle chooses the copies of one node.`,
+With a RANGE, the command reads and compares its copies, and those of all ranges with the
+same keys. It changes nothing; flotilla ranges settle chooses the copies of one node.`,
 		Example: `  flotilla ranges contested
   flotilla ranges contested r7`,
 		Args: rangeArgs(0, 1),
@@ -232,26 +232,26 @@ func (a *app) settleCommand() *cobra.Command {
 		Use:   "settle RANGE --keep NODE",
 		Short: "Let a contested range continue from the copy of one node",
 		Long: `Let a contested range continue from the copy of one node. First the command saves what
-		the other copies have that is newer: values in rRANGE-nNODE.jsonl, which kv import reads;
-		keys that were deleted there in rRANGE-nNODE.deleted, in hex, one per line, as kv del --hex
-		takes them. Check these files before you bring the data back: keys may have been written
-		since. Old values of keys that the chosen copies do not have are in rRANGE-nNODE.unsure.jsonl:
-		nobody knows whether the key is missing there, or was deleted long ago.
+the other copies have that is newer: values in rRANGE-nNODE.jsonl, which kv import reads;
+keys that were deleted there in rRANGE-nNODE.deleted, in hex, one per line, as kv del --hex
+takes them. Check these files before you bring the data back: keys may have been written
+since. Old values of keys that the chosen copies do not have are in rRANGE-nNODE.unsure.jsonl:
+nobody knows whether the key is missing there, or was deleted long ago.
 
-		Keys of etcd keyspaces are saved in rRANGE-nNODE.etcd, and keys that belong to a session in
-		rRANGE-nNODE.ephemeral. Everything else is in rRANGE-nNODE.records: users, rules, sessions,
-		etcd leases, and unresolved transactions. These files have one JSON object per line.
+Keys of etcd keyspaces are saved in rRANGE-nNODE.etcd, and keys that belong to a session in
+rRANGE-nNODE.ephemeral. Everything else is in rRANGE-nNODE.records: users, rules, sessions,
+etcd leases, and unresolved transactions. These files have one JSON object per line.
 
-		The cluster then removes the other copies, and replaces them by copies of the chosen one. A
-		node that does not answer keeps its copy: when it is back, run the same command again.
+The cluster then removes the other copies, and replaces them by copies of the chosen one. A
+node that does not answer keeps its copy: when it is back, run the same command again.
 
-		If ranges were split or merged after the disk went back in time, other ranges may hold the
-		same keys. The command settles all of them together, and keeps the copies of NODE.
+If ranges were split or merged after the disk went back in time, other ranges may hold the
+same keys. The command settles all of them together, and keeps the copies of NODE.
 
-		The command also recovers ranges that have lost a majority of their copies for good. --gone
-		names the nodes that will never start again with their old data, and decommissions them.
-		If they did start where they cannot reach this cluster, there would be a split brain: two
-		clusters that both accept writes. --all selects every range that has a copy on NODE and no leader.`,
+The command also recovers ranges that have lost a majority of their copies for good. --gone
+names the nodes that will never start again with their old data, and decommissions them.
+If they did start where they cannot reach this cluster, there would be a split brain: two
+clusters that both accept writes. --all selects every range that has a copy on NODE and no leader.`,
 		Example: `  flotilla ranges settle r7 --keep n3
   flotilla kv import --format jsonl r7-n1.jsonl
   flotilla ranges settle --all --keep n1 --gone n2,n3`,

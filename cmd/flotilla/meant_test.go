@@ -121,3 +121,17 @@ func TestAnArgumentThatBeginsWithADashIsExplained(t *testing.T) {
 		t.Errorf("status takes no arguments: %s", errOut)
 	}
 }
+
+func TestHelpHasNoTabs(t *testing.T) {
+	t.Parallel()
+	var visit func(cmd *cobra.Command)
+	visit = func(cmd *cobra.Command) {
+		if strings.Contains(cmd.Short+cmd.Long+cmd.Example, "\t") {
+			t.Errorf("the help of %q has the indentation of its source code", cmd.CommandPath())
+		}
+		for _, c := range cmd.Commands() {
+			visit(c)
+		}
+	}
+	visit((&app{}).rootCommand())
+}

@@ -404,8 +404,8 @@ func (a *app) splitCommand() *cobra.Command {
 		Use:   "split [RANGE]",
 		Short: "Split a range at a key, or in the middle",
 		Long: `Split a range at a key, or in the middle. Placement does not merge the two halves, even
-		if they are small and cold, for ever or for the time of --until: so you can split ranges
-		before a load begins. flotilla ranges merge merges them again.`,
+if they are small and cold, for ever or for the time of --until: so you can split ranges
+before a load begins. flotilla ranges merge merges them again.`,
 		Example: `  flotilla ranges split --at user/5
   flotilla ranges split --at user/5 --until 48h
   flotilla ranges split r2`,

@@ -241,10 +241,10 @@ func (a *app) statusCommand() *cobra.Command {
 		Use:   "status",
 		Short: "Show the state of the cluster on one screen",
 		Long: `Show the state of the cluster on one screen: what is wrong, what you can do about it, and
-		the nodes.
+the nodes.
 
-		--leases also shows the leases of each node, and the support between nodes on which leases
-		rest:
+--leases also shows the leases of each node, and the support between nodes on which leases
+rest:
 
   LEASES              of the ranges that the node leads, those whose leader serves reads
                       without asking a quorum
