@@ -152,9 +152,32 @@ type plan struct {
 // the state of the range and its nodes, so it also completes or reverts what an operator of this
 // or an earlier driver has left half done.
 func check(c *cluster, r *rangeState) plan {
-	if c.recovers(r) || c.headless(r) || r.changing() {
+	if c.headless(r) || r.changing() {
 		return plan{}
 	}
+	if c.recovers(r) {
+		return c.rollBack(r)
+	}
+	return c.nextChange(r)
+}
+
+// rollBack removes the learner that a failed operator has left on a silent node. The backoff after
+// the failure must not delay that: the learner blocks merges and leader transfers, and the backoff
+// grows to minutes. Everything else waits.
+func (c *cluster) rollBack(r *rangeState) plan {
+	learner := r.desc.ReplicaOn(uint64(r.avoid))
+	if learner == nil || learner.GetRole() != roleLearner || c.node(r.avoid).phase >= phaseLive {
+		return plan{}
+	}
+	// A range that lacks voters may still want the learner when its node is back.
+	if p := c.nextChange(r); p.op != nil && p.op.steps[0].kind == removeLearner {
+		return p
+	}
+	return plan{}
+}
+
+// nextChange is check for a range that has a leader and is not being changed.
+func (c *cluster) nextChange(r *rangeState) plan {
 	s := c.survey(r)
 	copies := r.rule.Replicas
 	want := oddFloor(min(copies, len(s.voters)+s.candidates))

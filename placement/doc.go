@@ -63,7 +63,8 @@
 //     failure, and have one more that can fail. To grow from one to three, both learners catch up
 //     before the first is promoted.
 //   - After an operator has failed, its range rests for a while, longer each time. Operators that
-//     empty a node do not wait for the rest that follows a move for balance.
+//     empty a node do not wait for the rest that follows a move for balance. A learner that the
+//     operator has left on a silent node is removed at once.
 //   - A node that fails repeatedly waits longer each time before it gets leaders.
 //   - Every transfer of a leader lowers the sum of the squares of the leader counts (the difference
 //     is at least 2). So balancing ends, in any order.

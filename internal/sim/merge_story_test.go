@@ -68,8 +68,7 @@ func (s *Sim) relocated(key string, to []uint64) {
 func (s *Sim) merged(key string) {
 	left := s.tileOf(key)
 	right := s.tileOf(string(left.End[1:]))
-	// Placement may have added a learner on a node that has just gone silent, which holds this up.
-	s.operated(time.Minute, &adminpb.OperateRequest{
+	s.operated(20*time.Second, &adminpb.OperateRequest{
 		RangeId: left.RangeId, What: &adminpb.OperateRequest_Merge{Merge: &adminpb.MergeWith{}},
 	})
 	s.within(30*time.Second, "a merge", func() bool {
