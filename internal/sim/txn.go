@@ -21,6 +21,7 @@ type plan struct {
 
 	verified hlc.Timestamp // the snapshot of the next run, in the spans of current; 0: none
 	current  []kv.Check
+	next     *deed // the next run, which begins with the verification
 }
 
 // plan draws a transaction: one that only reads or only writes, or one of both kinds.
@@ -66,7 +67,10 @@ type txn struct {
 }
 
 func (t *transactor) transact(p *plan, tries int) {
-	x := &txn{plan: p, t: t, d: t.s.chronicle.begin("transaction"), tries: tries}
+	x := &txn{plan: p, t: t, d: p.next, tries: tries}
+	if p.next = nil; x.d == nil {
+		x.d = t.s.chronicle.begin("transaction")
+	}
 	if p.verified != 0 {
 		x.at, x.chosen, p.verified = p.verified, true, 0
 		x.read()
@@ -116,6 +120,7 @@ func (x *txn) noteExact(first *kv.Request, r *kv.Response) {
 // verify looks for a snapshot of what a read-only transaction has read, and then calls run.
 func (x *txn) verify(spans []kv.Check, run func()) {
 	t, now := x.t, x.t.s.loop.now
+	x.next = t.s.chronicle.begin("transaction")
 	m := &core.Commit{
 		Since: t.c.core.Present(now), Reads: spans, Verify: true, Deadline: now + callTimeout,
 	}
