@@ -13,8 +13,8 @@ import (
 // Remedies for errors of the disk.
 const (
 	remedyCorrupt = "replace this node: " + remedyRebuild
-	remedyDevice  = "check the disk and the kernel log (dmesg); if the error persists, " +
-		"replace this node: " + remedyRebuild
+	remedyDevice  = "check the disk and the kernel log (dmesg); if the error outlasts a reboot, " +
+		remedyCorrupt
 	remedySpace    = "free space on the file system, or in the pool of a thin-provisioned volume"
 	remedyReadOnly = "the file system is read-only, often after a disk error: check the kernel log (dmesg), repair it and mount it read-write"
 )

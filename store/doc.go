@@ -11,7 +11,7 @@
 //     Otherwise Open returns an error that names the file and the remedy. A store that has
 //     lost data never opens silently.
 //  4. After a failed fsync the store calls Options.Fatal and answers nothing that was requested
-//     meanwhile. The next Open reads the disk, not what that fsync left in the page cache.
+//     meanwhile. The next Open relies on nothing that is only in the page cache.
 //  5. A read of corrupt or unreadable data returns an error (IsDiskError, Explain). The store
 //     keeps running, and remembers the fault until it is gone, across restarts too (faults.go).
 //

@@ -1,7 +1,10 @@
 package store
 
 import (
+	"bytes"
 	"fmt"
+	"io"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -48,9 +51,26 @@ func (c *pageCacheFS) Open(name string, opts ...vfs.OpenOption) (vfs.File, error
 	if _, err := f.ReadAt(data, 0); err != nil {
 		return nil, err
 	}
-	return &pageCacheFile{vfs.NewMemFile(append(data, c.cached[name]...)), c, name}, nil
+	return &cachedFile{vfs.NewMemFile(slices.Concat(data, c.cached[name])), data}, nil
 }
 
+func (c *pageCacheFS) Rename(from, to string) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	delete(c.cached, to)
+	return c.MemFS.Rename(from, to)
+}
+
+// cachedFile is open for reading, and has pages that are not on the disk.
+type cachedFile struct {
+	vfs.File
+	onDisk []byte
+}
+
+func (f *cachedFile) Sync() error           { return nil } // the pages count as clean
+func (f *cachedFile) Uncached() io.ReaderAt { return bytes.NewReader(f.onDisk) }
+
+// pageCacheFile is open for writing.
 type pageCacheFile struct {
 	vfs.File
 	c    *pageCacheFS
@@ -76,20 +96,10 @@ func (f *pageCacheFile) SyncData() error { return f.Sync() }
 func (f *pageCacheFile) Sync() error {
 	f.c.mu.Lock()
 	defer f.c.mu.Unlock()
-	switch {
-	case f.fails():
+	if f.fails() {
 		return f.c.syncErr
-	case len(f.c.cached[f.name]) > 0:
-		return nil // the pages count as clean
 	}
 	return f.File.Sync()
-}
-
-func (f *pageCacheFile) Evict() error {
-	f.c.mu.Lock()
-	defer f.c.mu.Unlock()
-	delete(f.c.cached, f.name)
-	return nil
 }
 
 // restartAndReboot restarts the store with the page cache as it is, writes, and then reboots.

@@ -181,13 +181,12 @@ func (s *Store) verifyTable(name string) error {
 	if !live {
 		return nil
 	}
-	path := s.path(engineDir, name)
-	if err := wal.Revalidate(s.fs, path); err != nil {
-		return err
-	}
-	f, err := s.fs.Open(path)
+	f, err := s.fs.Open(s.path(engineDir, name))
 	if err != nil {
 		return err
+	}
+	if err := wal.Evict(f); err != nil {
+		return errors.Join(err, f.Close())
 	}
 	readable, err := sstable.NewSimpleReadable(f)
 	if err != nil {

@@ -105,8 +105,8 @@ func (l *Log) replay(h Handler) error {
 }
 
 // load reads a segment into buf, or into a larger buffer. The newest one may have records that a
-// process wrote before it was killed, or before its sync failed. From now on they count, so only
-// those on the disk may be read. Older segments were synced before the next one was created.
+// process wrote before it was killed, or before its sync failed. From now on they count, so they
+// must be on the disk. Older segments were synced before the next one was created.
 func (l *Log) load(number uint32, buf []byte, newest bool) (data []byte, err error) {
 	if newest {
 		if err := Revalidate(l.o.FS, l.files.path(number)); err != nil {

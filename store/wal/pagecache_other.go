@@ -2,5 +2,10 @@
 
 package wal
 
-// evictPages does nothing: there is no portable way to evict the pages of a file.
+import "io"
+
+// There is no portable way to bypass the page cache, or to evict the pages of a file.
+
+func directReader(uintptr) (io.ReaderAt, error) { return nil, errNoDirectIO }
+
 func evictPages(uintptr) error { return nil }
