@@ -143,6 +143,7 @@ func TestARestartAfterAFailedJournalSyncSurvivesAReboot(t *testing.T) {
 	}
 }
 
+// This relies on Pebble, which writes a new MANIFEST when it opens.
 func TestARestartAfterAFailedManifestSyncSurvivesAReboot(t *testing.T) {
 	t.Parallel()
 	disk := &pageCacheFS{MemFS: vfs.NewCrashableMem(), cached: map[string][]byte{}}

@@ -255,10 +255,11 @@ func (s *Store) makeFiles() error {
 }
 
 // openExisting opens a store, and refuses it if it has lost data.
+//
+// A failed sync may have left data that is only in the page cache. The journal checks for that
+// (package wal). The other files need no check: Pebble writes a new MANIFEST at each start, a
+// table whose sync failed never gets into it, and each start writes a new identity record.
 func (s *Store) openExisting() error {
-	if err := s.revalidate(); err != nil {
-		return unreadable(s.o.Dir, err, remedyDevice)
-	}
 	s.loadFaults()
 	outside, err := s.readIdentityFiles()
 	if err != nil {
@@ -296,25 +297,6 @@ func (s *Store) openExisting() error {
 	}
 	if err := s.deleteOldEntries(); err != nil {
 		return unreadable(s.o.Dir, err, remedyRebuild)
-	}
-	return nil
-}
-
-// revalidate keeps recovery from trusting what a failed sync has left in the page cache. If Pebble
-// read such an edit of its MANIFEST, it would delete the tables that the edit replaces, and the
-// store would delete journal segments that the MANIFEST on the disk still needs. The journal does
-// the same for itself. A table whose sync failed never gets into the MANIFEST.
-func (s *Store) revalidate() error {
-	desc, err := pebble.Peek(s.path(engineDir), s.fs)
-	if err != nil {
-		return err
-	}
-	paths := []string{desc.ManifestFilename, s.path(identityFile(0)), s.path(identityFile(1))}
-	for _, path := range paths {
-		// The code that reads a file knows whether it may be missing.
-		if err := wal.Revalidate(s.fs, path); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return err
-		}
 	}
 	return nil
 }

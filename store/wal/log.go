@@ -7,7 +7,7 @@
 //  2. What Open replays is a prefix of what was appended, and contains all that was synced. If
 //     something synced is missing or damaged, Open returns ErrDamaged. Only if the oldest segments
 //     are missing it cannot tell whether they were forgotten: who needs them must notice.
-//  3. What Open replays is on the disk, even after a failed sync (Revalidate).
+//  3. What Open replays is on the disk, even after a failed sync (revalidate).
 //
 // How does Open tell a damaged record from the end of the log, where a crash may leave anything?
 // Each record says up to which one the log was durable when it was appended. If a record is

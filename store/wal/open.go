@@ -109,7 +109,7 @@ func (l *Log) replay(h Handler) error {
 // must be on the disk. Older segments were synced before the next one was created.
 func (l *Log) load(number uint32, buf []byte, newest bool) (data []byte, err error) {
 	if newest {
-		if err := Revalidate(l.o.FS, l.files.path(number)); err != nil {
+		if err := revalidate(l.o.FS, l.files.path(number)); err != nil {
 			return nil, err
 		}
 	}

@@ -20,9 +20,8 @@ const (
 // errNoDirectIO says that the file system cannot bypass the page cache.
 var errNoDirectIO = errors.New("direct I/O is not supported")
 
-// Revalidate makes sure that what reads of a file return is on the disk. Recovery must call it for
-// each file that an earlier process may have been writing, before it relies on the content. Nobody
-// may have the file open.
+// revalidate makes sure that what reads of a file return is on the disk. Recovery calls it for
+// the segment that an earlier process was writing, before it relies on the content.
 //
 // A sync alone is not enough. When writeback fails, Linux reports the error once and marks the
 // pages clean. They stay readable in the page cache and every later sync succeeds, but the disk
@@ -32,7 +31,7 @@ var errNoDirectIO = errors.New("direct I/O is not supported")
 // Without direct I/O the pages are evicted instead. That discards only data whose sync failed,
 // which nobody has acknowledged. It is the second choice because ext4 may answer reads of those
 // blocks with EIO until it is mounted again. For the same reason they are not overwritten in place.
-func Revalidate(fs vfs.FS, path string) error {
+func revalidate(fs vfs.FS, path string) error {
 	cached, err := fs.Open(path)
 	if err != nil {
 		return err

@@ -19,7 +19,7 @@ func TestAFileThatIsOnTheDiskIsNotRewritten(t *testing.T) {
 		must(t, os.WriteFile(path, data, 0o600))
 		before, err := os.Stat(path)
 		must(t, err)
-		must(t, Revalidate(vfs.Default, path))
+		must(t, revalidate(vfs.Default, path))
 		after, err := os.Stat(path)
 		must(t, err)
 		if !os.SameFile(before, after) {
