@@ -66,6 +66,9 @@ func (c *Core) answered(now time.Duration, l *leg, from ids.NodeID, r *kv.Respon
 	default:
 		// CrossRange, Invalid, TooLarge, ReadOnly, BelowThreshold, Internal, UnknownOutcome,
 		// UnknownVerb, and codes of later versions.
+		if c.retryWithFreshFloor(now, l, r) {
+			return
+		}
 		c.settle(now, l, a, r)
 	}
 	c.decide(now, l)

@@ -1,0 +1,29 @@
+package core
+
+import (
+	"time"
+
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// retryWithFreshFloor resends a program that was refused only because its floor is below the
+// garbage collection threshold, and reports whether it did.
+//
+// In other ranges the threshold trails the present by far more than StampMaxAge. In a keyspace it
+// follows compactions, so it can pass a floor of any age, and a new keyspace inherits the threshold
+// of the range it was split from. The leader then cannot tell whether an earlier attempt applied.
+// The client can: the leader did not run this attempt, and if every other one was refused too, the
+// write has had no effect and never will. The frame of the refusal carried a stamp above the
+// threshold, which becomes the new floor.
+func (c *Core) retryWithFreshFloor(now time.Duration, l *leg, r *kv.Response) bool {
+	ownIdentity := l.op.call.Request.Identity.Client == 0
+	if r.Code != kv.CodeUnknownOutcome || l.req.Verb != kv.VerbRun || !ownIdentity ||
+		l.unsettled() || l.held != nil || c.stamp <= l.req.Identity.Floor {
+		return false
+	}
+	l.renew()
+	if l.current(r.ID) { // otherwise a later attempt has scheduled the retry already
+		c.again(now, l)
+	}
+	return true
+}
