@@ -1,8 +1,11 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"iter"
+	"slices"
+	"sync"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -14,54 +17,95 @@ import (
 // EndSession ends any session of the cluster, as its own program would with Session.End: for
 // somebody whose locks must go now. It reports whether there was one.
 func (c *Client) EndSession(ctx context.Context, id SessionID) (found bool, err error) {
-	return c.endSession(ctx, id, false)
+	return c.endSessions(ctx, []SessionID{id}, false)
 }
 
-// SettleSession deletes what is attached to a session that a node has ended. Nodes call it;
-// programs have no use for it.
+// SettleSession is SettleSessions for one session.
 func (c *Client) SettleSession(ctx context.Context, id SessionID) error {
-	_, err := c.endSession(ctx, id, true)
+	return c.SettleSessions(ctx, []SessionID{id})
+}
+
+// SettleSessions deletes the keys of sessions that have expired, as many sessions in one
+// transaction as fit. It skips sessions that are alive. Nodes call it; applications have no use for
+// it.
+func (c *Client) SettleSessions(ctx context.Context, ids []SessionID) error {
+	_, err := c.endSessions(ctx, ids, true)
 	return err
 }
 
-// maxEndBytes bounds the keys that go with one transaction.
-const maxEndBytes = 4 << 20
+const (
+	// maxEndBytes bounds the keys that one transaction deletes.
+	maxEndBytes = 4 << 20
+	// maxEndRows bounds the rows of sessions that one transaction deletes. Each row but that of the
+	// session itself stands for a key, which is deleted too.
+	maxEndRows = MaxSessionKeys + 1
+	// sessionScans is how many sessions are read concurrently.
+	sessionScans = 32
+)
 
-// endSession ends a session in one transaction. If it has more keys than that can delete, because
-// they are very long or a client that lost answers has attached too many, the others go after that.
-func (c *Client) endSession(
-	ctx context.Context, id SessionID, settles bool,
+// endSessions deletes each session with its keys in one transaction, which it may share with other
+// sessions. Only a session that is too large for that takes several: its keys are very long, or a
+// client that lost responses has attached too many.
+func (c *Client) endSessions(
+	ctx context.Context, ids []SessionID, expiredOnly bool,
 ) (found bool, err error) {
-	for more := true; more && err == nil; {
+	for len(ids) > 0 && err == nil {
+		var ended int
 		err = c.Txn(ctx, func(tx *Tx) error {
-			var there bool
-			var err error
-			there, more, err = tx.endSession(id, settles)
-			found = found || there
-			return err
+			rows, n, err := tx.rowsToEnd(ids[:min(len(ids), maxEndRows)], expiredOnly)
+			if err != nil {
+				return err
+			}
+			found, ended = found || len(rows) > 0, n
+			return tx.deleteSessionRows(rows)
 		})
+		ids = ids[ended:]
 	}
 	return found, err
 }
 
-// endSession deletes the rows of a session, and the keys that are still as they were when they were
-// attached: they have the version of the row that attaches them. settles: only if the session
-// itself has gone before. more: one transaction does not suffice.
-func (tx *Tx) endSession(id SessionID, settles bool) (found, more bool, err error) {
-	rows, err := tx.sessionRows(id)
-	if err != nil || len(rows) == 0 {
-		return false, false, err
+// rowsToEnd returns the rows of the first n sessions, as many as one transaction can delete. If
+// the first session alone is too large, it returns a part of its rows, and n is 0.
+func (tx *Tx) rowsToEnd(ids []SessionID, expiredOnly bool) (rows []kv.KeyValue, n int, err error) {
+	size := 0
+	for group := range slices.Chunk(ids, sessionScans) {
+		sessions, errs := make([][]kv.KeyValue, len(group)), make([]error, len(group))
+		var scans sync.WaitGroup
+		for i, id := range group {
+			scans.Go(func() { sessions[i], errs[i] = tx.sessionRows(id) })
+		}
+		scans.Wait()
+		if err := cmp.Or(errs...); err != nil {
+			return nil, 0, err
+		}
+		for _, session := range sessions {
+			if expiredOnly && len(session) > 0 && !isAttachment(session[0]) {
+				session = nil
+			}
+			whole := len(rows)
+			for _, row := range session {
+				if len(rows) == maxEndRows || size > maxEndBytes {
+					if n > 0 {
+						rows = rows[:whole]
+					}
+					return rows, n, nil
+				}
+				rows, size = append(rows, row), size+len(row.Key)
+			}
+			n++
+		}
 	}
-	_, first, _ := kv.CutSessionKey(rows[0].Key)
-	if settles && len(first) == 0 {
-		return true, false, nil
-	}
-	fit, size := 0, 0
-	for fit < min(len(rows), MaxSessionKeys+1) && size <= maxEndBytes { // its own row is the first
-		size += len(rows[fit].Key)
-		fit++
-	}
-	more, rows = fit < len(rows), rows[:fit]
+	return rows, n, nil
+}
+
+func isAttachment(row kv.KeyValue) bool {
+	_, attached, _ := kv.CutSessionKey(row.Key)
+	return len(attached) > 0
+}
+
+// deleteSessionRows deletes rows of sessions, and the keys that are still as they were when they
+// were attached: they have the version of the row that attaches them.
+func (tx *Tx) deleteSessionRows(rows []kv.KeyValue) error {
 	keys := make([][]byte, 0, len(rows))
 	attached := make([]Version, 0, len(rows))
 	for _, row := range rows {
@@ -70,7 +114,7 @@ func (tx *Tx) endSession(id SessionID, settles bool) (found, more bool, err erro
 		}
 		tx.set(kv.Op{Key: row.Key, Delete: true}, nil)
 	}
-	return true, more, tx.deleteUnchanged(keys, attached)
+	return tx.deleteUnchanged(keys, attached)
 }
 
 // deleteUnchanged deletes those of the keys that still have these versions. Others may write the

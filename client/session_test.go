@@ -382,3 +382,66 @@ func TestTheEndOfASessionLeavesOthersAlone(t *testing.T) {
 		t.Errorf("there are %q", all)
 	}
 }
+
+// Expired sessions share transactions, but none is split between two, and a live one is left alone.
+func TestExpiredSessionsAreSettledTogether(t *testing.T) {
+	t.Parallel()
+	c, ctx := open(t, clienttest.Start(t, 1)), t.Context()
+	const live, large = 3, 40
+	var ids []client.SessionID
+	total := 0
+	for i := range large + 2 {
+		s, err := c.NewSession(ctx, time.Hour)
+		if err != nil {
+			t.Fatal(err)
+		}
+		count := 1
+		if i >= large { // two of these do not fit into one transaction
+			count = client.MaxSessionKeys/2 + 2
+		}
+		if err := c.Txn(ctx, func(tx *client.Tx) (err error) {
+			for k := 0; k < count && err == nil; k++ {
+				err = tx.PutDuring(s, fmt.Appendf(nil, "%02d/%d", i, k), nil)
+			}
+			return err
+		}); err != nil {
+			t.Fatal(err)
+		}
+		if ids = append(ids, s.ID()); i == live {
+			continue
+		}
+		total += count
+		if err := s.Expire(ctx); err != nil {
+			t.Fatal(err)
+		}
+	}
+	before, err := c.Put(ctx, []byte("00/0"), []byte("taken over"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := c.SettleSessions(ctx, ids); err != nil {
+		t.Fatal(err)
+	}
+	if left := keys(t, c); !slices.Equal(left, []string{"00/0", "03/0"}) {
+		t.Fatalf("%d keys are left, want 00/0 and 03/0", len(left))
+	}
+	endedAt, commits, deleted := map[string]client.Version{}, map[client.Version]bool{}, 0
+	for batch, err := range c.Watch(ctx, nil, nil, client.After(before)) {
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, e := range batch.Events {
+			session := string(e.Key[:2])
+			if at, seen := endedAt[session]; seen && at != e.Version {
+				t.Fatalf("the keys of session %s are deleted in two transactions", session)
+			}
+			endedAt[session], commits[e.Version] = e.Version, true
+		}
+		if deleted += len(batch.Events); deleted == total-1 {
+			break
+		}
+	}
+	if len(commits) != 2 {
+		t.Errorf("%d transactions, want 2", len(commits))
+	}
+}

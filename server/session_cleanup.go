@@ -2,71 +2,167 @@ package server
 
 import (
 	"context"
+	"log/slog"
+	"sync"
 	"time"
-
-	"golang.org/x/sync/errgroup"
 
 	"github.com/flotilla-kv/flotilla/client"
 )
 
 const (
-	maxQueuedSessions = 1024
-	cleanupWorkers    = 32
-	cleanupTimeout    = 30 * time.Second
+	// maxQueuedSessions bounds the expired sessions that wait for cleanup, to about 50 MB. The
+	// leader of their range reports the others again within a minute.
+	maxQueuedSessions = 1 << 20
+
+	cleanupBatch   = 256 // sessions
+	batchWorkers   = 8
+	batchTimeout   = 5 * time.Second
+	retryWorkers   = 32
+	cleanupTimeout = 30 * time.Second
 )
 
-// sessionCleaner deletes the keys of expired sessions, as a client of the cluster. It shares
-// nothing with the resolution of abandoned transactions: these may hold locks on the keys, so they
-// must never wait for it.
+// sessionClient is the part of client.Client that deletes the keys of expired sessions.
+type sessionClient interface {
+	SettleSessions(ctx context.Context, ids []client.SessionID) error
+	Close() error
+}
+
+// sessionCleaner deletes the keys of expired sessions in batches, as a client of the cluster. One
+// key that is locked or unavailable fails its whole batch, so the sessions of a failed batch are
+// retried one by one, by other workers.
+//
+// It shares nothing with the resolution of abandoned transactions: these may hold locks on the
+// keys, so they must never wait for it.
 type sessionCleaner struct {
-	n     *node
-	queue chan uint64
+	logger *slog.Logger
+	open   func(context.Context) (sessionClient, error)
+
+	mu             sync.Mutex
+	pending        map[client.SessionID]struct{} // queued or in progress
+	fresh, retries sessionQueue
+
+	clientMu sync.Mutex
+	client   sessionClient // nil until the first session expires
+}
+
+type sessionQueue struct {
+	ids  []client.SessionID
+	wake chan struct{}
 }
 
 func newSessionCleaner(n *node) *sessionCleaner {
-	return &sessionCleaner{n: n, queue: make(chan uint64, maxQueuedSessions)}
+	return &sessionCleaner{
+		logger:  n.cfg.Logger,
+		open:    func(ctx context.Context) (sessionClient, error) { return n.openClient(ctx) },
+		pending: make(map[client.SessionID]struct{}),
+		fresh:   sessionQueue{wake: make(chan struct{}, 1)},
+		retries: sessionQueue{wake: make(chan struct{}, 1)},
+	}
 }
 
 // add implements ranges.Config.EndSession.
-func (s *sessionCleaner) add(id uint64) {
+func (s *sessionCleaner) add(session uint64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	id := client.SessionID(session)
+	if _, known := s.pending[id]; !known && len(s.pending) < maxQueuedSessions {
+		s.pending[id] = struct{}{}
+		s.fresh.push(id)
+	}
+}
+
+// push appends to the queue, and wakes a worker if it is not empty. REQUIRES: the cleaner's mutex.
+func (q *sessionQueue) push(ids ...client.SessionID) {
+	if q.ids = append(q.ids, ids...); len(q.ids) == 0 {
+		q.ids = nil
+		return
+	}
 	select {
-	case s.queue <- id:
+	case q.wake <- struct{}{}:
 	default:
 	}
 }
 
 func (s *sessionCleaner) run(ctx context.Context) error {
-	var c *client.Client
-	var workers errgroup.Group
-	workers.SetLimit(cleanupWorkers)
-	defer func() {
-		_ = workers.Wait()
-		if c != nil {
-			_ = c.Close()
-		}
-	}()
+	var queues sync.WaitGroup
+	queues.Go(func() { s.serve(ctx, &s.fresh, batchWorkers, cleanupBatch, batchTimeout) })
+	queues.Go(func() { s.serve(ctx, &s.retries, retryWorkers, 1, cleanupTimeout) })
+	queues.Wait()
+	if s.client != nil {
+		_ = s.client.Close()
+	}
+	return nil
+}
+
+// serve hands batches from a queue to a bounded number of workers. It takes a batch only when a
+// worker is free, so batches grow with the backlog.
+func (s *sessionCleaner) serve(
+	ctx context.Context, q *sessionQueue, workers, size int, timeout time.Duration,
+) {
+	var running sync.WaitGroup
+	defer running.Wait()
+	slots := make(chan struct{}, workers)
 	for {
-		var id client.SessionID
 		select {
 		case <-ctx.Done():
-			return nil
-		case next := <-s.queue:
-			id = client.SessionID(next)
+			return
+		case slots <- struct{}{}:
 		}
-		if c == nil {
-			var err error
-			if c, err = s.n.openClient(ctx); err != nil {
-				s.n.cfg.Logger.Warn("cannot delete the keys of expired sessions yet", "error", err)
-				continue
-			}
+		select {
+		case <-ctx.Done():
+			return
+		case <-q.wake:
 		}
-		workers.Go(func() error {
-			ctx, cancel := context.WithTimeout(ctx, cleanupTimeout)
-			defer cancel()
-			if err := c.SettleSession(ctx, id); err != nil {
-				s.n.cfg.Logger.Warn("the keys of a session are not deleted yet", "session", id, "error", err)
-			}
-			return nil
+		s.mu.Lock()
+		n := min(size, len(q.ids))
+		batch := q.ids[:n:n]
+		q.ids = q.ids[n:]
+		q.push()
+		s.mu.Unlock()
+		running.Go(func() {
+			defer func() { <-slots }()
+			s.clean(ctx, q, batch, timeout)
 		})
 	}
+}
+
+func (s *sessionCleaner) clean(
+	ctx context.Context, from *sessionQueue, batch []client.SessionID, timeout time.Duration,
+) {
+	try, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	c, err := s.connect(try)
+	if err == nil {
+		err = c.SettleSessions(try, batch)
+	}
+	if err != nil && from == &s.retries && ctx.Err() == nil {
+		s.logger.Warn("cannot delete the keys of an expired session; retrying within a minute",
+			"session", batch[0], "error", err)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if err != nil && from == &s.fresh {
+		s.retries.push(batch...)
+		return
+	}
+	for _, id := range batch {
+		delete(s.pending, id)
+	}
+	if len(s.pending) == 0 {
+		s.pending = make(map[client.SessionID]struct{}) // maps do not shrink
+	}
+}
+
+// connect opens the client on first use: on most nodes no session ever expires.
+func (s *sessionCleaner) connect(ctx context.Context) (sessionClient, error) {
+	s.clientMu.Lock()
+	defer s.clientMu.Unlock()
+	if s.client == nil {
+		c, err := s.open(ctx)
+		if err != nil {
+			return nil, err
+		}
+		s.client = c
+	}
+	return s.client, nil
 }

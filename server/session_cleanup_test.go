@@ -1,0 +1,66 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"slices"
+	"sync/atomic"
+	"testing"
+
+	"github.com/flotilla-kv/flotilla/client"
+)
+
+// fakeSessions is a cluster in which the keys of one session cannot be deleted.
+type fakeSessions struct {
+	stuck   client.SessionID
+	calls   atomic.Int64
+	cleaned chan client.SessionID
+}
+
+func (f *fakeSessions) SettleSessions(_ context.Context, ids []client.SessionID) error {
+	f.calls.Add(1)
+	if slices.Contains(ids, f.stuck) {
+		return errors.New("locked")
+	}
+	for _, id := range ids {
+		f.cleaned <- id
+	}
+	return nil
+}
+
+func (f *fakeSessions) Close() error { return nil }
+
+func TestTheKeysOfManyExpiredSessionsAreDeletedInBatches(t *testing.T) {
+	t.Parallel()
+	const sessions = 10_000
+	cluster := &fakeSessions{stuck: 5, cleaned: make(chan client.SessionID, 2*sessions)}
+	s := newSessionCleaner(&node{cfg: &Config{Logger: slog.New(slog.DiscardHandler)}})
+	s.open = func(context.Context) (sessionClient, error) { return cluster, nil }
+	for i := range uint64(2 * sessions) { // leaders report a session again while its keys are there
+		s.add(i % sessions)
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), hung)
+	defer cancel()
+	done := make(chan error, 1)
+	go func() { done <- s.run(ctx) }()
+	for seen := map[client.SessionID]bool{}; len(seen) < sessions-1; {
+		select {
+		case id := <-cluster.cleaned:
+			if seen[id] {
+				t.Fatalf("session %v is cleaned up twice", id)
+			}
+			seen[id] = true
+		case <-ctx.Done():
+			t.Fatalf("only %d sessions are cleaned up", len(seen))
+		}
+	}
+	cancel()
+	if err := <-done; err != nil {
+		t.Error(err)
+	}
+	// Only the batch of the stuck session is retried one by one.
+	if calls, want := cluster.calls.Load(), int64(sessions/cleanupBatch+1+cleanupBatch); calls > want {
+		t.Errorf("%d calls, want at most %d", calls, want)
+	}
+}
