@@ -140,7 +140,8 @@ func (r *Replica) applyEntry(
 	case e.GetType() != raftpb.EntryNormal:
 		return false, fmt.Errorf("%w: raft type %v", logentry.ErrUnknown, e.GetType())
 	case len(e.GetData()) == 0:
-		return false, nil // a leader's first entry
+		next.beginTerm(ids.Term(e.GetTerm())) // a leader's first entry
+		return false, nil
 	}
 	h, body, err := logentry.Decode(e.GetData())
 	if err != nil {
@@ -186,8 +187,13 @@ func (r *Replica) applyKind(
 	case logentry.MergeMark:
 		return true, r.applyMark(b, next, body)
 	case logentry.Absorb:
+		next.checkpoint = 0 // its sessions may have been renewed in the absorbed range
 		return true, r.applyAbsorb(b, next, h, body)
 	case logentry.Seal:
+		if logentry.IsCheckpoint(body) {
+			next.checkpoint = h.Term
+			return true, r.table.cfg.Store.State().PutCheckpoint(b, r.id, e.GetData())
+		}
 		r.staged.sum = logentry.AsksComparison(body)
 		return true, nil
 	default: // GCThreshold; Decode knows no other

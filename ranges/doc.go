@@ -138,6 +138,12 @@
 // answered after them, since its answer rests on what they wrote (run.go). What looks at spans of
 // keys runs alone, on a reader's goroutine, once nothing is in flight.
 //
+// # Sessions and etcd leases
+//
+// The leader keeps their deadlines in memory (session.go) and expires them in batches
+// (keyspace_expiry.go). Checkpoints in the log carry the remaining time to the next leader
+// (session_checkpoint.go).
+//
 // # Comparison
 //
 // At a slow pace, the replicas of ranges that were written to are read and compared, all at

@@ -128,7 +128,21 @@ func (r *Replica) hasLeases() bool {
 		(r.sessions == nil || r.sessions.unsure || r.sessions.looking || len(r.sessions.known) > 0)
 }
 
-// noteLeases gives the leases that a program writes their full time.
+// leaseWrites follows a program's writes to the rows of leases. The leader's deadlines change only
+// once the writes are applied: after a revoke that raft has dropped, the lease must still expire.
+type leaseWrites struct {
+	r       *Replica
+	all     *sessions
+	changes []leaseChange
+}
+
+type leaseChange struct {
+	id      uint64
+	ttl     time.Duration
+	revoked bool
+}
+
+// noteLeases is called when a program's rows are staged.
 func (x *running) noteLeases(rows []program.Row) {
 	r := x.w.r
 	for i := range rows {
@@ -136,19 +150,40 @@ func (x *running) noteLeases(rows []program.Row) {
 		if !ok {
 			continue
 		}
-		all := r.leadSessions(r.state.Load().lead.term)
-		// One that is ending stays known until it has: nobody can keep it alive meanwhile.
-		if at := all.known[id]; at != nil && (!at.ending || !rows[i].Delete) {
-			all.drop(at)
+		if x.leases == nil {
+			x.leases = &leaseWrites{r: r, all: r.leadSessions(r.state.Load().lead.term)}
+			x.w.step = x.leases
 		}
-		if rows[i].Delete {
+		l := x.leases
+		if l.all.writing == nil {
+			l.all.writing = make(map[uint64]int)
+		}
+		l.all.writing[id]++
+		l.changes = append(l.changes,
+			leaseChange{id: id, ttl: time.Duration(seconds) * time.Second, revoked: rows[i].Delete})
+	}
+}
+
+// ended implements step.
+func (l *leaseWrites) ended(v verdict) (stands bool) {
+	all := l.all
+	now := all.now(l.r.table.cfg.Physical.Monotonic())
+	for _, c := range l.changes {
+		if all.writing[c.id]--; all.writing[c.id] == 0 {
+			delete(all.writing, c.id)
+		}
+		if v != applied {
 			continue
 		}
-		ttl := time.Duration(seconds) * time.Second
-		all.extend(id, all.now(r.table.cfg.Physical.Monotonic())+ttl)
-		all.known[id].ttl = ttl
-		r.tend()
+		if at := all.known[c.id]; at != nil {
+			all.drop(at)
+		}
+		if !c.revoked {
+			all.extend(c.id, now+c.ttl, c.ttl)
+		}
 	}
+	l.r.tend()
+	return false
 }
 
 func (r *Replica) readLeases(db mvcc.Reader) (found []foundSession, err error) {
@@ -158,43 +193,20 @@ func (r *Replica) readLeases(db mvcc.Reader) (found []foundSession, err error) {
 	if err != nil {
 		return nil, err
 	}
-	err = scanRows(it, start, end, hlc.MaxTimestamp, func(key, value []byte) bool {
-		if id, seconds, ok := l.Lease(key, value); ok {
-			found = append(found, foundSession{id: id, ttl: time.Duration(seconds) * time.Second})
+	for start != nil && err == nil {
+		var rows []kv.KeyValue
+		rows, start, err = it.Scan(mvcc.ScanOptions{
+			Start: start, End: end, Timestamp: hlc.MaxTimestamp, Limit: kv.MaxScanLimit,
+		})
+		for _, row := range rows {
+			if id, seconds, ok := l.Lease(row.Key, row.Value); ok {
+				ttl := time.Duration(seconds) * time.Second
+				found = append(found, foundSession{id: id, ttl: ttl, version: row.Version})
+			}
 		}
-		return true
-	})
+	}
 	if closeErr := it.Close(); err == nil {
 		err = closeErr
 	}
 	return found, err
 }
-
-// newExpiry returns the write that ends a session or a lease.
-func (r *Replica) newExpiry(id uint64, done func(*kv.Response)) *write {
-	if !r.isKeyspace() {
-		return newWrite(r, &kv.Request{
-			Verb: kv.VerbCompareAndSwap, Flags: kv.FlagDelete, Expect: kv.ExpectExists,
-			Key: kv.SessionKey(id),
-		}, done)
-	}
-	req := &kv.Request{
-		Verb: kv.VerbRun, Flags: kv.FlagDelete, Key: r.descriptor().GetStart(),
-		Value: r.table.cfg.Language.Expire(id),
-	}
-	w := newWrite(r, req, done)
-	p, err := r.table.cfg.Language.Parse(req.Key, req.Value)
-	if err != nil {
-		r.table.cfg.Logger.Error("end a lease", "range", r.id, "error", err)
-		p = nothing{}
-	}
-	w.run.program, w.hold.Exclusive = p, p.Scans()
-	return w
-}
-
-// nothing is a program that does nothing.
-type nothing struct{}
-
-func (nothing) Reads() [][]byte                 { return nil }
-func (nothing) Scans() bool                     { return false }
-func (nothing) Run(program.Rows) program.Result { return program.Result{} }

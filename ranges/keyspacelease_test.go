@@ -39,9 +39,9 @@ func TestLeasesOfAKeyspaceEnd(t *testing.T) {
 	all := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
 	s.pass(8)
 	wantCode(t, s.keepAlive(7), kv.CodeOK)
-	s.pass(8)
+	s.pass(4)
 	s.transfer(s.id, s.leader(s.id).id%3+1)
-	s.pass(8)
+	s.pass(5)
 	before := s.get(all)
 	if before.Count != 2 {
 		t.Fatalf("the lease ended early: %v", before)
@@ -126,30 +126,48 @@ func TestALeaseWithMuchBehindItEndsInParts(t *testing.T) {
 	}
 }
 
-// Each lease ends alone, in an entry of its own. A put must not wait for all that are due.
-func TestAWriteDoesNotWaitForAllLeasesThatEnd(t *testing.T) {
+// Leases that are due together share log entries, but each ends in a revision of its own, and a put
+// does not wait for all of them.
+func TestLeasesExpireInBatches(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t, nil)
-	const leases = 300
+	const leases = 3 * leaseBatch
+	l := s.leader(s.id)
 	for id := int64(1); id <= leases; id++ {
-		must(t, s.run(&pb.LeaseGrantRequest{ID: id, TTL: 2}, &pb.LeaseGrantResponse{}))
-		must(t, s.run(&pb.PutRequest{Key: []byte{1, byte(id), byte(id >> 8)}, Lease: id},
-			&pb.PutResponse{}))
-	}
-	l, before := s.leader(s.id), int64(1+leases)
-	for range 12 {
-		s.wall += 250
-		l.table.TendTransactions()
-		c := l.start(s.request(put("k", "v")))
-		s.settle()
-		if waited := revision(t, c.resp) - before - 1; waited > 2*maxEndingLeases {
-			t.Errorf("a put has waited for the ends of %d leases", waited)
+		l.start(s.request(&pb.LeaseGrantRequest{ID: id, TTL: 2}))
+		l.start(s.request(&pb.PutRequest{Key: []byte{1, byte(id), byte(id >> 8)}, Lease: id}))
+		if id%64 == 0 {
+			s.settle()
 		}
-		before = s.get(&pb.RangeRequest{Key: []byte("k")}).Header.Revision
 	}
-	if n := s.get(&pb.RangeRequest{Key: []byte{1}, RangeEnd: []byte{2}}).Count; n != 0 {
-		t.Errorf("%d keys of leases are left", n)
+	leased := &pb.RangeRequest{Key: []byte{1}, RangeEnd: []byte{2}, CountOnly: true}
+	if n := s.get(leased).Count; n != leases {
+		t.Fatalf("%d keys were put", n)
 	}
+	s.pass(1)
+	applied := l.table.replica(s.id).state.Load().applied
+	s.wall += 1000
+	l.table.TendTransactions()
+	c := l.start(s.request(put("k", "v")))
+	s.settle()
+	const before = 1 + leases
+	if waited := revision(t, c.resp) - before - 1; waited != leaseBatch {
+		t.Errorf("a put has waited for %d leases to expire, want one batch", waited)
+	}
+	if entries := l.table.replica(s.id).state.Load().applied - applied; entries > 4 {
+		t.Errorf("%d leases and a put took %d log entries", leases, entries)
+	}
+	if got := s.get(leased); got.Count != 0 || got.Header.Revision != before+leases+1 {
+		t.Errorf("afterwards there is %v", got)
+	}
+	leased.Revision = before + 10
+	if n := s.get(leased).Count; n != leases-10 {
+		t.Errorf("%d keys are left after ten revisions, want %d", n, leases-10)
+	}
+	if n := l.table.tallies.expired.Load(); n != leases {
+		t.Errorf("%d leases are counted as expired", n)
+	}
+	s.check()
 }
 
 // A keep-alive that does not find a lease which is being granted must not make it live for ever.

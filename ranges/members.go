@@ -312,6 +312,9 @@ func (r *Replica) transfer(o *metapb.Order) error {
 
 // handTo starts a transfer of leadership to a voter.
 func (r *Replica) handTo(id ids.ReplicaID) {
+	if !r.checkpointForTransfer(id) {
+		return
+	}
 	r.setHeir(id)
 	r.group().TransferLeader(id)
 }

@@ -178,7 +178,9 @@ func (r *Replica) serve() {
 	r.recent.start(next.lead.lowWater, next.applied)
 	r.pending.promised = max(r.pending.promised, next.closed)
 	r.publish(&next)
-	r.upkeep.lead(r.table.cfg.Physical.Monotonic())
+	now := r.table.cfg.Physical.Monotonic()
+	r.upkeep.lead(now)
+	r.tendSessions(now)
 	r.tend()
 }
 
@@ -338,6 +340,8 @@ type state struct {
 	into      ids.RangeID // the range that absorbed this one; 0: none did
 	grown     uint64      // how often the bounds may have widened in this process
 	split     ids.Index   // of the last split here, or applied when this process started
+	// checkpoint is the term of the stored checkpoint of sessions; 0: there is no valid one.
+	checkpoint ids.Term
 }
 
 // leadership is what the replica knows about the range's leader.
@@ -377,6 +381,8 @@ func newState(rs *store.ReplicaState) *state {
 		closed:    hlc.Timestamp(a.GetClosed()),
 		conf:      a.GetConf(),
 		split:     ids.Index(a.GetIndex()),
+
+		checkpoint: ids.Term(a.GetCheckpointTerm()),
 	}
 }
 
@@ -390,6 +396,8 @@ func (s *state) appliedState() *metapb.AppliedState {
 		GcThreshold: uint64(s.threshold),
 		Closed:      uint64(s.closed),
 		Conf:        s.conf,
+
+		CheckpointTerm: uint64(s.checkpoint),
 	}
 }
 

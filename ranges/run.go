@@ -49,6 +49,8 @@ type running struct {
 	ahead   map[string]mvccRow // read before the shard had the program; see hint in write
 	failed  uint64             // failures of the replica when it ran
 	latest  time.Duration      // when one that scans must have had its turn; 0: it has time
+	leases  *leaseWrites       // nil: it has staged no row of a lease
+	expiry  *leaseExpiry       // nil: it is a client's request
 }
 
 // mvccRow is a row as the disk has it.
@@ -142,6 +144,10 @@ func (x *running) readAhead() error {
 // begin is the program's turn. REQUIRES: the shard, latches granted, ready leader.
 func (x *running) begin(s *state) {
 	w, r := x.w, x.w.r
+	if x.expiry != nil {
+		x.expiry.begin()
+		return
+	}
 	if r.answerDuplicate(w) {
 		return
 	}
@@ -169,7 +175,10 @@ func (x *running) begin(s *state) {
 		return
 	}
 	if x.program.Scans() {
-		x.runAlone(s.lead.term)
+		x.runAlone(s.lead.term, func(v *visible) func() {
+			result := x.runOn(v)
+			return func() { x.finish(v, result) }
+		})
 		return
 	}
 	v := x.visible(false)
@@ -196,12 +205,13 @@ func (t *Table) failed(err *error) func(runtime.Error) {
 	}
 }
 
-// runAlone runs a program that scans, outside the shard. Nothing can change meanwhile.
-func (x *running) runAlone(term ids.Term) {
+// runAlone calls run outside the shard, for programs that scan, and then its result on the shard.
+// Nothing can change meanwhile.
+func (x *running) runAlone(term ids.Term, run func(*visible) (finish func())) {
 	w, r := x.w, x.w.r
 	r.offShard(func() func() {
 		v := x.visible(true)
-		result := x.runOn(v)
+		finish := run(v)
 		return func() {
 			switch {
 			case w.hold.Released(): // leadership was lost, and the hold was dropped
@@ -211,7 +221,7 @@ func (x *running) runAlone(term ids.Term) {
 				v.close()
 				w.end(r.notLeader(false))
 			default:
-				x.finish(v, result)
+				finish()
 			}
 		}
 	})
@@ -244,11 +254,7 @@ func (x *running) finish(v *visible, result program.Result) {
 		return
 	}
 	w.announce(w.req.Key)
-	for i := range result.Rows { // leases are read alone, see submitKeepAlive
-		if _, _, ok := r.table.cfg.Language.Lease(result.Rows[i].Key, nil); ok {
-			w.announce(result.Rows[i].Key)
-		}
-	}
+	x.announceLeases(result.Rows)
 	if r.open.full(&r.table.cfg) {
 		r.closeEntry() // before the timestamp is taken: see closed.go
 	}
@@ -267,8 +273,31 @@ func (x *running) finish(v *visible, result program.Result) {
 	}
 }
 
-// stage adds the rows to the open entry. After an error the entry has nothing of them.
+// announceLeases announces the rows of leases, which keep-alives read without the head.
+func (x *running) announceLeases(rows []program.Row) {
+	for i := range rows {
+		if _, _, ok := x.w.r.table.cfg.Language.Lease(rows[i].Key, nil); ok {
+			x.w.announce(rows[i].Key)
+		}
+	}
+}
+
+// stage adds the program to the open entry. After an error the entry has nothing of it.
 func (x *running) stage(v *visible, result program.Result, ts hlc.Timestamp) error {
+	w, r := x.w, x.w.r
+	if err := x.stageRows(v, result, ts); err != nil {
+		return err
+	}
+	x.noteLeases(result.Rows)
+	w.resp = answerOf(&result, ts)
+	w.hold.Timestamp = ts
+	r.open.writes = append(r.open.writes, &w.pendingWrite)
+	r.countWrite(w.ops[:1])
+	r.witnessWrite(ts)
+	return nil
+}
+
+func (x *running) stageRows(v *visible, result program.Result, ts hlc.Timestamp) error {
 	w, r := x.w, x.w.r
 	for i := range result.Rows {
 		row := &result.Rows[i]
@@ -279,7 +308,6 @@ func (x *running) stage(v *visible, result program.Result, ts hlc.Timestamp) err
 	if v.err != nil {
 		return errors.Join(errNotStaged, v.err)
 	}
-	x.noteLeases(result.Rows)
 	rec := &identRecord{at: ts, flight: &w.pendingWrite}
 	for i := range result.Rows {
 		row := &result.Rows[i]
@@ -296,11 +324,6 @@ func (x *running) stage(v *visible, result program.Result, ts hlc.Timestamp) err
 		rec = nil
 		r.recent.key(name).stored = stored{known: true, value: valueOf(row)}
 	}
-	w.resp = answerOf(&result, ts)
-	w.hold.Timestamp = ts
-	r.open.writes = append(r.open.writes, &w.pendingWrite)
-	r.countWrite(w.ops[:1])
-	r.witnessWrite(ts)
 	return nil
 }
 

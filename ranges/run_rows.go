@@ -36,6 +36,12 @@ func (v *visible) Get(key []byte) ([]byte, bool) {
 	return row.value, row.value != nil
 }
 
+// overlay makes Get return a row that is not staged yet.
+func (v *visible) overlay(row *program.Row) {
+	v.Get(row.Key)
+	v.read[string(row.Key)] = mvccRow{newest: v.read[string(row.Key)].newest, value: valueOf(row)}
+}
+
 func (v *visible) Size() int64 { return v.x.w.r.state.Load().size() }
 
 func (v *visible) look(key []byte) mvccRow {

@@ -1,7 +1,9 @@
 package ranges
 
 import (
+	"cmp"
 	"container/heap"
+	"math"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -20,11 +22,11 @@ import (
 // rows (proto/kv/session.go), which clients write with transactions. Here is the part that only a
 // leader can do: to know how long ago it was that somebody has asked for more time.
 //
-// Keep-alives are not logged. The leader notes a deadline for each session, and a new leader gives
-// all of them their full time. When a deadline has passed, the leader deletes the session's row.
-// That is the moment at which the session ends: from then on nothing can be attached to it, since
-// that takes a transaction which reads the row. Config.EndSession then deletes the keys that are
-// attached, all at one moment.
+// Keep-alives are not logged. The leader notes a deadline for each session. A new leader gives each
+// the time that the last checkpoint lists (session_checkpoint.go), or else its full TTL. When a
+// deadline has passed, the leader deletes the session's row. That is the moment at which the
+// session ends: from then on nothing can be attached to it, since that takes a transaction which
+// reads the row. Config.EndSession then deletes the keys that are attached, all at one moment.
 //
 // # Why no session ends before its time after a keep-alive that was acknowledged
 //
@@ -33,9 +35,9 @@ import (
 // has passed, it knows the deadline, and looks at it before it deletes the row. While a deletion is
 // under way, keep-alives are sent away. In the other order a keep-alive could have read the row
 // before the deletion, and note a deadline after it, for a session that is gone. If another node
-// leads by then, its leadership began after the moment of the read, and with the full time. If this
-// node has led twice, it has forgotten everything in between, and the deletion is refused in
-// another term than that in which the deadline passed.
+// leads by then, its leadership began after the moment of the read, and with the full time or
+// what was left of it. If this node has led twice, it has forgotten everything in between, and the
+// deletion is refused in another term than that in which the deadline passed.
 //
 // # What may take longer
 //
@@ -50,11 +52,8 @@ const (
 	maxStill = time.Second
 	// expireAgain is the pause after which a deletion that was refused is tried again.
 	expireAgain = time.Second
-	// maxExpired bounds the sessions that end in one visit.
-	maxExpired = 1024
-	// maxEndingLeases bounds the leases of a keyspace that are being ended. Each takes an entry of
-	// its own, and a write waits for all that came before it.
-	maxEndingLeases = 16
+	// maxExpiring bounds the sessions that are being ended. Their deletions share log entries.
+	maxExpiring = 1024
 )
 
 // sessions is what a leader knows of the sessions in its range. Followers have none.
@@ -67,12 +66,17 @@ type sessions struct {
 	passed time.Duration // time that has counted until the last visit
 	seen   time.Duration // when that was
 
-	looking    bool
-	looked     time.Duration // when rows were last looked for
-	generation ids.Generation
-	// unsure: the range has changed since. A session may have been in another range meanwhile, and
-	// kept alive there: none ends before its row was seen and it got its full time.
+	looking bool
+	looked  time.Duration // when rows were last looked for
+	loaded  bool          // they have been read once in this term
+	grown   uint64        // state.grown at the last visit
+	// unsure: the range has absorbed another since. A session may have been in that one meanwhile,
+	// and kept alive there: none ends before its row was seen and it got its full time.
 	unsure bool
+
+	early       []func(refusal *kv.Response) // keep-alives of leases that wait until loaded
+	writing     map[uint64]int               // counts the writes in flight to the rows of leases
+	checkpoints checkpoints
 }
 
 type session struct {
@@ -80,7 +84,7 @@ type session struct {
 	due    time.Duration // in the time of sessions.now
 	index  int           // in the heap; -1: it is being ended
 	ending bool
-	ttl    time.Duration // of a lease
+	ttl    time.Duration
 }
 
 // now is the time by which deadlines are measured. It never runs faster than the clock.
@@ -89,18 +93,24 @@ func (s *sessions) now(clock time.Duration) time.Duration {
 }
 
 // extend lets a session last until a time, unless it lasts longer already.
-func (s *sessions) extend(id uint64, due time.Duration) {
+func (s *sessions) extend(id uint64, due, ttl time.Duration) {
 	at := s.known[id]
 	switch {
 	case at == nil:
-		at = &session{id: id, due: due}
+		at = &session{id: id, due: due, ttl: ttl}
 		s.known[id] = at
 		s.told.sessions.Add(1)
 		heap.Push(&s.due, at)
 	case due > at.due:
-		at.due = due
+		at.due, at.ttl = due, ttl
 		heap.Fix(&s.due, at.index)
 	}
+}
+
+// expireLater puts back a session whose deletion was refused for the moment.
+func (s *sessions) expireLater(at *session) {
+	at.ending, at.due = false, s.passed+expireAgain
+	heap.Push(&s.due, at)
 }
 
 // drop forgets a session, whether it is being ended or not.
@@ -177,18 +187,20 @@ func (r *Replica) submitKeepAlive(req *kv.Request, done func(*kv.Response)) {
 			resp.Count = left
 			if !r.isKeyspace() {
 				resp.Value = nil
+			} else if left == unknownLeft {
+				_, resp.Count, _ = r.table.cfg.Language.Lease(req.Key, resp.Value)
 			}
 			answer(resp)
 		})
 	}
 	note := func() {
-		resp, lives := r.keepAlive(req)
-		left = lives
-		if resp != nil {
-			answer(resp)
-			return
-		}
-		r.table.cfg.Execute(look)
+		r.keepAlive(req, func(refusal *kv.Response, seconds uint32) {
+			if left = seconds; refusal != nil {
+				answer(refusal)
+				return
+			}
+			r.table.cfg.Execute(look)
+		})
 	}
 	if err := r.enqueue(multiraft.TaskFunc(note), 64); err != nil {
 		answer(r.enqueueError(err))
@@ -199,52 +211,84 @@ func (r *Replica) submitKeepAlive(req *kv.Request, done func(*kv.Response)) {
 func (r *Replica) readThenNote(req *kv.Request, answer func(*kv.Response)) {
 	r.submitRead(&kv.Request{Verb: kv.VerbGet, Key: req.Key}, func(resp *kv.Response) {
 		r.onShard(func() {
-			if resp.Code == kv.CodeOK {
-				if refusal, _ := r.keepAlive(req); refusal != nil {
-					resp = refusal
-				}
+			if resp.Code != kv.CodeOK {
+				answer(resp)
+				return
 			}
-			answer(resp)
+			r.keepAlive(req, func(refusal *kv.Response, _ uint32) { answer(cmp.Or(refusal, resp)) })
 		})
 	})
 }
 
-// keepAlive notes a deadline, or refuses to. left is for how many seconds the session lives.
-func (r *Replica) keepAlive(req *kv.Request) (refusal *kv.Response, left uint32) {
+// keepAlive notes a deadline, or refuses to. It calls then on the shard, with the seconds that the
+// session has left.
+func (r *Replica) keepAlive(req *kv.Request, then func(refusal *kv.Response, left uint32)) {
 	s := r.state.Load()
 	if !s.leads() || s.frozen() {
-		return r.notLeader(false), 0
+		then(r.notLeader(false), 0)
+		return
 	}
 	if !s.desc.Holds(req.Key) {
-		return r.table.wrongRange(req.Key, nil), 0
+		then(r.table.wrongRange(req.Key, nil), 0)
+		return
 	}
 	all := r.leadSessions(s.lead.term)
 	r.tend()
+	if r.isKeyspace() && !all.loaded { // neither the TTL nor the remaining time is known yet
+		all.early = append(all.early, func(refusal *kv.Response) {
+			if refusal != nil {
+				then(refusal, 0)
+				return
+			}
+			r.keepAlive(req, then)
+		})
+		return
+	}
 	id := r.sessionAt(req.Key)
 	at := all.known[id]
 	if at != nil && at.ending {
-		return &kv.Response{
+		then(&kv.Response{
 			Code: kv.CodeUnavailable, RetryAfterMillis: retrySoonMillis,
 			Message: "the session is about to end",
-		}, 0
+		}, 0)
+		return
 	}
-	now := all.now(r.table.cfg.Physical.Monotonic())
-	switch ttl := time.Duration(req.Limit) * time.Millisecond; {
-	case ttl == 0: // somebody only asks
-	case !r.isKeyspace():
-		all.extend(id, now+ttl)
-		at = all.known[id]
-	case at != nil: // else all leases will get their full time, see lookForSessions
-		all.extend(id, now+at.ttl)
+	now, ttl := all.now(r.table.cfg.Physical.Monotonic()), time.Duration(req.Limit)*time.Millisecond
+	if r.isKeyspace() {
+		switch {
+		case at == nil:
+			// If the read finds the lease, its grant is applied after this moment, and starts the TTL.
+			then(nil, unknownLeft)
+			return
+		case ttl == 0: // a query
+			then(nil, uint32(max(at.due-now, 0)/time.Second))
+			return
+		}
+		ttl = at.ttl
 	}
-	if at != nil {
-		left = uint32(max(at.due-now, 0) / time.Second)
+	all.extend(id, now+ttl, ttl)
+	left := uint32((all.known[id].due - now) / time.Second)
+	r.awaitCheckpoint(all, id, func(refusal *kv.Response) { then(refusal, left) })
+}
+
+// unknownLeft stands for the remaining time of a lease that is not granted yet.
+const unknownLeft = math.MaxUint32
+
+// resumeEarly continues the keep-alives that waited for the leases to be loaded, or refuses them.
+func (r *Replica) resumeEarly(s *sessions) {
+	early := s.early
+	s.early = nil
+	for _, then := range early {
+		if s.loaded {
+			then(nil)
+		} else {
+			then(r.cannotRenew(s))
+		}
 	}
-	return nil, left
 }
 
 // neverMind forgets a session that is not there. If it begins a moment later, the next keep-alive
-// notes it. Not so with a lease: its grant has noted it, and may still be in flight.
+// notes it. Not so with a lease: only its grant notes it, and may have been applied since.
 func (r *Replica) neverMind(key []byte) {
 	id := r.sessionAt(key)
 	if s := r.sessions; s != nil && !r.isKeyspace() {
@@ -264,7 +308,7 @@ func (r *Replica) leadSessions(term ids.Term) *sessions {
 		r.forgetSessions()
 		r.sessions = &sessions{
 			told: &r.table.tallies, term: term, known: make(map[uint64]*session),
-			seen: r.table.cfg.Physical.Monotonic(), unsure: true,
+			seen: r.table.cfg.Physical.Monotonic(), unsure: true, grown: r.state.Load().grown,
 		}
 	}
 	return r.sessions
@@ -272,8 +316,17 @@ func (r *Replica) leadSessions(term ids.Term) *sessions {
 
 // forgetSessions is called when a leadership has ended.
 func (r *Replica) forgetSessions() {
-	if r.sessions != nil && !canary.On(canary.SessionNotesKept) {
-		r.table.tallies.sessions.Add(-int64(len(r.sessions.known)))
+	s := r.sessions
+	if s == nil {
+		return
+	}
+	waiting := append(s.early, s.checkpoints.waiting...)
+	s.early, s.checkpoints.waiting = nil, nil
+	for _, then := range waiting {
+		then(r.notLeader(false))
+	}
+	if !canary.On(canary.SessionNotesKept) {
+		r.table.tallies.sessions.Add(-int64(len(s.known)))
 		r.sessions = nil
 	}
 }
@@ -297,69 +350,88 @@ func (r *Replica) tendSessions(clock time.Duration) {
 	st := r.state.Load()
 	s := r.leadSessions(st.lead.term)
 	s.passed, s.seen = s.now(clock), clock
-	generation := ids.Generation(st.desc.GetGeneration())
-	if s.generation != generation {
-		s.generation, s.unsure = generation, true
+	if s.grown != st.grown {
+		s.grown, s.unsure = st.grown, true
 	}
 	if !s.looking && (s.unsure || clock-s.looked > lookEvery) {
 		s.looking, s.looked = true, clock
 		r.lookForSessions(s)
 	}
 	r.expireDue(s)
+	r.checkpointIfDue(s)
 }
 
-// expireDue begins to end sessions whose time had passed at the last visit.
+// knowsDeadlines says whether no session was promised more time than this leader has noted.
+func (r *Replica) knowsDeadlines(s *sessions) bool {
+	return !s.unsure && s.grown == r.state.Load().grown
+}
+
+// expireDue begins to end sessions whose time had passed at the last visit. It is called again
+// whenever some have ended.
 func (r *Replica) expireDue(s *sessions) {
-	for n := 0; n < maxExpired && !s.unsure && len(s.due) > 0 && s.due[0].due <= s.passed; n++ {
-		if r.isKeyspace() && len(s.known)-len(s.due) >= maxEndingLeases {
+	room := maxExpiring - (len(s.known) - len(s.due))
+	if r.isKeyspace() {
+		room = leaseBatch
+		if len(s.known) > len(s.due) { // one batch at a time, so that other writes run in between
 			return
 		}
-		r.expire(s, heap.Pop(&s.due).(*session))
+	}
+	if !r.leadsIn(s.term) || !r.knowsDeadlines(s) {
+		return
+	}
+	var due []*session
+	for len(due) < room && len(s.due) > 0 && s.due[0].due <= s.passed {
+		at := heap.Pop(&s.due).(*session)
+		at.ending = true
+		due = append(due, at)
+	}
+	if r.isKeyspace() {
+		r.expireLeases(s, due)
+		return
+	}
+	for _, at := range due {
+		r.expire(s, at)
 	}
 }
 
 // expire deletes the row of a session.
 func (r *Replica) expire(s *sessions, at *session) {
-	at.ending = true
-	w := r.newExpiry(at.id, func(resp *kv.Response) {
+	req := &kv.Request{
+		Verb: kv.VerbCompareAndSwap, Flags: kv.FlagDelete, Expect: kv.ExpectExists,
+		Key: kv.SessionKey(at.id),
+	}
+	w := newWrite(r, req, func(resp *kv.Response) {
 		r.onShard(func() {
 			if r.sessions != s {
 				return // the next leader sees to it
 			}
-			switch {
-			case s.known[at.id] != at: // a new lease has taken its number
-			case resp.Code == kv.CodeOK && resp.Count > 0: // there is more to delete
-				r.expire(s, at)
-				return
-			case resp.Code == kv.CodeOK:
+			switch resp.Code {
+			case kv.CodeOK:
 				s.told.expired.Add(1)
-				if !r.isKeyspace() {
-					r.table.cfg.EndSession(at.id)
-				}
-			case resp.Code == kv.CodeConflict || resp.Code == kv.CodeWrongRange:
-			default: // refused for the moment
-				at.ending = false
-				at.due = s.passed + expireAgain
-				heap.Push(&s.due, at)
+				r.table.cfg.EndSession(at.id)
+			case kv.CodeConflict, kv.CodeWrongRange:
+			default:
+				s.expireLater(at)
 				return
 			}
 			s.forget(at)
-			if r.isKeyspace() && r.leadsIn(s.term) {
-				r.expireDue(s)
-				r.advance()
-			}
+			r.expireDue(s)
 		})
 	})
 	w.term = s.term
 	w.Run()
 }
 
-// lookForSessions gives all sessions that are not known their full time, and has those ended that
+// lookForSessions notes a deadline for all sessions that are not known, and has those ended that
 // have lost their row, but not yet their keys.
 func (r *Replica) lookForSessions(s *sessions) {
-	generation, read := s.generation, r.sessionReader()
+	st, first, read := r.state.Load(), !s.loaded, r.sessionReader()
 	r.offShard(func() func() {
+		var previous inherited
 		found, err := read(r.table.cfg.Store.State().DB())
+		if err == nil && first {
+			previous, err = r.readCheckpoint(st)
+		}
 		return func() {
 			if r.sessions != s {
 				return
@@ -367,22 +439,36 @@ func (r *Replica) lookForSessions(s *sessions) {
 			s.looking = false
 			if err != nil {
 				r.table.cfg.Logger.Error("read the sessions of a range", "range", r.id, "error", err)
+			} else {
+				r.noteFound(s, found, previous)
+				s.loaded, s.unsure = true, s.unsure && s.grown != st.grown
+			}
+			r.resumeEarly(s)
+			if !r.leadsIn(s.term) {
 				return
 			}
-			unsure := s.unsure
-			s.unsure = unsure && s.generation != generation
-			now := s.now(r.table.cfg.Physical.Monotonic())
-			for _, f := range found {
-				switch at := s.known[f.id]; {
-				case f.ended:
-					r.table.cfg.EndSession(f.id)
-				case at == nil || unsure && !at.ending:
-					s.extend(f.id, now+f.ttl)
-					s.known[f.id].ttl = f.ttl
-				}
+			r.expireDue(s)
+			r.checkpointIfDue(s)
+			if to := s.checkpoints.transferTo; to != 0 {
+				r.handTo(to)
 			}
 		}
 	})
+}
+
+func (r *Replica) noteFound(s *sessions, found []foundSession, previous inherited) {
+	now := s.now(r.table.cfg.Physical.Monotonic())
+	for _, f := range found {
+		switch at := s.known[f.id]; {
+		case f.ended:
+			r.table.cfg.EndSession(f.id)
+		case at == nil:
+			s.extend(f.id, now+previous.remaining(f), f.ttl)
+		case r.isKeyspace(): // it may have been granted again since its row was read
+		case s.unsure && !at.ending:
+			s.extend(f.id, now+f.ttl, f.ttl)
+		}
+	}
 }
 
 // sessionReader returns what reads the sessions of the range.
@@ -402,9 +488,10 @@ func (r *Replica) sessionReader() func(mvcc.Reader) ([]foundSession, error) {
 }
 
 type foundSession struct {
-	id    uint64
-	ttl   time.Duration
-	ended bool // only attached keys are left
+	id      uint64
+	ttl     time.Duration
+	version hlc.Timestamp // of its row
+	ended   bool          // only attached keys are left
 }
 
 func readSessions(db mvcc.Reader, start, end []byte) (found []foundSession, err error) {
@@ -424,7 +511,7 @@ func readSessions(db mvcc.Reader, start, end []byte) (found []foundSession, err 
 			continue
 		}
 		id, attached, _ := kv.CutSessionKey(rows[0].Key)
-		f := foundSession{id: id, ended: len(attached) > 0}
+		f := foundSession{id: id, version: rows[0].Version, ended: len(attached) > 0}
 		if !f.ended {
 			f.ttl = timeToLive(rows[0].Value)
 		}

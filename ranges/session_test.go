@@ -104,12 +104,12 @@ func TestASessionEndsWhenItsTimeHasPassed(t *testing.T) {
 func TestASessionThatWasNeverKeptAliveEnds(t *testing.T) {
 	t.Parallel()
 	s := newSessionWorld(t)
-	s.transfer(1, s.leader(1).id%3+1)
-	s.lasts(testTTL - 100*time.Millisecond)
+	s.transfer(1, s.leader(1).id%3+1) // takes 100 ms
+	s.lasts(testTTL - 200*time.Millisecond)
 	s.ends()
 }
 
-func TestANewLeaderGivesSessionsTheirFullTime(t *testing.T) {
+func TestALeaderElectedAfterAFailureGivesSessionsTheirFullTime(t *testing.T) {
 	t.Parallel()
 	for _, back := range []bool{false, true} {
 		s := newSessionWorld(t)
@@ -118,10 +118,10 @@ func TestANewLeaderGivesSessionsTheirFullTime(t *testing.T) {
 		}
 		s.lasts(testTTL - 500*time.Millisecond)
 		first := s.leader(1).id
-		s.transfer(1, first%3+1)
+		s.changeLeaderUnplanned(1, first%3+1)
 		if back { // what it has noted in its first leadership is worth nothing
 			s.lasts(testTTL - 500*time.Millisecond)
-			s.transfer(1, first)
+			s.changeLeaderUnplanned(1, first)
 		}
 		s.lasts(testTTL - 500*time.Millisecond)
 		s.ends()
@@ -145,7 +145,7 @@ func TestASessionOutlivesASplitAndAMerge(t *testing.T) {
 		t.Fatal("the leader does not know the session: the setup failed")
 	}
 	known.known[testSession].due = known.passed // what it heard last is long ago
-	known.generation--                          // and the range has changed since
+	known.grown--                               // and the range has absorbed another since
 	s.lasts(testTTL / 2)
 	s.pass(2 * testTTL)
 	s.ends()

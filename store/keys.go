@@ -39,6 +39,7 @@ import (
 //	02 range(8) 12                where terms of the log began     GroupLog
 //	02 range(8) 13                proof that entries were lost     State.PutContest
 //	02 range(8) 14                number of an ingest, uint64      install.go
+//	02 range(8) 15                last checkpoint of sessions      checkpoint.go
 //	02 range(8) 20                hard state                       GroupLog
 //	02 range(8) 21                truncated state: index, term     GroupLog
 //
@@ -82,6 +83,7 @@ const (
 	rangeTerms      = 0x12
 	rangeContest    = 0x13
 	rangeIngested   = 0x14
+	rangeCheckpoint = 0x15
 	rangeHardState  = 0x20
 	rangeTruncated  = 0x21
 	rangeLog        = 0x22

@@ -836,16 +836,19 @@ func (x *RangeStats) GetGarbageBytes() int64 {
 
 // AppliedState is what a replica has applied, in the same batch as the data.
 type AppliedState struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Index         uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
-	Term          uint64                 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"` // term of the entry at index
-	Stats         *RangeStats            `protobuf:"bytes,3,opt,name=stats,proto3" json:"stats,omitempty"`
-	Fingerprint   uint64                 `protobuf:"fixed64,4,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`                    // sum of the hashes of all versions
-	GcThreshold   uint64                 `protobuf:"fixed64,5,opt,name=gc_threshold,json=gcThreshold,proto3" json:"gc_threshold,omitempty"` // timestamp; reads at or below it are refused
-	Closed        uint64                 `protobuf:"fixed64,6,opt,name=closed,proto3" json:"closed,omitempty"`                              // timestamp; no version at or below it will follow
-	Conf          *ConfState             `protobuf:"bytes,7,opt,name=conf,proto3" json:"conf,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Index       uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
+	Term        uint64                 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"` // term of the entry at index
+	Stats       *RangeStats            `protobuf:"bytes,3,opt,name=stats,proto3" json:"stats,omitempty"`
+	Fingerprint uint64                 `protobuf:"fixed64,4,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`                    // sum of the hashes of all versions
+	GcThreshold uint64                 `protobuf:"fixed64,5,opt,name=gc_threshold,json=gcThreshold,proto3" json:"gc_threshold,omitempty"` // timestamp; reads at or below it are refused
+	Closed      uint64                 `protobuf:"fixed64,6,opt,name=closed,proto3" json:"closed,omitempty"`                              // timestamp; no version at or below it will follow
+	Conf        *ConfState             `protobuf:"bytes,7,opt,name=conf,proto3" json:"conf,omitempty"`
+	// Term of the replica's session checkpoint while a leader may still use it, otherwise 0.
+	// Releases without checkpoints drop the field, which invalidates the checkpoint.
+	CheckpointTerm uint64 `protobuf:"varint,8,opt,name=checkpoint_term,json=checkpointTerm,proto3" json:"checkpoint_term,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *AppliedState) Reset() {
@@ -925,6 +928,13 @@ func (x *AppliedState) GetConf() *ConfState {
 		return x.Conf
 	}
 	return nil
+}
+
+func (x *AppliedState) GetCheckpointTerm() uint64 {
+	if x != nil {
+		return x.CheckpointTerm
+	}
+	return 0
 }
 
 // ConfState is raft's configuration as applied.
@@ -2743,7 +2753,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"live_bytes\x18\x06 \x01(\x12R\tliveBytes\x12\x18\n" +
 	"\aintents\x18\a \x01(\x12R\aintents\x12#\n" +
-	"\rgarbage_bytes\x18\b \x01(\x12R\fgarbageBytes\"\xf4\x01\n" +
+	"\rgarbage_bytes\x18\b \x01(\x12R\fgarbageBytes\"\x9d\x02\n" +
 	"\fAppliedState\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12/\n" +
@@ -2751,7 +2761,8 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\vfingerprint\x18\x04 \x01(\x06R\vfingerprint\x12!\n" +
 	"\fgc_threshold\x18\x05 \x01(\x06R\vgcThreshold\x12\x16\n" +
 	"\x06closed\x18\x06 \x01(\x06R\x06closed\x12,\n" +
-	"\x04conf\x18\a \x01(\v2\x18.flotilla.meta.ConfStateR\x04conf\"\xac\x01\n" +
+	"\x04conf\x18\a \x01(\v2\x18.flotilla.meta.ConfStateR\x04conf\x12'\n" +
+	"\x0fcheckpoint_term\x18\b \x01(\x04R\x0echeckpointTerm\"\xac\x01\n" +
 	"\tConfState\x12\x16\n" +
 	"\x06voters\x18\x01 \x03(\x04R\x06voters\x12\x1a\n" +
 	"\blearners\x18\x02 \x03(\x04R\blearners\x12'\n" +

@@ -34,7 +34,7 @@ const (
 	GCThreshold Kind = 3 // body: see EncodeThreshold
 	Replicas    Kind = 4 // body: see EncodeReplicas; in a configuration change's context
 	MergeMark   Kind = 5 // body: see EncodeMergeMark
-	Seal        Kind = 6 // does nothing; body: none, or see ComparisonNote
+	Seal        Kind = 6 // changes no data; body: none, ComparisonNote or EncodeCheckpoint
 	Absorb      Kind = 7 // body: see EncodeAbsorb
 )
 

@@ -91,6 +91,7 @@ type Language interface {
 	// Lease returns the number of such a row, and for how many seconds it lives without a sign of
 	// life; ok is false if it is none.
 	Lease(key, value []byte) (id uint64, seconds uint32, ok bool)
-	// Expire returns the request that ends one.
+	// Expire returns the request that ends one. The programs for several leases run as a batch, in
+	// which Scan does not show what the earlier ones wrote: none may scan rows that another writes.
 	Expire(id uint64) (request []byte)
 }

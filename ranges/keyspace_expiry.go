@@ -1,0 +1,146 @@
+package ranges
+
+import (
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/ranges/program"
+)
+
+// leaseBatch bounds the leases that expire in one log entry. Other writes of the keyspace wait for
+// one batch at most.
+const leaseBatch = 256
+
+// leaseExpiry is a write that ends a batch of leases. A program ends each of them, with a
+// timestamp and a revision of its own, as in etcd. The programs scan, so each would otherwise wait
+// for the previous one to commit. Here they share one exclusive latch and one entry.
+type leaseExpiry struct {
+	x      *running
+	all    *sessions
+	leases []*session
+	ended  int // so many of the first leases are gone once the write is applied
+}
+
+func (r *Replica) expireLeases(s *sessions, leases []*session) {
+	if len(leases) == 0 {
+		return
+	}
+	e := &leaseExpiry{all: s, leases: leases}
+	req := &kv.Request{Verb: kv.VerbRun, Flags: kv.FlagDelete, Key: r.descriptor().GetStart()}
+	w := newWrite(r, req, func(resp *kv.Response) { r.onShard(func() { e.finished(resp) }) })
+	e.x, w.run.expiry = w.run, e
+	w.term, w.hold.Exclusive = s.term, true
+	w.Run()
+}
+
+// begin is called with the latch held, so all earlier writes have ended.
+func (e *leaseExpiry) begin() {
+	e.leases = e.current(e.leases)
+	e.x.runAlone(e.all.term, func(v *visible) func() {
+		results := e.run(v)
+		return func() { e.stage(v, results) }
+	})
+}
+
+// current leaves out the leases that were revoked meanwhile: a new lease may have the same ID.
+func (e *leaseExpiry) current(leases []*session) (rest []*session) {
+	for _, at := range leases {
+		if e.all.known[at.id] == at {
+			rest = append(rest, at)
+		}
+	}
+	return rest
+}
+
+// run runs the programs outside the shard, until the entry is full. Each gets the rows that the
+// earlier ones wrote. Their scans read the disk, which Language.Expire allows.
+func (e *leaseExpiry) run(v *visible) (results []program.Result) {
+	x, cfg, size := e.x, &e.x.w.r.table.cfg, 0
+	for _, at := range e.leases {
+		if x.program, v.err = cfg.Language.Parse(x.w.req.Key, cfg.Language.Expire(at.id)); v.err != nil {
+			return nil
+		}
+		result := x.runOn(v)
+		for i := range result.Rows {
+			row := &result.Rows[i]
+			v.overlay(row)
+			size += len(row.Key) + len(row.Value)
+		}
+		if len(result.Rows) > 0 {
+			results = append(results, result)
+		}
+		if v.err != nil || result.Again {
+			break
+		}
+		if e.ended++; size >= cfg.piece(maxPayloadBytes) {
+			break
+		}
+	}
+	return results
+}
+
+// stage adds the rows of all programs to the open entry.
+func (e *leaseExpiry) stage(v *visible, results []program.Result) {
+	x, w, r := e.x, e.x.w, e.x.w.r
+	defer v.close()
+	if v.err != nil {
+		r.table.cfg.Logger.Error("expire leases", "range", r.id, "error", v.err)
+		w.end(internalError(v.err))
+		return
+	}
+	if len(results) == 0 {
+		w.end(&kv.Response{})
+		return
+	}
+	w.announce(w.req.Key)
+	for i := range results {
+		x.announceLeases(results[i].Rows)
+	}
+	if r.open.full(&r.table.cfg) {
+		r.closeEntry() // before the timestamps are taken: see closed.go
+	}
+	stamps := make([]hlc.Timestamp, len(results))
+	for i := range stamps {
+		var err error
+		if stamps[i], err = r.table.cfg.Clock.Now(); err != nil {
+			w.end(unavailable(err.Error()))
+			return
+		}
+	}
+	for i, result := range results {
+		if err := x.stageRows(v, result, stamps[i]); err != nil {
+			w.end(internalError(err))
+			return
+		}
+		for _, row := range result.Rows { // the next program writes the head again
+			v.read[string(row.Key)] = mvccRow{newest: r.recent.key(string(row.Key)).newest}
+		}
+	}
+	for i, result := range results {
+		x.noteLeases(result.Rows)
+		r.witnessWrite(stamps[i])
+	}
+	w.hold.Timestamp = stamps[0]
+	r.open.writes = append(r.open.writes, &w.pendingWrite)
+	r.countWrite(w.ops[:1])
+}
+
+// finished continues with the leases that did not fit, or with the next batch.
+func (e *leaseExpiry) finished(resp *kv.Response) {
+	r, s := e.x.w.r, e.all
+	if r.sessions != s {
+		return // the next leader expires them
+	}
+	if resp.Code != kv.CodeOK {
+		for _, at := range e.current(e.leases) {
+			s.expireLater(at)
+		}
+		return
+	}
+	s.told.expired.Add(uint64(e.ended))
+	for _, at := range e.leases[:e.ended] {
+		s.forget(at) // it is still known if it had no row
+	}
+	r.expireLeases(s, e.current(e.leases[e.ended:]))
+	r.expireDue(s)
+	r.advance()
+}

@@ -1,0 +1,48 @@
+package logentry
+
+import (
+	"encoding/binary"
+	"fmt"
+	"time"
+)
+
+// checkpoint is the first byte of the body of a seal that records the remaining time of sessions.
+// For each session its ID (8 bytes) and the milliseconds (a varint) follow. Releases without
+// checkpoints apply such a seal like any other: it does nothing there.
+const checkpoint = 2
+
+// Remaining is the time that a session or an etcd lease has left.
+type Remaining struct {
+	ID   uint64
+	Time time.Duration
+}
+
+// EncodeCheckpoint returns the body of a seal that is a checkpoint. Times are rounded up.
+func EncodeCheckpoint(list []Remaining) []byte {
+	body := []byte{checkpoint}
+	for _, r := range list {
+		body = binary.LittleEndian.AppendUint64(body, r.ID)
+		body = binary.AppendUvarint(body, uint64((r.Time+time.Millisecond-1)/time.Millisecond))
+	}
+	return body
+}
+
+// IsCheckpoint says whether the body of a seal is a checkpoint.
+func IsCheckpoint(body []byte) bool { return len(body) > 0 && body[0] == checkpoint }
+
+// DecodeCheckpoint returns the remaining times by ID.
+func DecodeCheckpoint(body []byte) (map[uint64]time.Duration, error) {
+	if !IsCheckpoint(body) {
+		return nil, fmt.Errorf("%w: not a checkpoint", ErrUnknown)
+	}
+	remaining := make(map[uint64]time.Duration)
+	for rest := body[1:]; len(rest) > 0; {
+		millis, n := binary.Uvarint(rest[min(8, len(rest)):])
+		if n <= 0 {
+			return nil, fmt.Errorf("%w: checkpoint is truncated", ErrUnknown)
+		}
+		remaining[binary.LittleEndian.Uint64(rest)] = time.Duration(millis) * time.Millisecond
+		rest = rest[8+n:]
+	}
+	return remaining, nil
+}

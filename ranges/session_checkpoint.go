@@ -1,0 +1,246 @@
+package ranges
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/ranges/logentry"
+)
+
+// A checkpoint is a log entry that lists the remaining time of sessions or etcd leases, so that the
+// next leader need not restart their TTLs. A leader writes one with all sessions before it
+// transfers leadership, and periodically one with the sessions that have not been renewed for a
+// while. Each checkpoint replaces the previous one. A session that is not listed gets its full TTL
+// from the next leader, and the time between the checkpoint and that leader's start does not count.
+//
+// # Why a checkpoint never ends a session early
+//
+// The remaining time is right when it is listed. These events can outdate it:
+//
+//   - This leader renews the session. It acknowledges the renewal of a listed session only after a
+//     later checkpoint is applied (awaitCheckpoint).
+//   - Another leader renews it, perhaps one of a release without checkpoints. A leader serves only
+//     after it has committed an entry of its term, so every later leader has that entry. A
+//     checkpoint is valid only in the term that directly follows its own in the log (beginTerm).
+//   - The session is renewed in another range, between a split and a merge. Absorbing a range
+//     invalidates the checkpoint, and the leader lists nothing until it has reloaded the sessions.
+//   - A new lease takes the ID. If its row is written after the checkpoint, the row's version is
+//     above what the checkpoint's entry closes (inherited.remaining). If the write is in flight when
+//     the checkpoint is made, the ID is not listed (sessions.writing).
+//   - This replica misses a later checkpoint. A snapshot deletes the stored one, and a release
+//     without checkpoints drops state.checkpoint when it applies anything.
+//
+// Rejected: deadlines as timestamps (a clock that jumps ahead would end sessions early); deadlines
+// in rows (their history would fill keyspaces, and would conflict with transactions that read a
+// session's row).
+
+const (
+	// checkpointEvery is the interval of periodic checkpoints, and how long a session must have gone
+	// without a renewal to be listed in one. Clients renew after a third of the TTL, and native ones
+	// after 5 s at most, so most live sessions are never listed.
+	checkpointEvery = 10 * time.Second
+	// The interval grows by checkpointEvery for every checkpointShare sessions.
+	checkpointShare = 16 << 10
+	// maxCheckpointed bounds the list, to about 800 KB. Those closest to their deadlines come first.
+	maxCheckpointed = 64 << 10
+	// maxRewrites is how many checkpoints renewals may cause in one interval before the list is cut
+	// down to the sessions that have used up half of their TTL. After twice as many it is left empty.
+	// So a client that renews thousands of leases one after the other waits for few commits.
+	maxRewrites = 4
+)
+
+// checkpoints is a leader's record of the checkpoints of its term.
+type checkpoints struct {
+	// listed has the sessions that the next leader may find in a checkpoint, each with the number
+	// of the last checkpoint that lists it.
+	listed   map[uint64]uint64
+	last     uint64 // number of the last one proposed
+	inFlight int
+	waiting  []func(refusal *kv.Response) // renewals that need the next checkpoint
+
+	due      time.Duration // of the next periodic one, in the time of sessions.now
+	rewrites int           // caused by renewals since the last periodic one
+
+	transferTo ids.ReplicaID // of a transfer that waits until the sessions are loaded
+}
+
+// beginTerm is called before an entry without data is applied, as the first of each term is.
+func (s *state) beginTerm(term ids.Term) {
+	if term != s.term && s.checkpoint != s.term {
+		s.checkpoint = 0
+	}
+}
+
+// inherited is the previous leader's last checkpoint. The zero value lists nothing.
+type inherited struct {
+	times  map[uint64]time.Duration
+	closed hlc.Timestamp
+}
+
+// readCheckpoint reads the checkpoint that is valid in a state. Any goroutine.
+func (r *Replica) readCheckpoint(s *state) (inherited, error) {
+	if s.checkpoint == 0 {
+		return inherited{}, nil
+	}
+	entry, err := r.table.cfg.Store.State().Checkpoint(r.id)
+	if err != nil || entry == nil {
+		return inherited{}, err
+	}
+	h, body, err := logentry.Decode(entry)
+	if err != nil || h.Term != s.checkpoint {
+		return inherited{}, err
+	}
+	times, err := logentry.DecodeCheckpoint(body)
+	return inherited{times: times, closed: h.Closed}, err
+}
+
+// remaining returns how long a session has left when a leader finds it.
+func (c inherited) remaining(f foundSession) time.Duration {
+	if left, ok := c.times[f.id]; ok && f.version <= c.closed {
+		return left
+	}
+	return f.ttl
+}
+
+// checkpointForTransfer writes a checkpoint of all sessions, which reaches the target before raft
+// lets it campaign. false: the sessions are still being loaded, and the transfer starts after that.
+// A second request does not wait, since the disk may be why leadership has to move.
+func (r *Replica) checkpointForTransfer(to ids.ReplicaID) (proceed bool) {
+	s := r.sessions
+	if s == nil || !r.leadsIn(s.term) {
+		return true
+	}
+	c := &s.checkpoints
+	if !s.loaded && s.looking && c.transferTo == 0 && r.state.Load().checkpoint != 0 {
+		c.transferTo = to
+		return false
+	}
+	c.transferTo = 0
+	r.checkpoint(s, func(ttl, idle time.Duration) bool { return true })
+	return true
+}
+
+// checkpointIfDue writes the periodic checkpoint. The first is due when the sessions are loaded,
+// because the inherited one is of no use to the next leader.
+func (r *Replica) checkpointIfDue(s *sessions) {
+	c := &s.checkpoints
+	if s.passed < c.due || c.inFlight > 0 || !r.knowsDeadlines(s) {
+		return
+	}
+	c.due, c.rewrites = s.passed+checkpointEvery*time.Duration(1+len(s.known)/checkpointShare), 0
+	r.checkpoint(s, c.lists)
+}
+
+// lists says whether a checkpoint outside of a transfer lists a session that was last renewed idle
+// ago.
+func (c *checkpoints) lists(ttl, idle time.Duration) bool {
+	switch {
+	case idle < checkpointEvery || c.rewrites > 2*maxRewrites:
+		return false
+	case c.rewrites > maxRewrites:
+		return idle > ttl/2
+	}
+	return true
+}
+
+// awaitCheckpoint calls then when no leader can inherit an earlier deadline of a session than the
+// one noted now, or with a refusal.
+func (r *Replica) awaitCheckpoint(s *sessions, id uint64, then func(refusal *kv.Response)) {
+	c := &s.checkpoints
+	if c.listed[id] == 0 {
+		then(nil)
+		return
+	}
+	c.waiting = append(c.waiting, then)
+	r.rewriteCheckpoint(s)
+}
+
+// rewriteCheckpoint writes one checkpoint for all waiting renewals, once none is in flight.
+func (r *Replica) rewriteCheckpoint(s *sessions) {
+	if c := &s.checkpoints; len(c.waiting) > 0 && c.inFlight == 0 && r.leadsIn(s.term) {
+		c.rewrites++
+		r.checkpoint(s, c.lists)
+	}
+}
+
+// checkpoint proposes a checkpoint of the chosen sessions, if it has any effect.
+func (r *Replica) checkpoint(s *sessions, chosen func(ttl, idle time.Duration) bool) {
+	r.flush() // now rather than in propose, so that nothing is evaluated after the list is made
+	c := &s.checkpoints
+	list, waiting := r.remainingTimes(s, chosen), c.waiting
+	if len(list) == 0 && len(c.listed) == 0 && len(waiting) == 0 {
+		return
+	}
+	c.waiting = nil
+	answer := func(applied bool) {
+		for _, then := range waiting {
+			if applied {
+				then(nil)
+			} else {
+				then(r.cannotRenew(s))
+			}
+		}
+	}
+	if r.state.Load().frozen() {
+		answer(false)
+		return
+	}
+	number := c.last + 1
+	err := r.propose(r.headerFor(logentry.Seal), logentry.EncodeCheckpoint(list), func(v verdict) {
+		c.inFlight--
+		if v == applied {
+			maps.DeleteFunc(c.listed, func(_, in uint64) bool { return in < number })
+		}
+		answer(v == applied)
+		if len(c.waiting) > 0 {
+			r.onShard(func() { r.rewriteCheckpoint(s) })
+		}
+	})
+	if err != nil {
+		answer(false)
+		return
+	}
+	c.last = number
+	c.inFlight++
+	if c.listed == nil {
+		c.listed = make(map[uint64]uint64, len(list))
+	}
+	for _, x := range list {
+		c.listed[x.ID] = number
+	}
+}
+
+// remainingTimes lists the chosen sessions, in the order of their deadlines.
+func (r *Replica) remainingTimes(
+	s *sessions, chosen func(ttl, idle time.Duration) bool,
+) (list []logentry.Remaining) {
+	if !r.knowsDeadlines(s) {
+		return nil
+	}
+	now := s.now(r.table.cfg.Physical.Monotonic())
+	for id, at := range s.known {
+		left := max(at.due-now, 0)
+		if s.writing[id] == 0 && chosen(at.ttl, at.ttl-left) {
+			list = append(list, logentry.Remaining{ID: id, Time: left})
+		}
+	}
+	slices.SortFunc(list, func(a, b logentry.Remaining) int {
+		return cmp.Or(cmp.Compare(a.Time, b.Time), cmp.Compare(a.ID, b.ID))
+	})
+	return list[:min(len(list), maxCheckpointed)]
+}
+
+// cannotRenew refuses a keep-alive for the moment; the client retries it.
+func (r *Replica) cannotRenew(s *sessions) *kv.Response {
+	if !r.leadsIn(s.term) || r.state.Load().lead.heir != 0 {
+		return r.notLeader(false)
+	}
+	resp := unavailable("the leader cannot record the keep-alive yet")
+	resp.RetryAfterMillis = retrySoonMillis
+	return resp
+}
