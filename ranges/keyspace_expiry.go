@@ -56,7 +56,8 @@ func (e *leaseExpiry) current(leases []*session) (rest []*session) {
 func (e *leaseExpiry) run(v *visible) (results []program.Result) {
 	x, cfg, size := e.x, &e.x.w.r.table.cfg, 0
 	for _, at := range e.leases {
-		if x.program, v.err = cfg.Language.Parse(x.w.req.Key, cfg.Language.Expire(at.id)); v.err != nil {
+		x.program, v.err = cfg.Language.Parse(x.w.req.Key, cfg.Language.Expire(at.id))
+		if v.err != nil {
 			return nil
 		}
 		result := x.runOn(v)

@@ -253,7 +253,8 @@ func (r *Replica) keepAlive(req *kv.Request, then func(refusal *kv.Response, lef
 		}, 0)
 		return
 	}
-	now, ttl := all.now(r.table.cfg.Physical.Monotonic()), time.Duration(req.Limit)*time.Millisecond
+	now := all.now(r.table.cfg.Physical.Monotonic())
+	ttl := time.Duration(req.Limit) * time.Millisecond
 	if r.isKeyspace() {
 		switch {
 		case at == nil:

@@ -30,8 +30,8 @@ import (
 //   - The session is renewed in another range, between a split and a merge. Absorbing a range
 //     invalidates the checkpoint, and the leader lists nothing until it has reloaded the sessions.
 //   - A new lease takes the ID. If its row is written after the checkpoint, the row's version is
-//     above what the checkpoint's entry closes (inherited.remaining). If the write is in flight when
-//     the checkpoint is made, the ID is not listed (sessions.writing).
+//     above what the checkpoint's entry closes (inherited.remaining). If the write is in flight
+//     when the checkpoint is made, the ID is not listed (sessions.writing).
 //   - This replica misses a later checkpoint. A snapshot deletes the stored one, and a release
 //     without checkpoints drops state.checkpoint when it applies anything.
 //
@@ -40,17 +40,17 @@ import (
 // session's row).
 
 const (
-	// checkpointEvery is the interval of periodic checkpoints, and how long a session must have gone
-	// without a renewal to be listed in one. Clients renew after a third of the TTL, and native ones
-	// after 5 s at most, so most live sessions are never listed.
+	// checkpointEvery is the interval of periodic checkpoints, and how long a session must have
+	// gone without a renewal to be listed in one. Clients renew after a third of the TTL, and
+	// native ones after 5 s at most, so most live sessions are never listed.
 	checkpointEvery = 10 * time.Second
 	// The interval grows by checkpointEvery for every checkpointShare sessions.
 	checkpointShare = 16 << 10
-	// maxCheckpointed bounds the list, to about 800 KB. Those closest to their deadlines come first.
+	// maxCheckpointed bounds the list, to about 800 KB. The nearest deadlines come first.
 	maxCheckpointed = 64 << 10
 	// maxRewrites is how many checkpoints renewals may cause in one interval before the list is cut
-	// down to the sessions that have used up half of their TTL. After twice as many it is left empty.
-	// So a client that renews thousands of leases one after the other waits for few commits.
+	// down to the sessions that have used up half of their TTL. After twice as many it is left
+	// empty. So a client that renews thousands of leases one by one waits for few commits.
 	maxRewrites = 4
 )
 

@@ -19,6 +19,9 @@ const (
 	batchTimeout   = 5 * time.Second
 	retryWorkers   = 32
 	cleanupTimeout = 30 * time.Second
+
+	// pendingWakes is one, since a wake-up that is pending makes further ones redundant.
+	pendingWakes = 1
 )
 
 // sessionClient is the part of client.Client that deletes the keys of expired sessions.
@@ -55,8 +58,8 @@ func newSessionCleaner(n *node) *sessionCleaner {
 		logger:  n.cfg.Logger,
 		open:    func(ctx context.Context) (sessionClient, error) { return n.openClient(ctx) },
 		pending: make(map[client.SessionID]struct{}),
-		fresh:   sessionQueue{wake: make(chan struct{}, 1)},
-		retries: sessionQueue{wake: make(chan struct{}, 1)},
+		fresh:   sessionQueue{wake: make(chan struct{}, pendingWakes)},
+		retries: sessionQueue{wake: make(chan struct{}, pendingWakes)},
 	}
 }
 
@@ -94,41 +97,43 @@ func (s *sessionCleaner) run(ctx context.Context) error {
 	return nil
 }
 
-// serve hands batches from a queue to a bounded number of workers. It takes a batch only when a
-// worker is free, so batches grow with the backlog.
+// serve runs the workers of a queue. While all are busy the queue grows, and so do the batches.
 func (s *sessionCleaner) serve(
 	ctx context.Context, q *sessionQueue, workers, size int, timeout time.Duration,
 ) {
 	var running sync.WaitGroup
-	defer running.Wait()
-	slots := make(chan struct{}, workers)
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case slots <- struct{}{}:
-		}
-		select {
-		case <-ctx.Done():
-			return
-		case <-q.wake:
-		}
-		s.mu.Lock()
-		n := min(size, len(q.ids))
-		batch := q.ids[:n:n]
-		q.ids = q.ids[n:]
-		q.push()
-		s.mu.Unlock()
+	for range workers {
 		running.Go(func() {
-			defer func() { <-slots }()
-			s.clean(ctx, q, batch, timeout)
+			for {
+				select {
+				case <-ctx.Done():
+					return
+				case <-q.wake:
+					s.clean(ctx, q, s.take(q, size), timeout)
+				}
+			}
 		})
 	}
+	running.Wait()
+}
+
+// take removes up to size sessions from a queue, and wakes another worker for the rest.
+func (s *sessionCleaner) take(q *sessionQueue, size int) []client.SessionID {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	n := min(size, len(q.ids))
+	batch := q.ids[:n:n]
+	q.ids = q.ids[n:]
+	q.push()
+	return batch
 }
 
 func (s *sessionCleaner) clean(
 	ctx context.Context, from *sessionQueue, batch []client.SessionID, timeout time.Duration,
 ) {
+	if len(batch) == 0 { // another worker was faster
+		return
+	}
 	try, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	c, err := s.connect(try)
