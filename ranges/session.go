@@ -258,7 +258,7 @@ func (r *Replica) keepAlive(req *kv.Request, then func(refusal *kv.Response, lef
 	if r.isKeyspace() {
 		switch {
 		case at == nil:
-			// If the read finds the lease, its grant is applied after this moment, and starts the TTL.
+			// If the read finds the lease, its TTL began after this moment.
 			then(nil, unknownLeft)
 			return
 		case ttl == 0: // a query
