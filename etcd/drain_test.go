@@ -27,7 +27,8 @@ func TestADrainFinishesCallsAndEndsStreams(t *testing.T) {
 	p.backend.cutOff()
 	put := p.start(func() error { return p.put(p.ctx) })
 	jsonPut := p.start(func() error {
-		resp, err := http.Post("http://"+p.address+"/v3/kv/put", "", strings.NewReader(`{"key":"aw=="}`))
+		resp, err := http.Post("http://"+p.address+"/v3/kv/put", "application/json",
+			strings.NewReader(`{"key":"aw=="}`))
 		if err != nil {
 			return err
 		}

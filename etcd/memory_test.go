@@ -269,7 +269,7 @@ func open(t *testing.T, s *Server) *stream {
 	}
 	var serving sync.WaitGroup
 	serving.Go(func() {
-		if err := s.Watch(c); err != nil && ctx.Err() == nil {
+		if err := s.Watch(c); err != nil && t.Context().Err() == nil {
 			t.Errorf("the stream ended: %v", err)
 		}
 	})

@@ -36,8 +36,11 @@ import (
 var errRedirect = status.Error(codes.Unavailable, "there is no connection available")
 
 const (
-	// maxRedirects is how often one call is redirected in a row. clientv3 makes 100 attempts.
-	maxRedirects = 8
+	// A call is redirected until it has come minRedirects times and for redirectPeriod. The 100
+	// attempts of clientv3 take longer. Distinct calls with equal requests look like one call only
+	// if they begin within deadlineGrain, so they do not last for the period.
+	minRedirects   = 8
+	redirectPeriod = 3 * deadlineGrain
 	// redirectMemory is longer than clientv3's pause between two attempts.
 	redirectMemory = time.Second
 	// redirectSlots bounds the calls that are remembered. A call whose slot was taken by another is
@@ -74,19 +77,21 @@ func withoutRedirect(ctx context.Context) context.Context {
 
 // redirects counts how often recent calls were redirected.
 type redirects struct {
+	period, memory time.Duration // redirectPeriod and redirectMemory, except in tests
+
 	mu    sync.Mutex
 	seed  maphash.Seed
 	slots []redirectSlot // allocated on first use
 }
 
 type redirectSlot struct {
-	call  uint64
-	count int
-	last  time.Time
+	call        uint64
+	count       int
+	first, last time.Time
 }
 
 // allow reports whether a call should be redirected, and counts the redirection.
-func (r *redirects) allow(ctx context.Context, request []byte) bool {
+func (r *redirects) allow(ctx context.Context, request []byte, now time.Time) bool {
 	if override, ok := ctx.Value(redirectKey{}).([]byte); ok {
 		request = override
 	}
@@ -107,12 +112,12 @@ func (r *redirects) allow(ctx context.Context, request []byte) bool {
 	if deadline, ok := ctx.Deadline(); ok {
 		maphash.WriteComparable(&h, deadline.Truncate(deadlineGrain).UnixMilli())
 	}
-	call, now := h.Sum64(), time.Now()
+	call := h.Sum64()
 	slot := &r.slots[call%redirectSlots]
-	if slot.call != call || now.Sub(slot.last) > redirectMemory {
-		*slot = redirectSlot{call: call}
+	if slot.call != call || now.Sub(slot.last) > r.memory {
+		*slot = redirectSlot{call: call, first: now}
 	}
-	if slot.count >= maxRedirects {
+	if slot.count >= minRedirects && now.Sub(slot.first) >= r.period {
 		return false
 	}
 	slot.count, slot.last = slot.count+1, now
@@ -178,7 +183,7 @@ func (s *Server) withoutLeader(ctx context.Context, r *kv.Request) (*kv.Response
 	if request == nil {
 		request = r.Key
 	}
-	if s.redirects.allow(ctx, request) {
+	if s.redirects.allow(ctx, request, time.Now()) {
 		return nil, errRedirect
 	}
 	return nil, nil

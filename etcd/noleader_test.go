@@ -81,7 +81,7 @@ func newTestPort(t *testing.T) *testPort {
 		LeaderSuspect: func([]byte) bool { return p.backend.healed.Load() != nil },
 		ReadLocal:     p.backend.memory.Do,
 	})
-	p.s.leaders.tick = time.Hour
+	p.s.leaders.tick, p.s.redirects.period, p.s.redirects.memory = time.Hour, 0, time.Hour
 	g := grpc.NewServer(append(p.s.Options(), grpc.WaitForHandlers(true))...)
 	p.s.Register(g)
 	var serving sync.WaitGroup
@@ -291,12 +291,12 @@ func TestClientV3IsRedirectedUntilItHasNoOtherEndpoint(t *testing.T) {
 		"get":   func() error { return p.get(ctx) },
 		"grant": func() error { return errorOf(p.LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 5})) },
 	} {
-		for range maxRedirects {
+		for range minRedirects {
 			expectError(t, what, call(), errRedirect)
 		}
 		waiting = append(waiting, p.start(call))
 	}
-	for range maxRedirects {
+	for range minRedirects {
 		expectError(t, "watch", errorOf(p.openWatch(needingLeader(ctx))), errRedirect)
 	}
 	expectError(t, "watch", errorOf(p.openWatch(needingLeader(ctx))), rpctypes.ErrGRPCNoLeader)
@@ -320,5 +320,20 @@ func TestSerializableReadsAndStatusNeedNoLeader(t *testing.T) {
 	now, err := p.Status(p.ctx, &pb.StatusRequest{})
 	if err != nil || now.Leader != 0 || !slices.Contains(now.Errors, "etcdserver: no leader") {
 		t.Errorf("status: %v, %v", now, err)
+	}
+}
+
+func TestABurstOfEqualCallsIsNotMistakenForRetries(t *testing.T) {
+	t.Parallel()
+	r, now := &redirects{period: redirectPeriod, memory: redirectMemory}, time.Now()
+	ctx := metadata.NewIncomingContext(t.Context(),
+		metadata.Pairs(rpctypes.MetadataClientAPIVersionKey, "3.7"))
+	for i := range 100 {
+		if !r.allow(ctx, []byte("get"), now.Add(time.Duration(i)*deadlineGrain/100)) {
+			t.Fatalf("call %d was not redirected", i)
+		}
+	}
+	if r.allow(ctx, []byte("get"), now.Add(redirectPeriod)) {
+		t.Error("a call that keeps coming back was redirected")
 	}
 }

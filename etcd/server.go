@@ -133,6 +133,7 @@ func New(cfg Config) *Server {
 	}
 	s := &Server{cfg: cfg, ctx: context.Background(), mostAnswer: MaxAnswerBytes}
 	s.leaders.s, s.leaders.tick = s, defaultTick
+	s.redirects.period, s.redirects.memory = redirectPeriod, redirectMemory
 	s.stopping, s.stopStreams = context.WithCancel(context.Background())
 	s.pacer.limit, s.pacer.buckets = cfg.UserRate, map[string]*rate.Limiter{}
 	s.hubs.init(s)

@@ -3,6 +3,7 @@ package etcd
 import (
 	"context"
 	"errors"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -73,7 +74,7 @@ func (s *Server) admitStream(ctx context.Context, head []byte) error {
 	// clientv3 closes its watches for good on "no leader", but resumes them after a redirection.
 	// It reopens a keep-alive stream after either error.
 	method, _ := grpc.Method(ctx)
-	if method == pb.Watch_Watch_FullMethodName && s.redirects.allow(ctx, head) {
+	if method == pb.Watch_Watch_FullMethodName && s.redirects.allow(ctx, head, time.Now()) {
 		return errRedirect
 	}
 	if requiresLeader(ctx) {

@@ -6,11 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"math/rand/v2"
 	"net"
 	"slices"
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
@@ -118,7 +120,7 @@ func (n *node) serveEtcd(ctx context.Context) error {
 	if len(n.s.etcdPorts) == 0 {
 		return nil
 	}
-	b := &etcdBackend{n: n}
+	b := &etcdBackend{n: n, id: rand.Uint64() | 1} // 0 is no ID
 	defer b.close()
 	group, ctx := errgroup.WithContext(ctx)
 	for _, p := range n.s.etcdPorts {
@@ -182,7 +184,7 @@ func (n *node) readLocal(ctx context.Context, r *kv.Request) (*kv.Response, erro
 	if local.Timestamp == 0 {
 		local.Timestamp = n.table.ClosedTimestamp(r.Key)
 	}
-	return n.submit(ctx, &local)
+	return n.submitOwned(ctx, &local)
 }
 
 // etcdCallers implements etcd.Callers.
@@ -208,6 +210,9 @@ func (e etcdCallers) Refused(ctx context.Context, user, method, why string) {
 // a client of the cluster.
 type etcdBackend struct {
 	n *node
+	// id and sequence form the write IDs of the writes that this node leads.
+	id       uint64
+	sequence atomic.Uint64
 
 	mu     sync.Mutex
 	client *client.Client // nil: not needed yet
@@ -240,13 +245,24 @@ var errUntold = errors.New("leadership was lost before the request was answered"
 func (b *etcdBackend) Do(ctx context.Context, r *kv.Request) (*kv.Response, error) {
 	d, _, ok := b.n.table.Route(r.Key)
 	if ok && b.n.table.Leads(ids.RangeID(d.GetRangeId())) {
-		resp, err := b.n.submit(ctx, r)
-		if err != nil || resp.Code != kv.CodeNotLeader && resp.Code != kv.CodeWrongRange &&
-			resp.Code != kv.CodeUnavailable && resp.Code != kv.CodeOverloaded {
-			return resp, err
+		local := *r // the node may still use it when ctx has ended
+		if r.Verb == kv.VerbRun {
+			local.Identity = kv.Identity{
+				Client: b.id, Sequence: b.sequence.Add(1), Floor: b.n.clock.Peek(),
+			}
 		}
-		if resp.MaybeApplied {
-			return nil, errUntold
+		resp, err := b.n.submitOwned(ctx, &local)
+		switch {
+		case err != nil:
+			return nil, err
+		case resp.MaybeApplied:
+			return b.resend(ctx, &local)
+		// For the only attempt of a write ID, an unknown outcome means that a compaction has passed
+		// its floor, and that it was not run.
+		case resp.Code != kv.CodeNotLeader && resp.Code != kv.CodeWrongRange &&
+			resp.Code != kv.CodeUnavailable && resp.Code != kv.CodeOverloaded &&
+			resp.Code != kv.CodeUnknownOutcome:
+			return resp, nil
 		}
 	}
 	c, err := b.connect(ctx)
@@ -256,11 +272,30 @@ func (b *etcdBackend) Do(ctx context.Context, r *kv.Request) (*kv.Response, erro
 	return c.Do(ctx, r)
 }
 
+// resend finishes a write that was in the log when this node lost leadership, which also happens in
+// a planned transfer. The next leader recognizes the write ID, so the write applies once.
+func (b *etcdBackend) resend(ctx context.Context, r *kv.Request) (*kv.Response, error) {
+	c, err := b.connect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := c.Do(ctx, r)
+	if err == nil && resp.Code != kv.CodeOK { // a refusal says nothing about the first attempt
+		return nil, errUntold
+	}
+	return resp, err
+}
+
 // submit has this node carry a request out.
 func (n *node) submit(ctx context.Context, r *kv.Request) (*kv.Response, error) {
+	own := *r
+	return n.submitOwned(ctx, &own)
+}
+
+// submitOwned is submit for a request that the node may keep after ctx has ended.
+func (n *node) submitOwned(ctx context.Context, r *kv.Request) (*kv.Response, error) {
 	done := make(chan *kv.Response, oneAnswer)
-	own := *r // the node may still have it when ctx has ended
-	n.table.Submit(&own, func(resp *kv.Response) { done <- resp })
+	n.table.Submit(r, func(resp *kv.Response) { done <- resp })
 	select {
 	case resp := <-done:
 		return resp, nil

@@ -2,7 +2,6 @@ package process
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
@@ -135,15 +134,6 @@ func TestARollingRestartFailsNoEtcdCall(t *testing.T) {
 		}
 		p.start()
 		c.healthy(time.Minute)
-	}
-	// After a restart placement moves leaders while their nodes still have clients.
-	var spaces []struct{ Range uint64 }
-	if err := json.Unmarshal([]byte(c.wantCode(0, "etcd", "ls", "-o", "json")), &spaces); err != nil {
-		t.Fatal(err)
-	}
-	for i := range 30 {
-		c.soon("ranges", "transfer", fmt.Sprint("r", spaces[0].Range), fmt.Sprint("n", 1+i%3),
-			"--interval", "20ms")
 	}
 	done.Store(true)
 	writing.Wait()

@@ -14,6 +14,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -33,7 +34,7 @@ const nodes = 3
 
 var (
 	program   = flag.String("node", "../../bin/flotilla-node", "the program of a node")
-	given     = flag.String("endpoint", "", "an endpoint of etcd's API on loopback to test instead")
+	given     = flag.String("endpoint", "", "etcd endpoints to test instead, separated by commas")
 	endpoints []string
 	started   []*node
 )
@@ -58,7 +59,7 @@ var pods = schema.GroupResource{Resource: "pods"}
 
 func run(m *testing.M) (code int, err error) {
 	if *given != "" {
-		endpoints = []string{*given}
+		endpoints = strings.Split(*given, ",")
 		return m.Run(), nil
 	}
 	dir, err := os.MkdirTemp("", "flotilla-kubernetes-")
