@@ -67,12 +67,20 @@ func (s *Server) askPrevious(
 	ctx context.Context, head []byte, events []*mvccpb.Event,
 ) ([]*mvccpb.Event, error) {
 	ask, resp := &pb.WatchResponse{Fragment: true}, &pb.WatchResponse{}
-	for i := 0; i < len(events) && len(ask.Events) < askedAtOnce; i++ {
-		if e := events[i]; lacksPrevious(e) {
-			ask.Events = append(ask.Events, &mvccpb.Event{
-				Kv: &mvccpb.KeyValue{Key: e.Kv.Key, ModRevision: e.Kv.ModRevision},
-			})
+	revisions, last := 0, int64(0) // an older leader does not bound them itself
+	for _, e := range events {
+		if !lacksPrevious(e) {
+			continue
 		}
+		if e.Kv.ModRevision != last {
+			revisions, last = revisions+1, e.Kv.ModRevision
+		}
+		if len(ask.Events) == askedAtOnce || revisions > keyspace.MaxLocated {
+			break
+		}
+		ask.Events = append(ask.Events, &mvccpb.Event{
+			Kv: &mvccpb.KeyValue{Key: e.Kv.Key, ModRevision: e.Kv.ModRevision},
+		})
 	}
 	if err := s.insist(ctx, head, ask, resp); err != nil {
 		return nil, err

@@ -275,3 +275,38 @@ func TestABacklogIsSentInBatches(t *testing.T) {
 		t.Errorf("%d revisions came in %d responses, want at most %d", updates, responses, limit)
 	}
 }
+
+// Either end may run an older release that sets no bound.
+func TestAQueryForPreviousValuesCoversFewRevisions(t *testing.T) {
+	t.Parallel()
+	m := newMemory()
+	s := serve(t, m)
+	put(t, s, "k")
+	all := &pb.WatchResponse{Fragment: true}
+	for range 2 * keyspace.MaxLocated {
+		kv := &mvccpb.KeyValue{Key: []byte("k"), ModRevision: put(t, s, "k"), Version: 2}
+		all.Events = append(all.Events, &mvccpb.Event{Kv: kv})
+	}
+	got := &pb.WatchResponse{}
+	if err := s.ask(t.Context(), all, got, false); err != nil || len(got.Events) != keyspace.MaxLocated {
+		t.Errorf("the leader answered for %d revisions: %v", len(got.Events), err)
+	}
+	m.held = func(_ context.Context, question []byte) error {
+		asked := &pb.WatchResponse{}
+		err := proto.Unmarshal(question[1:], asked)
+		if err != nil || len(asked.Events) > keyspace.MaxLocated {
+			t.Errorf("a query has %d revisions: %v", len(asked.Events), err)
+		}
+		return nil
+	}
+	head, _ := s.headOf(t.Context())
+	list, err := s.withPrevious(t.Context(), head, all.Events)
+	if err != nil || len(list) != len(all.Events) {
+		t.Fatalf("got %d events: %v", len(list), err)
+	}
+	for _, e := range list {
+		if e.PrevKv.GetModRevision() != e.Kv.ModRevision-1 {
+			t.Fatalf("got %v", e)
+		}
+	}
+}

@@ -348,17 +348,23 @@ func (q *question) event(c *program.Change) *mvccpb.Event {
 	return &mvccpb.Event{Kv: kv}
 }
 
+// MaxLocated bounds the revisions in one query for previous values. Each costs a search of the
+// history, and an overloaded leader must answer before the query times out.
+const MaxLocated = 64
+
 // before answers with the same events, and in each the key as it was before: none if it was not
 // there, or if that is not kept. Who asks with Fragment gets those of the first page only.
 func (q *question) before(r *pb.WatchResponse) *pb.WatchResponse {
 	resp := &pb.WatchResponse{Header: q.header()}
-	revision, moment, size := int64(0), hlc.Timestamp(0), 0
+	revision, moment, size, located := int64(0), hlc.Timestamp(0), 0, 0
 	for _, e := range r.Events {
-		if r.Fragment && size >= historyBytes {
+		before := e.Kv.ModRevision - 1
+		if r.Fragment && (size >= historyBytes || located >= MaxLocated && before != revision) {
 			break
 		}
-		if before := e.Kv.ModRevision - 1; before != revision {
+		if before != revision {
 			revision = before
+			located++
 			if moment = 0; before >= q.now.Compacted && before <= q.now.Revision {
 				moment = locate(q.past, q.head, q.now, before)
 			}
