@@ -115,7 +115,14 @@ test-etcd-clients: build ## etcdctl, libraries, Patroni and kube-apiserver again
 	$(GO) build -modfile=peers.mod -trimpath -o $(BIN)/etcd go.etcd.io/etcd/server/v3
 	GO=$(GO) tools/etcdclients/fetch $(BIN) $(NPM_ETCD3) $(ETCDCTL)
 	$(GO) vet -tags clients ./tools/etcdclients
-	$(GO) test -count=1 -timeout 20m -tags clients -v ./tools/etcdclients
+	$(GO) test -count=1 -timeout 20m -tags clients -v -skip ControlPlane ./tools/etcdclients
+
+.PHONY: test-control-plane
+test-control-plane: build ## a Kubernetes control plane while nodes fail, beside etcd (needs root)
+	$(GO) build -modfile=peers.mod -trimpath -o $(BIN)/etcd go.etcd.io/etcd/server/v3
+	$(GO) test -c -tags clients -o $(BIN)/etcdclients.test ./tools/etcdclients
+	unshare --net bash -c 'ip link set lo up && exec $(BIN)/etcdclients.test -test.v -test.timeout 30m \
+	  -test.run ControlPlane -bin $(BIN)'
 
 .PHONY: process-quick
 process-quick: ## the quick ones of them

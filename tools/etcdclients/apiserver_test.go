@@ -49,7 +49,7 @@ type object struct {
 	Items []object          `json:"items,omitempty"`
 }
 
-func startAPIServer(t *testing.T, s *store) *apiServer {
+func startAPIServer(t *testing.T, s *store, flags ...string) *apiServer {
 	t.Helper()
 	dir := t.TempDir()
 	key, err := rsa.GenerateKey(rand.Reader, 2048)
@@ -63,16 +63,17 @@ func startAPIServer(t *testing.T, s *store) *apiServer {
 		t.Fatal(err)
 	}
 	a := &apiServer{t: t, client: &http.Client{Transport: &http.Transport{
-		TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, // it signs its own certificate
+		TLSClientConfig:   &tls.Config{InsecureSkipVerify: true}, // it signs its own certificate
+		ForceAttemptHTTP2: true,                                  // as Kubernetes' clients do
 	}}}
-	a.cmd = start(t, exec.Command("kube-apiserver",
-		"--etcd-servers=http://"+strings.Join(s.endpoints, ",http://"), "--etcd-compaction-interval=5s",
+	a.cmd = start(t, exec.Command("kube-apiserver", append([]string{
+		"--etcd-servers=http://" + strings.Join(s.endpoints, ",http://"), "--etcd-compaction-interval=5s",
 		"--bind-address=127.0.0.1", "--advertise-address=127.0.0.1", "--endpoint-reconciler-type=none",
-		fmt.Sprint("--secure-port=", *basePort+apiServerPort), "--cert-dir="+dir,
-		"--token-auth-file="+tokens, "--authorization-mode=RBAC", "--service-cluster-ip-range=10.0.0.0/24",
-		"--service-account-issuer=test", "--service-account-key-file="+keyFile,
-		"--service-account-signing-key-file="+keyFile,
-	), syscall.SIGKILL)
+		fmt.Sprint("--secure-port=", *basePort+apiServerPort), "--cert-dir=" + dir,
+		"--token-auth-file=" + tokens, "--authorization-mode=RBAC", "--service-cluster-ip-range=10.0.0.0/24",
+		"--service-account-issuer=test", "--service-account-key-file=" + keyFile,
+		"--service-account-signing-key-file=" + keyFile,
+	}, flags...)...), syscall.SIGKILL)
 	await(t, "the API server is ready", func() bool {
 		return a.call("GET", "/readyz", nil, nil) == nil &&
 			a.call("GET", "/api/v1/namespaces/default", nil, nil) == nil

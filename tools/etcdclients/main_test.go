@@ -128,14 +128,8 @@ func startFlotilla(t *testing.T) *store {
 	t.Helper()
 	s := &store{}
 	for i := range 3 {
-		first, at := nodePorts+3*i, address(nodePorts+3*i+2)
-		how := "--join=" + address(nodePorts)
-		if i == 0 {
-			how = "--init"
-		}
-		s.processes = append(s.processes, start(t, exec.Command(built(t, "flotilla-node"), "start", how,
-			"--data", t.TempDir(), "--listen", address(first), "--http", address(first+1), "--etcd", at,
-		), syscall.SIGKILL))
+		at := address(peerPort(i) + 2)
+		s.processes = append(s.processes, start(t, flotillaMember(t, i), syscall.SIGKILL))
 		s.endpoints = append(s.endpoints, at)
 		await(t, "a node is healthy", func() bool { return ok(at, "/health") })
 	}
@@ -149,8 +143,10 @@ func (s *store) kill(i int) {
 
 func (s *store) restart(t *testing.T, i int) {
 	t.Helper()
-	args := s.processes[i].Args
-	s.processes[i] = start(t, exec.Command(args[0], args[1:]...), syscall.SIGKILL)
+	old := s.processes[i]
+	cmd := exec.Command(old.Args[0], old.Args[1:]...)
+	cmd.SysProcAttr = old.SysProcAttr
+	s.processes[i] = start(t, cmd, syscall.SIGKILL)
 	await(t, "the node is healthy again", func() bool { return ok(s.endpoints[i], "/health") })
 }
 
