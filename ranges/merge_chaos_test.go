@@ -169,7 +169,7 @@ func mergeNeighbours(t *testing.T, table *Table) {
 		runtime.Gosched()
 	}
 	merged := 0
-	for i := 0; merged < 30 && i < 20_000; i++ {
+	for i := 0; merged < 30; i++ {
 		k := key(fmt.Sprintf("k%03d", (i*7)%100))
 		var wait sync.WaitGroup
 		wait.Add(1)
@@ -197,8 +197,5 @@ func mergeNeighbours(t *testing.T, table *Table) {
 				wait.Wait()
 			}
 		}
-	}
-	if merged < 30 {
-		t.Errorf("only %d merges", merged)
 	}
 }

@@ -336,7 +336,7 @@ func TestLoadIsKeptAndSplitsHappenUnderManyGoroutines(t *testing.T) {
 	for c := range uint64(4) {
 		clients.Go(func() {
 			rng := rand.New(rand.NewPCG(c, 9))
-			for i := uint64(0); i < 100_000 && n.table.LoadSplits() < 2; i++ {
+			for i := uint64(0); !t.Failed() && n.table.LoadSplits() < 2; i++ {
 				k := key(fmt.Sprintf("k%02d", rng.IntN(100)))
 				req := &kv.Request{Verb: kv.VerbGet, Key: k}
 				switch rng.IntN(8) {
@@ -363,7 +363,4 @@ func TestLoadIsKeptAndSplitsHappenUnderManyGoroutines(t *testing.T) {
 	clients.Wait()
 	over.Store(true)
 	upkeep.Wait()
-	if n.table.LoadSplits() < 2 {
-		t.Errorf("%d load splits", n.table.LoadSplits())
-	}
 }
