@@ -79,9 +79,9 @@ writes nothing and asks which it is. Scripts should name the format: --format ts
 byte as it is, including a carriage return at the end of a line.
 
 The command refuses a truncated export. An export with --checksum must match its checksum.
-Any other file with ascending keys must end with a newline; below 4 KiB, where the file may be
-hand-written, a missing newline is only a warning. A file is verified before the first write, a
-long pipe when its end arrives.
+Any other file with ascending keys should end with a newline. Without one it is refused if its
+size is a multiple of 4 KiB, as after a full disk, and otherwise imported with a warning. A file
+is verified before the first write, a long pipe when its end arrives.
 
 Each write takes effect once, even if the client retries it. If a later line is malformed, the
 import stops; all lines before it are written. If a write fails, the error names the

@@ -19,11 +19,11 @@ import (
 //     two lines leaves a valid export of fewer keys, which nothing can detect.
 //
 // People and scripts also write files without a final newline, and their keys may ascend. The
-// import therefore accepts a short file with a warning, and refuses a long one.
+// import therefore accepts such a file with a warning, unless it ends exactly at a block boundary.
 
-// longFileBytes is the size from which a missing final newline is an error. A full disk, a killed
-// process and a broken copy cut a file after whole blocks.
-const longFileBytes = 4096
+// blockBytes is the unit in which a full disk, a killed process and a broken copy cut a file. A
+// complete file has such a size only by chance.
+const blockBytes = 4096
 
 // verifyError says that the input is a truncated or damaged export.
 type verifyError struct{ text string }
@@ -197,7 +197,7 @@ func (c *newlineChecker) check(number int64, line []byte) ([]byte, error) {
 	case terminated:
 		c.lastKey = append(c.lastKey[:0], key...)
 	case !c.plain: // see outFile.leaveOpen
-	case !c.json && (c.strict || number > 1 && c.size >= longFileBytes):
+	case !c.json && (c.strict || number > 1 && c.size%blockBytes == 0):
 		return nil, verifyErrorf("line %d has no newline at its end, so the file seems to be a truncated export: copy or export it again; if it is complete, add the newline or use --no-verify", number)
 	case c.json: // the closing brace shows that the value is complete
 		c.warning = fmt.Sprintf("line %d has no newline at its end: if kv export wrote the file, it is truncated and later records are missing", number)

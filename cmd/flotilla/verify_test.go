@@ -95,9 +95,8 @@ func TestAPlainExportCutWithinALineIsNeverImportedSilently(t *testing.T) {
 func TestALongTruncatedExportIsRefused(t *testing.T) {
 	t.Parallel()
 	for name, cut := range map[string]string{
-		"in a value": longLines() + "b\t25",
+		"in a value": longLines() + "b\t" + strings.Repeat("5", 2*blockBytes-(len(longLines())+2)%blockBytes),
 		"in a key":   longLines() + "b",
-		"one block":  longLines()[:longFileBytes+8],
 		"checksum":   framingOf("tsv").header + "\n" + longLines(),
 	} {
 		code, got, errOut := dry(t, "", tempFile(t, cut))
@@ -110,6 +109,11 @@ func TestALongTruncatedExportIsRefused(t *testing.T) {
 			t.Errorf("%s, from a pipe: exit %d: %d bytes\n%s", name, code, len(got), errOut)
 		}
 	}
+	// Scripts that join lines write such files, and releases import them.
+	if code, got, errOut := dry(t, "", tempFile(t, longLines()+"b\t25")); code != exitOK ||
+		!strings.Contains(got, "b=25") || !strings.Contains(errOut, "no newline") {
+		t.Errorf("a long file without a final newline: exit %d\n%s", code, errOut)
+	}
 	if code, got, errOut := dry(t, "a\t1\nb\t25", "--exact"); code != exitError || got != "" {
 		t.Errorf("--exact: exit %d: %q\n%s", code, got, errOut)
 	}
@@ -118,7 +122,7 @@ func TestALongTruncatedExportIsRefused(t *testing.T) {
 func TestATruncatedRecordFromAPipeIsNotWritten(t *testing.T) {
 	t.Parallel()
 	s, _ := newShell(t)
-	cut := "a\t" + strings.Repeat("v", 2*headBytes) + "\nb\t25"
+	cut := "a\t" + strings.Repeat("v", 2*headBytes-len("a\t\nb\t25")) + "\nb\t25" // whole blocks
 	code, _, errOut := s.run(cut, "kv", "import")
 	if code != exitError || !strings.Contains(errOut, "1 record already written") {
 		t.Errorf("exit %d: %s", code, errOut)
