@@ -46,19 +46,19 @@ type syncTimer struct {
 	typical atomic.Int64 // a time.Duration, 0 while unknown; the only field for other goroutines
 
 	count   uint64
-	total   time.Duration
+	sum     time.Duration
 	samples []time.Duration // the mean of each recent interval in which a sync ended
 }
 
 func (t *syncTimer) load() time.Duration { return time.Duration(t.typical.Load()) }
 
 // sample takes the counters at the end of an interval.
-func (t *syncTimer) sample(count uint64, total time.Duration) {
+func (t *syncTimer) sample(count uint64, sum time.Duration) {
 	if count == t.count {
 		return
 	}
-	t.samples = append(t.samples, (total-t.total)/time.Duration(count-t.count))
-	t.count, t.total = count, total
+	t.samples = append(t.samples, (sum-t.sum)/time.Duration(count-t.count))
+	t.count, t.sum = count, sum
 	if len(t.samples) > syncSamples {
 		t.samples = slices.Delete(t.samples, 0, 1)
 	}
