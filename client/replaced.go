@@ -104,7 +104,7 @@ func (c *Client) checkCluster() (cause error) {
 		case a.err == nil:
 			return nil
 		case isForeign(a.err):
-			replaced = fmt.Errorf("%w: no node of cluster %016x answers, and at %s: %s; open a new client, and discard the versions and sessions of this one",
+			replaced = fmt.Errorf("%w: no node of cluster %016x answers, and at %s: %s; open a new client, and discard the versions and sessions of this one (if only the cluster's CA was rotated, they stay valid: update ca.crt)",
 				ErrClusterReplaced, c.directory.clusterID(), a.addr, reason(a.err))
 		case rejectsClient(a.err):
 			denied = fmt.Errorf("%w: %s no longer accepts this client's credentials (were they revoked, or was the cluster replaced?): %s",

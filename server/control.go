@@ -113,6 +113,7 @@ func (c *controlService) Report(
 	}
 	reply, err := c.n.reportHere(ctx, r)
 	if err == nil {
+		c.n.noteDecommissionedLeader(r, reply)
 		return reply, nil
 	}
 	c.n.introduced(r.GetNode())

@@ -147,16 +147,26 @@ func (n *node) silentMembers(ctx context.Context) (silent []*metapb.NodeDescript
 func (n *node) noteSplitBrain(ctx context.Context, list *adminpb.NodesReply) {
 	for _, text := range metadata.ValueFromIncomingContext(ctx, drivesKey) {
 		id, _ := strconv.ParseUint(text, 10, 64) // 0 is no node
-		other := decommissionedIn(list, ids.NodeID(id))
-		if other == nil {
-			continue
+		if other := decommissionedIn(list, ids.NodeID(id)); other != nil {
+			n.raiseSplitBrain(other)
 		}
-		now := time.Now()
-		n.splitBrainSeen.Store(&now)
-		text := fmt.Sprintf(`saw a split brain at %s: n%d (%s) is decommissioned, but served in a second cluster, which was told to stop; writes that it accepted are missing here (see "Split brain" in docs/OPERATIONS.md)`,
-			now.UTC().Format(time.RFC3339), id, other.GetAddress())
-		if n.s.alarms.Raise(splitBrainAlarm, alarm.Alarm{Text: text, Severity: alarm.Warning}) {
-			n.cfg.Logger.Error("split brain: a decommissioned node serves in a second cluster", "other", id)
-		}
+	}
+}
+
+// noteDecommissionedLeader raises the alarm if a decommissioned node reports that it leads ranges.
+// The nodes of such a side have quorums among themselves, even if none of them drives placement.
+func (n *node) noteDecommissionedLeader(r *metapb.NodeReport, reply *metapb.NodeReportReply) {
+	if reply.GetStanding() == metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED && r.GetLeaders() > 0 {
+		n.raiseSplitBrain(r.GetNode())
+	}
+}
+
+func (n *node) raiseSplitBrain(other *metapb.NodeDescriptor) {
+	now, id := time.Now(), other.GetNodeId()
+	n.splitBrainSeen.Store(&now)
+	text := fmt.Sprintf(`saw a split brain at %s: n%d (%s) is decommissioned, but served in a second cluster, which was told to stop; any writes that it accepted are missing here (see "Split brain" in docs/OPERATIONS.md)`,
+		now.UTC().Format(time.RFC3339), id, other.GetAddress())
+	if n.s.alarms.Raise(splitBrainAlarm, alarm.Alarm{Text: text, Severity: alarm.Warning}) {
+		n.cfg.Logger.Error("split brain: a decommissioned node serves in a second cluster", "other", id)
 	}
 }

@@ -3,6 +3,7 @@ package server
 import (
 	"crypto/rand"
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net"
@@ -56,8 +57,12 @@ func newTrust(cfg *Config) (trust, error) {
 		}
 	})
 	guard := t.guard
-	t.creds.ProveTokens(func(id certs.TokenID) ([sha256.Size]byte, bool) {
-		return guard.TokenHash(access.TokenID(id))
+	t.creds.ProveTokens(func(id certs.TokenID) (hash [sha256.Size]byte, ok bool, err error) {
+		if _, known := guard.Version(); !known {
+			return hash, false, errors.New("this node is starting, and has not loaded the tokens yet")
+		}
+		hash, ok = guard.TokenHash(access.TokenID(id))
+		return hash, ok, nil
 	})
 	t.id.SetHooks(certs.Hooks{Closed: t.logClosed})
 	return t, nil

@@ -105,6 +105,9 @@ func (e *exporter) run(ctx context.Context) error {
 	if err == nil {
 		defer func() { _ = c.Close() }() // it has only read
 		err = e.write(ctx, c, out, write)
+	} else if e.checksum { // an empty file would import as an export of no keys
+		frame := framingOf(e.format)
+		_, _ = fmt.Fprintf(out, "%s\n%s\n", frame.header, frame.failure) // err is the one to report
 	}
 	if err != nil && ctx.Err() != nil {
 		err = fmt.Errorf("interrupted: %w", err)
@@ -138,7 +141,7 @@ func (e *exporter) write(
 		err = flushed
 	}
 	switch {
-	case err != nil && e.records > 0:
+	case err != nil && (e.records > 0 || e.checksum):
 		// The reader of a pipe does not see the exit code.
 		_, _ = fmt.Fprintln(lines, frame.failure) // the first error is the one to report
 	case err == nil && e.checksum:
@@ -215,8 +218,8 @@ func (e *exporter) printOmissions(ctx context.Context, c *client.Client) {
 	a.talk("note   not exported: users and roles (flotilla access ls), placement rules (flotilla placement rules get)")
 }
 
-// midLineWriter holds back the end of a line until more follows. The output of a killed export
-// therefore ends within a record, which kv import detects.
+// midLineWriter holds back all but the first byte of the last line until another line follows. The
+// output of a killed export therefore ends with an incomplete record, which kv import refuses.
 type midLineWriter struct {
 	w    io.Writer
 	held []byte
@@ -225,7 +228,11 @@ type midLineWriter struct {
 // Write implements io.Writer.
 func (m *midLineWriter) Write(b []byte) (int, error) {
 	m.held = append(m.held, b...)
-	n := len(bytes.TrimRight(m.held, "}\r\n"))
+	end := bytes.LastIndexByte(m.held[:max(len(m.held)-1, 0)], '\n')
+	if end < 0 {
+		return len(b), nil
+	}
+	n := end + len("\n") + 1
 	if _, err := m.w.Write(m.held[:n]); err != nil {
 		m.held = nil
 		return 0, err

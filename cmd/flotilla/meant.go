@@ -21,7 +21,7 @@ func habits(group string) []habit {
 			{"flotilla nodes ls", "member members node ps"},
 			{"flotilla ranges ls", "range shard shards region regions"},
 			{"flotilla access ls", "user users role roles auth acl"},
-			{"flotilla etcd export", "snapshot"},
+			{"flotilla etcd --help", "snapshot"}, // etcdctl's "snapshot" both saves and restores
 		}, habits("flotilla kv")...)
 	case "flotilla kv":
 		return []habit{
@@ -56,7 +56,7 @@ func habits(group string) []habit {
 	case "flotilla etcd":
 		return []habit{
 			{"flotilla etcd ls", "list"},
-			{"flotilla etcd export", "snapshot save backup dump"},
+			{"flotilla etcd export", "save backup dump"},
 			{"flotilla etcd import", "restore load"},
 		}
 	case "flotilla placement":

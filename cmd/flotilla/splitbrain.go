@@ -82,16 +82,16 @@ func (s *statusReport) secondCluster(endpoint string, other *adminpb.StatusReply
 		return fmt.Sprintf("two clusters: this status is of %s, but %s belongs to %s, and clients with these endpoints may use either: remove the wrong endpoint, or stop that node",
 			s.ClusterID, endpoint, id)
 	}
-	if other.GetRanges() == 0 || s.Ranges == 0 {
-		return "" // one side has no placement, so it has no opinion on who is a member
-	}
-	// A node that a driver of its own considers active is decommissioned on the other side.
+	// A node that is decommissioned on one side serves on the other: that side has a placement
+	// driver of its own, or the node leads ranges without one.
 	for _, theirs := range other.GetNodes() {
 		id := theirs.GetNode().GetNodeId()
 		goneThere := theirs.GetStanding() == metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED
 		for _, ours := range s.Nodes {
+			servesThere := id == other.GetAnsweredBy() && (other.GetRanges() > 0 || theirs.GetLeaders() > 0)
+			servesHere := id == s.AnsweredBy && (s.Ranges > 0 || ours.Leaders > 0)
 			if ours.ID == id && ours.gone() != goneThere && ours.Standing != "decommissioning" &&
-				(id == other.GetAnsweredBy() && ours.gone() || id == s.AnsweredBy && goneThere) {
+				(servesThere && ours.gone() || servesHere && goneThere) {
 				return fmt.Sprintf(`split brain: n%d and n%d (%s) serve in separate clusters that both accept writes; n%d (%s) was decommissioned: stop it and the nodes of its side, and keep their data (see "Split brain" in docs/OPERATIONS.md)`,
 					s.AnsweredBy, other.GetAnsweredBy(), endpoint, id, ours.Address)
 			}

@@ -21,18 +21,29 @@ func TestStatusNamesASecondClusterAtAnEndpoint(t *testing.T) {
 		}
 		return r
 	}
+	// unplaced is the status at a node that reaches no placement driver.
+	unplaced := func(at uint64, leaders uint32) *adminpb.StatusReply {
+		r := view(7, at)
+		r.Ranges, r.Nodes[at-1].Leaders = 0, leaders
+		return r
+	}
 	for name, c := range map[string]struct {
 		ours, theirs *adminpb.StatusReply
 		want         string
 	}{
-		"one cluster":             {view(7, 1), view(7, 2), ""},
-		"about to stop":           {view(7, 1, 2), view(7, 2, 2), ""},
-		"from the recovered side": {view(7, 1, 2, 3), view(7, 2), "split brain"},
-		"from the other side":     {view(7, 2), view(7, 1, 2, 3), "split brain"},
-		"both were recovered":     {view(7, 1, 2, 3), view(7, 2, 1, 3), "split brain"},
-		"another cluster ID":      {view(7, 1), view(8, 1), "two clusters"},
+		"one cluster":              {view(7, 1), view(7, 2), ""},
+		"about to stop":            {view(7, 1, 2), view(7, 2, 2), ""},
+		"from the recovered side":  {view(7, 1, 2, 3), view(7, 2), "split brain"},
+		"from the other side":      {view(7, 2), view(7, 1, 2, 3), "split brain"},
+		"both were recovered":      {view(7, 1, 2, 3), view(7, 2, 1, 3), "split brain"},
+		"leaders without a driver": {view(7, 1, 2, 3), unplaced(2, 1), "split brain"},
+		"asked on that side":       {unplaced(2, 1), view(7, 1, 2, 3), "split brain"},
+		"cut off, leading nothing": {view(7, 1, 2, 3), unplaced(2, 0), ""},
+		"another cluster ID":       {view(7, 1), view(8, 1), "two clusters"},
 	} {
-		s := &statusReport{ClusterID: clusterText(c.ours), AnsweredBy: c.ours.GetAnsweredBy(), Ranges: 2}
+		s := &statusReport{
+			ClusterID: clusterText(c.ours), AnsweredBy: c.ours.GetAnsweredBy(), Ranges: c.ours.GetRanges(),
+		}
 		for _, n := range c.ours.GetNodes() {
 			s.Nodes = append(s.Nodes, newNodeReport(n))
 		}

@@ -21,7 +21,7 @@ import (
 // People and scripts also write files without a final newline, and their keys may ascend. The
 // import therefore accepts such a file with a warning, unless it ends exactly at a block boundary.
 
-// blockBytes is the unit in which a full disk, a killed process and a broken copy cut a file. A
+// blockBytes is the unit in which a full disk and a broken copy cut a file. A
 // complete file has such a size only by chance.
 const blockBytes = 4096
 

@@ -2,13 +2,13 @@ package main
 
 import (
 	"bytes"
-	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/client/clienttest"
+	"github.com/flotilla-kv/flotilla/internal/testport"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -173,21 +173,39 @@ func TestTheOutputOfAFailedExportIsRefused(t *testing.T) {
 	}
 }
 
-func TestAnExportNeverPausesBetweenTwoLines(t *testing.T) {
+func TestAnExportWithAChecksumThatReachesNoNodeIsRefused(t *testing.T) {
 	t.Parallel()
-	const all = "a\t1\r\n" + `{"key":"b","value":"2"}` + "\n"
-	var out strings.Builder
-	w := &midLineWriter{w: &out}
-	for _, c := range all {
-		if _, err := fmt.Fprintf(w, "%c", c); err != nil {
-			t.Fatal(err)
-		}
-		if text := out.String(); strings.TrimRight(text, "}\r\n") != text {
-			t.Errorf("a kill would leave %q", text)
+	s, cluster := newShell(t)
+	cluster.Fates(func(int, *kv.Request) clienttest.Fate { return clienttest.Refuse })
+	closed := testport.Draw(t, 1)[0]
+	for _, args := range [][]string{nil, {"--endpoints", closed, "--timeout", "200ms"}} {
+		out := s.want(exitUnavailable, "", append([]string{"kv", "export", "--checksum"}, args...)...)
+		if code, _, errOut := dry(t, out); code != exitError {
+			t.Errorf("%q: %q imports with exit code %d: %s", args, out, code, errOut)
 		}
 	}
-	if err := w.flush(); err != nil || out.String() != all {
-		t.Errorf("%q, %v", out.String(), err)
+}
+
+func TestTheOutputOfAKilledExportIsRefused(t *testing.T) {
+	t.Parallel()
+	for _, format := range []string{"tsv", "jsonl"} {
+		all := exportAccounts(t, "--format", format)
+		var out strings.Builder
+		w := &midLineWriter{w: &out}
+		for i := range len(all) {
+			if _, err := w.Write([]byte{all[i]}); err != nil {
+				t.Fatal(err)
+			}
+			if out.Len() == 0 {
+				continue
+			}
+			if code, _, errOut := dry(t, out.String(), "--format", format); code != exitError {
+				t.Errorf("a kill would leave %q, which imports with exit code %d: %s", &out, code, errOut)
+			}
+		}
+		if err := w.flush(); err != nil || out.String() != all {
+			t.Errorf("%q, %v", out.String(), err)
+		}
 	}
 }
 

@@ -330,6 +330,10 @@ func TestARevokedKeyStaysRevoked(t *testing.T) {
 	if _, err := Revoke(a.dir, []string{filepath.Join(a.dir, authorityCert)}); err == nil {
 		t.Error("the CA was revoked")
 	}
+	// openssl req -x509 marks every certificate as a CA. Only those in ca.crt are.
+	if _, err := Revoke(a.dir, []string{filepath.Join(authority(t).dir, authorityCert)}); err != nil {
+		t.Errorf("a certificate with CA:TRUE that is not in ca.crt: %v", err)
+	}
 	// Nodes that are added later get the list, with their files or with an invitation.
 	request, err := NewRequest([]string{"db2"})
 	check(t, err)
@@ -355,15 +359,29 @@ func TestIssuingKeepsTheCAsOfTheTargetDirectory(t *testing.T) {
 // knowing returns the credentials of a node whose cluster has issued the tokens.
 func knowing(i *Identity, tokens ...*Token) *Credentials {
 	c := i.Credentials(false, nil)
-	c.ProveTokens(func(id TokenID) ([sha256.Size]byte, bool) {
+	c.ProveTokens(func(id TokenID) ([sha256.Size]byte, bool, error) {
 		for _, token := range tokens {
 			if hash := token.Hash(); TokenID(hash[:]) == id {
-				return hash, true
+				return hash, true, nil
 			}
 		}
-		return [sha256.Size]byte{}, false
+		return [sha256.Size]byte{}, false, nil
 	})
 	return c
+}
+
+func TestAStartingNodeDoesNotPassForAnotherCluster(t *testing.T) {
+	t.Parallel()
+	token, err := NewUserToken(authority(t).dir)
+	check(t, err)
+	starting := node(t, authority(t), "db1").Credentials(false, nil)
+	starting.ProveTokens(func(TokenID) ([sha256.Size]byte, bool, error) {
+		return [sha256.Size]byte{}, false, errors.New("not loaded")
+	})
+	_, called, _ := meet(t, token.Credentials(), starting, "db1:1")
+	if called == nil || strings.Contains(called.Error(), "another cluster") {
+		t.Errorf("the client got %v, want an error that it retries", called)
+	}
 }
 
 func TestATokenOutlivesItsCA(t *testing.T) {

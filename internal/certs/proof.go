@@ -35,8 +35,10 @@ const (
 // TokenID names a token in a request for a proof.
 type TokenID [claimBytes]byte
 
-// ProofKeys returns the hash of the user's token whose hash begins with id.
-type ProofKeys func(id TokenID) (hash [sha256.Size]byte, ok bool)
+// ProofKeys returns the hash of the user's token whose hash begins with id. It returns an
+// error while the node does not know the cluster's tokens. The connection is then closed, so that
+// the client retries: a wrong proof would tell it that this is another cluster.
+type ProofKeys func(id TokenID) (hash [sha256.Size]byte, ok bool, err error)
 
 // ProveTokens has a server answer requests for proofs. Call it before c is used.
 func (c *Credentials) ProveTokens(keys ProofKeys) { c.keys = keys }
@@ -62,7 +64,11 @@ func (c *Credentials) prove(conn *tls.Conn) error {
 	var key []byte
 	switch id := TokenID(request[1:]); request[0] {
 	case userProof:
-		if hash, ok := c.keys(id); ok {
+		hash, ok, err := c.keys(id)
+		if err != nil {
+			return err
+		}
+		if ok {
 			key = hash[:]
 		}
 	case joinProof:

@@ -86,13 +86,20 @@ func Revoke(dir string, files []string) (string, error) {
 		return "", fmt.Errorf("%q has no %s: name the cluster's certificate directory with --certs",
 			dir, authorityCert)
 	}
+	cas, err := readCerts(filepath.Join(dir, authorityCert))
+	if err != nil {
+		return "", err
+	}
 	keys := revokedKeys{}
 	for _, file := range files {
 		chain, err := readCerts(file)
 		if err != nil {
 			return "", err
 		}
-		if chain[0].IsCA {
+		// IsCA does not decide this: openssl sets it on users' certificates unless told otherwise.
+		if slices.ContainsFunc(cas, func(ca *x509.Certificate) bool {
+			return bytes.Equal(ca.RawSubjectPublicKeyInfo, chain[0].RawSubjectPublicKeyInfo)
+		}) {
 			return "", fmt.Errorf("%s is a CA certificate, and revoking it would lock out everything that it signed: rotate the CA as docs/SECURITY.md describes", file)
 		}
 		keys[string(chain[0].RawSubjectPublicKeyInfo)] = true
