@@ -42,6 +42,7 @@ type Handover struct {
 	t       *Table
 	scanned time.Duration
 	began   bool
+	unready bool // also move leaders that do not serve yet
 	waiting []*Replica
 	moving  []*departure
 	sent    map[ids.RangeID]ids.NodeID // the node to which a range was given
@@ -70,6 +71,22 @@ func (t *Table) NewHandover() *Handover {
 	}
 }
 
+// NewEvacuation makes a handover for a node that cannot serve. It also moves leaders that are not
+// ready, because a failing disk may keep them from ever becoming so. The nodes to avoid get none.
+func (t *Table) NewEvacuation(avoid []ids.NodeID) *Handover {
+	h := t.NewHandover()
+	h.unready = true
+	for _, n := range avoid {
+		h.back[n] = maxReturned + 1
+	}
+	return h
+}
+
+// movable reports whether a replica leads, and may transfer its leadership now.
+func (h *Handover) movable(s *state) bool {
+	return s.leads() || h.unready && s.lead.mine && !s.destroyed
+}
+
 // Step continues the handover, and returns how many ranges this node leads that another
 // node could lead. now is monotonic.
 func (h *Handover) Step(now time.Duration) (left int) {
@@ -86,7 +103,7 @@ func (h *Handover) Step(now time.Duration) (left int) {
 		s := r.state.Load()
 		switch {
 		case !s.lead.mine:
-		case len(h.moving) < most && s.leads():
+		case len(h.moving) < most && h.movable(s):
 			h.depart(now, r, s.lead.term)
 		default:
 			rest = append(rest, r) // no transfer may be added, or the range is not ready yet
@@ -168,7 +185,7 @@ func (h *Handover) ended(now time.Duration, d *departure) bool {
 // transfer runs on the shard.
 func (h *Handover) transfer(d *departure) {
 	r := d.r
-	if s := r.state.Load(); !s.leads() || s.lead.term != d.term {
+	if s := r.state.Load(); !h.movable(s) || s.lead.term != d.term {
 		return
 	}
 	to, node := h.pick(d)

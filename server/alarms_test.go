@@ -10,6 +10,28 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
 
+func TestANodeThatCannotServeHandsOverWithoutPlacement(t *testing.T) {
+	t.Parallel()
+	nodes := startNodes(t, 3)
+	nodes[0].split(t, 8)
+	nodes[0].healthy(t, 3, 0)
+	eventually(t, "placement pauses", func(ctx context.Context) error {
+		_, err := nodes[0].Pause(ctx, &adminpb.PauseRequest{Paused: true, By: "test"})
+		return err
+	})
+	// The nodes with the most leaders fail, and must not pass them to each other.
+	slices.SortFunc(nodes, func(a, b *running) int { return b.leads() - a.leads() })
+	for _, sick := range nodes[:2] {
+		sick.n.s.alarms.Raise("disk", alarm.Alarm{Severity: alarm.Problem, ShedLeaders: true})
+	}
+	eventually(t, "the intact node leads every range", func(context.Context) error {
+		if left := nodes[0].leads() + nodes[1].leads(); left > 0 {
+			return fmt.Errorf("%d leaders are left", left)
+		}
+		return nil
+	})
+}
+
 func TestAlarmsReachTheStatusAndMoveLeaders(t *testing.T) {
 	t.Parallel()
 	nodes := startNodes(t, 3)

@@ -266,6 +266,7 @@ func (n *node) run(ctx context.Context) error {
 	part("sessions", n.cleaner.run)          // deletes the keys of expired sessions
 	part("disk", n.watchDisk)                // how full it is
 	part("disk errors", n.reportDiskErrors)  // raises an alarm for corrupt or unreadable files
+	part("evacuation", n.evacuate)           // hands over the leaders of a node that cannot serve
 	part("slow disk", n.reportSlowDisk)      // raises one for syncs far slower than the peers'
 	part("awake", n.stayAwake)               // notes that the process is not paused
 	part("history", n.staysWhole)            // ends the node if its disk went back in time

@@ -12,7 +12,7 @@ import (
 
 // Remedies for errors of the disk.
 const (
-	remedyCorrupt = "replace this node: " + remedyRebuild
+	remedyCorrupt = remedyRebuild
 	remedyDevice  = "check the disk and the kernel log (dmesg); if the error outlasts a reboot, " +
 		remedyCorrupt
 	remedySpace    = "free space on the file system, or in the pool of a thin-provisioned volume"

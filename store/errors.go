@@ -54,8 +54,7 @@ var (
 )
 
 // remedyRebuild is the remedy for a store that cannot be trusted.
-const remedyRebuild = "move the directory away and let this machine join as a new node; " +
-	"its replicas are rebuilt from the others"
+const remedyRebuild = "if other nodes have replicas of its ranges, move the directory away and let this machine join as a new node; if not, keep the directory, export what is readable, and restore the rest from a backup"
 
 // openError makes the one-line error that Open returns.
 func openError(dir string, kind error, detail, remedy string) error {
