@@ -46,8 +46,10 @@ const (
 // ErrUnknownOutcome that the answer was lost.
 //
 // If f writes nothing, writes of others do not abort it, however long it runs, and do not wait for
-// it. It runs once if it reads within one range or makes one scan. Otherwise it may run a second
-// time, at a snapshot that was verified for the keys that it read.
+// it. It runs once if it begins with a Get and reads within one range, or makes one scan.
+// Otherwise it may run a second time, at a snapshot that was verified for the keys that it read. If
+// it reads other keys in each run, it may need more runs, and after seven it delays writers like a
+// transaction that writes.
 //
 // Others wait for 5 s at most for a transaction that has lost to them. A function that keeps
 // taking longer, and keeps losing, ends with ErrUnavailable. So does one that keeps running for
@@ -75,7 +77,7 @@ func (c *Client) try(
 ) (again bool, err error) {
 	began := time.Now()
 	tx := &Tx{c: c, ctx: ctx, writes: make(map[string]kv.Op), reads: make(map[string]*txRead)}
-	tx.hasTurn = len(queue.places) > 0
+	tx.hasTurn, tx.certify = len(queue.places) > 0, queue.certify
 	tx.use(queue.snapshot)
 	defer tx.giveUpClaims()
 	t := tx.end(f(tx))
@@ -191,6 +193,7 @@ type Tx struct {
 	c       *Client
 	ctx     context.Context
 	hasTurn bool // others may be waiting for it
+	certify bool // the first read lets its leader choose the snapshot
 
 	first   sync.Mutex // held by the read that fixes the instant
 	drawing sync.Mutex // held while a counter is read and written
@@ -277,7 +280,7 @@ func (tx *Tx) get(key, k []byte) (Result, error) {
 // value.
 func (tx *Tx) GetAll(keys ...[]byte) ([]Result, error) {
 	// With many keys the extra round trip is worth a snapshot that needs no refresh.
-	if len(keys) > 1 && len(keys) <= fewPlaces {
+	if len(keys) > 1 && len(keys) <= fewPlaces && !tx.certify {
 		tx.predict(kv.UserKey(nil, keys[0]))
 		tx.fixPresent()
 	}

@@ -30,7 +30,9 @@ type line struct {
 	places   [][]byte // a key of each range in which it stands
 
 	readOnly   bool     // the last run wrote nothing
+	chosen     bool     // the client chose the snapshot of the last run
 	snapshot   snapshot // verified for the next run
+	certify    bool     // the next run lets the leader of its one range choose the snapshot
 	unverified int      // how often in a row no snapshot could be verified
 }
 
@@ -42,7 +44,9 @@ const (
 	// stand there.
 	fewPlaces = 16
 	// lossesBeforeTurn is how often a read-only transaction loses before it takes a turn.
-	lossesBeforeTurn = 3
+	lossesBeforeTurn = 7
+	// maxReadOnlyLosses ends a read-only transaction that neither verification nor a turn helps.
+	maxReadOnlyLosses = 12
 	// maxOverruns is how many turns in a row a transaction may let pass, and how often it may
 	// outlive its instant.
 	maxOverruns = 3
@@ -59,6 +63,9 @@ func (l *line) wantsAll() bool {
 func (l *line) hopeless() error {
 	if l.readOnly && l.unverified >= maxOverruns {
 		return &Error{Verb: txnVerb, Kind: ErrUnavailable, Detail: "no snapshot could be verified: what it reads in several ranges is written too often for this client's round trip. Run it closer to the cluster, or read with Scan or AtVersion"}
+	}
+	if l.readOnly && l.losses >= maxReadOnlyLosses {
+		return &Error{Verb: txnVerb, Kind: ErrUnavailable, Detail: "it reads other keys in each run, in several ranges, and they keep changing. Begin it with a Scan that covers them, or read with AtVersion"}
 	}
 	if l.overruns < maxOverruns {
 		return nil
@@ -106,7 +113,7 @@ func (l *line) lost(t *core.Commit, function, ran time.Duration) {
 	}
 	l.losses++
 	l.ran = ran
-	l.all, l.readOnly = t.Places(), len(t.Writes) == 0
+	l.all, l.readOnly, l.chosen = t.Places(), len(t.Writes) == 0, t.Chosen
 	if len(t.Contested) == 0 {
 		return
 	}
@@ -122,10 +129,19 @@ func (l *line) lost(t *core.Commit, function, ran time.Duration) {
 // wait returns when the transaction may run again, or the error of ctx.
 func (l *line) wait(ctx context.Context) error {
 	l.leave()
-	l.snapshot = snapshot{}
-	// A function that reads other keys in each run defeats verification. It takes a turn instead.
+	verified := l.snapshot.spans
+	l.snapshot, l.certify = snapshot{}, false
+	// A function that reads unrelated keys in each run defeats verification. It takes a turn instead.
 	if l.readOnly && l.losses%(lossesBeforeTurn+1) != 0 {
-		if l.snapshot = l.c.verifySnapshot(ctx, l.all); l.snapshot.at != 0 {
+		// The leader certifies a snapshot of its whole range, unless the range has locks.
+		if l.certify = l.losses == 1 && l.chosen && l.c.inOneRange(l.all); l.certify {
+			return nil
+		}
+		spans := widen(verified, l.all)
+		if l.snapshot = l.c.verifySnapshot(ctx, spans); l.snapshot.at == 0 && !core.Covers(l.all, spans) {
+			l.snapshot = l.c.verifySnapshot(ctx, l.all) // the user may not read the wider span
+		}
+		if l.snapshot.at != 0 {
 			l.unverified = 0
 			return nil
 		}

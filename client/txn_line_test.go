@@ -14,15 +14,16 @@ import (
 func TestAFunctionThatOutlastsItsTurnsIsRefused(t *testing.T) {
 	t.Parallel()
 	l := line{places: [][]byte{{kv.UserPrefix}}}
+	writing := &core.Commit{Writes: []kv.Op{{Key: []byte{kv.UserPrefix}}}}
 	for range 3 * maxOverruns {
-		l.lost(&core.Commit{}, 2*kv.MaxTurn, 2*kv.MaxTurn)
-		l.lost(&core.Commit{}, kv.MaxTurn/2, 2*kv.MaxTurn)
+		l.lost(writing, 2*kv.MaxTurn, 2*kv.MaxTurn)
+		l.lost(writing, kv.MaxTurn/2, 2*kv.MaxTurn)
 	}
 	for range maxOverruns {
 		if err := l.hopeless(); err != nil {
 			t.Fatal(err)
 		}
-		l.lost(&core.Commit{}, 2*kv.MaxTurn, 2*kv.MaxTurn)
+		l.lost(writing, 2*kv.MaxTurn, 2*kv.MaxTurn)
 	}
 	if err := l.hopeless(); !errors.Is(err, ErrUnavailable) {
 		t.Errorf("after %d turns: %v", maxOverruns, err)

@@ -65,6 +65,20 @@ func (c *Client) verifySnapshot(ctx context.Context, spans []kv.Check) snapshot 
 	return snapshot{}
 }
 
+// inOneRange reports whether ordered spans lie within one cached range.
+func (c *Client) inOneRange(spans []kv.Check) (one bool) {
+	if len(spans) == 0 {
+		return false
+	}
+	last := spans[len(spans)-1]
+	all := kv.Check{Key: spans[0].Key, End: last.End}
+	if len(last.End) == 0 {
+		all.End = append(slices.Clone(last.Key), 0)
+	}
+	c.step(func(k *core.Core, _ time.Duration) { one = k.RangesIn(all) == 1 })
+	return one
+}
+
 // use makes a snapshot that of the transaction. It reports whether there is one.
 func (tx *Tx) use(s snapshot) bool {
 	if s.at == 0 {
@@ -96,7 +110,7 @@ func (tx *Tx) fixExact(at hlc.Timestamp, first *kv.Request, r *kv.Response) {
 func (tx *Tx) predict(key []byte) {
 	at, release := tx.instant()
 	defer release()
-	if at != 0 || tx.hasTurn {
+	if at != 0 || tx.hasTurn || tx.certify {
 		return
 	}
 	spans := tx.c.readSets.find(key)

@@ -219,6 +219,32 @@ func (s *transactions) readOnly() {
 	}); n != 1 {
 		s.Errorf("a scan ran %d times", n)
 	}
+	s.followsPointer()
+}
+
+// followsPointer reads another key in each run, in another range than the pointer to it. The
+// pointer moves during each run, so the function must not be waiting for a turn.
+func (s *transactions) followsPointer() {
+	moves := 0
+	move := func() {
+		moves++
+		target := fmt.Sprintf("y/item%04d", moves)
+		s.put(target, "there")
+		s.put("b/head", target)
+	}
+	move()
+	runs := 0
+	s.check(s.c.Txn(s.Context(), func(tx *client.Tx) error {
+		if runs++; runs > 3 {
+			s.Fatal("a transaction that follows a pointer keeps running again")
+		}
+		head, err := tx.Get(s.key("b/head"))
+		if err == nil {
+			_, err = tx.Get(s.key(string(head.Value)))
+		}
+		move()
+		return err
+	}))
 }
 
 func (s *transactions) scans() {

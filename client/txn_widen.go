@@ -1,0 +1,54 @@
+package client
+
+import (
+	"bytes"
+	"slices"
+	"unicode"
+
+	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// widenBy is how many more letters or digits widen drops from a common prefix, so that the span
+// also has the next values of a counter.
+const widenBy = 2
+
+// widen returns the ordered spans to verify for the next run of a function that has read other keys
+// than were verified. It probably follows a pointer that keeps moving, and its next key will
+// resemble the earlier ones. So the keys that have changed are replaced by their common prefix.
+// This is only a guess: the commit checks whatever lies outside of the verified spans.
+func widen(verified, read []kv.Check) []kv.Check {
+	gone, added := outside(read, verified), outside(verified, read)
+	if len(gone) == 0 || len(added) == 0 {
+		return read
+	}
+	prefix := added[0].Key
+	for _, c := range slices.Concat(gone, added) {
+		n := 0
+		for n < min(len(prefix), len(c.Key)) && prefix[n] == c.Key[n] {
+			n++
+		}
+		prefix = prefix[:n]
+	}
+	for range widenBy {
+		if n := len(prefix) - 1; n > 1 && unicode.In(rune(prefix[n]), unicode.Letter, unicode.Digit) {
+			prefix = prefix[:n]
+		}
+	}
+	end := bytes.Clone(prefix)
+	for len(end) > 0 && end[len(end)-1] == 0xff {
+		end = end[:len(end)-1]
+	}
+	if len(end) <= 1 { // nothing is common but the key space
+		return read
+	}
+	end[len(end)-1]++
+	return (&core.Commit{Reads: append(slices.Clone(read), kv.Check{Key: prefix, End: end})}).Places()
+}
+
+// outside returns the checks that spans do not cover.
+func outside(spans, checks []kv.Check) []kv.Check {
+	return slices.DeleteFunc(slices.Clone(checks), func(c kv.Check) bool {
+		return core.Covers(spans, []kv.Check{c})
+	})
+}
