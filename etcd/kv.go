@@ -82,7 +82,12 @@ func (s *Server) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, er
 		}
 	}
 	resp, flags := &pb.TxnResponse{}, uint8(0)
-	if keyspace.Scans(r) && !changes(r) && proto.Size(r) <= MaxRequestBytes {
+	local := serializable(r)
+	if (local || keyspace.Scans(r) && !changes(r)) && proto.Size(r) <= MaxRequestBytes {
+		ctx := ctx
+		if local {
+			ctx = allowLocalRead(ctx)
+		}
 		// A leader that does not know this question runs the transaction as it does the others.
 		if err := s.ask(ctx, r, resp, false); status.Code(err) != codes.Internal {
 			if err != nil {
@@ -100,6 +105,18 @@ func (s *Server) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, er
 	}
 	s.header(resp.Header)
 	return resp, nil
+}
+
+// serializable reports whether a transaction has operations, and all are serializable reads.
+func serializable(r *pb.TxnRequest) bool {
+	for _, list := range [...][]*pb.RequestOp{r.Success, r.Failure} {
+		for _, op := range list {
+			if !op.GetRequestRange().GetSerializable() {
+				return false
+			}
+		}
+	}
+	return len(r.Success)+len(r.Failure) > 0
 }
 
 // Range implements pb.KVServer.

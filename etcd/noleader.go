@@ -158,7 +158,7 @@ func (s *Server) attempt(
 		case <-ctx.Done():
 		}
 		if ctx.Err() != nil {
-			return nil, interrupted(ctx, ctx.Err())
+			return nil, unsent(ctx, r)
 		}
 	}
 	resp, err := s.cfg.Backend.Do(ctx, r)
@@ -187,6 +187,19 @@ func (s *Server) withoutLeader(ctx context.Context, r *kv.Request) (*kv.Response
 		return nil, errRedirect
 	}
 	return nil, nil
+}
+
+// unsent returns the error of a request whose wait for a leader has ended. For a write that timed
+// out there, etcd returns DeadlineExceeded, and clientv3 repeats the write until its own deadline.
+// That is safe only if no part of the write was passed to the backend.
+func unsent(ctx context.Context, r *kv.Request) error {
+	err := interrupted(ctx, ctx.Err())
+	override, overridden := ctx.Value(redirectKey{}).([]byte)
+	partlyDone := overridden && override == nil
+	if r.Verb == kv.VerbRun && !partlyDone && errors.Is(err, rpctypes.ErrGRPCTimeout) {
+		return status.Error(codes.DeadlineExceeded, context.DeadlineExceeded.Error())
+	}
+	return err
 }
 
 // interrupted is lost for a call that the monitor may have cancelled.

@@ -14,8 +14,10 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -251,8 +253,11 @@ func TestCallsWithLongDeadlinesTimeOut(t *testing.T) {
 	list := p.start(func() error { return p.list(p.ctx) })
 	p.tick(requestTicks + 1)
 	// The first put may have been applied, so it must not be redirected.
-	for what, result := range map[string]<-chan error{"sent": sent, "held": held, "get": get, "list": list} {
+	for what, result := range map[string]<-chan error{"sent": sent, "get": get, "list": list} {
 		expectError(t, what, <-result, rpctypes.ErrGRPCTimeout)
+	}
+	if err := <-held; status.Code(err) != codes.DeadlineExceeded {
+		t.Errorf("a put that was never sent: %v, want the code that clientv3 retries", err)
 	}
 }
 
@@ -316,6 +321,12 @@ func TestSerializableReadsAndStatusNeedNoLeader(t *testing.T) {
 	r, err := p.Range(p.ctx, &pb.RangeRequest{Key: []byte("k"), Serializable: true})
 	if err != nil || r.Count != 1 {
 		t.Errorf("a serializable read: %v, %v", r, err)
+	}
+	txn, err := p.Txn(p.ctx, &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{
+		RequestRange: &pb.RangeRequest{Key: []byte("k"), Serializable: true},
+	}}}})
+	if err != nil || txn.Responses[0].GetResponseRange().GetCount() != 1 {
+		t.Errorf("a transaction of serializable reads: %v, %v", txn, err)
 	}
 	now, err := p.Status(p.ctx, &pb.StatusRequest{})
 	if err != nil || now.Leader != 0 || !slices.Contains(now.Errors, "etcdserver: no leader") {
