@@ -131,14 +131,15 @@ func (l *line) wait(ctx context.Context) error {
 	l.leave()
 	verified := l.snapshot.spans
 	l.snapshot, l.certify = snapshot{}, false
-	// A function that reads unrelated keys in each run defeats verification. It takes a turn instead.
+	// A function that reads unrelated keys in each run defeats verification, and takes a turn.
 	if l.readOnly && l.losses%(lossesBeforeTurn+1) != 0 {
 		// The leader certifies a snapshot of its whole range, unless the range has locks.
 		if l.certify = l.losses == 1 && l.chosen && l.c.inOneRange(l.all); l.certify {
 			return nil
 		}
 		spans := widen(verified, l.all)
-		if l.snapshot = l.c.verifySnapshot(ctx, spans); l.snapshot.at == 0 && !core.Covers(l.all, spans) {
+		l.snapshot = l.c.verifySnapshot(ctx, spans)
+		if l.snapshot.at == 0 && !core.Covers(l.all, spans) {
 			l.snapshot = l.c.verifySnapshot(ctx, l.all) // the user may not read the wider span
 		}
 		if l.snapshot.at != 0 {

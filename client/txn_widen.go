@@ -31,7 +31,8 @@ func widen(verified, read []kv.Check) []kv.Check {
 		prefix = prefix[:n]
 	}
 	for range widenBy {
-		if n := len(prefix) - 1; n > 1 && unicode.In(rune(prefix[n]), unicode.Letter, unicode.Digit) {
+		n := len(prefix) - 1
+		if n > 1 && unicode.In(rune(prefix[n]), unicode.Letter, unicode.Digit) {
 			prefix = prefix[:n]
 		}
 	}
@@ -43,7 +44,8 @@ func widen(verified, read []kv.Check) []kv.Check {
 		return read
 	}
 	end[len(end)-1]++
-	return (&core.Commit{Reads: append(slices.Clone(read), kv.Check{Key: prefix, End: end})}).Places()
+	all := core.Commit{Reads: append(slices.Clone(read), kv.Check{Key: prefix, End: end})}
+	return all.Places()
 }
 
 // outside returns the checks that spans do not cover.

@@ -21,7 +21,9 @@ const evacuateEvery = 500 * time.Millisecond
 // evacuate hands over this node's leaders while it has a problem that requires that.
 func (n *node) evacuate(ctx context.Context) error {
 	return every(ctx, evacuateEvery, func() {
-		cannotServe := func(a alarm.Alarm) bool { return a.ShedLeaders && a.Severity == alarm.Problem }
+		cannotServe := func(a alarm.Alarm) bool {
+			return a.ShedLeaders && a.Severity == alarm.Problem
+		}
 		if _, leaders := n.table.Counts(); leaders == 0 || n.draining.Load() ||
 			!slices.ContainsFunc(n.s.alarms.Active(), cannotServe) {
 			return

@@ -156,7 +156,8 @@ func (n *node) noteSplitBrain(ctx context.Context, list *adminpb.NodesReply) {
 // noteDecommissionedLeader raises the alarm if a decommissioned node reports that it leads ranges.
 // The nodes of such a side have quorums among themselves, even if none of them drives placement.
 func (n *node) noteDecommissionedLeader(r *metapb.NodeReport, reply *metapb.NodeReportReply) {
-	if reply.GetStanding() == metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED && r.GetLeaders() > 0 {
+	gone := reply.GetStanding() == metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED
+	if gone && r.GetLeaders() > 0 {
 		n.raiseSplitBrain(r.GetNode())
 	}
 }

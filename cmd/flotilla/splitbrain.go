@@ -88,7 +88,8 @@ func (s *statusReport) secondCluster(endpoint string, other *adminpb.StatusReply
 		id := theirs.GetNode().GetNodeId()
 		goneThere := theirs.GetStanding() == metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED
 		for _, ours := range s.Nodes {
-			servesThere := id == other.GetAnsweredBy() && (other.GetRanges() > 0 || theirs.GetLeaders() > 0)
+			servesThere := id == other.GetAnsweredBy() &&
+				(other.GetRanges() > 0 || theirs.GetLeaders() > 0)
 			servesHere := id == s.AnsweredBy && (s.Ranges > 0 || ours.Leaders > 0)
 			if ours.ID == id && ours.gone() != goneThere && ours.Standing != "decommissioning" &&
 				(servesThere && ours.gone() || servesHere && goneThere) {
