@@ -44,6 +44,7 @@ type object struct {
 		UID             string `json:"uid,omitempty"`
 		ResourceVersion string `json:"resourceVersion,omitempty"`
 		Continue        string `json:"continue,omitempty"`
+		ManagedFields   []any  `json:"managedFields,omitempty"`
 	} `json:"metadata"`
 	Data  map[string]string `json:"data,omitempty"`
 	Items []object          `json:"items,omitempty"`

@@ -78,6 +78,7 @@ func up(all []net.Interface) (found []net.Interface) {
 
 // runControlPlane returns the results by phase, and whether the controller manager kept leading.
 func runControlPlane(t *testing.T, s *store) (map[string]*phaseResult, bool) {
+	t.Setenv("GOGC", "800") // for Kubernetes, which would otherwise leave the members no CPU time
 	a := startAPIServer(t, s, "--etcd-compaction-interval=1m", "--enable-priority-and-fairness=false")
 	leads := startControllerManager(t, a)
 	load := startUpdates(t, a, *updateRate)
@@ -145,6 +146,7 @@ func startMembers(t *testing.T, member func(*testing.T, int) *exec.Cmd) *store {
 	s := &store{}
 	for i := range 3 {
 		cmd := member(t, i)
+		cmd.Env = os.Environ() // a restart keeps it
 		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Gid: uint32(firstGroup + i)}}
 		s.processes = append(s.processes, start(t, cmd, syscall.SIGKILL))
 		s.endpoints = append(s.endpoints, address(peerPort(i)+2))

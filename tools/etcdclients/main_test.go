@@ -145,7 +145,7 @@ func (s *store) restart(t *testing.T, i int) {
 	t.Helper()
 	old := s.processes[i]
 	cmd := exec.Command(old.Args[0], old.Args[1:]...)
-	cmd.SysProcAttr = old.SysProcAttr
+	cmd.SysProcAttr, cmd.Env = old.SysProcAttr, old.Env
 	s.processes[i] = start(t, cmd, syscall.SIGKILL)
 	await(t, "the node is healthy again", func() bool { return ok(s.endpoints[i], "/health") })
 }
