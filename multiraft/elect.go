@@ -96,8 +96,10 @@ func (g *Group) leaderLost() {
 		g.shard.nominate(g)
 		return
 	}
-	g.deadline = g.shard.now + rank*backupTicks +
-		uint64(len(g.shard.recent)+len(g.shard.nominees))/nomineesPerTick
+	g.deadline = g.shard.now + rank*backupTicks
+	if !g.hurried.Load() { // the first voter probably has a queue as long as this one
+		g.deadline += uint64(len(g.shard.recent)+len(g.shard.nominees)) / nomineesPerTick
+	}
 }
 
 // promotable says whether raft would allow this replica to campaign.
@@ -154,6 +156,9 @@ func (g *Group) Hurry() {
 			g.leaderLost() // the walk over the groups has not reached this group yet
 		} else if g.nominated { // its entry in another list will be skipped
 			s.urgent = append(s.urgent, g)
+		} else if g.awaited.forsaken && !g.electing && !g.status.IsLeader {
+			// It waits for another voter, whose queue a hurried group would skip.
+			g.deadline = min(g.deadline, s.now+uint64(max(1, g.rank(g.awaited.leader)))*backupTicks)
 		}
 		if g.status.Leader != 0 && !g.nominated { // it has a leader by now, or waits for another
 			g.hurried.Store(false)

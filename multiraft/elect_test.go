@@ -53,6 +53,30 @@ func TestAGroupThatSomebodyAsksForElectsBeforeTheOthers(t *testing.T) {
 	}
 }
 
+// The first-ranked voter of a group does not campaign. The other voter allows for a long queue of
+// elections there, but not once a client waits for the group.
+func TestAGroupThatSomebodyAsksForDoesNotWaitLongForAnotherVoter(t *testing.T) {
+	t.Parallel()
+	const groups = 12 * nomineesPerTick
+	l := manyAtRest(t, groups)
+	l.nodes[1].crash()
+	l.drop = func(ids.NodeID, ids.NodeID, *Message) bool { return true } // no election ends
+	l.pass(300 * time.Millisecond)
+	r := ids.RangeID(groups)
+	for l.nodes[2].machines[r].g.rank(1) == 0 {
+		r--
+	}
+	backup := l.nodes[2].machines[r].g
+	if wait := backup.deadline - backup.shard.now; wait < 2*backupTicks {
+		t.Fatalf("the backup waits for only %d ticks", wait)
+	}
+	backup.Hurry()
+	l.pass((backupTicks + 1) * defaultTickInterval)
+	if !backup.electing {
+		t.Error("the backup has not campaigned")
+	}
+}
+
 // A node falls silent, and clients take time to notice: the groups that they used until
 // then do not wait for thousands of unused ones.
 func TestAGroupThatWasInUseElectsBeforeThoseAtRest(t *testing.T) {
