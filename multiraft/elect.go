@@ -156,11 +156,13 @@ func (g *Group) Hurry() {
 			g.leaderLost() // the walk over the groups has not reached this group yet
 		} else if g.nominated { // its entry in another list will be skipped
 			s.urgent = append(s.urgent, g)
-		} else if g.awaited.forsaken && !g.electing && !g.status.IsLeader {
+		}
+		switch {
+		case g.nominated || g.electing:
+		case g.awaited.forsaken && !g.status.IsLeader && g.rn.BasicStatus().Lead == 0:
 			// It waits for another voter, whose queue a hurried group would skip.
 			g.deadline = min(g.deadline, s.now+uint64(max(1, g.rank(g.awaited.leader)))*backupTicks)
-		}
-		if g.status.Leader != 0 && !g.nominated { // it has a leader by now, or waits for another
+		case g.status.Leader != 0: // it has a leader by now
 			g.hurried.Store(false)
 		}
 	}})

@@ -66,6 +66,9 @@ func (g *Group) noteLeader(m *raftpb.Message) {
 		next = record{}
 	}
 	g.setRecord(next)
+	if next.leader != 0 {
+		g.hurried.Store(false) // the same leader may be back, which changes no status
+	}
 	now := awaited{leader: sender, term: term}
 	if next.leader == 0 && g.awaited.is(now) && g.host.cfg.Support != nil {
 		return // the time to wait for it is running already, or is over
