@@ -21,7 +21,7 @@ func habits(group string) []habit {
 			{"flotilla nodes ls", "member members node ps"},
 			{"flotilla ranges ls", "range shard shards region regions"},
 			{"flotilla access ls", "user users role roles auth acl"},
-			{"flotilla etcd --help", "snapshot"}, // etcdctl's "snapshot" both saves and restores
+			{"flotilla etcd", "snapshot"}, // etcdctl's "snapshot" both saves and restores
 		}, habits("flotilla kv")...)
 	case "flotilla kv":
 		return []habit{

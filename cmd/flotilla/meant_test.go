@@ -37,7 +37,7 @@ func TestDidYouMean(t *testing.T) {
 		"range ls --bogus":     "flotilla ranges ls",
 		"kv range a":           "flotilla kv scan",
 		"roles":                "flotilla access ls",
-		"snapshot save a.db":   "flotilla etcd export",
+		"snapshot save a.db":   "flotilla etcd",
 		"kv create a b":        "flotilla kv cas",
 		"kv set a -5":          "flotilla kv put",
 		"scatter":              "flotilla ranges scatter",
