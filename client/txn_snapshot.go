@@ -124,19 +124,19 @@ func (tx *Tx) predict(key []byte) {
 }
 
 // verifyScan replaces the snapshot that the first page of a scan has fixed by a verified one, if
-// the scan crosses ranges and the transaction may be read-only. It reports whether it has.
+// the transaction may be read-only and the leader has not certified the whole span. The range
+// cache cannot decide that: it may not know of a split yet. It reports whether it has.
 // REQUIRES: tx.first is held.
 func (tx *Tx) verifyScan(s *scan) bool {
 	tx.mu.Lock()
-	writes := len(tx.writes) > 0
+	span, ranges := kv.Check{Key: s.lo, End: s.hi}, 0
+	writes, certified := len(tx.writes) > 0, core.Covers(tx.current, []kv.Check{span})
 	tx.mu.Unlock()
-	if writes || tx.hasTurn || s.limit > 0 {
+	if writes || certified || tx.hasTurn || s.limit > 0 {
 		return false
 	}
-	span, ranges := kv.Check{Key: s.lo, End: s.hi}, 0
 	tx.c.step(func(k *core.Core, _ time.Duration) { ranges = k.RangesIn(span) })
-	return ranges > 1 && ranges <= maxVerifiedRanges &&
-		tx.use(tx.c.verifySnapshot(tx.ctx, []kv.Check{span}))
+	return ranges <= maxVerifiedRanges && tx.use(tx.c.verifySnapshot(tx.ctx, []kv.Check{span}))
 }
 
 // readSets has the reads of recent read-only transactions that had to run again, by the first key

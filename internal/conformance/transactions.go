@@ -207,17 +207,18 @@ func (s *transactions) readOnly() {
 		}))
 		return n
 	}
-	// The first of these learns the ranges, and that the function reads two of them.
-	runs(func(tx *client.Tx) { get(tx, "b") })
-	if n := runs(func(tx *client.Tx) { get(tx, "b") }); n != 1 {
-		s.Errorf("repeated gets ran %d times", n)
-	}
+	// The scan comes first: it must run once even if the client has not learned of the split.
 	if n := runs(func(tx *client.Tx) {
 		for _, err := range tx.Scan(s.key(""), s.key("~")) {
 			s.check(err)
 		}
 	}); n != 1 {
 		s.Errorf("a scan ran %d times", n)
+	}
+	// The first of these learns that the function reads two ranges.
+	runs(func(tx *client.Tx) { get(tx, "b") })
+	if n := runs(func(tx *client.Tx) { get(tx, "b") }); n != 1 {
+		s.Errorf("repeated gets ran %d times", n)
 	}
 	s.followsPointer()
 }
