@@ -219,6 +219,7 @@ func TestCallsThatRequireALeaderFailWithoutOne(t *testing.T) {
 	}
 	waiting := p.start(func() error { return p.put(p.ctx) })
 	p.backend.heal()
+	p.tick(1) // probes expire in real time, and only a tick sends the next one
 	expectError(t, "a put that has waited for the leader", <-waiting, nil)
 	expectError(t, "a put after the partition", p.put(ctx), nil)
 }
@@ -309,6 +310,7 @@ func TestClientV3IsRedirectedUntilItHasNoOtherEndpoint(t *testing.T) {
 		t.Errorf("%d redirected writes were sent", n)
 	}
 	p.backend.heal()
+	p.tick(1) // probes expire in real time, and only a tick sends the next one
 	for _, result := range waiting {
 		expectError(t, "a call that has waited for the leader", <-result, nil)
 	}

@@ -150,20 +150,22 @@ func TestATransactionThatOnlyScansIsAQuestionWhereItCanBe(t *testing.T) {
 	}
 }
 
-// oneKeepAlive is a stream that ends after its first answer.
+// oneKeepAlive is a stream that ends after its first request.
 type oneKeepAlive struct {
 	grpc.ServerStream
-	ctx context.Context
-	id  int64
-	got *pb.LeaseKeepAliveResponse
+	ctx      context.Context
+	id       int64
+	got      *pb.LeaseKeepAliveResponse
+	received bool // Recv runs on another goroutine than Send
 }
 
 func (o *oneKeepAlive) Context() context.Context { return o.ctx }
 
 func (o *oneKeepAlive) Recv() (*pb.LeaseKeepAliveRequest, error) {
-	if o.got != nil {
+	if o.received {
 		return nil, io.EOF
 	}
+	o.received = true
 	return &pb.LeaseKeepAliveRequest{ID: o.id}, nil
 }
 
