@@ -71,3 +71,25 @@ func TestRetriedReservationQueuesOnce(t *testing.T) {
 		t.Error("the next request is still waiting after the reservation was released")
 	}
 }
+
+// A transaction's Sequence call relies on this: the reservation may be its own.
+func TestAnIncrementWithATicketDoesNotQueueBehindAReservation(t *testing.T) {
+	t.Parallel()
+	w := threeNodes(t, nil)
+	l := w.leader(2)
+	held := l.start(&kv.Request{
+		Verb: kv.VerbReserve, Key: key("a"), Ticket: 1 << 40,
+		Checks: []kv.Check{{Key: key("a"), End: key("z")}},
+	})
+	w.runUntilIdle()
+	wantCode(t, held.resp, kv.CodeOK)
+	add := func(ticket uint64) *call {
+		return l.start(&kv.Request{Verb: kv.VerbAdd, Key: key("k"), Value: []byte("1"), Ticket: ticket})
+	}
+	ticketed, plain := add(1<<40+1), add(0)
+	w.runUntilIdle()
+	wantCode(t, ticketed.resp, kv.CodeLocked)
+	if plain.resp != nil {
+		t.Errorf("an increment without a ticket did not wait: %v", plain.resp)
+	}
+}

@@ -41,6 +41,10 @@ func stableLeases(cfg *Config) {
 // it has been up for twice suspectAfter.
 func fastPlacement(cfg *Config) { cfg.CheckEvery, cfg.suspectAfter = time.Second, 2*time.Second }
 
+// stoppedClock keeps a time limit from expiring, so that a test does not depend on the machine's
+// speed.
+func stoppedClock() time.Time { return time.Time{} }
+
 // testNode is one incarnation of a node.
 type testNode struct {
 	*admin.Service // this field and n are nil until run sees that the node is ready
@@ -61,9 +65,7 @@ func launch(t *testing.T, cfg Config, prepare ...func(*Server)) *testNode {
 	cfg.Logger = slog.New(slog.NewTextHandler(r.log, nil))
 	cfg.Ready = func(Info) { close(r.ready) }
 	cfg.DrainTimeout = cmp.Or(cfg.DrainTimeout, time.Second)
-	// Retry transient errors for as long as the test may wait, so that slow machines do not cause
-	// failures.
-	cfg.adminRetryTimeout = wait.Timeout
+	cfg.adminClock = stoppedClock
 	if strings.HasSuffix(cfg.Listen, ":0") { // reserve the addresses for restarts
 		addresses := testport.Draw(t, 2)
 		cfg.Listen, cfg.HTTP = addresses[0], addresses[1]

@@ -137,10 +137,8 @@ type Config struct {
 
 	// suspectAfter overrides placement.Config.SuspectAfter. Only tests set it.
 	suspectAfter time.Duration
-	// adminRetryTimeout overrides admin.Config.RetryTimeout. Only tests set it.
-	adminRetryTimeout time.Duration
-	// handshakeWait overrides the constant of that name. Only tests set it.
-	handshakeWait time.Duration
+	// adminClock times admin retries, and handshakeClock times handshakeWait. Only tests set them.
+	adminClock, handshakeClock func() time.Time
 	// newest overrides version.Newest, the highest supported cluster version. Only tests set it.
 	newest version.Cluster
 
@@ -192,7 +190,9 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.SupportInterval, nodelease.DefaultInterval)
 	setDefault(&c.Version, "unreleased")
 	setDefault(&c.newest, version.Newest)
-	setDefault(&c.handshakeWait, handshakeWait)
+	if c.handshakeClock == nil {
+		c.handshakeClock = time.Now
+	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}

@@ -242,11 +242,6 @@ func checkRefusals(t *testing.T, r *testNode) {
 		"explain an unknown range":    {func() error { return explain(999) }, codes.NotFound, "r999"},
 	} {
 		err := c.ask()
-		for range 5 { // retry on Unavailable, which means that the driver has not answered
-			if status.Code(err) == codes.Unavailable {
-				err = c.ask()
-			}
-		}
 		if status.Code(err) != c.code || !strings.Contains(err.Error(), c.mention) {
 			t.Errorf("%s: %v, want %v that mentions %q", name, err, c.code, c.mention)
 		}

@@ -131,10 +131,9 @@ func (n *node) awaitHandshakes(ctx context.Context) {
 			return !n.transport.HandshakeDone(p)
 		})
 	}
-	waiting, cancel := context.WithTimeout(ctx, n.cfg.handshakeWait)
-	defer cancel()
-	for waiting.Err() == nil && !n.rolledBack.Load() && !done() {
-		ctxtime.Sleep(waiting, handshakePollInterval)
+	end := n.cfg.handshakeClock().Add(handshakeWait)
+	for ctx.Err() == nil && n.cfg.handshakeClock().Before(end) && !n.rolledBack.Load() && !done() {
+		ctxtime.Sleep(ctx, handshakePollInterval)
 	}
 	if n.rolledBack.Load() {
 		<-ctx.Done()

@@ -17,7 +17,6 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/store"
-	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
 // A supervisor keeps starting an old copy of a node's disk at another address. The peers refuse it
@@ -152,7 +151,7 @@ func copyIsRefused(t *testing.T, original *testNode, who ...*testNode) *testNode
 	})
 	original.end()
 	cfg := original.cfg
-	cfg.handshakeWait = wait.Timeout // the peers are up, so wait for their responses even on a slow machine
+	cfg.handshakeClock = stoppedClock // the peers are up, so they will respond
 	cfg.Data, cfg.Listen, cfg.HTTP = copied, "127.0.0.1:0", "127.0.0.1:0"
 	for range 5 {
 		began := time.Now()

@@ -115,19 +115,13 @@ func TestSingleKeyTransactionsQueueAfterConflict(t *testing.T) {
 	}
 }
 
-// After many conflicts, a transaction reserves the whole span from its first key to its last. If a
-// queue incremented its counter outside the transaction, the increment would block on the
-// transaction's own reservation. The only symptom is slowness, so the test does not run in
-// parallel.
-func TestAQueueDoesNotWaitForItsOwnTransaction(t *testing.T) {
-	c := run(t, testConfig(t)).open(t)
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-	defer cancel()
+// After many conflicts, a transaction reserves the whole span from its first key to its last, which
+// includes the counter of the second queue.
+func TestContendingTransactionsMoveEveryQueueItem(t *testing.T) {
+	t.Parallel()
+	c, ctx := run(t, testConfig(t)).open(t), t.Context()
 	todo, done := recipes.NewQueue(c, []byte("todo/")), recipes.NewQueue(c, []byte("done/"))
-	workers, each := 4, 100
-	if testing.Short() { // the race detector would need most of the minute
-		each = 20
-	}
+	const workers, each = 4, 20
 	if err := todo.Put(ctx, make([][]byte, workers*each)...); err != nil {
 		t.Fatal(err)
 	}

@@ -33,6 +33,21 @@ func must(t *testing.T, err error) {
 	}
 }
 
+// A request that bypassed the transaction could block on the transaction's own reservation.
+func TestPutInUsesOnlyItsTransaction(t *testing.T) {
+	t.Parallel()
+	s := clienttest.Start(t, 1)
+	closed := open(t, s)
+	q := recipes.NewQueue(closed, []byte(jobs))
+	must(t, closed.Close())
+	must(t, open(t, s).Txn(t.Context(), func(tx *client.Tx) error {
+		return q.PutIn(t.Context(), tx, []byte("a"))
+	}))
+	if item, err := queue(t, s).Take(t.Context()); string(item) != "a" {
+		t.Errorf("took %q, %v", item, err)
+	}
+}
+
 func queue(t *testing.T, s *clienttest.Server) *recipes.Queue {
 	t.Helper()
 	return recipes.NewQueue(open(t, s), []byte(jobs))

@@ -14,7 +14,6 @@
 package admin
 
 import (
-	"cmp"
 	"context"
 	"log/slog"
 	"time"
@@ -67,9 +66,7 @@ type Config struct {
 	Dial      func(addr string) (*grpc.ClientConn, error) // opens a new connection to a node
 	Wall      func() int64                                // cluster time in Unix milliseconds
 	Logger    *slog.Logger
-	// RetryTimeout is how long splits and access changes are retried after transient errors.
-	// The default is two seconds.
-	RetryTimeout time.Duration
+	Now       func() time.Time // the clock that limits retries; the default is time.Now
 }
 
 // Service implements the admin services of one node. It is safe for concurrent use.
@@ -86,7 +83,9 @@ type Service struct {
 
 // New returns the admin services of a node.
 func New(cfg Config) *Service {
-	cfg.RetryTimeout = cmp.Or(cfg.RetryTimeout, driverWait)
+	if cfg.Now == nil {
+		cfg.Now = time.Now
+	}
 	return &Service{
 		cfg: cfg, self: cfg.Router.Self, table: cfg.Table, registry: cfg.Router.Registry,
 	}
@@ -156,12 +155,12 @@ func retryNotFound[T any](ctx context.Context, query func() (T, error)) (T, erro
 	return reply, err
 }
 
-// retry repeats try while its error is transient, for at most Config.RetryTimeout. A forwarded
+// retry repeats try while its error is transient, for at most driverWait. A forwarded
 // request is tried only once, because the node that forwarded it does the retrying.
 func (a *Service) retry(ctx context.Context, transient func(error) bool, try func() error) error {
 	err := try()
-	for end := time.Now().Add(a.cfg.RetryTimeout); transient(err); err = try() {
-		if noderpc.IsForwarded(ctx) || ctx.Err() != nil || !time.Now().Before(end) {
+	for end := a.cfg.Now().Add(driverWait); transient(err); err = try() {
+		if noderpc.IsForwarded(ctx) || ctx.Err() != nil || !a.cfg.Now().Before(end) {
 			break
 		}
 		ctxtime.Sleep(ctx, pollInterval)

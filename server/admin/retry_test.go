@@ -11,8 +11,7 @@ import (
 	"github.com/flotilla-kv/flotilla/server/internal/driver"
 )
 
-// Tests with real nodes raise RetryTimeout, so that they pass on a loaded machine. This test checks
-// the default on a fake clock.
+// Tests with real nodes stop the retry clock, so this test checks the limit.
 func TestTransientErrorsAreRetriedForTwoSeconds(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
