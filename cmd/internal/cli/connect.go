@@ -171,7 +171,8 @@ func AdminError(err error) error {
 	kind := fmt.Errorf("%s", s.Message())
 	switch s.Code() {
 	case codes.NotFound:
-		return &client.Error{Verb: "query the cluster", Kind: client.ErrNotFound, Detail: s.Message()}
+		detail := strings.TrimPrefix(s.Message(), "refused: ")
+		return &client.Error{Verb: "query the cluster", Kind: client.ErrNotFound, Detail: detail}
 	case codes.Aborted:
 		return &client.Error{Verb: "query the cluster", Kind: client.ErrConflict, Detail: s.Message()}
 	case codes.Unavailable, codes.DeadlineExceeded:
