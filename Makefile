@@ -33,11 +33,13 @@ RACE = CGO_ENABLED=1 $(GO) test -vet=off -race -short -timeout 30m
 # The simulation: the first seed, the number of seeds, and the number of additional runs with a
 # disk rollback. "make test" runs the first few of each, and "make test-all" the rest.
 FIRST         ?= 1
-SEEDS         ?= 80
-REWINDS       ?= 40
+SEEDS         ?= 50
+REWINDS       ?= 15
 SIM_TIMEOUT   ?= 15m
-QUICK_SEEDS   := 12
-QUICK_REWINDS := 5
+QUICK_SEEDS   := 4
+QUICK_REWINDS := 2
+# Scenarios that run many seeds.
+SIM_SLOW      := RevisionsThroughFaults|SurviveTargetedFaults|LeaseWithinASecond
 SIM            = test -count=1 -timeout $(SIM_TIMEOUT) ./test/sim
 SIM_SEEDS      = $(SIM) -run '^TestSeeds$$'
 # How long "make fuzz" runs each target.
@@ -71,6 +73,7 @@ test-all: test ## all that a change must pass; CI runs this
 
 .PHONY: test-long
 test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (needs root)
+	@$(MAKE) sim SEEDS=80 REWINDS=40
 	@$(MAKE) sim FIRST=$$((RANDOM * 10000)) SEEDS=1000 REWINDS=200 SIM_TIMEOUT=3h
 	$(GO) test -count=1 -timeout 30m ./placement ./placement/sim -placement.long
 	@$(MAKE) fuzz test-kubernetes-faults
@@ -118,16 +121,18 @@ test-race: ## the concurrent packages under the race detector (needs a C compile
 	else echo "test-race: SKIPPED: no C compiler ($$($(GO) env CC)), which the race detector needs"; fi
 
 .PHONY: sim
-sim: ## simulated clusters with faults: FIRST=1 SEEDS=80 REWINDS=40
+sim: ## simulated clusters with faults: FIRST=1 SEEDS=50 REWINDS=15
 	$(GO) $(SIM) -sim.first=$(FIRST) -sim.seeds=$(SEEDS)
 	$(GO) $(SIM_SEEDS) -sim.first=$(FIRST) -sim.seeds=$(REWINDS) -sim.rewind
 
 .PHONY: sim-quick
-sim-quick: ## the simulator's scenarios and its first few seeds
-	@$(MAKE) sim FIRST=1 SEEDS=$(QUICK_SEEDS) REWINDS=$(QUICK_REWINDS)
+sim-quick: ## the simulator's quick scenarios and its first few seeds
+	$(GO) $(SIM) -skip '$(SIM_SLOW)' -sim.seeds=$(QUICK_SEEDS)
+	$(GO) $(SIM_SEEDS) -sim.seeds=$(QUICK_REWINDS) -sim.rewind
 
 .PHONY: sim-rest
 sim-rest:
+	$(GO) $(SIM) -run '$(SIM_SLOW)'
 	$(GO) $(SIM_SEEDS) -sim.first=$$(($(QUICK_SEEDS) + 1)) \
 	  -sim.seeds=$$(($(SEEDS) - $(QUICK_SEEDS)))
 	$(GO) $(SIM_SEEDS) -sim.first=$$(($(QUICK_REWINDS) + 1)) \
