@@ -70,7 +70,7 @@ func TestNumber(t *testing.T) {
 func TestRender(t *testing.T) {
 	empty := &table{caption: "Empty.", header: []string{"x"}}
 	full := &table{caption: "Full.", header: []string{"a", "b"}, rows: [][]string{{"1", "2"}}}
-	const want = "Full.\n\n| a | b |\n|---|---|\n| 1 | 2 |\n\n`cmd`, commit abc.\n"
+	const want = "Full. `cmd`, commit abc.\n\n| a | b |\n|---|---|\n| 1 | 2 |\n"
 	if got := render([]*table{empty, full}, "cmd", "commit abc", false); got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}

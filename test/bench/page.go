@@ -24,26 +24,26 @@ func (t *table) row(cells ...string) { t.rows = append(t.rows, cells) }
 // render formats a section's tables and their origin. It returns "" if there are no rows.
 func render(tables []*table, command, origin string, failed bool) string {
 	var text strings.Builder
+	source := fmt.Sprintf(" `%s`, %s.", command, origin)
+	if failed {
+		source += " **The run ended early, so rows are missing.**"
+	}
 	line := func(cells []string) { fmt.Fprintf(&text, "| %s |\n", strings.Join(cells, " | ")) }
 	for _, t := range tables {
 		if len(t.rows) == 0 {
 			continue
 		}
-		text.WriteString(t.caption + "\n\n")
+		if text.Len() > 0 {
+			text.WriteString("\n")
+		}
+		text.WriteString(t.caption + source + "\n\n")
+		source = ""
 		line(t.header)
 		text.WriteString(strings.Repeat("|---", len(t.header)) + "|\n")
 		for _, row := range t.rows {
 			line(row)
 		}
-		text.WriteString("\n")
 	}
-	if text.Len() == 0 {
-		return ""
-	}
-	if failed {
-		text.WriteString("**The run ended early, so rows are missing.** ")
-	}
-	fmt.Fprintf(&text, "`%s`, %s.\n", command, origin)
 	return text.String()
 }
 
