@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/client/internal/model"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -80,6 +81,13 @@ func Start(t testing.TB, nodes int) *Server {
 // New is like [Start], for code that has no testing.TB, such as examples. The caller must call
 // [Server.Close].
 func New(nodes int) (*Server, error) { return newServer(nodes, listen) }
+
+//lint:allow init the hook keeps the listener out of the public API
+func init() {
+	clienthook.NewTestCluster = func(n int, l func(string) (net.Listener, error)) (any, error) {
+		return newServer(n, l)
+	}
+}
 
 func newServer(nodes int, listen func(addr string) (net.Listener, error)) (*Server, error) {
 	s := &Server{listen: listen}

@@ -5,6 +5,7 @@ package clienthook
 
 import (
 	"context"
+	"net"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client/core"
@@ -21,6 +22,11 @@ var Raw func(client any) RawClient
 //
 //lint:allow package-var set once, when package client is initialized
 var NewTxnRunner func(env Env, clientID uint64) any
+
+// NewTestCluster is clienttest.New with a custom listener, which lets a test use a fake clock.
+//
+//lint:allow package-var set once, when package clienttest is initialized
+var NewTestCluster func(nodes int, listen func(addr string) (net.Listener, error)) (any, error)
 
 // RawClient sends protocol requests, whose keys are internal keys.
 type RawClient interface {

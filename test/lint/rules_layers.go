@@ -111,7 +111,7 @@ func clientLayers() map[string]string {
 		"client/internal/model": base,
 		"internal/clienthook":   "client/core proto/kv",
 		"client":                base + " client/core proto/framecodec internal/canary internal/certs internal/clienthook internal/endpoints",
-		"client/clienttest":     base + " client/internal/model proto/framecodec",
+		"client/clienttest":     base + " client/internal/model internal/clienthook proto/framecodec",
 		"client/recipes":        "client",
 		"internal/health":       leaves + " client internal/humanize",
 		"loadtest":              "client internal/hlc internal/ids",
