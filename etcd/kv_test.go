@@ -34,14 +34,14 @@ func TestRangeIsConsistentDuringCompactions(t *testing.T) {
 	m := newMemory()
 	s := serve(t, m)
 	fill(t, s, 5)
-	m.held = func(_ context.Context, request []byte) error {
+	m.beforeQuery(func(_ context.Context, request []byte) error {
 		if request[0] != keyspace.Encode(everyKey())[0] {
 			return nil
 		}
 		last := put(t, s, "k1")
 		_, err := s.Compact(t.Context(), &pb.CompactionRequest{Revision: last})
 		return err
-	}
+	})
 	r, err := s.Range(t.Context(), everyKey())
 	if err != nil || len(r.Kvs) != 5 || r.Count != 5 || r.Header.Revision != 7 {
 		t.Fatalf("%d keys at revision %d, %v", len(r.GetKvs()), r.GetHeader().GetRevision(), err)

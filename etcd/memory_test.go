@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -33,9 +34,14 @@ type memory struct {
 	slow    sync.Mutex    // blocks the range watches while locked
 	counts  keyspace.Counts
 	scanned int // value bytes visited by scans
-	// held, if set, is called before each query.
-	held func(ctx context.Context, request []byte) error
+	held    atomic.Pointer[queryHook]
 }
+
+type queryHook = func(ctx context.Context, request []byte) error
+
+// beforeQuery sets a function to call before each query. The server's leader probes are queries
+// too, and may run at any time.
+func (m *memory) beforeQuery(f queryHook) { m.held.Store(&f) }
 
 func newMemory() *memory {
 	return &memory{
@@ -48,8 +54,8 @@ func (m *memory) Members() []Member {
 }
 
 func (m *memory) Do(ctx context.Context, r *kv.Request) (*kv.Response, error) {
-	if m.held != nil && r.Verb == kv.VerbAsk {
-		if err := m.held(ctx, r.Value); err != nil {
+	if held := m.held.Load(); held != nil && r.Verb == kv.VerbAsk {
+		if err := (*held)(ctx, r.Value); err != nil {
 			return nil, err
 		}
 	}

@@ -267,13 +267,13 @@ func TestALongScanIsNotTimedOutWhileThereIsALeader(t *testing.T) {
 	p := newTestPort(t)
 	var scans atomic.Int64
 	scanning, finish := make(chan struct{}), make(chan struct{})
-	p.backend.held = func(ctx context.Context, _ []byte) error {
+	p.backend.beforeQuery(func(ctx context.Context, _ []byte) error {
 		if scans.Add(1) == 1 {
 			close(scanning)
 			<-finish
 		}
 		return ctx.Err()
-	}
+	})
 	list := p.start(func() error { return p.list(p.ctx) })
 	<-scanning
 	for range 2 * requestTicks {

@@ -58,12 +58,12 @@ func TestPrevKVCostsNoQuery(t *testing.T) {
 	t.Parallel()
 	const updates = 50
 	m := newMemory()
-	m.held = func(_ context.Context, request []byte) error {
+	m.beforeQuery(func(_ context.Context, request []byte) error {
 		if isQuery(request, &pb.WatchResponse{}) {
 			t.Error("a watcher queried for previous values")
 		}
 		return nil
-	}
+	})
 	s := serve(t, m)
 	first := put(t, s, "k")
 	plain, live, late := open(t, s), open(t, s), open(t, s)
@@ -92,7 +92,7 @@ func TestQueriesToAnOldLeaderCoverAllQueuedRevisions(t *testing.T) {
 	m := newMemory()
 	var queries atomic.Int64
 	release := make(chan struct{})
-	m.held = func(ctx context.Context, request []byte) error {
+	m.beforeQuery(func(ctx context.Context, request []byte) error {
 		if isQuery(request, &pb.WatchResponse{}) {
 			queries.Add(1)
 			select {
@@ -101,7 +101,7 @@ func TestQueriesToAnOldLeaderCoverAllQueuedRevisions(t *testing.T) {
 			}
 		}
 		return nil
-	}
+	})
 	s := serve(t, m)
 	s.cfg.Backend = oldLeader{m}
 	put(t, s, "k")
@@ -128,7 +128,7 @@ func stalledWatch(t *testing.T, s *Server, m *memory, query proto.Message) (
 	t.Helper()
 	s.cfg.Backend = oldLeader{m}
 	asked := make(chan struct{}, 1)
-	m.held = func(ctx context.Context, request []byte) error {
+	m.beforeQuery(func(ctx context.Context, request []byte) error {
 		if !isQuery(request, query) {
 			return nil
 		}
@@ -141,7 +141,7 @@ func stalledWatch(t *testing.T, s *Server, m *memory, query proto.Message) (
 		case <-s.ctx.Done():
 		}
 		return context.Canceled
-	}
+	})
 	ctx, disconnect := context.WithCancel(t.Context())
 	t.Cleanup(disconnect)
 	c = &stream{ctx: ctx, requests: make(chan *pb.WatchRequest), answers: make(chan *pb.WatchResponse, 100)}
@@ -293,14 +293,14 @@ func TestAQueryForPreviousValuesCoversFewRevisions(t *testing.T) {
 	if err := s.query(t.Context(), all, got, false); err != nil || len(got.Events) != keyspace.MaxLocated {
 		t.Errorf("the leader returned %d revisions: %v", len(got.Events), err)
 	}
-	m.held = func(_ context.Context, request []byte) error {
+	m.beforeQuery(func(_ context.Context, request []byte) error {
 		asked := &pb.WatchResponse{}
 		err := proto.Unmarshal(request[1:], asked)
 		if err != nil || len(asked.Events) > keyspace.MaxLocated {
 			t.Errorf("a query has %d revisions: %v", len(asked.Events), err)
 		}
 		return nil
-	}
+	})
 	head, _ := s.headOf(t.Context())
 	list, err := s.withPrevious(t.Context(), head, all.Events)
 	if err != nil || len(list) != len(all.Events) {

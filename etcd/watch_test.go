@@ -138,12 +138,12 @@ func TestAWatchThatRequiresALeaderEndsWithoutOne(t *testing.T) {
 	s := serve(t, m)
 	s.leaders.tick = 20 * time.Millisecond
 	var cut atomic.Bool
-	m.held = func(context.Context, []byte) error {
+	m.beforeQuery(func(context.Context, []byte) error {
 		if cut.Load() {
 			return context.DeadlineExceeded
 		}
 		return nil
-	}
+	})
 	ctx, cancel := context.WithCancel(metadata.NewIncomingContext(t.Context(),
 		metadata.Pairs(rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader)))
 	defer cancel()
