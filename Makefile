@@ -22,10 +22,15 @@ export CGO_ENABLED := 0
 PARALLEL  ?= 8
 PROCESSES ?= 6
 # Packages with a target of their own.
-SEPARATE := /test/(sim|process)$$
+SEPARATE := /(test/process|sim)$$
 # Packages that start goroutines or are called from many.
-CONCURRENT := ./internal/hlc/... ./store/... ./nodelease ./multiraft ./ranges/... ./rpc ./etcd \
-  ./client/... ./loadtest
+CONCURRENT := ./internal/hlc/... ./store ./store/rowcache ./store/wal ./nodelease ./rpc ./etcd \
+  ./ranges/latch ./ranges/versioncache ./client/... ./loadtest
+# Packages whose tests mostly step the code on one goroutine, where the race detector finds nothing.
+# It runs only the tests in their files that start goroutines.
+STEPPED := ./multiraft ./ranges ./store/mvcc
+THREADED = $(shell grep -lE 'go func|\.Go\b|newBusyNode' $(STEPPED:=/*_test.go) \
+  | xargs sed -n 's/^func \(Test[A-Za-z0-9_]*\).*/\1/p' | paste -sd '|' -)
 # The race detector makes nodes about ten times slower. Tests with real nodes therefore run alone and
 # few at a time; otherwise they starve each other past the nodes' own timeouts.
 RACE = CGO_ENABLED=1 $(GO) test -vet=off -race -short -timeout 30m
@@ -38,8 +43,8 @@ REWINDS       ?= 15
 SIM_TIMEOUT   ?= 15m
 QUICK_SEEDS   := 4
 QUICK_REWINDS := 2
-# Scenarios that run many seeds.
-SIM_SLOW      := RevisionsThroughFaults|SurviveTargetedFaults|LeaseWithinASecond
+# The simulator's tests that "make test" runs.
+SIM_QUICK     := ^Test(Seeds|EqualSeedsGiveEqualTraces)$$
 SIM            = test -count=1 -timeout $(SIM_TIMEOUT) ./test/sim
 SIM_SEEDS      = $(SIM) -run '^TestSeeds$$'
 # How long "make fuzz" runs each target.
@@ -86,7 +91,7 @@ simulated:
 with-processes:
 	@$(MAKE) process-rest
 	@$(MAKE) test-kubernetes
-	@$(MAKE) cross-build
+	@$(MAKE) cross-build test-invariants
 
 .PHONY: static
 static:
@@ -117,8 +122,13 @@ test-unit: ## unit tests, and tests with nodes in one process
 .PHONY: test-race
 test-race: ## the concurrent packages under the race detector (needs a C compiler)
 	@if command -v "$$($(GO) env CC)" >/dev/null; then set -x; \
-	  $(RACE) -parallel $(PARALLEL) $(CONCURRENT); $(RACE) -parallel 4 ./server/...; \
+	  $(RACE) -parallel $(PARALLEL) $(CONCURRENT); $(RACE) -run '^($(THREADED))$$' $(STEPPED); \
+	  $(RACE) -parallel 4 ./server/...; \
 	else echo "test-race: SKIPPED: no C compiler ($$($(GO) env CC)), which the race detector needs"; fi
+
+.PHONY: test-invariants
+test-invariants: ## costly assertions, Pebble's too, in the tests that test-race leaves out
+	$(GO) test -vet=off -short -tags invariants -skip '^($(THREADED))$$' $(STEPPED)
 
 .PHONY: sim
 sim: ## simulated clusters with faults: FIRST=1 SEEDS=50 REWINDS=15
@@ -126,13 +136,14 @@ sim: ## simulated clusters with faults: FIRST=1 SEEDS=50 REWINDS=15
 	$(GO) $(SIM_SEEDS) -sim.first=$(FIRST) -sim.seeds=$(REWINDS) -sim.rewind
 
 .PHONY: sim-quick
-sim-quick: ## the simulator's quick scenarios and its first few seeds
-	$(GO) $(SIM) -skip '$(SIM_SLOW)' -sim.seeds=$(QUICK_SEEDS)
+sim-quick: ## the simulator's first few seeds
+	$(GO) $(SIM) -run '$(SIM_QUICK)' -sim.seeds=$(QUICK_SEEDS)
 	$(GO) $(SIM_SEEDS) -sim.seeds=$(QUICK_REWINDS) -sim.rewind
 
 .PHONY: sim-rest
 sim-rest:
-	$(GO) $(SIM) -run '$(SIM_SLOW)'
+	$(GO) $(SIM) -skip '$(SIM_QUICK)'
+	$(GO) test -vet=off ./placement/sim
 	$(GO) $(SIM_SEEDS) -sim.first=$$(($(QUICK_SEEDS) + 1)) \
 	  -sim.seeds=$$(($(SEEDS) - $(QUICK_SEEDS)))
 	$(GO) $(SIM_SEEDS) -sim.first=$$(($(QUICK_REWINDS) + 1)) \
@@ -192,7 +203,7 @@ test-control-plane: build etcd-binaries ## a Kubernetes control plane while node
 
 .PHONY: bench
 bench: ## micro-benchmarks of all packages
-	$(GO) test -run '^$$' -bench . -benchmem -timeout 30m $$($(GO) list ./... | grep -Ev '$(SEPARATE)')
+	$(GO) test -run '^$$' -bench . -benchmem -timeout 30m $$($(GO) list ./... | grep -v /test/)
 
 .PHONY: bench-cluster
 bench-cluster: ## puts and gets against three nodes on this machine: DURATION=30s

@@ -404,6 +404,10 @@ func TestTheCacheDoesNotTearAnAtomicBatch(t *testing.T) {
 	n := newBusyNode(t, 64<<20, 16<<20)
 	defer n.stop()
 	const keys = 1000
+	rounds := 200
+	if testing.Short() {
+		rounds = 20
+	}
 	name := func(i int) []byte { return key(fmt.Sprintf("k%04d", i)) }
 	get := func(i int) string {
 		return string(n.do(&kv.Request{Verb: kv.VerbGet, Key: name(i)}).Value)
@@ -412,7 +416,7 @@ func TestTheCacheDoesNotTearAnAtomicBatch(t *testing.T) {
 	var wg sync.WaitGroup
 	wg.Go(func() {
 		defer over.Store(true)
-		for round := 0; round < 200 && !t.Failed(); round++ {
+		for round := 0; round < rounds && !t.Failed(); round++ {
 			req := &kv.Request{Verb: kv.VerbAtomic}
 			for i := range keys {
 				req.Ops = append(req.Ops, kv.Op{Key: name(i), Value: fmt.Appendf(nil, "%06d", round)})

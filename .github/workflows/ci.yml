@@ -24,7 +24,7 @@ jobs:
         targets:
           - test
           - test-race
-          - sim-rest canary cross-build
+          - sim-rest canary cross-build test-invariants
           - process-rest test-kubernetes
     steps:
       - uses: actions/checkout@v4
