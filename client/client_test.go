@@ -12,12 +12,12 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
 	"github.com/flotilla-kv/flotilla/proto/kv"
-	"github.com/flotilla-kv/flotilla/test/testport"
 )
 
 func open(t *testing.T, s *clienttest.Server, opts ...client.Option) *client.Client {
@@ -264,19 +264,20 @@ func TestStoppedNodesAreFoundAgain(t *testing.T) {
 
 func TestOpenReportsEveryEndpointError(t *testing.T) {
 	t.Parallel()
-	dead := testport.Draw(t, 1)[0]
-	_, err := client.Open(t.Context(), []string{dead},
-		client.WithOpenTimeout(50*time.Millisecond))
-	if !errors.Is(err, client.ErrUnavailable) ||
-		!strings.Contains(err.Error(), dead+" (connection refused)") {
-		t.Errorf("open: %v", err)
-	}
-	if _, err := client.Open(t.Context(), []string{"nonsense"}); !errors.Is(err, client.ErrInvalid) {
-		t.Errorf("open with an invalid address: %v", err)
-	}
-	if _, err := client.Open(t.Context(), nil); !errors.Is(err, client.ErrInvalid) {
-		t.Errorf("open without endpoints: %v", err)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		const dead = "127.0.0.1:99"
+		_, err := client.Open(t.Context(), []string{dead}, fakeCluster{}.dialer())
+		if !errors.Is(err, client.ErrUnavailable) ||
+			!strings.Contains(err.Error(), dead+" (connection refused)") {
+			t.Errorf("open: %v", err)
+		}
+		if _, err := client.Open(t.Context(), []string{"nonsense"}); !errors.Is(err, client.ErrInvalid) {
+			t.Errorf("open with an invalid address: %v", err)
+		}
+		if _, err := client.Open(t.Context(), nil); !errors.Is(err, client.ErrInvalid) {
+			t.Errorf("open without endpoints: %v", err)
+		}
+	})
 }
 
 func TestCloseEndsCallsInFlightAndIsFinal(t *testing.T) {

@@ -4,11 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -166,46 +166,39 @@ func TestAdminTimeoutReportsEndpointErrors(t *testing.T) {
 	}
 }
 
-// hangs returns an endpoint that accepts connections but never responds.
-func hangs(t *testing.T) string {
-	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = l.Close() })
-	return l.Addr().String()
-}
-
 // Open's total timeout is shorter than that of one endpoint.
 func TestOpenSkipsAHungEndpoint(t *testing.T) {
 	t.Parallel()
-	s := clienttest.Start(t, 1)
-	c, err := client.Open(t.Context(), []string{hangs(t), hangs(t), s.Endpoints()[0]},
-		client.WithOpenTimeout(3*time.Second))
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := c.Close(); err != nil {
-		t.Error(err)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		s := startFake(t, 1)
+		c, err := client.Open(t.Context(), []string{s.hangs(t), s.hangs(t), s.Endpoints()[0]},
+			client.WithOpenTimeout(3*time.Second), s.dialer())
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := c.Close(); err != nil {
+			t.Error(err)
+		}
+	})
 }
 
 func TestAnAdminCallThatHangsLeavesTimeForTheOtherEndpoints(t *testing.T) {
 	t.Parallel()
-	s := clienttest.Start(t, 3)
-	c := open(t, s)
-	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
-	defer cancel()
-	asked := 0
-	err := c.Admin(ctx, func(ctx context.Context, _ adminpb.AdminClient) error {
-		if asked++; asked < 3 {
-			<-ctx.Done()
-			return status.FromContextError(ctx.Err()).Err()
+	synctest.Test(t, func(t *testing.T) {
+		s := startFake(t, 3)
+		c := s.open(t)
+		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+		defer cancel()
+		asked := 0
+		err := c.Admin(ctx, func(ctx context.Context, _ adminpb.AdminClient) error {
+			if asked++; asked < 3 {
+				<-ctx.Done()
+				return status.FromContextError(ctx.Err()).Err()
+			}
+			return nil
+		})
+		if err != nil || asked != 3 {
+			t.Fatalf("after %d endpoints: %v", asked, err)
 		}
-		return nil
 	})
-	if err != nil || asked != 3 {
-		t.Fatalf("after %d endpoints: %v", asked, err)
-	}
 }

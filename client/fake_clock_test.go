@@ -3,6 +3,8 @@ package client_test
 import (
 	"context"
 	"net"
+	"os"
+	"syscall"
 	"testing"
 
 	"google.golang.org/grpc"
@@ -44,10 +46,35 @@ func startFake(t *testing.T, nodes int) fakeCluster {
 	return f
 }
 
+// hangs returns an endpoint that accepts connections but never responds.
+func (f fakeCluster) hangs(t *testing.T) string {
+	addr := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: len(f.pipes) + 1}
+	l := pipeListener{bufconn.Listen(1 << 16), addr}
+	f.pipes[addr.String()] = l
+	go func() {
+		for {
+			if _, err := l.Accept(); err != nil {
+				return
+			}
+		}
+	}()
+	t.Cleanup(func() { _ = l.Close() })
+	return addr.String()
+}
+
+// dialer connects to the cluster's endpoints. All other addresses refuse connections.
+func (f fakeCluster) dialer() client.Option {
+	dial := func(ctx context.Context, addr string) (net.Conn, error) {
+		if l, ok := f.pipes[addr]; ok {
+			return l.DialContext(ctx)
+		}
+		refused := os.NewSyscallError("connect", syscall.ECONNREFUSED)
+		return nil, &net.OpError{Op: "dial", Net: "tcp", Err: refused}
+	}
+	return client.WithDialOptions(grpc.WithContextDialer(dial))
+}
+
 func (f fakeCluster) open(t *testing.T) *client.Client {
 	t.Helper()
-	dial := func(ctx context.Context, addr string) (net.Conn, error) {
-		return f.pipes[addr].DialContext(ctx)
-	}
-	return open(t, f.Server, client.WithDialOptions(grpc.WithContextDialer(dial)))
+	return open(t, f.Server, f.dialer())
 }

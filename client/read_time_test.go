@@ -3,6 +3,7 @@ package client_test
 import (
 	"errors"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
@@ -13,13 +14,15 @@ import (
 // cluster time before its first call.
 func TestFirstReadAtAFutureTimeIsRejected(t *testing.T) {
 	t.Parallel()
-	s := clienttest.Start(t, 1)
-	for _, ahead := range []time.Duration{4 * time.Second, time.Minute, time.Hour} {
-		_, err := open(t, s).Get(t.Context(), []byte("k"), client.AtTime(time.Now().Add(ahead)))
-		if !errors.Is(err, client.ErrInvalid) {
-			t.Errorf("%v ahead: %v", ahead, err)
+	synctest.Test(t, func(t *testing.T) {
+		s := startFake(t, 1)
+		for _, ahead := range []time.Duration{4 * time.Second, time.Minute, time.Hour} {
+			_, err := s.open(t).Get(t.Context(), []byte("k"), client.AtTime(time.Now().Add(ahead)))
+			if !errors.Is(err, client.ErrInvalid) {
+				t.Errorf("%v ahead: %v", ahead, err)
+			}
 		}
-	}
+	})
 }
 
 // Versions may come from other clients. The client waits for one that a fast clock could have

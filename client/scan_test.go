@@ -3,6 +3,7 @@ package client_test
 import (
 	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
@@ -14,48 +15,50 @@ import (
 // snapshot alive meanwhile.
 func TestScanLoopMayPause(t *testing.T) {
 	t.Parallel()
-	s := clienttest.Start(t, 1)
-	c, err := client.Open(t.Context(), s.Endpoints())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = c.Close() }()
-	const rows = kv.MaxScanLimit + 10
-	var ops []client.Op
-	for i := range rows {
-		ops = append(ops, client.PutOp(fmt.Appendf(nil, "k%06d", i), []byte("v")))
-	}
-	for _, r := range c.Batch(t.Context(), ops) {
-		if r.Err != nil {
-			t.Fatal(r.Err)
-		}
-	}
-	const timeout = time.Second
-	touched := make(chan time.Time, 100)
-	s.Fates(func(_ int, r *kv.Request) clienttest.Fate {
-		if r.Verb == kv.VerbScan && r.Limit == 1 && r.Timestamp != 0 {
-			touched <- time.Now()
-		}
-		return clienttest.Serve
-	})
-	n := 0
-	for _, err := range c.Scan(t.Context(), nil, nil, client.WithPageTimeout(timeout)) {
+	synctest.Test(t, func(t *testing.T) {
+		s := startFake(t, 1)
+		c, err := client.Open(t.Context(), s.Endpoints(), s.dialer())
 		if err != nil {
-			t.Fatalf("after %d rows: %v", n, err)
+			t.Fatal(err)
 		}
-		if n++; n == 5 {
-			for began := time.Now(); (<-touched).Sub(began) < 2*timeout; {
+		defer func() { _ = c.Close() }()
+		const rows = kv.MaxScanLimit + 10
+		var ops []client.Op
+		for i := range rows {
+			ops = append(ops, client.PutOp(fmt.Appendf(nil, "k%06d", i), []byte("v")))
+		}
+		for _, r := range c.Batch(t.Context(), ops) {
+			if r.Err != nil {
+				t.Fatal(r.Err)
 			}
 		}
-	}
-	if n != rows {
-		t.Errorf("%d rows", n)
-	}
-	// A slow cluster still causes a timeout.
-	s.Fates(func(int, *kv.Request) clienttest.Fate { return clienttest.Ignore })
-	for _, err := range c.Scan(t.Context(), nil, nil, client.WithPageTimeout(timeout)) {
-		if err == nil {
-			t.Error("got a row from an unresponsive cluster")
+		const timeout = time.Second
+		touched := make(chan time.Time, 100)
+		s.Fates(func(_ int, r *kv.Request) clienttest.Fate {
+			if r.Verb == kv.VerbScan && r.Limit == 1 && r.Timestamp != 0 {
+				touched <- time.Now()
+			}
+			return clienttest.Serve
+		})
+		n := 0
+		for _, err := range c.Scan(t.Context(), nil, nil, client.WithPageTimeout(timeout)) {
+			if err != nil {
+				t.Fatalf("after %d rows: %v", n, err)
+			}
+			if n++; n == 5 {
+				for began := time.Now(); (<-touched).Sub(began) < 2*timeout; {
+				}
+			}
 		}
-	}
+		if n != rows {
+			t.Errorf("%d rows", n)
+		}
+		// A slow cluster still causes a timeout.
+		s.Fates(func(int, *kv.Request) clienttest.Fate { return clienttest.Ignore })
+		for _, err := range c.Scan(t.Context(), nil, nil, client.WithPageTimeout(timeout)) {
+			if err == nil {
+				t.Error("got a row from an unresponsive cluster")
+			}
+		}
+	})
 }
