@@ -73,8 +73,8 @@ test: ## run before each commit: static checks, unit tests, a few seeds, quick p
 
 .PHONY: test-all
 test-all: test ## all that a change must pass; CI runs this
-	@$(MAKE) -j2 with-processes simulated
 	@$(MAKE) test-race
+	@$(MAKE) -j2 with-processes simulated
 
 .PHONY: test-long
 test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (needs root)
