@@ -1,4 +1,4 @@
-//go:build !race
+//go:build !race && !invariants
 
 // Under the race detector, pools drop entries at random and Pebble runs extra checks, so allocation
 // counts are meaningless.
