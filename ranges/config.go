@@ -46,8 +46,6 @@ const (
 	// maxAtomicBytes limits the keys and values of an atomic batch. It is larger than the largest
 	// value and smaller than the frame size between nodes.
 	maxAtomicBytes = 12 << 20
-	// recentEntries limits each of the two generations of recentWrites.
-	recentEntries = 1024
 	// maxReadsPerJob bounds the reads that share one iterator.
 	maxReadsPerJob = 256
 	// maxScansPerJob bounds the scans that share one iterator.

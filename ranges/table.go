@@ -33,6 +33,7 @@ type Table struct {
 	host        *multiraft.Host // set by Start
 	leaders     atomic.Int64
 	waiting     atomic.Int64 // bytes of writes in admission queues
+	recentBytes atomic.Int64 // size of all recent-write caches
 	interned    interner
 	verbs       []verb // request handlers, indexed by verb
 	dirty       dirtySet

@@ -1,7 +1,9 @@
 package ranges
 
 import (
+	"math/bits"
 	"sync/atomic"
+	"time"
 
 	"github.com/cespare/xxhash/v2"
 
@@ -26,10 +28,12 @@ import (
 // cache holds the newest on-disk version of keys that are not in memory. A new epoch therefore
 // starts whenever the data changes other than through the recorded writes.
 //
-// Memory is bounded by two generations. When the young one is full and the old one has no writes in
+// Memory is bounded by two generations. When a rotation is due and the old one has no writes in
 // flight, the old one is dropped whole and the floors rise. Nothing is copied, so a write's cost
 // does not depend on the number of writes in flight. While the old generation waits for its last
 // write, the young one keeps growing, bounded by Raft's limit on uncommitted bytes.
+//
+// The invariant holds whenever a rotation happens, so the limits below affect only speed and memory.
 type recentWrites struct {
 	young, old *generation // nil if empty
 	memFloor   hlc.Timestamp
@@ -37,6 +41,34 @@ type recentWrites struct {
 	filter     keyFilter // safe for concurrent use
 	cache      *versioncache.Cache
 	epoch      uint32
+	nodeBytes  *atomic.Int64 // total size of the generations of all ranges on the node
+}
+
+const (
+	// recentWindow is how long a write stays in memory, unless a size limit evicts it earlier. A
+	// busy client's floor is about one round trip old, so the window must exceed the latency under
+	// load. Memory then follows the node's write rate and not its number of ranges.
+	recentWindow = time.Second
+	// maxGenerationBytes limits one generation, and with it the time that a rotation blocks the
+	// Raft worker.
+	maxGenerationBytes = 4 << 20
+	// maxRecentBytes limits all generations on a node. Above it, every write rotates its range's
+	// generations if it can. Ranges without writes are freed by Replica.forgetIfIdle.
+	maxRecentBytes = 64 << 20
+
+	// Approximate sizes in memory, including map and filter slots.
+	generationBytes = 1024
+	keyRecordBytes  = 240 // without the key
+	resultBytes     = 112
+)
+
+// keyBytes returns the approximate size of a key's record.
+func keyBytes(k string) int64 {
+	n := keyRecordBytes + len(k)
+	if len(k) > 0 && k[0] == kv.KeyspacePrefix {
+		n += maxStored
+	}
+	return int64(n)
 }
 
 // generation is one of the two generations of recentWrites. It holds the writes recorded between
@@ -47,16 +79,33 @@ type generation struct {
 	inFlight int           // writes neither applied nor rolled back
 	newest   hlc.Timestamp // highest recorded timestamp
 	index    ids.Index     // highest index at which one of its writes was applied
+	bytes    int64         // its part of recentWrites.nodeBytes
+	expected int           // number of keys that it was sized for
 }
 
 // newGeneration returns a generation sized like the previous one, which may be nil.
 func newGeneration(before *generation) *generation {
 	var keys, idents int
 	if before != nil {
-		keys, idents = min(len(before.keys), recentEntries), min(len(before.results), recentEntries)
+		keys = min(len(before.keys), maxGenerationBytes/keyRecordBytes)
+		idents = min(len(before.results), maxGenerationBytes/resultBytes)
 	}
 	return &generation{
 		keys: make(map[string]*keyRecord, keys), results: make(map[writeID]*writeResult, idents),
+		expected: keys,
+	}
+}
+
+// charge adds n to the sizes of a generation and of the node.
+func (m *recentWrites) charge(g *generation, n int64) {
+	g.bytes += n
+	m.nodeBytes.Add(n)
+}
+
+// release subtracts the size of a generation, which may be nil, from the node's.
+func (m *recentWrites) release(g *generation) {
+	if g != nil {
+		m.charge(g, -g.bytes)
 	}
 }
 
@@ -95,6 +144,8 @@ func (m *recentWrites) start(lowWater hlc.Timestamp, applied ids.Index) {
 
 // clear empties the cache when leadership ends.
 func (m *recentWrites) clear() {
+	m.release(m.young)
+	m.release(m.old)
 	m.young, m.old, m.memFloor, m.floorIndex = nil, nil, 0, 0
 	m.filter.clear()
 }
@@ -149,9 +200,12 @@ type undo struct {
 
 // record records an evaluated write to key k.
 func (m *recentWrites) record(k string, newest mvcc.Newest, id writeID, rec *writeResult) undo {
-	m.rotateIfFull()
+	if m.rotationDue(newest.Timestamp) {
+		m.rotate()
+	}
+	size := int64(0)
 	if m.young == nil {
-		m.young = newGeneration(m.old)
+		m.young, size = newGeneration(m.old), generationBytes
 	}
 	g, u := m.young, undo{in: m.young, key: k, epoch: m.epoch}
 	r := m.key(k)
@@ -163,8 +217,11 @@ func (m *recentWrites) record(k string, newest mvcc.Newest, id writeID, rec *wri
 			delete(m.old.keys, k)
 		}
 	}
-	g.keys[k] = r
-	m.filter.add(k)
+	before := len(g.keys)
+	if g.keys[k] = r; len(g.keys) > before {
+		size += keyBytes(k)
+	}
+	m.filter.add(k, max(len(g.keys), g.expected))
 	u.record = r
 	r.newest, r.number, r.stored = newest, counterValue{}, cachedValue{}
 	r.inFlight++
@@ -176,7 +233,9 @@ func (m *recentWrites) record(k string, newest mvcc.Newest, id writeID, rec *wri
 			delete(m.old.results, id)
 		}
 		g.results[id] = rec
+		size += resultBytes
 	}
+	m.charge(g, size)
 	return u
 }
 
@@ -227,14 +286,22 @@ func (m *recentWrites) forgetResult(u undo) {
 	}
 }
 
-// rotateIfFull drops the old generation and replaces it with the young one. By then all of the
-// dropped writes are applied, and any key written again since has its record in the young
-// generation.
-func (m *recentWrites) rotateIfFull() {
-	g := m.young
-	if g == nil || len(g.keys) < recentEntries && len(g.results) < recentEntries {
-		return
+// rotationDue reports whether the generations should rotate before a write at now is recorded.
+func (m *recentWrites) rotationDue(now hlc.Timestamp) bool {
+	if m.young == nil {
+		return false
 	}
+	began := m.memFloor
+	if m.old != nil {
+		began = max(began, m.old.newest)
+	}
+	return now.Wall()-began.Wall() >= recentWindow.Milliseconds() ||
+		m.young.bytes >= maxGenerationBytes || m.nodeBytes.Load() >= maxRecentBytes
+}
+
+// rotate drops the old generation and replaces it with the young one, unless the old one has writes
+// in flight. Any dropped key that was written again since has its record in the young generation.
+func (m *recentWrites) rotate() {
 	if m.old != nil {
 		if m.old.inFlight > 0 {
 			return
@@ -242,8 +309,9 @@ func (m *recentWrites) rotateIfFull() {
 		m.memFloor = max(m.memFloor, m.old.newest)
 		m.floorIndex = max(m.floorIndex, m.old.index)
 		m.spill(m.old)
+		m.release(m.old)
 	}
-	m.old, m.young = g, nil
+	m.old, m.young = m.young, nil
 	m.filter.rotate(m.memFloor)
 }
 
@@ -275,7 +343,7 @@ func (m *recentWrites) invalidate(now hlc.Timestamp, applied ids.Index) {
 }
 
 func (m *recentWrites) drop(now hlc.Timestamp, applied ids.Index) {
-	m.young, m.old = m.young.onlyInFlight(), m.old.onlyInFlight()
+	m.young, m.old = m.onlyInFlight(m.young), m.onlyInFlight(m.old)
 	m.memFloor = max(m.memFloor, now)
 	m.floorIndex = max(m.floorIndex, applied)
 	m.filter.reset(m)
@@ -284,15 +352,17 @@ func (m *recentWrites) drop(now hlc.Timestamp, applied ids.Index) {
 // onlyInFlight reduces a generation to its writes in flight, and returns nil if there are none. It
 // modifies g in place because undo records point to it. A key here may be in flight only through a
 // write in the old generation, if the newer write was rolled back.
-func (g *generation) onlyInFlight() *generation {
+func (m *recentWrites) onlyInFlight(g *generation) *generation {
 	if g == nil {
 		return nil
 	}
-	all := *g
+	m.release(g)
+	all, size := *g, int64(generationBytes)
 	g.keys, g.results = make(map[string]*keyRecord), make(map[writeID]*writeResult)
 	for k, r := range all.keys {
 		if r.inFlight > 0 {
 			g.keys[k] = r
+			size += keyBytes(k)
 		}
 	}
 	for id, r := range all.results {
@@ -303,6 +373,7 @@ func (g *generation) onlyInFlight() *generation {
 	if g.inFlight == 0 && len(g.keys) == 0 && len(g.results) == 0 {
 		return nil
 	}
+	m.charge(g, size+int64(len(g.results))*resultBytes)
 	return g
 }
 
@@ -318,34 +389,48 @@ type keyFilter struct {
 	now atomic.Pointer[filterKeys]
 }
 
-// filterKeys holds the key fingerprints of both generations. It is replaced on rotation; in
-// between, only the slots of young change.
+// filterKeys holds the key fingerprints of both generations. It is replaced on rotation and when
+// young grows; in between, only the slots of young change.
 type filterKeys struct {
-	young, old *fingerprints // nil if empty
+	young, old fingerprints  // nil if empty
 	floor      hlc.Timestamp // recentWrites.memFloor
 	cache      *versioncache.Cache
 	epoch      uint32
 }
 
-// filterSlots is twice the number of keys in a generation, so that collisions are rare. On a
-// collision, the later key wins.
-const filterSlots = 2 * recentEntries
+// slotsPerKey is the minimum number of slots for each key of a generation, so that collisions are
+// rare. On a collision, the later key wins.
+const slotsPerKey = 4
 
-// fingerprints stores the upper half of a key's hash in the slot given by the lower half.
-type fingerprints [filterSlots]atomic.Uint32
+// fingerprints stores the upper half of a key's hash in the slot given by the lower half. Its
+// length is a power of two.
+type fingerprints []atomic.Uint32
 
-func slotOf(hash uint64) (slot, print uint32) {
-	return uint32(hash % filterSlots), uint32(hash>>32) | 1 // 0 marks an empty slot
+// grown returns a larger table with room for n keys. The hashes are unknown, so each fingerprint is
+// copied to every slot that its key may now have.
+func (f fingerprints) grown(n int) fingerprints {
+	next := make(fingerprints, slotsPerKey<<bits.Len(uint(n)))
+	for i := 0; i < len(next) && f != nil; i++ {
+		next[i].Store(f[i&(len(f)-1)].Load())
+	}
+	return next
 }
 
-func (f *fingerprints) add(hash uint64) {
-	slot, print := slotOf(hash)
-	f[slot].Store(print)
+func (f fingerprints) slotOf(hash uint64) (slot *atomic.Uint32, print uint32) {
+	return &f[hash&uint64(len(f)-1)], uint32(hash>>32) | 1 // 0 marks an empty slot
 }
 
-func (f *fingerprints) has(hash uint64) bool {
-	slot, print := slotOf(hash)
-	return f != nil && f[slot].Load() == print
+func (f fingerprints) add(key string) {
+	slot, print := f.slotOf(xxhash.Sum64String(key))
+	slot.Store(print)
+}
+
+func (f fingerprints) has(hash uint64) bool {
+	if f == nil {
+		return false
+	}
+	slot, print := f.slotOf(hash)
+	return slot.Load() == print
 }
 
 // mayHold reports whether a write can probably be evaluated from memory. A conditional write
@@ -383,16 +468,16 @@ func (f *keyFilter) reset(m *recentWrites) {
 	f.now.Store(&filterKeys{floor: m.memFloor, cache: m.cache, epoch: m.epoch})
 }
 
-// add records a key in the young generation.
-func (f *keyFilter) add(key string) {
+// add records a key of the young generation, which is expected to reach at least n keys.
+func (f *keyFilter) add(key string, n int) {
 	keys := f.now.Load()
-	if keys.young == nil {
+	if slotsPerKey*n > len(keys.young) {
 		next := *keys
-		next.young = new(fingerprints)
+		next.young = keys.young.grown(n)
 		keys = &next
 		f.now.Store(keys)
 	}
-	keys.young.add(xxhash.Sum64String(key))
+	keys.young.add(key)
 }
 
 // rotate mirrors a rotation of recentWrites.
