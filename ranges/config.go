@@ -87,7 +87,9 @@ type Config struct {
 	Physical hlc.Clock
 	// RangeSize is the size in bytes of keys and values above which a range is split.
 	RangeSize int64
-	// LoadSplitCPU is the processing time per second above which a range is split. A negative value
+	// CPU measures the CPU time of requests. If it is nil, they count as using none.
+	CPU CPUClock
+	// LoadSplitCPU is the CPU time per second above which a range is split. A negative value
 	// disables the limit.
 	LoadSplitCPU time.Duration
 	// LoadSplitOps is the number of operations per second above which a range is split. A negative

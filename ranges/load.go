@@ -13,21 +13,29 @@ import (
 	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
 
-// A leader measures its range's load: operations, bytes and processing time. Requests only
-// increment counters. Once a second, maintenance folds the counters of the tracked ranges into
-// averages that decay over loadDecay.
+// A leader measures its range's load: operations, bytes and CPU time. Requests only increment
+// counters. Once a second, maintenance folds the counters of the tracked ranges into averages that
+// decay over loadDecay.
 //
 // A range is tracked from its first request after being idle, or from the start of a leadership,
 // until its load has decayed to zero. An idle range therefore costs only the memory for its
 // counters.
 //
-// Only one in measureEvery units of work is timed, and the result is scaled up, because reading a
-// clock that counts suspend is a system call that costs a fifth of a get. Counters select the unit,
-// so that no workload pattern can align with the sampling and a replayed simulation times the same
-// units. The measurement is elapsed time rather than CPU time. It includes waits for the disk or a
-// core, which also mean that the range keeps the node busy. Single measurements are capped at
-// maxMeasured, since longer ones are stalls. Work shared between ranges (Raft, the log, engine
-// commits, the network) is not included.
+// Only one in measureEvery units of work is timed, and the result is scaled up, because reading the
+// CPU clock is a system call. Counters select the unit, so that no workload pattern can align with
+// the sampling. Waiting for the disk, a lock or a core does not count: it shows that the node is
+// slow, not that the range is expensive, and a split would not shorten it. Single measurements are
+// capped at maxMeasured, since longer ones are mostly work for the garbage collector or the kernel.
+// Work shared between ranges (Raft, the log, engine commits, the network) is not included.
+
+// CPUClock measures the CPU time of the calling goroutine. It must be safe for concurrent use.
+type CPUClock interface {
+	// StartCPU begins a measurement, which the same goroutine must end with StopCPU. Measurements
+	// may nest.
+	StartCPU() time.Duration
+	// StopCPU returns the CPU time used since StartCPU returned began.
+	StopCPU(began time.Duration) time.Duration
+}
 
 const (
 	// loadDecay is the time constant of the load averages: a load decays to about a third in this
@@ -274,12 +282,19 @@ func (r *Replica) startTimerAt(n uint64) time.Duration {
 	if !isSampled(n) || !r.state.Load().lead.isLeader {
 		return unmeasured
 	}
-	return r.table.cfg.Physical.Monotonic()
+	return r.table.startCPU()
+}
+
+func (t *Table) startCPU() time.Duration {
+	if t.cfg.CPU == nil {
+		return unmeasured
+	}
+	return t.cfg.CPU.StartCPU()
 }
 
 func (r *Replica) stopTimer(began time.Duration) {
 	if began != unmeasured {
-		r.addSampledTime(r.table.cfg.Physical.Monotonic() - began)
+		r.addSampledTime(r.table.cfg.CPU.StopCPU(began))
 	}
 }
 
@@ -288,43 +303,38 @@ func (r *Replica) stopTimer(began time.Duration) {
 func (r *Replica) startReadTimer(list []*read) (began time.Duration, alone bool) {
 	for _, rd := range list {
 		if rd.req.Verb.Keys() == kv.Span {
-			return r.table.cfg.Physical.Monotonic(), true
+			return r.table.startCPU(), true
 		}
 	}
 	return r.startTimerAt(r.load.reads.word.Load()), false
 }
 
 func (r *Replica) stopReadTimer(began time.Duration, alone bool) {
-	if alone {
-		r.addTime(r.table.cfg.Physical.Monotonic() - began)
+	if alone && began != unmeasured {
+		r.addTime(r.table.cfg.CPU.StopCPU(began))
 		return
 	}
 	r.stopTimer(began)
 }
 
-// startTimer starts timing the ith read of a request frame. If any read in the frame is sampled,
-// the whole frame is timed, and each sampled read is charged the average time per read.
-func (b *leaseReads) startTimer(rd *read, i int) {
-	if b.table.cfg.Pause != nil || !isSampled(rd.r.load.reads.word.Load()+uint64(i)) {
-		return
+// startTimer starts timing the reads of a frame as one unit of work. Reads that can pause are not
+// timed, because they may resume on another goroutine.
+func (b *leaseReads) startTimer() time.Duration {
+	if b.table.cfg.Pause != nil || len(b.list) == 0 ||
+		!isSampled(b.list[0].r.load.reads.word.Load()) {
+		return unmeasured
 	}
-	if b.timed == 0 {
-		b.began = b.table.cfg.Physical.Monotonic()
-	}
-	b.timed++
-	rd.timed = true
+	return b.table.startCPU()
 }
 
-// stopTimer stops timing a frame and charges its sampled reads.
-func (b *leaseReads) stopTimer() {
-	if b.timed == 0 {
+// stopTimer charges each read's range an equal share of the frame's CPU time.
+func (b *leaseReads) stopTimer(began time.Duration) {
+	if began == unmeasured {
 		return
 	}
-	each := (b.table.cfg.Physical.Monotonic() - b.began) / time.Duration(len(b.list))
+	each := b.table.cfg.CPU.StopCPU(began) / time.Duration(len(b.list))
 	for i := range b.list {
-		if rd := &b.list[i]; rd.timed {
-			rd.r.addSampledTime(each)
-		}
+		b.list[i].r.addSampledTime(each)
 	}
 }
 
@@ -333,7 +343,7 @@ func (r *Replica) addSampledTime(d time.Duration) {
 	r.addTime(measureEvery * min(d, maxMeasured))
 }
 
-// addTime adds processing time to the load. It is safe for concurrent use.
+// addTime adds CPU time to the load. It is safe for concurrent use.
 func (r *Replica) addTime(d time.Duration) { r.load.busy.Add(int64(max(0, d))) }
 
 // startTracking starts tracking the range's load. known is the initial loadSample.weight: 1 if the

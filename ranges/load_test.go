@@ -289,13 +289,20 @@ func (c *stepClock) Monotonic() time.Duration {
 	return c.world.Monotonic() + c.passed
 }
 
+// fixedCPU is a CPUClock on which every unit of work takes the same time.
+type fixedCPU struct {
+	each    time.Duration
+	running int // measurements that have not been stopped
+}
+
+func (c *fixedCPU) StartCPU() time.Duration { c.running++; return 0 }
+
+func (c *fixedCPU) StopCPU(time.Duration) time.Duration { c.running--; return c.each }
+
 func TestTimeIsMeasuredForReadsScansAndWrites(t *testing.T) {
 	t.Parallel()
-	clock := &stepClock{step: 100 * time.Microsecond}
-	w := newWorld(t, 1, func(c *Config) {
-		clock.world = c.Physical.(*world)
-		c.Physical, c.LoadSplitCPU, c.LoadSplitOps = clock, -1, -1
-	})
+	clock := &fixedCPU{each: 100 * time.Microsecond}
+	w := newWorld(t, 1, func(c *Config) { c.CPU, c.LoadSplitCPU, c.LoadSplitOps = clock, -1, -1 })
 	w.bootstrap()
 	w.lease = leased
 	n := w.nodes[1]
@@ -306,8 +313,8 @@ func TestTimeIsMeasuredForReadsScansAndWrites(t *testing.T) {
 		return float64(r.load.busy.Load()-before) / float64(time.Microsecond)
 	}
 	const times = 2000
-	// Each unit of work counts as one clock step. A write has five: submission on the caller's
-	// goroutine, evaluation, proposal, Apply and Applied.
+	// A write has five units of work: submission on the caller's goroutine, evaluation, proposal,
+	// Apply and Applied.
 	if got := micros(func() {
 		for i := range times {
 			n.put(fmt.Sprint("k", i%50), "v")
@@ -339,6 +346,9 @@ func TestTimeIsMeasuredForReadsScansAndWrites(t *testing.T) {
 		}
 	}); !near(got, 100*times, 0.2) {
 		t.Errorf("%d frames of reads took %.0f µs", times, got)
+	}
+	if clock.running != 0 {
+		t.Errorf("%d measurements were not stopped", clock.running)
 	}
 }
 
@@ -373,7 +383,7 @@ func TestAbsorbedRangeBringsItsLoad(t *testing.T) {
 // BenchmarkLoadOfARead measures what load statistics add to a lease read: the counter update, and
 // two readings of a real clock for one in measureEvery gets.
 func BenchmarkLoadOfARead(b *testing.B) {
-	w := oneNode(b, func(c *Config) { c.Physical = osclock.New() })
+	w := oneNode(b, func(c *Config) { c.CPU = osclock.New() })
 	w.lease = leased
 	n := w.nodes[1]
 	n.put("k", "v")
@@ -384,10 +394,9 @@ func BenchmarkLoadOfARead(b *testing.B) {
 	b.ReportAllocs()
 	cpu := cpuTime(b)
 	for b.Loop() {
-		frame.timed, frame.list[0].timed = 0, false
-		frame.startTimer(&frame.list[0], 0)
+		began := frame.startTimer()
 		r.countRead(k, nil, 100)
-		frame.stopTimer()
+		frame.stopTimer(began)
 	}
 	b.ReportMetric(float64(cpuTime(b)-cpu)/float64(b.N), "cpu-ns/op")
 }

@@ -57,9 +57,6 @@ type leaseReads struct {
 	list  []read
 	one   [1]read // backing array for list
 	it    *mvcc.Iterator
-
-	timed int           // number of reads sampled for load measurement
-	began time.Duration // set only if timed is not 0
 }
 
 const (
@@ -128,6 +125,7 @@ func (rd *read) respond(resp *kv.Response) {
 
 // begin records the term in which this node leads each read's range.
 func (b *leaseReads) begin() {
+	defer b.stopTimer(b.startTimer()) // covers all steps, since each calls the next
 	t := b.table
 	for i := range b.list {
 		rd := &b.list[i]
@@ -138,7 +136,6 @@ func (b *leaseReads) begin() {
 			}
 			continue
 		}
-		b.startTimer(rd, i)
 		rd.term = s.lead.term
 		// Until an entry of this term is applied, writes acknowledged by earlier leaders may be
 		// missing here (R8).
@@ -260,9 +257,7 @@ func (b *leaseReads) checkLease() {
 	}
 	if left > 0 {
 		b.pause("iterator", (*leaseReads).open)
-		return
 	}
-	b.stopTimer()
 }
 
 // enter checks the bounds against the current state and answers reads that need no iterator here.
@@ -343,7 +338,6 @@ func (b *leaseReads) serve() {
 		// the store logs disk errors itself
 		t.cfg.Logger.Error("cannot close an iterator", "error", err)
 	}
-	b.stopTimer()
 }
 
 // finish rechecks a get now that the iterator is open, and serves it.

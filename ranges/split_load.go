@@ -12,7 +12,7 @@ import (
 	"github.com/flotilla-kv/flotilla/ranges/splitkey"
 )
 
-// Load-based splitting. A range is hot when its processing time or operation rate exceeds a limit
+// Load-based splitting. A range is hot when its CPU time or operation rate exceeds a limit
 // for hotFor. It is then split at the key that halves its load (package splitkey), which gives the
 // placement driver smaller units to move. The range's leader makes the decision, so splits continue
 // while the driver is unavailable.

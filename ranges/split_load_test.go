@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/hlc/osclock"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -199,13 +200,11 @@ func TestScansOverEverythingAreNotSplitForTheirNumber(t *testing.T) {
 	n.wantReason(2, splitkey.ReasonStraddle)
 }
 
-// If the scans' processing time makes the range hot, a split halves that time.
+// If the scans' CPU time makes the range hot, a split halves that time.
 func TestScansOverEverythingAreSplitInTheMiddleForTheirTime(t *testing.T) {
 	t.Parallel()
-	clock := &stepClock{step: 2 * time.Millisecond}
 	w := newWorld(t, 1, func(c *Config) {
-		clock.world = c.Physical.(*world)
-		c.Physical, c.LoadSplitOps = clock, -1
+		c.CPU, c.LoadSplitOps = &fixedCPU{each: 2 * time.Millisecond}, -1
 	})
 	w.bootstrap()
 	w.lease = leased
@@ -225,6 +224,24 @@ func TestScansOverEverythingAreSplitInTheMiddleForTheirTime(t *testing.T) {
 	if len(list) != 2 || !bytes.Equal(list[1].descriptor().GetStart(), key("k08")) {
 		t.Errorf("%d ranges, %q: %q", len(list), list[len(list)-1].descriptor().GetStart(),
 			n.lastReport(2).GetHotBecause())
+	}
+}
+
+// Every request takes milliseconds, as with a slow disk or a busy machine, but uses no CPU. A split
+// would not make it faster.
+func TestWaitingDoesNotMakeARangeHot(t *testing.T) {
+	t.Parallel()
+	w, n := hotNode(t, func(c *Config) { c.CPU, c.LoadSplitOps = &fixedCPU{}, -1 })
+	n.table.cfg.Physical = &stepClock{world: w, step: 2 * time.Millisecond}
+	for range 12 {
+		w.second(130, func(i int) { n.getNow(fmt.Sprintf("k%03d", 7*i)) })
+		w.second(10, func(i int) {
+			n.put(fmt.Sprintf("k%03d", 100*i), "value")
+			n.do(&kv.Request{Verb: kv.VerbScan, Key: key("k1"), End: key("k11")})
+		})
+	}
+	if busy := n.table.replica(2).load.busy.Load(); busy != 0 || len(n.ranges()) != 1 {
+		t.Errorf("%v of waiting counted as CPU time; %d ranges", time.Duration(busy), len(n.ranges()))
 	}
 }
 
@@ -328,7 +345,7 @@ func (c *leaping) Monotonic() time.Duration {
 func TestLoadIsKeptAndSplitsHappenUnderManyGoroutines(t *testing.T) {
 	t.Parallel()
 	n := newTunedBusyNode(t, func(c *Config) {
-		c.Physical, c.LoadSplitOps = &leaping{}, 1
+		c.Physical, c.CPU, c.LoadSplitOps = &leaping{}, osclock.New(), 1
 		c.OnReport = func(*metapb.RangeFact) {}
 	})
 	defer n.stop()

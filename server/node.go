@@ -186,7 +186,7 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 
 func (n *node) wireTable(phys hlc.Clock) (err error) {
 	n.table, err = ranges.New(ranges.Config{
-		Node: n.self, Store: n.store, Clock: n.clock, Physical: phys,
+		Node: n.self, Store: n.store, Clock: n.clock, Physical: phys, CPU: n.s.clock,
 		RangeSize: n.cfg.RangeSize, MaxValueBytes: n.cfg.MaxValueBytes, GCWindow: n.cfg.GCWindow,
 		RowCacheBytes: n.cfg.RowCacheBytes, NewestCacheBytes: n.cfg.CacheBytes / 4,
 		QuorumReads:  n.cfg.QuorumReads,
