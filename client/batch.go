@@ -80,7 +80,7 @@ func (o *Op) request() (kv.Request, error) {
 	case o.op.Delete:
 		r.Verb = kv.VerbDelete
 	default:
-		r.Verb = kv.VerbPut
+		r.Verb, r.Flags = kv.VerbPut, kv.FlagBlind
 	}
 	if !o.op.Delete {
 		r.Value = bytes.Clone(o.op.Value)

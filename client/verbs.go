@@ -84,7 +84,8 @@ func resultOf(r *kv.Response) Result {
 
 // Put writes a value and returns its version.
 func (c *Client) Put(ctx context.Context, key, value []byte) (Version, error) {
-	return c.write(ctx, "put", key, &kv.Request{Verb: kv.VerbPut, Value: bytes.Clone(value)})
+	request := &kv.Request{Verb: kv.VerbPut, Flags: kv.FlagBlind, Value: bytes.Clone(value)}
+	return c.write(ctx, "put", key, request)
 }
 
 // Delete deletes a key and returns the version of the deletion. Deleting a key that does not exist

@@ -17,6 +17,7 @@ import (
 func TestPlantedBugsShow(t *testing.T) {
 	all := append(append(plantedWrites(), plantedReads()...), plantedLeases()...)
 	all = append(append(all, plantedMerges()...), plantedTxns()...)
+	all = append(all, plantedBlindPuts()...)
 	for _, c := range all {
 		canary.Plant(c.bug)
 		if !c.shows(t) {

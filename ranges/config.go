@@ -68,6 +68,7 @@ const (
 	gcTriggerBytes = 1 << 20
 
 	defaultProtectScans = 24 * time.Hour
+	defaultBlindAfter   = 1024
 
 	retrySoonMillis = 10
 	// retryMovingMillis is the retry delay for clients during a leadership transfer, which takes
@@ -131,6 +132,12 @@ type Config struct {
 	// NewestCacheBytes is the size of the version cache, which saves writes a disk lookup. Zero
 	// disables it.
 	NewestCacheBytes int64
+	// BlindAfter is the number of disk lookups for puts after which a range stops making them
+	// (write_blind.go). The default is 1024.
+	BlindAfter int
+	// AcceptsEstimates reports whether another node accepts estimated statistics. It runs on a Raft
+	// worker and must not block. If it is nil, all nodes do.
+	AcceptsEstimates func(ids.NodeID) bool
 	// CheckEvery is the interval between the consistency checks that this node starts
 	// (consistency.go). Zero disables them.
 	CheckEvery time.Duration
@@ -201,8 +208,20 @@ func (c Config) withDefaults() (Config, error) {
 	if c.ProtectScans <= 0 {
 		c.ProtectScans = defaultProtectScans
 	}
+	if c.BlindAfter <= 0 {
+		c.BlindAfter = defaultBlindAfter
+	}
 	if c.Logger == nil {
 		c.Logger = slog.Default()
+	}
+	c.defaultCallbacks()
+	return c, errors.Join(faults...)
+}
+
+// defaultCallbacks fills in the optional callbacks.
+func (c *Config) defaultCallbacks() {
+	if c.AcceptsEstimates == nil {
+		c.AcceptsEstimates = func(ids.NodeID) bool { return true }
 	}
 	if c.NextRangeID == nil {
 		c.NextRangeID = func() (ids.RangeID, bool) { return 0, false }
@@ -222,7 +241,6 @@ func (c Config) withDefaults() (Config, error) {
 	if c.OnReport == nil {
 		c.OnReport = func(*metapb.RangeFact) {}
 	}
-	return c, errors.Join(faults...)
 }
 
 // Witness observes the requests that replicas serve, for tests and the simulator. Its methods run

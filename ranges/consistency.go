@@ -10,6 +10,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -33,7 +34,7 @@ import (
 // the leader computed for each entry, so replicas that applied the same entries agree on it
 // regardless of what their engines stored. If the data does not match the fingerprint but the
 // replicas agree, no node stops: the mismatch is counted and logged, and the leader corrects the
-// recorded values (Table.Correct).
+// recorded values (Table.Correct). Estimated statistics (write_blind.go) are not a mismatch.
 //
 // The cost is bounded. A node checks one range per CheckEvery, computes at most maxChecksums
 // checksums at a time (further replicas do not answer) and keeps maxKeptChecksums results. Ranges
@@ -58,14 +59,26 @@ type Checksum struct {
 	Data, Recorded mvcc.Delta
 }
 
+// Matches reports whether the data agrees with the recorded values, apart from estimates.
+func (c Checksum) Matches() bool { return c.Recorded.Matches(c.Data) }
+
 // Comparison is one replica's contribution to a consistency check at one log index.
 type Comparison struct {
 	Range    ids.RangeID
 	Index    ids.Index
 	Own      Checksum
 	Replicas []*metapb.Replica // membership at Index; shared and read-only
-	bounds   uint64            // hash of the range's bounds
+	at       position
 }
+
+// position identifies the state in which a range's data was read.
+type position struct {
+	index  ids.Index
+	term   ids.Term
+	bounds uint64
+}
+
+func (s *state) position() position { return position{s.applied, s.term, s.bounds} }
 
 // consistencyChecks is the node-wide state of consistency checks. It is safe for concurrent use.
 type consistencyChecks struct {
@@ -188,7 +201,8 @@ func (r *Replica) startCheck() {
 	if !s.leads() {
 		return
 	}
-	if r.change != nil || s.desc.IsJoint() || s.desc.GetMerge() != nil {
+	if r.change != nil || s.desc.IsJoint() || s.desc.GetMerge() != nil ||
+		s.data.Stats.Estimated() && !r.acceptsEstimates(s) {
 		r.queueCheck() // try again later
 		return
 	}
@@ -205,6 +219,14 @@ func (r *Replica) startCheck() {
 
 // pinnedView reads the engine state that an iterator has pinned.
 type pinnedView struct{ it *pebble.Iterator }
+
+// pinView pins the current state of the engine. The caller must close the view's iterator.
+func (t *Table) pinView() (pinnedView, error) {
+	it, err := t.cfg.Store.State().DB().NewIter(&pebble.IterOptions{
+		KeyTypes: pebble.IterKeyTypePointsOnly,
+	})
+	return pinnedView{it}, err
+}
 
 // NewIter opens another iterator over the same state.
 func (v pinnedView) NewIter(o *pebble.IterOptions) (*pebble.Iterator, error) {
@@ -224,9 +246,7 @@ func (r *Replica) startChecksum(s *state) {
 		}
 		return
 	}
-	it, err := t.cfg.Store.State().DB().NewIter(&pebble.IterOptions{
-		KeyTypes: pebble.IterKeyTypePointsOnly,
-	})
+	view, err := t.pinView()
 	if err != nil {
 		t.checks.end(nil)
 		t.cfg.Logger.Warn("cannot start a consistency check", "range", r.id, "error", err)
@@ -235,13 +255,13 @@ func (r *Replica) startChecksum(s *state) {
 	c := Comparison{
 		Range: r.id, Index: s.applied, Own: Checksum{Recorded: s.data},
 		Replicas: s.desc.GetReplicas(),
-		bounds:   s.bounds,
+		at:       s.position(),
 	}
 	leads, start, end := s.lead.isLeader, s.desc.GetStart(), s.desc.GetEnd()
 	t.cfg.FullScan(func() {
 		var err error
-		c.Own.Data, err = mvcc.Compute(pinnedView{it}, start, end)
-		if closeErr := it.Close(); err == nil {
+		c.Own.Data, err = mvcc.Compute(view, start, end)
+		if closeErr := view.it.Close(); err == nil {
 			err = closeErr
 		}
 		if err != nil {
@@ -260,7 +280,7 @@ func (r *Replica) startChecksum(s *state) {
 
 // checkStats logs and counts a mismatch between the data and the recorded statistics.
 func (t *Table) checkStats(c *Comparison) {
-	if c.Own.Data == c.Own.Recorded {
+	if c.Own.Matches() {
 		return
 	}
 	t.checks.statsMismatches.Add(1)
@@ -360,29 +380,42 @@ func FormatChecksum(d mvcc.Delta) string {
 // Correct repairs a range's statistics and fingerprint to match the data on which all its replicas
 // agree. Only a bug causes such a mismatch, but it would otherwise be permanent.
 func (t *Table) Correct(c Comparison) {
-	if r := t.replica(c.Range); r != nil {
-		// If the inbox is full, the next consistency check finds the mismatch again.
-		_ = r.enqueue(multiraft.TaskFunc(func() { r.correct(&c) }), 0)
+	r := t.replica(c.Range)
+	if r == nil {
+		return
 	}
+	delta := c.Own.Data
+	delta.Sub(c.Own.Recorded)
+	// If the inbox is full, the next consistency check finds the mismatch again.
+	_ = r.enqueue(multiraft.TaskFunc(func() {
+		r.correct(c.at, delta, func() {
+			t.cfg.Logger.Info("corrected the statistics of a range", "range", r.id)
+		})
+	}), 0)
 }
 
-// correct proposes an empty write whose statistics delta cancels the mismatch. Deltas commute, so
-// the mismatch measured at the comparison's index is still accurate as long as the bounds are
-// unchanged.
-func (r *Replica) correct(c *Comparison) {
+// correct proposes an empty write whose delta cancels an error in the statistics, and calls done if
+// it is applied. Deltas commute, so the error measured at an earlier position is still accurate
+// unless another correction has followed that position. Only the leader of the position's term can
+// know that none has.
+func (r *Replica) correct(at position, delta mvcc.Delta, done func()) {
 	s := r.state.Load()
-	if !s.leads() || s.bounds != c.bounds || c.Index <= r.maint.corrected {
+	if !s.leads() || s.bounds != at.bounds {
+		return
+	}
+	if (s.lead.term != at.term || at.index < r.maint.corrected) &&
+		!canary.On(canary.CorrectsTwice) {
 		return
 	}
 	h := r.headerFor(logentry.Write)
-	h.Delta = c.Own.Data
-	h.Delta.Sub(c.Own.Recorded)
+	h.Delta = delta
 	b := r.table.cfg.Store.NewBatch()
 	defer b.Close()
 	err := r.propose(h, b.Pebble().Repr(), func(v proposalOutcome) {
 		r.maint.corrected = r.state.Load().applied
 		if v == applied {
-			r.table.cfg.Logger.Info("corrected the statistics of a range", "range", r.id)
+			r.sendReport()
+			done()
 		}
 	})
 	if err == nil {

@@ -6,6 +6,7 @@
 //	table*, replica.go       a node's replicas, routing, published state
 //	submit.go, verbs.go      request validation and dispatch
 //	write*                   evaluation, write IDs, counters, range deletion
+//	write_blind.go           puts without a disk lookup; write_recount.go corrects their estimates
 //	write_admission.go       admission control and backpressure, full disks
 //	proposal.go, apply.go    proposing and applying log entries
 //	read*                    lease reads, ReadIndex reads, the row cache
@@ -68,6 +69,8 @@
 //     rejects an entry logged in another term.
 //   - A write's ID is looked up before evaluation: in recentWrites if its floor is at or above
 //     memFloor, and otherwise on disk as well.
+//   - A range's size, version count and fingerprint are exact. Its other statistics are exact
+//     unless they are marked as estimated, and then its leader has a recount queued.
 //   - A write is announced before it takes its timestamp, and retracted after its effects, or the
 //     loss of leadership, are published.
 //   - A read fixes its timestamp and advances the clock to it before it checks the lease or starts
@@ -168,6 +171,8 @@
 //     write ID deduplicates.
 //   - Delaying the response after leadership is lost until the outcome is known would be an
 //     unbounded wait. The caller is told that the outcome is unknown.
+//   - Marking blind puts in the log or in their versions would need a new format, and so prevent
+//     rolling a node back to the previous release.
 //   - A mutex or a copy of the latches for lease reads is unnecessary, since counters suffice.
 //   - Timing every request costs a system call, and computing every range's load makes idle ranges
 //     expensive (load.go).

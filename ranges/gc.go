@@ -40,9 +40,9 @@ type gcPass struct {
 }
 
 func (r *Replica) wantsCollection(s *state) bool {
-	garbage := s.data.Stats.GarbageBytes
+	stats := &s.data.Stats
 	return r.maint.gc == nil && !r.maint.uncompacted &&
-		(garbage >= r.table.gcTrigger || r.maint.gcEligible && garbage > 0)
+		(stats.GarbageBytes >= r.table.gcTrigger || r.maint.gcEligible && stats.MayHaveGarbage())
 }
 
 // collect computes the new GC threshold and starts a pass if it has advanced far enough.
@@ -222,7 +222,8 @@ func (c *gcPass) write(b *store.Batch, delta mvcc.Delta, resume []byte, err erro
 // A small amount of garbage does not justify an immediate pass, but it must be collected
 // eventually: otherwise an emptied range would never be merged, and every scan would step over its
 // tombstones. A leader with any garbage therefore adds its range to the node's gcQueue. One GC
-// window later the range is collected, however little garbage it has.
+// window later the range is collected, however little garbage it has. The same applies to a range
+// with estimated statistics, so a wrong estimate can delay a pass but not prevent it.
 //
 // A leader's first pass reads the whole range, so each step limits the total size of ranges with
 // sparse garbage. Ranges with dense garbage have their own queue.
@@ -256,15 +257,14 @@ type gcQueueEntry struct {
 // queueForGC queues the range if it has garbage and is not already queued or eligible. It must run
 // on the Raft worker.
 func (r *Replica) queueForGC(s *state) {
-	garbage := s.data.Stats.GarbageBytes
-	if garbage <= 0 || r.maint.gcQueued || r.maint.gcEligible || !s.leads() {
+	if !s.data.Stats.MayHaveGarbage() || r.maint.gcQueued || r.maint.gcEligible || !s.leads() {
 		return
 	}
 	r.maint.gcQueued = true
 	t := r.table
 	after := t.cfg.GCWindow / gcSteps * gcDelaySteps
 	t.gcQueue.add(gcQueueEntry{r.id, t.cfg.Physical.Monotonic() + after, s.size()},
-		garbage*denseShare >= s.size())
+		s.data.Stats.GarbageBytes*denseShare >= s.size())
 }
 
 func (l *gcQueue) add(e gcQueueEntry, dense bool) {
@@ -300,7 +300,7 @@ func (t *Table) markGCEligible() {
 		}
 		err := r.enqueue(multiraft.TaskFunc(func() {
 			r.maint.gcQueued = false
-			if s := r.state.Load(); s.leads() && s.data.Stats.GarbageBytes > 0 {
+			if s := r.state.Load(); s.leads() && s.data.Stats.MayHaveGarbage() {
 				r.maint.gcEligible = true
 				r.revisit()
 			}
@@ -326,6 +326,9 @@ const (
 // collected records the garbage that an entry removed. Once the span has more dead data than live
 // data, it triggers a compaction, so each dead byte causes at most one byte to be rewritten.
 func (r *Replica) collected(next *state, versions, bytes int64) {
+	if versions <= 0 {
+		return // a correction of the statistics, which removes nothing
+	}
 	d := &r.garbage
 	d.versions += versions
 	d.bytes += bytes

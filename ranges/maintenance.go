@@ -34,12 +34,13 @@ func (t *Table) revisit(id ids.RangeID) {
 }
 
 // Maintain runs one step of periodic work: deferred size splits, load sampling and load splits,
-// garbage collection and stuck changes. It is called about once a second, from one goroutine at a
-// time. Its cost is proportional to the number of changed ranges.
+// garbage collection, recounts and stuck changes. It is called about once a second, from one
+// goroutine at a time. Its cost is proportional to the number of changed ranges.
 func (t *Table) Maintain() {
 	t.sampleLoads()
 	t.checkNext()
 	t.markGCEligible()
+	t.startRecounts()
 	t.dirty.mu.Lock()
 	set := t.dirty.set
 	t.dirty.set = nil
@@ -60,11 +61,25 @@ func (t *Table) Maintain() {
 	}
 }
 
+// scanBudget limits the average number of bytes that one kind of background scan reads per
+// maintenance step. A scan may overdraw the budget, which delays the following ones. It is safe for
+// concurrent use.
+type scanBudget struct{ left atomic.Int64 }
+
+// refill adds the bytes for one step. Unused bytes are not carried over.
+func (b *scanBudget) refill(bytes int64) { b.left.Add(min(bytes, bytes-b.left.Load())) }
+
+func (b *scanBudget) available() bool { return b.left.Load() > 0 }
+
+func (b *scanBudget) spend(bytes int64) { b.left.Add(-bytes) }
+
 // maintenanceState is a leader's state for periodic work. It is owned by the Raft worker.
 type maintenanceState struct {
 	queued    bool // in the table's dirty set
 	unchecked bool // queued for a consistency check
-	// Log index of the last statistics correction. Mismatches found at or before it are ignored.
+	// in the table's recountQueue, or being recounted
+	recountQueued bool
+	// Log index of the last statistics correction. Mismatches found before it are ignored.
 	corrected    ids.Index
 	noSplit      int64 // skip the split key search until the range exceeds this size; 0 if unset
 	collected    hlc.Timestamp
@@ -84,13 +99,17 @@ type maintenanceState struct {
 // lead resets the state for a new leadership. The previous leader's GC progress is unknown, so the
 // first pass visits everything.
 func (u *maintenanceState) lead(now time.Duration) {
-	*u = maintenanceState{since: now, silentChecks: maxSilentChecks, gcQueued: u.gcQueued}
+	u.follow()
+	u.since, u.silentChecks = now, maxSilentChecks
 }
 
 // young reports whether this leadership is too new for all replicas to have responded.
 func (u *maintenanceState) young(now time.Duration) bool { return now-u.since < peerGracePeriod }
 
-func (u *maintenanceState) follow() { *u = maintenanceState{gcQueued: u.gcQueued} }
+// follow resets the state, except for the flags that mirror the table's queues.
+func (u *maintenanceState) follow() {
+	*u = maintenanceState{gcQueued: u.gcQueued, recountQueued: u.recountQueued}
+}
 
 // revisit marks the range as dirty. It must run on the Raft worker.
 func (r *Replica) revisit() {
@@ -123,6 +142,7 @@ func (r *Replica) leaderApplied(old *state, structural bool) {
 		r.revisit()
 	}
 	r.queueForGC(s)
+	r.queueRecount(s)
 	if old.data != s.data {
 		r.queueCheck()
 	}

@@ -33,6 +33,7 @@ type Replica struct {
 	// inFlight exposes the latches to lease reads. Only the Raft worker modifies it.
 	inFlight      inFlight
 	continuations continuations // functions waiting to run on the Raft worker
+	blind         blindState    // partly owned by the Raft worker
 
 	// Owned by the Raft worker.
 	latches     latch.Latches
@@ -197,6 +198,7 @@ func (r *Replica) abandon() {
 	// this value from the applied state.
 	r.pending.closed = 0
 	r.recent.clear()
+	r.blind.reset()
 	r.closeChanges()
 	r.maint.follow()
 	for _, p := range pending {

@@ -61,7 +61,7 @@ func (r *Replica) newReport(s *state, peers *peerStatus) *metapb.RangeFact {
 		Descriptor_:         s.reportedDescriptor(),
 		LeaderNode:          uint64(r.table.cfg.Node),
 		Term:                uint64(s.lead.term),
-		Stats:               s.data.Stats.Proto(),
+		Stats:               s.reportedStats(),
 		CaughtUp:            peers.caughtUp,
 		Silent:              peers.silent,
 		Halted:              peers.halted,
@@ -72,6 +72,14 @@ func (r *Replica) newReport(s *state, peers *peerStatus) *metapb.RangeFact {
 		ReadBytesPerSecond:  uint64(load.readBytes),
 		HotBecause:          w.reason(),
 	}
+}
+
+// reportedStats returns the statistics for reports, with an estimated key count limited to the
+// possible values.
+func (s *state) reportedStats() *metapb.RangeStats {
+	stats := s.data.Stats
+	stats.Keys = max(0, min(stats.Keys, stats.Versions-stats.Tombstones))
+	return stats.Proto()
 }
 
 // peerStatus returns the current status of the other replicas.
@@ -237,7 +245,7 @@ func (r *Replica) describe(
 		Descriptor_:        s.desc,
 		LeaderNode:         uint64(leader),
 		Term:               uint64(s.lead.term),
-		Stats:              s.data.Stats.Proto(),
+		Stats:              s.reportedStats(),
 		CpuMicrosPerSecond: uint64(load.cpu),
 		WritesPerSecond:    load.writes,
 		ReadsPerSecond:     load.reads,

@@ -58,7 +58,7 @@ func (r *Replica) submitWrite(req *kv.Request, done func(*kv.Response)) {
 		w.answer(resp)
 		return
 	}
-	if !r.recent.filter.mayHold(w) {
+	if w.needsPrefetch() {
 		if err := w.prefetch(); err != nil {
 			w.answer(internalError(err))
 			return

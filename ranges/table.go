@@ -41,6 +41,8 @@ type Table struct {
 	diverged    divergences
 	claims      claims
 	gcQueue     gcQueue
+	recounts    recountQueue
+	blindPuts   atomic.Uint64
 	txnRanges   rangeSet // ranges with transactions
 	heartbeats  heartbeats
 	metrics     nodeCounters

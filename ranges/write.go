@@ -52,6 +52,7 @@ type op struct {
 	foundBefore  bool         // for a duplicate: whether the key existed before the first attempt
 	current      mvcc.Version // copy of the newest version on disk, for conditions
 	currentFound bool
+	blind        bool        // newest is a guess, to be used only for the statistics
 	newest       mvcc.Newest // newest version in memory or on disk
 }
 
@@ -216,7 +217,7 @@ func (w *write) Aborted() { w.answer(w.r.lockWaitFailed()) }
 
 // answeredBefore answers a write that needs no evaluation, because an earlier attempt determined
 // its outcome or the outcome can no longer be determined. If it returns false, the write is
-// unanswered and each key's newest version has been loaded.
+// unanswered and each key's newest version has been loaded or guessed.
 func (r *Replica) answeredBefore(w *write, s *state) bool {
 	if r.answerDuplicate(w) {
 		return true
@@ -353,12 +354,17 @@ func (r *Replica) answerDuplicate(w *write) bool {
 // A version that is not in recentWrites was applied at or below floorIndex. A prefetch is therefore
 // valid if it began in this term with at least that index applied. The write ID needs a disk lookup
 // only if its floor is below memFloor; otherwise answerDuplicate has already checked it in memory.
+// In that case a put may do without the lookup; see write_blind.go.
 func (r *Replica) loadNewest(w *write, s *state) error {
 	fresh := w.hint.term == s.lead.term && r.recent.trusts(w.hint.applied)
 	for i := range w.ops {
 		o := &w.ops[i]
 		newest, known := r.recent.newest(o.name)
 		old := o.identity.Client != 0 && o.identity.Floor < r.recent.memFloor
+		if !known && !fresh && (!old || canary.On(canary.BlindRetry)) && w.mayBeBlind() {
+			r.guessNewest(o)
+			return nil
+		}
 		if (!known || old) && !fresh {
 			if err := w.prefetch(); err != nil {
 				return err
@@ -367,6 +373,9 @@ func (r *Replica) loadNewest(w *write, s *state) error {
 		}
 		o.newest = o.probe.Newest
 		if !known {
+			if w.waivesFound() && !o.probe.Duplicate {
+				r.sampleLookup(o, s)
+			}
 			continue
 		}
 		if fresh && o.probe.Newest.Timestamp != newest.Timestamp && r.recent.key(o.name) == nil {
@@ -454,6 +463,9 @@ func (r *Replica) stageWrite(w *write, ts hlc.Timestamp) error {
 			return r.dropStaged(&w.pendingWrite, err)
 		}
 	}
+	if w.ops[0].blind {
+		r.stagedBlind()
+	}
 	w.resp = kv.Response{Timestamp: ts, Found: flight.found}
 	if o := &w.ops[0]; o.adds {
 		w.resp.Value, flight.value = o.value, o.value
@@ -466,7 +478,8 @@ func (r *Replica) stageWrite(w *write, ts hlc.Timestamp) error {
 	return nil
 }
 
-func (o *op) found() bool { return o.newest.Found && !o.newest.Tombstone }
+// found reports whether the key is known to have a value.
+func (o *op) found() bool { return o.newest.Found && !o.newest.Tombstone && !o.blind }
 
 // stageVersion writes one version and records it in recentWrites.
 func (r *Replica) stageVersion(

@@ -17,6 +17,9 @@ const (
 	// FeatureSecondHello allows another Hello on an open Raft stream after the cluster version
 	// rises.
 	FeatureSecondHello Features = 1 << iota
+	// FeatureEstimates means that the node's consistency checks accept estimated statistics, which
+	// blind puts cause (ranges/write_blind.go).
+	FeatureEstimates
 
 	featuresEnd // must be last
 )

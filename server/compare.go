@@ -193,7 +193,7 @@ func (c *controlService) Held(
 	return reply, nil
 }
 
-// emitComparisons emits the replica comparison metrics.
+// emitComparisons emits the metrics of replica comparisons and range statistics.
 func emitComparisons(e metrics.Emitter, t *ranges.Table) {
 	by, bad := t.Checks()
 	for i, count := range by {
@@ -201,4 +201,7 @@ func emitComparisons(e metrics.Emitter, t *ranges.Table) {
 			count, metrics.Label{Name: "result", Value: ranges.Result(i).String()})
 	}
 	e.Counter("replica_records_wrong", "Replicas on this node whose data did not match the statistics recorded with it.", bad)
+	puts, recounts := t.BlindPuts()
+	e.Counter("blind_puts", "Puts that this node evaluated without reading the key's previous version. Their range's key count is an estimate until its next recount.", puts)
+	e.Counter("range_recounts", "Scans by which this node corrected the estimated statistics of a range that it led.", recounts)
 }

@@ -192,6 +192,9 @@ func (n *node) wireTable(phys hlc.Clock) (err error) {
 		QuorumReads:  n.cfg.QuorumReads,
 		LoadSplitCPU: n.cfg.LoadSplitCPU, LoadSplitOps: n.cfg.LoadSplitOps,
 		CheckEvery: n.cfg.CheckEvery, Compare: n.comparer.lead,
+		AcceptsEstimates: func(peer ids.NodeID) bool {
+			return n.transport.Features(peer).Has(rpc.FeatureEstimates)
+		},
 		Logger:  n.cfg.Logger,
 		Execute: n.reads.Execute, Scan: n.scans.Execute, FullScan: n.rangeScans.Execute,
 		NextRangeID: n.ids.Next, OnReport: n.reporter.rangeChanged,

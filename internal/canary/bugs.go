@@ -40,6 +40,16 @@ const (
 	ForeignTerm Bug = "foreign-term"
 )
 
+// Planted bugs in blind puts and their statistics.
+const (
+	// a put is blind although the recent-write cache may have dropped an earlier attempt
+	BlindRetry Bug = "blind-retry"
+	// a blind put does not mark the statistics as estimated
+	BlindUnmarked Bug = "blind-unmarked"
+	// a correction of the statistics is proposed although another one may have preceded it
+	CorrectsTwice Bug = "corrects-twice"
+)
+
 // Planted violations of the lease rules (docs/internals/leases.md). Each disables one rule.
 const (
 	// R1: a node's support counts toward the lease even though its replica has not acknowledged the
@@ -212,6 +222,7 @@ func Bugs() []Bug {
 	return []Bug{
 		SkipSync, ResponsePastSync, AppliedApart, RetryTwice, NoTombstone, SplitNotAtomic,
 		StaleReadIndex, NoLatchWait, SkipBoundsRecheck, ForeignTerm,
+		BlindRetry, BlindUnmarked, CorrectsTwice,
 		LeaseCountsNodes, LeaseExpiryCached, LeaseRefusesByLead, LeaseRevives,
 		LeaseLivesUnordered, LeaseFromReceipt, LeaseNoMargin, LeaseThroughFreeze,
 		LeaseKeptInTransfer, LeaseResumes, LeaseHoldsForced, LeaseNoBootWait,

@@ -75,6 +75,9 @@ const (
 	FlagCreate = FlagInstant
 	// FlagParts, on a watch request, indicates that the client accepts large responses in parts.
 	FlagParts = FlagInstant
+	// FlagBlind, on a put, indicates that the client ignores Response.Found, so the leader need not
+	// read the key. Earlier releases ignore the flag.
+	FlagBlind = FlagInstant
 )
 
 // Identity is a write ID (idempotency key). It ensures that a write is applied only once,
@@ -167,7 +170,7 @@ type KeyValue struct {
 type Response struct {
 	ID               uint64
 	Code             Code
-	Found            bool // get, conflict: the key exists
+	Found            bool // get, conflict: the key exists; write: it existed (see FlagBlind)
 	More             bool // scan, range deletion: resume at ResumeKey
 	MaybeApplied     bool // with NotLeader, Unavailable: the attempt may still apply
 	Leader           ids.NodeID

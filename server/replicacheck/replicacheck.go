@@ -84,8 +84,7 @@ func (c *Check) Finish(t *ranges.Table, log *slog.Logger) ranges.Evaluation {
 		t.RecordEvaluation(j)
 	}
 	// Do not repair from a single replica, because its disk may have lost data.
-	if c.Leader && j.Result == ranges.AllEqual && len(c.Replicas) > 1 &&
-		c.Own.Data != c.Own.Recorded {
+	if c.Leader && j.Result == ranges.AllEqual && len(c.Replicas) > 1 && !c.Own.Matches() {
 		t.Correct(c.Comparison)
 	}
 	if j.Result != ranges.Different && j.Result != ranges.Undecided {

@@ -31,6 +31,10 @@
 //
 //	KeyBytes + ValueBytes = LiveBytes + GarbageBytes
 //
+// A write may guess the version that it replaces instead of reading it. Keys, LiveBytes and
+// GarbageBytes are then estimates until Recount corrects them, and the write breaks the equation on
+// purpose to record that (Stats.MarkEstimated).
+//
 // # Garbage collection
 //
 // A threshold T means that no reads are served at or below T. Among a key's versions at or below T,

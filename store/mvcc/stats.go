@@ -30,12 +30,40 @@ type Stats struct {
 	GarbageBytes int64
 }
 
+// MarkEstimated records that Keys, LiveBytes and GarbageBytes rest on a guess of the version that a
+// write replaced. It adds one byte of garbage that the size does not include. The mark is thus part
+// of the sum: it needs no stored field, it follows the error through splits and merges, and a
+// correction removes exactly the marks of the writes that it covers.
+func (s *Stats) MarkEstimated() { s.GarbageBytes++ }
+
+// Estimated reports whether Keys, LiveBytes and GarbageBytes are estimates, which may even be
+// negative. The other fields are always exact.
+func (s Stats) Estimated() bool { return s.LiveBytes+s.GarbageBytes != s.KeyBytes+s.ValueBytes }
+
+// MayHaveGarbage reports whether the span has garbage, or may have some that the estimates miss.
+func (s Stats) MayHaveGarbage() bool { return s.GarbageBytes > 0 || s.Estimated() }
+
+// withLive returns s with its estimates replaced, given the number and size of the live versions.
+func (s Stats) withLive(keys, bytes int64) Stats {
+	s.Keys, s.LiveBytes, s.GarbageBytes = keys, bytes, s.KeyBytes+s.ValueBytes-bytes
+	return s
+}
+
 // Delta is a write's effect on the statistics and the fingerprint. The fingerprint is the sum (mod
 // 2^64) of one hash per version, over its engine key and value, so deltas can be added in any
 // order.
 type Delta struct {
 	Stats       Stats
 	Fingerprint uint64
+}
+
+// Matches reports whether d, a sum of deltas, agrees with the result of Compute in every field that
+// is not an estimate.
+func (d Delta) Matches(computed Delta) bool {
+	if d.Stats.Estimated() {
+		d.Stats = d.Stats.withLive(computed.Stats.Keys, computed.Stats.LiveBytes)
+	}
+	return d == computed
 }
 
 // Add adds o to d.
@@ -146,6 +174,33 @@ func Compute(r Reader, start, end []byte) (Delta, error) {
 		return Delta{}, fmt.Errorf("compute statistics: %w", err)
 	}
 	return d, nil
+}
+
+// Recount returns the statistics s of [start, end) with exact values in place of their estimates.
+// It is cheaper than Compute, because it reads only the newest version of each key.
+func Recount(r Reader, start, end []byte, s Stats) (Stats, error) {
+	it, err := newPebbleIterator(r, start, end, nil)
+	if err != nil {
+		return Stats{}, err
+	}
+	var keys, bytes int64
+	for ok := it.First(); ok; ok = it.NextPrefix() {
+		var e entry
+		if e, err = currentEntry(it); err != nil {
+			break
+		}
+		if !e.version.Tombstone {
+			keys++
+			bytes += e.keyBytes + e.valueBytes
+		}
+	}
+	if closeErr := it.Close(); err == nil {
+		err = closeErr // includes any iteration error
+	}
+	if err != nil {
+		return Stats{}, fmt.Errorf("count live keys: %w", err)
+	}
+	return s.withLive(keys, bytes), nil
 }
 
 func compute(it *pebble.Iterator) (d Delta, err error) {

@@ -15,6 +15,7 @@ func TestPlantedBugsAreCaught(t *testing.T) {
 		canary.SplitNotAtomic, canary.StaleReadIndex, canary.NoLatchWait, canary.ForeignTerm,
 		canary.TailForgetsFlight, canary.WatchResumesHigh,
 		canary.CopyAnswersEarly, canary.ClosesOverLocks,
+		canary.BlindRetry, canary.BlindUnmarked,
 		// Random runs rarely trigger SkipBoundsRecheck (a read that waits across a split) or
 		// NoTombstone (a stale snapshot at the right moment). Directed tests in package ranges
 		// cover both.

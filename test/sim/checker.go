@@ -120,6 +120,7 @@ func (c *checker) forget(n ids.NodeID) {
 
 func (c *checker) node(n *node) {
 	defer func() { n.checks++ }()
+	c.countBlindPuts(n)
 	replicas := n.replicas()
 	for _, r := range replicas {
 		c.replica(n, r)
@@ -184,7 +185,29 @@ func (c *checker) recountAll() {
 	}
 }
 
-// recount compares the stored statistics and fingerprint with the data.
+// exact returns an error if a replica's statistics are still estimated.
+func (c *checker) exact() error {
+	for _, n := range c.sim.machines {
+		for _, r := range n.replicas() {
+			if stats := mvcc.StatsFromProto(r.Applied.Stats); stats.Estimated() {
+				return fmt.Errorf("r%d on %s still has estimated statistics: %+v",
+					r.Descriptor.RangeId, n.id, stats)
+			}
+		}
+	}
+	return nil
+}
+
+// countBlindPuts adds a node's blind puts and recounts since the last call to the counters.
+func (c *checker) countBlindPuts(n *node) {
+	puts, recounts := n.table.BlindPuts()
+	c.sim.counters["blind_puts"] += int(puts - n.blindPuts)
+	c.sim.counters["recounts"] += int(recounts - n.recounts)
+	n.blindPuts, n.recounts = puts, recounts
+}
+
+// recount compares the stored statistics and fingerprint with the data. Only fields that are marked
+// as estimates may differ.
 func (c *checker) recount(n *node, r *store.ReplicaState) {
 	d, err := mvcc.Compute(n.store.State().DB(), r.Descriptor.Start, r.Descriptor.End)
 	if err != nil {
@@ -192,7 +215,10 @@ func (c *checker) recount(n *node, r *store.ReplicaState) {
 		return
 	}
 	stats := mvcc.StatsFromProto(r.Applied.Stats)
-	if d.Fingerprint != r.Applied.Fingerprint || d.Stats != stats {
+	if stats.Estimated() && stats.Keys != d.Stats.Keys {
+		c.sim.count("estimates_wrong")
+	}
+	if !(mvcc.Delta{Stats: stats, Fingerprint: r.Applied.Fingerprint}).Matches(d) {
 		c.sim.fail("r%d on %s at index %d: recorded %x %+v, recounted %x %+v",
 			r.Descriptor.RangeId, n.id, r.Applied.Index, r.Applied.Fingerprint, stats,
 			d.Fingerprint, d.Stats)

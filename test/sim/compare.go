@@ -18,7 +18,7 @@ const (
 // false alarm, which would stop healthy nodes in production.
 func (n *node) compare(c ranges.Comparison) {
 	check := replicacheck.New(n.id, c, true)
-	if c.Own.Data != c.Own.Recorded {
+	if !c.Own.Matches() {
 		n.sim.fail("%s computed %s for %v at index %d, but recorded %s", n,
 			ranges.FormatChecksum(c.Own.Data), c.Range, c.Index,
 			ranges.FormatChecksum(c.Own.Recorded))

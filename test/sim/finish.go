@@ -34,7 +34,8 @@ func (s *Sim) converged() bool {
 	return s.checkConverged() == nil
 }
 
-// checkConverged returns an error if replicas differ or are misplaced, or placement is still busy.
+// checkConverged returns an error if replicas differ or are misplaced, or if placement or a recount
+// is still pending.
 func (s *Sim) checkConverged() error {
 	for _, n := range s.machines {
 		if !n.alive || n.table == nil {
@@ -45,6 +46,9 @@ func (s *Sim) checkConverged() error {
 		return err
 	}
 	s.tiledAt = s.loop.now
+	if err := s.checker.exact(); err != nil {
+		return err
+	}
 	if err := s.leftovers(); err != nil {
 		return err
 	}

@@ -64,6 +64,8 @@ type node struct {
 	syncing   []bool // whether a sync completion is scheduled, for each Raft worker
 	reads     []func()
 
+	blindPuts, recounts uint64 // the table's counters at the last check
+
 	support     *supporter
 	polled      bool                      // a Raft worker has run, so replicas may have changed
 	known       []*metapb.RangeDescriptor // local descriptors at the last check
@@ -230,6 +232,7 @@ func (n *node) serve() error {
 		Witness:    &witness{n}, Pause: n.pauseRead, RowCacheBytes: n.sim.options.RowCache,
 		NewestCacheBytes: 512 << 10, // small, to force evictions
 		Interpreter:      keyspace.Interpreter{}, Pieces: n.sim.options.Pieces,
+		BlindAfter: n.sim.options.BlindAfter,
 	})
 	if err != nil {
 		return fmt.Errorf("create table: %w", err)
@@ -247,7 +250,7 @@ func (n *node) serve() error {
 	if err != nil {
 		return fmt.Errorf("create host: %w", err)
 	}
-	n.table = table
+	n.table, n.blindPuts, n.recounts = table, 0, 0
 	n.polling = make([]bool, n.host.Workers())
 	n.syncing = make([]bool, n.host.Workers())
 	if err := table.Start(n.host); err != nil {

@@ -37,6 +37,7 @@ type Options struct {
 	Trace      io.Writer // receives the trace; may be nil
 	Logs       bool      // the trace includes the nodes' logs
 	Pieces     int       // divisor for entry and page sizes; 0 keeps the defaults
+	BlindAfter int       // lookups after which puts are blind; 0 keeps the default, which is rare
 }
 
 // Derive computes a run's options from its seed.
@@ -49,7 +50,7 @@ func Derive(seed uint64) Options {
 		Disk:          between(r, 50, 1000) * time.Microsecond,
 		RangeSize:     32<<10 + r.Int64N(128<<10), BulkBytes: 1 << (6 + r.IntN(6)),
 		MaxSplits: 4 + r.IntN(12), MaxLogBytes: 16<<10 + r.Int64N(256<<10),
-		SnapshotInMemoryBytes: 100 << 10,
+		SnapshotInMemoryBytes: 100 << 10, BlindAfter: [...]int{0, 1, 1, 1, 4}[seed%5],
 	}
 	if chance(r, 0.3) {
 		o.SnapshotInMemoryBytes = 1

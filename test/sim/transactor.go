@@ -147,7 +147,7 @@ func (t *transactor) put(remove bool) {
 	name := t.key()
 	d := t.s.txnHistory.begin("put")
 	d.wrote = []string{name}
-	request := kv.Request{Verb: kv.VerbPut, Key: userKey("%s", name), Value: []byte(d.value)}
+	request := blindPut(userKey("%s", name), []byte(d.value))
 	if remove {
 		d.name = "delete"
 		request = kv.Request{Verb: kv.VerbDelete, Key: request.Key}

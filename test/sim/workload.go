@@ -33,6 +33,11 @@ func userKey(format string, args ...any) []byte {
 	return append([]byte{kv.UserPrefix}, fmt.Sprintf(format, args...)...)
 }
 
+// blindPut returns the request that client.Put sends.
+func blindPut(key, value []byte) kv.Request {
+	return kv.Request{Verb: kv.VerbPut, Flags: kv.FlagBlind, Key: key, Value: value}
+}
+
 // next starts the worker's next operation after a short pause.
 func (w *worker) next() {
 	w.open = false
@@ -129,7 +134,7 @@ func (w *worker) value() string {
 
 func (w *worker) write(remove bool) {
 	name, key := w.registerKey()
-	request := kv.Request{Verb: kv.VerbPut, Key: key, Value: []byte(w.value())}
+	request := blindPut(key, []byte(w.value()))
 	in := registerInput{kind: opWrite, new: w.value()}
 	if remove {
 		request = kv.Request{Verb: kv.VerbDelete, Key: key}
@@ -228,7 +233,7 @@ func (w *worker) insert() {
 	for j := range value {
 		value[j] = byte(w.s.workload.Uint32())
 	}
-	request := kv.Request{Verb: kv.VerbPut, Key: insertKey(w.c.id, i), Value: value}
+	request := blindPut(insertKey(w.c.id, i), value)
 	w.call(request, func(r *kv.Response, _ time.Duration) {
 		if applied, _ := outcome(r); applied {
 			w.insertsDone[i] = true
