@@ -17,7 +17,7 @@ import (
 func TestPlantedBugsShow(t *testing.T) {
 	all := append(append(plantedWrites(), plantedReads()...), plantedLeases()...)
 	all = append(append(all, plantedMerges()...), plantedTxns()...)
-	all = append(all, plantedBlindPuts()...)
+	all = append(append(all, plantedBlindPuts()...), plantedGC()...)
 	for _, c := range all {
 		canary.Plant(c.bug)
 		if !c.shows(t) {
@@ -55,6 +55,16 @@ func plantedWrites() []plantedCase {
 			}
 			w.runUntilIdle()
 			return won == 2
+		}},
+	}
+}
+
+func plantedGC() []plantedCase {
+	return []plantedCase{
+		{canary.GCUnlatchedTombstones, putLostToGC},
+		{canary.GCPassesSplit, func(t *testing.T) bool {
+			w, right := splitDuringGC(t)
+			return w.stats(2).Versions+w.stats(right).Versions == 2 && w.stats(right).Versions != 1
 		}},
 	}
 }

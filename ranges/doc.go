@@ -21,7 +21,7 @@
 //	handover.go              moving all leaders off a node
 //	diverged*                split-brain detection, loss-of-quorum recovery
 //	consistency.go           background comparison of replicas
-//	gc.go                    garbage collection and what holds it back
+//	gc*                      garbage collection and what holds it back
 //	maintenance.go           periodic work
 //	load.go, report.go       load measurement, reports to the placement driver
 //

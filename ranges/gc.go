@@ -1,6 +1,7 @@
 package ranges
 
 import (
+	"math/bits"
 	"slices"
 	"sync"
 	"time"
@@ -12,19 +13,14 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges/latch"
 	"github.com/flotilla-kv/flotilla/ranges/logentry"
-	"github.com/flotilla-kv/flotilla/store"
-	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
 
 // Garbage collection (GC) first replicates a new threshold, at or below which reads are refused.
-// The leader then proposes pages of deletions as ordinary write entries.
+// The leader then proposes pages of deletions as ordinary write entries (gc_page.go).
 //
 // The threshold is held back by the GC window, by protected timestamps (package protect) and by the
 // lowest transaction lock; see Replica.collect. A keyspace ignores these and is collected up to its
 // last compaction.
-//
-// A page latches its span exclusively from being read until it is applied, because it removes
-// versions that a concurrent write's statistics would count. recentWrites is then cleared.
 
 // gcSteps is the number of threshold advances per GC window. More steps would add scans for little
 // gain.
@@ -36,6 +32,7 @@ type gcPass struct {
 	term           ids.Term
 	old, threshold hlc.Timestamp
 	cursor         []byte
+	latched        bool // the next page is read under a latch
 	hold           latch.Hold
 }
 
@@ -64,7 +61,8 @@ func (r *Replica) collect(s *state) {
 		return
 	}
 	threshold := hlc.New(horizon, 0)
-	if last := max(s.threshold, r.maint.collected); last.Wall()+window/gcSteps > horizon {
+	last := max(s.threshold, r.maint.collected).Wall()
+	if gcStep(r.id, horizon, window) <= gcStep(r.id, last, window) {
 		if r.maint.collected >= s.threshold {
 			r.maint.gcEligible = false // the threshold cannot advance yet, so retry later
 			r.queueForGC(s)
@@ -73,6 +71,15 @@ func (r *Replica) collect(s *state) {
 		threshold = s.threshold // an earlier leader did not finish collecting up to this threshold
 	}
 	r.collectUpTo(s, threshold)
+}
+
+// gcStep returns the number of the step that contains a wall time. A range advances its threshold
+// once per step. Each range's steps have their own offset, so that ranges under the same load are
+// collected one after another rather than all at once.
+func gcStep(id ids.RangeID, wall, window int64) int64 {
+	length := max(window/gcSteps, 1)
+	offset, _ := bits.Mul64(scatter(uint64(id)), uint64(length))
+	return (wall + int64(offset)) / length
 }
 
 // collectKeyspace starts a pass if the keyspace has been compacted since the last one.
@@ -94,6 +101,7 @@ func (r *Replica) collectUpTo(s *state, threshold hlc.Timestamp) {
 	c := &gcPass{
 		r: r, term: s.lead.term, old: r.maint.collected,
 		threshold: max(threshold, s.threshold), cursor: s.desc.GetStart(),
+		latched: r.isKeyspace(),
 	}
 	r.maint.gc = c
 	if c.threshold == s.threshold {
@@ -135,88 +143,6 @@ func (c *gcPass) end(complete bool) {
 		return
 	}
 	c.r.revisit()
-}
-
-// page starts the next page by latching the rest of the range.
-func (c *gcPass) page() {
-	end := c.r.descriptor().GetEnd()
-	if string(c.cursor) >= string(end) {
-		c.end(true)
-		return
-	}
-	start := c.cursor
-	if c.r.isKeyspace() {
-		// include the head key, which is the only key that procedures latch
-		start = c.r.descriptor().GetStart()
-	}
-	c.hold = latch.Hold{Start: string(start), End: string(end), Exclusive: true}
-	c.r.latches.Acquire(&c.hold, c)
-}
-
-func (c *gcPass) Aborted() { c.end(false) }
-
-// Granted reads a page off the Raft worker.
-func (c *gcPass) Granted() {
-	r := c.r
-	if !r.leadsIn(c.term) || r.state.Load().frozen() {
-		c.end(false)
-		return
-	}
-	// A split may have removed keys. Keys added by a merge are not latched and may be written
-	// concurrently, so they are left for the next page.
-	c.hold.End = min(c.hold.End, string(r.descriptor().GetEnd()))
-	if string(c.cursor) >= c.hold.End {
-		c.end(true)
-		return
-	}
-	end := []byte(c.hold.End)
-	st := r.table.cfg.Store
-	r.offWorker(func() func() {
-		b := st.NewBatch()
-		delta, resume, err := mvcc.GCPage(st.State().DB(), b.Pebble(), c.cursor, end,
-			c.old, c.threshold, r.table.cfg.piece(gcPageBytes))
-		return func() {
-			defer b.Close()
-			c.write(b, delta, resume, err)
-		}
-	})
-}
-
-// write proposes a page, and continues with the next one when it is applied.
-func (c *gcPass) write(b *store.Batch, delta mvcc.Delta, resume []byte, err error) {
-	r := c.r
-	if err != nil {
-		r.table.cfg.Logger.Error("garbage collection failed", "range", r.id, "error", err)
-	}
-	if err != nil || c.hold.Released() || !r.leadsIn(c.term) {
-		c.end(false)
-		return
-	}
-	next := func() {
-		r.latches.Release(&c.hold)
-		if resume == nil {
-			resume = []byte(c.hold.End)
-		}
-		c.cursor = resume
-		c.page()
-	}
-	if b.Empty() {
-		next()
-		return
-	}
-	h := r.headerFor(logentry.Write)
-	h.Delta = delta
-	err = r.propose(h, b.Pebble().Repr(), func(v proposalOutcome) {
-		if v != applied {
-			c.end(false)
-			return
-		}
-		r.recent.forget(r.table.cfg.Clock.Peek(), r.state.Load().applied)
-		next()
-	})
-	if err != nil {
-		c.end(false)
-	}
 }
 
 // A small amount of garbage does not justify an immediate pass, but it must be collected

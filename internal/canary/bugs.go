@@ -50,6 +50,14 @@ const (
 	CorrectsTwice Bug = "corrects-twice"
 )
 
+// Planted bugs in garbage collection.
+const (
+	// a page that deletes tombstones is proposed although it was read without a latch
+	GCUnlatchedTombstones Bug = "gc-unlatched-tombstones"
+	// a page is proposed although the range was split after the page was read
+	GCPassesSplit Bug = "gc-passes-split"
+)
+
 // Planted violations of the lease rules (docs/internals/leases.md). Each disables one rule.
 const (
 	// R1: a node's support counts toward the lease even though its replica has not acknowledged the
@@ -223,6 +231,7 @@ func Bugs() []Bug {
 		SkipSync, ResponsePastSync, AppliedApart, RetryTwice, NoTombstone, SplitNotAtomic,
 		StaleReadIndex, NoLatchWait, SkipBoundsRecheck, ForeignTerm,
 		BlindRetry, BlindUnmarked, CorrectsTwice,
+		GCUnlatchedTombstones, GCPassesSplit,
 		LeaseCountsNodes, LeaseExpiryCached, LeaseRefusesByLead, LeaseRevives,
 		LeaseLivesUnordered, LeaseFromReceipt, LeaseNoMargin, LeaseThroughFreeze,
 		LeaseKeptInTransfer, LeaseResumes, LeaseHoldsForced, LeaseNoBootWait,

@@ -1,0 +1,124 @@
+package ranges
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/flotilla-kv/flotilla/internal/defaults"
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/multiraft"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// startGC makes all garbage of range 2 collectable and starts a pass. It returns the job that reads
+// the first page.
+func (n *node) startGC() (read func()) {
+	n.w.t.Helper()
+	n.w.wall += 2 * defaults.GCWindow.Milliseconds()
+	n.table.gcTrigger, n.holdJobs = 0, true
+	r := n.table.replica(2)
+	must(n.w.t, r.enqueue(multiraft.TaskFunc(r.maintain), 0))
+	n.w.runUntilIdle()
+	if len(n.jobs) != 1 {
+		n.w.t.Fatalf("%d jobs, want one page", len(n.jobs))
+	}
+	read, n.jobs, n.holdJobs = n.jobs[0], nil, false
+	return read
+}
+
+// Collecting overwritten values neither blocks writes nor makes them read from disk.
+func TestWritesDoNotWaitForGCOfOverwrites(t *testing.T) {
+	t.Parallel()
+	w := oneNode(t, nil)
+	n := w.nodes[1]
+	n.put("k", "1")
+	n.put("k", "2")
+	read := n.startGC()
+	n.put("k", "3")
+	floor := n.table.replica(2).recent.memFloor
+	read()
+	w.runUntilIdle()
+	if s := w.stats(2); s.Versions != 2 || n.get("k") != "3" {
+		t.Errorf("after the pass: %+v", s)
+	}
+	if n.table.replica(2).recent.memFloor != floor {
+		t.Error("the pass emptied the recent-write cache")
+	}
+	w.check()
+}
+
+// putLostToGC reports whether a put is lost that lands in a run of deleted keys after GC has read
+// them.
+func putLostToGC(t *testing.T) bool {
+	w := oneNode(t, nil)
+	n := w.nodes[1]
+	for i := range 1000 { // enough for a range tombstone
+		n.start(&kv.Request{Verb: kv.VerbDelete, Key: key(fmt.Sprint("k", i)), Identity: n.identity()})
+	}
+	w.runUntilIdle()
+	read := n.startGC()
+	put := n.start(n.putRequest("k5", "new"))
+	read()
+	w.runUntilIdle()
+	wantCode(t, put.resp, kv.CodeOK)
+	if s := w.stats(2); s.Tombstones != 0 {
+		t.Fatalf("the tombstones were not collected: %+v", s)
+	}
+	return n.get("k5") != "new"
+}
+
+func TestGCOfTombstonesKeepsConcurrentPuts(t *testing.T) {
+	t.Parallel()
+	if putLostToGC(t) {
+		t.Error("an acknowledged put was lost")
+	}
+}
+
+// splitDuringGC splits range 2 after GC has read a page with garbage of both halves.
+func splitDuringGC(t *testing.T) (w *world, right ids.RangeID) {
+	w = oneNode(t, nil)
+	n := w.nodes[1]
+	for _, k := range []string{"a", "a", "x", "x"} {
+		n.put(k, "v")
+	}
+	read := n.startGC()
+	n.holdJobs = true
+	n.table.Split(2, key("m"), func(_, _ *metapb.RangeDescriptor, err error) { must(t, err) })
+	w.runUntilIdle() // the split holds its latch, and waits for its statistics
+	read()
+	w.runUntilIdle()
+	n.holdJobs = false
+	w.runUntilIdle()
+	return w, n.table.find(key("x")).id
+}
+
+func TestGCPageIsReadAgainAfterSplit(t *testing.T) {
+	t.Parallel()
+	w, right := splitDuringGC(t)
+	if l, r := w.stats(2), w.stats(right); l.Versions != 1 || r.Versions != 2 {
+		t.Errorf("the halves have %+v and %+v", l, r)
+	}
+	w.check()
+}
+
+// Ranges with consecutive IDs advance their thresholds at different times.
+func TestGCPassesAreSpreadOverAStep(t *testing.T) {
+	t.Parallel()
+	window := defaults.GCWindow.Milliseconds()
+	total := 0
+	for wall := window; wall < window+window/gcSteps; wall += 1000 {
+		due := 0
+		for id := ids.RangeID(2); id < 50; id++ {
+			if gcStep(id, wall+1000, window) > gcStep(id, wall, window) {
+				due++
+			}
+		}
+		if total += due; due > 2 {
+			t.Errorf("%d of 48 ranges are due in one second", due)
+		}
+	}
+	if total != 48 {
+		t.Errorf("%d passes in one step, want one for each of 48 ranges", total)
+	}
+}
