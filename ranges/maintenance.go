@@ -41,6 +41,7 @@ func (t *Table) Maintain() {
 	t.checkNext()
 	t.markGCEligible()
 	t.startRecounts()
+	t.splitBudget.refill(splitBytes)
 	t.dirty.mu.Lock()
 	set := t.dirty.set
 	t.dirty.set = nil
@@ -176,7 +177,7 @@ func (r *Replica) maintain() {
 	}
 	r.reportSilence()
 	if r.wantsSplit(s) && r.change == nil {
-		r.startSplit(nil, 0, 0, r.sizeSplitEnded(s.size()))
+		r.splitBySize(s)
 	}
 	if r.wantsCollection(s) {
 		r.collect(s)
@@ -188,6 +189,28 @@ func (r *Replica) maintain() {
 func (r *Replica) wantsSplit(s *state) bool {
 	return (r.id != 1 || r.holdsSessionsToo(s)) && !r.isKeyspace() &&
 		s.size() > r.table.cfg.RangeSize && s.size() > r.maint.noSplit
+}
+
+const (
+	// splitBytes is the average size of the ranges that a node splits by size per maintenance step.
+	splitBytes = 16 << 20
+	// A range that exceeds RangeSize by 1/overdueShare is split regardless of that budget.
+	overdueShare = 4
+)
+
+// splitBySize starts a split if the node's budget allows it, and otherwise retries in the next
+// step. A split blocks the range's writes while it reads the right half. Ranges under a uniform
+// load reach the limit together, and without the budget they would all block at once.
+func (r *Replica) splitBySize(s *state) {
+	t := r.table
+	if overdue := s.size()-t.cfg.RangeSize >= t.cfg.RangeSize/overdueShare; !overdue {
+		if !t.splitBudget.available() {
+			r.revisit()
+			return
+		}
+		t.splitBudget.spend(s.size())
+	}
+	r.startSplit(nil, 0, 0, r.sizeSplitEnded(s.size()))
 }
 
 // sizeSplitEnded returns the callback for a size split. If no split key exists, as with one huge

@@ -314,3 +314,26 @@ func TestRangeDeletionSparesWhatIsNewer(t *testing.T) {
 	}
 	w.check()
 }
+
+// Ranges that reach the size limit together are split one after another, unless they are far above
+// it.
+func TestSizeSplitsStayWithinTheirBudget(t *testing.T) {
+	t.Parallel()
+	w := oneNode(t, func(c *Config) { c.RangeSize = 10_000 })
+	n := w.nodes[1]
+	w.split(2, "b")
+	w.split(n.table.find(key("c")).id, "c")
+	for prefix, size := range map[string]int{"a": 5500, "b": 5500, "c": 7000} {
+		n.put(prefix+"1", string(make([]byte, size)))
+		n.put(prefix+"2", string(make([]byte, size)))
+	}
+	before := len(n.table.all())
+	n.table.splitBudget.spend(2*splitBytes - 1) // the second step has one byte left
+	for step := 1; step <= 3; step++ {
+		w.maintain(1)
+		if splits := len(n.table.all()) - before; splits != step {
+			t.Fatalf("%d splits after step %d", splits, step)
+		}
+	}
+	w.check()
+}

@@ -42,6 +42,7 @@ type Table struct {
 	claims      claims
 	gcQueue     gcQueue
 	recounts    recountQueue
+	splitBudget scanBudget
 	blindPuts   atomic.Uint64
 	txnRanges   rangeSet // ranges with transactions
 	heartbeats  heartbeats
