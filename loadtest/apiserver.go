@@ -6,6 +6,8 @@ import (
 	"fmt"
 
 	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/flotilla-kv/flotilla/client"
 )
 
 // The apiserver workload imitates the etcd requests of the Kubernetes API server
@@ -28,7 +30,7 @@ const (
 	eventSeconds = 3600
 )
 
-var errNoAPIServer = errors.New("the apiserver workload needs the etcd API: pass --store etcd and, for Flotilla, the nodes' --etcd addresses as --endpoints")
+var errNeedsEtcd = errors.New("this workload needs the etcd API: pass --store etcd and, for Flotilla, the nodes' --etcd addresses as --endpoints")
 
 // asAPIServer runs one operation of the apiserver workload.
 func (w *worker) asAPIServer(ctx context.Context, e *Etcd, o *outcome) (found bool, err error) {
@@ -56,8 +58,7 @@ func (e *Etcd) list(ctx context.Context, prefix []byte) (rows int, err error) {
 
 // compareAndPut reads a key and writes it if it is unchanged, retrying on conflict.
 func (e *Etcd) compareAndPut(ctx context.Context, key, value []byte) (found bool, err error) {
-	get := appendField(nil, rangeKey, key)
-	response, err := e.call(ctx, etcdRange, get)
+	response, err := e.call(ctx, etcdRange, appendField(nil, rangeKey, key))
 	if err != nil {
 		return false, err
 	}
@@ -65,12 +66,28 @@ func (e *Etcd) compareAndPut(ctx context.Context, key, value []byte) (found bool
 	if err := eachPair(response, func(p etcdPair) { revision = p.revision }); err != nil {
 		return false, err
 	}
+	_, err = e.putAt(ctx, key, value, revision)
+	return revision != 0, err
+}
+
+// putAt writes a key if it has the given mod revision, and returns its new revision. On a conflict
+// it retries with the current one.
+func (e *Etcd) putAt(
+	ctx context.Context, key, value []byte, revision uint64,
+) (client.Version, error) {
+	get := appendField(nil, operationRange, appendField(nil, rangeKey, key))
 	for {
 		request := appendPut(compareRevision(nil, key, revision), key, value)
-		request = appendField(request, txnFailure, appendField(nil, operationRange, get))
-		done, now, err := e.txn(ctx, request, 1)
-		if err != nil || done {
-			return revision != 0, err
+		response, err := e.call(ctx, etcdTxn, appendField(request, txnFailure, get))
+		if err != nil {
+			return 0, err
+		}
+		done, now, err := decodeTxn(response, 1)
+		if err != nil {
+			return 0, err
+		}
+		if done {
+			return revisionOf(response)
 		}
 		revision = now[0].revision
 	}

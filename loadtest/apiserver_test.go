@@ -19,7 +19,7 @@ func TestAPIServerWorkload(t *testing.T) {
 		Workload: workload, Clients: 8, Operations: 500, Records: 5, ValueSize: 8, KeyPrefix: "user",
 		Seed: 1, Timeout: time.Minute,
 	}
-	if _, err := Run(t.Context(), c, &fakeStore{}, &silent{}); !errors.Is(err, errNoAPIServer) {
+	if _, err := Run(t.Context(), c, &fakeStore{}, &silent{}); !errors.Is(err, errNeedsEtcd) {
 		t.Errorf("a store without the etcd API: %v", err)
 	}
 	e, fake := openFakeEtcd(t)

@@ -26,6 +26,7 @@ type Config struct {
 	OrderedKeys  bool
 	Seed         uint64
 	Timeout      time.Duration // per operation; timeouts of 1 s or more may run 5% over
+	ReportEvery  time.Duration // interval between progress reports; 0 for one second
 	ServerPIDs   []int         // processes whose CPU time is summed
 	Txns         TxnConfig
 	Watch        WatchConfig
@@ -65,7 +66,8 @@ func (c *Config) Validate() error {
 		float64(maxRate))
 	reject(!(c.Compressible >= 0 && c.Compressible <= 1), "--compressible %v: must be from 0 to 1",
 		c.Compressible)
-	reject(c.Duration < 0 || c.Warmup < 0, "durations must not be negative")
+	reject(min(c.Duration, c.Warmup, c.ReportEvery, c.Watch.CompactEvery) < 0,
+		"durations must not be negative")
 	reject(c.Operations < 0 || c.Operations > math.MaxInt32<<16, "--ops %d: out of range", c.Operations)
 	reject(c.Timeout <= 0, "--timeout %v: must be positive", c.Timeout)
 	reject(c.Duration == 0 && c.Operations == 0, "either --duration or --ops is required")
@@ -85,7 +87,7 @@ func (c *Config) Validate() error {
 		reject(t.Keys < 1 || t.Keys > maxTxnKeys, "--keys %d: must be from 1 to %d", t.Keys, maxTxnKeys)
 		reject(uint64(max(t.Keys, 0)) > c.Records, "--keys %d: must not exceed the number of records (%d)", t.Keys,
 			c.Records)
-	case WatchWorkload:
+	case WatchWorkload, NodeLeasesWorkload:
 		w := &c.Watch
 		reject(w.Watchers < 0 || w.Watchers > maxClients, "--watchers %d: must be from 0 to %d", w.Watchers,
 			maxClients)

@@ -44,9 +44,9 @@
 // # Goroutines
 //
 // Run starts one goroutine per client (on demand in the open loop), one that waits for them, one
-// per watcher, and one that audits the bank. It reports on the caller's goroutine. Clients share a
-// few mutex-protected recorders, which the reporter drains every second. Probe starts one goroutine
-// per range and operation kind. All have exited when Run or Probe returns.
+// per watcher, and one that audits the bank or compacts the history. It reports on the caller's
+// goroutine. Clients share a few mutex-protected recorders, which each report drains. Probe starts
+// one goroutine per range and operation kind. All have exited when Run or Probe returns.
 //
 // # Rejected alternatives
 //

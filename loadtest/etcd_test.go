@@ -24,6 +24,10 @@ type fakeEtcd struct {
 	revisions map[string]uint64 // mod revision by key
 	watches   []chan []byte     // pending responses per watch
 	leased    int               // number of transactional puts that used fakeLease
+
+	calls         map[string]int // unary calls by method
+	prevKVWatches int
+	compacted     uint64
 }
 
 // unread is the maximum number of unsent responses that the fake buffers per watch.
@@ -52,19 +56,23 @@ func (f *fakeEtcd) serve(_ any, stream grpc.ServerStream) error {
 		request = request[n:]
 	}
 	if method == etcdWatch {
-		return f.watch(stream)
+		return f.watch(stream, fields[watchCreate])
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	response := f.header()
+	f.calls[method]++
 	switch method {
+	case etcdCompact:
+		f.compacted = numbers[compactRevision]
 	case etcdPut:
 		f.put(fields)
 		response = f.header()
 	case etcdRange:
 		response = f.scan(response, fields, numbers)
 	case etcdTxn:
-		response = f.txn(response, whole)
+		body := f.txn(nil, whole)
+		response = append(f.header(), body...)
 	case etcdGrant:
 		response = appendNumber(response, grantedID, fakeLease)
 	default:
@@ -78,10 +86,13 @@ func (f *fakeEtcd) header() []byte {
 }
 
 // watch sends all changes, regardless of the requested span.
-func (f *fakeEtcd) watch(stream grpc.ServerStream) error {
+func (f *fakeEtcd) watch(stream grpc.ServerStream, create []byte) error {
 	answers := make(chan []byte, unread)
 	f.mu.Lock()
 	f.watches = append(f.watches, answers)
+	if bytes.HasSuffix(create, appendNumber(nil, watchPrevKV, 1)) {
+		f.prevKVWatches++
+	}
 	begun := appendNumber(f.header(), 3, 1)
 	f.mu.Unlock()
 	err := stream.SendMsg(&begun)
@@ -128,7 +139,7 @@ func (f *fakeEtcd) scan(
 
 func openFakeEtcd(t *testing.T) (*Etcd, *fakeEtcd) {
 	t.Helper()
-	fake := &fakeEtcd{data: map[string][]byte{}, revisions: map[string]uint64{}}
+	fake := &fakeEtcd{data: map[string][]byte{}, revisions: map[string]uint64{}, calls: map[string]int{}}
 	server := grpc.NewServer(grpc.ForceServerCodecV2(rawCodec{}),
 		grpc.UnknownServiceHandler(fake.serve))
 	listener, err := net.Listen("tcp", "127.0.0.1:0")

@@ -104,6 +104,10 @@ func (e *Etcd) txn(
 	if err != nil {
 		return false, nil, err
 	}
+	return decodeTxn(response, keys)
+}
+
+func decodeTxn(response []byte, keys int) (done bool, pairs []etcdPair, err error) {
 	err = fields(response, func(number protowire.Number, x uint64, b []byte) error {
 		switch number {
 		case txnSucceeded:

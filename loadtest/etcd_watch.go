@@ -18,6 +18,7 @@ const (
 	responseHeader, headerRevision = 1, 3
 	watchCreate                    = 1
 	watchKey, watchEnd             = 1, 2
+	watchPrevKV                    = 6
 	watchCancelled, watchEvents    = 4, 11
 	eventType, eventPair           = 1, 2
 )
@@ -36,10 +37,21 @@ func (e *Etcd) PutVersion(ctx context.Context, key, value []byte) (v client.Vers
 func (e *Etcd) Watch(
 	ctx context.Context, watcher int, start, end []byte,
 ) iter.Seq2[client.Batch, error] {
+	return e.watch(ctx, watcher, watchRequest(start, end))
+}
+
+func watchRequest(start, end []byte) []byte {
+	return appendField(appendField(nil, watchKey, start), watchEnd, end)
+}
+
+// watch runs the watch that an encoded WatchCreateRequest describes.
+func (e *Etcd) watch(
+	ctx context.Context, watcher int, create []byte,
+) iter.Seq2[client.Batch, error] {
 	return func(yield func(client.Batch, error) bool) {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
-		if err := e.follow(ctx, watcher, start, end, yield); err != nil && ctx.Err() == nil {
+		if err := e.follow(ctx, watcher, create, yield); err != nil && ctx.Err() == nil {
 			yield(client.Batch{}, err)
 		}
 	}
@@ -47,15 +59,14 @@ func (e *Etcd) Watch(
 
 // follow runs the watch. It returns nil when yield returns false.
 func (e *Etcd) follow(
-	ctx context.Context, watcher int, start, end []byte, yield func(client.Batch, error) bool,
+	ctx context.Context, watcher int, create []byte, yield func(client.Batch, error) bool,
 ) error {
 	s, err := e.conns[watcher%len(e.conns)].NewStream(ctx,
 		&grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, etcdWatch)
 	if err != nil {
 		return err
 	}
-	request := appendField(nil, watchCreate,
-		appendField(appendField(nil, watchKey, start), watchEnd, end))
+	request := appendField(nil, watchCreate, create)
 	if err := s.SendMsg(&request); err != nil {
 		return err
 	}

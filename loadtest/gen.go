@@ -117,6 +117,14 @@ func (k keyspace) number(index uint64) uint64 {
 	return mix(index)
 }
 
+// KeyNumber returns the number in a record's hashed key.
+func KeyNumber(record uint64) uint64 { return keyspace{}.number(record) }
+
+// AppendKey appends the hashed key with the given prefix and number.
+func AppendKey(dst []byte, prefix string, number uint64) []byte {
+	return keyspace{prefix: prefix}.appendNumbered(dst, number)
+}
+
 func (k keyspace) appendNumbered(dst []byte, number uint64) []byte {
 	if k.ordered {
 		return appendPadded(append(dst, k.prefix...), number, 10, orderedDigits)

@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// monitor reports on a run from one goroutine. It emits a line every second, and samples CPU time
+// monitor reports on a run from one goroutine. It emits a line per interval, and samples CPU time
 // at both ends of the measurement window.
 type monitor struct {
 	run  *run
@@ -19,7 +19,7 @@ type monitor struct {
 
 // until reports progress until the ended channel is closed.
 func (w *monitor) until(ended <-chan struct{}) {
-	ticker := time.NewTicker(reportEvery)
+	ticker := time.NewTicker(w.run.config.ReportEvery)
 	defer ticker.Stop()
 	warm := time.NewTimer(w.run.config.Warmup)
 	defer warm.Stop()
@@ -80,7 +80,7 @@ func (w *monitor) interval() {
 	w.sum.merge(&t)
 	w.last = now
 	length := now - from
-	if length < reportEvery/10 {
+	if length < w.run.config.ReportEvery/10 {
 		return
 	}
 	elapsed := now - w.run.config.Warmup

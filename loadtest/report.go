@@ -15,7 +15,7 @@ import (
 type Reporter interface {
 	// Begin is called once, before the first operation.
 	Begin(c *Config)
-	// Second is called once a second for each operation of the workload.
+	// Second is called once per Config.ReportEvery for each operation of the workload.
 	Second(s Second)
 	// End is called once, at the end.
 	End(r *Result)
@@ -133,6 +133,9 @@ func (t *TableReporter) watch(w *WatchResult) {
 	t.printf("watch     %d watchers of %s over %d connections, established after %s ms\n", w.Watchers,
 		what, w.Connections, short(w.BeginMillis))
 	t.printf("          %d of %d changes arrived once and in order\n", w.Delivered, w.Expected)
+	if w.Compactions > 0 {
+		t.printf("          the history was compacted %d times\n", w.Compactions)
+	}
 	if w.ServerMicros != nil {
 		t.printf("          servers: %s µs per event, including the write\n",
 			short(*w.ServerMicros))

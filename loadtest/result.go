@@ -2,8 +2,8 @@ package loadtest
 
 import "time"
 
-// Second reports one kind of operation over about one second. Its JSON format is stable: fields may
-// be added, but are never changed or removed.
+// Second reports one kind of operation over one reporting interval, by default a second. Its JSON
+// format is stable: fields may be added, but are never changed or removed.
 type Second struct {
 	Type          string           `json:"type"`      // "second"
 	Elapsed       float64          `json:"elapsed_s"` // since the end of the warm-up

@@ -1,6 +1,7 @@
 package loadtest
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,7 +14,7 @@ import (
 )
 
 const (
-	reportEvery = time.Second
+	defaultReportEvery = time.Second
 	// rangesTimeout is the timeout for listing the store's ranges.
 	rangesTimeout = 10 * time.Second
 	// warmKeys is the number of keys that each connection reads before an open-loop run.
@@ -36,12 +37,13 @@ type run struct {
 	recorders []*recorder
 	inserts   *inserts
 	gaps      *gaps
-	bulk      *bulk        // nil except in a bulk load
-	bank      *bank        // nil for other workloads
-	watchers  *watchers    // nil for other workloads
-	done      atomic.Int64 // successes, including the warm-up
-	clients   atomic.Int64 // calls of addClient, including those over the limit
-	idle      atomic.Int64 // clients waiting for their next operation
+	bulk      *bulk         // nil except in a bulk load
+	bank      *bank         // nil for other workloads
+	watchers  *watchers     // nil for other workloads
+	done      atomic.Int64  // successes, including the warm-up
+	clients   atomic.Int64  // calls of addClient, including those over the limit
+	idle      atomic.Int64  // clients waiting for their next operation
+	renewals  atomic.Uint64 // node leases that were chosen
 	examples  struct {
 		sync.Mutex
 		text map[string]string // first error of each kind
@@ -55,8 +57,9 @@ func Run(ctx context.Context, c Config, s Store, out Reporter) (*Result, error) 
 	if err := c.Validate(); err != nil {
 		return nil, fmt.Errorf("load test: %w", err)
 	}
-	if _, ok := s.(*Etcd); c.Workload.Name == APIServerWorkload && !ok {
-		return nil, errNoAPIServer
+	_, isEtcd := s.(*Etcd)
+	if !isEtcd && (c.Workload.Name == APIServerWorkload || c.Workload.Name == NodeLeasesWorkload) {
+		return nil, errNeedsEtcd
 	}
 	r := newRun(c, s)
 	if c.Workload.Name == BankWorkload {
@@ -69,7 +72,7 @@ func Run(ctx context.Context, c Config, s Store, out Reporter) (*Result, error) 
 		r.config.ValueSize = len(strconv.Itoa(openingBalance))
 		r.config.KeyPrefix, r.config.OrderedKeys = b.keys.prefix, false
 	}
-	if c.Workload.Name == WatchWorkload {
+	if c.Workload.Name == WatchWorkload || c.Workload.Name == NodeLeasesWorkload {
 		running, err := r.openWatchers(ctx)
 		if err != nil {
 			return nil, fmt.Errorf("load test: %w", err)
@@ -111,6 +114,7 @@ func newLoad(c Config, s Store, from, to uint64) (*run, error) {
 }
 
 func newRun(c Config, s Store) *run {
+	c.ReportEvery = cmp.Or(c.ReportEvery, defaultReportEvery)
 	r := &run{config: c, store: s, pace: &pacer{warmup: c.Warmup, limit: c.Operations}}
 	if c.Duration > 0 {
 		r.pace.end = c.Warmup + c.Duration
@@ -271,9 +275,12 @@ func growStack() {
 // operate runs one operation, records its outcome, and returns its end time.
 func (w *worker) operate(ctx context.Context, intended time.Duration) (now time.Duration) {
 	o := outcome{operation: w.draw(), intended: intended, warm: intended < w.config.Warmup}
-	if o.operation == Insert {
+	switch {
+	case o.operation == Insert:
 		w.index = w.inserts.take()
-	} else {
+	case w.config.Workload.Name == NodeLeasesWorkload:
+		w.index = w.renewals.Add(1) % w.config.Records
+	default:
 		w.index = w.records.next(w.random)
 	}
 	w.key = w.config.keys().append(w.key[:0], w.index)

@@ -43,6 +43,8 @@ type WatchConfig struct {
 	Watchers    int  // number of watchers; 0 measures only the writes
 	Span        bool // watch all records instead of one
 	Connections int  // shared by all watchers
+	// CompactEvery is the interval between compactions in the node-leases workload; 0 for none.
+	CompactEvery time.Duration
 }
 
 // WatchResult summarizes what the watchers received. Delivery latency and the longest gap at any
@@ -51,6 +53,8 @@ type WatchResult struct {
 	Watchers    int  `json:"watchers"`
 	Span        bool `json:"span"`
 	Connections int  `json:"connections"`
+	// Compactions counts the compactions of the node-leases workload.
+	Compactions int `json:"compactions,omitempty"`
 	// BeginMillis is the time until all watches had started.
 	BeginMillis float64 `json:"begin_ms"`
 	// Expected is the number of events that should have arrived, summed over all watchers.
@@ -102,6 +106,7 @@ func (r *run) openWatchers(ctx context.Context) (context.Context, error) {
 		return nil, errors.New("the store does not support watches")
 	}
 	c := &r.config
+	c.Watch.Span = c.Watch.Span || c.Workload.Name == NodeLeasesWorkload
 	w := &watchers{run: r, store: store, name: rand.Uint64(), result: WatchResult{
 		Watchers: c.Watch.Watchers, Span: c.Watch.Span, Connections: c.Watch.Connections,
 	}}
@@ -112,6 +117,12 @@ func (r *run) openWatchers(ctx context.Context) (context.Context, error) {
 		w.start = c.keys().append(nil, 0)
 		w.end = append(w.start[:len(w.start):len(w.start)], 0)
 	}
+	if c.Workload.Name == NodeLeasesWorkload {
+		var err error
+		if w.store, err = openNodeLeases(ctx, r.store.(*Etcd), w.start, w.end); err != nil {
+			return nil, err
+		}
+	}
 	// Watchers outlive a stopped run, so that they receive its last writes.
 	w.ctx, w.fail = context.WithCancelCause(context.WithoutCancel(ctx))
 	running, stop := context.WithCancel(ctx)
@@ -121,6 +132,14 @@ func (r *run) openWatchers(ctx context.Context) (context.Context, error) {
 		w.fail(nil)
 		w.group.Wait()
 		return nil, err
+	}
+	if leases, ok := w.store.(*nodeLeases); ok && c.Watch.CompactEvery > 0 {
+		w.group.Go(func() {
+			done, err := leases.compactEvery(w.ctx, c.Watch.CompactEvery)
+			if w.result.Compactions = done; err != nil {
+				w.fail(err)
+			}
+		})
 	}
 	return running, nil
 }

@@ -80,10 +80,13 @@ const (
 	WatchWorkload = "watch"
 )
 
-// APIServerWorkload requires a store with the etcd API.
-const APIServerWorkload = "apiserver"
+// The workloads that require a store with the etcd API.
+const (
+	APIServerWorkload  = "apiserver"
+	NodeLeasesWorkload = "node-leases"
+)
 
-// Workloads returns all workloads: YCSB A to F, put, get, bank, txn, watch and apiserver.
+// Workloads returns all workloads.
 func Workloads() []Workload {
 	mix := func(shares ...Share) []Share { return shares }
 	return []Workload{
@@ -101,6 +104,7 @@ func Workloads() []Workload {
 		{APIServerWorkload, mix(
 			Share{Read, 30}, Share{Scan, 10}, Share{ReadModifyWrite, 50}, Share{Lease, 10},
 		), Uniform},
+		{NodeLeasesWorkload, mix(Share{Update, 100}, Share{Event, 0}), Uniform},
 	}
 }
 

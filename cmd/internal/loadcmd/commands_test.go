@@ -24,6 +24,8 @@ func TestUsageErrorsComeBeforeConnecting(t *testing.T) {
 		{"run", "bank", "--ranges", "-1"}, {"verify", "--clients", "0"}, {"verify", "--store", "etcd"},
 		{"verify", "now"}, {"run", "watch", "--watchers", "-1"},
 		{"run", "put", "--watchers", "1"}, {"run", "watch", "--value-size", "8"},
+		{"run", "watch", "--compact-every", "1s"}, {"run", "node-leases", "--compact-every", "-1s"},
+		{"run", "node-leases", "--span"}, {"run", "put", "--report-every", "-1s"},
 		{"reach", "--ranges", "0"}, {"reach", "now"}, {"look"}, {"look", ""}, {"look", "q", "--rounds", "0"},
 	} {
 		if code := run(context.Background(), args); code != exitUsage {

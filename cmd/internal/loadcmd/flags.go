@@ -43,6 +43,7 @@ type flags struct {
 	distribution string
 	seed         uint64
 	timeout      time.Duration
+	reportEvery  time.Duration
 	serverPIDs   []int
 	output       string
 }
@@ -73,6 +74,8 @@ func (f *flags) register(s *pflag.FlagSet) {
 		"zipfian, uniform or latest (default: the workload's)")
 	s.Uint64Var(&f.seed, "seed", 0, "random seed (default: chosen at random and printed)")
 	s.DurationVar(&f.timeout, "timeout", 10*time.Second, "the timeout of one operation")
+	s.DurationVar(&f.reportEvery, "report-every", time.Second,
+		"the interval that each progress line of load and run covers")
 	s.IntSliceVar(&f.serverPIDs, "server-pids", nil,
 		"PIDs of local servers, to report their CPU time per operation")
 	s.StringVarP(&f.output, "output", "o", "table", "table or json (one object per line)")
@@ -135,7 +138,7 @@ func (f *flags) config(w loadtest.Workload, s *pflag.FlagSet) loadtest.Config {
 		Clients: f.clients, Duration: f.duration, Operations: f.operations, Warmup: f.warmup,
 		Rate: f.rate, Records: f.records, ValueSize: f.valueSize, Compressible: f.compressible,
 		KeyPrefix: f.keyPrefix, OrderedKeys: f.ordered, Seed: f.seed, Timeout: f.timeout,
-		ServerPIDs:  f.serverPIDs,
+		ServerPIDs: f.serverPIDs, ReportEvery: f.reportEvery,
 		Environment: loadtest.DescribeEnvironment("", values),
 	}
 }

@@ -1,6 +1,7 @@
 package loadcmd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -32,6 +33,8 @@ const (
 	splitParallel = 32
 	// watchConnections is the default number of clients that watchers share.
 	watchConnections = 4
+	// apiServers is the default number of watchers and connections in the node-leases workload.
+	apiServers = 3
 )
 
 func (t *runFlags) register(s *pflag.FlagSet) {
@@ -41,7 +44,10 @@ func (t *runFlags) register(s *pflag.FlagSet) {
 		"bank: number of ranges to split the accounts into on Flotilla (0: do not split)")
 	s.Float64Var(&t.Share, "share", 0.1, "txn: fraction of operations that are transactions, from 0 to 1")
 	s.IntVar(&t.Keys, "keys", 4, "txn: the number of records that a transaction reads and writes")
-	s.IntVar(&t.watch.Watchers, "watchers", 100, "watch: the number of watchers (0: only write)")
+	s.IntVar(&t.watch.Watchers, "watchers", 100,
+		"watch, node-leases: the number of watchers (0: only write); node-leases defaults to 3")
+	s.DurationVar(&t.watch.CompactEvery, "compact-every", 5*time.Minute,
+		"node-leases: the interval between compactions (0: never)")
 	s.BoolVar(&t.watch.Span, "span", false, "watch: write and watch all records instead of one")
 }
 
@@ -51,7 +57,11 @@ func (t *runFlags) check(workload string, f *flags, s *pflag.FlagSet) error {
 		"accounts": loadtest.BankWorkload, "hot": loadtest.BankWorkload, "ranges": loadtest.BankWorkload,
 		"share": loadtest.TxnWorkload, "keys": loadtest.TxnWorkload,
 		"watchers": loadtest.WatchWorkload, "span": loadtest.WatchWorkload,
+		"compact-every": loadtest.NodeLeasesWorkload,
 	} {
+		if name == "watchers" && workload == loadtest.NodeLeasesWorkload {
+			continue
+		}
 		if s.Changed(name) && workload != owner {
 			return usageError{fmt.Errorf("--%s applies only to the %s workload, not to %s", name, owner, workload)}
 		}
@@ -60,6 +70,23 @@ func (t *runFlags) check(workload string, f *flags, s *pflag.FlagSet) error {
 		return usageError{fmt.Errorf("--ranges %d: the minimum is 0", t.ranges)}
 	}
 	return nil
+}
+
+// setDefaults applies the defaults that depend on the workload.
+func (t *runFlags) setDefaults(workload string, f *flags, s *pflag.FlagSet) {
+	switch workload {
+	case loadtest.BankWorkload:
+		if !s.Changed("key-prefix") {
+			f.keyPrefix = bankKeys
+		}
+	case loadtest.WatchWorkload:
+		f.connections = cmp.Or(f.connections, watchConnections)
+	case loadtest.NodeLeasesWorkload:
+		f.connections = cmp.Or(f.connections, apiServers)
+		if !s.Changed("watchers") {
+			t.watch.Watchers = apiServers
+		}
+	}
 }
 
 func runCommand(f *flags) *cobra.Command {
@@ -78,16 +105,18 @@ func runCommand(f *flags) *cobra.Command {
   watch    updates of one record (or all, with --span) while watchers follow; needs no loaded records
   apiserver  a Kubernetes-like mix (--store etcd): 30 % gets, 10 % lists of 1/4096 of the
            records, 50 % updates that compare the revision, 10 % new keys with a lease each
+  node-leases  Kubernetes node heartbeats (--store etcd): updates of each record in turn that
+           compare the revision, with prev_kv watchers of all records and periodic compaction
 
 The bank workload repeatedly reads a snapshot of all accounts, and once more at the end. If the
 total has changed or a balance is negative, it reports that immediately and exits with code 11.
 The accounts are kept for the next run, under the prefix bank<accounts>/.
 
-In the watch workload, every watcher must receive each change once and in order; otherwise the
+With watch and node-leases, every watcher must receive each change once and in order; otherwise the
 command exits with code 11. An event's latency runs from the write's intended start to its arrival
 at a watcher, so it includes the write. The event gap is the longest time without a change at any
 one watcher. With --server-pids, the command also prints the servers' memory and their CPU time per
-event. The watchers share --connections (default 4), and the writes use one more.
+event. In watch, the watchers share --connections (default 4), and the writes use one more.
 
 For transactions, the command also prints the attempts per commit (above 1 means conflicts) and the
 share that spanned several ranges.`,
@@ -111,12 +140,7 @@ share that spanned several ranges.`,
 			if err != nil {
 				return err
 			}
-			if w.Name == loadtest.BankWorkload && !c.Flags().Changed("key-prefix") {
-				f.keyPrefix = bankKeys
-			}
-			if w.Name == loadtest.WatchWorkload && f.connections == 0 {
-				f.connections = watchConnections
-			}
+			t.setDefaults(w.Name, f, c.Flags())
 			config := f.config(w, c.Flags())
 			config.Txns, config.Watch = t.TxnConfig, t.watch
 			config.Watch.Connections = f.connections
