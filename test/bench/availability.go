@@ -1,8 +1,10 @@
 package main
 
 import (
+	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"syscall"
@@ -11,6 +13,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/loadtest"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/test/testcluster"
 )
 
@@ -60,10 +63,12 @@ func failover(b *bench) {
 			s.start("spread").wait()
 			victim := s.Nodes[(run+1)%clusterSize]
 			probes := s.startProbes("--victim", fmt.Sprint(victim.ID), "--duration", b.duration.String())
+			profiled := s.profile(fault.name, 0, b.duration)
 			victim.Signal(fault.signal)
 			b.sleep(b.duration)
 			victim.Signal(syscall.SIGCONT)
 			probes.finishProbes(m)
+			profiled()
 			if len(m["fault victim read wait"]) <= run {
 				b.Fatalf("node %d led no range; use more -ranges", victim.ID)
 			}
@@ -85,7 +90,9 @@ func rolling(b *bench) {
 		n := s.Nodes[i%clusterSize]
 		b.must(n.Stop())
 		n.Start()
+		profiled := s.profile("after a restart", 0, time.Second)
 		s.AwaitHealthy(healthTimeout)
+		profiled()
 	}
 	took := time.Since(start)
 	probes.interrupt()
@@ -105,15 +112,11 @@ func manyRanges(b *bench) {
 		"restart", "first range", "half", "all")
 	measureIdle := func(ranges int, pause time.Duration) {
 		b.sleep(pause)
+		defer s.profile("idle", 0, window)()
 		before, _ := s.Usage()
 		b.sleep(window)
 		after, memory := s.Usage()
-		awake := 0.0
-		for _, n := range s.Nodes {
-			groups, err := n.Metric("flotilla_raft_groups_awake")
-			b.must(err)
-			awake += groups
-		}
+		awake := s.counter("flotilla_raft_groups_awake")
 		idle.row(count(ranges), number(100*(after-before).Seconds()/window.Seconds()),
 			number(float64(memory)/1e6), count(int(awake)))
 	}
@@ -153,6 +156,7 @@ func growth(b *bench) {
 	phase := func(name string, nodes int, change func()) {
 		load := s.start("run", "ycsb-b", "--rate", rate, "--duration=1h")
 		load.skipTo("second")
+		defer s.profile(name, 0, b.duration)()
 		start := time.Now()
 		change()
 		p := b.awaitBalance(admin, nodes, ranges)
@@ -191,6 +195,8 @@ type placement struct {
 // half its share of replicas and leaders, and no operator has run for three seconds.
 func (b *bench) awaitBalance(c *client.Client, nodes, ranges int) placement {
 	const quietPeriod, pollInterval = 3 * time.Second, 250 * time.Millisecond
+	const limit = 15 * time.Minute
+	start := time.Now()
 	want := clusterSize * (ranges + 1) // including the system range
 	for since := time.Now(); ; b.sleep(pollInterval) {
 		p, err := readPlacement(b.ctx, c) // fails during a placement driver failover
@@ -200,12 +206,32 @@ func (b *bench) awaitBalance(c *client.Client, nodes, ranges int) placement {
 		}
 		if err != nil || p.operators > 0 || len(p.replicas) != nodes || total != want ||
 			slices.Min(p.replicas) < want/nodes/2 || slices.Min(p.leaders) < ranges/nodes/2 {
-			since = time.Now()
+			if since = time.Now(); since.Sub(start) > limit {
+				b.Fatalf("not balanced after %v: replicas %v, leaders %v, %d operators (%v)",
+					limit, p.replicas, p.leaders, p.operators, err)
+			}
 		} else if time.Since(since) >= quietPeriod {
 			p.since = since
 			return p
 		}
 	}
+}
+
+// listRanges returns the ranges of user keys, as their leaders last reported them.
+func listRanges(ctx context.Context, c *client.Client) (all []*adminpb.RangeInfo, err error) {
+	request := &adminpb.ListRangesRequest{Start: []byte{kv.UserPrefix}, End: []byte{kv.EndPrefix}}
+	for err == nil && bytes.Compare(request.Start, request.End) < 0 {
+		err = c.Admin(ctx, func(ctx context.Context, a adminpb.AdminClient) error {
+			reply, err := a.ListRanges(ctx, request)
+			page := reply.GetRanges()
+			if len(page) == 0 {
+				return cmp.Or(err, errors.New("the list of ranges is incomplete"))
+			}
+			all, request.Start = append(all, page...), page[len(page)-1].GetDescriptor_().GetEnd()
+			return nil
+		})
+	}
+	return all, err
 }
 
 func readPlacement(ctx context.Context, c *client.Client) (p placement, err error) {

@@ -22,6 +22,7 @@ type bench struct {
 	cleanups   []func()
 	failed     bool
 	tables     []*table
+	profiled   int    // number of measurements that were profiled
 	extraFlags string // appended to the command shown on the benchmarks page
 }
 
@@ -109,9 +110,14 @@ func (b *bench) sleep(d time.Duration) {
 
 // table adds a table to the section's output.
 func (b *bench) table(caption string, header ...string) *table {
-	t := &table{caption: caption, header: header}
+	t := &table{caption: caption, header: header, logf: b.Logf}
 	b.tables = append(b.tables, t)
 	return t
+}
+
+// concurrency returns the flag of flotilla-loadtest for a section with one concurrency level.
+func (b *bench) concurrency() []string {
+	return []string{"--clients", fmt.Sprint(orDefault(b.clients, 512)[0])}
 }
 
 // orDefault returns the list given by a flag, or the section's default if it is empty.

@@ -33,12 +33,41 @@ type section struct {
 	limit      time.Duration // time limit when run by "all" with default sizes
 }
 
-// sections lists the benchmarks in the order in which "all" runs them.
-func sections() []section {
+// sections lists all benchmarks.
+func sections() []section { return append(shortSections(), longSections()...) }
+
+// longSections lists the benchmarks that run only when they are named.
+func longSections() []section {
+	return []section{
+		{name: "large", help: "a large store, compared with a small one and bare Pebble", run: large},
+		{name: "large-etcd", help: "a large store, compared with etcd", run: largeEtcd},
+		{name: "soak", help: "overwrites at 70% of the peak rate, for several GC windows", run: soak},
+		{name: "memory", help: "more data than each node's cgroup memory limit", run: memoryLimit},
+		{name: "scale", help: "3, 6 and 9 nodes with equal cgroup CPU quotas", run: scale},
+		{name: "range-count", help: "puts over 1,000 ranges, compared with 48", run: rangeCount},
+		{name: "kubernetes", help: "node lease renewals with watchers, compared with etcd", run: kubernetes},
+	}
+}
+
+// defaults returns the flags whose default differs for a section.
+func (s section) defaults() string {
+	return map[string]string{
+		"large":       "-records 10000000 -duration 2m -runs 1 -beside small,pebble",
+		"large-etcd":  "-records 5000000 -duration 2m -runs 1 -beside etcd",
+		"soak":        "-duration 45m",
+		"memory":      "-records 10000000 -duration 2m",
+		"scale":       "-duration 15s -runs 1",
+		"range-count": "-duration 5s",
+		"kubernetes":  "-records 5000 -value-size 512 -duration 6s",
+	}[s.name]
+}
+
+// shortSections lists the benchmarks that "all" runs, in order.
+func shortSections() []section {
 	const s = time.Second
 	return []section{
 		{"peers", "puts and gets with the native client, compared with etcd", peers, 130 * s},
-		{"etcd-tool", "the etcd API under etcd's benchmark tool, compared with etcd", etcdTool, 90 * s},
+		{"etcd-tool", "the etcd API under etcd's benchmark tool, compared with etcd", etcdTool, 130 * s},
 		{"failover", "unavailability when a node is killed or paused", failover, 110 * s},
 		{"against", "this build compared with another, in paired runs", against, 110 * s},
 		{"transactions", "bank transfers, compared with etcd", transactions, 80 * s},
@@ -57,20 +86,23 @@ type options struct {
 	duration, timeout          time.Duration
 	runs, pairs, rate          int
 	records, valueSize, ranges int
-	loads                      []string
-	clients                    []int
+	memory                     int
+	cpu                        float64
+	loads, beside, nodeFlags   []string
+	clients, nodes             []int
 	bin, other, etcd, etcdTool string
-	page                       string
+	page, data, profiles       string
 	write                      bool
 
 	sections []section
 	all      bool
+	args     []string // the flags as given
 	sizes    []string // the flags that affect results, as shown on the page
 }
 
 func (o *options) register(f *flag.FlagSet) {
 	f.DurationVar(&o.duration, "duration", 1500*time.Millisecond, "length of one measurement")
-	f.DurationVar(&o.timeout, "timeout", 0, `limit for the whole command (default 11m for "all" with default sizes, otherwise none)`)
+	f.DurationVar(&o.timeout, "timeout", 0, `limit for the whole command (default 12m for "all" with default sizes, otherwise none)`)
 	f.IntVar(&o.runs, "runs", 3, "measurements per row; tables show the median")
 	f.IntVar(&o.pairs, "pairs", 6, "against: pairs of measurements per row")
 	f.IntVar(&o.rate, "rate", 2000, "against: operations per second in the fixed-rate rows")
@@ -86,22 +118,55 @@ func (o *options) register(f *flag.FlagSet) {
 		}
 		return nil
 	})
-	f.Func("clients", "`list` of concurrency levels, such as 1,64,512", func(list string) error {
+	f.Func("clients", "`list` of concurrency levels, such as 1,64,512", numbers(&o.clients))
+	f.Func("nodes", "scale: ascending `list` of cluster sizes (default 3,6,9)", numbers(&o.nodes))
+	f.Float64Var(&o.cpu, "cpu", 0.15, "scale: each node's CPU quota in cores")
+	f.IntVar(&o.memory, "memory", 0, "memory: each node's limit in MiB (default: a quarter of the data)")
+	f.Func("beside", "large, large-etcd: `list` of stores to compare with: small, pebble, etcd, other", func(list string) error {
+		o.beside = split(list)
+		known := []string{besideSmall, besidePebble, besideEtcd, besideOther}
+		for _, name := range o.beside {
+			if !slices.Contains(known, name) {
+				return fmt.Errorf("%q is not small, pebble, etcd or other", name)
+			}
+		}
+		return nil
+	})
+	f.Func("node-flags", "additional `flags` for Flotilla's nodes, separated by spaces", func(list string) error {
+		o.nodeFlags = strings.Fields(list)
+		return nil
+	})
+	f.StringVar(&o.data, "data", "", "large, large-etcd, memory: `directory` in which to keep loaded data for later runs")
+	f.StringVar(&o.profiles, "profile", "", "`directory` in which to save the nodes' CPU profiles of each measurement")
+	f.StringVar(&o.bin, "bin", "", "directory of the binaries to measure (default: build this tree)")
+	f.StringVar(&o.other, "other", "f4a15d1", "against, -beside other: a commit to build, or a directory of binaries named after their commit")
+	f.StringVar(&o.etcd, "etcd", "bin/etcd", "etcd server binary")
+	f.StringVar(&o.etcdTool, "etcd-tool", "bin/etcd-benchmark", "etcd's benchmark tool")
+	f.StringVar(&o.page, "page", "docs/reference/benchmarks.md", "page that -write updates")
+	f.BoolVar(&o.write, "write", false, "write each section's table to the page when the section ends")
+}
+
+// numbers returns a flag parser for a list of positive numbers.
+func numbers(into *[]int) func(string) error {
+	return func(list string) error {
 		for _, word := range split(list) {
 			n, err := strconv.Atoi(word)
 			if err != nil || n < 1 {
 				return fmt.Errorf("%q is not a positive number", word)
 			}
-			o.clients = append(o.clients, n)
+			*into = append(*into, n)
 		}
 		return nil
-	})
-	f.StringVar(&o.bin, "bin", "", "directory of the binaries to measure (default: build this tree)")
-	f.StringVar(&o.other, "other", "f4a15d1", "against: a commit to build, or a directory of binaries named after their commit")
-	f.StringVar(&o.etcd, "etcd", "bin/etcd", "etcd server binary")
-	f.StringVar(&o.etcdTool, "etcd-tool", "bin/etcd-benchmark", "etcd's benchmark tool")
-	f.StringVar(&o.page, "page", "docs/reference/benchmarks.md", "page that -write updates")
-	f.BoolVar(&o.write, "write", false, "write each section's table to the page when the section ends")
+	}
+}
+
+// forSection returns the options with a section's defaults for the flags that were not given.
+func (o *options) forSection(s section) *options {
+	own, f := &options{}, flag.NewFlagSet(s.name, flag.PanicOnError)
+	own.register(f)
+	_ = f.Parse(append(strings.Fields(s.defaults()), o.args...)) // parse has checked them
+	own.bin = o.bin
+	return own
 }
 
 func split(list string) []string { return strings.Fields(strings.ReplaceAll(list, ",", " ")) }
@@ -115,7 +180,7 @@ func parse(args []string, help io.Writer) (*options, error) {
 		i := slices.IndexFunc(sections(), func(s section) bool { return s.name == args[0] })
 		switch {
 		case args[0] == "all":
-			o.sections, o.all = sections(), true
+			o.sections, o.all = shortSections(), true
 		case i < 0:
 			return nil, fmt.Errorf("unknown benchmark %q", args[0])
 		default:
@@ -126,8 +191,12 @@ func parse(args []string, help io.Writer) (*options, error) {
 	switch {
 	case errors.Is(err, flag.ErrHelp):
 		fmt.Fprint(help, "usage: go run ./test/bench all|NAME... [flags]\n\n")
-		for _, s := range sections() {
+		for _, s := range shortSections() {
 			fmt.Fprintf(help, "  %-13s %s\n", s.name, s.help)
+		}
+		fmt.Fprint(help, "\nNot part of \"all\", with their own defaults:\n\n")
+		for _, s := range longSections() {
+			fmt.Fprintf(help, "  %-13s %s\n  %13s (%s)\n", s.name, s.help, "", s.defaults())
 		}
 		fmt.Fprintln(help)
 		f.SetOutput(help)
@@ -140,8 +209,12 @@ func parse(args []string, help io.Writer) (*options, error) {
 	case min(o.runs, o.pairs, o.rate, o.records, o.valueSize) < 1 ||
 		o.duration <= 0 || o.ranges < 0:
 		return nil, errors.New("-duration, -runs, -pairs, -rate, -records, -value-size and -ranges must be positive")
+	case !(o.cpu >= minQuota) || o.memory < 0:
+		return nil, fmt.Errorf("-cpu must be at least %v, and -memory must be positive", minQuota)
+	case !slices.IsSorted(append([]int{clusterSize}, o.nodes...)):
+		return nil, errors.New("-nodes must be ascending, and at least 3")
 	}
-	o.sizes = sizeFlags(f, o)
+	o.args, o.sizes = args, sizeFlags(f, o)
 	return o, nil
 }
 
@@ -149,10 +222,16 @@ func parse(args []string, help io.Writer) (*options, error) {
 func sizeFlags(f *flag.FlagSet, o *options) (words []string) {
 	f.Visit(func(given *flag.Flag) {
 		switch given.Name {
-		case "duration", "runs", "pairs", "rate", "records", "value-size", "ranges":
+		case "duration", "runs", "pairs", "rate", "records", "value-size", "ranges", "cpu", "memory":
 			words = append(words, "-"+given.Name, given.Value.String())
 		case "loads":
 			words = append(words, "-loads", strings.Join(o.loads, ","))
+		case "beside":
+			words = append(words, "-beside="+strings.Join(o.beside, ","))
+		case "node-flags":
+			words = append(words, "-node-flags", strconv.Quote(strings.Join(o.nodeFlags, " ")))
+		case "nodes":
+			words = append(words, "-nodes", join(o.nodes, ","))
 		case "clients":
 			words = append(words, "-clients", join(o.clients, ","))
 		}
@@ -185,7 +264,7 @@ func main() {
 }
 
 // allTimeout is the time limit for "all" with default sizes.
-const allTimeout = 11 * time.Minute
+const allTimeout = 12 * time.Minute
 
 func run(ctx context.Context, o *options) (err error) {
 	if _, err := os.Stat("test/bench"); err != nil {
@@ -224,7 +303,7 @@ func run(ctx context.Context, o *options) (err error) {
 // runSection runs one section, publishes the rows that it completed, and reports whether it passed.
 func runSection(ctx context.Context, o *options, s section, origin string) bool {
 	start := time.Now()
-	b := &bench{options: o, name: s.name}
+	b := &bench{options: o.forSection(s), name: s.name}
 	b.Logf("starting")
 	b.execute(ctx, s.limit, s.run)
 	b.Logf("ended after %v", time.Since(start).Round(time.Second))

@@ -17,9 +17,14 @@ type table struct {
 	caption string
 	header  []string
 	rows    [][]string
+	logf    func(format string, args ...any)
 }
 
-func (t *table) row(cells ...string) { t.rows = append(t.rows, cells) }
+// row adds a row and logs it, so that a long run shows its results early.
+func (t *table) row(cells ...string) {
+	t.rows = append(t.rows, cells)
+	t.logf("| %s |", strings.Join(cells, " | "))
+}
 
 // render formats a section's tables and their origin. It returns "" if there are no rows.
 func render(tables []*table, command, origin string, failed bool) string {

@@ -11,6 +11,21 @@ func median(values []float64) float64 {
 	return (sorted[(n-1)/2] + sorted[n/2]) / 2
 }
 
+func mean(values []float64) float64 {
+	total := 0.0
+	for _, v := range values {
+		total += v
+	}
+	return total / float64(len(values))
+}
+
+// lateGrowth divides the mean of the last quarter of the values by that of the quarter before. It
+// is 1 for values that have leveled off, and 1.4 for values that grow linearly from zero.
+func lateGrowth(values []float64) float64 {
+	n, quarter := len(values), len(values)/4
+	return mean(values[n-quarter:]) / mean(values[n-2*quarter:n-quarter])
+}
+
 // medianInterval returns a distribution-free confidence interval for the median: the narrowest pair
 // of order statistics with at least 95% confidence by the sign test. With nine or more values it
 // discards outliers, unlike an interval for the mean. With fewer than six it is the full range, and
@@ -35,13 +50,33 @@ type series map[string][]float64
 
 func (s series) add(name string, value float64) { s[name] = append(s[name], value) }
 
-func (s series) median(name string) string { return number(median(s[name])) }
+// median formats the median of a measurement. It returns "" if there is none, as sum and ratio do.
+func (s series) median(name string) string {
+	if len(s[name]) == 0 {
+		return ""
+	}
+	return number(median(s[name]))
+}
+
+// from returns the series without the first n values of each measurement.
+func (s series) from(n int) series {
+	rest := series{}
+	for name, values := range s {
+		rest[name] = values[n:]
+	}
+	return rest
+}
+
+func (s series) last(name string) string { return number(s[name][len(s[name])-1]) }
 
 func (s series) medianAndWorst(name string) string {
 	return s.median(name) + " / " + number(slices.Max(s[name]))
 }
 
 func (s series) sum(name string) string {
+	if len(s[name]) == 0 {
+		return ""
+	}
 	total := 0.0
 	for _, v := range s[name] {
 		total += v
@@ -49,10 +84,15 @@ func (s series) sum(name string) string {
 	return count(int(total))
 }
 
+// ratio formats the median of the ratios.
+func (s series) ratio(other series, name string) string {
+	return series{name: s.ratios(other, name)}.median(name)
+}
+
 // ratios divides each run of s by the same run of other.
 func (s series) ratios(other series, name string) (ratios []float64) {
-	for i, v := range s[name] {
-		ratios = append(ratios, v/other[name][i])
+	for i := range min(len(s[name]), len(other[name])) {
+		ratios = append(ratios, s[name][i]/other[name][i])
 	}
 	return ratios
 }

@@ -25,21 +25,30 @@ const (
 	defaultRanges = 48
 	// bankHot is the bank workload with one account in half of the transfers.
 	bankHot = "bank-hot"
+	// thisBuild is the name of the Flotilla cluster under test.
+	thisBuild = "Flotilla"
+	elections = "flotilla_elections_started_total"
 )
 
-// store is a running cluster of Flotilla or etcd.
+// store is a cluster of Flotilla or etcd.
 type store struct {
 	testcluster.Cluster
 	b         *bench
+	name      string
+	isEtcd    bool
+	records   int
+	addresses []string // all addresses that the first three nodes listen on
 	protocol  string   // the --store flag of flotilla-loadtest
 	endpoints []string // client addresses for that protocol
 }
 
-// startFlotilla starts three nodes from the binaries in bin, for clients of the given protocol.
-func (b *bench) startFlotilla(bin, protocol string, flags ...string) *store {
-	s := &store{Cluster: testcluster.Cluster{T: b, Bin: bin}, b: b, protocol: protocol}
+// newFlotilla configures three nodes from the binaries in bin, for clients of the given protocol.
+func (b *bench) newFlotilla(bin, protocol string, flags ...string) *store {
+	s := &store{b: b, name: thisBuild, records: b.records, protocol: protocol}
+	s.Cluster = testcluster.Cluster{T: b, Bin: bin}
 	for range clusterSize {
-		n := s.Add(flags...)
+		n := s.Add(slices.Concat(flags, b.nodeFlags)...)
+		s.addresses = append(s.addresses, n.Listen, n.HTTP)
 		endpoint := n.Listen
 		if protocol == "etcd" {
 			endpoint = testport.Draw(b, 1)[0]
@@ -47,15 +56,74 @@ func (b *bench) startFlotilla(bin, protocol string, flags ...string) *store {
 		}
 		s.endpoints = append(s.endpoints, endpoint)
 	}
-	s.StartAll()
 	return s
+}
+
+func (b *bench) startFlotilla(bin, protocol string, flags ...string) *store {
+	s := b.newFlotilla(bin, protocol, flags...)
+	s.launch()
+	return s
+}
+
+// launch starts the nodes and waits until they serve.
+func (s *store) launch() {
+	if !s.isEtcd {
+		s.StartAll()
+		return
+	}
+	s.KillOnCleanup()
+	for _, n := range s.Nodes {
+		n.Start()
+	}
+	s.putHello()
+}
+
+func (s *store) kill() {
+	for _, n := range s.Nodes {
+		n.Kill()
+	}
+}
+
+// discard kills the nodes and frees their disk space.
+func (s *store) discard() {
+	s.kill()
+	for _, n := range s.Nodes {
+		_ = os.RemoveAll(n.Data)
+	}
+}
+
+// awaitIdle waits until background work such as compaction has ended, but for two minutes at most.
+func (s *store) awaitIdle() {
+	const window, limit = 500 * time.Millisecond, 2 * time.Minute
+	for range limit / window {
+		before, _ := s.Usage()
+		s.b.sleep(window)
+		if after, _ := s.Usage(); after-before < window/4 {
+			return
+		}
+	}
+	s.b.Logf("%s is still busy after %v without load", s.name, limit)
+}
+
+// counter returns the sum of a metric over Flotilla's nodes.
+func (s *store) counter(metric string) (sum float64) {
+	for _, n := range s.Nodes {
+		value, err := n.Metric(metric)
+		s.b.must(err)
+		sum += value
+	}
+	return sum
 }
 
 // startSplit starts three nodes with the given number of ranges and evenly spread leaders.
 func (b *bench) startSplit(bin string, ranges int, flags ...string) *store {
 	s := b.startFlotilla(bin, "flotilla", flags...)
-	s.start("presplit", "--ranges", fmt.Sprint(ranges), "--spread").wait()
+	s.presplit(ranges)
 	return s
+}
+
+func (s *store) presplit(ranges int) {
+	s.start("presplit", "--ranges", fmt.Sprint(ranges), "--spread").wait()
 }
 
 // fixedRanges returns node flags that disable merges and load-based splits.
@@ -63,14 +131,14 @@ func fixedRanges() []string {
 	return []string{"--merge-below=0", "--load-split-ops=-1", "--load-split-cpu=-1s"}
 }
 
-// startEtcd starts three etcd members with default settings, except that it raises the backend
-// quota for long runs. It also returns etcd's name and version.
-func (b *bench) startEtcd() (s *store, version string) {
-	b.need(b.etcd)
-	first, _, _ := strings.Cut(testcluster.Run(b, "", b.etcd, "--version").Stdout, "\n")
-	s = &store{Cluster: testcluster.Cluster{T: b, Bin: b.bin}, b: b, protocol: "etcd"}
+// newEtcd configures three etcd members with default settings, except that it raises the backend
+// quota for long runs.
+func (b *bench) newEtcd() *store {
+	s := &store{b: b, name: b.etcdVersion(), isEtcd: true, records: b.records, protocol: "etcd"}
+	s.Cluster = testcluster.Cluster{T: b, Bin: b.bin}
 	s.endpoints = testport.Draw(b, clusterSize)
 	peers := testport.Draw(b, clusterSize)
+	s.addresses = slices.Concat(s.endpoints, peers)
 	var members []string
 	for i, peer := range peers {
 		members = append(members, fmt.Sprintf("n%d=http://%s", i, peer))
@@ -79,6 +147,7 @@ func (b *bench) startEtcd() (s *store, version string) {
 		dir, clients := b.TempDir(), "http://"+s.endpoints[i]
 		s.Nodes = append(s.Nodes, &testcluster.Node{
 			T: b, ID: i + 1, Executable: b.etcd, LogPath: filepath.Join(dir, "log"),
+			Data: filepath.Join(dir, "data"),
 			Flags: []string{
 				"--name", fmt.Sprint("n", i), "--data-dir", filepath.Join(dir, "data"),
 				"--listen-client-urls", clients, "--advertise-client-urls", clients,
@@ -87,12 +156,20 @@ func (b *bench) startEtcd() (s *store, version string) {
 			},
 		})
 	}
-	s.KillOnCleanup()
-	for _, n := range s.Nodes {
-		n.Start()
-	}
-	s.putHello()
-	return s, strings.Replace(first, " Version:", "", 1)
+	return s
+}
+
+func (b *bench) startEtcd() *store {
+	s := b.newEtcd()
+	s.launch()
+	return s
+}
+
+// etcdVersion returns etcd's name and version.
+func (b *bench) etcdVersion() string {
+	b.need(b.etcd)
+	first, _, _ := strings.Cut(testcluster.Run(b, "", b.etcd, "--version").Stdout, "\n")
+	return strings.Replace(first, " Version:", "", 1)
 }
 
 func (b *bench) need(binary string) {
@@ -150,7 +227,7 @@ func (s *store) start(args ...string) *job {
 	return s.b.startJob(s.Binary("flotilla-loadtest"), slices.Concat(args, []string{
 		"-o", "json", "--store", s.protocol, "--endpoints", strings.Join(s.endpoints, ","),
 		"--server-pids", join(pids, ","),
-		"--records", fmt.Sprint(s.b.records), "--value-size", fmt.Sprint(s.b.valueSize),
+		"--records", fmt.Sprint(s.records), "--value-size", fmt.Sprint(s.b.valueSize),
 	})...)
 }
 
@@ -232,13 +309,30 @@ const (
 func (s *store) measure(
 	into series, load string, d time.Duration, flags ...string,
 ) *loadtest.Result {
+	return s.run(into, phase{load, load, min(d/5, time.Second), d}, flags...)
+}
+
+// phase is one measurement of a workload.
+type phase struct {
+	name, load       string
+	warmup, duration time.Duration
+}
+
+// run runs a phase, logs the result and adds it to a series.
+func (s *store) run(into series, p phase, flags ...string) *loadtest.Result {
+	defer s.profile(p.name, p.warmup, p.duration)()
 	var r loadtest.Result
-	s.start(slices.Concat(s.workload(load), flags,
-		[]string{"--duration", d.String(), "--warmup", min(d/5, time.Second).String()})...).
+	s.start(slices.Concat(s.workload(p.load), flags,
+		[]string{"--duration", p.duration.String(), "--warmup", p.warmup.String()})...).
 		finish("result", &r)
 	if r.CPU == nil || r.CPU.ServerMicros == nil {
-		s.b.Fatalf("%s: no server CPU time; a server exited, or no operation completed in %v", load, d)
+		s.b.Fatalf("%s: no server CPU time; a server exited, or no operation completed in %v", p.name, p.duration)
 	}
+	if p.load == "get" && r.Total.Missing > 0 {
+		s.b.Fatalf("%s: %d gets did not find their record", p.name, r.Total.Missing)
+	}
+	s.b.Logf("%s, %s: %s ops/s, p99 %s ms, %s µs/op, %d errors", s.name, p.name,
+		number(r.Total.PerSecond), number(r.Total.P99), number(*r.CPU.ServerMicros), r.Total.Errors)
 	into.add(throughput, r.Total.PerSecond)
 	into.add(p50, r.Total.P50)
 	into.add(p99, r.Total.P99)

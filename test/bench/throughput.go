@@ -5,9 +5,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"strconv"
-	"strings"
-	"time"
 
 	"github.com/flotilla-kv/flotilla/test/testcluster"
 )
@@ -16,7 +13,14 @@ func (b *bench) dataset() string {
 	return fmt.Sprintf("%s records of %s bytes", count(b.records), count(b.valueSize))
 }
 
-func (b *bench) medians() string { return fmt.Sprintf("median of %d runs of %v", b.runs, b.duration) }
+func (b *bench) medians() string { return fmt.Sprintf("%s of %v", b.repeats(), b.duration) }
+
+func (b *bench) repeats() string {
+	if b.runs == 1 {
+		return "one run"
+	}
+	return fmt.Sprintf("median of %d runs", b.runs)
+}
 
 func clusterLoads(b *bench) {
 	ranges := cmp.Or(b.ranges, defaultRanges)
@@ -56,7 +60,7 @@ func (c comparison) medians(name string) string { return c[0].median(name) + " /
 
 func (c comparison) failures() string { return c[0].sum(failures) + " / " + c[1].sum(failures) }
 
-func (c comparison) ratio(name string) string { return number(median(c[0].ratios(c[1], name))) }
+func (c comparison) ratio(name string) string { return c[0].ratio(c[1], name) }
 
 func (c comparison) ratioWithInterval(name string) string {
 	low, high, _ := medianInterval(c[0].ratios(c[1], name))
@@ -85,10 +89,10 @@ func etcdAPI(b *bench) {
 }
 
 func (b *bench) versusEtcd(flotilla *store, data string, loads []string, concurrency []int) {
-	etcd, version := b.startEtcd()
+	etcd := b.startEtcd()
 	flotilla.prepare(loads...)
 	etcd.prepare(loads...)
-	t := b.table(fmt.Sprintf("Flotilla / %s. %s; %s.", version, data, b.medians()),
+	t := b.table(fmt.Sprintf("Flotilla / %s. %s; %s.", etcd.name, data, b.medians()),
 		"workload", "clients", "ops/s", "ratio", "p50 ms", "p99 ms", "server CPU µs/op", "errors")
 	for _, load := range loads {
 		for _, clients := range concurrency {
@@ -101,76 +105,9 @@ func (b *bench) versusEtcd(flotilla *store, data string, loads []string, concurr
 	}
 }
 
-func etcdTool(b *bench) {
-	b.need(b.etcdTool)
-	etcd, version := b.startEtcd()
-	flotilla := b.startFlotilla(b.bin, "etcd")
-	flotilla.putHello()
-	clients := orDefault(b.clients, 512)[0]
-	// The tool takes a request count, not a duration, so convert -duration using a typical rate.
-	total := func(rate float64) int { return max(clients, int(rate*b.duration.Seconds())) }
-	concurrent := fmt.Sprintf(" --conns %d --clients %d --total ", min(clients, 32), clients)
-	size := fmt.Sprint(" --val-size ", b.valueSize)
-	keys := fmt.Sprint(size, " --key-space-size ", b.records)
-	t := b.table(fmt.Sprintf("Flotilla / %s. One keyspace, %d clients; median of %d runs.",
-		version, clients, b.runs),
-		"command", "requests/s", "ratio", "p50 ms", "p99 ms")
-	// txn-mixed runs first, while there are few keys, because half of its requests count all keys.
-	for _, command := range []string{
-		fmt.Sprint("txn-mixed all --limit 10 --key-space-size 1000", size, concurrent, total(1500)),
-		fmt.Sprint("put", keys, concurrent, total(3000)),
-		fmt.Sprint("range hello", concurrent, total(6000)),
-		fmt.Sprint("txn-put --txn-ops 4", keys, concurrent, total(1500)),
-		fmt.Sprint("watch-latency --put-rate 100", size,
-			" --put-total ", int(max(10, 75*b.duration.Seconds()))),
-	} {
-		args := strings.Fields(command)
-		c := compare(b.runs, [2]*store{flotilla, etcd}, func(s *store, m series) {
-			flags := []string{"--precise", "--endpoints", strings.Join(s.endpoints, ",")}
-			b.must(parseToolReport(b.startJob(b.etcdTool, append(flags, args...)...).wait(), m))
-		})
-		rates, ratio := c.medians(throughput), c.ratio(throughput)
-		if args[0] == "watch-latency" {
-			rates, ratio = "fixed rate", ""
-		}
-		t.row(args[0], rates, ratio, c.medians(p50), c.medians(p99))
-	}
-}
-
-// parseToolReport adds the last report of etcd's benchmark tool to a series. If a command prints
-// two, the last one is for the writes of txn-mixed or for the events of watch-latency.
-func parseToolReport(lines []string, into series) error {
-	last := map[string]float64{}
-	for _, line := range lines {
-		words := append(strings.Fields(line), "", "", "")
-		var err error
-		switch words[0] {
-		case "Error":
-			err = fmt.Errorf("etcd's benchmark tool reported errors:\n%s", strings.Join(lines, "\n"))
-		case "Requests/sec:":
-			clear(last)
-			last[throughput], err = strconv.ParseFloat(words[1], 64)
-		case "50%", "99%":
-			var d time.Duration
-			d, err = time.ParseDuration(words[2] + "s")
-			last["p"+words[0][:2]] = float64(d) / float64(time.Millisecond)
-		}
-		if err != nil {
-			return err
-		}
-	}
-	for _, name := range []string{throughput, p50, p99} {
-		value, found := last[name]
-		if !found {
-			return fmt.Errorf("etcd's benchmark tool reported no %s; increase -duration", name)
-		}
-		into.add(name, value)
-	}
-	return nil
-}
-
-func against(b *bench) {
-	other, name := b.other, filepath.Base(b.other)
+// otherBuild returns the directory and the name of the binaries that -other selects.
+func (b *bench) otherBuild() (other, name string) {
+	other, name = b.other, filepath.Base(b.other)
 	if _, err := os.Stat(other); err != nil {
 		other = b.TempDir()
 		if r := testcluster.Run(b, "", "scripts/released/build", b.other, other); r.Code != 0 {
@@ -178,8 +115,14 @@ func against(b *bench) {
 		}
 	}
 	b.extraFlags = " -other " + name
+	return other, name
+}
+
+func against(b *bench) {
+	other, name := b.otherBuild()
 	ranges, loads := cmp.Or(b.ranges, defaultRanges), orDefault(b.loads, "put", "get")
 	stores := [2]*store{b.startSplit(b.bin, ranges), b.startSplit(other, ranges)}
+	stores[1].name = name
 	for _, s := range stores {
 		s.prepare(loads...)
 	}
@@ -202,6 +145,28 @@ func against(b *bench) {
 			t.row(load, offered, c.medians(throughput), c.ratioWithInterval(throughput),
 				c.medians(serverCPU), c.ratioWithInterval(serverCPU), c.failures())
 		}
+	}
+}
+
+// rangeCount compares the same load over many ranges and over few.
+func rangeCount(b *bench) {
+	many, loads := cmp.Or(b.ranges, 1000), orDefault(b.loads, "put")
+	var stores [2]*store
+	for i, ranges := range []int{many, defaultRanges} {
+		stores[i] = b.startSplit(b.bin, ranges, fixedRanges()...)
+		stores[i].name = fmt.Sprint(ranges, " ranges")
+		stores[i].prepare(loads...)
+	}
+	t := b.table(fmt.Sprintf("%s / %d ranges. %s, %s clients; %s.",
+		count(many), defaultRanges, b.dataset(), b.concurrency()[1], b.medians()),
+		"workload", "ops/s", "ratio", "p99 ms", "server CPU µs/op", "errors")
+	for _, load := range loads {
+		c := compare(b.runs, stores, func(s *store, m series) {
+			s.measure(m, load, b.duration, b.concurrency()...)
+			s.awaitIdle() // so that its compactions do not slow down the other store
+		})
+		t.row(load, c.medians(throughput), c.ratio(throughput), c.medians(p99),
+			c.medians(serverCPU), c.failures())
 	}
 }
 

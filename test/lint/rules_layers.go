@@ -119,7 +119,7 @@ func clientLayers() map[string]string {
 		"examples/orderedlog":   "client",
 		"examples/scheduler":    "client client/recipes",
 		"scripts":               "",
-		"test/bench":            "client loadtest proto/adminpb test/testcluster test/testport test/wait",
+		"test/bench":            "client internal/hlc loadtest proto/adminpb proto/kv store store/mvcc test/testcluster test/testport test/wait",
 		"test/conformance":      "client proto/kv proto/adminpb test/wait",
 		"test/doctable":         "",
 		"test/etcdclients":      "",
