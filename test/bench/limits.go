@@ -101,8 +101,9 @@ func scale(b *bench) {
 			if first[load] == nil {
 				first[load] = m
 			}
-			t.row(count(nodes), clients, load, m.median(throughput), m.ratio(first[load], throughput),
-				m.median(p99), m.median(serverCPU), m.median("quota"), m.median("tool"),
+			t.row(count(nodes), clients, load, m.median(throughput),
+				m.ratio(first[load], throughput), m.median(p99), m.median(serverCPU),
+				m.median("quota"), m.median("tool"),
 				count(int(s.counter(elections)-before)), m.sum(failures))
 		}
 		setQuota(0)
