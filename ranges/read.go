@@ -11,7 +11,6 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges/latch"
-	"github.com/flotilla-kv/flotilla/store"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
 
@@ -35,7 +34,8 @@ type read struct {
 	follower   bool   // served as a follower read
 	raised     bool   // ts was raised to a commit timestamp; see awaitsCommits
 
-	queued time.Duration // when a scan entered the read queue
+	queued time.Duration  // when a scan entered the read queue
+	it     *mvcc.Iterator // set by readView.open
 
 	// Used on the caller's goroutine; see read_lease.go.
 	handled bool // answered, or handed to another goroutine
@@ -288,7 +288,7 @@ func (rd *read) answer(resp *kv.Response) {
 	rd.done(resp)
 }
 
-// serveReads serves a job's reads with one iterator, off the Raft worker.
+// serveReads serves a job's reads from one view, off the Raft worker.
 func (r *Replica) serveReads(list []*read) {
 	defer r.stopReadTimer(r.startReadTimer(list))
 	before := r.state.Load()
@@ -297,8 +297,9 @@ func (r *Replica) serveReads(list []*read) {
 	if canary.On(canary.SkipBoundsRecheck) {
 		lower, upper = []byte{kv.SystemPrefix}, []byte{kv.EndPrefix}
 	}
-	it, err := mvcc.NewIterator(r.table.cfg.Store.State().DB(), lower, upper)
-	if err != nil {
+	var view readView
+	defer r.table.closeView(&view)
+	if err := view.open(r.table.cfg.Store.State(), list, lower, upper); err != nil {
 		for _, rd := range list {
 			rd.answer(internalError(err))
 		}
@@ -312,7 +313,7 @@ func (r *Replica) serveReads(list []*read) {
 			resp = r.notLeader(false)
 		case resp == nil:
 			rd.checkClosed(now)
-			resp = rd.serve(it)
+			resp = rd.serve()
 			rd.toCache(now, resp)
 			if rd.follower && resp.Code == kv.CodeUnavailable {
 				// After a disk error, only a redirect makes the client try another replica.
@@ -320,10 +321,6 @@ func (r *Replica) serveReads(list []*read) {
 			}
 		}
 		rd.answer(resp)
-	}
-	if err := it.Close(); err != nil && !store.IsDiskError(err) {
-		// the store logs disk errors itself
-		r.table.cfg.Logger.Error("cannot close an iterator", "range", r.id, "error", err)
 	}
 }
 
@@ -373,9 +370,9 @@ func (rd *read) checkAgain(now, before *state) *kv.Response {
 	return nil
 }
 
-func (rd *read) serve(it *mvcc.Iterator) *kv.Response {
+func (rd *read) serve() *kv.Response {
 	rd.witness()
-	return rd.verb().read(rd, it)
+	return rd.verb().read(rd, rd.it)
 }
 
 func (rd *read) verb() *verb { return &rd.r.table.verbs[rd.req.Verb] }

@@ -1,14 +1,13 @@
 package ranges
 
 import (
+	"slices"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
-	"github.com/flotilla-kv/flotilla/store"
-	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
 
 // leaseReads runs reads on their caller's goroutine: a single read, or the gets of one frame, which
@@ -22,7 +21,7 @@ import (
 //	stripes   check for writes in flight (read_cache.go); if there are any,
 //	          only the row cache can serve a get
 //	lease     check the lease for that term and timestamp, then reload the state
-//	iterator  open the iterator
+//	iterator  open the iterators (read_view.go)
 //	check     recheck bounds, GC threshold and existence; read; respond
 //
 // The linearization point is when the timestamp is fixed. The read sees every write acknowledged
@@ -56,7 +55,10 @@ type leaseReads struct {
 	table *Table
 	list  []read
 	one   [1]read // backing array for list
-	it    *mvcc.Iterator
+
+	left    []*read  // the reads that need the engine
+	oneLeft [1]*read // backing array for left
+	view    readView
 }
 
 const (
@@ -231,7 +233,7 @@ func (b *leaseReads) checkLease() {
 	var term ids.Term
 	var ts hlc.Timestamp
 	var held bool
-	left := 0
+	b.left = b.oneLeft[:0]
 	for i := range b.list {
 		rd := &b.list[i]
 		if rd.handled {
@@ -251,11 +253,15 @@ func (b *leaseReads) checkLease() {
 		}
 		rd.leased = true
 		rd.state = rd.r.state.Load()
-		if !rd.enter() {
-			left++
+		if rd.enter() {
+			continue
 		}
+		if len(b.left) == cap(b.left) {
+			b.left = slices.Grow(b.left, len(b.list)-i) // allocate at most once
+		}
+		b.left = append(b.left, rd)
 	}
-	if left > 0 {
+	if len(b.left) > 0 {
 		b.pause("iterator", (*leaseReads).open)
 	}
 }
@@ -293,55 +299,44 @@ func (rd *read) enter() (ended bool) {
 	return false
 }
 
-// open opens the shared iterator. It is unbounded, so each get is checked against its range's
+// open opens the shared iterators. They are unbounded, so each get is checked against its range's
 // bounds before and after.
 func (b *leaseReads) open() {
-	it, err := mvcc.NewIterator(b.table.cfg.Store.State().DB(), nil, nil)
-	if err != nil {
-		for i := range b.list {
-			if rd := &b.list[i]; !rd.handled {
-				rd.respond(internalError(err))
-			}
+	if err := b.view.open(b.table.cfg.Store.State(), b.left, nil, nil); err != nil {
+		b.table.closeView(&b.view)
+		for _, rd := range b.left {
+			rd.respond(internalError(err))
 		}
 		return
 	}
-	b.it = it
 	b.pause("check", (*leaseReads).serve)
 }
 
 // serve reads and answers the gets.
 func (b *leaseReads) serve() {
 	t := b.table
+	defer t.closeView(&b.view)
 	var began time.Duration
-	served, late := 0, false
-	for i := range b.list {
-		rd := &b.list[i]
-		if rd.handled {
-			continue
-		}
-		if len(b.list) > inlineCheck && served%inlineCheck == 0 {
+	late := false
+	for i, rd := range b.left {
+		if len(b.left) > inlineCheck && i%inlineCheck == 0 && !late {
 			now := t.cfg.Physical.Monotonic()
-			if served == 0 {
+			if i == 0 {
 				began = now
 			}
-			late = late || now-began > inlineBudget
+			late = now-began > inlineBudget
 		}
-		served++
 		if late {
 			rd.handled = true
 			rd.r.reads.push(rd, rd.r)
 			continue
 		}
-		rd.respond(rd.finish(b.it))
-	}
-	if err := b.it.Close(); err != nil && !store.IsDiskError(err) {
-		// the store logs disk errors itself
-		t.cfg.Logger.Error("cannot close an iterator", "error", err)
+		rd.respond(rd.finish())
 	}
 }
 
 // finish rechecks a get now that the iterator is open, and serves it.
-func (rd *read) finish(it *mvcc.Iterator) *kv.Response {
+func (rd *read) finish() *kv.Response {
 	now, there := rd.r.afterOpen()
 	if !there {
 		return rd.r.notLeader(false)
@@ -349,7 +344,7 @@ func (rd *read) finish(it *mvcc.Iterator) *kv.Response {
 	if resp := rd.checkAgain(now, rd.state); resp != nil {
 		return resp
 	}
-	resp := rd.serve(it)
+	resp := rd.serve()
 	rd.toCache(now, resp)
 	return resp
 }

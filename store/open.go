@@ -44,6 +44,7 @@ func Open(o Options) (*Store, error) {
 	s.faults.changed, s.faults.active = signal.New(), map[string]Fault{}
 	s.identity.s = s
 	s.syncTracker.clock = s.o.Monotonic
+	s.unflushed.size = s.o.MemTableBytes/memTableBytesPerCell + 1
 	s.cache.init(s.o.EntryCacheBytes)
 	if err := s.open(); err != nil {
 		// Return the error from open and ignore any error from the cleanup.

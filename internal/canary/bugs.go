@@ -58,6 +58,16 @@ const (
 	GCPassesSplit Bug = "gc-passes-split"
 )
 
+// Planted bugs in the filter that lets reads skip the memtables.
+const (
+	// a commit counts as flushed while it is still in a memtable
+	FilterCleansEarly Bug = "filter-cleans-early"
+	// a range deletion does not mark the rows that it covers
+	FilterIgnoresSpans Bug = "filter-ignores-spans"
+	// a reader relies on a flush that finished after its iterator was opened
+	FilterAheadOfIterator Bug = "filter-ahead-of-iterator"
+)
+
 // Planted violations of the lease rules (docs/internals/leases.md). Each disables one rule.
 const (
 	// R1: a node's support counts toward the lease even though its replica has not acknowledged the
@@ -232,6 +242,7 @@ func Bugs() []Bug {
 		StaleReadIndex, NoLatchWait, SkipBoundsRecheck, ForeignTerm,
 		BlindRetry, BlindUnmarked, CorrectsTwice,
 		GCUnlatchedTombstones, GCPassesSplit,
+		FilterCleansEarly, FilterIgnoresSpans, FilterAheadOfIterator,
 		LeaseCountsNodes, LeaseExpiryCached, LeaseRefusesByLead, LeaseRevives,
 		LeaseLivesUnordered, LeaseFromReceipt, LeaseNoMargin, LeaseThroughFreeze,
 		LeaseKeptInTransfer, LeaseResumes, LeaseHoldsForced, LeaseNoBootWait,
