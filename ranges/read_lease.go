@@ -1,6 +1,7 @@
 package ranges
 
 import (
+	"bytes"
 	"slices"
 	"time"
 
@@ -302,6 +303,8 @@ func (rd *read) enter() (ended bool) {
 // open opens the shared iterators. They are unbounded, so each get is checked against its range's
 // bounds before and after.
 func (b *leaseReads) open() {
+	// In key order, consecutive seeks reuse the tables and index blocks that the iterator has open.
+	slices.SortFunc(b.left, func(x, y *read) int { return bytes.Compare(x.req.Key, y.req.Key) })
 	if err := b.view.open(b.table.cfg.Store.State(), b.left, nil, nil); err != nil {
 		b.table.closeView(&b.view)
 		for _, rd := range b.left {
