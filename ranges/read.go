@@ -43,6 +43,7 @@ type read struct {
 	// below is true if a get that conflicts with writes in flight may still be served from a cached
 	// row that predates them.
 	below      bool
+	cached     bool           // a get that uses the row cache instead of bypassing it
 	hash       uint64         // hash of a get's key
 	word       uint64         // value of the key's stripe counters before ts was fixed
 	generation ids.Generation // the range's generation before ts was fixed

@@ -50,11 +50,12 @@ func (rd *read) stamp(s *state) rowcache.Stamp {
 
 // fromCache answers a get from the cache, or returns nil.
 func (rd *read) fromCache() *kv.Response {
-	cache := rd.r.table.rows
-	if cache == nil || !rd.verb().cached || rd.word == missed || rd.ts <= rd.state.threshold {
+	// With writes in flight, a hit also saves a handoff to the Raft worker, so it is worth trying
+	// even if the hit rate is low.
+	if !rd.cached && !rd.below || rd.word == missed || rd.ts <= rd.state.threshold {
 		return nil
 	}
-	row, ok := cache.Get(rd.hash, rd.r.id, rd.req.Key, rd.stamp(rd.state), rd.ts)
+	row, ok := rd.r.table.rows.Lookup(rd.hash, rd.r.id, rd.req.Key, rd.stamp(rd.state), rd.ts)
 	if !ok {
 		return nil
 	}
@@ -72,13 +73,12 @@ func (rd *read) fromCache() *kv.Response {
 // toCache inserts a get's result into the cache. The cache and the response share the value, and
 // neither modifies it.
 func (rd *read) toCache(now *state, resp *kv.Response) {
-	cache := rd.r.table.rows
-	if cache == nil || !rd.verb().cached || !resp.Found || rd.req.Timestamp != 0 ||
+	if !rd.cached || !resp.Found || rd.req.Timestamp != 0 ||
 		rd.word == missed || !now.lead.isLeader || now.lead.term != rd.term ||
 		ids.Generation(now.desc.GetGeneration()) != rd.generation {
 		return
 	}
-	cache.Put(rd.hash, rd.r.id, rd.req.Key, rd.stamp(now),
+	rd.r.table.rows.Fill(rd.hash, rd.r.id, rd.req.Key, rd.stamp(now),
 		rowcache.Row{Version: resp.Timestamp, Value: resp.Value})
 }
 

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"log/slog"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -434,4 +435,26 @@ func TestTheCacheDoesNotTearAnAtomicBatch(t *testing.T) {
 		}
 	}
 	wg.Wait()
+}
+
+// A cached row becomes stale with a write even if gets bypass the cache at that time.
+func TestRowThatIsWrittenWhileTheCacheIsBypassedIsNotServed(t *testing.T) {
+	t.Parallel()
+	_, n := rowsWorld(t)
+	for _, k := range []string{"k", "l", "m"} {
+		n.put(k, strings.Repeat("1", 3000)) // enough for the cache to count as partly full
+		n.warm(k)
+	}
+	for i := 0; n.table.RowCache().Bypassed == 0; i++ {
+		if n.read(fmt.Sprint("absent", i), 0); i > 10_000 {
+			t.Fatal("gets still use a cache that never hits")
+		}
+	}
+	n.put("k", "2")
+	for before := n.table.RowCache().Hits; n.table.RowCache().Hits == before; {
+		if r := n.read("k", 0); string(r.Value) != "2" {
+			t.Fatalf("got %.10q", r.Value)
+		}
+		n.table.WaitRowCache()
+	}
 }

@@ -147,6 +147,7 @@ func (b *leaseReads) begin() {
 		if rd.req.Verb.Keys() == kv.OneKey {
 			rd.hash = hashOf(rd.r, rd.req.Key)
 			rd.word = t.stripes.of(rd.hash).word.Load()
+			rd.cached = rd.verb().cached && !t.rows.Bypass()
 		}
 	}
 	b.pause("fix", (*leaseReads).fix)

@@ -46,5 +46,6 @@ func (e Emitter) RowCache(s rowcache.Stats) {
 	e.Counter("row_cache_stale", "Misses because the row was written after it was cached.",
 		s.Stale)
 	e.Counter("row_cache_ahead", "Misses because the cached version is newer than the read timestamp.", s.Ahead)
+	e.Counter("row_cache_bypassed", "Gets that skipped the row cache because its hit rate was low.", s.Bypassed)
 	e.Gauge("row_cache_bytes", "Memory used by the row cache.", float64(s.Bytes))
 }

@@ -69,6 +69,8 @@ type Stats struct {
 	Stale  uint64 // misses because the stamp differed
 	Ahead  uint64 // misses because the version is above the read timestamp
 	Bytes  int64  // total cost of the cached rows
+
+	Bypassed uint64 // gets that did not use the cache because its hit rate was low
 }
 
 // Cache is a cache of rows, bounded in bytes. When it is full, it evicts the rows that are
@@ -81,6 +83,8 @@ type Cache struct {
 
 	full   atomic.Bool   // never reset, since rows leave only by eviction
 	offers atomic.Uint64 // rows offered since the cache became full
+
+	bypass bypass
 
 	// closing serializes Set and Close: the library panics if they overlap.
 	closing sync.RWMutex
@@ -123,9 +127,23 @@ func (c *Cache) Get(
 	if c == nil {
 		return Row{}, false
 	}
+	return c.validate(c.find(hash, id, key), now, ts)
+}
+
+// find returns a key's entry, valid or not, or nil if the cache has none.
+func (c *Cache) find(hash uint64, id ids.RangeID, key []byte) *entry {
 	e, ok := c.rows.Get(hash)
+	if !ok || e == nil || e.id != id || !bytes.Equal(e.key, key) {
+		return nil
+	}
+	return e
+}
+
+// validate returns the row of an entry, which may be nil, if the row can serve the read. It counts
+// the hit or miss.
+func (c *Cache) validate(e *entry, now Stamp, ts hlc.Timestamp) (Row, bool) {
 	switch {
-	case !ok || e == nil || e.id != id || !bytes.Equal(e.key, key):
+	case e == nil:
 	case e.stamp != now && !canary.On(canary.StaleRow):
 		c.stale.Add(1)
 	case e.row.Version > ts:
@@ -141,13 +159,20 @@ func (c *Cache) Get(
 // Put offers a row to the cache, which may reject it. The key is copied, but the value is not. hash
 // is Hash(id, key).
 func (c *Cache) Put(hash uint64, id ids.RangeID, key []byte, s Stamp, r Row) {
-	if c == nil || len(key)+len(r.Value)+rowOverhead > c.maxRowBytes {
+	if c != nil {
+		c.offer(hash, id, key, s, r, c.full.Load())
+	}
+}
+
+// offer offers a row to ristretto. If sample is true, it offers only a sample of new rows.
+func (c *Cache) offer(hash uint64, id ids.RangeID, key []byte, s Stamp, r Row, sample bool) {
+	if len(key)+len(r.Value)+rowOverhead > c.maxRowBytes {
 		return
 	}
 	// Use GetTTL to test for presence, because it does not count as an access. A row that is
 	// already cached is always replaced.
 	_, there := c.rows.GetTTL(hash)
-	if !there && c.full.Load() && c.offers.Add(1)*hashMultiplier>>(64-offerBits) != 0 {
+	if !there && sample && !oneIn(offerBits, c.offers.Add(1)) {
 		return
 	}
 	e := &entry{id: id, key: bytes.Clone(key), stamp: s, row: r}
@@ -189,9 +214,13 @@ func (c *Cache) Stats() Stats {
 		Misses: c.misses.Load(),
 		Stale:  c.stale.Load(),
 		Ahead:  c.ahead.Load(),
-		Bytes:  c.rows.MaxCost() - c.rows.RemainingCost(),
+		Bytes:  c.bytes(),
+
+		Bypassed: c.bypass.bypassed.Load(),
 	}
 }
+
+func (c *Cache) bytes() int64 { return c.rows.MaxCost() - c.rows.RemainingCost() }
 
 // Close stops ristretto's goroutine. Afterwards Get always misses and Put is a no-op.
 func (c *Cache) Close() {

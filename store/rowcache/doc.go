@@ -19,8 +19,22 @@
 //
 // All Cache methods are safe for concurrent use. A nil *Cache is a disabled cache.
 //
+// # Bypass
+//
+// When gets are spread evenly over far more rows than fit, the cache costs more than it saves. It
+// therefore measures how many lookups find their key, and while too few do, most gets bypass it.
+// The others keep measuring and inserting, so the cache returns to use when the load becomes
+// skewed. Bypassing cannot make a row stale, because validity depends only on the stamps.
+//
+// The required hit rate is proportional to how full the cache is. Under an even load the hit rate
+// grows in that proportion too, so a cache that will be useless when full is bypassed early, and
+// one that is still warming up is not. A stale row counts as found, because the key is in the
+// working set and its next get refreshes the row.
+//
 // # Rejected alternatives
 //
+//   - Sampling by key while bypassing: the sampled keys would have the whole cache to themselves,
+//     and their hit rate would be too high.
 //   - A stamp per range: each write would invalidate all of the range's rows.
 //   - A stamp per row, kept by the writer: it needs memory for every written key, and a map access
 //     on every write.
