@@ -71,6 +71,9 @@ func plantedGC() []plantedCase {
 
 func plantedReads() []plantedCase {
 	return []plantedCase{
+		{canary.CountsFailedWrite, func(t *testing.T) bool {
+			return newCountedSpace(t).countAfterRefusedCreation() != 0
+		}},
 		{canary.SkipBoundsRecheck, func(t *testing.T) bool {
 			w := oneNode(t, nil)
 			n := w.nodes[1]

@@ -155,7 +155,6 @@ func (x *procedureRun) noteLeases(rows []procedure.Row) {
 		}
 		if x.leases == nil {
 			x.leases = &leaseWrites{r: r, all: r.leadSessions(r.state.Load().lead.term)}
-			x.w.step = x.leases
 		}
 		l := x.leases
 		if l.all.writing == nil {
@@ -167,8 +166,8 @@ func (x *procedureRun) noteLeases(rows []procedure.Row) {
 	}
 }
 
-// ended implements step.
-func (l *leaseWrites) ended(v proposalOutcome) (retained bool) {
+// ended updates the deadlines once the procedure's outcome is known.
+func (l *leaseWrites) ended(v proposalOutcome) {
 	all := l.all
 	now := all.now(l.r.table.cfg.Physical.Monotonic())
 	for _, c := range l.changes {
@@ -186,7 +185,6 @@ func (l *leaseWrites) ended(v proposalOutcome) (retained bool) {
 		}
 	}
 	l.r.scheduleTxnCheck()
-	return false
 }
 
 func (r *Replica) readLeases(db mvcc.Reader) (found []foundSession, err error) {

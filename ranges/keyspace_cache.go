@@ -1,10 +1,7 @@
 package ranges
 
 import (
-	"bytes"
-	"encoding/binary"
 	"errors"
-	"math"
 	"sync/atomic"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -39,16 +36,14 @@ func rowHash(r *Replica, key []byte) uint64 { return ^hashOf(r, key) }
 
 func (s *stagedAt) of(hash uint64) *atomic.Uint64 { return &s[hash%uint64(len(s))] }
 
-// markRow records a write at ts in the cells for the row and for its row kind.
-func (r *Replica) markRow(head, key []byte, ts hlc.Timestamp) {
+// markRow records a write at ts in the row's cell.
+func (r *Replica) markRow(key []byte, ts hlc.Timestamp) {
 	if r.table.staged == nil {
 		return
 	}
-	for _, marked := range [...][]byte{key, key[:min(len(key), len(head)+1)]} {
-		cell := r.table.staged.of(rowHash(r, marked))
-		for old := cell.Load(); old < uint64(ts) && !cell.CompareAndSwap(old, uint64(ts)); {
-			old = cell.Load()
-		}
+	cell := r.table.staged.of(rowHash(r, key))
+	for old := cell.Load(); old < uint64(ts) && !cell.CompareAndSwap(old, uint64(ts)); {
+		old = cell.Load()
 	}
 }
 
@@ -93,44 +88,6 @@ func (h hotRows) get(key []byte, ts hlc.Timestamp) (rowcache.Row, bool) {
 func (h hotRows) offer(key []byte, ts hlc.Timestamp, row rowcache.Row) {
 	if hash, stamp, ok := h.stamp(key, ts); ok {
 		h.r.table.rows.Put(hash, h.r.id, key, stamp, row)
-	}
-}
-
-// A count is cached like a row, under the stamp of the row kind that it counts. Its version is the
-// timestamp at which it was computed.
-
-// countKey returns the cache key and stamp for a span's count. ok is false if the span covers
-// several row kinds or may have been written above ts.
-func (h hotRows) countKey(
-	start, end []byte, ts hlc.Timestamp,
-) (key []byte, s rowcache.Stamp, ok bool) {
-	if h.r == nil {
-		return nil, s, false
-	}
-	n := len(h.state.desc.GetStart())
-	if len(start) <= n || start[n] == math.MaxUint8 ||
-		bytes.Compare(end, append(start[:n:n], start[n]+1)) > 0 {
-		return nil, s, false
-	}
-	_, s, ok = h.stamp(start[:n+1], ts)
-	key = binary.AppendUvarint([]byte{0}, uint64(len(start))) // no row key starts with 0
-	return append(append(key, start...), end...), s, ok
-}
-
-func (h hotRows) count(start, end []byte, ts hlc.Timestamp) (n int64, ok bool) {
-	key, stamp, ok := h.countKey(start, end, ts)
-	if !ok {
-		return 0, false
-	}
-	row, ok := h.r.table.rows.Get(rowHash(h.r, key), h.r.id, key, stamp, ts)
-	n, _ = binary.Varint(row.Value)
-	return n, ok
-}
-
-func (h hotRows) offerCount(start, end []byte, ts hlc.Timestamp, n int64) {
-	if key, stamp, ok := h.countKey(start, end, ts); ok {
-		h.r.table.rows.Put(rowHash(h.r, key), h.r.id, key, stamp,
-			rowcache.Row{Version: ts, Value: binary.AppendVarint(nil, n)})
 	}
 }
 

@@ -53,6 +53,7 @@ type procedureRun struct {
 	failed   uint64             // value of proposals.failures when the procedure ran
 	deadline time.Duration      // latest start time for a scanning procedure, or 0
 	leases   *leaseWrites       // nil unless it staged a lease row
+	counted  []countChange      // staged creations and deletions of counted rows
 	expiry   *leaseExpiry       // nil for a client request
 }
 
@@ -313,6 +314,7 @@ func (x *procedureRun) stageRows(
 	if v.err != nil {
 		return errors.Join(errNotStaged, v.err)
 	}
+	w.step = x
 	rec := &writeResult{at: ts, flight: &w.pendingWrite}
 	for i := range result.Rows {
 		row := &result.Rows[i]
@@ -321,7 +323,8 @@ func (x *procedureRun) stageRows(
 			version.Identity = w.req.Identity
 		}
 		name := string(row.Key)
-		r.markRow(w.req.Key, row.Key, ts)
+		r.markRow(row.Key, ts)
+		x.noteCount(row, v.read[name].newest, ts)
 		err := r.stageVersion(&w.pendingWrite, name, row.Key, version, v.read[name].newest, rec)
 		if err != nil {
 			return r.dropStaged(&w.pendingWrite, err)
@@ -330,6 +333,15 @@ func (x *procedureRun) stageRows(
 		r.recent.key(name).stored = cachedValue{known: true, value: valueOf(row)}
 	}
 	return nil
+}
+
+// ended implements step.
+func (x *procedureRun) ended(v proposalOutcome) (retained bool) {
+	x.logCounts(v)
+	if x.leases != nil {
+		x.leases.ended(v)
+	}
+	return false
 }
 
 func valueOf(row *procedure.Row) []byte {

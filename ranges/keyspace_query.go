@@ -173,15 +173,10 @@ func (r *pastRows) Scan(start, end []byte, visit func(key, value []byte) bool) {
 }
 
 func (r *pastRows) Count(start, end []byte) int64 {
-	if n, ok := r.p.hot.count(start, end, r.at); ok {
-		return n
-	}
-	n := countRows(r, start, end)
-	if r.p.err != nil {
-		return 0 // the request fails, and the interpreter must not cache a partial count
-	}
-	if r.at == r.p.now {
-		r.p.hot.offerCount(start, end, r.at, n)
-	}
-	return n
+	return r.p.hot.count(start, end, r.at, func() (n int64, complete bool) {
+		if n = countRows(r, start, end); r.p.err != nil {
+			return 0, false // the request fails, and the interpreter must not cache a partial count
+		}
+		return n, true
+	})
 }

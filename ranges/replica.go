@@ -30,6 +30,8 @@ type Replica struct {
 	raft  atomic.Pointer[multiraft.Group] // nil until the group is created
 	reads readQueue                       // confirmed reads waiting for a reader
 	load  meter
+	// counts is set while this replica is the ready leader of a keyspace.
+	counts atomic.Pointer[countLog]
 	// inFlight exposes the latches to lease reads. Only the Raft worker modifies it.
 	inFlight      inFlight
 	continuations continuations // functions waiting to run on the Raft worker
@@ -180,6 +182,7 @@ func (r *Replica) serve() {
 	// timestamps are above this value.
 	next.lead.lowWater = r.table.cfg.Clock.Peek()
 	r.recent.start(next.lead.lowWater, next.applied)
+	r.startCountLog(&next)
 	r.pending.closed = max(r.pending.closed, next.closed)
 	r.publish(&next)
 	now := r.table.cfg.Physical.Monotonic()
@@ -201,6 +204,7 @@ func (r *Replica) abandon() {
 	r.blind.reset()
 	r.closeChanges()
 	r.maint.follow()
+	r.counts.Store(nil)
 	for _, p := range pending {
 		if canary.On(canary.ForeignTerm) && p.payload != nil {
 			r.keepStale(p.payload)

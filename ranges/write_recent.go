@@ -33,7 +33,7 @@ import (
 // does not depend on the number of writes in flight. While the old generation waits for its last
 // write, the young one keeps growing, bounded by Raft's limit on uncommitted bytes.
 //
-// The invariant holds whenever a rotation happens, so the limits below affect only speed and memory.
+// A rotation preserves the invariant at any time, so the limits affect only speed and memory.
 type recentWrites struct {
 	young, old *generation // nil if empty
 	memFloor   hlc.Timestamp

@@ -12,6 +12,11 @@ import (
 
 func nameRow(head, key []byte) []byte { return row(head, tagName, key) }
 
+// Counted implements procedure.Interpreter.
+func (Interpreter) Counted(head []byte) (start, end []byte) {
+	return row(head, tagName), row(head, tagName+1)
+}
+
 // nameRows returns the span of the name rows for [key, end).
 func nameRows(head, key, end []byte) (from, to []byte) {
 	switch {

@@ -153,6 +153,12 @@ const (
 	MergeKeepsFloor Bug = "merge-keeps-floor"
 )
 
+// Planted bugs in keyspaces.
+const (
+	// cached key counts include the creations and deletions of a procedure that failed
+	CountsFailedWrite Bug = "counts-failed-write"
+)
+
 // Planted bugs in closed timestamps.
 const (
 	// a follower serves reads above its closed timestamp
@@ -253,6 +259,7 @@ func Bugs() []Bug {
 		ReleasePassesCeiling, ReadSkipsLatches, StaleRow,
 		MergeUnsealed, SealForgetsCommit, FrozenServes, GoneObeyed, SubsumeApart, ThawUnasked,
 		MergeKeepsFloor,
+		CountsFailedWrite,
 		CopyAnswersEarly, ClosesOverLocks,
 		ContestIgnored, TermsCounted,
 		ClockSkipsQuorum, HandshakeIgnoresRollback,

@@ -7,9 +7,6 @@
 // commit. If leadership is lost, a procedure runs again and may see different rows, so it must
 // depend on nothing but those rows.
 //
-// The byte after the head in a row's key is the row's kind. Row counts for a kind are cached until
-// a row of that kind is written.
-//
 // All writes of one procedure share a version. The first row that it writes must be the keyspace's
 // head.
 package procedure
@@ -90,6 +87,9 @@ type Interpreter interface {
 	// CompactedThrough returns the timestamp up to which history may be discarded, or 0 if all of
 	// it is needed. value is the head row's value, or nil if it does not exist yet.
 	CompactedThrough(value []byte) hlc.Timestamp
+	// Counted returns the span in which queries count rows. The leader caches those counts, and
+	// keeps them up to date as rows are created and deleted.
+	Counted(head []byte) (start, end []byte)
 
 	// Leases returns the span of the lease rows, which expire unless kept alive.
 	Leases(head []byte) (start, end []byte)
