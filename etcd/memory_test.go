@@ -190,7 +190,7 @@ func (r *memoryRows) Version(key []byte, timestamp hlc.Timestamp) (hlc.Timestamp
 	return c.Version, true
 }
 
-func (r *memoryRows) Scan(start, end []byte, visit func(key, value []byte) bool) {
+func (r *memoryRows) Scan(start, end []byte, _ int, visit func(key, value []byte) bool) {
 	var keys [][]byte
 	for _, c := range r.m.changes {
 		if c.Version <= r.at && bytes.Compare(start, c.Key) <= 0 && bytes.Compare(c.Key, end) < 0 {
@@ -207,7 +207,7 @@ func (r *memoryRows) Scan(start, end []byte, visit func(key, value []byte) bool)
 }
 
 func (r *memoryRows) Count(start, end []byte) (n int64) {
-	r.Scan(start, end, func(_, _ []byte) bool { n++; return true })
+	r.Scan(start, end, 0, func(_, _ []byte) bool { n++; return true })
 	return n
 }
 

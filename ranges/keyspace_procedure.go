@@ -497,12 +497,12 @@ func (v *procedureView) opened() bool {
 }
 
 // Scan implements procedure.Rows. Only procedures that run exclusively may call it.
-func (v *procedureView) Scan(start, end []byte, visit func(key, value []byte) bool) {
+func (v *procedureView) Scan(start, end []byte, expect int, visit func(key, value []byte) bool) {
 	if !v.exclusive {
 		v.err = errors.New("procedure called Scan although its Scans method returned false")
 	}
 	if v.opened() {
-		err := scanRows(v.disk.all, start, end, hlc.MaxTimestamp, visit)
+		err := scanRows(v.disk.all, start, end, hlc.MaxTimestamp, expect, visit)
 		v.err = cmp.Or(v.err, err) // a read within visit may have failed
 	}
 }
@@ -511,7 +511,7 @@ func (v *procedureView) Scan(start, end []byte, visit func(key, value []byte) bo
 func (v *procedureView) Count(start, end []byte) int64 { return countRows(v, start, end) }
 
 func countRows(rows procedure.Rows, start, end []byte) (n int64) {
-	rows.Scan(start, end, func(_, _ []byte) bool {
+	rows.Scan(start, end, 0, func(_, _ []byte) bool {
 		n++
 		return true
 	})
@@ -541,14 +541,16 @@ func (v *procedureView) notePastError() {
 
 func (v *procedureView) close() { v.err = errors.Join(v.err, v.disk.close()) }
 
-// firstRows is the size of scanRows's first page. Most callers need few rows, and later pages
-// double in size.
+// firstRows is the size of scanRows's first page if the caller gives no estimate. Most callers need
+// few rows, and later pages double in size.
 const firstRows = 32
 
 func scanRows(
-	it *mvcc.Iterator, start, end []byte, at hlc.Timestamp, visit func(key, value []byte) bool,
+	it *mvcc.Iterator, start, end []byte, at hlc.Timestamp, expect int,
+	visit func(key, value []byte) bool,
 ) error {
-	for limit := firstRows; start != nil; limit = min(2*limit, kv.MaxScanLimit) {
+	first := min(cmp.Or(expect, firstRows), kv.MaxScanLimit)
+	for limit := first; start != nil; limit = min(2*limit, kv.MaxScanLimit) {
 		var rows []kv.KeyValue
 		var err error
 		rows, start, err = it.Scan(mvcc.ScanOptions{

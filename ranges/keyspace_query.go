@@ -168,8 +168,8 @@ func (r *pastRows) Get(key []byte) ([]byte, bool) {
 	return value, true
 }
 
-func (r *pastRows) Scan(start, end []byte, visit func(key, value []byte) bool) {
-	r.p.recordError(scanRows(r.p.it, start, end, r.at, visit))
+func (r *pastRows) Scan(start, end []byte, expect int, visit func(key, value []byte) bool) {
+	r.p.recordError(scanRows(r.p.it, start, end, r.at, expect, visit))
 }
 
 func (r *pastRows) Count(start, end []byte) int64 {

@@ -80,7 +80,7 @@ func (x *txn) load(r *pb.RangeResponse) proto.Message {
 
 // used reports whether the keyspace has any key or lease.
 func (x *txn) used() (found bool) {
-	x.rows.Scan(row(x.head, tagAttached), row(x.head, tagName+1), func(_, _ []byte) bool {
+	x.rows.Scan(row(x.head, tagAttached), row(x.head, tagName+1), 0, func(_, _ []byte) bool {
 		found = true
 		return false
 	})
@@ -90,7 +90,7 @@ func (x *txn) used() (found bool) {
 // deleteAll deletes all rows, or as many as fit into one request.
 func (x *txn) deleteAll() {
 	size := 0
-	x.rows.Scan(row(x.head, tagAttached), row(x.head, tagName+1), func(key, _ []byte) bool {
+	x.rows.Scan(row(x.head, tagAttached), row(x.head, tagName+1), 0, func(key, _ []byte) bool {
 		if size += len(key); size > revokedBytes {
 			x.again = true
 			return false

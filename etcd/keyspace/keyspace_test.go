@@ -61,7 +61,7 @@ func (m memRows) Changes(start, end []byte, after hlc.Timestamp, _ int) ([]proce
 	}), m.at
 }
 
-func (m memRows) Scan(start, end []byte, visit func(key, value []byte) bool) {
+func (m memRows) Scan(start, end []byte, _ int, visit func(key, value []byte) bool) {
 	rows := map[string]procedure.Change{}
 	changes, _ := m.Changes(start, end, 0, 0)
 	for _, c := range changes {
@@ -75,7 +75,7 @@ func (m memRows) Scan(start, end []byte, visit func(key, value []byte) bool) {
 }
 
 func (m memRows) Count(start, end []byte) (n int64) {
-	m.Scan(start, end, func(_, _ []byte) bool { n++; return true })
+	m.Scan(start, end, 0, func(_, _ []byte) bool { n++; return true })
 	return n
 }
 

@@ -63,7 +63,7 @@ func (x *txn) revoke(r *pb.LeaseRevokeRequest, expires bool) proto.Message {
 // attached returns the keys attached to a lease.
 func attached(rows procedure.Rows, head []byte, lease int64) (keys [][]byte) {
 	from, to := attachedRows(head, lease)
-	rows.Scan(from, to, func(key, _ []byte) bool {
+	rows.Scan(from, to, 0, func(key, _ []byte) bool {
 		keys = append(keys, bytes.Clone(key[len(from):]))
 		return true
 	})

@@ -127,7 +127,7 @@ func (q *query) page(r *pb.RangeRequest) *pb.RangeResponse {
 		return resp
 	}
 	limit, bytesLeft := max(r.Limit, -r.Limit), PageBytes
-	q.each(rows, r.Key, r.RangeEnd, func(key, value []byte) bool {
+	q.each(rows, r.Key, r.RangeEnd, rowsForLimit(limit), func(key, value []byte) bool {
 		n := int64(len(resp.Kvs))
 		if limit > 0 && n >= limit || bytesLeft < len(value) && n > 0 {
 			resp.More = true
@@ -172,7 +172,7 @@ func (q *query) countPage(rows procedure.Rows, r *pb.RangeRequest, resp *pb.Rang
 
 // each visits the keys in [key, end) with their encoded rows.
 func (q *query) each(
-	rows procedure.Rows, key, end []byte, visit func(key, value []byte) bool,
+	rows procedure.Rows, key, end []byte, expect int, visit func(key, value []byte) bool,
 ) {
 	if len(end) == 0 {
 		if value, found := rows.Get(KeyRow(q.head, key)); found {
@@ -185,7 +185,7 @@ func (q *query) each(
 		return
 	}
 	prefix := len(q.head) + 1
-	rows.Scan(from, to, func(key, value []byte) bool { return visit(key[prefix:], value) })
+	rows.Scan(from, to, expect, func(key, value []byte) bool { return visit(key[prefix:], value) })
 }
 
 func (q *query) status(quota int64) *pb.StatusResponse {
@@ -203,7 +203,7 @@ func (q *query) status(quota int64) *pb.StatusResponse {
 func (q *query) leases() *pb.LeaseLeasesResponse {
 	resp := &pb.LeaseLeasesResponse{Header: q.header()}
 	from, to := Interpreter{}.Leases(q.head)
-	q.past.At(q.past.Now()).Scan(from, to, func(key, _ []byte) bool {
+	q.past.At(q.past.Now()).Scan(from, to, 0, func(key, _ []byte) bool {
 		id, _, _ := Interpreter{}.Lease(key, nil)
 		resp.Leases = append(resp.Leases, &pb.LeaseStatus{ID: int64(id)})
 		return true
@@ -312,7 +312,7 @@ func (q *query) keepsCompacted() bool {
 // since reconstructs the put events of the compaction revision by scanning for the keys that were
 // last modified at that revision.
 func (q *query) since(r *pb.WatchCreateRequest) (events []*mvccpb.Event) {
-	q.each(q.past.At(q.now.Since), r.Key, r.RangeEnd, func(key, value []byte) bool {
+	q.each(q.past.At(q.now.Since), r.Key, r.RangeEnd, 0, func(key, value []byte) bool {
 		kv, err := Decode(key, value)
 		if err != nil {
 			q.code = codeCorrupt
@@ -397,7 +397,7 @@ func (q *query) hash(r *pb.HashKVRequest) *pb.HashKVResponse {
 		return nil
 	}
 	sum := crc32.New(crc32.MakeTable(crc32.Castagnoli))
-	q.each(rows, nil, []byte{0}, func(key, value []byte) bool {
+	q.each(rows, nil, []byte{0}, 0, func(key, value []byte) bool {
 		_, _ = sum.Write(key)
 		_, _ = sum.Write(value)
 		return true

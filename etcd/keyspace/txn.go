@@ -81,8 +81,8 @@ func (x *txn) decode(key, value []byte) *mvccpb.KeyValue {
 }
 
 // each visits the keys in [key, end) in order, including the request's own writes, until visit
-// returns false or the request fails.
-func (x *txn) each(key, end []byte, visit func(*mvccpb.KeyValue) bool) {
+// returns false or the request fails. expect is passed to procedure.Rows.Scan.
+func (x *txn) each(key, end []byte, expect int, visit func(*mvccpb.KeyValue) bool) {
 	if len(end) == 0 {
 		if kv := x.key(key); kv != nil {
 			visit(kv)
@@ -107,7 +107,7 @@ func (x *txn) each(key, end []byte, visit func(*mvccpb.KeyValue) bool) {
 			more = x.code == codeOK && visit(kv) && x.code == codeOK
 		}
 	}
-	x.rows.Scan(from, to, func(row, value []byte) bool {
+	x.rows.Scan(from, to, expect, func(row, value []byte) bool {
 		for ; len(own) > 0 && bytes.Compare(own[0].Key, row) < 0; own = own[1:] {
 			see(own[0].Key, own[0].Value)
 		}
@@ -127,7 +127,7 @@ func (x *txn) selectRange(r *pb.RangeRequest, room int) *pb.RangeResponse {
 		room += 2 * MaxResponseBytes // Selection buffers more than it returns
 	}
 	s, seen, whole := Selection{Range: r}, int64(0), true
-	x.each(r.Key, r.RangeEnd, func(kv *mvccpb.KeyValue) bool {
+	x.each(r.Key, r.RangeEnd, rowsForLimit(r.Limit), func(kv *mvccpb.KeyValue) bool {
 		seen++
 		if whole = s.Add(kv); s.bytes > room {
 			x.fail(codeTooLarge)
@@ -212,7 +212,7 @@ func (x *txn) attach(key []byte, from, to int64) {
 func (x *txn) deleteRange(r *pb.DeleteRangeRequest) proto.Message {
 	var list []*mvccpb.KeyValue
 	names := 0
-	x.each(r.Key, r.RangeEnd, func(kv *mvccpb.KeyValue) bool {
+	x.each(r.Key, r.RangeEnd, 0, func(kv *mvccpb.KeyValue) bool {
 		if r.PrevKv {
 			x.addResponseBytes(len(kv.Key) + len(kv.Value))
 		} else { // copy the key, which would otherwise keep the value's memory alive
@@ -333,7 +333,7 @@ func (x *txn) evalCompares(list []*pb.Compare) bool {
 	for _, c := range list {
 		// A missing key fails value comparisons, and has zero for all other fields.
 		holds := c.Target != pb.Compare_VALUE && compares(c, &mvccpb.KeyValue{})
-		x.each(c.Key, c.RangeEnd, func(kv *mvccpb.KeyValue) bool {
+		x.each(c.Key, c.RangeEnd, 0, func(kv *mvccpb.KeyValue) bool {
 			holds = compares(c, kv)
 			return holds
 		})

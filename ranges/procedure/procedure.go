@@ -24,8 +24,9 @@ type Rows interface {
 	// Size returns the approximate size of the keyspace in bytes, including its history.
 	Size() int64
 	Get(key []byte) (value []byte, found bool)
-	// Scan visits the rows of [start, end) in order, until visit returns false.
-	Scan(start, end []byte, visit func(key, value []byte) bool)
+	// Scan visits the rows of [start, end) in order, until visit returns false. expect is the
+	// number of rows that the caller will probably visit, or 0 if unknown. It affects only speed.
+	Scan(start, end []byte, expect int, visit func(key, value []byte) bool)
 	// Count returns how many rows Scan would visit.
 	Count(start, end []byte) int64
 	// Past returns the keyspace's history, or nil if the procedure does not run exclusively.
