@@ -77,6 +77,9 @@ func (s *Server) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, er
 		return nil, err
 	}
 	for _, list := range [...][]*pb.RequestOp{r.Success, r.Failure} {
+		if len(list) == 0 || len(list) == 1 && list[0].GetRequestTxn() == nil {
+			continue // a single operation cannot write a key twice
+		}
 		if _, err := writesOf(list); err != nil {
 			return nil, err
 		}

@@ -114,7 +114,7 @@ func (e *leaseExpiry) stage(v *procedureView, results []procedure.Result) {
 		}
 		for _, row := range result.Rows {
 			// refresh the newest version, because the next procedure rewrites the head row
-			v.read[string(row.Key)] = mvccRow{newest: r.recent.key(string(row.Key)).newest}
+			v.read.Set(row.Key, mvccRow{newest: r.recent.key(string(row.Key)).newest})
 		}
 	}
 	for i, result := range results {

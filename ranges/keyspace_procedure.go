@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"runtime"
 	"runtime/debug"
+	"slices"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -49,12 +50,12 @@ const maxStored = 256
 type procedureRun struct {
 	w        *write
 	proc     procedure.Procedure
-	ahead    map[string]mvccRow // prefetched rows; see write.hint
-	failed   uint64             // value of proposals.failures when the procedure ran
-	deadline time.Duration      // latest start time for a scanning procedure, or 0
-	leases   *leaseWrites       // nil unless it staged a lease row
-	counted  []countChange      // staged creations and deletions of counted rows
-	expiry   *leaseExpiry       // nil for a client request
+	ahead    procedure.RowMap[mvccRow] // prefetched rows; see write.hint
+	failed   uint64                    // value of proposals.failures when the procedure ran
+	deadline time.Duration             // latest start time for a scanning procedure, or 0
+	leases   *leaseWrites              // nil unless it staged a lease row
+	counted  []countChange             // staged creations and deletions of counted rows
+	expiry   *leaseExpiry              // nil for a client request
 }
 
 // mvccRow is a row as read from disk.
@@ -122,14 +123,17 @@ func (x *procedureRun) readAhead() error {
 	}
 	s := w.r.state.Load()
 	rows := w.r.lookup(w.req.Key)
-	x.ahead = make(map[string]mvccRow, len(keys))
+	x.ahead = procedure.RowMap[mvccRow]{}
 	var err error
 	for _, key := range keys {
-		var row mvccRow
+		row, read := x.ahead.Get(key)
+		if read { // a transaction usually compares, writes and reads the same key
+			continue
+		}
 		if row, err = rows.row(key); err != nil {
 			break
 		}
-		x.ahead[string(key)] = row
+		x.ahead.Set(key, row)
 	}
 	if old && err == nil {
 		var it *mvcc.Iterator
@@ -306,15 +310,12 @@ func (x *procedureRun) stageRows(
 ) error {
 	w, r := x.w, x.w.r
 	for i := range result.Rows {
-		row := &result.Rows[i]
-		if _, read := v.read[string(row.Key)]; !read {
-			v.Get(row.Key)
-		}
+		v.row(result.Rows[i].Key)
 	}
 	if v.err != nil {
 		return errors.Join(errNotStaged, v.err)
 	}
-	w.step = x
+	w.step, w.undo = x, slices.Grow(w.undo, len(result.Rows))
 	rec := &writeResult{at: ts, flight: &w.pendingWrite}
 	for i := range result.Rows {
 		row := &result.Rows[i]
@@ -322,10 +323,10 @@ func (x *procedureRun) stageRows(
 		if i == 0 && !result.Refused {
 			version.Identity = w.req.Identity
 		}
-		name := string(row.Key)
+		name, before := string(row.Key), v.row(row.Key).newest
 		r.markRow(row.Key, ts)
-		x.noteCount(row, v.read[name].newest, ts)
-		err := r.stageVersion(&w.pendingWrite, name, row.Key, version, v.read[name].newest, rec)
+		x.noteCount(row, before, ts)
+		err := r.stageVersion(&w.pendingWrite, name, row.Key, version, before, rec)
 		if err != nil {
 			return r.dropStaged(&w.pendingWrite, err)
 		}
@@ -432,31 +433,34 @@ type procedureView struct {
 	x           *procedureRun
 	exclusive   bool // no write is in flight, so the disk is current
 	disk        lookup
-	read        map[string]mvccRow // rows read so far
-	uncommitted bool               // some rows that were read are not applied yet
-	past        *history           // nil until Past is called
+	read        procedure.RowMap[mvccRow] // rows read so far
+	uncommitted bool                      // some rows that were read are not applied yet
+	past        *history                  // nil until Past is called
 	err         error
 }
 
 func (x *procedureRun) newView(alone bool) *procedureView {
-	return &procedureView{
-		x: x, exclusive: alone, disk: x.w.r.lookup(x.w.req.Key), read: make(map[string]mvccRow),
-	}
+	return &procedureView{x: x, exclusive: alone, disk: x.w.r.lookup(x.w.req.Key)}
 }
 
 func (v *procedureView) Get(key []byte) ([]byte, bool) {
-	row, read := v.read[string(key)]
+	value := v.row(key).value
+	return value, value != nil
+}
+
+// row returns a row, and looks it up only once.
+func (v *procedureView) row(key []byte) mvccRow {
+	row, read := v.read.Get(key)
 	if !read {
 		row = v.look(key)
-		v.read[string(key)] = row
+		v.read.Set(key, row)
 	}
-	return row.value, row.value != nil
+	return row
 }
 
 // overlay makes Get return a row that is not staged yet.
 func (v *procedureView) overlay(row *procedure.Row) {
-	v.Get(row.Key)
-	v.read[string(row.Key)] = mvccRow{newest: v.read[string(row.Key)].newest, value: valueOf(row)}
+	v.read.Set(row.Key, mvccRow{newest: v.row(row.Key).newest, value: valueOf(row)})
 }
 
 func (v *procedureView) Size() int64 { return v.x.w.r.state.Load().size() }
@@ -466,7 +470,7 @@ func (v *procedureView) look(key []byte) mvccRow {
 		return v.fromDisk(key)
 	}
 	w, r := v.x.w, v.x.w.r
-	ahead, was := v.x.ahead[string(key)]
+	ahead, was := v.x.ahead.Get(key)
 	rec := r.recent.key(string(key))
 	switch {
 	case rec == nil:

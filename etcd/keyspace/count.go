@@ -43,7 +43,7 @@ func (x *txn) count(key, end []byte) (n int64) {
 		return x.rows.Count(from, to)
 	}
 	x.rows.Scan(from, to, 0, func(name, _ []byte) bool {
-		if _, own := x.own[string(name)]; !own {
+		if _, own := x.own.Get(name); !own {
 			n++
 		}
 		return true

@@ -59,16 +59,18 @@ func (f errorCode) err() error {
 	return rpctypes.ErrGRPCCorrupt // or a code from a newer node
 }
 
-// encodeResponse returns a one-byte error code, followed by the message on success.
+// encodeResponse returns a one-byte error code, followed by the message on success. The code is
+// codeTooLarge if the message exceeds MaxResponseBytes.
 func encodeResponse(f errorCode, m proto.Message) []byte {
-	b := []byte{byte(f)}
-	if f == codeOK {
-		var err error
-		if b, err = (proto.MarshalOptions{}).MarshalAppend(b, m); err != nil {
-			return []byte{byte(codeTooLarge)}
+	if f != codeOK {
+		return []byte{byte(f)}
+	}
+	if size := proto.Size(m); size <= MaxResponseBytes {
+		if b, err := marshal(byte(codeOK), m, size); err == nil {
+			return b
 		}
 	}
-	return b
+	return []byte{byte(codeTooLarge)}
 }
 
 // DecodeResponse decodes a response into m, or returns the error that etcd clients expect.

@@ -89,10 +89,7 @@ func (l Interpreter) Query(head, request []byte, past procedure.Past) ([]byte, e
 	if err != nil {
 		return nil, errMalformed
 	}
-	if data := encodeResponse(q.code, m); len(data) <= MaxResponseBytes {
-		return data, nil
-	}
-	return encodeResponse(codeTooLarge, nil), nil
+	return encodeResponse(q.code, m), nil
 }
 
 // queryTxn runs a read-only transaction as a query, so that it blocks no writes.

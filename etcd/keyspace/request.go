@@ -3,6 +3,7 @@ package keyspace
 import (
 	"cmp"
 	"fmt"
+	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
@@ -95,11 +96,18 @@ func Kind(request []byte) string {
 func SettingsQuery() []byte { return []byte{kindGet} }
 
 func encodeAs(kind byte, m proto.Message) []byte {
-	b, err := (proto.MarshalOptions{}).MarshalAppend([]byte{kind}, m)
+	b, err := marshal(kind, m, proto.Size(m))
 	if err != nil { // invalid UTF-8, which clients cannot send
 		return []byte{0}
 	}
 	return b
+}
+
+// marshal returns a byte followed by m, in one allocation. REQUIRES: proto.Size(m) returned size,
+// and m has not changed since.
+func marshal(first byte, m proto.Message, size int) ([]byte, error) {
+	b := append(make([]byte, 0, 1+size), first)
+	return proto.MarshalOptions{UseCachedSize: true}.MarshalAppend(b, m)
 }
 
 // Interpreter implements procedure.Interpreter.
@@ -193,7 +201,7 @@ func (t *statement) Scans() bool { return t.scans != nil && t.scans() }
 
 // Run implements procedure.Procedure.
 func (t *statement) Run(rows procedure.Rows) procedure.Result {
-	x := &txn{statement: t, rows: rows, own: map[string]int{}}
+	x := &txn{statement: t, rows: rows}
 	value, _ := rows.Get(t.head)
 	before, err := DecodeHead(value)
 	if err != nil {
@@ -204,26 +212,25 @@ func (t *statement) Run(rows procedure.Rows) procedure.Result {
 	}
 	x.before, x.now = before, before
 	m := t.run(x)
-	if x.code == codeOK && proto.Size(m) > MaxResponseBytes {
-		x.fail(codeTooLarge)
-	}
+	answer := encodeResponse(x.code, m)
+	x.fail(errorCode(answer[0])) // the response may be too large
 	if x.code != codeOK {
 		if x.code == codeNoSpace && !before.Full {
 			// raise the NOSPACE alarm, which stays set until it is disarmed
 			before.Full, before.Removed = true, false
 			return procedure.Result{
 				Rows:   []procedure.Row{{Key: t.head, Value: before.encode()}},
-				Answer: encodeResponse(x.code, nil), Refused: true,
+				Answer: answer, Refused: true,
 			}
 		}
-		return procedure.Result{Answer: encodeResponse(x.code, nil)}
+		return procedure.Result{Answer: answer}
 	}
-	result := procedure.Result{Answer: encodeResponse(codeOK, m), Again: x.again}
+	result := procedure.Result{Answer: answer, Again: x.again}
 	if len(x.written) > 0 || x.now != before {
 		// any write to a deleted keyspace recreates it
 		x.now.Removed = x.now.Removed && !before.Removed
 		head := procedure.Row{Key: t.head, Value: x.now.encode()}
-		result.Rows = append([]procedure.Row{head}, x.written...)
+		result.Rows = slices.Insert(x.written, 0, head)
 		result.Compacts = x.now.Compacted > before.Compacted
 	}
 	return result

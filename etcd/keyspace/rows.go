@@ -98,7 +98,11 @@ func (d *decoder) next() uint64 {
 }
 
 func row(head []byte, tag byte, rest ...[]byte) []byte {
-	key := append(bytes.Clone(head), tag)
+	size := len(head) + 1
+	for _, r := range rest {
+		size += len(r)
+	}
+	key := append(append(make([]byte, 0, size), head...), tag)
 	for _, r := range rest {
 		key = append(key, r...)
 	}

@@ -19,10 +19,10 @@ type txn struct {
 	before   Head
 	now      Head // the head after the request
 	written  []procedure.Row
-	own      map[string]int // index of each row in written
-	changed  bool           // a key changed, so the revision was incremented
-	outcomes []bool         // comparison result of each nested transaction that will run
-	again    bool           // only partly done; the request must be repeated
+	own      procedure.RowMap[int] // index of each row in written
+	changed  bool                  // a key changed, so the revision was incremented
+	outcomes []bool                // comparison result of each nested transaction that will run
+	again    bool                  // only partly done; the request must be repeated
 	code     errorCode
 
 	responseBytes int // lower bound on the keys and values in the response
@@ -47,17 +47,20 @@ func (x *txn) change() int64 {
 }
 
 func (x *txn) write(r procedure.Row) {
-	if i, again := x.own[string(r.Key)]; again {
+	if i, again := x.own.Get(r.Key); again {
 		x.written[i] = r
 		return
 	}
-	x.own[string(r.Key)] = len(x.written)
+	if x.written == nil {
+		x.written = make([]procedure.Row, 0, rowsPerKey+1) // and the head
+	}
+	x.own.Set(r.Key, len(x.written))
 	x.written = append(x.written, r)
 }
 
 // get reads a row, including the request's own writes.
 func (x *txn) get(key []byte) ([]byte, bool) {
-	if i, own := x.own[string(key)]; own {
+	if i, own := x.own.Get(key); own {
 		return x.written[i].Value, !x.written[i].Delete
 	}
 	return x.rows.Get(key)
@@ -111,7 +114,7 @@ func (x *txn) each(key, end []byte, expect int, visit func(*mvccpb.KeyValue) boo
 		for ; len(own) > 0 && bytes.Compare(own[0].Key, row) < 0; own = own[1:] {
 			see(own[0].Key, own[0].Value)
 		}
-		if _, replaced := x.own[string(row)]; !replaced {
+		if _, replaced := x.own.Get(row); !replaced {
 			see(row, value)
 		}
 		return more

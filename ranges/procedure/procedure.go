@@ -19,7 +19,8 @@ type Row struct {
 	Delete     bool
 }
 
-// Rows is a snapshot of a keyspace. The returned slices must not be modified.
+// Rows is a snapshot of a keyspace. The returned slices, and the keys passed to Get, must not be
+// modified.
 type Rows interface {
 	// Size returns the approximate size of the keyspace in bytes, including its history.
 	Size() int64
