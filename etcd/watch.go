@@ -60,7 +60,8 @@ type watcher struct {
 	first        int64 // the start revision
 	cancel       context.CancelFunc
 	wake         signal.Signal
-	from         int64 // next revision to send; owned by the watcher's goroutine
+	from         int64        // next revision to send; owned by the watcher's goroutine
+	rate         revisionRate // owned by the watcher's goroutine
 	lastResponse time.Time
 	sent         int64 // highest revision sent to the client; guarded by session.mu
 

@@ -15,9 +15,28 @@ import (
 // if the client allows them.
 const watchResponseBytes = 1536 << 10
 
-// maxUnbatched is the longest queue that is sent as one response per revision. A longer queue means
-// that the client or this node is behind, and batching greatly reduces the per-event cost for both.
-const maxUnbatched = 32
+// At most maxUnbatched revisions in each batchPeriod are sent in responses of their own. More mean
+// that the watcher is busy or behind, and batching greatly reduces the per-event cost for both the
+// client and this node. A batch holds only what is already queued, so it delays no event.
+const (
+	maxUnbatched = 32
+	batchPeriod  = 100 * time.Millisecond
+)
+
+// revisionRate counts a watcher's revisions in the current batchPeriod.
+type revisionRate struct {
+	since time.Time
+	count int
+}
+
+// add counts n revisions, and reports whether they should be sent as a batch.
+func (r *revisionRate) add(n int, now time.Time) (batch bool) {
+	if now.Sub(r.since) >= batchPeriod {
+		r.since, r.count = now, 0
+	}
+	r.count += n
+	return r.count > maxUnbatched
+}
 
 // drain sends the queued events.
 func (w *watcher) drain(ctx context.Context) error {
@@ -38,12 +57,12 @@ func (w *watcher) drain(ctx context.Context) error {
 	}
 }
 
-// sendRevisions sends one response per revision, as etcd does for a watcher that keeps up. A
-// backlog is sent as one batch. Once an event lacks its previous value, the remaining revisions are
-// also batched, to reduce round trips to the leader.
+// sendRevisions sends one response per revision, as etcd does for a watcher that keeps up. The
+// queue of a busy watcher is sent as one batch. Once an event lacks its previous value, the
+// remaining revisions are also batched, to reduce round trips to the leader.
 func (w *watcher) sendRevisions(ctx context.Context, queue []*revisionEvents) error {
 	var events []*mvccpb.Event
-	batch := len(queue) > maxUnbatched
+	batch := w.rate.add(len(queue), time.Now())
 	for i, g := range queue {
 		if g.revision < w.from {
 			continue
