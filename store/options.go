@@ -77,11 +77,19 @@ const (
 	// cachedMemTables is the number of memtables whose memory Pebble counts against the block
 	// cache: the current one, and a flushed one that it keeps for reuse.
 	cachedMemTables = 2
-	l0Compaction    = 8         // Pebble doubles the depth when scoring, so compaction starts at 4
-	l0StopWrites    = 64        // L0 depth at which Pebble stalls, well above l0Refuse
-	l0Refuse        = 40        // L0 depth at which backpressure starts
-	l0Accept        = 30        // L0 depth below which backpressure ends
-	lBaseMaxBytes   = 256 << 20 // comparable to L0, which holds 8 memtables
+	l0Compaction    = 8  // Pebble doubles the depth when scoring, so compaction starts at 4
+	l0StopWrites    = 64 // L0 depth at which Pebble stalls, well above l0Refuse
+	l0Refuse        = 40 // L0 depth at which backpressure starts
+	l0Accept        = 30 // L0 depth below which backpressure ends
+	// The base level is about as large as L0 when its compaction starts. If it is four times as
+	// large, puts write 15% to 65% more to disk.
+	lBaseMemTables = l0Compaction / 2
+	minLBaseBytes  = 64 << 20
+	// Opening tables is a third of the cost of a get. The upper levels therefore have a few large
+	// tables, which the sorted gets of a frame share. The lower levels keep Pebble's default sizes
+	// (minTableBytes, doubled for each level), which bound the disk space that a compaction needs.
+	tablesPerFlush = 8
+	minTableBytes  = 2 << 20
 	// A get that misses the cache reads one block. With 32 KiB blocks it takes 50% longer; with 8
 	// KiB it is 20% faster, but compactions take 12% longer.
 	blockBytes       = 16 << 10
@@ -151,12 +159,18 @@ func (s *Store) pebbleOptions() *pebble.Options {
 		MemTableStopWritesThreshold: memTableStopWrites,
 		L0CompactionThreshold:       l0Compaction,
 		L0StopWritesThreshold:       l0StopWrites,
-		LBaseMaxBytes:               lBaseMaxBytes,
+		LBaseMaxBytes:               max(minLBaseBytes, lBaseMemTables*int64(s.o.MemTableBytes)),
 		CompactionConcurrencyRange:  compactions,
 		Logger:                      engineLogger{s},
 		EventListener:               s.eventListener(),
 	}
+	// The journal cannot replay a flushable ingest, and the memtable filter does not track one.
 	o.Experimental.DisableIngestAsFlushable = func() bool { return true }
+	upperTable := int64(s.o.MemTableBytes) / tablesPerFlush
+	for i := range o.TargetFileSizes {
+		o.TargetFileSizes[i] = max(minTableBytes<<i, upperTable)
+	}
+	o.FlushSplitBytes = max(2*minTableBytes, upperTable)
 	for i := range o.Levels {
 		l := &o.Levels[i]
 		l.BlockSize, l.IndexBlockSize = blockBytes, indexBlockBytes
