@@ -247,13 +247,14 @@ func serve(ctx context.Context, cfg server.Config, memory int64, out, stderr io.
 	}
 	cfg.Notice = func(line string) { say(stderr, line) }
 	soft := applyMemoryLimit(heapLimit(memory, &cfg, engineIsOffHeap))
+	restoreGC := lowerGCPercent()
 	cfg.Ready = func(i server.Info) {
+		restoreGC(i.Replicas)
 		// Log only once the node is ready, so that a failed start prints nothing but its error.
 		say(out, startBlock(i))
 		cfg.Logger.Info("memory", "limit", sizeText(memory), "soft_limit", sizeText(soft),
 			"block_cache", sizeText(cfg.CacheBytes), "row_cache", sizeText(cfg.RowCacheBytes))
 	}
-	lowerGCPercent()
 	relaxTimers()
 	began := time.Now()
 	if err := server.Certify(ctx, cfg); err != nil {
