@@ -22,9 +22,14 @@ import (
 // lowest transaction lock; see Replica.collect. A keyspace ignores these and is collected up to its
 // last compaction.
 
-// gcSteps is the number of threshold advances per GC window. More steps would add scans for little
-// gain.
-const gcSteps = 8
+// Threshold advances per GC window. More steps would add scans for little gain.
+const (
+	gcSteps = 8
+	// gcCoarseSteps applies if overwrites are spread over much live data. Each pass then reads the
+	// whole range to delete little of it, and gcSteps passes would cost a fifth of the puts' CPU
+	// time.
+	gcCoarseSteps = 2
+)
 
 // gcPass is one garbage collection pass over a range.
 type gcPass struct {
@@ -62,7 +67,7 @@ func (r *Replica) collect(s *state) {
 	}
 	threshold := hlc.New(horizon, 0)
 	last := max(s.threshold, r.maint.collected).Wall()
-	if gcStep(r.id, horizon, window) <= gcStep(r.id, last, window) {
+	if step := window / r.gcStepsFor(s); gcStep(r.id, horizon, step) <= gcStep(r.id, last, step) {
 		if r.maint.collected >= s.threshold {
 			r.maint.gcEligible = false // the threshold cannot advance yet, so retry later
 			r.queueForGC(s)
@@ -73,11 +78,24 @@ func (r *Replica) collect(s *state) {
 	r.collectUpTo(s, threshold)
 }
 
-// gcStep returns the number of the step that contains a wall time. A range advances its threshold
-// once per step. Each range's steps have their own offset, so that ranges under the same load are
-// collected one after another rather than all at once.
-func gcStep(id ids.RangeID, wall, window int64) int64 {
-	length := max(window/gcSteps, 1)
+// gcStepsFor returns how often per GC window the range's threshold may advance. Coarse steps keep
+// garbage for up to half a window longer, so they apply only if that does little harm: at least a
+// quarter of the range is live, few tombstones slow down its scans, and its disks have space. A
+// range below the trigger is collected only once per window anyway.
+func (r *Replica) gcStepsFor(s *state) int64 {
+	stats := &s.data.Stats
+	if stats.GarbageBytes >= r.table.gcTrigger && stats.LiveBytes*4 >= s.size() &&
+		stats.Tombstones*denseShare < stats.Versions && !r.diskNearlyFull(s) {
+		return gcCoarseSteps
+	}
+	return gcSteps
+}
+
+// gcStep returns the number of the step of the given length that contains a wall time. A range
+// advances its threshold once per step. Each range's steps have their own offset, so that ranges
+// under the same load are collected one after another rather than all at once.
+func gcStep(id ids.RangeID, wall, length int64) int64 {
+	length = max(length, 1)
 	offset, _ := bits.Mul64(scatter(uint64(id)), uint64(length))
 	return (wall + int64(offset)) / length
 }

@@ -3,6 +3,7 @@ package ranges
 import (
 	"fmt"
 	"testing"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/ids"
@@ -105,12 +106,12 @@ func TestGCPageIsReadAgainAfterSplit(t *testing.T) {
 // Ranges with consecutive IDs advance their thresholds at different times.
 func TestGCPassesAreSpreadOverAStep(t *testing.T) {
 	t.Parallel()
-	window := defaults.GCWindow.Milliseconds()
+	step := defaults.GCWindow.Milliseconds() / gcSteps
 	total := 0
-	for wall := window; wall < window+window/gcSteps; wall += 1000 {
+	for wall := step; wall < 2*step; wall += 1000 {
 		due := 0
 		for id := ids.RangeID(2); id < 50; id++ {
-			if gcStep(id, wall+1000, window) > gcStep(id, wall, window) {
+			if gcStep(id, wall+1000, step) > gcStep(id, wall, step) {
 				due++
 			}
 		}
@@ -120,5 +121,32 @@ func TestGCPassesAreSpreadOverAStep(t *testing.T) {
 	}
 	if total != 48 {
 		t.Errorf("%d passes in one step, want one for each of 48 ranges", total)
+	}
+}
+
+// Under sustained overwrites the garbage levels off. A range that is mostly live is read less often
+// than one that is mostly garbage.
+func TestGCKeepsUpWithFewPasses(t *testing.T) {
+	t.Parallel()
+	const window = 32 // seconds, with one put in each
+	for keys, steps := range map[int]int{window: gcCoarseSteps, 1: gcSteps} {
+		w := oneNode(t, func(c *Config) { c.GCWindow = window * time.Second })
+		n := w.nodes[1]
+		n.table.gcTrigger = 1
+		r, passes := n.table.replica(2), 0
+		for i := range 4 * window {
+			before := r.state.Load().threshold
+			n.put(fmt.Sprint("k", i%keys), "v")
+			w.maintain(1)
+			if i >= 2*window && r.state.Load().threshold != before {
+				passes++
+			}
+			if v := int(w.stats(2).Versions); v > keys+window+window/steps {
+				t.Fatalf("%d keys have %d versions after %d s", keys, v, i)
+			}
+		}
+		if passes != 2*steps {
+			t.Errorf("%d keys: %d passes in two windows, want %d", keys, passes, 2*steps)
+		}
 	}
 }
