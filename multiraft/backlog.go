@@ -61,10 +61,14 @@ func (g *Group) mayApplyLater(entries []*raftpb.Entry) bool {
 		g.log.Bytes() > maxCommittedBytes/2 {
 		return false
 	}
-	return !g.status.IsLeader && g.status.Leader != 0 && g.cfg.IsPlainWrite != nil &&
-		!slices.ContainsFunc(entries, func(e *raftpb.Entry) bool {
-			return e.GetType() != raftpb.EntryNormal || !g.cfg.IsPlainWrite(e.GetData())
-		})
+	return !g.status.IsLeader && g.status.Leader != 0 && g.allPlainWrites(entries)
+}
+
+// allPlainWrites reports whether nothing waits for followers to apply any of the entries.
+func (g *Group) allPlainWrites(entries []*raftpb.Entry) bool {
+	return g.cfg.IsPlainWrite != nil && !slices.ContainsFunc(entries, func(e *raftpb.Entry) bool {
+		return e.GetType() != raftpb.EntryNormal || !g.cfg.IsPlainWrite(e.GetData())
+	})
 }
 
 // endBacklog schedules the backlog, if any, for this round as a single message. Raft reads only the

@@ -40,6 +40,15 @@ const (
 	// defaultSnapshotsOut bounds concurrent outgoing snapshots. Further groups are queued
 	// (snapshotQueue): Raft sees a failure and retries after a heartbeat.
 	defaultSnapshotsOut = 2
+
+	// defaultCrowdedGroups is how many of a worker's groups must append within one tick for it to
+	// trade the freshness of followers for throughput (steady.go). With fewer, commit notifications
+	// and applies cost a few percent of a core at most.
+	defaultCrowdedGroups = 64
+	// On a crowded worker, a leader sends a commit notification crowdedSteadyTicks after its last
+	// append, and puts the commit index in one append per crowdedCommitTicks.
+	crowdedSteadyTicks = 3
+	crowdedCommitTicks = 5
 )
 
 // Fixed limits.

@@ -68,3 +68,22 @@ func TestPlantedBarrierBugShows(t *testing.T) {
 		})
 	}
 }
+
+// Not parallel, because the switch is global.
+func TestPlantedSteadyLeaderOmitsTooMuch(t *testing.T) {
+	for bug, scenario := range map[canary.Bug]func(testing.TB) string{
+		canary.SteadyIgnoresStall:   steadyAfterLostAppend,
+		canary.SteadyHoldsAnyCommit: steadyAfterAwaitedEntry,
+		canary.BarrierOmitsCommit:   crashAfterPacedBarrier,
+	} {
+		t.Run(string(bug), func(t *testing.T) {
+			canary.Plant(bug)
+			defer canary.Plant("")
+			violation := scenario(t)
+			if violation == "" {
+				t.Fatalf("planted bug %s was not detected", bug)
+			}
+			t.Log(violation)
+		})
+	}
+}

@@ -76,6 +76,7 @@ type Config struct {
 	TruncateEntries int   // minimum entries per truncation; default 64
 	MaxLogBytes     int64 // per group; beyond it lagging followers need a snapshot
 	SnapshotsOut    int   // concurrent outgoing snapshots per node; default 2
+	CrowdedGroups   int   // groups appending per tick that make a worker crowded; default 64
 }
 
 // withDefaults fills in the defaults and checks the required settings.
@@ -94,6 +95,7 @@ func (c Config) withDefaults() (Config, error) {
 	orDefault(&c.TruncateEntries, defaultTruncateEntries)
 	orDefault(&c.MaxLogBytes, defaultMaxLogBytes)
 	orDefault(&c.SnapshotsOut, defaultSnapshotsOut)
+	orDefault(&c.CrowdedGroups, defaultCrowdedGroups)
 	if c.Logger == nil {
 		c.Logger = slog.Default()
 	}

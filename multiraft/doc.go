@@ -64,6 +64,7 @@
 //	lease.go            leader side: the state published for reads (R1, R5, R8)
 //	lease_follower.go   follower side: the bound leader and refused votes (R2, R6, R7)
 //	quiesce.go          which groups are ticked; quiescent groups are on no list
+//	steady.go           which heartbeats and commit indexes a busy leader omits
 //	elect.go            which replica campaigns, and when
 //	elect_term.go       randomized terms
 //	events.go           node events, delivered to a few groups per pass
@@ -88,6 +89,8 @@
 //     starts only when too many bytes are unsynced (logwrite.go).
 //   - Holding proposals back while a sync or an earlier entry is in flight: entries carry up to
 //     twice as many writes, with no measurable gain, and commits take longer.
+//   - Writing the applied state only with some of the entries: it saves under 5% of a put, and
+//     tables could then hold data that is ahead of their applied index.
 //   - Letting the library batch ReadIndex requests: one request for all of a group's reads in a
 //     pass costs only one heartbeat round.
 //   - Replicating the truncated index as an entry: every truncation would cost a proposal. Instead

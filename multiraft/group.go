@@ -70,6 +70,10 @@ type Group struct {
 	tries       uint32      // varies the election timeout between attempts
 	prioritized atomic.Bool // a client is waiting for a leader
 
+	// See steady.go.
+	appendTick    uint64 // first tick after the last append
+	awaitedCommit uint64 // end of this leader's last append that held more than plain writes
+
 	unreadable error // error from reading an unapplied entry; see storage.Entries
 
 	queued    bool // on the worker's work list
@@ -97,7 +101,13 @@ type peer struct {
 	committed uint64          // commit index that it reported in this term
 
 	delayed    *raftpb.Message // held-back commit notification; see mayDelay
-	commitSent uint64          // highest commit index sent or delayed in this term
+	commitSent uint64          // highest commit index sent, delayed or omitted in this term
+
+	// See steady.go.
+	match      uint64 // highest index that it acknowledged in this term
+	matchTick  uint64 // first tick after that acknowledgement
+	commitDue  uint64 // tick from which the next append carries the commit index
+	pacedBytes int    // size of the entries sent since the last append that did
 
 	compared ids.Term // term in which its log was last checked for divergence; see divergence.go
 }
@@ -180,7 +190,7 @@ func (g *Group) loadRaft() error {
 	g.rn, err = raft.NewRawNode(&raft.Config{
 		ID:                        uint64(g.cfg.Replica),
 		ElectionTick:              electionTicks,
-		HeartbeatTick:             heartbeatTicks,
+		HeartbeatTick:             1, // see tickRaft
 		Storage:                   storage{GroupLog: log, g: g, hard: hard, conf: g.conf},
 		Applied:                   uint64(g.applied),
 		AsyncStorageWrites:        true,
@@ -379,8 +389,11 @@ func (g *Group) TransferLeader(to ids.ReplicaID) {
 		return
 	}
 	g.transferee = to
+	before := g.rn.BasicStatus().LeadTransferee
 	g.rn.TransferLeader(uint64(to))
-	g.ticks = 0 // Raft allows a whole election timeout for a transfer
+	if now := g.rn.BasicStatus().LeadTransferee; now != before && now != 0 {
+		g.ticks = 0 // Raft allows a whole election timeout for a new transfer
+	}
 	g.wake()
 	g.worker.queue(g)
 }

@@ -146,13 +146,14 @@ func (g *Group) holders(voters []uint64) []holder {
 func unknownPeer() *nodelease.Peer { return (*nodelease.Table)(nil).Peer(0) }
 
 // noteAck records the parts of a follower's response that Raft does not use: the epoch of its ack
-// (R1), and its commit index.
+// (R1), and its commit index. It also notes the follower's progress, for steady.go.
 func (g *Group) noteAck(sender ids.ReplicaID, m *Message) {
 	p := g.peer(sender)
 	if p == nil || !g.status.IsLeader || m.Raft.GetTerm() != uint64(g.status.Term) {
 		return
 	}
 	p.committed = max(p.committed, m.Raft.GetCommit())
+	g.noteMatch(p, m.Raft)
 	// A delayed response must not overwrite an ack from a newer epoch, because an idle group would
 	// never receive another ack to restore it.
 	if m.Epoch <= p.ack || p.support == nil {
@@ -172,7 +173,7 @@ func (g *Group) forgetAck(p *peer, term ids.Term) {
 	if p.ack != 0 {
 		p.support.NoteAck(g.ackHash(p.replica, term), -1)
 	}
-	p.ack, p.committed = 0, 0
+	p.ack, p.committed, p.match = 0, 0, 0
 }
 
 func (g *Group) ackHash(follower ids.ReplicaID, term ids.Term) uint64 {

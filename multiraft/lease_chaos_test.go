@@ -47,8 +47,9 @@ type lateGrant struct {
 func newLeaseChaos(t *testing.T, seed uint64) *leaseChaos {
 	rng := rand.New(rand.NewPCG(seed, 1))
 	nodes := 3 + rng.IntN(3)
+	crowd := func(cfg *Config) { cfg.CrowdedGroups = int(cfg.Node % 2) } // 0 selects the default
 	c := &leaseChaos{
-		leases: newLeases(t, nodes, nil), seed: seed, rng: rng,
+		leases: newLeases(t, nodes, crowd), seed: seed, rng: rng,
 		ranges: []ids.RangeID{1, 2, 3, 4, 5, 6}, voters: map[ids.RangeID][]uint64{},
 		deaf: map[link]bool{}, mute: map[link]bool{}, parked: map[*machine]bool{},
 		written: map[ids.RangeID]ids.Index{}, holder: map[ids.RangeID]ids.NodeID{},

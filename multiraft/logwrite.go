@@ -87,6 +87,7 @@ func (g *Group) stageAppend(b *store.Batch, m *raftpb.Message) (bool, error) {
 		g.worker.metrics.entriesAppended.Add(uint64(len(entries)))
 		write, barrier = true, g.hasBarrier(entries)
 		g.noteChange(entries)
+		g.noteAppend(entries)
 	}
 	term, vote, commit := g.term, g.vote, uint64(g.status.Commit)
 	if m.Term != nil {

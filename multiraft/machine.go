@@ -116,7 +116,8 @@ type GroupConfig struct {
 	// See stageAppend.
 	IsBarrier func(payload []byte) bool
 	// IsPlainWrite reports whether followers may delay applying a payload because nothing waits for
-	// them to apply it. It is optional and runs on the worker. See backlog.go.
+	// them to apply it. It must return false for a barrier entry. It is optional and runs on the
+	// worker. See backlog.go and steady.go.
 	IsPlainWrite func(payload []byte) bool
 	// Grows reports whether a payload adds more data than it removes. It is optional and runs on
 	// the worker while the disk is full. See budget.go.

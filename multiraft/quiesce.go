@@ -57,6 +57,7 @@ func (s *worker) tick() {
 	s.now++
 	s.logger.budget = maxWarningsPerTick
 	s.held.expire(s.now)
+	s.measureCrowding()
 	list := s.active
 	s.active = s.spareActive[:0]
 	s.metrics.ticks.Add(uint64(len(list)))
@@ -134,25 +135,23 @@ func (g *Group) tick() bool {
 }
 
 func (g *Group) tickLeader() bool {
-	g.raiseSafeIndex() // do this first, so that outgoing messages carry the new safe index
-	g.SendDelayed()
-	st := g.rn.BasicStatus()
-	if g.canQuiesce(st.LeadTransferee != 0) {
+	transferring := g.rn.BasicStatus().LeadTransferee != 0
+	steady := g.steady(transferring)
+	if !steady || !g.expectsAppend() {
+		g.raiseSafeIndex() // do this first, so that outgoing messages carry the new safe index
+		g.SendDelayed()
+	}
+	if g.canQuiesce(transferring) {
 		return false
 	}
-	if g.skipsTick(st.LeadTransferee != 0) {
+	if g.skipsTick(transferring) {
 		return true
 	}
 	g.awake++
-	g.ticks++
-	if g.ticks >= electionTicks {
-		g.ticks = 0
-		g.reportActive()
-	}
-	g.rn.Tick()
+	g.tickRaft(steady)
 	g.tickRead()
-	g.transferIfParked(st.LeadTransferee != 0)
-	if g.relinquished == g.status.Term && st.LeadTransferee == 0 && g.ticks == 1 {
+	g.transferIfParked(transferring)
+	if g.relinquished == g.status.Term && !transferring && g.ticks == 1 {
 		if canary.On(canary.LeaseResumes) {
 			g.relinquished = 0
 			g.publishLease()
@@ -166,6 +165,24 @@ func (g *Group) tickLeader() bool {
 		g.worker.queue(g)
 	}
 	return true
+}
+
+// tickRaft advances Raft's election clock. Raft is configured to send heartbeats on every Tick, so
+// a tick without heartbeats uses TickQuiesced.
+func (g *Group) tickRaft(steady bool) {
+	g.ticks++
+	switch {
+	case g.ticks >= electionTicks:
+		// Raft checks for a quorum, and then marks all followers as inactive. Even a steady leader
+		// sends heartbeats, so that the responses correct this immediately.
+		g.ticks = 0
+		g.reportActive()
+		g.rn.Tick()
+	case g.ticks%heartbeatTicks == 0 && !steady:
+		g.rn.Tick()
+	default:
+		g.rn.TickQuiesced()
+	}
 }
 
 // reportActive marks followers on supporting nodes as active, just before the tick on which Raft
@@ -192,10 +209,14 @@ func (g *Group) reportActive() {
 // busy reports whether a leader has anything in progress.
 func (g *Group) busy(transferring bool) bool {
 	last, _ := g.log.LastIndex()
+	return uint64(g.applied) != last || g.busyBeyondWrites(transferring)
+}
+
+// busyBeyondWrites reports whether a leader has anything in progress other than unapplied entries.
+func (g *Group) busyBeyondWrites(transferring bool) bool {
 	return transferring || g.relinquished == g.status.Term || g.worker.now < g.awakeUntil ||
-		uint64(g.applied) != last || g.appliedTerm != uint64(g.status.Term) ||
-		len(g.conf.VotersOutgoing) > 0 || len(g.sending) > 0 || g.incoming != nil ||
-		!g.reads.idle()
+		g.appliedTerm != uint64(g.status.Term) || len(g.conf.VotersOutgoing) > 0 ||
+		len(g.sending) > 0 || g.incoming != nil || !g.reads.idle()
 }
 
 // canQuiesce reports whether a leader may quiesce: nothing is in progress, and there is nothing to

@@ -115,7 +115,7 @@ func (g *Group) publish(rd *raft.Ready) {
 func (g *Group) becomeLeader() {
 	g.leadTerm, g.ticks, g.retries, g.parkedTicks = g.status.Term, 0, 0, 0
 	g.setRecord(record{}) // a leader follows no one
-	g.deferred = nil
+	g.deferred, g.awaitedCommit = nil, 0
 	g.wake()
 	g.awake = 0
 }
@@ -156,6 +156,7 @@ func (g *Group) route(m *raftpb.Message) {
 		return
 	}
 	p.commitSent = max(p.commitSent, m.GetCommit())
+	g.paceCommit(p, m)
 	g.emit(p, m)
 }
 
@@ -195,7 +196,7 @@ func (g *Group) staleResponse(m *raftpb.Message) bool {
 // Half of the messages for an entry are commit notifications and their acknowledgements. No request
 // waits for a follower to receive them. Such a notification is therefore delayed until another
 // message to the same follower supersedes it (the next append or any heartbeat), or until the next
-// tick, which sends those of all groups together.
+// tick, which sends those of all groups together. A steady leader may wait longer (steady.go).
 //
 // At most one message per peer is delayed. To Raft, a message that is never sent looks like network
 // loss. Only a leader that has applied an entry of its term delays messages, and only those with a

@@ -31,7 +31,9 @@ type worker struct {
 	held   heldMessages
 	walks  []eventWalk
 
-	backlogs []*backlog // sorted by due tick
+	backlogs  []*backlog // sorted by due tick
+	appending int        // groups that have appended entries since the last tick
+	crowded   bool       // see steady.go
 
 	active      []*Group // awake groups, which are ticked
 	spareActive []*Group

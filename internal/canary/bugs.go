@@ -175,6 +175,16 @@ const (
 	TermsCounted Bug = "terms-counted"
 )
 
+// Planted bugs in the messages that a steady leader omits (multiraft).
+const (
+	// a leader omits heartbeats although a follower has stopped acknowledging appends
+	SteadyIgnoresStall Bug = "steady-ignores-stall"
+	// a leader holds the commit notification of an entry that is not a plain write
+	SteadyHoldsAnyCommit Bug = "steady-holds-any-commit"
+	// a leader omits the commit index from an append that contains a barrier entry
+	BarrierOmitsCommit Bug = "barrier-omits-commit"
+)
+
 // Planted bugs in clock synchronization (server/clocksync) and the peer handshake (rpc).
 const (
 	// a starting node chooses its time without waiting for a majority
@@ -262,6 +272,7 @@ func Bugs() []Bug {
 		CountsFailedWrite,
 		CopyAnswersEarly, ClosesOverLocks,
 		ContestIgnored, TermsCounted,
+		SteadyIgnoresStall, SteadyHoldsAnyCommit, BarrierOmitsCommit,
 		ClockSkipsQuorum, HandshakeIgnoresRollback,
 		TailForgetsFlight, WatchResumesHigh,
 		TxnReadPassesLock, TxnReadNotRaised, TxnRefreshEarly, TxnRefreshClockStays,

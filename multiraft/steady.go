@@ -1,0 +1,109 @@
+package multiraft
+
+import (
+	"go.etcd.io/raft/v3/raftpb"
+
+	"github.com/flotilla-kv/flotilla/internal/canary"
+)
+
+// An entry needs four messages: an append to each of two followers, and their responses. A group
+// that writes a few times per tick would send as many again in heartbeats and commit notifications,
+// although each append already proves that the leader is alive and can carry the commit index.
+//
+// A leader is steady while it keeps appending plain writes and every follower keeps acknowledging
+// them. A steady leader sends heartbeats only when Raft checks for a quorum (tickRaft).
+//
+// A worker is crowded if many of its groups append in the same tick. Few writes then share an
+// entry, and the cost per entry dominates, so its leaders let their followers lag further. A steady
+// leader holds its commit notifications (see mayDelay) until the next append is unlikely to
+// supersede them, and most appends omit the commit index. Raft on the follower then releases
+// several entries at once, and the follower writes one applied state for all of them. The lag stays
+// below one second, the age from which clients send historical reads to followers.
+//
+// To Raft, a message that is never sent looks like network loss, and an append without a commit
+// index says nothing false. Leases use neither. Failure detection is no slower:
+//
+//   - Raft's election clock advances on every tick, so a leader that loses its quorum steps down no
+//     later than it would with heartbeats.
+//   - A follower that lacks an entry and is silent for one tick ends the steady state. Heartbeats
+//     then resume, and their responses make Raft resend what was lost.
+//
+// After an entry that is not a plain write, including a leader's first, the leader omits nothing
+// until the follower has reported that entry as committed.
+
+// measureCrowding runs once per tick.
+func (s *worker) measureCrowding() {
+	s.crowded, s.appending = s.appending >= s.host.cfg.CrowdedGroups, 0
+}
+
+// steadyTicks returns the number of ticks for which a leader may stay steady after an append.
+func (s *worker) steadyTicks() uint64 {
+	if s.crowded {
+		return crowdedSteadyTicks
+	}
+	return 1
+}
+
+// noteAppend records that entries were appended to the log.
+func (g *Group) noteAppend(entries []*raftpb.Entry) {
+	if next := g.worker.now + 1; g.appendTick != next {
+		g.appendTick = next
+		g.worker.appending++
+	}
+	if g.status.IsLeader && !g.allPlainWrites(entries) && !canary.On(canary.SteadyHoldsAnyCommit) {
+		g.awaitedCommit = entries[len(entries)-1].GetIndex()
+	}
+}
+
+// noteMatch records a follower's acknowledgement of an append.
+func (g *Group) noteMatch(p *peer, m *raftpb.Message) {
+	if m.GetType() == raftpb.MsgAppResp && !m.GetReject() && m.GetIndex() > p.match {
+		p.match, p.matchTick = m.GetIndex(), g.worker.now+1
+	}
+}
+
+// steady reports, during a tick, whether this leader's appends make heartbeats unnecessary.
+func (g *Group) steady(transferring bool) bool {
+	s := g.worker
+	if s.now >= g.appendTick+s.steadyTicks() || g.busyBeyondWrites(transferring) {
+		return false
+	}
+	last, _ := g.log.LastIndex()
+	for i := range g.peers {
+		p := &g.peers[i]
+		if !p.member || p.replica == g.cfg.Replica {
+			continue
+		}
+		stalled := p.match < last && p.matchTick != s.now && !canary.On(canary.SteadyIgnoresStall)
+		if stalled || p.committed < g.awaitedCommit {
+			return false
+		}
+	}
+	return true
+}
+
+// expectsAppend reports whether a steady leader holds its commit notifications through this tick.
+// It sends them on its last steady tick, so that they replace that tick's heartbeats.
+func (g *Group) expectsAppend() bool {
+	return g.worker.now+1 < g.appendTick+g.worker.steadyTicks()
+}
+
+// paceCommit removes the commit index from an append, unless the follower is due for one. The
+// bytes that a follower has to apply at once, or a new leader before it serves, stay bounded.
+//
+// An append that contains a barrier entry must keep its commit index (see stageAppend). So must one
+// whose entries are all committed, because Raft would not follow it with a commit notification.
+func (g *Group) paceCommit(p *peer, m *raftpb.Message) {
+	s, entries := g.worker, m.GetEntries()
+	if !s.crowded || len(entries) == 0 {
+		return
+	}
+	p.pacedBytes += messageBytes(m) - messageOverhead
+	if s.now < p.commitDue && p.pacedBytes < maxBacklogBytes && p.committed >= g.awaitedCommit &&
+		m.GetCommit() < entries[len(entries)-1].GetIndex() &&
+		(g.allPlainWrites(entries) || canary.On(canary.BarrierOmitsCommit)) {
+		m.Commit = nil
+		return
+	}
+	p.commitDue, p.pacedBytes = s.now+crowdedCommitTicks, 0
+}
