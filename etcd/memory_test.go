@@ -159,9 +159,10 @@ type memoryRows struct {
 	at hlc.Timestamp
 }
 
-func (r *memoryRows) Size() int64          { return 0 }
-func (r *memoryRows) Past() procedure.Past { return r }
-func (r *memoryRows) Now() hlc.Timestamp   { return r.at }
+func (r *memoryRows) Size() int64              { return 0 }
+func (r *memoryRows) Past() procedure.Past     { return r }
+func (r *memoryRows) Collected() hlc.Timestamp { return 0 }
+func (r *memoryRows) Now() hlc.Timestamp       { return r.at }
 func (r *memoryRows) At(timestamp hlc.Timestamp) procedure.Rows {
 	return &memoryRows{r.m, min(timestamp, r.at)}
 }

@@ -2,12 +2,14 @@ package ranges
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
@@ -216,4 +218,40 @@ func countsAgainstRecount(t *testing.T, rng *rand.Rand) {
 		t.Errorf("checked only %d counts in %d revisions", checked, revision)
 	}
 	s.check()
+}
+
+// The revision is compacted and collected while the query waits. Its incomplete count must be
+// neither returned nor cached.
+func TestAQueryOfARevisionThatIsCollectedMeanwhileFails(t *testing.T) {
+	t.Parallel()
+	s := newCountedSpace(t)
+	l := s.leader(s.id)
+	s.get(&pb.RangeRequest{Key: []byte("z"), CountOnly: true}) // starts the log
+	for _, k := range []string{"a", "b", "c"} {
+		must(t, s.run(put(k, "v"), &pb.PutResponse{}))
+	}
+	must(t, s.run(&pb.DeleteRangeRequest{Key: []byte("a")}, &pb.DeleteRangeResponse{}))
+	must(t, s.run(put("b", "w"), &pb.PutResponse{})) // revision 6
+	l.holdJobs = true
+	late := l.start(s.query(&pb.RangeRequest{
+		Key: []byte{0}, RangeEnd: []byte{0}, CountOnly: true, Revision: 4,
+	}))
+	s.runUntilIdle()
+	queued := l.jobs
+	l.jobs, l.holdJobs = nil, false
+	must(t, s.run(&pb.CompactionRequest{Revision: 6}, &pb.CompactionResponse{}))
+	s.maintain(5)
+	l.jobs = append(l.jobs, queued...)
+	s.runUntilIdle()
+	wantCode(t, late.resp, kv.CodeOK)
+	got := &pb.RangeResponse{}
+	if err := keyspace.DecodeResponse(late.resp.Value, got); !errors.Is(err, rpctypes.ErrGRPCCompacted) {
+		t.Errorf("got %v, %v, want a compaction error", got, err)
+	}
+	l.table.WaitRowCache()
+	for range 3 {
+		if n := s.countAll(); n != 2 {
+			t.Errorf("counted %d keys, want 2", n)
+		}
+	}
 }

@@ -24,8 +24,10 @@ func (rd *read) query(it *mvcc.Iterator) *kv.Response {
 	if len(rd.req.Value) == 0 { // an empty query only locates the leader
 		return &kv.Response{Found: true, Timestamp: rd.ts}
 	}
-	s := rd.r.state.Load()
-	p := &history{it: it, db: t.cfg.Store.State().DB(), now: rd.ts, size: s.size()}
+	s := rd.r.state.Load() // after the iterator was opened, so the threshold covers its view
+	p := &history{
+		it: it, db: t.cfg.Store.State().DB(), now: rd.ts, collected: s.threshold, size: s.size(),
+	}
 	if rd.req.Timestamp == 0 && !rd.follower {
 		p.hot = rd.r.hotRows(s, rd.term)
 	}
@@ -77,6 +79,8 @@ type history struct {
 	now  hlc.Timestamp
 	err  error
 
+	collected hlc.Timestamp // 0 for a procedure, which sees every earlier compaction
+
 	leader *Replica // the leader (in term) that serves the query, or nil
 	term   ids.Term
 
@@ -85,6 +89,8 @@ type history struct {
 }
 
 func (p *history) Now() hlc.Timestamp { return p.now }
+
+func (p *history) Collected() hlc.Timestamp { return p.collected }
 
 func (p *history) At(at hlc.Timestamp) procedure.Rows {
 	return &pastRows{p, min(at, p.now)}

@@ -89,10 +89,25 @@ func rowsAt(
 		return past.At(past.Now()), codeOK
 	case revision > now.Revision:
 		return nil, codeFutureRev
-	case revision < now.Compacted:
+	case revision < now.Compacted || revision < oldestRetained(past, head, now):
 		return nil, codeCompacted
 	}
 	return past.At(locate(past, head, now, revision)), codeOK
+}
+
+// oldestRetained returns the revision of a compaction that was collected while the query waited, so
+// that now does not show it. It returns 0 if there is none.
+func oldestRetained(past procedure.Past, head []byte, now Head) int64 {
+	collected := past.Collected()
+	if collected == 0 || collected < now.Since {
+		return 0
+	}
+	value, _ := past.At(collected + 1).Get(head)
+	h, err := DecodeHead(value)
+	if err != nil || len(value) == 0 { // the threshold is older than the keyspace
+		return 0
+	}
+	return h.Revision
 }
 
 // Plain reports whether a range is returned in key order without filters, so that it can be

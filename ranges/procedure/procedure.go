@@ -71,6 +71,9 @@ type Past interface {
 	// At returns the rows at a timestamp, which is capped at Now.
 	At(hlc.Timestamp) Rows
 	Now() hlc.Timestamp
+	// Collected returns the timestamp at or below which rows may have been discarded. A compaction
+	// after Now can raise it above what the head row allows.
+	Collected() hlc.Timestamp
 	// Version returns the write timestamp of the row that At(at) returns for key.
 	Version(key []byte, at hlc.Timestamp) (written hlc.Timestamp, found bool)
 	// Changes returns the changes to [start, end) with timestamps in (after, reached], in order. It
