@@ -24,7 +24,8 @@ func (rd *read) query(it *mvcc.Iterator) *kv.Response {
 	if len(rd.req.Value) == 0 { // an empty query only locates the leader
 		return &kv.Response{Found: true, Timestamp: rd.ts}
 	}
-	s := rd.r.state.Load() // after the iterator was opened, so the threshold covers its view
+	rd.r.load.reads.add(1, 0) // the counter also selects the reads that are timed
+	s := rd.r.state.Load()    // after the iterator was opened, so the threshold covers its view
 	p := &history{
 		it: it, db: t.cfg.Store.State().DB(), now: rd.ts, collected: s.threshold, size: s.size(),
 	}

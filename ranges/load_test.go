@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
 	"github.com/flotilla-kv/flotilla/internal/hlc/osclock"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -399,4 +401,24 @@ func BenchmarkLoadOfARead(b *testing.B) {
 		frame.stopTimer(began)
 	}
 	b.ReportMetric(float64(cpuTime(b)-cpu)/float64(b.N), "cpu-ns/op")
+}
+
+// Only a sample of the reads is timed, and each stands for the others.
+func TestKeyspaceQueriesAreChargedOnce(t *testing.T) {
+	t.Parallel()
+	const queries, each = 640, time.Microsecond
+	s := newSpace(t, func(c *Config) { c.CPU = &fixedCPU{each: each} })
+	s.lease = leased
+	must(t, s.run(put("k", "v"), &pb.PutResponse{}))
+	l := s.leader(s.id)
+	load := &l.table.replica(s.id).load
+	before := load.busy.Load()
+	for range queries {
+		q := s.query(&pb.RangeRequest{Key: []byte("k")})
+		q.Limit = 1
+		l.do(q)
+	}
+	if got := time.Duration(load.busy.Load() - before); got < queries*each/2 || got > 2*queries*each {
+		t.Errorf("%d queries of %v were charged %v", queries, each, got)
+	}
 }

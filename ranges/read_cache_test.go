@@ -451,7 +451,10 @@ func TestRowThatIsWrittenWhileTheCacheIsBypassedIsNotServed(t *testing.T) {
 		}
 	}
 	n.put("k", "2")
-	for before := n.table.RowCache().Hits; n.table.RowCache().Hits == before; {
+	for i, before := 0, n.table.RowCache().Hits; n.table.RowCache().Hits == before; i++ {
+		if i > 1_000_000 {
+			t.Fatal("the row is never served from the cache again")
+		}
 		if r := n.read("k", 0); string(r.Value) != "2" {
 			t.Fatalf("got %.10q", r.Value)
 		}
