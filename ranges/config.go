@@ -114,6 +114,9 @@ type Config struct {
 	// FullScan is like Execute, for jobs that read a whole range. These take seconds, or minutes
 	// for a large keyspace, and must not delay reads or watches. It defaults to Execute.
 	FullScan func(job func())
+	// Collect is like Execute, for garbage collection, which must not delay a split. It defaults to
+	// FullScan.
+	Collect func(job func())
 	// NextRangeID allocates an ID from this node's block. It returns false if the block is
 	// currently exhausted.
 	NextRangeID func() (ids.RangeID, bool)
@@ -220,6 +223,9 @@ func (c Config) withDefaults() (Config, error) {
 
 // defaultCallbacks fills in the optional callbacks.
 func (c *Config) defaultCallbacks() {
+	if c.Collect == nil {
+		c.Collect = c.FullScan
+	}
 	if c.AcceptsEstimates == nil {
 		c.AcceptsEstimates = func(ids.NodeID) bool { return true }
 	}

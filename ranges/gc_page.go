@@ -36,7 +36,9 @@ type gcPage struct {
 func (c *gcPass) page() {
 	d := c.r.descriptor()
 	if !c.latched || string(c.cursor) >= string(d.GetEnd()) {
-		c.read(d.GetEnd(), c.r.scanOffWorker)
+		c.read(d.GetEnd(), func(job func() func()) {
+			c.r.table.cfg.Collect(func() { c.r.onWorker(job()) })
+		})
 		return
 	}
 	start := c.cursor

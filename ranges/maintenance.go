@@ -203,6 +203,10 @@ const (
 // load reach the limit together, and without the budget they would all block at once.
 func (r *Replica) splitBySize(s *state) {
 	t := r.table
+	if s.desc.IsJoint() || s.desc.GetMerge() != nil {
+		r.revisit() // the split would be refused, so it must not use the budget
+		return
+	}
 	if overdue := s.size()-t.cfg.RangeSize >= t.cfg.RangeSize/overdueShare; !overdue {
 		if !t.splitBudget.available() {
 			r.revisit()

@@ -81,6 +81,7 @@ type node struct {
 	reads      *pool.Pool
 	scans      *pool.Pool
 	rangeScans *pool.Pool // for full-range scans
+	gcPages    *pool.Pool // for garbage collection
 	comparer   *comparer
 	resolver   *txnResolver
 	cleaner    *sessionCleaner
@@ -139,6 +140,7 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 	n.reads = pool.New(n.cfg.ReadWorkers, maxReadBatch)
 	n.scans = pool.New(n.cfg.ReadWorkers, 1)
 	n.rangeScans = pool.New(n.cfg.ReadWorkers+extraRangeScanWorkers, 1)
+	n.gcPages = pool.New(n.cfg.ReadWorkers, 1)
 	n.comparer, n.resolver = newComparer(n), newTxnResolver(n)
 	n.cleaner = newSessionCleaner(n)
 	err := n.wireTable(phys)
@@ -197,6 +199,7 @@ func (n *node) wireTable(phys hlc.Clock) (err error) {
 		},
 		Logger:  n.cfg.Logger,
 		Execute: n.reads.Execute, Scan: n.scans.Execute, FullScan: n.rangeScans.Execute,
+		Collect:     n.gcPages.Execute,
 		NextRangeID: n.ids.Next, OnReport: n.reporter.rangeChanged,
 		NeedVersion: n.reporter.requestVersion,
 		ResolveTxn:  n.resolver.enqueue, EndSession: n.cleaner.add,
@@ -291,6 +294,7 @@ func (n *node) run(ctx context.Context) error {
 	part("reads", n.reads.Run)                 // worker pool for point reads
 	part("scans", n.scans.Run)                 // worker pool for scans
 	part("range scans", n.rangeScans.Run)      // worker pool for full-range scans
+	part("garbage collection", n.gcPages.Run)  // worker pool for garbage collection
 	part("placement", n.driver.Run)            // runs the placement driver
 	part("reports", n.reporter.run)            // sends range reports, executes commands
 	part("range ids", n.ids.Run)               // prefetches range IDs

@@ -13,8 +13,8 @@ import (
 // A write acquires a hold on arrival and keeps it until it is applied or fails. Blind writes
 // (unconditional puts and deletes) do not conflict with each other and are pipelined in evaluation
 // order. Requests that must see the newest value (conditional writes, range deletion pages, splits,
-// garbage collection) acquire an exclusive hold, which conflicts with all others. A request waits
-// only for conflicting holds that arrived before it, so there is no starvation or deadlock.
+// collecting tombstones) acquire an exclusive hold, which conflicts with all others. A request
+// waits only for conflicting holds that arrived before it, so there is no starvation or deadlock.
 //
 // A transaction lock is a hold that outlives its request. To avoid deadlock across ranges, a
 // transaction that has locks must not wait for a request that may itself be waiting for those
