@@ -218,7 +218,7 @@ bench-etcd-tool: etcd-binaries ## one keyspace compared with etcd, using etcd's 
 	$(GO) run ./test/bench etcd-tool $(BENCH)
 
 .PHONY: bench-all
-bench-all: etcd-binaries ## all benchmarks; rewrites the tables in docs/reference/benchmarks.md
+bench-all: etcd-binaries ## the short benchmarks; rewrites their tables in docs/reference/benchmarks.md
 	$(GO) run ./test/bench all -write $(BENCH)
 
 .PHONY: etcd-binaries
