@@ -126,10 +126,10 @@ func (x *procedureRun) readAhead() error {
 	x.ahead = procedure.RowMap[mvccRow]{}
 	var err error
 	for _, key := range keys {
-		row, read := x.ahead.Get(key)
-		if read { // a transaction usually compares, writes and reads the same key
-			continue
+		if _, read := x.ahead.Get(key); read {
+			continue // a transaction usually compares, writes and reads the same key
 		}
+		var row mvccRow
 		if row, err = rows.row(key); err != nil {
 			break
 		}
