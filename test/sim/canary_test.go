@@ -12,7 +12,7 @@ import (
 func TestPlantedBugsAreCaught(t *testing.T) {
 	for _, bug := range []canary.Bug{
 		canary.SkipSync, canary.ResponsePastSync, canary.AppliedApart, canary.RetryTwice,
-		canary.SplitNotAtomic, canary.StaleReadIndex, canary.NoLatchWait, canary.ForeignTerm,
+		canary.StaleReadIndex, canary.NoLatchWait, canary.ForeignTerm,
 		canary.TailForgetsFlight, canary.WatchResumesHigh,
 		canary.CopyAnswersEarly, canary.ClosesOverLocks,
 		canary.BlindRetry, canary.BlindUnmarked,
@@ -22,4 +22,21 @@ func TestPlantedBugsAreCaught(t *testing.T) {
 	} {
 		t.Run(string(bug), func(t *testing.T) { catch(t, bug, Derive, storm) })
 	}
+}
+
+// Random power cuts rarely fall between the two commits that this bug makes of a split.
+func TestPlantedSplitBugIsCaught(t *testing.T) {
+	canary.Plant(canary.SplitNotAtomic)
+	defer canary.Plant("")
+	for seed := uint64(201); seed <= 204; seed++ {
+		r := runScenario(t, undisturbed(seed, 3), func(s *Sim) {
+			s.net.good()
+			powerCutsInSplits(s)
+		})
+		if r.Err != nil {
+			t.Logf("caught by seed %d: %.400s", seed, r.Err)
+			return
+		}
+	}
+	t.Error("the bug was not caught")
 }

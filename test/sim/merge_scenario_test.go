@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -320,3 +321,31 @@ func TestANodeIsReplaced(t *testing.T) {
 		}
 	})
 }
+
+// powerCutsInSplits cuts the followers' power within a few commits after the leader has applied a
+// split, which is when they apply it.
+func powerCutsInSplits(s *Sim) {
+	for i, at := range []string{"k/4", "k/8", "k/c", "n/", "p/", "p/3", "s/", "s/8"} {
+		key := userKey("%s", at)
+		s.leased(10*time.Second, nil)
+		leader := s.leads(key)
+		if leader == nil {
+			return
+		}
+		cut := func(_, _ *metapb.RangeDescriptor, err error) {
+			for _, n := range s.machines {
+				if err == nil && n != leader && n.alive {
+					n.crashIn = 1 + i%2
+				}
+			}
+		}
+		id, _, _ := pick(leader, key)
+		leader.run(func() { leader.table.Split(id, key, cut) })
+		s.wait(time.Second)
+		s.within(20*time.Second, "machine restart", func() bool {
+			return !slices.ContainsFunc(s.machines, func(n *node) bool { return !n.alive || n.table == nil })
+		})
+	}
+}
+
+func TestPowerIsCutWhileARangeSplits(t *testing.T) { testScenario(t, 3, powerCutsInSplits) }
