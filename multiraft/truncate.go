@@ -32,8 +32,9 @@ const largeLogDivisor = 4
 // A leader's safe index is the lowest match index among the recently active replicas, including
 // learners, so all of them have the entries up to it. That stays true, so a follower keeps the
 // highest safe index it has received from any leader. A replica that joins, or returns after a long
-// silence, may still find the entries gone, and gets a snapshot. For slowly growing logs, each
-// leader tick raises the safe index to the lowest match index of all replicas (raiseSafeIndex).
+// silence, may still find the entries gone, and gets a snapshot. For slowly growing logs, a
+// leader also raises the safe index to the lowest match index of all replicas (raiseSafeIndex) on
+// each tick in which it expects no append.
 type truncation struct {
 	safe ids.Index // entries at or below it may be truncated
 	next ids.Index // applied index at which a leader recomputes safe

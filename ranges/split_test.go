@@ -337,3 +337,33 @@ func TestSizeSplitsStayWithinTheirBudget(t *testing.T) {
 	}
 	w.check()
 }
+
+// A range cannot split in a joint configuration, and must leave the budget to those that can.
+func TestRefusedSplitDoesNotUseTheBudget(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 2, func(c *Config) { c.RangeSize = 10_000 })
+	w.bootstrap()
+	must(t, w.command(&metapb.Order{
+		RangeId: 2, Kind: metapb.OrderKind_ORDER_KIND_ADD_LEARNER, NodeId: 2,
+	}))
+	w.tick(10)
+	l := w.leader(2)
+	l.put("a", string(make([]byte, 5500)))
+	l.put("b", string(make([]byte, 5500)))
+	r := l.table.replica(2)
+	w.drop = func(_, _ ids.NodeID, m *multiraft.Message) bool {
+		return m.Range == 2 && r.descriptor().IsJoint() && len(m.Raft.GetEntries()) > 0
+	}
+	must(t, w.command(&metapb.Order{
+		RangeId: 2, Kind: metapb.OrderKind_ORDER_KIND_PROMOTE,
+		ReplicaId: w.descriptor(2).ReplicaOn(2).GetReplicaId(),
+	}))
+	w.tick(1)
+	if !r.descriptor().IsJoint() {
+		t.Fatal("the range is not in a joint configuration")
+	}
+	w.maintain(1)
+	if left := l.table.splitBudget.left.Load(); left != splitBytes {
+		t.Errorf("%d bytes of the budget are left, want %d", left, splitBytes)
+	}
+}
