@@ -280,8 +280,21 @@ func (r *Replica) collected(next *state, versions, bytes int64) {
 		d.bytes < max(minDeadBytes, next.size()) {
 		return
 	}
+	if r.isOverwritten(next) {
+		return
+	}
 	*d = collectedGarbage{}
 	r.table.cfg.Store.State().MarkEmptied(next.desc.GetStart(), next.desc.GetEnd())
+}
+
+// isOverwritten reports whether a range consists mostly of overwritten values that are not yet
+// collectable. The writes that produce them also make the engine compact the span, which drops the
+// collected versions. Forcing a compaction as well would rewrite all such ranges at the same time,
+// once per GC window. It is deferred until the overwrites end and their garbage has drained.
+func (r *Replica) isOverwritten(s *state) bool {
+	stats := &s.data.Stats
+	return stats.GarbageBytes > stats.LiveBytes && stats.Tombstones*denseShare < stats.Versions &&
+		!r.isKeyspace() && !r.diskNearlyFull(s)
 }
 
 // fullGCWindow caps the GC window while one of a range's disks is nearly full, so that deletions

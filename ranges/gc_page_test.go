@@ -150,3 +150,48 @@ func TestGCKeepsUpWithFewPasses(t *testing.T) {
 		}
 	}
 }
+
+// A range is compacted when its garbage has drained, but not while overwrites keep replacing it.
+func TestOverwrittenRangeIsCompactedOnlyAfterTheOverwrites(t *testing.T) {
+	t.Parallel()
+	w := oneNode(t, nil)
+	n, value := w.nodes[1], string(make([]byte, minDeadBytes/4))
+	overwrite := func(times int) {
+		for range times {
+			n.put("k", value)
+		}
+	}
+	overwrite(10)
+	read := n.startGC()
+	overwrite(3)
+	read()
+	w.runUntilIdle()
+	dead := &n.table.replica(2).garbage // reset when a compaction is requested
+	if dead.versions != 9 {
+		t.Fatalf("during overwrites, %d collected versions await a compaction, want 9", dead.versions)
+	}
+	n.startGC()()
+	w.runUntilIdle()
+	if s := w.stats(2); s.Versions != 1 || dead.versions != 0 {
+		t.Errorf("no compaction after the garbage drained: %+v, %+v", s, *dead)
+	}
+}
+
+// A split holds its latch while it waits for a full-range scan, so GC pages use another executor.
+func TestGCDoesNotOccupyTheFullScanExecutor(t *testing.T) {
+	t.Parallel()
+	scans := 0
+	w := oneNode(t, func(c *Config) {
+		c.Collect = c.Execute
+		c.FullScan = func(job func()) { scans++; c.Execute(job) }
+	})
+	n := w.nodes[1]
+	n.put("k", "1")
+	n.put("k", "2")
+	scans = 0
+	n.startGC()()
+	w.runUntilIdle()
+	if s := w.stats(2); s.Versions != 1 || scans != 0 {
+		t.Errorf("%d full-range scans; after the pass: %+v", scans, s)
+	}
+}
