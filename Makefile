@@ -21,6 +21,8 @@ export CGO_ENABLED := 0
 # mainly wait.
 PARALLEL  ?= 8
 PROCESSES ?= 6
+# How many packages are tested at once: one more than the cores, because some mostly wait.
+PACKAGES  ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 1)))
 # Packages with a target of their own.
 SEPARATE := /(test/process|sim)$$
 # Packages that start goroutines or are called from many.
@@ -69,7 +71,7 @@ cluster: build ## build, then start three nodes on this machine and wait until t
 
 .PHONY: test
 test: ## run before each commit: static checks, unit tests, a few seeds, quick process tests
-	@$(MAKE) -j4 test-unit process-quick sim-quick static
+	@$(MAKE) -j4 test-unit process-quick sim-quick static test-manual
 
 .PHONY: test-all
 test-all: test ## all that a change must pass; CI runs this
@@ -115,8 +117,11 @@ cross-build: ## check that the code for other operating systems compiles
 
 .PHONY: test-unit
 test-unit: ## unit tests, and tests with nodes in one process
-	$(GO) test -vet=off -parallel $(PARALLEL) -timeout 10m \
+	$(GO) test -vet=off -p $(PACKAGES) -parallel $(PARALLEL) -timeout 10m \
 	  $$($(GO) list ./... | grep -Ev '$(SEPARATE)|/test/(lint|manual)$$')
+
+.PHONY: test-manual
+test-manual: ## the commands of the README and the tutorial
 	$(GO) test -vet=off -count=1 ./test/manual
 
 .PHONY: test-race
