@@ -200,12 +200,20 @@ func (w *watchers) receive(x *watcher, b client.Batch) error {
 			mine = append(mine, e)
 		}
 	}
-	b.Events = mine
-	err := w.log.receive(x.position, b)
-	if err != nil || len(b.Events) == 0 {
-		return err
+	if len(mine) > 0 {
+		if err := w.log.receive(x.position, mine); err != nil {
+			return err
+		}
+		w.record(x, mine)
 	}
-	w.events.Add(int64(len(b.Events)))
+	// This comes last, because the results are collected once all watchers have caught up.
+	w.log.advance(x.position, b.Version)
+	return nil
+}
+
+// record adds the latencies of events to the results.
+func (w *watchers) record(x *watcher, events []client.Event) {
+	w.events.Add(int64(len(events)))
 	now, gap := w.run.pace.now(), &w.run.gaps.operations[Event]
 	if now >= w.run.config.Warmup {
 		gap.record(x.last, now)
@@ -214,14 +222,13 @@ func (w *watchers) receive(x *watcher, b client.Batch) error {
 			gap.success(now)
 		}
 	}
-	for _, e := range b.Events {
+	for _, e := range events {
 		intended := time.Duration(binary.BigEndian.Uint64(e.Value[16:]))
 		x.to.add(outcome{
 			operation: Event, latency: now - intended, warm: intended == warmupStart,
 			inWindow: !w.run.pace.over(now),
 		})
 	}
-	return nil
 }
 
 // publish writes a value whose header identifies the write to the watchers.

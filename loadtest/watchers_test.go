@@ -13,6 +13,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
 func watchConfig(t *testing.T, watchers int, span bool) Config {
@@ -155,4 +156,28 @@ func TestAWatcherThatEndsEndsTheRun(t *testing.T) {
 	if _, err := Run(t.Context(), c, f, &silent{}); !errors.Is(err, client.ErrClosed) {
 		t.Errorf("%v", err)
 	}
+}
+
+// The results are collected as soon as the watchers have caught up, so by then every event must
+// have been recorded.
+func TestWatcherCatchesUpOnlyAfterRecordingItsEvents(t *testing.T) {
+	t.Parallel()
+	w := &watchers{run: &run{pace: &pacer{}, gaps: newGaps(0, nil)}}
+	w.log.expect(1)
+	w.log.acknowledge(w.log.write(), 1)
+	caughtUp := w.log.finish()
+	x := &watcher{position: w.log.watchers[0], to: &recorder{}}
+	x.to.mu.Lock() // stalls the watcher before it records
+	go func() {
+		events := []client.Event{{Version: 1, Value: make([]byte, markBytes)}}
+		if err := w.receive(x, client.Batch{Version: 1, Events: events}); err != nil {
+			t.Error(err)
+		}
+	}()
+	wait.For(t, "the event", func() bool { return w.events.Load() == 1 })
+	if w.log.missing() != 1 {
+		t.Error("the watcher caught up before its event was recorded")
+	}
+	x.to.mu.Unlock()
+	wait.Receive(t, "the watcher to catch up", caughtUp)
 }

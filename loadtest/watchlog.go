@@ -100,22 +100,28 @@ func (l *watchLog) acknowledge(number int, v client.Version) {
 }
 
 // receive compares a batch of this run's changes with what other watchers received.
-func (l *watchLog) receive(p *position, b client.Batch) error {
+func (l *watchLog) receive(p *position, events []client.Event) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for i := range b.Events {
-		if err := l.compare(p, &b.Events[i]); err != nil {
+	for i := range events {
+		if err := l.compare(p, &events[i]); err != nil {
 			return err
 		}
 	}
+	return nil
+}
+
+// advance records that a watcher has processed all changes up to a version.
+func (l *watchLog) advance(p *position, v client.Version) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
 	before := l.hasReached(p)
-	p.begun, p.version = true, max(p.version, b.Version)
+	p.begun, p.version = true, max(p.version, v)
 	if !before && l.hasReached(p) {
 		if l.behind--; l.behind == 0 {
 			close(l.reached)
 		}
 	}
-	return nil
 }
 
 // compare checks a watcher's next change.
