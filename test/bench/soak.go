@@ -20,6 +20,7 @@ const (
 	levelGrowth = 1.1
 
 	garbage, disk, resident = "garbage", "disk", "resident memory"
+	versions                = "versions"
 )
 
 // soak overwrites the records at a fixed rate for much longer than the GC window.
@@ -69,6 +70,9 @@ func soak(b *bench) {
 	for _, name := range []string{garbage, disk, resident} {
 		summary.row("growth of "+name, describeGrowth(lateGrowth(m[name])))
 	}
+	// A GC that misses a fixed share of the garbage can look level, but keeps more than its window.
+	summary.row("minutes of writes that are not collected at the end",
+		number((m[versions][len(m[versions])-1]-float64(b.records))/mean(m[throughput])/60))
 	summary.row("puts that failed / never started", count(int(r.Total.Errors))+" / "+count(int(r.NeverStarted)))
 	summary.row("elections", count(int(s.counter(elections)-before)))
 }
@@ -92,12 +96,15 @@ func (s *store) sampleSizes(into series, admin *client.Client) {
 	if n := len(into[garbage]); err != nil && n > 0 { // the placement driver is failing over
 		s.b.Logf("repeating the last sample of garbage: %v", err)
 		into.add(garbage, into[garbage][n-1])
+		into.add(versions, into[versions][n-1])
 		return
 	}
 	s.b.must(err)
-	var bytes int64
+	var bytes, stored int64
 	for _, r := range ranges {
 		bytes += r.GetStats().GetGarbageBytes()
+		stored += r.GetStats().GetVersions()
 	}
+	into.add(versions, float64(stored))
 	into.add(garbage, float64(bytes)/1e6)
 }
