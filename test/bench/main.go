@@ -84,7 +84,7 @@ func shortSections() []section {
 // own default.
 type options struct {
 	duration, timeout          time.Duration
-	runs, pairs, rate          int
+	runs, pairs, rate, peak    int
 	records, valueSize, ranges int
 	memory                     int
 	cpu                        float64
@@ -108,6 +108,7 @@ func (o *options) register(f *flag.FlagSet) {
 	f.IntVar(&o.rate, "rate", 2000, "against: operations per second in the fixed-rate rows")
 	f.IntVar(&o.records, "records", 100_000, "records to load")
 	f.IntVar(&o.valueSize, "value-size", 256, "value size in bytes")
+	f.IntVar(&o.peak, "peak", 0, "soak: the peak in puts per second (default: measured for a ninth of the duration)")
 	f.IntVar(&o.ranges, "ranges", 0, "number of ranges (default depends on the section)")
 	f.Func("loads", "`list` of flotilla-loadtest workloads, or bank-hot", func(list string) error {
 		o.loads = split(list)
@@ -207,8 +208,8 @@ func parse(args []string, help io.Writer) (*options, error) {
 	case f.NArg() > 0 || len(o.sections) == 0:
 		return nil, errors.New("name at least one benchmark, and put the names before the flags")
 	case min(o.runs, o.pairs, o.rate, o.records, o.valueSize) < 1 ||
-		o.duration <= 0 || o.ranges < 0:
-		return nil, errors.New("-duration, -runs, -pairs, -rate, -records, -value-size and -ranges must be positive")
+		o.duration <= 0 || o.ranges < 0 || o.peak < 0:
+		return nil, errors.New("-duration, -runs, -pairs, -rate, -peak, -records, -value-size and -ranges must be positive")
 	case !(o.cpu >= minQuota) || o.memory < 0:
 		return nil, fmt.Errorf("-cpu must be at least %v, and -memory must be positive", minQuota)
 	case !slices.IsSorted(append([]int{clusterSize}, o.nodes...)):
@@ -222,7 +223,7 @@ func parse(args []string, help io.Writer) (*options, error) {
 func sizeFlags(f *flag.FlagSet, o *options) (words []string) {
 	f.Visit(func(given *flag.Flag) {
 		switch given.Name {
-		case "duration", "runs", "pairs", "rate", "records", "value-size", "ranges", "cpu", "memory":
+		case "duration", "runs", "pairs", "rate", "peak", "records", "value-size", "ranges", "cpu", "memory":
 			words = append(words, "-"+given.Name, given.Value.String())
 		case "loads":
 			words = append(words, "-loads", strings.Join(o.loads, ","))

@@ -29,8 +29,13 @@ func soak(b *bench) {
 	s.launch()
 	s.presplit(cmp.Or(b.ranges, defaultRanges))
 	s.prepare("put")
-	peak := s.run(series{}, phase{"peak", "put", 0, max(b.duration/90, time.Second)},
-		b.concurrency()...).Total.PerSecond
+	peak := float64(b.peak)
+	if peak == 0 {
+		// A new store has little to compact, so it starts at a rate that it cannot sustain. An open
+		// loop near that rate would measure only its own backlog.
+		peak = s.run(series{}, phase{"peak", "put", 0, max(b.duration/soakRows, time.Second)},
+			b.concurrency()...).Total.PerSecond
+	}
 	rate, window := int(soakShare*peak), min(soakWindow, b.duration/(2*soakRows))
 	windows, admin, m := int(b.duration/window), s.Open(), series{}
 	t := b.table(fmt.Sprintf("%s, overwritten at %s puts/s, 70%% of the peak. Sizes are MB per node; p99 is per window of %v.",
