@@ -98,7 +98,7 @@ func TestChangesOfABatchAreItsVersions(t *testing.T) {
 // A watcher that was briefly disconnected must not scan the whole range.
 func TestChangesSkipBlocksWithoutNewVersions(t *testing.T) {
 	t.Parallel()
-	db := openDB(t, 512)
+	db := openIdleDB(t, 512)
 	w := &writer{t: t, db: db}
 	for i := range 2000 {
 		w.put([]byte{'k', byte(i >> 8), byte(i)}, Version{Timestamp: hlc.Timestamp(i + 1)})

@@ -73,7 +73,7 @@ func TestGarbageCollectionKeepsWhatAReaderAboveTheThresholdSees(t *testing.T) {
 
 func TestGarbageCollectionSkipsBlocksWithoutGarbage(t *testing.T) {
 	t.Parallel()
-	w := &writer{t: t, db: openDB(t, 512)}
+	w := &writer{t: t, db: openIdleDB(t, 512)}
 	b, ts := w.db.NewBatch(), hlc.Timestamp(0)
 	for i := range 20_000 {
 		ts++

@@ -30,6 +30,19 @@ func (quietLogger) Fatalf(format string, args ...any) { panic(fmt.Sprintf(format
 // block boundaries matter.
 func openDB(t testing.TB, blockSize int) *pebble.DB {
 	t.Helper()
+	return openWith(t, dbOptions(blockSize))
+}
+
+// openIdleDB opens an engine without background work, whose reads the block cache would count along
+// with those of the test.
+func openIdleDB(t testing.TB, blockSize int) *pebble.DB {
+	t.Helper()
+	o := dbOptions(blockSize)
+	o.DisableAutomaticCompactions, o.DisableTableStats = true, true
+	return openWith(t, o)
+}
+
+func dbOptions(blockSize int) *pebble.Options {
 	o := &pebble.Options{
 		FS:                      vfs.NewMem(),
 		FormatMajorVersion:      pebble.FormatNewest,
@@ -45,6 +58,11 @@ func openDB(t testing.TB, blockSize int) *pebble.DB {
 		o.Levels[i].BlockSize = blockSize
 		o.Levels[i].FilterPolicy = bloom.FilterPolicy(10)
 	}
+	return o
+}
+
+func openWith(t testing.TB, o *pebble.Options) *pebble.DB {
+	t.Helper()
 	db, err := pebble.Open("", o)
 	if err != nil {
 		t.Fatal(err)
