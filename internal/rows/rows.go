@@ -1,0 +1,36 @@
+// Package rows defines the versioned row that exports, backups and bulk loads exchange, and sorts
+// and merges streams of rows in bounded memory.
+package rows
+
+import (
+	"bytes"
+	"cmp"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+)
+
+// Row is one version of a key.
+type Row struct {
+	// Key is an internal key: it begins with one of the prefixes of package kv.
+	Key       []byte
+	Value     []byte
+	Timestamp hlc.Timestamp
+	// Deleted marks a deletion, which has no value.
+	Deleted bool
+}
+
+// Compare orders rows by key, and the versions of a key from newest to oldest.
+func Compare(a, b Row) int {
+	if c := bytes.Compare(a.Key, b.Key); c != 0 {
+		return c
+	}
+	return cmp.Compare(b.Timestamp, a.Timestamp)
+}
+
+// Iterator is a stream of rows in the order of Compare.
+type Iterator interface {
+	// Next returns the next row, or io.EOF after the last. The row's slices are valid until the
+	// next call.
+	Next() (Row, error)
+	Close() error
+}
