@@ -1,0 +1,60 @@
+package rows
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+)
+
+// The packed encoding of a row is used in spill files and in the pages of kv.VerbExport and
+// kv.VerbIngest, so it is part of the protocol:
+//
+//	key length (uvarint), value length + 1 or 0 for a deletion (uvarint), timestamp (uvarint),
+//	key, value
+
+// MaxOverhead bounds the size of a packed row without its key and value.
+const MaxOverhead = 3 * binary.MaxVarintLen64
+
+// ErrMalformed means that data does not begin with a packed row.
+var ErrMalformed = errors.New("malformed row")
+
+// Append appends the packed encoding of a row to dst.
+func Append(dst []byte, r Row) []byte {
+	value := uint64(len(r.Value)) + 1
+	if r.Deleted {
+		value, r.Value = 0, nil
+	}
+	dst = binary.AppendUvarint(dst, uint64(len(r.Key)))
+	dst = binary.AppendUvarint(dst, value)
+	dst = binary.AppendUvarint(dst, uint64(r.Timestamp))
+	return append(append(dst, r.Key...), r.Value...)
+}
+
+// Cut decodes the packed row at the start of data. The row aliases data. An empty value is nil.
+func Cut(data []byte) (r Row, rest []byte, err error) {
+	var header [3]uint64
+	for i := range header {
+		x, n := binary.Uvarint(data)
+		if n <= 0 {
+			return Row{}, nil, ErrMalformed
+		}
+		header[i], data = x, data[n:]
+	}
+	key, value := header[0], max(header[1], 1)-1
+	if key > uint64(len(data)) || value > uint64(len(data))-key {
+		return Row{}, nil, ErrMalformed
+	}
+	r = Row{Key: data[:key:key], Timestamp: hlc.Timestamp(header[2]), Deleted: header[1] == 0}
+	if value > 0 {
+		r.Value = data[key : key+value : key+value]
+	}
+	return r, data[key+value:], nil
+}
+
+// Clone returns a copy that shares no memory with r.
+func (r Row) Clone() Row {
+	r.Key, r.Value = bytes.Clone(r.Key), bytes.Clone(r.Value)
+	return r
+}
