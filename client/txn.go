@@ -199,6 +199,9 @@ type Tx struct {
 // It is 0 until [Client.Txn] has returned without an error.
 func (tx *Tx) Version() Version { return Version(tx.version.Load()) }
 
+// Snapshot returns the version at which this attempt reads, or 0 before its first read.
+func (tx *Tx) Snapshot() Version { return Version(tx.currentSnapshot()) }
+
 // txRead is the cached result of reading a key.
 type txRead struct {
 	result Result

@@ -18,7 +18,7 @@ type Election struct{ queue *waitQueue }
 // NewElection returns the election with the given name, which is created on first use. A name must
 // not be shared with a Mutex, but may be a prefix of another name.
 func NewElection(c *client.Client, name []byte) *Election {
-	return &Election{newWaitQueue(c, name)}
+	return &Election{newWaitQueue(c, name, termsPerMilli)}
 }
 
 // Leader describes an election's leader: its term, and the value that it passed to Campaign, such
@@ -44,7 +44,9 @@ func (e *Election) Campaign(
 	return &Leadership{p}, nil
 }
 
-// Term returns the term number, which is higher than that of every earlier leader.
+// Term returns the term number, which is higher than that of every earlier leader, even if the
+// cluster has been restored from a backup since. Terms are not consecutive: each is at least the
+// cluster's time in milliseconds.
 func (l *Leadership) Term() int64 { return l.ticket }
 
 // Resign hands leadership to the next candidate. It may be called more than once, and after the

@@ -23,7 +23,9 @@ type Mutex struct{ queue *waitQueue }
 
 // NewMutex returns the lock with the given name, which is created on first use. A name must not be
 // shared with an Election, but may be a prefix of another name.
-func NewMutex(c *client.Client, name []byte) *Mutex { return &Mutex{newWaitQueue(c, name)} }
+func NewMutex(c *client.Client, name []byte) *Mutex {
+	return &Mutex{newWaitQueue(c, name, tokensPerMilli)}
+}
 
 // Held represents a lock that this process holds.
 type Held struct{ *waiter }
@@ -48,7 +50,9 @@ func (m *Mutex) lock(ctx context.Context, s *client.Session, tryOnly bool) (*Hel
 	return &Held{p}, nil
 }
 
-// Token returns the fencing token, which is higher than that of every earlier holder.
+// Token returns the fencing token, which is higher than that of every earlier holder, even if the
+// cluster has been restored from a backup since. Tokens are not consecutive: each is at least the
+// cluster's time in microseconds.
 func (h *Held) Token() int64 { return h.ticket }
 
 // Unlock releases the lock. It may be called more than once, and after the session has ended. ctx

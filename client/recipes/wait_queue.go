@@ -26,10 +26,16 @@ import (
 //
 // Waiters are only ever appended. A waiter that finds no predecessor therefore holds the lock until
 // its own key is deleted, and successive holders have increasing tickets.
+//
+// A restore or a recovery can set the ticket key back, so a ticket is also at least the cluster's
+// time at the transaction's snapshot. A transaction commits only if its snapshot is newer than the
+// restore, and the cluster's time never goes back. The new ticket is therefore above all earlier
+// ones, unless those were issued faster than the clock ticks.
 type waitQueue struct {
-	c      *client.Client
-	ticket []byte
-	prefix []byte
+	c        *client.Client
+	ticket   []byte
+	prefix   []byte
+	perMilli int64 // tickets per millisecond of the cluster's time
 
 	// empty is a version of the ticket key at which the queue is known to be empty.
 	empty   atomic.Uint64
@@ -39,11 +45,19 @@ type waitQueue struct {
 const (
 	ticketDigits = 19
 	attemptChars = 8 // base32 characters
+
+	// A lock's tickets count microseconds, which no lock outruns. They stay below 2^53, so JSON
+	// parsers do not round them.
+	tokensPerMilli = 1000
+	// An election's tickets count milliseconds, because its observers, including those of released
+	// clients, read only up to waitQueue.end.
+	termsPerMilli = 1
 )
 
-func newWaitQueue(c *client.Client, name []byte) *waitQueue {
+func newWaitQueue(c *client.Client, name []byte, perMilli int64) *waitQueue {
 	ticket := append(bytes.Clone(name), "/line"...)
-	return &waitQueue{c: c, ticket: ticket, prefix: append(bytes.Clone(ticket), '/')}
+	prefix := append(bytes.Clone(ticket), '/')
+	return &waitQueue{c: c, ticket: ticket, prefix: prefix, perMilli: perMilli}
 }
 
 // from returns the lowest possible key for a waiter with this ticket.
@@ -51,9 +65,9 @@ func (l *waitQueue) from(ticket int64) []byte {
 	return fmt.Appendf(bytes.Clone(l.prefix), "%0*d", ticketDigits, ticket)
 }
 
-// end returns the end key of the waiters' span. It excludes tickets whose first six digits are not
-// all zero: those will not be reached for centuries, and such keys may belong to a queue with a
-// longer name.
+// end returns the end key of an election's waiters. It excludes tickets whose first six digits are
+// not all zero: those will not be reached before the year 2286, and such keys may belong to a queue
+// with a longer name.
 func (l *waitQueue) end() []byte { return l.from(1e13) }
 
 // tickets is the value of the ticket key.
@@ -219,7 +233,7 @@ func (p *waiter) take(ctx context.Context, tx *client.Tx, value []byte, tryOnly 
 			Detail: fmt.Sprintf("the lock is already held, with token %d", floor),
 		}
 	}
-	t.last++
+	t.last = max(t.last+1, tx.Snapshot().Time().UnixMilli()*l.perMilli)
 	if t.floor = t.last; before != nil {
 		t.floor = floor
 	}
