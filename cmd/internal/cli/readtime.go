@@ -2,12 +2,14 @@ package cli
 
 import (
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
 
 // ReadTimeFlags holds --at and --stale, which select a read's timestamp.
@@ -52,20 +54,80 @@ func (m *ReadTimeFlags) Options(now time.Time) ([]client.ReadOption, error) {
 // timestamp after 1990 is higher.
 const minVersion = 165_000_000_000_000_000
 
-// parseReadTime parses a version, an age or a time. A time without a zone is local.
+// pointInTime is a parsed --at: a version, or else a time.
+type pointInTime struct {
+	version client.Version
+	time    time.Time
+	// layout is that of a time without a zone, which is local. It is empty for other forms.
+	layout string
+}
+
+// parseReadTime parses a version, an age or a time.
 func parseReadTime(text string, now time.Time) (client.ReadOption, error) {
+	p, err := parsePointInTime(text, now)
+	switch {
+	case err != nil:
+		return nil, err
+	case p.version != 0:
+		return client.AtVersion(p.version), nil
+	}
+	return client.AtTime(p.time), nil
+}
+
+// ParseTimestamp parses an --at flag into the last timestamp that a read with it would include. It
+// rejects a local time that a change of the zone's offset skips or repeats, because a guess would
+// be off by an hour.
+func ParseTimestamp(text string, now time.Time) (hlc.Timestamp, error) {
+	if text == "" { // probably an unset shell variable
+		return 0, Usagef("--at is empty: specify a time, or omit the flag for the latest state")
+	}
+	p, err := parsePointInTime(text, now)
+	if err != nil || p.version != 0 {
+		return hlc.Timestamp(p.version), err
+	}
+	if p.layout != "" {
+		if err := p.checkUnambiguous(text); err != nil {
+			return 0, err
+		}
+	}
+	ms := p.time.UnixMilli()
+	if ms < 0 || ms >= 1<<(64-hlc.LogicalBits)-1 {
+		return 0, Usagef("--at %s: the year %d is out of range", text, p.time.Year())
+	}
+	return hlc.New(ms+1, 0) - 1, nil
+}
+
+// checkUnambiguous returns an error unless the local clock showed the time exactly once.
+func (p pointInTime) checkUnambiguous(text string) error {
+	const day = 24 * time.Hour
+	typed, _ := time.Parse(p.layout, text) // it has been parsed before
+	if p.layout != time.DateOnly && typed.Format(time.TimeOnly) != p.time.Format(time.TimeOnly) {
+		return Usagef("--at %s does not exist in the local time zone, whose clocks skipped it: add an offset, as in %s", text, p.time.Format(time.RFC3339))
+	}
+	_, offset := p.time.Zone()
+	for _, near := range []time.Time{p.time.Add(-day), p.time.Add(day)} {
+		_, other := near.Zone()
+		twin := p.time.Add(time.Duration(offset-other) * time.Second)
+		if other != offset && twin.Format(time.DateTime) == p.time.Format(time.DateTime) {
+			return Usagef("--at %s is ambiguous, because the local clocks were set back: use %s or %s", text, p.time.Format(time.RFC3339), twin.Format(time.RFC3339))
+		}
+	}
+	return nil
+}
+
+func parsePointInTime(text string, now time.Time) (p pointInTime, err error) {
 	if n, err := strconv.ParseUint(text, 10, 64); err == nil {
 		if n < minVersion {
-			return nil, Usagef("invalid --at %s: a version has at least 18 digits; for an age, add a unit (example: %[1]ss), or specify a time such as 2026-05-01T09:30", text)
+			return p, Usagef("invalid --at %s: a version has at least 18 digits; for an age, add a unit (example: %[1]ss), or specify a time such as 2026-05-01T09:30", text)
 		}
-		return client.AtVersion(client.Version(n)), nil
+		return pointInTime{version: client.Version(n)}, nil
 	}
 	if age, err := time.ParseDuration(text); err == nil {
 		if text[0] == '+' {
-			return nil, Usagef("--at %s is in the future; to read from the past, use %s",
+			return p, Usagef("--at %s is in the future; to read from the past, use %s",
 				text, text[1:])
 		}
-		return client.AtTime(now.Add(-age.Abs())), nil // 5m and -5m are both five minutes ago
+		return pointInTime{time: now.Add(-age.Abs())}, nil // 5m and -5m are both five minutes ago
 	}
 	for _, layout := range []string{
 		time.RFC3339, "2006-01-02 15:04:05Z07:00", "2006-01-02T15:04Z07:00", "2006-01-02 15:04Z07:00",
@@ -73,15 +135,18 @@ func parseReadTime(text string, now time.Time) (client.ReadOption, error) {
 		time.DateOnly,
 	} {
 		if t, err := time.ParseInLocation(layout, text, now.Location()); err == nil {
-			return client.AtTime(t), nil
+			if strings.HasSuffix(layout, "Z07:00") {
+				layout = ""
+			}
+			return pointInTime{time: t, layout: layout}, nil
 		}
 	}
 	for _, layout := range []string{time.TimeOnly, "15:04"} {
-		if t, err := time.ParseInLocation(layout, text, now.Location()); err == nil {
+		if t, err := time.Parse(layout, text); err == nil {
 			year, month, day := now.Date()
-			return client.AtTime(time.Date(year, month, day, t.Hour(), t.Minute(), t.Second(),
-				t.Nanosecond(), now.Location())), nil
+			return pointInTime{layout: layout, time: time.Date(year, month, day,
+				t.Hour(), t.Minute(), t.Second(), t.Nanosecond(), now.Location())}, nil
 		}
 	}
-	return nil, Usagef("--at %s: expected a version, a time such as 2026-05-01T09:30 or 09:30 (today), or an age such as 5m", text)
+	return p, Usagef("--at %s: expected a version, a time such as 2026-05-01T09:30 or 09:30 (today), or an age such as 5m", text)
 }

@@ -4,6 +4,7 @@ import (
 	"strings"
 	"testing"
 	"time"
+	_ "time/tzdata"
 
 	"github.com/flotilla-kv/flotilla/client"
 )
@@ -41,6 +42,38 @@ func TestParseReadTime(t *testing.T) {
 	for _, text := range []string{"1", "1777620600", "yesterday", "2026-13-01", "5 minutes", "-", "+5m"} {
 		if got, err := parseReadTime(text, now); err == nil || !strings.Contains(err.Error(), "--at "+text) {
 			t.Errorf("%q is %v: %v", text, got, err)
+		}
+	}
+}
+
+func TestParseTimestampRejectsAmbiguousTimes(t *testing.T) {
+	t.Parallel()
+	berlin, err := time.LoadLocation("Europe/Berlin")
+	if err != nil {
+		t.Fatal(err)
+	}
+	now := time.Date(2026, 10, 25, 12, 0, 0, 0, berlin) // the clocks went from 03:00 back to 02:00
+	for text, want := range map[string]string{
+		"02:30":            "2026-10-25T02:30:00+02:00",
+		"2026-10-25 02:00": "2026-10-25T02:00:00+01:00",
+		"2026-03-29T02:30": "does not exist",
+		"1969-01-01":       "out of range",
+		"":                 "is empty",
+	} {
+		if got, err := ParseTimestamp(text, now); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%q is %v, want an error with %q: %v", text, got, want, err)
+		}
+	}
+	for text, utc := range map[string]string{
+		"01:59:59":                  "2026-10-24 23:59:59",
+		"03:00":                     "2026-10-25 02:00:00",
+		"2026-10-25T02:30:00+01:00": "2026-10-25 01:30:00",
+		"10h":                       "2026-10-25 01:00:00",
+	} {
+		want, _ := time.Parse(time.DateTime, utc)
+		got, err := ParseTimestamp(text, now)
+		if err != nil || got.Wall() != want.UnixMilli() || (got+1).Wall() == got.Wall() {
+			t.Errorf("%q is %v, want the end of the millisecond at %s UTC: %v", text, got, utc, err)
 		}
 	}
 }
