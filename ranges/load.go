@@ -299,9 +299,12 @@ func (r *Replica) stopTimer(began time.Duration) {
 }
 
 // startReadTimer starts timing a read job. A job with a scan is always timed and not scaled up,
-// because scans are rare, expensive and vary widely.
+// because scans are rare, expensive and vary widely. An export is never timed.
 func (r *Replica) startReadTimer(list []*read) (began time.Duration, alone bool) {
 	for _, rd := range list {
+		if rd.isExport() {
+			return unmeasured, false
+		}
 		if rd.req.Verb.Keys() == kv.Span {
 			return r.table.startCPU(), true
 		}
@@ -321,7 +324,7 @@ func (r *Replica) stopReadTimer(began time.Duration, alone bool) {
 // timed, because they may resume on another goroutine.
 func (b *leaseReads) startTimer() time.Duration {
 	if b.table.cfg.Pause != nil || len(b.list) == 0 ||
-		!isSampled(b.list[0].r.load.reads.word.Load()) {
+		!isSampled(b.list[0].r.load.reads.word.Load()) || b.list[0].isExport() {
 		return unmeasured
 	}
 	return b.table.startCPU()

@@ -158,7 +158,7 @@ func (rd *read) Granted() {
 		return
 	}
 	if !rd.readBelowWrites(s) && !r.latches.Idle() && !rd.passesLocks() &&
-		r.latches.Await(string(rd.start), string(rd.end), rd.ts, rd) {
+		r.latches.Await(string(rd.latchedFrom(s)), string(rd.end), rd.ts, rd) {
 		return
 	}
 	r.reads.push(rd, r)
@@ -234,10 +234,10 @@ func (r *Replica) witnessWrite(ts hlc.Timestamp) {
 // choosesSnapshot reports whether this read's timestamp becomes the snapshot timestamp for its
 // whole span. Such a span must lie within this range. If it were clipped, the client would use the
 // timestamp for the rest of the span too, where another leader may have acknowledged a write above
-// this leader's clock.
+// this leader's clock. An export tells its client where it was clipped.
 func (rd *read) choosesSnapshot() bool {
 	return rd.req.Verb == kv.VerbReadTimestamp ||
-		rd.req.Verb.Keys() == kv.Span && rd.req.Timestamp == 0
+		rd.req.Verb.Keys() == kv.Span && rd.req.Timestamp == 0 && !rd.isExport()
 }
 
 // spanEnd returns the exclusive end of the request's span, or of its single key.
@@ -348,7 +348,7 @@ func (r *Replica) afterOpen() (now *state, there bool) {
 
 // checkAgain rechecks the GC threshold and bounds after the iterator is open.
 func (rd *read) checkAgain(now, before *state) *kv.Response {
-	if rd.ts <= now.threshold {
+	if rd.ts <= now.threshold || rd.exportsVersions() && rd.req.ExpectedVersion < now.threshold {
 		return belowThreshold()
 	}
 	if canary.On(canary.SkipBoundsRecheck) {

@@ -33,6 +33,11 @@ func (rd *read) long() bool {
 }
 
 func (q *readQueue) push(rd *read, r *Replica) {
+	if rd.isExport() {
+		// An export gets a job of its own, so that its CPU time is not counted with that of scans.
+		r.table.cfg.Scan(func() { r.serveReads([]*read{rd}) })
+		return
+	}
 	long, line := rd.long(), &q.short
 	if long {
 		rd.queued, line = r.table.cfg.Physical.Monotonic(), &q.scans

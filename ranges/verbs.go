@@ -23,6 +23,8 @@ type verb struct {
 }
 
 // newVerbs returns the verbs, indexed by their numbers.
+//
+//lint:allow func-length one table of all verbs
 func newVerbs() []verb {
 	always := func(*kv.Request) bool { return true }
 	never := func(*kv.Request) bool { return false }
@@ -90,6 +92,12 @@ func newVerbs() []verb {
 	}
 	verbs[kv.VerbCommit] = verb{
 		check: checkCommit, submit: (*Replica).submitWrite, frees: deletesOnly, fill: fillCommit,
+	}
+	verbs[kv.VerbExport] = verb{
+		check: checkExport, submit: (*Replica).submitRead, read: (*read).export,
+	}
+	verbs[kv.VerbIngest] = verb{
+		check: checkIngest, submit: (*Replica).submitIngest, frees: addsNoRows,
 	}
 	return verbs
 }

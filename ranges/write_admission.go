@@ -50,16 +50,26 @@ func (m *admissionQueues) idle() bool {
 type admissionQueue struct {
 	limit   int
 	bytes   int
-	waiting []*write
+	waiting []admissible
 }
 
-func (l *admissionQueue) admits(w *write) bool {
+// admissible is a request that is subject to admission control.
+type admissible interface {
+	base() *pendingWrite
+	// enter continues a request that was admitted, and charges its weight to l.
+	enter(l *admissionQueue)
+	Aborted()
+}
+
+func (w *pendingWrite) base() *pendingWrite { return w }
+
+func (l *admissionQueue) admits(w *pendingWrite) bool {
 	return l.bytes == 0 || l.bytes+w.weight <= l.limit
 }
 
 // next dequeues the next write if it fits in the quota, and otherwise returns nil.
-func (l *admissionQueue) next() *write {
-	if len(l.waiting) == 0 || !l.admits(l.waiting[0]) {
+func (l *admissionQueue) next() admissible {
+	if len(l.waiting) == 0 || !l.admits(l.waiting[0].base()) {
 		return nil
 	}
 	w := l.waiting[0]
@@ -71,7 +81,7 @@ func (l *admissionQueue) next() *write {
 }
 
 // admissionQueueFor returns the queue for a write's size class.
-func (r *Replica) admissionQueueFor(w *write) *admissionQueue {
+func (r *Replica) admissionQueueFor(w *pendingWrite) *admissionQueue {
 	if r.admission == nil {
 		r.admission = &admissionQueues{
 			small: admissionQueue{limit: smallWriteQuota},
@@ -84,19 +94,25 @@ func (r *Replica) admissionQueueFor(w *write) *admissionQueue {
 	return &r.admission.large
 }
 
-// Run admits, queues or refuses the write. It is the write's first step on the Raft worker.
+// Run is the write's first step on the Raft worker.
 func (w *write) Run() {
 	defer w.r.stopTimer(w.r.startTimer())
 	w.weight = max(w.bytes(), minWriteWeight)
-	l, all := w.r.admissionQueueFor(w), &w.r.table.waiting
+	w.r.admit(w)
+}
+
+// admit admits, queues or refuses a request whose weight is set.
+func (r *Replica) admit(request admissible) {
+	w := request.base()
+	l, all := r.admissionQueueFor(w), &r.table.waiting
 	switch {
 	case len(l.waiting) == 0 && l.admits(w):
-		w.enter(l)
+		request.enter(l)
 	case all.Add(int64(w.weight)) > maxWaitingBytes:
 		all.Add(-int64(w.weight))
 		w.answer(overLimit(fmt.Sprintf("%d MiB of writes are already queued on this node", maxWaitingBytes>>20)))
 	default:
-		l.waiting = append(l.waiting, w)
+		l.waiting = append(l.waiting, request)
 	}
 }
 
@@ -117,7 +133,7 @@ func (r *Replica) advance() {
 		if w == nil {
 			return
 		}
-		r.table.waiting.Add(-int64(w.weight))
+		r.table.waiting.Add(-int64(w.base().weight))
 		w.enter(l)
 		r.latches.Resume()
 	}
@@ -132,7 +148,7 @@ func (r *Replica) abortQueuedWrites() {
 	r.admission = nil
 	for _, l := range [...]*admissionQueue{&old.small, &old.large} {
 		for _, w := range l.waiting {
-			r.table.waiting.Add(-int64(w.weight))
+			r.table.waiting.Add(-int64(w.base().weight))
 			w.Aborted()
 		}
 	}

@@ -49,7 +49,12 @@ const (
 	// milliseconds. Any replica of Key accepts it, on behalf of all replicas on its node.
 	VerbHeartbeat Verb = 19
 
-	verbCount = int(VerbHeartbeat) + 1 // includes 0, which stands for unknown verbs
+	// VerbExport reads a page of rows or versions, and VerbIngest writes a page of rows. See
+	// bulk.go.
+	VerbExport Verb = 20
+	VerbIngest Verb = 21
+
+	verbCount = int(VerbIngest) + 1 // includes 0, which stands for unknown verbs
 )
 
 // Keys specifies which fields of a request hold its keys.
@@ -71,7 +76,7 @@ const (
 var verbs = [verbCount]struct {
 	name string // for logs and metrics
 	read bool   // read-only: needs no write ID and can always be retried
-	step bool   // an idempotent transaction step; all steps share one write ID
+	step bool   // idempotent, so it gets no write ID of its own; a transaction's steps share one
 	keys Keys
 }{
 	VerbGet:            {name: "get", read: true},
@@ -93,6 +98,8 @@ var verbs = [verbCount]struct {
 	VerbRun:            {name: "run"},
 	VerbAsk:            {name: "ask", read: true},
 	VerbHeartbeat:      {name: "heartbeat", step: true},
+	VerbExport:         {name: "export", read: true, keys: Span},
+	VerbIngest:         {name: "ingest", step: true, keys: Span},
 }
 
 // StopsBatches, as the Limit of a VerbDecide request, asks for an abort record that also blocks a

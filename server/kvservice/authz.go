@@ -87,6 +87,14 @@ func (d *keyCheck) request(r *kv.Request) {
 		d.keyspace(r.Key)
 		return
 	}
+	if r.Verb == kv.VerbExport || r.Verb == kv.VerbIngest {
+		// Administrators may export any replicated key. Package ranges rejects spans that include
+		// node-local records, and ingests of anything but user keys.
+		if d.perms != nil && d.perms.Global()&access.Admin == 0 {
+			d.deny(access.Admin, nil)
+		}
+		return
+	}
 	perms, known := requiredPermissions(r.Verb)
 	keys := r.Verb.Keys()
 	if d.perms != nil {

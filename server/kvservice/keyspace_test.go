@@ -8,9 +8,11 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-func isKeyspaceVerb(v kv.Verb) bool { return v == kv.VerbRun || v == kv.VerbAsk }
+func isAdminVerb(v kv.Verb) bool {
+	return v == kv.VerbRun || v == kv.VerbAsk || v == kv.VerbExport || v == kv.VerbIngest
+}
 
-func userVerbs() []kv.Verb { return slices.DeleteFunc(kv.Verbs(), isKeyspaceVerb) }
+func userVerbs() []kv.Verb { return slices.DeleteFunc(kv.Verbs(), isAdminVerb) }
 
 // Nodes access keyspaces on behalf of clients that they have authorized. Users go through the etcd
 // port.

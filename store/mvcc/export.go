@@ -1,0 +1,121 @@
+package mvcc
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/cockroachkvs"
+	"github.com/cockroachdb/pebble/v2/sstable"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/rows"
+)
+
+// maxPageRead bounds the value bytes that one page of an export or ingest reads.
+const maxPageRead = 8 << 20
+
+// ExportOptions selects one page of an export.
+type ExportOptions struct {
+	Start, End []byte
+	// StartVersion, if not 0, skips the versions of Start that are above it.
+	StartVersion hlc.Timestamp
+	Timestamp    hlc.Timestamp
+	// Versions selects all versions in (After, Timestamp], including deletions, instead of the
+	// state at Timestamp. Without it, After must be 0.
+	Versions bool
+	After    hlc.Timestamp
+	KeysOnly bool
+	MaxBytes int // the page ends with the row that reaches this size
+}
+
+// ExportPage is one page of an export. It may have no rows although the span is not done.
+type ExportPage struct {
+	Rows []byte // packed by rows.Append
+	// Resume and ResumeVersion are the Start and StartVersion of the next page. Resume is nil when
+	// the span is done.
+	Resume        []byte
+	ResumeVersion hlc.Timestamp
+	Visited       int // engine keys that the page visited
+}
+
+// Export reads a page from the iterator's view of the engine. The next page starts with one seek,
+// even within a key, so an export costs time in proportion to the data. An interval skips the
+// blocks that have no version in it.
+//
+// REQUIRES: there will be no more writes at or below o.Timestamp, which is above the garbage
+// collection threshold. For an interval, the threshold is not above o.After: the filter may hide
+// the engine's deletions, so it would show collected versions.
+func (it *Iterator) Export(o ExportOptions) (p ExportPage, err error) {
+	o.Timestamp = min(o.Timestamp, hlc.MaxTimestamp-1) // the filter's bound is exclusive
+	if o.After >= o.Timestamp {
+		return p, nil
+	}
+	options := &pebble.IterOptions{
+		KeyTypes:   pebble.IterKeyTypePointsOnly,
+		LowerBound: AppendKey(nil, o.Start, 0),
+		UpperBound: AppendKey(nil, o.End, 0),
+	}
+	if o.Versions {
+		options.PointKeyFilters = []sstable.BlockPropertyFilter{
+			cockroachkvs.NewMVCCTimeIntervalFilter(uint64(o.After)+1, uint64(o.Timestamp)),
+		}
+	}
+	// A clone has the same view, so the checks that the caller made after opening it still hold.
+	clone, err := it.it.Clone(pebble.CloneOptions{IterOptions: options})
+	if err == nil {
+		err = errors.Join(p.fill(&Iterator{it: clone}, &o), clone.Close())
+	}
+	if err != nil {
+		return ExportPage{}, fmt.Errorf("export: %w", err)
+	}
+	return p, nil
+}
+
+func (p *ExportPage) fill(it *Iterator, o *ExportOptions) error {
+	read := 0
+	for it.it.SeekGE(AppendKey(nil, o.Start, o.StartVersion)); it.it.Valid(); p.Visited++ {
+		key, ts, ok := DecodeKey(it.it.Key())
+		switch {
+		case !ok:
+			return fmt.Errorf("%w: span contains an unversioned key", ErrCorrupt)
+		case len(p.Rows) >= max(o.MaxBytes, 1) || p.Visited >= maxScanKeys || read >= maxPageRead:
+			p.Resume, p.ResumeVersion = bytes.Clone(key), ts
+			return nil
+		case ts > o.Timestamp:
+			it.descend(key, o.Timestamp)
+			continue
+		case ts <= o.After:
+			it.it.NextPrefix()
+			continue
+		}
+		e, err := currentEntry(it.it)
+		if err != nil {
+			return err
+		}
+		read += len(e.raw)
+		if o.Versions || !e.version.Tombstone {
+			p.add(&e, o)
+		}
+		if o.Versions {
+			it.it.Next()
+		} else {
+			it.it.NextPrefix()
+		}
+	}
+	return nil // Close reports an iteration error
+}
+
+func (p *ExportPage) add(e *entry, o *ExportOptions) {
+	row := rows.Row{Key: e.key, Timestamp: e.version.Timestamp, Deleted: e.version.Tombstone}
+	if !o.KeysOnly {
+		row.Value = e.version.Value
+	}
+	if len(p.Rows) >= arenaBytes && cap(p.Rows) < o.MaxBytes {
+		// The page is likely to fill up, so allocate it once.
+		p.Rows = slices.Grow(p.Rows, o.MaxBytes)
+	}
+	p.Rows = rows.Append(p.Rows, row)
+}
