@@ -1,0 +1,146 @@
+package bulk
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"time"
+
+	"golang.org/x/time/rate"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// defaultPageBytes keeps the time for which a page occupies a node and its stream at a few
+// milliseconds.
+const defaultPageBytes = 512 << 10
+
+// ExportOptions selects the rows of an export.
+type ExportOptions struct {
+	// Start and End are any span within [kv.SystemPrefix, kv.EndPrefix).
+	Start, End []byte
+	// At is the read timestamp. If it is 0, the export picks the present; see Exporter.Timestamp.
+	At hlc.Timestamp
+	// Versions selects all versions in (After, At], including deletions. Otherwise the export
+	// returns the newest version at or below At of each key, unless that is a deletion.
+	Versions bool
+	After    hlc.Timestamp
+	// OneRange ends the export at the end of the range that holds Start; see Exporter.End.
+	OneRange bool
+	KeysOnly bool
+
+	PageBytes int           // approximate size of a response; 0 means 512 KiB
+	Pacer     *Pacer        // nil means no limit
+	Timeout   time.Duration // for each request; 0 means that only the context limits it
+}
+
+// Exporter is a rows.Iterator over the rows of a cluster. It holds one page in memory.
+//
+// It fails with client.ErrTooOld if a range's GC threshold has reached At, or has passed After. An
+// export of the state protects its timestamp like a scan, as long as it fetches a page at least
+// once per GC window. An export of versions protects nothing.
+type Exporter struct {
+	ctx    context.Context
+	client Client
+	o      ExportOptions // Start advances with each page, and At is set by the first
+	cursor []byte        // the position within Start
+	page   []byte        // rows that Next has not returned yet
+	done   bool          // there are no further pages
+	err    error
+}
+
+// Export returns an iterator over a span. It sends no request until Next is called, and uses ctx
+// for all of them.
+func Export(ctx context.Context, c Client, o ExportOptions) *Exporter {
+	if o.PageBytes <= 0 {
+		o.PageBytes = defaultPageBytes
+	}
+	o.Start, o.End = bytes.Clone(o.Start), bytes.Clone(o.End)
+	return &Exporter{ctx: ctx, client: c, o: o, done: bytes.Compare(o.Start, o.End) >= 0}
+}
+
+// Next returns the next row, or io.EOF. An error is final.
+func (e *Exporter) Next() (row rows.Row, err error) {
+	for e.err == nil && len(e.page) == 0 {
+		if e.done {
+			return row, io.EOF
+		}
+		e.err = e.fetch()
+	}
+	if e.err == nil {
+		if row, e.page, err = rows.Cut(e.page); err != nil {
+			e.err = malformed(kv.VerbExport)
+		}
+	}
+	return row, e.err
+}
+
+// Timestamp returns the exact timestamp at which all rows are read. If the export picked it, it is
+// known once Next has returned a row or io.EOF for a span that is not empty. It is then at or above
+// every write to the span that was acknowledged before the first call of Next.
+func (e *Exporter) Timestamp() hlc.Timestamp { return e.o.At }
+
+// End returns the end of the span that was exported, once Next has returned io.EOF. It is below
+// ExportOptions.End only with OneRange.
+func (e *Exporter) End() []byte { return e.o.Start }
+
+// Close implements rows.Iterator. An export holds nothing on the nodes.
+func (e *Exporter) Close() error { return nil }
+
+func (e *Exporter) fetch() (err error) {
+	o := &e.o
+	if o.At == 0 && !o.OneRange {
+		// One leader's timestamp may be below writes that another has acknowledged.
+		if o.At, err = now(e.ctx, e.client, o.Start, o.End, o.Timeout); err != nil {
+			return err
+		}
+	}
+	req := &kv.Request{
+		Verb: kv.VerbExport, Key: o.Start, End: o.End, Expected: e.cursor, Timestamp: o.At,
+		ExpectedVersion: o.After, Limit: uint32(min(o.PageBytes, kv.MaxScanBytes)+1023) >> 10,
+	}
+	if o.Versions {
+		req.Flags |= kv.FlagVersions
+	}
+	if o.KeysOnly {
+		req.Flags |= kv.FlagKeysOnly
+	}
+	resp, err := do(e.ctx, e.client, req, o.Timeout)
+	if err != nil {
+		return err
+	}
+	// Copy the key, so that callers who keep it do not keep the whole page.
+	o.At, o.Start, e.page, e.cursor = resp.Timestamp, bytes.Clone(resp.ResumeKey), resp.Value, nil
+	if resp.More {
+		e.cursor = kv.ExportCursor(resp.Instant)
+	}
+	e.done = !resp.More && (o.OneRange || bytes.Equal(o.Start, o.End))
+	return o.Pacer.wait(e.ctx, len(e.page))
+}
+
+// Pacer limits the total rate of the exports that share it. It is safe for concurrent use.
+type Pacer struct{ limiter *rate.Limiter }
+
+// NewPacer returns a pacer for the given rate, or nil, which means no limit, if that is not
+// positive.
+func NewPacer(bytesPerSecond int64) *Pacer {
+	if bytesPerSecond <= 0 {
+		return nil
+	}
+	return &Pacer{rate.NewLimiter(rate.Limit(bytesPerSecond), defaultPageBytes)}
+}
+
+// wait blocks until n more bytes are within the rate.
+func (p *Pacer) wait(ctx context.Context, n int) error {
+	for ; p != nil && n > 0; n -= defaultPageBytes {
+		// Limiter.WaitN would fail early, with an error that does not match the context's.
+		select {
+		case <-time.After(p.limiter.ReserveN(time.Now(), min(n, defaultPageBytes)).Delay()):
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+	return nil
+}

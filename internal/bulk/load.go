@@ -1,0 +1,283 @@
+package bulk
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+const (
+	// defaultParallel pages fill a range's admission quota for large writes.
+	defaultParallel = 8
+	// maxStaleRetries limits how often in a row a page is retried because the GC threshold passed
+	// its timestamp, which takes a long outage or RaiseThreshold.
+	maxStaleRetries = 3
+)
+
+// LoadOptions configures a load.
+type LoadOptions struct {
+	// Start and End are a span of user keys that holds all rows. Empty means unbounded.
+	Start, End []byte
+	// Replace also deletes the keys in the span that have no row.
+	Replace bool
+	// DryRun only counts.
+	DryRun bool
+	// Keep, if set, is called for each row in order. If it returns true, the row's key is neither
+	// written nor deleted.
+	Keep func(rows.Row) bool
+	// KeepAfter, if not 0, leaves the keys alone that have a version above it. It may be below the
+	// GC threshold, but a deletion that has been garbage collected cannot be noticed, so such a key
+	// is written.
+	KeepAfter hlc.Timestamp
+
+	Parallel int // pages in flight; 0 means 8
+	// Timeout, if not 0, fails the load when a request has been waiting that long and no other page
+	// has completed meanwhile.
+	Timeout time.Duration
+	// Progress, if set, receives the totals after each request. Its calls do not overlap, and hold
+	// up the load.
+	Progress func(Counts)
+}
+
+// Counts describes the completed part of a load. For a dry run it tells what would happen.
+type Counts struct {
+	kv.IngestCounts
+	Rows, Bytes int64 // rows of the source, and the size of their keys and values
+}
+
+// Load writes the rows of a source, which it does not close. The keys must be user keys in strictly
+// ascending order; see rows.Newest. A row with Deleted set deletes its key, and timestamps are
+// ignored. Like a put, a row detaches its key from a session, even if its value is unchanged.
+//
+// After an error, any subset of the pages may have been applied, and running the load again
+// completes it. Replace never deletes a key beyond the last row that the source has returned, until
+// it returns io.EOF.
+func Load(ctx context.Context, c Client, source rows.Iterator, o LoadOptions) (Counts, error) {
+	if len(o.Start) == 0 {
+		o.Start = []byte{kv.UserPrefix}
+	}
+	if len(o.End) == 0 {
+		o.End = []byte{kv.EndPrefix}
+	}
+	if o.Start[0] != kv.UserPrefix || bytes.Compare(o.End, []byte{kv.EndPrefix}) > 0 ||
+		bytes.Compare(o.Start, o.End) > 0 {
+		return Counts{}, invalidLoad("the span must consist of user keys")
+	}
+	attached, err := readAttachments(ctx, c, &o)
+	if err != nil {
+		return Counts{}, err
+	}
+	group, ctx := errgroup.WithContext(ctx)
+	l := &loader{client: c, o: o, group: group, attached: attached}
+	l.budget = int64(max(cmp.Or(o.Parallel, defaultParallel), 1)) * kv.MaxIngestBytes
+	l.memory = semaphore.NewWeighted(l.budget)
+	group.Go(func() error { return l.feed(ctx, source) })
+	err = errors.Join(group.Wait(), attached.sorted.Close())
+	return l.mu.counts, err
+}
+
+func invalidLoad(why string) error {
+	return &client.Error{Verb: "load", Kind: client.ErrInvalid, Detail: why}
+}
+
+// loader is one run of Load.
+type loader struct {
+	client   Client
+	o        LoadOptions
+	group    *errgroup.Group
+	attached *attachments
+	memory   *semaphore.Weighted // bytes of pages in flight
+	budget   int64
+
+	mu struct {
+		sync.Mutex
+		counts    Counts
+		responses int
+	}
+}
+
+// page is a span and its rows. The pages of a load tile its span.
+type page struct {
+	start, end []byte
+	packed     []byte // never reused, because an abandoned attempt may still be sending it
+	rows       int
+}
+
+// feed cuts the source into pages and starts them.
+func (l *loader) feed(ctx context.Context, source rows.Iterator) error {
+	p, previous := page{start: l.o.Start}, []byte{kv.UserPrefix}
+	for {
+		row, err := source.Next()
+		if err == io.EOF {
+			p.end = l.o.End
+			return l.start(ctx, p)
+		}
+		if err == nil {
+			err = l.prepare(&row, previous)
+		}
+		if err != nil {
+			return err
+		}
+		previous = append(previous[:0], row.Key...)
+		size := len(row.Key) + len(row.Value) + rows.MaxOverhead
+		if p.rows == kv.MaxIngestRows || p.rows > 0 && len(p.packed)+size > kv.MaxIngestBytes {
+			p.end = bytes.Clone(row.Key)
+			if err := l.start(ctx, p); err != nil {
+				return err
+			}
+			p = page{start: p.end, packed: make([]byte, 0, min(2*len(p.packed), kv.MaxIngestBytes))}
+		}
+		p.packed, p.rows = rows.Append(p.packed, row), p.rows+1
+	}
+}
+
+// prepare validates a row, and gives it the timestamp that kv.VerbIngest expects.
+func (l *loader) prepare(row *rows.Row, previous []byte) (err error) {
+	switch {
+	case bytes.Compare(row.Key, l.o.Start) < 0 || bytes.Compare(row.Key, l.o.End) >= 0:
+		return invalidLoad("a key is outside the span")
+	case bytes.Compare(row.Key, previous) <= 0:
+		return invalidLoad("the keys must be non-empty and strictly ascending")
+	case l.o.Keep != nil && l.o.Keep(*row):
+		*row = rows.Row{Key: row.Key, Timestamp: kv.IngestKeep}
+		return nil
+	}
+	row.Timestamp, err = l.attached.version(row.Key)
+	return err
+}
+
+// start loads a page in the background, as soon as memory allows.
+func (l *loader) start(ctx context.Context, p page) error {
+	weight := min(max(int64(len(p.packed)), kv.MaxIngestBytes), l.budget)
+	if err := l.memory.Acquire(ctx, weight); err != nil {
+		return context.Cause(ctx)
+	}
+	l.group.Go(func() error {
+		defer l.memory.Release(weight)
+		return l.load(ctx, p)
+	})
+	return nil
+}
+
+// load sends a page, with one request for each range and for each part that a leader accepts.
+func (l *loader) load(ctx context.Context, p page) error {
+	for stale := 0; bytes.Compare(p.start, p.end) < 0; {
+		if !l.o.Replace {
+			// Skip the ranges without rows, and do not latch the keys before the first row.
+			first, _, err := rows.Cut(p.packed)
+			if err != nil {
+				return nil // no rows are left
+			}
+			p.start = first.Key
+		}
+		err := l.send(ctx, &p)
+		switch {
+		case err == nil:
+			stale = 0
+		case errors.Is(err, client.ErrTooOld) && stale < maxStaleRetries:
+			stale++
+		default:
+			return err
+		}
+	}
+	return nil
+}
+
+// send loads the first part of a page, and removes that part from it.
+func (l *loader) send(ctx context.Context, p *page) error {
+	req := &kv.Request{Verb: kv.VerbIngest, Key: p.start, ExpectedVersion: l.o.KeepAfter}
+	err := l.whileProgressing(ctx, func() (err error) {
+		req.Timestamp, req.End, err = probe(ctx, l.client, p.start, p.end, l.o.Timeout)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	part := rowsBefore(p.packed, req.End)
+	req.Value = p.packed[:part.packed]
+	if l.o.Replace {
+		req.Flags |= kv.FlagReplace
+	} else {
+		req.End = append(slices.Clip(part.last), 0) // latch nothing beyond the last row
+	}
+	if l.o.DryRun {
+		req.Flags |= kv.FlagDryRun
+	}
+	var resp *kv.Response
+	err = l.whileProgressing(ctx, func() (err error) {
+		resp, err = do(ctx, l.client, req, l.o.Timeout)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	if !bytes.Equal(resp.ResumeKey, req.End) {
+		part = rowsBefore(p.packed, resp.ResumeKey)
+	}
+	p.start, p.packed = resp.ResumeKey, p.packed[part.packed:]
+	return l.record(resp, part)
+}
+
+// whileProgressing repeats a request that times out while other pages complete. On a slow link or
+// disk, its latency depends on how many are ahead of it.
+func (l *loader) whileProgressing(ctx context.Context, request func() error) error {
+	for {
+		before := l.responses()
+		err := request()
+		if !errors.Is(err, context.DeadlineExceeded) || ctx.Err() != nil || l.responses() == before {
+			return err
+		}
+	}
+}
+
+func (l *loader) responses() int {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.mu.responses
+}
+
+// record adds a response to the totals.
+func (l *loader) record(resp *kv.Response, part prefix) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	c := &l.mu.counts
+	if !c.AddEncoded(resp.Value) {
+		return malformed(kv.VerbIngest)
+	}
+	c.Rows, c.Bytes, l.mu.responses = c.Rows+part.rows, c.Bytes+part.bytes, l.mu.responses+1
+	if l.o.Progress != nil {
+		l.o.Progress(*c)
+	}
+	return nil
+}
+
+// prefix describes the first rows of a page.
+type prefix struct {
+	packed      int // their packed size
+	rows, bytes int64
+	last        []byte // the last key
+}
+
+func rowsBefore(packed, end []byte) (p prefix) {
+	for {
+		row, rest, err := rows.Cut(packed[p.packed:])
+		if err != nil || bytes.Compare(row.Key, end) >= 0 {
+			return p
+		}
+		p.packed, p.last = len(packed)-len(rest), row.Key
+		p.rows, p.bytes = p.rows+1, p.bytes+int64(len(row.Key)-1+len(row.Value))
+	}
+}

@@ -1,0 +1,202 @@
+package bulk
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/version"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// ErrUnsupported means that a node runs a release without bulk exports and loads.
+var ErrUnsupported = errors.New("unsupported")
+
+// Client routes and retries protocol requests. *client.Client and clienthook.RawClient implement
+// it.
+type Client interface {
+	Do(ctx context.Context, request *kv.Request) (*kv.Response, error)
+}
+
+// do runs a request for part of a span, within timeout if that is not 0. If it returns no error,
+// the response's ResumeKey is in [req.Key, req.End], and above req.Key unless More is set.
+func do(
+	ctx context.Context, c Client, req *kv.Request, timeout time.Duration,
+) (*kv.Response, error) {
+	if timeout > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, timeout)
+		defer cancel()
+	}
+	resp, cause := c.Do(ctx, req)
+	if cause != nil && ctx.Err() != nil {
+		cause = context.Cause(ctx)
+	}
+	if cause != nil || resp.Code != kv.CodeOK {
+		return nil, failure(req, resp, cause)
+	}
+	return resp, checkResume(req, resp)
+}
+
+func checkResume(req *kv.Request, resp *kv.Response) error {
+	from := bytes.Compare(resp.ResumeKey, req.Key)
+	if from < 0 || from == 0 && !resp.More || bytes.Compare(resp.ResumeKey, req.End) > 0 {
+		return malformed(req.Verb)
+	}
+	return nil
+}
+
+func malformed(verb kv.Verb) error {
+	return &client.Error{
+		Verb: verb.String(), Kind: client.ErrInternal, Detail: "a node sent a malformed response",
+	}
+}
+
+// failure converts a response other than CodeOK to an error. cause is what cut the call short, if
+// anything.
+func failure(req *kv.Request, resp *kv.Response, cause error) error {
+	if resp == nil {
+		return cause
+	}
+	e := &client.Error{Verb: req.Verb.String(), Detail: resp.Message, Cause: cause}
+	switch resp.Code {
+	case kv.CodeUnavailable, kv.CodeOverloaded, kv.CodeNotLeader, kv.CodeWrongRange:
+		e.Kind = client.ErrUnavailable
+		if req.Verb == kv.VerbIngest && req.Flags&kv.FlagDryRun == 0 && resp.MaybeApplied {
+			e.Kind = client.ErrUnknownOutcome
+		}
+	case kv.CodeInvalid:
+		e.Kind = client.ErrInvalid
+	case kv.CodeTooLarge:
+		e.Kind = client.ErrTooLarge
+	case kv.CodeReadOnly:
+		e.Kind = client.ErrReadOnly
+	case kv.CodeDenied:
+		e.Kind = client.ErrDenied
+		e.Detail = "only cluster administrators may export or load in bulk, and " + e.Detail
+	case kv.CodeBelowThreshold:
+		e.Kind = client.ErrTooOld
+	default:
+		e.Kind = client.ErrInternal
+	}
+	switch {
+	case isUnknownVerb(resp):
+		e.Kind = ErrUnsupported
+		e.Detail = "a node runs a release without backups and bulk loads: upgrade all nodes"
+	case errors.Is(cause, context.DeadlineExceeded):
+		e.Detail = "the deadline passed; last error: " + e.Detail
+	case cause != nil:
+		e.Detail = fmt.Sprintf("%v; last error: %s", cause, e.Detail)
+	}
+	return e
+}
+
+// isUnknownVerb reports whether a node rejected a request because it does not know the verb.
+// Release 0.2.0 first checks the keys of such a request as if it had a single user key.
+func isUnknownVerb(resp *kv.Response) bool {
+	return resp.Code == kv.CodeUnknownVerb || resp.Code == kv.CodeInvalid &&
+		(resp.Message == "the key is not a user key" ||
+			resp.Message == "the request has keys that its verb does not use")
+}
+
+// probe returns the end of the part of [start, end) that one range holds, and a timestamp at or
+// above every write to that part that was acknowledged before the call. It exports an empty
+// interval, which reads no data.
+func probe(
+	ctx context.Context, c Client, start, end []byte, timeout time.Duration,
+) (ts hlc.Timestamp, limit []byte, err error) {
+	resp, err := do(ctx, c, &kv.Request{
+		Verb: kv.VerbExport, Flags: kv.FlagVersions, ExpectedVersion: hlc.MaxTimestamp,
+		Key: start, End: end, Limit: 1,
+	}, timeout)
+	if err != nil {
+		return 0, nil, err
+	}
+	return resp.Timestamp, resp.ResumeKey, nil
+}
+
+// Now returns a timestamp at or above every write to [start, end) that was acknowledged before the
+// call. It costs one round trip per range. For an empty span it returns 0.
+func Now(ctx context.Context, c Client, start, end []byte) (hlc.Timestamp, error) {
+	return now(ctx, c, start, end, 0)
+}
+
+func now(
+	ctx context.Context, c Client, start, end []byte, timeout time.Duration,
+) (highest hlc.Timestamp, err error) {
+	for err == nil && bytes.Compare(start, end) < 0 {
+		var ts hlc.Timestamp
+		ts, start, err = probe(ctx, c, start, end, timeout)
+		highest = max(highest, ts)
+	}
+	return highest, err
+}
+
+// RaiseThreshold raises the GC threshold to the present in every range that holds user keys or
+// session keys within [start, end). Other keys in the span are ignored. Each request may take up to
+// timeout, if that is not 0.
+//
+// Watches that resume from an earlier position then fail with client.ErrTooOld, and so do reads and
+// exports at earlier timestamps, for all keys of those ranges and whatever protected them. A write
+// that was prepared earlier may fail with client.ErrUnknownOutcome. It is therefore only for
+// restores, after which clients must start afresh anyway.
+func RaiseThreshold(ctx context.Context, c Client, start, end []byte, timeout time.Duration) error {
+	for _, prefix := range []byte{kv.SessionPrefix, kv.UserPrefix} {
+		from, to := maxKey(start, []byte{prefix}), minKey(end, []byte{prefix + 1})
+		for bytes.Compare(from, to) < 0 {
+			ts, limit, err := probe(ctx, c, from, to, timeout)
+			if err != nil {
+				return err
+			}
+			resp, err := do(ctx, c, &kv.Request{
+				Verb: kv.VerbIngest, Flags: kv.FlagRaiseThreshold, Timestamp: ts,
+				Key: from, End: limit,
+			}, timeout)
+			if err != nil {
+				return err
+			}
+			from = resp.ResumeKey
+		}
+	}
+	return nil
+}
+
+// CheckNodes returns an ErrUnsupported that names the live nodes whose release lacks the verbs.
+// Only leaders need them, but any node may become a leader halfway through a load.
+func CheckNodes(ctx context.Context, c *client.Client) error {
+	status, err := callAdmin(ctx, c, 0, adminpb.AdminClient.Status, &adminpb.StatusRequest{})
+	if err != nil {
+		return adminFailure("check the nodes' releases", err)
+	}
+	var old []string
+	for _, n := range status.GetNodes() {
+		if n.GetLive() && version.Cluster(n.GetNode().GetNewestVersion()) < version.Backups {
+			old = append(old, ids.NodeID(n.GetNode().GetNodeId()).String())
+		}
+	}
+	if len(old) > 0 {
+		return fmt.Errorf("%w: backups and bulk loads need release %s on every node: upgrade %s", ErrUnsupported, version.Release, strings.Join(old, ", "))
+	}
+	return nil
+}
+
+func minKey(a, b []byte) []byte {
+	if bytes.Compare(a, b) <= 0 {
+		return a
+	}
+	return b
+}
+
+func maxKey(a, b []byte) []byte {
+	if bytes.Compare(a, b) >= 0 {
+		return a
+	}
+	return b
+}

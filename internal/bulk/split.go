@@ -1,0 +1,167 @@
+package bulk
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/defaults"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+const (
+	// splitBytes is how much of a load goes into one range. It leaves room for later writes before
+	// a range of the default size splits again.
+	splitBytes = defaults.RangeSize / 2
+	// versionBytes is about what a range's size counts for a row besides its key and value.
+	versionBytes = 11
+	// stickyFor is how long the new ranges are safe from merges while they wait for their rows.
+	stickyFor = 6 * time.Hour
+
+	// A SplitSampler starts with one sample per firstSampleBytes, and halves the rate whenever it
+	// has maxSamples. It truncates keys to maxSampleKey bytes.
+	firstSampleBytes = 64 << 10
+	maxSamples       = 1 << 15
+	maxSampleKey     = 512
+)
+
+// Split prepares for a large load. It splits ranges at the given keys and starts to scatter them,
+// which is cheap while they are empty. Each request may take up to timeout, if that is not 0.
+//
+// The keys are hints. Split ignores those that are not user keys, those with a range boundary
+// nearby, and those that a range refuses. It does not wait for the scatter: a load fills the ranges
+// in key order, so most of them move before it arrives.
+func Split(ctx context.Context, c *client.Client, keys [][]byte, timeout time.Duration) error {
+	keys = slices.DeleteFunc(slices.Clone(keys), func(key []byte) bool {
+		return len(key) < 2 || key[0] != kv.UserPrefix || len(key) > kv.MaxKeyBytes+1
+	})
+	slices.SortFunc(keys, bytes.Compare)
+	if keys = slices.CompactFunc(keys, bytes.Equal); len(keys) == 0 {
+		return nil
+	}
+	start, end := keys[0], append(slices.Clip(keys[len(keys)-1]), 0)
+	list, err := callAdmin(ctx, c, timeout, adminpb.AdminClient.ListRanges,
+		&adminpb.ListRangesRequest{Start: start, End: end})
+	if err != nil {
+		return adminFailure("list ranges", err)
+	}
+	var bounds [][]byte
+	for _, r := range list.GetRanges() {
+		bounds = append(bounds, r.GetDescriptor_().GetStart())
+	}
+	keys = withoutNearBounds(keys, bounds)
+	// In descending order, no split waits for the election in the range that the last one created,
+	// and existing data is read only once.
+	for _, key := range slices.Backward(keys) {
+		_, err := callAdmin(ctx, c, timeout, adminpb.AdminClient.SplitRange,
+			&adminpb.SplitRangeRequest{Key: key, StickyMillis: new(uint64(stickyFor.Milliseconds()))})
+		if err != nil && status.Code(err) != codes.Aborted {
+			return adminFailure("split a range", err)
+		}
+	}
+	if len(keys) > 0 {
+		// The error does not matter: without a scatter, the driver balances the ranges later.
+		_, _ = callAdmin(ctx, c, timeout, adminpb.AdminClient.Operate, &adminpb.OperateRequest{
+			What: &adminpb.OperateRequest_Scatter{Scatter: &adminpb.Scatter{Start: start, End: end}},
+		})
+	}
+	return nil
+}
+
+// withoutNearBounds returns the sorted keys that have no range boundary at them, or between them
+// and a neighbor. A load over existing data, or a repeated load, thus adds no ranges.
+func withoutNearBounds(keys, bounds [][]byte) (needed [][]byte) {
+	slices.SortFunc(bounds, bytes.Compare)
+	for i, key := range keys {
+		at, found := slices.BinarySearchFunc(bounds, key, bytes.Compare)
+		below := i > 0 && at > 0 && bytes.Compare(bounds[at-1], keys[i-1]) > 0
+		above := i+1 < len(keys) && at < len(bounds) && bytes.Compare(bounds[at], keys[i+1]) < 0
+		if !found && !below && !above {
+			needed = append(needed, key)
+		}
+	}
+	return needed
+}
+
+// SplitSampler chooses the keys for Split from rows in any order, in bounded memory. The zero value
+// is ready to use.
+type SplitSampler struct {
+	samples  [][]byte
+	halvings int
+	pending  int64 // bytes since the last sample
+}
+
+func (s *SplitSampler) sampleBytes() int64 { return firstSampleBytes << s.halvings }
+
+// Add accounts for a row.
+func (s *SplitSampler) Add(key []byte, valueBytes int) {
+	s.pending += int64(len(key) + valueBytes + versionBytes)
+	for s.pending >= s.sampleBytes() {
+		s.pending -= s.sampleBytes()
+		s.samples = append(s.samples, bytes.Clone(key[:min(len(key), maxSampleKey)]))
+		if len(s.samples) == maxSamples {
+			s.samples, s.halvings = s.every(2), s.halvings+1
+		}
+	}
+}
+
+// Keys returns keys that divide the rows into parts of about half the default range size. It
+// returns none for a small load.
+func (s *SplitSampler) Keys() [][]byte {
+	stride := int(max(splitBytes/s.sampleBytes(), 1))
+	keys := s.every(stride)
+	if len(keys) > 0 && len(s.samples)%stride < stride/2 {
+		keys = keys[:len(keys)-1] // the last part would be small
+	}
+	return keys
+}
+
+// every returns every nth sample in key order.
+func (s *SplitSampler) every(n int) (keys [][]byte) {
+	slices.SortFunc(s.samples, bytes.Compare)
+	for i := n - 1; i < len(s.samples); i += n {
+		keys = append(keys, s.samples[i])
+	}
+	return keys
+}
+
+// callAdmin calls an RPC on the first node that responds.
+func callAdmin[Request, Reply any](
+	ctx context.Context, c *client.Client, timeout time.Duration,
+	method func(adminpb.AdminClient, context.Context, Request, ...grpc.CallOption) (Reply, error),
+	r Request,
+) (reply Reply, err error) {
+	if timeout > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, timeout)
+		defer cancel()
+	}
+	err = c.Admin(ctx, func(ctx context.Context, admin adminpb.AdminClient) (err error) {
+		reply, err = method(admin, ctx, r)
+		return err
+	})
+	return reply, err
+}
+
+// adminFailure converts the error of an RPC to a *client.Error.
+func adminFailure(verb string, err error) error {
+	if _, converted := errors.AsType[*client.Error](err); converted {
+		return err
+	}
+	s, kind := status.Convert(err), client.ErrUnavailable
+	switch s.Code() {
+	case codes.PermissionDenied, codes.Unauthenticated:
+		kind = client.ErrDenied
+	case codes.InvalidArgument:
+		kind = client.ErrInvalid
+	}
+	return &client.Error{Verb: verb, Kind: kind, Detail: s.Message()}
+}
