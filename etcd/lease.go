@@ -117,12 +117,30 @@ func (s *Server) renew(stream pb.Lease_LeaseKeepAliveServer, head []byte, id int
 		return err
 	}
 	granted, _, err := s.leaseTTL(stream.Context(), id, true)
+	if err == nil && granted < 0 {
+		granted, err = s.recheckLease(stream.Context(), head, id)
+	}
 	if err != nil {
 		return err
 	}
 	return stream.Send(&pb.LeaseKeepAliveResponse{
 		Header: s.header(now.Header), ID: id, TTL: max(granted, 0),
 	})
+}
+
+// recheckLease handles a keep-alive that did not find its lease. A keep-alive reads only the
+// lease's row, so that leases survive a restore of any length. But a missing row may just not be
+// restored yet, and a client that is told so abandons its lease. A query fails with a retryable
+// error until the restore has finished.
+func (s *Server) recheckLease(ctx context.Context, head []byte, id int64) (int64, error) {
+	lease := &pb.LeaseTimeToLiveResponse{}
+	err := s.queryKeyspace(context.WithValue(ctx, urgentKey{}, true), head,
+		&pb.LeaseTimeToLiveRequest{ID: id}, lease, true)
+	if err != nil || lease.GrantedTTL <= 0 {
+		return -1, err
+	}
+	granted, _, err := s.leaseTTL(ctx, id, true)
+	return granted, err
 }
 
 // leaseTTL returns the granted and remaining TTL of a lease in seconds. If on is true, it also

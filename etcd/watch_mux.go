@@ -167,7 +167,9 @@ func (b *watchMux) run(ctx context.Context) {
 	}
 	err := b.s.cfg.Backend.Watch(ctx, b.head, kv.KeyspaceEnd(b.head), previous, changed)
 	if err != nil && ctx.Err() == nil {
-		b.s.cfg.Logger.Warn("restarting the watch on a keyspace", "error", err)
+		if !errors.Is(err, errLoaded) { // which recurs for as long as a restore runs
+			b.s.cfg.Logger.Warn("restarting the watch on a keyspace", "error", err)
+		}
 		pause := time.NewTimer(retryDelay)
 		defer pause.Stop()
 		select {
@@ -245,9 +247,9 @@ func (b *watchMux) handleChanges(list []Change) error {
 	return nil
 }
 
-// errLoaded ends a mux after a snapshot import, so that watchers learn that they have missed
-// events.
-var errLoaded = errors.New("a snapshot was imported into the keyspace")
+// errLoaded ends a mux when an import, a restore or a recovery changes the keyspace. Those changes
+// are not events. The watchers turn to the history, and find that their revision is compacted.
+var errLoaded = errors.New("the contents of the keyspace were replaced")
 
 // decodeRevision converts the rows that one procedure wrote to events. It returns nil if no key
 // changed.

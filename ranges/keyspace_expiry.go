@@ -18,6 +18,8 @@ type leaseExpiry struct {
 	all    *sessions
 	leases []*session
 	ended  int // the write revokes leases[:ended]
+	// postponed is set if the keyspace lets no lease expire at present.
+	postponed bool
 }
 
 func (r *Replica) expireLeases(s *sessions, leases []*session) {
@@ -61,6 +63,9 @@ func (e *leaseExpiry) run(v *procedureView) (results []procedure.Result) {
 			return nil
 		}
 		result := x.runOn(v)
+		if e.postponed = result.Postponed; e.postponed {
+			break
+		}
 		for i := range result.Rows {
 			row := &result.Rows[i]
 			v.overlay(row)
@@ -142,7 +147,14 @@ func (e *leaseExpiry) finished(resp *kv.Response) {
 	for _, at := range e.leases[:e.ended] {
 		s.forget(at) // otherwise a lease whose row was already gone would be tracked forever
 	}
-	r.expireLeases(s, e.current(e.leases[e.ended:]))
+	if rest := e.current(e.leases[e.ended:]); e.postponed {
+		for _, at := range rest {
+			s.expireLater(at)
+			s.extend(at.id, s.passed+at.ttl, at.ttl)
+		}
+	} else {
+		r.expireLeases(s, rest)
+	}
 	r.expireDue(s)
 	r.advance()
 }

@@ -81,7 +81,7 @@ func save(path string, query QueryFunc) (s Saved, err error) {
 		request.Key = append(bytes.Clone(page.Kvs[len(page.Kvs)-1].Key), 0)
 	}
 	if w != nil {
-		err = errors.Join(err, w.db.Close())
+		err = errors.Join(err, w.Abort())
 	}
 	return s, err
 }

@@ -60,6 +60,9 @@ func (w *Writer) Add(list []*mvccpb.KeyValue) error {
 	})
 }
 
+// Abort closes an incomplete file. The caller must remove it.
+func (w *Writer) Abort() error { return w.db.Close() }
+
 // Close writes the leases and the checksum, and closes the file.
 func (w *Writer) Close(leases map[int64]int64) (err error) {
 	err = w.db.Update(func(tx *bbolt.Tx) error {

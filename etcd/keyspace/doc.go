@@ -19,4 +19,8 @@
 // timestamps, and history needs no other index. A read at an old revision looks up its timestamp
 // and reads the keys at that timestamp. A watch from an old revision reads the versions written
 // since.
+//
+// An import, a restore or a recovery changes the contents without events. It makes the revision
+// jump, and marks the new one as compacted (revision.go). Revisions from the compaction revision on
+// are therefore always gapless, and no request can name a revision in a gap.
 package keyspace

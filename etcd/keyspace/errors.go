@@ -11,6 +11,11 @@ import (
 
 var errMalformed = errors.New("malformed keyspace row or request")
 
+// ErrNotEmpty is the response to BeginImport if clients have stored keys or leases.
+//
+//lint:allow package-var an immutable error value
+var ErrNotEmpty = status.Error(codes.FailedPrecondition, "the keyspace already has keys or leases: import into another keyspace, or delete them with \"flotilla etcd rm\"")
+
 // errorCode is the reason why a request was rejected without effect. The numbers are part of the
 // protocol between nodes.
 type errorCode byte
@@ -50,11 +55,11 @@ func (f errorCode) err() error {
 	case codeTooLarge:
 		return rpctypes.ErrGRPCRequestTooLarge
 	case codeNotEmpty:
-		return status.Error(codes.FailedPrecondition, "the keyspace already has keys or leases: import into another keyspace, or delete them with \"flotilla etcd rm\"")
+		return ErrNotEmpty
 	case codeImporting:
-		return status.Error(codes.Unavailable, "etcdserver: a snapshot is being imported into the keyspace: wait for \"flotilla etcd import\", or rerun it if it failed")
+		return status.Error(codes.Unavailable, "etcdserver: the keyspace is being restored, or a snapshot is being imported into it: wait for \"flotilla restore\" or \"flotilla etcd import\", or rerun it if it failed")
 	case codeImportConflict:
-		return status.Error(codes.Aborted, "another import into the keyspace has started, or the keyspace was deleted")
+		return status.Error(codes.Aborted, "another import or restore of the keyspace has started, or the keyspace was deleted or recovered")
 	}
 	return rpctypes.ErrGRPCCorrupt // or a code from a newer node
 }

@@ -11,9 +11,13 @@ import (
 	"github.com/flotilla-kv/flotilla/ranges/procedure"
 )
 
-// This file imports an etcd snapshot in several steps, because it may be large. Client requests are
-// rejected until the last step, so a partial import is never visible. A new import deletes the data
-// of an unfinished one. Each import has an ID, so concurrent imports cannot mix.
+// This file imports an etcd snapshot or a backup in several steps, because it may be large. Client
+// requests are rejected until the last step, so a partial import is never visible. A new import
+// deletes the data of an unfinished one. Each import has an ID, an odd number, so concurrent
+// imports cannot mix. All releases with keyspaces support these steps.
+
+// ImportID turns a random number into the ID of an import.
+func ImportID(random uint64) uint64 { return random | 1 }
 
 // BeginImport returns the request that starts the import with the given ID. The request deletes any
 // data from an unfinished import, but keeps the keyspace's history. It fails if clients have stored
@@ -26,6 +30,32 @@ func BeginImport(number uint64) *pb.RangeResponse {
 // the keys, because their TTLs start running as soon as the import ends.
 func ImportLease(id, ttl int64) *mvccpb.KeyValue {
 	return &mvccpb.KeyValue{Lease: id, Version: ttl}
+}
+
+// KeyContent returns the relative row of a key; see Page.
+func KeyContent(kv *mvccpb.KeyValue) procedure.Row {
+	return procedure.Row{Key: KeyRow(nil, kv.Key), Value: encode(kv)}
+}
+
+// LeaseContent returns the relative row of a lease; see Page.
+func LeaseContent(id, ttl int64) procedure.Row {
+	return procedure.Row{
+		Key: LeaseRow(nil, id), Value: binary.AppendUvarint(nil, uint64(max(ttl, MinTTL))),
+	}
+}
+
+// DecodeContent decodes a relative row within ContentSpan to an entry for ContinueImport: a key, or
+// a lease as ImportLease encodes it. The result aliases the arguments.
+func DecodeContent(relative, value []byte) (*mvccpb.KeyValue, error) {
+	switch {
+	case len(relative) > 1 && relative[0] == tagKey:
+		return Decode(relative[1:], value)
+	case len(relative) == 1+idLen && relative[0] == tagLease:
+		if ttl, n := binary.Uvarint(value); n > 0 {
+			return ImportLease(int64(binary.BigEndian.Uint64(relative[1:])), int64(ttl)), nil
+		}
+	}
+	return nil, errMalformed
 }
 
 // ContinueImport returns the request that adds keys, with their revisions, or leases.
@@ -56,26 +86,39 @@ func (x *txn) load(r *pb.RangeResponse) proto.Message {
 		x.fail(codeImportConflict)
 		return nil
 	}
-	for _, kv := range r.Kvs {
-		if len(kv.Key) == 0 {
-			ttl := binary.AppendUvarint(nil, uint64(max(kv.Version, MinTTL)))
-			x.write(procedure.Row{Key: LeaseRow(x.head, kv.Lease), Value: ttl})
-			continue
-		}
-		x.attach(kv.Key, 0, kv.Lease)
-		x.write(procedure.Row{Key: nameRow(x.head, kv.Key)})
-		x.write(procedure.Row{Key: KeyRow(x.head, kv.Key), Value: encode(kv)})
-	}
+	x.add(r.Kvs)
 	if at := r.Header.GetRevision(); at != 0 {
-		// Skip a revision, so that existing watchers detect that they missed events.
 		if x.now.Revision > firstRevision {
-			at = max(at, x.now.Revision+2)
+			at = max(at, x.now.Revision+skippedRevisions)
 		}
 		x.now.Revision, x.now.Compacted, x.now.Loading = at, at, 0
 		x.now.Since = x.rows.Past().Now()
 		resp.Header = x.header()
 	}
 	return resp
+}
+
+// add writes new keys and leases. It groups the rows by kind, because the engine seeks and inserts
+// faster in key order.
+func (x *txn) add(list []*mvccpb.KeyValue) {
+	for _, kv := range list {
+		if len(kv.Key) == 0 {
+			ttl := LeaseContent(kv.Lease, kv.Version).Value
+			x.write(procedure.Row{Key: LeaseRow(x.head, kv.Lease), Value: ttl})
+		} else {
+			x.write(procedure.Row{Key: KeyRow(x.head, kv.Key), Value: encode(kv)})
+		}
+	}
+	for _, kv := range list {
+		if len(kv.Key) > 0 {
+			x.write(procedure.Row{Key: nameRow(x.head, kv.Key)})
+		}
+	}
+	for _, kv := range list {
+		if len(kv.Key) > 0 {
+			x.attach(kv.Key, 0, kv.Lease)
+		}
+	}
 }
 
 // used reports whether the keyspace has any key or lease.

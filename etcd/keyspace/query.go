@@ -46,7 +46,8 @@ func (l Interpreter) Query(head, request []byte, past procedure.Past) ([]byte, e
 	if err != nil {
 		return nil, err
 	}
-	if now.Loading != 0 && request[0] != kindStatus && request[0] != kindGet {
+	if kind := request[0]; now.Loading != 0 &&
+		kind != kindStatus && kind != kindGet && kind != kindReplace {
 		return encodeResponse(codeImporting, nil), nil
 	}
 	q := &query{head: head, past: past, now: now, counts: l.Counts}
@@ -83,6 +84,11 @@ func (l Interpreter) Query(head, request []byte, past procedure.Past) ([]byte, e
 		m = q.hash(r)
 	case kindGet:
 		m = now.settings()
+	case kindReplace:
+		var p *Page
+		if _, p, err = decodePage(request[1:]); err == nil {
+			m = q.compare(p)
+		}
 	default:
 		return nil, fmt.Errorf("unknown query kind %d: upgrade this node", request[0])
 	}

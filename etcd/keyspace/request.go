@@ -7,6 +7,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges/procedure"
@@ -33,6 +34,9 @@ const (
 	kindBefore  = 21 // pb.WatchResponse
 	kindHash    = 22 // pb.HashKVRequest
 	kindGet     = 23 // no message; returns metapb.KeyspaceSettings
+
+	kindBeginReplace = 11 // wrapperspb.UInt64Value
+	kindReplace      = 12 // see Page.Replace; also a query
 )
 
 // MaxResponseBytes bounds a response, which must fit into one frame between nodes. A request with a
@@ -85,6 +89,7 @@ func Kind(request []byte) string {
 		kindPut: "put", kindDelete: "delete", kindTxn: "transaction", kindCompact: "compact",
 		kindGrant: "grant lease", kindRevoke: "revoke lease", kindExpire: "revoke lease",
 		kindAlarm: "alarm", kindLoad: "import", kindSet: "settings",
+		kindBeginReplace: "restore", kindReplace: "restore",
 	}
 	if len(request) == 0 {
 		return "unknown"
@@ -150,8 +155,7 @@ func (l Interpreter) Parse(head, request []byte) (procedure.Procedure, error) {
 	case kindRevoke, kindExpire:
 		r, expires := &pb.LeaseRevokeRequest{}, request[0] == kindExpire
 		m, t.run = r, func(x *txn) proto.Message { return x.revoke(r, expires) }
-		// allowed during an import, because a rejected expiry would not be retried
-		t.whileLoading = expires
+		t.expires = expires
 		t.scans = func() bool { return true }
 	case kindAlarm:
 		t.whileLoading = true
@@ -167,12 +171,33 @@ func (l Interpreter) Parse(head, request []byte) (procedure.Procedure, error) {
 		r := &metapb.KeyspaceSettings{}
 		m, t.run = r, func(x *txn) proto.Message { return x.set(r) }
 		t.scans = r.GetRemoved
+	case kindBeginReplace, kindReplace:
+		return t.parseReplace(request)
 	default:
 		return nil, fmt.Errorf("unknown request kind %d: upgrade this node", request[0])
 	}
 	if err := proto.Unmarshal(request[1:], m); err != nil {
 		return nil, errMalformed
 	}
+	return t, nil
+}
+
+func (t *statement) parseReplace(request []byte) (procedure.Procedure, error) {
+	t.whileLoading = true
+	if request[0] == kindBeginReplace {
+		id := &wrapperspb.UInt64Value{}
+		if err := proto.Unmarshal(request[1:], id); err != nil {
+			return nil, errMalformed
+		}
+		t.run = func(x *txn) proto.Message { return x.beginReplace(id.Value) }
+		return t, nil
+	}
+	id, p, err := decodePage(request[1:])
+	if err != nil {
+		return nil, err
+	}
+	t.run = func(x *txn) proto.Message { return x.replace(id, p) }
+	t.scans = func() bool { return true }
 	return t, nil
 }
 
@@ -183,8 +208,9 @@ type statement struct {
 	run   func(*txn) proto.Message
 	scans func() bool     // nil means false
 	reads func() [][]byte // nil means only the head
-	// whileLoading allows the request during a snapshot import.
+	// whileLoading allows the request during an import.
 	whileLoading bool
+	expires      bool // the request is the expiry of a lease
 }
 
 // Reads implements procedure.Procedure. It omits the head row, which is already cached while the
@@ -208,7 +234,8 @@ func (t *statement) Run(rows procedure.Rows) procedure.Result {
 		return procedure.Result{Answer: []byte{byte(codeCorrupt)}}
 	}
 	if before.Loading != 0 && !t.whileLoading {
-		return procedure.Result{Answer: encodeResponse(codeImporting, nil)}
+		// An expiry would delete only those keys of the lease that are loaded already.
+		return procedure.Result{Answer: encodeResponse(codeImporting, nil), Postponed: t.expires}
 	}
 	x.before, x.now = before, before
 	m := t.run(x)

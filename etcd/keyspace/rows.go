@@ -30,7 +30,7 @@ type Head struct {
 	// Quota is the size limit in bytes; 0 uses the node's default. Keep is the history retention in
 	// seconds; 0 disables automatic compaction.
 	Quota, Keep int64
-	// Loading is the ID of the snapshot import in progress, or 0.
+	// Loading is the ID of the import or restore in progress, or 0.
 	Loading uint64
 	// Removed is set if an administrator deleted the keyspace and nothing was written since.
 	Removed bool

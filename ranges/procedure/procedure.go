@@ -47,6 +47,9 @@ type Result struct {
 	// Again is true if the work is only partly done, and the client must resend it as a new
 	// request.
 	Again bool
+	// Postponed is true if no lease of the keyspace may expire at present. It is set only for the
+	// request that Interpreter.Expire returns, whose lease then gets its whole TTL again.
+	Postponed bool
 }
 
 // Procedure is a request that may write.
@@ -92,6 +95,12 @@ type Interpreter interface {
 	// CompactedThrough returns the timestamp up to which history may be discarded, or 0 if all of
 	// it is needed. value is the head row's value, or nil if it does not exist yet.
 	CompactedThrough(value []byte) hlc.Timestamp
+	// Recover returns the head row's value for a replica that may have lost acknowledged writes.
+	// The keyspace continues above every revision that it may have issued, and its history counts
+	// as compacted. value and written are the head's newest version, or nil and 0 if it has none.
+	// The caller must write the result at now, which must be above all versions in the keyspace.
+	// The result depends only on the arguments.
+	Recover(value []byte, written, now hlc.Timestamp) ([]byte, error)
 	// Counted returns the span in which queries count rows. The leader caches those counts, and
 	// keeps them up to date as rows are created and deleted.
 	Counted(head []byte) (start, end []byte)

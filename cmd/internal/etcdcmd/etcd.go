@@ -2,17 +2,14 @@ package etcdcmd
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/spf13/cobra"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/etcd/keyspaceclient"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -71,40 +68,9 @@ func (k keyspaceClient) call(
 	ctx context.Context, request *kv.Request, into proto.Message,
 ) (at uint64, err error) {
 	request.Key = k.head
-	r, err := clienthook.Raw(k.c).Do(ctx, request)
-	name := string(k.head[1 : len(k.head)-1])
-	switch {
-	case err != nil || r.Code == kv.CodeUnavailable:
-		return 0, &client.Error{
-			Verb: "keyspace " + name, Kind: client.ErrUnavailable, Detail: r.Message, Cause: err,
-		}
-	case r.Code == kv.CodeNotFound:
-		return 0, &client.Error{Verb: "keyspace " + name, Kind: client.ErrNotFound}
-	case r.Code == kv.CodeBelowThreshold:
-		return 0, keyspaceError{name, rpctypes.ErrGRPCCompacted}
-	case r.Code != kv.CodeOK:
-		return 0, fmt.Errorf("keyspace %s: %s", name, r.Message)
-	}
-	if r.Count > 0 { // the request was only partly applied; resend it to apply the rest
-		return k.call(ctx, request, into)
-	}
-	if err := keyspace.DecodeResponse(r.Value, into); err != nil {
-		return 0, keyspaceError{name, err}
-	}
-	return uint64(r.Timestamp), nil
+	timestamp, err := keyspaceclient.Call(ctx, k.c, request, into)
+	return uint64(timestamp), err
 }
-
-// keyspaceError wraps an error that an etcd client would receive.
-type keyspaceError struct {
-	name string
-	err  error
-}
-
-func (e keyspaceError) Error() string {
-	return "keyspace " + e.name + ": " + status.Convert(e.err).Message()
-}
-
-func (e keyspaceError) Unwrap() error { return e.err }
 
 func (k keyspaceClient) settings(ctx context.Context) (*metapb.KeyspaceSettings, error) {
 	s := &metapb.KeyspaceSettings{}

@@ -47,21 +47,28 @@ only when the snapshot is complete.`,
 	}
 }
 
-// saveSnapshot writes a snapshot under a temporary name and then renames it, so that a killed
-// export leaves nothing at path.
-func saveSnapshot(path string, query dbfile.QueryFunc) (dbfile.Saved, error) {
+func saveSnapshot(path string, query dbfile.QueryFunc) (saved dbfile.Saved, err error) {
+	err = CreateSnapshot(path, func(part string) (err error) {
+		saved, err = dbfile.Save(part, query)
+		return err
+	})
+	return saved, err
+}
+
+// CreateSnapshot calls write with the name of an empty temporary file and then renames that file,
+// so that a killed process leaves nothing at path. write must remove the file if it fails.
+func CreateSnapshot(path string, write func(part string) error) error {
 	dir, base := filepath.Dir(path), filepath.Base(path)
 	part, err := os.CreateTemp(dir, "."+base[:min(len(base), cli.MaxPartName)]+".*.part")
 	if err != nil {
-		return dbfile.Saved{}, fmt.Errorf("write %s: %w", path, err)
+		return fmt.Errorf("write %s: %w", path, err)
 	}
 	_ = part.Close() // nothing was written
-	saved, err := dbfile.Save(part.Name(), query)
-	if err != nil {
-		return saved, err // Save has removed the file
+	if err := write(part.Name()); err != nil {
+		return err
 	}
 	if err := os.Rename(part.Name(), path); err != nil {
-		return saved, fmt.Errorf("%w; the complete snapshot is in %s", err, part.Name())
+		return fmt.Errorf("%w; the complete snapshot is in %s", err, part.Name())
 	}
-	return saved, cli.SyncDir(dir)
+	return cli.SyncDir(dir)
 }

@@ -11,7 +11,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
-	"github.com/flotilla-kv/flotilla/internal/health"
+	"github.com/flotilla-kv/flotilla/etcd/keyspaceclient"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -71,20 +71,12 @@ func lsCommand(a *cli.App) *cobra.Command {
 // ListKeyspaces returns the cluster's etcd keyspaces in key order.
 func ListKeyspaces(ctx context.Context, a *cli.App, c *client.Client) ([]Keyspace, error) {
 	all := []Keyspace{}
-	request := &adminpb.ListRangesRequest{
-		Start: []byte{kv.KeyspacePrefix}, End: []byte{kv.KeyspacePrefix + 1},
-	}
-	ranges, err := health.ListPages(request, func() (*adminpb.ListRangesReply, error) {
-		return cli.CallAdmin(ctx, c, adminpb.AdminClient.ListRanges, request)
-	})
+	listed, err := keyspaceclient.List(ctx, c)
 	if err != nil {
-		return nil, err
+		return nil, cli.AdminError(err)
 	}
-	for _, r := range ranges {
-		head := r.GetDescriptor_().GetStart()
-		if !kv.IsKeyspaceHead(head) {
-			continue
-		}
+	for _, k := range listed {
+		head := kv.KeyspaceHead(k.Name)
 		status := &pb.StatusResponse{}
 		err := keyspaceClient{c, head}.do(ctx, kv.VerbAsk, 0, &pb.StatusRequest{}, status)
 		if err != nil {
@@ -98,7 +90,7 @@ func ListKeyspaces(ctx context.Context, a *cli.App, c *client.Client) ([]Keyspac
 			continue
 		}
 		all = append(all, Keyspace{
-			Name: string(head[1 : len(head)-1]), Range: r.GetDescriptor_().GetRangeId(),
+			Name: k.Name, Range: uint64(k.Range),
 			Revision: status.Header.Revision, Bytes: status.DbSize, Full: len(status.Errors) > 0,
 			Loading: settings.GetLoading(),
 			Quota:   settings.GetQuotaBytes(), Keep: settings.GetKeepSeconds(),

@@ -1,0 +1,250 @@
+package keyspace
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/flotilla-kv/flotilla/client"
+	model "github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/etcd/keyspaceclient"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+const (
+	// MaxRevision is the highest revision at which a keyspace may continue. It leaves room for more
+	// revisions than a keyspace can ever issue.
+	MaxRevision = 1 << 62
+	// DefaultTimeout is the default of Options.Timeout.
+	DefaultTimeout = time.Minute
+)
+
+// ErrNotEmpty means that the destination has keys or leases, and Options.Replace is not set.
+var ErrNotEmpty = errors.New("the keyspace already has keys or leases")
+
+// Options configures a load.
+type Options struct {
+	// Name is the destination. The default is the name in the source.
+	Name string
+	// Replace allows a destination with keys or leases, and writes only the difference. Set it also
+	// to resume an interrupted load; without it, that load's rows are deleted and written again.
+	Replace bool
+	// DryRun only counts. The destination stays unchanged and keeps serving its clients.
+	DryRun bool
+	// Revision, if not 0, is used instead of the cluster's clock in microseconds. It must not be
+	// below the source's revision. It is raised if the destination has already reached it.
+	Revision int64
+	// KeepSettings keeps the destination's quota, retention and alarm. Otherwise the source's quota
+	// and retention are set, and the alarm is cleared.
+	KeepSettings bool
+	// Timeout limits each request, not the whole load.
+	Timeout time.Duration
+	// Progress, if set, is called after each page with the totals so far, one call at a time.
+	Progress func(Result)
+}
+
+// Result describes what a load did, or would do.
+type Result struct {
+	Name string // of the destination
+	// Keys, Leases and Bytes count the source, as in Info.
+	Keys, Leases, Bytes int64
+	// Written and Unchanged add up to Keys. Deleted counts the keys that only the destination had.
+	Written, Unchanged, Deleted int64
+	// Revision is the revision at which the keyspace continues. It is 0 in a dry run.
+	Revision int64
+}
+
+// State describes a keyspace in a cluster.
+type State struct {
+	Exists bool // false if the keyspace was never used, or was deleted
+	// Used is set if the keyspace has keys or leases, and Loading if a load is running or has been
+	// interrupted. At most one of them is set.
+	Used, Loading bool
+	Revision      int64
+}
+
+// Stat describes a keyspace without creating or changing it.
+func Stat(ctx context.Context, c *client.Client, name string) (State, error) {
+	if err := kv.CheckKeyspaceName(name); err != nil {
+		return State{}, err
+	}
+	return (&loader{c: c, head: kv.KeyspaceHead(name)}).stat(ctx)
+}
+
+// Load makes a keyspace equal to a source: its keys with their revisions, its leases with their
+// whole TTL, and its settings. It does not close the source. The package comment describes what
+// clients see meanwhile.
+func Load(ctx context.Context, c *client.Client, source rows.Iterator, o Options) (Result, error) {
+	r, err := openSource(source)
+	if err != nil {
+		return Result{}, err
+	}
+	o.Name = cmp.Or(o.Name, r.info.Name)
+	return load(ctx, c, r, o)
+}
+
+// Clear is like Load with a source that has no keys, leases or settings. Unless
+// Options.KeepSettings is set, the keyspace then counts as deleted until a client writes to it.
+func Clear(ctx context.Context, c *client.Client, o Options) (Result, error) {
+	r := &reader{source: noRows{}, info: Info{Name: o.Name, Revision: 1, Removed: true}}
+	return load(ctx, c, r, o)
+}
+
+// CheckRevision returns an error unless revision is valid as Options.Revision for a source at the
+// revision current.
+func CheckRevision(revision, current int64) error {
+	switch {
+	case revision > MaxRevision:
+		return fmt.Errorf("revision %d is too high: choose one up to %d", revision, int64(MaxRevision))
+	case revision != 0 && revision < current:
+		return fmt.Errorf("revision %d is too low, because the data is at revision %d: choose a higher one", revision, current)
+	}
+	return nil
+}
+
+// loader holds the state of one load.
+type loader struct {
+	c    *client.Client
+	head []byte
+	o    Options
+	id   uint64
+	// merges is set if pages are compared with existing rows, and not just added.
+	merges bool
+
+	mu     sync.Mutex
+	result Result
+}
+
+func load(ctx context.Context, c *client.Client, r *reader, o Options) (Result, error) {
+	err := cmp.Or(kv.CheckKeyspaceName(o.Name), CheckRevision(o.Revision, r.info.Revision))
+	if err != nil {
+		return Result{}, err
+	}
+	l := &loader{c: c, head: kv.KeyspaceHead(o.Name), o: o, result: Result{Name: o.Name}}
+	l.id = model.ImportID(rand.Uint64()) //lint:allow random IDs must differ between processes
+	if err := l.begin(ctx); err != nil {
+		return l.result, err
+	}
+	err = l.sendPages(ctx, r)
+	if o.DryRun {
+		return l.result, err
+	}
+	if err == nil {
+		err = l.finish(ctx, r)
+	}
+	if err != nil {
+		return l.result, fmt.Errorf("%w; keyspace %s may reject its clients until you run the command again", err, o.Name)
+	}
+	if r.info.Removed && !o.KeepSettings {
+		// This must follow the last step, because any write recreates a deleted keyspace.
+		err = l.run(ctx, &metapb.KeyspaceSettings{Removed: true}, &metapb.KeyspaceSettings{})
+	}
+	return l.result, err
+}
+
+// begin blocks the destination, and decides how pages are applied.
+func (l *loader) begin(ctx context.Context) error {
+	s, err := l.stat(ctx)
+	if err != nil {
+		return err
+	}
+	if !s.Used && !(s.Loading && l.o.Replace) {
+		if l.o.DryRun {
+			return nil
+		}
+		// The leader checks again, because a client may have written in the meantime.
+		err := l.run(ctx, model.BeginImport(l.id), &pb.RangeResponse{})
+		if !errors.Is(err, model.ErrNotEmpty) {
+			return err
+		}
+	}
+	if !l.o.Replace {
+		return fmt.Errorf("keyspace %s: %w", l.o.Name, ErrNotEmpty)
+	}
+	if l.merges = true; l.o.DryRun {
+		return nil
+	}
+	_, err = l.call(ctx, kv.VerbRun, model.BeginReplace(l.id), &metapb.KeyspaceSettings{})
+	return err
+}
+
+func (l *loader) stat(ctx context.Context) (State, error) {
+	settings := &metapb.KeyspaceSettings{}
+	_, err := l.call(ctx, kv.VerbAsk, model.SettingsQuery(), settings)
+	if errors.Is(err, client.ErrNotFound) {
+		return State{}, nil
+	}
+	s := State{
+		Exists: !settings.GetRemoved(), Loading: settings.GetLoading(),
+		Revision: settings.GetRevision(),
+	}
+	if err != nil || s.Loading {
+		return s, err
+	}
+	keys := &pb.RangeResponse{}
+	first := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Limit: -1, KeysOnly: true}
+	_, err = l.call(ctx, kv.VerbAsk, model.Encode(first), keys)
+	if s.Used = len(keys.GetKvs()) > 0; err != nil || s.Used {
+		return s, err
+	}
+	leases := &pb.LeaseLeasesResponse{}
+	_, err = l.call(ctx, kv.VerbAsk, model.Encode(&pb.LeaseLeasesRequest{}), leases)
+	s.Used = len(leases.GetLeases()) > 0
+	return s, err
+}
+
+// finish applies the settings, raises the revision and admits clients.
+func (l *loader) finish(ctx context.Context, r *reader) error {
+	if !l.o.KeepSettings {
+		settings := &metapb.KeyspaceSettings{
+			QuotaBytes: &r.info.Quota, KeepSeconds: &r.info.Retention,
+		}
+		if err := l.run(ctx, settings, &metapb.KeyspaceSettings{}); err != nil {
+			return err
+		}
+		disarm := &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE}
+		if err := l.run(ctx, disarm, &pb.AlarmResponse{}); err != nil {
+			return err
+		}
+	}
+	revision := l.o.Revision
+	if revision == 0 {
+		// Use the cluster's clock, which the nodes check against each other, and not this host's.
+		now, err := l.call(ctx, kv.VerbAsk, model.SettingsQuery(), &metapb.KeyspaceSettings{})
+		if err != nil {
+			return err
+		}
+		revision = model.UnusedRevision(r.info.Revision, r.written, now)
+	}
+	done := &pb.RangeResponse{}
+	err := l.run(ctx, model.FinishImport(l.id, revision), done)
+	l.result.Revision = done.GetHeader().GetRevision()
+	return err
+}
+
+func (l *loader) run(ctx context.Context, request, into proto.Message) error {
+	_, err := l.call(ctx, kv.VerbRun, model.Encode(request), into)
+	return err
+}
+
+func (l *loader) call(
+	ctx context.Context, verb kv.Verb, request []byte, into proto.Message,
+) (hlc.Timestamp, error) {
+	ctx, cancel := context.WithTimeout(ctx, cmp.Or(l.o.Timeout, DefaultTimeout))
+	defer cancel()
+	r := &kv.Request{Verb: verb, Key: l.head, Value: request}
+	if verb == kv.VerbRun {
+		r.Flags = kv.FlagCreate
+	}
+	return keyspaceclient.Call(ctx, l.c, r, into)
+}
