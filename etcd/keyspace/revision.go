@@ -16,31 +16,28 @@ const microsPerMilli = 1000
 // revision, or the watcher would continue instead of getting an error.
 const skippedRevisions = 2
 
-// UnusedRevision returns a revision that no history of a keyspace has reached by now, given that
-// its head had the given revision when it was written.
-func UnusedRevision(revision int64, written, now hlc.Timestamp) int64 {
-	clock := (now.Wall() + 1) * microsPerMilli
-	if since := written.Wall() * microsPerMilli; written != 0 && revision > since {
-		// An administrator chose a revision that is ahead of the clock. It keeps its lead.
-		clock += revision - since
-	}
-	return max(clock, revision+skippedRevisions)
+// UnusedRevision returns a revision that no history that continues from this head has reached by
+// now.
+func (h *Head) UnusedRevision(now hlc.Timestamp) int64 {
+	// An administrator may have chosen a revision ahead of the clock. It keeps its lead.
+	lead := max(h.Compacted-h.Since.Wall()*microsPerMilli, 0)
+	return max((now.Wall()+1)*microsPerMilli+lead, h.Revision+skippedRevisions)
 }
 
-// abandonedImport is a value of Head.Loading that no import has, because their IDs are odd.
-const abandonedImport = 2
+// noImport is a value of Head.Loading that no import has, because their IDs are odd.
+const noImport = 2
 
-// Recover implements procedure.Interpreter.
-func (Interpreter) Recover(value []byte, written, now hlc.Timestamp) ([]byte, error) {
+// Fork implements procedure.Interpreter.
+func (Interpreter) Fork(value []byte, at hlc.Timestamp, hold bool) ([]byte, error) {
 	h, err := DecodeHead(value)
 	if err != nil {
 		return nil, err
 	}
-	h.Revision = UnusedRevision(h.Revision, written, now)
-	h.Compacted, h.Since = h.Revision, now
-	if h.Loading != 0 {
-		// The import may have lost acknowledged pages, so it must not be able to finish.
-		h.Loading = abandonedImport
+	h.Revision = h.UnusedRevision(at)
+	h.Compacted, h.Since = h.Revision, at
+	// An import in progress may have lost acknowledged pages, so it must not be able to finish.
+	if hold || h.Loading != 0 {
+		h.Loading, h.Removed = noImport, false
 	}
 	return h.encode(), nil
 }

@@ -95,12 +95,14 @@ type Interpreter interface {
 	// CompactedThrough returns the timestamp up to which history may be discarded, or 0 if all of
 	// it is needed. value is the head row's value, or nil if it does not exist yet.
 	CompactedThrough(value []byte) hlc.Timestamp
-	// Recover returns the head row's value for a replica that may have lost acknowledged writes.
-	// The keyspace continues above every revision that it may have issued, and its history counts
-	// as compacted. value and written are the head's newest version, or nil and 0 if it has none.
-	// The caller must write the result at now, which must be above all versions in the keyspace.
-	// The result depends only on the arguments.
-	Recover(value []byte, written, now hlc.Timestamp) ([]byte, error)
+	// Fork returns the head row's value for a replica that may have lost acknowledged writes. The
+	// keyspace continues above every revision that it may have issued, and its history counts as
+	// compacted. With hold, it also rejects clients until it has been loaded from a backup.
+	//
+	// value is the head row's newest value, or nil. The caller must write the result with the
+	// version at, which must be above all others in the keyspace and above the garbage collection
+	// threshold. The result depends only on the arguments.
+	Fork(value []byte, at hlc.Timestamp, hold bool) ([]byte, error)
 	// Counted returns the span in which queries count rows. The leader caches those counts, and
 	// keeps them up to date as rows are created and deleted.
 	Counted(head []byte) (start, end []byte)

@@ -224,7 +224,7 @@ func (l *loader) finish(ctx context.Context, r *reader) error {
 		if err != nil {
 			return err
 		}
-		revision = model.UnusedRevision(r.info.Revision, r.written, now)
+		revision = r.state.UnusedRevision(now)
 	}
 	done := &pb.RangeResponse{}
 	err := l.run(ctx, model.FinishImport(l.id, revision), done)

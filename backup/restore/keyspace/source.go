@@ -9,7 +9,6 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	model "github.com/flotilla-kv/flotilla/etcd/keyspace"
-	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges/procedure"
@@ -151,8 +150,8 @@ func (s *section) Close() error { return nil }
 type reader struct {
 	source     rows.Iterator
 	head       []byte
-	written    hlc.Timestamp // of the head
-	start, end []byte        // model.ContentSpan
+	state      model.Head
+	start, end []byte // model.ContentSpan
 	previous   []byte
 	info       Info // the counts cover the rows that next has returned
 }
@@ -169,9 +168,10 @@ func newReader(source rows.Iterator) (*reader, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &reader{source: source, head: kv.KeyspaceHead(name), written: row.Timestamp}
+	r := &reader{source: source, head: kv.KeyspaceHead(name)}
 	r.start, r.end = model.ContentSpan()
 	h, err := model.DecodeHead(row.Value)
+	r.state = h
 	r.info = Info{
 		Name: name, Revision: h.Revision, Quota: h.Quota, Retention: h.Keep,
 		Removed: h.Removed, Loading: h.Loading != 0,
