@@ -69,9 +69,13 @@ func (r rawClient) ResolveTxn(a core.Abandoned) {
 func (r rawClient) WatchRows(
 	ctx context.Context, start, end, previousPrefix []byte, changed func(core.Batch) error,
 ) error {
+	w := &core.Watch{Start: start, End: end, PreviousPrefix: previousPrefix, Prompt: true}
+	return r.Watch(ctx, w, changed)
+}
+
+func (r rawClient) Watch(ctx context.Context, w *core.Watch, changed func(core.Batch) error) error {
 	c := r.c
 	woken := make(chan struct{}, oneWake)
-	w := &core.Watch{Start: start, End: end, PreviousPrefix: previousPrefix, Prompt: true}
 	w.Changed = func() {
 		select {
 		case woken <- struct{}{}:

@@ -2,6 +2,7 @@ package core
 
 import (
 	"bytes"
+	"maps"
 	"slices"
 	"time"
 
@@ -50,6 +51,7 @@ type feed struct {
 	alarm
 	node         ids.NodeID
 	segments     map[uint64]*segment
+	sorted       []*segment    // the result of inOrder; nil after a change to segments
 	polledAt     time.Duration // when the outstanding poll was sent, or 0
 	heard        time.Duration // when the last response arrived
 	pollDeadline time.Duration // when the outstanding poll times out
@@ -94,7 +96,12 @@ func (c *Core) sendWatch(now time.Duration, f *feed, r *kv.Request) {
 
 // pollSoon schedules an on-demand poll.
 func (c *Core) pollSoon(now time.Duration, f *feed) {
-	due := max(now, f.heard+pollGap+time.Duration(len(f.segments))*pollGapPerSegment)
+	c.pollAfter(now, f, pollGap+time.Duration(len(f.segments))*pollGapPerSegment)
+}
+
+// pollAfter makes sure that the next poll follows the last response by at most gap.
+func (c *Core) pollAfter(now time.Duration, f *feed, gap time.Duration) {
+	due := max(now, f.heard+gap)
 	if f.polledAt == 0 && (f.index == notArmed || f.due > due) {
 		c.timers.arm(&f.alarm, due)
 	}
@@ -161,12 +168,15 @@ func (c *Core) WatchLost(now time.Duration, n ids.NodeID, unknown bool) {
 	c.finish(now)
 }
 
-func (f *feed) inOrder() (list []*segment) {
-	for _, p := range f.segments {
-		list = append(list, p)
+// inOrder returns the segments in the order of their creation. Later changes to the feed do not
+// modify the result.
+func (f *feed) inOrder() []*segment {
+	if f.sorted == nil {
+		f.sorted = slices.SortedFunc(maps.Values(f.segments), func(a, b *segment) int {
+			return int(a.order) - int(b.order)
+		})
 	}
-	slices.SortFunc(list, func(a, b *segment) int { return int(a.order) - int(b.order) })
-	return list
+	return f.sorted
 }
 
 // dropFeed restarts all segments of a feed, on another node or on a new stream to the same one. The
@@ -225,9 +235,7 @@ func (c *Core) join(now time.Duration, w *Watch) {
 	var grown []*segment
 	for _, q := range w.segments[1:] {
 		p := kept[len(kept)-1]
-		e := c.cache.find(p.start, false)
-		if !p.idle() || !q.idle() || p.at != q.at || p.feed != q.feed || e == nil ||
-			e.suspect || bytes.Compare(e.end(), q.end) < 0 {
+		if p.at != q.at || p.feed != q.feed || !p.idle() || !q.idle() || !c.sameRange(p, q) {
 			kept = append(kept, q)
 			continue
 		}
@@ -244,6 +252,15 @@ func (c *Core) join(now time.Duration, w *Watch) {
 		c.unsubscribe(p, true)
 		c.subscribe(now, p, n)
 	}
+}
+
+// sameRange reports whether the cache has one range for a segment and its successor.
+func (c *Core) sameRange(p, q *segment) bool {
+	if kv.IsKeyspaceHead(q.start) {
+		return false // keyspaces are never merged, and there may be thousands
+	}
+	e := c.cache.find(p.start, false)
+	return e != nil && !e.suspect && bytes.Compare(e.end(), q.end) >= 0
 }
 
 // idle reports whether a segment is subscribed and has no pending work.

@@ -38,6 +38,11 @@ type Watch struct {
 	// fails over from a hung leader about as fast as calls do. It is meant for the few watches that
 	// feed many downstream watchers.
 	Prompt bool
+	// Backup makes an unordered watch suit a backup agent, which needs every resolved timestamp and
+	// a low cost per change. The span may hold any replicated keys, and only administrators may
+	// watch it. Every advance of the version is delivered, which takes at most pollInterval, or
+	// resolveInterval after a change. The changes in a batch are not sorted.
+	Backup bool
 	// Changed is called when TakeWatch has a result. It must not block or call the core.
 	Changed func()
 
@@ -92,6 +97,9 @@ const (
 	// progressEvery is how often an idle watch delivers an empty batch, so that its version stays
 	// recent enough to resume from.
 	progressEvery = 5 * time.Second
+	// resolveInterval is the time between progress polls while a backup watch has delivered changes
+	// above its version.
+	resolveInterval = 500 * time.Millisecond
 )
 
 // segment is the part of a watch that lies in one range.
@@ -212,9 +220,12 @@ func (c *Core) findLeader(now time.Duration, p *segment) {
 		Verb: kv.VerbScan, Flags: kv.FlagKeysOnly, Limit: 1,
 		Key: p.start, End: append(bytes.Clone(p.start), 0),
 	}}
-	if kv.IsKeyspaceHead(p.start) {
+	switch {
+	case kv.IsKeyspaceHead(p.start):
 		// a keyspace's head key cannot be scanned, so send a query instead
 		call.Request = kv.Request{Verb: kv.VerbAsk, Key: p.start, Limit: 1}
+	case p.watch.Backup && !kv.OfUsers(p.start):
+		call.Request.Verb = kv.VerbExport // placement's records cannot be scanned either
 	}
 	call.Done = func(r *kv.Response) {
 		p.call = nil
@@ -238,7 +249,7 @@ func (c *Core) findLeader(now time.Duration, p *segment) {
 func (c *Core) subscribe(now time.Duration, p *segment, n ids.NodeID) {
 	c.nextID++
 	p.id, p.feed, p.joined = c.nextID, c.feed(n), false
-	p.feed.segments[p.id] = p
+	p.feed.segments[p.id], p.feed.sorted = p, nil
 	if p.watch.Prompt {
 		p.feed.prompt++
 	}
@@ -248,9 +259,13 @@ func (c *Core) subscribe(now time.Duration, p *segment, n ids.NodeID) {
 		p.window = minSegmentWindow // the number of segments is not known yet
 	}
 	room := max(p.window-p.bytes, 1) // buffered changes count against the window
+	flags := uint8(kv.FlagParts)
+	if p.watch.Backup {
+		flags |= kv.FlagBackup
+	}
 	c.sendWatch(now, p.feed, &kv.Request{
 		ID: p.id, Verb: kv.VerbWatch, Key: p.start, End: p.end, Timestamp: p.at,
-		Limit: uint32(room), Flags: kv.FlagParts, Value: p.watch.PreviousPrefix,
+		Limit: uint32(room), Flags: flags, Value: p.watch.PreviousPrefix,
 	})
 }
 
@@ -266,6 +281,7 @@ func (c *Core) unsubscribe(p *segment, tell bool) {
 	}
 	delete(c.watching.segments, p.id)
 	delete(p.feed.segments, p.id)
+	p.feed.sorted = nil
 	if p.watch.Prompt {
 		p.feed.prompt--
 	}

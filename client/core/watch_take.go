@@ -33,10 +33,18 @@ func (c *Core) arrived(now time.Duration, p *segment, r *kv.Response) {
 		for i := range changes {
 			p.bytes += changes[i].bytes()
 		}
-		p.held = append(p.held, changes...)
+		if p.held == nil && len(changes) > 0 {
+			p.held = changes // saves a copy
+		} else {
+			p.held = append(p.held, changes...)
+		}
 		if n := len(p.held); n > 0 {
 			p.watch.next = min(p.watch.next, p.held[0].Version)
-			p.watch.highest = max(p.watch.highest, p.held[n-1].Version)
+			// Placement's records can wait for the next regular poll. The agent's own record is one
+			// of them, and its renewals must not cause polls of an idle cluster.
+			if last := &p.held[n-1]; !p.watch.Backup || last.Key[0] != kv.SystemPrefix {
+				p.watch.highest = max(p.watch.highest, last.Version)
+			}
 		}
 		p.at = r.Timestamp
 	}
@@ -103,6 +111,13 @@ func (c *Core) checkWatches(now time.Duration) {
 		if w.established() && w.due(now, low) {
 			w.Changed()
 		}
+		if w.Backup && w.highest > low {
+			for _, f := range c.watching.feeds { // the order in which alarms are armed has no effect
+				if len(f.segments) > 0 {
+					c.pollAfter(now, f, resolveInterval)
+				}
+			}
+		}
 		if w.highest <= low || w.Unordered || !c.canPoll(now) {
 			continue
 		}
@@ -160,7 +175,7 @@ func (w *Watch) established() bool {
 
 // due reports whether a batch is ready, either with changes or as a periodic progress report.
 func (w *Watch) due(now time.Duration, low hlc.Timestamp) bool {
-	if w.takenAt == 0 || low > w.taken && now-w.takenAt >= progressEvery {
+	if w.takenAt == 0 || low > w.taken && (w.Backup || now-w.takenAt >= progressEvery) {
 		return true
 	}
 	return w.next <= low || w.Unordered && w.next != hlc.MaxTimestamp
@@ -199,7 +214,7 @@ func (c *Core) TakeWatch(now time.Duration, w *Watch) (b Batch, ok bool, failure
 			w.next = min(w.next, p.held[0].Version)
 		}
 	}
-	if len(w.segments) > 1 {
+	if len(w.segments) > 1 && !w.Backup {
 		slices.SortStableFunc(b.Changes, func(x, y Change) int {
 			return cmp.Or(cmp.Compare(x.Version, y.Version), bytes.Compare(x.Key, y.Key))
 		})

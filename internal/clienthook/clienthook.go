@@ -38,6 +38,8 @@ type RawClient interface {
 	WatchRows(
 		ctx context.Context, start, end, previousPrefix []byte, changed func(core.Batch) error,
 	) error
+	// Watch is like WatchRows for any unstarted watch. It sets w.Changed.
+	Watch(ctx context.Context, w *core.Watch, changed func(core.Batch) error) error
 	// ResolveTxn starts resolving an abandoned transaction in the background.
 	ResolveTxn(core.Abandoned)
 }

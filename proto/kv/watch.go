@@ -33,6 +33,8 @@ import (
 // to that ID, except those listed with their own in ResumeKey. This makes it cheap for a client to
 // learn that thousands of ranges have not changed, and costs idle ranges nothing.
 //
+// With FlagBackup, the span may hold any replicated keys, and the caller must be an administrator.
+//
 // These verbs are not valid on the batch stream.
 const (
 	VerbWatch     Verb = 0xf0
@@ -40,6 +42,10 @@ const (
 	VerbWatchEnd  Verb = 0xf2
 	VerbWatchAsk  Verb = 0xf3
 )
+
+// FlagBackup, on a watch request, marks the watch of a backup agent. The node may delay its changes
+// by some tens of milliseconds, to send them in fewer frames.
+const FlagBackup = FlagDone
 
 // MarkDeleted marks a row of a watch response as a deletion.
 func (r *Response) MarkDeleted(row int) {

@@ -37,6 +37,16 @@ func AuthorizeWatch(id uint64, start, end []byte, perms *access.Set) *kv.Respons
 	return d.response(id)
 }
 
+// AuthorizeBackupWatch is AuthorizeWatch for a watch with kv.FlagBackup. Such a watch may cover any
+// replicated keys, and is therefore only for administrators.
+func AuthorizeBackupWatch(id uint64, start []byte, perms *access.Set) *kv.Response {
+	d := keyCheck{perms: perms}
+	if perms != nil && perms.Global()&access.Admin == 0 {
+		d.deny(access.Admin, start)
+	}
+	return d.response(id)
+}
+
 // keyCheck validates every key of a request. It is the only check that keeps clients away from
 // node-local records and the system range, and the only one that enforces key permissions, so every
 // field that holds a key must pass through it.

@@ -30,6 +30,11 @@ import (
 // load, and a change after a pause is still sent immediately.
 const minFrameInterval = 2 * time.Millisecond
 
+// backupFrameInterval replaces minFrameInterval for a backup agent. Each frame costs the node and
+// the agent as much CPU time as about a hundred changes do. The interval is short enough for a
+// range's change buffer to cover it at any write rate.
+const backupFrameInterval = 40 * time.Millisecond
+
 // Config holds the dependencies and settings of a Service.
 type Config struct {
 	Table *ranges.Table
@@ -146,7 +151,7 @@ func (k *Service) write(
 			continue
 		}
 		if len(list) > 0 {
-			k.cfg.Pause(ctx, minFrameInterval)
+			k.cfg.Pause(ctx, session.Interval())
 		}
 		select {
 		case <-news:

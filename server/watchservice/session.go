@@ -5,6 +5,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -38,6 +39,9 @@ type Session struct {
 	caller *access.Caller   // nil means unrestricted
 	denied func(why string) // called when a watch is denied
 
+	// Set by Fill; see Interval.
+	backup, urgent bool
+
 	mu                sync.Mutex
 	watches           map[uint64]*watch
 	order             []*watch // sorted by ID; may include ended watches
@@ -56,6 +60,7 @@ type watch struct {
 
 	start, end []byte
 	inParts    bool // see kv.FlagParts
+	backup     bool // see kv.FlagBackup
 
 	// Guarded by session.mu.
 	source *ranges.Watch // nil until the table has returned it
@@ -125,7 +130,11 @@ func (s *Session) enter(r *kv.Request) *watch {
 	defer s.mu.Unlock()
 	repeated, count := r.ID <= s.highest, len(s.watches)
 	s.highest = max(s.highest, r.ID)
-	bad := kvservice.AuthorizeWatch(r.ID, r.Key, r.End, s.caller.Permissions())
+	x := &watch{
+		session: s, id: r.ID, start: r.Key, end: r.End, credit: int(r.Limit),
+		inParts: r.Flags&kv.FlagParts != 0, backup: r.Flags&kv.FlagBackup != 0,
+	}
+	bad := x.authorize()
 	switch {
 	case bad != nil:
 		s.refuseWatch(bad)
@@ -143,11 +152,18 @@ func (s *Session) enter(r *kv.Request) *watch {
 			"the node has reached its limit of %d watches", maxNodeWatches))
 		return nil
 	}
-	x := &watch{session: s, id: r.ID, start: r.Key, end: r.End, credit: int(r.Limit)}
-	x.inParts = r.Flags&kv.FlagParts != 0
 	s.watches[x.id] = x
 	s.order = append(s.order, x)
 	return x
+}
+
+// authorize returns an error response unless the caller may have the watch.
+func (x *watch) authorize() *kv.Response {
+	perms := x.session.caller.Permissions()
+	if x.backup {
+		return kvservice.AuthorizeBackupWatch(x.id, x.start, perms)
+	}
+	return kvservice.AuthorizeWatch(x.id, x.start, x.end, perms)
 }
 
 // refuseWatch queues an error response. The caller holds s.mu.
@@ -183,8 +199,7 @@ func (s *Session) endForbidden() {
 			s.changed = true // check again once the watch has started
 			continue
 		}
-		if bad := kvservice.AuthorizeWatch(x.id, x.start, x.end,
-			s.caller.Permissions()); bad != nil {
+		if bad := x.authorize(); bad != nil {
 			s.refuseWatch(bad)
 			over = append(over, x.id)
 		}
@@ -258,6 +273,7 @@ func (s *Session) Close() {
 // covers.
 func (s *Session) Fill() (list []kv.Response) {
 	s.endForbidden()
+	s.backup, s.urgent = false, false
 	s.mu.Lock()
 	list, s.refused = s.refused, nil
 	asked := s.progressRequested
@@ -293,6 +309,7 @@ func (s *Session) Fill() (list []kv.Response) {
 		}
 		s.mu.Lock()
 		x.credit -= out.ChangesBytes()
+		s.backup, s.urgent = s.backup || x.backup, s.urgent || !x.backup || x.credit <= 0
 		x.woken = true
 		x.queue()
 		s.mu.Unlock()
@@ -301,6 +318,16 @@ func (s *Session) Fill() (list []kv.Response) {
 		list = s.progress(list)
 	}
 	return list
+}
+
+// Interval returns how long to wait after sending the result of Fill. If that held only changes for
+// a backup, the wait is longer, unless a watch ran out of credit: the wait would then limit its
+// throughput.
+func (s *Session) Interval() time.Duration {
+	if s.backup && !s.urgent {
+		return backupFrameInterval
+	}
+	return minFrameInterval
 }
 
 // next pops the next ready watch.

@@ -3,7 +3,10 @@ package watchservice
 import (
 	"testing"
 
+	"github.com/flotilla-kv/flotilla/internal/access"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
 // Invalid watches are rejected before the table is used, so this session needs no ranges.
@@ -47,5 +50,36 @@ func TestProgressFollowsTheRefusalsOfItsWatches(t *testing.T) {
 	s.Handle(&kv.Request{Verb: kv.Verb(99), ID: 2})
 	if list := s.Fill(); len(list) != 2 || list[1].Code != kv.CodeUnknownVerb {
 		t.Errorf("%+v", list)
+	}
+}
+
+// A backup watch passes the key checks, so full read access must not be enough for it.
+func TestOnlyAdministratorsMayWatchForABackup(t *testing.T) {
+	t.Parallel()
+	list, err := access.Change(nil, "root", []*adminpb.AccessChange{{
+		Name: "ann", What: &adminpb.AccessChange_Grant{
+			Grant: &metapb.AccessGrant{Rights: uint32(access.Read | access.Write)},
+		},
+	}}, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var guard access.Guard
+	guard.Install(list)
+	// The node is at its limit, which refuses an authorized watch before the table is used.
+	limits := &Limits{}
+	limits.watches.Store(maxNodeWatches)
+	for user, want := range map[string]kv.Code{"ann": kv.CodeDenied, "root": kv.CodeTooLarge} {
+		s := NewSession(nil, limits, func() {})
+		s.caller = guard.Caller(user, nil, func() int64 { return 0 })
+		for i, start := range []byte{kv.SystemPrefix, kv.KeyspacePrefix, kv.UserPrefix} {
+			s.Handle(&kv.Request{
+				Verb: kv.VerbWatch, ID: uint64(i + 1), Flags: kv.FlagBackup,
+				Key: []byte{start}, End: []byte{kv.EndPrefix},
+			})
+			if got := s.Fill(); len(got) != 1 || got[0].Code != want {
+				t.Errorf("%s from %#x: %+v, want %v", user, start, got, want)
+			}
+		}
 	}
 }
