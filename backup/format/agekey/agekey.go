@@ -1,0 +1,121 @@
+// Package agekey encrypts backups with age. Key files have the format of age-keygen, so the age
+// tool can decrypt any object. It is separate from package format so that nodes do not link age.
+package agekey
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"filippo.io/age"
+
+	"github.com/flotilla-kv/flotilla/backup/format"
+)
+
+const maxFileBytes = 64 << 10
+
+// Key is the contents of a key file. It decrypts with any of the file's private keys, and new
+// backups are encrypted to the first.
+type Key struct {
+	identities []age.Identity
+	secret     string // the first private key
+	recipient  string
+}
+
+var _ format.Key = (*Key)(nil)
+
+// Generate returns a new key.
+func Generate() (*Key, error) {
+	id, err := age.GenerateX25519Identity()
+	if err != nil {
+		return nil, err
+	}
+	return &Key{[]age.Identity{id}, id.String(), id.Recipient().String()}, nil
+}
+
+// Load reads a key file, which may also be a pipe. Its errors never contain the file's contents.
+func Load(path string) (*Key, error) {
+	if strings.HasPrefix(strings.ToUpper(strings.TrimSpace(path)), "AGE-SECRET-KEY-") {
+		return nil, errors.New("the backup key must be the path of a key file, not the key itself")
+	}
+	f, err := os.Open(path)
+	if err != nil {
+		return nil, fmt.Errorf("cannot read the backup key: %w", err)
+	}
+	defer f.Close() //nolint:errcheck // read-only
+	data, err := io.ReadAll(io.LimitReader(f, maxFileBytes))
+	if err != nil {
+		return nil, fmt.Errorf("cannot read the backup key: %w", err)
+	}
+	// A key that was kept in a password manager may come back with a byte order mark or spaces.
+	var clean bytes.Buffer
+	for line := range bytes.Lines(bytes.TrimPrefix(data, []byte("\ufeff"))) {
+		clean.Write(bytes.TrimSpace(line))
+		clean.WriteByte('\n')
+	}
+	if identities, err := age.ParseIdentities(&clean); err == nil {
+		switch id := identities[0].(type) {
+		case *age.X25519Identity:
+			return &Key{identities, id.String(), id.Recipient().String()}, nil
+		case *age.HybridIdentity:
+			return &Key{identities, id.String(), id.Recipient().String()}, nil
+		}
+	}
+	return nil, fmt.Errorf("%s is not a backup key: expected a line that begins with AGE-SECRET-KEY-, as written by flotilla backup init or age-keygen", path)
+}
+
+// Save writes the key durably to a new file that only its owner can read. It never replaces a file.
+func (k *Key) Save(path string) error {
+	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	if err != nil {
+		return fmt.Errorf("cannot create the backup key: %w", err)
+	}
+	_, err = fmt.Fprintf(f, "# Flotilla backup key. The backup cannot be read without it.\n# public key: %s\n%s\n", k.recipient, k.secret)
+	if err = errors.Join(err, f.Sync(), f.Close()); err != nil {
+		return errors.Join(fmt.Errorf("cannot write the backup key: %w", err), os.Remove(path))
+	}
+	dir, err := os.Open(filepath.Dir(path))
+	if err != nil {
+		return err
+	}
+	return errors.Join(dir.Sync(), dir.Close())
+}
+
+// Recipient implements format.Key.
+func (k *Key) Recipient() string { return k.recipient }
+
+// String returns the public key, so that printing a Key does not reveal it.
+func (k *Key) String() string { return k.recipient }
+
+// CheckRecipients returns an error unless an object can be encrypted to this key and the others.
+func (k *Key) CheckRecipients(others []string) error {
+	_, err := k.Encrypt(io.Discard, append([]string{k.recipient}, others...))
+	return err
+}
+
+// Encrypt implements format.Key.
+func (k *Key) Encrypt(dst io.Writer, recipients []string) (io.WriteCloser, error) {
+	var list []age.Recipient
+	for _, text := range recipients {
+		parsed, err := age.ParseRecipients(strings.NewReader(text))
+		if err != nil || strings.Contains(text, "\n") {
+			// The text is not shown, because it may be a private key.
+			return nil, errors.New("invalid recipient: expected an age public key, which begins with age1 (age-keygen -y FILE prints it)")
+		}
+		list = append(list, parsed...)
+	}
+	return age.Encrypt(dst, list...)
+}
+
+// Decrypt implements format.Key.
+func (k *Key) Decrypt(src io.Reader) (io.Reader, error) {
+	r, err := age.Decrypt(src, k.identities...)
+	if _, ok := errors.AsType[*age.NoIdentityMatchError](err); ok {
+		return nil, format.ErrWrongKey
+	}
+	return r, err
+}

@@ -1,0 +1,47 @@
+// Package format reads and writes the objects of a backup. It knows nothing about clusters, and
+// leaves the question of what can be restored to package history.
+//
+// # Names
+//
+//	backup.json                              format number, cluster ID, encryption
+//	TIMELINE/log/TO-FROM-SHA                 log file: every version in (FROM, TO]
+//	TIMELINE/log/TO-FROM-SHA.manifest        the same, as a list of parts, if it is too large
+//	TIMELINE/base/TO-FROM-SHA                manifest of a base backup: parts that tile all keys,
+//	                                         read at timestamps between FROM and TO
+//	TIMELINE/part/TO-0000000000000000-SHA    the live rows of a span at TO
+//	TIMELINE/part/TO-FROM-SHA.log            a part of a log file
+//	TIMELINE/mark/TO-FROM-SHA.STATE-AT       that base backup was verified, trimmed or expired
+//
+// A timeline is one unbroken log with its base backups. Numbers are 16 hex digits, and SHA is the
+// SHA-256 of the stored bytes. TO comes first, so that a listing from a timestamp finds exactly the
+// log files with later versions, even if files overlap. Objects never change.
+//
+// # Contents
+//
+// An object is compressed with zstd and then, unless encryption is off, encrypted with age, so the
+// standard tools can unpack it. Numbers are uvarints, and a string is a length and its bytes.
+//
+//	object    "flotilla" format cluster string(name without hash) (rows | manifest)
+//	rows      {len(key) (len(value)+1 | 0 for a deletion) timestamp key value} 0 count
+//	manifest  count {string(start) string(end) timestamp rows bytes missing [TO SHA size]}
+//
+// A mark contains only its own name and the cluster ID, in plain text.
+//
+// # What is detected
+//
+// No row is returned until the whole object matches the hash in its name, which detects changed,
+// truncated and swapped objects. The header repeats the name and the cluster, which detects an
+// object that was renamed, or copied from another backup. A deleted part is named by its manifest,
+// a deleted log file leaves a hole, and a deleted manifest is named by its mark. backup.json has a
+// checksum, and Repair rebuilds it from any other object.
+//
+// Some deletions leave a valid but older or shorter backup: that of the log files written since the
+// last mark, of a manifest without a mark, of a mark, and of a whole timeline. The backup alone
+// cannot reveal these. The cluster's backup record, which holds the timeline and its checkpoint,
+// reveals a missing end of the log.
+//
+// Encryption hides keys and values, but not the names above, and so not the times and sizes of
+// writes. It does not authenticate the writer: someone who can write to the target and also knows a
+// recipient's public key can forge objects. The public keys are therefore stored only in encrypted
+// form, which also keeps such a person from adding a recipient.
+package format
