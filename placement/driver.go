@@ -139,6 +139,8 @@ type Driver struct {
 	maxReportedAccess uint64             // highest access list version reported by a node
 	versionCheckedAt  uint64             // cluster.topology at the last upgrade check
 
+	records backupRecords
+
 	cluster  *cluster     // recreated for each tenure; empty while inactive
 	edits    *meta.Editor // recreated for each tenure
 	planning bool         // planning is enabled: every live node has sent a full report
@@ -164,6 +166,7 @@ func (d *Driver) reset(now time.Duration) {
 	d.loading, d.loaded, d.planning, d.loadProblem = false, false, false, ""
 	d.changingMembership, d.readTwice = false, false
 	d.version, d.raising, d.needed, d.versionCheckedAt = 0, 0, 0, 0
+	d.records = backupRecords{}
 }
 
 // SetActive records whether this node leads range 1. On activation, the driver clears its cache,
@@ -219,6 +222,7 @@ func (d *Driver) Step(now time.Duration) {
 	}
 	d.advanceAll()
 	d.raiseVersion()
+	d.readRecords()
 	if !d.planning {
 		d.planning = d.cluster.complete()
 	}
@@ -358,6 +362,7 @@ func (d *Driver) fillReply(n *node, r *metapb.NodeReport, reply *metapb.NodeRepo
 	}
 	reply.SystemRange = d.systemRange()
 	reply.HeldInstant = uint64(c.heldTimestamp())
+	d.attachCheckpoint(reply)
 	if d.loaded {
 		reply.Standing = n.membership.Enum()
 		d.attachAccess(r, reply)

@@ -145,6 +145,7 @@ func (d *Driver) Status(now time.Duration) *adminpb.StatusReply {
 	if c.settings.GetPaused() {
 		reply.PausedBy = c.settings.GetPausedBy()
 	}
+	d.addBackupStatus(reply)
 	return reply
 }
 

@@ -24,6 +24,7 @@ func (d *Driver) checkVersion() {
 			d.loaded, d.loadProblem = true, ""
 			d.log.Info("placement driver started", "node", uint64(d.cfg.Self),
 				"nodes", d.cluster.registered)
+			d.readRecords()
 		}
 	})
 }

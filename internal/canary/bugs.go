@@ -251,9 +251,9 @@ const (
 	SessionUnclaimed Bug = "session-unclaimed"
 )
 
-// Bugs returns all planted bugs, in the order above.
+// Bugs returns all planted bugs: those above in their order, then those of backup.go.
 func Bugs() []Bug {
-	return []Bug{
+	return append([]Bug{
 		SkipSync, ResponsePastSync, AppliedApart, RetryTwice, NoTombstone, SplitNotAtomic,
 		StaleReadIndex, NoLatchWait, SkipBoundsRecheck, ForeignTerm,
 		BlindRetry, BlindUnmarked, CorrectsTwice,
@@ -282,5 +282,5 @@ func Bugs() []Bug {
 		TxnReadsBeforeLocks, TxnCommitsAborted, TxnAbortUnasked, TxnResolvedUnconfirmed,
 		TxnBatchPassesAbort, TxnLostUpdate,
 		SessionReadEarly, SessionNotesKept, SessionUnclaimed,
-	}
+	}, backupBugs()...)
 }

@@ -49,9 +49,11 @@ func TestBothBuildsDeclareOn(t *testing.T) {
 func TestEveryBugIsListedOnce(t *testing.T) {
 	t.Parallel()
 	_, names := declared(t, "bugs.go")
+	_, more := declared(t, "backup.go")
+	names = append(names, more...)
 	list := Bugs()
 	if len(list) != len(names) {
-		t.Fatalf("bugs.go declares %d bugs, Bugs lists %d", len(names), len(list))
+		t.Fatalf("the package declares %d bugs, Bugs lists %d", len(names), len(list))
 	}
 	for i, b := range list {
 		if b == "" || slices.Contains(list[:i], b) {

@@ -54,7 +54,10 @@ const (
 	// Aborts makes an abort record also block an atomic batch that arrives late. An older node
 	// would apply a transaction that its client has already retried.
 	Aborts Cluster = 6
+	// Backups adds the records of backups and unfinished restores. An older driver would ignore
+	// them, and an older node would garbage collect history that a backup still needs.
+	Backups Cluster = 7
 	// Newest is the highest version that this binary supports. Raise it only for a new format,
 	// because doing so locks out older binaries.
-	Newest = Aborts
+	Newest = Backups
 )

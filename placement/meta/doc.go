@@ -1,6 +1,7 @@
 // Package meta defines the records that the placement driver stores in the system range (range 1):
-// the node registry, membership states, ID counters, the cluster version, settings, placement rules
-// and the access list. Editor updates them by compare-and-swap.
+// the node registry, membership states, ID counters, the cluster version, settings, placement
+// rules, the access list, and the records of backups and restores. Editor updates them by
+// compare-and-swap.
 //
 // # Invariants
 //

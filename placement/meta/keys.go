@@ -39,6 +39,7 @@ type KeyValue struct {
 //	0x10 "p/settings"   metapb.PlacementSettings; not paused if absent
 //	0x10 "p/rules"      metapb.RuleSet; the configured default rule if absent
 //	0x10 "a/list"       metapb.AccessList; users are unrestricted if absent
+//	0x10 "b/list"       metapb.BackupRecords; no backups or unfinished restores if absent
 //	0x10 "c/nodes"      next node ID; FirstJoinedNode if absent
 //	0x10 "c/ranges"     next range ID; FirstFreeRange if absent
 //	0x10 "c/version"    cluster version (see internal/version); never decreases
@@ -52,6 +53,7 @@ const (
 	SettingsKey   = "\x10p/settings"
 	RulesKey      = "\x10p/rules"
 	AccessKey     = "\x10a/list"
+	BackupsKey    = "\x10b/list"
 )
 
 // ranges.Bootstrap creates the first node, the system range and the first user range without

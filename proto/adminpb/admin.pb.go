@@ -1241,6 +1241,8 @@ type StatusReply struct {
 	MayLeave       []uint64          `protobuf:"varint,14,rep,packed,name=may_leave,json=mayLeave,proto3" json:"may_leave,omitempty"`
 	ClusterVersion uint64            `protobuf:"varint,15,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"` // of the stored formats; 0: not known
 	Contests       []*metapb.Contest `protobuf:"bytes,16,rep,name=contests,proto3" json:"contests,omitempty"`                                    // one for each diverged range that needs recovery
+	Backups        []*BackupStatus   `protobuf:"bytes,17,rep,name=backups,proto3" json:"backups,omitempty"`
+	Restores       []*RestoreStatus  `protobuf:"bytes,18,rep,name=restores,proto3" json:"restores,omitempty"` // unfinished restores
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1383,6 +1385,20 @@ func (x *StatusReply) GetClusterVersion() uint64 {
 func (x *StatusReply) GetContests() []*metapb.Contest {
 	if x != nil {
 		return x.Contests
+	}
+	return nil
+}
+
+func (x *StatusReply) GetBackups() []*BackupStatus {
+	if x != nil {
+		return x.Backups
+	}
+	return nil
+}
+
+func (x *StatusReply) GetRestores() []*RestoreStatus {
+	if x != nil {
+		return x.Restores
 	}
 	return nil
 }
@@ -5114,7 +5130,7 @@ var File_proto_adminpb_admin_proto protoreflect.FileDescriptor
 
 const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\n" +
-	"\x19proto/adminpb/admin.proto\x12\x0eflotilla.admin\x1a\x17proto/metapb/meta.proto\"\x13\n" +
+	"\x19proto/adminpb/admin.proto\x12\x0eflotilla.admin\x1a\x1bproto/adminpb/backups.proto\x1a\x17proto/metapb/meta.proto\"\x13\n" +
 	"\x11ShowAccessRequest\"X\n" +
 	"\x0fShowAccessReply\x12-\n" +
 	"\x04list\x18\x01 \x01(\v2\x19.flotilla.meta.AccessListR\x04list\x12\x16\n" +
@@ -5220,7 +5236,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x18\n" +
 	"\aproblem\x18\x03 \x01(\bR\aproblem\x12#\n" +
-	"\rsheds_leaders\x18\x04 \x01(\bR\fshedsLeaders\"\xb6\x04\n" +
+	"\rsheds_leaders\x18\x04 \x01(\bR\fshedsLeaders\"\xa9\x05\n" +
 	"\vStatusReply\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x06R\tclusterId\x12\x1f\n" +
@@ -5244,7 +5260,9 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\tpaused_by\x18\r \x01(\tR\bpausedBy\x12\x1b\n" +
 	"\tmay_leave\x18\x0e \x03(\x04R\bmayLeave\x12'\n" +
 	"\x0fcluster_version\x18\x0f \x01(\x04R\x0eclusterVersion\x122\n" +
-	"\bcontests\x18\x10 \x03(\v2\x16.flotilla.meta.ContestR\bcontests\"g\n" +
+	"\bcontests\x18\x10 \x03(\v2\x16.flotilla.meta.ContestR\bcontests\x126\n" +
+	"\abackups\x18\x11 \x03(\v2\x1c.flotilla.admin.BackupStatusR\abackups\x129\n" +
+	"\brestores\x18\x12 \x03(\v2\x1d.flotilla.admin.RestoreStatusR\brestores\"g\n" +
 	"\rLookupRequest\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x18\n" +
@@ -5675,13 +5693,15 @@ var file_proto_adminpb_admin_proto_goTypes = []any{
 	(*metapb.NodeDescriptor)(nil),    // 75: flotilla.meta.NodeDescriptor
 	(metapb.NodeStanding)(0),         // 76: flotilla.meta.NodeStanding
 	(*metapb.Contest)(nil),           // 77: flotilla.meta.Contest
-	(*metapb.RangeDescriptor)(nil),   // 78: flotilla.meta.RangeDescriptor
-	(*metapb.RangeStats)(nil),        // 79: flotilla.meta.RangeStats
-	(*metapb.Beginning)(nil),         // 80: flotilla.meta.Beginning
-	(*metapb.PlacementSettings)(nil), // 81: flotilla.meta.PlacementSettings
-	(*metapb.RuleSet)(nil),           // 82: flotilla.meta.RuleSet
-	(*metapb.NodeReport)(nil),        // 83: flotilla.meta.NodeReport
-	(*metapb.NodeReportReply)(nil),   // 84: flotilla.meta.NodeReportReply
+	(*BackupStatus)(nil),             // 78: flotilla.admin.BackupStatus
+	(*RestoreStatus)(nil),            // 79: flotilla.admin.RestoreStatus
+	(*metapb.RangeDescriptor)(nil),   // 80: flotilla.meta.RangeDescriptor
+	(*metapb.RangeStats)(nil),        // 81: flotilla.meta.RangeStats
+	(*metapb.Beginning)(nil),         // 82: flotilla.meta.Beginning
+	(*metapb.PlacementSettings)(nil), // 83: flotilla.meta.PlacementSettings
+	(*metapb.RuleSet)(nil),           // 84: flotilla.meta.RuleSet
+	(*metapb.NodeReport)(nil),        // 85: flotilla.meta.NodeReport
+	(*metapb.NodeReportReply)(nil),   // 86: flotilla.meta.NodeReportReply
 }
 var file_proto_adminpb_admin_proto_depIdxs = []int32{
 	71, // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
@@ -5698,109 +5718,111 @@ var file_proto_adminpb_admin_proto_depIdxs = []int32{
 	12, // 11: flotilla.admin.NodeStatus.alarms:type_name -> flotilla.admin.Alarm
 	11, // 12: flotilla.admin.StatusReply.nodes:type_name -> flotilla.admin.NodeStatus
 	77, // 13: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
-	78, // 14: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	79, // 15: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
-	15, // 16: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
-	75, // 17: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	15, // 18: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
-	15, // 19: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
-	20, // 20: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
-	78, // 21: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
-	78, // 22: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
-	75, // 23: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
-	80, // 24: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
-	75, // 25: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	78, // 26: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
-	80, // 27: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
-	76, // 28: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
-	35, // 29: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
-	35, // 30: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
-	11, // 31: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
-	35, // 32: flotilla.admin.NodesReply.nodes:type_name -> flotilla.admin.NodeProgress
-	38, // 33: flotilla.admin.OperateRequest.merge:type_name -> flotilla.admin.MergeWith
-	39, // 34: flotilla.admin.OperateRequest.relocate:type_name -> flotilla.admin.Relocate
-	40, // 35: flotilla.admin.OperateRequest.scatter:type_name -> flotilla.admin.Scatter
-	41, // 36: flotilla.admin.OperateRequest.transfer:type_name -> flotilla.admin.TransferTo
-	44, // 37: flotilla.admin.OperateReply.operators:type_name -> flotilla.admin.Operator
-	43, // 38: flotilla.admin.OperateReply.scatter:type_name -> flotilla.admin.ScatterProgress
-	44, // 39: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
-	43, // 40: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
-	15, // 41: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
-	81, // 42: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
-	82, // 43: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	82, // 44: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
-	82, // 45: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	79, // 46: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
-	78, // 47: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
-	15, // 48: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
-	20, // 49: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
-	77, // 50: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
-	60, // 51: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
-	65, // 52: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
-	64, // 53: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
-	69, // 54: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
-	68, // 55: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
-	8,  // 56: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
-	14, // 57: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
-	17, // 58: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
-	19, // 59: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
-	22, // 60: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
-	24, // 61: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
-	32, // 62: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
-	34, // 63: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
-	37, // 64: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
-	45, // 65: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
-	47, // 66: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
-	49, // 67: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
-	51, // 68: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
-	53, // 69: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
-	61, // 70: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
-	63, // 71: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
-	67, // 72: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
-	26, // 73: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
-	83, // 74: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
-	30, // 75: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
-	28, // 76: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
-	55, // 77: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
-	77, // 78: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
-	58, // 79: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
-	0,  // 80: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
-	2,  // 81: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
-	4,  // 82: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
-	6,  // 83: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
-	13, // 84: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
-	16, // 85: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
-	18, // 86: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
-	21, // 87: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
-	23, // 88: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
-	25, // 89: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
-	33, // 90: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
-	36, // 91: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
-	42, // 92: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
-	46, // 93: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
-	48, // 94: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
-	50, // 95: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
-	52, // 96: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
-	54, // 97: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
-	62, // 98: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
-	66, // 99: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
-	70, // 100: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
-	27, // 101: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
-	84, // 102: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
-	31, // 103: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
-	29, // 104: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
-	56, // 105: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
-	57, // 106: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
-	59, // 107: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
-	1,  // 108: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
-	1,  // 109: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
-	5,  // 110: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
-	7,  // 111: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
-	84, // [84:112] is the sub-list for method output_type
-	56, // [56:84] is the sub-list for method input_type
-	56, // [56:56] is the sub-list for extension type_name
-	56, // [56:56] is the sub-list for extension extendee
-	0,  // [0:56] is the sub-list for field type_name
+	78, // 14: flotilla.admin.StatusReply.backups:type_name -> flotilla.admin.BackupStatus
+	79, // 15: flotilla.admin.StatusReply.restores:type_name -> flotilla.admin.RestoreStatus
+	80, // 16: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	81, // 17: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
+	15, // 18: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
+	75, // 19: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	15, // 20: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
+	15, // 21: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
+	20, // 22: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
+	80, // 23: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
+	80, // 24: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
+	75, // 25: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
+	82, // 26: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
+	75, // 27: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	80, // 28: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
+	82, // 29: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
+	76, // 30: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
+	35, // 31: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
+	35, // 32: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
+	11, // 33: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
+	35, // 34: flotilla.admin.NodesReply.nodes:type_name -> flotilla.admin.NodeProgress
+	38, // 35: flotilla.admin.OperateRequest.merge:type_name -> flotilla.admin.MergeWith
+	39, // 36: flotilla.admin.OperateRequest.relocate:type_name -> flotilla.admin.Relocate
+	40, // 37: flotilla.admin.OperateRequest.scatter:type_name -> flotilla.admin.Scatter
+	41, // 38: flotilla.admin.OperateRequest.transfer:type_name -> flotilla.admin.TransferTo
+	44, // 39: flotilla.admin.OperateReply.operators:type_name -> flotilla.admin.Operator
+	43, // 40: flotilla.admin.OperateReply.scatter:type_name -> flotilla.admin.ScatterProgress
+	44, // 41: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
+	43, // 42: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
+	15, // 43: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
+	83, // 44: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
+	84, // 45: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	84, // 46: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
+	84, // 47: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	81, // 48: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
+	80, // 49: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
+	15, // 50: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
+	20, // 51: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
+	77, // 52: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
+	60, // 53: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
+	65, // 54: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
+	64, // 55: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
+	69, // 56: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
+	68, // 57: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
+	8,  // 58: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
+	14, // 59: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
+	17, // 60: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
+	19, // 61: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
+	22, // 62: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
+	24, // 63: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
+	32, // 64: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
+	34, // 65: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
+	37, // 66: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
+	45, // 67: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
+	47, // 68: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
+	49, // 69: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
+	51, // 70: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
+	53, // 71: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
+	61, // 72: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
+	63, // 73: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
+	67, // 74: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
+	26, // 75: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
+	85, // 76: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
+	30, // 77: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
+	28, // 78: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
+	55, // 79: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
+	77, // 80: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
+	58, // 81: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
+	0,  // 82: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
+	2,  // 83: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
+	4,  // 84: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
+	6,  // 85: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
+	13, // 86: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
+	16, // 87: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
+	18, // 88: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
+	21, // 89: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
+	23, // 90: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
+	25, // 91: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
+	33, // 92: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
+	36, // 93: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
+	42, // 94: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
+	46, // 95: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
+	48, // 96: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
+	50, // 97: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
+	52, // 98: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
+	54, // 99: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
+	62, // 100: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
+	66, // 101: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
+	70, // 102: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
+	27, // 103: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
+	86, // 104: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
+	31, // 105: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
+	29, // 106: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
+	56, // 107: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
+	57, // 108: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
+	59, // 109: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
+	1,  // 110: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
+	1,  // 111: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
+	5,  // 112: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
+	7,  // 113: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
+	86, // [86:114] is the sub-list for method output_type
+	58, // [58:86] is the sub-list for method input_type
+	58, // [58:58] is the sub-list for extension type_name
+	58, // [58:58] is the sub-list for extension extendee
+	0,  // [0:58] is the sub-list for field type_name
 }
 
 func init() { file_proto_adminpb_admin_proto_init() }
@@ -5808,6 +5830,7 @@ func file_proto_adminpb_admin_proto_init() {
 	if File_proto_adminpb_admin_proto != nil {
 		return
 	}
+	file_proto_adminpb_backups_proto_init()
 	file_proto_adminpb_admin_proto_msgTypes[3].OneofWrappers = []any{
 		(*AccessChange_Grant)(nil),
 		(*AccessChange_Revoke)(nil),

@@ -1556,10 +1556,13 @@ type NodeReportReply struct {
 	ClusterVersion uint64        `protobuf:"varint,8,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"` // to be made durable; 0: the driver has not read it yet
 	// The oldest read timestamp of a long-running scan on any node, or 0. It holds back garbage
 	// collection.
-	HeldInstant   uint64      `protobuf:"varint,10,opt,name=held_instant,json=heldInstant,proto3" json:"held_instant,omitempty"`
-	Access        *AccessList `protobuf:"bytes,11,opt,name=access,proto3" json:"access,omitempty"` // absent if the node's list is current
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	HeldInstant uint64      `protobuf:"varint,10,opt,name=held_instant,json=heldInstant,proto3" json:"held_instant,omitempty"`
+	Access      *AccessList `protobuf:"bytes,11,opt,name=access,proto3" json:"access,omitempty"` // absent if the node's list is current
+	// The oldest backup checkpoint that holds back garbage collection, or 0. Absent if the driver
+	// has not read the backup records yet.
+	BackupCheckpoint *uint64 `protobuf:"varint,12,opt,name=backup_checkpoint,json=backupCheckpoint,proto3,oneof" json:"backup_checkpoint,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *NodeReportReply) Reset() {
@@ -1660,6 +1663,13 @@ func (x *NodeReportReply) GetAccess() *AccessList {
 		return x.Access
 	}
 	return nil
+}
+
+func (x *NodeReportReply) GetBackupCheckpoint() uint64 {
+	if x != nil && x.BackupCheckpoint != nil {
+		return *x.BackupCheckpoint
+	}
+	return 0
 }
 
 // AccessList holds the permissions of all users. It is stored in the system range and on every
@@ -2836,7 +2846,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\aSession\x12\x1d\n" +
 	"\n" +
 	"ttl_millis\x18\x01 \x01(\x04R\tttlMillis\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\xee\x03\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\xb6\x04\n" +
 	"\x0fNodeReportReply\x12\x1b\n" +
 	"\twant_full\x18\x01 \x01(\bR\bwantFull\x12,\n" +
 	"\x06orders\x18\x02 \x03(\v2\x14.flotilla.meta.OrderR\x06orders\x123\n" +
@@ -2848,8 +2858,10 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x0fcluster_version\x18\b \x01(\x04R\x0eclusterVersion\x12!\n" +
 	"\fheld_instant\x18\n" +
 	" \x01(\x04R\vheldInstant\x121\n" +
-	"\x06access\x18\v \x01(\v2\x19.flotilla.meta.AccessListR\x06accessB\v\n" +
-	"\t_standing\"\\\n" +
+	"\x06access\x18\v \x01(\v2\x19.flotilla.meta.AccessListR\x06access\x120\n" +
+	"\x11backup_checkpoint\x18\f \x01(\x04H\x01R\x10backupCheckpoint\x88\x01\x01B\v\n" +
+	"\t_standingB\x14\n" +
+	"\x12_backup_checkpoint\"\\\n" +
 	"\n" +
 	"AccessList\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x124\n" +

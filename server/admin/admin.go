@@ -1,5 +1,5 @@
 // Package admin implements the gRPC services that administrators and their tools call: Admin,
-// Access and Copies. Package auth authorizes each call before it arrives here (authz.go).
+// Access, Copies and Backups. Package auth authorizes each call before it arrives here (authz.go).
 //
 // Any node accepts any call. It forwards the call, at most once, to the placement driver or the
 // range leader if necessary. A newly elected driver first gets time to learn about all ranges, so
@@ -10,6 +10,7 @@
 //   - ranges.go: lookup, inspection and splitting of ranges
 //   - placement.go: membership states, operators and placement rules
 //   - access.go: user permissions and invitations for new nodes
+//   - backups.go: the records of backups and unfinished restores
 //   - recover.go: loss-of-quorum recovery, as planned by package recovery
 package admin
 
@@ -74,6 +75,7 @@ type Service struct {
 	adminpb.UnimplementedAdminServer
 	adminpb.UnimplementedAccessServer
 	adminpb.UnimplementedCopiesServer
+	adminpb.UnimplementedBackupsServer
 
 	cfg      Config
 	self     ids.NodeID
@@ -96,6 +98,7 @@ func (a *Service) Register(g *grpc.Server) {
 	adminpb.RegisterAdminServer(g, a)
 	adminpb.RegisterAccessServer(g, a)
 	adminpb.RegisterCopiesServer(g, a)
+	adminpb.RegisterBackupsServer(g, a)
 }
 
 // oneReply is the capacity of a channel for a single reply, so that the sender never blocks.

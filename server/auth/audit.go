@@ -134,6 +134,10 @@ func (a *audit) command(c *Caller, req any, err error) {
 			}
 		}
 		order = hidden
+	case *adminpb.BackupRecordsRequest:
+		if order = auditedRecordChange(r); order == nil {
+			return
+		}
 	case *adminpb.CertifyRequest:
 		order = &adminpb.CertifyRequest{}
 	default:
@@ -150,4 +154,19 @@ func (a *audit) command(c *Caller, req any, err error) {
 	a.logger.Info("audit: order", "user", c.Name, "address", c.from,
 		"order", strings.TrimSuffix(string(order.ProtoReflect().Descriptor().Name()), "Request"),
 		"details", string(text[:min(len(text), maxDetailBytes)]), "outcome", outcome)
+}
+
+// auditedRecordChange returns what to log of a request for the backup records, or nil. Reads and
+// renewals, which arrive every few seconds, are not logged. Nor is a restore's state, which may
+// contain keys.
+func auditedRecordChange(r *adminpb.BackupRecordsRequest) proto.Message {
+	puts := r.GetPutBackup() != nil || r.GetPutRestore() != nil
+	if r.GetChange() == nil || puts && r.GetExpect() != 0 {
+		return nil
+	}
+	hidden := proto.CloneOf(r)
+	if restore := hidden.GetPutRestore(); restore != nil {
+		restore.State = nil
+	}
+	return hidden
 }

@@ -251,7 +251,7 @@ func (n *node) learnVersion() {
 	if !n.sim.txnsAllowed {
 		return
 	}
-	if err := n.store.Identity().Raise(clusterversion.Newest); err != nil {
+	if err := n.store.Identity().Raise(clusterversion.Aborts); err != nil {
 		n.sim.fail("raise the cluster version on %s: %v", n, err)
 	}
 }

@@ -1,0 +1,232 @@
+package record
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/binary"
+	"errors"
+	"fmt"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/placement/meta"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// ErrRefused means that the cluster cannot take the record: it has too many, or some of its nodes
+// must be upgraded first. The error says which.
+var ErrRefused = errors.New("refused")
+
+// Store gives access to the records of one cluster. It is safe for concurrent use.
+type Store struct{ c *client.Client }
+
+// New returns the Store of the cluster that c is connected to.
+func New(c *client.Client) *Store { return &Store{c} }
+
+// Backups returns the records of all backups, sorted by name.
+func (s *Store) Backups(ctx context.Context) ([]Backup, error) {
+	reply, err := s.call(ctx, "read the backup records", &adminpb.BackupRecordsRequest{})
+	var list []Backup
+	for _, b := range reply.GetBackups() {
+		list = append(list, decodeBackup(b))
+	}
+	return list, err
+}
+
+// Backup returns the record of one backup, or client.ErrNotFound.
+func (s *Store) Backup(ctx context.Context, name string) (Backup, error) {
+	return s.backup(ctx, "read the backup record", name, &adminpb.BackupRecordsRequest{})
+}
+
+// PutBackup stores b if the record's revision is still b.Revision, and returns the stored record.
+// With revision 0 it creates the record.
+func (s *Store) PutBackup(ctx context.Context, b Backup) (Backup, error) {
+	return s.backup(ctx, "write the backup record", b.Name, &adminpb.BackupRecordsRequest{
+		Change: &adminpb.BackupRecordsRequest_PutBackup{PutBackup: b.encode()}, Expect: b.Revision,
+	})
+}
+
+// RemoveBackup removes a backup's record, which releases its history for garbage collection. A
+// revision other than 0 must match the record's. Removing a missing record succeeds.
+func (s *Store) RemoveBackup(ctx context.Context, name string, revision uint64) error {
+	_, err := s.call(ctx, "remove the backup record", &adminpb.BackupRecordsRequest{
+		Change: &adminpb.BackupRecordsRequest_RemoveBackup{RemoveBackup: name}, Expect: revision,
+	})
+	return err
+}
+
+// Restores returns the markers of all unfinished restores, sorted by name.
+func (s *Store) Restores(ctx context.Context) ([]Restore, error) {
+	reply, err := s.call(ctx, "read the restore markers", &adminpb.BackupRecordsRequest{})
+	var list []Restore
+	for _, r := range reply.GetRestores() {
+		list = append(list, decodeRestore(r))
+	}
+	return list, err
+}
+
+// Restore returns the marker of one restore, or client.ErrNotFound.
+func (s *Store) Restore(ctx context.Context, name string) (Restore, error) {
+	return s.restore(ctx, "read the restore marker", name, &adminpb.BackupRecordsRequest{})
+}
+
+// PutRestore is like PutBackup, for the marker of a restore.
+func (s *Store) PutRestore(ctx context.Context, r Restore) (Restore, error) {
+	return s.restore(ctx, "write the restore marker", r.Name, &adminpb.BackupRecordsRequest{
+		Change: &adminpb.BackupRecordsRequest_PutRestore{PutRestore: r.encode()}, Expect: r.Revision,
+	})
+}
+
+// RemoveRestore is like RemoveBackup, for the marker of a restore.
+func (s *Store) RemoveRestore(ctx context.Context, name string, revision uint64) error {
+	_, err := s.call(ctx, "remove the restore marker", &adminpb.BackupRecordsRequest{
+		Change: &adminpb.BackupRecordsRequest_RemoveRestore{RemoveRestore: name}, Expect: revision,
+	})
+	return err
+}
+
+// RaiseVersion raises the cluster version to version.Backups without creating a record. Nodes learn
+// of it within about a second, and cannot be downgraded from then on.
+func (s *Store) RaiseVersion(ctx context.Context) error {
+	_, err := s.call(ctx, "raise the cluster version", &adminpb.BackupRecordsRequest{
+		Change: &adminpb.BackupRecordsRequest_RaiseVersion{RaiseVersion: true},
+	})
+	return err
+}
+
+// CheckNodes returns an ErrRefused that names the nodes to upgrade, if any node lacks support for
+// backups. It changes nothing.
+func (s *Store) CheckNodes(ctx context.Context) error {
+	const verb = "check the nodes' releases"
+	var reply *adminpb.NodesReply
+	err := s.c.Admin(ctx, func(ctx context.Context, admin adminpb.AdminClient) (err error) {
+		reply, err = admin.Nodes(ctx, &adminpb.NodesRequest{})
+		return err
+	})
+	if err != nil {
+		return clientError(verb, err)
+	}
+	var members []*metapb.NodeDescriptor
+	for _, n := range reply.GetNodes() {
+		if n.GetStatus().GetStanding() != metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED {
+			members = append(members, n.GetStatus().GetNode())
+		}
+	}
+	if err := meta.CheckBackupSupport(members); err != nil {
+		return fmt.Errorf("%w: %w", ErrRefused, err)
+	}
+	return nil
+}
+
+// backup sends a request, and returns the named backup from the reply.
+func (s *Store) backup(
+	ctx context.Context, verb, name string, r *adminpb.BackupRecordsRequest,
+) (Backup, error) {
+	reply, err := s.call(ctx, verb, r)
+	if err != nil {
+		return Backup{}, err
+	}
+	b, err := pick(verb, name, reply.GetBackups(), r.GetPutBackup().GetHeader(),
+		func(b *adminpb.BackupStatus) *metapb.RecordHeader { return b.GetRecord().GetHeader() })
+	return decodeBackup(b), err
+}
+
+// restore sends a request, and returns the named marker from the reply.
+func (s *Store) restore(
+	ctx context.Context, verb, name string, r *adminpb.BackupRecordsRequest,
+) (Restore, error) {
+	reply, err := s.call(ctx, verb, r)
+	if err != nil {
+		return Restore{}, err
+	}
+	m, err := pick(verb, name, reply.GetRestores(), r.GetPutRestore().GetHeader(),
+		func(m *adminpb.RestoreStatus) *metapb.RecordHeader { return m.GetRecord().GetHeader() })
+	return decodeRestore(m), err
+}
+
+// pick returns the named record of a list. After a write, the record must still be the written one:
+// with a later writer's revision, the caller could overwrite a change that it has not seen.
+func pick[S any](
+	verb, name string, list []*S, written *metapb.RecordHeader,
+	header func(*S) *metapb.RecordHeader,
+) (*S, error) {
+	for _, s := range list {
+		switch h := header(s); {
+		case h.GetName() != name:
+		case written != nil && h.GetRevision() != written.GetRevision():
+			detail := meta.RecordChanged(h).Error()
+			return nil, &client.Error{Verb: verb, Kind: client.ErrConflict, Detail: detail}
+		default:
+			return s, nil
+		}
+	}
+	return nil, &client.Error{Verb: verb, Kind: client.ErrNotFound, Detail: meta.OneLine(name)}
+}
+
+func (s *Store) call(
+	ctx context.Context, verb string, r *adminpb.BackupRecordsRequest,
+) (reply *adminpb.BackupRecordsReply, err error) {
+	if err := meta.CheckRecordsRequest(r); err != nil {
+		return nil, &client.Error{Verb: verb, Kind: client.ErrInvalid, Detail: err.Error()}
+	}
+	err = s.c.Admin(ctx, func(ctx context.Context, admin adminpb.AdminClient) (err error) {
+		reply, err = admin.(adminpb.BackupsClient).BackupRecords(ctx, r)
+		return err
+	})
+	if status.Code(err) == codes.Unimplemented {
+		return nil, s.withOldNodes(ctx, verb, r)
+	}
+	return reply, clientError(verb, err)
+}
+
+// withOldNodes returns the outcome of a request that reached a node without support for records.
+// While such a node is a member, no record exists, so reads and removals succeed.
+func (s *Store) withOldNodes(
+	ctx context.Context, verb string, r *adminpb.BackupRecordsRequest,
+) error {
+	switch err := s.CheckNodes(ctx); {
+	case err == nil:
+		return &client.Error{
+			Verb: verb, Kind: client.ErrUnavailable,
+			Detail: "the responding node runs a release without backups: upgrade it or use another endpoint",
+		}
+	case !errors.Is(err, ErrRefused),
+		r.GetPutBackup() != nil, r.GetPutRestore() != nil, r.GetRaiseVersion():
+		return err
+	}
+	return nil
+}
+
+// clientError converts a gRPC status to an error of package client.
+func clientError(verb string, err error) error {
+	s, ok := status.FromError(err)
+	if err == nil || !ok {
+		return err
+	}
+	kind := client.ErrUnavailable
+	switch s.Code() {
+	case codes.FailedPrecondition:
+		return fmt.Errorf("%w: %s", ErrRefused, s.Message())
+	case codes.Aborted:
+		kind = client.ErrConflict
+	case codes.NotFound:
+		if s.Message() == meta.ErrRecordRemoved.Error() { // and not a node that is waiting to join
+			kind = client.ErrNotFound
+		}
+	case codes.InvalidArgument:
+		kind = client.ErrInvalid
+	case codes.PermissionDenied, codes.Unauthenticated:
+		kind = client.ErrDenied
+	}
+	return &client.Error{Verb: verb, Kind: kind, Detail: s.Message()}
+}
+
+// newRevision returns a random number other than 0.
+func newRevision() uint64 {
+	var b [8]byte
+	_, _ = rand.Read(b[:]) // never fails
+	return binary.BigEndian.Uint64(b[:]) | 1<<63
+}
