@@ -3,7 +3,9 @@ package format
 import (
 	"bytes"
 	"context"
+	"crypto/rand"
 	"crypto/sha256"
+	"encoding/binary"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -53,6 +55,7 @@ type Key interface {
 type Backup struct {
 	target     target.Target
 	cluster    ClusterID
+	id         uint64
 	key        Key // nil if the backup is not encrypted
 	recipients []string
 	partBytes  int
@@ -65,21 +68,25 @@ type Config struct {
 	Key Key
 	// Recipients are the public keys of further keys that can read the backup.
 	Recipients []string
+	// Seed, if not 0, replaces the random number in Backup.ID, for deterministic tests.
+	Seed uint64
 }
 
 // configFile is the contents of backup.json.
 type configFile struct {
 	Format     int    `json:"format"`
 	Cluster    string `json:"cluster"`
+	ID         string `json:"id"`
 	Encryption string `json:"encryption"` // "age" or "none"
-	// Recipients is encrypted. It holds the cluster ID and the public keys, one per line.
+	// Recipients is encrypted. It holds the two IDs and then the public keys, one per line.
 	Recipients []byte `json:"recipients,omitempty"`
 	Checksum   string `json:"checksum"` // of the other fields
 }
 
 func (c configFile) checksum() string {
-	return fmt.Sprintf("%x", sha256.Sum256(
-		fmt.Appendf(nil, "%d %s %s %x", c.Format, c.Cluster, c.Encryption, c.Recipients)))
+	text := fmt.Appendf(nil, "%d %s %s %s %x",
+		c.Format, c.Cluster, c.ID, c.Encryption, c.Recipients)
+	return fmt.Sprintf("%x", sha256.Sum256(text))
 }
 
 func (c configFile) encode() []byte {
@@ -133,7 +140,12 @@ func CheckEmpty(ctx context.Context, t target.Target) error {
 // newBackup validates cfg, and returns the backup and its backup.json.
 func newBackup(t target.Target, cfg Config) (*Backup, []byte, error) {
 	b := &Backup{target: t, cluster: cfg.Cluster, key: cfg.Key, partBytes: MaxPartBytes}
-	c := configFile{Format: Version, Cluster: cfg.Cluster.String(), Encryption: "none"}
+	for b.id = cfg.Seed; b.id == 0; {
+		var random [8]byte
+		rand.Read(random[:])
+		b.id = binary.BigEndian.Uint64(random[:])
+	}
+	c := configFile{Format: Version, Cluster: cfg.Cluster.String(), ID: b.ID(), Encryption: "none"}
 	switch {
 	case cfg.Cluster == 0:
 		return nil, nil, errors.New("cannot create a backup without a cluster ID")
@@ -150,7 +162,7 @@ func newBackup(t target.Target, cfg Config) (*Backup, []byte, error) {
 		if err != nil {
 			return nil, nil, err
 		}
-		_, err = io.WriteString(w, c.Cluster+"\n"+strings.Join(b.recipients, "\n"))
+		_, err = io.WriteString(w, c.Cluster+" "+c.ID+"\n"+strings.Join(b.recipients, "\n"))
 		if err = errors.Join(err, w.Close()); err != nil {
 			return nil, nil, err
 		}
@@ -168,7 +180,8 @@ func Open(ctx context.Context, t target.Target, key Key) (*Backup, error) {
 		return nil, err
 	}
 	cluster, _ := parseNumber(c.Cluster)
-	b := &Backup{target: t, cluster: ClusterID(cluster), key: key, partBytes: MaxPartBytes}
+	id, _ := parseNumber(c.ID)
+	b := &Backup{target: t, cluster: ClusterID(cluster), id: id, key: key, partBytes: MaxPartBytes}
 	switch encrypted := c.Encryption == "age"; {
 	case encrypted && key == nil:
 		return nil, fmt.Errorf("%w: the backup in %v is encrypted; pass its key file with --backup-key or FLOTILLA_BACKUP_KEY", ErrWrongKey, t)
@@ -186,7 +199,8 @@ func Open(ctx context.Context, t target.Target, key Key) (*Backup, error) {
 		text, err = io.ReadAll(r)
 	}
 	lines := strings.Split(string(text), "\n")
-	if err != nil || lines[0] != c.Cluster || len(lines) < 2 || len(lines) > 1+maxRecipients {
+	if err != nil || lines[0] != c.Cluster+" "+c.ID ||
+		len(lines) < 2 || len(lines) > 1+maxRecipients {
 		return nil, configDamage("its encrypted section is invalid")
 	}
 	b.recipients = lines[1:]
@@ -207,13 +221,15 @@ func readConfig(ctx context.Context, t target.Target) (c configFile, err error) 
 		return c, fmt.Errorf("read %s: %w", ConfigName, err)
 	}
 	err = json.Unmarshal(data, &c)
-	_, valid := parseNumber(c.Cluster)
+	_, validCluster := parseNumber(c.Cluster)
+	_, validID := parseNumber(c.ID)
 	switch {
 	case c.Format > Version:
 		return c, fmt.Errorf("according to %s, the backup in %v has format %d, but this release reads only up to format %d: use a newer flotilla", ConfigName, t, c.Format, Version)
 	case err != nil || c.Checksum != c.checksum() || !bytes.Equal(data, c.encode()):
 		return c, configDamage("its contents do not match its checksum")
-	case c.Format != Version || !valid || c.Encryption != "age" && c.Encryption != "none":
+	case c.Format != Version || !validCluster || !validID ||
+		c.Encryption != "age" && c.Encryption != "none":
 		return c, configDamage("it has an invalid field")
 	}
 	return c, nil
@@ -229,6 +245,10 @@ func (b *Backup) Target() target.Target { return b.target }
 
 // Cluster returns the cluster that the backup belongs to.
 func (b *Backup) Cluster() ClusterID { return b.cluster }
+
+// ID returns the 16 hex digits that distinguish this backup from others of the same cluster,
+// however its location is spelled. Repair preserves them.
+func (b *Backup) ID() string { return fmt.Sprintf("%016x", b.id) }
 
 // Recipients returns the public keys that can read the backup, or nil if it is not encrypted.
 func (b *Backup) Recipients() []string { return slices.Clone(b.recipients) }

@@ -70,7 +70,7 @@ func (b *Backup) newEncoder(name Name) (e *encoder, err error) {
 	}
 	e.zstd.Reset(dst)
 	e.raw([]byte(magic))
-	e.numbers(Version, uint64(b.cluster))
+	e.numbers(Version, uint64(b.cluster), b.id)
 	e.string([]byte(name.withoutHash()))
 	return e, nil
 }
@@ -161,6 +161,7 @@ func (b *Backup) Fetch(ctx context.Context, o Object) (Blob, error) {
 type decoder struct {
 	name    Name
 	cluster ClusterID
+	id      uint64
 	stream  *decompressor
 	err     error
 }
@@ -173,14 +174,14 @@ type decompressor struct {
 // open returns a decoder that is positioned after the object's header.
 func (b *Backup) open(blob Blob) (*decoder, error) {
 	d, err := b.unpack(blob)
-	if err == nil && d.cluster != b.cluster {
+	if err == nil && (d.cluster != b.cluster || d.id != b.id) {
 		d.close()
-		return nil, damaged(blob, "it belongs to cluster %v, but %s names cluster %v, so one of them was copied from another backup", d.cluster, ConfigName, b.cluster)
+		return nil, damaged(blob, "it belongs to backup %016x of cluster %v, but %s describes backup %s of cluster %v, so one of them was copied from elsewhere", d.id, d.cluster, ConfigName, b.ID(), b.cluster)
 	}
 	return d, err
 }
 
-// unpack is like open, but accepts any cluster.
+// unpack is like open, but accepts an object of any backup.
 func (b *Backup) unpack(blob Blob) (d *decoder, err error) {
 	var src io.Reader = bytes.NewReader(blob.data)
 	if b.key != nil {
@@ -209,7 +210,7 @@ func (b *Backup) unpack(blob Blob) (d *decoder, err error) {
 	if version := d.number(); version != Version {
 		d.fail("it has format %d, which this release cannot read", version)
 	}
-	d.cluster = ClusterID(d.number())
+	d.cluster, d.id = ClusterID(d.number()), d.number()
 	if name := d.string(maxNameBytes); string(name) != blob.withoutHash() {
 		d.fail("it was written as %q, and then renamed", name)
 	}

@@ -3,7 +3,7 @@
 //
 // # Names
 //
-//	backup.json                              format number, cluster ID, encryption
+//	backup.json                              format number, cluster ID, backup ID, encryption
 //	TIMELINE/log/TO-FROM-SHA                 log file: every version in (FROM, TO]
 //	TIMELINE/log/TO-FROM-SHA.manifest        the same, as a list of parts, if it is too large
 //	TIMELINE/base/TO-FROM-SHA                manifest of a base backup: parts that tile all keys,
@@ -21,16 +21,16 @@
 // An object is compressed with zstd and then, unless encryption is off, encrypted with age, so the
 // standard tools can unpack it. Numbers are uvarints, and a string is a length and its bytes.
 //
-//	object    "flotilla" format cluster string(name without hash) (rows | manifest)
+//	object    "flotilla" format cluster backup string(name without hash) (rows | manifest)
 //	rows      {len(key) (len(value)+1 | 0 for a deletion) timestamp key value} 0 count
 //	manifest  count {string(start) string(end) timestamp rows bytes missing [TO SHA size]}
 //
-// A mark contains only its own name and the cluster ID, in plain text.
+// A mark contains only its own name and the backup ID, in plain text.
 //
 // # What is detected
 //
 // No row is returned until the whole object matches the hash in its name, which detects changed,
-// truncated and swapped objects. The header repeats the name and the cluster, which detects an
+// truncated and swapped objects. The header repeats the name and both IDs, which detects an
 // object that was renamed, or copied from another backup. A deleted part is named by its manifest,
 // a deleted log file leaves a hole, and a deleted manifest is named by its mark. backup.json has a
 // checksum, and Repair rebuilds it from any other object.

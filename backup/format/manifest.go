@@ -29,6 +29,9 @@ type Part struct {
 
 // WriteBase completes a base backup by storing its manifest. The parts must tile AllKeys, in order,
 // and must have been stored in the same timeline.
+//
+// REQUIRES: the timeline's log reaches the parts' highest timestamp, unless they all have the same.
+// Readers take a base backup that is ahead of the log as evidence that log files were lost.
 func (b *Backup) WriteBase(ctx context.Context, t Timeline, parts []Part) (Object, error) {
 	name := Name{Timeline: t, Kind: KindBase}
 	name.From, name.To = timestampRange(parts)

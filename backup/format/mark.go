@@ -27,7 +27,7 @@ const (
 type Mark struct {
 	Base  Name
 	State State
-	// At is the time of the event, measured by the backup's own clock: the newest checkpoint.
+	// At is the time of the event, measured by the backup's own clock, which is its checkpoint.
 	At hlc.Timestamp
 }
 
@@ -49,14 +49,14 @@ func ParseMark(text string) (Mark, bool) {
 	return Mark{}, false
 }
 
-func (b *Backup) markContents(m Mark) []byte { return fmt.Appendf(nil, "%v %v\n", m, b.cluster) }
+func (b *Backup) markContents(m Mark) []byte { return fmt.Appendf(nil, "%v %s\n", m, b.ID()) }
 
 // WriteMark stores a mark.
 func (b *Backup) WriteMark(ctx context.Context, m Mark) error {
 	return b.put(ctx, m.String(), b.markContents(m))
 }
 
-// CheckMark returns a *DamageError unless the mark was written under its name, for this cluster.
+// CheckMark returns a *DamageError unless the mark was written under its name, for this backup.
 func (b *Backup) CheckMark(ctx context.Context, m Mark) error {
 	want := b.markContents(m)
 	data, err := b.get(ctx, m.String(), int64(len(want)))

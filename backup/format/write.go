@@ -68,7 +68,8 @@ func (b *Backup) recode(blob Blob, name Name) (Blob, error) {
 
 // WriteParts stores the live rows of a span at a timestamp, and returns parts that tile the span,
 // for WriteBase. The rows must be sorted, with one for each key. It does not close the iterator. An
-// empty span yields a part without an object.
+// empty span yields a part without an object. A caller that ends the stream early must lower the
+// last part's Span.End to match.
 func (b *Backup) WriteParts(
 	ctx context.Context, t Timeline, span Span, at hlc.Timestamp, it rows.Iterator,
 ) ([]Part, error) {

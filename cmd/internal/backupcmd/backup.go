@@ -70,7 +70,9 @@ func (t *TargetFlags) valueOf(flag, value, variable string) string {
 
 // Location returns the backup's location as the user gave it, or "". It is not validated and may
 // contain a secret, so print the opened target instead.
-func (t *TargetFlags) Location() string { return t.valueOf("backup", t.location, "FLOTILLA_BACKUP") }
+func (t *TargetFlags) Location() string {
+	return t.valueOf("backup", t.location, "FLOTILLA_BACKUP")
+}
 
 // KeyFile returns the path of the key file, or "".
 func (t *TargetFlags) KeyFile() string {

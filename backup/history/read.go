@@ -1,0 +1,332 @@
+package history
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"slices"
+	"sort"
+	"sync"
+
+	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/rows"
+)
+
+// A prefetcher downloads this many objects, or bytes, ahead of its reader. The first limit hides
+// the latency of small log files, and the second admits two full parts.
+const (
+	prefetchObjects = 16
+	prefetchBytes   = 2*format.MaxPartBytes + 2<<20
+)
+
+// source is an object to read.
+type source struct {
+	format.Object
+	part        *format.Part  // the object's entry in a manifest, if any
+	after, upto hlc.Timestamp // for the log: the versions to take
+}
+
+// open returns the rows of the source's object.
+func (s source) open(b *format.Backup, blob format.Blob) (rows.Iterator, error) {
+	if s.part != nil {
+		return b.PartRows(blob, *s.part)
+	}
+	return b.Rows(blob)
+}
+
+// each calls f for every row of the source's object.
+func (s source) each(b *format.Backup, blob format.Blob, f func(rows.Row) error) error {
+	it, err := s.open(b, blob)
+	if err != nil {
+		return err
+	}
+	return each(it, f)
+}
+
+// each calls f for every row, and closes the iterator.
+func each(it rows.Iterator, f func(rows.Row) error) error {
+	for {
+		row, err := it.Next()
+		if err == io.EOF {
+			return it.Close()
+		}
+		if err == nil {
+			err = f(row)
+		}
+		if err != nil {
+			return errors.Join(err, it.Close())
+		}
+	}
+}
+
+// prefetcher downloads objects in parallel, checks their hashes, and returns them in order.
+type prefetcher struct {
+	backup *format.Backup
+	ctx    context.Context
+	cancel context.CancelFunc
+	group  sync.WaitGroup
+	rest   []source
+	window []*download
+	bytes  int64 // in the window
+}
+
+type download struct {
+	source
+	done chan struct{}
+	blob format.Blob
+	err  error
+}
+
+func prefetch(ctx context.Context, b *format.Backup, sources []source) *prefetcher {
+	ctx, cancel := context.WithCancel(ctx)
+	return &prefetcher{backup: b, ctx: ctx, cancel: cancel, rest: sources}
+}
+
+// next returns the next download, which may have failed, or nil after the last.
+func (p *prefetcher) next() *download {
+	if p.fill(); len(p.window) == 0 {
+		return nil
+	}
+	d := p.window[0]
+	<-d.done
+	p.window[0], p.window, p.bytes = nil, p.window[1:], p.bytes-d.Size
+	p.fill()
+	return d
+}
+
+func (p *prefetcher) fill() {
+	for len(p.rest) > 0 && len(p.window) < prefetchObjects &&
+		(len(p.window) == 0 || p.bytes+p.rest[0].Size <= prefetchBytes) {
+		d := &download{source: p.rest[0], done: make(chan struct{})}
+		p.rest, p.window, p.bytes = p.rest[1:], append(p.window, d), p.bytes+d.Size
+		p.group.Go(func() {
+			defer close(d.done)
+			d.blob, d.err = p.backup.Fetch(p.ctx, d.Object)
+		})
+	}
+}
+
+func (p *prefetcher) close() {
+	p.cancel()
+	p.group.Wait()
+	p.rest, p.window = nil, nil
+}
+
+// fetchAll calls f for each source in order, until f fails.
+func fetchAll(
+	ctx context.Context, b *format.Backup, sources []source, f func(*download) error,
+) error {
+	p := prefetch(ctx, b, sources)
+	defer p.close()
+	for d := p.next(); d != nil; d = p.next() {
+		if err := f(d); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// spanSet is a sorted list of spans that neither overlap nor touch.
+type spanSet []format.Span
+
+// newSpanSet returns the union of some spans, or all keys if there are none.
+func newSpanSet(spans ...format.Span) (set spanSet) {
+	if len(spans) == 0 {
+		return spanSet{format.AllKeys()}
+	}
+	spans = slices.DeleteFunc(slices.Clone(spans), format.Span.IsEmpty)
+	slices.SortFunc(spans, func(a, b format.Span) int { return bytes.Compare(a.Start, b.Start) })
+	for _, s := range spans {
+		if n := len(set); n == 0 || bytes.Compare(set[n-1].End, s.Start) < 0 {
+			set = append(set, s)
+		} else if bytes.Compare(set[n-1].End, s.End) < 0 {
+			set[n-1].End = s.End
+		}
+	}
+	return set
+}
+
+// seek returns the first span that ends after key, or an empty span.
+func (set spanSet) seek(key []byte) format.Span {
+	i := sort.Search(len(set), func(i int) bool { return bytes.Compare(set[i].End, key) > 0 })
+	if i == len(set) {
+		return format.Span{}
+	}
+	return set[i]
+}
+
+func (set spanSet) contains(key []byte) bool { return set.seek(key).Contains(key) }
+
+func (set spanSet) overlaps(s format.Span) bool { return set.seek(s.Start).Overlaps(s) }
+
+func (set spanSet) covers(s format.Span) bool {
+	found := set.seek(s.Start)
+	return s.IsEmpty() || found.Contains(s.Start) && bytes.Compare(s.End, found.End) <= 0
+}
+
+// partSources returns the parts that may have rows in the set.
+func partSources(parts []format.Part, set spanSet) (list []source) {
+	for i, p := range parts {
+		if p.Rows > 0 && set.overlaps(p.Span) {
+			list = append(list, source{Object: p.Object, part: &parts[i]})
+		}
+	}
+	return list
+}
+
+// logSources returns the objects that hold the rows of some log files, oldest first.
+func logSources(
+	ctx context.Context, b *format.Backup, links []link, set spanSet,
+) (list []source, err error) {
+	for _, l := range links {
+		sources := []source{{Object: l.file}}
+		if l.file.Kind == format.KindLogManifest {
+			parts, err := b.ReadManifest(ctx, l.file)
+			if err != nil {
+				return nil, err
+			}
+			sources = partSources(parts, set)
+		}
+		for _, s := range sources {
+			s.after, s.upto = l.after, l.upto
+			list = append(list, s)
+		}
+	}
+	return list, nil
+}
+
+// sortLog sorts the versions in the log that keep accepts. The caller must close the sorter.
+func sortLog(
+	ctx context.Context, b *format.Backup, sources []source, tempDir string,
+	keep func(rows.Row) bool, read func(bytes int64),
+) (*rows.Sorter, error) {
+	sorter := rows.NewSorter(rows.SorterConfig{Dir: tempDir})
+	err := fetchAll(ctx, b, sources, func(d *download) error {
+		if d.err != nil {
+			return d.err
+		}
+		defer read(d.Size)
+		return d.each(b, d.blob, func(r rows.Row) error {
+			if r.Timestamp <= d.after || r.Timestamp > d.upto || !keep(r) {
+				return nil
+			}
+			return sorter.Add(r)
+		})
+	})
+	if err != nil {
+		return nil, errors.Join(err, sorter.Close())
+	}
+	return sorter, nil
+}
+
+// partsIterator returns the rows of consecutive parts of a base backup.
+type partsIterator struct {
+	fetch   *prefetcher
+	read    func(bytes int64)
+	current rows.Iterator // nil between parts
+	err     error
+}
+
+func iterateParts(
+	ctx context.Context, b *format.Backup, parts []format.Part, span format.Span, read func(int64),
+) rows.Iterator {
+	sources := partSources(parts, newSpanSet(span))
+	return clip(&partsIterator{fetch: prefetch(ctx, b, sources), read: read}, span)
+}
+
+func (it *partsIterator) Next() (rows.Row, error) {
+	for it.err == nil {
+		if it.current == nil {
+			it.current, it.err = it.nextPart()
+			continue
+		}
+		row, err := it.current.Next()
+		if err != io.EOF {
+			return row, err
+		}
+		it.current, it.err = nil, it.current.Close()
+	}
+	return rows.Row{}, it.err
+}
+
+func (it *partsIterator) nextPart() (rows.Iterator, error) {
+	d := it.fetch.next()
+	if d == nil {
+		return nil, io.EOF
+	}
+	if d.err != nil {
+		return nil, d.err
+	}
+	it.read(d.Size)
+	return d.open(it.fetch.backup, d.blob)
+}
+
+var errClosed = errors.New("the stream of rows is closed")
+
+func (it *partsIterator) Close() (err error) {
+	it.fetch.close()
+	if it.current != nil {
+		err = it.current.Close()
+	}
+	it.current, it.err = nil, errClosed
+	return err
+}
+
+// clip returns the rows of a sorted stream that are in a span.
+func clip(it rows.Iterator, span format.Span) rows.Iterator { return &clipped{it, span, false} }
+
+type clipped struct {
+	rows.Iterator
+	span  format.Span
+	ended bool
+}
+
+func (c *clipped) Next() (rows.Row, error) {
+	for !c.ended {
+		row, err := c.Iterator.Next()
+		if err != nil || c.span.Contains(row.Key) {
+			return row, err
+		}
+		c.ended = bytes.Compare(row.Key, c.span.End) >= 0
+	}
+	return rows.Row{}, io.EOF
+}
+
+// state combines a base backup with the versions that follow it.
+func state(base, log rows.Iterator) rows.Iterator {
+	return live{rows.Newest(rows.Merge(base, log))}
+}
+
+// live skips deletions.
+type live struct{ rows.Iterator }
+
+func (l live) Next() (rows.Row, error) {
+	for {
+		if row, err := l.Iterator.Next(); err != nil || !row.Deleted {
+			return row, err
+		}
+	}
+}
+
+// failed is a stream that returns only an error.
+type failed struct{ err error }
+
+func (f failed) Next() (rows.Row, error) { return rows.Row{}, f.err }
+func (failed) Close() error              { return nil }
+
+// progress returns a function that adds to the bytes read, out of the size of the sources.
+func progress(report func(done, total int64), lists ...[]source) func(bytes int64) {
+	var done, total int64
+	for _, list := range lists {
+		for _, s := range list {
+			total += s.Size
+		}
+	}
+	return func(bytes int64) {
+		if done += bytes; report != nil {
+			report(done, total)
+		}
+	}
+}
