@@ -134,7 +134,8 @@ func (v *verifier) findForeign(ctx context.Context) error {
 			return fmt.Errorf("list the backup: %w", err)
 		}
 		_, isObject := format.ParseName(e.Name)
-		if _, isMark := format.ParseMark(e.Name); isObject || isMark || e.Name == format.ConfigName {
+		_, isMark := format.ParseMark(e.Name)
+		if isObject || isMark || e.Name == format.ConfigName {
 			continue
 		}
 		if v.report.ForeignCount++; v.report.ForeignCount <= maxReported {

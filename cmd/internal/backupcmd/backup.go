@@ -34,7 +34,7 @@ credentials file (AWS_PROFILE).`,
   flotilla backup run --keep 7d
   flotilla backup ls`,
 	})
-	cmd.AddCommand()
+	cmd.AddCommand(initCommand(a), lsCommand(a), verifyCommand(a), historyCommand(a))
 	return cmd
 }
 
