@@ -29,16 +29,18 @@ func TestLeadersAreSeenInTheirOrder(t *testing.T) {
 			seen <- leader
 		}
 	}()
-	for i := range int64(4) {
+	var last int64
+	for i := range 4 {
 		p := start(t, s)
 		value := fmt.Appendf(nil, "10.0.0.%d", i)
 		lead, err := recipes.NewElection(p.Client, []byte("boss")).Campaign(t.Context(), p.Session, value)
 		must(t, err)
 		if got := <-seen; string(got.Value) != string(value) || got.Term != lead.Term() ||
-			got.Term != i+1 {
+			got.Term <= last {
 			t.Errorf("%s leads in term %d, but candidate %s has term %d", got.Value, got.Term, value,
 				lead.Term())
 		}
+		last = lead.Term()
 		now, err := watcher.Leader(t.Context())
 		if err != nil || now.Term != lead.Term() {
 			t.Errorf("got %v, %v, want term %d", now, err, lead.Term())

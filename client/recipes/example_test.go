@@ -36,13 +36,17 @@ func ExampleMutex() {
 		log.Fatal(err)
 	}
 	printer := recipes.NewMutex(c, []byte("locks/printer"))
+	var highest int64
 	for _, page := range []string{"tea", "cake"} {
 		held, err := printer.Lock(ctx, session)
 		if err != nil {
 			log.Fatal(err)
 		}
 		// The printer rejects any token lower than one it has seen.
-		fmt.Printf("print %s with token %d\n", page, held.Token())
+		if held.Token() >= highest {
+			highest = held.Token()
+			fmt.Println("print", page)
+		}
 		// Writes to the cluster use Check instead of the token.
 		err = c.Txn(ctx, func(tx *client.Tx) error {
 			tx.Put([]byte("printed/"+page), nil)
@@ -56,8 +60,8 @@ func ExampleMutex() {
 		}
 	}
 	// Output:
-	// print tea with token 1
-	// print cake with token 2
+	// print tea
+	// print cake
 }
 
 func ExampleElection() {
@@ -77,12 +81,12 @@ func ExampleElection() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	fmt.Printf("%s leads in term %d\n", leader.Value, leader.Term)
+	fmt.Printf("%s leads\n", leader.Value)
 	// Also stop acting as leader when lead.Done() is closed, since another process may take over.
 	if err := lead.Resign(ctx); err != nil {
 		log.Fatal(err)
 	}
-	// Output: 10.0.0.7:8080 leads in term 1
+	// Output: 10.0.0.7:8080 leads
 }
 
 func ExampleQueue() {

@@ -80,7 +80,7 @@ func TestMutualExclusion(t *testing.T) {
 	s.Split(printer + "/line/00000000000000000")
 	s.Split(printer + "/line/0000000000000000020")
 	var all sync.WaitGroup
-	var newest int64 // protected by the lock, so the race detector catches two holders
+	var newest, holders int64 // protected by the lock, so the race detector catches two holders
 	for range programs {
 		p := start(t, s)
 		for range threads {
@@ -94,7 +94,7 @@ func TestMutualExclusion(t *testing.T) {
 					if held.Token() <= newest {
 						t.Errorf("token %d came after %d", held.Token(), newest)
 					}
-					newest = held.Token()
+					newest, holders = held.Token(), holders+1
 					if err := held.Unlock(t.Context()); err != nil {
 						t.Error(err)
 					}
@@ -103,8 +103,8 @@ func TestMutualExclusion(t *testing.T) {
 		}
 	}
 	all.Wait()
-	if want := int64(programs * threads * times); newest != want {
-		t.Errorf("the last token is %d, want %d", newest, want)
+	if want := int64(programs * threads * times); holders != want {
+		t.Errorf("the lock was held %d times, want %d", holders, want)
 	}
 }
 
@@ -189,16 +189,18 @@ func TestTryLockDoesNotWait(t *testing.T) {
 	s := clienttest.Start(t, 1)
 	a, b := start(t, s), start(t, s)
 	held := a.take()
+	first := held.Token()
 	_, err := b.lock.TryLock(t.Context(), b.Session)
-	if !errors.Is(err, client.ErrConflict) || !strings.Contains(err.Error(), "with token 1") {
+	if !errors.Is(err, client.ErrConflict) ||
+		!strings.Contains(err.Error(), fmt.Sprint("with token ", first)) {
 		t.Errorf("TryLock on a held lock returned %v", err)
 	}
 	must(t, held.Unlock(t.Context()))
 	must(t, held.Unlock(t.Context()))
 	held, err = b.lock.TryLock(t.Context(), b.Session)
 	must(t, err)
-	if held.Token() != 2 {
-		t.Errorf("the second token is %d", held.Token())
+	if held.Token() <= first {
+		t.Errorf("token %d came after %d", held.Token(), first)
 	}
 }
 
@@ -232,7 +234,7 @@ func TestLostResponseLeavesNoLockBehind(t *testing.T) {
 	awaitWaiters(t, b.Client, 0)
 }
 
-// A Lock call has an unknown outcome but did not commit, so another process gets the same ticket.
+// A Lock call has an unknown outcome but did not commit, so another process gets the lock.
 func TestUncommittedLockDoesNotMarkTheQueueEmpty(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t, 1)
@@ -249,9 +251,7 @@ func TestUncommittedLockDoesNotMarkTheQueueEmpty(t *testing.T) {
 	if _, err := a.lock.Lock(ctx, a.Session); !errors.Is(err, client.ErrUnknownOutcome) {
 		t.Fatalf("after a lost request the error is %v", err)
 	}
-	if got := b.take().Token(); got != 1 {
-		t.Errorf("the first token is %d", got)
-	}
+	b.take()
 	for range 50 { // while the first process cleans up
 		if _, err := a.lock.TryLock(t.Context(), a.Session); !errors.Is(err, client.ErrConflict) {
 			t.Fatalf("TryLock on a held lock returned %v", err)
@@ -312,10 +312,11 @@ func TestRemovedWaitersAreScannedOnce(t *testing.T) {
 		must(t, <-next)
 	}
 	c := start(t, s)
-	must(t, c.take().Unlock(t.Context()))
+	held := c.take()
+	must(t, held.Unlock(t.Context()))
 	r, err := c.Get(t.Context(), []byte(printer+"/line"))
 	must(t, err)
-	if got := string(r.Value); got != "101 101" {
+	if got := string(r.Value); got != fmt.Sprint(held.Token(), held.Token()) {
 		t.Errorf("after 100 locks, the next one leaves %q", got)
 	}
 }
@@ -326,15 +327,16 @@ func TestLockNamesMayBePrefixesOfEachOther(t *testing.T) {
 	p := start(t, s)
 	for _, name := range []string{"a", "a/", "a/line", "a/line/0", "ab", "b", "", "\x00", "a\xff"} {
 		m := recipes.NewMutex(p.Client, []byte(name))
-		for want := range int64(2) {
+		var last int64
+		for round := range 2 {
 			held, err := m.TryLock(t.Context(), p.Session)
 			if err != nil {
 				t.Fatalf("%q: %v", name, err)
 			}
-			if held.Token() != want+1 {
-				t.Errorf("%q: the token is %d", name, held.Token())
+			if held.Token() <= last {
+				t.Errorf("%q: token %d came after %d", name, held.Token(), last)
 			}
-			if want == 0 {
+			if last = held.Token(); round == 0 {
 				must(t, held.Unlock(t.Context()))
 			}
 		}

@@ -10,7 +10,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
 
-// passTime advances the in-memory cluster's clock, which only requests move, by a few milliseconds.
+// passTime waits until the cluster's clock has advanced by a few milliseconds.
 func (p *process) passTime() {
 	p.t.Helper()
 	key := []byte("clock")
