@@ -1,12 +1,8 @@
 package kvcmd
 
 import (
-	"bufio"
-	"bytes"
 	"context"
-	"crypto/sha256"
 	"fmt"
-	"io"
 	"strings"
 	"time"
 
@@ -23,10 +19,10 @@ const exportHelp = `Export keys and values from one snapshot, in key order. The 
 format of kv scan, and kv import restores it byte for byte. -o json selects --format jsonl.
 --timeout applies to each page that the cluster returns, so a slow reader cannot cause a timeout.
 
-An export is not a full cluster backup. It omits etcd keyspaces (flotilla etcd export), users and
-roles (flotilla access ls), and placement rules (flotilla placement rules get). It also omits keys
-that are attached to a session, such as locks: sessions are not restored, so nothing would ever
-delete these keys. Only a cluster administrator can identify them.
+An export is not a full cluster backup (see flotilla backup). It omits etcd keyspaces (flotilla
+etcd export), users and roles (flotilla access ls), and placement rules (flotilla placement rules
+get). It also omits keys that are attached to a session, such as locks: an import creates no
+sessions, so nothing would ever delete these keys. Only a cluster administrator can identify them.
 
 Use --checksum for backups. It adds a header and a trailer line, which let kv import detect any
 truncation or corruption. Without them, a file truncated between two lines looks complete.
@@ -92,8 +88,7 @@ func exportCommand(a *cli.App) *cobra.Command {
 // run writes the export. On failure, an existing output file is left unchanged.
 func (e *exporter) run(ctx context.Context) error {
 	a := e.app
-	write, err := kvfile.WriterFor(e.format)
-	if err != nil {
+	if _, err := kvfile.WriterFor(e.format); err != nil {
 		return err
 	}
 	out, err := a.CreateFile(e.path)
@@ -104,7 +99,8 @@ func (e *exporter) run(ctx context.Context) error {
 	c, err := a.Connect(ctx)
 	if err == nil {
 		defer func() { _ = c.Close() }() // only reads were issued, so the error does not matter
-		err = e.write(ctx, c, out, write)
+		e.records, err = kvfile.Export(out, e.format, e.checksum,
+			func(each func(client.KeyValue) error) error { return e.scan(ctx, c, each) })
 	} else if e.checksum {
 		// write a failure marker: empty output would look like a valid export of zero keys
 		frame := kvfile.FramingFor(e.format)
@@ -119,43 +115,6 @@ func (e *exporter) run(ctx context.Context) error {
 	a.Logf("exported %s in %.1f s", humanize.Plural(e.records, "record"), time.Since(began).Seconds())
 	e.printOmissions(ctx, c)
 	return nil
-}
-
-// write writes the records, plus any header, trailer or failure marker.
-func (e *exporter) write(
-	ctx context.Context, c *client.Client, out *cli.OutFile, write kvfile.RowWriter,
-) error {
-	frame, sum, lines := kvfile.FramingFor(e.format), sha256.New(), &midLineWriter{w: out}
-	w := bufio.NewWriterSize(lines, cli.OutputBuffer)
-	if e.checksum {
-		if _, err := fmt.Fprintln(lines, frame.Header); err != nil {
-			return fmt.Errorf("write: %w", err)
-		}
-		w.Reset(io.MultiWriter(lines, sum))
-	}
-	returned := e.format == "tsv" && !e.checksum
-	err := e.scan(ctx, c, func(row client.KeyValue) error {
-		returned = returned && bytes.HasSuffix(row.Value, []byte{'\r'})
-		return write(w, row)
-	})
-	if flushed := w.Flush(); err == nil {
-		err = flushed
-	}
-	switch {
-	case err != nil && (e.records > 0 || e.checksum):
-		// Mark the failure in the output, because a process reading from a pipe does not see the
-		// exit code.
-		_, _ = fmt.Fprintln(lines, frame.Failure) // err takes precedence
-	case err == nil && e.checksum:
-		_, err = fmt.Fprintln(lines, frame.TrailerFor(e.records, sum.Sum(nil)))
-	}
-	if flushed := lines.flush(); err == nil {
-		err = flushed
-	}
-	if err == nil && e.records > 0 && returned {
-		err = out.TrimFinalNewline()
-	}
-	return err
 }
 
 // scan calls the callback for every row to export.
@@ -179,9 +138,8 @@ func (e *exporter) scan(
 			continue
 		}
 		if err := each(row); err != nil {
-			return fmt.Errorf("write: %w", err)
+			return err
 		}
-		e.records++
 	}
 	return nil
 }
@@ -219,48 +177,4 @@ func (e *exporter) printOmissions(ctx context.Context, c *client.Client) {
 		a.Logf("note   not exported: %s (%s); save each with flotilla etcd export", humanize.Plural(len(all), "etcd keyspace"), strings.Join(names, ", "))
 	}
 	a.Logf("note   not exported: users and roles (flotilla access ls), placement rules (flotilla placement rules get)")
-}
-
-// atomicWrite is the size of the largest pipe write that is guaranteed to be atomic, even if a
-// signal arrives (PIPE_BUF on Linux).
-const atomicWrite = 4096
-
-// midLineWriter splits its output so that each write ends just after the first byte of a line, and
-// buffers the rest of that line until another one follows. If the export is killed, its output
-// therefore ends with an incomplete record, which kv import rejects. The exception is a record
-// longer than atomicWrite, which can be truncated anywhere.
-type midLineWriter struct {
-	w    io.Writer
-	held []byte
-}
-
-// Write implements io.Writer.
-func (m *midLineWriter) Write(b []byte) (int, error) {
-	m.held = append(m.held, b...)
-	rest := m.held
-	for len(rest) > 1 {
-		end := bytes.LastIndexByte(rest[:min(len(rest), atomicWrite)-1], '\n')
-		if end < 0 {
-			end = bytes.IndexByte(rest[:len(rest)-1], '\n')
-		}
-		if end < 0 {
-			break
-		}
-		n := end + len("\n") + 1
-		if _, err := m.w.Write(rest[:n]); err != nil {
-			m.held = nil
-			return 0, err
-		}
-		rest = rest[n:]
-	}
-	m.held = m.held[:copy(m.held, rest)]
-	return len(b), nil
-}
-
-func (m *midLineWriter) flush() error {
-	if len(m.held) == 0 {
-		return nil
-	}
-	_, err := m.w.Write(m.held)
-	return err
 }

@@ -1,11 +1,9 @@
-package kvcmd
+package kvfile
 
 import (
 	"fmt"
 	"strings"
 	"testing"
-
-	"github.com/flotilla-kv/flotilla/cmd/internal/kvfile"
 )
 
 func TestTheOutputOfAKilledExportIsRefused(t *testing.T) {
@@ -23,8 +21,7 @@ func TestTheOutputOfAKilledExportIsRefused(t *testing.T) {
 			if out.Len() == 0 {
 				continue
 			}
-			_, err := kvfile.Open(t.Context(), strings.NewReader(out.String()),
-				&kvfile.Options{Format: format})
+			_, err := Open(t.Context(), strings.NewReader(out.String()), &Options{Format: format})
 			if err == nil {
 				t.Errorf("a kill would leave %q, which the import accepts", &out)
 			}
