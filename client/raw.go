@@ -58,6 +58,11 @@ func (r rawClient) Do(ctx context.Context, request *kv.Request) (*kv.Response, e
 	return &response, cause
 }
 
+func (r rawClient) Commit(ctx context.Context, commit *core.Commit) (*kv.Response, error) {
+	response, cause := r.c.env.Commit(ctx, commit)
+	return &response, cause
+}
+
 func (r rawClient) ResolveTxn(a core.Abandoned) {
 	r.c.step(func(k *core.Core, now time.Duration) {
 		if !r.c.mu.closed {

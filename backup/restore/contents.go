@@ -1,0 +1,337 @@
+package restore
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/backup/history"
+	"github.com/flotilla-kv/flotilla/backup/restore/keyspace"
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/bulk"
+	"github.com/flotilla-kv/flotilla/internal/defaults"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/placement/meta"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+const (
+	// splitBytes is how much of a full restore goes into one range. It leaves room for later writes
+	// before a range of the default size splits again.
+	splitBytes = defaults.RangeSize / 2
+	// progressRows is the number of rows between reports, where nothing else paces them.
+	progressRows = 1024
+)
+
+// FormatTime formats a timestamp in the local zone, in a form that --at accepts.
+func FormatTime(ts hlc.Timestamp) string {
+	return time.UnixMilli(ts.Wall()).Format("2006-01-02T15:04:05.000Z07:00")
+}
+
+// contents is what a backup holds in a scope at one timestamp. All its objects have been checked.
+type contents struct {
+	*history.State
+	o *Options
+
+	rules     *metapb.RuleSet    // nil if none had been set
+	access    *metapb.AccessList // nil if access control was off
+	attached  *attachments
+	keyspaces []keyspace.Info // sorted by name
+
+	keyBytes  int64    // of the native keys and their values; an upper bound in a full restore
+	splitKeys [][]byte // in the destination
+}
+
+// readContents checks and reads the backup at a timestamp, or at its end if that is 0. It notes the
+// timestamp and any warnings in result.
+func readContents(
+	ctx context.Context, b *format.Backup, o *Options, at hlc.Timestamp, result *Result,
+) (*contents, error) {
+	o.report(Progress{Step: "listing the backup"})
+	snapshot, err := history.Find(ctx, b, cmp.Or(at, history.Latest))
+	if err != nil {
+		return nil, err
+	}
+	spans := []format.Span{o.span()}
+	if o.Prefix != "" {
+		spans = append(spans, prefixSpan(kv.SessionPrefix))
+	}
+	state, err := snapshot.Open(ctx, history.Options{
+		Spans: spans, TempDir: o.TempDir, AllowMissing: !o.Replace,
+		Progress: func(done, total int64) { o.report(Progress{"checking the backup", done, total}) },
+	})
+	switch {
+	case errors.Is(err, history.ErrIncomplete):
+		return nil, fmt.Errorf("%w, and --replace would delete them: restore with --as, or into an empty cluster", err)
+	case errors.Is(err, format.ErrDamaged):
+		return nil, fmt.Errorf("%w; get it back from a copy, or choose another moment with --at (flotilla backup verify lists all damage)", err)
+	case err != nil:
+		return nil, err
+	}
+	c := &contents{State: state, o: o, attached: newAttachments(o.TempDir)}
+	result.At = c.At
+	if at == 0 && c.Checkpoint > c.At {
+		result.warnf("the backup goes on to %s, but only after a gap and without a base backup yet", FormatTime(c.Checkpoint))
+	}
+	for _, span := range c.Missing() {
+		if slices.ContainsFunc(spans, span.Overlaps) {
+			result.warnf("the backup lacks the keys from %s to %s", humanize.Key(span.Start), humanize.Key(span.End))
+		}
+	}
+	o.report(Progress{Step: "reading the backup"})
+	if err := c.read(ctx, result); err != nil {
+		c.close()
+		return nil, err
+	}
+	return c, nil
+}
+
+// close releases the temporary files. They have no names, so an error leaves nothing behind.
+func (c *contents) close() { _, _ = c.attached.close(), c.Close() }
+
+func (c *contents) read(ctx context.Context, result *Result) error {
+	if c.o.Keyspace != "" {
+		return c.readKeyspaces(ctx, result)
+	}
+	span := prefixSpan(kv.SessionPrefix)
+	if c.o.Everything() {
+		span.Start = []byte{kv.SystemPrefix}
+	}
+	if err := each(c.Rows(ctx, span), c.addSystemRow); err != nil {
+		return err
+	}
+	if !c.o.Everything() {
+		return c.measurePrefix(ctx, result)
+	}
+	if slices.ContainsFunc(c.Missing(), prefixSpan(kv.SystemPrefix).Overlaps) {
+		result.warnf("the backup may lack the users and the placement rules: check them with flotilla access ls and flotilla placement rules get")
+	}
+	// The manifest is precise enough here, and saves decoding everything twice.
+	_, c.keyBytes = c.Size(c.o.userSpan())
+	c.splitKeys = c.SplitKeys(c.o.userSpan(), splitBytes)
+	return c.readKeyspaces(ctx, result)
+}
+
+// addSystemRow takes what a restore needs from a row of the system range. The other rows describe
+// the source's nodes and backups, and must never reach another cluster.
+func (c *contents) addSystemRow(row rows.Row) error {
+	var into proto.Message
+	switch string(row.Key) {
+	case meta.RulesKey:
+		c.rules = &metapb.RuleSet{}
+		into = c.rules
+	case meta.AccessKey:
+		c.access = &metapb.AccessList{}
+		into = c.access
+	default:
+		return c.attached.add(row)
+	}
+	if err := proto.Unmarshal(row.Value, into); err != nil {
+		return fmt.Errorf("%w: its row %q cannot be decoded; choose another moment, or restore a prefix or a keyspace", format.ErrDamaged, row.Key)
+	}
+	return nil
+}
+
+// measurePrefix reads the keys once. A prefix may be much smaller than the parts that hold it, and
+// renaming may make a key too long.
+func (c *contents) measurePrefix(ctx context.Context, result *Result) error {
+	var counted Result
+	var sampler bulk.SplitSampler
+	keys, err := c.userKeys(ctx, &counted, false)
+	if err != nil {
+		return err
+	}
+	err = each(keys, func(row rows.Row) error {
+		if len(row.Key)-1 > kv.MaxKeyBytes {
+			return invalidf("with --as, a key would have %d bytes, and the limit is %d: choose a shorter prefix", len(row.Key)-1, kv.MaxKeyBytes)
+		}
+		if sampler.Add(row.Key, len(row.Value)); counted.Keys%progressRows == 0 {
+			c.o.report(Progress{Step: "reading the backup", Done: counted.Bytes})
+		}
+		return nil
+	})
+	c.keyBytes, c.splitKeys = counted.Bytes, sampler.Keys()
+	if err != nil || counted.Keys > 0 {
+		return err
+	}
+	text := fmt.Sprintf("the backup has no keys with the %v as of %s", Scope{Prefix: c.o.Prefix}, FormatTime(c.At))
+	if counted.LeftOut > 0 {
+		text += ", except for some that were attached to sessions"
+	}
+	if !c.o.Replace {
+		return refusef(client.ErrNotFound, "%s: check the prefix, or choose an earlier moment with --at", text)
+	}
+	result.warnf("%s", text)
+	return nil
+}
+
+func (c *contents) readKeyspaces(ctx context.Context, result *Result) (err error) {
+	missing := c.Missing()
+	if c.o.Keyspace != "" && slices.ContainsFunc(missing, c.o.span().Overlaps) {
+		return fmt.Errorf("%w: it was exported from a damaged store, in which part of keyspace %s was unreadable; export another node's store", history.ErrIncomplete, c.o.Keyspace)
+	}
+	all := c.keyspaceRows(ctx, func(name []byte) {
+		result.warnf("the backup has only part of keyspace %q, which is skipped", name)
+	})
+	c.keyspaces, err = keyspace.List(all)
+	if err = errors.Join(err, all.Close()); err != nil {
+		return err
+	}
+	if c.o.Everything() {
+		for _, k := range c.keyspaces {
+			if k.Loading {
+				result.warnf("keyspace %s was being imported or restored at that moment, and is skipped: restore it with --keyspace and another --at", k.Name)
+			}
+		}
+		return nil
+	}
+	k, found := find(c.keyspaces, c.o.Keyspace)
+	switch {
+	case !found || k.Removed:
+		return refusef(client.ErrNotFound, "the backup has no keyspace %s as of %s: check the name, or choose another moment with --at", c.o.Keyspace, FormatTime(c.At))
+	case k.Loading:
+		return k.Check()
+	}
+	if err := keyspace.CheckRevision(c.o.Revision, k.Revision); err != nil {
+		return invalidf("%v", err)
+	}
+	return nil
+}
+
+// keyspaceRows returns the rows of the keyspaces in the scope. It passes the name of a keyspace that
+// overlaps a missing span to skip, and omits its rows.
+func (c *contents) keyspaceRows(ctx context.Context, skip func(name []byte)) rows.Iterator {
+	return &wholeKeyspaces{
+		Iterator: c.Rows(ctx, c.o.keyspaceSpan()), missing: c.Missing(), skip: skip,
+	}
+}
+
+type wholeKeyspaces struct {
+	rows.Iterator
+	missing []format.Span
+	skip    func(name []byte)
+	head    []byte // of the current keyspace
+	partial bool
+}
+
+// Next implements rows.Iterator.
+func (w *wholeKeyspaces) Next() (rows.Row, error) {
+	for {
+		row, err := w.Iterator.Next()
+		head, _, ok := kv.CutKeyspaceKey(row.Key)
+		if err != nil || !ok {
+			return row, err
+		}
+		if !bytes.Equal(head, w.head) {
+			w.head = append(w.head[:0], head...)
+			if w.partial = slices.ContainsFunc(w.missing, prefixSpan(head...).Overlaps); w.partial {
+				w.skip(head[1 : len(head)-1])
+			}
+		}
+		if !w.partial {
+			return row, nil
+		}
+	}
+}
+
+// find looks up a keyspace in a sorted list.
+func find(list []keyspace.Info, name string) (keyspace.Info, bool) {
+	i, found := slices.BinarySearchFunc(list, name, func(k keyspace.Info, name string) int {
+		return strings.Compare(k.Name, name)
+	})
+	if !found {
+		return keyspace.Info{}, false
+	}
+	return list[i], true
+}
+
+// usableKeyspaces returns the number and the size of the keyspaces that can be restored.
+func (c *contents) usableKeyspaces() (count, size int64) {
+	for _, k := range c.keyspaces {
+		if k.Check() == nil {
+			count, size = count+1, size+k.Bytes
+		}
+	}
+	return count, size
+}
+
+func (c *contents) totalBytes() int64 {
+	_, size := c.usableKeyspaces()
+	return c.keyBytes + size
+}
+
+// userKeys returns the native keys under their names in the destination, and counts them in result.
+// Keys that were attached to sessions are marked as deleted. With forSessions, they are also saved
+// for writeSessions.
+func (c *contents) userKeys(
+	ctx context.Context, result *Result, forSessions bool,
+) (rows.Iterator, error) {
+	keys, err := c.attached.mark(ctx, c.Rows(ctx, c.o.userSpan()),
+		func(session uint64, row rows.Row) error {
+			if result.LeftOut++; forSessions {
+				return c.attached.keep(session, row)
+			}
+			return nil
+		})
+	if err != nil {
+		return nil, err
+	}
+	u := &userKeys{Iterator: keys, result: result}
+	if c.o.As != "" {
+		u.from, u.to = c.o.internalPrefix(), c.o.Destination().internalPrefix()
+	}
+	return u, nil
+}
+
+// userKeys renames and counts rows. Replacing a common prefix preserves their order.
+type userKeys struct {
+	rows.Iterator
+	result   *Result
+	from, to []byte
+	key      []byte
+}
+
+// Next implements rows.Iterator.
+func (u *userKeys) Next() (rows.Row, error) {
+	row, err := u.Iterator.Next()
+	if err != nil {
+		return row, err
+	}
+	if u.to != nil {
+		u.key = append(append(u.key[:0], u.to...), bytes.TrimPrefix(row.Key, u.from)...)
+		row.Key = u.key
+	}
+	if !row.Deleted {
+		u.result.Keys++
+		u.result.Bytes += int64(len(row.Key) - 1 + len(row.Value))
+	}
+	return row, nil
+}
+
+// each calls f for every row, and closes the iterator.
+func each(it rows.Iterator, f func(rows.Row) error) error {
+	for {
+		row, err := it.Next()
+		if errors.Is(err, io.EOF) {
+			return it.Close()
+		}
+		if err == nil {
+			err = f(row)
+		}
+		if err != nil {
+			return errors.Join(err, it.Close())
+		}
+	}
+}

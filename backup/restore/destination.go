@@ -1,0 +1,254 @@
+package restore
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"math"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/backup/record"
+	"github.com/flotilla-kv/flotilla/backup/restore/keyspace"
+	"github.com/flotilla-kv/flotilla/client"
+	model "github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/defaults"
+	"github.com/flotilla-kv/flotilla/internal/health"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+const (
+	// clockMargin is how far another cluster's clock must be past the backup's newest checkpoint.
+	// The source's nodes may have been up to 5 s ahead of the one that resolved the checkpoint, and
+	// went on writing for a few seconds after it.
+	clockMargin = 10 * time.Second
+	// maxClockWait is the longest wait for that. A longer one means that a clock is wrong.
+	maxClockWait = time.Minute
+
+	// agentGone is how long a backup's record must go without a renewal before its agent counts as
+	// stopped.
+	agentGone = 3 * record.RenewEvery
+	// maxBackupWait is the longest wait for a running backup to reach the present.
+	maxBackupWait = time.Minute
+)
+
+func agentRuns(b *record.Backup) bool { return b.Owner != "" && b.Silence < agentGone }
+
+// checkEmpty returns an error if the destination has data that the restore may not overwrite.
+func (r *run) checkEmpty(ctx context.Context) error {
+	if r.o.Replace || r.result.Resumed {
+		return nil
+	}
+	to := r.o.Destination()
+	remedy := "add --replace to overwrite it (--dry-run shows what would change), or restore under another name with --as"
+	if to.Everything() {
+		remedy = "check --endpoints, restore a part with --prefix or --keyspace, or add --replace to overwrite everything (--dry-run shows what would change)"
+	}
+	row, err := r.cluster.first(ctx, to.userSpan())
+	if err != nil {
+		return err
+	}
+	if row.Key != nil {
+		return refusef(client.ErrConflict, "the destination is not empty, it has the key %s: %s",
+			humanize.Key(row.Key[:min(len(row.Key), 1+shownPrefixBytes)]), remedy)
+	}
+	existing, err := r.existingKeyspaces(ctx)
+	if err != nil {
+		return err
+	}
+	for _, k := range existing {
+		s, err := retry(ctx, r.cluster, func(ctx context.Context) (keyspace.State, error) {
+			return keyspace.Stat(ctx, r.cluster.client, k.Name)
+		})
+		if err != nil {
+			return err
+		}
+		if s.Used {
+			return refusef(client.ErrConflict, "the destination is not empty, keyspace %s has keys or leases: %s", k.Name, remedy)
+		}
+	}
+	return nil
+}
+
+// existingKeyspaces returns the names of the destination's keyspaces, and whether each is removed.
+// It reads their heads, because the driver's list of ranges may lack a new keyspace.
+func (r *run) existingKeyspaces(ctx context.Context) (list []keyspace.Info, err error) {
+	for span := r.o.Destination().keyspaceSpan(); !span.IsEmpty(); {
+		row, err := r.cluster.first(ctx, span)
+		if err != nil || row.Key == nil {
+			return list, err
+		}
+		h, err := model.DecodeHead(row.Value)
+		if err != nil || !kv.IsKeyspaceHead(row.Key) {
+			return nil, fmt.Errorf("list the cluster's keyspaces: row %s is not a keyspace's head", humanize.Key(row.Key))
+		}
+		list = append(list, keyspace.Info{Name: string(row.Key[1 : len(row.Key)-1]), Removed: h.Removed})
+		span.Start = kv.KeyspaceEnd(row.Key)
+	}
+	return list, nil
+}
+
+// checkRoom returns an error if the nodes' disks cannot hold what the restore adds. It counts the
+// data uncompressed, and assumes that it replaces what the destination's ranges already hold.
+func (r *run) checkRoom(ctx context.Context, rules *metapb.RuleSet) error {
+	if r.o.SkipSpaceCheck {
+		return nil
+	}
+	status, err := callAdmin(ctx, r.cluster, adminpb.AdminClient.Status, &adminpb.StatusRequest{})
+	if err != nil {
+		return err
+	}
+	need := r.contents.totalBytes()
+	if r.o.Replace || r.result.Resumed {
+		span := r.o.Destination().span()
+		request := &adminpb.ListRangesRequest{Start: span.Start, End: span.End}
+		ranges, err := health.ListPages(request, func() (*adminpb.ListRangesReply, error) {
+			return callAdmin(ctx, r.cluster, adminpb.AdminClient.ListRanges, request)
+		})
+		if err != nil {
+			return err
+		}
+		for _, info := range ranges {
+			need -= info.GetStats().GetLiveBytes()
+		}
+	}
+	return checkDisks(status.GetNodes(), need, replicasOf(rules, r.o.Destination()))
+}
+
+// replicasOf returns the number of replicas in the most specific rule that covers a whole scope.
+func replicasOf(rules *metapb.RuleSet, s Scope) (replicas int) {
+	longest := -1
+	for _, rule := range rules.GetRules() {
+		switch prefix := rule.GetPrefix(); {
+		case rule.GetKeyspace() == "" && len(prefix) > longest &&
+			bytes.HasPrefix([]byte(s.Prefix), prefix):
+			longest, replicas = len(prefix), int(rule.GetReplicas())
+		case rule.GetKeyspace() != "" && rule.GetKeyspace() == s.Keyspace:
+			return int(rule.GetReplicas())
+		}
+	}
+	return replicas
+}
+
+// checkDisks returns an error unless the live nodes can hold the replicas of need bytes. A node
+// holds at most one replica of each range, so more free space than need does not help.
+func checkDisks(nodes []*adminpb.NodeStatus, need int64, replicas int) error {
+	var usable int64
+	live := 0
+	for _, n := range nodes {
+		if !n.GetLive() {
+			continue
+		}
+		live++
+		reserve := min(defaults.ReserveBytes, n.GetDiskBytes()/10)
+		switch free := n.GetDiskFreeBytes(); {
+		case n.GetReadOnly():
+		case n.GetDiskBytes() == 0: // not known
+			usable += need
+		case free > reserve:
+			usable += min(need, int64(min(free-reserve, math.MaxInt64)))
+		}
+	}
+	if replicas = min(replicas, live); need <= 0 || usable >= need*int64(replicas) {
+		return nil
+	}
+	return fmt.Errorf("the cluster is too small: %s of %s need %s, but its disks have room for %s; add nodes or free disk space, or pass --skip-space-check if the data compresses well",
+		humanize.Plural(replicas, "replica"), humanize.Bytes(need),
+		humanize.Bytes(need*int64(replicas)), humanize.Bytes(usable))
+}
+
+// clockWait returns how long the cluster's clock needs to pass every version of the source.
+func (r *run) clockWait(ctx context.Context) (time.Duration, error) {
+	now, err := r.cluster.now(ctx)
+	if err != nil {
+		return 0, err
+	}
+	behind := time.Duration(r.contents.Checkpoint.Wall()-now.Wall()) * time.Millisecond
+	wait := behind
+	if !r.sameCluster {
+		wait += clockMargin
+	}
+	if wait > maxClockWait {
+		return 0, fmt.Errorf("the cluster's clock is %s behind the end of the backup, so versions and revisions would repeat: correct the nodes' clocks, or wait", humanize.Seconds(behind.Seconds()))
+	}
+	return wait, nil
+}
+
+// awaitClock waits until new versions are above all that the source has issued. The client passes
+// the timestamp that it has seen to every node that it writes to.
+func (r *run) awaitClock(ctx context.Context) error {
+	for {
+		wait, err := r.clockWait(ctx)
+		if err != nil || wait <= 0 {
+			return err
+		}
+		r.o.report(Progress{Step: "waiting until the cluster's clock is past the backup"})
+		if err := sleep(ctx, wait); err != nil {
+			return err
+		}
+	}
+}
+
+// isBackedUp reports whether a backup of the cluster will cover the state before the restore. A
+// stopped agent can still catch up, unless the restore discards the history that it needs.
+func (r *run) isBackedUp(ctx context.Context) (bool, error) {
+	all, err := retry(ctx, r.cluster, r.cluster.records.Backups)
+	for _, b := range all {
+		held := b.Lag < cmp.Or(b.Hold, record.MaxHold) && !r.o.Everything()
+		if b.Base != 0 && (agentRuns(&b) || held) {
+			return true, nil
+		}
+	}
+	return false, err
+}
+
+// awaitBackups waits until the cluster's running backups have stored everything up to now.
+func (r *run) awaitBackups(ctx context.Context) error {
+	var now hlc.Timestamp
+	for began := time.Now(); ; {
+		all, err := retry(ctx, r.cluster, r.cluster.records.Backups)
+		if err != nil {
+			return err
+		}
+		var behind *record.Backup
+		for i, b := range all {
+			if agentRuns(&b) && (now == 0 || b.Checkpoint < now) {
+				behind = &all[i]
+			}
+		}
+		switch {
+		case behind == nil:
+			return nil
+		case now == 0:
+			r.o.report(Progress{Step: "waiting for the running backup"})
+			now, err = r.touch(ctx)
+		case time.Since(began) > maxBackupWait:
+			err = refusef(client.ErrUnavailable, "the backup to %s is %s behind, and a full restore discards the history that it still needs: let it catch up (see flotilla health), or stop its agent", behind.Target, humanize.Seconds(behind.Lag.Seconds()))
+		default:
+			err = sleep(ctx, pollInterval)
+		}
+		if err != nil {
+			return err
+		}
+	}
+}
+
+// touch makes a write that backups store, because an idle backup rarely advances its checkpoint. It
+// returns a timestamp that is below the write, and at or above all that this client has seen.
+func (r *run) touch(ctx context.Context) (hlc.Timestamp, error) {
+	now, err := r.cluster.now(ctx)
+	if err != nil {
+		return 0, err
+	}
+	ctx, cancel := r.cluster.limit(ctx)
+	defer cancel()
+	s, err := r.cluster.client.NewSession(ctx, time.Minute, client.WithSessionName("flotilla restore"))
+	if err != nil {
+		return 0, err
+	}
+	return now, s.End(ctx)
+}

@@ -1,0 +1,53 @@
+// Package restore writes the state that a backup holds at one timestamp into a cluster or a file.
+//
+//	restore.go       the order of the steps
+//	options.go       what to restore, and the result
+//	contents.go      checking and reading the backup
+//	destination.go   checks of the cluster: emptiness, room, clock, its own backups
+//	marker.go        the record of an unfinished restore, and resuming
+//	load.go          native keys and keyspaces
+//	attached.go      which keys were attached to sessions
+//	sessions.go      writing and ending sessions
+//	access.go        users, roles and tokens
+//	rules.go         placement rules
+//	file.go          restores without a cluster
+//
+// # Order
+//
+// Everything that can be checked is checked before the first write, including the hash of every
+// object. A dry run then takes the same path as a restore, and only counts.
+//
+// The first write is a marker in the cluster, which fails its health check until the restore ends.
+// A full restore then raises the GC threshold, so that older watch positions get an error, and sets
+// the rules and the access list, so that the data is never in the wrong region or open to everyone.
+// Native keys, keyspaces and sessions follow.
+//
+// # Resuming
+//
+// Every step makes part of the cluster equal to the backup, so it can be repeated. A restore
+// therefore resumes by starting again, and the marker needs to hold only the timestamp. Nodes skip
+// the rows that they already have. A position in the marker would save comparing them, but would
+// not notice what was written there since.
+//
+// The marker is not a lock. A restore that is paused for longer than ownerGone may be taken over,
+// and go on writing until its next renewal. If both restore the same timestamp, that is harmless.
+//
+// # Why nothing goes backwards
+//
+// The data returns as ordinary writes, with new versions. In the source's own cluster those are
+// above all earlier ones. Another cluster's clock must first pass the end of the backup by
+// clockMargin. That cannot cover a source whose clocks were ahead by more than the outage lasted,
+// and that kept writing long after its backup had stopped. Keyspace revisions (package keyspace)
+// and fencing tokens (package recipes) are derived from the same clock.
+//
+// A restore of a prefix does not raise the GC threshold. The threshold belongs to whole ranges, so
+// that would disturb other keys. It is also unnecessary in the source's own cluster, where a watch
+// receives the restore as ordinary changes.
+//
+// # The destination's own backup
+//
+// A restore in place can be undone by restoring the moment before it, so it must not break the
+// backup that holds that moment. Raising the GC threshold would, if the agent still needed older
+// history. A full restore therefore waits for running agents twice: until they have stored the
+// moment before it, and until they have passed the new threshold.
+package restore

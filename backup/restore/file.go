@@ -1,0 +1,74 @@
+package restore
+
+import (
+	"context"
+	"errors"
+
+	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/backup/restore/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/rows"
+)
+
+const writingStep = "writing the file"
+
+// Keys calls write with the native keys in the scope, in order, except for those that were attached
+// to sessions. It needs no cluster. The slices are valid only during the call.
+func Keys(
+	ctx context.Context, b *format.Backup, o Options, write func(key, value []byte) error,
+) (result Result, err error) {
+	if err := o.Check(); err != nil {
+		return result, err
+	}
+	c, err := readContents(ctx, b, &o, o.At, &result)
+	if err != nil {
+		return result, err
+	}
+	defer c.close()
+	if o.Everything() {
+		result.warnf("the file has only native keys, and no sessions, users or placement rules")
+		if n, _ := c.usableKeyspaces(); n > 0 {
+			result.warnf("the file lacks %s: write each with --keyspace", humanize.Plural(n, "etcd keyspace"))
+		}
+	}
+	source, err := c.userKeys(ctx, &result, false)
+	if err != nil {
+		return result, err
+	}
+	err = each(source, func(row rows.Row) error {
+		if row.Deleted {
+			return nil
+		}
+		if result.Written++; result.Written%progressRows == 0 {
+			o.report(Progress{writingStep, result.Bytes, c.keyBytes})
+			if ctx.Err() != nil {
+				return context.Cause(ctx)
+			}
+		}
+		return write(row.Key[1:], row.Value)
+	})
+	return result, err
+}
+
+// Snapshot writes the scope's keyspace as an etcd snapshot; see keyspace.WriteSnapshot. It needs no
+// cluster.
+func Snapshot(
+	ctx context.Context, b *format.Backup, o Options, path string,
+) (result Result, err error) {
+	if err := o.Check(); err != nil {
+		return result, err
+	}
+	c, err := readContents(ctx, b, &o, o.At, &result)
+	if err != nil {
+		return result, err
+	}
+	defer c.close()
+	o.report(Progress{Step: writingStep})
+	source := c.Rows(ctx, o.keyspaceSpan())
+	info, err := keyspace.WriteSnapshot(ctx, path, source, o.Revision)
+	result.Keyspaces = []KeyspaceResult{{
+		Name: info.Name, Keys: info.Keys, Leases: info.Leases, Written: info.Keys,
+		Revision: info.Revision,
+	}}
+	return result, errors.Join(err, source.Close())
+}

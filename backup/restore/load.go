@@ -1,0 +1,107 @@
+package restore
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/flotilla-kv/flotilla/backup/restore/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/bulk"
+	"github.com/flotilla-kv/flotilla/internal/rows"
+)
+
+// loadKeys loads the native keys that were not attached to sessions.
+func (r *run) loadKeys(ctx context.Context) error {
+	span := r.o.Destination().userSpan()
+	if span.IsEmpty() {
+		return nil
+	}
+	r.progress(0)
+	if !r.o.DryRun {
+		err := bulk.Split(ctx, r.cluster.client, r.contents.splitKeys, r.cluster.timeout)
+		if err != nil {
+			return err
+		}
+	}
+	source, err := r.contents.userKeys(ctx, &r.result, r.o.Everything())
+	if err != nil {
+		return err
+	}
+	// The source marks the keys that were attached as deleted. A full restore writes them later,
+	// with their sessions. A rollback of a prefix leaves them alone: if such a key still exists,
+	// it belongs to a process that is still running.
+	keep := !r.o.Replace || !r.o.Everything() && r.o.Destination().Prefix == r.o.Prefix
+	counts, err := bulk.Load(ctx, r.cluster.raw, source, bulk.LoadOptions{
+		Start: span.Start, End: span.End, Replace: r.o.Replace, DryRun: r.o.DryRun,
+		Keep:     func(row rows.Row) bool { return keep && row.Deleted },
+		Timeout:  r.cluster.timeout,
+		Progress: func(c bulk.Counts) { r.progress(min(c.Bytes, r.contents.keyBytes)) },
+	})
+	r.result.Written, r.result.Unchanged = counts.Written, counts.Unchanged
+	r.result.Deleted, r.result.Newer = counts.Deleted, counts.Newer
+	r.loaded += r.contents.keyBytes
+	return errors.Join(err, source.Close())
+}
+
+// loadKeyspaces loads the backup's keyspaces, and removes those that it did not have.
+func (r *run) loadKeyspaces(ctx context.Context) error {
+	if r.o.Prefix != "" {
+		return nil
+	}
+	source := r.contents.keyspaceRows(ctx, func([]byte) {})
+	err := keyspace.Each(source, func(name string, source rows.Iterator) error {
+		if info, _ := find(r.contents.keyspaces, name); info.Check() != nil {
+			return nil
+		}
+		loaded, err := keyspace.Load(ctx, r.cluster.client, source, keyspace.Options{
+			// A resumed restore finds the keyspaces that it has loaded already.
+			Name: r.o.As, Replace: r.o.Replace || r.result.Resumed, DryRun: r.o.DryRun,
+			Revision: r.o.Revision, Timeout: r.cluster.timeout,
+			Progress: func(k keyspace.Result) { r.progress(k.Bytes) },
+		})
+		r.loaded += loaded.Bytes
+		r.result.Keyspaces = append(r.result.Keyspaces, KeyspaceResult{
+			Name: loaded.Name, Keys: loaded.Keys, Leases: loaded.Leases, Revision: loaded.Revision,
+			Written: loaded.Written, Unchanged: loaded.Unchanged, Deleted: loaded.Deleted,
+		})
+		return err
+	})
+	if err = errors.Join(err, source.Close()); err != nil || !r.o.Everything() {
+		return err
+	}
+	return r.removeKeyspaces(ctx)
+}
+
+func (r *run) removeKeyspaces(ctx context.Context) error {
+	existing, err := r.existingKeyspaces(ctx)
+	if err != nil {
+		return err
+	}
+	var names []string
+	for _, k := range existing {
+		// A keyspace that was being loaded cannot be restored, and is left as it is.
+		saved, found := find(r.contents.keyspaces, k.Name)
+		if r.o.Replace && !k.Removed && (!found || saved.Removed) {
+			names = append(names, k.Name)
+		}
+	}
+	r.result.KeyspacesRemoved = slices.Clone(names)
+	for _, saved := range r.contents.keyspaces {
+		// A deleted keyspace remains, so that its revisions do not repeat if the name is reused.
+		if _, found := find(existing, saved.Name); saved.Removed && !found {
+			names = append(names, saved.Name)
+		}
+	}
+	if r.o.DryRun {
+		return nil
+	}
+	for _, name := range names {
+		_, err := keyspace.Clear(ctx, r.cluster.client, keyspace.Options{
+			Name: name, Replace: r.o.Replace, Timeout: r.cluster.timeout,
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}

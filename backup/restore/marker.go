@@ -1,0 +1,244 @@
+package restore
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/backup/record"
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+)
+
+const (
+	// ownerGone is how long a marker must go without a renewal before its restore counts as killed.
+	ownerGone = 2*record.RenewEvery + time.Second
+	// stopTimeout limits the last write of a restore that fails.
+	stopTimeout = 2 * time.Second
+	// maxMarkedPrefix is the length to which a marker shortens its destination. Destinations that
+	// differ only after it count as overlapping.
+	maxMarkedPrefix = 4 << 10
+
+	advice = "run the same flotilla restore command again to finish it, or add --abandon to keep the data as it is"
+)
+
+// markerState is what a marker stores for a later run. Fields may only be added.
+type markerState struct {
+	// Request is a hash of what the restore was asked to do.
+	Request string `json:"request"`
+	// Destination is the internal prefix of the keys that it writes.
+	Destination []byte        `json:"destination"`
+	Undo        hlc.Timestamp `json:"undo,omitempty"`
+	// Stopped is set by a restore that has failed, so that the next one need not wait for ownerGone.
+	Stopped bool `json:"stopped,omitempty"`
+}
+
+// marker is the record of an unfinished restore.
+type marker struct {
+	record.Restore
+	state markerState
+}
+
+func newMarker(o *Options, source format.ClusterID) *marker {
+	destination := o.Destination()
+	prefix := destination.internalPrefix()
+	m := &marker{state: markerState{
+		Request: fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%v %q %q %q %q %t",
+			source, o.Prefix, o.Keyspace, o.As, o.AtText, o.Replace))),
+		Destination: prefix[:min(len(prefix), maxMarkedPrefix)],
+	}}
+	m.Name, m.Owner, m.Advice = fmt.Sprintf("%x", sha256.Sum256(prefix)), record.NewOwner(), advice
+	return m
+}
+
+func (m *marker) running() bool { return !m.state.Stopped && m.Silence < ownerGone }
+
+func (m *marker) covers(o *marker) bool {
+	return bytes.HasPrefix(o.state.Destination, m.state.Destination)
+}
+
+// overlapping returns the cluster's markers whose destination overlaps that of m. A marker that
+// cannot be decoded overlaps everything.
+func (c *cluster) overlapping(ctx context.Context, m *marker) (list []*marker, err error) {
+	all, err := retry(ctx, c, c.records.Restores)
+	for _, r := range all {
+		other := &marker{Restore: r}
+		if json.Unmarshal(r.State, &other.state) != nil {
+			other.state = markerState{}
+		}
+		if m.covers(other) || other.covers(m) {
+			list = append(list, other)
+		}
+	}
+	return list, err
+}
+
+// interrupted returns the markers that overlap m, once their restores are known to have ended. It
+// fails if one is still running. Only time tells a killed restore from a running one.
+func (c *cluster) interrupted(ctx context.Context, m *marker, o *Options) ([]*marker, error) {
+	revisions := map[string]uint64{}
+	for {
+		list, err := c.overlapping(ctx, m)
+		if err != nil {
+			return nil, err
+		}
+		waiting := false
+		for _, other := range list {
+			if !other.running() {
+				continue
+			}
+			if first, seen := revisions[other.Name]; seen && first != other.Revision {
+				return nil, other.stillRunning()
+			}
+			revisions[other.Name], waiting = other.Revision, true
+		}
+		if !waiting {
+			return list, nil
+		}
+		o.report(Progress{Step: "checking whether an earlier restore is still running"})
+		if err := sleep(ctx, pollInterval); err != nil {
+			return nil, err
+		}
+	}
+}
+
+func (m *marker) stillRunning() error {
+	return refusef(client.ErrConflict, "the restore of %s is still running (%s): wait for it to end, or stop it", m.Description, m.Owner)
+}
+
+// findEarlier decides how the restore relates to interrupted ones. It resumes one with the same
+// request. With Options.Replace it supersedes those whose destination it overwrites completely.
+func (r *run) findEarlier(ctx context.Context) error {
+	m := r.marker
+	list, err := r.cluster.interrupted(ctx, m, r.o)
+	if err != nil {
+		return err
+	}
+	for _, other := range list {
+		switch {
+		case other.state.Request == m.state.Request:
+			m.At, m.state.Undo, r.result.Resumed = other.At, other.state.Undo, true
+		case !r.o.Replace || !m.covers(other):
+			return refusef(client.ErrConflict, "the restore of %s was interrupted, and overlaps this one: run its command again to finish it, or with --abandon to keep the data as it is", other.Description)
+		}
+		if other.Name == m.Name {
+			m.Revision = other.Revision
+		} else {
+			r.superseded = append(r.superseded, other)
+		}
+	}
+	return nil
+}
+
+// claim stores the marker, and removes the superseded ones.
+//
+// The compare-and-swap excludes another restore to the same destination. Of two restores to
+// different destinations that overlap, at least the later one sees the other's marker after
+// storing its own, and gives up.
+func (r *run) claim(ctx context.Context) error {
+	c, m := r.cluster, r.marker
+	inherited := m.Revision != 0
+	if err := c.store(ctx, m); err != nil {
+		return err
+	}
+	for _, other := range r.superseded {
+		if err := c.remove(ctx, other); err != nil {
+			return err
+		}
+		inherited = true
+	}
+	list, err := c.overlapping(ctx, m)
+	for _, other := range list {
+		if other.Name == m.Name {
+			continue
+		}
+		if !inherited { // otherwise the marker still stands for incomplete data
+			err = c.remove(ctx, m)
+		}
+		return errors.Join(other.stillRunning(), err)
+	}
+	return err
+}
+
+// store writes the marker, unless another process has changed it.
+func (c *cluster) store(ctx context.Context, m *marker) error {
+	m.State, _ = json.Marshal(m.state) // cannot fail for these types
+	return c.change(ctx, m, func(ctx context.Context) error {
+		stored, err := c.records.PutRestore(ctx, m.Restore)
+		if err == nil {
+			m.Revision = stored.Revision
+		}
+		return err
+	})
+}
+
+// remove deletes the marker, unless another process has changed it.
+func (c *cluster) remove(ctx context.Context, m *marker) error {
+	return c.change(ctx, m, func(ctx context.Context) error {
+		return c.records.RemoveRestore(ctx, m.Name, m.Revision)
+	})
+}
+
+// change retries a compare-and-swap. A conflict may be with an earlier attempt whose reply was lost.
+func (c *cluster) change(ctx context.Context, m *marker, swap func(context.Context) error) error {
+	_, err := retry(ctx, c, func(ctx context.Context) (struct{}, error) {
+		err := swap(ctx)
+		if errors.Is(err, client.ErrConflict) {
+			var stored record.Restore
+			if stored, err = c.records.Restore(ctx, m.Name); err == nil {
+				if stored.Owner != m.Owner {
+					return struct{}{}, (&marker{Restore: stored}).stillRunning()
+				}
+				m.Revision = stored.Revision
+				err = swap(ctx)
+			}
+		}
+		if errors.Is(err, client.ErrNotFound) {
+			err = refusef(client.ErrConflict, "another command has abandoned or superseded this restore")
+		}
+		return struct{}{}, err
+	})
+	return err
+}
+
+// renew keeps the marker fresh until ctx ends. It fails if another process has taken the marker.
+func (c *cluster) renew(ctx context.Context, m *marker) error {
+	for sleep(ctx, record.RenewEvery) == nil {
+		if err := c.store(ctx, m); errors.Is(err, client.ErrConflict) {
+			return err
+		}
+	}
+	return nil
+}
+
+// stop notes in the marker that its restore has ended without finishing.
+func (c *cluster) stop(ctx context.Context, m *marker) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), stopTimeout)
+	defer cancel()
+	m.state.Stopped = true
+	_ = c.store(ctx, m) // without it, the next run only waits longer
+}
+
+// Abandon removes the marker of the interrupted restore to a destination, so that the cluster is
+// healthy with its data as it is. It returns the restore's description.
+func Abandon(ctx context.Context, c *client.Client, o Options) (string, error) {
+	if err := o.Check(); err != nil {
+		return "", err
+	}
+	to, m := newCluster(c, o.Timeout), newMarker(&o, 0)
+	list, err := to.interrupted(ctx, m, &o)
+	if err != nil {
+		return "", err
+	}
+	for _, other := range list {
+		if other.Name == m.Name {
+			return other.Description, to.remove(ctx, other)
+		}
+	}
+	return "", refusef(client.ErrNotFound, "no restore to %v is unfinished: flotilla health lists those that are; select one with the --prefix, --keyspace and --as of its command", o.Destination())
+}

@@ -1,0 +1,223 @@
+package restore
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/bulk"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// run is one restore into a cluster.
+type run struct {
+	o           *Options
+	cluster     *cluster
+	sameCluster bool // the backup is of the destination
+	marker      *marker
+	superseded  []*marker
+
+	contents *contents
+	rules    *metapb.RuleSet // nil if they stay as they are
+	access   *accessPlan     // nil if the list stays as it is
+
+	loaded int64 // bytes, for the progress
+	result Result
+}
+
+// Run restores a backup into the cluster of c, whose user must be an administrator. If it fails
+// after Options.Began, calling it again with the same options resumes the restore.
+func Run(ctx context.Context, c *client.Client, b *format.Backup, o Options) (Result, error) {
+	if err := o.Check(); err != nil {
+		return Result{}, err
+	}
+	r := &run{o: &o, cluster: newCluster(c, o.Timeout), marker: newMarker(&o, b.Cluster())}
+	err := r.checkCluster(ctx, b.Cluster())
+	if err == nil {
+		r.contents, err = readContents(ctx, b, &o, cmp.Or(r.marker.At, o.At), &r.result)
+	}
+	if err != nil {
+		return r.result, r.explain(err)
+	}
+	defer r.contents.close()
+	r.marker.At = r.contents.At
+	r.marker.Description = fmt.Sprintf("%v from %v as of %s", o.Scope, b.Target(), FormatTime(r.marker.At))
+	if err = r.plan(ctx); err != nil {
+		return r.result, err
+	}
+	if o.DryRun {
+		err = r.load(ctx)
+	} else {
+		err = r.write(ctx)
+	}
+	return r.result, err
+}
+
+// explain adds to the error of a resumed restore why the backup was read at an earlier timestamp.
+func (r *run) explain(err error) error {
+	if !r.result.Resumed {
+		return err
+	}
+	return fmt.Errorf("cannot resume the interrupted restore as of %s (--abandon gives it up): %w",
+		FormatTime(r.marker.At), err)
+}
+
+// checkCluster makes the quick checks, before the backup is read.
+func (r *run) checkCluster(ctx context.Context, source format.ClusterID) error {
+	c := r.cluster
+	status, err := callAdmin(ctx, c, adminpb.AdminClient.Status, &adminpb.StatusRequest{})
+	if err != nil {
+		return err
+	}
+	r.sameCluster = format.ClusterID(status.GetClusterId()) == source
+	_, err = retry(ctx, c, func(ctx context.Context) (struct{}, error) {
+		return struct{}{}, c.records.CheckNodes(ctx)
+	})
+	if err != nil {
+		return err
+	}
+	if err := r.findEarlier(ctx); err != nil {
+		return err
+	}
+	return r.checkEmpty(ctx)
+}
+
+// plan makes the checks that depend on the backup's contents.
+func (r *run) plan(ctx context.Context) error {
+	if _, err := r.clockWait(ctx); err != nil {
+		return err
+	}
+	rules, changed, err := r.planRules(ctx)
+	if err != nil {
+		return err
+	}
+	if changed {
+		r.rules = rules
+	}
+	if err := r.planAccess(ctx); err != nil {
+		return err
+	}
+	if err := r.checkRoom(ctx, rules); err != nil {
+		return err
+	}
+	return r.checkEmpty(ctx) // again, because reading the backup may have taken long
+}
+
+// write makes all changes, under the marker.
+func (r *run) write(ctx context.Context) error {
+	if err := r.awaitClock(ctx); err != nil {
+		return err
+	}
+	if err := r.findUndo(ctx); err != nil {
+		return err
+	}
+	if err := r.claim(ctx); err != nil {
+		return err
+	}
+	if r.o.Began != nil {
+		r.o.Began(r.result)
+	}
+	group, running := errgroup.WithContext(ctx)
+	renewing, done := context.WithCancel(running)
+	group.Go(func() error { return r.cluster.renew(renewing, r.marker) })
+	group.Go(func() error {
+		defer done()
+		if err := r.prepare(running); err != nil {
+			return err
+		}
+		return r.load(running)
+	})
+	err := group.Wait()
+	if err == nil {
+		err = r.cluster.remove(ctx, r.marker)
+	}
+	if err == nil {
+		return nil
+	}
+	r.cluster.stop(ctx, r.marker)
+	switch {
+	case ctx.Err() != nil:
+		err = refusef(context.Cause(ctx), "interrupted")
+	case errors.Is(err, client.ErrUnknownOutcome): // it does not matter, since every write is repeated
+		err = refusef(client.ErrUnavailable, "%v", err)
+	}
+	return fmt.Errorf("%w; the restore is incomplete: run the same command again to resume it", err)
+}
+
+// findUndo chooses the timestamp to which a later restore can return.
+func (r *run) findUndo(ctx context.Context) error {
+	m := r.marker
+	if r.o.Replace && !r.result.Resumed {
+		backedUp, err := r.isBackedUp(ctx)
+		if span := r.o.Destination().span(); err == nil && backedUp {
+			limited, cancel := context.WithTimeout(ctx, max(r.cluster.timeout, defaultTimeout))
+			defer cancel()
+			m.state.Undo, err = bulk.Now(limited, r.cluster.raw, span.Start, span.End)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	r.result.Undo = m.state.Undo
+	if r.o.Everything() {
+		// Raising the GC threshold discards whatever the cluster's backups have not stored.
+		return r.awaitBackups(ctx)
+	}
+	return nil
+}
+
+// prepare does what a full restore needs before its data arrives.
+func (r *run) prepare(ctx context.Context) error {
+	if !r.o.Everything() {
+		return nil
+	}
+	r.o.report(Progress{Step: "preparing the cluster"})
+	all := format.AllKeys()
+	err := bulk.RaiseThreshold(ctx, r.cluster.raw, all.Start, all.End, r.cluster.timeout)
+	if err == nil {
+		// A backup that falls behind under the load can catch up only from above the threshold.
+		err = r.awaitBackups(ctx)
+	}
+	if err == nil && r.rules != nil {
+		err = r.cluster.setRules(ctx, r.rules, false)
+	}
+	if err == nil && r.access != nil {
+		err = r.access.apply(ctx, r.cluster)
+	}
+	return err
+}
+
+// load writes the data, or counts it in a dry run. Leases and sessions come last, because their
+// TTL starts when they are written.
+func (r *run) load(ctx context.Context) error {
+	everything := r.o.Everything()
+	if everything && r.o.Replace {
+		if err := r.endSessions(ctx); err != nil {
+			return fmt.Errorf("end the cluster's sessions: %w", err)
+		}
+	}
+	if err := r.loadKeys(ctx); err != nil {
+		return err
+	}
+	if err := r.loadKeyspaces(ctx); err != nil || !everything {
+		return err
+	}
+	err := r.writeSessions(ctx)
+	r.result.LeftOut -= r.result.SessionKeys
+	return err
+}
+
+// progress reports that the current step has loaded so many bytes.
+func (r *run) progress(bytes int64) {
+	p := Progress{Step: "restoring", Done: r.loaded + bytes, Total: r.contents.totalBytes()}
+	if r.o.DryRun {
+		p.Step = "comparing"
+	}
+	r.o.report(p)
+}

@@ -1,0 +1,268 @@
+package backupcmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"runtime/debug"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/backup/restore"
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/cmd/internal/etcdcmd"
+	"github.com/flotilla-kv/flotilla/cmd/internal/kvfile"
+)
+
+const restoreHelp = `Restore a backup: everything, the native keys with a prefix, or one etcd keyspace. The default is
+the latest state; --at selects any moment that flotilla backup ls shows.
+
+The destination must be empty. --as restores under another name, and --replace restores in place:
+it writes what differs, deletes what did not exist then, and prints the command that undoes it.
+--out writes a file and needs no cluster: keys in the formats of kv export, or a keyspace as an
+etcd snapshot.
+
+A full restore also brings back placement rules, users, tokens, and sessions with their keys. You
+stay an administrator. With --replace it ends all current sessions. A restore of a prefix leaves
+out the keys that were attached to sessions, such as locks.
+
+The backup and the destination are checked before anything is written. The restore itself is not
+atomic: stop the applications that use the destination. flotilla health fails until it ends. After
+an interruption, run the same command again; it continues with the same moment, even if --at is
+an age or is omitted.
+
+Restored keys get new versions, and a restored keyspace continues at a higher revision. Counters
+that applications keep in keys go back with the data. See docs/operate/backup.md.`
+
+// restoreMemoryLimit makes the garbage collector work harder before the process reaches 512 MiB.
+const restoreMemoryLimit = 400 << 20
+
+// restorer is one run of flotilla restore.
+type restorer struct {
+	app    *cli.App
+	target TargetFlags
+	o      restore.Options
+	bar    *progressBar
+
+	hex, abandon bool
+	out, format  string
+	checksum     bool
+}
+
+// RestoreCommand returns the restore command.
+func RestoreCommand(a *cli.App) *cobra.Command {
+	r := &restorer{app: a}
+	cmd := &cobra.Command{
+		Use:   "restore",
+		Short: "Restore everything, a prefix or a keyspace from a backup",
+		Long:  restoreHelp,
+		Example: `  flotilla restore                                  # everything, into a new cluster
+  flotilla restore --prefix user/ --at 15m --replace --dry-run
+  flotilla restore --keyspace orders --at 09:10 --as orders-before
+  flotilla restore --prefix user/ --at 2026-05-01T09:30:15Z --out users.jsonl`,
+		Args: cli.ExactArgs(0),
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if err := r.parse(cmd.Flags().Changed); err != nil {
+				return err
+			}
+			return r.run(cmd.Context())
+		},
+	}
+	r.target.Register(cmd)
+	f, o := cmd.Flags(), &r.o
+	f.StringVar(&o.AtText, "at", "",
+		"the moment to restore: a time such as 2026-05-01T09:30 or 09:30, an age such as 15m, or a version (default latest)")
+	f.StringVar(&o.Prefix, "prefix", "", "restore only the native keys with this prefix")
+	f.StringVar(&o.Keyspace, "keyspace", "", "restore only this etcd keyspace")
+	f.StringVar(&o.As, "as", "", "restore the prefix or the keyspace under this name")
+	f.BoolVar(&r.hex, "hex", false, "--prefix and --as are in hex (for binary keys)")
+	f.BoolVar(&o.Replace, "replace", false, "overwrite the destination, and delete what did not exist then")
+	f.BoolVar(&o.DryRun, "dry-run", false, "check and count, but write nothing")
+	f.BoolVar(&r.abandon, "abandon", false, "give up the interrupted restore to this destination, and keep its data as it is")
+	f.Int64Var(&o.Revision, "revision", 0,
+		"the revision at which the keyspace continues (default the time in microseconds; with --out, the saved one)")
+	f.BoolVar(&o.SkipAccess, "skip-access", false, "keep the cluster's users, roles and tokens")
+	f.BoolVar(&o.SkipRules, "skip-rules", false, "keep the cluster's placement rules")
+	f.BoolVar(&o.SkipSpaceCheck, "skip-space-check", false, "restore even if the nodes' disks seem too small")
+	f.StringVar(&o.TempDir, "temp-dir", "", "directory in which to sort the backup's log (default $TMPDIR, or /tmp)")
+	f.StringVar(&r.out, "out", "", "write this file instead of a cluster; - is stdout")
+	f.StringVar(&r.format, "format", "", "with --out: tsv or jsonl (default tsv, or jsonl for a .jsonl file)")
+	f.BoolVar(&r.checksum, "checksum", false, "with --out: add a header line and a checksum line, which kv import verifies")
+	return cmd
+}
+
+// parse validates the flags and completes the options. given reports whether a flag was set.
+func (r *restorer) parse(given func(name string) bool) (err error) {
+	o := &r.o
+	for _, flag := range []struct{ name, value string }{
+		{"prefix", o.Prefix}, {"keyspace", o.Keyspace}, {"as", o.As}, {"out", r.out},
+	} {
+		// An unset shell variable must not turn this into a restore of everything, or in place.
+		if given(flag.name) && flag.value == "" {
+			return cli.Usagef("--%s is empty: give it a value, or omit the flag", flag.name)
+		}
+	}
+	if err := r.checkCombination(given); err != nil {
+		return err
+	}
+	if r.hex {
+		keys, err := cli.ParseKeys([]string{o.Prefix, o.As}, true)
+		if err != nil {
+			return err
+		}
+		o.Prefix, o.As = string(keys[0]), string(keys[1])
+	}
+	if err := o.Check(); err != nil {
+		return err
+	}
+	if o.AtText == "latest" {
+		o.AtText = ""
+	} else if given("at") {
+		if o.At, err = cli.ParseTimestamp(o.AtText, time.Now()); err != nil {
+			return err
+		}
+	}
+	if info, err := os.Stat(o.TempDir); o.TempDir != "" && (err != nil || !info.IsDir()) {
+		return cli.Usagef("--temp-dir %s is not a directory: create it, or choose another", o.TempDir)
+	}
+	if !given("format") {
+		r.format = "tsv"
+		if filepath.Ext(r.out) == ".jsonl" || r.out == "-" && r.app.IsJSON() {
+			r.format = "jsonl"
+		}
+	}
+	o.Timeout = r.app.Timeout
+	_, err = kvfile.WriterFor(r.format)
+	return err
+}
+
+// checkCombination rejects flags that contradict each other or would have no effect.
+func (r *restorer) checkCombination(given func(name string) bool) error {
+	o, toFile := &r.o, r.out != ""
+	for _, rule := range []struct {
+		flags  []string
+		broken bool
+		why    string
+	}{
+		{[]string{"replace", "dry-run", "abandon", "skip-access", "skip-rules", "skip-space-check"},
+			toFile, "is for a restore into a cluster: omit it, or omit --out"},
+		{[]string{"format", "checksum"}, !toFile, "is for a file: add --out FILE, or omit it"},
+		{[]string{"format", "checksum", "as"}, toFile && o.Keyspace != "",
+			"does not apply to an etcd snapshot, which has a fixed format and no name: omit it"},
+		{[]string{"skip-access", "skip-rules"}, !o.Everything(),
+			"is for a full restore; a prefix or a keyspace comes without users and rules: omit it"},
+		{[]string{"revision"}, o.Keyspace == "", "is for one keyspace: add --keyspace, or omit it"},
+		{[]string{"revision"}, o.Revision < 1, "must be positive"},
+		{[]string{"hex"}, r.hex && o.Prefix == "", "is for a prefix: add --prefix, or omit it"},
+		{[]string{"dry-run"}, o.DryRun && r.abandon, "cannot be combined with --abandon: flotilla health shows the unfinished restores"},
+	} {
+		for _, name := range rule.flags {
+			if rule.broken && given(name) {
+				return cli.Usagef("--%s %s", name, rule.why)
+			}
+		}
+	}
+	return nil
+}
+
+func (r *restorer) run(ctx context.Context) error {
+	if r.abandon {
+		return r.giveUp(ctx)
+	}
+	b, err := r.target.Open(ctx)
+	if err != nil {
+		return err
+	}
+	if os.Getenv("GOMEMLIMIT") == "" {
+		defer debug.SetMemoryLimit(debug.SetMemoryLimit(restoreMemoryLimit))
+	}
+	r.bar = newProgressBar(r.app)
+	r.o.Progress, r.o.Began = r.bar.update, r.began
+	began := time.Now()
+	var result restore.Result
+	switch {
+	case r.out == "":
+		result, err = r.toCluster(ctx, b)
+	case r.o.Keyspace != "":
+		result, err = r.toSnapshot(ctx, b)
+	default:
+		result, err = r.toFile(ctx, b)
+	}
+	if r.bar.clear(); err != nil {
+		return err
+	}
+	return r.print(&result, time.Since(began))
+}
+
+func (r *restorer) toCluster(ctx context.Context, b *format.Backup) (restore.Result, error) {
+	c, err := r.app.Connect(ctx)
+	if err != nil {
+		return restore.Result{}, err
+	}
+	defer func() { _ = c.Close() }() // every write has been answered
+	return restore.Run(ctx, c, b, r.o)
+}
+
+func (r *restorer) toFile(
+	ctx context.Context, b *format.Backup,
+) (result restore.Result, err error) {
+	out, err := r.app.CreateFile(r.out)
+	if err != nil {
+		return result, err
+	}
+	if r.out == "-" && cli.IsTerminal(r.app.Stdout) {
+		r.o.Progress = nil // it would overwrite the records
+	}
+	_, err = kvfile.Export(out, r.format, r.checksum, func(each func(client.KeyValue) error) error {
+		result, err = restore.Keys(ctx, b, r.o, func(key, value []byte) error {
+			return each(client.KeyValue{Key: key, Value: value})
+		})
+		return err
+	})
+	return result, out.Finish(err)
+}
+
+func (r *restorer) toSnapshot(
+	ctx context.Context, b *format.Backup,
+) (result restore.Result, err error) {
+	if r.out == "-" {
+		return result, cli.Usagef("an etcd snapshot cannot be written to stdout: give --out a file name")
+	}
+	if _, err := os.Lstat(r.out); err == nil {
+		return result, cli.Usagef("%s already exists: choose a new file name", r.out)
+	}
+	err = etcdcmd.CreateSnapshot(r.out, func(part string) error {
+		if result, err = restore.Snapshot(ctx, b, r.o, part); err != nil {
+			if gone := os.Remove(part); !errors.Is(gone, os.ErrNotExist) {
+				return errors.Join(err, gone)
+			}
+		}
+		return err
+	})
+	return result, err
+}
+
+func (r *restorer) giveUp(ctx context.Context) error {
+	c, err := r.app.Connect(ctx)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = c.Close() }() // every write has been answered
+	what, err := restore.Abandon(ctx, c, r.o)
+	switch {
+	case err != nil:
+		return err
+	case r.app.IsJSON():
+		return r.app.PrintJSON(map[string]string{"abandoned": what})
+	}
+	r.log(fmt.Sprintf("OK  abandoned the restore of %s; its data may be incomplete", what))
+	if r.o.Prefix == "" {
+		r.log("note   a keyspace that flotilla etcd ls shows as loading rejects its clients until you restore it with --replace, or delete it")
+	}
+	return nil
+}

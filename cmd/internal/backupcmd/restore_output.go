@@ -1,0 +1,261 @@
+package backupcmd
+
+import (
+	"cmp"
+	"fmt"
+	"os"
+	"regexp"
+	"strings"
+	"time"
+
+	"golang.org/x/term"
+
+	"github.com/flotilla-kv/flotilla/backup/restore"
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+)
+
+// maxListedKeyspaces is how many keyspaces the summary of a restore lists. The JSON has them all.
+const maxListedKeyspaces = 20
+
+// log prints a line to stderr. Parts of it may come from the backup.
+func (r *restorer) log(line string) { r.app.Logf("%s", humanize.Printable(line)) }
+
+// began prints what the user needs to know even if the restore never ends.
+func (r *restorer) began(result restore.Result) {
+	r.bar.clear()
+	if result.Resumed {
+		r.log(fmt.Sprintf("note   resuming the interrupted restore as of %s", restore.FormatTime(result.At)))
+	}
+	switch {
+	case result.Undo != 0:
+		r.log("note   to undo this from the cluster's own backup: " + r.undoCommand(result.Undo))
+	case r.o.Replace:
+		r.log("warning  no backup agent is running for this cluster, so this restore cannot be undone")
+	}
+}
+
+// plainWord matches the arguments that need no quotes in a shell.
+var plainWord = regexp.MustCompile(`^[\w@%+:,./][\w@%+=:,./-]*$`)
+
+func (r *restorer) undoCommand(at hlc.Timestamp) string {
+	scope := ""
+	switch to := r.o.Destination(); {
+	case to.Keyspace != "":
+		scope = " --keyspace " + to.Keyspace
+	case to.Prefix == "":
+	case plainWord.MatchString(to.Prefix):
+		scope = " --prefix " + to.Prefix
+	default:
+		scope = " --hex --prefix " + cli.KeyHex([]byte(to.Prefix))
+	}
+	return fmt.Sprintf("flotilla restore%s --replace --at %d", scope, uint64(at))
+}
+
+// restoreJSON is the JSON form of a restore's result.
+type restoreJSON struct {
+	Time          string  `json:"time"`
+	VersionString string  `json:"version_string"`
+	DryRun        bool    `json:"dry_run"`
+	Resumed       bool    `json:"resumed"`
+	UndoString    string  `json:"undo_version_string,omitempty"`
+	Seconds       float64 `json:"seconds"`
+
+	Keys      int64 `json:"keys"`
+	Bytes     int64 `json:"bytes"`
+	Written   int64 `json:"written"`
+	Unchanged int64 `json:"unchanged"`
+	Deleted   int64 `json:"deleted"`
+	Newer     int64 `json:"newer"`
+	LeftOut   int64 `json:"left_out"`
+
+	Keyspaces        []restoredKeyspace `json:"keyspaces"`
+	KeyspacesRemoved []string           `json:"keyspaces_removed"`
+	Sessions         int64              `json:"sessions"`
+	SessionKeys      int64              `json:"session_keys"`
+	SessionsEnded    int64              `json:"sessions_ended"`
+	Users            int64              `json:"users"`
+	Roles            int64              `json:"roles"`
+	Tokens           int64              `json:"tokens"`
+	UsersRemoved     int64              `json:"users_removed"`
+	Rules            int64              `json:"rules"`
+	Warnings         []string           `json:"warnings"`
+}
+
+type restoredKeyspace struct {
+	Name      string `json:"name"`
+	Keys      int64  `json:"keys"`
+	Leases    int64  `json:"leases"`
+	Written   int64  `json:"written"`
+	Unchanged int64  `json:"unchanged"`
+	Deleted   int64  `json:"deleted"`
+	Revision  int64  `json:"revision"`
+}
+
+func (r *restorer) toJSON(s *restore.Result, took time.Duration) restoreJSON {
+	j := restoreJSON{
+		Time:          time.UnixMilli(s.At.Wall()).UTC().Format(time.RFC3339Nano),
+		VersionString: cli.DecimalString(s.At), UndoString: cli.DecimalString(s.Undo),
+		DryRun: r.o.DryRun, Resumed: s.Resumed, Seconds: took.Seconds(),
+		Keys: s.Keys, Bytes: s.Bytes, Written: s.Written, Unchanged: s.Unchanged,
+		Deleted: s.Deleted, Newer: s.Newer, LeftOut: s.LeftOut,
+		Sessions: s.Sessions, SessionKeys: s.SessionKeys, SessionsEnded: s.SessionsEnded,
+		Users: s.Users, Roles: s.Roles, Tokens: s.Tokens, UsersRemoved: s.UsersRemoved,
+		Rules: s.Rules, Keyspaces: []restoredKeyspace{},
+		KeyspacesRemoved: append([]string{}, s.KeyspacesRemoved...),
+		Warnings:         append([]string{}, s.Warnings...),
+	}
+	for _, k := range s.Keyspaces {
+		j.Keyspaces = append(j.Keyspaces, restoredKeyspace(k))
+	}
+	return j
+}
+
+// print prints the result. That of a dry run is the command's output, and goes to stdout.
+func (r *restorer) print(s *restore.Result, took time.Duration) error {
+	if r.app.IsJSON() && r.out != "-" {
+		return r.app.PrintJSON(r.toJSON(s, took))
+	}
+	what := fmt.Sprintf("%v as of %s", r.o.Scope, restore.FormatTime(s.At))
+	switch {
+	case r.o.DryRun:
+		lines := append([]string{"would restore " + what}, r.summary(s)...)
+		if _, err := fmt.Fprintln(r.app.Stdout, strings.Join(lines, "\n    ")); err != nil {
+			return err
+		}
+	case r.out == "":
+		r.log(strings.Join(append([]string{"OK  restored " + what}, r.summary(s)...), "\n    "))
+	case r.o.Keyspace != "":
+		k := s.Keyspaces[0]
+		r.log(fmt.Sprintf("OK  wrote %s: %s and %s at revision %d", what,
+			humanize.Plural(k.Keys, "key"), humanize.Plural(k.Leases, "lease"), k.Revision))
+	default:
+		r.log(fmt.Sprintf("OK  wrote %s: %s", what, humanize.Plural(s.Written, "key")))
+	}
+	if s.LeftOut > 0 {
+		r.log(fmt.Sprintf("note   left out: %s attached to sessions, such as locks", humanize.Plural(s.LeftOut, "key")))
+	}
+	if s.Newer > 0 {
+		r.log(fmt.Sprintf("warning  clients wrote %s during the restore, and their values were kept", humanize.Plural(s.Newer, "key")))
+	}
+	for _, text := range s.Warnings {
+		r.log("warning  " + text)
+	}
+	return nil
+}
+
+// summary returns a line for each kind of data.
+func (r *restorer) summary(s *restore.Result) (lines []string) {
+	add := func(format string, args ...any) { lines = append(lines, fmt.Sprintf(format, args...)) }
+	changes := "%d to write, %d to delete, %d unchanged"
+	removed, ended := "to remove", "to end"
+	if !r.o.DryRun {
+		changes, removed, ended = "%d written, %d deleted, %d unchanged", "removed", "ended"
+	}
+	if r.o.Keyspace == "" {
+		add("keys: "+changes, s.Written, s.Deleted, s.Unchanged)
+	}
+	for i, k := range s.Keyspaces {
+		if i == maxListedKeyspaces {
+			add("and %d more keyspaces", len(s.Keyspaces)-i)
+			break
+		}
+		add("keyspace %s: "+changes+"; %s", k.Name, k.Written, k.Deleted, k.Unchanged,
+			humanize.Plural(k.Leases, "lease"))
+		if k.Revision != 0 {
+			lines[len(lines)-1] += fmt.Sprintf("; now at revision %d", k.Revision)
+		}
+	}
+	if names := s.KeyspacesRemoved; len(names) > maxListedKeyspaces {
+		add("keyspaces %s: %d", removed, len(names))
+	} else if len(names) > 0 {
+		add("keyspaces %s: %s", removed, strings.Join(names, ", "))
+	}
+	if s.Sessions+s.SessionsEnded > 0 {
+		add("sessions: %d with %s; %d %s", s.Sessions, humanize.Plural(s.SessionKeys, "key"),
+			s.SessionsEnded, ended)
+	}
+	if s.Users > 0 {
+		add("users: %d with %s and %s; %d %s", s.Users, humanize.Plural(s.Roles, "role"),
+			humanize.Plural(s.Tokens, "token"), s.UsersRemoved, removed)
+	}
+	if s.Rules > 0 {
+		add("placement rules: %d", s.Rules)
+	}
+	return lines
+}
+
+const (
+	barWidth     = 24 // characters between the brackets
+	redrawEvery  = 100 * time.Millisecond
+	defaultWidth = 80 // of a terminal whose size is unknown
+	// estimateAfter is how long a step must have run before its rate is worth extrapolating.
+	estimateAfter = 3 * time.Second
+)
+
+// progressBar displays the progress of a restore. On a terminal it redraws one line; otherwise it
+// prints a line periodically.
+type progressBar struct {
+	app          *cli.App
+	width        int // of the terminal; 0 if stderr is not one
+	step         string
+	began, shown time.Time
+	drawn        bool
+}
+
+func newProgressBar(a *cli.App) *progressBar {
+	b := &progressBar{app: a, shown: time.Now()}
+	if f, ok := a.Stderr.(*os.File); ok && cli.IsTerminal(f) && os.Getenv("TERM") != "dumb" {
+		width, _, _ := term.GetSize(int(f.Fd())) // 0 on error
+		b.width = cmp.Or(width, defaultWidth)
+	}
+	return b
+}
+
+func (b *progressBar) update(p restore.Progress) {
+	now := time.Now()
+	changed := p.Step != b.step
+	if changed {
+		b.step, b.began = p.Step, now
+	}
+	switch since := now.Sub(b.shown); {
+	case b.width == 0 && since >= cli.ProgressInterval:
+		b.app.Logf("%s", progressText(p, now.Sub(b.began), false))
+	case b.width > 0 && (changed || since >= redrawEvery):
+		line := progressText(p, now.Sub(b.began), true)
+		// A wrapped line cannot be redrawn.
+		fmt.Fprintf(b.app.Stderr, "\r\x1b[K%s", line[:min(len(line), b.width-1)])
+		b.drawn = true
+	default:
+		return
+	}
+	b.shown = now
+}
+
+// clear removes the bar, so that other output can follow.
+func (b *progressBar) clear() {
+	if b.drawn {
+		fmt.Fprint(b.app.Stderr, "\r\x1b[K")
+		b.drawn = false
+	}
+}
+
+func progressText(p restore.Progress, elapsed time.Duration, bar bool) string {
+	switch {
+	case p.Total == 0 && p.Done == 0:
+		return p.Step
+	case p.Total == 0:
+		return fmt.Sprintf("%s: %s", p.Step, humanize.Bytes(p.Done))
+	}
+	done, text := min(float64(p.Done)/float64(p.Total), 1), p.Step
+	if bar {
+		full := int(done * barWidth)
+		text += fmt.Sprintf(" [%s%s]", strings.Repeat("=", full), strings.Repeat(" ", barWidth-full))
+	}
+	text += fmt.Sprintf(" %3.0f %% of %s", done*100, humanize.Bytes(p.Total))
+	if elapsed >= estimateAfter && done > 0 && done < 1 {
+		text += fmt.Sprintf(", %s left", humanize.Seconds(elapsed.Seconds()*(1-done)/done))
+	}
+	return text
+}
