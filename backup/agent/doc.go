@@ -17,8 +17,50 @@
 // boundaries, transaction locks, write IDs, the remaining time of sessions and leases, and
 // certificates are not rows, and are not stored either.
 //
-// # State machines
+// # Structure
 //
 // LogWriter and BasePlan make the decisions on which a backup's contents depend, and carry the
 // safety arguments. They have no I/O, clock or goroutine, so the simulator runs them too.
+//
+//	acquire.go    waits as a standby, decides where the backup continues, and claims the record
+//	tenure.go     renews the record while this agent owns it; flushes and releases at the end
+//	log.go        extends the log from the watch, or by export when it has fallen behind
+//	maintain.go   schedules base backups, verifies each, and then prunes
+//	base.go       exports and uploads the parts of a base backup
+//
+// Whatever is named is stored before its name is: parts, then the log up to their timestamps, then
+// their manifest, and last the record. An agent may therefore be killed at any point. Its successor
+// needs only the record and a listing.
+//
+// # Timelines
+//
+// A timeline must hold one history without a hole. The agent starts a new one, which reuses
+// nothing, whenever it cannot be sure of that:
+//
+//   - The cluster has no record of the backup, or has collected history after the checkpoint. A
+//     recovery that lost writes causes the latter on purpose.
+//   - The cluster has gone back in time, as after a restore of its disks. Agents upload no log file
+//     that ends more than maxLead after the last write of the record, so such a file proves that
+//     the record is an old one. The time of that write is a better reference than the recorded
+//     checkpoint, which a catch-up can pass by a day. A rollback by less than maxLead is noticed
+//     only by an agent that outlives it, or by the verification of the next base backup.
+//   - The target has lost objects, or a base backup fails its verification.
+//
+// # Costs
+//
+// An idle cluster costs a progress poll per node every two seconds, a write of the record every
+// five, and an empty log file every minute. That file lets the recorded checkpoint be exactly what
+// the target holds, and still stay far below the lag at which the health check fails.
+//
+// Parts are cut by size and not at range boundaries, so that thousands of small keyspaces share one
+// object. Memory is bounded by LogConfig.MaxBytes, plus one part while a base backup is written, or
+// the buffers of package history while it is verified.
+//
+// # Scheduled runs
+//
+// A single run (Config.Every) does the same work as a continuous one, and ends when the present is
+// restorable. It leaves the record behind, so the health check fails if the next run is missed. If
+// that run is due within MaxHeldInterval, the cluster keeps its history, and every moment between
+// two runs becomes restorable. Otherwise it does not: a day of garbage would often cost more than
+// it saves, and would pass the limits of the protection anyway.
 package agent

@@ -124,7 +124,7 @@ func diff(a, b rows.Iterator, result *MismatchError) error {
 
 // VerifyBase checks one base backup and, if it passes, marks it as verified, which allows Prune to
 // rely on it. It decodes all the objects that the base backup needs, and compares it with its
-// predecessor, if it has one. Of opts, it uses only TempDir.
+// predecessor, if it has one. Of opts, it uses only TempDir and Progress, whose total is 0.
 //
 // An error that matches format.ErrDamaged, or is a *MismatchError, will not go away with a retry.
 // The next base backup must then reuse no part.
@@ -139,9 +139,9 @@ func VerifyBase(ctx context.Context, b *format.Backup, base format.Object, opts 
 		return err
 	}
 	if previous, ok := predecessor(t.Bases, base.Name); ok {
-		err = compare(ctx, b, t, previous.Object, base, opts.TempDir, func(int64) {})
+		err = compare(ctx, b, t, previous.Object, base, opts.TempDir, progress(opts.Progress))
 	} else {
-		err = decodeBase(ctx, b, t, base)
+		err = decodeBase(ctx, b, t, base, progress(opts.Progress))
 	}
 	if err != nil {
 		return err
@@ -152,7 +152,9 @@ func VerifyBase(ctx context.Context, b *format.Backup, base format.Object, opts 
 }
 
 // decodeBase decodes the objects that the first moment of a base backup needs.
-func decodeBase(ctx context.Context, b *format.Backup, t *Timeline, base format.Object) error {
+func decodeBase(
+	ctx context.Context, b *format.Backup, t *Timeline, base format.Object, read func(bytes int64),
+) error {
 	parts, err := b.ReadManifest(ctx, base)
 	if err != nil {
 		return err
@@ -166,7 +168,10 @@ func decodeBase(ctx context.Context, b *format.Backup, t *Timeline, base format.
 		return err
 	}
 	return fetchAll(ctx, b, append(logs, partSources(parts, newSpanSet())...),
-		func(d *download) error { return d.decode(b) })
+		func(d *download) error {
+			defer read(d.Size)
+			return d.decode(b)
+		})
 }
 
 // decode returns an error unless the download succeeded and all its rows are valid.

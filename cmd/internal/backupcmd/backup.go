@@ -34,7 +34,8 @@ credentials file (AWS_PROFILE).`,
   flotilla backup run --keep 7d
   flotilla backup ls`,
 	})
-	cmd.AddCommand(initCommand(a), lsCommand(a), verifyCommand(a), historyCommand(a))
+	cmd.AddCommand(initCommand(a), runCommand(a), lsCommand(a), verifyCommand(a), historyCommand(a),
+		stopCommand(a))
 	return cmd
 }
 

@@ -1,0 +1,352 @@
+package agent
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/backup/history"
+	"github.com/flotilla-kv/flotilla/backup/record"
+	"github.com/flotilla-kv/flotilla/backup/target"
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/rows"
+)
+
+// scenario runs f on a fake clock, once the agent "a" has verified its first base backup.
+func scenario(t *testing.T, cfg Config, f func(t *testing.T, c *fakeCluster, a *running)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newFakeCluster(t)
+		a := c.start("a", cfg)
+		c.awaitBase("")
+		f(t, c, a)
+	})
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestAStoppingAgentFlushesAndHandsOver(t *testing.T) {
+	scenario(t, Config{}, func(t *testing.T, c *fakeCluster, a *running) {
+		c.start("b", Config{})
+		c.pass(time.Minute)
+		if owner := c.record().Owner; owner != "a" {
+			t.Fatalf("%q took over from a live agent", owner)
+		}
+		last := c.put("last")
+		must(t, a.stop())
+		c.mustRestore(last)
+		if c.pass(2 * standbyPoll); c.record().Owner != "b" {
+			t.Fatal("the standby did not take over a released record")
+		}
+		c.expectTimelines(1)
+	})
+}
+
+// The old owner still reaches the target, but must stop at its lease: otherwise its log would look
+// like evidence of a rollback.
+func TestAnAgentThatCannotRenewStopsUploading(t *testing.T) {
+	scenario(t, Config{}, func(t *testing.T, c *fakeCluster, _ *running) {
+		c.with(func() { c.cutOff["a"] = true })
+		var moments []hlc.Timestamp
+		for i := range 90 {
+			if i == 60 {
+				c.start("b", Config{})
+			}
+			moments = append(moments, c.put(fmt.Sprint(i%7)))
+			c.pass(time.Second)
+		}
+		c.with(func() { clear(c.cutOff) })
+		if c.pass(time.Minute); c.record().Owner != "b" {
+			t.Fatalf("the owner is %q", c.record().Owner)
+		}
+		c.expectTimelines(1)
+		c.mustRestore(moments[5], moments[45], moments[89])
+	})
+}
+
+func TestAnOutageOfTheTargetIsCaughtUpByExport(t *testing.T) {
+	scenario(t, Config{Log: LogConfig{MaxBytes: 1000}}, func(t *testing.T, c *fakeCluster, _ *running) {
+		c.failPuts(target.LoseRequest)
+		var moments []hlc.Timestamp
+		for i := range 60 {
+			moments = append(moments, c.put(fmt.Sprint(i%7)))
+			c.pass(10 * time.Second)
+		}
+		if rec := c.record(); rec.Checkpoint >= moments[0] || !strings.Contains(rec.Error, "injected") {
+			t.Fatalf("during the outage, the record is %+v", rec)
+		}
+		c.failPuts(target.LoseResponse) // leaves overlapping files
+		c.pass(5 * time.Second)
+		c.failPuts(target.NoFault)
+		c.pass(time.Minute)
+		if rec := c.record(); rec.Checkpoint < moments[59] || rec.Error != "" {
+			t.Fatalf("after the outage, the record is %+v", rec)
+		}
+		c.with(func() {
+			if c.exported < 40 {
+				t.Errorf("only %d changes came from an export; the rest was buffered", c.exported)
+			}
+		})
+		c.expectTimelines(1)
+		c.mustRestore(moments[0], moments[30], moments[59])
+	})
+}
+
+// The target is then far ahead of the recorded checkpoint, but the cluster has lost nothing.
+func TestACrashAfterALongCatchUpKeepsTheTimeline(t *testing.T) {
+	scenario(t, Config{}, func(t *testing.T, c *fakeCluster, a *running) {
+		must(t, a.stop())
+		old := c.record().Checkpoint
+		c.pass(time.Hour)
+		b := c.start("b", Config{})
+		c.pass(2 * time.Second)
+		must(t, b.stop())
+		c.with(func() { c.rec.Checkpoint = old })
+		c.start("c", Config{})
+		at := c.put("k")
+		c.pass(time.Minute)
+		c.expectTimelines(1)
+		c.mustRestore(at)
+	})
+}
+
+func TestWhatStartsANewTimeline(t *testing.T) {
+	deleteAll := func(c *fakeCluster, dir string) {
+		for e := range c.target.List(c.t.Context(), c.record().Timeline+"/"+dir, "") {
+			must(c.t, c.target.Delete(c.t.Context(), e.Name))
+		}
+	}
+	rollBack := func(c *fakeCluster, old record.Backup) {
+		c.with(func() { c.rec, c.versions = old, c.versions[:1] })
+	}
+	collect := func(c *fakeCluster, _ record.Backup) { c.with(func() { c.threshold = c.tick() }) }
+	for name, test := range map[string]struct {
+		after   time.Duration // between the snapshot of the record and the event
+		restart bool
+		event   func(c *fakeCluster, old record.Backup)
+	}{
+		"collected under the watch":  {0, false, collect},
+		"collected before an export": {0, true, collect},
+		"rolled back":                {time.Minute, true, rollBack},
+		"briefly rolled back":        {12 * time.Second, false, rollBack},
+		"no record":                  {0, true, func(c *fakeCluster, _ record.Backup) { rollBack(c, record.Backup{}) }},
+		"log deleted":                {0, true, func(c *fakeCluster, _ record.Backup) { deleteAll(c, "log") }},
+		"base deleted":               {0, false, func(c *fakeCluster, _ record.Backup) { deleteAll(c, "base") }},
+	} {
+		t.Run(name, func(t *testing.T) {
+			scenario(t, Config{}, func(t *testing.T, c *fakeCluster, a *running) {
+				old := c.record()
+				c.put("k")
+				if c.pass(test.after); test.restart {
+					must(t, a.stop())
+					c.pass(time.Minute)
+				}
+				if test.event(c, old); test.restart {
+					c.start("b", Config{})
+				}
+				c.pass(inspectEvery)
+				c.awaitBase(old.Timeline)
+				at := c.put("later")
+				c.pass(10 * time.Second)
+				c.expectTimelines(2)
+				if c.mustRestore(at); c.record().Problem != "" {
+					t.Errorf("the new timeline has the problem %q", c.record().Problem)
+				}
+			})
+		})
+	}
+}
+
+func TestALostChangeIsFoundAndLeftBehind(t *testing.T) {
+	scenario(t, Config{BaseInterval: 30 * time.Second}, func(t *testing.T, c *fakeCluster, _ *running) {
+		first := c.record().Timeline
+		c.with(func() { c.unwatched = "lost" })
+		c.put("lost")
+		c.awaitBase(first)
+		at := c.put("k")
+		c.pass(5 * time.Second)
+		c.mustRestore(at)
+
+		// A second failure must not upload everything again at once, and must fail the health check.
+		c.put("lost")
+		c.pass(10 * time.Minute)
+		if c.expectTimelines(2); !strings.Contains(c.record().Problem, "differs") {
+			t.Errorf("the problem is %q", c.record().Problem)
+		}
+	})
+}
+
+// Garbage collection leaves no trace of a deleted key, so an export cannot show the part unchanged.
+func TestBasesReusePartsUnlessTheirHistoryIsGone(t *testing.T) {
+	scenario(t, Config{BaseInterval: 10 * time.Minute}, func(t *testing.T, c *fakeCluster, _ *running) {
+		timeline, _ := parseTimeline(c.record().Timeline)
+		expect := func(bases, parts int) {
+			t.Helper()
+			c.pass(11 * time.Minute)
+			b, _ := c.backup.Bases(t.Context(), timeline)
+			if p, _ := c.backup.Parts(t.Context(), timeline); len(b) != bases || len(p) != parts {
+				t.Fatalf("%d bases with %d parts, want %d with %d", len(b), len(p), bases, parts)
+			}
+		}
+		expect(2, 1)
+		c.put("k")
+		expect(3, 2)
+		c.with(func() { c.threshold = c.rec.Base + 1 })
+		expect(4, 3)
+		c.expectTimelines(1)
+	})
+}
+
+func TestOldMomentsArePrunedAndAFailureToDoSoBlocksNothing(t *testing.T) {
+	cfg := Config{
+		BaseInterval: 20 * time.Minute, Retention: history.Retention{Keep: time.Minute, Grace: time.Minute},
+	}
+	scenario(t, cfg, func(t *testing.T, c *fakeCluster, _ *running) {
+		c.target.SetFaults(func(op target.Op, name string) target.Fault {
+			if op == target.OpDelete {
+				return target.LoseRequest
+			}
+			return target.NoFault
+		})
+		old := c.put("k")
+		c.pass(150 * time.Minute)
+		if err := c.restores(old); !errors.Is(err, history.ErrNotCovered) {
+			t.Errorf("an expired moment: %v", err)
+		}
+		rec := c.record()
+		if !strings.Contains(rec.Error, "cannot prune") || time.Since(timeOf(rec.Verified)) > 21*time.Minute {
+			t.Errorf("the record is %+v", rec)
+		}
+		c.mustRestore(rec.Checkpoint)
+	})
+}
+
+func TestRemovingTheRecordEndsAgentAndStandby(t *testing.T) {
+	scenario(t, Config{}, func(t *testing.T, c *fakeCluster, a *running) {
+		b := c.start("b", Config{})
+		c.pass(time.Second)
+		at := c.put("k")
+		c.with(func() { c.rec = record.Backup{} })
+		if !errors.Is(a.wait(), ErrStopped) || !errors.Is(b.wait(), ErrStopped) || c.record().Revision != 0 {
+			t.Fatalf("errors %v and %v, record %+v", a.err, b.err, c.record())
+		}
+		c.mustRestore(at)
+	})
+}
+
+func TestScheduledRuns(t *testing.T) {
+	scenario(t, Config{}, func(t *testing.T, c *fakeCluster, a *running) {
+		hourly := Config{Every: time.Hour}
+		if err := c.start("cron", hourly).wait(); !errors.Is(err, ErrBusy) {
+			t.Fatalf("beside a running agent: %v", err)
+		}
+		must(t, a.stop())
+		base, between := c.record().Base, c.put("k")
+		c.pass(time.Hour)
+		last := c.put("k")
+		must(t, c.start("cron", hourly).wait())
+		c.mustRestore(between, last)
+		if r := c.record(); r.Owner != "" || r.Hold != 0 || r.MaxLag != 75*time.Minute || r.Base != base {
+			t.Errorf("after an hourly run, the record is %+v", r)
+		}
+		must(t, c.start("cron", Config{Every: 24 * time.Hour}).wait())
+		if r := c.record(); r.Hold != record.NoHold || r.MaxLag != 25*time.Hour {
+			t.Errorf("after a daily run, the record is %+v", r)
+		}
+		c.failPuts(target.LoseRequest)
+		c.pass(time.Hour)
+		if err := c.start("cron", hourly).wait(); !errors.Is(err, target.ErrInjected) || c.record().Error == "" {
+			t.Errorf("without a target: %v, and the record is %+v", err, c.record())
+		}
+	})
+}
+
+func TestAStopThatCannotFlushFails(t *testing.T) {
+	scenario(t, Config{}, func(t *testing.T, c *fakeCluster, a *running) {
+		c.failPuts(target.LoseRequest)
+		c.put("k")
+		if err := a.stop(); err == nil || !strings.Contains(err.Error(), "injected") {
+			t.Fatalf("got %v", err)
+		}
+	})
+}
+
+func TestALogThatOutgrowsTheLastBaseMakesOneDue(t *testing.T) {
+	const mib = 1 << 20
+	for _, c := range []struct {
+		age              time.Duration
+		uploaded, logged int64
+		due              bool
+	}{
+		{time.Hour, 0, 255 * mib, false}, {time.Hour, 0, 256 * mib, true},
+		{time.Hour, 900 * mib, 899 * mib, false}, {time.Minute, 0, 900 * mib, false},
+	} {
+		cfg := Config{BaseInterval: DefaultBaseInterval}
+		if baseDue(cfg, 0, ms(c.age.Milliseconds()), c.uploaded, c.logged) != c.due {
+			t.Errorf("%+v", c)
+		}
+	}
+}
+
+// failing returns its rows, and then fails.
+type failing struct {
+	rows.Iterator
+	err error
+}
+
+func (f failing) Next() (rows.Row, error) {
+	row, err := f.Iterator.Next()
+	if err == io.EOF {
+		err = f.err
+	}
+	return row, err
+}
+
+func TestAPieceEndsWhereItsRowsDo(t *testing.T) {
+	list := []rows.Row{{Key: []byte("a")}, {Key: []byte("c")}}
+	for _, c := range []struct {
+		list []rows.Row
+		room int
+		err  error
+		want string
+	}{
+		{list, 1, io.EOF, `1 "c" <nil>`},
+		{list, 100, io.EOF, `2 "" <nil>`},
+		{list, 100, client.ErrTooOld, `2 "c\x00" <nil>`},
+		{nil, 100, client.ErrTooOld, `0 "" ` + client.ErrTooOld.Error()},
+		{list[:0], 100, format.ErrDamaged, `0 "" ` + format.ErrDamaged.Error()},
+	} {
+		p := &piece{Iterator: failing{rows.FromSlice(c.list), c.err}, room: c.room}
+		got, err := rows.Collect(p)
+		if text := fmt.Sprintf("%d %q %v", len(got), p.end, err); text != c.want {
+			t.Errorf("got %s, want %s", text, c.want)
+		}
+	}
+}
+
+func TestOnlyAProcessOfThisMachineCanBeKnownToHaveExited(t *testing.T) {
+	const unusedPID = 1<<22 + 1 // above the kernel's limit
+	for owner, want := range map[string]bool{
+		fmt.Sprintf("db1:%d:aa", unusedPID):   true,
+		fmt.Sprintf("db2:%d:aa", unusedPID):   false,
+		fmt.Sprintf("db1:%d:aa", os.Getpid()): false,
+		"db1:7:aa":                            true, // a restarted container has the same process ID
+		"db1:0:aa":                            false,
+	} {
+		if exited(owner, "db1:7:bb") != want {
+			t.Errorf("%s: exited is %v", owner, !want)
+		}
+	}
+}

@@ -1,0 +1,140 @@
+package agent
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/bulk"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/rows"
+)
+
+const (
+	// partBytes is where an export ends, counting encodedOverhead per row. It is well below the
+	// format's limit: a change then costs a smaller upload, and a reader less memory.
+	partBytes       = format.MaxPartBytes / 2
+	encodedOverhead = 16
+	smallPartBytes  = partBytes / 16
+	// basePageBytes keeps each burst of work on a node, and in the agent, below a millisecond.
+	basePageBytes = 128 << 10
+)
+
+// takeBase stores a base backup, and reuses those of the previous parts that have not changed.
+//
+// It reads at the watch's resolved timestamp. That is only a moment old, so a long base holds back
+// no garbage. It is not below the checkpoint, so the record protects it, and no write is in flight
+// below it, so the export waits for nothing.
+func (t *tenure) takeBase(ctx context.Context, previous []format.Part) (format.Object, error) {
+	began, report := time.Now(), t.reportBase
+	t.Logger.Info("starting a base backup")
+	plan, pacer := NewBasePlan(previous, smallPartBytes), bulk.NewPacer(t.Rate)
+	for more, logged := true, began; more; {
+		err := t.retry(ctx, "write a base backup", longPause, report, func() (err error) {
+			var task BaseTask
+			if task, more = plan.Next(read(t, &t.resolved)); more {
+				err = t.runTask(ctx, plan, task, pacer)
+			}
+			return err
+		})
+		if err != nil {
+			return format.Object{}, err
+		}
+		if time.Since(logged) >= logEvery {
+			logged = time.Now()
+			t.Logger.Info("the base backup is in progress", "parts", len(plan.parts))
+		}
+	}
+	// The log comes first. A base in the target is then always restorable, and never holds writes
+	// beyond the log, which the cluster could lose without the agent noticing.
+	parts, last := plan.Parts(), hlc.Timestamp(0)
+	for _, p := range parts {
+		last = max(last, p.Timestamp)
+	}
+	if err := t.flush(ctx, last); err != nil {
+		return format.Object{}, err
+	}
+	var base format.Object
+	err := t.retry(ctx, "write a base backup", longPause, report, func() (err error) {
+		base, err = t.Backup.WriteBase(ctx, t.timeline, parts)
+		return err
+	})
+	if err == nil {
+		uploaded, reused := sizes(base, parts)
+		t.Logger.Info("the base backup is complete", "at", timeOf(base.To), "parts", len(parts),
+			"uploaded", humanize.Bytes(uploaded), "reused", humanize.Bytes(reused),
+			"took", time.Since(began).Round(time.Millisecond))
+	}
+	return base, err
+}
+
+// sizes returns the stored size of the parts that a base backup uploaded, and of those it reused.
+func sizes(base format.Object, parts []format.Part) (uploaded, reused int64) {
+	for _, p := range parts {
+		if p.Object.To >= base.From {
+			uploaded += p.Object.Size
+		} else {
+			reused += p.Object.Size
+		}
+	}
+	return uploaded, reused
+}
+
+func (t *tenure) runTask(
+	ctx context.Context, plan *BasePlan, task BaseTask, pacer *bulk.Pacer,
+) error {
+	options := bulk.ExportOptions{
+		Start: task.Span.Start, End: task.Span.End, At: task.At, Timeout: requestTimeout,
+	}
+	if task.Since != 0 {
+		options.Versions, options.After = true, task.Since
+		options.KeysOnly, options.PageBytes = true, 1 // the first row decides
+		_, err := storedRows{bulk.Export(ctx, t.ranges, options)}.Next()
+		if err != nil && err != io.EOF && !errors.Is(err, client.ErrTooOld) {
+			return err
+		}
+		plan.Checked(err != io.EOF)
+		return nil
+	}
+	options.PageBytes, options.Pacer = basePageBytes, pacer
+	piece := &piece{Iterator: storedRows{bulk.Export(ctx, t.ranges, options)}, room: partBytes}
+	parts, err := t.Backup.WriteParts(ctx, t.timeline, task.Span, task.At, piece)
+	if err != nil {
+		return err
+	}
+	if piece.end != nil {
+		parts[len(parts)-1].Span.End = piece.end
+	}
+	plan.Exported(parts)
+	return nil
+}
+
+// piece yields the first rows of an export: as many as fill a part, or those that came before
+// garbage collection passed its timestamp. A slow export therefore always makes progress.
+type piece struct {
+	rows.Iterator
+	room int
+	last []byte // the last key that was yielded
+	end  []byte // where the span that the rows cover ends, if the export was cut short
+}
+
+func (p *piece) Next() (rows.Row, error) {
+	row, err := p.Iterator.Next()
+	switch {
+	case err == nil && p.room <= 0:
+		p.end = bytes.Clone(row.Key)
+		return rows.Row{}, io.EOF
+	case errors.Is(err, client.ErrTooOld) && p.last != nil:
+		p.end = append(p.last, 0)
+		return rows.Row{}, io.EOF
+	case err == nil:
+		p.room -= len(row.Key) + len(row.Value) + encodedOverhead
+		p.last = append(p.last[:0], row.Key...)
+	}
+	return row, err
+}

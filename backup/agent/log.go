@@ -1,0 +1,206 @@
+package agent
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/bulk"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/rows"
+)
+
+// logTick is how often the log writer is polled while the resolved timestamp does not advance.
+const logTick = 500 * time.Millisecond
+
+var errBehind = errors.New("the log has fallen behind the cluster")
+
+// writeLog extends the log, by watch where it can and by export where it must. It returns only with
+// an error.
+func (t *tenure) writeLog(ctx context.Context) error {
+	behind := between(read(t, &t.checkpoint), writtenAt(read(t, &t.stored))) > t.Log.MaxLag
+	for {
+		if behind {
+			if err := t.catchUp(ctx); err != nil {
+				return err
+			}
+		}
+		err := historyGone(t.follow(ctx))
+		if ctx.Err() != nil {
+			return context.Cause(ctx)
+		}
+		if final(err) || t.once() && !errors.Is(err, errBehind) {
+			return err
+		}
+		t.Logger.Warn("the watch has ended; catching up by export", "reason", err)
+		if behind = true; !errors.Is(err, errBehind) {
+			if err := sleep(ctx, shortPause); err != nil {
+				return err
+			}
+		}
+	}
+}
+
+// historyGone converts the error of a watch or export whose start has been collected.
+func historyGone(err error) error {
+	if errors.Is(err, client.ErrTooOld) {
+		return &brokenError{reason: "the cluster has discarded the history after the checkpoint: the backup was too far behind, or the cluster was restored or recovered"}
+	}
+	return err
+}
+
+// catchUp extends the log to the present with one export. It is not paced, because it must be
+// faster than the cluster's writes.
+func (t *tenure) catchUp(ctx context.Context) error {
+	from, began, all := read(t, &t.checkpoint), time.Now(), format.AllKeys()
+	return t.retry(ctx, "catch up", longPause, t.reporter(&t.logError), func() error {
+		if err := t.checkTarget(ctx); err != nil {
+			return err
+		}
+		to, err := t.clusterNow(ctx)
+		if err != nil || to <= from {
+			return err
+		}
+		if err := t.awaitLease(ctx, to); err != nil {
+			return err
+		}
+		changes := storedRows{bulk.Export(ctx, t.ranges, bulk.ExportOptions{
+			Start: all.Start, End: all.End, Versions: true, After: from, At: to,
+			Timeout: requestTimeout,
+		})}
+		file, err := t.Backup.WriteLog(ctx, t.timeline, from, to, changes)
+		if err != nil {
+			return historyGone(err)
+		}
+		size := t.storedBytes(ctx, file)
+		t.update(func() { t.checkpoint, t.resolved, t.logBytes = to, to, t.logBytes+size })
+		t.wakeRenew.Give()
+		t.Logger.Info("caught up", "from", timeOf(from), "to", timeOf(to),
+			"size", humanize.Bytes(size), "took", time.Since(began).Round(time.Millisecond))
+		return nil
+	})
+}
+
+// storedBytes returns the size of a log file with its parts. It only schedules base backups, so a
+// manifest that cannot be read is ignored.
+func (t *tenure) storedBytes(ctx context.Context, file format.Object) int64 {
+	if file.Kind == format.KindLogManifest {
+		parts, _ := t.Backup.ReadManifest(ctx, file)
+		for _, p := range parts {
+			file.Size += p.Object.Size
+		}
+	}
+	return file.Size
+}
+
+// storedRows drops the rows that backups do not hold.
+type storedRows struct{ rows.Iterator }
+
+func (s storedRows) Next() (rows.Row, error) {
+	for {
+		if row, err := s.Iterator.Next(); err != nil || Stored(row.Key) {
+			return row, err
+		}
+	}
+}
+
+// follower connects one watch to a LogWriter. The watch never waits for an upload, so a slow target
+// fills the writer's bounded buffer and not those of the client.
+type follower struct {
+	*tenure
+	writerMu sync.Mutex
+	writer   *LogWriter
+}
+
+// follow extends the log from a watch until the watch ends, and returns why it did. Everything that
+// the watch resolved is in the target by then, unless the error is an upload's.
+func (t *tenure) follow(ctx context.Context) error {
+	from := read(t, &t.checkpoint)
+	f := &follower{tenure: t, writer: NewLogWriter(t.Log, time.Since(t.started), from)}
+	watching, stop := context.WithCancelCause(ctx)
+	var running sync.WaitGroup
+	defer running.Wait()
+	defer stop(nil)
+	running.Go(func() { stop(t.ranges.Watch(watching, NewWatch(from), f.add)) })
+	tick := time.NewTicker(logTick)
+	defer tick.Stop()
+	for {
+		ended := context.Cause(watching)
+		if ended != nil {
+			running.Wait()
+		}
+		file, behind := f.next(ended != nil)
+		if behind {
+			stop(errBehind)
+		}
+		if file != nil {
+			if err := f.upload(ctx, file); err != nil {
+				return err
+			}
+			continue
+		}
+		if ended != nil {
+			return ended
+		}
+		select {
+		case <-t.wakeLog:
+		case <-tick.C:
+		case <-watching.Done():
+		}
+	}
+}
+
+// add receives a batch of the watch.
+func (f *follower) add(b core.Batch) error {
+	f.writerMu.Lock()
+	before := f.writer.Resolved()
+	f.writer.Add(b)
+	resolved, full := f.writer.Resolved(), f.writer.Behind(0)
+	f.writerMu.Unlock()
+	if resolved > before {
+		f.update(func() { f.resolved = max(f.resolved, resolved) })
+		f.wakeLog.Give()
+	}
+	if full {
+		return errBehind
+	}
+	return nil
+}
+
+// next returns the file to upload, if any, and whether the watch must end.
+func (f *follower) next(last bool) (file *LogFile, behind bool) {
+	wanted, clusterTime := read(f.tenure, &f.wanted), writtenAt(read(f.tenure, &f.stored))
+	f.writerMu.Lock()
+	defer f.writerMu.Unlock()
+	w, now := f.writer, time.Since(f.started)
+	if last || w.Checkpoint() < wanted && wanted <= w.Resolved() {
+		return w.Flush(now), w.Behind(clusterTime)
+	}
+	return w.Next(now), w.Behind(clusterTime)
+}
+
+func (f *follower) upload(ctx context.Context, file *LogFile) error {
+	if err := f.awaitLease(ctx, file.To); err != nil {
+		return err
+	}
+	sorted := file.Rows()
+	var stored format.Object
+	err := f.retry(ctx, "upload the log", shortPause, f.reporter(&f.logError), func() (err error) {
+		stored, err = f.Backup.WriteLog(ctx, f.timeline, file.From, file.To, rows.FromSlice(sorted))
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	f.writerMu.Lock()
+	f.writer.Uploaded()
+	checkpoint := f.writer.Checkpoint()
+	f.writerMu.Unlock()
+	size := f.storedBytes(ctx, stored)
+	f.update(func() { f.checkpoint, f.logBytes = checkpoint, f.logBytes+size })
+	return nil
+}

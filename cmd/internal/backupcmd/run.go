@@ -1,0 +1,159 @@
+package backupcmd
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"os"
+	"runtime/debug"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/flotilla-kv/flotilla/backup/agent"
+	"github.com/flotilla-kv/flotilla/backup/record"
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/bytesize"
+)
+
+const runHelp = `Run the backup agent. It stores every write within a few seconds, takes a base backup each day or
+when the log has outgrown the last one, verifies it, and then deletes what --keep and --keep-weekly
+allow. Once it has started, it retries for as long as the cluster or the target is down. The
+cluster keeps the missing history for up to a day, and flotilla health fails after five minutes.
+
+A second agent with the same settings waits as a standby, and takes over 15 seconds after the first
+has failed. On SIGTERM or Ctrl-C, an agent stores the last writes and hands over at once. To end
+the backup for good, use flotilla backup stop.
+
+With --once, the agent exits as soon as the present is restorable, which suits cron. Set --every to
+the time between runs: flotilla health fails when a run is overdue. If it is at most 12h, the
+cluster keeps its history between runs, so each run uploads only the changes and every moment is
+restorable. With longer intervals, a run usually uploads all data and covers only its own moments.
+
+Verification sorts the log in $TMPDIR, which needs room for the changes between two base backups.`
+
+// agentMemoryLimit makes the garbage collector work harder before the process reaches 512 MiB.
+const agentMemoryLimit = 420 << 20
+
+// runFlags holds the flags of flotilla backup run.
+type runFlags struct {
+	target              TargetFlags
+	keep                retention
+	every, baseInterval period
+	weekly              int
+	rate                bytesize.Size
+	once                bool
+}
+
+func runCommand(a *cli.App) *cobra.Command {
+	f := &runFlags{
+		keep: retention{period(7 * day)}, every: period(day),
+		baseInterval: period(agent.DefaultBaseInterval), rate: agent.DefaultRate,
+	}
+	cmd := &cobra.Command{
+		Use:   "run",
+		Short: "Back up the cluster continuously, or once",
+		Long:  runHelp,
+		Example: `  flotilla backup run --keep 7d --keep-weekly 4
+  flotilla backup run --once --every 1h      # from cron, each hour`,
+		Args: cli.ExactArgs(0),
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			cfg, err := f.config(cmd.Flags().Changed("every"))
+			if err != nil {
+				return err
+			}
+			return runAgent(cmd.Context(), a, &f.target, cfg)
+		},
+	}
+	f.target.Register(cmd)
+	flags := cmd.Flags()
+	flags.Var(&f.keep, "keep", "how long every moment stays restorable, such as 36h, 7d or 4w")
+	flags.IntVar(&f.weekly, "keep-weekly", 0, "how many older base backups to keep, one per week")
+	flags.Var(&f.baseInterval, "base-interval", "longest time between two base backups")
+	flags.Var(&f.rate, "rate", "bytes per second that a base backup reads (0: no limit)")
+	flags.BoolVar(&f.once, "once", false, "exit as soon as the present is restorable")
+	flags.Var(&f.every, "every", "with --once: the time until the next run")
+	return cmd
+}
+
+func (f *runFlags) config(everyGiven bool) (cfg agent.Config, err error) {
+	switch {
+	case everyGiven && !f.once:
+		return cfg, cli.Usagef("--every describes the schedule of runs with --once: add --once, or use --base-interval")
+	case f.weekly < 0:
+		return cfg, cli.Usagef("--keep-weekly %d: the number must not be negative", f.weekly)
+	}
+	cfg.Retention.Keep, cfg.Retention.Weekly = time.Duration(f.keep.period), f.weekly
+	cfg.Rate, cfg.BaseInterval = int64(f.rate), time.Duration(f.baseInterval)
+	if f.once {
+		cfg.Every = time.Duration(f.every)
+	}
+	return cfg, nil
+}
+
+func runAgent(ctx context.Context, a *cli.App, where *TargetFlags, cfg agent.Config) (err error) {
+	if cfg.Backup, err = where.Open(ctx); err != nil {
+		return err
+	}
+	c, err := a.Connect(ctx)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, c.Close()) }()
+	if err := checkCluster(ctx, a, c, cfg); err != nil {
+		return err
+	}
+	if os.Getenv("GOMEMLIMIT") == "" {
+		defer debug.SetMemoryLimit(debug.SetMemoryLimit(agentMemoryLimit))
+	}
+	cfg.Logger = slog.New(slog.NewTextHandler(a.Stderr, nil))
+	if a.IsJSON() {
+		cfg.Logger = slog.New(slog.NewJSONHandler(a.Stderr, nil))
+	}
+	result, err := agent.Run(ctx, c, cfg)
+	switch {
+	case errors.Is(err, agent.ErrStopped) && cfg.Every == 0:
+		cfg.Logger.Info(err.Error())
+	case errors.Is(err, agent.ErrBusy):
+		return &client.Error{Verb: "run the backup", Kind: client.ErrConflict, Detail: err.Error()}
+	case err != nil:
+		return err
+	}
+	return printRunResult(a, result)
+}
+
+// checkCluster returns an error unless the cluster owns the backup and all its nodes support it.
+func checkCluster(ctx context.Context, a *cli.App, c *client.Client, cfg agent.Config) error {
+	ctx, cancel := context.WithTimeout(ctx, a.Timeout)
+	defer cancel()
+	id, err := ClusterID(ctx, c)
+	if err != nil {
+		return err
+	}
+	if err := cfg.Backup.CheckCluster(id); err != nil {
+		return err
+	}
+	// The agent retries if the cluster is only unavailable.
+	if err := record.New(c).CheckNodes(ctx); !errors.Is(err, client.ErrUnavailable) {
+		return err
+	}
+	return nil
+}
+
+func printRunResult(a *cli.App, r agent.Result) error {
+	checkpoint := time.UnixMilli(r.Checkpoint.Wall())
+	switch {
+	case r.Checkpoint == 0: // a standby
+	case a.IsJSON():
+		return a.PrintJSON(map[string]any{
+			"timeline": r.Timeline.String(), "restorable": r.Base != 0, "checkpoint": checkpoint,
+			"checkpoint_version_string": cli.DecimalString(r.Checkpoint),
+		})
+	case r.Base == 0:
+		a.Logf("stopped before the base backup was complete; recent moments are not restorable until the next run")
+	default:
+		a.Logf("OK  the backup is restorable up to %s", checkpoint.Format(time.DateTime))
+	}
+	return nil
+}
