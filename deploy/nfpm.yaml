@@ -36,5 +36,14 @@ contents:
     type: config|noreplace
     expand: true
     file_info: { mode: 0600 }
+  - src: ${STAGE}/flotilla-backup.service
+    dst: /usr/lib/systemd/system/flotilla-backup.service
+    expand: true
+  # Readable only by root, because it may contain the credentials of an object store.
+  - src: ${STAGE}/backup.env
+    dst: /etc/flotilla/backup.env
+    type: config|noreplace
+    expand: true
+    file_info: { mode: 0600 }
   - { src: "${STAGE}/LICENSE", dst: /usr/share/doc/flotilla/copyright, expand: true }
   - { src: "${STAGE}/docs/", dst: /usr/share/doc/flotilla/, type: tree, expand: true }
