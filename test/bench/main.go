@@ -45,6 +45,7 @@ func longSections() []section {
 		{name: "memory", help: "more data than each node's cgroup memory limit", run: memoryLimit},
 		{name: "scale", help: "3, 6 and 9 nodes with equal cgroup CPU quotas", run: scale},
 		{name: "range-count", help: "puts over 1,000 ranges, compared with 48", run: rangeCount},
+		{name: "backup", help: "the backup agent's recovery point and costs", run: backup},
 		{name: "kubernetes", help: "node lease renewals with watchers, compared with etcd", run: kubernetes},
 	}
 }
@@ -58,6 +59,7 @@ func (s section) defaults() string {
 		"memory":      "-records 10000000 -duration 2m",
 		"scale":       "-duration 15s -runs 1",
 		"range-count": "-duration 5s",
+		"backup":      "-records 1000000 -duration 4s -pairs 4 -rate 5000",
 		"kubernetes":  "-records 5000 -value-size 512 -duration 6s",
 	}[s.name]
 }
@@ -89,6 +91,7 @@ type options struct {
 	memory                     int
 	cpu                        float64
 	loads, beside, nodeFlags   []string
+	parts                      []string
 	clients, nodes             []int
 	bin, other, etcd, etcdTool string
 	page, data, profiles       string
@@ -119,6 +122,7 @@ func (o *options) register(f *flag.FlagSet) {
 		}
 		return nil
 	})
+	f.Func("parts", "backup: `list` of its measurements: base, throughput, recovery, idle", o.setParts)
 	f.Func("clients", "`list` of concurrency levels, such as 1,64,512", numbers(&o.clients))
 	f.Func("nodes", "scale: ascending `list` of cluster sizes (default 3,6,9)", numbers(&o.nodes))
 	f.Float64Var(&o.cpu, "cpu", 0.15, "scale: each node's CPU quota in cores")
@@ -227,6 +231,8 @@ func sizeFlags(f *flag.FlagSet, o *options) (words []string) {
 			words = append(words, "-"+given.Name, given.Value.String())
 		case "loads":
 			words = append(words, "-loads", strings.Join(o.loads, ","))
+		case "parts":
+			words = append(words, "-parts", strings.Join(o.parts, ","))
 		case "beside":
 			words = append(words, "-beside="+strings.Join(o.beside, ","))
 		case "node-flags":
