@@ -102,6 +102,12 @@ func (r *Replica) submitRun(req *kv.Request, done func(*kv.Response)) {
 		w.answer(invalid(err.Error()))
 		return
 	}
+	if v := p.Requires(); v != 0 {
+		if resp := r.table.refuseBefore(v, "this keyspace operation is unavailable until every node supports it: upgrade or decommission the older nodes"); resp != nil {
+			w.answer(resp)
+			return
+		}
+	}
 	w.run.proc = p
 	if w.hold.Exclusive = p.Scans(); w.hold.Exclusive {
 		w.run.deadline = r.table.cfg.Physical.Monotonic() + maxScanWait

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges/procedure"
 )
@@ -183,7 +184,9 @@ func (l Interpreter) Parse(head, request []byte) (procedure.Procedure, error) {
 }
 
 func (t *statement) parseReplace(request []byte) (procedure.Procedure, error) {
-	t.whileLoading = true
+	// If leadership moved to an older node, it would let leases expire and reject the remaining
+	// pages, and the keyspace would stay blocked.
+	t.whileLoading, t.requires = true, version.Backups
 	if request[0] == kindBeginReplace {
 		id := &wrapperspb.UInt64Value{}
 		if err := proto.Unmarshal(request[1:], id); err != nil {
@@ -211,7 +214,11 @@ type statement struct {
 	// whileLoading allows the request during an import.
 	whileLoading bool
 	expires      bool // the request is the expiry of a lease
+	requires     version.Cluster
 }
+
+// Requires implements procedure.Procedure.
+func (t *statement) Requires() version.Cluster { return t.requires }
 
 // Reads implements procedure.Procedure. It omits the head row, which is already cached while the
 // keyspace is being written to.

@@ -11,7 +11,10 @@
 // head.
 package procedure
 
-import "github.com/flotilla-kv/flotilla/internal/hlc"
+import (
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/version"
+)
 
 // Row is a row that a procedure writes or deletes. Its slices must not be modified afterwards.
 type Row struct {
@@ -59,6 +62,8 @@ type Procedure interface {
 	// Scans reports whether Run may scan. If so, it runs exclusively, after all earlier procedures
 	// have finished.
 	Scans() bool
+	// Requires returns the cluster version that the procedure needs beyond keyspaces, or 0.
+	Requires() version.Cluster
 	Run(Rows) Result
 }
 
