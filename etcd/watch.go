@@ -35,6 +35,7 @@ type watchSession struct {
 	s       *Server
 	stream  watchStream
 	ctx     context.Context
+	cancel  context.CancelFunc // ends the stream
 	head    []byte
 	running sync.WaitGroup
 
@@ -44,6 +45,8 @@ type watchSession struct {
 	progressRequested bool
 	progressBlocker   *watcher // the watcher that last held up the progress response; checked first
 	closed            bool     // no new watches are accepted
+	halfClosed        bool     // the client sends no more requests
+	failed            bool     // a watch was cancelled because of an error
 }
 
 // watcher is one watch: a key span and a position in its history.
@@ -88,9 +91,11 @@ func (s *Server) Watch(stream watchStream) error {
 	}
 	defer monitored.close()
 	ctx, cancel := context.WithCancel(stream.Context())
-	ws := &watchSession{s: s, stream: stream, ctx: ctx, head: head, all: map[int64]*watcher{}}
+	ws := &watchSession{
+		s: s, stream: stream, ctx: ctx, cancel: cancel, head: head, all: map[int64]*watcher{},
+	}
 	defer ws.running.Wait()
-	defer ws.end(cancel)
+	defer ws.end()
 	s.running.Go(func() { monitored.interrupt(ws.receive()) }) // ends with the stream
 	select {
 	case err := <-monitored.ended:
@@ -103,11 +108,20 @@ func (s *Server) Watch(stream watchStream) error {
 }
 
 // end cancels all watches and prevents new ones.
-func (ws *watchSession) end(cancel context.CancelFunc) {
+func (ws *watchSession) end() {
 	ws.mu.Lock()
 	defer ws.mu.Unlock()
 	ws.closed = true
-	cancel()
+	ws.cancel()
+}
+
+// endIfUseless ends a stream whose last watch has failed and on which no other can be created, as
+// with the JSON gateway. Patroni ignores the cancel response, and would keep serving its cache from
+// before a restore for as long as the stream stayed open. REQUIRES: mu is held.
+func (ws *watchSession) endIfUseless() {
+	if ws.halfClosed && ws.failed && len(ws.all) == 0 {
+		ws.cancel()
+	}
 }
 
 // receive handles the client's requests. Watches continue after the client half-closes the stream.
@@ -115,6 +129,10 @@ func (ws *watchSession) receive() error {
 	for {
 		r, err := ws.stream.Recv()
 		if errors.Is(err, io.EOF) {
+			ws.mu.Lock()
+			ws.halfClosed = true
+			ws.endIfUseless()
+			ws.mu.Unlock()
 			<-ws.ctx.Done()
 			return nil
 		}
@@ -380,4 +398,6 @@ func (w *watcher) fail(ctx context.Context, err error) {
 	}
 	_ = ws.stream.Send(resp) // a broken stream ends anyway
 	_ = ws.sendProgress()
+	ws.failed = true
+	ws.endIfUseless()
 }
