@@ -101,7 +101,7 @@ func TestADamagedSnapshotIsRefused(t *testing.T) {
 	if _, err := Read(path); !errors.Is(err, ErrNoChecksum) {
 		t.Errorf("without a checksum: %v", err)
 	}
-	if c, err := ReadUnverified(path); err != nil || len(c.Keys) != 8000 {
+	if c, err := readUnverified(path); err != nil || len(c.Keys) != 8000 {
 		t.Errorf("without a checksum: %d keys, %v", len(c.Keys), err)
 	}
 	// Corrupt pages yield an error or the data that is still readable.
@@ -114,7 +114,7 @@ func TestADamagedSnapshotIsRefused(t *testing.T) {
 		if err := os.WriteFile(path, bad, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		_, _ = ReadUnverified(path)
+		_, _ = readUnverified(path)
 	}
 }
 

@@ -46,7 +46,7 @@ func readBytes(t testing.TB, data []byte) (Contents, error) {
 	if err := os.WriteFile(path, data, fileMode); err != nil {
 		t.Fatal(err)
 	}
-	return ReadUnverified(path)
+	return readUnverified(path)
 }
 
 func TestPagesThatDoNotFormATreeAreRejected(t *testing.T) {

@@ -7,8 +7,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"runtime/debug"
+	"slices"
 	"time"
 
 	"go.etcd.io/bbolt"
@@ -17,7 +19,7 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Errors returned by Read and ReadUnverified.
+// Errors returned by Read and Scan.
 var (
 	ErrNotEtcd = errors.New("the file is not an etcd snapshot (etcdctl snapshot save writes one)")
 	ErrDamaged = errors.New("the snapshot is damaged or truncated: copy or save it again")
@@ -46,11 +48,29 @@ func HasMagic(head []byte) bool {
 // values in memory.
 func Read(path string) (Contents, error) { return read(path, true) }
 
-// ReadUnverified is like Read, but ignores a missing or wrong checksum, as etcdutl does with
-// --skip-hash-check. It still refuses a file that is shorter than its database.
-func ReadUnverified(path string) (Contents, error) { return read(path, false) }
+func read(path string, verify bool) (Contents, error) {
+	newest := map[string]*mvccpb.KeyValue{}
+	c, err := Scan(path, verify, func(kv *mvccpb.KeyValue, deleted bool) error {
+		if newest[string(kv.Key)] = kv; deleted {
+			delete(newest, string(kv.Key))
+		}
+		return nil
+	})
+	if err != nil {
+		return Contents{}, err
+	}
+	c.Keys = slices.Collect(maps.Values(newest))
+	sortByRevision(c.Keys)
+	return c, nil
+}
 
-func read(path string, verify bool) (c Contents, err error) {
+// VisitFunc receives one change of a key. It may keep kv.
+type VisitFunc func(kv *mvccpb.KeyValue, deleted bool) error
+
+// Scan is like Read, but passes all changes to visit, oldest first, instead of returning the keys.
+// Unless verify is set, it ignores a missing or wrong checksum, as etcdutl does with
+// --skip-hash-check. It still refuses a file that is shorter than its database.
+func Scan(path string, verify bool, visit VisitFunc) (c Contents, err error) {
 	size, hasSum, err := check(path, verify)
 	if err != nil {
 		return c, err
@@ -90,7 +110,7 @@ func read(path string, verify bool) (c Contents, err error) {
 		case verify && !hasSum:
 			return ErrNoChecksum
 		}
-		return c.read(tx)
+		return c.read(tx, visit)
 	})
 	return c, err
 }
@@ -145,7 +165,7 @@ func verifySum(f io.Reader, size int64) error {
 	return nil
 }
 
-func (c *Contents) read(tx *bbolt.Tx) error {
+func (c *Contents) read(tx *bbolt.Tx, visit VisitFunc) error {
 	// Compaction can remove the record of the newest revision. As in etcd, fall back to the
 	// compaction revision, even if that compaction has not finished.
 	for _, name := range []string{compactedAt, compactsAt} {
@@ -155,7 +175,7 @@ func (c *Contents) read(tx *bbolt.Tx) error {
 	}
 	c.AuthEnabled = bytes.Equal(get(tx, bucketAuth, authEnabled), []byte{1})
 	c.Users, c.Roles = count(tx, bucketUsers), count(tx, bucketRoles)
-	if err := c.readKeys(tx.Bucket([]byte(bucketKey))); err != nil {
+	if err := c.readKeys(tx.Bucket([]byte(bucketKey)), visit); err != nil {
 		return err
 	}
 	leases := tx.Bucket([]byte(bucketLease))
@@ -189,9 +209,8 @@ func count(tx *bbolt.Tx, bucket string) int {
 	return 0
 }
 
-func (c *Contents) readKeys(keys *bbolt.Bucket) error {
-	newest := map[string]*mvccpb.KeyValue{}
-	err := keys.ForEach(func(at, value []byte) error {
+func (c *Contents) readKeys(keys *bbolt.Bucket, visit VisitFunc) error {
+	return keys.ForEach(func(at, value []byte) error {
 		if len(at) < revisionLen {
 			return ErrNotEtcd
 		}
@@ -199,24 +218,12 @@ func (c *Contents) readKeys(keys *bbolt.Bucket) error {
 		if err := proto.Unmarshal(value, kv); err != nil {
 			return fmt.Errorf("%w (%w)", ErrDamaged, err)
 		}
-		c.Revision = max(c.Revision, int64(binary.BigEndian.Uint64(at)))
-		switch {
-		case len(kv.Key) == 0:
+		c.Revision = max(c.Revision, int64(binary.BigEndian.Uint64(at)), kv.ModRevision)
+		if len(kv.Key) == 0 {
 			// No client can write an empty key. etcdutl's --bump-revision writes such a record only
 			// to raise the revision.
-		case len(at) > revisionLen && at[revisionLen] == tombstone:
-			delete(newest, string(kv.Key))
-		default:
-			newest[string(kv.Key)] = kv
+			return nil
 		}
-		return nil
+		return visit(kv, len(at) > revisionLen && at[revisionLen] == tombstone)
 	})
-	if err != nil {
-		return err
-	}
-	for _, kv := range newest {
-		c.Keys = append(c.Keys, kv)
-	}
-	sortByRevision(c.Keys)
-	return nil
 }

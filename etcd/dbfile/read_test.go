@@ -54,7 +54,7 @@ func TestBookkeepingRecordsOnlyRaiseTheRevision(t *testing.T) {
 		"a scheduled compaction": {bucketMeta, []byte(compactsAt), revisionKey(1000, 0)},
 		"a finished compaction":  {bucketMeta, []byte(compactedAt), revisionKey(1000, 0)},
 	} {
-		c, err := ReadUnverified(database(t, r))
+		c, err := readUnverified(database(t, r))
 		if err != nil || c.Revision != 1000 || len(c.Keys) != 1 || len(c.Leases) != 0 {
 			t.Errorf("%s: %+v, %v", name, c, err)
 		}
@@ -63,7 +63,7 @@ func TestBookkeepingRecordsOnlyRaiseTheRevision(t *testing.T) {
 
 func TestAuthenticationDataIsCounted(t *testing.T) {
 	t.Parallel()
-	c, err := ReadUnverified(database(t,
+	c, err := readUnverified(database(t,
 		dbRecord{bucketAuth, []byte(authEnabled), []byte{1}},
 		dbRecord{bucketUsers, []byte("root"), []byte("x")},
 		dbRecord{bucketUsers, []byte("ann"), []byte("x")},
@@ -89,8 +89,10 @@ func TestATruncatedSnapshotIsRefused(t *testing.T) {
 		if _, err := Read(path); err == nil {
 			t.Errorf("%d of %d bytes are accepted", size, len(data))
 		}
-		if c, err := ReadUnverified(path); err == nil && len(c.Keys) != 8000 {
+		if c, err := readUnverified(path); err == nil && len(c.Keys) != 8000 {
 			t.Errorf("%d of %d bytes are read as %d keys", size, len(data), len(c.Keys))
 		}
 	}
 }
+
+func readUnverified(path string) (Contents, error) { return read(path, false) }

@@ -32,6 +32,11 @@ func ImportLease(id, ttl int64) *mvccpb.KeyValue {
 	return &mvccpb.KeyValue{Lease: id, Version: ttl}
 }
 
+// HeadContent returns the relative head row of a keyspace at a revision, without settings.
+func HeadContent(revision int64) procedure.Row {
+	return procedure.Row{Value: (&Head{Revision: max(revision, firstRevision)}).encode()}
+}
+
 // KeyContent returns the relative row of a key; see Page.
 func KeyContent(kv *mvccpb.KeyValue) procedure.Row {
 	return procedure.Row{Key: KeyRow(nil, kv.Key), Value: encode(kv)}

@@ -7,6 +7,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // Row kinds.
@@ -132,6 +133,15 @@ func LeaseRow(head []byte, lease int64) []byte { return row(head, tagLease, idOf
 
 func attachedRow(head []byte, lease int64, key []byte) []byte {
 	return row(head, tagAttached, idOf(lease), key)
+}
+
+// Fits reports whether the rows of a key are within the limit for row keys.
+func Fits(head []byte, e *mvccpb.KeyValue) bool {
+	size := len(head) + 1 + len(e.Key)
+	if e.Lease != 0 {
+		size += idLen
+	}
+	return size <= kv.MaxKeyBytes+1 // plus the prefix byte
 }
 
 // attachedRows returns the span of a lease's attachment rows.

@@ -4,11 +4,60 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"os"
+	"slices"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/flotilla-kv/flotilla/etcd/dbfile"
+	model "github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/ranges/procedure"
 )
+
+// OpenSnapshot returns the newest state in an etcd snapshot as the source of a keyspace with the
+// given name, and the snapshot's contents without its keys. It reads the whole file first, so it
+// reports any damage. A snapshot is ordered by revision, and is sorted by key in temporary files if
+// it is large. verify is passed to dbfile.Scan. The caller must close the source.
+func OpenSnapshot(
+	ctx context.Context, path, name string, verify bool,
+) (rows.Iterator, dbfile.Contents, error) {
+	sorter, head := rows.NewSorter(rows.SorterConfig{}), kv.KeyspaceHead(name)
+	sequence := hlc.Timestamp(0)
+	add := func(r procedure.Row, deleted bool) error {
+		sequence++
+		row := rows.Row{Key: slices.Concat(head, r.Key), Timestamp: sequence, Deleted: deleted}
+		if !deleted {
+			row.Value = r.Value
+		}
+		return cmp.Or(ctx.Err(), sorter.Add(row))
+	}
+	tooLong := map[string]bool{} // such a key matters only if it was not deleted later
+	c, err := dbfile.Scan(path, verify, func(e *mvccpb.KeyValue, deleted bool) error {
+		if delete(tooLong, string(e.Key)); !deleted && !model.Fits(head, e) {
+			tooLong[string(e.Key)] = true
+			deleted = true
+		}
+		return add(model.KeyContent(e), deleted)
+	})
+	for key := range tooLong {
+		err = cmp.Or(err, fmt.Errorf("the key %.40q… has %d bytes, which is too long for a keyspace: delete it and save the snapshot again", key, len(key)))
+	}
+	for id, ttl := range c.Leases {
+		err = cmp.Or(err, add(model.LeaseContent(id, ttl), false))
+	}
+	if err = cmp.Or(err, add(model.HeadContent(c.Revision), false)); err != nil {
+		return nil, c, errors.Join(err, sorter.Close())
+	}
+	sorted, err := sorter.Sort(ctx)
+	if err != nil {
+		return nil, c, err
+	}
+	return rows.Newest(sorted), c, nil
+}
 
 // WriteSnapshot writes a source to a file that "etcdutl snapshot restore" and "flotilla etcd
 // import" accept. It needs no cluster. The snapshot is at the given revision, or at the source's if

@@ -4,26 +4,24 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
-	"slices"
 
 	"github.com/spf13/cobra"
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	restore "github.com/flotilla-kv/flotilla/backup/restore/keyspace"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/etcd/dbfile"
-	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-const (
-	loadBatchBytes = 1 << 20 // snapshot data per request
-	rowOverhead    = 32      // approximate bytes per key, excluding the key and value
-)
+// importFlags holds the flags of etcd import.
+type importFlags struct {
+	skipHash bool
+	bump     int64
+}
 
 func importCommand(a *cli.App) *cobra.Command {
-	var skipHash bool
+	var f importFlags
 	cmd := &cobra.Command{
 		Use:   "import NAME FILE",
 		Short: "Load an etcd snapshot into a new keyspace",
@@ -33,59 +31,70 @@ and restart Kubernetes with new --etcd-servers. Keys keep their revisions, versi
 Older values are dropped, as in a compaction. If the name was used before, the keyspace's revision
 is at least two higher than its last one.
 
+If clients kept writing after the snapshot was taken, they have seen later revisions. Use
+--bump-revision with more than the number of those writes. The keyspace then continues above them,
+and watchers get a compaction error and list their keys again.
+
 Users and roles are not imported: grant permissions with flotilla access grant.
 
 The snapshot must match its checksum. The file member/snap/db from a stopped etcd's data directory
-has no checksum, and requires --skip-hash-check.
+has no checksum, and requires --skip-hash-check. A large snapshot is sorted in $TMPDIR.
 
 The keyspace rejects clients until the import completes. If the import fails, run it again.`,
 		Example: `  etcdctl snapshot save old.db
-  flotilla etcd import kubernetes old.db`,
+  flotilla etcd import kubernetes old.db
+  flotilla etcd import kubernetes last-night.db --bump-revision 1000000000`,
 		Args: cli.ExactArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			c, err := readSnapshot(args[1], skipHash)
-			if err != nil {
-				return err
+			if err := kv.CheckKeyspaceName(args[0]); err != nil {
+				return cli.Usagef("%v", err)
 			}
-			client, err := a.Connect(cmd.Context())
-			if err != nil {
-				return err
+			if f.bump < 0 || f.bump > restore.MaxRevision {
+				return cli.Usagef("--bump-revision %d: give a number from 0 to %d", f.bump,
+					int64(restore.MaxRevision))
 			}
-			defer func() { _ = client.Close() }()
-			k, err := openKeyspace(client, args[0])
-			if err != nil {
-				return err
-			}
-			revision, err := k.load(cmd.Context(), &c)
-			if err != nil {
-				return err
-			}
-			k.awaitListed(cmd.Context())
-			a.Logf("OK  imported %d keys and %d leases at revision %d into keyspace %s", len(c.Keys),
-				len(c.Leases), revision, args[0])
-			if text := authWarning(&c, args[0]); text != "" {
-				a.Logf("warning  %s", text)
-			}
-			return nil
+			return f.run(cmd.Context(), a, args[0], args[1])
 		},
 	}
-	cmd.Flags().BoolVar(&skipHash, "skip-hash-check", false, "accept a file without a valid checksum, such as member/snap/db")
+	fs := cmd.Flags()
+	fs.BoolVar(&f.skipHash, "skip-hash-check", false, "accept a file without a valid checksum, such as member/snap/db")
+	fs.Int64Var(&f.bump, "bump-revision", 0, "continue this many revisions after the snapshot's")
+	// etcdutl requires this flag with --bump-revision. An import always has its effect.
+	fs.Bool("mark-compacted", true, "")
+	fs.Lookup("mark-compacted").Hidden = true
 	return cmd
 }
 
-func readSnapshot(path string, skipHash bool) (dbfile.Contents, error) {
-	read := dbfile.Read
-	if skipHash {
-		read = dbfile.ReadUnverified
-	}
-	c, err := read(path)
+func (f *importFlags) run(ctx context.Context, a *cli.App, name, path string) error {
+	source, contents, err := restore.OpenSnapshot(ctx, path, name, !f.skipHash)
 	switch {
 	case errors.Is(err, dbfile.ErrNoChecksum):
-		return c, fmt.Errorf("%s: %w: save it again, or use --skip-hash-check if it is member/snap/db from etcd's data directory", path, err)
+		return fmt.Errorf("%s: %w: save it again, or use --skip-hash-check if it is member/snap/db from etcd's data directory", path, err)
 	case err != nil:
-		return c, fmt.Errorf("%s: %w", path, err)
+		return fmt.Errorf("%s: %w", path, err)
 	}
-	return c, nil
+	defer func() { _ = source.Close() }()
+	c, err := a.Connect(ctx)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = c.Close() }()
+	loaded, err := restore.Load(ctx, c, source, restore.Options{
+		Revision: max(contents.Revision, 1) + f.bump, KeepSettings: true,
+		Timeout: max(a.Timeout, restore.DefaultTimeout),
+	})
+	if errors.Is(err, restore.ErrNotEmpty) {
+		return fmt.Errorf("%w: import into another keyspace, or delete them with \"flotilla etcd rm\"", err)
+	} else if err != nil {
+		return err
+	}
+	keyspaceClient{c, kv.KeyspaceHead(name)}.awaitListed(ctx)
+	a.Logf("OK  imported %d keys and %d leases at revision %d into keyspace %s", loaded.Keys,
+		loaded.Leases, loaded.Revision, name)
+	if text := authWarning(&contents, name); text != "" {
+		a.Logf("warning  %s", text)
+	}
+	return nil
 }
 
 // authWarning describes the authentication data that the import ignores, or returns "" if the
@@ -99,32 +108,4 @@ func authWarning(c *dbfile.Contents, name string) string {
 		return fmt.Sprintf("the snapshot's %s were not imported (authentication was disabled)", what)
 	}
 	return ""
-}
-
-// load imports the contents and returns the keyspace's new revision.
-func (k keyspaceClient) load(ctx context.Context, c *dbfile.Contents) (revision int64, err error) {
-	number, answer := rand.Uint64()|1, &pb.RangeResponse{}
-	send := func(r *pb.RangeResponse) error {
-		return k.do(ctx, kv.VerbRun, kv.FlagCreate, r, answer)
-	}
-	if err := send(keyspace.BeginImport(number)); err != nil {
-		return 0, err
-	}
-	list := slices.Clone(c.Keys)
-	for id, ttl := range c.Leases {
-		list = append(list, keyspace.ImportLease(id, ttl))
-	}
-	for len(list) > 0 {
-		n, size := 0, 0
-		for n < len(list) && size < loadBatchBytes {
-			size += rowOverhead + len(list[n].Key) + len(list[n].Value)
-			n++
-		}
-		if err := send(keyspace.ContinueImport(number, list[:n])); err != nil {
-			return 0, err
-		}
-		list = list[n:]
-	}
-	err = send(keyspace.FinishImport(number, c.Revision))
-	return answer.GetHeader().GetRevision(), err
 }

@@ -10,10 +10,10 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	restore "github.com/flotilla-kv/flotilla/backup/restore/keyspace"
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/clustercmd"
-	"github.com/flotilla-kv/flotilla/etcd/dbfile"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -69,7 +69,10 @@ func (k keyspaceClient) deleteAll(ctx context.Context) (deleted int64, err error
 		return 0, err
 	}
 	if now.Loading {
-		_, err := k.load(ctx, &dbfile.Contents{})
+		_, err := restore.Clear(ctx, k.c, restore.Options{
+			Name: string(k.head[1 : len(k.head)-1]), KeepSettings: true,
+			Revision: now.GetRevision(), // the leader raises it just enough to end open watches
+		})
 		return 0, err
 	}
 	all := &pb.RangeResponse{}
