@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
+	restore "github.com/flotilla-kv/flotilla/backup/restore/keyspace"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 )
 
@@ -42,8 +43,8 @@ func TestExportIsAtomic(t *testing.T) {
 			}
 			continue
 		}
-		if c, err := readSnapshot(path, false); err != nil || len(c.Keys) != 1 || len(left) != 1 {
-			t.Errorf("%v, %v, files %v", c, err, left)
+		if keys, err := readSnapshot(t, path, false); err != nil || keys != 1 || len(left) != 1 {
+			t.Errorf("%v, %v, files %v", keys, err, left)
 		}
 		info, err := os.Stat(path)
 		if err != nil {
@@ -52,12 +53,26 @@ func TestExportIsAtomic(t *testing.T) {
 		if err := os.Truncate(path, info.Size()-32); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := readSnapshot(path, false); err == nil || cli.ExitCode(err) != cli.ExitError ||
+		if _, err := readSnapshot(t, path, false); err == nil || cli.ExitCode(err) != cli.ExitError ||
 			!strings.Contains(err.Error(), "--skip-hash-check") {
 			t.Errorf("without a checksum: %v", err)
 		}
-		if c, err := readSnapshot(path, true); err != nil || len(c.Keys) != 1 {
-			t.Errorf("--skip-hash-check: %v, %v", c, err)
+		if keys, err := readSnapshot(t, path, true); err != nil || keys != 1 {
+			t.Errorf("--skip-hash-check: %v, %v", keys, err)
 		}
 	}
+}
+
+// readSnapshot returns the number of keys that an import would load.
+func readSnapshot(t *testing.T, path string, skipHash bool) (keys int64, err error) {
+	source, _, err := openSnapshot(t.Context(), "test", path, skipHash)
+	if err != nil {
+		return 0, err
+	}
+	defer func() { _ = source.Close() }()
+	all, err := restore.List(source)
+	if err != nil {
+		return 0, err
+	}
+	return all[0].Keys, nil
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/etcd/dbfile"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -65,13 +66,23 @@ The keyspace rejects clients until the import completes. If the import fails, ru
 	return cmd
 }
 
-func (f *importFlags) run(ctx context.Context, a *cli.App, name, path string) error {
-	source, contents, err := restore.OpenSnapshot(ctx, path, name, !f.skipHash)
+func openSnapshot(
+	ctx context.Context, name, path string, skipHash bool,
+) (rows.Iterator, dbfile.Contents, error) {
+	source, contents, err := restore.OpenSnapshot(ctx, path, name, !skipHash)
 	switch {
 	case errors.Is(err, dbfile.ErrNoChecksum):
-		return fmt.Errorf("%s: %w: save it again, or use --skip-hash-check if it is member/snap/db from etcd's data directory", path, err)
+		err = fmt.Errorf("%s: %w: save it again, or use --skip-hash-check if it is member/snap/db from etcd's data directory", path, err)
 	case err != nil:
-		return fmt.Errorf("%s: %w", path, err)
+		err = fmt.Errorf("%s: %w", path, err)
+	}
+	return source, contents, err
+}
+
+func (f *importFlags) run(ctx context.Context, a *cli.App, name, path string) error {
+	source, contents, err := openSnapshot(ctx, name, path, f.skipHash)
+	if err != nil {
+		return err
 	}
 	defer func() { _ = source.Close() }()
 	c, err := a.Connect(ctx)
