@@ -165,7 +165,7 @@ func (p *accessPlan) giveRolesAndTokens(e *metapb.AccessEntry, own []*metapb.Acc
 			continue
 		}
 		p.tokens++
-		same := func(o *metapb.AccessToken) bool { return o.GetExpiresMillis() == t.GetExpiresMillis() }
+		same := func(o *metapb.AccessToken) bool { return o.ExpiresMillis == t.ExpiresMillis }
 		if name != p.caller || !slices.ContainsFunc(own, same) {
 			p.add(name, &adminpb.AccessChange{What: &adminpb.AccessChange_AddToken{AddToken: t}})
 		}

@@ -30,6 +30,8 @@ const (
 	pollInterval = 250 * time.Millisecond
 )
 
+var errPrecondition = errors.New("failed precondition")
+
 // cluster sends requests to the destination, each within a timeout.
 type cluster struct {
 	client  *client.Client
@@ -96,6 +98,8 @@ func callAdminOnce[Service, Request, Reply any](
 		return reply, refusef(client.ErrUnavailable, "%s", s.Message())
 	case codes.PermissionDenied, codes.Unauthenticated:
 		return reply, refusef(client.ErrDenied, "permission denied: %s", s.Message())
+	case codes.FailedPrecondition:
+		return reply, refusef(errPrecondition, "%s", s.Message())
 	}
 	return reply, errors.New(s.Message())
 }
@@ -113,7 +117,9 @@ func (c *cluster) do(ctx context.Context, request *kv.Request) (*kv.Response, er
 
 // failure converts a response to an error. cause is what cut the call short, if anything.
 func failure(verb string, response *kv.Response, cause error) error {
-	e := &client.Error{Verb: verb, Kind: client.ErrUnavailable, Detail: response.Message, Cause: cause}
+	e := &client.Error{
+		Verb: verb, Kind: client.ErrUnavailable, Detail: response.Message, Cause: cause,
+	}
 	switch response.Code {
 	case kv.CodeDenied:
 		e.Kind = client.ErrDenied

@@ -210,7 +210,7 @@ func (c *contents) readKeyspaces(ctx context.Context, result *Result) (err error
 	return nil
 }
 
-// keyspaceRows returns the rows of the keyspaces in the scope. It passes the name of a keyspace that
+// keyspaceRows returns the rows of the scope's keyspaces. It passes the name of a keyspace that
 // overlaps a missing span to skip, and omits its rows.
 func (c *contents) keyspaceRows(ctx context.Context, skip func(name []byte)) rows.Iterator {
 	return &wholeKeyspaces{

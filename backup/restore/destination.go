@@ -8,6 +8,7 @@ import (
 	"math"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/backup/record"
 	"github.com/flotilla-kv/flotilla/backup/restore/keyspace"
 	"github.com/flotilla-kv/flotilla/client"
@@ -86,7 +87,8 @@ func (r *run) existingKeyspaces(ctx context.Context) (list []keyspace.Info, err 
 		if err != nil || !kv.IsKeyspaceHead(row.Key) {
 			return nil, fmt.Errorf("list the cluster's keyspaces: row %s is not a keyspace's head", humanize.Key(row.Key))
 		}
-		list = append(list, keyspace.Info{Name: string(row.Key[1 : len(row.Key)-1]), Removed: h.Removed})
+		name := string(row.Key[1 : len(row.Key)-1])
+		list = append(list, keyspace.Info{Name: name, Removed: h.Removed})
 		span.Start = kv.KeyspaceEnd(row.Key)
 	}
 	return list, nil
@@ -161,6 +163,18 @@ func checkDisks(nodes []*adminpb.NodeStatus, need int64, replicas int) error {
 		humanize.Bytes(need*int64(replicas)), humanize.Bytes(usable))
 }
 
+// recordedCheckpoint returns how far the cluster knows the backup's log to reach, or 0.
+func (r *run) recordedCheckpoint(ctx context.Context, b *format.Backup) (hlc.Timestamp, error) {
+	all, err := retry(ctx, r.cluster, r.cluster.records.Backups)
+	for _, rec := range all {
+		// A timeline's first checkpoint is recorded before it has any log file.
+		if r.sameCluster && rec.Name == b.ID() && rec.Base != 0 {
+			return rec.Checkpoint, nil
+		}
+	}
+	return 0, err
+}
+
 // clockWait returns how long the cluster's clock needs to pass every version of the source.
 func (r *run) clockWait(ctx context.Context) (time.Duration, error) {
 	now, err := r.cluster.now(ctx)
@@ -227,7 +241,8 @@ func (r *run) awaitBackups(ctx context.Context) error {
 			r.o.report(Progress{Step: "waiting for the running backup"})
 			now, err = r.touch(ctx)
 		case time.Since(began) > maxBackupWait:
-			err = refusef(client.ErrUnavailable, "the backup to %s is %s behind, and a full restore discards the history that it still needs: let it catch up (see flotilla health), or stop its agent", behind.Target, humanize.Seconds(behind.Lag.Seconds()))
+			err = refusef(client.ErrUnavailable, "the backup to %s is %s behind, and a full restore discards the history that it still needs: let it catch up (see flotilla health), or stop its agent",
+				behind.Target, humanize.Seconds(behind.Lag.Seconds()))
 		default:
 			err = sleep(ctx, pollInterval)
 		}

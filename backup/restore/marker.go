@@ -34,7 +34,7 @@ type markerState struct {
 	// Destination is the internal prefix of the keys that it writes.
 	Destination []byte        `json:"destination"`
 	Undo        hlc.Timestamp `json:"undo,omitempty"`
-	// Stopped is set by a restore that has failed, so that the next one need not wait for ownerGone.
+	// Stopped is set by a restore that fails, so that the next one need not wait for ownerGone.
 	Stopped bool `json:"stopped,omitempty"`
 }
 
@@ -184,7 +184,7 @@ func (c *cluster) remove(ctx context.Context, m *marker) error {
 	})
 }
 
-// change retries a compare-and-swap. A conflict may be with an earlier attempt whose reply was lost.
+// change retries a compare-and-swap, which may conflict with an attempt whose reply was lost.
 func (c *cluster) change(ctx context.Context, m *marker, swap func(context.Context) error) error {
 	_, err := retry(ctx, c, func(ctx context.Context) (struct{}, error) {
 		err := swap(ctx)

@@ -40,7 +40,7 @@ func Run(ctx context.Context, c *client.Client, b *format.Backup, o Options) (Re
 	r := &run{o: &o, cluster: newCluster(c, o.Timeout), marker: newMarker(&o, b.Cluster())}
 	err := r.checkCluster(ctx, b.Cluster())
 	if err == nil {
-		r.contents, err = readContents(ctx, b, &o, cmp.Or(r.marker.At, o.At), &r.result)
+		err = r.read(ctx, b)
 	}
 	if err != nil {
 		return r.result, r.explain(err)
@@ -86,6 +86,27 @@ func (r *run) checkCluster(ctx context.Context, source format.ClusterID) error {
 		return err
 	}
 	return r.checkEmpty(ctx)
+}
+
+// read checks and reads the backup. A backup that has lost its newest log files looks like one that
+// stopped earlier, so the latest state is also checked against the cluster's record.
+func (r *run) read(ctx context.Context, b *format.Backup) error {
+	recorded, err := r.recordedCheckpoint(ctx, b) // first, because the agent writes it last
+	if err != nil {
+		return err
+	}
+	at := cmp.Or(r.marker.At, r.o.At)
+	c, err := readContents(ctx, b, r.o, at, &r.result)
+	if err != nil {
+		return err
+	}
+	if at == 0 && c.Checkpoint < recorded {
+		c.close()
+		return fmt.Errorf("%w: its log ends at %s, but the cluster has recorded that it reaches %s; get the missing log files back from a copy, or accept the earlier state with --at %d",
+			format.ErrDamaged, FormatTime(c.Checkpoint), FormatTime(recorded), uint64(c.At))
+	}
+	r.contents = c
+	return nil
 }
 
 // plan makes the checks that depend on the backup's contents.
@@ -144,7 +165,7 @@ func (r *run) write(ctx context.Context) error {
 	switch {
 	case ctx.Err() != nil:
 		err = refusef(context.Cause(ctx), "interrupted")
-	case errors.Is(err, client.ErrUnknownOutcome): // it does not matter, since every write is repeated
+	case errors.Is(err, client.ErrUnknownOutcome): // harmless, since resuming repeats every write
 		err = refusef(client.ErrUnavailable, "%v", err)
 	}
 	return fmt.Errorf("%w; the restore is incomplete: run the same command again to resume it", err)

@@ -2,12 +2,14 @@ package restore
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -15,7 +17,8 @@ import (
 // planRules returns the rules that the cluster will have, and whether they differ from its current
 // ones. It fails if the cluster's nodes cannot satisfy them.
 func (r *run) planRules(ctx context.Context) (set *metapb.RuleSet, changed bool, err error) {
-	reply, err := callAdmin(ctx, r.cluster, adminpb.AdminClient.GetRules, &adminpb.GetRulesRequest{})
+	reply, err := callAdmin(ctx, r.cluster, adminpb.AdminClient.GetRules,
+		&adminpb.GetRulesRequest{})
 	if err != nil {
 		return nil, false, err
 	}
@@ -40,9 +43,10 @@ func (r *run) planRules(ctx context.Context) (set *metapb.RuleSet, changed bool,
 	}
 	// Until a cluster has needed keyspaces, its nodes refuse rules for them, even in a dry run.
 	// Such a rule is checked as if it were for a prefix: only its placement can be at fault.
-	trial := proto.CloneOf(set)
+	isForKeyspace := func(rule *metapb.Rule) bool { return rule.GetKeyspace() != "" }
+	trial, accepted := proto.CloneOf(set), slices.ContainsFunc(current.GetRules(), isForKeyspace)
 	for _, rule := range trial.GetRules() {
-		if rule.GetKeyspace() != "" {
+		if isForKeyspace(rule) && !accepted {
 			rule.Prefix, rule.Keyspace = []byte("\x00keyspace "+rule.GetKeyspace()), ""
 		}
 	}
@@ -50,8 +54,15 @@ func (r *run) planRules(ctx context.Context) (set *metapb.RuleSet, changed bool,
 }
 
 func (c *cluster) setRules(ctx context.Context, set *metapb.RuleSet, dryRun bool) error {
-	reply, err := callAdmin(ctx, c, adminpb.AdminClient.SetRules,
-		&adminpb.SetRulesRequest{Rules: set, DryRun: dryRun})
+	reply, err := retry(ctx, c, func(ctx context.Context) (*adminpb.SetRulesReply, error) {
+		reply, err := callAdminOnce(ctx, c, adminpb.AdminClient.SetRules,
+			&adminpb.SetRulesRequest{Rules: set, DryRun: dryRun})
+		if errors.Is(err, errPrecondition) {
+			// The marker has raised the cluster version, but this node may not know that yet.
+			err = refusef(client.ErrUnavailable, "%v", err)
+		}
+		return reply, err
+	})
 	switch {
 	case err != nil:
 		return fmt.Errorf("restore the placement rules: %w", err)

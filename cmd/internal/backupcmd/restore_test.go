@@ -1,0 +1,80 @@
+package backupcmd
+
+import (
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/flotilla-kv/flotilla/backup/restore"
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+)
+
+// The backup does not exist, so a command line that passes the checks fails with another error.
+func TestRestoreRejectsBadFlagsFirst(t *testing.T) {
+	t.Parallel()
+	nowhere := filepath.Join(t.TempDir(), "nowhere")
+	for line, want := range map[string]string{
+		"--prefix=":                            "--prefix is empty",
+		"--keyspace=":                          "--keyspace is empty",
+		"--prefix a --as=":                     "--as is empty",
+		"--out=":                               "--out is empty",
+		"--at=":                                "--at is empty",
+		"--at 1777620600":                      "add a unit",
+		"--prefix a --keyspace b":              "mutually exclusive",
+		"--as b":                               "--prefix or --keyspace",
+		"--keyspace a --as B":                  "invalid keyspace name",
+		"--out f --replace":                    "--replace is for a restore into a cluster",
+		"--out f --format csv":                 "tsv and jsonl",
+		"--checksum":                           "add --out",
+		"--keyspace a --out f --format tsv":    "etcd snapshot",
+		"--prefix a --skip-rules":              "for a full restore",
+		"--revision 5":                         "add --keyspace",
+		"--keyspace a --revision 0":            "must be positive",
+		"--hex --prefix xyz":                   "not valid hex",
+		"--abandon --dry-run":                  "cannot be combined",
+		"--temp-dir " + nowhere + " --replace": "not a directory",
+	} {
+		var stderr strings.Builder
+		a, root := &cli.App{Stdout: &stderr, Stderr: &stderr}, &cobra.Command{SilenceUsage: true}
+		a.Bind(root)
+		root.AddCommand(RestoreCommand(a))
+		code := a.Execute(t.Context(), root, append([]string{"restore", "--backup", nowhere}, strings.Fields(line)...))
+		if code != cli.ExitUsage || !strings.Contains(stderr.String(), want) {
+			t.Errorf("%s: exit code %d, want an error with %q:\n%s", line, code, want, &stderr)
+		}
+	}
+}
+
+func TestUndoCommandIsSafeInAShell(t *testing.T) {
+	t.Parallel()
+	for scope, want := range map[restore.Scope]string{
+		{}:                           "",
+		{Prefix: "a/", As: "old/a-"}: " --prefix old/a-",
+		{Keyspace: "a", As: "b"}:     " --keyspace b",
+		{Prefix: "$(a) \x1b"}:        " --hex --prefix 24286129201b",
+	} {
+		r := &restorer{o: restore.Options{Scope: scope}}
+		if got := r.undoCommand(7); got != "flotilla restore"+want+" --replace --at 7" {
+			t.Errorf("%v: %s", scope, got)
+		}
+	}
+}
+
+func TestProgressBarFitsItsTerminalAndClearsItself(t *testing.T) {
+	t.Parallel()
+	p := restore.Progress{Step: "restoring", Done: 1 << 20, Total: 4 << 20}
+	const want = "restoring [======                  ]  25 % of 4.0 MiB, 30s left"
+	if got := progressText(p, 10*time.Second, true); got != want {
+		t.Errorf("the bar is %q, want %q", got, want)
+	}
+	var out strings.Builder
+	bar := &progressBar{app: &cli.App{Stderr: &out}, width: 20}
+	bar.update(p)
+	bar.clear()
+	if out.String() != "\r\x1b[K"+want[:19]+"\r\x1b[K" {
+		t.Errorf("the terminal received %q", &out)
+	}
+}
