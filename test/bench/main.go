@@ -46,6 +46,7 @@ func longSections() []section {
 		{name: "scale", help: "3, 6 and 9 nodes with equal cgroup CPU quotas", run: scale},
 		{name: "range-count", help: "puts over 1,000 ranges, compared with 48", run: rangeCount},
 		{name: "backup", help: "the backup agent's recovery point and costs", run: backup},
+		{name: "restore", help: "a restore and a base backup, compared with kv import", run: restoreSection},
 		{name: "kubernetes", help: "node lease renewals with watchers, compared with etcd", run: kubernetes},
 	}
 }
@@ -60,6 +61,7 @@ func (s section) defaults() string {
 		"scale":       "-duration 15s -runs 1",
 		"range-count": "-duration 5s",
 		"backup":      "-records 1000000 -duration 4s -pairs 4 -rate 5000",
+		"restore":     "-records 10000000",
 		"kubernetes":  "-records 5000 -value-size 512 -duration 6s",
 	}[s.name]
 }
