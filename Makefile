@@ -179,6 +179,7 @@ process-rest:
 	@[ "$$(id -u)" = 0 ] || echo "test-process: SKIPPED without root: partitions in network namespaces"
 	@scripts/released/build 2cdab79 -n || echo "test-process: SKIPPED: clusters with nodes of earlier releases"
 	$(GO) test -count=1 -parallel $(PROCESSES) -timeout 30m ./test/process -process.long
+	$(GO) test -count=1 -skip 'TestReadme|TestTutorial' ./test/manual -manual.long
 
 .PHONY: test-kubernetes
 test-kubernetes: build ## the storage tests that Kubernetes exports, against three nodes

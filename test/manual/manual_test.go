@@ -1,14 +1,17 @@
-// Package manual runs the README and the tutorial against real binaries.
+// Package manual runs the README, the tutorial and other pages against real binaries.
 //
 // Every command in a "console" block runs in a temporary directory, on free ports. Its output must
 // match the page, and it must succeed unless the next command is "echo $?". There are three
 // exceptions: "make cluster" uses binaries that are already built, other make targets only have to
-// exist, and etcdctl is run only if it is installed.
+// exist, and etcdctl is run only if it is installed. An export command applies to all later ones.
+//
+// The pages for operators take longer, and run only with -manual.long.
 package manual
 
 import (
 	"bufio"
 	"context"
+	"flag"
 	"fmt"
 	"net"
 	"os"
@@ -42,6 +45,17 @@ make() {
 go() { command go -C "$REPOSITORY" "$1" -overlay "$PWD/overlay.json" "${@:2}"; }
 `
 
+var runLong = flag.Bool("manual.long", false, "also run the pages that take more than a few seconds")
+
+// long marks a parallel test that runs only with -manual.long.
+func long(t *testing.T) {
+	t.Helper()
+	if !*runLong {
+		t.Skip("SKIPPED: -manual.long runs this test")
+	}
+	t.Parallel()
+}
+
 func TestMain(m *testing.M) {
 	defer testcluster.RemoveBuilds()
 	m.Run()
@@ -66,6 +80,12 @@ func TestTutorial(t *testing.T) {
 	t.Parallel()
 	s := newSandbox(t)
 	s.follow(s.read("docs/start/tutorial.md"))
+}
+
+func TestBackupPage(t *testing.T) {
+	long(t)
+	s := newSandbox(t)
+	s.follow(s.read("docs/operate/backup.md"))
 }
 
 // sandbox is a temporary directory with bin/ and scripts/cluster, in which a page's commands run.
@@ -169,6 +189,9 @@ func (s *sandbox) follow(page string) {
 		if _, err := exec.LookPath("etcdctl"); err != nil && strings.HasPrefix(st.command, "etcdctl") {
 			s.t.Logf("not run, because etcdctl is not installed: %s", st.command)
 			continue
+		}
+		if variables, ok := strings.CutPrefix(st.command, "export "); ok {
+			s.env = append(s.env, strings.Fields(variables)...)
 		}
 		mayFail := i+1 < len(all) && all[i+1].command == "echo $?"
 		if lagging.MatchString(st.command) {

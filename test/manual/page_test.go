@@ -72,6 +72,8 @@ var (
 	varying = regexp.MustCompile(strings.Join([]string{
 		`"cluster_id":"\d+"`,
 		version.String(),
+		`\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)?`, // a time
+		`revision \d{16}\b`,
 		`\br\d+\b`,               // a range ID
 		`\d+ n\d( n\d\*?){3} .*`, // a range's generation, leader, three replicas and sizes
 		`\d+ B\b`,                // a size
