@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/flotilla-kv/flotilla/cmd/internal/authcmd"
+	"github.com/flotilla-kv/flotilla/cmd/internal/backupcmd"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/clustercmd"
 	"github.com/flotilla-kv/flotilla/cmd/internal/etcdcmd"
@@ -61,7 +62,7 @@ func Command(a *cli.App) *cobra.Command {
 		kvcmd.KVCommand(a), kvcmd.TxnCommand(a), kvcmd.SessionCommand(a),
 		clustercmd.StatusCommand(a), clustercmd.HealthCommand(a), clustercmd.PlacementCommand(a),
 		nodes, ranges, authcmd.CertCommand(a), authcmd.AccessCommand(a), etcdcmd.Command(a),
-		versionCommand(a),
+		backupcmd.Command(a), versionCommand(a),
 	)
 	root.AddCommand(kvcmd.Shortcuts(a)...)
 	root.Version = readVersion().String()
