@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
 
@@ -178,6 +179,9 @@ func (t *Timeline) step(from hlc.Timestamp) (file format.Object, resume hlc.Time
 	i := sort.Search(len(t.Logs), func(i int) bool { return t.minFrom[i] > from })
 	if i > 0 && t.Logs[i-1].To > from {
 		return t.Logs[i-1], 0, true
+	}
+	if i < len(t.Logs) && canary.On(canary.BackupAcceptsHole) {
+		return t.Logs[i], 0, true
 	}
 	if i < len(t.Logs) {
 		return format.Object{}, t.minFrom[i], false
