@@ -234,10 +234,8 @@ type HoleError struct {
 	From, To hlc.Timestamp
 }
 
-// Name returns the name that a single log file for the hole would have, without its hash.
-func (e *HoleError) Name() string {
-	return fmt.Sprintf("%v/log/%016x-%016x", e.Timeline, uint64(e.To), uint64(e.From))
-}
+// Name returns the beginning of the name of a log file that ends where the hole does.
+func (e *HoleError) Name() string { return fmt.Sprintf("%v/log/%016x", e.Timeline, uint64(e.To)) }
 
 // Error implements error.
 func (e *HoleError) Error() string {

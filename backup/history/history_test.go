@@ -61,12 +61,14 @@ func TestVersionsAndChangesEqualTheModel(t *testing.T) {
 	t.Parallel()
 	w, first := busyWorld(t, 1)
 	ctx := t.Context()
-	c := must(Load(ctx, w.b))(t)
+	c, parts := must(Load(ctx, w.b))(t), must(w.b.ReadManifest(ctx, first))(t)
 	for _, key := range []string{"\x10idle", " a", " b", " c", " none"} {
 		s := format.KeySpan([]byte(key))
+		part := parts[slices.IndexFunc(parts, func(p format.Part) bool { return p.Span.Overlaps(s) })]
+		base := w.state(s, part.Timestamp)
 		for _, since := range []hlc.Timestamp{0, first.To + 20} {
 			want := w.changes(s, max(first.From, max(since, 1)-1), w.now)
-			if base := w.state(s, first.To); since == 0 && base != nil && base[0].Timestamp <= first.From {
+			if since == 0 && base != nil && base[0].Timestamp <= first.From {
 				want = append(want, base[0])
 			}
 			var got []rows.Row

@@ -52,7 +52,8 @@ func (s *Snapshot) Open(ctx context.Context, opts Options) (*State, error) {
 	set := newSpanSet(opts.Spans...)
 	for _, span := range s.Missing() {
 		if set.overlaps(span) && !opts.AllowMissing {
-			return nil, fmt.Errorf("%w: it was exported from a damaged store, in which the keys from %s to %s were unreadable", ErrIncomplete, humanize.Key(span.Start), humanize.Key(span.End))
+			return nil, fmt.Errorf("%w: it was exported from a damaged store, in which the keys from %s to %s were unreadable",
+				ErrIncomplete, humanize.Key(span.Start), humanize.Key(span.End))
 		}
 	}
 	parts := partSources(s.Parts, set)

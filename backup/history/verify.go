@@ -47,7 +47,7 @@ type Report struct {
 
 // Problem is something wrong with a backup.
 type Problem struct {
-	// Object is the object's name. For a missing log file, it lacks the hash.
+	// Object is the object's name. For a missing log file, it is the beginning of the name.
 	Object string
 	// Err is a *format.DamageError, a *HoleError or a *MismatchError.
 	Err error

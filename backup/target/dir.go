@@ -151,6 +151,7 @@ func syncDir(dir string) error {
 func (d *Dir) removeStale() {
 	entries, _ := os.ReadDir(d.path(tempDir))
 	for _, e := range entries {
+		//lint:allow clock modification times come from the system clock
 		if info, err := e.Info(); err == nil && time.Since(info.ModTime()) > staleAge {
 			_ = os.Remove(filepath.Join(d.path(tempDir), e.Name()))
 		}

@@ -236,6 +236,7 @@ func (b *Bucket) List(ctx context.Context, prefix, after string) iter.Seq2[targe
 		// The timeout applies to each page, and not to the caller's work between entries.
 		ctx, cancel := context.WithCancelCause(ctx)
 		defer cancel(nil)
+		//lint:allow clock a timeout for real network requests
 		stalled := time.AfterFunc(baseTimeout, func() { cancel(context.DeadlineExceeded) })
 		defer stalled.Stop()
 		last := after
