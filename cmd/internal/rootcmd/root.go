@@ -62,7 +62,7 @@ func Command(a *cli.App) *cobra.Command {
 		kvcmd.KVCommand(a), kvcmd.TxnCommand(a), kvcmd.SessionCommand(a),
 		clustercmd.StatusCommand(a), clustercmd.HealthCommand(a), clustercmd.PlacementCommand(a),
 		nodes, ranges, authcmd.CertCommand(a), authcmd.AccessCommand(a), etcdcmd.Command(a),
-		backupcmd.Command(a), versionCommand(a),
+		backupcmd.Command(a), backupcmd.RestoreCommand(a), versionCommand(a),
 	)
 	root.AddCommand(kvcmd.Shortcuts(a)...)
 	root.Version = readVersion().String()
