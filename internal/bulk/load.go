@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"slices"
 	"sync"
@@ -151,6 +152,12 @@ func (l *loader) prepare(row *rows.Row, previous []byte) (err error) {
 		return invalidLoad("a key is outside the span")
 	case bytes.Compare(row.Key, previous) <= 0:
 		return invalidLoad("the keys must be non-empty and strictly ascending")
+	case len(row.Value) > kv.MaxFrameBytes/2:
+		// No node accepts such a value, and one that exceeds a frame could not even be refused.
+		return &client.Error{
+			Verb: "load", Kind: client.ErrTooLarge,
+			Detail: fmt.Sprintf("the value has %d bytes, and no node accepts more than %d", len(row.Value), kv.MaxFrameBytes/2),
+		}
 	case l.o.Keep != nil && l.o.Keep(*row):
 		*row = rows.Row{Key: row.Key, Timestamp: kv.IngestKeep}
 		return nil

@@ -34,6 +34,8 @@ type importer struct {
 	options kvfile.Options
 	rows    *kvfile.Reader
 	window  int
+	bulk    bool
+	dry     bool
 	began   time.Time
 	shown   time.Time
 	width   int // length of the progress line on the terminal
@@ -82,17 +84,23 @@ before the first write; a long pipe is verified as it is read.
 Each write is applied once, even if it is retried. If a later line is malformed, the import stops
 after writing all earlier lines. If a write fails, the error gives the --skip-lines value with
 which to resume. Individual writes have no deadline: the import fails when no write has been
-acknowledged for --timeout.`
+acknowledged for --timeout.
+
+--bulk is much faster for large inputs, and is for cluster administrators. It first reads, checks
+and sorts the whole input, so nothing is written if any line is bad. That needs about as much space
+as the input in the temporary directory ($TMPDIR). It then splits ranges and writes the keys in
+sorted pages. The last line for a key wins, and keys that already have their value keep their
+version. If it is interrupted, import the same input again.`
 
 func importCommand(a *cli.App) *cobra.Command {
 	im := &importer{app: a, seed: maphash.MakeSeed()}
-	var exact, header, trim, dry bool
 	cmd := &cobra.Command{
 		Use:   "import [FILE|-]",
 		Short: "Import keys and values from a TSV, CSV or JSON Lines file",
 		Long:  importHelp,
 		Example: `  flotilla kv import users.tsv
   flotilla kv import prices.csv --header --dry-run
+  flotilla kv import --bulk large.jsonl
   flotilla kv export --format jsonl | flotilla --endpoints other:7001 kv import --format jsonl`,
 		Args: cli.RangeArgs(0, 1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -105,6 +113,9 @@ func importCommand(a *cli.App) *cobra.Command {
 			}
 			if im.window < 1 || im.window > maxWindow {
 				return cli.Usagef("--window must be between 1 and %d", maxWindow)
+			}
+			if im.bulk && cmd.Flags().Changed("window") {
+				return cli.Usagef("--window limits individual writes, and --bulk makes none: omit --window")
 			}
 			if err := im.options.Validate(); err != nil {
 				return err
@@ -123,29 +134,37 @@ func importCommand(a *cli.App) *cobra.Command {
 			if err := im.open(ctx, in); err != nil {
 				return err
 			}
-			if dry {
+			if im.dry {
 				return im.dryRun()
 			}
 			c, err := a.Connect(ctx)
 			if err != nil {
 				return err
 			}
+			if im.bulk {
+				return errors.Join(im.runBulk(ctx, c), c.Close())
+			}
 			return errors.Join(im.run(ctx, c), c.Close())
 		},
 	}
+	im.addFlags(cmd)
+	return cmd
+}
+
+func (im *importer) addFlags(cmd *cobra.Command) {
 	flags := cmd.Flags()
 	flags.StringVar(&im.options.Format, "format", "", "input format: tsv, csv or jsonl (default: detected)")
 	flags.StringVar(&im.options.Separator, "separator", "", "csv field separator, such as ; or tab")
 	flags.StringVar(&im.options.Encoding, "encoding", "", "character encoding, such as windows-1252, if the file is not UTF-8 and has no byte-order mark")
 	flags.IntSliceVar(&im.options.Columns, "columns", nil, "key and value columns in a file with more than two, such as 1,3")
-	flags.BoolVar(&header, "header", false, "treat the first row as a header; columns named key and value are used if present")
-	flags.BoolVar(&trim, "trim", false, "remove spaces around csv fields")
-	flags.BoolVar(&exact, "exact", false, "read the file byte for byte as kv export output; --exact=false reads it as ordinary text")
-	flags.BoolVar(&dry, "dry-run", false, "print the records in the format of kv scan, and write nothing")
+	flags.Bool("header", false, "treat the first row as a header; columns named key and value are used if present")
+	flags.Bool("trim", false, "remove spaces around csv fields")
+	flags.Bool("exact", false, "read the file byte for byte as kv export output; --exact=false reads it as ordinary text")
+	flags.BoolVar(&im.dry, "dry-run", false, "print the records in the format of kv scan, and write nothing")
 	flags.BoolVar(&im.options.NoVerify, "no-verify", false, "accept a file that seems truncated or does not match its checksum")
 	flags.IntVar(&im.window, "window", defaultWindow, "maximum number of writes in flight (fewer for large values)")
 	flags.Int64Var(&im.options.Skip, "skip-lines", 0, "number of lines to skip at the start")
-	return cmd
+	flags.BoolVar(&im.bulk, "bulk", false, "check and sort the whole input, then write it in large pages (for administrators)")
 }
 
 const (
@@ -248,32 +267,47 @@ func (im *importer) progress() (failed bool) {
 	if im.failedAt() != 0 {
 		return true
 	}
+	im.showProgress(im.progressText)
+	return false
+}
+
+// showProgress prints a line of progress, if one is due.
+func (im *importer) showProgress(describe func(now time.Time) string) {
 	every := cli.ProgressInterval
 	if cli.IsTerminal(im.app.Stderr) {
 		every = terminalProgressInterval
 	}
 	now := time.Now()
 	if now.Sub(im.shown) < every {
-		return false
+		return
 	}
 	im.shown = now
 	if cli.IsTerminal(im.app.Stderr) {
-		text := im.progressText(now)
+		text := describe(now)
 		fmt.Fprintf(im.app.Stderr, "\r%-*s", im.width, text)
 		im.width = max(im.width, len(text))
 	} else {
-		im.app.Logf("%s", im.progressText(now))
+		im.app.Logf("%s", describe(now))
 	}
-	return false
+}
+
+// clearProgress erases the progress line from the terminal.
+func (im *importer) clearProgress() {
+	if im.width > 0 {
+		fmt.Fprintf(im.app.Stderr, "\r%-*s\r", im.width, "")
+	}
 }
 
 func (im *importer) progressText(now time.Time) string {
 	im.mu.Lock()
 	defer im.mu.Unlock()
+	return im.rateText(now, im.mu.records, im.mu.bytes)
+}
+
+func (im *importer) rateText(now time.Time, records, size int64) string {
 	seconds := max(now.Sub(im.began).Seconds(), 1e-3)
 	return fmt.Sprintf("%d records, %.1f MB in %.1f s: %.0f records/s, %.1f MB/s",
-		im.mu.records, float64(im.mu.bytes)/1e6, seconds,
-		float64(im.mu.records)/seconds, float64(im.mu.bytes)/1e6/seconds)
+		records, float64(size)/1e6, seconds, float64(records)/seconds, float64(size)/1e6/seconds)
 }
 
 // resumeAdvice explains how to resume. An oversized record must be skipped, since it would fail
@@ -290,9 +324,7 @@ func (im *importer) resumeAdvice(failed error, line, end int64) string {
 
 // summarize reports the result of the import. REQUIRES: all writers have exited.
 func (im *importer) summarize(line int64, malformed error) error {
-	if im.width > 0 {
-		fmt.Fprintf(im.app.Stderr, "\r%-*s\r", im.width, "")
-	}
+	im.clearProgress()
 	im.mu.Lock()
 	records, failedLine, failed := im.mu.records, im.mu.failedLine, im.mu.failed
 	failedEnd := im.mu.failedEnd
@@ -334,10 +366,7 @@ func (im *importer) open(ctx context.Context, in io.Reader) error {
 	if _, usage := errors.AsType[cli.UsageError](err); usage || err == nil {
 		return err
 	}
-	if ctx.Err() != nil {
-		err = errors.New("interrupted")
-	}
-	return fmt.Errorf("%w; nothing was imported", err)
+	return fmt.Errorf("%w; nothing was imported", interrupted(ctx, err))
 }
 
 // printNotes prints the warnings about an input that has been read completely.

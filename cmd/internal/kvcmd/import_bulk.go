@@ -1,0 +1,167 @@
+package kvcmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/bulk"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// recordsPerProgress is how many records are read between two readings of the clock.
+const recordsPerProgress = 1024
+
+// bulkImport is one run of kv import --bulk. It reads and checks the whole input before its first
+// write.
+type bulkImport struct {
+	*importer
+	client  *client.Client
+	sorter  *rows.Sorter
+	sampler bulk.SplitSampler
+
+	records, bytes int64
+	largest        rows.Row // the first record with the largest value
+	largestLine    int64
+}
+
+func (im *importer) runBulk(ctx context.Context, c *client.Client) (err error) {
+	im.began = time.Now()
+	im.shown = im.began
+	b := &bulkImport{importer: im, client: c, sorter: rows.NewSorter(rows.SorterConfig{})}
+	defer func() { err = errors.Join(err, b.sorter.Close()) }()
+	sorted, err := b.prepare(ctx)
+	if err != nil {
+		im.clearProgress()
+		return fmt.Errorf("%w; nothing was imported", interrupted(ctx, err))
+	}
+	counts, err := bulk.Load(ctx, c, rows.Newest(sorted), bulk.LoadOptions{
+		Timeout: im.app.Timeout,
+		Progress: func(n bulk.Counts) {
+			im.showProgress(func(time.Time) string {
+				return fmt.Sprintf("loaded %s of at most %d", humanize.Plural(n.Rows, "key"), b.records)
+			})
+		},
+	})
+	im.clearProgress()
+	if err != nil {
+		return fmt.Errorf("import stopped: %w; at least %s written; import the same input again, which skips them", interrupted(ctx, err), humanize.Plural(counts.Written, "key"))
+	}
+	return b.report(counts)
+}
+
+// interrupted returns err, unless it is only the result of a signal.
+func interrupted(ctx context.Context, err error) error {
+	if ctx.Err() != nil {
+		return errors.New("interrupted")
+	}
+	return err
+}
+
+// prepare does everything that precedes the first write, and returns the sorted records.
+func (b *bulkImport) prepare(ctx context.Context) (rows.Iterator, error) {
+	if err := b.checkCluster(ctx); err != nil {
+		return nil, err
+	}
+	if err := b.read(ctx); err != nil {
+		return nil, err
+	}
+	if err := b.checkValueSize(ctx); err != nil {
+		return nil, err
+	}
+	sorted, err := b.sorter.Iterate(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return sorted, bulk.Split(ctx, b.client, b.sampler.Keys(), b.app.Timeout)
+}
+
+// checkCluster reports missing permissions and old nodes before a long input is read.
+func (b *bulkImport) checkCluster(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, b.app.Timeout)
+	defer cancel()
+	err := bulk.CheckNodes(ctx, b.client)
+	if err == nil || errors.Is(err, client.ErrDenied) { // the next error explains more
+		_, err = bulk.Now(ctx, b.client, []byte{kv.UserPrefix}, []byte{kv.UserPrefix, 0})
+	}
+	if errors.Is(err, client.ErrDenied) || errors.Is(err, bulk.ErrUnsupported) {
+		return fmt.Errorf("%w; kv import works without --bulk", err)
+	}
+	return err
+}
+
+// read passes all records to the sorter. Their numbers serve as timestamps, so the last record of a
+// key is its newest.
+func (b *bulkImport) read(ctx context.Context) error {
+	var key []byte
+	for {
+		r, err := b.rows.Next()
+		if errors.Is(err, io.EOF) {
+			return ctx.Err()
+		}
+		if err != nil {
+			return err
+		}
+		b.records, b.bytes = b.records+1, b.bytes+int64(len(r.Key)+len(r.Value))
+		key = kv.UserKey(key[:0], r.Key)
+		row := rows.Row{Key: key, Value: r.Value, Timestamp: hlc.Timestamp(b.records)}
+		if err := b.sorter.Add(row); err != nil {
+			return err
+		}
+		b.sampler.Add(key, len(r.Value))
+		if len(r.Value) > len(b.largest.Value) {
+			b.largest, b.largestLine = row.Clone(), r.Line
+		}
+		if b.records%recordsPerProgress == 0 {
+			b.showProgress(func(now time.Time) string {
+				return "read " + b.rateText(now, b.records, b.bytes)
+			})
+		}
+	}
+}
+
+// checkValueSize submits the largest value as a dry run, because only the nodes know their limit.
+func (b *bulkImport) checkValueSize(ctx context.Context) error {
+	if b.largestLine == 0 {
+		return nil
+	}
+	key := b.largest.Key
+	_, err := bulk.Load(ctx, b.client, rows.FromSlice([]rows.Row{b.largest}), bulk.LoadOptions{
+		Start: key, End: append(key[:len(key):len(key)], 0), DryRun: true, Timeout: b.app.Timeout,
+	})
+	if errors.Is(err, client.ErrTooLarge) {
+		return fmt.Errorf("line %d: %w", b.largestLine, err)
+	}
+	return err
+}
+
+func (b *bulkImport) report(n bulk.Counts) error {
+	b.printNotes()
+	repeated := b.records - n.Rows
+	if repeated > 0 {
+		b.app.Logf("note   skipped %s because a later one has the same key", humanize.Plural(repeated, "record"))
+	}
+	if n.Newer > 0 {
+		b.app.Logf("note   skipped %s that another client wrote during the import", humanize.Plural(n.Newer, "key"))
+	}
+	b.app.Logf("imported %s; %s written, %d unchanged", b.rateText(time.Now(), b.records, b.bytes),
+		humanize.Plural(n.Written, "key"), n.Unchanged)
+	if !b.app.IsJSON() {
+		return nil
+	}
+	return b.app.PrintJSON(struct {
+		Records   int64 `json:"records"`
+		Bytes     int64 `json:"bytes"`
+		Lines     int64 `json:"lines"`
+		Written   int64 `json:"written"`
+		Unchanged int64 `json:"unchanged"`
+		Repeated  int64 `json:"repeated"`
+		Newer     int64 `json:"newer"`
+	}{b.records, b.bytes, b.rows.Line, n.Written, n.Unchanged, repeated, n.Newer})
+}
