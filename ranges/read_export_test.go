@@ -45,8 +45,8 @@ func (n *node) wantExport(req *kv.Request, want string) (resp *kv.Response) {
 		resp = n.do(req)
 		got = append(got, exported(n.w.t, resp)...)
 		next := *req
-		next.Key, next.Expected, next.Timestamp = resp.ResumeKey, kv.ExportCursor(resp.Instant), resp.Timestamp
-		req = &next
+		next.Key, next.Expected = resp.ResumeKey, kv.ExportCursor(resp.Instant)
+		next.Timestamp, req = resp.Timestamp, &next
 	}
 	if text := strings.Join(got, " "); text != want {
 		n.w.t.Errorf("exported %q, want %q", text, want)

@@ -83,6 +83,10 @@ func (r *Replica) attach(w *Watch) {
 		r.changes = newChangeBuffer(r, s)
 	}
 	t := r.changes
+	if w.at < t.oldest {
+		w.refuse(belowThreshold())
+		return
+	}
 	t.mu.Lock()
 	t.count++
 	w.number = t.count

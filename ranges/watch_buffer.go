@@ -33,6 +33,9 @@ import (
 type changeBuffer struct {
 	r    *Replica
 	term ids.Term
+	// oldest is the lowest position at which a watch may attach, even if the ring reaches further
+	// back (ingest.raiseThreshold). It is owned by the Raft worker.
+	oldest hlc.Timestamp
 
 	scheduled  atomic.Bool // a release job is pending
 	confirming atomic.Bool // a ReadIndex is in flight

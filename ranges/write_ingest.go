@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"fmt"
 
+	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/invariant"
@@ -235,8 +236,19 @@ func (g *ingest) raiseThreshold(s *state) {
 		g.end(unavailable(err.Error()))
 		return
 	}
-	err := r.propose(r.headerFor(logentry.GCThreshold), logentry.EncodeThreshold(g.req.Timestamp),
-		func(v proposalOutcome) { g.end(g.outcome(v)) })
+	threshold := g.req.Timestamp
+	if canary.On(canary.RestoreKeepsThreshold) {
+		threshold = 0
+	}
+	body := logentry.EncodeThreshold(threshold)
+	err := r.propose(r.headerFor(logentry.GCThreshold), body, func(v proposalOutcome) {
+		if t := r.changes; v == applied && t != nil {
+			// Only a catch-up checks the threshold. A later buffer starts above it, but this one
+			// could serve an older position from memory. The attached watches miss nothing.
+			t.oldest = max(t.oldest, threshold)
+		}
+		g.end(g.outcome(v))
+	})
 	if err != nil {
 		g.end(r.notLeader(false))
 	}

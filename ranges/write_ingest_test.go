@@ -197,23 +197,38 @@ func TestIngestAndThresholdWaitForLocks(t *testing.T) {
 	p.check()
 }
 
-func TestRaisedThresholdEndsOldWatchPositions(t *testing.T) {
-	t.Parallel()
+// servesOldPosition reports whether a watch can start below a raised threshold, either at the leader
+// whose change buffer still has those changes, or at the next one.
+func servesOldPosition(t *testing.T, transfer bool) bool {
 	w := threeNodes(t, nil)
 	l := w.leader(2)
+	attached := w.watch("a", "z", l.clock.Peek())
+	attached.read(10)
 	position := l.put("k", "1")
 	wantCode(t, l.do(raiseRequest("a", "z", l.put("k", "2"))), kv.CodeOK)
-	w.transfer(2, l.id%3+1)
+	attached.check()
+	if transfer {
+		w.transfer(2, l.id%3+1)
+	}
 	watch := w.leader(2).table.Watch(&kv.Request{Key: key("a"), End: key("z"), Timestamp: position}, func() {})
 	defer watch.Stop()
-	var last *kv.Response
-	for range 3 { // the confirmation, a wait for the closed timestamp, and the first page
+	for range 4 { // the confirmation and a wait for the closed timestamp precede the first page
 		w.runUntilIdle()
-		if resp := watch.Next(1 << 20); resp != nil {
-			last = resp
+		if resp := watch.Next(1 << 20); resp != nil && (len(resp.Rows) > 0 || resp.Code != kv.CodeOK) {
+			return resp.Code != kv.CodeBelowThreshold
 		}
 	}
-	wantCode(t, last, kv.CodeBelowThreshold)
+	t.Fatal("the watch got neither changes nor an error")
+	return false
+}
+
+func TestRaisedThresholdRefusesOldWatchPositions(t *testing.T) {
+	t.Parallel()
+	for _, transfer := range []bool{false, true} {
+		if servesOldPosition(t, transfer) {
+			t.Errorf("an old position was served (after a transfer: %v)", transfer)
+		}
+	}
 }
 
 func TestIngestsAreQueuedOverQuotaAndAnsweredWhenLeadershipEnds(t *testing.T) {
@@ -234,7 +249,8 @@ func TestIngestsAreQueuedOverQuotaAndAnsweredWhenLeadershipEnds(t *testing.T) {
 	w.transferAway(2, l.id%3+1)
 	l.holdJobs = false
 	w.runUntilIdle()
-	if codes := countResponses(t, calls); codes[kv.CodeNotLeader] != len(calls) || l.table.waiting.Load() != 0 {
+	codes := countResponses(t, calls)
+	if codes[kv.CodeNotLeader] != len(calls) || l.table.waiting.Load() != 0 {
 		t.Errorf("responses %v, %d bytes still queued", codes, l.table.waiting.Load())
 	}
 	w.leader(2).wantExport(exportRequest("", "z"), "")
@@ -258,7 +274,9 @@ func TestInvalidIngests(t *testing.T) {
 		return func(r *kv.Request) { r.Value = n.ingestRequest(0, list).Value }
 	}
 	within := func(prefix byte, flags uint8) func(*kv.Request) {
-		return func(r *kv.Request) { r.Key, r.End, r.Value, r.Flags = []byte{prefix}, []byte{prefix + 1}, nil, flags }
+		return func(r *kv.Request) {
+			r.Key, r.End, r.Value, r.Flags = []byte{prefix}, []byte{prefix + 1}, nil, flags
+		}
 	}
 	for name, change := range map[string]func(*kv.Request){
 		"unsorted":           with("c=1 b=1"),

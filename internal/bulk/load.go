@@ -244,7 +244,8 @@ func (l *loader) whileProgressing(ctx context.Context, request func() error) err
 	for {
 		before := l.responses()
 		err := request()
-		if !errors.Is(err, context.DeadlineExceeded) || ctx.Err() != nil || l.responses() == before {
+		timedOut := errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil
+		if !timedOut || l.responses() == before {
 			return err
 		}
 	}

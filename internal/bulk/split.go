@@ -60,17 +60,19 @@ func Split(ctx context.Context, c *client.Client, keys [][]byte, timeout time.Du
 	keys = withoutNearBounds(keys, bounds)
 	// In descending order, no split waits for the election in the range that the last one created,
 	// and existing data is read only once.
+	sticky := uint64(stickyFor.Milliseconds())
 	for _, key := range slices.Backward(keys) {
 		_, err := callAdmin(ctx, c, timeout, adminpb.AdminClient.SplitRange,
-			&adminpb.SplitRangeRequest{Key: key, StickyMillis: new(uint64(stickyFor.Milliseconds()))})
+			&adminpb.SplitRangeRequest{Key: key, StickyMillis: &sticky})
 		if err != nil && status.Code(err) != codes.Aborted {
 			return adminFailure("split a range", err)
 		}
 	}
 	if len(keys) > 0 {
 		// The error does not matter: without a scatter, the driver balances the ranges later.
+		span := &adminpb.Scatter{Start: start, End: end}
 		_, _ = callAdmin(ctx, c, timeout, adminpb.AdminClient.Operate, &adminpb.OperateRequest{
-			What: &adminpb.OperateRequest_Scatter{Scatter: &adminpb.Scatter{Start: start, End: end}},
+			What: &adminpb.OperateRequest_Scatter{Scatter: span},
 		})
 	}
 	return nil
