@@ -40,7 +40,7 @@ type RawClient interface {
 	) error
 	// Watch is like WatchRows for any unstarted watch. It sets w.Changed.
 	Watch(ctx context.Context, w *core.Watch, changed func(core.Batch) error) error
-	// Commit commits a transaction over internal keys, and sets commit.Done. Its error is like Do's.
+	// Commit commits a transaction over internal keys, and sets commit.Done. It fails like Do.
 	Commit(ctx context.Context, commit *core.Commit) (*kv.Response, error)
 	// ResolveTxn starts resolving an abandoned transaction in the background.
 	ResolveTxn(core.Abandoned)
