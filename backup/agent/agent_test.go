@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"runtime"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -21,7 +22,10 @@ import (
 
 // scenario runs f on a fake clock, once the agent "a" has verified its first base backup.
 func scenario(t *testing.T, cfg Config, f func(t *testing.T, c *fakeCluster, a *running)) {
-	t.Parallel()
+	// Package format pools zstd decoders, whose channels belong to the bubble that created them. Two
+	// collections empty the pool, and scenarios must not run in parallel.
+	runtime.GC()
+	runtime.GC()
 	synctest.Test(t, func(t *testing.T) {
 		c := newFakeCluster(t)
 		a := c.start("a", cfg)

@@ -95,7 +95,9 @@ func (p *BasePlan) Next(now hlc.Timestamp) (BaseTask, bool) {
 
 // coalesce joins the first changed span with those that continue it.
 func (p *BasePlan) coalesce() {
-	slices.SortFunc(p.changed, func(a, b format.Span) int { return bytes.Compare(a.Start, b.Start) })
+	slices.SortFunc(p.changed, func(a, b format.Span) int {
+		return bytes.Compare(a.Start, b.Start)
+	})
 	for len(p.changed) > 1 && bytes.Equal(p.changed[0].End, p.changed[1].Start) &&
 		!startsSection(p.changed[1].Start) {
 		p.changed[1].Start = p.changed[0].Start

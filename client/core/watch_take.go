@@ -112,7 +112,7 @@ func (c *Core) checkWatches(now time.Duration) {
 			w.Changed()
 		}
 		if w.Backup && w.highest > low {
-			for _, f := range c.watching.feeds { // the order in which alarms are armed has no effect
+			for _, f := range c.watching.feeds { // the order of arming alarms has no effect
 				if len(f.segments) > 0 {
 					c.pollAfter(now, f, resolveInterval)
 				}

@@ -147,8 +147,8 @@ func printRunResult(a *cli.App, r agent.Result) error {
 	case r.Checkpoint == 0: // a standby
 	case a.IsJSON():
 		return a.PrintJSON(map[string]any{
-			"timeline": r.Timeline.String(), "restorable": r.Base != 0, "checkpoint": checkpoint,
-			"checkpoint_version_string": cli.DecimalString(r.Checkpoint),
+			"timeline": r.Timeline.String(), "base": describeMoment(r.Base),
+			"checkpoint": describeMoment(r.Checkpoint),
 		})
 	case r.Base == 0:
 		a.Logf("stopped before the base backup was complete; recent moments are not restorable until the next run")

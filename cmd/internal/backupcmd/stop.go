@@ -64,7 +64,8 @@ func stopBackup(ctx context.Context, a *cli.App, store *record.Store, where *Tar
 				humanize.Printable(rec.Target), checkpoint.Format(time.DateTime))
 			continue
 		}
-		if err := a.PrintJSON(map[string]any{"target": rec.Target, "checkpoint": checkpoint}); err != nil {
+		stopped := map[string]any{"target": rec.Target, "checkpoint": describeMoment(rec.Checkpoint)}
+		if err := a.PrintJSON(stopped); err != nil {
 			return err
 		}
 	}
