@@ -4,10 +4,13 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"slices"
 	"strings"
 	"syscall"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/flotilla-kv/flotilla/store/wal"
 )
 
 // Remedies for disk errors.
@@ -45,7 +48,22 @@ func (e *fileError) Error() string {
 func (e *fileError) Unwrap() error { return e.err }
 
 func isCorruption(err error) bool {
-	return errors.Is(err, errChecksum) || pebble.IsCorruptionError(err)
+	return errors.Is(err, errChecksum) || errors.Is(err, wal.ErrDamaged) ||
+		pebble.IsCorruptionError(err)
+}
+
+// fromSystem reports whether err includes an error from the operating system, other than a missing
+// file. It examines every branch of a joined error.
+func fromSystem(err error) bool {
+	switch e := err.(type) {
+	case syscall.Errno:
+		return e != syscall.ENOENT
+	case interface{ Unwrap() error }:
+		return fromSystem(e.Unwrap())
+	case interface{ Unwrap() []error }:
+		return slices.ContainsFunc(e.Unwrap(), fromSystem)
+	}
+	return false
 }
 
 // asFileError returns the failed read that caused err, or nil.

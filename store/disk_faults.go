@@ -2,7 +2,6 @@ package store
 
 import (
 	"bytes"
-	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -16,7 +15,6 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/cockroachdb/pebble/v2/sstable"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/flotilla-kv/flotilla/internal/signal"
@@ -54,6 +52,8 @@ type faults struct {
 	changed signal.Signal
 	// backOff is set when a flush or compaction has failed and its retry has not paused yet.
 	backOff atomic.Bool
+	// manifest is the part of the current MANIFEST that can be verified.
+	manifest atomic.Pointer[manifestSize]
 
 	mu     sync.Mutex       // never held during I/O
 	active map[string]Fault // by file name, or backgroundFault
@@ -171,39 +171,6 @@ func (s *Store) RecheckFaults() {
 	}
 }
 
-// verifyTable checks every block of a table on disk. An obsolete table passes.
-func (s *Store) verifyTable(name string) error {
-	levels, err := s.db.SSTables()
-	if err != nil {
-		return err
-	}
-	live := false
-	for _, tables := range levels {
-		for i := range tables {
-			live = live || tables[i].BackingSSTNum.String()+tableSuffix == name
-		}
-	}
-	if !live {
-		return nil
-	}
-	f, err := s.fs.Open(s.path(engineDir, name))
-	if err != nil {
-		return err
-	}
-	if err := wal.Evict(f); err != nil {
-		return errors.Join(err, f.Close())
-	}
-	readable, err := sstable.NewSimpleReadable(f)
-	if err != nil {
-		return errors.Join(err, f.Close())
-	}
-	r, err := sstable.NewReader(context.Background(), readable, s.options.MakeReaderOptions())
-	if err != nil {
-		return errors.Join(err, readable.Close())
-	}
-	return errors.Join(r.ValidateBlockChecksums(), r.Close())
-}
-
 // SaveFaults persists the table faults if they have changed. Close also calls it.
 func (s *Store) SaveFaults() error {
 	f := &s.faults
@@ -229,14 +196,11 @@ func (s *Store) SaveFaults() error {
 
 // replaceFaultsFile writes faultsFile atomically, or removes it if data is nil. It does not wait
 // for disk space; the caller retries later.
-func (s *Store) replaceFaultsFile(data []byte) (err error) {
-	path, temporary := s.path(faultsFile), s.path("."+faultsFile)
-	if data == nil {
-		err = s.innerFS.RemoveAll(path)
-	} else if err = writeFile(s.innerFS, temporary, data); err == nil {
-		err = s.innerFS.Rename(temporary, path)
+func (s *Store) replaceFaultsFile(data []byte) error {
+	if data != nil {
+		return Directory{s.innerFS, s.o.Dir}.ReplaceFile(faultsFile, data)
 	}
-	if err != nil {
+	if err := s.innerFS.RemoveAll(s.path(faultsFile)); err != nil {
 		return err
 	}
 	return syncDir(s.innerFS, s.o.Dir)
@@ -312,7 +276,11 @@ func (e engineFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error)
 	if strings.HasSuffix(name, tableSuffix) {
 		e.s.backOff()
 	}
-	return e.FS.Create(name, c)
+	f, err := e.FS.Create(name, c)
+	if err == nil && strings.HasPrefix(e.PathBase(name), manifestPrefix) {
+		f = &manifestFile{File: f, s: e.s, written: manifestSize{path: name}}
+	}
+	return f, err
 }
 
 // tableFile is a table that is open for reading.

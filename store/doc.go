@@ -38,12 +38,15 @@
 //	state*.go               replicated state, and loading it at startup
 //	snapshot_*.go           sending, receiving and installing snapshots
 //	identity*.go            store identity, clock bound, peers, store position
-//	disk_*.go               disk faults, free space, stalled syncs
+//	directory.go            the files of a closed store, and setting them aside
+//	inspect*.go             reading a stopped store, even a damaged one
+//	disk_*.go               disk faults, verification, free space, stalled syncs
 //	engine*.go              Pebble: write backpressure, space reclamation, memtable filter
 //	open.go, migrate.go     opening, creating and migrating a store
 //
 // Subpackages define the key layout (keys), versioned values (mvcc), segment files (wal), the
-// hot-row cache (rowcache) and waiting on a full disk (diskfull).
+// hot-row cache (rowcache), waiting on a full disk (diskfull) and a copy-on-write view of a
+// directory (overlay).
 //
 // # Concurrency
 //

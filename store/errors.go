@@ -56,14 +56,51 @@ var (
 // remedyRebuild is the remedy for a store that cannot be trusted.
 const remedyRebuild = "if other nodes have replicas of its ranges, move the directory away and let this machine join as a new node; if not, keep the directory, export what is readable, and restore the rest from a backup"
 
-// openError builds the one-line error that Open returns.
+// openFailure is an error from Open.
+type openFailure struct {
+	dir            string
+	kind           error
+	detail, remedy string
+	corrupt        bool // see Corrupt
+}
+
+// Error returns one line with the directory, the cause and the remedy.
+func (e *openFailure) Error() string {
+	return fmt.Sprintf("open store %q: %v: %s: %s", e.dir, e.kind, e.detail, e.remedy)
+}
+
+// Unwrap returns the kind of error.
+func (e *openFailure) Unwrap() error { return e.kind }
+
+// openError builds the error that Open returns. The store counts as corrupt if rebuilding it is
+// the only remedy.
 func openError(dir string, kind error, detail, remedy string) error {
+	return newOpenFailure(dir, kind, detail, remedy)
+}
+
+func newOpenFailure(dir string, kind error, detail, remedy string) *openFailure {
 	line := strings.Join(strings.Fields(detail), " ")
-	return fmt.Errorf("open store %q: %w: %s: %s", dir, kind, line, remedy)
+	return &openFailure{dir, kind, line, remedy, remedy == remedyRebuild}
 }
 
 // unreadable is openError for a file error. The given remedy is used unless the cause has a more
 // specific one.
 func unreadable(dir string, err error, remedy string) error {
-	return openError(dir, ErrUnreadable, causeOf(err), cmp.Or(remedyFor(err), remedy))
+	e := newOpenFailure(dir, ErrUnreadable, causeOf(err), cmp.Or(remedyFor(err), remedy))
+	e.corrupt = e.corrupt && !fromSystem(err)
+	return e
+}
+
+// Corrupt reports whether an error from Open or from a read means that the store's files have the
+// wrong contents or have lost data, and returns the cause without a remedy. It returns false for
+// anything that a new store would not fix: permissions, a full disk, I/O errors, a newer format, or
+// files that belong to different stores.
+func Corrupt(err error) (cause string, ok bool) {
+	if e, ok := errors.AsType[*openFailure](err); ok {
+		return e.detail, e.corrupt
+	}
+	if !isCorruption(err) || fromSystem(err) {
+		return "", false
+	}
+	return causeOf(err), true
 }

@@ -4,6 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
+	"math"
 	"slices"
 	"strings"
 	"syscall"
@@ -13,7 +15,9 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/histogram"
 	"github.com/flotilla-kv/flotilla/internal/signal"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/store/diskfull"
+	"github.com/flotilla-kv/flotilla/store/overlay"
 	"github.com/flotilla-kv/flotilla/store/wal"
 )
 
@@ -31,6 +35,17 @@ const (
 // Open opens or creates a store and durably starts its next incarnation. Errors name the directory
 // and the remedy, and wrap ErrNoStore, ErrLocked, ErrRolledBack, ErrUnreadable or ErrNewerVersion.
 func Open(o Options) (*Store, error) {
+	s := newStore(o)
+	if err := s.open(); err != nil {
+		// Return the error from open and ignore any error from the cleanup.
+		_ = s.release()
+		return nil, err
+	}
+	return s, nil
+}
+
+// newStore returns a store that is not open yet.
+func newStore(o Options) *Store {
 	s := &Store{o: o.withDefaults(), fs: o.FS}
 	s.metrics.syncs = histogram.New(syncBucket, syncBuckets)
 	if s.fs == nil {
@@ -46,12 +61,29 @@ func Open(o Options) (*Store, error) {
 	s.syncTracker.clock = s.o.Monotonic
 	s.unflushed.size = s.o.MemTableBytes/memTableBytesPerCell + 1
 	s.cache.init(s.o.EntryCacheBytes)
-	if err := s.open(); err != nil {
-		// Return the error from open and ignore any error from the cleanup.
-		_ = s.release()
-		return nil, err
+	return s
+}
+
+// viewCacheBytes is the size of a view's block cache.
+const viewCacheBytes = 16 << 20
+
+// newView returns a store, not open yet, on a copy-on-write view of a directory. Its memory use is
+// bounded by the size of the journal.
+func newView(base vfs.FS, dir string, newest version.Cluster) (*Store, error) {
+	view, err := overlay.New(base, dir, storeFiles()...)
+	if err != nil {
+		return nil, unreadable(dir, err, "check the directory's permissions")
 	}
-	return s, nil
+	return newStore(Options{
+		Dir: dir, FS: view, Newest: newest, CacheBytes: viewCacheBytes,
+		Logger: slog.New(slog.DiscardHandler), Fatal: func(string) {},
+	}), nil
+}
+
+// isView reports whether newView created the store.
+func (s *Store) isView() bool {
+	_, ok := s.innerFS.(*overlay.FS)
+	return ok
 }
 
 func (s *Store) open() error {
@@ -122,6 +154,11 @@ func (s *Store) lockDirectory() error {
 	if err != nil {
 		return unreadable(s.o.Dir, err, "check the directory's permissions")
 	}
+	return s.lockFile()
+}
+
+// lockFile takes the directory's lock.
+func (s *Store) lockFile() (err error) {
 	s.lock, err = s.fs.Lock(s.path(lockFile))
 	if err == nil {
 		return nil
@@ -167,10 +204,11 @@ func (s *Store) inspectDir() (dirContents, error) {
 	if f.creating {
 		f.store, f.records = true, false
 	}
-	ours := []string{
-		engineDir, journalDir, newJournalDir, snapshotDir, lockFile, creatingFile, identityFile(0),
-		identityFile(1), reserveFile, faultsFile,
+	if slices.Contains(names, RepairFile) {
+		return f, nil
 	}
+	ours := append(storeFiles(),
+		snapshotDir, lockFile, creatingFile, reserveFile, MembersFile, DamagedDir)
 	for _, name := range names {
 		// Ignore lost+found, in case the directory is the root of a file system.
 		if !slices.Contains(ours, name) && name != "lost+found" && !strings.HasPrefix(name, ".") {
@@ -219,10 +257,7 @@ func (s *Store) makeFiles() error {
 	if err := syncDir(s.fs, s.o.Dir); err != nil {
 		return err
 	}
-	old := []string{
-		engineDir, journalDir, newJournalDir, identityFile(0), identityFile(1), faultsFile,
-	}
-	for _, name := range old {
+	for _, name := range storeFiles() {
 		if err := s.fs.RemoveAll(s.path(name)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
@@ -257,6 +292,9 @@ func (s *Store) openExisting() error {
 	s.loadFaults()
 	outside, err := s.readIdentityFiles()
 	if err != nil {
+		return err
+	}
+	if err := s.checkManifestFirst(); err != nil {
 		return err
 	}
 	if outside.layout == layoutEngine {
@@ -306,6 +344,10 @@ func (s *Store) openEngineWith(o *pebble.Options) (err error) {
 			err = openError(s.o.Dir, ErrUnreadable, fmt.Sprintf("%s: %v", dir, r), remedyRebuild)
 		}
 	}()
+	if s.isView() { // compactions would rewrite the tables into memory
+		o.DisableAutomaticCompactions, o.DisableTableStats = true, true
+		o.L0StopWritesThreshold = math.MaxInt32
+	}
 	s.options = o
 	db, err := pebble.Open(dir, s.options)
 	if err != nil {
