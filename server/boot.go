@@ -115,6 +115,10 @@ func (s *Server) boot(ctx context.Context) (*bootInfo, error) {
 	if err != nil {
 		return nil, err
 	}
+	s.saveMembers(m.known.GetNodes())
+	if err := s.repair.Finish(s.cfg.directory()); err != nil {
+		return nil, err
+	}
 	if rec.ClusterID == 0 { // otherwise begin was called above
 		s.clocks.begin(m.cluster, m.node, rec.Bound)
 	}

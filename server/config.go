@@ -122,6 +122,12 @@ type Config struct {
 	// CheckEvery is how often the node runs a consistency check on one of the modified ranges that
 	// it leads. A negative value disables the checks.
 	CheckEvery time.Duration
+	// ScrubEvery is the time in which the node reads all its files back from the disk. 0 or less
+	// disables the scrub; the binary defaults to defaults.ScrubEvery.
+	ScrubEvery time.Duration
+	// AutoRepair lets a node with a corrupt store rejoin as a new node (see package repair). It
+	// requires Serve. The binary sets it by default.
+	AutoRepair bool
 
 	GCWindow     time.Duration // how long old versions are kept
 	DrainTimeout time.Duration // time limit for transferring leaders in a graceful stop

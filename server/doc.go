@@ -7,7 +7,8 @@
 // node's identity from its records, by bootstrapping a cluster, or by joining one (boot.go,
 // bootstrap.go, join.go), and agrees on the time with the other nodes. It then creates the
 // components and runs them in one errgroup; node.run in node.go lists them all. The first failure
-// stops the node. On a graceful stop, the node first drains (drain.go).
+// stops the node. On a graceful stop, the node first drains (drain.go). Serve calls New and Run,
+// and repairs a corrupt store between two runs (selfrepair.go).
 //
 // # Subpackages
 //
@@ -16,6 +17,7 @@
 //     is internal/recovery)
 //   - auth: TLS, authentication, authorization, the audit log and enrollment of new nodes
 //   - proxy: forwarding of client streams to nodes that a client cannot reach
+//   - repair: self-repair of a node with a corrupt store, and the scrub
 //   - members: the registry of node addresses
 //   - metrics: the definitions of all Prometheus metrics
 //   - clocksync, replicacheck: the logic of clock synchronization and replica consistency checks
@@ -46,8 +48,8 @@
 //     after the first ranges. A crash before that leaves a directory that only Init accepts.
 //   - A node's membership state is stored only in the system range. The node learns it from the
 //     reply to each report, and stops once it is decommissioned.
-//   - A node stops permanently if its replica differs from the majority's. It verifies this itself,
-//     and never relies on a peer's message.
+//   - A store never serves again once one of its replicas differs from the majority's. The node
+//     verifies this itself, and never relies on a peer's message.
 //   - Package kvservice rejects keys outside the user prefix, so no other code needs to protect the
 //     system range from clients.
 //   - No constructor starts a goroutine.

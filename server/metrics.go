@@ -14,6 +14,15 @@ const scrapeTimeout = 500 * time.Millisecond
 
 // emitMetrics serves one scrape. It is safe for concurrent use.
 func (s *Server) emitMetrics(e metrics.Emitter) {
+	s.emitProcess(e)
+	e.Store(s.store.Metrics())
+	if n := s.node.Load(); n != nil {
+		n.emitMetrics(e)
+	}
+}
+
+// emitProcess emits the metrics that need no store.
+func (s *Server) emitProcess(e metrics.Emitter) {
 	n := s.node.Load()
 	p := metrics.Process{
 		Version: s.cfg.Version, Commit: s.cfg.Commit, Ready: n != nil && n.ready.Load(),
@@ -23,10 +32,6 @@ func (s *Server) emitMetrics(e metrics.Emitter) {
 	}
 	e.Process(p)
 	e.Alarms(s.alarms.Active())
-	e.Store(s.store.Metrics())
-	if n != nil {
-		n.emitMetrics(e)
-	}
 }
 
 func (n *node) emitMetrics(e metrics.Emitter) {

@@ -22,6 +22,7 @@ import (
 	"github.com/flotilla-kv/flotilla/placement"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/proto/repairpb"
 	"github.com/flotilla-kv/flotilla/ranges"
 	"github.com/flotilla-kv/flotilla/rpc"
 	"github.com/flotilla-kv/flotilla/server/admin"
@@ -33,6 +34,7 @@ import (
 	"github.com/flotilla-kv/flotilla/server/kvservice"
 	"github.com/flotilla-kv/flotilla/server/members"
 	"github.com/flotilla-kv/flotilla/server/proxy"
+	"github.com/flotilla-kv/flotilla/server/repair"
 	"github.com/flotilla-kv/flotilla/server/watchservice"
 	"github.com/flotilla-kv/flotilla/store"
 )
@@ -88,6 +90,7 @@ type node struct {
 	kv         *kvservice.Service
 	watch      *watchservice.Service
 	proxy      *proxy.Proxy
+	verifier   *repair.Verifier
 	grpc       *grpc.Server
 	listener   *connlimit.Listener // gRPC port
 	health     *health.Server
@@ -102,6 +105,9 @@ type node struct {
 	// startedDecommissioned is true if the node was decommissioned before it started. It is set
 	// before decommissioned is closed.
 	startedDecommissioned bool
+
+	repairing   chan struct{} // closed when the node must stop for a self-repair
+	repairCause string        // the damage; set before repairing is closed
 
 	syncTime     syncTimer
 	awake        awake
@@ -121,7 +127,7 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 	n := &node{
 		s: s, cfg: &s.cfg, self: m.node, cluster: m.cluster, origin: m.origin, store: s.store,
 		decommissioned: make(chan struct{}), rollbackErr: make(chan error, oneReply),
-		positions: positions{s.store, signal.New()},
+		positions: positions{s.store, signal.New()}, repairing: make(chan struct{}),
 	}
 	rec := n.store.Identity().Record()
 	phys := s.clock
@@ -131,7 +137,7 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 		return nil, err
 	}
 	n.registry = members.NewRegistry(n.self, m.known.GetNodes(), m.known.GetSystemRange(),
-		func(data []byte) error { return saveRegistry(n.store, data) })
+		n.persistRegistry)
 	if err := n.loadAccess(); err != nil {
 		return nil, err
 	}
@@ -184,6 +190,12 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 	n.wireDriver(phys)
 	n.wireServices()
 	return n, nil
+}
+
+// persistRegistry writes the registry to the store, and its addresses to a plain file.
+func (n *node) persistRegistry(data []byte) error {
+	n.s.saveMembers(n.registry.List())
+	return saveRegistry(n.store, data)
 }
 
 func (n *node) wireTable(phys hlc.Clock) (err error) {
@@ -252,10 +264,13 @@ func (n *node) wireServices() {
 	n.transport.Register(n.grpc)
 	n.kv.Register(n.grpc)
 	n.watch.Register(n.grpc)
+	n.verifier = repair.NewVerifier(n.store, n.cfg.Logger)
+	repairs := repair.NewService(n.cluster, n.router, n.verifier)
+	repairpb.RegisterRepairServer(n.grpc, repairs)
 	n.admin = admin.New(admin.Config{
 		Node: n, Advertise: n.s.advertise, Table: n.table, Router: n.router, Auth: n.s.auth,
 		Support: n.support, Refusals: &n.refused, Dial: n.s.auth.Dial, Wall: n.s.clock.Wall,
-		Logger: n.cfg.Logger, Now: n.cfg.adminClock,
+		Logger: n.cfg.Logger, Now: n.cfg.adminClock, Damaged: repairs.Problem,
 	})
 	n.admin.Register(n.grpc)
 	n.s.auth.RegisterEnrollment(n.grpc)
@@ -305,6 +320,9 @@ func (n *node) run(ctx context.Context) error {
 	part("sessions", n.cleaner.run)            // deletes the keys of expired sessions
 	part("disk", n.watchDisk)                  // tracks free disk space
 	part("disk errors", n.reportDiskErrors)    // raises an alarm for corrupt or unreadable files
+	part("self-repair", n.requestRepair)       // stops a node with a corrupt store for its repair
+	part("verification", n.verifier.Run)       // verifies the data shared with a damaged node
+	part("scrub", n.scrub)                     // reads all files back, slowly
 	part("evacuation", n.evacuate)             // transfers the leaders of a node that cannot serve
 	part("slow disk", n.reportSlowDisk)        // raises an alarm for unusually slow syncs
 	part("awake", n.trackPauses)               // detects process pauses
@@ -321,12 +339,8 @@ func (n *node) run(ctx context.Context) error {
 	part("keyspaces", n.compactKeyspaces)          // compacts etcd history
 	part("etcd", n.serveEtcd)                      // serves the etcd API
 	part("stop", func(all context.Context) error { // drains, then stops all other goroutines
-		select {
-		case <-ctx.Done():
+		if n.awaitStop(ctx, all) {
 			n.drain(all)
-		case <-n.decommissioned:
-			n.drain(all)
-		case <-all.Done():
 		}
 		n.grpc.Stop()
 		n.proxy.Wait()
@@ -334,6 +348,19 @@ func (n *node) run(ctx context.Context) error {
 		return nil
 	})
 	return g.Wait()
+}
+
+// awaitStop blocks until the node must stop. It returns false if a component has failed, which ends
+// all.
+func (n *node) awaitStop(ctx, all context.Context) (graceful bool) {
+	select {
+	case <-ctx.Done():
+	case <-n.decommissioned:
+	case <-n.repairing:
+	case <-all.Done():
+		return false
+	}
+	return true
 }
 
 func (n *node) serve(ln net.Listener) error {

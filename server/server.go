@@ -21,6 +21,7 @@ import (
 	"github.com/flotilla-kv/flotilla/server/auth"
 	"github.com/flotilla-kv/flotilla/server/internal/connlimit"
 	"github.com/flotilla-kv/flotilla/server/internal/noderpc"
+	"github.com/flotilla-kv/flotilla/server/repair"
 	"github.com/flotilla-kv/flotilla/store"
 )
 
@@ -40,6 +41,7 @@ type Server struct {
 	clocks      *clockKeeper
 	notice      *notices
 	alarms      alarm.Set
+	repair      repair.Record        // as of the start
 	node        atomic.Pointer[node] // nil until booted
 
 	stopStarting func() // ends serveStarting; nil before that is called
@@ -48,6 +50,26 @@ type Server struct {
 // New validates the configuration, and opens the ports and then the store. Errors are single lines
 // that name the remedy. Nothing runs until Run, and the caller must call Run or Close.
 func New(cfg Config) (*Server, error) {
+	s, err := openPorts(cfg)
+	if err != nil {
+		return nil, err
+	}
+	monotonic := func() time.Duration { return time.Since(s.began) }
+	if err = s.resumeRepair(); err == nil {
+		s.store, err = openStore(s.cfg, monotonic)
+	}
+	if err != nil {
+		s.closePorts()
+		return nil, errors.Join(store.Explain(err), s.auth.Close())
+	}
+	if err := s.checkTLS(); err != nil {
+		return nil, errors.Join(err, s.Close())
+	}
+	return s, nil
+}
+
+// openPorts returns a Server that has its ports, but no store.
+func openPorts(cfg Config) (*Server, error) {
 	s := &Server{began: time.Now(), cfg: cfg.WithDefaults()}
 	if err := s.cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("invalid configuration: %w", err)
@@ -77,16 +99,8 @@ func New(cfg Config) (*Server, error) {
 		s.closePorts()
 		return nil, err
 	}
-	monotonic := func() time.Duration { return time.Since(s.began) }
-	if s.store, err = openStore(s.cfg, monotonic); err != nil {
-		s.closePorts()
-		return nil, store.Explain(err)
-	}
 	if s.advertise = s.cfg.Advertise; s.advertise == "" {
 		s.advertise = s.grpcLn.Addr().String() // resolves port 0
-	}
-	if err := s.checkTLS(); err != nil {
-		return nil, errors.Join(err, s.Close())
 	}
 	return s, nil
 }
@@ -234,6 +248,9 @@ func (s *Server) runNode(ctx context.Context) error {
 	}
 	if err := n.endBound(); err != nil {
 		return err
+	}
+	if n.repairCause != "" && !n.isDecommissioned() {
+		return repairApproved{n.repairCause}
 	}
 	return n.exitError()
 }

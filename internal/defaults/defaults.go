@@ -35,6 +35,8 @@ const (
 	DrainTimeout   = 20 * time.Second // time allowed for leadership transfers at shutdown
 	BootstrapAfter = 15 * time.Second // wait for --join peers before bootstrapping a cluster
 
+	ScrubEvery = 30 * 24 * time.Hour // time in which a node reads all its files back
+
 	// how long until an unresponsive node gets no new replicas or leaders
 	SuspectAfter = 3 * time.Second
 	DeadAfter    = 5 * time.Minute // how long until an unresponsive node's replicas are replaced

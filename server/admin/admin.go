@@ -68,6 +68,9 @@ type Config struct {
 	Wall      func() int64                                // cluster time in Unix milliseconds
 	Logger    *slog.Logger
 	Now       func() time.Time // the clock that limits retries; the default is time.Now
+	// Damaged, if set, describes a node that is down and waiting to repair itself. It returns ""
+	// for any other node.
+	Damaged func(ids.NodeID) string
 }
 
 // Service implements the admin services of one node. It is safe for concurrent use.

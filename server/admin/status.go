@@ -45,7 +45,22 @@ func (a *Service) Status(
 	}
 	reply.AnsweredBy, reply.Ready = uint64(a.self), a.cfg.Node.Ready()
 	addDivergenceProblems(reply)
+	a.explainDamaged(reply)
 	return reply, nil
+}
+
+// explainDamaged adds the reason why each damaged node that is down has not repaired itself yet.
+func (a *Service) explainDamaged(reply *adminpb.StatusReply) {
+	for _, s := range reply.GetNodes() {
+		gone := s.GetStanding() == metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED
+		if s.GetLive() || gone || a.cfg.Damaged == nil {
+			continue
+		}
+		id := ids.NodeID(s.GetNode().GetNodeId())
+		if text := a.cfg.Damaged(id); text != "" {
+			addProblem(reply, fmt.Sprintf("%v %s", id, text))
+		}
+	}
 }
 
 // driverStatus requests the driver's status once.

@@ -12,6 +12,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/repairpb"
 	"github.com/flotilla-kv/flotilla/rpc"
 	"github.com/flotilla-kv/flotilla/server/internal/noderpc"
 )
@@ -106,5 +107,6 @@ func authorize(req any, perms *access.Set) error {
 func NodesOnly(ctx context.Context, method string) bool {
 	return strings.HasPrefix(method, "/"+adminpb.Control_ServiceDesc.ServiceName+"/") ||
 		strings.HasPrefix(method, "/"+adminpb.Contests_ServiceDesc.ServiceName+"/") ||
+		strings.HasPrefix(method, "/"+repairpb.Repair_ServiceDesc.ServiceName+"/") ||
 		strings.HasPrefix(method, "/"+rpc.PeerService+"/") || noderpc.IsForwarded(ctx)
 }

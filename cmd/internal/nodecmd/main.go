@@ -8,7 +8,7 @@
 //   - 2: usage error. The Go runtime also exits with 2 after an invariant violation, and prints the
 //     violation and a goroutine dump.
 //   - 3: the node was decommissioned before it started, so restarting will not help.
-//   - 7: the store detected a disk failure.
+//   - 7: the store detected a disk failure, or a debug command found damage.
 //
 // An error is printed as one line on stderr, with the cause and the remedy.
 package nodecmd
@@ -24,6 +24,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/cmd/internal/debugcmd"
 	"github.com/flotilla-kv/flotilla/server"
 )
 
@@ -31,6 +33,7 @@ const (
 	exitError          = 1
 	exitUsage          = 2
 	exitDecommissioned = 3
+	exitDamaged        = 7
 )
 
 // Main runs the command and exits the process.
@@ -46,6 +49,9 @@ func run(args []string) int {
 	root := command()
 	root.SetArgs(args)
 	err := root.ExecuteContext(ctx)
+	if misuse, ok := errors.AsType[cli.UsageError](err); ok {
+		err = usageError{misuse}
+	}
 	var usage usageError
 	stderr := newLossyWriter(os.Stderr)
 	switch {
@@ -56,8 +62,11 @@ func run(args []string) int {
 		return exitUsage
 	}
 	fmt.Fprintln(stderr, "flotilla-node: "+oneLine(err))
-	if errors.Is(err, server.ErrDecommissioned) {
+	switch {
+	case errors.Is(err, server.ErrDecommissioned):
 		return exitDecommissioned
+	case errors.Is(err, debugcmd.ErrDamaged):
+		return exitDamaged
 	}
 	return exitError
 }
@@ -97,7 +106,7 @@ func command() *cobra.Command {
 		return usageError{fmt.Errorf("%w%s (%s --help lists all flags)", err, hint,
 			cmd.CommandPath())}
 	})
-	root.AddCommand(startCommand(), versionCommand())
+	root.AddCommand(startCommand(), debugcmd.Command(), versionCommand())
 	root.Version = versionText()
 	root.SetVersionTemplate("{{.Version}}\n")
 	return root

@@ -115,6 +115,10 @@ func (f *flags) register(fs *pflag.FlagSet) {
 		"how long deleted and overwritten values are kept before garbage collection")
 	fs.DurationVar(&c.CheckEvery, "check-every", d.CheckEvery,
 		"interval between consistency checks, each of which compares the replicas of one range\nthat the node leads; a node whose replica differs from the majority stops (negative: never)")
+	fs.BoolVar(&c.AutoRepair, "auto-repair", true,
+		"if the store is corrupt, set its files aside and rejoin as a new node, once every range is\nsafe without this one")
+	fs.DurationVar(&c.ScrubEvery, "scrub-every", defaults.ScrubEvery,
+		"time in which the node reads all its files back to find damage (negative: never)")
 	f.registerWork(fs, d)
 	fs.StringVar(&f.logFormat, "log-format", "text", "log format: text or json")
 	fs.StringVar(&f.logLevel, "log-level", "info",
@@ -260,15 +264,8 @@ func serve(ctx context.Context, cfg server.Config, memory int64, out, stderr io.
 	if err := server.Certify(ctx, cfg); err != nil {
 		return err
 	}
-	for again := true; again; {
-		s, err := server.New(cfg)
-		if err != nil {
-			return err
-		}
-		err = s.Run(ctx)
-		if again = errors.Is(err, server.ErrStartAgain) && ctx.Err() == nil; err != nil && !again {
-			return err
-		}
+	if err := server.Serve(ctx, cfg); err != nil {
+		return err
 	}
 	cfg.Logger.Info("stopped", "uptime", time.Since(began).Round(time.Second))
 	return nil
