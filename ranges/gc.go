@@ -20,7 +20,7 @@ import (
 //
 // The threshold is held back by the GC window, by protected timestamps (package protect) and by the
 // lowest transaction lock; see Replica.collect. A keyspace ignores these and is collected up to its
-// last compaction.
+// last compaction. Backups hold back both kinds of range (gc_backup.go).
 
 // Threshold advances per GC window. More steps would add scans for little gain.
 const (
@@ -57,6 +57,9 @@ func (r *Replica) collect(s *state) {
 	horizon := r.table.cfg.Physical.Wall() - window
 	if protected := r.table.Protected(); protected != 0 && !r.diskNearlyFull(s) {
 		horizon = min(horizon, protected.Wall()-1)
+	}
+	if hold := r.backupHold(s); hold != 0 {
+		horizon = min(horizon, hold.Wall()-1)
 	}
 	if lock := r.txns.lowest(); lock != 0 {
 		// The lock may commit at its own timestamp.
@@ -110,7 +113,9 @@ func (r *Replica) collectKeyspace(s *state) {
 	case kept <= r.maint.collected || kept == 0:
 		r.maint.gcEligible, r.maint.uncompacted = false, true
 	default:
-		r.collectUpTo(s, kept)
+		if threshold := r.keyspaceThreshold(s, kept); threshold > r.maint.collected {
+			r.collectUpTo(s, threshold)
+		}
 	}
 }
 
@@ -155,6 +160,12 @@ func (c *gcPass) end(complete bool) {
 	c.r.maint.gc = nil
 	if complete {
 		c.r.maint.collected = c.threshold
+		if c.r.isKeyspace() {
+			// The pass may have stopped short of the last compaction, for the sake of a backup.
+			c.r.maint.gcEligible = true
+			c.r.revisit()
+			return
+		}
 		c.r.maint.gcEligible = false
 		// schedule another pass for garbage that is still too recent to collect
 		c.r.queueForGC(c.r.state.Load())
@@ -327,5 +338,5 @@ func (t *Table) ScanningSince() hlc.Timestamp { return t.protected.OldestLocal()
 // ignores 0.
 func (t *Table) Protect(ts hlc.Timestamp) { t.protected.RecordRemote(ts) }
 
-// Protected returns the timestamp that garbage collection must not pass, or 0.
+// Protected returns the timestamp that garbage collection must not pass because of scans, or 0.
 func (t *Table) Protected() hlc.Timestamp { return t.protected.Oldest() }

@@ -81,19 +81,22 @@ func (r *Replica) compactedThrough() (hlc.Timestamp, error) {
 	if r.table.cfg.Interpreter == nil {
 		return 0, nil
 	}
+	head, err := r.headValue()
+	if err != nil {
+		return 0, err
+	}
+	return r.table.cfg.Interpreter.CompactedThrough(head), nil
+}
+
+// headValue reads the newest value of a keyspace's head row, which is nil if there is none.
+func (r *Replica) headValue() ([]byte, error) {
 	head := r.descriptor().GetStart()
 	it, err := r.openKeyspace(head)
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
 	row, err := readRow(it, head)
-	if closeErr := it.Close(); err == nil {
-		err = closeErr
-	}
-	if err != nil {
-		return 0, err
-	}
-	return r.table.cfg.Interpreter.CompactedThrough(row.value), nil
+	return row.value, errors.Join(err, it.Close())
 }
 
 // checkLease validates a keep-alive for an etcd lease. Leases are a keyspace's sessions: rows that

@@ -247,6 +247,9 @@ func (r *reporter) round(ctx context.Context) error {
 	r.full = report.More || reply.GetWantFull()
 	r.protected = hlc.Timestamp(reply.GetHeldInstant())
 	r.n.table.Protect(r.protected)
+	if reply.BackupCheckpoint != nil {
+		r.n.table.ProtectBackups(hlc.Timestamp(reply.GetBackupCheckpoint()))
+	}
 	r.n.updateRegistry(reply.GetNodes(), reply.GetSystemRange())
 	r.n.ApplyAccess(reply.GetAccess())
 	if r.n.setState(reply.Standing); r.n.isDecommissioned() {

@@ -76,7 +76,8 @@ func (s *Store) Restore(ctx context.Context, name string) (Restore, error) {
 // PutRestore is like PutBackup, for the marker of a restore.
 func (s *Store) PutRestore(ctx context.Context, r Restore) (Restore, error) {
 	return s.restore(ctx, "write the restore marker", r.Name, &adminpb.BackupRecordsRequest{
-		Change: &adminpb.BackupRecordsRequest_PutRestore{PutRestore: r.encode()}, Expect: r.Revision,
+		Change: &adminpb.BackupRecordsRequest_PutRestore{PutRestore: r.encode()},
+		Expect: r.Revision,
 	})
 }
 

@@ -1,6 +1,8 @@
 package keyspace
 
 import (
+	"cmp"
+
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -18,6 +20,15 @@ func (x *txn) set(r *metapb.KeyspaceSettings) proto.Message {
 		x.now.Keep = max(r.GetKeepSeconds(), 0)
 	}
 	return x.now.settings()
+}
+
+// SizeLimit implements procedure.Interpreter.
+func (l Interpreter) SizeLimit(value []byte) int64 {
+	h, err := DecodeHead(value)
+	if err != nil {
+		return l.Quota
+	}
+	return cmp.Or(h.Quota, l.Quota)
 }
 
 func (h *Head) settings() *metapb.KeyspaceSettings {

@@ -92,6 +92,9 @@ func (s *Report) Advice() string {
 	if recovery := s.recoveryAdvice(); recovery != "" {
 		text = strings.TrimPrefix(text+"; "+recovery, "; ")
 	}
+	for _, step := range s.backupAdvice() {
+		text = strings.TrimPrefix(text+"; "+step, "; ")
+	}
 	return text
 }
 

@@ -47,6 +47,9 @@ type Report struct {
 	// ClusterVersion is the version of the stored formats. A binary that does not support it cannot
 	// join.
 	ClusterVersion uint64 `json:"cluster_version,omitempty"`
+	// Backups lists the cluster's backups, and Restores its unfinished restores.
+	Backups  []Backup  `json:"backups,omitempty"`
+	Restores []Restore `json:"restores,omitempty"`
 
 	availability availability
 	twoClusters  bool // an endpoint belongs to a second cluster
@@ -118,6 +121,7 @@ func Fetch(ctx context.Context, c *client.Client, support bool) (*Report, error)
 		}
 	}
 	s.addSupport(r.GetNodes())
+	s.addBackups(r)
 	s.addAvailability(best.availability)
 	s.classify(r.GetReady())
 	return s, nil
@@ -231,7 +235,11 @@ func (n *Node) DownReason() string {
 func (s *Report) UnhealthyReason(endpoints []string) string {
 	switch {
 	case s.Health != Healthy:
-		return strings.Join(append([]string{s.Headline()}, s.Problems...), "; ")
+		reason := strings.Join(append([]string{s.Headline()}, s.Problems...), "; ")
+		if steps := s.backupAdvice(); len(steps) > 0 {
+			reason += "; next: " + strings.Join(steps, "; ")
+		}
+		return reason
 	case s.addresses() < len(endpoints):
 		return fmt.Sprintf("%s, but you listed %s and no node has the address %s", s.Headline(),
 			humanize.Plural(len(endpoints), "endpoint"), strings.Join(s.unknownEndpoints(endpoints), ", "))

@@ -32,7 +32,7 @@ const (
 	DefaultMaxLag = 5 * time.Minute
 	// MaxHold is the age at which a checkpoint stops holding back garbage collection.
 	MaxHold = 24 * time.Hour
-	// ownerGoneAfter is several times the interval at which agents and restores write their records.
+	// ownerGoneAfter is several times the interval at which processes renew their records.
 	ownerGoneAfter = 30 * time.Second
 )
 

@@ -100,6 +100,9 @@ type Interpreter interface {
 	// CompactedThrough returns the timestamp up to which history may be discarded, or 0 if all of
 	// it is needed. value is the head row's value, or nil if it does not exist yet.
 	CompactedThrough(value []byte) hlc.Timestamp
+	// SizeLimit returns the size, including history, at which the keyspace rejects new data, or 0
+	// if there is no limit. value is as for CompactedThrough.
+	SizeLimit(value []byte) int64
 	// Fork returns the head row's value for a replica that may have lost acknowledged writes. The
 	// keyspace continues above every revision that it may have issued, and its history counts as
 	// compacted. With hold, it also rejects clients until it has been loaded from a backup.

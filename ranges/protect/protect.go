@@ -1,6 +1,7 @@
 // Package protect implements protected timestamps, which hold back garbage collection (GC) for
-// scans that run longer than the GC window. A protected timestamp applies to every range, including
-// ranges that the scan has not reached yet, whichever node leads them.
+// scans that run longer than the GC window, and for backups (backup.go). A protected timestamp
+// applies to every range, including ranges that a scan has not reached yet, whichever node leads
+// them.
 //
 // Protection is implicit and has no owner. Each node tracks the oldest timestamp at which it served
 // a scan page within the last window, reports it to the placement driver, and receives the
@@ -77,6 +78,7 @@ type Tracker struct {
 	clock         hlc.Clock
 	window, limit int64 // milliseconds
 	local, remote oldestByStep
+	backup        backupCheckpoint
 }
 
 // New returns a Tracker for the given GC window that protects a timestamp for at most limit.
@@ -112,7 +114,7 @@ func (t *Tracker) OldestLocal() hlc.Timestamp {
 	return t.local.since(step - stepsPerWindow)
 }
 
-// Oldest returns the timestamp that garbage collection must not pass, or 0 if nothing is protected.
+// Oldest returns the timestamp that garbage collection must not pass for the sake of scans, or 0.
 func (t *Tracker) Oldest() hlc.Timestamp {
 	wall, step := t.now()
 	oldest := t.local.since(step - stepsPerWindow)

@@ -35,6 +35,7 @@ func (e Emitter) Placement(d *Driver) {
 	for _, node := range s.GetNodes() {
 		e.node(node)
 	}
+	e.backups(s)
 }
 
 // SplitsAndMerges emits the splits and merges that this node has led.

@@ -73,6 +73,9 @@ func printStatus(a *cli.App, s *health.Report) error {
 	for _, n := range s.Notes {
 		fmt.Fprintf(a.Stdout, "note      %s\n", n)
 	}
+	for _, b := range s.Backups {
+		fmt.Fprintf(a.Stdout, "backup    %s\n", b.Summary())
+	}
 	if s.PausedBy != "" {
 		fmt.Fprintf(a.Stdout, "paused    automatic repairs and moves were paused by %s; flotilla placement resume restarts them\n", s.PausedBy)
 	}

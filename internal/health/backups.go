@@ -1,0 +1,121 @@
+package health
+
+import (
+	"cmp"
+	"fmt"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/placement/meta"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+)
+
+// The placement driver words the problems of backups and restores. This file adds the details, the
+// warnings and the next steps.
+
+// Backup is the state of the backup to one target.
+type Backup struct {
+	Name     string `json:"name"`
+	Target   string `json:"target"`
+	Timeline string `json:"timeline"`
+	// Checkpoint is the moment up to which the target has every write, and LagSeconds its age.
+	Checkpoint time.Time `json:"checkpoint"`
+	LagSeconds float64   `json:"lag_seconds"`
+	Behind     bool      `json:"behind"`
+	// Agent is the process that is running the backup, if any.
+	Agent string `json:"agent,omitempty"`
+	// Base and Verified are the moments of the last complete and the last verified base backup.
+	Base     time.Time `json:"base,omitzero"`
+	Verified time.Time `json:"verified,omitzero"`
+	Error    string    `json:"error,omitempty"`
+	Problem  string    `json:"problem,omitempty"`
+}
+
+// Restore is a restore that has begun and not finished.
+type Restore struct {
+	Description string    `json:"description"`
+	At          time.Time `json:"at,omitzero"`
+	// Process is the process that is running the restore, unless it was interrupted.
+	Process string `json:"process,omitempty"`
+
+	advice string
+}
+
+func timeOf(timestamp uint64) time.Time {
+	if timestamp == 0 {
+		return time.Time{}
+	}
+	return time.UnixMilli(hlc.Timestamp(timestamp).Wall()).UTC()
+}
+
+func (s *Report) addBackups(reply *adminpb.StatusReply) {
+	for _, status := range reply.GetBackups() {
+		r := status.GetRecord()
+		b := Backup{
+			Name: r.GetHeader().GetName(), Target: meta.BackupTarget(r), Timeline: r.GetTimeline(),
+			Checkpoint: timeOf(r.GetCheckpoint()), Behind: status.GetBehind(),
+			LagSeconds: float64(status.GetLagMillis()) / 1000,
+			Base:       timeOf(r.GetBase()), Verified: timeOf(r.GetVerified()),
+			Error: r.GetError(), Problem: r.GetProblem(),
+		}
+		if !meta.OwnerGone(r.GetHeader(), status.GetSilentMillis()) {
+			b.Agent = r.GetHeader().GetOwner()
+		}
+		if b.Error != "" && !b.Behind { // otherwise the error is part of a problem
+			s.Warnings = append(s.Warnings, fmt.Sprintf("the backup to %s is failing: %s", b.Target, b.Error))
+		}
+		s.Backups = append(s.Backups, b)
+	}
+	for _, status := range reply.GetRestores() {
+		r := status.GetRecord()
+		restore := Restore{
+			Description: cmp.Or(r.GetDescription(), r.GetHeader().GetName()),
+			At:          timeOf(r.GetTimestamp()), advice: r.GetAdvice(),
+		}
+		if !meta.OwnerGone(r.GetHeader(), status.GetSilentMillis()) {
+			restore.Process = r.GetHeader().GetOwner()
+		}
+		s.Restores = append(s.Restores, restore)
+	}
+}
+
+// Summary describes the backup in one line.
+func (b *Backup) Summary() string {
+	base := "no base backup yet, so nothing of this timeline can be restored"
+	switch {
+	case !b.Verified.IsZero():
+		base = "last verified base backup " + b.Verified.Format(time.DateTime) + " UTC"
+	case !b.Base.IsZero():
+		base = "no base backup verified yet"
+	}
+	agent := "no agent running"
+	if b.Agent != "" {
+		agent = "agent " + b.Agent
+	}
+	return fmt.Sprintf("%s · %s behind · %s · %s", b.Target, humanize.Seconds(b.LagSeconds), agent, base)
+}
+
+// backupAdvice returns the next step for each backup or restore that is a problem.
+func (s *Report) backupAdvice() (steps []string) {
+	for _, b := range s.Backups {
+		switch {
+		case b.Behind && b.Agent == "":
+			steps = append(steps, fmt.Sprintf("start flotilla backup run for %s, or end that backup with flotilla backup stop", b.Target))
+		case b.Behind && b.Error != "":
+			steps = append(steps, fmt.Sprintf("fix the error of the backup to %s, which its agent keeps retrying", b.Target))
+		case b.Behind:
+			steps = append(steps, fmt.Sprintf("check the log of the backup agent %s", b.Agent))
+		case b.Problem != "":
+			steps = append(steps, fmt.Sprintf("check %s with flotilla backup verify", b.Target))
+		}
+	}
+	for _, r := range s.Restores {
+		if r.Process != "" {
+			steps = append(steps, fmt.Sprintf("wait for the restore of %s to finish", r.Description))
+			continue
+		}
+		steps = append(steps, cmp.Or(r.advice, "run the same flotilla restore command again"))
+	}
+	return steps
+}

@@ -1,0 +1,79 @@
+package ranges
+
+import (
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/canary"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/version"
+)
+
+// Backups hold back garbage collection at their oldest checkpoint (package protect). The cluster
+// matters more than its backup, so a range ignores the checkpoint if the history threatens its
+// writes: on a nearly full disk, with maxHeldGarbage, and in a keyspace that is close to its quota.
+//
+// Holding a keyspace's history does not change what its clients can read. They are refused by the
+// compaction revision in the head row, as they are between any compaction and its GC pass. Only the
+// keyspace's size shows the difference.
+
+const (
+	// maxHeldGarbage is the garbage in bytes at which a range ignores backups. Most ranges split
+	// long before that, but a keyspace cannot, and neither can the versions of one key.
+	maxHeldGarbage = 1 << 30
+	// A keyspace ignores backups once no more than 1/quotaReserveShare of its quota is free.
+	quotaReserveShare = 4
+	// heldPassDelay is how long a keyspace waits for the checkpoint to pass a compaction, before it
+	// collects only up to the checkpoint. A working backup gets there sooner, and each pass reads
+	// the whole keyspace.
+	heldPassDelay = 15 * time.Second
+)
+
+// ProtectBackups holds back garbage collection at the oldest checkpoint of any backup, until the
+// next call. 0 means that there is no backup.
+func (t *Table) ProtectBackups(checkpoint hlc.Timestamp) { t.protected.SetCheckpoint(checkpoint) }
+
+// ProtectedForBackups returns the timestamp that garbage collection must not pass for the sake of
+// backups, or 0.
+func (t *Table) ProtectedForBackups() hlc.Timestamp {
+	// A node learns the cluster version before it receives any data that was written under it.
+	return t.protected.Checkpoint(t.cfg.Store.Identity().Allows(version.Backups))
+}
+
+// backupHold is like Table.ProtectedForBackups, but is 0 if the range cannot afford the history.
+func (r *Replica) backupHold(s *state) hlc.Timestamp {
+	hold := r.table.ProtectedForBackups()
+	if hold == 0 || s.data.Stats.GarbageBytes >= maxHeldGarbage || r.diskNearlyFull(s) {
+		return 0
+	}
+	return hold
+}
+
+// keyspaceThreshold returns how far a keyspace that is compacted through the given timestamp may be
+// collected now, or 0 if it must wait. The caller asks again in every maintenance step, so a limit
+// takes effect within a second.
+func (r *Replica) keyspaceThreshold(s *state, compacted hlc.Timestamp) hlc.Timestamp {
+	hold := r.backupHold(s)
+	if hold == 0 || compacted < hold || r.nearQuota(s) || canary.On(canary.CompactionCutsBackup) {
+		r.maint.heldUntil = 0
+		return compacted
+	}
+	now := r.table.cfg.Physical.Monotonic()
+	if r.maint.heldUntil == 0 {
+		r.maint.heldUntil = now + heldPassDelay
+	}
+	if now < r.maint.heldUntil {
+		return 0
+	}
+	r.maint.heldUntil = 0
+	return hold - 1
+}
+
+// nearQuota reports whether a keyspace has too little of its quota left to hold history.
+func (r *Replica) nearQuota(s *state) bool {
+	head, err := r.headValue()
+	if err != nil {
+		return false // collectKeyspace reads the same row in every step, and logs the error
+	}
+	quota := r.table.cfg.Interpreter.SizeLimit(head)
+	return quota > 0 && s.size() >= quota-quota/quotaReserveShare
+}
