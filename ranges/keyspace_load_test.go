@@ -9,8 +9,12 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/version"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/ranges/procedure"
 )
 
 func (s *space) load(r *pb.RangeResponse) error { return s.run(r, &pb.RangeResponse{}) }
@@ -68,4 +72,78 @@ func TestAbandonedLoadCanRestart(t *testing.T) {
 	if err := s.run(&pb.LeaseRevokeRequest{ID: 7}, &pb.LeaseRevokeResponse{}); errors.Is(err, nil) {
 		t.Error("a lease from an earlier load still exists")
 	}
+}
+
+// send runs an encoded request.
+func (s *space) send(request []byte) *kv.Response {
+	r := s.request(&pb.AlarmRequest{})
+	r.Value = request
+	return s.leader(s.id).do(r)
+}
+
+// replace makes the keyspace's contents equal to rows.
+func (s *space) replace(id uint64, rows ...procedure.Row) {
+	s.t.Helper()
+	page := keyspace.Page{Rows: rows}
+	page.Start, page.End = keyspace.ContentSpan()
+	resp := s.send(page.Replace(id))
+	wantCode(s.t, resp, kv.CodeOK)
+	must(s.t, keyspace.DecodeResponse(resp.Value, &wrapperspb.BytesValue{}))
+}
+
+func (s *space) allowBackups() {
+	for _, n := range s.nodes[1:] {
+		must(s.t, n.store.Identity().Raise(version.Backups))
+	}
+}
+
+func keyContent(key string, lease int64) procedure.Row {
+	return keyspace.KeyContent(&mvccpb.KeyValue{
+		Key: []byte(key), Value: []byte("restored"), CreateRevision: 2, ModRevision: 2, Version: 1,
+		Lease: lease,
+	})
+}
+
+func TestReplacingAKeyspaceWaitsForAllNodesToBeUpgraded(t *testing.T) {
+	t.Parallel()
+	s := newSpace(t, nil)
+	wantCode(t, s.send(keyspace.BeginReplace(1)), kv.CodeUnavailable)
+	must(t, s.run(put("a", "1"), &pb.PutResponse{}))
+	s.allowBackups()
+	wantCode(t, s.send(keyspace.BeginReplace(1)), kv.CodeOK)
+}
+
+// A lease that expired during a load would lose the keys that are loaded already.
+func TestLeasesDoNotExpireDuringALoad(t *testing.T) {
+	t.Parallel()
+	s := newSpace(t, nil)
+	s.allowBackups()
+	must(t, s.run(&pb.LeaseGrantRequest{ID: 7, TTL: 4}, &pb.LeaseGrantResponse{}))
+	wantCode(t, s.send(keyspace.BeginReplace(1)), kv.CodeOK)
+	s.replace(1, keyContent("a", 7), keyspace.LeaseContent(7, 4))
+	s.pass(9)
+	wantCode(t, s.keepAlive(7), kv.CodeOK)
+	s.pass(5)
+	must(t, s.load(keyspace.FinishImport(1, 90)))
+	all := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
+	if got := s.get(all); got.Count != 1 || got.Header.Revision != 90 {
+		t.Errorf("loaded %v", got)
+	}
+	s.pass(6)
+	if got := s.get(all); got.Count != 0 {
+		t.Errorf("the lease did not expire after the load: %v", got)
+	}
+}
+
+func TestReplacedLeaseGetsItsWholeTTL(t *testing.T) {
+	t.Parallel()
+	s := newSpace(t, nil)
+	s.allowBackups()
+	must(t, s.run(&pb.LeaseGrantRequest{ID: 7, TTL: 10}, &pb.LeaseGrantResponse{}))
+	s.pass(8)
+	wantCode(t, s.send(keyspace.BeginReplace(1)), kv.CodeOK)
+	s.replace(1, keyspace.LeaseContent(7, 10))
+	must(t, s.load(keyspace.FinishImport(1, 90)))
+	s.pass(8)
+	wantCode(t, s.keepAlive(7), kv.CodeOK)
 }

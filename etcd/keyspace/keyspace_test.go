@@ -101,8 +101,10 @@ func newHarness(t *testing.T, seed uint64) *harness {
 	}
 }
 
-func (h *harness) execute(r, into proto.Message) error {
-	p, err := h.interp.Parse(kv.KeyspaceHead("test"), Encode(r))
+func (h *harness) execute(r, into proto.Message) error { return h.run(Encode(r), into) }
+
+func (h *harness) run(request []byte, into proto.Message) error {
+	p, err := h.interp.Parse(kv.KeyspaceHead("test"), request)
 	if err != nil {
 		return err
 	}

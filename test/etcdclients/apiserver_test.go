@@ -148,7 +148,7 @@ func (a *apiServer) count(name string) error {
 // turn is killed.
 func TestKubernetesMigratesAndSurvivesEachNodeFailure(t *testing.T) {
 	need(t, "a release of Kubernetes, with kube-apiserver in PATH", "kube-apiserver", "--version")
-	old := startEtcd(t)
+	old := startEtcd(t, 0)
 	a := startAPIServer(t, old)
 	for i := range 100 {
 		o := object{Data: map[string]string{"n": "0"}}
@@ -162,16 +162,12 @@ func TestKubernetesMigratesAndSurvivesEachNodeFailure(t *testing.T) {
 	_ = a.cmd.Wait()
 
 	s, file := startFlotilla(t), filepath.Join(t.TempDir(), "snapshot")
-	flotilla := []string{built(t, "flotilla"), "--endpoints", address(nodePorts) + "," + address(nodePorts+3)}
-	do := func(line ...string) {
-		t.Helper()
-		if out, err := exec.Command(line[0], line[1:]...).CombinedOutput(); err != nil {
-			t.Fatalf("%q: %v\n%s", line, err, out)
-		}
+	save := exec.Command(built(t, "etcdctl-3.7"), "--endpoints", old.endpoint(), "snapshot", "save", file)
+	if out, err := save.CombinedOutput(); err != nil {
+		t.Fatalf("%s: %v\n%s", save, err, out)
 	}
-	do(built(t, "etcdctl-3.7"), "--endpoints", old.endpoint(), "snapshot", "save", file)
 	old.kill(0)
-	do(append(flotilla, "etcd", "import", "default", file)...)
+	runFlotilla(t, "etcd", "import", "default", file)
 	a = startAPIServer(t, s)
 	after, version := a.list()
 	if len(before) != 100 || !reflect.DeepEqual(before, after) {
@@ -204,7 +200,7 @@ func TestKubernetesMigratesAndSurvivesEachNodeFailure(t *testing.T) {
 		}
 	}
 	for i, p := range s.processes {
-		do(append(flotilla, "health", "--wait", "2m")...)
+		runFlotilla(t, "health", "--wait", "2m")
 		time.AfterFunc(time.Second, func() { _ = p.Process.Kill() })
 		goOn()
 		s.kill(i)

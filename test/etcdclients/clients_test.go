@@ -2,7 +2,10 @@
 
 package etcdclients
 
-import "testing"
+import (
+	"fmt"
+	"testing"
+)
 
 // refused is the prefix of Flotilla's error for an etcd feature that it implements differently.
 const refused = "etcdserver: not capable: "
@@ -12,8 +15,9 @@ func TestEtcdctl(t *testing.T) {
 		t.Run(version, func(t *testing.T) {
 			etcdctl := built(t, "etcdctl-"+version)
 			need(t, "make test-etcd-clients", etcdctl, "version")
-			compare(t, map[string]string{"refused ": refused}, func(endpoint string) string {
-				return script(t, nil, "bash", "etcdctl.sh", etcdctl, endpoint)
+			known := map[string]string{"refused ": refused}
+			compareAtBothRevisions(t, known, func(t *testing.T, endpoint string, base int64) string {
+				return script(t, nil, "bash", "etcdctl.sh", etcdctl, endpoint, fmt.Sprint(base))
 			})
 		})
 	}
@@ -24,11 +28,15 @@ const python = "/usr/bin/python3"
 
 func TestPython(t *testing.T) {
 	need(t, "apt-get install python3-etcd3", python, "-c", "import etcd3; print(etcd3.__version__)")
-	compare(t, nil, func(endpoint string) string { return script(t, nil, python, "client.py", endpoint) })
+	compareAtBothRevisions(t, nil, func(t *testing.T, endpoint string, base int64) string {
+		return script(t, nil, python, "client.py", endpoint, fmt.Sprint(base))
+	})
 }
 
 func TestNode(t *testing.T) {
 	need(t, "apt-get install nodejs npm", "node", "--version")
 	env := []string{"NODE_PATH=" + built(t, "node_modules/etcd3") + "/.."}
-	compare(t, nil, func(endpoint string) string { return script(t, env, "node", "client.js", endpoint) })
+	compareAtBothRevisions(t, nil, func(t *testing.T, endpoint string, base int64) string {
+		return script(t, env, "node", "client.js", endpoint, fmt.Sprint(base))
+	})
 }

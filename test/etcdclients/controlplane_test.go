@@ -185,7 +185,7 @@ func firewall(t *testing.T, rules string) {
 // startControllerManager starts a controller manager and waits until it is the leader. The returned
 // function reports whether it is still renewing its lease; a controller manager exits if it loses
 // leadership.
-func startControllerManager(t *testing.T, a *apiServer) (leads func() bool) {
+func startControllerManager(t *testing.T, a *apiServer, flags ...string) (leads func() bool) {
 	config := filepath.Join(t.TempDir(), "kubeconfig")
 	err := os.WriteFile(config, fmt.Appendf(nil, `{"apiVersion": "v1", "kind": "Config",
   "clusters": [{"name": "c", "cluster": {"server": "https://%s", "insecure-skip-tls-verify": true}}],
@@ -195,7 +195,8 @@ func startControllerManager(t *testing.T, a *apiServer) (leads func() bool) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	start(t, exec.Command("kube-controller-manager", "--kubeconfig", config, "--secure-port=0"), syscall.SIGKILL)
+	flags = append(flags, "--kubeconfig", config, "--secure-port=0")
+	start(t, exec.Command("kube-controller-manager", flags...), syscall.SIGKILL)
 	renewed := func() string {
 		body, err := a.open("GET",
 			"/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-controller-manager", nil)

@@ -114,10 +114,11 @@ type store struct {
 // requests.
 func (s *store) endpoint() string { return s.endpoints[len(s.endpoints)-1] }
 
-func startEtcd(t *testing.T) *store {
+// startEtcd starts an empty etcd at revision base+1.
+func startEtcd(t *testing.T, base int64) *store {
 	t.Helper()
 	at, peer := address(etcdPorts), "http://"+address(etcdPorts+1)
-	cmd := start(t, exec.Command(built(t, "etcd"), "--data-dir", t.TempDir(), "--name", "n1",
+	cmd := start(t, exec.Command(built(t, "etcd"), "--data-dir", etcdDataAt(t, base), "--name", "n1",
 		"--listen-client-urls", "http://"+at, "--advertise-client-urls", "http://"+at,
 		"--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--initial-cluster", "n1="+peer,
 	), syscall.SIGKILL)
@@ -177,8 +178,8 @@ var variable = regexp.MustCompile(`127\.0\.0\.1:\d+|\b[0-9a-f]{12,20}\b|` +
 // compare runs a client against both stores and compares the transcripts. A transcript is a list of
 // steps, each starting with a line "$ command". Steps must be equal, except for the differences in
 // known, which docs/guide/etcd.md documents. If a step starts with a key in known, Flotilla's
-// output must contain that key's value.
-func compare(t *testing.T, known map[string]string, client func(endpoint string) string) {
+// output must contain that key's value. Both stores start at revision base+1.
+func compare(t *testing.T, base int64, known map[string]string, client func(endpoint string) string) {
 	t.Helper()
 	steps := func(s *store) []string {
 		text := "\n" + client(s.endpoint())
@@ -187,7 +188,7 @@ func compare(t *testing.T, known map[string]string, client func(endpoint string)
 		}
 		return strings.Split(variable.ReplaceAllString(text, "_"), "\n$ ")
 	}
-	theirs, ours := steps(startEtcd(t)), steps(startFlotilla(t))
+	theirs, ours := steps(startEtcd(t, base)), steps(startFlotillaAt(t, base))
 	if len(theirs) != len(ours) {
 		t.Errorf("%d steps against etcd, %d against Flotilla", len(theirs), len(ours))
 	}

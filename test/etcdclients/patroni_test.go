@@ -117,8 +117,8 @@ func (d *database) await(role string) {
 // Patroni uses the JSON API, and holds its leader key with a lease.
 func TestPatroni(t *testing.T) {
 	need(t, "apt-get install patroni python3-etcd", "patroni", "--version")
-	t.Run("etcd", func(t *testing.T) { failOver(t, startEtcd(t)) })
-	t.Run("Flotilla", func(t *testing.T) { failOver(t, startFlotilla(t)) })
+	t.Run("etcd", func(t *testing.T) { failOver(t, startEtcd(t, 0)) })
+	t.Run("Flotilla", func(t *testing.T) { failOver(t, startFlotillaAt(t, restoredBase)) })
 }
 
 func failOver(t *testing.T, s *store) {

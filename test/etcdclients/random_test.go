@@ -20,7 +20,7 @@ var leaseField = regexp.MustCompile(` lease:\d+`)
 // are often invalid.
 type dice struct {
 	*rand.Rand
-	revision int
+	revision int64
 }
 
 func (d *dice) of(list ...string) string { return list[d.IntN(len(list))] }
@@ -37,7 +37,7 @@ func (d *dice) key() string   { return `key:"` + d.of("a", "b", "ba", "c", "d", 
 func (d *dice) span() string  { return d.key() + d.rarely(2, `range_end:"`+d.of("b", "c", "z")+`"`) }
 func (d *dice) value() string { return ` value:"` + d.of("", "1", "2") + `"` }
 func (d *dice) lease() string { return d.of("1", "2") }
-func (d *dice) near() string  { return fmt.Sprint(d.revision + 2 - d.IntN(12)) }
+func (d *dice) near() string  { return fmt.Sprint(d.revision + 2 - int64(d.IntN(12))) }
 
 func (d *dice) put() string {
 	return d.key() + d.rarely(2, d.value()) + d.rarely(4, "lease:"+d.lease()) + d.rarely(2, "prev_kv:true") +
@@ -90,8 +90,8 @@ func (d *dice) request() (method, text string) {
 }
 
 func TestRandomRequests(t *testing.T) {
-	compare(t, nil, func(endpoint string) string {
-		conn, d := dial(t, endpoint), &dice{Rand: rand.New(rand.NewPCG(*seed, 0))}
+	compareAtBothRevisions(t, nil, func(t *testing.T, endpoint string, base int64) string {
+		conn, d := dial(t, endpoint), &dice{Rand: rand.New(rand.NewPCG(*seed, 0)), revision: base}
 		var out strings.Builder
 		for range 2000 {
 			method, text := d.request()

@@ -124,7 +124,7 @@ func TestOddRequests(t *testing.T) {
 		"Lease.LeaseLeases":      "leases:{ID:1} leases:{ID:2} leases:{ID:5} leases:{ID:-1}",
 		"Maintenance.Defragment": "revision:",
 	}
-	compare(t, known, func(endpoint string) string {
+	compare(t, 0, known, func(endpoint string) string {
 		conn := dial(t, endpoint)
 		return each(t, "requests.txt", func(name, requests string) string {
 			return call(t, conn, name, requests)
@@ -132,10 +132,17 @@ func TestOddRequests(t *testing.T) {
 	})
 }
 
+// relative matches <B+3>, which expands to a revision above the base.
+var relative = regexp.MustCompile(`<B\+(\d+)>`)
+
 func TestJSON(t *testing.T) {
-	compare(t, nil, func(endpoint string) string {
+	compareAtBothRevisions(t, nil, func(t *testing.T, endpoint string, base int64) string {
 		return each(t, "http.txt", func(method, rest string) string {
 			path, body, _ := strings.Cut(rest, " ")
+			body = relative.ReplaceAllStringFunc(body, func(s string) string {
+				n, _ := strconv.ParseInt(relative.FindStringSubmatch(s)[1], 10, 64)
+				return fmt.Sprint(base + n)
+			})
 			r, err := http.NewRequest(method, "http://"+endpoint+path, strings.NewReader(body))
 			if err != nil {
 				t.Fatal(err)

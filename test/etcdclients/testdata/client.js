@@ -1,8 +1,10 @@
-// usage: node client.js ENDPOINT. Prints each call of npm's etcd3 and its result.
+// usage: node client.js ENDPOINT BASE. Prints each call of npm's etcd3 and its result.
+// The store starts at revision BASE + 1.
 const { once } = require('node:events');
 const { Etcd3 } = require('etcd3');
 
 const c = new Etcd3({ hosts: process.argv[2] });
+const B = Number(process.argv[3]);
 let lease;
 
 // events returns the first events of a watch, both historical and caused by act.
@@ -41,10 +43,10 @@ const steps = [
   () => c.put('a').value('2').getPrevious(),
   () => c.put('a').touch(),
   async () => { for (const [k, v] of ['x3', 'y1', 'z2']) await c.namespace('p/').put(k).value(v); },
-  () => c.get('a').revision(2).string(),
-  () => c.get('a').revision(99).string(),
+  () => c.get('a').revision(B + 2).string(),
+  () => c.get('a').revision(B + 99).string(),
   () => c.getAll().prefix('p/').sort('Value', 'Descend').limit(2).exec(),
-  () => c.getAll().minModRevision(6).keys(),
+  () => c.getAll().minModRevision(B + 6).keys(),
   () => c.getAll().count(),
   () => c.if('a', 'Value', '==', '2').and('b', 'Create', '==', 0).then(c.put('b').value(1), c.get('a')).commit(),
   () => c.if('a', 'Version', '>', 9).else(c.delete().key('b')).commit(),
@@ -52,7 +54,7 @@ const steps = [
   () => c.put('').value('1'),
   () => c.put('large').value('x'.repeat(1600000)),
   () => c.put('a').value('1').lease('5'),
-  () => events(c.watch().key('a').startRevision('1').withPreviousKV(), 3),
+  () => events(c.watch().key('a').startRevision(`${B + 1}`).withPreviousKV(), 3),
   () => events(c.watch().prefix('p/').only('delete'), 3, () => c.delete().prefix('p/').exec()),
   () => (lease = c.lease(600)).put('leased').value('1'),
   () => lease.keepaliveOnce(),
@@ -67,8 +69,8 @@ const steps = [
   () => c.lock('l').do(() => c.lock('l').acquire().catch((e) => e.constructor.name)),
   () => c.lock('l').do(() => 'free again'),
   async () => { await Promise.all([add(), add(), add(), add()]); return c.get('sum').number(); },
-  () => c.kv.compact({ revision: 5 }),
-  () => events(c.watch().key('a').startRevision('2'), 1),
+  () => c.kv.compact({ revision: B + 5 }),
+  () => events(c.watch().key('a').startRevision(`${B + 2}`), 1),
   async () => (await c.maintenance.status()).version,
   async () => (await c.cluster.memberList({})).members[0].clientURLs,
   () => c.getRoles(),

@@ -1,4 +1,5 @@
-# usage: python3 client.py ENDPOINT. Prints each python3-etcd3 call and its result.
+# usage: python3 client.py ENDPOINT BASE. Prints each python3-etcd3 call and its result.
+# The store starts at revision BASE + 1.
 import io
 import itertools
 import os
@@ -8,6 +9,7 @@ import etcd3
 import grpc
 
 host, port = sys.argv[1].split(":")
+B = int(sys.argv[2])
 sys.stdout.reconfigure(line_buffering=True)
 c = etcd3.client(host, int(port), timeout=20)
 t = c.transactions
@@ -57,13 +59,13 @@ c.get_all()
 c.put_if_not_exists("a", "3"), c.put_if_not_exists("b", "3")
 c.replace("a", "1", "4"), c.replace("a", "2", "4")
 c.transaction([t.value("a") == "4", t.version("a") > 1], [t.put("c", "1"), t.get("a"), t.delete("b")], [])
-c.transaction([t.mod("a") < 2], [], [t.txn([t.create("d") == 0], [t.put("d", "1")], [])])
+c.transaction([t.mod("a") < B + 2], [], [t.txn([t.create("d") == 0], [t.put("d", "1")], [])])
 c.transaction([], [t.put("a", "1"), t.put("a", "2")], [])
 c.put("", "1")
 c.put("large", "x" * 1600000)
 c.delete("c"), c.delete("c")
 c.delete("d", prev_kv=True, return_response=True)
-watched(3, c.watch("a", start_revision=1, prev_kv=True))
+watched(3, c.watch("a", start_revision=B + 1, prev_kv=True))
 (w := c.watch_prefix("p/"), c.put("p/w", "0"), c.delete_prefix("p/"), watched(5, w))[1:]
 c.watch_once("quiet", timeout=0.2)
 (lease := c.lease(600, lease_id=7)).id
@@ -77,9 +79,9 @@ lease.revoke()
 c.put("leased", "1", lease=lease)
 (w := c.watch("brief"), c.put("brief", "1", lease=c.lease(1, lease_id=8)), watched(2, w))[2]
 locks()
-c.compact(5, physical=True)
-c.compact(5)
-watched(1, c.watch("a", start_revision=2))
+c.compact(B + 5, physical=True)
+c.compact(B + 5)
+watched(1, c.watch("a", start_revision=B + 2))
 c.status().version, c.status().leader.name in [m.name for m in c.members]
 {(len(m.peer_urls), len(m.client_urls)) for m in c.members}
 [a.alarm_type for a in c.create_alarm()], [a.alarm_type for a in c.list_alarms()]

@@ -1,5 +1,6 @@
-# usage: bash etcdctl.sh PROGRAM ENDPOINT. Prints each etcdctl command and its output.
-etcdctl=$1 endpoint=$2
+# usage: bash etcdctl.sh PROGRAM ENDPOINT BASE. Prints each etcdctl command and its output.
+# The store starts at revision BASE + 1.
+etcdctl=$1 endpoint=$2 B=$3
 ctl() { "$etcdctl" --endpoints "$endpoint" "$@"; }
 
 # The client's log contains timestamps.
@@ -33,17 +34,18 @@ step put a/1 x --lease 1234
 for size in 1570000 1580000; do head -c $size /dev/zero | step put large; done
 step del large
 for how in '' --keys-only --print-value-only --hex '-w json' '-w fields' '--count-only -w fields' \
-  '--limit 2 -w json' '--rev 3' '--rev 99' '--consistency s' '--order DESCEND' '--sort-by VALUE' \
-  '--sort-by MODIFY --order DESCEND --limit 2' '--sort-by CREATE' '--sort-by VERSION' \
-  '--min-mod-rev 5' '--max-mod-rev 5' '--min-create-rev 3' '--max-create-rev 3' --stream \
-  '--stream --limit 2 -w json' '--stream --order DESCEND' '--stream --min-mod-rev 5'; do
+  '--limit 2 -w json' "--rev $((B + 3))" "--rev $((B + 99))" '--consistency s' '--order DESCEND' \
+  '--sort-by VALUE' '--sort-by MODIFY --order DESCEND --limit 2' '--sort-by CREATE' \
+  '--sort-by VERSION' "--min-mod-rev $((B + 5))" "--max-mod-rev $((B + 5))" \
+  "--min-create-rev $((B + 3))" "--max-create-rev $((B + 3))" --stream \
+  '--stream --limit 2 -w json' '--stream --order DESCEND' "--stream --min-mod-rev $((B + 5))"; do
   step get a/ --prefix $how
 done
 step get a/2 b
 step get a/3 --from-key
 step get '' --prefix --keys-only
 
-txn 'value("a/1") = "uno"\nmod("a/2") > "1"\n\nput t 1\nget a/ --prefix\ndel b\n\nget t\n\n'
+txn 'value("a/1") = "uno"\nmod("a/2") > "'$((B + 1))'"\n\nput t 1\nget a/ --prefix\ndel b\n\nget t\n\n'
 txn 'version("t") = "7"\n\nput t 2\n\nget t\nput u 1\n\n' -w json
 txn 'create("none") = "0"\n\nput none 1\n\n\n' -w fields
 txn '\nput t 1\nput t 2\n\n\n'
@@ -53,19 +55,19 @@ step del none
 step del t v --prev-kv
 step del e --from-key -w json
 
-begin 'watch --prefix' watch a/ --prefix --prev-kv --rev 1
-begin 'watch, a range' watch a/2 a/9 --rev 3 --hex
+begin 'watch --prefix' watch a/ --prefix --prev-kv --rev $((B + 1))
+begin 'watch, a range' watch a/2 a/9 --rev $((B + 3)) --hex
 step put a/4 four
 step del a/3
 step put a/5 five
 says 'watch --prefix' five; end 'watch --prefix'
 says 'watch, a range' 'x69.x76.x65'; end 'watch, a range'
-begin 'watch, a command' watch a/4 --rev 1 -- sh -c 'env | grep ^ETCD_WATCH | sort; echo done'
+begin 'watch, a command' watch a/4 --rev $((B + 1)) -- sh -c 'env | grep ^ETCD_WATCH | sort; echo done'
 says 'watch, a command' done; end 'watch, a command'
 mkfifo commands
 exec 3<>commands
 begin 'watch -i' watch -i <&3
-echo 'watch a/5 --rev 1' >&3; says 'watch -i' five
+echo "watch a/5 --rev $((B + 1))" >&3; says 'watch -i' five
 echo progress >&3; says 'watch -i' progress; end 'watch -i'
 
 begin make-mirror make-mirror --prefix a/ --dest-prefix mirror/ "$endpoint"
@@ -74,14 +76,14 @@ step put a/6 six
 soon has mirror/ 5; end make-mirror
 step get mirror/ --prefix
 
-step compaction 5
-step compaction 5
-step compaction 999
-step compaction 6 --physical
-step get a/1 --rev 5
-step get a/1 --rev 6
-step watch a/1 --rev 2
-step watch a/1 --rev 2 -w json
+step compaction $((B + 5))
+step compaction $((B + 5))
+step compaction $((B + 999))
+step compaction $((B + 6)) --physical
+step get a/1 --rev $((B + 5))
+step get a/1 --rev $((B + 6))
+step watch a/1 --rev $((B + 2))
+step watch a/1 --rev $((B + 2)) -w json
 
 step lease list
 lease=$(ctl lease grant 600 | cut -d ' ' -f 2)
@@ -114,11 +116,11 @@ end 'elect ann'; says 'elect --listen' bob; says 'elect bob' bob; end 'elect --l
 masked '^[0-9a-f]+, started, n.' member list
 masked '("(ID|Name|ClusterID|MemberID|RaftTerm)" :).*' member list -w fields
 masked 'took = .*' endpoint health --cluster
-masked '_, [0-9]+' endpoint hashkv --cluster --rev 10
+masked '_, [0-9]+' endpoint hashkv --cluster --rev $((B + 10))
 masked '("(ClusterID|MemberID|Raft.*|Leader|DBSize.*)" :).*' endpoint status --cluster -w fields
 step endpoint hashkv -w json
-step endpoint hashkv --rev 2
-step endpoint hashkv --rev 999
+step endpoint hashkv --rev $((B + 2))
+step endpoint hashkv --rev $((B + 999))
 step alarm list
 step alarm disarm
 masked 'took .*' defrag --cluster

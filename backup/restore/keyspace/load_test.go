@@ -1,0 +1,315 @@
+package keyspace
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
+
+	"github.com/flotilla-kv/flotilla/client"
+	model "github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/bulk"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/ranges/procedure"
+	"github.com/flotilla-kv/flotilla/server"
+	"github.com/flotilla-kv/flotilla/test/testport"
+	"github.com/flotilla-kv/flotilla/test/wait"
+)
+
+// node is a cluster of one node, with an etcd client for one of its keyspaces.
+type node struct {
+	pb.KVClient
+	pb.LeaseClient
+	pb.WatchClient
+	t          *testing.T
+	ctx        context.Context
+	c          *client.Client
+	etcd, name string
+}
+
+func startNode(t *testing.T) *node {
+	t.Helper()
+	addresses, ready := testport.Draw(t, 3), make(chan struct{})
+	s, err := server.New(server.Config{
+		Data: t.TempDir() + "/d", Listen: addresses[0], HTTP: addresses[1], Etcd: addresses[2],
+		CacheBytes: 8 << 20, Init: true, DrainTimeout: time.Millisecond,
+		Logger: slog.New(slog.DiscardHandler), Ready: func(server.Info) { close(ready) },
+	})
+	must(t, err)
+	var running sync.WaitGroup
+	running.Go(func() {
+		if err := s.Run(t.Context()); err != nil {
+			t.Errorf("the node failed: %v", err)
+		}
+	})
+	t.Cleanup(running.Wait)
+	wait.Receive(t, "the node to start", ready)
+	c, err := client.Open(t.Context(), addresses[:1])
+	must(t, err)
+	t.Cleanup(func() { _ = c.Close() })
+	return &node{t: t, c: c, etcd: addresses[2]}
+}
+
+// use returns clients for a keyspace.
+func (n *node) use(t *testing.T, name string) *node {
+	t.Helper()
+	conn, err := grpc.NewClient("passthrough:///"+n.etcd, grpc.WithAuthority(name+".keyspace:1"),
+		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
+	must(t, err)
+	t.Cleanup(func() { _ = conn.Close() })
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
+	t.Cleanup(cancel)
+	return &node{
+		pb.NewKVClient(conn), pb.NewLeaseClient(conn), pb.NewWatchClient(conn), t, ctx, n.c, n.etcd, name,
+	}
+}
+
+func (n *node) put(key string, lease int64) int64 {
+	n.t.Helper()
+	r, err := n.Put(n.ctx, &pb.PutRequest{Key: []byte(key), Value: []byte("v"), Lease: lease})
+	must(n.t, err)
+	return r.Header.Revision
+}
+
+func (n *node) grant(id int64) {
+	n.t.Helper()
+	_, err := n.LeaseGrant(n.ctx, &pb.LeaseGrantRequest{ID: id, TTL: 600})
+	must(n.t, err)
+}
+
+func (n *node) keepAlive(id int64) (ttl int64, err error) {
+	s, err := n.LeaseKeepAlive(n.ctx)
+	must(n.t, err)
+	must(n.t, s.Send(&pb.LeaseKeepAliveRequest{ID: id}))
+	r, err := s.Recv()
+	return r.GetTTL(), err
+}
+
+// list returns the keys as a client sees them, and their number according to the count cache.
+func (n *node) list() string {
+	n.t.Helper()
+	all, err := n.Range(n.ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
+	must(n.t, err)
+	count, err := n.Range(n.ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, CountOnly: true})
+	must(n.t, err)
+	one, err := n.Range(n.ctx, &pb.RangeRequest{Key: []byte("changed")}) // uses the row cache
+	must(n.t, err)
+	return fmt.Sprint(all.Kvs, count.Count, one.Kvs)
+}
+
+// watch opens a watch and half-closes its stream, like the JSON gateway.
+func (n *node) watch(from int64) pb.Watch_WatchClient {
+	n.t.Helper()
+	s, err := n.Watch(n.ctx)
+	must(n.t, err)
+	must(n.t, s.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
+		CreateRequest: &pb.WatchCreateRequest{Key: []byte{0}, RangeEnd: []byte{0}, StartRevision: from},
+	}}))
+	must(n.t, s.CloseSend())
+	_, err = s.Recv()
+	must(n.t, err)
+	return s
+}
+
+func (n *node) export() []rows.Row {
+	n.t.Helper()
+	start, end := Span(n.name)
+	span := bulk.ExportOptions{Start: start, End: end}
+	list, err := rows.Collect(bulk.Export(n.ctx, clienthook.Raw(n.c), span))
+	must(n.t, err)
+	return list
+}
+
+func (n *node) load(list []rows.Row, o Options) Result {
+	n.t.Helper()
+	r, err := Load(n.ctx, n.c, rows.FromSlice(list), o)
+	must(n.t, err)
+	return r
+}
+
+// settings applies a change, and returns the resulting settings.
+func (n *node) settings(change *metapb.KeyspaceSettings) *metapb.KeyspaceSettings {
+	n.t.Helper()
+	now := &metapb.KeyspaceSettings{}
+	must(n.t, (&loader{c: n.c, head: kv.KeyspaceHead(n.name)}).run(n.ctx, change, now))
+	return now
+}
+
+// interrupted fails in place of the row with a key, once everything before it has been applied.
+type interrupted struct {
+	rows.Iterator
+	at    []byte
+	ready <-chan struct{}
+}
+
+var errInterrupted = errors.New("interrupted")
+
+func (i interrupted) Next() (rows.Row, error) {
+	row, err := i.Iterator.Next()
+	if err == nil && bytes.Equal(row.Key, i.at) {
+		<-i.ready
+		return rows.Row{}, errInterrupted
+	}
+	return row, err
+}
+
+func TestLoad(t *testing.T) {
+	t.Parallel()
+	n := startNode(t)
+	for name, test := range map[string]func(*testing.T, *node){
+		"in-place": loadsInPlace, "clone": clones, "resume": resumes, "clear": clears,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			test(t, n.use(t, name))
+		})
+	}
+}
+
+func loadsInPlace(t *testing.T, n *node) {
+	n.grant(7)
+	n.put("changed", 7)
+	n.put("deleted", 0)
+	n.put("same", 0)
+	backup, want := n.export(), n.list()
+	n.put("changed", 0)
+	_, err := n.DeleteRange(n.ctx, &pb.DeleteRangeRequest{Key: []byte("deleted")})
+	must(t, err)
+	n.grant(8)
+	n.put("new", 8)
+	last := n.put("newer", 0)
+	later := n.list()
+
+	if _, err := Load(n.ctx, n.c, rows.FromSlice(backup), Options{}); !errors.Is(err, ErrNotEmpty) {
+		t.Errorf("without Replace: %v", err)
+	}
+	dry := n.load(backup, Options{Replace: true, DryRun: true})
+	if dry.Written != 2 || dry.Deleted != 2 || dry.Unchanged != 1 || dry.Leases != 1 || n.list() != later {
+		t.Errorf("dry run: %+v, and then %s", dry, n.list())
+	}
+	for round := range 2 {
+		open, clock := n.watch(0), time.Now().UnixMicro()
+		r := n.load(backup, Options{Replace: true})
+		if r.Revision <= last+1 || r.Revision < clock-time.Minute.Microseconds() || n.list() != want {
+			t.Fatalf("revision %d after %d, with %s, want %s", r.Revision, last, n.list(), want)
+		}
+		if dry.Revision = r.Revision; round == 0 && r != dry {
+			t.Errorf("got %+v, but the dry run %+v", r, dry)
+		}
+		for _, s := range []pb.Watch_WatchClient{open, n.watch(last + 1)} {
+			if got, err := s.Recv(); err != nil || got.CompactRevision != r.Revision || len(got.Events) > 0 {
+				t.Errorf("a watch from before the load got %v, %v", got, err)
+			}
+			if _, err := s.Recv(); !errors.Is(err, io.EOF) {
+				t.Errorf("the stream of a cancelled watch ended with %v", err)
+			}
+		}
+		fresh := n.watch(r.Revision + 1)
+		last = n.put("next", 0)
+		if got, err := fresh.Recv(); err != nil || len(got.Events) != 1 || last != r.Revision+1 {
+			t.Errorf("revision %d: a new watch got %v, %v", last, got, err)
+		}
+	}
+	if ttl, err := n.keepAlive(8); ttl != 0 || err != nil {
+		t.Errorf("a lease that the backup lacks has TTL %d, %v", ttl, err)
+	}
+	lease, err := n.LeaseTimeToLive(n.ctx, &pb.LeaseTimeToLiveRequest{ID: 7, Keys: true})
+	if err != nil || lease.GrantedTTL != 600 || len(lease.Keys) != 1 {
+		t.Errorf("the restored lease is %v, %v", lease, err)
+	}
+}
+
+func clones(t *testing.T, n *node) {
+	n.settings(&metapb.KeyspaceSettings{QuotaBytes: new(int64(1 << 30)), KeepSeconds: new(int64(90))})
+	n.grant(7)
+	last := n.put("changed", 7)
+	backup, clone := n.export(), n.use(t, "clone-2")
+	if r := n.load(backup, Options{Name: clone.name, DryRun: true}); r.Written != 1 {
+		t.Errorf("dry run: %+v", r)
+	}
+	low := Options{Name: clone.name, Revision: last - 1}
+	if _, err := Load(n.ctx, n.c, rows.FromSlice(backup), low); err == nil {
+		t.Error("a revision below the data's was accepted")
+	}
+	if s, err := Stat(n.ctx, n.c, clone.name); err != nil || s.Exists {
+		t.Errorf("before the load: %+v, %v", s, err)
+	}
+	if r := n.load(backup, Options{Name: clone.name, Revision: 500}); r.Revision != 500 {
+		t.Errorf("got %+v", r)
+	}
+	s := clone.settings(&metapb.KeyspaceSettings{})
+	if clone.list() != n.list() || s.GetQuotaBytes() != 1<<30 || s.GetKeepSeconds() != 90 {
+		t.Errorf("the clone has %s and %v", clone.list(), s)
+	}
+}
+
+func resumes(t *testing.T, n *node) {
+	n.grant(8)
+	n.put("old", 8)
+	contents := []procedure.Row{model.HeadContent(9)}
+	for i := range pageRows + 2 {
+		contents = append(contents, key(fmt.Sprintf("%04d", i), 5, 7))
+	}
+	backup, applied := stored(n.name, append(contents, model.LeaseContent(7, 600))...), make(chan struct{})
+	source := interrupted{rows.FromSlice(backup), backup[pageRows+2].Key, applied}
+	done := sync.OnceFunc(func() { close(applied) })
+	defer context.AfterFunc(n.ctx, done)()
+	_, err := Load(n.ctx, n.c, source, Options{Replace: true, Progress: func(Result) { done() }})
+	if !errors.Is(err, errInterrupted) {
+		t.Fatal(err)
+	}
+
+	_, read := n.Range(n.ctx, &pb.RangeRequest{Key: []byte("0000")})
+	_, write := n.Put(n.ctx, &pb.PutRequest{Key: []byte("k")})
+	_, renew := n.keepAlive(7) // which is not loaded yet
+	for _, err := range []error{read, write, renew} {
+		if status.Code(err) != codes.Unavailable {
+			t.Errorf("half restored: read %v, write %v, keep-alive %v", read, write, renew)
+		}
+	}
+	half := rows.FromSlice(n.export())
+	if _, err := Load(n.ctx, n.c, half, Options{Name: "other"}); !errors.Is(err, ErrIncomplete) {
+		t.Errorf("a backup of a half restored keyspace: %v", err)
+	}
+
+	r := n.load(backup, Options{Replace: true})
+	if r.Unchanged != pageRows || r.Written != 2 || r.Deleted != 1 {
+		t.Errorf("the resumed load: %+v", r)
+	}
+	// Besides the head, each key has three rows, and the lease has one.
+	if now := n.export(); len(now) != 2+3*(pageRows+2) ||
+		slices.ContainsFunc(now, func(r rows.Row) bool { return bytes.HasSuffix(r.Key, []byte("old")) }) {
+		t.Errorf("the keyspace has %d rows", len(now))
+	}
+}
+
+func clears(t *testing.T, n *node) {
+	n.grant(7)
+	last := n.put("k", 7)
+	r, err := Clear(n.ctx, n.c, Options{Name: n.name, Replace: true})
+	if err != nil || r.Deleted != 1 || r.Revision <= last {
+		t.Fatalf("%+v, %v", r, err)
+	}
+	if s, err := Stat(n.ctx, n.c, n.name); err != nil || s.Exists || s.Used || s.Loading {
+		t.Errorf("%+v, %v", s, err)
+	}
+	if _, err := Load(n.ctx, n.c, rows.FromSlice(n.export()), Options{}); !errors.Is(err, ErrNotFound) {
+		t.Errorf("a backup of a deleted keyspace: %v", err)
+	}
+}
