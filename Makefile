@@ -158,7 +158,7 @@ sim-rest:
 canary: ## plant known bugs and check that the tests catch each one
 	$(GO) test -vet=off -count=1 -timeout 60m -tags canary \
 	  -run 'Canary|Planted|Misspelled|SwitchedOff' \
-	  ./internal/canary ./store ./nodelease ./multiraft ./ranges ./rpc ./test/sim
+	  ./internal/canary ./internal/recovery ./store ./nodelease ./multiraft ./ranges ./rpc ./test/sim
 
 .PHONY: fuzz
 fuzz: ## run every fuzz target for FUZZTIME=30s ("make test" runs only their seed inputs)

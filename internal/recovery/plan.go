@@ -1,18 +1,3 @@
-// Package recovery plans loss-of-quorum recovery: how a range that has permanently lost quorum, or
-// whose replicas have diverged, restarts from the replica on one chosen node.
-//
-// The planner is a pure function of the administrator's request and a description of the replicas.
-// It does no I/O, so it can be used by offline tools as well as by package server/admin, which
-// serves "flotilla ranges recover". To recover a range:
-//
-//  1. Describe the replicas of the range and of all ranges that overlap it (Span, Related). A node
-//     without a replica is an entry with only its ID; an unreachable node also has Error set.
-//  2. Mark the replicas that Blocking returns as diverged, and describe them again.
-//  3. Call NewPlan, which rejects any choice that could cause a split brain or leave keys
-//     uncovered.
-//  4. If Abandoned returns replicas, mark them as diverged, and start over after saving their data.
-//  5. Mark the replicas that Unnotified returns as diverged.
-//  6. Restart each range in Plan.Recover from the chosen replica, then carry out Plan.Drop.
 package recovery
 
 import (
@@ -74,15 +59,7 @@ func NewPlan(
 	if err := checkChoice(r, all, replicas); err != nil {
 		return p, err
 	}
-	p.Above = aboveAll(replicas)
-	// A later recovery might choose a replica on a node that is unreachable now, and compute the
-	// same generation, replica ID and term. The two recovered ranges would then mistake each
-	// other's replicas and terms for their own, and the conflict would go unnoticed. Offset the
-	// values by node ID to keep them distinct.
-	apart := margin * r.GetKeepNode()
-	p.Above.Generation += apart
-	p.Above.ReplicaId += apart
-	p.Above.Term += apart
+	p.Above = offsetByNode(aboveAll(replicas), r.GetKeepNode())
 	var surviving []*adminpb.RangeCopy
 	for _, x := range all {
 		c := x.serving
@@ -356,6 +333,18 @@ func aboveAll(replicas []*adminpb.RangeCopy) *adminpb.SettleAbove {
 	return a
 }
 
+// offsetByNode returns the starting values for a replica on the given node. A later recovery might
+// choose a replica on a node that is unreachable now, and compute the same generation, replica ID
+// and term. The two recovered ranges would then mistake each other's replicas and terms for their
+// own, and the conflict would go unnoticed. The offset keeps the values distinct.
+func offsetByNode(a *adminpb.SettleAbove, node uint64) *adminpb.SettleAbove {
+	apart := margin * node
+	return &adminpb.SettleAbove{
+		Generation: a.GetGeneration() + apart, ReplicaId: a.GetReplicaId() + apart,
+		Term: a.GetTerm() + apart, Settled: a.GetSettled(),
+	}
+}
+
 // checkNoQuorum returns an error if a range that is being recovered or removed could still form a
 // quorum without the chosen node. It checks the voters of both the given and the newest replica,
 // because the configuration may have changed.
@@ -449,11 +438,15 @@ func isVoter(r *metapb.Replica) bool {
 
 // absorbed reports whether c's range was merged into a surviving range, and c is awaiting removal.
 func absorbed(c *adminpb.RangeCopy, surviving []*adminpb.RangeCopy) bool {
+	return frozen(c) && slices.ContainsFunc(surviving, func(o *adminpb.RangeCopy) bool {
+		return overlap(c, o) && generationOf(c) < generationOf(o)
+	})
+}
+
+// frozen reports whether c has stopped serving so that its left neighbor can absorb it.
+func frozen(c *adminpb.RangeCopy) bool {
 	return c.GetRange().GetDescriptor_().GetMerge().GetPhase() ==
-		metapb.MergePhase_MERGE_PHASE_FROZEN &&
-		slices.ContainsFunc(surviving, func(o *adminpb.RangeCopy) bool {
-			return overlap(c, o) && generationOf(c) < generationOf(o)
-		})
+		metapb.MergePhase_MERGE_PHASE_FROZEN
 }
 
 // checkCoverage returns an error if a key would belong to two ranges, or to none.
