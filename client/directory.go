@@ -286,7 +286,7 @@ func (c *Client) noteHeaderStamp(header metadata.MD) {
 // Admin skips endpoints that are unreachable or not ready, and returns any other error from f. If
 // all endpoints fail, the error is an [ErrUnavailable] that lists each one and why it failed. f may
 // run several times, and must use the context that it is given. Its AdminClient also implements
-// adminpb.CopiesClient, adminpb.AccessClient and adminpb.BackupsClient.
+// adminpb.CopiesClient, adminpb.AccessClient, adminpb.BackupsClient and adminpb.RecoveryClient.
 func (c *Client) Admin(
 	ctx context.Context, f func(context.Context, adminpb.AdminClient) error,
 ) error {
@@ -355,7 +355,7 @@ func (c *Client) adminAt(
 	}
 	err = f(ctx, adminClient{
 		adminpb.NewAdminClient(conn), adminpb.NewCopiesClient(conn), adminpb.NewAccessClient(conn),
-		adminpb.NewBackupsClient(conn),
+		adminpb.NewBackupsClient(conn), adminpb.NewRecoveryClient(conn),
 	})
 	c.noteError(err)
 	return err
@@ -369,6 +369,7 @@ type adminClient struct {
 	adminpb.CopiesClient
 	adminpb.AccessClient
 	adminpb.BackupsClient
+	adminpb.RecoveryClient
 }
 
 // tryNextEndpoint reports whether another endpoint might succeed after this error.

@@ -216,17 +216,26 @@ func (t *Table) persistDivergence(m *metapb.Contest) {
 }
 
 func (t *Table) writeDivergence(id ids.RangeID) error {
-	m, st := t.diverged.get(id), t.cfg.Store
+	m := t.diverged.get(id)
 	if m == nil {
 		return nil // recovered or removed in the meantime
 	}
-	b := st.NewBatch()
-	defer b.Close()
-	if err := st.State().PutDivergence(b, id, m); err != nil {
-		return err
-	}
 	// Racing with a recovery is harmless: the descriptor then has a higher recovery count, so this
 	// record is ignored at startup.
+	return t.syncStore(func(b *store.Batch) error {
+		return t.cfg.Store.State().PutDivergence(b, id, m)
+	})
+}
+
+// syncStore commits what stage writes, and waits until that and all earlier commits are durable. It
+// must not run on a Raft worker.
+func (t *Table) syncStore(stage func(*store.Batch) error) error {
+	st := t.cfg.Store
+	b := st.NewBatch()
+	defer b.Close()
+	if err := stage(b); err != nil {
+		return err
+	}
 	sync, err := st.CommitSync(b)
 	if err != nil {
 		return err

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges/descriptor"
 	"github.com/flotilla-kv/flotilla/store"
@@ -22,6 +23,14 @@ type RecoveryFloor struct {
 	Replica    ids.ReplicaID
 	Term       ids.Term
 	Recoveries uint64
+}
+
+// RecoveryFloorOf converts the starting values that a planner has chosen.
+func RecoveryFloorOf(a *adminpb.SettleAbove) RecoveryFloor {
+	return RecoveryFloor{
+		Generation: a.GetGeneration(), Replica: ids.ReplicaID(a.GetReplicaId()),
+		Term: ids.Term(a.GetTerm()), Recoveries: a.GetSettled(),
+	}
 }
 
 // ErrNotDiverged is returned for an attempt to recover or drop a replica that may still be serving.
@@ -45,40 +54,68 @@ func (t *Table) Recover(id ids.RangeID, a RecoveryFloor, answer func(error)) {
 		done(fmt.Errorf("recover %v: %w", id, ErrNotDiverged))
 		return
 	}
+	t.restart(r, func(old *Replica) ([]*store.ReplicaState, error) {
+		rs, err := t.writeRecovered(old, a)
+		return []*store.ReplicaState{rs}, err
+	}, done)
+}
+
+// restart stops a replica, and starts those that write puts in its place. write and done run on the
+// Raft worker, after the old group has been removed.
+func (t *Table) restart(
+	old *Replica, write func(old *Replica) ([]*store.ReplicaState, error), done func(error),
+) {
+	replace := func() error {
+		if t.replica(old.id) != old {
+			return ErrNoReplica
+		}
+		t.retire(old)
+		created, err := write(old)
+		if err != nil {
+			return err
+		}
+		return t.startRecovered(old, created)
+	}
 	// The replica stays in the table in the meantime, which keeps its span reserved.
-	t.host.RemoveGroup(id, func() {
-		if err := t.finishRecovery(r, a); err != nil {
-			t.cfg.Logger.Error("cannot recover a diverged range; restarting the node will restore the replica to its previous state",
-				"range", id, "error", err)
-			done(fmt.Errorf("recover %v: %w", id, err))
+	t.host.RemoveGroup(old.id, func() {
+		if err := replace(); err != nil {
+			t.cfg.Logger.Error("cannot recover a range; restarting the node will restore the replica to its previous state",
+				"range", old.id, "error", err)
+			done(fmt.Errorf("recover %v: %w", old.id, err))
 			return
 		}
 		done(nil)
 	})
 }
 
-// finishRecovery runs on the Raft worker after the old group has been removed.
-func (t *Table) finishRecovery(old *Replica, a RecoveryFloor) error {
-	if t.replica(old.id) != old {
-		return ErrNoReplica
+// startRecovered adds stored replicas to the table in place of old, which may be nil, and lets them
+// campaign.
+func (t *Table) startRecovered(old *Replica, created []*store.ReplicaState) (err error) {
+	replicas := make([]*Replica, len(created))
+	for i, rs := range created {
+		t.interned.intern(rs.Descriptor)
+		rs.Applied.Conf = t.interned.conf(rs.Applied.GetConf()).stored
+		id := ids.RangeID(rs.Descriptor.GetRangeId())
+		replicas[i] = newReplica(t, id, rs.Replica, newState(rs))
 	}
-	t.retire(old)
-	rs, err := t.writeRecovered(old, a)
-	if err != nil {
-		return err
-	}
-	t.interned.intern(rs.Descriptor)
-	rs.Applied.Conf = t.interned.conf(rs.Applied.GetConf()).stored
-	r := newReplica(t, old.id, rs.Replica, newState(rs))
 	t.mu.Lock()
-	t.mu.byID[r.id] = r
-	t.mu.spans.set(r)
-	t.mu.Unlock()
-	t.diverged.forget(r.id)
-	if rs.Descriptor.GetMerge() != nil {
-		t.revisit(r.id)
+	if old != nil {
+		delete(t.mu.byID, old.id)
+		t.mu.spans.remove(old.descriptor().GetStart())
 	}
-	return t.addGroup(r, true)
+	for _, r := range replicas {
+		t.mu.byID[r.id] = r
+		t.mu.spans.set(r)
+	}
+	t.mu.Unlock()
+	for _, r := range replicas {
+		t.diverged.forget(r.id)
+		if r.mergeMark() != nil {
+			t.revisit(r.id)
+		}
+		err = errors.Join(err, t.addGroup(r, true))
+	}
+	return err
 }
 
 // retire marks a replica as destroyed and answers its waiting requests.
@@ -102,10 +139,6 @@ func (t *Table) writeRecovered(old *Replica, a RecoveryFloor) (*store.ReplicaSta
 		return nil, err
 	}
 	d := proto.CloneOf(s.desc)
-	d.Generation, d.Settled, d.NextReplicaId = a.Generation, a.Recoveries, uint64(a.Replica)+1
-	d.Replicas = []*metapb.Replica{
-		{NodeId: uint64(t.cfg.Node), ReplicaId: uint64(a.Replica), Role: roleVoter},
-	}
 	if phaseOf(d) == phaseIntended {
 		// The state of the right half is unknown, so abort the merge and let it continue alone.
 		d.Merge.Phase = phaseAborted
@@ -118,16 +151,13 @@ func (t *Table) writeRecovered(old *Replica, a RecoveryFloor) (*store.ReplicaSta
 			}
 		}
 	}
-	applied := s.appliedState()
-	applied.Conf = descriptor.ConfState(d)
 	b := st.NewBatch()
 	defer b.Close()
 	for _, w := range writes {
 		err = errors.Join(err, b.ApplyRepr(w))
 	}
-	err = errors.Join(err,
-		st.State().PutDescriptor(b, old.id, a.Replica, d),
-		st.State().PutApplied(b, old.id, applied),
+	rs, stageErr := t.stageSoleVoter(b, d, s, a)
+	err = errors.Join(err, stageErr,
 		st.State().PutDivergence(b, old.id, nil),
 		st.Log().PrepareRecovery(b, old.id, a.Term),
 	)
@@ -136,7 +166,21 @@ func (t *Table) writeRecovered(old *Replica, a RecoveryFloor) (*store.ReplicaSta
 	}
 	// No sync is needed: the replica cannot serve until it has voted for itself, and that vote is
 	// synced after this batch.
-	err = st.CommitNoSync(b)
+	return rs, st.CommitNoSync(b)
+}
+
+// stageSoleVoter makes this node the only member in d, and stages d and the applied state of s.
+func (t *Table) stageSoleVoter(
+	b *store.Batch, d *metapb.RangeDescriptor, s *state, a RecoveryFloor,
+) (*store.ReplicaState, error) {
+	d.Generation, d.Settled, d.NextReplicaId = a.Generation, a.Recoveries, uint64(a.Replica)+1
+	d.Replicas = []*metapb.Replica{
+		{NodeId: uint64(t.cfg.Node), ReplicaId: uint64(a.Replica), Role: roleVoter},
+	}
+	applied := s.appliedState()
+	applied.Conf = descriptor.ConfState(d)
+	id, st := ids.RangeID(d.GetRangeId()), t.cfg.Store.State()
+	err := errors.Join(st.PutDescriptor(b, id, a.Replica, d), st.PutApplied(b, id, applied))
 	return &store.ReplicaState{Descriptor: d, Replica: a.Replica, Applied: applied}, err
 }
 

@@ -12,6 +12,7 @@
 //   - access.go: user permissions and invitations for new nodes
 //   - backups.go: the records of backups and unfinished restores
 //   - recover.go: loss-of-quorum recovery, as planned by package recovery
+//   - recover_cluster.go: the Recovery service, which does so for all ranges at once
 package admin
 
 import (
@@ -99,6 +100,7 @@ func New(cfg Config) *Service {
 // Register adds the services to a gRPC server.
 func (a *Service) Register(g *grpc.Server) {
 	adminpb.RegisterAdminServer(g, a)
+	adminpb.RegisterRecoveryServer(g, newRecoveryService(a))
 	adminpb.RegisterAccessServer(g, a)
 	adminpb.RegisterCopiesServer(g, a)
 	adminpb.RegisterBackupsServer(g, a)

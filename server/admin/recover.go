@@ -278,12 +278,7 @@ func (a *Service) recoverLocally(
 		return &adminpb.SettleReply{}, nil
 	}
 	done := make(chan error, oneReply)
-	table.Recover(id, ranges.RecoveryFloor{
-		Generation: r.GetAbove().GetGeneration(),
-		Replica:    ids.ReplicaID(r.GetAbove().GetReplicaId()),
-		Term:       ids.Term(r.GetAbove().GetTerm()),
-		Recoveries: r.GetAbove().GetSettled(),
-	}, func(err error) { done <- err })
+	table.Recover(id, ranges.RecoveryFloorOf(r.GetAbove()), func(err error) { done <- err })
 	select {
 	case err := <-done:
 		if err != nil {

@@ -119,8 +119,12 @@ func (a *audit) command(c *Caller, req any, err error) {
 	switch r := req.(type) {
 	case *adminpb.SplitRangeRequest, *adminpb.TransferLeaderRequest, *adminpb.SetStandingRequest,
 		*adminpb.OperateRequest, *adminpb.PauseRequest, *adminpb.SettleRequest,
-		*adminpb.ReadCopyRequest, *adminpb.InviteRequest:
+		*adminpb.ReadCopyRequest, *adminpb.InviteRequest, *adminpb.RecordPlanRequest:
 		order = r.(proto.Message)
+	case *adminpb.RebuildRequest:
+		hidden := proto.CloneOf(r)
+		hidden.Records = nil // the access list has token hashes
+		order = hidden
 	case *adminpb.SetRulesRequest:
 		if r.GetDryRun() {
 			return

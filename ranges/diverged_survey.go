@@ -1,0 +1,81 @@
+package ranges
+
+import (
+	"fmt"
+	"sync/atomic"
+
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/store"
+)
+
+// Survey describes up to limit replicas for the recovery planner, in key order, beginning with the
+// one that holds start or follows it. done gets the key at which to continue, or nil. It is called
+// once, on a Raft worker or before Survey returns.
+func (t *Table) Survey(
+	start, end []byte, limit int, done func(list []*adminpb.SurveyedReplica, next []byte),
+) {
+	var next []byte
+	replicas := t.replicasWithin(0, start, end)
+	if len(replicas) > limit {
+		replicas = replicas[:limit]
+		next = replicas[limit-1].descriptor().GetEnd()
+	}
+	if len(replicas) == 0 {
+		done(nil, nil)
+		return
+	}
+	list := make([]*adminpb.SurveyedReplica, len(replicas))
+	var finished atomic.Int64
+	for i, r := range replicas {
+		r.onWorker(func() {
+			list[i] = r.survey()
+			if finished.Add(1) == int64(len(list)) {
+				done(list, next)
+			}
+		})
+	}
+}
+
+// survey must run on the Raft worker, unless the replica is destroyed.
+func (r *Replica) survey() *adminpb.SurveyedReplica {
+	t, s := r.table, r.state.Load()
+	c := &adminpb.RangeCopy{
+		NodeId: uint64(t.cfg.Node), Serves: s.leads(), Contest: t.diverged.get(r.id),
+		Range: &adminpb.RangeInfo{Descriptor_: s.desc},
+		Replica: &adminpb.ReplicaInfo{
+			ReplicaId: uint64(r.self), Term: uint64(s.lead.term), Applied: uint64(s.applied),
+		},
+	}
+	found := &adminpb.SurveyedReplica{Copy: c, Closed: uint64(s.closed)}
+	switch {
+	case s.destroyed:
+		c.Error = "it has been stopped"
+	case s.lead.leader != 0 && !s.lead.halted:
+		if c.Range.LeaderNode = uint64(s.leaderNode()); c.Range.LeaderNode == 0 {
+			c.Error = "it follows a leader that is not in its descriptor"
+		}
+	default:
+		_, with, err := t.unappliedWrites(r.id, s)
+		if err != nil {
+			c.Error = fmt.Sprintf("its log is unreadable: %v", err)
+			break
+		}
+		found.LastIndex, found.LastTerm = uint64(with.applied), uint64(with.term)
+	}
+	return found
+}
+
+// recoveryRecord names the node-local record that holds the last recovery plan.
+const recoveryRecord = "recovery"
+
+// RecoveryPlan returns what SaveRecoveryPlan stored, or nil.
+func (t *Table) RecoveryPlan() ([]byte, error) {
+	return t.cfg.Store.State().GetLocal(recoveryRecord)
+}
+
+// SaveRecoveryPlan stores an encoded plan, and waits for the sync.
+func (t *Table) SaveRecoveryPlan(plan []byte) error {
+	return t.syncStore(func(b *store.Batch) error {
+		return t.cfg.Store.State().PutLocal(b, recoveryRecord, plan)
+	})
+}
