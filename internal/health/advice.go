@@ -127,6 +127,6 @@ func (s *Report) recoveryAdvice() string {
 		s.availability.survivors[keep.ID] == 0 {
 		return ""
 	}
-	return fmt.Sprintf("if the data on %s is permanently lost: flotilla ranges recover --all --keep n%d --gone %s (this loses writes that reached no other node)",
+	return fmt.Sprintf("if the data on %s is permanently lost: flotilla ranges recover --all --keep n%d --gone %s (this loses writes that reached no other node); to see first what would be lost, and to use a backup: flotilla recover --gone %[3]s",
 		humanize.Nodes(gone, " and "), keep.ID, humanize.Nodes(gone, ","))
 }

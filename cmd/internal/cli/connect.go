@@ -162,6 +162,9 @@ func (a *App) ConnectTo(ctx context.Context, endpoint string) (*client.Client, e
 	return one.Connect(ctx)
 }
 
+// ErrOlderRelease is the result of AdminError for a call that the node does not know.
+var ErrOlderRelease = errors.New("the responding node runs an older release that does not support this command")
+
 // AdminError converts a gRPC error to the client or usage error that determines the exit code.
 func AdminError(err error) error {
 	s, ok := status.FromError(err)
@@ -184,7 +187,7 @@ func AdminError(err error) error {
 	case codes.PermissionDenied, codes.Unauthenticated:
 		return &client.Error{Verb: "query the cluster", Kind: client.ErrDenied, Detail: s.Message()}
 	case codes.Unimplemented:
-		return errors.New("the responding node runs an older release that does not support this command")
+		return ErrOlderRelease
 	}
 	return kind
 }

@@ -1,8 +1,13 @@
-// Package recovercmd implements flotilla ranges diverged and flotilla ranges recover.
+// Package recovercmd implements flotilla recover, flotilla ranges diverged and flotilla ranges
+// recover.
+//
+// flotilla recover (the cluster files) is for nodes that are permanently lost. It surveys the other
+// nodes, has package recovery plan, and carries out the plan's steps. It then writes back what a
+// backup has newer. Ranges serve while that happens, because the backup returns as ordinary writes.
 //
 // A range diverges when a disk rollback leaves its replicas in disagreement about what was
 // committed. If ranges were split or merged since the rollback, ranges from two histories overlap.
 // All affected ranges halt until an administrator intervenes. ranges diverged compares the
 // replicas. ranges recover saves any newer data from the other replicas to files, and then keeps
-// the replicas on one node. The same command performs loss-of-quorum recovery.
+// the replicas on one node. The same command can also recover from a loss of quorum.
 package recovercmd

@@ -43,7 +43,8 @@ disk rollback have left overlapping ranges, the command recovers all of them tog
 After a loss of quorum, list the nodes whose data is permanently lost in --gone. The command
 decommissions them. Never restart them with their old data: if they cannot reach this cluster,
 the result is a split brain, in which two clusters both accept writes. --all selects every
-leaderless range that has a replica on NODE.`,
+leaderless range that has a replica on NODE. For lost nodes, prefer flotilla recover, which
+states what may be lost, chooses the best replica of each range, and can use a backup.`,
 		Example: `  flotilla ranges recover r7 --keep n3
   flotilla kv import --format jsonl r7-n1.jsonl
   flotilla ranges recover --all --keep n1 --gone n2,n3`,

@@ -98,27 +98,37 @@ func (s *recovery) decommission(ctx context.Context) error {
 			return nil
 		}
 	}
+	s.keepAlive()
+	switch err := declareGone(ctx, s.client, s.gone); {
+	case err == nil:
+		s.app.Logf("decommissioned %s; add replacements with an empty directory and --join", names)
+	case strings.Contains(err.Error(), "becomes DECOMMISSIONED by itself"):
+		// Older releases ignore the Gone field and reject the request with this message.
+		s.app.Logf("note   the nodes run a release that cannot decommission %s yet; do not start them; add new nodes, then run: flotilla nodes decommission %s",
+			names, humanize.Nodes(s.gone, " "))
+	case ctx.Err() == nil:
+		return fmt.Errorf("the ranges were recovered, but %s could not be decommissioned: %w", names, err)
+	default:
+		return fmt.Errorf("%s could not be decommissioned yet and must not be started: %w; to finish, run: %s",
+			names, err, again)
+	}
+	return nil
+}
+
+// declareGone decommissions nodes at once. It waits for the placement driver until ctx ends.
+func declareGone(ctx context.Context, c *client.Client, gone []uint64) error {
 	request := &adminpb.SetStandingRequest{
-		NodeIds: s.gone, Standing: metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED, Gone: true,
+		NodeIds: gone, Standing: metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED, Gone: true,
 	}
 	var last error
-	for s.keepAlive(); ctx.Err() == nil; time.Sleep(goneRetryInterval) {
-		_, err := cli.CallAdmin(ctx, s.client, adminpb.AdminClient.SetStanding, request)
-		switch {
-		case err == nil:
-			s.app.Logf("decommissioned %s; add replacements with an empty directory and --join", names)
-			return nil
-		case strings.Contains(err.Error(), "becomes DECOMMISSIONED by itself"):
-			// Older releases ignore the Gone field and reject the request with this message.
-			s.app.Logf("note   the nodes run a release that cannot decommission %s yet; do not start them; add new nodes, then run: flotilla nodes decommission %s",
-				names, humanize.Nodes(s.gone, " "))
-			return nil
-		case !errors.Is(err, client.ErrUnavailable):
-			return fmt.Errorf("the ranges were recovered, but %s could not be decommissioned: %w", names, err)
-		case last == nil || ctx.Err() == nil:
+	for ; ctx.Err() == nil; time.Sleep(goneRetryInterval) {
+		_, err := cli.CallAdmin(ctx, c, adminpb.AdminClient.SetStanding, request)
+		if !errors.Is(err, client.ErrUnavailable) {
+			return err
+		}
+		if last == nil || ctx.Err() == nil {
 			last = err
 		}
 	}
-	return fmt.Errorf("%s could not be decommissioned yet and must not be started: %w; to finish, run: %s",
-		names, cmp.Or(last, ctx.Err()), again)
+	return cmp.Or(last, ctx.Err())
 }

@@ -65,6 +65,7 @@ func Command(a *cli.App) *cobra.Command {
 		backupcmd.Command(a), backupcmd.RestoreCommand(a), versionCommand(a),
 	)
 	root.AddCommand(kvcmd.Shortcuts(a)...)
+	root.AddCommand(recovercmd.ClusterCommand(a))
 	root.Version = readVersion().String()
 	root.SetVersionTemplate("{{.Version}}\n")
 	return root

@@ -1,0 +1,279 @@
+package recovercmd
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+
+	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/backup/history"
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/cmd/internal/backupcmd"
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+	planner "github.com/flotilla-kv/flotilla/internal/recovery"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+)
+
+const (
+	// parallelSteps limits the steps in flight. Each waits for a sync.
+	parallelSteps = 16
+	// maxRounds limits how often the steps are planned again, after a node has refused one or its
+	// reply was lost.
+	maxRounds = 5
+)
+
+const clusterHelp = `Recover every range that cannot serve because the --gone nodes are permanently lost. If a
+majority of each range survives, you do not need this command: see flotilla nodes decommission.
+
+Without --apply, the command changes nothing. It surveys the other nodes, all of which must be
+running, and prints a plan: the replica from which each span continues, and the time after which
+writes to it may be lost. With --apply and the plan's ID, it carries out that plan, or fails if the
+plan has changed. It saves the plan as recovery-ID.json, restarts the ranges, decommissions the
+gone nodes, and writes back what the backup has newer. After an interruption, run the same command
+again.
+
+The backup is used if --backup or FLOTILLA_BACKUP names one. --backup "" recovers without it.
+
+Never restart the gone nodes with their old data: if they cannot reach this cluster, the result is
+a split brain, in which two clusters both accept writes.`
+
+// ClusterCommand returns the recover command.
+func ClusterCommand(a *cli.App) *cobra.Command {
+	var gone []string
+	var target backupcmd.TargetFlags
+	r := &clusterRecovery{app: a}
+	cmd := &cobra.Command{
+		Use:   "recover --gone NODES",
+		Short: "Recover the cluster after a majority of its nodes are permanently lost",
+		Long:  clusterHelp,
+		Example: `  flotilla recover --gone n2,n3 --backup s3://acme/prod
+  flotilla recover --gone n2,n3 --backup s3://acme/prod --apply 7f3a9c01`,
+		Args: cli.ExactArgs(0),
+		RunE: func(cmd *cobra.Command, _ []string) (err error) {
+			ctx := cmd.Context()
+			if err := r.parse(gone, cmd.Flags().Changed("apply")); err != nil {
+				return err
+			}
+			if target.Location() != "" {
+				if r.backup, err = target.Open(ctx); err != nil {
+					return unusable(err)
+				}
+			}
+			if r.client, err = a.Connect(ctx); err != nil {
+				return err
+			}
+			defer func() { err = errors.Join(err, r.client.Close()) }()
+			return r.run(ctx)
+		},
+	}
+	cmd.Flags().StringSliceVar(&gone, "gone", nil,
+		"nodes whose data is permanently lost; they will be decommissioned")
+	cmd.Flags().StringVar(&r.approved, "apply", "", "carry out the plan with this ID")
+	cmd.Flags().StringVar(&r.saveDir, "save", ".", "directory in which to save the plan")
+	cmd.Flags().StringVar(&r.tempDir, "temp-dir", "",
+		"directory in which to sort the backup's log (default $TMPDIR, or /tmp)")
+	target.Register(cmd)
+	return cmd
+}
+
+// clusterRecovery is one run of recover.
+type clusterRecovery struct {
+	app      *cli.App
+	client   *client.Client
+	gone     []uint64
+	approved string // the ID from --apply
+	saveDir  string
+	tempDir  string
+	backup   *format.Backup    // nil without a backup
+	snapshot *history.Snapshot // of the latest plan
+}
+
+func (r *clusterRecovery) parse(gone []string, applies bool) (err error) {
+	for i := range gone {
+		gone[i] = strings.ToLower(strings.TrimSpace(gone[i]))
+	}
+	if r.gone, err = cli.ParseNodeIDs(gone); err != nil {
+		return err
+	}
+	r.approved = strings.ToLower(strings.TrimSpace(r.approved))
+	switch {
+	case len(r.gone) == 0:
+		return cli.Usagef("--gone is required: list the nodes whose data is permanently lost, as in --gone n2,n3 (flotilla status shows which are down)")
+	case applies && r.approved == "":
+		return cli.Usagef("--apply is empty: omit it to see the plan and its ID")
+	}
+	for _, dir := range []string{r.saveDir, cmp.Or(r.tempDir, ".")} {
+		if info, err := os.Stat(dir); err != nil || !info.IsDir() {
+			return cli.Usagef("%q is not a directory: give --save and --temp-dir existing ones", dir)
+		}
+	}
+	return nil
+}
+
+func (r *clusterRecovery) run(ctx context.Context) error {
+	p, s, err := r.plan(ctx)
+	if err != nil {
+		return err
+	}
+	last := s.Recorded()
+	switch {
+	case r.approved == "":
+		return newReport(p, s).print(r.app)
+	case len(p.Plan.GetSpans()) > 0 && r.approved == p.Plan.GetId():
+		return r.apply(ctx, p, s)
+	case len(p.Plan.GetSpans()) > 0:
+		return conflict(fmt.Sprintf("the current plan is not %q, so nothing was changed: run the command without --apply to review it, with the same --gone and --backup", r.approved))
+	case r.approved != last.GetId():
+		return conflict(fmt.Sprintf("there is no plan %q: every range can serve, so there is nothing to recover", r.approved))
+	}
+	done := newReport(&planner.ClusterPlan{Plan: last, Serving: p.Serving}, s)
+	return done.print(r.app)
+}
+
+func conflict(why string) error {
+	return &client.Error{Verb: "recover", Kind: client.ErrConflict, Detail: why}
+}
+
+// apply carries out an approved plan. Each part can be repeated, and the nodes keep the plan as
+// unfinished until all parts are done.
+func (r *clusterRecovery) apply(
+	ctx context.Context, p *planner.ClusterPlan, s *planner.Survey,
+) (err error) {
+	plan, report := p.Plan, newReport(p, s)
+	var contents planner.Contents
+	state, err := openState(ctx, r.snapshot, plan, r.tempDir)
+	if state != nil {
+		defer func() { err = errors.Join(err, state.Close()) }()
+		contents, err = state.contents(ctx)
+	}
+	if err != nil {
+		return fmt.Errorf("nothing was changed: %w", unusable(err))
+	}
+	report.File = filepath.Join(r.saveDir, "recovery-"+plan.GetId()+".json")
+	if err := r.save(report); err != nil {
+		return fmt.Errorf("nothing was changed: cannot save the plan: %w; choose another directory with --save", err)
+	}
+	r.app.Logf("saved the plan in %s", report.File)
+	if plan.GetStarted() == 0 {
+		plan.Started = s.Now()
+	}
+	if s, err = r.rebuild(ctx, p, s, contents); err == nil {
+		r.app.Logf("a second survey shows that every key is served")
+		err = r.decommission(ctx)
+	}
+	if err == nil && state != nil {
+		w := &writeBack{app: r.app, plan: plan, state: state, tempDir: r.tempDir}
+		report.WrittenBack, err = &w.done, w.run(ctx)
+	}
+	if err == nil {
+		plan.Finished = true
+		err = r.record(ctx, s, plan)
+	}
+	if err != nil {
+		return fmt.Errorf("the recovery is not finished: %w; do not start %s, and run the command again", err, humanize.Nodes(r.gone, " or "))
+	}
+	report.State = stateFinished
+	return report.print(r.app)
+}
+
+func (r *clusterRecovery) save(report *report) error {
+	f, err := r.app.CreateFile(report.File)
+	if err != nil {
+		return err
+	}
+	e := json.NewEncoder(f)
+	e.SetEscapeHTML(false)
+	e.SetIndent("", "  ")
+	return f.Finish(e.Encode(report))
+}
+
+// rebuild runs the plan's steps until a survey shows that every key is served, and returns that
+// survey.
+func (r *clusterRecovery) rebuild(
+	ctx context.Context, p *planner.ClusterPlan, s *planner.Survey, contents planner.Contents,
+) (*planner.Survey, error) {
+	approved := p.Plan
+	for round := 1; ; round++ {
+		failed := r.record(ctx, s, approved)
+		for _, phase := range p.Steps(contents) {
+			if failed == nil {
+				failed = r.runSteps(ctx, phase)
+			}
+		}
+		retry := errors.Is(failed, client.ErrConflict) || errors.Is(failed, client.ErrUnavailable)
+		if failed != nil && (!retry || round == maxRounds) {
+			return nil, failed
+		}
+		var err error
+		switch p, s, err = r.plan(ctx); {
+		case err != nil:
+			return nil, err
+		case p.Plan.GetId() != approved.GetId():
+			return nil, conflict("the plan has changed, and must be reviewed without --apply")
+		case p.AllServed() && failed == nil:
+			return s, nil
+		case round == maxRounds:
+			return nil, errors.New("some ranges still do not serve: see the nodes' logs")
+		}
+	}
+}
+
+// record stores the plan on every node.
+func (r *clusterRecovery) record(
+	ctx context.Context, s *planner.Survey, plan *adminpb.RecoveryPlan,
+) error {
+	for _, n := range s.Nodes {
+		request := &adminpb.RecordPlanRequest{NodeId: n.GetNodeId(), Plan: plan}
+		if _, err := call(ctx, r, adminpb.RecoveryClient.RecordPlan, request); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (r *clusterRecovery) runSteps(ctx context.Context, steps []*adminpb.RebuildRequest) error {
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(parallelSteps)
+	for _, step := range steps {
+		group.Go(func() error {
+			_, err := call(ctx, r, adminpb.RecoveryClient.Rebuild, step)
+			return err
+		})
+	}
+	return group.Wait()
+}
+
+func (r *clusterRecovery) decommission(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, max(r.app.Timeout, changeTimeout))
+	defer cancel()
+	for _, id := range r.gone {
+		// Range 1 may have lost the record that the node joined. It is then refused as unknown.
+		err := declareGone(ctx, r.client, []uint64{id})
+		if err != nil && !errors.Is(err, client.ErrNotFound) {
+			return fmt.Errorf("decommission n%d: %w", id, err)
+		}
+	}
+	r.app.Logf("decommissioned %s", humanize.Nodes(r.gone, ","))
+	return nil
+}
+
+// call is cli.CallAdmin within --timeout.
+func call[In, Out any](
+	ctx context.Context, r *clusterRecovery,
+	method func(adminpb.RecoveryClient, context.Context, In, ...grpc.CallOption) (Out, error),
+	request In,
+) (Out, error) {
+	ctx, cancel := context.WithTimeout(ctx, r.app.Timeout)
+	defer cancel()
+	return cli.CallAdmin(ctx, r.client, method, request)
+}
