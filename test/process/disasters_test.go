@@ -1,0 +1,206 @@
+package process
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/test/testcluster"
+)
+
+const runbookPage = "../../docs/operate/disasters.md"
+
+// runbook runs the commands of one section of the disaster runbook, on a cluster with a backup.
+type runbook struct {
+	*cluster
+	t      *testing.T
+	dir    string
+	blocks []string // the section's console blocks that have not run yet
+	// examples alternates between a value on the page and the one that replaces it.
+	examples []string
+	exitCode int // of the last command
+}
+
+func startRunbook(t *testing.T, heading string) *runbook {
+	r := &runbook{cluster: startCluster(t, 3), t: t, dir: t.TempDir()}
+	for _, rest := range strings.Split(section(t, runbookPage, heading), "```console\n")[1:] {
+		block, _, _ := strings.Cut(rest, "```")
+		r.blocks = append(r.blocks, block)
+	}
+	t.Cleanup(func() {
+		if len(r.blocks) > 0 && !t.Failed() {
+			t.Errorf("these commands were not run: %q", r.blocks)
+		}
+	})
+	r.wantCode(0, "kv", "put", "user/7", "ann")
+	r.wantCode(0, "kv", "put", "user/8", "bob")
+	r.eventually("flotilla backup init")
+	r.startAgent(r.shell("exec flotilla backup run"))
+	r.awaitBackup()
+	return r
+}
+
+// startAgent starts a backup agent, and stops it when the test ends.
+func (c *cluster) startAgent(agent *exec.Cmd) {
+	var log strings.Builder
+	agent.SysProcAttr, agent.Stderr = testcluster.DieWithParent(), &log
+	if err := agent.Start(); err != nil {
+		c.T.Fatal(err)
+	}
+	c.T.Cleanup(func() {
+		_ = agent.Process.Kill()
+		if _ = agent.Wait(); c.T.Failed() {
+			c.T.Logf("log of the agent:\n%s", &log)
+		}
+	})
+}
+
+func (r *runbook) shell(script string) *exec.Cmd {
+	cmd := exec.Command("bash", "-c", script)
+	cmd.Dir = r.dir
+	cmd.Env = append(os.Environ(),
+		"PATH="+filepath.Dir(r.Binary("flotilla"))+":"+os.Getenv("PATH"),
+		"FLOTILLA_ENDPOINTS="+strings.Join(r.Endpoints(), ","),
+		"FLOTILLA_BACKUP=backup", "FLOTILLA_BACKUP_KEY=backup.key")
+	return cmd
+}
+
+func (r *runbook) eventually(script string) {
+	r.t.Helper()
+	r.poll(script, func() error {
+		if out, err := r.shell(script).CombinedOutput(); err != nil {
+			return errors.New(string(out))
+		}
+		return nil
+	})
+}
+
+// awaitBackup waits until the backup has all writes so far, and returns a time after them.
+func (r *runbook) awaitBackup() string {
+	time.Sleep(2 * time.Millisecond)
+	now := time.Now().Format(time.RFC3339Nano)
+	time.Sleep(2 * time.Millisecond)
+	r.wantCode(0, "kv", "put", "other", "v") // an idle cluster's backup advances only every few minutes
+	r.wantCode(0, "kv", "del", "other")
+	r.eventually("flotilla restore --out - --at " + now)
+	return now
+}
+
+// follow runs the next console blocks. A command must succeed unless "echo $?" follows it, and must
+// print the lines that the page shows, except for their times.
+func (r *runbook) follow(count int) {
+	r.t.Helper()
+	varying := regexp.MustCompile(`\d{4}-\d\d-\d\d[ T][\d:.]+Z|\s+`)
+	planID := regexp.MustCompile(`add --apply (\w+)`)
+	steps := strings.Split("\n"+strings.Join(r.blocks[:count], ""), "\n$ ")[1:]
+	r.blocks = r.blocks[count:]
+	for i, step := range steps {
+		command, _, _ := strings.Cut(step, "\n")
+		command = strings.NewReplacer(r.examples...).Replace(command)
+		cmd := r.shell(fmt.Sprintf("(exit %d)\n%s", r.exitCode, command))
+		out, _ := cmd.CombinedOutput()
+		mayFail := i+1 < len(steps) && strings.HasPrefix(steps[i+1], "echo $?")
+		if r.exitCode = cmd.ProcessState.ExitCode(); r.exitCode != 0 && !mayFail {
+			r.t.Fatalf("$ %s\nexited with %d:\n%s", command, r.exitCode, out)
+		}
+		r.t.Logf("$ %s\n%s", command, out)
+		if example, id := planID.FindStringSubmatch(step), planID.FindSubmatch(out); example != nil {
+			if id == nil {
+				r.t.Fatalf("$ %s\nprinted no plan", command)
+			}
+			r.examples = append(r.examples, example[1], string(id[1]))
+		}
+		got := strings.Split(string(out), "\n")
+		for _, shown := range strings.Split(strings.NewReplacer(r.examples...).Replace(step), "\n")[1:] {
+			if shown != "..." && !slices.ContainsFunc(got, func(line string) bool {
+				return varying.ReplaceAllString(line, "") == varying.ReplaceAllString(shown, "")
+			}) {
+				r.t.Errorf("$ %s\ndid not print: %s", command, shown)
+			}
+		}
+	}
+}
+
+func (r *runbook) wantData() {
+	r.t.Helper()
+	wantWords(r.t, r.wantCode(0, "kv", "scan", "user/"), "ann", "bob")
+}
+
+func (r *runbook) destroy(nodes ...*process) {
+	for _, p := range nodes {
+		p.Kill()
+		if err := os.RemoveAll(p.Data); err != nil {
+			r.t.Fatal(err)
+		}
+	}
+}
+
+func TestTheDisasterRunbook(t *testing.T) {
+	long(t)
+	cases := map[string]func(*runbook){
+		"I deleted a prefix":          deletedPrefix,
+		"A disk is corrupt":           corruptDisk,
+		"Two of three nodes are gone": twoNodesGone,
+		"The site is gone":            siteGone,
+	}
+	if sections := strings.Count(textOf(t, runbookPage), "\n## "); sections != len(cases) {
+		t.Errorf("the runbook has %d sections, but the test knows %d", sections, len(cases))
+	}
+	for heading, run := range cases {
+		t.Run(heading, func(t *testing.T) {
+			t.Parallel()
+			r := startRunbook(t, heading)
+			run(r)
+			r.wantData()
+		})
+	}
+}
+
+func deletedPrefix(r *runbook) {
+	r.examples = []string{"09:14:01", r.awaitBackup()}
+	r.wantCode(0, "kv", "del", "user/7")
+	r.wantCode(0, "kv", "del", "user/8")
+	r.awaitBackup()
+	r.follow(2)
+}
+
+func corruptDisk(r *runbook) {
+	p := r.Nodes[2]
+	r.examples = []string{"/var/lib/flotilla/data", p.Data}
+	p.Kill()
+	manifests, _ := filepath.Glob(filepath.Join(p.Data, "engine", "MANIFEST-*"))
+	for _, name := range manifests {
+		if err := os.WriteFile(name, []byte(strings.Repeat("damage", 100)), 0o600); err != nil {
+			r.t.Fatal(err)
+		}
+	}
+	p.Start()
+	p.AwaitLog("node n4 ready", 2*time.Minute)
+	r.follow(2)
+}
+
+func twoNodesGone(r *runbook) {
+	r.destroy(r.Nodes[1:]...)
+	r.follow(2)
+	for range 2 {
+		p := r.Add()
+		p.Start()
+		p.AwaitJoined()
+	}
+	r.follow(1)
+}
+
+func siteGone(r *runbook) {
+	r.destroy(r.Nodes...)
+	r.examples = []string{"s3://acme/prod-2", "second"}
+	r.follow(1)
+	r.cluster = startCluster(r.t, 3)
+	r.follow(2)
+}
