@@ -54,7 +54,8 @@ func TestFullRestoreIntoANewSecureCluster(t *testing.T) {
 	old.ok("access grant role:writers read,write app/")
 	old.ok("access grant ann role:writers")
 	token := strings.TrimSpace(old.ok("access token ann").Stdout)
-	old.ok("etcd create orders --quota 2GiB --replicas 1 --require region=eu")
+	old.ok("etcd create orders --quota 2GiB")
+	old.ok("etcd create orders --replicas 1 --require region=eu")
 	old.etcd("orders", kv.VerbRun, &pb.LeaseGrantRequest{ID: 7, TTL: 600}, &pb.LeaseGrantResponse{})
 	old.etcd("orders", kv.VerbRun, &pb.PutRequest{Key: []byte("o"), Value: []byte("tea"), Lease: 7},
 		&pb.PutResponse{})
@@ -62,6 +63,11 @@ func TestFullRestoreIntoANewSecureCluster(t *testing.T) {
 	old.check(err)
 	for _, key := range []string{"app/lock", "app/overwritten"} {
 		_, err = session.Put(ctx, []byte(key), []byte("attached"))
+		old.check(err)
+	}
+	large := []byte("\xff\xfflarge") // fills a transaction, so the session needs a second one
+	for _, key := range [][]byte{large, append(slices.Clone(large), 'r')} {
+		_, err = session.Put(ctx, key, make([]byte, 1<<20))
 		old.check(err)
 	}
 	old.put("app/overwritten", "permanent")
@@ -75,7 +81,7 @@ func TestFullRestoreIntoANewSecureCluster(t *testing.T) {
 	plain.holds("", "")
 	next.ok("access grant ann read,write secret")
 	next.expect(7, "restore --user ann", "not a cluster administrator")
-	next.ok("restore --dry-run", "keys: 2 to write", "keyspace orders: 1 to write", "sessions: 1 with 1 key")
+	next.ok("restore --dry-run", "keys: 2 to write", "keyspace orders: 1 to write", "sessions: 1 with 3 keys")
 	next.holds("", "")
 	done := next.restore("")
 	next.ok("health")
@@ -105,12 +111,15 @@ func TestFullRestoreIntoANewSecureCluster(t *testing.T) {
 		t.Errorf("the keyspace has %v", order)
 	}
 	if all := next.sessions(); len(all) != 1 || all[0].ID != session.ID() || all[0].Name != "worker" ||
-		all[0].TTL != time.Hour {
+		all[0].TTL != time.Hour || all[0].Keys != 3 {
 		t.Errorf("the sessions are %+v", all)
 	}
 	_, err = next.admin.EndSession(ctx, session.ID())
 	next.check(err)
 	next.holds("", "app/overwritten=permanent secret=s")
+	if got := next.ok("kv count").Stdout; got != "2\n" {
+		t.Errorf("after the session has ended, the number of keys is %s", got)
+	}
 	next.expect(4, "restore", "not empty", "--replace")
 }
 
