@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/backup/record"
 	"github.com/flotilla-kv/flotilla/backup/restore"
 	"github.com/flotilla-kv/flotilla/backup/target"
 	"github.com/flotilla-kv/flotilla/client"
@@ -338,4 +339,29 @@ func TestARefusedRestoreWritesNothing(t *testing.T) {
 	elsewhere.expect(1, "restore --skip-rules", "is missing")
 	elsewhere.holds("", "")
 	elsewhere.ok("health")
+}
+
+func TestAFullRestoreKeepsTheHistoryThatARunningBackupLacks(t *testing.T) {
+	long(t)
+	r := startRestoreRig(t, t.TempDir())
+	r.ok("backup init")
+	r.ok("backup run --once")
+	unsaved := r.put("k", "v")
+	_, err := record.New(r.admin).PutBackup(t.Context(), record.Backup{
+		Header: record.Header{Name: "slow", Owner: "an agent"}, Checkpoint: hlc.Timestamp(unsaved - 1),
+	})
+	r.check(err)
+	end := r.startHeldRestore(func(hold func()) restore.Options {
+		return restore.Options{Replace: true, Progress: func(p restore.Progress) {
+			if p.Step == "waiting for the running backup" {
+				hold()
+			}
+		}}
+	})
+	_, err = r.admin.Get(t.Context(), []byte("k"), client.AtVersion(unsaved))
+	r.check(err)
+	if err := end(); !errors.Is(err, context.Canceled) {
+		t.Errorf("the cancelled restore returned %v", err)
+	}
+	r.holds("", "k=v")
 }
