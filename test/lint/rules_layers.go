@@ -8,9 +8,9 @@ import (
 )
 
 // leaves are the packages that any layer may import.
-const leaves = "proto/kv proto/metapb proto/adminpb proto/framecodec internal/hlc internal/ids internal/invariant internal/canary internal/version internal/fullness internal/histogram internal/signal internal/defaults"
+const leaves = "proto/kv proto/metapb proto/adminpb proto/repairpb proto/framecodec internal/hlc internal/ids internal/rows internal/invariant internal/canary internal/version internal/fullness internal/histogram internal/signal internal/defaults"
 
-// everything stands for all packages except those for which onTop is true.
+// everything stands for all packages except those for which onTop or isWrapper is true.
 const everything = "*"
 
 // layers returns, for each package, the packages of this module that it may import. Omissions are
@@ -20,6 +20,7 @@ func layers() map[string]string {
 	maps.Copy(all, storageLayers())
 	maps.Copy(all, serverLayers())
 	maps.Copy(all, clientLayers())
+	maps.Copy(all, backupLayers())
 	maps.Copy(all, commandLayers())
 	return all
 }
@@ -29,6 +30,7 @@ func baseLayers() map[string]string {
 		"proto/kv":             "internal/hlc internal/ids",
 		"proto/metapb":         "",
 		"proto/adminpb":        "proto/metapb",
+		"proto/repairpb":       "proto/metapb",
 		"proto/framecodec":     "",
 		"internal/access":      "proto/kv proto/metapb proto/adminpb",
 		"internal/alarm":       "",
@@ -45,7 +47,8 @@ func baseLayers() map[string]string {
 		"internal/humanize":    "proto/kv",
 		"internal/ids":         "",
 		"internal/invariant":   "",
-		"internal/recovery":    "proto/metapb proto/adminpb",
+		"internal/recovery":    leaves + " internal/health internal/humanize",
+		"internal/rows":        "internal/hlc",
 		"internal/signal":      "",
 		"internal/version":     "",
 	}
@@ -57,25 +60,26 @@ func storageLayers() map[string]string {
 		"store/diskfull":      leaves,
 		"store/keys":          leaves + " store/mvcc",
 		"store/mvcc":          leaves,
+		"store/overlay":       "",
 		"store/rowcache":      leaves,
 		"store/wal":           leaves,
-		"store":               leaves + " store/diskfull store/keys store/mvcc store/wal",
+		"store":               leaves + " store/diskfull store/keys store/mvcc store/overlay store/wal",
 		"multiraft":           leaves + " store nodelease",
 		"ranges/descriptor":   leaves,
 		"ranges/latch":        leaves,
 		"ranges/logentry":     leaves + " store/mvcc",
-		"ranges/procedure":    "internal/hlc",
+		"ranges/procedure":    "internal/hlc internal/version",
 		"ranges/protect":      "internal/hlc",
 		"ranges/splitkey":     leaves,
 		"ranges/versioncache": "internal/hlc store/mvcc",
 		"ranges":              leaves + " store store/mvcc store/rowcache multiraft nodelease ranges/descriptor ranges/latch ranges/logentry ranges/procedure ranges/protect ranges/splitkey ranges/versioncache",
 		"rpc":                 leaves + " store multiraft nodelease",
-		"placement/meta":      leaves,
+		"placement/meta":      leaves + " internal/humanize",
 		"placement/rules":     leaves,
-		"placement":           leaves + " placement/meta placement/rules",
+		"placement":           leaves + " internal/humanize placement/meta placement/rules",
 		"placement/sim":       leaves + " placement placement/meta",
 		"etcd/dbfile":         "",
-		"etcd/keyspace":       "ranges/procedure proto/kv proto/metapb internal/hlc",
+		"etcd/keyspace":       "ranges/procedure proto/kv proto/metapb internal/hlc internal/version",
 		"etcd":                leaves + " etcd/keyspace etcd/dbfile internal/access internal/certs",
 	}
 }
@@ -96,8 +100,9 @@ func serverLayers() map[string]string {
 		"server/kvservice":          leaves + " ranges rpc internal/access",
 		"server/watchservice":       leaves + " ranges server/kvservice internal/access",
 		"server/auth":               base + " rpc etcd/keyspace server/kvservice internal/access internal/alarm internal/certs",
-		"server/metrics":            leaves + " store store/rowcache nodelease multiraft ranges rpc placement server/kvservice internal/alarm",
-		"server/admin":              base + " nodelease ranges rpc placement server/auth server/members server/internal/driver internal/access internal/recovery",
+		"server/metrics":            leaves + " store store/rowcache nodelease multiraft ranges rpc placement placement/meta server/kvservice internal/alarm",
+		"server/admin":              base + " nodelease ranges rpc placement placement/meta server/auth server/members server/internal/driver internal/access internal/recovery",
+		"server/repair":             base + " store placement server/internal/driver",
 		"server":                    everything,
 	}
 }
@@ -113,23 +118,57 @@ func clientLayers() map[string]string {
 		"client":                base + " client/core proto/framecodec internal/canary internal/certs internal/clienthook internal/endpoints",
 		"client/clienttest":     base + " client/internal/model internal/clienthook proto/framecodec",
 		"client/recipes":        "client",
-		"internal/health":       leaves + " client internal/humanize",
+		"internal/health":       leaves + " client internal/humanize placement/meta",
+		"internal/bulk":         leaves + " client",
+		"etcd/keyspaceclient":   leaves + " client etcd/keyspace internal/clienthook internal/health",
 		"loadtest":              "client internal/hlc internal/ids",
 		"examples/lock":         "client client/recipes",
 		"examples/orderedlog":   "client",
 		"examples/scheduler":    "client client/recipes",
 		"scripts":               "",
-		"test/bench":            "client internal/hlc loadtest proto/adminpb proto/kv store store/mvcc test/testcluster test/testport test/wait",
+		"test/bench":            leaves + " backup/format backup/format/agekey backup/target client etcd/keyspace etcd/keyspaceclient loadtest store store/mvcc test/testcluster test/testport test/wait",
 		"test/conformance":      "client proto/kv proto/adminpb test/wait",
 		"test/doctable":         "",
 		"test/etcdclients":      "",
 		"test/lint":             "",
 		"test/process":          "",
+		"test/s3test":           "test/testcluster test/testport test/wait",
 		"test/sim":              everything,
 		"test/testcluster":      "client test/testport test/wait",
 		"test/testport":         "",
 		"test/wait":             "",
 	}
+}
+
+// backupLayers covers backups and restores, which are clients too.
+func backupLayers() map[string]string {
+	const base = leaves + " backup/format internal/humanize"
+	const cluster = base + " backup/history backup/record client client/core internal/bulk internal/clienthook placement/meta"
+	return map[string]string{
+		"backup/target":            "",
+		"backup/target/s3":         "backup/target",
+		"backup/target/targettest": "backup/target",
+		"backup/format":            leaves + " backup/target",
+		"backup/format/agekey":     "backup/format",
+		"backup/history":           base,
+		"backup/record":            leaves + " client placement/meta",
+		"backup/agent":             cluster,
+		"backup/restore/keyspace":  leaves + " client etcd/dbfile etcd/keyspace etcd/keyspaceclient ranges/procedure",
+		"backup/restore":           cluster + " backup/restore/keyspace etcd/keyspace internal/access internal/certs internal/health",
+	}
+}
+
+// wrappers returns the libraries that must stay out of the node and the client, each with the only
+// package that may import it. A package must list such a wrapper by name in order to import it.
+func wrappers() map[string]string {
+	return map[string]string{
+		"filippo.io/age":               "backup/format/agekey",
+		"github.com/minio/minio-go/v7": "backup/target/s3",
+	}
+}
+
+func isWrapper(dir string) bool {
+	return slices.Contains(slices.Collect(maps.Values(wrappers())), dir)
 }
 
 func commandLayers() map[string]string {
@@ -140,12 +179,14 @@ func commandLayers() map[string]string {
 		"cmd/internal/txnscript":  base + " cmd/internal/kvfile",
 		"cmd/internal/authcmd":    base + " internal/access internal/certs internal/endpoints",
 		"cmd/internal/clustercmd": base + " cmd/internal/kvfile internal/health",
-		"cmd/internal/etcdcmd":    base + " cmd/internal/clustercmd etcd/dbfile etcd/keyspace internal/bytesize internal/clienthook internal/health",
-		"cmd/internal/kvcmd":      base + " cmd/internal/etcdcmd cmd/internal/kvfile cmd/internal/txnscript internal/clienthook",
-		"cmd/internal/recovercmd": base + " cmd/internal/kvfile etcd/keyspace internal/health",
-		"cmd/internal/rootcmd":    base + " cmd/internal/authcmd cmd/internal/clustercmd cmd/internal/etcdcmd cmd/internal/kvcmd cmd/internal/recovercmd",
+		"cmd/internal/etcdcmd":    base + " cmd/internal/clustercmd backup/restore/keyspace etcd/dbfile etcd/keyspace etcd/keyspaceclient internal/bytesize internal/health",
+		"cmd/internal/kvcmd":      base + " cmd/internal/etcdcmd cmd/internal/kvfile cmd/internal/txnscript internal/bulk internal/clienthook",
+		"cmd/internal/backupcmd":  base + " cmd/internal/etcdcmd cmd/internal/kvfile backup/agent backup/format backup/format/agekey backup/history backup/record backup/restore backup/target backup/target/s3 etcd/keyspace internal/bytesize",
+		"cmd/internal/debugcmd":   base + " backup/format backup/target placement/meta ranges/descriptor ranges/logentry store store/mvcc",
+		"cmd/internal/recovercmd": base + " cmd/internal/backupcmd cmd/internal/kvfile backup/format backup/history backup/restore/keyspace etcd/keyspace internal/bulk internal/health internal/recovery placement/meta",
+		"cmd/internal/rootcmd":    base + " cmd/internal/authcmd cmd/internal/backupcmd cmd/internal/clustercmd cmd/internal/etcdcmd cmd/internal/kvcmd cmd/internal/recovercmd",
 		"cmd/internal/loadcmd":    leaves + " client loadtest internal/endpoints",
-		"cmd/internal/nodecmd":    everything,
+		"cmd/internal/nodecmd":    everything + " cmd/internal/cli cmd/internal/debugcmd",
 		"cmd/flotilla":            "cmd/internal/rootcmd",
 		"cmd/flotilla-loadtest":   "cmd/internal/loadcmd",
 		"cmd/flotilla-node":       "cmd/internal/nodecmd",
@@ -172,10 +213,16 @@ func checkLayers(s *source) {
 	for _, i := range s.ast.Imports {
 		target, ours := strings.CutPrefix(strings.Trim(i.Path.Value, `"`), modulePath+"/")
 		if !ours {
+			for library, wrapper := range wrappers() {
+				if strings.HasPrefix(target, library) && s.dir != wrapper {
+					s.report("layers", s.line(i.Pos()), "only %s may import %s", wrapper, library)
+				}
+			}
 			continue
 		}
-		if allowed == everything && !onTop(target) ||
-			slices.Contains(strings.Fields(allowed), target) {
+		list := strings.Fields(allowed)
+		if slices.Contains(list, target) ||
+			slices.Contains(list, everything) && !onTop(target) && !isWrapper(target) {
 			continue
 		}
 		s.report("layers", s.line(i.Pos()), "%s must not import %s", s.dir, target)
@@ -188,7 +235,8 @@ func readsTime(dir string) bool {
 	switch dir {
 	case "server", "server/admin", "server/auth", "server/kvservice", "server/members",
 		"server/metrics", "server/proxy", "etcd", "client", "client/clienttest", "loadtest",
-		"internal/certs", "internal/health", "test/bench", "test/testcluster", "test/wait":
+		"internal/certs", "internal/health", "test/bench", "test/testcluster", "test/wait",
+		"backup/agent", "backup/restore", "etcd/keyspaceclient", "server/repair":
 		return true
 	}
 	return strings.HasPrefix(dir, "cmd/") || strings.HasPrefix(dir, "tools/") ||
