@@ -46,7 +46,7 @@ SIM_TIMEOUT   ?= 15m
 QUICK_SEEDS   := 4
 QUICK_REWINDS := 2
 # The simulator's tests that "make test" runs.
-SIM_QUICK     := ^Test(Seeds|EqualSeedsGiveEqualTraces)$$
+SIM_QUICK     := ^Test(Seeds|EqualSeedsGiveEqual(Traces|Backups))$$
 SIM            = test -count=1 -timeout $(SIM_TIMEOUT) ./test/sim
 SIM_SEEDS      = $(SIM) -run '^TestSeeds$$'
 # How long "make fuzz" runs each target.

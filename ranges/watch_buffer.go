@@ -262,7 +262,7 @@ func (t *changeBuffer) closeIdle(now hlc.Timestamp) {
 	if !s.leads() || s.lead.term != t.term || s.frozen() || !r.nothingInFlight() {
 		return
 	}
-	if !r.holdsLease(t.term, now) {
+	if !r.holdsLease(t.term, now) && !canary.On(canary.WatchResolvesUnconfirmed) {
 		t.closeByReadIndex()
 		return
 	}

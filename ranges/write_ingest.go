@@ -231,6 +231,10 @@ func (g *ingest) raiseThreshold(s *state) {
 		Value:     kv.IngestCounts{}.Encode(),
 		ResumeKey: []byte(min(g.hold.End, string(g.req.End))),
 	}
+	if canary.On(canary.RestoreKeepsThreshold) {
+		g.end(g.outcome(applied))
+		return
+	}
 	// Advance the clock, so that clients take the floors of their next writes above the threshold.
 	if _, err := r.table.cfg.Clock.Now(); err != nil {
 		g.end(unavailable(err.Error()))

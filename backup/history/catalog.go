@@ -193,6 +193,10 @@ func (t *Timeline) step(from hlc.Timestamp) (file format.Object, resume hlc.Time
 func (t *Timeline) chain(from, to hlc.Timestamp) (links []link, err error) {
 	for from < to {
 		file, resume, ok := t.step(from)
+		if !ok && canary.On(canary.BackupAcceptsHole) {
+			from = resume
+			continue
+		}
 		if !ok {
 			return nil, &HoleError{t.ID, from, min(resume, max(t.Checkpoint, to))}
 		}

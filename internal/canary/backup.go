@@ -4,6 +4,8 @@ package canary
 const (
 	// a log file ends at the newest version received, although that timestamp is not resolved
 	BackupEndsUnresolved Bug = "backup-ends-unresolved"
+	// a leader resolves a timestamp for watches without a lease or a quorum
+	WatchResolvesUnconfirmed Bug = "watch-resolves-unconfirmed"
 	// the checkpoint advances although the upload of its log file failed
 	BackupRecordsEarly Bug = "backup-records-early"
 	// a reader treats log files with a hole between them as one log
@@ -28,8 +30,8 @@ const (
 
 func backupBugs() []Bug {
 	return []Bug{
-		BackupEndsUnresolved, BackupRecordsEarly, BackupAcceptsHole, BackupPartMislabelled,
-		BackupReusesChanged, CompactionCutsBackup,
+		BackupEndsUnresolved, WatchResolvesUnconfirmed, BackupRecordsEarly, BackupAcceptsHole,
+		BackupPartMislabelled, BackupReusesChanged, CompactionCutsBackup,
 		RestoreKeepsThreshold, RecoveryPicksStale, RecoveryKeepsThreshold,
 	}
 }

@@ -176,8 +176,18 @@ func (n *node) descriptor() *metapb.NodeDescriptor {
 	return &metapb.NodeDescriptor{
 		NodeId: uint64(n.id), StoreId: r.StoreID, Address: n.id.String(),
 		Life:     uint64(r.Incarnation),
-		Locality: n.locality,
+		Locality: n.locality, NewestVersion: n.sim.newestVersion(),
 	}
+}
+
+// newestVersion returns the cluster version that nodes report as supported. Only a backup makes the
+// driver raise the version. Other runs report none, since it would change the size of the registry
+// and with that the recorded runs.
+func (s *Sim) newestVersion() uint64 {
+	if !s.options.Backups {
+		return 0
+	}
+	return uint64(s.clusterVersion())
 }
 
 func (n *node) takeReport(r *metapb.NodeReport) *metapb.NodeReportReply {
@@ -201,6 +211,9 @@ func (c *control) replied(from ids.NodeID, r *metapb.NodeReportReply) {
 		return
 	}
 	c.lastDriver, c.full = from, r.WantFull
+	if r.BackupCheckpoint != nil {
+		c.n.table.ProtectBackups(hlc.Timestamp(r.GetBackupCheckpoint()))
+	}
 	if r.Standing != nil {
 		c.n.membership = *r.Standing
 	}

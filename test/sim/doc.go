@@ -51,6 +51,9 @@
 //     its deadline, or if its records may have been garbage collected. Transactions never deadlock,
 //     and a commit record outlives its locks (lockcheck.go). No lock or commit record remains soon
 //     after healing.
+//   - Backups (Options.Backups): no recorded checkpoint is ahead of the log in the target, and no
+//     GC threshold is ahead of the checkpoint. The log holds exactly the committed versions, the
+//     state at random moments equals theirs, and a hole in the log is refused (backup_check.go).
 //   - Liveness: after healing, every call completes and every range has a leader within a bounded
 //     time.
 //   - Placement: a few minutes after healing no operator is running; every range has the voters
@@ -72,6 +75,10 @@
 // requests (support.go) and the reports to placement (control.go) mirror package server without
 // sharing its code. The handshake runs only with Options.Rollbacks, and the periodic clock poll
 // only with Options.ClockPolls.
+//
+// Backup agents run the production log writer, base plan, watch, export and format, in loops that
+// mirror package agent (backup_agent.go). They are killed and overlap, and the target loses
+// requests and responses. New timelines, pruning and restores are not simulated.
 //
 // CPU time is not simulated, so load is measured in operations. If a rule requires a replica on a
 // draining node, the range may wait for that node.

@@ -86,7 +86,7 @@ func (s *Sim) finish() {
 		s.history.check, s.txnHistory.check, s.leftovers,
 		func() error { return s.checkInserts(rows) },
 		func() error { return s.checkCounters(rows) },
-		s.checkVersions,
+		s.checkVersions, s.backups.check,
 	} {
 		if err := check(); err != nil {
 			s.fail("%v", err)

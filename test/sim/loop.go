@@ -97,6 +97,7 @@ const (
 	concernSession
 	concernCreator
 	concernTargetedFault
+	concernBackup
 )
 
 func stream(seed uint64, concern uint64) *rand.Rand {

@@ -44,6 +44,7 @@ type Sim struct {
 	workers  []*worker
 	sessions *sessionClients
 	creators *creators
+	backups  *backups
 	// transactors run transactions, and txnHistory records them.
 	transactors []*transactor
 	txnHistory  *txnHistory
@@ -122,6 +123,7 @@ func newSim(o Options) *Sim {
 	s.watches = newWatchChecker(s)
 	s.sessions = newSessionClients(s)
 	s.creators = newCreators(s)
+	s.backups = newBackups(s)
 	return s
 }
 
@@ -158,7 +160,7 @@ func (s *Sim) joined() (all []ids.NodeID) {
 
 // run runs all phases: boot, safety phase, healing, progress, final checks.
 func (s *Sim) run() {
-	if !s.assemble() {
+	if !s.assemble() || !s.backups.begin() {
 		return
 	}
 	s.work()
@@ -182,7 +184,9 @@ func (s *Sim) run() {
 		s.concludeRollback()
 		return
 	}
-	s.conclude()
+	if s.backups.catchUp() {
+		s.conclude()
+	}
 }
 
 // work starts the workload.
@@ -311,6 +315,7 @@ func (s *Sim) count(name string) { s.counters[name]++ }
 
 func (s *Sim) closeStores() {
 	s.stopTransactors()
+	s.backups.stop()
 	for _, n := range s.machines {
 		n.closeTable()
 		if n.store != nil {

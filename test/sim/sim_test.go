@@ -17,6 +17,7 @@ var (
 	seedFlag   = flag.Uint64("sim.seed", 0, "the seed that TestReplay runs, with its trace")
 	stormFlag  = flag.Bool("sim.storm", false, "run TestSeeds and TestReplay with more faults and calls")
 	rewindFlag = flag.Bool("sim.rewind", false, "roll back one disk in each run")
+	backupFlag = flag.Bool("sim.backups", false, "run a backup in each run without a disk rollback")
 	logsFlag   = flag.Bool("sim.logs", false, "TestReplay shows the nodes' logs, too")
 )
 
@@ -48,7 +49,8 @@ var sometimes = []string{
 }
 
 func replayCommand(seed uint64) string {
-	return fmt.Sprintf("go test ./test/sim -run TestReplay -sim.seed=%d -sim.storm=%v -sim.rewind=%v -v", seed, *stormFlag, *rewindFlag)
+	return fmt.Sprintf("go test ./test/sim -run TestReplay -sim.seed=%d -sim.storm=%v -sim.rewind=%v -sim.backups=%v -v",
+		seed, *stormFlag, *rewindFlag, *backupFlag)
 }
 
 // storm returns a run with more faults and calls than Derive, so that leases change often.
@@ -65,6 +67,9 @@ func options(seed uint64) Options {
 		o = storm(seed)
 	}
 	o.Rollbacks = o.Rollbacks || *rewindFlag
+	if *backupFlag && !o.Rollbacks {
+		o = withBackups(o)
+	}
 	return o
 }
 

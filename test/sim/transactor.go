@@ -251,7 +251,15 @@ func (n *node) learnVersion() {
 	if !n.sim.txnsAllowed {
 		return
 	}
-	if err := n.store.Identity().Raise(clusterversion.Aborts); err != nil {
+	if err := n.store.Identity().Raise(n.sim.clusterVersion()); err != nil {
 		n.sim.fail("raise the cluster version on %s: %v", n, err)
 	}
+}
+
+// clusterVersion returns the version that the run's features need.
+func (s *Sim) clusterVersion() clusterversion.Cluster {
+	if s.options.Backups {
+		return clusterversion.Backups
+	}
+	return clusterversion.Aborts
 }
