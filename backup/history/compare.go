@@ -76,8 +76,8 @@ func compare(
 	if err != nil {
 		return err
 	}
-	want := state(iterateParts(ctx, b, old, format.AllKeys(), read), log)
-	got := iterateParts(ctx, b, parts, format.AllKeys(), read)
+	want := state(iterateParts(ctx, b, old, format.AllKeys(), prefetchBytes/2, read), log)
+	got := iterateParts(ctx, b, parts, format.AllKeys(), prefetchBytes/2, read)
 	mismatch := &MismatchError{Base: base.Name, Previous: previous.Name}
 	err = errors.Join(diff(want, got, mismatch), want.Close(), got.Close())
 	if err == nil && mismatch.Keys > 0 {

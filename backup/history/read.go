@@ -15,7 +15,8 @@ import (
 )
 
 // A prefetcher downloads this many objects, or bytes, ahead of its reader. The first limit hides
-// the latency of small log files, and the second admits two full parts.
+// the latency of small log files, and the second admits two full parts. A comparison reads two base
+// backups at once, which share the bytes.
 const (
 	prefetchObjects = 16
 	prefetchBytes   = 2*format.MaxPartBytes + 2<<20
@@ -69,7 +70,7 @@ type prefetcher struct {
 	group  sync.WaitGroup
 	rest   []source
 	window []*download
-	bytes  int64 // in the window
+	room   int64 // the bytes that the window may still take
 }
 
 type download struct {
@@ -79,9 +80,9 @@ type download struct {
 	err  error
 }
 
-func prefetch(ctx context.Context, b *format.Backup, sources []source) *prefetcher {
+func prefetch(ctx context.Context, b *format.Backup, sources []source, room int64) *prefetcher {
 	ctx, cancel := context.WithCancel(ctx)
-	return &prefetcher{backup: b, ctx: ctx, cancel: cancel, rest: sources}
+	return &prefetcher{backup: b, ctx: ctx, cancel: cancel, rest: sources, room: room}
 }
 
 // next returns the next download, which may have failed, or nil after the last.
@@ -91,16 +92,16 @@ func (p *prefetcher) next() *download {
 	}
 	d := p.window[0]
 	<-d.done
-	p.window[0], p.window, p.bytes = nil, p.window[1:], p.bytes-d.Size
+	p.window[0], p.window, p.room = nil, p.window[1:], p.room+d.Size
 	p.fill()
 	return d
 }
 
 func (p *prefetcher) fill() {
 	for len(p.rest) > 0 && len(p.window) < prefetchObjects &&
-		(len(p.window) == 0 || p.bytes+p.rest[0].Size <= prefetchBytes) {
+		(len(p.window) == 0 || p.rest[0].Size <= p.room) {
 		d := &download{source: p.rest[0], done: make(chan struct{})}
-		p.rest, p.window, p.bytes = p.rest[1:], append(p.window, d), p.bytes+d.Size
+		p.rest, p.window, p.room = p.rest[1:], append(p.window, d), p.room-d.Size
 		p.group.Go(func() {
 			defer close(d.done)
 			d.blob, d.err = p.backup.Fetch(p.ctx, d.Object)
@@ -118,7 +119,7 @@ func (p *prefetcher) close() {
 func fetchAll(
 	ctx context.Context, b *format.Backup, sources []source, f func(*download) error,
 ) error {
-	p := prefetch(ctx, b, sources)
+	p := prefetch(ctx, b, sources, prefetchBytes)
 	defer p.close()
 	for d := p.next(); d != nil; d = p.next() {
 		if err := f(d); err != nil {
@@ -230,10 +231,11 @@ type partsIterator struct {
 }
 
 func iterateParts(
-	ctx context.Context, b *format.Backup, parts []format.Part, span format.Span, read func(int64),
+	ctx context.Context, b *format.Backup, parts []format.Part, span format.Span,
+	room int64, read func(int64),
 ) rows.Iterator {
 	sources := partSources(parts, newSpanSet(span))
-	return clip(&partsIterator{fetch: prefetch(ctx, b, sources), read: read}, span)
+	return clip(&partsIterator{fetch: prefetch(ctx, b, sources, room), read: read}, span)
 }
 
 func (it *partsIterator) Next() (rows.Row, error) {

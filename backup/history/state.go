@@ -128,7 +128,8 @@ func (st *State) Rows(ctx context.Context, span format.Span) rows.Iterator {
 	if err != nil {
 		return failed{err}
 	}
-	return state(iterateParts(ctx, st.backup, st.Parts, span, func(int64) {}), clip(log, span))
+	base := iterateParts(ctx, st.backup, st.Parts, span, prefetchBytes, func(int64) {})
+	return state(base, clip(log, span))
 }
 
 // Size returns upper bounds for the number of rows in a span, and for the bytes of their keys and

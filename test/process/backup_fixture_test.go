@@ -46,8 +46,9 @@ func TestWriteBackupFixture(t *testing.T) {
 	}
 	r.ok("access grant role:writers read,write app/")
 	r.ok("access grant ann role:writers")
-	token := r.ok("access token ann").Stdout
-	r.ok("etcd create orders --quota 2GiB --replicas 1 --require region=eu")
+	token := r.ok("access token ann --ttl 876000h").Stdout // 100 years
+	r.ok("etcd create orders --quota 2GiB")
+	r.ok("etcd create orders --replicas 1 --require region=eu")
 	r.etcd("orders", kv.VerbRun, &pb.LeaseGrantRequest{ID: 7, TTL: 600}, &pb.LeaseGrantResponse{})
 	order("leased", "tea", 7)
 	session, err := r.admin.NewSession(ctx, time.Hour, client.WithSessionName("worker"))
