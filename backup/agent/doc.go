@@ -48,9 +48,10 @@
 //
 // # Costs
 //
-// An idle cluster costs a progress poll per node every two seconds, a write of the record every
-// five, and an empty log file every minute. That file lets the recorded checkpoint be exactly what
-// the target holds, and still stay far below the lag at which the health check fails.
+// An idle cluster costs a poll of each node every two seconds (client/core/watch_backup.go), a
+// write of the record every five, and an empty log file every minute. That file lets the recorded
+// checkpoint be exactly what the target holds, and still stay far below the lag at which the health
+// check fails.
 //
 // Parts are cut by size and not at range boundaries, so that thousands of small keyspaces share one
 // object. Memory is bounded by LogConfig.MaxBytes, plus one part while a base backup is written, or

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
@@ -114,6 +115,7 @@ type follower struct {
 	*tenure
 	writerMu sync.Mutex
 	writer   *LogWriter
+	idle     atomic.Bool // nothing is waiting for the resolved timestamp
 }
 
 // follow extends the log from a watch until the watch ends, and returns why it did. Everything that
@@ -125,7 +127,9 @@ func (t *tenure) follow(ctx context.Context) error {
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer stop(nil)
-	running.Go(func() { stop(t.ranges.Watch(watching, NewWatch(from), f.add)) })
+	watch := NewWatch(from)
+	watch.Idle = f.idle.Load
+	running.Go(func() { stop(t.ranges.Watch(watching, watch, f.add)) })
 	tick := time.NewTicker(logTick)
 	defer tick.Stop()
 	for {
@@ -177,6 +181,7 @@ func (f *follower) next(last bool) (file *LogFile, behind bool) {
 	f.writerMu.Lock()
 	defer f.writerMu.Unlock()
 	w, now := f.writer, time.Since(f.started)
+	f.idle.Store(!w.Waiting() && wanted <= w.Resolved())
 	if last || w.Checkpoint() < wanted && wanted <= w.Resolved() {
 		return w.Flush(now), w.Behind(clusterTime)
 	}

@@ -1,7 +1,9 @@
 package agent
 
 import (
+	"bytes"
 	"cmp"
+	"encoding/binary"
 	"slices"
 	"time"
 
@@ -46,8 +48,39 @@ type LogFile struct {
 // Rows returns the file's rows in the order of rows.Compare. It sorts them, so call it from the
 // goroutine that uploads. It may run concurrently with the methods of the LogWriter.
 func (f *LogFile) Rows() []rows.Row {
-	slices.SortFunc(f.rows, rows.Compare)
-	return f.rows
+	if len(f.rows) == 0 {
+		return nil
+	}
+	shared := f.rows[0].Key
+	for i := range f.rows {
+		for !bytes.HasPrefix(f.rows[i].Key, shared) {
+			shared = shared[:len(shared)-1]
+		}
+	}
+	// The keys are scattered over the watch's frames. The 8 bytes after their shared prefix decide
+	// most comparisons without a cache miss.
+	type entry struct {
+		abbreviated uint64
+		index       int
+	}
+	order := make([]entry, len(f.rows))
+	for i := range f.rows {
+		var first [8]byte
+		copy(first[:], f.rows[i].Key[len(shared):])
+		order[i] = entry{binary.BigEndian.Uint64(first[:]), i}
+	}
+	slices.SortFunc(order, func(a, b entry) int {
+		if a.abbreviated != b.abbreviated {
+			return cmp.Compare(a.abbreviated, b.abbreviated)
+		}
+		return rows.Compare(f.rows[a.index], f.rows[b.index])
+	})
+	sorted := make([]rows.Row, len(order))
+	for i, e := range order {
+		sorted[i] = f.rows[e.index]
+	}
+	f.rows = sorted
+	return sorted
 }
 
 // LogWriter turns the batches of one watch (NewWatch) into log files. It is a deterministic state
@@ -72,6 +105,7 @@ type LogWriter struct {
 
 	buffered []rows.Row    // the changes above the last cut, unsorted
 	oldest   hlc.Timestamp // the lowest timestamp in buffered, or hlc.MaxTimestamp
+	newest   hlc.Timestamp // the highest timestamp that was ever buffered
 	bytes    int           // memory of buffered
 
 	pending *LogFile // cut but not uploaded yet
@@ -103,7 +137,7 @@ func (w *LogWriter) Add(b core.Batch) {
 			row.Value = c.Value
 		}
 		w.buffered = append(w.buffered, row)
-		w.oldest = min(w.oldest, row.Timestamp)
+		w.oldest, w.newest = min(w.oldest, row.Timestamp), max(w.newest, row.Timestamp)
 		w.bytes += memoryOf(&row)
 	}
 	w.resolved = max(w.resolved, b.Version)
@@ -171,15 +205,18 @@ func (w *LogWriter) Checkpoint() hlc.Timestamp {
 // Resolved returns the timestamp up to which the writer has received every change.
 func (w *LogWriter) Resolved() hlc.Timestamp { return w.resolved }
 
+// Waiting reports whether a change is waiting for the resolved timestamp to reach it.
+func (w *LogWriter) Waiting() bool { return w.newest > w.resolved }
+
 // Behind reports whether the driver must stop the watch, given a recent cluster time. It should
 // then upload what Flush returns, and catch up by export: that takes one pass over each range and
 // little memory, whereas a watch that reads from the store must sort the changes by time.
 func (w *LogWriter) Behind(clusterTime hlc.Timestamp) bool {
-	bytes := w.bytes
+	held := w.bytes
 	if w.pending != nil {
-		bytes += w.pending.bytes
+		held += w.pending.bytes
 	}
-	return bytes > w.cfg.MaxBytes || between(w.resolved, clusterTime) > w.cfg.MaxLag
+	return held > w.cfg.MaxBytes || between(w.resolved, clusterTime) > w.cfg.MaxLag
 }
 
 // between returns the wall time from one timestamp to another.

@@ -46,6 +46,13 @@ func TestALogFileEndsAtTheResolvedTimestamp(t *testing.T) {
 	expectFile(t, w.Flush(time.Hour), "(20,30] a@30 c@21")
 }
 
+func TestRowsAreSortedWhereTheirAbbreviationsAreEqual(t *testing.T) {
+	w := NewLogWriter(LogConfig{}, 0, ms(10))
+	w.Add(batch(20, change(" p/12345678b", 11), change(" p/\x00", 12), change(" p/12345678a", 13),
+		change(" p/", 14), change(" p/2", 15)))
+	expectFile(t, w.Flush(0), "(10,20] p/@14 p/\x00@12 p/12345678a@13 p/12345678b@11 p/2@15")
+}
+
 func TestTheCheckpointWaitsForTheUpload(t *testing.T) {
 	w := NewLogWriter(LogConfig{}, 0, ms(10))
 	w.Add(batch(20, change(" a", 15)))

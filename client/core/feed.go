@@ -54,6 +54,7 @@ type feed struct {
 	sorted       []*segment    // the result of inOrder; nil after a change to segments
 	polledAt     time.Duration // when the outstanding poll was sent, or 0
 	heard        time.Duration // when the last response arrived
+	progressAt   time.Duration // the same, not counting responses to pings
 	pollDeadline time.Duration // when the outstanding poll times out
 	prompt       int           // number of segments whose watch has Prompt set
 }
@@ -96,12 +97,11 @@ func (c *Core) sendWatch(now time.Duration, f *feed, r *kv.Request) {
 
 // pollSoon schedules an on-demand poll.
 func (c *Core) pollSoon(now time.Duration, f *feed) {
-	c.pollAfter(now, f, pollGap+time.Duration(len(f.segments))*pollGapPerSegment)
+	c.pollBy(f, max(now, f.heard+pollGap+time.Duration(len(f.segments))*pollGapPerSegment))
 }
 
-// pollAfter makes sure that the next poll follows the last response by at most gap.
-func (c *Core) pollAfter(now time.Duration, f *feed, gap time.Duration) {
-	due := max(now, f.heard+gap)
+// pollBy schedules a poll, unless one is in flight or due earlier.
+func (c *Core) pollBy(f *feed, due time.Duration) {
 	if f.polledAt == 0 && (f.index == notArmed || f.due > due) {
 		c.timers.arm(&f.alarm, due)
 	}
@@ -115,7 +115,11 @@ func (c *Core) poll(now time.Duration, f *feed) {
 	case f.polledAt == 0:
 		f.polledAt = now
 		c.awaitPoll(now, f)
-		c.sendWatch(now, f, &kv.Request{Verb: kv.VerbWatchAsk})
+		poll := &kv.Request{Verb: kv.VerbWatchAsk}
+		if c.pingSuffices(now, f) {
+			poll.Flags = kv.FlagPing
+		}
+		c.sendWatch(now, f, poll)
 	case now < f.pollDeadline:
 		c.timers.arm(&f.alarm, min(now+f.interval(), f.pollDeadline))
 		for _, p := range f.inOrder() {
@@ -199,6 +203,13 @@ func (c *Core) dropFeed(now time.Duration, f *feed) {
 func (c *Core) progress(now time.Duration, f *feed, r *kv.Response) {
 	f.polledAt, f.heard = 0, now
 	c.timers.arm(&f.alarm, now+f.interval())
+	if r.ID == 0 { // the response to a ping
+		if list := f.inOrder(); len(list) > 0 && list[0].watch.Backup {
+			c.touch(list[0].watch) // it may have needed a poll in the meantime
+		}
+		return
+	}
+	f.progressAt = now
 	late := make(map[uint64]hlc.Timestamp)
 	r.Progress(func(id uint64, at hlc.Timestamp) { late[id] = at })
 	for _, p := range f.inOrder() {

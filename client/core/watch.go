@@ -40,9 +40,12 @@ type Watch struct {
 	Prompt bool
 	// Backup makes an unordered watch suit a backup agent, which needs every resolved timestamp and
 	// a low cost per change. The span may hold any replicated keys, and only administrators may
-	// watch it. Every advance of the version is delivered, which takes at most pollInterval, or
-	// resolveInterval after a change. The changes in a batch are not sorted.
+	// watch it. Every advance of the version is delivered; watch_backup.go says how often that is.
+	// The changes in a batch are not sorted.
 	Backup bool
+	// Idle, if set for a backup watch, reports whether its owner can wait for the next advance. It
+	// must not block or call the core.
+	Idle func() bool
 	// Changed is called when TakeWatch has a result. It must not block or call the core.
 	Changed func()
 
@@ -97,9 +100,6 @@ const (
 	// progressEvery is how often an idle watch delivers an empty batch, so that its version stays
 	// recent enough to resume from.
 	progressEvery = 5 * time.Second
-	// resolveInterval is the time between progress polls while a backup watch has delivered changes
-	// above its version.
-	resolveInterval = 500 * time.Millisecond
 )
 
 // segment is the part of a watch that lies in one range.

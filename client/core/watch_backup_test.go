@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // The ranges have different leaders, so a change is resolved only once the other nodes are polled.
@@ -29,6 +30,40 @@ func TestABackupWatchResolvesEachChangePromptly(t *testing.T) {
 	for _, feed := range f.core.watching.feeds {
 		if feed.polledAt == 0 && feed.due-feed.heard != pollInterval {
 			t.Errorf("idle node %v is polled after %v", feed.node, feed.due-feed.heard)
+		}
+	}
+}
+
+func TestOnlyALargeIdleBackupWatchReplacesPollsWithPings(t *testing.T) {
+	t.Parallel()
+	for _, test := range []struct {
+		segments      int
+		since         time.Duration // the last progress
+		idle, changed bool
+		ping          bool
+	}{
+		{10_000, 8 * time.Second, true, false, true},
+		{10_000, 10 * time.Second, true, false, false},
+		{2000, pollInterval, true, false, false},
+		{10_000, pollInterval, false, false, false},
+		{10_000, pollInterval, true, true, false},
+	} {
+		c := New(Config{Client: 1, Random: func() uint64 { return 1 }}, nil)
+		c.watching.segments, c.watching.feeds = map[uint64]*segment{}, map[ids.NodeID]*feed{}
+		w := &Watch{Backup: true, Changed: func() {}, Idle: func() bool { return test.idle }}
+		f := c.feed(1)
+		for i := range test.segments {
+			p := c.newSegment(w, nil, nil, 5)
+			p.id, p.feed = uint64(i+1), f
+			f.segments[p.id], c.watching.segments[p.id], w.segments = p, p, append(w.segments, p)
+		}
+		if f.progressAt = time.Second; test.changed {
+			w.highest = 6
+		}
+		// The response to a ping must not count as progress.
+		c.Watched(time.Second+test.since, 1, &kv.Response{Found: true, Timestamp: 9})
+		if got := c.pingSuffices(time.Second+test.since, f); got != test.ping || w.reached() != 5 {
+			t.Errorf("%+v: ping %v, at version %d", test, got, w.reached())
 		}
 	}
 }

@@ -40,8 +40,8 @@ func (c *Core) arrived(now time.Duration, p *segment, r *kv.Response) {
 		}
 		if n := len(p.held); n > 0 {
 			p.watch.next = min(p.watch.next, p.held[0].Version)
-			// Placement's records can wait for the next regular poll. The agent's own record is one
-			// of them, and its renewals must not cause polls of an idle cluster.
+			// Placement's records can wait for a regular poll. The agent's own record is one of
+			// them, and its renewals must not cause polls of an idle cluster.
 			if last := &p.held[n-1]; !p.watch.Backup || last.Key[0] != kv.SystemPrefix {
 				p.watch.highest = max(p.watch.highest, last.Version)
 			}
@@ -112,11 +112,7 @@ func (c *Core) checkWatches(now time.Duration) {
 			w.Changed()
 		}
 		if w.Backup && w.highest > low {
-			for _, f := range c.watching.feeds { // the order of arming alarms has no effect
-				if len(f.segments) > 0 {
-					c.pollAfter(now, f, resolveInterval)
-				}
-			}
+			c.resolveSoon(now, w)
 		}
 		if w.highest <= low || w.Unordered || !c.canPoll(now) {
 			continue

@@ -31,7 +31,8 @@ import (
 // VerbWatchAsk requests the progress of all watches on the stream. The response (see Progress) has
 // Found set, the highest watch ID that the node has received, and one Timestamp for all watches up
 // to that ID, except those listed with their own in ResumeKey. This makes it cheap for a client to
-// learn that thousands of ranges have not changed, and costs idle ranges nothing.
+// learn that thousands of ranges have not changed, and costs idle ranges nothing. With FlagPing,
+// a node may instead respond with ID 0, which covers no watch and only shows that it is alive.
 //
 // With FlagBackup, the span may hold any replicated keys, and the caller must be an administrator.
 //
@@ -46,6 +47,9 @@ const (
 // FlagBackup, on a watch request, marks the watch of a backup agent. The node may delay its changes
 // by some tens of milliseconds, to send them in fewer frames.
 const FlagBackup = FlagDone
+
+// FlagPing is a flag of VerbWatchAsk. Earlier releases ignore it.
+const FlagPing = FlagBrief
 
 // MarkDeleted marks a row of a watch response as a deletion.
 func (r *Response) MarkDeleted(row int) {

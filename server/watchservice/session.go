@@ -49,6 +49,7 @@ type Session struct {
 	refused           []kv.Response
 	highest           uint64 // highest watch ID received
 	progressRequested bool
+	pinged            bool
 	changed           bool // the caller's permissions may have changed
 	closed            bool
 }
@@ -93,7 +94,11 @@ func (s *Session) Handle(r *kv.Request) {
 		s.end(r.ID)
 	case kv.VerbWatchAsk:
 		s.mu.Lock()
-		s.progressRequested = true
+		if r.Flags&kv.FlagPing != 0 {
+			s.pinged = true
+		} else {
+			s.progressRequested = true
+		}
 		s.mu.Unlock()
 	default:
 		s.refuse(r.ID, kv.CodeUnknownVerb, "unknown verb on the watch stream")
@@ -277,7 +282,10 @@ func (s *Session) Fill() (list []kv.Response) {
 	s.mu.Lock()
 	list, s.refused = s.refused, nil
 	asked := s.progressRequested
-	s.progressRequested = false
+	if s.pinged {
+		list = append(list, kv.Response{Found: true})
+	}
+	s.progressRequested, s.pinged = false, false
 	s.mu.Unlock()
 	for size := 0; size < targetFrame; {
 		x, room := s.next()

@@ -14,6 +14,7 @@ import (
 	"github.com/flotilla-kv/flotilla/backup/agent"
 	"github.com/flotilla-kv/flotilla/backup/format"
 	backuphistory "github.com/flotilla-kv/flotilla/backup/history"
+	"github.com/flotilla-kv/flotilla/backup/record"
 	"github.com/flotilla-kv/flotilla/backup/target"
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/bulk"
@@ -157,11 +158,12 @@ func TestABackupOutlastsItsTargetAndItsAgent(t *testing.T) {
 	s3.Kill()
 	moments := []moment{b.write(cl, "k", "target down")}
 	first.AwaitLog("cannot upload the log", wait.Timeout)
-	b.poll("the status to name the failure", func() error {
-		if r := b.Flotilla("status"); !strings.Contains(r.Stdout, "cannot upload the log") {
-			return errors.New(r.Stdout)
+	b.poll("the record to name the failure", func() error {
+		list, err := record.New(cl).Backups(t.Context())
+		if err == nil && !strings.Contains(list[0].Error, "cannot upload the log") {
+			err = fmt.Errorf("the record is %+v", list[0])
 		}
-		return nil
+		return err
 	})
 	first.Signal(syscall.SIGSTOP) // it has not exited, so the standby must wait for its silence
 	s3.Restart()

@@ -33,8 +33,13 @@ restorable. With longer intervals, a run usually uploads all data and covers onl
 
 Verification sorts the log in $TMPDIR, which needs room for the changes between two base backups.`
 
-// agentMemoryLimit makes the garbage collector work harder before the process reaches 512 MiB.
-const agentMemoryLimit = 420 << 20
+const (
+	// agentGCPercent is high because the live heap is only a few seconds of writes. Collecting it
+	// at the default pace would also keep returning pages to the kernel and faulting them in again.
+	agentGCPercent = 300
+	// agentMemoryLimit makes the collector work harder before the process reaches 512 MiB.
+	agentMemoryLimit = 420 << 20
+)
 
 // runFlags holds the flags of flotilla backup run.
 type runFlags struct {
@@ -104,7 +109,8 @@ func runAgent(ctx context.Context, a *cli.App, where *TargetFlags, cfg agent.Con
 	if err := checkCluster(ctx, a, c, cfg); err != nil {
 		return err
 	}
-	if os.Getenv("GOMEMLIMIT") == "" {
+	if os.Getenv("GOMEMLIMIT") == "" && os.Getenv("GOGC") == "" {
+		defer debug.SetGCPercent(debug.SetGCPercent(agentGCPercent))
 		defer debug.SetMemoryLimit(debug.SetMemoryLimit(agentMemoryLimit))
 	}
 	cfg.Logger = slog.New(slog.NewTextHandler(a.Stderr, nil))
