@@ -29,15 +29,15 @@ func newRoot() *cobra.Command {
 		Short: "Measure a store under load and check its consistency",
 		Long: `flotilla-loadtest runs YCSB and transactional workloads against Flotilla or etcd.
 
-		With --rate the loop is open: operations start at this rate, and latency is measured from
-		each operation's intended start, so stalls show in the result. Without --rate the loop
-		is closed: each client starts its next operation when the previous one ends. The command
-		counts errors by kind, and prints the longest time without a success, overall and by range.
+With --rate the loop is open: operations start at this rate, and latency is measured from
+each operation's intended start, so stalls show in the result. Without --rate the loop
+is closed: each client starts its next operation when the previous one ends. The command
+counts errors by kind, and prints the longest time without a success, overall and by range.
 
-		Exit codes:
-		  0  done             5  unavailable, or no operation succeeded
-		  1  error           11  wrong data: a consistency violation
-		  2  usage error`,
+Exit codes:
+  0  done             5  unavailable, or no operation succeeded
+  1  error           11  wrong data: a consistency violation
+  2  usage error`,
 		Example: `  flotilla-loadtest load --records 1000000
   flotilla-loadtest run ycsb-b --rate 5000 --duration 30s
   flotilla-loadtest run put --clients 512 --warmup 5s -o json

@@ -18,7 +18,7 @@ func lookCommand(f *flags) *cobra.Command {
 		Use:   "look PREFIX...",
 		Short: "Measure the time to find the first key of each prefix",
 		Long: `Measure the time to find the first key of each prefix in turn, as a queue consumer does
-		when it polls for the next item. The command prints medians.`,
+when it polls for the next item. The command prints medians.`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) == 0 || slices.Contains(args, "") {
 				return usageError{errors.New("specify at least one prefix; prefixes must not be empty")}

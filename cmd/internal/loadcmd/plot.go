@@ -74,7 +74,7 @@ func plotCommand() *cobra.Command {
 		Use:   "plot FILE.csv",
 		Short: "Plot the output of watch as SVG",
 		Long: `Plot the output of watch as SVG: every node's leaders, bytes and load over time.
-		An input line "# SECONDS TEXT" adds a labelled marker.`,
+An input line "# SECONDS TEXT" adds a labelled marker.`,
 		Example: "  flotilla-loadtest plot moves.csv --out moves.svg",
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) != 1 {

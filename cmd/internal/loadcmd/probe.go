@@ -33,14 +33,14 @@ func probeCommand(f *flags) *cobra.Command {
 		Use:   "probe",
 		Short: "Measure each range's unavailability while you inject a fault",
 		Long: `Read and write every range in turn, and measure how long each range is unavailable. The
-		rates are totals over all ranges, and each range has at most one read and one write in flight.
-		The true outage lies between the longest wait (from an operation's intended start to the next
-		success) and the longest gap (between two successes). The two differ by at most the probe
-		period, which is ranges / rate. --dense probes some ranges more often.
+rates are totals over all ranges, and each range has at most one read and one write in flight.
+The true outage lies between the longest wait (from an operation's intended start to the next
+success) and the longest gap (between two successes). The two differ by at most the probe
+period, which is ranges / rate. --dense probes some ranges more often.
 
-		After --warmup and --calm, the command prints that it is ready (with -o json, the line
-		{"type":"ready"}). Inject the fault then. The periods before and after that point are
-		reported separately.`,
+After --warmup and --calm, the command prints that it is ready (with -o json, the line
+{"type":"ready"}). Inject the fault then. The periods before and after that point are
+reported separately.`,
 		Example: "  flotilla-loadtest probe --victim 2 --duration 10s & sleep 6; scripts/cluster kill 2",
 		Args:    noArguments,
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -99,8 +99,8 @@ func reachCommand(f *flags) *cobra.Command {
 		Use:   "reach",
 		Short: "Measure the time until every range has answered a read",
 		Long: `Read a key in each range created by presplit, and print the time until the first range,
-		half of the ranges and all ranges have answered. The command can be started before the
-		nodes.`,
+half of the ranges and all ranges have answered. The command can be started before the
+nodes.`,
 		Args: noArguments,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if err := f.complete(c.Flags()); err != nil {

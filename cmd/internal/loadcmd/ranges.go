@@ -164,7 +164,7 @@ func spreadCommand(f *flags) *cobra.Command {
 		Use:   "spread",
 		Short: "Move leaders until every node leads an equal share",
 		Long: `Move leaders until every node with replicas leads an equal share. The cluster does this
-		automatically, but only a few at a time; use this command before a measurement.`,
+automatically, but only a few at a time; use this command before a measurement.`,
 		Args: noArguments,
 		RunE: func(c *cobra.Command, _ []string) error {
 			return r.with(c, f, func(ctx context.Context, cl *client.Client) error {

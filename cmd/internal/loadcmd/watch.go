@@ -29,8 +29,8 @@ func watchCommand(f *flags) *cobra.Command {
 		Use:   "watch",
 		Short: "Record the leaders, replicas and load of every node as CSV",
 		Long: `Write every node's leaders, replicas, bytes and load as CSV every second, as reported by
-		the placement driver. The command runs for --duration or until it is interrupted. Use plot to
-		chart the output.`,
+the placement driver. The command runs for --duration or until it is interrupted. Use plot to
+chart the output.`,
 		Example: "  flotilla-loadtest watch --duration 5m > moves.csv",
 		Args:    noArguments,
 		RunE: func(c *cobra.Command, _ []string) error {
