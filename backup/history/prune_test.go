@@ -132,6 +132,34 @@ func TestGraceProtectsWorkInProgress(t *testing.T) {
 	check(t, restoring.Close())
 }
 
+func TestGraceProtectsTheLogOfAWeeklyBase(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 1)
+	w.verifiedBase()
+	w.log(3)
+	found := must(Find(t.Context(), w.b, w.log(3).To))(t)
+	w.nextDay()
+	w.nextDay()
+	if p := w.prune(Retention{Keep: time.Hour, Weekly: 1}); p.Trimmed != 1 {
+		t.Fatalf("pruned %+v", p)
+	}
+	st := must(found.Open(t.Context(), Options{}))(t)
+	w.checkState(st)
+	check(t, st.Close())
+}
+
+func TestAnUnverifiedBaseSupersedesNothing(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 1)
+	w.verifiedBase()
+	w.pass(day)
+	w.base()
+	w.nextDay()
+	if p := w.prune(Retention{Keep: time.Hour}); p.Expired > 0 {
+		t.Errorf("pruned %+v", p)
+	}
+}
+
 func TestPruneKeepsThePartsOfAnUnreadableManifest(t *testing.T) {
 	t.Parallel()
 	w, ctx := newWorld(t, 1), t.Context()

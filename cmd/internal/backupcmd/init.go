@@ -42,9 +42,9 @@ write to it. Repeating the command with the same settings changes nothing.
 The backup is encrypted with the key in --backup-key, which is created if the file does not exist.
 Keep a copy of that file away from both the cluster and the backup: without it, or the key of a
 --recipient, nothing can be restored.`,
-		Example: `  flotilla backup init --backup /mnt/backups/prod --backup-key backup.key
+		Example: `  flotilla backup init --backup /var/backups/prod --backup-key backup.key
   flotilla backup init --backup s3://acme/prod --backup-key backup.key --recipient age1...
-  flotilla backup init --backup /mnt/backups/test --no-encryption`,
+  flotilla backup init --backup /var/backups/test --no-encryption`,
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error { return in.run(cmd.Context()) },
 	}

@@ -155,7 +155,9 @@ func (v *verificationJSON) text() string {
 	}
 	if v.OK {
 		last := v.Intervals[len(v.Intervals)-1].To.Time.Local().Format(time.DateTime)
-		fmt.Fprintf(&out, "OK  checked %s (%s) and compared %s with the log; the last restorable moment is %s\n", humanize.Plural(v.Objects, "object"), humanize.Bytes(v.Bytes), humanize.Plural(v.Compared, "base backup"), last)
+		fmt.Fprintf(&out, "OK  checked %s (%s) and compared %s with the log; the last restorable moment is %s\n",
+			humanize.Plural(v.Objects, "object"), humanize.Bytes(v.Bytes),
+			humanize.Plural(v.Compared, "base backup"), last)
 	}
 	return out.String()
 }
