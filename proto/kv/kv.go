@@ -8,7 +8,7 @@
 //
 // All keys in this package are internal keys, in which user keys have the prefix UserPrefix. The
 // client adds and removes the prefix. A node rejects other keys from clients, except for session
-// keys (session.go) and, from nodes and administrators, keyspace keys (keyspace.go).
+// keys (session.go) and, from nodes and administrators, keyspaces (keyspace.go) and exports.
 //
 // A decoded request or response aliases the bytes of its frame, which must not be modified
 // afterwards.
