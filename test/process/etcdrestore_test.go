@@ -114,6 +114,7 @@ func TestBackupCapturesAKeyspaceRestore(t *testing.T) {
 		hash, _ = hashOfKeyspace(t, conn, "default")
 		second := time.Now().Truncate(time.Second).Add(2 * time.Second)
 		time.Sleep(time.Until(second) + time.Second)
+		c.wantCode(0, "kv", "put", "mark", "1") // the backup of an idle cluster advances only rarely
 		return hash, second.UTC().Format(time.RFC3339)
 	}
 	restore := func(at string, args ...string) {
@@ -151,12 +152,15 @@ func BenchmarkKeyspaceRestore(b *testing.B) {
 	flotilla := []string{c.Binary("flotilla"), "--endpoints", strings.Join(c.Endpoints(), ",")}
 	timed := func(what string, line ...string) {
 		b.Helper()
+		before, _ := c.Usage()
 		began := time.Now()
 		if out, err := exec.Command(line[0], line[1:]...).CombinedOutput(); err != nil {
 			b.Fatalf("%s: %v\n%s", what, err, out)
 		}
 		took := time.Since(began).Seconds()
-		fmt.Printf("%-40s %6.1f s %9.0f keys/s\n", what, took, float64(*restoredKeys)/took)
+		after, _ := c.Usage()
+		fmt.Printf("%-40s %6.1f s %9.0f keys/s %6.1f s of CPU time on the nodes\n", what, took,
+			float64(*restoredKeys)/took, (after - before).Seconds())
 	}
 	with := func(args ...string) []string { return slices.Concat(flotilla, args) }
 	timed("etcd import", with("etcd", "import", "first", file)...)
