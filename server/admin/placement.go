@@ -213,8 +213,8 @@ func (a *Service) SetRules(
 	ofKeyspace := func(r *metapb.Rule) bool { return r.GetKeyspace() != "" }
 	if slices.ContainsFunc(r.GetRules().GetRules(), ofKeyspace) {
 		// The driver may run an older release that does not support keyspace rules.
-		if resp := a.table.RefuseKeyspaces(); resp != nil {
-			return nil, status.Error(codes.FailedPrecondition, resp.Message)
+		if err := a.awaitKeyspaces(ctx); err != nil {
+			return nil, err
 		}
 	}
 	return placementCall(ctx, a, func(

@@ -222,7 +222,8 @@ func TestAKeyspaceIsConstrainedToItsZones(t *testing.T) {
 		p.Flags = append(p.Flags, "--locality", "zone="+"abc"[i:i+1])
 	}
 	c.StartAll()
-	c.eventually("etcd", "create", "orders", "--copies", "1", "--zones", "b,c")
+	// This is the cluster's first use of keyspaces, so the command must wait for the cluster version.
+	c.wantCode(0, "etcd", "create", "orders", "--copies", "1", "--zones", "b,c")
 	rules := c.wantCode(0, "placement", "rules", "get", "-o", "json")
 	if !strings.Contains(rules, `"zone=a"`) || strings.Count(rules, "zone=") != 1 {
 		t.Errorf("unexpected rules: %s", rules)
