@@ -43,7 +43,7 @@ func startRunbook(t *testing.T, heading string) *runbook {
 	r.wantCode(0, "kv", "put", "user/8", "bob")
 	r.eventually("flotilla backup init")
 	r.startAgent(r.shell("exec flotilla backup run"))
-	r.awaitBackup()
+	r.eventually("flotilla restore --out -") // the first base backup has the keys
 	return r
 }
 

@@ -76,7 +76,7 @@ func prepareDisaster(t *testing.T, nodes int, backedUp bool) *disaster {
 	}
 	if nodes == 5 {
 		// The first user range keeps its quorum, and the second has no survivor.
-		homes := []string{"n4 n1 n5", "n3 n1 n2", "n3 n4 n5", "n3 n1 n4", "n5 n2 n4"}
+		homes := []string{"n1 n4 n5", "n3 n1 n2", "n3 n4 n5", "n3 n1 n4", "n5 n2 n4"}
 		c.until(wait.Timeout, func(all []placed) string {
 			if len(all) != len(homes) {
 				return "a split is missing"
@@ -108,6 +108,7 @@ func (d *disaster) startBackup() {
 	d.wantCode(0, "backup", "init", "--backup", d.backup, "--no-encryption")
 	d.startAgent(exec.Command(d.Binary("flotilla"), "--endpoints", strings.Join(d.Endpoints(), ","),
 		"backup", "run", "--backup", d.backup))
+	d.eventually("restore", "--backup", d.backup, "--out", "-")
 }
 
 func (d *disaster) etcdPut(node int, key string) (revision int64) {
@@ -124,7 +125,7 @@ func (d *disaster) strike() {
 	t := d.t
 	d.Nodes[0].Kill()
 	d.lastRevision = d.etcdPut(len(d.etcd)-1, "missed")
-	d.eventually("etcd", "create", "late")
+	d.eventually("etcd", "create", "late", "--quota", "1GiB")
 	d.eventually("kv", "put", "b/overwritten", "before")
 	rules := `{"rules": [{"name": "renamed", "prefix": "", "replicas": 3}]}`
 	d.poll("new rules", func() error {
@@ -287,7 +288,7 @@ func TestRecoverRefusesASurvivorOfThePreviousRelease(t *testing.T) {
 	old.Executable = filepath.Join(releasedPrograms(t, previousRelease), "flotilla-node")
 	c.StartAll()
 	c.eventually("placement", "pause")
-	c.eventually("ranges", "relocate", "r1", "n3", "n4", "n2")
+	c.eventually("ranges", "relocate", "r1", "n1", "n3", "n4")
 	for _, p := range c.Nodes[2:] {
 		p.Kill()
 	}
@@ -302,4 +303,37 @@ func TestRecoverRefusesASurvivorOfThePreviousRelease(t *testing.T) {
 	c.eventually(command...)
 	c.wantCode(0, append(command, "--apply", c.recoveryPlan(command...).ID)...)
 	c.wantCode(0, "kv", "put", "k", "v")
+}
+
+// A revocation that only the backup has is in force after the recovery.
+func TestRecoverIsForAdministratorsAndKeepsRevocations(t *testing.T) {
+	long(t)
+	dir, backup := filepath.Join(t.TempDir(), "certs"), filepath.Join(t.TempDir(), "backup")
+	c := newCluster(t, 3, "--certs", dir)
+	c.Wrapper = []string{"env", "FLOTILLA_CERTS=" + dir, "FLOTILLA_USER=root", "FLOTILLA_BACKUP=" + backup}
+	for _, line := range []string{"create-ca", "node 127.0.0.1", "client root", "client ann"} {
+		c.wantCode(0, append([]string{"cert"}, strings.Fields(line)...)...)
+	}
+	c.StartAll()
+	c.wantCode(0, "kv", "put", "k", "v")
+	c.eventually("access", "grant", "ann", "read", "k")
+	c.awaitOutput("--user ann kv get k", "v")
+	c.wantCode(0, "backup", "init", "--no-encryption")
+	c.wantCode(0, "backup", "run", "--once")
+	c.Nodes[0].Kill()
+	c.eventually("access", "revoke", "ann", "read", "k")
+	c.eventually("backup", "run", "--once")
+	c.Nodes[1].Kill()
+	c.Nodes[2].Kill()
+	c.Nodes[0].Start()
+	command := []string{"recover", "--gone", "n2,n3", "--save", t.TempDir()}
+	c.eventually(command...)
+	c.wantCode(7, append(command, "--user", "ann")...)
+	c.wantCode(0, append(command, "--apply", c.recoveryPlan(command...).ID)...)
+	c.poll("the revocation", func() error {
+		if r := c.Flotilla("--user", "ann", "kv", "get", "k"); r.Code != 7 {
+			return fmt.Errorf("%+v", r)
+		}
+		return nil
+	})
 }
