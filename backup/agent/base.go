@@ -21,8 +21,8 @@ const (
 	partBytes       = format.MaxPartBytes / 2
 	encodedOverhead = 16
 	smallPartBytes  = partBytes / 16
-	// basePageBytes keeps each burst of work on a node, and in the agent, below a millisecond.
-	basePageBytes = 128 << 10
+	// basePageBytes keeps each burst of work on a node, and in the agent, under a millisecond.
+	basePageBytes = 64 << 10
 )
 
 // takeBase stores a base backup, and reuses those of the previous parts that have not changed.

@@ -127,7 +127,7 @@ func notCovered(at hlc.Timestamp, intervals []Interval) error {
 	case earlier == 0:
 		return fmt.Errorf("%w: %s is before its first moment, %s", ErrNotCovered, timeOf(at), moment(later))
 	case later == hlc.MaxTimestamp:
-		return fmt.Errorf("%w: %s is after its last moment, %s", ErrNotCovered, timeOf(at), moment(earlier))
+		return fmt.Errorf("%w: %s is after its last moment, %s; omit --at for the latest state, or wait: a running agent extends the backup within seconds of a write, and once a minute while nothing is written", ErrNotCovered, timeOf(at), moment(earlier))
 	}
 	return fmt.Errorf("%w: %s is in a gap between %s and %s", ErrNotCovered, timeOf(at), moment(earlier), moment(later))
 }

@@ -56,6 +56,7 @@ type feed struct {
 	heard        time.Duration // when the last response arrived
 	progressAt   time.Duration // the same, not counting responses to pings
 	pollDeadline time.Duration // when the outstanding poll times out
+	backup       *Watch        // the last backup watch that subscribed here, or nil
 	prompt       int           // number of segments whose watch has Prompt set
 }
 
@@ -204,8 +205,8 @@ func (c *Core) progress(now time.Duration, f *feed, r *kv.Response) {
 	f.polledAt, f.heard = 0, now
 	c.timers.arm(&f.alarm, now+f.interval())
 	if r.ID == 0 { // the response to a ping
-		if list := f.inOrder(); len(list) > 0 && list[0].watch.Backup {
-			c.touch(list[0].watch) // it may have needed a poll in the meantime
+		if f.backup != nil {
+			c.touch(f.backup) // it may have needed a poll in the meantime
 		}
 		return
 	}

@@ -261,7 +261,7 @@ func (c *Core) subscribe(now time.Duration, p *segment, n ids.NodeID) {
 	room := max(p.window-p.bytes, 1) // buffered changes count against the window
 	flags := uint8(kv.FlagParts)
 	if p.watch.Backup {
-		flags |= kv.FlagBackup
+		flags, p.feed.backup = flags|kv.FlagBackup, p.watch
 	}
 	c.sendWatch(now, p.feed, &kv.Request{
 		ID: p.id, Verb: kv.VerbWatch, Key: p.start, End: p.end, Timestamp: p.at,

@@ -31,8 +31,9 @@ func (c *Core) resolveSoon(now time.Duration, w *Watch) {
 // pingSuffices reports whether a feed with segments can do without progress for now. That requires
 // an idle watch that is fully subscribed and is the client's only one.
 func (c *Core) pingSuffices(now time.Duration, f *feed) bool {
-	w := f.inOrder()[0].watch
-	return w.Idle != nil && len(c.watching.segments) == len(w.segments) && f.progressAt != 0 &&
+	w := f.backup
+	return w != nil && w.Idle != nil && f.progressAt != 0 &&
+		len(c.watching.segments) == len(w.segments) &&
 		now-f.progressAt < min(time.Duration(len(w.segments))*idlePerSegment, maxIdle) &&
 		w.highest <= w.reached() && w.Idle()
 }

@@ -237,31 +237,42 @@ func (b *bench) backupRecoveryPoint() {
 
 // backupIdle measures what an agent adds to the CPU time of a cluster with many idle keyspaces.
 func (b *bench) backupIdle() {
-	keyspaces, window := cmp.Or(b.ranges, 10_000), 4*b.duration
+	const windows = 3
+	// By default, a window is as long as the time between two polls of 10,000 idle ranges.
+	keyspaces, window := cmp.Or(b.ranges, 10_000), b.duration*5/2
 	s := b.startFlotilla(b.bin, "flotilla", fixedRanges()...)
 	s.createKeyspaces(keyspaces)
-	percent := func(cpu time.Duration) float64 { return 100 * cpu.Seconds() / window.Seconds() }
-	nodesCPU := func() float64 {
-		before, _ := s.Usage()
-		b.sleep(window)
-		after, _ := s.Usage()
-		return percent(after - before)
+	// The placement driver would go on transferring the new leaders for minutes.
+	if r := s.Flotilla("placement", "pause"); r.Code != 0 {
+		b.Fatalf("placement pause: %s", r.Stderr)
 	}
-	s.awaitIdle()
-	b.sleep(b.duration)
-	without := nodesCPU()
+	percent := func(cpu time.Duration) float64 { return 100 * cpu.Seconds() / window.Seconds() }
+	// A node's periodic garbage collection adds several percent to the window that it falls in.
+	quietest := func() float64 {
+		var used []time.Duration
+		for range windows {
+			before, _ := s.Usage()
+			b.sleep(window)
+			after, _ := s.Usage()
+			used = append(used, after-before)
+		}
+		return percent(slices.Min(used))
+	}
 	a := s.startAgent()
 	a.AwaitLog(baseVerified, baseTimeout)
 	b.sleep(b.duration)
 	before, objects := a.cpu(), len(a.objects("*"))
-	with := nodesCPU()
-	agent := percent(a.cpu() - before)
-	b.table(fmt.Sprintf("%s idle keyspaces; %% of one core, over %v.", count(keyspaces), window),
+	with := quietest()
+	agent, uploaded := percent(a.cpu()-before)/windows, len(a.objects("*"))-objects
+	awake, peak := s.counter("flotilla_raft_groups_awake"), a.peakMiB()
+	// The baseline comes last, so that any remaining background work counts against the agent.
+	a.discard()
+	without := quietest()
+	b.table(fmt.Sprintf("%s idle keyspaces; %% of one core. For the nodes, the quietest of %d windows of %v; for the agent, their mean.", count(keyspaces), windows, window),
 		"three nodes, no agent", "three nodes", "agent", "added", "Raft groups not quiescent",
 		"objects uploaded", "agent's peak MiB",
 	).row(number(without), number(with), number(agent), number(with+agent-without),
-		count(int(s.counter("flotilla_raft_groups_awake"))), count(len(a.objects("*"))-objects), a.peakMiB())
-	a.discard()
+		count(int(awake)), count(uploaded), peak)
 	s.discard()
 }
 
@@ -270,15 +281,17 @@ func (b *bench) backupIdle() {
 func (s *store) createKeyspaces(n int) {
 	c := s.Open()
 	defer c.Close() //nolint:errcheck // nothing is in flight
+	settings := keyspace.Encode(&metapb.KeyspaceSettings{QuotaBytes: new(int64(1 << 30))})
 	for step := 1 << bits.Len(uint(n)); step > 0; step /= 2 {
 		var group errgroup.Group
 		group.SetLimit(256)
 		for i := step; i <= n; i += 2 * step {
+			request := &kv.Request{
+				Verb: kv.VerbRun, Flags: kv.FlagCreate, Value: settings,
+				Key: kv.KeyspaceHead(fmt.Sprintf("k%06d", i)),
+			}
 			group.Go(func() error {
-				_, err := keyspaceclient.Call(s.b.ctx, c, &kv.Request{
-					Verb: kv.VerbRun, Flags: kv.FlagCreate, Key: kv.KeyspaceHead(fmt.Sprintf("k%06d", i)),
-					Value: keyspace.Encode(&metapb.KeyspaceSettings{QuotaBytes: new(int64(1 << 30))}),
-				}, &metapb.KeyspaceSettings{})
+				_, err := keyspaceclient.Call(s.b.ctx, c, request, &metapb.KeyspaceSettings{})
 				return err
 			})
 		}

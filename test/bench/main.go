@@ -60,7 +60,7 @@ func (s section) defaults() string {
 		"memory":      "-records 10000000 -duration 2m",
 		"scale":       "-duration 15s -runs 1",
 		"range-count": "-duration 5s",
-		"backup":      "-records 1000000 -duration 4s -pairs 4 -rate 5000",
+		"backup":      "-records 500000 -duration 4s -pairs 3 -rate 5000",
 		"restore":     "-records 10000000",
 		"kubernetes":  "-records 5000 -value-size 512 -duration 6s",
 	}[s.name]
