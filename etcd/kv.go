@@ -73,27 +73,18 @@ func (s *Server) Compact(
 
 // Txn implements pb.KVServer.
 func (s *Server) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, error) {
-	resp := &pb.TxnResponse{}
-	if err := s.txn(ctx, r, resp); err != nil {
-		return nil, err
-	}
-	s.header(resp.Header)
-	return resp, nil
-}
-
-func (s *Server) txn(ctx context.Context, r *pb.TxnRequest, resp proto.Message) error {
 	if err := checkTxn(r, maxOps); err != nil {
-		return err
+		return nil, err
 	}
 	for _, list := range [...][]*pb.RequestOp{r.Success, r.Failure} {
 		if len(list) == 0 || len(list) == 1 && list[0].GetRequestTxn() == nil {
 			continue // a single operation cannot write a key twice
 		}
 		if _, err := writesOf(list); err != nil {
-			return err
+			return nil, err
 		}
 	}
-	flags := uint8(0)
+	resp, flags := &pb.TxnResponse{}, uint8(0)
 	local := serializable(r)
 	if (local || keyspace.Scans(r) && !mayWrite(r)) && proto.Size(r) <= MaxRequestBytes {
 		ctx := ctx
@@ -102,13 +93,21 @@ func (s *Server) txn(ctx context.Context, r *pb.TxnRequest, resp proto.Message) 
 		}
 		// An older leader does not support this query, so fall back to a procedure.
 		if err := s.query(ctx, r, resp, false); status.Code(err) != codes.Internal {
-			return err
+			if err != nil {
+				return nil, err
+			}
+			s.header(resp.Header)
+			return resp, nil
 		}
 	}
 	if onlyFreesSpace(r) {
 		flags = kv.FlagDelete
 	}
-	return s.write(ctx, r, resp, flags)
+	if err := s.write(ctx, r, resp, flags); err != nil {
+		return nil, err
+	}
+	s.header(resp.Header)
+	return resp, nil
 }
 
 // serializable reports whether a transaction has operations, and all are serializable reads.
@@ -125,40 +124,26 @@ func serializable(r *pb.TxnRequest) bool {
 
 // Range implements pb.KVServer.
 func (s *Server) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
-	ctx, err := beginRange(ctx, r)
-	if err != nil {
+	if err := checkRange(r); err != nil {
 		return nil, err
 	}
-	var all *pb.RangeResponse
-	if err := retryCompacted(r, func() (err error) {
-		all, err = s.collect(ctx, r)
-		return err
-	}); err != nil {
-		return nil, err
-	}
-	s.header(all.Header)
-	return all, nil
-}
-
-// beginRange validates and normalizes a range request, and returns the context for its queries.
-func beginRange(ctx context.Context, r *pb.RangeRequest) (context.Context, error) {
 	if r.Serializable {
 		ctx = allowLocalRead(ctx)
 	}
 	r.Limit = max(r.Limit, 0)
-	return ctx, checkRange(r)
-}
-
-// retryCompacted calls read, and repeats it if the latest revision was compacted during the read.
-func retryCompacted(r *pb.RangeRequest, read func() error) error {
-	err := read()
+	all, err := s.collect(ctx, r)
+	// Retry, because even the latest revision can be compacted before the last page is read.
 	for range attempts {
 		if r.Revision > 0 || !errors.Is(err, rpctypes.ErrGRPCCompacted) {
 			break
 		}
-		err = read()
+		all, err = s.collect(ctx, r)
 	}
-	return err
+	if err != nil {
+		return nil, err
+	}
+	s.header(all.Header)
+	return all, nil
 }
 
 // attempts bounds the retries of a range that was compacted while it was read.
@@ -166,6 +151,10 @@ const attempts = 5
 
 // collect assembles the pages of a range into one response.
 func (s *Server) collect(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
+	if len(r.RangeEnd) == 0 && keyspace.Plain(r) { // fast path for a single key
+		one := &pb.RangeResponse{}
+		return one, s.query(ctx, r, one, true)
+	}
 	all, chosen, wanted := &pb.RangeResponse{}, keyspace.Selection{Range: r}, true
 	size := 0
 	err := s.pages(ctx, r, func(part *pb.RangeResponse, _ bool) error {

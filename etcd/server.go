@@ -142,7 +142,7 @@ func New(cfg Config) *Server {
 
 // Register registers all services.
 func (s *Server) Register(g *grpc.Server) {
-	pb.RegisterKVServer(g, passthroughKV{s})
+	pb.RegisterKVServer(g, s)
 	pb.RegisterWatchServer(g, s)
 	pb.RegisterLeaseServer(g, s)
 	pb.RegisterClusterServer(g, s)
@@ -269,7 +269,7 @@ func (s *Server) call(
 		}
 		return timestamp, err
 	}
-	return resp.Timestamp, decodeResponse(resp.Value, into)
+	return resp.Timestamp, keyspace.DecodeResponse(resp.Value, into)
 }
 
 // contextError returns the etcd error for a request that was cancelled or timed out.
