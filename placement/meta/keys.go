@@ -39,6 +39,7 @@ type KeyValue struct {
 //	0x10 "p/settings"   metapb.PlacementSettings; not paused if absent
 //	0x10 "p/rules"      metapb.RuleSet; the configured default rule if absent
 //	0x10 "a/list"       metapb.AccessList; users are unrestricted if absent
+//	0x10 "p/repaired/"  node ID: the store ID of a node that was decommissioned for self-repair
 //	0x10 "b/list"       metapb.BackupRecords; no backups or unfinished restores if absent
 //	0x10 "c/nodes"      next node ID; FirstJoinedNode if absent
 //	0x10 "c/ranges"     next range ID; FirstFreeRange if absent
