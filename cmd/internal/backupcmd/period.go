@@ -4,15 +4,13 @@ import (
 	"errors"
 	"fmt"
 	"regexp"
-	"strconv"
 	"strings"
 	"time"
+
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 )
 
 const day = 24 * time.Hour
-
-// maxPeriodHours is about 90 years, so that the sum of three terms cannot overflow.
-const maxPeriodHours = 800_000
 
 var errPeriod = errors.New("expected a period between 1s and 90 years, with a unit, such as 90m, 36h, 7d or 4w")
 
@@ -21,28 +19,8 @@ type period time.Duration
 
 // Set implements pflag.Value.
 func (p *period) Set(text string) error {
-	var total time.Duration
-	rest := strings.TrimSpace(text)
-	for _, unit := range []struct {
-		suffix string
-		length time.Duration
-	}{{"w", 7 * day}, {"d", day}} {
-		if number, after, found := strings.Cut(rest, unit.suffix); found {
-			n, err := strconv.ParseFloat(number, 64)
-			if err != nil || !(n >= 0 && n*unit.length.Hours() <= maxPeriodHours) {
-				return errPeriod
-			}
-			total, rest = total+time.Duration(n*float64(unit.length)), after
-		}
-	}
-	if rest != "" {
-		d, err := time.ParseDuration(rest)
-		if err != nil || d < 0 || d.Hours() > maxPeriodHours {
-			return errPeriod
-		}
-		total += d
-	}
-	if total < time.Second {
+	total, ok := cli.ParsePeriod(strings.TrimSpace(text))
+	if !ok || total < time.Second {
 		return errPeriod
 	}
 	*p = period(total)

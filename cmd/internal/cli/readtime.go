@@ -122,7 +122,12 @@ func parsePointInTime(text string, now time.Time) (p pointInTime, err error) {
 		}
 		return pointInTime{version: client.Version(n)}, nil
 	}
-	if age, err := time.ParseDuration(text); err == nil {
+	age, err := time.ParseDuration(text)
+	isAge := err == nil
+	if !isAge {
+		age, isAge = ParsePeriod(strings.TrimPrefix(text, "-"))
+	}
+	if isAge {
 		if text[0] == '+' {
 			return p, Usagef("--at %s is in the future; to read from the past, use %s",
 				text, text[1:])
@@ -148,5 +153,5 @@ func parsePointInTime(text string, now time.Time) (p pointInTime, err error) {
 				t.Hour(), t.Minute(), t.Second(), t.Nanosecond(), now.Location())}, nil
 		}
 	}
-	return p, Usagef("--at %s: expected a version, a time such as 2026-05-01T09:30 or 09:30 (today), or an age such as 5m", text)
+	return p, Usagef("--at %s: expected a version, a time such as 2026-05-01T09:30 or 09:30 (today), or an age such as 5m or 2d", text)
 }

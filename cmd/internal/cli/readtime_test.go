@@ -20,6 +20,8 @@ func TestParseReadTime(t *testing.T) {
 		"462817237401600003":        client.AtVersion(462817237401600003),
 		"10s":                       at(1, 11, 59, 50, 0),
 		"-5m":                       at(1, 11, 55, 0, 0),
+		"2d":                        at(-1, 12, 0, 0, 0),
+		"-1w1d2h":                   at(-7, 10, 0, 0, 0),
 		"1h30m":                     at(1, 10, 30, 0, 0),
 		"2026-05-01T09:30:00+02:00": at(1, 9, 30, 0, 0),
 		"2026-05-01T09:30:15.250":   at(1, 9, 30, 15, 250),
@@ -39,7 +41,9 @@ func TestParseReadTime(t *testing.T) {
 	if err != nil || utc != client.AtTime(time.Date(2026, 5, 1, 7, 30, 0, 0, time.UTC)) {
 		t.Errorf("a time in UTC is %v: %v", utc, err)
 	}
-	for _, text := range []string{"1", "1777620600", "yesterday", "2026-13-01", "5 minutes", "-", "+5m"} {
+	for _, text := range []string{
+		"1", "1777620600", "yesterday", "2026-13-01", "5 minutes", "-", "+5m", "+2d", "d", "1e9w",
+	} {
 		if got, err := parseReadTime(text, now); err == nil || !strings.Contains(err.Error(), "--at "+text) {
 			t.Errorf("%q is %v: %v", text, got, err)
 		}
