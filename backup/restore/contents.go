@@ -170,7 +170,8 @@ func (c *contents) measurePrefix(ctx context.Context, result *Result) error {
 	if counted.LeftOut > 0 {
 		text += ", except for some that were attached to sessions"
 	}
-	if !c.o.Replace {
+	// Only a rollback may empty its destination. With another name, the prefix is probably a typo.
+	if !c.o.Replace || c.o.Destination().Prefix != c.o.Prefix {
 		return refusef(client.ErrNotFound, "%s: check the prefix, or choose an earlier moment with --at", text)
 	}
 	result.warnf("%s", text)
@@ -203,6 +204,8 @@ func (c *contents) readKeyspaces(ctx context.Context, result *Result) (err error
 		return refusef(client.ErrNotFound, "the backup has no keyspace %s as of %s: check the name, or choose another moment with --at", c.o.Keyspace, FormatTime(c.At))
 	case k.Loading:
 		return k.Check()
+	case k.Keys == 0 && c.o.Destination().Keyspace != c.o.Keyspace:
+		return refusef(client.ErrNotFound, "the backup has no keys in keyspace %s as of %s: check the name, or choose another moment with --at", c.o.Keyspace, FormatTime(c.At))
 	}
 	if err := keyspace.CheckRevision(c.o.Revision, k.Revision); err != nil {
 		return invalidf("%v", err)

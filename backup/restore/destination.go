@@ -2,14 +2,12 @@ package restore
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"fmt"
 	"math"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
-	"github.com/flotilla-kv/flotilla/backup/record"
 	"github.com/flotilla-kv/flotilla/backup/restore/keyspace"
 	"github.com/flotilla-kv/flotilla/client"
 	model "github.com/flotilla-kv/flotilla/etcd/keyspace"
@@ -29,15 +27,7 @@ const (
 	clockMargin = 10 * time.Second
 	// maxClockWait is the longest wait for that. A longer one means that a clock is wrong.
 	maxClockWait = time.Minute
-
-	// agentGone is how long a backup's record must go without a renewal before its agent counts as
-	// stopped.
-	agentGone = 3 * record.RenewEvery
-	// maxBackupWait is the longest wait for a running backup to reach the present.
-	maxBackupWait = time.Minute
 )
-
-func agentRuns(b *record.Backup) bool { return b.Owner != "" && b.Silence < agentGone }
 
 // checkEmpty returns an error if the destination has data that the restore may not overwrite.
 func (r *run) checkEmpty(ctx context.Context) error {
@@ -205,65 +195,4 @@ func (r *run) awaitClock(ctx context.Context) error {
 			return err
 		}
 	}
-}
-
-// isBackedUp reports whether a backup of the cluster will cover the state before the restore. A
-// stopped agent can still catch up, unless the restore discards the history that it needs.
-func (r *run) isBackedUp(ctx context.Context) (bool, error) {
-	all, err := retry(ctx, r.cluster, r.cluster.records.Backups)
-	for _, b := range all {
-		held := b.Lag < cmp.Or(b.Hold, record.MaxHold) && !r.o.Everything()
-		if b.Base != 0 && (agentRuns(&b) || held) {
-			return true, nil
-		}
-	}
-	return false, err
-}
-
-// awaitBackups waits until the cluster's running backups have stored everything up to now.
-func (r *run) awaitBackups(ctx context.Context) error {
-	var now hlc.Timestamp
-	for began := time.Now(); ; {
-		all, err := retry(ctx, r.cluster, r.cluster.records.Backups)
-		if err != nil {
-			return err
-		}
-		var behind *record.Backup
-		for i, b := range all {
-			if agentRuns(&b) && (now == 0 || b.Checkpoint < now) {
-				behind = &all[i]
-			}
-		}
-		switch {
-		case behind == nil:
-			return nil
-		case now == 0:
-			r.o.report(Progress{Step: "waiting for the running backup"})
-			now, err = r.touch(ctx)
-		case time.Since(began) > maxBackupWait:
-			err = refusef(client.ErrUnavailable, "the backup to %s is %s behind, and a full restore discards the history that it still needs: let it catch up (see flotilla health), or stop its agent",
-				behind.Target, humanize.Seconds(behind.Lag.Seconds()))
-		default:
-			err = sleep(ctx, pollInterval)
-		}
-		if err != nil {
-			return err
-		}
-	}
-}
-
-// touch makes a write that backups store, because an idle backup rarely advances its checkpoint. It
-// returns a timestamp that is below the write, and at or above all that this client has seen.
-func (r *run) touch(ctx context.Context) (hlc.Timestamp, error) {
-	now, err := r.cluster.now(ctx)
-	if err != nil {
-		return 0, err
-	}
-	ctx, cancel := r.cluster.limit(ctx)
-	defer cancel()
-	s, err := r.cluster.client.NewSession(ctx, time.Minute, client.WithSessionName("flotilla restore"))
-	if err != nil {
-		return 0, err
-	}
-	return now, s.End(ctx)
 }

@@ -3,7 +3,8 @@
 //	restore.go       the order of the steps
 //	options.go       what to restore, and the result
 //	contents.go      checking and reading the backup
-//	destination.go   checks of the cluster: emptiness, room, clock, its own backups
+//	destination.go   checks of the cluster: emptiness, room, clock
+//	backups.go       the cluster's own backups, and the moment that undoes a restore
 //	marker.go        the record of an unfinished restore, and resuming
 //	load.go          native keys and keyspaces
 //	attached.go      which keys were attached to sessions
@@ -49,5 +50,6 @@
 // A restore in place can be undone by restoring the moment before it, so it must not break the
 // backup that holds that moment. Raising the GC threshold would, if the agent still needed older
 // history. A full restore therefore waits for running agents twice: until they have stored the
-// moment before it, and until they have passed the new threshold.
+// moment before it, and until they have passed the new threshold. If the cluster holds history for
+// a backup whose agent is not running, the restore is refused unless that backup has all writes.
 package restore

@@ -34,6 +34,7 @@ type markerState struct {
 	// Destination is the internal prefix of the keys that it writes.
 	Destination []byte        `json:"destination"`
 	Undo        hlc.Timestamp `json:"undo,omitempty"`
+	UndoTarget  string        `json:"undo_target,omitempty"`
 	// Stopped is set by a restore that fails, so that the next one need not wait for ownerGone.
 	Stopped bool `json:"stopped,omitempty"`
 }
@@ -123,6 +124,7 @@ func (r *run) findEarlier(ctx context.Context) error {
 		switch {
 		case other.state.Request == m.state.Request:
 			m.At, m.state.Undo, r.result.Resumed = other.At, other.state.Undo, true
+			m.state.UndoTarget = other.state.UndoTarget
 		case !r.o.Replace || !m.covers(other):
 			return refusef(client.ErrConflict, "the restore of %s was interrupted, and overlaps this one: run its command again to finish it, or with --abandon to keep the data as it is", other.Description)
 		}

@@ -127,6 +127,8 @@ type Options struct {
 	SkipAccess, SkipRules bool
 	// SkipSpaceCheck restores even if the nodes' disks seem too small.
 	SkipSpaceCheck bool
+	// SkipBackupCheck lets a full restore discard writes that a stopped backup has not stored.
+	SkipBackupCheck bool
 	// Revision, if not 0, is the revision at which a single keyspace continues.
 	Revision int64
 
@@ -136,7 +138,8 @@ type Options struct {
 	Timeout time.Duration
 	// Progress, if set, is called frequently, one call at a time. It must not block.
 	Progress func(Progress)
-	// Began, if set, is called before the first write. The result has no counts yet.
+	// Began, if set, is called before the first write. The result has the warnings of all
+	// checks, but no counts yet.
 	Began func(Result)
 }
 
@@ -163,6 +166,8 @@ type Result struct {
 	// Undo is a timestamp just before the first write of a restore with Options.Replace. It is 0 if
 	// the cluster has no backup that will cover it.
 	Undo hlc.Timestamp
+	// UndoTarget is the location of that backup, as its agent knows it.
+	UndoTarget string
 
 	// Keys counts the native keys of the backup that were not attached to sessions, and Bytes their
 	// size. Written, Unchanged and Deleted count the cluster's keys.

@@ -20,6 +20,7 @@ type run struct {
 	o           *Options
 	cluster     *cluster
 	sameCluster bool // the backup is of the destination
+	sourceID    string
 	marker      *marker
 	superseded  []*marker
 
@@ -38,6 +39,7 @@ func Run(ctx context.Context, c *client.Client, b *format.Backup, o Options) (Re
 		return Result{}, err
 	}
 	r := &run{o: &o, cluster: newCluster(c, o.Timeout), marker: newMarker(&o, b.Cluster())}
+	r.sourceID = b.ID()
 	err := r.checkCluster(ctx, b.Cluster())
 	if err == nil {
 		err = r.read(ctx, b)
@@ -52,7 +54,9 @@ func Run(ctx context.Context, c *client.Client, b *format.Backup, o Options) (Re
 		return r.result, err
 	}
 	if o.DryRun {
-		err = r.load(ctx)
+		if _, err = r.checkStoppedBackups(ctx); err == nil {
+			err = r.load(ctx)
+		}
 	} else {
 		err = r.write(ctx)
 	}
@@ -169,28 +173,6 @@ func (r *run) write(ctx context.Context) error {
 		err = refusef(client.ErrUnavailable, "%v", err)
 	}
 	return fmt.Errorf("%w; the restore is incomplete: run the same command again to resume it", err)
-}
-
-// findUndo chooses the timestamp to which a later restore can return.
-func (r *run) findUndo(ctx context.Context) error {
-	m := r.marker
-	if r.o.Replace && !r.result.Resumed {
-		backedUp, err := r.isBackedUp(ctx)
-		if span := r.o.Destination().span(); err == nil && backedUp {
-			limited, cancel := context.WithTimeout(ctx, max(r.cluster.timeout, defaultTimeout))
-			defer cancel()
-			m.state.Undo, err = bulk.Now(limited, r.cluster.raw, span.Start, span.End)
-		}
-		if err != nil {
-			return err
-		}
-	}
-	r.result.Undo = m.state.Undo
-	if r.o.Everything() {
-		// Raising the GC threshold discards whatever the cluster's backups have not stored.
-		return r.awaitBackups(ctx)
-	}
-	return nil
 }
 
 // prepare does what a full restore needs before its data arrives.

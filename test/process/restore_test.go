@@ -122,6 +122,11 @@ func TestFullRestoreIntoANewSecureCluster(t *testing.T) {
 		t.Errorf("after the session has ended, the number of keys is %s", got)
 	}
 	next.expect(4, "restore", "not empty", "--replace")
+
+	own := filepath.Join(dir, "own")
+	next.ok("backup init --backup " + own)
+	next.ok("backup run --once --every 1h --backup " + own)
+	next.ok("restore --prefix secret --replace", "--certs "+next.certs+" --user boss --backup "+own+" ")
 }
 
 func TestRollingBackAPrefixInPlace(t *testing.T) {
@@ -138,11 +143,14 @@ func TestRollingBackAPrefixInPlace(t *testing.T) {
 	r.put("user/2", "wrong")
 	r.ok("kv del user/3")
 	r.put("user/4", "new")
+	r.ok("etcd create empty --quota 1GiB")
 	r.awaitBackup(r.put("user0", "neighbor"))
 	const before = "user/1=Ada user/2=wrong user/4=new user/online=yes user0=neighbor"
 	flags := fmt.Sprintf("--prefix user/ --at %d", uint64(good))
 
 	r.expect(4, "restore "+flags, "not empty", "--replace")
+	r.expect(3, "restore --prefix typo/ --as user/ --replace", "has no keys")
+	r.expect(3, "restore --keyspace empty --as orders --replace", "has no keys")
 	r.ok("restore --replace --dry-run "+flags, "keys: 2 to write, 1 to delete, 1 unchanged")
 	r.holds("", before)
 	done := r.restore("--replace " + flags)
@@ -341,11 +349,39 @@ func TestARefusedRestoreWritesNothing(t *testing.T) {
 	elsewhere.ok("health")
 }
 
-func TestAFullRestoreKeepsTheHistoryThatARunningBackupLacks(t *testing.T) {
+// restoreWithoutAnAgent checks restores between the runs of a backup. It leaves the cluster empty.
+func (r *restoreRig) restoreWithoutAnAgent() {
+	r.put("a", "1")
+	r.ok("backup run --once")
+	r.ok("restore --prefix a --replace", "cannot be undone") // such a run holds no history
+
+	r.ok("backup run --once --every 1h")
+	unsaved := r.put("b", "2")
+	r.ok("kv del a")
+	r.ok("kv del b")
+	r.expect(4, "restore --dry-run", "backup run --once")
+	r.expect(4, "restore", "backup run --once", "--skip-backup-check")
+	r.holds("", "")
+	r.ok("backup run --once --every 1h")
+	out := r.ok(fmt.Sprint("restore --replace --at ", uint64(unsaved)), "--endpoints "+r.Nodes[0].Listen)
+	r.holds("", "a=1 b=2")
+	_, undo, _ := strings.Cut(out.Stderr, "own backup: flotilla ")
+	undo, _, _ = strings.Cut(undo, "\n")
+	r.ok(undo)
+	r.holds("", "")
+
+	r.ok("backup run --once --every 1h")
+	r.ok("kv put c 3")
+	r.expect(4, "restore --replace", "--skip-backup-check")
+	r.ok("restore --replace --skip-backup-check", "cannot be undone")
+	r.holds("", "")
+}
+
+func TestAFullRestoreKeepsTheHistoryThatABackupLacks(t *testing.T) {
 	long(t)
 	r := startRestoreRig(t, t.TempDir())
 	r.ok("backup init")
-	r.ok("backup run --once")
+	r.restoreWithoutAnAgent()
 	unsaved := r.put("k", "v")
 	_, err := record.New(r.admin).PutBackup(t.Context(), record.Backup{
 		Header: record.Header{Name: "slow", Owner: "an agent"}, Checkpoint: hlc.Timestamp(unsaved - 1),

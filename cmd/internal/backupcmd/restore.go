@@ -49,6 +49,10 @@ type restorer struct {
 	o      restore.Options
 	bar    *progressBar
 
+	source     string   // the backup's location
+	connection []string // the flags that select the cluster
+	warned     int      // how many of the result's warnings have been printed
+
 	hex, abandon bool
 	out, format  string
 	checksum     bool
@@ -89,6 +93,8 @@ func RestoreCommand(a *cli.App) *cobra.Command {
 	f.BoolVar(&o.SkipAccess, "skip-access", false, "keep the cluster's users, roles and tokens")
 	f.BoolVar(&o.SkipRules, "skip-rules", false, "keep the cluster's placement rules")
 	f.BoolVar(&o.SkipSpaceCheck, "skip-space-check", false, "restore even if the nodes' disks seem too small")
+	f.BoolVar(&o.SkipBackupCheck, "skip-backup-check", false,
+		"restore everything even if the cluster's own backup has not stored the latest writes")
 	f.StringVar(&o.TempDir, "temp-dir", "", "directory in which to sort the backup's log (default $TMPDIR, or /tmp)")
 	f.StringVar(&r.out, "out", "", "write this file instead of a cluster; - is stdout")
 	f.StringVar(&r.format, "format", "", "with --out: tsv or jsonl (default tsv, or jsonl for a .jsonl file)")
@@ -151,6 +157,8 @@ func (r *restorer) checkCombination(given func(name string) bool) error {
 	}{
 		{[]string{"replace", "dry-run", "abandon", "skip-access", "skip-rules", "skip-space-check"},
 			toFile, "is for a restore into a cluster: omit it, or omit --out"},
+		{[]string{"skip-backup-check"}, toFile || !o.Everything(),
+			"is for a full restore into a cluster: omit it"},
 		{[]string{"format", "checksum"}, !toFile, "is for a file: add --out FILE, or omit it"},
 		{[]string{"format", "checksum", "as"}, toFile && o.Keyspace != "",
 			"does not apply to an etcd snapshot, which has a fixed format and no name: omit it"},
@@ -205,6 +213,10 @@ func (r *restorer) toCluster(ctx context.Context, b *format.Backup) (restore.Res
 		return restore.Result{}, err
 	}
 	defer func() { _ = c.Close() }() // every write has been answered
+	if r.connection, err = r.app.ConnectionFlags(); err != nil {
+		return restore.Result{}, err
+	}
+	r.source = b.Target().String()
 	return restore.Run(ctx, c, b, r.o)
 }
 

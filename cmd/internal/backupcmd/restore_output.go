@@ -4,15 +4,14 @@ import (
 	"cmp"
 	"fmt"
 	"os"
-	"regexp"
 	"strings"
 	"time"
 
 	"golang.org/x/term"
 
 	"github.com/flotilla-kv/flotilla/backup/restore"
+	"github.com/flotilla-kv/flotilla/backup/target/s3"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
-	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 )
 
@@ -28,29 +27,56 @@ func (r *restorer) began(result restore.Result) {
 	if result.Resumed {
 		r.log(fmt.Sprintf("note   resuming the interrupted restore as of %s", restore.FormatTime(result.At)))
 	}
+	r.warn(&result)
 	switch {
 	case result.Undo != 0:
-		r.log("note   to undo this from the cluster's own backup: " + r.undoCommand(result.Undo))
+		r.log("note   to undo this from the cluster's own backup: " + r.undoCommand(&result))
+		if result.UndoTarget != r.source {
+			r.log("note   that is not the backup being restored, so it may need another --backup-key or other --s3-* flags")
+		}
 	case r.o.Replace:
-		r.log("warning  no backup agent is running for this cluster, so this restore cannot be undone")
+		r.log("warning  no backup is known to cover the cluster's present state, so this restore cannot be undone")
 	}
 }
 
-// plainWord matches the arguments that need no quotes in a shell.
-var plainWord = regexp.MustCompile(`^[\w@%+:,./][\w@%+=:,./-]*$`)
+// warn prints the warnings that have not been printed yet.
+func (r *restorer) warn(s *restore.Result) {
+	for _, text := range s.Warnings[r.warned:] {
+		r.log("warning  " + text)
+	}
+	r.warned = len(s.Warnings)
+}
 
-func (r *restorer) undoCommand(at hlc.Timestamp) string {
-	scope := ""
+// undoCommand returns the command that undoes the restore. It names the cluster and the backup, so
+// that the defaults of the shell into which it is pasted cannot select others.
+func (r *restorer) undoCommand(s *restore.Result) string {
+	args := []string{"flotilla", "restore"}
 	switch to := r.o.Destination(); {
 	case to.Keyspace != "":
-		scope = " --keyspace " + to.Keyspace
+		args = append(args, "--keyspace", to.Keyspace)
 	case to.Prefix == "":
-	case plainWord.MatchString(to.Prefix):
-		scope = " --prefix " + to.Prefix
+	case cli.ShellLine(to.Prefix) == to.Prefix:
+		args = append(args, "--prefix", to.Prefix)
 	default:
-		scope = " --hex --prefix " + cli.KeyHex([]byte(to.Prefix))
+		args = append(args, "--hex", "--prefix", cli.KeyHex([]byte(to.Prefix)))
 	}
-	return fmt.Sprintf("flotilla restore%s --replace --at %d", scope, uint64(at))
+	args = append(args, "--replace", "--at", cli.DecimalString(s.Undo))
+	args = append(append(args, r.connection...), "--backup", s.UndoTarget)
+	if key := r.target.KeyFile(); key != "" {
+		args = append(args, "--backup-key", cli.AbsolutePath(key))
+	}
+	if store := r.target.s3; s3.IsURL(s.UndoTarget) {
+		if store.Endpoint != "" {
+			args = append(args, "--s3-endpoint", store.Endpoint)
+		}
+		if store.Region != "" {
+			args = append(args, "--s3-region", store.Region)
+		}
+		if store.InstanceRole {
+			args = append(args, "--s3-instance-role")
+		}
+	}
+	return cli.ShellLine(args...)
 }
 
 // restoreJSON is the JSON form of a restore's result.
@@ -139,9 +165,7 @@ func (r *restorer) print(s *restore.Result, took time.Duration) error {
 	if s.Newer > 0 {
 		r.log(fmt.Sprintf("warning  clients wrote %s during the restore, and their values were kept", humanize.Plural(s.Newer, "key")))
 	}
-	for _, text := range s.Warnings {
-		r.log("warning  " + text)
-	}
+	r.warn(s)
 	return nil
 }
 

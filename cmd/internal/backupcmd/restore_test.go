@@ -31,6 +31,7 @@ func TestRestoreRejectsBadFlagsFirst(t *testing.T) {
 		"--checksum":                           "add --out",
 		"--keyspace a --out f --format tsv":    "etcd snapshot",
 		"--prefix a --skip-rules":              "for a full restore",
+		"--prefix a --skip-backup-check":       "for a full restore",
 		"--revision 5":                         "add --keyspace",
 		"--keyspace a --revision 0":            "must be positive",
 		"--hex --prefix xyz":                   "not valid hex",
@@ -57,9 +58,33 @@ func TestUndoCommandIsSafeInAShell(t *testing.T) {
 		{Prefix: "$(a) \x1b"}:        " --hex --prefix 24286129201b",
 	} {
 		r := &restorer{o: restore.Options{Scope: scope}}
-		if got := r.undoCommand(7); got != "flotilla restore"+want+" --replace --at 7" {
+		cmd := &cobra.Command{}
+		r.target.Register(cmd)
+		err := cmd.ParseFlags([]string{
+			"--backup=other", "--backup-key=/ann's $key", "--s3-endpoint=http://127.0.0.1:9", "--s3-region=eu",
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		want = "flotilla restore" + want + ` --replace --at 7 --backup 's3://b/a b'` +
+			` --backup-key '/ann'\''s $key' --s3-endpoint http://127.0.0.1:9 --s3-region eu`
+		if got := r.undoCommand(&restore.Result{Undo: 7, UndoTarget: "s3://b/a b"}); got != want {
 			t.Errorf("%v: %s", scope, got)
 		}
+	}
+}
+
+func TestWarningsComeOnceBeforeTheFirstWrite(t *testing.T) {
+	t.Parallel()
+	var out strings.Builder
+	r := &restorer{app: &cli.App{Stderr: &out}, bar: &progressBar{}}
+	r.began(restore.Result{Warnings: []string{"early"}})
+	if !strings.Contains(out.String(), "early") {
+		t.Errorf("the output before the first write is %q", &out)
+	}
+	err := r.print(&restore.Result{Warnings: []string{"early", "late"}}, 0)
+	if text := out.String(); err != nil || strings.Count(text, "early") != 1 || !strings.Contains(text, "late") {
+		t.Errorf("the output is %q: %v", text, err)
 	}
 }
 
