@@ -3,6 +3,7 @@ package process
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io/fs"
 	"maps"
@@ -15,6 +16,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/store"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
@@ -302,6 +304,51 @@ func TestAnInterruptedRepairNeverBootstrapsACluster(t *testing.T) {
 		p.Start()
 	}
 	c.awaitHealed(n1, 4)
+}
+
+// A node crashes before it can record the grant. Its store then opens, so only the record of its
+// request tells it that it was decommissioned for a repair.
+func TestANodeThatMissedTheGrantStillHeals(t *testing.T) {
+	long(t)
+	c := startCluster(t, 3, repairFlags)
+	n3 := c.Nodes[2]
+	n3.Kill()
+	undo := corruptFile(n3, "journal/*.log")
+	obstacle, record := filepath.Join(n3.Data, "damaged"), filepath.Join(n3.Data, "REPAIR")
+	if err := os.WriteFile(obstacle, nil, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	n3.Start()
+	n3.AwaitExit(wait.Timeout)
+	undo()
+	granted, err := os.ReadFile(record)
+	asked := strings.NewReplacer(`"stage": "granted"`, `"stage": "asked"`, `"granted":`, `"ignored":`).
+		Replace(string(granted))
+	if err := errors.Join(err, os.WriteFile(record, []byte(asked), 0o600), os.Remove(obstacle)); err != nil {
+		t.Fatal(err)
+	}
+	n3.Start()
+	c.awaitHealed(n3, 4)
+}
+
+func TestANodeThatHasDivergedHeals(t *testing.T) {
+	long(t)
+	c := startCluster(t, 3, repairFlags)
+	n3 := c.Nodes[2]
+	n3.Kill()
+	st, err := store.Open(store.Options{Dir: n3.Data})
+	if err != nil {
+		t.Fatal(err)
+	}
+	b := st.NewBatch()
+	err = errors.Join(st.State().PutLocal(b, "diverged", []byte("r2 differs")), st.CommitNoSync(b))
+	b.Close()
+	if err := errors.Join(err, st.Close()); err != nil {
+		t.Fatal(err)
+	}
+	runDebug(t, n3.Data, "check").ExpectLine(t, 7)
+	n3.Start()
+	c.awaitHealed(n3, 4)
 }
 
 func TestAnOlderReleaseDoesNotAgreeToARepair(t *testing.T) {
