@@ -37,11 +37,18 @@ func (e *fileError) Error() string {
 	if p, ok := errors.AsType[*fs.PathError](cause); ok {
 		cause = p.Err // the message already names the path
 	}
-	text, _, _ := strings.Cut(cause.Error(), "\n")
+	text := firstLine(cause)
 	if isCorruption(e.err) {
 		return fmt.Sprintf("%s is corrupt (%s)", e.path, text)
 	}
 	return fmt.Sprintf("%s cannot be read (%s)", e.path, text)
+}
+
+// firstLine returns the first line of an error, without the placeholder that Pebble prints for the
+// number of a table that was opened directly.
+func firstLine(err error) string {
+	line, _, _ := strings.Cut(err.Error(), "\n")
+	return strings.TrimPrefix(line, "pebble: file 000000: ")
 }
 
 // Unwrap returns the cause.

@@ -136,8 +136,7 @@ func causeIn(err error) string {
 	if e, ok := errors.AsType[*openFailure](err); ok {
 		return e.detail
 	}
-	line, _, _ := strings.Cut(err.Error(), "\n")
-	return line
+	return firstLine(err)
 }
 
 func (in *Inspection) open() error {
