@@ -37,10 +37,11 @@ func (s *Store) verifyAll(t *testing.T) error {
 
 func TestVerificationFindsDamageInARunningStore(t *testing.T) {
 	t.Parallel()
-	old := incompressible()
+	// The value is short, because Pebble searches a bad block for the flipped bit in quadratic time.
+	old := incompressible()[:200]
 	for name, damage := range map[string]func(fs vfs.FS) (path string){
 		"value of an old version": func(fs vfs.FS) string {
-			flipAt(t, fs, newestFile(t, fs, "", ".sst"), old)
+			flipAt(t, fs, newestFile(t, fs, "", ".sst"), old[:16])
 			return newestFile(t, fs, "", ".sst")
 		},
 		"journal": func(fs vfs.FS) string {
