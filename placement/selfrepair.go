@@ -30,7 +30,12 @@ import (
 // repairedPrefix begins the key of the record that says that a node was decommissioned for
 // self-repair. The node ID follows, and the value is the store ID. The record lets a node that has
 // missed the reply tell a grant from an administrator's decision to remove it.
+//
+// The decommission that follows the record may fail, and an administrator may remove the node
+// later. So the record counts only for a decommission that was stored within grantWindow of it.
 const repairedPrefix = "\x10p/repaired/"
+
+const grantWindow = 10 * time.Second
 
 func repairedKey(n ids.NodeID) []byte {
 	return binary.BigEndian.AppendUint64([]byte(repairedPrefix), uint64(n))
@@ -117,7 +122,7 @@ func (d *Driver) confirmGrant(n *node, done func(*repairpb.ReplaceReply)) {
 			switch {
 			case err != nil:
 				done(decide(repairPending, "%v", err))
-			case version == 0:
+			case version == 0, n.membershipVersion > version+hlc.New(grantWindow.Milliseconds(), 0):
 				done(decide(repairImpossible, "an administrator has decommissioned %v", n.id))
 			default:
 				done(&repairpb.ReplaceReply{Decision: repairGranted})
@@ -140,9 +145,10 @@ func (d *Driver) grantRepair(n *node, done func(*repairpb.ReplaceReply)) {
 	}
 	d.changingMembership = true
 	d.edits.Start(&meta.Edit{
-		Key: repairedKey(n.id),
-		Decide: func(_ []byte, version hlc.Timestamp) ([]byte, bool, error) {
-			return meta.EncodeNumber(n.desc.GetStoreId()), version == 0, nil
+		Key:  repairedKey(n.id),
+		Once: true, // each attempt writes a new version
+		Decide: func([]byte, hlc.Timestamp) ([]byte, bool, error) {
+			return meta.EncodeNumber(n.desc.GetStoreId()), true, nil
 		},
 		Done: func(_ []byte, _ hlc.Timestamp, err error) {
 			if d.changingMembership = false; err != nil {

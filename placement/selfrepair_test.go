@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/proto/repairpb"
@@ -130,6 +131,25 @@ func TestASelfRepairIsRefusedUnlessEveryRangeIsSafe(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestAFailedSelfRepairDoesNotUndoALaterRemoval(t *testing.T) {
+	t.Parallel()
+	w := repairWorld(t, 3)
+	writes := w.kv.writes
+	w.kv.failing = func() bool { return w.kv.writes > writes } // after the first write
+	w.replace(w.node(3).desc, true, w.intactStores())
+	w.kv.failing = nil
+	w.moveDriver(2)
+	w.run(10 * time.Second)
+	if w.kv.rows[string(repairedKey(3))].Version == 0 || w.node(2).d.cluster.nodes[3].gone() {
+		t.Fatal("the grant did not fail between its two writes")
+	}
+	w.kv.clock += hlc.New(time.Minute.Milliseconds(), 0)
+	if err := w.removeGone(3); err != nil {
+		t.Fatal(err)
+	}
+	w.wantDecision(w.replace(w.node(3).desc, true, nil), repairImpossible, "administrator")
 }
 
 func TestTheOnlyReplicaIsNeverReplaced(t *testing.T) {

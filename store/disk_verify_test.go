@@ -1,6 +1,7 @@
 package store
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"strings"
@@ -105,7 +106,8 @@ func TestOnlyWrongContentsCountAsCorrupt(t *testing.T) {
 		return corrupt
 	}
 	for _, suffix := range []string{".log", "MANIFEST-000001", "IDENTITY-A"} {
-		for _, errno := range []syscall.Errno{syscall.EIO, syscall.EACCES, syscall.ENOSPC, syscall.ENOMEM} {
+		asText := errors.New(syscall.EIO.Error())
+		for _, errno := range []error{syscall.EIO, syscall.EACCES, syscall.ENOSPC, syscall.EINTR, asText} {
 			mem := disk.CrashClone(vfs.CrashCloneCfg{})
 			must(t, mem.Remove("data/IDENTITY-B"))
 			fs := errorfs.Wrap(mem, errorfs.InjectorFunc(func(op errorfs.Op) error {
@@ -124,6 +126,12 @@ func TestOnlyWrongContentsCountAsCorrupt(t *testing.T) {
 	flip(t, fs, newestFile(t, fs, "", ".log"), 50)
 	if !openFails(fs, 0) {
 		t.Error("a flipped byte in the journal is no corruption")
+	}
+
+	fs = disk.CrashClone(vfs.CrashCloneCfg{})
+	must(t, writeFile(fs, "data/engine/marker.format-version.000099.999", nil))
+	if openFails(fs, 0) {
+		t.Error("a newer Pebble format counts as corruption")
 	}
 
 	fs = disk.CrashClone(vfs.CrashCloneCfg{})

@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
+	"syscall"
 )
 
 // Errors returned by Open. The actual error wraps one of them and names the directory and the
@@ -80,7 +82,17 @@ func openError(dir string, kind error, detail, remedy string) error {
 
 func newOpenFailure(dir string, kind error, detail, remedy string) *openFailure {
 	line := strings.Join(strings.Fields(detail), " ")
-	return &openFailure{dir, kind, line, remedy, remedy == remedyRebuild}
+	return &openFailure{dir, kind, line, remedy, remedy == remedyRebuild && !namesErrno(line)}
+}
+
+// namesErrno reports whether a message quotes an error of the disk or the operating system. A
+// panic or a library may have reduced such an error to text.
+func namesErrno(text string) bool {
+	return slices.ContainsFunc([]syscall.Errno{
+		syscall.EIO, syscall.EACCES, syscall.EPERM, syscall.ENOSPC, syscall.EDQUOT, syscall.EROFS,
+		syscall.EMFILE, syscall.ENFILE, syscall.ENOMEM, syscall.ENXIO, syscall.ENODEV,
+		syscall.ESTALE,
+	}, func(e syscall.Errno) bool { return strings.Contains(text, e.Error()) })
 }
 
 // unreadable is openError for a file error. The given remedy is used unless the cause has a more
