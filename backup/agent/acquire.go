@@ -171,12 +171,17 @@ func (a *agent) claim(ctx context.Context, rec record.Backup) (*tenure, error) {
 		return nil, err
 	}
 	rec.Owner, rec.Target, rec.Error = a.owner, a.Backup.Target().String(), ""
+	a.inherit(rec)
+	rec.Keep, rec.Weekly, rec.Every = a.Retention.Keep, a.Retention.Weekly, a.schedule
 	rec.MaxLag, rec.Hold = a.maxLag(), 0
 	if rec, err = a.writeRecord(ctx, rec); err != nil {
 		return nil, err
 	}
 	a.last, a.served, a.broken = rec, true, nil
-	attrs := []any{"target", rec.Target, "timeline", timeline, "checkpoint", timeOf(rec.Checkpoint)}
+	attrs := []any{
+		"target", rec.Target, "timeline", timeline, "checkpoint", timeOf(rec.Checkpoint),
+		"keep", rec.Keep, "keep_weekly", rec.Weekly,
+	}
 	switch {
 	case !isBroken:
 		a.Logger.Info("continuing the backup", attrs...)
@@ -187,6 +192,22 @@ func (a *agent) claim(ctx context.Context, rec record.Backup) (*tenure, error) {
 			append(attrs, "reason", broken.reason)...)
 	}
 	return newTenure(a, timeline, rec), nil
+}
+
+// inherit adopts the settings of the previous agent, where Config.Inherit allows it.
+func (a *agent) inherit(rec record.Backup) {
+	if a.schedule = a.Every; rec.Keep <= 0 { // there was none
+		return
+	}
+	if a.Inherit.Keep {
+		a.Retention.Keep = rec.Keep
+	}
+	if a.Inherit.Weekly {
+		a.Retention.Weekly = rec.Weekly
+	}
+	if a.Inherit.Every && a.once() {
+		a.schedule = rec.Every
+	}
 }
 
 // resume returns the end of the recorded timeline's log, or a *brokenError.
@@ -259,7 +280,8 @@ func (a *agent) checkTarget(ctx context.Context) error {
 	return fmt.Errorf("%w: check that %v is mounted and was not emptied", errTargetLost, a.Backup.Target())
 }
 
-// clusterNow returns a current timestamp, at the cost of one request.
+// clusterNow returns a current timestamp, at the cost of one request. It is above the clock stamps
+// of all frames that the client has received, because the request carries the highest.
 func (a *agent) clusterNow(ctx context.Context) (hlc.Timestamp, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
@@ -270,8 +292,8 @@ func (a *agent) clusterNow(ctx context.Context) (hlc.Timestamp, error) {
 // maxLag returns the age of the checkpoint at which the cluster's health check must fail. With
 // scheduled runs, that is when one is overdue by a quarter of their interval, or by an hour.
 func (a *agent) maxLag() time.Duration {
-	if !a.once() {
+	if a.schedule == 0 {
 		return 0
 	}
-	return a.Every + min(max(a.Every/4, record.DefaultMaxLag), time.Hour)
+	return a.schedule + min(max(a.schedule/4, record.DefaultMaxLag), time.Hour)
 }

@@ -42,6 +42,9 @@ type Config struct {
 	// Every, if not 0, makes Run return as soon as the present is restorable. It is the time until
 	// the next run is expected.
 	Every time.Duration
+	// Inherit marks the settings that are only defaults, and yield to those of the previous agent.
+	// A run by hand must not expire what the usual schedule keeps, or release its history.
+	Inherit struct{ Keep, Weekly, Every bool }
 	// Takeover is how long the record's owner must be silent before a standby replaces it; 0 means
 	// DefaultTakeover.
 	Takeover time.Duration
@@ -85,6 +88,8 @@ type agent struct {
 
 	// last is the record as this process last read or wrote it. Its revision is 0 before that.
 	last record.Backup
+	// schedule is the time between runs that the record announces; 0 for a continuous agent.
+	schedule time.Duration
 	// served is set once this process has owned the record.
 	served bool
 	// broken is why the timeline of last cannot continue, or nil.
@@ -96,8 +101,8 @@ type agent struct {
 // Run backs up the cluster of c, or waits as a standby while another agent does. It retries every
 // failure that may pass, for ever unless Config.Every is set.
 //
-// When ctx ends, Run first extends the log to the present and releases the record, which takes at
-// most 15 seconds. It then returns nil if the log is complete.
+// When ctx ends, Run first extends the log to the present and releases the record, unless that
+// stalls for 10 seconds. It then returns nil if the log is complete.
 func Run(ctx context.Context, c *client.Client, cfg Config) (Result, error) {
 	return newAgent(clienthook.Raw(c), record.New(c), cfg).run(ctx)
 }

@@ -177,8 +177,11 @@ func TestALostChangeIsFoundAndLeftBehind(t *testing.T) {
 	scenario(t, Config{BaseInterval: 30 * time.Second}, func(t *testing.T, c *fakeCluster, _ *running) {
 		first := c.record().Timeline
 		c.with(func() { c.unwatched = "lost" })
-		c.put("lost")
+		lost := c.put("lost")
 		c.awaitBase(first)
+		if s, err := history.Find(t.Context(), c.backup, lost); err != nil || s.Doubt == "" {
+			t.Errorf("a wrong moment has no warning: %+v, %v", s, err)
+		}
 		at := c.put("k")
 		c.pass(5 * time.Second)
 		c.mustRestore(at)
@@ -277,6 +280,45 @@ func TestScheduledRuns(t *testing.T) {
 	})
 }
 
+func TestARunByHandInheritsTheSchedule(t *testing.T) {
+	usual := Config{Every: time.Hour, Retention: history.Retention{Keep: 720 * time.Hour, Weekly: 8}}
+	scenario(t, usual, func(t *testing.T, c *fakeCluster, a *running) {
+		must(t, a.wait())
+		byHand := Config{Every: 24 * time.Hour}
+		byHand.Inherit.Keep, byHand.Inherit.Weekly, byHand.Inherit.Every = true, true, true
+		must(t, c.start("ann", byHand).wait())
+		if r := c.record(); r.Keep != usual.Retention.Keep || r.Weekly != 8 || r.Every != time.Hour || r.Hold != 0 {
+			t.Errorf("the record is %+v", r)
+		}
+	})
+}
+
+func TestATargetThatReturnsUnchangedKeepsItsTimeline(t *testing.T) {
+	scenario(t, Config{}, func(t *testing.T, c *fakeCluster, _ *running) {
+		config, err := c.target.Get(t.Context(), format.ConfigName, 1<<20)
+		must(t, errors.Join(err, c.target.Delete(t.Context(), format.ConfigName)))
+		c.pass(3 * inspectEvery)
+		at := c.put("k")
+		must(t, c.target.Put(t.Context(), format.ConfigName, config))
+		c.pass(time.Minute)
+		c.expectTimelines(1)
+		c.mustRestore(at)
+	})
+}
+
+func TestASlowCatchUpIsFollowedByAWatch(t *testing.T) {
+	scenario(t, Config{}, func(t *testing.T, c *fakeCluster, a *running) {
+		must(t, a.stop())
+		c.pass(time.Hour)
+		c.with(func() { c.exportTakes = time.Minute })
+		c.start("b", Config{})
+		c.pass(5 * time.Minute)
+		at := c.put("k")
+		c.pass(5 * time.Second)
+		c.mustRestore(at)
+	})
+}
+
 func TestAStopThatCannotFlushFails(t *testing.T) {
 	scenario(t, Config{}, func(t *testing.T, c *fakeCluster, a *running) {
 		c.failPuts(target.LoseRequest)
@@ -297,8 +339,7 @@ func TestALogThatOutgrowsTheLastBaseMakesOneDue(t *testing.T) {
 		{time.Hour, 0, 255 * mib, false}, {time.Hour, 0, 256 * mib, true},
 		{time.Hour, 900 * mib, 899 * mib, false}, {time.Minute, 0, 900 * mib, false},
 	} {
-		cfg := Config{BaseInterval: DefaultBaseInterval}
-		if baseDue(cfg, 0, ms(c.age.Milliseconds()), c.uploaded, c.logged) != c.due {
+		if baseDue(DefaultBaseInterval, 0, ms(c.age.Milliseconds()), c.uploaded, c.logged) != c.due {
 			t.Errorf("%+v", c)
 		}
 	}

@@ -35,7 +35,9 @@ type fakeCluster struct {
 	revisions uint64          // drawn so far
 	cutOff    map[string]bool // owners that cannot write the record
 	unwatched string          // a key whose changes watches lose
-	exported  int             // rows that exports of versions have returned
+	// exportTakes is the duration of an export of all keys.
+	exportTakes time.Duration
+	exported    int // rows that exports of versions have returned
 }
 
 func newFakeCluster(t *testing.T) *fakeCluster {
@@ -85,6 +87,10 @@ func (c *fakeCluster) read(span format.Span, after, at hlc.Timestamp, all bool) 
 }
 
 func (c *fakeCluster) Do(_ context.Context, req *kv.Request) (*kv.Response, error) {
+	var takes time.Duration
+	if c.with(func() { takes = c.exportTakes }); string(req.Key)+string(req.End) == "\x10\x21" {
+		c.pass(takes)
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	resp, all := &kv.Response{Timestamp: req.Timestamp, ResumeKey: req.End}, req.Flags&kv.FlagVersions != 0

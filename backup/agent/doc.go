@@ -55,7 +55,8 @@
 //
 // Parts are cut by size and not at range boundaries, so that thousands of small keyspaces share one
 // object. Memory is bounded by LogConfig.MaxBytes, plus one part while a base backup is written, or
-// the buffers of package history while it is verified.
+// the buffers of package history while it is verified. Pruning lists the whole log, which takes
+// 5 to 10 MiB per day of continuous writes, so keeping much more than 30 days passes 512 MiB.
 //
 // # Scheduled runs
 //

@@ -3,6 +3,7 @@ package agent
 import (
 	"context"
 	"errors"
+	"io"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -11,6 +12,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/internal/bulk"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 )
@@ -58,6 +60,7 @@ func historyGone(err error) error {
 // faster than the cluster's writes.
 func (t *tenure) catchUp(ctx context.Context) error {
 	from, began, all := read(t, &t.checkpoint), time.Now(), format.AllKeys()
+	attempts := 0
 	return t.retry(ctx, "catch up", longPause, t.reporter(&t.logError), func() error {
 		if err := t.checkTarget(ctx); err != nil {
 			return err
@@ -69,10 +72,20 @@ func (t *tenure) catchUp(ctx context.Context) error {
 		if err := t.awaitLease(ctx, to); err != nil {
 			return err
 		}
-		changes := storedRows{bulk.Export(ctx, t.ranges, bulk.ExportOptions{
-			Start: all.Start, End: all.End, Versions: true, After: from, At: to,
-			Timeout: requestTimeout,
-		})}
+		export := func(after hlc.Timestamp) rows.Iterator {
+			return bulk.Export(ctx, t.ranges, bulk.ExportOptions{
+				Start: all.Start, End: all.End, Versions: true, After: after, At: to,
+				Timeout: requestTimeout,
+			})
+		}
+		// While a range is unavailable, each retry would upload all that precedes it again. An
+		// empty interval visits every range and reads nothing.
+		if attempts++; attempts > 1 {
+			if _, err := export(to).Next(); err != nil && err != io.EOF {
+				return err
+			}
+		}
+		changes := storedRows{export(from)}
 		file, err := t.Backup.WriteLog(ctx, t.timeline, from, to, changes)
 		if err != nil {
 			return historyGone(err)
@@ -113,6 +126,7 @@ func (s storedRows) Next() (rows.Row, error) {
 // fills the writer's bounded buffer and not those of the client.
 type follower struct {
 	*tenure
+	began    time.Time
 	writerMu sync.Mutex
 	writer   *LogWriter
 	idle     atomic.Bool // nothing is waiting for the resolved timestamp
@@ -122,7 +136,8 @@ type follower struct {
 // the watch resolved is in the target by then, unless the error is an upload's.
 func (t *tenure) follow(ctx context.Context) error {
 	from := read(t, &t.checkpoint)
-	f := &follower{tenure: t, writer: NewLogWriter(t.Log, time.Since(t.started), from)}
+	f := &follower{tenure: t, began: time.Now()}
+	f.writer = NewLogWriter(t.Log, time.Since(t.started), from)
 	watching, stop := context.WithCancelCause(ctx)
 	var running sync.WaitGroup
 	defer running.Wait()
@@ -178,6 +193,9 @@ func (f *follower) add(b core.Batch) error {
 // next returns the file to upload, if any, and whether the watch must end.
 func (f *follower) next(last bool) (file *LogFile, behind bool) {
 	wanted, clusterTime := read(f.tenure, &f.wanted), writtenAt(read(f.tenure, &f.stored))
+	if time.Since(f.began) < f.Log.MaxLag {
+		clusterTime = 0 // after a long catch-up, a watch starts out behind
+	}
 	f.writerMu.Lock()
 	defer f.writerMu.Unlock()
 	w, now := f.writer, time.Since(f.started)

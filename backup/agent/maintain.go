@@ -102,7 +102,9 @@ func (m *maintainer) step(ctx context.Context) error {
 func (m *maintainer) inspect(ctx context.Context) error {
 	err := m.checkTarget(ctx)
 	if errors.Is(err, errTargetLost) {
-		return &brokenError{reason: err.Error(), unsound: true}
+		// Stop writing there. Once the target is back, acquire checks whether the log is whole.
+		m.Logger.Warn("pausing the backup", "error", err)
+		return fmt.Errorf("%w, or the target: %w", errConflict, err)
 	} else if err != nil {
 		return err
 	}
@@ -145,16 +147,15 @@ func (m *maintainer) measure(ctx context.Context, base format.Object) error {
 	return nil
 }
 
+// baseDue lets a scheduled run take a base backup early, if the next run would be later still.
 func (m *maintainer) baseDue() bool {
-	return m.newest.To == 0 || baseDue(m.Config, m.newest.To, read(m.tenure, &m.resolved),
-		m.uploaded, read(m.tenure, &m.logBytes))
+	return m.newest.To == 0 || baseDue(m.BaseInterval-m.schedule/2, m.newest.To,
+		read(m.tenure, &m.resolved), m.uploaded, read(m.tenure, &m.logBytes))
 }
 
-func baseDue(cfg Config, last, now hlc.Timestamp, uploaded, logged int64) bool {
-	// A scheduled run takes the base backup if the next run would be later than it is early.
+func baseDue(interval time.Duration, last, now hlc.Timestamp, uploaded, logged int64) bool {
 	age := between(last, now)
-	return age+cfg.Every/2 >= cfg.BaseInterval ||
-		age >= minBaseGap && logged >= max(uploaded, minLogBytes)
+	return age >= interval || age >= minBaseGap && logged >= max(uploaded, minLogBytes)
 }
 
 func (m *maintainer) verify(ctx context.Context) error {

@@ -10,13 +10,12 @@ import (
 
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/backup/record"
-	"github.com/flotilla-kv/flotilla/internal/bulk"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/signal"
 )
 
 const (
-	// flushTimeout and releaseTimeout limit the two steps of a graceful stop.
+	// flushTimeout limits each of the three flushes of a graceful stop.
 	flushTimeout   = 10 * time.Second
 	releaseTimeout = 4 * time.Second
 	// maxBaseFailure is how long base backups may fail before the cluster's health check does. The
@@ -157,19 +156,30 @@ func (t *tenure) flush(ctx context.Context, ts hlc.Timestamp) error {
 	return t.await(ctx, func() bool { return t.checkpoint >= ts })
 }
 
-// flushPresent extends the log over every write that has been acknowledged, within flushTimeout.
+// flushPresent extends the log over every write that has been acknowledged.
+//
+// One node's clock may be behind another's writes, and asking every range for its time would take
+// too long. The first round therefore only makes the watch hear from every leader. The second
+// round's timestamp is above their clocks.
 func (t *tenure) flushPresent(ctx context.Context) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, flushTimeout,
-		fmt.Errorf("no progress within %v", flushTimeout))
-	defer cancel()
-	// First store what has arrived, which works even if the cluster is down.
-	err := t.flush(ctx, read(t, &t.resolved))
-	if err == nil {
-		var now hlc.Timestamp
-		all := format.AllKeys()
-		if now, err = bulk.Now(ctx, t.ranges, all.Start, all.End); err == nil {
-			err = t.flush(ctx, now)
+	step := func(target func(context.Context) (hlc.Timestamp, error)) error {
+		ctx := ctx
+		if !t.once() { // a single run may have much to catch up, and ends by giveUpAfter
+			var cancel context.CancelFunc
+			ctx, cancel = context.WithTimeoutCause(ctx, flushTimeout,
+				fmt.Errorf("no progress within %v", flushTimeout))
+			defer cancel()
 		}
+		ts, err := target(ctx)
+		if err != nil {
+			return err
+		}
+		return t.flush(ctx, ts)
+	}
+	// First store what has arrived, which works even if the cluster is down.
+	err := step(func(context.Context) (hlc.Timestamp, error) { return read(t, &t.resolved), nil })
+	for round := 0; round < 2 && err == nil; round++ {
+		err = step(t.clusterNow)
 	}
 	if err != nil {
 		return fmt.Errorf("the log ends at %s, and later writes are not backed up yet: %s",
@@ -227,7 +237,7 @@ func (t *tenure) release(ctx context.Context, failure error) {
 		if failure != nil {
 			rec.Error = failure.Error()
 		}
-		if t.Every > MaxHeldInterval {
+		if t.schedule > MaxHeldInterval {
 			rec.Hold = record.NoHold // a day of garbage would cost more than a new base backup
 		}
 		_, err = t.writeRecord(ctx, rec)

@@ -16,6 +16,8 @@ type State string
 const (
 	// Verified means that its objects were intact, and that it agreed with the log.
 	Verified State = "verified"
+	// Mismatched means that its objects were intact, but that it disagreed with the log.
+	Mismatched State = "mismatched"
 	// Trimmed means that it is kept for its first moment only, without the log that follows.
 	Trimmed State = "trimmed"
 	// Expired means that it is about to be deleted.
@@ -40,7 +42,7 @@ func (m Mark) String() string {
 func ParseMark(text string) (Mark, bool) {
 	base, dir, suffix, ok := cutName(text)
 	base.Kind = KindBase
-	for _, state := range []State{Verified, Trimmed, Expired} {
+	for _, state := range []State{Verified, Mismatched, Trimmed, Expired} {
 		if rest, found := strings.CutPrefix(suffix, "."+string(state)+"-"); found {
 			at, valid := parseNumber(rest)
 			return Mark{base, state, hlc.Timestamp(at)}, ok && valid && dir == dirMark

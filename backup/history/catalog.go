@@ -35,6 +35,8 @@ type Base struct {
 	format.Object
 	// Verified, Trimmed and Expired are the times of the latest such marks, or 0.
 	Verified, Trimmed, Expired hlc.Timestamp
+	// Mismatched is set if it differed from its predecessor plus the log.
+	Mismatched bool
 	// Missing is set if only marks are left of the base backup.
 	Missing bool
 
@@ -82,6 +84,8 @@ func (b *Base) add(m format.Mark) {
 	switch m.State {
 	case format.Verified:
 		b.Verified = max(b.Verified, m.At)
+	case format.Mismatched:
+		b.Mismatched = true
 	case format.Trimmed:
 		b.Trimmed = max(b.Trimmed, m.At)
 	case format.Expired:
@@ -292,6 +296,18 @@ func (c *Catalog) Checkpoint() (ts hlc.Timestamp) {
 		ts = max(ts, t.Checkpoint)
 	}
 	return ts
+}
+
+// Doubt returns a warning if a failed verification casts doubt on a moment, and otherwise "". That
+// is so after the last base backup before the one that failed, since later ones may reuse its parts.
+func (t *Timeline) Doubt(at hlc.Timestamp) string {
+	for _, base := range t.Bases {
+		previous, _ := predecessor(t.Bases, base.Name)
+		if base.Mismatched && base.Expired == 0 && at > previous.To {
+			return fmt.Sprintf("the base backup of %s differed from the log, so the moments of timeline %v that follow the previous base backup may be wrong; run flotilla backup verify", timeOf(base.To), t.ID)
+		}
+	}
+	return ""
 }
 
 // Damage returns what the names alone show to be missing: manifests and log files.

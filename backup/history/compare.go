@@ -2,6 +2,7 @@ package history
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -142,6 +143,11 @@ func VerifyBase(ctx context.Context, b *format.Backup, base format.Object, opts 
 		err = compare(ctx, b, t, previous.Object, base, opts.TempDir, progress(opts.Progress))
 	} else {
 		err = decodeBase(ctx, b, t, base, progress(opts.Progress))
+	}
+	if _, mismatch := errors.AsType[*MismatchError](err); mismatch {
+		// No checksum shows this, so without the mark a restore would not know.
+		mark := format.Mark{Base: base.Name, State: format.Mismatched, At: base.To}
+		return cmp.Or(b.WriteMark(ctx, mark), err)
 	}
 	if err != nil {
 		return err

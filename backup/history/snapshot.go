@@ -26,6 +26,8 @@ type Snapshot struct {
 	// Checkpoint is the highest timestamp in the whole backup. For Latest, it is above At only if a
 	// newer timeline has begun and has no base backup yet.
 	Checkpoint hlc.Timestamp
+	// Doubt is a warning that users must see, or ""; see Timeline.Doubt.
+	Doubt string
 
 	backup *format.Backup
 	links  []link // cover (Base.From, At]
@@ -75,7 +77,7 @@ func (c *Catalog) find(at hlc.Timestamp) (*Snapshot, error) {
 	for _, t := range slices.Backward(c.Timelines) {
 		s, err := t.find(at)
 		if s != nil {
-			s.Checkpoint = c.Checkpoint()
+			s.Checkpoint, s.Doubt = c.Checkpoint(), t.Doubt(s.At)
 		}
 		if s != nil || err != nil {
 			return s, err

@@ -64,6 +64,10 @@ type Backup struct {
 	// Hold is the age at which the checkpoint stops holding back garbage collection. 0 means
 	// MaxHold.
 	Hold time.Duration
+	// Keep, Weekly and Every are the retention and the time between scheduled runs (0 for a
+	// continuous agent). The cluster only stores them, for the next agent to inherit.
+	Keep, Every time.Duration
+	Weekly      int
 	// Lag is the age of the checkpoint, by the cluster's clock. Writes ignore it.
 	Lag time.Duration
 }
@@ -101,6 +105,8 @@ func (b *Backup) encode() *metapb.BackupRecord {
 		Checkpoint: uint64(b.Checkpoint), Base: uint64(b.Base), Verified: uint64(b.Verified),
 		Error: meta.OneLine(b.Error), Problem: meta.OneLine(b.Problem),
 		MaxLagMillis: b.MaxLag.Milliseconds(), HoldMillis: b.Hold.Milliseconds(),
+		KeepMillis: b.Keep.Milliseconds(), KeepWeekly: int64(b.Weekly),
+		EveryMillis: b.Every.Milliseconds(),
 	}
 }
 
@@ -129,7 +135,8 @@ func decodeBackup(s *adminpb.BackupStatus) Backup {
 		Base:       hlc.Timestamp(b.GetBase()), Verified: hlc.Timestamp(b.GetVerified()),
 		Error: b.GetError(), Problem: b.GetProblem(),
 		MaxLag: millis(b.GetMaxLagMillis()), Hold: millis(b.GetHoldMillis()),
-		Lag: millis(s.GetLagMillis()),
+		Keep: millis(b.GetKeepMillis()), Every: millis(b.GetEveryMillis()),
+		Weekly: int(b.GetKeepWeekly()), Lag: millis(s.GetLagMillis()),
 	}
 }
 

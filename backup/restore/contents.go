@@ -81,7 +81,9 @@ func readContents(
 		return nil, err
 	}
 	c := &contents{State: state, o: o, attached: newAttachments(o.TempDir)}
-	result.At = c.At
+	if result.At = c.At; c.Doubt != "" {
+		result.warnf("%s", c.Doubt)
+	}
 	if at == 0 && c.Checkpoint > c.At {
 		result.warnf("the backup goes on to %s, but only after a gap and without a base backup yet", FormatTime(c.Checkpoint))
 	}

@@ -147,17 +147,21 @@ func (x *RecordHeader) GetRenewedMillis() int64 {
 
 // BackupRecord is the progress of the backup to one target, as its agent last reported it.
 type BackupRecord struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Header        *RecordHeader          `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	Target        string                 `protobuf:"bytes,2,opt,name=target,proto3" json:"target,omitempty"` // descriptive only
-	Timeline      string                 `protobuf:"bytes,3,opt,name=timeline,proto3" json:"timeline,omitempty"`
-	Checkpoint    uint64                 `protobuf:"fixed64,4,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`                          // timestamp; the target has every version at or below it
-	Base          uint64                 `protobuf:"fixed64,5,opt,name=base,proto3" json:"base,omitempty"`                                      // timestamp of the last complete base backup; 0: none
-	Verified      uint64                 `protobuf:"fixed64,6,opt,name=verified,proto3" json:"verified,omitempty"`                              // timestamp of the last verified base backup; 0: none
-	Error         string                 `protobuf:"bytes,7,opt,name=error,proto3" json:"error,omitempty"`                                      // the failure that the agent is retrying
-	Problem       string                 `protobuf:"bytes,8,opt,name=problem,proto3" json:"problem,omitempty"`                                  // a failure that makes the cluster unhealthy whatever the lag
-	MaxLagMillis  int64                  `protobuf:"varint,9,opt,name=max_lag_millis,json=maxLagMillis,proto3" json:"max_lag_millis,omitempty"` // the age of the checkpoint at which health fails; 0: the default
-	HoldMillis    int64                  `protobuf:"varint,10,opt,name=hold_millis,json=holdMillis,proto3" json:"hold_millis,omitempty"`        // the age up to which it holds back garbage collection; 0: the limit
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	Header       *RecordHeader          `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	Target       string                 `protobuf:"bytes,2,opt,name=target,proto3" json:"target,omitempty"` // descriptive only
+	Timeline     string                 `protobuf:"bytes,3,opt,name=timeline,proto3" json:"timeline,omitempty"`
+	Checkpoint   uint64                 `protobuf:"fixed64,4,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`                          // timestamp; the target has every version at or below it
+	Base         uint64                 `protobuf:"fixed64,5,opt,name=base,proto3" json:"base,omitempty"`                                      // timestamp of the last complete base backup; 0: none
+	Verified     uint64                 `protobuf:"fixed64,6,opt,name=verified,proto3" json:"verified,omitempty"`                              // timestamp of the last verified base backup; 0: none
+	Error        string                 `protobuf:"bytes,7,opt,name=error,proto3" json:"error,omitempty"`                                      // the failure that the agent is retrying
+	Problem      string                 `protobuf:"bytes,8,opt,name=problem,proto3" json:"problem,omitempty"`                                  // a failure that makes the cluster unhealthy whatever the lag
+	MaxLagMillis int64                  `protobuf:"varint,9,opt,name=max_lag_millis,json=maxLagMillis,proto3" json:"max_lag_millis,omitempty"` // the age of the checkpoint at which health fails; 0: the default
+	HoldMillis   int64                  `protobuf:"varint,10,opt,name=hold_millis,json=holdMillis,proto3" json:"hold_millis,omitempty"`        // the age up to which it holds back garbage collection; 0: the limit
+	// The settings of the last agent, which the next one inherits unless it is given others.
+	KeepMillis    int64 `protobuf:"varint,11,opt,name=keep_millis,json=keepMillis,proto3" json:"keep_millis,omitempty"`
+	KeepWeekly    int64 `protobuf:"varint,12,opt,name=keep_weekly,json=keepWeekly,proto3" json:"keep_weekly,omitempty"`
+	EveryMillis   int64 `protobuf:"varint,13,opt,name=every_millis,json=everyMillis,proto3" json:"every_millis,omitempty"` // the time between scheduled runs; 0: the agent runs continuously
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -262,6 +266,27 @@ func (x *BackupRecord) GetHoldMillis() int64 {
 	return 0
 }
 
+func (x *BackupRecord) GetKeepMillis() int64 {
+	if x != nil {
+		return x.KeepMillis
+	}
+	return 0
+}
+
+func (x *BackupRecord) GetKeepWeekly() int64 {
+	if x != nil {
+		return x.KeepWeekly
+	}
+	return 0
+}
+
+func (x *BackupRecord) GetEveryMillis() int64 {
+	if x != nil {
+		return x.EveryMillis
+	}
+	return 0
+}
+
 // RestoreRecord marks a restore that has begun and not finished.
 type RestoreRecord struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -351,7 +376,7 @@ const file_proto_metapb_backups_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x06R\brevision\x12\x14\n" +
 	"\x05owner\x18\x03 \x01(\tR\x05owner\x12%\n" +
-	"\x0erenewed_millis\x18\x04 \x01(\x03R\rrenewedMillis\"\xbe\x02\n" +
+	"\x0erenewed_millis\x18\x04 \x01(\x03R\rrenewedMillis\"\xa3\x03\n" +
 	"\fBackupRecord\x123\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.flotilla.meta.RecordHeaderR\x06header\x12\x16\n" +
 	"\x06target\x18\x02 \x01(\tR\x06target\x12\x1a\n" +
@@ -366,7 +391,12 @@ const file_proto_metapb_backups_proto_rawDesc = "" +
 	"\x0emax_lag_millis\x18\t \x01(\x03R\fmaxLagMillis\x12\x1f\n" +
 	"\vhold_millis\x18\n" +
 	" \x01(\x03R\n" +
-	"holdMillis\"\xb2\x01\n" +
+	"holdMillis\x12\x1f\n" +
+	"\vkeep_millis\x18\v \x01(\x03R\n" +
+	"keepMillis\x12\x1f\n" +
+	"\vkeep_weekly\x18\f \x01(\x03R\n" +
+	"keepWeekly\x12!\n" +
+	"\fevery_millis\x18\r \x01(\x03R\veveryMillis\"\xb2\x01\n" +
 	"\rRestoreRecord\x123\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.flotilla.meta.RecordHeaderR\x06header\x12 \n" +
 	"\vdescription\x18\x02 \x01(\tR\vdescription\x12\x16\n" +

@@ -126,6 +126,9 @@ func listBackup(ctx context.Context, b *format.Backup) (*listingJSON, error) {
 			objects = append(objects, base.Object)
 		}
 		l.addTimeline(t, objects, t.Logs)
+		if doubt := t.Doubt(t.Checkpoint); doubt != "" {
+			l.Warnings = append(l.Warnings, doubt)
+		}
 		for _, err := range t.Damage() {
 			if damaged++; damaged <= maxListedWarnings {
 				l.Warnings = append(l.Warnings, err.Error())

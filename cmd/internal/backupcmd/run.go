@@ -31,6 +31,10 @@ the time between runs: flotilla health fails when a run is overdue. If it is at 
 cluster keeps its history between runs, so each run uploads only the changes and every moment is
 restorable. With longer intervals, a run usually uploads all data and covers only its own moments.
 
+The cluster remembers --keep, --keep-weekly and --every until flotilla backup stop, and a run
+without them uses the previous run's values. Beyond about 30 days of continuous writes, pruning
+needs more than 512 MiB of memory, so prefer --keep-weekly for long retention.
+
 Verification sorts the log in $TMPDIR, which needs room for the changes between two base backups.`
 
 const (
@@ -64,7 +68,7 @@ func runCommand(a *cli.App) *cobra.Command {
   flotilla backup run --once --every 1h      # from cron, each hour`,
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			cfg, err := f.config(cmd.Flags().Changed("every"))
+			cfg, err := f.config(cmd.Flags().Changed)
 			if err != nil {
 				return err
 			}
@@ -82,16 +86,17 @@ func runCommand(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-func (f *runFlags) config(everyGiven bool) (cfg agent.Config, err error) {
+func (f *runFlags) config(given func(flag string) bool) (cfg agent.Config, err error) {
 	switch {
-	case everyGiven && !f.once:
+	case given("every") && !f.once:
 		return cfg, cli.Usagef("--every describes the schedule of runs with --once: add --once, or use --base-interval")
 	case f.weekly < 0:
 		return cfg, cli.Usagef("--keep-weekly %d: the number must not be negative", f.weekly)
 	}
 	cfg.Retention.Keep, cfg.Retention.Weekly = time.Duration(f.keep.period), f.weekly
 	cfg.Rate, cfg.BaseInterval = int64(f.rate), time.Duration(f.baseInterval)
-	if f.once {
+	cfg.Inherit.Keep, cfg.Inherit.Weekly = !given("keep"), !given("keep-weekly")
+	if cfg.Inherit.Every = !given("every"); f.once {
 		cfg.Every = time.Duration(f.every)
 	}
 	return cfg, nil
