@@ -59,7 +59,7 @@ func (r rawClient) Do(ctx context.Context, request *kv.Request) (*kv.Response, e
 }
 
 func (r rawClient) Commit(ctx context.Context, commit *core.Commit) (*kv.Response, error) {
-	response, cause := liveEnv{r.c}.Commit(ctx, commit)
+	response, cause := liveEnv(r).Commit(ctx, commit)
 	return &response, cause
 }
 
