@@ -303,8 +303,8 @@ func (x *rebuild) stagePiece(
 }
 
 // stageRows writes the rows with which a piece begins its new history, and adds them to data: a
-// keyspace's head, or the records of range 1 that the backup has newer. The latter are in this
-// batch so that the range never serves an access list that lacks a revocation in the backup.
+// keyspace's head, or the records that range 1 lacks. The latter are in this batch so that the
+// range never serves an access list that lacks a revocation in the backup, or repeats a node ID.
 func (x *rebuild) stageRows(
 	b *store.Batch, view mvcc.Reader, p *adminpb.RebuildPiece, data *mvcc.Delta,
 ) (err error) {
@@ -323,8 +323,12 @@ func (x *rebuild) stageRows(
 		return err
 	}
 	for _, row := range x.req.GetRecords() {
-		newest, _, err := it.Newest(row.GetKey())
-		if err == nil && uint64(newest.Timestamp) < row.GetVersion() {
+		newest, old, err := it.Newest(row.GetKey())
+		replaces := uint64(newest.Timestamp) < row.GetVersion()
+		if row.GetVersion() == 0 { // a big-endian counter, which must never decrease
+			replaces = bytes.Compare(old.Value, row.GetValue()) < 0
+		}
+		if err == nil && replaces {
 			err = put(row.GetKey(), row.GetValue(), newest)
 		}
 		if err != nil {

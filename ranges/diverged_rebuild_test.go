@@ -252,19 +252,21 @@ func TestRebuildTakesOnlyNewerRecordsFromTheBackup(t *testing.T) {
 	w := threeNodes(t, nil)
 	w.transfer(1, 1)
 	var records []*adminpb.CopyRow
-	for i, k := range []string{"\x10same", "\x10with a newer version"} {
+	for i, k := range []string{"\x10same", "\x10with a newer version", "\x10x", "\x10y"} {
 		req := w.nodes[1].putRequest("", "replica")
 		req.Key = []byte(k)
 		written := w.nodes[1].do(req).Timestamp
 		records = append(records,
 			&adminpb.CopyRow{Key: req.Key, Value: []byte("backup"), Version: uint64(written) + uint64(i)})
 	}
+	records[2].Version = 0 // counters
+	records[3].Version, records[3].Value = 0, []byte("sorts higher")
 	w.tick(5)
 	n := w.loseOthers()
 	step := n.whole(1)
 	step.Records = records
 	must(t, n.rebuild(step))
-	for i, want := range []string{"replica", "backup"} {
+	for i, want := range []string{"replica", "backup", "replica", "sorts higher"} {
 		if got := n.do(&kv.Request{Verb: kv.VerbGet, Key: records[i].Key}); string(got.Value) != want {
 			t.Errorf("%q is %q, want %q", records[i].Key, got.Value, want)
 		}

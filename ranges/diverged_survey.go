@@ -3,6 +3,7 @@ package ranges
 import (
 	"fmt"
 	"sync/atomic"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/store"
@@ -64,6 +65,17 @@ func (r *Replica) survey() *adminpb.SurveyedReplica {
 	}
 	return found
 }
+
+// DiskFaults describes the store's active disk errors. Any replica may be affected by them.
+func (t *Table) DiskFaults() (causes []string) {
+	for _, f := range t.cfg.Store.Faults() {
+		causes = append(causes, f.Cause)
+	}
+	return causes
+}
+
+// GCWindow returns how long the node keeps old versions.
+func (t *Table) GCWindow() time.Duration { return t.cfg.GCWindow }
 
 // recoveryRecord names the node-local record that holds the last recovery plan.
 const recoveryRecord = "recovery"

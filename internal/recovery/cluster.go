@@ -29,6 +29,8 @@ type Survey struct {
 	Gone []uint64
 	// Nodes has one reply for each node, with the replicas from all its pages, ordered by node ID.
 	Nodes []*adminpb.SurveyReply
+	// Applying is the ID of the plan that the caller is carrying out, which does not expire.
+	Applying string
 }
 
 // Recorded returns the latest plan that was started in the cluster, or nil.
@@ -43,12 +45,40 @@ func (s *Survey) Recorded() (latest *adminpb.RecoveryPlan) {
 	return latest
 }
 
-// Unfinished returns the plan of an interrupted recovery, or nil.
+// Unfinished returns the plan of an interrupted recovery that can be continued, or nil.
 func (s *Survey) Unfinished() *adminpb.RecoveryPlan {
-	if p := s.Recorded(); !p.GetFinished() {
+	if p := s.Recorded(); !p.GetFinished() && s.Abandoned() == "" {
 		return p
 	}
 	return nil
+}
+
+// Abandoned returns why an interrupted recovery cannot be continued, or "". After the GC window,
+// its write-back would bring back keys that clients have deleted. With other gone nodes, this is
+// another failure, for which its checkpoint is too old.
+func (s *Survey) Abandoned() string {
+	p := s.Recorded()
+	if p == nil || p.GetFinished() || p.GetId() == s.Applying {
+		return ""
+	}
+	if !slices.Equal(p.GetGoneNodes(), slices.Sorted(slices.Values(s.Gone))) {
+		return "it was for --gone " + humanize.Nodes(p.GetGoneNodes(), ",")
+	}
+	for _, n := range s.Nodes {
+		age := n.GetWallMillis() - hlc.Timestamp(p.GetStarted()).Wall()
+		if age > n.GetGcWindowMillis() {
+			return "it is older than the GC window"
+		}
+	}
+	return ""
+}
+
+// IDs returns the IDs of the surveyed nodes.
+func (s *Survey) IDs() (all []uint64) {
+	for _, n := range s.Nodes {
+		all = append(all, n.GetNodeId())
+	}
+	return all
 }
 
 // Now returns the start time for a new plan: no step can be earlier, and it follows earlier plans.
@@ -59,33 +89,28 @@ func (s *Survey) Now() uint64 {
 	return max(uint64(hlc.New(slowest.GetWallMillis(), 0)), s.Recorded().GetStarted()+1)
 }
 
-// Check returns an error unless every member either responds or is declared gone, but not both. A
-// member that is merely unreachable may have the best replica, or may form a quorum with others.
+// Check returns an error unless every node that is known in any way either responds or is declared
+// gone, but not both. A node that is merely unreachable may have the best replica, or may form a
+// quorum with others. The member lists are not enough, because all of them may be stale.
 func (s *Survey) Check() error {
-	known, surveyed := slices.Clone(s.Recorded().GetGoneNodes()), make(map[uint64]bool)
 	for _, n := range s.Nodes {
-		id := n.GetNodeId()
-		switch {
-		case n.GetError() != "":
-			return fmt.Errorf("n%d is not responding (%s): start it or, if its data is permanently lost, add it to --gone", id, n.GetError())
-		case slices.Contains(s.Gone, id):
-			return fmt.Errorf("n%d is listed in --gone, but it is still responding", id)
-		case len(n.GetResponding()) > 0:
-			return fmt.Errorf("n%d is listed in --gone, but it is still responding to n%d", n.GetResponding()[0], id)
+		if err := s.checkReply(n); err != nil {
+			return err
 		}
-		surveyed[id] = true
-		for _, r := range n.GetReplicas() {
-			for _, member := range descriptorOf(r).GetReplicas() {
-				if !slices.Contains(known, member.GetNodeId()) {
-					known = append(known, member.GetNodeId())
-				}
+	}
+	accounted, known := slices.Concat(s.IDs(), s.Gone), slices.Clone(s.Recorded().GetGoneNodes())
+	for _, n := range s.Nodes {
+		for _, id := range n.GetMembers() {
+			if !slices.Contains(accounted, id) {
+				return fmt.Errorf("%w: n%d is a member, but was not surveyed", ErrChanging, id)
 			}
+			known = append(known, id)
 		}
 	}
 	for _, n := range s.Nodes {
-		for _, id := range n.GetMembers() {
-			if !surveyed[id] && !slices.Contains(s.Gone, id) {
-				return fmt.Errorf("%w: n%d is a member, but was not surveyed", ErrChanging, id)
+		for _, id := range namedBy(n) {
+			if !slices.Contains(accounted, id) {
+				return fmt.Errorf("n%d knows of n%d, which was not surveyed and may have newer data: start n%[2]d and add its address to --endpoints or, if it is decommissioned or its data is permanently lost, add it to --gone", n.GetNodeId(), id)
 			}
 			known = append(known, id)
 		}
@@ -96,6 +121,34 @@ func (s *Survey) Check() error {
 		}
 	}
 	return nil
+}
+
+func (s *Survey) checkReply(n *adminpb.SurveyReply) error {
+	switch id := n.GetNodeId(); {
+	case n.GetError() != "" && n.GetRunning():
+		return fmt.Errorf("%w: n%d is running, but cannot be surveyed yet (%s): try again and, if this persists, check its log and its clock", ErrChanging, id, n.GetError())
+	case n.GetError() != "":
+		return fmt.Errorf("n%d is not responding (%s): start it or, if its data is permanently lost, add it to --gone", id, n.GetError())
+	case slices.Contains(s.Gone, id):
+		return fmt.Errorf("n%d is listed in --gone, but it is still responding", id)
+	case len(n.GetResponding()) > 0:
+		return fmt.Errorf("n%d is listed in --gone, but it is still responding to n%d", n.GetResponding()[0], id)
+	}
+	return nil
+}
+
+// namedBy returns the nodes that a node has heard of, or that are in its range descriptors.
+func namedBy(n *adminpb.SurveyReply) (all []uint64) {
+	for _, d := range n.GetKnown() {
+		all = append(all, d.GetNodeId())
+	}
+	for _, r := range n.GetReplicas() {
+		for _, member := range descriptorOf(r).GetReplicas() {
+			all = append(all, member.GetNodeId())
+		}
+	}
+	slices.Sort(all)
+	return slices.Compact(all)
 }
 
 // ClusterPlan is the recovery of all ranges that cannot serve without the gone nodes.

@@ -176,6 +176,12 @@ func TestUnsafeSurveysAreRefused(t *testing.T) {
 		"takes n3 for its leader":        func(s *Survey) { user(s).Range.LeaderNode = 3 },
 		"takes n2 for its leader":        func(s *Survey) { user(s).Serves, user(s).Range.LeaderNode = true, 2 },
 		"flotilla restore":               func(s *Survey) { s.Nodes[0].Replicas = nil },
+		"n2 knows of n6": func(s *Survey) {
+			s.Nodes[1].Known = []*metapb.NodeDescriptor{{NodeId: 6}}
+		},
+		"n2 knows of n7": func(s *Survey) {
+			user(s).Range.Descriptor_.Replicas[4].NodeId = 7
+		},
 		"is catching up": func(s *Survey) {
 			leader := proto.CloneOf(s.Nodes[0].Replicas[0])
 			d := descriptorOf(leader)
@@ -206,8 +212,7 @@ func TestALeaderlessRangeWithAQuorumGetsTime(t *testing.T) {
 	}
 }
 
-// A second failure during a recovery must not hide the losses of the first.
-func TestANewPlanIncludesTheInterruptedOne(t *testing.T) {
+func TestAnInterruptedPlanIsContinuedOnlyForTheSameFailure(t *testing.T) {
 	t.Parallel()
 	w := fixture()
 	w.place(1, 2, "\x20", "\x20m", 10)
@@ -219,15 +224,53 @@ func TestANewPlanIncludesTheInterruptedOne(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	w.gone = append(w.gone, 2)
-	second := w.plan(t, nil).Plan
-	if second.Id == first.Plan.Id || len(second.Spans) != 2 || second.Spans[0].Closed != 10 ||
-		second.Spans[1].Closed != 0 {
-		t.Errorf("the second plan is %v", second)
+	check := func(name string, spans int, abandoned bool, change func(*Survey)) {
+		s := w.survey()
+		s.Nodes[0].GcWindowMillis, s.Nodes[0].WallMillis = 1000, 1000
+		change(s)
+		p, err := NewClusterPlan(s, nil)
+		if err != nil || len(p.Plan.Spans) != spans || (s.Abandoned() != "") != abandoned {
+			t.Errorf("%s: abandoned: %q, plan %v: %v", name, s.Abandoned(), p, err)
+		}
 	}
-	w.gone, w.recorded.Finished = w.gone[:3], true
-	if p := w.plan(t, nil).Plan; len(p.Spans) > 0 {
-		t.Errorf("after a finished recovery, the plan is %v", p)
+	check("within the GC window", 2, false, func(*Survey) {})
+	check("after it", 0, true, func(s *Survey) { s.Nodes[0].WallMillis++ })
+	check("in a long run", 2, false, func(s *Survey) {
+		s.Nodes[0].WallMillis, s.Applying = 2000, first.Plan.Id
+	})
+	check("with another gone node", 1, true, func(s *Survey) {
+		s.Nodes, s.Gone = s.Nodes[:1], append(s.Gone, 2)
+	})
+	w.recorded.Finished = true
+	check("finished", 0, false, func(s *Survey) { s.Nodes[0].WallMillis++ })
+}
+
+func TestADiskErrorNeverCostsAnIntactReplica(t *testing.T) {
+	t.Parallel()
+	w := fixture()
+	damaged := w.place(1, 2, "\x20", "\x21", 11)
+	w.place(2, 2, "\x20", "\x21", 10)
+	s := w.survey()
+	s.Nodes[0].Faults = []string{"corrupt table"}
+	if p, err := NewClusterPlan(s, nil); err != nil || p.Plan.Spans[0].NodeId != 2 {
+		t.Errorf("with equal logs, the plan is %v: %v", p, err)
+	}
+	damaged.LastIndex++
+	if _, err := NewClusterPlan(s, nil); err == nil || !strings.Contains(err.Error(), "intact replica on n2") {
+		t.Errorf("with a longer log on the damaged node: %v", err)
+	}
+	s.Nodes[1].Replicas = nil
+	if p, err := NewClusterPlan(s, nil); err != nil || p.Plan.Spans[0].NodeId != 1 {
+		t.Errorf("with no other replica, the plan is %v: %v", p, err)
+	}
+}
+
+func TestARunningNodeIsRetriedAndNeverCalledGone(t *testing.T) {
+	t.Parallel()
+	s := fixture().survey()
+	s.Nodes[1] = &adminpb.SurveyReply{NodeId: 2, Error: "timestamp too far ahead", Running: true}
+	if err := s.Check(); !errors.Is(err, ErrChanging) || strings.Contains(err.Error(), "--gone") {
+		t.Errorf("got %v", err)
 	}
 }
 

@@ -31,7 +31,7 @@ type Keyspace struct {
 	LastWrite uint64 // the timestamp of its head row
 }
 
-// Contents is what the steps need from the plan's backup. Both lists are in key order.
+// Contents is what the steps write that no replica may have. Both lists are in key order.
 type Contents struct {
 	Records []*adminpb.CopyRow // the rows under kv.SystemPrefix
 	// A keyspace that is behind the backup gets a range that is held until it is reloaded.

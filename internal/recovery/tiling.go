@@ -32,6 +32,7 @@ type tiling struct {
 	alive    []uint64        // the surveyed nodes, sorted
 	all      []*replica      // by node, then in key order
 	serving  map[uint64]bool // by range ID
+	faulty   map[uint64]bool // by node ID: its store has a disk error
 	pieces   []piece         // in key order
 	affected []*replica      // those that hold a key of a piece; each is replaced or removed
 	electing bool
@@ -39,8 +40,9 @@ type tiling struct {
 
 // newTiling finds the pieces. Each of extraBounds that is the head of a keyspace begins one.
 func newTiling(nodes []*adminpb.SurveyReply, extraBounds [][]byte) (*tiling, error) {
-	t := &tiling{serving: make(map[uint64]bool)}
+	t := &tiling{serving: make(map[uint64]bool), faulty: make(map[uint64]bool)}
 	for _, n := range nodes {
+		t.faulty[n.GetNodeId()] = len(n.GetFaults()) > 0
 		t.alive, t.all = append(t.alive, n.GetNodeId()), append(t.all, n.GetReplicas()...)
 	}
 	for _, r := range t.all {
@@ -62,7 +64,10 @@ func newTiling(nodes []*adminpb.SurveyReply, extraBounds [][]byte) (*tiling, err
 			}
 			seen[r], t.affected = true, append(t.affected, r)
 		}
-		source := c.best()
+		source := c.best(t.faulty)
+		if err := t.checkIntact(c, source); err != nil {
+			return nil, err
+		}
 		t.electing = t.electing || source != nil && t.hasQuorum(descriptorOf(source))
 		t.add(c, source)
 	}
@@ -109,6 +114,18 @@ func (t *tiling) checkIdle(c *adminpb.RangeCopy) error {
 	return nil
 }
 
+// checkIntact returns an error if a source that may be corrupt would replace a replica that is not.
+// A fault belongs to a file, so it may affect any replica of its node.
+func (t *tiling) checkIntact(c cell, source *replica) error {
+	from := source.GetCopy().GetNodeId()
+	for _, r := range c.replicas {
+		if node := r.GetCopy().GetNodeId(); t.faulty[from] && !t.faulty[node] {
+			return fmt.Errorf(`n%d has the newest replica of r%d, but also a disk error, and the recovery would delete the intact replica on n%d: stop n%[1]d, save its data with "flotilla-node debug export" and add it to --gone, or choose a replica for each range with "flotilla ranges recover"`, from, idOf(source.GetCopy()), node)
+		}
+	}
+	return nil
+}
+
 // cellsOf divides all keys at the bounds of all replicas.
 func cellsOf(all []*replica, extraBounds [][]byte) []cell {
 	bounds := append([][]byte{{kv.SystemPrefix}, {kv.UserPrefix}, {kv.EndPrefix}}, extraBounds...)
@@ -141,7 +158,8 @@ func cellsOf(all []*replica, extraBounds [][]byte) []cell {
 //
 // That rule assumes that a majority takes part. Here it could choose a log whose last entries were
 // overwritten, so a log that ends before another replica's applied index is not considered.
-func (c *cell) best() *replica {
+// Between equal logs, a node without disk errors wins.
+func (c *cell) best(faulty map[uint64]bool) *replica {
 	if len(c.replicas) == 0 {
 		return nil
 	}
@@ -161,11 +179,18 @@ func (c *cell) best() *replica {
 	if canary.On(canary.RecoveryPicksStale) {
 		return candidates[0]
 	}
+	intact := func(r *replica) int {
+		if faulty[r.GetCopy().GetNodeId()] {
+			return 0
+		}
+		return 1
+	}
 	return slices.MaxFunc(candidates, func(a, b *replica) int {
 		return cmp.Or(
 			cmp.Compare(min(a.GetLastIndex(), applied), min(b.GetLastIndex(), applied)),
 			cmp.Compare(a.GetLastTerm(), b.GetLastTerm()),
 			cmp.Compare(a.GetLastIndex(), b.GetLastIndex()),
+			cmp.Compare(intact(a), intact(b)),
 			cmp.Compare(a.GetClosed(), b.GetClosed()),
 			cmp.Compare(b.GetCopy().GetNodeId(), a.GetCopy().GetNodeId()))
 	})

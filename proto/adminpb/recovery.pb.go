@@ -9,6 +9,7 @@
 package adminpb
 
 import (
+	metapb "github.com/flotilla-kv/flotilla/proto/metapb"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
@@ -85,19 +86,24 @@ func (x *SurveyRequest) GetStart() []byte {
 
 // SurveyReply has fields 4 and up only on the first page.
 type SurveyReply struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Replicas      []*SurveyedReplica     `protobuf:"bytes,2,rep,name=replicas,proto3" json:"replicas,omitempty"` // in key order
-	Next          []byte                 `protobuf:"bytes,3,opt,name=next,proto3" json:"next,omitempty"`         // the start of the next page; empty: this is the last
-	Error         string                 `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`       // why the node cannot be reached
-	ClusterId     uint64                 `protobuf:"fixed64,5,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	Members       []uint64               `protobuf:"varint,6,rep,packed,name=members,proto3" json:"members,omitempty"`                  // the nodes that it knows
-	Responding    []uint64               `protobuf:"varint,7,rep,packed,name=responding,proto3" json:"responding,omitempty"`            // those of gone_nodes that it can reach
-	WaitMillis    int64                  `protobuf:"varint,8,opt,name=wait_millis,json=waitMillis,proto3" json:"wait_millis,omitempty"` // until the others have been silent for long enough
-	Plan          *RecoveryPlan          `protobuf:"bytes,9,opt,name=plan,proto3" json:"plan,omitempty"`                                // the last one that was recorded
-	WallMillis    int64                  `protobuf:"varint,10,opt,name=wall_millis,json=wallMillis,proto3" json:"wall_millis,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	NodeId     uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Replicas   []*SurveyedReplica     `protobuf:"bytes,2,rep,name=replicas,proto3" json:"replicas,omitempty"` // in key order
+	Next       []byte                 `protobuf:"bytes,3,opt,name=next,proto3" json:"next,omitempty"`         // the start of the next page; empty: this is the last
+	Error      string                 `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`       // why the node cannot be reached
+	ClusterId  uint64                 `protobuf:"fixed64,5,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	Members    []uint64               `protobuf:"varint,6,rep,packed,name=members,proto3" json:"members,omitempty"`                  // the nodes that it knows
+	Responding []uint64               `protobuf:"varint,7,rep,packed,name=responding,proto3" json:"responding,omitempty"`            // those of gone_nodes that it can reach
+	WaitMillis int64                  `protobuf:"varint,8,opt,name=wait_millis,json=waitMillis,proto3" json:"wait_millis,omitempty"` // until the others have been silent for long enough
+	Plan       *RecoveryPlan          `protobuf:"bytes,9,opt,name=plan,proto3" json:"plan,omitempty"`                                // the last one that was recorded
+	WallMillis int64                  `protobuf:"varint,10,opt,name=wall_millis,json=wallMillis,proto3" json:"wall_millis,omitempty"`
+	// The node itself, then its members, then the nodes that it has only heard from or of.
+	Known          []*metapb.NodeDescriptor `protobuf:"bytes,11,rep,name=known,proto3" json:"known,omitempty"`
+	Faults         []string                 `protobuf:"bytes,12,rep,name=faults,proto3" json:"faults,omitempty"` // its active disk errors
+	GcWindowMillis int64                    `protobuf:"varint,13,opt,name=gc_window_millis,json=gcWindowMillis,proto3" json:"gc_window_millis,omitempty"`
+	Running        bool                     `protobuf:"varint,14,opt,name=running,proto3" json:"running,omitempty"` // with error: the node has answered another call
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *SurveyReply) Reset() {
@@ -198,6 +204,34 @@ func (x *SurveyReply) GetWallMillis() int64 {
 		return x.WallMillis
 	}
 	return 0
+}
+
+func (x *SurveyReply) GetKnown() []*metapb.NodeDescriptor {
+	if x != nil {
+		return x.Known
+	}
+	return nil
+}
+
+func (x *SurveyReply) GetFaults() []string {
+	if x != nil {
+		return x.Faults
+	}
+	return nil
+}
+
+func (x *SurveyReply) GetGcWindowMillis() int64 {
+	if x != nil {
+		return x.GcWindowMillis
+	}
+	return 0
+}
+
+func (x *SurveyReply) GetRunning() bool {
+	if x != nil {
+		return x.Running
+	}
+	return false
 }
 
 // SurveyedReplica is an initialized replica.
@@ -584,7 +618,8 @@ type RebuildRequest struct {
 	Pieces []*RebuildPiece        `protobuf:"bytes,4,rep,name=pieces,proto3" json:"pieces,omitempty"` // in key order, within the source's bounds
 	Above  *SettleAbove           `protobuf:"bytes,5,opt,name=above,proto3" json:"above,omitempty"`
 	After  uint64                 `protobuf:"fixed64,6,opt,name=after,proto3" json:"after,omitempty"` // the new history begins above this timestamp
-	// For range 1: the backup's placement rules and access list. Each replaces an older version.
+	// For range 1, in key order: the backup's placement rules and access list, and the members. Each
+	// replaces an older version. One with version 0 is a counter, and replaces a lower value.
 	Records       []*CopyRow `protobuf:"bytes,7,rep,name=records,proto3" json:"records,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -855,12 +890,12 @@ var File_proto_adminpb_recovery_proto protoreflect.FileDescriptor
 
 const file_proto_adminpb_recovery_proto_rawDesc = "" +
 	"\n" +
-	"\x1cproto/adminpb/recovery.proto\x12\x0eflotilla.admin\x1a\x19proto/adminpb/admin.proto\"]\n" +
+	"\x1cproto/adminpb/recovery.proto\x12\x0eflotilla.admin\x1a\x19proto/adminpb/admin.proto\x1a\x17proto/metapb/meta.proto\"]\n" +
 	"\rSurveyRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x1d\n" +
 	"\n" +
 	"gone_nodes\x18\x02 \x03(\x04R\tgoneNodes\x12\x14\n" +
-	"\x05start\x18\x03 \x01(\fR\x05start\"\xda\x02\n" +
+	"\x05start\x18\x03 \x01(\fR\x05start\"\xeb\x03\n" +
 	"\vSurveyReply\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12;\n" +
 	"\breplicas\x18\x02 \x03(\v2\x1f.flotilla.admin.SurveyedReplicaR\breplicas\x12\x12\n" +
@@ -877,7 +912,11 @@ const file_proto_adminpb_recovery_proto_rawDesc = "" +
 	"\x04plan\x18\t \x01(\v2\x1c.flotilla.admin.RecoveryPlanR\x04plan\x12\x1f\n" +
 	"\vwall_millis\x18\n" +
 	" \x01(\x03R\n" +
-	"wallMillis\"\x94\x01\n" +
+	"wallMillis\x123\n" +
+	"\x05known\x18\v \x03(\v2\x1d.flotilla.meta.NodeDescriptorR\x05known\x12\x16\n" +
+	"\x06faults\x18\f \x03(\tR\x06faults\x12(\n" +
+	"\x10gc_window_millis\x18\r \x01(\x03R\x0egcWindowMillis\x12\x18\n" +
+	"\arunning\x18\x0e \x01(\bR\arunning\"\x94\x01\n" +
 	"\x0fSurveyedReplica\x12-\n" +
 	"\x04copy\x18\x01 \x01(\v2\x19.flotilla.admin.RangeCopyR\x04copy\x12\x16\n" +
 	"\x06closed\x18\x02 \x01(\x06R\x06closed\x12\x1d\n" +
@@ -950,44 +989,46 @@ func file_proto_adminpb_recovery_proto_rawDescGZIP() []byte {
 
 var file_proto_adminpb_recovery_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_proto_adminpb_recovery_proto_goTypes = []any{
-	(*SurveyRequest)(nil),     // 0: flotilla.admin.SurveyRequest
-	(*SurveyReply)(nil),       // 1: flotilla.admin.SurveyReply
-	(*SurveyedReplica)(nil),   // 2: flotilla.admin.SurveyedReplica
-	(*RecoveryPlan)(nil),      // 3: flotilla.admin.RecoveryPlan
-	(*RecoveryBackup)(nil),    // 4: flotilla.admin.RecoveryBackup
-	(*LostSpan)(nil),          // 5: flotilla.admin.LostSpan
-	(*RecordPlanRequest)(nil), // 6: flotilla.admin.RecordPlanRequest
-	(*RecordPlanReply)(nil),   // 7: flotilla.admin.RecordPlanReply
-	(*RebuildRequest)(nil),    // 8: flotilla.admin.RebuildRequest
-	(*RebuildSource)(nil),     // 9: flotilla.admin.RebuildSource
-	(*RebuildPiece)(nil),      // 10: flotilla.admin.RebuildPiece
-	(*RebuildReply)(nil),      // 11: flotilla.admin.RebuildReply
-	(*RangeCopy)(nil),         // 12: flotilla.admin.RangeCopy
-	(*SettleAbove)(nil),       // 13: flotilla.admin.SettleAbove
-	(*CopyRow)(nil),           // 14: flotilla.admin.CopyRow
+	(*SurveyRequest)(nil),         // 0: flotilla.admin.SurveyRequest
+	(*SurveyReply)(nil),           // 1: flotilla.admin.SurveyReply
+	(*SurveyedReplica)(nil),       // 2: flotilla.admin.SurveyedReplica
+	(*RecoveryPlan)(nil),          // 3: flotilla.admin.RecoveryPlan
+	(*RecoveryBackup)(nil),        // 4: flotilla.admin.RecoveryBackup
+	(*LostSpan)(nil),              // 5: flotilla.admin.LostSpan
+	(*RecordPlanRequest)(nil),     // 6: flotilla.admin.RecordPlanRequest
+	(*RecordPlanReply)(nil),       // 7: flotilla.admin.RecordPlanReply
+	(*RebuildRequest)(nil),        // 8: flotilla.admin.RebuildRequest
+	(*RebuildSource)(nil),         // 9: flotilla.admin.RebuildSource
+	(*RebuildPiece)(nil),          // 10: flotilla.admin.RebuildPiece
+	(*RebuildReply)(nil),          // 11: flotilla.admin.RebuildReply
+	(*metapb.NodeDescriptor)(nil), // 12: flotilla.meta.NodeDescriptor
+	(*RangeCopy)(nil),             // 13: flotilla.admin.RangeCopy
+	(*SettleAbove)(nil),           // 14: flotilla.admin.SettleAbove
+	(*CopyRow)(nil),               // 15: flotilla.admin.CopyRow
 }
 var file_proto_adminpb_recovery_proto_depIdxs = []int32{
 	2,  // 0: flotilla.admin.SurveyReply.replicas:type_name -> flotilla.admin.SurveyedReplica
 	3,  // 1: flotilla.admin.SurveyReply.plan:type_name -> flotilla.admin.RecoveryPlan
-	12, // 2: flotilla.admin.SurveyedReplica.copy:type_name -> flotilla.admin.RangeCopy
-	4,  // 3: flotilla.admin.RecoveryPlan.backup:type_name -> flotilla.admin.RecoveryBackup
-	5,  // 4: flotilla.admin.RecoveryPlan.spans:type_name -> flotilla.admin.LostSpan
-	3,  // 5: flotilla.admin.RecordPlanRequest.plan:type_name -> flotilla.admin.RecoveryPlan
-	9,  // 6: flotilla.admin.RebuildRequest.source:type_name -> flotilla.admin.RebuildSource
-	10, // 7: flotilla.admin.RebuildRequest.pieces:type_name -> flotilla.admin.RebuildPiece
-	13, // 8: flotilla.admin.RebuildRequest.above:type_name -> flotilla.admin.SettleAbove
-	14, // 9: flotilla.admin.RebuildRequest.records:type_name -> flotilla.admin.CopyRow
-	0,  // 10: flotilla.admin.Recovery.Survey:input_type -> flotilla.admin.SurveyRequest
-	6,  // 11: flotilla.admin.Recovery.RecordPlan:input_type -> flotilla.admin.RecordPlanRequest
-	8,  // 12: flotilla.admin.Recovery.Rebuild:input_type -> flotilla.admin.RebuildRequest
-	1,  // 13: flotilla.admin.Recovery.Survey:output_type -> flotilla.admin.SurveyReply
-	7,  // 14: flotilla.admin.Recovery.RecordPlan:output_type -> flotilla.admin.RecordPlanReply
-	11, // 15: flotilla.admin.Recovery.Rebuild:output_type -> flotilla.admin.RebuildReply
-	13, // [13:16] is the sub-list for method output_type
-	10, // [10:13] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	12, // 2: flotilla.admin.SurveyReply.known:type_name -> flotilla.meta.NodeDescriptor
+	13, // 3: flotilla.admin.SurveyedReplica.copy:type_name -> flotilla.admin.RangeCopy
+	4,  // 4: flotilla.admin.RecoveryPlan.backup:type_name -> flotilla.admin.RecoveryBackup
+	5,  // 5: flotilla.admin.RecoveryPlan.spans:type_name -> flotilla.admin.LostSpan
+	3,  // 6: flotilla.admin.RecordPlanRequest.plan:type_name -> flotilla.admin.RecoveryPlan
+	9,  // 7: flotilla.admin.RebuildRequest.source:type_name -> flotilla.admin.RebuildSource
+	10, // 8: flotilla.admin.RebuildRequest.pieces:type_name -> flotilla.admin.RebuildPiece
+	14, // 9: flotilla.admin.RebuildRequest.above:type_name -> flotilla.admin.SettleAbove
+	15, // 10: flotilla.admin.RebuildRequest.records:type_name -> flotilla.admin.CopyRow
+	0,  // 11: flotilla.admin.Recovery.Survey:input_type -> flotilla.admin.SurveyRequest
+	6,  // 12: flotilla.admin.Recovery.RecordPlan:input_type -> flotilla.admin.RecordPlanRequest
+	8,  // 13: flotilla.admin.Recovery.Rebuild:input_type -> flotilla.admin.RebuildRequest
+	1,  // 14: flotilla.admin.Recovery.Survey:output_type -> flotilla.admin.SurveyReply
+	7,  // 15: flotilla.admin.Recovery.RecordPlan:output_type -> flotilla.admin.RecordPlanReply
+	11, // 16: flotilla.admin.Recovery.Rebuild:output_type -> flotilla.admin.RebuildReply
+	14, // [14:17] is the sub-list for method output_type
+	11, // [11:14] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_proto_adminpb_recovery_proto_init() }

@@ -17,6 +17,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges"
 	"github.com/flotilla-kv/flotilla/server/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/server/internal/noderpc"
@@ -91,7 +92,12 @@ func (s *recoveryService) Survey(
 	if s.forwards(ctx, r.GetNodeId()) {
 		reply, err := forwardRecovery(ctx, a, r.GetNodeId(), r, adminpb.RecoveryClient.Survey)
 		if err != nil && status.Code(err) != codes.FailedPrecondition {
-			return &adminpb.SurveyReply{NodeId: r.GetNodeId(), Error: noderpc.ErrorText(err)}, nil
+			// A probe succeeds even while the clock of a restarted node is too far ahead.
+			peer := &adminpb.NodeStatus{Node: &metapb.NodeDescriptor{NodeId: r.GetNodeId()}}
+			probe := a.probe(ctx, []*adminpb.NodeStatus{peer}, false)[ids.NodeID(r.GetNodeId())]
+			return &adminpb.SurveyReply{
+				NodeId: r.GetNodeId(), Error: noderpc.ErrorText(err), Running: probe.reply != nil,
+			}, nil
 		}
 		return reply, err
 	}
@@ -126,7 +132,11 @@ func (s *recoveryService) describeNode(
 	if reply.Plan, err = s.recorded(); err != nil {
 		return err
 	}
-	reply.ClusterId = s.a.cfg.Node.LocalStatus(false).GetClusterId()
+	local := s.a.cfg.Node.LocalStatus(false)
+	reply.ClusterId = local.GetClusterId()
+	reply.Known = slices.Concat([]*metapb.NodeDescriptor{local.GetNodes()[0].GetNode()},
+		s.a.registry.Peers(), s.a.registry.Unlisted())
+	reply.Faults, reply.GcWindowMillis = s.a.table.DiskFaults(), s.a.table.GCWindow().Milliseconds()
 	reply.WallMillis = s.a.cfg.Wall()
 	for _, id := range s.a.registry.IDs() {
 		reply.Members = append(reply.Members, uint64(id))

@@ -32,7 +32,14 @@ type Registry struct {
 
 	hung   ids.NodeID // the candidate that last timed out
 	hungAt time.Time
+
+	// unlisted holds the nodes that other nodes have named, but the driver has not. It is not
+	// persisted, because a node without a driver repeats its calls every few seconds.
+	unlisted map[ids.NodeID]*metapb.NodeDescriptor
 }
+
+// maxUnlisted limits the unlisted nodes that are remembered.
+const maxUnlisted = 256
 
 // NewRegistry returns a registry with the given contents. It calls save to persist each change.
 func NewRegistry(
@@ -43,7 +50,7 @@ func NewRegistry(
 	for _, n := range nodes {
 		r.nodes[ids.NodeID(n.GetNodeId())] = n
 	}
-	r.system = system
+	r.system, r.unlisted = system, map[ids.NodeID]*metapb.NodeDescriptor{}
 	return r
 }
 
@@ -81,6 +88,17 @@ func (r *Registry) IDs() []ids.NodeID {
 	return slices.Sorted(maps.Keys(r.nodes))
 }
 
+// Unlisted returns the nodes that were passed to UpdateAddresses but are not members, sorted by ID.
+// They have joined after the last reply from the driver, or were decommissioned before it.
+func (r *Registry) Unlisted() (out []*metapb.NodeDescriptor) {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	for _, n := range slices.Sorted(maps.Keys(r.unlisted)) {
+		out = append(out, r.unlisted[n])
+	}
+	return out
+}
+
 // Update applies a reply from the placement driver, and persists any change. A node that is missing
 // from nodes has left the cluster. An empty list is ignored.
 func (r *Registry) Update(nodes []*metapb.NodeDescriptor, system *metapb.RangeDescriptor) error {
@@ -96,8 +114,13 @@ func (r *Registry) UpdateAddresses(nodes []*metapb.NodeDescriptor) error {
 		changed := false
 		for _, n := range nodes {
 			id := ids.NodeID(n.GetNodeId())
-			if known := r.nodes[id]; known != nil && id != r.self && isNewer(n, known) {
+			switch known, heard := r.nodes[id], r.unlisted[id]; {
+			case id == 0 || id == r.self:
+			case known != nil && isNewer(n, known):
 				r.nodes[id], changed = n, true
+			case known != nil:
+			case heard == nil && len(r.unlisted) < maxUnlisted, heard != nil && isNewer(n, heard):
+				r.unlisted[id] = n
 			}
 		}
 		if !changed {
@@ -142,6 +165,7 @@ func (r *Registry) merge(
 				n = known // the driver does not know of the new incarnation yet
 			}
 			fresh[id] = n
+			delete(r.unlisted, id)
 		}
 		same := func(a, b *metapb.NodeDescriptor) bool { return proto.Equal(a, b) }
 		if changed = !maps.EqualFunc(r.nodes, fresh, same); changed {

@@ -191,6 +191,7 @@ func twoNodesGone(r *runbook) {
 	r.follow(2)
 	for range 2 {
 		p := r.Add()
+		p.ID += 100 // the recovery skips node IDs
 		p.Start()
 		p.AwaitJoined()
 	}

@@ -159,6 +159,9 @@ func (a *App) hasToken() bool { return os.Getenv("FLOTILLA_TOKEN") != "" }
 func (a *App) ConnectTo(ctx context.Context, endpoint string) (*client.Client, error) {
 	one := *a
 	one.endpoints = endpoint
+	if _, source, err := a.EndpointList(); err == nil && !a.hasToken() {
+		one.Certs = endpoints.Certs(a.Certs, source) // a profile's certificates still apply
+	}
 	return one.Connect(ctx)
 }
 

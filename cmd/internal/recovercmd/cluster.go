@@ -1,6 +1,7 @@
 package recovercmd
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -8,7 +9,9 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
+	"sync"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/sync/errgroup"
@@ -36,11 +39,12 @@ const clusterHelp = `Recover every range that cannot serve because the --gone no
 majority of each range survives, you do not need this command: see flotilla nodes decommission.
 
 Without --apply, the command changes nothing. It surveys the other nodes, all of which must be
-running, and prints a plan: the replica from which each span continues, and the time after which
-writes to it may be lost. With --apply and the plan's ID, it carries out that plan, or fails if the
-plan has changed. It saves the plan as recovery-ID.json, restarts the ranges, decommissions the
-gone nodes, and writes back what the backup has newer. After an interruption, run the same command
-again.
+running and should be listed in --endpoints. Check that the plan names them all. It shows the
+replica from which each span continues, and the time after which writes to it may be lost.
+
+With --apply and the plan's ID, it carries out that plan, or fails if the plan has changed. It saves
+the plan as recovery-ID.json, restarts the ranges, decommissions the gone nodes, and writes back
+what the backup has newer. After an interruption, run the same command again within --gc-window.
 
 The backup is used if --backup or FLOTILLA_BACKUP names one. --backup "" recovers without it.
 
@@ -72,7 +76,7 @@ func ClusterCommand(a *cli.App) *cobra.Command {
 			if r.client, err = a.Connect(ctx); err != nil {
 				return err
 			}
-			defer func() { err = errors.Join(err, r.client.Close()) }()
+			defer func() { err = errors.Join(err, r.close()) }()
 			return r.run(ctx)
 		},
 	}
@@ -96,6 +100,10 @@ type clusterRecovery struct {
 	tempDir  string
 	backup   *format.Backup    // nil without a backup
 	snapshot *history.Snapshot // of the latest plan
+	applying string            // the ID of the plan whose steps have begun
+
+	direct sync.Map                  // address to *client.Client, which is nil for a dead address
+	routes map[uint64]*client.Client // for the nodes that client cannot reach
 }
 
 func (r *clusterRecovery) parse(gone []string, applies bool) (err error) {
@@ -131,6 +139,8 @@ func (r *clusterRecovery) run(ctx context.Context) error {
 		return newReport(p, s).print(r.app)
 	case len(p.Plan.GetSpans()) > 0 && r.approved == p.Plan.GetId():
 		return r.apply(ctx, p, s)
+	case r.approved == last.GetId() && s.Abandoned() != "":
+		return conflict(abandonedWarning(s) + " Nothing was changed: run the command without --apply.")
 	case len(p.Plan.GetSpans()) > 0:
 		return conflict(fmt.Sprintf("the current plan is not %q, so nothing was changed: run the command without --apply to review it, with the same --gone and --backup", r.approved))
 	case r.approved != last.GetId():
@@ -167,13 +177,17 @@ func (r *clusterRecovery) apply(
 	if plan.GetStarted() == 0 {
 		plan.Started = s.Now()
 	}
+	r.applying = plan.GetId()
 	if s, err = r.rebuild(ctx, p, s, contents); err == nil {
 		r.app.Logf("a second survey shows that every key is served")
-		err = r.decommission(ctx)
+		report.Unregistered, err = r.decommission(ctx)
 	}
 	if err == nil && state != nil {
 		w := &writeBack{app: r.app, plan: plan, state: state, tempDir: r.tempDir}
 		report.WrittenBack, err = &w.done, w.run(ctx)
+	}
+	if err == nil {
+		err = r.checkRegistered(ctx)
 	}
 	if err == nil {
 		plan.Finished = true
@@ -203,6 +217,14 @@ func (r *clusterRecovery) rebuild(
 	ctx context.Context, p *planner.ClusterPlan, s *planner.Survey, contents planner.Contents,
 ) (*planner.Survey, error) {
 	approved := p.Plan
+	members, err := memberRecords(s)
+	if err != nil {
+		return nil, err
+	}
+	contents.Records = append(members, contents.Records...)
+	slices.SortFunc(contents.Records, func(a, b *adminpb.CopyRow) int {
+		return bytes.Compare(a.GetKey(), b.GetKey())
+	})
 	for round := 1; ; round++ {
 		failed := r.record(ctx, s, approved)
 		for _, phase := range p.Steps(contents) {
@@ -214,7 +236,6 @@ func (r *clusterRecovery) rebuild(
 		if failed != nil && (!retry || round == maxRounds) {
 			return nil, failed
 		}
-		var err error
 		switch p, s, err = r.plan(ctx); {
 		case err != nil:
 			return nil, err
@@ -234,7 +255,8 @@ func (r *clusterRecovery) record(
 ) error {
 	for _, n := range s.Nodes {
 		request := &adminpb.RecordPlanRequest{NodeId: n.GetNodeId(), Plan: plan}
-		if _, err := call(ctx, r, adminpb.RecoveryClient.RecordPlan, request); err != nil {
+		_, err := call(ctx, r, r.route(n.GetNodeId()), adminpb.RecoveryClient.RecordPlan, request)
+		if err != nil {
 			return err
 		}
 	}
@@ -246,34 +268,20 @@ func (r *clusterRecovery) runSteps(ctx context.Context, steps []*adminpb.Rebuild
 	group.SetLimit(parallelSteps)
 	for _, step := range steps {
 		group.Go(func() error {
-			_, err := call(ctx, r, adminpb.RecoveryClient.Rebuild, step)
+			_, err := call(ctx, r, r.route(step.GetNodeId()), adminpb.RecoveryClient.Rebuild, step)
 			return err
 		})
 	}
 	return group.Wait()
 }
 
-func (r *clusterRecovery) decommission(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, max(r.app.Timeout, changeTimeout))
-	defer cancel()
-	for _, id := range r.gone {
-		// Range 1 may have lost the record that the node joined. It is then refused as unknown.
-		err := declareGone(ctx, r.client, []uint64{id})
-		if err != nil && !errors.Is(err, client.ErrNotFound) {
-			return fmt.Errorf("decommission n%d: %w", id, err)
-		}
-	}
-	r.app.Logf("decommissioned %s", humanize.Nodes(r.gone, ","))
-	return nil
-}
-
 // call is cli.CallAdmin within --timeout.
-func call[In, Out any](
-	ctx context.Context, r *clusterRecovery,
-	method func(adminpb.RecoveryClient, context.Context, In, ...grpc.CallOption) (Out, error),
+func call[Service, In, Out any](
+	ctx context.Context, r *clusterRecovery, c *client.Client,
+	method func(Service, context.Context, In, ...grpc.CallOption) (Out, error),
 	request In,
 ) (Out, error) {
 	ctx, cancel := context.WithTimeout(ctx, r.app.Timeout)
 	defer cancel()
-	return cli.CallAdmin(ctx, r.client, method, request)
+	return cli.CallAdmin(ctx, c, method, request)
 }

@@ -3,6 +3,7 @@ package recovercmd
 import (
 	"cmp"
 	"fmt"
+	"slices"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
@@ -28,6 +29,10 @@ type report struct {
 	ID    string   `json:"id,omitempty"`
 	State string   `json:"state"`
 	Gone  []uint64 `json:"gone"`
+	// Surveyed lists the other nodes that were found.
+	Surveyed []uint64 `json:"surveyed"`
+	// Unregistered lists the gone nodes that could not be decommissioned for lack of a record.
+	Unregistered []uint64 `json:"unregistered,omitempty"`
 	// Serving counts the ranges that had a quorum when the command began.
 	Serving     int           `json:"serving_ranges"`
 	Backup      *backupReport `json:"backup,omitempty"`
@@ -67,7 +72,10 @@ func newReport(p *planner.ClusterPlan, s *planner.Survey) *report {
 	plan := p.Plan
 	r := &report{
 		ID: plan.GetId(), State: statePlanned, Gone: plan.GetGoneNodes(), Serving: p.Serving,
-		Spans: []spanReport{},
+		Spans: []spanReport{}, Surveyed: s.IDs(),
+	}
+	if s.Abandoned() != "" {
+		r.Warnings = append(r.Warnings, abandonedWarning(s))
 	}
 	switch {
 	case len(plan.GetSpans()) == 0:
@@ -86,7 +94,30 @@ func newReport(p *planner.ClusterPlan, s *planner.Survey) *report {
 		r.Spans = append(r.Spans, newSpanReport(plan, span))
 	}
 	r.warn(s.Unfinished())
+	r.warnOfFaults(s)
 	return r
+}
+
+// abandonedWarning describes an interrupted recovery that is not continued.
+func abandonedWarning(s *planner.Survey) string {
+	p := s.Recorded()
+	text := fmt.Sprintf("Plan %s was interrupted, and is not continued because %s. Its losses are listed only in recovery-%[1]s.json.", humanize.Printable(p.GetId()), s.Abandoned())
+	if b := p.GetBackup(); b != nil {
+		text += fmt.Sprintf(" Its backup may not have been written back, and keyspaces may still refuse clients: get that data with flotilla restore --at %d.", b.GetCheckpoint())
+	}
+	return text
+}
+
+// warnOfFaults lists the sources that have disk errors.
+func (r *report) warnOfFaults(s *planner.Survey) {
+	for _, n := range s.Nodes {
+		isSource := func(span spanReport) bool { return span.Node == n.GetNodeId() }
+		if len(n.GetFaults()) > 0 && slices.ContainsFunc(r.Spans, isSource) {
+			text := fmt.Sprintf("n%d HAS A DISK ERROR (%s). Keys in the spans that continue from it may be unreadable, whatever their time, and no intact replica survives. With a backup, restore into a new cluster instead.",
+				n.GetNodeId(), humanize.Printable(n.GetFaults()[0]))
+			r.Warnings = append(r.Warnings, text)
+		}
+	}
 }
 
 func newSpanReport(plan *adminpb.RecoveryPlan, span *adminpb.LostSpan) spanReport {
@@ -133,6 +164,9 @@ func (r *report) print(a *cli.App) error {
 	case stateNotNeeded:
 		line("Every range can serve without %s, so there is nothing to recover.", humanize.Nodes(r.Gone, " and "))
 		line("To remove nodes that are still members: flotilla nodes decommission %s", humanize.Nodes(r.Gone, " "))
+		for _, w := range r.Warnings {
+			line("%s", w)
+		}
 		return nil
 	case stateFinished:
 		r.printOutcome(line)
@@ -144,6 +178,7 @@ func (r *report) print(a *cli.App) error {
 		}
 	})
 	line("")
+	line("Surveyed nodes: %s. Check that no other node is running: add a missing one to --endpoints, or both sides may accept writes.", humanize.Nodes(r.Surveyed, ", "))
 	r.printSummary(line)
 	for _, w := range r.Warnings {
 		line("%s", w)
@@ -201,7 +236,14 @@ func (r *report) printSummary(line func(string, ...any)) {
 }
 
 func (r *report) printOutcome(line func(string, ...any)) {
-	line("OK  plan %s is applied: %s recovered, %s decommissioned", r.ID, humanize.Plural(len(r.Spans), "span"), humanize.Nodes(r.Gone, " and "))
+	removed := slices.DeleteFunc(slices.Clone(r.Gone), func(id uint64) bool {
+		return slices.Contains(r.Unregistered, id)
+	})
+	line("OK  plan %s is applied: %s recovered, %s decommissioned", r.ID, humanize.Plural(len(r.Spans), "span"),
+		cmp.Or(humanize.Nodes(removed, " and "), "no node"))
+	for _, id := range r.Unregistered {
+		line("n%d was not decommissioned, because the cluster has no record of it. Never start it.", id)
+	}
 	if w := r.WrittenBack; w != nil {
 		line("From the backup: %s written, %d deleted, %s reloaded.",
 			humanize.Plural(w.Written, "key"), w.Deleted, humanize.Plural(len(w.Keyspaces), "keyspace"))
