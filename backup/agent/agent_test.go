@@ -287,7 +287,8 @@ func TestARunByHandInheritsTheSchedule(t *testing.T) {
 		byHand := Config{Every: 24 * time.Hour}
 		byHand.Inherit.Keep, byHand.Inherit.Weekly, byHand.Inherit.Every = true, true, true
 		must(t, c.start("ann", byHand).wait())
-		if r := c.record(); r.Keep != usual.Retention.Keep || r.Weekly != 8 || r.Every != time.Hour || r.Hold != 0 {
+		r := c.record()
+		if r.Keep != usual.Retention.Keep || r.Weekly != 8 || r.Every != time.Hour || r.Hold != 0 {
 			t.Errorf("the record is %+v", r)
 		}
 	})

@@ -298,8 +298,9 @@ func (c *Catalog) Checkpoint() (ts hlc.Timestamp) {
 	return ts
 }
 
-// Doubt returns a warning if a failed verification casts doubt on a moment, and otherwise "". That
-// is so after the last base backup before the one that failed, since later ones may reuse its parts.
+// Doubt returns a warning if a failed verification casts doubt on a moment, and otherwise "". All
+// moments after the failed base backup's predecessor are in doubt, because later base backups may
+// reuse its parts.
 func (t *Timeline) Doubt(at hlc.Timestamp) string {
 	for _, base := range t.Bases {
 		previous, _ := predecessor(t.Bases, base.Name)
