@@ -142,7 +142,8 @@ func TestComparisonFindsWhatChecksumsCannot(t *testing.T) {
 		if e, ok := errors.AsType[*MismatchError](err); !ok || e.Keys != 1 || !bytes.Equal(e.First, c.key) {
 			t.Errorf("%s: %v", name, err)
 		}
-		if marks := must(w.b.Marks(t.Context(), w.timeline))(t); len(marks) != 1 {
+		marks := must(w.b.Marks(t.Context(), w.timeline))(t)
+		if len(marks) != 2 || marks[0].State != format.Verified || marks[1].State != format.Mismatched {
 			t.Errorf("%s: the marks are %v", name, marks)
 		}
 		if r := w.verify(); r.ProblemCount != 1 || !r.names(base.String()) {
