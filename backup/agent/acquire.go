@@ -70,7 +70,7 @@ func (a *agent) readRecord(ctx context.Context) (record.Backup, error) {
 	if rec.Timeline != a.last.Timeline {
 		a.broken = nil // another agent has started a new timeline
 	} else if rec.Checkpoint < a.last.Checkpoint {
-		a.broken = &brokenError{reason: "the cluster has gone back in time: its record has an older checkpoint than before"}
+		a.broken = &brokenError{reason: "the cluster was rolled back: its record has an older checkpoint than before"}
 	}
 	a.last = rec
 	return rec, nil
@@ -221,7 +221,7 @@ func (a *agent) resume(
 	case a.broken != nil:
 		return 0, a.broken
 	case newest > timeline:
-		return 0, &brokenError{reason: "the cluster has gone back in time: the target has a newer timeline than its record"}
+		return 0, &brokenError{reason: "the cluster was rolled back: the target has a newer timeline than its record"}
 	}
 	logs, err := a.Backup.Logs(ctx, timeline, rec.Checkpoint-1)
 	if err != nil {
@@ -238,7 +238,7 @@ func logEnd(
 	end, present := rec.Checkpoint, rec.Checkpoint <= hlc.Timestamp(timeline)
 	for _, f := range logs {
 		if f.To > leaseOf(rec) {
-			return 0, &brokenError{reason: "the cluster has gone back in time: the log is newer than the last write of its record"}
+			return 0, &brokenError{reason: "the cluster was rolled back: the log is newer than the last write of its record"}
 		}
 		present = present || f.From < rec.Checkpoint
 		if f.From <= end {

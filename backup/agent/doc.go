@@ -39,7 +39,7 @@
 //
 //   - The cluster has no record of the backup, or has collected history after the checkpoint. A
 //     recovery that lost writes causes the latter on purpose.
-//   - The cluster has gone back in time, as after a restore of its disks. Agents upload no log file
+//   - The cluster was rolled back, as after a restore of its disks. Agents upload no log file
 //     that ends more than maxLead after the last write of the record, so such a file proves that
 //     the record is an old one. The time of that write is a better reference than the recorded
 //     checkpoint, which a catch-up can pass by a day. A rollback by less than maxLead is noticed

@@ -43,5 +43,5 @@
 // Encryption hides keys and values, but not the names above, and so not the times and sizes of
 // writes. It does not authenticate the writer: someone who can write to the target and also knows a
 // recipient's public key can forge objects. The public keys are therefore stored only in encrypted
-// form, which also keeps such a person from adding a recipient.
+// form, which also keeps them from adding a recipient.
 package format
