@@ -23,20 +23,14 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-const (
-	// maxImported limits the records that kv import loads. Its rate falls as the store grows, so a
-	// share of the records understates the restore's advantage.
-	maxImported = 1_000_000
-	// memoryInterval is the time between samples of a process's peak memory.
-	memoryInterval = 20 * time.Millisecond
-)
+// memoryInterval is the time between samples of a process's peak memory.
+const memoryInterval = 20 * time.Millisecond
 
 // restoreSection loads the data only once: it writes a backup directly, restores it, and then backs
 // up the restored cluster.
 func restoreSection(b *bench) {
-	imported := min(b.records, maxImported)
-	t := b.table(fmt.Sprintf("%s records with %d-byte values of random text, in key order, into three empty nodes. The backup is an encrypted directory on the same disk. `kv import` loads only the first %s records.",
-		count(b.records), b.valueSize, count(imported)),
+	t := b.table(fmt.Sprintf("%s records with %d-byte values of random text, in key order, into three empty nodes. The backup is an encrypted directory on the same disk.",
+		count(b.records), b.valueSize),
 		"command", "records", "seconds", "records/s", "ratio to `kv import`", "peak MiB", "server CPU µs/record")
 	var importRate float64
 	measure := func(s *store, name string, records int, args ...string) []string {
@@ -61,9 +55,9 @@ func restoreSection(b *bench) {
 
 	dir := b.TempDir()
 	file, key := filepath.Join(dir, "export.tsv"), filepath.Join(dir, "key")
-	b.writeExport(file, imported)
+	b.writeExport(file)
 	s := start()
-	measure(s, "`kv import`", imported, "kv", "import", "--format", "tsv", file)
+	measure(s, "`kv import`", b.records, "kv", "import", "--format", "tsv", file)
 	s.discard()
 	b.must(os.Remove(file))
 
@@ -124,11 +118,11 @@ type generatedRows struct {
 	row        rows.Row
 }
 
-// generate returns the first n of the -records records.
-func (b *bench) generate(n int, at hlc.Timestamp) *generatedRows {
+// generate returns the -records records.
+func (b *bench) generate(at hlc.Timestamp) *generatedRows {
 	return &generatedRows{
 		random: rand.NewChaCha8([32]byte{}), step: math.MaxUint64 / uint64(b.records),
-		left: n, size: b.valueSize, raw: make([]byte, b.valueSize*3/4+1),
+		left: b.records, size: b.valueSize, raw: make([]byte, b.valueSize*3/4+1),
 		row: rows.Row{Timestamp: at},
 	}
 }
@@ -148,11 +142,11 @@ func (g *generatedRows) Next() (rows.Row, error) {
 // Close implements rows.Iterator.
 func (*generatedRows) Close() error { return nil }
 
-// writeExport writes the first n records in the format of kv export.
-func (b *bench) writeExport(path string, n int) {
+// writeExport writes all records in the format of kv export.
+func (b *bench) writeExport(path string) {
 	f, err := os.Create(path)
 	b.must(err)
-	w, source := bufio.NewWriter(f), b.generate(n, 0)
+	w, source := bufio.NewWriter(f), b.generate(0)
 	for row, err := source.Next(); err == nil; row, err = source.Next() {
 		fmt.Fprintf(w, "%s\t%s\n", row.Key[1:], row.Value)
 	}
@@ -172,7 +166,7 @@ func (b *bench) writeBackup(dir, keyFile string) {
 	b.must(err)
 	at := hlc.New(time.Now().Add(-time.Minute).UnixMilli(), 0)
 	timeline := format.Timeline(at)
-	parts, err := saved.WriteParts(b.ctx, timeline, format.AllKeys(), at, b.generate(b.records, at))
+	parts, err := saved.WriteParts(b.ctx, timeline, format.AllKeys(), at, b.generate(at))
 	b.must(err)
 	_, err = saved.WriteBase(b.ctx, timeline, parts)
 	b.must(err)
