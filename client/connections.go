@@ -1,0 +1,36 @@
+package client
+
+import (
+	"context"
+	"strconv"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
+)
+
+//lint:allow init the hook keeps this entry point out of the public API
+func init() {
+	clienthook.ConnectionsOf = func(c any) clienthook.Connections {
+		return connections{c.(*Client)}
+	}
+}
+
+// connections implements clienthook.Connections.
+type connections struct{ c *Client }
+
+func (n connections) Addresses() []string { return n.c.directory.candidates() }
+
+func (n connections) Call(
+	ctx context.Context, addr string, f func(context.Context, grpc.ClientConnInterface) error,
+) error {
+	conn, err := n.c.directory.conn(addr, n.c.options.dial)
+	if err != nil {
+		return err
+	}
+	if id := n.c.directory.clusterID(); id != 0 {
+		ctx = metadata.AppendToOutgoingContext(ctx, clusterKey, strconv.FormatUint(id, 10))
+	}
+	return f(ctx, conn)
+}

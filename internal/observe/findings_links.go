@@ -1,0 +1,142 @@
+package observe
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+)
+
+// Each node knows only what reaches it. The direction of a cut follows from comparing the views
+// from both ends of the link.
+
+const checkNetwork = "check firewalls and routes: nodes need TCP and UDP on their port, in both directions"
+
+// findDown reports the nodes that did not answer, with what their peers know about them.
+func findDown(t *Top) (found []Finding) {
+	for _, m := range t.Missing {
+		var deaf, hearing, unconnected []uint64
+		for _, n := range t.Nodes {
+			switch l, ok := n.link(m.Node); {
+			case !ok:
+			case !l.Hears:
+				deaf = append(deaf, n.Node)
+			case l.Connected:
+				hearing = append(hearing, n.Node)
+			default:
+				unconnected = append(unconnected, n.Node)
+			}
+		}
+		f := Finding{Kind: FindingDown, Problem: true, Nodes: []uint64{m.Node}, Text: m.Text}
+		switch {
+		case len(unconnected) > 0:
+			f.Kind, f.Advice = FindingLink, checkNetwork
+			f.Text = fmt.Sprintf("n%d is cut off in one direction: %s n%[1]d, but cannot reach it",
+				m.Node, subject(unconnected, "hears", "hear"))
+		case m.TooOld && len(deaf) == 0:
+			continue
+		case m.TooOld:
+			f.Kind, f.Advice = FindingLink, checkNetwork
+			f.Text = fmt.Sprintf("%s cannot hear n%d, which is running", nodeList(deaf), m.Node)
+		case len(hearing) > 0:
+			f.Text += fmt.Sprintf("; %s heard from it in the last few seconds", nodeList(hearing))
+			f.Advice = "it has just stopped, is overloaded, or receives nothing: run this again"
+		case len(deaf) > 0:
+			f.Text += fmt.Sprintf("; %s cannot hear it either", nodeList(deaf))
+			f.Advice = "it is stopped, paused or cut off: check its process and its network"
+		}
+		found = append(found, f)
+	}
+	return found
+}
+
+func (n *TopNode) link(peer uint64) (Link, bool) {
+	i := slices.IndexFunc(n.Links, func(l Link) bool { return l.Peer == peer })
+	if i < 0 {
+		return Link{}, false
+	}
+	return n.Links[i], true
+}
+
+// subject returns a list of nodes, followed by the form of a verb that agrees with it.
+func subject(nodes []uint64, singular, plural string) string {
+	if len(nodes) == 1 {
+		return nodeList(nodes) + " " + singular
+	}
+	return nodeList(nodes) + " " + plural
+}
+
+// pairs is a set of ordered pairs of nodes.
+type pairs map[[2]uint64]bool
+
+// findCutLinks reports the faulty links between nodes that both answered.
+func findCutLinks(nodes []TopNode) (found []Finding) {
+	oneWay, bothWays, refused := pairs{}, pairs{}, pairs{}
+	for _, a := range nodes {
+		for _, b := range nodes {
+			ab, known := a.link(b.Node)
+			ba, mutual := b.link(a.Node)
+			switch pair := [2]uint64{a.Node, b.Node}; {
+			case !known || !mutual:
+			case !ab.Hears && ba.Hears:
+				oneWay[pair] = true
+			case !ab.Hears:
+				bothWays[pair] = a.Node < b.Node
+			case ba.Hears && !ab.Connected:
+				refused[pair] = true
+			}
+		}
+	}
+	add := func(from, to []uint64, text string) {
+		found = append(found, Finding{
+			Kind: FindingLink, Problem: true, Text: text, Advice: checkNetwork,
+			Nodes: slices.Sorted(slices.Values(slices.Concat(from, to))),
+		})
+	}
+	oneWay.group(false, func(deaf, unheard []uint64) {
+		add(deaf, unheard, fmt.Sprintf("%s cannot hear %s, but %s %[1]s: packets from %[2]s to %[1]s are lost",
+			nodeList(deaf), nodeList(unheard), subject(unheard, "hears", "hear")))
+	})
+	bothWays.group(true, func(one, others []uint64) {
+		add(one, others, fmt.Sprintf("%s is cut off from %s, in both directions",
+			nodeList(one), nodeList(others)))
+	})
+	refused.group(false, func(from, to []uint64) {
+		add(from, to, fmt.Sprintf("%s cannot open a TCP connection to %s, although UDP works",
+			nodeList(from), nodeList(to)))
+	})
+	return found
+}
+
+// group reports the pairs in few groups, each with a single node on one side. It begins with the
+// node that has the most pairs, which is the likely culprit. If unordered is set, that node is
+// always on the left.
+func (p pairs) group(unordered bool, report func(left, right []uint64)) {
+	maps.DeleteFunc(p, func(_ [2]uint64, in bool) bool { return !in })
+	for len(p) > 0 {
+		partners := map[[2]uint64][]uint64{} // by side and node
+		for pair := range p {
+			for side := range uint64(2) {
+				key := [2]uint64{side, pair[side]}
+				if unordered {
+					key[0] = 0
+				}
+				partners[key] = append(partners[key], pair[1-side])
+			}
+		}
+		keys := slices.SortedFunc(maps.Keys(partners), func(a, b [2]uint64) int {
+			return slices.Compare(a[:], b[:])
+		})
+		best := slices.MaxFunc(keys, func(a, b [2]uint64) int {
+			return len(partners[a]) - len(partners[b])
+		})
+		side, node, others := best[0], best[1], partners[best]
+		maps.DeleteFunc(p, func(pair [2]uint64, _ bool) bool {
+			return pair[side] == node || unordered && pair[1] == node
+		})
+		if slices.Sort(others); side == 0 {
+			report([]uint64{node}, others)
+		} else {
+			report(others, []uint64{node})
+		}
+	}
+}

@@ -1,0 +1,210 @@
+package observe
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/proto/activitypb"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+const (
+	// nodeTimeout is how long a node has to answer, over all routes.
+	nodeTimeout = 900 * time.Millisecond
+	// membersTimeout limits the search for a first node. It is longer, because without that node
+	// there is no report at all.
+	membersTimeout = 3 * time.Second
+)
+
+// Observer queries one cluster. It remembers how it reached each node, so it should be reused. It
+// is safe for concurrent use.
+//
+// Its methods return gRPC status errors: Unavailable if no node answers, Unimplemented if all nodes
+// are too old, and PermissionDenied or InvalidArgument.
+type Observer struct {
+	conns clienthook.Connections
+
+	mu     sync.Mutex
+	last   membership
+	routes map[uint64]string // the address at which each node last answered
+}
+
+// New returns an Observer that uses the connections and credentials of c.
+func New(c *client.Client) *Observer { return &Observer{conns: clienthook.ConnectionsOf(c)} }
+
+// Coverage tells which nodes a report is based on.
+type Coverage struct {
+	Time     time.Time     `json:"time"` // when the query began
+	Answered []uint64      `json:"answered"`
+	Missing  []MissingNode `json:"missing"`
+}
+
+// MissingNode is a node whose records a report lacks.
+type MissingNode struct {
+	Node    uint64 `json:"node"`
+	Address string `json:"address"`
+	TooOld  bool   `json:"too_old"` // it runs a release that keeps no records
+	Text    string `json:"text"`    // a sentence that names the node and the cause
+}
+
+// membership lists the nodes of the cluster.
+type membership struct {
+	nodes []*metapb.NodeDescriptor
+	entry string // the address of the node that listed them; empty if it cannot forward queries
+}
+
+// members gets the list of nodes from the first node that answers.
+func (o *Observer) members(ctx context.Context) (membership, error) {
+	ctx, cancel := context.WithTimeout(ctx, membersTimeout)
+	defer cancel()
+	o.mu.Lock()
+	addrs := slices.Concat([]string{o.last.entry}, o.conns.Addresses(), o.last.addresses())
+	o.mu.Unlock()
+	m, addr, err := race(ctx, o.conns, addrs, listMembers)
+	if err != nil {
+		return m, clusterError(err)
+	}
+	if m.entry != "" {
+		m.entry = addr
+	}
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.last = m
+	return m, nil
+}
+
+func (m membership) addresses() (all []string) {
+	for _, n := range m.nodes {
+		all = append(all, cmp.Or(n.GetClientAddress(), n.GetAddress()))
+	}
+	return all
+}
+
+// listMembers requests the list of nodes. The caller replaces a non-empty entry with the address.
+func listMembers(ctx context.Context, conn grpc.ClientConnInterface) (membership, error) {
+	reply, err := activitypb.NewHistoryClient(conn).Members(ctx, &activitypb.MembersRequest{})
+	if status.Code(err) != codes.Unimplemented {
+		return membership{nodes: reply.GetNodes(), entry: "this node"}, err
+	}
+	// An older node can still name the others, with the help of the placement driver. Only
+	// administrators may list all nodes; other users get those that hold their keys.
+	var m membership
+	admin := adminpb.NewAdminClient(conn)
+	listed, err := admin.Nodes(ctx, &adminpb.NodesRequest{})
+	if status.Code(err) == codes.PermissionDenied {
+		found, err := admin.Lookup(ctx, &adminpb.LookupRequest{
+			Start: []byte{kv.UserPrefix}, End: []byte{kv.EndPrefix},
+		})
+		return membership{nodes: found.GetNodes()}, err
+	}
+	for _, n := range listed.GetNodes() {
+		if n.GetStatus().GetStanding() != metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED {
+			m.nodes = append(m.nodes, n.GetStatus().GetNode())
+		}
+	}
+	return m, err
+}
+
+// clusterError returns the error of a query that no node has answered.
+func clusterError(err error) error {
+	if errors.Is(err, client.ErrClosed) {
+		return err
+	}
+	switch status.Code(err) {
+	case codes.PermissionDenied, codes.Unauthenticated, codes.InvalidArgument, codes.Unimplemented:
+		return err
+	}
+	return status.Errorf(codes.Unavailable, "no node answers (%s): check the nodes and the endpoints", cause(err))
+}
+
+// query calls one node over conn. It must put the node's ID in the request, because conn may lead
+// to another node, which then forwards the request.
+type query[T any] func(ctx context.Context, conn grpc.ClientConnInterface, node uint64) (T, error)
+
+// collect finds the nodes and queries them all.
+func collect[T any](ctx context.Context, o *Observer, q query[T]) ([]T, Coverage, error) {
+	m, err := o.members(ctx)
+	if err != nil {
+		return nil, Coverage{}, err
+	}
+	return gather(ctx, o, m, q)
+}
+
+// gather queries all nodes in parallel, and returns the replies in the order of Coverage.Answered.
+func gather[T any](
+	ctx context.Context, o *Observer, m membership, q query[T],
+) ([]T, Coverage, error) {
+	ctx, cancel := context.WithTimeout(ctx, nodeTimeout)
+	defer cancel()
+	cov := Coverage{Time: time.Now(), Answered: []uint64{}, Missing: []MissingNode{}}
+	replies, errs := make([]T, len(m.nodes)), make([]error, len(m.nodes))
+	var wg sync.WaitGroup
+	for i, n := range m.nodes {
+		wg.Go(func() { replies[i], errs[i] = queryNode(ctx, o, m, n, q) })
+	}
+	wg.Wait()
+	var answers []T
+	failure := errors.New("the responding node knows no members yet")
+	for i, n := range m.nodes {
+		if errs[i] == nil {
+			answers, cov.Answered = append(answers, replies[i]), append(cov.Answered, n.GetNodeId())
+			continue
+		}
+		if len(cov.Missing) == 0 || rank(errs[i]) > rank(failure) {
+			failure = errs[i]
+		}
+		cov.Missing = append(cov.Missing, missing(n, errs[i]))
+	}
+	if len(answers) == 0 {
+		return nil, cov, clusterError(failure)
+	}
+	return answers, cov, nil
+}
+
+// rank orders errors by how much they explain. An upgraded node's refusal matters more than the age
+// of the other nodes.
+func rank(err error) int {
+	switch status.Code(err) {
+	case codes.PermissionDenied, codes.Unauthenticated, codes.InvalidArgument:
+		return 2
+	case codes.Unimplemented:
+		return 1
+	}
+	return 0
+}
+
+func missing(n *metapb.NodeDescriptor, err error) MissingNode {
+	m := MissingNode{Node: n.GetNodeId(), Address: cmp.Or(n.GetClientAddress(), n.GetAddress())}
+	if m.TooOld = status.Code(err) == codes.Unimplemented; m.TooOld {
+		m.Text = fmt.Sprintf("n%d runs an older release that keeps no records: upgrade it", m.Node)
+	} else {
+		m.Text = Escape(fmt.Sprintf("n%d (%s) does not answer: %s", m.Node, m.Address, cause(err)))
+	}
+	return m
+}
+
+// only restricts the membership to one node, unless node is 0.
+func (m membership) only(node uint64) (membership, error) {
+	if node == 0 {
+		return m, nil
+	}
+	for _, n := range m.nodes {
+		if n.GetNodeId() == node {
+			return membership{nodes: []*metapb.NodeDescriptor{n}, entry: m.entry}, nil
+		}
+	}
+	return m, status.Errorf(codes.NotFound, "n%d is not a member of the cluster: \"flotilla nodes ls\" lists the nodes", node)
+}
