@@ -94,16 +94,17 @@ func Open(ctx context.Context, endpoints []string, opts ...Option) (*Client, err
 
 // OpenProfile connects to the same cluster as the flotilla command would.
 //
-// It takes the endpoints from $FLOTILLA_ENDPOINTS, or else from the file .cluster/endpoints in the
-// working directory or its nearest ancestor that has one, or else uses 127.0.0.1:7001. It takes
-// credentials from $FLOTILLA_TOKEN or $FLOTILLA_CERTS, or else from the directory .cluster/certs
-// next to that file.
+// It takes the endpoints from the first of these that is set: $FLOTILLA_ENDPOINTS, the context
+// named by $FLOTILLA_CONTEXT, the file .cluster/endpoints in or above the working directory, the
+// current context (see "flotilla context"), the settings of a packaged node on this machine, and
+// 127.0.0.1:7001. It takes credentials from $FLOTILLA_TOKEN or $FLOTILLA_CERTS, or else from the
+// source of the endpoints.
 func OpenProfile(ctx context.Context, opts ...Option) (*Client, error) {
-	list, source, err := endpoints.Find("")
+	target, err := endpoints.Resolve(endpoints.Flags{})
 	if err != nil {
 		return nil, &Error{Verb: "open", Kind: ErrInvalid, Detail: err.Error(), Cause: err}
 	}
-	return Open(ctx, list, append(opts, profileCertificate(source))...)
+	return Open(ctx, target.Endpoints, append(opts, profileCredentials(target))...)
 }
 
 // newClient returns a client that has not connected yet.

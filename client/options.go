@@ -29,10 +29,15 @@ type options struct {
 	certified      bool  // WithCertificate or WithToken was given
 }
 
-// fromEnvironment takes credentials from the environment if no option set them. The caller's dial
-// options take precedence.
+// fromEnvironment takes credentials from the environment if no option set them.
 func (o *options) fromEnvironment() {
-	token, dir := os.Getenv("FLOTILLA_TOKEN"), os.Getenv("FLOTILLA_CERTS")
+	o.defaultCredentials(os.Getenv(endpoints.TokenVariable), os.Getenv(endpoints.CertsVariable),
+		os.Getenv(endpoints.UserVariable))
+}
+
+// defaultCredentials uses a token or else a certificate, if no option set credentials. The caller's
+// dial options take precedence.
+func (o *options) defaultCredentials(token, dir, user string) {
 	if o.certified || token == "" && dir == "" {
 		return
 	}
@@ -41,7 +46,7 @@ func (o *options) fromEnvironment() {
 	if token != "" {
 		WithToken(token)(o)
 	} else {
-		WithCertificate(dir, os.Getenv("FLOTILLA_USER"))(o)
+		WithCertificate(dir, user)(o)
 	}
 	o.dial = append(o.dial, given...)
 }
@@ -95,19 +100,9 @@ func WithToken(token string) Option {
 	}
 }
 
-// profileCertificate uses the certificate next to the endpoints file, unless other credentials are
-// configured.
-func profileCertificate(source string) Option {
-	return func(o *options) {
-		dir := endpoints.Certs("", source)
-		if o.certified || dir == "" || os.Getenv("FLOTILLA_TOKEN") != "" {
-			return
-		}
-		given := o.dial
-		o.dial = nil
-		WithCertificate(dir, os.Getenv("FLOTILLA_USER"))(o)
-		o.dial = append(o.dial, given...)
-	}
+// profileCredentials uses a target's credentials if no option set any.
+func profileCredentials(t endpoints.Target) Option {
+	return func(o *options) { o.defaultCredentials(t.Token, t.Certs, t.User) }
 }
 
 // WithOpenTimeout limits how long [Open] waits for an endpoint to respond. The context's deadline

@@ -25,7 +25,7 @@ func TestOpenProfileFindsTheCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Chdir(below)
-	for _, name := range []string{"FLOTILLA_ENDPOINTS", "FLOTILLA_CERTS", "FLOTILLA_TOKEN"} {
+	for _, name := range []string{"FLOTILLA_ENDPOINTS", "FLOTILLA_CONTEXT", "FLOTILLA_CERTS", "FLOTILLA_TOKEN"} {
 		t.Setenv(name, "")
 	}
 	c, err := client.OpenProfile(t.Context())

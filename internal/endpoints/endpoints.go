@@ -1,10 +1,21 @@
-// Package endpoints finds node addresses, so that the command-line tools and client.OpenProfile all
-// use the same cluster. The first of these sources that is set wins: a flag, FLOTILLA_ENDPOINTS,
-// the file .cluster/endpoints in the working directory or its nearest ancestor (scripts/cluster
-// writes it), and 127.0.0.1:7001.
+// Package endpoints finds node addresses and credentials, so that the command-line tools and
+// client.OpenProfile all use the same cluster. The first of these sources that is set wins:
+//
+//  1. --endpoints or --context
+//  2. FLOTILLA_ENDPOINTS
+//  3. FLOTILLA_CONTEXT
+//  4. the file .cluster/endpoints in the working directory or its nearest ancestor
+//  5. the current context
+//  6. the settings of a packaged node on this machine
+//  7. 127.0.0.1:7001
+//
+// Sources 3 to 6, and --context, can also supply credentials. Each source returns its addresses and
+// credentials as one Target, and only the winning source is read, so stored credentials never reach
+// addresses from another source.
 package endpoints
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -14,75 +25,162 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/defaults"
 )
 
+// Environment variables.
 const (
-	// Variable is the environment variable that lists node addresses.
-	Variable = "FLOTILLA_ENDPOINTS"
-	// CertsVariable is the environment variable for the certificate directory.
-	CertsVariable = "FLOTILLA_CERTS"
-	// Default is the address used if no source is set.
-	Default = defaults.Listen
+	Variable        = "FLOTILLA_ENDPOINTS"
+	ContextVariable = "FLOTILLA_CONTEXT"
+	CertsVariable   = "FLOTILLA_CERTS"
+	UserVariable    = "FLOTILLA_USER"
+	TokenVariable   = "FLOTILLA_TOKEN"
 )
 
-// ErrNone means that a source is set but contains no address.
-var ErrNone = errors.New("contains no endpoint")
+// Default is the address used if no source is set.
+const Default = defaults.Listen
 
-// Find returns the node addresses and a description of their source. flag is the value of
-// --endpoints, or "".
-func Find(flag string) (list []string, source string, err error) {
-	text, source := flag, "--endpoints"
-	if text == "" {
-		text, source = os.Getenv(Variable), Variable
+// UsageError reports a setting that the user must correct.
+type UsageError struct{ text string }
+
+// Error implements error.
+func (e UsageError) Error() string { return e.text }
+
+func usagef(format string, args ...any) error { return UsageError{fmt.Sprintf(format, args...)} }
+
+// Flags holds the values given on the command line; "" means that a flag is absent.
+type Flags struct{ Endpoints, Context, Certs, User string }
+
+// Origin is the kind of source that supplied the addresses.
+type Origin int
+
+// The origins.
+const (
+	FromList           Origin = iota // --endpoints or FLOTILLA_ENDPOINTS
+	FromNamedContext                 // --context or FLOTILLA_CONTEXT
+	FromProfile                      // .cluster/endpoints
+	FromCurrentContext               // flotilla context use
+	FromLocalNode
+	FromDefault
+)
+
+// Target is a cluster's addresses and the credentials to use there.
+type Target struct {
+	Endpoints []string
+	Origin    Origin
+	Source    string // describes the origin, for messages
+	Context   string // the context's name, if the addresses came from one
+
+	Token       string // takes precedence over Certs
+	Certs, User string
+
+	// Note explains why a source that the user may expect to apply was skipped.
+	Note string
+}
+
+// Resolve returns the target that the flags, the environment and the files select.
+func Resolve(f Flags) (Target, error) { return resolve(f, localNode{nodeEnvFile, nodeCerts}) }
+
+func resolve(f Flags, node localNode) (Target, error) {
+	t, err := find(f, node)
+	if err != nil {
+		return Target{}, err
 	}
-	if text == "" {
-		if text, source, err = profile(); err != nil {
-			return nil, "", err
+	if len(t.Endpoints) == 0 {
+		return Target{}, usagef("%s contains no endpoint", t.Source)
+	}
+	// Like any flag, --context takes precedence over the environment.
+	if f.Context == "" || t.Token == "" && t.Certs == "" {
+		if dir := os.Getenv(CertsVariable); dir != "" {
+			t.Token, t.Certs, t.User = "", dir, ""
 		}
+		t.Token = cmp.Or(os.Getenv(TokenVariable), t.Token)
+		t.User = cmp.Or(os.Getenv(UserVariable), t.User)
 	}
-	if text == "" {
-		text, source = Default, "the default"
+	if f.Certs != "" {
+		t.Token, t.Certs, t.User = "", f.Certs, os.Getenv(UserVariable)
 	}
-	list = strings.FieldsFunc(text, func(r rune) bool {
+	if f.User != "" && t.Token != "" && t.Token != os.Getenv(TokenVariable) {
+		return Target{}, usagef("--user selects a certificate, but %s has a token: also pass --certs DIR", t.Source)
+	}
+	t.User = cmp.Or(f.User, t.User)
+	return t, nil
+}
+
+// find returns the target of the first source that is set.
+func find(f Flags, node localNode) (Target, error) {
+	switch {
+	case f.Endpoints != "" && f.Context != "":
+		return Target{}, usagef("--endpoints and --context both select a cluster: omit one of them")
+	case f.Endpoints != "":
+		return Target{Endpoints: split(f.Endpoints), Source: "--endpoints"}, nil
+	case f.Context != "":
+		return namedContext(f.Context, FromNamedContext, "--context "+f.Context)
+	case os.Getenv(Variable) != "":
+		return Target{Endpoints: split(os.Getenv(Variable)), Source: Variable}, nil
+	case os.Getenv(ContextVariable) != "":
+		name := os.Getenv(ContextVariable)
+		return namedContext(name, FromNamedContext, ContextVariable+"="+name)
+	}
+	if t, found, err := profile(); found || err != nil {
+		return t, err
+	}
+	name, err := CurrentContext()
+	if err != nil {
+		return Target{}, err
+	}
+	if name != "" {
+		return namedContext(name, FromCurrentContext, fmt.Sprintf("the current context %q", name))
+	}
+	return node.target(), nil
+}
+
+func split(text string) []string {
+	return strings.FieldsFunc(text, func(r rune) bool {
 		return r == ',' || r == ' ' || r == '\n' || r == '\r' || r == '\t'
 	})
-	if len(list) == 0 {
-		return nil, "", fmt.Errorf("%s %w", source, ErrNone)
-	}
-	return list, source, nil
 }
 
-// Certs returns the certificate directory, or "" for no TLS. It tries flag, FLOTILLA_CERTS, and the
-// directory "certs" next to the endpoints file, in that order. source is the result of Find.
-func Certs(flag, source string) string {
-	if flag == "" {
-		flag = os.Getenv(CertsVariable)
-	}
-	if dir := filepath.Join(filepath.Dir(source), "certs"); flag == "" && filepath.IsAbs(source) {
-		if info, err := os.Stat(dir); err == nil && info.IsDir() {
-			return dir
-		}
-	}
-	return flag
-}
-
-// profile reads .cluster/endpoints in the working directory or its nearest ancestor.
-func profile() (text, source string, err error) {
+// ancestors yields the working directory and the directories above it.
+func ancestors(yield func(string) bool) {
 	dir, err := os.Getwd()
-	if err != nil {
-		return "", "", nil // without a working directory there is no profile
+	for err == nil && yield(dir) && filepath.Dir(dir) != dir {
+		dir = filepath.Dir(dir)
 	}
-	for {
+}
+
+// profile reads .cluster/endpoints in the working directory or its nearest ancestor. The directory
+// "certs" next to it holds the credentials, if it exists.
+func profile() (t Target, found bool, err error) {
+	for dir := range ancestors {
 		path := filepath.Join(dir, ".cluster", "endpoints")
 		data, err := os.ReadFile(path)
-		if err == nil {
-			return string(data), path, nil
+		if errors.Is(err, os.ErrNotExist) || errors.Is(err, os.ErrPermission) {
+			continue
 		}
-		if !errors.Is(err, os.ErrNotExist) && !errors.Is(err, os.ErrPermission) {
-			return "", "", fmt.Errorf("read the endpoints file: %w", err)
+		if err != nil {
+			return t, false, fmt.Errorf("read the endpoints file: %w", err)
 		}
-		parent := filepath.Dir(dir)
-		if parent == dir {
-			return "", "", nil
+		t = Target{Endpoints: split(string(data)), Origin: FromProfile, Source: path}
+		certs := filepath.Join(dir, ".cluster", "certs")
+		if info, err := os.Stat(certs); err == nil && info.IsDir() {
+			t.Certs = certs
 		}
-		dir = parent
+		return t, len(data) > 0, nil
 	}
+	return t, false, nil
+}
+
+// InCheckout reports whether the working directory is in Flotilla's source tree, the only place
+// where messages may recommend its scripts.
+func InCheckout() bool {
+	for dir := range ancestors {
+		if exists(filepath.Join(dir, "scripts", "cluster")) &&
+			exists(filepath.Join(dir, "cmd", "flotilla-node")) {
+			return true
+		}
+	}
+	return false
+}
+
+func exists(path string) bool {
+	_, err := os.Stat(path)
+	return err == nil
 }

@@ -14,7 +14,6 @@ import (
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/certs"
-	"github.com/flotilla-kv/flotilla/internal/endpoints"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -269,11 +268,11 @@ or other file. The token is printed only once; the cluster stores only its hash.
 			if valid <= 0 {
 				return cli.Usagef("--ttl %v: the duration must be positive", valid)
 			}
-			_, source, err := a.EndpointList()
+			target, err := a.Target()
 			if err != nil {
 				return err
 			}
-			token, err := certs.NewUserToken(endpoints.Certs(a.Certs, source))
+			token, err := certs.NewUserToken(target.Certs)
 			if err != nil {
 				return err
 			}

@@ -1,8 +1,11 @@
 package authcmd
 
 import (
+	"cmp"
+	"errors"
 	"fmt"
 	"math"
+	"os"
 	"strings"
 	"time"
 
@@ -10,6 +13,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/certs"
+	"github.com/flotilla-kv/flotilla/internal/endpoints"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 )
 
@@ -26,7 +30,10 @@ on local files and do not need a running cluster.
 The --certs directory (default: certs) holds the CA that signs the certificates. Anyone who has
 its key, ca.key, controls the cluster, so keep it on a machine that runs no node. Each node needs
 ca.crt, node.crt and node.key; each user needs ca.crt, client.NAME.crt and client.NAME.key.
-Nodes and clients reload these files when they change.`,
+Nodes and clients reload these files when they change.
+
+On a machine with a packaged node, the default is that node's directory, unless ./certs exists.
+create-ca always defaults to ./certs.`,
 		Example: `  flotilla cert create-ca
   flotilla cert node --out for-db1 db1.example 10.0.0.1
   flotilla cert client --out for-ann ann
@@ -39,11 +46,15 @@ Nodes and clients reload these files when they change.`,
 	return cmd
 }
 
-func certsDir(a *cli.App) string {
-	if a.Certs == "" {
-		return defaultCerts
+// certsDir returns the directory of an existing CA or certificate.
+func certsDir(a *cli.App) string { return cmp.Or(a.Certs, nodeCertsDir(a), defaultCerts) }
+
+// nodeCertsDir returns the packaged node's directory, or "" if another directory takes precedence.
+func nodeCertsDir(a *cli.App) string {
+	if _, err := os.Stat(defaultCerts); a.Certs != "" || !errors.Is(err, os.ErrNotExist) {
+		return ""
 	}
-	return a.Certs
+	return endpoints.LocalCerts()
 }
 
 func daysFlag(cmd *cobra.Command, days *int, defaultDays int) {
@@ -57,10 +68,11 @@ func certCreateCommand(a *cli.App) *cobra.Command {
 		Short: "Create the CA that signs a cluster's certificates",
 		Args:  cli.ExactArgs(0),
 		RunE: func(*cobra.Command, []string) error {
-			if _, err := certs.CreateCA(certsDir(a), days); err != nil {
+			dir := cmp.Or(a.Certs, defaultCerts)
+			if _, err := certs.CreateCA(dir, days); err != nil {
 				return err
 			}
-			a.Logf("OK  created the CA in %s; keep ca.key on a machine that runs no node", certsDir(a))
+			a.Logf("OK  created the CA in %s; keep ca.key on a machine that runs no node", dir)
 			return nil
 		},
 	}
@@ -114,6 +126,10 @@ func outFlag(cmd *cobra.Command, out *string) {
 }
 
 func issueCert(a *cli.App, out *string, f func(*certs.CA) error) error {
+	if dir := nodeCertsDir(a); dir != "" && *out == "" {
+		// A new certificate there would change the identity of the node, or of root's commands.
+		return cli.Usagef("%s belongs to this machine's node: choose a directory for the new certificate with --out", dir)
+	}
 	by, err := certs.OpenCA(certsDir(a))
 	if err != nil {
 		return err

@@ -2,10 +2,13 @@ package cli
 
 import (
 	"context"
+	"errors"
 	"io"
 	"time"
 
 	"github.com/spf13/cobra"
+
+	"github.com/flotilla-kv/flotilla/client"
 )
 
 // App holds the standard streams and global flags of one invocation.
@@ -15,12 +18,15 @@ type App struct {
 
 	// Global flags.
 	endpoints string
+	context   string
 	Certs     string
 	user      string
 	Timeout   time.Duration
 	output    string
 
-	running bool // the command line was parsed successfully
+	envCerts string   // FLOTILLA_CERTS, if it was copied to Certs
+	running  bool     // the command line was parsed successfully
+	session  *Session // nil outside flotilla shell
 }
 
 // Bind adds the global flags to the root command. Before any subcommand runs, unset flags are read
@@ -28,13 +34,19 @@ type App struct {
 func (a *App) Bind(root *cobra.Command) {
 	flags := root.PersistentFlags()
 	flags.StringVar(&a.endpoints, "endpoints", "", "comma-separated node addresses (host:port)")
+	flags.StringVar(&a.context, "context", "",
+		"saved endpoints and credentials to use (see flotilla context)")
 	flags.StringVar(&a.Certs, "certs", "",
 		"directory with your certificate, for a TLS cluster (see flotilla cert)")
 	flags.StringVar(&a.user, "user", "",
 		"user whose certificate to use, if the directory has several")
-	flags.DurationVar(&a.Timeout, "timeout", 10*time.Second,
+	timeout, output := 10*time.Second, "table"
+	if a.session != nil {
+		timeout, output = a.session.app.Timeout, a.session.app.output
+	}
+	flags.DurationVar(&a.Timeout, "timeout", timeout,
 		"time limit for one request, including retries")
-	flags.StringVarP(&a.output, "output", "o", "table", "output format: table or json")
+	flags.StringVarP(&a.output, "output", "o", output, "output format: table or json")
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		if err := a.applyEnvironment(cmd); err != nil {
 			return err
@@ -47,7 +59,7 @@ func (a *App) Bind(root *cobra.Command) {
 
 // Execute runs a command line against root, prints any error, and returns the exit code.
 func (a *App) Execute(ctx context.Context, root *cobra.Command, args []string) int {
-	root.SetArgs(args)
+	root.SetArgs(protectNegativeNumbers(root, args))
 	root.SetIn(a.Stdin)
 	root.SetOut(a.Stdout)
 	root.SetErr(a.Stderr)
@@ -55,7 +67,10 @@ func (a *App) Execute(ctx context.Context, root *cobra.Command, args []string) i
 	if err == nil {
 		return ExitOK
 	}
-	a.printError(err)
+	a.PrintError(err)
+	if a.session != nil && errors.Is(err, client.ErrClusterReplaced) {
+		_ = a.session.Close() // this client cannot use the new cluster
+	}
 	if !a.running {
 		return ExitUsage
 	}

@@ -39,6 +39,21 @@ func FlagAliases(cmd *cobra.Command, current map[string]string) {
 	})
 }
 
+// FlagAwaitingValue returns the flag of cmd that word names, if the next word is that flag's value.
+func FlagAwaitingValue(cmd *cobra.Command, word string) *pflag.Flag {
+	cmd.InheritedFlags() // adds the global flags to cmd.Flags
+	var f *pflag.Flag
+	if name, ok := strings.CutPrefix(word, "--"); ok {
+		f = cmd.Flags().Lookup(name)
+	} else if len(word) == 2 && word[0] == '-' {
+		f = cmd.Flags().ShorthandLookup(word[1:])
+	}
+	if f == nil || f.NoOptDefVal != "" {
+		return nil
+	}
+	return f
+}
+
 // ExactArgs is cobra.ExactArgs with an error that shows the usage.
 func ExactArgs(n int) cobra.PositionalArgs { return RangeArgs(n, n) }
 

@@ -4,8 +4,6 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
-
-	"github.com/flotilla-kv/flotilla/internal/endpoints"
 )
 
 // plainWord matches the arguments that need no quotes in a shell.
@@ -22,6 +20,12 @@ func ShellLine(args ...string) string {
 	return strings.Join(words, " ")
 }
 
+// secret matches Flotilla's tokens and the keys of encrypted backups, even if they are truncated.
+var secret = regexp.MustCompile(`(flotilla-user-|flotilla-join-|AGE-SECRET-KEY-)[\w-]{24,}`)
+
+// RedactSecrets hides the tokens and backup keys in text.
+func RedactSecrets(text string) string { return secret.ReplaceAllString(text, "${1}...") }
+
 // AbsolutePath returns a path that works in any directory, or path itself if there is no working
 // directory.
 func AbsolutePath(path string) string {
@@ -34,15 +38,18 @@ func AbsolutePath(path string) string {
 // ConnectionFlags returns the flags with which another command reaches the cluster that Connect
 // does, from any directory and with any environment. They never include a token.
 func (a *App) ConnectionFlags() ([]string, error) {
-	list, source, err := a.EndpointList()
+	t, err := a.Target()
 	if err != nil {
 		return nil, err
 	}
-	flags := []string{"--endpoints", strings.Join(list, ",")}
-	if dir := endpoints.Certs(a.Certs, source); dir != "" && (a.Certs != "" || !a.hasToken()) {
-		flags = append(flags, "--certs", AbsolutePath(dir))
-		if a.user != "" {
-			flags = append(flags, "--user", a.user)
+	if t.Context != "" && t.Token != "" {
+		return []string{"--context", t.Context}, nil
+	}
+	flags := []string{"--endpoints", strings.Join(t.Endpoints, ",")}
+	if t.Certs != "" && t.Token == "" {
+		flags = append(flags, "--certs", AbsolutePath(t.Certs))
+		if t.User != "" {
+			flags = append(flags, "--user", t.User)
 		}
 	}
 	return flags, nil

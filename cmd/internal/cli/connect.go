@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -26,23 +27,7 @@ const openTimeout = 2 * time.Second
 func (a *App) applyEnvironment(cmd *cobra.Command) error {
 	var fault error
 	cmd.Root().PersistentFlags().VisitAll(func(f *pflag.Flag) {
-		name := "FLOTILLA_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))
-		v, set := os.LookupEnv(name)
-		if f.Changed && f.Name == "endpoints" && f.Value.String() == "" && fault == nil {
-			// Reject an empty --endpoints. It usually comes from an unset shell variable, and using
-			// the default instead could select the wrong cluster.
-			fault = Usagef("--endpoints is empty: list nodes as host:port, or omit the flag")
-		}
-		if f.Changed || !set || v == "" || f.Name == "endpoints" {
-			// endpoints.Find reads FLOTILLA_ENDPOINTS itself.
-			return
-		}
-		if f.Name == "certs" && a.hasToken() { // a token takes precedence, as in package client
-			return
-		}
-		if err := f.Value.Set(v); err != nil && fault == nil {
-			fault = Usagef("%s=%q: %v", name, v, err)
-		}
+		fault = cmp.Or(fault, a.applyVariable(f))
 	})
 	switch {
 	case fault != nil:
@@ -55,41 +40,118 @@ func (a *App) applyEnvironment(cmd *cobra.Command) error {
 	return nil
 }
 
-// EndpointList returns the node addresses and a description of where they were configured.
-func (a *App) EndpointList() (list []string, source string, err error) {
-	list, source, err = endpoints.Find(a.endpoints)
-	if errors.Is(err, endpoints.ErrNone) {
-		return nil, "", Usagef("%v", err)
+func (a *App) applyVariable(f *pflag.Flag) error {
+	name := "FLOTILLA_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))
+	v, empty := os.Getenv(name), f.Changed && f.Value.String() == ""
+	switch {
+	// An empty value usually comes from an unset shell variable, and using the default instead
+	// could select the wrong cluster.
+	case empty && f.Name == "endpoints":
+		return Usagef("--endpoints is empty: list nodes as host:port, or omit the flag")
+	case empty && f.Name == "context":
+		return Usagef("--context is empty: name a context, or omit the flag")
+	case f.Changed || v == "" || a.session != nil:
+		return nil
+	case f.Name == "endpoints" || f.Name == "context" || f.Name == "user":
+		return nil // endpoints.Resolve reads these variables
+	case f.Name == "certs" && os.Getenv(endpoints.TokenVariable) != "":
+		return nil // a token takes precedence, as in package client
 	}
-	return list, source, err
+	if f.Name == "certs" {
+		a.envCerts = v
+	}
+	if err := f.Value.Set(v); err != nil {
+		return Usagef("%s=%q: %v", name, v, err)
+	}
+	return nil
 }
 
-// Connect opens a client.
+// TargetFlags returns the connection flags that are on the command line.
+func (a *App) TargetFlags() endpoints.Flags {
+	f := endpoints.Flags{Endpoints: a.endpoints, Context: a.context, User: a.user}
+	if a.Certs != a.envCerts {
+		f.Certs = a.Certs
+	}
+	return f
+}
+
+// Target returns the addresses and credentials that Connect uses.
+func (a *App) Target() (endpoints.Target, error) {
+	flags := a.TargetFlags()
+	if a.session != nil {
+		if flags != (endpoints.Flags{}) {
+			return endpoints.Target{}, Usagef("a shell keeps one connection: pass --endpoints, --context, --certs and --user to flotilla shell itself")
+		}
+		return a.session.target, nil
+	}
+	return endpoints.Resolve(flags)
+}
+
+// EndpointList returns the node addresses and a description of where they were configured.
+func (a *App) EndpointList() (list []string, source string, err error) {
+	t, err := a.Target()
+	return t.Endpoints, t.Source, err
+}
+
+// Connect opens a client, which the caller must close.
 func (a *App) Connect(ctx context.Context) (*client.Client, error) {
-	list, source, err := a.EndpointList()
+	t, err := a.Target()
 	if err != nil {
 		return nil, err
 	}
-	opts := []client.Option{client.WithOpenTimeout(min(a.Timeout, openTimeout))}
-	if dir := endpoints.Certs(a.Certs, source); dir != "" && (a.Certs != "" || !a.hasToken()) {
-		opts = append(opts, client.WithCertificate(dir, a.user))
+	return a.open(ctx, t)
+}
+
+// Acquire is like Connect, but reuses the connection of flotilla shell. The caller must call
+// release instead of closing the client.
+func (a *App) Acquire(ctx context.Context) (c *client.Client, release func() error, err error) {
+	t, err := a.Target()
+	if err != nil {
+		return nil, nil, err
 	}
-	c, err := client.Open(ctx, list, opts...)
+	if a.session != nil {
+		c, err = a.session.Client(ctx)
+		return c, func() error { return nil }, err
+	}
+	c, err = a.open(ctx, t)
+	return c, c.Close, err
+}
+
+func (a *App) open(ctx context.Context, t endpoints.Target) (*client.Client, error) {
+	opts := []client.Option{client.WithOpenTimeout(min(a.Timeout, openTimeout))}
+	if t.Token != "" {
+		opts = append(opts, client.WithToken(t.Token))
+	} else if t.Certs != "" {
+		opts = append(opts, client.WithCertificate(t.Certs, t.User))
+	}
+	c, err := client.Open(ctx, t.Endpoints, opts...)
+	fromVariable := t.Token != "" && t.Token == os.Getenv(endpoints.TokenVariable)
 	switch {
-	case errors.Is(err, client.ErrInvalid) && strings.Contains(err.Error(), "token"):
+	case errors.Is(err, client.ErrInvalid) && fromVariable && strings.Contains(err.Error(), "token"):
 		return nil, Usagef("%v (from FLOTILLA_TOKEN)", err)
 	case errors.Is(err, client.ErrInvalid):
-		return nil, Usagef("%v (from %s)", err, source)
+		return nil, Usagef("%v (from %s)", err, t.Source)
 	case errors.Is(err, client.ErrUnavailable):
-		return nil, unreachableError{err, source}
+		return nil, unreachableError{err, t}
+	case err != nil && t.Origin != endpoints.FromList:
+		return nil, fmt.Errorf("%w %s", err, provenance(t))
 	}
 	return c, err
+}
+
+// provenance tells the user where the endpoints came from.
+func provenance(t endpoints.Target) string {
+	text := "(the endpoints came from " + t.Source + ")"
+	if t.Note != "" && t.Token == "" && t.Certs == "" {
+		text += "; " + t.Note
+	}
+	return text
 }
 
 // unreachableError reports that no endpoint responds.
 type unreachableError struct {
 	err    error
-	source string
+	target endpoints.Target
 }
 
 // Error returns a message that includes the endpoints, the cause and a suggested fix.
@@ -99,9 +161,19 @@ func (u unreachableError) Error() string {
 		text = "cannot reach the cluster: " + e.Detail
 	}
 	if strings.Contains(text, "certificate") { // TLS errors already suggest a fix
-		return text
+		return text + " " + provenance(u.target)
 	}
-	return text + "; start the nodes (scripts/cluster up starts a local cluster), or choose others with --endpoints (these came from " + u.source + ")"
+	start := "start the nodes"
+	switch origin := u.target.Origin; {
+	case origin == endpoints.FromLocalNode:
+		start = "check the node with systemctl status flotilla-node"
+	case u.target.Context != "":
+	case endpoints.InCheckout():
+		start += " (scripts/cluster up starts a local cluster)"
+	case origin == endpoints.FromDefault:
+		start += " (flotilla demo starts a local cluster)"
+	}
+	return text + "; " + start + ", or choose a cluster with --endpoints or flotilla context " + provenance(u.target)
 }
 
 // Unwrap returns the client's error, which determines the exit code.
@@ -111,11 +183,11 @@ func (u unreachableError) Unwrap() error { return u.err }
 func (a *App) WithClient(
 	ctx context.Context, f func(context.Context, *client.Client) error,
 ) (err error) {
-	c, err := a.Connect(ctx)
+	c, release, err := a.Acquire(ctx)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, c.Close()) }()
+	defer func() { err = errors.Join(err, release()) }()
 	ctx, cancel := context.WithTimeout(ctx, a.Timeout)
 	defer cancel()
 	return f(ctx, c)
@@ -126,11 +198,11 @@ func (a *App) WithClient(
 func (a *App) WithProgress(
 	ctx context.Context, f func(ctx context.Context, c *client.Client, keepAlive func()) error,
 ) (err error) {
-	c, err := a.Connect(ctx)
+	c, release, err := a.Acquire(ctx)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, c.Close()) }()
+	defer func() { err = errors.Join(err, release()) }()
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	timer := time.AfterFunc(a.Timeout, func() { cancel(context.DeadlineExceeded) })
@@ -151,18 +223,14 @@ func CallAdmin[Service, Request, Reply any](
 	return reply, AdminError(err)
 }
 
-// hasToken reports whether FLOTILLA_TOKEN is set. A token takes precedence over any certificate
-// that was not selected with --certs.
-func (a *App) hasToken() bool { return os.Getenv("FLOTILLA_TOKEN") != "" }
-
-// ConnectTo opens a client for one endpoint, using the credentials from the global flags.
+// ConnectTo opens a client for one node of the target cluster, with the target's credentials.
 func (a *App) ConnectTo(ctx context.Context, endpoint string) (*client.Client, error) {
-	one := *a
-	one.endpoints = endpoint
-	if _, source, err := a.EndpointList(); err == nil && !a.hasToken() {
-		one.Certs = endpoints.Certs(a.Certs, source) // a profile's certificates still apply
+	t, err := a.Target()
+	if err != nil {
+		return nil, err
 	}
-	return one.Connect(ctx)
+	t.Endpoints = []string{endpoint}
+	return a.open(ctx, t)
 }
 
 // ErrOlderRelease is the result of AdminError for a call that the node does not know.

@@ -9,6 +9,7 @@ import (
 	"golang.org/x/term"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/endpoints"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 )
 
@@ -48,17 +49,35 @@ type UnknownOutcomeError struct{ Text string }
 // Error implements error.
 func (e UnknownOutcomeError) Error() string { return e.Text }
 
+// StatusError ends a command with a specific exit code.
+type StatusError struct {
+	Code int
+	Err  error // nil if there is nothing to print
+}
+
+// Error implements error.
+func (e StatusError) Error() string {
+	if e.Err == nil {
+		return fmt.Sprintf("exit code %d", e.Code)
+	}
+	return e.Err.Error()
+}
+
 // ExitCode maps an error to an exit code.
 func ExitCode(err error) int {
+	if status, ok := errors.AsType[StatusError](err); ok {
+		return status.Code
+	}
 	var usage UsageError
+	var setting endpoints.UsageError
 	var unhealthy UnhealthyError
 	var unknown UnknownOutcomeError
 	switch {
-	case errors.As(err, &usage), errors.Is(err, client.ErrInvalid):
+	case errors.As(err, &usage), errors.As(err, &setting), errors.Is(err, client.ErrInvalid):
 		return ExitUsage
 	case errors.As(err, &unhealthy):
 		return ExitUnhealthy
-	case errors.Is(err, client.ErrNotFound):
+	case errors.Is(err, client.ErrNotFound), errors.Is(err, endpoints.ErrNoContext):
 		return ExitNotFound
 	case errors.Is(err, client.ErrConflict):
 		return ExitConflict
@@ -73,13 +92,16 @@ func ExitCode(err error) int {
 	}
 }
 
-// printError prints an error to stderr, with advice if the outcome of a write is unknown.
-func (a *App) printError(err error) {
+// PrintError prints an error to stderr, with advice if the outcome of a write is unknown.
+func (a *App) PrintError(err error) {
+	if status, ok := errors.AsType[StatusError](err); ok && status.Err == nil {
+		return
+	}
 	mark, plain := "", ""
 	if a.useColor() {
 		mark, plain = "\x1b[31m", "\x1b[0m"
 	}
-	text := humanize.Printable(strings.ReplaceAll(err.Error(), "\n", " "))
+	text := humanize.Printable(strings.ReplaceAll(RedactSecrets(err.Error()), "\n", " "))
 	fmt.Fprintf(a.Stderr, "%sflotilla:%s %s\n", mark, plain, text)
 	if errors.Is(err, client.ErrUnknownOutcome) {
 		fmt.Fprintln(a.Stderr,
@@ -94,6 +116,9 @@ func (a *App) useColor() bool {
 
 // IsTerminal reports whether a stream is a terminal.
 func IsTerminal(w any) bool {
+	if in, ok := w.(noInput); ok {
+		return in.interactive // so that commands ask for the same confirmations in the shell
+	}
 	f, ok := w.(*os.File)
 	return ok && term.IsTerminal(int(f.Fd()))
 }

@@ -5,6 +5,8 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+
+	"github.com/flotilla-kv/flotilla/client"
 )
 
 // HexFlag adds --hex.
@@ -81,19 +83,7 @@ func (s *SpanFlags) Bounds() (start, end []byte, given bool, err error) {
 		return nil, nil, false, err
 	}
 	if s.prefix != "" {
-		return bounds[0], prefixEnd(bounds[0]), true, nil
+		return bounds[0], client.PrefixEnd(bounds[0]), true, nil
 	}
 	return bounds[1], bounds[2], s.all || s.Start != "" || s.End != "", nil
-}
-
-// prefixEnd returns the smallest key greater than all keys with the prefix, or nil if there is
-// none.
-func prefixEnd(prefix []byte) []byte {
-	end := append([]byte{}, prefix...)
-	for i := len(end) - 1; i >= 0; i-- {
-		if end[i]++; end[i] != 0 {
-			return end[:i+1]
-		}
-	}
-	return nil
 }

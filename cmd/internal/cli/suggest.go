@@ -11,19 +11,21 @@ import (
 type synonyms struct{ command, words string }
 
 // synonymsFor returns the synonyms for the commands in the group with the given command path. A
-// synonym must have the same effect as its command. For example, "add" is not a synonym for "put",
-// because a user who wants to increment a counter would overwrite it.
+// synonym must have the same effect as its command. For example, "append" is not a synonym for
+// "put", because a user who wants to extend a value would overwrite it.
 func synonymsFor(group string) []synonyms {
 	switch group {
 	case "flotilla":
 		return append([]synonyms{
-			{"flotilla status", "info cluster stat stats state top"},
+			{"flotilla status", "info cluster stat stats state"},
 			{"flotilla health", "ping endpoint healthcheck"},
 			{"flotilla nodes ls", "member members node ps"},
 			{"flotilla ranges ls", "range shard shards region regions"},
 			{"flotilla access ls", "user users role roles auth acl"},
 			{"flotilla ranges diverged", "contested"},
 			{"flotilla ranges recover", "settle"},
+			{"flotilla context", "ctx contexts config profile"},
+			{"flotilla shell", "repl cli interactive"},
 			{"flotilla etcd", "snapshot"}, // etcdctl's "snapshot" both saves and restores
 		}, synonymsFor("flotilla kv")...)
 	case "flotilla kv":
@@ -34,6 +36,7 @@ func synonymsFor(group string) []synonyms {
 			{"flotilla kv count", "wc dbsize size len length"},
 			{"flotilla kv watch", "subscribe follow tail monitor changes listen"},
 			{"flotilla kv cas", "setnx insert create swap compare"},
+			{"flotilla kv add", "incr incrby increment"},
 			{"flotilla txn", "txn transaction multi exec begin atomic transact mset"},
 			{"flotilla kv export", "dump backup bgsave"},
 			{"flotilla kv import", "restore load"},
@@ -60,6 +63,13 @@ func synonymsFor(group string) []synonyms {
 			{"flotilla etcd ls", "list"},
 			{"flotilla etcd export", "save backup dump"},
 			{"flotilla etcd import", "restore load"},
+		}
+	case "flotilla context":
+		return []synonyms{
+			{"flotilla context ls", "list show info current"},
+			{"flotilla context add", "create save new"},
+			{"flotilla context use", "select switch"},
+			{"flotilla context rm", "delete del remove"},
 		}
 	case "flotilla placement":
 		return []synonyms{

@@ -3,11 +3,13 @@ package clustercmd
 import (
 	"context"
 	"fmt"
+	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/endpoints"
 	"github.com/flotilla-kv/flotilla/internal/health"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 )
@@ -85,6 +87,11 @@ func printStatus(a *cli.App, s *health.Report) error {
 	}
 	if works := s.ServiceSummary(); works != "" {
 		fmt.Fprintf(a.Stdout, "          %s\n", works)
+	}
+	// These sources are not visible on the command line or in the working directory.
+	if t, err := a.Target(); err == nil && (t.Context != "" || t.Origin == endpoints.FromLocalNode) {
+		fmt.Fprintf(a.Stdout, "cluster   %s, from %s\n",
+			humanize.Printable(strings.Join(t.Endpoints, ",")), t.Source)
 	}
 	if next := s.Advice(); next != "" {
 		fmt.Fprintf(a.Stdout, "next      %s\n", next)

@@ -17,7 +17,7 @@ import (
 func KVCommand(a *cli.App) *cobra.Command {
 	cmd := cli.Group(&cobra.Command{Use: "kv", Short: "Read and write keys"})
 	cmd.AddCommand(
-		getCommand(a), putCommand(a), delCommand(a), casCommand(a), scanCommand(a),
+		getCommand(a), putCommand(a), delCommand(a), casCommand(a), addCommand(a), scanCommand(a),
 		countCommand(a), watchCommand(a), importCommand(a), exportCommand(a),
 	)
 	return cmd

@@ -89,11 +89,11 @@ func scanTo(
 	ctx context.Context, a *cli.App, out io.Writer, write kvfile.RowWriter, start, end []byte,
 	opts []client.ScanOption,
 ) (n int64, err error) {
-	c, err := a.Connect(ctx)
+	c, release, err := a.Acquire(ctx)
 	if err != nil {
 		return 0, err
 	}
-	defer func() { err = errors.Join(err, c.Close()) }()
+	defer func() { err = errors.Join(err, release()) }()
 	w := bufio.NewWriterSize(out, cli.OutputBuffer)
 	opts = append(opts, client.WithPageTimeout(a.Timeout))
 	for row, err := range c.Scan(ctx, start, end, opts...) {

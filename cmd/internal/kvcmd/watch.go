@@ -88,11 +88,11 @@ func runWatch(
 	ctx context.Context, a *cli.App, start, end []byte, write eventWriter, progress bool,
 	opts []client.WatchOption,
 ) (last client.Version, err error) {
-	c, err := a.Connect(ctx)
+	c, release, err := a.Acquire(ctx)
 	if err != nil {
 		return 0, err
 	}
-	defer func() { err = errors.Join(err, c.Close()) }()
+	defer func() { err = errors.Join(err, release()) }()
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	timeout := time.AfterFunc(a.Timeout, func() { cancel(context.DeadlineExceeded) })

@@ -26,6 +26,7 @@ const (
 type flags struct {
 	store        string
 	endpoints    []string
+	context      string
 	connections  int
 	clients      int
 	duration     time.Duration
@@ -51,8 +52,8 @@ type flags struct {
 func (f *flags) register(s *pflag.FlagSet) {
 	s.StringVar(&f.store, "store", storeFlotilla, "the store to test: flotilla or etcd")
 	s.StringSliceVar(&f.endpoints, "endpoints", nil,
-		"comma-separated host:port addresses of nodes (default: as for flotilla, from "+
-			endpoints.Variable+",\n.cluster/endpoints or "+endpoints.Default+"; for etcd "+defaultEtcd+")")
+		"comma-separated host:port addresses of nodes (default: as for flotilla; for etcd "+defaultEtcd+")")
+	s.StringVar(&f.context, "context", "", "saved endpoints and credentials to use (see flotilla context)")
 	s.IntVar(&f.connections, "connections", 0,
 		"number of connections (default: 1 client with a stream per node for Flotilla, 32 for etcd)")
 	s.IntVar(&f.clients, "clients", 64, "the maximum number of operations in flight")
@@ -102,6 +103,9 @@ func (f *flags) complete(s *pflag.FlagSet) error {
 		f.duration = 10 * time.Second
 	}
 	if f.store == storeEtcd {
+		if f.context != "" {
+			return usageError{errors.New("a context has no etcd addresses; pass --endpoints with --store etcd")}
+		}
 		if len(f.endpoints) == 0 {
 			f.endpoints = []string{defaultEtcd}
 		}
@@ -112,19 +116,29 @@ func (f *flags) complete(s *pflag.FlagSet) error {
 		// default instead could select the wrong cluster.
 		return usageError{errors.New("--endpoints is empty; pass host:port addresses or omit the flag")}
 	}
-	var err error
-	var source string
-	f.endpoints, source, err = endpoints.Find(strings.Join(f.endpoints, ","))
-	if errors.Is(err, endpoints.ErrNone) {
+	if s.Changed("context") && f.context == "" {
+		return usageError{errors.New("--context is empty; name a context or omit the flag")}
+	}
+	return f.resolve()
+}
+
+// resolve finds the Flotilla cluster. It puts the credentials into the environment, where all
+// clients of this process find them.
+func (f *flags) resolve() error {
+	t, err := endpoints.Resolve(endpoints.Flags{
+		Endpoints: strings.Join(f.endpoints, ","), Context: f.context, Certs: f.certs, User: f.user,
+	})
+	if _, ok := errors.AsType[endpoints.UsageError](err); ok {
 		return usageError{err}
 	}
-	if dir := endpoints.Certs(f.certs, source); dir != "" && err == nil {
-		err = os.Setenv(endpoints.CertsVariable, dir) // for all clients of this process
+	if err != nil {
+		return err
 	}
-	if f.user != "" && err == nil {
-		err = os.Setenv("FLOTILLA_USER", f.user)
+	if f.endpoints = t.Endpoints; t.Context == "" {
+		t.Token = os.Getenv(endpoints.TokenVariable) // here it takes precedence even over --certs
 	}
-	return err
+	return errors.Join(os.Setenv(endpoints.TokenVariable, t.Token),
+		os.Setenv(endpoints.CertsVariable, t.Certs), os.Setenv(endpoints.UserVariable, t.User))
 }
 
 // config returns the configuration that the flags describe.

@@ -41,7 +41,7 @@ period, which is ranges / rate. --dense probes some ranges more often.
 After --warmup and --calm, the command prints that it is ready (with -o json, the line
 {"type":"ready"}). Inject the fault then. The periods before and after that point are
 reported separately.`,
-		Example: "  flotilla-loadtest probe --victim 2 --duration 10s & sleep 6; scripts/cluster kill 2",
+		Example: "  flotilla-loadtest probe --victim 2 --duration 10s    # kill n2 while it runs",
 		Args:    noArguments,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if err := f.complete(c.Flags()); err != nil {

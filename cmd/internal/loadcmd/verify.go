@@ -34,7 +34,7 @@ results and its start and end times, and searches for a serial order that is con
 If no such order exists, it exits immediately with code 11 and prints the smallest counterexample
 that it finds. The check is most useful if you inject faults while it runs. The keys are
 deleted afterwards, unless there was a violation.`,
-		Example: `  flotilla-loadtest verify --duration 30s & sleep 10; scripts/cluster kill 2
+		Example: `  flotilla-loadtest verify --duration 30s    # kill a node while it runs
   flotilla-loadtest verify --duration 1h --clients 32 -o json`,
 		Args: noArguments,
 		RunE: func(c *cobra.Command, _ []string) error {

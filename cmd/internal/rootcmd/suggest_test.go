@@ -36,6 +36,7 @@ func TestDidYouMean(t *testing.T) {
 		"nodes decomission n1": "decommission",
 		"range ls":             "flotilla ranges ls",
 		"range ls --bogus":     "flotilla ranges ls",
+		"kv incr a":            "flotilla kv add",
 		"kv range a":           "flotilla kv scan",
 		"roles":                "flotilla access ls",
 		"snapshot save a.db":   "flotilla etcd",
@@ -57,7 +58,7 @@ func TestNoSuggestionHasAnotherEffect(t *testing.T) {
 	t.Parallel()
 	s := &shell{t, "127.0.0.1:1"}
 	for _, line := range []string{
-		"kv add visits 1", "add visits -1", "kv incr a", "kv append a b", "kv expire a 5", "echo a",
+		"kv append a b", "kv expire a 5", "echo a",
 		"rename a b", "reset", "report", "nodes stop n1", "session send", "placement resize",
 	} {
 		code, _, errOut := s.run("", strings.Fields(line)...)

@@ -1,0 +1,53 @@
+package kvcmd
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+
+	"github.com/spf13/cobra"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/cmd/internal/kvfile"
+)
+
+func addCommand(a *cli.App) *cobra.Command {
+	var inHex bool
+	cmd := &cobra.Command{
+		Use:   "add KEY [DELTA]",
+		Short: "Add to a counter atomically, and print the sum",
+		Long: `Add DELTA to a counter atomically, and print the sum. DELTA may be negative, and defaults to 1. A
+counter is a key whose value is a decimal integer, and a missing key counts as 0. If the value is
+not an integer, or the sum does not fit into 64 bits, nothing is written and the exit code is 4.`,
+		Example: `  flotilla kv add visits
+  flotilla kv add stock/apples -3`,
+		Args: cli.RangeArgs(1, 2),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			key, err := cli.ParseKey(args[0], inHex)
+			if err != nil {
+				return err
+			}
+			delta := int64(1)
+			if len(args) > 1 {
+				if delta, err = strconv.ParseInt(args[1], 10, 64); err != nil {
+					return cli.Usagef("invalid DELTA %q: use a whole number that fits into 64 bits, such as 5 or -1", args[1])
+				}
+			}
+			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+				sum, err := c.Add(ctx, key, delta)
+				switch {
+				case err != nil:
+					return err
+				case a.IsJSON():
+					return a.PrintJSON(kvfile.NewRecord(key, strconv.AppendInt(nil, sum, 10), 0))
+				}
+				_, err = fmt.Fprintln(a.Stdout, sum)
+				return err
+			})
+		},
+	}
+	cli.HexFlag(cmd, &inHex)
+	cli.AllowNegativeNumbers(cmd)
+	return cmd
+}
