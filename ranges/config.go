@@ -166,6 +166,12 @@ type Config struct {
 	// OnReport receives a range report when a range led by this node changes. It runs on a Raft
 	// worker and must not block.
 	OnReport func(*metapb.RangeFact)
+	// OnChange, if not nil, is called when this node begins to lead a range, and when a range that
+	// it leads splits, merges or changes its replicas. It runs on a Raft worker and must not block.
+	OnChange func(Change)
+	// OnLoad, if not nil, receives the requests that each replica has served: once per maintenance
+	// step if there were any, and before a split. It must be safe for concurrent use and not block.
+	OnLoad func(*metapb.RangeDescriptor, Served)
 	// Pieces divides the entry and page size limits, so that the simulator's small data sets still
 	// span several of them. Zero keeps the normal limits.
 	Pieces int

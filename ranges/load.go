@@ -59,6 +59,7 @@ type meter struct {
 	busy          atomic.Int64               // nanoseconds
 	current       atomic.Pointer[loadSample] // nil while the range is idle
 	reported      atomic.Pointer[lastReport] // nil until the first report
+	served        servedMark
 	// counts startTimer calls; Raft worker only
 	turn uint64
 }
@@ -391,6 +392,7 @@ func (t *Table) sampleLoads() {
 // sampleLoad takes a sample and reports whether the range is still tracked. A sample stored
 // concurrently by a split or merge takes precedence.
 func (r *Replica) sampleLoad(now time.Duration) (watched bool) {
+	r.notifyLoad()
 	m, s := &r.load, r.state.Load()
 	w := m.current.Load()
 	var next *loadSample

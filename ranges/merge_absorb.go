@@ -146,6 +146,7 @@ func (r *Replica) publishAbsorb(next *state, a *stagedAbsorb) {
 			r.takeRecords(c.merge.freezing.records)
 		}
 		r.takeLoad(x)
+		r.notifyChange(ChangeMerge, x.descriptor())
 		// The right half's GC progress is unknown.
 		r.maint.collected, r.maint.noSplit = 0, 0
 		if c := r.maint.gc; c != nil {

@@ -134,6 +134,10 @@ func (r *Replica) Changed(status multiraft.Status) {
 		halted:   status.Halted,
 		leader:   status.Leader,
 		isLeader: status.IsLeader && !status.Halted,
+		previous: old.lead.previous,
+	}
+	if old.lead.leader != 0 && (old.lead.leader != lead.leader || old.lead.term != lead.term) {
+		lead.previous = old.lead.leader
 	}
 	if lead.isLeader && old.lead.isLeader && lead.term == old.lead.term {
 		lead.ready, lead.lowWater = old.lead.ready, old.lead.lowWater
@@ -189,6 +193,7 @@ func (r *Replica) serve() {
 	r.maint.lead(now)
 	r.maintainSessions(now)
 	r.scheduleTxnCheck()
+	r.notifyChange(ChangeLeader, nil)
 }
 
 // abandon cleans up after a loss of leadership. The next leader may still commit proposed entries,
@@ -341,6 +346,8 @@ type leadership struct {
 	leader   ids.ReplicaID // 0 if unknown
 	isLeader bool
 	halted   bool // this replica has halted; see multiraft.Status
+	// previous is the last leader of an earlier leadership that this replica knew, or 0.
+	previous ids.ReplicaID
 	// transferee is the target of a leadership transfer, as a hint for clients. It is cleared when
 	// a leader is known, or when a successful proposal shows that the transfer failed.
 	transferee ids.ReplicaID

@@ -355,8 +355,10 @@ func (t *Table) publishSplit(left *Replica, next *state, sp *stagedSplit) {
 		}
 		sp.late.Close()
 	}
+	left.notifyLoad() // these requests belong to the old bounds
 	if right := t.placeHalves(left, next, sp); right != nil {
 		left.shareLoad(right)
+		left.notifyChange(ChangeSplit, sp.right.desc)
 	}
 	left.txns.clip(next.desc)
 }

@@ -57,6 +57,7 @@ type detours struct {
 	mu         sync.Mutex
 	peers      map[ids.NodeID]*detour
 	handshakes map[ids.NodeID]uint64 // each peer's incarnation in its last accepted hello
+	datagrams  map[ids.NodeID]uint64 // received from each peer; see Link
 	// used is an upper bound on the probe and frame numbers of all ended detours. A new detour
 	// starts above it, because a peer that has kept its side open ignores lower numbers.
 	used uint64
@@ -98,7 +99,7 @@ type probe struct {
 func newDetours() *detours {
 	return &detours{
 		wake: signal.New(), peers: make(map[ids.NodeID]*detour),
-		handshakes: make(map[ids.NodeID]uint64),
+		handshakes: make(map[ids.NodeID]uint64), datagrams: make(map[ids.NodeID]uint64),
 	}
 }
 

@@ -228,6 +228,7 @@ func (s *supporter) handle(data []byte, src netip.AddrPort, out []byte) error {
 	case !s.known(env.from, field(head, 2), field(head, 3)):
 		return s.queueHandshake(env.from, field(head, 2), field(head, 3), bytes.Clone(data), src)
 	}
+	s.t.detours.countDatagram(env.from)
 	// R9f: handle the datagram only after the local clock has passed every timestamp that the
 	// sender has served.
 	if err := s.t.adopt(env); err != nil {

@@ -27,7 +27,7 @@ type EventsOptions struct {
 	Range    uint64
 	Keyspace string
 	// After is for following the log: pass an empty Cursor first, and then the one in the previous
-	// report. Each event is then reported once, when it is final, which takes up to ten seconds for
+	// report. Each event is then reported once, when it is final, which takes up to five seconds for
 	// a summary. If After is nil, the report includes summaries that are still growing.
 	After Cursor
 }
@@ -114,6 +114,9 @@ func newEvent(node uint64, e *activitypb.Event) Event {
 			out.End = new(newKey(e.GetKeyspace(), e.GetEnd(), e.GetTruncated()))
 		}
 		text += describeKeys(e)
+	}
+	if k := e.GetKeyspace(); k != "" && (out.Kind == eventkind.Election || out.Kind == eventkind.Move) {
+		text += fmt.Sprintf(" (keyspace %s)", k)
 	}
 	switch {
 	case e.GetUser() != "":

@@ -69,8 +69,8 @@ type LoadRow struct {
 	LastKeyspace string  `json:"last_keyspace,omitempty"`
 	StartHex     *string `json:"start_hex,omitempty"`
 	EndHex       *string `json:"end_hex,omitempty"`
-	// Range and Node are the range that last had load here and its leader at that time. They are 0
-	// if the row has several ranges, or had no load.
+	// Range and Node are the range that last had load here, and the node that served most of it.
+	// They are 0 if the row has several ranges, or had no load.
 	Range  uint64    `json:"range,omitempty"`
 	Node   uint64    `json:"node,omitempty"`
 	Values []float64 `json:"values"` // for each column

@@ -176,14 +176,14 @@ func linksOf(s *activitypb.MembersReply) []Link {
 // sum adds up the rates of several nodes.
 type sum struct {
 	bytesIn, bytesOut, cpu    float64
-	all, reads, writes, fsync histogram
+	all, reads, writes, fsync activitypb.Latency
 	operations                map[string]*operationSum
 }
 
 type operationSum struct {
 	write            bool
 	requests, errors float64
-	latency          histogram
+	latency          activitypb.Latency
 }
 
 // add adds one node's average over some intervals. Nodes may have measured for different times,
@@ -200,7 +200,7 @@ func (s *sum) add(intervals ...*activitypb.Interval) {
 		s.bytesIn += ratio(float64(in.GetBytesIn()), measured)
 		s.bytesOut += ratio(float64(in.GetBytesOut()), measured)
 		s.cpu += ratio(seconds(in.GetCpuMicros()), measured)
-		s.fsync.add(in.GetFsync())
+		s.fsync.Add(in.GetFsync())
 		for _, op := range in.GetOperations() {
 			o := s.operations[op.GetName()]
 			if o == nil {
@@ -209,11 +209,11 @@ func (s *sum) add(intervals ...*activitypb.Interval) {
 			}
 			o.requests += ratio(float64(op.GetCount()), measured)
 			o.errors += ratio(float64(op.GetErrors()), measured)
-			o.latency.add(op.GetLatency())
-			if s.all.add(op.GetLatency()); op.GetWrite() {
-				s.writes.add(op.GetLatency())
+			o.latency.Add(op.GetLatency())
+			if s.all.Add(op.GetLatency()); op.GetWrite() {
+				s.writes.Add(op.GetLatency())
 			} else {
-				s.reads.add(op.GetLatency())
+				s.reads.Add(op.GetLatency())
 			}
 		}
 	}
@@ -231,8 +231,8 @@ func (s *sum) rates() Rates {
 	return Rates{
 		Requests: round(reads + writes), Reads: round(reads), Writes: round(writes),
 		Errors: round(errors), BytesIn: round(s.bytesIn), BytesOut: round(s.bytesOut),
-		CPU: round(s.cpu), Latency: s.all.latency(), ReadLatency: s.reads.latency(),
-		WriteLatency: s.writes.latency(), Fsync: s.fsync.latency(),
+		CPU: round(s.cpu), Latency: summarize(&s.all), ReadLatency: summarize(&s.reads),
+		WriteLatency: summarize(&s.writes), Fsync: summarize(&s.fsync),
 	}
 }
 
@@ -242,7 +242,7 @@ func (s *sum) byOperation() []Operation {
 		o := s.operations[name]
 		all = append(all, Operation{
 			Name: name, Write: o.write, Requests: round(o.requests), Errors: round(o.errors),
-			Latency: o.latency.latency(),
+			Latency: summarize(&o.latency),
 		})
 	}
 	slices.SortStableFunc(all, func(a, b Operation) int { return cmp.Compare(b.Requests, a.Requests) })

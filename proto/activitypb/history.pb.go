@@ -763,7 +763,7 @@ func (x *LoadReply) GetColumns() []*LoadColumn {
 	return nil
 }
 
-// LoadColumn is the load that the node's leaders served during one step.
+// LoadColumn is the load that the node's replicas served during one step.
 type LoadColumn struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
 	StartUnixMillis int64                  `protobuf:"varint,1,opt,name=start_unix_millis,json=startUnixMillis,proto3" json:"start_unix_millis,omitempty"` // a multiple of the step

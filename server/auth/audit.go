@@ -6,6 +6,7 @@ import (
 	"os"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/status"
@@ -33,9 +34,30 @@ type audit struct {
 	logger *slog.Logger
 	file   *os.File // nil if entries go to the node's log
 
+	listener atomic.Pointer[Listener]
+
 	mu      sync.Mutex
 	refusal map[string]*refusedCalls
 	window  *time.Timer // ends the current window; nil if none is open
+}
+
+// Listener receives the commands that the audit log records. The user is empty without
+// authentication. Its functions must not block or keep their arguments.
+type Listener struct {
+	// Command receives an administrative command, without its secrets, and the outcome.
+	Command func(user, address string, command proto.Message, err error)
+	// Procedure receives a keyspace procedure before it runs.
+	Procedure func(user, address string, head, request []byte)
+}
+
+// Notify sets the listener of the audit log.
+func (m *Manager) Notify(l Listener) { m.audit.listener.Store(&l) }
+
+func (c *Caller) address() string {
+	if c.from == nil {
+		return ""
+	}
+	return c.from.String()
 }
 
 type refusedCalls struct{ written, left int }
@@ -108,6 +130,9 @@ func (a *audit) endWindow() {
 func (a *audit) keyspaceChange(c *Caller, head, request []byte) {
 	head, _, _ = kv.CutKeyspaceKey(head) // cannot fail: kvservice has validated the key
 	name := head[1 : len(head)-1]
+	if l := a.listener.Load(); l != nil {
+		l.Procedure(c.User(), c.address(), head, request)
+	}
 	a.logger.Info("audit: order", "user", c.Name, "address", c.from, "order", "ChangeKeyspace",
 		"details", fmt.Sprintf(`{"keyspace":%q,"kind":%q}`, name, keyspace.Kind(request)),
 		"outcome", "begun")
@@ -146,6 +171,9 @@ func (a *audit) command(c *Caller, req any, err error) {
 		order = &adminpb.CertifyRequest{}
 	default:
 		return
+	}
+	if l := a.listener.Load(); l != nil {
+		l.Command(c.User(), c.address(), order, err)
 	}
 	text, jsonErr := protojson.Marshal(order)
 	if jsonErr != nil {
