@@ -1,0 +1,244 @@
+// The frame: navigation, routing, the theme and keyboard shortcuts.
+//
+// A page is a module whose default export takes a view (see newView) and fills view.root. It is
+// called again whenever the URL changes, except through view.setQuery. Links are ordinary <a>
+// elements. Pages must not import this module.
+
+import { poll, saved, url } from './api.js';
+import { h, render } from './dom.js';
+import * as fmt from './format.js';
+import * as ui from './ui.js';
+
+const pages = JSON.parse(document.querySelector('meta[name=pages]').content);
+const nav = h('nav.pages', { 'aria-label': 'Pages' });
+const healthLink = h('a.health', { href: '/' });
+const banner = h('.banner', { role: 'status' });
+const main = h('main', { tabindex: -1 });
+
+let mounted; // aborts when the current view is left
+let shortcuts = new Map(); // of the current view
+const staleSources = new Map(); // poll → {since, error}
+
+function newView(root, path, signal) {
+  const view = {
+    root,
+    path, // the URL's segments after the page's name
+    query: new URLSearchParams(location.search),
+    signal, // aborts when the view is left
+    navigate,
+    setTitle: (text) => { document.title = `${fmt.printable(text)} · Flotilla`; },
+    shortcut: (key, description, run) => shortcuts.set(key, { description, run }),
+
+    // setQuery changes parameters of the URL without remounting. Empty values remove them.
+    setQuery(params, { push } = {}) {
+      if (signal.aborted) return;
+      const target = url(location.pathname, { ...Object.fromEntries(view.query), ...params });
+      history[push ? 'pushState' : 'replaceState'](null, '', target);
+      view.query = new URLSearchParams(location.search);
+    },
+
+    // poll is that of api.js, for the life of the view. If a request fails after one has succeeded,
+    // the frame says that the data is stale. onError's second argument tells whether that is so.
+    poll(source, onData, { every = 2000, onError } = {}) {
+      const id = {};
+      let since;
+      return poll(source, {
+        every,
+        signal,
+        onData(data) {
+          since = Date.now();
+          setStale(id);
+          onData(data);
+        },
+        onError(error) {
+          // These errors are answers, which make the earlier data wrong instead of old.
+          if (['denied', 'not-found', 'invalid'].includes(error.kind)) since = undefined;
+          setStale(id, since && { since, error });
+          onError?.(error, Boolean(since));
+        },
+      });
+    },
+
+    // load polls, and renders draw(data) into slot, with loading, error and stale states. It
+    // returns a function that fetches again at once.
+    load(slot, source, draw, { every } = {}) {
+      render(slot, ui.loading());
+      return view.poll(source, (data) => {
+        slot.classList.remove('stale');
+        render(slot, draw(data));
+      }, {
+        every,
+        onError(error, stale) {
+          slot.classList.toggle('stale', stale);
+          if (!stale) render(slot, ui.errorState(error));
+        },
+      });
+    },
+  };
+  return view;
+}
+
+function setStale(id, state) {
+  if (state) staleSources.set(id, state);
+  else staleSources.delete(id);
+  const [oldest] = [...staleSources.values()].sort((a, b) => a.since - b.since);
+  render(banner, oldest && ui.notice('warn',
+    h('strong', `Not updated since ${fmt.time(oldest.since)}. `), fmt.sentence(oldest.error.message)));
+}
+
+function navigate(target, { replace } = {}) {
+  const same = new URL(target, location).href === location.href;
+  history[replace || same ? 'replaceState' : 'pushState'](null, '', target);
+  scrollTo(0, 0);
+  route();
+}
+
+async function route() {
+  mounted?.abort();
+  const { signal } = (mounted = new AbortController());
+  shortcuts = new Map();
+  staleSources.clear();
+  setStale();
+  ui.tooltip();
+  for (const open of document.querySelectorAll('dialog')) open.close();
+
+  const [name = pages[0].name, ...path] = location.pathname.split('/').filter(Boolean);
+  const page = pages.find((p) => p.name === name);
+  render(nav, pages.map((p) => h('a', { href: `/${p.name}`, 'aria-current': p === page ? 'page' : null },
+    ui.icon(p.name), p.title)));
+  const root = h('.page', { 'data-page': page?.name });
+  const hadFocus = main.contains(document.activeElement);
+  main.replaceChildren(root);
+  if (hadFocus) main.focus({ preventScroll: true });
+  const view = newView(root, path, signal);
+  view.setTitle(page?.title ?? 'Not found');
+  if (!page) {
+    render(root, ui.empty('No such page', h('a', { href: '/' }, 'Go to the overview')));
+    return;
+  }
+  try {
+    const module = await import(page.module);
+    view.path = path.map(decodeURIComponent);
+    if (!signal.aborted) await module.default(view);
+  } catch (error) {
+    if (signal.aborted) return;
+    render(root, ui.errorState(error));
+    if (!error.kind) throw error;
+  }
+}
+
+function followLink(event) {
+  const link = event.target.closest('a[href]');
+  const modified = event.button || event.metaKey || event.ctrlKey || event.shiftKey || event.altKey;
+  if (!link || modified || event.defaultPrevented || link.hasAttribute('download')) return;
+  const target = new URL(link.getAttribute('href'), location);
+  if (target.origin !== location.origin) return;
+  event.preventDefault();
+  navigate(target);
+}
+
+// The theme follows the system until it is toggled, and again when it is toggled back. Code that
+// paints a canvas listens for the window's themechange event.
+const systemDark = matchMedia('(prefers-color-scheme: dark)');
+const systemTheme = () => (systemDark.matches ? 'dark' : 'light');
+
+function applyTheme(theme = saved('theme')) {
+  document.documentElement.dataset.theme = theme || systemTheme();
+  dispatchEvent(new Event('themechange'));
+}
+
+function toggleTheme() {
+  const theme = document.documentElement.dataset.theme === 'dark' ? 'light' : 'dark';
+  saved('theme', theme === systemTheme() ? '' : theme);
+  applyTheme(theme);
+}
+
+function moveSelection(step) {
+  const links = [...main.querySelectorAll('.row-link')];
+  const at = links.indexOf(document.activeElement);
+  links[at < 0 ? 0 : at + step]?.focus();
+}
+
+const globalShortcuts = new Map([
+  ['/', { description: 'Search', run: () => main.querySelector('input[type=search]')?.focus() }],
+  ['j', { description: 'Select the next row', run: () => moveSelection(1) }],
+  ['k', { description: 'Select the previous row', run: () => moveSelection(-1) }],
+  ['t', { description: 'Switch between light and dark', run: toggleTheme }],
+  ['?', { description: 'Show this help', run: showHelp }],
+]);
+
+function showHelp() {
+  const list = (title, entries) => entries.length > 0 && h('section', h('h3', title),
+    entries.map(([keys, text]) => h('.shortcut', text, h('span', keys.map((k) => h('kbd', k))))));
+  const describe = (map) => [...map].map(([key, s]) => [[key], s.description]);
+  const el = ui.dialog('Keyboard shortcuts',
+    h('.shortcuts',
+      list('Go to', pages.map((p) => [['g', p.name[0]], p.title])),
+      list('Everywhere', [...describe(globalShortcuts), [['Esc'], 'Close a dialog or leave a field']]),
+      list('On this page', describe(shortcuts))),
+    h('footer', ui.button('Close', () => el.close())));
+}
+
+let previousKey;
+
+function handleKey(event) {
+  if (['Shift', 'AltGraph'].includes(event.key)) return;
+  const afterG = previousKey === 'g';
+  previousKey = undefined;
+  if (event.metaKey || event.ctrlKey || event.altKey || event.defaultPrevented) return;
+  if (document.querySelector('dialog[open]')) return;
+  if (event.target.matches('input:not([type=checkbox], [type=radio]), textarea, select')) {
+    if (event.key !== 'Escape') return;
+    event.preventDefault(); // which would clear a search field
+    main.focus({ preventScroll: true });
+    return;
+  }
+  previousKey = event.key;
+  const page = afterG && pages.find((p) => p.name[0] === event.key);
+  const shortcut = shortcuts.get(event.key) ?? globalShortcuts.get(event.key);
+  if (!page && !shortcut) return;
+  event.preventDefault();
+  if (page) navigate(`/${page.name}`);
+  else shortcut.run();
+}
+
+function watchHealth() {
+  const show = (tone, text) => render(healthLink, ui.dot(tone, h('span', text)));
+  show(null, 'Connecting');
+  poll('/api/status', {
+    every: 3000,
+    onData: ({ health }) =>
+      show({ healthy: 'ok', degraded: 'warn' }[health] ?? 'bad', health[0].toUpperCase() + health.slice(1)),
+    onError({ kind }) {
+      const neutral = { denied: 'Connected', offline: 'Disconnected', 'signed-out': 'Signed out' }[kind];
+      if (kind !== 'slow') show(neutral ? null : 'bad', neutral ?? 'Unreachable');
+    },
+  });
+}
+
+const toolButton = (name, text, onclick) =>
+  h('button.tool', { type: 'button', 'aria-label': text, title: text, onclick }, ui.icon(name));
+
+const address = new URL(location);
+if (address.searchParams.has('token')) {
+  address.searchParams.delete('token');
+  history.replaceState(null, '', address);
+}
+applyTheme();
+document.body.append(
+  h('button.button.skip', { type: 'button', onclick: () => main.focus() }, 'Skip to content'),
+  h('aside.sidebar',
+    h('a.brand', { href: '/' }, h('img', { src: '/assets/logo.svg', alt: '' }), 'Flotilla'),
+    nav,
+    h('.tools', healthLink, toolButton('theme', 'Switch between light and dark', toggleTheme),
+      toolButton('help', 'Keyboard shortcuts', showHelp))),
+  h('.content', banner, main),
+  h('.toasts', { role: 'status' }),
+  h('.tooltip', { hidden: true }));
+systemDark.addEventListener('change', () => applyTheme());
+addEventListener('storage', () => applyTheme());
+addEventListener('popstate', route);
+addEventListener('click', followLink);
+addEventListener('keydown', handleKey);
+route();
+watchHealth();

@@ -1,0 +1,191 @@
+// Components. Each returns a new element, to be passed to render or append. A tone is one of ok,
+// warn, bad and info, or is omitted for neutral.
+
+import { h, svg, render } from './dom.js';
+import * as fmt from './format.js';
+
+const icons = {
+  overview: 'M2.5 2.5h4.5v6h-4.5zM9 2.5h4.5v3H9zM9 7.5h4.5v6H9zM2.5 10.5H7v3H2.5z',
+  ranges: 'M2 3.5h4M8 3.5h6M2 8h7M11 8h3M2 12.5h2M6 12.5h8',
+  keys: 'M7.5 8.5 13.5 2.5M11 5l2 2M8.2 10.8a3 3 0 1 1-6 0 3 3 0 0 1 6 0',
+  activity: 'M1.5 8h3l2-5 3 10 2-5h3',
+  events: 'M8 4.5V8l2.5 1.5M14 8A6 6 0 1 1 2 8a6 6 0 0 1 12 0',
+  lab: 'M5.5 2h5M6.5 2v4.5L2.8 12.5a1 1 0 0 0 .9 1.5h8.6a1 1 0 0 0 .9-1.5L9.5 6.5V2M4.5 10h7',
+  theme: 'M14 8A6 6 0 1 1 2 8a6 6 0 0 1 12 0M8 2v12M10 3v10M12 4v8',
+  help: 'M14 8A6 6 0 1 1 2 8a6 6 0 0 1 12 0M6.3 6.5A1.7 1.7 0 1 1 8 8.2v.6M8 11v.1',
+  search: 'M11.5 7a4.5 4.5 0 1 1-9 0 4.5 4.5 0 0 1 9 0M10.3 10.3 14 14',
+  ok: 'M14 8A6 6 0 1 1 2 8a6 6 0 0 1 12 0M5.5 8.2l1.8 1.8 3.2-3.7',
+  warn: 'M8 2.2 14.3 13.3H1.7zM8 6.5v3M8 11.4v.1',
+  bad: 'M14 8A6 6 0 1 1 2 8a6 6 0 0 1 12 0M6 6l4 4M10 6l-4 4',
+  info: 'M14 8A6 6 0 1 1 2 8a6 6 0 0 1 12 0M8 7.5V11M8 5.2v.1',
+};
+
+export const icon = (name) => svg('svg.icon', { viewBox: '0 0 16 16', 'aria-hidden': true },
+  svg('path', { d: icons[name] ?? icons.info }));
+
+// header is the top of a page. Its remaining arguments are controls, shown on the right.
+export const header = (title, subtitle, ...controls) => h('header.page-header',
+  h('div', h('h1', title), subtitle && h('p.muted', subtitle)), h('.row', controls));
+
+// card(title, ...children) or card({title, note, controls, flush}, ...children). flush removes the
+// padding, for a table.
+export function card(options, ...children) {
+  const { title, note, controls, flush } = typeof options === 'string' ? { title: options } : options;
+  return h('section.card',
+    title && h('header', h('h2', title), note && h('span.muted', note), h('.row', controls)),
+    h('.card-body', { class: flush && 'flush' }, children));
+}
+
+export const badge = (text, tone) => h('span.badge', { class: tone }, text);
+export const dot = (tone, text) => h('span.status', h('i.dot', { class: tone }), text);
+export const stat = (label, value, note, tone) => h('.stat',
+  h('.stat-label', label), h('.stat-value', { class: tone }, value), h('.stat-note', note));
+export const meter = (fraction, tone) => h('span.meter', { class: tone },
+  h('i', { style: { width: `${Math.min(100, 100 * fraction || 0).toFixed(1)}%` } }));
+export const notice = (tone, ...children) => h('.notice', { class: tone },
+  icon(tone ?? 'info'), h('div', children));
+export const button = (text, onclick, kind) => h('button.button',
+  { type: 'button', class: kind, onclick }, text); // kind: primary, danger or small
+
+// keyText shows a key on one line, given in hex.
+export const keyText = (hex) => h('code.key', { title: fmt.key(hex, 1024) }, fmt.key(hex));
+
+// properties lists [label, value] pairs, and skips false entries.
+export const properties = (pairs) => h('dl.properties',
+  pairs.filter(Boolean).map(([label, value]) => [h('dt', label), h('dd', value)]));
+
+export const empty = (title, ...explanation) => h('.empty', h('strong', title), h('p', explanation));
+export const loading = () => h('.loading', { role: 'status', 'aria-label': 'Loading' },
+  h('i'), h('i'), h('i'));
+
+export function errorState(error) {
+  const title = {
+    denied: 'Permission denied', 'not-found': 'Not found', unavailable: 'The cluster did not respond',
+    slow: 'Waiting for the cluster', offline: 'Disconnected', 'signed-out': 'Signed out',
+    unsupported: 'Not supported', invalid: 'Invalid request',
+  }[error.kind] ?? 'The request failed';
+  return h('.empty.error', { role: 'alert' }, h('strong', title), h('p', fmt.sentence(error.message)));
+}
+
+// tabs links to the sections of a page: [{title, href, current}].
+export const tabs = (items) => h('nav.tabs', items.map(({ title, href, current }) =>
+  h('a', { href, 'aria-current': current ? 'page' : null }, title)));
+
+// segmented offers one of a few [value, text] choices. It tracks the selection itself.
+export const segmented = (label, choices, selected, onchange) => h('.segmented',
+  { role: 'group', 'aria-label': label },
+  choices.map(([value, text]) => h('button', {
+    type: 'button',
+    'aria-pressed': value === selected,
+    onclick({ currentTarget: pressed }) {
+      for (const b of pressed.parentNode.children) b.setAttribute('aria-pressed', b === pressed);
+      onchange(value);
+    },
+  }, text)));
+
+// search calls onchange when typing pauses. The "/" key focuses a page's first search field.
+export function search(label, value, onchange) {
+  let timer;
+  return h('label.search', icon('search'), h('input', {
+    type: 'search', value, placeholder: label, 'aria-label': label, spellcheck: 'false',
+    autocomplete: 'off', autocapitalize: 'off',
+    oninput({ currentTarget: input }) {
+      clearTimeout(timer);
+      timer = setTimeout(() => input.isConnected && onchange(input.value), 150);
+    },
+  }));
+}
+
+// table shows rows. A column is {title, cell(row)}, with optional flags:
+//
+//   num       align to the right        grow  take the remaining width, and truncate
+//   optional  hide on narrow screens    wrap  take the remaining width, and wrap
+//   sort      the value that a click on the heading passes to onsort; `sorted` is the current one
+//
+// key(row) identifies a row across updates. href(row) makes the row a link, which j and k select.
+export function table({ columns, rows, key, href, sorted, onsort, empty: whenEmpty }) {
+  if (!rows?.length) return whenEmpty ?? empty('Nothing to show');
+  const classes = (c) => ['num', 'grow', 'wrap', 'optional'].filter((f) => c[f]).join(' ') || null;
+  const heading = (c) => h('th',
+    { class: classes(c), scope: 'col', 'aria-sort': c.sort && c.sort === sorted ? 'other' : null },
+    c.sort ? h('button', { type: 'button', onclick: () => onsort(c.sort) }, c.title) : c.title);
+  const line = (row) => {
+    const target = href?.(row);
+    return h('tr', { key: key?.(row), class: target && 'linked', onclick: target && followRow },
+      columns.map((c, i) => h('td', { class: classes(c) },
+        target && i === 0 ? h('a.row-link', { href: target }, c.cell(row)) : c.cell(row))));
+  };
+  return h('.table-scroll', h('table',
+    h('thead', h('tr', columns.map(heading))), h('tbody', rows.map(line))));
+}
+
+function followRow(event) {
+  if (event.target.closest('a, button, input') || !getSelection().isCollapsed) return;
+  event.currentTarget.querySelector('.row-link').click();
+}
+
+// pager shows the position in a list, and calls onchange with a new offset.
+export const pager = ({ offset, limit, total, onchange }) => total > limit && h('.pager',
+  h('span.muted', `${fmt.count(offset + 1)}–${fmt.count(Math.min(total, offset + limit))} of ${fmt.count(total)}`),
+  [['Previous', Math.max(0, offset - limit), offset === 0],
+    ['Next', offset + limit, offset + limit >= total]].map(([text, to, off]) =>
+    h('button.button.small', { type: 'button', 'aria-disabled': off, onclick: () => off || onchange(to) }, text)));
+
+// dialog opens a modal dialog, and returns it. Escape and navigation close it.
+export function dialog(title, ...children) {
+  const el = h('dialog', { 'aria-label': title, onclose: () => el.remove() }, h('h2', title), children);
+  document.body.append(el);
+  el.showModal();
+  return el;
+}
+
+// confirm asks before it calls run. If run throws, the dialog stays open and shows the error. The
+// result tells whether run succeeded. Cancel has the focus, unless the body has a field.
+export function confirm({ title, body, action = 'Confirm', danger, run }) {
+  const problem = h('div', { role: 'alert' });
+  let succeeded = false;
+  let running;
+  const cancel = button('Cancel', () => el.close());
+  const submit = button(action, () => {
+    submit.disabled = cancel.disabled = true;
+    running = (async () => {
+      try {
+        await run?.();
+        succeeded = true;
+        el.close();
+      } catch (error) {
+        if (el.open) render(problem, notice('bad', fmt.sentence(error.message)));
+        else toast(fmt.sentence(error.message), 'bad');
+        submit.disabled = cancel.disabled = false;
+        cancel.focus();
+      }
+    })();
+  }, danger ? 'danger' : 'primary');
+  const el = dialog(title, h('.stack', body), problem, h('footer', cancel, submit));
+  (el.querySelector('input, textarea, select') ?? cancel).focus();
+  return new Promise((resolve) => {
+    el.addEventListener('close', async () => {
+      await running;
+      resolve(succeeded);
+    });
+  });
+}
+
+// toast reports the result of an action for a few seconds.
+export function toast(text, tone = 'ok') {
+  const el = notice(tone, text);
+  document.querySelector('.toasts').append(el);
+  setTimeout(() => el.remove(), tone === 'ok' ? 4000 : 10000);
+}
+
+// tooltip shows content next to a point in the window. Without arguments, it hides the tooltip.
+export function tooltip(x, y, ...content) {
+  const el = document.querySelector('.tooltip');
+  el.hidden = x === undefined;
+  if (el.hidden) return;
+  render(el, content);
+  const gap = 14;
+  const place = (at, size, limit) => Math.max(4, at + gap + size < limit ? at + gap : at - gap - size);
+  el.style.left = `${place(x, el.offsetWidth, document.documentElement.clientWidth)}px`;
+  el.style.top = `${place(y, el.offsetHeight, innerHeight)}px`;
+}
