@@ -52,6 +52,9 @@ type Coverage struct {
 	Missing  []MissingNode `json:"missing"`
 }
 
+// MissingNodes returns Missing, for code that handles any report.
+func (c *Coverage) MissingNodes() []MissingNode { return c.Missing }
+
 // MissingNode is a node whose records a report lacks.
 type MissingNode struct {
 	Node    uint64 `json:"node"`

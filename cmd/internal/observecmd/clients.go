@@ -1,0 +1,63 @@
+package observecmd
+
+import (
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/observe"
+)
+
+func clientsCommand(a *cli.App) *cobra.Command {
+	var f filters
+	cmd := &cobra.Command{
+		Use:   "clients [USER]",
+		Short: "Show the connected clients with their users and request rates",
+		Long: `Show the connected native and etcd clients, busiest first, or only those of one user. A native
+client's connections to several nodes are added up; -o json lists each one. Users who are not
+cluster administrators see only their own clients.`,
+		Example: `  flotilla clients
+  flotilla clients ann
+  flotilla clients --node n2 -o json`,
+		Args: cli.RangeArgs(0, 1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := f.parse(); err != nil {
+				return err
+			}
+			return show(cmd.Context(), a, (*observe.Observer).Clients, observe.ClientsOptions{
+				Limit: f.limit, Node: f.nodeID, User: strings.Join(args, ""),
+			}, printClients)
+		},
+	}
+	f.addLimit(cmd, 50, "clients")
+	cmd.Flags().StringVar(&f.node, "node", "", "only the connections to this node")
+	return cmd
+}
+
+func printClients(a *cli.App, all *observe.Clients) error {
+	if len(all.Clients) == 0 {
+		a.Logf("no clients are connected")
+		return nil
+	}
+	const header = "ADDRESS\tUSER\tPROTOCOL\tNODES\tREQUESTS/S\tSHARE\tIN/S\tOUT/S\tERRORS\tIN FLIGHT\tWATCHES\tAGE\tIDLE\tLATEST"
+	err := a.PrintTable(header, func(add func(string, ...any)) {
+		for _, c := range all.Clients {
+			add("%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%d\t%d\t%d\t%s\t%s\t%s", cell(c.Address), cell(c.User),
+				cell(strings.TrimSpace(c.Protocol+" "+c.Keyspace)), humanize.Nodes(c.Nodes, ","),
+				observe.FormatRate(c.Requests), observe.FormatShare(c.Share),
+				humanize.Bytes(int64(c.BytesIn)), humanize.Bytes(int64(c.BytesOut)), c.TotalErrors,
+				c.InFlight, c.Watches, humanize.Seconds(max(0, all.Time.Sub(c.Connected).Seconds())),
+				humanize.Seconds(c.IdleSeconds), cell(c.LastOperation))
+		}
+	})
+	if more := all.Matched - len(all.Clients); more > 0 {
+		a.Logf("%s not shown: use --limit 0 to see all", humanize.Plural(more, "quieter client"))
+	}
+	if all.Unlisted > 0 {
+		a.Logf("%s not shown, because each node lists only its busiest",
+			humanize.Plural(all.Unlisted, "connection"))
+	}
+	return err
+}

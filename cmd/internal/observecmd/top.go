@@ -1,0 +1,178 @@
+package observecmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/term"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/observe"
+)
+
+const minInterval = 200 * time.Millisecond
+
+// Terminal control sequences.
+const (
+	enterScreen = "\x1b[?1049h" // switches to the alternate screen
+	leaveScreen = "\x1b[?1049l"
+	cursorHome  = "\x1b[H"
+	clearLine   = "\x1b[K"
+	clearBelow  = "\x1b[J"
+)
+
+func topCommand(a *cli.App) *cobra.Command {
+	var once bool
+	var window string
+	var interval time.Duration
+	cmd := &cobra.Command{
+		Use:   "top",
+		Short: "Show live request rates and latencies by node, and likely causes of trouble",
+		Long: `Show each node's request rates, latencies, fsync time, CPU and leaders, with findings: a slow
+disk, a cut link and its direction, a hot key, a client that floods the cluster.
+
+On a terminal the display refreshes until you press Ctrl-C. With --once, with -o json, or when the
+output is piped, it prints one sample. It needs no quorum. It is for cluster administrators.`,
+		Example: `  flotilla top
+  flotilla top --once --window 5m
+  flotilla top -o json | jq .findings`,
+		Args: cli.ExactArgs(0),
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			w, err := parseWindow(window)
+			if err != nil {
+				return err
+			}
+			if interval < minInterval {
+				return cli.Usagef("--interval %v: the minimum is %v", interval, minInterval)
+			}
+			ctx, opts := cmd.Context(), observe.TopOptions{Window: w}
+			if once || a.IsJSON() || !cli.IsTerminal(a.Stdout) || os.Getenv("TERM") == "dumb" {
+				return show(ctx, a, (*observe.Observer).Top, opts, printTop)
+			}
+			return withObserver(ctx, a, func(o *observe.Observer) error {
+				return refreshTop(ctx, a, o, opts, interval)
+			})
+		},
+	}
+	cmd.Flags().BoolVar(&once, "once", false, "print one sample and exit")
+	cmd.Flags().StringVar(&window, "window", "10s", "period to average over, up to 1h")
+	cmd.Flags().DurationVar(&interval, "interval", 2*time.Second, "time between refreshes")
+	return cmd
+}
+
+// refreshTop redraws the screen until ctx ends. It keeps trying while no node answers.
+func refreshTop(
+	ctx context.Context, a *cli.App, o *observe.Observer, opts observe.TopOptions, every time.Duration,
+) error {
+	fmt.Fprint(a.Stdout, enterScreen)
+	defer fmt.Fprint(a.Stdout, leaveScreen)
+	for {
+		top, err := fetch(ctx, a, o, (*observe.Observer).Top, opts)
+		var page strings.Builder
+		switch {
+		case ctx.Err() != nil:
+			return nil
+		case errors.Is(err, client.ErrUnavailable):
+			fmt.Fprintf(&page, "%s  %s\n", time.Now().Format(time.TimeOnly), observe.Escape(err.Error()))
+		case err != nil:
+			return err
+		default:
+			if err := printTop(&cli.App{Stdout: &page}, top); err != nil {
+				return err
+			}
+		}
+		width, height := screenSize(a.Stdout)
+		if _, err := io.WriteString(a.Stdout, frame(page.String(), width, height)); err != nil {
+			return err
+		}
+		if !pause(ctx, every) {
+			return nil
+		}
+	}
+}
+
+func screenSize(out io.Writer) (width, height int) {
+	if f, ok := out.(*os.File); ok {
+		if width, height, err := term.GetSize(int(f.Fd())); err == nil && width > 1 && height > 1 {
+			return width, height
+		}
+	}
+	return 80, 24
+}
+
+// frame returns the output that replaces the screen with a page. It wraps long lines itself, so
+// that the page never scrolls.
+func frame(page string, width, height int) string {
+	var lines []string
+	for line := range strings.SplitSeq(strings.TrimSuffix(page, "\n"), "\n") {
+		rest := []rune(line)
+		for ; len(rest) >= width; rest = rest[width-1:] {
+			lines = append(lines, string(rest[:width-1]))
+		}
+		lines = append(lines, string(rest))
+	}
+	return cursorHome + strings.Join(lines[:min(len(lines), height)], clearLine+"\n") + clearBelow
+}
+
+func printTop(a *cli.App, t *observe.Top) error {
+	rate := observe.FormatRate
+	fmt.Fprintf(a.Stdout, "%s  last %s: %s requests/s, %s/s in, %s/s out\n\n",
+		t.Time.Format(time.TimeOnly), humanize.Seconds(t.WindowSeconds), rate(t.Total.Requests),
+		humanize.Bytes(int64(t.Total.BytesIn)), humanize.Bytes(int64(t.Total.BytesOut)))
+	for _, f := range t.Findings {
+		label := "note:   "
+		if f.Problem {
+			label = "PROBLEM:"
+		}
+		if fmt.Fprintln(a.Stdout, label, f.Text); f.Advice != "" {
+			fmt.Fprintln(a.Stdout, "         ->", f.Advice)
+		}
+	}
+	if len(t.Findings) == 0 {
+		fmt.Fprintln(a.Stdout, "Nothing stands out.")
+	}
+	fmt.Fprintln(a.Stdout)
+	err := a.PrintTable("NODE\tREADS/S\tWRITES/S\tERR/S\tP50\tP99\tFSYNC\tCPU\tLEADERS\tCLIENTS",
+		func(add func(string, ...any)) { addNodes(t, add) })
+	if err != nil || len(t.Operations) == 0 {
+		return err
+	}
+	fmt.Fprintln(a.Stdout)
+	return a.PrintTable("OPERATION\tREQUESTS/S\tERR/S\tP50\tP99", func(add func(string, ...any)) {
+		for _, op := range t.Operations {
+			add("%s\t%s\t%s\t%s\t%s", cell(op.Name), rate(op.Requests), rate(op.Errors),
+				duration(op.Latency.P50), duration(op.Latency.P99))
+		}
+	})
+}
+
+func addNodes(t *observe.Top, add func(string, ...any)) {
+	row := func(name string, r observe.Rates, leaders int, clients any) {
+		add("%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%d\t%v", name, observe.FormatRate(r.Reads),
+			observe.FormatRate(r.Writes), observe.FormatRate(r.Errors), duration(r.Latency.P50),
+			duration(r.Latency.P99), duration(r.Fsync.Mean), observe.FormatShare(r.CPU), leaders, clients)
+	}
+	leaders := 0
+	for _, n := range t.Nodes {
+		row(idCell("n", n.Node), n.Rates, n.Leaders, n.Clients)
+		leaders += n.Leaders
+	}
+	for _, m := range t.Missing {
+		why := "no answer"
+		if m.TooOld {
+			why = "older release"
+		}
+		add("n%d%s\t%s", m.Node, strings.Repeat("\t-", 8), why)
+	}
+	if len(t.Nodes) > 1 {
+		row("all", t.Total, leaders, "-") // a client may be connected to several nodes
+	}
+}
