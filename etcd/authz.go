@@ -16,6 +16,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/certs"
+	"github.com/flotilla-kv/flotilla/internal/reqtrace"
 )
 
 // This file implements authorization for clusters with certificates. Permissions apply to a whole
@@ -99,13 +100,16 @@ func streamPermissions(method string) access.Permissions {
 }
 
 // authorize checks that the caller has the needed permissions, and returns a context that carries
-// the selected keyspace.
+// the selected keyspace. It also returns a caller who is denied.
 func (s *Server) authorize(
 	ctx context.Context, method string, need access.Permissions,
 ) (context.Context, *access.Caller, error) {
 	caller, err := s.caller(ctx)
-	if err != nil || caller == nil {
+	if err != nil {
 		return ctx, nil, err
+	}
+	if caller == nil {
+		return context.WithValue(ctx, keyspaceKey{}, s.selectKeyspace(ctx, nil)), nil, nil
 	}
 	perms := caller.Permissions()
 	if perms.Unknown() {
@@ -114,7 +118,7 @@ func (s *Server) authorize(
 	name := s.selectKeyspace(ctx, perms)
 	if !permits(perms, name, need) {
 		s.cfg.Auth.Refused(ctx, perms.Name(), method, "permission denied in keyspace "+name)
-		return ctx, nil, rpctypes.ErrGRPCPermissionDenied
+		return ctx, caller, rpctypes.ErrGRPCPermissionDenied
 	}
 	return context.WithValue(ctx, keyspaceKey{}, name), caller, nil
 }
@@ -146,8 +150,8 @@ func (s *Server) caller(ctx context.Context) (*access.Caller, error) {
 	if s.cfg.Auth == nil {
 		return nil, nil
 	}
-	if by, passed, err := s.calls.callerOf(ctx); passed {
-		return by, err
+	if call, passed, err := s.calls.find(ctx); passed {
+		return call.by, err
 	}
 	md, _ := metadata.FromIncomingContext(ctx)
 	shown := append(md.Get(rpctypes.TokenFieldNameGRPC), md.Get(rpctypes.TokenFieldNameSwagger)...)
@@ -173,36 +177,40 @@ func withToken(ctx context.Context, token string) context.Context {
 }
 
 // Options returns the options for a gRPC server that serves s. They enforce authorization and rate
-// limits on every call.
+// limits on every call, and record it.
 func (s *Server) Options() []grpc.ServerOption {
-	opts := []grpc.ServerOption{grpc.MaxSendMsgSize(math.MaxInt32)} // see MaxResponseBytes
-	if s.cfg.Auth != nil || s.cfg.UserRate > 0 {
-		opts = append(opts,
-			grpc.ChainUnaryInterceptor(s.unary), grpc.ChainStreamInterceptor(s.stream))
+	return []grpc.ServerOption{
+		grpc.MaxSendMsgSize(math.MaxInt32), // see MaxResponseBytes
+		grpc.ChainUnaryInterceptor(s.unary), grpc.ChainStreamInterceptor(s.stream),
 	}
-	return opts
 }
 
 func (s *Server) unary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler,
-) (any, error) {
+) (resp any, err error) {
 	switch req.(type) {
 	case *pb.AuthenticateRequest:
+		return handle(ctx, req)
 	case *healthpb.HealthCheckRequest: // open to every user, like /health
 		if _, err := s.caller(ctx); err != nil {
 			return nil, err
 		}
-	default:
-		admitted, caller, err := s.authorize(ctx, info.FullMethod, requiredPermissions(req))
-		if err == nil && s.cfg.UserRate > 0 {
-			err = s.limiter.await(ctx, s.rateLimitKey(ctx, caller))
-		}
-		if err != nil {
-			return nil, err
-		}
-		ctx = admitted
+		return handle(ctx, req)
 	}
-	return handle(ctx, req)
+	call := s.observe(ctx, req)
+	admitted, caller, err := s.authorize(ctx, info.FullMethod, requiredPermissions(req))
+	call.admit(admitted, caller.Name())
+	if err == nil && s.cfg.UserRate > 0 {
+		err = s.limiter.await(ctx, s.rateLimitKey(ctx, caller))
+		if _, reads := req.(*pb.RangeRequest); reads { // or the delay would count as reading
+			call.trace.Enter(reqtrace.Apply, s.cfg.Activity.Now())
+		}
+	}
+	if err == nil {
+		resp, err = handle(call, req)
+	}
+	call.end(resp, err)
+	return resp, err
 }
 
 // rateLimitKey returns the name of the rate limit bucket for a call.
@@ -227,7 +235,11 @@ func (s *Server) stream(
 	if err != nil {
 		return err
 	}
-	ctx, end := context.WithCancelCause(ctx)
+	s.clientOf(ctx).Identify(caller.Name(), admittedKeyspace(ctx))
+	if caller == nil {
+		return handle(srv, &authorizedStream{stream, ctx, nil})
+	}
+	ctx, end := context.WithCancelCause(context.WithValue(ctx, userKey{}, caller.Name()))
 	defer end(nil)
 	name, _ := ctx.Value(keyspaceKey{}).(string)
 	look := func() {
@@ -248,12 +260,15 @@ func (s *Server) stream(
 type authorizedStream struct {
 	grpc.ServerStream
 	ctx     context.Context
-	recheck func() // cancels ctx if the caller has lost permission
+	recheck func() // cancels ctx if the caller has lost permission; nil if it is unrestricted
 }
 
 // allowed returns an error if the caller has lost permission. It runs for each message, because no
 // notification is sent when a token expires.
 func (a *authorizedStream) allowed() error {
+	if a.recheck == nil {
+		return nil
+	}
 	if a.recheck(); errors.Is(context.Cause(a.ctx), errPermissionRevoked) {
 		return rpctypes.ErrGRPCPermissionDenied
 	}

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/certs"
+	"github.com/flotilla-kv/flotilla/server/activity"
 )
 
 // connMux routes each connection to the gRPC server or the HTTP server.
@@ -20,6 +21,7 @@ type connMux struct {
 	ln         net.Listener
 	grpc, http *muxListener
 	tls        *tls.Config // for HTTPS; nil disables it
+	activity   *activity.Recorder
 	running    sync.WaitGroup
 }
 
@@ -54,6 +56,11 @@ func (d *connMux) dispatch(ctx context.Context, c net.Conn) {
 	if !keep() {
 		return
 	}
+	origin := activity.Origin{Protocol: activity.Etcd, Address: c.RemoteAddr().String()}
+	if http {
+		origin.Protocol = activity.EtcdHTTP
+	}
+	begun.local = clientAddr{c.LocalAddr(), d.activity.Connect(origin)}
 	switch {
 	case !http:
 		d.grpc.deliver(begun)
@@ -64,13 +71,33 @@ func (d *connMux) dispatch(ctx context.Context, c net.Conn) {
 	}
 }
 
-// sniffedConn replays the bytes that were read to detect the protocol.
+// sniffedConn replays the bytes that were read to detect the protocol, and counts its
+// client's traffic.
 type sniffedConn struct {
 	net.Conn
-	r io.Reader
+	r      io.Reader
+	local  clientAddr
+	closed sync.Once
 }
 
-func (c *sniffedConn) Read(b []byte) (int, error) { return c.r.Read(b) }
+func (c *sniffedConn) Read(b []byte) (int, error) {
+	n, err := c.r.Read(b)
+	c.local.client.Received(n)
+	return n, err
+}
+
+func (c *sniffedConn) Write(b []byte) (int, error) {
+	n, err := c.Conn.Write(b)
+	c.local.client.Sent(n)
+	return n, err
+}
+
+func (c *sniffedConn) LocalAddr() net.Addr { return &c.local }
+
+func (c *sniffedConn) Close() error {
+	c.closed.Do(c.local.client.Close)
+	return c.Conn.Close()
+}
 
 // offersHTTP inspects the ALPN protocols in the TLS ClientHello without consuming it. gRPC clients
 // offer only HTTP/2; other clients also offer HTTP/1.1, or nothing.

@@ -15,6 +15,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/certs"
+	"github.com/flotilla-kv/flotilla/server/activity"
 )
 
 // The JSON gateway calls the server over in-memory connections, which do not identify the HTTP
@@ -33,14 +34,20 @@ const tlsKey = gatewayKeyPrefix + "tls"
 type gatewayCalls struct {
 	mu      sync.Mutex
 	last    uint64
-	callers map[string]*access.Caller // a nil caller is unrestricted
+	callers map[string]httpCaller
 }
 
-func (c *gatewayCalls) begin(by *access.Caller) (id string) {
+// httpCaller is the origin of a gateway call.
+type httpCaller struct {
+	by     *access.Caller // nil is unrestricted
+	client *activity.Client
+}
+
+func (c *gatewayCalls) begin(by httpCaller) (id string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.callers == nil {
-		c.callers = make(map[string]*access.Caller)
+		c.callers = make(map[string]httpCaller)
 	}
 	c.last++
 	id = strconv.FormatUint(c.last, 10)
@@ -54,11 +61,11 @@ func (c *gatewayCalls) end(id string) {
 	delete(c.callers, id)
 }
 
-// callerOf returns the HTTP caller of a call that the gateway forwarded. passed is false if the
+// find returns the HTTP caller of a call that the gateway forwarded. passed is false if the
 // call did not come from the gateway.
-func (c *gatewayCalls) callerOf(ctx context.Context) (by *access.Caller, passed bool, err error) {
+func (c *gatewayCalls) find(ctx context.Context) (by httpCaller, passed bool, err error) {
 	if p, ok := peer.FromContext(ctx); !ok || p.Addr == nil || p.Addr.Network() != inMemory {
-		return nil, false, nil
+		return by, false, nil
 	}
 	md, _ := metadata.FromIncomingContext(ctx)
 	c.mu.Lock()
@@ -68,7 +75,7 @@ func (c *gatewayCalls) callerOf(ctx context.Context) (by *access.Caller, passed 
 			return by, true, nil
 		}
 	}
-	return nil, true, status.Error(codes.Canceled, "etcdserver: the HTTP request for this gateway call has already ended")
+	return by, true, status.Error(codes.Canceled, "etcdserver: the HTTP request for this gateway call has already ended")
 }
 
 // inMemory is the network name of net.Pipe.
@@ -77,11 +84,8 @@ const inMemory = "pipe"
 // callID is the context key for the ID of a gateway call.
 type callID struct{}
 
-// authenticateHTTP rejects unauthenticated requests, except for logins.
+// authenticateHTTP rejects unauthenticated requests, except for logins, and registers the others.
 func (s *Server) authenticateHTTP(next http.Handler) http.Handler {
-	if s.cfg.Auth == nil {
-		return next
-	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		by, err := s.caller(httpCallContext(r.Context(), r))
 		if err != nil && r.URL.Path == "/v3/auth/authenticate" && r.TLS != nil {
@@ -96,7 +100,11 @@ func (s *Server) authenticateHTTP(next http.Handler) http.Handler {
 			})
 			return
 		}
-		id := s.calls.begin(by)
+		call := httpCaller{by: by}
+		if a, ok := r.Context().Value(http.LocalAddrContextKey).(*clientAddr); ok {
+			call.client = a.client
+		}
+		id := s.calls.begin(call)
 		defer s.calls.end(id)
 		next.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), callID{}, id)))
 	})

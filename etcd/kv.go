@@ -188,15 +188,17 @@ func (s *Server) collect(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResp
 // RangeStream implements pb.KVServer. It sends each page as soon as it is read.
 func (s *Server) RangeStream(
 	r *pb.RangeRequest, stream grpc.ServerStreamingServer[pb.RangeStreamResponse],
-) error {
+) (err error) {
+	call := s.observeOnStream(stream.Context(), r)
+	defer func() { call.end(nil, err) }()
 	if err := checkRange(r); err != nil {
 		return err
 	}
 	if !keyspace.Plain(r) {
-		return s.streamSorted(r, stream)
+		return s.streamSorted(call, r, stream)
 	}
 	r.Limit = max(r.Limit, 0)
-	ctx, count := stream.Context(), int64(0)
+	ctx, count := context.Context(call), int64(0)
 	if r.Serializable {
 		ctx = allowLocalRead(ctx)
 	}
@@ -236,7 +238,7 @@ func sendChunks(stream pb.KV_RangeStreamServer, r *pb.RangeResponse) error {
 // streamSorted handles ranges that cannot be streamed in key order. Of those, etcd accepts only a
 // sort target without a sort order.
 func (s *Server) streamSorted(
-	r *pb.RangeRequest, stream grpc.ServerStreamingServer[pb.RangeStreamResponse],
+	ctx context.Context, r *pb.RangeRequest, stream pb.KV_RangeStreamServer,
 ) error {
 	byKey := r.SortTarget == pb.RangeRequest_KEY && r.SortOrder == pb.RangeRequest_ASCEND
 	switch {
@@ -245,7 +247,7 @@ func (s *Server) streamSorted(
 	case r.MinModRevision|r.MaxModRevision|r.MinCreateRevision|r.MaxCreateRevision != 0:
 		return status.Error(codes.Unimplemented, "RangeStream does not support revision filters")
 	}
-	all, err := s.Range(stream.Context(), r)
+	all, err := s.Range(ctx, r)
 	if err != nil {
 		return err
 	}

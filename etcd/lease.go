@@ -91,7 +91,9 @@ func (s *Server) LeaseKeepAlive(
 	for err == nil {
 		select {
 		case r := <-requests:
-			err = s.renew(stream, head, r.ID)
+			call := s.observeOnStream(ctx, r)
+			err = s.renew(call, stream, head, r.ID)
+			call.end(nil, err)
 		case err = <-monitored.ended:
 		case <-ctx.Done():
 			err = contextError(ctx, ctx.Err())
@@ -110,15 +112,17 @@ func (s *Server) LeaseKeepAlive(
 }
 
 // renew renews a lease and sends the response.
-func (s *Server) renew(stream pb.Lease_LeaseKeepAliveServer, head []byte, id int64) error {
+func (s *Server) renew(
+	ctx context.Context, stream pb.Lease_LeaseKeepAliveServer, head []byte, id int64,
+) error {
 	// Read the revision first, so that the lease is known to have existed at that revision.
-	now, err := s.queryStatus(stream.Context(), head)
+	now, err := s.queryStatus(ctx, head)
 	if err != nil {
 		return err
 	}
-	granted, _, err := s.leaseTTL(stream.Context(), id, true)
+	granted, _, err := s.leaseTTL(ctx, id, true)
 	if err == nil && granted < 0 {
-		granted, err = s.recheckLease(stream.Context(), head, id)
+		granted, err = s.recheckLease(ctx, head, id)
 	}
 	if err != nil {
 		return err

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
+	"github.com/flotilla-kv/flotilla/internal/reqtrace"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -132,6 +133,7 @@ func (r *redirects) allow(ctx context.Context, request []byte, now time.Time) bo
 // send sends a request to the leader of a keyspace. Its errors can be returned to the client
 // unchanged.
 func (s *Server) send(ctx context.Context, head []byte, r *kv.Request) (*kv.Response, error) {
+	r.Trace, _ = ctx.Value(traceKey{}).(*reqtrace.Trace)
 	resp, err := s.attempt(ctx, head, r, r.Verb != kv.VerbRun)
 	if errors.Is(err, errLeaderLost) { // retry the read as a new request
 		return s.attempt(ctx, head, r, false)
@@ -152,7 +154,9 @@ func (s *Server) attempt(
 	answered := false
 	noLeader, decided := s.leaders.begin(head, c)
 	defer func() { s.leaders.end(c, answered) }()
+	waits := decided != nil
 	for decided != nil {
+		r.Trace.Enter(reqtrace.Raft, s.cfg.Activity.Now())
 		if noLeader {
 			if resp, err := s.withoutLeader(ctx, r); resp != nil || err != nil {
 				return resp, err
@@ -166,6 +170,9 @@ func (s *Server) attempt(
 		if ctx.Err() != nil {
 			return nil, unsent(ctx, r)
 		}
+	}
+	if waits {
+		r.Trace.Enter(reqtrace.Queue, s.cfg.Activity.Now())
 	}
 	resp, err := s.cfg.Backend.Do(ctx, r)
 	if answered = fromLeader(resp, err); err != nil {

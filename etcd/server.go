@@ -28,6 +28,7 @@ import (
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/server/activity"
 )
 
 // Backend is the interface to the cluster.
@@ -91,6 +92,10 @@ type Config struct {
 	LeaderSuspect func(head []byte) bool
 	// ReadLocal, if set, serves a read from the node's own replica, which may be stale.
 	ReadLocal func(ctx context.Context, r *kv.Request) (*kv.Response, error)
+	// Activity records the clients and their calls. The default is a private recorder.
+	Activity *activity.Recorder
+	// History may be nil.
+	History History
 	// Drain is closed to make Serve stop gracefully.
 	Drain <-chan struct{}
 }
@@ -109,9 +114,10 @@ type Server struct {
 	limiter  rateLimiter
 	inFlight atomic.Int64
 
-	leaders   leaderMonitor
-	redirects redirects
-	streams   atomic.Int64 // open watch and keep-alive streams
+	operations operations
+	leaders    leaderMonitor
+	redirects  redirects
+	streams    atomic.Int64 // open watch and keep-alive streams
 	// stopping is cancelled to end the watch and keep-alive streams.
 	stopping    context.Context
 	stopStreams context.CancelFunc
@@ -131,7 +137,11 @@ func New(cfg Config) *Server {
 	if cfg.ProgressEvery <= 0 {
 		cfg.ProgressEvery = DefaultProgressEvery
 	}
+	if cfg.Activity == nil {
+		cfg.Activity = activity.New(activity.Config{})
+	}
 	s := &Server{cfg: cfg, ctx: context.Background(), maxResponseBytes: MaxResponseBytes}
+	s.operations = newOperations(cfg.Activity)
 	s.leaders.s, s.leaders.tick = s, defaultTick
 	s.redirects.period, s.redirects.memory = redirectPeriod, redirectMemory
 	s.stopping, s.stopStreams = context.WithCancel(context.Background())

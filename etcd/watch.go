@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/internal/signal"
+	"github.com/flotilla-kv/flotilla/server/activity"
 )
 
 const (
@@ -37,6 +38,7 @@ type watchSession struct {
 	ctx     context.Context
 	cancel  context.CancelFunc // ends the stream
 	head    []byte
+	client  *activity.Client // may be nil
 	running sync.WaitGroup
 
 	mu                sync.Mutex // also serializes sends
@@ -93,6 +95,7 @@ func (s *Server) Watch(stream watchStream) error {
 	ctx, cancel := context.WithCancel(stream.Context())
 	ws := &watchSession{
 		s: s, stream: stream, ctx: ctx, cancel: cancel, head: head, all: map[int64]*watcher{},
+		client: s.clientOf(ctx),
 	}
 	defer ws.running.Wait()
 	defer ws.end()
@@ -208,7 +211,11 @@ func (ws *watchSession) create(r *pb.WatchCreateRequest) error {
 		})
 	}
 	ws.all[w.id] = w
-	ws.running.Go(func() { w.run(ctx) })
+	ws.client.AddWatches(1)
+	ws.running.Go(func() {
+		defer ws.client.AddWatches(-1)
+		w.run(ctx)
+	})
 	return ws.stream.Send(&pb.WatchResponse{Header: header, WatchId: w.id, Created: true})
 }
 

@@ -29,6 +29,7 @@ func (s *worker) apply() {
 	if len(s.applies) == 0 || s.host.failure.Load() != nil {
 		return
 	}
+	s.applyBegan = s.host.Now()
 	b := s.host.cfg.Store.NewBatch()
 	for i := range s.applies {
 		b = s.applyGroup(b, s.applies[i].group, s.applies[i].msg)

@@ -42,6 +42,9 @@ type Config struct {
 	Workers      int              // number of Raft workers; default max(1, GOMAXPROCS/2)
 	TickInterval time.Duration    // default 100 ms
 	Logger       *slog.Logger     // default slog.Default()
+	// Now, if set, is the monotonic clock for the stages of requests (timing.go). It has no effect
+	// on Raft.
+	Now func() time.Duration
 	// Gone reports whether a replica of range r is known to be permanently removed. It also returns
 	// the lowest replica ID that may still exist, according to the descriptor or tombstone. That ID
 	// applies only to this node, unless it is ids.EveryReplica, which means that the whole range is

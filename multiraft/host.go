@@ -87,7 +87,7 @@ func (h *Host) CompleteSync(worker int) bool {
 	}
 	// Deliver nothing after a failure: unsynced writes must not be acknowledged, and a later
 	// successful sync proves nothing.
-	in.finishSync(h.failure.Load() == nil)
+	in.finishSync(h.failure.Load() == nil, h.Now())
 	return true
 }
 

@@ -2,6 +2,7 @@ package multiraft
 
 import (
 	"sync"
+	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
 
@@ -30,6 +31,7 @@ type item struct {
 	group     *Group
 	task      Task
 	responses []response
+	synced    time.Duration // when the sync of a completion ended
 	control   func(*worker)
 }
 
@@ -132,14 +134,14 @@ func (in *inbox) oldest() (inflightSync, bool) {
 
 // finishSync dequeues the oldest sync and moves its responses to the inbox, or drops them if
 // deliver is false.
-func (in *inbox) finishSync(deliver bool) {
+func (in *inbox) finishSync(deliver bool, now time.Duration) {
 	in.mu.Lock()
 	responses := in.syncs[0].responses
 	n := copy(in.syncs, in.syncs[1:])
 	in.syncs[n] = inflightSync{}
 	in.syncs = in.syncs[:n]
 	if deliver {
-		in.items = append(in.items, item{kind: itemCompletion, responses: responses})
+		in.items = append(in.items, item{kind: itemCompletion, responses: responses, synced: now})
 		in.completions++
 	}
 	in.mu.Unlock()

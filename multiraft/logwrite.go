@@ -88,6 +88,9 @@ func (g *Group) stageAppend(b *store.Batch, m *raftpb.Message) (bool, error) {
 		write, barrier = true, g.hasBarrier(entries)
 		g.noteChange(entries)
 		g.noteAppend(entries)
+		if o := g.logObserver(); o != nil {
+			o.Appended(ids.Index(entries[len(entries)-1].GetIndex()))
+		}
 	}
 	term, vote, commit := g.term, g.vote, uint64(g.status.Commit)
 	if m.Term != nil {
@@ -185,6 +188,7 @@ func (s *worker) deliver(responses []response) {
 			continue
 		}
 		if ids.ReplicaID(r.msg.GetTo()) == g.cfg.Replica {
+			g.observeSynced(r.msg)
 			_ = g.step(r.msg)
 			g.checkMatching()
 			s.queue(g)

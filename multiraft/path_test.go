@@ -148,7 +148,7 @@ func TestResponsesKeepTheirOrderAcrossTheInbox(t *testing.T) {
 	if !in.queueBehind(r(2)) {
 		t.Fatal("delivered past a sync in flight")
 	}
-	in.finishSync(true)
+	in.finishSync(true, 0)
 	// Nothing is in flight, but 1 and 2 are still in the inbox.
 	if !in.queueBehind(r(3)) {
 		t.Fatal("delivered past a completion in the inbox")

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 	"sync/atomic"
+	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
 
@@ -61,6 +62,8 @@ type worker struct {
 	// Writes that no in-flight sync covers; see logwrite.go.
 	unsynced      []response
 	unsyncedBytes int
+
+	syncEnded, applyBegan time.Duration // the latest; see timing.go
 
 	// Buffers for reuse.
 	spareItems []item
@@ -286,6 +289,7 @@ func (s *worker) handle(items []item) {
 			s.runTask(it.group, it.task)
 		case itemCompletion:
 			s.inbox.handled()
+			s.syncEnded = max(s.syncEnded, it.synced)
 			s.deliver(it.responses)
 		case itemControl:
 			it.control(s)

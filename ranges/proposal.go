@@ -6,6 +6,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/reqtrace"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/ranges/logentry"
 	"github.com/flotilla-kv/flotilla/store"
@@ -35,6 +36,10 @@ type proposal struct {
 	// finish receives the outcome of a structural proposal. It is nil for writes.
 	finish  func(proposalOutcome)
 	payload []byte // cleared once proposed
+
+	// For traces only; see trace.go.
+	appended ids.Index // the end of the append that contains the entry; 0 before it
+	synced   bool
 }
 
 // proposals holds this leader's unapplied entries in log order. Entries of one term keep their
@@ -237,6 +242,9 @@ func (r *Replica) finish(p *proposal, v proposalOutcome, index ids.Index) {
 func (r *Replica) deliver(sequence uint64, v proposalOutcome, index ids.Index) {
 	for _, p := range r.pending.take(sequence) {
 		if p.sequence == sequence && v == applied {
+			if p.synced {
+				p.trace(reqtrace.Apply, r.group().ApplyBegan())
+			}
 			r.finish(p, v, index)
 		} else {
 			r.forgetRejected(p, index)

@@ -61,6 +61,7 @@ func (r *Replica) submitRead(req *kv.Request, done func(*kv.Response)) {
 // queue hands the read to the Raft worker.
 func (rd *read) queue() {
 	rd.handled = true // set first, since the worker may run it immediately
+	rd.r.traceQueued(rd.req)
 	if err := rd.r.enqueue(rd, 64+len(rd.req.Key)+len(rd.req.End)); err != nil {
 		rd.answer(rd.r.enqueueError(err))
 	}
@@ -89,7 +90,7 @@ func (rd *read) Run() {
 		rd.Granted()
 		return
 	}
-	r.group().Read(rd)
+	r.readIndex(rd)
 }
 
 // holdsLease reports whether this replica holds the lease in term for a read at ts, or for no
@@ -115,7 +116,7 @@ func (r *Replica) confirm(ts hlc.Timestamp, w multiraft.ReadWaiter) {
 		w.ReadReady(nil)
 		return
 	}
-	r.group().Read(w)
+	r.readIndex(w)
 }
 
 // ReadReady continues the read when a ReadIndex has confirmed leadership.
@@ -292,6 +293,7 @@ func (rd *read) answer(resp *kv.Response) {
 // serveReads serves a job's reads from one view, off the Raft worker.
 func (r *Replica) serveReads(list []*read) {
 	defer r.stopReadTimer(r.startReadTimer(list))
+	r.traceServing(list)
 	before := r.state.Load()
 	d := before.desc
 	lower, upper := d.GetStart(), d.GetEnd()

@@ -33,6 +33,7 @@ func (rd *read) long() bool {
 }
 
 func (q *readQueue) push(rd *read, r *Replica) {
+	r.traceQueued(rd.req)
 	if rd.isExport() {
 		// An export gets a job of its own, so that its CPU time is not counted with that of scans.
 		r.table.cfg.Scan(func() { r.serveReads([]*read{rd}) })

@@ -37,6 +37,9 @@ func (t *Table) route(req *kv.Request, done func(*kv.Response)) *Replica {
 			r = t.find(key)
 		}
 		if r != nil {
+			if req.Trace != nil {
+				req.Trace.Range = r.id
+			}
 			return r
 		}
 		resp = t.wrongRange(key, req.End)

@@ -338,6 +338,7 @@ func (r *Replica) answerDuplicate(w *write) bool {
 	}
 	if rec.flight != nil {
 		rec.flight.attached = append(rec.flight.attached, &w.pendingWrite)
+		r.traceReplicating(w.req)
 		r.latches.Release(&w.hold)
 		return true
 	}

@@ -104,6 +104,9 @@ type Config struct {
 	Shards       int   // Raft workers; defaults to one per two cores
 	UserRate     int   // requests per second per user; 0 means no limit
 	ReadWorkers  int   // goroutines that run reads; defaults to GOMAXPROCS
+	// SlowRequest is the duration from which a request enters the slow-request log. A negative value
+	// disables the log.
+	SlowRequest time.Duration
 	// ReplicationFactor is the number of replicas of every range.
 	ReplicationFactor int
 	// DeadAfter is how long a node may be silent, or a replica halted, before it is replaced.
@@ -190,6 +193,7 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.LoadSplitCPU, defaults.LoadSplitCPU)
 	setDefault(&c.LoadSplitOps, defaults.LoadSplitOps)
 	setDefault(&c.GCWindow, defaults.GCWindow)
+	setDefault(&c.SlowRequest, defaultSlowRequest)
 	setDefault(&c.CheckEvery, defaults.CheckEvery)
 	setDefault(&c.DrainTimeout, defaults.DrainTimeout)
 	setDefault(&c.SupportDuration, nodelease.DefaultDuration)

@@ -23,6 +23,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/reqtrace"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/rpc"
 )
@@ -130,7 +131,7 @@ func (n *node) serveEtcdAt(ctx context.Context, b *etcdBackend, p etcdPort) erro
 	defer close(p.stopped)
 	cfg := etcd.Config{
 		Backend: b, Keyspace: p.keyspace, Cluster: n.cluster, Self: uint64(n.self),
-		Logger: n.cfg.Logger, UserRate: n.s.cfg.UserRate,
+		Logger: n.cfg.Logger, UserRate: n.s.cfg.UserRate, Activity: n.activity, History: n.history,
 		LeaderSuspect: n.leaderSuspect, ReadLocal: n.readLocal, Drain: p.drain,
 		Scratch: func(size int64) (string, error) {
 			return n.store.Scratch("etcd"+p.keyspace, etcdFileRatio*uint64(max(size, 0)))
@@ -244,22 +245,29 @@ func (b *etcdBackend) Do(ctx context.Context, r *kv.Request) (*kv.Response, erro
 			return resp, nil
 		}
 	}
+	return b.forward(ctx, r)
+}
+
+// forward sends a request to the leader as a client of the cluster. If the request was slow there,
+// the response's Message has its stages.
+func (b *etcdBackend) forward(ctx context.Context, r *kv.Request) (*kv.Response, error) {
+	r.Trace.Enter(reqtrace.Forward, b.n.activity.Now())
 	c, err := b.connect(ctx)
 	if err != nil {
 		return nil, err
 	}
-	return clienthook.Raw(c).Do(ctx, r)
+	resp, err := clienthook.Raw(c).Do(ctx, r)
+	if err == nil {
+		r.Trace.Return(resp.Message, b.n.activity.Now())
+	}
+	return resp, err
 }
 
 // resend retries a write that was in the log when this node lost leadership, which also happens in
 // a planned transfer. The new leader deduplicates by write ID, so the write is applied at most
 // once.
 func (b *etcdBackend) resend(ctx context.Context, r *kv.Request) (*kv.Response, error) {
-	c, err := b.connect(ctx)
-	if err != nil {
-		return nil, err
-	}
-	resp, err := clienthook.Raw(c).Do(ctx, r)
+	resp, err := b.forward(ctx, r)
 	if err == nil && resp.Code != kv.CodeOK { // the first attempt may still have been applied
 		return nil, errOutcomeUnknown
 	}

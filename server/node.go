@@ -25,6 +25,7 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/repairpb"
 	"github.com/flotilla-kv/flotilla/ranges"
 	"github.com/flotilla-kv/flotilla/rpc"
+	"github.com/flotilla-kv/flotilla/server/activity"
 	"github.com/flotilla-kv/flotilla/server/admin"
 	"github.com/flotilla-kv/flotilla/server/internal/connlimit"
 	"github.com/flotilla-kv/flotilla/server/internal/ctxtime"
@@ -87,6 +88,8 @@ type node struct {
 	comparer   *comparer
 	resolver   *txnResolver
 	cleaner    *sessionCleaner
+	activity   *activity.Recorder
+	history    *nodeHistory
 	kv         *kvservice.Service
 	watch      *watchservice.Service
 	proxy      *proxy.Proxy
@@ -141,7 +144,8 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 	if err := n.loadAccess(); err != nil {
 		return nil, err
 	}
-	n.reporter = newReporter(n)
+	n.reporter, n.activity = newReporter(n), newActivity(n)
+	n.history = newHistory(n)
 	n.ids = idalloc.New(n.allocateIDs, n.registry.Recoveries)
 	n.reads = pool.New(n.cfg.ReadWorkers, maxReadBatch)
 	n.scans = pool.New(n.cfg.ReadWorkers, 1)
@@ -177,7 +181,7 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 	})
 	n.host, err = multiraft.NewHost(multiraft.Config{
 		Node: n.self, Store: n.store, Clock: n.clock, Transport: n.transport,
-		Support: n.support, Workers: n.cfg.Shards, Logger: n.cfg.Logger,
+		Support: n.support, Workers: n.cfg.Shards, Logger: n.cfg.Logger, Now: n.activity.Now,
 		Gone: n.table.Gone, OnGone: n.table.OnGone, OnHalted: n.table.OnHalted,
 		OnCandidate: n.table.OnCandidate, Nodes: n.registry.IDs, OnDivergence: n.table.OnDivergence,
 	})
@@ -213,6 +217,7 @@ func (n *node) wireTable(phys hlc.Clock) (err error) {
 		Execute: n.reads.Execute, Scan: n.scans.Execute, FullScan: n.rangeScans.Execute,
 		Collect:     n.gcPages.Execute,
 		NextRangeID: n.ids.Next, OnReport: n.reporter.rangeChanged,
+		OnChange: n.history.RangeChanged, OnLoad: n.history.AddLoad,
 		NeedVersion: n.reporter.requestVersion,
 		ResolveTxn:  n.resolver.enqueue, EndSession: n.cleaner.add,
 		Interpreter: keyspace.Interpreter{Quota: n.cfg.EtcdQuota, Counts: &keyspace.Counts{}},
@@ -248,22 +253,27 @@ func (n *node) wireServices() {
 		Hello: n.hello,
 		Self:  n.self, Cluster: n.cluster, Bytes: n.s.cfg.ClientBytes,
 		Caller: n.s.auth.StreamCaller, Denied: n.s.auth.AuditDenied, UserRate: n.s.cfg.UserRate,
-		OnProcedure: n.s.auth.AuditKeyspaceChange,
+		OnProcedure: n.s.auth.AuditKeyspaceChange, Activity: n.activity, Origin: n.streamOrigin,
+		OnRangeDeleted: n.history.RangeDeleted,
 	})
 	n.watch = watchservice.New(watchservice.Config{
 		Table: n.table, Clock: n.clock, Greet: n.kv.Greet, Adopt: n.kv.Adopt,
 		Pause: ctxtime.Sleep, Caller: n.s.auth.StreamCaller, Denied: n.s.auth.AuditDenied,
+		Connect: n.kv.Connect,
 	})
 	n.proxy = proxy.New(n.self, n.transport.ConnForClients, n.draining.Load, n.s.auth.OnBehalf)
 	n.listener = n.s.limitedGRPC(n.s.grpcLn)
 	n.grpc = n.s.auth.NewServer(
-		grpc.ChainUnaryInterceptor(n.listener.Unary, rpc.StampServer(n.clock, n.cluster)),
+		grpc.ChainUnaryInterceptor(n.listener.Unary, rpc.StampServer(n.clock, n.cluster),
+			n.forwardActivity),
 		grpc.StreamInterceptor(n.listener.Stream), grpc.ChainStreamInterceptor(n.proxy.Intercept),
 		// The store closes after the server, so no handler may outlive it.
 		grpc.WaitForHandlers(true))
 	n.transport.Register(n.grpc)
 	n.kv.Register(n.grpc)
 	n.watch.Register(n.grpc)
+	n.activity.Register(n.grpc, n.permissions)
+	n.history.Register(n.grpc)
 	n.verifier = repair.NewVerifier(n.store, n.cfg.Logger)
 	repairs := repair.NewService(n.cluster, n.router, n.verifier)
 	repairpb.RegisterRepairServer(n.grpc, repairs)
@@ -335,6 +345,8 @@ func (n *node) run(ctx context.Context) error {
 	part("journal", n.trimJournal)             // deletes obsolete journal segments
 	part("memory", returnMemory)               // returns free memory after a burst of work
 	part("huge pages", useHugePages)           // reduces TLB misses
+	part("activity", n.activity.Run)           // measures request rates
+	part("events", n.history.run)              // notices changes of peers and alarms
 	part("serve", func(context.Context) error { return n.serve(n.listener) })
 	part("keyspaces", n.compactKeyspaces)          // compacts etcd history
 	part("etcd", n.serveEtcd)                      // serves the etcd API

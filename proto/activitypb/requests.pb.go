@@ -89,9 +89,8 @@ type RatesReply struct {
 	NowUnixMillis int64                  `protobuf:"varint,2,opt,name=now_unix_millis,json=nowUnixMillis,proto3" json:"now_unix_millis,omitempty"`
 	StepSeconds   uint32                 `protobuf:"varint,3,opt,name=step_seconds,json=stepSeconds,proto3" json:"step_seconds,omitempty"`
 	Intervals     []*Interval            `protobuf:"bytes,4,rep,name=intervals,proto3" json:"intervals,omitempty"` // oldest first; the first and the last may be partial
-	Peers         []*Peer                `protobuf:"bytes,5,rep,name=peers,proto3" json:"peers,omitempty"`
-	Cores         uint32                 `protobuf:"varint,6,opt,name=cores,proto3" json:"cores,omitempty"`     // that the process may use
-	Clients       uint32                 `protobuf:"varint,7,opt,name=clients,proto3" json:"clients,omitempty"` // connected now
+	Cores         uint32                 `protobuf:"varint,5,opt,name=cores,proto3" json:"cores,omitempty"`        // that the process may use
+	Clients       uint32                 `protobuf:"varint,6,opt,name=clients,proto3" json:"clients,omitempty"`    // connected now
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -150,13 +149,6 @@ func (x *RatesReply) GetStepSeconds() uint32 {
 func (x *RatesReply) GetIntervals() []*Interval {
 	if x != nil {
 		return x.Intervals
-	}
-	return nil
-}
-
-func (x *RatesReply) GetPeers() []*Peer {
-	if x != nil {
-		return x.Peers
 	}
 	return nil
 }
@@ -411,77 +403,6 @@ func (x *Latency) GetSumMicros() uint64 {
 	return 0
 }
 
-// Peer is a node's view of its link to another node that it shares ranges with. If a link is cut
-// only from A to B, B reports that it is not receiving from A, and A that it is receiving from B
-// but is not acknowledged.
-type Peer struct {
-	state           protoimpl.MessageState `protogen:"open.v1"`
-	NodeId          uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Receiving       bool                   `protobuf:"varint,2,opt,name=receiving,proto3" json:"receiving,omitempty"`       // messages from the peer have arrived in the last few seconds
-	Acknowledged    bool                   `protobuf:"varint,3,opt,name=acknowledged,proto3" json:"acknowledged,omitempty"` // the peer has answered this node's messages in that time
-	RoundTripMicros uint32                 `protobuf:"varint,4,opt,name=round_trip_micros,json=roundTripMicros,proto3" json:"round_trip_micros,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
-}
-
-func (x *Peer) Reset() {
-	*x = Peer{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[5]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Peer) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Peer) ProtoMessage() {}
-
-func (x *Peer) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[5]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Peer.ProtoReflect.Descriptor instead.
-func (*Peer) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *Peer) GetNodeId() uint64 {
-	if x != nil {
-		return x.NodeId
-	}
-	return 0
-}
-
-func (x *Peer) GetReceiving() bool {
-	if x != nil {
-		return x.Receiving
-	}
-	return false
-}
-
-func (x *Peer) GetAcknowledged() bool {
-	if x != nil {
-		return x.Acknowledged
-	}
-	return false
-}
-
-func (x *Peer) GetRoundTripMicros() uint32 {
-	if x != nil {
-		return x.RoundTripMicros
-	}
-	return 0
-}
-
 // Key is a user's key, without any internal prefix.
 type Key struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -495,7 +416,7 @@ type Key struct {
 
 func (x *Key) Reset() {
 	*x = Key{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[6]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -507,7 +428,7 @@ func (x *Key) String() string {
 func (*Key) ProtoMessage() {}
 
 func (x *Key) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[6]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -520,7 +441,7 @@ func (x *Key) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Key.ProtoReflect.Descriptor instead.
 func (*Key) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{6}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Key) GetKeyspace() string {
@@ -564,7 +485,7 @@ type HotKeysRequest struct {
 
 func (x *HotKeysRequest) Reset() {
 	*x = HotKeysRequest{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[7]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -576,7 +497,7 @@ func (x *HotKeysRequest) String() string {
 func (*HotKeysRequest) ProtoMessage() {}
 
 func (x *HotKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[7]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -589,7 +510,7 @@ func (x *HotKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotKeysRequest.ProtoReflect.Descriptor instead.
 func (*HotKeysRequest) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{7}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *HotKeysRequest) GetNodeId() uint64 {
@@ -630,7 +551,7 @@ type HotKeysReply struct {
 
 func (x *HotKeysReply) Reset() {
 	*x = HotKeysReply{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[8]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -642,7 +563,7 @@ func (x *HotKeysReply) String() string {
 func (*HotKeysReply) ProtoMessage() {}
 
 func (x *HotKeysReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[8]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -655,7 +576,7 @@ func (x *HotKeysReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotKeysReply.ProtoReflect.Descriptor instead.
 func (*HotKeysReply) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{8}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *HotKeysReply) GetNodeId() uint64 {
@@ -686,7 +607,7 @@ type HotKey struct {
 
 func (x *HotKey) Reset() {
 	*x = HotKey{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[9]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -698,7 +619,7 @@ func (x *HotKey) String() string {
 func (*HotKey) ProtoMessage() {}
 
 func (x *HotKey) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[9]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -711,7 +632,7 @@ func (x *HotKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotKey.ProtoReflect.Descriptor instead.
 func (*HotKey) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{9}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *HotKey) GetKey() *Key {
@@ -753,7 +674,7 @@ type SlowRequestsRequest struct {
 
 func (x *SlowRequestsRequest) Reset() {
 	*x = SlowRequestsRequest{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[10]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -765,7 +686,7 @@ func (x *SlowRequestsRequest) String() string {
 func (*SlowRequestsRequest) ProtoMessage() {}
 
 func (x *SlowRequestsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[10]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -778,7 +699,7 @@ func (x *SlowRequestsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlowRequestsRequest.ProtoReflect.Descriptor instead.
 func (*SlowRequestsRequest) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{10}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SlowRequestsRequest) GetNodeId() uint64 {
@@ -817,7 +738,7 @@ type SlowRequestsReply struct {
 
 func (x *SlowRequestsReply) Reset() {
 	*x = SlowRequestsReply{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[11]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -829,7 +750,7 @@ func (x *SlowRequestsReply) String() string {
 func (*SlowRequestsReply) ProtoMessage() {}
 
 func (x *SlowRequestsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[11]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -842,7 +763,7 @@ func (x *SlowRequestsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlowRequestsReply.ProtoReflect.Descriptor instead.
 func (*SlowRequestsReply) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{11}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SlowRequestsReply) GetNodeId() uint64 {
@@ -896,7 +817,7 @@ type SlowRequest struct {
 
 func (x *SlowRequest) Reset() {
 	*x = SlowRequest{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[12]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -908,7 +829,7 @@ func (x *SlowRequest) String() string {
 func (*SlowRequest) ProtoMessage() {}
 
 func (x *SlowRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[12]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -921,7 +842,7 @@ func (x *SlowRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlowRequest.ProtoReflect.Descriptor instead.
 func (*SlowRequest) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{12}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *SlowRequest) GetId() uint64 {
@@ -1037,7 +958,7 @@ type Stages struct {
 
 func (x *Stages) Reset() {
 	*x = Stages{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[13]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1049,7 +970,7 @@ func (x *Stages) String() string {
 func (*Stages) ProtoMessage() {}
 
 func (x *Stages) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[13]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1062,7 +983,7 @@ func (x *Stages) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stages.ProtoReflect.Descriptor instead.
 func (*Stages) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{13}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Stages) GetQueueMicros() uint64 {
@@ -1117,7 +1038,7 @@ type ClientsRequest struct {
 
 func (x *ClientsRequest) Reset() {
 	*x = ClientsRequest{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[14]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1129,7 +1050,7 @@ func (x *ClientsRequest) String() string {
 func (*ClientsRequest) ProtoMessage() {}
 
 func (x *ClientsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[14]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1142,7 +1063,7 @@ func (x *ClientsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientsRequest.ProtoReflect.Descriptor instead.
 func (*ClientsRequest) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{14}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ClientsRequest) GetNodeId() uint64 {
@@ -1171,7 +1092,7 @@ type ClientsReply struct {
 
 func (x *ClientsReply) Reset() {
 	*x = ClientsReply{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[15]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1183,7 +1104,7 @@ func (x *ClientsReply) String() string {
 func (*ClientsReply) ProtoMessage() {}
 
 func (x *ClientsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[15]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1196,7 +1117,7 @@ func (x *ClientsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientsReply.ProtoReflect.Descriptor instead.
 func (*ClientsReply) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{15}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ClientsReply) GetNodeId() uint64 {
@@ -1241,13 +1162,14 @@ type Client struct {
 	ViaNode             uint64                 `protobuf:"varint,16,opt,name=via_node,json=viaNode,proto3" json:"via_node,omitempty"`                  // the node that forwards this connection; 0: direct
 	LastOperation       string                 `protobuf:"bytes,17,opt,name=last_operation,json=lastOperation,proto3" json:"last_operation,omitempty"` // as in Operation
 	IdleMillis          int64                  `protobuf:"varint,18,opt,name=idle_millis,json=idleMillis,proto3" json:"idle_millis,omitempty"`         // since its last request, to within two seconds
+	ClientId            uint64                 `protobuf:"fixed64,19,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`              // native only: the same on all nodes; 0 until it has written here
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
 
 func (x *Client) Reset() {
 	*x = Client{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[16]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1259,7 +1181,7 @@ func (x *Client) String() string {
 func (*Client) ProtoMessage() {}
 
 func (x *Client) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[16]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1272,7 +1194,7 @@ func (x *Client) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Client.ProtoReflect.Descriptor instead.
 func (*Client) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{16}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Client) GetId() uint64 {
@@ -1401,6 +1323,13 @@ func (x *Client) GetIdleMillis() int64 {
 	return 0
 }
 
+func (x *Client) GetClientId() uint64 {
+	if x != nil {
+		return x.ClientId
+	}
+	return 0
+}
+
 var File_proto_activitypb_requests_proto protoreflect.FileDescriptor
 
 const file_proto_activitypb_requests_proto_rawDesc = "" +
@@ -1409,16 +1338,15 @@ const file_proto_activitypb_requests_proto_rawDesc = "" +
 	"\fRatesRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12%\n" +
 	"\x0ewindow_seconds\x18\x02 \x01(\rR\rwindowSeconds\x12!\n" +
-	"\fstep_seconds\x18\x03 \x01(\rR\vstepSeconds\"\x8a\x02\n" +
+	"\fstep_seconds\x18\x03 \x01(\rR\vstepSeconds\"\xdb\x01\n" +
 	"\n" +
 	"RatesReply\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12&\n" +
 	"\x0fnow_unix_millis\x18\x02 \x01(\x03R\rnowUnixMillis\x12!\n" +
 	"\fstep_seconds\x18\x03 \x01(\rR\vstepSeconds\x129\n" +
-	"\tintervals\x18\x04 \x03(\v2\x1b.flotilla.activity.IntervalR\tintervals\x12-\n" +
-	"\x05peers\x18\x05 \x03(\v2\x17.flotilla.activity.PeerR\x05peers\x12\x14\n" +
-	"\x05cores\x18\x06 \x01(\rR\x05cores\x12\x18\n" +
-	"\aclients\x18\a \x01(\rR\aclients\"\x95\x02\n" +
+	"\tintervals\x18\x04 \x03(\v2\x1b.flotilla.activity.IntervalR\tintervals\x12\x14\n" +
+	"\x05cores\x18\x05 \x01(\rR\x05cores\x12\x18\n" +
+	"\aclients\x18\x06 \x01(\rR\aclients\"\x95\x02\n" +
 	"\bInterval\x12*\n" +
 	"\x11start_unix_millis\x18\x01 \x01(\x03R\x0fstartUnixMillis\x12\x16\n" +
 	"\x06millis\x18\x02 \x01(\rR\x06millis\x12<\n" +
@@ -1440,12 +1368,7 @@ const file_proto_activitypb_requests_proto_rawDesc = "" +
 	"\x12first_bound_micros\x18\x01 \x01(\rR\x10firstBoundMicros\x12\x16\n" +
 	"\x06counts\x18\x02 \x03(\x04R\x06counts\x12\x1d\n" +
 	"\n" +
-	"sum_micros\x18\x03 \x01(\x04R\tsumMicros\"\x8d\x01\n" +
-	"\x04Peer\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x1c\n" +
-	"\treceiving\x18\x02 \x01(\bR\treceiving\x12\"\n" +
-	"\facknowledged\x18\x03 \x01(\bR\facknowledged\x12*\n" +
-	"\x11round_trip_micros\x18\x04 \x01(\rR\x0froundTripMicros\"_\n" +
+	"sum_micros\x18\x03 \x01(\x04R\tsumMicros\"_\n" +
 	"\x03Key\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x16\n" +
@@ -1504,7 +1427,7 @@ const file_proto_activitypb_requests_proto_rawDesc = "" +
 	"\fClientsReply\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x123\n" +
 	"\aclients\x18\x02 \x03(\v2\x19.flotilla.activity.ClientR\aclients\x12\x14\n" +
-	"\x05total\x18\x03 \x01(\rR\x05total\"\xc8\x04\n" +
+	"\x05total\x18\x03 \x01(\rR\x05total\"\xe5\x04\n" +
 	"\x06Client\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n" +
 	"\bprotocol\x18\x02 \x01(\tR\bprotocol\x12\x18\n" +
@@ -1525,7 +1448,8 @@ const file_proto_activitypb_requests_proto_rawDesc = "" +
 	"\bvia_node\x18\x10 \x01(\x04R\aviaNode\x12%\n" +
 	"\x0elast_operation\x18\x11 \x01(\tR\rlastOperation\x12\x1f\n" +
 	"\vidle_millis\x18\x12 \x01(\x03R\n" +
-	"idleMillis2\xcf\x02\n" +
+	"idleMillis\x12\x1b\n" +
+	"\tclient_id\x18\x13 \x01(\x06R\bclientId2\xcf\x02\n" +
 	"\bRequests\x12G\n" +
 	"\x05Rates\x12\x1f.flotilla.activity.RatesRequest\x1a\x1d.flotilla.activity.RatesReply\x12M\n" +
 	"\aHotKeys\x12!.flotilla.activity.HotKeysRequest\x1a\x1f.flotilla.activity.HotKeysReply\x12\\\n" +
@@ -1544,51 +1468,49 @@ func file_proto_activitypb_requests_proto_rawDescGZIP() []byte {
 	return file_proto_activitypb_requests_proto_rawDescData
 }
 
-var file_proto_activitypb_requests_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_proto_activitypb_requests_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_proto_activitypb_requests_proto_goTypes = []any{
 	(*RatesRequest)(nil),        // 0: flotilla.activity.RatesRequest
 	(*RatesReply)(nil),          // 1: flotilla.activity.RatesReply
 	(*Interval)(nil),            // 2: flotilla.activity.Interval
 	(*Operation)(nil),           // 3: flotilla.activity.Operation
 	(*Latency)(nil),             // 4: flotilla.activity.Latency
-	(*Peer)(nil),                // 5: flotilla.activity.Peer
-	(*Key)(nil),                 // 6: flotilla.activity.Key
-	(*HotKeysRequest)(nil),      // 7: flotilla.activity.HotKeysRequest
-	(*HotKeysReply)(nil),        // 8: flotilla.activity.HotKeysReply
-	(*HotKey)(nil),              // 9: flotilla.activity.HotKey
-	(*SlowRequestsRequest)(nil), // 10: flotilla.activity.SlowRequestsRequest
-	(*SlowRequestsReply)(nil),   // 11: flotilla.activity.SlowRequestsReply
-	(*SlowRequest)(nil),         // 12: flotilla.activity.SlowRequest
-	(*Stages)(nil),              // 13: flotilla.activity.Stages
-	(*ClientsRequest)(nil),      // 14: flotilla.activity.ClientsRequest
-	(*ClientsReply)(nil),        // 15: flotilla.activity.ClientsReply
-	(*Client)(nil),              // 16: flotilla.activity.Client
+	(*Key)(nil),                 // 5: flotilla.activity.Key
+	(*HotKeysRequest)(nil),      // 6: flotilla.activity.HotKeysRequest
+	(*HotKeysReply)(nil),        // 7: flotilla.activity.HotKeysReply
+	(*HotKey)(nil),              // 8: flotilla.activity.HotKey
+	(*SlowRequestsRequest)(nil), // 9: flotilla.activity.SlowRequestsRequest
+	(*SlowRequestsReply)(nil),   // 10: flotilla.activity.SlowRequestsReply
+	(*SlowRequest)(nil),         // 11: flotilla.activity.SlowRequest
+	(*Stages)(nil),              // 12: flotilla.activity.Stages
+	(*ClientsRequest)(nil),      // 13: flotilla.activity.ClientsRequest
+	(*ClientsReply)(nil),        // 14: flotilla.activity.ClientsReply
+	(*Client)(nil),              // 15: flotilla.activity.Client
 }
 var file_proto_activitypb_requests_proto_depIdxs = []int32{
 	2,  // 0: flotilla.activity.RatesReply.intervals:type_name -> flotilla.activity.Interval
-	5,  // 1: flotilla.activity.RatesReply.peers:type_name -> flotilla.activity.Peer
-	3,  // 2: flotilla.activity.Interval.operations:type_name -> flotilla.activity.Operation
-	4,  // 3: flotilla.activity.Interval.fsync:type_name -> flotilla.activity.Latency
-	4,  // 4: flotilla.activity.Operation.latency:type_name -> flotilla.activity.Latency
-	9,  // 5: flotilla.activity.HotKeysReply.keys:type_name -> flotilla.activity.HotKey
-	6,  // 6: flotilla.activity.HotKey.key:type_name -> flotilla.activity.Key
-	12, // 7: flotilla.activity.SlowRequestsReply.requests:type_name -> flotilla.activity.SlowRequest
-	6,  // 8: flotilla.activity.SlowRequest.key:type_name -> flotilla.activity.Key
-	13, // 9: flotilla.activity.SlowRequest.stages:type_name -> flotilla.activity.Stages
-	16, // 10: flotilla.activity.ClientsReply.clients:type_name -> flotilla.activity.Client
-	0,  // 11: flotilla.activity.Requests.Rates:input_type -> flotilla.activity.RatesRequest
-	7,  // 12: flotilla.activity.Requests.HotKeys:input_type -> flotilla.activity.HotKeysRequest
-	10, // 13: flotilla.activity.Requests.SlowRequests:input_type -> flotilla.activity.SlowRequestsRequest
-	14, // 14: flotilla.activity.Requests.Clients:input_type -> flotilla.activity.ClientsRequest
-	1,  // 15: flotilla.activity.Requests.Rates:output_type -> flotilla.activity.RatesReply
-	8,  // 16: flotilla.activity.Requests.HotKeys:output_type -> flotilla.activity.HotKeysReply
-	11, // 17: flotilla.activity.Requests.SlowRequests:output_type -> flotilla.activity.SlowRequestsReply
-	15, // 18: flotilla.activity.Requests.Clients:output_type -> flotilla.activity.ClientsReply
-	15, // [15:19] is the sub-list for method output_type
-	11, // [11:15] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	3,  // 1: flotilla.activity.Interval.operations:type_name -> flotilla.activity.Operation
+	4,  // 2: flotilla.activity.Interval.fsync:type_name -> flotilla.activity.Latency
+	4,  // 3: flotilla.activity.Operation.latency:type_name -> flotilla.activity.Latency
+	8,  // 4: flotilla.activity.HotKeysReply.keys:type_name -> flotilla.activity.HotKey
+	5,  // 5: flotilla.activity.HotKey.key:type_name -> flotilla.activity.Key
+	11, // 6: flotilla.activity.SlowRequestsReply.requests:type_name -> flotilla.activity.SlowRequest
+	5,  // 7: flotilla.activity.SlowRequest.key:type_name -> flotilla.activity.Key
+	12, // 8: flotilla.activity.SlowRequest.stages:type_name -> flotilla.activity.Stages
+	15, // 9: flotilla.activity.ClientsReply.clients:type_name -> flotilla.activity.Client
+	0,  // 10: flotilla.activity.Requests.Rates:input_type -> flotilla.activity.RatesRequest
+	6,  // 11: flotilla.activity.Requests.HotKeys:input_type -> flotilla.activity.HotKeysRequest
+	9,  // 12: flotilla.activity.Requests.SlowRequests:input_type -> flotilla.activity.SlowRequestsRequest
+	13, // 13: flotilla.activity.Requests.Clients:input_type -> flotilla.activity.ClientsRequest
+	1,  // 14: flotilla.activity.Requests.Rates:output_type -> flotilla.activity.RatesReply
+	7,  // 15: flotilla.activity.Requests.HotKeys:output_type -> flotilla.activity.HotKeysReply
+	10, // 16: flotilla.activity.Requests.SlowRequests:output_type -> flotilla.activity.SlowRequestsReply
+	14, // 17: flotilla.activity.Requests.Clients:output_type -> flotilla.activity.ClientsReply
+	14, // [14:18] is the sub-list for method output_type
+	10, // [10:14] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_proto_activitypb_requests_proto_init() }
@@ -1602,7 +1524,7 @@ func file_proto_activitypb_requests_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_activitypb_requests_proto_rawDesc), len(file_proto_activitypb_requests_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   17,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

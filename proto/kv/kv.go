@@ -19,6 +19,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/reqtrace"
 )
 
 // Internal key prefixes. Keys below SystemPrefix are local to a node and never routed.
@@ -131,6 +132,9 @@ type Request struct {
 	Checks          []Check  // atomic: must have no version above ExpectedVersion
 	Ticket          uint64   // identifies the reservations of a retried transaction
 	Others          [][]byte // commit: one locked key from each other range with locks
+
+	// Trace, if set, records the request's stages within a node. It is not sent.
+	Trace *reqtrace.Trace
 }
 
 // Code is the result of a request.

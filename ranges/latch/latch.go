@@ -42,6 +42,32 @@ type Waiter interface {
 	Aborted()
 }
 
+// Observer is an optional interface of a Waiter that times its waits.
+type Observer interface {
+	// Waiting is called with true when the request is blocked, and with false before it continues.
+	Waiting(waiting bool)
+}
+
+func observe(op Waiter, waiting bool) {
+	if o, ok := op.(Observer); ok {
+		o.Waiting(waiting)
+	}
+}
+
+// begins reports whether the request has to wait, and if so notifies it.
+func (w *wait) begins() bool {
+	if w.blockers > 0 {
+		observe(w.op, true)
+	}
+	return w.blockers > 0
+}
+
+func grantOrWait(h *Hold, op Waiter) {
+	if !h.begins() {
+		op.Granted()
+	}
+}
+
 // wait counts the holds that a request still waits for.
 type wait struct {
 	blockers int
@@ -112,9 +138,7 @@ func (l *Latches) Acquire(h *Hold, op Waiter) {
 			l.points.Set(k, append(held, h))
 		}
 	}
-	if h.blockers == 0 {
-		op.Granted()
-	}
+	grantOrWait(h, op)
 }
 
 // AcquireReserved is like Acquire, for a span request that has a reservation. The request goes
@@ -147,9 +171,7 @@ func (l *Latches) AcquireReserved(h *Hold, op Waiter) bool {
 		}
 	})
 	l.spans = append(l.spans, h)
-	if h.blockers == 0 {
-		op.Granted()
-	}
+	grantOrWait(h, op)
 	return true
 }
 
@@ -234,9 +256,7 @@ func (l *Latches) AcquireRecord(h *Hold, op Waiter) {
 		}
 		l.enter(k, h)
 	}
-	if h.blockers == 0 {
-		op.Granted()
-	}
+	grantOrWait(h, op)
 }
 
 // enter adds h to the holds of a key.
@@ -267,7 +287,7 @@ func (l *Latches) AwaitWrites(start, end string, owner any, op Waiter) (free, wa
 			w.blockers++
 		}
 	})
-	return true, w.blockers > 0
+	return true, w.begins()
 }
 
 func (l *Latches) over(start, end string, visit func(*Hold)) {
@@ -349,7 +369,7 @@ func (l *Latches) Await(start, end string, ts hlc.Timestamp, op Waiter) bool {
 		}
 	}
 	l.over(start, end, block)
-	return w.blockers > 0
+	return w.begins()
 }
 
 // AwaitLocks is like Await but waits only for transaction locks.
@@ -361,7 +381,7 @@ func (l *Latches) AwaitLocks(start, end string, ts hlc.Timestamp, op Waiter) boo
 			w.blockers++
 		}
 	})
-	return w.blockers > 0
+	return w.begins()
 }
 
 // Below returns the highest timestamp, at most ts, at which a read of key misses no write in
@@ -438,6 +458,7 @@ func (l *Latches) Resume() {
 	for len(l.runnable) > 0 {
 		op := l.runnable[0]
 		l.runnable = l.runnable[1:]
+		observe(op, false)
 		op.Granted()
 	}
 	l.runnable = nil

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/internal/access"
+	"github.com/flotilla-kv/flotilla/proto/activitypb"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/repairpb"
@@ -86,6 +87,9 @@ func authorize(req any, perms *access.Set) error {
 	case *adminpb.LookupRequest, *adminpb.ShowAccessRequest, *adminpb.ChangeAccessRequest,
 		*grpc_health_v1.HealthCheckRequest, *grpc_health_v1.HealthListRequest:
 		enough = true // the reply is redacted, or the handler checks the change
+	case *activitypb.HotKeysRequest, *activitypb.SlowRequestsRequest, *activitypb.ClientsRequest,
+		*activitypb.MembersRequest, *activitypb.EventsRequest, *activitypb.LoadRequest:
+		enough = true // the handler redacts the reply
 	case *adminpb.StatusRequest:
 		enough = r.GetLocalOnly()
 	case *adminpb.ListRangesRequest:

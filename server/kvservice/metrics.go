@@ -2,17 +2,10 @@ package kvservice
 
 import (
 	"sync/atomic"
-	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/histogram"
 	"github.com/flotilla-kv/flotilla/proto/kv"
-)
-
-// The request latency histogram: the upper bound of the first bucket, and the number of bounded
-// buckets (up to 6.5 s).
-const (
-	requestBucket  = 50 * time.Microsecond
-	requestBuckets = 18
+	"github.com/flotilla-kv/flotilla/server/activity"
 )
 
 // codesKnown is the number of result codes that have a counter. Unknown codes share the last
@@ -26,25 +19,42 @@ type metrics struct {
 	verbs   []verbMetrics // by verb; index 0 is for unknown verbs
 }
 
+// verbMetrics times each request once: in clients if it is user load, and in others if it came from
+// a node or was redirected.
 type verbMetrics struct {
-	codes [codesKnown]atomic.Uint64
-	times *histogram.Histogram
+	codes   [codesKnown]atomic.Uint64
+	clients *activity.Operation
+	others  *histogram.Histogram
 }
 
-func newMetrics() *metrics {
+func newMetrics(r *activity.Recorder) *metrics {
 	m := &metrics{verbs: make([]verbMetrics, len(kv.Verbs())+1)}
 	for i := range m.verbs {
-		m.verbs[i].times = histogram.New(requestBucket, requestBuckets)
+		name, write := "unknown", false
+		if v := kv.Verb(i); v.Known() {
+			name, write = v.String(), !v.Reads()
+		}
+		m.verbs[i].clients = r.Operation(name, write)
+		m.verbs[i].others = histogram.New(activity.FirstBucket, activity.Buckets)
 	}
 	return m
 }
 
-func (m *metrics) answered(v kv.Verb, c kv.Code, took time.Duration) {
+func (m *metrics) of(v kv.Verb) *verbMetrics {
 	if !v.Known() {
 		v = 0
 	}
-	m.verbs[v].codes[min(int(c), codesKnown-1)].Add(1)
-	m.verbs[v].times.Add(took)
+	return &m.verbs[v]
+}
+
+func (m *verbMetrics) times() histogram.Reading {
+	all, others := m.clients.Times(), m.others.Read()
+	all.Count += others.Count
+	all.Sum += others.Sum
+	for bound, n := range others.Buckets {
+		all.Buckets[bound] += n
+	}
+	return all
 }
 
 // Requests holds the statistics of completed requests for one verb.
@@ -58,7 +68,7 @@ type Requests struct {
 func (k *Service) Requests() (all []Requests) {
 	for i := range k.metrics.verbs {
 		m := &k.metrics.verbs[i]
-		r := Requests{Verb: kv.Verb(i), Codes: make(map[kv.Code]uint64), Times: m.times.Read()}
+		r := Requests{Verb: kv.Verb(i), Codes: make(map[kv.Code]uint64), Times: m.times()}
 		for c := range m.codes {
 			if n := m.codes[c].Load(); n > 0 {
 				r.Codes[kv.Code(c)] = n

@@ -1,6 +1,7 @@
 package kvservice
 
 import (
+	"context"
 	"fmt"
 	"strings"
 	"sync"
@@ -9,7 +10,9 @@ import (
 	"golang.org/x/time/rate"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/server/proxy"
 )
 
 // rateWindow is both the rate limiter's burst window and the retry delay after a rejection. They
@@ -22,9 +25,12 @@ const NodeAgent = "flotilla-node"
 
 // isNode reports whether a stream was opened by a node. An authenticated user cannot claim to be
 // one; without authentication, all callers are trusted anyway.
-func (c *stream) isNode() bool {
-	agent := metadata.ValueFromIncomingContext(c.ctx, "user-agent")
-	return c.caller == nil && len(agent) == 1 && strings.HasPrefix(agent[0], NodeAgent+" ")
+func isNode(ctx context.Context, caller *access.Caller) bool {
+	agent := metadata.ValueFromIncomingContext(ctx, proxy.AgentKey)
+	if len(agent) == 0 {
+		agent = metadata.ValueFromIncomingContext(ctx, "user-agent")
+	}
+	return caller == nil && len(agent) == 1 && strings.HasPrefix(agent[0], NodeAgent+" ")
 }
 
 // rateLimits limits the requests per second of each user. A node with saturated CPUs is slow for

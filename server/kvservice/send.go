@@ -72,6 +72,7 @@ func (c *stream) send(out []queuedResponse) error {
 		for i := range out[:n] {
 			buf = kv.AppendResponse(buf, out[i].response)
 		}
+		c.client.Sent(len(buf))
 		err := c.s.SendMsg(&framecodec.Raw{Data: buf, Pool: pool})
 		c.mu.Lock()
 		c.leave(n, weight)

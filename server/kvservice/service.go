@@ -19,12 +19,14 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/reqtrace"
 	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges"
 	"github.com/flotilla-kv/flotilla/rpc"
+	"github.com/flotilla-kv/flotilla/server/activity"
 )
 
 const (
@@ -68,6 +70,13 @@ type Config struct {
 	// series on one stream with the same keyspace and kind, such as an import, it is called once
 	// per second.
 	OnProcedure func(s context.Context, head, request []byte)
+	// OnRangeDeleted, if set, is called for each page of a range deletion by a caller other than a
+	// node. It must not block.
+	OnRangeDeleted func(s context.Context, start, end []byte, keys int)
+	// Activity records the requests of callers other than nodes. The default is a private recorder.
+	Activity *activity.Recorder
+	// Origin, if set, returns the address of a stream's client, and the node that forwards it.
+	Origin func(s context.Context) (address string, via ids.NodeID)
 	// Bytes bounds the memory for the in-flight requests of all clients.
 	Bytes int64
 	// UserRate limits the requests per second of each user. 0 means unlimited.
@@ -88,9 +97,13 @@ func New(cfg Config) *Service {
 	if cfg.Caller == nil {
 		cfg.Caller = func(context.Context) *access.Caller { return nil }
 	}
+	if cfg.Activity == nil {
+		cfg.Activity = activity.New(activity.Config{})
+	}
 	return &Service{
-		cfg: cfg, leaving: make(chan struct{}), metrics: newMetrics(), budget: newBudget(cfg.Bytes),
-		rates: rateLimits{limit: cfg.UserRate, users: map[string]*userLimiter{}},
+		cfg: cfg, leaving: make(chan struct{}), budget: newBudget(cfg.Bytes),
+		metrics: newMetrics(cfg.Activity),
+		rates:   rateLimits{limit: cfg.UserRate, users: map[string]*userLimiter{}},
 	}
 }
 
@@ -126,7 +139,8 @@ type stream struct {
 	sent         signal.Signal // signalled when memory is released
 	batch        []ranges.Call // reused by the reader
 	caller       *access.Caller
-	node         bool // the caller is a node
+	node         bool             // the caller is a node
+	client       *activity.Client // nil for a node
 	rate         *userLimiter
 	reservations reservations // owned by the reader
 	ran          string       // head and kind of the last audited procedure; owned by the reader
@@ -150,7 +164,8 @@ type pending struct {
 	stream  *stream
 	request *kv.Request
 	weight  int
-	began   time.Time
+	began   time.Duration // on the clock of Config.Activity
+	trace   reqtrace.Trace
 	perms   *access.Set // as of the request's arrival; nil means unrestricted
 }
 
@@ -176,7 +191,9 @@ func (k *Service) serve(s grpc.ServerStream) error {
 		k: k, s: s, ctx: ctx, caller: k.cfg.Caller(ctx),
 		ready: signal.New(), sent: signal.New(),
 	}
-	if c.node = c.isNode(); !c.node {
+	c.client = k.Connect(ctx)
+	defer c.client.Close()
+	if c.node = c.client == nil; !c.node {
 		var done func()
 		c.rate, done = k.rates.open(c.caller.Name())
 		defer done()
@@ -254,6 +271,7 @@ func (c *stream) read() error {
 		if err := c.s.RecvMsg(&in); err != nil {
 			return err
 		}
+		c.client.Received(len(in.Data))
 		// Decode into a new frame each time, because its requests stay in use until they complete.
 		var f kv.Frame
 		if err := kv.DecodeFrame(in.Data, &f); err != nil {
@@ -277,38 +295,49 @@ func (c *stream) read() error {
 // an iterator.
 func (c *stream) submit(f *kv.Frame, refusal error) error {
 	calls := make([]pending, len(f.Requests))
-	began, perms := time.Now(), c.caller.Permissions()
+	began, perms := c.k.cfg.Activity.Now(), c.caller.Permissions()
+	arrived, resumed := c.k.cfg.Activity.Time(began), time.Duration(0)
+	if n := len(f.Requests); n > 0 {
+		last := &f.Requests[n-1]
+		c.client.Begin(n, c.k.metrics.of(last.Verb).clients)
+		c.client.SetWriterID(last.Identity.Client)
+	}
 	batch := c.batch[:0]
 	for i := range f.Requests {
 		req := &f.Requests[i]
-		calls[i] = pending{
-			stream: c, request: req, weight: weight(req), began: began, perms: perms,
-		}
-		if !c.enter(calls[i].weight) {
+		p := &calls[i]
+		p.stream, p.request, p.weight, p.began, p.perms = c, req, weight(req), began, perms
+		req.Trace = &p.trace
+		if !c.enter(p.weight) {
 			// Submit the batch so far before blocking, because admit may be waiting for memory that
 			// the batch holds.
 			c.k.cfg.Submit(batch)
 			batch = batch[:0]
-			if err := c.admit(calls[i].weight); err != nil {
+			if err := c.admit(p.weight); err != nil {
+				c.client.End(len(calls) - i)
 				return err
 			}
+			resumed = c.k.cfg.Activity.Now()
+		}
+		if resumed != 0 && req.Verb.Reads() { // or the backpressure would count as reading
+			p.trace.Enter(reqtrace.Apply, resumed)
 		}
 		bad := authorize(req, refusal, perms)
 		if bad == nil {
-			bad = c.rate.refuse(req, began)
+			bad = c.rate.refuse(req, arrived)
 		}
 		if bad != nil {
 			if bad.Code == kv.CodeDenied {
 				c.k.cfg.Denied(c.ctx, req.Verb.String(), bad.Message)
 			}
-			calls[i].done(bad)
+			p.done(bad)
 			continue
 		}
 		c.reservations.track(req)
 		if req.Verb == kv.VerbRun {
-			c.auditProcedure(req, began)
+			c.auditProcedure(req, arrived)
 		}
-		batch = append(batch, ranges.Call{Request: req, Done: calls[i].done})
+		batch = append(batch, ranges.Call{Request: req, Done: p.done})
 	}
 	c.k.cfg.Submit(batch)
 	clear(batch)
@@ -357,6 +386,7 @@ func (c *stream) enter(weight int) bool {
 func (c *stream) leave(n, weight int) {
 	before := borrowed(c.bytes)
 	c.requests -= n
+	c.client.End(n)
 	c.bytes -= weight
 	if less := before - borrowed(c.bytes); less > 0 {
 		c.k.budget.release(less)
@@ -382,8 +412,7 @@ func (p *pending) done(r *kv.Response) {
 		copied.ID = p.request.ID
 		r = &copied
 	}
-	r = redact(r, p.request, p.perms)
-	p.stream.k.metrics.answered(p.request.Verb, r.Code, time.Since(p.began))
+	r = p.record(redact(r, p.request, p.perms))
 	c := p.stream
 	c.mu.Lock()
 	if c.closed {

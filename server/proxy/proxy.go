@@ -15,6 +15,7 @@ import (
 	"fmt"
 	"io"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -22,6 +23,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
@@ -34,6 +36,39 @@ const (
 	toKey  = "flotilla-to"
 	viaKey = "flotilla-via"
 )
+
+// Metadata keys in which the proxy passes on the client's address and user agent.
+const (
+	addressKey = "flotilla-client-address"
+	AgentKey   = "flotilla-client-agent"
+)
+
+// Origin returns the address of a stream's client, and the node that forwards the stream or 0. Only
+// a peer that is trusted to be a node can speak for another address.
+func Origin(ctx context.Context, trusted bool) (address string, via ids.NodeID) {
+	from := metadata.ValueFromIncomingContext(ctx, addressKey)
+	by := metadata.ValueFromIncomingContext(ctx, viaKey)
+	if trusted && len(from) == 1 && len(by) == 1 {
+		id, _ := strconv.ParseUint(by[0], 10, 64)
+		return from[0], ids.NodeID(id)
+	}
+	if p, ok := peer.FromContext(ctx); ok && p.Addr != nil {
+		address = p.Addr.String()
+	}
+	return address, 0
+}
+
+// withOrigin adds what Origin and AgentKey need to the outgoing context.
+func withOrigin(ctx context.Context) context.Context {
+	address, _ := Origin(ctx, false)
+	ctx = metadata.AppendToOutgoingContext(ctx, addressKey, address)
+	agent := metadata.ValueFromIncomingContext(ctx, "user-agent")
+	unsendable := func(r rune) bool { return r < ' ' || r > '~' }
+	if len(agent) == 1 && !strings.ContainsFunc(agent[0], unsendable) {
+		ctx = metadata.AppendToOutgoingContext(ctx, AgentKey, agent[0])
+	}
+	return ctx
+}
 
 const (
 	// connectTimeout limits the time to connect to the target. The client waits 1.5 s for a proxied
@@ -141,7 +176,7 @@ func (p *Proxy) leave(to ids.NodeID) {
 
 // forward connects a client to the target until either ends the stream.
 func (p *Proxy) forward(s grpc.ServerStream, to ids.NodeID, method string) error {
-	ctx, cancel := context.WithCancelCause(p.onBehalf(s.Context()))
+	ctx, cancel := context.WithCancelCause(withOrigin(p.onBehalf(s.Context())))
 	defer cancel(nil)
 	out, err := p.dial(ctx, cancel, to, method)
 	if err != nil {

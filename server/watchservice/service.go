@@ -24,6 +24,7 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges"
+	"github.com/flotilla-kv/flotilla/server/activity"
 )
 
 // minFrameInterval is the minimum time between two frames of a stream. It batches changes under
@@ -45,6 +46,8 @@ type Config struct {
 	// Caller and Denied are as in kvservice.Config.
 	Caller func(context.Context) *access.Caller
 	Denied func(s context.Context, verb, why string)
+	// Connect returns the record of a stream's client, as kvservice.Service.Connect does.
+	Connect func(context.Context) *activity.Client
 }
 
 // Service serves watch streams. It is safe for concurrent use.
@@ -98,6 +101,8 @@ func (k *Service) serve(s grpc.ServerStream) error {
 	news := signal.New()
 	session := NewSession(k.cfg.Table, &k.limits, news.Give)
 	session.caller = k.cfg.Caller(ctx)
+	session.client = k.cfg.Connect(ctx)
+	defer session.client.Close()
 	session.denied = func(why string) { k.cfg.Denied(ctx, "watch", why) }
 	defer session.caller.Watch(session.recheck)()
 	defer session.Close()
@@ -118,6 +123,7 @@ func (k *Service) read(s grpc.ServerStream, session *Session) error {
 		if err := s.RecvMsg(&in); err != nil {
 			return err
 		}
+		session.client.Received(len(in.Data))
 		var f kv.Frame
 		if err := kv.DecodeFrame(in.Data, &f); err != nil {
 			return status.Error(codes.InvalidArgument, err.Error())
@@ -142,7 +148,7 @@ func (k *Service) write(
 		list := session.Fill()
 		for rest := list; len(rest) > 0; {
 			n := fitInFrame(rest)
-			if k.send(s, &kv.Frame{Kind: kv.FrameResponses, Responses: rest[:n]}) != nil {
+			if k.send(s, session, &kv.Frame{Kind: kv.FrameResponses, Responses: rest[:n]}) != nil {
 				return
 			}
 			rest = rest[n:]
@@ -159,16 +165,18 @@ func (k *Service) write(
 			return
 		case <-leaving:
 			leaving = nil
-			if k.send(s, &kv.Frame{Kind: kv.FrameLeaving}) != nil {
+			if k.send(s, session, &kv.Frame{Kind: kv.FrameLeaving}) != nil {
 				return
 			}
 		}
 	}
 }
 
-func (k *Service) send(s grpc.ServerStream, f *kv.Frame) error {
+func (k *Service) send(s grpc.ServerStream, session *Session, f *kv.Frame) error {
 	f.Stamp = k.cfg.Clock.NowOrLast()
 	pool := framecodec.Buffers()
 	buf := pool.Get(f.Size())
-	return s.SendMsg(&framecodec.Raw{Data: f.AppendTo((*buf)[:0]), Pool: pool})
+	data := f.AppendTo((*buf)[:0])
+	session.client.Sent(len(data))
+	return s.SendMsg(&framecodec.Raw{Data: data, Pool: pool})
 }

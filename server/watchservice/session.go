@@ -11,6 +11,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges"
+	"github.com/flotilla-kv/flotilla/server/activity"
 	"github.com/flotilla-kv/flotilla/server/kvservice"
 )
 
@@ -37,6 +38,7 @@ type Session struct {
 	limits *Limits
 	wake   func()
 	caller *access.Caller   // nil means unrestricted
+	client *activity.Client // may be nil
 	denied func(why string) // called when a watch is denied
 
 	// Set by Fill; see Interval.
@@ -157,6 +159,7 @@ func (s *Session) enter(r *kv.Request) *watch {
 			"the node has reached its limit of %d watches", maxNodeWatches))
 		return nil
 	}
+	s.client.AddWatches(1)
 	s.watches[x.id] = x
 	s.order = append(s.order, x)
 	return x
@@ -248,6 +251,7 @@ func (s *Session) end(id uint64) {
 	if x != nil {
 		x.source.Stop()
 		s.limits.watches.Add(-1)
+		s.client.AddWatches(-1)
 	}
 }
 

@@ -138,6 +138,8 @@ func (f *flags) registerWork(fs *pflag.FlagSet, d server.Config) {
 		"serve reads locally under the leader's lease; if false, confirm every read with a quorum")
 	fs.IntVar(&c.UserRate, "user-rate", 0,
 		"requests per second that the node accepts from each user, or from each client if\nthere are no certificates (0: unlimited)")
+	fs.DurationVar(&c.SlowRequest, "slow-request", d.SlowRequest,
+		"duration from which a request is listed by \"flotilla slow\" (negative: never)")
 	fs.IntVar(&c.Shards, "raft-workers", 0, "number of Raft workers (0: one per two cores)")
 	fs.IntVar(&c.ReadWorkers, "read-workers", 0, "number of read workers (0: one per core)")
 }

@@ -1,0 +1,270 @@
+package etcd
+
+import (
+	"context"
+	"errors"
+	"net"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+
+	"github.com/flotilla-kv/flotilla/internal/reqtrace"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/server/activity"
+)
+
+// This file reports calls to Config.Activity. The node that receives a call counts it, because only
+// that node knows the client. The leader does not count what is forwarded to it.
+
+// operations holds the counters for each kind of call.
+type operations struct{ get, put, delete, txn, lease, other *activity.Operation }
+
+func newOperations(r *activity.Recorder) operations {
+	return operations{
+		get: r.Operation("etcd-range", false), put: r.Operation("etcd-put", true),
+		delete: r.Operation("etcd-delete", true), txn: r.Operation("etcd-txn", true),
+		lease: r.Operation("etcd-lease", false), other: r.Operation("etcd-other", false),
+	}
+}
+
+func (o *operations) of(req any) *activity.Operation {
+	switch req.(type) {
+	case *pb.RangeRequest:
+		return o.get
+	case *pb.PutRequest:
+		return o.put
+	case *pb.DeleteRangeRequest:
+		return o.delete
+	case *pb.TxnRequest:
+		return o.txn
+	case *pb.LeaseGrantRequest, *pb.LeaseRevokeRequest, *pb.LeaseKeepAliveRequest,
+		*pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest:
+		return o.lease
+	}
+	return o.other
+}
+
+// clientAddr is the local address of a client's connection. Both gRPC and HTTP pass that address to
+// handlers, which thus find the client without a lookup.
+type clientAddr struct {
+	net.Addr
+	client *activity.Client
+}
+
+// clientOf returns the client that made a call, or nil if it is unknown.
+func (s *Server) clientOf(ctx context.Context) *activity.Client {
+	if p, ok := peer.FromContext(ctx); ok {
+		if a, ok := p.LocalAddr.(*clientAddr); ok {
+			return a.client
+		}
+	}
+	call, _, _ := s.calls.find(ctx)
+	return call.client
+}
+
+// Context keys for the user of an authorized stream, and for a call's *reqtrace.Trace.
+type (
+	userKey  struct{}
+	traceKey struct{}
+)
+
+// observedCall is a request in progress, and the context in which it runs.
+type observedCall struct {
+	context.Context
+	s              *Server
+	req            any
+	client         *activity.Client
+	user, keyspace string // keyspace is empty unless it is valid and the user may use it
+	began          time.Duration
+	trace          reqtrace.Trace
+}
+
+// observe begins a request. The caller must call end.
+func (s *Server) observe(ctx context.Context, req any) *observedCall {
+	c := &observedCall{
+		Context: ctx, s: s, req: req, client: s.clientOf(ctx), began: s.cfg.Activity.Now(),
+	}
+	c.client.Begin(1, s.operations.of(req))
+	return c
+}
+
+// observeOnStream is observe for a request on a stream, which is already authorized.
+func (s *Server) observeOnStream(ctx context.Context, req any) *observedCall {
+	c := s.observe(ctx, req)
+	user, _ := ctx.Value(userKey{}).(string)
+	c.admit(ctx, user)
+	return c
+}
+
+// admit continues the call in the context that authorize has returned.
+func (c *observedCall) admit(ctx context.Context, user string) {
+	c.Context, c.user, c.keyspace = ctx, user, admittedKeyspace(ctx)
+	c.client.Identify(user, c.keyspace)
+}
+
+func admittedKeyspace(ctx context.Context) string {
+	if name, ok := ctx.Value(keyspaceKey{}).(string); ok && kv.CheckKeyspaceName(name) == nil {
+		return name
+	}
+	return ""
+}
+
+// Value implements context.Context.
+func (c *observedCall) Value(key any) any {
+	if key == (traceKey{}) {
+		return &c.trace
+	}
+	return c.Context.Value(key)
+}
+
+// end records the request's outcome.
+func (c *observedCall) end(resp any, err error) {
+	c.client.End(1)
+	if errors.Is(err, errRedirect) { // another node will count it
+		return
+	}
+	rec, operation := c.s.cfg.Activity, c.s.operations.of(c.req)
+	now := rec.Now()
+	operation.Count(c.client, now-c.began, err != nil)
+	if c.keyspace != "" {
+		visitKeys(c.req, resp, func(key []byte, write bool) { rec.Access(c.keyspace, key, write) })
+	}
+	if err == nil {
+		c.reportChanges(c.req, resp)
+	}
+	result := c.result(err)
+	if !rec.AdmitSlow(now, now-c.began, result == resultTimeout) {
+		return
+	}
+	slow := activity.SlowRequest{
+		Operation: operation, Client: c.client, User: c.user, Keyspace: c.keyspace,
+		Range: c.trace.Range, Result: result, Failed: err != nil,
+		Times: c.trace.Times(c.began, now, operation == c.s.operations.get && err == nil),
+	}
+	if c.keyspace != "" {
+		seen := map[string]bool{}
+		visitKeys(c.req, resp, func(key []byte, _ bool) {
+			if len(seen) == 0 {
+				slow.Key = key
+			}
+			seen[string(key)] = true
+		})
+		slow.Keys = len(seen)
+	}
+	rec.LogSlow(&slow)
+}
+
+const (
+	resultTimeout = "timeout"
+	// deadlineSlack is how long before its deadline on the node a client's timeout may arrive, as a
+	// cancellation.
+	deadlineSlack = 10 * time.Millisecond
+)
+
+// result describes an outcome in a fixed phrase.
+func (c *observedCall) result(err error) string {
+	if err == nil {
+		return "ok"
+	}
+	deadline, limited := c.Deadline()
+	switch code := status.Code(err); {
+	case errors.Is(err, rpctypes.ErrGRPCTimeout), code == codes.DeadlineExceeded,
+		errors.Is(err, rpctypes.ErrGRPCTimeoutDueToLeaderFail),
+		code == codes.Canceled && limited && time.Until(deadline) < deadlineSlack:
+		return resultTimeout
+	case errors.Is(err, rpctypes.ErrGRPCNoLeader):
+		return "no leader"
+	case errors.Is(err, rpctypes.ErrGRPCCompacted):
+		return "compacted"
+	case errors.Is(err, rpctypes.ErrGRPCNoSpace):
+		return "no space"
+	case code == codes.Canceled:
+		return "cancelled"
+	case code == codes.PermissionDenied, code == codes.Unauthenticated:
+		return "denied"
+	case code == codes.ResourceExhausted:
+		return "overloaded"
+	}
+	return "error"
+}
+
+// visitKeys visits the keys that a request reads or writes. A span counts as its start key, and a
+// comparison as a read. resp, if there is one, selects a transaction's branch.
+func visitKeys(req, resp any, visit func(key []byte, write bool)) {
+	switch r := req.(type) {
+	case *pb.RangeRequest:
+		visit(r.GetKey(), false)
+	case *pb.PutRequest:
+		visit(r.GetKey(), true)
+	case *pb.DeleteRangeRequest:
+		visit(r.GetKey(), true)
+	case *pb.TxnRequest:
+		for _, compare := range r.GetCompare() {
+			visit(compare.GetKey(), false)
+		}
+		ops, results := branchOf(r, resp)
+		for i, op := range ops {
+			req, resp := unwrapOp(op, results, i)
+			visitKeys(req, resp, visit)
+		}
+	}
+}
+
+// branchOf returns the operations that a transaction ran, and their results. Without a response, it
+// assumes that the comparisons hold.
+func branchOf(r *pb.TxnRequest, resp any) ([]*pb.RequestOp, []*pb.ResponseOp) {
+	ran, _ := resp.(*pb.TxnResponse)
+	if ran != nil && !ran.Succeeded {
+		return r.GetFailure(), ran.Responses
+	}
+	return r.GetSuccess(), ran.GetResponses()
+}
+
+func unwrapOp(op *pb.RequestOp, results []*pb.ResponseOp, i int) (req, resp any) {
+	var result *pb.ResponseOp
+	if i < len(results) {
+		result = results[i]
+	}
+	switch op := op.GetRequest().(type) {
+	case *pb.RequestOp_RequestRange:
+		return op.RequestRange, nil
+	case *pb.RequestOp_RequestPut:
+		return op.RequestPut, nil
+	case *pb.RequestOp_RequestDeleteRange:
+		return op.RequestDeleteRange, result.GetResponseDeleteRange()
+	case *pb.RequestOp_RequestTxn:
+		return op.RequestTxn, result.GetResponseTxn()
+	}
+	return nil, nil
+}
+
+// History receives the changes by etcd clients that count as cluster events.
+type History interface {
+	KeyspaceRangeDeleted(user, keyspace string, key, end []byte, deleted int64)
+	KeyspaceCompacted(user, keyspace string, revision int64)
+}
+
+// reportChanges passes the range deletions and compactions of a successful call to Config.History.
+func (c *observedCall) reportChanges(req, resp any) {
+	h := c.s.cfg.History
+	if h == nil {
+		return
+	}
+	switch r := req.(type) {
+	case *pb.CompactionRequest:
+		h.KeyspaceCompacted(c.user, c.keyspace, r.GetRevision())
+	case *pb.DeleteRangeRequest:
+		if done, _ := resp.(*pb.DeleteRangeResponse); len(r.GetRangeEnd()) > 0 {
+			h.KeyspaceRangeDeleted(c.user, c.keyspace, r.Key, r.RangeEnd, done.GetDeleted())
+		}
+	case *pb.TxnRequest:
+		ops, results := branchOf(r, resp)
+		for i, op := range ops {
+			c.reportChanges(unwrapOp(op, results, i))
+		}
+	}
+}
