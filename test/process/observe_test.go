@@ -33,7 +33,7 @@ func TestEventsAndLoadThroughTheCLI(t *testing.T) {
 		t.Logf("flotilla %s\n%s", line, text)
 	}
 	for _, line := range []string{
-		"ranges split m\x1b[2J", "put x/1 v", "put x/2 v", "etcd create orders", "etcd rm orders",
+		"ranges split --at m\x1b[2J", "put x/1 v", "put x/2 v", "etcd create orders", "etcd rm orders",
 		"ranges transfer r2 n3",
 	} {
 		run(line)
