@@ -31,7 +31,7 @@ type Clients struct {
 }
 
 // Client is a client's connections, added up. A native client has one to each node that it uses.
-// If it has not identified itself, each of its connections is listed as a client.
+// Only its writes identify it, so a connection on which it has only read is listed as a client.
 type Client struct {
 	ID       string `json:"id"`      // stays the same between reports
 	Address  string `json:"address"` // of its busiest connection
@@ -130,8 +130,8 @@ func mergeClients(replies []*activitypb.ClientsReply, opts ClientsOptions) *Clie
 }
 
 func clientID(node uint64, c *activitypb.Client) string {
-	if with, ok := any(c).(interface{ GetClientId() uint64 }); ok && with.GetClientId() != 0 {
-		return fmt.Sprintf("%016x", with.GetClientId())
+	if c.GetClientId() != 0 {
+		return fmt.Sprintf("%016x", c.GetClientId())
 	}
 	return fmt.Sprintf("n%d-%d", node, c.GetId())
 }

@@ -16,8 +16,8 @@ func clientsCommand(a *cli.App) *cobra.Command {
 		Use:   "clients [USER]",
 		Short: "Show the connected clients with their users and request rates",
 		Long: `Show the connected native and etcd clients, busiest first, or only those of one user. A native
-client's connections to several nodes are added up; -o json lists each one. Users who are not
-cluster administrators see only their own clients.`,
+client has a connection to each node that it uses. Those on which it has written are added up, and
+the others are listed separately. Users who are not cluster administrators see only their own.`,
 		Example: `  flotilla clients
   flotilla clients ann
   flotilla clients --node n2 -o json`,
