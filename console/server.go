@@ -21,6 +21,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/health"
+	"github.com/flotilla-kv/flotilla/internal/observe"
 )
 
 //go:embed assets
@@ -65,6 +66,10 @@ type Server struct {
 	mux   *http.ServeMux
 	pages []Page
 
+	observer *observe.Observer
+	status   *cache[statusReply]
+	ranges   *cache[rangeList]
+
 	requests, streams chan struct{} // semaphores
 }
 
@@ -73,6 +78,7 @@ func New(cfg Config) *Server {
 	cfg.Timeout = cmp.Or(cfg.Timeout, defaultTimeout)
 	s := &Server{
 		cfg: cfg, auth: newAuthenticator(), mux: http.NewServeMux(),
+		observer: observe.New(cfg.Client),
 		requests: make(chan struct{}, maxRequests), streams: make(chan struct{}, maxStreams),
 	}
 	s.mux.HandleFunc("/", s.servePage)

@@ -27,6 +27,24 @@ const (
 	profilesPath = "/debug/pprof/"
 )
 
+// indexText is the response for "/". Anyone can read it, so it says nothing about the cluster.
+const indexText = `This is a Flotilla node.
+
+To open the web console, run this command with your own credentials:
+
+    flotilla console --endpoints HOST:PORT
+
+HOST:PORT is a node's client address (its --listen flag), not this HTTP port.
+On a node that was installed from a package, "flotilla console" is enough.
+
+This port serves:
+
+    /metrics        metrics for Prometheus
+    /healthz        whether the process is running
+    /readyz         whether the node serves requests
+    /debug/pprof/   profiles, only for this machine
+`
+
 // mux serves metrics, health checks and profiles, even while the node is still waiting to join.
 func (s *Server) mux() http.Handler {
 	reg := prometheus.NewRegistry()
@@ -37,6 +55,10 @@ func (s *Server) mux() http.Handler {
 		fmt.Fprintln(w, "ok")
 	})
 	mux.HandleFunc("GET /readyz", s.readyz)
+	mux.HandleFunc("GET /{$}", func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Content-Type", "text/plain; charset=utf-8")
+		fmt.Fprint(w, indexText)
+	})
 	for path, h := range map[string]http.HandlerFunc{
 		"":        pprof.Index,
 		"cmdline": commandLine,

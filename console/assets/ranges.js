@@ -1,0 +1,160 @@
+// The Ranges page: /ranges lists them, and /ranges/ID shows one.
+
+import { url } from './api.js';
+import { h, render } from './dom.js';
+import { coverage, eventTable } from './events.js';
+import * as fmt from './format.js';
+import { heatMap } from './heatmap.js';
+import * as ui from './ui.js';
+
+const metrics = [['requests', 'Requests'], ['reads', 'Reads'], ['writes', 'Writes'], ['bytes', 'Bytes'], ['cpu', 'CPU']];
+const windows = [['2m', '2 min'], ['10m', '10 min'], ['1h', '1 hour']];
+const spanParams = ['key', 'start', 'end', 'keyspace', 'last'];
+const listParams = ['q', 'node', 'problems', 'sort', 'offset', ...spanParams];
+
+export default (view) => (view.path.length ? showRange(view, view.path[0].replace(/^r/, '')) : listRanges(view));
+
+const bound = (hex, unbounded) => (hex ? ui.keyText(hex) : h('span.muted', unbounded));
+
+function span(r) {
+  if (r.system) return h('span.muted', 'System range');
+  if (r.keyspace) return [h('span.muted', 'etcd '), h('code.key', r.keyspace)];
+  return [bound(r.start_hex, 'first key'), h('span.muted', ' → '), bound(r.end_hex, 'last key')];
+}
+
+const replicas = (r) => h('span.replicas',
+  r.replicas.toSorted((a, b) => a.node - b.node).map((p) => h('span.badge', {
+    class: p.down ? 'bad' : p.node === r.leader ? 'info' : null,
+    title: p.down ? 'down' : p.node === r.leader ? 'leader' : p.role,
+  }, fmt.node(p.node), p.node === r.leader && ' ★', p.role !== 'voter' && ` ${p.role}`)),
+  r.no_quorum ? ui.badge('no quorum', 'bad') : !r.leader && ui.badge('no leader', 'warn'));
+
+function listRanges(view) {
+  const [heat, nodes, filters, list] = ['div', 'div', '.row', 'div'].map((spec) => h(spec));
+  const param = (name, absent = '') => view.query.get(name) ?? absent;
+  const filter = (params) => {
+    view.setQuery({ offset: '', ...params });
+    refreshList();
+  };
+  const heatOption = (label, name, choices, absent) => ui.segmented(label, choices, param(name, absent), (value) => {
+    view.setQuery({ [name]: value });
+    refreshHeat();
+  });
+  const listCard = ui.card({
+    title: 'All ranges',
+    flush: true,
+    controls: [filters,
+      ui.segmented('Show', [['', 'All'], ['1', 'With problems']], param('problems'), (problems) => filter({ problems })),
+      ui.search('Key prefix, keyspace or range ID', param('q'), (q) => filter({ q }))],
+  }, list);
+  view.root.append(ui.header('Ranges'),
+    h('.heat-and-nodes',
+      ui.card({
+        title: 'Load by key',
+        controls: [heatOption('Metric', 'metric', metrics, 'requests'), heatOption('Period', 'window', windows, '2m')],
+      }, heat),
+      ui.card({ title: 'By node', flush: true }, nodes)),
+    listCard);
+
+  const refreshHeat = view.load(heat, () => url('/api/load', { metric: param('metric'), window: param('window', '2m') }),
+    (load) => h('.stack', coverage(load), heatMap(load)), { every: 3000 });
+  let reveal = [...spanParams, 'node'].some((name) => param(name));
+  const source = () => url('/api/ranges', Object.fromEntries(listParams.map((name) => [name, param(name)])));
+  const refreshList = view.load(list, source, (page) => {
+    render(nodes, nodeTable(page.nodes));
+    render(filters,
+      param('node') && ui.button(`On n${param('node')} ✕`, () => filter({ node: '' }), 'small'),
+      spanParams.some((name) => param(name)) && ui.button('Selected keys ✕',
+        () => filter(Object.fromEntries(spanParams.map((name) => [name, '']))), 'small'));
+    if (reveal) requestAnimationFrame(() => listCard.scrollIntoView({ block: 'nearest' }));
+    reveal = false;
+    return [
+      page.partial && ui.notice('warn', 'The placement driver is unreachable. These are the replicas of one node, so ranges may be missing, and sizes and rates are unknown.'),
+      rangeTable(page, param('sort'), (sort) => filter({ sort: sort === param('sort') ? '' : sort })),
+      ui.pager({ ...page, total: page.matched, onchange: (offset) => filter({ offset: offset || '' }) }),
+    ];
+  }, { every: 3000 });
+}
+
+function nodeTable(nodes) {
+  const rows = Object.entries(nodes).map(([id, n]) => ({ id, ...n }));
+  const bar = (title, field) => {
+    const max = Math.max(...rows.map((n) => n[field]));
+    return { title, cell: (n) => [ui.meter(n[field] / max, n.down ? 'bad' : null), fmt.count(n[field])] };
+  };
+  return ui.table({
+    rows,
+    key: (n) => n.id,
+    href: (n) => `/ranges?node=${n.id}`,
+    columns: [{ title: 'Node', cell: (n) => fmt.node(n.id) }, bar('Replicas', 'replicas'), bar('Leaders', 'leaders')],
+  });
+}
+
+function rangeTable(page, sorted, onsort) {
+  const number = (title, sort, format, field) =>
+    ({ title, sort, num: true, optional: true, cell: (r) => format(page.partial ? null : r[field]) });
+  return ui.table({
+    rows: page.ranges,
+    sorted,
+    onsort,
+    key: (r) => r.id,
+    href: (r) => `/ranges/${r.id}`,
+    columns: [
+      { title: 'Range', cell: (r) => `r${r.id}` },
+      { title: 'Span', grow: true, cell: span },
+      { title: 'Replicas (★ leader)', cell: replicas },
+      number('Size', 'size', fmt.bytes, 'size_bytes'),
+      number('Keys', 'keys', fmt.count, 'keys'),
+      number('Reads', 'reads', fmt.rate, 'reads_per_second'),
+      number('Writes', 'writes', fmt.rate, 'writes_per_second'),
+    ],
+    empty: ui.empty('No matching ranges', `The filters exclude all ${fmt.plural(page.total, 'range')}.`),
+  });
+}
+
+function showRange(view, id) {
+  const [state, placement, events] = ['.stack', 'div', 'div'].map((spec) => h(spec));
+  const api = `/api/ranges/${encodeURIComponent(id)}`;
+  view.setTitle(`Range r${id}`);
+  view.root.append(ui.header([h('a', { href: '/ranges' }, 'Ranges'), h('span.muted', ' / '), `r${id}`]), state,
+    ui.card({ title: 'Placement', note: 'why the replicas are where they are' }, placement),
+    ui.card({ title: 'Events', flush: true, controls: h('a', { href: url('/events', { range: id }) }, 'All events') }, events));
+  view.load(state, api, ({ range: r, raft }) => [
+    r.no_quorum && ui.notice('bad', 'This range cannot serve reads or writes, because a majority of its replicas is unreachable. ',
+      h('a', { href: '/' }, 'The overview has the next step.')),
+    ui.card({}, ui.properties([
+      ['Span', span(r)],
+      ['Replicas', replicas(r)],
+      ['Contents', `${fmt.bytes(r.size_bytes)} in ${fmt.plural(r.keys, 'key')}`],
+      ['Generation', r.generation],
+    ])),
+    ui.card({ title: 'Raft', note: 'as each replica reports it', flush: true }, raftTable(raft)),
+  ]);
+  view.load(placement, `${api}/explain`, ({ lines }) => h('pre.explanation', lines.join('\n')), { every: 5000 });
+  view.load(events, url('/api/events', { range: id, limit: 10 }), (report) => eventTable(report.events), { every: 5000 });
+}
+
+function raftTable(raft) {
+  const newest = Math.max(...raft.map((p) => p.commit));
+  const number = (title, read, optional) => ({ title, optional, num: true, cell: (p) => !p.error && read(p) });
+  return ui.table({
+    rows: raft.toSorted((a, b) => a.node - b.node),
+    key: (p) => p.node,
+    columns: [
+      { title: 'Node', cell: (p) => h('strong', fmt.node(p.node)) },
+      {
+        title: 'State',
+        grow: !raft.some((p) => p.error),
+        wrap: raft.some((p) => p.error),
+        cell: (p) => (p.error ? h('span.toned.bad', p.error)
+          : [ui.badge(p.raft_state, /leader/i.test(p.raft_state) ? 'info' : null), ' ', p.role !== 'voter' && p.role]),
+      },
+      number('Term', (p) => p.term),
+      number('Commit', (p) => fmt.count(p.commit)),
+      number('Applied', (p) => fmt.count(p.applied), true),
+      number('Behind', (p) => fmt.count(Math.max(0, newest - p.applied))),
+      number('Log', (p) => `${fmt.count(p.first_index)}–${fmt.count(p.last_index)}`, true),
+      number('Log size', (p) => fmt.bytes(p.log_bytes), true),
+    ],
+  });
+}
