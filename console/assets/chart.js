@@ -18,7 +18,7 @@ function niceCeiling(n, base) {
   if (!(n > 0)) return 1;
   const unit = base === 1024 && n >= 1024 ? 1024 ** Math.floor(Math.log2(n) / 10) : 1;
   const power = 10 ** Math.floor(Math.log10(n / unit));
-  return unit * power * [1, 2, 3, 4, 6, 8, 10].find((m) => m * power * unit >= n * 0.999999);
+  return unit * power * [1, 2, 4, 6, 8, 10].find((m) => m * power * unit >= n * 0.999999);
 }
 
 // timeAxis labels round times between two instants, in Unix milliseconds.
@@ -42,6 +42,7 @@ function path(values, x, y, closed) {
     const [first, last] = [values[i - 1] == null, values[i + 1] == null];
     if (first) d += closed ? `M${x(i)} ${size}` : `M${x(i)} ${y(v)}`;
     d += `L${x(i)} ${y(v)}`;
+    if (first && last && !closed) d += 'm-8 0h16'; // a lone point would be invisible
     if (last && closed) d += `V${size}Z`;
   });
   return d;

@@ -57,7 +57,7 @@ export default function mount(view) {
 
 function verdictOf(s) {
   const tone = { healthy: 'ok', degraded: 'warn' }[s.health] ?? 'bad';
-  const list = (items) => h('ul', items.map((text) => h('li', fmt.sentence(text))));
+  const list = (items, kind) => h('ul', { class: kind }, items.map((text) => h('li', fmt.sentence(text))));
   const details = [
     s.problems.length > 0 && ['Problems', list(s.problems)],
     s.warnings && ['Warnings', list(s.warnings)],
@@ -65,7 +65,7 @@ function verdictOf(s) {
     s.paused_by && ['Paused', `Automatic repairs and moves were paused by ${s.paused_by}; flotilla placement resume restarts them`],
     s.operators > 0 && ['Moving', `${fmt.plural(s.operators, 'change')} in progress`],
     s.service && ['Service', fmt.sentence(s.service)],
-    s.advice && ['Next step', h('strong', fmt.sentence(s.advice))],
+    s.advice && ['Next step', list(s.advice.split('; '), 'advice')],
   ].filter(Boolean);
   return h('.verdict', { class: tone }, ui.icon(tone), h('div',
     h('h2', s.health[0].toUpperCase() + s.health.slice(1)), h('p.muted', s.headline),
@@ -82,7 +82,7 @@ const totalsOf = (t) => h('.stats.totals',
 function findingOf(f) {
   const inActivity = ['hot_key', 'busy_client', 'slow_requests', 'slow_disk'].includes(f.kind);
   return ui.notice(f.problem ? 'warn' : 'info', h('strong', fmt.sentence(f.text)),
-    h('.muted', f.advice && fmt.sentence(f.advice), ' ', inActivity && h('a', { href: '/activity' }, 'Open Activity')));
+    h('.muted', f.advice && fmt.sentence(f.advice), inActivity && [f.advice && ' · ', h('a', { href: '/activity' }, 'Open Activity')]));
 }
 
 // nodeTable joins the status with each node's own rates. Either may be missing.
@@ -92,7 +92,9 @@ function nodeTable(status, top) {
   for (const n of status?.nodes ?? []) {
     const rates = rows.get(n.id)?.rates;
     const gone = n.standing === 'decommissioned' && !n.replicas;
-    if (!gone) rows.set(n.id, { ...n, rates, ...(rates && { leaders: rates.leaders, replicas: rates.replicas }) });
+    // Without the placement driver, only a node itself knows its replicas.
+    const { leaders, replicas } = rates ?? (status.ranges || n.live ? n : {});
+    if (!gone) rows.set(n.id, { ...n, rates, leaders, replicas });
   }
   const state = (n) => {
     if (status?.down[n.id]) return ui.dot('bad', status.down[n.id]);
@@ -142,7 +144,7 @@ function chartsOf(report) {
   return [
     panel('Requests', 'per second', fmt.compact, [
       total('Reads', (p) => p.reads_per_second), total('Writes', (p) => p.writes_per_second),
-      total('Errors', (p) => p.errors_per_second, 'var(--bad)')]),
+      ...(report.total.some((p) => p.errors_per_second) ? [total('Errors', (p) => p.errors_per_second, 'var(--bad)')] : [])]),
     panel('Latency', '99th percentile', fmt.duration, [
       total('Reads', (p) => p.read_latency.p99_seconds || null),
       total('Writes', (p) => p.write_latency.p99_seconds || null)]),

@@ -102,7 +102,7 @@ function rangeTable(page, sorted, onsort) {
     columns: [
       { title: 'Range', cell: (r) => `r${r.id}` },
       { title: 'Span', grow: true, cell: span },
-      { title: 'Replicas (★ leader)', cell: replicas },
+      { title: 'Replicas', cell: replicas },
       number('Size', 'size', fmt.bytes, 'size_bytes'),
       number('Keys', 'keys', fmt.count, 'keys'),
       number('Reads', 'reads', fmt.rate, 'reads_per_second'),

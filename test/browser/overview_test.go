@@ -1,6 +1,7 @@
 package browser
 
 import (
+	"context"
 	"fmt"
 	"strconv"
 	"testing"
@@ -14,18 +15,20 @@ import (
 
 const hostileSplit = "zz/<img src=x onerror=alert(1)>\x1b[31m\u202e"
 
-// keepBusy reads and writes keys with the prefixes in turn, until the test ends.
-func keepBusy(t *testing.T, c *testcluster.Cluster, prefixes ...string) {
+// keepBusy reads and writes keys with the prefixes in turn, until stop is called.
+func keepBusy(t *testing.T, c *testcluster.Cluster, prefixes ...string) (stop func()) {
+	ctx, stop := context.WithCancel(t.Context())
 	client, done := c.Open(), make(chan struct{})
 	t.Cleanup(func() { <-done })
 	go func() {
 		defer close(done)
-		for i := 0; t.Context().Err() == nil; i++ {
+		for i := 0; ctx.Err() == nil; i++ {
 			key := fmt.Appendf(nil, "%s%d", prefixes[i%len(prefixes)], i%97)
-			_, _ = client.Put(t.Context(), key, key) // only the load matters
-			_, _ = client.Get(t.Context(), key)
+			_, _ = client.Put(ctx, key, key) // only the load matters
+			_, _ = client.Get(ctx, key)
 		}
 	}()
+	return stop
 }
 
 func split(t *testing.T, c *testcluster.Cluster, keys ...string) {
@@ -41,12 +44,11 @@ func TestOverviewRangesAndEvents(t *testing.T) {
 	c := sharedCluster(t)
 	split(t, c, "zx/orders/", "zy/users/", hostileSplit)
 	b := openConsole(t, "/")
-	t.Run("under load", func(t *testing.T) {
-		keepBusy(t, c, "zx/orders/", "zx/orders/", "zx/orders/", "zy/users/", "zz/z")
-		b.waitText(".verdict", "3 of 3 nodes live")
-		b.waitFor(`document.querySelectorAll('.plot .line')[1]?.getBBox().height > 0`)
-		b.waitFor(`!document.querySelector('.stat-value')?.textContent.startsWith('0/')`)
-	})
+	stop := keepBusy(t, c, "zx/orders/", "zx/orders/", "zx/orders/", "zy/users/", "zz/z")
+	b.waitText(".verdict", "3 of 3 nodes live")
+	b.waitFor(`document.querySelectorAll('.plot .line')[1]?.getBBox().height > 0`)
+	b.waitFor(`!document.querySelector('.stat-value')?.textContent.startsWith('0/')`)
+	stop()
 	b.screenshot("overview")
 
 	b.press("gr")

@@ -16,6 +16,7 @@ import (
 	"github.com/chromedp/cdproto/page"
 	"github.com/chromedp/cdproto/runtime"
 	"github.com/chromedp/chromedp"
+	"github.com/chromedp/chromedp/kb"
 
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
@@ -176,7 +177,13 @@ func (b *tab) click(selector, text string) {
 // press types keys, which may include the constants of package kb.
 func (b *tab) press(keys string) {
 	b.t.Helper()
-	b.run(chromedp.KeyEvent(keys))
+	for _, r := range keys {
+		// chromedp.KeyEvent sends the text separately, and so ignores preventDefault.
+		events := kb.Encode(r)
+		down, up := events[0], events[len(events)-1]
+		down.Text = events[1].Text
+		b.run(down, up)
+	}
 }
 
 // screenshot checks that the page fits both widths. With -screenshots, it also saves

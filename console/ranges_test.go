@@ -1,0 +1,55 @@
+package console
+
+import (
+	"context"
+	"fmt"
+	"net/http/httptest"
+	"testing"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+func TestRangesAreFilteredSortedAndPaged(t *testing.T) {
+	list := &rangeList{}
+	add := func(start, end []byte) {
+		id := uint64(len(list.ranges) + 2)
+		list.ranges = append(list.ranges, &adminpb.RangeInfo{
+			LeaderNode: 1, WritesPerSecond: float64(id), Descriptor_: &metapb.RangeDescriptor{
+				RangeId: id, Start: start, End: end, Replicas: []*metapb.Replica{{NodeId: 1 + id%2}},
+			},
+		})
+	}
+	for i := range 1000 { // r2 to r1001
+		head := kv.KeyspaceHead(fmt.Sprintf("ks-%03d", i))
+		add(head, kv.KeyspaceEnd(head))
+	}
+	for i := range 10000 { // r1002 to r11001
+		add(kv.UserKey(nil, fmt.Appendf(nil, "k%05d", i)), kv.UserKey(nil, fmt.Appendf(nil, "k%05d", i+1)))
+	}
+	s := New(Config{})
+	s.ranges.maxAge = time.Hour
+	s.ranges.fetch = func(context.Context) (*rangeList, error) { return list, nil }
+	for query, want := range map[string][2]int{ // matches, and the first one's ID
+		"":                            {11000, 2},
+		"offset=999999":               {11000, 10952},
+		"sort=writes":                 {11000, 11001},
+		"node=2":                      {5500, 3},
+		"q=r77":                       {1, 77},
+		"q=ks-01":                     {10, 12},
+		"q=k00007/x":                  {1, 1009},
+		"key=6b3030303037":            {1, 1009},
+		"keyspace=ks-001&last=ks-003": {3, 3},
+	} {
+		reply, err := s.listRanges(httptest.NewRequest("GET", "/api/ranges?"+query, nil))
+		if err != nil {
+			t.Fatal(err)
+		}
+		page := reply.(*rangePage)
+		if got := [2]int{page.Matched, int(page.Ranges[0].ID)}; got != want || len(page.Ranges) > rangesInPage {
+			t.Errorf("%q: got %v in %d rows, want %v", query, got, len(page.Ranges), want)
+		}
+	}
+}
