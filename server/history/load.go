@@ -27,7 +27,7 @@ const (
 
 	// A column holds at most maxCells cells, whose bounds take at most maxBoundBytes.
 	maxCells      = 256
-	maxBoundBytes = 32 << 10
+	maxBoundBytes = 24 << 10
 	// maxPending limits the ranges that are counted separately before they are merged into cells.
 	maxPending = 8192
 )
