@@ -117,14 +117,14 @@ func (c *Client) SetWriterID(id uint64) {
 	}
 }
 
-// Begin counts n new requests, of which the last is of kind o.
+// Begin counts n new requests, of which the last is of kind o. o may be nil.
 func (c *Client) Begin(n int, o *Operation) {
 	if c == nil {
 		return
 	}
 	c.requests.Add(uint64(n))
 	c.inFlight.Add(int32(n))
-	if c.operation.Load() != o {
+	if o != nil && c.operation.Load() != o {
 		c.operation.Store(o)
 	}
 }

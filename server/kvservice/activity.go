@@ -12,6 +12,9 @@ import (
 // to the node that forwarded an etcd request. That node's own time may make the request slow.
 const reportShare = 4
 
+// verbPing is the invalid verb with which clients ping a node. Its rejection is not an error.
+const verbPing kv.Verb = 0
+
 // Connect returns the record of the client that opened a stream, or nil if it is a node. The caller
 // must close it.
 func (k *Service) Connect(ctx context.Context) *activity.Client {
@@ -26,6 +29,20 @@ func (k *Service) Connect(ctx context.Context) *activity.Client {
 	c := k.cfg.Activity.Connect(o)
 	c.Identify(caller.Name(), "")
 	return c
+}
+
+// begin counts the requests of a frame for their client.
+func (c *stream) begin(list []kv.Request) {
+	if len(list) == 0 {
+		return
+	}
+	last := &list[len(list)-1]
+	var o *activity.Operation
+	if last.Verb != verbPing {
+		o = c.k.metrics.of(last.Verb).clients
+	}
+	c.client.Begin(len(list), o)
+	c.client.SetWriterID(last.Identity.Client)
 }
 
 // redirects reports whether a response only sends the client elsewhere, where the request is
@@ -47,7 +64,7 @@ func (p *pending) record(r *kv.Response) *kv.Response {
 	now := rec.Now()
 	took := now - p.began
 	m.codes[min(int(r.Code), codesKnown-1)].Add(1)
-	if c.node || redirects(r) {
+	if c.node || req.Verb == verbPing || redirects(r) {
 		m.others.Add(took)
 		if c.node && rec.Threshold() > 0 && took >= rec.Threshold()/reportShare {
 			return p.withStages(r, now)

@@ -20,7 +20,7 @@ type metrics struct {
 }
 
 // verbMetrics times each request once: in clients if it is user load, and in others if it came from
-// a node or was redirected.
+// a node, was a ping or was redirected.
 type verbMetrics struct {
 	codes   [codesKnown]atomic.Uint64
 	clients *activity.Operation

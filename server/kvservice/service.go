@@ -297,11 +297,7 @@ func (c *stream) submit(f *kv.Frame, refusal error) error {
 	calls := make([]pending, len(f.Requests))
 	began, perms := c.k.cfg.Activity.Now(), c.caller.Permissions()
 	arrived, resumed := c.k.cfg.Activity.Time(began), time.Duration(0)
-	if n := len(f.Requests); n > 0 {
-		last := &f.Requests[n-1]
-		c.client.Begin(n, c.k.metrics.of(last.Verb).clients)
-		c.client.SetWriterID(last.Identity.Client)
-	}
+	c.begin(f.Requests)
 	batch := c.batch[:0]
 	for i := range f.Requests {
 		req := &f.Requests[i]

@@ -12,6 +12,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/observe"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -240,7 +241,7 @@ ID; anything else is a key. Use --key for a key that looks like a range ID.`,
 				if err != nil {
 					return err
 				}
-				return printExplanation(a, r)
+				return printExplanation(a, r, hotKeysOf(ctx, c, r.GetRange().GetDescriptor_()))
 			})
 		},
 	}
@@ -249,8 +250,9 @@ ID; anything else is a key. Use --key for a key that looks like a range ID.`,
 	return cmd
 }
 
-func printExplanation(a *cli.App, reply *adminpb.ExplainReply) error {
+func printExplanation(a *cli.App, reply *adminpb.ExplainReply, hot []observe.HotKey) error {
 	r := newRangeReport(reply.GetRange())
+	r.HotKeys = hot
 	if a.IsJSON() {
 		return a.PrintJSON(struct {
 			Range rangeReport `json:"range"`
@@ -261,6 +263,9 @@ func printExplanation(a *cli.App, reply *adminpb.ExplainReply) error {
 	for _, line := range reply.GetLines() {
 		fmt.Fprintf(a.Stdout, "%s%s\n", indent, line)
 		indent = "  "
+	}
+	for i := range hot {
+		fmt.Fprintf(a.Stdout, "  hot key %s\n", hotKeyText(&hot[i]))
 	}
 	return nil
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/health"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/observe"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -37,6 +38,8 @@ type rangeReport struct {
 	StickyUntil       string `json:"sticky_until,omitempty"`
 	Sticky            bool   `json:"sticky,omitempty"`
 	StickyUntilMillis *int64 `json:"sticky_until_unix_ms,omitempty"`
+	// HotKeys is set only by ranges show and placement explain.
+	HotKeys []observe.HotKey `json:"hot_keys,omitempty"`
 
 	cli.Bounds
 }
@@ -229,7 +232,7 @@ func rangesShowCommand(a *cli.App) *cobra.Command {
 					return err
 				}
 				clearLeadersWithoutQuorum(ctx, a, c, []*adminpb.RangeInfo{r.GetRange()})
-				return printRange(a, r)
+				return printRange(a, r, hotKeysOf(ctx, c, r.GetRange().GetDescriptor_()))
 			})
 		},
 	}
@@ -238,9 +241,9 @@ func rangesShowCommand(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-func printRange(a *cli.App, reply *adminpb.ShowRangeReply) error {
+func printRange(a *cli.App, reply *adminpb.ShowRangeReply, hot []observe.HotKey) error {
 	r := newRangeReport(reply.GetRange())
-	r.Replicas = r.Replicas[:0]
+	r.Replicas, r.HotKeys = r.Replicas[:0], hot
 	for _, p := range reply.GetReplicas() {
 		r.Replicas = append(r.Replicas, replicaReport{
 			Node: p.GetNodeId(), Replica: p.GetReplicaId(), Role: p.GetRole(),
@@ -262,6 +265,9 @@ func printRange(a *cli.App, reply *adminpb.ShowRangeReply) error {
 	if r.StickyUntil != "" {
 		fmt.Fprintf(a.Stdout, "split off   by request, not merged into its left neighbor %s\n",
 			r.StickyUntil)
+	}
+	for i := range hot {
+		fmt.Fprintf(a.Stdout, "hot key     %s\n", hotKeyText(&hot[i]))
 	}
 	fmt.Fprintln(a.Stdout)
 	return a.PrintTable("NODE\tREPLICA\tROLE\tRAFT\tTERM\tCOMMIT\tAPPLIED\tLOG\tLOG SIZE\tFINGERPRINT",
