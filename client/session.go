@@ -84,7 +84,7 @@ func (c *Client) NewSession(
 		return nil, &Error{Verb: sessionVerb, Kind: ErrInvalid, Detail: fmt.Sprintf(
 			"the TTL is %v, but must be between %v and %v", ttl, MinSessionTTL, MaxSessionTTL)}
 	}
-	row := &metapb.Session{TtlMillis: uint64(ttl.Milliseconds())}
+	row := &metapb.Session{TtlMillis: uint64(ttl.Milliseconds()), Process: describeProcess()}
 	for _, o := range opts {
 		o(row)
 	}

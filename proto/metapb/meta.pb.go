@@ -1493,7 +1493,8 @@ func (x *NodeReport) GetUnfitToLead() bool {
 type Session struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	TtlMillis     uint64                 `protobuf:"varint,1,opt,name=ttl_millis,json=ttlMillis,proto3" json:"ttl_millis,omitempty"`
-	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"` // descriptive only
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`       // descriptive only
+	Process       string                 `protobuf:"bytes,3,opt,name=process,proto3" json:"process,omitempty"` // the binary, PID and host of its creator, as that client reported them
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1538,6 +1539,13 @@ func (x *Session) GetTtlMillis() uint64 {
 func (x *Session) GetName() string {
 	if x != nil {
 		return x.Name
+	}
+	return ""
+}
+
+func (x *Session) GetProcess() string {
+	if x != nil {
+		return x.Process
 	}
 	return ""
 }
@@ -2842,11 +2850,12 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\rneeds_version\x18\x14 \x01(\x04R\fneedsVersion\x12*\n" +
 	"\x0eaccess_version\x18\x15 \x01(\x04H\x00R\raccessVersion\x88\x01\x01\x12\"\n" +
 	"\runfit_to_lead\x18\x16 \x01(\bR\vunfitToLeadB\x11\n" +
-	"\x0f_access_version\"<\n" +
+	"\x0f_access_version\"V\n" +
 	"\aSession\x12\x1d\n" +
 	"\n" +
 	"ttl_millis\x18\x01 \x01(\x04R\tttlMillis\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\xb6\x04\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
+	"\aprocess\x18\x03 \x01(\tR\aprocess\"\xb6\x04\n" +
 	"\x0fNodeReportReply\x12\x1b\n" +
 	"\twant_full\x18\x01 \x01(\bR\bwantFull\x12,\n" +
 	"\x06orders\x18\x02 \x03(\v2\x14.flotilla.meta.OrderR\x06orders\x123\n" +
