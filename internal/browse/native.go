@@ -1,0 +1,220 @@
+package browse
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+const (
+	// staleness is the age of a follower read: the highest that the client allows.
+	staleness = 30 * time.Second
+	// millisecond is the difference between the versions of consecutive milliseconds.
+	millisecond = 1 << hlc.LogicalBits
+	// A search for a deletion looks back searchGrowth times further in each round.
+	searchGrowth = 16
+)
+
+// native is the store of native keys.
+type native struct {
+	c            *client.Client
+	admin, stale bool
+	snapshot     uint64 // of scans; 0 before the first
+}
+
+func nativeEntry(key, value []byte, v client.Version, expires time.Time) Entry {
+	return Entry{
+		Key: key, Value: value, Size: len(value), Version: uint64(v), Time: v.Time(),
+		Expires: expires,
+	}
+}
+
+func eventEntry(e client.Event) Entry {
+	entry := nativeEntry(e.Key, e.Value, e.Version, time.Time{})
+	entry.Absent = e.Deleted
+	return entry
+}
+
+// now asks only the key's leader. A scan that chose its own snapshot would ask every leader in its
+// span. The price is that a listing may miss another client's writes from within the clock offset.
+func (n *native) now(ctx context.Context, key []byte) (uint64, error) {
+	var at client.Version
+	end := append(key[:len(key):len(key)], 0)
+	for _, err := range n.c.Scan(ctx, key, end, client.KeysOnly(), client.ReportSnapshot(&at)) {
+		if err != nil {
+			return 0, err
+		}
+	}
+	return uint64(at), nil
+}
+
+func (n *native) scan(ctx context.Context, start, end []byte, limit int) (all []Entry, err error) {
+	at := client.Stale(staleness)
+	if !n.stale {
+		if n.snapshot == 0 {
+			if n.snapshot, err = n.now(ctx, start); err != nil {
+				return nil, err
+			}
+		}
+		at = client.AtVersion(client.Version(n.snapshot))
+	}
+	for row, err := range n.c.Scan(ctx, start, end, at, client.KeysOnly(), client.WithLimit(limit)) {
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, nativeEntry(row.Key, nil, row.Version, time.Time{}))
+	}
+	return all, nil
+}
+
+func (n *native) get(ctx context.Context, key []byte) (Entry, error) {
+	if n.stale {
+		return n.read(ctx, key, client.Stale(staleness))
+	}
+	return n.read(ctx, key)
+}
+
+func (n *native) getAt(ctx context.Context, key []byte, at uint64) (Entry, error) {
+	return n.read(ctx, key, client.AtVersion(client.Version(at)))
+}
+
+func (n *native) read(ctx context.Context, key []byte, opts ...client.GetOption) (Entry, error) {
+	r, err := n.c.Get(ctx, key, opts...)
+	if errors.Is(err, client.ErrNotFound) {
+		return Entry{Key: key, Absent: true}, nil
+	}
+	return nativeEntry(key, r.Value, r.Version, time.Time{}), err
+}
+
+// lastChange replays ever longer intervals that end at at, because only a watch reveals deletions
+// and it reads forward. Starting at the GC threshold could replay millions of versions.
+func (n *native) lastChange(ctx context.Context, key []byte, at uint64) (Entry, error) {
+	for upto, age := at, uint64(1000*millisecond); ; age *= searchGrowth {
+		after := at - min(age, at-1)
+		oldest, err := n.oldestReadable(ctx, key, after, upto)
+		if err != nil {
+			return Entry{}, err
+		}
+		e, err := n.replay(ctx, key, oldest, at)
+		if err != nil || e.Version != 0 || oldest != after || after == 1 {
+			return e, err
+		}
+		upto = after
+	}
+}
+
+// oldestReadable returns low if it is above the GC threshold, and otherwise the first version that
+// is, to within a millisecond. high must be above the threshold.
+func (n *native) oldestReadable(ctx context.Context, key []byte, low, high uint64) (uint64, error) {
+	for probe := low; ; probe = low + (high-low)/2 {
+		switch _, err := n.getAt(ctx, key, probe); {
+		case errors.Is(err, client.ErrTooOld):
+			low = probe
+		case err != nil:
+			return 0, err
+		default:
+			high = probe
+		}
+		if high-low <= millisecond {
+			return high, nil
+		}
+	}
+}
+
+// replay returns the key's last change in (after, upto]. An idle watch takes seconds to report its
+// progress, so replay stops as soon as the leader confirms that no further change exists.
+func (n *native) replay(ctx context.Context, key []byte, after, upto uint64) (last Entry, _ error) {
+	if n.unchangedSince(ctx, key, after) {
+		return last, nil
+	}
+	for batch, err := range n.c.WatchKey(ctx, key, client.After(client.Version(after))) {
+		if err != nil {
+			return Entry{}, err
+		}
+		for _, e := range batch.Events {
+			if uint64(e.Version) <= upto {
+				last = eventEntry(e)
+			}
+		}
+		reached := uint64(batch.Version)
+		if reached >= upto || len(batch.Events) > 0 && n.unchangedSince(ctx, key, reached) {
+			break
+		}
+	}
+	return last, nil
+}
+
+// unchangedSince reports whether the key is known to have no version above v.
+func (n *native) unchangedSince(ctx context.Context, key []byte, v uint64) bool {
+	r, err := clienthook.Raw(n.c).Do(ctx, &kv.Request{
+		Verb: kv.VerbRefresh, Key: kv.UserKey(nil, key), ExpectedVersion: hlc.Timestamp(v),
+	})
+	return err == nil && r.Code == kv.CodeOK
+}
+
+func (n *native) write(ctx context.Context, w Write) (uint64, error) {
+	opts := []client.CompareOption{client.IfVersion(client.Version(w.Expect))}
+	switch {
+	case w.Expect == 0:
+		opts[0] = client.IfAbsent()
+	case w.Delete:
+		opts = append(opts, client.ThenDelete())
+	case !w.Detach:
+		// If this is not the expected version, the comparison fails and nothing of it is kept.
+		current, err := n.get(ctx, w.Key)
+		if err != nil {
+			return 0, err
+		}
+		session, _, err := n.sessionOf(ctx, current)
+		if err != nil {
+			return 0, err
+		}
+		if session != nil {
+			return n.writeAttached(ctx, w, session.ID)
+		}
+	}
+	v, err := n.c.CompareAndSwap(ctx, w.Key, nil, w.Value, opts...)
+	if errors.Is(err, client.ErrConflict) {
+		return 0, errConflict
+	}
+	return uint64(v), err
+}
+
+func (n *native) writeAttached(ctx context.Context, w Write, id client.SessionID) (uint64, error) {
+	var last *client.Tx
+	err := n.c.Txn(ctx, func(tx *client.Tx) error {
+		last = tx
+		current, err := tx.Get(w.Key)
+		if err != nil && !errors.Is(err, client.ErrNotFound) {
+			return err
+		}
+		if uint64(current.Version) != w.Expect {
+			return errConflict
+		}
+		tx.Put(w.Key, w.Value)
+		return clienthook.KeepAttached(tx, uint64(id), w.Key, w.Expect)
+	})
+	if err != nil {
+		return 0, err
+	}
+	return uint64(last.Version()), nil
+}
+
+func (n *native) watch(ctx context.Context, start, end []byte, changed func([]Entry)) error {
+	for batch, err := range n.c.Watch(ctx, start, end, client.Unordered()) {
+		if err != nil {
+			return err
+		}
+		entries := make([]Entry, len(batch.Events))
+		for i, e := range batch.Events {
+			entries[i] = eventEntry(e)
+		}
+		changed(entries)
+	}
+	return ctx.Err()
+}

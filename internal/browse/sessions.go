@@ -1,0 +1,100 @@
+package browse
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// maxSessionPages bounds a listing of sessions to 100,000 sessions and attachments.
+const maxSessionPages = 10
+
+// Session is a live session with its attachments.
+type Session struct {
+	ID            client.SessionID
+	Name, Process string
+	TTL           time.Duration
+	Began         time.Time
+	// Keys maps each key to the version that was attached. A later version is not attached.
+	Keys map[string]uint64
+}
+
+// Sessions lists the sessions, which only administrators may do. It reports whether those are all.
+func (b *Browser) Sessions(ctx context.Context) (all []*Session, complete bool, err error) {
+	return scanSessions(ctx, b.c, []byte{kv.SessionPrefix}, []byte{kv.SessionPrefix + 1})
+}
+
+// Session returns a session, or nil if it has ended. Any user who knows its ID may read it.
+func (b *Browser) Session(ctx context.Context, id client.SessionID) (*Session, error) {
+	all, _, err := scanSessions(ctx, b.c, kv.SessionKey(uint64(id)), kv.SessionEnd(uint64(id)))
+	if len(all) == 0 {
+		return nil, err
+	}
+	return all[0], nil
+}
+
+func scanSessions(ctx context.Context, c *client.Client, start, end []byte) (
+	all []*Session, complete bool, err error,
+) {
+	request := &kv.Request{Verb: kv.VerbScan, Key: start, End: end}
+	for range maxSessionPages {
+		page, _ := clienthook.Raw(c).Do(ctx, request) // the code covers the error
+		if page.Code != kv.CodeOK {
+			kind := client.ErrUnavailable
+			if page.Code == kv.CodeDenied {
+				kind = client.ErrDenied
+			}
+			return nil, false, &client.Error{Verb: "list sessions", Kind: kind, Detail: page.Message}
+		}
+		for _, row := range page.Rows {
+			id, key, _ := kv.CutSessionKey(row.Key)
+			if len(key) == 0 {
+				var s metapb.Session
+				_ = proto.Unmarshal(row.Value, &s) // a corrupt row leaves the fields empty
+				all = append(all, &Session{
+					ID: client.SessionID(id), Name: s.GetName(), Process: s.GetProcess(),
+					TTL:   time.Duration(s.GetTtlMillis()) * time.Millisecond,
+					Began: client.Version(row.Version).Time(), Keys: map[string]uint64{},
+				})
+			} else if n := len(all); n > 0 && uint64(all[n-1].ID) == id {
+				all[n-1].Keys[string(key[1:])] = uint64(row.Version)
+			}
+		}
+		if !page.More {
+			return all, true, nil
+		}
+		request.Key, request.Timestamp = page.ResumeKey, page.Timestamp
+	}
+	return all, false, nil
+}
+
+// SessionOf returns the session that an entry is attached to, or nil. Keys do not refer to their
+// sessions, so the answer is known only to a caller who can list all of them.
+func (s *Store) SessionOf(ctx context.Context, e Entry) (session *Session, known bool, err error) {
+	if n, ok := s.live.(*native); ok {
+		return n.sessionOf(ctx, e)
+	}
+	return nil, true, nil
+}
+
+func (n *native) sessionOf(ctx context.Context, e Entry) (session *Session, known bool, err error) {
+	if e.Absent || !e.Expires.IsZero() { // a key with an expiry has no session
+		return nil, true, nil
+	}
+	if !n.admin {
+		return nil, false, nil
+	}
+	all, complete, err := New(n.c).Sessions(ctx)
+	for _, s := range all {
+		if s.Keys[string(e.Key)] == e.Version {
+			return s, true, nil
+		}
+	}
+	return nil, complete, err
+}

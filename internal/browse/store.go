@@ -1,0 +1,285 @@
+package browse
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/flotilla-kv/flotilla/client"
+)
+
+const (
+	// A page of a listing ends at the first of these limits.
+	maxPageItems = 100
+	maxPageBytes = 1 << 20
+	maxPageTime  = 500 * time.Millisecond
+	// A listing reads between minBatch and maxPageItems+1 keys at a time.
+	minBatch = 8
+	keyBatch = 2000 // for Keys
+
+	maxHistory = 20 // versions per page
+	// MaxHistoryValue is the length to which values in a history are truncated.
+	MaxHistoryValue = 128 << 10
+
+	// Follow reports at most maxChanges per followEvery, with values of at most maxChangeValue.
+	maxChanges     = 50
+	maxChangeValue = 256
+	followEvery    = 250 * time.Millisecond
+)
+
+// span is [start, end). An empty end is unbounded.
+type span struct{ start, end []byte }
+
+func (s span) holds(key []byte) bool { return len(s.end) == 0 || bytes.Compare(key, s.end) < 0 }
+
+// spans returns the parts of a prefix that the caller may read. If there are none it returns the
+// whole prefix, so that a node explains the denial.
+func (s *Store) spans(prefix []byte) (spans []span) {
+	whole := []span{{prefix, client.PrefixEnd(prefix)}}
+	for _, p := range s.prefixes {
+		if bytes.HasPrefix(prefix, p) {
+			return whole
+		}
+		if bytes.HasPrefix(p, prefix) {
+			spans = append(spans, span{p, client.PrefixEnd(p)})
+		}
+	}
+	if spans == nil {
+		return whole
+	}
+	return spans
+}
+
+// successor returns the lowest valid key above key, or nothing if there is none.
+func successor(key []byte) []byte {
+	if len(key) >= client.MaxKeyBytes {
+		return client.PrefixEnd(key)
+	}
+	return append(bytes.Clone(key), 0)
+}
+
+// Item is a key without its value, or a folder: a prefix that ends with a slash.
+type Item struct {
+	Entry
+	Folder bool
+}
+
+// List returns a page of the keys and folders directly below a prefix, in key order, starting at
+// from. next is the start of the following page, or empty. It seeks past each folder, so its cost
+// does not depend on the folders' sizes.
+func (s *Store) List(ctx context.Context, prefix, from []byte) (
+	items []Item, next []byte, err error,
+) {
+	began, size, batch := time.Now(), 0, maxPageItems+1
+	for _, sp := range s.spans(prefix) {
+		if bytes.Compare(from, sp.start) < 0 {
+			from = sp.start
+		}
+		for sp.holds(from) {
+			if len(items) > 0 && time.Since(began) > maxPageTime {
+				return items, from, nil
+			}
+			entries, err := s.reader.scan(ctx, from, sp.end, batch)
+			if err != nil {
+				return nil, nil, err
+			}
+			if len(entries) == 0 {
+				break
+			}
+			before := len(items)
+			for _, e := range entries {
+				if bytes.Compare(e.Key, from) < 0 {
+					continue // in the last folder
+				}
+				if len(items) == maxPageItems || size > maxPageBytes {
+					return items, from, nil
+				}
+				item := Item{Entry: e}
+				from = successor(e.Key)
+				if i := bytes.IndexByte(e.Key[len(prefix):], '/'); i >= 0 {
+					item = Item{Entry{Key: e.Key[:len(prefix)+i+1]}, true}
+					from = client.PrefixEnd(item.Key)
+				}
+				if items, size = append(items, item), size+len(item.Key); len(from) == 0 {
+					return items, nil, nil
+				}
+			}
+			batch = min(minBatch*(len(items)-before), maxPageItems+1)
+		}
+	}
+	return items, nil, nil
+}
+
+// Keys visits about limit of the readable keys with a prefix, in order and without their values. It
+// reports whether those were all.
+func (s *Store) Keys(ctx context.Context, prefix []byte, limit int, visit func(Entry)) (
+	complete bool, err error,
+) {
+	for _, sp := range s.spans(prefix) {
+		for from := sp.start; sp.holds(from); {
+			entries, err := s.reader.scan(ctx, from, sp.end, keyBatch)
+			if err != nil || limit <= 0 && len(entries) > 0 {
+				return false, err
+			}
+			if len(entries) == 0 {
+				break
+			}
+			for _, e := range entries {
+				visit(e)
+			}
+			limit -= len(entries)
+			if from = successor(entries[len(entries)-1].Key); len(from) == 0 {
+				break
+			}
+		}
+	}
+	return true, nil
+}
+
+// Get returns a key's newest version.
+func (s *Store) Get(ctx context.Context, key []byte) (Entry, error) {
+	if len(key) == 0 {
+		return Entry{}, errEmptyKey
+	}
+	return s.reader.get(ctx, key)
+}
+
+func (s *Store) checkLive(key []byte) error {
+	switch {
+	case s.live == nil:
+		return errStale
+	case len(key) == 0:
+		return errEmptyKey
+	}
+	return nil
+}
+
+// History returns a page of a key's kept versions and deletions, newest first. If before is not 0,
+// the page starts below that version. more reports whether older ones follow.
+func (s *Store) History(ctx context.Context, key []byte, before uint64) (
+	versions []Entry, more bool, err error,
+) {
+	if err := s.checkLive(key); err != nil {
+		return nil, false, err
+	}
+	at := before - 1
+	if before == 0 {
+		if at, err = s.live.now(ctx, key); err != nil {
+			return nil, false, err
+		}
+	}
+	for at > 0 {
+		e, err := s.live.getAt(ctx, key, at)
+		if e.ReadAt = at; err == nil && e.Absent {
+			e, err = s.live.lastChange(ctx, key, at)
+			e.ReadAt = e.Version
+		}
+		switch {
+		case errors.Is(err, client.ErrTooOld), err == nil && e.Version == 0:
+			return versions, false, nil
+		case err != nil:
+			return nil, false, err
+		case len(versions) == maxHistory:
+			return versions, true, nil
+		}
+		versions, at = append(versions, e.Truncate(MaxHistoryValue)), e.Version-1
+	}
+	return versions, false, nil
+}
+
+// Write is a compare-and-swap.
+type Write struct {
+	Key, Value []byte
+	Expect     uint64 // the key's current version, or 0 if the key must not exist
+	Delete     bool
+	RestoreAt  uint64 // if not 0, write the value that the key had then, instead of Value
+	// Detach drops the key's session, lease or expiry, which it keeps otherwise. A session can be
+	// kept only if SessionOf finds it.
+	Detach bool
+}
+
+// Write applies w and returns the new version. If the comparison fails, the error is
+// client.ErrConflict.
+func (s *Store) Write(ctx context.Context, w Write) (uint64, error) {
+	if err := s.checkLive(w.Key); err != nil {
+		return 0, err
+	}
+	if w.Delete && (w.Expect == 0 || w.RestoreAt != 0) {
+		return 0, failure(client.ErrInvalid, "a deletion needs the key's current version, and no value")
+	}
+	if w.RestoreAt != 0 {
+		old, err := s.live.getAt(ctx, w.Key, w.RestoreAt)
+		if err != nil {
+			return 0, err
+		}
+		if old.Absent {
+			return 0, failure(client.ErrInvalid, "the key had no value at that version: choose another")
+		}
+		w.Value = old.Value
+	}
+	return s.live.write(ctx, w)
+}
+
+// Follow reports changes to the readable keys with a prefix, until ctx ends or send fails. The
+// first call of send confirms that later changes will be seen. If changes arrive faster than anyone
+// could read them, send gets the newest, and total counts all.
+func (s *Store) Follow(
+	ctx context.Context, prefix []byte, send func(changes []Entry, total int) error,
+) error {
+	if s.live == nil {
+		return errStale
+	}
+	spans := s.spans(prefix)
+	var mu sync.Mutex
+	var pending []Entry
+	total, starting := 0, len(spans)
+	g, ctx := errgroup.WithContext(ctx)
+	for _, sp := range spans {
+		started := sync.OnceFunc(func() { starting-- })
+		g.Go(func() error {
+			return s.live.watch(ctx, sp.start, sp.end, func(changes []Entry) {
+				mu.Lock()
+				defer mu.Unlock()
+				started()
+				total += len(changes)
+				for _, e := range changes[max(0, len(changes)-maxChanges):] {
+					pending = append(pending, e.Truncate(maxChangeValue))
+				}
+				pending = pending[max(0, len(pending)-maxChanges):]
+			})
+		})
+	}
+	g.Go(func() error {
+		for confirmed := false; pause(ctx, followEvery); {
+			mu.Lock()
+			changes, n := pending, total
+			due := starting == 0 && (n > 0 || !confirmed)
+			if due {
+				pending, total, confirmed = nil, 0, true
+			}
+			mu.Unlock()
+			if !due {
+				continue
+			}
+			if err := send(changes, n); err != nil {
+				return err
+			}
+		}
+		return ctx.Err()
+	})
+	return g.Wait()
+}
+
+// pause waits for d, and reports whether ctx is still live.
+func pause(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(d):
+		return true
+	}
+}
