@@ -1,0 +1,47 @@
+package console
+
+import (
+	"net/http"
+
+	"github.com/flotilla-kv/flotilla/internal/browse"
+	"github.com/flotilla-kv/flotilla/internal/observe"
+)
+
+// maxActivityRows limits each table of the Activity page.
+const maxActivityRows = 100
+
+// addBrowse adds the Keys and Activity pages.
+func (s *Server) addBrowse() {
+	b := browse.New(s.cfg.Client)
+	s.addKeys(b)
+	s.addActivity(b)
+}
+
+func (s *Server) addActivity(b *browse.Browser) {
+	s.AddPage(Page{
+		Name: "activity", Title: "Activity", Module: "/assets/activity.js",
+		Style: "/assets/browse.css",
+	})
+	o := s.observer
+	s.Handle("GET /api/activity/top", func(r *http.Request) (any, error) {
+		return o.Top(r.Context(), observe.TopOptions{})
+	})
+	s.Handle("GET /api/activity/hot", func(r *http.Request) (any, error) {
+		return o.Hot(r.Context(), observe.HotOptions{Limit: maxActivityRows})
+	})
+	s.Handle("GET /api/activity/slow", func(r *http.Request) (any, error) {
+		return o.Slow(r.Context(), observe.SlowOptions{
+			Limit: maxActivityRows, Slowest: r.URL.Query().Get("sort") == "slowest",
+		})
+	})
+	s.Handle("GET /api/activity/clients", func(r *http.Request) (any, error) {
+		return o.Clients(r.Context(), observe.ClientsOptions{Limit: maxActivityRows})
+	})
+	s.Handle("GET /api/activity/locks", func(r *http.Request) (any, error) {
+		prefix, err := HexParam(r, "prefix")
+		if err != nil {
+			return nil, err
+		}
+		return observe.ListLocks(r.Context(), s.cfg.Client, b, prefix)
+	})
+}

@@ -1,0 +1,176 @@
+// The Activity page: hot keys, slow requests, clients, and locks with sessions.
+
+import { poll, url } from './api.js';
+import { h, render } from './dom.js';
+import * as fmt from './format.js';
+import * as ui from './ui.js';
+
+const stuckSeconds = 10; // a lock with waiters is pointed out after this long
+const stages = [['queue', 'Queue'], ['lock_wait', 'Lock wait'], ['raft', 'Raft'], ['fsync', 'Fsync'],
+  ['apply', 'Apply'], ['forward', 'Forward']].map(([name, title], i) =>
+  ({ field: `${name}_seconds`, title, background: `var(--series-${[8, 4, 1, 3, 2, 5][i]})` }));
+
+const nodes = (ids) => ids?.map(fmt.node).join(', ');
+const muted = (text) => h('span.muted', text);
+const keyURL = (k, asPrefix = k.truncated) =>
+  url('/keys', { keyspace: k.keyspace, [asPrefix ? 'prefix' : 'key']: k.key_hex });
+const keyName = (k) => [k.keyspace && [ui.badge(k.keyspace), ' '], ui.keyText(k.key_hex), k.truncated && '…'];
+const missing = (report) => report.missing?.map((m) => ui.notice('warn', fmt.sentence(m.text)));
+const caller = (c) => [c.user && [h('bdi', c.user), ' '], c.user ? muted(c.address) : c.address];
+
+function hot(report) {
+  const keys = report.keys ?? [];
+  return [missing(report), ui.card({ title: 'Hot keys', note: 'Sampled over about ten seconds', flush: true }, ui.table({
+    rows: keys,
+    key: (k) => k.label,
+    href: (k) => keyURL(k),
+    columns: [
+      { title: 'Key', grow: true, cell: keyName },
+      { title: 'Requests', num: true, cell: (k) => [fmt.rate(k.requests_per_second), ' ',
+        ui.meter(k.requests_per_second / keys[0].requests_per_second)] },
+      { title: 'Reads', num: true, optional: true, cell: (k) => fmt.rate(k.reads_per_second) },
+      { title: 'Writes', num: true, optional: true, cell: (k) => fmt.rate(k.writes_per_second) },
+      { title: 'Range', optional: true, cell: (k) => k.range && `r${k.range}` },
+      { title: 'Nodes', cell: (k) => nodes(k.nodes) }],
+    empty: ui.empty('No hot keys', 'The busiest keys that you may read appear here while the cluster serves requests.'),
+  }))];
+}
+
+const totalOf = (times) => stages.reduce((sum, s) => sum + times[s.field], 0);
+const longest = (times) => stages.reduce((a, b) => (times[b.field] > times[a.field] ? b : a));
+
+function stageBar(times, fraction = 1) {
+  const parts = stages.filter((s) => times[s.field] > 0);
+  const text = parts.map((s) => `${s.title} ${fmt.duration(times[s.field])}`).join(', ');
+  return h('.stage-bar', { role: 'img', title: text, 'aria-label': text, style: { width: `${Math.max(4, 100 * fraction)}%` } },
+    parts.map((s) => h('i', { style: { background: s.background, flex: 1000 * times[s.field] / totalOf(times) } })));
+}
+
+function slow(report, view, reload) {
+  const requests = report.requests ?? [];
+  const scale = Math.max(...requests.map((r) => r.seconds));
+  const controls = ui.segmented('Order', [['', 'Newest'], ['slowest', 'Slowest']], view.query.get('sort') ?? '', (sort) => {
+    view.setQuery({ sort });
+    reload();
+  });
+  return [missing(report), requests.length > 0 && ui.card(
+    { title: 'Time by stage', note: fmt.plural(report.matched, 'slow request') }, stageBar(report.stages),
+    h('.legend.stage-legend', stages.map((s) => h('span', h('i.swatch', { style: { background: s.background } }),
+      s.title, h('b', fmt.percent(report.stages[s.field] / totalOf(report.stages))))))),
+  ui.card({
+    title: 'Slow requests', controls, flush: true,
+    note: report.threshold_seconds > 0 && `At least ${fmt.duration(report.threshold_seconds)}`,
+  }, ui.table({
+    rows: requests,
+    key: (r) => `${r.node} ${r.id}`,
+    columns: [
+      { title: 'Time', optional: true, cell: (r) => muted(fmt.time(r.time)) },
+      { title: 'Node', cell: (r) => fmt.node(r.node) },
+      { title: 'Request', grow: true, cell: (r) => [r.operation, ' ', r.result !== 'ok' && [ui.badge(r.result, r.failed && 'bad'), ' '],
+        r.key ? h('a', { href: keyURL(r.key) }, keyName(r.key)) : r.key_hidden && muted('key hidden'),
+        r.keys > 1 && muted(` +${r.keys - 1}`)] },
+      { title: 'Client', optional: true, cell: caller },
+      { title: 'Took', num: true, cell: (r) => fmt.duration(r.seconds) },
+      { title: 'Mostly', cell: (r) => longest(r.stages).title },
+      { title: 'Stages', optional: true, cell: (r) => h('.stage-cell', stageBar(r.stages, r.seconds / scale)) }],
+    empty: ui.empty('No slow requests', report.threshold_seconds > 0
+      ? 'Requests that exceed the threshold appear here, with the time spent in each stage.'
+      : 'The log is off. Start the nodes with --slow-request to turn it on.'),
+  }))];
+}
+
+const shownOf = (shown, total) => (shown < total ? `${shown} of ${fmt.count(total)}` : total > 0 && fmt.count(total));
+
+const clients = (report) => [missing(report), ui.card({
+  title: 'Clients', note: shownOf(report.clients?.length, report.matched), flush: true,
+}, ui.table({
+  rows: report.clients,
+  key: (c) => c.id,
+  columns: [
+    { title: 'Client', grow: true, cell: caller },
+    { title: 'Protocol', optional: true, cell: (c) => [c.protocol, ' ', c.keyspace && ui.badge(c.keyspace)] },
+    { title: 'Requests', num: true, cell: (c) => [fmt.rate(c.requests_per_second), ' ', ui.meter(c.share)] },
+    { title: 'In', num: true, optional: true, cell: (c) => `${fmt.bytes(c.bytes_in_per_second)}/s` },
+    { title: 'Out', num: true, optional: true, cell: (c) => `${fmt.bytes(c.bytes_out_per_second)}/s` },
+    { title: 'Errors', num: true, optional: true, cell: (c) => fmt.count(c.errors) },
+    { title: 'Watches', num: true, optional: true, cell: (c) => fmt.count(c.watches) },
+    { title: 'Last request', cell: (c) => c.last_operation },
+    { title: 'Nodes', optional: true, cell: (c) => nodes(c.nodes) },
+    { title: 'Connected', num: true, optional: true, cell: (c) => muted(fmt.ago(c.connected)) }],
+  empty: ui.empty('No clients', 'Connections appear here. Users other than administrators see only their own.'),
+}))];
+
+const seconds = (s) => fmt.duration(Math.max(1, Math.floor(s)));
+const held = (l) => l.held_seconds > 0 && `for ${l.held_at_most ? 'at most ' : ''}${seconds(l.held_seconds)}`;
+const isStuck = (l) => l.kind === 'lock' && l.waiting > 0 && l.held_seconds >= stuckSeconds;
+const owner = (s) => [s.name && [h('bdi', s.name), ' '], s.process && h('bdi.muted', s.process)];
+
+function lock(l) {
+  const contender = (c, state, time) => [state, muted(time || ''),
+    h('code', c.session ? `${l.keyspace ? 'lease ' : ''}${c.session}` : 'no session'),
+    h('span', owner(c), c === l.holder && l.value && h('code.key', l.value))];
+  const release = () => ui.dialog('Release this lock', h('.stack',
+    h('p', keyName(l)),
+    h('p', `Stop the holder if you can. Otherwise run this command${l.keyspace ? ` against keyspace ${l.keyspace}` : ''}:`),
+    h('pre', l.release),
+    h('p.muted', 'This also releases the holder\'s other locks. It may keep working until its next keep-alive.')),
+  h('footer', ui.button('Close', (event) => event.currentTarget.closest('dialog').close())));
+  return h('.lock', { key: l.label },
+    h('.row', h('a', { href: keyURL({ ...l, key_hex: `${l.key_hex}2f${l.keyspace ? '' : fmt.toHex('line/')}` }, true) }, keyName(l)),
+      muted(l.kind), l.waiting > 0 && ui.badge(`${fmt.count(l.waiting)} waiting`, isStuck(l) && 'warn'),
+      ui.button('How to release', release, 'small')),
+    h('.contenders', contender(l.holder, ui.dot(isStuck(l) ? 'warn' : 'ok', l.kind === 'lock' ? 'Held' : 'Leader'), held(l)),
+      l.waiters.map((w) => contender(w, ui.dot(null, 'Waiting'), w.queued && `for ${seconds((Date.now() - new Date(w.queued)) / 1000)}`))),
+    l.waiting > l.waiters.length && muted(`and ${fmt.count(l.waiting - l.waiters.length)} more`));
+}
+
+const locks = (report) => [report.notes.map((note) => ui.notice('info', fmt.sentence(note))),
+  ui.card({ title: 'Locks and elections', note: shownOf(report.locks.length, report.total_locks), flush: true },
+    report.locks.length ? report.locks.map(lock) : ui.empty('No locks are held',
+      'Locks and elections of the Go client, of flotilla lock and of etcd clients appear here. Waits for transaction locks appear under Slow requests.')),
+  ui.card({ title: 'Sessions', note: shownOf(report.sessions.length, report.total_sessions), flush: true }, ui.table({
+    rows: report.sessions,
+    key: (s) => s.id,
+    columns: [
+      { title: 'Session', cell: (s) => h('code', s.id) },
+      { title: 'Client', grow: true, cell: owner },
+      { title: 'Holds', num: true, cell: (s) => s.holds },
+      { title: 'Awaits', num: true, optional: true, cell: (s) => s.awaits },
+      { title: 'Keys', num: true, optional: true, cell: (s) => fmt.count(s.keys) },
+      { title: 'TTL', num: true, optional: true, cell: (s) => fmt.duration(s.ttl_seconds) },
+      { title: 'Began', num: true, optional: true, cell: (s) => muted(fmt.ago(s.began)) }],
+    empty: ui.empty('No sessions', 'A session ties keys to a live client. Only administrators can list sessions.'),
+  }))];
+
+const sections = new Map([['hot', ['Hot keys', hot]], ['slow', ['Slow requests', slow]],
+  ['clients', ['Clients', clients]], ['locks', ['Locks and sessions', locks]]]);
+
+export default function mount(view) {
+  const name = sections.has(view.path[0]) ? view.path[0] : 'hot';
+  const [title, draw] = sections.get(name);
+  const [findings, stuck, body] = [h('.stack'), h('.stack'), h('.stack')];
+  view.setTitle(title);
+  view.root.append(ui.header('Activity'), findings, stuck, ui.tabs([...sections].map(([n, [text]]) =>
+    ({ title: text, href: `/activity/${n}`, current: n === name }))), body);
+  const reload = view.load(body, () => url(`/api/activity/${name}`, { sort: view.query.get('sort') }),
+    (report) => draw(report, view, reload), { every: name === 'locks' ? 5000 : 2000 });
+
+  // These two only point at a cause. The sections report errors, such as missing permissions.
+  const stop = new AbortController(); // repeated denials would fill the audit log
+  poll('/api/activity/top', {
+    every: 4000,
+    signal: AbortSignal.any([view.signal, stop.signal]),
+    onData: (top) => render(findings, top.findings?.map((f) => ui.notice(f.problem ? 'bad' : 'warn',
+      h('strong', fmt.sentence(f.text)), f.advice && h('p.muted', fmt.sentence(f.advice))))),
+    onError: (error) => (error.kind === 'denied' ? stop.abort() : render(findings)),
+  });
+  if (name === 'locks') return;
+  poll('/api/activity/locks', {
+    every: 15000,
+    signal: view.signal,
+    onData: (report) => render(stuck, report.locks.filter(isStuck).slice(0, 3).map((l) => ui.notice('warn',
+      h('strong', 'The lock ', keyName(l), ` has been held ${held(l)}, with ${fmt.plural(l.waiting, 'waiter')}. `),
+      h('a', { href: '/activity/locks' }, 'Show its holder')))),
+    onError: () => render(stuck),
+  });
+}

@@ -1,0 +1,214 @@
+// The right half of the Keys page: one key's value, history and editor.
+
+import { get, poll, post } from './api.js';
+import * as bytes from './bytes.js';
+import { h, render } from './dom.js';
+import * as fmt from './format.js';
+import * as ui from './ui.js';
+
+const maxShownBytes = 64 << 10;
+const absent = { absent: true, version: '0', value_hex: '', size: 0 };
+const isWhole = (e) => e.value_hex.length === 2 * e.size;
+const drafts = new Map(); // unsaved edits, which survive navigation
+addEventListener('beforeunload', (event) => drafts.size && event.preventDefault());
+
+// showKey fills root with a key, or with the editor for a new one if key is empty. page is the Keys
+// page's interface. The result reloads the key.
+export function showKey(root, key, page, signal) {
+  const { view, api, keyspace, stale } = page;
+  const id = `${keyspace}/${key}`;
+  const when = (e) => (keyspace ? `Revision ${e.version}` : fmt.dateTime(e.time));
+  let current;
+  let failure;
+  let history;
+  let format;
+
+  // write asks for confirmation, and writes if the key is still as in base. If it is not, the
+  // result has the newer entry.
+  async function write({ title, action, target = key, base, after, change, explanation }) {
+    const binding = base.session ? `session ${base.session}` : base.lease ? `lease ${base.lease}`
+      : base.expires && `expiry (${fmt.dateTime(base.expires)})`;
+    const keep = h('input', { type: 'checkbox', checked: true });
+    let newer;
+    const confirmed = await ui.confirm({
+      title, action, danger: change.delete,
+      body: [h('p', ui.keyText(target), keyspace && ` in keyspace ${keyspace}`), explanation,
+        bytes.diff(base, after),
+        !change.delete && binding && h('label.row', keep, `Keep the key's ${binding}`),
+        !change.delete && base.session_unknown && ui.notice('warn',
+          'The console cannot list all sessions. If this key belongs to one, writing detaches it, and it will outlive the session.')],
+      async run() {
+        try {
+          await post(api('write', { key: target }), { ...change, expect: base.version, detach: !keep.checked });
+        } catch (error) {
+          if (error.kind !== 'conflict') throw error;
+          newer = await get(api('value', { key: target }));
+        }
+      },
+    });
+    if (confirmed && !newer) ui.toast(change.delete ? 'The key was deleted.' : 'The key was saved.');
+    if (confirmed) page.reload();
+    return { done: confirmed && !newer, newer };
+  }
+
+  const conflict = (base, newer) => `Nothing was written, because the key ${
+    newer.absent ? 'has been deleted' : base.absent ? 'already exists' : 'has changed since you loaded it'}.`;
+
+  async function change(options) {
+    const base = current;
+    const { newer } = await write({ ...options, base });
+    if (newer) ui.toast(`${conflict(base, newer)} Review it and try again.`, 'bad');
+  }
+
+  function edit() {
+    const base = current ?? absent;
+    const encoding = ['text', 'escaped'].find((e) => bytes.encodings[e].show(base.value_hex) !== null);
+    const draft = drafts.get(id) ?? {
+      base, encoding, text: bytes.encodings[encoding].show(base.value_hex), name: bytes.escape(page.prefix()),
+    };
+    drafts.set(id, draft);
+    const problem = h('.stack', { role: 'alert' });
+    const choice = h('div');
+    const value = () => bytes.encodings[draft.encoding].parse(draft.text);
+    const area = h('textarea', {
+      rows: 14, value: draft.text, 'aria-label': 'Value', spellcheck: 'false',
+      oninput: () => { draft.text = area.value; },
+    });
+    const name = !key && h('input.mono', {
+      value: draft.name, 'aria-label': 'Key', placeholder: 'Key', spellcheck: 'false',
+      oninput: () => { draft.name = name.value; },
+    });
+    const attempt = (action) => async (...args) => {
+      try {
+        render(problem);
+        await action(...args);
+      } catch (error) {
+        render(problem, ui.notice('bad', fmt.sentence(error.message)));
+      }
+      render(choice, encodingChoice());
+    };
+    const encodingChoice = () => ui.segmented('Encoding',
+      [['text', 'Text'], ['escaped', 'Escaped'], ['hex', 'Hex']], draft.encoding, attempt((to) => {
+        const text = bytes.encodings[to].show(value());
+        if (text === null) throw new Error('this value has bytes that plain text cannot hold: edit it as Escaped or Hex');
+        Object.assign(draft, { encoding: to, text });
+        area.value = text;
+      }));
+    const leave = (next) => {
+      drafts.delete(id);
+      if (!signal.aborted) page.select(next);
+    };
+    const save = attempt(async () => {
+      const [target, hex] = [key || bytes.unescape(draft.name), value()];
+      if (!target) throw new Error('enter a key');
+      const from = key || draft.target === target ? draft.base : absent;
+      const { done, newer } = await write({
+        title: from.absent ? 'Create this key?' : 'Save this change?', action: from.absent ? 'Create' : 'Save',
+        target, base: from, after: { value_hex: hex, size: hex.length / 2 }, change: { value_hex: hex },
+      });
+      if (done) leave(target);
+      if (!newer) return;
+      Object.assign(draft, { base: newer, target });
+      render(problem, ui.notice('warn', conflict(from, newer),
+        ' The other change is shown below, and your text is kept. Saving again replaces that change.'),
+      bytes.diff(from, newer));
+    });
+    render(choice, encodingChoice());
+    root.replaceChildren(ui.card({ title: key ? ui.keyText(key) : 'New key', controls: choice },
+      h('.stack', problem, name, area, h('.row',
+        ui.button('Save…', save, 'primary'), ui.button('Cancel', () => leave(key)),
+        h('span.muted', 'In keys and in Escaped values, \\xff is a byte and \\\\ a backslash.')))));
+    (name || area).focus();
+  }
+
+  function valuePanel() {
+    if (current.absent) return ui.empty('This key does not exist', !stale && 'If it was deleted recently, History can restore it.');
+    const hex = current.value_hex.slice(0, 2 * maxShownBytes);
+    const cut = current.size > maxShownBytes;
+    const views = bytes.views(hex, cut);
+    const [chosen, , text] = views.find(([name]) => name === format) ?? views[0];
+    return [ui.properties([
+      current.time && ['Modified', `${fmt.dateTime(current.time)} (${fmt.ago(current.time)})`],
+      [keyspace ? 'Revision' : 'Version', current.version],
+      current.expires && ['Expires', fmt.dateTime(current.expires)],
+      current.lease && ['Lease', h('code', current.lease)],
+      current.session && ['Session', [h('code', current.session), ' ', h('bdi', current.session_name)]],
+      ['Size', fmt.bytes(current.size)],
+    ]), current.size === 0 ? h('p.muted', 'The value is empty.') : [
+      h('div', ui.segmented('Format', views, chosen, (name) => { format = name; draw(); })),
+      h('pre.value', { class: chosen, tabindex: 0 }, text())],
+    cut && ui.notice('info', `Showing the first ${fmt.bytes(maxShownBytes)}. `,
+      `${keyspace ? 'etcdctl get' : 'flotilla kv get'} prints the whole value${isWhole(current) ? '' : ', which is too large to edit here'}.`)];
+  }
+
+  async function loadHistory(older) {
+    const mine = (history = { versions: [], ...history, loading: true, error: null, of: current.version });
+    try {
+      const reply = await get(api('history', { key, before: older && mine.versions.at(-1).version }), signal);
+      Object.assign(mine, reply, older && { versions: [...mine.versions, ...reply.versions] });
+    } catch (error) {
+      mine.error = error;
+    }
+    mine.loading = false;
+    draw();
+  }
+
+  function historyPanel() {
+    if (!history || (history.of !== current.version && !history.loading)) loadHistory();
+    const { versions, more, loading, error } = history;
+    if (error) return ui.errorState(error);
+    if (loading && !versions.length) return ui.loading();
+    // The last version of a page waits for the next page, which has the version that it replaced.
+    return [versions.slice(0, more ? -1 : undefined).map((e, i) => {
+      const older = versions[i + 1];
+      const isCurrent = e.version === current.version;
+      return h('.version', { key: e.version },
+        h('.row', h('strong', when(e)), isCurrent && ui.badge('current', 'info'),
+          e.absent ? ui.badge('deleted', 'bad') : h('span.muted', fmt.bytes(e.size)),
+          !older && h('span.muted', '· oldest kept'),
+          !e.absent && !isCurrent && ui.button('Restore…', () => change({
+            title: 'Restore this version?', action: 'Restore', after: e, change: { restore_at: e.read_at },
+            explanation: h('p.muted', `${when(e)} is written again as a new version.`),
+          }), 'small')),
+        (!e.absent || (older && !older.absent)) && (e.diff ??= h('div', bytes.diff(older, e))).cloneNode(true));
+    }), more ? h('div', ui.button('Show older', () => loading || loadHistory(true)))
+      : h('p.muted', `${versions.length ? '' : 'No changes are kept for this key. '}${keyspace
+        ? 'A keyspace keeps its history until it is compacted.' : 'Nodes keep old versions for their --gc-window.'}`)];
+  }
+
+  function draw() {
+    if (signal.aborted || drafts.has(id)) return;
+    const tab = (!stale && view.query.get('tab')) || '';
+    const writable = current && !stale;
+    render(root, ui.card({
+      title: ui.keyText(key),
+      controls: writable && [
+        isWhole(current) && ui.button(current.absent ? 'Create' : 'Edit', edit, 'small'),
+        !current.absent && ui.button('Delete…', () => change({
+          title: 'Delete this key?', action: 'Delete', change: { delete: true },
+        }), 'small')],
+    }, h('.stack',
+      writable && h('div', ui.segmented('Section', [['', 'Value'], ['history', 'History']], tab, (to) => {
+        view.setQuery({ tab: to });
+        history = null;
+        draw();
+      })),
+      failure ? page.failed(failure) : !current ? ui.loading() : tab ? historyPanel() : valuePanel())));
+  }
+
+  root.replaceChildren();
+  if (drafts.has(id) || !key) edit();
+  if (!key) return () => {};
+  draw();
+  return poll(api('value', { key }), {
+    signal,
+    onData(entry) {
+      [current, failure] = [entry, null];
+      draw();
+    },
+    onError(error) {
+      [current, failure] = [null, error];
+      draw();
+    },
+  });
+}

@@ -1,0 +1,209 @@
+package process
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os/exec"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/client/recipes"
+	"github.com/flotilla-kv/flotilla/console"
+	"github.com/flotilla-kv/flotilla/internal/observe"
+)
+
+// Each test causes an incident beside an ordinary load, and checks that both the CLI and the
+// console's API name the culprit.
+
+// consoleAPI signs in to a new console, and returns a function that fetches one of its routes.
+func consoleAPI(t *testing.T, cl *client.Client) func(path string) string {
+	t.Helper()
+	ln, err := console.Listen("127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := console.New(console.Config{Client: cl})
+	var serving sync.WaitGroup
+	serving.Go(func() { _ = s.Serve(t.Context(), ln) })
+	t.Cleanup(serving.Wait)
+	session := ""
+	fetch := func(url string) string {
+		request, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, url, nil)
+		request.Header.Set("Authorization", "Bearer "+session)
+		response, err := http.DefaultClient.Do(request)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer response.Body.Close()
+		body, _ := io.ReadAll(response.Body)
+		return string(body)
+	}
+	page := fetch(s.NewURL(ln.Addr(), "/"))
+	session = regexp.MustCompile(`name="session" content="(\w+)"`).FindStringSubmatch(page)[1]
+	return func(path string) string { return fetch("http://" + ln.Addr().String() + path) }
+}
+
+// repeat calls f at an interval until the test ends.
+func repeat(t *testing.T, interval time.Duration, f func(ctx context.Context, i int)) {
+	var running sync.WaitGroup
+	t.Cleanup(running.Wait)
+	running.Go(func() {
+		for i := 0; t.Context().Err() == nil; i++ {
+			f(t.Context(), i)
+			time.Sleep(interval)
+		}
+	})
+}
+
+// incident is a cluster with an ordinary load, and its console.
+type incident struct {
+	*cluster
+	api func(path string) string
+}
+
+func newIncident(t *testing.T, c *cluster, open func() *client.Client) incident {
+	cl := open()
+	repeat(t, 50*time.Millisecond, func(ctx context.Context, i int) {
+		_, _ = cl.Put(ctx, fmt.Appendf(nil, "orders/%d", i), []byte("v"))
+	})
+	return incident{c, consoleAPI(t, open())}
+}
+
+func startIncident(t *testing.T, c *cluster) incident {
+	return newIncident(t, c, func() *client.Client { return c.Open() })
+}
+
+// shows waits until a command and a route both print all the words.
+func (in incident) shows(command, route string, words ...string) {
+	in.T.Helper()
+	for _, source := range []func() string{
+		func() string { return in.api(route) },
+		func() string { r := in.Flotilla(strings.Fields(command)...); return r.Stdout + r.Stderr },
+	} {
+		in.poll(command+" and "+route, func() error {
+			text := source()
+			if slices.ContainsFunc(words, func(w string) bool { return !strings.Contains(text, w) }) {
+				return fmt.Errorf("want %q in:\n%s", words, text)
+			}
+			return nil
+		})
+	}
+}
+
+// finds waits until top and the Activity page both have a finding with all the words.
+func (in incident) finds(kind string, words ...string) {
+	in.T.Helper()
+	in.poll("a finding of kind "+kind, func() error {
+		var top observe.Top
+		text := in.api("/api/activity/top")
+		_ = json.Unmarshal([]byte(text), &top)
+		for _, f := range top.Findings {
+			missing := func(w string) bool { return !strings.Contains(f.Text, w) }
+			if f.Kind == kind && !slices.ContainsFunc(words, missing) {
+				return nil
+			}
+		}
+		return fmt.Errorf("want %q in %+v", words, top.Findings)
+	})
+	in.shows("top --once", "/api/activity/top", words...)
+}
+
+func TestIncidentHotKey(t *testing.T) {
+	long(t)
+	in := startIncident(t, startCluster(t, 3))
+	for range 3 {
+		cl := in.Open()
+		repeat(t, 4*time.Millisecond, func(ctx context.Context, _ int) {
+			_, _ = cl.Get(ctx, []byte("config/flags"))
+		})
+	}
+	in.finds(observe.FindingHotKey, "config/flags")
+	in.shows("hot", "/api/activity/hot", "config/flags")
+}
+
+func TestIncidentSlowDisk(t *testing.T) {
+	long(t)
+	slow := strings.Fields("strace -D -f -qq --seccomp-bpf -o /dev/null -e trace=fdatasync,fsync -e inject=fdatasync,fsync:delay_enter=150000")
+	if exec.Command(slow[0], append(slow[1:], "true")...).Run() != nil {
+		t.Skip("SKIPPED: a slow disk needs strace, and permission to trace")
+	}
+	c := newCluster(t, 3)
+	c.Nodes[1].Wrapper = slow
+	c.StartAll()
+	startIncident(t, c).finds(observe.FindingSlowDisk, "n2's disk is slow")
+}
+
+func TestIncidentLockNeverReleased(t *testing.T) {
+	long(t)
+	in := startIncident(t, startCluster(t, 3))
+	cl := in.Open()
+	session := func(name string) *client.Session {
+		s, err := cl.NewSession(t.Context(), time.Minute, client.WithSessionName(name))
+		if err != nil {
+			t.Fatal(err)
+		}
+		return s
+	}
+	holder, waiter := session("billing-7"), session("billing-8")
+	mutex := recipes.NewMutex(cl, []byte("jobs/invoices"))
+	if _, err := mutex.Lock(t.Context(), holder); err != nil {
+		t.Fatal(err)
+	}
+	acquired := make(chan error, 1)
+	go func() {
+		_, err := mutex.Lock(t.Context(), waiter)
+		acquired <- err
+	}()
+	release := "session end " + holder.ID().String()
+	in.shows("locks", "/api/activity/locks", "jobs/invoices", "billing-7", "PID", "waiting", release)
+	in.shows("locks -o json", "/api/activity/locks", `"waiting":1`)
+	if r := in.Flotilla(strings.Fields(release)...); r.Code != 0 {
+		t.Fatal(r.Stderr)
+	}
+	if err := <-acquired; err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestIncidentClientFloods(t *testing.T) {
+	long(t)
+	in := startIncident(t, startCluster(t, 3))
+	from := &net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 66)}}
+	cl, err := client.Open(t.Context(), in.Endpoints(), client.WithDialOptions(
+		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+			return from.DialContext(ctx, "tcp", address)
+		})))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = cl.Close() })
+	repeat(t, 20*time.Millisecond, func(ctx context.Context, i int) {
+		var ops []client.Op
+		for j := range 100 {
+			ops = append(ops, client.GetOp(fmt.Appendf(nil, "items/%d/%d", i, j)))
+		}
+		cl.Batch(ctx, ops)
+	})
+	in.finds(observe.FindingFlood, "127.0.0.66:")
+	in.shows("clients", "/api/activity/clients", "127.0.0.66:")
+}
+
+func TestIncidentNodeCutOffInOneDirection(t *testing.T) {
+	long(t)
+	c, network := startApart(t, 3)
+	in := newIncident(t, c, func() *client.Client { return c.openIn(network.hub(), c.Endpoints()...) })
+	network.blockOneWay(3, 1)
+	network.blockOneWay(3, 2)
+	in.finds(observe.FindingLink, "n3", "one direction")
+}
