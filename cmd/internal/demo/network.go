@@ -1,0 +1,275 @@
+package demo
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/ids"
+)
+
+// Each node advertises the address of a relay, and only the demo knows where the node really
+// listens. All traffic between nodes therefore passes through here, whatever its purpose: Raft,
+// snapshots, control calls, forwarded client requests and datagrams.
+//
+// A cut is silent, like a broken cable. Datagrams are dropped. Bytes on a connection, and its end,
+// are held until the cable is repaired, which is what TCP's retransmissions amount to. Neither side
+// gets an error, so the nodes must detect the fault with their own timeouts.
+
+const (
+	nodeCount = 5
+	// outside stands for every process that is not a node.
+	outside = ids.NodeID(0)
+
+	// maxConnections limits the relayed connections. Further ones are reset.
+	maxConnections = 2048
+	// connectTimeout is how long a new connection waits at a cut cable. Nodes and clients give up
+	// sooner, so the limit only keeps their abandoned attempts from piling up.
+	connectTimeout = 5 * time.Second
+	relayBuffer    = 16 << 10
+	// retryPause is the delay after a failed accept or read, so that the loop does not spin.
+	retryPause = 10 * time.Millisecond
+	// portAttempts is how many system-assigned ports are tried before giving up.
+	portAttempts = 16
+
+	anyPort = "127.0.0.1:0"
+)
+
+// wiring is the set of network faults. Arrays are indexed by node ID.
+type wiring struct {
+	cut       [nodeCount + 1][nodeCount + 1]bool // symmetric
+	unplugged [nodeCount + 1]bool                // from clients too
+}
+
+// blocks reports whether traffic between a and b is stopped.
+func (w *wiring) blocks(a, b ids.NodeID) bool {
+	return a != b && (w.cut[a][b] || w.unplugged[a] || w.unplugged[b])
+}
+
+// ports are the addresses of a node or of its relay. main serves both TCP and UDP.
+type ports struct{ main, etcd netip.AddrPort }
+
+// relay holds the sockets that stand in for one node.
+type relay struct {
+	ports
+	tcp, etcdTCP net.Listener
+	udp          *net.UDPConn
+}
+
+// openRelay opens free loopback ports.
+func openRelay() (*relay, error) {
+	r := &relay{}
+	var err error
+	if r.etcdTCP, err = net.Listen("tcp4", anyPort); err != nil {
+		return nil, fmt.Errorf("open a loopback port: %w", err)
+	}
+	r.etcd = r.etcdTCP.Addr().(*net.TCPAddr).AddrPort()
+	for range portAttempts { // a free TCP port may be in use for UDP
+		if r.tcp, err = net.Listen("tcp4", anyPort); err != nil {
+			break
+		}
+		r.main = r.tcp.Addr().(*net.TCPAddr).AddrPort()
+		if r.udp, err = net.ListenUDP("udp4", net.UDPAddrFromAddrPort(r.main)); err == nil {
+			return r, nil
+		}
+		_ = r.tcp.Close()
+	}
+	_ = r.etcdTCP.Close()
+	return nil, fmt.Errorf("open a loopback port: %w", err)
+}
+
+func (r *relay) close() { _, _, _ = r.tcp.Close(), r.etcdTCP.Close(), r.udp.Close() }
+
+// network relays all traffic to the nodes. It is safe for concurrent use.
+type network struct {
+	relays      [nodeCount + 1]*relay // immutable
+	source      func(net.Conn) (ids.NodeID, error)
+	connections atomic.Int64
+
+	mu      sync.Mutex
+	wiring  wiring
+	rewired chan struct{}        // closed and replaced when wiring changes
+	nodes   [nodeCount + 1]ports // zero while a node is down
+}
+
+// newNetwork opens the relays' ports. source returns the node that opened a connection.
+func newNetwork(source func(net.Conn) (ids.NodeID, error)) (*network, error) {
+	n := &network{source: source, rewired: make(chan struct{})}
+	for id := range allNodes {
+		r, err := openRelay()
+		if err != nil {
+			for _, opened := range n.relays[1:id] {
+				opened.close()
+			}
+			return nil, err
+		}
+		n.relays[id] = r
+	}
+	return n, nil
+}
+
+// allNodes yields the node IDs in order.
+func allNodes(yield func(ids.NodeID) bool) {
+	for id := ids.NodeID(1); id <= nodeCount && yield(id); id++ {
+	}
+}
+
+// run relays traffic until ctx ends, and then closes all sockets.
+func (n *network) run(ctx context.Context) {
+	var wg sync.WaitGroup
+	for id := range allNodes {
+		r := n.relays[id]
+		wg.Go(func() { n.accept(ctx, id, r.tcp) })
+		wg.Go(func() { n.accept(ctx, id, r.etcdTCP) })
+		wg.Go(func() { n.relayDatagrams(ctx, id) })
+		context.AfterFunc(ctx, r.close)
+	}
+	wg.Wait()
+}
+
+// attach sets where a node listens. Zero ports mean that it is down.
+func (n *network) attach(id ids.NodeID, p ports) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.nodes[id] = p
+}
+
+func (n *network) rewire(change func(*wiring)) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	change(&n.wiring)
+	close(n.rewired)
+	n.rewired = make(chan struct{})
+}
+
+func (n *network) snapshot() (wiring, [nodeCount + 1]ports) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.wiring, n.nodes
+}
+
+// awaitCable blocks while traffic between a and b is stopped. It returns false if ctx ends first.
+func (n *network) awaitCable(ctx context.Context, a, b ids.NodeID) bool {
+	for {
+		n.mu.Lock()
+		blocked, rewired := n.wiring.blocks(a, b), n.rewired
+		n.mu.Unlock()
+		if !blocked {
+			return true
+		}
+		select {
+		case <-rewired:
+		case <-ctx.Done():
+			return false
+		}
+	}
+}
+
+// relayDatagrams forwards the datagrams for one node. A node sends from the port on which it
+// listens, which identifies it. The datagram leaves through the sender's own relay, so the reply is
+// relayed too.
+func (n *network) relayDatagrams(ctx context.Context, to ids.NodeID) {
+	buf := make([]byte, relayBuffer)
+	for ctx.Err() == nil {
+		size, sender, err := n.relays[to].udp.ReadFromUDPAddrPort(buf)
+		if err != nil {
+			pause(ctx, retryPause)
+			continue
+		}
+		w, nodes := n.snapshot()
+		for from := range allNodes {
+			if nodes[from].main == sender && nodes[to].main.IsValid() && !w.blocks(from, to) {
+				// A failed write is a lost datagram, which nodes tolerate.
+				_, _ = n.relays[from].udp.WriteToUDPAddrPort(buf[:size], nodes[to].main)
+			}
+		}
+	}
+}
+
+func (n *network) accept(ctx context.Context, to ids.NodeID, ln net.Listener) {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	for ctx.Err() == nil {
+		in, err := ln.Accept()
+		if err != nil {
+			pause(ctx, retryPause)
+			continue
+		}
+		wg.Go(func() {
+			defer n.connections.Add(-1)
+			defer in.Close()
+			if n.connections.Add(1) > maxConnections || n.serve(ctx, to, ln, in) != nil {
+				_ = in.(*net.TCPConn).SetLinger(0) // a reset is the closest thing to a refusal
+			}
+		})
+	}
+}
+
+var errNodeDown = errors.New("the node is down")
+
+// serve relays one connection until it ends. An error means that it was never established.
+func (n *network) serve(ctx context.Context, to ids.NodeID, ln net.Listener, in net.Conn) error {
+	if w, nodes := n.snapshot(); !nodes[to].main.IsValid() && w == (wiring{}) {
+		return errNodeDown // callers retry often, and the source does not matter
+	}
+	// A connection from an unknown source might cross a cut cable, so it is never relayed.
+	from, err := n.source(in)
+	if err != nil {
+		return err
+	}
+	connecting, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+	if !n.awaitCable(connecting, from, to) {
+		return connecting.Err()
+	}
+	_, nodes := n.snapshot()
+	target := nodes[to].main
+	if ln == n.relays[to].etcdTCP {
+		target = nodes[to].etcd
+	}
+	if !target.IsValid() {
+		return errNodeDown
+	}
+	out, err := new(net.Dialer).DialContext(connecting, "tcp4", target.String())
+	if err != nil {
+		return err
+	}
+	hangUp := func() { _, _ = in.Close(), out.Close() }
+	defer context.AfterFunc(ctx, hangUp)()
+	var wg sync.WaitGroup
+	wg.Go(func() { n.pump(ctx, from, to, in, out); hangUp() })
+	n.pump(ctx, to, from, out, in)
+	hangUp()
+	wg.Wait()
+	return nil
+}
+
+// pump copies one direction of a connection. The cable is checked after each read, so nothing that
+// is sent after a cut arrives before the repair, not even the end of the stream.
+func (n *network) pump(ctx context.Context, from, to ids.NodeID, src, dst net.Conn) {
+	buf := make([]byte, relayBuffer)
+	for {
+		size, readErr := src.Read(buf)
+		if !n.awaitCable(ctx, from, to) {
+			return
+		}
+		if _, err := dst.Write(buf[:size]); err != nil || readErr != nil {
+			return
+		}
+	}
+}
+
+// pause sleeps for d, or until ctx ends.
+func pause(ctx context.Context, d time.Duration) {
+	t := time.NewTimer(d)
+	defer t.Stop()
+	select {
+	case <-t.C:
+	case <-ctx.Done():
+	}
+}
