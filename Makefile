@@ -71,7 +71,7 @@ cluster: build ## build, then start three nodes on this machine and wait until t
 
 .PHONY: test
 test: ## run before each commit: static checks, unit tests, a few seeds, quick process tests
-	@$(MAKE) -j4 test-unit process-quick sim-quick static test-manual
+	@$(MAKE) -j4 test-unit process-quick sim-quick static test-manual test-browser
 
 .PHONY: test-all
 test-all: test ## all that a change must pass; CI runs this
@@ -123,6 +123,10 @@ test-unit: ## unit tests, and tests with nodes in one process
 .PHONY: test-manual
 test-manual: ## the commands of the README and the tutorial
 	$(GO) test -vet=off -count=1 ./test/manual
+
+.PHONY: test-browser
+test-browser: ## the console in headless Chromium; SCREENSHOTS=DIR also saves screenshots
+	cd test/browser && $(GO) test -count=1 -timeout 10m -screenshots='$(abspath $(SCREENSHOTS))'
 
 .PHONY: test-race
 test-race: ## the concurrent packages under the race detector (needs a C compiler)

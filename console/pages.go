@@ -4,5 +4,6 @@ package console
 func (s *Server) addPages() {
 	s.addOverview()
 	s.addRanges()
+	s.addBrowse()
 	s.addEvents()
 }

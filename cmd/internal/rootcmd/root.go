@@ -10,8 +10,12 @@ import (
 	"github.com/flotilla-kv/flotilla/cmd/internal/backupcmd"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/clustercmd"
+	"github.com/flotilla-kv/flotilla/cmd/internal/consolecmd"
+	"github.com/flotilla-kv/flotilla/cmd/internal/democmd"
 	"github.com/flotilla-kv/flotilla/cmd/internal/etcdcmd"
 	"github.com/flotilla-kv/flotilla/cmd/internal/kvcmd"
+	"github.com/flotilla-kv/flotilla/cmd/internal/lockscmd"
+	"github.com/flotilla-kv/flotilla/cmd/internal/observecmd"
 	"github.com/flotilla-kv/flotilla/cmd/internal/recovercmd"
 )
 
@@ -64,8 +68,12 @@ func Command(a *cli.App) *cobra.Command {
 		nodes, ranges, authcmd.CertCommand(a), authcmd.AccessCommand(a), etcdcmd.Command(a),
 		backupcmd.Command(a), backupcmd.RestoreCommand(a), versionCommand(a),
 	)
+	root.AddCommand(lockscmd.Command(a))
+	root.AddCommand(consolecmd.Command(a))
+	root.AddCommand(observecmd.Commands(a)...)
 	root.AddCommand(kvcmd.Shortcuts(a)...)
 	root.AddCommand(recovercmd.ClusterCommand(a))
+	root.AddCommand(democmd.Command(a))
 	root.Version = readVersion().String()
 	root.SetVersionTemplate("{{.Version}}\n")
 	return root
