@@ -284,6 +284,7 @@ func (r *Replica) Applied() {
 		}
 	}
 	if s.replicas {
+		r.notifyChange(ChangeReplicas, old.desc)
 		r.awaitJointExit(old.desc)
 	}
 	r.becomeReady()
