@@ -2,6 +2,8 @@ package browse
 
 import (
 	"context"
+	"regexp"
+	"strconv"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -74,8 +76,23 @@ func scanSessions(ctx context.Context, c *client.Client, start, end []byte) (
 	return all, false, nil
 }
 
-// SessionOf returns the session that an entry is attached to, or nil. Keys do not refer to their
-// sessions, so the answer is known only to a caller who can list all of them.
+var waiterSuffix = regexp.MustCompile(`/line/(\d{19})/([0-9a-f]{16})-[A-Z2-7]{8}$`)
+
+// CutWaiter parses the key of a holder or waiter in a lock or election of package recipes, which is
+// NAME/line/TICKET/SESSION-ATTEMPT.
+func CutWaiter(key []byte) (name string, ticket uint64, id client.SessionID, ok bool) {
+	m := waiterSuffix.FindSubmatch(key)
+	if m == nil {
+		return "", 0, 0, false
+	}
+	ticket, _ = strconv.ParseUint(string(m[1]), 10, 64) // the pattern has checked both
+	session, _ := strconv.ParseUint(string(m[2]), 16, 64)
+	return string(key[:len(key)-len(m[0])]), ticket, client.SessionID(session), true
+}
+
+// SessionOf returns the session that an entry is attached to, or nil. Only the keys of locks and
+// elections name their sessions. For other keys, the answer is known only to a caller who can list
+// all sessions: a session's ID is a capability, so nodes reveal it to nobody else.
 func (s *Store) SessionOf(ctx context.Context, e Entry) (session *Session, known bool, err error) {
 	if n, ok := s.live.(*native); ok {
 		return n.sessionOf(ctx, e)
@@ -86,6 +103,12 @@ func (s *Store) SessionOf(ctx context.Context, e Entry) (session *Session, known
 func (n *native) sessionOf(ctx context.Context, e Entry) (session *Session, known bool, err error) {
 	if e.Absent || !e.Expires.IsZero() { // a key with an expiry has no session
 		return nil, true, nil
+	}
+	if _, _, id, ok := CutWaiter(e.Key); ok {
+		s, err := New(n.c).Session(ctx, id)
+		if err != nil || s != nil && s.Keys[string(e.Key)] == e.Version {
+			return s, err == nil, err
+		}
 	}
 	if !n.admin {
 		return nil, false, nil

@@ -9,9 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"regexp"
 	"slices"
-	"strconv"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
@@ -25,21 +23,9 @@ import (
 // A contender's key is NAME/line/TICKET/SESSION-ATTEMPT in package recipes, where the lowest ticket
 // holds the lock. In etcd's package concurrency it is NAME/LEASE, and the oldest key holds it.
 
-var waiterSuffix = regexp.MustCompile(`/line/(\d{19})/([0-9a-f]{16})-[A-Z2-7]{8}$`)
-
 // An election's tickets are times in milliseconds. A lock's are in microseconds, and those of
 // earlier releases count from 1.
 const minTerm, maxTerm = 1e12, 1e13
-
-func cutNativeWaiter(key []byte) (name string, ticket uint64, id client.SessionID, ok bool) {
-	m := waiterSuffix.FindSubmatch(key)
-	if m == nil {
-		return "", 0, 0, false
-	}
-	ticket, _ = strconv.ParseUint(string(m[1]), 10, 64) // the pattern has checked both
-	session, _ := strconv.ParseUint(string(m[2]), 16, 64)
-	return string(key[:len(key)-len(m[0])]), ticket, client.SessionID(session), true
-}
 
 func cutEtcdWaiter(key []byte, lease int64) (name string, ok bool) {
 	cut, ok := bytes.CutSuffix(key, fmt.Appendf(nil, "/%x", lease))
@@ -56,7 +42,7 @@ func newContender(key []byte, queued client.Version) Contender {
 
 func (s *lockSearch) findNative(ctx context.Context) error {
 	visit := func(e browse.Entry) {
-		if name, _, _, ok := cutNativeWaiter(e.Key); ok {
+		if name, _, _, ok := browse.CutWaiter(e.Key); ok {
 			s.saw(lockName{name: name}, e.Key, client.Version(e.Version))
 		}
 	}
@@ -90,7 +76,7 @@ func (s *lockSearch) readNative(ctx context.Context, name lockName, l *Lock) (
 		if err != nil {
 			return nil, err
 		}
-		owner, ticket, id, ok := cutNativeWaiter(row.Key)
+		owner, ticket, id, ok := browse.CutWaiter(row.Key)
 		if !ok || owner != name.name {
 			continue
 		}
@@ -180,7 +166,9 @@ func (s *lockSearch) readEtcd(ctx context.Context, name lockName, l *Lock) (
 	if err != nil || len(entries) == 0 {
 		return nil, err
 	}
-	slices.SortFunc(entries, func(a, b browse.Entry) int { return cmp.Compare(a.Created, b.Created) })
+	slices.SortFunc(entries, func(a, b browse.Entry) int {
+		return cmp.Compare(a.Created, b.Created)
+	})
 	for _, e := range entries {
 		c := newContender(e.Key, s.found[name][string(e.Key)])
 		c.Session = fmt.Sprintf("%x", e.Lease)

@@ -107,7 +107,8 @@ func (s browsed) checkHistory(key string) {
 		s.Fatalf("the history is %q, more %v", got, more)
 	}
 	s.write(key, browse.Write{RestoreAt: versions[4].ReadAt})
-	for _, w := range []browse.Write{{}, {Expect: versions[1].Version}, {Expect: versions[1].Version, Delete: true}} {
+	old := versions[1].Version
+	for _, w := range []browse.Write{{}, {Expect: old}, {Expect: old, Delete: true}} {
 		w.Key = []byte(key)
 		if _, err := s.open(false).Write(s.Context(), w); !errors.Is(err, client.ErrConflict) {
 			s.Errorf("%+v: %v, want a conflict", w, err)
@@ -165,13 +166,15 @@ func TestBrowsingWithTheCallersPermissions(t *testing.T) {
 		}
 	}
 	ann := browsed{t, browse.New(clients["ann"]), ""}
-	if got := slices.Concat(ann.list("", false), ann.list("app/", false)); !slices.Equal(got, []string{"app/", "ann/"}) {
+	got := slices.Concat(ann.list("", false), ann.list("app/", false))
+	if !slices.Equal(got, []string{"app/", "ann/"}) {
 		t.Errorf("ann sees %q", got)
 	}
 	if got, err := ann.b.Keyspaces(t.Context(), true); !slices.Equal(got, []string{"orders"}) {
 		t.Errorf("ann sees the keyspaces %q: %v", got, err)
 	}
 	checkBindingsAreKept(browsed{t, browse.New(clients["root"]), ""}, clients["root"])
+	checkEditedLockIsReleased(ann, clients["root"])
 	checkLocks(ann, clients["root"], clients["ann"])
 }
 
@@ -202,6 +205,22 @@ func checkBindingsAreKept(s browsed, cl *client.Client) {
 	s.check(session.End(s.Context()))
 	if !s.get("bound/false").Absent || s.get("bound/true").Absent {
 		s.Error("only the key that kept its session must end with it")
+	}
+}
+
+// If an edit detached a holder's key from its session, the lock would be held forever.
+func checkEditedLockIsReleased(s browsed, root *client.Client) {
+	session, err := root.NewSession(s.Context(), time.Minute)
+	s.check(err)
+	_, err = recipes.NewMutex(root, []byte("app/ann/edited")).Lock(s.Context(), session)
+	s.check(err)
+	key := "app/ann/edited/line/"
+	key += s.list(key, false)[0] // the ticket
+	key += s.list(key, false)[0]
+	s.write(key, browse.Write{Value: []byte("edited")})
+	s.check(session.End(s.Context()))
+	if !s.get(key).Absent {
+		s.Errorf("%s has outlived its session", key)
 	}
 }
 

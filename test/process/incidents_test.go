@@ -124,9 +124,9 @@ func TestIncidentHotKey(t *testing.T) {
 	in := startIncident(t, startCluster(t, 3))
 	for range 3 {
 		cl := in.Open()
-		repeat(t, 4*time.Millisecond, func(ctx context.Context, _ int) {
-			_, _ = cl.Get(ctx, []byte("config/flags"))
-		})
+		// Batches keep the key hot even if each round trip is slow.
+		gets := slices.Repeat([]client.Op{client.GetOp([]byte("config/flags"))}, 50)
+		repeat(t, 50*time.Millisecond, func(ctx context.Context, _ int) { cl.Batch(ctx, gets) })
 	}
 	in.finds(observe.FindingHotKey, "config/flags")
 	in.shows("hot", "/api/activity/hot", "config/flags")
@@ -205,5 +205,5 @@ func TestIncidentNodeCutOffInOneDirection(t *testing.T) {
 	in := newIncident(t, c, func() *client.Client { return c.openIn(network.hub(), c.Endpoints()...) })
 	network.blockOneWay(3, 1)
 	network.blockOneWay(3, 2)
-	in.finds(observe.FindingLink, "n3", "one direction")
+	in.finds(observe.FindingLink, "packets from n3 to n1 and n2 are lost")
 }
