@@ -16,6 +16,7 @@ const keyURL = (k, asPrefix = k.truncated) =>
   url('/keys', { keyspace: k.keyspace, [asPrefix ? 'prefix' : 'key']: k.key_hex });
 const keyName = (k) => [k.keyspace && [ui.badge(k.keyspace), ' '], ui.keyText(k.key_hex), k.truncated && '…'];
 const missing = (report) => report.missing?.map((m) => ui.notice('warn', fmt.sentence(m.text)));
+const rate = (row, share) => h('span.request-rate', fmt.rate(row.requests_per_second), ui.meter(share));
 const caller = (c) => [c.user && [h('bdi', c.user), ' '], c.user ? muted(c.address) : c.address];
 
 function hot(report) {
@@ -26,8 +27,7 @@ function hot(report) {
     href: (k) => keyURL(k),
     columns: [
       { title: 'Key', grow: true, cell: keyName },
-      { title: 'Requests', num: true, cell: (k) => [fmt.rate(k.requests_per_second), ' ',
-        ui.meter(k.requests_per_second / keys[0].requests_per_second)] },
+      { title: 'Requests', num: true, cell: (k) => rate(k, k.requests_per_second / keys[0].requests_per_second) },
       { title: 'Reads', num: true, optional: true, cell: (k) => fmt.rate(k.reads_per_second) },
       { title: 'Writes', num: true, optional: true, cell: (k) => fmt.rate(k.writes_per_second) },
       { title: 'Range', optional: true, cell: (k) => k.range && `r${k.range}` },
@@ -71,8 +71,8 @@ function slow(report, view, reload) {
         r.keys > 1 && muted(` +${r.keys - 1}`)] },
       { title: 'Client', optional: true, cell: caller },
       { title: 'Took', num: true, cell: (r) => fmt.duration(r.seconds) },
-      { title: 'Mostly', cell: (r) => longest(r.stages).title },
-      { title: 'Stages', optional: true, cell: (r) => h('.stage-cell', stageBar(r.stages, r.seconds / scale)) }],
+      { title: 'Stages', optional: true, cell: (r) => h('.stage-cell', stageBar(r.stages, r.seconds / scale)) },
+      { title: 'Mostly', cell: (r) => longest(r.stages).title }],
     empty: ui.empty('No slow requests', report.threshold_seconds > 0
       ? 'Requests that exceed the threshold appear here, with the time spent in each stage.'
       : 'The log is off. Start the nodes with --slow-request to turn it on.'),
@@ -89,14 +89,14 @@ const clients = (report) => [missing(report), ui.card({
   columns: [
     { title: 'Client', grow: true, cell: caller },
     { title: 'Protocol', optional: true, cell: (c) => [c.protocol, ' ', c.keyspace && ui.badge(c.keyspace)] },
-    { title: 'Requests', num: true, cell: (c) => [fmt.rate(c.requests_per_second), ' ', ui.meter(c.share)] },
+    { title: 'Requests', num: true, cell: (c) => rate(c, c.share) },
     { title: 'In', num: true, optional: true, cell: (c) => `${fmt.bytes(c.bytes_in_per_second)}/s` },
     { title: 'Out', num: true, optional: true, cell: (c) => `${fmt.bytes(c.bytes_out_per_second)}/s` },
     { title: 'Errors', num: true, optional: true, cell: (c) => fmt.count(c.errors) },
     { title: 'Watches', num: true, optional: true, cell: (c) => fmt.count(c.watches) },
-    { title: 'Last request', cell: (c) => c.last_operation },
     { title: 'Nodes', optional: true, cell: (c) => nodes(c.nodes) },
-    { title: 'Connected', num: true, optional: true, cell: (c) => muted(fmt.ago(c.connected)) }],
+    { title: 'Connected', num: true, optional: true, cell: (c) => muted(fmt.ago(c.connected)) },
+    { title: 'Last request', cell: (c) => c.last_operation }],
   empty: ui.empty('No clients', 'Connections appear here. Users other than administrators see only their own.'),
 }))];
 
@@ -107,7 +107,7 @@ const owner = (s) => [s.name && [h('bdi', s.name), ' '], s.process && h('bdi.mut
 
 function lock(l) {
   const contender = (c, state, time) => [state, muted(time || ''),
-    h('code', c.session ? `${l.keyspace ? 'lease ' : ''}${c.session}` : 'no session'),
+    c.session ? h('span', muted(l.keyspace ? 'lease ' : 'session '), h('code', c.session)) : muted('no session'),
     h('span', owner(c), c === l.holder && l.value && h('code.key', l.value))];
   const release = () => ui.dialog('Release this lock', h('.stack',
     h('p', keyName(l)),
@@ -134,11 +134,11 @@ const locks = (report) => [report.notes.map((note) => ui.notice('info', fmt.sent
     columns: [
       { title: 'Session', cell: (s) => h('code', s.id) },
       { title: 'Client', grow: true, cell: owner },
-      { title: 'Holds', num: true, cell: (s) => s.holds },
-      { title: 'Awaits', num: true, optional: true, cell: (s) => s.awaits },
-      { title: 'Keys', num: true, optional: true, cell: (s) => fmt.count(s.keys) },
+      { title: 'Began', num: true, optional: true, cell: (s) => muted(fmt.ago(s.began)) },
       { title: 'TTL', num: true, optional: true, cell: (s) => fmt.duration(s.ttl_seconds) },
-      { title: 'Began', num: true, optional: true, cell: (s) => muted(fmt.ago(s.began)) }],
+      { title: 'Keys', num: true, optional: true, cell: (s) => fmt.count(s.keys) },
+      { title: 'Awaits', num: true, optional: true, cell: (s) => s.awaits },
+      { title: 'Holds', num: true, cell: (s) => s.holds }],
     empty: ui.empty('No sessions', 'A session ties keys to a live client. Only administrators can list sessions.'),
   }))];
 
@@ -150,8 +150,9 @@ export default function mount(view) {
   const [title, draw] = sections.get(name);
   const [findings, stuck, body] = [h('.stack'), h('.stack'), h('.stack')];
   view.setTitle(title);
-  view.root.append(ui.header('Activity'), findings, stuck, ui.tabs([...sections].map(([n, [text]]) =>
-    ({ title: text, href: `/activity/${n}`, current: n === name }))), body);
+  // The findings come and go, so they are below the tabs, which must not move under the pointer.
+  view.root.append(ui.header('Activity'), ui.tabs([...sections].map(([n, [text]]) =>
+    ({ title: text, href: `/activity/${n}`, current: n === name }))), findings, stuck, body);
   const reload = view.load(body, () => url(`/api/activity/${name}`, { sort: view.query.get('sort') }),
     (report) => draw(report, view, reload), { every: name === 'locks' ? 5000 : 2000 });
 

@@ -165,10 +165,10 @@ export function showKey(root, key, page, signal) {
       return h('.version', { key: e.version },
         h('.row', h('strong', when(e)), isCurrent && ui.badge('current', 'info'),
           e.absent ? ui.badge('deleted', 'bad') : h('span.muted', fmt.bytes(e.size)),
-          !older && h('span.muted', '· oldest kept'),
+          !older && ui.badge('oldest'),
           !e.absent && !isCurrent && ui.button('Restore…', () => change({
             title: 'Restore this version?', action: 'Restore', after: e, change: { restore_at: e.read_at },
-            explanation: h('p.muted', `${when(e)} is written again as a new version.`),
+            explanation: h('p.muted', `The value from ${keyspace ? `revision ${e.version}` : when(e)} will be written as a new version.`),
           }), 'small')),
         (!e.absent || (older && !older.absent)) && (e.diff ??= h('div', bytes.diff(older, e))).cloneNode(true));
     }), more ? h('div', ui.button('Show older', () => loading || loadHistory(true)))

@@ -160,6 +160,6 @@ func TestActivityShowsHostileNamesAsText(t *testing.T) {
 		b.waitFor("!document.querySelector('main img, bdi b')")
 		b.screenshot("activity-" + section.name)
 	}
-	b.click("button", "How to release")
+	b.eval(find("button", "How to release")+".click()", nil) // a new finding could move the button
 	b.waitText("dialog pre", "flotilla session end ")
 }
