@@ -22,6 +22,9 @@ const suggestionDistance = 2
 // openTimeout limits the wait for the store's first response.
 const openTimeout = 15 * time.Second
 
+// Command returns the root of the command tree, for generating documentation.
+func Command() *cobra.Command { return newRoot() }
+
 func newRoot() *cobra.Command {
 	var f flags
 	root := &cobra.Command{

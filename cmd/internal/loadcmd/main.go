@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/cmd/internal/complete"
 	"github.com/flotilla-kv/flotilla/loadtest"
 )
 
@@ -46,6 +47,7 @@ func Main() {
 
 func run(ctx context.Context, args []string) int {
 	root := newRoot()
+	complete.Install(root, nil, args)
 	root.SetArgs(args)
 	err := root.ExecuteContext(ctx)
 	var usage usageError

@@ -25,6 +25,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/cmd/internal/complete"
 	"github.com/flotilla-kv/flotilla/cmd/internal/debugcmd"
 	"github.com/flotilla-kv/flotilla/server"
 )
@@ -47,6 +48,7 @@ func run(args []string) int {
 	// kills the process.
 	defer context.AfterFunc(ctx, stop)()
 	root := command()
+	complete.Install(root, nil, args)
 	root.SetArgs(args)
 	err := root.ExecuteContext(ctx)
 	if misuse, ok := errors.AsType[cli.UsageError](err); ok {
@@ -75,6 +77,9 @@ func oneLine(err error) string { return strings.ReplaceAll(err.Error(), "\n", ";
 
 // usageError reports an invalid command line.
 type usageError struct{ error }
+
+// Command returns the root of the command tree, for generating documentation.
+func Command() *cobra.Command { return command() }
 
 func command() *cobra.Command {
 	root := &cobra.Command{

@@ -1,0 +1,257 @@
+package complete
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/etcd/keyspaceclient"
+	"github.com/flotilla-kv/flotilla/internal/access"
+	"github.com/flotilla-kv/flotilla/internal/endpoints"
+	"github.com/flotilla-kv/flotilla/internal/health"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+)
+
+const (
+	// stepTimeout limits the connection and the query, each. The user is waiting at a prompt.
+	stepTimeout = 600 * time.Millisecond
+	// maxCompletionBytes limits how much one completion adds to a key.
+	maxCompletionBytes = 256
+	// keySeparators end a segment of a key.
+	keySeparators = "/:"
+)
+
+// query looks up candidates in the cluster. It may also return some that do not match the prefix.
+type query func(ctx context.Context, c *client.Client, prefix string) []Candidate
+
+func queryFor(r Request, kind string) query {
+	nativeText := flagText(r.Cmd, "hex") != "true" && flagText(r.Cmd, "keyspace") == ""
+	switch kind {
+	case "KEY", "PREFIX":
+		if nativeText {
+			return keys
+		}
+	case "RANGE|KEY":
+		return func(ctx context.Context, c *client.Client, prefix string) []Candidate {
+			return append(ranges(ctx, c, prefix), keys(ctx, c, prefix)...)
+		}
+	case "LOCK":
+		return locks
+	case "NODE":
+		return without(nodes, r.Args)
+	case "ZONES":
+		return zones
+	case "RANGE":
+		return without(ranges, r.Args)
+	case "KEYSPACE":
+		return keyspaces
+	case "SESSION":
+		return without(sessions, r.Args)
+	case "USER":
+		return principals(true, false)
+	case "PRINCIPAL":
+		return principals(true, true)
+	case "PERMISSIONS":
+		return principals(false, true)
+	}
+	return nil
+}
+
+func runQuery(ctx context.Context, a *cli.App, q query, prefix string) []Candidate {
+	connecting, cancel := context.WithTimeout(ctx, stepTimeout)
+	defer cancel()
+	c, release, err := a.Acquire(connecting)
+	if err != nil {
+		return nil
+	}
+	defer release() //nolint:errcheck // only reads were issued
+	ctx, cancel = context.WithTimeout(ctx, stepTimeout)
+	defer cancel()
+	return q(ctx, c, prefix)
+}
+
+// without omits the values that are already on the command line.
+func without(q query, args []string) query {
+	return func(ctx context.Context, c *client.Client, prefix string) []Candidate {
+		return slices.DeleteFunc(q(ctx, c, prefix), func(c Candidate) bool {
+			return slices.Contains(args, c.Value)
+		})
+	}
+}
+
+// keys lists the keys with a prefix. If there are too many, it lists their next segments, like
+// directories, and skips over the keys of each segment.
+func keys(ctx context.Context, c *client.Client, prefix string) (all []Candidate) {
+	start, end := []byte(prefix), client.PrefixEnd([]byte(prefix))
+	page, err := scanKeys(ctx, c, start, end, maxCandidates)
+	if errors.Is(err, client.ErrDenied) {
+		return grantedPrefixes(ctx, c)
+	}
+	if len(page) < maxCandidates {
+		for _, key := range page {
+			all = append(all, shorten(key, len(prefix), ""))
+		}
+		return all
+	}
+	// The last key keeps the common prefix of the list correct if the limits cut it short.
+	last, _ := scanKeys(ctx, c, start, end, 1, client.Reverse())
+	for len(page) > 0 && len(all) < maxCandidates {
+		next := shorten(page[0], len(prefix), keySeparators)
+		all = append(all, next)
+		if start = append([]byte(next.Value), 0); next.Partial {
+			start = client.PrefixEnd([]byte(next.Value))
+		}
+		if start == nil {
+			break
+		}
+		page = slices.DeleteFunc(page, func(key []byte) bool { return bytes.Compare(key, start) < 0 })
+		if len(page) == 0 {
+			page, _ = scanKeys(ctx, c, start, end, maxCandidates)
+		}
+	}
+	for _, key := range last {
+		all = append(all, shorten(key, len(prefix), keySeparators))
+	}
+	return all
+}
+
+func scanKeys(
+	ctx context.Context, c *client.Client, start, end []byte, limit int, opts ...client.ScanOption,
+) (found [][]byte, err error) {
+	opts = append(opts, client.KeysOnly(), client.WithLimit(limit))
+	for row, err := range c.Scan(ctx, start, end, opts...) {
+		if err != nil {
+			return found, err
+		}
+		found = append(found, row.Key)
+	}
+	return found, nil
+}
+
+// shorten cuts a key after the first separator that follows the typed bytes, or at the size limit.
+func shorten(key []byte, typed int, separators string) Candidate {
+	n := min(len(key), typed+maxCompletionBytes)
+	if i := bytes.IndexAny(key[typed:n], separators); i >= 0 {
+		return Candidate{Value: string(key[:typed+i+1]), Partial: true}
+	}
+	return Candidate{Value: string(key[:n]), Partial: n < len(key)}
+}
+
+// grantedPrefixes lists the prefixes that a restricted user may read.
+func grantedPrefixes(ctx context.Context, c *client.Client) (all []Candidate) {
+	reply, _ := cli.CallAdmin(ctx, c, adminpb.AccessClient.ShowAccess, &adminpb.ShowAccessRequest{})
+	for _, e := range reply.GetList().GetEntries() {
+		for _, g := range e.GetGrants() {
+			if len(g.GetPrefix()) > 0 {
+				all = append(all, Candidate{Value: string(g.GetPrefix()), Partial: true})
+			}
+		}
+	}
+	return all
+}
+
+// locks lists the names of locks among the keys; see recipes.Mutex.
+func locks(ctx context.Context, c *client.Client, prefix string) (all []Candidate) {
+	for _, k := range keys(ctx, c, prefix) {
+		if name, ok := strings.CutSuffix(k.Value, "/line"); ok {
+			all = append(all, Candidate{Value: name})
+		} else if k.Partial {
+			all = append(all, k)
+		}
+	}
+	return all
+}
+
+func nodeStatuses(ctx context.Context, c *client.Client) []*adminpb.NodeStatus {
+	reply, _ := cli.CallAdmin(ctx, c, adminpb.AdminClient.Status, &adminpb.StatusRequest{})
+	return reply.GetNodes()
+}
+
+func nodes(ctx context.Context, c *client.Client, _ string) (all []Candidate) {
+	for _, n := range nodeStatuses(ctx, c) {
+		d := n.GetNode()
+		all = append(all, Candidate{
+			Value: fmt.Sprintf("n%d", d.GetNodeId()), Description: d.GetAddress(),
+		})
+	}
+	return all
+}
+
+func zones(ctx context.Context, c *client.Client, _ string) (all []Candidate) {
+	for _, n := range nodeStatuses(ctx, c) {
+		for _, label := range n.GetNode().GetLocality() {
+			if zone, ok := strings.CutPrefix(label, "zone="); ok {
+				all = append(all, Candidate{Value: zone})
+			}
+		}
+	}
+	return all
+}
+
+func ranges(ctx context.Context, c *client.Client, _ string) (all []Candidate) {
+	request := &adminpb.ListRangesRequest{}
+	listed, _ := health.ListPages(request, func() (*adminpb.ListRangesReply, error) {
+		return cli.CallAdmin(ctx, c, adminpb.AdminClient.ListRanges, request)
+	})
+	for _, r := range listed {
+		d := r.GetDescriptor_()
+		all = append(all, Candidate{
+			Value: fmt.Sprintf("r%d", d.GetRangeId()), Description: "from " + humanize.Key(d.GetStart()),
+		})
+	}
+	return all
+}
+
+func keyspaces(ctx context.Context, c *client.Client, _ string) (all []Candidate) {
+	listed, _ := keyspaceclient.List(ctx, c)
+	for _, k := range listed {
+		all = append(all, Candidate{Value: k.Name})
+	}
+	return all
+}
+
+func sessions(ctx context.Context, c *client.Client, prefix string) (all []Candidate) {
+	for s, err := range c.Sessions(ctx) {
+		if err == nil && strings.HasPrefix(s.ID.String(), prefix) {
+			all = append(all, Candidate{Value: s.ID.String(), Description: s.Name})
+		}
+	}
+	return all
+}
+
+func principals(users, roles bool) query {
+	return func(ctx context.Context, c *client.Client, _ string) (all []Candidate) {
+		reply, _ := cli.CallAdmin(ctx, c, adminpb.AccessClient.ShowAccess,
+			&adminpb.ShowAccessRequest{})
+		for _, e := range reply.GetList().GetEntries() {
+			if role := strings.HasPrefix(e.GetName(), access.RolePrefix); role && roles || !role && users {
+				all = append(all, Candidate{Value: e.GetName()})
+			}
+		}
+		return all
+	}
+}
+
+// certificateUsers lists the users who have a certificate in the selected directory.
+func certificateUsers(cmd *cobra.Command) (users []string) {
+	flags := endpoints.Flags{Context: flagText(cmd, "context"), Certs: flagText(cmd, "certs")}
+	t, _ := endpoints.Resolve(flags)
+	files, _ := os.ReadDir(t.Certs)
+	for _, f := range files {
+		name, isClient := strings.CutPrefix(f.Name(), "client.")
+		if name, isCert := strings.CutSuffix(name, ".crt"); isClient && isCert {
+			users = append(users, name)
+		}
+	}
+	return users
+}
