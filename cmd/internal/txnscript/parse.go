@@ -235,38 +235,46 @@ func (s *parser) condition(words [][]byte) (c condition, err error) {
 	return c, nil
 }
 
-// splitWords splits a line at spaces and tabs. Single-quoted words are literal; double-quoted words
-// use Go escapes, like the keys that other commands print.
+// splitWords splits a line at spaces and tabs.
 func splitWords(line []byte) (words [][]byte, err error) {
 	for {
-		line = bytes.TrimLeft(line, " \t")
-		if len(line) == 0 {
+		if line = bytes.TrimLeft(line, " \t"); len(line) == 0 {
 			return words, nil
 		}
+		var word []byte
+		if word, line, err = CutWord(line); err != nil {
+			return nil, err
+		}
+		words = append(words, word)
+	}
+}
+
+// CutWord removes the word at the start of line. Single-quoted words are literal; double-quoted
+// words use Go escapes, like the keys that other commands print.
+func CutWord(line []byte) (word, rest []byte, err error) {
+	if len(line) == 0 || line[0] != '"' && line[0] != '\'' {
 		end := bytes.IndexAny(line, " \t")
 		if end < 0 {
 			end = len(line)
 		}
-		word := line[:end]
-		if quote := line[0]; quote == '"' || quote == '\'' {
-			if end = closingQuote(line); end < 0 {
-				return nil, fmt.Errorf("the closing %c is missing", quote)
-			}
-			word = line[1:end]
-			if end++; end < len(line) && line[end] != ' ' && line[end] != '\t' {
-				return nil, fmt.Errorf("%q follows a closing %c: add a space, or quote the whole word", line[end:], quote)
-			}
-			if quote == '"' {
-				text, err := strconv.Unquote(string(line[:end]))
-				if err != nil {
-					return nil, fmt.Errorf(`%s has an invalid escape: the escapes are \n, \t, \", \\ and \x00 to \xff, and single-quoted words need none`, humanize.Printable(string(line[:end])))
-				}
-				word = []byte(text)
-			}
-		}
-		words = append(words, word)
-		line = line[end:]
+		return line[:end], line[end:], nil
 	}
+	quote, end := line[0], closingQuote(line)
+	if end < 0 {
+		return nil, nil, fmt.Errorf("the closing %c is missing", quote)
+	}
+	word, rest = line[1:end], line[end+1:]
+	if len(rest) > 0 && rest[0] != ' ' && rest[0] != '\t' {
+		return nil, nil, fmt.Errorf("%q follows a closing %c: add a space, or quote the whole word", rest, quote)
+	}
+	if quote == '"' {
+		text, err := strconv.Unquote(string(line[:end+1]))
+		if err != nil {
+			return nil, nil, fmt.Errorf(`%s has an invalid escape: the escapes are \n, \t, \", \\ and \x00 to \xff, and single-quoted words need none`, humanize.Printable(string(line[:end+1])))
+		}
+		word = []byte(text)
+	}
+	return word, rest, nil
 }
 
 // closingQuote returns the index of the quote that matches line[0], or -1.

@@ -1,0 +1,134 @@
+package shellcmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/signal"
+	"strings"
+	"sync"
+	"syscall"
+
+	"github.com/peterh/liner"
+
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+)
+
+// pendingSignals is the capacity of a signal channel. Repeated signals have the same effect as one.
+const pendingSignals = 1
+
+// runTerminal reads and runs lines until the user exits, or the process is told to end.
+func (s *shell) runTerminal(ctx context.Context, keepHistory bool) error {
+	// The caller's context ends at the first Ctrl-C, which must cancel only one command.
+	ctx, stop := signal.NotifyContext(context.WithoutCancel(ctx), syscall.SIGTERM, syscall.SIGHUP)
+	defer stop()
+	interrupts := make(chan os.Signal, pendingSignals)
+	signal.Notify(interrupts, os.Interrupt)
+	defer signal.Stop(interrupts)
+
+	ensureWindowSize()
+	editor := liner.NewLiner()
+	defer editor.Close() //nolint:errcheck // the terminal may be gone
+	editor.SetCtrlCAborts(true)
+	editor.SetMultiLineMode(true)
+	editor.SetTabCompletionStyle(liner.TabPrints)
+	// After a signal, the editor's goroutine must not use the session while the shell closes it.
+	var completing sync.Mutex
+	defer completing.Lock()
+	editor.SetWordCompleter(func(line string, pos int) (string, []string, string) {
+		completing.Lock()
+		defer completing.Unlock()
+		runes := []rune(line)
+		head, options := s.complete(ctx, string(runes[:pos]))
+		return head, options, string(runes[pos:])
+	})
+	h := &history{app: s.app, editor: editor}
+	if keepHistory {
+		h.load()
+	}
+	interruptible(ctx, interrupts, s.greet)
+	mode, modeErr := liner.TerminalMode()
+	for !s.exited && ctx.Err() == nil {
+		if modeErr == nil {
+			_ = mode.ApplyMode() // a command or Ctrl-Z may have changed it
+		}
+		line, err := readLine(ctx, editor, s.prompt())
+		switch {
+		case errors.Is(err, liner.ErrPromptAborted):
+		case errors.Is(err, io.EOF):
+			fmt.Fprintln(s.app.Stdout)
+			return nil
+		case err != nil:
+			return err
+		default:
+			h.add(line)
+			interruptible(ctx, interrupts, func(ctx context.Context) { s.execute(ctx, line) })
+		}
+	}
+	return context.Cause(ctx)
+}
+
+// interruptible runs f with a context that the next interrupt cancels.
+func interruptible(ctx context.Context, interrupts <-chan os.Signal, f func(context.Context)) {
+	select {
+	case <-interrupts: // meant for an earlier command
+	default:
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	var listening sync.WaitGroup
+	listening.Go(func() {
+		select {
+		case <-interrupts:
+			cancel()
+		case <-ctx.Done():
+		}
+	})
+	f(ctx)
+	cancel()
+	listening.Wait()
+}
+
+func readLine(ctx context.Context, editor *liner.State, prompt string) (string, error) {
+	var line string
+	var err error
+	done := make(chan struct{})
+	//lint:allow bare-go a terminal read cannot be interrupted, so the goroutine may outlive the shell
+	go func() {
+		defer close(done)
+		line, err = editor.Prompt(prompt)
+	}()
+	select {
+	case <-done:
+		return line, err
+	case <-ctx.Done():
+		return "", context.Cause(ctx)
+	}
+}
+
+// greet connects to the cluster. If that fails the shell still starts, and each command tries again.
+func (s *shell) greet(ctx context.Context) {
+	if _, err := s.session.Client(ctx); err != nil {
+		s.app.PrintError(err)
+		return
+	}
+	t := s.session.Target()
+	s.app.Logf("%s", humanize.Printable(fmt.Sprintf("Connected to %s, from %s. Type help for the commands.",
+		strings.Join(t.Endpoints, ","), t.Source)))
+}
+
+func (s *shell) prompt() string {
+	text := "flotilla"
+	if name := s.session.Target().Context; name != "" {
+		text += ":" + name
+	}
+	switch {
+	case s.txn == nil:
+	case s.txn.Writes() == 0:
+		text += " (txn)"
+	default:
+		text += " (txn, " + humanize.Plural(s.txn.Writes(), "write") + ")"
+	}
+	return text + "> "
+}
