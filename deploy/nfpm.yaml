@@ -45,5 +45,11 @@ contents:
     type: config|noreplace
     expand: true
     file_info: { mode: 0600 }
+  # Globs rather than trees, so that the package does not own these shared directories.
+  - { src: "${STAGE}/man/man1/*", dst: /usr/share/man/man1/, expand: true }
+  - { src: "${STAGE}/completions/bash/*", dst: /usr/share/bash-completion/completions/, expand: true }
+  - { src: "${STAGE}/completions/fish/*", dst: /usr/share/fish/vendor_completions.d/, expand: true }
+  - { src: "${STAGE}/completions/zsh/*", dst: /usr/share/zsh/vendor-completions/, packager: deb, expand: true }
+  - { src: "${STAGE}/completions/zsh/*", dst: /usr/share/zsh/site-functions/, packager: rpm, expand: true }
   - { src: "${STAGE}/LICENSE", dst: /usr/share/doc/flotilla/copyright, expand: true }
   - { src: "${STAGE}/docs/", dst: /usr/share/doc/flotilla/, type: tree, expand: true }

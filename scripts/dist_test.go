@@ -25,7 +25,8 @@ func TestPackagedDocsHaveNoDeadLinks(t *testing.T) {
 		}
 	}
 	cmd := exec.Command("bash", "-c", `./dist "$0" && tar xzf "$0"/*.tar.gz -C "$0"`, out)
-	cmd.Env = append(os.Environ(), "PROGRAMS="+programs, "ARCHS="+runtime.GOARCH, "FORMATS=tar.gz")
+	cmd.Env = append(os.Environ(), "PROGRAMS="+programs, "ARCHS="+runtime.GOARCH, "FORMATS=tar.gz",
+		"SHARE="+t.TempDir())
 	if text, err := cmd.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, text)
 	}
