@@ -12,7 +12,7 @@
 //   - The cluster, not the command, rejects unsafe requests. A rule change that would move data
 //     requires --yes.
 //   - An error states what failed, what is known, and what to do next.
-//   - A flag takes precedence over its FLOTILLA_* variable, which takes precedence over the
-//     .cluster/endpoints file.
+//   - A flag takes precedence over its FLOTILLA_* variable, which takes precedence over files;
+//     see package endpoints.
 //   - A renamed command or flag keeps its old name as a hidden alias.
 package rootcmd

@@ -36,8 +36,8 @@ A flag takes precedence over its variable.
 %s| 'FLOTILLA_TOKEN' | token from 'flotilla access token'; used instead of a certificate unless '--certs' is given |
 | 'NO_COLOR' | disables color in error messages, as does 'TERM=dumb' |
 
-If neither '--endpoints' nor 'FLOTILLA_ENDPOINTS' is set, the addresses come from the file
-'.cluster/endpoints' in or above the current directory. The default is '127.0.0.1:7001'.
+[Choose a cluster](../guide/cli.md#choose-a-cluster) lists the other sources of endpoints and
+credentials, and their precedence.
 
 ## Exit codes
 
