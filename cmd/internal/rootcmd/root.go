@@ -10,25 +10,32 @@ import (
 	"github.com/flotilla-kv/flotilla/cmd/internal/backupcmd"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/clustercmd"
+	"github.com/flotilla-kv/flotilla/cmd/internal/complete"
 	"github.com/flotilla-kv/flotilla/cmd/internal/consolecmd"
+	"github.com/flotilla-kv/flotilla/cmd/internal/contextcmd"
 	"github.com/flotilla-kv/flotilla/cmd/internal/democmd"
 	"github.com/flotilla-kv/flotilla/cmd/internal/etcdcmd"
 	"github.com/flotilla-kv/flotilla/cmd/internal/kvcmd"
+	"github.com/flotilla-kv/flotilla/cmd/internal/lockcmd"
 	"github.com/flotilla-kv/flotilla/cmd/internal/lockscmd"
 	"github.com/flotilla-kv/flotilla/cmd/internal/observecmd"
 	"github.com/flotilla-kv/flotilla/cmd/internal/recovercmd"
+	"github.com/flotilla-kv/flotilla/cmd/internal/shellcmd"
 )
 
 // Run executes a command line and returns its exit code.
 func Run(ctx context.Context, args []string, in io.Reader, out, errOut io.Writer) int {
 	a := &cli.App{Stdin: in, Stdout: out, Stderr: errOut}
-	return a.Execute(ctx, Command(a), args)
+	root := Command(a)
+	complete.Install(root, a, args)
+	return a.Execute(ctx, root, args)
 }
 
 const rootHelp = `flotilla is the command-line client for a Flotilla cluster.
 
-Node addresses come from the first of these that is set: --endpoints, FLOTILLA_ENDPOINTS, the
-file .cluster/endpoints in or above the current directory, or 127.0.0.1:7001. Every
+Node addresses come from the first of these that is set: --endpoints or --context,
+FLOTILLA_ENDPOINTS, FLOTILLA_CONTEXT, the file .cluster/endpoints in or above the current directory,
+the current context (see flotilla context), this machine's packaged node, or 127.0.0.1:7001. Every
 global flag can also be set as an environment variable, FLOTILLA_<FLAG>. Data goes to stdout and
 messages go to stderr. You can omit the word kv, as in "flotilla get hello".
 
@@ -71,6 +78,7 @@ func Command(a *cli.App) *cobra.Command {
 	root.AddCommand(lockscmd.Command(a))
 	root.AddCommand(consolecmd.Command(a))
 	root.AddCommand(observecmd.Commands(a)...)
+	root.AddCommand(contextcmd.Command(a), shellcmd.Command(a, Command), lockcmd.Command(a))
 	root.AddCommand(kvcmd.Shortcuts(a)...)
 	root.AddCommand(recovercmd.ClusterCommand(a))
 	root.AddCommand(democmd.Command(a))
