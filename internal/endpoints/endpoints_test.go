@@ -17,8 +17,8 @@ type machine struct {
 
 func newMachine(t *testing.T) machine {
 	m := machine{t, t.TempDir()}
-	m.write("work/below/file", "")
-	t.Chdir(filepath.Join(m.root, "work", "below"))
+	m.write("project/below/file", "")
+	t.Chdir(filepath.Join(m.root, "project", "below"))
 	t.Setenv("XDG_CONFIG_HOME", m.root)
 	for _, name := range []string{Variable, ContextVariable, CertsVariable, UserVariable, TokenVariable} {
 		t.Setenv(name, "")
@@ -72,10 +72,10 @@ func TestPrecedence(t *testing.T) {
 	m.want(Flags{}, "node:1 /certs")
 	m.write("flotilla/current-context", "a\n")
 	m.want(Flags{}, "a:1 secret")
-	m.write("work/.cluster/endpoints", "p:1,p:2\n")
+	m.write("project/.cluster/endpoints", "p:1,p:2\n")
 	m.want(Flags{}, "p:1,p:2")
-	m.write("work/.cluster/certs/ca.crt", "")
-	m.want(Flags{}, "p:1,p:2 /work/.cluster/certs")
+	m.write("project/.cluster/certs/ca.crt", "")
+	m.want(Flags{}, "p:1,p:2 /project/.cluster/certs")
 	t.Setenv(ContextVariable, "b")
 	m.want(Flags{}, "b:1 /b bob")
 	t.Setenv(Variable, "e:1, e:2")

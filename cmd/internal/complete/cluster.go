@@ -114,8 +114,8 @@ func keys(ctx context.Context, c *client.Client, prefix string) (all []Candidate
 		if start == nil {
 			break
 		}
-		page = slices.DeleteFunc(page, func(key []byte) bool { return bytes.Compare(key, start) < 0 })
-		if len(page) == 0 {
+		skip, _ := slices.BinarySearchFunc(page, start, bytes.Compare)
+		if page = page[skip:]; len(page) == 0 {
 			page, _ = scanKeys(ctx, c, start, end, maxCandidates)
 		}
 	}
@@ -234,7 +234,8 @@ func principals(users, roles bool) query {
 		reply, _ := cli.CallAdmin(ctx, c, adminpb.AccessClient.ShowAccess,
 			&adminpb.ShowAccessRequest{})
 		for _, e := range reply.GetList().GetEntries() {
-			if role := strings.HasPrefix(e.GetName(), access.RolePrefix); role && roles || !role && users {
+			role := strings.HasPrefix(e.GetName(), access.RolePrefix)
+			if role && roles || !role && users {
 				all = append(all, Candidate{Value: e.GetName()})
 			}
 		}

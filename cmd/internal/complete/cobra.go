@@ -45,7 +45,9 @@ func register(cmd *cobra.Command, a *cli.App) {
 }
 
 func completionFunc(a *cli.App, f *pflag.Flag) cobra.CompletionFunc {
-	return func(cmd *cobra.Command, args []string, prefix string) ([]string, cobra.ShellCompDirective) {
+	return func(
+		cmd *cobra.Command, args []string, prefix string,
+	) ([]string, cobra.ShellCompDirective) {
 		r := Request{Cmd: cmd, Flag: f, Args: args, Prefix: prefix}
 		switch {
 		case r.kind() == kindDir:
@@ -86,7 +88,8 @@ func forShell(all []Candidate, prefix string) (lines []string, d cobra.ShellComp
 			d |= cobra.ShellCompDirectiveNoSpace
 		}
 		if c.Description != "" {
-			line += fmt.Sprintf("\t%.*s", maxDescription, unsafeInDescription.ReplaceAllString(c.Description, ""))
+			text := unsafeInDescription.ReplaceAllString(c.Description, "")
+			line += fmt.Sprintf("\t%.*s", maxDescription, text)
 		}
 		lines = append(lines, line)
 	}

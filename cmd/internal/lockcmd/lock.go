@@ -135,7 +135,8 @@ func (l *locker) run(ctx context.Context) error {
 	defer release() //nolint:errcheck // the exit code belongs to the command
 	starting, cancel := context.WithTimeout(ctx, l.app.Timeout)
 	defer cancel()
-	session, err := c.NewSession(starting, time.Duration(l.ttl), client.WithSessionName(l.sessionName()))
+	session, err := c.NewSession(starting, time.Duration(l.ttl),
+		client.WithSessionName(l.sessionName()))
 	if err != nil {
 		return err
 	}
@@ -163,7 +164,7 @@ func (l *locker) run(ctx context.Context) error {
 	return l.runCommand(ctx, holding, session, held)
 }
 
-// checkCommand reports a command that cannot run, so that the user does not wait for the lock first.
+// checkCommand reports a command that cannot run, before the user waits for the lock.
 func (l *locker) checkCommand() error {
 	if len(l.argv) == 0 {
 		return nil

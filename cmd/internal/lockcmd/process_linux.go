@@ -10,7 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// executable returns a path of this binary that still works after a package upgrade has replaced it.
+// executable returns a path of this binary that works even after an upgrade has replaced it.
 func executable() (string, error) { return "/proc/self/exe", nil }
 
 // adoptOrphans makes this process the parent of its orphaned descendants, and returns the
@@ -33,7 +33,8 @@ func parents() map[int]int {
 		stat, _ := os.ReadFile("/proc/" + e.Name() + "/stat") // empty if the process has exited
 		var state string
 		var parent int
-		if _, err := fmt.Sscan(string(stat[bytes.LastIndexByte(stat, ')')+1:]), &state, &parent); err == nil {
+		afterName := string(stat[bytes.LastIndexByte(stat, ')')+1:])
+		if _, err := fmt.Sscan(afterName, &state, &parent); err == nil {
 			all[pid] = parent
 		}
 	}

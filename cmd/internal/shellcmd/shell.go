@@ -49,7 +49,8 @@ func Command(a *cli.App, newRoot func(*cli.App) *cobra.Command) *cobra.Command {
 			defer func() { err = errors.Join(err, session.Close()) }()
 			s := &shell{app: a, session: session, newRoot: newRoot}
 			// The line editor works only on the process's own streams.
-			s.interactive = a.Stdin == os.Stdin && cli.IsTerminal(a.Stdin) && cli.IsTerminal(a.Stdout)
+			s.interactive = a.Stdin == os.Stdin && cli.IsTerminal(a.Stdin) &&
+				cli.IsTerminal(a.Stdout)
 			defer s.abandon()
 			if s.interactive {
 				return s.runTerminal(cmd.Context(), !noHistory)
@@ -173,7 +174,7 @@ func (s *shell) tree(a *cli.App) *cobra.Command {
 	return root
 }
 
-var errNoTransaction = cli.Usagef("no transaction is open: start one with begin")
+func noTransaction() error { return cli.Usagef("no transaction is open: start one with begin") }
 
 func (s *shell) begin(ctx context.Context, a *cli.App) error {
 	if s.txn != nil {
@@ -190,7 +191,7 @@ func (s *shell) begin(ctx context.Context, a *cli.App) error {
 func (s *shell) commit(ctx context.Context, a *cli.App) error {
 	txn := s.txn
 	if s.txn = nil; txn == nil {
-		return errNoTransaction
+		return noTransaction()
 	}
 	return txn.Commit(ctx, a)
 }
@@ -198,7 +199,7 @@ func (s *shell) commit(ctx context.Context, a *cli.App) error {
 func (s *shell) rollback(_ context.Context, a *cli.App) error {
 	txn := s.txn
 	if s.txn = nil; txn == nil {
-		return errNoTransaction
+		return noTransaction()
 	}
 	txn.Rollback()
 	a.Logf("OK  rolled back")

@@ -94,7 +94,7 @@ func readLine(ctx context.Context, editor *liner.State, prompt string) (string, 
 	var line string
 	var err error
 	done := make(chan struct{})
-	//lint:allow bare-go a terminal read cannot be interrupted, so the goroutine may outlive the shell
+	//lint:allow bare-go a terminal read cannot be interrupted, so this may outlive the shell
 	go func() {
 		defer close(done)
 		line, err = editor.Prompt(prompt)
@@ -107,7 +107,7 @@ func readLine(ctx context.Context, editor *liner.State, prompt string) (string, 
 	}
 }
 
-// greet connects to the cluster. If that fails the shell still starts, and each command tries again.
+// greet connects to the cluster. If that fails the shell still starts, and commands try again.
 func (s *shell) greet(ctx context.Context) {
 	if _, err := s.session.Client(ctx); err != nil {
 		s.app.PrintError(err)
