@@ -34,17 +34,17 @@ func StatusCommand(a *cli.App) *cobra.Command {
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-				s, _, err := fetchReport(ctx, a, c, true)
+				s, err := fetchStatus(ctx, a, c)
 				if err != nil {
 					return err
 				}
 				if a.IsJSON() {
 					return a.PrintJSON(s)
 				}
-				if err := printStatus(a, s); err != nil || !leases {
+				if err := printStatus(a, s.Report, s.Traffic); err != nil || !leases {
 					return err
 				}
-				return printSupport(a, s)
+				return printSupport(a, s.Report)
 			})
 		},
 	}
@@ -64,7 +64,7 @@ func fetchReport(
 	return s, endpoints, nil
 }
 
-func printStatus(a *cli.App, s *health.Report) error {
+func printStatus(a *cli.App, s *health.Report, load *traffic) error {
 	fmt.Fprintln(a.Stdout, s.Headline())
 	for _, p := range s.Problems {
 		fmt.Fprintf(a.Stdout, "          %s\n", p)
@@ -75,6 +75,7 @@ func printStatus(a *cli.App, s *health.Report) error {
 	for _, n := range s.Notes {
 		fmt.Fprintf(a.Stdout, "note      %s\n", n)
 	}
+	load.print(a)
 	for _, b := range s.Backups {
 		fmt.Fprintf(a.Stdout, "backup    %s\n", b.Summary())
 	}

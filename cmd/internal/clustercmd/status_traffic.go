@@ -1,0 +1,57 @@
+package clustercmd
+
+import (
+	"context"
+	"fmt"
+	"sync"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/health"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/observe"
+)
+
+// statusReport is the JSON form of status.
+type statusReport struct {
+	*health.Report
+	Traffic *traffic `json:"traffic,omitempty"`
+}
+
+// traffic holds the rates and latencies of the nodes that answered.
+type traffic struct {
+	observe.Rates
+	observe.Coverage
+	WindowSeconds float64 `json:"window_seconds"`
+}
+
+// fetchStatus fetches the cluster's health and its traffic concurrently.
+func fetchStatus(ctx context.Context, a *cli.App, c *client.Client) (s statusReport, err error) {
+	limited, cancel := context.WithTimeout(ctx, trafficTimeout)
+	defer cancel()
+	var wg sync.WaitGroup
+	wg.Go(func() {
+		if top, err := observe.New(c).Top(limited, observe.TopOptions{}); err == nil {
+			s.Traffic = &traffic{top.Total, top.Coverage, top.WindowSeconds}
+		}
+	})
+	if s.Report, _, err = fetchReport(ctx, a, c, true); err != nil {
+		cancel()
+	}
+	wg.Wait()
+	return s, err
+}
+
+// print prints a line for status, unless the cluster is idle.
+func (t *traffic) print(a *cli.App) {
+	if t == nil || t.Requests == 0 {
+		return
+	}
+	failing := ""
+	if t.Errors > 0 {
+		failing = ", " + perSecond(t.Errors) + " failing"
+	}
+	fmt.Fprintf(a.Stdout, "requests  %s%s, latency p50 %s, p99 %s (flotilla top)\n",
+		perSecond(t.Requests), failing, humanize.Duration(t.Latency.P50),
+		humanize.Duration(t.Latency.P99))
+}
