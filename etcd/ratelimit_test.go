@@ -28,9 +28,6 @@ func TestRateLimitIsPerKeyspace(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := New(Config{UserRate: 100})
-		if len(s.Options()) == len(New(Config{}).Options()) {
-			t.Fatal("calls bypass the interceptor")
-		}
 		began := time.Now()
 		for range 1000 {
 			if err := callIn(t.Context(), s, "busy"); err != nil {

@@ -218,6 +218,28 @@ func BenchmarkRequest(b *testing.B) {
 	}
 }
 
+// BenchmarkBatchedRequest is like BenchmarkRequest, but with the full frames of a busy client.
+func BenchmarkBatchedRequest(b *testing.B) {
+	const perFrame = 32
+	r := New(Config{SlowRequest: time.Second})
+	get, c, key := r.Operation("get", false), r.Connect(Origin{}), make([]byte, 16)
+	for i := 0; b.Loop(); i++ {
+		if i%perFrame == 0 {
+			c.Received(40 * perFrame)
+			c.Begin(perFrame, get)
+			c.Sent(100 * perFrame)
+			c.End(perFrame)
+		}
+		key[0], key[1], key[2] = byte(i), byte(i>>8), byte(i>>16)
+		get.Count(c, time.Microsecond, false)
+		r.Access("", key, false)
+		r.AdmitSlow(0, time.Microsecond, false)
+		if i%400_000 == 0 {
+			r.tick()
+		}
+	}
+}
+
 // BenchmarkWriteTrace measures the stages that each write records.
 func BenchmarkWriteTrace(b *testing.B) {
 	for b.Loop() {
