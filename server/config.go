@@ -104,8 +104,8 @@ type Config struct {
 	Shards       int   // Raft workers; defaults to one per two cores
 	UserRate     int   // requests per second per user; 0 means no limit
 	ReadWorkers  int   // goroutines that run reads; defaults to GOMAXPROCS
-	// SlowRequest is the duration from which a request enters the slow-request log. A negative value
-	// disables the log.
+	// SlowRequest is the duration from which a request enters the slow-request log. A negative
+	// value disables the log.
 	SlowRequest time.Duration
 	// ReplicationFactor is the number of replicas of every range.
 	ReplicationFactor int

@@ -13,8 +13,8 @@ import (
 )
 
 // Hot keys are found in a random sample of the accesses. One access in 2^n is sampled, and counts
-// 2^n times. n follows the load, so that a node takes about samplesPerTick samples in each interval:
-// a quiet node counts every access, and the cost on a busy one is constant. Counts decay
+// 2^n times. n follows the load, so that a node takes about samplesPerTick samples in each
+// interval: a quiet node counts every access, and the cost on a busy one is constant. Counts decay
 // exponentially. When the table is full, its colder half is evicted.
 
 const (

@@ -16,10 +16,10 @@ const (
 	// maxIntervals covers an hour.
 	maxIntervals = int(time.Hour / tickEvery)
 
-	// FirstBucket is the upper bound of the first bucket of a request latency histogram, and Buckets
-	// is the number of bounded buckets (up to 6.5 s).
+	// FirstBucket is the upper bound of the first bucket of a request latency histogram.
 	FirstBucket = 50 * time.Microsecond
-	Buckets     = 18
+	// Buckets is the number of bounded buckets (up to 6.5 s).
+	Buckets = 18
 )
 
 // Operation counts the requests of one kind. It is safe for concurrent use.
@@ -153,7 +153,8 @@ func (r *rates) tick(t totals, wall int64) {
 		errors := o.errors.Load() // first, so that each error's request is counted too
 		times := latencyOf(o.Times())
 		if added := times.minus(&o.last); !added.empty() {
-			next.operations = append(next.operations, operationCounts{o, errors - o.lastErrors, added})
+			counts := operationCounts{o, errors - o.lastErrors, added}
+			next.operations = append(next.operations, counts)
 			o.last, o.lastErrors = times, errors
 		}
 	}

@@ -160,7 +160,8 @@ func (s *service) Clients(
 		}
 	}
 	slices.SortFunc(list, func(a, b *activitypb.Client) int {
-		return cmp.Or(cmp.Compare(b.RequestsPerSecond, a.RequestsPerSecond), cmp.Compare(a.Id, b.Id))
+		byRate := cmp.Compare(b.RequestsPerSecond, a.RequestsPerSecond)
+		return cmp.Or(byRate, cmp.Compare(a.Id, b.Id))
 	})
 	return &activitypb.ClientsReply{
 		NodeId: uint64(s.cfg.Self), Total: uint32(len(list)),

@@ -63,7 +63,8 @@ func (r *Recorder) Threshold() time.Duration { return r.cfg.SlowRequest }
 // AdmitSlow reports whether the caller must pass a request that ended at now to LogSlow. A request
 // that timed out counts as slow however short its timeout was.
 func (r *Recorder) AdmitSlow(now, took time.Duration, timedOut bool) bool {
-	return (took >= r.cfg.SlowRequest || timedOut) && r.cfg.SlowRequest > 0 && r.slow.admit(now, took)
+	threshold := r.cfg.SlowRequest
+	return (took >= threshold || timedOut) && threshold > 0 && r.slow.admit(now, took)
 }
 
 func (l *slowLog) admit(now, took time.Duration) bool {
