@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"strings"
 	"time"
@@ -27,6 +28,10 @@ const registryRecord = "registry"
 
 // firstNode is the ID of the node that bootstraps a cluster.
 const firstNode = ids.NodeID(1)
+
+// NeverAfterRefusal is the Config.FoundAfter for a node that bootstraps only after every other
+// --join node has answered that it belongs to no cluster.
+const NeverAfterRefusal = time.Duration(math.MaxInt64)
 
 // Values of Info.Origin: how a node obtained its identity.
 const (
@@ -193,7 +198,7 @@ func (s *Server) joinOrBootstrap(ctx context.Context) (*bootInfo, error) {
 			return s.joined(r.reply, err)
 		case !r.unsure && (!r.refused || given()):
 			return s.bootstrap()
-		case !r.unsure:
+		case !r.unsure && s.cfg.FoundAfter != NeverAfterRefusal:
 			if refuses.IsZero() {
 				refuses = time.Now()
 				s.cfg.Logger.Info("nothing is listening at the --join addresses; bootstrapping a cluster unless that changes", "wait", s.cfg.FoundAfter)
@@ -205,7 +210,11 @@ func (s *Server) joinOrBootstrap(ctx context.Context) (*bootInfo, error) {
 			continue
 		}
 		refuses = time.Time{}
-		s.notice.print("waiting: --init will not create a cluster while a --join address may belong to an existing one (start only one node with --init); tried " + strings.Join(r.tried, ", "))
+		why := "--init will not create a cluster while a --join address may belong to an existing one (start only one node with --init)"
+		if s.cfg.FoundAfter == NeverAfterRefusal {
+			why = "--auto-init creates a cluster only after all other --join nodes confirm that they belong to none"
+		}
+		s.notice.print("waiting: " + why + "; tried " + strings.Join(r.tried, ", "))
 		ctxtime.Sleep(ctx, joinEvery)
 		if ctx.Err() != nil {
 			return nil, ctx.Err()

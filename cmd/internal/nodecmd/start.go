@@ -29,6 +29,7 @@ type flags struct {
 	maxValue   size
 	cache      size
 	leaseReads bool
+	autoInit   bool
 	rowCache   size
 	etcdQuota  size
 	reserve    size
@@ -92,6 +93,7 @@ func (f *flags) register(fs *pflag.FlagSet) {
 		"refuse to create a cluster that other machines can reach without TLS, unless --insecure is set")
 	fs.BoolVar(&c.Init, "init", false,
 		"create a new cluster if the data directory is empty and --join finds no existing cluster")
+	f.registerAutoInit(fs)
 	fs.StringSliceVar(&c.Join, "join", nil, "addresses of nodes in the cluster to join")
 	fs.DurationVar(&c.FoundAfter, "bootstrap-after", d.FoundAfter,
 		"with --init and --join: how long the --join addresses must stay unreachable before a\nnew cluster is created; after a power failure those nodes may still be starting")
@@ -218,6 +220,7 @@ func (f *flags) config(fs *pflag.FlagSet, logs io.Writer) (server.Config, error)
 	b := readBuild()
 	c.Version, c.Commit = b.version, b.commit
 	c = c.WithDefaults()
+	fault(f.applyAutoInit(&c, fs))
 	fitMemory(&c, fs, lowerLimit(f.memory, softLimit()))
 	fault(c.Validate())
 	if len(errs) > 0 {

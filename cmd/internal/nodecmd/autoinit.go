@@ -1,0 +1,42 @@
+package nodecmd
+
+import (
+	"cmp"
+	"errors"
+	"slices"
+
+	"github.com/spf13/pflag"
+
+	"github.com/flotilla-kv/flotilla/server"
+)
+
+func (f *flags) registerAutoInit(fs *pflag.FlagSet) {
+	fs.BoolVar(&f.autoInit, "auto-init", false,
+		"for nodes that share one --join list of all nodes: the first one listed creates the\ncluster, once all the others confirm that they belong to none")
+}
+
+// applyAutoInit translates --auto-init into the server's configuration.
+//
+// Only the first listed node may bootstrap, so two empty nodes never both do. That node needs an
+// answer from every other listed node, and never takes silence or a refused connection for an empty
+// directory. So while any listed node still has its data, no second cluster is created, whichever
+// directories are lost and in whatever order the nodes start.
+func (f *flags) applyAutoInit(c *server.Config, fs *pflag.FlagSet) error {
+	if !f.autoInit {
+		return nil
+	}
+	switch {
+	case c.Init || fs.Changed("bootstrap-after"):
+		return errors.New("--auto-init replaces --init and --bootstrap-after: remove them")
+	case len(c.Join) == 0:
+		return errors.New("--auto-init needs --join with the addresses of all nodes, in the same order on every node")
+	}
+	own := cmp.Or(c.Advertise, c.Listen)
+	if !slices.Contains(c.Join, own) {
+		c.Logger.Warn("--join does not list this node, so --auto-init cannot take its data into account: add its address to --join on all nodes", "address", own)
+	}
+	if own == c.Join[0] {
+		c.Init, c.FoundAfter = true, server.NeverAfterRefusal
+	}
+	return nil
+}
