@@ -117,6 +117,7 @@ cross-build: ## check that the code for other operating systems compiles
 
 .PHONY: test-unit
 test-unit: ## unit tests, and tests with nodes in one process
+	@command -v promtool >/dev/null || echo "test-unit: SKIPPED without promtool: alert rules and dashboard queries"
 	$(GO) test -vet=off -p $(PACKAGES) -parallel $(PARALLEL) -timeout 10m \
 	  $$($(GO) list ./... | grep -Ev '$(SEPARATE)|/test/(lint|manual)$$')
 
@@ -204,6 +205,10 @@ test-etcd-clients: build etcd-binaries ## etcdctl, libraries, Patroni and kube-a
 	GO=$(GO) test/etcdclients/fetch $(BIN) $(NPM_ETCD3) $(ETCDCTL)
 	$(GO) vet -tags clients ./test/etcdclients
 	$(GO) test -count=1 -timeout 20m -tags clients -v -skip ControlPlane ./test/etcdclients
+
+.PHONY: test-deploy
+test-deploy: build ## the Kubernetes manifests against a real API server (needs kube-apiserver, kubectl)
+	$(GO) test -count=1 -tags clients -v -run Manifests ./test/etcdclients
 
 .PHONY: test-control-plane
 test-control-plane: build etcd-binaries ## a Kubernetes control plane while nodes fail (needs root)
