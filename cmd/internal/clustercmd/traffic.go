@@ -56,7 +56,9 @@ func hotKeysOf(ctx context.Context, c *client.Client, d *metapb.RangeDescriptor)
 	if err != nil {
 		return nil
 	}
-	return slices.DeleteFunc(hot.Keys, func(k observe.HotKey) bool { return k.Requests < minHotRate })
+	return slices.DeleteFunc(hot.Keys, func(k observe.HotKey) bool {
+		return k.Requests < minHotRate
+	})
 }
 
 func hotKeyText(k *observe.HotKey) string {
