@@ -75,6 +75,7 @@ type LoadRow struct {
 	Node   uint64    `json:"node,omitempty"`
 	Values []float64 `json:"values"` // for each column
 	Mean   float64   `json:"mean"`   // over the window
+	Recent float64   `json:"recent"` // over the last two columns
 }
 
 // RangeLoad reports the load of the ranges over time. A user who is not an administrator sees only
@@ -157,14 +158,17 @@ func newRangeLoad(replies []*activitypb.LoadReply, opts RangeLoadOptions) *Range
 	}
 	h.Rows = newRows(samples, len(h.Times), opts.Rows)
 	for i := range h.Rows {
-		row := &h.Rows[i]
+		row, recent := &h.Rows[i], max(0, len(h.Times)-2)
 		for j, count := range row.Values {
 			millis := max(minMillis, min(step, now-h.Times[j].UnixMilli()))
-			row.Mean += count
+			if row.Mean += count; j >= recent {
+				row.Recent += count
+			}
 			row.Values[j] = round(1000 * count / float64(millis))
 			h.Max = max(h.Max, row.Values[j])
 		}
 		row.Mean = round(ratio(1000*row.Mean, float64(now-begin)))
+		row.Recent = round(ratio(1000*row.Recent, float64(now-h.Times[recent].UnixMilli())))
 	}
 	return h
 }

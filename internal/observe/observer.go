@@ -171,10 +171,15 @@ func gather[T any](
 		}
 		cov.Missing = append(cov.Missing, missing(n, errs[i]))
 	}
-	if len(answers) == 0 {
-		return nil, cov, clusterError(failure)
+	if len(answers) > 0 {
+		return answers, cov, nil
 	}
-	return answers, cov, nil
+	// If the upgraded nodes are down, the age of the others is not the cause.
+	down := slices.IndexFunc(cov.Missing, func(m MissingNode) bool { return !m.TooOld })
+	if status.Code(failure) == codes.Unimplemented && down >= 0 {
+		return nil, cov, status.Errorf(codes.Unavailable, "%s, and the nodes that answer run an older release that keeps no records", cov.Missing[down].Text)
+	}
+	return nil, cov, clusterError(failure)
 }
 
 // rank orders errors by how much they explain. An upgraded node's refusal matters more than the age

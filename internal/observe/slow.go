@@ -3,6 +3,7 @@ package observe
 import (
 	"cmp"
 	"context"
+	"math"
 	"slices"
 	"time"
 
@@ -11,8 +12,8 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/activitypb"
 )
 
-// slowPerNode is how many slow requests each node is asked for, before they are filtered.
-const slowPerNode = 1000
+// slowPerNode requests a node's whole log, because the slowest request may be its oldest.
+const slowPerNode = math.MaxUint32
 
 // The stages of a request, as named in SlowRequest.Dominant.
 const (

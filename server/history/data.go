@@ -84,7 +84,7 @@ func (r *Recorder) Procedure(by Caller, head, request []byte) {
 		if s := new(metapb.KeyspaceSettings); decode(s) && s.GetRemoved() {
 			what = "requested the removal of keyspace " + name
 		} else {
-			what = "requested keyspace " + name + describeSettings(s)
+			what = "requested to create or configure keyspace " + name + describeSettings(s)
 		}
 	case "compact":
 		if c := new(pb.CompactionRequest); decode(c) {

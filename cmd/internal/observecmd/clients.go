@@ -38,7 +38,7 @@ the others are listed separately. Users who are not cluster administrators see o
 
 func printClients(a *cli.App, all *observe.Clients) error {
 	if len(all.Clients) == 0 {
-		a.Logf("no clients are connected")
+		a.Logf("no connected clients match")
 		return nil
 	}
 	const header = "ADDRESS\tUSER\tPROTOCOL\tNODES\tREQUESTS/S\tSHARE\tIN/S\tOUT/S\tERRORS\tIN FLIGHT\tWATCHES\tAGE\tIDLE\tLATEST"

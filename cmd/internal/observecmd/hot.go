@@ -27,8 +27,9 @@ func hotCommand(a *cli.App) *cobra.Command {
 		Long: `Show the keys with the most requests in about the last ten seconds, native and in etcd keyspaces.
 Rates are estimated from a sample of the requests. You see only keys that you may read.
 
-With --ranges, show the load of each span of keys over time instead, busiest first. Cold neighbours
-are merged to fit --limit.`,
+With --ranges, show the load of each span of keys over time instead, by descending mean. NOW covers
+the last 10 to 20 seconds, or one to two minutes if --window is above 10m. Cold neighbours are
+merged to fit --limit.`,
 		Example: `  flotilla hot
   flotilla hot user/ -n 5
   flotilla hot --keyspace orders
@@ -58,7 +59,7 @@ are merged to fit --limit.`,
 				return err
 			}
 			return show(cmd.Context(), a, (*observe.Observer).RangeLoad, observe.RangeLoadOptions{
-				Window: w, Metric: metric, Rows: cmp.Or(f.limit, observe.MaxLoadRows),
+				Window: w, Metric: strings.ToLower(metric), Rows: cmp.Or(f.limit, observe.MaxLoadRows),
 			}, printRangeLoad)
 		},
 	}
@@ -104,11 +105,12 @@ func printRangeLoad(a *cli.App, h *observe.RangeLoad) error {
 	case observe.MetricCPU:
 		format = duration
 	}
-	header := "MEAN " + unit + "\tPEAK\tSINCE " + h.Times[0].Local().Format("15:04") + "\tRANGE\tNODE\tKEYS"
+	header := unit + " NOW\tMEAN\tPEAK\tSINCE " + h.Times[0].Local().Format("15:04") + "\tRANGE\tNODE\tKEYS"
 	return a.PrintTable(header, func(add func(string, ...any)) {
 		for _, r := range rows {
-			add("%s\t%s\t%s\t%s\t%s\t%s", format(r.Mean), format(slices.Max(r.Values)),
-				chart(r.Values, h.Max), idCell("r", r.Range), idCell("n", r.Node), r.Label)
+			add("%s\t%s\t%s\t%s\t%s\t%s\t%s", format(r.Recent), format(r.Mean),
+				format(slices.Max(r.Values)), chart(r.Values, h.Max), idCell("r", r.Range),
+				idCell("n", r.Node), r.Label)
 		}
 	})
 }

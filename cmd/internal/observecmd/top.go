@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/term"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
@@ -18,15 +17,10 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/observe"
 )
 
-const minInterval = 200 * time.Millisecond
-
-// Terminal control sequences.
 const (
-	enterScreen = "\x1b[?1049h" // switches to the alternate screen
-	leaveScreen = "\x1b[?1049l"
-	cursorHome  = "\x1b[H"
-	clearLine   = "\x1b[K"
-	clearBelow  = "\x1b[J"
+	minInterval = 200 * time.Millisecond
+	// findingIndent lines up further lines with the text of a finding.
+	findingIndent = "         "
 )
 
 func topCommand(a *cli.App) *cobra.Command {
@@ -39,8 +33,8 @@ func topCommand(a *cli.App) *cobra.Command {
 		Long: `Show each node's request rates, latencies, fsync time, CPU and leaders, with findings: a slow
 disk, a cut link and its direction, a hot key, a client that floods the cluster.
 
-On a terminal the display refreshes until you press Ctrl-C. With --once, with -o json, or when the
-output is piped, it prints one sample. It needs no quorum. It is for cluster administrators.`,
+On a terminal the display refreshes until you press q or Ctrl-C. With --once, with -o json, or when
+the output is piped, it prints one sample. It needs no quorum. It is for cluster administrators.`,
 		Example: `  flotilla top
   flotilla top --once --window 5m
   flotilla top -o json | jq .findings`,
@@ -68,12 +62,12 @@ output is piped, it prints one sample. It needs no quorum. It is for cluster adm
 	return cmd
 }
 
-// refreshTop redraws the screen until ctx ends. It keeps trying while no node answers.
+// refreshTop redraws the screen until the user quits. It keeps trying while no node answers.
 func refreshTop(
 	ctx context.Context, a *cli.App, o *observe.Observer, opts observe.TopOptions, every time.Duration,
 ) error {
-	fmt.Fprint(a.Stdout, enterScreen)
-	defer fmt.Fprint(a.Stdout, leaveScreen)
+	ctx, leave := enterFullScreen(ctx, a)
+	defer leave()
 	for {
 		top, err := fetch(ctx, a, o, (*observe.Observer).Top, opts)
 		var page strings.Builder
@@ -99,29 +93,6 @@ func refreshTop(
 	}
 }
 
-func screenSize(out io.Writer) (width, height int) {
-	if f, ok := out.(*os.File); ok {
-		if width, height, err := term.GetSize(int(f.Fd())); err == nil && width > 1 && height > 1 {
-			return width, height
-		}
-	}
-	return 80, 24
-}
-
-// frame returns the output that replaces the screen with a page. It wraps long lines itself, so
-// that the page never scrolls.
-func frame(page string, width, height int) string {
-	var lines []string
-	for line := range strings.SplitSeq(strings.TrimSuffix(page, "\n"), "\n") {
-		rest := []rune(line)
-		for ; len(rest) >= width; rest = rest[width-1:] {
-			lines = append(lines, string(rest[:width-1]))
-		}
-		lines = append(lines, string(rest))
-	}
-	return cursorHome + strings.Join(lines[:min(len(lines), height)], clearLine+"\n") + clearBelow
-}
-
 func printTop(a *cli.App, t *observe.Top) error {
 	rate := observe.FormatRate
 	fmt.Fprintf(a.Stdout, "%s  last %s: %s requests/s, %s/s in, %s/s out\n\n",
@@ -133,7 +104,7 @@ func printTop(a *cli.App, t *observe.Top) error {
 			label = "PROBLEM:"
 		}
 		if fmt.Fprintln(a.Stdout, label, f.Text); f.Advice != "" {
-			fmt.Fprintln(a.Stdout, "         ->", f.Advice)
+			fmt.Fprintln(a.Stdout, findingIndent+"->", f.Advice)
 		}
 	}
 	if len(t.Findings) == 0 {
@@ -165,14 +136,14 @@ func addNodes(t *observe.Top, add func(string, ...any)) {
 		row(idCell("n", n.Node), n.Rates, n.Leaders, n.Clients)
 		leaders += n.Leaders
 	}
+	if len(t.Nodes) > 1 {
+		row("all", t.Total, leaders, "-") // a client may be connected to several nodes
+	}
 	for _, m := range t.Missing {
 		why := "no answer"
 		if m.TooOld {
-			why = "older release"
+			why = "older release, which keeps no records"
 		}
-		add("n%d%s\t%s", m.Node, strings.Repeat("\t-", 8), why)
-	}
-	if len(t.Nodes) > 1 {
-		row("all", t.Total, leaders, "-") // a client may be connected to several nodes
+		add("n%d\t(%s)", m.Node, why) // the last cell of a row does not widen its column
 	}
 }
