@@ -42,7 +42,6 @@ func TestEventsAndLoadThroughTheCLI(t *testing.T) {
 	}
 	for _, line := range []string{
 		"ranges split --at m\x1b[2J", "put x/1 v", "put x/2 v", "etcd create orders", "etcd rm orders",
-		"ranges transfer r2 n3",
 	} {
 		run(line)
 	}
@@ -50,6 +49,7 @@ func TestEventsAndLoadThroughTheCLI(t *testing.T) {
 		"keyspace orders was created", "removal of keyspace orders", "added a replica on n3")
 	expect("hot --ranges", `"m\x1b[2J" to ∞`, "etcd orders")
 
+	expect("ranges transfer r2 n3") // a node that has just started may not lead yet
 	c.Nodes[2].Signal(syscall.SIGSTOP)
 	expect("events --kind elections,node --node n3", "cannot hear n3",
 		"replacing n3, which had stopped responding", "warning: incomplete: n3")
