@@ -27,8 +27,8 @@ type EventsOptions struct {
 	Range    uint64
 	Keyspace string
 	// After is for following the log: pass an empty Cursor first, and then the one in the previous
-	// report. Each event is then reported once, when it is final, which takes up to five seconds for
-	// a summary. If After is nil, the report includes summaries that are still growing.
+	// report. Each event is then reported once, when it is final, which takes up to five seconds
+	// for a summary. If After is nil, the report includes summaries that are still growing.
 	After Cursor
 }
 
@@ -63,13 +63,17 @@ type Event struct {
 	Start      *Key     `json:"start,omitempty"` // a split's key, or the start of a deletion
 	End        *Key     `json:"end,omitempty"`   // the end of a deletion; absent if unbounded
 	Deleted    uint64   `json:"deleted_keys,omitempty"`
+
+	action string // Text without the keys and the caller
 }
 
 // Events reports the events that the caller may see.
 func (o *Observer) Events(ctx context.Context, opts EventsOptions) (*Events, error) {
 	for _, kind := range opts.Kinds {
 		if !slices.Contains(eventkind.All(), kind) {
-			return nil, status.Errorf(codes.InvalidArgument, "unknown kind of event %q: the kinds are %s", kind, strings.Join(eventkind.All(), ", "))
+			return nil, status.Errorf(codes.InvalidArgument,
+				"unknown kind of event %q: the kinds are %s",
+				kind, strings.Join(eventkind.All(), ", "))
 		}
 	}
 	replies, cov, err := collect(ctx, o, func(
@@ -94,10 +98,26 @@ func (o *Observer) Events(ctx context.Context, opts EventsOptions) (*Events, err
 		}
 	}
 	slices.SortStableFunc(all.Events, func(a, b Event) int { return a.Time.Compare(b.Time) })
-	if opts.Limit > 0 {
+	if all.Events = dropRetries(all.Events); opts.Limit > 0 {
 		all.Events = all.Events[max(0, len(all.Events)-opts.Limit):]
 	}
 	return all, nil
+}
+
+// dropRetries lists a request about a keyspace once. Each node that a client tries records it,
+// because a node cannot yet tell whether it will execute it. The events must be in order of time.
+func dropRetries(events []Event) []Event {
+	const retryWithin = 5 * time.Second
+	latest := map[string]Event{} // by keyspace
+	return slices.DeleteFunc(events, func(e Event) bool {
+		if e.Kind != eventkind.Keyspace || e.Keyspace == "" || e.Range != 0 {
+			return false
+		}
+		before := latest[e.Keyspace]
+		latest[e.Keyspace] = e
+		return e.action == before.action && e.User == before.User && e.Node != before.Node &&
+			e.Time.Sub(before.Time) < retryWithin
+	})
 }
 
 func newEvent(node uint64, e *activitypb.Event) Event {
@@ -106,6 +126,7 @@ func newEvent(node uint64, e *activitypb.Event) Event {
 		Warning: e.GetWarning(), Count: max(1, e.GetCount()), Range: e.GetRangeId(),
 		OtherRange: e.GetOtherRangeId(), Peers: e.GetPeers(), User: e.GetUser(),
 		Address: e.GetAddress(), Keyspace: e.GetKeyspace(), Deleted: e.GetKeys(),
+		action: e.GetText(),
 	}
 	text := e.GetText()
 	if e.Start != nil {
@@ -115,8 +136,8 @@ func newEvent(node uint64, e *activitypb.Event) Event {
 		}
 		text += describeKeys(e)
 	}
-	if k := e.GetKeyspace(); k != "" && (out.Kind == eventkind.Election || out.Kind == eventkind.Move) {
-		text += fmt.Sprintf(" (keyspace %s)", k)
+	if out.Keyspace != "" && (out.Kind == eventkind.Election || out.Kind == eventkind.Move) {
+		text += fmt.Sprintf(" (keyspace %s)", out.Keyspace)
 	}
 	switch {
 	case e.GetUser() != "":

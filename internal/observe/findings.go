@@ -222,8 +222,9 @@ func findFlood(c *Clients) []Finding {
 	top := c.Clients[0]
 	rate, nodes, rest := top.Requests, slices.Clone(top.Nodes), c.Clients[1:]
 	addresses := []string{top.Address}
+	counted := func(n uint64) bool { return slices.Contains(nodes, n) }
 	for len(rest) > 0 && sameSource(top, rest[0]) && floodFactor*rest[0].Requests > top.Requests &&
-		!slices.ContainsFunc(rest[0].Nodes, func(n uint64) bool { return slices.Contains(nodes, n) }) {
+		!slices.ContainsFunc(rest[0].Nodes, counted) {
 		rate, nodes = rate+rest[0].Requests, append(nodes, rest[0].Nodes...)
 		addresses, rest = append(addresses, rest[0].Address), rest[1:]
 	}

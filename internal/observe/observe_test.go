@@ -45,7 +45,8 @@ func (n fakeNet) Invoke(ctx context.Context, _ string, req, reply any, _ ...grpc
 	}
 	if members, ok := reply.(*activitypb.MembersReply); ok {
 		for i, addr := range []string{"hung", "good", "old", "hidden"} {
-			members.Nodes = append(members.Nodes, &metapb.NodeDescriptor{NodeId: uint64(i + 1), Address: addr})
+			members.Nodes = append(members.Nodes,
+				&metapb.NodeDescriptor{NodeId: uint64(i + 1), Address: addr})
 		}
 	}
 	return nil
@@ -89,7 +90,8 @@ func TestFindings(t *testing.T) {
 			n := TopNode{Node: a, Rates: Rates{Fsync: Latency{Mean: 0.002}}}
 			for b := uint64(1); b <= 3; b++ {
 				if a != b {
-					n.Links = append(n.Links, Link{Peer: b, Hears: !slices.Contains(deaf, [2]uint64{a, b}), Connected: true})
+					n.Links = append(n.Links,
+						Link{Peer: b, Hears: !slices.Contains(deaf, [2]uint64{a, b}), Connected: true})
 				}
 			}
 			top.Nodes = append(top.Nodes, n)
@@ -104,7 +106,8 @@ func TestFindings(t *testing.T) {
 	clients := func(rates ...float64) evidence {
 		var replies []*activitypb.ClientsReply
 		for i, rate := range rates {
-			replies = append(replies, &activitypb.ClientsReply{NodeId: uint64(i%3 + 1), Clients: []*activitypb.Client{
+			node := uint64(i%3 + 1)
+			replies = append(replies, &activitypb.ClientsReply{NodeId: node, Clients: []*activitypb.Client{
 				{Id: uint64(i), Address: "h:1", User: "ann\x1b", RequestsPerSecond: rate},
 			}})
 		}

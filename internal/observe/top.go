@@ -245,6 +245,8 @@ func (s *sum) byOperation() []Operation {
 			Latency: summarize(&o.latency),
 		})
 	}
-	slices.SortStableFunc(all, func(a, b Operation) int { return cmp.Compare(b.Requests, a.Requests) })
+	slices.SortStableFunc(all, func(a, b Operation) int {
+		return cmp.Compare(b.Requests, a.Requests)
+	})
 	return all
 }

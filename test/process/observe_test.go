@@ -31,9 +31,12 @@ func TestEventsAndLoadThroughTheCLI(t *testing.T) {
 		c.poll(line, func() error {
 			r := c.Flotilla(strings.Fields(line)...)
 			text = r.Stdout + r.Stderr
+			if r.Code != 0 {
+				return fmt.Errorf("exit code %d: %s", r.Code, text)
+			}
 			for _, want := range wants {
-				if r.Code != 0 || !strings.Contains(text, want) {
-					return fmt.Errorf("exit code %d, want %q in:\n%s", r.Code, want, text)
+				if !strings.Contains(text, want) {
+					return fmt.Errorf("want %q in:\n%s", want, text)
 				}
 			}
 			return nil
@@ -47,6 +50,9 @@ func TestEventsAndLoadThroughTheCLI(t *testing.T) {
 	}
 	expect("events", "n2 started", `r2 split into r2 and r`, `at "m\x1b[2J"`, "requested a split",
 		"keyspace orders was created", "removal of keyspace orders", "added a replica on n3")
+	if r := c.Flotilla("events"); strings.Count(r.Stdout, "configure keyspace orders") != 1 {
+		t.Errorf("want the request for the keyspace once, whichever nodes it tried:\n%s", r.Stdout)
+	}
 	expect("hot --ranges", `"m\x1b[2J" to ∞`, "etcd orders")
 
 	expect("ranges transfer r2 n3") // a node that has just started may not lead yet

@@ -44,12 +44,13 @@ func printClients(a *cli.App, all *observe.Clients) error {
 	const header = "ADDRESS\tUSER\tPROTOCOL\tNODES\tREQUESTS/S\tSHARE\tIN/S\tOUT/S\tERRORS\tIN FLIGHT\tWATCHES\tAGE\tIDLE\tLATEST"
 	err := a.PrintTable(header, func(add func(string, ...any)) {
 		for _, c := range all.Clients {
+			age := max(0, all.Time.Sub(c.Connected).Seconds())
 			add("%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%d\t%d\t%d\t%s\t%s\t%s", cell(c.Address), cell(c.User),
 				cell(strings.TrimSpace(c.Protocol+" "+c.Keyspace)), humanize.Nodes(c.Nodes, ","),
 				observe.FormatRate(c.Requests), observe.FormatShare(c.Share),
 				humanize.Bytes(int64(c.BytesIn)), humanize.Bytes(int64(c.BytesOut)), c.TotalErrors,
-				c.InFlight, c.Watches, humanize.Seconds(max(0, all.Time.Sub(c.Connected).Seconds())),
-				humanize.Seconds(c.IdleSeconds), cell(c.LastOperation))
+				c.InFlight, c.Watches, humanize.Seconds(age), humanize.Seconds(c.IdleSeconds),
+				cell(c.LastOperation))
 		}
 	})
 	if more := all.Matched - len(all.Clients); more > 0 {

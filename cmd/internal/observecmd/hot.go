@@ -59,7 +59,8 @@ merged to fit --limit.`,
 				return err
 			}
 			return show(cmd.Context(), a, (*observe.Observer).RangeLoad, observe.RangeLoadOptions{
-				Window: w, Metric: strings.ToLower(metric), Rows: cmp.Or(f.limit, observe.MaxLoadRows),
+				Window: w, Metric: strings.ToLower(metric),
+				Rows: cmp.Or(f.limit, observe.MaxLoadRows),
 			}, printRangeLoad)
 		},
 	}
@@ -85,8 +86,9 @@ func printHot(a *cli.App, h *observe.Hot, inHex bool) error {
 				if inHex && k.Keyspace == "" && !k.Truncated {
 					label = k.Hex
 				}
-				add("%s\t%s\t%s\t%s\t%s\t%s", observe.FormatRate(k.Requests), observe.FormatRate(k.Reads),
-					observe.FormatRate(k.Writes), idCell("r", k.Range), humanize.Nodes(k.Nodes, ","), label)
+				add("%s\t%s\t%s\t%s\t%s\t%s", observe.FormatRate(k.Requests),
+					observe.FormatRate(k.Reads), observe.FormatRate(k.Writes),
+					idCell("r", k.Range), humanize.Nodes(k.Nodes, ","), label)
 			}
 		})
 }
@@ -97,7 +99,9 @@ func printRangeLoad(a *cli.App, h *observe.RangeLoad) error {
 		a.Logf("no load in this period, in the ranges that you may read")
 		return nil
 	}
-	slices.SortStableFunc(rows, func(a, b observe.LoadRow) int { return cmp.Compare(b.Mean, a.Mean) })
+	slices.SortStableFunc(rows, func(a, b observe.LoadRow) int {
+		return cmp.Compare(b.Mean, a.Mean)
+	})
 	format, unit := observe.FormatRate, strings.ToUpper(h.Metric)+"/S"
 	switch h.Metric {
 	case observe.MetricBytes:

@@ -36,7 +36,8 @@ func enterFullScreen(ctx context.Context, a *cli.App) (_ context.Context, leave 
 	// input from a later command: the process is about to exit.
 	if in, ok := a.Stdin.(*os.File); ok {
 		if state, err := term.MakeRaw(int(in.Fd())); err == nil {
-			restore = func() { _ = term.Restore(int(in.Fd()), state) } // fails if the terminal is gone
+			restore = func() { _ = term.Restore(int(in.Fd()), state) }
+			//lint:allow bare-go a read from standard input cannot be interrupted
 			go func() {
 				defer quit()
 				awaitQuitKey(bufio.NewReader(in))

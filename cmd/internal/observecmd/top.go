@@ -64,7 +64,8 @@ the output is piped, it prints one sample. It needs no quorum. It is for cluster
 
 // refreshTop redraws the screen until the user quits. It keeps trying while no node answers.
 func refreshTop(
-	ctx context.Context, a *cli.App, o *observe.Observer, opts observe.TopOptions, every time.Duration,
+	ctx context.Context, a *cli.App, o *observe.Observer, opts observe.TopOptions,
+	every time.Duration,
 ) error {
 	ctx, leave := enterFullScreen(ctx, a)
 	defer leave()
@@ -129,7 +130,8 @@ func addNodes(t *observe.Top, add func(string, ...any)) {
 	row := func(name string, r observe.Rates, leaders int, clients any) {
 		add("%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%d\t%v", name, observe.FormatRate(r.Reads),
 			observe.FormatRate(r.Writes), observe.FormatRate(r.Errors), duration(r.Latency.P50),
-			duration(r.Latency.P99), duration(r.Fsync.Mean), observe.FormatShare(r.CPU), leaders, clients)
+			duration(r.Latency.P99), duration(r.Fsync.Mean), observe.FormatShare(r.CPU),
+			leaders, clients)
 	}
 	leaders := 0
 	for _, n := range t.Nodes {
