@@ -67,7 +67,8 @@ func span(id int, start, end string) *metapb.RangeDescriptor {
 }
 
 func keyspaceRange(id int, name, next string) *metapb.RangeDescriptor {
-	return &metapb.RangeDescriptor{RangeId: uint64(id), Start: kv.KeyspaceHead(name), End: kv.KeyspaceHead(next)}
+	return &metapb.RangeDescriptor{RangeId: uint64(id), Start: kv.KeyspaceHead(name),
+		End: kv.KeyspaceHead(next)}
 }
 
 func TestAStormIsSummarizedAndPushesNothingOut(t *testing.T) {

@@ -236,7 +236,8 @@ func (l *eventLog) read(after uint64, open bool) (events []*activitypb.Event, la
 	l.mu.Unlock()
 	// Subtracting 1 wraps the sequence number of an open event around, so that it comes last.
 	slices.SortFunc(events, func(a, b *activitypb.Event) int {
-		return cmp.Or(cmp.Compare(a.UnixMicros, b.UnixMicros), cmp.Compare(a.Sequence-1, b.Sequence-1))
+		return cmp.Or(cmp.Compare(a.UnixMicros, b.UnixMicros),
+			cmp.Compare(a.Sequence-1, b.Sequence-1))
 	})
 	return events, last
 }

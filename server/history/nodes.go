@@ -74,7 +74,9 @@ func (r *Recorder) Started(version string) {
 }
 
 func (r *Recorder) nodeEvent(warning bool, peer ids.NodeID, format string, args ...any) {
-	e := &activitypb.Event{Kind: eventkind.Node, Warning: warning, Text: fmt.Sprintf(format, args...)}
+	e := &activitypb.Event{
+		Kind: eventkind.Node, Warning: warning, Text: fmt.Sprintf(format, args...),
+	}
 	s := summary{after: " more changes of " + r.cfg.Self.String()}
 	if peer != 0 {
 		e.Peers = []uint64{uint64(peer)}

@@ -14,7 +14,9 @@ import (
 
 // RangeChanged records a change to a range that this node leads. It does not block.
 func (r *Recorder) RangeChanged(c ranges.Change) {
-	e := &activitypb.Event{RangeId: c.Range.GetRangeId(), Keyspace: keyspaceName(c.Range.GetStart())}
+	e := &activitypb.Event{
+		RangeId: c.Range.GetRangeId(), Keyspace: keyspaceName(c.Range.GetStart()),
+	}
 	switch c.Kind {
 	case ranges.ChangeLeader:
 		r.elected(e, c)
@@ -85,7 +87,8 @@ func voters(d *metapb.RangeDescriptor) (nodes []uint64) {
 
 func (r *Recorder) moved(e *activitypb.Event, before, after []uint64) {
 	without := func(a, b []uint64) []uint64 {
-		return slices.DeleteFunc(slices.Clone(a), func(n uint64) bool { return slices.Contains(b, n) })
+		return slices.DeleteFunc(slices.Clone(a),
+			func(n uint64) bool { return slices.Contains(b, n) })
 	}
 	removed, added := without(before, after), without(after, before)
 	from, to := humanize.Nodes(removed, ", "), humanize.Nodes(added, ", ")
