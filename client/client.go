@@ -119,7 +119,7 @@ func newClient(o options, endpoints []string) *Client {
 	c.mu.feeds = make(map[ids.NodeID]*feed)
 	c.mu.core = core.New(core.Config{
 		Client: c.id, Random: mathrand.Uint64, AttemptTimeout: o.attemptTimeout,
-		PingAfter: o.pingAfter,
+		PingAfter: o.pingAfter, RenewFloors: true,
 	}, (*effects)(c))
 	c.mu.timer = time.AfterFunc(time.Hour, c.tick)
 	c.mu.timer.Stop()

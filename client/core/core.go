@@ -49,6 +49,9 @@ type Config struct {
 	Window int
 	// PartBytes limits the keys and values in one lock request. The default is 4 MiB.
 	PartBytes int
+	// RenewFloors resends any write whose floor the GC threshold has passed, if no attempt can have
+	// been applied. Otherwise only procedures are resent; see stale_floor.go.
+	RenewFloors bool
 }
 
 // Effects performs the core's I/O. The core calls it synchronously, so an implementation must not

@@ -29,8 +29,9 @@
 // # Invariants
 //
 //  1. A call's Done runs exactly once.
-//  2. A write ID (client, sequence, operation, floor) is fixed before the first attempt and never
-//     changes. The floor is a node's clock stamp, received at most StampMaxAge before that attempt.
+//  2. A write ID (client, sequence, operation, floor) is fixed before the first attempt, and
+//     changes only if no attempt can be applied (stale_floor.go). The floor is a node's clock
+//     stamp, received at most StampMaxAge before the first attempt that carries it.
 //  3. A write fails with a code other than UnknownOutcome only if none of its attempts can still be
 //     applied: each was never sent, was rejected, or can no longer succeed (isFinal in held.go).
 //  4. An older descriptor never replaces a newer one in the cache.
