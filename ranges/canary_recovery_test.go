@@ -13,7 +13,7 @@ import (
 func TestPlantedRecoveryBugShows(t *testing.T) {
 	canary.Plant(canary.RecoveryKeepsThreshold)
 	defer canary.Plant("")
-	if resumeAfterFork(t) == kv.CodeBelowThreshold {
+	if resumeAfterFork(t, (*node).rebuildWhole) == kv.CodeBelowThreshold {
 		t.Errorf("%s was not detected", canary.RecoveryKeepsThreshold)
 	}
 }

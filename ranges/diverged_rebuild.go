@@ -114,15 +114,20 @@ func (x *rebuild) prepare() (err error) {
 		}
 		previous = key
 	}
+	x.fork, err = t.forkAfter(hlc.Timestamp(x.req.GetAfter()))
+	return err
+}
+
+// forkAfter returns the first timestamp of a new history: the present, or a time above after.
+func (t *Table) forkAfter(after hlc.Timestamp) (fork hlc.Timestamp, err error) {
 	// Update fails if the clock's durable bound is behind, whereas Now would stay in the past.
-	after := max(hlc.Timestamp(x.req.GetAfter()), hlc.New(t.cfg.Physical.Wall(), 0))
-	if err = t.cfg.Clock.Update(after); err == nil {
-		x.fork, err = t.cfg.Clock.Now()
+	if err = t.cfg.Clock.Update(max(after, hlc.New(t.cfg.Physical.Wall(), 0))); err == nil {
+		fork, err = t.cfg.Clock.Now()
 	}
 	if err != nil {
-		return fmt.Errorf("advance the clock past the lost writes: %w", err)
+		return 0, fmt.Errorf("advance the clock past the lost writes: %w", err)
 	}
-	return nil
+	return fork, nil
 }
 
 // checkSource returns an error unless a replica is as it was surveyed, and has no leader that could

@@ -77,9 +77,20 @@ func userPiece(start, end string, keepsID bool) *adminpb.RebuildPiece {
 	return &adminpb.RebuildPiece{Start: key(start), End: key(end), KeepsId: keepsID}
 }
 
-// resumeAfterFork rebuilds range 2 from a replica that missed a write, and returns the code with
+func (n *node) rebuildWhole(id ids.RangeID) error { return n.rebuild(n.whole(id)) }
+
+// recoverWhole has the effect of rebuildWhole, but uses Table.Recover.
+func (n *node) recoverWhole(id ids.RangeID) error {
+	result, floor := errors.New("no answer"), above(1000)
+	floor.RaiseThreshold = true
+	n.table.Recover(id, floor, func(err error) { result = err })
+	n.w.tick(5)
+	return result
+}
+
+// resumeAfterFork restarts range 2 from a replica that missed a write, and returns the code with
 // which a watch from that write's version continues.
-func resumeAfterFork(t *testing.T) kv.Code {
+func resumeAfterFork(t *testing.T, restart func(*node, ids.RangeID) error) kv.Code {
 	w := threeNodes(t, nil)
 	w.transfer(2, 1)
 	kept := w.nodes[1].put("k", "kept")
@@ -90,7 +101,7 @@ func resumeAfterFork(t *testing.T) kv.Code {
 	if closed := hlc.Timestamp(n.surveyOf(2).Closed); closed < kept || closed >= lost {
 		t.Errorf("the survey promises %d, but the replica has %d and lacks %d", closed, kept, lost)
 	}
-	must(t, n.rebuild(n.whole(2)))
+	must(t, restart(n, 2))
 	if got := n.get("k"); got != "kept" || n.put("k", "new") <= lost {
 		t.Errorf("the key is %q, or its version repeats", got)
 	}
@@ -106,10 +117,13 @@ func resumeAfterFork(t *testing.T) kv.Code {
 	return 0
 }
 
-func TestAWatchDoesNotContinueAcrossARebuild(t *testing.T) {
+func TestAWatchDoesNotContinueAcrossAnyRecovery(t *testing.T) {
 	t.Parallel()
-	if code := resumeAfterFork(t); code != kv.CodeBelowThreshold {
-		t.Errorf("a watch from a lost version returned code %d", code)
+	if code := resumeAfterFork(t, (*node).rebuildWhole); code != kv.CodeBelowThreshold {
+		t.Errorf("after Rebuild, a watch from a lost version returned code %d", code)
+	}
+	if code := resumeAfterFork(t, (*node).recoverWhole); code != kv.CodeBelowThreshold {
+		t.Errorf("after Recover, a watch from a lost version returned code %d", code)
 	}
 }
 
@@ -211,9 +225,9 @@ func TestRebuildEndsAMerge(t *testing.T) {
 	w.check()
 }
 
-func TestARebuiltKeyspaceRepeatsNoRevision(t *testing.T) {
+func TestAKeyspaceRepeatsNoRevisionAfterAnyRecovery(t *testing.T) {
 	t.Parallel()
-	for name, hold := range map[string]bool{"serving": false, "held": true} {
+	for name, hold := range map[string]bool{"rebuilt": false, "held": true, "recovered": false} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s := newSpace(t, nil)
@@ -226,8 +240,12 @@ func TestARebuiltKeyspaceRepeatsNoRevision(t *testing.T) {
 			n := s.loseOthers()
 			must(t, n.rebuild(n.whole(1)))
 			step := n.whole(s.id)
-			step.Pieces[0].Hold = hold
-			must(t, n.rebuild(step))
+			if step.Pieces[0].Hold = hold; name == "recovered" {
+				n.table.Recover(s.id, above(1000), func(err error) { must(t, err) })
+				s.tick(5)
+			} else {
+				must(t, n.rebuild(step))
+			}
 			s.check()
 			next := &pb.PutResponse{}
 			if err := s.run(put("other", "v"), next); hold != (err != nil) {

@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -23,6 +24,8 @@ type RecoveryFloor struct {
 	Replica    ids.ReplicaID
 	Term       ids.Term
 	Recoveries uint64
+	// RaiseThreshold makes Table.Recover raise the GC threshold to the present.
+	RaiseThreshold bool
 }
 
 // RecoveryFloorOf converts the starting values that a planner has chosen.
@@ -30,6 +33,7 @@ func RecoveryFloorOf(a *adminpb.SettleAbove) RecoveryFloor {
 	return RecoveryFloor{
 		Generation: a.GetGeneration(), Replica: ids.ReplicaID(a.GetReplicaId()),
 		Term: ids.Term(a.GetTerm()), Recoveries: a.GetSettled(),
+		RaiseThreshold: a.GetRaiseThreshold(),
 	}
 }
 
@@ -40,6 +44,9 @@ var ErrNotDiverged = errors.New("this replica has not diverged")
 // caller must ensure that the other replicas cannot elect a leader. A replica that has a leader is
 // refused. answer is called once, on the range's Raft worker or before Recover returns. Concurrent
 // calls for one range share the result.
+//
+// Clients may have seen writes that the replica lacks, so a keyspace continues at a revision that
+// it has never issued, as in Table.Rebuild.
 func (t *Table) Recover(id ids.RangeID, a RecoveryFloor, answer func(error)) {
 	if !t.diverged.begin(id, answer) {
 		return
@@ -54,8 +61,13 @@ func (t *Table) Recover(id ids.RangeID, a RecoveryFloor, answer func(error)) {
 		done(fmt.Errorf("recover %v: %w", id, ErrNotDiverged))
 		return
 	}
+	fork, err := t.forkAfter(0)
+	if err != nil {
+		done(fmt.Errorf("recover %v: %w", id, err))
+		return
+	}
 	t.restart(r, func(old *Replica) ([]*store.ReplicaState, error) {
-		rs, err := t.writeRecovered(old, a)
+		rs, err := t.writeRecovered(old, a, fork)
 		return []*store.ReplicaState{rs}, err
 	}, done)
 }
@@ -132,7 +144,9 @@ func (t *Table) retire(r *Replica) {
 
 // writeRecovered writes the records of a recovered replica. It keeps the log and applies it first,
 // because the entries were proposed under the old descriptor.
-func (t *Table) writeRecovered(old *Replica, a RecoveryFloor) (*store.ReplicaState, error) {
+func (t *Table) writeRecovered(
+	old *Replica, a RecoveryFloor, fork hlc.Timestamp,
+) (*store.ReplicaState, error) {
 	st := t.cfg.Store
 	writes, s, err := t.unappliedWrites(old.id, old.state.Load())
 	if err != nil {
@@ -151,11 +165,21 @@ func (t *Table) writeRecovered(old *Replica, a RecoveryFloor) (*store.ReplicaSta
 			}
 		}
 	}
+	view, err := st.State().With(writes)
+	if err != nil {
+		return nil, err
+	}
 	b := st.NewBatch()
 	defer b.Close()
 	for _, w := range writes {
 		err = errors.Join(err, b.ApplyRepr(w))
 	}
+	// A frozen range must stay equal to the replicas that its left neighbor may have absorbed.
+	if a.RaiseThreshold && !s.frozen() {
+		s.threshold = max(s.threshold, fork-1)
+	}
+	x, whole := &rebuild{t: t, fork: fork}, &adminpb.RebuildPiece{Start: d.Start, End: d.End}
+	err = errors.Join(err, x.stageRows(b, view, whole, &s.data), view.Close())
 	rs, stageErr := t.stageSoleVoter(b, d, s, a)
 	err = errors.Join(err, stageErr,
 		st.State().PutDivergence(b, old.id, nil),

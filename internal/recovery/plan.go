@@ -60,6 +60,7 @@ func NewPlan(
 		return p, err
 	}
 	p.Above = offsetByNode(aboveAll(replicas), r.GetKeepNode())
+	p.Above.RaiseThreshold = !mayReturn(r, replicas)
 	var surviving []*adminpb.RangeCopy
 	for _, x := range all {
 		c := x.serving
@@ -108,6 +109,19 @@ func NewPlan(
 		}
 	}
 	return p, p.planDrops(r, replicas, surviving)
+}
+
+// mayReturn reports whether a replica is on an unreachable node that is not gone. Its newer data
+// is saved when it returns. That needs the survivor's tombstones, to tell a key that the survivor
+// deleted from one that it never had, so the recovery must not raise the GC threshold.
+func mayReturn(r *adminpb.SettleRequest, replicas []*adminpb.RangeCopy) bool {
+	return slices.ContainsFunc(replicas, func(down *adminpb.RangeCopy) bool {
+		node := down.GetNodeId()
+		return down.GetError() != "" && !slices.Contains(r.GetGoneNodes(), node) &&
+			slices.ContainsFunc(replicas, func(c *adminpb.RangeCopy) bool {
+				return c.GetRange().GetDescriptor_().ReplicaOn(node) != nil
+			})
+	})
 }
 
 // Blocking returns divergence notices for the unavailable ranges that have no replica on the chosen

@@ -299,3 +299,22 @@ func TestAReplicaOfAMergedRangeIsNotChosen(t *testing.T) {
 		t.Errorf("%v are recovered from n1", p.Recover)
 	}
 }
+
+func TestAPlanRaisesTheThresholdUnlessAReplicaMayReturn(t *testing.T) {
+	one, two, three := halted(1, "a", "z"), halted(2, "a", "z"), halted(3, "a", "z")
+	for name, c := range map[string]struct {
+		replicas []*adminpb.RangeCopy
+		gone     []uint64
+		raises   bool
+	}{
+		"all respond":              {[]*adminpb.RangeCopy{one, two, three}, nil, true},
+		"the others are gone":      {[]*adminpb.RangeCopy{one, silent(2), silent(3)}, []uint64{2, 3}, true},
+		"another node is down":     {[]*adminpb.RangeCopy{one, two, three, silent(4)}, nil, true},
+		"a replica is unreachable": {[]*adminpb.RangeCopy{one, two, silent(3)}, nil, false},
+	} {
+		p, err := NewPlan(&adminpb.SettleRequest{RangeId: 7, KeepNode: 1, GoneNodes: c.gone}, c.replicas)
+		if err != nil || p.Above.GetRaiseThreshold() != c.raises {
+			t.Errorf("%s: the plan starts at %v: %v", name, p.Above, err)
+		}
+	}
+}

@@ -4963,13 +4963,15 @@ func (x *SettleRequest) GetGoneNodes() []uint64 {
 }
 
 type SettleAbove struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Generation    uint64                 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
-	ReplicaId     uint64                 `protobuf:"varint,2,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
-	Term          uint64                 `protobuf:"varint,3,opt,name=term,proto3" json:"term,omitempty"`
-	Settled       uint64                 `protobuf:"varint,4,opt,name=settled,proto3" json:"settled,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Generation uint64                 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
+	ReplicaId  uint64                 `protobuf:"varint,2,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
+	Term       uint64                 `protobuf:"varint,3,opt,name=term,proto3" json:"term,omitempty"`
+	Settled    uint64                 `protobuf:"varint,4,opt,name=settled,proto3" json:"settled,omitempty"`
+	// Settle also raises the GC threshold to the present. Rebuild always does.
+	RaiseThreshold bool `protobuf:"varint,5,opt,name=raise_threshold,json=raiseThreshold,proto3" json:"raise_threshold,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *SettleAbove) Reset() {
@@ -5028,6 +5030,13 @@ func (x *SettleAbove) GetSettled() uint64 {
 		return x.Settled
 	}
 	return 0
+}
+
+func (x *SettleAbove) GetRaiseThreshold() bool {
+	if x != nil {
+		return x.RaiseThreshold
+	}
+	return false
 }
 
 type CopyName struct {
@@ -5549,7 +5558,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x04ends\x18\a \x01(\bR\x04ends\x121\n" +
 	"\x05above\x18\x04 \x01(\v2\x1b.flotilla.admin.SettleAboveR\x05above\x12\x1d\n" +
 	"\n" +
-	"gone_nodes\x18\x05 \x03(\x04R\tgoneNodesJ\x04\b\x03\x10\x04\"z\n" +
+	"gone_nodes\x18\x05 \x03(\x04R\tgoneNodesJ\x04\b\x03\x10\x04\"\xa3\x01\n" +
 	"\vSettleAbove\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x01 \x01(\x04R\n" +
@@ -5557,7 +5566,8 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\n" +
 	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12\x12\n" +
 	"\x04term\x18\x03 \x01(\x04R\x04term\x12\x18\n" +
-	"\asettled\x18\x04 \x01(\x04R\asettled\">\n" +
+	"\asettled\x18\x04 \x01(\x04R\asettled\x12'\n" +
+	"\x0fraise_threshold\x18\x05 \x01(\bR\x0eraiseThreshold\">\n" +
 	"\bCopyName\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\"+\n" +
