@@ -174,6 +174,7 @@ func TestLoad(t *testing.T) {
 	n := startNode(t)
 	for name, test := range map[string]func(*testing.T, *node){
 		"in-place": loadsInPlace, "clone": clones, "resume": resumes, "clear": clears,
+		"compactor": keepsTheCompactorKey,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -296,6 +297,39 @@ func resumes(t *testing.T, n *node) {
 	if now := n.export(); len(now) != 2+3*(pageRows+2) ||
 		slices.ContainsFunc(now, func(r rows.Row) bool { return bytes.HasSuffix(r.Key, []byte("old")) }) {
 		t.Errorf("the keyspace has %d rows", len(now))
+	}
+}
+
+// The compactor's key stays if the source lacks it, whichever keys surround it. Otherwise it is
+// restored and cleared like any other.
+func keepsTheCompactorKey(t *testing.T, n *node) {
+	n.put("first", 0)
+	for _, keys := range [][]string{nil, {"/a"}, {compactorKey + "\x00"}, {"/a", "z"}} {
+		contents := []procedure.Row{model.HeadContent(9)}
+		for _, k := range keys {
+			contents = append(contents, key(k, 5, 0))
+		}
+		for _, k := range []string{"/b", compactorKey, compactorKey + "\x00", "y"} {
+			n.put(k, 0)
+		}
+		n.load(stored(n.name, append(contents, model.LeaseContent(7, 600))...), Options{Replace: true})
+		all, err := n.Range(n.ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
+		must(t, err)
+		var got []string
+		for _, kv := range all.Kvs {
+			got = append(got, string(kv.Key))
+		}
+		if want := slices.Sorted(slices.Values(append(keys, compactorKey))); !slices.Equal(got, want) {
+			t.Errorf("the keyspace has %q, want %q", got, want)
+		}
+	}
+	backup, want := n.export(), n.list()
+	n.put(compactorKey, 0)
+	if n.load(backup, Options{Replace: true}); n.list() != want {
+		t.Errorf("the keyspace has %s, want %s", n.list(), want)
+	}
+	if r, err := Clear(n.ctx, n.c, Options{Name: n.name, Replace: true}); err != nil || r.Deleted != 3 {
+		t.Errorf("clearing returned %+v, %v", r, err)
 	}
 }
 

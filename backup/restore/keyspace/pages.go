@@ -25,6 +25,9 @@ const (
 	pageRows  = 2048
 	// pagesInFlight keeps the leader busy while earlier pages are replicated.
 	pagesInFlight = 4
+	// compactorKey is where Kubernetes API servers note their last compaction. A running server
+	// panics if it disappears, so a load in place never deletes it.
+	compactorKey = "compact_rev_key"
 )
 
 // page is a part of a source. It has only keys or only leases.
@@ -48,16 +51,31 @@ func (p *page) entries() ([]*mvccpb.KeyValue, error) {
 
 // eachPage divides a source into pages. Their spans tile model.ContentSpan, so each row of the
 // destination belongs to exactly one page. There is at least one page, which may be empty.
-func eachPage(r *reader, visit func(*page) error) error {
+//
+// The exception is the row with the relative key spared, unless that is nil. If the source lacks
+// it, no page covers it, and so it is not deleted.
+func eachPage(r *reader, spared []byte, visit func(*page) error) error {
 	start, end := model.ContentSpan()
 	p := &page{Page: model.Page{Start: start}}
 	for {
 		row, entry, err := r.next()
-		if errors.Is(err, io.EOF) {
+		last := errors.Is(err, io.EOF)
+		if err != nil && !last {
+			return err
+		}
+		if spared != nil && (last || bytes.Compare(row.Key, spared) >= 0) {
+			if !bytes.Equal(row.Key, spared) {
+				p.End = spared
+				if err := visit(p); err != nil {
+					return err
+				}
+				p = &page{Page: model.Page{Start: append(slices.Clip(spared), 0)}}
+			}
+			spared = nil
+		}
+		if last {
 			p.End = end
 			return visit(p)
-		} else if err != nil {
-			return err
 		}
 		both := slices.Concat(row.Key, row.Value)
 		row = procedure.Row{Key: both[:len(row.Key):len(row.Key)], Value: both[len(row.Key):]}
@@ -82,7 +100,12 @@ func (l *loader) sendPages(parent context.Context, r *reader) error {
 	}
 	group, ctx := start()
 	leases := false
-	err := eachPage(r, func(p *page) error {
+	var spared []byte
+	// A chosen revision could be below that of the key, which an interrupted load may have written.
+	if l.merges && !r.info.Removed && l.o.Revision == 0 {
+		spared = model.KeyRow(nil, []byte(compactorKey))
+	}
+	err := eachPage(r, spared, func(p *page) error {
 		if p.leases && !leases {
 			// A lease's TTL starts when it is written, and an older leader lets it expire during
 			// the load. All its keys must be there by then.

@@ -96,7 +96,7 @@ func writeSnapshot(
 		return Info{}, err
 	}
 	leases := map[int64]int64{}
-	err = eachPage(r, func(p *page) error {
+	err = eachPage(r, nil, func(p *page) error {
 		list, err := p.entries()
 		if err = cmp.Or(err, ctx.Err()); err != nil {
 			return err
