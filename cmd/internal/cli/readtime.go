@@ -1,6 +1,8 @@
 package cli
 
 import (
+	"cmp"
+	"regexp"
 	"strconv"
 	"strings"
 	"time"
@@ -115,7 +117,35 @@ func (p pointInTime) checkUnambiguous(text string) error {
 	return nil
 }
 
-func parsePointInTime(text string, now time.Time) (p pointInTime, err error) {
+var (
+	spokenAge = regexp.MustCompile(`^([\d.]+) ?(sec|second|min|minute|hr|hour|day|week)s?$`)
+	zonedTime = regexp.MustCompile(`^(.*\d:\d\d[\d.,]*) ?(?:UTC|GMT|[Zz]|([+-]\d\d):?(\d\d)?)$`)
+)
+
+// standardSpelling rewrites other common forms of an age or a time zone, such as "5 minutes ago",
+// "UTC" and "+0200". Abbreviations such as CST are ambiguous, so they stay invalid.
+func standardSpelling(text string) string {
+	if text == "now" {
+		return "0s"
+	}
+	if m := zonedTime.FindStringSubmatch(text); m != nil {
+		if m[2] == "" {
+			return m[1] + "Z"
+		}
+		return m[1] + m[2] + ":" + cmp.Or(m[3], "00")
+	}
+	age := strings.TrimSuffix(text, " ago")
+	if m := spokenAge.FindStringSubmatch(age); m != nil {
+		return m[1] + m[2][:1]
+	}
+	if _, ok := ParsePeriod(age); ok {
+		return age
+	}
+	return text
+}
+
+func parsePointInTime(given string, now time.Time) (p pointInTime, err error) {
+	text := standardSpelling(given)
 	if n, err := strconv.ParseUint(text, 10, 64); err == nil {
 		if n < minVersion {
 			return p, Usagef("invalid --at %s: a version has at least 18 digits; for an age, add a unit (example: %[1]ss), or specify a time such as 2026-05-01T09:30", text)
@@ -153,5 +183,11 @@ func parsePointInTime(text string, now time.Time) (p pointInTime, err error) {
 				t.Hour(), t.Minute(), t.Second(), t.Nanosecond(), now.Location())}, nil
 		}
 	}
-	return p, Usagef("--at %s: expected a version, a time such as 2026-05-01T09:30 or 09:30 (today), or an age such as 5m or 2d", text)
+	for _, layout := range []string{"15:04:05Z07:00", "15:04Z07:00"} {
+		if t, err := time.ParseInLocation(layout, text, time.UTC); err == nil {
+			year, month, day := now.In(t.Location()).Date()
+			return pointInTime{time: t.AddDate(year, int(month)-1, day-1)}, nil
+		}
+	}
+	return p, Usagef("--at %s: expected a version, a time such as 2026-05-01T09:30 or 09:30 (today), or an age such as 5m or 2d", given)
 }

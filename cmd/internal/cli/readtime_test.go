@@ -42,9 +42,36 @@ func TestParseReadTime(t *testing.T) {
 		t.Errorf("a time in UTC is %v: %v", utc, err)
 	}
 	for _, text := range []string{
-		"1", "1777620600", "yesterday", "2026-13-01", "5 minutes", "-", "+5m", "+2d", "d", "1e9w",
+		"1", "1777620600", "yesterday", "2026-13-01", "5 months", "-", "+5m", "+2d", "d", "1e9w",
 	} {
 		if got, err := parseReadTime(text, now); err == nil || !strings.Contains(err.Error(), "--at "+text) {
+			t.Errorf("%q is %v: %v", text, got, err)
+		}
+	}
+}
+
+func TestParseTimestampAcceptsCommonSpellings(t *testing.T) {
+	t.Parallel()
+	now := time.Date(2026, 5, 2, 1, 0, 0, 0, time.FixedZone("here", 2*3600))
+	for utc, texts := range map[string][]string{
+		"2026-05-01 23:00:00": {"now", "0s"},
+		"2026-05-01 22:45:00": {"15m ago", "15 minutes ago", "15min", "900 seconds", "0.25 hours ago"},
+		"2026-04-24 23:00:00": {"1 week ago", "7 days", "7d ago"},
+		"2026-05-01 07:30:00": {
+			"2026-05-01 07:30:00 UTC", "2026-05-01 07:30 GMT", "2026-05-01T07:30:00.000z",
+			"2026-05-01T09:30:00+0200", "2026-05-01 09:30:00 +0200", "2026-05-01 09:30:00+02",
+			"2026-05-01 02:00 -05:30", "07:30Z", "07:30:00 UTC", "02:30-05:00",
+		},
+	} {
+		want, _ := time.Parse(time.DateTime, utc)
+		for _, text := range texts {
+			if got, err := ParseTimestamp(text, now); err != nil || got.Wall() != want.UnixMilli() {
+				t.Errorf("%q is %v, want %s UTC: %v", text, time.UnixMilli(got.Wall()).UTC(), utc, err)
+			}
+		}
+	}
+	for _, text := range []string{"2026-05-01 09:30 CST", "09:30 ago", " ago", "25:00 UTC"} {
+		if got, err := ParseTimestamp(text, now); err == nil || !strings.Contains(err.Error(), text) {
 			t.Errorf("%q is %v: %v", text, got, err)
 		}
 	}
