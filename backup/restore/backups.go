@@ -95,7 +95,10 @@ func (r *run) checkStoppedBackups(ctx context.Context) (current *record.Backup, 
 			continue
 		}
 		r.o.report(Progress{Step: "looking for writes that are not backed up"})
-		written, err := r.cluster.writtenAfter(ctx, b.Checkpoint)
+		written, err := r.cluster.written(ctx, b.Checkpoint, 0, func(key []byte) bool {
+			// touch changes the rows of sessions too. The keys that are attached to them count.
+			return agent.Stored(key) && key[0] != kv.SessionPrefix
+		})
 		switch {
 		case errors.Is(err, client.ErrTooOld): // its next run starts a new timeline in any case
 		case err != nil:
@@ -110,12 +113,14 @@ func (r *run) checkStoppedBackups(ctx context.Context) (current *record.Backup, 
 	return current, err
 }
 
-// writtenAfter reports whether a row that backups store has changed after a timestamp. It ignores
-// the rows of sessions, which touch changes too, but not the keys that are attached to them.
-func (c *cluster) writtenAfter(ctx context.Context, after hlc.Timestamp) (bool, error) {
+// written reports whether a key that counts has changed in (after, upto]. An upto of 0 is the
+// present.
+func (c *cluster) written(
+	ctx context.Context, after, upto hlc.Timestamp, counts func(key []byte) bool,
+) (bool, error) {
 	all := format.AllKeys()
 	versions := bulk.Export(ctx, c.raw, bulk.ExportOptions{
-		Start: all.Start, End: all.End, Versions: true, After: after, Timeout: c.timeout,
+		Start: all.Start, End: all.End, Versions: true, After: after, At: upto, Timeout: c.timeout,
 	})
 	for {
 		row, err := versions.Next()
@@ -124,7 +129,7 @@ func (c *cluster) writtenAfter(ctx context.Context, after hlc.Timestamp) (bool, 
 			return false, nil
 		case err != nil:
 			return false, err
-		case agent.Stored(row.Key) && row.Key[0] != kv.SessionPrefix:
+		case counts(row.Key):
 			return true, nil
 		}
 	}

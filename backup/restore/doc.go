@@ -5,6 +5,7 @@
 //	contents.go      checking and reading the backup
 //	destination.go   checks of the cluster: emptiness, room, clock
 //	backups.go       the cluster's own backups, and the moment that undoes a restore
+//	recent.go        moments after the end of the cluster's own backup
 //	marker.go        the record of an unfinished restore, and resuming
 //	load.go          native keys and keyspaces
 //	attached.go      which keys were attached to sessions

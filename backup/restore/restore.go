@@ -9,6 +9,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/backup/history"
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/bulk"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -101,6 +102,16 @@ func (r *run) read(ctx context.Context, b *format.Backup) error {
 	}
 	at := cmp.Or(r.marker.At, r.o.At)
 	c, err := readContents(ctx, b, r.o, at, &r.result)
+	if errors.Is(err, history.ErrNotCovered) && r.sameCluster && at != 0 {
+		same, failed := r.resolveRecent(ctx, b, at)
+		if failed != nil {
+			return failed
+		}
+		if same != 0 {
+			c, err = readContents(ctx, b, r.o, same, &r.result)
+			r.result.At = at
+		}
+	}
 	if err != nil {
 		return err
 	}

@@ -139,12 +139,17 @@ func (r *restoreRig) sessions() (all []client.SessionInfo) {
 func (r *restoreRig) startAgent() {
 	r.t.Helper()
 	r.ok("backup init")
+	r.ok("backup run --once") // so that the next write is restorable
+	r.runAgent()
+}
+
+// runAgent continues the backup until the test ends.
+func (r *restoreRig) runAgent() {
 	agent := &process{
 		T: r.t, Executable: r.Binary("flotilla"), Wrapper: r.Wrapper,
 		LogPath: filepath.Join(r.dir, "agent.log"),
 		Flags:   []string{"backup", "run", "--endpoints", r.Nodes[0].Listen},
 	}
-	r.ok("backup run --once") // so that the next write is restorable
 	agent.Start()
 	r.t.Cleanup(func() {
 		if agent.Kill(); r.t.Failed() {

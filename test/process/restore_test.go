@@ -401,3 +401,36 @@ func TestAFullRestoreKeepsTheHistoryThatABackupLacks(t *testing.T) {
 	}
 	r.holds("", "k=v")
 }
+
+// The log ends soon after the last write, but every moment up to the present must be restorable.
+func TestRestoringAMomentAfterTheEndOfTheLog(t *testing.T) {
+	long(t)
+	r := startRestoreRig(t, t.TempDir())
+	r.put("a/k", "1")
+	r.ok("backup init")
+	r.ok("backup run --once --every 1h")
+	r.ok("restore --prefix a/ --as b/ --at 0s") // no agent, and no write since its run
+	r.holds("b/", "b/k=1")
+	r.expect(1, "restore --prefix a/ --as c/ --at 0s", "after its last moment")
+
+	r.runAgent()
+	r.awaitBackup(r.put("a/k", "2"))
+	r.ok("restore --prefix a/ --as c/ --at 0s --dry-run", "1 to write") // an idle agent
+	written := r.put("a/k", "3")
+	r.put("a/k", "4")
+	r.ok(fmt.Sprint("restore --prefix a/ --as c/ --at ", uint64(written))) // not uploaded yet
+	r.holds("c/", "c/k=3")
+	r.expect(1, "restore --prefix a/ --as d/ --at 2100-01-01", "after its last moment")
+}
+
+// A full restore raises the GC threshold above the floor that an idle client would use next.
+func TestAConnectedClientWritesAfterAFullRestore(t *testing.T) {
+	long(t)
+	r := startRestoreRig(t, t.TempDir())
+	r.ok("backup init")
+	r.ok("backup run --once")
+	r.put("k", "1")
+	r.ok("restore --replace")
+	r.put("k", "2")
+	r.holds("", "k=2")
+}
