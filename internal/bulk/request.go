@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -145,11 +146,12 @@ func now(
 //
 // Watches that resume from an earlier position then fail with client.ErrTooOld, and so do reads and
 // exports at earlier timestamps, for all keys of those ranges and whatever protected them. A write
-// that was prepared earlier may fail with client.ErrUnknownOutcome. It is therefore only for
+// that is in flight may fail with client.ErrUnknownOutcome. It is therefore only for
 // restores, after which clients must start afresh anyway.
 func RaiseThreshold(ctx context.Context, c Client, start, end []byte, timeout time.Duration) error {
 	for _, prefix := range []byte{kv.SessionPrefix, kv.UserPrefix} {
-		from, to := maxKey(start, []byte{prefix}), minKey(end, []byte{prefix + 1})
+		from := slices.MaxFunc([][]byte{start, {prefix}}, bytes.Compare)
+		to := slices.MinFunc([][]byte{end, {prefix + 1}}, bytes.Compare)
 		for bytes.Compare(from, to) < 0 {
 			ts, limit, err := probe(ctx, c, from, to, timeout)
 			if err != nil {
@@ -185,18 +187,4 @@ func CheckNodes(ctx context.Context, c *client.Client) error {
 		return fmt.Errorf("%w: backups and bulk loads need release %s on every node: upgrade %s", ErrUnsupported, version.Release, strings.Join(old, ", "))
 	}
 	return nil
-}
-
-func minKey(a, b []byte) []byte {
-	if bytes.Compare(a, b) <= 0 {
-		return a
-	}
-	return b
-}
-
-func maxKey(a, b []byte) []byte {
-	if bytes.Compare(a, b) >= 0 {
-		return a
-	}
-	return b
 }
