@@ -23,7 +23,8 @@
 //
 //	object    "flotilla" format cluster backup string(name without hash) (rows | manifest)
 //	rows      {len(key) (len(value)+1 | 0 for a deletion) timestamp key value} 0 count
-//	manifest  count {string(start) string(end) timestamp rows bytes missing [TO SHA size]}
+//	manifest  count {string(start) string(end) timestamp rows bytes info [TO SHA size]}
+//	info      twice the size of the part's largest value (or 0), plus 1 if the span is missing
 //
 // A mark contains only its own name and the backup ID, in plain text.
 //

@@ -21,6 +21,8 @@ type Part struct {
 	Timestamp hlc.Timestamp
 	// Rows counts the rows, and Bytes their keys and values.
 	Rows, Bytes int64
+	// MaxValue is the size of the largest value, or 0 if that is not recorded.
+	MaxValue int64
 	// Object holds the rows. It is the zero value if there are none.
 	Object Object
 	// Missing marks a span that could not be read from a damaged store. It has no rows.
@@ -56,13 +58,13 @@ func (b *Backup) writeManifest(ctx context.Context, name Name, parts []Part) (Ob
 	}
 	e.numbers(uint64(len(parts)))
 	for _, p := range parts {
-		missing := uint64(0)
+		info := uint64(p.MaxValue) << 1
 		if p.Missing {
-			missing = 1
+			info |= 1
 		}
 		e.string(p.Span.Start)
 		e.string(p.Span.End)
-		e.numbers(uint64(p.Timestamp), uint64(p.Rows), uint64(p.Bytes), missing)
+		e.numbers(uint64(p.Timestamp), uint64(p.Rows), uint64(p.Bytes), info)
 		if p.Rows > 0 {
 			e.numbers(uint64(p.Object.To))
 			e.raw(p.Object.Hash[:])
@@ -106,7 +108,9 @@ func (b *Backup) decodeManifest(blob Blob) (parts []Part, err error) {
 		var p Part
 		p.Span.Start, p.Span.End = d.string(maxRowBytes+1), d.string(maxRowBytes+1)
 		p.Timestamp = hlc.Timestamp(d.number())
-		p.Rows, p.Bytes, p.Missing = int64(d.number()), int64(d.number()), d.number() != 0
+		p.Rows, p.Bytes = int64(d.number()), int64(d.number())
+		info := d.number()
+		p.MaxValue, p.Missing = int64(info>>1), info&1 != 0
 		if p.Rows > 0 {
 			p.Object.Name = partName(blob.Name, hlc.Timestamp(d.number()))
 			d.read(p.Object.Hash[:])
@@ -138,7 +142,8 @@ func checkManifest(name Name, parts []Part) error {
 			return fmt.Errorf("part %d has an invalid span", i)
 		case base && !bytes.Equal(p.Span.Start, next):
 			return fmt.Errorf("the parts do not tile the keys: part %d leaves a gap or overlaps", i)
-		case p.Rows < 0 || p.Rows > maxRawBytes || p.Bytes < 0 || p.Bytes > maxRawBytes:
+		case p.Rows < 0 || p.Rows > maxRawBytes || p.Bytes < 0 || p.Bytes > maxRawBytes ||
+			p.MaxValue < 0 || p.MaxValue > p.Bytes:
 			return fmt.Errorf("part %d has an invalid size", i)
 		case p.Timestamp == 0 || p.Timestamp < p.Object.To:
 			return fmt.Errorf("part %d has an invalid timestamp", i)

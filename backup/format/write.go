@@ -143,6 +143,7 @@ func (s *splitter) cut() (p Part, blob Blob, err error) {
 		}
 		e.row(s.next)
 		p.Rows, p.Bytes = p.Rows+1, p.Bytes+size
+		p.MaxValue = max(p.MaxValue, size-int64(len(s.next.Key)))
 		p.Span.End = append(p.Span.End[:0], s.next.Key...)
 		if err := s.advance(); err != nil {
 			return Part{}, Blob{}, err

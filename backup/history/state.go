@@ -2,6 +2,7 @@ package history
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -40,6 +41,7 @@ type State struct {
 type extent struct {
 	span        format.Span
 	rows, bytes int64
+	maxValue    int64 // an upper bound
 }
 
 // logExtentBytes is the resolution of size estimates and split keys for data in the log.
@@ -65,7 +67,8 @@ func (s *Snapshot) Open(ctx context.Context, opts Options) (*State, error) {
 	// A part that matches the hash in its manifest is the one that was written, so decoding it
 	// would find nothing more.
 	err = fetchAll(ctx, s.backup, parts, func(d *download) error {
-		st.extents = append(st.extents, extent{d.part.Span, d.part.Rows, d.part.Bytes})
+		p, maxValue := d.part, cmp.Or(d.part.MaxValue, d.part.Bytes)
+		st.extents = append(st.extents, extent{p.Span, p.Rows, p.Bytes, maxValue})
 		read(d.Size)
 		return d.err
 	})
@@ -106,6 +109,7 @@ func (st *State) measureLog(ctx context.Context) error {
 		}
 		e.span.End = append(e.span.End[:0], r.Key...)
 		e.rows, e.bytes = e.rows+1, e.bytes+int64(len(r.Key)+len(r.Value))
+		e.maxValue = max(e.maxValue, int64(len(r.Value)))
 		return nil
 	})
 	finish()
@@ -141,6 +145,17 @@ func (st *State) Size(span format.Span) (count, size int64) {
 		}
 	}
 	return count, size
+}
+
+// MaxValue returns an upper bound for the size of a value in a span. Like Size, it counts whole
+// parts, including the values that the log overwrites.
+func (st *State) MaxValue(span format.Span) (size int64) {
+	for _, e := range st.extents {
+		if e.span.Overlaps(span) {
+			size = max(size, e.maxValue)
+		}
+	}
+	return size
 }
 
 // SplitKeys returns increasing keys inside a span that divide it into pieces of roughly pieceBytes,

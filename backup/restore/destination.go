@@ -3,18 +3,22 @@ package restore
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/backup/restore/keyspace"
 	"github.com/flotilla-kv/flotilla/client"
 	model "github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/bulk"
 	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/health"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -109,6 +113,47 @@ func (r *run) checkRoom(ctx context.Context, rules *metapb.RuleSet) error {
 		}
 	}
 	return checkDisks(status.GetNodes(), need, replicasOf(rules, r.o.Destination()))
+}
+
+// checkValueSize returns an error if the backup has a native value above the nodes' limit. Values
+// in keyspaces are not subject to it. The keys are read only if the backup's bound is too large.
+func (r *run) checkValueSize(ctx context.Context) error {
+	span := r.o.userSpan()
+	if span.IsEmpty() {
+		return nil
+	}
+	if err := r.tryValue(ctx, r.contents.MaxValue(span)); !errors.Is(err, client.ErrTooLarge) {
+		return err
+	}
+	var key []byte
+	var size int64
+	err := each(r.contents.Rows(ctx, span), func(row rows.Row) error {
+		if n := int64(len(row.Value)); n > size {
+			key, size = append(key[:0], row.Key...), n
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	if err = r.tryValue(ctx, size); errors.Is(err, client.ErrTooLarge) {
+		return refusef(client.ErrTooLarge, "the key %s has a value of %d bytes, which is above the nodes' limit: restart them with a larger --max-value-size, or restore other keys with --prefix",
+			humanize.Key(key[:min(len(key), 1+shownPrefixBytes)]), size)
+	}
+	return err
+}
+
+// tryValue submits a value of some size as a dry run, because only the nodes know their limit.
+func (r *run) tryValue(ctx context.Context, size int64) error {
+	key := r.o.Destination().userSpan().Start
+	if len(key) == 1 { // the empty key is invalid
+		key = []byte{kv.UserPrefix, 0}
+	}
+	row := rows.Row{Key: key, Value: make([]byte, size)}
+	_, err := bulk.Load(ctx, r.cluster.raw, rows.FromSlice([]rows.Row{row}), bulk.LoadOptions{
+		Start: key, End: append(slices.Clip(key), 0), DryRun: true, Timeout: r.cluster.timeout,
+	})
+	return err
 }
 
 // replicasOf returns the number of replicas in the most specific rule that covers a whole scope.

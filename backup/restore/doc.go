@@ -3,7 +3,7 @@
 //	restore.go       the order of the steps
 //	options.go       what to restore, and the result
 //	contents.go      checking and reading the backup
-//	destination.go   checks of the cluster: emptiness, room, clock
+//	destination.go   checks of the cluster: emptiness, room, value size, clock
 //	backups.go       the cluster's own backups, and the moment that undoes a restore
 //	recent.go        moments after the end of the cluster's own backup
 //	marker.go        the record of an unfinished restore, and resuming

@@ -142,6 +142,9 @@ func (r *run) plan(ctx context.Context) error {
 	if err := r.checkRoom(ctx, rules); err != nil {
 		return err
 	}
+	if err := r.checkValueSize(ctx); err != nil {
+		return err
+	}
 	return r.checkEmpty(ctx) // again, because reading the backup may have taken long
 }
 

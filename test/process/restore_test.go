@@ -434,3 +434,28 @@ func TestAConnectedClientWritesAfterAFullRestore(t *testing.T) {
 	r.put("k", "2")
 	r.holds("", "k=2")
 }
+
+func TestAValueAboveTheLimitIsRefusedBeforeAnythingIsWritten(t *testing.T) {
+	long(t)
+	r := startRestoreRig(t, t.TempDir())
+	r.put("a/k", "1")
+	r.put("base/k", strings.Repeat("v", 2000))
+	r.put("shrunk/k", strings.Repeat("v", 4000))
+	r.ok("backup init")
+	r.ok("backup run --once")
+	r.put("log/k", strings.Repeat("v", 3000))
+	r.put("shrunk/k", "1")
+	r.ok("backup run --once --every 1h")
+	r.Nodes[0].Kill()
+	r.Nodes[0].Flags = append(r.Nodes[0].Flags, "--max-value-size", "1KiB")
+	r.StartAll()
+	before := r.put("a/k", "2")
+	r.expect(1, "restore --replace", "log/k", "3000 bytes", "--max-value-size")
+	r.expect(1, "restore --prefix base/ --as b/", "base/k", "2000 bytes")
+	if got := r.version("a/k"); got != before {
+		t.Errorf("a refused restore has changed a key: version %d, want %d", got, before)
+	}
+	r.ok("health") // no unfinished restore
+	r.ok("restore --prefix shrunk/ --as s/")
+	r.holds("s/", "s/k=1")
+}
