@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -22,7 +23,8 @@ type Op struct {
 // If, but not in Atomic.
 func GetOp(key []byte) Op { return Op{read: kv.VerbGet, op: kv.Op{Key: key}} }
 
-// PutOp returns an operation that writes a value. An option makes the write conditional.
+// PutOp returns an operation that writes a value. Options make the write conditional, or give the
+// value a [TTL].
 func PutOp(key, value []byte, opts ...CompareOption) Op {
 	return newOp(kv.Op{Key: key, Value: value}, opts)
 }
@@ -61,10 +63,13 @@ func (o *Op) name() string {
 // request converts an operation to a single request.
 func (o *Op) request() (kv.Request, error) {
 	k, err := internalKey(o.name(), o.op.Key)
+	if err == nil {
+		err = checkLifetime(o.name(), o.op.Key, &o.op)
+	}
 	if err != nil {
 		return kv.Request{}, err
 	}
-	r := kv.Request{Verb: o.read, Key: k}
+	r := kv.Request{Verb: o.read, Key: k, Lifetime: o.op.Lifetime}
 	switch {
 	case o.read == kv.VerbScan:
 		r.End, r.Flags, r.Limit = append(bytes.Clone(k), 0), kv.FlagKeysOnly, 1
@@ -92,7 +97,8 @@ func (o *Op) request() (kv.Request, error) {
 type OpResult struct {
 	Value   []byte // set for gets only
 	Version Version
-	Err     error // the error that the corresponding Client method would return
+	Expires time.Time // set for gets of keys that expire
+	Err     error     // the error that the corresponding Client method would return
 }
 
 // Batch runs independent operations concurrently, so that they share round trips. The batch is not
@@ -145,7 +151,7 @@ func (o *Op) result(r *kv.Response, cause error) OpResult {
 	}
 	if o.reads() {
 		found := resultOf(r)
-		return OpResult{Value: found.Value, Version: found.Version}
+		return OpResult{Value: found.Value, Version: found.Version, Expires: found.Expires}
 	}
 	return OpResult{Version: Version(r.Timestamp)}
 }
@@ -176,6 +182,9 @@ func (c *Client) Atomic(ctx context.Context, writes []Op) (Version, error) {
 			}
 		}
 		k, err := internalKey(verb, w.op.Key)
+		if err == nil {
+			err = checkLifetime(verb, w.op.Key, &w.op)
+		}
 		if err != nil {
 			return 0, err
 		}

@@ -71,6 +71,11 @@ func TestConformanceHistoricalReads(t *testing.T) {
 	conformance.Past(t, open(t, s))
 }
 
+func TestConformanceExpiry(t *testing.T) {
+	t.Parallel()
+	conformance.Expiry(t, open(t, clienttest.Start(t, 3)))
+}
+
 func TestConformanceCounters(t *testing.T) {
 	t.Parallel()
 	conformance.Counters(t, open(t, clienttest.Start(t, 3)))

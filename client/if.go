@@ -62,6 +62,8 @@ func (b *Choice) Run(ctx context.Context) (Chosen, error) {
 					Verb: txnVerb, Key: o.op.Key, Kind: ErrInvalid,
 					Detail: "a write in Then or Else cannot have its own condition: move the condition to If",
 				}
+			} else if err := checkLifetime(txnVerb, o.op.Key, &o.op); err != nil {
+				return Chosen{}, err
 			}
 		}
 	}
@@ -125,11 +127,11 @@ func (b *Choice) run(tx *Tx) (Chosen, error) {
 			if err != nil && !isNotFound(err) {
 				return Chosen{}, err
 			}
-			out.Results[i] = OpResult{Value: r.Value, Version: r.Version, Err: err}
+			out.Results[i] = OpResult{Value: r.Value, Version: r.Version, Expires: r.Expires, Err: err}
 		case o.op.Delete:
 			tx.Delete(o.op.Key)
 		default:
-			tx.Put(o.op.Key, o.op.Value)
+			tx.put(o.op.Key, o.op.Value, o.op.Lifetime)
 		}
 	}
 	return out, nil

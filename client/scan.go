@@ -17,6 +17,7 @@ type KeyValue struct {
 	Key     []byte
 	Value   []byte // nil with KeysOnly
 	Version Version
+	Expires time.Time // when the key expires; zero if it does not
 }
 
 // scan holds the options and the remaining span of a scan.
@@ -165,7 +166,7 @@ func (s *scan) take(r *kv.Response, yield func(KeyValue, error) bool) (more bool
 		}
 		out := KeyValue{
 			Key: key[:len(key):len(key)], Value: row.Value[:len(row.Value):len(row.Value)],
-			Version: Version(row.Version),
+			Version: Version(row.Version), Expires: kv.ExpiryTime(row.Expiry),
 		}
 		if out.Value == nil && s.flags&kv.FlagKeysOnly == 0 {
 			out.Value = []byte{} // non-nil, to distinguish an empty value from a missing one

@@ -282,7 +282,7 @@ func (tx *Tx) GetAll(keys ...[]byte) ([]Result, error) {
 			return nil, tx.readFailed(r.Err)
 		}
 		tx.recordRead(kv.UserKey(nil, ops[i].op.Key), &txRead{
-			result: Result{Value: r.Value, Version: r.Version}, err: r.Err,
+			result: Result{Value: r.Value, Version: r.Version, Expires: r.Expires}, err: r.Err,
 		})
 	}
 	all := make([]Result, len(keys))
@@ -328,7 +328,9 @@ func (tx *Tx) recordRead(k []byte, read *txRead) {
 }
 
 func (r *txRead) copy() (Result, error) {
-	return Result{Value: bytes.Clone(r.result.Value), Version: r.result.Version}, r.err
+	result := r.result
+	result.Value = bytes.Clone(result.Value)
+	return result, r.err
 }
 
 // known serves a get from the transaction's own writes or earlier reads, if possible.
@@ -342,7 +344,7 @@ func (tx *Tx) known(key, k []byte) (r Result, known bool, err error) {
 		if w.Delete {
 			return r, true, &Error{Verb: "get", Key: bytes.Clone(key), Kind: ErrNotFound}
 		}
-		return Result{Value: append([]byte{}, w.Value...)}, true, nil
+		return Result{Value: append([]byte{}, w.Value...), Expires: tx.expiryOf(&w)}, true, nil
 	}
 	if read := tx.reads[string(k)]; read != nil {
 		r, err = read.copy()
@@ -391,8 +393,10 @@ func (tx *Tx) fix(at hlc.Timestamp) {
 
 // Put buffers a write until the transaction commits. An invalid key or value makes [Client.Txn]
 // fail. Writes made after the transaction's function has returned are ignored.
-func (tx *Tx) Put(key, value []byte) {
-	tx.write("put", key, kv.Op{Value: append([]byte{}, value...)})
+func (tx *Tx) Put(key, value []byte) { tx.put(key, value, 0) }
+
+func (tx *Tx) put(key, value []byte, lifetime kv.Lifetime) {
+	tx.write("put", key, kv.Op{Value: append([]byte{}, value...), Lifetime: lifetime})
 }
 
 // Delete buffers a deletion until the transaction commits. The key need not exist.

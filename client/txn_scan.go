@@ -179,7 +179,7 @@ func (m *mergedScan) next(yield func(KeyValue, error) bool) bool {
 	if op.Delete {
 		return true
 	}
-	row := KeyValue{Key: bytes.Clone(op.Key[1:])}
+	row := KeyValue{Key: bytes.Clone(op.Key[1:]), Expires: m.tx.expiryOf(&op)}
 	if !m.keysOnly {
 		row.Value = append([]byte{}, op.Value...)
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"strconv"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -20,6 +21,7 @@ const maxRequestBytes = kv.MaxFrameBytes - 64<<10
 type Result struct {
 	Value   []byte
 	Version Version
+	Expires time.Time // when the key expires; zero if it does not (see [TTL])
 }
 
 // internalKey validates a user key and returns it as a newly allocated internal key.
@@ -75,14 +77,15 @@ func getResult(key []byte, r *kv.Response, cause error) (Result, error) {
 
 // resultOf returns the value, which belongs to the caller, and its version.
 func resultOf(r *kv.Response) Result {
+	out := Result{Value: r.Value, Version: Version(r.Timestamp), Expires: kv.ExpiryTime(r.Expiry)}
 	if r.Value == nil {
-		// non-nil, to distinguish an empty value from a missing one
-		return Result{Value: []byte{}, Version: Version(r.Timestamp)}
+		out.Value = []byte{} // non-nil, to distinguish an empty value from a missing one
 	}
-	return Result{Value: r.Value, Version: Version(r.Timestamp)}
+	return out
 }
 
-// Put writes a value and returns its version.
+// Put writes a value and returns its version. The value never expires, even if the previous one had
+// a [TTL]; see [Client.PutWith].
 func (c *Client) Put(ctx context.Context, key, value []byte) (Version, error) {
 	request := &kv.Request{Verb: kv.VerbPut, Flags: kv.FlagBlind, Value: bytes.Clone(value)}
 	return c.write(ctx, "put", key, request)
@@ -96,7 +99,8 @@ func (c *Client) Delete(ctx context.Context, key []byte) (Version, error) {
 
 // CompareAndSwap writes value if the key's current value equals expected, and returns the new
 // version. With [IfVersion], [IfAbsent] or [IfExists] it checks that condition instead and ignores
-// expected. With [ThenDelete] it deletes the key instead of writing value.
+// expected. With [ThenDelete] it deletes the key instead of writing value. With [TTL] the
+// new value expires.
 //
 // If the comparison fails, the error is a [*ConflictError] with the current value and version.
 func (c *Client) CompareAndSwap(
@@ -106,9 +110,12 @@ func (c *Client) CompareAndSwap(
 	for _, o := range opts {
 		o(&op)
 	}
+	if err := checkLifetime("cas", key, &op); err != nil {
+		return 0, err
+	}
 	request := kv.Request{
 		Verb: kv.VerbCompareAndSwap, Expect: op.Expect, ExpectedVersion: op.ExpectedVersion,
-		Expected: bytes.Clone(op.Expected), Value: bytes.Clone(op.Value),
+		Expected: bytes.Clone(op.Expected), Value: bytes.Clone(op.Value), Lifetime: op.Lifetime,
 	}
 	if op.Delete {
 		request.Flags |= kv.FlagDelete
@@ -118,15 +125,29 @@ func (c *Client) CompareAndSwap(
 
 // Add atomically adds delta to a counter and returns the sum. A counter is a key whose value is a
 // decimal integer; a missing key counts as 0. If the value is not an integer or the sum overflows
-// int64, the error is [ErrConflict].
+// int64, the error is [ErrConflict]. The counter keeps its expiry; see [Client.AddWith].
 func (c *Client) Add(ctx context.Context, key []byte, delta int64) (int64, error) {
+	return c.AddWith(ctx, key, delta)
+}
+
+// AddWith is like [Client.Add], and accepts [TTL] or [ExpiresAt]. They apply only if the counter is
+// missing or has no expiry, so the first addition starts the window of a rate limit:
+//
+//	n, err := c.AddWith(ctx, key, 1, client.TTL(time.Minute))
+func (c *Client) AddWith(
+	ctx context.Context, key []byte, delta int64, opts ...CompareOption,
+) (int64, error) {
 	const verb = "add"
+	lifetime, err := lifetimeOf(verb, key, opts)
+	if err != nil {
+		return 0, err
+	}
 	k, err := internalKey(verb, key)
 	if err != nil {
 		return 0, err
 	}
 	r, cause := c.do(ctx, &kv.Request{
-		Verb: kv.VerbAdd, Key: k, Value: strconv.AppendInt(nil, delta, 10),
+		Verb: kv.VerbAdd, Key: k, Value: strconv.AppendInt(nil, delta, 10), Lifetime: lifetime,
 	})
 	if r.Code != kv.CodeOK {
 		return 0, failure(verb, key, &r, cause)

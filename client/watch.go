@@ -10,12 +10,14 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-// Event is a write to or deletion of one key. Its slices belong to the caller.
+// Event is a write to or deletion of one key. The expiry of a key is a deletion. The slices belong
+// to the caller.
 type Event struct {
 	Key     []byte
 	Value   []byte // nil if the key was deleted
 	Version Version
 	Deleted bool
+	Expires time.Time // when the written value expires; zero if it does not
 }
 
 // Batch is one result of [Client.Watch]: all changes of one or more versions, in order. If Events
@@ -150,6 +152,7 @@ func batchOf(got core.Batch) Batch {
 		key, _ := kv.StripUserKey(ch.Key)
 		e := Event{Key: key[:len(key):len(key)], Version: Version(ch.Version), Deleted: ch.Deleted}
 		if !e.Deleted {
+			e.Expires = kv.ExpiryTime(ch.Expiry)
 			e.Value = ch.Value[:len(ch.Value):len(ch.Value)]
 			if e.Value == nil {
 				e.Value = []byte{} // non-nil, to distinguish an empty value from a missing one

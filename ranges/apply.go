@@ -27,6 +27,7 @@ type staged struct {
 	replicas bool     // the membership changed
 	checksum bool     // compute a checksum at this index; see consistency.go
 	batches  [][]byte // write batches for the change buffer
+	expiring [][]byte // write batches for the expiry index
 }
 
 // result is the outcome of an entry. If this leader proposed the entry, a request is waiting for
@@ -176,6 +177,9 @@ func (r *Replica) applyKind(
 		if r.changes != nil {
 			r.staged.batches = append(r.staged.batches, body)
 		}
+		if h.Delta.Stats.Expiring > 0 && next.leads() {
+			r.staged.expiring = append(r.staged.expiring, body)
+		}
 		next.data.Add(h.Delta)
 		if h.Delta.Stats.GarbageBytes < 0 {
 			r.collected(next, -h.Delta.Stats.Versions, -h.Delta.Stats.GarbageBytes)
@@ -274,6 +278,9 @@ func (r *Replica) Applied() {
 	}
 	if s.checksum {
 		r.startChecksum(s.next)
+	}
+	if s.next.leads() {
+		r.indexExpiries(s.next, s.expiring)
 	}
 	if r.changes != nil {
 		r.feedChanges(s.batches, s.next.closed)

@@ -16,6 +16,7 @@
 //	txn*                     two-phase commit: txn_prepare.go, txn_decide.go
 //	keyspace*                etcd keyspaces and their procedures
 //	session*                 expiry of sessions and etcd leases
+//	expiry*                  per-key expiry: visibility, the leader's index, deletion
 //	watch*                   watches, the change buffer, catch-up
 //	split*, merge*           splits by size and load, merges
 //	membership.go            membership changes
@@ -153,6 +154,11 @@
 // The leader keeps the deadlines in memory and expires them in batches. Checkpoints in the log pass
 // the remaining time to the next leader.
 //
+// # Per-key expiry
+//
+// A version with an expiry counts as deleted at all timestamps from then on (expiry.go). The leader
+// writes the tombstone soon afterwards, for watchers and garbage collection (expiry_sweep.go).
+//
 // # Watches
 //
 // The leader of a watched range keeps its recent changes in a change buffer, sorted by version. All
@@ -183,6 +189,9 @@
 //     bootstrap, splits, snapshots and persistent vote requests (split_vote.go) create them.
 //   - A merge decided by both logs fails if either group loses its leader in between.
 //   - Putting R's statistics in the absorb entry would hide differences between replicas.
+//   - A stored index of expiries would double the writes of expiring keys, and add a key space to
+//     snapshots, splits and merges. Expiring a key only by its tombstone would make reads wait for
+//     a backlog of deletions.
 //   - A buffer per watch would grow with slow watchers. Handing watches over in splits and
 //     transfers would need a code path for each, and clients must be able to resume anyway.
 package ranges

@@ -95,6 +95,7 @@ type maintenanceState struct {
 	// when this range was latched for a merge that was later aborted, or 0
 	frozen  time.Duration
 	closed  time.Duration // when closePresent last proposed an entry, or 0
+	expiry  *expiryIndex  // nil if no version has an expiry
 	loading ids.Term      // the term in which locks are being loaded, or 0
 }
 
@@ -131,6 +132,7 @@ func (r *Replica) leaderApplied(old *state, structural bool) {
 	structural = structural || !old.lead.ready
 	if !old.lead.ready {
 		r.startTracking(0) // the load is unknown until this leader has measured it
+		r.indexExpiries(s, nil)
 	}
 	if structural {
 		r.sendReport()

@@ -29,15 +29,17 @@ type read struct {
 	done       func(*kv.Response)
 	term       ids.Term // the term in which ts was fixed
 	ts         hlc.Timestamp
-	start, end []byte // clipped to the range; an empty end means the single key start
-	leased     bool   // served under the lease, without a ReadIndex
-	follower   bool   // served as a follower read
-	raised     bool   // ts was raised to a commit timestamp; see awaitsCommits
+	original   hlc.Timestamp // if not 0, ts before it was lowered; see readBelowWrites
+	start, end []byte        // clipped to the range; an empty end means the single key start
+	leased     bool          // served under the lease, without a ReadIndex
+	follower   bool          // served as a follower read
+	raised     bool          // ts was raised to a commit timestamp; see awaitsCommits
 
 	queued time.Duration  // when a scan entered the read queue
 	it     *mvcc.Iterator // set by readView.open
 
 	// Used on the caller's goroutine; see read_lease.go.
+	expires bool // the range has versions with an expiry
 	handled bool // answered, or handed to another goroutine
 	slow    bool // must go to the Raft worker
 	// below is true if a get that conflicts with writes in flight may still be served from a cached
@@ -179,21 +181,21 @@ func (s *state) missesLocks() bool {
 // apply and finish in the same order on the Raft worker, so finished writes are below unfinished
 // ones. No other get has seen the newer writes, because a get sees a write only after it has
 // finished here. Multi-key reads, and gets that specify or report a snapshot timestamp, must
-// reflect that timestamp and therefore wait.
+// reflect that timestamp and therefore wait. So does a get whose value expires in between.
 func (rd *read) readBelowWrites(s *state) bool {
 	// A write that finished since the read began may be above its timestamp. The row would then not
 	// be the newest, and must not be cached.
 	before := rd.word
 	rd.word = missed
 	one := rd.req.Verb == kv.VerbGet || rd.req.Verb == kv.VerbAsk
-	if !one || !rd.newestWanted() || canary.On(canary.ReadSkipsLatches) {
+	if !one || !rd.newestWanted() || rd.original != 0 || canary.On(canary.ReadSkipsLatches) {
 		return false
 	}
 	ts, ok := rd.r.latches.Below(string(rd.req.Key), rd.ts)
 	if !ok || ts <= s.threshold {
 		return false
 	}
-	rd.ts = ts
+	rd.original, rd.ts = rd.ts, ts
 	if ended(rd.r.table.stripes.of(rd.hash).word.Load()) == ended(before) {
 		rd.word = before
 	}
@@ -317,6 +319,11 @@ func (r *Replica) serveReads(list []*read) {
 		case resp == nil:
 			rd.checkClosed(now)
 			resp = rd.serve()
+			if kv.Expired(resp.Expiry, rd.original) && !canary.On(canary.ExpiryBelowWrites) {
+				rd.ts, rd.leased = rd.original, false
+				rd.queue() // it will wait for the writes in flight; see expiry.go
+				continue
+			}
 			rd.toCache(now, resp)
 			if rd.follower && resp.Code == kv.CodeUnavailable {
 				// After a disk error, only a redirect makes the client try another replica.
@@ -393,7 +400,7 @@ func (rd *read) get(it *mvcc.Iterator) *kv.Response {
 		}
 	}
 	return &kv.Response{
-		Found: true, Timestamp: v.Timestamp, Value: bytes.Clone(v.Value),
+		Found: true, Timestamp: v.Timestamp, Value: bytes.Clone(v.Value), Expiry: v.Expiry,
 		Instant: rd.snapshotTimestamp(), Count: rd.exact(),
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"sync/atomic"
 
+	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -32,7 +33,7 @@ import (
 // timestamp and in another stripe.
 //
 // A cached row serves a get that has passed all checks except the iterator's, provided that its
-// stamp is current and its version is at or below the get's timestamp.
+// stamp is current and its version is at or below the get's timestamp, where it has not expired.
 
 // missed is a sentinel stripe word for a read that may have missed a write. It keeps the row from
 // being cached.
@@ -56,7 +57,7 @@ func (rd *read) fromCache() *kv.Response {
 		return nil
 	}
 	row, ok := rd.r.table.rows.Lookup(rd.hash, rd.r.id, rd.req.Key, rd.stamp(rd.state), rd.ts)
-	if !ok {
+	if !ok || kv.Expired(row.Expiry, rd.ts) && !canary.On(canary.ExpiryIgnoredByCache) {
 		return nil
 	}
 	if rd.below {
@@ -66,7 +67,7 @@ func (rd *read) fromCache() *kv.Response {
 	rd.r.countRead(rd.req.Key, nil, len(rd.req.Key)+len(row.Value))
 	return &kv.Response{
 		Found: true, Timestamp: row.Version, Value: row.Value, Instant: rd.snapshotTimestamp(),
-		Count: rd.exact(),
+		Count: rd.exact(), Expiry: row.Expiry,
 	}
 }
 
@@ -79,7 +80,7 @@ func (rd *read) toCache(now *state, resp *kv.Response) {
 		return
 	}
 	rd.r.table.rows.Fill(rd.hash, rd.r.id, rd.req.Key, rd.stamp(now),
-		rowcache.Row{Version: resp.Timestamp, Value: resp.Value})
+		rowcache.Row{Version: resp.Timestamp, Value: resp.Value, Expiry: resp.Expiry})
 }
 
 // openRowCache creates the cache if it is configured.

@@ -56,6 +56,7 @@ type leaseReads struct {
 	table *Table
 	list  []read
 	one   [1]read // backing array for list
+	wall  int64   // the wall time before the timestamps are fixed, if a read may find an expiry
 
 	left    []*read  // the reads that need the engine
 	oneLeft [1]*read // backing array for left
@@ -140,6 +141,9 @@ func (b *leaseReads) begin() {
 			continue
 		}
 		rd.term = s.lead.term
+		if rd.expires = s.mayExpire(); rd.expires && b.wall == 0 {
+			b.wall = t.cfg.Physical.Wall()
+		}
 		// Until an entry of this term is applied, writes acknowledged by earlier leaders may be
 		// missing here (R8).
 		rd.slow = !s.lead.ready && !canary.On(canary.LeaseBeforeOwnTerm)
@@ -178,6 +182,9 @@ func (b *leaseReads) fix() {
 			rd.ts = now
 		default:
 			rd.ts = now
+		}
+		if err == nil && rd.expires && rd.req.Timestamp == 0 && isStuck(rd.ts, b.wall) {
+			err = hlc.ErrBound
 		}
 		if err != nil {
 			rd.respond(b.table.versionError(rd.req.Timestamp, err))

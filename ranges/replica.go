@@ -208,6 +208,7 @@ func (r *Replica) abandon() {
 	r.recent.clear()
 	r.blind.reset()
 	r.closeChanges()
+	r.dropExpiryIndex()
 	r.maint.follow()
 	r.counts.Store(nil)
 	for _, p := range pending {

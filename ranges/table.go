@@ -42,6 +42,7 @@ type Table struct {
 	claims      claims
 	gcQueue     gcQueue
 	recounts    recountQueue
+	sweeps      sweepQueue
 	splitBudget scanBudget
 	blindPuts   atomic.Uint64
 	txnRanges   rangeSet // ranges with transactions
@@ -514,6 +515,7 @@ func Untouched(s *store.Store, own func(key []byte) bool) (untouched bool, err e
 type nodeCounters struct {
 	sessions      atomic.Int64
 	expired       atomic.Uint64
+	expiredKeys   atomic.Uint64
 	resolved      atomic.Uint64
 	followerReads atomic.Uint64
 }
@@ -522,6 +524,7 @@ type nodeCounters struct {
 type Counters struct {
 	Sessions      int64  // sessions whose deadlines this node tracks
 	Expired       uint64 // sessions that it has expired
+	ExpiredKeys   uint64 // expired keys that it has deleted
 	Resolved      uint64 // attempts to resolve abandoned transactions
 	FollowerReads uint64 // follower reads served
 }
@@ -531,5 +534,6 @@ func (t *Table) Counters() Counters {
 	return Counters{
 		Sessions: t.metrics.sessions.Load(), Expired: t.metrics.expired.Load(),
 		Resolved: t.metrics.resolved.Load(), FollowerReads: t.metrics.followerReads.Load(),
+		ExpiredKeys: t.metrics.expiredKeys.Load(),
 	}
 }

@@ -386,9 +386,15 @@ func (e *endTxn) resolveLock(l *locks, i int, commit bool, at hlc.Timestamp) err
 			return err
 		}
 	}
-	v := mvcc.Version{Timestamp: at, Tombstone: o.tombstone, Identity: o.identity, Value: o.value}
+	v, newest := l.list[i].Version, o.newest
+	v.Timestamp = at
+	if o.replacesExpired(l.at()) && at > l.at() && !l.hidden { // see locks.response
+		if newest, err = r.stageExpired(&e.pendingWrite, o, l.at()); err != nil {
+			return err
+		}
+	}
 	rec := &writeResult{at: at, flight: &e.pendingWrite, found: o.found()}
-	return r.stageVersion(&e.pendingWrite, o.name, o.key, v, o.newest, rec)
+	return r.stageVersion(&e.pendingWrite, o.name, o.key, v, newest, rec)
 }
 
 // timeOfHidden returns the timestamp at which to commit a lock that an earlier leader failed to
@@ -509,7 +515,7 @@ func checkCommit(t *Table, req *kv.Request) *kv.Response {
 	if req.Identity.Client == 0 {
 		return invalid("a transaction requires a write ID")
 	}
-	return t.validateAtomic(req)
+	return checkAtomic(t, req)
 }
 
 func fillCommit(w *write, req *kv.Request) {
@@ -517,6 +523,7 @@ func fillCommit(w *write, req *kv.Request) {
 	w.hold.Exclusive = true
 	w.commit = &anchorCommit{w: w}
 	w.step = w.commit
+	w.mustPrecede(req.Lifetime.Expiry(0))
 }
 
 // enterCommit acquires the latches or refuses the commit.

@@ -24,7 +24,7 @@ func checkLock(t *Table, req *kv.Request) *kv.Response {
 	if req.Identity.Client == 0 {
 		return invalid("a transaction requires a write ID")
 	}
-	return t.validateAtomic(req)
+	return checkAtomic(t, req)
 }
 
 // refuseTxns refuses requests that write locks or records until every node supports them.
@@ -56,6 +56,7 @@ func fillLock(w *write, req *kv.Request) {
 		w.add(op{
 			key: from.Key, value: from.Value, identity: id, tombstone: from.Delete,
 			expect: from.Expect, expected: from.Expected, expectedVersion: from.ExpectedVersion,
+			lifetime: from.Lifetime,
 		})
 	}
 	w.hold.Exclusive, w.hold.Owner = true, w.locks.id
@@ -118,7 +119,7 @@ func (r *Replica) answerRepeatedLock(w *write) bool {
 			continue
 		}
 		if l.applied {
-			w.answer(&kv.Response{Timestamp: l.at()})
+			w.answer(new(l.response()))
 			return true
 		}
 		l.w.attached = append(l.w.attached, &w.pendingWrite)
@@ -135,7 +136,7 @@ func (r *Replica) stageLocks(w *write, ts hlc.Timestamp) error {
 	for i := range w.ops {
 		o := &w.ops[i]
 		lock := mvcc.Lock{Key: o.key, At: ts, Anchor: w.req.Anchor, Version: mvcc.Version{
-			Tombstone: o.tombstone, Identity: o.identity, Value: o.value,
+			Tombstone: o.tombstone, Identity: o.identity, Expiry: o.expiryAt(ts), Value: o.value,
 		}}
 		delta, err := mvcc.PutLock(r.open.target(r.table.cfg.Store).Pebble(), &lock)
 		if err != nil {
@@ -144,8 +145,8 @@ func (r *Replica) stageLocks(w *write, ts hlc.Timestamp) error {
 		r.open.delta.Add(delta)
 		l.list = append(l.list, lock)
 	}
-	w.resp = kv.Response{Timestamp: ts}
 	w.hold.Timestamp = ts
+	w.resp = l.response()
 	r.txns.add(l)
 	r.scheduleTxnCheck()
 	r.open.writes = append(r.open.writes, &w.pendingWrite)

@@ -5,7 +5,6 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
-	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
 
 // Reads and transactions: see "Rules for reads" in txn.go.
@@ -185,8 +184,17 @@ func (f *refresh) validate(before *state) {
 	if len(end) == 0 {
 		end = append(append([]byte{}, req.Key...), 0)
 	}
-	newer, err := mvcc.Newer(r.table.cfg.Store.State().DB(), req.Key, end, req.ExpectedVersion)
+	newer, expiry, err := r.changesSince(req.Key, end, req.ExpectedVersion)
 	newer = newer && !canary.On(canary.TxnRefreshMissesVersions)
+	if expiry != 0 && !canary.On(canary.ExpiryNotValidated) {
+		// Like a newer version, an expiry above the commit timestamp may already have been seen.
+		at, err := r.table.currentTime()
+		if err != nil {
+			f.answer(clockError(err))
+			return
+		}
+		newer = newer || kv.Expired(expiry, at)
+	}
 	now, there := r.afterOpen()
 	switch {
 	case err != nil:

@@ -68,10 +68,11 @@ func (t *rangeSet) take() map[ids.RangeID]struct{} {
 	return set
 }
 
-// CheckTransactions resolves abandoned transactions and expires reservations and sessions in the
-// ranges that this node leads. It is called a few times a second, visits only ranges with such
+// CheckTransactions resolves abandoned transactions and expires reservations, sessions and keys in
+// the ranges that this node leads. It is called four times a second, visits only ranges with such
 // state, and is safe for concurrent use.
 func (t *Table) CheckTransactions() {
+	t.stepSweeps()
 	t.heartbeats.expire(t.cfg.Physical.Monotonic())
 	for _, id := range slices.Sorted(maps.Keys(t.txnRanges.take())) {
 		if r := t.replica(id); r != nil && r.enqueue(multiraft.TaskFunc(r.checkTxns), 0) != nil {

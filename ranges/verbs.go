@@ -39,7 +39,7 @@ func newVerbs() []verb {
 	verbs[kv.VerbPut] = verb{
 		check: checkPut, submit: (*Replica).submitWrite, frees: never,
 		fill: func(w *write, req *kv.Request) {
-			w.add(op{key: req.Key, value: req.Value, identity: req.Identity})
+			w.add(op{key: req.Key, value: req.Value, identity: req.Identity, lifetime: req.Lifetime})
 		},
 	}
 	verbs[kv.VerbDelete] = verb{
@@ -54,7 +54,7 @@ func newVerbs() []verb {
 			w.add(op{
 				key: req.Key, value: req.Value, identity: req.Identity,
 				tombstone: deletesIfEqual(req), expect: req.Expect, expected: req.Expected,
-				expectedVersion: req.ExpectedVersion,
+				expectedVersion: req.ExpectedVersion, lifetime: req.Lifetime,
 			})
 		},
 	}
@@ -110,7 +110,10 @@ func checkPut(t *Table, req *kv.Request) *kv.Response {
 	if resp := validateKey(req.Key); resp != nil {
 		return resp
 	}
-	return t.validateValue(req.Value)
+	if resp := t.validateValue(req.Value); resp != nil {
+		return resp
+	}
+	return t.validateLifetime(req.Key, req.Lifetime, deletesIfEqual(req))
 }
 
 func checkCompareAndSwap(t *Table, req *kv.Request) *kv.Response {
@@ -130,7 +133,17 @@ func checkDeleteRange(_ *Table, req *kv.Request) *kv.Response {
 	return validateSpan(req)
 }
 
-func checkAtomic(t *Table, req *kv.Request) *kv.Response { return t.validateAtomic(req) }
+// checkAtomic validates the ops and checks of an atomic batch, lock request or commit.
+func checkAtomic(t *Table, req *kv.Request) *kv.Response {
+	resp := t.validateAtomic(req)
+	for i := 0; i < len(req.Ops) && resp == nil; i++ {
+		o := &req.Ops[i]
+		if resp = t.validateLifetime(o.Key, o.Lifetime, o.Delete); resp != nil {
+			resp.Operation = uint32(i + 1)
+		}
+	}
+	return resp
+}
 
 func deletesIfEqual(req *kv.Request) bool { return req.Flags&kv.FlagDelete != 0 }
 
@@ -152,6 +165,7 @@ func fillAtomic(w *write, req *kv.Request) {
 		w.add(op{
 			key: from.Key, value: from.Value, identity: id, tombstone: from.Delete,
 			expect: from.Expect, expected: from.Expected, expectedVersion: from.ExpectedVersion,
+			lifetime: from.Lifetime,
 		})
 	}
 	for i := range req.Checks {

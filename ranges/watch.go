@@ -244,7 +244,9 @@ func addChange(resp *kv.Response, c *mvcc.Change) {
 	if c.Deleted {
 		resp.MarkDeleted(len(resp.Rows))
 	}
-	resp.Rows = append(resp.Rows, kv.KeyValue{Key: c.Key, Value: c.Value, Version: c.Timestamp})
+	resp.Rows = append(resp.Rows, kv.KeyValue{
+		Key: c.Key, Value: c.Value, Version: c.Timestamp, Expiry: c.Expiry,
+	})
 }
 
 // catchUp reads changes older than the ring from the store, once the closed timestamp has reached

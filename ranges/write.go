@@ -26,6 +26,7 @@ type write struct {
 	locks        *locks // set for a lock request
 	commit       *anchorCommit
 	run          *procedureRun // set for a procedure
+	expiry       *writeExpiry  // nil unless the write involves an expiry
 	term         ids.Term      // if not 0, the only term in which the write may run
 }
 
@@ -45,7 +46,9 @@ type op struct {
 	expected        []byte
 	expectedVersion hlc.Timestamp
 	identity        kv.Identity
+	lifetime        kv.Lifetime
 	adds            bool // adds delta to the current value
+	expired         bool // the newest version has expired; see write.checkExpiry
 	delta, total    int64
 
 	probe        mvcc.Probe
@@ -154,8 +157,8 @@ func (o *op) lookUp(it *mvcc.Iterator) (err error) {
 	if !o.comparesValue() {
 		return nil
 	}
-	v, found, err := it.Get(o.key, hlc.MaxTimestamp)
-	o.current, o.currentFound = v, found
+	newest, v, err := it.Newest(o.key)
+	o.current, o.currentFound = v, newest.Found && !newest.Tombstone
 	o.current.Value = bytes.Clone(v.Value)
 	return err
 }
@@ -264,10 +267,12 @@ func (r *Replica) evaluate(w *write) {
 	if r.answeredBefore(w, s) {
 		return
 	}
-	first := &w.ops[0]
 	if len(w.spans) > 0 && !w.spansChecked {
 		// retries were answered above, so the check cannot find the write's own versions
 		w.checkSpans()
+		return
+	}
+	if w.involvesExpiry() && !w.checkExpiry() {
 		return
 	}
 	for i := range w.ops {
@@ -276,16 +281,20 @@ func (r *Replica) evaluate(w *write) {
 			return
 		}
 	}
-	if first.adds {
+	if w.ops[0].adds {
 		if resp, ready := w.sum(); !ready {
 			w.retryExclusive()
 			return
 		} else if resp != nil {
-			r.latches.Release(&w.hold)
-			r.confirm(0, &confirmedAnswer{w: &w.pendingWrite, resp: resp})
+			w.fail(resp)
 			return
 		}
 	}
+	r.stage(w)
+}
+
+// stage gives a write whose conditions hold a timestamp, and adds it to the open entry.
+func (r *Replica) stage(w *write) {
 	stage, announce := r.stageWrite, w.announce
 	if w.locks != nil {
 		stage, announce = r.stageLocks, w.announceLock
@@ -300,6 +309,14 @@ func (r *Replica) evaluate(w *write) {
 		r.closeEntry() // before taking the timestamp; see closed_timestamp.go
 	}
 	ts, err := r.writeTimestamp(w)
+	if err == nil && w.expiry != nil {
+		var valid bool
+		if ts, valid, err = w.timestampAfterExpiry(ts); err == nil && !valid {
+			w.retract()
+			r.evaluate(w) // each repetition finds at least one more value expired
+			return
+		}
+	}
 	if err == nil {
 		err = stage(w, ts)
 	}
@@ -362,7 +379,8 @@ func (r *Replica) loadNewest(w *write, s *state) error {
 		o := &w.ops[i]
 		newest, known := r.recent.newest(o.name)
 		old := o.identity.Client != 0 && o.identity.Floor < r.recent.memFloor
-		if !known && !fresh && (!old || canary.On(canary.BlindRetry)) && w.mayBeBlind() {
+		if !known && !fresh && (!old || canary.On(canary.BlindRetry)) && w.mayBeBlind() &&
+			!r.expiresSoon() {
 			r.guessNewest(o)
 			return nil
 		}
@@ -412,7 +430,8 @@ func (o *op) holdsExpectation(s *state) bool {
 	case kv.ExpectUnchanged:
 		// If the read version is below the GC threshold, the condition fails: a later deletion may
 		// have been garbage collected.
-		return o.newest.Timestamp <= o.expectedVersion && o.expectedVersion >= s.threshold
+		return o.newest.Timestamp <= o.expectedVersion && o.expectedVersion >= s.threshold &&
+			!o.expiredSince(o.expectedVersion)
 	case kv.ExpectNothing:
 		return true
 	case kv.ExpectAbsent:
@@ -428,10 +447,7 @@ func (o *op) holdsExpectation(s *state) bool {
 	}
 }
 
-// conflict answers a write whose condition failed. No committed entry backs this response, so it
-// counts as a read, and leadership is confirmed after the comparison by the lease or a ReadIndex.
-// That proves that no other leader wrote before the comparison. The response need not stay valid at
-// any timestamp, so the lease need not cover one.
+// conflict answers a write whose condition failed.
 func (w *write) conflict(i int) {
 	o := &w.ops[i]
 	resp := &kv.Response{Code: kv.CodeConflict, Found: o.currentFound}
@@ -444,23 +460,40 @@ func (w *write) conflict(i int) {
 	case o.currentFound:
 		resp.Value, resp.Timestamp = o.current.Value, o.current.Timestamp
 	}
+	w.fail(resp)
+}
+
+// fail answers a write that a comparison has stopped. No committed entry backs this response, so it
+// counts as a read, and leadership is confirmed after the comparison by the lease or a ReadIndex.
+// That proves that no other leader wrote before the comparison. The lease must cover a timestamp
+// only if an expiry was compared with one.
+func (w *write) fail(resp *kv.Response) {
 	w.r.latches.Release(&w.hold)
-	w.r.confirm(0, &confirmedAnswer{w: &w.pendingWrite, resp: resp})
+	w.r.confirm(w.checkedAt(), &confirmedAnswer{w: &w.pendingWrite, resp: resp})
 }
 
 // stageWrite adds all ops to the open entry at ts. On error, it adds none.
-func (r *Replica) stageWrite(w *write, ts hlc.Timestamp) error {
+func (r *Replica) stageWrite(w *write, ts hlc.Timestamp) (err error) {
+	lowest := ts
 	flight := &writeResult{at: ts, flight: &w.pendingWrite, found: w.ops[0].found()}
 	for i := range w.ops[:w.writes] {
 		o := &w.ops[i]
 		v := mvcc.Version{
 			Timestamp: ts, Tombstone: o.tombstone, Identity: o.identity, Value: o.value,
+			Expiry: o.expiryAt(ts),
 		}
-		rec := flight
+		rec, newest := flight, o.newest
 		if i > 0 {
 			rec = nil // a retry is recognized by its first operation
 		}
-		if err := r.stageVersion(&w.pendingWrite, o.name, o.key, v, o.newest, rec); err != nil {
+		if o.expired && !o.tombstone {
+			lowest = w.expiry.deletedAt
+			newest, err = r.stageExpired(&w.pendingWrite, o, lowest)
+		}
+		if err == nil {
+			err = r.stageVersion(&w.pendingWrite, o.name, o.key, v, newest, rec)
+		}
+		if err != nil {
 			return r.dropStaged(&w.pendingWrite, err)
 		}
 	}
@@ -472,15 +505,17 @@ func (r *Replica) stageWrite(w *write, ts hlc.Timestamp) error {
 		w.resp.Value, flight.value = o.value, o.value
 		r.recent.key(o.name).number = counterValue{known: true, n: o.total}
 	}
-	w.hold.Timestamp = ts
+	w.hold.Timestamp = lowest
 	r.open.writes = append(r.open.writes, &w.pendingWrite)
-	r.countWrite(w.ops[:w.writes])
+	if w.expiry == nil || !w.expiry.sweep { // sweeps are paced, so no split or move would help
+		r.countWrite(w.ops[:w.writes])
+	}
 	r.witnessWrite(ts)
 	return nil
 }
 
 // found reports whether the key is known to have a value.
-func (o *op) found() bool { return o.newest.Found && !o.newest.Tombstone && !o.blind }
+func (o *op) found() bool { return o.newest.Found && !o.newest.Tombstone && !o.blind && !o.expired }
 
 // stageVersion writes one version and records it in recentWrites.
 func (r *Replica) stageVersion(
@@ -525,10 +560,11 @@ func (w *write) checkSpans() {
 	r, since := w.r, w.req.ExpectedVersion
 	term := r.state.Load().lead.term
 	r.offWorker(func() func() {
-		newer, err := false, error(nil)
+		newer, expiry, err := false, int64(0), error(nil)
 		for i := 0; i < len(w.spans) && !newer && err == nil; i++ {
-			db := r.table.cfg.Store.State().DB()
-			newer, err = mvcc.Newer(db, w.spans[i].Key, w.spans[i].End, since)
+			var next int64
+			newer, next, err = r.changesSince(w.spans[i].Key, w.spans[i].End, since)
+			expiry = kv.Earlier(expiry, next)
 		}
 		return func() {
 			switch {
@@ -542,6 +578,7 @@ func (w *write) checkSpans() {
 				w.end(changed())
 			default:
 				w.spansChecked = true
+				w.mustPrecede(expiry)
 				w.Granted()
 			}
 		}

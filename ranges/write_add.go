@@ -22,16 +22,19 @@ type counterValue struct {
 	n     int64
 }
 
-func checkAdd(_ *Table, req *kv.Request) *kv.Response {
+func checkAdd(t *Table, req *kv.Request) *kv.Response {
 	if _, err := strconv.ParseInt(string(req.Value), 10, 64); err != nil {
 		return invalid("the increment is not a 64-bit integer")
 	}
-	return validateKey(req.Key)
+	if resp := validateKey(req.Key); resp != nil {
+		return resp
+	}
+	return t.validateLifetime(req.Key, req.Lifetime, false)
 }
 
 func fillAdd(w *write, req *kv.Request) {
 	delta, _ := strconv.ParseInt(string(req.Value), 10, 64) // validated by checkAdd
-	w.add(op{key: req.Key, identity: req.Identity, adds: true, delta: delta})
+	w.add(op{key: req.Key, identity: req.Identity, lifetime: req.Lifetime, adds: true, delta: delta})
 }
 
 // prepareAdd decides whether an addition must wait for earlier writes. REQUIRES: on the Raft
@@ -46,6 +49,8 @@ func (w *write) sum() (resp *kv.Response, ready bool) {
 	o := &w.ops[0]
 	have := w.r.recent.number(o.name)
 	switch {
+	case o.expired:
+		have.n = 0
 	case have.known:
 	case !w.hold.Exclusive:
 		return nil, false

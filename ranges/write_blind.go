@@ -22,6 +22,8 @@ import (
 //     statistics record that they are estimated (mvcc.Stats.Estimated), so any later leader knows
 //     that the range needs a recount (write_recount.go) and may hold garbage.
 //
+// No put is blind while the range may hold an expired value (Replica.expiresSoon).
+//
 // The guess affects only the statistics. recentWrites records the new version, which is the key's
 // newest because its timestamp comes from the leader's clock.
 //
@@ -95,7 +97,8 @@ func (r *Replica) sampleLookup(o *op, s *state) {
 	limit := uint32(r.table.cfg.BlindAfter)
 	b.lookups = min(b.lookups+1, limit)
 	// If the statistics are estimated already, more blind puts cause no additional scan.
-	b.allowed.Store((b.lookups == limit || s.data.Stats.Estimated()) && r.acceptsEstimates(s))
+	b.allowed.Store((b.lookups == limit || s.data.Stats.Estimated()) && r.acceptsEstimates(s) &&
+		!r.expiresSoon())
 }
 
 // acceptsEstimates reports whether the nodes of all replicas accept estimated statistics.

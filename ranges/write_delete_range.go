@@ -160,7 +160,7 @@ func (p *deletePage) fill(it *pebble.Iterator, req *kv.Request) error {
 			return err
 		}
 		switch {
-		case !v.Tombstone && ts <= req.Timestamp:
+		case v.LiveAt(req.Timestamp) && ts <= req.Timestamp:
 			p.keys = append(p.keys, newestKey{key: bytes.Clone(key), newest: mvcc.Newest{
 				Found:      true,
 				Timestamp:  ts,

@@ -67,7 +67,8 @@ func (t *Table) validateRows(req *kv.Request) *kv.Response {
 		case n > kv.MaxIngestRows || n > 1 && len(req.Value) > kv.MaxIngestBytes:
 			return tooLarge(fmt.Sprintf("an ingest is limited to %d rows and %d bytes", kv.MaxIngestRows, kv.MaxIngestBytes))
 		}
-		if resp := cmp.Or(validateKey(row.Key), t.validateValue(row.Value)); resp != nil {
+		if resp := cmp.Or(validateKey(row.Key), t.validateValue(row.Value),
+			t.validateLifetime(row.Key, kv.Until(row.Expiry), false)); resp != nil {
 			resp.Operation = uint32(n)
 			return resp
 		}
@@ -196,7 +197,7 @@ func (g *ingest) write(plan *mvcc.IngestPlan, err error) {
 	b := r.open.target(r.table.cfg.Store).Pebble()
 	for i := range plan.Writes {
 		x := &plan.Writes[i]
-		v := mvcc.Version{Timestamp: ts, Tombstone: x.Tombstone, Value: x.Value}
+		v := mvcc.Version{Timestamp: ts, Tombstone: x.Tombstone, Expiry: x.Expiry, Value: x.Value}
 		delta, _, err := mvcc.Put(b, x.Key, v, x.Newest)
 		if err != nil {
 			w.end(internalError(r.dropStaged(w, err)))

@@ -6,6 +6,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/signal"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/server/clocksync"
 )
 
@@ -29,6 +30,28 @@ func newBoundKeeper(clock *hlc.Hybrid, persist func(hlc.Timestamp) error) *bound
 
 func initialTimestamp(wall int64, recorded hlc.Timestamp) hlc.Timestamp {
 	return clocksync.InitialTimestamp(wall, recorded)
+}
+
+// awaitClockBound waits until the wall clock has reached the bound at which the hybrid clock will
+// start, if keys may expire. After a crash the bound is up to boundWindow ahead. The node would
+// push every clock in the cluster there, and keys would expire that much too early. It returns
+// false if ctx ends.
+func (s *Server) awaitClockBound(ctx context.Context) bool {
+	id := s.store.Identity()
+	ahead := time.Duration(id.Record().Bound.Wall()-s.clock.Wall()) * time.Millisecond
+	if ahead <= 0 || !id.Allows(version.Expiry) {
+		return true
+	}
+	ahead = min(ahead, boundWindow) // the wall clock may have been set back
+	s.cfg.Logger.Info("waiting for the wall clock to reach the last clock bound, so that no key expires early", "wait", ahead)
+	timer := time.NewTimer(ahead)
+	defer timer.Stop()
+	select {
+	case <-ctx.Done():
+		return false
+	case <-timer.C:
+		return true
+	}
 }
 
 // observe extends the durable clock bound immediately if it is below a timestamp just received from

@@ -31,6 +31,7 @@ func TestRealNodesConform(t *testing.T) {
 	for name, check := range map[string]func(*testing.T, *client.Client){
 		"Conflicts":    conformance.Conflicts,
 		"Counters":     conformance.Counters,
+		"Expiry":       conformance.Expiry,
 		"Past":         conformance.Past,
 		"Refusals":     conformance.Refusals,
 		"Transactions": conformance.Transactions,

@@ -233,6 +233,9 @@ func (s *Server) runNode(ctx context.Context) error {
 		}
 		return err
 	}
+	if !s.awaitClockBound(ctx) {
+		return nil // stopped while waiting
+	}
 	n, err := newNode(s, m)
 	if err != nil {
 		return err

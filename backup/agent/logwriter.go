@@ -134,7 +134,7 @@ func (w *LogWriter) Add(b core.Batch) {
 		}
 		row := rows.Row{Key: c.Key, Timestamp: c.Version, Deleted: c.Deleted}
 		if !c.Deleted {
-			row.Value = c.Value
+			row.Value, row.Expiry = c.Value, c.Expiry
 		}
 		w.buffered = append(w.buffered, row)
 		w.oldest, w.newest = min(w.oldest, row.Timestamp), max(w.newest, row.Timestamp)

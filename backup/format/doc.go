@@ -22,9 +22,11 @@
 // standard tools can unpack it. Numbers are uvarints, and a string is a length and its bytes.
 //
 //	object    "flotilla" format cluster backup string(name without hash) (rows | manifest)
-//	rows      {len(key) (len(value)+1 | 0 for a deletion) timestamp key value} 0 count
+//	rows      {len(key) (len(value)+1 | 0 for a deletion) timestamp [expiry] key value} 0 count
 //	manifest  count {string(start) string(end) timestamp rows bytes info [TO SHA size]}
 //	info      twice the size of the part's largest value (or 0), plus 1 if the span is missing
+//
+// A row has an expiry, in milliseconds since the Unix epoch, if 2^34 is added to len(key).
 //
 // A mark contains only its own name and the backup ID, in plain text.
 //

@@ -9,6 +9,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // rowOverhead approximates the bytes that a row takes in addition to its key and value.
@@ -34,6 +35,8 @@ func (c *rowRules) check(r rows.Row) error {
 		return fmt.Errorf("a row has %d bytes", len(r.Key)+len(r.Value))
 	case r.Timestamp <= c.name.From || r.Timestamp > c.name.To:
 		return fmt.Errorf("version %d is outside (%d, %d]", r.Timestamp, c.name.From, c.name.To)
+	case r.Expiry < 0 || r.Expiry > kv.MaxExpiry || r.Expiry != 0 && r.Deleted:
+		return errors.New("a row has an invalid expiry")
 	case order > 0 || order == 0 && r.Timestamp > c.previous.Timestamp:
 		return errors.New("the rows are not sorted")
 	case order == 0 && r.Timestamp == c.previous.Timestamp:
@@ -46,11 +49,15 @@ func (c *rowRules) check(r rows.Row) error {
 }
 
 func (e *encoder) row(r rows.Row) {
-	value := uint64(len(r.Value)) + 1
+	key, value := uint64(len(r.Key)), uint64(len(r.Value))+1
 	if r.Deleted {
 		value, r.Value = 0, nil
 	}
-	e.numbers(uint64(len(r.Key)), value, uint64(r.Timestamp))
+	if r.Expiry == 0 {
+		e.numbers(key, value, uint64(r.Timestamp))
+	} else {
+		e.numbers(key+rows.HasExpiry, value, uint64(r.Timestamp), uint64(r.Expiry))
+	}
 	e.raw(r.Key)
 	e.raw(r.Value)
 }
@@ -96,7 +103,10 @@ func (r *rowReader) Next() (rows.Row, error) {
 		return rows.Row{}, d.err
 	}
 	tag, ts := d.number(), d.number()
-	value := max(tag, 1) - 1
+	value, expiry := max(tag, 1)-1, int64(0)
+	if key&rows.HasExpiry != 0 {
+		key, expiry = key-rows.HasExpiry, int64(d.number())
+	}
 	if key > maxRowBytes || value > maxRowBytes-key {
 		d.fail("a row is too large")
 		return rows.Row{}, d.err
@@ -105,7 +115,9 @@ func (r *rowReader) Next() (rows.Row, error) {
 	if d.read(r.buffer); d.err != nil {
 		return rows.Row{}, d.err
 	}
-	row := rows.Row{Key: r.buffer[:key:key], Timestamp: hlc.Timestamp(ts), Deleted: tag == 0}
+	row := rows.Row{
+		Key: r.buffer[:key:key], Timestamp: hlc.Timestamp(ts), Expiry: expiry, Deleted: tag == 0,
+	}
 	if value > 0 {
 		row.Value = r.buffer[key : key+value : key+value]
 	}

@@ -107,7 +107,8 @@ func diff(a, b rows.Iterator, result *MismatchError) error {
 		default:
 			order = bytes.Compare(x.Key, y.Key)
 		}
-		if order != 0 || x.Timestamp != y.Timestamp || !bytes.Equal(x.Value, y.Value) {
+		if order != 0 || x.Timestamp != y.Timestamp || x.Expiry != y.Expiry ||
+			!bytes.Equal(x.Value, y.Value) {
 			if result.Keys++; result.Keys == 1 && order <= 0 {
 				result.First = bytes.Clone(x.Key)
 			} else if result.Keys == 1 {

@@ -6,16 +6,18 @@ import (
 
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/backup/restore/keyspace"
+	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 const writingStep = "writing the file"
 
 // Keys calls write with the native keys in the scope, in order, except for those that were attached
-// to sessions. It needs no cluster. The slices are valid only during the call.
+// to sessions or had expired. It needs no cluster. The slices are valid only during the call.
 func Keys(
-	ctx context.Context, b *format.Backup, o Options, write func(key, value []byte) error,
+	ctx context.Context, b *format.Backup, o Options, write func(client.KeyValue) error,
 ) (result Result, err error) {
 	if err := o.Check(); err != nil {
 		return result, err
@@ -36,7 +38,7 @@ func Keys(
 		return result, err
 	}
 	err = each(source, func(row rows.Row) error {
-		if row.Deleted {
+		if row.Deleted || kv.Expired(row.Expiry, c.At) {
 			return nil
 		}
 		if result.Written++; result.Written%progressRows == 0 {
@@ -45,7 +47,9 @@ func Keys(
 				return context.Cause(ctx)
 			}
 		}
-		return write(row.Key[1:], row.Value)
+		return write(client.KeyValue{
+			Key: row.Key[1:], Value: row.Value, Expires: kv.ExpiryTime(row.Expiry),
+		})
 	})
 	return result, err
 }

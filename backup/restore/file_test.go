@@ -59,8 +59,8 @@ func sampleBackup(t *testing.T) *format.Backup {
 
 func keysOf(t *testing.T, b *format.Backup, o Options) (string, Result, error) {
 	var all []string
-	result, err := Keys(t.Context(), b, o, func(key, value []byte) error {
-		all = append(all, fmt.Sprintf("%s=%s", key, value))
+	result, err := Keys(t.Context(), b, o, func(row client.KeyValue) error {
+		all = append(all, fmt.Sprintf("%s=%s", row.Key, row.Value))
 		return nil
 	})
 	return strings.Join(all, " "), result, err

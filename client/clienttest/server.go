@@ -52,6 +52,8 @@ type Server struct {
 
 		sessions map[uint64]*session
 		resolver *time.Timer // nil while there are no locks
+		sweeper  *time.Timer // nil while no key has an expiry
+		closed   bool
 	}
 }
 

@@ -84,6 +84,9 @@ func (s *Server) stopTimers() {
 		at.timer.Stop()
 	}
 	clear(s.mu.sessions)
+	if s.mu.closed = true; s.mu.sweeper != nil {
+		s.mu.sweeper.Stop()
+	}
 	if s.mu.resolver != nil {
 		s.mu.resolver.Stop()
 		s.mu.resolver = nil

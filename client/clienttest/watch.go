@@ -28,8 +28,9 @@ func watchService() *grpc.ServiceDesc {
 	}
 }
 
-// notifyLocked wakes all watch streams after a change.
+// notifyLocked wakes all watch streams after a change, which may have given a key an expiry.
 func (s *Server) notifyLocked() {
+	s.armSweepLocked()
 	close(s.mu.changed)
 	s.mu.changed = make(chan struct{})
 }

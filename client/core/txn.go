@@ -45,6 +45,9 @@ import (
 // offsets is needed. Nodes ensure that every read that starts after the commit returns sees the
 // versions at C (see package ranges).
 //
+// An expiry counts as a deletion. Locks do not prevent one, so C must be below the earliest expiry
+// of the locked keys, which the responses to the locks report.
+//
 // The refresh must follow the last lock. A read validated earlier could be overwritten in between,
 // by a transaction that has itself read a key that this one writes.
 //
@@ -95,6 +98,7 @@ type commit struct {
 	pending int // calls in flight
 	refused *kv.Response
 	at      hlc.Timestamp // the commit timestamp
+	expiry  int64         // the earliest expiry of the locked keys, or 0
 	ended   bool
 	again   bool               // the second round of a verification has begun
 	calls   map[*Call]struct{} // calls that must finish before Done
@@ -288,7 +292,7 @@ func (m *commit) locked(p *part, r *kv.Response) {
 	}
 	switch {
 	case r.Code == kv.CodeOK:
-		m.at = max(m.at, r.Timestamp)
+		m.at, m.expiry = max(m.at, r.Timestamp), kv.Earlier(m.expiry, r.Expiry)
 	case r.Code == kv.CodeCrossRange && m.refused == nil:
 		m.parts = slices.DeleteFunc(slices.Clone(m.parts), func(o *part) bool { return o == p })
 		m.distrust(p.from, p.to)
@@ -319,6 +323,8 @@ func (m *commit) allLocked() {
 			m.refused.Code, m.TimedOut = kv.CodeLocked, true
 		}
 		m.abort(m.refused)
+	case kv.Expired(m.expiry, m.at):
+		m.abort(&kv.Response{Code: kv.CodeConflict, Message: "a key expired during the commit"})
 	case m.parts[0].last:
 		m.commitLast(m.parts[0])
 	default:
@@ -331,6 +337,7 @@ func (m *commit) commitLast(p *part) {
 	r := kv.Request{
 		Verb: kv.VerbCommit, Identity: m.id, Ops: m.Writes[p.from:p.to], Checks: m.Reads,
 		ExpectedVersion: m.Since, Timestamp: m.at, Ticket: m.Ticket, Others: m.others(),
+		Lifetime: kv.Until(m.expiry),
 	}
 	m.call(r, m.Deadline, func(r *kv.Response) {
 		switch r.Code {

@@ -282,5 +282,5 @@ func Bugs() []Bug {
 		TxnReadsBeforeLocks, TxnCommitsAborted, TxnAbortUnasked, TxnResolvedUnconfirmed,
 		TxnBatchPassesAbort, TxnLostUpdate,
 		SessionReadEarly, SessionNotesKept, SessionUnclaimed,
-	}, backupBugs()...)
+	}, append(backupBugs(), expiryBugs()...)...)
 }

@@ -15,6 +15,8 @@ type Row struct {
 	Key       []byte
 	Value     []byte
 	Timestamp hlc.Timestamp
+	// Expiry is when the value expires (see package kv), or 0.
+	Expiry int64
 	// Deleted marks a deletion, which has no value.
 	Deleted bool
 }

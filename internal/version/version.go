@@ -57,7 +57,10 @@ const (
 	// Backups adds the records of backups and unfinished restores. An older driver would ignore
 	// them, and an older node would garbage collect history that a backup still needs.
 	Backups Cluster = 7
+	// Expiry adds values with an expiry, and log entries that count them (package logentry). An
+	// older node would return expired values, and halt on those entries.
+	Expiry Cluster = 8
 	// Newest is the highest version that this binary supports. Raise it only for a new format,
 	// because doing so locks out older binaries.
-	Newest = Backups
+	Newest = Expiry
 )

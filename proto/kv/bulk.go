@@ -12,6 +12,8 @@ import (
 // continues from ResumeKey.
 //
 // VerbExport reads any replicated span in key order, and a key's versions from newest to oldest.
+// The state at a timestamp is the result of all versions up to it, so it includes expired values
+// that are not deleted yet, with their expiry.
 //
 //	request   Timestamp        the read timestamp; if 0, the leader picks one
 //	          ExpectedVersion  with FlagVersions, the exclusive start of the interval
@@ -24,7 +26,8 @@ import (
 //
 // VerbIngest writes user keys in one log entry, at one new timestamp. It skips rows that the range
 // already holds, and leaves keys alone that have a version above Timestamp. A repeated or delayed
-// request therefore changes nothing, and needs no write ID.
+// request therefore changes nothing, and needs no write ID. A row that has expired at Timestamp
+// counts as a deletion.
 //
 //	request   Timestamp        a timestamp that VerbExport picked for the span just before
 //	          ExpectedVersion  if not 0, keys with a version above it are left alone too

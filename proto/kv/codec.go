@@ -35,8 +35,10 @@ import (
 //	 11  ops                           message bytes
 //	 12  anchor bytes                  operation u
 //	 13  checks                        instant 8
-//	 14  ticket 8
-//	 15  others
+//	 14  ticket 8                      expiry u
+//	 15  others                        row expiries
+//	 16  lifetime u
+//	 17  op lifetimes
 //
 //	identity     client(8) sequence(u) operation(u) floor(8)
 //	ops          count(u) op...
@@ -44,6 +46,8 @@ import (
 //	others       count(u), each bytes
 //	rows         count(u), each key bytes, value bytes, version(8)
 //	descriptors  count(u), each bytes
+//
+// Op lifetimes and row expiries are one u for each op or row, and are omitted if all are 0.
 //
 // Clients of the first release use request bit 1 to name a range and its generation. Nodes route by
 // key, and skip the field.
@@ -82,6 +86,8 @@ const (
 	reqChecks
 	reqTicket
 	reqOthers
+	reqLifetime
+	reqOpLifetimes
 
 	reqKnown = 1<<iota - 1
 )
@@ -101,6 +107,8 @@ const (
 	respMessage
 	respOperation
 	respInstant
+	respExpiry
+	respRowExpiries
 
 	respKnown = 1<<iota - 1
 )

@@ -51,8 +51,9 @@ func drawRequest(t *rapid.T) Request {
 		r.Ops = append(r.Ops, Op{Key: blob(t, "key"), Value: blob(t, "value"),
 			Expected: blob(t, "expected"), ExpectedVersion: drawTime(t),
 			Expect: Expect(rapid.Byte().Draw(t, "expect")),
-			Delete: rapid.Bool().Draw(t, "delete")})
+			Delete: rapid.Bool().Draw(t, "delete"), Lifetime: Lifetime(drawTime(t))})
 	}
+	r.Lifetime = Lifetime(drawTime(t))
 	r.Anchor, r.Ticket = blob(t, "anchor"), rapid.Uint64().Draw(t, "ticket")
 	for range rapid.IntRange(0, 3).Draw(t, "others") {
 		r.Others = append(r.Others, blob(t, "key"))
@@ -79,10 +80,11 @@ func drawResponse(t *rapid.T) Response {
 		Message:          rapid.String().Draw(t, "message"),
 		Operation:        rapid.Uint32().Draw(t, "operation"),
 		Instant:          drawTime(t),
+		Expiry:           int64(drawTime(t)),
 	}
 	for range rapid.IntRange(0, 3).Draw(t, "rows") {
 		r.Rows = append(r.Rows, KeyValue{Key: blob(t, "key"), Value: blob(t, "value"),
-			Version: drawTime(t)})
+			Version: drawTime(t), Expiry: int64(drawTime(t))})
 	}
 	for range rapid.IntRange(0, 3).Draw(t, "descriptors") {
 		r.Descriptors = append(r.Descriptors, blob(t, "descriptor"))

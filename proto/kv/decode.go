@@ -20,7 +20,7 @@ var ErrMalformed = errors.New("malformed frame")
 var ErrFrameTooLarge = errors.New("frame too large")
 
 // decodeSlack is how much decoding may allocate beyond twice the frame's length. Items are larger
-// in memory than on the wire (208 bytes against about 40 for a get). The slack covers that for
+// in memory than on the wire (216 bytes against about 40 for a get). The slack covers that for
 // MaxFrameItems items, and is shared with rows and other lists.
 const decodeSlack = 16 << 20
 
@@ -230,9 +230,11 @@ func (d *decoder) request(r *Request) (unknown bool) {
 	if p&reqLimit != 0 {
 		r.Limit = d.uvarint32()
 	}
-	if p < reqEnd {
-		return false
-	}
+	return p >= reqEnd && d.rareFields(r, p)
+}
+
+// rareFields continues request with the fields that gets and plain puts do not have.
+func (d *decoder) rareFields(r *Request, p uint64) (unknown bool) {
 	if p&reqEnd != 0 {
 		r.End = d.bytes()
 	}
@@ -259,6 +261,14 @@ func (d *decoder) request(r *Request) (unknown bool) {
 	}
 	if p&reqOthers != 0 {
 		r.Others = d.list()
+	}
+	if p&reqLifetime != 0 {
+		r.Lifetime = Lifetime(d.uvarint())
+	}
+	if p&reqOpLifetimes != 0 {
+		for i := range r.Ops {
+			r.Ops[i].Lifetime = Lifetime(d.uvarint())
+		}
 	}
 	if p&^uint64(reqKnown) != 0 {
 		r.Verb = 0
@@ -378,6 +388,14 @@ func (d *decoder) response(r *Response) (unknown bool) {
 	}
 	if p&respInstant != 0 {
 		r.Instant = d.timestamp()
+	}
+	if p&respExpiry != 0 {
+		r.Expiry = int64(d.uvarint())
+	}
+	if p&respRowExpiries != 0 {
+		for i := range r.Rows {
+			r.Rows[i].Expiry = int64(d.uvarint())
+		}
 	}
 	return p&^uint64(respKnown) != 0
 }

@@ -17,7 +17,18 @@ func (r *Request) present() uint64 {
 		when(len(r.Anchor) > 0, reqAnchor) |
 		when(len(r.Checks) > 0, reqChecks) |
 		when(r.Ticket != 0, reqTicket) |
-		when(len(r.Others) > 0, reqOthers)
+		when(len(r.Others) > 0, reqOthers) |
+		when(r.Lifetime != 0, reqLifetime) |
+		when(anyLifetime(r.Ops), reqOpLifetimes)
+}
+
+func anyLifetime(ops []Op) bool {
+	for i := range ops {
+		if ops[i].Lifetime != 0 {
+			return true
+		}
+	}
+	return false
 }
 
 func (r *Request) bodySize() int {
@@ -44,6 +55,11 @@ func (r *Request) bodySize() int {
 	if p < reqEnd { // the common case ends here
 		return n
 	}
+	return n + r.rareSize(p)
+}
+
+// rareSize returns the size of the fields that appendRare appends.
+func (r *Request) rareSize(p uint64) (n int) {
 	if p&reqEnd != 0 {
 		n += bytesLen(r.End)
 	}
@@ -78,6 +94,14 @@ func (r *Request) bodySize() int {
 		n += uvarintLen(uint64(len(r.Others)))
 		for _, key := range r.Others {
 			n += bytesLen(key)
+		}
+	}
+	if p&reqLifetime != 0 {
+		n += uvarintLen(uint64(r.Lifetime))
+	}
+	if p&reqOpLifetimes != 0 {
+		for i := range r.Ops {
+			n += uvarintLen(uint64(r.Ops[i].Lifetime))
 		}
 	}
 	return n
@@ -155,6 +179,14 @@ func (r *Request) appendRare(dst []byte, p uint64) []byte {
 			dst = appendBytes(dst, key)
 		}
 	}
+	if p&reqLifetime != 0 {
+		dst = binary.AppendUvarint(dst, uint64(r.Lifetime))
+	}
+	if p&reqOpLifetimes != 0 {
+		for i := range r.Ops {
+			dst = binary.AppendUvarint(dst, uint64(r.Ops[i].Lifetime))
+		}
+	}
 	return dst
 }
 
@@ -223,7 +255,18 @@ func (r *Response) present() uint64 {
 		when(len(r.Descriptors) > 0, respDescriptors) |
 		when(len(r.Message) > 0, respMessage) |
 		when(r.Operation != 0, respOperation) |
-		when(r.Instant != 0, respInstant)
+		when(r.Instant != 0, respInstant) |
+		when(r.Expiry != 0, respExpiry) |
+		when(anyExpiry(r.Rows), respRowExpiries)
+}
+
+func anyExpiry(rows []KeyValue) bool {
+	for i := range rows {
+		if rows[i].Expiry != 0 {
+			return true
+		}
+	}
+	return false
 }
 
 func (r *Response) bodySize() int {
@@ -270,6 +313,14 @@ func (r *Response) bodySize() int {
 	}
 	if p&respInstant != 0 {
 		n += 8
+	}
+	if p&respExpiry != 0 {
+		n += uvarintLen(uint64(r.Expiry))
+	}
+	if p&respRowExpiries != 0 {
+		for i := range r.Rows {
+			n += uvarintLen(uint64(r.Rows[i].Expiry))
+		}
 	}
 	return n
 }
@@ -331,6 +382,14 @@ func (r *Response) appendRare(dst []byte, p uint64) []byte {
 	}
 	if p&respInstant != 0 {
 		dst = appendFixed(dst, r.Instant)
+	}
+	if p&respExpiry != 0 {
+		dst = binary.AppendUvarint(dst, uint64(r.Expiry))
+	}
+	if p&respRowExpiries != 0 {
+		for i := range r.Rows {
+			dst = binary.AppendUvarint(dst, uint64(r.Rows[i].Expiry))
+		}
 	}
 	return dst
 }

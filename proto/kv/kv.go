@@ -97,6 +97,7 @@ type Op struct {
 	Value           []byte
 	Expected        []byte
 	ExpectedVersion hlc.Timestamp
+	Lifetime        Lifetime
 	Expect          Expect
 	Delete          bool
 }
@@ -132,6 +133,9 @@ type Request struct {
 	Checks          []Check  // atomic: must have no version above ExpectedVersion
 	Ticket          uint64   // identifies the reservations of a retried transaction
 	Others          [][]byte // commit: one locked key from each other range with locks
+	// Lifetime applies to the value of a put or compare-and-swap, and to a counter that has no
+	// expiry yet. For a commit, it ends at the earliest Expiry of the responses to its locks.
+	Lifetime Lifetime
 
 	// Trace, if set, records the request's stages within a node. It is not sent.
 	Trace *reqtrace.Trace
@@ -168,6 +172,7 @@ type KeyValue struct {
 	Key     []byte
 	Value   []byte
 	Version hlc.Timestamp
+	Expiry  int64
 }
 
 // Response is the result of one request.
@@ -189,4 +194,7 @@ type Response struct {
 	Descriptors [][]byte // marshalled metapb.RangeDescriptor
 	Message     string
 	Instant     hlc.Timestamp // with FlagInstant: the read timestamp of the get
+	// Expiry is that of Value. For a lock request it is the earliest expiry of the locked keys, and
+	// the transaction must commit before it.
+	Expiry int64
 }

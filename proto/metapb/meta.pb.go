@@ -743,6 +743,7 @@ type RangeStats struct {
 	LiveBytes     int64                  `protobuf:"zigzag64,6,opt,name=live_bytes,json=liveBytes,proto3" json:"live_bytes,omitempty"`    // key and value bytes of the latest live versions
 	Intents       int64                  `protobuf:"zigzag64,7,opt,name=intents,proto3" json:"intents,omitempty"`
 	GarbageBytes  int64                  `protobuf:"zigzag64,8,opt,name=garbage_bytes,json=garbageBytes,proto3" json:"garbage_bytes,omitempty"` // bytes of versions that a newer one shadows, and of tombstones
+	Expiring      int64                  `protobuf:"zigzag64,9,opt,name=expiring,proto3" json:"expiring,omitempty"`                             // versions with an expiry, including shadowed ones
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -829,6 +830,13 @@ func (x *RangeStats) GetIntents() int64 {
 func (x *RangeStats) GetGarbageBytes() int64 {
 	if x != nil {
 		return x.GarbageBytes
+	}
+	return 0
+}
+
+func (x *RangeStats) GetExpiring() int64 {
+	if x != nil {
+		return x.Expiring
 	}
 	return 0
 }
@@ -2759,7 +2767,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12)\n" +
-	"\x10other_generation\x18\x04 \x01(\x04R\x0fotherGeneration\"\xf8\x01\n" +
+	"\x10other_generation\x18\x04 \x01(\x04R\x0fotherGeneration\"\x94\x02\n" +
 	"\n" +
 	"RangeStats\x12\x12\n" +
 	"\x04keys\x18\x01 \x01(\x12R\x04keys\x12\x1a\n" +
@@ -2773,7 +2781,8 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"live_bytes\x18\x06 \x01(\x12R\tliveBytes\x12\x18\n" +
 	"\aintents\x18\a \x01(\x12R\aintents\x12#\n" +
-	"\rgarbage_bytes\x18\b \x01(\x12R\fgarbageBytes\"\x9d\x02\n" +
+	"\rgarbage_bytes\x18\b \x01(\x12R\fgarbageBytes\x12\x1a\n" +
+	"\bexpiring\x18\t \x01(\x12R\bexpiring\"\x9d\x02\n" +
 	"\fAppliedState\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12/\n" +

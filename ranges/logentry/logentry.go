@@ -8,7 +8,8 @@
 //	varints: evaluation term, generation, sequence, eight statistics deltas (zigzag)
 //	body
 //
-// Fixed-width numbers are little endian. Any change to this layout needs a new format number.
+// Format 2 has a ninth delta, mvcc.Stats.Expiring, and is used only if that is not 0. Fixed-width
+// numbers are little endian. Any change to this layout needs a new format number.
 package logentry
 
 import (
@@ -21,8 +22,13 @@ import (
 	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
 
-// format is the first byte of an entry.
-const format = 1
+// The first byte of an entry.
+const (
+	format         = 1
+	formatExpiring = 2 // needs version.Expiry
+)
+
+func knownFormat(data []byte) bool { return data[0] == format || data[0] == formatExpiring }
 
 // Kind identifies the type of an entry's body.
 type Kind byte
@@ -46,7 +52,7 @@ func IsBarrier(data []byte) bool { return is(Barrier, data) }
 func IsWrite(data []byte) bool { return is(Write, data) }
 
 func is(k Kind, data []byte) bool {
-	return len(data) >= fixedHeader && data[0] == format && Kind(data[1]) == k
+	return len(data) >= fixedHeader && knownFormat(data) && Kind(data[1]) == k
 }
 
 // ErrUnknown means that this binary cannot apply an entry. The replica halts, because skipping the
@@ -72,8 +78,8 @@ type Header struct {
 
 const fixedHeader = 2 + 8 + 8 + 8
 
-// maxHeader bounds the encoded header: eleven varints of at most ten bytes.
-const maxHeader = fixedHeader + 11*binary.MaxVarintLen64
+// maxHeader bounds the encoded header: twelve varints of at most ten bytes.
+const maxHeader = fixedHeader + 12*binary.MaxVarintLen64
 
 func statsFields(s *mvcc.Stats) [8]*int64 {
 	return [8]*int64{
@@ -95,6 +101,10 @@ func Encode(h Header, body []byte) []byte {
 	for _, f := range statsFields(&h.Delta.Stats) {
 		dst = binary.AppendVarint(dst, *f)
 	}
+	if n := h.Delta.Stats.Expiring; n != 0 {
+		dst = binary.AppendVarint(dst, n)
+		dst[0] = formatExpiring
+	}
 	return append(dst, body...)
 }
 
@@ -104,7 +114,7 @@ func Decode(data []byte) (h Header, body []byte, err error) {
 		return h, nil, fmt.Errorf("%w: entry is too short (%d bytes)", ErrUnknown, len(data))
 	}
 	h.Kind = Kind(data[1])
-	if data[0] != format || h.Kind < Write || h.Kind > Absorb {
+	if !knownFormat(data) || h.Kind < Write || h.Kind > Absorb {
 		return h, nil, fmt.Errorf("%w: format %d, kind %d", ErrUnknown, data[0], data[1])
 	}
 	h.Closed = hlc.Timestamp(binary.LittleEndian.Uint64(data[2:]))
@@ -127,6 +137,13 @@ func Decode(data []byte) (h Header, body []byte, err error) {
 			return h, nil, fmt.Errorf("%w: header is truncated", ErrUnknown)
 		}
 		*f, rest = v, rest[n:]
+	}
+	if data[0] == formatExpiring {
+		v, n := binary.Varint(rest)
+		if n <= 0 {
+			return h, nil, fmt.Errorf("%w: header is truncated", ErrUnknown)
+		}
+		h.Delta.Stats.Expiring, rest = v, rest[n:]
 	}
 	return h, rest, nil
 }

@@ -125,7 +125,8 @@ func (c *Cache) Get(epoch uint32, key string) (mvcc.Newest, bool) {
 }
 
 // Put stores the newest version of a key, replacing the key's entry or else the bucket's oldest. A
-// tombstone removes the entry instead, because garbage collection may delete the tombstone.
+// tombstone removes the entry instead, because garbage collection may delete the tombstone. So
+// does a value with an expiry, for which an entry has no room.
 func (c *Cache) Put(epoch uint32, key string, n mvcc.Newest) {
 	if c == nil {
 		return
@@ -134,7 +135,7 @@ func (c *Cache) Put(epoch uint32, key string, n mvcc.Newest) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	e := s.bucket(hash).slot(hash)
-	if !n.Found || n.Tombstone {
+	if !n.Found || n.Tombstone || n.Expiry != 0 {
 		if e != nil && e.hash == hash {
 			*e = entry{}
 		}

@@ -23,6 +23,7 @@ func (e Emitter) Requests(s *kvservice.Service) {
 func (e Emitter) Ranges(t ranges.Counters) {
 	e.Gauge("sessions", "Sessions whose expiry this node tracks, as the leader of their range.", float64(t.Sessions))
 	e.Counter("sessions_expired", "Sessions that this node expired because no keep-alive arrived within their TTL.", t.Expired)
+	e.Counter("keys_expired", "Keys that this node deleted after their TTL, as the leader of their range.", t.ExpiredKeys)
 	e.Counter("transactions_settled", "Attempts by this node to resolve a transaction that its client abandoned.", t.Resolved)
 	e.Counter("copy_reads", "Follower reads served by this node, at a past timestamp or with bounded staleness.", t.FollowerReads)
 }

@@ -21,12 +21,13 @@ type Change struct {
 	Key       []byte
 	Value     []byte
 	Timestamp hlc.Timestamp
+	Expiry    int64
 	Deleted   bool
 
 	omitted uint32 // stored size of a value that a ChangeIndex omitted
 }
 
-// changeBytes is the memory overhead of a change, excluding its key and value.
+// changeBytes is the approximate memory overhead of a change, excluding its key and value.
 const changeBytes = 64
 
 // Bytes returns the size of the change in memory.
@@ -65,7 +66,9 @@ func AppendChanges(dst []Change, batch []byte) ([]Change, error) {
 		if err != nil {
 			return dst, err
 		}
-		dst = append(dst, Change{Key: key, Value: v.Value, Timestamp: ts, Deleted: v.Tombstone})
+		dst = append(dst, Change{
+			Key: key, Value: v.Value, Timestamp: ts, Expiry: v.Expiry, Deleted: v.Tombstone,
+		})
 	}
 }
 
@@ -173,7 +176,7 @@ func (p *ChangePage) Load(it *Iterator) error {
 		if v.Timestamp != c.Timestamp {
 			return ErrCollected
 		}
-		c.Value, c.Deleted, c.omitted = bytes.Clone(v.Value), v.Tombstone, 0
+		c.Value, c.Expiry, c.Deleted, c.omitted = bytes.Clone(v.Value), v.Expiry, v.Tombstone, 0
 	}
 	return nil
 }
@@ -257,6 +260,7 @@ func (c *changeScan) take(it *pebble.Iterator, key []byte, ts hlc.Timestamp) err
 		}
 		both, n := slices.Concat(e.key, e.version.Value), len(e.key)
 		ch.Key, ch.Value, ch.Deleted = both[:n:n], both[n:], e.version.Tombstone
+		ch.Expiry = e.version.Expiry
 	}
 	c.list = append(c.list, ch)
 	c.bytes += ch.Bytes()

@@ -22,6 +22,9 @@
 // The header takes one byte without a write ID, and usually 10 to 13 with one (operation 0 is not
 // stored). An unknown flag is an error, because ignoring it would lose its meaning.
 //
+// Get and Scan treat a value as absent from its expiry on. To statistics, garbage collection and
+// exports it is a value like any other, until a tombstone shadows it.
+//
 // # Statistics and fingerprint
 //
 // Every write returns a Delta, and deltas are exactly additive: their sum over a span equals what

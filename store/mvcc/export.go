@@ -109,7 +109,10 @@ func (p *ExportPage) fill(it *Iterator, o *ExportOptions) error {
 }
 
 func (p *ExportPage) add(e *entry, o *ExportOptions) {
-	row := rows.Row{Key: e.key, Timestamp: e.version.Timestamp, Deleted: e.version.Tombstone}
+	row := rows.Row{
+		Key: e.key, Timestamp: e.version.Timestamp, Expiry: e.version.Expiry,
+		Deleted: e.version.Tombstone,
+	}
 	if !o.KeysOnly {
 		row.Value = e.version.Value
 	}

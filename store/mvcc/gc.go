@@ -265,7 +265,7 @@ func (c *collector) take(e entry, engineKey []byte, hash uint64) {
 	c.read += int(e.valueBytes)
 	c.pending.deletions = append(c.pending.deletions,
 		deletion{end: len(c.pending.keys), size: uint32(e.valueBytes)})
-	c.delta.Stats.collected(e.version.Tombstone, e.keyBytes, e.valueBytes)
+	c.delta.Stats.collected(&e.version, e.keyBytes, e.valueBytes)
 	c.delta.Fingerprint -= hash
 }
 

@@ -30,6 +30,7 @@ type IngestOptions struct {
 // IngestWrite is a version to be written with Put.
 type IngestWrite struct {
 	Key, Value []byte // may alias IngestOptions.Rows
+	Expiry     int64
 	Tombstone  bool
 	Newest     Newest
 }
@@ -121,9 +122,10 @@ func (p *ingestPlanner) advance(to []byte) error {
 		}
 		p.visits++
 		p.read += len(e.raw)
-		// An old tombstone is neither a key to delete nor an unchanged row.
-		if !e.version.Tombstone || e.version.Timestamp > p.o.Timestamp {
-			p.decide(rows.Row{Key: bytes.Clone(key), Deleted: true}, e.newest(), nil)
+		// An old tombstone or expired value is neither a key to delete nor an unchanged row.
+		if e.version.LiveAt(p.o.Timestamp) || e.version.Timestamp > p.o.Timestamp {
+			row := rows.Row{Key: bytes.Clone(key), Deleted: true}
+			p.decide(row, e.newest(), nil, e.version.Timestamp)
 			p.deleteBytes += len(key) + suffixLen + deletionBytes
 		}
 		p.it.NextPrefix()
@@ -133,28 +135,54 @@ func (p *ingestPlanner) advance(to []byte) error {
 
 // compare plans one row. The iterator is at or after its key, and ends up after it.
 func (p *ingestPlanner) compare(row rows.Row) error {
-	if p.it.Valid() {
-		if key, _, _ := DecodeKey(p.it.Key()); bytes.Equal(key, row.Key) {
-			e, err := currentEntry(p.it)
+	if kv.Expired(row.Expiry, p.o.Timestamp) {
+		row = rows.Row{Key: row.Key, Timestamp: row.Timestamp, Deleted: true}
+	}
+	if !p.atKey(row.Key) {
+		p.decide(row, Newest{}, nil, 0)
+		return nil
+	}
+	e, err := currentEntry(p.it)
+	if err != nil {
+		return err
+	}
+	p.read += len(e.raw)
+	newest, written := e.newest(), e.version.Timestamp
+	if newest.Tombstone && newest.Identity.Client == 0 && written > p.o.KeepAfter {
+		// The leader's deletion of an expired value is not a newer write. Had the row come first,
+		// the value would not have expired.
+		if p.it.Next(); p.atKey(row.Key) {
+			older, err := currentEntry(p.it)
 			if err != nil {
 				return err
 			}
-			p.read += len(e.raw)
-			p.decide(row, e.newest(), e.version.Value)
-			p.it.NextPrefix()
-			return nil
+			if kv.Expired(older.version.Expiry, written) {
+				written = older.version.Timestamp
+			}
 		}
 	}
-	p.decide(row, Newest{}, nil)
+	p.decide(row, newest, e.version.Value, written)
+	if p.atKey(row.Key) {
+		p.it.NextPrefix()
+	}
 	return nil
 }
 
-// decide counts a row and plans its write, given the newest version of its key and that version's
-// value.
-func (p *ingestPlanner) decide(row rows.Row, newest Newest, value []byte) {
+func (p *ingestPlanner) atKey(key []byte) bool {
+	if !p.it.Valid() {
+		return false
+	}
+	at, _, _ := DecodeKey(p.it.Key())
+	return bytes.Equal(at, key)
+}
+
+// decide counts a row and plans its write, given the newest version of its key, that version's
+// value, and when a client last wrote the key.
+func (p *ingestPlanner) decide(row rows.Row, newest Newest, value []byte, written hlc.Timestamp) {
 	changed := &p.Counts.Written
-	live := newest.Found && !newest.Tombstone
-	same := live && bytes.Equal(value, row.Value) && newest.Timestamp != row.Timestamp
+	live := newest.Found && !newest.Tombstone && !kv.Expired(newest.Expiry, p.o.Timestamp)
+	same := live && bytes.Equal(value, row.Value) && newest.Expiry == row.Expiry &&
+		newest.Timestamp != row.Timestamp
 	if row.Deleted {
 		changed, same = &p.Counts.Deleted, !live
 	}
@@ -164,10 +192,10 @@ func (p *ingestPlanner) decide(row rows.Row, newest Newest, value []byte) {
 		*changed++ // most likely by an earlier attempt
 	case same:
 		p.Counts.Unchanged++
-	case newest.Timestamp > p.o.KeepAfter:
+	case written > p.o.KeepAfter:
 		p.Counts.Newer++
 	default:
 		*changed++
-		p.Writes = append(p.Writes, IngestWrite{row.Key, row.Value, row.Deleted, newest})
+		p.Writes = append(p.Writes, IngestWrite{row.Key, row.Value, row.Expiry, row.Deleted, newest})
 	}
 }

@@ -24,6 +24,7 @@ type Newest struct {
 	Tombstone  bool
 	Timestamp  hlc.Timestamp
 	Identity   kv.Identity // write ID; its Floor field is not stored
+	Expiry     int64       // 0 for a tombstone
 	KeyBytes   int64       // encoded size
 	ValueBytes int64       // header and value
 }
@@ -172,8 +173,8 @@ func (it *Iterator) seek(key []byte, ts hlc.Timestamp) (bool, error) {
 	return true, nil
 }
 
-// Get returns the newest version at or below ts. found is false if none exists or if it is a
-// tombstone, in which case v still has its timestamp and write ID. v.Value is valid until the next
+// Get returns the newest version at or below ts. found is false if none exists, or if it is a
+// tombstone or has expired at ts, in which case v is still set. v.Value is valid until the next
 // call.
 func (it *Iterator) Get(key []byte, ts hlc.Timestamp) (v Version, found bool, err error) {
 	if ts == 0 {
@@ -187,7 +188,7 @@ func (it *Iterator) Get(key []byte, ts hlc.Timestamp) (v Version, found bool, er
 	if err != nil {
 		return v, false, fmt.Errorf("get: %w", err)
 	}
-	return e.version, !e.version.Tombstone, nil
+	return e.version, e.version.LiveAt(ts), nil
 }
 
 // Newest returns the newest version of key, and the summary of it that the next write needs.
@@ -210,6 +211,7 @@ func (e *entry) newest() Newest {
 		Tombstone:  e.version.Tombstone,
 		Timestamp:  e.version.Timestamp,
 		Identity:   e.version.Identity,
+		Expiry:     e.version.Expiry,
 		KeyBytes:   e.keyBytes,
 		ValueBytes: e.valueBytes,
 	}

@@ -73,7 +73,8 @@ func (it *Iterator) Scan(o ScanOptions) (rows []kv.KeyValue, resume []byte, err 
 func (p *page) enough() bool { return len(p.rows) >= p.o.Limit || p.seen >= maxScanKeys }
 
 // add copies a row into the page. It returns false if the row would exceed the page's byte limit.
-func (p *page) add(key []byte, ts hlc.Timestamp, value []byte) bool {
+func (p *page) add(key []byte, v *Version) bool {
+	value := v.Value
 	if p.o.KeysOnly {
 		value = nil
 	}
@@ -90,7 +91,7 @@ func (p *page) add(key []byte, ts hlc.Timestamp, value []byte) bool {
 	at := len(p.arena)
 	p.arena = append(append(p.arena, key...), value...)
 	mid, end := at+len(key), at+n
-	row := kv.KeyValue{Key: p.arena[at:mid:mid], Version: ts}
+	row := kv.KeyValue{Key: p.arena[at:mid:mid], Version: v.Timestamp, Expiry: v.Expiry}
 	if !p.o.KeysOnly {
 		row.Value = p.arena[mid:end:end]
 	}
@@ -117,7 +118,7 @@ func (it *Iterator) scanForward(p *page) error {
 		if err != nil {
 			return err
 		}
-		if !e.version.Tombstone && !p.add(e.key, e.version.Timestamp, e.version.Value) {
+		if e.version.LiveAt(p.o.Timestamp) && !p.add(e.key, &e.version) {
 			p.resume = bytes.Clone(e.key)
 			return nil
 		}
@@ -168,7 +169,7 @@ func (it *Iterator) scanReverse(p *page) error {
 		if err != nil {
 			return err
 		}
-		if found && !v.Tombstone && !p.add(it.saved, v.Timestamp, v.Value) {
+		if found && v.LiveAt(p.o.Timestamp) && !p.add(it.saved, &v) {
 			p.resume = append(bytes.Clone(it.saved), 0)
 			return nil
 		}

@@ -28,6 +28,9 @@ type Stats struct {
 	// GarbageBytes is the size of all shadowed versions and all tombstones, that is, of everything
 	// that is not live.
 	GarbageBytes int64
+	// Expiring counts the versions that have an expiry. It includes shadowed ones, so that it is
+	// exact even if a write guesses the version that it replaces.
+	Expiring int64
 }
 
 // MarkEstimated records that Keys, LiveBytes and GarbageBytes rest on a guess of the version that a
@@ -82,6 +85,7 @@ func (d *Delta) combine(o Delta, sign int64) {
 	s.LiveBytes += sign * o.Stats.LiveBytes
 	s.Intents += sign * o.Stats.Intents
 	s.GarbageBytes += sign * o.Stats.GarbageBytes
+	s.Expiring += sign * o.Stats.Expiring
 	d.Fingerprint += uint64(sign) * o.Fingerprint
 }
 
@@ -96,6 +100,7 @@ func (s Stats) Proto() *metapb.RangeStats {
 		LiveBytes:    s.LiveBytes,
 		Intents:      s.Intents,
 		GarbageBytes: s.GarbageBytes,
+		Expiring:     s.Expiring,
 	}
 }
 
@@ -110,15 +115,19 @@ func StatsFromProto(p *metapb.RangeStats) Stats {
 		LiveBytes:    p.GetLiveBytes(),
 		Intents:      p.GetIntents(),
 		GarbageBytes: p.GetGarbageBytes(),
+		Expiring:     p.GetExpiring(),
 	}
 }
 
 // add updates s for a new version that becomes its key's newest.
-func (s *Stats) add(tombstone bool, keyBytes, valueBytes int64) {
+func (s *Stats) add(v *Version, keyBytes, valueBytes int64) {
 	s.Versions++
 	s.KeyBytes += keyBytes
 	s.ValueBytes += valueBytes
-	if tombstone {
+	if v.Expiry > 0 {
+		s.Expiring++
+	}
+	if v.Tombstone {
 		s.Tombstones++
 		s.GarbageBytes += keyBytes + valueBytes
 		return
@@ -134,12 +143,15 @@ func (s *Stats) shadow(keyBytes, valueBytes int64) {
 }
 
 // collected updates s for a version that garbage collection has removed.
-func (s *Stats) collected(tombstone bool, keyBytes, valueBytes int64) {
+func (s *Stats) collected(v *Version, keyBytes, valueBytes int64) {
 	s.Versions--
 	s.KeyBytes -= keyBytes
 	s.ValueBytes -= valueBytes
 	s.GarbageBytes -= keyBytes + valueBytes
-	if tombstone {
+	if v.Expiry > 0 {
+		s.Expiring--
+	}
+	if v.Tombstone {
 		s.Tombstones--
 	}
 }
@@ -211,7 +223,7 @@ func compute(it *pebble.Iterator) (d Delta, err error) {
 		if err != nil {
 			return Delta{}, err
 		}
-		d.Stats.add(e.version.Tombstone, e.keyBytes, e.valueBytes)
+		d.Stats.add(&e.version, e.keyBytes, e.valueBytes)
 		if seen && bytes.Equal(e.key, previous) && !e.version.Tombstone {
 			d.Stats.shadow(e.keyBytes, e.valueBytes)
 		}

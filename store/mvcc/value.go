@@ -33,7 +33,7 @@ type Version struct {
 	Timestamp hlc.Timestamp
 	Tombstone bool        // marks a deletion; Value is ignored
 	Identity  kv.Identity // write ID; its Floor field is not stored
-	Expiry    int64       // wall time in ms, or 0; reserved and not interpreted
+	Expiry    int64       // when the value expires (see package kv), or 0
 	Value     []byte
 }
 

@@ -32,7 +32,7 @@ func Put(b *pebble.Batch, key []byte, v Version, newest Newest) (Delta, Newest, 
 	if newest.Found && !newest.Tombstone {
 		d.Stats.shadow(newest.KeyBytes, newest.ValueBytes)
 	}
-	d.Stats.add(v.Tombstone, int64(keyLen), int64(valueLen))
+	d.Stats.add(&v, int64(keyLen), int64(valueLen))
 	return d, NewestOf(key, v), nil
 }
 
@@ -43,6 +43,7 @@ func NewestOf(key []byte, v Version) Newest {
 		Tombstone:  v.Tombstone,
 		Timestamp:  v.Timestamp,
 		Identity:   v.Identity,
+		Expiry:     v.Expiry,
 		KeyBytes:   KeyBytes(len(key)),
 		ValueBytes: int64(valueSize(v)),
 	}

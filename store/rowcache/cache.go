@@ -49,6 +49,7 @@ type Stamp struct {
 type Row struct {
 	Version hlc.Timestamp
 	Value   []byte
+	Expiry  int64 // the reader must check it
 }
 
 // entry is a cached row.

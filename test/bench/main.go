@@ -47,6 +47,7 @@ func longSections() []section {
 		{name: "range-count", help: "puts over 1,000 ranges, compared with 48", run: rangeCount},
 		{name: "backup", help: "the backup agent's recovery point and costs", run: backup},
 		{name: "restore", help: "a restore and a base backup, compared with kv import", run: restoreSection},
+		{name: "expiry", help: "the latency of other requests while many keys expire", run: expirySection},
 		{name: "kubernetes", help: "node lease renewals with watchers, compared with etcd", run: kubernetes},
 	}
 }
@@ -62,6 +63,7 @@ func (s section) defaults() string {
 		"range-count": "-duration 5s",
 		"backup":      "-records 500000 -duration 4s -pairs 3 -rate 5000",
 		"restore":     "-records 10000000",
+		"expiry":      "-records 1000000 -duration 15s",
 		"kubernetes":  "-records 5000 -value-size 512 -duration 6s",
 	}[s.name]
 }

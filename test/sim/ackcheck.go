@@ -35,8 +35,8 @@ func (c *ackChecker) observe(
 	key := string(r.Key)
 	switch r.Verb {
 	case kv.VerbPut, kv.VerbCompareAndSwap:
-		if key[0] == kv.SessionPrefix {
-			c.deleted[key] = true // leaders delete expired sessions
+		if key[0] == kv.SessionPrefix || r.Lifetime != 0 {
+			c.deleted[key] = true // leaders delete expired sessions and keys
 		}
 		return func(out *kv.Response) {
 			if out.Code == kv.CodeOK {

@@ -227,6 +227,7 @@ func (x *backups) collect() {
 				x.newest = max(x.newest, c.Timestamp)
 				x.committed[v] = cloneRow(rows.Row{
 					Key: c.Key, Value: c.Value, Timestamp: c.Timestamp, Deleted: c.Deleted,
+					Expiry: c.Expiry,
 				})
 			}
 		}

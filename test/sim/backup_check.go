@@ -137,7 +137,8 @@ func compareRows(it rows.Iterator, want []rows.Row) error {
 			return fmt.Errorf("%q at %d is missing", want[0].Key, want[0].Timestamp)
 		case len(want) == 0 || rows.Compare(got, want[0]) < 0:
 			return fmt.Errorf("%q at %d should not be there", got.Key, got.Timestamp)
-		case got.Deleted != want[0].Deleted || !bytes.Equal(got.Value, want[0].Value):
+		case got.Deleted != want[0].Deleted || got.Expiry != want[0].Expiry ||
+			!bytes.Equal(got.Value, want[0].Value):
 			return fmt.Errorf("%q at %d has the wrong value", got.Key, got.Timestamp)
 		}
 	}

@@ -98,6 +98,7 @@ const (
 	concernCreator
 	concernTargetedFault
 	concernBackup
+	concernExpiry
 )
 
 func stream(seed uint64, concern uint64) *rand.Rand {

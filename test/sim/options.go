@@ -34,6 +34,7 @@ type Options struct {
 	Txns       Transacting
 	Sessions   int       // number of clients with sessions
 	Creators   int       // number of clients that share an etcd keyspace
+	Expiry     bool      // clients create, renew and read keys with short TTLs
 	Backups    bool      // a continuous backup runs; needs Txns.Late to be false
 	Trace      io.Writer // receives the trace; may be nil
 	Logs       bool      // the trace includes the nodes' logs

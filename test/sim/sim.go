@@ -170,6 +170,7 @@ func (s *Sim) run() {
 	s.admins.begin()
 	s.watches.begin()
 	s.sessions.begin()
+	s.beginExpiry()
 	s.creators.begin()
 	s.rollback.begin()
 	s.watch()

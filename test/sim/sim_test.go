@@ -18,6 +18,7 @@ var (
 	stormFlag  = flag.Bool("sim.storm", false, "run TestSeeds and TestReplay with more faults and calls")
 	rewindFlag = flag.Bool("sim.rewind", false, "roll back one disk in each run")
 	backupFlag = flag.Bool("sim.backups", false, "run a backup in each run without a disk rollback")
+	expiryFlag = flag.Bool("sim.expiry", false, "add clients of keys with a TTL to each run")
 	logsFlag   = flag.Bool("sim.logs", false, "TestReplay shows the nodes' logs, too")
 )
 
@@ -67,6 +68,7 @@ func options(seed uint64) Options {
 		o = storm(seed)
 	}
 	o.Rollbacks = o.Rollbacks || *rewindFlag
+	o.Expiry = *expiryFlag && !o.Rollbacks
 	if *backupFlag && !o.Rollbacks {
 		o = withBackups(o)
 	}

@@ -258,6 +258,9 @@ func (n *node) learnVersion() {
 
 // clusterVersion returns the version that the run's features need.
 func (s *Sim) clusterVersion() clusterversion.Cluster {
+	if s.options.Expiry {
+		return clusterversion.Expiry
+	}
 	if s.options.Backups {
 		return clusterversion.Backups
 	}

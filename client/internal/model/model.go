@@ -11,6 +11,7 @@ package model
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"slices"
 	"sort"
@@ -29,6 +30,7 @@ import (
 type Version struct {
 	At       hlc.Timestamp
 	Value    []byte
+	Expiry   int64
 	Deleted  bool
 	Identity kv.Identity
 }
@@ -55,6 +57,7 @@ type Cluster struct {
 	KeptAlive func(*kv.Request)
 
 	nextRange uint64
+	expiring  map[string]struct{} // includes every key whose newest version has an expiry
 	locks     map[string]*lock
 	outcomes  map[txn]outcome
 }
@@ -65,6 +68,7 @@ func New(nodes int) *Cluster {
 		Nodes: nodes, Keys: make(map[string][]Version), PageRows: 100,
 		Applied: make(map[kv.Identity]int), nextRange: 3,
 		locks: make(map[string]*lock), outcomes: make(map[txn]outcome),
+		expiring: make(map[string]struct{}),
 	}
 	d := &metapb.RangeDescriptor{
 		RangeId: 2, Start: []byte{kv.UserPrefix}, End: []byte{kv.EndPrefix}, Generation: 1,
@@ -206,6 +210,7 @@ func (c *Cluster) serve(rg *Range, r *kv.Request, out *kv.Response) {
 		return
 	}
 	rg.Clock = max(rg.Clock, r.Timestamp, r.Identity.Floor)
+	c.expire(rg)
 	at := r.Timestamp
 	if at == 0 {
 		at = rg.Clock
@@ -213,6 +218,11 @@ func (c *Cluster) serve(rg *Range, r *kv.Request, out *kv.Response) {
 	if c.blocked(r, at, out) {
 		return
 	}
+	c.execute(rg, r, at, out)
+}
+
+// execute runs a request that no lock blocks. at is the timestamp of a read.
+func (c *Cluster) execute(rg *Range, r *kv.Request, at hlc.Timestamp, out *kv.Response) {
 	switch r.Verb {
 	case kv.VerbLock:
 		c.lock(rg, r, out)
@@ -229,7 +239,7 @@ func (c *Cluster) serve(rg *Range, r *kv.Request, out *kv.Response) {
 		out.Timestamp = rg.Clock
 	case kv.VerbGet:
 		if v, ok := c.at(r.Key, at); ok {
-			out.Found, out.Value, out.Timestamp = true, v.Value, v.At
+			out.Found, out.Value, out.Timestamp, out.Expiry = true, v.Value, v.At, v.Expiry
 		} else {
 			out.Code = kv.CodeNotFound
 		}
@@ -248,8 +258,8 @@ func (c *Cluster) serve(rg *Range, r *kv.Request, out *kv.Response) {
 	case kv.VerbPut, kv.VerbDelete, kv.VerbCompareAndSwap:
 		op := kv.Op{
 			Key: r.Key, Value: r.Value, Expected: r.Expected, Expect: r.Expect,
-			ExpectedVersion: r.ExpectedVersion,
-			Delete:          r.Verb == kv.VerbDelete || r.Flags&kv.FlagDelete != 0,
+			ExpectedVersion: r.ExpectedVersion, Lifetime: r.Lifetime,
+			Delete: r.Verb == kv.VerbDelete || r.Flags&kv.FlagDelete != 0,
 		}
 		c.write(rg, []kv.Op{op}, r.Identity, out)
 	case kv.VerbAdd:
@@ -261,12 +271,14 @@ func (c *Cluster) serve(rg *Range, r *kv.Request, out *kv.Response) {
 	}
 }
 
-// at returns the version of a key at a timestamp, and whether the key exists there.
+// at returns the version of a key at a timestamp, and whether the key exists there. At
+// hlc.MaxTimestamp it returns the newest version, which expire has already checked.
 func (c *Cluster) at(key []byte, at hlc.Timestamp) (Version, bool) {
 	all := c.Keys[string(key)]
 	for i := len(all) - 1; i >= 0; i-- {
 		if all[i].At <= at {
-			return all[i], !all[i].Deleted
+			expired := at != hlc.MaxTimestamp && kv.Expired(all[i].Expiry, at)
+			return all[i], !all[i].Deleted && !expired
 		}
 	}
 	return Version{}, false
@@ -313,8 +325,9 @@ func (c *Cluster) write(rg *Range, ops []kv.Op, id kv.Identity, out *kv.Response
 	rg.Clock = newest + 1
 	for i := range ops {
 		o := &ops[i]
-		c.Keys[string(o.Key)] = append(c.Keys[string(o.Key)], Version{
+		c.store(string(o.Key), Version{
 			At: rg.Clock, Value: bytes.Clone(o.Value), Deleted: o.Delete, Identity: id,
+			Expiry: o.Lifetime.Expiry(rg.Clock),
 		})
 	}
 	c.Applied[id]++
@@ -339,7 +352,8 @@ func (c *Cluster) add(rg *Range, r *kv.Request, out *kv.Response) {
 		return
 	}
 	value := strconv.AppendInt(nil, sum, 10)
-	c.write(rg, []kv.Op{{Key: r.Key, Value: value}}, r.Identity, out)
+	lifetime := cmp.Or(kv.Until(v.Expiry), r.Lifetime)
+	c.write(rg, []kv.Op{{Key: r.Key, Value: value, Lifetime: lifetime}}, r.Identity, out)
 	out.Value = value
 }
 
@@ -421,7 +435,7 @@ func (c *Cluster) scan(r *kv.Request, at hlc.Timestamp, out *kv.Response) {
 			}
 			return
 		}
-		row := kv.KeyValue{Key: []byte(k), Version: v.At}
+		row := kv.KeyValue{Key: []byte(k), Version: v.At, Expiry: v.Expiry}
 		if r.Flags&kv.FlagKeysOnly == 0 {
 			row.Value = v.Value
 		}

@@ -135,7 +135,7 @@ func (c *Cluster) endLock(k string, l *lock, o outcome) {
 	l.write.At = o.at
 	rg := c.Holder([]byte(k))
 	rg.Clock = max(rg.Clock, o.at)
-	c.Keys[k] = append(c.Keys[k], l.write)
+	c.store(k, l.write)
 }
 
 func (c *Cluster) lock(rg *Range, r *kv.Request, out *kv.Response) {
@@ -146,6 +146,8 @@ func (c *Cluster) lock(rg *Range, r *kv.Request, out *kv.Response) {
 	}
 	held := 0
 	for i := range r.Ops {
+		newest, _ := c.at(r.Ops[i].Key, hlc.MaxTimestamp)
+		out.Expiry = kv.Earlier(out.Expiry, newest.Expiry)
 		if c.Holder(r.Ops[i].Key) != rg {
 			out.Code = kv.CodeCrossRange
 			return
@@ -176,7 +178,10 @@ func (c *Cluster) lock(rg *Range, r *kv.Request, out *kv.Response) {
 		identity.Operation += uint32(i)
 		c.locks[string(o.Key)] = &lock{
 			id: id, anchor: string(r.Anchor), at: rg.Clock,
-			write: Version{Value: bytes.Clone(o.Value), Deleted: o.Delete, Identity: identity},
+			write: Version{
+				Value: bytes.Clone(o.Value), Deleted: o.Delete, Identity: identity,
+				Expiry: o.Lifetime.Expiry(rg.Clock),
+			},
 		}
 	}
 }
@@ -197,6 +202,10 @@ func (c *Cluster) commit(rg *Range, r *kv.Request, out *kv.Response) {
 			out.Code = kv.CodeLocked
 			return
 		}
+	}
+	if kv.Expired(r.Lifetime.Expiry(0), rg.Clock) {
+		out.Code = kv.CodeConflict
+		return
 	}
 	if c.atomic(rg, r, out); out.Code == kv.CodeOK {
 		c.outcomes[id] = outcome{commit: true, at: out.Timestamp}

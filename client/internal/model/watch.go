@@ -155,7 +155,7 @@ func (c *Cluster) changes(x *watch, upto hlc.Timestamp, out *kv.Response) {
 			out.MarkDeleted(i)
 		}
 		out.Rows = append(out.Rows, kv.KeyValue{
-			Key: []byte(ch.key), Value: bytes.Clone(ch.Value), Version: ch.At,
+			Key: []byte(ch.key), Value: bytes.Clone(ch.Value), Version: ch.At, Expiry: ch.Expiry,
 		})
 	}
 }

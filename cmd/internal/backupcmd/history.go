@@ -136,7 +136,7 @@ func (h *keyHistory) print(row rows.Row, first bool) error {
 	at := time.UnixMilli(row.Timestamp.Wall())
 	if h.app.IsJSON() {
 		r := kvfile.NewRecord(h.key, value, client.Version(row.Timestamp))
-		r.Deleted = row.Deleted
+		r.Deleted, r.Expires.Time = row.Deleted, kv.ExpiryTime(row.Expiry)
 		return h.app.PrintJSON(struct {
 			kvfile.Record
 			Time     time.Time `json:"time"`

@@ -231,9 +231,17 @@ func (r *restorer) toFile(
 		r.o.Progress = nil // it would overwrite the records
 	}
 	_, err = kvfile.Export(out, r.format, r.checksum, func(each func(client.KeyValue) error) error {
-		result, err = restore.Keys(ctx, b, r.o, func(key, value []byte) error {
-			return each(client.KeyValue{Key: key, Value: value})
+		var expiring kvfile.ExpiryFilter
+		result, err = restore.Keys(ctx, b, r.o, func(row client.KeyValue) error {
+			if expiring.Skip(r.format, row) {
+				return nil
+			}
+			return each(row)
 		})
+		if warning := expiring.Warning(); warning != "" {
+			result.Written -= expiring.Omitted
+			result.Warnings = append(result.Warnings, warning)
+		}
 		return err
 	})
 	return result, out.Finish(err)

@@ -183,8 +183,8 @@ func (it rowIterator) Close() error {
 func liveRows(ctx context.Context, in *store.Inspection, sp store.Span) rows.Iterator {
 	next, stop := iter.Pull2(func(yield func(rows.Row, error) bool) {
 		unreadable, err := in.Versions(sp, false, func(key []byte, v mvcc.Version) error {
-			if !v.Tombstone && backedUp(key) &&
-				!yield(rows.Row{Key: key, Value: v.Value, Timestamp: v.Timestamp}, nil) {
+			row := rows.Row{Key: key, Value: v.Value, Timestamp: v.Timestamp, Expiry: v.Expiry}
+			if !v.Tombstone && backedUp(key) && !yield(row, nil) {
 				return errLimit
 			}
 			return ctx.Err()

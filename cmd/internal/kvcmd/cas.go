@@ -13,10 +13,11 @@ func casCommand(a *cli.App) *cobra.Command {
 	var value, valueSet = "", "if-value"
 	var version uint64
 	var absent, exists, remove, inHex bool
+	var ttl ttlFlag
 	cmd := &cobra.Command{
 		Use:   "cas KEY [VALUE]",
 		Short: "Compare and swap: write a value if a condition holds (exit code 4 if not)",
-		Example: `  flotilla kv cas lock me --if-absent
+		Example: `  flotilla kv cas lock me --if-absent --ttl 30s
   flotilla kv cas counter 8 --if-value 7
   flotilla kv cas lock --if-value me --delete`,
 		Args: cli.RangeArgs(1, 2),
@@ -45,13 +46,16 @@ func casCommand(a *cli.App) *cobra.Command {
 			if len(opts) != 1 {
 				return cli.Usagef("specify exactly one of --if-value, --if-version, --if-absent and --if-exists")
 			}
+			expiry, err := ttl.options()
+			if err != nil {
+				return err
+			}
+			opts = append(opts, expiry...)
 			var next []byte
 			if remove {
 				opts = append(opts, client.ThenDelete())
-			} else {
-				if next, err = readValue(a, args[1]); err != nil {
-					return err
-				}
+			} else if next, err = readValue(a, args[1]); err != nil {
+				return err
 			}
 			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 				v, err := c.CompareAndSwap(ctx, key, nil, next, opts...)
@@ -67,6 +71,7 @@ func casCommand(a *cli.App) *cobra.Command {
 	cmd.Flags().BoolVar(&absent, "if-absent", false, "write only if the key does not exist")
 	cmd.Flags().BoolVar(&exists, "if-exists", false, "write only if the key exists")
 	cmd.Flags().BoolVar(&remove, "delete", false, "delete the key instead of writing a value")
+	ttl.register(cmd, ttlHelp)
 	cli.HexFlag(cmd, &inHex)
 	return cmd
 }

@@ -24,6 +24,9 @@ etcd export), users and roles (flotilla access ls), and placement rules (flotill
 get). It also omits keys that are attached to a session, such as locks: an import creates no
 sessions, so nothing would ever delete these keys. Only a cluster administrator can identify them.
 
+Keys with a TTL need --format jsonl, which keeps their expiry. A tsv export omits them with a
+warning, because an import would make them permanent.
+
 Use --checksum for backups. It adds a header and a trailer line, which let kv import detect any
 truncation or corruption. Without them, a file truncated between two lines looks complete.
 
@@ -42,8 +45,9 @@ type exporter struct {
 	start, end   []byte
 	opts         []client.ScanOption
 
-	records int64
-	omitted sessionFilter
+	records  int64
+	omitted  sessionFilter
+	expiring kvfile.ExpiryFilter
 }
 
 func exportCommand(a *cli.App) *cobra.Command {
@@ -134,7 +138,7 @@ func (e *exporter) scan(
 				return fmt.Errorf("cannot identify the keys that are attached to sessions (--session-keys exports them too): %w", err)
 			}
 		}
-		if e.omitted.skip(row) {
+		if e.omitted.skip(row) || e.expiring.Skip(e.format, row) {
 			continue
 		}
 		if err := each(row); err != nil {
@@ -155,6 +159,9 @@ const (
 // printOmissions lists the data that the export does not contain.
 func (e *exporter) printOmissions(ctx context.Context, c *client.Client) {
 	a := e.app
+	if warning := e.expiring.Warning(); warning != "" {
+		a.Logf("warning  %s", warning)
+	}
 	switch {
 	case e.omitted.denied:
 		a.Logf("warning  only a cluster administrator can identify keys that are attached to sessions, such as locks: the export may contain some, and an import would make them permanent")

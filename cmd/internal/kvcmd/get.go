@@ -24,7 +24,8 @@ func getCommand(a *cli.App) *cobra.Command {
 		Use:   "get KEY...",
 		Short: "Print a key's value (exit code 3 if the key does not exist)",
 		Long: `Print the value of one key, or several keys and values in the format of kv scan. If a key does
-not exist, the others are still printed and the exit code is 3.`,
+not exist, the others are still printed and the exit code is 3. With -o json, a key with a TTL
+has the time at which it expires.`,
 		Example: `  flotilla kv get hello
   flotilla kv get user/1 user/2 -o json
   flotilla kv get hello --at 5m          # as it was five minutes ago
@@ -55,7 +56,9 @@ not exist, the others are still printed and the exit code is 3.`,
 				case err != nil:
 					return err
 				case a.IsJSON():
-					return a.PrintJSON(kvfile.NewRecord(keys[0], r.Value, r.Version))
+					record := kvfile.NewRecord(keys[0], r.Value, r.Version)
+					record.Expires.Time = r.Expires
+					return a.PrintJSON(record)
 				case raw:
 					_, err = a.Stdout.Write(r.Value)
 				case cli.IsTerminal(a.Stdout):
@@ -93,7 +96,9 @@ func getAll(
 			case errors.Is(err, client.ErrNotFound):
 				missing = append(missing, strconv.Quote(string(key)))
 			case err == nil:
-				err = write(w, client.KeyValue{Key: key, Value: r.Value, Version: r.Version})
+				err = write(w, client.KeyValue{
+					Key: key, Value: r.Value, Version: r.Version, Expires: r.Expires,
+				})
 				fallthrough
 			default:
 				if err != nil {

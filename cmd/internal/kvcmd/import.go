@@ -57,6 +57,7 @@ type importLine struct {
 	number     int64
 	end        int64 // last line of a multi-line record
 	key, value []byte
+	expires    time.Time
 }
 
 func (l *importLine) bytes() int { return len(l.key) + len(l.value) }
@@ -70,7 +71,8 @@ tabs in the data as ␉ and newlines as ␊.
   tsv    key, tab, value; tabs, newlines and backslashes are escaped as \t, \n and \\
   csv    key, separator, value, as spreadsheets write them: a quoted field may contain
          separators, line breaks and doubled quotes, and backslashes are literal
-  jsonl  {"key":"…","value":"…"}, or key_b64 and value_b64 for binary data
+  jsonl  {"key":"…","value":"…"}, or key_b64 and value_b64 for binary data; a key with
+         "expires":"2030-01-31T12:00:00Z" expires at that time
 
 Output of kv export is recognized by its sorted keys and read byte for byte. If such a file also
 looks like spreadsheet output, nothing is written until you choose with a flag. Scripts should
@@ -208,7 +210,7 @@ func (im *importer) feed(queues []chan importLine) (number int64, err error) {
 			im.fail(im.rows.Line+1, im.rows.Line+1, fmt.Errorf("cannot read the input: %w", err))
 			return im.rows.Line, nil
 		}
-		l := importLine{r.Line, im.rows.Line, bytes.Clone(r.Key), bytes.Clone(r.Value)}
+		l := importLine{r.Line, im.rows.Line, bytes.Clone(r.Key), bytes.Clone(r.Value), r.Expires}
 		if err := im.limiter.acquire(l.bytes()); err != nil {
 			im.fail(r.Line, l.end, err)
 			return r.Line, nil
@@ -233,7 +235,7 @@ func (im *importer) write(c *client.Client, q chan importLine) {
 			im.limiter.release(l.bytes(), false)
 			continue
 		}
-		_, err := c.Put(im.limiter, l.key, l.value)
+		_, err := c.PutWith(im.limiter, l.key, l.value, client.ExpiresAt(l.expires))
 		im.limiter.release(l.bytes(), err == nil)
 		if err != nil {
 			im.fail(l.number, l.end, err)
@@ -396,7 +398,7 @@ func (im *importer) dryRun() error {
 			break
 		}
 		if err == nil {
-			err = write(w, client.KeyValue{Key: r.Key, Value: r.Value})
+			err = write(w, client.KeyValue{Key: r.Key, Value: r.Value, Expires: r.Expires})
 		}
 		if err != nil {
 			return errors.Join(err, w.Flush())

@@ -111,12 +111,16 @@ func (b *bulkImport) read(ctx context.Context) error {
 		b.records, b.bytes = b.records+1, b.bytes+int64(len(r.Key)+len(r.Value))
 		key = kv.UserKey(key[:0], r.Key)
 		row := rows.Row{Key: key, Value: r.Value, Timestamp: hlc.Timestamp(b.records)}
+		if !r.Expires.IsZero() {
+			row.Expiry = r.Expires.UnixMilli()
+		}
 		if err := b.sorter.Add(row); err != nil {
 			return err
 		}
 		b.sampler.Add(key, len(r.Value))
 		if len(r.Value) > len(b.largest.Value) {
 			b.largest, b.largestLine = row.Clone(), r.Line
+			b.largest.Expiry = 0 // a dry run must not raise the cluster version
 		}
 		if b.records%recordsPerProgress == 0 {
 			b.showProgress(func(now time.Time) string {

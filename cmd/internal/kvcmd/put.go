@@ -14,14 +14,20 @@ import (
 
 func putCommand(a *cli.App) *cobra.Command {
 	var inHex bool
+	var ttl ttlFlag
 	cmd := &cobra.Command{
 		Use:   "put KEY VALUE",
 		Short: "Write a value; if VALUE is -, read it from stdin",
 		Example: `  flotilla kv put hello world
+  flotilla kv put session/42 ada --ttl 30m
   flotilla kv put photo - < photo.jpg`,
 		Args: cli.ExactArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			key, err := cli.ParseKey(args[0], inHex)
+			if err != nil {
+				return err
+			}
+			opts, err := ttl.options()
 			if err != nil {
 				return err
 			}
@@ -30,7 +36,7 @@ func putCommand(a *cli.App) *cobra.Command {
 				return err
 			}
 			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-				version, err := c.Put(ctx, key, value)
+				version, err := c.PutWith(ctx, key, value, opts...)
 				if err != nil {
 					return err
 				}
@@ -38,9 +44,12 @@ func putCommand(a *cli.App) *cobra.Command {
 			})
 		},
 	}
+	ttl.register(cmd, ttlHelp)
 	cli.HexFlag(cmd, &inHex)
 	return cmd
 }
+
+const ttlHelp = "delete the key after this `duration`, such as 30s, 15m or 7d (default: never, even if the key had a TTL)"
 
 // maxStdinValue limits a value read from stdin. Nodes enforce a lower limit.
 const maxStdinValue = 32 << 20

@@ -134,6 +134,7 @@ func newEventWriter(a *cli.App, inHex bool) eventWriter {
 	if a.IsJSON() {
 		return func(w *bufio.Writer, e client.Event, resume client.Version) error {
 			r := kvfile.NewRecord(e.Key, e.Value, e.Version)
+			r.Expires.Time = e.Expires
 			r.Deleted, r.After, r.AfterString = e.Deleted, resume, cli.DecimalString(resume)
 			return kvfile.EncodeRecord(w, r)
 		}

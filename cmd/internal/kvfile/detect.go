@@ -86,7 +86,7 @@ func (l *exportProbe) add(number int64, line []byte) {
 	}
 	l.ordered = l.ordered && (l.lines == 1 || bytes.Compare(l.lastKey, key) < 0)
 	l.lastKey = key
-	l.note(Row{number, key, value})
+	l.note(Row{Line: number, Key: key, Value: value})
 }
 
 // allReturn reports whether every line ends with a carriage return.

@@ -22,6 +22,7 @@ import (
 // all other bytes are unchanged.
 //
 // jsonl: {"key":…,"value":…}, or base64 in key_b64 and value_b64 for data that is not valid UTF-8.
+// A key with a TTL also has "expires", an RFC 3339 time.
 // The import ignores the fields version, version_string and key_hex, which kv scan adds.
 
 // RowWriter writes one row.
@@ -79,6 +80,7 @@ var (
 	errTabs     = errors.New(`more than one tab; write a tab inside a key or value as \t`)
 	errEmptyKey = errors.New("the key is empty")
 	errLongKey  = errors.New("key too long")
+	errExpiry   = errors.New("expires must be a time between 1970 and 4199, such as 2030-01-31T12:00:00Z")
 	errEscape   = errors.New(`the valid escapes are \t, \n and \\`)
 )
 
@@ -128,7 +130,7 @@ func unescape(b []byte) ([]byte, error) {
 
 // WriteJSON writes a row in the jsonl export format.
 func WriteJSON(w *bufio.Writer, row client.KeyValue) error {
-	var r Record
+	r := Record{Expires: Expiry{row.Expires}}
 	r.Key, r.KeyB64 = cli.TextOrBase64(row.Key)
 	r.Value, r.ValueB64 = cli.TextOrBase64(row.Value)
 	return EncodeRecord(w, r)
@@ -136,7 +138,9 @@ func WriteJSON(w *bufio.Writer, row client.KeyValue) error {
 
 // WriteVersioned writes a row as JSON, with its version and hex key.
 func WriteVersioned(w *bufio.Writer, row client.KeyValue) error {
-	return EncodeRecord(w, NewRecord(row.Key, row.Value, row.Version))
+	r := NewRecord(row.Key, row.Value, row.Version)
+	r.Expires.Time = row.Expires
+	return EncodeRecord(w, r)
 }
 
 // EncodeRecord writes a record as one line of JSON.
@@ -146,14 +150,16 @@ func EncodeRecord(w *bufio.Writer, r Record) error {
 	return e.Encode(r)
 }
 
-func parseJSON(line []byte) (key, value []byte, err error) {
+func parseJSON(line []byte) (key, value []byte, err error) { return decodeJSON(line, &Record{}) }
+
+// decodeJSON is like parseJSON, and leaves the other fields in r.
+func decodeJSON(line []byte, r *Record) (key, value []byte, err error) {
 	if !utf8.Valid(line) {
 		return nil, nil, errors.New("not valid UTF-8; use key_b64 and value_b64 for binary data, or specify the file's encoding, such as --encoding windows-1252")
 	}
 	d := json.NewDecoder(bytes.NewReader(line))
 	d.DisallowUnknownFields()
-	var r Record
-	if err := d.Decode(&r); err != nil {
+	if err := d.Decode(r); err != nil {
 		return nil, nil, fmt.Errorf("not a JSON object with key and value: %s", jsonRemedy(err))
 	}
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {

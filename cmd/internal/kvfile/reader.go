@@ -9,6 +9,7 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
 )
@@ -65,6 +66,7 @@ type Reader struct {
 type Row struct {
 	Line       int64 // line on which the record starts
 	Key, Value []byte
+	Expires    time.Time // zero unless a jsonl record has an expiry
 }
 
 func newReader(in io.Reader, f form) *Reader {
@@ -124,7 +126,7 @@ func (s *Reader) Next() (r Row, err error) {
 			err = s.check(line)
 		}
 		if err == nil {
-			r.Key, r.Value, err = s.parse(line, end)
+			r.Key, r.Value, err = s.parse(line, end, &r.Expires)
 		}
 		if s.guessed && errors.Is(err, errEscape) {
 			err = fmt.Errorf("%w: use --format csv if backslashes are literal", err)
@@ -201,7 +203,7 @@ func (s *Reader) readLine() (line, end []byte, err error) {
 var errMixedEnds = errors.New("it ends with LF, but the earlier lines end with CRLF: use consistent line endings, or pass --exact=false to accept both")
 
 // parse parses the row that starts with line. A quoted field may span further lines.
-func (s *Reader) parse(line, end []byte) (key, value []byte, err error) {
+func (s *Reader) parse(line, end []byte, expires *time.Time) (key, value []byte, err error) {
 	if s.windows && len(end) == 1 && end[0] == '\n' {
 		return nil, nil, errMixedEnds
 	}
@@ -210,7 +212,10 @@ func (s *Reader) parse(line, end []byte) (key, value []byte, err error) {
 	}
 	switch s.format {
 	case "jsonl":
-		return parseJSON(line)
+		var r Record
+		key, value, err = decodeJSON(line, &r)
+		*expires = r.Expires.Time
+		return key, value, err
 	case "tsv":
 		if !s.exact {
 			return s.parseColumns(line)

@@ -15,6 +15,7 @@ type Record struct {
 	Version       client.Version `json:"version,omitempty"`
 	VersionString string         `json:"version_string,omitempty"`
 	KeyHex        *string        `json:"key_hex,omitempty"`
+	Expires       Expiry         `json:"expires,omitzero"`
 	Deleted       bool           `json:"deleted,omitempty"` // set only by kv watch
 	// After is the --after value that resumes a watch from this point. It is less than Version if
 	// more changes with the same version follow, so that resuming does not skip them.

@@ -57,7 +57,9 @@ func (t *transaction) get(steps []Step) error {
 	}
 	all, err := t.tx.GetAll(keys...)
 	for i, r := range all {
-		t.rows = append(t.rows, client.KeyValue{Key: keys[i], Value: r.Value, Version: r.Version})
+		t.rows = append(t.rows, client.KeyValue{
+			Key: keys[i], Value: r.Value, Version: r.Version, Expires: r.Expires,
+		})
 	}
 	return err
 }

@@ -1,0 +1,111 @@
+package client
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// MaxTTL is the longest time to live of a key: 100 years.
+const MaxTTL = kv.MaxTTL
+
+// TTL makes a written value expire d after the write, according to the cluster's clocks. It needs
+// no session and no running client. Pass it to [Client.PutWith], [Tx.PutWith], [Client.AddWith],
+// [Client.CompareAndSwap] or [PutOp]:
+//
+//	_, err := c.PutWith(ctx, key, value, client.TTL(30*time.Minute))
+//
+// From its expiry on, the key does not exist for reads, conditions and transactions, and watchers
+// receive its deletion shortly afterwards. A snapshot from before the expiry still has the key.
+// Each write sets a new expiry or, without this option, removes it. Only additions keep it.
+//
+// d is rounded up to a millisecond. Unless it is positive and at most [MaxTTL], the write fails
+// with [ErrInvalid]. Every node of the cluster must support TTLs.
+func TTL(d time.Duration) CompareOption {
+	return func(o *kv.Op) { o.Lifetime = kv.For(d) }
+}
+
+// ExpiresAt is like [TTL], for a fixed time. A value that is written after that time has already
+// expired. The zero time means no expiry, so passing [Result.Expires] keeps a key's expiry.
+func ExpiresAt(t time.Time) CompareOption {
+	var lifetime kv.Lifetime
+	switch {
+	case t.IsZero():
+	case t.Before(time.UnixMilli(1)):
+		lifetime = kv.Until(-1) // out of range
+	case t.After(time.UnixMilli(kv.MaxExpiry)):
+		lifetime = kv.Until(kv.MaxExpiry + 1) // out of range
+	default:
+		lifetime = kv.Until(t.UnixMilli())
+	}
+	return func(o *kv.Op) { o.Lifetime = lifetime }
+}
+
+// PutWith is like [Client.Put], with options: a [TTL], a condition such as [IfAbsent], or both. If
+// the condition fails, the error is a [*ConflictError].
+func (c *Client) PutWith(
+	ctx context.Context, key, value []byte, opts ...CompareOption,
+) (Version, error) {
+	op := PutOp(key, value, opts...)
+	request, err := op.request()
+	if err != nil {
+		return 0, err
+	}
+	r, cause := c.do(ctx, &request)
+	if r.Code != kv.CodeOK {
+		return 0, failure("put", key, &r, cause)
+	}
+	return Version(r.Timestamp), nil
+}
+
+// PutWith is like [Tx.Put], and accepts [TTL] or [ExpiresAt]. A TTL starts during the commit. A key
+// that this transaction has attached to a session cannot have one.
+func (tx *Tx) PutWith(key, value []byte, opts ...CompareOption) {
+	lifetime, err := lifetimeOf("put", key, opts)
+	tx.mu.Lock()
+	attached := tx.holders[string(key)] != nil
+	tx.mu.Unlock()
+	if lifetime != 0 && attached {
+		err = invalidOption("put", key, "a key cannot have both a TTL and a session: use PutWith or PutDuring, not both")
+	}
+	if err != nil {
+		tx.set(kv.Op{}, err)
+		return
+	}
+	tx.put(key, value, lifetime)
+}
+
+// expiryOf estimates the expiry of a buffered write, as if the transaction committed now.
+func (tx *Tx) expiryOf(op *kv.Op) time.Time {
+	if op.Lifetime == 0 {
+		return time.Time{}
+	}
+	return kv.ExpiryTime(op.Lifetime.Expiry(tx.c.present()))
+}
+
+// lifetimeOf applies the options of a write that cannot have a condition.
+func lifetimeOf(verb string, key []byte, opts []CompareOption) (kv.Lifetime, error) {
+	if len(opts) == 0 {
+		return 0, nil
+	}
+	op := newOp(kv.Op{}, opts).op
+	var err error
+	if op.Expect != kv.ExpectNothing || op.Delete {
+		err = invalidOption(verb, key, "this write accepts only the options TTL and ExpiresAt: to check a condition, read the key in a transaction")
+	}
+	return op.Lifetime, cmp.Or(err, checkLifetime(verb, key, &op))
+}
+
+func checkLifetime(verb string, key []byte, op *kv.Op) error {
+	if err := op.Lifetime.Check(op.Delete); err != nil {
+		return invalidOption(verb, key, err.Error())
+	}
+	return nil
+}
+
+func invalidOption(verb string, key []byte, detail string) error {
+	return &Error{Verb: verb, Key: bytes.Clone(key), Kind: ErrInvalid, Detail: detail}
+}

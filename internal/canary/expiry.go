@@ -1,0 +1,28 @@
+package canary
+
+// Planted bugs in per-key expiry.
+const (
+	// the row cache serves a value that has expired
+	ExpiryIgnoredByCache Bug = "expiry-ignored-by-cache"
+	// a get that reads below a write in flight returns a value that expired after that write
+	ExpiryBelowWrites Bug = "expiry-below-writes"
+	// a leader whose clock is stuck at its durable bound decides what has expired
+	ExpiryOnStuckClock Bug = "expiry-on-stuck-clock"
+	// a write is not evaluated again when a value expires before it takes its timestamp
+	ExpiryBeforeTimestamp Bug = "expiry-before-timestamp"
+	// a condition fails on an expired value without a lease that covers the expiry
+	ExpiryUnconfirmed Bug = "expiry-unconfirmed"
+	// the validation of a transaction's reads ignores values that have expired since
+	ExpiryNotValidated Bug = "expiry-not-validated"
+	// a transaction may commit after a value that it has locked expires
+	ExpiryPassesLock Bug = "expiry-passes-lock"
+	// a sweep deletes a key that was written again after the sweep read it
+	ExpiryDeletesRenewed Bug = "expiry-deletes-renewed"
+)
+
+func expiryBugs() []Bug {
+	return []Bug{
+		ExpiryIgnoredByCache, ExpiryBelowWrites, ExpiryOnStuckClock, ExpiryBeforeTimestamp,
+		ExpiryUnconfirmed, ExpiryNotValidated, ExpiryPassesLock, ExpiryDeletesRenewed,
+	}
+}
