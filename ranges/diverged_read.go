@@ -113,7 +113,7 @@ func readPage(r mvcc.Reader, start, end []byte) (page *adminpb.ReadCopyReply, er
 		}
 		page.Rows = append(page.Rows, &adminpb.CopyRow{
 			Key: bytes.Clone(key), Version: uint64(ts), Value: bytes.Clone(v.Value),
-			Deleted: v.Tombstone,
+			Deleted: v.Tombstone, Expiry: v.Expiry,
 		})
 		size += len(key) + len(v.Value)
 	}
@@ -132,7 +132,7 @@ func readIntents(r mvcc.Reader, start, end []byte) (*adminpb.ReadCopyReply, erro
 		v := l.Version
 		all = append(all, &adminpb.CopyIntent{
 			Key: l.Key, Client: v.Identity.Client, Sequence: v.Identity.Sequence,
-			Timestamp: uint64(l.At), Value: v.Value, Deleted: v.Tombstone,
+			Timestamp: uint64(l.At), Value: v.Value, Deleted: v.Tombstone, Expiry: v.Expiry,
 		})
 	}
 	for _, rec := range records {

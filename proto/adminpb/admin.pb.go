@@ -4653,6 +4653,7 @@ type CopyIntent struct {
 	CommitRecord  bool                   `protobuf:"varint,5,opt,name=commit_record,json=commitRecord,proto3" json:"commit_record,omitempty"`
 	Value         []byte                 `protobuf:"bytes,6,opt,name=value,proto3" json:"value,omitempty"` // for a lock: the value that the transaction writes
 	Deleted       bool                   `protobuf:"varint,7,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	Expiry        int64                  `protobuf:"varint,8,opt,name=expiry,proto3" json:"expiry,omitempty"` // of the value, in Unix milliseconds, or 0
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4736,6 +4737,13 @@ func (x *CopyIntent) GetDeleted() bool {
 	return false
 }
 
+func (x *CopyIntent) GetExpiry() int64 {
+	if x != nil {
+		return x.Expiry
+	}
+	return 0
+}
+
 // CopyRow is the latest version of a key in one replica.
 type CopyRow struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -4743,6 +4751,7 @@ type CopyRow struct {
 	Version       uint64                 `protobuf:"fixed64,2,opt,name=version,proto3" json:"version,omitempty"`
 	Value         []byte                 `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
 	Deleted       bool                   `protobuf:"varint,4,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	Expiry        int64                  `protobuf:"varint,5,opt,name=expiry,proto3" json:"expiry,omitempty"` // of the value, in Unix milliseconds, or 0
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4803,6 +4812,13 @@ func (x *CopyRow) GetDeleted() bool {
 		return x.Deleted
 	}
 	return false
+}
+
+func (x *CopyRow) GetExpiry() int64 {
+	if x != nil {
+		return x.Expiry
+	}
+	return 0
 }
 
 type ReadCopyReply struct {
@@ -5531,7 +5547,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05after\x18\x03 \x01(\fR\x05after\x12\x18\n" +
-	"\aintents\x18\x04 \x01(\bR\aintents\"\xc5\x01\n" +
+	"\aintents\x18\x04 \x01(\bR\aintents\"\xdd\x01\n" +
 	"\n" +
 	"CopyIntent\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x16\n" +
@@ -5540,12 +5556,14 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\ttimestamp\x18\x04 \x01(\x06R\ttimestamp\x12#\n" +
 	"\rcommit_record\x18\x05 \x01(\bR\fcommitRecord\x12\x14\n" +
 	"\x05value\x18\x06 \x01(\fR\x05value\x12\x18\n" +
-	"\adeleted\x18\a \x01(\bR\adeleted\"e\n" +
+	"\adeleted\x18\a \x01(\bR\adeleted\x12\x16\n" +
+	"\x06expiry\x18\b \x01(\x03R\x06expiry\"}\n" +
 	"\aCopyRow\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x06R\aversion\x12\x14\n" +
 	"\x05value\x18\x03 \x01(\fR\x05value\x12\x18\n" +
-	"\adeleted\x18\x04 \x01(\bR\adeleted\"\xa4\x01\n" +
+	"\adeleted\x18\x04 \x01(\bR\adeleted\x12\x16\n" +
+	"\x06expiry\x18\x05 \x01(\x03R\x06expiry\"\xa4\x01\n" +
 	"\rReadCopyReply\x12+\n" +
 	"\x04rows\x18\x01 \x03(\v2\x17.flotilla.admin.CopyRowR\x04rows\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04more\x12\x1c\n" +

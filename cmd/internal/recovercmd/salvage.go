@@ -65,7 +65,9 @@ func (s *salvage) add(theirs, ours *adminpb.CopyRow, collected uint64) error {
 		}
 		return s.records.addJSON(r)
 	}
-	row := client.KeyValue{Key: user, Value: theirs.GetValue()}
+	row := client.KeyValue{
+		Key: user, Value: theirs.GetValue(), Expires: kv.ExpiryTime(theirs.GetExpiry()),
+	}
 	switch {
 	case theirs.GetDeleted():
 		return s.deleted.add(row)

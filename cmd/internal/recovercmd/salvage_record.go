@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/cmd/internal/kvfile"
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -20,11 +21,12 @@ type salvageRecord struct {
 	Kind     string `json:"kind"`
 	Keyspace string `json:"keyspace,omitempty"`
 	// The key and value as the client wrote them, in the _b64 fields if they are not UTF-8.
-	Key      *string `json:"key,omitempty"`
-	KeyB64   *string `json:"key_b64,omitempty"`
-	Value    *string `json:"value,omitempty"`
-	ValueB64 *string `json:"value_b64,omitempty"`
-	Deleted  bool    `json:"deleted,omitempty"`
+	Key      *string       `json:"key,omitempty"`
+	KeyB64   *string       `json:"key_b64,omitempty"`
+	Value    *string       `json:"value,omitempty"`
+	ValueB64 *string       `json:"value_b64,omitempty"`
+	Deleted  bool          `json:"deleted,omitempty"`
+	Expires  kvfile.Expiry `json:"expires,omitzero"`
 	// Unsure is set if the kept replica lacks the row and may have deleted it long ago.
 	Unsure      bool   `json:"unsure,omitempty"`
 	Version     uint64 `json:"version_string,string"`
@@ -121,6 +123,7 @@ func newIntentRecord(i *adminpb.CopyIntent) salvageRecord {
 	if !i.GetCommitRecord() {
 		r.Kind = "transaction_write"
 		r.setValue(i.GetValue())
+		r.Expires.Time = kv.ExpiryTime(i.GetExpiry())
 	}
 	if user, ok := kv.StripUserKey(i.GetKey()); ok {
 		r.Key, r.KeyB64 = cli.TextOrBase64(user)
