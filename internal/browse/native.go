@@ -35,7 +35,7 @@ func nativeEntry(key, value []byte, v client.Version, expires time.Time) Entry {
 }
 
 func eventEntry(e client.Event) Entry {
-	entry := nativeEntry(e.Key, e.Value, e.Version, time.Time{})
+	entry := nativeEntry(e.Key, e.Value, e.Version, e.Expires)
 	entry.Absent = e.Deleted
 	return entry
 }
@@ -67,7 +67,7 @@ func (n *native) scan(ctx context.Context, start, end []byte, limit int) (all []
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, nativeEntry(row.Key, nil, row.Version, time.Time{}))
+		all = append(all, nativeEntry(row.Key, nil, row.Version, row.Expires))
 	}
 	return all, nil
 }
@@ -88,7 +88,7 @@ func (n *native) read(ctx context.Context, key []byte, opts ...client.GetOption)
 	if errors.Is(err, client.ErrNotFound) {
 		return Entry{Key: key, Absent: true}, nil
 	}
-	return nativeEntry(key, r.Value, r.Version, time.Time{}), err
+	return nativeEntry(key, r.Value, r.Version, r.Expires), err
 }
 
 // lastChange replays ever longer intervals that end at at, because only a watch reveals deletions
@@ -177,6 +177,7 @@ func (n *native) write(ctx context.Context, w Write) (uint64, error) {
 		if session != nil {
 			return n.writeAttached(ctx, w, session.ID)
 		}
+		opts = append(opts, client.ExpiresAt(current.Expires))
 	}
 	v, err := n.c.CompareAndSwap(ctx, w.Key, nil, w.Value, opts...)
 	if errors.Is(err, client.ErrConflict) {

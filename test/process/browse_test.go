@@ -194,12 +194,15 @@ func checkBindingsAreKept(s browsed, cl *client.Client) {
 		key := fmt.Sprint("bound/", detach)
 		_, err = session.Put(s.Context(), []byte(key), nil)
 		s.check(err)
+		_, err = cl.PutWith(s.Context(), []byte("ttl"), nil, client.TTL(time.Hour))
+		s.check(err)
 		s.etcd(cl, &pb.PutRequest{Key: []byte(key), Lease: 7}, &pb.PutResponse{})
-		edit := browse.Write{Value: []byte("edited"), Detach: detach}
+		expires, edit := s.get("ttl").Expires, browse.Write{Value: []byte("edited"), Detach: detach}
 		s.write(key, edit)
+		s.write("ttl", edit)
 		space.write(key, edit)
-		if (space.get(key).Lease == 7) == detach {
-			s.Errorf("detach %v: %+v", detach, space.get(key))
+		if s.get("ttl").Expires.Equal(expires) == detach || (space.get(key).Lease == 7) == detach {
+			s.Errorf("detach %v: %+v, %+v", detach, s.get("ttl"), space.get(key))
 		}
 	}
 	s.check(session.End(s.Context()))
