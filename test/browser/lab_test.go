@@ -1,0 +1,152 @@
+package browser
+
+import (
+	"flag"
+	"fmt"
+	"os"
+	"testing"
+
+	"github.com/chromedp/cdproto/emulation"
+	"github.com/chromedp/chromedp"
+	"github.com/chromedp/chromedp/kb"
+)
+
+//lint:allow package-var flags
+var readmePicture = flag.String("readme-picture", "", "save the README's picture of the Lab in this file")
+
+func openLab(t *testing.T) *tab {
+	b := openTab(t, startCommand(t, "demo", "--no-open"))
+	b.waitFor("document.querySelectorAll('.cable.replicating').length === 4")
+	return b
+}
+
+// nextStep runs a step of the story, and waits for its result.
+func (b *tab) nextStep(step int) {
+	b.t.Helper()
+	b.click(".lab-story .primary", "")
+	b.waitFor(fmt.Sprintf(`document.querySelector('.lab-story[data-step="%d"] .primary[aria-disabled=false]')`, step))
+}
+
+// labLeader returns the node that the page shows as the leader.
+func (b *tab) labLeader() (id int) {
+	b.t.Helper()
+	b.waitFor("(window.leader = Number(document.querySelector('.lab-node.leads')?.dataset.node))")
+	b.eval("window.leader", &id)
+	return id
+}
+
+func labNode(id int) string { return fmt.Sprintf(`.lab-node[data-node="%d"]`, id) }
+
+// postStatus posts to a route with the page's credentials, and returns the error's kind or "ok".
+func (b *tab) postStatus(path, body string) (kind string) {
+	b.t.Helper()
+	b.eval(fmt.Sprintf(`import('/assets/api.js').then((api) => api.post(%q, %s)).then(() => 'ok', (e) => e.kind)`,
+		path, body), &kind)
+	return kind
+}
+
+func TestLabStory(t *testing.T) {
+	b := openLab(t)
+	b.screenshot("lab")
+	b.nextStep(1)
+	old := b.labLeader()
+	b.nextStep(2)
+	b.waitText(labNode(old)+".unplugged", "Knows no leader")
+	b.waitText(".stat", fmt.Sprintf("n%d to n", old))
+	successor := b.labLeader()
+	b.nextStep(3)
+	b.waitText(".lab-title", fmt.Sprintf("n%d serves neither", old))
+	b.waitFor("[...document.querySelectorAll('.lab-request .badge')].filter((e) => e.textContent === 'not-leader').length === 4")
+	b.waitText(".stat-value", "Linearizable")
+	b.screenshot("lab-story")
+	b.saveReadmePicture()
+	b.run(chromedp.Reload())
+	b.nextStep(4)
+	b.waitText(".lab-title", fmt.Sprintf("n%d is in charge", successor))
+	b.waitText(".lab-chapter", fmt.Sprintf("reads n%d, so the writes sent to n%d never took effect", successor, old))
+	b.waitText(labNode(old), fmt.Sprintf("Follows n%d", successor))
+	b.screenshot("lab-story-end")
+
+	// A replay in which the user interferes before every step.
+	b.nextStep(1)
+	b.click(labNode(b.labLeader())+" button", "Kill")
+	b.waitText(".lab-node", "Killed")
+	b.nextStep(2)
+	b.waitText(".lab-chapter", "undid your changes")
+	b.click(".lab-node.unplugged button", "Plug in")
+	b.waitFor("!document.querySelector('.lab-node.unplugged')")
+	b.nextStep(3)
+	b.waitText(".lab-title", "serves neither")
+	b.click(labNode(b.labLeader())+" button", "Pause")
+	b.waitText(".lab-node", "Paused")
+	b.nextStep(4)
+	b.waitText(".lab-title", "is in charge")
+	b.waitText(".stat-value", "Linearizable")
+	b.click(".lab-story button", "Finish")
+	b.waitFor("import('/assets/api.js').then((api) => api.get('/api/status')).then((s) => { window.resumed = !s.paused_by; }), window.resumed")
+}
+
+func (b *tab) saveReadmePicture() {
+	if *readmePicture == "" {
+		return
+	}
+	var png []byte
+	b.run(emulation.SetEmulatedMedia().WithFeatures([]*emulation.MediaFeature{{Name: "prefers-color-scheme", Value: "light"}}),
+		chromedp.EmulateViewport(1360, 752, chromedp.EmulateScale(1.5)),
+		evaluate("document.activeElement.blur(); scrollTo(0, 0)", nil), chromedp.CaptureScreenshot(&png),
+		chromedp.EmulateViewport(wideWindow, windowHeight))
+	if len(png) > 300_000 {
+		b.t.Errorf("the picture has %d bytes, which is too much for a README", len(png))
+	}
+	if err := os.WriteFile(*readmePicture, png, 0o644); err != nil {
+		b.t.Fatal(err)
+	}
+}
+
+func TestLabFaults(t *testing.T) {
+	b := openLab(t)
+	for _, body := range []string{`{do: 'kill', node: 6}`, `{do: 'cut', node: 1, peer: 1}`, `{do: 'melt', node: 1}`} {
+		if kind := b.postStatus("/api/lab/fault", body); kind != "invalid" {
+			t.Errorf("%s: %s, want invalid", body, kind)
+		}
+	}
+	// Cut the leader's four cables from the keyboard. Clients still reach it, so the others elect a
+	// leader only if the relays attribute every connection to the right node.
+	old := b.labLeader()
+	for peer := 1; peer <= 5; peer++ {
+		if peer != old {
+			cable := fmt.Sprintf(`document.querySelector('[data-cable="%d-%d"]')`, min(old, peer), max(old, peer))
+			b.eval(cable+".focus()", nil)
+			b.press(kb.Enter)
+			b.waitFor(cable + ".classList.contains('cut')")
+		}
+	}
+	b.waitText(labNode(old), "Knows no leader")
+	b.waitFor(fmt.Sprintf(`document.querySelector('%s dd.toned')`, labNode(old))) // its log falls behind
+	b.screenshot("lab-cut")
+
+	b.click(labNode(b.labLeader())+" button", "Kill")
+	b.waitText(".lab-node", "Killed")
+	b.click(labNode(b.labLeader())+" button", "Pause")
+	b.waitText(".lab-node", "Paused")
+	b.waitText(".stat-value", "Failing")
+	b.screenshot("lab-no-quorum")
+
+	b.click("button", "Heal everything")
+	b.waitFor("document.querySelectorAll('.cable.replicating').length === 4")
+	b.waitText(".stat-value", "Succeeding")
+	b.waitText(".stat-value", "Linearizable")
+	b.click(`[data-cable="1-2"]`, "")
+	b.waitFor("document.querySelector('.cable.cut')")
+}
+
+func TestPlainConsoleHasNoFaultControls(t *testing.T) {
+	b := openConsole(t, "/")
+	b.waitText("nav.pages", "Overview")
+	b.waitFor("!" + find("nav.pages a", "Lab"))
+	for _, path := range []string{"/api/lab/fault", "/api/lab/story"} {
+		if kind := b.postStatus(path, `{do: 'heal'}`); kind != "not-found" {
+			t.Errorf("POST %s: %s, want not-found", path, kind)
+		}
+	}
+}
