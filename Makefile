@@ -69,6 +69,11 @@ build: ## build flotilla-node, flotilla and flotilla-loadtest into bin/
 cluster: build ## build, then start three nodes on this machine and wait until they are healthy
 	@scripts/cluster up
 
+.PHONY: screenshot
+screenshot: build ## take the README's picture of the demo's Lab page (needs Chromium)
+	cd test/browser && FLOTILLA_REQUIRE_BROWSER=1 $(GO) test -count=1 -run '^TestLabStory$$' . \
+	  -bin $(abspath $(BIN)) -readme-picture $(CURDIR)/docs/lab.png
+
 .PHONY: test
 test: ## run before each commit: static checks, unit tests, a few seeds, quick process tests
 	@$(MAKE) -j4 test-unit process-quick sim-quick static test-manual test-browser
