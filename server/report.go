@@ -30,7 +30,7 @@ import (
 const (
 	reportEvery    = 100 * time.Millisecond // minimum interval between reports
 	heartbeatEvery = time.Second
-	startingEvery  = 200 * time.Millisecond // heartbeat interval until the node is registered
+	eagerEvery     = 200 * time.Millisecond // heartbeat interval while the node expects news
 	reportTimeout  = 2 * time.Second
 	// maxRangesPerReport and maxReportKeyBytes limit the range reports in one message; the rest go
 	// in the next. Keys are the only part of a range report that can be large.
@@ -59,6 +59,7 @@ type reporter struct {
 	draining  bool // as last reported
 	usage     cpuUsage
 	lastSent  time.Time
+	commanded time.Time     // when the latest command arrived
 	protected hlc.Timestamp // oldest protected timestamp, from the driver
 	search    search
 }
@@ -184,8 +185,9 @@ func (r *reporter) due() time.Duration {
 	if len(r.dirty) > 0 || r.requested || r.parts.next > 0 || r.draining != r.n.draining.Load() {
 		return 0
 	}
-	if !r.n.ready.Load() {
-		return startingEvery - time.Since(r.lastSent)
+	// Commands arrive only in replies, and one operator is often followed by another.
+	if !r.n.ready.Load() || time.Since(r.commanded) < heartbeatEvery {
+		return eagerEvery - time.Since(r.lastSent)
 	}
 	return heartbeatEvery - time.Since(r.lastSent)
 }
@@ -256,6 +258,7 @@ func (r *reporter) round(ctx context.Context) error {
 		return nil
 	}
 	for _, o := range reply.GetOrders() {
+		r.commanded = time.Now()
 		r.n.execute(o)
 	}
 	if _, registered := r.n.registry.Address(r.n.self); registered {
