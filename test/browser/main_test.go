@@ -23,15 +23,12 @@ import (
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
-//lint:allow package-var flags
 var (
 	screenshots = flag.String("screenshots", "", "save screenshots in this directory, in both themes and at two widths")
 	binaries    = flag.String("bin", "", "directory of the binaries (default: build them)")
 )
 
-// shared holds what the tests share.
-//
-//lint:allow package-var starting a browser and a cluster for each test would take too long
+// shared holds what would take too long to start for each test.
 var shared struct {
 	browser context.Context
 
@@ -57,6 +54,10 @@ func run(m *testing.M) int {
 		return 0
 	}
 	defer testcluster.RemoveBuilds()
+	if err := buildBinaries(); err != nil {
+		fmt.Println(err)
+		return 1
+	}
 	home, err := os.MkdirTemp("", "flotilla-browser-")
 	if err != nil {
 		fmt.Println(err)
@@ -78,6 +79,21 @@ func run(m *testing.M) int {
 		}
 	}()
 	return m.Run()
+}
+
+// buildBinaries sets -bin, unless it was given. It builds in the main module, because this one
+// lacks the commands' dependencies.
+func buildBinaries() (err error) {
+	if *binaries != "" {
+		return nil
+	}
+	*binaries, err = testcluster.Build("browser", func(dir string) error {
+		cmd := exec.Command("go", "-C", "../..", "build", "-o", dir,
+			"./cmd/flotilla", "./cmd/flotilla-node", "./cmd/flotilla-loadtest")
+		cmd.Env, cmd.Stderr = append(os.Environ(), "CGO_ENABLED=0"), os.Stderr
+		return cmd.Run()
+	})
+	return err
 }
 
 func findBrowser() string {
