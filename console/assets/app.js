@@ -211,7 +211,8 @@ function watchHealth() {
       show({ healthy: 'ok', degraded: 'warn' }[health] ?? 'bad', health[0].toUpperCase() + health.slice(1)),
     onError({ kind }) {
       const neutral = { denied: 'Connected', offline: 'Disconnected', 'signed-out': 'Signed out' }[kind];
-      if (kind !== 'slow') show(neutral ? null : 'bad', neutral ?? 'Unreachable');
+      if (kind === 'slow') show('warn', 'No response'); // the last verdict may be out of date
+      else show(neutral ? null : 'bad', neutral ?? 'Unreachable');
     },
   });
 }
