@@ -11,7 +11,6 @@ import (
 	"github.com/chromedp/chromedp/kb"
 )
 
-//lint:allow package-var flags
 var readmePicture = flag.String("readme-picture", "", "save the README's picture of the Lab in this file")
 
 func openLab(t *testing.T) *tab {
@@ -110,6 +109,7 @@ func TestLabFaults(t *testing.T) {
 			t.Errorf("%s: %s, want invalid", body, kind)
 		}
 	}
+	b.nextStep(1) // pauses placement, which might move the leader
 	// Cut the leader's four cables from the keyboard. Clients still reach it, so the others elect a
 	// leader only if the relays attribute every connection to the right node.
 	old := b.labLeader()
@@ -123,6 +123,8 @@ func TestLabFaults(t *testing.T) {
 	}
 	b.waitText(labNode(old), "Knows no leader")
 	b.waitFor(fmt.Sprintf(`document.querySelector('%s dd.toned')`, labNode(old))) // its log falls behind
+	// The third cut began the measurement, and the fourth must not end it.
+	b.waitText(".stat", fmt.Sprintf("n%d to n", old))
 	b.screenshot("lab-cut")
 
 	b.click(labNode(b.labLeader())+" button", "Kill")

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"runtime"
+	"slices"
 	"sync"
 	"time"
 
@@ -163,10 +164,13 @@ func openClient(ctx context.Context, endpoints []string, name string) (*client.C
 	return client.Open(ctx, endpoints, client.WithDialOptions(grpc.WithUserAgent(name)))
 }
 
+// split splits the sample from right to left. The left half keeps its leader, so no split has to
+// wait for an election.
 func split(ctx context.Context, c *client.Client) error {
-	for _, key := range sampleSplits() {
+	for _, key := range slices.Backward(sampleSplits()) {
+		request := &adminpb.SplitRangeRequest{Key: kv.UserKey(nil, []byte(key))}
 		err := c.Admin(ctx, func(ctx context.Context, a adminpb.AdminClient) error {
-			_, err := a.SplitRange(ctx, &adminpb.SplitRangeRequest{Key: kv.UserKey(nil, []byte(key))})
+			_, err := a.SplitRange(ctx, request)
 			return err
 		})
 		if err != nil {

@@ -110,8 +110,8 @@ func (l *lab) measureFailover(ctx context.Context, cause string, old Node, began
 			defer l.mu.Unlock()
 			l.failovers = appendBounded(l.failovers,
 				Failover{cause, old.ID, id, r.Term, took.Milliseconds()}, maxFailovers)
-			l.log(false, "Writes succeed again")
-			l.events[len(l.events)-1].AfterMillis = took.Milliseconds()
+			e := l.log(false, "Writes succeed again")
+			e.AfterMillis = min(e.AfterMillis, took.Milliseconds()) // excludes the queries above
 			stop()
 			return
 		}

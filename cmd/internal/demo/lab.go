@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/loadtest"
@@ -26,6 +27,8 @@ const (
 	maxFailovers = 10
 	// Events are shown with their delay after the latest action, if it is at most this long.
 	maxEventDelay = 15 * time.Second
+	// Nodes that find the same leader within this time share one event.
+	followerWindow = 2 * slowPoll
 )
 
 // Node is the state of one node, as the page shows it.
@@ -45,8 +48,11 @@ type Event struct {
 	Time   time.Time `json:"time"`
 	Text   string    `json:"text"`
 	Action bool      `json:"action,omitempty"`
+	Term   uint64    `json:"term,omitempty"` // in which the change happened
 	// AfterMillis is the time since the latest action, or 0 if that was long ago.
 	AfterMillis int64 `json:"after_ms,omitempty"`
+
+	followers []uint64 // the nodes that began to follow Term's leader
 }
 
 // State is everything that the Lab page shows.
@@ -86,6 +92,7 @@ type lab struct {
 	// mu.
 	acting      sync.Mutex
 	stopMeasure context.CancelFunc
+	deposed     ids.NodeID // the old leader in the latest measurement
 	stopStep    context.CancelFunc
 
 	mu         sync.Mutex
@@ -207,19 +214,37 @@ func (l *lab) noteChange(id ids.NodeID, was Node, now Replica) {
 	switch {
 	case now.Role == was.Role && now.Term == was.Term && now.Leader == was.Leader:
 	case now.Role == roleLeader:
-		l.log(false, "%v becomes the leader in term %d", id, now.Term)
+		l.log(false, "%v becomes the leader", id).Term = now.Term
 	case !was.voter: // it has only just joined
 	case was.Role == roleLeader && now.Leader == 0:
 		l.log(false, "%v steps down, and knows no leader", id)
 	case was.Role == roleLeader:
-		l.log(false, "%v steps down, and follows %v in term %d", id, now.Leader, now.Term)
-	case now.Leader != 0:
-		l.log(false, "%v follows %v in term %d", id, now.Leader, now.Term)
+		l.log(false, "%v steps down, and follows %v", id, now.Leader).Term = now.Term
+	case now.Leader != 0 && l.cluster.hasQuorum(now.Leader): // else it is about to be replaced
+		l.noteFollower(id, now)
 	}
 }
 
-// log adds an event. REQUIRES: mu is held.
-func (l *lab) log(action bool, format string, args ...any) {
+// noteFollower logs that a node has found the leader. The followers of one election share an event,
+// which keeps the fault that caused it in view. REQUIRES: mu is held.
+func (l *lab) noteFollower(id ids.NodeID, now Replica) {
+	for i, e := range slices.Backward(l.events) {
+		if e.Action || time.Since(e.Time) > followerWindow {
+			break
+		}
+		if e.Term == now.Term && e.followers != nil && !slices.Contains(e.followers, uint64(id)) {
+			e.followers = slices.Sorted(slices.Values(append(e.followers, uint64(id))))
+			e.Text = fmt.Sprintf("%s follow %v", humanize.Nodes(e.followers, ", "), now.Leader)
+			l.events[i] = e
+			return
+		}
+	}
+	e := l.log(false, "%v follows %v", id, now.Leader)
+	e.Term, e.followers = now.Term, []uint64{uint64(id)}
+}
+
+// log adds an event, which the caller may complete. REQUIRES: mu is held.
+func (l *lab) log(action bool, format string, args ...any) *Event {
 	e := Event{Number: 1, Time: time.Now(), Text: fmt.Sprintf(format, args...), Action: action}
 	if len(l.events) > 0 {
 		e.Number = l.events[len(l.events)-1].Number + 1
@@ -230,6 +255,7 @@ func (l *lab) log(action bool, format string, args ...any) {
 		e.AfterMillis = max(1, after.Milliseconds())
 	}
 	l.events = appendBounded(l.events, e, maxEvents)
+	return &l.events[len(l.events)-1]
 }
 
 func appendBounded[T any](list []T, v T, limit int) []T {
@@ -307,9 +333,9 @@ func (l *lab) plan(a Action) (text string, change func() error, err error) {
 }
 
 // apply logs and makes a change. If it costs the leader its quorum, apply starts to measure the
-// failover. REQUIRES: acting is held.
+// failover. A measurement outlasts further changes for as long as an election is both needed and
+// possible, so it never includes the time until the user's repair. REQUIRES: acting is held.
 func (l *lab) apply(text string, change func() error) error {
-	l.stopMeasure()
 	before := l.state()
 	served := before.Leader != 0 && l.cluster.hasQuorum(before.Leader)
 	began := time.Now()
@@ -320,10 +346,16 @@ func (l *lab) apply(text string, change func() error) error {
 	for id := range allNodes {
 		l.wake[id].Give()
 	}
-	if served && !l.cluster.hasQuorum(before.Leader) {
-		ctx, stop := context.WithCancel(l.ctx)
-		l.stopMeasure = stop
+	switch {
+	case !slices.ContainsFunc(slices.Collect(allNodes), l.cluster.hasQuorum):
+		l.stopMeasure()
+	case served && !l.cluster.hasQuorum(before.Leader):
+		l.stopMeasure()
+		ctx, stop := context.WithTimeout(l.ctx, stepTimeout)
+		l.stopMeasure, l.deposed = stop, before.Leader
 		l.tasks.Go(func() { l.measureFailover(ctx, text, *before.node(before.Leader), began) })
+	case l.deposed != 0 && l.cluster.hasQuorum(l.deposed):
+		l.stopMeasure()
 	}
 	return err
 }

@@ -32,7 +32,7 @@ function page(s, fault, step) {
     s.checker.wrong && ui.notice('bad', h('strong', 'No order of these operations explains their results:'),
       s.checker.wrong.map((line) => h('div', h('code', line)))),
     h('.lab', { key: 'lab' },
-      ui.card({ title: `Replicas of range r${s.nodes[0].range}`, note: 'Click a cable to cut or repair it' },
+      ui.card({ title: `Replicas of range r${s.nodes[0].range}`, note: 'Blue cables carry its log. Click a cable to cut or repair it.' },
         diagram(s, fault), hint(s)),
       h('.lab-side', story(s.story, step), timeline(s.events))),
     explanations(),
@@ -50,7 +50,7 @@ function measurements(s) {
   const claim = claimants.length > 0 && `${claimants.map((n) => fmt.node(n.id)).join(' and ')} still claims to lead`;
   return [
     ui.stat('Leader', leader ? fmt.node(leader.id) : 'None',
-      claim || (leader ? `Followed by a majority in term ${leader.term}` : 'No majority agrees on one'), !leader && 'bad'),
+      claim || (leader ? `Elected in term ${fmt.count(leader.term)}` : 'No majority agrees on one'), !leader && 'bad'),
     ui.stat('Writes', s.write_error ? 'Failing' : leader ? 'Succeeding' : 'Waiting',
       h('span', { title: s.write_error }, leader ? `Commit index ${fmt.count(leader.commit)}` : 'They need three connected nodes'),
       s.write_error ? 'bad' : !leader && 'warn'),
@@ -113,7 +113,7 @@ function nodeCard(s, n, fault) {
   },
   h('header', h('b', `n${n.id}`), roleBadge(s, n)),
   h('dl',
-    h('div', h('dt', 'Term'), h('dd', n.term)),
+    h('div', h('dt', 'Term'), h('dd', fmt.count(n.term))),
     h('div', h('dt', 'Commit'), h('dd', { class: lags && 'warn toned' }, fmt.count(n.commit)))),
   h('footer',
     n.unplugged ? control('Plug in', 'plug') : control('Unplug', 'unplug'),
@@ -126,14 +126,17 @@ function hint(s) {
   const exited = s.nodes.find((n) => n.state === 'exited');
   if (exited) return ui.notice('bad', `n${exited.id} has exited: ${exited.reason}`);
   if (s.write_error && s.leader) return ui.notice('warn', `The last write failed: ${s.write_error}`);
-  return s.cuts.length > 0 && ui.notice('info', 'A cut cable does not isolate a node. After about four seconds, its two ends send their Raft messages through a third node. Use Unplug to cut all of a node’s cables.');
+  const alone = s.nodes.find((n) => s.cuts.filter((pair) => pair.includes(n.id)).length === s.nodes.length - 1);
+  if (alone) return ui.notice('info', `n${alone.id} has no cable to any other node. ${alone.unplugged ? '' : 'Clients can still reach it, but it cannot commit a write.'}`);
+  return s.cuts.length > 0 && ui.notice('info', 'One cut does not isolate a node. After about four seconds, the cable’s two ends send their Raft messages through a third node. Use Unplug to cut all of a node’s cables.');
 }
 
 function timeline(events) {
-  return ui.card({ title: 'Timeline', note: 'Newest first', flush: true },
+  return ui.card({ title: 'Timeline', note: 'Newest first. + counts from the action below.', flush: true },
     h('ol.lab-events', { tabindex: 0, 'aria-label': 'Timeline' }, events.toReversed().map((e) =>
       h('li', { key: e.number, class: e.action && 'action' },
-        h('time', e.after_ms ? `+${millis(e.after_ms)}` : fmt.time(e.time)), h('span', e.text)))));
+        h('time', e.after_ms ? `+${millis(e.after_ms)}` : fmt.time(e.time)),
+        h('span', e.text, e.term && ` in term ${fmt.count(e.term)}`)))));
 }
 
 function explanations() {

@@ -19,26 +19,26 @@ const chapters = [
   }),
   (s, old) => ({
     title: `${old} is the leader`,
-    body: [p(`All five nodes follow ${old} in term ${s.old_term}. A write is committed once three of them have it on disk.`),
+    body: [p(`All five nodes follow ${old} in term ${fmt.count(s.old_term)}. A write is committed once three of them have it on disk.`),
       p('The demo has written ', h('code', old), ' to the key ', key(), '. Now pull the cable. Nobody is told.')],
     next: 'Unplug the leader', busy: 'Watching the election',
   }),
   (s, old, next) => ({
     title: `The others elect ${next}`,
-    body: [p(`${old} fell silent, and ${next} won term ${s.new_term}. Writes succeeded again after `,
+    body: [p(`${old} fell silent, and ${next} won term ${fmt.count(s.new_term)}. Writes succeeded again after `,
       h('b', millis(s.failover_ms)), ', and ', key(), ' is now ', h('code', next), '.'),
     p(`${old} gave up its role after ${millis(s.step_down_ms)} without a majority. It still has the old value on its disk. Will it serve that?`)],
     next: `Send ${old} a write and a read`, busy: 'Sending the requests',
   }),
   (s, old) => ({
-    title: s.requests.some(served) ? `${old} served a request` : `${old} serves neither`,
-    body: [p(`These requests went to ${old} alone. A write needs a majority. A read needs a lease, which expires before the others can vote.`),
+    title: s.requests.some(served) ? `${old} served a request` : `${old} serves neither the write nor the read`,
+    body: [p(`A write needs a majority. A read needs a lease, which expires before the others can vote. ${old} has neither.`),
       requests(s, old)],
     next: `Plug ${old} back in`, busy: 'Waiting for it to catch up',
   }),
   (s, old, next) => ({
     title: `${next} is in charge`,
-    body: [s.old !== s.new && p(`${old} saw term ${s.new_term}, which is higher than its own, and followed ${next}${s.undisturbed ? ' without a new election' : ''}.`),
+    body: [s.old !== s.new && p(`${old} saw term ${fmt.count(s.new_term)}, which is higher than its own, and followed ${next}${s.undisturbed ? ' without a new election' : ''}.`),
       p(`It caught up from commit index ${fmt.count(s.commit_before)} to ${fmt.count(s.commit_after)} within ${millis(s.catch_up_ms)}. `,
         key(), ' reads ', h('code', s.value || 'nothing'), s.value === old ? '.' : `, so the writes sent to ${old} never took effect.`)],
     next: 'Replay the story',
@@ -49,14 +49,14 @@ const served = (r) => r.code === 'ok' || r.code === 'not-found';
 
 function outcome(r) {
   if (!r.code) return [ui.badge('no response', 'warn'), ` within ${millis(r.took_ms)}`];
-  return [ui.badge(r.code, served(r) ? 'bad' : 'ok'), ` after ${millis(r.took_ms)}`,
-    served(r) && r.detail && `: ${r.detail}`, r.maybe_applied && ', in its log but not committed'];
+  return [ui.badge(r.code, served(r) ? 'bad' : 'ok'), ` in ${millis(r.took_ms)}`,
+    served(r) && r.detail && `: ${r.detail}`, r.maybe_applied && ' (logged, not committed)'];
 }
 
 // requests lists the two rounds of a write and a read.
 function requests(s, old) {
   const round = (pair) => [
-    h('h3', `${millis(pair[0].after_ms)} after the unplugging, ${pair[0].role === 'leader' ? `while ${old} still claimed to lead` : 'after it had stepped down'}`),
+    h('h3', `Sent ${millis(pair[0].after_ms)} after the cut, when ${old} ${pair[0].role === 'leader' ? 'still claimed to lead' : 'had stepped down'}`),
     pair.map((r) => h('.lab-request', { title: r.detail }, h('code', r.verb), h('span', outcome(r)))),
   ];
   return h('.lab-requests', round(s.requests.slice(0, 2)), round(s.requests.slice(2)));
