@@ -89,6 +89,7 @@ func (b *tab) saveReadmePicture() {
 	if *readmePicture == "" {
 		return
 	}
+	b.waitText(".health", "Degraded") // the verdict follows a fault by a few seconds
 	var png []byte
 	b.run(emulation.SetEmulatedMedia().WithFeatures([]*emulation.MediaFeature{{Name: "prefers-color-scheme", Value: "light"}}),
 		chromedp.EmulateViewport(1360, 752, chromedp.EmulateScale(1.5)),
