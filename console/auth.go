@@ -24,8 +24,8 @@ import (
 //     port and shared by its tabs, and sends it in a header. Browsers never add that header by
 //     themselves, so a forged request lacks it.
 //
-// Independently, checkOrigin rejects foreign Host headers, which defeats DNS rebinding, and requests
-// that other sites start. No response has CORS headers.
+// Independently, checkOrigin rejects foreign Host headers, which defeats DNS rebinding, and
+// requests that other sites start. No response has CORS headers.
 
 const (
 	tokenParam    = "token"
@@ -114,6 +114,7 @@ func (a *authenticator) checkCookie(r *http.Request) error {
 	return errNotSignedIn
 }
 
+//lint:allow package-var a constant error
 var errNotSignedIn = Errorf(http.StatusUnauthorized, "this browser is not signed in to the Flotilla console: %s", signInAdvice)
 
 func (a *authenticator) checkSession(r *http.Request) error {

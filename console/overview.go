@@ -30,7 +30,9 @@ type statusReply struct {
 
 func (s *Server) addOverview() {
 	s.AddPage(Page{Name: "overview", Title: "Overview", Module: "/assets/overview.js"})
-	s.status = &cache[statusReply]{maxAge: statusMaxAge, timeout: s.cfg.Timeout, fetch: s.fetchStatus}
+	s.status = &cache[statusReply]{
+		maxAge: statusMaxAge, timeout: s.cfg.Timeout, fetch: s.fetchStatus,
+	}
 	s.Handle("GET /api/status", func(r *http.Request) (any, error) {
 		return s.status.get(r.Context())
 	})

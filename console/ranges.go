@@ -143,7 +143,8 @@ func newRangeRow(info *adminpb.RangeInfo, down []uint64) rangeRow {
 }
 
 func (r *rangeRow) hasProblem() bool {
-	return r.Leader == 0 || slices.ContainsFunc(r.Replicas, func(p replicaRow) bool { return p.Down })
+	return r.Leader == 0 ||
+		slices.ContainsFunc(r.Replicas, func(p replicaRow) bool { return p.Down })
 }
 
 // rangePage is one page of the ranges that match a request's filters.
@@ -183,7 +184,8 @@ func (s *Server) listRanges(r *http.Request) (any, error) {
 	for _, info := range list.ranges {
 		row := newRangeRow(info, down)
 		page.count(&row)
-		onNode := slices.ContainsFunc(row.Replicas, func(p replicaRow) bool { return p.Node == node })
+		onNode := slices.ContainsFunc(row.Replicas,
+			func(p replicaRow) bool { return p.Node == node })
 		if (node == 0 || onNode) && (!problemsOnly || row.hasProblem()) &&
 			inSpan(info.GetDescriptor_()) && row.matches(info.GetDescriptor_(), search) {
 			page.Ranges = append(page.Ranges, row)

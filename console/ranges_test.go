@@ -48,7 +48,8 @@ func TestRangesAreFilteredSortedAndPaged(t *testing.T) {
 			t.Fatal(err)
 		}
 		page := reply.(*rangePage)
-		if got := [2]int{page.Matched, int(page.Ranges[0].ID)}; got != want || len(page.Ranges) > rangesInPage {
+		got := [2]int{page.Matched, int(page.Ranges[0].ID)}
+		if got != want || len(page.Ranges) > rangesInPage {
 			t.Errorf("%q: got %v in %d rows, want %v", query, got, len(page.Ranges), want)
 		}
 	}

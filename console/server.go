@@ -27,6 +27,7 @@ import (
 //go:embed assets
 var assets embed.FS
 
+//lint:allow package-var read-only embedded file
 //go:embed index.html
 var indexHTML string
 

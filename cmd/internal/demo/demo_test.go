@@ -107,7 +107,8 @@ func TestSocketListersFindTheOwner(t *testing.T) {
 	pair := portPair{port(conn.LocalAddr()), port(conn.RemoteAddr())}
 	for name, list := range map[string]socketLister{"proc": listByProc, "lsof": listByLsof} {
 		t.Run(name, func(t *testing.T) {
-			if _, err := exec.LookPath("lsof"); name == "lsof" && err != nil || name == "proc" && runtime.GOOS != "linux" {
+			_, err := exec.LookPath("lsof")
+			if name == "lsof" && err != nil || name == "proc" && runtime.GOOS != "linux" {
 				t.Skip("SKIPPED: not on this system")
 			}
 			if owner := must(list([]int{os.Getppid(), os.Getpid()}))(t)[pair]; owner != os.Getpid() {

@@ -180,7 +180,9 @@ func (s *sample) run(ctx context.Context) {
 	every(200*time.Millisecond, func(ctx context.Context, i int) {
 		_, _ = s.checkout.Put(ctx, orderKey(i), order(sampleOrders+i))
 	})
-	every(500*time.Millisecond, func(ctx context.Context, _ int) { _ = s.checkout.Txn(ctx, transfer) })
+	every(500*time.Millisecond, func(ctx context.Context, _ int) {
+		_ = s.checkout.Txn(ctx, transfer)
+	})
 	every(15*time.Second, func(ctx context.Context, i int) {
 		_, _ = s.reports.Put(ctx, []byte(configKey), featureFlags(1+i))
 	})
@@ -208,7 +210,8 @@ func (s *sample) run(ctx context.Context) {
 func transfer(tx *client.Tx) error {
 	from := rand.IntN(sampleAccounts)
 	amount := 1 + rand.IntN(20)
-	for account, change := range map[int]int{from: -amount, (from + amount) % sampleAccounts: amount} {
+	to := (from + amount) % sampleAccounts
+	for account, change := range map[int]int{from: -amount, to: amount} {
 		r, err := tx.Get(accountKey(account))
 		if err != nil {
 			return err

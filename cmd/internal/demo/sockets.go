@@ -164,7 +164,8 @@ func listByLsof(pids []int) (map[portPair]int, error) {
 	out, err := exec.CommandContext(ctx, program,
 		"-n", "-P", "-w", "-a", "-p", strings.Join(list, ","), "-i4TCP", "-Fpn").Output()
 	// Exit code 1 means that some process has no connection.
-	if exit, ok := errors.AsType[*exec.ExitError](err); err != nil && (!ok || exit.ExitCode() != 1) {
+	exit, ok := errors.AsType[*exec.ExitError](err)
+	if err != nil && (!ok || exit.ExitCode() != 1) {
 		return nil, fmt.Errorf("run lsof: %w", err)
 	}
 	found, pid := map[portPair]int{}, 0

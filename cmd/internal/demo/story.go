@@ -178,7 +178,9 @@ func (l *lab) meetLeader(ctx context.Context, s *Story) (err error) {
 }
 
 // appointLeader waits for a state with a leader, and writes the leader's name to storyKey.
-func (l *lab) appointLeader(ctx context.Context, what string, ok func(*State) bool) (*State, error) {
+func (l *lab) appointLeader(
+	ctx context.Context, what string, ok func(*State) bool,
+) (*State, error) {
 	now, err := l.await(ctx, what, ok)
 	if err == nil {
 		_, err = l.client.Put(ctx, []byte(storyKey), []byte(now.Leader.String()))
