@@ -31,6 +31,8 @@ const (
 	logWarmup = 2500 * time.Millisecond
 	// recoverySample is the time between two samples of the recovery point.
 	recoverySample = 25 * time.Millisecond
+	// runsPerTurn is the number of runs before a base backup, and after it.
+	runsPerTurn = 3
 )
 
 var peakMemory = regexp.MustCompile(`VmHWM:\s*(\d+) kB`)
@@ -103,7 +105,7 @@ func (a *backupAgent) cpu() time.Duration {
 }
 
 // peakMiB returns the highest resident memory of the process so far.
-func (a *backupAgent) peakMiB() string {
+func (a *backupAgent) peakMiB() int {
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", a.Cmd.Process.Pid))
 	a.b.must(err)
 	match := peakMemory.FindSubmatch(status)
@@ -111,7 +113,7 @@ func (a *backupAgent) peakMiB() string {
 		a.b.Fatal("the agent has exited")
 	}
 	kib, _ := strconv.Atoi(string(match[1]))
-	return count(kib >> 10)
+	return kib >> 10
 }
 
 // objects returns the objects in one directory of every timeline, oldest first.
@@ -145,27 +147,35 @@ func (b *bench) backupBase() {
 		s.run(into, phase{"ycsb-a", "ycsb-a", d / 10, d}, "--rate", fmt.Sprint(b.rate))
 	}
 	without, during, after := series{}, series{}, series{}
-	for range b.runs {
-		load(without, b.duration/2)
-	}
-	began, a := time.Now(), s.startAgent()
-	for len(during) == 0 || a.logged(baseVerified) == 0 {
-		if load(during, b.duration/2); time.Since(began) > baseTimeout {
-			b.Fatalf("no base backup within %v", baseTimeout)
+	var took time.Duration
+	var peak int
+	for range b.runs { // in turns, because the machine's speed drifts during a base backup
+		for range runsPerTurn {
+			load(without, b.duration/2)
+		}
+		began, a := time.Now(), s.startAgent()
+		for done := false; !done; done = a.logged(baseVerified) > 0 {
+			if load(during, b.duration/2); time.Since(began) > baseTimeout {
+				b.Fatalf("no base backup within %v", baseTimeout)
+			}
+		}
+		took = max(took, time.Since(began))
+		for range runsPerTurn {
+			load(after, b.duration/2)
+		}
+		peak = max(peak, a.peakMiB())
+		a.discard()
+		if r := s.Flotilla("backup", "stop"); r.Code != 0 {
+			b.Fatalf("backup stop: %s", r.Stderr)
 		}
 	}
-	took := time.Since(began)
-	for range b.runs {
-		load(after, b.duration/2)
-	}
-	t := b.table(fmt.Sprintf("%s; ycsb-a at %s ops/s, in runs of %v. The base backup and its verification took up to %s s, and the agent's peak memory was %s MiB.",
-		b.dataset(), count(b.rate), b.duration/2, number(took.Seconds()), a.peakMiB()),
+	t := b.table(fmt.Sprintf("%s; ycsb-a at %s ops/s, in runs of %v; %d base backups. Each, with its verification, took up to %s s, and the agent's peak memory was %s MiB.",
+		b.dataset(), count(b.rate), b.duration/2, b.runs, number(took.Seconds()), count(peak)),
 		"agent", "runs", "p50 ms", "p99 ms, median / worst", "median p99 ratio", "errors")
 	for i, m := range []series{without, during, after} {
 		t.row([]string{"none", "base backup", "log only"}[i], count(len(m[p99])), m.median(p50),
 			m.medianAndWorst(p99), number(median(m[p99])/median(without[p99])), m.sum(failures))
 	}
-	a.discard()
 	s.discard()
 }
 
@@ -193,7 +203,7 @@ func (b *bench) backupThroughput() {
 		count(b.valueSize), b.concurrency()[1], b.pairs, b.duration),
 		"puts/s", "ratio", "server CPU µs/op", "agent CPU µs/op", "agent's peak MiB", "errors",
 	).row(c.medians(throughput), c.ratioWithInterval(throughput), c.medians(serverCPU),
-		c[0].median(agentCPU), a.peakMiB(), c.failures())
+		c[0].median(agentCPU), count(a.peakMiB()), c.failures())
 	a.discard()
 	for _, s := range stores {
 		s.discard()
@@ -230,7 +240,7 @@ func (b *bench) backupRecoveryPoint() {
 		}
 	}
 	_ = load.cmd.Process.Kill() // its result is not needed, and would lack the restarted nodes
-	b.Logf("the agent caught up by export %d times; its peak memory was %s MiB", a.logged("caught up"), a.peakMiB())
+	b.Logf("the agent caught up by export %d times; its peak memory was %s MiB", a.logged("caught up"), count(a.peakMiB()))
 	a.discard()
 	s.discard()
 }
@@ -264,7 +274,7 @@ func (b *bench) backupIdle() {
 	before, objects := a.cpu(), len(a.objects("*"))
 	with := quietest()
 	agent, uploaded := percent(a.cpu()-before)/windows, len(a.objects("*"))-objects
-	awake, peak := s.counter("flotilla_raft_groups_awake"), a.peakMiB()
+	awake, peak := s.counter("flotilla_raft_groups_awake"), count(a.peakMiB())
 	// The baseline comes last, so that any remaining background work counts against the agent.
 	a.discard()
 	without := quietest()
