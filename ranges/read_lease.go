@@ -344,6 +344,7 @@ func (b *leaseReads) serve() {
 		}
 		rd.respond(rd.finish())
 	}
+	b.chargeMisses()
 }
 
 // finish rechecks a get now that the iterator is open, and serves it.

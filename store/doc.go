@@ -41,7 +41,7 @@
 //	directory.go            the files of a closed store, and setting them aside
 //	inspect*.go             reading a stopped store, even a damaged one
 //	disk_*.go               disk faults, verification, free space, stalled syncs
-//	engine*.go              Pebble: write backpressure, space reclamation, memtable filter
+//	engine*.go              Pebble: backpressure, space reclamation, memtable filter, warm-up
 //	open.go, migrate.go     opening, creating and migrating a store
 //
 // Subpackages define the key layout (keys), versioned values (mvcc), segment files (wal), the
@@ -69,6 +69,9 @@
 //   - Separate Pebble databases for log and state: two write-ahead logs need two fsyncs.
 //   - Having the state machines replay state from the Raft logs: every other engine write (splits,
 //     removals, snapshots) would need its own log or ordering.
+//   - Leaving most applied states out of the memtable: with 1,000 busy ranges, it saves at most 5%
+//     of a put, and snapshots and recovery would see data ahead of its applied index. Followers
+//     apply entries in groups instead, which also writes the state less often.
 //   - Pebble snapshots for outgoing snapshots: they see excised spans as empty and hold back
 //     compaction everywhere. An iterator does neither.
 //   - MinLZ instead of Snappy: it loads large values no faster.

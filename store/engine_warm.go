@@ -1,0 +1,51 @@
+package store
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/flotilla-kv/flotilla/store/keys"
+	"github.com/flotilla-kv/flotilla/store/mvcc"
+)
+
+const (
+	// warmShare limits one call of Warm to this fraction of the block cache, and keeps as much of
+	// the cache free, so that Warm evicts nothing.
+	warmShare = 16
+	// maxWarmBytes bounds the duration of one call, and so the time for which it pins tables.
+	maxWarmBytes = 16 << 20
+)
+
+// Warm loads the first flushed rows of [start, end) into the free part of the block cache. It
+// returns the key at which to continue, or nil if the span is loaded or the cache is nearly full.
+// It blocks on the disk.
+func (st *State) Warm(start, end []byte) (resume []byte, err error) {
+	s := st.s
+	margin := s.o.CacheBytes / warmShare
+	left := min(margin, maxWarmBytes)
+	if s.db.Metrics().BlockCache.Size+left+margin > s.o.CacheBytes {
+		return nil, nil
+	}
+	sp := keys.SpanIn(keys.PrefixData, start, end)
+	it, err := st.Tables().NewIter(&pebble.IterOptions{LowerBound: sp.Lo, UpperBound: sp.Hi})
+	if err != nil {
+		return nil, fmt.Errorf("warm the cache of store %q: %w", s.o.Dir, err)
+	}
+	// Gets need only the newest version of each key. Older ones are in separate value blocks.
+	for ok := it.First(); ok; ok = it.NextPrefix() {
+		if left <= 0 {
+			key, _, _ := mvcc.DecodeKey(it.Key())
+			resume = bytes.Clone(key)
+			break
+		}
+		value := it.LazyValue()
+		left -= int64(len(it.Key()) + value.Len())
+	}
+	if err := errors.Join(it.Error(), it.Close()); err != nil {
+		return nil, fmt.Errorf("warm the cache of store %q: %w", s.o.Dir, err)
+	}
+	return resume, nil
+}
