@@ -19,7 +19,7 @@ import (
 
 // Defaults of Config.
 const (
-	DefaultRate         = 8 << 20
+	DefaultRate         = 4 << 20
 	DefaultBaseInterval = 24 * time.Hour
 	// DefaultTakeover is three times the interval at which an agent renews the record.
 	DefaultTakeover = 3 * record.RenewEvery
