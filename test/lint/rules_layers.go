@@ -8,7 +8,7 @@ import (
 )
 
 // leaves are the packages that any layer may import.
-const leaves = "proto/kv proto/metapb proto/adminpb proto/repairpb proto/framecodec internal/hlc internal/ids internal/rows internal/invariant internal/canary internal/version internal/fullness internal/histogram internal/signal internal/defaults"
+const leaves = "proto/kv proto/metapb proto/adminpb proto/activitypb proto/repairpb proto/framecodec internal/reqtrace internal/hlc internal/ids internal/rows internal/invariant internal/canary internal/version internal/fullness internal/histogram internal/signal internal/defaults"
 
 // everything stands for all packages except those for which onTop or isWrapper is true.
 const everything = "*"
@@ -27,7 +27,11 @@ func layers() map[string]string {
 
 func baseLayers() map[string]string {
 	return map[string]string{
-		"proto/kv":             "internal/hlc internal/ids",
+		"proto/kv":             "internal/hlc internal/ids internal/reqtrace",
+		"proto/activitypb":     "proto/metapb",
+		"internal/downsample":  "",
+		"internal/eventkind":   "",
+		"internal/reqtrace":    "internal/ids",
 		"proto/metapb":         "",
 		"proto/adminpb":        "proto/metapb",
 		"proto/repairpb":       "proto/metapb",
@@ -80,7 +84,7 @@ func storageLayers() map[string]string {
 		"placement/sim":       leaves + " placement placement/meta",
 		"etcd/dbfile":         "",
 		"etcd/keyspace":       "ranges/procedure proto/kv proto/metapb internal/hlc internal/version",
-		"etcd":                leaves + " etcd/keyspace etcd/dbfile internal/access internal/certs",
+		"etcd":                leaves + " etcd/keyspace etcd/dbfile internal/access internal/certs server/activity",
 	}
 }
 
@@ -97,8 +101,10 @@ func serverLayers() map[string]string {
 		"server/members":            leaves,
 		"server/proxy":              leaves,
 		"server/replicacheck":       leaves + " ranges store/mvcc",
-		"server/kvservice":          leaves + " ranges rpc internal/access",
-		"server/watchservice":       leaves + " ranges server/kvservice internal/access",
+		"server/kvservice":          leaves + " ranges rpc internal/access server/activity server/proxy",
+		"server/activity":           leaves + " internal/access",
+		"server/history":            leaves + " ranges rpc etcd/keyspace internal/access internal/alarm internal/downsample internal/eventkind internal/humanize",
+		"server/watchservice":       leaves + " ranges server/activity server/kvservice internal/access",
 		"server/auth":               base + " rpc etcd/keyspace server/kvservice internal/access internal/alarm internal/certs",
 		"server/metrics":            leaves + " store store/rowcache nodelease multiraft ranges rpc placement placement/meta server/kvservice internal/alarm",
 		"server/admin":              base + " nodelease ranges rpc placement placement/meta server/auth server/members server/internal/driver internal/access internal/recovery",
@@ -121,6 +127,9 @@ func clientLayers() map[string]string {
 		"internal/health":       leaves + " client internal/humanize placement/meta",
 		"internal/bulk":         leaves + " client",
 		"etcd/keyspaceclient":   leaves + " client etcd/keyspace internal/clienthook internal/health",
+		"internal/browse":       leaves + " client etcd/keyspace etcd/keyspaceclient internal/access internal/clienthook",
+		"internal/observe":      leaves + " client etcd/keyspace internal/browse internal/bulk internal/clienthook internal/downsample internal/eventkind internal/humanize",
+		"console":               leaves + " client internal/browse internal/eventkind internal/health internal/observe",
 		"loadtest":              "client internal/hlc internal/ids",
 		"examples/lock":         "client client/recipes",
 		"examples/orderedlog":   "client",
@@ -178,15 +187,25 @@ func commandLayers() map[string]string {
 		"cmd/internal/kvfile":     base + " etcd/dbfile",
 		"cmd/internal/txnscript":  base + " cmd/internal/kvfile",
 		"cmd/internal/authcmd":    base + " internal/access internal/certs internal/endpoints",
-		"cmd/internal/clustercmd": base + " cmd/internal/kvfile internal/health",
+		"cmd/internal/clustercmd": base + " cmd/internal/kvfile internal/endpoints internal/health internal/observe",
+		"cmd/internal/complete":   base + " etcd/keyspaceclient internal/access internal/endpoints internal/health",
+		"cmd/internal/consolecmd": base + " console",
+		"cmd/internal/contextcmd": base + " cmd/internal/kvfile internal/certs internal/endpoints",
+		"cmd/internal/demo":       leaves + " client client/recipes console internal/health internal/humanize loadtest",
+		"cmd/internal/democmd":    base + " cmd/internal/consolecmd cmd/internal/demo console internal/endpoints",
+		"cmd/internal/lockcmd":    base + " client/recipes",
+		"cmd/internal/lockscmd":   base + " internal/browse internal/observe",
+		"cmd/internal/mangen":     base + " cmd/internal/complete cmd/internal/loadcmd cmd/internal/nodecmd cmd/internal/rootcmd",
+		"cmd/internal/observecmd": base + " internal/eventkind internal/observe",
+		"cmd/internal/shellcmd":   base + " cmd/internal/complete cmd/internal/kvcmd cmd/internal/kvfile cmd/internal/txnscript internal/endpoints",
 		"cmd/internal/etcdcmd":    base + " cmd/internal/clustercmd backup/restore/keyspace etcd/dbfile etcd/keyspace etcd/keyspaceclient internal/bytesize internal/health",
 		"cmd/internal/kvcmd":      base + " cmd/internal/etcdcmd cmd/internal/kvfile cmd/internal/txnscript internal/bulk internal/clienthook",
 		"cmd/internal/backupcmd":  base + " cmd/internal/etcdcmd cmd/internal/kvfile backup/agent backup/format backup/format/agekey backup/history backup/record backup/restore backup/target backup/target/s3 etcd/keyspace internal/bytesize",
 		"cmd/internal/debugcmd":   base + " backup/format backup/target placement/meta ranges/descriptor ranges/logentry store store/mvcc",
 		"cmd/internal/recovercmd": base + " cmd/internal/backupcmd cmd/internal/kvfile backup/format backup/history backup/restore/keyspace etcd/keyspace internal/bulk internal/health internal/recovery placement/meta",
-		"cmd/internal/rootcmd":    base + " cmd/internal/authcmd cmd/internal/backupcmd cmd/internal/clustercmd cmd/internal/etcdcmd cmd/internal/kvcmd cmd/internal/recovercmd",
-		"cmd/internal/loadcmd":    leaves + " client loadtest internal/endpoints",
-		"cmd/internal/nodecmd":    everything + " cmd/internal/cli cmd/internal/debugcmd",
+		"cmd/internal/rootcmd":    base + " cmd/internal/authcmd cmd/internal/backupcmd cmd/internal/clustercmd cmd/internal/etcdcmd cmd/internal/kvcmd cmd/internal/recovercmd cmd/internal/complete cmd/internal/consolecmd cmd/internal/contextcmd cmd/internal/democmd cmd/internal/lockcmd cmd/internal/lockscmd cmd/internal/observecmd cmd/internal/shellcmd",
+		"cmd/internal/loadcmd":    leaves + " client cmd/internal/complete loadtest internal/endpoints",
+		"cmd/internal/nodecmd":    everything + " cmd/internal/cli cmd/internal/complete cmd/internal/debugcmd",
 		"cmd/flotilla":            "cmd/internal/rootcmd",
 		"cmd/flotilla-loadtest":   "cmd/internal/loadcmd",
 		"cmd/flotilla-node":       "cmd/internal/nodecmd",
@@ -236,7 +255,8 @@ func readsTime(dir string) bool {
 	case "server", "server/admin", "server/auth", "server/kvservice", "server/members",
 		"server/metrics", "server/proxy", "etcd", "client", "client/clienttest", "loadtest",
 		"internal/certs", "internal/health", "test/bench", "test/testcluster", "test/wait",
-		"backup/agent", "backup/restore", "etcd/keyspaceclient", "server/repair":
+		"backup/agent", "backup/restore", "etcd/keyspaceclient", "server/repair",
+		"server/activity", "console", "internal/browse", "internal/observe":
 		return true
 	}
 	return strings.HasPrefix(dir, "cmd/") || strings.HasPrefix(dir, "tools/") ||
