@@ -3,7 +3,6 @@ package browse
 import (
 	"bytes"
 	"context"
-	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -46,7 +45,8 @@ func (r *replica) scan(ctx context.Context, start, end []byte, _ int) (all []Ent
 			if row.Deleted || bytes.Compare(row.Key, from) < 0 || bytes.Compare(row.Key, to) >= 0 {
 				continue
 			}
-			e := nativeEntry(row.Key[strip:], row.Value, client.Version(row.Version), time.Time{})
+			e := nativeEntry(row.Key[strip:], row.Value, client.Version(row.Version),
+				kv.ExpiryTime(row.Expiry))
 			if r.keyspace != "" {
 				decoded, err := keyspace.Decode(e.Key, e.Value)
 				if err != nil {
