@@ -190,6 +190,7 @@ func failure(kind error, text string) error { return browseError{kind, text} }
 func (e browseError) Error() string { return e.text }
 func (e browseError) Unwrap() error { return e.kind }
 
+//lint:allow package-var read-only errors
 var (
 	errEmptyKey = failure(client.ErrInvalid, "the key is empty: enter at least one byte")
 	errStale    = failure(client.ErrInvalid, "stale reads show only the newest local version: turn them off to write, follow changes or see history")

@@ -63,7 +63,8 @@ func (n *native) scan(ctx context.Context, start, end []byte, limit int) (all []
 		}
 		at = client.AtVersion(client.Version(n.snapshot))
 	}
-	for row, err := range n.c.Scan(ctx, start, end, at, client.KeysOnly(), client.WithLimit(limit)) {
+	rows := n.c.Scan(ctx, start, end, at, client.KeysOnly(), client.WithLimit(limit))
+	for row, err := range rows {
 		if err != nil {
 			return nil, err
 		}

@@ -74,7 +74,8 @@ func (r *replica) page(ctx context.Context, from []byte) (
 		}
 		d := shown.GetRange().GetDescriptor_()
 		reply, err := a.(adminpb.CopiesClient).ReadCopy(ctx, &adminpb.ReadCopyRequest{
-			RangeId: d.GetRangeId(), NodeId: shown.GetReplicas()[0].GetNodeId(), After: before(from),
+			RangeId: d.GetRangeId(), NodeId: shown.GetReplicas()[0].GetNodeId(),
+			After: before(from),
 		})
 		if rows, next = reply.GetRows(), d.GetEnd(); reply.GetMore() && len(rows) > 0 {
 			next = append(bytes.Clone(rows[len(rows)-1].Key), 0)
