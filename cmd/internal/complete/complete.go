@@ -95,14 +95,14 @@ func (r Request) kind() string {
 	switch path := r.Cmd.CommandPath(); {
 	case name == "LEFT" || name == "RIGHT":
 		return "RANGE"
+	case path == "flotilla lock" || path == "flotilla locks":
+		return "LOCK"
 	case name != "NAME":
 		return name
 	case strings.HasPrefix(path, "flotilla etcd "):
 		return "KEYSPACE"
 	case strings.HasPrefix(path, "flotilla context "):
 		return "CONTEXT"
-	case strings.HasPrefix(path, "flotilla lock"):
-		return "LOCK"
 	}
 	return ""
 }

@@ -31,7 +31,7 @@ interrupted.
 
 COMMAND receives flotilla's signals, and these environment variables:
 
-  FLOTILLA_LOCK_TOKEN    the fencing token, which is higher than that of every earlier holder
+  FLOTILLA_LOCK_TOKEN    the fencing token, above every earlier holder's
   FLOTILLA_LOCK_NAME     NAME
   FLOTILLA_LOCK_SESSION  the session, as flotilla session ls shows it
 

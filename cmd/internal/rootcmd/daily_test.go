@@ -169,7 +169,7 @@ func TestShellReportsAConflictWithoutReplaying(t *testing.T) {
 func TestCompletion(t *testing.T) {
 	t.Parallel()
 	s, _ := newShell(t)
-	keys := "--all\t\nh/a$(boom)1\t\nh/a$(boom)2\t\nh/b\\n;boom\t\nh/c:d\t\nz\t\n"
+	keys := "--all\t\nh/a$(boom)1\t\nh/a$(boom)2\t\nh/b\\n;boom\t\nh/c:d\t\nz\t\nz/line\t\n"
 	for n := range 250 {
 		keys += fmt.Sprintf("many/%03d\t\n", n)
 	}
@@ -180,10 +180,10 @@ func TestCompletion(t *testing.T) {
 		return strings.Join(strings.Fields(values), " ")
 	}
 	for line, want := range map[string]string{
-		"kv del ": "h/ many/ z", "get h/": "h/a h/b h/c:d", "put z ": "", "scan --prefix m": "many/",
+		"kv del ": "h/ many/ z z/", "get h/": "h/a h/b h/c:d", "put z ": "", "scan --prefix m": "many/",
 		"nodes drain n1 ": "n2 n3", "ranges transfer r2": "r2", "ranges transfer r2 n3": "n3",
 		"recover --gone n1,n2": "n1,n2", "status -o ": "json table", "kv import --format ": "csv jsonl tsv",
-		"access grant ann read,w": "read,write",
+		"access grant ann read,w": "read,write", "lock z": "z", "locks z": "z",
 	} {
 		if got := complete(line); got != want {
 			t.Errorf("%q: %q, want %q", line, got, want)
