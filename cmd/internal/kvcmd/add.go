@@ -14,17 +14,26 @@ import (
 
 func addCommand(a *cli.App) *cobra.Command {
 	var inHex bool
+	var ttl ttlFlag
 	cmd := &cobra.Command{
 		Use:   "add KEY [DELTA]",
 		Short: "Add to a counter atomically, and print the sum",
 		Long: `Add DELTA to a counter atomically, and print the sum. DELTA may be negative, and defaults to 1. A
 counter is a key whose value is a decimal integer, and a missing key counts as 0. If the value is
-not an integer, or the sum does not fit into 64 bits, nothing is written and the exit code is 4.`,
+not an integer, or the sum does not fit into 64 bits, nothing is written and the exit code is 4.
+
+A counter keeps its expiry. --ttl applies only if the counter is missing or has no expiry, so the
+first addition starts the window of a rate limit.`,
 		Example: `  flotilla kv add visits
-  flotilla kv add stock/apples -3`,
+  flotilla kv add stock/apples -3
+  flotilla kv add requests/ann --ttl 1m`,
 		Args: cli.RangeArgs(1, 2),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			key, err := cli.ParseKey(args[0], inHex)
+			if err != nil {
+				return err
+			}
+			opts, err := ttl.options()
 			if err != nil {
 				return err
 			}
@@ -35,7 +44,7 @@ not an integer, or the sum does not fit into 64 bits, nothing is written and the
 				}
 			}
 			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-				sum, err := c.Add(ctx, key, delta)
+				sum, err := c.AddWith(ctx, key, delta, opts...)
 				switch {
 				case err != nil:
 					return err
@@ -47,6 +56,7 @@ not an integer, or the sum does not fit into 64 bits, nothing is written and the
 			})
 		},
 	}
+	ttl.register(cmd, "delete the counter after this `duration`, unless it already has an expiry")
 	cli.HexFlag(cmd, &inHex)
 	cli.AllowNegativeNumbers(cmd)
 	return cmd

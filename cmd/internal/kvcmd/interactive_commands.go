@@ -109,7 +109,10 @@ func (t *Transaction) get(
 			yield(client.KeyValue{}, err)
 		}
 		for i, r := range all {
-			if !yield(client.KeyValue{Key: keys[i], Value: r.Value, Version: r.Version}, nil) {
+			row := client.KeyValue{
+				Key: keys[i], Value: r.Value, Version: r.Version, Expires: r.Expires,
+			}
+			if !yield(row, nil) {
 				return
 			}
 		}
@@ -163,6 +166,7 @@ func (t *Transaction) scanCommand(a *cli.App) *cobra.Command {
 
 func (t *Transaction) putCommand(a *cli.App) *cobra.Command {
 	var inHex bool
+	var ttl ttlFlag
 	cmd := &cobra.Command{
 		Use:   "put KEY VALUE",
 		Short: "Write a value when the transaction commits",
@@ -172,16 +176,21 @@ func (t *Transaction) putCommand(a *cli.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
+			opts, err := ttl.options()
+			if err != nil {
+				return err
+			}
 			value, err := readValue(a, args[1])
 			if err == nil {
 				err = t.addWrites(keys)
 			}
 			if err == nil {
-				t.tx.Put(keys[0], value)
+				t.tx.PutWith(keys[0], value, opts...)
 			}
 			return err
 		},
 	}
+	ttl.register(cmd, "delete the key this `duration` after the commit, such as 30s, 15m or 7d (default: never, even if the key had a TTL)")
 	cli.HexFlag(cmd, &inHex)
 	return cmd
 }

@@ -117,6 +117,29 @@ func TestAdd(t *testing.T) {
 	s.want(cli.ExitConflict, "", "add", "text")
 }
 
+func TestAddAndShellTransactionsSetATTL(t *testing.T) {
+	t.Parallel()
+	s, _ := newShell(t)
+	expiry := func(output string) string {
+		t.Helper()
+		found := regexp.MustCompile(`"expires":"[^"]+"`).FindString(output)
+		if found == "" {
+			t.Fatalf("no expiry: %s", output)
+		}
+		return found
+	}
+	s.want(cli.ExitUsage, "", "add", "n", "--ttl", "0")
+	s.want(0, "", "add", "n", "-2", "--ttl", "1h")
+	first := expiry(s.want(0, "", "get", "n", "-o", "json"))
+	s.want(0, "", "add", "n", "--ttl", "2h")
+	if second := expiry(s.want(0, "", "get", "n", "-o", "json")); second != first {
+		t.Errorf("the second addition changed %s to %s", first, second)
+	}
+	s.want(cli.ExitUsage, "begin\nput a 1 --ttl soon\ncommit", "shell")
+	s.want(0, "begin\nput a 1 --ttl 1h\ncommit", "shell")
+	expiry(s.want(0, "begin\nget a -o json\nrollback", "shell"))
+}
+
 func TestShellScripts(t *testing.T) {
 	t.Parallel()
 	for _, x := range []struct {
