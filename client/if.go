@@ -127,7 +127,9 @@ func (b *Choice) run(tx *Tx) (Chosen, error) {
 			if err != nil && !isNotFound(err) {
 				return Chosen{}, err
 			}
-			out.Results[i] = OpResult{Value: r.Value, Version: r.Version, Expires: r.Expires, Err: err}
+			out.Results[i] = OpResult{
+				Value: r.Value, Version: r.Version, Expires: r.Expires, Err: err,
+			}
 		case o.op.Delete:
 			tx.Delete(o.op.Key)
 		default:

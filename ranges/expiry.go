@@ -156,7 +156,9 @@ func (o *op) expiredSince(ts hlc.Timestamp) bool {
 // write replaces expired values that no sweep has deleted yet, it deletes them at the first
 // timestamp, so that watchers see every expiry. valid is false if another value has expired since
 // checkExpiry.
-func (w *write) timestampAfterExpiry(first hlc.Timestamp) (ts hlc.Timestamp, valid bool, err error) {
+func (w *write) timestampAfterExpiry(
+	first hlc.Timestamp,
+) (ts hlc.Timestamp, valid bool, err error) {
 	ts = first
 	replaces := func(o op) bool { return o.replacesExpired(w.expiry.at) }
 	if w.locks == nil && slices.ContainsFunc(w.ops[:w.writes], replaces) {

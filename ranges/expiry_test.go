@@ -261,13 +261,15 @@ func TestExpiredKeysAreAbsentBeforeTheirSweep(t *testing.T) {
 	}
 	wantCode(t, n.do(&kv.Request{Verb: kv.VerbGet, Key: key("a"), Timestamp: at}), kv.CodeOK)
 	for _, flags := range []uint8{0, kv.FlagReverse} {
-		if r := n.do(&kv.Request{Verb: kv.VerbScan, Key: key("a"), End: key("z"), Flags: flags}); len(r.Rows) > 0 {
+		r := n.do(&kv.Request{Verb: kv.VerbScan, Key: key("a"), End: key("z"), Flags: flags})
+		if len(r.Rows) > 0 {
 			t.Errorf("a scan returned %+v", r.Rows)
 		}
 	}
 	found := n.do(&kv.Request{Verb: kv.VerbDelete, Key: key("b"), Identity: n.identity()}).Found
 	deleted := n.do(&kv.Request{
-		Verb: kv.VerbDeleteRange, Key: key("a"), End: key("z"), Timestamp: n.clock.Peek(), Identity: n.identity(),
+		Verb: kv.VerbDeleteRange, Key: key("a"), End: key("z"), Timestamp: n.clock.Peek(),
+		Identity: n.identity(),
 	}).Count
 	n.do(&kv.Request{Verb: kv.VerbAdd, Key: key("c"), Value: []byte("1"), Identity: n.identity()})
 	if c := n.versionsOf("c"); found || deleted != 0 || c != "5-1" {
@@ -276,10 +278,14 @@ func TestExpiredKeysAreAbsentBeforeTheirSweep(t *testing.T) {
 	id := n.identity()
 	lock := n.do(&kv.Request{
 		Verb: kv.VerbLock, Identity: id, Anchor: key("d"),
-		Ops: []kv.Op{{Key: key("d"), Value: []byte("w"), Expect: kv.ExpectAbsent, Lifetime: kv.For(time.Second)}},
+		Ops: []kv.Op{{
+			Key: key("d"), Value: []byte("w"), Expect: kv.ExpectAbsent, Lifetime: kv.For(time.Second),
+		}},
 	})
 	w.sweepSteps(1)
-	n.do(&kv.Request{Verb: kv.VerbResolve, Key: key("d"), Identity: id, Flags: kv.FlagCommit, Timestamp: lock.Timestamp})
+	n.do(&kv.Request{
+		Verb: kv.VerbResolve, Key: key("d"), Identity: id, Flags: kv.FlagCommit, Timestamp: lock.Timestamp,
+	})
 	if a := n.versionsOf("a"); a != "v-" {
 		t.Errorf("a lock on another key left the versions %s", a)
 	}
@@ -360,7 +366,9 @@ func TestIngestKeepsExpiriesAndIgnoresSweeps(t *testing.T) {
 	page := rows.Append(nil, rows.Row{Key: key("a"), Value: []byte("2")})
 	page = rows.Append(page, rows.Row{Key: key("b"), Value: []byte("1"), Expiry: w.wall + 1})
 	page = rows.Append(page, rows.Row{Key: key("c"), Value: []byte("2"), Expiry: 1})
-	wantCode(t, n.do(&kv.Request{Verb: kv.VerbIngest, Key: key("a"), End: key("z"), Timestamp: at, Value: page}), kv.CodeOK)
+	wantCode(t, n.do(&kv.Request{
+		Verb: kv.VerbIngest, Key: key("a"), End: key("z"), Timestamp: at, Value: page,
+	}), kv.CodeOK)
 	w.sweepSteps(1)
 	if got := fmt.Sprint(n.versionsOf("a"), " ", n.versionsOf("b"), " ", n.versionsOf("c")); got != "1-2 11- 1-" {
 		t.Errorf("versions: %s", got)

@@ -39,7 +39,9 @@ func newVerbs() []verb {
 	verbs[kv.VerbPut] = verb{
 		check: checkPut, submit: (*Replica).submitWrite, frees: never,
 		fill: func(w *write, req *kv.Request) {
-			w.add(op{key: req.Key, value: req.Value, identity: req.Identity, lifetime: req.Lifetime})
+			w.add(op{
+				key: req.Key, value: req.Value, identity: req.Identity, lifetime: req.Lifetime,
+			})
 		},
 	}
 	verbs[kv.VerbDelete] = verb{

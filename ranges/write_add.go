@@ -34,7 +34,9 @@ func checkAdd(t *Table, req *kv.Request) *kv.Response {
 
 func fillAdd(w *write, req *kv.Request) {
 	delta, _ := strconv.ParseInt(string(req.Value), 10, 64) // validated by checkAdd
-	w.add(op{key: req.Key, identity: req.Identity, lifetime: req.Lifetime, adds: true, delta: delta})
+	w.add(op{
+		key: req.Key, identity: req.Identity, lifetime: req.Lifetime, adds: true, delta: delta,
+	})
 }
 
 // prepareAdd decides whether an addition must wait for earlier writes. REQUIRES: on the Raft

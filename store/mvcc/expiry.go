@@ -41,8 +41,9 @@ type Segment struct {
 }
 
 const (
-	// SegmentKeys and SegmentBytes limit the keys of a segment and the size of their values.
-	SegmentKeys  = 32
+	// SegmentKeys limits the keys of a segment.
+	SegmentKeys = 32
+	// SegmentBytes limits the size of their values.
 	SegmentBytes = 256 << 10
 	// maxExpiryVisits and maxExpiryRead limit an ExpiryPage to about a millisecond of reading.
 	maxExpiryVisits = 4096

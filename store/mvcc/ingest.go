@@ -196,6 +196,7 @@ func (p *ingestPlanner) decide(row rows.Row, newest Newest, value []byte, writte
 		p.Counts.Newer++
 	default:
 		*changed++
-		p.Writes = append(p.Writes, IngestWrite{row.Key, row.Value, row.Expiry, row.Deleted, newest})
+		p.Writes = append(p.Writes,
+			IngestWrite{row.Key, row.Value, row.Expiry, row.Deleted, newest})
 	}
 }
