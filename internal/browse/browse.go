@@ -190,9 +190,11 @@ func failure(kind error, text string) error { return browseError{kind, text} }
 func (e browseError) Error() string { return e.text }
 func (e browseError) Unwrap() error { return e.kind }
 
-//lint:allow package-var read-only errors
 var (
+	//lint:allow package-var a read-only error
 	errEmptyKey = failure(client.ErrInvalid, "the key is empty: enter at least one byte")
-	errStale    = failure(client.ErrInvalid, "stale reads show only the newest local version: turn them off to write, follow changes or see history")
+	//lint:allow package-var a read-only error
+	errStale = failure(client.ErrInvalid, "stale reads show only the newest local version: turn them off to write, follow changes or see history")
+	//lint:allow package-var a read-only error
 	errConflict = failure(client.ErrConflict, "the key has changed since it was read, so nothing was written")
 )
