@@ -78,6 +78,7 @@ func (r *Replica) notifyLoad() {
 	}
 	readCount, readBytes := trafficBetween(last.reads, reads)
 	writeCount, writeBytes := trafficBetween(last.writes, writes)
-	notify(d, Served{readCount, writeCount, readBytes + writeBytes, time.Duration(busy - last.busy)})
+	bytes := readBytes + writeBytes
+	notify(d, Served{readCount, writeCount, bytes, time.Duration(busy - last.busy)})
 	last.reads, last.writes, last.busy = reads, writes, busy
 }

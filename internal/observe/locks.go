@@ -186,7 +186,9 @@ func (s *lockSearch) check(action string, err error) error {
 }
 
 // scanKeys finds locks without an index, for a caller who may not read it.
-func (s *lockSearch) scanKeys(ctx context.Context, keyspace string, visit func(browse.Entry)) error {
+func (s *lockSearch) scanKeys(
+	ctx context.Context, keyspace string, visit func(browse.Entry),
+) error {
 	store, err := s.b.Open(ctx, keyspace, false)
 	if err != nil {
 		return err

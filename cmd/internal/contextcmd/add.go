@@ -131,7 +131,8 @@ func readToken(cmd *cobra.Command, a *cli.App, file string) (string, error) {
 
 func save(name, path string, c endpoints.Context, replace bool) error {
 	// Even --force keeps a damaged file, which may hold the only copy of a token.
-	if _, err := endpoints.LoadContext(name); err != nil && !errors.Is(err, endpoints.ErrNoContext) {
+	_, err := endpoints.LoadContext(name)
+	if err != nil && !errors.Is(err, endpoints.ErrNoContext) {
 		return err
 	}
 	data, err := json.MarshalIndent(c, "", "  ")
