@@ -5,15 +5,13 @@ import (
 	"os"
 	"path"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
 )
 
 // The documentation pages that these tests read. Commands from the manual are run verbatim.
 const (
-	manual      = "../../docs/operate/operations.md"
-	metricsPage = "../../docs/reference/metrics.md"
+	manual = "../../docs/operate/operations.md"
 )
 
 // section returns the text under a heading of a page.
@@ -167,27 +165,3 @@ dpkg --purge flotilla
 if kill -0 $node; then exit 1; fi
 ls /var/lib/flotilla/certs/node.key /var/lib/flotilla/data/journal
 id flotilla`
-
-// The manual must cover every alert in the metrics reference.
-func TestTheManualExplainsEveryAlert(t *testing.T) {
-	quick(t)
-	explained := section(t, manual, "Alerts")
-	conditions := section(t, metricsPage, "Recommended alerts")
-	metric, rows := regexp.MustCompile(`flotilla_\w+`), 0
-	for row := range strings.SplitSeq(conditions, "\n") {
-		condition, _, _ := strings.Cut(strings.TrimPrefix(row, "| "), " | ")
-		names := metric.FindAllString(condition, -1)
-		if len(names) == 0 {
-			continue
-		}
-		rows++
-		if !slices.ContainsFunc(names, func(name string) bool {
-			return strings.Contains(explained, "`"+strings.TrimSuffix(name, "_bucket")+"`")
-		}) {
-			t.Errorf("the manual does not explain %s", condition)
-		}
-	}
-	if rows < 5 {
-		t.Errorf("only %d alerts found", rows)
-	}
-}

@@ -125,7 +125,7 @@ func run(
 // holdSignals keeps a second Ctrl-C, or a write to a closed pipe, from killing the process before
 // it has cleaned up. The first signal still ends the command's context.
 func holdSignals() (release func()) {
-	unread := make(chan os.Signal)
+	unread := make(chan os.Signal, 1)
 	signal.Notify(unread, os.Interrupt, syscall.SIGTERM, syscall.SIGPIPE)
 	if !signal.Ignored(syscall.SIGHUP) { // respect nohup
 		signal.Notify(unread, syscall.SIGHUP)
