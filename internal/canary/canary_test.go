@@ -48,9 +48,11 @@ func TestBothBuildsDeclareOn(t *testing.T) {
 
 func TestEveryBugIsListedOnce(t *testing.T) {
 	t.Parallel()
-	_, names := declared(t, "bugs.go")
-	_, more := declared(t, "backup.go")
-	names = append(names, more...)
+	var names []string
+	for _, file := range []string{"bugs.go", "backup.go", "expiry.go"} {
+		_, more := declared(t, file)
+		names = append(names, more...)
+	}
 	list := Bugs()
 	if len(list) != len(names) {
 		t.Fatalf("the package declares %d bugs, Bugs lists %d", len(names), len(list))

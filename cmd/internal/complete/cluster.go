@@ -67,17 +67,21 @@ func queryFor(r Request, kind string) query {
 	return nil
 }
 
-func runQuery(ctx context.Context, a *cli.App, q query, prefix string) []Candidate {
-	connecting, cancel := context.WithTimeout(ctx, stepTimeout)
+func runQuery(ctx context.Context, a *cli.App, q query, r Request) []Candidate {
+	timeout := stepTimeout
+	if f := r.Cmd.Flag("timeout"); f != nil && f.Changed { // for a slow or distant cluster
+		timeout, _ = time.ParseDuration(f.Value.String()) // the flag has parsed it
+	}
+	connecting, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	c, release, err := a.Acquire(connecting)
 	if err != nil {
 		return nil
 	}
 	defer release() //nolint:errcheck // only reads were issued
-	ctx, cancel = context.WithTimeout(ctx, stepTimeout)
+	ctx, cancel = context.WithTimeout(ctx, timeout)
 	defer cancel()
-	return q(ctx, c, prefix)
+	return q(ctx, c, r.Prefix)
 }
 
 // without omits the values that are already on the command line.

@@ -55,7 +55,7 @@ func Values(ctx context.Context, a *cli.App, r Request) []Candidate {
 	}
 	all := fixedValues(r, kind)
 	if query := queryFor(r, kind); query != nil && a != nil {
-		all = append(all, runQuery(ctx, a, query, r.Prefix)...)
+		all = append(all, runQuery(ctx, a, query, r)...)
 	}
 	all = slices.DeleteFunc(all, func(c Candidate) bool {
 		return !strings.HasPrefix(c.Value, r.Prefix)

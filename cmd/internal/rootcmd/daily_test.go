@@ -198,7 +198,7 @@ func TestCompletion(t *testing.T) {
 	}
 	s.want(0, keys, "kv", "import", "--format", "tsv")
 	complete := func(line string) string {
-		_, out := bare(t, "__completeNoDesc --endpoints "+s.endpoints+" "+line)
+		_, out := bare(t, "__completeNoDesc --timeout 1m --endpoints "+s.endpoints+" "+line)
 		values, _, _ := strings.Cut("\n"+out, "\n:")
 		return strings.Join(strings.Fields(values), " ")
 	}
