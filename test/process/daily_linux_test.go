@@ -96,7 +96,7 @@ func TestShellOnATerminal(t *testing.T) {
 	c.Flotilla("put", "odd \x1b[2J\"key", "found")
 	sh := startOnTerminal(t, c, config, "shell")
 	sh.expect("", "flotilla> ")
-	sh.expect("ge\tod\t", regexp.QuoteMeta(`get "odd \x1b[2J\"key" `))
+	sh.expect("ge\t--timeout 1m od\t", regexp.QuoteMeta(`get --timeout 1m "odd \x1b[2J\"key" `))
 	sh.expect("\r", "found\r\nflotilla> ")
 	sh.expect("put t flotilla-user-abc\r", "OK.*flotilla> ")
 	sh.expect("begin\r", `\(txn\)> `)
