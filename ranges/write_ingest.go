@@ -67,8 +67,12 @@ func (t *Table) validateRows(req *kv.Request) *kv.Response {
 		case n > kv.MaxIngestRows || n > 1 && len(req.Value) > kv.MaxIngestBytes:
 			return tooLarge(fmt.Sprintf("an ingest is limited to %d rows and %d bytes", kv.MaxIngestRows, kv.MaxIngestBytes))
 		}
+		lifetime := kv.Until(row.Expiry)
+		if req.Flags&kv.FlagDryRun != 0 && lifetime.Check(false) == nil {
+			lifetime = 0 // nothing is stored, so the cluster version must not rise
+		}
 		if resp := cmp.Or(validateKey(row.Key), t.validateValue(row.Value),
-			t.validateLifetime(row.Key, kv.Until(row.Expiry), false)); resp != nil {
+			t.validateLifetime(row.Key, lifetime, false)); resp != nil {
 			resp.Operation = uint32(n)
 			return resp
 		}
