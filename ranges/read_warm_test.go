@@ -20,6 +20,7 @@ func coldNode(t *testing.T) (n *node, keys []string, jobs *[]func()) {
 	n.flush()
 	n.crash()
 	n.restart()
+	w.leader(2)
 	return n, keys, jobs
 }
 

@@ -26,7 +26,10 @@ func (st *State) Warm(start, end []byte) (resume []byte, err error) {
 	s := st.s
 	margin := s.o.CacheBytes / warmShare
 	left := min(margin, maxWarmBytes)
-	if s.db.Metrics().BlockCache.Size+left+margin > s.o.CacheBytes {
+	// Pebble takes the space of every memtable from the cache, which allows for only some of them.
+	m := s.db.Metrics()
+	extra := int64(m.MemTable.Size+m.MemTable.ZombieSize) - cachedMemTables*int64(s.o.MemTableBytes)
+	if m.BlockCache.Size+max(0, extra)+left+margin > s.o.CacheBytes {
 		return nil, nil
 	}
 	sp := keys.SpanIn(keys.PrefixData, start, end)
