@@ -279,3 +279,10 @@ func TestRecordsStayWithinTheirMemoryLimit(t *testing.T) {
 	}
 	runtime.KeepAlive(all)
 }
+
+func TestKeyspaceNamesAreValidText(t *testing.T) {
+	t.Parallel()
+	if got := keyspaceName(kv.KeyspaceHead("a\xffb")); got != "a?b" {
+		t.Errorf("got %q", got)
+	}
+}

@@ -2,6 +2,7 @@ package history
 
 import (
 	"bytes"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -79,5 +80,6 @@ func keyspaceName(key []byte) string {
 	if !ok {
 		return ""
 	}
-	return string(head[1 : len(head)-1])
+	// A raw request may carry any bytes, but protobuf cannot encode a string with invalid UTF-8.
+	return strings.ToValidUTF8(string(head[1:len(head)-1]), "?")
 }
