@@ -145,6 +145,12 @@ func TestLockStopsItsCommandBeforeTheNextHolderStarts(t *testing.T) {
 			`"$0" lock "$1" --ttl 4 -- sh -c "$2" & echo "holder $!."; sleep 600`, c.Binary("flotilla"), name, stubborn)
 		holder, _ := strconv.Atoi(first.expect("", `holder (\d+)\.`)[1])
 		pids := first.expect("", `pids (\d+) (\d+) `)
+		// Ctrl-Z also reaches the supervisor, which is the command's parent.
+		status, _ := os.ReadFile("/proc/" + pids[1] + "/status")
+		supervisor, _ := strconv.Atoi(regexp.MustCompile(`PPid:\s*(\d+)`).FindStringSubmatch(string(status))[1])
+		if err := syscall.Kill(supervisor, syscall.SIGTSTP); err != nil {
+			t.Fatal(err)
+		}
 		if err := syscall.Kill(holder, signal); err != nil {
 			t.Fatal(err)
 		}
