@@ -73,6 +73,8 @@ type Target struct {
 
 	// Note explains why a source that the user may expect to apply was skipped.
 	Note string
+
+	atDefault bool // the packaged node also listens on Default
 }
 
 // Resolve returns the target that the flags, the environment and the files select.
@@ -101,6 +103,10 @@ func resolve(f Flags, node localNode) (Target, error) {
 		return Target{}, usagef("--user selects a certificate, but %s has a token: also pass --certs DIR", t.Source)
 	}
 	t.User = cmp.Or(f.User, t.User)
+	// Scripts that bring only their credentials rely on reaching this node, and no other.
+	if t.atDefault && cmp.Or(f.Certs, os.Getenv(CertsVariable), os.Getenv(TokenVariable)) != "" {
+		t.Endpoints = []string{Default}
+	}
 	return t, nil
 }
 

@@ -144,4 +144,6 @@ func TestPackagedNode(t *testing.T) {
 	with("", Default+" /certs")
 	with("FLOTILLA_LISTEN=:9\nFLOTILLA_ADVERTISE=nat:1\nFLOTILLA_JOIN=j:1,\\\nnat:1,j:2", "nat:1,j:1,j:2 /certs")
 	with("FLOTILLA_LISTEN=n:1\nFLOTILLA_CERTS=", "n:1")
+	with("FLOTILLA_LISTEN=0.0.0.0:7001\nFLOTILLA_ADVERTISE=nat:1\nFLOTILLA_JOIN=j:1", "nat:1,j:1 /certs")
+	m.want(Flags{Certs: "/own"}, Default+" /own")
 }

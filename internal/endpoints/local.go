@@ -57,6 +57,7 @@ func (n localNode) target() Target {
 		t.Endpoints = []string{dialable(listen)}
 		return t
 	}
+	t.atDefault = dialable(cmp.Or(listen, Default)) == Default
 	// The certificate lists the advertised host, but not necessarily the one that the node binds.
 	t.Endpoints = []string{dialable(cmp.Or(advertise, listen, Default))}
 	// The join addresses keep commands working while this node is down. They may be outdated, so
