@@ -8,11 +8,13 @@ import (
 	"net"
 	"os"
 	"os/exec"
+	"os/signal"
 	"path/filepath"
 	"strconv"
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/test/testcluster"
 	"github.com/flotilla-kv/flotilla/test/wait"
@@ -106,6 +108,7 @@ func (d *runningDemo) pauseOne(t *testing.T) {
 
 func (d *runningDemo) expectCleanExit(t *testing.T) {
 	t.Helper()
+	defer time.AfterFunc(wait.Timeout, func() { _ = d.cmd.Process.Kill() }).Stop()
 	if err := d.cmd.Wait(); err != nil {
 		t.Errorf("the demo ended with %v:\n%s", err, d.cmd.Stderr)
 	}
@@ -146,6 +149,10 @@ func TestDemoIsReadyAndIgnoresOtherClusters(t *testing.T) {
 func TestDemoCleansUpOnSignals(t *testing.T) {
 	long(t)
 	h := newDemoHome(t, "flotilla", "flotilla-node")
+	// Under nohup, the demo would inherit an ignored SIGHUP. It does not inherit a caught one.
+	if signal.Ignored(syscall.SIGHUP) {
+		signal.Notify(make(chan os.Signal, 1), syscall.SIGHUP)
+	}
 	for _, s := range []syscall.Signal{syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP} {
 		d := h.start()
 		d.pauseOne(t)
