@@ -125,7 +125,8 @@ func run(
 // holdSignals keeps a second Ctrl-C, or a write to a closed pipe, from killing the process before
 // it has cleaned up. The first signal still ends the command's context.
 func holdSignals() (release func()) {
-	unread := make(chan os.Signal, 1)
+	const capacity = 1 // further signals are dropped, which is the purpose
+	unread := make(chan os.Signal, capacity)
 	signal.Notify(unread, os.Interrupt, syscall.SIGTERM, syscall.SIGPIPE)
 	if !signal.Ignored(syscall.SIGHUP) { // respect nohup
 		signal.Notify(unread, syscall.SIGHUP)

@@ -91,7 +91,7 @@ func (s *supervisor) run(ctx context.Context, argv []string, messages <-chan mes
 	signal.Notify(children, unix.SIGCHLD)
 	// Ctrl-Z does not reach processes in other groups, so their deadline must still be enforced.
 	// The command would inherit an ignored signal, but not a caught one.
-	signal.Notify(make(chan os.Signal, 1), unix.SIGTSTP, unix.SIGTTIN, unix.SIGTTOU)
+	signal.Notify(make(chan os.Signal, pendingSignals), unix.SIGTSTP, unix.SIGTTIN, unix.SIGTTOU)
 	if ctx.Err() != nil {
 		return fmt.Errorf("interrupted before %q started", argv[0])
 	}
