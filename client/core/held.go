@@ -62,7 +62,9 @@ func (c *Core) hold(now time.Duration, l *subrequest, r *kv.Response) {
 	if l.state == subHeld {
 		return
 	}
+	// A queued retry must never be sent: it could apply the write after the call has failed.
 	c.leaveGate(l)
+	c.leaveLookup(l)
 	l.state = subHeld
 	c.setTimer(l, now+c.cfg.AttemptTimeout)
 }

@@ -51,8 +51,7 @@ func (c *Core) answered(now time.Duration, l *subrequest, from ids.NodeID, r *kv
 		c.retryLater(now, l, r, current)
 	case kv.CodeOverloaded:
 		l.note(from, orElse(r.Message, "overloaded"))
-		c.leaderFound(now, l, from)
-		c.retryLater(now, l, r, current)
+		c.leaderBusy(now, l, from, r, current)
 	case kv.CodeLocked:
 		// Only atomic batches are retried here. For other verbs the transaction can continue
 		// without knowing whether an earlier attempt was applied; see commit.queryOutcome.
@@ -63,8 +62,7 @@ func (c *Core) answered(now time.Duration, l *subrequest, from ids.NodeID, r *kv
 			// hold reservations.
 			l.req.Ticket = 0
 			l.note(from, orElse(r.Message, "blocked by another transaction"))
-			c.leaderFound(now, l, from)
-			c.retryLater(now, l, r, current)
+			c.leaderBusy(now, l, from, r, current)
 			return
 		}
 		c.complete(now, l, a, r)
@@ -164,6 +162,16 @@ func (c *Core) wrongRange(now time.Duration, l *subrequest, from ids.NodeID, cur
 		e.suspect = true
 	}
 	c.elsewhere(now, l, from)
+}
+
+// leaderBusy handles a temporary rejection by the leader. Finding the leader removes the range's
+// gate, so a subrequest that waited there must retry even if the rejected attempt was superseded.
+func (c *Core) leaderBusy(
+	now time.Duration, l *subrequest, from ids.NodeID, r *kv.Response, current bool,
+) {
+	retry := current || l.state == subFollows
+	c.leaderFound(now, l, from)
+	c.retryLater(now, l, r, retry)
 }
 
 // retryLater backs off for at least as long as the node requested. If l is a gate's probe, the

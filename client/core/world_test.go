@@ -123,6 +123,7 @@ type user struct {
 	sends int
 	to    map[ids.NodeID]int // requests sent to each node, excluding pings
 	pings int
+	calls []*Call            // unfinished calls that began while faults were enabled
 	epoch map[ids.NodeID]int // stream generation; responses on older streams are lost
 }
 
@@ -136,6 +137,7 @@ func (w *world) newUser(id uint64) *user {
 // do runs a step of the core and schedules its next tick.
 func (u *user) do(f func(now time.Duration)) {
 	f(u.w.now)
+	u.checkCalls()
 	if next := u.core.Next(); next != 0 {
 		u.w.after(max(next-u.w.now, 0), func() {
 			if n := u.core.Next(); n != 0 && n <= u.w.now {
@@ -223,14 +225,32 @@ func (u *user) call(r kv.Request, deadline time.Duration, then func(*kv.Response
 		deadline += u.w.now
 	}
 	done := false
-	u.do(func(now time.Duration) {
-		u.core.Start(now, &Call{Request: r, Deadline: deadline, Done: func(r *kv.Response) {
-			if done {
-				u.w.t.Error("Done ran twice")
+	call := &Call{Request: r, Deadline: deadline, Done: func(r *kv.Response) {
+		if done {
+			u.w.t.Error("Done ran twice")
+		}
+		done = true
+		then(r)
+	}}
+	if u.w.faults {
+		u.calls = append(u.calls, call)
+	}
+	u.do(func(now time.Duration) { u.core.Start(now, call) })
+}
+
+// checkCalls checks that some event will resume each unfinished call, and none a finished one.
+func (u *user) checkCalls() {
+	u.calls = slices.DeleteFunc(u.calls, func(call *Call) bool {
+		op := &call.op
+		for _, l := range append([]*subrequest{&op.page}, op.pending...) {
+			queued := l.state == subLookup || l.state == subFollows || l.state == subWaits
+			timed := !queued && l.state != subIdle
+			if queued != (l.queue != nil) || timed && l.index == notArmed {
+				u.w.t.Fatalf("%v in state %d: queued %v, timer armed %v",
+					l.req.Verb, l.state, l.queue != nil, l.index != notArmed)
 			}
-			done = true
-			then(r)
-		}})
+		}
+		return op.ended
 	})
 }
 
