@@ -16,6 +16,8 @@ BUILD := -trimpath -buildvcs=$(VCS)
 TOOLS := -modfile=tools/tools.mod
 
 export CGO_ENABLED := 0
+# Property tests use the same seeds in every run; "make test-long" tries others.
+export RAPID_SEED ?= 1
 
 # How many tests of a package run at once, and how many tests with real processes. Most of them
 # mainly wait.
@@ -88,6 +90,7 @@ test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (nee
 	@$(MAKE) sim SEEDS=80 REWINDS=40
 	@$(MAKE) sim FIRST=$$((RANDOM * 10000)) SEEDS=1000 REWINDS=200 SIM_TIMEOUT=3h
 	$(GO) test -count=1 -timeout 30m ./placement ./placement/sim -placement.long
+	seed=$$((RANDOM + 2)); FLOTILLA_SEED=$$seed RAPID_SEED=$$seed $(MAKE) test-unit
 	@$(MAKE) fuzz test-kubernetes-faults
 
 # The process tests mostly wait, and the simulator uses one core, so these two groups overlap.

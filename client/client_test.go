@@ -18,6 +18,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/test/testseed"
 )
 
 func open(t *testing.T, s *clienttest.Server, opts ...client.Option) *client.Client {
@@ -177,7 +178,7 @@ func TestInvalidKeysAreRejectedBeforeSending(t *testing.T) {
 // Retrying a write whose response was lost must not apply it twice.
 func TestCounterCountsEachIncrementOnceThroughCutStreams(t *testing.T) {
 	t.Parallel()
-	seed := rand.Uint64()
+	seed := testseed.One(t)
 	t.Logf("seed %d", seed)
 	s := clienttest.Start(t, 3)
 	c := open(t, s, client.WithAttemptTimeout(50*time.Millisecond))

@@ -14,6 +14,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/nodelease"
+	"github.com/flotilla-kv/flotilla/test/testseed"
 )
 
 func stampOf(ts hlc.Timestamp) func() hlc.Timestamp {
@@ -22,7 +23,7 @@ func stampOf(ts hlc.Timestamp) func() hlc.Timestamp {
 
 func TestMessagesRoundTrip(t *testing.T) {
 	t.Parallel()
-	seed := rand.Uint64()
+	seed := testseed.One(t)
 	t.Logf("seed %d", seed)
 	rng := rand.New(rand.NewPCG(seed, 1))
 	for range 2000 {

@@ -16,6 +16,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/test/testseed"
 )
 
 // releasedReader decodes Raft messages by the rules of the first release, which rejects a frame,
@@ -156,7 +157,7 @@ func TestTheFirstReleaseDecodesEveryMessage(t *testing.T) {
 	for i := range reflect.TypeFor[multiraft.Message]().NumField() {
 		msgs = append(msgs, withField(t, i))
 	}
-	seed := rand.Uint64()
+	seed := testseed.One(t)
 	t.Logf("seed %d", seed)
 	rng := rand.New(rand.NewPCG(seed, 1))
 	for range 2000 {

@@ -12,6 +12,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/test/testseed"
 )
 
 const stallLimit = 1500 * time.Millisecond
@@ -157,7 +158,7 @@ func TestAStoreWithoutAClockIsNeverStalled(t *testing.T) {
 // model.
 func TestSyncAgeTracksTheOldestSync(t *testing.T) {
 	t.Parallel()
-	seed := rand.Uint64()
+	seed := testseed.One(t)
 	t.Logf("seed %d", seed)
 	random := rand.New(rand.NewPCG(seed, 0))
 	var now time.Duration

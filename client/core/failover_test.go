@@ -2,12 +2,12 @@ package core
 
 import (
 	"fmt"
-	"math/rand/v2"
 	"testing"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/test/testseed"
 )
 
 // notice is how long a client may take to notice an election's result: a probe's longest backoff,
@@ -110,8 +110,9 @@ func failover(t *testing.T, seed uint64, vanish func(*world)) (*user, []done, []
 
 func TestKilledNodeCostsTheElectionAndLittleMore(t *testing.T) {
 	t.Parallel()
+	seeds := testseed.Source(t)
 	for range 5 {
-		seed := rand.Uint64()
+		seed := seeds.Uint64()
 		u, all, elected := failover(t, seed, func(w *world) { w.kill(1) })
 		checkFailover(t, seed, all, elected)
 		// Expect 480 requests, 160 of them sent twice. Only one range (the scout) probes until the
@@ -140,8 +141,9 @@ func checkFailover(t *testing.T, seed uint64, all []done, elected []time.Duratio
 
 func TestSilentNodeIsDetectedBeforeItsSupportExpires(t *testing.T) {
 	t.Parallel()
+	seeds := testseed.Source(t)
 	for range 5 {
-		seed := rand.Uint64()
+		seed := seeds.Uint64()
 		u, all, elected := failover(t, seed, func(w *world) { w.pause(1) })
 		checkFailover(t, seed, all, elected)
 		if n := u.total(); n > 480+160+20*30 {
@@ -178,7 +180,7 @@ func TestSilenceIsDetectedInTwiceThePingTime(t *testing.T) {
 // which must add almost no load to the other nodes.
 func TestBusyNodeIsNotStormed(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, rand.Uint64(), 3)
+	w := newWorld(t, testseed.One(t), 3)
 	const ranges = 100
 	u := w.many(ranges)
 	for _, r := range w.cluster.Ranges {
@@ -217,7 +219,7 @@ func TestBusyNodeIsNotStormed(t *testing.T) {
 
 func TestLeaderlessRangeHasOneProbe(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, rand.Uint64(), 3)
+	w := newWorld(t, testseed.One(t), 3)
 	u := w.many(3)
 	w.cluster.Ranges[1].Leader = 0
 	all := &[]done{}
@@ -241,7 +243,7 @@ func TestLeaderlessRangeHasOneProbe(t *testing.T) {
 
 func TestProbesOfALeaderlessRangeBackOff(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, rand.Uint64(), 3)
+	w := newWorld(t, testseed.One(t), 3)
 	u := w.many(3)
 	w.cluster.Ranges[1].Leader = 0
 	all := u.load(3, 20)
@@ -261,7 +263,7 @@ func TestProbesOfALeaderlessRangeBackOff(t *testing.T) {
 
 func TestMovedLeaderCostsEachRequestOneStep(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, rand.Uint64(), 3)
+	w := newWorld(t, testseed.One(t), 3)
 	u := w.many(3)
 	w.cluster.Ranges[1].Leader = 3
 	began := w.now
@@ -278,7 +280,7 @@ func TestMovedLeaderCostsEachRequestOneStep(t *testing.T) {
 // The leader hints form a cycle.
 func TestCyclicLeaderHintsBackOff(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, rand.Uint64(), 3)
+	w := newWorld(t, testseed.One(t), 3)
 	u := w.many(3)
 	lost := true
 	w.handle = func(n ids.NodeID, r *kv.Request) *kv.Response {
@@ -303,7 +305,7 @@ func TestCyclicLeaderHintsBackOff(t *testing.T) {
 // A new leader that is not serving yet returns its own ID as the leader hint.
 func TestNewLeaderThatIsNotServingGetsOneProbe(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, rand.Uint64(), 3)
+	w := newWorld(t, testseed.One(t), 3)
 	u := w.many(3)
 	ready := w.now + 30*time.Millisecond
 	w.handle = func(n ids.NodeID, r *kv.Request) *kv.Response {
@@ -323,7 +325,7 @@ func TestNewLeaderThatIsNotServingGetsOneProbe(t *testing.T) {
 // Covers deadlines and cancellations, both for waiting requests and for the probe.
 func TestCallsThatEndAtAGateSendNothing(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, rand.Uint64(), 3)
+	w := newWorld(t, testseed.One(t), 3)
 	u := w.many(3)
 	w.cluster.Ranges[1].Leader = 0
 	ended := 0
@@ -357,7 +359,7 @@ func TestCallsThatEndAtAGateSendNothing(t *testing.T) {
 
 func TestSplitOfALeaderlessRangeLosesNoCalls(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, rand.Uint64(), 3)
+	w := newWorld(t, testseed.One(t), 3)
 	u := w.many(3)
 	w.cluster.Ranges[1].Leader = 0
 	all := u.load(3, 100)
@@ -378,7 +380,7 @@ func TestSplitOfALeaderlessRangeLosesNoCalls(t *testing.T) {
 // All replicas name a leader that refuses connections for a while and then recovers.
 func TestRestartedNodeIsFoundWithinARedial(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, rand.Uint64(), 3)
+	w := newWorld(t, testseed.One(t), 3)
 	u := w.many(3)
 	w.kill(1)
 	all := u.load(3, 10)
@@ -441,7 +443,7 @@ func TestTimersThatAreAlwaysLateFindASilentNode(t *testing.T) {
 // A node that announces its shutdown still responds to what it has received.
 func TestStoppingNodeGetsNothingMore(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, rand.Uint64(), 3)
+	w := newWorld(t, testseed.One(t), 3)
 	u := w.many(3)
 	before := u.load(3, 10)
 	w.run(0, nil)

@@ -3,7 +3,6 @@ package core
 import (
 	"bytes"
 	"fmt"
-	"math/rand/v2"
 	"testing"
 	"time"
 
@@ -11,6 +10,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/test/testseed"
 )
 
 func TestMergedRangeEvictsItsHalvesPermanently(t *testing.T) {
@@ -69,8 +69,9 @@ func (w *world) mergeSome() {
 
 func TestScanContinuesAcrossAMerge(t *testing.T) {
 	t.Parallel()
+	seeds := testseed.Source(t)
 	for n := range 40 {
-		seed, reverse := rand.Uint64(), n%2 == 0
+		seed, reverse := seeds.Uint64(), n%2 == 0
 		w, u := inRanges(t, seed)
 		r := scanAll()
 		if reverse {
@@ -103,8 +104,9 @@ func TestScanContinuesAcrossAMerge(t *testing.T) {
 
 func TestRangeDeletionContinuesAcrossMerges(t *testing.T) {
 	t.Parallel()
+	seeds := testseed.Source(t)
 	for range 40 {
-		seed := rand.Uint64()
+		seed := seeds.Uint64()
 		w, u := inRanges(t, seed)
 		var out *kv.Response
 		u.call(kv.Request{Verb: kv.VerbDeleteRange, Key: key("k010"), End: key("k040")}, 0,
@@ -230,8 +232,9 @@ func TestAStaleRouteIsLookedUpWithoutSpinning(t *testing.T) {
 // sequentially.
 func TestEmptyRangesAreSkippedConcurrently(t *testing.T) {
 	t.Parallel()
+	seeds := testseed.Source(t)
 	for n := range 40 {
-		seed, ranges := rand.Uint64(), 1+n*2
+		seed, ranges := seeds.Uint64(), 1+n*2
 		w := newWorld(t, seed, 3)
 		u := w.newUser(1)
 		for i := range ranges {
@@ -268,8 +271,9 @@ func TestEmptyRangesAreSkippedConcurrently(t *testing.T) {
 func TestPollingADrainedQueueTakesTwoRoundTrips(t *testing.T) {
 	t.Parallel()
 	const roundTrip = 2 * time.Millisecond // the simulated maximum
+	seeds := testseed.Source(t)
 	for _, ranges := range []int{1, 5, 20, 60} {
-		seed := rand.Uint64()
+		seed := seeds.Uint64()
 		w := newWorld(t, seed, 3)
 		u := w.newUser(1)
 		for i := range ranges {

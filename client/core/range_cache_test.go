@@ -9,6 +9,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/test/testseed"
 )
 
 // slowCache is a reference implementation of the merge rule, using a linear scan.
@@ -50,7 +51,7 @@ func descriptor(id, generation uint64, start, end string, nodes ...uint64) *meta
 
 func TestRangeCacheMatchesReference(t *testing.T) {
 	t.Parallel()
-	seed := rand.Uint64()
+	seed := testseed.One(t)
 	t.Logf("seed %d", seed)
 	rng := rand.New(rand.NewPCG(seed, 1))
 	key := func(n int) string { return fmt.Sprintf("%02d", n) }

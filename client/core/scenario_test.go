@@ -3,7 +3,6 @@ package core
 import (
 	"bytes"
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"testing"
 	"time"
@@ -11,6 +10,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/test/testseed"
 )
 
 // randomWrite returns a write of a random kind.
@@ -39,8 +39,9 @@ func (w *world) randomWrite(keys int) kv.Request {
 // results.
 func TestWriteResultsMatchTheirEffects(t *testing.T) {
 	t.Parallel()
+	seeds := testseed.Source(t)
 	for round := range 12 {
-		seed := rand.Uint64()
+		seed := seeds.Uint64()
 		w := newWorld(t, seed, 3)
 		w.faults = true
 		var told []write
@@ -126,8 +127,9 @@ func (w *world) check(seed uint64, x write) {
 // Clocks are arbitrarily far apart, and ranges split during the scan.
 func TestScanMissesNoAcknowledgedWrite(t *testing.T) {
 	t.Parallel()
+	seeds := testseed.Source(t)
 	for range 30 {
-		seed := rand.Uint64()
+		seed := seeds.Uint64()
 		w := newWorld(t, seed, 3)
 		w.cluster.PageRows = 5
 		for n := range 6 {
@@ -218,8 +220,9 @@ func TestLimitedScanQueriesOnlyTheFirstRange(t *testing.T) {
 
 func TestRangeDeletionCountsOverSplitsAndPages(t *testing.T) {
 	t.Parallel()
+	seeds := testseed.Source(t)
 	for range 30 {
-		seed := rand.Uint64()
+		seed := seeds.Uint64()
 		w := newWorld(t, seed, 3)
 		w.cluster.PageRows = 7
 		u := w.newUser(1)

@@ -4,6 +4,8 @@ import (
 	"math/rand/v2"
 	"testing"
 	"time"
+
+	"github.com/flotilla-kv/flotilla/test/testseed"
 )
 
 const tenMinutes = 10 * time.Minute
@@ -87,7 +89,7 @@ func TestChooseRunning(t *testing.T) {
 
 func TestLargestGroupMatchesBruteForce(t *testing.T) {
 	t.Parallel()
-	seed := rand.Uint64()
+	seed := testseed.One(t)
 	t.Logf("seed %d", seed)
 	random := rand.New(rand.NewPCG(seed, 0))
 	for range 2000 {

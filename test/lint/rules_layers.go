@@ -145,6 +145,7 @@ func clientLayers() map[string]string {
 		"test/sim":              everything,
 		"test/testcluster":      "client test/testport test/wait",
 		"test/testport":         "",
+		"test/testseed":         "",
 		"test/wait":             "",
 	}
 }
