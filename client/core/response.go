@@ -37,7 +37,9 @@ func (c *Core) answered(now time.Duration, l *subrequest, from ids.NodeID, r *kv
 	}
 	switch r.Code {
 	case kv.CodeOK, kv.CodeNotFound, kv.CodeConflict:
-		c.leaderFound(now, l, from)
+		if current || l.req.Flags&kv.FlagAnyCopy == 0 { // or a follower may have served it
+			c.leaderFound(now, l, from)
+		}
 		c.complete(now, l, a, r)
 	case kv.CodeNotLeader:
 		c.notLeader(now, l, from, r, current)
@@ -171,6 +173,9 @@ func (c *Core) leaderBusy(
 ) {
 	retry := current || l.state == subFollows
 	c.leaderFound(now, l, from)
+	if !retry && l.state == subSent {
+		c.await(now, l) // it may have been the probe, which has a shorter timeout
+	}
 	c.retryLater(now, l, r, retry)
 }
 

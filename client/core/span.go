@@ -186,7 +186,7 @@ func (c *Core) nextPage(now time.Duration, op *operation) {
 	l := &op.page
 	l.req.Timestamp = op.fixed
 	l.req.Key, l.req.End = op.start, op.end
-	l.open, l.avoid, l.refused = false, 0, false
+	l.open, l.held, l.avoid, l.refused = false, nil, 0, false
 	l.hops, l.pauses = 0, 0
 	l.renew()
 	c.dispatch(now, l)

@@ -98,3 +98,50 @@ func TestAFailedWriteIsNotSentAgain(t *testing.T) {
 		t.Fatalf("%d attempts were sent after the call had failed", len(s.sent)-2)
 	}
 }
+
+func TestAHeldResponseDoesNotEndTheNextPage(t *testing.T) {
+	t.Parallel()
+	s := newScripted()
+	var out *kv.Response
+	s.Start(s.clock, &Call{
+		Request: kv.Request{Verb: kv.VerbDeleteRange, Key: key("a"), End: key("z"), Timestamp: 400},
+		Done:    func(r *kv.Response) { out = r },
+	})
+	s.timeOut()
+	s.respond(1, kv.Response{Code: kv.CodeInternal})
+	s.respond(0, kv.Response{Count: 5, More: true, ResumeKey: key("m")})
+	s.respond(2, kv.Response{Code: kv.CodeOverloaded})
+	s.timeOut()
+	s.respond(len(s.sent)-1, kv.Response{Count: 2})
+	if out == nil || out.Code != kv.CodeOK || out.Count != 7 {
+		t.Fatalf("result %+v, want 7 deleted keys", out)
+	}
+}
+
+func TestALateRejectionDoesNotShortenTheCurrentAttempt(t *testing.T) {
+	t.Parallel()
+	s := newScripted()
+	s.cache.find(key("a"), false).leader = 0
+	s.Start(s.clock, &Call{Request: get("a"), Done: func(*kv.Response) {}})
+	s.timeOut()
+	s.respond(0, kv.Response{Code: kv.CodeOverloaded})
+	if s.Tick(s.clock + probeTimeout); len(s.sent) != 2 {
+		t.Fatalf("%d attempts, want 2", len(s.sent))
+	}
+}
+
+func TestALateFollowerReadDoesNotChangeTheLeader(t *testing.T) {
+	t.Parallel()
+	s := newScripted()
+	for n, rtt := range map[ids.NodeID]time.Duration{1: 20, 2: 1, 3: 90} {
+		s.link(n).rtt, s.link(n).pinged = rtt*time.Millisecond, s.clock
+	}
+	r := get("a")
+	r.Flags, r.Timestamp = kv.FlagAnyCopy, 400
+	s.Start(s.clock, &Call{Request: r, Done: func(*kv.Response) {}})
+	s.timeOut()
+	s.respond(0, kv.Response{})
+	if leader := s.cache.find(key("a"), false).leader; leader != 1 || fmt.Sprint(s.to) != "[n2 n1]" {
+		t.Fatalf("after attempts at %v, the leader is %v", s.to, leader)
+	}
+}
