@@ -47,7 +47,8 @@ func (r *Replica) noteMissed(bytes int64) {
 	}
 	s := r.state.Load()
 	missed := r.missed.Add(bytes)
-	if missed >= max(minWarmAfter, s.data.Stats.LiveBytes/warmAfterShare) &&
+	size := s.data.Stats.KeyBytes + s.data.Stats.ValueBytes // a warm-up passes over garbage too
+	if missed >= max(minWarmAfter, size/warmAfterShare) &&
 		r.missed.CompareAndSwap(missed, warming) {
 		r.warm(s.desc.GetStart(), s.desc.GetEnd())
 	}

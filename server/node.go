@@ -152,7 +152,7 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 	n.scans = pool.New(n.cfg.ReadWorkers, 1)
 	n.rangeScans = pool.New(n.cfg.ReadWorkers+extraRangeScanWorkers, 1)
 	n.gcPages = pool.New(n.cfg.ReadWorkers, 1)
-	n.warmUps = pool.New(n.cfg.ReadWorkers, 1)
+	n.warmUps = pool.New(min(n.cfg.ReadWorkers, store.MaxWarmUps), 1)
 	n.comparer, n.resolver = newComparer(n), newTxnResolver(n)
 	n.cleaner = newSessionCleaner(n)
 	err := n.wireTable(phys)

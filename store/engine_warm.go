@@ -12,8 +12,10 @@ import (
 )
 
 const (
-	// warmShare limits one call of Warm to this fraction of the block cache, and keeps as much of
-	// the cache free, so that Warm evicts nothing.
+	// MaxWarmUps is the number of calls of Warm that may run at once. Each call requires free space
+	// for all of them, so that none evicts anything.
+	MaxWarmUps = 2
+	// warmShare limits one call of Warm to this fraction of the block cache.
 	warmShare = 16
 	// maxWarmBytes bounds the duration of one call, and so the time for which it pins tables.
 	maxWarmBytes = 16 << 20
@@ -25,11 +27,11 @@ const (
 func (st *State) Warm(start, end []byte) (resume []byte, err error) {
 	s := st.s
 	margin := s.o.CacheBytes / warmShare
-	left := min(margin, maxWarmBytes)
+	limit := min(margin, maxWarmBytes)
 	// Pebble takes the space of every memtable from the cache, which allows for only some of them.
 	m := s.db.Metrics()
 	extra := int64(m.MemTable.Size+m.MemTable.ZombieSize) - cachedMemTables*int64(s.o.MemTableBytes)
-	if m.BlockCache.Size+max(0, extra)+left+margin > s.o.CacheBytes {
+	if m.BlockCache.Size+max(0, extra)+(MaxWarmUps-1)*limit+margin > s.o.CacheBytes {
 		return nil, nil
 	}
 	sp := keys.SpanIn(keys.PrefixData, start, end)
@@ -38,14 +40,18 @@ func (st *State) Warm(start, end []byte) (resume []byte, err error) {
 		return nil, fmt.Errorf("warm the cache of store %q: %w", s.o.Dir, err)
 	}
 	// Gets need only the newest version of each key. Older ones are in separate value blocks.
+	// Both sizes are lower bounds: rows omit the versions in other tables, and blocks are counted
+	// as compressed.
+	var rows, blocks int64
 	for ok := it.First(); ok; ok = it.NextPrefix() {
-		if left <= 0 {
+		if max(rows, blocks) >= limit {
 			key, _, _ := mvcc.DecodeKey(it.Key())
 			resume = bytes.Clone(key)
 			break
 		}
 		value := it.LazyValue()
-		left -= int64(len(it.Key()) + value.Len())
+		rows += int64(len(it.Key()) + value.Len())
+		blocks = int64(it.Stats().InternalStats.BlockBytes)
 	}
 	if err := errors.Join(it.Error(), it.Close()); err != nil {
 		return nil, fmt.Errorf("warm the cache of store %q: %w", s.o.Dir, err)
