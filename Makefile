@@ -47,6 +47,8 @@ REWINDS       ?= 15
 SIM_TIMEOUT   ?= 15m
 QUICK_SEEDS   := 4
 QUICK_REWINDS := 2
+# Runs of "make test-all" with keys that expire.
+EXPIRY_SEEDS  := 8
 # The simulator's tests that "make test" runs.
 SIM_QUICK     := ^Test(Seeds|EqualSeedsGiveEqual(Traces|Backups))$$
 SIM            = test -count=1 -timeout $(SIM_TIMEOUT) ./test/sim
@@ -162,6 +164,7 @@ sim-quick: ## the simulator's first few seeds
 sim-rest:
 	$(GO) $(SIM) -skip '$(SIM_QUICK)'
 	$(GO) test -vet=off ./placement/sim
+	$(GO) $(SIM_SEEDS) -sim.seeds=$(EXPIRY_SEEDS) -sim.expiry
 	$(GO) $(SIM_SEEDS) -sim.first=$$(($(QUICK_SEEDS) + 1)) \
 	  -sim.seeds=$$(($(SEEDS) - $(QUICK_SEEDS)))
 	$(GO) $(SIM_SEEDS) -sim.first=$$(($(QUICK_REWINDS) + 1)) \

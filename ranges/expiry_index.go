@@ -5,6 +5,7 @@ import (
 	"slices"
 	"sort"
 
+	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
@@ -156,5 +157,6 @@ const expiryMargin = 6000
 // must then look up the version that it replaces, to report the expiry to watchers.
 func (r *Replica) expiresSoon() bool {
 	x := r.maint.expiry
-	return x != nil && x.next != 0 && x.next <= r.table.cfg.Physical.Wall()+expiryMargin
+	return x != nil && x.next != 0 && x.next <= r.table.cfg.Physical.Wall()+expiryMargin &&
+		!canary.On(canary.ExpiryHiddenByBlindPut)
 }

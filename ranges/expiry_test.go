@@ -85,6 +85,7 @@ func expiryRules() map[string]func(*testing.T) bool {
 		"expiry-on-stuck-clock": stuckClockServes, "expiry-before-timestamp": renewsTooLate,
 		"expiry-unconfirmed": conflictOutrunsLease, "expiry-not-validated": commitsOnExpired,
 		"expiry-passes-lock": lockHidesExpiry, "expiry-deletes-renewed": sweepDeletesRenewed,
+		"expiry-hidden-by-blind-put": blindPutHidesExpiry,
 	}
 }
 
@@ -95,6 +96,18 @@ func TestExpiryRules(t *testing.T) {
 			t.Errorf("%s: the rule is broken", name)
 		}
 	}
+}
+
+// Watchers must see the deletion of an expired value that a put replaces before the sweep.
+func blindPutHidesExpiry(t *testing.T) bool {
+	w := oneNode(t, blindAtOnce)
+	n := w.allowExpiry()
+	n.putTTL("e", "old", time.Minute)
+	w.sweepSteps(8) // until the leader has found the earliest expiry
+	w.misestimate()
+	w.wall += 60_000
+	n.putBlind("e", "new")
+	return n.versionsOf("e") != "old-new"
 }
 
 func cacheServesExpired(t *testing.T) bool {

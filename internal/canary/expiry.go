@@ -18,11 +18,14 @@ const (
 	ExpiryPassesLock Bug = "expiry-passes-lock"
 	// a sweep deletes a key that was written again after the sweep read it
 	ExpiryDeletesRenewed Bug = "expiry-deletes-renewed"
+	// a blind put replaces an expired value, so watchers never see its deletion
+	ExpiryHiddenByBlindPut Bug = "expiry-hidden-by-blind-put"
 )
 
 func expiryBugs() []Bug {
 	return []Bug{
 		ExpiryIgnoredByCache, ExpiryBelowWrites, ExpiryOnStuckClock, ExpiryBeforeTimestamp,
 		ExpiryUnconfirmed, ExpiryNotValidated, ExpiryPassesLock, ExpiryDeletesRenewed,
+		ExpiryHiddenByBlindPut,
 	}
 }

@@ -50,8 +50,8 @@ var sometimes = []string{
 }
 
 func replayCommand(seed uint64) string {
-	return fmt.Sprintf("go test ./test/sim -run TestReplay -sim.seed=%d -sim.storm=%v -sim.rewind=%v -sim.backups=%v -v",
-		seed, *stormFlag, *rewindFlag, *backupFlag)
+	return fmt.Sprintf("go test ./test/sim -run TestReplay -sim.seed=%d -sim.storm=%v -sim.rewind=%v -sim.backups=%v -sim.expiry=%v -v",
+		seed, *stormFlag, *rewindFlag, *backupFlag, *expiryFlag)
 }
 
 // storm returns a run with more faults and calls than Derive, so that leases change often.
