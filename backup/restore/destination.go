@@ -127,13 +127,23 @@ func (r *run) checkValueSize(ctx context.Context) error {
 	}
 	var key []byte
 	var size int64
-	err := each(r.contents.Rows(ctx, span), func(row rows.Row) error {
-		if n := int64(len(row.Value)); n > size {
+	measure := func(row rows.Row) error {
+		if n := int64(len(row.Value)); n > size && !row.Deleted {
 			key, size = append(key[:0], row.Key...), n
 		}
 		return nil
-	})
+	}
+	keys, err := r.contents.attached.mark(ctx, r.contents.Rows(ctx, span),
+		func(_ uint64, row rows.Row) error {
+			if !r.o.Everything() { // only a full restore writes the keys of sessions
+				return nil
+			}
+			return measure(row)
+		})
 	if err != nil {
+		return err
+	}
+	if err := each(keys, measure); err != nil {
 		return err
 	}
 	if err = r.tryValue(ctx, size); errors.Is(err, client.ErrTooLarge) {
