@@ -77,7 +77,16 @@ func internalSpan(start, end []byte, keyspace string) (from, to []byte) {
 	return nil, nil
 }
 
+// mergeHot averages each key's requests over the longest period that any node reports. Adding the
+// rates would count a key twice after its leader has moved.
 func mergeHot(replies []*activitypb.HotKeysReply) (keys []HotKey) {
+	longest := map[uint64]float64{}
+	for _, r := range replies {
+		for _, k := range r.GetKeys() {
+			hash := k.GetKey().GetHash()
+			longest[hash] = max(longest[hash], k.GetSeconds())
+		}
+	}
 	index := map[uint64]int{}
 	for _, r := range replies {
 		for _, k := range r.GetKeys() {
@@ -86,9 +95,12 @@ func mergeHot(replies []*activitypb.HotKeysReply) (keys []HotKey) {
 				i, keys = len(keys), append(keys, HotKey{Key: keyOf(k.GetKey())})
 				index[k.GetKey().GetHash()] = i
 			}
-			h := &keys[i]
-			h.Reads = round(h.Reads + k.GetReadsPerSecond())
-			h.Writes = round(h.Writes + k.GetWritesPerSecond())
+			h, share := &keys[i], 1.0
+			if seconds := longest[k.GetKey().GetHash()]; k.GetSeconds() < seconds {
+				share = k.GetSeconds() / seconds
+			}
+			h.Reads = round(h.Reads + share*k.GetReadsPerSecond())
+			h.Writes = round(h.Writes + share*k.GetWritesPerSecond())
 			h.Requests = round(h.Reads + h.Writes)
 			h.Range, h.Nodes = cmp.Or(h.Range, k.GetRangeId()), append(h.Nodes, r.GetNodeId())
 		}

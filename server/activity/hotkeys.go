@@ -95,6 +95,13 @@ func (h *hotKeys) makeRoom(now time.Duration) {
 
 func (k *hotKey) count() float64 { return k.reads + k.writes }
 
+// seconds returns the count that one access per second reaches in the key's lifetime. Dividing by
+// it gives a key that has just become hot its full rate.
+func (k *hotKey) seconds() float64 {
+	age := max(k.last-k.first, time.Second)
+	return hotDecay.Seconds() * (1 - math.Exp(-age.Seconds()/hotDecay.Seconds()))
+}
+
 func (k *hotKey) decay(now time.Duration) {
 	if now <= k.last {
 		return
@@ -130,11 +137,7 @@ func (h *hotKeys) rates(now time.Duration) (list []hotKey) {
 	for i := range list {
 		k := &list[i]
 		k.decay(now)
-		// This is the count that one access per second reaches in the key's lifetime, so a key that
-		// has just become hot shows its full rate.
-		age := max(now-k.first, time.Second)
-		unit := hotDecay.Seconds() * (1 - math.Exp(-age.Seconds()/hotDecay.Seconds()))
-		k.reads, k.writes = k.reads/unit, k.writes/unit
+		k.reads, k.writes = k.reads/k.seconds(), k.writes/k.seconds()
 	}
 	slices.SortFunc(list, func(a, b hotKey) int {
 		return cmp.Or(cmp.Compare(b.count(), a.count()), cmp.Compare(a.hash, b.hash))

@@ -81,7 +81,7 @@ func (s *service) HotKeys(
 		}
 		reply.Keys = append(reply.Keys, &activitypb.HotKey{
 			Key: k.proto(), ReadsPerSecond: k.reads, WritesPerSecond: k.writes,
-			RangeId: uint64(s.cfg.RangeOf(at)),
+			RangeId: uint64(s.cfg.RangeOf(at)), Seconds: k.seconds(),
 		})
 		if uint32(len(reply.Keys)) == cmp.Or(r.GetLimit(), defaultLimit) {
 			break

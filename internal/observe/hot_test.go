@@ -1,0 +1,60 @@
+package observe
+
+import (
+	"context"
+	"math"
+	"net"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/flotilla-kv/flotilla/internal/access"
+	"github.com/flotilla-kv/flotilla/proto/activitypb"
+	"github.com/flotilla-kv/flotilla/server/activity"
+)
+
+func hotKeysOf(t *testing.T, r *activity.Recorder) *activitypb.HotKeysReply {
+	t.Helper()
+	ln, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	g := grpc.NewServer()
+	defer g.Stop()
+	r.Register(g, func(context.Context) *access.Set { return nil })
+	go func() { _ = g.Serve(ln) }()
+	conn, err := grpc.NewClient(ln.Addr().String(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	reply, err := activitypb.NewRequestsClient(conn).HotKeys(t.Context(), &activitypb.HotKeysRequest{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return reply
+}
+
+func TestAHotKeyHasOneRateWhicheverNodesServeIt(t *testing.T) {
+	t.Parallel()
+	const perSecond, requests = 100, 3000
+	for name, nodeOf := range map[string]func(request int) int{
+		"one node":     func(int) int { return 0 },
+		"both nodes":   func(i int) int { return i % 2 },
+		"leader moved": func(i int) int { return i / (requests - 2*perSecond) },
+	} {
+		var now time.Duration
+		cfg := activity.Config{Now: func() time.Duration { return now }}
+		nodes := []*activity.Recorder{activity.New(cfg), activity.New(cfg)}
+		for i := range requests {
+			now += time.Second / perSecond
+			nodes[nodeOf(i)].Access("", []byte("hot"), false)
+		}
+		keys := mergeHot([]*activitypb.HotKeysReply{hotKeysOf(t, nodes[0]), hotKeysOf(t, nodes[1])})
+		if len(keys) != 1 || math.Abs(keys[0].Requests-perSecond) > 1 {
+			t.Errorf("%s: got %+v, want %d requests per second", name, keys, perSecond)
+		}
+	}
+}
