@@ -230,10 +230,13 @@ func (b *etcdBackend) Do(ctx context.Context, r *kv.Request) (*kv.Response, erro
 				Client: b.id, Sequence: b.sequence.Add(1), Floor: b.n.clock.Peek(),
 			}
 		}
+		began := b.n.activity.Now()
 		resp, err := b.n.submitOwned(ctx, &local)
-		switch {
-		case err != nil:
+		if err != nil {
 			return nil, err
+		}
+		b.n.kv.CountLocal(r.Verb, resp.Code, b.n.activity.Now()-began)
+		switch {
 		case resp.MaybeApplied:
 			return b.resend(ctx, &local)
 		// This was the first attempt with this write ID, so CodeUnknownOutcome can only mean that

@@ -34,6 +34,28 @@ func TestOneEtcdConnectionCarriesThousandsOfStreams(t *testing.T) {
 	c.put(t, "k", "v")
 }
 
+func TestEtcdRequestsAreCountedWhicheverNodeReceivesThem(t *testing.T) {
+	t.Parallel()
+	nodes := startCluster(t, 2, func(cfg *Config) { cfg.Etcd = testport.Draw(t, 1)[0] })
+	served := func() (n uint64) {
+		for _, r := range nodes {
+			for _, requests := range r.n.kv.Requests() {
+				if requests.Verb == kv.VerbRun {
+					n += requests.Codes[kv.CodeOK]
+				}
+			}
+		}
+		return n
+	}
+	for _, r := range slices.Concat(nodes, nodes) { // the first put also creates the keyspace
+		c, before := etcdAt(t, r.cfg.Etcd), served()
+		c.put(t, "k", "v")
+		if served() == before {
+			t.Errorf("a put at %v was not counted", r.n.self)
+		}
+	}
+}
+
 func TestTheMemberListNamesThePortOfAKeyspace(t *testing.T) {
 	t.Parallel()
 	cfg, at := testConfig(t), testport.Draw(t, 1)[0]

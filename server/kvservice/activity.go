@@ -63,7 +63,7 @@ func (p *pending) record(r *kv.Response) *kv.Response {
 	rec, m := c.k.cfg.Activity, c.k.metrics.of(req.Verb)
 	now := rec.Now()
 	took := now - p.began
-	m.codes[min(int(r.Code), codesKnown-1)].Add(1)
+	m.count(r.Code)
 	if c.node || req.Verb == verbPing || redirects(r) {
 		m.others.Add(took)
 		if c.node && rec.Threshold() > 0 && took >= rec.Threshold()/reportShare {

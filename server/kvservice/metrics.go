@@ -2,6 +2,7 @@ package kvservice
 
 import (
 	"sync/atomic"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/histogram"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -45,6 +46,16 @@ func (m *metrics) of(v kv.Verb) *verbMetrics {
 		v = 0
 	}
 	return &m.verbs[v]
+}
+
+func (m *verbMetrics) count(code kv.Code) { m.codes[min(int(code), codesKnown-1)].Add(1) }
+
+// CountLocal counts an etcd request that this node both received and served. Those that other nodes
+// forward to it arrive on a stream, and are counted there.
+func (k *Service) CountLocal(v kv.Verb, code kv.Code, took time.Duration) {
+	m := k.metrics.of(v)
+	m.count(code)
+	m.others.Add(took)
 }
 
 func (m *verbMetrics) times() histogram.Reading {
