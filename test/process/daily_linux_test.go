@@ -146,9 +146,7 @@ func TestLockStopsItsCommandBeforeTheNextHolderStarts(t *testing.T) {
 		holder, _ := strconv.Atoi(first.expect("", `holder (\d+)\.`)[1])
 		pids := first.expect("", `pids (\d+) (\d+) `)
 		// Ctrl-Z also reaches the supervisor, which is the command's parent.
-		status, _ := os.ReadFile("/proc/" + pids[1] + "/status")
-		supervisor, _ := strconv.Atoi(regexp.MustCompile(`PPid:\s*(\d+)`).FindStringSubmatch(string(status))[1])
-		if err := syscall.Kill(supervisor, syscall.SIGTSTP); err != nil {
+		if err := syscall.Kill(parentOf(pids[1]), syscall.SIGTSTP); err != nil {
 			t.Fatal(err)
 		}
 		if err := syscall.Kill(holder, signal); err != nil {
@@ -166,6 +164,27 @@ func TestLockStopsItsCommandBeforeTheNextHolderStarts(t *testing.T) {
 	c.Flotilla("session", "end", ended.expect("", `pids \d+ \d+ (\w+)\.`)[1])
 	ended.expect("", "lost lock")
 	ended.wantExit(5)
+}
+
+func parentOf(pid string) int {
+	status, _ := os.ReadFile("/proc/" + pid + "/status")
+	parent, _ := strconv.Atoi(regexp.MustCompile(`PPid:\s*(\d+)`).FindStringSubmatch(string(status))[1])
+	return parent
+}
+
+func TestLockStopsItsCommandWhenTheSupervisorIsKilled(t *testing.T) {
+	long(t)
+	holder := startOnTerminal(t, startCluster(t, 1), t.TempDir(), "lock", "job", "--", "sh", "-c", stubborn)
+	pids := holder.expect("", `pids (\d+) (\d+) `)
+	if err := syscall.Kill(parentOf(pids[1]), syscall.SIGKILL); err != nil {
+		t.Fatal(err)
+	}
+	holder.wantExit(1)
+	for _, pid := range pids[1:] {
+		if _, err := os.Stat("/proc/" + pid); err == nil {
+			t.Errorf("process %s still runs", pid)
+		}
+	}
 }
 
 func TestLockSurvivesANodeButNotTheQuorum(t *testing.T) {

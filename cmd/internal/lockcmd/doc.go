@@ -10,5 +10,6 @@
 // The supervisor is the same binary, with a hidden flag. It needs no network, and its deadline is
 // always earlier than client.Session.Deadline, before which the cluster cannot expire the session.
 // On Linux it adopts orphans, so a descendant cannot escape by forking or starting a new session.
+// If the supervisor dies, flotilla lock adopts and kills them before it releases the lock.
 // All three stay in one process group, so the command can use the terminal.
 package lockcmd

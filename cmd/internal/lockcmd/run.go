@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"os/signal"
+	"runtime"
 	"sync"
 	"syscall"
 	"time"
@@ -72,6 +73,10 @@ func (l *locker) runCommand(
 	if ctx.Err() != nil { // a signal arrived before the subscription
 		return fmt.Errorf("interrupted before %q started", l.argv[0])
 	}
+	unrelated := childrenExcept(nil) // such as daemons from earlier commands of flotilla shell
+	if _, err := adoptOrphans(); err != nil {
+		return fmt.Errorf("become the parent of orphaned processes: %w", err)
+	}
 	cmd, control, outcomes, err := l.startSupervisor(session, held)
 	if err != nil {
 		return fmt.Errorf("start the supervisor: %w", err)
@@ -97,7 +102,13 @@ func (l *locker) runCommand(
 		}
 		return l.lostError(cause, "; the command was stopped")
 	}
-	return fmt.Errorf("the supervisor of %q failed (%w): check that none of the command's processes is still running", l.argv[0], waitErr)
+	result := "the command was stopped"
+	if err := killOrphans(unrelated); err != nil {
+		result = err.Error()
+	} else if runtime.GOOS != "linux" {
+		result = "check that none of the command's processes is still running"
+	}
+	return fmt.Errorf("the supervisor of %q failed (%w): %s", l.argv[0], waitErr, result)
 }
 
 func (l *locker) startSupervisor(
