@@ -150,6 +150,9 @@ func flagTable(flags *pflag.FlagSet) string {
 	var table strings.Builder
 	table.WriteString("| Flag | Default | Meaning |\n|---|---|---|\n")
 	flags.VisitAll(func(f *pflag.Flag) {
+		if f.Hidden {
+			return
+		}
 		kind, usage := pflag.UnquoteUsage(f)
 		name, value := strings.TrimSpace("--"+f.Name+" "+kind), "`"+f.DefValue+"`"
 		if f.Shorthand != "" {
