@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math"
 	"strings"
+	"sync"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -125,21 +126,28 @@ func (a *Service) describe(
 func (a *Service) ShowRange(
 	ctx context.Context, r *adminpb.ShowRangeRequest,
 ) (*adminpb.ShowRangeReply, error) {
-	ctx, cancel := context.WithTimeout(ctx, noderpc.Timeout)
+	finding, cancel := context.WithTimeout(ctx, noderpc.Timeout)
 	defer cancel()
-	info, err := a.find(ctx, ids.RangeID(r.GetRangeId()), r.GetKey(), r.GetLocalOnly())
+	info, err := a.find(finding, ids.RangeID(r.GetRangeId()), r.GetKey(), r.GetLocalOnly())
 	if err != nil {
 		return nil, err
 	}
-	reply := &adminpb.ShowRangeReply{Range: info}
+	var replicas []*metapb.Replica
 	for _, rep := range info.GetDescriptor_().GetReplicas() {
-		at := ids.NodeID(rep.GetNodeId())
-		if r.GetLocalOnly() && at != a.self {
-			continue
+		if !r.GetLocalOnly() || ids.NodeID(rep.GetNodeId()) == a.self {
+			replicas = append(replicas, rep)
 		}
-		reply.Replicas = append(reply.Replicas, a.replica(ctx, at, info, rep))
 	}
-	return reply, nil
+	// Each replica gets the whole timeout, so that a node that hangs hides no other.
+	ctx, cancel = context.WithTimeout(ctx, noderpc.Timeout)
+	defer cancel()
+	states := make([]*adminpb.ReplicaInfo, len(replicas))
+	var wg sync.WaitGroup
+	for i, rep := range replicas {
+		wg.Go(func() { states[i] = a.replica(ctx, ids.NodeID(rep.GetNodeId()), info, rep) })
+	}
+	wg.Wait()
+	return &adminpb.ShowRangeReply{Range: info, Replicas: states}, nil
 }
 
 // replica fetches the state of one replica from its node. A failure is reported in Error.
@@ -154,10 +162,13 @@ func (a *Service) replica(
 	}
 	if at == a.self {
 		found, _, ok := a.describe(ctx, id)
-		if !ok {
-			return failed("this node has no such replica")
+		switch {
+		case ok:
+			return found
+		case ctx.Err() != nil:
+			return failed("no answer in time")
 		}
-		return found
+		return failed("this node has no such replica")
 	}
 	admin, err := a.client(at)
 	if err != nil {
