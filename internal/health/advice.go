@@ -67,6 +67,8 @@ func (s *Report) Advice() string {
 				name, n.Address))
 		case n.NotHeardYet:
 			start = append(start, fmt.Sprintf("start %s (%s) if it is not running", name, n.Address))
+		case slices.Contains(s.running, n.ID):
+			start = append(start, fmt.Sprintf("check the network between the other nodes and %s (%s), which is running", name, n.Address))
 		default:
 			start = append(start, fmt.Sprintf("start %s (%s)", name, n.Address))
 			if slices.Contains(s.MayLeave, n.ID) {

@@ -52,7 +52,8 @@ type Report struct {
 	Restores []Restore `json:"restores,omitempty"`
 
 	availability availability
-	twoClusters  bool // an endpoint belongs to a second cluster
+	twoClusters  bool     // an endpoint belongs to a second cluster
+	running      []uint64 // nodes that are not live, but answer the caller
 }
 
 // Node is the state of one node.

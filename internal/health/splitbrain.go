@@ -22,20 +22,26 @@ const probeTimeout = 300 * time.Millisecond
 // Dialer opens a client that uses only the given endpoint.
 type Dialer func(ctx context.Context, endpoint string) (*client.Client, error)
 
-// CheckEndpoints adds a problem for each endpoint that is served by a second cluster.
+// CheckEndpoints adds a problem for each endpoint that is served by a second cluster. It also
+// notes the nodes that answer the caller although the cluster considers them down.
 func (s *Report) CheckEndpoints(ctx context.Context, endpoints []string, dial Dialer) {
 	if len(endpoints) < 2 {
 		return
 	}
 	problems := make([]string, len(endpoints))
+	answered := make([]uint64, len(endpoints))
 	var wg sync.WaitGroup
 	for i, e := range endpoints {
 		live := func(n Node) bool { return n.Live && !n.Decommissioned() && n.Address == e }
 		if !slices.ContainsFunc(s.Nodes, live) {
-			wg.Go(func() { problems[i] = s.secondCluster(e, s.statusAt(ctx, e, dial)) })
+			wg.Go(func() {
+				other, member := s.statusAt(ctx, e, dial)
+				problems[i], answered[i] = s.secondCluster(e, other), member
+			})
 		}
 	}
 	wg.Wait()
+	s.running = answered
 	for _, p := range problems {
 		if p == "" {
 			continue
@@ -48,15 +54,15 @@ func (s *Report) CheckEndpoints(ctx context.Context, endpoints []string, dial Di
 }
 
 // statusAt returns the status at one endpoint. It returns nil if the endpoint does not respond or
-// is a live member of s under another address.
+// is a live member of s under another address. down is the endpoint's node if s lists it as down.
 func (s *Report) statusAt(
 	ctx context.Context, endpoint string, dial Dialer,
-) (r *adminpb.StatusReply) {
+) (r *adminpb.StatusReply, down uint64) {
 	opening, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	c, err := dial(opening, endpoint)
 	if err != nil {
-		return nil
+		return nil, 0
 	}
 	defer c.Close() //nolint:errcheck // read-only
 	_ = c.Admin(ctx, func(ctx context.Context, admin adminpb.AdminClient) error {
@@ -67,11 +73,12 @@ func (s *Report) statusAt(
 		case clusterText(local) != s.ClusterID:
 			r = local
 		case !slices.ContainsFunc(s.Nodes, member):
+			down = local.GetAnsweredBy()
 			r, _ = admin.Status(ctx, &adminpb.StatusRequest{}) // a failed probe proves nothing
 		}
 		return nil
 	})
-	return r
+	return r, down
 }
 
 // secondCluster describes the other cluster at an endpoint, or returns "".

@@ -118,7 +118,10 @@ func findSlowDisks(nodes []TopNode, states []*activitypb.MembersReply) (found []
 		})
 		f := Finding{
 			Kind: FindingSlowDisk, Problem: true, Nodes: []uint64{n.Node},
-			Advice: fmt.Sprintf("check the disk and other processes that write to it; \"flotilla nodes drain n%d\" moves its leaders away", n.Node),
+			Advice: "check the disk and other processes that write to it",
+		}
+		if n.Leaders > 0 {
+			f.Advice += fmt.Sprintf(`; "flotilla nodes drain n%d" moves its leaders away`, n.Node)
 		}
 		switch {
 		case state.GetDiskStalled():

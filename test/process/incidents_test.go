@@ -3,6 +3,7 @@ package process
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -12,6 +13,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -206,4 +208,25 @@ func TestIncidentNodeCutOffInOneDirection(t *testing.T) {
 	network.blockOneWay(3, 1)
 	network.blockOneWay(3, 2)
 	in.finds(observe.FindingLink, "packets from n3 to n1 and n2 are lost")
+	in.poll("advice about the network", func() error {
+		if text := in.Flotilla("status").Stdout; !strings.Contains(text, "the other nodes and n3") {
+			return errors.New(text)
+		}
+		return nil
+	})
+}
+
+func TestNodesThatHangHideNoOtherReplica(t *testing.T) {
+	long(t)
+	c := startCluster(t, 3)
+	show := func() string {
+		r := c.Run("", "flotilla", "ranges", "show", "r2", "--endpoints", c.Nodes[2].Listen)
+		return r.Stdout + r.Stderr
+	}
+	show() // n3 connects to the others, so that its next requests hang
+	c.Nodes[0].Signal(syscall.SIGSTOP)
+	c.Nodes[1].Signal(syscall.SIGSTOP)
+	if text := show(); !regexp.MustCompile(`(?m)^\s*n3 .*(leader|follower|candidate)`).MatchString(text) {
+		t.Errorf("want the Raft state of n3 in:\n%s", text)
+	}
 }
