@@ -187,6 +187,16 @@ func TestLockStopsItsCommandWhenTheSupervisorIsKilled(t *testing.T) {
 	}
 }
 
+func TestLockPassesFileDescriptorsToItsCommand(t *testing.T) {
+	long(t)
+	c := startCluster(t, 1)
+	c.Wrapper = []string{"sh", "-c", `exec "$@" 3>&1 4>&1 5>&1`, "sh"}
+	r := c.Flotilla("lock", "job", "--", "sh", "-c", "echo 3 >&3; echo 4 >&4; echo 5 >&5")
+	if r.Code != 0 || r.Stdout != "3\n4\n5\n" {
+		t.Errorf("%+v", r)
+	}
+}
+
 func TestLockSurvivesANodeButNotTheQuorum(t *testing.T) {
 	long(t)
 	c := startCluster(t, 3)

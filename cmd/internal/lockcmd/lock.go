@@ -56,7 +56,8 @@ type locker struct {
 // Command returns the lock command.
 func Command(a *cli.App) *cobra.Command {
 	l := &locker{app: a, ttl: seconds(10 * time.Second)}
-	var noWait, supervisor bool
+	var noWait bool
+	var pipes []int
 	cmd := &cobra.Command{
 		Use:   "lock NAME [-- COMMAND [ARG...]]",
 		Short: "Run a command while holding a cluster-wide lock",
@@ -66,8 +67,8 @@ func Command(a *cli.App) *cobra.Command {
   flotilla lock migrate --wait 5m --ttl 30s -- ./migrate`,
 		Args: cli.RangeArgs(1, cli.UnlimitedArgs),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if supervisor {
-				return supervise(cmd.Context(), args)
+			if len(pipes) == 2 {
+				return supervise(cmd.Context(), pipes[0], pipes[1], args)
 			}
 			l.name, l.argv = args[0], args[1:]
 			l.limited = noWait || cmd.Flags().Changed("wait")
@@ -91,7 +92,7 @@ func Command(a *cli.App) *cobra.Command {
 	flags.VarP(&l.wait, "wait", "w", "give up if the lock is still busy after this long (default: wait forever)")
 	flags.BoolVarP(&noWait, "no-wait", "n", false, "give up at once if the lock is busy")
 	flags.Uint8VarP(&l.conflictCode, "conflict-exit-code", "E", cli.ExitConflict, "exit code if the lock is busy")
-	flags.BoolVar(&supervisor, supervisorFlag, false, "")
+	flags.IntSliceVar(&pipes, supervisorFlag, nil, "")
 	flags.Lookup(supervisorFlag).Hidden = true
 	cli.FlagAliases(cmd, map[string]string{"nonblock": "no-wait"})
 	return cmd

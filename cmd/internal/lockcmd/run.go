@@ -3,9 +3,9 @@
 package lockcmd
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -120,16 +120,17 @@ func (l *locker) startSupervisor(
 	}
 	controlEnd, control, controlErr := os.Pipe()
 	outcomes, outcomeEnd, outcomeErr := os.Pipe()
+	pipes := fmt.Sprintf("--%s=%d,%d", supervisorFlag, controlEnd.Fd(), outcomeEnd.Fd())
 	cmd = &exec.Cmd{
-		Path: self, Args: append([]string{"flotilla", "lock", "--" + supervisorFlag, "--"}, l.argv...),
-		Stdout: l.app.Stdout, Stderr: l.app.Stderr, ExtraFiles: []*os.File{controlEnd, outcomeEnd},
+		Path: self, Args: append([]string{"flotilla", "lock", pipes, "--"}, l.argv...),
+		Stdout: l.app.Stdout, Stderr: l.app.Stderr,
 		Env: append(os.Environ(), fmt.Sprint("FLOTILLA_LOCK_TOKEN=", held.Token()),
 			"FLOTILLA_LOCK_NAME="+l.name, "FLOTILLA_LOCK_SESSION="+session.ID().String()),
 	}
 	if in, ok := l.app.Stdin.(*os.File); ok {
 		cmd.Stdin = in
 	}
-	if err = errors.Join(controlErr, outcomeErr); err == nil {
+	if err = cmp.Or(controlErr, outcomeErr, inherit(controlEnd), inherit(outcomeEnd)); err == nil {
 		err = cmd.Start()
 	}
 	_, _ = controlEnd.Close(), outcomeEnd.Close() // the supervisor has its own copies
@@ -137,6 +138,13 @@ func (l *locker) startSupervisor(
 		_, _ = control.Close(), outcomes.Close()
 	}
 	return cmd, control, outcomes, err
+}
+
+// inherit passes a file to child processes under its own number. Cmd.ExtraFiles would replace
+// descriptors 3 and 4, which the caller may have opened for the command.
+func inherit(f *os.File) error {
+	_, err := unix.FcntlInt(f.Fd(), unix.F_SETFD, 0)
+	return err
 }
 
 // instruct sends deadlines and signals to the supervisor until it has exited.

@@ -20,8 +20,6 @@ import (
 )
 
 const (
-	controlFD, outcomeFD = 3, 4
-
 	// pollInterval is the time between checks for processes that have not stopped yet.
 	pollInterval = 25 * time.Millisecond
 	// killTimeout limits the wait for processes that survive SIGKILL, such as another user's.
@@ -48,7 +46,7 @@ type supervisor struct {
 }
 
 // supervise is the main function of the supervisor process.
-func supervise(ctx context.Context, argv []string) error {
+func supervise(ctx context.Context, controlFD, outcomeFD int, argv []string) error {
 	for _, fd := range []int{controlFD, outcomeFD} {
 		var stat unix.Stat_t
 		if unix.Fstat(fd, &stat) != nil || stat.Mode&unix.S_IFMT != unix.S_IFIFO {
@@ -59,7 +57,7 @@ func supervise(ctx context.Context, argv []string) error {
 	s := &supervisor{
 		received: map[os.Signal]time.Duration{}, pending: map[syscall.Signal]time.Duration{},
 	}
-	err := s.run(ctx, argv, readMessages(os.NewFile(controlFD, "control")))
+	err := s.run(ctx, argv, readMessages(os.NewFile(uintptr(controlFD), "control")))
 	outcome := outcomeExited
 	if s.lost {
 		outcome = outcomeLost
