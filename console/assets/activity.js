@@ -103,7 +103,7 @@ const clients = (report) => [missing(report), ui.card({
 const seconds = (s) => fmt.duration(Math.max(1, Math.floor(s)));
 const held = (l) => l.held_seconds > 0 && `for ${l.held_at_most ? 'at most ' : ''}${seconds(l.held_seconds)}`;
 const isStuck = (l) => l.kind === 'lock' && l.waiting > 0 && l.held_seconds >= stuckSeconds;
-const owner = (s) => [s.name && [h('bdi', s.name), ' '], s.process && h('bdi.muted', s.process)];
+const owner = (s) => [s.name && [h('bdi', s.name), ' '], s.process && h('bdi.muted', s.name && '· ', s.process)];
 
 function lock(l) {
   const contender = (c, state, time) => [state, muted(time || ''),
@@ -161,17 +161,21 @@ export default function mount(view) {
   poll('/api/activity/top', {
     every: 4000,
     signal: AbortSignal.any([view.signal, stop.signal]),
-    onData: (top) => render(findings, top.findings?.map((f) => ui.notice(f.problem ? 'bad' : 'warn',
+    onData: (top) => render(findings, top.findings?.map((f) => ui.notice(f.problem ? 'warn' : 'info',
       h('strong', fmt.sentence(f.text)), f.advice && h('p.muted', fmt.sentence(f.advice))))),
     onError: (error) => (error.kind === 'denied' ? stop.abort() : render(findings)),
   });
-  if (name === 'locks') return;
-  poll('/api/activity/locks', {
-    every: 15000,
+  if (name !== 'locks') showStuckLocks(view, stuck);
+}
+
+// showStuckLocks keeps notices about long-held locks with waiters in an element.
+export function showStuckLocks(view, stuck) {
+  view.afterLoading(() => poll('/api/activity/locks', {
+    every: 30000,
     signal: view.signal,
     onData: (report) => render(stuck, report.locks.filter(isStuck).slice(0, 3).map((l) => ui.notice('warn',
       h('strong', 'The lock ', keyName(l), ` has been held ${held(l)}, with ${fmt.plural(l.waiting, 'waiter')}. `),
       h('a', { href: '/activity/locks' }, 'Show its holder')))),
     onError: () => render(stuck),
-  });
+  }));
 }

@@ -59,6 +59,16 @@ function newView(root, path, signal) {
       });
     },
 
+    // afterLoading runs f once the page has its data, or after a second. It is for secondary queries
+    // that visit every keyspace, and would otherwise delay the page.
+    afterLoading(f, checks = 10) {
+      setTimeout(() => {
+        if (view.signal.aborted) return;
+        if (checks > 1 && view.root.querySelector('.loading')) view.afterLoading(f, checks - 1);
+        else f();
+      }, 100);
+    },
+
     // load polls, and renders draw(data) into slot, with loading, error and stale states. It
     // returns a function that fetches again at once.
     load(slot, source, draw, { every } = {}) {

@@ -23,7 +23,8 @@ function niceCeiling(n, base) {
 
 // timeAxis labels round times between two instants, in Unix milliseconds.
 export function timeAxis(from, to) {
-  const step = 1000 * ([5, 15, 30, 60, 120, 300, 600, 900].find((s) => (to - from) / s <= 5000) ?? 1800);
+  const fits = (s) => (to - from) / 1000 / s <= (s < 60 ? 3 : 5); // labels with seconds are wider
+  const step = 1000 * ([5, 15, 30, 60, 120, 300, 600, 900].find(fits) ?? 1800);
   const labels = [];
   for (let t = Math.ceil(from / step) * step; t <= to; t += step) {
     const at = (t - from) / (to - from);

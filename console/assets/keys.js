@@ -170,8 +170,8 @@ export default function mount(view) {
   }, h('option', { value: '' }, 'Native keys'), [...new Set([...names, keyspace])].filter(Boolean)
     .map((name) => h('option', { value: name, selected: name === keyspace }, `etcd: ${name}`))));
   drawStores([]);
-  get(api('keyspaces'), view.signal).then((reply) => drawStores(reply.keyspaces), (error) =>
-    view.signal.aborted || stores.append(h('span.muted', { title: error.message }, ' Keyspaces unavailable')));
+  view.afterLoading(() => get(api('keyspaces'), view.signal).then((reply) => drawStores(reply.keyspaces), (error) =>
+    view.signal.aborted || stores.append(h('span.muted', { title: error.message }, ' Keyspaces unavailable'))));
 
   view.root.append(...[
     ui.header('Keys', null, ui.button('Refresh', reload), !stale && [

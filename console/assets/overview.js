@@ -1,5 +1,6 @@
 // The Overview page. Each part has its own source, so that a slow status delays nothing else.
 
+import { showStuckLocks } from './activity.js';
 import { url } from './api.js';
 import { chart, color, nodeColor } from './chart.js';
 import { h, render } from './dom.js';
@@ -11,15 +12,15 @@ const windows = [['5m', '5 min'], ['15m', '15 min'], ['1h', '1 hour']];
 const latency = (seconds) => fmt.duration(seconds || null); // 0 means that nothing was measured
 
 export default function mount(view) {
-  const [verdict, findings, totals, nodes, charts, backups, events] =
-    ['div', '.stack', 'div', 'div', '.grid.charts', 'div', 'div'].map((spec) => h(spec));
+  const [verdict, findings, stuck, totals, nodes, charts, backups, events] =
+    ['div', '.stack', '.stack', 'div', 'div', '.grid.charts', 'div', 'div'].map((spec) => h(spec));
   const span = () => view.query.get('window') ?? '5m';
   view.root.append(
     ui.header('Overview', null, ui.segmented('Period of the charts', windows, span(), (window) => {
       view.setQuery({ window });
       refreshCharts();
     })),
-    h('section.card', verdict, totals), findings,
+    h('section.card', verdict, totals), findings, stuck,
     ui.card({ title: 'Nodes', flush: true }, nodes), charts,
     ui.card({ title: 'Backups', flush: true }, backups),
     ui.card({ title: 'Recent events', flush: true, controls: h('a', { href: '/events' }, 'All events') }, events));
@@ -53,6 +54,7 @@ export default function mount(view) {
   });
   const refreshCharts = view.load(charts, () => url('/api/series', { window: span() }), chartsOf);
   view.load(events, '/api/events?limit=8', (report) => eventTable(report.events));
+  showStuckLocks(view, stuck);
 }
 
 function verdictOf(s) {
@@ -80,9 +82,9 @@ const totalsOf = (t) => h('.stats.totals',
     t.errors_per_second > 0 ? 'bad' : null));
 
 function findingOf(f) {
-  const inActivity = ['hot_key', 'busy_client', 'slow_requests', 'slow_disk'].includes(f.kind);
+  const tab = { hot_key: 'hot', busy_client: 'clients', slow_requests: 'slow', slow_disk: 'slow' }[f.kind];
   return ui.notice(f.problem ? 'warn' : 'info', h('strong', fmt.sentence(f.text)),
-    h('.muted', f.advice && fmt.sentence(f.advice), inActivity && [f.advice && ' · ', h('a', { href: '/activity' }, 'Open Activity')]));
+    h('.muted', f.advice && fmt.sentence(f.advice), tab && [f.advice && ' · ', h('a', { href: `/activity/${tab}` }, 'Open Activity')]));
 }
 
 // nodeTable joins the status with each node's own rates. Either may be missing.

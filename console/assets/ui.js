@@ -174,6 +174,7 @@ export function confirm({ title, body, action = 'Confirm', danger, run }) {
 // toast reports the result of an action for a few seconds.
 export function toast(text, tone = 'ok') {
   const el = notice(tone, text);
+  document.querySelector('.toasts .notice.ok')?.remove(); // several would cover a narrow page
   document.querySelector('.toasts').append(el);
   setTimeout(() => el.remove(), tone === 'ok' ? 4000 : 10000);
 }

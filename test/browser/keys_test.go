@@ -162,4 +162,7 @@ func TestActivityShowsHostileNamesAsText(t *testing.T) {
 	}
 	b.eval(find("button", "How to release")+".click()", nil) // a new finding could move the button
 	b.waitText("dialog pre", "flotilla session end ")
+	b.waitFor("document.querySelector('.lock .badge.warn')") // it has been held for long
+	b.visit("/")
+	b.waitText(".notice", "with 1 waiter")
 }

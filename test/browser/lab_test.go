@@ -126,6 +126,7 @@ func TestLabFaults(t *testing.T) {
 	b.waitFor(fmt.Sprintf(`document.querySelector('%s dd.toned')`, labNode(old))) // its log falls behind
 	// The third cut began the measurement, and the fourth must not end it.
 	b.waitText(".stat", fmt.Sprintf("n%d to n", old))
+	b.waitText(".lab-title", "The story is paused")
 	b.screenshot("lab-cut")
 
 	b.click(labNode(b.labLeader())+" button", "Kill")

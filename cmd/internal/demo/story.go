@@ -52,6 +52,8 @@ type Story struct {
 	Error   string `json:"error,omitempty"`
 	// Rearranged is set if the last step first had to undo the user's changes.
 	Rearranged bool `json:"rearranged,omitempty"`
+	// Outdated is set if the user has changed the cluster since the last step.
+	Outdated bool `json:"outdated,omitempty"`
 
 	Old     ids.NodeID `json:"old"`
 	OldTerm uint64     `json:"old_term"`
@@ -116,6 +118,7 @@ func (l *lab) runStep(step int) error {
 		return nil
 	}
 	l.story.Running, l.story.Error, l.storyAt = step, "", time.Now()
+	l.story.Outdated = false
 	next := l.story
 	next.Done, next.Running, next.Rearranged = step, 0, false
 	ctx, stop := context.WithCancel(l.ctx)
@@ -148,6 +151,8 @@ func (l *lab) interruptStory() {
 		l.story.Running, l.story.Error = 0, "You changed the cluster during this step."
 	case l.story.Done == stepPlug:
 		l.story = Story{}
+	case l.story.Done != stepClosed:
+		l.story.Outdated = true
 	}
 }
 

@@ -45,6 +45,11 @@ const chapters = [
   }),
 ];
 
+const paused = () => ({
+  title: 'The story is paused',
+  body: p('You have changed the cluster since the last step. The next step undoes your changes first.'),
+});
+
 const served = (r) => r.code === 'ok' || r.code === 'not-found';
 
 function outcome(r) {
@@ -63,14 +68,14 @@ function requests(s, old) {
 }
 
 export function story(s, step) {
-  const chapter = chapters[s.done](s, fmt.node(s.old), fmt.node(s.new));
+  const chapter = { ...chapters[s.done](s, fmt.node(s.old), fmt.node(s.new)), ...s.outdated && paused() };
   const last = chapters.length - 1;
   const progress = h('span.lab-progress', { role: 'img', 'aria-label': `Step ${s.done} of ${last}` },
     chapters.slice(1).map((_, i) => h('i', { class: i < s.done && 'done' })));
   return ui.card({ title: 'Guided story', controls: progress },
     h('.lab-story', { 'data-step': s.done },
       h('.lab-chapter', { 'aria-live': 'polite' }, h('p.lab-title', chapter.title), chapter.body,
-        s.rearranged && h('p.muted', 'This step first undid your changes to the cluster.'),
+        s.rearranged && !s.outdated && h('p.muted', 'This step first undid your changes to the cluster.'),
         s.error && ui.notice('warn', s.error, ' Run it again.')),
       h('.row',
         h('button.button.primary', {
