@@ -5,9 +5,12 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
+	"io"
 	"strconv"
 	"text/tabwriter"
 	"time"
+	"unicode"
+	"unicode/utf16"
 	"unicode/utf8"
 
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -18,9 +21,32 @@ func (a *App) IsJSON() bool { return a.output == "json" }
 
 // PrintJSON prints v as one line of JSON.
 func (a *App) PrintJSON(v any) error {
-	e := json.NewEncoder(a.Stdout)
+	e := json.NewEncoder(SafeJSON{a.Stdout})
 	e.SetEscapeHTML(false)
 	return e.Encode(v)
+}
+
+// SafeJSON is the writer for a json.Encoder whose output may reach a terminal. It escapes the
+// characters that JSON allows in a string but a terminal may interpret, such as C1 controls and
+// bidirectional overrides.
+type SafeJSON struct{ To io.Writer }
+
+// Write implements io.Writer. text must end at a character boundary.
+func (w SafeJSON) Write(text []byte) (int, error) {
+	escaped := make([]byte, 0, len(text))
+	for _, r := range string(text) {
+		if r == '\n' || unicode.IsGraphic(r) {
+			escaped = utf8.AppendRune(escaped, r)
+			continue
+		}
+		for _, unit := range utf16.AppendRune(nil, r) {
+			escaped = fmt.Appendf(escaped, `\u%04x`, unit)
+		}
+	}
+	if _, err := w.To.Write(escaped); err != nil {
+		return 0, err
+	}
+	return len(text), nil
 }
 
 // PrintTable prints tab-separated rows as aligned columns.

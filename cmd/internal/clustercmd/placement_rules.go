@@ -202,7 +202,7 @@ func FetchRules(ctx context.Context, c *client.Client) (*metapb.RuleSet, error) 
 func printRules(a *cli.App, set *metapb.RuleSet) error {
 	f := newRulesFile(set)
 	if a.IsJSON() {
-		e := json.NewEncoder(a.Stdout)
+		e := json.NewEncoder(cli.SafeJSON{To: a.Stdout})
 		e.SetEscapeHTML(false)
 		e.SetIndent("", "  ")
 		return e.Encode(f)

@@ -45,7 +45,12 @@ overwritten since.`,
 			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 				all := []sessionReport{}
 				for s, err := range c.Sessions(ctx) {
-					if err != nil {
+					if errors.Is(err, client.ErrDenied) {
+						return &client.Error{
+							Verb: "list sessions", Kind: client.ErrDenied,
+							Detail: `this is for cluster administrators: "flotilla locks" shows the sessions of the locks that you may read`,
+						}
+					} else if err != nil {
 						return err
 					}
 					all = append(all, sessionReport{

@@ -30,8 +30,8 @@ func (f *ttlFlag) options() ([]client.CompareOption, error) {
 	if seconds, err := strconv.ParseUint(f.text, 10, 31); err == nil { // as in etcd and Redis
 		ttl, ok = time.Duration(seconds)*time.Second, true
 	}
-	if !ok || ttl <= 0 || ttl > client.MaxTTL {
-		return nil, cli.Usagef("--ttl %q: give a positive duration of up to 90 years, such as 30s, 15m or 7d, or omit --ttl for a key that never expires", f.text)
+	if !ok || ttl < time.Millisecond || ttl > client.MaxTTL {
+		return nil, cli.Usagef("--ttl %q: give a positive duration from 1ms to 90 years, such as 30s, 15m or 7d, or omit --ttl for a key that never expires", f.text)
 	}
 	return []client.CompareOption{client.TTL(ttl)}, nil
 }

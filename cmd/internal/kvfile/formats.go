@@ -133,7 +133,7 @@ func WriteJSON(w *bufio.Writer, row client.KeyValue) error {
 	r := Record{Expires: Expiry{row.Expires}}
 	r.Key, r.KeyB64 = cli.TextOrBase64(row.Key)
 	r.Value, r.ValueB64 = cli.TextOrBase64(row.Value)
-	return EncodeRecord(w, r)
+	return encodeRecord(w, r)
 }
 
 // WriteVersioned writes a row as JSON, with its version and hex key.
@@ -143,8 +143,10 @@ func WriteVersioned(w *bufio.Writer, row client.KeyValue) error {
 	return EncodeRecord(w, r)
 }
 
-// EncodeRecord writes a record as one line of JSON.
-func EncodeRecord(w *bufio.Writer, r Record) error {
+// EncodeRecord writes a record as one line of JSON that is safe for a terminal.
+func EncodeRecord(w *bufio.Writer, r Record) error { return encodeRecord(cli.SafeJSON{To: w}, r) }
+
+func encodeRecord(w io.Writer, r Record) error {
 	e := json.NewEncoder(w)
 	e.SetEscapeHTML(false)
 	return e.Encode(r)

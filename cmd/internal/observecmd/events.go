@@ -103,7 +103,7 @@ func printEvents(a *cli.App, all *observe.Events, limit int) error {
 
 func printEvent(a *cli.App, e observe.Event) error {
 	if a.IsJSON() {
-		return printJSON(a, e)
+		return a.PrintJSON(e)
 	}
 	mark := " "
 	if e.Warning {

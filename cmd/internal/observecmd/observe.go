@@ -5,12 +5,8 @@ package observecmd
 import (
 	"context"
 	"errors"
-	"fmt"
-	"io"
 	"strings"
 	"time"
-	"unicode"
-	"unicode/utf16"
 
 	"github.com/spf13/cobra"
 
@@ -63,7 +59,7 @@ func show[Options any, Report interface{ MissingNodes() []observe.MissingNode }]
 			return err
 		}
 		if a.IsJSON() {
-			return printJSON(a, report)
+			return a.PrintJSON(report)
 		}
 		err = table(a, report)
 		for _, m := range report.MissingNodes() {
@@ -71,26 +67,6 @@ func show[Options any, Report interface{ MissingNodes() []observe.MissingNode }]
 		}
 		return err
 	})
-}
-
-// printJSON prints v on one line. It also escapes the characters that JSON allows in a string but a
-// terminal may interpret, such as C1 controls and bidirectional overrides.
-func printJSON(a *cli.App, v any) error {
-	var plain, escaped strings.Builder
-	if err := (&cli.App{Stdout: &plain}).PrintJSON(v); err != nil {
-		return err
-	}
-	for _, r := range plain.String() {
-		if r == '\n' || unicode.IsGraphic(r) {
-			escaped.WriteRune(r)
-			continue
-		}
-		for _, unit := range utf16.AppendRune(nil, r) {
-			fmt.Fprintf(&escaped, `\u%04x`, unit)
-		}
-	}
-	_, err := io.WriteString(a.Stdout, escaped.String())
-	return err
 }
 
 // pause waits for d, and returns false if ctx ends first.

@@ -9,7 +9,7 @@ import (
 
 func TestJSONHasNothingThatATerminalInterprets(t *testing.T) {
 	var out strings.Builder
-	err := printJSON(&cli.App{Stdout: &out}, "é\x1b\x7f\u009b\u202e\U000e0001")
+	err := (&cli.App{Stdout: &out}).PrintJSON("é\x1b\x7f\u009b\u202e\U000e0001")
 	if want := `"é\u001b\u007f\u009b\u202e\udb40\udc01"` + "\n"; err != nil || out.String() != want {
 		t.Errorf("got %q and %v, want %q", out.String(), err, want)
 	}

@@ -32,8 +32,8 @@ const quitKeys = "qQ\x03\x04\x1c"
 func enterFullScreen(ctx context.Context, a *cli.App) (_ context.Context, leave func()) {
 	ctx, quit := context.WithCancel(ctx)
 	restore := func() {}
-	// In flotilla shell, Stdin is not a file. So a read that is still blocked after leave takes no
-	// input from a later command: the process is about to exit.
+	// This never runs in flotilla shell, so a read that is still blocked after leave takes no input
+	// from a later command: the process is about to exit.
 	if in, ok := a.Stdin.(*os.File); ok {
 		if state, err := term.MakeRaw(int(in.Fd())); err == nil {
 			restore = func() { _ = term.Restore(int(in.Fd()), state) }

@@ -33,8 +33,9 @@ func topCommand(a *cli.App) *cobra.Command {
 		Long: `Show each node's request rates, latencies, fsync time, CPU and leaders, with findings: a slow
 disk, a cut link and its direction, a hot key, a client that floods the cluster.
 
-On a terminal the display refreshes until you press q or Ctrl-C. With --once, with -o json, or when
-the output is piped, it prints one sample. It needs no quorum. It is for cluster administrators.`,
+On a terminal the display refreshes until you press q or Ctrl-C. With --once, with -o json, in
+flotilla shell, or when the output is piped, it prints one sample. It needs no quorum. It is for
+cluster administrators.`,
 		Example: `  flotilla top
   flotilla top --once --window 5m
   flotilla top -o json | jq .findings`,
@@ -48,7 +49,8 @@ the output is piped, it prints one sample. It needs no quorum. It is for cluster
 				return cli.Usagef("--interval %v: the minimum is %v", interval, minInterval)
 			}
 			ctx, opts := cmd.Context(), observe.TopOptions{Window: w}
-			if once || a.IsJSON() || !cli.IsTerminal(a.Stdout) || os.Getenv("TERM") == "dumb" {
+			terminal := cli.IsTerminal(a.Stdout) && os.Getenv("TERM") != "dumb"
+			if once || a.IsJSON() || a.InSession() || !terminal {
 				return show(ctx, a, (*observe.Observer).Top, opts, printTop)
 			}
 			return withObserver(ctx, a, func(o *observe.Observer) error {
@@ -109,7 +111,7 @@ func printTop(a *cli.App, t *observe.Top) error {
 		}
 	}
 	if len(t.Findings) == 0 {
-		fmt.Fprintln(a.Stdout, "Nothing stands out.")
+		fmt.Fprintln(a.Stdout, `Nothing stands out. If an application hangs, "flotilla locks" shows who waits for whom.`)
 	}
 	fmt.Fprintln(a.Stdout)
 	err := a.PrintTable("NODE\tREADS/S\tWRITES/S\tERR/S\tP50\tP99\tFSYNC\tCPU\tLEADERS\tCLIENTS",

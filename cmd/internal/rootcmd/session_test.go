@@ -48,3 +48,24 @@ func TestSessionsAreListedAndEnded(t *testing.T) {
 		t.Errorf("an empty session list is printed as %q", out)
 	}
 }
+
+func TestJSONOutputHasNoTerminalControls(t *testing.T) {
+	t.Parallel()
+	const text, escaped = "x\u009b31m\u202e", `x\u009b31m\u202e`
+	s, cluster := newShell(t)
+	c, err := client.Open(t.Context(), cluster.Endpoints())
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = c.Close() })
+	if _, err := c.NewSession(t.Context(), time.Hour, client.WithSessionName(text)); err != nil {
+		t.Fatal(err)
+	}
+	s.want(cli.ExitOK, "", "kv", "put", "k", text)
+	for _, command := range []string{"session ls", "kv get k", "kv scan"} {
+		out := s.want(cli.ExitOK, "", strings.Fields(command+" -o json")...)
+		if !strings.Contains(out, escaped) {
+			t.Errorf("%s: %q", command, out)
+		}
+	}
+}
