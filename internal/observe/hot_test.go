@@ -50,7 +50,7 @@ func TestAHotKeyHasOneRateWhicheverNodesServeIt(t *testing.T) {
 		nodes := []*activity.Recorder{activity.New(cfg), activity.New(cfg)}
 		for i := range requests {
 			now += time.Second / perSecond
-			nodes[nodeOf(i)].Access("", []byte("hot"), false)
+			nodes[nodeOf(i)].Sample("", []byte("hot"), false, 1)
 		}
 		keys := mergeHot([]*activitypb.HotKeysReply{hotKeysOf(t, nodes[0]), hotKeysOf(t, nodes[1])})
 		if len(keys) != 1 || math.Abs(keys[0].Requests-perSecond) > 1 {

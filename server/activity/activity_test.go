@@ -77,10 +77,12 @@ func TestOnlyTheHotKeyStandsOutAndThenFades(t *testing.T) {
 		if f.now += time.Second / perSecond; f.now%tickEvery == 0 {
 			f.tick()
 		}
-		if i%10 == 0 {
-			f.Access("k8s", []byte("hot"), true)
-		} else {
-			f.Access("", []byte{byte(i), byte(i >> 8), byte(i >> 16)}, false)
+		switch weight := f.Draw(uint64(f.now)); {
+		case weight == 0:
+		case i%10 == 0:
+			f.Sample("k8s", []byte("hot"), true, weight)
+		default:
+			f.Sample("", []byte{byte(i), byte(i >> 8), byte(i >> 16)}, false, weight)
 		}
 	}
 	var hot []*activitypb.HotKey

@@ -18,7 +18,8 @@ import (
 // exponentially. When the table is full, its colder half is evicted.
 
 const (
-	samplesPerTick = 2048
+	// samplesPerTick is enough to list a key with 1% of a node's requests.
+	samplesPerTick = 256
 	maxHotKeys     = 4096
 	hotDecay       = 10 * time.Second // the time constant
 	// minCount is the decayed count below which a key is forgotten.
@@ -46,9 +47,27 @@ type hotKey struct {
 
 // Access notes a read or write of a user's key. keyspace is empty for a native key.
 func (r *Recorder) Access(keyspace string, key []byte, write bool) {
-	if mask := r.hot.mask.Load(); rand.Uint32()&mask == 0 {
-		r.hot.sample(keyspace, key, write, uint64(mask)+1, r.Now())
+	if weight := r.Draw(rand.Uint64()); weight > 0 {
+		r.Sample(keyspace, key, write, weight)
 	}
+}
+
+// Draw is the first half of Access, for the hot path: it needs neither the key, which is rarely in
+// the CPU's cache, nor a random number. seed must differ between accesses, as clock readings do. It
+// returns the weight to pass to Sample, or 0 if the access is not sampled.
+func (r *Recorder) Draw(seed uint64) (weight uint64) {
+	const golden = 0x9e3779b97f4a7c15
+	seed *= golden
+	seed = (seed ^ seed>>32) * golden // a single round would map a regular load to a regular sample
+	if mask := uint64(r.hot.mask.Load()); seed>>32&mask == 0 {
+		return mask + 1
+	}
+	return 0
+}
+
+// Sample is the second half of Access.
+func (r *Recorder) Sample(keyspace string, key []byte, write bool, weight uint64) {
+	r.hot.sample(keyspace, key, write, weight, r.Now())
 }
 
 func (h *hotKeys) sample(keyspace string, whole []byte, write bool, n uint64, now time.Duration) {

@@ -73,7 +73,7 @@ func (p *pending) record(r *kv.Response) *kv.Response {
 	}
 	m.clients.Count(c.client, took, failed(r.Code))
 	if r.Code != kv.CodeDenied && r.Code != kv.CodeInvalid {
-		noteKeys(rec, req)
+		noteKeys(rec, req, now)
 	}
 	if rec.AdmitSlow(now, took, r.MaybeApplied || r.Code == kv.CodeUnknownOutcome) {
 		p.logSlow(r, m.clients, now)
@@ -106,12 +106,16 @@ func userKey(internal []byte) (key []byte, ok bool) {
 
 // noteKeys reports the keys that a request reads or writes. The other steps of a transaction repeat
 // keys that were counted when they were read or locked.
-func noteKeys(rec *activity.Recorder, r *kv.Request) {
+func noteKeys(rec *activity.Recorder, r *kv.Request, now time.Duration) {
 	switch r.Verb {
 	case kv.VerbGet, kv.VerbScan, kv.VerbPut, kv.VerbDelete, kv.VerbCompareAndSwap, kv.VerbAdd,
 		kv.VerbDeleteRange:
+		weight := rec.Draw(uint64(now) + r.ID) // a coarse clock repeats its readings
+		if weight == 0 {
+			return
+		}
 		if key, ok := userKey(r.Key); ok {
-			rec.Access("", key, r.Verb != kv.VerbGet && r.Verb != kv.VerbScan)
+			rec.Sample("", key, r.Verb != kv.VerbGet && r.Verb != kv.VerbScan, weight)
 		}
 	case kv.VerbAtomic, kv.VerbLock, kv.VerbCommit:
 		for i := range r.Ops {
