@@ -138,8 +138,8 @@ func (a *Service) ShowRange(
 			replicas = append(replicas, rep)
 		}
 	}
-	// Each replica gets the whole timeout, so that a node that hangs hides no other.
-	ctx, cancel = context.WithTimeout(ctx, noderpc.Timeout)
+	// Query the replicas in parallel, so that a node that hangs hides no other.
+	ctx, cancel = context.WithTimeout(ctx, share(ctx, noderpc.Timeout, 2))
 	defer cancel()
 	states := make([]*adminpb.ReplicaInfo, len(replicas))
 	var wg sync.WaitGroup

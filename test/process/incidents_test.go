@@ -226,7 +226,10 @@ func TestNodesThatHangHideNoOtherReplica(t *testing.T) {
 	show() // n3 connects to the others, so that its next requests hang
 	c.Nodes[0].Signal(syscall.SIGSTOP)
 	c.Nodes[1].Signal(syscall.SIGSTOP)
-	if text := show(); !regexp.MustCompile(`(?m)^\s*n3 .*(leader|follower|candidate)`).MatchString(text) {
-		t.Errorf("want the Raft state of n3 in:\n%s", text)
+	state := regexp.MustCompile(`(?m)^\s*n3 .*(leader|follower|candidate)`)
+	for range 2 { // the second time, n3 knows no leader and first waits for the driver
+		if text := show(); !state.MatchString(text) {
+			t.Errorf("want the Raft state of n3 in:\n%s", text)
+		}
 	}
 }
