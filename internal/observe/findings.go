@@ -49,6 +49,8 @@ const (
 	hotFactor    = 20
 	comparedKeys = 10
 	maxHotKeys   = 3
+	// unlistedShare is the highest share of the requests that sampling usually leaves unlisted.
+	unlistedShare = 0.007
 
 	// A client floods the cluster if it sends minFloodRate requests per second, floodShare of all
 	// requests, and floodFactor times as many as the next client.
@@ -195,10 +197,15 @@ func findHotKeys(t *Top, hot *Hot) (found []Finding) {
 	}
 	// A batch is one request for many keys, and the two rates cover slightly different periods.
 	total := max(t.Total.Requests, listed)
+	threshold := hotShare * total
+	switch {
+	case len(hot.Keys) == comparedKeys:
+		threshold = min(threshold, hotFactor*hot.Keys[comparedKeys-1].Requests)
+	case listed < total/2: // most requests are for keys that are too cold to be listed
+		threshold = hotFactor * unlistedShare * total
+	}
 	for _, k := range first(hot.Keys, maxHotKeys) {
-		standsOut := len(hot.Keys) == comparedKeys &&
-			k.Requests >= hotFactor*hot.Keys[comparedKeys-1].Requests
-		if k.Requests < minHotRate || k.Requests < hotShare*total && !standsOut {
+		if k.Requests < max(minHotRate, threshold) {
 			break
 		}
 		f := Finding{

@@ -4,6 +4,7 @@ import (
 	"context"
 	"math"
 	"net"
+	"slices"
 	"testing"
 	"time"
 
@@ -55,6 +56,17 @@ func TestAHotKeyHasOneRateWhicheverNodesServeIt(t *testing.T) {
 		keys := mergeHot([]*activitypb.HotKeysReply{hotKeysOf(t, nodes[0]), hotKeysOf(t, nodes[1])})
 		if len(keys) != 1 || math.Abs(keys[0].Requests-perSecond) > 1 {
 			t.Errorf("%s: got %+v, want %d requests per second", name, keys, perSecond)
+		}
+	}
+}
+
+func TestAKeyIsHotAmongColdKeysButNotAmongEqualOnes(t *testing.T) {
+	t.Parallel()
+	top := &Top{Total: Rates{Requests: 1000}}
+	for keys, want := range map[int]int{1: 1, 5: 0} {
+		hot := &Hot{Keys: slices.Repeat([]HotKey{{Requests: 200}}, keys)}
+		if found := findHotKeys(top, hot); len(found) != want {
+			t.Errorf("%d keys with 20%% each: %+v", keys, found)
 		}
 	}
 }
