@@ -121,6 +121,7 @@ func (s *Report) recoveryAdvice() string {
 				s.availability.lost == 0 && n.Replicas > keep.Replicas {
 				keep = &s.Nodes[i]
 			}
+		case slices.Contains(s.running, n.ID) && n.Refused == "" && !n.Decommissioned():
 		case !n.CutOff && !n.ComingBack && !n.DiskStalled:
 			gone = append(gone, n.ID)
 		}
