@@ -10,7 +10,6 @@ import (
 	"text/tabwriter"
 	"time"
 	"unicode"
-	"unicode/utf16"
 	"unicode/utf8"
 
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -35,12 +34,10 @@ type SafeJSON struct{ To io.Writer }
 func (w SafeJSON) Write(text []byte) (int, error) {
 	escaped := make([]byte, 0, len(text))
 	for _, r := range string(text) {
-		if r == '\n' || unicode.IsGraphic(r) {
+		if r == '\n' || !unicode.IsControl(r) && !unicode.Is(unicode.Bidi_Control, r) {
 			escaped = utf8.AppendRune(escaped, r)
-			continue
-		}
-		for _, unit := range utf16.AppendRune(nil, r) {
-			escaped = fmt.Appendf(escaped, `\u%04x`, unit)
+		} else {
+			escaped = fmt.Appendf(escaped, `\u%04x`, r)
 		}
 	}
 	if _, err := w.To.Write(escaped); err != nil {

@@ -9,8 +9,8 @@ import (
 
 func TestJSONHasNothingThatATerminalInterprets(t *testing.T) {
 	var out strings.Builder
-	err := (&cli.App{Stdout: &out}).PrintJSON("é\x1b\x7f\u009b\u202e\U000e0001")
-	if want := `"é\u001b\u007f\u009b\u202e\udb40\udc01"` + "\n"; err != nil || out.String() != want {
+	err := (&cli.App{Stdout: &out}).PrintJSON("é\x1b\x7f\u009b\u202e\u200d") // ends with an emoji joiner
+	if want := `"é\u001b\u007f\u009b\u202e` + "\u200d\"\n"; err != nil || out.String() != want {
 		t.Errorf("got %q and %v, want %q", out.String(), err, want)
 	}
 }
