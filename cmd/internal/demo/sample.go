@@ -32,7 +32,7 @@ const (
 
 	// Three workers take turns with the lock, so it always has a holder and a waiter.
 	lockWorkers = 3
-	lockHeldFor = 20 * time.Second
+	lockHeldFor = 8 * time.Second // the console warns about a longer wait
 	sessionTTL  = 10 * time.Second
 
 	// etcdCompactAfter is the number of etcd writes between compactions.
