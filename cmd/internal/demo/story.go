@@ -8,12 +8,8 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/ids"
-	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -31,9 +27,6 @@ const (
 	maxShownValue = 40
 
 	stepTimeout = 30 * time.Second
-	// storyIdle is how long an abandoned story keeps placement paused.
-	storyIdle = 5 * time.Minute
-	pausedBy  = "the Lab's guided story"
 )
 
 // The steps, in order.
@@ -171,15 +164,32 @@ func (l *lab) meetLeader(ctx context.Context, s *Story) (err error) {
 	if s.Rearranged, err = l.arrange(ctx, "Heal everything", outside); err != nil {
 		return err
 	}
-	if _, err := l.await(ctx, "all nodes follow one leader", (*State).unanimous); err != nil {
+	now, err := l.await(ctx, "all nodes follow one leader", (*State).unanimous)
+	if err != nil {
 		return err
 	}
-	l.pausePlacement(ctx)
-	now, err := l.appointLeader(ctx, "all nodes follow one leader", (*State).unanimous)
+	if err := l.pausePlacement(ctx, now.node(now.Leader).Range); err != nil {
+		return err
+	}
+	// The pollers may not have seen a transfer that has just finished.
+	term := l.highestTerm(ctx)
+	now, err = l.appointLeader(ctx, "all nodes follow one leader", func(now *State) bool {
+		return now.unanimous() && now.node(now.Leader).Term >= term
+	})
 	if err == nil {
 		s.Old, s.OldTerm = now.Leader, now.node(now.Leader).Term
 	}
 	return err
+}
+
+// highestTerm queries all nodes, and returns the highest term of those that respond.
+func (l *lab) highestTerm(ctx context.Context) (term uint64) {
+	for id := range allNodes {
+		if r, err := l.cluster.describe(ctx, id); err == nil {
+			term = max(term, r.Term)
+		}
+	}
+	return term
 }
 
 // appointLeader waits for a state with a leader, and writes the leader's name to storyKey.
@@ -319,45 +329,4 @@ func (l *lab) plugBackIn(ctx context.Context, s *Story) error {
 		return nil
 	}
 	return err
-}
-
-// pausePlacement pauses placement until the story ends. The placement driver balances leaders, and
-// might hand the range back to the old leader, which would look like the wrong answer. A failure
-// only makes that possible again, so it is ignored.
-func (l *lab) pausePlacement(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
-	defer cancel()
-	l.mu.Lock()
-	l.mayHavePaused = true
-	l.mu.Unlock()
-	_ = l.switchPlacement(ctx, "", &adminpb.PauseRequest{Paused: true, By: pausedBy})
-}
-
-// resumePlacement undoes pausePlacement if no story is open.
-func (l *lab) resumePlacement(ctx context.Context) {
-	l.mu.Lock()
-	open := l.story.Done+l.story.Running > 0 && time.Since(l.storyAt) < storyIdle
-	due := l.mayHavePaused && !open
-	l.mayHavePaused = l.mayHavePaused && !due
-	l.mu.Unlock()
-	if due && l.switchPlacement(ctx, pausedBy, &adminpb.PauseRequest{}) != nil {
-		l.mu.Lock()
-		defer l.mu.Unlock()
-		l.mayHavePaused = true
-	}
-}
-
-// switchPlacement sends r if placement is currently paused by the given name. This leaves a pause
-// that the user has requested alone.
-func (l *lab) switchPlacement(ctx context.Context, current string, r *adminpb.PauseRequest) error {
-	return l.client.Admin(ctx, func(ctx context.Context, a adminpb.AdminClient) error {
-		reply, err := a.Status(ctx, &adminpb.StatusRequest{})
-		switch {
-		case err == nil && reply.GetRanges() == 0: // only the driver knows the ranges and the pause
-			err = status.Error(codes.Unavailable, "no placement driver")
-		case err == nil && reply.GetPausedBy() == current:
-			_, err = a.Pause(ctx, r)
-		}
-		return err
-	})
 }
