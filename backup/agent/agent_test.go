@@ -173,6 +173,33 @@ func TestWhatStartsANewTimeline(t *testing.T) {
 	}
 }
 
+func TestAHoleInTheLogStartsANewTimeline(t *testing.T) {
+	for name, notice := range map[string]func(*testing.T, *fakeCluster, *running){
+		"running agent": func(_ *testing.T, c *fakeCluster, _ *running) { c.pass(checkLogEvery + inspectEvery) },
+		"single run": func(t *testing.T, c *fakeCluster, a *running) {
+			must(t, a.stop())
+			must(t, c.start("cron", Config{Every: time.Hour}).wait())
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			scenario(t, Config{}, func(t *testing.T, c *fakeCluster, a *running) {
+				c.pass(2 * inspectEvery) // the first check finds nothing
+				timeline, _ := parseTimeline(c.record().Timeline)
+				lost := c.put("lost")
+				c.pass(time.Minute)
+				c.put("kept")
+				c.pass(time.Minute)
+				logs, err := c.backup.Logs(t.Context(), timeline, lost-1)
+				must(t, err)
+				must(t, c.target.Delete(t.Context(), logs[0].String()))
+				notice(t, c, a)
+				c.expectTimelines(2)
+				c.mustRestore(c.record().Checkpoint)
+			})
+		})
+	}
+}
+
 func TestALostChangeIsFoundAndLeftBehind(t *testing.T) {
 	scenario(t, Config{BaseInterval: 30 * time.Second}, func(t *testing.T, c *fakeCluster, _ *running) {
 		first := c.record().Timeline

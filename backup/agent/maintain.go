@@ -21,6 +21,8 @@ const (
 	minBaseGap  = 10 * time.Minute
 	// pruneEvery limits how often the whole backup is listed.
 	pruneEvery = time.Hour
+	// checkLogEvery limits how often the log since the newest base backup is listed.
+	checkLogEvery = time.Hour
 	// restartEvery limits the new timelines after failed verifications. Each uploads all data.
 	restartEvery = time.Hour
 	// verifyRest is how many times as long as it has worked a paced verification pauses. A limit in
@@ -35,6 +37,8 @@ type maintainer struct {
 	uploaded int64        // by newest
 	pruneDue bool
 	prunedAt time.Time
+
+	logCheckedAt time.Time
 }
 
 // maintain returns nil when a single run is complete, and otherwise only with an error.
@@ -66,6 +70,9 @@ func (t *tenure) maintain(ctx context.Context) error {
 func (m *maintainer) step(ctx context.Context) error {
 	if err := m.inspect(ctx); err != nil {
 		return err
+	}
+	if err := m.checkLog(ctx); err != nil {
+		return m.unsound(ctx, err)
 	}
 	if m.baseDue() {
 		var previous []format.Part
@@ -126,6 +133,20 @@ func (m *maintainer) inspect(ctx context.Context) error {
 	}
 	m.newest = newest
 	return nil
+}
+
+// checkLog looks for a missing log file. No later moment would be restorable until the next base
+// backup, although the checkpoint keeps advancing.
+func (m *maintainer) checkLog(ctx context.Context) error {
+	if m.newest.To == 0 || time.Since(m.logCheckedAt) < checkLogEvery {
+		return nil
+	}
+	// Every file up to the checkpoint was stored before the listing begins.
+	err := history.CheckLog(ctx, m.Backup, m.newest.Object, read(m.tenure, &m.checkpoint))
+	if err == nil {
+		m.logCheckedAt = time.Now()
+	}
+	return err
 }
 
 // measure finds the sizes on which the next base backup's schedule depends.

@@ -114,6 +114,16 @@ func load(ctx context.Context, b *format.Backup, start logStart) (*Catalog, erro
 	return c, nil
 }
 
+// CheckLog returns a *HoleError unless the log is whole from a base backup up to a timestamp. It
+// only lists files, and reads none.
+func CheckLog(ctx context.Context, b *format.Backup, base format.Object, to hlc.Timestamp) error {
+	t, err := loadTimeline(ctx, b, base.Timeline, func([]Base) hlc.Timestamp { return base.From })
+	if err == nil {
+		_, err = t.chain(base.From, to)
+	}
+	return err
+}
+
 // relistWindow is how long a listing may take and still tolerate a running agent.
 const relistWindow = 10 * time.Minute
 
