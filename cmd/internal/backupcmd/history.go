@@ -100,6 +100,7 @@ func (h *keyHistory) run(ctx context.Context, b *format.Backup) error {
 	if in := c.Intervals(); len(in) > 1 && h.from < in[len(in)-1].From {
 		h.app.Logf("warning: the backup has gaps, and does not know the changes in them (see flotilla backup ls)")
 	}
+	damage := firstDamage(c, h.from)
 	count := 0
 	for row, err := range c.Versions(ctx, b, h.internalKey, h.from) {
 		if err == nil {
@@ -113,9 +114,24 @@ func (h *keyHistory) run(ctx context.Context, b *format.Backup) error {
 			break
 		}
 	}
-	if count == 0 {
+	switch {
+	case damage != nil && count == 0:
+		return fmt.Errorf("cannot tell whether %q has a version: %w", h.key, damage)
+	case damage != nil:
+		h.app.Logf("warning: this list may be incomplete: %v", damage)
+	case count == 0:
 		return fmt.Errorf("%w: the backup has no version of %q in the searched period",
 			client.ErrNotFound, h.key)
+	}
+	return nil
+}
+
+// firstDamage returns a missing object that could hide versions after a timestamp, or nil.
+func firstDamage(c *history.Catalog, from hlc.Timestamp) error {
+	for _, t := range c.Timelines {
+		if damage := t.Damage(); len(damage) > 0 && t.Checkpoint >= from {
+			return damage[0]
+		}
 	}
 	return nil
 }

@@ -26,6 +26,7 @@ type offlineBackup struct {
 	dir, key string
 	start    hlc.Timestamp // of the base backup
 	log      format.Object
+	backup   *format.Backup
 }
 
 func newOfflineBackup(t *testing.T) *offlineBackup {
@@ -40,6 +41,7 @@ func newOfflineBackup(t *testing.T) *offlineBackup {
 	ctx, user := t.Context(), []byte(" user/7")
 	b, err := format.Init(ctx, store, format.Config{Cluster: 7, Key: key})
 	o.check(err)
+	o.backup = b
 	parts, err := b.WriteParts(ctx, 1, format.AllKeys(), o.start,
 		rows.FromSlice([]rows.Row{{Key: user, Value: []byte("Ada\x1b[2J"), Timestamp: o.start - 1}}))
 	o.check(err)
@@ -118,6 +120,17 @@ func TestListAndHistory(t *testing.T) {
 
 	o.check(os.Remove(filepath.Join(o.dir, o.log.String())))
 	o.expect(0, "ls", fmt.Sprint("only --at ", uint64(o.start)))
+}
+
+func TestHistoryReportsAHoleInTheLog(t *testing.T) {
+	t.Parallel()
+	o := newOfflineBackup(t)
+	_, err := o.backup.WriteLog(t.Context(), 1, o.after(60), o.after(90),
+		rows.FromSlice([]rows.Row{{Key: []byte(" user/8"), Timestamp: o.after(70)}}))
+	o.check(err)
+	o.check(os.Remove(filepath.Join(o.dir, o.log.String())))
+	o.expect(0, "history user/7", "Ada", "may be incomplete", "is missing")
+	o.expect(1, "history user/8", "cannot tell", "is missing")
 }
 
 func TestVerifyNamesDamage(t *testing.T) {

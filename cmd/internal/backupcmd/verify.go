@@ -128,7 +128,7 @@ func printVerification(a *cli.App, b *format.Backup, r *history.Report) error {
 	}
 	var failure error
 	if r.ProblemCount > 0 {
-		failure = fmt.Errorf("%w: found %s; put the objects back from a copy if there is one, and take a new base backup", format.ErrDamaged, humanize.Plural(r.ProblemCount, "problem"))
+		failure = fmt.Errorf("%w: found %s; put the objects back from a copy if there is one, and take a new base backup by running the agent once with --base-interval 1s", format.ErrDamaged, humanize.Plural(r.ProblemCount, "problem"))
 	} else if len(v.Intervals) == 0 {
 		failure = errors.New("the backup has no complete base backup, so nothing can be restored: run flotilla backup run")
 	}
