@@ -80,6 +80,28 @@ func (t *TargetFlags) KeyFile() string {
 	return t.valueOf("backup-key", t.keyFile, "FLOTILLA_BACKUP_KEY")
 }
 
+// Args returns the flags with which another command opens the backup at location, whatever its
+// environment and directory.
+func (t *TargetFlags) Args(location string) []string {
+	args := []string{"--backup", location}
+	if key := t.KeyFile(); key != "" {
+		args = append(args, "--backup-key", cli.AbsolutePath(key))
+	}
+	if !s3.IsURL(location) {
+		return args
+	}
+	if t.s3.Endpoint != "" {
+		args = append(args, "--s3-endpoint", t.s3.Endpoint)
+	}
+	if t.s3.Region != "" {
+		args = append(args, "--s3-region", t.s3.Region)
+	}
+	if t.s3.InstanceRole {
+		args = append(args, "--s3-instance-role")
+	}
+	return args
+}
+
 // Target returns the target, which may not hold a backup yet.
 func (t *TargetFlags) Target() (store target.Target, err error) {
 	switch location := t.Location(); {

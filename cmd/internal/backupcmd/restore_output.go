@@ -10,7 +10,6 @@ import (
 	"golang.org/x/term"
 
 	"github.com/flotilla-kv/flotilla/backup/restore"
-	"github.com/flotilla-kv/flotilla/backup/target/s3"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 )
@@ -61,21 +60,7 @@ func (r *restorer) undoCommand(s *restore.Result) string {
 		args = append(args, "--hex", "--prefix", cli.KeyHex([]byte(to.Prefix)))
 	}
 	args = append(args, "--replace", "--at", cli.DecimalString(s.Undo))
-	args = append(append(args, r.connection...), "--backup", s.UndoTarget)
-	if key := r.target.KeyFile(); key != "" {
-		args = append(args, "--backup-key", cli.AbsolutePath(key))
-	}
-	if store := r.target.s3; s3.IsURL(s.UndoTarget) {
-		if store.Endpoint != "" {
-			args = append(args, "--s3-endpoint", store.Endpoint)
-		}
-		if store.Region != "" {
-			args = append(args, "--s3-region", store.Region)
-		}
-		if store.InstanceRole {
-			args = append(args, "--s3-instance-role")
-		}
-	}
+	args = append(append(args, r.connection...), r.target.Args(s.UndoTarget)...)
 	return cli.ShellLine(args...)
 }
 

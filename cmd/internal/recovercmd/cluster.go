@@ -72,6 +72,10 @@ func ClusterCommand(a *cli.App) *cobra.Command {
 				if r.backup, err = target.Open(ctx); err != nil {
 					return unusable(err)
 				}
+				if r.restoreFlags, err = a.ConnectionFlags(); err != nil {
+					return err
+				}
+				r.restoreFlags = append(r.restoreFlags, target.Args(r.backup.Target().String())...)
 			}
 			if r.client, err = a.Connect(ctx); err != nil {
 				return err
@@ -101,6 +105,8 @@ type clusterRecovery struct {
 	backup   *format.Backup    // nil without a backup
 	snapshot *history.Snapshot // of the latest plan
 	applying string            // the ID of the plan whose steps have begun
+	// restoreFlags name this cluster and this backup, for the suggested restore.
+	restoreFlags []string
 
 	direct sync.Map                  // address to *client.Client, which is nil for a dead address
 	routes map[uint64]*client.Client // for the nodes that client cannot reach
@@ -147,6 +153,7 @@ func (r *clusterRecovery) run(ctx context.Context) error {
 		return conflict(fmt.Sprintf("there is no plan %q: every range can serve, so there is nothing to recover", r.approved))
 	}
 	done := newReport(&planner.ClusterPlan{Plan: last, Serving: p.Serving}, s)
+	done.restoreFlags = r.restoreFlags
 	return done.print(r.app)
 }
 
@@ -160,6 +167,7 @@ func (r *clusterRecovery) apply(
 	ctx context.Context, p *planner.ClusterPlan, s *planner.Survey,
 ) (err error) {
 	plan, report := p.Plan, newReport(p, s)
+	report.restoreFlags = r.restoreFlags
 	var contents planner.Contents
 	state, err := openState(ctx, r.snapshot, plan, r.tempDir)
 	if state != nil {

@@ -1,6 +1,7 @@
 package recovercmd
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 
@@ -55,5 +56,19 @@ func TestThePlanWarnsOfDiskErrorsAndAbandonedPlans(t *testing.T) {
 		if !strings.Contains(strings.Join(r.Warnings, "\n"), want) {
 			t.Errorf("no %q in %q", want, r.Warnings)
 		}
+	}
+}
+
+func TestTheSuggestedRestoreNamesItsClusterAndBackup(t *testing.T) {
+	t.Parallel()
+	r := &report{
+		Backup:       &backupReport{Checkpoint: bound{Version: 7}},
+		restoreFlags: []string{"--endpoints", "db1:7001", "--backup", "/my backups"},
+	}
+	var out strings.Builder
+	r.printOutcome(func(format string, args ...any) { fmt.Fprintf(&out, format+"\n", args...) })
+	const want = "flotilla restore --replace --at 7 --endpoints db1:7001 --backup '/my backups'\n"
+	if !strings.Contains(out.String(), want) {
+		t.Errorf("no %q in:\n%s", want, &out)
 	}
 }

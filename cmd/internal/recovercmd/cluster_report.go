@@ -40,6 +40,8 @@ type report struct {
 	Warnings    []string      `json:"warnings,omitempty"`
 	File        string        `json:"file,omitempty"`
 	WrittenBack *writtenBack  `json:"written_back,omitempty"`
+
+	restoreFlags []string
 }
 
 type backupReport struct {
@@ -255,7 +257,8 @@ func (r *report) printOutcome(line func(string, ...any)) {
 		}
 	}
 	if r.Backup != nil {
-		line("To make every transaction whole, at the cost of all later writes: flotilla restore --replace --at %d", r.Backup.Checkpoint.Version)
+		// The command overwrites everything, so it must not depend on the default cluster.
+		line("To make every transaction whole, at the cost of all later writes: flotilla restore --replace --at %d %s", r.Backup.Checkpoint.Version, cli.ShellLine(r.restoreFlags...))
 	}
 	line("Recovered ranges may have only one replica: add nodes now, with an empty directory and --join.")
 }
