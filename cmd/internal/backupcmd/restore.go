@@ -17,6 +17,7 @@ import (
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/etcdcmd"
 	"github.com/flotilla-kv/flotilla/cmd/internal/kvfile"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
 )
 
 const restoreHelp = `Restore a backup: everything, the native keys with a prefix, or one etcd keyspace. The default is
@@ -227,7 +228,8 @@ func (r *restorer) toFile(
 	if err != nil {
 		return result, err
 	}
-	if r.out == "-" && cli.IsTerminal(r.app.Stdout) {
+	terminal := r.out == "-" && cli.IsTerminal(r.app.Stdout)
+	if terminal {
 		r.o.Progress = nil // it would overwrite the records
 	}
 	_, err = kvfile.Export(out, r.format, r.checksum, func(each func(client.KeyValue) error) error {
@@ -235,6 +237,9 @@ func (r *restorer) toFile(
 		result, err = restore.Keys(ctx, b, r.o, func(row client.KeyValue) error {
 			if expiring.Skip(r.format, row) {
 				return nil
+			}
+			if terminal {
+				row = forTerminal(r.format, row)
 			}
 			return each(row)
 		})
@@ -245,6 +250,15 @@ func (r *restorer) toFile(
 		return err
 	})
 	return result, out.Finish(err)
+}
+
+// forTerminal escapes the control characters of a record, unless its format does that.
+func forTerminal(format string, row client.KeyValue) client.KeyValue {
+	if format != "jsonl" {
+		row.Key = []byte(humanize.Printable(string(row.Key)))
+		row.Value = []byte(humanize.Printable(string(row.Value)))
+	}
+	return row
 }
 
 func (r *restorer) toSnapshot(

@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/flotilla-kv/flotilla/backup/restore"
+	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 )
 
@@ -101,5 +102,13 @@ func TestProgressBarFitsItsTerminalAndClearsItself(t *testing.T) {
 	bar.clear()
 	if out.String() != "\r\x1b[K"+want[:19]+"\r\x1b[K" {
 		t.Errorf("the terminal received %q", &out)
+	}
+}
+
+func TestRestoredRecordsCannotControlATerminal(t *testing.T) {
+	t.Parallel()
+	row := forTerminal("tsv", client.KeyValue{Key: []byte("\x1b[31mred"), Value: []byte("\x1b]0;é\a")})
+	if got := string(row.Key) + " " + string(row.Value); got != `\x1b[31mred \x1b]0;é\a` {
+		t.Errorf("the record is shown as %q", got)
 	}
 }
