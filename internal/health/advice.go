@@ -70,7 +70,7 @@ func (s *Report) Advice() string {
 		case slices.Contains(s.running, n.ID):
 			start = append(start, fmt.Sprintf("check the network between the other nodes and %s (%s), which is running", name, n.Address))
 		default:
-			start = append(start, fmt.Sprintf("start %s (%s)", name, n.Address))
+			start = append(start, startAdvice(&n))
 			if slices.Contains(s.MayLeave, n.ID) {
 				away = append(away, name)
 			} else {
@@ -96,6 +96,19 @@ func (s *Report) Advice() string {
 	}
 	for _, step := range s.backupAdvice() {
 		text = strings.TrimPrefix(text+"; "+step, "; ")
+	}
+	return text
+}
+
+// recentSeconds is the silence below which a node that is not live may still be sending.
+const recentSeconds = 2
+
+// startAdvice returns the next step for a node that is not live. If the driver has just heard from
+// it, it has either just stopped, or it can send but not receive.
+func startAdvice(n *Node) string {
+	text := fmt.Sprintf("start n%d (%s)", n.ID, n.Address)
+	if n.SilentSeconds > 0 && n.SilentSeconds < recentSeconds {
+		text += " if it is not running, or else check that the other nodes can reach it"
 	}
 	return text
 }

@@ -21,3 +21,13 @@ func TestANodeThatJustFellSilentIsSilentForLessThanASecond(t *testing.T) {
 		t.Errorf("headline: %s", got)
 	}
 }
+
+func TestAdviceForANodeThatOnlySendsNamesTheNetwork(t *testing.T) {
+	t.Parallel()
+	for silent, want := range map[float64]bool{0: false, 0.4: true, 42: false} {
+		s := &Report{Nodes: []Node{{ID: 1, Live: true}, {ID: 2, Live: true}, {ID: 3, SilentSeconds: silent}}}
+		if got := s.Advice(); strings.Contains(got, "the other nodes can reach it") != want {
+			t.Errorf("silent for %v s: %s", silent, got)
+		}
+	}
+}
