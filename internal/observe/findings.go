@@ -36,8 +36,9 @@ type Finding struct {
 // The thresholds of the findings. Each has an absolute minimum, because on a nearly idle cluster
 // something always stands out.
 const (
-	// A disk is slow if its mean fsync takes slowSync and slowFactor times as long as on the other
-	// nodes, or verySlowSync whatever the others take.
+	// A disk is slow if its mean fsync takes slowFactor times as long as on the other nodes, or
+	// verySlowSync whatever the others take. Its median must also reach slowSync, because one
+	// outlier dominates the mean of a quiet node.
 	slowSync     = 0.010
 	slowFactor   = 4
 	verySlowSync = 0.100
@@ -128,7 +129,8 @@ func findSlowDisks(nodes []TopNode, states []*activitypb.MembersReply) (found []
 		switch {
 		case state.GetDiskStalled():
 			f.Text = fmt.Sprintf("n%d's disk is stalled: its writes do not complete", n.Node)
-		case own >= verySlowSync || usual > 0 && own >= slowSync && own >= slowFactor*usual:
+		case n.Fsync.P50 >= slowSync &&
+			(own >= verySlowSync || usual > 0 && own >= slowFactor*usual):
 			f.Text = fmt.Sprintf("n%d's disk is slow: an fsync takes %s", n.Node, humanize.Duration(own))
 			if usual > 0 {
 				f.Text += fmt.Sprintf(", compared with %s on other nodes", humanize.Duration(usual))

@@ -99,7 +99,9 @@ func TestFindings(t *testing.T) {
 		return top
 	}
 	slowDisk := cluster()
-	slowDisk.Nodes[1].Fsync.Mean = 0.05
+	slowDisk.Nodes[1].Fsync = Latency{P50: 0.05, Mean: 0.05}
+	oneSlowSync := cluster()
+	oneSlowSync.Nodes[1].Fsync = Latency{P50: 0.002, Mean: 0.036}
 	hot := func(rate float64) evidence {
 		return evidence{hot: &Hot{Keys: []HotKey{{Key: newKey("", []byte("a\x1b\n"), false), Requests: rate}}}}
 	}
@@ -120,6 +122,7 @@ func TestFindings(t *testing.T) {
 	}{
 		{cluster(), hot(100), ""},
 		{cluster(), clients(300, 300, 300, 250, 250, 250), ""},
+		{oneSlowSync, evidence{}, ""},
 		{slowDisk, evidence{}, "n2's disk is slow: an fsync takes 50ms, compared with 2ms"},
 		{cluster([2]uint64{1, 3}), evidence{}, "n1 cannot hear n3, but n3 hears n1"},
 		{cluster([2]uint64{1, 3}, [2]uint64{2, 3}), evidence{}, "n1 and n2 cannot hear n3, but n3 hears n1 and n2"},

@@ -32,7 +32,9 @@ type service struct {
 
 // Register adds the service to a gRPC server. permissions returns those of a call's user, or nil if
 // the caller is unrestricted.
-func (r *Recorder) Register(g *grpc.Server, permissions func(context.Context) *access.Set) {
+func (r *Recorder) Register(
+	g grpc.ServiceRegistrar, permissions func(context.Context) *access.Set,
+) {
 	activitypb.RegisterRequestsServer(g, &service{Recorder: r, permissions: permissions})
 }
 

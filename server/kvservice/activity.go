@@ -72,7 +72,8 @@ func (p *pending) record(r *kv.Response) *kv.Response {
 		return r
 	}
 	m.clients.Count(c.client, took, failed(r.Code))
-	if r.Code != kv.CodeDenied && r.Code != kv.CodeInvalid {
+	// Without a leader, clients retry quickly, and a key would look hot although nothing is served.
+	if r.Code != kv.CodeDenied && r.Code != kv.CodeInvalid && r.Code != kv.CodeNotLeader {
 		noteKeys(rec, req, now)
 	}
 	if rec.AdmitSlow(now, took, r.MaybeApplied || r.Code == kv.CodeUnknownOutcome) {

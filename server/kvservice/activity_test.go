@@ -1,8 +1,13 @@
 package kvservice
 
 import (
+	"context"
 	"testing"
 
+	"google.golang.org/grpc"
+
+	"github.com/flotilla-kv/flotilla/internal/access"
+	"github.com/flotilla-kv/flotilla/proto/activitypb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -26,6 +31,30 @@ func TestOnlyUserLoadIsRecorded(t *testing.T) {
 		got, all := k.metrics.of(c.verb).clients.Times().Count, k.Requests()[0].Times.Count
 		if got != c.want || all != 1 {
 			t.Errorf("%s counts %d times as user load, and %d times in the metrics", name, got, all)
+		}
+	}
+}
+
+// requestsServer captures the service that a recorder registers.
+type requestsServer struct{ activitypb.RequestsServer }
+
+func (s *requestsServer) RegisterService(_ *grpc.ServiceDesc, service any) {
+	s.RequestsServer = service.(activitypb.RequestsServer)
+}
+
+func TestRetriesWithoutALeaderMakeNoKeyHot(t *testing.T) {
+	t.Parallel()
+	for code, want := range map[kv.Code]int{kv.CodeOK: 1, kv.CodeNotLeader: 0} {
+		k := New(Config{})
+		for id := range uint64(1000) {
+			get := &kv.Request{ID: id, Verb: kv.VerbGet, Key: kv.UserKey(nil, []byte("k"))}
+			(&pending{stream: &stream{k: k}, request: get}).record(&kv.Response{Code: code})
+		}
+		var records requestsServer
+		k.cfg.Activity.Register(&records, func(context.Context) *access.Set { return nil })
+		reply, err := records.HotKeys(t.Context(), &activitypb.HotKeysRequest{})
+		if err != nil || len(reply.GetKeys()) != want {
+			t.Errorf("after %v, the hot keys are %v (%v), want %d", code, reply.GetKeys(), err, want)
 		}
 	}
 }

@@ -111,8 +111,9 @@ func printTop(a *cli.App, t *observe.Top) error {
 		}
 	}
 	if len(t.Findings) == 0 {
-		fmt.Fprintln(a.Stdout, `Nothing stands out. If an application hangs, "flotilla locks" shows who waits for whom.`)
+		fmt.Fprint(a.Stdout, "Nothing stands out. ")
 	}
+	fmt.Fprintln(a.Stdout, `If an application hangs, "flotilla locks" shows who waits for whom.`)
 	fmt.Fprintln(a.Stdout)
 	err := a.PrintTable("NODE\tREADS/S\tWRITES/S\tERR/S\tP50\tP99\tFSYNC\tCPU\tLEADERS\tCLIENTS",
 		func(add func(string, ...any)) { addNodes(t, add) })
