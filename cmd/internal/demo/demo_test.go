@@ -30,9 +30,10 @@ func must[T any](v T, err error) func(*testing.T) T {
 	}
 }
 
-// startNetwork returns a network whose nodes are plain sockets. Connections come from *source.
-func startNetwork(t *testing.T, source *atomic.Uint64) (*network, [nodeCount + 1]*relay) {
-	n := must(newNetwork(func(net.Conn) (ids.NodeID, error) { return ids.NodeID(source.Load()), nil }))(t)
+// startNetwork returns a network whose nodes are plain sockets. The source of each connection is
+// received from a channel.
+func startNetwork(t *testing.T, sources <-chan ids.NodeID) (*network, [nodeCount + 1]*relay) {
+	n := must(newNetwork(func(net.Conn) (ids.NodeID, error) { return <-sources, nil }))(t)
 	ctx, stop := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
 	wg.Go(func() { n.run(ctx) })
@@ -47,7 +48,7 @@ func startNetwork(t *testing.T, source *atomic.Uint64) (*network, [nodeCount + 1
 }
 
 func TestCutDropsOnlyItsOwnDatagrams(t *testing.T) {
-	n, nodes := startNetwork(t, new(atomic.Uint64))
+	n, nodes := startNetwork(t, nil)
 	// One relay handles its datagrams in order, so a later one shows that an earlier one was dropped.
 	expect := func(want ids.NodeID, senders ...ids.NodeID) {
 		t.Helper()
@@ -68,11 +69,11 @@ func TestCutDropsOnlyItsOwnDatagrams(t *testing.T) {
 }
 
 func TestCutHoldsConnectionsSilently(t *testing.T) {
-	var source atomic.Uint64
-	n, nodes := startNetwork(t, &source)
+	sources := make(chan ids.NodeID)
+	n, nodes := startNetwork(t, sources)
 	connect := func(from ids.NodeID) (near, far net.Conn) {
-		source.Store(uint64(from))
 		near = must(net.Dial("tcp", n.relays[1].main.String()))(t)
+		sources <- from
 		far = must(nodes[1].tcp.Accept())(t)
 		t.Cleanup(func() { _, _ = near.Close(), far.Close() })
 		return near, far
@@ -96,6 +97,25 @@ func TestCutHoldsConnectionsSilently(t *testing.T) {
 	repaired.Store(true)
 	n.rewire(func(w *wiring) { *w = wiring{} })
 	reading.Wait()
+}
+
+func TestASlowSocketListingDelaysNoConnectionWithoutAFault(t *testing.T) {
+	sources := make(chan ids.NodeID)
+	n, nodes := startNetwork(t, sources)
+	defer close(sources) // only now does the listing end
+	near := must(net.Dial("tcp", n.relays[1].main.String()))(t)
+	defer near.Close()
+	must(near.Write([]byte{1}))(t)
+	arrived := make(chan error, 1)
+	go func() {
+		far, err := nodes[1].tcp.Accept()
+		if err == nil {
+			defer far.Close()
+			_, err = far.Read(make([]byte, 1))
+		}
+		arrived <- err
+	}()
+	must(0, wait.Receive(t, "the relayed byte", arrived))(t)
 }
 
 func TestSocketListersFindTheOwner(t *testing.T) {

@@ -15,6 +15,7 @@
 //	lab.go        faults by name, and what the nodes report
 //	history.go    the checked workload, and the failover time
 //	story.go      the guided story
+//	placement.go  keeps placement paused during the story
 //	page.go       the page and its routes
 //
 // # Cleanup

@@ -153,19 +153,44 @@ func (n *network) snapshot() (wiring, [nodeCount + 1]ports) {
 	return n.wiring, n.nodes
 }
 
-// awaitCable blocks while traffic between a and b is stopped. It returns false if ctx ends first.
-func (n *network) awaitCable(ctx context.Context, a, b ids.NodeID) bool {
+// link is the path of one connection. Finding its source lists every socket of the machine, which
+// on a busy one takes longer than a client waits for a handshake. Traffic therefore waits for the
+// source only while there is a fault.
+type link struct {
+	source func() (ids.NodeID, error) // blocks until it is known
+	target ids.NodeID
+}
+
+// awaitCable blocks while a link's traffic is stopped, in one direction or the other.
+func (n *network) awaitCable(ctx context.Context, l link, toTarget bool) error {
 	for {
 		n.mu.Lock()
-		blocked, rewired := n.wiring.blocks(a, b), n.rewired
+		w, rewired := n.wiring, n.rewired
 		n.mu.Unlock()
-		if !blocked {
-			return true
+		if w == (wiring{}) {
+			return nil
+		}
+		// A connection from an unknown source might cross a cut cable, so it is not relayed.
+		from, err := l.source()
+		if err != nil {
+			return err
+		}
+		to := l.target
+		if !toTarget {
+			from, to = to, from
+		}
+		select {
+		case <-rewired: // while the source was looked up
+			continue
+		default:
+		}
+		if !w.blocks(from, to) {
+			return nil
 		}
 		select {
 		case <-rewired:
 		case <-ctx.Done():
-			return false
+			return ctx.Err()
 		}
 	}
 }
@@ -217,15 +242,14 @@ func (n *network) serve(ctx context.Context, to ids.NodeID, ln net.Listener, in 
 	if w, nodes := n.snapshot(); !nodes[to].main.IsValid() && w == (wiring{}) {
 		return errNodeDown // callers retry often, and the source does not matter
 	}
-	// A connection from an unknown source might cross a cut cable, so it is never relayed.
-	from, err := n.source(in)
-	if err != nil {
-		return err
-	}
+	l := link{sync.OnceValues(func() (ids.NodeID, error) { return n.source(in) }), to}
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { _, _ = l.source() }) // in advance, so that it does not slow down a failover
 	connecting, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
-	if !n.awaitCable(connecting, from, to) {
-		return connecting.Err()
+	if err := n.awaitCable(connecting, l, true); err != nil {
+		return err
 	}
 	_, nodes := n.snapshot()
 	target := nodes[to].main
@@ -241,21 +265,19 @@ func (n *network) serve(ctx context.Context, to ids.NodeID, ln net.Listener, in 
 	}
 	hangUp := func() { _, _ = in.Close(), out.Close() }
 	defer context.AfterFunc(ctx, hangUp)()
-	var wg sync.WaitGroup
-	wg.Go(func() { n.pump(ctx, from, to, in, out); hangUp() })
-	n.pump(ctx, to, from, out, in)
+	wg.Go(func() { n.pump(ctx, l, true, in, out); hangUp() })
+	n.pump(ctx, l, false, out, in)
 	hangUp()
-	wg.Wait()
 	return nil
 }
 
 // pump copies one direction of a connection. The cable is checked after each read, so nothing that
 // is sent after a cut arrives before the repair, not even the end of the stream.
-func (n *network) pump(ctx context.Context, from, to ids.NodeID, src, dst net.Conn) {
+func (n *network) pump(ctx context.Context, l link, toTarget bool, src, dst net.Conn) {
 	buf := make([]byte, relayBuffer)
 	for {
 		size, readErr := src.Read(buf)
-		if !n.awaitCable(ctx, from, to) {
+		if n.awaitCable(ctx, l, toTarget) != nil {
 			return
 		}
 		if _, err := dst.Write(buf[:size]); err != nil || readErr != nil {

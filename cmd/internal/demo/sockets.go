@@ -76,8 +76,8 @@ func (s *socketOwners) forget(pid int) {
 
 // source returns the node that opened an accepted connection, or outside.
 //
-// A connection that a node has already closed also counts as outside. It carries no request,
-// because gRPC sends none before the server has responded.
+// A connection that a node has already closed also counts as outside. If it was opened during a
+// fault, it carries no request, because gRPC sends none before the server has responded.
 func (s *socketOwners) source(c net.Conn) (ids.NodeID, error) {
 	pair := portPair{
 		local:  c.RemoteAddr().(*net.TCPAddr).AddrPort().Port(),
