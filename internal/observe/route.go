@@ -110,14 +110,27 @@ func distinct(addrs []string) (out []string) {
 	return out
 }
 
-// cause describes a failed call in a few words. gRPC nests its messages, and the innermost one has
-// the cause.
+// cause describes a failed call in a few plain words. gRPC reports most transport failures as
+// Unavailable, and a node that forwards a query relays them, so only the text tells them apart.
 func cause(err error) string {
-	if errors.Is(err, context.DeadlineExceeded) || status.Code(err) == codes.DeadlineExceeded {
-		return "timed out"
-	}
 	text := status.Convert(err).Message()
-	if strings.Contains(text, "connection error") {
+	has := func(parts ...string) bool {
+		return slices.ContainsFunc(parts, func(p string) bool { return strings.Contains(text, p) })
+	}
+	switch {
+	case errors.Is(err, context.DeadlineExceeded), status.Code(err) == codes.DeadlineExceeded,
+		has("deadline exceeded", "i/o timeout", "timed out", "keepalive ping failed"):
+		return "timed out"
+	case has("context canceled"):
+		return "the query was cancelled"
+	case has("looked like an HTTP/1.1 header"):
+		return "the address serves HTTP, not gRPC"
+	case has("connection is draining", "graceful_stop"):
+		return "shutting down"
+	case has("connection is closing", "transport is closing", "closed network connection",
+		"reset by peer", "broken pipe", "EOF", "RST_STREAM"):
+		return "connection lost"
+	case has("connection error"): // gRPC nests its messages, and the innermost one has the cause
 		text = strings.Trim(text[strings.LastIndex(text, ": ")+1:], `\" `)
 	}
 	return Escape(text)
