@@ -102,7 +102,6 @@ func TestShellOnATerminal(t *testing.T) {
 	sh.expect("begin\r", `\(txn\)> `)
 	sh.expect("put a 1\r", `\(txn, 1 write\)> `)
 	c.Nodes[0].Signal(syscall.SIGSTOP)
-	awaitStopped(c.Nodes[0]) // or it might still serve the read
 	sh.expect("get t --timeout 1h\r", `1h[^\n]*\n`)
 	c.poll("Ctrl-C cancels the read", func() error {
 		_, _ = sh.master.WriteString("\x03")

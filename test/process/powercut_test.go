@@ -4,16 +4,12 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
-	"strconv"
-	"strings"
-	"syscall"
 	"testing"
 	"time"
 
 	"golang.org/x/sys/unix"
 
-	"github.com/flotilla-kv/flotilla/test/wait"
+	"github.com/flotilla-kv/flotilla/test/testcluster"
 )
 
 // disk is a file-backed ext4 file system that can simulate a power failure.
@@ -79,24 +75,6 @@ func (d *disk) cut() {
 	}
 }
 
-// awaitStopped waits until SIGSTOP has stopped all threads of a process. A thread that is blocked
-// on disk I/O stops before it sees the result.
-func awaitStopped(p *process) {
-	p.T.Helper()
-	tasks := filepath.Join("/proc", strconv.Itoa(p.Cmd.Process.Pid), "task", "*", "stat")
-	wait.For(p.T, "all threads to stop", func() bool {
-		stats, err := filepath.Glob(tasks)
-		if err != nil || len(stats) == 0 {
-			p.T.Fatalf("process %d has no threads: %v", p.ID, err)
-		}
-		return !slices.ContainsFunc(stats, func(name string) bool {
-			stat, err := os.ReadFile(name)
-			return err == nil && !strings.Contains(string(stat), ") T ") &&
-				!strings.Contains(string(stat), ") D ")
-		})
-	})
-}
-
 // All nodes lose power almost simultaneously while clients write. After each failure the cluster
 // must recover without intervention and keep every acknowledged write.
 func TestClusterRecoversFromAPowerFailureUnattended(t *testing.T) {
@@ -111,12 +89,7 @@ func TestClusterRecoversFromAPowerFailureUnattended(t *testing.T) {
 		// Pause the nodes first. A sync in progress during the cut may report success although its
 		// data is lost (71 of 1,200 cuts on Linux 6.18); in a real power failure no process
 		// survives to see that result.
-		for _, p := range c.Nodes {
-			p.Signal(syscall.SIGSTOP)
-		}
-		for _, p := range c.Nodes {
-			awaitStopped(p)
-		}
+		testcluster.Pause(c.Nodes...)
 		for _, d := range disks {
 			d.cut()
 		}

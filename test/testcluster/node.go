@@ -1,11 +1,13 @@
 package testcluster
 
 import (
+	"bytes"
 	"fmt"
 	"io"
 	"net/http"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -77,8 +79,40 @@ func (n *Node) Stop() error {
 	return err
 }
 
-// Signal sends a signal to the running process.
-func (n *Node) Signal(s syscall.Signal) { _ = n.Cmd.Process.Signal(s) }
+// Signal sends a signal to the running process. For SIGSTOP it waits like Pause.
+func (n *Node) Signal(s syscall.Signal) {
+	if s == syscall.SIGSTOP {
+		Pause(n)
+		return
+	}
+	_ = n.Cmd.Process.Signal(s)
+}
+
+// Pause sends SIGSTOP to all the nodes, and then waits until all their threads have stopped. The
+// signal takes effect asynchronously: until then a node can serve requests and write to its disk.
+func Pause(nodes ...*Node) {
+	for _, n := range nodes {
+		_ = n.Cmd.Process.Signal(syscall.SIGSTOP)
+	}
+	for _, n := range nodes {
+		wait.For(n.T, fmt.Sprintf("all threads of node %d to stop", n.ID), n.isStopped)
+	}
+}
+
+// isStopped reports whether every thread is stopped or has exited. A thread that is blocked on disk
+// I/O does not count as stopped, because its system call can still change a file.
+func (n *Node) isStopped() bool {
+	threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/stat", n.Cmd.Process.Pid))
+	for _, name := range threads {
+		stat, _ := os.ReadFile(name) // empty if the thread has exited
+		// The state follows the command's name in parentheses: see proc_pid_stat(5).
+		fields := bytes.Fields(stat[bytes.LastIndexByte(stat, ')')+1:])
+		if len(fields) > 0 && !bytes.ContainsAny(fields[0], "TtZX") {
+			return false
+		}
+	}
+	return true
+}
 
 // AwaitJoined waits until a new node has joined the cluster with the node ID n.ID.
 func (n *Node) AwaitJoined() {
