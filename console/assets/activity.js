@@ -5,7 +5,6 @@ import { h, render } from './dom.js';
 import * as fmt from './format.js';
 import * as ui from './ui.js';
 
-const stuckSeconds = 10; // a lock with waiters is pointed out after this long
 const stages = [['queue', 'Queue'], ['lock_wait', 'Lock wait'], ['raft', 'Raft'], ['fsync', 'Fsync'],
   ['apply', 'Apply'], ['forward', 'Forward']].map(([name, title], i) =>
   ({ field: `${name}_seconds`, title, background: `var(--series-${[8, 4, 1, 3, 2, 5][i]})` }));
@@ -18,6 +17,10 @@ const keyName = (k) => [k.keyspace && [ui.badge(k.keyspace), ' '], ui.keyText(k.
 const missing = (report) => report.missing?.map((m) => ui.notice('warn', fmt.sentence(m.text)));
 const rate = (row, share) => h('span.request-rate', fmt.rate(row.requests_per_second), ui.meter(share));
 const caller = (c) => [c.user && [h('bdi', c.user), ' '], c.user ? muted(c.address) : c.address];
+
+// finding renders a finding of package observe, with an optional link after its advice.
+export const finding = (f, link) => ui.notice(f.problem ? 'warn' : 'info', h('strong', fmt.sentence(f.text)),
+  h('.muted', f.advice && fmt.sentence(f.advice), link && [f.advice && ' · ', link]));
 
 function hot(report) {
   const keys = report.keys ?? [];
@@ -102,7 +105,6 @@ const clients = (report) => [missing(report), ui.card({
 
 const seconds = (s) => fmt.duration(Math.max(1, Math.floor(s)));
 const held = (l) => l.held_seconds > 0 && `for ${l.held_at_most ? 'at most ' : ''}${seconds(l.held_seconds)}`;
-const isStuck = (l) => l.kind === 'lock' && l.waiting > 0 && l.held_seconds >= stuckSeconds;
 const owner = (s) => [s.name && [h('bdi', s.name), ' '], s.process && h('bdi.muted', s.name && '· ', s.process)];
 
 function lock(l) {
@@ -117,14 +119,15 @@ function lock(l) {
   h('footer', ui.button('Close', (event) => event.currentTarget.closest('dialog').close())));
   return h('.lock', { key: l.label },
     h('.row', h('a', { href: keyURL({ ...l, key_hex: `${l.key_hex}2f${l.keyspace ? '' : fmt.toHex('line/')}` }, true) }, keyName(l)),
-      muted(l.kind), l.waiting > 0 && ui.badge(`${fmt.count(l.waiting)} waiting`, isStuck(l) && 'warn'),
+      muted(l.kind), l.waiting > 0 && ui.badge(`${fmt.count(l.waiting)} waiting`, l.stuck && 'warn'),
       ui.button('How to release', release, 'small')),
-    h('.contenders', contender(l.holder, ui.dot(isStuck(l) ? 'warn' : 'ok', l.kind === 'lock' ? 'Held' : 'Leader'), held(l)),
+    h('.contenders', contender(l.holder, ui.dot(l.stuck ? 'warn' : 'ok', l.kind === 'lock' ? 'Held' : 'Leader'), held(l)),
       l.waiters.map((w) => contender(w, ui.dot(null, 'Waiting'), w.queued && `for ${seconds((Date.now() - new Date(w.queued)) / 1000)}`))),
     l.waiting > l.waiters.length && muted(`and ${fmt.count(l.waiting - l.waiters.length)} more`));
 }
 
-const locks = (report) => [report.notes.map((note) => ui.notice('info', fmt.sentence(note))),
+const locks = (report) => [report.findings.map((f) => finding(f)),
+  report.notes.map((note) => ui.notice('info', fmt.sentence(note))),
   ui.card({ title: 'Locks and elections', note: shownOf(report.locks.length, report.total_locks), flush: true },
     report.locks.length ? report.locks.map(lock) : ui.empty('No locks are held',
       'Locks and elections of the Go client, of flotilla lock and of etcd clients appear here. Waits for transaction locks appear under Slow requests.')),
@@ -161,21 +164,20 @@ export default function mount(view) {
   poll('/api/activity/top', {
     every: 4000,
     signal: AbortSignal.any([view.signal, stop.signal]),
-    onData: (top) => render(findings, top.findings?.map((f) => ui.notice(f.problem ? 'warn' : 'info',
-      h('strong', fmt.sentence(f.text)), f.advice && h('p.muted', fmt.sentence(f.advice))))),
+    onData: (top) => render(findings, top.findings?.map((f) => finding(f))),
     onError: (error) => (error.kind === 'denied' ? stop.abort() : render(findings)),
   });
   if (name !== 'locks') showStuckLocks(view, stuck);
 }
 
-// showStuckLocks keeps notices about long-held locks with waiters in an element.
+// showStuckLocks keeps the findings about stuck locks in an element. They are not fetched with the
+// other findings, because the search visits every keyspace and is open to all users.
 export function showStuckLocks(view, stuck) {
   view.afterLoading(() => poll('/api/activity/locks', {
     every: 30000,
     signal: view.signal,
-    onData: (report) => render(stuck, report.locks.filter(isStuck).slice(0, 3).map((l) => ui.notice('warn',
-      h('strong', 'The lock ', keyName(l), ` has been held ${held(l)}, with ${fmt.plural(l.waiting, 'waiter')}. `),
-      h('a', { href: '/activity/locks' }, 'Show its holder')))),
+    onData: (report) => render(stuck, report.findings.map((f) =>
+      finding(f, h('a', { href: '/activity/locks' }, 'Show its waiters')))),
     onError: () => render(stuck),
   }));
 }

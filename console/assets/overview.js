@@ -1,6 +1,6 @@
 // The Overview page. Each part has its own source, so that a slow status delays nothing else.
 
-import { showStuckLocks } from './activity.js';
+import { finding, showStuckLocks } from './activity.js';
 import { url } from './api.js';
 import { chart, color, nodeColor } from './chart.js';
 import { h, render } from './dom.js';
@@ -83,8 +83,7 @@ const totalsOf = (t) => h('.stats.totals',
 
 function findingOf(f) {
   const tab = { hot_key: 'hot', busy_client: 'clients', slow_requests: 'slow', slow_disk: 'slow' }[f.kind];
-  return ui.notice(f.problem ? 'warn' : 'info', h('strong', fmt.sentence(f.text)),
-    h('.muted', f.advice && fmt.sentence(f.advice), tab && [f.advice && ' · ', h('a', { href: `/activity/${tab}` }, 'Open Activity')]));
+  return finding(f, tab && h('a', { href: `/activity/${tab}` }, 'Open Activity'));
 }
 
 // nodeTable joins the status with each node's own rates. Either may be missing.

@@ -22,6 +22,7 @@ const (
 	FindingHotKey    = "hot_key"
 	FindingFlood     = "busy_client"
 	FindingSlowStage = "slow_requests"
+	FindingStuckLock = "stuck_lock"
 )
 
 // Finding is a likely cause of trouble, in plain words.
@@ -68,18 +69,19 @@ const (
 	recentSlow = 30 * time.Second
 )
 
-// evidence holds what the findings need besides the rates. Any field may be nil.
+// evidence holds what the findings need besides the rates. Any field may be unset.
 type evidence struct {
 	states  []*activitypb.MembersReply
 	hot     *Hot
 	clients *Clients
 	slow    *Slow
+	locks   lockFindings
 }
 
 func diagnose(t *Top, e evidence) []Finding {
 	all := slices.Concat(findDown(t), findCutLinks(t.Nodes), findSlowDisks(t.Nodes, e.states),
-		findAlarms(e.states), findErrors(t), findFlood(e.clients), findHotKeys(t, e.hot),
-		findBusyCPUs(t.Nodes), findSlowStage(e.slow))
+		findAlarms(e.states), findErrors(t), e.locks.found, findFlood(e.clients),
+		findHotKeys(t, e.hot), findBusyCPUs(t.Nodes), findSlowStage(e.slow))
 	for i := range all {
 		all[i].Text, all[i].Advice = Escape(all[i].Text), Escape(all[i].Advice)
 	}

@@ -37,6 +37,8 @@ type Locks struct {
 	TotalLocks    int       `json:"total_locks"`
 	TotalSessions int       `json:"total_sessions"`
 	Notes         []string  `json:"notes"` // what the report leaves out, safe to display
+	// Findings describes the most contended stuck locks, as Top does.
+	Findings []Finding `json:"findings"`
 }
 
 // Lock is a lock or election that has a holder. Its key is its name.
@@ -51,6 +53,7 @@ type Lock struct {
 	Waiting     int         `json:"waiting"`
 	Waiters     []Contender `json:"waiters"` // the first ones, in order
 	Release     string      `json:"release"` // a command that takes the lock from its holder
+	Stuck       bool        `json:"stuck"`   // it has waiters, and has been held for long
 }
 
 // Contender is the holder of a lock, or a waiter.
@@ -123,6 +126,7 @@ func ListLocks(ctx context.Context, c *client.Client, b *browse.Browser, prefix 
 		return cmp.Or(b.Waiting-a.Waiting, cmp.Compare(b.HeldSeconds, a.HeldSeconds),
 			cmp.Compare(a.Label, b.Label))
 	})
+	s.report.Findings = findStuckLocks(s.report.Locks)
 	s.report.TotalLocks = len(s.report.Locks) + max(0, len(names)-maxLocks)
 	if len(names) > maxLocks {
 		s.note("only the %d most contended of %d locks are listed: give a prefix to see others", maxLocks, len(names))
@@ -218,6 +222,7 @@ func (s *lockSearch) add(ctx context.Context, name lockName) error {
 		l.HeldSeconds = max(time.Since(since.Time()), time.Millisecond).Seconds()
 		l.HeldAtMost = !exact
 	}
+	l.Stuck = l.isStuck()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.report.Locks = append(s.report.Locks, l)

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/browse"
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/proto/activitypb"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -35,15 +36,23 @@ const (
 // Its methods return gRPC status errors: Unavailable if no node answers, Unimplemented if all nodes
 // are too old, and PermissionDenied or InvalidArgument.
 type Observer struct {
-	conns clienthook.Connections
+	conns     clienthook.Connections
+	listLocks func(context.Context) (*Locks, error)
 
 	mu     sync.Mutex
 	last   membership
 	routes map[uint64]string // the address at which each node last answered
+	locks  lockFindings
 }
 
 // New returns an Observer that uses the connections and credentials of c.
-func New(c *client.Client) *Observer { return &Observer{conns: clienthook.ConnectionsOf(c)} }
+func New(c *client.Client) *Observer {
+	b := browse.New(c)
+	return &Observer{
+		conns:     clienthook.ConnectionsOf(c),
+		listLocks: func(ctx context.Context) (*Locks, error) { return ListLocks(ctx, c, b, nil) },
+	}
+}
 
 // Coverage tells which nodes a report is based on.
 type Coverage struct {

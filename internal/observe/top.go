@@ -43,6 +43,9 @@ type Rates struct {
 // TopOptions configures Top.
 type TopOptions struct {
 	Window time.Duration // the period to average over; 0: DefaultTopWindow
+	// Locks adds the findings of ListLocks, which can delay the report by two seconds. The console
+	// fetches them separately instead.
+	Locks bool
 }
 
 // Top is the current state of the cluster's traffic.
@@ -53,6 +56,8 @@ type Top struct {
 	Nodes         []TopNode   `json:"nodes"`      // those that answered, by ID
 	Operations    []Operation `json:"operations"` // most frequent first
 	Findings      []Finding   `json:"findings"`   // most serious first
+	// LocksIncomplete means that the search for stuck locks may have missed some.
+	LocksIncomplete bool `json:"locks_incomplete,omitempty"`
 }
 
 // TopNode is one node's part of Top.
@@ -95,18 +100,26 @@ func (o *Observer) Top(ctx context.Context, opts TopOptions) (*Top, error) {
 	// A finding whose evidence cannot be fetched is omitted. The rates name the missing nodes.
 	var e evidence
 	var wg sync.WaitGroup
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	if opts.Locks {
+		wg.Go(func() { e.locks = o.stuckLocks(ctx) })
+	}
 	wg.Go(func() { e.states, _, _ = gather(ctx, o, m, queryMembers) })
 	wg.Go(func() { e.hot, _ = o.hot(ctx, m, HotOptions{Limit: comparedKeys}) })
 	wg.Go(func() { e.clients, _ = o.clients(ctx, m, ClientsOptions{Limit: comparedClients}) })
 	wg.Go(func() { e.slow, _ = o.slow(ctx, m, SlowOptions{Since: time.Now().Add(-recentSlow)}) })
 	rates, cov, err := gather(ctx, o, m, queryRates(window, stepFor(window)))
+	if err != nil {
+		cancel()
+	}
 	wg.Wait()
 	if err != nil {
 		return nil, err
 	}
 	t := newTop(m, rates, e.states)
 	t.Coverage, t.WindowSeconds = cov, window.Seconds()
-	t.Findings = diagnose(t, e)
+	t.Findings, t.LocksIncomplete = diagnose(t, e), e.locks.incomplete
 	return t, nil
 }
 

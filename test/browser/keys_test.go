@@ -165,4 +165,7 @@ func TestActivityShowsHostileNamesAsText(t *testing.T) {
 	b.waitFor("document.querySelector('.lock .badge.warn')") // it has been held for long
 	b.visit("/")
 	b.waitText(".notice", "with 1 waiter")
+	b.waitText(".notice", "flotilla session end ")
+	b.waitFor("!document.querySelector('main img, .notice b')")
+	b.screenshot("overview-stuck-lock")
 }

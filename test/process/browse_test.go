@@ -21,6 +21,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/observe"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/test/testport"
+	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
 // browsed is one store, as one user sees it.
@@ -176,6 +177,41 @@ func TestBrowsingWithTheCallersPermissions(t *testing.T) {
 	checkBindingsAreKept(browsed{t, browse.New(clients["root"]), ""}, clients["root"])
 	checkEditedLockIsReleased(ann, clients["root"])
 	checkLocks(ann, clients["root"], clients["ann"])
+	checkStuckLocks(ann, clients["root"], clients["ann"])
+}
+
+// checkStuckLocks checks that a finding names only a lock that the caller may read.
+func checkStuckLocks(s browsed, root, ann *client.Client) {
+	names := []string{"secret/stuck", "app/ann/stuck"} // the secret one is stuck first
+	for _, name := range names {
+		for i := range 2 {
+			session, err := root.NewSession(s.Context(), time.Minute)
+			s.check(err)
+			mutex := recipes.NewMutex(root, []byte(name))
+			if i == 0 {
+				_, err = mutex.Lock(s.Context(), session)
+				s.check(err)
+			} else {
+				go func() { _, _ = mutex.Lock(s.Context(), session) }()
+			}
+		}
+	}
+	findings := func(cl *client.Client) string {
+		report, err := observe.ListLocks(s.Context(), cl, browse.New(cl), nil)
+		s.check(err)
+		return fmt.Sprint(report.Findings)
+	}
+	wait.For(s.T, "both locks to be stuck", func() bool {
+		text := findings(root)
+		return strings.Contains(text, names[0]) && strings.Contains(text, names[1])
+	})
+	if text := findings(ann); strings.Contains(text, "secret") || !strings.Contains(text, names[1]) {
+		s.Errorf("ann sees %s", text)
+	}
+	top, err := observe.New(ann).Top(s.Context(), observe.TopOptions{Locks: true})
+	if err == nil {
+		s.Errorf("ann sees %+v", top)
+	}
 }
 
 func (s browsed) etcd(cl *client.Client, request, response proto.Message) {

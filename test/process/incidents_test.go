@@ -170,6 +170,9 @@ func TestIncidentLockNeverReleased(t *testing.T) {
 	release := "session end " + holder.ID().String()
 	in.shows("locks", "/api/activity/locks", "jobs/invoices", "billing-7", "PID", "waiting", release)
 	in.shows("locks -o json", "/api/activity/locks", `"waiting":1`)
+	in.shows("top --once", "/api/activity/locks",
+		"jobs/invoices", "has been held for", "billing-7", "with 1 waiter", release)
+	in.shows("top -o json", "/api/activity/locks", `"kind":"stuck_lock"`)
 	if r := in.Flotilla(strings.Fields(release)...); r.Code != 0 {
 		t.Fatal(r.Stderr)
 	}

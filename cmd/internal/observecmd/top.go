@@ -31,11 +31,11 @@ func topCommand(a *cli.App) *cobra.Command {
 		Use:   "top",
 		Short: "Show live request rates and latencies by node, and likely causes of trouble",
 		Long: `Show each node's request rates, latencies, fsync time, CPU and leaders, with findings: a slow
-disk, a cut link and its direction, a hot key, a client that floods the cluster.
+disk, a cut link and its direction, a hot key, a client that floods the cluster, a stuck lock.
 
 On a terminal the display refreshes until you press q or Ctrl-C. With --once, with -o json, in
-flotilla shell, or when the output is piped, it prints one sample. It needs no quorum. It is for
-cluster administrators.`,
+flotilla shell, or when the output is piped, it prints one sample. It needs no quorum, except to
+find stuck locks. It is for cluster administrators.`,
 		Example: `  flotilla top
   flotilla top --once --window 5m
   flotilla top -o json | jq .findings`,
@@ -48,7 +48,7 @@ cluster administrators.`,
 			if interval < minInterval {
 				return cli.Usagef("--interval %v: the minimum is %v", interval, minInterval)
 			}
-			ctx, opts := cmd.Context(), observe.TopOptions{Window: w}
+			ctx, opts := cmd.Context(), observe.TopOptions{Window: w, Locks: true}
 			terminal := cli.IsTerminal(a.Stdout) && os.Getenv("TERM") != "dumb"
 			if once || a.IsJSON() || a.InSession() || !terminal {
 				return show(ctx, a, (*observe.Observer).Top, opts, printTop)
@@ -111,9 +111,11 @@ func printTop(a *cli.App, t *observe.Top) error {
 		}
 	}
 	if len(t.Findings) == 0 {
-		fmt.Fprint(a.Stdout, "Nothing stands out. ")
+		fmt.Fprintln(a.Stdout, "Nothing stands out.")
 	}
-	fmt.Fprintln(a.Stdout, `If an application hangs, "flotilla locks" shows who waits for whom.`)
+	if t.LocksIncomplete {
+		fmt.Fprintln(a.Stdout, `The search for stuck locks was incomplete: run "flotilla locks".`)
+	}
 	fmt.Fprintln(a.Stdout)
 	err := a.PrintTable("NODE\tREADS/S\tWRITES/S\tERR/S\tP50\tP99\tFSYNC\tCPU\tLEADERS\tCLIENTS",
 		func(add func(string, ...any)) { addNodes(t, add) })
