@@ -6,7 +6,6 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -19,68 +18,6 @@ const (
 )
 
 const idLen = 8
-
-// Head is the first row of a keyspace, which holds its metadata.
-type Head struct {
-	Revision  int64 // the latest revision; starts at 1
-	Compacted int64 // reads below this revision fail; 0 if never compacted
-	// Since is a timestamp at which Compacted was the latest revision.
-	Since hlc.Timestamp
-	// Full is the NOSPACE alarm: the quota was exceeded, and puts fail until the alarm is disarmed.
-	Full bool
-	// Quota is the size limit in bytes; 0 uses the node's default. Keep is the history retention in
-	// seconds; 0 disables automatic compaction.
-	Quota, Keep int64
-	// Loading is the ID of the import or restore in progress, or 0.
-	Loading uint64
-	// Removed is set if an administrator deleted the keyspace and nothing was written since.
-	Removed bool
-}
-
-const (
-	firstRevision = 1
-	headFormat    = 1
-	headFull      = 1
-	headRemoved   = 2 // older nodes ignore this flag, and clear it when they rewrite the head
-)
-
-// DecodeHead decodes a head row. An empty value yields the head of a new keyspace.
-func DecodeHead(value []byte) (Head, error) {
-	h := Head{Revision: firstRevision}
-	if len(value) == 0 {
-		return h, nil
-	}
-	d := decoder{value}
-	format := d.next()
-	h.Revision, h.Compacted = int64(d.next()), int64(d.next())
-	h.Since = hlc.Timestamp(d.next())
-	flags := d.next()
-	h.Full, h.Removed = flags&headFull != 0, flags&headRemoved != 0
-	h.Quota, h.Keep = int64(d.next()), int64(d.next())
-	h.Loading = d.next()
-	if format != headFormat || d.data == nil {
-		return h, errMalformed
-	}
-	return h, nil
-}
-
-func (h *Head) encode() []byte {
-	flags := uint64(0)
-	if h.Full {
-		flags = headFull
-	}
-	if h.Removed {
-		flags |= headRemoved
-	}
-	b := make([]byte, 0, 24)
-	for _, n := range []uint64{
-		headFormat, uint64(h.Revision), uint64(h.Compacted), uint64(h.Since), flags,
-		uint64(h.Quota), uint64(h.Keep), h.Loading,
-	} {
-		b = binary.AppendUvarint(b, n)
-	}
-	return b
-}
 
 // decoder reads varints. After an error, data is nil.
 type decoder struct{ data []byte }

@@ -60,7 +60,10 @@ const (
 	// Expiry adds values with an expiry, and log entries that count them (package logentry). An
 	// older node would return expired values, and halt on those entries.
 	Expiry Cluster = 8
+	// KeyspaceControls adds a keyspace's users and roles, its limits and its migration state. An
+	// older node would not enforce them, and would drop them when it rewrites the head row.
+	KeyspaceControls Cluster = 9
 	// Newest is the highest version that this binary supports. Raise it only for a new format,
 	// because doing so locks out older binaries.
-	Newest = Expiry
+	Newest = KeyspaceControls
 )
