@@ -15,11 +15,12 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-// MaxRequestBytes bounds a write request, as in etcd.
-const MaxRequestBytes = 1536 << 10
+// MaxRequestBytes is etcd's default limit on a write request.
+const MaxRequestBytes = defaults.EtcdMaxRequestBytes
 
 // MaxResponseBytes bounds the keys and values in a response, which a node buffers in memory.
 const MaxResponseBytes = 1 << 30
@@ -38,8 +39,8 @@ func (s *Server) Put(ctx context.Context, r *pb.PutRequest) (*pb.PutResponse, er
 }
 
 func (s *Server) write(ctx context.Context, r, resp proto.Message, flags uint8) error {
-	if proto.Size(r) > MaxRequestBytes {
-		return rpctypes.ErrGRPCRequestTooLarge
+	if err := s.checkSize(ctx, r); err != nil {
+		return err
 	}
 	return s.execute(ctx, r, resp, flags)
 }
@@ -73,7 +74,11 @@ func (s *Server) Compact(
 
 // Txn implements pb.KVServer.
 func (s *Server) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, error) {
-	if err := checkTxn(r, maxOps); err != nil {
+	maxOps, err := s.txnOpsLimit(ctx, r)
+	if err == nil {
+		err = checkTxn(r, maxOps)
+	}
+	if err != nil {
 		return nil, err
 	}
 	for _, list := range [...][]*pb.RequestOp{r.Success, r.Failure} {
@@ -86,7 +91,10 @@ func (s *Server) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, er
 	}
 	resp, flags := &pb.TxnResponse{}, uint8(0)
 	local := serializable(r)
-	if (local || keyspace.Scans(r) && !mayWrite(r)) && proto.Size(r) <= MaxRequestBytes {
+	if local || keyspace.Scans(r) && !mayWrite(r) {
+		if err := s.checkSize(ctx, r); err != nil {
+			return nil, err
+		}
 		ctx := ctx
 		if local {
 			ctx = allowLocalRead(ctx)
@@ -301,9 +309,6 @@ func (s *Server) pages(
 // uncounted is a limit so large that it has no effect. It is sent negated, because a negative limit
 // tells the leader not to count the keys.
 const uncounted = 1 << 40
-
-// maxOps bounds the operations and the comparisons of a transaction, as in etcd.
-const maxOps = 128
 
 // maxKeyBytes is the maximum size of an etcd key: Flotilla's key size limit minus the keyspace's
 // row prefix.

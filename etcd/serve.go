@@ -26,6 +26,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/encoding/protojson"
 
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/access"
 )
 
@@ -158,7 +159,7 @@ type gateway struct {
 
 func (s *Server) newGateway() (*gateway, error) {
 	w := &gateway{
-		inner: grpc.NewServer(append(s.Options(), grpc.WaitForHandlers(true))...),
+		inner: grpc.NewServer(append(s.Options(), gatewayOptions()...)...),
 		calls: newMuxListener(&net.UnixAddr{Name: "gateway"}),
 	}
 	s.Register(w.inner)
@@ -225,6 +226,14 @@ func (s *Server) newGateway() (*gateway, error) {
 		HTTP2:    &http.HTTP2Config{MaxConcurrentStreams: maxStreams},
 	}
 	return w, nil
+}
+
+// gatewayOptions returns the options of the gateway's gRPC server. It admits any request that a
+// keyspace may allow, and somewhat larger ones get etcd's error instead of gRPC's.
+func gatewayOptions() []grpc.ServerOption {
+	return []grpc.ServerOption{
+		grpc.WaitForHandlers(true), grpc.MaxRecvMsgSize(2 * keyspace.HighestRequestBytes),
+	}
 }
 
 func writeJSON(w http.ResponseWriter, m any) {

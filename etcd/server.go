@@ -9,6 +9,7 @@
 package etcd
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -26,6 +27,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/server/activity"
@@ -85,6 +87,9 @@ type Config struct {
 	// UserRate limits the calls per second of each user, or of each keyspace if there is no
 	// authentication. 0 means unlimited. Watches and keep-alives are exempt.
 	UserRate int
+	// MaxTxnOps and MaxRequestBytes limit requests to keyspaces that have no limits of their own.
+	// The defaults are etcd's.
+	MaxTxnOps, MaxRequestBytes int64
 	// Scratch returns a temporary path with space for a snapshot of the given size.
 	Scratch func(size int64) (path string, err error)
 	// LeaderSuspect, if set, reports whether the node's own state suggests that it cannot reach the
@@ -137,6 +142,8 @@ func New(cfg Config) *Server {
 	if cfg.ProgressEvery <= 0 {
 		cfg.ProgressEvery = DefaultProgressEvery
 	}
+	cfg.MaxTxnOps = cmp.Or(cfg.MaxTxnOps, defaults.EtcdMaxTxnOps)
+	cfg.MaxRequestBytes = cmp.Or(cfg.MaxRequestBytes, defaults.EtcdMaxRequestBytes)
 	if cfg.Activity == nil {
 		cfg.Activity = activity.New(activity.Config{})
 	}

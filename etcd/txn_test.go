@@ -111,7 +111,7 @@ func TestTxnReadsAreBoundedByResponseLimit(t *testing.T) {
 	// The limit applies to the whole transaction.
 	some := rangeOp(&pb.RangeRequest{Key: []byte("k2"), RangeEnd: []byte("k6")})
 	m.scanned = 0
-	_, err := s.Txn(t.Context(), &pb.TxnRequest{Success: slices.Repeat([]*pb.RequestOp{some}, maxOps)})
+	_, err := s.Txn(t.Context(), &pb.TxnRequest{Success: slices.Repeat([]*pb.RequestOp{some}, 128)})
 	if !errors.Is(err, rpctypes.ErrGRPCRequestTooLarge) || m.scanned > 2*keyspace.MaxResponseBytes {
 		t.Errorf("%d bytes were read: %v", m.scanned, err)
 	}

@@ -42,6 +42,8 @@ type watchMux struct {
 type revisionEvents struct {
 	revision int64
 	events   []*mvccpb.Event // in key order; with PrevKv if the leader sent it
+	order    keyspace.EventOrder
+	ordered  []*mvccpb.Event // events in transaction order
 	size     int
 }
 
@@ -260,14 +262,14 @@ func (b *watchMux) decodeRevision(list []Change) (*revisionEvents, error) {
 		c := &list[i]
 		switch {
 		case bytes.Equal(c.Key, b.head):
-			h, err := keyspace.DecodeHead(c.Value)
+			h, order, err := keyspace.DecodeRevision(c.Value)
 			if err != nil {
 				return nil, err
 			}
 			if h.Loading != 0 || h.Compacted > b.revision {
 				return nil, errLoaded
 			}
-			g.revision = h.Revision
+			g.revision, g.order = h.Revision, order
 		case bytes.Compare(c.Key, first) < 0 || bytes.Compare(c.Key, last) >= 0:
 		default:
 			e, err := decodeEvent(c.Key[len(first):], c)
@@ -287,7 +289,16 @@ func (b *watchMux) decodeRevision(list []Change) (*revisionEvents, error) {
 	for _, e := range g.events {
 		e.Kv.ModRevision = g.revision
 	}
+	g.ordered = g.order.Sorted(g.events)
 	return g, nil
+}
+
+// inOrder returns a part of g.events in transaction order.
+func (g *revisionEvents) inOrder(part []*mvccpb.Event) []*mvccpb.Event {
+	if len(part) == len(g.ordered) { // sorted once for all watchers
+		return g.ordered
+	}
+	return g.order.Sorted(part)
 }
 
 func decodeEvent(key []byte, c *Change) (e *mvccpb.Event, err error) {

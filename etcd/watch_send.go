@@ -67,7 +67,7 @@ func (w *watcher) sendRevisions(ctx context.Context, queue []*revisionEvents) er
 		if g.revision < w.from {
 			continue
 		}
-		for _, e := range w.part(g) {
+		for _, e := range g.inOrder(w.part(g)) {
 			if !w.wants(e) {
 				continue
 			}

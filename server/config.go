@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/version"
@@ -57,6 +58,8 @@ type Config struct {
 	EtcdKeyspaces []string
 	// EtcdQuota is the maximum size of an etcd keyspace in bytes.
 	EtcdQuota int64
+	// EtcdMaxTxnOps and EtcdMaxRequestBytes limit requests to keyspaces without their own limits.
+	EtcdMaxTxnOps, EtcdMaxRequestBytes int64
 	// Data is the data directory. It is required.
 	Data string
 	// Init bootstraps a cluster if Data is empty and no address in Join belongs to one.
@@ -181,6 +184,8 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.Listen, defaults.Listen)
 	setDefault(&c.HTTP, defaults.HTTP)
 	setDefault(&c.EtcdQuota, defaults.EtcdQuota)
+	setDefault(&c.EtcdMaxTxnOps, defaults.EtcdMaxTxnOps)
+	setDefault(&c.EtcdMaxRequestBytes, defaults.EtcdMaxRequestBytes)
 	setDefault(&c.RangeSize, defaults.RangeSize)
 	setDefault(&c.MaxValueBytes, kv.DefaultMaxValueBytes)
 	setDefault(&c.CacheBytes, defaults.CacheBytes)
@@ -280,7 +285,8 @@ func (c Config) Validate() error {
 	fault(c.UserRate >= 0, "--user-rate is %d; it must not be negative", c.UserRate)
 	fault(c.Shards >= 0, "--raft-workers (--shards) is %d; it must not be negative", c.Shards)
 	fault(c.ReadWorkers > 0, "--read-workers is %d; the minimum is 1", c.ReadWorkers)
-	return errors.Join(faults...)
+	return errors.Join(append(faults, keyspace.CheckMaxTxnOps("--etcd-max-txn-ops", c.EtcdMaxTxnOps),
+		keyspace.CheckMaxRequestBytes("--etcd-max-request-bytes", c.EtcdMaxRequestBytes))...)
 }
 
 // otherAddresses validates the optional addresses.

@@ -133,6 +133,7 @@ func (n *node) serveEtcdAt(ctx context.Context, b *etcdBackend, p etcdPort) erro
 		Backend: b, Keyspace: p.keyspace, Cluster: n.cluster, Self: uint64(n.self),
 		Logger: n.cfg.Logger, UserRate: n.s.cfg.UserRate, Activity: n.activity, History: n.history,
 		LeaderSuspect: n.leaderSuspect, ReadLocal: n.readLocal, Drain: p.drain,
+		MaxTxnOps: n.s.cfg.EtcdMaxTxnOps, MaxRequestBytes: n.s.cfg.EtcdMaxRequestBytes,
 		Scratch: func(size int64) (string, error) {
 			return n.store.Scratch("etcd"+p.keyspace, etcdFileRatio*uint64(max(size, 0)))
 		},

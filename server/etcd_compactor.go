@@ -18,6 +18,9 @@ import (
 // An etcd keyspace can have a retention period for its history. Its leader then compacts it
 // automatically: it notes the current revision, and compacts up to it one period later. History is
 // therefore kept for one to two periods. A new leader starts over.
+//
+// A keyspace can also keep a number of revisions, which is enforced at each check. With both
+// settings, a revision is compacted only when both allow it.
 
 const (
 	// compactEvery is how often keyspaces are checked, and thus the minimum retention.
@@ -74,20 +77,31 @@ func (c *compactor) compact(
 		return m
 	}
 	keep := time.Duration(s.GetKeepSeconds()) * time.Second
+	target := s.GetRevision() - s.GetKeepRevisions()
 	switch {
-	case keep == 0 || s.GetRevision() <= max(s.GetCompacted(), 1):
+	case s.GetRevision() <= max(s.GetCompacted(), 1) || keep == 0 && s.GetKeepRevisions() == 0:
 		m.revision = 0
+		return m
+	case keep == 0:
 	case m.revision == 0:
 		m.revision, m.since = s.GetRevision(), now
-	case now-m.since >= keep:
-		if m.revision > s.GetCompacted() && !c.call(ctx, &kv.Request{
-			// this flag allows the write even if the disk is full
-			Verb: kv.VerbRun, Flags: kv.FlagDelete,
-			Value: keyspace.Encode(&pb.CompactionRequest{Revision: m.revision}),
-		}, k, &pb.CompactionResponse{}) {
-			return m // retried on the next check
-		}
-		m.revision, m.since = s.GetRevision(), now
+		return m
+	case now-m.since < keep:
+		return m
+	default:
+		target = min(target, m.revision)
+	}
+	if target > max(s.GetCompacted(), 1) && !c.call(ctx, &kv.Request{
+		// this flag allows the write even if the disk is full
+		Verb: kv.VerbRun, Flags: kv.FlagDelete,
+		Value: keyspace.Encode(&pb.CompactionRequest{Revision: target}),
+	}, k, &pb.CompactionResponse{}) {
+		m.applied = 0 // retried on the next check
+		return m
+	}
+	m.revision, m.since = s.GetRevision(), now
+	if target == s.GetRevision()-s.GetKeepRevisions() {
+		m.revision = 0 // nothing more can be compacted until the keyspace changes
 	}
 	return m
 }

@@ -73,3 +73,38 @@ func TestHistoryIsKeptForTheRetentionPeriod(t *testing.T) {
 		t.Error("an idle keyspace was queried")
 	}
 }
+
+func TestHistoryIsKeptForANumberOfRevisions(t *testing.T) {
+	for _, c := range []struct {
+		keep               time.Duration
+		revisions, wantMin int64 // wantMin: the revisions that remain while ten are written a minute
+	}{{0, 25, 25}, {time.Minute, 25, 25}, {10 * time.Minute, 25, 100}} {
+		o := &oneKeyspace{}
+		o.now.KeepSeconds, o.now.KeepRevisions = new(int64(c.keep/time.Second)), &c.revisions
+		h := &compactor{do: o.do}
+		k := ranges.Keyspace{Range: 5, Head: kv.KeyspaceHead("a")}
+		for now := time.Duration(0); now < 2*time.Hour; now += time.Minute {
+			least := c.revisions
+			if now < time.Hour {
+				k.Applied++
+				o.now.Revision += 10
+				least = c.wantMin
+			}
+			before := len(o.compacted)
+			h.compactAll(t.Context(), []ranges.Keyspace{k}, now)
+			if kept := o.now.Revision - o.now.Compacted; len(o.compacted) > before {
+				k.Applied++
+				if kept < least {
+					t.Fatalf("%+v: %d revisions remain after %v", c, kept, now)
+				}
+			}
+		}
+		if kept := o.now.Revision - o.now.Compacted; kept != c.revisions {
+			t.Errorf("%+v: %d revisions remain in the end", c, kept)
+		}
+		asked := o.asked
+		if h.compactAll(t.Context(), []ranges.Keyspace{k}, 3*time.Hour); o.asked != asked {
+			t.Errorf("%+v: an idle keyspace was queried", c)
+		}
+	}
+}

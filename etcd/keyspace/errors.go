@@ -33,6 +33,8 @@ const (
 	codeNotEmpty
 	codeImporting
 	codeImportConflict
+
+	codeTooManyOps errorCode = 64
 )
 
 // err returns the error that etcd clients expect for the code.
@@ -54,6 +56,8 @@ func (f errorCode) err() error {
 		return rpctypes.ErrGRPCNoSpace
 	case codeTooLarge:
 		return rpctypes.ErrGRPCRequestTooLarge
+	case codeTooManyOps:
+		return rpctypes.ErrGRPCTooManyOps
 	case codeNotEmpty:
 		return ErrNotEmpty
 	case codeImporting:

@@ -31,7 +31,7 @@ type Head struct {
 
 	// KeepRevisions is the history retention in revisions; 0 disables this kind of compaction.
 	KeepRevisions int64
-	// MaxTxnOps and MaxRequestBytes limit a client's request; 0 uses etcd's default.
+	// MaxTxnOps and MaxRequestBytes limit a client's request; 0 uses the node's flag.
 	MaxTxnOps, MaxRequestBytes int64
 	// AuthRevision changes whenever users or roles do. AuthEnabled is set by "auth enable".
 	AuthRevision int64
@@ -48,6 +48,7 @@ const (
 	fieldMaxRequestBytes = 3
 	fieldAuthRevision    = 4
 	fieldMigration       = 5
+	fieldEventOrder      = 15 // see order.go
 )
 
 // optional returns the integer fields that are stored only if they are not 0, by field number.
@@ -69,9 +70,14 @@ const (
 
 // DecodeHead decodes a head row. An empty value yields the head of a new keyspace.
 func DecodeHead(value []byte) (Head, error) {
-	h := Head{Revision: firstRevision}
+	h, _, err := decodeHead(value)
+	return h, err
+}
+
+func decodeHead(value []byte) (h Head, eventOrder []byte, err error) {
+	h.Revision = firstRevision
 	if len(value) == 0 {
-		return h, nil
+		return h, nil, nil
 	}
 	d := decoder{value}
 	format := d.next()
@@ -83,20 +89,23 @@ func DecodeHead(value []byte) (Head, error) {
 	h.Quota, h.Keep = int64(d.next()), int64(d.next())
 	h.Loading = d.next()
 	if format != headFormat || d.data == nil {
-		return h, errMalformed
+		return h, nil, errMalformed
 	}
 	for rest := d.data; len(rest) > 0; {
 		number, kind, size := protowire.ConsumeField(rest)
 		if size < 0 {
-			return h, errMalformed
+			return h, nil, errMalformed
 		}
-		if fields := h.optional(); int(number) < len(fields) && kind == protowire.VarintType {
-			n, _ := protowire.ConsumeVarint(rest[protowire.SizeTag(number):])
+		switch fields, field := h.optional(), rest[protowire.SizeTag(number):]; {
+		case int(number) < len(fields) && kind == protowire.VarintType:
+			n, _ := protowire.ConsumeVarint(field)
 			*fields[number] = int64(n)
+		case number == fieldEventOrder && kind == protowire.BytesType:
+			eventOrder, _ = protowire.ConsumeBytes(field)
 		}
 		rest = rest[size:]
 	}
-	return h, nil
+	return h, eventOrder, nil
 }
 
 func (h *Head) encode() []byte {

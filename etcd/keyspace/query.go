@@ -258,6 +258,7 @@ func (q *query) history(r *pb.WatchCreateRequest) *pb.WatchResponse {
 	}
 	list, reached := q.past.Changes(from, to, after, historyBytes)
 	events, n := q.events(list, r.PrevKv)
+	q.orderEvents(events, list)
 	if resp.Events = append(resp.Events, events...); n < len(list) {
 		reached = list[n-1].Version
 	}

@@ -180,6 +180,7 @@ func (l Interpreter) Parse(head, request []byte) (procedure.Procedure, error) {
 	if err := proto.Unmarshal(request[1:], m); err != nil {
 		return nil, errMalformed
 	}
+	t.message, t.size = m, len(request)-1
 	return t, nil
 }
 
@@ -215,10 +216,17 @@ type statement struct {
 	whileLoading bool
 	expires      bool // the request is the expiry of a lease
 	requires     version.Cluster
+	message      proto.Message // the decoded request; nil for a restore
+	size         int           // of the encoded message
 }
 
 // Requires implements procedure.Procedure.
-func (t *statement) Requires() version.Cluster { return t.requires }
+func (t *statement) Requires() version.Cluster {
+	if s, ok := t.message.(*metapb.KeyspaceSettings); ok && SetsControls(s) {
+		return version.KeyspaceControls
+	}
+	return t.requires
+}
 
 // Reads implements procedure.Procedure. It omits the head row, which is already cached while the
 // keyspace is being written to.
@@ -245,7 +253,10 @@ func (t *statement) Run(rows procedure.Rows) procedure.Result {
 		return procedure.Result{Answer: encodeResponse(codeImporting, nil), Postponed: t.expires}
 	}
 	x.before, x.now = before, before
-	m := t.run(x)
+	var m proto.Message
+	if x.checkLimits(); x.code == codeOK {
+		m = t.run(x)
+	}
 	answer := encodeResponse(x.code, m)
 	x.fail(errorCode(answer[0])) // the response may be too large
 	if x.code != codeOK {
@@ -263,7 +274,8 @@ func (t *statement) Run(rows procedure.Rows) procedure.Result {
 	if len(x.written) > 0 || x.now != before {
 		// any write to a deleted keyspace recreates it
 		x.now.Removed = x.now.Removed && !before.Removed
-		head := procedure.Row{Key: t.head, Value: x.now.encode()}
+		order := eventOrder(t.head, x.written)
+		head := procedure.Row{Key: t.head, Value: order.appendTo(x.now.encode())}
 		result.Rows = slices.Insert(x.written, 0, head)
 		result.Compacts = x.now.Compacted > before.Compacted
 	}

@@ -15,6 +15,9 @@ const (
 	RangeSize = 64 << 20 // ranges are split above this size
 	// EtcdQuota is the size limit of an etcd keyspace.
 	EtcdQuota = 8 << 30
+	// EtcdMaxTxnOps and EtcdMaxRequestBytes are etcd's default limits on a request.
+	EtcdMaxTxnOps       = 128
+	EtcdMaxRequestBytes = 1536 << 10
 	// MergeShare is the range size divided by the size below which ranges are merged. It leaves
 	// enough headroom that a few more writes do not split a merged range again.
 	MergeShare = 4

@@ -2215,9 +2215,13 @@ type KeyspaceSettings struct {
 	Loading     bool                   `protobuf:"varint,5,opt,name=loading,proto3" json:"loading,omitempty"`                                  // response only: a snapshot import is in progress
 	// The keyspace was deleted and has not been used since. In a request, marks it as deleted and
 	// clears its settings and alarm.
-	Removed       bool `protobuf:"varint,6,opt,name=removed,proto3" json:"removed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Removed bool `protobuf:"varint,6,opt,name=removed,proto3" json:"removed,omitempty"`
+	// These require cluster version 9, unless they are 0.
+	KeepRevisions   *int64 `protobuf:"varint,20,opt,name=keep_revisions,json=keepRevisions,proto3,oneof" json:"keep_revisions,omitempty"`         // history retention; 0: no compaction by count
+	MaxTxnOps       *int64 `protobuf:"varint,21,opt,name=max_txn_ops,json=maxTxnOps,proto3,oneof" json:"max_txn_ops,omitempty"`                   // 0: the nodes' --etcd-max-txn-ops
+	MaxRequestBytes *int64 `protobuf:"varint,22,opt,name=max_request_bytes,json=maxRequestBytes,proto3,oneof" json:"max_request_bytes,omitempty"` // 0: the nodes' --etcd-max-request-bytes
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *KeyspaceSettings) Reset() {
@@ -2290,6 +2294,27 @@ func (x *KeyspaceSettings) GetRemoved() bool {
 		return x.Removed
 	}
 	return false
+}
+
+func (x *KeyspaceSettings) GetKeepRevisions() int64 {
+	if x != nil && x.KeepRevisions != nil {
+		return *x.KeepRevisions
+	}
+	return 0
+}
+
+func (x *KeyspaceSettings) GetMaxTxnOps() int64 {
+	if x != nil && x.MaxTxnOps != nil {
+		return *x.MaxTxnOps
+	}
+	return 0
+}
+
+func (x *KeyspaceSettings) GetMaxRequestBytes() int64 {
+	if x != nil && x.MaxRequestBytes != nil {
+		return *x.MaxRequestBytes
+	}
+	return 0
 }
 
 // RuleSet holds all rules. The longest matching prefix wins, and a rule with the empty prefix
@@ -2923,7 +2948,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x06spread\x18\x06 \x01(\tR\x06spread\x12\x18\n" +
 	"\aleaders\x18\a \x03(\tR\aleaders\x12\x1c\n" +
 	"\tisolation\x18\b \x01(\tR\tisolation\x12\x1a\n" +
-	"\bkeyspace\x18\t \x01(\tR\bkeyspace\"\xef\x01\n" +
+	"\bkeyspace\x18\t \x01(\tR\bkeyspace\"\xaa\x03\n" +
 	"\x10KeyspaceSettings\x12$\n" +
 	"\vquota_bytes\x18\x01 \x01(\x03H\x00R\n" +
 	"quotaBytes\x88\x01\x01\x12&\n" +
@@ -2931,9 +2956,15 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\brevision\x18\x03 \x01(\x03R\brevision\x12\x1c\n" +
 	"\tcompacted\x18\x04 \x01(\x03R\tcompacted\x12\x18\n" +
 	"\aloading\x18\x05 \x01(\bR\aloading\x12\x18\n" +
-	"\aremoved\x18\x06 \x01(\bR\aremovedB\x0e\n" +
+	"\aremoved\x18\x06 \x01(\bR\aremoved\x12*\n" +
+	"\x0ekeep_revisions\x18\x14 \x01(\x03H\x02R\rkeepRevisions\x88\x01\x01\x12#\n" +
+	"\vmax_txn_ops\x18\x15 \x01(\x03H\x03R\tmaxTxnOps\x88\x01\x01\x12/\n" +
+	"\x11max_request_bytes\x18\x16 \x01(\x03H\x04R\x0fmaxRequestBytes\x88\x01\x01B\x0e\n" +
 	"\f_quota_bytesB\x0f\n" +
-	"\r_keep_seconds\"N\n" +
+	"\r_keep_secondsB\x11\n" +
+	"\x0f_keep_revisionsB\x0e\n" +
+	"\f_max_txn_opsB\x14\n" +
+	"\x12_max_request_bytes\"N\n" +
 	"\aRuleSet\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12)\n" +
 	"\x05rules\x18\x02 \x03(\v2\x13.flotilla.meta.RuleR\x05rules\"H\n" +

@@ -112,6 +112,15 @@ func describeSettings(s *metapb.KeyspaceSettings) (text string) {
 	if s.KeepSeconds != nil {
 		text += fmt.Sprintf(", retention %ds", s.GetKeepSeconds())
 	}
+	if s.GetKeepRevisions() > 0 {
+		text += fmt.Sprintf(", retention %d revisions", s.GetKeepRevisions())
+	}
+	if s.GetMaxTxnOps() > 0 {
+		text += fmt.Sprintf(", at most %d operations per transaction", s.GetMaxTxnOps())
+	}
+	if s.GetMaxRequestBytes() > 0 {
+		text += ", requests up to " + humanize.Bytes(s.GetMaxRequestBytes())
+	}
 	return text
 }
 

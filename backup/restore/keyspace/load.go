@@ -208,6 +208,8 @@ func (l *loader) finish(ctx context.Context, r *reader) error {
 	if !l.o.KeepSettings {
 		settings := &metapb.KeyspaceSettings{
 			QuotaBytes: &r.info.Quota, KeepSeconds: &r.info.Retention,
+			KeepRevisions: &r.info.KeepRevisions, MaxTxnOps: &r.info.MaxTxnOps,
+			MaxRequestBytes: &r.info.MaxRequestBytes,
 		}
 		if err := l.run(ctx, settings, &metapb.KeyspaceSettings{}); err != nil {
 			return err

@@ -29,8 +29,10 @@ type Info struct {
 	Revision int64
 	// Quota is in bytes and Retention in seconds. Both are 0 if they are not set.
 	Quota, Retention int64
-	Keys, Leases     int64
-	Bytes            int64 // size of the key and lease rows
+	// These are 0 if they are not set; see metapb.KeyspaceSettings.
+	KeepRevisions, MaxTxnOps, MaxRequestBytes int64
+	Keys, Leases                              int64
+	Bytes                                     int64 // size of the key and lease rows
 	// Removed is set if the keyspace had been deleted, and Loading if it was being loaded.
 	Removed, Loading bool
 }
@@ -174,6 +176,7 @@ func newReader(source rows.Iterator) (*reader, error) {
 	r.state = h
 	r.info = Info{
 		Name: name, Revision: h.Revision, Quota: h.Quota, Retention: h.Keep,
+		KeepRevisions: h.KeepRevisions, MaxTxnOps: h.MaxTxnOps, MaxRequestBytes: h.MaxRequestBytes,
 		Removed: h.Removed, Loading: h.Loading != 0,
 	}
 	if err != nil || row.Deleted || h.Revision < 1 || h.Revision > MaxRevision {

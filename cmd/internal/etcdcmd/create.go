@@ -2,6 +2,7 @@ package etcdcmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -14,6 +15,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/clustercmd"
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/bytesize"
 	"github.com/flotilla-kv/flotilla/internal/health"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -30,6 +32,9 @@ const maxRuleName = 64
 type keyspaceFlags struct {
 	quota     bytesize.Size
 	retention time.Duration
+	revisions int64
+	maxOps    int64
+	maxBytes  bytesize.Size
 	replicas  uint32
 	require   []string
 	zones     []string
@@ -46,19 +51,13 @@ also created when a client first uses its name, so this command is only needed t
 For finer control over replica placement, add a rule with a "keyspace" field; see
 flotilla placement rules --help.`,
 		Example: `  flotilla etcd create orders --quota 2GiB --retention 1h
+  flotilla etcd create bulk --max-txn-ops 1024 --max-request-bytes 4MiB --retention-revisions 10000
   flotilla etcd create payments --replicas 5 --require region=eu`,
 		Args: cli.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			settings := &metapb.KeyspaceSettings{}
-			if cmd.Flags().Changed("quota") {
-				settings.QuotaBytes = new(int64(f.quota))
-			}
-			if cmd.Flags().Changed("retention") {
-				if f.retention != 0 && f.retention < minRetention {
-					return cli.Usagef("--retention is %v, but the minimum is %v (0 keeps history until it is compacted)", f.retention,
-						minRetention)
-				}
-				settings.KeepSeconds = new(int64(f.retention / time.Second))
+			settings, err := f.settings(cmd.Flags().Changed)
+			if err != nil {
+				return cli.Usagef("%v", err)
 			}
 			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 				k, err := openKeyspace(c, args[0])
@@ -68,7 +67,11 @@ flotilla placement rules --help.`,
 				if err := f.applyPlacement(ctx, c, args[0], cmd.Flags().Changed); err != nil {
 					return err
 				}
-				err = k.do(ctx, kv.VerbRun, kv.FlagCreate, settings, &metapb.KeyspaceSettings{})
+				stored := &metapb.KeyspaceSettings{}
+				err = k.do(ctx, kv.VerbRun, kv.FlagCreate, settings, stored)
+				if err == nil && keyspace.SetsControls(settings) && !keyspace.SetsControls(stored) {
+					return errors.New("the keyspace's leader runs an older release, which ignores --retention-revisions, --max-txn-ops and --max-request-bytes: upgrade all nodes, and run this command again")
+				}
 				if err == nil {
 					k.awaitListed(ctx)
 					a.Logf("OK  keyspace %s", args[0])
@@ -81,6 +84,12 @@ flotilla placement rules --help.`,
 	fs.Var(&f.quota, "quota", "maximum size, including history (0: the nodes' --etcd-quota)")
 	fs.DurationVar(&f.retention, "retention", 0,
 		"minimum time to keep history (0: until it is compacted)")
+	fs.Int64Var(&f.revisions, "retention-revisions", 0,
+		"minimum number of revisions to keep; older ones are compacted every minute (0: off)")
+	fs.Int64Var(&f.maxOps, "max-txn-ops", 0,
+		"maximum operations in a transaction (0: the nodes' --etcd-max-txn-ops)")
+	fs.Var(&f.maxBytes, "max-request-bytes",
+		"maximum size of a request (0: the nodes' --etcd-max-request-bytes)")
 	fs.Uint32Var(&f.replicas, "replicas", 0, "number of replicas: 1, 3, 5 or 7")
 	fs.StringSliceVar(&f.require, "require", nil,
 		"labels that a node needs to hold a replica, such as region=eu (\"\": none)")
@@ -88,6 +97,36 @@ flotilla placement rules --help.`,
 		"zones to spread the replicas over; all other existing zones are excluded (\"\": all zones)")
 	cli.FlagAliases(cmd, map[string]string{"copies": "replicas", "keep": "retention"})
 	return cmd
+}
+
+// settings returns the settings for the flags that were set.
+func (f *keyspaceFlags) settings(
+	given func(flag string) bool,
+) (s *metapb.KeyspaceSettings, err error) {
+	switch {
+	case f.retention != 0 && f.retention < minRetention:
+		err = fmt.Errorf("--retention is %v, but the minimum is %v (0 keeps history until it is compacted)", f.retention, minRetention)
+	case f.revisions < 0:
+		err = fmt.Errorf("--retention-revisions is %d; it must be 0 or more", f.revisions)
+	case f.maxOps != 0:
+		err = keyspace.CheckMaxTxnOps("--max-txn-ops", f.maxOps)
+	}
+	if err == nil && f.maxBytes != 0 {
+		err = keyspace.CheckMaxRequestBytes("--max-request-bytes", int64(f.maxBytes))
+	}
+	value := func(flag string, n int64) *int64 {
+		if given(flag) {
+			return &n
+		}
+		return nil
+	}
+	return &metapb.KeyspaceSettings{
+		QuotaBytes:      value("quota", int64(f.quota)),
+		KeepSeconds:     value("retention", int64(f.retention/time.Second)),
+		KeepRevisions:   value("retention-revisions", f.revisions),
+		MaxTxnOps:       value("max-txn-ops", f.maxOps),
+		MaxRequestBytes: value("max-request-bytes", int64(f.maxBytes)),
+	}, err
 }
 
 // applyPlacement updates the keyspace's placement rule from the flags that were set.

@@ -3,7 +3,9 @@ package etcdcmd
 import (
 	"bytes"
 	"context"
+	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -26,7 +28,11 @@ type Keyspace struct {
 	Full     bool   `json:"full"`
 	Loading  bool   `json:"loading"`                // a snapshot import is running or has failed
 	Quota    int64  `json:"quota,omitempty"`        // 0 means the nodes' --etcd-quota
-	Keep     int64  `json:"keep_seconds,omitempty"` // 0 means no automatic compaction
+	Keep     int64  `json:"keep_seconds,omitempty"` // 0 means no compaction by age
+
+	KeepRevisions   int64 `json:"keep_revisions,omitempty"`    // 0 means no compaction by count
+	MaxTxnOps       int64 `json:"max_txn_ops,omitempty"`       // 0 means the nodes' flag
+	MaxRequestBytes int64 `json:"max_request_bytes,omitempty"` // likewise
 }
 
 func lsCommand(a *cli.App) *cobra.Command {
@@ -58,6 +64,9 @@ func lsCommand(a *cli.App) *cobra.Command {
 						}
 						if s.Keep > 0 {
 							keep = (time.Duration(s.Keep) * time.Second).String()
+						}
+						if s.KeepRevisions > 0 { // one word, like the other columns
+							keep = strings.TrimPrefix(fmt.Sprintf("%s,%drev", keep, s.KeepRevisions), "-,")
 						}
 						add("%s\tr%d\t%d\t%s\t%s\t%s\t%s", s.Name, s.Range, s.Revision,
 							humanize.Bytes(s.Bytes), quota, keep, state)
@@ -94,6 +103,8 @@ func ListKeyspaces(ctx context.Context, a *cli.App, c *client.Client) ([]Keyspac
 			Revision: status.Header.Revision, Bytes: status.DbSize, Full: len(status.Errors) > 0,
 			Loading: settings.GetLoading(),
 			Quota:   settings.GetQuotaBytes(), Keep: settings.GetKeepSeconds(),
+			KeepRevisions: settings.GetKeepRevisions(), MaxTxnOps: settings.GetMaxTxnOps(),
+			MaxRequestBytes: settings.GetMaxRequestBytes(),
 		})
 	}
 	return all, nil

@@ -32,6 +32,7 @@ type flags struct {
 	autoInit   bool
 	rowCache   size
 	etcdQuota  size
+	etcdBytes  size
 	reserve    size
 	mergeBelow size
 	logFormat  string
@@ -149,6 +150,7 @@ func (f *flags) registerWork(fs *pflag.FlagSet, d server.Config) {
 // registerAddresses defines the flags for listening addresses and the etcd API.
 func (f *flags) registerAddresses(fs *pflag.FlagSet, d server.Config) {
 	f.etcdQuota = size(d.EtcdQuota)
+	f.etcdBytes = size(d.EtcdMaxRequestBytes)
 	c := &f.cfg
 	fs.StringVar(&c.Listen, "listen", d.Listen,
 		"host:port to listen on for clients and other nodes (TCP, and UDP between nodes)")
@@ -165,6 +167,9 @@ func (f *flags) registerAddresses(fs *pflag.FlagSet, d server.Config) {
 		"dedicated addresses for etcd keyspaces: orders=127.0.0.1:2380")
 	fs.Var(&f.etcdQuota, "etcd-quota",
 		"default size limit of an etcd keyspace, including its history")
+	fs.Int64Var(&c.EtcdMaxTxnOps, "etcd-max-txn-ops", d.EtcdMaxTxnOps,
+		"default limit on the operations in an etcd transaction")
+	fs.Var(&f.etcdBytes, "etcd-max-request-bytes", "default size limit of an etcd request")
 }
 
 // registerPlacement defines the flags for splits, merges and replica replacement. The placement
@@ -197,7 +202,7 @@ func (f *flags) config(fs *pflag.FlagSet, logs io.Writer) (server.Config, error)
 	c.RangeSize, c.MaxValueBytes = int64(f.rangeSize), int(f.maxValue)
 	c.CacheBytes, c.ReserveBytes = int64(f.cache), int64(f.reserve)
 	c.RowCacheBytes, c.QuorumReads = int64(f.rowCache), !f.leaseReads
-	c.EtcdQuota = int64(f.etcdQuota)
+	c.EtcdQuota, c.EtcdMaxRequestBytes = int64(f.etcdQuota), int64(f.etcdBytes)
 	if c.MergeBelow = int64(f.mergeBelow); !fs.Changed("merge-below") {
 		c.MergeBelow = min(c.MergeBelow, c.RangeSize/defaults.MergeShare)
 	}
