@@ -196,11 +196,17 @@ func TestLinksReportTheirDirection(t *testing.T) {
 	observe(3, 1, 3, false)
 	observe(1, 1, 0, true)
 	observe(3, 1, 0, false)
+	observe(3, 0, 0, false)
+	observe(3, 1, 0, false)
+	observe(1, 1, 0, true)
 	want := []string{
 		"n1 cannot hear n2: nothing has arrived from it for 2s",
 		"n1 hears n2 only through n3: packets from n2 to n1 are lost",
 		"n1 hears n2 again",
 		"n1 hears n2, but cannot connect to it",
+		"n1 cannot hear n2: nothing has arrived from it for 2s",
+		"n1 hears n2 again, but cannot connect to it",
+		"n1 can connect to n2 again",
 	}
 	if got := r.texts(); !slices.Equal(got, want) {
 		t.Errorf("got %q", got)

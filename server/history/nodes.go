@@ -211,6 +211,8 @@ func (r *Recorder) linkChanged(peer ids.NodeID, before, after fault) {
 	case after.relay != 0:
 		r.nodeEvent(true, peer, "%v hears %v only through %v: packets from %[2]v to %[1]v are lost",
 			self, peer, after.relay)
+	case after.noStream && before.silent:
+		r.nodeEvent(true, peer, "%v hears %v again, but cannot connect to it", self, peer)
 	case after.noStream:
 		r.nodeEvent(true, peer, "%v hears %v, but cannot connect to it", self, peer)
 	case before.noStream:

@@ -62,9 +62,7 @@ func TestEventsAndLoadThroughTheCLI(t *testing.T) {
 	c.Nodes[0].Kill()
 	expect("events -n 3", "n2 cannot hear n1")
 	c.Nodes[2].Signal(syscall.SIGCONT)
-	// If n3's datagrams arrive well before it accepts a connection, the event is "n2 can connect to
-	// n3 again" instead of "n2 hears n3 again".
-	expect("events --kind node", "n3 again", "n3 did not run")
+	expect("events --kind node", "n2 hears n3 again", "n3 did not run")
 }
 
 // A node that forwards a query must not lend the user its own permissions.
