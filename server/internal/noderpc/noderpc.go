@@ -55,7 +55,9 @@ func ErrorText(err error) string {
 			return why
 		}
 	}
-	for _, broke := range []string{"closed network connection", "reset by peer", "broken pipe", "EOF"} {
+	for _, broke := range []string{
+		"closed network connection", "connection is closing", "reset by peer", "broken pipe", "EOF",
+	} {
 		if strings.Contains(text, broke) {
 			return "no answer"
 		}
