@@ -52,8 +52,12 @@ func (s *Sim) checkConverged() error {
 	if err := s.leftovers(); err != nil {
 		return err
 	}
+	s.exactAt = s.loop.now
 	return s.checkPlacement()
 }
+
+// followerTimeout is how long replicas may continuously differ after the final scan.
+const followerTimeout = 20 * time.Second
 
 // finish reads everything back and compares it with what was acknowledged.
 func (s *Sim) finish() {
@@ -72,8 +76,15 @@ func (s *Sim) finish() {
 		s.fail("the final scan failed with %s: %s", final.Code, final.Message)
 		return
 	}
-	// Wait for the followers, which may not have learned of the last commit yet.
-	if !s.until(s.loop.now+20*time.Second, s.converged) {
+	// Wait for the followers, which may not have learned of the last commit yet. Placement may
+	// have begun another merge since, whose snapshots can be slow, so it has its usual time.
+	done := false
+	s.exactAt = s.loop.now
+	s.until(s.loop.now+placementTimeout, func() bool {
+		done = s.converged()
+		return done || s.loop.now-s.exactAt > followerTimeout
+	})
+	if !done {
 		s.fail("replicas do not agree after the final scan: %v", s.checkConverged())
 		return
 	}

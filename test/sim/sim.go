@@ -59,6 +59,7 @@ type Sim struct {
 	splits      int
 	restAt      time.Duration // time of the next convergence check
 	tiledAt     time.Duration // last time that all replicas agreed
+	exactAt     time.Duration // last time that nothing but placement had work left
 	err         error
 
 	clientLoss float64
