@@ -42,10 +42,16 @@ func (t *Table) ProtectedForBackups() hlc.Timestamp {
 // backupHold is like Table.ProtectedForBackups, but is 0 if the range cannot afford the history.
 func (r *Replica) backupHold(s *state) hlc.Timestamp {
 	hold := r.table.ProtectedForBackups()
-	if hold == 0 || s.data.Stats.GarbageBytes >= maxHeldGarbage || r.diskNearlyFull(s) {
+	if hold == 0 || s.exceedsHeldGarbage() || r.diskNearlyFull(s) {
 		return 0
 	}
 	return hold
+}
+
+// exceedsHeldGarbage reports whether the range has more garbage than it keeps for a backup. Blind
+// puts may overestimate the garbage by any amount, but the size is exact.
+func (s *state) exceedsHeldGarbage() bool {
+	return min(s.data.Stats.GarbageBytes, s.size()) >= maxHeldGarbage
 }
 
 // keyspaceThreshold returns how far a keyspace that is compacted through the given timestamp may be

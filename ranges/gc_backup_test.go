@@ -99,7 +99,7 @@ func TestRangeWithTooMuchGarbageIgnoresBackups(t *testing.T) {
 	r := w.leader(2).table.replica(2)
 	s := *r.state.Load()
 	for garbage, want := range map[int64]hlc.Timestamp{1<<30 - 1: checkpoint, 1 << 30: 0} {
-		s.data.Stats.GarbageBytes = garbage
+		s.data.Stats.GarbageBytes, s.data.Stats.ValueBytes = garbage, garbage
 		if got := r.backupHold(&s); got != want {
 			t.Errorf("with %d bytes of garbage the hold is %d, want %d", garbage, got, want)
 		}

@@ -9,6 +9,7 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges/logentry"
+	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
 
 // Admission control limits the writes that a range has in progress, and applies backpressure to the
@@ -208,6 +209,12 @@ func nearlyFull(d *metapb.RangeDescriptor, hasSpace func(ids.NodeID) bool) strin
 // because they are small and are needed to recover from full disks.
 func (r *Replica) grows(payload []byte) bool {
 	h, _, err := logentry.Decode(payload)
-	return err == nil && r.id != 1 && h.Kind == logentry.Write && h.Delta.Stats.LiveBytes >= 0 &&
-		h.Delta.Stats.KeyBytes+h.Delta.Stats.ValueBytes > 0
+	return err == nil && r.id != 1 && h.Kind == logentry.Write && addsData(h.Delta.Stats)
+}
+
+// addsData reports whether a write adds more data than it removes. What a blind put removes is only
+// a guess, so it counts as nothing.
+func addsData(delta mvcc.Stats) bool {
+	guessed := delta.Estimated() && delta.Tombstones <= 0
+	return (delta.LiveBytes >= 0 || guessed) && delta.KeyBytes+delta.ValueBytes > 0
 }

@@ -143,6 +143,13 @@ func TestRetryOfBlindPutAppliesOnce(t *testing.T) {
 		"eviction": func(_ *world, l *node) { l.forgetWrites() },
 		"transfer": func(w *world, l *node) { w.transfer(2, l.id%3+1) },
 		"split":    func(w *world, _ *node) { w.split(2, "m") },
+		"crash": func(w *world, l *node) {
+			l.crash()
+			w.electAnother(l)
+			l.restart()
+			w.tick(3)
+			w.transfer(2, l.id)
+		},
 		"merge": func(w *world, _ *node) {
 			_, right := w.split(2, "m")
 			w.tick(3)
@@ -152,6 +159,26 @@ func TestRetryOfBlindPutAppliesOnce(t *testing.T) {
 		if blindRetryApplies(t, event) {
 			t.Errorf("%s: the retry was applied again", name)
 		}
+	}
+}
+
+// A blind put guesses that it replaces a value like the last sample, which may have been huge.
+func TestWrongGuessesLiftNoLimit(t *testing.T) {
+	t.Parallel()
+	delta := mvcc.Stats{KeyBytes: 10, ValueBytes: 90, LiveBytes: 100 - maxHeldGarbage, GarbageBytes: maxHeldGarbage}
+	if addsData(delta) {
+		t.Error("a put that is known to shrink its value counts as new data")
+	}
+	delta.MarkEstimated()
+	if !addsData(delta) {
+		t.Error("a full disk would accept a put that only guesses that it shrinks a value")
+	}
+	s := &state{}
+	if s.data.Stats = delta; s.exceedsHeldGarbage() {
+		t.Error("a small range would drop the history that a backup needs")
+	}
+	if s.data.Stats.ValueBytes += maxHeldGarbage; !s.exceedsHeldGarbage() {
+		t.Error("a range would keep any amount of garbage for a backup")
 	}
 }
 
