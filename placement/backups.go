@@ -101,7 +101,9 @@ func (d *Driver) BackupRecords(
 				done(nil, err)
 				return
 			}
-			done(&adminpb.BackupRecordsReply{Backups: d.backups(), Restores: d.restores()}, nil)
+			done(&adminpb.BackupRecordsReply{
+				Backups: d.backups(), Restores: d.restores(), Restored: d.records.all.GetRestored(),
+			}, nil)
 		},
 	})
 }

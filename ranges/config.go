@@ -164,6 +164,10 @@ type Config struct {
 	// NeedVersion is called when a request is refused because it needs a higher cluster version. It
 	// runs on a Raft worker and must not block.
 	NeedVersion func(version.Cluster)
+	// CheckRestored finds out whether a full restore into the cluster began before the call. It
+	// runs on a Raft worker and must not block. It calls done once, on any goroutine. If it is nil,
+	// the cluster counts as never restored.
+	CheckRestored func(done func(restored bool, err error))
 	// Interpreter parses and runs keyspace procedures. If it is nil, this node refuses them.
 	Interpreter procedure.Interpreter
 	// OnReport receives a range report when a range led by this node changes. It runs on a Raft

@@ -25,7 +25,8 @@ import (
 //
 //   - The GC threshold rises to the present. Watches, reads, transactions and backups that began
 //     earlier fail as too old, and retried writes report an unknown outcome.
-//   - A keyspace continues at a revision that it has never issued, which counts as compacted.
+//   - A keyspace continues at a revision that it has never issued, which counts as compacted. So
+//     does one that is created in the span later (keyspace_fork.go).
 //
 // The present is above all lost versions if the gone nodes have been silent for longer than their
 // clocks can have been ahead, which the caller must ensure.
@@ -286,6 +287,7 @@ func (x *rebuild) stagePiece(
 	if bytes.Equal(d.GetStart(), s.desc.GetStart()) {
 		d.StickyUntil = s.desc.GetStickyUntil()
 	}
+	markForked(d, x.fork)
 	// d has no merge mark. The plan has decided the bounds of both halves, and the new generation
 	// invalidates any entry of the merge that is left in the log.
 	if !canary.On(canary.RecoveryKeepsThreshold) {

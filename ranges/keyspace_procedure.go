@@ -410,7 +410,7 @@ func (x *procedureRun) replay(at hlc.Timestamp) {
 			w.answer(internalError(err))
 			return
 		}
-		p := &history{it: it, now: at}
+		p := &history{r: r, it: it, now: at}
 		result := func() procedure.Result {
 			defer invariant.Rescue(r.table.onPanic(&p.err))
 			return x.proc.Run(p.At(at - 1))
@@ -451,6 +451,9 @@ func (x *procedureRun) newView(alone bool) *procedureView {
 
 func (v *procedureView) Get(key []byte) ([]byte, bool) {
 	value := v.row(key).value
+	if value == nil && v.err == nil {
+		value, v.err = v.x.w.r.unwrittenRow(key)
+	}
 	return value, value != nil
 }
 
@@ -536,7 +539,8 @@ func (v *procedureView) Past() procedure.Past {
 	t := v.x.w.r.table
 	if v.past == nil {
 		v.past = &history{
-			it: v.disk.all, db: t.cfg.Store.State().DB(), now: t.cfg.Clock.Peek(), size: v.Size(),
+			r: v.x.w.r, it: v.disk.all, db: t.cfg.Store.State().DB(), now: t.cfg.Clock.Peek(),
+			size: v.Size(),
 		}
 	}
 	return v.past

@@ -27,7 +27,8 @@ func (rd *read) query(it *mvcc.Iterator) *kv.Response {
 	rd.r.load.reads.add(1, 0) // the counter also selects the reads that are timed
 	s := rd.r.state.Load()    // after the iterator was opened, so the threshold covers its view
 	p := &history{
-		it: it, db: t.cfg.Store.State().DB(), now: rd.ts, collected: s.threshold, size: s.size(),
+		r: rd.r, it: it, db: t.cfg.Store.State().DB(), now: rd.ts, collected: s.threshold,
+		size: s.size(),
 	}
 	if rd.req.Timestamp == 0 && !rd.follower {
 		p.hot = rd.r.hotRows(s, rd.term)
@@ -73,6 +74,7 @@ func (rd *read) checkChanges(p *history, before *state) *kv.Response {
 // history gives access to a keyspace's rows at any timestamp up to now. Keys must lie within the
 // iterator's bounds.
 type history struct {
+	r    *Replica
 	it   *mvcc.Iterator
 	db   mvcc.Reader // for Changes
 	hot  hotRows
@@ -165,8 +167,13 @@ func (r *pastRows) Get(key []byte) ([]byte, bool) {
 	}
 	v, found, err := r.p.it.Get(key, r.at)
 	r.p.recordError(err)
-	if !found || err != nil {
+	if err != nil {
 		return nil, false
+	}
+	if !found {
+		value, err := r.p.r.unwrittenRow(key)
+		r.p.recordError(err)
+		return value, value != nil
 	}
 	value := append([]byte{}, v.Value...)
 	if r.at == r.p.now {

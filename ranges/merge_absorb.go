@@ -19,6 +19,7 @@ func absorbed(left, right *metapb.RangeDescriptor) *metapb.RangeDescriptor {
 	d := descriptor.Clone(left)
 	d.End = right.GetEnd()
 	d.Merge = nil
+	d.ForkedAt = max(left.GetForkedAt(), right.GetForkedAt())
 	d.Generation = max(left.GetGeneration(), right.GetGeneration()) + 1
 	return d
 }

@@ -65,6 +65,7 @@ type split struct {
 	left, right *metapb.RangeDescriptor
 	sticky      int64 // RangeDescriptor.sticky_until of the right half
 	stopsReads  bool  // counted in inFlight.splits
+	forks       bool  // the right half is a keyspace that needs RangeDescriptor.forked_at
 	done        func(left, right *metapb.RangeDescriptor, err error)
 }
 
@@ -122,6 +123,10 @@ func (r *Replica) startSplit(key []byte, generation uint64, sticky int64,
 	}
 	s := r.state.Load()
 	sp := &split{r: r, term: s.lead.term, sticky: sticky, done: done}
+	if kv.IsKeyspaceHead(key) {
+		sp.enterKeyspace(key)
+		return
+	}
 	if key != nil {
 		sp.enter(key, nil)
 		return
@@ -217,6 +222,14 @@ func (sp *split) propose(right mvcc.Delta, err error) {
 	s := r.state.Load()
 	sp.left, sp.right = descriptor.Split(s.desc, sp.key, id)
 	sp.right.StickyUntil = sp.sticky
+	if sp.forks {
+		now, err := r.table.cfg.Clock.Now()
+		if err != nil {
+			sp.end(err)
+			return
+		}
+		sp.right.ForkedAt = uint64(now)
+	}
 	body, err := logentry.EncodeSplit(sp.left, sp.right, right)
 	if err != nil {
 		sp.end(err)

@@ -88,6 +88,7 @@ type node struct {
 	warmUps    *pool.Pool // for loading the block cache
 	comparer   *comparer
 	resolver   *txnResolver
+	restores   restoreChecks
 	cleaner    *sessionCleaner
 	activity   *activity.Recorder
 	history    *nodeHistory
@@ -154,7 +155,7 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 	n.gcPages = pool.New(n.cfg.ReadWorkers, 1)
 	n.warmUps = pool.New(min(n.cfg.ReadWorkers, store.MaxWarmUps), 1)
 	n.comparer, n.resolver = newComparer(n), newTxnResolver(n)
-	n.cleaner = newSessionCleaner(n)
+	n.cleaner, n.restores = newSessionCleaner(n), make(restoreChecks, maxRestoreChecks)
 	err := n.wireTable(phys)
 	if err != nil {
 		return nil, err
@@ -220,8 +221,8 @@ func (n *node) wireTable(phys hlc.Clock) (err error) {
 		Collect: n.gcPages.Execute, Warm: n.warmUps.ExecuteUnlessStopped,
 		NextRangeID: n.ids.Next, OnReport: n.reporter.rangeChanged,
 		OnChange: n.history.RangeChanged, OnLoad: n.history.AddLoad,
-		NeedVersion: n.reporter.requestVersion,
-		ResolveTxn:  n.resolver.enqueue, EndSession: n.cleaner.add,
+		NeedVersion: n.reporter.requestVersion, CheckRestored: n.restores.enqueue,
+		ResolveTxn: n.resolver.enqueue, EndSession: n.cleaner.add,
 		Interpreter: keyspace.Interpreter{Quota: n.cfg.EtcdQuota, Counts: &keyspace.Counts{}},
 	})
 	if err != nil {
@@ -326,6 +327,7 @@ func (n *node) run(ctx context.Context) error {
 	part("placement", n.driver.Run)            // runs the placement driver
 	part("reports", n.reporter.run)            // sends range reports, executes commands
 	part("range ids", n.ids.Run)               // prefetches range IDs
+	part("restore checks", n.checkRestored)    // reads the restore record for new keyspaces
 	part("maintenance", n.maintain)            // periodic work in ranges
 	part("replicas", n.comparer.run)           // consistency checks
 	part("transactions", n.scanTransactions)   // finds abandoned transactions

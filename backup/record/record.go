@@ -83,6 +83,9 @@ type Restore struct {
 	At hlc.Timestamp
 	// State is whatever else the restore needs in order to resume, up to MaxState bytes.
 	State []byte
+	// Full is set if everything is restored. The cluster remembers that after the marker is gone,
+	// and no longer starts new keyspaces at revision 1.
+	Full bool
 }
 
 // NewOwner returns a name for this process that no other process has, such as "db1:4711:9f3a07c2".
@@ -113,7 +116,7 @@ func (b *Backup) encode() *metapb.BackupRecord {
 func (r *Restore) encode() *metapb.RestoreRecord {
 	return &metapb.RestoreRecord{
 		Header: r.Header.encode(), Description: meta.OneLine(r.Description),
-		Advice: meta.OneLine(r.Advice), Timestamp: uint64(r.At), State: r.State,
+		Advice: meta.OneLine(r.Advice), Timestamp: uint64(r.At), State: r.State, Full: r.Full,
 	}
 }
 
@@ -145,6 +148,6 @@ func decodeRestore(s *adminpb.RestoreStatus) Restore {
 	return Restore{
 		Header:      decodeHeader(r.GetHeader(), s.GetSilentMillis()),
 		Description: r.GetDescription(), Advice: r.GetAdvice(),
-		At: hlc.Timestamp(r.GetTimestamp()), State: r.GetState(),
+		At: hlc.Timestamp(r.GetTimestamp()), State: r.GetState(), Full: r.GetFull(),
 	}
 }

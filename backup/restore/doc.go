@@ -42,6 +42,10 @@
 // and that kept writing long after its backup had stopped. Keyspace revisions (package keyspace)
 // and fencing tokens (package recipes) are derived from the same clock.
 //
+// The backup lacks the keyspaces that were created after its moment. The marker of a full restore
+// therefore makes the cluster start all later keyspaces at that clock too. The restore itself
+// raises the revisions of the empty keyspaces that another cluster already has.
+//
 // A restore of a prefix does not raise the GC threshold. The threshold belongs to whole ranges, so
 // that would disturb other keys. It is also unnecessary in the source's own cluster, where a watch
 // receives the restore as ordinary changes.

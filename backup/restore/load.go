@@ -8,6 +8,7 @@ import (
 	"github.com/flotilla-kv/flotilla/backup/restore/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/bulk"
 	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // loadKeys loads the native keys that were not attached to sessions.
@@ -69,7 +70,43 @@ func (r *run) loadKeyspaces(ctx context.Context) error {
 	if err = errors.Join(err, source.Close()); err != nil || !r.o.Everything() {
 		return err
 	}
-	return r.removeKeyspaces(ctx)
+	if err := r.removeKeyspaces(ctx); err != nil || r.o.DryRun || r.sameCluster {
+		return err
+	}
+	return r.raiseOtherKeyspaces(ctx)
+}
+
+// raiseOtherKeyspaces raises the revisions of the destination's empty keyspaces that the backup
+// lacks. The source may have used their names. Reconnecting clients create such keyspaces by
+// reading, which leaves no rows, so only the range boundaries reveal them.
+func (r *run) raiseOtherKeyspaces(ctx context.Context) error {
+	c, span := r.cluster, r.o.Destination().keyspaceSpan()
+	starts, err := bulk.Boundaries(ctx, c.raw, span.Start, span.End, c.timeout)
+	if err != nil {
+		return err
+	}
+	for _, head := range starts {
+		if !kv.IsKeyspaceHead(head) {
+			continue
+		}
+		name := string(head[1 : len(head)-1])
+		if saved, found := find(r.contents.keyspaces, name); found && !saved.Removed {
+			continue
+		}
+		s, err := retry(ctx, c, func(ctx context.Context) (keyspace.State, error) {
+			return keyspace.Stat(ctx, c.client, name)
+		})
+		if err == nil && !s.Used {
+			// Keeping the settings of a deleted keyspace would recreate it.
+			_, err = keyspace.Clear(ctx, c.client, keyspace.Options{
+				Name: name, KeepSettings: s.Exists, Timeout: c.timeout,
+			})
+		}
+		if err != nil && !errors.Is(err, keyspace.ErrNotEmpty) {
+			return err
+		}
+	}
+	return nil
 }
 
 func (r *run) removeKeyspaces(ctx context.Context) error {

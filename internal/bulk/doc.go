@@ -6,7 +6,7 @@
 //	load.go       Load writes sorted rows in parallel pages, and can replace a span
 //	attached.go   which loaded keys must be detached from sessions
 //	split.go      Split prepares ranges for a large load
-//	request.go    requests and errors; Now, RaiseThreshold and CheckNodes
+//	request.go    requests and errors; Now, Boundaries, RaiseThreshold and CheckNodes
 //
 // # Ranges
 //

@@ -140,6 +140,20 @@ func now(
 	return highest, err
 }
 
+// Boundaries returns the keys in (start, end) at which a range begins. It asks the leaders, so the
+// result includes every split that finished before the call.
+func Boundaries(
+	ctx context.Context, c Client, start, end []byte, timeout time.Duration,
+) (list [][]byte, err error) {
+	for {
+		_, start, err = probe(ctx, c, start, end, timeout)
+		if err != nil || bytes.Compare(start, end) >= 0 {
+			return list, err
+		}
+		list = append(list, start)
+	}
+}
+
 // RaiseThreshold raises the GC threshold to the present in every range that holds user keys or
 // session keys within [start, end). Other keys in the span are ignored. Each request may take up to
 // timeout, if that is not 0.

@@ -55,7 +55,8 @@ const (
 	// would apply a transaction that its client has already retried.
 	Aborts Cluster = 6
 	// Backups adds the records of backups and unfinished restores. An older driver would ignore
-	// them, and an older node would garbage collect history that a backup still needs.
+	// them, and an older node would garbage collect history that a backup still needs. It also
+	// adds keyspaces whose first revision is in their descriptor, which an older node would ignore.
 	Backups Cluster = 7
 	// Expiry adds values with an expiry, and log entries that count them (package logentry). An
 	// older node would return expired values, and halt on those entries.

@@ -67,6 +67,7 @@ func ChangeRecords(
 		}
 	case *adminpb.BackupRecordsRequest_PutRestore:
 		changed, err = putRecord(&all.Restores, c.PutRestore, r.GetExpect(), now)
+		all.Restored = all.Restored || changed && c.PutRestore.GetFull()
 		if errors.Is(err, ErrRecordsFull) {
 			err = fmt.Errorf("%w: %d restores are unfinished; flotilla status shows how to resume or abandon them", err, MaxRecords)
 		}

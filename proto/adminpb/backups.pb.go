@@ -168,6 +168,7 @@ type BackupRecordsReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Backups       []*BackupStatus        `protobuf:"bytes,1,rep,name=backups,proto3" json:"backups,omitempty"`
 	Restores      []*RestoreStatus       `protobuf:"bytes,2,rep,name=restores,proto3" json:"restores,omitempty"`
+	Restored      bool                   `protobuf:"varint,3,opt,name=restored,proto3" json:"restored,omitempty"` // a full restore has begun at some time
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -214,6 +215,13 @@ func (x *BackupRecordsReply) GetRestores() []*RestoreStatus {
 		return x.Restores
 	}
 	return nil
+}
+
+func (x *BackupRecordsReply) GetRestored() bool {
+	if x != nil {
+		return x.Restored
+	}
+	return false
 }
 
 // BackupStatus is a backup's record, judged by the placement driver's clock.
@@ -360,10 +368,11 @@ const file_proto_adminpb_backups_proto_rawDesc = "" +
 	"\x0eremove_restore\x18\x04 \x01(\tH\x00R\rremoveRestore\x12%\n" +
 	"\rraise_version\x18\x05 \x01(\bH\x00R\fraiseVersion\x12\x16\n" +
 	"\x06expect\x18\x06 \x01(\x06R\x06expectB\b\n" +
-	"\x06change\"\x87\x01\n" +
+	"\x06change\"\xa3\x01\n" +
 	"\x12BackupRecordsReply\x126\n" +
 	"\abackups\x18\x01 \x03(\v2\x1c.flotilla.admin.BackupStatusR\abackups\x129\n" +
-	"\brestores\x18\x02 \x03(\v2\x1d.flotilla.admin.RestoreStatusR\brestores\"\xb3\x01\n" +
+	"\brestores\x18\x02 \x03(\v2\x1d.flotilla.admin.RestoreStatusR\brestores\x12\x1a\n" +
+	"\brestored\x18\x03 \x01(\bR\brestored\"\xb3\x01\n" +
 	"\fBackupStatus\x123\n" +
 	"\x06record\x18\x01 \x01(\v2\x1b.flotilla.meta.BackupRecordR\x06record\x12\x1d\n" +
 	"\n" +

@@ -28,6 +28,7 @@ type BackupRecords struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Backups       []*BackupRecord        `protobuf:"bytes,1,rep,name=backups,proto3" json:"backups,omitempty"`
 	Restores      []*RestoreRecord       `protobuf:"bytes,2,rep,name=restores,proto3" json:"restores,omitempty"`
+	Restored      bool                   `protobuf:"varint,3,opt,name=restored,proto3" json:"restored,omitempty"` // a full restore has begun at some time; never cleared
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -74,6 +75,13 @@ func (x *BackupRecords) GetRestores() []*RestoreRecord {
 		return x.Restores
 	}
 	return nil
+}
+
+func (x *BackupRecords) GetRestored() bool {
+	if x != nil {
+		return x.Restored
+	}
+	return false
 }
 
 // RecordHeader is what the records of backups and restores have in common.
@@ -295,6 +303,7 @@ type RestoreRecord struct {
 	Advice        string                 `protobuf:"bytes,3,opt,name=advice,proto3" json:"advice,omitempty"`           // how to resume or abandon it
 	Timestamp     uint64                 `protobuf:"fixed64,4,opt,name=timestamp,proto3" json:"timestamp,omitempty"`   // of the state that is being restored
 	State         []byte                 `protobuf:"bytes,5,opt,name=state,proto3" json:"state,omitempty"`             // what the restore needs in order to resume
+	Full          bool                   `protobuf:"varint,6,opt,name=full,proto3" json:"full,omitempty"`              // everything is restored; storing the record sets BackupRecords.restored
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -364,14 +373,22 @@ func (x *RestoreRecord) GetState() []byte {
 	return nil
 }
 
+func (x *RestoreRecord) GetFull() bool {
+	if x != nil {
+		return x.Full
+	}
+	return false
+}
+
 var File_proto_metapb_backups_proto protoreflect.FileDescriptor
 
 const file_proto_metapb_backups_proto_rawDesc = "" +
 	"\n" +
-	"\x1aproto/metapb/backups.proto\x12\rflotilla.meta\"\x80\x01\n" +
+	"\x1aproto/metapb/backups.proto\x12\rflotilla.meta\"\x9c\x01\n" +
 	"\rBackupRecords\x125\n" +
 	"\abackups\x18\x01 \x03(\v2\x1b.flotilla.meta.BackupRecordR\abackups\x128\n" +
-	"\brestores\x18\x02 \x03(\v2\x1c.flotilla.meta.RestoreRecordR\brestores\"{\n" +
+	"\brestores\x18\x02 \x03(\v2\x1c.flotilla.meta.RestoreRecordR\brestores\x12\x1a\n" +
+	"\brestored\x18\x03 \x01(\bR\brestored\"{\n" +
 	"\fRecordHeader\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x06R\brevision\x12\x14\n" +
@@ -396,13 +413,14 @@ const file_proto_metapb_backups_proto_rawDesc = "" +
 	"keepMillis\x12\x1f\n" +
 	"\vkeep_weekly\x18\f \x01(\x03R\n" +
 	"keepWeekly\x12!\n" +
-	"\fevery_millis\x18\r \x01(\x03R\veveryMillis\"\xb2\x01\n" +
+	"\fevery_millis\x18\r \x01(\x03R\veveryMillis\"\xc6\x01\n" +
 	"\rRestoreRecord\x123\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.flotilla.meta.RecordHeaderR\x06header\x12 \n" +
 	"\vdescription\x18\x02 \x01(\tR\vdescription\x12\x16\n" +
 	"\x06advice\x18\x03 \x01(\tR\x06advice\x12\x1c\n" +
 	"\ttimestamp\x18\x04 \x01(\x06R\ttimestamp\x12\x14\n" +
-	"\x05state\x18\x05 \x01(\fR\x05stateB.Z,github.com/flotilla-kv/flotilla/proto/metapbb\x06proto3"
+	"\x05state\x18\x05 \x01(\fR\x05state\x12\x12\n" +
+	"\x04full\x18\x06 \x01(\bR\x04fullB.Z,github.com/flotilla-kv/flotilla/proto/metapbb\x06proto3"
 
 var (
 	file_proto_metapb_backups_proto_rawDescOnce sync.Once

@@ -332,7 +332,10 @@ type RangeDescriptor struct {
 	// forever. Safety does not depend on it.
 	StickyUntil int64 `protobuf:"varint,8,opt,name=sticky_until,json=stickyUntil,proto3" json:"sticky_until,omitempty"`
 	// How often an administrator has recovered the range from a chosen replica (see Contest).
-	Settled       uint64 `protobuf:"varint,9,opt,name=settled,proto3" json:"settled,omitempty"`
+	Settled uint64 `protobuf:"varint,9,opt,name=settled,proto3" json:"settled,omitempty"`
+	// A timestamp, set if a restore or a recovery may have lost keyspaces in the range's span. If the
+	// range is a keyspace, it starts above all revisions that were issued before then.
+	ForkedAt      uint64 `protobuf:"fixed64,10,opt,name=forked_at,json=forkedAt,proto3" json:"forked_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -426,6 +429,13 @@ func (x *RangeDescriptor) GetStickyUntil() int64 {
 func (x *RangeDescriptor) GetSettled() uint64 {
 	if x != nil {
 		return x.Settled
+	}
+	return 0
+}
+
+func (x *RangeDescriptor) GetForkedAt() uint64 {
+	if x != nil {
+		return x.ForkedAt
 	}
 	return 0
 }
@@ -2727,7 +2737,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12.\n" +
-	"\x04role\x18\x03 \x01(\x0e2\x1a.flotilla.meta.ReplicaRoleR\x04role\"\xbd\x02\n" +
+	"\x04role\x18\x03 \x01(\x0e2\x1a.flotilla.meta.ReplicaRoleR\x04role\"\xda\x02\n" +
 	"\x0fRangeDescriptor\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
@@ -2739,7 +2749,9 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x0fnext_replica_id\x18\x06 \x01(\x04R\rnextReplicaId\x12.\n" +
 	"\x05merge\x18\a \x01(\v2\x18.flotilla.meta.MergeMarkR\x05merge\x12!\n" +
 	"\fsticky_until\x18\b \x01(\x03R\vstickyUntil\x12\x18\n" +
-	"\asettled\x18\t \x01(\x04R\asettled\"5\n" +
+	"\asettled\x18\t \x01(\x04R\asettled\x12\x1b\n" +
+	"\tforked_at\x18\n" +
+	" \x01(\x06R\bforkedAt\"5\n" +
 	"\tTermStart\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\"\x8a\x01\n" +

@@ -109,7 +109,8 @@ type Interpreter interface {
 	//
 	// value is the head row's newest value, or nil. The caller must write the result with the
 	// version at, which must be above all others in the keyspace and above the garbage collection
-	// threshold. The result depends only on the arguments.
+	// threshold. The result depends only on the arguments. For a new keyspace, Rows may instead
+	// return the result as the head until a procedure writes one.
 	Fork(value []byte, at hlc.Timestamp, hold bool) ([]byte, error)
 	// Counted returns the span in which queries count rows. The leader caches those counts, and
 	// keeps them up to date as rows are created and deleted.

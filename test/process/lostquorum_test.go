@@ -39,6 +39,7 @@ type disaster struct {
 
 	lastVersion  client.Version // of the last writes that n1 missed
 	lastRevision int64
+	struck       time.Time // after the last of those writes
 }
 
 func TestEveryLostWriteLiesWithinTheRecoveryPlan(t *testing.T) {
@@ -152,6 +153,7 @@ func (d *disaster) strike() {
 			t.Fatal(err)
 		}
 	}
+	d.struck = time.Now()
 	d.ledger.fail()
 	d.Nodes[0].Start()
 	d.poll("n1 to respond", func() error {
@@ -240,6 +242,10 @@ func (d *disaster) checkNothingRepeats() {
 			t.Errorf("a watch from a version before the failure returned %v", err)
 		}
 		break
+	}
+	// n1 missed the creation of this keyspace. With five nodes, another survivor may know it.
+	if len(d.Nodes) == 3 {
+		wantStartAfter(t, d.etcd[0], "late", d.struck)
 	}
 	if revision := d.etcdPut(0, "after"); revision <= d.lastRevision+1 {
 		t.Errorf("revision %d follows %d", revision, d.lastRevision)

@@ -1,0 +1,68 @@
+package ranges
+
+import (
+	"bytes"
+	"fmt"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/version"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/ranges/descriptor"
+)
+
+// A restore or a recovery can lose a keyspace without a trace, although its clients still hold its
+// revisions. Any name may be such a name afterwards, so a new keyspace must start where a recovered
+// one continues (procedure.Interpreter.Fork).
+//
+// Every keyspace is created by a split, so the split decides. It sets RangeDescriptor.forked_at of
+// the new range if the parent has that field, or if the cluster has been restored. Until its head
+// is first written, the keyspace derives the head from the field. No request can therefore see it
+// at an earlier revision, whichever replica serves it.
+//
+// A recovery sets the field in the batch that restarts a range, before any client can reach it. A
+// full restore instead leaves a record in the system range, before it writes any data.
+
+// markForked notes in a recovered range's descriptor that keyspaces in its span may have been lost.
+func markForked(d *metapb.RangeDescriptor, fork hlc.Timestamp) {
+	start, end := []byte{kv.KeyspacePrefix}, []byte{kv.KeyspacePrefix + 1}
+	if descriptor.Overlaps(d.GetStart(), d.GetEnd(), start, end) {
+		d.ForkedAt = uint64(fork)
+	}
+}
+
+// enterKeyspace is like enter, for a split that creates a keyspace. It first decides whether the
+// keyspace is forked. It holds no latch meanwhile, because the parent may be the system range.
+func (sp *split) enterKeyspace(head []byte) {
+	r, t := sp.r, sp.r.table
+	switch {
+	case r.descriptor().GetForkedAt() != 0:
+		// An older leader would ignore the field.
+		if resp := t.refuseBefore(version.Backups, "after a recovery, no keyspace can be created until every node is upgraded: upgrade or decommission the older nodes"); resp != nil {
+			sp.end(fmt.Errorf("%w: %s", ErrRefused, resp.Message))
+			return
+		}
+		sp.forks = true
+		sp.enter(head, nil)
+	case t.cfg.CheckRestored == nil:
+		sp.enter(head, nil)
+	default:
+		head = bytes.Clone(head)
+		t.cfg.CheckRestored(func(restored bool, err error) {
+			r.onWorker(func() {
+				sp.forks = restored // a restore has raised the cluster version
+				sp.enter(head, err)
+			})
+		})
+	}
+}
+
+// unwrittenRow returns the value of a keyspace's row that has no version. That is nil, except for
+// the head of a forked keyspace. It is safe for concurrent use.
+func (r *Replica) unwrittenRow(key []byte) ([]byte, error) {
+	d := r.descriptor()
+	if d.GetForkedAt() == 0 || !bytes.Equal(key, d.GetStart()) {
+		return nil, nil
+	}
+	return r.table.cfg.Interpreter.Fork(nil, hlc.Timestamp(d.GetForkedAt()), false)
+}
