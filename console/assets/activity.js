@@ -35,7 +35,7 @@ function hot(report) {
       { title: 'Writes', num: true, optional: true, cell: (k) => fmt.rate(k.writes_per_second) },
       { title: 'Range', optional: true, cell: (k) => k.range && `r${k.range}` },
       { title: 'Nodes', cell: (k) => nodes(k.nodes) }],
-    empty: ui.empty('No hot keys', 'The busiest keys that you may read appear here while the cluster serves requests.'),
+    empty: ui.empty('No hot keys', 'No key that you may read stands out. The Clients tab shows where the requests come from.'),
   }))];
 }
 

@@ -133,7 +133,7 @@ func findSlowDisks(nodes []TopNode, states []*activitypb.MembersReply) (found []
 			f.Text = fmt.Sprintf("n%d's disk is stalled: its writes do not complete", n.Node)
 		case n.Fsync.P50 >= slowSync &&
 			(own >= verySlowSync || usual > 0 && own >= slowFactor*usual):
-			f.Text = fmt.Sprintf("n%d's disk is slow: an fsync takes %s", n.Node, humanize.Duration(own))
+			f.Text = fmt.Sprintf("n%d's disk is slow: the average fsync takes %s", n.Node, humanize.Duration(own))
 			if usual > 0 {
 				f.Text += fmt.Sprintf(", compared with %s on other nodes", humanize.Duration(usual))
 			}

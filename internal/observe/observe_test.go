@@ -123,7 +123,7 @@ func TestFindings(t *testing.T) {
 		{cluster(), hot(100), ""},
 		{cluster(), clients(300, 300, 300, 250, 250, 250), ""},
 		{oneSlowSync, evidence{}, ""},
-		{slowDisk, evidence{}, "n2's disk is slow: an fsync takes 50ms, compared with 2ms"},
+		{slowDisk, evidence{}, "n2's disk is slow: the average fsync takes 50ms, compared with 2ms"},
 		{cluster([2]uint64{1, 3}), evidence{}, "n1 cannot hear n3, but n3 hears n1"},
 		{cluster([2]uint64{1, 3}, [2]uint64{2, 3}), evidence{}, "n1 and n2 cannot hear n3, but n3 hears n1 and n2"},
 		{cluster([2]uint64{1, 3}, [2]uint64{3, 1}, [2]uint64{2, 3}, [2]uint64{3, 2}), evidence{},

@@ -117,7 +117,7 @@ func printTop(a *cli.App, t *observe.Top) error {
 		fmt.Fprintln(a.Stdout, `The search for stuck locks was incomplete: run "flotilla locks".`)
 	}
 	fmt.Fprintln(a.Stdout)
-	err := a.PrintTable("NODE\tREADS/S\tWRITES/S\tERR/S\tP50\tP99\tFSYNC\tCPU\tLEADERS\tCLIENTS",
+	err := a.PrintTable("NODE\tREADS/S\tWRITES/S\tERR/S\tP50\tP99\tFSYNC AVG\tCPU\tLEADERS\tCLIENTS",
 		func(add func(string, ...any)) { addNodes(t, add) })
 	if err != nil || len(t.Operations) == 0 {
 		return err
