@@ -165,7 +165,9 @@ func TestRetryOfBlindPutAppliesOnce(t *testing.T) {
 // A blind put guesses that it replaces a value like the last sample, which may have been huge.
 func TestWrongGuessesLiftNoLimit(t *testing.T) {
 	t.Parallel()
-	delta := mvcc.Stats{KeyBytes: 10, ValueBytes: 90, LiveBytes: 100 - maxHeldGarbage, GarbageBytes: maxHeldGarbage}
+	delta := mvcc.Stats{
+		KeyBytes: 10, ValueBytes: 90, LiveBytes: 100 - maxHeldGarbage, GarbageBytes: maxHeldGarbage,
+	}
 	if addsData(delta) {
 		t.Error("a put that is known to shrink its value counts as new data")
 	}
