@@ -16,13 +16,22 @@ import (
 	"github.com/flotilla-kv/flotilla/server/activity"
 )
 
+const (
+	httpsRequired = "HTTP/1.0 400 Bad Request\r\nContent-Length: 37\r\n\r\nthis port requires TLS: use https://\n"
+	// refusalTime is how long a refused connection stays open for its client to read the reason.
+	refusalTime = time.Second
+)
+
 // connMux routes each connection to the gRPC server or the HTTP server.
 type connMux struct {
 	ln         net.Listener
 	grpc, http *muxListener
 	tls        *tls.Config // for HTTPS; nil disables it
-	activity   *activity.Recorder
-	running    sync.WaitGroup
+	// tlsOnly refuses plaintext. It is set for a port with its own certificate, which has no
+	// Authenticator to reject plaintext calls.
+	tlsOnly  bool
+	activity *activity.Recorder
+	running  sync.WaitGroup
 }
 
 // run accepts connections until the listener fails or is closed. The listener limits their number,
@@ -49,6 +58,13 @@ func (d *connMux) dispatch(ctx context.Context, c net.Conn) {
 	}
 	begun := &sniffedConn{Conn: c, r: r}
 	secure, http := first[0] == tlsHandshake, string(first) != preface[:len(first)]
+	if !secure && http && d.tlsOnly { // gRPC's credentials refuse the other plaintext connections
+		_, _ = io.WriteString(c, httpsRequired)
+		_ = c.SetReadDeadline(time.Now().Add(refusalTime))
+		_, _ = io.Copy(io.Discard, c) // closing with unread data would reset the connection
+		_ = c.Close()
+		return
+	}
 	if secure {
 		http = begun.offersHTTP() && d.tls != nil
 	}

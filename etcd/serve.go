@@ -63,7 +63,7 @@ func (s *Server) Serve(ctx context.Context, ln net.Listener, g *grpc.Server) err
 	w.http.Handler = routeGRPC(w.inner, w.http.Handler)
 	d := &connMux{
 		ln: ln, grpc: newMuxListener(ln.Addr()), http: newMuxListener(ln.Addr()), tls: s.cfg.TLS,
-		activity: s.cfg.Activity,
+		activity: s.cfg.Activity, tlsOnly: s.cfg.TLS != nil && s.cfg.Auth == nil,
 	}
 	defer d.running.Wait()
 	group, ctx := errgroup.WithContext(ctx)

@@ -55,6 +55,8 @@ type Config struct {
 	Etcd, EtcdAdvertise string
 	// EtcdKeyspaces lists dedicated ports for etcd keyspaces, as NAME=HOST:PORT.
 	EtcdKeyspaces []string
+	// EtcdTLS configures TLS for the etcd ports.
+	EtcdTLS EtcdTLS
 	// EtcdQuota is the maximum size of an etcd keyspace in bytes.
 	EtcdQuota int64
 	// Data is the data directory. It is required.
@@ -280,7 +282,7 @@ func (c Config) Validate() error {
 	fault(c.UserRate >= 0, "--user-rate is %d; it must not be negative", c.UserRate)
 	fault(c.Shards >= 0, "--raft-workers (--shards) is %d; it must not be negative", c.Shards)
 	fault(c.ReadWorkers > 0, "--read-workers is %d; the minimum is 1", c.ReadWorkers)
-	return errors.Join(faults...)
+	return errors.Join(append(faults, c.validateEtcdTLS())...)
 }
 
 // otherAddresses validates the optional addresses.

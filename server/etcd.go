@@ -142,10 +142,7 @@ func (n *node) serveEtcdAt(ctx context.Context, b *etcdBackend, p etcdPort) erro
 		grpc.WaitForHandlers(true), grpc.NumStreamWorkers(workers),
 		grpc.MaxConcurrentStreams(math.MaxUint32), // package etcd has its own limits
 	}
-	if t := n.s.auth; t.Identity != nil {
-		cfg.Auth, cfg.TLS = t.EtcdCallers(), t.Identity.Callers()
-		opts = append(opts, grpc.Creds(t.Creds))
-	}
+	opts = append(opts, n.s.secureEtcdPort(p, &cfg)...)
 	api := etcd.New(cfg)
 	g := rpc.NewServer(append(opts, api.Options()...)...)
 	api.Register(g)

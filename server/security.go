@@ -56,7 +56,9 @@ func (s *Server) exposedPorts() (addrs []string) {
 	}
 	all := []net.Addr{s.grpcLn.Addr()}
 	for _, p := range s.etcdPorts {
-		all = append(all, p.ln.Addr())
+		if !s.hasOwnTLS(p) {
+			all = append(all, p.ln.Addr())
+		}
 	}
 	for _, addr := range all {
 		if !isLoopback(addr) {

@@ -80,7 +80,7 @@ func openPorts(cfg Config) (*Server, error) {
 	var err error
 	s.auth, err = auth.New(auth.Config{
 		Certs: s.cfg.Certs, Plaintext: s.cfg.Plaintext, OpenHTTP: s.cfg.OpenHTTP,
-		AuditLog: s.cfg.AuditLog, Logger: s.cfg.Logger,
+		AuditLog: s.cfg.AuditLog, Logger: s.cfg.Logger, EtcdTLS: s.cfg.EtcdTLS.External,
 	})
 	if err != nil {
 		return nil, err

@@ -26,6 +26,8 @@ const (
 	// nodeName is the common name in node certificates (package certs). A token for this name would
 	// act as a node.
 	nodeName = "node"
+	// unnamed is the name of all clients whose certificates have no common name (package certs).
+	unnamed = "(no name)"
 )
 
 var (
@@ -47,6 +49,9 @@ func Change(
 	next.Version++
 	if len(changes) == 0 {
 		return nil, fmt.Errorf("%w: no changes were specified", ErrInvalid)
+	}
+	if caller == unnamed || strings.HasPrefix(caller, RolePrefix) {
+		return nil, fmt.Errorf("%w: the client certificate names no user: use one with a user name as its common name", ErrDenied)
 	}
 	if l.GetVersion() == 0 && caller != "" {
 		entry(next, caller).Grants = []*metapb.AccessGrant{{Rights: uint32(Admin)}}
@@ -155,9 +160,10 @@ func checkName(name string) error {
 		return fmt.Errorf("the name %q is reserved for nodes, which have all permissions", name)
 	}
 	rest := strings.TrimPrefix(name, RolePrefix)
-	bad := strings.IndexFunc(rest, func(r rune) bool { return r <= ' ' || r > '~' || r == ':' })
-	if rest == "" || len(rest) > maxNameBytes || bad >= 0 {
-		return fmt.Errorf("invalid user or role name %q: use 1 to %d printable ASCII characters, without spaces or colons", rest, maxNameBytes)
+	bad := strings.IndexFunc(rest, func(r rune) bool { return r <= ' ' || r > '~' })
+	// Package server/auth uses a name that ends with a colon for callers without permissions.
+	if rest == "" || len(rest) > maxNameBytes || bad >= 0 || strings.HasSuffix(rest, ":") {
+		return fmt.Errorf("invalid user or role name %q: use 1 to %d printable ASCII characters, without spaces or a trailing colon", rest, maxNameBytes)
 	}
 	return nil
 }

@@ -192,8 +192,8 @@ func (a *CA) issue(out, file string, of *x509.Certificate, days int) error {
 	return writeFile(filepath.Join(out, file+certSuffix), encodeCerts(signed), 0o644)
 }
 
-// copyTrust copies the CA certificates and revoked keys from the CA's directory to out. It keeps
-// existing entries, because running processes may depend on them.
+// copyTrust copies the CA certificates, node names and revoked keys from the CA's directory to out.
+// It keeps existing entries, because running processes may depend on them.
 func (a *CA) copyTrust(out string) error {
 	all, err := readCerts(filepath.Join(a.dir, caCertFile))
 	if err != nil {
@@ -208,6 +208,9 @@ func (a *CA) copyTrust(out string) error {
 		return slices.ContainsFunc(all, func(c *x509.Certificate) bool { return sameCA(c, old) })
 	})
 	if err := writeFile(path, encodeCerts(append(all, there...)...), 0o644); err != nil {
+		return err
+	}
+	if err := copyNodeNames(a.dir, out); err != nil {
 		return err
 	}
 	revoked, err := readRevoked(a.dir)

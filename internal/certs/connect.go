@@ -20,6 +20,7 @@ type Credentials struct {
 	keys  ProofKeys // nil if the server does not offer token proofs
 	// plaintext also allows connections without TLS, for peers that have not migrated yet.
 	plaintext bool
+	protocol  Protocol
 	refused   func(from net.Addr, why error)
 	plain     *plainPeers
 }
@@ -57,10 +58,19 @@ func (i *Identity) Credentials(plaintext bool, refused func(net.Addr, error)) *C
 	}
 }
 
+// WithProtocol returns a copy of c that accepts the handshakes that p allows.
+func (c *Credentials) WithProtocol(p Protocol) *Credentials {
+	with := *c
+	with.protocol = p
+	return &with
+}
+
 // Peer describes the other end of a connection.
 type Peer struct {
 	credentials.CommonAuthInfo
-	Name string // the certificate's common name; empty if none was presented
+	// Name is NodeName for a node, empty without a certificate, and otherwise the certificate's
+	// common name or Unnamed.
+	Name string
 	TLS  bool
 }
 
@@ -112,6 +122,15 @@ func (c *Credentials) dial(ctx context.Context, raw net.Conn, host string) (*tls
 	return conn, nil
 }
 
+// PeerOf is like the function PeerOf, but also recognizes nodes on HTTP connections.
+func (i *Identity) PeerOf(info credentials.AuthInfo) Peer {
+	if info, ok := info.(credentials.TLSInfo); ok && i != nil {
+		name := i.state().peerName(info.State.VerifiedChains)
+		return peerOf(name, credentials.PrivacyAndIntegrity)
+	}
+	return PeerOf(info)
+}
+
 // PeerOf returns the peer of a gRPC or HTTP connection.
 func PeerOf(info credentials.AuthInfo) Peer {
 	switch info := info.(type) {
@@ -119,8 +138,8 @@ func PeerOf(info credentials.AuthInfo) Peer {
 		return info
 	case credentials.TLSInfo:
 		p := peerOf("", credentials.PrivacyAndIntegrity)
-		if shown := info.State.PeerCertificates; len(shown) > 0 {
-			p.Name = shown[0].Subject.CommonName
+		if chains := info.State.VerifiedChains; len(chains) > 0 {
+			p.Name = userName(chains[0][0])
 		}
 		return p
 	}
@@ -136,14 +155,15 @@ func peerOf(name string, level credentials.SecurityLevel) Peer {
 
 // ServerHandshake implements credentials.TransportCredentials. The server must reject plaintext
 // calls with ErrNoTLS unless plaintext is allowed, and calls from a Peer without a name with
-// ErrUnauthenticated unless they carry a token.
+// ErrUnauthenticated unless they carry a token. For an External identity, the peer is a
+// credentials.TLSInfo, as with gRPC's own credentials, and plaintext is refused.
 func (c *Credentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	first := make([]byte, 1)
 	if _, err := io.ReadFull(raw, first); err != nil {
 		return nil, nil, err // for example a TCP health check
 	}
 	begun := &peeked{Conn: raw, first: first}
-	if first[0] != tlsHandshake {
+	if first[0] != tlsHandshake && c.id.external == nil {
 		if c.plaintext {
 			return begun, peerOf("", credentials.NoSecurity), nil
 		}
@@ -155,7 +175,7 @@ func (c *Credentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthI
 	}
 	conn, err := c.accept(begun)
 	if err != nil {
-		err = explainCaller(err)
+		err = c.id.explainCaller(err)
 		c.refused(raw.RemoteAddr(), err)
 		// Drain what the client has sent. Otherwise the kernel resets the connection, and the
 		// client never sees the TLS alert.
@@ -163,14 +183,12 @@ func (c *Credentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthI
 		_, _ = io.Copy(io.Discard, raw)
 		return nil, nil, err
 	}
-	name := ""
-	if shown := conn.ConnectionState().PeerCertificates; len(shown) > 0 {
-		if name = shown[0].Subject.CommonName; name == "" {
-			c.refused(raw.RemoteAddr(), errNoName)
-			return nil, nil, errors.Join(errNoName, conn.Close())
-		}
+	info := credentials.TLSInfo{State: conn.ConnectionState()}
+	info.SecurityLevel = credentials.PrivacyAndIntegrity
+	if c.id.external != nil {
+		return conn, info, nil
 	}
-	return conn, peerOf(name, credentials.PrivacyAndIntegrity), nil
+	return conn, c.id.PeerOf(info), nil
 }
 
 // accept performs the server side of the TLS handshake.
@@ -180,7 +198,7 @@ func (c *Credentials) accept(raw net.Conn) (*tls.Conn, error) {
 		extra = []string{proofProtocol}
 	}
 	tracked := &trackedConn{Conn: raw}
-	conn := tls.Server(tracked, c.id.serverConfig(tls.VerifyClientCertIfGiven, extra...))
+	conn := tls.Server(tracked, c.id.serverConfig(c.id.callerAuth(), c.protocol, extra...))
 	err := conn.Handshake()
 	if err == nil && conn.ConnectionState().NegotiatedProtocol == proofProtocol {
 		err = c.prove(conn)

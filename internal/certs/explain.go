@@ -17,7 +17,6 @@ var (
 	// ErrUnauthenticated rejects calls that have neither a certificate nor a token.
 	ErrUnauthenticated = errors.New("not authenticated: pass --certs DIR with a certificate of this cluster, or set FLOTILLA_TOKEN")
 	errNotANode        = errors.New("the server is not a node")
-	errNoName          = errors.New("the client certificate has no common name, so it identifies no user")
 )
 
 // Refused is a certificate error that names the faulty certificate and the remedy.
@@ -47,11 +46,16 @@ func explain(err error, asked string) error {
 
 // explainCaller is like explain, for errors on incoming connections.
 func explainCaller(err error) error {
-	if remote, ok := errors.AsType[*net.OpError](err); ok && remote.Op == "remote error" {
+	if isRemoteAlert(err) {
 		return &Refused{fmt.Sprintf("the client rejected this node's certificate (%v): it dialed a host that the certificate does not list, or it trusts a different CA",
-			remote.Err), err}
+			err), err}
 	}
 	return explain(err, "")
+}
+
+func isRemoteAlert(err error) bool {
+	remote, ok := errors.AsType[*net.OpError](err)
+	return ok && remote.Op == "remote error"
 }
 
 func describeError(err error, whose, asked string) string {

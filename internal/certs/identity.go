@@ -1,6 +1,7 @@
 package certs
 
 import (
+	"cmp"
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
@@ -23,8 +24,9 @@ const (
 // Identity is a process's certificate and key, and the CAs that it trusts. It is safe for
 // concurrent use.
 type Identity struct {
-	dir, file string // file is the base name, without an extension
-	// the process is a node, so its certificate must be valid for both servers and clients
+	dir, file string    // file is the base name, without an extension
+	external  *External // if set, it names the files instead
+	// the process is a node, so its certificate is validated
 	serves bool
 	open   connections
 
@@ -107,25 +109,34 @@ func (i *Identity) Require(host string) error {
 }
 
 // Server returns a TLS configuration that requires client certificates. Use it with Accept.
-func (i *Identity) Server() *tls.Config { return i.serverConfig(tls.RequireAndVerifyClientCert) }
+func (i *Identity) Server() *tls.Config {
+	return i.serverConfig(tls.RequireAndVerifyClientCert, Protocol{})
+}
 
 // Callers returns a TLS configuration for listeners whose clients may authenticate with a token
 // instead of a certificate. Use it with Accept.
-func (i *Identity) Callers() *tls.Config {
-	return i.serverConfig(tls.VerifyClientCertIfGiven)
+func (i *Identity) Callers(p Protocol) *tls.Config { return i.serverConfig(i.callerAuth(), p) }
+
+func (i *Identity) callerAuth() tls.ClientAuthType {
+	if i.external != nil {
+		return i.external.clientAuth()
+	}
+	return tls.VerifyClientCertIfGiven
 }
 
 // serverConfig returns a TLS configuration that uses the latest files for each new connection. The
 // ALPN protocols in extra take priority over HTTP.
-func (i *Identity) serverConfig(auth tls.ClientAuthType, extra ...string) *tls.Config {
+func (i *Identity) serverConfig(auth tls.ClientAuthType, p Protocol, extra ...string) *tls.Config {
 	protocols := append(extra, http2, http1)
+	version := cmp.Or(p.MinVersion, tls.VersionTLS13)
 	return &tls.Config{
-		MinVersion: tls.VersionTLS13,
+		MinVersion: version,
 		GetConfigForClient: func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 			s, conn := i.state(), hello.Conn
 			return &tls.Config{
-				MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{s.served},
-				ClientCAs: s.roots, ClientAuth: auth, NextProtos: protocols,
+				MinVersion: version, CipherSuites: p.CipherSuites,
+				Certificates: []tls.Certificate{s.served},
+				ClientCAs:    s.roots, ClientAuth: auth, NextProtos: protocols,
 				// Unlike VerifyPeerCertificate, this is also called for a resumed session.
 				VerifyConnection: func(c tls.ConnectionState) error {
 					return i.admit(s, conn, c, x509.ExtKeyUsageClientAuth)
@@ -150,17 +161,10 @@ func (i *Identity) clientConfig(conn net.Conn) *tls.Config {
 			return &s.pair, nil
 		},
 		VerifyConnection: func(c tls.ConnectionState) error {
-			if err := isNode(c.PeerCertificates[0]); err != nil {
+			if err := s.checkServer(c.VerifiedChains); err != nil {
 				return err
 			}
 			return i.admit(s, conn, c, x509.ExtKeyUsageServerAuth)
 		},
 	}
-}
-
-func isNode(cert *x509.Certificate) error {
-	if name := cert.Subject.CommonName; name != NodeName {
-		return fmt.Errorf("%w: it presented the certificate of user %q", errNotANode, name)
-	}
-	return nil
 }

@@ -220,7 +220,7 @@ func trustOnly(t *testing.T, i *Identity, cas ...*CA) {
 	for _, a := range cas {
 		data = append(data, encodeCerts(a.cert)...)
 	}
-	check(t, writeFile(i.path(caCertFile), data, 0o644))
+	check(t, writeFile(filepath.Join(i.dir, caCertFile), data, 0o644))
 	reload(i)
 }
 
@@ -242,7 +242,7 @@ func connect(t *testing.T, client, server *Identity) (near, far *closeSpy) {
 	near, far = &closeSpy{Conn: a}, &closeSpy{Conn: b}
 	accepted := make(chan *tls.Conn)
 	go func() {
-		conn := Accept(far, server.Callers())
+		conn := Accept(far, server.Callers(Protocol{}))
 		_ = conn.Handshake() // ignored here: the connection returns the handshake error again on later use
 		accepted <- conn
 	}()
@@ -322,7 +322,7 @@ func TestARevokedKeyStaysRevoked(t *testing.T) {
 	}
 	check(t, writeFile(server.certPath(), []byte("damaged"), 0o644))
 	refused("with a renewed certificate, at a node whose own is damaged")
-	check(t, writeFile(server.path(revokedFile), []byte("-----BEGIN PUBLIC KEY-----\nMF"), 0o644))
+	check(t, writeFile(filepath.Join(server.dir, revokedFile), []byte("-----BEGIN PUBLIC KEY-----\nMF"), 0o644))
 	refused("with a truncated list")
 	_, called, heard := handshake(t, user(t, a, "eve").Credentials(false, nil),
 		server.Credentials(false, nil), "db1:1")
@@ -399,7 +399,7 @@ func TestATokenOutlivesItsCA(t *testing.T) {
 	check(t, err)
 	before, after, withKey := node(t, old, "db1"), node(t, next, "db1"), node(t, next, "db1")
 	trustOnly(t, withKey, next, old)
-	check(t, writeKey(withKey.path(caKeyFile), old.key))
+	check(t, writeKey(filepath.Join(withKey.dir, caKeyFile), old.key))
 	const other = "another cluster"
 	for name, c := range map[string]struct {
 		token  *Token

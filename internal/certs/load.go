@@ -18,7 +18,11 @@ type state struct {
 	cas     []*x509.Certificate // ca.crt
 	roots   *x509.CertPool      // cas as a pool
 	revoked revokedKeys
-	trust   uint64 // incremented whenever cas or revoked changes
+	// nodeName is the name that nodes have without being listed in nodeNames. It is empty for an
+	// external certificate, whose peers are never nodes.
+	nodeName  string
+	nodeNames nodeNames
+	trust     uint64 // incremented whenever one of the fields above changes
 	keyPair
 	// served is pair with the CA certificates appended, because clients with a token know only the
 	// CA's hash
@@ -33,8 +37,22 @@ type keyPair struct {
 	chain []*x509.Certificate // the certificates in pair: the leaf, then intermediate CAs
 }
 
-func newState(cas []*x509.Certificate, own keyPair, revoked revokedKeys) *state {
-	s := &state{cas: cas, roots: poolOf(cas), revoked: revoked, keyPair: own, served: own.pair}
+func (i *Identity) newState(
+	cas []*x509.Certificate, own keyPair, revoked revokedKeys, names nodeNames,
+) *state {
+	s := &state{
+		cas: cas, roots: poolOf(cas), revoked: revoked, nodeNames: names, keyPair: own,
+		served: own.pair,
+	}
+	switch {
+	case i.external != nil:
+		s.expiring = firstToExpireIn(own.chain, time.Now())
+		return s
+	case i.file == nodeFile:
+		s.nodeName = nameOf(own.pair.Leaf)
+	case names == nil:
+		s.nodeName = NodeName
+	}
 	s.served.Certificate = slices.Clone(own.pair.Certificate)
 	for _, cert := range cas {
 		s.served.Certificate = append(s.served.Certificate, cert.Raw)
@@ -55,16 +73,29 @@ func poolOf(all []*x509.Certificate) *x509.CertPool {
 }
 
 // stamps holds the modification time and size of an identity's files, to detect changes.
-type stamps [4]struct{ modified, size int64 }
+type stamps [5]struct{ modified, size int64 }
 
-func (i *Identity) path(name string) string { return filepath.Join(i.dir, name) }
-func (i *Identity) certPath() string        { return i.path(i.file + certSuffix) }
-func (i *Identity) keyPath() string         { return i.path(i.file + keySuffix) }
+// paths lists the files of an identity. An empty path stands for a file that it does not use.
+type paths struct{ cas, cert, key, revoked, nodes string }
+
+func (i *Identity) paths() paths {
+	if e := i.external; e != nil {
+		return paths{cas: e.TrustedCAFile, cert: e.CertFile, key: e.KeyFile, revoked: e.CRLFile}
+	}
+	in := func(name string) string { return filepath.Join(i.dir, name) }
+	return paths{
+		cas: in(caCertFile), cert: in(i.file + certSuffix), key: in(i.file + keySuffix),
+		revoked: in(revokedFile), nodes: in(nodesFile),
+	}
+}
+
+func (i *Identity) caPath() string   { return i.paths().cas }
+func (i *Identity) certPath() string { return i.paths().cert }
+func (i *Identity) keyPath() string  { return i.paths().key }
 
 func (i *Identity) stamps() (all stamps) {
-	for n, path := range []string{
-		i.path(caCertFile), i.certPath(), i.keyPath(), i.path(revokedFile),
-	} {
+	p := i.paths()
+	for n, path := range []string{p.cas, p.cert, p.key, p.revoked, p.nodes} {
 		if info, err := os.Stat(path); err == nil {
 			all[n].modified, all[n].size = info.ModTime().UnixNano(), info.Size()
 		}
@@ -72,9 +103,13 @@ func (i *Identity) stamps() (all stamps) {
 	return all
 }
 
-func present(paths ...string) error {
+func (i *Identity) present(paths ...string) error {
 	for _, path := range paths {
-		if _, err := os.Stat(path); errors.Is(err, os.ErrNotExist) {
+		switch _, err := os.Stat(path); {
+		case !errors.Is(err, os.ErrNotExist):
+		case i.external != nil:
+			return fmt.Errorf("%s is missing: check the path", path)
+		default:
 			return fmt.Errorf("%s is missing: see \"flotilla cert --help\" for how to create certificates", path)
 		}
 	}
@@ -82,14 +117,31 @@ func present(paths ...string) error {
 }
 
 func (i *Identity) readCAs() ([]*x509.Certificate, error) {
-	if err := present(i.path(caCertFile)); err != nil {
+	if i.caPath() == "" {
+		return nil, nil
+	}
+	if err := i.present(i.caPath()); err != nil {
 		return nil, err
 	}
-	return readCerts(i.path(caCertFile))
+	return readCerts(i.caPath())
+}
+
+func (i *Identity) readRevoked() (revokedKeys, error) {
+	if i.external != nil {
+		return readCRL(i.external.CRLFile)
+	}
+	return readRevoked(i.dir)
+}
+
+func (i *Identity) readNodeNames() (nodeNames, error) {
+	if i.external != nil {
+		return nil, nil
+	}
+	return readNodeNames(i.dir)
 }
 
 func (i *Identity) readPair() (own keyPair, err error) {
-	if err := present(i.certPath(), i.keyPath()); err != nil {
+	if err := i.present(i.certPath(), i.keyPath()); err != nil {
 		return own, err
 	}
 	if own.chain, err = readCerts(i.certPath()); err != nil {
@@ -113,10 +165,7 @@ func (i *Identity) readPair() (own keyPair, err error) {
 	case !isKeyOf(leaf, key):
 		return own, fmt.Errorf("%s does not match the key in %s: copy both files from the directory where they were issued",
 			i.certPath(), i.keyPath())
-	case i.file == nodeFile && name != NodeName:
-		return own, fmt.Errorf("%s has the common name %q: issue it with the common name %q, and the hosts as subject alternative names",
-			i.certPath(), name, NodeName)
-	case i.file != nodeFile && name == NodeName:
+	case i.external == nil && i.file != nodeFile && name == NodeName:
 		return own, fmt.Errorf("%s has the common name %q, which is reserved for nodes: issue it with the user's name",
 			i.certPath(), name)
 	}
@@ -132,11 +181,12 @@ func (i *Identity) load() error {
 	i.checked, i.loaded = time.Now(), i.stamps()
 	cas, casErr := i.readCAs()
 	own, ownErr := i.readPair()
-	revoked, revokedErr := readRevoked(i.dir)
-	if err := cmp.Or(casErr, ownErr, revokedErr); err != nil {
+	revoked, revokedErr := i.readRevoked()
+	names, namesErr := i.readNodeNames()
+	if err := cmp.Or(casErr, ownErr, revokedErr, namesErr); err != nil {
 		return err
 	}
-	i.now = newState(cas, own, revoked)
+	i.now = i.newState(cas, own, revoked, names)
 	if i.serves {
 		return i.validate(i.now, time.Now())
 	}
@@ -171,7 +221,8 @@ func (i *Identity) refresh() {
 
 func (s *state) trustsAs(other *state) bool {
 	return slices.EqualFunc(s.cas, other.cas, (*x509.Certificate).Equal) &&
-		maps.Equal(s.revoked, other.revoked)
+		maps.Equal(s.revoked, other.revoked) &&
+		s.nodeName == other.nodeName && slices.Equal(s.nodeNames, other.nodeNames)
 }
 
 // reload returns a state built from the usable files, and an error if any are unusable. An invalid
@@ -179,9 +230,13 @@ func (s *state) trustsAs(other *state) bool {
 // of errors in the other files.
 func (i *Identity) reload() (*state, error) {
 	old, now := i.now, time.Now()
-	revoked, revokedErr := readRevoked(i.dir)
+	revoked, revokedErr := i.readRevoked()
 	if revokedErr != nil {
 		revoked = old.revoked
+	}
+	names, namesErr := i.readNodeNames()
+	if namesErr != nil {
+		names = old.nodeNames
 	}
 	cas, casErr := i.readCAs()
 	if casErr != nil {
@@ -189,15 +244,15 @@ func (i *Identity) reload() (*state, error) {
 	}
 	own, err := i.readPair()
 	if err == nil {
-		next := newState(cas, own, revoked)
-		if err = i.validate(next, now); err == nil {
-			return next, cmp.Or(casErr, revokedErr)
+		next := i.newState(cas, own, revoked, names)
+		if err = cmp.Or(i.validate(next, now), i.checkRename(old, next)); err == nil {
+			return next, cmp.Or(casErr, revokedErr, namesErr)
 		}
 	}
-	if next := newState(cas, old.keyPair, revoked); i.validate(next, now) == nil {
+	if next := i.newState(cas, old.keyPair, revoked, names); i.validate(next, now) == nil {
 		return next, err
 	}
 	kept := *old
-	kept.revoked = revoked
+	kept.revoked, kept.nodeNames = revoked, names
 	return &kept, err
 }

@@ -16,7 +16,8 @@ import (
 // A client with a token has no ca.crt. It normally authenticates a node with the CA that the token
 // pins. After a CA rotation no node has a certificate from that CA, so the node instead proves that
 // it knows the token. Both sides negotiate this with ALPN, and exchange these messages before
-// HTTP/2 begins:
+// HTTP/2 begins. The client has no nodes.txt either, so it also requires the proof from a node whose
+// certificate has another name than NodeName.
 //
 //	client: kind(1) id(16)    kind is noProof if the pin sufficed; the node then sends nothing
 //	node:   HMAC-SHA256(key, keying material exported from this TLS session)
@@ -112,9 +113,9 @@ func (t *Token) dial(ctx context.Context, raw net.Conn, host string) (*tls.Conn,
 	return conn, nil
 }
 
-// verify reports whether a node's certificate chains to the pinned CA, which the node includes in
-// its chain. It returns an error for problems that a proof cannot override, such as expiry or a
-// host mismatch.
+// verify reports whether a node's certificate has the reserved name and chains to the pinned CA,
+// which the node includes in its chain. It returns an error for problems that a proof cannot
+// override, such as expiry or a host mismatch.
 func (t *Token) verify(shown []*x509.Certificate, host string) (pinned bool, err error) {
 	cas := slices.DeleteFunc(slices.Clone(shown[1:]), func(cert *x509.Certificate) bool {
 		return !cert.IsCA || pinOf(cert) != t.pin
@@ -132,7 +133,10 @@ func (t *Token) verify(shown []*x509.Certificate, host string) (pinned bool, err
 	if err != nil {
 		return false, &tls.CertificateVerificationError{UnverifiedCertificates: shown, Err: err}
 	}
-	return pinned, isNode(shown[0])
+	if !isServerChain(shown[:1]) {
+		return false, fmt.Errorf("%w: it presented the certificate of user %q", errNotANode, nameOf(shown[0]))
+	}
+	return pinned && shown[0].Subject.CommonName == NodeName, nil
 }
 
 // requestProof performs the client side of the token proof.

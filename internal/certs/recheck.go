@@ -3,6 +3,7 @@ package certs
 import (
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"maps"
 	"net"
 	"slices"
@@ -12,12 +13,16 @@ import (
 
 // TLS verifies a peer only once, but connections can last for months. An identity therefore tracks
 // the connections whose peers presented a certificate, and closes those that it would no longer
-// accept: the CA was removed from ca.crt, the key was revoked, or a user's certificate has expired.
+// accept: the CA was removed from ca.crt, the key was revoked, a node's name was removed from
+// nodes.txt, or a user's certificate has expired.
 //
 // Connections to nodes are not closed on expiry alone. The node needs them to transfer its
 // leaderships and to report the problem. Also, a cluster's certificates tend to expire on the same
 // day, and closing those connections would make the whole cluster unavailable to clients that are
 // still connected.
+
+// errRoleChanged closes a connection whose peer has become a node, or has stopped being one.
+var errRoleChanged = errors.New("the certificate's name was added to " + nodesFile + " or removed from it")
 
 // maxNodeCerts limits the number of node certificates that an identity remembers.
 const maxNodeCerts = 4096
@@ -39,11 +44,12 @@ type connections struct {
 type peerCert struct {
 	chain []*x509.Certificate
 	usage x509.ExtKeyUsage
+	node  bool
 	trust uint64    // the state.trust that it was verified against
 	until time.Time // when its chain expires
 }
 
-func (p *peerCert) name() string { return p.chain[0].Subject.CommonName }
+func (p *peerCert) name() string { return nameOf(p.chain[0]) }
 
 // Hooks are callbacks that Recheck invokes. Any of them may be nil.
 type Hooks struct {
@@ -117,16 +123,19 @@ func (l listener) Accept() (net.Conn, error) {
 func (i *Identity) admit(
 	s *state, conn net.Conn, c tls.ConnectionState, usage x509.ExtKeyUsage,
 ) error {
-	if len(c.VerifiedChains) == 0 {
+	if len(c.PeerCertificates) == 0 {
 		return nil // a client without a certificate: its token is checked with every call
 	}
 	chains, err := s.revoked.filter(c.VerifiedChains)
+	if len(c.VerifiedChains) == 0 { // see External.ClientCertAuth
+		chains, err = s.verify(c.PeerCertificates, usage, time.Now())
+	}
 	tracked, ok := conn.(*trackedConn)
 	if err != nil || !ok {
 		return err
 	}
 	p := peerCert{
-		chain: c.PeerCertificates, usage: usage, trust: s.trust,
+		chain: c.PeerCertificates, usage: usage, node: s.isNode(c.VerifiedChains), trust: s.trust,
 		until: firstToExpire(chains).NotAfter,
 	}
 	tracked.mu.Lock()
@@ -142,7 +151,7 @@ func (i *Identity) admit(
 		o.peers, o.nodes = make(map[*trackedConn]*peerCert), make(map[string]*peerCert)
 	}
 	o.peers[tracked] = &p
-	if key := string(p.chain[0].Raw); i.serves && p.name() == NodeName && o.nodes[key] == nil {
+	if key := string(p.chain[0].Raw); i.serves && p.node && o.nodes[key] == nil {
 		if len(o.nodes) >= maxNodeCerts {
 			delete(o.nodes, oldest(o.nodes))
 		}
@@ -198,7 +207,7 @@ func (i *Identity) Recheck(now time.Time) {
 		}
 	}
 	if count > 0 && hooks.Closed != nil {
-		hooks.Closed(count, name, explain(why, ""))
+		hooks.Closed(count, name, i.explainCaller(why))
 	}
 	distrusted := false
 	for key, p := range nodes {
@@ -211,7 +220,7 @@ func (i *Identity) Recheck(now time.Time) {
 	}
 	if distrusted && hooks.NodeDistrusted != nil {
 		hooks.NodeDistrusted()
-		for conn := range o.matching(func(p *peerCert) bool { return p.name() == NodeName }) {
+		for conn := range o.matching(func(p *peerCert) bool { return p.node }) {
 			_ = conn.Close()
 		}
 	}
@@ -230,14 +239,17 @@ func (o *connections) matching(match func(*peerCert) bool) map[*trackedConn]*pee
 }
 
 func (p *peerCert) due(s *state, now time.Time) bool {
-	return p.trust != s.trust || now.After(p.until) && p.name() != NodeName
+	return p.trust != s.trust || now.After(p.until) && !p.node
 }
 
 func (p *peerCert) recheck(s *state, now time.Time) error {
 	chains, err := s.verify(p.chain, p.usage, now)
-	if err != nil && now.After(p.until) && p.name() == NodeName {
+	if err != nil && now.After(p.until) && p.node {
 		// Ignore the expiry of a node's certificate: verify it as of the last moment it was valid.
 		chains, err = s.verify(p.chain, p.usage, p.until)
+	}
+	if err == nil && s.isNode(chains) != p.node {
+		return errRoleChanged
 	}
 	if err == nil {
 		p.trust, p.until = s.trust, firstToExpire(chains).NotAfter

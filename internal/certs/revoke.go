@@ -18,10 +18,13 @@ var errRevoked = errors.New("the certificate was revoked")
 // revokedKeys holds the DER-encoded public keys in revoked.pem. Keys are revoked rather than serial
 // numbers, as in a CRL, because it is the key that gets compromised, and renewal assigns it a new
 // serial number. The file is not signed, since anyone who can write it can also write ca.crt.
+//
+// For an External identity, it holds the serial numbers of a CRL instead (see serialKey).
 type revokedKeys map[string]bool
 
 func (r revokedKeys) has(cert *x509.Certificate) bool {
-	return r[string(cert.RawSubjectPublicKeyInfo)]
+	return len(r) > 0 &&
+		(r[string(cert.RawSubjectPublicKeyInfo)] || r[serialKey(cert.SerialNumber)])
 }
 
 // filter returns the chains that contain no revoked key, or errRevoked if there are none.
@@ -147,12 +150,10 @@ func isIssuer(cert *x509.Certificate, cas []*x509.Certificate, chains [][]*x509.
 		slices.ContainsFunc(slices.Concat(chains...), signed)
 }
 
-// usableAsLeaf reports whether cert can authenticate a user or a node. Both need a common name, and
-// both act as TLS clients.
+// usableAsLeaf reports whether cert can authenticate a user or a node. Both act as TLS clients.
 func usableAsLeaf(cert *x509.Certificate) bool {
-	forClients := len(cert.ExtKeyUsage)+len(cert.UnknownExtKeyUsage) == 0 ||
+	forClients := !hasUsages(cert) ||
 		slices.Contains(cert.ExtKeyUsage, x509.ExtKeyUsageClientAuth) ||
 		slices.Contains(cert.ExtKeyUsage, x509.ExtKeyUsageAny)
-	return forClients && cert.Subject.CommonName != "" &&
-		(cert.KeyUsage == 0 || cert.KeyUsage&x509.KeyUsageDigitalSignature != 0)
+	return forClients && (cert.KeyUsage == 0 || cert.KeyUsage&x509.KeyUsageDigitalSignature != 0)
 }

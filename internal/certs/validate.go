@@ -59,6 +59,9 @@ func (i *Identity) validate(s *state, now time.Time) error {
 		return fmt.Errorf("%s has a key that TLS 1.3 cannot use: issue it for an ECDSA P-256, Ed25519 or 2048-bit RSA key",
 			i.certPath())
 	}
+	if i.external != nil {
+		return i.validateExternal(s, now)
+	}
 	if _, err := s.verify(s.chain, x509.ExtKeyUsageAny, now); err != nil {
 		return i.explainChain(s, err, now)
 	}
@@ -70,6 +73,10 @@ func (i *Identity) validate(s *state, now time.Time) error {
 			return fmt.Errorf("%s, or a CA that signed it, lacks the extended key usage %s: nodes are both servers and clients of one another, so issue it with extendedKeyUsage=serverAuth,clientAuth",
 				i.certPath(), need.name)
 		}
+	}
+	if !isServerChain(s.chain[:1]) {
+		return fmt.Errorf("%s has the common name %q and no extended key usage, so other nodes would treat it as a user's: issue it with extendedKeyUsage=serverAuth,clientAuth",
+			i.certPath(), leaf.Subject.CommonName)
 	}
 	for _, host := range i.hosts {
 		if err := i.covers(leaf, host); err != nil {
@@ -105,16 +112,22 @@ func (i *Identity) covers(leaf *x509.Certificate, host string) error {
 
 // describe returns a description of a certificate in s, and how to renew it.
 func (i *Identity) describe(s *state, cert *x509.Certificate) (name, remedy string) {
+	const fromIssuer = "replace it with a renewed one from its issuer"
 	switch {
 	case cert.Equal(s.pair.Leaf):
-		return "the certificate " + i.certPath(),
-			"renew it with \"flotilla cert renew\" on the machine that has ca.key, and replace the file"
+		name = "the certificate " + i.certPath()
+		remedy = "renew it with \"flotilla cert renew\" on the machine that has ca.key, and replace the file"
 	case slices.ContainsFunc(s.cas, cert.Equal):
-		return fmt.Sprintf("the CA certificate %q in %s", cert.Subject, i.path(caCertFile)),
-			"renew it with \"flotilla cert renew\" on the machine that has ca.key, and copy ca.crt to all nodes and users"
+		name = fmt.Sprintf("the CA certificate %q in %s", cert.Subject, i.caPath())
+		remedy = "renew it with \"flotilla cert renew\" on the machine that has ca.key, and copy ca.crt to all nodes and users"
+	default:
+		name = fmt.Sprintf("the intermediate CA certificate %q in %s", cert.Subject, i.certPath())
+		remedy = fromIssuer
 	}
-	return fmt.Sprintf("the intermediate CA certificate %q in %s", cert.Subject, i.certPath()),
-		"replace it with a renewed one from its issuer"
+	if i.external != nil {
+		remedy = fromIssuer
+	}
+	return name, remedy
 }
 
 func (i *Identity) inDate(s *state, cert *x509.Certificate, now time.Time) error {
@@ -134,7 +147,7 @@ func (i *Identity) inDate(s *state, cert *x509.Certificate, now time.Time) error
 func (i *Identity) explainChain(s *state, cause error, now time.Time) error {
 	if errors.Is(cause, errRevoked) {
 		return fmt.Errorf("%s was revoked (its key, or that of its CA, is in %s): issue a new one with \"flotilla cert node\"",
-			i.certPath(), i.path(revokedFile))
+			i.certPath(), i.paths().revoked)
 	}
 	known := slices.Concat(s.cas, s.chain[1:])
 	cert := s.pair.Leaf
@@ -149,7 +162,7 @@ func (i *Identity) explainChain(s *state, cause error, now time.Time) error {
 		})
 		if len(issuers) == 0 {
 			return fmt.Errorf("%s does not chain to a CA in %s, because the certificate of its issuer %q is missing (a certificate with that name may have a different key): add that CA to ca.crt, or append it to %s if it is an intermediate CA",
-				i.certPath(), i.path(caCertFile), cert.Issuer, i.file+certSuffix)
+				i.certPath(), i.caPath(), cert.Issuer, i.file+certSuffix)
 		}
 		by := slices.MaxFunc(issuers, byExpiry)
 		if err := i.inDate(s, by, now); err != nil {
@@ -162,7 +175,7 @@ func (i *Identity) explainChain(s *state, cause error, now time.Time) error {
 		cert = by
 	}
 	return fmt.Errorf("%s does not verify against %s (%w): issue a new one, for example with \"flotilla cert node\"",
-		i.certPath(), i.path(caCertFile), cause)
+		i.certPath(), i.caPath(), cause)
 }
 
 // Condition describes problems with a node's certificates. Each field names the file and the

@@ -2,6 +2,7 @@ package auth
 
 import (
 	"context"
+	"slices"
 	"strings"
 	"time"
 
@@ -40,7 +41,7 @@ func (m *Manager) Monitor(ctx context.Context, alarms *alarm.Set, exposed []stri
 				m.logger.Warn("this node "+a.Text, "alarm", a.Name)
 			}
 		}
-		if m.Identity == nil {
+		if len(m.identities()) == 0 {
 			ctxtime.Sleep(ctx, warnEvery) // without certificates, the alarms never change
 		} else {
 			ctxtime.Sleep(ctx, certCheckEvery)
@@ -54,37 +55,43 @@ func (m *Manager) Monitor(ctx context.Context, alarms *alarm.Set, exposed []stri
 // checkCertificates reloads the certificates and returns all their alarms. An inactive alarm has no
 // text.
 func (m *Manager) checkCertificates(now time.Time, exposed []string) []alarm.Alarm {
-	text := func(before, cause, after string) string {
-		if cause == "" {
+	text := func(before string, causes []string) string {
+		causes = slices.DeleteFunc(causes, func(cause string) bool { return cause == "" })
+		if len(causes) == 0 {
 			return ""
 		}
-		return before + cause + after
+		return before + strings.Join(causes, "; ")
 	}
-	if m.Identity == nil {
-		return []alarm.Alarm{{Name: "no_tls", Text: text("runs without TLS, so anyone who reaches ",
-			strings.Join(exposed, " or "),
-			" can read and write everything: start it with --certs DIR, or with --insecure if the network is private")}}
+	var invalid, expiring, usage, reload []string
+	shedLeaders := false
+	for _, id := range m.identities() {
+		id.Recheck(now)
+		c := id.Condition(now)
+		invalid, expiring = append(invalid, c.Invalid), append(expiring, c.Expiring)
+		usage, reload = append(usage, c.Usage), append(reload, c.Reload)
+		// If new clients cannot connect to this node, it must not lead any range. That does not
+		// apply to etcd clients, whose requests any node forwards to the leader.
+		shedLeaders = shedLeaders || id == m.Identity && c.Invalid != ""
 	}
-	m.Identity.Recheck(now)
-	c := m.Identity.Condition(now)
-	all := []alarm.Alarm{
+	noTLS := ""
+	switch {
+	case m.plaintext:
+		noTLS = "accepts connections without TLS: restart it without --accept-plaintext when all nodes and clients have certificates"
+	case len(exposed) > 0:
+		noTLS = "runs without TLS, so anyone who reaches " + strings.Join(exposed, " or ") +
+			" can read and write everything: start it with --certs DIR, or with --insecure if the network is private"
+	}
+	return []alarm.Alarm{
 		{
-			// New clients cannot connect to this node, so it must not lead any range.
-			Name: "certificate_invalid", Severity: alarm.Problem, ShedLeaders: true,
-			Text: text("has an invalid certificate, so new connections to it fail: ", c.Invalid, ""),
+			Name: "certificate_invalid", Severity: alarm.Problem, ShedLeaders: shedLeaders,
+			Text: text("has an invalid certificate, so new connections to it fail: ", invalid),
 		},
-		{Name: "certificate_expiring", Text: text("needs a renewed certificate: ", c.Expiring, "")},
-		{Name: "certificate_usage", Text: text("needs a different certificate: ", c.Usage, "")},
+		{Name: "certificate_expiring", Text: text("needs a renewed certificate: ", expiring)},
+		{Name: "certificate_usage", Text: text("needs a different certificate: ", usage)},
 		{
 			Name: "certificate_reload",
-			Text: text("keeps its previous certificates, and would not restart with the new ones: ", c.Reload, ""),
+			Text: text("keeps its previous certificates, and would not restart with the new ones: ", reload),
 		},
+		{Name: "no_tls", Text: noTLS},
 	}
-	if m.plaintext {
-		all = append(all, alarm.Alarm{
-			Name: "no_tls",
-			Text: "accepts connections without TLS: restart it without --accept-plaintext when all nodes and clients have certificates",
-		})
-	}
-	return all
 }

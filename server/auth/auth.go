@@ -23,6 +23,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -40,6 +41,7 @@ type Config struct {
 	OpenHTTP  bool
 	AuditLog  string
 	Logger    *slog.Logger
+	EtcdTLS   certs.External
 }
 
 // logEvery limits how often refused connections are logged.
@@ -51,6 +53,9 @@ type Manager struct {
 	Identity *certs.Identity    // nil without TLS, when every caller has full access
 	Creds    *certs.Credentials // nil without TLS
 	Guard    *access.Guard      // the permissions of users
+	// Etcd and EtcdCreds are for the etcd ports that have their own certificate, and otherwise nil.
+	Etcd      *certs.Identity
+	EtcdCreds *certs.Credentials
 
 	dir       string // certificate directory
 	audit     *audit
@@ -66,21 +71,20 @@ func New(cfg Config) (*Manager, error) {
 		Guard: &access.Guard{},
 	}
 	var err error
+	if cfg.EtcdTLS.CertFile != "" {
+		if m.Etcd, err = certs.LoadExternal(cfg.EtcdTLS); err != nil {
+			return nil, fmt.Errorf("load the certificates of the etcd ports: %w", err)
+		}
+		m.Etcd.SetHooks(certs.Hooks{Closed: m.logClosed})
+		m.EtcdCreds = m.Etcd.Credentials(false, m.refusalLogger())
+	}
 	if m.audit, err = newAudit(&cfg); err != nil || cfg.Certs == "" {
 		return m, err
 	}
 	if m.Identity, err = certs.LoadNode(cfg.Certs); err != nil {
 		return nil, fmt.Errorf("--certs %s: %w", cfg.Certs, err)
 	}
-	var last atomic.Int64
-	began := time.Now()
-	m.Creds = m.Identity.Credentials(cfg.Plaintext, func(from net.Addr, why error) {
-		// Log only the first of each burst, because a refused peer keeps retrying.
-		now, seen := int64(time.Since(began))+1, last.Load()
-		if (seen == 0 || now-seen >= int64(logEvery)) && last.CompareAndSwap(seen, now) {
-			cfg.Logger.Warn("refused a connection", "address", from, "reason", why)
-		}
-	})
+	m.Creds = m.Identity.Credentials(cfg.Plaintext, m.refusalLogger())
 	guard := m.Guard
 	m.Creds.ProveTokens(func(id certs.TokenID) (hash [sha256.Size]byte, ok bool, err error) {
 		if _, known := guard.Version(); !known {
@@ -91,6 +95,36 @@ func New(cfg Config) (*Manager, error) {
 	})
 	m.Identity.SetHooks(certs.Hooks{Closed: m.logClosed})
 	return m, nil
+}
+
+// refusalLogger returns a function that logs refused connections. It logs only the first of each
+// burst, because a refused peer keeps retrying.
+func (m *Manager) refusalLogger() func(from net.Addr, why error) {
+	var last atomic.Int64
+	began := time.Now()
+	return func(from net.Addr, why error) {
+		now, seen := int64(time.Since(began))+1, last.Load()
+		if (seen == 0 || now-seen >= int64(logEvery)) && last.CompareAndSwap(seen, now) {
+			m.logger.Warn("refused a connection", "address", from, "reason", why)
+		}
+	}
+}
+
+// CertificateExpiry returns when the first of the node's certificates expires, or the zero time if
+// it has none.
+func (m *Manager) CertificateExpiry() (first time.Time) {
+	for _, id := range m.identities() {
+		if at := id.Expires(); first.IsZero() || at.Before(first) {
+			first = at
+		}
+	}
+	return first
+}
+
+// identities returns the certificates that the node serves.
+func (m *Manager) identities() []*certs.Identity {
+	return slices.DeleteFunc([]*certs.Identity{m.Identity, m.Etcd},
+		func(id *certs.Identity) bool { return id == nil })
 }
 
 // NewServer returns a gRPC server that authenticates and authorizes every call.

@@ -39,7 +39,7 @@ func (m *Manager) Authenticate(ctx context.Context) (c Caller, err error) {
 		return c, nil
 	}
 	c.from = p.Addr
-	presented := certs.PeerOf(p.AuthInfo)
+	presented := m.Identity.PeerOf(p.AuthInfo)
 	md, _ := metadata.FromIncomingContext(ctx)
 	switch {
 	case m.Identity == nil || !presented.TLS && m.plaintext:

@@ -74,7 +74,7 @@ func (m *Manager) authorizeMethod(ctx context.Context, c *Caller, method string)
 	if !NodesOnly(ctx, method) || c.Node || c.Name == "" {
 		return nil
 	}
-	return status.Errorf(codes.PermissionDenied, "%s is reserved for cluster nodes, and user %q may not call it", method, c.Name)
+	return status.Errorf(codes.PermissionDenied, "%s is reserved for cluster nodes, and user %q may not call it; if the caller is a node, list its name in nodes.txt in the --certs directory of every node", method, c.Name)
 }
 
 // authorize returns an error unless the caller's permissions allow an admin RPC.

@@ -165,6 +165,24 @@ func (f *flags) registerAddresses(fs *pflag.FlagSet, d server.Config) {
 		"dedicated addresses for etcd keyspaces: orders=127.0.0.1:2380")
 	fs.Var(&f.etcdQuota, "etcd-quota",
 		"default size limit of an etcd keyspace, including its history")
+	registerEtcdTLS(fs, &c.EtcdTLS)
+}
+
+// registerEtcdTLS defines the flags that correspond to etcd's flags for client TLS.
+func registerEtcdTLS(fs *pflag.FlagSet, t *server.EtcdTLS) {
+	fs.StringVar(&t.CertFile, "etcd-cert-file", "",
+		"server certificate for the etcd ports, from any CA; with --certs, only for the ports of\n--etcd-keyspace (default: the certificate in --certs)")
+	fs.StringVar(&t.KeyFile, "etcd-key-file", "", "private key for --etcd-cert-file")
+	fs.StringVar(&t.TrustedCAFile, "etcd-trusted-ca-file", "",
+		"with --etcd-cert-file: require a client certificate from one of the CAs in this file")
+	fs.BoolVar(&t.ClientCertAuth, "etcd-client-cert-auth", false,
+		"with --etcd-trusted-ca-file: treat a client certificate's common name as an etcd user")
+	fs.StringVar(&t.CRLFile, "etcd-client-crl-file", "",
+		"with --etcd-trusted-ca-file: refuse the client certificates in this revocation list")
+	fs.StringVar(&t.MinVersion, "etcd-tls-min-version", "",
+		"oldest TLS version on the etcd ports: TLS1.2 or TLS1.3 (default: TLS1.2 with\n--etcd-cert-file, otherwise TLS1.3)")
+	fs.StringSliceVar(&t.CipherSuites, "etcd-cipher-suites", nil,
+		"TLS 1.2 cipher suites that the etcd ports allow (default: Go's)")
 }
 
 // registerPlacement defines the flags for splits, merges and replica replacement. The placement
