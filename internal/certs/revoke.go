@@ -150,10 +150,12 @@ func isIssuer(cert *x509.Certificate, cas []*x509.Certificate, chains [][]*x509.
 		slices.ContainsFunc(slices.Concat(chains...), signed)
 }
 
-// usableAsLeaf reports whether cert can authenticate a user or a node. Both act as TLS clients.
+// usableAsLeaf reports whether cert can authenticate a named user or a node. Both act as TLS
+// clients.
 func usableAsLeaf(cert *x509.Certificate) bool {
 	forClients := !hasUsages(cert) ||
 		slices.Contains(cert.ExtKeyUsage, x509.ExtKeyUsageClientAuth) ||
 		slices.Contains(cert.ExtKeyUsage, x509.ExtKeyUsageAny)
-	return forClients && (cert.KeyUsage == 0 || cert.KeyUsage&x509.KeyUsageDigitalSignature != 0)
+	return forClients && cert.Subject.CommonName != "" &&
+		(cert.KeyUsage == 0 || cert.KeyUsage&x509.KeyUsageDigitalSignature != 0)
 }
