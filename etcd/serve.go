@@ -58,6 +58,7 @@ func (s *Server) Serve(ctx context.Context, ln net.Listener, g *grpc.Server) err
 	if err != nil {
 		return err
 	}
+	w.locks.register(g)
 	// GracefulStop aborts calls that came through ServeHTTP, so they go to the inner server, which
 	// stops only after the HTTP server has drained.
 	w.http.Handler = routeGRPC(w.inner, w.http.Handler)
@@ -94,6 +95,7 @@ func (s *Server) Serve(ctx context.Context, ln net.Listener, g *grpc.Server) err
 		s.drain(ctx, g, w.http, &draining)
 	}
 	stopSniffing()
+	w.locks.stop()
 	_ = w.http.Close()
 	_ = w.conn.Close()
 	w.inner.Stop()
@@ -154,14 +156,17 @@ type gateway struct {
 	inner *grpc.Server
 	calls *muxListener
 	conn  *grpc.ClientConn
+	locks *lockService // shared with the gRPC server
 }
 
 func (s *Server) newGateway() (*gateway, error) {
 	w := &gateway{
 		inner: grpc.NewServer(append(s.Options(), grpc.WaitForHandlers(true))...),
 		calls: newMuxListener(&net.UnixAddr{Name: "gateway"}),
+		locks: newLockService(s),
 	}
 	s.Register(w.inner)
+	w.locks.register(w.inner)
 	var err error
 	w.conn, err = grpc.NewClient("passthrough:///gateway",
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -190,6 +195,7 @@ func (s *Server) newGateway() (*gateway, error) {
 	register := []func(context.Context, *runtime.ServeMux, *grpc.ClientConn) error{
 		gw.RegisterKVHandler, gw.RegisterWatchHandler, gw.RegisterLeaseHandler,
 		gw.RegisterClusterHandler, gw.RegisterMaintenanceHandler, gw.RegisterAuthHandler,
+		w.locks.registerJSON,
 	}
 	for _, f := range register {
 		if err := f(s.ctx, api, w.conn); err != nil {
