@@ -219,7 +219,8 @@ func (l *lockService) admitWaiter(
 func (l *lockService) leave(ctx context.Context, e *queueEntry) {
 	ctx, release := l.detach(ctx)
 	defer release()
-	ctx, cancel := context.WithTimeout(context.WithValue(ctx, urgentKey{}, true), requestTimeout)
+	ctx = context.WithValue(ctx, urgentKey{}, true) // there is at most one for each waiter
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	_, _ = retryIdempotent(ctx, l.s.Txn, &pb.TxnRequest{
 		Compare: []*pb.Compare{{

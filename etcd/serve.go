@@ -180,18 +180,7 @@ func (s *Server) newGateway() (*gateway, error) {
 	if err != nil {
 		return nil, err
 	}
-	// Like etcd, use the protobuf field names and omit zero values.
-	api := runtime.NewServeMux(runtime.WithMarshalerOption(runtime.MIMEWildcard, &runtime.JSONPb{
-		MarshalOptions:   protojson.MarshalOptions{UseProtoNames: true},
-		UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
-	}), runtime.WithMetadata(func(_ context.Context, r *http.Request) metadata.MD {
-		id, _ := r.Context().Value(callID{}).(string)
-		secure := strconv.FormatBool(r.TLS != nil)
-		return metadata.Pairs(hostKey, r.Host, callKey, id, tlsKey, secure)
-	}), runtime.WithIncomingHeaderMatcher(func(header string) (string, bool) {
-		name, ok := runtime.DefaultHeaderMatcher(header)
-		return name, ok && !strings.HasPrefix(strings.ToLower(name), gatewayKeyPrefix)
-	}))
+	api := newJSONMux()
 	register := []func(context.Context, *runtime.ServeMux, *grpc.ClientConn) error{
 		gw.RegisterKVHandler, gw.RegisterWatchHandler, gw.RegisterLeaseHandler,
 		gw.RegisterClusterHandler, gw.RegisterMaintenanceHandler, gw.RegisterAuthHandler,
@@ -231,6 +220,22 @@ func (s *Server) newGateway() (*gateway, error) {
 		HTTP2:    &http.HTTP2Config{MaxConcurrentStreams: maxStreams},
 	}
 	return w, nil
+}
+
+// newJSONMux returns a router for the JSON API, without routes.
+func newJSONMux() *runtime.ServeMux {
+	// Like etcd, use the protobuf field names and omit zero values.
+	return runtime.NewServeMux(runtime.WithMarshalerOption(runtime.MIMEWildcard, &runtime.JSONPb{
+		MarshalOptions:   protojson.MarshalOptions{UseProtoNames: true},
+		UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
+	}), runtime.WithMetadata(func(_ context.Context, r *http.Request) metadata.MD {
+		id, _ := r.Context().Value(callID{}).(string)
+		secure := strconv.FormatBool(r.TLS != nil)
+		return metadata.Pairs(hostKey, r.Host, callKey, id, tlsKey, secure)
+	}), runtime.WithIncomingHeaderMatcher(func(header string) (string, bool) {
+		name, ok := runtime.DefaultHeaderMatcher(header)
+		return name, ok && !strings.HasPrefix(strings.ToLower(name), gatewayKeyPrefix)
+	}))
 }
 
 func writeJSON(w http.ResponseWriter, m any) {

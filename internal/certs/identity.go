@@ -161,7 +161,7 @@ func (i *Identity) clientConfig(conn net.Conn) *tls.Config {
 			return &s.pair, nil
 		},
 		VerifyConnection: func(c tls.ConnectionState) error {
-			if err := s.checkServer(c.VerifiedChains); err != nil {
+			if err := s.checkServer(c.PeerCertificates[0]); err != nil {
 				return err
 			}
 			return i.admit(s, conn, c, x509.ExtKeyUsageServerAuth)

@@ -15,8 +15,8 @@ import (
 // A node has full access, and one CA may sign the certificates of both nodes and users. A
 // certificate is therefore a node's only if both of these hold:
 //
-//   - Its name is the verifier's own node name, or is listed in the verifier's nodes.txt. Key usages
-//     alone are not enough, because many CAs give every certificate serverAuth and clientAuth.
+//   - Its name is the verifier's own node name, or is listed in the verifier's nodes.txt. Key
+//     usages alone are not enough, because many CAs give every certificate serverAuth and clientAuth.
 //   - It is a server certificate. The name alone is not enough, because a CA may issue client
 //     certificates for any name.
 
@@ -111,16 +111,16 @@ func userName(cert *x509.Certificate) string {
 	return cmp.Or(cert.Subject.CommonName, Unnamed)
 }
 
-// checkServer returns an error unless the verified chains of a server are those of a node.
-func (s *state) checkServer(chains [][]*x509.Certificate) error {
-	switch name := nameOf(chains[0][0]); {
-	case s.isNode(chains):
-		return nil
-	case !slices.ContainsFunc(chains, isServerChain):
+// checkServer returns an error unless a server's certificate is a node's. crypto/tls has checked
+// the rest of the chain.
+func (s *state) checkServer(leaf *x509.Certificate) error {
+	switch name := nameOf(leaf); {
+	case !isServerChain([]*x509.Certificate{leaf}):
 		return fmt.Errorf("%w: it presented the certificate of user %q", errNotANode, name)
-	default:
+	case !s.isNodeName(name):
 		return fmt.Errorf("%w: it presented a certificate for %q; if that is a node's, add the name to %s in this process's certificate directory", errNotANode, name, nodesFile)
 	}
+	return nil
 }
 
 // checkRename refuses a new certificate with which a running node would stop recognizing the nodes

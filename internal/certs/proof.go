@@ -16,8 +16,8 @@ import (
 // A client with a token has no ca.crt. It normally authenticates a node with the CA that the token
 // pins. After a CA rotation no node has a certificate from that CA, so the node instead proves that
 // it knows the token. Both sides negotiate this with ALPN, and exchange these messages before
-// HTTP/2 begins. The client has no nodes.txt either, so it also requires the proof from a node whose
-// certificate has another name than NodeName.
+// HTTP/2 begins. The client has no nodes.txt either, so it also requires the proof from a node
+// whose certificate has another name than NodeName.
 //
 //	client: kind(1) id(16)    kind is noProof if the pin sufficed; the node then sends nothing
 //	node:   HMAC-SHA256(key, keying material exported from this TLS session)

@@ -54,7 +54,8 @@ func TestLockAndElectionByGRPC(t *testing.T) {
 			err := conn.Invoke(t.Context(), method, req, resp)
 			fmt.Fprintf(&out, "$ %s\n%s %v\n", method, format(resp), err)
 		}
-		do(pb.Lease_LeaseGrant_FullMethodName, &pb.LeaseGrantRequest{ID: 7, TTL: 600}, &pb.LeaseGrantResponse{})
+		do(pb.Lease_LeaseGrant_FullMethodName, &pb.LeaseGrantRequest{ID: 7, TTL: 600},
+			&pb.LeaseGrantResponse{})
 		held, won := &etcdlockpb.LockResponse{}, &etcdlockpb.CampaignResponse{}
 		do(lock+"Lock", &etcdlockpb.LockRequest{Name: name, Lease: 8}, &etcdlockpb.LockResponse{})
 		do(lock+"Lock", &etcdlockpb.LockRequest{Name: name, Lease: 7}, held)

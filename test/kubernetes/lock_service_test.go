@@ -67,6 +67,19 @@ func (c *contenders) call(node int, path string, s *concurrency.Session) error {
 	return nil
 }
 
+// awaitNode waits until a node serves requests.
+func (c *contenders) awaitNode(node int) {
+	c.t.Helper()
+	for ; ; <-time.After(100 * time.Millisecond) {
+		c.must(c.ctx.Err())
+		if resp, err := http.Get("http://" + endpoints[node] + "/health"); err == nil {
+			if _ = resp.Body.Close(); resp.StatusCode == http.StatusOK {
+				return
+			}
+		}
+	}
+}
+
 // enqueue starts a call, and returns once the call has written its key.
 func (c *contenders) enqueue(call func() error) <-chan error {
 	c.t.Helper()
@@ -98,8 +111,8 @@ func (c *contenders) stillWait(calls ...<-chan error) {
 // another node.
 func TestLockWaitersKeepTheirOrderWhileNodesFail(t *testing.T) {
 	c := newContenders(t, "/shared-lock/")
+	healthy(t)
 	for victim, n := range started {
-		healthy(t)
 		survivor := (victim + 1) % len(started)
 		first, second := c.session(), c.session()
 		holder, last := concurrency.NewMutex(c.session(), c.name), concurrency.NewMutex(c.session(), c.name)
@@ -124,13 +137,13 @@ func TestLockWaitersKeepTheirOrderWhileNodesFail(t *testing.T) {
 		c.must(<-library)
 		c.must(last.Unlock(c.ctx))
 		c.must(n.start())
+		c.awaitNode(victim)
 	}
-	healthy(t)
 }
 
 func TestTheElectionServiceSharesAnElectionWithTheLibrary(t *testing.T) {
 	c := newContenders(t, "/shared-election/")
-	healthy(t)
+	c.awaitNode(0)
 	e, candidate := concurrency.NewElection(c.session(), c.name), c.session()
 	c.must(e.Campaign(c.ctx, "library"))
 	service := c.enqueue(func() error { return c.call(0, "election/campaign", candidate) })
