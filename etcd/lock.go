@@ -10,6 +10,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/proto/etcdlockpb"
@@ -82,8 +83,12 @@ func (l *lockService) unlock(
 func (l *lockService) acquire(
 	ctx context.Context, name []byte, lease int64, value []byte,
 ) (*queueEntry, error) {
-	lease, err := l.leaseOrNew(ctx, lease)
+	ctx, release, err := l.retainCaller(ctx)
 	if err != nil {
+		return nil, err
+	}
+	defer release()
+	if lease, err = l.leaseOrNew(ctx, lease); err != nil {
 		return nil, err
 	}
 	e := &queueEntry{name: name, key: fmt.Appendf(nil, "%s/%x", name, lease), lease: lease}
@@ -102,6 +107,21 @@ func (l *lockService) acquire(
 		l.leave(ctx, e)
 	}
 	return e, err
+}
+
+// retainCaller keeps the caller of a JSON request known after that request has ended, because
+// leaving the queue needs the caller's permissions.
+func (l *lockService) retainCaller(
+	ctx context.Context,
+) (_ context.Context, release func(), err error) {
+	caller, passed, err := l.s.calls.find(ctx)
+	if !passed || err != nil {
+		return ctx, func() {}, err
+	}
+	id := l.s.calls.begin(caller)
+	md, _ := metadata.FromIncomingContext(ctx) // returns a copy
+	md.Set(callKey, id)
+	return metadata.NewIncomingContext(ctx, md), func() { l.s.calls.end(id) }, nil
 }
 
 func (l *lockService) leaseOrNew(ctx context.Context, lease int64) (int64, error) {
@@ -231,7 +251,7 @@ func (l *lockService) leave(ctx context.Context, e *queueEntry) {
 	})
 }
 
-// retryIdempotent repeats an idempotent call through overload and the loss of a leader, until ctx ends.
+// retryIdempotent repeats a call through overload and the loss of a leader, until ctx ends.
 func retryIdempotent[Req, Resp any](
 	ctx context.Context, call func(context.Context, Req) (Resp, error), r Req,
 ) (Resp, error) {

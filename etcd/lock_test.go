@@ -3,6 +3,7 @@ package etcd
 import (
 	"context"
 	"fmt"
+	"net"
 	"net/http"
 	"slices"
 	"strings"
@@ -15,6 +16,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -150,6 +153,23 @@ func TestADisconnectedJSONClientLeavesTheLockQueue(t *testing.T) {
 	cancel()
 	<-done
 	wait.For(t, "the call to leave", func() bool { return len(p.queue()) == 1 })
+}
+
+func TestALockRetainsTheCallerOfAnEndedJSONRequest(t *testing.T) {
+	t.Parallel()
+	s := serve(t, newMemory())
+	id := s.calls.begin(httpCaller{})
+	near, _ := net.Pipe()
+	ctx := peer.NewContext(t.Context(), &peer.Peer{Addr: near.LocalAddr()})
+	ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(callKey, id))
+	ctx, release, err := newLockService(s).retainCaller(ctx)
+	expectError(t, "retain", err, nil)
+	s.calls.end(id)
+	_, _, err = s.calls.find(ctx)
+	expectError(t, "find", err, nil)
+	if release(); len(s.calls.callers) > 0 {
+		t.Error("the caller is still registered")
+	}
 }
 
 // A client that times out retries with the same lease, perhaps at another node. The first call's
