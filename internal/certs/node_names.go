@@ -16,7 +16,8 @@ import (
 // certificate is therefore a node's only if both of these hold:
 //
 //   - Its name is the verifier's own node name, or is listed in the verifier's nodes.txt. Key
-//     usages alone are not enough, because many CAs give every certificate serverAuth and clientAuth.
+//     usages alone are not enough, because many CAs give every certificate serverAuth and
+//     clientAuth.
 //   - It is a server certificate. The name alone is not enough, because a CA may issue client
 //     certificates for any name.
 
