@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/internal/reqtrace"
+	"github.com/flotilla-kv/flotilla/proto/etcdlockpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/server/activity"
 )
@@ -129,6 +130,12 @@ func (c *observedCall) end(resp any, err error) {
 	}
 	rec, operation := c.s.cfg.Activity, c.s.operations.of(c.req)
 	now := rec.Now()
+	switch c.req.(type) {
+	case *etcdlockpb.LockRequest, *etcdlockpb.CampaignRequest:
+		// These wait for other clients, which does not make the node slow.
+		operation.Count(c.client, 0, err != nil)
+		return
+	}
 	operation.Count(c.client, now-c.began, err != nil)
 	if c.keyspace != "" {
 		visitKeys(c.req, resp, func(key []byte, write bool) { rec.Access(c.keyspace, key, write) })

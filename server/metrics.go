@@ -27,9 +27,7 @@ func (s *Server) emitProcess(e metrics.Emitter) {
 	p := metrics.Process{
 		Version: s.cfg.Version, Commit: s.cfg.Commit, Ready: n != nil && n.ready.Load(),
 	}
-	if id := s.auth.Identity; id != nil {
-		p.CertificateExpiry = id.Expires()
-	}
+	p.CertificateExpiry = s.auth.CertificateExpiry()
 	e.Process(p)
 	e.Alarms(s.alarms.Active())
 }

@@ -35,6 +35,7 @@ func baseLayers() map[string]string {
 		"proto/metapb":         "",
 		"proto/adminpb":        "proto/metapb",
 		"proto/repairpb":       "proto/metapb",
+		"proto/etcdlockpb":     "",
 		"proto/framecodec":     "",
 		"internal/access":      "proto/kv proto/metapb proto/adminpb",
 		"internal/alarm":       "",
@@ -84,7 +85,7 @@ func storageLayers() map[string]string {
 		"placement/sim":       leaves + " placement placement/meta",
 		"etcd/dbfile":         "",
 		"etcd/keyspace":       "ranges/procedure proto/kv proto/metapb internal/hlc internal/version",
-		"etcd":                leaves + " etcd/keyspace etcd/dbfile internal/access internal/certs server/activity",
+		"etcd":                leaves + " etcd/keyspace etcd/dbfile internal/access internal/certs proto/etcdlockpb server/activity",
 	}
 }
 
