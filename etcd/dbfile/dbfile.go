@@ -2,8 +2,8 @@
 // writes and "snapshot restore" reads.
 //
 // The file is a bbolt database. The bucket "key" stores each change under its revision, "lease"
-// stores the leases, and "meta" stores the compaction revision. A snapshot has the SHA-256 of the
-// database appended.
+// stores the leases, and "meta" stores the compaction revision. Three more buckets store users and
+// roles (auth.go). A snapshot has the SHA-256 of the database appended.
 package dbfile
 
 import (
@@ -11,32 +11,32 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/flotilla-kv/flotilla/etcd/rbac"
 )
 
-// Contents holds the keys and leases of an etcd database at its latest revision.
+// Contents holds the keys, leases, users and roles of an etcd database at its latest revision.
 type Contents struct {
 	Revision int64
 	Keys     []*mvccpb.KeyValue // in revision order
 	Leases   map[int64]int64    // TTL in seconds, by lease ID
-
-	// Users and roles are only counted; their records are not read.
-	AuthEnabled  bool
-	Users, Roles int
+	Auth     rbac.State
 }
 
 const (
-	bucketKey   = "key"
-	bucketMeta  = "meta"
-	bucketLease = "lease"
-	bucketAuth  = "auth"
-	bucketUsers = "authUsers"
-	bucketRoles = "authRoles"
-	authEnabled = "authEnabled"
-	compactedAt = "finishedCompactRev"
-	compactsAt  = "scheduledCompactRev"
-	revisionLen = 17 // main revision, '_', sub revision
-	tombstone   = 't'
-	fileMode    = 0o600
+	bucketKey    = "key"
+	bucketMeta   = "meta"
+	bucketLease  = "lease"
+	bucketAuth   = "auth"
+	bucketUsers  = "authUsers"
+	bucketRoles  = "authRoles"
+	authEnabled  = "authEnabled"
+	authRevision = "authRevision"
+	compactedAt  = "finishedCompactRev"
+	compactsAt   = "scheduledCompactRev"
+	revisionLen  = 17 // main revision, '_', sub revision
+	tombstone    = 't'
+	fileMode     = 0o600
 )
 
 func revisionKey(main int64, sub uint64) []byte {

@@ -173,8 +173,9 @@ func (c *Contents) read(tx *bbolt.Tx, visit VisitFunc) error {
 			c.Revision = max(c.Revision, int64(binary.BigEndian.Uint64(at)))
 		}
 	}
-	c.AuthEnabled = bytes.Equal(get(tx, bucketAuth, authEnabled), []byte{1})
-	c.Users, c.Roles = count(tx, bucketUsers), count(tx, bucketRoles)
+	if err := readAuth(tx, &c.Auth); err != nil {
+		return fmt.Errorf("%w (%w)", ErrDamaged, err)
+	}
 	if err := c.readKeys(tx.Bucket([]byte(bucketKey)), visit); err != nil {
 		return err
 	}
@@ -200,13 +201,6 @@ func get(tx *bbolt.Tx, bucket, key string) []byte {
 		return b.Get([]byte(key))
 	}
 	return nil
-}
-
-func count(tx *bbolt.Tx, bucket string) int {
-	if b := tx.Bucket([]byte(bucket)); b != nil {
-		return b.Stats().KeyN
-	}
-	return 0
 }
 
 func (c *Contents) readKeys(keys *bbolt.Bucket, visit VisitFunc) error {

@@ -7,8 +7,11 @@ import (
 	"testing"
 
 	"go.etcd.io/bbolt"
+	"go.etcd.io/etcd/api/v3/authpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/flotilla-kv/flotilla/etcd/rbac"
 )
 
 type dbRecord struct {
@@ -65,11 +68,12 @@ func TestAuthenticationDataIsCounted(t *testing.T) {
 	t.Parallel()
 	c, err := readUnverified(database(t,
 		dbRecord{bucketAuth, []byte(authEnabled), []byte{1}},
-		dbRecord{bucketUsers, []byte("root"), []byte("x")},
-		dbRecord{bucketUsers, []byte("ann"), []byte("x")},
-		dbRecord{bucketRoles, []byte("root"), []byte("x")},
+		dbRecord{bucketUsers, []byte("root"), rbac.Marshal(&authpb.User{Name: []byte("root")})},
+		dbRecord{bucketUsers, []byte("ann"), rbac.Marshal(&authpb.User{Name: []byte("ann")})},
+		dbRecord{bucketRoles, []byte("root"), rbac.Marshal(&authpb.Role{Name: []byte("root")})},
 	))
-	if err != nil || !c.AuthEnabled || c.Users != 2 || c.Roles != 1 || len(c.Keys) != 1 {
+	if err != nil || !c.Auth.Enabled || len(c.Auth.Users) != 2 || c.Auth.Role("root") == nil ||
+		len(c.Keys) != 1 {
 		t.Errorf("%+v, %v", c, err)
 	}
 }

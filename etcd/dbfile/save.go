@@ -8,6 +8,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/flotilla-kv/flotilla/etcd/rbac"
 )
 
 // Saved summarizes a snapshot.
@@ -76,6 +79,9 @@ func save(path string, query QueryFunc) (s Saved, err error) {
 			if err = listLeases(query, timestamp, attached); err != nil {
 				break
 			}
+			if err = saveAuth(query, timestamp, w); err != nil {
+				break
+			}
 			return s, w.Close(attached)
 		}
 		request.Key = append(bytes.Clone(page.Kvs[len(page.Kvs)-1].Key), 0)
@@ -84,6 +90,16 @@ func save(path string, query QueryFunc) (s Saved, err error) {
 		err = errors.Join(err, w.Abort())
 	}
 	return s, err
+}
+
+func saveAuth(query QueryFunc, timestamp uint64, w *Writer) error {
+	response := &wrapperspb.BytesValue{}
+	_, err := query(&pb.AuthStatusRequest{}, response, timestamp)
+	state, err := rbac.DecodeQuery(response.Value, err)
+	if err != nil {
+		return err
+	}
+	return w.SetAuth(state)
 }
 
 // listLeases adds the existing leases and their TTLs to leases.

@@ -7,6 +7,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/flotilla-kv/flotilla/etcd/rbac"
 )
 
 var errMalformed = errors.New("malformed keyspace row or request")
@@ -35,6 +37,31 @@ const (
 	codeImportConflict
 )
 
+// Codes about users and roles.
+const (
+	codeAuthChanged errorCode = 32 + iota
+	codeDenied
+	codeAuthTooLarge
+	codeAuthFirst // of authErrors
+)
+
+// authErrors returns the errors of the Auth API in the order of their codes.
+func authErrors() []error {
+	return []error{
+		rpctypes.ErrGRPCRootUserNotExist, rpctypes.ErrGRPCRootRoleNotExist,
+		rpctypes.ErrGRPCUserAlreadyExist, rpctypes.ErrGRPCUserEmpty, rpctypes.ErrGRPCUserNotFound,
+		rpctypes.ErrGRPCRoleAlreadyExist, rpctypes.ErrGRPCRoleEmpty, rpctypes.ErrGRPCRoleNotFound,
+		rpctypes.ErrGRPCRoleNotGranted, rpctypes.ErrGRPCPermissionNotGiven,
+		rpctypes.ErrGRPCPermissionNotGranted, rpctypes.ErrGRPCInvalidAuthMgmt,
+	}
+}
+
+// ErrAuthChanged is the response to a request whose Guard is out of date. The request had no
+// effect.
+//
+//lint:allow package-var an immutable error value
+var ErrAuthChanged = rpctypes.ErrGRPCAuthOldRevision
+
 // err returns the error that etcd clients expect for the code.
 func (f errorCode) err() error {
 	switch f {
@@ -60,6 +87,15 @@ func (f errorCode) err() error {
 		return status.Error(codes.Unavailable, "etcdserver: the keyspace is being restored, or a snapshot is being imported into it: wait for \"flotilla restore\" or \"flotilla etcd import\", or rerun it if it failed")
 	case codeImportConflict:
 		return status.Error(codes.Aborted, "another import or restore of the keyspace has started, or the keyspace was deleted or recovered")
+	case codeAuthChanged:
+		return ErrAuthChanged
+	case codeDenied:
+		return rpctypes.ErrGRPCPermissionDenied
+	case codeAuthTooLarge:
+		return status.Error(codes.ResourceExhausted, "etcdserver: "+rbac.ErrTooLarge.Error())
+	}
+	if list := authErrors(); f >= codeAuthFirst && int(f-codeAuthFirst) < len(list) {
+		return list[f-codeAuthFirst]
 	}
 	return rpctypes.ErrGRPCCorrupt // or a code from a newer node
 }

@@ -34,23 +34,31 @@ type query struct {
 }
 
 // Query implements procedure.Interpreter.
-func (l Interpreter) Query(head, request []byte, past procedure.Past) ([]byte, error) {
-	if len(request) == 0 {
-		return nil, errMalformed
+func (l Interpreter) Query(head, guarded []byte, past procedure.Past) ([]byte, error) {
+	guard, request, err := cutGuard(guarded)
+	if err != nil {
+		return nil, err
 	}
 	if request[0] == kindTxn {
-		return l.queryTxn(head, request, past)
+		return l.queryTxn(head, guarded, past)
 	}
-	value, _ := past.At(past.Now()).Get(head)
+	rows := past.At(past.Now())
+	value, _ := rows.Get(head)
 	now, err := DecodeHead(value)
 	if err != nil {
 		return nil, err
 	}
 	if kind := request[0]; now.Loading != 0 &&
-		kind != kindStatus && kind != kindGet && kind != kindReplace {
+		kind != kindStatus && kind != kindGet && kind != kindReplace && kind != kindAuth {
 		return encodeResponse(codeImporting, nil), nil
 	}
-	q := &query{head: head, past: past, now: now, counts: l.Counts}
+	if code := guard.check(request[0], rows, head, &now); code != codeOK {
+		return encodeResponse(code, nil), nil
+	}
+	return l.answer(&query{head: head, past: past, now: now, counts: l.Counts}, request)
+}
+
+func (l Interpreter) answer(q *query, request []byte) (_ []byte, err error) {
 	read := func(m proto.Message) {
 		if err == nil {
 			err = proto.Unmarshal(request[1:], m)
@@ -83,7 +91,9 @@ func (l Interpreter) Query(head, request []byte, past procedure.Past) ([]byte, e
 		read(r)
 		m = q.hash(r)
 	case kindGet:
-		m = now.settings()
+		m = q.now.settings()
+	case kindAuth:
+		m = q.auth()
 	case kindReplace:
 		var p *Page
 		if _, p, err = decodePage(request[1:]); err == nil {
@@ -191,11 +201,12 @@ func (q *query) each(
 	rows.Scan(from, to, expect, func(key, value []byte) bool { return visit(key[prefix:], value) })
 }
 
+// status describes the keyspace. Its RaftIndex field carries Head.AuthRevision; see AuthDigest.
 func (q *query) status(quota int64) *pb.StatusResponse {
 	size := q.past.At(q.past.Now()).Size()
 	resp := &pb.StatusResponse{
 		Header: q.header(), DbSize: size, DbSizeInUse: size,
-		DbSizeQuota: cmp.Or(q.now.Quota, quota),
+		DbSizeQuota: cmp.Or(q.now.Quota, quota), RaftIndex: uint64(q.now.AuthRevision),
 	}
 	if q.now.Full {
 		resp.Errors = []string{"NOSPACE"}

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/flotilla-kv/flotilla/etcd/rbac"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges/procedure"
@@ -38,6 +39,11 @@ const (
 
 	kindBeginReplace = 11 // wrapperspb.UInt64Value
 	kindReplace      = 12 // see Page.Replace; also a query
+
+	kindGuard       = 32 // see Guard.Wrap; precedes another request
+	kindChangeAuth  = 33 // see ChangeAuth
+	kindReplaceAuth = 34 // see ReplaceAuth
+	kindAuth        = 35 // pb.AuthStatusRequest; see AuthQuery
 )
 
 // MaxResponseBytes bounds a response, which must fit into one frame between nodes. A request with a
@@ -80,6 +86,8 @@ func Encode(m proto.Message) []byte {
 		kind = kindBefore
 	case *pb.HashKVRequest:
 		kind = kindHash
+	case *pb.AuthStatusRequest:
+		kind = kindAuth
 	}
 	return encodeAs(kind, m)
 }
@@ -91,8 +99,10 @@ func Kind(request []byte) string {
 		kindGrant: "grant lease", kindRevoke: "revoke lease", kindExpire: "revoke lease",
 		kindAlarm: "alarm", kindLoad: "import", kindSet: "settings",
 		kindBeginReplace: "restore", kindReplace: "restore",
+		kindChangeAuth: "change users or roles", kindReplaceAuth: "replace users and roles",
 	}
-	if len(request) == 0 {
+	_, request, err := cutGuard(request)
+	if err != nil {
 		return "unknown"
 	}
 	return cmp.Or(names[request[0]], "unknown")
@@ -126,10 +136,11 @@ type Interpreter struct {
 
 // Parse implements procedure.Interpreter.
 func (l Interpreter) Parse(head, request []byte) (procedure.Procedure, error) {
-	if len(request) == 0 {
-		return nil, errMalformed
+	guard, request, err := cutGuard(request)
+	if err != nil {
+		return nil, err
 	}
-	t := &statement{head: head, quota: l.Quota}
+	t := &statement{head: head, quota: l.Quota, kind: request[0], guard: guard}
 	var m proto.Message
 	switch request[0] {
 	case kindPut:
@@ -174,6 +185,8 @@ func (l Interpreter) Parse(head, request []byte) (procedure.Procedure, error) {
 		t.scans = r.GetRemoved
 	case kindBeginReplace, kindReplace:
 		return t.parseReplace(request)
+	case kindChangeAuth, kindReplaceAuth:
+		return t.parseAuth(request)
 	default:
 		return nil, fmt.Errorf("unknown request kind %d: upgrade this node", request[0])
 	}
@@ -208,6 +221,8 @@ func (t *statement) parseReplace(request []byte) (procedure.Procedure, error) {
 type statement struct {
 	head  []byte
 	quota int64
+	kind  byte
+	guard *Guard // may be nil
 	run   func(*txn) proto.Message
 	scans func() bool     // nil means false
 	reads func() [][]byte // nil means only the head
@@ -230,7 +245,7 @@ func (t *statement) Reads() [][]byte {
 }
 
 // Scans implements procedure.Procedure.
-func (t *statement) Scans() bool { return t.scans != nil && t.scans() }
+func (t *statement) Scans() bool { return t.scans != nil && t.scans() || t.guard.scans() }
 
 // Run implements procedure.Procedure.
 func (t *statement) Run(rows procedure.Rows) procedure.Result {
@@ -244,8 +259,14 @@ func (t *statement) Run(rows procedure.Rows) procedure.Result {
 		// An expiry would delete only those keys of the lease that are loaded already.
 		return procedure.Result{Answer: encodeResponse(codeImporting, nil), Postponed: t.expires}
 	}
+	if code := t.guard.check(t.kind, rows, t.head, &before); code != codeOK {
+		return procedure.Result{Answer: encodeResponse(code, nil)}
+	}
 	x.before, x.now = before, before
 	m := t.run(x)
+	if t.kind == kindSet && x.now.Removed && t.Scans() { // the request deletes the keyspace
+		x.writeAuth(&rbac.State{})
+	}
 	answer := encodeResponse(x.code, m)
 	x.fail(errorCode(answer[0])) // the response may be too large
 	if x.code != codeOK {

@@ -11,6 +11,9 @@ import (
 
 // Row kinds.
 const (
+	tagAuth     = 'A' // see auth.go
+	tagRole     = 'R'
+	tagUser     = 'U'
 	tagAttached = 'a'
 	tagKey      = 'k'
 	tagLease    = 'l'

@@ -4,14 +4,17 @@ package keyspaceclient
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/etcd/rbac"
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -19,12 +22,12 @@ import (
 
 // Call sends a request whose key is a keyspace's head, and decodes the response. It returns the
 // timestamp of a query or of a write. A procedure that was only partly applied is resent until it
-// is complete.
+// is complete. The keyspace's own users and roles do not restrict the request.
 func Call(
 	ctx context.Context, c *client.Client, request *kv.Request, into proto.Message,
 ) (hlc.Timestamp, error) {
 	name := string(request.Key[1 : len(request.Key)-1])
-	for {
+	for guarded := false; ; {
 		r, err := clienthook.Raw(c).Do(ctx, request)
 		switch {
 		case err != nil || r.Code == kv.CodeUnavailable:
@@ -40,11 +43,28 @@ func Call(
 		case r.Count > 0:
 			continue
 		}
-		if err := keyspace.DecodeResponse(r.Value, into); err != nil {
+		switch err := keyspace.DecodeResponse(r.Value, into); {
+		case errors.Is(err, keyspace.ErrAuthChanged) && !guarded:
+			// Leaders of earlier releases reject guards, so one is added only when it is needed.
+			request, guarded = &kv.Request{
+				Verb: request.Verb, Flags: request.Flags, Key: request.Key, Limit: request.Limit,
+				Timestamp: request.Timestamp,
+				Value:     (&keyspace.Guard{Digest: keyspace.Unchecked}).Wrap(request.Value),
+			}, true
+			continue
+		case err != nil:
 			return 0, etcdError{name, err}
 		}
 		return r.Timestamp, nil
 	}
+}
+
+// Auth returns the users and roles of a keyspace.
+func Auth(ctx context.Context, c *client.Client, head []byte) (*rbac.State, error) {
+	response := &wrapperspb.BytesValue{}
+	query := &kv.Request{Verb: kv.VerbAsk, Key: head, Value: keyspace.AuthQuery()}
+	_, err := Call(ctx, c, query, response)
+	return rbac.DecodeQuery(response.Value, err)
 }
 
 // etcdError wraps an error that an etcd client would receive.

@@ -15,6 +15,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	model "github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/etcd/keyspaceclient"
+	"github.com/flotilla-kv/flotilla/etcd/rbac"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -45,7 +46,8 @@ type Options struct {
 	// below the source's revision. It is raised if the destination has already reached it.
 	Revision int64
 	// KeepSettings keeps the destination's quota, retention and alarm. Otherwise the source's quota
-	// and retention are set, and the alarm is cleared.
+	// and retention are set, and the alarm is cleared. It also keeps the destination's users and
+	// roles if the source has none.
 	KeepSettings bool
 	// Timeout limits each request, not the whole load.
 	Timeout time.Duration
@@ -82,8 +84,8 @@ func Stat(ctx context.Context, c *client.Client, name string) (State, error) {
 }
 
 // Load makes a keyspace equal to a source: its keys with their revisions, its leases with their
-// whole TTL, and its settings. It does not close the source. The package comment describes what
-// clients see meanwhile.
+// whole TTL, its users and roles, and its settings. It does not close the source. The package
+// comment describes what clients see meanwhile.
 func Load(ctx context.Context, c *client.Client, source rows.Iterator, o Options) (Result, error) {
 	r, err := openSource(source)
 	if err != nil {
@@ -205,6 +207,9 @@ func (l *loader) stat(ctx context.Context) (State, error) {
 
 // finish applies the settings, raises the revision and admits clients.
 func (l *loader) finish(ctx context.Context, r *reader) error {
+	if err := l.replaceAuth(ctx, &r.auth); err != nil {
+		return err
+	}
 	if !l.o.KeepSettings {
 		settings := &metapb.KeyspaceSettings{
 			QuotaBytes: &r.info.Quota, KeepSeconds: &r.info.Retention,
@@ -229,6 +234,23 @@ func (l *loader) finish(ctx context.Context, r *reader) error {
 	done := &pb.RangeResponse{}
 	err := l.run(ctx, model.FinishImport(l.id, revision), done)
 	l.result.Revision = done.GetHeader().GetRevision()
+	return err
+}
+
+// replaceAuth gives the destination the source's users and roles. It sends no change unless one is
+// needed, because clusters of earlier releases reject it.
+func (l *loader) replaceAuth(ctx context.Context, source *rbac.State) error {
+	if source.Empty() {
+		if l.o.KeepSettings {
+			return nil
+		}
+		ctx, cancel := context.WithTimeout(ctx, cmp.Or(l.o.Timeout, DefaultTimeout))
+		defer cancel()
+		if now, err := keyspaceclient.Auth(ctx, l.c, l.head); err != nil || now.Empty() {
+			return err
+		}
+	}
+	_, err := l.call(ctx, kv.VerbRun, model.ReplaceAuth(source), &pb.ResponseHeader{})
 	return err
 }
 

@@ -49,6 +49,10 @@ func OpenSnapshot(
 	for id, ttl := range c.Leases {
 		err = cmp.Or(err, add(model.LeaseContent(id, ttl), false))
 	}
+	err = cmp.Or(err, c.Auth.Check())
+	for _, r := range model.AuthContent(&c.Auth) {
+		err = cmp.Or(err, add(r, false))
+	}
 	if err = cmp.Or(err, add(model.HeadContent(c.Revision), false)); err != nil {
 		return nil, c, errors.Join(err, sorter.Close())
 	}
@@ -109,6 +113,9 @@ func writeSnapshot(
 		}
 		return nil
 	})
+	if err == nil {
+		err = w.SetAuth(&r.auth)
+	}
 	if err != nil {
 		return Info{}, errors.Join(err, w.Abort())
 	}

@@ -9,6 +9,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	model "github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/etcd/rbac"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges/procedure"
@@ -153,7 +154,8 @@ type reader struct {
 	state      model.Head
 	start, end []byte // model.ContentSpan
 	previous   []byte
-	info       Info // the counts cover the rows that next has returned
+	auth       rbac.State // complete once next has returned, because its rows come first
+	info       Info       // the counts cover the rows that next has returned
 }
 
 // newReader reads the head of a source.
@@ -211,7 +213,13 @@ func (r *reader) next() (procedure.Row, *mvccpb.KeyValue, error) {
 		if bytes.Compare(key, r.end) >= 0 {
 			return procedure.Row{}, nil, io.EOF
 		}
-		if row.Deleted || bytes.Compare(key, r.start) < 0 {
+		if row.Deleted {
+			continue
+		}
+		if bytes.Compare(key, r.start) < 0 {
+			if model.DecodeAuthContent(&r.auth, key, row.Value) != nil {
+				return procedure.Row{}, nil, r.malformed("a user or role cannot be decoded")
+			}
 			continue
 		}
 		entry, err := model.DecodeContent(key, row.Value)

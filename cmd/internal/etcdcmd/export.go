@@ -17,8 +17,8 @@ func exportCommand(a *cli.App) *cobra.Command {
 		Use:   "export NAME FILE",
 		Short: "Save a keyspace as an etcd snapshot",
 		Long: `Save the current state of a keyspace as a snapshot that "etcdutl snapshot restore" can restore.
-The snapshot contains the keys, their revisions and the leases, but no history. FILE is created
-only when the snapshot is complete.`,
+The snapshot contains the keys with their revisions, the leases, and the users and roles with
+their password hashes, but no history. FILE is created only when the snapshot is complete.`,
 		Args: cli.ExactArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if _, err := os.Stat(args[1]); err == nil {

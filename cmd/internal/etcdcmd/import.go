@@ -36,7 +36,8 @@ If clients kept writing after the snapshot was taken, they have seen later revis
 --bump-revision with more than the number of those writes. The keyspace then continues above them,
 and watchers get a compaction error and list their keys again.
 
-Users and roles are not imported: grant permissions with flotilla access grant.
+Users keep their passwords and roles, and authentication is enabled if it was in the snapshot. If
+the snapshot has no users or roles, the keyspace keeps its own.
 
 The snapshot must match its checksum. The file member/snap/db from a stopped etcd's data directory
 has no checksum, and requires --skip-hash-check. A large snapshot is sorted in $TMPDIR.
@@ -102,21 +103,13 @@ func (f *importFlags) run(ctx context.Context, a *cli.App, name, path string) er
 	keyspaceClient{c, kv.KeyspaceHead(name)}.awaitListed(ctx)
 	a.Logf("OK  imported %d keys and %d leases at revision %d into keyspace %s", loaded.Keys,
 		loaded.Leases, loaded.Revision, name)
-	if text := authWarning(&contents, name); text != "" {
-		a.Logf("warning  %s", text)
+	if auth := &contents.Auth; !auth.Empty() {
+		state := "disabled"
+		if auth.Enabled {
+			state = "enabled"
+		}
+		a.Logf("OK  imported %s and %s; authentication is %s",
+			humanize.Plural(len(auth.Users), "user"), humanize.Plural(len(auth.Roles), "role"), state)
 	}
 	return nil
-}
-
-// authWarning describes the authentication data that the import ignores, or returns "" if the
-// snapshot has none.
-func authWarning(c *dbfile.Contents, name string) string {
-	what := humanize.Plural(c.Users, "user") + " and " + humanize.Plural(c.Roles, "role")
-	switch {
-	case c.AuthEnabled:
-		return fmt.Sprintf("the snapshot had authentication enabled, but its %s were not imported: only this cluster's permissions protect the keys, and without TLS anyone can read them; see flotilla access grant USER read,write --keyspace %s", what, name)
-	case c.Users+c.Roles > 0:
-		return fmt.Sprintf("the snapshot's %s were not imported (authentication was disabled)", what)
-	}
-	return ""
 }
