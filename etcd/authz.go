@@ -14,13 +14,15 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/flotilla-kv/flotilla/etcd/rbac"
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/certs"
 	"github.com/flotilla-kv/flotilla/internal/reqtrace"
 )
 
-// This file implements authorization for clusters with certificates. Permissions apply to a whole
-// keyspace. Every call passes through authorize, and unknown calls require a cluster administrator.
+// This file admits calls in clusters with certificates. Every call passes through authorize, which
+// requires a grant on the whole keyspace, or a user of the keyspace itself. Unknown calls require a
+// cluster administrator. The methods then authorize each request (auth_check.go).
 
 // Authenticator identifies callers.
 type Authenticator interface {
@@ -43,14 +45,22 @@ const clusterAdmin = access.Permissions(0)
 func requiredPermissions(req any) access.Permissions {
 	switch r := req.(type) {
 	case *pb.RangeRequest, *pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest, *pb.HashRequest,
-		*pb.HashKVRequest, *pb.MemberListRequest, *pb.StatusRequest, *pb.AuthStatusRequest:
+		*pb.HashKVRequest, *pb.MemberListRequest, *pb.StatusRequest, *pb.AuthStatusRequest,
+		*pb.WatchCreateRequest, *pb.SnapshotRequest:
 		return access.Read
+	case *pb.AuthEnableRequest, *pb.AuthDisableRequest, *pb.AuthUserAddRequest,
+		*pb.AuthUserGetRequest, *pb.AuthUserListRequest, *pb.AuthUserDeleteRequest,
+		*pb.AuthUserChangePasswordRequest, *pb.AuthUserGrantRoleRequest,
+		*pb.AuthUserRevokeRoleRequest, *pb.AuthRoleAddRequest, *pb.AuthRoleGetRequest,
+		*pb.AuthRoleListRequest, *pb.AuthRoleDeleteRequest, *pb.AuthRoleGrantPermissionRequest,
+		*pb.AuthRoleRevokePermissionRequest:
+		return access.Admin
 	case *pb.PutRequest:
 		if r.PrevKv || r.IgnoreValue || r.IgnoreLease {
 			return access.Read | access.Write
 		}
 		return access.Write
-	case *pb.LeaseGrantRequest:
+	case *pb.LeaseGrantRequest, *pb.LeaseKeepAliveRequest:
 		return access.Write
 	case *pb.DeleteRangeRequest, *pb.CompactionRequest, *pb.LeaseRevokeRequest,
 		*pb.DefragmentRequest:
@@ -99,6 +109,13 @@ func streamPermissions(method string) access.Permissions {
 	return clusterAdmin
 }
 
+// isRecipe reports whether a method belongs to the Lock or Election service. Those call the other
+// methods, which authorize each step.
+func isRecipe(method string) bool {
+	return strings.HasPrefix(method, "/v3lockpb.Lock/") ||
+		strings.HasPrefix(method, "/v3electionpb.Election/")
+}
+
 // authorize checks that the caller has the needed permissions, and returns a context that carries
 // the selected keyspace. It also returns a caller who is denied.
 func (s *Server) authorize(
@@ -116,11 +133,54 @@ func (s *Server) authorize(
 		return ctx, nil, status.Error(codes.Unavailable, "etcdserver: the node has just started and has not loaded the access list yet")
 	}
 	name := s.selectKeyspace(ctx, perms)
-	if !permits(perms, name, need) {
-		s.cfg.Auth.Refused(ctx, perms.Name(), method, "permission denied in keyspace "+name)
-		return ctx, caller, rpctypes.ErrGRPCPermissionDenied
+	if need == clusterAdmin && isRecipe(method) {
+		need = access.Read
 	}
-	return context.WithValue(ctx, keyspaceKey{}, name), caller, nil
+	admitted := context.WithValue(context.WithValue(ctx, keyspaceKey{}, name), callerKey{}, caller)
+	if permits(perms, name, need) {
+		return admitted, caller, nil
+	}
+	err = rpctypes.ErrGRPCPermissionDenied
+	if need != clusterAdmin {
+		err = s.admitKeyspaceUser(admitted, caller)
+	}
+	if err == nil {
+		return context.WithValue(admitted, keyspaceUserKey{}, true), caller, nil
+	}
+	if errors.Is(err, rpctypes.ErrGRPCPermissionDenied) {
+		s.cfg.Auth.Refused(ctx, perms.Name(), method, "permission denied in keyspace "+name)
+	}
+	return ctx, caller, err
+}
+
+// keyspaceUserKey marks the context of a call that admitKeyspaceUser has admitted.
+type keyspaceUserKey struct{}
+
+// admitKeyspaceUser returns nil if the keyspace has authentication enabled and knows the caller.
+func (s *Server) admitKeyspaceUser(ctx context.Context, caller *access.Caller) error {
+	denied := rpctypes.ErrGRPCPermissionDenied
+	if caller == s.guest {
+		denied = rpctypes.ErrGRPCInvalidAuthToken
+	}
+	knows := func(v *authView) bool {
+		if v == nil {
+			return false
+		}
+		who, _ := s.identify(ctx, v)
+		return who.user != nil
+	}
+	head, err := s.headOf(ctx)
+	if err != nil {
+		return denied
+	}
+	if knows(s.auth.get(head)) {
+		return nil
+	}
+	v, _, err := s.currentAuth(allowLocalRead(ctx), head)
+	if err == nil && !knows(v) {
+		return denied
+	}
+	return err
 }
 
 func permits(perms *access.Set, name string, need access.Permissions) bool {
@@ -139,13 +199,19 @@ func (s *Server) selectKeyspace(ctx context.Context, perms *access.Set) string {
 	if name, ok := keyspaceOf(hostOf(ctx)); ok {
 		return name
 	}
+	if perms != nil && perms.Name() == "" { // a guest, whose certificate no longer counts
+		token, _ := tokenOf(ctx)
+		if name, ok := rbac.TokenKeyspace(token); ok {
+			return name
+		}
+	}
 	if own := perms.Keyspaces(); len(own) == 1 && perms.Global()&access.Admin == 0 {
 		return own[0]
 	}
 	return DefaultKeyspace
 }
 
-// caller authenticates a call. etcd clients send tokens under their own metadata keys.
+// caller authenticates a call. A keyspace's token yields s.guest, and is verified later.
 func (s *Server) caller(ctx context.Context) (*access.Caller, error) {
 	if s.cfg.Auth == nil {
 		return nil, nil
@@ -153,19 +219,21 @@ func (s *Server) caller(ctx context.Context) (*access.Caller, error) {
 	if call, passed, err := s.calls.find(ctx); passed {
 		return call.by, err
 	}
-	md, _ := metadata.FromIncomingContext(ctx)
-	shown := append(md.Get(rpctypes.TokenFieldNameGRPC), md.Get(rpctypes.TokenFieldNameSwagger)...)
-	if len(shown) > 0 {
-		ctx = withToken(ctx, strings.TrimPrefix(shown[0], certs.Bearer))
+	token, shown := tokenOf(ctx)
+	if _, ofKeyspace := rbac.TokenKeyspace(token); ofKeyspace {
+		return s.guest, s.checkEncrypted(ctx)
+	}
+	if shown {
+		ctx = withToken(ctx, token)
 	}
 	caller, err := s.cfg.Auth.Caller(ctx)
 	switch {
 	case status.Code(err) != codes.Unauthenticated:
 		return caller, err
-	case len(shown) > 0:
+	case shown:
 		return nil, rpctypes.ErrGRPCInvalidAuthToken // makes clients log in again
 	}
-	return nil, status.Error(codes.Unauthenticated, "etcdserver: not authenticated: connect with TLS, and use a certificate of this cluster or a user name with a token as the password")
+	return nil, status.Error(codes.Unauthenticated, "etcdserver: not authenticated: connect with TLS, and use a certificate of this cluster or log in with a user name and password")
 }
 
 // withToken returns a context that carries a token the way Flotilla's native clients send it.
@@ -192,7 +260,11 @@ func (s *Server) unary(
 	case *pb.AuthenticateRequest:
 		return handle(ctx, req)
 	case *healthpb.HealthCheckRequest: // open to every user, like /health
-		if _, err := s.caller(ctx); err != nil {
+		caller, err := s.caller(ctx)
+		if err == nil && caller == s.guest {
+			_, _, err = s.authorize(ctx, info.FullMethod, access.Read)
+		}
+		if err != nil {
 			return nil, err
 		}
 		return handle(ctx, req)
@@ -215,6 +287,9 @@ func (s *Server) unary(
 
 // rateLimitKey returns the name of the rate limit bucket for a call.
 func (s *Server) rateLimitKey(ctx context.Context, caller *access.Caller) string {
+	if caller == s.guest {
+		return admittedKeyspace(ctx)
+	}
 	if caller != nil {
 		return "user " + caller.Permissions().Name()
 	}
@@ -242,8 +317,12 @@ func (s *Server) stream(
 	ctx, end := context.WithCancelCause(context.WithValue(ctx, userKey{}, caller.Name()))
 	defer end(nil)
 	name, _ := ctx.Value(keyspaceKey{}).(string)
+	if isRecipe(info.FullMethod) {
+		need = access.Read
+	}
+	ofKeyspace := ctx.Value(keyspaceUserKey{}) != nil // the methods check such a user's roles
 	look := func() {
-		if !permits(caller.Permissions(), name, need) {
+		if !permits(caller.Permissions(), name, need) && !(ofKeyspace && caller.Valid()) {
 			end(errPermissionRevoked)
 		}
 	}

@@ -41,6 +41,7 @@ type gatewayCalls struct {
 type httpCaller struct {
 	by     *access.Caller // nil is unrestricted
 	client *activity.Client
+	peer   *peer.Peer
 }
 
 func (c *gatewayCalls) begin(by httpCaller) (id string) {
@@ -87,9 +88,10 @@ type callID struct{}
 // authenticateHTTP rejects unauthenticated requests, except for logins, and registers the others.
 func (s *Server) authenticateHTTP(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		by, err := s.caller(httpCallContext(r.Context(), r))
+		ctx := httpCallContext(r.Context(), r)
+		by, err := s.caller(ctx)
 		if err != nil && r.URL.Path == "/v3/auth/authenticate" && r.TLS != nil {
-			by, err = new(access.Guard).Caller("", nil, nil), nil // a caller without permissions
+			by, err = s.guest, nil
 		}
 		if err != nil {
 			w.Header().Set("Content-Type", "application/json")
@@ -101,6 +103,7 @@ func (s *Server) authenticateHTTP(next http.Handler) http.Handler {
 			return
 		}
 		call := httpCaller{by: by}
+		call.peer, _ = peer.FromContext(ctx)
 		if a, ok := r.Context().Value(http.LocalAddrContextKey).(*clientAddr); ok {
 			call.client = a.client
 		}

@@ -63,6 +63,9 @@ func (s *Server) DeleteRange(
 func (s *Server) Compact(
 	ctx context.Context, r *pb.CompactionRequest,
 ) (*pb.CompactionResponse, error) {
+	if _, err := s.authorizeNow(ctx, r); err != nil {
+		return nil, err
+	}
 	resp := &pb.CompactionResponse{}
 	if err := s.execute(ctx, r, resp, kv.FlagDelete); err != nil {
 		return nil, err

@@ -92,7 +92,7 @@ func (s *Server) LeaseKeepAlive(
 		select {
 		case r := <-requests:
 			call := s.observeOnStream(ctx, r)
-			err = s.renew(call, stream, head, r.ID)
+			err = s.renew(call, stream, head, r)
 			call.end(nil, err)
 		case err = <-monitored.ended:
 		case <-ctx.Done():
@@ -113,13 +113,18 @@ func (s *Server) LeaseKeepAlive(
 
 // renew renews a lease and sends the response.
 func (s *Server) renew(
-	ctx context.Context, stream pb.Lease_LeaseKeepAliveServer, head []byte, id int64,
+	ctx context.Context, stream pb.Lease_LeaseKeepAliveServer, head []byte,
+	r *pb.LeaseKeepAliveRequest,
 ) error {
 	// Read the revision first, so that the lease is known to have existed at that revision.
 	now, err := s.queryStatus(ctx, head)
+	if err == nil {
+		err = s.authorizeAt(context.WithValue(ctx, urgentKey{}, true), head, now, r)
+	}
 	if err != nil {
 		return err
 	}
+	id := r.ID
 	granted, _, err := s.leaseTTL(ctx, id, true)
 	if err == nil && granted < 0 {
 		granted, err = s.recheckLease(ctx, head, id)
@@ -138,8 +143,10 @@ func (s *Server) renew(
 // error until the restore has finished.
 func (s *Server) recheckLease(ctx context.Context, head []byte, id int64) (int64, error) {
 	lease := &pb.LeaseTimeToLiveResponse{}
-	err := s.queryKeyspace(context.WithValue(ctx, urgentKey{}, true), head,
-		&pb.LeaseTimeToLiveRequest{ID: id}, lease, true)
+	_, err := s.callUnchecked(context.WithValue(ctx, urgentKey{}, true), &kv.Request{
+		Verb: kv.VerbAsk, Key: head, Value: keyspace.Encode(&pb.LeaseTimeToLiveRequest{ID: id}),
+		Limit: 1,
+	}, lease)
 	if err != nil || lease.GrantedTTL <= 0 {
 		return -1, err
 	}

@@ -8,16 +8,15 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.etcd.io/etcd/api/v3/version"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/peer"
-	"google.golang.org/grpc/status"
 
-	"github.com/flotilla-kv/flotilla/internal/certs"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // Alarm implements pb.MaintenanceServer.
 func (s *Server) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.AlarmResponse, error) {
+	if _, err := s.authorizeNow(ctx, r); err != nil {
+		return nil, err
+	}
 	resp := &pb.AlarmResponse{}
 	unnamed := r.Action == pb.AlarmRequest_DEACTIVATE && r.Alarm == pb.AlarmType_NONE
 	if unnamed { // etcd disarms nothing in this case
@@ -50,6 +49,9 @@ func (s *Server) Status(ctx context.Context, r *pb.StatusRequest) (*pb.StatusRes
 	if err := s.queryKeyspace(allowLocalRead(ctx), head, r, resp, true); err != nil {
 		return nil, err
 	}
+	if err := s.authorizeAt(allowLocalRead(ctx), head, resp, r); err != nil {
+		return nil, err
+	}
 	s.header(resp.Header)
 	resp.Version, resp.StorageVersion = version.Version, apiRelease()
 	resp.DowngradeInfo = &pb.DowngradeInfo{}
@@ -77,8 +79,11 @@ const defragTimeout = 10 * time.Second
 // Defragment implements pb.MaintenanceServer. Nodes reclaim space automatically, but a client that
 // has compacted a full keyspace expects to write once this returns, so it waits for the space.
 func (s *Server) Defragment(
-	ctx context.Context, _ *pb.DefragmentRequest,
+	ctx context.Context, r *pb.DefragmentRequest,
 ) (*pb.DefragmentResponse, error) {
+	if _, err := s.authorizeNow(ctx, r); err != nil {
+		return nil, err
+	}
 	now := &pb.StatusResponse{}
 	for end := time.Now().Add(defragTimeout); time.Now().Before(end); {
 		if err := s.query(ctx, &pb.StatusRequest{}, now, false); err != nil {
@@ -118,61 +123,4 @@ func (s *Server) Hash(ctx context.Context, _ *pb.HashRequest) (*pb.HashResponse,
 		return nil, err
 	}
 	return &pb.HashResponse{Header: r.Header, Hash: r.Hash}, nil
-}
-
-// AuthStatus implements pb.AuthServer.
-func (s *Server) AuthStatus(
-	ctx context.Context, _ *pb.AuthStatusRequest,
-) (*pb.AuthStatusResponse, error) {
-	if err := s.checkLeader(ctx); err != nil {
-		return nil, err
-	}
-	return &pb.AuthStatusResponse{
-		Header: s.header(nil), Enabled: s.cfg.Auth != nil, AuthRevision: 1,
-	}, nil
-}
-
-// UserList implements pb.AuthServer.
-func (s *Server) UserList(
-	context.Context, *pb.AuthUserListRequest,
-) (*pb.AuthUserListResponse, error) {
-	return &pb.AuthUserListResponse{Header: s.header(nil)}, nil
-}
-
-// RoleList implements pb.AuthServer.
-func (s *Server) RoleList(
-	context.Context, *pb.AuthRoleListRequest,
-) (*pb.AuthRoleListResponse, error) {
-	return &pb.AuthRoleListResponse{Header: s.header(nil)}, nil
-}
-
-// isEncrypted reports whether a call arrived over TLS or from the gateway, which checks for TLS
-// itself.
-func isEncrypted(ctx context.Context) bool {
-	p, ok := peer.FromContext(ctx)
-	return ok && (p.Addr.Network() == inMemory || certs.PeerOf(p.AuthInfo).TLS)
-}
-
-// Authenticate implements pb.AuthServer. The password is one of the user's tokens.
-func (s *Server) Authenticate(
-	ctx context.Context, r *pb.AuthenticateRequest,
-) (*pb.AuthenticateResponse, error) {
-	if s.cfg.Auth == nil {
-		return nil, rpctypes.ErrGRPCAuthNotEnabled
-	}
-	if !isEncrypted(ctx) { // do not accept passwords in plaintext
-		if _, err := s.cfg.Auth.Caller(ctx); err != nil {
-			return nil, err
-		}
-	}
-	// Authenticate by the token alone, ignoring any client certificate.
-	ctx = peer.NewContext(ctx, &peer.Peer{AuthInfo: certs.Peer{TLS: true}})
-	caller, err := s.cfg.Auth.Caller(withToken(ctx, r.Password))
-	switch {
-	case status.Code(err) == codes.Unavailable:
-		return nil, err
-	case err != nil || r.Name == "" || caller.Permissions().Name() != r.Name:
-		return nil, rpctypes.ErrGRPCAuthFailed
-	}
-	return &pb.AuthenticateResponse{Header: s.header(nil), Token: r.Password}, nil
 }

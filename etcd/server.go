@@ -26,6 +26,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/server/activity"
@@ -73,8 +74,10 @@ type Config struct {
 	Backend Backend
 	// Keyspace, if set, is used for all clients. Otherwise clients select one.
 	Keyspace string
-	// Auth identifies callers. If it is nil, all callers are unrestricted.
+	// Auth identifies callers. If it is nil, only a keyspace's own users and roles restrict them.
 	Auth Authenticator
+	// Passwords checks the passwords of keyspace users. The default is private to the server.
+	Passwords *Passwords
 	// TLS configures HTTPS for the JSON gateway. It may be nil.
 	TLS     *tls.Config
 	Cluster uint64
@@ -114,6 +117,11 @@ type Server struct {
 	limiter  rateLimiter
 	inFlight atomic.Int64
 
+	auth   authCache
+	tokens tokenExpiry
+	// guest stands for a caller with a keyspace's token. It has no permissions in the cluster.
+	guest *access.Caller
+
 	operations operations
 	leaders    leaderMonitor
 	redirects  redirects
@@ -146,6 +154,10 @@ func New(cfg Config) *Server {
 	s.redirects.period, s.redirects.memory = redirectPeriod, redirectMemory
 	s.stopping, s.stopStreams = context.WithCancel(context.Background())
 	s.limiter.limit, s.limiter.buckets = cfg.UserRate, map[string]*rate.Limiter{}
+	s.guest = access.Guest()
+	if cfg.Passwords == nil {
+		s.cfg.Passwords = NewPasswords()
+	}
 	s.muxes.init(s)
 	return s
 }
@@ -191,9 +203,10 @@ func (s *Server) execute(ctx context.Context, m, into proto.Message, flags uint8
 	if err != nil {
 		return err
 	}
-	return s.do(ctx, &kv.Request{
+	_, err = s.callAuthorized(ctx, &kv.Request{
 		Verb: kv.VerbRun, Key: head, Value: keyspace.Encode(m), Flags: flags | kv.FlagCreate,
-	}, into)
+	}, m, into)
+	return err
 }
 
 // query runs a read-only request in the client's keyspace. Set one to true for a single-key read.
@@ -212,7 +225,12 @@ func (s *Server) queryKeyspace(
 	if one {
 		r.Limit = 1
 	}
-	return s.do(ctx, r, into)
+	switch m.(type) {
+	case *pb.StatusRequest, *pb.WatchResponse: // the node's own queries
+		return s.do(ctx, r, into)
+	}
+	_, err := s.callAuthorized(ctx, r, m, into)
+	return err
 }
 
 // urgentKey marks the context of a request that is exempt from maxRequests.
@@ -228,7 +246,8 @@ func (s *Server) queryStatus(ctx context.Context, head []byte) (*pb.StatusRespon
 }
 
 // queryAsOf runs a query at a timestamp (0 means now), and returns the timestamp that it read at.
-// Queries at the same timestamp see a consistent snapshot.
+// Queries at the same timestamp see a consistent snapshot. Only the one that chooses the timestamp
+// is authorized.
 func (s *Server) queryAsOf(
 	ctx context.Context, m, into proto.Message, timestamp uint64,
 ) (of uint64, err error) {
@@ -239,7 +258,12 @@ func (s *Server) queryAsOf(
 	r := &kv.Request{
 		Verb: kv.VerbAsk, Key: head, Value: keyspace.Encode(m), Timestamp: hlc.Timestamp(timestamp),
 	}
-	at, err := s.call(ctx, r, into)
+	var at hlc.Timestamp
+	if timestamp == 0 {
+		at, err = s.callAuthorized(ctx, r, m, into)
+	} else {
+		at, err = s.callUnchecked(ctx, r, into)
+	}
 	return uint64(at), err
 }
 
@@ -261,7 +285,11 @@ func (s *Server) call(
 		return 0, err
 	}
 	if resp.Code == kv.CodeNotFound && r.Verb == kv.VerbAsk { // create the keyspace on first use
-		if err := s.execute(ctx, &pb.AlarmRequest{}, &pb.AlarmResponse{}, 0); err != nil {
+		create := &kv.Request{
+			Verb: kv.VerbRun, Key: r.Key, Value: keyspace.Encode(&pb.AlarmRequest{}),
+			Flags: kv.FlagCreate,
+		}
+		if err := s.do(ctx, create, &pb.AlarmResponse{}); err != nil {
 			return 0, err
 		}
 		if resp, err = s.send(ctx, r.Key, r); err != nil {

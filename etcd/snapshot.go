@@ -6,6 +6,7 @@ import (
 	"os"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -19,8 +20,11 @@ const snapshotChunk = 256 << 10
 // Snapshot implements pb.MaintenanceServer. It sends a file that etcd can restore. The format
 // cannot be streamed, so the file is first written to this node's disk, one snapshot at a time.
 func (s *Server) Snapshot(
-	_ *pb.SnapshotRequest, stream pb.Maintenance_SnapshotServer,
+	r *pb.SnapshotRequest, stream pb.Maintenance_SnapshotServer,
 ) (err error) {
+	if _, err := s.authorizeNow(stream.Context(), r); err != nil {
+		return err
+	}
 	if !s.saving.TryLock() {
 		return status.Error(codes.ResourceExhausted,
 			"etcdserver: this node is already writing a snapshot: use another node, or retry later")
@@ -37,6 +41,15 @@ func (s *Server) Snapshot(
 	saved, err := dbfile.Save(path, func(
 		request, into proto.Message, timestamp uint64,
 	) (uint64, error) {
+		if _, auth := request.(*pb.AuthStatusRequest); auth {
+			// Only a caller who may manage users gets their password hashes.
+			_, err := s.authorizeNow(stream.Context(), &pb.AuthUserListRequest{})
+			if errors.Is(err, rpctypes.ErrGRPCPermissionDenied) {
+				return timestamp, nil
+			} else if err != nil {
+				return 0, err
+			}
+		}
 		return s.queryAsOf(stream.Context(), request, into, timestamp)
 	})
 	if err != nil {

@@ -37,6 +37,7 @@ type watchSession struct {
 	stream  watchStream
 	ctx     context.Context
 	cancel  context.CancelFunc // ends the stream
+	abort   func(error)        // ends the stream with an error
 	head    []byte
 	client  *activity.Client // may be nil
 	running sync.WaitGroup
@@ -67,6 +68,7 @@ type watcher struct {
 	wake         signal.Signal
 	from         int64        // next revision to send; owned by the watcher's goroutine
 	rate         revisionRate // owned by the watcher's goroutine
+	authDigest   int64        // of the users and roles that allowed the watch; same owner
 	lastResponse time.Time
 	sent         int64 // highest revision sent to the client; guarded by session.mu
 
@@ -95,7 +97,7 @@ func (s *Server) Watch(stream watchStream) error {
 	ctx, cancel := context.WithCancel(stream.Context())
 	ws := &watchSession{
 		s: s, stream: stream, ctx: ctx, cancel: cancel, head: head, all: map[int64]*watcher{},
-		client: s.clientOf(ctx),
+		client: s.clientOf(ctx), abort: monitored.interrupt,
 	}
 	defer ws.running.Wait()
 	defer ws.end()
@@ -173,10 +175,10 @@ func (ws *watchSession) create(r *pb.WatchCreateRequest) error {
 	ctx, cancel := context.WithCancel(ws.ctx)
 	w := newWatcher(ws, r)
 	w.cancel = cancel
-	now := &pb.StatusResponse{}
-	if err := ws.s.queryWithRetry(ctx, ws.head, &pb.StatusRequest{}, now); err != nil {
+	now, denied := w.authorize(ctx)
+	if denied != nil && !isDenial(denied) {
 		cancel()
-		return err
+		return denied
 	}
 	header := ws.s.header(now.Header)
 	if w.from == 0 {
@@ -193,6 +195,8 @@ func (ws *watchSession) create(r *pb.WatchCreateRequest) error {
 	switch {
 	case w.first < 0:
 		refused = rpctypes.ErrCompacted.Error()
+	case denied != nil:
+		refused = denied.Error() // clientv3 recognizes an invalid token by this text
 	case len(w.end) > 0 && string(w.end) != "\x00" && bytes.Compare(w.key, w.end) >= 0:
 		refused = "mvcc: watcher range is empty"
 	case w.id == 0:
@@ -214,7 +218,7 @@ func (ws *watchSession) create(r *pb.WatchCreateRequest) error {
 	ws.client.AddWatches(1)
 	ws.running.Go(func() {
 		defer ws.client.AddWatches(-1)
-		w.run(ctx)
+		w.run(context.WithValue(ctx, openWatchKey{}, true))
 	})
 	return ws.stream.Send(&pb.WatchResponse{Header: header, WatchId: w.id, Created: true})
 }
@@ -333,6 +337,9 @@ func (w *watcher) leave() {
 func (w *watcher) catchUp(ctx context.Context) error {
 	s := w.session.s
 	upto, err := s.muxes.join(ctx, w)
+	if err == nil {
+		err = w.reauthorize(ctx)
+	}
 	if err != nil {
 		return err
 	}
@@ -361,8 +368,14 @@ func (w *watcher) catchUp(ctx context.Context) error {
 // Clients must not see that error, because they would abandon the watch instead of resuming it
 // elsewhere.
 func (s *Server) queryWithRetry(ctx context.Context, head []byte, m, into proto.Message) error {
+	return s.retryQuery(ctx, func() error {
+		return s.queryKeyspace(ctx, head, m, into, isCheapQuery(m))
+	})
+}
+
+func (s *Server) retryQuery(ctx context.Context, query func() error) error {
 	for {
-		err := s.queryKeyspace(ctx, head, m, into, isCheapQuery(m))
+		err := query()
 		switch status.Code(err) {
 		case codes.Unavailable, codes.ResourceExhausted, codes.DeadlineExceeded, codes.Canceled:
 		default:
@@ -391,6 +404,10 @@ func (w *watcher) fail(ctx context.Context, err error) {
 	ws := w.session
 	if ctx.Err() != nil || ws.s.ctx.Err() != nil {
 		// the stream is ending; a cancel response would keep the client from resuming the watch
+		return
+	}
+	if needsLogin(err) {
+		ws.abort(errLogInAgain)
 		return
 	}
 	ws.mu.Lock()

@@ -12,7 +12,8 @@
 //   - Nodes have full access. So does everyone in a cluster without certificates.
 //   - Write permission alone reveals nothing about existing data, so comparisons, deletions and
 //     additions also need read permission.
-//   - Permissions on an etcd keyspace cover all of its keys.
+//   - Permissions on an etcd keyspace cover all of its keys. A keyspace may also have users of
+//     its own, with permissions on key ranges (KeyspaceUser). They are not in the access list.
 //   - Admin permission includes read and write, and allows managing the ranges and permissions of
 //     its keys. Cluster-wide commands need admin permission on all keys.
 //

@@ -121,8 +121,18 @@ func prefixSpan(prefix []byte) (start, end string) {
 	return start, string([]byte{kv.EndPrefix}) // unreachable: the first byte is below 0xff
 }
 
-// compile flattens possibly nested grants into a Set.
+// compile converts grants on prefixes to a Set.
 func compile(name string, grants []*metapb.AccessGrant) *Set {
+	spans := make([]span, len(grants))
+	for i, g := range grants {
+		start, end := prefixSpan(g.GetPrefix())
+		spans[i] = span{start, end, Permissions(g.GetRights()).withImplied()}
+	}
+	return flatten(name, spans)
+}
+
+// flatten merges possibly overlapping spans into a Set.
+func flatten(name string, grants []span) *Set {
 	type border struct {
 		at     string
 		change int
@@ -130,9 +140,7 @@ func compile(name string, grants []*metapb.AccessGrant) *Set {
 	}
 	var borders []border
 	for _, g := range grants {
-		start, end := prefixSpan(g.GetPrefix())
-		perms := Permissions(g.GetRights()).withImplied()
-		borders = append(borders, border{start, 1, perms}, border{end, -1, perms})
+		borders = append(borders, border{g.start, 1, g.perms}, border{g.end, -1, g.perms})
 	}
 	slices.SortFunc(borders, func(a, b border) int { return cmp.Compare(a.at, b.at) })
 	s := &Set{name: name}
