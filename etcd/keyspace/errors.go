@@ -35,6 +35,8 @@ const (
 	codeNotEmpty
 	codeImporting
 	codeImportConflict
+
+	codeTooManyOps errorCode = 64
 )
 
 // Codes about users and roles.
@@ -81,6 +83,8 @@ func (f errorCode) err() error {
 		return rpctypes.ErrGRPCNoSpace
 	case codeTooLarge:
 		return rpctypes.ErrGRPCRequestTooLarge
+	case codeTooManyOps:
+		return rpctypes.ErrGRPCTooManyOps
 	case codeNotEmpty:
 		return ErrNotEmpty
 	case codeImporting:
