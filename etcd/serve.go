@@ -59,12 +59,13 @@ func (s *Server) Serve(ctx context.Context, ln net.Listener, g *grpc.Server) err
 	if err != nil {
 		return err
 	}
+	w.locks.register(g)
 	// GracefulStop aborts calls that came through ServeHTTP, so they go to the inner server, which
 	// stops only after the HTTP server has drained.
 	w.http.Handler = routeGRPC(w.inner, w.http.Handler)
 	d := &connMux{
 		ln: ln, grpc: newMuxListener(ln.Addr()), http: newMuxListener(ln.Addr()), tls: s.cfg.TLS,
-		activity: s.cfg.Activity,
+		activity: s.cfg.Activity, tlsOnly: s.cfg.TLS != nil && s.cfg.Auth == nil,
 	}
 	defer d.running.Wait()
 	group, ctx := errgroup.WithContext(ctx)
@@ -95,6 +96,7 @@ func (s *Server) Serve(ctx context.Context, ln net.Listener, g *grpc.Server) err
 		s.drain(ctx, g, w.http, &draining)
 	}
 	stopSniffing()
+	w.locks.stop()
 	_ = w.http.Close()
 	_ = w.conn.Close()
 	w.inner.Stop()
@@ -155,14 +157,17 @@ type gateway struct {
 	inner *grpc.Server
 	calls *muxListener
 	conn  *grpc.ClientConn
+	locks *lockService // shared with the gRPC server
 }
 
 func (s *Server) newGateway() (*gateway, error) {
 	w := &gateway{
 		inner: grpc.NewServer(append(s.Options(), gatewayOptions()...)...),
 		calls: newMuxListener(&net.UnixAddr{Name: "gateway"}),
+		locks: newLockService(s),
 	}
 	s.Register(w.inner)
+	w.locks.register(w.inner)
 	var err error
 	w.conn, err = grpc.NewClient("passthrough:///gateway",
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -191,6 +196,7 @@ func (s *Server) newGateway() (*gateway, error) {
 	register := []func(context.Context, *runtime.ServeMux, *grpc.ClientConn) error{
 		gw.RegisterKVHandler, gw.RegisterWatchHandler, gw.RegisterLeaseHandler,
 		gw.RegisterClusterHandler, gw.RegisterMaintenanceHandler, gw.RegisterAuthHandler,
+		w.locks.registerJSON,
 	}
 	for _, f := range register {
 		if err := f(s.ctx, api, w.conn); err != nil {

@@ -56,6 +56,8 @@ type Config struct {
 	Etcd, EtcdAdvertise string
 	// EtcdKeyspaces lists dedicated ports for etcd keyspaces, as NAME=HOST:PORT.
 	EtcdKeyspaces []string
+	// EtcdTLS configures TLS for the etcd ports.
+	EtcdTLS EtcdTLS
 	// EtcdQuota is the maximum size of an etcd keyspace in bytes.
 	EtcdQuota int64
 	// EtcdMaxTxnOps and EtcdMaxRequestBytes limit requests to keyspaces without their own limits.
@@ -287,6 +289,7 @@ func (c Config) Validate() error {
 	fault(c.ReadWorkers > 0, "--read-workers is %d; the minimum is 1", c.ReadWorkers)
 	return errors.Join(append(faults, keyspace.CheckMaxTxnOps("--etcd-max-txn-ops", c.EtcdMaxTxnOps),
 		keyspace.CheckMaxRequestBytes("--etcd-max-request-bytes", c.EtcdMaxRequestBytes))...)
+	return errors.Join(append(faults, c.validateEtcdTLS())...)
 }
 
 // otherAddresses validates the optional addresses.

@@ -133,6 +133,14 @@ step auth status
 step user list
 step role list
 step --user ann:secret get a/1
+for verb in 'role add r' 'role grant-permission r read a/ --prefix' 'role get r' 'user add ann:secret' \
+  'user grant-role ann r' 'user get ann --detail' 'auth enable' 'user add root:word' 'auth enable' 'get a/1' \
+  '--user ann:secret get a/1' '--user ann:secret put a/1 x' '--user ann:wrong get a/1' \
+  '--user root:word auth disable' 'user revoke-role ann r' 'role revoke-permission r a/ --prefix' 'role delete r'; do
+  step $verb
+done
+echo other | step user passwd ann --interactive=false
+step user delete ann
 
 # Features that Flotilla implements differently. They come last because etcd executes them.
 endpoint=$(ctl member list | cut -d ' ' -f 5 | tr -d , | paste -sd ,) refused move-leader 1234
@@ -143,9 +151,3 @@ refused member add again --learner --peer-urls "$(ctl member list | head -n 1 | 
 if ctl --help | grep -q downgrade; then
   for verb in 'validate 3.4' 'enable 3.4' cancel; do refused downgrade $verb; done
 fi
-for verb in 'role add r' 'role grant-permission r read a' 'role get r' 'user add ann:secret' \
-  'user grant-role ann r' 'user get ann' 'user revoke-role ann r' 'role revoke-permission r a' \
-  'role delete r' 'user delete ann' 'auth enable' 'auth disable'; do
-  refused $verb
-done
-echo secret | refused user passwd ann --interactive=false
