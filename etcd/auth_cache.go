@@ -61,7 +61,7 @@ func (v *authView) guardDigest() int64 {
 	return v.digest
 }
 
-// user returns a user, or nil if there is none or authentication is disabled.
+// user returns a user, or nil if it does not exist or authentication is disabled.
 func (v *authView) user(name string) *authpb.User {
 	if v == nil {
 		return nil

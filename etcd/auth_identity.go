@@ -70,7 +70,8 @@ func (s *Server) identify(ctx context.Context, v *authView) (identity, error) {
 	}
 	if token, ok := tokenOf(ctx); ok {
 		u, issued := v.Verify(v.keyspace, token)
-		if u == nil || ctx.Value(openWatchKey{}) == nil && !s.tokens.use(token, issued, time.Now()) {
+		expires := ctx.Value(openWatchKey{}) == nil
+		if u == nil || expires && !s.tokens.use(token, issued, time.Now()) {
 			return identity{}, rpctypes.ErrGRPCInvalidAuthToken
 		}
 		return identity{true, string(u.Name), u}, nil

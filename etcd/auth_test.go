@@ -37,7 +37,9 @@ func addUsers(t *testing.T, s *Server) {
 	}
 	must(s.RoleGrantPermission(ctx, &pb.AuthRoleGrantPermissionRequest{
 		Name: "ann",
-		Perm: &authpb.Permission{PermType: authpb.Permission_READWRITE, Key: []byte("a/"), RangeEnd: []byte("a0")},
+		Perm: &authpb.Permission{
+			PermType: authpb.Permission_READWRITE, Key: []byte("a/"), RangeEnd: []byte("a0"),
+		},
 	}))(t)
 }
 
@@ -162,7 +164,8 @@ func TestOnlyAVerifiedCertificateNamesAUser(t *testing.T) {
 		if verified {
 			state.VerifiedChains = [][]*x509.Certificate{chain}
 		}
-		return peer.NewContext(ctx, &peer.Peer{Addr: &net.TCPAddr{}, AuthInfo: credentials.TLSInfo{State: state}})
+		info := credentials.TLSInfo{State: state}
+		return peer.NewContext(ctx, &peer.Peer{Addr: &net.TCPAddr{}, AuthInfo: info})
 	}
 	wantPut(as(t.Context(), "ann", true), t, s, "a/1", nil)
 	wantPut(as(t.Context(), "ann", true), t, s, "b", rpctypes.ErrGRPCPermissionDenied)

@@ -96,9 +96,8 @@ func (s *State) addUser(r *pb.AuthUserAddRequest) error {
 	case exists:
 		return rpctypes.ErrGRPCUserAlreadyExist
 	}
-	u := &authpb.User{
-		Name: []byte(r.Name), Options: &authpb.UserAddOptions{NoPassword: r.Options.GetNoPassword()},
-	}
+	options := &authpb.UserAddOptions{NoPassword: r.Options.GetNoPassword()}
+	u := &authpb.User{Name: []byte(r.Name), Options: options}
 	if err := setPassword(u, r.HashedPassword); err != nil {
 		return err
 	}
@@ -199,7 +198,7 @@ func (s *State) grantPermission(r *pb.AuthRoleGrantPermissionRequest) error {
 	case role == nil:
 		return rpctypes.ErrGRPCRoleNotFound
 	}
-	// Permissions are ordered by key, and then by age. A second grant on a range replaces the first.
+	// Permissions are ordered by key, then by age. A second grant on a range replaces the first.
 	at := 0
 	for i, p := range role.KeyPermission {
 		if bytes.Equal(p.Key, r.Perm.Key) && bytes.Equal(p.RangeEnd, r.Perm.RangeEnd) {

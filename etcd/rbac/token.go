@@ -25,7 +25,7 @@ const (
 // NewSecret returns a value for State.Secret.
 func NewSecret() []byte {
 	secret := make([]byte, SecretBytes)
-	_, _ = rand.Read(secret) //lint:allow random a signing key must be unpredictable
+	_, _ = rand.Read(secret) // never fails
 	return secret
 }
 

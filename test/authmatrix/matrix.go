@@ -37,10 +37,11 @@ import (
 // EtcdOutcomes is Result.Outcomes for etcd 3.7 over gRPC.
 //
 //go:embed testdata/etcd.txt
+//lint:allow package-var an embedded file
 var EtcdOutcomes string
 
-// Foreign matches the keys and values that only root may learn.
-var Foreign = regexp.MustCompile(`hidden|classified`)
+// foreign matches the keys and values that only root may learn.
+var foreign = regexp.MustCompile(`hidden|classified`)
 
 // users returns the callers. "anonymous" has no token, and "forged" an invalid one.
 func users() []string {
@@ -68,7 +69,7 @@ func Run(t *testing.T, endpoint string, useJSON bool) Result {
 	var outcomes, transcript strings.Builder
 	record := func(user, line string) string {
 		text, err := c.call(user, line, useJSON)
-		if user != "root" && Foreign.MatchString(fmt.Sprint(text, err)) {
+		if user != "root" && foreign.MatchString(fmt.Sprint(text, err)) {
 			t.Errorf("%s as %s reveals a foreign key: %s %v", line, user, text, err)
 		}
 		fmt.Fprintf(&transcript, "$ %s as %s\n%s %v\n", line, user, text, err)
