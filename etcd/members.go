@@ -17,9 +17,12 @@ import (
 // each URL must work for this caller and lead to its keyspace. A member without such an address is
 // listed without a client URL.
 func (s *Server) MemberList(
-	ctx context.Context, _ *pb.MemberListRequest,
+	ctx context.Context, r *pb.MemberListRequest,
 ) (*pb.MemberListResponse, error) {
 	if err := s.checkLeader(ctx); err != nil {
+		return nil, err
+	}
+	if err := s.authorizeLocal(ctx, r); err != nil {
 		return nil, err
 	}
 	resp, members := &pb.MemberListResponse{Header: s.header(nil)}, s.cfg.Backend.Members()

@@ -29,6 +29,8 @@ type watchMux struct {
 	// previous is set if the leader sends the previous value with each change. That costs the
 	// leader a read per change, so it is requested only when a watcher wants prev_kv.
 	previous bool
+	// authDigest identifies the users and roles at the start. It is set before began is closed.
+	authDigest int64
 
 	mu       sync.Mutex
 	began    chan struct{} // closed when revision is known
@@ -168,7 +170,7 @@ func (b *watchMux) run(ctx context.Context) {
 		return b.handleChanges(list)
 	}
 	err := b.s.cfg.Backend.Watch(ctx, b.head, kv.KeyspaceEnd(b.head), previous, changed)
-	if err != nil && ctx.Err() == nil {
+	if err != nil && ctx.Err() == nil && !errors.Is(err, errAuthChanged) {
 		if !errors.Is(err, errLoaded) { // which recurs for as long as a restore runs
 			b.s.cfg.Logger.Warn("restarting the watch on a keyspace", "error", err)
 		}
@@ -195,7 +197,7 @@ func (b *watchMux) begin(ctx context.Context, timestamp hlc.Timestamp) error {
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.revision = status.Header.Revision
+	b.revision, b.authDigest = status.Header.Revision, keyspace.AuthDigest(status)
 	close(b.began)
 	return nil
 }
@@ -268,6 +270,9 @@ func (b *watchMux) decodeRevision(list []Change) (*revisionEvents, error) {
 			}
 			if h.Loading != 0 || h.Compacted > b.revision {
 				return nil, errLoaded
+			}
+			if h.AuthRevision != b.authDigest {
+				return nil, errAuthChanged
 			}
 			g.revision, g.order = h.Revision, order
 		case bytes.Compare(c.Key, first) < 0 || bytes.Compare(c.Key, last) >= 0:

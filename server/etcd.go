@@ -119,6 +119,7 @@ func (n *node) serveEtcd(ctx context.Context) error {
 		return nil
 	}
 	b := &etcdBackend{n: n, id: rand.Uint64() | 1} // 0 is not a valid ID
+	b.passwords = etcd.NewPasswords()
 	defer b.close()
 	group, ctx := errgroup.WithContext(ctx)
 	for _, p := range n.s.etcdPorts {
@@ -133,6 +134,7 @@ func (n *node) serveEtcdAt(ctx context.Context, b *etcdBackend, p etcdPort) erro
 		Backend: b, Keyspace: p.keyspace, Cluster: n.cluster, Self: uint64(n.self),
 		Logger: n.cfg.Logger, UserRate: n.s.cfg.UserRate, Activity: n.activity, History: n.history,
 		LeaderSuspect: n.leaderSuspect, ReadLocal: n.readLocal, Drain: p.drain,
+		Passwords: b.passwords,
 		MaxTxnOps: n.s.cfg.EtcdMaxTxnOps, MaxRequestBytes: n.s.cfg.EtcdMaxRequestBytes,
 		Scratch: func(size int64) (string, error) {
 			return n.store.Scratch("etcd"+p.keyspace, etcdFileRatio*uint64(max(size, 0)))
@@ -186,7 +188,8 @@ func (n *node) readLocal(ctx context.Context, r *kv.Request) (*kv.Response, erro
 // etcdBackend executes etcd requests: locally if this node leads the keyspace, and otherwise as a
 // client of the cluster.
 type etcdBackend struct {
-	n *node
+	n         *node
+	passwords *etcd.Passwords // shared by all ports
 	// id and sequence form the write ID of each write that this node executes as the leader.
 	id       uint64
 	sequence atomic.Uint64

@@ -33,7 +33,8 @@ type Head struct {
 	KeepRevisions int64
 	// MaxTxnOps and MaxRequestBytes limit a client's request; 0 uses the node's flag.
 	MaxTxnOps, MaxRequestBytes int64
-	// AuthRevision changes whenever users or roles do. AuthEnabled is set by "auth enable".
+	// AuthEnabled is set by "auth enable". AuthRevision is then the digest of the users and roles,
+	// and otherwise 0. A counter would repeat after a recovery or a deletion.
 	AuthRevision int64
 	AuthEnabled  bool
 	// Migration is the ID of the migration that the keyspace follows, or 0. Clients cannot write

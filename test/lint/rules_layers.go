@@ -83,9 +83,10 @@ func storageLayers() map[string]string {
 		"placement/rules":     leaves,
 		"placement":           leaves + " internal/humanize placement/meta placement/rules",
 		"placement/sim":       leaves + " placement placement/meta",
-		"etcd/dbfile":         "",
-		"etcd/keyspace":       "ranges/procedure proto/kv proto/metapb internal/hlc internal/version",
-		"etcd":                leaves + " etcd/keyspace etcd/dbfile internal/access internal/certs proto/etcdlockpb server/activity",
+		"etcd/dbfile":         "etcd/rbac",
+		"etcd/keyspace":       "ranges/procedure proto/kv proto/metapb internal/hlc internal/version etcd/rbac",
+		"etcd":                leaves + " etcd/keyspace etcd/dbfile internal/access internal/certs proto/etcdlockpb server/activity etcd/rbac",
+		"etcd/rbac":           "",
 	}
 }
 
@@ -127,7 +128,7 @@ func clientLayers() map[string]string {
 		"client/recipes":        "client",
 		"internal/health":       leaves + " client internal/humanize placement/meta",
 		"internal/bulk":         leaves + " client",
-		"etcd/keyspaceclient":   leaves + " client etcd/keyspace internal/clienthook internal/health",
+		"etcd/keyspaceclient":   leaves + " client etcd/keyspace etcd/rbac internal/clienthook internal/health",
 		"internal/browse":       leaves + " client etcd/keyspace etcd/keyspaceclient internal/access internal/clienthook",
 		"internal/observe":      leaves + " client etcd/keyspace internal/browse internal/bulk internal/clienthook internal/downsample internal/eventkind internal/humanize",
 		"console":               leaves + " client internal/browse internal/eventkind internal/health internal/observe",
@@ -137,6 +138,7 @@ func clientLayers() map[string]string {
 		"examples/scheduler":    "client client/recipes",
 		"scripts":               "",
 		"test/bench":            leaves + " backup/format backup/format/agekey backup/target client etcd/keyspace etcd/keyspaceclient loadtest store store/mvcc test/testcluster test/testport test/wait",
+		"test/authmatrix":       "proto/etcdlockpb test/wait",
 		"test/conformance":      "client proto/kv proto/adminpb test/wait",
 		"test/doctable":         "",
 		"test/etcdclients":      "",
@@ -164,7 +166,7 @@ func backupLayers() map[string]string {
 		"backup/history":           base,
 		"backup/record":            leaves + " client placement/meta",
 		"backup/agent":             cluster,
-		"backup/restore/keyspace":  leaves + " client etcd/dbfile etcd/keyspace etcd/keyspaceclient ranges/procedure",
+		"backup/restore/keyspace":  leaves + " client etcd/dbfile etcd/keyspace etcd/keyspaceclient etcd/rbac ranges/procedure",
 		"backup/restore":           cluster + " backup/agent backup/restore/keyspace etcd/keyspace internal/access internal/certs internal/health",
 	}
 }
