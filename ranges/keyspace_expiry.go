@@ -1,7 +1,6 @@
 package ranges
 
 import (
-	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges/procedure"
 )
@@ -97,38 +96,7 @@ func (e *leaseExpiry) stage(v *procedureView, results []procedure.Result) {
 		w.end(&kv.Response{})
 		return
 	}
-	w.announce(w.req.Key)
-	for i := range results {
-		x.announceLeases(results[i].Rows)
-	}
-	if r.open.full(&r.table.cfg) {
-		r.closeEntry() // before taking the timestamps; see closed_timestamp.go
-	}
-	stamps := make([]hlc.Timestamp, len(results))
-	for i := range stamps {
-		var err error
-		if stamps[i], err = r.table.cfg.Clock.Now(); err != nil {
-			w.end(unavailable(err.Error()))
-			return
-		}
-	}
-	for i, result := range results {
-		if err := x.stageRows(v, result, stamps[i]); err != nil {
-			w.end(internalError(err))
-			return
-		}
-		for _, row := range result.Rows {
-			// refresh the newest version, because the next procedure rewrites the head row
-			v.read.Set(row.Key, mvccRow{newest: r.recent.key(string(row.Key)).newest})
-		}
-	}
-	for i, result := range results {
-		x.noteLeases(result.Rows)
-		r.witnessWrite(stamps[i])
-	}
-	w.hold.Timestamp = stamps[0]
-	r.open.writes = append(r.open.writes, &w.pendingWrite)
-	r.countWrite(w.ops[:1])
+	x.stageEach(v, results)
 }
 
 // finished continues with the leases that did not fit, or with the next batch.

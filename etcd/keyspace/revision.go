@@ -24,6 +24,15 @@ func (h *Head) UnusedRevision(now hlc.Timestamp) int64 {
 	return max((now.Wall()+1)*microsPerMilli+lead, h.Revision+skippedRevisions)
 }
 
+// FirstImportRevision returns the lowest revision at which an import can finish in a keyspace that
+// is at the given one.
+func FirstImportRevision(revision int64) int64 {
+	if revision <= firstRevision {
+		return firstRevision
+	}
+	return revision + skippedRevisions
+}
+
 // noImport is a value of Head.Loading that no import has, because their IDs are odd.
 const noImport = 2
 
@@ -36,8 +45,9 @@ func (Interpreter) Fork(value []byte, at hlc.Timestamp, hold bool) ([]byte, erro
 	h.Revision = h.UnusedRevision(at)
 	h.Compacted, h.Since = h.Revision, at
 	// An import in progress may have lost acknowledged pages, so it must not be able to finish.
-	if hold || h.Loading != 0 {
-		h.Loading, h.Removed = noImport, false
+	// Neither can a migration, whose revisions would no longer be those of its source.
+	if hold || h.Loading != 0 || h.Migration != 0 {
+		h.Loading, h.Migration, h.Removed = noImport, 0, false
 	}
 	return h.encode(), nil
 }

@@ -128,6 +128,9 @@ func (a *audit) endWindow() {
 
 // keyspaceChange logs the kind of a keyspace command, without its keys or values.
 func (a *audit) keyspaceChange(c *Caller, head, request []byte) {
+	if keyspace.FollowsSource(request) {
+		return // hundreds a second; the start and the end of the migration are logged
+	}
 	head, _, _ = kv.CutKeyspaceKey(head) // cannot fail: kvservice has validated the key
 	name := head[1 : len(head)-1]
 	if l := a.listener.Load(); l != nil {

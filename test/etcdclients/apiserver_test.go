@@ -35,6 +35,7 @@ type apiServer struct {
 	t      *testing.T
 	cmd    *exec.Cmd
 	client *http.Client
+	port   int // offset from the base port
 }
 
 // object holds the fields that the test needs from a Kubernetes object or list.
@@ -52,6 +53,11 @@ type object struct {
 
 func startAPIServer(t *testing.T, s *store, flags ...string) *apiServer {
 	t.Helper()
+	return startAPIServerAt(t, apiServerPort, "http://"+strings.Join(s.endpoints, ",http://"), flags...)
+}
+
+func startAPIServerAt(t *testing.T, port int, etcdServers string, flags ...string) *apiServer {
+	t.Helper()
 	dir := t.TempDir()
 	key, err := rsa.GenerateKey(rand.Reader, 2048)
 	if err != nil {
@@ -63,14 +69,14 @@ func startAPIServer(t *testing.T, s *store, flags ...string) *apiServer {
 		os.WriteFile(tokens, []byte(apiToken+",admin,1,system:masters\n"), 0o600)); err != nil {
 		t.Fatal(err)
 	}
-	a := &apiServer{t: t, client: &http.Client{Transport: &http.Transport{
+	a := &apiServer{t: t, port: port, client: &http.Client{Transport: &http.Transport{
 		TLSClientConfig:   &tls.Config{InsecureSkipVerify: true}, // its certificate is self-signed
 		ForceAttemptHTTP2: true,                                  // like Kubernetes clients
 	}}}
 	a.cmd = start(t, exec.Command("kube-apiserver", append([]string{
-		"--etcd-servers=http://" + strings.Join(s.endpoints, ",http://"), "--etcd-compaction-interval=5s",
+		"--etcd-servers=" + etcdServers, "--etcd-compaction-interval=5s",
 		"--bind-address=127.0.0.1", "--advertise-address=127.0.0.1", "--endpoint-reconciler-type=none",
-		fmt.Sprint("--secure-port=", *basePort+apiServerPort), "--cert-dir=" + dir,
+		fmt.Sprint("--secure-port=", *basePort+port), "--cert-dir=" + dir,
 		"--token-auth-file=" + tokens, "--authorization-mode=RBAC", "--service-cluster-ip-range=10.0.0.0/24",
 		"--service-account-issuer=test", "--service-account-key-file=" + keyFile,
 		"--service-account-signing-key-file=" + keyFile,
@@ -87,7 +93,7 @@ func (a *apiServer) open(method, path string, in *object) (io.ReadCloser, error)
 	if in != nil {
 		_ = json.NewEncoder(&body).Encode(in)
 	}
-	r, err := http.NewRequestWithContext(a.t.Context(), method, "https://"+address(apiServerPort)+path, &body)
+	r, err := http.NewRequestWithContext(a.t.Context(), method, "https://"+address(a.port)+path, &body)
 	if err != nil {
 		return nil, err
 	}

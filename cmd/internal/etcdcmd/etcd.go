@@ -24,7 +24,7 @@ that run with --etcd serve the keyspaces, and docs/guide/etcd.md explains how a 
 Use etcdctl to read and write their keys.`,
 	})
 	cmd.AddCommand(createCommand(a), lsCommand(a), compactCommand(a),
-		rmCommand(a), importCommand(a), exportCommand(a))
+		rmCommand(a), importCommand(a), exportCommand(a), migrateCommand(a))
 	return cmd
 }
 

@@ -1,0 +1,117 @@
+package migrate
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	restore "github.com/flotilla-kv/flotilla/backup/restore/keyspace"
+	"github.com/flotilla-kv/flotilla/etcd/dbfile"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// withSnapshot calls use with a temporary snapshot file, and its contents without the keys.
+func withSnapshot(
+	ctx context.Context, source *member, use func(path string, c *dbfile.Contents) error,
+) error {
+	f, err := os.CreateTemp("", "flotilla-migrate-*.db")
+	if err != nil {
+		return fmt.Errorf("save a snapshot: %w: set $TMPDIR to a writable directory", err)
+	}
+	defer func() { _ = os.Remove(f.Name()) }()
+	if err := errors.Join(source.snapshot(ctx, f), f.Close()); err != nil {
+		return err
+	}
+	c, err := dbfile.Scan(f.Name(), true, func(*mvccpb.KeyValue, bool) error { return ctx.Err() })
+	if err != nil {
+		return source.failed("take a snapshot", err)
+	}
+	return use(f.Name(), &c)
+}
+
+// load replaces the keyspace's contents with a new snapshot and its history. Until the snapshot has
+// been downloaded, the keyspace is unchanged.
+func (m *migrator) load(ctx context.Context, source *member) error {
+	auth, err := source.authStatus(ctx)
+	if err != nil {
+		return err
+	}
+	m.record = &metapb.MigrationRecord{
+		SourceCluster: source.cluster, FirstRevision: m.record.FirstRevision,
+		AuthRevision: auth.AuthRevision, AuthEnabled: auth.Enabled,
+	}
+	if m.ReuseRevisions {
+		m.record.FirstRevision = 0
+	}
+	m.scan, m.copied = fullScan{}, nil
+	m.Logf("taking a snapshot of %s", source.address)
+	return withSnapshot(ctx, source, func(path string, c *dbfile.Contents) error {
+		last := max(c.Revision, 1)
+		base := max(c.Compacted, last-m.History, m.record.FirstRevision, 1)
+		if base > last {
+			return fmt.Errorf("keyspace %s must continue at revision %d or later, but the source is at revision %d: migrate into another keyspace, or stop its former clients and add --reuse-revisions", m.Name, base, last)
+		}
+		if err := m.importAt(ctx, path, base); err != nil {
+			return err
+		}
+		if err := m.replay(ctx, path, base); err != nil {
+			return err
+		}
+		m.Logf("following %s from revision %d", source.address, last)
+		return nil
+	})
+}
+
+// importAt imports the state of a snapshot at one of its revisions.
+func (m *migrator) importAt(ctx context.Context, path string, base int64) error {
+	rows, _, err := restore.OpenSnapshotAt(ctx, path, m.Name, false, base)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = rows.Close() }()
+	if !m.started {
+		if _, err := m.run(ctx, m.id.Begin(m.record)); err != nil {
+			return err
+		}
+		m.started = true
+	}
+	if _, err := m.run(ctx, m.id.Reset(m.record)); err != nil {
+		return err
+	}
+	m.Reload = false
+	loaded, err := restore.Load(ctx, m.c, rows, restore.Options{
+		Revision: base, KeepSettings: true, Timeout: m.Timeout, Migration: m.id,
+	})
+	if err != nil {
+		return err
+	}
+	m.applied.Store(loaded.Revision)
+	m.Logf("loaded %s at revision %d", humanize.Plural(loaded.Keys, "key"), loaded.Revision)
+	return nil
+}
+
+// replay applies the revisions of a snapshot that follow base.
+func (m *migrator) replay(ctx context.Context, path string, base int64) error {
+	b := batch{m: m}
+	_, err := dbfile.Scan(path, false, func(kv *mvccpb.KeyValue, deleted bool) error {
+		switch {
+		case kv.ModRevision > base && deleted:
+			return b.add(ctx, &mvccpb.Event{Type: mvccpb.Event_DELETE, Kv: kv})
+		case kv.ModRevision > base:
+			return b.add(ctx, &mvccpb.Event{Kv: kv})
+		case kv.ModRevision == base && deleted && m.record.MinCompaction == 0:
+			// An import has no deletions, so a watch from base would silently miss this one.
+			m.record.MinCompaction = base + 1
+			return m.saveRecord(ctx)
+		}
+		return ctx.Err()
+	})
+	if err != nil {
+		return err
+	}
+	return b.flush(ctx)
+}
