@@ -2,6 +2,7 @@ package migrate
 
 import (
 	"crypto/tls"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -13,6 +14,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"golang.org/x/crypto/bcrypt"
+	"google.golang.org/grpc/metadata"
 
 	restore "github.com/flotilla-kv/flotilla/backup/restore/keyspace"
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
@@ -28,6 +31,7 @@ func TestMigration(t *testing.T) {
 		"follows": testFollows, "history": testHistory, "leases": testLeases, "resumes": testResumes,
 		"compacted": testCompacted, "other-source": testOtherSource, "differences": testDifferences,
 		"waits": testCutoverWaits, "abort": testAbort, "quota": testQuota, "large": testLargeRevisions,
+		"users": testUsers,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -383,6 +387,48 @@ func testLargeRevisions(t *testing.T, s *scenario) {
 	last := s.source.del("0", "9")
 	must(t, s.ended(s.start(cutover)))
 	sameEvents(t, s.target.events(s.target.watch(2), last), s.source.events(s.source.watch(2), last))
+}
+
+func testUsers(t *testing.T, s *scenario) {
+	hash, err := bcrypt.GenerateFromPassword([]byte("p"), bcrypt.MinCost)
+	must(t, err)
+	addUser := func(name string) {
+		_, err := s.source.UserAdd(s.source.ctx, &pb.AuthUserAddRequest{
+			Name: name, HashedPassword: base64.StdEncoding.EncodeToString(hash),
+		})
+		must(t, err)
+	}
+	logIn := func(at *side, name string) error {
+		r, err := at.Authenticate(at.ctx, &pb.AuthenticateRequest{Name: name, Password: "p"})
+		if err == nil {
+			at.ctx = metadata.NewOutgoingContext(at.ctx, metadata.Pairs("token", r.Token))
+		}
+		return err
+	}
+	root := func(o *Options) { o.User, o.Password = "root", "p" }
+	addUser("root")
+	_, err = s.source.UserGrantRole(s.source.ctx, &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"})
+	must(t, err)
+	p := s.start(root)
+	s.verified(p, s.source.put("k", "", 0))
+
+	// This changes neither the revision nor the auth revision.
+	_, err = s.source.AuthEnable(s.source.ctx, &pb.AuthEnableRequest{})
+	must(t, err)
+	wait.For(t, "authentication to be enabled", func() bool { return s.status().Record.AuthEnabled })
+	if _, err := s.target.Range(s.target.ctx, &pb.RangeRequest{Key: []byte("k")}); err == nil {
+		t.Error("the keyspace serves an anonymous client")
+	}
+	s.interrupt(p)
+	wantError(t, s.ended(s.start()), "--from-user")
+	wantError(t, s.ended(s.start(root, func(o *Options) { o.Password = "q" })), "authentication failed")
+
+	must(t, logIn(s.source, "root"))
+	addUser("ann")
+	must(t, s.ended(s.start(root, cutover)))
+	must(t, logIn(s.target, "ann"))
+	must(t, logIn(s.target, "root"))
+	s.wantEqual(0)
 }
 
 func TestParseEndpoint(t *testing.T) {

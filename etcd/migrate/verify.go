@@ -10,6 +10,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -134,7 +136,7 @@ func (m *migrator) compareKeys(ctx context.Context, source *member, keys [][]byt
 		theirs, err = source.readKeys(ctx, keys, ours.Header.Revision)
 	}
 	if len(keys) > 1 && (errors.Is(err, rpctypes.ErrGRPCRequestTooLarge) ||
-		errors.Is(err, rpctypes.ErrGRPCTooManyOps)) {
+		errors.Is(err, rpctypes.ErrGRPCTooManyOps) || status.Code(err) == codes.ResourceExhausted) {
 		if err := m.compareKeys(ctx, source, keys[:len(keys)/2]); err != nil {
 			return err
 		}
