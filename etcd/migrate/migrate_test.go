@@ -19,6 +19,8 @@ import (
 
 	restore "github.com/flotilla-kv/flotilla/backup/restore/keyspace"
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/bulk"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/test/wait"
@@ -31,7 +33,7 @@ func TestMigration(t *testing.T) {
 		"follows": testFollows, "history": testHistory, "leases": testLeases, "resumes": testResumes,
 		"compacted": testCompacted, "other-source": testOtherSource, "differences": testDifferences,
 		"waits": testCutoverWaits, "abort": testAbort, "quota": testQuota, "large": testLargeRevisions,
-		"users": testUsers,
+		"users": testUsers, "backup": testBackup,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -387,6 +389,25 @@ func testLargeRevisions(t *testing.T, s *scenario) {
 	last := s.source.del("0", "9")
 	must(t, s.ended(s.start(cutover)))
 	sameEvents(t, s.target.events(s.target.watch(2), last), s.source.events(s.source.watch(2), last))
+}
+
+// A backup of a migrating keyspace is restored as a writable one, in which every key can expire.
+func testBackup(t *testing.T, s *scenario) {
+	editResponses(s.member, "LeaseLeases", func(r *pb.LeaseLeasesResponse) { r.Leases = nil })
+	p := s.start()
+	s.verified(p, 1)
+	s.source.grant(1, 600)
+	s.verified(p, s.source.put("k", "", 1))
+	start, end := restore.Span(s.name)
+	backup := bulk.Export(t.Context(), clienthook.Raw(s.n.c), bulk.ExportOptions{Start: start, End: end})
+	defer func() { _ = backup.Close() }()
+	_, err := restore.Load(t.Context(), s.n.c, backup, restore.Options{Name: "restored"})
+	must(t, err)
+	restored := s.n.use(t, "restored")
+	if lease := restored.lease(1); lease.GrantedTTL != keyspace.UnknownTTL || len(lease.Keys) != 1 {
+		t.Errorf("the restored lease is %v", lease)
+	}
+	restored.put("k", "", 0)
 }
 
 func testUsers(t *testing.T, s *scenario) {

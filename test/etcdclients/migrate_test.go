@@ -194,8 +194,8 @@ func asRoot(t *testing.T, conn *grpc.ClientConn) context.Context {
 	return metadata.AppendToOutgoingContext(t.Context(), "token", r.Token)
 }
 
-// An etcd with users, leases and history is migrated, although both the member in use and the
-// command are killed on the way.
+// An etcd with users, leases and history is migrated, although the member in use, each node and
+// the command are killed on the way.
 func TestMigrationFromEtcd(t *testing.T) {
 	source, target := startSource(t), startFlotilla(t)
 	ctl := func(lines ...string) (out string) {
@@ -229,7 +229,13 @@ func TestMigrationFromEtcd(t *testing.T) {
 	}
 	source.kill(0)
 	await(t, "etcd has a leader", func() bool { return ok(source.endpoint(), "/health") })
-	m.awaitVerified(t, writeRevisions(ctx, t, theirs, 1000))
+	for i, node := range target.processes {
+		runFlotilla(t, "health", "--wait", "2m")
+		time.AfterFunc(100*time.Millisecond, func() { _ = node.Process.Kill() })
+		m.awaitVerified(t, writeRevisions(ctx, t, theirs, 2000))
+		target.kill(i)
+		target.restart(t, i)
+	}
 	m.kill()
 
 	const backlog = 20_000
