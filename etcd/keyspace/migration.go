@@ -16,8 +16,8 @@ import (
 )
 
 // This file lets a keyspace follow a running etcd; package etcd/migrate drives it. While
-// Head.Migration is set, only requests that carry that ID may write. Clients can read and watch, but
-// no lease expires and nothing else compacts. A process takes over by storing its own ID, which
+// Head.Migration is set, only requests that carry that ID may write. Clients can read and watch,
+// but no lease expires and nothing else compacts. A process takes over by storing its own ID, which
 // fences its predecessor. The ID is in a replicated row, so it outlasts any process and leader.
 
 // Request kinds. Every procedure is preceded by kindMigration and the migration's ID.
@@ -159,7 +159,8 @@ func (l Interpreter) parseMigration(head, request []byte) (procedure.Procedure, 
 	case kindReset:
 		t.whileLoading = true
 		t.run = func(x *txn) proto.Message {
-			x.now.Loading, x.now.Revision, x.now.Compacted, x.now.Since = noImport, firstRevision, 0, 0
+			x.now.Loading, x.now.Revision = noImport, firstRevision
+			x.now.Compacted, x.now.Since = 0, 0
 			return x.setRecord(record)
 		}
 	case kindRecord:
@@ -198,7 +199,7 @@ func (t *statement) checkMigration(id int64) errorCode {
 }
 
 // keepsContents reports whether a client's request cannot make the keyspace differ from its source.
-// A write is rejected even if it would have no effect here, because it might have one at the source.
+// A write is rejected even if it would have no effect here, because it might at the source.
 func keepsContents(request []byte) bool {
 	decode := func(m proto.Message) bool { return proto.Unmarshal(request[1:], m) == nil }
 	switch request[0] {

@@ -46,7 +46,8 @@ func TestOnlyTheMigrationWrites(t *testing.T) {
 		ChangeAuth(&rbac.Change{}), ReplaceAuth(&rbac.State{}),
 		(&Guard{Digest: Unchecked}).Wrap(Encode(put.GetRequestPut())),
 	} {
-		if err := h.run(request, &pb.PutResponse{}); err == nil || !strings.Contains(err.Error(), "read-only") {
+		err := h.run(request, &pb.PutResponse{})
+		if err == nil || !strings.Contains(err.Error(), "read-only") {
 			t.Errorf("%s: got %v", Kind(request), err)
 		}
 	}
@@ -58,7 +59,8 @@ func TestOnlyTheMigrationWrites(t *testing.T) {
 		other.Apply([]*mvccpb.Event{{Kv: &mvccpb.KeyValue{Key: key, ModRevision: 6}}}),
 	} {
 		h.expect(h.run(request, status), ErrFenced)
-		if p, _ := h.interp.Parse(kv.KeyspaceHead("test"), request); p.Requires() != version.KeyspaceControls {
+		p, _ := h.interp.Parse(kv.KeyspaceHead("test"), request)
+		if p.Requires() != version.KeyspaceControls {
 			t.Errorf("request %v may reach an older leader", request)
 		}
 	}
@@ -100,7 +102,8 @@ func TestCutoverNeedsVerifiedRevision(t *testing.T) {
 	h, m, status := migrating(t), testMigration, &metapb.MigrationStatus{}
 	for _, c := range [][3]int64{{4, 5, int64(m)}, {5, 4, int64(m)}, {5, 5, 0}} {
 		h.expect(h.run(m.Record(&metapb.MigrationRecord{Verified: c[0]}), status), nil)
-		h.expect(h.run(m.Leases(&metapb.MigrationLeases{CutoverRevision: c[1], Revoked: []int64{9}}), status), nil)
+		cutover := &metapb.MigrationLeases{CutoverRevision: c[1], Revoked: []int64{9}}
+		h.expect(h.run(m.Leases(cutover), status), nil)
 		if status.Id != c[2] {
 			t.Errorf("verified up to %d, a cutover at %d returned %v", c[0], c[1], status)
 		}

@@ -89,8 +89,9 @@ func (m *migrator) open(ctx context.Context, source *member, revision int64) err
 	}
 	// A lease's time starts when it is written. Write the most urgent ones again with the cutover,
 	// in case that is delayed.
+	left := func(l *metapb.MigrationLease) int64 { return l.TtlSeconds - int64(l.ElapsedSeconds) }
 	slices.SortFunc(leases, func(a, b *metapb.MigrationLease) int {
-		return cmp.Compare(a.TtlSeconds-int64(a.ElapsedSeconds), b.TtlSeconds-int64(b.ElapsedSeconds))
+		return cmp.Compare(left(a), left(b))
 	})
 	m.opening = true
 	// The outcome must be known even if the member fails now, or the user interrupts the command.

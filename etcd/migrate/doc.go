@@ -3,8 +3,8 @@
 //
 // # Steps
 //
-//  1. Load (load.go). A snapshot's oldest retained revision is imported, and its later revisions are
-//     applied one by one, so the keyspace has the source's history.
+//  1. Load (load.go). A snapshot's oldest retained revision is imported, and its later revisions
+//     are applied one by one, so the keyspace has the source's history.
 //  2. Follow (follow.go). A watch on all keys delivers each further revision.
 //  3. Maintain, beside step 2: compare both sides (verify.go), and poll for what has no events:
 //     leases (leases.go), users and compactions (maintain.go).
@@ -22,6 +22,6 @@
 // # Rejected alternatives
 //
 // etcd's HashKV covers history in etcd's storage format, so it cannot be compared with a keyspace.
-// One pipelined request per revision would need ordered delivery, which the client protocol does not
-// promise; a procedure.Batch needs only one request in flight.
+// One pipelined request per revision would need ordered delivery, which the client protocol does
+// not promise; a procedure.Batch needs only one request in flight.
 package migrate

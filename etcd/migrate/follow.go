@@ -79,7 +79,8 @@ type batch struct {
 
 func (b *batch) add(ctx context.Context, e *mvccpb.Event) error {
 	n, revision := len(b.events), e.Kv.GetModRevision()
-	if (n >= batchEvents || b.bytes >= batchBytes) && revision != b.events[n-1].Kv.GetModRevision() {
+	full := n >= batchEvents || b.bytes >= batchBytes
+	if full && revision != b.events[n-1].Kv.GetModRevision() {
 		if err := b.flush(ctx); err != nil {
 			return err
 		}

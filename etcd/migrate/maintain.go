@@ -82,7 +82,8 @@ func (m *migrator) copyCompaction(ctx context.Context, source *member) error {
 }
 
 func (m *migrator) compact(ctx context.Context, revision, compacted int64) error {
-	if revision = min(max(revision, m.record.MinCompaction), m.record.Verified); revision <= compacted {
+	revision = min(max(revision, m.record.MinCompaction), m.record.Verified)
+	if revision <= compacted {
 		return nil
 	}
 	request := m.id.Wrap(keyspace.Encode(&pb.CompactionRequest{Revision: revision}))

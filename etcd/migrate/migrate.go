@@ -179,15 +179,17 @@ func (m *migrator) session(ctx context.Context, e Endpoint) (Result, error) {
 		return Result{}, err
 	}
 	sameSource := s.Record.GetSourceCluster() == source.cluster
+	done := m.opening || !m.started && s.Used && !s.Loading // if the record has a cutover
 	switch cutover := s.Record.GetCutoverRevision(); {
-	case s.Id == 0 && cutover != 0 && sameSource && (m.opening || s.Used && !s.Loading && !m.started):
+	case s.Id == 0 && cutover != 0 && sameSource && done:
 		return Result{cutover, !m.opening}, checkSourceUnused(ctx, source, cutover)
 	case m.started && s.Id != int64(m.id):
 		return Result{}, keyspace.ErrFenced
 	case s.Id == 0 && s.Used && !s.Loading:
 		return Result{}, fmt.Errorf("keyspace %s: %w: migrate into another keyspace, or delete them with \"flotilla etcd rm\"", m.Name, restore.ErrNotEmpty)
 	case s.Id != 0 && !sameSource:
-		return Result{}, fmt.Errorf("%s belongs to etcd cluster %x, but keyspace %s follows cluster %x: correct --from, or start over after --abort", e.Address, source.cluster, m.Name, s.Record.GetSourceCluster())
+		return Result{}, fmt.Errorf("%s belongs to etcd cluster %x, but keyspace %s follows cluster %x: correct --from, or start over after --abort",
+			e.Address, source.cluster, m.Name, s.Record.GetSourceCluster())
 	}
 	if err := m.prepare(ctx, source, s); err != nil {
 		return Result{}, err
@@ -304,8 +306,8 @@ func Abort(ctx context.Context, c *client.Client, name string) error {
 	if s.Id == 0 {
 		return ErrNotMigrating
 	}
-	r := &kv.Request{Verb: kv.VerbRun, Flags: kv.FlagDelete, Value: keyspace.Migration(s.Id).Abort()}
-	return m.call(ctx, r, s)
+	request := keyspace.Migration(s.Id).Abort()
+	return m.call(ctx, &kv.Request{Verb: kv.VerbRun, Flags: kv.FlagDelete, Value: request}, s)
 }
 
 func (m *migrator) status(ctx context.Context) (*metapb.MigrationStatus, error) {

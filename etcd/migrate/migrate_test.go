@@ -59,9 +59,8 @@ func (s *side) churn(steps int) int64 {
 				ops := []*pb.RequestOp{putOp(key, fmt.Sprint(i))}
 				switch rnd.IntN(5) {
 				case 0:
-					ops[0].Request = &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{
-						Key: []byte(key), RangeEnd: []byte(key + "4"),
-					}}
+					r := &pb.DeleteRangeRequest{Key: []byte(key), RangeEnd: []byte(key + "4")}
+					ops[0].Request = &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: r}
 				case 1:
 					ops = append(ops, putOp("a", key), putOp("z", key))
 				}
@@ -128,7 +127,8 @@ func testHistory(t *testing.T, s *scenario) {
 	} {
 		s := *s
 		s.name = fmt.Sprint("history-", i)
-		s.target, s.member = s.n.use(t, s.name), startProxy(t, s.source, snapshotWithHistory(t, events, c.compacted))
+		s.target = s.n.use(t, s.name)
+		s.member = startProxy(t, s.source, snapshotWithHistory(t, events, c.compacted))
 		must(t, s.ended(s.start(cutover, func(o *Options) { o.History = c.history })))
 		if got := s.status().Compacted; got != c.oldest {
 			t.Fatalf("%+v: the history begins at %d", c, got)

@@ -82,7 +82,8 @@ func (e sourceError) Error() string {
 func (e sourceError) Unwrap() error { return e.err }
 
 func (e sourceError) denied() bool {
-	return errors.Is(e.err, rpctypes.ErrGRPCAuthFailed) || status.Code(e.err) == codes.PermissionDenied
+	return errors.Is(e.err, rpctypes.ErrGRPCAuthFailed) ||
+		status.Code(e.err) == codes.PermissionDenied
 }
 
 func (s *member) failed(call string, err error) error {
@@ -99,7 +100,8 @@ func connect(ctx context.Context, e Endpoint, user, password string) (_ *member,
 		transport = credentials.NewTLS(e.TLS)
 	}
 	s := &member{address: e.Address}
-	s.conn, err = grpc.NewClient("passthrough:///"+e.Address, grpc.WithTransportCredentials(transport),
+	s.conn, err = grpc.NewClient("passthrough:///"+e.Address,
+		grpc.WithTransportCredentials(transport),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))
 	if err != nil {
 		return nil, s.failed("connect", err)
@@ -245,7 +247,8 @@ func (s *member) watch(
 	// If this fails, Recv returns the reason.
 	_ = stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
 		CreateRequest: &pb.WatchCreateRequest{
-			Key: []byte{0}, RangeEnd: []byte{0}, StartRevision: from, PrevKv: previous, Fragment: true,
+			Key: []byte{0}, RangeEnd: []byte{0}, StartRevision: from,
+			PrevKv: previous, Fragment: true,
 		},
 	}})
 	for {

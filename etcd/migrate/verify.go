@@ -189,7 +189,7 @@ func (m *migrator) compareCounts(ctx context.Context, source *member) error {
 }
 
 // checkSameHistory checks that the source has the keyspace's last revision. The cluster ID is not
-// enough, because etcd derives it from its flags: it survives a restore or a new start with no data.
+// enough, because etcd derives it from its flags: it survives a restore or the loss of all data.
 func (m *migrator) checkSameHistory(
 	ctx context.Context, source *member, s *metapb.MigrationStatus,
 ) error {

@@ -7,7 +7,8 @@ package procedure
 // with the answer of the last one that it ran. That answer must tell the client where to continue.
 // A retry of the request may run again, so each procedure must be idempotent.
 //
-// Scans must return true. Get sees the rows that earlier procedures wrote, but Scan and Past do not.
+// Scans must return true. Get sees the rows that earlier procedures wrote, but Scan and Past do
+// not.
 type Batch interface {
 	Procedure
 	// Rest returns the procedures that follow this one, in order.

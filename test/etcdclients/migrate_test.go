@@ -187,7 +187,8 @@ func writeRevisions(ctx context.Context, t *testing.T, conn *grpc.ClientConn, n 
 
 func asRoot(t *testing.T, conn *grpc.ClientConn) context.Context {
 	t.Helper()
-	r, err := pb.NewAuthClient(conn).Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "root", Password: "r"})
+	root := &pb.AuthenticateRequest{Name: "root", Password: "r"}
+	r, err := pb.NewAuthClient(conn).Authenticate(t.Context(), root)
 	if err != nil {
 		t.Fatal(err)
 	}
