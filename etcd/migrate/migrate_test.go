@@ -2,7 +2,6 @@ package migrate
 
 import (
 	"crypto/tls"
-	"encoding/base64"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -14,7 +13,6 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
-	"golang.org/x/crypto/bcrypt"
 	"google.golang.org/grpc/metadata"
 
 	restore "github.com/flotilla-kv/flotilla/backup/restore/keyspace"
@@ -411,12 +409,8 @@ func testBackup(t *testing.T, s *scenario) {
 }
 
 func testUsers(t *testing.T, s *scenario) {
-	hash, err := bcrypt.GenerateFromPassword([]byte("p"), bcrypt.MinCost)
-	must(t, err)
 	addUser := func(name string) {
-		_, err := s.source.UserAdd(s.source.ctx, &pb.AuthUserAddRequest{
-			Name: name, HashedPassword: base64.StdEncoding.EncodeToString(hash),
-		})
+		_, err := s.source.UserAdd(s.source.ctx, &pb.AuthUserAddRequest{Name: name, Password: "p"})
 		must(t, err)
 	}
 	logIn := func(at *side, name string) error {
@@ -428,7 +422,7 @@ func testUsers(t *testing.T, s *scenario) {
 	}
 	root := func(o *Options) { o.User, o.Password = "root", "p" }
 	addUser("root")
-	_, err = s.source.UserGrantRole(s.source.ctx, &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"})
+	_, err := s.source.UserGrantRole(s.source.ctx, &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"})
 	must(t, err)
 	p := s.start(root)
 	s.verified(p, s.source.put("k", "", 0))
