@@ -145,6 +145,7 @@ type leaseWrites struct {
 type leaseChange struct {
 	id      uint64
 	ttl     time.Duration
+	elapsed time.Duration
 	revoked bool
 }
 
@@ -164,8 +165,10 @@ func (x *procedureRun) noteLeases(rows []procedure.Row) {
 			l.all.writing = make(map[uint64]int)
 		}
 		l.all.writing[id]++
-		l.changes = append(l.changes,
-			leaseChange{id: id, ttl: time.Duration(seconds) * time.Second, revoked: rows[i].Delete})
+		l.changes = append(l.changes, leaseChange{
+			id: id, ttl: time.Duration(seconds) * time.Second, revoked: rows[i].Delete,
+			elapsed: time.Duration(rows[i].Elapsed) * time.Second,
+		})
 	}
 }
 
@@ -184,7 +187,7 @@ func (l *leaseWrites) ended(v proposalOutcome) {
 			all.drop(at)
 		}
 		if !c.revoked {
-			all.extend(c.id, now+c.ttl, c.ttl)
+			all.extend(c.id, now+c.ttl-c.elapsed, c.ttl)
 		}
 	}
 	l.r.scheduleTxnCheck()

@@ -189,6 +189,9 @@ func (x *procedureRun) begin(s *state) {
 	}
 	if x.proc.Scans() {
 		x.runExclusive(s.lead.term, func(v *procedureView) func() {
+			if b, ok := x.proc.(procedure.Batch); ok {
+				return x.runBatch(v, b)
+			}
 			result := x.runOn(v)
 			return func() { x.finish(v, result) }
 		})

@@ -17,10 +17,11 @@ import (
 
 // Contents holds the keys, leases, users and roles of an etcd database at its latest revision.
 type Contents struct {
-	Revision int64
-	Keys     []*mvccpb.KeyValue // in revision order
-	Leases   map[int64]int64    // TTL in seconds, by lease ID
-	Auth     rbac.State
+	Revision  int64
+	Compacted int64              // later history is complete; 0 if it was never compacted
+	Keys      []*mvccpb.KeyValue // in revision order
+	Leases    map[int64]int64    // TTL in seconds, by lease ID
+	Auth      rbac.State
 }
 
 const (

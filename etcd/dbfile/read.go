@@ -173,6 +173,7 @@ func (c *Contents) read(tx *bbolt.Tx, visit VisitFunc) error {
 			c.Revision = max(c.Revision, int64(binary.BigEndian.Uint64(at)))
 		}
 	}
+	c.Compacted = c.Revision
 	if err := readAuth(tx, &c.Auth); err != nil {
 		return fmt.Errorf("%w (%w)", ErrDamaged, err)
 	}
@@ -218,6 +219,10 @@ func (c *Contents) readKeys(keys *bbolt.Bucket, visit VisitFunc) error {
 			// to raise the revision.
 			return nil
 		}
-		return visit(kv, len(at) > revisionLen && at[revisionLen] == tombstone)
+		deleted := len(at) > revisionLen && at[revisionLen] == tombstone
+		if deleted {
+			kv.ModRevision = int64(binary.BigEndian.Uint64(at)) // etcd stores only the key
+		}
+		return visit(kv, deleted)
 	})
 }

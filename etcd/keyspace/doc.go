@@ -10,6 +10,7 @@
 //	'A'                whether authentication is enabled, and the key that signs tokens
 //	'R' name           a role and its permissions
 //	'U' name           a user's password hash and roles
+//	'Z'                the record of a live migration (migration.go)
 //	'a' lease(8) key   attaches a key to a lease; no value
 //	'k' key            a key's revisions, version, lease and value
 //	'l' lease(8)       a lease's TTL in seconds

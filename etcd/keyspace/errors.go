@@ -91,6 +91,8 @@ func (f errorCode) err() error {
 		return status.Error(codes.Unavailable, "etcdserver: the keyspace is being restored, or a snapshot is being imported into it: wait for \"flotilla restore\" or \"flotilla etcd import\", or rerun it if it failed")
 	case codeImportConflict:
 		return status.Error(codes.Aborted, "another import or restore of the keyspace has started, or the keyspace was deleted or recovered")
+	case codeMigrating, codeFenced, codeDiverged, codeMigrationQuota:
+		return f.migrationError()
 	case codeAuthChanged:
 		return ErrAuthChanged
 	case codeDenied:

@@ -48,6 +48,9 @@ func (l Interpreter) Query(head, guarded []byte, past procedure.Past) ([]byte, e
 	if err != nil {
 		return nil, err
 	}
+	if request[0] == kindMigrationStatus {
+		return queryMigration(head, now, past), nil
+	}
 	if kind := request[0]; now.Loading != 0 &&
 		kind != kindStatus && kind != kindGet && kind != kindReplace && kind != kindAuth {
 		return encodeResponse(codeImporting, nil), nil
@@ -207,6 +210,7 @@ func (q *query) status(quota int64) *pb.StatusResponse {
 	resp := &pb.StatusResponse{
 		Header: q.header(), DbSize: size, DbSizeInUse: size,
 		DbSizeQuota: cmp.Or(q.now.Quota, quota), RaftIndex: uint64(q.now.AuthRevision),
+		IsLearner: q.now.Migration != 0, // it follows another etcd, and accepts no writes
 	}
 	if q.now.Full {
 		resp.Errors = []string{"NOSPACE"}

@@ -100,6 +100,7 @@ func Kind(request []byte) string {
 		kindAlarm: "alarm", kindLoad: "import", kindSet: "settings",
 		kindBeginReplace: "restore", kindReplace: "restore",
 		kindChangeAuth: "change users or roles", kindReplaceAuth: "replace users and roles",
+		kindMigration: "migrate",
 	}
 	_, request, err := cutGuard(request)
 	if err != nil {
@@ -140,7 +141,7 @@ func (l Interpreter) Parse(head, request []byte) (procedure.Procedure, error) {
 	if err != nil {
 		return nil, err
 	}
-	t := &statement{head: head, quota: l.Quota, kind: request[0], guard: guard}
+	t := &statement{head: head, quota: l.Quota, kind: request[0], guard: guard, request: request}
 	var m proto.Message
 	switch request[0] {
 	case kindPut:
@@ -187,6 +188,8 @@ func (l Interpreter) Parse(head, request []byte) (procedure.Procedure, error) {
 		return t.parseReplace(request)
 	case kindChangeAuth, kindReplaceAuth:
 		return t.parseAuth(request)
+	case kindMigration:
+		return l.parseMigration(head, request)
 	default:
 		return nil, fmt.Errorf("unknown request kind %d: upgrade this node", request[0])
 	}
@@ -233,6 +236,10 @@ type statement struct {
 	requires     version.Cluster
 	message      proto.Message // the decoded request; nil for a restore
 	size         int           // of the encoded message
+
+	request       []byte // without its guard
+	migration     int64  // the ID of the migration that sent the request, or 0
+	setsMigration bool   // the request stores that ID in the head
 }
 
 // Requires implements procedure.Procedure.
@@ -262,6 +269,9 @@ func (t *statement) Run(rows procedure.Rows) procedure.Result {
 	before, err := DecodeHead(value)
 	if err != nil {
 		return procedure.Result{Answer: []byte{byte(codeCorrupt)}}
+	}
+	if code := t.checkMigration(before.Migration); code != codeOK {
+		return procedure.Result{Answer: encodeResponse(code, nil), Postponed: t.expires}
 	}
 	if before.Loading != 0 && !t.whileLoading {
 		// An expiry would delete only those keys of the lease that are loaded already.

@@ -20,6 +20,8 @@ import (
 type Row struct {
 	Key, Value []byte
 	Delete     bool
+	// Elapsed shortens the first deadline of a lease row by this many seconds. It is not stored.
+	Elapsed uint32
 }
 
 // Rows is a snapshot of a keyspace. The returned slices, and the keys passed to Get, must not be

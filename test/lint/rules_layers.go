@@ -129,6 +129,7 @@ func clientLayers() map[string]string {
 		"internal/health":       leaves + " client internal/humanize placement/meta",
 		"internal/bulk":         leaves + " client",
 		"etcd/keyspaceclient":   leaves + " client etcd/keyspace etcd/rbac internal/clienthook internal/health",
+		"etcd/migrate":          leaves + " backup/restore/keyspace client etcd/dbfile etcd/keyspace etcd/keyspaceclient internal/humanize",
 		"internal/browse":       leaves + " client etcd/keyspace etcd/keyspaceclient internal/access internal/clienthook",
 		"internal/observe":      leaves + " client etcd/keyspace internal/browse internal/bulk internal/clienthook internal/downsample internal/eventkind internal/humanize",
 		"console":               leaves + " client internal/browse internal/eventkind internal/health internal/observe",
@@ -202,7 +203,7 @@ func commandLayers() map[string]string {
 		"cmd/internal/mangen":     base + " cmd/internal/complete cmd/internal/loadcmd cmd/internal/nodecmd cmd/internal/rootcmd",
 		"cmd/internal/observecmd": base + " internal/eventkind internal/observe",
 		"cmd/internal/shellcmd":   base + " cmd/internal/complete cmd/internal/kvcmd cmd/internal/kvfile cmd/internal/txnscript internal/endpoints",
-		"cmd/internal/etcdcmd":    base + " cmd/internal/clustercmd backup/restore/keyspace etcd/dbfile etcd/keyspace etcd/keyspaceclient internal/bytesize internal/health",
+		"cmd/internal/etcdcmd":    base + " cmd/internal/clustercmd backup/restore/keyspace etcd/dbfile etcd/keyspace etcd/keyspaceclient etcd/migrate internal/bytesize internal/health",
 		"cmd/internal/kvcmd":      base + " cmd/internal/etcdcmd cmd/internal/kvfile cmd/internal/txnscript internal/bulk internal/clienthook",
 		"cmd/internal/backupcmd":  base + " cmd/internal/etcdcmd cmd/internal/kvfile backup/agent backup/format backup/format/agekey backup/history backup/record backup/restore backup/target backup/target/s3 etcd/keyspace internal/bytesize",
 		"cmd/internal/debugcmd":   base + " backup/format backup/target placement/meta ranges/descriptor ranges/logentry store store/mvcc",
@@ -260,7 +261,7 @@ func readsTime(dir string) bool {
 		"server/metrics", "server/proxy", "etcd", "client", "client/clienttest", "loadtest",
 		"internal/certs", "internal/health", "test/bench", "test/testcluster", "test/wait",
 		"backup/agent", "backup/restore", "etcd/keyspaceclient", "server/repair",
-		"server/activity", "console", "internal/browse", "internal/observe":
+		"server/activity", "console", "internal/browse", "internal/observe", "etcd/migrate":
 		return true
 	}
 	return strings.HasPrefix(dir, "cmd/") || strings.HasPrefix(dir, "tools/") ||

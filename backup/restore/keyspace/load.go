@@ -49,6 +49,8 @@ type Options struct {
 	// and retention are set, and the alarm is cleared. It also keeps the destination's users and
 	// roles if the source has none.
 	KeepSettings bool
+	// Migration, if not 0, is the migration that the destination follows.
+	Migration model.Migration
 	// Timeout limits each request, not the whole load.
 	Timeout time.Duration
 	// Progress, if set, is called after each page with the totals so far, one call at a time.
@@ -269,6 +271,9 @@ func (l *loader) call(
 	r := &kv.Request{Verb: verb, Key: l.head, Value: request}
 	if verb == kv.VerbRun {
 		r.Flags = kv.FlagCreate
+		if l.o.Migration != 0 {
+			r.Value = l.o.Migration.Wrap(request)
+		}
 	}
 	return keyspaceclient.Call(ctx, l.c, r, into)
 }

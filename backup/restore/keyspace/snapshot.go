@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"os"
 	"slices"
 
@@ -25,6 +26,14 @@ import (
 func OpenSnapshot(
 	ctx context.Context, path, name string, verify bool,
 ) (rows.Iterator, dbfile.Contents, error) {
+	return OpenSnapshotAt(ctx, path, name, verify, math.MaxInt64)
+}
+
+// OpenSnapshotAt is like OpenSnapshot, but ignores changes of keys after a revision, which must not
+// be compacted.
+func OpenSnapshotAt(
+	ctx context.Context, path, name string, verify bool, revision int64,
+) (rows.Iterator, dbfile.Contents, error) {
 	sorter, head := rows.NewSorter(rows.SorterConfig{}), kv.KeyspaceHead(name)
 	sequence := hlc.Timestamp(0)
 	add := func(r procedure.Row, deleted bool) error {
@@ -36,7 +45,12 @@ func OpenSnapshot(
 		return cmp.Or(ctx.Err(), sorter.Add(row))
 	}
 	tooLong := map[string]bool{} // such a key matters only if it was not deleted later
+	attached := map[int64]bool{}
 	c, err := dbfile.Scan(path, verify, func(e *mvccpb.KeyValue, deleted bool) error {
+		if e.ModRevision > revision {
+			return ctx.Err()
+		}
+		attached[e.Lease] = true
 		if delete(tooLong, string(e.Key)); !deleted && !model.Fits(head, e) {
 			tooLong[string(e.Key)] = true
 			deleted = true
@@ -46,6 +60,11 @@ func OpenSnapshot(
 	for key := range tooLong {
 		err = cmp.Or(err, fmt.Errorf("the key %.40q… has %d bytes, which is too long for a keyspace: delete it and save the snapshot again", key, len(key)))
 	}
+	for id := range attached {
+		if id != 0 && revision < c.Revision { // the lease may have ended since
+			err = cmp.Or(err, add(model.LeaseContent(id, model.UnknownTTL), false))
+		}
+	}
 	for id, ttl := range c.Leases {
 		err = cmp.Or(err, add(model.LeaseContent(id, ttl), false))
 	}
@@ -53,7 +72,7 @@ func OpenSnapshot(
 	for _, r := range model.AuthContent(&c.Auth) {
 		err = cmp.Or(err, add(r, false))
 	}
-	if err = cmp.Or(err, add(model.HeadContent(c.Revision), false)); err != nil {
+	if err = cmp.Or(err, add(model.HeadContent(min(c.Revision, revision)), false)); err != nil {
 		return nil, c, errors.Join(err, sorter.Close())
 	}
 	sorted, err := sorter.Sort(ctx)

@@ -33,6 +33,8 @@ type Keyspace struct {
 	KeepRevisions   int64 `json:"keep_revisions,omitempty"`    // 0 means no compaction by count
 	MaxTxnOps       int64 `json:"max_txn_ops,omitempty"`       // 0 means the nodes' flag
 	MaxRequestBytes int64 `json:"max_request_bytes,omitempty"` // likewise
+
+	Migrating bool `json:"migrating,omitempty"` // it follows another etcd, and is read-only
 }
 
 func lsCommand(a *cli.App) *cobra.Command {
@@ -53,6 +55,8 @@ func lsCommand(a *cli.App) *cobra.Command {
 					for _, s := range all {
 						state := "ok"
 						switch {
+						case s.Migrating:
+							state = "migrating"
 						case s.Loading:
 							state = "loading"
 						case s.Full:
@@ -104,7 +108,7 @@ func ListKeyspaces(ctx context.Context, a *cli.App, c *client.Client) ([]Keyspac
 			Loading: settings.GetLoading(),
 			Quota:   settings.GetQuotaBytes(), Keep: settings.GetKeepSeconds(),
 			KeepRevisions: settings.GetKeepRevisions(), MaxTxnOps: settings.GetMaxTxnOps(),
-			MaxRequestBytes: settings.GetMaxRequestBytes(),
+			MaxRequestBytes: settings.GetMaxRequestBytes(), Migrating: status.IsLearner,
 		})
 	}
 	return all, nil
