@@ -17,8 +17,9 @@ import (
 	"github.com/flotilla-kv/flotilla/server/activity"
 )
 
-// This file reports calls to Config.Activity. The node that receives a call counts it, because only
-// that node knows the client. The leader does not count what is forwarded to it.
+// This file reports calls to Config.Activity and Config.Metrics. The node that receives a call
+// counts it, because only that node knows the client. The leader does not count what is forwarded
+// to it.
 
 // operations holds the counters for each kind of call.
 type operations struct{ get, put, delete, txn, lease, other *activity.Operation }
@@ -81,6 +82,7 @@ type observedCall struct {
 	user, keyspace string // keyspace is empty unless it is valid and the user may use it
 	began          time.Duration
 	trace          reqtrace.Trace
+	counters       *methodCalls // nil on a stream, which countStream counts as a whole
 }
 
 // observe begins a request. The caller must call end.
@@ -96,12 +98,17 @@ func (s *Server) observe(ctx context.Context, req any) *observedCall {
 func (s *Server) observeOnStream(ctx context.Context, req any) *observedCall {
 	c := s.observe(ctx, req)
 	user, _ := ctx.Value(userKey{}).(string)
-	c.admit(ctx, user)
+	c.identify(ctx, user)
 	return c
 }
 
-// admit continues the call in the context that authorize has returned.
+// admit continues a unary call in the context that authorize has returned.
 func (c *observedCall) admit(ctx context.Context, user string) {
+	c.identify(ctx, user)
+	c.counters = c.s.beginUnary(ctx, c.keyspace, c.began)
+}
+
+func (c *observedCall) identify(ctx context.Context, user string) {
 	c.Context, c.user, c.keyspace = ctx, user, admittedKeyspace(ctx)
 	c.client.Identify(user, c.keyspace)
 }
@@ -124,11 +131,12 @@ func (c *observedCall) Value(key any) any {
 // end records the request's outcome.
 func (c *observedCall) end(resp any, err error) {
 	c.client.End(1)
-	if errors.Is(err, errRedirect) { // another node will count it
-		return
-	}
 	rec, operation := c.s.cfg.Activity, c.s.operations.of(c.req)
 	now := rec.Now()
+	c.counters.endUnary(c.req, err, now-c.began)
+	if errors.Is(err, errRedirect) { // another node will record it as the client's activity
+		return
+	}
 	operation.Count(c.client, now-c.began, err != nil)
 	if c.keyspace != "" {
 		visitKeys(c.req, resp, func(key []byte, write bool) { rec.Access(c.keyspace, key, write) })

@@ -38,6 +38,7 @@ type Replica struct {
 	inFlight      inFlight
 	continuations continuations // functions waiting to run on the Raft worker
 	blind         blindState    // partly owned by the Raft worker
+	leaderChanges leaderChanges // partly owned by the Raft worker
 
 	// Owned by the Raft worker.
 	latches     latch.Latches
@@ -151,6 +152,7 @@ func (r *Replica) Changed(status multiraft.Status) {
 	if status.Halted && lead.leader == r.self {
 		lead.leader = 0
 	}
+	r.leaderChanges.observe(&lead)
 	s := *old
 	s.lead = lead
 	r.publish(&s)

@@ -39,10 +39,11 @@ On a node that was installed from a package, "flotilla console" is enough.
 
 This port serves:
 
-    /metrics        metrics for Prometheus
-    /healthz        whether the process is running
-    /readyz         whether the node serves requests
-    /debug/pprof/   profiles, only for this machine
+    /metrics                 metrics for Prometheus
+    /metrics/etcd/KEYSPACE   the metrics of one keyspace, under etcd's names
+    /healthz                 whether the process is running
+    /readyz                  whether the node serves requests
+    /debug/pprof/            profiles, only for this machine
 `
 
 // mux serves metrics, health checks and profiles, even while the node is still waiting to join.
@@ -51,6 +52,7 @@ func (s *Server) mux() http.Handler {
 	reg.MustRegister(append(metrics.ProcessCollectors(), metrics.Collector(s.emitMetrics))...)
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(reg, promhttp.HandlerOpts{}))
+	mux.HandleFunc("GET /metrics/etcd/{keyspace}", s.serveKeyspaceMetrics)
 	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Fprintln(w, "ok")
 	})

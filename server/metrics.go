@@ -57,6 +57,7 @@ func (n *node) emitMetrics(e metrics.Emitter) {
 	e.Watches(n.table.Watches(), n.watch.Streams())
 	e.Ranges(n.table.Counters())
 	e.SplitsAndMerges(n.table)
+	n.emitKeyspaces(e)
 
 	ctx, cancel := context.WithTimeout(context.Background(), scrapeTimeout)
 	defer cancel()

@@ -2,7 +2,9 @@
 //
 // Components keep plain counters, which an Emitter turns into metrics during a scrape. No metric
 // has a label per range, because the number of ranges is unbounded; the Admin service has that
-// detail. docs/reference/metrics.md is generated from the source:
+// detail. The keyspace label has at most MaxKeyspaces values.
+//
+// docs/reference/metrics.md is generated from the source:
 //
 //	go test ./server/metrics -run TestEveryMetric -update
 package metrics

@@ -69,6 +69,7 @@ func healthy() series {
 		"flotilla_clock_step_seconds": "0", "flotilla_clock_shut_out_seconds": "0",
 		"flotilla_leases_held": "9", "flotilla_leases_led": "9", "flotilla_watch_behind_seconds": "1",
 		"process_open_fds": "100", "process_max_fds": "1000",
+		keyspace("size_bytes"): "70", keyspace("quota_bytes"): "100", keyspace("no_space"): "0",
 	}
 }
 
@@ -80,6 +81,7 @@ const (
 
 func requests(code string) string { return `flotilla_requests_total{verb="put",code="` + code + `"}` }
 func syncs(le string) string      { return `flotilla_store_sync_seconds_bucket{le="` + le + `"}` }
+func keyspace(name string) string { return `flotilla_keyspace_` + name + `{keyspace="orders"}` }
 func comparisons(result string) string {
 	return `flotilla_replica_comparisons_total{result="` + result + `"}`
 }
@@ -128,6 +130,8 @@ func scenarios() []scenario {
 		{"interrupted restore", 61, series{"flotilla_restores_unfinished": "1"}, "RestoreUnfinished"},
 		{"disk filling", 11, series{"flotilla_disk_free_bytes": "10"}, "DiskFilling"},
 		{"disk full", 2, series{"flotilla_store_read_only": "1"}, "DiskFull"},
+		{"keyspace filling", 11, series{keyspace("size_bytes"): "90"}, "KeyspaceNearlyFull"},
+		{"keyspace full", 2, series{keyspace("no_space"): "1"}, "KeyspaceFull"},
 		{"disk hangs", 2, series{"flotilla_store_sync_stalled": "1"}, "DiskStalled"},
 		{"slow syncs", 13, series{syncs("0.064"): "0+900"}, "DiskSlow"},
 		{"slower than other disks", 16, series{alarm("slow_disk", "warning"): "1"}, "DiskSlow"},
