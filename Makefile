@@ -217,6 +217,27 @@ test-etcd-clients: build etcd-binaries ## etcdctl, libraries, Patroni and kube-a
 	$(GO) vet -tags clients ./test/etcdclients
 	$(GO) test -count=1 -timeout 20m -tags clients -v -skip ControlPlane ./test/etcdclients
 
+# How many of etcd's integration tests run at once. Each has its own nodes, and many assert times.
+ETCD_TESTS ?= 4
+ETCD_SUITE  = cd test/etcdsuite && $(GO) test -count=1 -timeout 2h
+
+.PHONY: test-etcd-suite
+test-etcd-suite: test-etcd-alerts test-etcd-robustness test-etcd-integration ## the next three
+
+.PHONY: test-etcd-alerts
+test-etcd-alerts: build ## etcd's alert rules on samples from real nodes (needs promtool)
+	$(ETCD_SUITE) -v -run Alerts
+
+.PHONY: test-etcd-robustness
+test-etcd-robustness: build ## etcd's robustness model while nodes fail (partitions need root)
+	cd test/etcdsuite && $(GO) vet . && $(GO) test -c -o $(CURDIR)/$(BIN)/etcdsuite.test .
+	run='$(BIN)/etcdsuite.test -test.v -test.timeout 1h -test.run Robustness -bin $(BIN)'; \
+	  if [ "$$(id -u)" = 0 ]; then unshare --net bash -c "ip link set lo up && exec $$run"; else $$run; fi
+
+.PHONY: test-etcd-integration
+test-etcd-integration: build ## etcd's integration tests, with nodes in place of its members
+	$(ETCD_SUITE) -parallel $(ETCD_TESTS) -run Integration
+
 .PHONY: test-deploy
 test-deploy: build ## the Kubernetes manifests against a real API server (needs kube-apiserver, kubectl)
 	$(GO) test -count=1 -tags clients -v -run Manifests ./test/etcdclients

@@ -72,6 +72,9 @@ func (k *keyspaceCalls) traffic() KeyspaceTraffic {
 				t.Failures += n
 			}
 		}
+		if !strings.HasPrefix(method, "/etcdserverpb.") {
+			continue // locks and elections wait for other clients
+		}
 		times := c.times.Read()
 		t.Times.Count += times.Count
 		t.Times.Sum += times.Sum

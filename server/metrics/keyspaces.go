@@ -44,7 +44,7 @@ func (e Emitter) KeyspaceTraffic(m *etcd.Metrics) {
 		}
 		e.Counter("keyspace_request_failures", "Unary etcd calls that failed with a timeout, no leader, no space, overload or an internal error.", k.Failures, name)
 		if k.Times.Count > 0 {
-			e.Histogram("keyspace_request_seconds", "Duration of unary etcd calls.", k.Times, name)
+			e.Histogram("keyspace_request_seconds", "Duration of unary etcd calls, except for locks and elections.", k.Times, name)
 		}
 		e.Gauge("keyspace_watchers", "Watchers on this node.", float64(k.Watchers), name)
 	}
