@@ -1,6 +1,7 @@
 package etcdsuite
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -130,57 +131,105 @@ func (w compactingAfter) RunCompactLoop(
 	}
 }
 
-// appliedRequests returns the lease grants, followed by the request of each revision up to last. It
-// also returns how many of those requests had no response.
-func appliedRequests(
+// operation is a call in a client's report.
+type operation = *porcupine.Operation
+
+func requestOf(op operation) model.EtcdRequest        { return op.Input.(model.EtcdRequest) }
+func responseOf(op operation) model.MaybeEtcdResponse { return op.Output.(model.MaybeEtcdResponse) }
+func hasFailed(op operation) bool                     { return responseOf(op).Error != "" }
+
+// appliedOperations returns the lease grants, followed by the write of each revision up to last.
+func appliedOperations(
 	reports []report.ClientReport, changes *changeLog, last int64,
-) (applied []model.EtcdRequest, unacknowledged int, err error) {
+) (applied []operation, err error) {
 	var all []porcupine.Operation
-	var failed []model.EtcdRequest
-	acknowledged := map[int64][]porcupine.Operation{}
+	var writes []operation       // those that have not been placed yet
+	lastUse := map[int64]int64{} // by lease: a revision at which it is known to have existed
 	for _, r := range reports {
 		all = append(all, r.KeyValue...)
+		for i := range r.KeyValue {
+			op := &r.KeyValue[i]
+			switch req := requestOf(op); req.Type {
+			case model.LeaseGrant:
+				if !hasFailed(op) {
+					applied = append(applied, op)
+				}
+			case model.Txn, model.LeaseRevoke:
+				writes = append(writes, op)
+				lastUse[leaseOf(req)] = max(lastUse[leaseOf(req)], responseOf(op).Revision)
+			}
+		}
 	}
 	state := model.DeterministicModel(model.ModelKeys(all)).Init().(model.EtcdState)
-	for _, op := range all {
-		switch req, resp := op.Input.(model.EtcdRequest), op.Output.(model.MaybeEtcdResponse); {
-		case req.Type == model.LeaseGrant:
-			state, _ = state.Step(req)
-			applied = append(applied, req)
-		case req.Type != model.Txn && req.Type != model.LeaseRevoke:
-		case resp.Error != "":
-			failed = append(failed, req)
-		default:
-			acknowledged[resp.Revision] = append(acknowledged[resp.Revision], op)
-		}
+	for _, grant := range applied {
+		state, _ = state.Step(requestOf(grant))
 	}
+	// If several writes explain a revision, choose a transaction whose response proves it, or else
+	// the earliest call, which fits wherever a later one does.
+	rank := func(op operation) int64 {
+		if requestOf(op).Type == model.Txn && !hasFailed(op) {
+			return 0
+		}
+		return op.Call
+	}
+	slices.SortFunc(writes, func(a, b operation) int { return cmp.Compare(rank(a), rank(b)) })
 	for state.Revision < last {
 		revision := state.Revision + 1
-		// Requests that change nothing also return this revision, but not this response.
-		isNext := func(req model.EtcdRequest, resp *model.MaybeEtcdResponse) bool {
-			next, want := state.Step(req)
-			if next.Revision != revision || resp != nil && !model.Match(want, *resp) ||
-				!changes.explains(state, next) {
+		i := slices.IndexFunc(writes, func(op operation) bool {
+			req, resp := requestOf(op), responseOf(op)
+			if !hasFailed(op) && resp.Revision != revision ||
+				hasFailed(op) && req.Type == model.LeaseRevoke && lastUse[leaseOf(req)] >= revision {
 				return false
 			}
-			state, applied = next, append(applied, req)
-			return true
-		}
-		if slices.ContainsFunc(acknowledged[revision], func(op porcupine.Operation) bool {
-			resp := op.Output.(model.MaybeEtcdResponse)
-			return isNext(op.Input.(model.EtcdRequest), &resp)
-		}) {
-			continue
-		}
-		i := slices.IndexFunc(failed, func(req model.EtcdRequest) bool { return isNext(req, nil) })
+			next, want := state.Step(req)
+			return next.Revision == revision && (hasFailed(op) || model.Match(want, resp)) &&
+				changes.explains(state, next)
+		})
 		if i < 0 {
-			return nil, 0, fmt.Errorf("no request explains revision %d, whose events are %v",
-				revision, changes.events[revision])
+			return nil, fmt.Errorf("no request explains revision %d", revision)
 		}
-		failed = slices.Delete(failed, i, i+1)
-		unacknowledged++
+		state, _ = state.Step(requestOf(writes[i]))
+		applied = append(applied, writes[i])
+		writes = slices.Delete(writes, i, i+1)
 	}
-	return applied, unacknowledged, nil
+	return applied, nil
+}
+
+// leaseOf returns the lease that a write revokes or attaches a key to, or 0.
+func leaseOf(req model.EtcdRequest) (lease int64) {
+	if req.Type == model.LeaseRevoke {
+		return req.LeaseRevoke.LeaseID
+	}
+	for _, op := range req.Txn.AllOperations() {
+		lease = cmp.Or(lease, op.Put.LeaseID)
+	}
+	return lease
+}
+
+// withoutLostWrites returns the reports without the failed writes that had no effect. That leaves
+// the model fewer ways to explain a history, and each such write would double its search.
+func withoutLostWrites(reports []report.ClientReport, applied []operation) []report.ClientReport {
+	compacted := map[int64]bool{} // revisions whose compaction was acknowledged
+	for _, r := range reports {
+		for i := range r.KeyValue {
+			if op := &r.KeyValue[i]; responseOf(op).Compact != nil {
+				compacted[requestOf(op).Compact.Revision] = true
+			}
+		}
+	}
+	reports = slices.Clone(reports)
+	for i, r := range reports {
+		reports[i].KeyValue = nil
+		for j := range r.KeyValue {
+			op := &r.KeyValue[j]
+			compact := requestOf(op).Compact
+			if !hasFailed(op) || slices.Contains(applied, op) ||
+				compact != nil && !compacted[compact.Revision] {
+				reports[i].KeyValue = append(reports[i].KeyValue, *op)
+			}
+		}
+	}
+	return reports
 }
 
 func saveReports(path string, reports []report.ClientReport) error {

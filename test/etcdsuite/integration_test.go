@@ -44,9 +44,9 @@ func packages() []string {
 	}
 }
 
-// internals matches the code of a test that reaches into a member's process or data directory.
+// internals matches the code of a test that reaches into a member's server, transport or files.
 var internals = regexp.MustCompile(
-	`\.(Server|ServerClient|GRPCServer|RaftHandler|LogObserver|DataDir|RecordedRequests)\b|\b(embed|gofail)\.[A-Z]|MustNewMember|WithFailpoint|SkipIfNoGoFail`)
+	`\.(Server|ServerClient|GRPCServer|RaftHandler|LogObserver|DataDir|RecordedRequests|InjectPartition)\b|\b(embed|gofail)\.[A-Z]|MustNewMember|WithFailpoint|SkipIfNoGoFail`)
 
 // suite is a copy of etcd's tests.
 type suite struct {
@@ -168,7 +168,8 @@ func adapt(t *testing.T, tests string) {
 	writeFile(t, framework+"/members.go", members)
 
 	// Many tests use the server only for what the framework also offers.
-	detours := strings.NewReplacer(".Server.MemberID()", ".ID()", ".Server.ReadyNotify()", ".ReadyNotify()")
+	detours := strings.NewReplacer(
+		".Server.MemberID()", ".ID()", "].Server.ReadyNotify()", "].ReadyNotify()")
 	err := filepath.WalkDir(tests, func(path string, _ fs.DirEntry, err error) error {
 		if strings.HasSuffix(path, "_test.go") {
 			writeFile(t, path, detours.Replace(readFile(t, path)))

@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/etcd/tests/v3/framework/e2e"
 	"go.etcd.io/etcd/tests/v3/robustness/client"
 	"go.etcd.io/etcd/tests/v3/robustness/identity"
+	"go.etcd.io/etcd/tests/v3/robustness/model"
 	"go.etcd.io/etcd/tests/v3/robustness/report"
 	"go.etcd.io/etcd/tests/v3/robustness/traffic"
 	"go.etcd.io/etcd/tests/v3/robustness/validate"
@@ -101,12 +102,20 @@ func checkRobustness(t *testing.T, f fault, workload traffic.Traffic) {
 	})
 	last := report.OperationsMaxRevision(reports)
 	changes.await(t, last)
-	applied, unacknowledged, err := appliedRequests(reports, changes, last)
+	applied, err := appliedOperations(reports, changes, last)
 	if err != nil {
 		t.Fatal(err)
 	}
+	var requests []model.EtcdRequest
+	unacknowledged := 0
+	for _, op := range applied {
+		if requests = append(requests, requestOf(op)); hasFailed(op) {
+			unacknowledged++
+		}
+	}
 	cfg := validate.Config{ExpectRevisionUnique: workload.ExpectUniqueRevision()}
-	result := validate.ValidateAndReturnVisualize(log, cfg, reports, applied, validationTimeout)
+	result := validate.ValidateAndReturnVisualize(
+		log, cfg, withoutLostWrites(reports, applied), requests, validationTimeout)
 	if err := result.Error(); err != nil {
 		t.Error(err)
 	} else if result.Watch.Status != validate.Success || result.Serializable.Status != validate.Success {

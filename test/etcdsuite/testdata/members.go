@@ -200,10 +200,6 @@ func (c *Cluster) WaitMembersNoLeader(members []*Member) {
 
 func (m *Member) Pause() { processOf(m).T.Skip("pauses a member's Raft transport") }
 
-func (m *Member) InjectPartition(testutil.TB, ...*Member) {
-	processOf(m).T.Skip("cuts a member's Raft transport")
-}
-
 func (c *Cluster) addMember(t testutil.TB) types.URLs {
 	t.Skip("adds an etcd member")
 	return nil
