@@ -105,7 +105,7 @@ func (s *Server) addState(ctx context.Context, p *metricsPage, head []byte) {
 }
 
 // stateFromLeader waits for the leader as long as a health check does, or as long as the leader
-// monitor does if the node suspects that there is none.
+// monitor does if the node suspects that the leader is lost.
 func (s *Server) stateFromLeader(ctx context.Context, in Inspector) (KeyspaceState, error) {
 	timeout := healthTimeout
 	if s.leaders.isLost(in.Head) {

@@ -102,7 +102,8 @@ func (s *keyspaceState) readCounts(ctx context.Context) {
 func (n *node) emitKeyspaces(e metrics.Emitter) {
 	ctx, cancel := context.WithTimeout(context.Background(), keyspaceScrapeTimeout)
 	defer cancel()
-	e.Keyspaces(n.s.keyspaceStates.fullest(ctx, n.table.Keyspaces(), metrics.MaxKeyspaces, n.submit))
+	led := n.table.Keyspaces()
+	e.Keyspaces(n.s.keyspaceStates.fullest(ctx, led, metrics.MaxKeyspaces, n.submit))
 	e.KeyspaceTraffic(&n.s.etcdMetrics)
 }
 

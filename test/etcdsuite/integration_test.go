@@ -194,7 +194,8 @@ func findInternals(t *testing.T, dir string) func(test string) bool {
 		}
 		for _, d := range file.Decls {
 			if f, ok := d.(*ast.FuncDecl); ok && f.Recv == nil {
-				bodies[f.Name.Name] = source[positions.Position(f.Pos()).Offset:positions.Position(f.End()).Offset]
+				start, end := positions.Position(f.Pos()), positions.Position(f.End())
+				bodies[f.Name.Name] = source[start.Offset:end.Offset]
 			}
 		}
 	}
