@@ -47,8 +47,22 @@ func (m *Member) listenGRPC() error {
 	return nil
 }
 
+// sharedTB turns the stand-in that starts a package's shared cluster into a testing.TB. The methods
+// of testutil.TB take precedence, and package testcluster needs no others except Context.
+type sharedTB struct {
+	testutil.TB
+	missingMethods
+}
+
+type missingMethods struct{ testing.TB }
+
+func (sharedTB) Context() context.Context { return context.Background() }
+
 func (c *Cluster) Launch(t testutil.TB) {
-	tb := t.(testing.TB)
+	tb, ok := t.(testing.TB)
+	if !ok {
+		tb = sharedTB{TB: t}
+	}
 	nodes := &testcluster.Cluster{T: tb, Bin: os.Getenv("FLOTILLA_BIN")}
 	for _, m := range c.Members {
 		address := testport.Draw(tb, 1)[0]
@@ -73,7 +87,7 @@ func (c *Cluster) Launch(t testutil.TB) {
 		}
 		m.WaitOK(t)
 	}
-	tb.Log("started Flotilla nodes")
+	tb.Logf("started Flotilla nodes")
 }
 
 func nodeFlags(cfg *ClusterConfig) (flags []string) {
