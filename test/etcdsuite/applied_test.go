@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"os"
 	"slices"
 	"sync"
@@ -206,30 +207,55 @@ func leaseOf(req model.EtcdRequest) (lease int64) {
 	return lease
 }
 
-// withoutLostWrites returns the reports without the failed writes that had no effect. That leaves
-// the model fewer ways to explain a history, and each such write would double its search.
-func withoutLostWrites(reports []report.ClientReport, applied []operation) []report.ClientReport {
+// resolveFailures returns the reports with the outcomes of failed writes filled in: those without
+// effect are removed, and the others get their revision. That leaves the model fewer ways to explain
+// a history, whereas each unknown outcome would double its search.
+func resolveFailures(reports []report.ClientReport, applied []operation) []report.ClientReport {
 	compacted := map[int64]bool{} // revisions whose compaction was acknowledged
+	var acknowledged []operation
 	for _, r := range reports {
 		for i := range r.KeyValue {
-			if op := &r.KeyValue[i]; responseOf(op).Compact != nil {
+			op := &r.KeyValue[i]
+			if !hasFailed(op) {
+				acknowledged = append(acknowledged, op)
+			}
+			if responseOf(op).Compact != nil {
 				compacted[requestOf(op).Compact.Revision] = true
 			}
 		}
 	}
+	writes := slices.DeleteFunc(slices.Clone(applied), func(op operation) bool {
+		return requestOf(op).Type == model.LeaseGrant
+	})
 	reports = slices.Clone(reports)
 	for i, r := range reports {
 		reports[i].KeyValue = nil
-		for j := range r.KeyValue {
-			op := &r.KeyValue[j]
-			compact := requestOf(op).Compact
-			if !hasFailed(op) || slices.Contains(applied, op) ||
-				compact != nil && !compacted[compact.Revision] {
-				reports[i].KeyValue = append(reports[i].KeyValue, *op)
+		for j, op := range r.KeyValue {
+			compact := requestOf(&op).Compact
+			if hasFailed(&op) && (compact == nil || compacted[compact.Revision]) {
+				position := slices.Index(writes, &r.KeyValue[j])
+				if position < 0 {
+					continue
+				}
+				revision := int64(position) + 2 // a new keyspace is at revision 1
+				op.Output = model.MaybeEtcdResponse{Persisted: true, PersistedRevision: revision}
+				op.Return = firstSeen(acknowledged, revision)
 			}
+			reports[i].KeyValue = append(reports[i].KeyValue, op)
 		}
 	}
 	return reports
+}
+
+// firstSeen returns the time of the first response that shows a revision to exist.
+func firstSeen(acknowledged []operation, revision int64) int64 {
+	first := int64(math.MaxInt64)
+	for _, op := range acknowledged {
+		if responseOf(op).Revision >= revision {
+			first = min(first, op.Return)
+		}
+	}
+	return first
 }
 
 func saveReports(path string, reports []report.ClientReport) error {

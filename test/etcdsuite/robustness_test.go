@@ -115,7 +115,7 @@ func checkRobustness(t *testing.T, f fault, workload traffic.Traffic) {
 	}
 	cfg := validate.Config{ExpectRevisionUnique: workload.ExpectUniqueRevision()}
 	result := validate.ValidateAndReturnVisualize(
-		log, cfg, withoutLostWrites(reports, applied), requests, validationTimeout)
+		log, cfg, resolveFailures(reports, applied), requests, validationTimeout)
 	if err := result.Error(); err != nil {
 		t.Error(err)
 	} else if result.Watch.Status != validate.Success || result.Serializable.Status != validate.Success {
