@@ -249,7 +249,7 @@ func withToken(ctx context.Context, token string) context.Context {
 func (s *Server) Options() []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.MaxSendMsgSize(math.MaxInt32), // see MaxResponseBytes
-		grpc.ChainUnaryInterceptor(s.unary), grpc.ChainStreamInterceptor(s.stream),
+		grpc.ChainUnaryInterceptor(s.unary), grpc.ChainStreamInterceptor(s.stream, s.countStream),
 	}
 }
 

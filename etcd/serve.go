@@ -204,6 +204,7 @@ func (s *Server) newGateway() (*gateway, error) {
 			"etcdserver": version.Version, "etcdcluster": apiRelease(), "storage": apiRelease(),
 		})
 	})
+	mux.HandleFunc("GET /metrics", s.serveMetrics)
 	mux.HandleFunc("GET /health", s.health)
 	mux.HandleFunc("GET /livez", func(w http.ResponseWriter, _ *http.Request) {
 		_, _ = io.WriteString(w, "ok\n")

@@ -102,6 +102,10 @@ type Config struct {
 	ReadLocal func(ctx context.Context, r *kv.Request) (*kv.Response, error)
 	// Activity records the clients and their calls. The default is a private recorder.
 	Activity *activity.Recorder
+	// Metrics counts the calls of each keyspace. The default is private to the server.
+	Metrics *Metrics
+	// LocalMetrics, if set, describes the node's own replica of a keyspace, and its disk.
+	LocalMetrics func(head []byte) LocalMetrics
 	// History may be nil.
 	History History
 	// Drain is closed to make Serve stop gracefully.
@@ -155,6 +159,9 @@ func New(cfg Config) *Server {
 	if cfg.Activity == nil {
 		cfg.Activity = activity.New(activity.Config{})
 	}
+	if cfg.Metrics == nil {
+		cfg.Metrics = &Metrics{}
+	}
 	s := &Server{cfg: cfg, ctx: context.Background(), maxResponseBytes: MaxResponseBytes}
 	s.operations = newOperations(cfg.Activity)
 	s.leaders.s, s.leaders.tick = s, defaultTick
@@ -166,6 +173,7 @@ func New(cfg Config) *Server {
 		s.cfg.Passwords = NewPasswords()
 	}
 	s.muxes.init(s)
+	cfg.Metrics.addServer(s)
 	return s
 }
 

@@ -271,7 +271,7 @@ func (b *watchMux) decodeRevision(list []Change) (*revisionEvents, error) {
 			if h.Loading != 0 || h.Compacted > b.revision {
 				return nil, errLoaded
 			}
-			if h.AuthRevision != b.authDigest {
+			if h.AuthDigest != b.authDigest {
 				return nil, errAuthChanged
 			}
 			g.revision, g.order = h.Revision, order

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/flotilla-kv/flotilla/etcd"
 	"github.com/flotilla-kv/flotilla/internal/alarm"
 	"github.com/flotilla-kv/flotilla/internal/hlc/osclock"
 	"github.com/flotilla-kv/flotilla/server/auth"
@@ -43,6 +44,9 @@ type Server struct {
 	alarms      alarm.Set
 	repair      repair.Record        // as of the start
 	node        atomic.Pointer[node] // nil until booted
+
+	etcdMetrics    etcd.Metrics
+	keyspaceStates keyspaceStates
 
 	stopStarting func() // ends serveStarting; nil before that is called
 }

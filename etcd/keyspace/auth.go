@@ -107,8 +107,8 @@ func (x *txn) writeAuth(s *rbac.State) {
 			x.write(procedure.Row{Key: slices.Concat(x.head, r.Key), Value: r.Value})
 		}
 	}
-	if x.now.AuthEnabled, x.now.AuthRevision = s.Enabled, 0; s.Enabled {
-		x.now.AuthRevision = s.Digest()
+	if x.now.AuthEnabled, x.now.AuthDigest = s.Enabled, 0; s.Enabled {
+		x.now.AuthDigest = s.Digest()
 	}
 }
 

@@ -102,7 +102,7 @@ func (g *Guard) check(kind byte, rows procedure.Rows, head []byte, now *Head) er
 			return codeAuthChanged
 		}
 		return codeOK
-	case g.Digest != Unchecked && g.Digest != now.AuthRevision:
+	case g.Digest != Unchecked && g.Digest != now.AuthDigest:
 		return codeAuthChanged
 	case g.AllLeases && !g.allowsAllLeases(rows, head):
 		return codeDenied

@@ -33,10 +33,10 @@ type Head struct {
 	KeepRevisions int64
 	// MaxTxnOps and MaxRequestBytes limit a client's request; 0 uses the node's flag.
 	MaxTxnOps, MaxRequestBytes int64
-	// AuthEnabled is set by "auth enable". AuthRevision is then the digest of the users and roles,
+	// AuthEnabled is set by "auth enable". AuthDigest is then the digest of the users and roles,
 	// and otherwise 0. A counter would repeat after a recovery or a deletion.
-	AuthRevision int64
-	AuthEnabled  bool
+	AuthDigest  int64
+	AuthEnabled bool
 	// Migration is the ID of the migration that the keyspace follows, or 0. Clients cannot write
 	// while it is set.
 	Migration int64
@@ -47,7 +47,7 @@ const (
 	fieldKeepRevisions   = 1
 	fieldMaxTxnOps       = 2
 	fieldMaxRequestBytes = 3
-	fieldAuthRevision    = 4
+	fieldAuthDigest      = 4
 	fieldMigration       = 5
 	fieldEventOrder      = 15 // see order.go
 )
@@ -56,7 +56,7 @@ const (
 func (h *Head) optional() [fieldMigration + 1]*int64 {
 	return [...]*int64{
 		fieldKeepRevisions: &h.KeepRevisions, fieldMaxTxnOps: &h.MaxTxnOps,
-		fieldMaxRequestBytes: &h.MaxRequestBytes, fieldAuthRevision: &h.AuthRevision,
+		fieldMaxRequestBytes: &h.MaxRequestBytes, fieldAuthDigest: &h.AuthDigest,
 		fieldMigration: &h.Migration,
 	}
 }

@@ -34,7 +34,7 @@ func TestADeletedSpanIsOneRunOfTheEventOrder(t *testing.T) {
 
 func FuzzDecodeRevision(f *testing.F) {
 	full := Head{
-		Revision: 7, KeepRevisions: 1, MaxTxnOps: 2, MaxRequestBytes: 3, AuthRevision: 4,
+		Revision: 7, KeepRevisions: 1, MaxTxnOps: 2, MaxRequestBytes: 3, AuthDigest: 4,
 		AuthEnabled: true, Migration: -5,
 	}
 	value := EventOrder{{rank: 1}, {start: []byte("k")}}.appendTo(full.encode())

@@ -204,12 +204,12 @@ func (q *query) each(
 	rows.Scan(from, to, expect, func(key, value []byte) bool { return visit(key[prefix:], value) })
 }
 
-// status describes the keyspace. Its RaftIndex field carries Head.AuthRevision; see AuthDigest.
+// status describes the keyspace. Its RaftIndex field carries Head.AuthDigest.
 func (q *query) status(quota int64) *pb.StatusResponse {
 	size := q.past.At(q.past.Now()).Size()
 	resp := &pb.StatusResponse{
 		Header: q.header(), DbSize: size, DbSizeInUse: size,
-		DbSizeQuota: cmp.Or(q.now.Quota, quota), RaftIndex: uint64(q.now.AuthRevision),
+		DbSizeQuota: cmp.Or(q.now.Quota, quota), RaftIndex: uint64(q.now.AuthDigest),
 		IsLearner: q.now.Migration != 0, // it follows another etcd, and accepts no writes
 	}
 	if q.now.Full {

@@ -108,7 +108,7 @@ func serverLayers() map[string]string {
 		"server/history":            leaves + " ranges rpc etcd/keyspace internal/access internal/alarm internal/downsample internal/eventkind internal/humanize",
 		"server/watchservice":       leaves + " ranges server/activity server/kvservice internal/access",
 		"server/auth":               base + " rpc etcd/keyspace server/kvservice internal/access internal/alarm internal/certs",
-		"server/metrics":            leaves + " store store/rowcache nodelease multiraft ranges rpc placement placement/meta server/kvservice internal/alarm",
+		"server/metrics":            leaves + " store store/rowcache nodelease multiraft ranges rpc placement placement/meta server/kvservice internal/alarm etcd",
 		"server/admin":              base + " nodelease ranges rpc placement placement/meta server/auth server/members server/internal/driver internal/access internal/recovery",
 		"server/repair":             base + " store placement server/internal/driver",
 		"server":                    everything,
