@@ -11,7 +11,6 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
-	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges/descriptor"
@@ -154,9 +153,9 @@ func (t *Table) writeRecovered(
 		return nil, err
 	}
 	d := proto.CloneOf(s.desc)
-	if st.Identity().Allows(version.Backups) { // otherwise older nodes may be among the survivors
-		markForked(d, fork)
-	}
+	// The mark needs no cluster version. Older nodes ignore it, and the first split that acts on it
+	// raises the version.
+	markForked(d, fork)
 	if phaseOf(d) == phaseIntended {
 		// The state of the right half is unknown, so abort the merge and let it continue alone.
 		d.Merge.Phase = phaseAborted

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/restore/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/bulk"
@@ -73,17 +74,23 @@ func (r *run) loadKeyspaces(ctx context.Context) error {
 	if err := r.removeKeyspaces(ctx); err != nil || r.o.DryRun || r.sameCluster {
 		return err
 	}
-	return r.raiseOtherKeyspaces(ctx)
+	// Again, for a keyspace whose creation had begun just before the marker was stored.
+	low, err := r.raiseOtherKeyspaces(ctx)
+	for _, name := range low {
+		r.result.warnf("a client wrote to keyspace %s before the restore could raise its revision, which may therefore repeat: restart the clients that used it in the lost cluster", name)
+	}
+	return err
 }
 
 // raiseOtherKeyspaces raises the revisions of the destination's empty keyspaces that the backup
 // lacks. The source may have used their names. Reconnecting clients create such keyspaces by
-// reading, which leaves no rows, so only the range boundaries reveal them.
-func (r *run) raiseOtherKeyspaces(ctx context.Context) error {
+// reading, which leaves no rows, so only the range boundaries reveal them. It returns the
+// keyspaces that clients have already written to at low revisions.
+func (r *run) raiseOtherKeyspaces(ctx context.Context) (low []string, err error) {
 	c, span := r.cluster, r.o.Destination().keyspaceSpan()
 	starts, err := bulk.Boundaries(ctx, c.raw, span.Start, span.End, c.timeout)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	for _, head := range starts {
 		if !kv.IsKeyspaceHead(head) {
@@ -102,11 +109,14 @@ func (r *run) raiseOtherKeyspaces(ctx context.Context) error {
 				Name: name, KeepSettings: s.Exists, Timeout: c.timeout,
 			})
 		}
-		if err != nil && !errors.Is(err, keyspace.ErrNotEmpty) {
-			return err
+		switch raised := s.Revision >= time.UnixMilli(r.marker.At.Wall()).UnixMicro(); {
+		case s.Used && !raised || errors.Is(err, keyspace.ErrNotEmpty):
+			low = append(low, name)
+		case err != nil:
+			return nil, err
 		}
 	}
-	return nil
+	return low, nil
 }
 
 func (r *run) removeKeyspaces(ctx context.Context) error {

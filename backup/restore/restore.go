@@ -195,6 +195,11 @@ func (r *run) prepare(ctx context.Context) error {
 		return nil
 	}
 	r.o.report(Progress{Step: "preparing the cluster"})
+	if !r.sameCluster { // at once, because reconnecting clients may be about to write
+		if _, err := r.raiseOtherKeyspaces(ctx); err != nil {
+			return err
+		}
+	}
 	all := format.AllKeys()
 	err := bulk.RaiseThreshold(ctx, r.cluster.raw, all.Start, all.End, r.cluster.timeout)
 	if err == nil {

@@ -141,6 +141,25 @@ func TestAKeyspaceThatTheBackupLacksRepeatsNoRevision(t *testing.T) {
 	wantStartAfter(t, third.conn, "later", time.UnixMicro(lost+2))
 }
 
+// Such a cluster has never needed the version that backups and "flotilla recover" raise it to.
+func TestRecoveringRangesRepeatsNoRevisionOfALostKeyspace(t *testing.T) {
+	long(t)
+	c := newCluster(t, 3)
+	conns := c.withEtcd()
+	c.StartAll()
+	c.eventually("placement", "pause")
+	c.Nodes[0].Kill()
+	putInKeyspace(t, conns[1], "lost")
+	c.Nodes[1].Kill()
+	c.Nodes[2].Kill()
+	struck := time.Now()
+	c.Nodes[0].Start()
+	c.eventually("ranges", "recover", "--all", "--keep", "n1", "--gone", "n2,n3", "--save", t.TempDir())
+	if revision := putInKeyspace(t, conns[0], "lost"); revision < struck.UnixMicro() {
+		t.Errorf("the lost keyspace starts again at revision %d", revision)
+	}
+}
+
 func TestARestoreInPlaceRepeatsNoRevisionOfALaterKeyspace(t *testing.T) {
 	long(t)
 	r := startEtcdRig(t, t.TempDir())

@@ -32,6 +32,8 @@ and restart Kubernetes with new --etcd-servers. Keys keep their revisions, versi
 Older values are dropped, as in a compaction. If the name was used before, the keyspace's revision
 is at least two higher than its last one.
 
+After a full restore or a recovery of this cluster, every name counts as used before.
+
 If clients kept writing after the snapshot was taken, they have seen later revisions. Use
 --bump-revision with more than the number of those writes. The keyspace then continues above them,
 and watchers get a compaction error and list their keys again.

@@ -153,7 +153,7 @@ func (r *report) warn(unfinished *adminpb.RecoveryPlan) {
 	add(true, "A transaction that wrote to one of these spans after its time may survive in part, and may also lose its writes to other spans.")
 	add(system, "The system range holds users, placement rules and sessions: check the changes made to them after its time.")
 	add(true, "Keys of sessions, such as locks, may be missing or may never expire if they changed shortly before the failure. The backup does not bring them back.")
-	add(lostKeyspace && r.Backup == nil, "Other etcd keyspaces may be lost whose names no survivor knows. They start again empty, at revision 1: restart their clients.")
+	add(lostKeyspace && r.Backup == nil, "Other etcd keyspaces may be lost whose names no survivor knows. They start again empty, above their old revisions, and their watches end with a compaction error.")
 	add(r.Backup == nil && unfinished.GetBackup() != nil, "The interrupted recovery used a backup. Without it, a keyspace that waits to be reloaded refuses clients until you restore or import it.")
 }
 
