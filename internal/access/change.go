@@ -159,6 +159,9 @@ func checkName(name string) error {
 	if name == nodeName {
 		return fmt.Errorf("the name %q is reserved for nodes, which have all permissions", name)
 	}
+	if strings.HasPrefix(name, "etcd:") {
+		return fmt.Errorf("invalid name %q: the audit log uses the prefix \"etcd:\" for the users of keyspaces", name)
+	}
 	rest := strings.TrimPrefix(name, RolePrefix)
 	bad := strings.IndexFunc(rest, func(r rune) bool { return r <= ' ' || r > '~' })
 	// Package server/auth uses a name that ends with a colon for callers without permissions.

@@ -89,7 +89,7 @@ func (g *Guard) Of(user string) *Set {
 	switch b := g.current.Load(); {
 	case b == nil:
 		return &Set{name: user, unknown: true}
-	case b.users == nil:
+	case b.users == nil && user != unnamed: // such certificates are meant to require a login
 		return nil
 	case b.users[user] != nil:
 		return b.users[user]

@@ -17,6 +17,7 @@ func TestWhichCertificateNamesCanHavePermissions(t *testing.T) {
 		{"root", "system:backup", true},
 		{"system:admin", "ann", true},
 		{"root", "?:", false},
+		{"root", "etcd:root", false},
 		{"root", certs.Unnamed, false},
 		{certs.Unnamed, "ann", false}, // every such client would become an administrator
 		{"role:ops", "ann", false},
@@ -26,5 +27,17 @@ func TestWhichCertificateNamesCanHavePermissions(t *testing.T) {
 		if (err == nil) != c.ok {
 			t.Errorf("%q grants to %q: %v", c.caller, c.user, err)
 		}
+	}
+}
+
+func TestANamelessCertificateHasNoPermissionsWithoutAnAccessList(t *testing.T) {
+	t.Parallel()
+	g := &Guard{}
+	g.Install(&metapb.AccessList{})
+	if g.Of("ann") != nil {
+		t.Fatal("a named user is restricted although there is no list")
+	}
+	if perms := g.Of(certs.Unnamed); perms.Global() != 0 || perms.Keyspace("default") != 0 {
+		t.Errorf("a nameless certificate has the permissions %v", perms.Global())
 	}
 }
