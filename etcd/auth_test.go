@@ -88,6 +88,25 @@ func TestAStaleCacheNeitherGrantsNorDenies(t *testing.T) {
 	wantPut(ann, t, other, "a/1", rpctypes.ErrGRPCInvalidAuthToken)
 }
 
+func TestMetricsCountKeysAndLeasesWithAuthenticationEnabled(t *testing.T) {
+	t.Parallel()
+	m := newMemory()
+	s := serve(t, m)
+	addUsers(t, s)
+	root, _ := enableAuth(t, s)
+	wantPut(root, t, s, "k", nil)
+	must(s.LeaseGrant(root, &pb.LeaseGrantRequest{TTL: 60}))(t)
+	head, _ := s.headOf(root)
+	in := Inspector{Head: head, Do: m.Do}
+	for what, count := range map[string]func(context.Context) (int64, error){
+		"keys": in.Keys, "leases": in.Leases,
+	} {
+		if n, err := count(t.Context()); n != 1 || err != nil {
+			t.Errorf("counted %d %s with error %v, want 1", n, what, err)
+		}
+	}
+}
+
 func TestAuthorizationAddsNoQueryToAPut(t *testing.T) {
 	t.Parallel()
 	m := newMemory()

@@ -13,7 +13,9 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/proto/etcdlockpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // This file implements the Lock service, and the wait queue that it shares with the Election
@@ -242,13 +244,27 @@ func (l *lockService) leave(ctx context.Context, e *queueEntry) {
 	ctx = context.WithValue(ctx, urgentKey{}, true) // there is at most one for each waiter
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	_, _ = retryIdempotent(ctx, l.s.Txn, &pb.TxnRequest{
+	_, _ = retryIdempotent(ctx, l.cleanUp, &pb.TxnRequest{
 		Compare: []*pb.Compare{{
 			Key: e.key, Target: pb.Compare_MOD,
 			TargetUnion: &pb.Compare_ModRevision{ModRevision: e.joined.Revision},
 		}},
 		Success: []*pb.RequestOp{queueDelete(e.key)},
 	})
+}
+
+// cleanUp runs a transaction that only deletes, without authorizing it. A waiter who has lost
+// permission must still leave the queue, or their key would take the lock and never release it.
+func (l *lockService) cleanUp(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, error) {
+	head, err := l.s.headOf(ctx)
+	if err != nil {
+		return nil, err
+	}
+	resp := &pb.TxnResponse{}
+	_, err = l.s.callUnchecked(ctx, &kv.Request{
+		Verb: kv.VerbRun, Key: head, Value: keyspace.Encode(r), Flags: kv.FlagDelete,
+	}, resp)
+	return resp, err
 }
 
 // retryIdempotent repeats a call through overload and the loss of a leader, until ctx ends.

@@ -138,6 +138,20 @@ func TestALockSkipsWaitersThatLeaveButNotItsHolder(t *testing.T) {
 	p.awaitWaiters(0)
 }
 
+func TestAWaiterWhoLosesPermissionLeavesTheLockQueue(t *testing.T) {
+	t.Parallel()
+	p := newLockPort(t)
+	addUsers(t, p.s)
+	expectError(t, "lock", p.lock(p.ctx, 1), nil)
+	waiting := p.waiter(1, func() error { return p.lock(p.ctx, 2) })
+	p.ctx, _ = enableAuth(t, p.s) // the waiter has no token
+	if err := wait.Receive(t, "the waiter's error", waiting); err == nil {
+		t.Fatal("the waiter got the lock")
+	}
+	wait.For(t, "the waiter to leave", func() bool { return len(p.queue()) == 1 })
+	p.expectQueue(1)
+}
+
 func TestADisconnectedJSONClientLeavesTheLockQueue(t *testing.T) {
 	t.Parallel()
 	p := newLockPort(t)

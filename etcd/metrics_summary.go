@@ -137,6 +137,17 @@ func (in Inspector) query(ctx context.Context, query []byte, into proto.Message,
 	return keyspace.DecodeResponse(resp.Value, into)
 }
 
+// scan is like query, for a query that needs a guard if the keyspace has authentication enabled.
+// Leaders of earlier releases reject guards, so one is added only when it is needed.
+func (in Inspector) scan(ctx context.Context, m, into proto.Message) error {
+	query := keyspace.Encode(m)
+	err := in.query(ctx, query, into, false)
+	if errors.Is(err, keyspace.ErrAuthChanged) {
+		return in.query(ctx, (&keyspace.Guard{Digest: keyspace.Unchecked}).Wrap(query), into, false)
+	}
+	return err
+}
+
 // State reads only the keyspace's head row.
 func (in Inspector) State(ctx context.Context) (KeyspaceState, error) {
 	status, settings := &pb.StatusResponse{}, &metapb.KeyspaceSettings{}
@@ -158,13 +169,13 @@ func (in Inspector) State(ctx context.Context) (KeyspaceState, error) {
 func (in Inspector) Keys(ctx context.Context) (int64, error) {
 	all := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, CountOnly: true}
 	resp := &pb.RangeResponse{}
-	err := in.query(ctx, keyspace.Encode(all), resp, false)
+	err := in.scan(ctx, all, resp)
 	return resp.GetCount(), err
 }
 
 // Leases counts the leases by scanning them.
 func (in Inspector) Leases(ctx context.Context) (int64, error) {
 	resp := &pb.LeaseLeasesResponse{}
-	err := in.query(ctx, keyspace.Encode(&pb.LeaseLeasesRequest{}), resp, false)
+	err := in.scan(ctx, &pb.LeaseLeasesRequest{}, resp)
 	return int64(len(resp.GetLeases())), err
 }

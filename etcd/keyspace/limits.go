@@ -15,13 +15,17 @@ const (
 	HighestRequestBytes = 10 << 20
 )
 
+// lowestTxnOps admits the transactions of the Lock and Election services.
+const lowestTxnOps = 2
+
 // lowestRequestBytes catches a size that was given without its unit.
 const lowestRequestBytes = 1 << 10
 
 // CheckMaxTxnOps checks the value of a flag that limits the operations of a transaction.
 func CheckMaxTxnOps(flag string, n int64) error {
-	if n < 1 || n > HighestTxnOps {
-		return fmt.Errorf("%s is %d; it must be between 1 and %d", flag, n, HighestTxnOps)
+	if n < lowestTxnOps || n > HighestTxnOps {
+		return fmt.Errorf("%s is %d; it must be between %d and %d", flag, n, lowestTxnOps,
+			HighestTxnOps)
 	}
 	return nil
 }

@@ -214,10 +214,10 @@ func (s *State) AppendRole(encoded []byte) error {
 // DecodeQuery decodes the outcome of a query for a keyspace's state. A leader of an earlier release
 // does not know the query. Its keyspace has no users, because those need a newer cluster version.
 func DecodeQuery(response []byte, err error) (*State, error) {
-	switch {
+	switch message := status.Convert(err).Message(); {
 	case err == nil:
 		return Decode(response)
-	case strings.Contains(status.Convert(err).Message(), "unknown query kind"):
+	case strings.Contains(message, " kind ") && strings.Contains(message, "upgrade this node"):
 		return &State{}, nil
 	}
 	return nil, err

@@ -75,6 +75,12 @@ func (k keyspaceClient) deleteAll(ctx context.Context) (deleted int64, err error
 		})
 		return 0, err
 	}
+	if now.GetMaxRequestBytes() > 0 { // a deletion names two keys, which may exceed a low limit
+		lifted := &metapb.KeyspaceSettings{MaxRequestBytes: new(int64(0))}
+		if err := k.do(ctx, kv.VerbRun, kv.FlagDelete, lifted, now); err != nil {
+			return 0, err
+		}
+	}
 	all := &pb.RangeResponse{}
 	everything := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, CountOnly: true}
 	if err := k.do(ctx, kv.VerbAsk, 0, everything, all); err != nil {
