@@ -111,6 +111,24 @@ groups:
           summary: "{{ $labels.instance }} has less than 15% of its disk free."
           runbook: "Enlarge the disk, add nodes, or delete data."
           runbook_url: https://github.com/flotilla-kv/flotilla/blob/main/docs/operate/monitoring.md#runbook
+      - alert: FlotillaKeyspaceNearlyFull
+        expr: max by (job, keyspace) (flotilla_keyspace_size_bytes / flotilla_keyspace_quota_bytes) > 0.8
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The etcd keyspace {{ $labels.keyspace }} of {{ $labels.job }} uses more than 80% of its quota."
+          runbook: "Run `flotilla etcd compact`, or set `--retention` or a larger `--quota` with `flotilla etcd create`."
+          runbook_url: https://github.com/flotilla-kv/flotilla/blob/main/docs/operate/monitoring.md#runbook
+      - alert: FlotillaKeyspaceFull
+        expr: max by (job, keyspace) (flotilla_keyspace_no_space) == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The etcd keyspace {{ $labels.keyspace }} of {{ $labels.job }} has exceeded its quota, and rejects puts."
+          runbook: "Compact it or raise its quota, and then run `etcdctl defrag` and `etcdctl alarm disarm`."
+          runbook_url: https://github.com/flotilla-kv/flotilla/blob/main/docs/operate/monitoring.md#runbook
       - alert: FlotillaDiskStalled
         expr: flotilla_store_sync_stalled == 1
         for: 1m
