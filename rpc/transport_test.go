@@ -254,7 +254,10 @@ func TestForeignHelloIsRefusedAndTheSenderLearnsIt(t *testing.T) {
 		"another cluster": func(n *testNode) {
 			n.met = func(*metapb.Hello) error { return errors.New("another cluster") }
 		},
-		"version too new": func(n *testNode) { n.version.Store(9); n.newest = 9 },
+		"version too new": func(n *testNode) {
+			n.newest = version.Newest + 1
+			n.version.Store(uint64(n.newest))
+		},
 		"clock far behind": func(n *testNode) {
 			n.clock = hlc.NewHybrid(fixedClock{wall: -9000}, 1, time.Second)
 		},
