@@ -22,6 +22,9 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
+	"github.com/flotilla-kv/flotilla/internal/access"
+	"github.com/flotilla-kv/flotilla/internal/certs"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
@@ -105,6 +108,40 @@ func TestMetricsCountKeysAndLeasesWithAuthenticationEnabled(t *testing.T) {
 			t.Errorf("counted %d %s with error %v, want 1", n, what, err)
 		}
 	}
+}
+
+// namelessClients authenticates every call as a certificate without a common name.
+type namelessClients struct{ guard *access.Guard }
+
+func (n namelessClients) Caller(context.Context) (*access.Caller, error) {
+	return n.guard.Caller(certs.Unnamed, nil, nil), nil
+}
+
+func (namelessClients) Refused(context.Context, string, string, string) {}
+
+func TestANamelessCertificateWorksOnlyWhileNothingRestrictsAccess(t *testing.T) {
+	t.Parallel()
+	m, guard := newMemory(), &access.Guard{}
+	admin, s := serve(t, m), serve(t, m)
+	s.cfg.Auth = namelessClients{guard}
+	expect := func(when string, want error) {
+		t.Helper()
+		ctx, _, err := s.authorize(t.Context(), pb.KV_Put_FullMethodName, access.Write)
+		if err == nil {
+			_, err = s.Put(ctx, &pb.PutRequest{Key: []byte("k")})
+		}
+		if !errors.Is(err, want) {
+			t.Errorf("%s: got error %v, want %v", when, err, want)
+		}
+	}
+	guard.Install(&metapb.AccessList{})
+	expect("without restrictions", nil)
+	addUsers(t, admin)
+	root, _ := enableAuth(t, admin)
+	expect("with authentication enabled", rpctypes.ErrGRPCUserEmpty)
+	must(admin.AuthDisable(root, &pb.AuthDisableRequest{}))(t)
+	guard.Install(&metapb.AccessList{Version: 1})
+	expect("with an access list", rpctypes.ErrGRPCPermissionDenied)
 }
 
 func TestAuthorizationAddsNoQueryToAPut(t *testing.T) {

@@ -228,6 +228,8 @@ func (s *Server) caller(ctx context.Context) (*access.Caller, error) {
 	}
 	caller, err := s.cfg.Auth.Caller(ctx)
 	switch {
+	case err == nil && caller.Anonymous(): // only the keyspace's own users and roles apply
+		return nil, nil
 	case status.Code(err) != codes.Unauthenticated:
 		return caller, err
 	case shown:

@@ -186,6 +186,10 @@ func (c *Caller) Permissions() *Set {
 	return c.guard.Of(c.name)
 }
 
+// Anonymous reports whether the caller's certificate has no name, and the cluster has no access
+// list yet. Such a caller has no permissions in the cluster, but etcd would serve them.
+func (c *Caller) Anonymous() bool { return c.Name() == unnamed && c.guard.Of("") == nil }
+
 // Valid reports whether the caller's token, if any, is still valid.
 func (c *Caller) Valid() bool {
 	if c == nil || c.token == nil {
