@@ -228,8 +228,15 @@ func (c *Client) tick() {
 func (c *Client) do(ctx context.Context, request *kv.Request) (r kv.Response, cause error) {
 	w := c.waiters.Get().(*waiter)
 	defer c.waiters.Put(w)
-	w.call.Request, w.cause = *request, nil
+	w.call.Request, w.call.LastRetry, w.cause = *request, 0, nil
+	var end time.Time
+	if !request.Verb.Reads() {
+		end, _ = ctx.Deadline()
+	}
 	cause = c.start(ctx, func(k *core.Core, now time.Duration) {
+		if !end.IsZero() {
+			w.call.LastRetry = core.LastRetryBefore(now, end.Sub(c.started))
+		}
 		c.mu.waiting.push(w)
 		k.Start(now, &w.call)
 	})

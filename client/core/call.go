@@ -19,6 +19,10 @@ import (
 type Call struct {
 	Request  kv.Request    // ID and Identity are filled in by the core
 	Deadline time.Duration // monotonic time; 0 for no deadline
+	// LastRetry, unless it is 0, is the time after which a write that has only been refused is not
+	// sent again. An attempt that is still in flight when the call ends would leave its outcome
+	// unknown.
+	LastRetry time.Duration
 	// Done is called once with the final response. The response is valid until Done returns, but
 	// its byte slices may be kept. Retryable codes are never delivered. After the deadline the code
 	// is Unavailable, or UnknownOutcome for a write that may have been applied; for a range
@@ -27,6 +31,12 @@ type Call struct {
 	Done func(*kv.Response)
 
 	op operation // private to the core
+}
+
+// LastRetryBefore returns the LastRetry for a call that starts now and is cancelled at end. It
+// leaves a tenth of the time, and at most one default backoff, for the last attempt's response.
+func LastRetryBefore(now, end time.Duration) time.Duration {
+	return end - min((end-now)/10, DefaultBackoffMax)
 }
 
 // operation holds the state of a call in progress.

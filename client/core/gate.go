@@ -126,9 +126,10 @@ func (c *Core) follow(l *subrequest, g *gate) {
 	c.setTimer(l, 0)
 }
 
-// leaveGate removes a subrequest from its gate. If it was the probe, the next waiting subrequest
+// leaveGate removes a subrequest from its gate. If it was the probe, the newest waiting subrequest
 // takes over after a backoff. Without the backoff, many calls that end together would each send a
-// request while briefly being the probe.
+// request while briefly being the probe. The oldest would not do: during a long outage it is always
+// about to end, so no probe would outlive its backoff.
 func (c *Core) leaveGate(l *subrequest) {
 	g := l.gate
 	if g == nil {
@@ -139,12 +140,13 @@ func (c *Core) leaveGate(l *subrequest) {
 		l.unqueue()
 		return
 	}
-	f := g.followers.pop()
+	f := g.followers.last
 	g.probe = f
 	if f == nil {
 		c.removeGate(g)
 		return
 	}
+	f.unqueue()
 	f.turn, f.avoid, f.hops = l.turn, 0, 0
 	if f.last == "" {
 		f.last = l.last

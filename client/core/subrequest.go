@@ -372,6 +372,11 @@ func (c *Core) timeUp(now time.Duration, l *subrequest) {
 		l.note(late.node, "no response for "+late.timeout.Round(time.Millisecond).String())
 		c.elsewhere(now, l, late.node)
 	case subPaused:
+		if last := l.op.call.LastRetry; last != 0 && now > last && !l.inDoubt() {
+			c.drop(l) // the call only waits for its end
+			c.setTimer(l, 0)
+			return
+		}
 		c.dispatch(now, l)
 	case subHeld:
 		l.open = true
