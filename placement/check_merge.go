@@ -35,6 +35,8 @@ func (c *cluster) smallAndCold(r *rangeState) bool {
 // becomes small and cold, and is due once it has remained small, cold and unchanged for MergeAfter.
 func (c *cluster) trackMergeCandidate(r *rangeState) {
 	switch tiny := c.smallAndCold(r); {
+	case r.reclaimable:
+		c.enqueueMerge(r, c.now)
 	case !tiny:
 		c.dequeueMerge(r)
 	case r.mergeAt == never:
@@ -64,6 +66,9 @@ func (c *cluster) nextMerge() (op *operator, more bool) {
 	}
 	r := c.dir.byID[first.id]
 	c.dequeueMerge(r)
+	if r.reclaimable {
+		return c.reclaim(r), true
+	}
 	if !c.smallAndCold(r) {
 		return nil, true
 	}
@@ -123,14 +128,30 @@ func (c *cluster) unmergeable(left, right *rangeState) string {
 	case left.rule.Rule != right.rule.Rule:
 		return fmt.Sprintf("%v follows rule %s but %v follows rule %s", left.id(), left.rule.Name,
 			right.id(), right.rule.Name)
+	case left.id() == systemRange:
+		return "range 1 is the system range and is never merged"
 	}
+	if why := c.unreadyToMerge(left, right); why != "" {
+		return why
+	}
+	if l, r := voters(left), voters(right); l != r {
+		return fmt.Sprintf("%v has %d replicas but %v has %d", left.id(), l, right.id(), r)
+	}
+	stays, moves := mergeRoles(left, right)
+	if c.reducesDiversity(moves, stays.votersOf()) {
+		return fmt.Sprintf("the replicas of %v are less diverse than those of %v",
+			stays.id(), moves.id())
+	}
+	return c.shedsReplica(stays, moves)
+}
+
+// unreadyToMerge returns the reason why one of two ranges cannot take part in any merge now, or "".
+func (c *cluster) unreadyToMerge(left, right *rangeState) string {
 	for _, r := range [...]*rangeState{left, right} {
 		switch op := c.opByRange[r.id()]; {
-		case r.id() == systemRange:
-			return "range 1 is the system range and is never merged"
 		case op != nil:
 			return fmt.Sprintf("%v is busy: %v", r.id(), op)
-		case r.cooldownUntil > c.now:
+		case r.cooldownUntil > c.now && (!right.reclaimable || c.backingOff(r)):
 			return fmt.Sprintf("%v changed recently and can be merged in %s", r.id(), formatDuration(r.cooldownUntil-c.now))
 		case c.hasNoLeader(r):
 			return fmt.Sprintf("%v has no leader", r.id())
@@ -143,14 +164,12 @@ func (c *cluster) unmergeable(left, right *rangeState) string {
 			return why
 		}
 	}
-	if l, r := voters(left), voters(right); l != r {
-		return fmt.Sprintf("%v has %d replicas but %v has %d", left.id(), l, right.id(), r)
-	}
-	stays, moves := mergeRoles(left, right)
-	if c.reducesDiversity(moves, stays.votersOf()) {
-		return fmt.Sprintf("the replicas of %v are less diverse than those of %v",
-			stays.id(), moves.id())
-	}
+	return ""
+}
+
+// shedsReplica describes a node that a merge would give a replica although it is losing its
+// replicas, or returns "".
+func (c *cluster) shedsReplica(stays, moves *rangeState) string {
 	for _, id := range without(stays.votersOf(), moves.votersOf()...) {
 		if n := c.nodes[id]; n.sheds() {
 			return fmt.Sprintf("%v has a replica on %v, which is %s", stays.id(), id, n.shedReason())
@@ -159,9 +178,10 @@ func (c *cluster) unmergeable(left, right *rangeState) string {
 	return ""
 }
 
-// mergeRoles returns the larger range, which stays in place, and the smaller one, which moves.
+// mergeRoles returns the larger range, which stays in place, and the smaller one, which moves. A
+// removed keyspace always moves.
 func mergeRoles(left, right *rangeState) (stays, moves *rangeState) {
-	if left.load.bytes < right.load.bytes {
+	if left.load.bytes < right.load.bytes && !right.reclaimable {
 		return right, left
 	}
 	return left, right

@@ -308,6 +308,7 @@ func (c *cluster) observe(r *rangeState, f *metapb.RangeFact) {
 		c.unbalanced = true
 	}
 	r.caughtUp, r.silent, r.silentAt = f.GetCaughtUp(), f.GetSilent(), c.now
+	r.reclaimable = f.GetReclaimable()
 	c.noteHalted(r, f.GetHalted())
 	c.trackMergeCandidate(r)
 }

@@ -27,6 +27,8 @@ type rangeState struct {
 	load     load            // measured by the leader
 	// hotBecause is the leader's reason for not splitting a hot range.
 	hotBecause string
+	// reclaimable is set if the range is a removed keyspace that may be merged.
+	reclaimable bool
 
 	rule      *resolvedRule // non-nil while the range is in the directory
 	straddles bool          // spans a rule boundary

@@ -199,8 +199,8 @@ func (c *cluster) assignRule(r *rangeState) {
 		r.id() != systemRange
 }
 
-// systemRange is the range that holds placement's state. It is never merged, and its leader splits
-// it only to move the sessions into a separate range.
+// systemRange is the range that holds placement's state. It absorbs only removed keyspaces, and its
+// leader splits it only to move the sessions into a separate range.
 const systemRange = ids.RangeID(1)
 
 // sweepAll schedules an incremental review of every range.

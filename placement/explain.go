@@ -275,6 +275,10 @@ func (e *explainer) shape() {
 	if r.hotBecause != "" {
 		e.addf("it is hot, but a load-based split would not help: %s", r.hotBecause)
 	}
+	if r.reclaimable {
+		e.reclaimable()
+		return
+	}
 	if left := e.c.dir.previous(r); left != nil && e.c.sticky(r) > 0 {
 		e.addf("it was split from %v manually; merging them is disabled %s", left.id(),
 			e.c.describeSticky(r))

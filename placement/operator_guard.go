@@ -60,8 +60,8 @@ func (s step) votersAfter(voters []ids.NodeID) []ids.NodeID {
 // one has stopped responding, an otherwise harmless change could leave the range one failure from
 // losing quorum. The step proceeds when the node returns; otherwise the operator times out.
 func (s step) deferReason(c *cluster, r *rangeState) string {
-	if r.rule.Replicas < 3 {
-		return "" // the rule requires no fault tolerance
+	if r.rule.Replicas < 3 || r.reclaimable {
+		return "" // the range requires no fault tolerance
 	}
 	before := r.votersOf()
 	if after := s.votersAfter(before); c.weakens(r, before, after) {
@@ -73,6 +73,9 @@ func (s step) deferReason(c *cluster, r *rangeState) string {
 // obsoleteReason returns the reason to cancel a running operator, or "". An operator is obsolete if
 // it was planned while better nodes were unavailable and would now reduce diversity needlessly.
 func (op *operator) obsoleteReason(c *cluster, r *rangeState) string {
+	if r.reclaimable && op.other == r.id() {
+		return "" // it joins its neighbor, however diverse that is
+	}
 	u := c.current(r.rule)
 	lost := op.blame == 0 || c.phaseOf(r, c.node(op.blame)) == phaseDead
 	if r.changing() || op.kind == kindRepair && lost && c.condition(r).tolerates == 0 {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
@@ -144,6 +145,8 @@ func (s step) mergeFailReason(c *cluster, left *rangeState) string {
 		return "" // the merge is in progress; the left range's Raft log decides its outcome
 	case right == nil || !bytes.Equal(left.desc.GetEnd(), right.desc.GetStart()):
 		return fmt.Sprintf("the right neighbor is no longer %v", s.other)
+	case kv.IsKeyspaceHead(right.desc.GetStart()) && !right.reclaimable:
+		return fmt.Sprintf("the keyspace %v is in use again", s.other)
 	case right.leader != left.leader:
 		return fmt.Sprintf("%v and %v are led by different nodes", left.id(), s.other)
 	case !left.desc.Aligned(right.desc):

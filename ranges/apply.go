@@ -193,9 +193,6 @@ func (r *Replica) applyKind(
 	case logentry.MergeMark:
 		return true, r.applyMark(b, next, body)
 	case logentry.Absorb:
-		// invalidate the session checkpoint: its sessions may have been renewed in the absorbed
-		// range
-		next.checkpoint = 0
 		return true, r.applyAbsorb(b, next, h, body)
 	case logentry.Barrier:
 		if logentry.IsCheckpoint(body) {

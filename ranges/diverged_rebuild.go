@@ -287,7 +287,7 @@ func (x *rebuild) stagePiece(
 	if bytes.Equal(d.GetStart(), s.desc.GetStart()) {
 		d.StickyUntil = s.desc.GetStickyUntil()
 	}
-	markForked(d, x.fork)
+	markRecovered(d)
 	// d has no merge mark. The plan has decided the bounds of both halves, and the new generation
 	// invalidates any entry of the merge that is left in the log.
 	if !canary.On(canary.RecoveryKeepsThreshold) {

@@ -155,7 +155,7 @@ func (t *Table) writeRecovered(
 	d := proto.CloneOf(s.desc)
 	// The mark needs no cluster version. Older nodes ignore it, and the first split that acts on it
 	// raises the version.
-	markForked(d, fork)
+	markRecovered(d)
 	if phaseOf(d) == phaseIntended {
 		// The state of the right half is unknown, so abort the merge and let it continue alone.
 		d.Merge.Phase = phaseAborted

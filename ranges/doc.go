@@ -136,6 +136,8 @@
 // log or by snapshot, or is itself removed. Only then does it accept a removal notice from other
 // nodes (Replica.removable).
 //
+// If R is a removed keyspace, the absorb entry deletes its rows (keyspace_reclaim.go).
+//
 // # Transactions
 //
 // Clients coordinate cross-range transactions with two-phase commit. Each range prepares by writing

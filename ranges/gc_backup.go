@@ -76,10 +76,10 @@ func (r *Replica) keyspaceThreshold(s *state, compacted hlc.Timestamp) hlc.Times
 
 // nearQuota reports whether a keyspace has too little of its quota left to hold history.
 func (r *Replica) nearQuota(s *state) bool {
-	head, err := r.headValue()
+	head, err := r.headRow()
 	if err != nil {
 		return false // collectKeyspace reads the same row in every step, and logs the error
 	}
-	quota := r.table.cfg.Interpreter.SizeLimit(head)
+	quota := r.table.cfg.Interpreter.SizeLimit(head.value)
 	return quota > 0 && s.size() >= quota-quota/quotaReserveShare
 }

@@ -307,25 +307,29 @@ func (n *node) step() (busy bool) {
 func (w *world) runUntilIdle() {
 	w.t.Helper()
 	for range 20_000 {
-		busy := false
-		for _, n := range w.nodes[1:] {
-			busy = n.step() || busy
-		}
-		wire := w.wire
-		w.wire = nil
-		for _, p := range wire {
-			busy = true
-			if n := w.nodes[p.to]; p.run != nil {
-				p.run()
-			} else if !n.down {
-				n.host.Receive(p.frame)
-			}
-		}
-		if !busy {
+		if !w.step() {
 			return
 		}
 	}
 	w.t.Fatal("the cluster never becomes idle")
+}
+
+// step runs each node's pending work once, and delivers the messages.
+func (w *world) step() (busy bool) {
+	for _, n := range w.nodes[1:] {
+		busy = n.step() || busy
+	}
+	wire := w.wire
+	w.wire = nil
+	for _, p := range wire {
+		busy = true
+		if n := w.nodes[p.to]; p.run != nil {
+			p.run()
+		} else if !n.down {
+			n.host.Receive(p.frame)
+		}
+	}
+	return busy
 }
 
 // tick lets the given number of ticks pass.

@@ -14,9 +14,10 @@ import (
 	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
 
-// A keyspace is always a single range: it is never split or merged, whatever its size or load. It
-// is created by splitting the enclosing range at the keyspace's head key, and only procedures write
-// to it (keyspace_procedure.go). Its history is kept until a procedure compacts it.
+// A keyspace is always a single range, whatever its size or load. It is created by splitting the
+// enclosing range at the keyspace's head key, and merged only after its removal
+// (keyspace_reclaim.go). Only procedures write to it (keyspace_procedure.go). Its history is kept
+// until a procedure compacts it.
 
 // isKeyspace reports whether the range is a keyspace. The result never changes, since the start key
 // is fixed.
@@ -81,22 +82,22 @@ func (r *Replica) compactedThrough() (hlc.Timestamp, error) {
 	if r.table.cfg.Interpreter == nil {
 		return 0, nil
 	}
-	head, err := r.headValue()
+	head, err := r.headRow()
 	if err != nil {
 		return 0, err
 	}
-	return r.table.cfg.Interpreter.CompactedThrough(head), nil
+	return r.table.cfg.Interpreter.CompactedThrough(head.value), nil
 }
 
-// headValue reads the newest value of a keyspace's head row, which is nil if there is none.
-func (r *Replica) headValue() ([]byte, error) {
+// headRow reads the newest version of a keyspace's head row. A missing row has a nil value.
+func (r *Replica) headRow() (mvccRow, error) {
 	head := r.descriptor().GetStart()
 	it, err := r.openKeyspace(head)
 	if err != nil {
-		return nil, err
+		return mvccRow{}, err
 	}
 	row, err := readRow(it, head)
-	return row.value, errors.Join(err, it.Close())
+	return row, errors.Join(err, it.Close())
 }
 
 // checkLease validates a keep-alive for an etcd lease. Leases are a keyspace's sessions: rows that

@@ -11,23 +11,23 @@ import (
 	"github.com/flotilla-kv/flotilla/ranges/descriptor"
 )
 
-// A restore or a recovery can lose a keyspace without a trace, although its clients still hold its
-// revisions. Any name may be such a name afterwards, so a new keyspace must start where a recovered
-// one continues (procedure.Interpreter.Fork).
+// A keyspace can disappear while its clients still hold its revisions: a restore or a recovery may
+// lose it, or it is removed (keyspace_reclaim.go). A new keyspace with that name must start where a
+// recovered one continues (procedure.Interpreter.Fork).
 //
 // Every keyspace is created by a split, so the split decides. It sets RangeDescriptor.forked_at of
-// the new range if the parent has that field, or if the cluster has been restored. Until its head
-// is first written, the keyspace derives the head from the field. No request can therefore see it
-// at an earlier revision, whichever replica serves it.
+// the new range if the name is among the parent's former keyspaces, or if the cluster has been
+// restored. Until its head is first written, the keyspace derives the head from the field. No
+// request can therefore see it at an earlier revision, whichever replica serves it.
 //
-// A recovery sets the field in the batch that restarts a range, before any client can reach it. A
-// full restore instead leaves a record in the system range, before it writes any data.
+// The lost names are unknown, so a recovery counts every name as former, in the batch that restarts
+// a range. A full restore instead leaves a record in the system range, before it writes any data.
 
-// markForked notes in a recovered range's descriptor that keyspaces in its span may have been lost.
-func markForked(d *metapb.RangeDescriptor, fork hlc.Timestamp) {
+// markRecovered notes in a range's descriptor that keyspaces in its span may have been lost.
+func markRecovered(d *metapb.RangeDescriptor) {
 	start, end := []byte{kv.KeyspacePrefix}, []byte{kv.KeyspacePrefix + 1}
 	if descriptor.Overlaps(d.GetStart(), d.GetEnd(), start, end) {
-		d.ForkedAt = uint64(fork)
+		descriptor.AddFormer(d, descriptor.AllKeyspaces())
 	}
 }
 
@@ -36,7 +36,7 @@ func markForked(d *metapb.RangeDescriptor, fork hlc.Timestamp) {
 func (sp *split) enterKeyspace(head []byte) {
 	r, t := sp.r, sp.r.table
 	switch {
-	case r.descriptor().GetForkedAt() != 0:
+	case descriptor.MayHaveHeld(r.descriptor(), head):
 		// An older leader would ignore the field.
 		if resp := t.refuseBefore(version.Backups, "after a recovery, no keyspace can be created until every node is upgraded: upgrade or decommission the older nodes"); resp != nil {
 			sp.end(fmt.Errorf("%w: %s", ErrRefused, resp.Message))

@@ -194,6 +194,8 @@ type lastReport struct {
 	load       rates
 	measured   bool // whether the load was known
 	reason     string
+	// RangeFact.reclaimable, which only the Raft worker can compute
+	reclaimable bool
 }
 
 func (t *lastReport) size() int64 { return t.stats.KeyBytes + t.stats.ValueBytes }

@@ -179,6 +179,7 @@ func (r *Replica) maintain() {
 		r.sendReport()
 	}
 	r.reportSilence()
+	r.maintainRemoved(s)
 	if r.wantsSplit(s) && r.change == nil {
 		r.splitBySize(s)
 	}

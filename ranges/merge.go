@@ -7,6 +7,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/histogram"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -59,7 +60,8 @@ func (t *Table) merge(o *metapb.Order, done func(error)) {
 
 // startMerge starts a merge on the left half's Raft worker.
 func (r *Replica) startMerge(o *metapb.Order, done func(error)) {
-	if r.id == 1 || o.GetOtherRangeId() == 1 {
+	right := r.table.replica(ids.RangeID(o.GetOtherRangeId()))
+	if r.id == 1 && (right == nil || !right.isKeyspace()) || o.GetOtherRangeId() == 1 {
 		done(fmt.Errorf("merge: %w: the system range is never merged", ErrRefused))
 		return
 	}
@@ -68,8 +70,7 @@ func (r *Replica) startMerge(o *metapb.Order, done func(error)) {
 		return
 	}
 	m := &merge{
-		l: r, r: r.table.replica(ids.RangeID(o.GetOtherRangeId())),
-		term: r.state.Load().lead.term, began: r.table.cfg.Physical.Monotonic(),
+		l: r, r: right, term: r.state.Load().lead.term, began: r.table.cfg.Physical.Monotonic(),
 		want: o.GetOtherGeneration(), done: done,
 	}
 	m.freezing.m = m
@@ -89,7 +90,7 @@ func (m *merge) checkLeft(o *metapb.Order) error {
 		return fmt.Errorf("%w: %v has no replica on this node", ErrRefused, other)
 	case string(m.r.descriptor().GetStart()) != string(d.GetEnd()):
 		return fmt.Errorf("%w: %v is not its right neighbor", ErrRefused, other)
-	case m.l.isKeyspace() || m.r.isKeyspace():
+	case m.l.isKeyspace() && !m.r.isKeyspace():
 		// A keyspace cannot split, so absorbed keys could never be separated again.
 		return fmt.Errorf("%w: a keyspace is never merged", ErrRefused)
 	case !d.Aligned(m.r.descriptor()):
@@ -185,7 +186,7 @@ func (m *merge) Granted() {
 		return
 	}
 	f := m.freezing
-	body, err := logentry.EncodeAbsorb(absorbed(s.desc, f.desc), f.desc, f.at)
+	body, err := logentry.EncodeAbsorb(absorbed(s.desc, f.desc, f.removed), f.desc, f.at)
 	if err != nil {
 		m.end(err)
 		return
@@ -253,6 +254,8 @@ type freezing struct {
 	taken time.Duration // when the range was latched, or 0
 	at    ids.Index     // log index of the freeze
 	desc  *metapb.RangeDescriptor
+	// removed is the timestamp of the removal, if the range is a keyspace.
+	removed hlc.Timestamp
 	// records are the transaction records that the left half's leader takes over. There are no
 	// locks, because the whole range was latched.
 	records []*txnRecord
@@ -278,6 +281,8 @@ func (f *freezing) prepare() {
 	}
 	f.change, f.term, f.generation = r.change, s.lead.term, s.desc.GetGeneration()
 	switch {
+	case r.isKeyspace() && !r.reclaimable(s, r.removedAt(s)):
+		f.fail(errKeyspaceInUse)
 	case !m.l.descriptor().Aligned(s.desc):
 		f.fail(fmt.Errorf("%w: the replicas of %v are not on the same nodes as those of its left neighbor", ErrRefused, r.id))
 	case !r.allCaughtUp():
@@ -317,6 +322,12 @@ func (f *freezing) Granted() {
 	case !r.leadsIn(f.term):
 		f.fail(ErrNotLeader)
 		return
+	}
+	if s := r.state.Load(); r.isKeyspace() {
+		if f.removed = r.removedAt(s); !r.reclaimable(s, f.removed) {
+			f.fail(errKeyspaceInUse)
+			return
+		}
 	}
 	f.records = r.txns.cloneRecords()
 	f.hold.Timestamp = latch.EveryRead

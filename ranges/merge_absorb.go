@@ -6,20 +6,26 @@ import (
 	"slices"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges/descriptor"
 	"github.com/flotilla-kv/flotilla/ranges/logentry"
 	"github.com/flotilla-kv/flotilla/store"
+	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
 
-// absorbed returns the descriptor of a range after it absorbs its frozen right neighbor.
-func absorbed(left, right *metapb.RangeDescriptor) *metapb.RangeDescriptor {
+// absorbed returns the descriptor of a range after it absorbs its frozen right neighbor. If that is
+// a keyspace, removed is the timestamp of its removal.
+func absorbed(left, right *metapb.RangeDescriptor, removed hlc.Timestamp) *metapb.RangeDescriptor {
 	d := descriptor.Clone(left)
 	d.End = right.GetEnd()
 	d.Merge = nil
-	d.ForkedAt = max(left.GetForkedAt(), right.GetForkedAt())
+	descriptor.AddFormer(d, right.GetFormer())
+	if reclaimsKeyspace(right) {
+		descriptor.AddFormer(d, descriptor.FormerKeyspace(right.GetStart(), removed))
+	}
 	d.Generation = max(left.GetGeneration(), right.GetGeneration()) + 1
 	return d
 }
@@ -52,8 +58,16 @@ func (r *Replica) applyAbsorb(b *store.Batch, next *state, h logentry.Header, bo
 	xs := x.state.Load() // the replica is frozen, so only its applied index can still change
 	r.table.interned.intern(after)
 	next.desc, next.bounds = after, descriptor.BoundsHash(after)
-	next.data.Add(xs.data)
-	next.threshold = max(next.threshold, xs.threshold)
+	if reclaimsKeyspace(right) {
+		x.reads.replace() // a read from before the freeze must not find the head missing
+		if err := mvcc.DeleteSpan(b.Pebble(), right.GetStart(), right.GetEnd()); err != nil {
+			return fmt.Errorf("delete the rows of a removed keyspace: %w", err)
+		}
+	} else {
+		next.data.Add(xs.data)
+		next.threshold = max(next.threshold, xs.threshold)
+		next.checkpoint = 0 // its sessions may have been renewed in the absorbed range
+	}
 	next.grown++
 	r.staged.absorb = &stagedAbsorb{right: x}
 	r.group().SendDelayed()

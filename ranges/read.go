@@ -360,7 +360,11 @@ func (r *Replica) afterOpen() (now *state, there bool) {
 
 // checkAgain rechecks the GC threshold and bounds after the iterator is open.
 func (rd *read) checkAgain(now, before *state) *kv.Response {
-	if rd.ts <= now.threshold || rd.exportsVersions() && rd.req.ExpectedVersion < now.threshold {
+	threshold := now.threshold
+	if rd.isExport() { // no other read returns rows of a vacant span
+		threshold = now.thresholdBefore(rd.end)
+	}
+	if rd.ts <= threshold || rd.exportsVersions() && rd.req.ExpectedVersion < threshold {
 		return belowThreshold()
 	}
 	if canary.On(canary.SkipBoundsRecheck) {

@@ -18,6 +18,7 @@ import (
 //   - The size changed by more than 5%, or by any amount if the range has become idle.
 //   - The load changed by more than 25% or dropped to zero (load.go).
 //   - The reason why a hot range is not split changed.
+//   - A removed keyspace became reclaimable, or was recreated (keyspace_reclaim.go).
 //
 // The first report of a new leader has no load, so the driver keeps the value from the previous
 // leader. The next report, a second or two later, has the load and is sent even if the load is
@@ -54,7 +55,7 @@ func (n *peerStatus) sameLiveness(o *peerStatus) bool {
 }
 
 // newReport builds a range report.
-func (r *Replica) newReport(s *state, peers *peerStatus) *metapb.RangeFact {
+func (r *Replica) newReport(s *state, peers *peerStatus, reclaimable bool) *metapb.RangeFact {
 	w := r.load.current.Load()
 	load := w.load()
 	return &metapb.RangeFact{
@@ -71,6 +72,7 @@ func (r *Replica) newReport(s *state, peers *peerStatus) *metapb.RangeFact {
 		WriteBytesPerSecond: uint64(load.writeBytes),
 		ReadBytesPerSecond:  uint64(load.readBytes),
 		HotBecause:          w.reason(),
+		Reclaimable:         reclaimable,
 	}
 }
 
@@ -141,12 +143,13 @@ func (r *Replica) sendReport() {
 	}
 	// Load the sample before building the report. A concurrent update then counts as a change, even
 	// if the report already includes it.
-	w := r.load.current.Load()
+	w, reclaimable := r.load.current.Load(), r.reclaimable(s, r.removedAt(s))
 	r.load.reported.Store(&lastReport{
 		term: s.lead.term, generation: s.reportedDescriptor().GetGeneration(), stats: s.data.Stats,
 		status: peers, load: w.load(), measured: w.measured(), reason: w.reason(),
+		reclaimable: reclaimable,
 	})
-	r.table.cfg.OnReport(r.newReport(s, peers))
+	r.table.cfg.OnReport(r.newReport(s, peers, reclaimable))
 }
 
 // reportIsStale reports whether the state has changed enough to need a new report.
@@ -174,11 +177,11 @@ func (t *Table) Reports() []*metapb.RangeFact {
 		if !s.leads() {
 			continue
 		}
-		peers := &peerStatus{}
+		peers, reclaimable := &peerStatus{}, false
 		if f := r.load.reported.Load(); f != nil && f.term == s.lead.term {
-			peers = f.status
+			peers, reclaimable = f.status, f.reclaimable
 		}
-		reports = append(reports, r.newReport(s, peers))
+		reports = append(reports, r.newReport(s, peers, reclaimable))
 	}
 	return reports
 }

@@ -302,7 +302,7 @@ func (r *Replica) applySplit(b *store.Batch, next *state, h logentry.Header, bod
 			applied:   firstIndex,
 			term:      firstTerm,
 			data:      data,
-			threshold: parent.threshold,
+			threshold: parent.inheritedThreshold(right),
 			closed:    parent.closed,
 			conf:      parent.conf,
 		},

@@ -83,7 +83,7 @@ func (r *Replica) attach(w *Watch) {
 		r.changes = newChangeBuffer(r, s)
 	}
 	t := r.changes
-	if w.at < t.oldest {
+	if w.at < t.oldest || w.outlivedKeyspace(s.desc) {
 		w.refuse(belowThreshold())
 		return
 	}
@@ -273,7 +273,7 @@ func (t *changeBuffer) catchUp(w *Watch, maxBytes int) *kv.Response {
 	switch {
 	case !there || now.grown != before.grown || !now.desc.HoldsSpan(w.start, w.end):
 		return t.r.redirectWatch(w)
-	case w.at < now.threshold:
+	case w.at < now.thresholdBefore(w.end):
 		return belowThreshold()
 	case errors.Is(err, errBufferClosed):
 		return w.next(maxBytes) // the buffer is closed, so next returns a redirect

@@ -3,7 +3,6 @@ package restore
 import (
 	"context"
 	"errors"
-	"slices"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/restore/keyspace"
@@ -132,13 +131,7 @@ func (r *run) removeKeyspaces(ctx context.Context) error {
 			names = append(names, k.Name)
 		}
 	}
-	r.result.KeyspacesRemoved = slices.Clone(names)
-	for _, saved := range r.contents.keyspaces {
-		// A deleted keyspace remains, so that its revisions do not repeat if the name is reused.
-		if _, found := find(existing, saved.Name); saved.Removed && !found {
-			names = append(names, saved.Name)
-		}
-	}
+	r.result.KeyspacesRemoved = names
 	if r.o.DryRun {
 		return nil
 	}

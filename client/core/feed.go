@@ -268,8 +268,8 @@ func (c *Core) join(now time.Duration, w *Watch) {
 
 // sameRange reports whether the cache has one range for a segment and its successor.
 func (c *Core) sameRange(p, q *segment) bool {
-	if kv.IsKeyspaceHead(q.start) {
-		return false // keyspaces are never merged, and there may be thousands
+	if kv.IsKeyspaceHead(q.start) && !q.inside {
+		return false // saves a search for each of possibly thousands of keyspaces
 	}
 	e := c.cache.find(p.start, false)
 	return e != nil && !e.suspect && bytes.Compare(e.end(), q.end) >= 0

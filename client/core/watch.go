@@ -117,6 +117,7 @@ type segment struct {
 	used   int  // bytes consumed since the node was last granted flow-control credit
 	bytes  int  // size of held
 	joined bool // the node has confirmed the subscription
+	inside bool // when the segment was last routed, its range began before it
 
 	call    *Call         // the leader search in progress
 	misses  int           // consecutive failed subscriptions
@@ -197,6 +198,7 @@ func (c *Core) route(now time.Duration, p *segment) {
 			c.findLeader(now, p)
 			return
 		}
+		p.inside = !bytes.Equal(p.start, e.start)
 		if p.id != 0 && p.feed.node == e.leader {
 			return
 		}
@@ -221,11 +223,11 @@ func (c *Core) findLeader(now time.Duration, p *segment) {
 		Key: p.start, End: append(bytes.Clone(p.start), 0),
 	}}
 	switch {
-	case kv.IsKeyspaceHead(p.start):
-		// a keyspace's head key cannot be scanned, so send a query instead
-		call.Request = kv.Request{Verb: kv.VerbAsk, Key: p.start, Limit: 1}
 	case p.watch.Backup && !kv.OfUsers(p.start):
-		call.Request.Verb = kv.VerbExport // placement's records cannot be scanned either
+		// Only user keys can be scanned. Unlike a query, this also works if a keyspace is gone.
+		call.Request.Verb = kv.VerbExport
+	case kv.IsKeyspaceHead(p.start):
+		call.Request = kv.Request{Verb: kv.VerbAsk, Key: p.start, Limit: 1}
 	}
 	call.Done = func(r *kv.Response) {
 		p.call = nil

@@ -55,7 +55,8 @@ func (b *Browser) Keyspaces(ctx context.Context, skipDeleted bool) (names []stri
 			_, err := keyspaceclient.Call(brief, b.c, &kv.Request{
 				Verb: kv.VerbAsk, Key: kv.KeyspaceHead(k.Name), Value: keyspace.SettingsQuery(),
 			}, &settings)
-			if err == nil && settings.GetRemoved() { // a keyspace that does not respond is listed
+			// A keyspace that does not respond is listed.
+			if settings.GetRemoved() || errors.Is(err, client.ErrNotFound) {
 				names[i] = ""
 			}
 			return nil

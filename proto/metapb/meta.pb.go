@@ -333,9 +333,10 @@ type RangeDescriptor struct {
 	StickyUntil int64 `protobuf:"varint,8,opt,name=sticky_until,json=stickyUntil,proto3" json:"sticky_until,omitempty"`
 	// How often an administrator has recovered the range from a chosen replica (see Contest).
 	Settled uint64 `protobuf:"varint,9,opt,name=settled,proto3" json:"settled,omitempty"`
-	// A timestamp, set if a restore or a recovery may have lost keyspaces in the range's span. If the
-	// range is a keyspace, it starts above all revisions that were issued before then.
-	ForkedAt      uint64 `protobuf:"fixed64,10,opt,name=forked_at,json=forkedAt,proto3" json:"forked_at,omitempty"`
+	// A timestamp, set if the range is a keyspace whose name may have been used before. The keyspace
+	// starts above all revisions that were issued before then.
+	ForkedAt      uint64           `protobuf:"fixed64,10,opt,name=forked_at,json=forkedAt,proto3" json:"forked_at,omitempty"`
+	Former        *FormerKeyspaces `protobuf:"bytes,11,opt,name=former,proto3" json:"former,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -440,6 +441,66 @@ func (x *RangeDescriptor) GetForkedAt() uint64 {
 	return 0
 }
 
+func (x *RangeDescriptor) GetFormer() *FormerKeyspaces {
+	if x != nil {
+		return x.Former
+	}
+	return nil
+}
+
+// FormerKeyspaces describes the keyspaces that a range's span may once have held.
+type FormerKeyspaces struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Names         []byte                 `protobuf:"bytes,1,opt,name=names,proto3" json:"names,omitempty"`                            // a Bloom filter of their head keys; see package descriptor
+	LastWrite     uint64                 `protobuf:"fixed64,2,opt,name=last_write,json=lastWrite,proto3" json:"last_write,omitempty"` // the newest version that was deleted together with a keyspace's range
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FormerKeyspaces) Reset() {
+	*x = FormerKeyspaces{}
+	mi := &file_proto_metapb_meta_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FormerKeyspaces) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FormerKeyspaces) ProtoMessage() {}
+
+func (x *FormerKeyspaces) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_metapb_meta_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FormerKeyspaces.ProtoReflect.Descriptor instead.
+func (*FormerKeyspaces) Descriptor() ([]byte, []int) {
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *FormerKeyspaces) GetNames() []byte {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
+func (x *FormerKeyspaces) GetLastWrite() uint64 {
+	if x != nil {
+		return x.LastWrite
+	}
+	return 0
+}
+
 // TermStart is the log index of the first entry of a term.
 type TermStart struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -451,7 +512,7 @@ type TermStart struct {
 
 func (x *TermStart) Reset() {
 	*x = TermStart{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[2]
+	mi := &file_proto_metapb_meta_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -463,7 +524,7 @@ func (x *TermStart) String() string {
 func (*TermStart) ProtoMessage() {}
 
 func (x *TermStart) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[2]
+	mi := &file_proto_metapb_meta_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -476,7 +537,7 @@ func (x *TermStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TermStart.ProtoReflect.Descriptor instead.
 func (*TermStart) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{2}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *TermStart) GetTerm() uint64 {
@@ -507,7 +568,7 @@ type Account struct {
 
 func (x *Account) Reset() {
 	*x = Account{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[3]
+	mi := &file_proto_metapb_meta_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -519,7 +580,7 @@ func (x *Account) String() string {
 func (*Account) ProtoMessage() {}
 
 func (x *Account) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[3]
+	mi := &file_proto_metapb_meta_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -532,7 +593,7 @@ func (x *Account) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Account.ProtoReflect.Descriptor instead.
 func (*Account) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{3}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Account) GetNodeId() uint64 {
@@ -592,7 +653,7 @@ type Contest struct {
 
 func (x *Contest) Reset() {
 	*x = Contest{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[4]
+	mi := &file_proto_metapb_meta_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -604,7 +665,7 @@ func (x *Contest) String() string {
 func (*Contest) ProtoMessage() {}
 
 func (x *Contest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[4]
+	mi := &file_proto_metapb_meta_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -617,7 +678,7 @@ func (x *Contest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Contest.ProtoReflect.Descriptor instead.
 func (*Contest) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{4}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Contest) GetRangeId() uint64 {
@@ -685,7 +746,7 @@ type MergeMark struct {
 
 func (x *MergeMark) Reset() {
 	*x = MergeMark{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[5]
+	mi := &file_proto_metapb_meta_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -697,7 +758,7 @@ func (x *MergeMark) String() string {
 func (*MergeMark) ProtoMessage() {}
 
 func (x *MergeMark) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[5]
+	mi := &file_proto_metapb_meta_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -710,7 +771,7 @@ func (x *MergeMark) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeMark.ProtoReflect.Descriptor instead.
 func (*MergeMark) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{5}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *MergeMark) GetPhase() MergePhase {
@@ -760,7 +821,7 @@ type RangeStats struct {
 
 func (x *RangeStats) Reset() {
 	*x = RangeStats{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[6]
+	mi := &file_proto_metapb_meta_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -772,7 +833,7 @@ func (x *RangeStats) String() string {
 func (*RangeStats) ProtoMessage() {}
 
 func (x *RangeStats) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[6]
+	mi := &file_proto_metapb_meta_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -785,7 +846,7 @@ func (x *RangeStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeStats.ProtoReflect.Descriptor instead.
 func (*RangeStats) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{6}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *RangeStats) GetKeys() int64 {
@@ -870,7 +931,7 @@ type AppliedState struct {
 
 func (x *AppliedState) Reset() {
 	*x = AppliedState{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[7]
+	mi := &file_proto_metapb_meta_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -882,7 +943,7 @@ func (x *AppliedState) String() string {
 func (*AppliedState) ProtoMessage() {}
 
 func (x *AppliedState) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[7]
+	mi := &file_proto_metapb_meta_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -895,7 +956,7 @@ func (x *AppliedState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppliedState.ProtoReflect.Descriptor instead.
 func (*AppliedState) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{7}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *AppliedState) GetIndex() uint64 {
@@ -968,7 +1029,7 @@ type ConfState struct {
 
 func (x *ConfState) Reset() {
 	*x = ConfState{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[8]
+	mi := &file_proto_metapb_meta_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -980,7 +1041,7 @@ func (x *ConfState) String() string {
 func (*ConfState) ProtoMessage() {}
 
 func (x *ConfState) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[8]
+	mi := &file_proto_metapb_meta_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -993,7 +1054,7 @@ func (x *ConfState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfState.ProtoReflect.Descriptor instead.
 func (*ConfState) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{8}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ConfState) GetVoters() []uint64 {
@@ -1053,7 +1114,7 @@ type NodeDescriptor struct {
 
 func (x *NodeDescriptor) Reset() {
 	*x = NodeDescriptor{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[9]
+	mi := &file_proto_metapb_meta_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1065,7 +1126,7 @@ func (x *NodeDescriptor) String() string {
 func (*NodeDescriptor) ProtoMessage() {}
 
 func (x *NodeDescriptor) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[9]
+	mi := &file_proto_metapb_meta_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1078,7 +1139,7 @@ func (x *NodeDescriptor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeDescriptor.ProtoReflect.Descriptor instead.
 func (*NodeDescriptor) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{9}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *NodeDescriptor) GetNodeId() uint64 {
@@ -1180,14 +1241,16 @@ type RangeFact struct {
 	HotBecause string `protobuf:"bytes,12,opt,name=hot_because,json=hotBecause,proto3" json:"hot_because,omitempty"`
 	// Replicas that reported a halt and have not responded since, by replica ID. They are also
 	// listed in silent.
-	Halted        []uint64 `protobuf:"varint,13,rep,packed,name=halted,proto3" json:"halted,omitempty"`
+	Halted []uint64 `protobuf:"varint,13,rep,packed,name=halted,proto3" json:"halted,omitempty"`
+	// The range is a removed keyspace whose rows are no longer needed. Its left neighbor may absorb it.
+	Reclaimable   bool `protobuf:"varint,14,opt,name=reclaimable,proto3" json:"reclaimable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RangeFact) Reset() {
 	*x = RangeFact{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[10]
+	mi := &file_proto_metapb_meta_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1199,7 +1262,7 @@ func (x *RangeFact) String() string {
 func (*RangeFact) ProtoMessage() {}
 
 func (x *RangeFact) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[10]
+	mi := &file_proto_metapb_meta_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1212,7 +1275,7 @@ func (x *RangeFact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeFact.ProtoReflect.Descriptor instead.
 func (*RangeFact) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{10}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RangeFact) GetDescriptor_() *RangeDescriptor {
@@ -1306,6 +1369,13 @@ func (x *RangeFact) GetHalted() []uint64 {
 	return nil
 }
 
+func (x *RangeFact) GetReclaimable() bool {
+	if x != nil {
+		return x.Reclaimable
+	}
+	return false
+}
+
 // NodeReport goes from a node to the placement driver, with the changed range reports or all of
 // them.
 type NodeReport struct {
@@ -1339,7 +1409,7 @@ type NodeReport struct {
 
 func (x *NodeReport) Reset() {
 	*x = NodeReport{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[11]
+	mi := &file_proto_metapb_meta_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1351,7 +1421,7 @@ func (x *NodeReport) String() string {
 func (*NodeReport) ProtoMessage() {}
 
 func (x *NodeReport) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[11]
+	mi := &file_proto_metapb_meta_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1364,7 +1434,7 @@ func (x *NodeReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeReport.ProtoReflect.Descriptor instead.
 func (*NodeReport) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{11}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *NodeReport) GetNode() *NodeDescriptor {
@@ -1519,7 +1589,7 @@ type Session struct {
 
 func (x *Session) Reset() {
 	*x = Session{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[12]
+	mi := &file_proto_metapb_meta_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1531,7 +1601,7 @@ func (x *Session) String() string {
 func (*Session) ProtoMessage() {}
 
 func (x *Session) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[12]
+	mi := &file_proto_metapb_meta_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1544,7 +1614,7 @@ func (x *Session) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Session.ProtoReflect.Descriptor instead.
 func (*Session) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{12}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Session) GetTtlMillis() uint64 {
@@ -1593,7 +1663,7 @@ type NodeReportReply struct {
 
 func (x *NodeReportReply) Reset() {
 	*x = NodeReportReply{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[13]
+	mi := &file_proto_metapb_meta_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1605,7 +1675,7 @@ func (x *NodeReportReply) String() string {
 func (*NodeReportReply) ProtoMessage() {}
 
 func (x *NodeReportReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[13]
+	mi := &file_proto_metapb_meta_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1618,7 +1688,7 @@ func (x *NodeReportReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeReportReply.ProtoReflect.Descriptor instead.
 func (*NodeReportReply) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{13}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *NodeReportReply) GetWantFull() bool {
@@ -1710,7 +1780,7 @@ type AccessList struct {
 
 func (x *AccessList) Reset() {
 	*x = AccessList{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[14]
+	mi := &file_proto_metapb_meta_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1722,7 +1792,7 @@ func (x *AccessList) String() string {
 func (*AccessList) ProtoMessage() {}
 
 func (x *AccessList) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[14]
+	mi := &file_proto_metapb_meta_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1735,7 +1805,7 @@ func (x *AccessList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessList.ProtoReflect.Descriptor instead.
 func (*AccessList) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{14}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *AccessList) GetVersion() uint64 {
@@ -1766,7 +1836,7 @@ type AccessEntry struct {
 
 func (x *AccessEntry) Reset() {
 	*x = AccessEntry{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[15]
+	mi := &file_proto_metapb_meta_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1778,7 +1848,7 @@ func (x *AccessEntry) String() string {
 func (*AccessEntry) ProtoMessage() {}
 
 func (x *AccessEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[15]
+	mi := &file_proto_metapb_meta_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1791,7 +1861,7 @@ func (x *AccessEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessEntry.ProtoReflect.Descriptor instead.
 func (*AccessEntry) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{15}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AccessEntry) GetName() string {
@@ -1839,7 +1909,7 @@ type AccessGrant struct {
 
 func (x *AccessGrant) Reset() {
 	*x = AccessGrant{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[16]
+	mi := &file_proto_metapb_meta_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1851,7 +1921,7 @@ func (x *AccessGrant) String() string {
 func (*AccessGrant) ProtoMessage() {}
 
 func (x *AccessGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[16]
+	mi := &file_proto_metapb_meta_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1864,7 +1934,7 @@ func (x *AccessGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessGrant.ProtoReflect.Descriptor instead.
 func (*AccessGrant) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{16}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *AccessGrant) GetPrefix() []byte {
@@ -1891,7 +1961,7 @@ type KeyspaceGrant struct {
 
 func (x *KeyspaceGrant) Reset() {
 	*x = KeyspaceGrant{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[17]
+	mi := &file_proto_metapb_meta_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1903,7 +1973,7 @@ func (x *KeyspaceGrant) String() string {
 func (*KeyspaceGrant) ProtoMessage() {}
 
 func (x *KeyspaceGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[17]
+	mi := &file_proto_metapb_meta_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1916,7 +1986,7 @@ func (x *KeyspaceGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceGrant.ProtoReflect.Descriptor instead.
 func (*KeyspaceGrant) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{17}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *KeyspaceGrant) GetKeyspace() string {
@@ -1943,7 +2013,7 @@ type AccessToken struct {
 
 func (x *AccessToken) Reset() {
 	*x = AccessToken{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[18]
+	mi := &file_proto_metapb_meta_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1955,7 +2025,7 @@ func (x *AccessToken) String() string {
 func (*AccessToken) ProtoMessage() {}
 
 func (x *AccessToken) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[18]
+	mi := &file_proto_metapb_meta_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1968,7 +2038,7 @@ func (x *AccessToken) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessToken.ProtoReflect.Descriptor instead.
 func (*AccessToken) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{18}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *AccessToken) GetHash() []byte {
@@ -2006,7 +2076,7 @@ type Order struct {
 
 func (x *Order) Reset() {
 	*x = Order{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[19]
+	mi := &file_proto_metapb_meta_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2018,7 +2088,7 @@ func (x *Order) String() string {
 func (*Order) ProtoMessage() {}
 
 func (x *Order) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[19]
+	mi := &file_proto_metapb_meta_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2031,7 +2101,7 @@ func (x *Order) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Order.ProtoReflect.Descriptor instead.
 func (*Order) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{19}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Order) GetRangeId() uint64 {
@@ -2124,7 +2194,7 @@ type Rule struct {
 
 func (x *Rule) Reset() {
 	*x = Rule{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[20]
+	mi := &file_proto_metapb_meta_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2136,7 +2206,7 @@ func (x *Rule) String() string {
 func (*Rule) ProtoMessage() {}
 
 func (x *Rule) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[20]
+	mi := &file_proto_metapb_meta_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2149,7 +2219,7 @@ func (x *Rule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rule.ProtoReflect.Descriptor instead.
 func (*Rule) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{20}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Rule) GetName() string {
@@ -2236,7 +2306,7 @@ type KeyspaceSettings struct {
 
 func (x *KeyspaceSettings) Reset() {
 	*x = KeyspaceSettings{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[21]
+	mi := &file_proto_metapb_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2248,7 +2318,7 @@ func (x *KeyspaceSettings) String() string {
 func (*KeyspaceSettings) ProtoMessage() {}
 
 func (x *KeyspaceSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[21]
+	mi := &file_proto_metapb_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2261,7 +2331,7 @@ func (x *KeyspaceSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceSettings.ProtoReflect.Descriptor instead.
 func (*KeyspaceSettings) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{21}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *KeyspaceSettings) GetQuotaBytes() int64 {
@@ -2339,7 +2409,7 @@ type RuleSet struct {
 
 func (x *RuleSet) Reset() {
 	*x = RuleSet{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[22]
+	mi := &file_proto_metapb_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2351,7 +2421,7 @@ func (x *RuleSet) String() string {
 func (*RuleSet) ProtoMessage() {}
 
 func (x *RuleSet) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[22]
+	mi := &file_proto_metapb_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2364,7 +2434,7 @@ func (x *RuleSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RuleSet.ProtoReflect.Descriptor instead.
 func (*RuleSet) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{22}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RuleSet) GetVersion() uint64 {
@@ -2392,7 +2462,7 @@ type PlacementSettings struct {
 
 func (x *PlacementSettings) Reset() {
 	*x = PlacementSettings{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[23]
+	mi := &file_proto_metapb_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2404,7 +2474,7 @@ func (x *PlacementSettings) String() string {
 func (*PlacementSettings) ProtoMessage() {}
 
 func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[23]
+	mi := &file_proto_metapb_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2417,7 +2487,7 @@ func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementSettings.ProtoReflect.Descriptor instead.
 func (*PlacementSettings) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{23}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *PlacementSettings) GetPaused() bool {
@@ -2461,7 +2531,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[24]
+	mi := &file_proto_metapb_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2473,7 +2543,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[24]
+	mi := &file_proto_metapb_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2486,7 +2556,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{24}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Hello) GetProtocolMin() uint32 {
@@ -2585,7 +2655,7 @@ type Beginning struct {
 
 func (x *Beginning) Reset() {
 	*x = Beginning{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[25]
+	mi := &file_proto_metapb_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2597,7 +2667,7 @@ func (x *Beginning) String() string {
 func (*Beginning) ProtoMessage() {}
 
 func (x *Beginning) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[25]
+	mi := &file_proto_metapb_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2610,7 +2680,7 @@ func (x *Beginning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Beginning.ProtoReflect.Descriptor instead.
 func (*Beginning) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{25}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Beginning) GetLife() uint64 {
@@ -2655,7 +2725,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[26]
+	mi := &file_proto_metapb_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2667,7 +2737,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[26]
+	mi := &file_proto_metapb_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2680,7 +2750,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{26}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SnapshotHeader) GetRangeId() uint64 {
@@ -2762,7 +2832,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12.\n" +
-	"\x04role\x18\x03 \x01(\x0e2\x1a.flotilla.meta.ReplicaRoleR\x04role\"\xda\x02\n" +
+	"\x04role\x18\x03 \x01(\x0e2\x1a.flotilla.meta.ReplicaRoleR\x04role\"\x92\x03\n" +
 	"\x0fRangeDescriptor\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
@@ -2776,7 +2846,12 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\fsticky_until\x18\b \x01(\x03R\vstickyUntil\x12\x18\n" +
 	"\asettled\x18\t \x01(\x04R\asettled\x12\x1b\n" +
 	"\tforked_at\x18\n" +
-	" \x01(\x06R\bforkedAt\"5\n" +
+	" \x01(\x06R\bforkedAt\x126\n" +
+	"\x06former\x18\v \x01(\v2\x1e.flotilla.meta.FormerKeyspacesR\x06former\"F\n" +
+	"\x0fFormerKeyspaces\x12\x14\n" +
+	"\x05names\x18\x01 \x01(\fR\x05names\x12\x1d\n" +
+	"\n" +
+	"last_write\x18\x02 \x01(\x06R\tlastWrite\"5\n" +
 	"\tTermStart\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\"\x8a\x01\n" +
@@ -2849,7 +2924,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\fetcd_address\x18\n" +
 	" \x01(\tR\vetcdAddress\x12\x1d\n" +
 	"\n" +
-	"etcd_ports\x18\v \x03(\tR\tetcdPorts\"\x90\x04\n" +
+	"etcd_ports\x18\v \x03(\tR\tetcdPorts\"\xb2\x04\n" +
 	"\tRangeFact\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.flotilla.meta.RangeDescriptorR\n" +
@@ -2868,7 +2943,8 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x15read_bytes_per_second\x18\v \x01(\x04R\x12readBytesPerSecond\x12\x1f\n" +
 	"\vhot_because\x18\f \x01(\tR\n" +
 	"hotBecause\x12\x16\n" +
-	"\x06halted\x18\r \x03(\x04R\x06halted\"\xc1\x05\n" +
+	"\x06halted\x18\r \x03(\x04R\x06halted\x12 \n" +
+	"\vreclaimable\x18\x0e \x01(\bR\vreclaimable\"\xc1\x05\n" +
 	"\n" +
 	"NodeReport\x121\n" +
 	"\x04node\x18\x01 \x01(\v2\x1d.flotilla.meta.NodeDescriptorR\x04node\x12\x12\n" +
@@ -3060,7 +3136,7 @@ func file_proto_metapb_meta_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_proto_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_proto_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_proto_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),          // 0: flotilla.meta.ReplicaRole
 	(MergePhase)(0),           // 1: flotilla.meta.MergePhase
@@ -3068,67 +3144,69 @@ var file_proto_metapb_meta_proto_goTypes = []any{
 	(NodeStanding)(0),         // 3: flotilla.meta.NodeStanding
 	(*Replica)(nil),           // 4: flotilla.meta.Replica
 	(*RangeDescriptor)(nil),   // 5: flotilla.meta.RangeDescriptor
-	(*TermStart)(nil),         // 6: flotilla.meta.TermStart
-	(*Account)(nil),           // 7: flotilla.meta.Account
-	(*Contest)(nil),           // 8: flotilla.meta.Contest
-	(*MergeMark)(nil),         // 9: flotilla.meta.MergeMark
-	(*RangeStats)(nil),        // 10: flotilla.meta.RangeStats
-	(*AppliedState)(nil),      // 11: flotilla.meta.AppliedState
-	(*ConfState)(nil),         // 12: flotilla.meta.ConfState
-	(*NodeDescriptor)(nil),    // 13: flotilla.meta.NodeDescriptor
-	(*RangeFact)(nil),         // 14: flotilla.meta.RangeFact
-	(*NodeReport)(nil),        // 15: flotilla.meta.NodeReport
-	(*Session)(nil),           // 16: flotilla.meta.Session
-	(*NodeReportReply)(nil),   // 17: flotilla.meta.NodeReportReply
-	(*AccessList)(nil),        // 18: flotilla.meta.AccessList
-	(*AccessEntry)(nil),       // 19: flotilla.meta.AccessEntry
-	(*AccessGrant)(nil),       // 20: flotilla.meta.AccessGrant
-	(*KeyspaceGrant)(nil),     // 21: flotilla.meta.KeyspaceGrant
-	(*AccessToken)(nil),       // 22: flotilla.meta.AccessToken
-	(*Order)(nil),             // 23: flotilla.meta.Order
-	(*Rule)(nil),              // 24: flotilla.meta.Rule
-	(*KeyspaceSettings)(nil),  // 25: flotilla.meta.KeyspaceSettings
-	(*RuleSet)(nil),           // 26: flotilla.meta.RuleSet
-	(*PlacementSettings)(nil), // 27: flotilla.meta.PlacementSettings
-	(*Hello)(nil),             // 28: flotilla.meta.Hello
-	(*Beginning)(nil),         // 29: flotilla.meta.Beginning
-	(*SnapshotHeader)(nil),    // 30: flotilla.meta.SnapshotHeader
+	(*FormerKeyspaces)(nil),   // 6: flotilla.meta.FormerKeyspaces
+	(*TermStart)(nil),         // 7: flotilla.meta.TermStart
+	(*Account)(nil),           // 8: flotilla.meta.Account
+	(*Contest)(nil),           // 9: flotilla.meta.Contest
+	(*MergeMark)(nil),         // 10: flotilla.meta.MergeMark
+	(*RangeStats)(nil),        // 11: flotilla.meta.RangeStats
+	(*AppliedState)(nil),      // 12: flotilla.meta.AppliedState
+	(*ConfState)(nil),         // 13: flotilla.meta.ConfState
+	(*NodeDescriptor)(nil),    // 14: flotilla.meta.NodeDescriptor
+	(*RangeFact)(nil),         // 15: flotilla.meta.RangeFact
+	(*NodeReport)(nil),        // 16: flotilla.meta.NodeReport
+	(*Session)(nil),           // 17: flotilla.meta.Session
+	(*NodeReportReply)(nil),   // 18: flotilla.meta.NodeReportReply
+	(*AccessList)(nil),        // 19: flotilla.meta.AccessList
+	(*AccessEntry)(nil),       // 20: flotilla.meta.AccessEntry
+	(*AccessGrant)(nil),       // 21: flotilla.meta.AccessGrant
+	(*KeyspaceGrant)(nil),     // 22: flotilla.meta.KeyspaceGrant
+	(*AccessToken)(nil),       // 23: flotilla.meta.AccessToken
+	(*Order)(nil),             // 24: flotilla.meta.Order
+	(*Rule)(nil),              // 25: flotilla.meta.Rule
+	(*KeyspaceSettings)(nil),  // 26: flotilla.meta.KeyspaceSettings
+	(*RuleSet)(nil),           // 27: flotilla.meta.RuleSet
+	(*PlacementSettings)(nil), // 28: flotilla.meta.PlacementSettings
+	(*Hello)(nil),             // 29: flotilla.meta.Hello
+	(*Beginning)(nil),         // 30: flotilla.meta.Beginning
+	(*SnapshotHeader)(nil),    // 31: flotilla.meta.SnapshotHeader
 }
 var file_proto_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: flotilla.meta.Replica.role:type_name -> flotilla.meta.ReplicaRole
 	4,  // 1: flotilla.meta.RangeDescriptor.replicas:type_name -> flotilla.meta.Replica
-	9,  // 2: flotilla.meta.RangeDescriptor.merge:type_name -> flotilla.meta.MergeMark
-	7,  // 3: flotilla.meta.Contest.knows:type_name -> flotilla.meta.Account
-	7,  // 4: flotilla.meta.Contest.lacks:type_name -> flotilla.meta.Account
-	5,  // 5: flotilla.meta.Contest.rival:type_name -> flotilla.meta.RangeDescriptor
-	1,  // 6: flotilla.meta.MergeMark.phase:type_name -> flotilla.meta.MergePhase
-	10, // 7: flotilla.meta.AppliedState.stats:type_name -> flotilla.meta.RangeStats
-	12, // 8: flotilla.meta.AppliedState.conf:type_name -> flotilla.meta.ConfState
-	5,  // 9: flotilla.meta.RangeFact.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	10, // 10: flotilla.meta.RangeFact.stats:type_name -> flotilla.meta.RangeStats
-	13, // 11: flotilla.meta.NodeReport.node:type_name -> flotilla.meta.NodeDescriptor
-	14, // 12: flotilla.meta.NodeReport.facts:type_name -> flotilla.meta.RangeFact
-	29, // 13: flotilla.meta.NodeReport.beginnings:type_name -> flotilla.meta.Beginning
-	23, // 14: flotilla.meta.NodeReportReply.orders:type_name -> flotilla.meta.Order
-	13, // 15: flotilla.meta.NodeReportReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	5,  // 16: flotilla.meta.NodeReportReply.system_range:type_name -> flotilla.meta.RangeDescriptor
-	3,  // 17: flotilla.meta.NodeReportReply.standing:type_name -> flotilla.meta.NodeStanding
-	18, // 18: flotilla.meta.NodeReportReply.access:type_name -> flotilla.meta.AccessList
-	19, // 19: flotilla.meta.AccessList.entries:type_name -> flotilla.meta.AccessEntry
-	20, // 20: flotilla.meta.AccessEntry.grants:type_name -> flotilla.meta.AccessGrant
-	22, // 21: flotilla.meta.AccessEntry.tokens:type_name -> flotilla.meta.AccessToken
-	21, // 22: flotilla.meta.AccessEntry.keyspaces:type_name -> flotilla.meta.KeyspaceGrant
-	2,  // 23: flotilla.meta.Order.kind:type_name -> flotilla.meta.OrderKind
-	24, // 24: flotilla.meta.RuleSet.rules:type_name -> flotilla.meta.Rule
-	29, // 25: flotilla.meta.Hello.beginnings:type_name -> flotilla.meta.Beginning
-	5,  // 26: flotilla.meta.SnapshotHeader.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	11, // 27: flotilla.meta.SnapshotHeader.applied:type_name -> flotilla.meta.AppliedState
-	6,  // 28: flotilla.meta.SnapshotHeader.terms:type_name -> flotilla.meta.TermStart
-	29, // [29:29] is the sub-list for method output_type
-	29, // [29:29] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	10, // 2: flotilla.meta.RangeDescriptor.merge:type_name -> flotilla.meta.MergeMark
+	6,  // 3: flotilla.meta.RangeDescriptor.former:type_name -> flotilla.meta.FormerKeyspaces
+	8,  // 4: flotilla.meta.Contest.knows:type_name -> flotilla.meta.Account
+	8,  // 5: flotilla.meta.Contest.lacks:type_name -> flotilla.meta.Account
+	5,  // 6: flotilla.meta.Contest.rival:type_name -> flotilla.meta.RangeDescriptor
+	1,  // 7: flotilla.meta.MergeMark.phase:type_name -> flotilla.meta.MergePhase
+	11, // 8: flotilla.meta.AppliedState.stats:type_name -> flotilla.meta.RangeStats
+	13, // 9: flotilla.meta.AppliedState.conf:type_name -> flotilla.meta.ConfState
+	5,  // 10: flotilla.meta.RangeFact.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	11, // 11: flotilla.meta.RangeFact.stats:type_name -> flotilla.meta.RangeStats
+	14, // 12: flotilla.meta.NodeReport.node:type_name -> flotilla.meta.NodeDescriptor
+	15, // 13: flotilla.meta.NodeReport.facts:type_name -> flotilla.meta.RangeFact
+	30, // 14: flotilla.meta.NodeReport.beginnings:type_name -> flotilla.meta.Beginning
+	24, // 15: flotilla.meta.NodeReportReply.orders:type_name -> flotilla.meta.Order
+	14, // 16: flotilla.meta.NodeReportReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	5,  // 17: flotilla.meta.NodeReportReply.system_range:type_name -> flotilla.meta.RangeDescriptor
+	3,  // 18: flotilla.meta.NodeReportReply.standing:type_name -> flotilla.meta.NodeStanding
+	19, // 19: flotilla.meta.NodeReportReply.access:type_name -> flotilla.meta.AccessList
+	20, // 20: flotilla.meta.AccessList.entries:type_name -> flotilla.meta.AccessEntry
+	21, // 21: flotilla.meta.AccessEntry.grants:type_name -> flotilla.meta.AccessGrant
+	23, // 22: flotilla.meta.AccessEntry.tokens:type_name -> flotilla.meta.AccessToken
+	22, // 23: flotilla.meta.AccessEntry.keyspaces:type_name -> flotilla.meta.KeyspaceGrant
+	2,  // 24: flotilla.meta.Order.kind:type_name -> flotilla.meta.OrderKind
+	25, // 25: flotilla.meta.RuleSet.rules:type_name -> flotilla.meta.Rule
+	30, // 26: flotilla.meta.Hello.beginnings:type_name -> flotilla.meta.Beginning
+	5,  // 27: flotilla.meta.SnapshotHeader.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	12, // 28: flotilla.meta.SnapshotHeader.applied:type_name -> flotilla.meta.AppliedState
+	7,  // 29: flotilla.meta.SnapshotHeader.terms:type_name -> flotilla.meta.TermStart
+	30, // [30:30] is the sub-list for method output_type
+	30, // [30:30] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_proto_metapb_meta_proto_init() }
@@ -3136,16 +3214,16 @@ func file_proto_metapb_meta_proto_init() {
 	if File_proto_metapb_meta_proto != nil {
 		return
 	}
-	file_proto_metapb_meta_proto_msgTypes[11].OneofWrappers = []any{}
-	file_proto_metapb_meta_proto_msgTypes[13].OneofWrappers = []any{}
-	file_proto_metapb_meta_proto_msgTypes[21].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[12].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[14].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[22].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_metapb_meta_proto_rawDesc), len(file_proto_metapb_meta_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   27,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -149,7 +149,7 @@ func Split(
 	r.Start = bytes.Clone(key)
 	r.RangeId = uint64(right)
 	r.Generation++
-	r.StickyUntil = 0 // stickiness applies to the parent's start key only
+	r.StickyUntil, r.ForkedAt = 0, 0 // both apply to the parent's start key only
 	return l, r
 }
 

@@ -114,6 +114,10 @@ type Interpreter interface {
 	// threshold. The result depends only on the arguments. For a new keyspace, Rows may instead
 	// return the result as the head until a procedure writes one.
 	Fork(value []byte, at hlc.Timestamp, hold bool) ([]byte, error)
+	// Removed reports whether a head row, written at the given time, is that of a removed keyspace
+	// that may be forgotten: from the next millisecond on, Fork of a nil value continues above all
+	// of its revisions.
+	Removed(value []byte, written hlc.Timestamp) bool
 	// Counted returns the span in which queries count rows. The leader caches those counts, and
 	// keeps them up to date as rows are created and deleted.
 	Counted(head []byte) (start, end []byte)

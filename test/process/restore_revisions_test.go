@@ -18,10 +18,11 @@ type etcdRig struct {
 	conn *grpc.ClientConn
 }
 
-func startEtcdRig(t *testing.T, dir string) etcdRig {
+func startEtcdRig(t *testing.T, dir string, flags ...string) etcdRig {
 	t.Helper()
 	r := startRestoreRig(t, dir)
 	r.Nodes[0].Kill()
+	r.Nodes[0].Flags = append(r.Nodes[0].Flags, flags...)
 	conn := r.withEtcd()[0]
 	r.StartAll()
 	return etcdRig{r, conn}

@@ -95,9 +95,12 @@ func checkState(
 	want := slices.CompactFunc(versionsIn(versions, 0, at), func(a, b rows.Row) bool {
 		return bytes.Equal(a.Key, b.Key)
 	})
-	want = slices.DeleteFunc(want, func(v rows.Row) bool { return v.Deleted })
-	got := state.Rows(ctx, format.AllKeys())
-	return errors.Join(compareRows(got, want), got.Close(), state.Close())
+	want = slices.DeleteFunc(want, func(v rows.Row) bool { return v.Deleted || isRemovedHead(v) })
+	got, err := rows.Collect(state.Rows(ctx, format.AllKeys()))
+	if err == nil {
+		err = compareRows(rows.FromSlice(slices.DeleteFunc(got, isRemovedHead)), want)
+	}
+	return errors.Join(err, state.Close())
 }
 
 // checkHole deletes the log files that cover a moment from a copy of the backup. Restoring that

@@ -99,6 +99,7 @@ const (
 	concernTargetedFault
 	concernBackup
 	concernExpiry
+	concernRemoval
 )
 
 func stream(seed uint64, concern uint64) *rand.Rand {

@@ -34,6 +34,7 @@ type Options struct {
 	Txns       Transacting
 	Sessions   int       // number of clients with sessions
 	Creators   int       // number of clients that share an etcd keyspace
+	Removals   bool      // etcd keyspaces are removed and used again
 	Expiry     bool      // clients create, renew and read keys with short TTLs
 	Backups    bool      // a continuous backup runs; needs Txns.Late to be false
 	Trace      io.Writer // receives the trace; may be nil

@@ -173,6 +173,7 @@ func (s *Sim) run() {
 	s.sessions.begin()
 	s.beginExpiry()
 	s.creators.begin()
+	s.beginRemovals()
 	s.rollback.begin()
 	s.watch()
 	end := s.loop.now + s.options.Duration

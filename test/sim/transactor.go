@@ -258,6 +258,9 @@ func (n *node) learnVersion() {
 
 // clusterVersion returns the version that the run's features need.
 func (s *Sim) clusterVersion() clusterversion.Cluster {
+	if s.options.Removals {
+		return clusterversion.KeyspaceControls
+	}
 	if s.options.Expiry {
 		return clusterversion.Expiry
 	}

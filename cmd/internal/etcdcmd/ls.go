@@ -3,6 +3,7 @@ package etcdcmd
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -17,6 +18,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
 // Keyspace is the JSON form of a keyspace.
@@ -92,15 +94,15 @@ func ListKeyspaces(ctx context.Context, a *cli.App, c *client.Client) ([]Keyspac
 		head := kv.KeyspaceHead(k.Name)
 		status := &pb.StatusResponse{}
 		err := keyspaceClient{c, head}.do(ctx, kv.VerbAsk, 0, &pb.StatusRequest{}, status)
-		if err != nil {
-			return nil, err
+		var settings *metapb.KeyspaceSettings
+		if err == nil {
+			settings, err = keyspaceClient{c, head}.settings(ctx)
 		}
-		settings, err := keyspaceClient{c, head}.settings(ctx)
-		if err != nil {
-			return nil, err
-		}
-		if settings.GetRemoved() {
+		if settings.GetRemoved() || errors.Is(err, client.ErrNotFound) { // its range may be gone
 			continue
+		}
+		if err != nil {
+			return nil, err
 		}
 		all = append(all, Keyspace{
 			Name: k.Name, Range: uint64(k.Range),

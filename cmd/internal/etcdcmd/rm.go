@@ -28,8 +28,9 @@ func rmCommand(a *cli.App) *cobra.Command {
 		Long: `Delete a keyspace with its keys, leases, history, settings and placement rule. This cannot be
 undone. The placement rule is kept if you do not have permission to change rules.
 
-An empty range remains and stores the last revision, so that open watches see the deletions and
-revisions keep increasing if the name is reused.`,
+Open watches see the deletions. The keyspace's range is merged into its neighbor about a minute
+later, once all backups have recorded the removal. If a client uses the name again, revisions keep
+increasing.`,
 		Args: cli.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
