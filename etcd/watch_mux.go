@@ -173,6 +173,8 @@ func (b *watchMux) run(ctx context.Context) {
 	if err != nil && ctx.Err() == nil && !errors.Is(err, errAuthChanged) {
 		if !errors.Is(err, errLoaded) { // which recurs for as long as a restore runs
 			b.s.cfg.Logger.Warn("restarting the watch on a keyspace", "error", err)
+			// If the keyspace was removed and its range is gone, this creates it again.
+			_, _ = b.s.queryStatus(ctx, b.head)
 		}
 		pause := time.NewTimer(retryDelay)
 		defer pause.Stop()
