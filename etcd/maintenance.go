@@ -89,7 +89,11 @@ func (s *Server) Defragment(
 		if err := s.query(ctx, &pb.StatusRequest{}, now, false); err != nil {
 			return nil, err
 		}
-		if now.DbSizeQuota <= 0 || now.DbSize <= now.DbSizeQuota {
+		room := int64(0)
+		if len(now.Errors) > 0 { // NOSPACE: a put may have been refused below the quota
+			room = min(now.DbSizeQuota/4, s.cfg.MaxRequestBytes)
+		}
+		if now.DbSizeQuota <= 0 || now.DbSize+room <= now.DbSizeQuota {
 			break
 		}
 		pause := time.NewTimer(retryDelay)

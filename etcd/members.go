@@ -29,7 +29,7 @@ func (s *Server) MemberList(
 	for i, address := range s.clientAddresses(hostOf(ctx), members) {
 		m := members[i]
 		member := &pb.Member{
-			ID: m.ID, Name: m.Name, PeerURLs: []string{scheme(s.cfg.Auth != nil) + m.Peer},
+			ID: m.ID, Name: m.Name, PeerURLs: []string{scheme(s.cfg.PeerTLS) + m.Peer},
 		}
 		if address != "" {
 			member.ClientURLs = []string{scheme(overTLS(ctx)) + address}

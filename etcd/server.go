@@ -80,6 +80,8 @@ type Config struct {
 	Auth Authenticator
 	// Passwords checks the passwords of keyspace users. The default is private to the server.
 	Passwords *Passwords
+	// PeerTLS is set if the nodes use TLS among themselves.
+	PeerTLS bool
 	// TLS configures HTTPS for the JSON gateway. It may be nil.
 	TLS     *tls.Config
 	Cluster uint64
@@ -111,9 +113,6 @@ type Config struct {
 	// Drain is closed to make Serve stop gracefully.
 	Drain <-chan struct{}
 }
-
-// DefaultProgressEvery is the interval that Kubernetes needs. etcd's default is ten minutes.
-const DefaultProgressEvery = 5 * time.Second
 
 // Server implements etcd's gRPC services.
 type Server struct {
@@ -152,7 +151,7 @@ type Server struct {
 // New returns a server.
 func New(cfg Config) *Server {
 	if cfg.ProgressEvery <= 0 {
-		cfg.ProgressEvery = DefaultProgressEvery
+		cfg.ProgressEvery = defaults.EtcdProgressInterval
 	}
 	cfg.MaxTxnOps = cmp.Or(cfg.MaxTxnOps, defaults.EtcdMaxTxnOps)
 	cfg.MaxRequestBytes = cmp.Or(cfg.MaxRequestBytes, defaults.EtcdMaxRequestBytes)

@@ -34,6 +34,8 @@ const (
 	maxSupport = maxAhead - wallOffset
 	// minSupportInterval keeps support requests cheaper than the heartbeats that they replace.
 	minSupportInterval = 5 * time.Millisecond
+	// minProgressInterval is the same as in etcd. Each etcd watch wakes up this often.
+	minProgressInterval = 100 * time.Millisecond
 	// requestsPerSupport is the minimum number of requests per support duration, so that one may be
 	// late or lost.
 	requestsPerSupport = 3
@@ -62,6 +64,8 @@ type Config struct {
 	EtcdQuota int64
 	// EtcdMaxTxnOps and EtcdMaxRequestBytes limit requests to keyspaces without their own limits.
 	EtcdMaxTxnOps, EtcdMaxRequestBytes int64
+	// EtcdProgressInterval is the time between progress notifications on idle etcd watches.
+	EtcdProgressInterval time.Duration
 	// Data is the data directory. It is required.
 	Data string
 	// Init bootstraps a cluster if Data is empty and no address in Join belongs to one.
@@ -188,6 +192,7 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.EtcdQuota, defaults.EtcdQuota)
 	setDefault(&c.EtcdMaxTxnOps, defaults.EtcdMaxTxnOps)
 	setDefault(&c.EtcdMaxRequestBytes, defaults.EtcdMaxRequestBytes)
+	setDefault(&c.EtcdProgressInterval, defaults.EtcdProgressInterval)
 	setDefault(&c.RangeSize, defaults.RangeSize)
 	setDefault(&c.MaxValueBytes, kv.DefaultMaxValueBytes)
 	setDefault(&c.CacheBytes, defaults.CacheBytes)
@@ -284,6 +289,9 @@ func (c Config) Validate() error {
 		c.SupportInterval*requestsPerSupport <= c.SupportDuration,
 		"--support-interval is %v; it must be between %v and a third of --support-duration, %v",
 		c.SupportInterval, minSupportInterval, c.SupportDuration/requestsPerSupport)
+	fault(c.EtcdProgressInterval >= minProgressInterval,
+		"--etcd-watch-progress-notify-interval is %v; the minimum is %v", c.EtcdProgressInterval,
+		minProgressInterval)
 	fault(c.UserRate >= 0, "--user-rate is %d; it must not be negative", c.UserRate)
 	fault(c.Shards >= 0, "--raft-workers (--shards) is %d; it must not be negative", c.Shards)
 	fault(c.ReadWorkers > 0, "--read-workers is %d; the minimum is 1", c.ReadWorkers)

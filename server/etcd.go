@@ -134,7 +134,7 @@ func (n *node) serveEtcdAt(ctx context.Context, b *etcdBackend, p etcdPort) erro
 		Backend: b, Keyspace: p.keyspace, Cluster: n.cluster, Self: uint64(n.self),
 		Logger: n.cfg.Logger, UserRate: n.s.cfg.UserRate, Activity: n.activity, History: n.history,
 		LeaderSuspect: n.leaderSuspect, ReadLocal: n.readLocal, Drain: p.drain,
-		Passwords: b.passwords,
+		Passwords: b.passwords, ProgressEvery: n.s.cfg.EtcdProgressInterval,
 		Metrics:   &n.s.etcdMetrics, LocalMetrics: n.localEtcdMetrics,
 		MaxTxnOps: n.s.cfg.EtcdMaxTxnOps, MaxRequestBytes: n.s.cfg.EtcdMaxRequestBytes,
 		Scratch: func(size int64) (string, error) {

@@ -85,6 +85,7 @@ func (s *Server) hasOwnTLS(p etcdPort) bool {
 func (s *Server) secureEtcdPort(p etcdPort, cfg *etcd.Config) []grpc.ServerOption {
 	protocol, _ := s.cfg.EtcdTLS.protocol() // checked by Validate
 	id, creds := s.auth.Identity, s.auth.Creds
+	cfg.PeerTLS = id != nil
 	switch {
 	case s.hasOwnTLS(p):
 		id, creds = s.auth.Etcd, s.auth.EtcdCreds

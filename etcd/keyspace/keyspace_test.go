@@ -312,7 +312,7 @@ func TestExceededQuotaBlocksPutsUntilTheAlarmIsDisarmed(t *testing.T) {
 	put := func() error {
 		return h.execute(&pb.PutRequest{Key: []byte("k"), Value: make([]byte, 200)}, &pb.PutResponse{})
 	}
-	h.interp.Quota = 100
+	h.interp.Quota = 400 // the second put would exceed it
 	h.expect(put(), nil)
 	h.expect(put(), rpctypes.ErrGRPCNoSpace)
 	h.expect(h.execute(&pb.LeaseGrantRequest{ID: 1}, &pb.LeaseGrantResponse{}), rpctypes.ErrGRPCNoSpace)

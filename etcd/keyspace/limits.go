@@ -18,8 +18,8 @@ const (
 // lowestTxnOps admits the transactions of the Lock and Election services.
 const lowestTxnOps = 2
 
-// lowestRequestBytes catches a size that was given without its unit.
-const lowestRequestBytes = 1 << 10
+// lowestRequestBytes catches a size in MiB that was given without its unit.
+const lowestRequestBytes = 16
 
 // CheckMaxTxnOps checks the value of a flag that limits the operations of a transaction.
 func CheckMaxTxnOps(flag string, n int64) error {
@@ -33,8 +33,8 @@ func CheckMaxTxnOps(flag string, n int64) error {
 // CheckMaxRequestBytes checks the value of a flag that limits the size of a request.
 func CheckMaxRequestBytes(flag string, n int64) error {
 	if n < lowestRequestBytes || n > HighestRequestBytes {
-		return fmt.Errorf("%s is %d bytes; it must be between %d KiB and %d MiB", flag, n,
-			lowestRequestBytes>>10, HighestRequestBytes>>20)
+		return fmt.Errorf("%s is %d bytes; it must be between %d bytes and %d MiB", flag, n,
+			lowestRequestBytes, HighestRequestBytes>>20)
 	}
 	return nil
 }

@@ -421,8 +421,8 @@ func (q *query) hash(r *pb.HashKVRequest) *pb.HashKVResponse {
 		_, _ = sum.Write(value)
 		return true
 	})
-	resp := &pb.HashKVResponse{
-		Header: q.header(), Hash: sum.Sum32(), CompactRevision: q.now.Compacted,
+	resp := &pb.HashKVResponse{ // clients take a hash of 0 for a missing one
+		Header: q.header(), Hash: cmp.Or(sum.Sum32(), 1), CompactRevision: q.now.Compacted,
 		HashRevision: r.Revision,
 	}
 	if r.Revision <= 0 {

@@ -25,7 +25,8 @@ type txn struct {
 	again    bool                  // only partly done; the request must be repeated
 	code     errorCode
 
-	responseBytes int // lower bound on the keys and values in the response
+	responseBytes int   // lower bound on the keys and values in the response
+	putBytes      int64 // keys and values of the request's puts so far
 }
 
 // fail aborts the request, so that nothing is written. The first error wins.
@@ -153,11 +154,11 @@ func (x *txn) addResponseBytes(n int) {
 // full reports whether the quota or the NOSPACE alarm forbids new data.
 func (x *txn) full() bool {
 	quota := cmp.Or(x.now.Quota, x.quota)
-	return quota > 0 && x.rows.Size() > quota || x.now.Full
+	return quota > 0 && x.rows.Size()+x.putBytes > quota || x.now.Full
 }
 
 func (x *txn) put(r *pb.PutRequest) proto.Message {
-	if x.full() {
+	if x.putBytes += int64(len(r.Key) + len(r.Value)); x.full() {
 		x.fail(codeNoSpace)
 		return nil
 	}

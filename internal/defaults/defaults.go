@@ -38,6 +38,10 @@ const (
 	DrainTimeout   = 20 * time.Second // time allowed for leadership transfers at shutdown
 	BootstrapAfter = 15 * time.Second // wait for --join peers before bootstrapping a cluster
 
+	// EtcdProgressInterval is the time between progress notifications on an idle watch that
+	// Kubernetes needs. etcd's default is ten minutes.
+	EtcdProgressInterval = 5 * time.Second
+
 	ScrubEvery = 30 * 24 * time.Hour // time in which a node reads all its files back
 
 	// how long until an unresponsive node gets no new replicas or leaders

@@ -170,6 +170,8 @@ func (f *flags) registerAddresses(fs *pflag.FlagSet, d server.Config) {
 	fs.Int64Var(&c.EtcdMaxTxnOps, "etcd-max-txn-ops", d.EtcdMaxTxnOps,
 		"default limit on the operations in an etcd transaction")
 	fs.Var(&f.etcdBytes, "etcd-max-request-bytes", "default size limit of an etcd request")
+	fs.DurationVar(&c.EtcdProgressInterval, "etcd-watch-progress-notify-interval",
+		d.EtcdProgressInterval, "time between progress notifications on an idle etcd watch")
 	registerEtcdTLS(fs, &c.EtcdTLS)
 }
 

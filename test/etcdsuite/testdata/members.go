@@ -4,6 +4,7 @@
 package integration
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"fmt"
@@ -21,6 +22,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/transport"
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3rpc"
 
 	"github.com/flotilla-kv/flotilla/test/testcluster"
 	"github.com/flotilla-kv/flotilla/test/testport"
@@ -91,9 +93,11 @@ func (c *Cluster) Launch(t testutil.TB) {
 }
 
 func nodeFlags(cfg *ClusterConfig) (flags []string) {
+	progress := cmp.Or(cfg.WatchProgressNotifyInterval, v3rpc.GetProgressReportInterval())
+	flags = []string{"--etcd-watch-progress-notify-interval", progress.String()}
 	info := cfg.ClientTLS
 	if info == nil {
-		return nil
+		return flags
 	}
 	for flag, path := range map[string]string{
 		"--etcd-cert-file": info.CertFile, "--etcd-key-file": info.KeyFile,
