@@ -172,7 +172,7 @@ func (l Interpreter) parseMigration(head, request []byte) (procedure.Procedure, 
 		t.whileLoading = true
 		t.run = func(x *txn) proto.Message {
 			x.now.Migration, x.now.Loading = 0, noImport
-			x.write(procedure.Row{Key: row(x.head, tagMigration), Delete: true})
+			x.forgetMigration()
 			return x.now.migrationStatus()
 		}
 	default:
@@ -259,6 +259,14 @@ func (x *txn) setRecord(r *metapb.MigrationRecord) proto.Message {
 	}
 	x.write(procedure.Row{Key: row(x.head, tagMigration), Value: value})
 	return x.now.migrationStatus()
+}
+
+// forgetMigration deletes the record, if there is one.
+func (x *txn) forgetMigration() {
+	key := row(x.head, tagMigration)
+	if _, found := x.get(key); found {
+		x.write(procedure.Row{Key: key, Delete: true})
+	}
 }
 
 func (x *txn) migrateLeases(r *metapb.MigrationLeases) proto.Message {

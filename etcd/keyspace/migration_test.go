@@ -119,3 +119,17 @@ func TestRecoveryEndsMigration(t *testing.T) {
 		t.Errorf("got %+v, %v", h, err)
 	}
 }
+
+// The range of a removed keyspace is merged away only if the head is its last row.
+func TestRemovalLeavesNoRowOfAMigration(t *testing.T) {
+	t.Parallel()
+	h, m, status := migrating(t), testMigration, &metapb.MigrationStatus{}
+	h.expect(h.run(m.Record(&metapb.MigrationRecord{Verified: 5}), status), nil)
+	h.expect(h.run(m.Leases(&metapb.MigrationLeases{CutoverRevision: 5}), status), nil)
+	h.expect(h.execute(&pb.LeaseRevokeRequest{ID: 9}, &pb.LeaseRevokeResponse{}), nil)
+	h.expect(h.execute(&metapb.KeyspaceSettings{Removed: true}, &metapb.KeyspaceSettings{}), nil)
+	head := kv.KeyspaceHead("test")
+	if n := h.rows.Count(head, kv.KeyspaceEnd(head)); n != 1 {
+		t.Errorf("%d rows remain, want only the head", n)
+	}
+}

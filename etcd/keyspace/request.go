@@ -287,6 +287,7 @@ func (t *statement) Run(rows procedure.Rows) procedure.Result {
 	}
 	if t.kind == kindSet && x.now.Removed && t.Scans() { // the request deletes the keyspace
 		x.writeAuth(&rbac.State{})
+		x.forgetMigration()
 	}
 	answer := encodeResponse(x.code, m)
 	x.fail(errorCode(answer[0])) // the response may be too large

@@ -8,7 +8,9 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/grpc"
 
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
@@ -43,6 +45,13 @@ func TestRemovedKeyspacesLeaveNoRange(t *testing.T) {
 	for i := range *removedKeyspaces {
 		name := fmt.Sprintf("%c%d", "az"[i%2], i)
 		putInKeyspace(t, conn, name)
+		if i < 2 { // users are rows too
+			user := &pb.AuthUserAddRequest{Name: "ann", Password: "secret"}
+			_, err := pb.NewAuthClient(conn).UserAdd(t.Context(), user, grpc.CallAuthority(name+".keyspace"))
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
 		c.wantCode(0, "etcd", "rm", name)
 	}
 	removed := time.Now()
