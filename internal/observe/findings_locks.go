@@ -19,7 +19,7 @@ const (
 	// report, it reads keys, and so waits for ranges that have no quorum.
 	lockSearchTimeout = 2 * time.Second
 	// The search visits every keyspace, so Top reuses its result for lockSearchInterval. A result
-	// with a stuck lock or a gap is reused for lockRetryInterval, so that a fix shows soon.
+	// with a stuck lock or an error is reused for lockRetryInterval, so that a fix shows soon.
 	lockSearchInterval = 30 * time.Second
 	lockRetryInterval  = 5 * time.Second
 )
@@ -85,10 +85,10 @@ func (o *Observer) stuckLocks(ctx context.Context) lockFindings {
 	defer cancel()
 	result := lockFindings{incomplete: true, expires: time.Now().Add(lockRetryInterval)}
 	if report, err := o.listLocks(ctx); err == nil {
-		result.found, result.incomplete = report.Findings, len(report.Notes) > 0
-	}
-	if !result.incomplete && len(result.found) == 0 {
-		result.expires = time.Now().Add(lockSearchInterval)
+		result.found, result.incomplete = report.Findings, report.partial || report.failed
+		if !report.failed && len(result.found) == 0 {
+			result.expires = time.Now().Add(lockSearchInterval)
+		}
 	}
 	o.mu.Lock()
 	defer o.mu.Unlock()

@@ -76,3 +76,19 @@ func TestTopLimitsItsSearchForLocks(t *testing.T) {
 		}
 	})
 }
+
+// Repeating a search that reached a fixed limit would find nothing more, and is the most costly.
+func TestTopDoesNotHurryToRepeatASearchThatReachedItsLimit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		searches := 0
+		o := &Observer{listLocks: func(context.Context) (*Locks, error) {
+			searches++
+			return &Locks{Notes: []string{"only the first keys were searched"}, partial: true}, nil
+		}}
+		o.stuckLocks(t.Context())
+		time.Sleep(lockSearchInterval - time.Second)
+		if !o.stuckLocks(t.Context()).incomplete || searches != 1 {
+			t.Errorf("searched %d times, or claimed a complete search", searches)
+		}
+	})
+}

@@ -39,6 +39,9 @@ type Locks struct {
 	Notes         []string  `json:"notes"` // what the report leaves out, safe to display
 	// Findings describes the most contended stuck locks, as Top does.
 	Findings []Finding `json:"findings"`
+
+	partial bool // some keys were not searched
+	failed  bool // some keys could not be read, so another search may find more
 }
 
 // Lock is a lock or election that has a holder. Its key is its name.
@@ -111,6 +114,7 @@ func ListLocks(ctx context.Context, c *client.Client, b *browse.Browser, prefix 
 		report:   Locks{Locks: []Lock{}, Sessions: []Session{}, Notes: []string{}},
 	}
 	failed := s.findAll(ctx, len(perms.Prefixes) > 0)
+	s.report.partial = len(s.report.Notes) > 0
 	names := slices.SortedFunc(maps.Keys(s.found), func(a, b lockName) int {
 		return cmp.Or(len(s.found[b])-len(s.found[a]), cmp.Compare(s.oldest(a), s.oldest(b)))
 	})
@@ -119,7 +123,8 @@ func ListLocks(ctx context.Context, c *client.Client, b *browse.Browser, prefix 
 	for _, name := range names[:min(len(names), maxLocks)] {
 		g.Go(func() error { return s.check("read a lock", s.add(ctx, name)) })
 	}
-	if err := cmp.Or(failed, g.Wait()); err != nil && len(s.report.Locks) == 0 {
+	err := cmp.Or(failed, g.Wait())
+	if s.report.failed = err != nil; err != nil && len(s.report.Locks) == 0 {
 		return nil, err
 	}
 	slices.SortFunc(s.report.Locks, func(a, b Lock) int {
