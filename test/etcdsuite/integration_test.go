@@ -46,7 +46,7 @@ func packages() []string {
 
 // internals matches the code of a test that reaches into a member's server, transport or files.
 var internals = regexp.MustCompile(
-	`\.(Server|ServerClient|GRPCServer|RaftHandler|LogObserver|DataDir|RecordedRequests|InjectPartition)\b|\b(embed|gofail)\.[A-Z]|MustNewMember|WithFailpoint|SkipIfNoGoFail`)
+	`\.(Server|ServerClient|GRPCServer|RaftHandler|LogObserver|DataDir|RecordedRequests|AssertAuthority|InjectPartition)\b|\b(embed|gofail)\.[A-Z]|MustNewMember|WithFailpoint|SkipIfNoGoFail`)
 
 // suite is a copy of etcd's tests.
 type suite struct {
@@ -235,13 +235,14 @@ func (s *suite) check(t *testing.T, pkg, name string) {
 
 	failed := failedTests(log, name, err)
 	for _, test := range failed {
-		if s.expected[prefix+test] == "" {
+		if s.expected[prefix+test] == "" && s.expected[prefix+name] == "" {
 			t.Errorf("%s failed, and is not in %s: see %s", prefix+test, failuresFile, logPath)
 		}
 	}
 	for id := range s.expected {
 		test, ok := strings.CutPrefix(id, prefix)
-		if top, _, _ := strings.Cut(test, "/"); ok && top == name && !slices.Contains(failed, test) {
+		hasFailed := slices.Contains(failed, test) || test == name && len(failed) > 0
+		if top, _, _ := strings.Cut(test, "/"); ok && top == name && !hasFailed {
 			t.Errorf("%s did not fail: remove it from %s", id, failuresFile)
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -32,7 +33,9 @@ import (
 // process is the node of a member.
 type process struct {
 	*testcluster.Node
-	etcd string // the address of its etcd port
+	cluster *testcluster.Cluster
+	etcd    string // the address of its etcd port
+	quota   int64  // the member's setting when it last started
 }
 
 var processes sync.Map // *Member to *process
@@ -66,11 +69,11 @@ func (c *Cluster) Launch(t testutil.TB) {
 		tb = sharedTB{TB: t}
 	}
 	nodes := &testcluster.Cluster{T: tb, Bin: os.Getenv("FLOTILLA_BIN")}
+	replication := []string{"--replication", fmt.Sprint(len(c.Members) | 1)}
 	for _, m := range c.Members {
 		address := testport.Draw(tb, 1)[0]
-		// The replication factor must be odd.
-		flags := []string{"--etcd", address, "--replication", fmt.Sprint((len(c.Members) - 1) | 1)}
-		processes.Store(m, &process{nodes.Add(append(flags, nodeFlags(c.Cfg)...)...), address})
+		flags := slices.Concat([]string{"--etcd", address}, replication, nodeFlags(c.Cfg))
+		processes.Store(m, &process{nodes.Add(flags...), nodes, address, m.QuotaBackendBytes})
 		_, m.Port, _ = net.SplitHostPort(address)
 		m.UseTCP = true
 		m.ClientURLs = types.URLs{url.URL{Scheme: m.clientScheme(), Host: address}}
@@ -79,9 +82,18 @@ func (c *Cluster) Launch(t testutil.TB) {
 			m.GRPCURL = "https://localhost:" + m.Port
 		}
 	}
+	// The replication factor must be odd. With one more node, which is down, an even number of
+	// members has the same quorum as in etcd.
+	var spare *testcluster.Node
+	if len(c.Members)%2 == 0 {
+		spare = nodes.Add(replication...)
+	}
 	nodes.StartAll()
 	if r := nodes.Flotilla(keyspaceCommand(c.Cfg)...); r.Code != 0 {
 		tb.Fatalf("create the keyspace: %s", r.Stderr)
+	}
+	if spare != nil {
+		spare.Kill()
 	}
 	for _, m := range c.Members {
 		if err := connect(m); err != nil {
@@ -148,7 +160,14 @@ func connect(m *Member) (err error) {
 }
 
 func (m *Member) Launch() error {
-	processOf(m).Start()
+	p := processOf(m)
+	p.Start()
+	if p.quota != m.QuotaBackendBytes {
+		p.quota = m.QuotaBackendBytes
+		if r := p.cluster.Flotilla("etcd", "create", "default", "--quota", fmt.Sprint(p.quota)); r.Code != 0 {
+			return fmt.Errorf("change the quota: %s", r.Stderr)
+		}
+	}
 	return connect(m)
 }
 
