@@ -68,7 +68,7 @@ func (s *Server) clientOf(ctx context.Context) *activity.Client {
 	return call.client
 }
 
-// Context keys for the user of an authorized stream, and for a call's *reqtrace.Trace.
+// Context keys for the user of an authorized call, and for a call's *reqtrace.Trace.
 type (
 	userKey  struct{}
 	traceKey struct{}
@@ -125,6 +125,9 @@ func admittedKeyspace(ctx context.Context) string {
 func (c *observedCall) Value(key any) any {
 	if key == (traceKey{}) {
 		return &c.trace
+	}
+	if key == (userKey{}) {
+		return c.user
 	}
 	return c.Context.Value(key)
 }

@@ -134,6 +134,9 @@ func (r *redirects) allow(ctx context.Context, request []byte, now time.Time) bo
 // unchanged.
 func (s *Server) send(ctx context.Context, head []byte, r *kv.Request) (*kv.Response, error) {
 	r.Trace, _ = ctx.Value(traceKey{}).(*reqtrace.Trace)
+	if err := s.awaitShare(ctx, head, r); err != nil {
+		return nil, err
+	}
 	resp, err := s.attempt(ctx, head, r, r.Verb != kv.VerbRun)
 	if errors.Is(err, errLeaderLost) { // retry the read as a new request
 		return s.attempt(ctx, head, r, false)

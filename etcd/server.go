@@ -32,6 +32,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/server/activity"
+	"github.com/flotilla-kv/flotilla/server/fairshare"
 )
 
 // Backend is the interface to the cluster.
@@ -95,6 +96,8 @@ type Config struct {
 	// MaxTxnOps and MaxRequestBytes limit requests to keyspaces that have no limits of their own.
 	// The defaults are etcd's.
 	MaxTxnOps, MaxRequestBytes int64
+	// Scheduler shares the node between its tenants. It may be nil.
+	Scheduler *fairshare.Scheduler
 	// Scratch returns a temporary path with space for a snapshot of the given size.
 	Scratch func(size int64) (path string, err error)
 	// LeaderSuspect, if set, reports whether the node's own state suggests that it cannot reach the

@@ -112,6 +112,7 @@ type Config struct {
 	ReserveBytes int64 // disk space that new data may not use
 	Shards       int   // Raft workers; defaults to one per two cores
 	UserRate     int   // requests per second per user; 0 means no limit
+	NoFairShares bool  // start requests in arrival order, whichever tenant sends them
 	ReadWorkers  int   // goroutines that run reads; defaults to GOMAXPROCS
 	// SlowRequest is the duration from which a request enters the slow-request log. A negative
 	// value disables the log.

@@ -13,6 +13,7 @@
 // # Subpackages
 //
 //   - kvservice, watchservice: the client streams for key-value requests and watches
+//   - fairshare: the scheduler that shares a node between keyspaces and users
 //   - admin: status, placement commands, permissions and loss-of-quorum recovery RPCs (the planner
 //     is internal/recovery)
 //   - auth: TLS, authentication, authorization, the audit log and enrollment of new nodes

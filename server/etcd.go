@@ -137,6 +137,7 @@ func (n *node) serveEtcdAt(ctx context.Context, b *etcdBackend, p etcdPort) erro
 		Passwords: b.passwords, ProgressEvery: n.s.cfg.EtcdProgressInterval,
 		Metrics:   &n.s.etcdMetrics, LocalMetrics: n.localEtcdMetrics,
 		MaxTxnOps: n.s.cfg.EtcdMaxTxnOps, MaxRequestBytes: n.s.cfg.EtcdMaxRequestBytes,
+		Scheduler: n.scheduler,
 		Scratch: func(size int64) (string, error) {
 			return n.store.Scratch("etcd"+p.keyspace, etcdFileRatio*uint64(max(size, 0)))
 		},

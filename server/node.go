@@ -27,6 +27,7 @@ import (
 	"github.com/flotilla-kv/flotilla/rpc"
 	"github.com/flotilla-kv/flotilla/server/activity"
 	"github.com/flotilla-kv/flotilla/server/admin"
+	"github.com/flotilla-kv/flotilla/server/fairshare"
 	"github.com/flotilla-kv/flotilla/server/internal/connlimit"
 	"github.com/flotilla-kv/flotilla/server/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/server/internal/driver"
@@ -91,6 +92,7 @@ type node struct {
 	restores   restoreChecks
 	cleaner    *sessionCleaner
 	activity   *activity.Recorder
+	scheduler  *fairshare.Scheduler
 	history    *nodeHistory
 	kv         *kvservice.Service
 	watch      *watchservice.Service
@@ -251,13 +253,16 @@ func (n *node) wireDriver(phys hlc.Clock) {
 }
 
 func (n *node) wireServices() {
+	if !n.s.cfg.NoFairShares {
+		n.scheduler = fairshare.New(n.activity.Now)
+	}
 	n.kv = kvservice.New(kvservice.Config{
 		Submit: n.table.SubmitBatch, Clock: n.clock, OnRejectedStamp: n.bound.observe,
 		Hello: n.hello,
 		Self:  n.self, Cluster: n.cluster, Bytes: n.s.cfg.ClientBytes,
 		Caller: n.s.auth.StreamCaller, Denied: n.s.auth.AuditDenied, UserRate: n.s.cfg.UserRate,
 		OnProcedure: n.s.auth.AuditKeyspaceChange, Activity: n.activity, Origin: n.streamOrigin,
-		OnRangeDeleted: n.history.RangeDeleted,
+		OnRangeDeleted: n.history.RangeDeleted, Scheduler: n.scheduler,
 	})
 	n.watch = watchservice.New(watchservice.Config{
 		Table: n.table, Clock: n.clock, Greet: n.kv.Greet, Adopt: n.kv.Adopt,
@@ -351,6 +356,7 @@ func (n *node) run(ctx context.Context) error {
 	part("memory", returnMemory)               // returns free memory after a burst of work
 	part("huge pages", useHugePages)           // reduces TLB misses
 	part("activity", n.activity.Run)           // measures request rates
+	part("fair shares", n.scheduler.Run)       // starts the requests that wait for their share
 	part("events", n.history.run)              // notices changes of peers and alarms
 	part("serve", func(context.Context) error { return n.serve(n.listener) })
 	part("keyspaces", n.compactKeyspaces)          // compacts etcd history

@@ -33,8 +33,8 @@ func isNode(ctx context.Context, caller *access.Caller) bool {
 	return caller == nil && len(agent) == 1 && strings.HasPrefix(agent[0], NodeAgent+" ")
 }
 
-// rateLimits limits the requests per second of each user. A node with saturated CPUs is slow for
-// everyone, regardless of scheduling order, so only a limit on heavy users protects the others.
+// rateLimits limits the requests per second of each user, even if the node is otherwise idle.
+// Package fairshare needs no setting, but leaves the node's CPUs saturated.
 type rateLimits struct {
 	limit int // 0 means unlimited
 

@@ -1,6 +1,6 @@
 // Package kvservice serves the native key-value protocol, with one bidirectional stream per client
-// and node. It authorizes, rate-limits and counts requests, and applies backpressure. Package
-// ranges executes them.
+// and node. It authorizes, rate-limits, schedules and counts requests, and applies backpressure.
+// Package ranges executes them.
 package kvservice
 
 import (
@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -27,6 +28,7 @@ import (
 	"github.com/flotilla-kv/flotilla/ranges"
 	"github.com/flotilla-kv/flotilla/rpc"
 	"github.com/flotilla-kv/flotilla/server/activity"
+	"github.com/flotilla-kv/flotilla/server/fairshare"
 )
 
 const (
@@ -81,6 +83,8 @@ type Config struct {
 	Bytes int64
 	// UserRate limits the requests per second of each user. 0 means unlimited.
 	UserRate int
+	// Scheduler shares the node between its tenants. It may be nil.
+	Scheduler *fairshare.Scheduler
 }
 
 // Service serves client streams. It is safe for concurrent use.
@@ -90,6 +94,8 @@ type Service struct {
 	metrics *metrics
 	budget  *budget
 	rates   rateLimits
+
+	anonymous atomic.Uint64 // numbers the streams that have no user
 }
 
 // New returns a service. Call Register to serve it.
@@ -142,6 +148,7 @@ type stream struct {
 	node         bool             // the caller is a node
 	client       *activity.Client // nil for a node
 	rate         *userLimiter
+	backlog      backlog
 	reservations reservations // owned by the reader
 	ran          string       // head and kind of the last audited procedure; owned by the reader
 	ranAt        time.Time
@@ -197,7 +204,9 @@ func (k *Service) serve(s grpc.ServerStream) error {
 		var done func()
 		c.rate, done = k.rates.open(c.caller.Name())
 		defer done()
+		c.backlog.tenant = k.tenantOf(c.caller.Name())
 	}
+	defer c.backlog.running.Wait()
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer cancel()
@@ -307,7 +316,7 @@ func (c *stream) submit(f *kv.Frame, refusal error) error {
 		if !c.enter(p.weight) {
 			// Submit the batch so far before blocking, because admit may be waiting for memory that
 			// the batch holds.
-			c.k.cfg.Submit(batch)
+			c.start(batch)
 			batch = batch[:0]
 			if err := c.admit(p.weight); err != nil {
 				c.client.End(len(calls) - i)
@@ -335,7 +344,7 @@ func (c *stream) submit(f *kv.Frame, refusal error) error {
 		}
 		batch = append(batch, ranges.Call{Request: req, Done: p.done})
 	}
-	c.k.cfg.Submit(batch)
+	c.start(batch)
 	clear(batch)
 	c.batch = batch
 	return nil

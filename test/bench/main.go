@@ -49,6 +49,7 @@ func longSections() []section {
 		{name: "restore", help: "a restore and a base backup, compared with kv import", run: restoreSection},
 		{name: "expiry", help: "the latency of other requests while many keys expire", run: expirySection},
 		{name: "kubernetes", help: "node lease renewals with watchers, compared with etcd", run: kubernetes},
+		{name: "fairness", help: "one busy tenant among 100, on both protocols", run: fairness},
 	}
 }
 
@@ -65,6 +66,7 @@ func (s section) defaults() string {
 		"restore":     "-records 10000000",
 		"expiry":      "-records 1000000 -duration 15s",
 		"kubernetes":  "-records 5000 -value-size 512 -duration 6s",
+		"fairness":    "-records 10000 -duration 3s -rate 100",
 	}[s.name]
 }
 
@@ -95,7 +97,7 @@ type options struct {
 	memory                     int
 	cpu                        float64
 	loads, beside, nodeFlags   []string
-	parts                      []string
+	parts, protocols           []string
 	clients, nodes             []int
 	bin, other, etcd, etcdTool string
 	page, data, profiles       string
@@ -112,7 +114,7 @@ func (o *options) register(f *flag.FlagSet) {
 	f.DurationVar(&o.timeout, "timeout", 0, `limit for the whole command (default 12m for "all" with default sizes, otherwise none)`)
 	f.IntVar(&o.runs, "runs", 3, "measurements per row; tables show the median")
 	f.IntVar(&o.pairs, "pairs", 6, "against: pairs of measurements per row")
-	f.IntVar(&o.rate, "rate", 2000, "against: operations per second in the fixed-rate rows")
+	f.IntVar(&o.rate, "rate", 2000, "against: operations per second in the fixed-rate rows; fairness: of all quiet tenants")
 	f.IntVar(&o.records, "records", 100_000, "records to load")
 	f.IntVar(&o.valueSize, "value-size", 256, "value size in bytes")
 	f.IntVar(&o.peak, "peak", 0, "soak: the peak in puts per second (default: measured for a ninth of the duration)")
@@ -127,8 +129,17 @@ func (o *options) register(f *flag.FlagSet) {
 		return nil
 	})
 	f.Func("parts", "backup: `list` of its measurements: base, throughput, recovery, idle", o.setParts)
+	f.Func("protocols", "fairness: `list` of protocols: etcd, flotilla", func(list string) error {
+		o.protocols = split(list)
+		for _, name := range o.protocols {
+			if name != "etcd" && name != "flotilla" {
+				return fmt.Errorf("%q is not etcd or flotilla", name)
+			}
+		}
+		return nil
+	})
 	f.Func("clients", "`list` of concurrency levels, such as 1,64,512", numbers(&o.clients))
-	f.Func("nodes", "scale: ascending `list` of cluster sizes (default 3,6,9)", numbers(&o.nodes))
+	f.Func("nodes", "scale, fairness: ascending `list` of cluster sizes (default 3,6,9 and 1,3)", numbers(&o.nodes))
 	f.Float64Var(&o.cpu, "cpu", 0.15, "scale: each node's CPU quota in cores")
 	f.IntVar(&o.memory, "memory", 0, "memory: each node's limit in MiB (default: a quarter of the data)")
 	f.Func("beside", "large, large-etcd: `list` of stores to compare with: small, pebble, etcd, other", func(list string) error {
@@ -220,11 +231,19 @@ func parse(args []string, help io.Writer) (*options, error) {
 		return nil, errors.New("-duration, -runs, -pairs, -rate, -peak, -records, -value-size and -ranges must be positive")
 	case !(o.cpu >= minQuota) || o.memory < 0:
 		return nil, fmt.Errorf("-cpu must be at least %v, and -memory must be positive", minQuota)
-	case !slices.IsSorted(append([]int{clusterSize}, o.nodes...)):
-		return nil, errors.New("-nodes must be ascending, and at least 3")
+	case !slices.IsSorted(append([]int{o.minNodes()}, o.nodes...)):
+		return nil, fmt.Errorf("-nodes must be ascending, and at least %d", o.minNodes())
 	}
 	o.args, o.sizes = args, sizeFlags(f, o)
 	return o, nil
+}
+
+// minNodes returns the smallest cluster that all selected sections can use.
+func (o *options) minNodes() int {
+	if slices.ContainsFunc(o.sections, func(s section) bool { return s.name != "fairness" }) {
+		return clusterSize
+	}
+	return 1
 }
 
 // sizeFlags returns the command-line flags that affect results. It omits paths.
@@ -237,6 +256,8 @@ func sizeFlags(f *flag.FlagSet, o *options) (words []string) {
 			words = append(words, "-loads", strings.Join(o.loads, ","))
 		case "parts":
 			words = append(words, "-parts", strings.Join(o.parts, ","))
+		case "protocols":
+			words = append(words, "-protocols", strings.Join(o.protocols, ","))
 		case "beside":
 			words = append(words, "-beside="+strings.Join(o.beside, ","))
 		case "node-flags":

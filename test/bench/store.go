@@ -44,9 +44,13 @@ type store struct {
 
 // newFlotilla configures three nodes from the binaries in bin, for clients of the given protocol.
 func (b *bench) newFlotilla(bin, protocol string, flags ...string) *store {
+	return b.newFlotillaOf(clusterSize, bin, protocol, flags...)
+}
+
+func (b *bench) newFlotillaOf(nodes int, bin, protocol string, flags ...string) *store {
 	s := &store{b: b, name: thisBuild, records: b.records, protocol: protocol}
 	s.Cluster = testcluster.Cluster{T: b, Bin: bin}
-	for range clusterSize {
+	for range nodes {
 		n := s.Add(slices.Concat(flags, b.nodeFlags)...)
 		s.addresses = append(s.addresses, n.Listen, n.HTTP)
 		endpoint := n.Listen

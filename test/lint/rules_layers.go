@@ -85,7 +85,7 @@ func storageLayers() map[string]string {
 		"placement/sim":       leaves + " placement placement/meta",
 		"etcd/dbfile":         "etcd/rbac",
 		"etcd/keyspace":       "ranges/procedure proto/kv proto/metapb internal/hlc internal/version etcd/rbac",
-		"etcd":                leaves + " etcd/keyspace etcd/dbfile internal/access internal/certs proto/etcdlockpb server/activity etcd/rbac",
+		"etcd":                leaves + " etcd/keyspace etcd/dbfile internal/access internal/certs proto/etcdlockpb server/activity server/fairshare etcd/rbac",
 		"etcd/rbac":           "",
 	}
 }
@@ -100,10 +100,11 @@ func serverLayers() map[string]string {
 		"server/internal/idalloc":   base,
 		"server/internal/driver":    base + " placement placement/meta server/members",
 		"server/clocksync":          leaves + " internal/hlc/osclock",
+		"server/fairshare":          leaves,
 		"server/members":            leaves,
 		"server/proxy":              leaves,
 		"server/replicacheck":       leaves + " ranges store/mvcc",
-		"server/kvservice":          leaves + " ranges rpc internal/access server/activity server/proxy",
+		"server/kvservice":          leaves + " ranges rpc internal/access server/activity server/fairshare server/proxy",
 		"server/activity":           leaves + " internal/access",
 		"server/history":            leaves + " ranges rpc etcd/keyspace internal/access internal/alarm internal/downsample internal/eventkind internal/humanize",
 		"server/watchservice":       leaves + " ranges server/activity server/kvservice internal/access",

@@ -29,6 +29,7 @@ type flags struct {
 	maxValue   size
 	cache      size
 	leaseReads bool
+	fairShares bool
 	autoInit   bool
 	rowCache   size
 	etcdQuota  size
@@ -139,6 +140,8 @@ func (f *flags) registerWork(fs *pflag.FlagSet, d server.Config) {
 		"heartbeat interval between nodes, at most a third of --support-duration")
 	fs.BoolVar(&f.leaseReads, "lease-reads", true,
 		"serve reads locally under the leader's lease; if false, confirm every read with a quorum")
+	fs.BoolVar(&f.fairShares, "fair-shares", true,
+		"while several keyspaces or users are active, delay the busiest to keep the others fast")
 	fs.IntVar(&c.UserRate, "user-rate", 0,
 		"requests per second that the node accepts from each user, or from each client if\nthere are no certificates (0: unlimited)")
 	fs.DurationVar(&c.SlowRequest, "slow-request", d.SlowRequest,
@@ -222,6 +225,7 @@ func (f *flags) config(fs *pflag.FlagSet, logs io.Writer) (server.Config, error)
 	c.RangeSize, c.MaxValueBytes = int64(f.rangeSize), int(f.maxValue)
 	c.CacheBytes, c.ReserveBytes = int64(f.cache), int64(f.reserve)
 	c.RowCacheBytes, c.QuorumReads = int64(f.rowCache), !f.leaseReads
+	c.NoFairShares = !f.fairShares
 	c.EtcdQuota, c.EtcdMaxRequestBytes = int64(f.etcdQuota), int64(f.etcdBytes)
 	if c.MergeBelow = int64(f.mergeBelow); !fs.Changed("merge-below") {
 		c.MergeBelow = min(c.MergeBelow, c.RangeSize/defaults.MergeShare)

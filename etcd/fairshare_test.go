@@ -1,0 +1,69 @@
+package etcd
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/server/fairshare"
+)
+
+// deniedBackend denies every request, which shows that the request has reached it.
+type deniedBackend struct{ Backend }
+
+func (deniedBackend) Do(context.Context, *kv.Request) (*kv.Response, error) {
+	return &kv.Response{Code: kv.CodeDenied}, nil
+}
+
+// The scheduler does not run in this test, so a request that waits for its share times out.
+func TestOnlyTheBusyTenantWaitsForItsShare(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		scheduler := fairshare.New(func() time.Duration { return 0 })
+		s := New(Config{Backend: deniedBackend{}, Scheduler: scheduler})
+		s.ctx = t.Context()
+		t.Cleanup(s.running.Wait)
+		scheduler.Take(fairshare.Tenant{Keyspace: "quiet"}, 1)
+		scheduler.Take(fairshare.Tenant{Keyspace: "busy", User: "ann"}, maxRequests)
+		put := func(ctx context.Context) error {
+			_, err := s.Put(ctx, &pb.PutRequest{Key: []byte("k")})
+			return err
+		}
+		renew := func(ctx context.Context) error {
+			head, _ := s.headOf(ctx)
+			_, err := s.queryStatus(ctx, head)
+			if errors.Is(err, rpctypes.ErrGRPCPermissionDenied) {
+				_, _, err = s.leaseTTL(ctx, 1, true)
+			}
+			return err
+		}
+		started := rpctypes.ErrGRPCPermissionDenied
+		for i, c := range []struct {
+			keyspace, user string
+			send           func(context.Context) error
+			inFlight       int64
+			want           error
+		}{
+			{"busy", "ann", put, 0, rpctypes.ErrGRPCTimeout},
+			{"busy", "ann", put, maxRequestsToWait, rpctypes.ErrGRPCRequestTooManyRequests},
+			{"busy", "ann", renew, maxRequestsToWait, started},
+			{"busy", "bob", put, maxRequestsToWait, started},
+			{"quiet", "ann", put, maxRequestsToWait, started},
+		} {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			call := s.observe(ctx, &pb.PutRequest{})
+			call.admit(context.WithValue(ctx, keyspaceKey{}, c.keyspace), c.user)
+			s.inFlight.Store(c.inFlight)
+			if err := c.send(call); !errors.Is(err, c.want) {
+				t.Errorf("case %d: got %v, want %v", i, err, c.want)
+			}
+			cancel()
+		}
+	})
+}

@@ -1,0 +1,36 @@
+// Package fairshare shares a node between its tenants: keyspaces, users and anonymous clients.
+//
+// # Where requests wait
+//
+// On a saturated node, a quiet tenant's request spends little time in the Raft worker's queue or
+// the journal. It waits in sockets and in the Go run queue, behind the goroutines of a busy tenant,
+// and does so again for each message between nodes. Those queues cannot be reordered, so the
+// scheduler keeps them short, and the busy tenant's excess requests wait here instead.
+//
+// # Rounds
+//
+// In each round, every tenant may start a quantum of requests. Further requests wait for a later
+// round, oldest first. A round ends when the process has a core to spare (idle.go), so requests
+// wait only while all cores are busy. A quiet tenant stays within its quantum, and busy tenants
+// start equal numbers of requests. The quantum grows while rounds are shorter than targetRound, and
+// shrinks otherwise. A tenant bypasses all this if no other has sent a request within activeFor.
+//
+// A request is scheduled once, on the node that receives it from the client, because only that node
+// knows the user. Requests that nodes forward or send for themselves never wait.
+//
+// # Safety
+//
+// A request that has started holds nothing, and the scheduler never learns that it has finished. A
+// waiting request depends only on rounds, and a round only on polls of the network, which the Go
+// runtime performs about every 10 ms even if no core is idle. No request therefore waits for the
+// completion of another. Nodes that forward to each other cannot deadlock, and a request that is
+// blocked on a lock, a watch, a slow disk or a missing leader delays nobody here. A request with n
+// of its tenant's requests ahead of it starts within 1 + n/minQuantum rounds.
+//
+// # Rejected alternatives
+//
+//   - A limit on each tenant's requests in flight. It must be low to shorten the run queue, and
+//     then caps the throughput on slow disks and long links while cores are idle. It does not
+//     affect local reads, which finish without blocking.
+//   - Fair queues in the Raft workers: that is not where the time goes.
+package fairshare

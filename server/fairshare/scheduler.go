@@ -1,0 +1,247 @@
+package fairshare
+
+import (
+	"context"
+	"math"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/signal"
+)
+
+const (
+	// targetRound is how long a round should take. A request waits for about one round each time
+	// that it passes through a node.
+	targetRound = time.Millisecond
+	// minQuantum and maxQuantum bound the requests that a tenant may start in a round. Requests
+	// that start together share log entries and system calls, so a small one costs throughput.
+	minQuantum = 16
+	maxQuantum = 4096
+	// keepAliveFactor enlarges the quantum for lease renewals, because a late one loses data.
+	keepAliveFactor = 8
+	// pollsPerRound is how often a round waits for an idle core. The first wait lets the round's
+	// requests run, and ends as the sockets are read. The second lets the requests that have
+	// arrived meanwhile run ahead of the next quantum, which halves their latency.
+	pollsPerRound = 2
+	// activeFor is how long a tenant counts as active after a request.
+	activeFor = time.Second
+	// maxShares is the number of tenants in a round at which the round is ended even if nobody
+	// waits, to forget them.
+	maxShares = 4096
+)
+
+// Tenant identifies who is charged for a request.
+type Tenant struct {
+	Keyspace string // empty for the native protocol
+	User     string // empty without authentication
+	Stream   uint64 // distinguishes native clients that have no user
+	// KeepAlive selects the tenant's second quantum, so that its lease renewals do not wait behind
+	// its other requests.
+	KeepAlive bool
+}
+
+// Scheduler decides when the requests of a node's tenants start. It is safe for concurrent use. A
+// nil Scheduler starts every request at once.
+type Scheduler struct {
+	now  func() time.Duration
+	wake signal.Signal // asks Run to end the round
+
+	mu          sync.Mutex
+	last        Tenant        // sender of the latest request
+	lastUntil   time.Duration // until when last is active
+	sharedUntil time.Duration // until when another tenant is active
+	quantum     int
+	shares      map[Tenant]*share // tenants that started a request in this round
+	waiting     int               // waiters in all shares
+}
+
+// share is a tenant's state in the current round. If it has waiters, its quantum is used up.
+type share struct {
+	used    int
+	waiters []*waiter // oldest first
+}
+
+// waiter is a call of Wait.
+type waiter struct {
+	want, granted int
+	ready         chan struct{} // closed when granted is set
+}
+
+// New returns a scheduler that reads a monotonic clock. The caller must call Run.
+func New(now func() time.Duration) *Scheduler {
+	return &Scheduler{
+		now: now, wake: signal.New(), quantum: minQuantum, shares: map[Tenant]*share{},
+	}
+}
+
+// Take returns how many of a tenant's n requests may start now. It never blocks.
+func (s *Scheduler) Take(t Tenant, n int) int {
+	if s == nil || n == 0 {
+		return n
+	}
+	now := s.now()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.take(t, n, now)
+}
+
+func (s *Scheduler) take(t Tenant, n int, now time.Duration) int {
+	sender := t
+	sender.KeepAlive = false
+	if sender != s.last {
+		s.last, s.sharedUntil = sender, max(s.sharedUntil, s.lastUntil)
+	}
+	s.lastUntil = now + activeFor
+	if now >= s.sharedUntil {
+		return n
+	}
+	sh := s.shares[t]
+	if sh == nil {
+		sh = &share{}
+		if s.shares[t] = sh; len(s.shares) >= maxShares {
+			s.wake.Give()
+		}
+	}
+	n = min(n, s.quantumOf(t)-sh.used)
+	sh.used += n
+	return n
+}
+
+func (s *Scheduler) quantumOf(t Tenant) int {
+	if t.KeepAlive {
+		return keepAliveFactor * s.quantum
+	}
+	return s.quantum
+}
+
+// Wait blocks until at least one of a tenant's n > 0 requests may start, and returns how many. It
+// fails only if ctx ends.
+func (s *Scheduler) Wait(ctx context.Context, t Tenant, n int) (int, error) {
+	if s == nil {
+		return n, nil
+	}
+	granted, w := s.enqueue(t, n)
+	if w == nil {
+		return granted, nil
+	}
+	select {
+	case <-w.ready:
+		return w.granted, nil
+	case <-ctx.Done():
+		s.cancel(t, w)
+		return 0, ctx.Err()
+	}
+}
+
+// enqueue is like Take, but returns a waiter if no request may start.
+func (s *Scheduler) enqueue(t Tenant, n int) (granted int, w *waiter) {
+	now := s.now()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if granted = s.take(t, n, now); granted > 0 {
+		return granted, nil
+	}
+	w = &waiter{want: n, ready: make(chan struct{})}
+	sh := s.shares[t]
+	sh.waiters = append(sh.waiters, w)
+	if s.waiting++; s.waiting == 1 {
+		s.wake.Give()
+	}
+	return 0, w
+}
+
+// cancel removes a waiter. If it has just been granted, that part of the quantum goes unused.
+func (s *Scheduler) cancel(t Tenant, w *waiter) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if w.granted == 0 {
+		sh := s.shares[t]
+		i := slices.Index(sh.waiters, w)
+		sh.waiters = slices.Delete(sh.waiters, i, i+1)
+		s.waiting--
+	}
+}
+
+// NoteForwarded records that another node has forwarded a request for a keyspace. The request does
+// not wait, but this node's own tenants of other keyspaces are no longer alone.
+func (s *Scheduler) NoteForwarded(keyspace []byte) {
+	if s == nil {
+		return
+	}
+	now := s.now()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if string(keyspace) != s.last.Keyspace {
+		s.sharedUntil = now + activeFor
+	}
+}
+
+// Run ends rounds until ctx is done.
+func (s *Scheduler) Run(ctx context.Context) error {
+	if s == nil {
+		return nil
+	}
+	idle, err := newIdleDetector()
+	if err != nil {
+		return err
+	}
+	defer idle.close()
+	return s.run(ctx, idle.await)
+}
+
+func (s *Scheduler) run(ctx context.Context, awaitIdle func() error) error {
+	for {
+		select {
+		case <-s.wake:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+		began := s.now()
+		for range pollsPerRound {
+			if err := awaitIdle(); err != nil {
+				return err
+			}
+		}
+		s.nextRound(began)
+	}
+}
+
+// nextRound adapts the quantum to the length of the round that has ended, and gives each tenant a
+// new one.
+func (s *Scheduler) nextRound(began time.Duration) {
+	now := s.now()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if now-began > targetRound {
+		s.quantum = max(s.quantum-s.quantum/4, minQuantum)
+	} else {
+		s.quantum = min(s.quantum+s.quantum/16, maxQuantum)
+	}
+	for t, sh := range s.shares {
+		switch {
+		case now >= s.sharedUntil: // the tenant is alone
+			s.grant(sh, math.MaxInt)
+			delete(s.shares, t)
+		case len(sh.waiters) > 0:
+			sh.used = s.grant(sh, s.quantumOf(t))
+		default:
+			delete(s.shares, t)
+		}
+	}
+	if s.waiting > 0 {
+		s.wake.Give()
+	}
+}
+
+// grant lets up to limit of a share's waiting requests start, and returns how many.
+func (s *Scheduler) grant(sh *share, limit int) (total int) {
+	for ; len(sh.waiters) > 0 && total < limit; s.waiting-- {
+		w := sh.waiters[0]
+		sh.waiters[0], sh.waiters = nil, sh.waiters[1:]
+		w.granted = min(w.want, limit-total)
+		total += w.granted
+		close(w.ready)
+	}
+	return total
+}

@@ -1,0 +1,110 @@
+package kvservice
+
+import (
+	"context"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/server/fairshare"
+	"github.com/flotilla-kv/flotilla/test/wait"
+)
+
+// scheduledStream returns a stream of a service whose scheduler has a stopped clock, and no rounds
+// until the test runs it.
+func scheduledStream(t *testing.T) (*stream, *fakeTable, context.CancelFunc) {
+	table := &fakeTable{}
+	c := testStream(New(Config{
+		Submit: table.submitAll, Bytes: 1 << 30,
+		Scheduler: fairshare.New(func() time.Duration { return 0 }),
+	}))
+	var cancel context.CancelFunc
+	c.ctx, cancel = context.WithCancel(t.Context())
+	c.backlog.tenant = c.k.tenantOf("")
+	t.Cleanup(c.backlog.running.Wait)
+	return c, table, cancel
+}
+
+func submitFrame(t *testing.T, c *stream, requests ...kv.Request) {
+	t.Helper()
+	if err := c.submit(&kv.Frame{Requests: requests}, nil); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func arrivedIDs(table *fakeTable) (ids []uint64) {
+	for _, h := range table.release() {
+		ids = append(ids, h.req.ID)
+	}
+	return ids
+}
+
+func TestBacklogKeepsItsOrderAndDelaysNoUrgentRequest(t *testing.T) {
+	t.Parallel()
+	c, table, _ := scheduledStream(t)
+	submitFrame(t, c, gets(1, 500)...)
+	if n := len(arrivedIDs(table)); n != 500 {
+		t.Fatalf("%d of 500 requests of the only client started", n)
+	}
+	c.k.cfg.Scheduler.Take(c.k.tenantOf(""), 1) // another anonymous client
+	submitFrame(t, c, gets(1, 500)...)
+	started := arrivedIDs(table)
+	if len(started) == 0 || len(started) == 500 {
+		t.Fatalf("%d of 500 requests started beside another client", len(started))
+	}
+	frame := gets(501, 500)
+	for _, verb := range []kv.Verb{kv.VerbKeepAlive, kv.VerbDecide, kv.VerbLock, kv.VerbReserve} {
+		r := *validRequest(verb)
+		r.ID = 2000
+		frame = append(frame, r)
+	}
+	submitFrame(t, c, frame...)
+	if got := arrivedIDs(table); !slices.Equal(got, slices.Repeat([]uint64{2000}, 4)) {
+		t.Fatalf("requests %v overtook the backlog", got)
+	}
+	go func() { _ = c.k.cfg.Scheduler.Run(t.Context()) }()
+	wait.For(t, "the backlog to start", func() bool {
+		started = append(started, arrivedIDs(table)...)
+		return len(started) >= 1000
+	})
+	for i, id := range started {
+		if id != uint64(i+1) {
+			t.Fatalf("request %d started in position %d", id, i+1)
+		}
+	}
+}
+
+func TestBacklogOfAnEndedStreamIsReleased(t *testing.T) {
+	t.Parallel()
+	c, table, cancel := scheduledStream(t)
+	table.answerAt = true
+	c.k.cfg.Scheduler.Take(c.k.tenantOf("ann"), 1)
+	submitFrame(t, c, gets(1, 500)...)
+	started := table.arrived.Load()
+	c.close()
+	cancel()
+	c.backlog.running.Wait()
+	if started == 500 || table.arrived.Load() != started || c.requests != 0 || c.bytes != 0 {
+		t.Errorf("%d requests started, then %d; %d with %d bytes remain",
+			started, table.arrived.Load(), c.requests, c.bytes)
+	}
+}
+
+func TestForwardedRequestsNeverWaitButCountAsATenant(t *testing.T) {
+	t.Parallel()
+	c, table, _ := scheduledStream(t)
+	c.node = true
+	local := fairshare.Tenant{Keyspace: "local"}
+	c.k.cfg.Scheduler.Take(local, 1)
+	for _, name := range []string{"local", "other"} {
+		head := slices.Concat([]byte{kv.KeyspacePrefix}, []byte(name), []byte{0})
+		submitFrame(t, c, slices.Repeat([]kv.Request{{Verb: kv.VerbAsk, Key: head}}, 500)...)
+		if n := len(arrivedIDs(table)); n != 500 {
+			t.Errorf("%d of 500 forwarded requests started", n)
+		}
+		if n := c.k.cfg.Scheduler.Take(local, 500); (n == 500) != (name == "local") {
+			t.Errorf("after requests for %q, the local tenant may start %d of 500", name, n)
+		}
+	}
+}
