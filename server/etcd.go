@@ -135,7 +135,7 @@ func (n *node) serveEtcdAt(ctx context.Context, b *etcdBackend, p etcdPort) erro
 		Logger: n.cfg.Logger, UserRate: n.s.cfg.UserRate, Activity: n.activity, History: n.history,
 		LeaderSuspect: n.leaderSuspect, ReadLocal: n.readLocal, Drain: p.drain,
 		Passwords: b.passwords, ProgressEvery: n.s.cfg.EtcdProgressInterval,
-		Metrics:   &n.s.etcdMetrics, LocalMetrics: n.localEtcdMetrics,
+		Metrics: &n.s.etcdMetrics, LocalMetrics: n.localEtcdMetrics,
 		MaxTxnOps: n.s.cfg.EtcdMaxTxnOps, MaxRequestBytes: n.s.cfg.EtcdMaxRequestBytes,
 		Scheduler: n.scheduler,
 		Scratch: func(size int64) (string, error) {

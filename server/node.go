@@ -365,12 +365,17 @@ func (n *node) run(ctx context.Context) error {
 		if n.awaitStop(ctx, all) {
 			n.drain(all)
 		}
-		n.grpc.Stop()
-		n.proxy.Wait()
+		n.stopServing()
 		stop()
 		return nil
 	})
 	return g.Wait()
+}
+
+// stopServing closes the node's gRPC streams, and waits for those that it proxies.
+func (n *node) stopServing() {
+	n.grpc.Stop()
+	n.proxy.Wait()
 }
 
 // awaitStop blocks until the node must stop. It returns false if a component has failed, which ends

@@ -86,7 +86,7 @@ func TestTopDoesNotHurryToRepeatASearchThatReachedItsLimit(t *testing.T) {
 			return &Locks{Notes: []string{"only the first keys were searched"}, partial: true}, nil
 		}}
 		o.stuckLocks(t.Context())
-		time.Sleep(lockSearchInterval - time.Second)
+		<-time.After(lockSearchInterval - time.Second)
 		if !o.stuckLocks(t.Context()).incomplete || searches != 1 {
 			t.Errorf("searched %d times, or claimed a complete search", searches)
 		}

@@ -15,8 +15,10 @@
 // start equal numbers of requests. The quantum grows while rounds are shorter than targetRound, and
 // shrinks otherwise. A tenant bypasses all this if no other has sent a request within activeFor.
 //
-// A request is scheduled once, on the node that receives it from the client, because only that node
-// knows the user. Requests that nodes forward or send for themselves never wait.
+// A request is scheduled by user on the node that receives it from the client. If that node
+// forwards it, the leader schedules it again by keyspace, because the first node may have cores to
+// spare while the leader has none. Requests that nodes send for themselves outside keyspaces never
+// wait.
 //
 // # Safety
 //
@@ -32,5 +34,6 @@
 //   - A limit on each tenant's requests in flight. It must be low to shorten the run queue, and
 //     then caps the throughput on slow disks and long links while cores are idle. It does not
 //     affect local reads, which finish without blocking.
+//   - A smaller quantum. With 16, a busy keyspace loses up to 60% of its throughput.
 //   - Fair queues in the Raft workers: that is not where the time goes.
 package fairshare

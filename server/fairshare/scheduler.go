@@ -13,10 +13,10 @@ import (
 const (
 	// targetRound is how long a round should take. A request waits for about one round each time
 	// that it passes through a node.
-	targetRound = time.Millisecond
+	targetRound = 2 * time.Millisecond
 	// minQuantum and maxQuantum bound the requests that a tenant may start in a round. Requests
 	// that start together share log entries and system calls, so a small one costs throughput.
-	minQuantum = 16
+	minQuantum = 32
 	maxQuantum = 4096
 	// keepAliveFactor enlarges the quantum for lease renewals, because a late one loses data.
 	keepAliveFactor = 8
@@ -36,9 +36,16 @@ type Tenant struct {
 	Keyspace string // empty for the native protocol
 	User     string // empty without authentication
 	Stream   uint64 // distinguishes native clients that have no user
+	// Forwarded marks a keyspace's requests that arrive through other nodes. Their user is unknown.
+	Forwarded bool
 	// KeepAlive selects the tenant's second quantum, so that its lease renewals do not wait behind
 	// its other requests.
 	KeepAlive bool
+}
+
+// mayBe reports whether two requests may be those of one tenant.
+func (t Tenant) mayBe(other Tenant) bool {
+	return t == other || (t.Forwarded || other.Forwarded) && t.Keyspace == other.Keyspace
 }
 
 // Scheduler decides when the requests of a node's tenants start. It is safe for concurrent use. A
@@ -89,8 +96,11 @@ func (s *Scheduler) Take(t Tenant, n int) int {
 func (s *Scheduler) take(t Tenant, n int, now time.Duration) int {
 	sender := t
 	sender.KeepAlive = false
-	if sender != s.last {
-		s.last, s.sharedUntil = sender, max(s.sharedUntil, s.lastUntil)
+	if !sender.mayBe(s.last) {
+		s.sharedUntil = max(s.sharedUntil, s.lastUntil)
+	}
+	if !sender.Forwarded || sender.Keyspace != s.last.Keyspace { // keep a known user
+		s.last = sender
 	}
 	s.lastUntil = now + activeFor
 	if now >= s.sharedUntil {
@@ -160,20 +170,6 @@ func (s *Scheduler) cancel(t Tenant, w *waiter) {
 		i := slices.Index(sh.waiters, w)
 		sh.waiters = slices.Delete(sh.waiters, i, i+1)
 		s.waiting--
-	}
-}
-
-// NoteForwarded records that another node has forwarded a request for a keyspace. The request does
-// not wait, but this node's own tenants of other keyspaces are no longer alone.
-func (s *Scheduler) NoteForwarded(keyspace []byte) {
-	if s == nil {
-		return
-	}
-	now := s.now()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if string(keyspace) != s.last.Keyspace {
-		s.sharedUntil = now + activeFor
 	}
 }
 

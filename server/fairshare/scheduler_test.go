@@ -106,7 +106,7 @@ func TestTenantAloneNeverWaits(t *testing.T) {
 		const many = 10 * maxQuantum
 		r.expectTake(busy, many, many)
 		r.expectTake(Tenant{Keyspace: "busy", KeepAlive: true}, many, many)
-		r.NoteForwarded([]byte("busy"))
+		r.expectTake(Tenant{Keyspace: "busy", Forwarded: true}, many, many)
 		r.expectTake(busy, many, many)
 		<-time.After(activeFor)
 		r.expectTake(quiet, many, many)
@@ -119,7 +119,7 @@ func TestEveryOtherTenantEndsTheBypass(t *testing.T) {
 			func() { r.Take(quiet, 1) },
 			func() { r.Take(Tenant{Keyspace: "busy", User: "ann"}, 1) },
 			func() { r.Take(Tenant{Stream: 1}, 1) },
-			func() { r.NoteForwarded([]byte("quiet")) },
+			func() { r.Take(Tenant{Keyspace: "quiet", Forwarded: true}, 1) },
 		} {
 			r.expectTake(busy, 100, 100)
 			other()
@@ -195,7 +195,7 @@ func TestQuantumFollowsTheLengthOfRounds(t *testing.T) {
 			}
 			return granted
 		}
-		if got := after(1, targetRound); got != minQuantum+1 {
+		if got := after(1, targetRound); got != minQuantum+minQuantum/16 {
 			r.t.Errorf("%d requests after one short round", got)
 		}
 		if got := after(150, targetRound); got != maxQuantum {

@@ -1,7 +1,7 @@
 package kvservice
 
 import (
-	"slices"
+	"bytes"
 	"sync"
 
 	"github.com/flotilla-kv/flotilla/internal/reqtrace"
@@ -10,14 +10,17 @@ import (
 	"github.com/flotilla-kv/flotilla/server/fairshare"
 )
 
-// backlog holds the requests of a stream that wait for its tenant's share. They count against the
-// stream's limits. The reader does not wait with them, so it still sees pings and urgent requests.
+// backlog holds the requests of a stream that wait for their tenant's share. They count against the
+// stream's limits. The reader does not wait with them, so it still sees pings, urgent requests, and
+// those that a node forwards for other keyspaces.
 type backlog struct {
+	// tenant is the client's. For a node, it is that of the last forwarded request. It is owned by
+	// the reader.
 	tenant  fairshare.Tenant
-	running sync.WaitGroup // the goroutine that submits calls
+	running sync.WaitGroup // a goroutine for each entry of calls, which runs until it is empty
 
 	mu    sync.Mutex
-	calls []ranges.Call // oldest first; the goroutine runs until it has emptied the list
+	calls map[fairshare.Tenant][]ranges.Call // oldest first
 }
 
 // tenantOf returns the tenant of a new stream. Each anonymous stream is a tenant of its own.
@@ -38,27 +41,40 @@ func unscheduled(r *kv.Request) bool {
 // start submits the requests that may start now, and adds the others to the backlog. It overwrites
 // batch.
 func (c *stream) start(batch []ranges.Call) {
-	if c.node {
-		c.noteForwarded(batch)
-	} else {
-		batch = c.holdBack(batch)
+	if !c.node {
+		c.k.cfg.Submit(c.holdBack(batch[:0], batch))
+		return
 	}
-	c.k.cfg.Submit(batch)
-}
-
-// noteForwarded reports the keyspaces of requests that have waited for their share on another node.
-func (c *stream) noteForwarded(batch []ranges.Call) {
-	var last []byte
-	for _, call := range batch {
-		if head, _, ok := kv.CutKeyspaceKey(call.Request.Key); ok && !slices.Equal(head, last) {
-			c.k.cfg.Scheduler.NoteForwarded(head[1 : len(head)-1])
-			last = head
+	now := batch[:0]
+	for len(batch) > 0 {
+		name, n := keyspaceOf(batch[0]), 1
+		for n < len(batch) && bytes.Equal(keyspaceOf(batch[n]), name) {
+			n++
 		}
+		if name == nil { // the node's own requests
+			now = append(now, batch[:n]...)
+		} else {
+			if string(name) != c.backlog.tenant.Keyspace {
+				c.backlog.tenant = fairshare.Tenant{Keyspace: string(name), Forwarded: true}
+			}
+			now = c.holdBack(now, batch[:n])
+		}
+		batch = batch[n:]
 	}
+	c.k.cfg.Submit(now)
 }
 
-// holdBack moves the requests that must wait to the backlog, and returns the others.
-func (c *stream) holdBack(batch []ranges.Call) []ranges.Call {
+// keyspaceOf returns the name of a request's keyspace, or nil.
+func keyspaceOf(call ranges.Call) []byte {
+	if head, _, ok := kv.CutKeyspaceKey(call.Request.Key); ok {
+		return head[1 : len(head)-1]
+	}
+	return nil
+}
+
+// holdBack moves the current tenant's requests that must wait to the backlog, and appends the
+// others to now.
+func (c *stream) holdBack(now, batch []ranges.Call) []ranges.Call {
 	b, scheduled := &c.backlog, 0
 	for _, call := range batch {
 		if !unscheduled(call.Request) {
@@ -67,14 +83,14 @@ func (c *stream) holdBack(batch []ranges.Call) []ranges.Call {
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	granted, empty := 0, len(b.calls) == 0
-	if empty {
-		granted = c.k.cfg.Scheduler.Take(b.tenant, scheduled)
+	t, granted := b.tenant, 0
+	waiting, draining := b.calls[t]
+	if !draining {
+		granted = c.k.cfg.Scheduler.Take(t, scheduled)
 	}
 	if granted == scheduled {
-		return batch
+		return append(now, batch...)
 	}
-	now := batch[:0]
 	for _, call := range batch {
 		switch {
 		case unscheduled(call.Request):
@@ -83,24 +99,27 @@ func (c *stream) holdBack(batch []ranges.Call) []ranges.Call {
 			now = append(now, call)
 			granted--
 		default:
-			b.calls = append(b.calls, call)
+			waiting = append(waiting, call)
 		}
 	}
-	if empty {
-		b.running.Go(c.drainBacklog)
+	if b.calls == nil {
+		b.calls = map[fairshare.Tenant][]ranges.Call{}
+	}
+	if b.calls[t] = waiting; !draining {
+		b.running.Go(func() { c.drainBacklog(t) })
 	}
 	return now
 }
 
-// drainBacklog submits the backlog as the scheduler allows, until it is empty. If the stream ends,
-// the remaining requests fail without running, which releases their memory.
-func (c *stream) drainBacklog() {
+// drainBacklog submits a tenant's backlog as the scheduler allows, until it is empty. If the stream
+// ends, the remaining requests fail without running, which releases their memory.
+func (c *stream) drainBacklog(t fairshare.Tenant) {
 	b := &c.backlog
 	for more := true; more; {
 		b.mu.Lock()
-		calls := b.calls // the reader only appends
+		calls := b.calls[t] // the reader only appends
 		b.mu.Unlock()
-		n, err := c.k.cfg.Scheduler.Wait(c.ctx, b.tenant, len(calls))
+		n, err := c.k.cfg.Scheduler.Wait(c.ctx, t, len(calls))
 		if err == nil {
 			calls = calls[:n]
 			c.submitDelayed(calls)
@@ -110,9 +129,13 @@ func (c *stream) drainBacklog() {
 			}
 		}
 		b.mu.Lock()
-		clear(b.calls[:len(calls)])
-		b.calls = b.calls[len(calls):]
-		more = len(b.calls) > 0
+		all := b.calls[t]
+		clear(all[:len(calls)])
+		if more = len(all) > len(calls); more {
+			b.calls[t] = all[len(calls):]
+		} else {
+			delete(b.calls, t)
+		}
 		b.mu.Unlock()
 	}
 }

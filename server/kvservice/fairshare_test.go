@@ -91,20 +91,30 @@ func TestBacklogOfAnEndedStreamIsReleased(t *testing.T) {
 	}
 }
 
-func TestForwardedRequestsNeverWaitButCountAsATenant(t *testing.T) {
+func TestAForwardedBacklogDelaysNoOtherKeyspace(t *testing.T) {
 	t.Parallel()
 	c, table, _ := scheduledStream(t)
 	c.node = true
-	local := fairshare.Tenant{Keyspace: "local"}
-	c.k.cfg.Scheduler.Take(local, 1)
-	for _, name := range []string{"local", "other"} {
-		head := slices.Concat([]byte{kv.KeyspacePrefix}, []byte(name), []byte{0})
-		submitFrame(t, c, slices.Repeat([]kv.Request{{Verb: kv.VerbAsk, Key: head}}, 500)...)
-		if n := len(arrivedIDs(table)); n != 500 {
-			t.Errorf("%d of 500 forwarded requests started", n)
-		}
-		if n := c.k.cfg.Scheduler.Take(local, 500); (n == 500) != (name == "local") {
-			t.Errorf("after requests for %q, the local tenant may start %d of 500", name, n)
-		}
+	asks := func(name string, id uint64, n int) []kv.Request {
+		return slices.Repeat([]kv.Request{{ID: id, Verb: kv.VerbAsk, Key: kv.KeyspaceHead(name)}}, n)
 	}
+	c.k.cfg.Scheduler.Take(fairshare.Tenant{Keyspace: "busy", User: "ann"}, 1)
+	submitFrame(t, c, asks("busy", 1, 500)...)
+	if n := len(arrivedIDs(table)); n != 500 {
+		t.Fatalf("%d of 500 requests of the only keyspace started", n)
+	}
+	submitFrame(t, c, slices.Concat(asks("quiet", 2, 1), asks("busy", 1, 500))...)
+	started := arrivedIDs(table)
+	if len(started) < 2 || len(started) > 500 || started[0] != 2 {
+		t.Fatalf("beside another keyspace, these requests started: %v", started)
+	}
+	submitFrame(t, c, slices.Concat(asks("busy", 1, 100), asks("quiet", 2, 1), gets(3, 1))...)
+	if got := arrivedIDs(table); !slices.Equal(got, []uint64{2, 3}) {
+		t.Fatalf("requests %v started, want those that have no backlog", got)
+	}
+	go func() { _ = c.k.cfg.Scheduler.Run(t.Context()) }()
+	wait.For(t, "the backlog to start", func() bool {
+		started = append(started, arrivedIDs(table)...)
+		return len(started) == 601
+	})
 }

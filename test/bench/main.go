@@ -66,7 +66,7 @@ func (s section) defaults() string {
 		"restore":     "-records 10000000",
 		"expiry":      "-records 1000000 -duration 15s",
 		"kubernetes":  "-records 5000 -value-size 512 -duration 6s",
-		"fairness":    "-records 10000 -duration 3s -rate 100",
+		"fairness":    "-records 10000 -duration 5s -rate 100",
 	}[s.name]
 }
 
