@@ -129,7 +129,7 @@ func (o *options) register(f *flag.FlagSet) {
 		return nil
 	})
 	f.Func("parts", "backup: `list` of its measurements: base, throughput, recovery, idle", o.setParts)
-	f.Func("protocols", "fairness: `list` of protocols: etcd, flotilla", func(list string) error {
+	f.Func("protocols", "against, fairness: `list` of protocols: etcd, flotilla", func(list string) error {
 		o.protocols = split(list)
 		for _, name := range o.protocols {
 			if name != "etcd" && name != "flotilla" {

@@ -121,30 +121,40 @@ func (b *bench) otherBuild() (other, name string) {
 func against(b *bench) {
 	other, name := b.otherBuild()
 	ranges, loads := cmp.Or(b.ranges, defaultRanges), orDefault(b.loads, "put", "get")
-	stores := [2]*store{b.startSplit(b.bin, ranges), b.startSplit(other, ranges)}
-	stores[1].name = name
-	for _, s := range stores {
-		s.prepare(loads...)
-	}
 	// Short runs keep the two halves of a pair close together in time.
 	d := b.duration / 2
 	_, _, confidence := medianInterval(make([]float64, b.pairs))
-	t := b.table(fmt.Sprintf("This build / %s. %s in %d ranges; %d pairs of runs of %v; median ratio with its %.0f%% confidence interval.",
+	t := b.table(fmt.Sprintf("This build / %s. %s in %d ranges or one keyspace; %d pairs of runs of %v; median ratio with its %.0f%% confidence interval.",
 		name, b.dataset(), ranges, b.pairs, d, 100*confidence),
 		"workload", "load", "ops/s", "ratio", "server CPU µs/op", "ratio", "errors")
 	clients := fmt.Sprint(orDefault(b.clients, 512)[0])
-	for _, load := range loads {
-		for _, rate := range []int{0, b.rate} {
-			c := compare(b.pairs, stores, func(s *store, m series) {
-				s.measure(m, load, d, "--clients", clients, "--rate", fmt.Sprint(rate))
-			})
-			offered := clients + " clients"
-			if rate > 0 {
-				offered = count(rate) + " ops/s"
+	for _, protocol := range orDefault(b.protocols, "flotilla") {
+		var stores [2]*store
+		suffix := ""
+		for i, bin := range []string{b.bin, other} {
+			if protocol == "etcd" {
+				stores[i], suffix = b.startFlotilla(bin, protocol), ", etcd API"
+			} else {
+				stores[i] = b.startSplit(bin, ranges)
 			}
-			t.row(load, offered, c.medians(throughput), c.ratioWithInterval(throughput),
-				c.medians(serverCPU), c.ratioWithInterval(serverCPU), c.failures())
+			stores[i].prepare(loads...)
 		}
+		stores[1].name = name
+		for _, load := range loads {
+			for _, rate := range []int{0, b.rate} {
+				c := compare(b.pairs, stores, func(s *store, m series) {
+					s.measure(m, load, d, "--clients", clients, "--rate", fmt.Sprint(rate))
+				})
+				offered := clients + " clients"
+				if rate > 0 {
+					offered = count(rate) + " ops/s"
+				}
+				t.row(load+suffix, offered, c.medians(throughput), c.ratioWithInterval(throughput),
+					c.medians(serverCPU), c.ratioWithInterval(serverCPU), c.failures())
+			}
+		}
+		stores[0].discard()
+		stores[1].discard()
 	}
 }
 
