@@ -103,19 +103,21 @@ func (u *updates) enter(phase string) {
 	u.phase, u.entered = phase, time.Now()
 }
 
+// write updates an object on a fixed schedule. It catches up after slow calls, so that they do not
+// lower the load, but not after failed ones.
 func (u *updates) write(ctx context.Context, name string, every time.Duration) {
-	ticker := time.NewTicker(every)
-	defer ticker.Stop()
+	due := time.Now()
 	for n := 1; ctx.Err() == nil; n++ {
 		err := u.a.call("PUT", configMaps+"/"+name, numbered(name, n), nil)
 		u.mu.Lock()
 		if r := u.results[u.phase]; err != nil {
-			r.failed, r.lastError = r.failed+1, err
+			r.failed, r.lastError, due = r.failed+1, err, time.Now()
 		} else {
 			u.acked[update{name, n}] = acknowledgement{u.phase, time.Now()}
 		}
 		u.mu.Unlock()
-		<-ticker.C
+		due = due.Add(every)
+		<-time.After(time.Until(due))
 	}
 }
 
