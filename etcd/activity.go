@@ -3,6 +3,7 @@ package etcd
 import (
 	"context"
 	"errors"
+	"math/rand/v2"
 	"net"
 	"time"
 
@@ -148,8 +149,10 @@ func (c *observedCall) end(resp any, err error) {
 		return
 	}
 	operation.Count(c.client, now-c.began, err != nil)
-	if c.keyspace != "" {
-		visitKeys(c.req, resp, func(key []byte, write bool) { rec.Access(c.keyspace, key, write) })
+	if weight := rec.Draw(rand.Uint64()); weight > 0 && c.keyspace != "" {
+		visitKeys(c.req, resp, func(key []byte, write bool) {
+			rec.Sample(c.keyspace, key, write, weight)
+		})
 	}
 	if err == nil {
 		c.reportChanges(c.req, resp)

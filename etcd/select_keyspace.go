@@ -48,6 +48,9 @@ func hostOf(ctx context.Context) string {
 
 // keyspaceOf returns the keyspace name in a host name, without validating it.
 func keyspaceOf(host string) (name string, ok bool) {
+	if !strings.ContainsAny(host, "yY") { // most calls name no keyspace
+		return "", false
+	}
 	if h, _, err := net.SplitHostPort(host); err == nil {
 		host = h
 	}

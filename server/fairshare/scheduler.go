@@ -173,6 +173,19 @@ func (s *Scheduler) cancel(t Tenant, w *waiter) {
 	}
 }
 
+// Leave ends a tenant's activity at once. A command that has just exited then does not delay the
+// next one.
+func (s *Scheduler) Leave(t Tenant) {
+	if s == nil {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.last == t {
+		s.lastUntil = 0
+	}
+}
+
 // Run ends rounds until ctx is done.
 func (s *Scheduler) Run(ctx context.Context) error {
 	if s == nil {

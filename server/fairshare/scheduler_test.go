@@ -113,6 +113,14 @@ func TestTenantAloneNeverWaits(t *testing.T) {
 	})
 }
 
+func TestATenantThatHasLeftDelaysNobody(t *testing.T) {
+	withRig(t, func(r *rig) {
+		r.Take(quiet, 1)
+		r.Leave(quiet)
+		r.expectTake(busy, maxQuantum, maxQuantum)
+	})
+}
+
 func TestEveryOtherTenantEndsTheBypass(t *testing.T) {
 	withRig(t, func(r *rig) {
 		for _, other := range []func(){

@@ -205,6 +205,7 @@ func (k *Service) serve(s grpc.ServerStream) error {
 		c.rate, done = k.rates.open(c.caller.Name())
 		defer done()
 		c.backlog.tenant = k.tenantOf(c.caller.Name())
+		defer k.cfg.Scheduler.Leave(c.backlog.tenant)
 	}
 	defer c.backlog.running.Wait()
 	var wg sync.WaitGroup
