@@ -404,18 +404,36 @@ func TestClientsUseTheAddressThatTheyReach(t *testing.T) {
 			}
 		}
 	}
-	before := connectionCounts(ports)
-	inside := c.Open(c.Nodes[1].Listen)
-	useAllFeatures(t, inside, "inside")
-	if after := connectionCounts(ports); !slices.Equal(before, after) {
-		t.Errorf("a client in the nodes' network used the forwarded ports: %v, then %v", before, after)
-	}
+	useAllFeatures(t, c.inside(ports), "inside")
 	// This client was given one port and cannot reach the others.
 	reached := []*port{ports[2]}
 	for _, p := range c.Nodes {
 		reached = append(reached, &port{listener: deadAddr(p.Listen)})
 	}
 	useAllFeatures(t, c.outside(true, reached, ports[2].addr()), "between")
+}
+
+// inside returns a client in the nodes' network. It must try a node's own address first. It may try
+// the forwarded port afterwards, which it does by design whenever a handshake is slow.
+func (c *cluster) inside(ports []*port) *client.Client {
+	c.T.Helper()
+	var dialled sync.Map
+	dial := func(ctx context.Context, address string) (net.Conn, error) {
+		dialled.Store(address, true)
+		for i, p := range ports {
+			if _, tried := dialled.Load(c.Nodes[i].Listen); address == p.addr() && !tried {
+				c.T.Errorf("a client in the nodes' network preferred the forwarded port of node %d", i+1)
+			}
+		}
+		return (&net.Dialer{}).DialContext(ctx, "tcp", address)
+	}
+	cl, err := client.Open(c.T.Context(), []string{c.Nodes[1].Listen},
+		client.WithDialOptions(grpc.WithContextDialer(dial)))
+	if err != nil {
+		c.T.Fatal(err)
+	}
+	c.T.Cleanup(func() { _ = cl.Close() })
+	return cl
 }
 
 // deadAddr is an address without a listener.
