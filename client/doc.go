@@ -35,8 +35,8 @@
 // give every call a deadline. However often it is retried, a write is applied at most once. A write
 // that fails with [ErrUnavailable] was not applied and never will be, so it is safe to repeat. One
 // that fails with [ErrUnknownOutcome] may or may not be applied. Test errors with errors.Is.
-// A write that has only been refused is not retried in the last tenth of its time (at most 500 ms),
-// so that it ends as unavailable and not with an attempt in flight.
+// A write that has only been refused starts no new round of attempts in the last tenth of its time
+// (at most 500 ms), so that it ends as unavailable and not with an attempt in flight.
 //
 // The client fails over immediately when a connection breaks, and within 200 ms when a node stops
 // responding (see [WithPingAfter]). It needs to reach only one of the endpoints, which then proxies

@@ -73,8 +73,13 @@ func (s *Server) Status(ctx context.Context, r *pb.StatusRequest) (*pb.StatusRes
 	return resp, nil
 }
 
-// defragTimeout is how long Defragment waits for space to be reclaimed.
-const defragTimeout = 10 * time.Second
+const (
+	// defragTimeout is how long Defragment waits for a keyspace to shrink to its quota.
+	defragTimeout = 10 * time.Second
+	// defragGrace is how long it waits for room below the quota, where a large put may have raised
+	// the alarm. There may be no garbage left, so this must be well below etcdctl's timeout of 5 s.
+	defragGrace = 2 * time.Second
+)
 
 // Defragment implements pb.MaintenanceServer. Nodes reclaim space automatically, but a client that
 // has compacted a full keyspace expects to write once this returns, so it waits for the space.
@@ -85,12 +90,12 @@ func (s *Server) Defragment(
 		return nil, err
 	}
 	now := &pb.StatusResponse{}
-	for end := time.Now().Add(defragTimeout); time.Now().Before(end); {
+	for began := time.Now(); time.Since(began) < defragTimeout; {
 		if err := s.query(ctx, &pb.StatusRequest{}, now, false); err != nil {
 			return nil, err
 		}
 		room := int64(0)
-		if len(now.Errors) > 0 { // NOSPACE: a put may have been refused below the quota
+		if len(now.Errors) > 0 && time.Since(began) < defragGrace { // NOSPACE
 			room = min(now.DbSizeQuota/4, s.cfg.MaxRequestBytes)
 		}
 		if now.DbSizeQuota <= 0 || now.DbSize+room <= now.DbSizeQuota {

@@ -33,7 +33,8 @@ type memory struct {
 	began   chan struct{} // receives a value for each new range watch
 	slow    sync.Mutex    // blocks the range watches while locked
 	counts  keyspace.Counts
-	scanned int // value bytes visited by scans
+	scanned int   // value bytes visited by scans
+	size    int64 // what the keyspace reports as its size
 	held    atomic.Pointer[queryHook]
 }
 
@@ -159,7 +160,7 @@ type memoryRows struct {
 	at hlc.Timestamp
 }
 
-func (r *memoryRows) Size() int64              { return 0 }
+func (r *memoryRows) Size() int64              { return r.m.size }
 func (r *memoryRows) Past() procedure.Past     { return r }
 func (r *memoryRows) Collected() hlc.Timestamp { return 0 }
 func (r *memoryRows) Now() hlc.Timestamp       { return r.at }

@@ -29,8 +29,8 @@ func rmCommand(a *cli.App) *cobra.Command {
 undone. The placement rule is kept if you do not have permission to change rules.
 
 Open watches see the deletions. The keyspace's range is merged into its neighbor about a minute
-later, once all backups have recorded the removal. If a client uses the name again, revisions keep
-increasing.`,
+later, once all backups have recorded the removal. Stop its clients first: any later call, open
+watch or health probe creates the keyspace again, empty and at a higher revision.`,
 		Args: cli.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
