@@ -14,6 +14,7 @@ import (
 	"io"
 	"net/http"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -103,6 +104,8 @@ var (
 	changesKeys    = regexp.MustCompile(`^KV.(Put|Del|Txn success.request_(put|del))|^Lock|Campaign|LeaseRevoke`)
 	// incomparable matches the calls whose successful responses differ between any two stores.
 	incomparable = regexp.MustCompile(`^Maintenance|^Cluster|LeaseLeases`)
+	// leaseKeys matches the keys of a lease, which etcd lists in the random order of a map.
+	leaseKeys    = regexp.MustCompile(`( keys:"[^"]*")+`)
 	remainingTTL = regexp.MustCompile(`\bTTL:\d+`)
 	cancelReason = regexp.MustCompile(`cancel_reason:"rpc error:code = \w+ desc = (?:etcdserver:)?([^"]*)"`)
 )
@@ -235,7 +238,11 @@ func (c *caller) call(user, line string, useJSON bool) (string, error) {
 		return "", err
 	}
 	text := strings.Join(strings.Fields(prototext.MarshalOptions{}.Format(response)), " ")
-	return remainingTTL.ReplaceAllString(strings.ReplaceAll(text, ": ", ":"), "TTL:_"), nil
+	text = strings.ReplaceAll(text, ": ", ":")
+	text = leaseKeys.ReplaceAllStringFunc(text, func(keys string) string {
+		return " " + strings.Join(slices.Sorted(strings.FieldsSeq(keys)), " ")
+	})
+	return remainingTTL.ReplaceAllString(text, "TTL:_"), nil
 }
 
 func (c *caller) invoke(
