@@ -48,7 +48,8 @@ func hostOf(ctx context.Context) string {
 
 // keyspaceOf returns the keyspace name in a host name, without validating it.
 func keyspaceOf(host string) (name string, ok bool) {
-	if !strings.ContainsAny(host, "yY") { // most calls name no keyspace
+	// Most hosts name no keyspace. One letter of keyspaceLabel rules them out without allocating.
+	if !strings.ContainsAny(host, "yY") {
 		return "", false
 	}
 	if h, _, err := net.SplitHostPort(host); err == nil {

@@ -19,9 +19,9 @@ import (
 type Call struct {
 	Request  kv.Request    // ID and Identity are filled in by the core
 	Deadline time.Duration // monotonic time; 0 for no deadline
-	// LastRetry, unless it is 0, is the time after which a write that has only been refused is not
-	// sent again. An attempt that is still in flight when the call ends would leave its outcome
-	// unknown.
+	// LastRetry, unless it is 0, is the time after which a write that has only been refused does
+	// not resume from a backoff. An attempt that is still in flight when the call ends would leave
+	// its outcome unknown.
 	LastRetry time.Duration
 	// Done is called once with the final response. The response is valid until Done returns, but
 	// its byte slices may be kept. Retryable codes are never delivered. After the deadline the code

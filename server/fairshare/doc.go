@@ -34,6 +34,6 @@
 //   - A limit on each tenant's requests in flight. It must be low to shorten the run queue, and
 //     then caps the throughput on slow disks and long links while cores are idle. It does not
 //     affect local reads, which finish without blocking.
-//   - A smaller quantum. With 16, a busy keyspace loses up to 60% of its throughput.
+//   - A smaller quantum: each round costs a log entry and a sync, so throughput falls further.
 //   - Fair queues in the Raft workers: that is not where the time goes.
 package fairshare

@@ -240,7 +240,7 @@ func TestIdleDetectorYieldsToRunnableWorkButDoesNotStarve(t *testing.T) {
 	var group sync.WaitGroup
 	defer group.Wait()
 	defer stop.Store(true)
-	group.Go(func() {
+	group.Go(func() { // spins on purpose: it stands for runnable work that keeps a core busy
 		for !stop.Load() {
 			turns.Add(1)
 			runtime.Gosched()
