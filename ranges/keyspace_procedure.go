@@ -193,6 +193,7 @@ func (x *procedureRun) begin(s *state) {
 				return x.runBatch(v, b)
 			}
 			result := x.runOn(v)
+			v.load(result.Rows)
 			return func() { x.finish(v, result) }
 		})
 		return
@@ -228,13 +229,12 @@ func (x *procedureRun) runExclusive(term ids.Term, run func(*procedureView) (fin
 	r.offWorker(func() func() {
 		v := x.newView(true)
 		finish := run(v)
+		v.close() // a host that stops never runs the continuation; finish reopens what it needs
 		return func() {
 			switch {
 			case w.hold.Released(): // leadership was lost, and the hold was dropped
-				v.close()
 				w.answer(r.notLeader(false))
 			case !r.leadsIn(term):
-				v.close()
 				w.end(r.notLeader(false))
 			default:
 				finish()
@@ -318,10 +318,7 @@ func (x *procedureRun) stageRows(
 	v *procedureView, result procedure.Result, ts hlc.Timestamp,
 ) error {
 	w, r := x.w, x.w.r
-	for i := range result.Rows {
-		v.row(result.Rows[i].Key)
-	}
-	if v.err != nil {
+	if v.load(result.Rows); v.err != nil {
 		return errors.Join(errNotStaged, v.err)
 	}
 	w.step, w.undo = x, slices.Grow(w.undo, len(result.Rows))
@@ -468,6 +465,13 @@ func (v *procedureView) row(key []byte) mvccRow {
 		v.read.Set(key, row)
 	}
 	return row
+}
+
+// load looks up the versions that rows will replace.
+func (v *procedureView) load(rows []procedure.Row) {
+	for i := range rows {
+		v.row(rows[i].Key)
+	}
 }
 
 // overlay makes Get return a row that is not staged yet.

@@ -392,3 +392,28 @@ func TestReplayedProcedureReleasesQuotaOnWorker(t *testing.T) {
 		t.Errorf("revision %d after %d, by %d jobs", got, want, jobs)
 	}
 }
+
+// A host that stops drops the continuations of jobs, so they must not be left to close iterators.
+func TestExclusiveProcedureHoldsNoIteratorAfterItsJob(t *testing.T) {
+	t.Parallel()
+	s := newSpace(t, nil)
+	n, jobs := s.leader(s.id), 0
+	revision(t, n.do(s.request(put("k", "1"))))
+	db := n.store.State().DB()
+	must(t, db.Flush())
+	execute := n.table.cfg.Execute
+	n.table.cfg.Execute = func(job func()) {
+		execute(func() {
+			before := db.Metrics().TableIters
+			job()
+			if jobs++; db.Metrics().TableIters != before {
+				t.Error("a job left an iterator open")
+			}
+		})
+	}
+	resp := &pb.DeleteRangeResponse{}
+	must(t, s.run(&pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte("l")}, resp))
+	if resp.Deleted != 1 || jobs == 0 {
+		t.Errorf("%d keys deleted, by %d jobs", resp.Deleted, jobs)
+	}
+}
