@@ -4,8 +4,6 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"maps"
-	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -379,72 +377,6 @@ func checkOp(op *pb.RequestOp, most int) error {
 		return checkTxn(op.RequestTxn, most)
 	}
 	return rpctypes.ErrGRPCKeyNotFound // an operation without a request
-}
-
-// deletion is a span of keys that a transaction deletes.
-type deletion struct{ key, end []byte }
-
-// contains reports whether the deletion covers key. Like etcd, it compares end literally, so an
-// open-ended deletion (end is a zero byte) conflicts with no put.
-func (d *deletion) contains(key string) bool {
-	if len(d.end) == 0 {
-		return string(d.key) == key
-	}
-	return string(d.key) <= key && key < string(d.end)
-}
-
-// writeSet holds the keys that a list of operations writes.
-type writeSet struct {
-	puts    map[string]bool
-	deletes []deletion
-}
-
-// put records a key, or fails if it was already written.
-func (w *writeSet) put(key string) error {
-	deleted := func(d deletion) bool { return d.contains(key) }
-	if w.puts[key] || slices.ContainsFunc(w.deletes, deleted) {
-		return rpctypes.ErrGRPCDuplicateKey
-	}
-	w.puts[key] = true
-	return nil
-}
-
-// writesOf returns the write set of a list of operations, or an error if they write a key twice.
-// Both branches of a nested transaction may write the same key, since only one of them runs.
-func writesOf(list []*pb.RequestOp) (w writeSet, err error) {
-	w.puts = map[string]bool{}
-	for _, op := range list {
-		if d := op.GetRequestDeleteRange(); d != nil {
-			w.deletes = append(w.deletes, deletion{d.Key, d.RangeEnd})
-		}
-	}
-	for _, op := range list {
-		t := op.GetRequestTxn()
-		if t == nil {
-			continue
-		}
-		var branches [2]writeSet
-		for i, branch := range [...][]*pb.RequestOp{t.Success, t.Failure} {
-			if branches[i], err = writesOf(branch); err != nil {
-				return w, err
-			}
-		}
-		maps.Copy(branches[0].puts, branches[1].puts)
-		for key := range branches[0].puts {
-			if err := w.put(key); err != nil {
-				return w, err
-			}
-		}
-		w.deletes = append(append(w.deletes, branches[0].deletes...), branches[1].deletes...)
-	}
-	for _, op := range list {
-		if p := op.GetRequestPut(); p != nil {
-			if err := w.put(string(p.Key)); err != nil {
-				return w, err
-			}
-		}
-	}
-	return w, nil
 }
 
 // onlyFreesSpace reports whether every branch of a transaction only reads and deletes, so that it

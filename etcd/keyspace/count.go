@@ -48,12 +48,8 @@ func (x *txn) count(key, end []byte) (n int64) {
 		}
 		return true
 	})
-	for _, r := range x.written {
-		if !r.Delete && bytes.Compare(from, r.Key) <= 0 && bytes.Compare(r.Key, to) < 0 {
-			n++
-		}
-	}
-	return n
+	first, last := x.ownSpan(from, to)
+	return n + int64(last-first)
 }
 
 // Counts caches, for each page of a paginated range request, the number of keys that follow it, so

@@ -8,8 +8,7 @@ import (
 
 // The highest values of the limits on a client's request.
 const (
-	// HighestTxnOps keeps the check for duplicate keys short, which compares each put with each
-	// deletion.
+	// HighestTxnOps bounds the time for which a transaction occupies a Raft worker.
 	HighestTxnOps = 16_384
 	// HighestRequestBytes is the most that etcd recommends. The rows must fit into one log entry.
 	HighestRequestBytes = 10 << 20

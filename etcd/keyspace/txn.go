@@ -15,14 +15,13 @@ import (
 // txn is one execution of a request: its buffered writes on top of the existing rows.
 type txn struct {
 	*statement
+	writeBuffer
 	rows     procedure.Rows
 	before   Head
-	now      Head // the head after the request
-	written  []procedure.Row
-	own      procedure.RowMap[int] // index of each row in written
-	changed  bool                  // a key changed, so the revision was incremented
-	outcomes []bool                // comparison result of each nested transaction that will run
-	again    bool                  // only partly done; the request must be repeated
+	now      Head   // the head after the request
+	changed  bool   // a key changed, so the revision was incremented
+	outcomes []bool // comparison result of each nested transaction that will run
+	again    bool   // only partly done; the request must be repeated
 	code     errorCode
 
 	responseBytes int   // lower bound on the keys and values in the response
@@ -45,18 +44,6 @@ func (x *txn) change() int64 {
 		x.now.Revision++
 	}
 	return x.now.Revision
-}
-
-func (x *txn) write(r procedure.Row) {
-	if i, again := x.own.Get(r.Key); again {
-		x.written[i] = r
-		return
-	}
-	if x.written == nil {
-		x.written = make([]procedure.Row, 0, rowsPerKey+1) // and the head
-	}
-	x.own.Set(r.Key, len(x.written))
-	x.written = append(x.written, r)
 }
 
 // get reads a row, including the request's own writes.
@@ -97,13 +84,6 @@ func (x *txn) each(key, end []byte, expect int, visit func(*mvccpb.KeyValue) boo
 	if bytes.Compare(from, to) >= 0 {
 		return
 	}
-	var own []procedure.Row
-	for _, r := range x.written {
-		if !r.Delete && bytes.Compare(from, r.Key) <= 0 && bytes.Compare(r.Key, to) < 0 {
-			own = append(own, r)
-		}
-	}
-	slices.SortFunc(own, func(a, b procedure.Row) int { return bytes.Compare(a.Key, b.Key) })
 	more := true
 	see := func(row, value []byte) {
 		if more {
@@ -111,18 +91,24 @@ func (x *txn) each(key, end []byte, expect int, visit func(*mvccpb.KeyValue) boo
 			more = x.code == codeOK && visit(kv) && x.code == codeOK
 		}
 	}
-	x.rows.Scan(from, to, expect, func(row, value []byte) bool {
-		for ; len(own) > 0 && bytes.Compare(own[0].Key, row) < 0; own = own[1:] {
-			see(own[0].Key, own[0].Value)
+	next, last := x.ownSpan(from, to)
+	seeOwnBefore := func(row []byte) {
+		for ; more && next < last; next++ {
+			own := x.ownAt(next)
+			if bytes.Compare(own.Key, row) >= 0 {
+				return
+			}
+			see(own.Key, own.Value)
 		}
+	}
+	x.rows.Scan(from, to, expect, func(row, value []byte) bool {
+		seeOwnBefore(row)
 		if _, replaced := x.own.Get(row); !replaced {
 			see(row, value)
 		}
 		return more
 	})
-	for _, r := range own {
-		see(r.Key, r.Value)
-	}
+	seeOwnBefore(to)
 }
 
 // selectRange reads a range, and fails the request if the response exceeds room bytes.

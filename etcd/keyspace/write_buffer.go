@@ -1,0 +1,69 @@
+package keyspace
+
+import (
+	"bytes"
+	"sort"
+
+	"github.com/tidwall/btree"
+
+	"github.com/flotilla-kv/flotilla/ranges/procedure"
+)
+
+// writeBuffer holds the rows that a request has written so far.
+type writeBuffer struct {
+	written []procedure.Row       // in the order of their first writes
+	own     procedure.RowMap[int] // index of each row in written
+	// sorted is like own, but ordered and without deletions. It is nil until the request reads a
+	// span after a write, which few do.
+	sorted *btree.Map[string, int]
+}
+
+func (b *writeBuffer) write(r procedure.Row) {
+	i, again := b.own.Get(r.Key)
+	if again {
+		b.written[i] = r
+	} else {
+		if b.written == nil {
+			b.written = make([]procedure.Row, 0, rowsPerKey+1) // and the head
+		}
+		i, b.written = len(b.written), append(b.written, r)
+		b.own.Set(r.Key, i)
+	}
+	if b.sorted != nil {
+		b.index(i)
+	}
+}
+
+func (b *writeBuffer) index(i int) {
+	if r := &b.written[i]; r.Delete {
+		b.sorted.Delete(string(r.Key))
+	} else {
+		b.sorted.Set(string(r.Key), i)
+	}
+}
+
+// ownSpan returns the ranks [first, last) of the rows in [from, to) that were written and not
+// deleted. Ranks are valid until the next write.
+func (b *writeBuffer) ownSpan(from, to []byte) (first, last int) {
+	if len(b.written) == 0 {
+		return 0, 0
+	}
+	if b.sorted == nil {
+		b.sorted = &btree.Map[string, int]{}
+		for i := range b.written {
+			b.index(i)
+		}
+	}
+	rank := func(key []byte) int {
+		return sort.Search(b.sorted.Len(), func(i int) bool {
+			return bytes.Compare(b.ownAt(i).Key, key) >= 0
+		})
+	}
+	return rank(from), rank(to)
+}
+
+// ownAt returns the row with a rank from ownSpan.
+func (b *writeBuffer) ownAt(rank int) *procedure.Row {
+	_, i, _ := b.sorted.GetAt(rank)
+	return &b.written[i]
+}
