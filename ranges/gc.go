@@ -124,7 +124,6 @@ func (r *Replica) collectUpTo(s *state, threshold hlc.Timestamp) {
 	c := &gcPass{
 		r: r, term: s.lead.term, old: r.maint.collected,
 		threshold: max(threshold, s.threshold), cursor: s.desc.GetStart(),
-		latched: r.isKeyspace(),
 	}
 	r.maint.gc = c
 	if c.threshold == s.threshold {

@@ -20,8 +20,10 @@ import (
 // A page that deletes tombstones may remove a key's newest version, which recentWrites may hold. It
 // may also use a range tombstone, which would cover concurrent writes. Such a page is read again
 // under an exclusive latch that lasts until it is applied, and recentWrites is then cleared. The
-// following page is likely to be similar, so it starts with the latch. A keyspace's pages are
-// always latched, because its procedures read old versions.
+// following page is likely to be similar, so it starts with the latch.
+//
+// The same holds in a keyspace. A procedure reads no revision below the last compaction in its head
+// row, and the threshold follows only compactions that are applied. A replay checks the threshold.
 
 // gcPage is a page of deletions that has been read but not proposed.
 type gcPage struct {
@@ -149,6 +151,6 @@ func (p *gcPage) Granted() {
 func (p *gcPage) next() {
 	c := p.pass
 	c.r.latches.Release(&c.hold)
-	c.cursor, c.latched = p.resume, c.r.isKeyspace() || p.delta.Stats.Tombstones != 0
+	c.cursor, c.latched = p.resume, p.delta.Stats.Tombstones != 0
 	c.page()
 }

@@ -5,6 +5,8 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
 	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/multiraft"
@@ -194,4 +196,61 @@ func TestGCDoesNotOccupyTheFullScanExecutor(t *testing.T) {
 	if s := w.stats(2); s.Versions != 1 || scans != 0 {
 		t.Errorf("%d full-range scans; after the pass: %+v", scans, s)
 	}
+}
+
+// The collection that follows a compaction does not stop a keyspace's writes, or make a retry of
+// one apply twice.
+func TestProceduresDoNotWaitForGCOfOverwrites(t *testing.T) {
+	t.Parallel()
+	s := newSpace(t, nil)
+	n, last := s.leader(s.id), int64(0)
+	first := s.request(put("k", "first"))
+	n.do(first)
+	for i := range 20 {
+		last = revision(t, n.do(s.request(put("k", fmt.Sprint(i)))))
+	}
+	must(t, s.run(&pb.CompactionRequest{Revision: last}, &pb.CompactionResponse{}))
+	r := n.table.replica(s.id)
+	n.holdJobs = true
+	must(t, r.enqueue(multiraft.TaskFunc(r.maintain), 0))
+	s.runUntilIdle()
+	during := n.start(s.request(put("k", "new")))
+	if s.runUntilIdle(); r.maint.gc == nil || during.resp == nil {
+		t.Fatalf("pass %v, response %v; want both", r.maint.gc, during.resp)
+	}
+	n.holdJobs = false
+	s.runUntilIdle()
+	if stats := r.state.Load().data.Stats; stats.Versions > 10 {
+		t.Errorf("after the pass: %+v", stats)
+	}
+	wantCode(t, n.do(first), kv.CodeUnknownOutcome)
+	for at, want := range map[int64]string{last: "19", 0: "new"} {
+		if got := s.get(&pb.RangeRequest{Key: []byte("k"), Revision: at}); string(got.Kvs[0].Value) != want {
+			t.Errorf("revision %d has %v, want %q", at, got, want)
+		}
+	}
+	s.check()
+}
+
+// A retry's response is rebuilt from history, which GC may remove while the job waits.
+func TestReplayOfACollectedProcedureHasUnknownOutcome(t *testing.T) {
+	t.Parallel()
+	s := newSpace(t, nil)
+	n, last := s.leader(s.id), int64(0)
+	n.do(s.request(put("k", "before")))
+	retried := s.request(put("k", "retried"))
+	n.do(retried)
+	n.holdJobs = true
+	retry := n.start(retried)
+	s.runUntilIdle()
+	replay := n.jobs
+	n.jobs, n.holdJobs = nil, false
+	for range 3 {
+		last = revision(t, n.do(s.request(put("k", "after"))))
+	}
+	must(t, s.run(&pb.CompactionRequest{Revision: last}, &pb.CompactionResponse{}))
+	s.maintain(2)
+	n.jobs = append(n.jobs, replay...)
+	s.runUntilIdle()
+	wantCode(t, retry.resp, kv.CodeUnknownOutcome)
 }

@@ -396,18 +396,24 @@ func (a *pendingReply) Aborted() { a.x.w.Aborted() }
 func (x *procedureRun) replay(at hlc.Timestamp) {
 	w, r := x.w, x.w.r
 	r.latches.Release(&w.hold)
-	if at <= r.state.Load().threshold {
-		w.answer(&kv.Response{
-			Code:    kv.CodeUnknownOutcome,
-			Message: "the request was applied, but its response cannot be rebuilt because that history has been compacted",
-		})
-		return
-	}
 	w.releaseQuota() // must happen here, since the Raft worker owns the admission queues
 	r.table.cfg.Execute(func() {
 		it, err := r.openKeyspace(w.req.Key)
 		if err != nil {
 			w.answer(internalError(err))
+			return
+		}
+		// Check only now, because garbage collection or a removal may have preceded the iterator.
+		if now, there := r.afterOpen(); !there || at <= now.threshold {
+			_ = it.Close() // nothing was read
+			resp := &kv.Response{
+				Code:    kv.CodeUnknownOutcome,
+				Message: "the request was applied, but its response cannot be rebuilt because that history has been compacted",
+			}
+			if !there {
+				resp = r.notLeader(true)
+			}
+			w.answer(resp)
 			return
 		}
 		p := &history{r: r, it: it, now: at}
