@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"log/slog"
+	"math/rand/v2"
 	"slices"
 	"time"
 
@@ -20,6 +21,8 @@ const (
 	scrubPoll = time.Minute
 	// scrubRest is the minimum pause after a step, as a multiple of the step's duration.
 	scrubRest = 3
+	// firstPassWithin is the share of the period within which a store's first pass begins.
+	firstPassWithin = 1.0 / 30
 )
 
 // Scrubber reads all files of a store back from the disk, one at a time. The store records any
@@ -50,7 +53,7 @@ func (s *Scrubber) Run(ctx context.Context) error {
 	if s.Period <= 0 {
 		return nil
 	}
-	state := s.load()
+	state := s.resume(time.Now())
 	for ctxtime.Sleep(ctx, min(scrubDelay, s.Period)); ctx.Err() == nil; {
 		began := time.Now()
 		if wait := s.due(state, began); wait > 0 {
@@ -63,11 +66,13 @@ func (s *Scrubber) Run(ctx context.Context) error {
 	return nil
 }
 
-// load returns the stored state. A missing or unreadable record starts a new pass.
-func (s *Scrubber) load() (state scrubState) {
+// resume returns the stored state. Without one, it schedules the first pass for a random time. A
+// new store has no cold data and is often being loaded, and the nodes of a cluster should not all
+// reread their journals at once.
+func (s *Scrubber) resume(now time.Time) (state scrubState) {
 	data, err := s.Store.State().GetLocal(ScrubRecord)
 	if err != nil || json.Unmarshal(data, &state) != nil {
-		return scrubState{}
+		return s.save(scrubState{Share: firstPassWithin * (1 + rand.Float64()) / 2}, now)
 	}
 	return state
 }
@@ -100,6 +105,10 @@ func (s *Scrubber) step(state scrubState, now time.Time) scrubState {
 	if err != nil {
 		s.Logger.Warn("the scrub cannot verify a file", "error", err)
 	}
+	return s.save(state, now)
+}
+
+func (s *Scrubber) save(state scrubState, now time.Time) scrubState {
 	state.At = now.Round(0)        // compare wall times, as after a restart
 	data, _ := json.Marshal(state) // this type always encodes
 	if err := s.Save(data); err != nil {

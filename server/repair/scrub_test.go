@@ -66,22 +66,44 @@ func reopen(t *testing.T, fs vfs.FS) *store.Store {
 	return st
 }
 
+const period = 30 * 24 * time.Hour
+
+func newScrubber(t *testing.T, st *store.Store) *Scrubber {
+	s := &Scrubber{Store: st, Period: period, Logger: slog.New(slog.DiscardHandler)}
+	s.Save = func(data []byte) error {
+		commit(t, st, func(b *store.Batch) error { return st.State().PutLocal(b, ScrubRecord, data) })
+		return nil
+	}
+	return s
+}
+
+func TestTheFirstScrubWaitsAndRestartsDoNotPostponeIt(t *testing.T) {
+	t.Parallel()
+	fs, _ := storeWithTables(t)
+	dueAfterStart := func(now time.Time) time.Duration {
+		st := reopen(t, fs)
+		defer st.Close()
+		s := newScrubber(t, st)
+		return s.due(s.resume(now), now)
+	}
+	began := time.Date(2027, 1, 1, 0, 0, 0, 0, time.UTC)
+	first, second := dueAfterStart(began), dueAfterStart(began.Add(time.Hour))
+	if first < 12*time.Hour || first > 24*time.Hour || second != first-time.Hour {
+		t.Errorf("the first pass is due in %v, and an hour later in %v", first, second)
+	}
+}
+
 // The node restarts after every step, and the pass still reaches the last table within the period.
 func TestTheScrubSpreadsAPassOverItsPeriodAcrossRestarts(t *testing.T) {
 	t.Parallel()
 	fs, damaged := storeWithTables(t)
-	const period = 30 * 24 * time.Hour
 	began := time.Date(2027, 1, 1, 0, 0, 0, 0, time.UTC)
 	now := began
 	const steps = 5 // the logs and four tables
 	for step := 1; step <= steps; step++ {
 		st := reopen(t, fs)
-		s := &Scrubber{Store: st, Period: period, Logger: slog.New(slog.DiscardHandler)}
-		s.Save = func(data []byte) error {
-			commit(t, st, func(b *store.Batch) error { return st.State().PutLocal(b, ScrubRecord, data) })
-			return nil
-		}
-		state := s.step(s.load(), now)
+		s := newScrubber(t, st)
+		state := s.step(s.resume(now), now)
 		now = now.Add(s.due(state, now))
 		faults := st.Faults()
 		if found := len(faults) == 1 && strings.Contains(faults[0].Cause, damaged); found != (step == steps) {
