@@ -251,6 +251,11 @@ func (b *etcdBackend) Do(ctx context.Context, r *kv.Request) (*kv.Response, erro
 			return resp, nil
 		}
 	}
+	if r.Verb == kv.VerbRun {
+		// The client's own floor is its last response, which is old if this node has been idle or
+		// the leader. Each write would then search that much of the keyspace's history for its ID.
+		r.Identity.Floor = b.n.clock.NowOrLast()
+	}
 	return b.forward(ctx, r)
 }
 

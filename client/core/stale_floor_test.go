@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -83,5 +84,23 @@ func checkStaleFloor(
 	c.Response(now, node, &kv.Response{ID: last.ID, Timestamp: 950})
 	if out == nil || out.Code != kv.CodeOK {
 		t.Fatalf("got %+v after the retry", out)
+	}
+}
+
+// A leader searches all versions above a write's floor, so an idle client's old stamp is expensive.
+func TestFloorIsTheLaterOfTheStampAndTheCallersClock(t *testing.T) {
+	t.Parallel()
+	for given, want := range map[hlc.Timestamp]hlc.Timestamp{0: 500, 400: 500, 700: 700} {
+		var sent kv.Identity
+		c := New(Config{Client: 1, Random: func() uint64 { return 0 }, PingAfter: time.Hour},
+			recorder{send: func(_ ids.NodeID, r *kv.Request) { sent = r.Identity }})
+		c.cache.merge(descriptor(2, 1, "\x20", "\x21", 1, 2, 3), 1)
+		c.Stamp(1, 500)
+		request := kv.Request{Verb: kv.VerbRun, Key: key("a"), Identity: kv.Identity{Floor: given}}
+		c.Start(1, &Call{Request: request, Done: func(*kv.Response) {}})
+		if sent.Client != 1 || sent.Floor != want {
+			t.Errorf("with floor %d, the write ID is %+v; want floor %d", given, sent, want)
+		}
+		checkStaleFloor(t, request, func(*Core, uint64) time.Duration { return 1 }, true)
 	}
 }

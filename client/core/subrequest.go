@@ -204,9 +204,9 @@ func (c *Core) dispatch(now time.Duration, l *subrequest) {
 	}
 	// The floor must be received before the first attempt is sent, and all attempts must carry the
 	// same one. This write's versions are then above the floor, so a node need not search below it
-	// for a duplicate.
+	// for a duplicate. A caller that is a node may supply a later reading of its own clock.
 	l.req.Identity = kv.Identity{
-		Client: c.cfg.Client, Sequence: l.op.sequence, Floor: c.stamp,
+		Client: c.cfg.Client, Sequence: l.op.sequence, Floor: max(c.stamp, l.req.Identity.Floor),
 	}
 	c.send(now, l, n, false)
 }
