@@ -294,6 +294,7 @@ func serve(ctx context.Context, cfg server.Config, memory int64, out, stderr io.
 			"block_cache", sizeText(cfg.CacheBytes), "row_cache", sizeText(cfg.RowCacheBytes))
 	}
 	relaxTimers()
+	overlapSyncs()
 	began := time.Now()
 	if err := server.Certify(ctx, cfg); err != nil {
 		return err
