@@ -10,19 +10,23 @@ import (
 	"github.com/flotilla-kv/flotilla/server/fairshare"
 )
 
-// maxRequestsToWait is the number of requests in progress above which a request that would have to
-// wait for its share is rejected. The rest of maxRequests remains for the other tenants.
+// maxRequestsToWait is the number of requests in progress above which a request is rejected if its
+// tenant has a backlog. The rest of maxRequests remains for the other tenants.
 const maxRequestsToWait = maxRequests * 3 / 4
+
+// maxTenantName bounds the part of a user's name that is sent with each forwarded request.
+const maxTenantName = 256
 
 // awaitShare blocks until the scheduler lets a request start. It is called for each request to the
 // backend rather than for each call, so that the pages of a snapshot and the reads of a watch that
 // catches up are scheduled too, and a call that waits for a lock or an event costs nothing.
 func (s *Server) awaitShare(ctx context.Context, head []byte, r *kv.Request) error {
-	t := tenantOf(ctx, head, r)
+	t := s.tenantOf(ctx, head, r)
+	r.SetUser(t.User)
 	if s.cfg.Scheduler.Take(t, 1) == 1 {
 		return nil
 	}
-	if !t.KeepAlive && s.inFlight.Load() > maxRequestsToWait {
+	if !t.KeepAlive && s.inFlight.Load() > maxRequestsToWait && s.cfg.Scheduler.Waiting(t) {
 		return rpctypes.ErrGRPCRequestTooManyRequests
 	}
 	if _, err := s.cfg.Scheduler.Wait(ctx, t, 1); err != nil {
@@ -35,10 +39,13 @@ func (s *Server) awaitShare(ctx context.Context, head []byte, r *kv.Request) err
 }
 
 // tenantOf returns the tenant that is charged for a request.
-func tenantOf(ctx context.Context, head []byte, r *kv.Request) fairshare.Tenant {
+func (s *Server) tenantOf(ctx context.Context, head []byte, r *kv.Request) fairshare.Tenant {
 	user, _ := ctx.Value(userKey{}).(string)
+	if user == "" {
+		user = s.auditName(ctx, head)
+	}
 	return fairshare.Tenant{
-		Keyspace: string(head[1 : len(head)-1]), User: user,
+		Keyspace: keyspaceName(head), User: user[:min(len(user), maxTenantName)],
 		KeepAlive: r.Urgent() || ctx.Value(urgentKey{}) != nil,
 	}
 }

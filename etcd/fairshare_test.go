@@ -22,7 +22,7 @@ func (deniedBackend) Do(context.Context, *kv.Request) (*kv.Response, error) {
 }
 
 // The scheduler does not run in this test, so a request that waits for its share times out.
-func TestOnlyTheBusyTenantWaitsForItsShare(t *testing.T) {
+func TestOnlyTheBusyKeyspaceWaitsForItsShare(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		scheduler := fairshare.New(func() time.Duration { return 0 })
@@ -30,7 +30,10 @@ func TestOnlyTheBusyTenantWaitsForItsShare(t *testing.T) {
 		s.ctx = t.Context()
 		t.Cleanup(s.running.Wait)
 		scheduler.Take(fairshare.Tenant{Keyspace: "quiet"}, 1)
-		scheduler.Take(fairshare.Tenant{Keyspace: "busy", User: "ann"}, maxRequests)
+		ann := fairshare.Tenant{Keyspace: "busy", User: "ann"}
+		scheduler.Take(ann, maxRequests)
+		go func() { _, _ = scheduler.Wait(t.Context(), ann, 1) }()
+		synctest.Wait()
 		put := func(ctx context.Context) error {
 			_, err := s.Put(ctx, &pb.PutRequest{Key: []byte("k")})
 			return err
@@ -53,7 +56,7 @@ func TestOnlyTheBusyTenantWaitsForItsShare(t *testing.T) {
 			{"busy", "ann", put, 0, rpctypes.ErrGRPCTimeout},
 			{"busy", "ann", put, maxRequestsToWait, rpctypes.ErrGRPCRequestTooManyRequests},
 			{"busy", "ann", renew, maxRequestsToWait, started},
-			{"busy", "bob", put, maxRequestsToWait, started},
+			{"busy", "bob", put, maxRequestsToWait, rpctypes.ErrGRPCTimeout},
 			{"quiet", "ann", put, maxRequestsToWait, started},
 		} {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
@@ -66,4 +69,21 @@ func TestOnlyTheBusyTenantWaitsForItsShare(t *testing.T) {
 			cancel()
 		}
 	})
+}
+
+func TestRequestsAreChargedToTheKeyspacesOwnUser(t *testing.T) {
+	t.Parallel()
+	s := serve(t, newMemory())
+	addUsers(t, s)
+	root, ann := enableAuth(t, s)
+	for want, ctx := range map[string]context.Context{"etcd:root": root, "etcd:ann": ann, "": t.Context()} {
+		head := kv.KeyspaceHead(DefaultKeyspace)
+		r := statusQuery(head)
+		if _, err := s.send(ctx, head, r); err != nil {
+			t.Fatal(err)
+		}
+		if got := s.tenantOf(ctx, head, r).User; got != want || string(r.User()) != want {
+			t.Errorf("charged to %q here and to %q at the leader, want %q", got, r.User(), want)
+		}
+	}
 }

@@ -63,3 +63,20 @@ func IsKeyspaceHead(key []byte) bool {
 	_, row, ok := CutKeyspaceKey(key)
 	return ok && len(row) == 0
 }
+
+// SetUser names the user for whom a node forwards a procedure or query. The leader uses the name
+// only for scheduling. It is sent as Expected, which older nodes ignore for these verbs; they would
+// reject a new field.
+func (r *Request) SetUser(name string) {
+	if name != "" && (r.Verb == VerbRun || r.Verb == VerbAsk) {
+		r.Expected = []byte(name)
+	}
+}
+
+// User returns the name from SetUser, or nil.
+func (r *Request) User() []byte {
+	if r.Verb == VerbRun || r.Verb == VerbAsk {
+		return r.Expected
+	}
+	return nil
+}

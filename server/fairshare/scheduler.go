@@ -3,7 +3,6 @@ package fairshare
 import (
 	"context"
 	"math"
-	"slices"
 	"sync"
 	"time"
 
@@ -31,23 +30,6 @@ const (
 	maxShares = 4096
 )
 
-// Tenant identifies who is charged for a request.
-type Tenant struct {
-	Keyspace string // empty for the native protocol
-	User     string // empty without authentication
-	Stream   uint64 // distinguishes native clients that have no user
-	// Forwarded marks a keyspace's requests that arrive through other nodes. Their user is unknown.
-	Forwarded bool
-	// KeepAlive selects the tenant's second quantum, so that its lease renewals do not wait behind
-	// its other requests.
-	KeepAlive bool
-}
-
-// mayBe reports whether two requests may be those of one tenant.
-func (t Tenant) mayBe(other Tenant) bool {
-	return t == other || (t.Forwarded || other.Forwarded) && t.Keyspace == other.Keyspace
-}
-
 // Scheduler decides when the requests of a node's tenants start. It is safe for concurrent use. A
 // nil Scheduler starts every request at once.
 type Scheduler struct {
@@ -59,20 +41,8 @@ type Scheduler struct {
 	lastUntil   time.Duration // until when last is active
 	sharedUntil time.Duration // until when another tenant is active
 	quantum     int
-	shares      map[Tenant]*share // tenants that started a request in this round
+	shares      map[Tenant]*share // those in use in this round, by Tenant.owner
 	waiting     int               // waiters in all shares
-}
-
-// share is a tenant's state in the current round. If it has waiters, its quantum is used up.
-type share struct {
-	used    int
-	waiters []*waiter // oldest first
-}
-
-// waiter is a call of Wait.
-type waiter struct {
-	want, granted int
-	ready         chan struct{} // closed when granted is set
 }
 
 // New returns a scheduler that reads a monotonic clock. The caller must call Run.
@@ -94,22 +64,20 @@ func (s *Scheduler) Take(t Tenant, n int) int {
 }
 
 func (s *Scheduler) take(t Tenant, n int, now time.Duration) int {
-	sender := t
-	sender.KeepAlive = false
-	if !sender.mayBe(s.last) {
+	if !t.mayBe(s.last) {
 		s.sharedUntil = max(s.sharedUntil, s.lastUntil)
 	}
-	if !sender.Forwarded || sender.Keyspace != s.last.Keyspace { // keep a known user
-		s.last = sender
+	if !t.anyUser() || t.Keyspace != s.last.Keyspace { // keep a known user
+		s.last = t
 	}
 	s.lastUntil = now + activeFor
 	if now >= s.sharedUntil {
 		return n
 	}
-	sh := s.shares[t]
+	sh := s.shares[t.owner()]
 	if sh == nil {
 		sh = &share{}
-		if s.shares[t] = sh; len(s.shares) >= maxShares {
+		if s.shares[t.owner()] = sh; len(s.shares) >= maxShares {
 			s.wake.Give()
 		}
 	}
@@ -153,8 +121,7 @@ func (s *Scheduler) enqueue(t Tenant, n int) (granted int, w *waiter) {
 		return granted, nil
 	}
 	w = &waiter{want: n, ready: make(chan struct{})}
-	sh := s.shares[t]
-	sh.waiters = append(sh.waiters, w)
+	s.shares[t.owner()].push(t.User, w)
 	if s.waiting++; s.waiting == 1 {
 		s.wake.Give()
 	}
@@ -166,11 +133,20 @@ func (s *Scheduler) cancel(t Tenant, w *waiter) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if w.granted == 0 {
-		sh := s.shares[t]
-		i := slices.Index(sh.waiters, w)
-		sh.waiters = slices.Delete(sh.waiters, i, i+1)
+		s.shares[t.owner()].remove(t.User, w)
 		s.waiting--
 	}
+}
+
+// Waiting reports whether any of a tenant's requests wait.
+func (s *Scheduler) Waiting(t Tenant) bool {
+	if s == nil {
+		return false
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	sh := s.shares[t.owner()]
+	return sh != nil && sh.byUser[t.User] != nil
 }
 
 // Leave ends a tenant's activity at once. A command that has just exited then does not delay the
@@ -230,10 +206,10 @@ func (s *Scheduler) nextRound(began time.Duration) {
 	for t, sh := range s.shares {
 		switch {
 		case now >= s.sharedUntil: // the tenant is alone
-			s.grant(sh, math.MaxInt)
+			s.waiting -= sh.grant(math.MaxInt)
 			delete(s.shares, t)
-		case len(sh.waiters) > 0:
-			sh.used = s.grant(sh, s.quantumOf(t))
+		case len(sh.queues) > 0:
+			s.waiting -= sh.grant(s.quantumOf(t))
 		default:
 			delete(s.shares, t)
 		}
@@ -241,16 +217,4 @@ func (s *Scheduler) nextRound(began time.Duration) {
 	if s.waiting > 0 {
 		s.wake.Give()
 	}
-}
-
-// grant lets up to limit of a share's waiting requests start, and returns how many.
-func (s *Scheduler) grant(sh *share, limit int) (total int) {
-	for ; len(sh.waiters) > 0 && total < limit; s.waiting-- {
-		w := sh.waiters[0]
-		sh.waiters[0], sh.waiters = nil, sh.waiters[1:]
-		w.granted = min(w.want, limit-total)
-		total += w.granted
-		close(w.ready)
-	}
-	return total
 }

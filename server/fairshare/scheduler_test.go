@@ -5,6 +5,7 @@ import (
 	"errors"
 	"runtime"
 	"slices"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -126,6 +127,7 @@ func TestEveryOtherTenantEndsTheBypass(t *testing.T) {
 		for _, other := range []func(){
 			func() { r.Take(quiet, 1) },
 			func() { r.Take(Tenant{Keyspace: "busy", User: "ann"}, 1) },
+			func() { r.Take(Tenant{Keyspace: "busy", User: "ann", Forwarded: true}, 1) },
 			func() { r.Take(Tenant{Stream: 1}, 1) },
 			func() { r.Take(Tenant{Keyspace: "quiet", Forwarded: true}, 1) },
 		} {
@@ -145,7 +147,6 @@ func TestQuietTenantsAndKeepAlivesOvertakeABacklog(t *testing.T) {
 		r.send(r.t.Context(), busy, 0, 10*minQuantum)
 		for i := range 3 {
 			r.expectTake(quiet, 1, 1)
-			r.expectTake(Tenant{Keyspace: "busy", User: "ann"}, 1, 1)
 			r.expectTake(Tenant{Keyspace: "busy", KeepAlive: true}, 1000, keepAliveFactor*minQuantum)
 			r.expectTake(busy, 1, 0)
 			r.expectRound(slow, span(i*minQuantum, minQuantum))
@@ -163,6 +164,33 @@ func TestBusyTenantsGetEqualSharesWhateverTheirBacklog(t *testing.T) {
 		r.expectRound(slow, span(0, minQuantum), span(1000, minQuantum))
 		r.expectRound(slow, span(minQuantum, minQuantum), span(1000+minQuantum, 3))
 		r.expectTake(quiet, minQuantum, minQuantum-3)
+	})
+}
+
+func TestUsersOfAKeyspaceTakeTurns(t *testing.T) {
+	withRig(t, func(r *rig) {
+		const half = minQuantum / 2
+		r.saturate()
+		r.send(r.t.Context(), busy, 0, 10*minQuantum)
+		r.send(r.t.Context(), Tenant{Keyspace: "busy", User: "ann"}, 1000, half+1)
+		r.expectRound(slow, span(0, half), span(1000, half))
+		r.expectRound(slow, span(half, minQuantum-1), span(1000+half, 1))
+	})
+}
+
+func TestAKeyspaceGainsNothingByAddingUsers(t *testing.T) {
+	withRig(t, func(r *rig) {
+		const users = 2 * minQuantum
+		r.saturate()
+		for id := range 2 * users {
+			r.send(r.t.Context(), Tenant{Keyspace: "busy", User: strconv.Itoa(id % users)}, id, 1)
+		}
+		for i := range 4 {
+			r.expectRound(slow, span(i*minQuantum, minQuantum))
+		}
+		if r.waiting != 0 {
+			r.t.Errorf("%d waiters remain", r.waiting)
+		}
 	})
 }
 

@@ -12,7 +12,7 @@ import (
 
 // backlog holds the requests of a stream that wait for their tenant's share. They count against the
 // stream's limits. The reader does not wait with them, so it still sees pings, urgent requests, and
-// those that a node forwards for other keyspaces.
+// those that a node forwards for other tenants.
 type backlog struct {
 	// tenant is the client's. For a node, it is that of the last forwarded request. It is owned by
 	// the reader.
@@ -47,15 +47,16 @@ func (c *stream) start(batch []ranges.Call) {
 	}
 	now := batch[:0]
 	for len(batch) > 0 {
-		name, n := keyspaceOf(batch[0]), 1
-		for n < len(batch) && bytes.Equal(keyspaceOf(batch[n]), name) {
+		name, user, n := keyspaceOf(batch[0]), batch[0].Request.User(), 1
+		for n < len(batch) && bytes.Equal(keyspaceOf(batch[n]), name) &&
+			bytes.Equal(batch[n].Request.User(), user) {
 			n++
 		}
 		if name == nil { // the node's own requests
 			now = append(now, batch[:n]...)
 		} else {
-			if string(name) != c.backlog.tenant.Keyspace {
-				c.backlog.tenant = fairshare.Tenant{Keyspace: string(name), Forwarded: true}
+			if t := &c.backlog.tenant; string(name) != t.Keyspace || string(user) != t.User {
+				*t = fairshare.Tenant{Keyspace: string(name), User: string(user), Forwarded: true}
 			}
 			now = c.holdBack(now, batch[:n])
 		}

@@ -118,3 +118,24 @@ func TestAForwardedBacklogDelaysNoOtherKeyspace(t *testing.T) {
 		return len(started) == 601
 	})
 }
+
+func TestForwardedRequestsWaitByUser(t *testing.T) {
+	t.Parallel()
+	c, table, _ := scheduledStream(t)
+	c.node = true
+	asks := func(user string, n int) []kv.Request {
+		r := kv.Request{ID: 1, Verb: kv.VerbAsk, Key: kv.KeyspaceHead("shared")}
+		r.SetUser(user)
+		return slices.Repeat([]kv.Request{r}, n)
+	}
+	submitFrame(t, c, slices.Concat(asks("ann", 1), asks("bob", 500), asks("ann", 1))...)
+	started := len(arrivedIDs(table))
+	c.backlog.mu.Lock()
+	defer c.backlog.mu.Unlock()
+	for user, want := range map[string]int{"ann": 1, "bob": 501 - started} {
+		tenant := fairshare.Tenant{Keyspace: "shared", User: user, Forwarded: true}
+		if got := len(c.backlog.calls[tenant]); got != want {
+			t.Errorf("%d requests of %s wait, want %d", got, user, want)
+		}
+	}
+}
