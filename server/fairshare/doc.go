@@ -15,10 +15,11 @@
 // start equal numbers of requests. The quantum grows while rounds are shorter than targetRound, and
 // shrinks otherwise. A tenant bypasses all this if no other has sent a request within activeFor.
 //
-// A request is scheduled by user on the node that receives it from the client. If that node
-// forwards it, the leader schedules it again by keyspace, because the first node may have cores to
-// spare while the leader has none. Requests that nodes send for themselves outside keyspaces never
-// wait.
+// The users of a keyspace share its quantum, and their waiting requests take turns (share.go).
+//
+// A request is scheduled on the node that receives it from the client. If that node forwards it,
+// the leader schedules it again, because the first node may have cores to spare while the leader
+// has none. Requests that nodes send for themselves outside keyspaces never wait.
 //
 // # Safety
 //
@@ -27,7 +28,8 @@
 // runtime performs about every 10 ms even if no core is idle. No request therefore waits for the
 // completion of another. Nodes that forward to each other cannot deadlock, and a request that is
 // blocked on a lock, a watch, a slow disk or a missing leader delays nobody here. A request with n
-// of its tenant's requests ahead of it starts within 1 + n/minQuantum rounds.
+// of its tenant's requests ahead of it starts within 1 + u(n+1)/minQuantum rounds, if u users of
+// its keyspace wait.
 //
 // # Rejected alternatives
 //
@@ -36,4 +38,8 @@
 //     affect local reads, which finish without blocking.
 //   - A smaller quantum: each round costs a log entry and a sync, so throughput falls further.
 //   - Fair queues in the Raft workers: that is not where the time goes.
+//   - Delaying a round while a quiet tenant's request is in flight. At best it about halves the
+//     tail, and it makes rounds depend on disks and on other nodes.
+//   - Pacing rounds to stay below a cgroup's CPU quota. It avoids most throttling, but busy tenants
+//     lose their batching, and with it about half of their throughput.
 package fairshare
