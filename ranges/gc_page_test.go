@@ -231,26 +231,3 @@ func TestProceduresDoNotWaitForGCOfOverwrites(t *testing.T) {
 	}
 	s.check()
 }
-
-// A retry's response is rebuilt from history, which GC may remove while the job waits.
-func TestReplayOfACollectedProcedureHasUnknownOutcome(t *testing.T) {
-	t.Parallel()
-	s := newSpace(t, nil)
-	n, last := s.leader(s.id), int64(0)
-	n.do(s.request(put("k", "before")))
-	retried := s.request(put("k", "retried"))
-	n.do(retried)
-	n.holdJobs = true
-	retry := n.start(retried)
-	s.runUntilIdle()
-	replay := n.jobs
-	n.jobs, n.holdJobs = nil, false
-	for range 3 {
-		last = revision(t, n.do(s.request(put("k", "after"))))
-	}
-	must(t, s.run(&pb.CompactionRequest{Revision: last}, &pb.CompactionResponse{}))
-	s.maintain(2)
-	n.jobs = append(n.jobs, replay...)
-	s.runUntilIdle()
-	wantCode(t, retry.resp, kv.CodeUnknownOutcome)
-}

@@ -391,45 +391,6 @@ func (a *pendingReply) Granted() {
 
 func (a *pendingReply) Aborted() { a.x.w.Aborted() }
 
-// replay answers a retry of a procedure that was applied at the given timestamp, by running it
-// again on the rows as they were then.
-func (x *procedureRun) replay(at hlc.Timestamp) {
-	w, r := x.w, x.w.r
-	r.latches.Release(&w.hold)
-	w.releaseQuota() // must happen here, since the Raft worker owns the admission queues
-	r.table.cfg.Execute(func() {
-		it, err := r.openKeyspace(w.req.Key)
-		if err != nil {
-			w.answer(internalError(err))
-			return
-		}
-		// Check only now, because garbage collection or a removal may have preceded the iterator.
-		if now, there := r.afterOpen(); !there || at <= now.threshold {
-			_ = it.Close() // nothing was read
-			resp := &kv.Response{
-				Code:    kv.CodeUnknownOutcome,
-				Message: "the request was applied, but its response cannot be rebuilt because that history has been compacted",
-			}
-			if !there {
-				resp = r.notLeader(true)
-			}
-			w.answer(resp)
-			return
-		}
-		p := &history{r: r, it: it, now: at}
-		result := func() procedure.Result {
-			defer invariant.Rescue(r.table.onPanic(&p.err))
-			return x.proc.Run(p.At(at - 1))
-		}()
-		if err := errors.Join(p.err, it.Close()); err != nil {
-			w.answer(internalError(err))
-			return
-		}
-		resp := responseOf(&result, at)
-		w.answer(&resp)
-	})
-}
-
 // responseOf builds a procedure's response. A Count of 1 means that more work remains.
 func responseOf(result *procedure.Result, at hlc.Timestamp) kv.Response {
 	resp := kv.Response{Timestamp: at, Value: result.Answer}

@@ -82,7 +82,7 @@ type history struct {
 	now  hlc.Timestamp
 	err  error
 
-	collected hlc.Timestamp // 0 for a procedure, which sees every earlier compaction
+	collected hlc.Timestamp // 0 in a procedure's first run, which sees every compaction
 
 	leader *Replica // the leader (in term) that serves the query, or nil
 	term   ids.Term
