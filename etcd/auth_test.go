@@ -7,9 +7,11 @@ import (
 	"crypto/x509/pkix"
 	"errors"
 	"net"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/authpb"
@@ -24,6 +26,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/certs"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
@@ -290,4 +293,32 @@ func TestFailedLoginsAreLimited(t *testing.T) {
 	if p.waiting != 0 || len(p.sources) != 0 {
 		t.Errorf("%d calls of %d sources are still counted", p.waiting, len(p.sources))
 	}
+}
+
+// mixedBackend is a cluster with an older node, in which changes wait for the cluster version.
+type mixedBackend struct{ Backend }
+
+func (mixedBackend) Members() []Member { return []Member{{Name: "n1"}, {Name: "n2", LacksAuth: true}} }
+
+func (mixedBackend) Do(ctx context.Context, r *kv.Request) (*kv.Response, error) {
+	if r.Verb != kv.VerbRun {
+		return &kv.Response{Code: kv.CodeNotFound}, nil
+	}
+	<-ctx.Done()
+	return nil, ctx.Err()
+}
+
+func TestAnAuthChangeNamesTheNodeToUpgrade(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := New(Config{Backend: mixedBackend{}})
+		s.ctx = t.Context()
+		t.Cleanup(s.running.Wait)
+		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second) // as in etcdctl
+		defer cancel()
+		_, err := s.RoleAdd(ctx, &pb.AuthRoleAddRequest{Name: "reader"})
+		if ctx.Err() != nil || !strings.Contains(status.Convert(err).Message(), "n2 runs an older release") {
+			t.Errorf("got %v, and the client's context has %v", err, ctx.Err())
+		}
+	})
 }
