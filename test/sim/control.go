@@ -69,6 +69,9 @@ func (n *node) join(from *node, reply func(func())) {
 		}
 		return
 	}
+	if from.store == nil { // the sender has crashed, and its request counts as lost
+		return
+	}
 	d := from.descriptor()
 	d.NodeId = 0
 	request := &adminpb.JoinRequest{Node: d}
