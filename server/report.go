@@ -62,6 +62,8 @@ type reporter struct {
 	commanded time.Time     // when the latest command arrived
 	protected hlc.Timestamp // oldest protected timestamp, from the driver
 	search    search
+
+	holdsHistory bool // for a backup, as last logged
 }
 
 func newReporter(n *node) *reporter {
@@ -251,6 +253,10 @@ func (r *reporter) round(ctx context.Context) error {
 	r.n.table.Protect(r.protected)
 	if reply.BackupCheckpoint != nil {
 		r.n.table.ProtectBackups(hlc.Timestamp(reply.GetBackupCheckpoint()))
+		if holds := reply.GetBackupCheckpoint() != 0; holds != r.holdsHistory {
+			r.holdsHistory = holds
+			r.n.cfg.Logger.Info("history for backups", "held", holds)
+		}
 	}
 	r.n.updateRegistry(reply.GetNodes(), reply.GetSystemRange())
 	r.n.ApplyAccess(reply.GetAccess())

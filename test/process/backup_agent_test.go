@@ -77,6 +77,15 @@ func (b *backedUp) startAgent(flags ...string) *process {
 	return a
 }
 
+// awaitHold waits until the cluster's first backup is restorable, and all nodes hold history for it.
+// A keyspace that is compacted or removed before then would leave a gap in the backup.
+func (c *cluster) awaitHold(agent *process) {
+	agent.AwaitLog(baseVerified, wait.Timeout)
+	for _, n := range c.Nodes {
+		n.AwaitLog(`msg="history for backups" held=true`, wait.Timeout)
+	}
+}
+
 func (b *backedUp) stopAgent(a *process) {
 	b.T.Helper()
 	if err := a.Stop(); err != nil {
@@ -241,7 +250,7 @@ func TestTheLogHoldsEveryKindOfRow(t *testing.T) {
 	c.StartAll()
 	b := withBackup(c, env...)
 	a := b.startAgent()
-	a.AwaitLog(baseVerified, wait.Timeout)
+	c.awaitHold(a)
 	for _, line := range []string{
 		"access grant ann read --all", "etcd create one --replicas 1", "etcd create two", "etcd rm two",
 		"put a 1", "put b 2", "del a", "ranges split --at b",
