@@ -83,7 +83,7 @@ func launch(t *testing.T, cfg Config, prepare ...func(*Server)) *testNode {
 	}()
 	t.Cleanup(func() {
 		if n := s.node.Load(); n != nil && ctx.Err() == nil && !n.isDecommissioned() {
-			s.cfg.DrainTimeout = time.Millisecond // the whole cluster is about to stop
+			s.skipHandover.Store(true) // the whole cluster is about to stop
 		}
 		r.end()
 		if isClosed(r.ready) && r.err != nil && !errors.Is(r.err, ErrDiverged) {

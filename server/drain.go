@@ -55,7 +55,8 @@ func (n *node) drain(ctx context.Context) {
 	defer cancel()
 	_, led := n.table.Counts()
 	left := 0
-	if len(n.registry.List()) > 1 { // a single node has no peer to transfer leaders to
+	// a single node has no peer to transfer leaders to
+	if len(n.registry.List()) > 1 && !n.s.skipHandover.Load() {
 		left = handOver(handing, n.table.NewHandover())
 	}
 	if left > 0 {

@@ -28,7 +28,7 @@ import (
 
 // Server owns a node's ports and store. The node gets its identity in Run.
 type Server struct {
-	cfg         Config
+	cfg         Config // immutable once Run is called
 	began       time.Time
 	store       *store.Store
 	connections int // connection limit of the gRPC port
@@ -49,6 +49,9 @@ type Server struct {
 	keyspaceStates keyspaceStates
 
 	stopStarting func() // ends serveStarting; nil before that is called
+
+	// skipHandover makes a drain keep its leaders. Tests set it before they stop a whole cluster.
+	skipHandover atomic.Bool
 }
 
 // New validates the configuration, and opens the ports and then the store. Errors are single lines
