@@ -144,6 +144,7 @@ func against(b *bench) {
 			for _, rate := range []int{0, b.rate} {
 				c := compare(b.pairs, stores, func(s *store, m series) {
 					s.measure(m, load, d, "--clients", clients, "--rate", fmt.Sprint(rate))
+					s.awaitIdle() // so that its compactions do not slow down the other build
 				})
 				offered := clients + " clients"
 				if rate > 0 {
