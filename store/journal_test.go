@@ -407,11 +407,30 @@ func wantIntact(t *testing.T, s *Store, r ids.RangeID, synced uint64) {
 	}
 }
 
+// concurrentCrashFS can be cloned while snapshots are being ingested. MemFS.Link takes the read
+// lock twice (Pebble v2.1.7), and deadlocks if CrashClone requests the write lock in between.
+type concurrentCrashFS struct {
+	*vfs.MemFS
+	mu sync.Mutex
+}
+
+func (c *concurrentCrashFS) Link(oldname, newname string) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.MemFS.Link(oldname, newname)
+}
+
+func (c *concurrentCrashFS) CrashClone(cfg vfs.CrashCloneCfg) *vfs.MemFS {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.MemFS.CrashClone(cfg)
+}
+
 // Groups on many goroutines, flushes, ingests and the deletion of segments share one journal.
 func TestPowerCutDuringConcurrentWritesLeavesEveryGroupIntact(t *testing.T) {
 	t.Parallel()
 	const groups, steps = 6, 400
-	mem := vfs.NewCrashableMem()
+	mem := &concurrentCrashFS{MemFS: vfs.NewCrashableMem()}
 	o := testOptions(mem)
 	o.SnapshotInMemoryBytes, o.EntryCacheBytes = 1000, 100<<10
 	s := mustOpen(t, o)
