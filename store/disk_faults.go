@@ -273,11 +273,16 @@ func outOfFiles(err error) bool {
 // Create creates a file. If it is a table and a flush or compaction has just failed, Create pauses
 // first to delay the retry.
 func (e engineFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
-	if strings.HasSuffix(name, tableSuffix) {
+	isTable := strings.HasSuffix(name, tableSuffix)
+	if isTable {
 		e.s.backOff()
 	}
 	f, err := e.FS.Create(name, c)
-	if err == nil && strings.HasPrefix(e.PathBase(name), manifestPrefix) {
+	switch {
+	case err != nil:
+	case isTable:
+		f = newBufferedTable(f)
+	case strings.HasPrefix(e.PathBase(name), manifestPrefix):
 		f = &manifestFile{File: f, s: e.s, written: manifestSize{path: name}}
 	}
 	return f, err

@@ -218,7 +218,7 @@ func (t *tableWriter) begin() error {
 		return err
 	}
 	t.paths = append(t.paths, path)
-	t.w = sstable.NewWriter(objstorageprovider.NewFileWritable(f),
+	t.w = sstable.NewWriter(objstorageprovider.NewFileWritable(newBufferedTable(f)),
 		t.s.options.MakeWriterOptions(0, t.s.db.TableFormat()))
 	t.bytes = 0
 	return nil
