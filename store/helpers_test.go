@@ -7,6 +7,7 @@ import (
 	"io"
 	"log/slog"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -168,4 +169,23 @@ func content(t tester, s *Store) string {
 	}
 	must(t, it.Error())
 	return out.String()
+}
+
+// concurrentCrashFS can be cloned while snapshots are being ingested. MemFS.Link takes the read
+// lock twice (Pebble v2.1.7), and deadlocks if CrashClone requests the write lock in between.
+type concurrentCrashFS struct {
+	*vfs.MemFS
+	mu sync.Mutex
+}
+
+func (c *concurrentCrashFS) Link(oldname, newname string) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.MemFS.Link(oldname, newname)
+}
+
+func (c *concurrentCrashFS) CrashClone(cfg vfs.CrashCloneCfg) *vfs.MemFS {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.MemFS.CrashClone(cfg)
 }

@@ -233,7 +233,8 @@ type powerCut struct {
 }
 
 // live runs a store and captures power-cut images at many of its writes.
-func (j *journalScenario) live(mem *vfs.MemFS, seed uint64) (cuts []powerCut) {
+func (j *journalScenario) live(disk *vfs.MemFS, seed uint64) (cuts []powerCut) {
+	mem := &concurrentCrashFS{MemFS: disk}
 	var mu sync.Mutex
 	begun := false
 	keep := rand.New(rand.NewPCG(seed, 6))
@@ -405,25 +406,6 @@ func wantIntact(t *testing.T, s *Store, r ids.RangeID, synced uint64) {
 	if got, _, _ := strings.Cut(string(value), " "); applied > 0 && got != fmt.Sprint(applied) {
 		t.Errorf("%v has applied %d, and its state is %q", r, applied, got)
 	}
-}
-
-// concurrentCrashFS can be cloned while snapshots are being ingested. MemFS.Link takes the read
-// lock twice (Pebble v2.1.7), and deadlocks if CrashClone requests the write lock in between.
-type concurrentCrashFS struct {
-	*vfs.MemFS
-	mu sync.Mutex
-}
-
-func (c *concurrentCrashFS) Link(oldname, newname string) error {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.MemFS.Link(oldname, newname)
-}
-
-func (c *concurrentCrashFS) CrashClone(cfg vfs.CrashCloneCfg) *vfs.MemFS {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.MemFS.CrashClone(cfg)
 }
 
 // Groups on many goroutines, flushes, ingests and the deletion of segments share one journal.

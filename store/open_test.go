@@ -88,7 +88,7 @@ func TestUnreadableDirectoryIsNamed(t *testing.T) {
 // without Options.Create and reinitializes with it.
 func TestInterruptedCreationRestarts(t *testing.T) {
 	t.Parallel()
-	mem := vfs.NewCrashableMem()
+	mem := &concurrentCrashFS{MemFS: vfs.NewCrashableMem()}
 	clones := []*vfs.MemFS{}
 	o := testOptions(errorfs.Wrap(mem, cloneAt(mem, &clones, 7)))
 	must(t, mustOpen(t, o).Close())
@@ -112,7 +112,7 @@ func TestInterruptedCreationRestarts(t *testing.T) {
 }
 
 // cloneAt captures a power-cut image of the disk before every nth write operation.
-func cloneAt(mem *vfs.MemFS, clones *[]*vfs.MemFS, n int) errorfs.Injector {
+func cloneAt(mem *concurrentCrashFS, clones *[]*vfs.MemFS, n int) errorfs.Injector {
 	ops := 0
 	var mu sync.Mutex
 	return errorfs.InjectorFunc(func(op errorfs.Op) error {

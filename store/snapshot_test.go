@@ -195,7 +195,7 @@ func TestCrashDuringInstallLeavesOldOrNew(t *testing.T) {
 				t.Parallel()
 				from := openTest(t)
 				fill(t, from, descriptor(2, "\x20c", "\x20d"), 300, strings.Repeat("n", 300))
-				mem := vfs.NewCrashableMem()
+				mem := &concurrentCrashFS{MemFS: vfs.NewCrashableMem()}
 				var clones []*vfs.MemFS
 				inject := cloneAt(mem, &clones, 1)
 				var recording atomic.Bool
@@ -545,7 +545,7 @@ func TestCrashWhileASnapshotSubsumesLeavesOldOrNew(t *testing.T) {
 			t.Parallel()
 			from := openTest(t)
 			fill(t, from, descriptor(2, "\x20c", "\x20ee"), 300, strings.Repeat("n", 300))
-			mem := vfs.NewCrashableMem()
+			mem := &concurrentCrashFS{MemFS: vfs.NewCrashableMem()}
 			var clones []*vfs.MemFS
 			inject := cloneAt(mem, &clones, 1)
 			var recording atomic.Bool
