@@ -88,6 +88,9 @@ func (c Config) directory() store.Directory {
 	return store.Directory{FS: vfs.Default, Path: c.Data}
 }
 
+// StoredBytes returns the size of the store in the data directory, or 0 if there is none.
+func (c Config) StoredBytes() int64 { return c.directory().Size() }
+
 func (s *Server) newRepairAttempt(cause string) (*repair.Attempt, error) {
 	return repair.NewAttempt(repair.Config{
 		Dir: s.cfg.directory(), Address: s.advertise, Join: s.otherSeeds(),

@@ -79,6 +79,20 @@ func (d Directory) ReplaceFile(name string, data []byte) error {
 	return syncDir(d.FS, d.Path)
 }
 
+// Size returns the total size of the engine's and the journal's files. It skips those that it
+// cannot examine: the store may not exist yet, or may be running and delete files.
+func (d Directory) Size() (bytes int64) {
+	for _, dir := range []string{d.path(engineDir), d.path(journalDir)} {
+		names, _ := d.FS.List(dir)
+		for _, name := range names {
+			if info, err := d.FS.Stat(d.FS.PathJoin(dir, name)); err == nil {
+				bytes += info.Size()
+			}
+		}
+	}
+	return bytes
+}
+
 // CheckSetAside returns an error unless the store's files can be set aside, and the disk has room
 // for a second store of the same size above the reserve.
 //
@@ -89,7 +103,6 @@ func (d Directory) CheckSetAside(reserve int64) error {
 	if err != nil {
 		return err
 	}
-	need := 2 * max(reserve, 0)
 	for _, dir := range []string{d.path(engineDir), d.path(journalDir)} {
 		names, err := d.FS.List(dir)
 		if errors.Is(err, fs.ErrNotExist) || err == nil && len(names) == 0 {
@@ -102,13 +115,8 @@ func (d Directory) CheckSetAside(reserve int64) error {
 			isLink(dir) {
 			return fmt.Errorf("%s is a link or a mount point, and cannot be moved", dir)
 		}
-		for _, name := range names {
-			// a running store may have deleted the file since the listing
-			if info, err := d.FS.Stat(d.FS.PathJoin(dir, name)); err == nil {
-				need += info.Size()
-			}
-		}
 	}
+	need := d.Size() + 2*max(reserve, 0)
 	disk, err := d.FS.GetDiskUsage(d.Path)
 	if errors.Is(err, vfs.ErrUnsupported) {
 		return nil

@@ -7,3 +7,6 @@ type Advisor struct{}
 
 // Advise does nothing.
 func (a *Advisor) Advise() {}
+
+// Reserve does nothing.
+func Reserve(int64) {}

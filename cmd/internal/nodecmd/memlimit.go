@@ -163,6 +163,18 @@ func applyMemoryLimit(limit int64) (soft int64) {
 	return soft
 }
 
+// expectedHeap estimates how far the heap grows in the first minutes, given the size of the store
+// and the soft limit (0 for none). The block cache fills with the stored data, and the heap grows
+// to twice its live size.
+func expectedHeap(c *server.Config, stored, soft int64) int64 {
+	const withoutData = 1 << 30 // memtables, requests and the other caches
+	heap := withoutData + 2*min(stored, c.CacheBytes)
+	if soft > 0 {
+		heap = min(heap, soft-soft/4)
+	}
+	return heap
+}
+
 // sizeText formats a size, rounded down to whole MiB.
 func sizeText(n int64) string {
 	if n == 0 {

@@ -117,3 +117,20 @@ func TestCachesFitTheMemoryUnlessTheirSizeIsGiven(t *testing.T) {
 		t.Errorf("explicit cache sizes changed to %d and %d", c.CacheBytes, c.RowCacheBytes)
 	}
 }
+
+// A heap that is mapped beyond the soft limit would lose its huge pages.
+func TestExpectedHeapFollowsTheDataAndStaysBelowTheLimit(t *testing.T) {
+	t.Parallel()
+	const gib = 1 << 30
+	for _, c := range []struct{ stored, cache, soft, want int64 }{
+		{stored: 0, cache: 16 * gib, soft: 56 * gib, want: gib},
+		{stored: 3 * gib, cache: 16 * gib, soft: 56 * gib, want: 7 * gib},
+		{stored: 900 * gib, cache: 16 * gib, soft: 56 * gib, want: 33 * gib},
+		{stored: 900 * gib, cache: 16 * gib, soft: 8 * gib, want: 6 * gib},
+		{stored: 900 * gib, cache: gib, soft: 0, want: 3 * gib},
+	} {
+		if got := expectedHeap(&server.Config{CacheBytes: c.cache}, c.stored, c.soft); got != c.want {
+			t.Errorf("%+v: got %d", c, got)
+		}
+	}
+}

@@ -16,6 +16,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/flotilla-kv/flotilla/internal/defaults"
+	"github.com/flotilla-kv/flotilla/internal/hugepages"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/server"
 )
@@ -285,6 +286,7 @@ func serve(ctx context.Context, cfg server.Config, memory int64, out, stderr io.
 	}
 	cfg.Notice = func(line string) { say(stderr, line) }
 	soft := applyMemoryLimit(heapLimit(memory, &cfg, engineIsOffHeap))
+	hugepages.Reserve(expectedHeap(&cfg, cfg.StoredBytes(), soft))
 	restoreGC := lowerGCPercent()
 	cfg.Ready = func(i server.Info) {
 		restoreGC(i.Replicas)
