@@ -11,7 +11,8 @@ import (
 )
 
 // blockBytes is the size of one allocation of Reserve. The runtime clears an allocation, and so
-// makes it resident, if any part of it was used before. Small blocks limit that to the first few.
+// makes it resident, if it includes a free page that was not released. Small blocks limit that to
+// the first few.
 const blockBytes = 4 << 20
 
 // Reserve grows the heap's address space by about n bytes and requests huge pages for it. It uses
