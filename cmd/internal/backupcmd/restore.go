@@ -224,6 +224,9 @@ func (r *restorer) toCluster(ctx context.Context, b *format.Backup) (restore.Res
 func (r *restorer) toFile(
 	ctx context.Context, b *format.Backup,
 ) (result restore.Result, err error) {
+	if err := r.checkOut(b); err != nil {
+		return result, err
+	}
 	out, err := r.app.CreateFile(r.out)
 	if err != nil {
 		return result, err
@@ -250,6 +253,26 @@ func (r *restorer) toFile(
 		return err
 	})
 	return result, out.Finish(err)
+}
+
+// checkOut returns an error if writing the output file could make the backup unreadable.
+func (r *restorer) checkOut(b *format.Backup) error {
+	if r.out == "-" {
+		return nil
+	}
+	path, err := filepath.EvalSymlinks(r.out)
+	if err != nil {
+		path = r.out // a new file
+	}
+	if isInside(b.Target(), path) {
+		return cli.Usagef("--out %s is inside the backup: choose a path outside %v", r.out, b.Target())
+	}
+	out, outErr := os.Stat(path)
+	key, keyErr := os.Stat(r.target.KeyFile())
+	if outErr == nil && keyErr == nil && os.SameFile(out, key) {
+		return cli.Usagef("--out %s is the backup's key, without which nothing can be restored: choose another file", r.out)
+	}
+	return nil
 }
 
 // forTerminal escapes the control characters of a record, unless its format does that.

@@ -1,6 +1,7 @@
 package backupcmd
 
 import (
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -47,6 +48,41 @@ func TestRestoreRejectsBadFlagsFirst(t *testing.T) {
 		if code != cli.ExitUsage || !strings.Contains(stderr.String(), want) {
 			t.Errorf("%s: exit code %d, want an error with %q:\n%s", line, code, want, &stderr)
 		}
+	}
+}
+
+func TestRestoreToAFileCannotOverwriteTheBackupOrItsKey(t *testing.T) {
+	t.Parallel()
+	for name, want := range map[string]string{
+		"key":            "is the backup's key",
+		"link to key":    "is the backup's key",
+		"object":         "is inside the backup",
+		"link to object": "is inside the backup",
+		"other file":     "",
+	} {
+		o, elsewhere := newOfflineBackup(t), filepath.Join(t.TempDir(), "out")
+		out := elsewhere
+		switch strings.TrimPrefix(name, "link to ") {
+		case "key":
+			out = o.key
+		case "object":
+			out = filepath.Join(o.dir, "backup.json")
+		default:
+			o.check(os.WriteFile(out, []byte("an earlier export"), 0o600))
+		}
+		if strings.HasPrefix(name, "link") {
+			o.check(os.Symlink(out, elsewhere))
+			out = elsewhere
+		}
+		var stderr strings.Builder
+		a, root := &cli.App{Stdout: &stderr, Stderr: &stderr}, &cobra.Command{SilenceUsage: true}
+		a.Bind(root)
+		root.AddCommand(RestoreCommand(a))
+		code := a.Execute(t.Context(), root, []string{"restore", "--backup", o.dir, "--backup-key", o.key, "--out", out})
+		if want == "" && code != 0 || want != "" && code != cli.ExitUsage || !strings.Contains(stderr.String(), want) {
+			t.Errorf("%s: exit code %d, want %q:\n%s", name, code, want, &stderr)
+		}
+		o.expect(0, "verify")
 	}
 }
 
