@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
 //lint:allow init the hook keeps this entry point out of the public API
@@ -21,6 +22,12 @@ func init() {
 type connections struct{ c *Client }
 
 func (n connections) Addresses() []string { return n.c.directory.candidates() }
+
+func (n connections) Learn(node uint64, address, clientAddress string) {
+	n.c.directory.learn(&metapb.NodeDescriptor{
+		NodeId: node, Address: address, ClientAddress: clientAddress,
+	})
+}
 
 func (n connections) Call(
 	ctx context.Context, addr string, f func(context.Context, grpc.ClientConnInterface) error,

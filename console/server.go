@@ -95,6 +95,10 @@ func New(cfg Config) *Server {
 // Client returns the client through which the console reaches the cluster.
 func (s *Server) Client() *client.Client { return s.cfg.Client }
 
+// DiscoverNodes learns the addresses of all nodes, in case the endpoints fail before a browser
+// sends its first query.
+func (s *Server) DiscoverNodes(ctx context.Context) { s.observer.DiscoverNodes(ctx) }
+
 // AddPage appends a page to the navigation bar. The first page is also served at "/".
 func (s *Server) AddPage(p Page) { s.pages = append(s.pages, p) }
 

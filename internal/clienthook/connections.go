@@ -15,6 +15,10 @@ var ConnectionsOf func(client any) Connections
 type Connections interface {
 	// Addresses returns the endpoints and the known nodes' addresses, most promising first.
 	Addresses() []string
+	// Learn adds a node to those that the client tries when its endpoints fail.
+	//
+	//lint:allow bare-id this package may not import ids
+	Learn(node uint64, address, clientAddress string)
 	// Call calls f with the connection to an address. With the context that f is given, a node of
 	// another cluster refuses all calls.
 	Call(

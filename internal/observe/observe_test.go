@@ -26,6 +26,8 @@ type fakeNet struct {
 
 func (fakeNet) Addresses() []string { return []string{"hung", "good"} }
 
+func (fakeNet) Learn(uint64, string, string) {}
+
 func (fakeNet) Call(
 	ctx context.Context, addr string, f func(context.Context, grpc.ClientConnInterface) error,
 ) error {

@@ -78,6 +78,12 @@ type membership struct {
 	entry string // the address of the node that listed them; empty if it cannot forward queries
 }
 
+// DiscoverNodes gives the client the addresses of all nodes, so that it keeps working if its
+// endpoints fail. A client otherwise learns addresses only when it looks up a key.
+func (o *Observer) DiscoverNodes(ctx context.Context) {
+	_, _ = o.members(ctx) // the next query tries again, and reports the error
+}
+
 // members gets the list of nodes from the first node that answers.
 func (o *Observer) members(ctx context.Context) (membership, error) {
 	ctx, cancel := context.WithTimeout(ctx, membersTimeout)
@@ -91,6 +97,9 @@ func (o *Observer) members(ctx context.Context) (membership, error) {
 	}
 	if m.entry != "" {
 		m.entry = addr
+	}
+	for _, n := range m.nodes {
+		o.conns.Learn(n.GetNodeId(), n.GetAddress(), n.GetClientAddress())
 	}
 	o.mu.Lock()
 	defer o.mu.Unlock()

@@ -229,3 +229,24 @@ func TestLockSurvivesANodeButNotTheQuorum(t *testing.T) {
 		}
 	}
 }
+
+func TestConsoleOutlivesItsOnlyEndpoint(t *testing.T) {
+	long(t)
+	c := startCluster(t, 3)
+	only := "--endpoints=" + c.Nodes[0].Listen
+	web := startOnTerminal(t, c, t.TempDir(), "console", "--no-open", only)
+	url := web.expect("", `(http://[^/]+)/\?token=\w+\r`)
+	c.Nodes[0].Kill() // before the console has sent a query
+
+	api := signIn(t, url[1], strings.TrimSpace(url[0]))
+	for route, want := range map[string]string{
+		"/api/events": "n2 started", "/api/status": c.Nodes[1].Listen,
+	} {
+		c.poll(route, func() error {
+			if text := api(route); !strings.Contains(text, want) {
+				return fmt.Errorf("want %q in %s", want, text)
+			}
+			return nil
+		})
+	}
+}

@@ -39,6 +39,11 @@ func consoleAPI(t *testing.T, cl *client.Client) func(path string) string {
 	var serving sync.WaitGroup
 	serving.Go(func() { _ = s.Serve(t.Context(), ln) })
 	t.Cleanup(serving.Wait)
+	return signIn(t, "http://"+ln.Addr().String(), s.NewURL(ln.Addr(), "/"))
+}
+
+// signIn redeems a console's one-time URL, and returns a function that fetches one of its routes.
+func signIn(t *testing.T, origin, oneTimeURL string) func(path string) string {
 	session := ""
 	fetch := func(url string) string {
 		request, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, url, nil)
@@ -51,9 +56,9 @@ func consoleAPI(t *testing.T, cl *client.Client) func(path string) string {
 		body, _ := io.ReadAll(response.Body)
 		return string(body)
 	}
-	page := fetch(s.NewURL(ln.Addr(), "/"))
+	page := fetch(oneTimeURL)
 	session = regexp.MustCompile(`name="session" content="(\w+)"`).FindStringSubmatch(page)[1]
-	return func(path string) string { return fetch("http://" + ln.Addr().String() + path) }
+	return func(path string) string { return fetch(origin + path) }
 }
 
 // repeat calls f at an interval until the test ends.

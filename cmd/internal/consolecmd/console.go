@@ -53,6 +53,7 @@ func Command(a *cli.App) *cobra.Command {
 			s := console.New(console.Config{
 				Client: c, Endpoints: endpoints, Dial: a.ConnectTo, Timeout: a.Timeout,
 			})
+			s.DiscoverNodes(cmd.Context())
 			return flags.Serve(cmd.Context(), a, s, ln, "/")
 		},
 	}
