@@ -203,7 +203,7 @@ func commandLayers() map[string]string {
 		"cmd/internal/lockscmd":   base + " internal/browse internal/observe",
 		"cmd/internal/mangen":     base + " cmd/internal/complete cmd/internal/loadcmd cmd/internal/nodecmd cmd/internal/rootcmd",
 		"cmd/internal/observecmd": base + " internal/eventkind internal/observe",
-		"cmd/internal/shellcmd":   base + " cmd/internal/complete cmd/internal/kvcmd cmd/internal/kvfile cmd/internal/txnscript internal/endpoints",
+		"cmd/internal/shellcmd":   base + " cmd/internal/complete cmd/internal/kvcmd cmd/internal/kvfile cmd/internal/txnscript internal/endpoints internal/observe",
 		"cmd/internal/etcdcmd":    base + " cmd/internal/clustercmd backup/restore/keyspace etcd/dbfile etcd/keyspace etcd/keyspaceclient etcd/migrate internal/bytesize internal/health",
 		"cmd/internal/kvcmd":      base + " cmd/internal/etcdcmd cmd/internal/kvfile cmd/internal/txnscript internal/bulk internal/clienthook",
 		"cmd/internal/backupcmd":  base + " cmd/internal/etcdcmd cmd/internal/kvfile backup/agent backup/format backup/format/agekey backup/history backup/record backup/restore backup/target backup/target/s3 etcd/keyspace internal/bytesize",

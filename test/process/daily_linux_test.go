@@ -250,3 +250,16 @@ func TestConsoleOutlivesItsOnlyEndpoint(t *testing.T) {
 		})
 	}
 }
+
+func TestShellOutlivesItsOnlyEndpoint(t *testing.T) {
+	long(t)
+	c := startCluster(t, 3)
+	c.Flotilla("put", "key", "found")
+	sh := startOnTerminal(t, c, t.TempDir(), "shell", "--endpoints="+c.Nodes[0].Listen)
+	sh.expect("", "flotilla> ")
+	c.Nodes[0].Kill() // before the shell has looked up a key
+
+	if answer := sh.expect("get key\r", `\n([^\n]*)\r\nflotilla> `)[1]; answer != "found" {
+		t.Errorf("the shell shows %q", answer)
+	}
+}

@@ -14,6 +14,7 @@ import (
 	"github.com/peterh/liner"
 
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/observe"
 )
 
 // pendingSignals is the capacity of a signal channel. Repeated signals have the same effect as one.
@@ -109,10 +110,12 @@ func readLine(ctx context.Context, editor *liner.State, prompt string) (string, 
 
 // greet connects to the cluster. If that fails the shell still starts, and commands try again.
 func (s *shell) greet(ctx context.Context) {
-	if _, err := s.session.Client(ctx); err != nil {
+	c, err := s.session.Client(ctx)
+	if err != nil {
 		s.app.PrintError(err)
 		return
 	}
+	observe.New(c).DiscoverNodes(ctx)
 	t := s.session.Target()
 	s.app.Logf("%s", humanize.Printable(fmt.Sprintf("Connected to %s, from %s. Type help for the commands.",
 		strings.Join(t.Endpoints, ","), t.Source)))
