@@ -78,8 +78,13 @@ func TestRestoreToAFileCannotOverwriteTheBackupOrItsKey(t *testing.T) {
 		a, root := &cli.App{Stdout: &stderr, Stderr: &stderr}, &cobra.Command{SilenceUsage: true}
 		a.Bind(root)
 		root.AddCommand(RestoreCommand(a))
-		code := a.Execute(t.Context(), root, []string{"restore", "--backup", o.dir, "--backup-key", o.key, "--out", out})
-		if want == "" && code != 0 || want != "" && code != cli.ExitUsage || !strings.Contains(stderr.String(), want) {
+		args := []string{"restore", "--backup", o.dir, "--backup-key", o.key, "--out", out}
+		wantCode := cli.ExitUsage
+		if want == "" {
+			wantCode = 0
+		}
+		code := a.Execute(t.Context(), root, args)
+		if code != wantCode || !strings.Contains(stderr.String(), want) {
 			t.Errorf("%s: exit code %d, want %q:\n%s", name, code, want, &stderr)
 		}
 		o.expect(0, "verify")
