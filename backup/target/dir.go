@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 )
 
@@ -26,7 +27,7 @@ const (
 	maxDepth = 4
 )
 
-// Dir is a target in a directory. Only its owner can read the files that it creates.
+// Dir is a target in a directory. Only the directory's owner can read the files that it creates.
 type Dir struct {
 	root  string
 	mkdir sync.Mutex // held from creating a directory until its parent is synced
@@ -87,6 +88,7 @@ func (d *Dir) Put(ctx context.Context, name string, data []byte) error {
 	if err != nil {
 		return err
 	}
+	d.inheritOwner(f.Chown)
 	if _, err = f.Write(data); err == nil {
 		err = f.Sync()
 	}
@@ -118,24 +120,25 @@ func (d *Dir) prepare(name string) error {
 			return fmt.Errorf("the backup directory %s is missing or empty: check that its file system is mounted", d.root)
 		}
 	}
-	if err := makeDirs(d.path(tempDir)); err != nil {
+	if err := d.makeDirs(d.path(tempDir)); err != nil {
 		return err
 	}
-	return makeDirs(d.path(path.Dir(name)))
+	return d.makeDirs(d.path(path.Dir(name)))
 }
 
 // makeDirs is like os.MkdirAll, but makes the new directories durable.
-func makeDirs(dir string) error {
+func (d *Dir) makeDirs(dir string) error {
 	parent := filepath.Dir(dir)
 	if _, err := os.Stat(dir); !errors.Is(err, fs.ErrNotExist) || parent == dir {
 		return err
 	}
-	if err := makeDirs(parent); err != nil {
+	if err := d.makeDirs(parent); err != nil {
 		return err
 	}
 	if err := os.Mkdir(dir, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
 	}
+	d.inheritOwner(func(uid, gid int) error { return os.Lchown(dir, uid, gid) })
 	return syncDir(parent)
 }
 
@@ -144,7 +147,16 @@ func syncDir(dir string) error {
 	if err != nil {
 		return err
 	}
-	return errors.Join(f.Sync(), f.Close())
+	return errors.Join(ignoreUnsupported(f.Sync()), f.Close())
+}
+
+// ignoreUnsupported drops the error of a file system that cannot sync directories, such as some SMB
+// and FUSE mounts. Their server decides when a rename is durable.
+func ignoreUnsupported(err error) error {
+	if errors.Is(err, syscall.EINVAL) || errors.Is(err, errors.ErrUnsupported) {
+		return nil
+	}
+	return err
 }
 
 // removeStale deletes the temporary files of writers that crashed. Failures only waste space.

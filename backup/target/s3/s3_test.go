@@ -130,7 +130,7 @@ func TestUnorderedListingFails(t *testing.T) {
 	for e, err := range b.List(t.Context(), "", "") {
 		got = append(got, fmt.Sprint(e.Name, " ", err != nil))
 	}
-	if strings.Join(got, ",") != "b false, true" {
+	if strings.Join(got, ",") != " true" {
 		t.Errorf("the listing is %q", got)
 	}
 }

@@ -1,0 +1,5 @@
+//go:build !unix
+
+package target
+
+func (*Dir) inheritOwner(func(uid, gid int) error) {}

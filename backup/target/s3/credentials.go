@@ -1,0 +1,110 @@
+package s3
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os/exec"
+	"time"
+
+	"github.com/minio/minio-go/v7/pkg/credentials"
+)
+
+// findCredentials chooses the source of credentials. It runs no process and sends no request, so
+// its errors are mistakes in the settings, while a source that is down only fails an attempt.
+// It never falls back to anonymous requests, whose failure would be harder to explain.
+func findCredentials(instanceRole bool) (*credentials.Credentials, error) {
+	if instanceRole {
+		return credentials.NewIAM(""), nil
+	}
+	env := credentials.NewEnvAWS()
+	switch v, err := env.GetWithContext(nil); {
+	case err != nil:
+		return nil, err
+	case v.AccessKeyID != "" && v.SecretAccessKey != "":
+		return env, nil
+	case v.AccessKeyID != "" || v.SecretAccessKey != "":
+		return nil, errors.New("incomplete S3 credentials: set both AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
+	}
+	switch p, err := loadProfile(); {
+	case err != nil:
+		return nil, fmt.Errorf("no S3 credentials: %w", err)
+	case p.hasKeys() || p["sso_role_name"] == "" && p["credential_process"] != "":
+		return credentials.New(&profileCredentials{}), nil
+	case p["sso_role_name"] != "":
+		return credentials.NewFileAWSCredentials("", profileName()), nil
+	case p["role_arn"] != "":
+		return nil, fmt.Errorf("no S3 credentials: role_arn is not supported; use a second profile with credential_process = aws configure export-credentials --profile %s", profileName())
+	}
+	return nil, fmt.Errorf("no S3 credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, pass --s3-instance-role, or add both keys to the profile %q (AWS_PROFILE) in the shared credentials file", profileName())
+}
+
+func (p profile) hasKeys() bool {
+	return p["aws_access_key_id"] != "" && p["aws_secret_access_key"] != ""
+}
+
+const (
+	processTimeout = time.Minute
+	// refreshEvery is the time after which keys without an expiry are read again.
+	refreshEvery = 10 * time.Second
+)
+
+// profileCredentials provides the keys in a profile, or those of its credential_process. The
+// library's provider runs that without a timeout, and rejects quotes and commands without arguments.
+type profileCredentials struct{ credentials.Expiry }
+
+// Retrieve implements credentials.Provider.
+func (c *profileCredentials) Retrieve() (credentials.Value, error) {
+	p, err := loadProfile()
+	if err != nil {
+		return credentials.Value{}, err
+	}
+	v := credentials.Value{
+		AccessKeyID: p.get("aws_access_key_id"), SecretAccessKey: p.get("aws_secret_access_key"),
+		SessionToken: p.get("aws_session_token"),
+	}
+	if !p.hasKeys() {
+		if v, err = runCredentialProcess(splitWords(p["credential_process"])); err != nil {
+			return credentials.Value{}, err
+		}
+	}
+	if v.Expiration.IsZero() {
+		v.Expiration = time.Now().Add(refreshEvery) //lint:allow clock the library uses this clock
+	}
+	c.SetExpiration(v.Expiration, credentials.DefaultExpiryWindow)
+	v.SignerType = credentials.SignatureV4
+	return v, nil
+}
+
+// RetrieveWithCredContext implements credentials.Provider.
+func (c *profileCredentials) RetrieveWithCredContext(
+	*credentials.CredContext,
+) (credentials.Value, error) {
+	return c.Retrieve()
+}
+
+func runCredentialProcess(args []string) (v credentials.Value, err error) {
+	if len(args) == 0 {
+		return v, errors.New("the AWS profile has lost its keys: check the shared credentials file")
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), processTimeout)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
+	cmd.WaitDelay = time.Second // its children may keep the output open
+	out, err := cmd.Output()
+	exit, exited := errors.AsType[*exec.ExitError](err)
+	switch {
+	case ctx.Err() != nil:
+		return v, fmt.Errorf("credential_process %s did not finish within %v", args[0], processTimeout)
+	case exited:
+		return v, fmt.Errorf("credential_process %s failed with %v: %.200q", args[0], err,
+			bytes.TrimSpace(exit.Stderr))
+	case err != nil && !errors.Is(err, exec.ErrWaitDelay):
+		return v, fmt.Errorf("credential_process: %v", err)
+	case json.Unmarshal(out, &v) != nil || v.AccessKeyID == "" || v.SecretAccessKey == "":
+		return v, fmt.Errorf("credential_process %s must print JSON with AccessKeyId and SecretAccessKey", args[0])
+	}
+	return v, nil
+}
