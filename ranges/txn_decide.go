@@ -170,6 +170,10 @@ func (e *endTxn) Granted() {
 	o.Anchor, o.Identity = e.req.Ops[0].Key, e.req.Identity
 	switch {
 	case e.commits() && r.txns.locked(e.id, o.Anchor):
+		if held := r.txns.held[e.id]; held[len(held)-1].follows(e.req.Timestamp) {
+			e.end(invalid("the commit timestamp is below a lock of the transaction"))
+			return
+		}
 		o.Committed, o.At = true, e.req.Timestamp
 		for i := range e.req.Ops[1:] {
 			o.Others = append(o.Others, e.req.Ops[1+i].Key)
@@ -378,7 +382,7 @@ func (e *endTxn) resolveLock(l *locks, i int, commit bool, at hlc.Timestamp) err
 		return fmt.Errorf("end a lock: %w", err)
 	}
 	r.open.delta.Add(delta)
-	if !commit {
+	if !commit || l.follows(at) {
 		return nil
 	}
 	if l.hidden {
@@ -395,6 +399,13 @@ func (e *endTxn) resolveLock(l *locks, i int, commit bool, at hlc.Timestamp) err
 	}
 	rec := &writeResult{at: at, flight: &e.pendingWrite, found: o.found()}
 	return r.stageVersion(&e.pendingWrite, o.name, o.key, v, newest, rec)
+}
+
+// follows reports whether the locks were taken after their transaction committed at a timestamp.
+// A commit timestamp is at or above all locks that the commit relied on, so these come from a late
+// duplicate. They must write nothing: the keys may have newer versions, and reads have passed.
+func (l *locks) follows(commit hlc.Timestamp) bool {
+	return l.at() > commit && !canary.On(canary.TxnCommitsBelowLocks)
 }
 
 // timeOfHidden returns the timestamp at which to commit a lock that an earlier leader failed to

@@ -102,7 +102,10 @@ func (v *reservation) Run() {
 		v.answer(briefRefused())
 	default:
 		v.arrived = r.table.cfg.Physical.Monotonic()
-		v.makeHolds(s.desc)
+		if v.makeHolds(s.desc); len(v.holds) == 0 { // all its keys are in later ranges
+			v.answer(v.granted())
+			return
+		}
 		r.txns.reserved = append(r.txns.reserved, v)
 		r.scheduleTxnCheck()
 		for i := range v.holds {

@@ -116,7 +116,7 @@ func (l *Latches) Acquire(h *Hold, op Waiter) {
 	h.op, h.hold = op, h
 	passes := false
 	block := func(o *Hold) {
-		if !passes && (o.Exclusive || h.Exclusive) {
+		if (!passes || h.sharesReservation(o)) && (o.Exclusive || h.Exclusive) {
 			o.waiters = append(o.waiters, &h.wait)
 			h.blockers++
 		}
@@ -180,20 +180,28 @@ func (h *Hold) reservedBy(o *Hold) bool {
 	return h.Ticket != 0 && o.Reserves && o.Ticket == h.Ticket && o.blockers == 0
 }
 
+// sharesReservation reports whether o is an earlier request that uses a reservation with h's
+// ticket. h may bypass the reservation's waiters, but not o, which may be writing the same key.
+func (h *Hold) sharesReservation(o *Hold) bool {
+	return o.Ticket == h.Ticket && !o.Reserves && len(o.behind) > 0
+}
+
 // Lock is like Acquire, for a request that others may be waiting on: a lock request, or one that
 // may use a reservation. If the request would wait for another transaction, or for a request that
 // is itself waiting, Lock does nothing and returns the index of the first conflicting key.
 // Otherwise it returns -1.
 func (l *Latches) Lock(h *Hold, op Waiter) (taken int) {
-	free := true
+	free, passes := true, false
 	visit := func(o *Hold) {
+		if passes && !h.sharesReservation(o) {
+			return
+		}
 		o.contended = true
 		free = free && o.Owner == nil && !o.Reserves && !o.CrossRange && o.blockers == 0
 	}
 	for i, k := range h.Keys {
-		if l.reservation(k, h.Ticket) == nil {
-			l.overKey(k, visit)
-		}
+		passes = l.reservation(k, h.Ticket) != nil
+		l.overKey(k, visit)
 		if !free && !canary.On(canary.TxnWaitsForLocks) {
 			return i
 		}
