@@ -12,10 +12,16 @@ GO    ?= go
 BIN   := bin
 # Stamp the binaries with the commit, if this is a git checkout.
 VCS   ?= $(shell git rev-parse --verify HEAD >/dev/null 2>&1 && echo true || echo false)
-BUILD := -trimpath -buildvcs=$(VCS)
+BUILD := -buildvcs=$(VCS)
 TOOLS := -modfile=tools/tools.mod
 
 export CGO_ENABLED := 0
+# Every go command gets -trimpath, also those that tests run. It is part of the build cache's key, so
+# a command without it would compile all dependencies a second time. The compiler and linker spend
+# less time on garbage collection, and yield to running tests, which have timeouts.
+ifeq ($(findstring -trimpath,$(GOFLAGS)),)
+export GOFLAGS := '-toolexec=nice env GOGC=400' $(shell $(GO) env GOFLAGS) -trimpath
+endif
 # Property tests use the same seeds in every run; "make test-long" tries others.
 export RAPID_SEED ?= 1
 
@@ -37,7 +43,7 @@ THREADED = $(shell grep -lE 'go func|\.Go\b|newBusyNode' $(STEPPED:=/*_test.go) 
   | xargs sed -n 's/^func \(Test[A-Za-z0-9_]*\).*/\1/p' | paste -sd '|' -)
 # The race detector makes nodes about ten times slower. Tests with real nodes therefore run alone and
 # few at a time; otherwise they starve each other past the nodes' own timeouts.
-RACE = CGO_ENABLED=1 $(GO) test -vet=off -race -short -timeout 30m
+RACE = CGO_ENABLED=1 $(GO) test -vet=off -race -gcflags=all=-dwarf=false -short -timeout 30m
 
 # The simulation: the first seed, the number of seeds, and the number of additional runs with a
 # disk rollback. "make test" runs the first few of each, and "make test-all" the rest.
@@ -79,8 +85,8 @@ screenshot: build ## take the README's picture of the demo's Lab page (needs Chr
 	  -bin $(abspath $(BIN)) -readme-picture $(CURDIR)/docs/lab.png
 
 .PHONY: test
-test: ## run before each commit: static checks, unit tests, a few seeds, quick process tests
-	@$(MAKE) -j4 test-unit process-quick sim-quick static test-manual test-browser
+test: ## run before each commit: the house rules, unit tests, a few seeds, quick process tests
+	@$(MAKE) -j2 test-unit process-quick test-manual sim-quick
 
 .PHONY: test-all
 test-all: test ## all that a change must pass; CI runs this
@@ -98,15 +104,16 @@ test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (nee
 # The process tests mostly wait, and the simulator uses one core, so these two groups overlap.
 .PHONY: with-processes simulated
 simulated:
+	@$(MAKE) static cross-build
 	@$(MAKE) sim-rest
 	@$(MAKE) canary
 with-processes:
 	@$(MAKE) process-rest
 	@$(MAKE) test-kubernetes
-	@$(MAKE) cross-build test-invariants
+	@$(MAKE) test-browser test-invariants
 
 .PHONY: static
-static:
+static: ## lint, generate-check and api-check
 	@$(MAKE) lint
 	@$(MAKE) generate-check
 	@$(MAKE) api-check
@@ -114,22 +121,24 @@ static:
 .PHONY: lint
 lint: ## the house rules, go vet, staticcheck and actionlint
 	$(GO) test -count=1 ./test/lint
-	$(GO) build ./...
 	$(GO) vet ./...
 	$(GO) vet -tags canary ./...
 	$(GO) tool $(TOOLS) staticcheck ./...
 	$(GO) tool $(TOOLS) actionlint -shellcheck= -pyflakes= .github/workflows/ci.yml
 
+# Compiles without optimizing or linking.
+COMPILE = $(GO) list -export -gcflags='all=-N -l -dwarf=false'
+
 .PHONY: cross-build
-cross-build: ## check that the code for other operating systems compiles
-	GOOS=darwin GOARCH=arm64 $(GO) build ./...
-	GOOS=windows GOARCH=amd64 $(GO) build ./client/... ./cmd/flotilla
+cross-build: ## check that the code and tests for other operating systems compile
+	GOOS=darwin GOARCH=arm64 $(COMPILE) -test ./... >/dev/null
+	GOOS=windows GOARCH=amd64 $(COMPILE) ./client/... ./cmd/flotilla >/dev/null
 
 .PHONY: test-unit
 test-unit: ## unit tests, and tests with nodes in one process
 	@command -v promtool >/dev/null || echo "test-unit: SKIPPED without promtool: alert rules and dashboard queries"
 	$(GO) test -vet=off -p $(PACKAGES) -parallel $(PARALLEL) -timeout 10m \
-	  $$($(GO) list ./... | grep -Ev '$(SEPARATE)|/test/(lint|manual)$$')
+	  $$($(GO) list ./... | grep -Ev '$(SEPARATE)|/test/manual$$')
 
 .PHONY: test-manual
 test-manual: ## the commands of the README and the tutorial

@@ -1,4 +1,4 @@
-# Runs the same targets as .ci/run, as parallel jobs.
+# Runs the targets of .ci/run as parallel jobs.
 name: CI
 
 on:
@@ -22,9 +22,10 @@ jobs:
       fail-fast: false
       matrix:
         targets:
-          - test
+          - test test-browser
+          - static cross-build
           - test-race
-          - sim-rest canary cross-build test-invariants
+          - sim-rest canary test-invariants
           - process-rest test-kubernetes
     steps:
       - uses: actions/checkout@v4
@@ -38,4 +39,4 @@ jobs:
       # The partition tests need root to create network namespaces.
       - run: |
           sudo git config --global --add safe.directory '*'
-          sudo env "PATH=$PATH" make ${{ matrix.targets }}
+          sudo env "PATH=$PATH" bash .ci/run ${{ matrix.targets }}

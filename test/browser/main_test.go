@@ -88,7 +88,7 @@ func buildBinaries() (err error) {
 		return nil
 	}
 	*binaries, err = testcluster.Build("browser", func(dir string) error {
-		cmd := exec.Command("go", "-C", "../..", "build", "-o", dir,
+		cmd := exec.Command("go", "-C", "../..", "build", "-ldflags=-w", "-o", dir,
 			"./cmd/flotilla", "./cmd/flotilla-node", "./cmd/flotilla-loadtest")
 		cmd.Env, cmd.Stderr = append(os.Environ(), "CGO_ENABLED=0"), os.Stderr
 		return cmd.Run()

@@ -10,8 +10,6 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
-
-	"golang.org/x/sys/unix"
 )
 
 // networks counts the networks created by this process.
@@ -107,12 +105,12 @@ func dial(space string) func(ctx context.Context, address string) (net.Conn, err
 			return nil, err
 		}
 		defer there.Close()
-		if err := unix.Setns(int(there.Fd()), unix.CLONE_NEWNET); err != nil {
+		if err := enterNamespace(there); err != nil {
 			runtime.UnlockOSThread()
 			return nil, fmt.Errorf("enter %s: %w", space, err)
 		}
 		conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", address)
-		if back := unix.Setns(int(home.Fd()), unix.CLONE_NEWNET); back != nil {
+		if back := enterNamespace(home); back != nil {
 			// The thread stays locked, so it exits with its goroutine.
 			return conn, fmt.Errorf("leave %s: %w", space, back)
 		}

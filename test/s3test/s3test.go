@@ -72,7 +72,7 @@ func build(dir string) error {
 	if err != nil {
 		return fmt.Errorf("find the module: %w", err)
 	}
-	cmd := exec.Command("go", "build", "-modfile=tools/s3.mod", "-o", dir,
+	cmd := exec.Command("go", "build", "-ldflags=-w", "-modfile=tools/s3.mod", "-o", dir,
 		"github.com/versity/versitygw/cmd/versitygw")
 	cmd.Dir = filepath.Dir(strings.TrimSpace(string(module)))
 	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")

@@ -41,7 +41,8 @@ func RemoveBuilds() {
 
 // GoBuild builds commands of this module, such as "flotilla-node", into dir.
 func GoBuild(dir, tags string, commands ...string) error {
-	cmd := exec.Command("go", "build", "-tags", tags, "-o", dir)
+	// Debug information takes most of the linker's time. Stack traces and profiles do not need it.
+	cmd := exec.Command("go", "build", "-ldflags=-w", "-tags", tags, "-o", dir)
 	for _, name := range commands {
 		cmd.Args = append(cmd.Args, "github.com/flotilla-kv/flotilla/cmd/"+name)
 	}
