@@ -120,8 +120,6 @@ func (d *Driver) admitRecordsRequest(r *adminpb.BackupRecordsRequest) error {
 	if d.version >= version.Backups || !creates && !r.GetRaiseVersion() {
 		return nil
 	}
-	// A refused request must not call needVersion. The version would then rise as soon as the last
-	// node is upgraded, and rule out a downgrade although no backup was ever made.
 	var members []*metapb.NodeDescriptor
 	for _, id := range d.cluster.order {
 		if n := d.cluster.nodes[id]; n.desc != nil && !n.gone() {
@@ -131,8 +129,7 @@ func (d *Driver) admitRecordsRequest(r *adminpb.BackupRecordsRequest) error {
 	if err := meta.CheckBackupSupport(members); err != nil {
 		return err
 	}
-	d.needVersion(version.Backups)
-	if d.raiseVersion(); d.version < version.Backups {
+	if d.needVersion(version.Backups); d.version < version.Backups {
 		return fmt.Errorf("%w: the cluster version is being raised", meta.ErrRetry)
 	}
 	return nil

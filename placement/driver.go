@@ -131,13 +131,13 @@ type Driver struct {
 	loaded      bool   // set once the registry has been read
 	loadProblem string // why loading has not finished
 
-	version version.Cluster // cluster version in range 1; 0 until read
-	raising version.Cluster // target of the upgrade in progress, or 0
-	needed  version.Cluster // highest version that any node needs
+	version      version.Cluster // cluster version in range 1; 0 until read
+	raising      version.Cluster // target of the upgrade in progress, or 0
+	retryVersion version.Cluster // target of an upgrade whose write failed, or 0
+	origin       version.Cluster // meta.OriginKey, or 0
 
 	access            *metapb.AccessList // nil if range 1 has no access list
 	maxReportedAccess uint64             // highest access list version reported by a node
-	versionCheckedAt  uint64             // cluster.topology at the last upgrade check
 
 	records backupRecords
 
@@ -165,7 +165,7 @@ func (d *Driver) reset(now time.Duration) {
 	d.edits = meta.NewEditor(d.cfg.KV)
 	d.loading, d.loaded, d.planning, d.loadProblem = false, false, false, ""
 	d.changingMembership, d.readTwice = false, false
-	d.version, d.raising, d.needed, d.versionCheckedAt = 0, 0, 0, 0
+	d.version, d.raising, d.retryVersion, d.origin = 0, 0, 0, 0
 	d.records = backupRecords{}
 }
 
@@ -221,7 +221,7 @@ func (d *Driver) Step(now time.Duration) {
 		return
 	}
 	d.advanceAll()
-	d.raiseVersion()
+	d.needVersion(d.retryVersion)
 	d.readRecords()
 	if !d.planning {
 		d.planning = d.cluster.complete()
@@ -254,6 +254,7 @@ func (d *Driver) Report(now time.Duration, r *metapb.NodeReport) *metapb.NodeRep
 		return reply
 	}
 	d.needVersion(version.Cluster(r.GetNeedsVersion()))
+	d.wantVersion(version.Cluster(r.GetWantsVersion()))
 	wasDead := n.phase == phaseDead
 	if c.recordReport(n, r); wasDead && n.phase > phaseDead {
 		d.cancelObsolete(n)

@@ -112,6 +112,7 @@ func (d *Driver) Status(now time.Duration) *adminpb.StatusReply {
 		AnsweredBy:        uint64(d.cfg.Self),
 		ReplicationFactor: uint32(c.ruleSet.Rules()[0].Replicas),
 		ClusterVersion:    uint64(d.version),
+		OldestRelease:     d.oldestRelease(),
 	}
 	switch {
 	case !d.active:

@@ -4,15 +4,35 @@ import (
 	"fmt"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/placement/meta"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
+
+// checkOrigin reads which release created the cluster, or records this one if no node has
+// registered yet. It continues with checkVersion.
+func (d *Driver) checkOrigin() {
+	var origin version.Cluster
+	if d.cluster.registered == 0 {
+		origin = d.cfg.Newest
+	}
+	d.storeVersion(meta.OriginKey, origin, func(at version.Cluster, err error) {
+		if err != nil {
+			d.loading = false
+			d.loadProblem = fmt.Sprintf("cannot read the cluster version: %v", err)
+			return
+		}
+		d.origin = at
+		d.checkVersion()
+	})
+}
 
 // checkVersion reads the cluster version, initializing it in a new cluster. A driver that does not
 // support the version must not act.
 func (d *Driver) checkVersion() {
-	d.storeVersion(version.First, func(at version.Cluster, err error) {
+	d.storeVersion(meta.VersionKey, version.First, func(at version.Cluster, err error) {
 		switch {
 		case err != nil:
 			d.loading = false
@@ -29,10 +49,10 @@ func (d *Driver) checkVersion() {
 	})
 }
 
-// storeVersion raises the stored cluster version to at least the given version, and passes the
+// storeVersion raises the version in a record to at least the given version, and passes the
 // resulting version to done.
-func (d *Driver) storeVersion(to version.Cluster, done func(version.Cluster, error)) {
-	key := []byte(meta.VersionKey)
+func (d *Driver) storeVersion(name string, to version.Cluster, done func(version.Cluster, error)) {
+	key := []byte(name)
 	read := func(value []byte, written hlc.Timestamp) (version.Cluster, error) {
 		if written == 0 {
 			return 0, nil
@@ -56,37 +76,58 @@ func (d *Driver) storeVersion(to version.Cluster, done func(version.Cluster, err
 	})
 }
 
-// needVersion records that a node needs a feature introduced in version v.
-func (d *Driver) needVersion(v version.Cluster) {
-	if v > d.needed {
-		d.needed, d.versionCheckedAt = v, 0
+// oldestRelease returns the oldest release that nodes can go back to. A cluster makes no promise
+// about releases that lack the formats of the one that created it.
+func (d *Driver) oldestRelease() string { return max(d.floor(), d.origin).OldestRelease() }
+
+// wantVersion is like needVersion, but does nothing if that would end a rollback.
+func (d *Driver) wantVersion(v version.Cluster) {
+	if v <= d.origin || v.OldestRelease() == d.oldestRelease() {
+		d.needVersion(v)
 	}
 }
 
-// raiseVersion raises the cluster version toward the needed version, up to the highest that every
-// member supports. Dead members count, since they may return. Older binaries are rejected as soon
-// as the attempt starts. The version is not raised until a feature needs it, so that nodes can
-// still be downgraded.
-func (d *Driver) raiseVersion() {
-	c := d.cluster
-	if d.version >= d.needed || d.raising != 0 || d.versionCheckedAt == c.topology {
-		return
+// Finalize raises the cluster version to the newest. It returns meta.ErrRetry until that is stored.
+func (d *Driver) Finalize() (*adminpb.FinalizeReply, error) {
+	if !d.Active() {
+		return nil, fmt.Errorf("%w: this node is not the placement driver", meta.ErrRetry)
 	}
-	d.versionCheckedAt = c.topology
-	next := min(d.needed, d.cfg.Newest)
-	for _, n := range c.nodes { // order-free: a minimum
-		if n.desc != nil && !n.gone() {
-			next = min(next, newestOf(n.desc))
+	if old := d.nodesBelow(d.cfg.Newest); len(old) > 0 {
+		return nil, fmt.Errorf("%w: the upgrade is not complete: upgrade or decommission %s", ErrRefused, humanize.Nodes(old, ", "))
+	}
+	if d.needVersion(d.cfg.Newest); d.version < d.cfg.Newest {
+		return nil, fmt.Errorf("%w: the cluster version is being raised", meta.ErrRetry)
+	}
+	return &adminpb.FinalizeReply{
+		ClusterVersion: uint64(d.version), OldestRelease: d.oldestRelease(),
+	}, nil
+}
+
+// nodesBelow returns the members whose binaries do not support version v. Dead members count, since
+// they may return.
+func (d *Driver) nodesBelow(v version.Cluster) (old []uint64) {
+	for _, id := range d.cluster.order {
+		if n := d.cluster.nodes[id]; n.desc != nil && !n.gone() && newestOf(n.desc) < v {
+			old = append(old, uint64(id))
 		}
 	}
-	if c.registered == 0 || next <= d.version {
+	return old
+}
+
+// needVersion starts to raise the cluster version to next, if every member supports it. Older
+// binaries are rejected from then on. Otherwise it does nothing, now or later: the request that
+// needs the version fails, and must leave the nodes able to go back.
+func (d *Driver) needVersion(next version.Cluster) {
+	if next <= d.version || next > d.cfg.Newest || d.raising != 0 || d.cluster.registered == 0 ||
+		len(d.nodesBelow(next)) > 0 {
 		return
 	}
-	d.raising = next
-	d.storeVersion(next, func(at version.Cluster, err error) {
+	d.raising, d.retryVersion = next, 0
+	d.storeVersion(meta.VersionKey, next, func(at version.Cluster, err error) {
 		d.raising = 0
 		if err != nil {
-			d.versionCheckedAt = 0 // retry
+			// The write may have been applied. Step repeats it, so that d.version catches up.
+			d.retryVersion = next
 			d.log.Warn("cannot raise cluster version", "version", uint64(next), "error", err)
 			return
 		}

@@ -60,8 +60,10 @@ func TestVersionRisesWhenItIsNeeded(t *testing.T) {
 		t.Fatalf("version %d with a node that supports only 1", d.version)
 	}
 	d.cluster.setMembership(d.cluster.nodes[2], memberDecommissioned, 1<<40)
-	d.Step(0)
-	if d.version != 2 {
+	if d.Step(0); d.version != 1 {
+		t.Fatalf("a request that was refused earlier raised the version to %d", d.version)
+	}
+	if reportNeed(d, 2); d.version != 2 {
 		t.Fatalf("version %d, want 2", d.version)
 	}
 }
@@ -71,7 +73,7 @@ func TestVersionRisesWhenAllNodesSupportIt(t *testing.T) {
 	kv := newMemKV()
 	d := versioned(t, kv)
 	says := func(n *metapb.NodeDescriptor) uint64 {
-		d.Report(0, &metapb.NodeReport{Node: n, Full: true, NeedsVersion: 3})
+		d.Report(0, &metapb.NodeReport{Node: n, Full: true, NeedsVersion: 2})
 		d.Step(0)
 		return d.Report(0, &metapb.NodeReport{Node: n}).GetClusterVersion()
 	}
@@ -111,8 +113,7 @@ func TestADecommissionedNodeDoesNotHoldTheVersionBack(t *testing.T) {
 	}
 	d.storeMembership(2, memberDecommissioned, func(error) {})
 	d.cluster.setMembership(d.cluster.nodes[2], memberDecommissioned, 1<<40)
-	d.Step(0)
-	if d.version != 3 {
+	if reportNeed(d, 3); d.version != 3 {
 		t.Fatalf("version %d without n2", d.version)
 	}
 }
@@ -126,9 +127,8 @@ func TestOlderBinaryIsRejected(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	reportNeed(d, 3)
 	kv.delayed = true
-	d.Step(0) // begins to raise the version
+	reportNeed(d, 3) // begins to raise the version
 	_, err = joins(t, d, 70, 2)
 	if !errors.Is(err, ErrOldBinary) {
 		t.Fatalf("join during a version upgrade: %v", err)
@@ -150,5 +150,49 @@ func TestOlderBinaryIsRejected(t *testing.T) {
 	reply := d.Report(0, &metapb.NodeReport{Node: old, Full: true})
 	if reply.GetClusterVersion() != 3 || d.cluster.nodes[2].reported {
 		t.Fatalf("reply %v", reply)
+	}
+}
+
+func TestARefusedRequestRaisesNoLowerVersion(t *testing.T) {
+	t.Parallel()
+	d := versioned(t, newMemKV())
+	if _, err := joins(t, d, 60, 2); err != nil {
+		t.Fatal(err)
+	}
+	reportNeed(d, 3)
+	_, err := d.Finalize()
+	if d.Step(0); d.version != 1 || !errors.Is(err, ErrRefused) || !strings.HasSuffix(err.Error(), "n2") {
+		t.Errorf("version %d; finalizing returned %v", d.version, err)
+	}
+}
+
+func TestBackgroundWorkEndsNoRollback(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct{ createdBy, used, want version.Cluster }{
+		{version.Aborts, version.Keyspaces, version.Keyspaces},
+		{version.Aborts, version.Backups, version.KeyspaceControls},
+		{version.KeyspaceControls, version.Keyspaces, version.KeyspaceControls},
+	} {
+		kv := newMemKV()
+		var d *Driver
+		report := &metapb.NodeReport{Full: true}
+		for i, newest := range []version.Cluster{c.createdBy, version.KeyspaceControls} {
+			d = NewDriver(Config{Self: 1, ClusterID: 7, KV: kv, Newest: newest})
+			d.SetActive(true, 0)
+			report.Node = knowing(newest, firstNode(uint64(i+1)))
+			d.Report(0, report)
+		}
+		d.needVersion(c.used)
+		before := d.Status(0).GetOldestRelease()
+		report.WantsVersion = uint64(version.KeyspaceControls)
+		if d.Report(0, report); d.version != c.want || d.Status(0).GetOldestRelease() != before {
+			t.Errorf("%+v: version %d, after promising %s", c, d.version, before)
+		}
+		if reply, err := d.Finalize(); reply.GetOldestRelease() != "v0.3.0" {
+			t.Errorf("%+v: finalizing returned %v, %v", c, reply, err)
+		}
+	}
+	if version.Newest.OldestRelease() == "" {
+		t.Error("the newest cluster version belongs to no release")
 	}
 }

@@ -39,7 +39,7 @@ import (
 // clock in the cluster, however idle the range is. It falls behind only at its durable bound, and
 // requests that involve an expiry are then refused (Table.currentTime).
 
-// validateLifetime refuses an invalid lifetime, and any lifetime until all nodes support expiry.
+// validateLifetime refuses an invalid lifetime.
 func (t *Table) validateLifetime(key []byte, l kv.Lifetime, deletes bool) *kv.Response {
 	if l == 0 {
 		return nil
@@ -50,6 +50,12 @@ func (t *Table) validateLifetime(key []byte, l kv.Lifetime, deletes bool) *kv.Re
 	if key[0] != kv.UserPrefix {
 		return invalid("only user keys can have a TTL")
 	}
+	return nil
+}
+
+// refuseExpiry refuses to store an expiry until all nodes support that. It raises the cluster
+// version, so it must be the last check of a write.
+func (t *Table) refuseExpiry() *kv.Response {
 	return t.refuseBefore(version.Expiry, "keys cannot have a TTL until every node supports it: upgrade or decommission the older nodes")
 }
 

@@ -102,12 +102,6 @@ func (r *Replica) submitRun(req *kv.Request, done func(*kv.Response)) {
 		w.answer(invalid(err.Error()))
 		return
 	}
-	if v := p.Requires(); v != 0 {
-		if resp := r.table.refuseBefore(v, "this keyspace operation is unavailable until every node supports it: upgrade or decommission the older nodes"); resp != nil {
-			w.answer(resp)
-			return
-		}
-	}
 	w.run.proc = p
 	if w.hold.Exclusive = p.Scans(); w.hold.Exclusive {
 		w.run.deadline = r.table.cfg.Physical.Monotonic() + maxScanWait
@@ -269,6 +263,9 @@ func (x *procedureRun) finish(v *procedureView, result procedure.Result) {
 		w.end(tooLarge(fmt.Sprintf("the request writes %d bytes, the limit is %d", size, limit)))
 		return
 	}
+	if !result.Refused && !x.checkVersion() {
+		return
+	}
 	w.announce(w.req.Key)
 	x.announceLeases(result.Rows)
 	if r.open.full(&r.table.cfg) {
@@ -287,6 +284,16 @@ func (x *procedureRun) finish(v *procedureView, result procedure.Result) {
 		r.maint.gcEligible, r.maint.uncompacted = true, false
 		r.revisit()
 	}
+}
+
+// checkVersion reports whether the cluster version allows the procedure's writes, and otherwise
+// ends it. That raises the version, so it comes after every other reason to refuse.
+func (x *procedureRun) checkVersion() bool {
+	resp := x.w.r.table.refuseBefore(x.proc.Requires(), "this keyspace operation is unavailable until every node supports it: upgrade or decommission the older nodes")
+	if resp != nil {
+		x.w.end(resp)
+	}
+	return resp == nil
 }
 
 // announceLeases marks writes to lease rows as in flight. This is needed because keep-alives read

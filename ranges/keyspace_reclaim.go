@@ -72,10 +72,8 @@ func (r *Replica) reclaimable(s *state, removed hlc.Timestamp) bool {
 func (r *Replica) maintainRemoved(s *state) {
 	t, removed := r.table, r.removedAt(s)
 	if removed != 0 && !t.cfg.Store.Identity().Allows(version.KeyspaceControls) {
-		// An upgrade alone must not raise the version, so a removal in an earlier term does not.
-		if removed > s.lead.lowWater {
-			t.cfg.NeedVersion(version.KeyspaceControls)
-		}
+		// Older releases can remove a keyspace too, so a removal must not end a rollback to them.
+		t.cfg.WantVersion(version.KeyspaceControls)
 		r.revisit()
 		return
 	}

@@ -146,27 +146,20 @@ func TestAReclaimedKeyspaceLeavesItsNeighborUnchanged(t *testing.T) {
 
 func TestAKeyspaceIsReclaimedOnlyWhenNothingNeedsIt(t *testing.T) {
 	t.Parallel()
-	var needed version.Cluster
+	var needed, wanted version.Cluster
 	s := newSpace(t, func(c *Config) {
 		c.GCWindow, c.NeedVersion = reclaimWindow*time.Second, func(v version.Cluster) { needed = v }
+		c.WantVersion = func(v version.Cluster) { wanted = v }
 	})
 	s.write("k")
 	removed := s.remove()
 	s.waitOutWindow()
 	s.wantReclaimable(1, false)
-	if needed != version.KeyspaceControls {
-		t.Errorf("the removal requested cluster version %d", needed)
+	if needed != 0 || wanted != version.KeyspaceControls {
+		t.Errorf("the removal needs cluster version %d and wants %d", needed, wanted)
 	}
 
-	// This is how a node finds a removal by an earlier release.
 	l := s.leader(s.id)
-	s.transfer(s.id, l.id%3+1)
-	needed = 0
-	if s.maintain(3); needed != 0 {
-		t.Errorf("a removal in an earlier term requested cluster version %d", needed)
-	}
-	s.transfer(s.id, l.id)
-
 	s.allowReclaims()
 	l.table.ProtectBackups(removed - 1)
 	s.maintain(2)

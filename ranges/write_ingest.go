@@ -67,12 +67,8 @@ func (t *Table) validateRows(req *kv.Request) *kv.Response {
 		case n > kv.MaxIngestRows || n > 1 && len(req.Value) > kv.MaxIngestBytes:
 			return tooLarge(fmt.Sprintf("an ingest is limited to %d rows and %d bytes", kv.MaxIngestRows, kv.MaxIngestBytes))
 		}
-		lifetime := kv.Until(row.Expiry)
-		if req.Flags&kv.FlagDryRun != 0 && lifetime.Check(false) == nil {
-			lifetime = 0 // nothing is stored, so the cluster version must not rise
-		}
 		if resp := cmp.Or(validateKey(row.Key), t.validateValue(row.Value),
-			t.validateLifetime(row.Key, lifetime, false)); resp != nil {
+			t.validateLifetime(row.Key, kv.Until(row.Expiry), false)); resp != nil {
 			resp.Operation = uint32(n)
 			return resp
 		}
@@ -189,6 +185,12 @@ func (g *ingest) write(plan *mvcc.IngestPlan, err error) {
 		return
 	}
 	for i := range plan.Writes {
+		if plan.Writes[i].Expiry != 0 {
+			if resp := r.table.refuseExpiry(); resp != nil {
+				w.end(resp)
+				return
+			}
+		}
 		w.announce(plan.Writes[i].Key)
 	}
 	r.closeEntry() // before taking the timestamp; see closed_timestamp.go

@@ -223,8 +223,9 @@ func (n *node) wireTable(phys hlc.Clock) (err error) {
 		Collect: n.gcPages.Execute, Warm: n.warmUps.ExecuteUnlessStopped,
 		NextRangeID: n.ids.Next, OnReport: n.reporter.rangeChanged,
 		OnChange: n.history.RangeChanged, OnLoad: n.history.AddLoad,
-		NeedVersion: n.reporter.requestVersion, CheckRestored: n.restores.enqueue,
-		ResolveTxn: n.resolver.enqueue, EndSession: n.cleaner.add,
+		NeedVersion: n.reporter.requestVersion, WantVersion: n.reporter.suggestVersion,
+		CheckRestored: n.restores.enqueue,
+		ResolveTxn:    n.resolver.enqueue, EndSession: n.cleaner.add,
 		Interpreter: keyspace.Interpreter{Quota: n.cfg.EtcdQuota, Counts: &keyspace.Counts{}},
 	})
 	if err != nil {

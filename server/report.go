@@ -48,10 +48,9 @@ type reporter struct {
 
 	wake signal.Signal // something has changed
 
-	mu          sync.Mutex
-	dirty       map[ids.RangeID]*metapb.RangeFact // latest unsent report of each range
-	wantVersion version.Cluster                   // highest cluster version requested on this node
-	requested   bool                              // a version was requested since the last report
+	mu       sync.Mutex
+	dirty    map[ids.RangeID]*metapb.RangeFact // latest unsent report of each range
+	versions versionRequests
 
 	// The remaining fields are owned by run.
 	full      bool // the next report must cover all ranges
@@ -81,26 +80,6 @@ func (r *reporter) rangeChanged(f *metapb.RangeFact) {
 	defer r.mu.Unlock()
 	r.dirty[ids.RangeID(f.GetDescriptor_().GetRangeId())] = f
 	r.wake.Give()
-}
-
-// requestVersion asks the driver to raise the cluster version. Reports repeat the request until the
-// version has risen.
-func (r *reporter) requestVersion(v version.Cluster) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.wantVersion, r.requested = max(r.wantVersion, v), true
-	r.wake.Give()
-}
-
-// takeVersionRequest returns the cluster version that the next report must request, or 0.
-func (r *reporter) takeVersionRequest() uint64 {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.requested = false
-	if r.n.store.Identity().Allows(r.wantVersion) {
-		return 0
-	}
-	return uint64(r.wantVersion)
 }
 
 // take removes and returns as many queued range reports as fit in a message, sorted by range ID.
@@ -184,7 +163,8 @@ func (r *reporter) putBack(reports []*metapb.RangeFact) {
 func (r *reporter) due() time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if len(r.dirty) > 0 || r.requested || r.parts.next > 0 || r.draining != r.n.draining.Load() {
+	if len(r.dirty) > 0 || r.versions.needed != 0 || r.parts.next > 0 ||
+		r.draining != r.n.draining.Load() {
 		return 0
 	}
 	// Commands arrive only in replies, and one operator is often followed by another.
@@ -288,7 +268,7 @@ func (r *reporter) compose() *metapb.NodeReport {
 		Beginnings:  n.s.startPositions(),
 		UnfitToLead: n.s.alarms.ShedsLeaders(),
 	}
-	report.NeedsVersion = r.takeVersionRequest()
+	r.takeVersionRequests(report)
 	if v, known := n.s.auth.Guard.Version(); known {
 		report.AccessVersion = &v
 	}

@@ -41,8 +41,8 @@ func TestTheVersionRisesAfterTheLastUpgradeAndLocksOutOldBinaries(t *testing.T) 
 	}
 	first.end()
 	first = startVersion(t, 2, first)
+	second.raise(t, 2)
 	first.at(t, 2)
-	second.at(t, 2)
 
 	third := startVersion(t, 1, nil, first)
 	if third.n != nil || !strings.Contains(third.err.Error(), "binary is too old") {
@@ -70,9 +70,8 @@ func TestAnOldBinaryThatMissedTheUpgradeStops(t *testing.T) {
 	third.end()
 	first.end()
 	first = startVersion(t, 2, first)
-	second.n.reporter.requestVersion(2)
+	second.raise(t, 2)
 	first.at(t, 2)
-	second.at(t, 2)
 
 	third = startVersion(t, 1, third)
 	if third.n != nil || !errors.Is(third.err, store.ErrNewerVersion) {
@@ -84,4 +83,13 @@ func TestAnOldBinaryThatMissedTheUpgradeStops(t *testing.T) {
 func (r *testNode) at(t *testing.T, v version.Cluster) {
 	t.Helper()
 	wait.For(t, fmt.Sprintf("%v to reach version %d", r.n.self, v), func() bool { return r.n.store.Identity().Allows(v) })
+}
+
+// raise repeats a request for a cluster version, as a client would, until the node has reached it.
+func (r *testNode) raise(t *testing.T, v version.Cluster) {
+	t.Helper()
+	wait.For(t, fmt.Sprintf("%v to be granted version %d", r.n.self, v), func() bool {
+		r.n.reporter.requestVersion(v)
+		return r.n.store.Identity().Allows(v)
+	})
 }

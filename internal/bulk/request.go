@@ -198,7 +198,8 @@ func CheckNodes(ctx context.Context, c *client.Client) error {
 		}
 	}
 	if len(old) > 0 {
-		return fmt.Errorf("%w: backups and bulk loads need release %s on every node: upgrade %s", ErrUnsupported, version.Release, strings.Join(old, ", "))
+		return fmt.Errorf("%w: backups and bulk loads need release %s or later on every node: upgrade %s", ErrUnsupported,
+			version.Backups.OldestRelease(), strings.Join(old, ", "))
 	}
 	return nil
 }

@@ -1,6 +1,7 @@
 package health
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -8,6 +9,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
 
@@ -47,6 +49,8 @@ type Report struct {
 	// ClusterVersion is the version of the stored formats. A binary that does not support it cannot
 	// join.
 	ClusterVersion uint64 `json:"cluster_version,omitempty"`
+	// OldestRelease is the oldest release that the nodes can go back to, if known.
+	OldestRelease string `json:"oldest_release,omitempty"`
 	// Backups lists the cluster's backups, and Restores its unfinished restores.
 	Backups  []Backup  `json:"backups,omitempty"`
 	Restores []Restore `json:"restores,omitempty"`
@@ -105,6 +109,8 @@ func Fetch(ctx context.Context, c *client.Client, support bool) (*Report, error)
 		Tolerates: r.GetTolerates(), Operators: r.GetOperators(), PausedBy: r.GetPausedBy(),
 		Problems: r.GetProblems(), Nodes: []Node{}, Collecting: r.GetCollecting(),
 		MayLeave: r.GetMayLeave(), ClusterVersion: r.GetClusterVersion(),
+		OldestRelease: cmp.Or(r.GetOldestRelease(),
+			version.Cluster(r.GetClusterVersion()).OldestRelease()),
 	}
 	if s.Collecting && len(s.Problems) == 0 {
 		s.Problems = []string{"the placement driver has just moved to another node and is still collecting node reports"}

@@ -6,10 +6,13 @@
 // node's identity record, and it never decreases.
 //
 //   - A node registers with the highest version that it supports, Newest.
-//   - A node temporarily rejects a request that needs a higher version, and notifies the placement
-//     driver (ranges.Config.NeedVersion).
-//   - The driver raises the version once all registered nodes that are not decommissioned support
-//     it.
+//   - A node temporarily rejects a request that needs a higher version and would otherwise succeed,
+//     and notifies the placement driver (ranges.Config.NeedVersion).
+//   - The driver raises the version if all registered nodes that are not decommissioned support it.
+//     Otherwise it forgets the request, so a refused request never ends a rollback.
+//   - Work that an older release could do without the format only suggests the version
+//     (ranges.Config.WantVersion). The driver follows that unless it would end a rollback, in which
+//     case the work waits for flotilla upgrade finalize.
 //   - Nodes learn the version from the replies to joins and reports, and from the Hello of a peer,
 //     which is also resent on open streams. Data in a new format therefore never arrives before the
 //     version does.
@@ -23,15 +26,15 @@
 // Code that writes the format calls store.Identity.Allows(version.ThatFormat), which costs one
 // atomic read. While that returns false, it writes the old format, or rejects the request and calls
 // NeedVersion. Code that reads must accept both formats. Formats of the same release share a
-// number.
+// number, which Cluster.OldestRelease maps to that release.
 //
 // A format that is only sent between nodes, and never stored, needs a feature instead of a version;
 // see rpc.Features.
 package version
 
 // Release is the version that the binaries report, and that scripts/dist puts into package names.
-// Commit 2cdab79 corresponds to v0.1.0, and f4a15d1 to v0.2.0.
-const Release = "v0.3.0"
+// Commit 2cdab79 corresponds to v0.1.0, f4a15d1 to v0.2.0, and 1f99e95e to v0.3.0.
+const Release = "v0.4.0"
 
 // Cluster is the version of a cluster's stored formats.
 type Cluster uint64
@@ -68,3 +71,16 @@ const (
 	// because doing so locks out older binaries.
 	Newest = KeyspaceControls
 )
+
+// OldestRelease returns the oldest release that opens a data directory at version c, or "" if c is
+// unknown. It is never v0.1.0, because every later release converts the directory's storage format.
+func (c Cluster) OldestRelease() string {
+	switch {
+	case c < First:
+	case c <= Aborts:
+		return "v0.2.0"
+	case c <= KeyspaceControls:
+		return "v0.3.0"
+	}
+	return ""
+}

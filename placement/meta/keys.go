@@ -44,6 +44,7 @@ type KeyValue struct {
 //	0x10 "c/nodes"      next node ID; FirstJoinedNode if absent
 //	0x10 "c/ranges"     next range ID; FirstFreeRange if absent
 //	0x10 "c/version"    cluster version (see internal/version); never decreases
+//	0x10 "c/origin"     newest cluster version of the release that created the cluster, if known
 const (
 	nodeTag       = 'n'
 	storeTag      = 's'
@@ -51,6 +52,7 @@ const (
 	NodesKey      = "\x10c/nodes"
 	RangesKey     = "\x10c/ranges"
 	VersionKey    = "\x10c/version"
+	OriginKey     = "\x10c/origin"
 	SettingsKey   = "\x10p/settings"
 	RulesKey      = "\x10p/rules"
 	AccessKey     = "\x10a/list"
@@ -95,7 +97,7 @@ func MembershipSpan() (start, end []byte) {
 // membership or rules have changed.
 func IsBootstrapKey(key []byte) bool {
 	switch string(key) {
-	case VersionKey, RangesKey, string(NodeKey(FirstNode)):
+	case VersionKey, OriginKey, RangesKey, string(NodeKey(FirstNode)):
 		return true
 	}
 	// A store record is assumed to be the first node's: had another store joined, NodesKey would

@@ -1242,7 +1242,8 @@ type StatusReply struct {
 	ClusterVersion uint64            `protobuf:"varint,15,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"` // of the stored formats; 0: not known
 	Contests       []*metapb.Contest `protobuf:"bytes,16,rep,name=contests,proto3" json:"contests,omitempty"`                                    // one for each diverged range that needs recovery
 	Backups        []*BackupStatus   `protobuf:"bytes,17,rep,name=backups,proto3" json:"backups,omitempty"`
-	Restores       []*RestoreStatus  `protobuf:"bytes,18,rep,name=restores,proto3" json:"restores,omitempty"` // unfinished restores
+	Restores       []*RestoreStatus  `protobuf:"bytes,18,rep,name=restores,proto3" json:"restores,omitempty"`                                // unfinished restores
+	OldestRelease  string            `protobuf:"bytes,30,opt,name=oldest_release,json=oldestRelease,proto3" json:"oldest_release,omitempty"` // that nodes can go back to, such as "v0.3.0"; empty: not known
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1401,6 +1402,13 @@ func (x *StatusReply) GetRestores() []*RestoreStatus {
 		return x.Restores
 	}
 	return nil
+}
+
+func (x *StatusReply) GetOldestRelease() string {
+	if x != nil {
+		return x.OldestRelease
+	}
+	return ""
 }
 
 type LookupRequest struct {
@@ -5261,7 +5269,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x18\n" +
 	"\aproblem\x18\x03 \x01(\bR\aproblem\x12#\n" +
-	"\rsheds_leaders\x18\x04 \x01(\bR\fshedsLeaders\"\xa9\x05\n" +
+	"\rsheds_leaders\x18\x04 \x01(\bR\fshedsLeaders\"\xd0\x05\n" +
 	"\vStatusReply\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x06R\tclusterId\x12\x1f\n" +
@@ -5287,7 +5295,8 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x0fcluster_version\x18\x0f \x01(\x04R\x0eclusterVersion\x122\n" +
 	"\bcontests\x18\x10 \x03(\v2\x16.flotilla.meta.ContestR\bcontests\x126\n" +
 	"\abackups\x18\x11 \x03(\v2\x1c.flotilla.admin.BackupStatusR\abackups\x129\n" +
-	"\brestores\x18\x12 \x03(\v2\x1d.flotilla.admin.RestoreStatusR\brestores\"g\n" +
+	"\brestores\x18\x12 \x03(\v2\x1d.flotilla.admin.RestoreStatusR\brestores\x12%\n" +
+	"\x0eoldest_release\x18\x1e \x01(\tR\roldestRelease\"g\n" +
 	"\rLookupRequest\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x18\n" +

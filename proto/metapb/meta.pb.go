@@ -1403,6 +1403,7 @@ type NodeReport struct {
 	NeedsVersion  uint64       `protobuf:"varint,20,opt,name=needs_version,json=needsVersion,proto3" json:"needs_version,omitempty"`          // cluster version that a request on the node needs; 0: none
 	AccessVersion *uint64      `protobuf:"varint,21,opt,name=access_version,json=accessVersion,proto3,oneof" json:"access_version,omitempty"` // of the node's AccessList; absent: not known yet
 	UnfitToLead   bool         `protobuf:"varint,22,opt,name=unfit_to_lead,json=unfitToLead,proto3" json:"unfit_to_lead,omitempty"`           // an alarm requires that its leaders move to other nodes
+	WantsVersion  uint64       `protobuf:"varint,30,opt,name=wants_version,json=wantsVersion,proto3" json:"wants_version,omitempty"`          // like needs_version, but for work that must not end a rollback
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1575,6 +1576,13 @@ func (x *NodeReport) GetUnfitToLead() bool {
 		return x.UnfitToLead
 	}
 	return false
+}
+
+func (x *NodeReport) GetWantsVersion() uint64 {
+	if x != nil {
+		return x.WantsVersion
+	}
+	return 0
 }
 
 // Session is the record that a client stores for its session.
@@ -2944,7 +2952,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\vhot_because\x18\f \x01(\tR\n" +
 	"hotBecause\x12\x16\n" +
 	"\x06halted\x18\r \x03(\x04R\x06halted\x12 \n" +
-	"\vreclaimable\x18\x0e \x01(\bR\vreclaimable\"\xc1\x05\n" +
+	"\vreclaimable\x18\x0e \x01(\bR\vreclaimable\"\xe6\x05\n" +
 	"\n" +
 	"NodeReport\x121\n" +
 	"\x04node\x18\x01 \x01(\v2\x1d.flotilla.meta.NodeDescriptorR\x04node\x12\x12\n" +
@@ -2971,7 +2979,8 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"beginnings\x12#\n" +
 	"\rneeds_version\x18\x14 \x01(\x04R\fneedsVersion\x12*\n" +
 	"\x0eaccess_version\x18\x15 \x01(\x04H\x00R\raccessVersion\x88\x01\x01\x12\"\n" +
-	"\runfit_to_lead\x18\x16 \x01(\bR\vunfitToLeadB\x11\n" +
+	"\runfit_to_lead\x18\x16 \x01(\bR\vunfitToLead\x12#\n" +
+	"\rwants_version\x18\x1e \x01(\x04R\fwantsVersionB\x11\n" +
 	"\x0f_access_version\"V\n" +
 	"\aSession\x12\x1d\n" +
 	"\n" +

@@ -80,6 +80,7 @@ type Service struct {
 	adminpb.UnimplementedAccessServer
 	adminpb.UnimplementedCopiesServer
 	adminpb.UnimplementedBackupsServer
+	adminpb.UnimplementedUpgradeServer
 
 	cfg      Config
 	self     ids.NodeID
@@ -104,6 +105,7 @@ func (a *Service) Register(g *grpc.Server) {
 	adminpb.RegisterAccessServer(g, a)
 	adminpb.RegisterCopiesServer(g, a)
 	adminpb.RegisterBackupsServer(g, a)
+	adminpb.RegisterUpgradeServer(g, a)
 }
 
 // oneReply is the capacity of a channel for a single reply, so that the sender never blocks.

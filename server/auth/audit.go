@@ -147,7 +147,8 @@ func (a *audit) command(c *Caller, req any, err error) {
 	switch r := req.(type) {
 	case *adminpb.SplitRangeRequest, *adminpb.TransferLeaderRequest, *adminpb.SetStandingRequest,
 		*adminpb.OperateRequest, *adminpb.PauseRequest, *adminpb.SettleRequest,
-		*adminpb.ReadCopyRequest, *adminpb.InviteRequest, *adminpb.RecordPlanRequest:
+		*adminpb.ReadCopyRequest, *adminpb.InviteRequest, *adminpb.RecordPlanRequest,
+		*adminpb.FinalizeRequest:
 		order = r.(proto.Message)
 	case *adminpb.RebuildRequest:
 		hidden := proto.CloneOf(r)

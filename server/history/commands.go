@@ -69,6 +69,8 @@ func describeCommand(e *activitypb.Event, command proto.Message) string {
 			all = append(all, describeAccess(change))
 		}
 		return "changed access: " + strings.Join(all, "; ")
+	case *adminpb.FinalizeRequest:
+		return "finalized the upgrade"
 	case *adminpb.InviteRequest:
 		return "created a join token"
 	case *adminpb.CertifyRequest:

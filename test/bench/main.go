@@ -159,7 +159,7 @@ func (o *options) register(f *flag.FlagSet) {
 	f.StringVar(&o.data, "data", "", "large, large-etcd, memory: `directory` in which to keep loaded data for later runs")
 	f.StringVar(&o.profiles, "profile", "", "`directory` in which to save the nodes' CPU profiles of each measurement")
 	f.StringVar(&o.bin, "bin", "", "directory of the binaries to measure (default: build this tree)")
-	f.StringVar(&o.other, "other", "f4a15d1", "against, -beside other: a commit to build, or a directory of binaries named after their commit")
+	f.StringVar(&o.other, "other", "1f99e95e", "against, -beside other: a commit to build, or a directory of binaries named after their commit")
 	f.StringVar(&o.etcd, "etcd", "bin/etcd", "etcd server binary")
 	f.StringVar(&o.etcdTool, "etcd-tool", "bin/etcd-benchmark", "etcd's benchmark tool")
 	f.StringVar(&o.page, "page", "docs/reference/benchmarks.md", "page that -write updates")

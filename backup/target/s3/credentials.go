@@ -52,7 +52,7 @@ const (
 )
 
 // profileCredentials provides the keys in a profile, or those of its credential_process. The
-// library's provider runs that without a timeout, and rejects quotes and commands without arguments.
+// library's provider runs that without a timeout, and rejects quotes and bare commands.
 type profileCredentials struct{ credentials.Expiry }
 
 // Retrieve implements credentials.Provider.

@@ -60,7 +60,7 @@ func Open(location string, cfg Config) (b *Bucket, err error) {
 	if err != nil {
 		return nil, err
 	}
-	// The library would always use Amazon's dual-stack names, which bypass IPv4 interface endpoints.
+	// The library defaults to Amazon's dual-stack names, which bypass IPv4 interface endpoints.
 	dualStack := strings.Contains(endpoint.Host, ".dualstack.") || strings.EqualFold("true",
 		cmp.Or(os.Getenv("AWS_USE_DUALSTACK_ENDPOINT"), p.get("use_dualstack_endpoint")))
 	newCore := func(region string) (*minio.Core, error) {

@@ -28,12 +28,10 @@ const (
 
 // retry calls try until it succeeds, fails permanently or runs out of time. Every request is safe
 // to repeat, because a put stores the same bytes again.
-//
-//lint:allow clock backoff between real network requests
-//lint:allow random jitter, so that throttled requests do not return together
 func (b *Bucket) retry(ctx context.Context, try func(context.Context, *minio.Core) error) error {
-	began, timeout := time.Now(), firstTimeout
-	for attempt, backoff := 1, firstBackoff; ; attempt, backoff = attempt+1, min(2*backoff, maxBackoff) {
+	began := time.Now() //lint:allow clock real network requests
+	timeout, backoff := firstTimeout, firstBackoff
+	for attempt := 1; ; attempt++ {
 		err := try(context.WithValue(ctx, timeoutKey{}, timeout), b.core.Load())
 		switch {
 		case err == nil || errors.Is(err, target.ErrNotFound) || errors.Is(err, target.ErrTooLarge):
@@ -48,6 +46,7 @@ func (b *Bucket) retry(ctx context.Context, try func(context.Context, *minio.Cor
 			timeout = min(2*timeout, maxTimeout)
 		}
 		err = b.explain(err)
+		//lint:allow clock real network requests
 		switch elapsed := time.Since(began).Round(time.Second); {
 		case elapsed >= retryFor:
 			return fmt.Errorf("%w; gave up after %v", err, elapsed)
@@ -55,15 +54,17 @@ func (b *Bucket) retry(ctx context.Context, try func(context.Context, *minio.Cor
 			return fmt.Errorf("%w; gave up after %v: check the endpoint and the credentials, and that the store is running", err, elapsed)
 		}
 		target.ReportRetry(ctx, err)
+		pause := backoff/2 + rand.N(backoff/2) //lint:allow random spreads out throttled requests
+		backoff = min(2*backoff, maxBackoff)
 		select {
-		case <-time.After(backoff/2 + rand.N(backoff/2)):
+		case <-time.After(pause): //lint:allow clock real network requests
 		case <-ctx.Done():
 			return fmt.Errorf("%w; the last attempt failed: %v", context.Cause(ctx), err)
 		}
 	}
 }
 
-// maxCorrections limits the immediate retries of a request with other credentials or another region.
+// maxCorrections limits the immediate retries with other credentials or another region.
 const maxCorrections = 2
 
 // correct discards the credentials or the region if the store has rejected them, and reports
@@ -90,7 +91,8 @@ func transient(err error) bool {
 	r, responded := errors.AsType[minio.ErrorResponse](err)
 	if !responded {
 		_, untrusted := errors.AsType[*tls.CertificateVerificationError](err)
-		return !untrusted && !errors.Is(err, http.ErrSchemeMismatch) && !errors.Is(err, errUnordered)
+		return !untrusted && !errors.Is(err, http.ErrSchemeMismatch) &&
+			!errors.Is(err, errUnordered)
 	}
 	switch r.Code {
 	case "RequestTimeout", "SlowDown", "Throttling", "OperationAborted", "IncompleteBody",
@@ -109,7 +111,7 @@ func transient(err error) bool {
 }
 
 // fromStore reports whether a response had an S3 error document. The library invents the codes
-// NoSuchKey and NoSuchBucket for any other 404, such as that of a proxy whose backend is restarting.
+// NoSuchKey and NoSuchBucket for any other 404, such as that of a proxy without a backend.
 func fromStore(r minio.ErrorResponse) bool { return r.XMLName.Local != "" }
 
 // explain adds the store's address to an error, and a remedy if one is known.

@@ -75,7 +75,7 @@ func Command(a *cli.App) *cobra.Command {
 		nodes, ranges, authcmd.CertCommand(a), authcmd.AccessCommand(a), etcdcmd.Command(a),
 		backupcmd.Command(a), backupcmd.RestoreCommand(a), versionCommand(a),
 	)
-	root.AddCommand(lockscmd.Command(a))
+	root.AddCommand(lockscmd.Command(a), clustercmd.UpgradeCommand(a))
 	root.AddCommand(consolecmd.Command(a))
 	root.AddCommand(observecmd.Commands(a)...)
 	root.AddCommand(contextcmd.Command(a), shellcmd.Command(a, Command), lockcmd.Command(a))

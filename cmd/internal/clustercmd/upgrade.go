@@ -1,0 +1,86 @@
+package clustercmd
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/health"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+)
+
+// UpgradeCommand returns the upgrade command group.
+func UpgradeCommand(a *cli.App) *cobra.Command {
+	cmd := cli.Group(&cobra.Command{
+		Use:   "upgrade",
+		Short: "Finish an upgrade",
+		Long: `After an upgrade, nodes can go back to an earlier release until you use a feature that it lacks,
+or finalize the upgrade. flotilla status names the oldest release that they can go back to.`,
+	})
+	cmd.AddCommand(&cobra.Command{
+		Use:   "finalize",
+		Short: "Enable all stored formats of the nodes' release",
+		Long: `Enable all stored formats of the release that the nodes run. Releases without those formats then
+refuse the nodes' data directories. This cannot be undone.
+
+All nodes must be live and run the same release. Repeating the command is harmless.`,
+		Example: "  flotilla upgrade finalize",
+		Args:    cli.ExactArgs(0),
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+				return finalizeUpgrade(ctx, a, c)
+			})
+		},
+	})
+	return cmd
+}
+
+func finalizeUpgrade(ctx context.Context, a *cli.App, c *client.Client) error {
+	s, err := health.Fetch(ctx, c, false)
+	if err != nil {
+		return cli.AdminError(err)
+	}
+	if err := checkUpgraded(s.Nodes); err != nil {
+		return err
+	}
+	reply, err := cli.CallAdmin(ctx, c, adminpb.UpgradeClient.Finalize, &adminpb.FinalizeRequest{})
+	if err != nil {
+		return err
+	}
+	if a.IsJSON() {
+		return a.PrintJSON(map[string]any{
+			"cluster_version": reply.GetClusterVersion(), "oldest_release": reply.GetOldestRelease(),
+		})
+	}
+	a.Logf("OK  the upgrade is finalized: %s",
+		rollbackText(reply.GetOldestRelease(), reply.GetClusterVersion()))
+	return nil
+}
+
+// checkUpgraded returns an error unless all nodes are known to run the same release. A node that is
+// down may be in the middle of a rollback.
+func checkUpgraded(nodes []health.Node) error {
+	var firstID uint64
+	var first string
+	for _, n := range nodes {
+		switch {
+		case n.Decommissioned():
+		case !n.Live:
+			return fmt.Errorf("cannot finalize the upgrade while n%d is %s: start or decommission it", n.ID, n.DownReason())
+		case firstID == 0:
+			firstID, first = n.ID, n.Version
+		case n.Version != first:
+			return fmt.Errorf("cannot finalize the upgrade while n%d runs %q and n%d runs %q: upgrade every node first", firstID, first, n.ID, n.Version)
+		}
+	}
+	return nil
+}
+
+func rollbackText(oldestRelease string, clusterVersion uint64) string {
+	return fmt.Sprintf("nodes can go back to release %s (cluster version %d)",
+		strings.TrimPrefix(oldestRelease, "v"), clusterVersion)
+}
