@@ -91,7 +91,8 @@ func (s *steps) frame(c *call, data []byte) {
 			return
 		}
 		delete(c.verbs, id)
-		if verb = max(verb, other); !verb.Reads() && verb != kv.VerbHeartbeat {
+		// A ping has no verb.
+		if verb = max(verb, other); verb.Known() && !verb.Reads() && verb != kv.VerbHeartbeat {
 			s.done(verb.String())
 		}
 	}
@@ -99,7 +100,12 @@ func (s *steps) frame(c *call, data []byte) {
 		pair(r.ID, r.Verb)
 	}
 	for _, r := range f.Responses {
-		pair(r.ID, 0)
+		switch r.Code {
+		case kv.CodeNotLeader, kv.CodeWrongRange, kv.CodeUnavailable, kv.CodeOverloaded:
+			delete(c.verbs, r.ID) // the client's retry is the step
+		default:
+			pair(r.ID, 0)
+		}
 	}
 }
 
