@@ -145,7 +145,8 @@ func check(path string, verify bool) (size int64, hasSum bool, err error) {
 	}
 	size -= sha256.Size
 	if verify {
-		err = verifySum(f, size)
+		// On macOS, a file that is opened through /dev/fd shares the offset of its writer.
+		err = verifySum(io.NewSectionReader(f, 0, info.Size()), size)
 	}
 	return size, true, err
 }

@@ -76,6 +76,7 @@ func (m Migration) Wrap(request []byte) []byte {
 }
 
 // Begin starts a migration into an empty keyspace, which rejects clients until an import finishes.
+// A keyspace that was cut over is in use even while it is empty, and must be deleted first.
 func (m Migration) Begin(r *metapb.MigrationRecord) []byte {
 	return m.Wrap(encodeAs(kindBeginMigration, r))
 }
@@ -222,7 +223,7 @@ func onlyReads(r *pb.TxnRequest) bool {
 
 func (x *txn) beginMigration(r *metapb.MigrationRecord) proto.Message {
 	switch {
-	case x.now.Migration != 0:
+	case x.now.Migration != 0, x.record().GetCutoverRevision() != 0:
 		x.fail(codeFenced)
 	case x.now.Loading == 0 && x.used():
 		x.fail(codeNotEmpty)

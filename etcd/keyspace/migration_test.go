@@ -112,6 +112,17 @@ func TestCutoverNeedsVerifiedRevision(t *testing.T) {
 	h.expect(h.execute(&pb.LeaseRevokeRequest{ID: 9}, &pb.LeaseRevokeResponse{}), nil)
 }
 
+func TestNoMigrationBeginsAfterACutover(t *testing.T) {
+	t.Parallel()
+	h, m, status := migrating(t), testMigration, &metapb.MigrationStatus{}
+	h.expect(h.run(m.Record(&metapb.MigrationRecord{Verified: 5}), status), nil)
+	h.expect(h.run(m.Leases(&metapb.MigrationLeases{CutoverRevision: 5}), status), nil)
+	h.expect(h.execute(&pb.LeaseRevokeRequest{ID: 9}, &pb.LeaseRevokeResponse{}), nil)
+	h.expect(h.run(m.Begin(nil), status), ErrFenced)
+	h.expect(h.execute(&metapb.KeyspaceSettings{Removed: true}, &metapb.KeyspaceSettings{}), nil)
+	h.expect(h.run(m.Begin(nil), status), nil)
+}
+
 func TestRecoveryEndsMigration(t *testing.T) {
 	t.Parallel()
 	value, err := Interpreter{}.Fork((&Head{Revision: 5, Migration: 7}).encode(), 1<<40, false)

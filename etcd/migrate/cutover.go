@@ -4,13 +4,10 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
-	"maps"
 	"slices"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -21,44 +18,122 @@ const quietPoll = 50 * time.Millisecond
 // errCutOver ends the goroutines of a session after a successful cutover.
 var errCutOver = errors.New("the keyspace was cut over")
 
-// ErrSourceUsed means that a client has written to the source after the cutover.
-var ErrSourceUsed = errors.New("the source has changed since the cutover")
-
-// cutover waits until the source has stopped changing, and opens the keyspace for writes.
+// cutover waits until clients have stopped changing the source, and opens the keyspace for writes.
 func (m *migrator) cutover(ctx context.Context, source *member) error {
-	m.Logf("waiting until the source has not changed for %v", m.QuietPeriod)
-	last, changed, maintained := int64(0), time.Now(), time.Now()
-	for {
-		revision, err := source.revision(ctx)
-		if err != nil {
+	m.Logf("waiting until no client has changed the source for %v", m.QuietPeriod)
+	for maintained := time.Now(); ; {
+		b, err := m.awaitQuiet(ctx, source)
+		if err == nil {
+			err = m.open(ctx, source, b)
+		}
+		change, used := errors.AsType[clientChange](err)
+		if err != nil && !used {
 			return err
 		}
-		switch {
-		case time.Since(maintained) > m.Interval && revision != last:
-			err, maintained = m.maintainOnce(ctx, source), time.Now()
-		case revision != last || m.applied.Load() != revision:
-		case m.record.Verified < revision: // use the quiet period
-			err = m.verify(ctx, source)
-		case time.Since(changed) >= m.QuietPeriod:
-			err = m.open(ctx, source, revision)
-			changed = time.Now()
-		}
-		if err != nil {
-			return err
-		}
-		if revision != last {
-			last, changed = revision, time.Now()
-		}
-		if err := sleep(ctx, quietPoll); err != nil {
-			return err
+		if time.Since(maintained) > m.Interval {
+			if used {
+				m.Logf("still waiting, because the source has changed: %s", change.what)
+			}
+			if err := m.maintainOnce(ctx, source); err != nil {
+				return err
+			}
+			maintained = time.Now()
 		}
 	}
 }
 
-// open ends the migration and returns errCutOver, or returns nil if the source changes meanwhile.
-// REQUIRES: the keyspace is at the revision, and has been verified up to it.
-func (m *migrator) open(ctx context.Context, source *member, revision int64) error {
+// awaitQuiet returns after one quiet period, or at the first clientChange.
+func (m *migrator) awaitQuiet(ctx context.Context, source *member) (*baseline, error) {
+	revision, err := source.revision(ctx)
+	if err != nil {
+		return nil, err
+	}
+	began := time.Now()
+	if _, err := m.copyLeases(ctx, source); err != nil {
+		return nil, err
+	}
+	b := &baseline{revision: revision, leases: m.copied}
+	for {
+		if err := sleep(ctx, quietPoll); err != nil {
+			return nil, err
+		}
+		over := time.Since(began) >= m.QuietPeriod
+		revision, err := source.revision(ctx)
+		if err == nil && (over || revision != b.revision) {
+			err = m.checkContents(ctx, source, b)
+		}
+		if err == nil {
+			err = m.verify(ctx, source) // use the quiet period
+		}
+		if err != nil || over {
+			return b, err
+		}
+	}
+}
+
+// open ends the migration and returns errCutOver. After nil or a clientChange, it may be retried.
+//
+// Leases may keep expiring at the source, so the keyspace stops at a recent revision instead of the
+// last one. The final check shows that every later revision is an expiry. The keyspace still has
+// those leases with their keys, and expires them itself.
+func (m *migrator) open(ctx context.Context, source *member, b *baseline) error {
+	// Work off any backlog first, so that the leases are read just before the cutover.
+	if err := m.catchUp(ctx, source); err != nil {
+		return err
+	}
+	if err := m.verify(ctx, source); err != nil {
+		return err
+	}
 	if changed, err := m.copyAuth(ctx, source); changed || err != nil {
+		return err
+	}
+	m.copied = nil // every lease needs its remaining time, and an ID may have been granted again
+	leases, err := m.copyLeases(ctx, source)
+	if err != nil {
+		return err
+	}
+	b.leases = m.copied
+	if err := m.catchUp(ctx, source); err != nil {
+		return err
+	}
+	m.applying.Lock()
+	defer m.applying.Unlock()
+	revision := m.applied.Load()
+	if err := m.finishCopy(ctx, source); err != nil || m.record.Verified != revision {
+		return err
+	}
+	record := proto.CloneOf(m.record) // if this attempt fails, the next save drops the baseline
+	record.Baseline = b.encode(revision)
+	if _, err := m.run(ctx, m.id.Record(record)); err != nil {
+		return err
+	}
+	if err := m.checkUnchanged(ctx, source, b); err != nil {
+		return err
+	}
+	m.opening = true
+	// The outcome must be known even if the member fails now, or the user interrupts the command.
+	s, err := m.run(context.WithoutCancel(ctx), m.id.Leases(&metapb.MigrationLeases{
+		Granted: m.mostUrgent(leases), CutoverRevision: revision,
+	}))
+	if err != nil || s.Id != 0 {
+		return err
+	}
+	m.record, record.CutoverRevision = record, revision
+	return errCutOver
+}
+
+// catchUp waits until the keyspace has the revision at which the source was when it was called.
+func (m *migrator) catchUp(ctx context.Context, source *member) error {
+	revision, err := source.revision(ctx)
+	for err == nil && m.applied.Load() < revision {
+		err = sleep(ctx, quietPoll)
+	}
+	return err
+}
+
+// finishCopy makes the last comparisons. REQUIRES: m.applying is held.
+func (m *migrator) finishCopy(ctx context.Context, source *member) error {
+	if err := m.verify(ctx, source); err != nil {
 		return err
 	}
 	s, err := m.status(ctx)
@@ -71,62 +146,20 @@ func (m *migrator) open(ctx context.Context, source *member, revision int64) err
 	if err := m.compareCounts(ctx, source); err != nil {
 		return err
 	}
-	m.copied = nil // every lease needs its remaining time, and an ID may have been granted again
-	leases, err := m.copyLeases(ctx, source)
-	if err != nil {
-		return err
-	}
-	ours, err := m.leases(ctx)
-	if err != nil {
-		return err
-	}
-	theirs, err := source.leases(ctx)
-	if err != nil || !maps.Equal(ours, theirs) {
-		return err
-	}
-	if now, err := source.revision(ctx); err != nil || now != revision {
-		return err
-	}
-	// A lease's time starts when it is written. Write the most urgent ones again with the cutover,
-	// in case that is delayed.
+	// A lease whose expiry has been applied must not remain: its holder could renew it, and would
+	// not notice that it has lost its keys.
+	_, err = m.copyLeases(ctx, source)
+	return err
+}
+
+// mostUrgent returns the leases to write again with the cutover, in case that is delayed: a lease's
+// time starts when it is written.
+func (m *migrator) mostUrgent(leases []*metapb.MigrationLease) []*metapb.MigrationLease {
+	ended := func(l *metapb.MigrationLease) bool { return m.copied[l.Id] == nil }
 	left := func(l *metapb.MigrationLease) int64 { return l.TtlSeconds - int64(l.ElapsedSeconds) }
+	leases = slices.DeleteFunc(leases, ended)
 	slices.SortFunc(leases, func(a, b *metapb.MigrationLease) int {
 		return cmp.Compare(left(a), left(b))
 	})
-	m.opening = true
-	// The outcome must be known even if the member fails now, or the user interrupts the command.
-	s, err = m.run(context.WithoutCancel(ctx), m.id.Leases(&metapb.MigrationLeases{
-		Granted: leases[:min(len(leases), leasesPerRequest)], CutoverRevision: revision,
-	}))
-	if err != nil || s.Id != 0 {
-		return err
-	}
-	return errCutOver
-}
-
-// checkSourceUnused returns an error that wraps ErrSourceUsed if a client has changed the source's
-// keys after a revision. Deletions of keys with a lease do not count, because the source's leases
-// expire once their holders have moved.
-func checkSourceUnused(ctx context.Context, source *member, cutover int64) error {
-	last, err := source.revision(ctx)
-	if err != nil || last <= cutover {
-		return err
-	}
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
-	defer cancel()
-	err = source.watch(ctx, cutover+1, true, func(r *pb.WatchResponse) error {
-		for _, e := range r.Events {
-			if e.Type == mvccpb.Event_PUT || e.PrevKv.GetLease() == 0 {
-				return fmt.Errorf("%w, first the key %.80q at revision %d: stop the client that still uses the source, and repeat its writes, which \"etcdctl watch --prefix '' --rev %d\" lists", ErrSourceUsed, e.Kv.GetKey(), e.Kv.GetModRevision(), cutover+1)
-			}
-		}
-		if !r.Fragment && r.Events[len(r.Events)-1].Kv.GetModRevision() >= last {
-			return errStop
-		}
-		return nil
-	})
-	if _, compacted := errors.AsType[compactedError](err); compacted {
-		return fmt.Errorf("%w, and %w, so the changes are unknown: stop the source", ErrSourceUsed, err)
-	}
-	return err
+	return leases[:min(len(leases), leasesPerRequest)]
 }

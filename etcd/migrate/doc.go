@@ -8,7 +8,7 @@
 //  2. Follow (follow.go). A watch on all keys delivers each further revision.
 //  3. Maintain, beside step 2: compare both sides (verify.go), and poll for what has no events:
 //     leases (leases.go), users and compactions (maintain.go).
-//  4. Cut over (cutover.go), once the source has stopped changing.
+//  4. Cut over (cutover.go), once only expiry changes the source.
 //
 // All state is in the keyspace: its revision and a metapb.MigrationRecord. A session reads that
 // state and uses one member of the source. After a failure, the next session starts at another
@@ -17,7 +17,7 @@
 // # The source is only read
 //
 // Type member has every call to the source. Nothing can therefore stop a client from writing to the
-// source after the cutover. checkSourceUnused detects such a write.
+// source after the cutover. baseline.go detects such a client.
 //
 // # Rejected alternatives
 //

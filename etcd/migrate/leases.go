@@ -2,12 +2,18 @@ package migrate
 
 import (
 	"context"
+	"errors"
 	"math"
 	"slices"
+	"sync"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/etcd/keyspaceclient"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
@@ -18,6 +24,9 @@ const (
 	// cutover, unless its TTL is shorter.
 	leaseGrace = 60
 )
+
+// sourceLeases holds readings of the source's leases by ID.
+type sourceLeases = map[int64]*metapb.SourceLease
 
 func leaseSet(r *pb.LeaseLeasesResponse) map[int64]bool {
 	set := make(map[int64]bool, len(r.GetLeases()))
@@ -47,8 +56,11 @@ func (m *migrator) copyLeases(
 		return nil, err
 	}
 	var missing, revoked []int64
+	copied := sourceLeases{} // a baseline may share the old map
 	for id := range theirs {
-		if !ours[id] || !m.copied[id] {
+		if l := m.copied[id]; ours[id] && l != nil {
+			copied[id] = l
+		} else {
 			missing = append(missing, id)
 		}
 	}
@@ -57,9 +69,18 @@ func (m *migrator) copyLeases(
 			revoked = append(revoked, id)
 		}
 	}
-	granted, err := readLeases(ctx, source, missing)
+	read, clock, err := m.readLeases(ctx, source, missing)
 	if err != nil {
 		return nil, err
+	}
+	var granted []*metapb.MigrationLease
+	for id, l := range read {
+		// The keyspace tracks at most math.MaxUint32 seconds.
+		left := max((l.LatestMillis-clock.latest()+999)/1000, leaseGrace)
+		elapsed := max(min(l.TtlSeconds, math.MaxUint32)-left, 0)
+		copied[id], granted = l, append(granted, &metapb.MigrationLease{
+			Id: id, TtlSeconds: l.TtlSeconds, ElapsedSeconds: uint32(elapsed),
+		})
 	}
 	for some := range slices.Chunk(revoked, leasesPerRequest) {
 		if _, err := m.run(ctx, m.id.Leases(&metapb.MigrationLeases{Revoked: some})); err != nil {
@@ -71,30 +92,73 @@ func (m *migrator) copyLeases(
 			return nil, err
 		}
 	}
-	m.copied = theirs
+	m.copied = copied
 	return granted, nil
 }
 
-// readLeases returns those of the leases that the source still has.
-func readLeases(
+// readLeases returns those of the leases that the source still has, and the cluster's clock
+// from before it read them.
+func (m *migrator) readLeases(
 	ctx context.Context, source *member, ids []int64,
-) ([]*metapb.MigrationLease, error) {
-	list := make([]*metapb.MigrationLease, len(ids))
-	group, ctx := errgroup.WithContext(ctx)
+) (_ sourceLeases, clock clusterClock, _ error) {
+	if len(ids) == 0 {
+		return nil, clock, nil
+	}
+	before, err := source.probe(ctx)
+	if err != nil {
+		return nil, clock, err
+	}
+	if clock, err = m.readClock(ctx); err != nil {
+		return nil, clock, err
+	}
+	var mu sync.Mutex
+	leases := sourceLeases{}
+	group, reading := errgroup.WithContext(ctx)
 	group.SetLimit(leaseReaders)
-	for i, id := range ids {
+	for _, id := range ids {
 		group.Go(func() error {
-			r, err := source.timeToLive(ctx, id)
-			if ttl := r.GetGrantedTTL(); ttl > 0 {
-				// The keyspace tracks at most math.MaxUint32 seconds. etcd rounds the rest down.
-				elapsed := min(ttl, math.MaxUint32) - max(r.TTL+1, leaseGrace)
-				list[i] = &metapb.MigrationLease{
-					Id: id, TtlSeconds: ttl, ElapsedSeconds: uint32(max(elapsed, 0)),
-				}
+			sent := clock.earliest()
+			r, err := source.timeToLive(reading, id)
+			if r.GetGrantedTTL() <= 0 {
+				return err
 			}
-			return err
+			l := &metapb.SourceLease{Id: id, TtlSeconds: r.GrantedTTL, Term: before.RaftTerm}
+			// etcd rounds toward zero, and lists an expired lease until it has revoked it.
+			if l.LatestMillis = clock.latest() + (r.TTL+1)*1000; r.TTL > 0 {
+				l.EarliestMillis = sent + r.TTL*1000
+			}
+			mu.Lock()
+			defer mu.Unlock()
+			leases[id] = l
+			return nil
 		})
 	}
-	err := group.Wait()
-	return slices.DeleteFunc(list, func(l *metapb.MigrationLease) bool { return l == nil }), err
+	if err := group.Wait(); err != nil {
+		return nil, clock, err
+	}
+	after, err := source.probe(ctx)
+	if err == nil && after.RaftTerm != before.RaftTerm {
+		err = source.failed("read the leases", errors.New("the leader changed: try again"))
+	}
+	return leases, clock, err
+}
+
+// clusterClock is a reading of the cluster's clock. Deadlines use that clock, because another host
+// may compare them.
+type clusterClock struct {
+	millis         int64
+	sent, received time.Time
+}
+
+// earliest and latest bound the cluster's current time.
+func (c clusterClock) earliest() int64 { return c.millis + time.Since(c.received).Milliseconds() }
+func (c clusterClock) latest() int64   { return c.millis + time.Since(c.sent).Milliseconds() }
+
+func (m *migrator) readClock(ctx context.Context) (clusterClock, error) {
+	ctx, cancel := context.WithTimeout(ctx, m.Timeout)
+	defer cancel()
+	r := &kv.Request{Verb: kv.VerbAsk, Key: m.head, Value: keyspace.SettingsQuery()}
+	sent := time.Now()
+	now, err := keyspaceclient.Call(ctx, m.c, r, &metapb.KeyspaceSettings{})
+	return clusterClock{now.Wall(), sent, time.Now()}, err
 }

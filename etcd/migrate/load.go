@@ -2,7 +2,6 @@ package migrate
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"os"
 
@@ -22,15 +21,31 @@ func withSnapshot(
 	if err != nil {
 		return fmt.Errorf("save a snapshot: %w: set $TMPDIR to a writable directory", err)
 	}
-	defer func() { _ = os.Remove(f.Name()) }()
-	if err := errors.Join(source.snapshot(ctx, f), f.Close()); err != nil {
+	path := unlink(f)
+	defer func() {
+		if _ = f.Close(); path == f.Name() { // the checksum has covered any failed write
+			_ = os.Remove(path)
+		}
+	}()
+	if err := source.snapshot(ctx, f); err != nil {
 		return err
 	}
-	c, err := dbfile.Scan(f.Name(), true, func(*mvccpb.KeyValue, bool) error { return ctx.Err() })
+	c, err := dbfile.Scan(path, true, func(*mvccpb.KeyValue, bool) error { return ctx.Err() })
 	if err != nil {
 		return source.failed("take a snapshot", err)
 	}
-	return use(f.Name(), &c)
+	return use(path, &c)
+}
+
+// unlink removes an open file's name, and returns a path by which this process can still open it. A
+// snapshot has all secrets of the source, and must not outlast a killed process. On a system
+// without such paths, as on Windows, the file keeps its name.
+func unlink(f *os.File) (path string) {
+	path = fmt.Sprint("/dev/fd/", f.Fd())
+	if _, err := os.Stat(path); err != nil || os.Remove(f.Name()) != nil {
+		return f.Name()
+	}
+	return path
 }
 
 // load replaces the keyspace's contents with a new snapshot and its history. Until the snapshot has
@@ -68,11 +83,14 @@ func (m *migrator) load(ctx context.Context, source *member) error {
 
 // importAt imports the state of a snapshot at one of its revisions.
 func (m *migrator) importAt(ctx context.Context, path string, base int64) error {
-	rows, _, err := restore.OpenSnapshotAt(ctx, path, m.Name, false, base)
+	rows, snapshot, err := restore.OpenSnapshotAt(ctx, path, m.Name, false, base)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = rows.Close() }()
+	if snapshot.EndsWithDeletion {
+		m.record.MinCompaction = base + 1
+	}
 	if !m.started {
 		if _, err := m.run(ctx, m.id.Begin(m.record)); err != nil {
 			return err
@@ -103,10 +121,6 @@ func (m *migrator) replay(ctx context.Context, path string, base int64) error {
 			return b.add(ctx, &mvccpb.Event{Type: mvccpb.Event_DELETE, Kv: kv})
 		case kv.ModRevision > base:
 			return b.add(ctx, &mvccpb.Event{Kv: kv})
-		case kv.ModRevision == base && deleted && m.record.MinCompaction == 0:
-			// An import has no deletions, so a watch from base would silently miss this one.
-			m.record.MinCompaction = base + 1
-			return m.saveRecord(ctx)
 		}
 		return ctx.Err()
 	})

@@ -48,9 +48,7 @@ func (m *migrator) copyAuth(ctx context.Context, source *member) (changed bool, 
 	if err != nil {
 		return false, err
 	}
-	// "auth enable" does not change the auth revision.
-	changed = now.AuthRevision != m.record.AuthRevision || now.Enabled != m.record.AuthEnabled
-	if changed {
+	if changed = m.authDiffers(now); changed {
 		m.Logf("users or roles have changed: taking a snapshot of %s", source.address)
 		err := withSnapshot(ctx, source, func(_ string, c *dbfile.Contents) error {
 			r := &kv.Request{Verb: kv.VerbRun, Value: m.id.Wrap(keyspace.ReplaceAuth(&c.Auth))}
@@ -66,6 +64,11 @@ func (m *migrator) copyAuth(ctx context.Context, source *member) (changed bool, 
 	}
 	m.authChecked = time.Now()
 	return changed, nil
+}
+
+func (m *migrator) authDiffers(now *pb.AuthStatusResponse) bool {
+	// "auth enable" does not change the auth revision.
+	return now.AuthRevision != m.record.AuthRevision || now.Enabled != m.record.AuthEnabled
 }
 
 // copyCompaction discards the history that the source has discarded, but none that verify needs.

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math"
 	"math/rand/v2"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -52,7 +53,7 @@ type Options struct {
 	Reload bool
 	// ReuseRevisions allows revisions that the keyspace had issued before it was deleted.
 	ReuseRevisions bool
-	// Cutover opens the keyspace for writes once the source has not changed for QuietPeriod.
+	// Cutover opens the keyspace for writes once no client has changed the source for QuietPeriod.
 	Cutover     bool
 	QuietPeriod time.Duration
 	// Interval is the time between comparisons, and between polls of the source.
@@ -80,6 +81,9 @@ type Progress struct {
 type Result struct {
 	Revision int64 // at which the keyspace was opened for writes
 	Earlier  bool  // another run had made the cutover
+	// UndecidedLeases counts the source's leases that a holder would not have renewed yet. It is
+	// set only with Earlier.
+	UndecidedLeases int
 }
 
 // migrator holds the state of one Run.
@@ -95,10 +99,11 @@ type migrator struct {
 	// One goroutine at a time uses the remaining fields.
 	record      *metapb.MigrationRecord // as stored in the keyspace
 	scan        fullScan
-	copied      map[int64]bool // leases whose TTL this process has copied
+	copied      sourceLeases // those whose TTL this process has copied
 	authChecked time.Time
 
-	applied atomic.Int64 // the keyspace's revision
+	applied  atomic.Int64 // the keyspace's revision
+	applying sync.Mutex   // held to apply revisions, or to keep the keyspace at its revision
 }
 
 func newMigrator(c *client.Client, o Options) *migrator {
@@ -109,7 +114,7 @@ func newMigrator(c *client.Client, o Options) *migrator {
 }
 
 // Run starts or resumes a migration, and fences any other process that runs it. It returns nil only
-// if the keyspace has been cut over, and no client has written to the source since. Otherwise it
+// if the keyspace has been cut over, and no client has changed the source since. Otherwise it
 // continues until ctx ends, or fails with keyspace.ErrFenced when another process takes over.
 func Run(ctx context.Context, c *client.Client, o Options) (Result, error) {
 	m := newMigrator(c, o)
@@ -179,10 +184,9 @@ func (m *migrator) session(ctx context.Context, e Endpoint) (Result, error) {
 		return Result{}, err
 	}
 	sameSource := s.Record.GetSourceCluster() == source.cluster
-	done := m.opening || !m.started && s.Used && !s.Loading // if the record has a cutover
-	switch cutover := s.Record.GetCutoverRevision(); {
-	case s.Id == 0 && cutover != 0 && sameSource && done:
-		return Result{cutover, !m.opening}, checkSourceUnused(ctx, source, cutover)
+	switch {
+	case s.Id == 0 && s.Record.GetCutoverRevision() != 0 && (m.opening || !m.started):
+		return m.afterCutover(ctx, source, s)
 	case m.started && s.Id != int64(m.id):
 		return Result{}, keyspace.ErrFenced
 	case s.Id == 0 && s.Used && !s.Loading:
@@ -197,8 +201,24 @@ func (m *migrator) session(ctx context.Context, e Endpoint) (Result, error) {
 	if err := m.followAndMaintain(ctx, source); !errors.Is(err, errCutOver) {
 		return Result{}, err
 	}
-	cutover := m.applied.Load()
-	return Result{Revision: cutover}, checkSourceUnused(ctx, source, cutover)
+	return m.checkCutover(ctx, source)
+}
+
+// afterCutover handles a keyspace that was cut over. It belongs to its clients even while it is
+// empty, so nothing here may change it.
+func (m *migrator) afterCutover(
+	ctx context.Context, source *member, s *metapb.MigrationStatus,
+) (Result, error) {
+	switch m.record = s.Record; {
+	case m.record.SourceCluster != source.cluster:
+		return Result{}, fmt.Errorf("%s belongs to etcd cluster %x, but keyspace %s was cut over from cluster %x: correct --from, or delete the keyspace with \"flotilla etcd rm\"",
+			source.address, source.cluster, m.Name, m.record.SourceCluster)
+	case s.Loading:
+		return Result{}, fmt.Errorf("keyspace %s was cut over, and a later import, restore or recovery of it is unfinished: finish that, or delete the keyspace with \"flotilla etcd rm\"", m.Name)
+	case m.Reload:
+		m.Logf("note  --reload has no effect after the cutover; to start over, delete the keyspace with \"flotilla etcd rm\"")
+	}
+	return m.checkCutover(ctx, source)
 }
 
 // create creates the keyspace. Its first revision is known only then.
@@ -230,12 +250,18 @@ func (m *migrator) prepare(ctx context.Context, source *member, s *metapb.Migrat
 			return err
 		}
 		m.started = true
+		m.Logf("continuing the unfinished migration of keyspace %s", m.Name)
 		var err error
 		if s, err = m.status(ctx); err != nil { // the predecessor may have got further
 			return err
 		}
 	}
-	if m.record = s.Record; s.Loading || m.Reload {
+	if s.Id != int64(m.id) {
+		return keyspace.ErrFenced
+	}
+	m.record = s.Record
+	m.record.Baseline = nil // of a cutover that was interrupted
+	if s.Loading || m.Reload {
 		return m.load(ctx, source)
 	}
 	m.applied.Store(s.Revision)
@@ -303,7 +329,10 @@ func Abort(ctx context.Context, c *client.Client, name string) error {
 	if err != nil {
 		return err
 	}
-	if s.Id == 0 {
+	switch {
+	case s.Id == 0 && s.Loading:
+		return fmt.Errorf("%w; if an earlier --abort was interrupted, finish it with \"flotilla etcd rm %s\"", ErrNotMigrating, name)
+	case s.Id == 0:
 		return ErrNotMigrating
 	}
 	request := keyspace.Migration(s.Id).Abort()

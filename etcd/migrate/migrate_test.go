@@ -31,7 +31,9 @@ func TestMigration(t *testing.T) {
 		"follows": testFollows, "history": testHistory, "leases": testLeases, "resumes": testResumes,
 		"compacted": testCompacted, "other-source": testOtherSource, "differences": testDifferences,
 		"waits": testCutoverWaits, "abort": testAbort, "quota": testQuota, "large": testLargeRevisions,
-		"users": testUsers, "backup": testBackup,
+		"users": testUsers, "backup": testBackup, "emptied": testCheckKeepsAnEmptyKeyspace,
+		"changes": testCheckSeesEveryChange, "renewals": testCheckSeesRenewals,
+		"expiry": testExpiryDoesNotDelayTheCutover, "last-deletion": testLastDeletionIsNotSkipped,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -187,8 +189,6 @@ func testLeases(t *testing.T, s *scenario) {
 		}
 	}
 	wait.For(t, "the short lease to expire with its key", func() bool { return s.target.all(0).Count == 1 })
-	s.source.revoke(old) // like an expiry, this is no sign of a client
-	must(t, s.ended(s.start()))
 }
 
 func testResumes(t *testing.T, s *scenario) {
@@ -300,9 +300,9 @@ func testCutoverWaits(t *testing.T, s *scenario) {
 	editResponses(s.member, "LeaseTimeToLive", func(*pb.LeaseTimeToLiveResponse) {
 		var err error
 		switch reads.Add(1) {
-		case 1:
+		case 2: // the first read begins the quiet period
 			_, err = s.source.Put(s.source.ctx, &pb.PutRequest{Key: []byte("late")})
-		case 2:
+		case 3:
 			_, err = s.source.LeaseGrant(s.source.ctx, &pb.LeaseGrantRequest{ID: 2, TTL: 600})
 		}
 		if err != nil {

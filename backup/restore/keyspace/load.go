@@ -45,6 +45,9 @@ type Options struct {
 	// Revision, if not 0, is used instead of the cluster's clock in microseconds. It must not be
 	// below the source's revision. It is raised if the destination has already reached it.
 	Revision int64
+	// EndsWithDeletion says that Revision deleted keys. A load has no such events, so a watch from
+	// that revision then gets a compaction error.
+	EndsWithDeletion bool
 	// KeepSettings keeps the destination's quota, retention and alarm. Otherwise the source's quota
 	// and retention are set, and the alarm is cleared. It also keeps the destination's users and
 	// roles if the source has none.
@@ -235,8 +238,11 @@ func (l *loader) finish(ctx context.Context, r *reader) error {
 		}
 		revision = r.state.UnusedRevision(now)
 	}
-	done := &pb.RangeResponse{}
-	err := l.run(ctx, model.FinishImport(l.id, revision), done)
+	request, done := model.FinishImport(l.id, revision), &pb.RangeResponse{}
+	if l.o.EndsWithDeletion {
+		model.MarkDeletion(request)
+	}
+	err := l.run(ctx, request, done)
 	l.result.Revision = done.GetHeader().GetRevision()
 	return err
 }

@@ -19,13 +19,20 @@ import (
 	"github.com/flotilla-kv/flotilla/ranges/procedure"
 )
 
+// Snapshot describes an etcd snapshot without its keys.
+type Snapshot struct {
+	dbfile.Contents
+	// EndsWithDeletion is set if the revision that was opened deleted a key.
+	EndsWithDeletion bool
+}
+
 // OpenSnapshot returns the newest state in an etcd snapshot as the source of a keyspace with the
 // given name, and the snapshot's contents without its keys. It reads the whole file first, so it
 // reports any damage. A snapshot is ordered by revision, and is sorted by key in temporary files if
 // it is large. verify is passed to dbfile.Scan. The caller must close the source.
 func OpenSnapshot(
 	ctx context.Context, path, name string, verify bool,
-) (rows.Iterator, dbfile.Contents, error) {
+) (rows.Iterator, Snapshot, error) {
 	return OpenSnapshotAt(ctx, path, name, verify, math.MaxInt64)
 }
 
@@ -33,7 +40,7 @@ func OpenSnapshot(
 // be compacted.
 func OpenSnapshotAt(
 	ctx context.Context, path, name string, verify bool, revision int64,
-) (rows.Iterator, dbfile.Contents, error) {
+) (rows.Iterator, Snapshot, error) {
 	sorter, head := rows.NewSorter(rows.SorterConfig{}), kv.KeyspaceHead(name)
 	sequence := hlc.Timestamp(0)
 	add := func(r procedure.Row, deleted bool) error {
@@ -46,17 +53,22 @@ func OpenSnapshotAt(
 	}
 	tooLong := map[string]bool{} // such a key matters only if it was not deleted later
 	attached := map[int64]bool{}
-	c, err := dbfile.Scan(path, verify, func(e *mvccpb.KeyValue, deleted bool) error {
+	lastDeletion := int64(-1)
+	contents, err := dbfile.Scan(path, verify, func(e *mvccpb.KeyValue, deleted bool) error {
 		if e.ModRevision > revision {
 			return ctx.Err()
 		}
 		attached[e.Lease] = true
+		if deleted {
+			lastDeletion = e.ModRevision
+		}
 		if delete(tooLong, string(e.Key)); !deleted && !model.Fits(head, e) {
 			tooLong[string(e.Key)] = true
 			deleted = true
 		}
 		return add(model.KeyContent(e), deleted)
 	})
+	c := Snapshot{contents, lastDeletion == min(contents.Revision, revision)}
 	for key := range tooLong {
 		err = cmp.Or(err, fmt.Errorf("the key %.40q… has %d bytes, which is too long for a keyspace: delete it and save the snapshot again", key, len(key)))
 	}

@@ -71,7 +71,7 @@ The keyspace rejects clients until the import completes. If the import fails, ru
 
 func openSnapshot(
 	ctx context.Context, name, path string, skipHash bool,
-) (rows.Iterator, dbfile.Contents, error) {
+) (rows.Iterator, restore.Snapshot, error) {
 	source, contents, err := restore.OpenSnapshot(ctx, path, name, !skipHash)
 	switch {
 	case errors.Is(err, dbfile.ErrNoChecksum):
@@ -93,9 +93,17 @@ func (f *importFlags) run(ctx context.Context, a *cli.App, name, path string) er
 		return err
 	}
 	defer func() { _ = c.Close() }()
+	before, err := restore.Stat(ctx, c, name)
+	if err != nil {
+		return err
+	}
+	if before.Loading {
+		a.Logf("note  keyspace %s has an unfinished import or restore; starting over", name)
+	}
 	loaded, err := restore.Load(ctx, c, source, restore.Options{
 		Revision: max(contents.Revision, 1) + f.bump, KeepSettings: true,
-		Timeout: max(a.Timeout, restore.DefaultTimeout),
+		Timeout:          max(a.Timeout, restore.DefaultTimeout),
+		EndsWithDeletion: contents.EndsWithDeletion && f.bump == 0,
 	})
 	if errors.Is(err, restore.ErrNotEmpty) {
 		return fmt.Errorf("%w: import into another keyspace, or delete them with \"flotilla etcd rm\"", err)

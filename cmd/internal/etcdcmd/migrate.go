@@ -30,10 +30,10 @@ roles, and keep following it. The keyspace serves reads and watches, and rejects
 is only read, and a snapshot of it must fit into $TMPDIR.
 
 When the command reports "ready for cutover", stop the clients that write to the source, and run it
-again with --cutover. That waits until the source has stopped changing, finishes comparing both
+again with --cutover. That waits until only expiry changes the source, finishes comparing both
 sides, and opens the keyspace for writes. Clients keep their revisions and resume their watches.
 Then stop the source: nothing else keeps a forgotten client from writing to it. Until you do, the
-same command tells you whether one has.
+same command tells you whether one has changed keys, leases or users there, and changes nothing.
 
 Run the command again to resume after an interruption. It takes over from any that is still running.
 The password of --from-user is read from ` + passwordVariable + `. See docs/guide/etcd-migration.md.`
@@ -154,6 +154,9 @@ func (f *migrateFlags) run(ctx context.Context, a *cli.App) error {
 		return fmt.Errorf("keyspace %s accepts writes since revision %d, but %w", f.Name, result.Revision, err)
 	case result.Earlier && err == nil:
 		a.Logf("OK  keyspace %s was cut over at revision %d, and no client has written to the source since", f.Name, result.Revision)
+		if n := result.UndecidedLeases; n > 0 {
+			a.Logf("warning  %s at the source may still have a holder, whose next renewal is not due yet: stop the source, or check again after a third of the TTL", humanize.Plural(n, "lease"))
+		}
 	case result.Earlier:
 		return fmt.Errorf("keyspace %s accepts writes since revision %d, but the source could not be checked: %w", f.Name, result.Revision, err)
 	case result.Revision != 0:
@@ -173,7 +176,10 @@ func (f *migrateFlags) run(ctx context.Context, a *cli.App) error {
 		return err
 	}
 	if a.IsJSON() {
-		return a.PrintJSON(map[string]int64{"cutover_revision": result.Revision})
+		return a.PrintJSON(struct {
+			Revision        int64 `json:"cutover_revision"`
+			UndecidedLeases int   `json:"undecided_leases,omitempty"`
+		}{result.Revision, result.UndecidedLeases})
 	}
 	return nil
 }
