@@ -27,6 +27,8 @@ func TestInterruptedCommands(t *testing.T) {
 	long(t)
 	for name, row := range map[string]interruptRow{
 		"bulk-import": interruptBulkImport,
+		"etcd-import": interruptEtcdImport,
+		"migrate":     interruptMigration,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
