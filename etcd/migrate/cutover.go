@@ -113,7 +113,7 @@ func (m *migrator) open(ctx context.Context, source *member, b *baseline) error 
 	m.opening = true
 	// The outcome must be known even if the member fails now, or the user interrupts the command.
 	s, err := m.run(context.WithoutCancel(ctx), m.id.Leases(&metapb.MigrationLeases{
-		Granted: m.mostUrgent(leases), CutoverRevision: revision,
+		Granted: m.urgentLeases(leases), CutoverRevision: revision,
 	}))
 	if err != nil || s.Id != 0 {
 		return err
@@ -152,9 +152,9 @@ func (m *migrator) finishCopy(ctx context.Context, source *member) error {
 	return err
 }
 
-// mostUrgent returns the leases to write again with the cutover, in case that is delayed: a lease's
-// time starts when it is written.
-func (m *migrator) mostUrgent(leases []*metapb.MigrationLease) []*metapb.MigrationLease {
+// urgentLeases returns the leases to write again with the cutover, in case that is delayed: a
+// lease's time starts when it is written.
+func (m *migrator) urgentLeases(leases []*metapb.MigrationLease) []*metapb.MigrationLease {
 	ended := func(l *metapb.MigrationLease) bool { return m.copied[l.Id] == nil }
 	left := func(l *metapb.MigrationLease) int64 { return l.TtlSeconds - int64(l.ElapsedSeconds) }
 	leases = slices.DeleteFunc(leases, ended)
