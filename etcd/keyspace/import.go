@@ -98,6 +98,7 @@ func (x *txn) load(r *pb.RangeResponse) proto.Message {
 		}
 		x.now.Revision, x.now.Compacted, x.now.Loading = at, at, 0
 		x.now.Since = x.rows.Past().Now()
+		x.recordDeletion(r)
 		resp.Header = x.header()
 	}
 	return resp

@@ -260,6 +260,9 @@ func (q *query) history(r *pb.WatchCreateRequest) *pb.WatchResponse {
 	if r.StartRevision == q.now.Compacted {
 		if q.keepsCompacted() {
 			after--
+		} else if q.lacksDeletions() {
+			resp.CompactRevision = q.now.Compacted + 1
+			return resp
 		}
 	} else if r.StartRevision > firstRevision+1 {
 		after = locate(q.past, q.head, q.now, r.StartRevision-1)

@@ -37,8 +37,10 @@ type MigrationRecord struct {
 	AuthRevision    uint64 `protobuf:"varint,4,opt,name=auth_revision,json=authRevision,proto3" json:"auth_revision,omitempty"`
 	AuthEnabled     bool   `protobuf:"varint,5,opt,name=auth_enabled,json=authEnabled,proto3" json:"auth_enabled,omitempty"`
 	CutoverRevision int64  `protobuf:"varint,6,opt,name=cutover_revision,json=cutoverRevision,proto3" json:"cutover_revision,omitempty"` // set when the keyspace is opened for writes
-	// History below this revision is incomplete, and is compacted as soon as possible.
-	MinCompaction int64 `protobuf:"varint,7,opt,name=min_compaction,json=minCompaction,proto3" json:"min_compaction,omitempty"`
+	// History below this revision lacks deletions, so watches cannot start there. An import may
+	// store a record with only this field.
+	MinCompaction int64              `protobuf:"varint,7,opt,name=min_compaction,json=minCompaction,proto3" json:"min_compaction,omitempty"`
+	Baseline      *MigrationBaseline `protobuf:"bytes,8,opt,name=baseline,proto3" json:"baseline,omitempty"` // stored just before the cutover
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -122,6 +124,153 @@ func (x *MigrationRecord) GetMinCompaction() int64 {
 	return 0
 }
 
+func (x *MigrationRecord) GetBaseline() *MigrationBaseline {
+	if x != nil {
+		return x.Baseline
+	}
+	return nil
+}
+
+// MigrationBaseline has the source's leases at a cutover, to detect clients that still use them.
+type MigrationBaseline struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Revision      int64                  `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"` // of the cutover
+	Leases        []*SourceLease         `protobuf:"bytes,2,rep,name=leases,proto3" json:"leases,omitempty"`
+	Partial       bool                   `protobuf:"varint,3,opt,name=partial,proto3" json:"partial,omitempty"` // leases with lower IDs were omitted
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MigrationBaseline) Reset() {
+	*x = MigrationBaseline{}
+	mi := &file_proto_metapb_migration_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MigrationBaseline) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MigrationBaseline) ProtoMessage() {}
+
+func (x *MigrationBaseline) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_metapb_migration_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MigrationBaseline.ProtoReflect.Descriptor instead.
+func (*MigrationBaseline) Descriptor() ([]byte, []int) {
+	return file_proto_metapb_migration_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *MigrationBaseline) GetRevision() int64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *MigrationBaseline) GetLeases() []*SourceLease {
+	if x != nil {
+		return x.Leases
+	}
+	return nil
+}
+
+func (x *MigrationBaseline) GetPartial() bool {
+	if x != nil {
+		return x.Partial
+	}
+	return false
+}
+
+// SourceLease is a reading of a lease at the source.
+type SourceLease struct {
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Id         int64                  `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	TtlSeconds int64                  `protobuf:"varint,2,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
+	// Bounds of the deadline, in Unix milliseconds on this cluster's clock. The earliest is 0 if the
+	// deadline may have passed.
+	EarliestMillis int64  `protobuf:"varint,3,opt,name=earliest_millis,json=earliestMillis,proto3" json:"earliest_millis,omitempty"`
+	LatestMillis   int64  `protobuf:"varint,4,opt,name=latest_millis,json=latestMillis,proto3" json:"latest_millis,omitempty"`
+	Term           uint64 `protobuf:"varint,5,opt,name=term,proto3" json:"term,omitempty"` // the source's Raft term
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *SourceLease) Reset() {
+	*x = SourceLease{}
+	mi := &file_proto_metapb_migration_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SourceLease) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SourceLease) ProtoMessage() {}
+
+func (x *SourceLease) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_metapb_migration_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SourceLease.ProtoReflect.Descriptor instead.
+func (*SourceLease) Descriptor() ([]byte, []int) {
+	return file_proto_metapb_migration_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *SourceLease) GetId() int64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *SourceLease) GetTtlSeconds() int64 {
+	if x != nil {
+		return x.TtlSeconds
+	}
+	return 0
+}
+
+func (x *SourceLease) GetEarliestMillis() int64 {
+	if x != nil {
+		return x.EarliestMillis
+	}
+	return 0
+}
+
+func (x *SourceLease) GetLatestMillis() int64 {
+	if x != nil {
+		return x.LatestMillis
+	}
+	return 0
+}
+
+func (x *SourceLease) GetTerm() uint64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
 // MigrationStatus describes a keyspace to a migration.
 type MigrationStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -130,14 +279,14 @@ type MigrationStatus struct {
 	Compacted     int64                  `protobuf:"varint,3,opt,name=compacted,proto3" json:"compacted,omitempty"`
 	Loading       bool                   `protobuf:"varint,4,opt,name=loading,proto3" json:"loading,omitempty"` // the keyspace rejects reads, because it has no complete snapshot
 	Used          bool                   `protobuf:"varint,5,opt,name=used,proto3" json:"used,omitempty"`       // the keyspace has keys or leases
-	Record        *MigrationRecord       `protobuf:"bytes,6,opt,name=record,proto3" json:"record,omitempty"`    // absent unless a migration is running or was cut over
+	Record        *MigrationRecord       `protobuf:"bytes,6,opt,name=record,proto3" json:"record,omitempty"`    // kept after a cutover, until the keyspace is deleted
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *MigrationStatus) Reset() {
 	*x = MigrationStatus{}
-	mi := &file_proto_metapb_migration_proto_msgTypes[1]
+	mi := &file_proto_metapb_migration_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -149,7 +298,7 @@ func (x *MigrationStatus) String() string {
 func (*MigrationStatus) ProtoMessage() {}
 
 func (x *MigrationStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_migration_proto_msgTypes[1]
+	mi := &file_proto_metapb_migration_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -162,7 +311,7 @@ func (x *MigrationStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MigrationStatus.ProtoReflect.Descriptor instead.
 func (*MigrationStatus) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_migration_proto_rawDescGZIP(), []int{1}
+	return file_proto_metapb_migration_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *MigrationStatus) GetId() int64 {
@@ -221,7 +370,7 @@ type MigrationLeases struct {
 
 func (x *MigrationLeases) Reset() {
 	*x = MigrationLeases{}
-	mi := &file_proto_metapb_migration_proto_msgTypes[2]
+	mi := &file_proto_metapb_migration_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -233,7 +382,7 @@ func (x *MigrationLeases) String() string {
 func (*MigrationLeases) ProtoMessage() {}
 
 func (x *MigrationLeases) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_migration_proto_msgTypes[2]
+	mi := &file_proto_metapb_migration_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -246,7 +395,7 @@ func (x *MigrationLeases) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MigrationLeases.ProtoReflect.Descriptor instead.
 func (*MigrationLeases) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_migration_proto_rawDescGZIP(), []int{2}
+	return file_proto_metapb_migration_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *MigrationLeases) GetGranted() []*MigrationLease {
@@ -282,7 +431,7 @@ type MigrationLease struct {
 
 func (x *MigrationLease) Reset() {
 	*x = MigrationLease{}
-	mi := &file_proto_metapb_migration_proto_msgTypes[3]
+	mi := &file_proto_metapb_migration_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -294,7 +443,7 @@ func (x *MigrationLease) String() string {
 func (*MigrationLease) ProtoMessage() {}
 
 func (x *MigrationLease) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_migration_proto_msgTypes[3]
+	mi := &file_proto_metapb_migration_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -307,7 +456,7 @@ func (x *MigrationLease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MigrationLease.ProtoReflect.Descriptor instead.
 func (*MigrationLease) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_migration_proto_rawDescGZIP(), []int{3}
+	return file_proto_metapb_migration_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *MigrationLease) GetId() int64 {
@@ -335,7 +484,7 @@ var File_proto_metapb_migration_proto protoreflect.FileDescriptor
 
 const file_proto_metapb_migration_proto_rawDesc = "" +
 	"\n" +
-	"\x1cproto/metapb/migration.proto\x12\rflotilla.meta\"\x95\x02\n" +
+	"\x1cproto/metapb/migration.proto\x12\rflotilla.meta\"\xd3\x02\n" +
 	"\x0fMigrationRecord\x12%\n" +
 	"\x0esource_cluster\x18\x01 \x01(\x06R\rsourceCluster\x12%\n" +
 	"\x0efirst_revision\x18\x02 \x01(\x03R\rfirstRevision\x12\x1a\n" +
@@ -343,7 +492,19 @@ const file_proto_metapb_migration_proto_rawDesc = "" +
 	"\rauth_revision\x18\x04 \x01(\x04R\fauthRevision\x12!\n" +
 	"\fauth_enabled\x18\x05 \x01(\bR\vauthEnabled\x12)\n" +
 	"\x10cutover_revision\x18\x06 \x01(\x03R\x0fcutoverRevision\x12%\n" +
-	"\x0emin_compaction\x18\a \x01(\x03R\rminCompaction\"\xc1\x01\n" +
+	"\x0emin_compaction\x18\a \x01(\x03R\rminCompaction\x12<\n" +
+	"\bbaseline\x18\b \x01(\v2 .flotilla.meta.MigrationBaselineR\bbaseline\"}\n" +
+	"\x11MigrationBaseline\x12\x1a\n" +
+	"\brevision\x18\x01 \x01(\x03R\brevision\x122\n" +
+	"\x06leases\x18\x02 \x03(\v2\x1a.flotilla.meta.SourceLeaseR\x06leases\x12\x18\n" +
+	"\apartial\x18\x03 \x01(\bR\apartial\"\xa0\x01\n" +
+	"\vSourceLease\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x03R\x02id\x12\x1f\n" +
+	"\vttl_seconds\x18\x02 \x01(\x03R\n" +
+	"ttlSeconds\x12'\n" +
+	"\x0fearliest_millis\x18\x03 \x01(\x03R\x0eearliestMillis\x12#\n" +
+	"\rlatest_millis\x18\x04 \x01(\x03R\flatestMillis\x12\x12\n" +
+	"\x04term\x18\x05 \x01(\x04R\x04term\"\xc1\x01\n" +
 	"\x0fMigrationStatus\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x03R\x02id\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x03R\brevision\x12\x1c\n" +
@@ -373,21 +534,25 @@ func file_proto_metapb_migration_proto_rawDescGZIP() []byte {
 	return file_proto_metapb_migration_proto_rawDescData
 }
 
-var file_proto_metapb_migration_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_proto_metapb_migration_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_proto_metapb_migration_proto_goTypes = []any{
-	(*MigrationRecord)(nil), // 0: flotilla.meta.MigrationRecord
-	(*MigrationStatus)(nil), // 1: flotilla.meta.MigrationStatus
-	(*MigrationLeases)(nil), // 2: flotilla.meta.MigrationLeases
-	(*MigrationLease)(nil),  // 3: flotilla.meta.MigrationLease
+	(*MigrationRecord)(nil),   // 0: flotilla.meta.MigrationRecord
+	(*MigrationBaseline)(nil), // 1: flotilla.meta.MigrationBaseline
+	(*SourceLease)(nil),       // 2: flotilla.meta.SourceLease
+	(*MigrationStatus)(nil),   // 3: flotilla.meta.MigrationStatus
+	(*MigrationLeases)(nil),   // 4: flotilla.meta.MigrationLeases
+	(*MigrationLease)(nil),    // 5: flotilla.meta.MigrationLease
 }
 var file_proto_metapb_migration_proto_depIdxs = []int32{
-	0, // 0: flotilla.meta.MigrationStatus.record:type_name -> flotilla.meta.MigrationRecord
-	3, // 1: flotilla.meta.MigrationLeases.granted:type_name -> flotilla.meta.MigrationLease
-	2, // [2:2] is the sub-list for method output_type
-	2, // [2:2] is the sub-list for method input_type
-	2, // [2:2] is the sub-list for extension type_name
-	2, // [2:2] is the sub-list for extension extendee
-	0, // [0:2] is the sub-list for field type_name
+	1, // 0: flotilla.meta.MigrationRecord.baseline:type_name -> flotilla.meta.MigrationBaseline
+	2, // 1: flotilla.meta.MigrationBaseline.leases:type_name -> flotilla.meta.SourceLease
+	0, // 2: flotilla.meta.MigrationStatus.record:type_name -> flotilla.meta.MigrationRecord
+	5, // 3: flotilla.meta.MigrationLeases.granted:type_name -> flotilla.meta.MigrationLease
+	4, // [4:4] is the sub-list for method output_type
+	4, // [4:4] is the sub-list for method input_type
+	4, // [4:4] is the sub-list for extension type_name
+	4, // [4:4] is the sub-list for extension extendee
+	0, // [0:4] is the sub-list for field type_name
 }
 
 func init() { file_proto_metapb_migration_proto_init() }
@@ -401,7 +566,7 @@ func file_proto_metapb_migration_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_metapb_migration_proto_rawDesc), len(file_proto_metapb_migration_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
