@@ -21,7 +21,8 @@ var writeFixture = flag.Bool("process.write-backup-fixture", false,
 	"write the backup fixture of the current format, if there is none")
 
 // backupFixtures holds an encrypted backup of each format, with its key, as the first release with
-// that format wrote it. Every later release must read them all. Never regenerate one.
+// that format wrote it, and one from the commit of each release. Every later release must read them
+// all. Never regenerate one.
 const backupFixtures = "testdata/backups"
 
 // forEachBackupFixture calls test with the directory of each fixture.
@@ -30,6 +31,7 @@ func forEachBackupFixture(t *testing.T, test func(t *testing.T, dir string)) {
 		name := fmt.Sprint("format-", version)
 		t.Run(name, func(t *testing.T) { test(t, filepath.Join(backupFixtures, name)) })
 	}
+	t.Run(thirdRelease, func(t *testing.T) { test(t, filepath.Join(backupFixtures, thirdRelease)) })
 }
 
 // The fixture has two base backups. The last writes are only in the log, and the file "before"

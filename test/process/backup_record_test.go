@@ -18,7 +18,7 @@ import (
 func TestABackupRecordNeedsUpgradedNodesAndSurvivesTheirCrash(t *testing.T) {
 	long(t)
 	const window = time.Second
-	ctx, old := t.Context(), releasedPrograms(t, previousRelease)
+	ctx, old := t.Context(), releasedPrograms(t, secondRelease)
 	c := newCluster(t, 3, "--gc-window", window.String())
 	first, current := c.Nodes[0], c.Nodes[0].Executable
 	first.Executable = filepath.Join(old, "flotilla-node")

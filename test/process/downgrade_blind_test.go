@@ -14,7 +14,7 @@ import (
 // key count becomes exact.
 func TestRollbackAfterBlindPuts(t *testing.T) {
 	long(t)
-	old := filepath.Join(releasedPrograms(t, previousRelease), "flotilla-node")
+	old := filepath.Join(releasedPrograms(t, secondRelease), "flotilla-node")
 	c := startCluster(t, 3, "--gc-window", "20s", "--check-every", "1s", "--load-split-ops", "-1")
 	c.eventually("placement", "pause")
 	back, current := c.Nodes[2], c.Nodes[:2]

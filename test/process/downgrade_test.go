@@ -3,19 +3,31 @@ package process
 import (
 	"fmt"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
+
+	"github.com/flotilla-kv/flotilla/test/testcluster"
 )
 
-// Nodes are downgraded from the current binary to the previous release one at a time, after a kill
+// Nodes are downgraded from the current binary to an earlier release one at a time, after a kill
 // or a graceful stop. Every feature of the release is used through every node at each step, so this
 // also covers mixed clusters with one and two old nodes.
 func TestNodesGoBackToThePreviousRelease(t *testing.T) {
 	long(t)
-	old := filepath.Join(releasedPrograms(t, previousRelease), "flotilla-node")
+	for _, release := range []string{secondRelease, thirdRelease} {
+		t.Run(release, func(t *testing.T) {
+			t.Parallel()
+			nodesGoBack(t, release)
+		})
+	}
+}
+
+func nodesGoBack(t *testing.T, release string) {
+	old := filepath.Join(releasedPrograms(t, release), "flotilla-node")
 	c := newCluster(t, 3, "--merge-below", "0")
 	conns := c.withEtcd()
 	c.StartAll()
@@ -32,6 +44,19 @@ func TestNodesGoBackToThePreviousRelease(t *testing.T) {
 	}
 	w := startWriters(c, cl, 4)
 
+	backup := " --backup " + t.TempDir()
+	useThird := func(lines ...string) {
+		for _, line := range lines {
+			if release != thirdRelease {
+				return
+			}
+			if r := c.Flotilla(strings.Fields(line)...); r.Code != 0 {
+				t.Errorf("%s: exit code %d: %s", line, r.Code, r.Stderr)
+			}
+		}
+	}
+	useThird("upgrade finalize", "kv put ttl/0 v --ttl 1h", "backup init --no-encryption"+backup,
+		"backup run --once --every 1h"+backup)
 	written := useKeyspace(t, conns, 0)
 	for i, p := range c.Nodes {
 		w.awaitProgress(t, 100, 60*time.Second)
@@ -45,6 +70,8 @@ func TestNodesGoBackToThePreviousRelease(t *testing.T) {
 		c.AwaitHealthy(90 * time.Second)
 
 		written = useKeyspace(t, conns, written)
+		useThird(fmt.Sprint("kv get ttl/", i), fmt.Sprintf("kv put ttl/%d v --ttl 1h", i+1),
+			"backup run --once"+backup)
 		if r := c.FlotillaInput(multiRangeTxn, "txn"); r.Code != 0 {
 			t.Errorf("transaction with %d old nodes: exit code %d: %s", i+1, r.Code, r.Stderr)
 		}
@@ -56,6 +83,13 @@ func TestNodesGoBackToThePreviousRelease(t *testing.T) {
 		t.Errorf("%d writes failed", failed)
 	}
 	w.verify(t, cl)
+	if release == thirdRelease {
+		r := testcluster.Run(t, "", filepath.Join(filepath.Dir(old), "flotilla"),
+			strings.Fields("backup history ttl/3"+backup)...)
+		if r.Code != 0 || !strings.Contains(r.Stdout, `"v"`) {
+			t.Errorf("the release cannot read the backup: exit code %d: %s%s", r.Code, r.Stdout, r.Stderr)
+		}
+	}
 }
 
 // useKeyspace checks through each node that the keys written so far exist, and updates one more,

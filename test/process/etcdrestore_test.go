@@ -74,7 +74,7 @@ func hashOfKeyspace(t testing.TB, conn *grpc.ClientConn, name string) (hash uint
 // An import needs no upgrade, so it works whichever release leads the keyspace.
 func TestEtcdImportWorksWithThePreviousRelease(t *testing.T) {
 	long(t)
-	old := releasedPrograms(t, previousRelease)
+	old := releasedPrograms(t, secondRelease)
 	c := newCluster(t, 1)
 	c.Nodes[0].Executable = filepath.Join(old, "flotilla-node")
 	conn := c.withEtcd()[0]

@@ -70,7 +70,7 @@ func TestBulkLoadBesideAnOldNode(t *testing.T) {
 	long(t)
 	c := newCluster(t, 3)
 	old := c.Nodes[2]
-	old.Executable = filepath.Join(releasedPrograms(t, previousRelease), "flotilla-node")
+	old.Executable = filepath.Join(releasedPrograms(t, secondRelease), "flotilla-node")
 	c.StartAll()
 	c.eventually("placement", "pause")
 	c.FlotillaInput("a\t1\n", "kv", "import", "--bulk").ExpectLine(t, 1, "upgrade n3", "nothing was imported")

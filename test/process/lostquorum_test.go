@@ -291,7 +291,7 @@ func TestRecoverRefusesASurvivorOfThePreviousRelease(t *testing.T) {
 	long(t)
 	c := newCluster(t, 5)
 	old := c.Nodes[1]
-	old.Executable = filepath.Join(releasedPrograms(t, previousRelease), "flotilla-node")
+	old.Executable = filepath.Join(releasedPrograms(t, secondRelease), "flotilla-node")
 	c.StartAll()
 	c.eventually("placement", "pause")
 	c.eventually("ranges", "relocate", "r1", "n1", "n3", "n4")

@@ -30,13 +30,14 @@ const releasedDir = "testdata/released"
 
 // The releases, named by their commits.
 const (
-	firstRelease    = "2cdab79" // format 1
-	previousRelease = "f4a15d1" // format 2: the journal, transactions, sessions and keyspaces
+	firstRelease  = "2cdab79"  // format 1
+	secondRelease = "f4a15d1"  // format 2: the journal, transactions, sessions and keyspaces
+	thirdRelease  = "1f99e95e" // backups, keys with a TTL, and users of keyspaces
 )
 
 // forEachRelease runs a subtest for each release.
 func forEachRelease(t *testing.T, test func(t *testing.T, release string)) {
-	for _, release := range []string{firstRelease, previousRelease} {
+	for _, release := range []string{firstRelease, secondRelease, thirdRelease} {
 		t.Run(release, func(t *testing.T) {
 			t.Parallel()
 			test(t, release)
@@ -142,7 +143,8 @@ func releasedCluster(t *testing.T, name string) *cluster {
 	t.Helper()
 	subnet := map[string]string{
 		firstRelease + "/stopped": "127.77.1", firstRelease + "/killed": "127.77.2",
-		previousRelease + "/stopped": "127.77.3", previousRelease + "/killed": "127.77.4",
+		secondRelease + "/stopped": "127.77.3", secondRelease + "/killed": "127.77.4",
+		thirdRelease + "/stopped": "127.77.5", thirdRelease + "/killed": "127.77.6",
 	}[name]
 	lockSubnet(t, subnet)
 	dir := t.TempDir()
@@ -209,7 +211,7 @@ func directoriesOpen(t *testing.T, release string) {
 			c := releasedCluster(t, name)
 			keys := c.Flotilla("kv", "scan", "-o", "json")
 			sameLines(t, "keys", keys.Stdout, string(releasedFile(t, name, "keys.json")),
-				"key", "value", "version")
+				"key", "value", "version", "expires")
 			ranges := c.Flotilla("ranges", "ls", "-o", "json")
 			sameLines(t, "ranges", ranges.Stdout, string(releasedFile(t, name, "ranges.json")),
 				"id", "start", "end")
@@ -240,7 +242,7 @@ func directoriesOpen(t *testing.T, release string) {
 	}
 }
 
-// sameKeyspace repeats the recorded range queries through etcd's JSON API and compares the
+// sameKeyspace repeats the recorded queries through etcd's JSON API and compares the
 // responses.
 func sameKeyspace(t *testing.T, p *process, recorded string) {
 	t.Helper()
@@ -249,19 +251,24 @@ func sameKeyspace(t *testing.T, p *process, recorded string) {
 			Cluster  string `json:"cluster_id"`
 			Revision string
 		}
-		KVs []map[string]string
+		KVs   []map[string]string
+		Users []string
 	}
-	url := "http://" + p.Flags[slices.Index(p.Flags, "--etcd")+1] + "/v3/kv/range"
+	url := "http://" + p.Flags[slices.Index(p.Flags, "--etcd")+1] + "/v3/"
 	for line := range strings.Lines(recorded) {
 		query, text, _ := strings.Cut(line, "\t")
-		r, err := http.Post(url, "application/json", strings.NewReader(query))
+		call := "kv/range"
+		if query == "{}" {
+			call = "auth/user/list"
+		}
+		r, err := http.Post(url+call, "application/json", strings.NewReader(query))
 		if err != nil {
 			t.Fatal(err)
 		}
 		var got, want answer
 		err = errors.Join(json.NewDecoder(r.Body).Decode(&got), r.Body.Close(),
 			json.Unmarshal([]byte(text), &want))
-		if err != nil || len(want.KVs) == 0 || !reflect.DeepEqual(got, want) {
+		if err != nil || len(want.KVs)+len(want.Users) == 0 || !reflect.DeepEqual(got, want) {
 			t.Errorf("%s: got %v (%v), want %v", query, got, err, want)
 		}
 	}

@@ -353,7 +353,7 @@ func TestANodeThatHasDivergedHeals(t *testing.T) {
 
 func TestAnOlderReleaseDoesNotAgreeToARepair(t *testing.T) {
 	long(t)
-	old := filepath.Join(releasedPrograms(t, previousRelease), "flotilla-node")
+	old := filepath.Join(releasedPrograms(t, secondRelease), "flotilla-node")
 	c := newCluster(t, 3, repairFlags)
 	c.Nodes[0].Executable, c.Nodes[1].Executable = old, old
 	c.StartAll()
