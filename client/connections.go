@@ -32,12 +32,14 @@ func (n connections) Learn(node uint64, address, clientAddress string) {
 func (n connections) Call(
 	ctx context.Context, addr string, f func(context.Context, grpc.ClientConnInterface) error,
 ) error {
-	conn, err := n.c.directory.conn(addr, n.c.options.dial)
+	conn, err := n.c.directory.acquire(addr, n.c.options.dial)
 	if err != nil {
 		return err
 	}
 	if id := n.c.directory.clusterID(); id != 0 {
 		ctx = metadata.AppendToOutgoingContext(ctx, clusterKey, strconv.FormatUint(id, 10))
 	}
-	return f(ctx, conn)
+	err = f(ctx, conn)
+	n.c.directory.release(conn, err)
+	return err
 }

@@ -347,7 +347,7 @@ func (c *Client) race(
 func (c *Client) open(
 	ctx, racing context.Context, n ids.NodeID, method string, w route,
 ) (*nodeStream, error) {
-	conn, err := c.directory.conn(w.addr, c.options.dial)
+	conn, err := c.directory.acquire(w.addr, c.options.dial)
 	if err != nil {
 		return nil, err
 	}
@@ -361,9 +361,10 @@ func (c *Client) open(
 	s.ClientStream, err = conn.NewStream(ctx, &grpc.StreamDesc{
 		StreamName: "Stream", ServerStreams: true, ClientStreams: true,
 	}, method, grpc.ForceCodecV2(framecodec.Codec{}))
+	var rejection error // detectProxy hides its status code
 	if err == nil {
-		err = handshake(c, n, s)
-		if w.named {
+		rejection = handshake(c, n, s)
+		if err = rejection; w.named {
 			err = c.detectProxy(n, s, err)
 		}
 	}
@@ -372,8 +373,10 @@ func (c *Client) open(
 	}
 	if err != nil {
 		cancel()
+		c.directory.release(conn, rejection)
 		return nil, err
 	}
+	context.AfterFunc(ctx, func() { c.directory.release(conn, nil) })
 	return s, nil
 }
 

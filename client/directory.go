@@ -3,7 +3,6 @@ package client
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"net"
 	"slices"
@@ -22,6 +21,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/netdial"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -53,13 +53,13 @@ const (
 	socketBufferBytes = 128 << 10
 )
 
-// directory holds the addresses of nodes, and one connection per address.
+// directory holds the addresses of nodes, and the connections to them.
 type directory struct {
 	mu struct {
 		sync.Mutex
 		endpoints []string                  // the addresses passed to Open
 		nodes     map[ids.NodeID]*nodeAddrs // addresses that nodes have reported
-		conns     map[string]*grpc.ClientConn
+		conns     map[string][]*sharedConn
 		behind    map[string]ids.NodeID // the node at each endpoint, where known
 		shared    map[string]*endpoint  // endpoints used as proxies or load balancers, by address
 		outside   bool                  // the last stream was opened through such an endpoint
@@ -98,7 +98,7 @@ func (d *directory) init(endpoints []string) {
 	d.mu.nodes = make(map[ids.NodeID]*nodeAddrs)
 	d.mu.behind = make(map[string]ids.NodeID)
 	d.mu.shared = make(map[string]*endpoint)
-	d.mu.conns = make(map[string]*grpc.ClientConn)
+	d.mu.conns = make(map[string][]*sharedConn)
 }
 
 // learn stores the addresses of a node.
@@ -189,35 +189,6 @@ func (d *directory) answered(addr string) {
 	d.mu.good = addr
 }
 
-// conn returns the connection to an address. grpc connects when it is first used.
-func (d *directory) conn(addr string, opts []grpc.DialOption) (*grpc.ClientConn, error) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if c := d.mu.conns[addr]; c != nil {
-		return c, nil
-	}
-	if d.mu.closed {
-		return nil, ErrClosed
-	}
-	c, err := grpc.NewClient("passthrough:///"+addr, append(dialOptions(), opts...)...)
-	if err != nil {
-		return nil, fmt.Errorf("connect to %s: %w", addr, err)
-	}
-	d.mu.conns[addr] = c
-	return c, nil
-}
-
-// drop closes the connection to an address; the next use creates a new one.
-func (d *directory) drop(addr string) {
-	d.mu.Lock()
-	c := d.mu.conns[addr]
-	delete(d.mu.conns, addr)
-	d.mu.Unlock()
-	if c != nil {
-		_ = c.Close() // the error is irrelevant: the connection is already unresponsive
-	}
-}
-
 // dialOptions returns the default options; those given to Open override them. Both windows are
 // set, because setting only one disables the adaptive window and leaves the other at 64 KB.
 // Keepalive pings are only sent while a stream is open, which nodes allow.
@@ -225,6 +196,7 @@ func dialOptions() []grpc.DialOption {
 	return []grpc.DialOption{
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithNoProxy(),
+		grpc.WithContextDialer(netdial.Dial),
 		grpc.WithDisableRetry(),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithInitialWindowSize(streamWindowBytes),
@@ -249,19 +221,6 @@ func dialOptions() []grpc.DialOption {
 
 // frameSlack is the overhead that the transport may add to a frame.
 const frameSlack = 4 << 10
-
-func (d *directory) close() error {
-	d.mu.Lock()
-	d.mu.closed = true
-	conns := d.mu.conns
-	d.mu.conns = nil
-	d.mu.Unlock()
-	var errs []error
-	for _, c := range conns {
-		errs = append(errs, c.Close())
-	}
-	return errors.Join(errs...)
-}
 
 // stampKey is the gRPC header in which a node reports its clock.
 const stampKey = "flotilla-stamp"
@@ -342,7 +301,7 @@ func (c *Client) adminShare(
 func (c *Client) adminAt(
 	ctx context.Context, addr string, f func(context.Context, adminpb.AdminClient) error,
 ) error {
-	conn, err := c.directory.conn(addr, c.options.dial)
+	conn, err := c.directory.acquire(addr, c.options.dial)
 	if err != nil {
 		return err
 	}
@@ -357,6 +316,7 @@ func (c *Client) adminAt(
 		adminpb.NewAdminClient(conn), adminpb.NewCopiesClient(conn), adminpb.NewAccessClient(conn),
 		adminpb.NewBackupsClient(conn), adminpb.NewRecoveryClient(conn),
 	})
+	c.directory.release(conn, err)
 	c.noteError(err)
 	return err
 }
@@ -378,7 +338,7 @@ func tryNextEndpoint(err error) bool {
 	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled, codes.ResourceExhausted:
 		return true
 	default:
-		return isForeign(err)
+		return isForeign(err) || netdial.WrongNode(err) != ""
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -42,8 +43,12 @@ type connKey struct {
 
 // controlConn is a connection to one node, separate from the Raft streams.
 type controlConn struct {
+	node ids.NodeID
 	addr string
 	conn *grpc.ClientConn
+
+	remote atomic.Pointer[string] // the IP address and port that it is connected to, or nil
+	closed atomic.Bool            // it has reached the wrong node; see addressee.go
 }
 
 // Control returns clients for a node's Control and Admin services. Safe for concurrent use.
@@ -93,15 +98,16 @@ func (t *Transport) conn(l connKey, opts ...grpc.DialOption) (grpc.ClientConnInt
 		return nil, fmt.Errorf("call %v: %w", l.node, ErrStopped)
 	}
 	c, ok := t.controls[l]
-	if !ok || c.addr != addr {
-		conn, err := Dial(addr, append(slices.Clip(t.cfg.Dial), opts...)...)
+	if !ok || c.addr != addr || c.closed.Load() {
+		next := &controlConn{node: l.node, addr: addr}
+		conn, err := Dial(addr, slices.Concat(next.dialOptions(), t.cfg.Dial, opts)...)
 		if err != nil {
 			return nil, err
 		}
 		if ok {
 			c.conn.Close()
 		}
-		c = &controlConn{addr: addr, conn: conn}
+		next.conn, c = conn, next
 		t.controls[l] = c
 	}
 	return c.conn, nil

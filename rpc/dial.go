@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 
+	"github.com/flotilla-kv/flotilla/internal/netdial"
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
 )
 
@@ -86,6 +87,7 @@ func Dial(addr string, opts ...grpc.DialOption) (*grpc.ClientConn, error) {
 		grpc.WithWriteBufferSize(socketBufferBytes),
 		grpc.WithMaxHeaderListSize(maxHeaderListBytes),
 		grpc.WithNoProxy(),
+		grpc.WithContextDialer(netdial.Dial),
 		grpc.WithDisableRetry(),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{

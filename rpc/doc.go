@@ -14,7 +14,8 @@
 //     If no stream can be opened, datagrams also carry Raft messages, through a relay if necessary
 //     (detour.go).
 //   - Snapshot: one connection per snapshot, at most SnapshotsOut at a time, rate-limited.
-//   - Control: unary calls to the Admin and Control services, on a persistent connection.
+//   - Control: unary calls to the Admin and Control services, on a persistent connection. It is
+//     closed if it reaches the wrong node (addressee.go).
 //
 // # Frames
 //

@@ -14,6 +14,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/fullness"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/netdial"
 	"github.com/flotilla-kv/flotilla/nodelease"
 )
 
@@ -48,7 +49,7 @@ const (
 	// fits a support datagram.
 	maxDatagram        = 1280
 	maxSupportDatagram = 512
-	// lookupTimeout bounds a DNS lookup.
+	// lookupTimeout bounds the wait for a DNS lookup.
 	lookupTimeout = 2 * time.Second
 	// readPause is the delay after a failed read, so that the listener does not spin on a broken
 	// socket.
@@ -410,12 +411,9 @@ func resolve(ctx context.Context, name string) (netip.AddrPort, error) {
 	if err != nil {
 		return netip.AddrPort{}, fmt.Errorf("resolve %q: %w", name, err)
 	}
-	addrs, err := net.DefaultResolver.LookupNetIP(ctx, "ip", host)
+	addrs, err := netdial.Lookup(ctx, host)
 	if err != nil {
 		return netip.AddrPort{}, fmt.Errorf("resolve %q: %w", name, err)
-	}
-	if len(addrs) == 0 {
-		return netip.AddrPort{}, fmt.Errorf("resolve %q: no address", name)
 	}
 	best := slices.IndexFunc(addrs, func(a netip.Addr) bool { return a.Unmap().Is4() })
 	return netip.AddrPortFrom(addrs[max(best, 0)].Unmap(), uint16(port)), nil

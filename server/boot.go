@@ -159,6 +159,7 @@ func (s *Server) identify(ctx context.Context) (*bootInfo, error) {
 		if err != nil {
 			return nil, err
 		}
+		resolveMembers(ctx, known, rec.Node)
 		soon, cancel := context.WithTimeout(ctx, seedCheckTimeout)
 		defer cancel()
 		if err := s.checkSeeds(soon, known); err != nil {

@@ -5,7 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
+	"net/netip"
 	"slices"
 	"strings"
 	"sync"
@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/netdial"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/server/internal/ctxtime"
@@ -29,6 +30,8 @@ const (
 	noticeEvery = 5 * time.Second
 	// seedCheckTimeout limits how long a restart waits for the --join addresses.
 	seedCheckTimeout = 500 * time.Millisecond
+	// resolveTimeout limits how long a restart waits for DNS.
+	resolveTimeout = 20 * time.Second
 	// maxRedirects limits the redirects that one round follows.
 	maxRedirects = 8
 )
@@ -54,10 +57,25 @@ func (s *Server) join(ctx context.Context) (*bootInfo, error) {
 	}
 }
 
+// resolveMembers waits for slow DNS. The checks at a restart wait only briefly for the other
+// members, and would take them all for dead.
+func resolveMembers(ctx context.Context, known *adminpb.JoinReply, self ids.NodeID) {
+	var addrs []string
+	for _, n := range known.GetNodes() {
+		if ids.NodeID(n.GetNodeId()) != self {
+			addrs = append(addrs, n.GetAddress())
+		}
+	}
+	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
+	defer cancel()
+	netdial.Prefetch(ctx, addrs)
+}
+
 // checkSeeds contacts the --join addresses once before a restarted node serves.
 //
 // If a member of its own cluster answers, that address replaces the recorded one, which is stale if
-// all nodes have moved.
+// all nodes have moved. A recorded name that --join still lists stays, because it is more likely
+// that DNS is stale. If that node has really moved, it announces its address (discovery.go).
 //
 // A node of another cluster may mean that --data or --join is wrong. It may also be an unrelated
 // node at a former member's address, for example one with an empty disk. So the node refuses to
@@ -79,7 +97,10 @@ func (s *Server) checkSeeds(ctx context.Context, known *adminpb.JoinReply) error
 				addrs[i], status.Convert(err).Message()))
 		}
 		for _, n := range known.GetNodes() {
-			if id := n.GetNodeId(); id == replies[i].GetNodeId() && id != uint64(rec.Node) {
+			_, notIP := netip.ParseAddrPort(n.GetAddress())
+			stays := notIP != nil && slices.Contains(addrs, n.GetAddress())
+			id := n.GetNodeId()
+			if id == replies[i].GetNodeId() && id != uint64(rec.Node) && !stays {
 				n.Address = addrs[i]
 			}
 		}
@@ -213,8 +234,9 @@ func (s *Server) isOwn(cluster uint64) bool {
 
 // connectionRefused reports whether the host at addr is up, but nothing listens on the port.
 func connectionRefused(ctx context.Context, addr string) bool {
-	d := net.Dialer{Timeout: joinTimeout}
-	conn, err := d.DialContext(ctx, "tcp", addr)
+	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
+	defer cancel()
+	conn, err := netdial.Dial(ctx, addr)
 	if err == nil {
 		_ = conn.Close()
 		return false

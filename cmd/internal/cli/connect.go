@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -17,10 +18,12 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/endpoints"
+	"github.com/flotilla-kv/flotilla/internal/netdial"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
 
-// openTimeout bounds the initial connection. A node that takes longer to respond is probably down.
+// openTimeout bounds the initial connection, unless the user has set --timeout or DNS is slow. A
+// node that takes longer to respond is probably down.
 const openTimeout = 2 * time.Second
 
 // applyEnvironment fills unset global flags from FLOTILLA_* variables, and validates the result.
@@ -43,6 +46,9 @@ func (a *App) applyEnvironment(cmd *cobra.Command) error {
 func (a *App) applyVariable(f *pflag.Flag) error {
 	name := "FLOTILLA_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))
 	v, empty := os.Getenv(name), f.Changed && f.Value.String() == ""
+	if f.Name == "timeout" {
+		a.timeoutSet = f.Changed || v != ""
+	}
 	switch {
 	// An empty value usually comes from an unset shell variable, and using the default instead
 	// could select the wrong cluster.
@@ -118,7 +124,26 @@ func (a *App) Acquire(ctx context.Context) (c *client.Client, release func() err
 }
 
 func (a *App) open(ctx context.Context, t endpoints.Target) (*client.Client, error) {
-	opts := []client.Option{client.WithOpenTimeout(min(a.Timeout, openTimeout))}
+	if a.timeoutSet {
+		return a.openWithin(ctx, t, a.Timeout)
+	}
+	return a.openIfRunning(ctx, t)
+}
+
+// openIfRunning gives up soon if no node responds, but waits for slow DNS until --timeout.
+func (a *App) openIfRunning(ctx context.Context, t endpoints.Target) (*client.Client, error) {
+	c, err := a.openWithin(ctx, t, min(a.Timeout, openTimeout))
+	if errors.Is(err, client.ErrUnavailable) && a.Timeout > openTimeout && ctx.Err() == nil &&
+		slices.ContainsFunc(t.Endpoints, netdial.Slow) {
+		return a.openWithin(ctx, t, a.Timeout-openTimeout)
+	}
+	return c, err
+}
+
+func (a *App) openWithin(
+	ctx context.Context, t endpoints.Target, limit time.Duration,
+) (*client.Client, error) {
+	opts := []client.Option{client.WithOpenTimeout(limit)}
 	if t.Token != "" {
 		opts = append(opts, client.WithToken(t.Token))
 	} else if t.Certs != "" {
@@ -230,7 +255,7 @@ func (a *App) ConnectTo(ctx context.Context, endpoint string) (*client.Client, e
 		return nil, err
 	}
 	t.Endpoints = []string{endpoint}
-	return a.open(ctx, t)
+	return a.openIfRunning(ctx, t)
 }
 
 // ErrOlderRelease is the result of AdminError for a call that the node does not know.

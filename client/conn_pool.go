@@ -1,0 +1,90 @@
+package client
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"google.golang.org/grpc"
+
+	"github.com/flotilla-kv/flotilla/internal/netdial"
+)
+
+// sharedConn is the connection that the calls and streams to one address share.
+//
+// If it turns out to lead to the wrong node, it is retired, so that the next use resolves the
+// address again. It stays open for its current users: after a node was replaced at the same
+// address, the connection is wrong for the old node, but carries the streams to the new one.
+type sharedConn struct {
+	*grpc.ClientConn
+	addr string
+
+	// Guarded by directory.mu.
+	users   int
+	retired bool
+}
+
+// acquire returns the connection to an address, which the caller must release. gRPC connects when
+// it is first used.
+func (d *directory) acquire(addr string, opts []grpc.DialOption) (*sharedConn, error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, c := range d.mu.conns[addr] {
+		if !c.retired {
+			c.users++
+			return c, nil
+		}
+	}
+	if d.mu.closed {
+		return nil, ErrClosed
+	}
+	conn, err := grpc.NewClient("passthrough:///"+addr, append(dialOptions(), opts...)...)
+	if err != nil {
+		return nil, fmt.Errorf("connect to %s: %w", addr, err)
+	}
+	c := &sharedConn{ClientConn: conn, addr: addr, users: 1}
+	d.mu.conns[addr] = append(d.mu.conns[addr], c)
+	return c, nil
+}
+
+// release ends one use of a connection, whose result was err.
+func (d *directory) release(c *sharedConn, err error) {
+	d.mu.Lock()
+	c.users--
+	c.retired = c.retired || netdial.WrongNode(err) != ""
+	i := slices.Index(d.mu.conns[c.addr], c)
+	unused := c.retired && c.users == 0 && i >= 0
+	if unused {
+		d.mu.conns[c.addr] = slices.Delete(d.mu.conns[c.addr], i, i+1)
+	}
+	d.mu.Unlock()
+	if unused {
+		_ = c.Close() // fails only if it is closed already
+	}
+}
+
+// drop closes the connections to an address; the next use creates a new one.
+func (d *directory) drop(addr string) {
+	d.mu.Lock()
+	conns := d.mu.conns[addr]
+	delete(d.mu.conns, addr)
+	d.mu.Unlock()
+	for _, c := range conns {
+		_ = c.Close() // the error is irrelevant: the connection is already unresponsive
+	}
+}
+
+func (d *directory) close() error {
+	d.mu.Lock()
+	d.mu.closed = true
+	byAddr := d.mu.conns
+	d.mu.conns = nil
+	d.mu.Unlock()
+	var errs []error
+	for _, conns := range byAddr {
+		for _, c := range conns {
+			errs = append(errs, c.Close())
+		}
+	}
+	return errors.Join(errs...)
+}
