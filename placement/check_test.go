@@ -684,7 +684,7 @@ func TestRepairsPerStepAreBounded(t *testing.T) {
 	c := d.cluster
 	reports := make([]*metapb.NodeReport, nodes)
 	for i := range reports {
-		desc := &metapb.NodeDescriptor{NodeId: uint64(i + 1), StoreId: uint64(i + 1), Address: "a:1"}
+		desc := &metapb.NodeDescriptor{NodeId: uint64(i + 1), StoreId: uint64(i + 1)}
 		c.register(desc, 1)
 		reports[i] = &metapb.NodeReport{Node: desc, Full: true}
 	}

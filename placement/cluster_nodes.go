@@ -1,6 +1,7 @@
 package placement
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"time"
@@ -57,6 +58,9 @@ type node struct {
 	// agreed is the last time that the node's leader count matched the driver's, or that a mismatch
 	// triggered a request for a full report.
 	agreed time.Duration
+
+	address   string // from its last report
+	displaced bool   // another node has reported from its address since then; see claimAddress
 
 	held hlc.Timestamp // oldest read timestamp of a long scan on the node, or 0
 
@@ -174,6 +178,7 @@ func (c *cluster) register(d *metapb.NodeDescriptor, version hlc.Timestamp) {
 // recordReport updates n from its report.
 func (c *cluster) recordReport(n *node, r *metapb.NodeReport) {
 	n.lastReport, n.reported = c.now, true
+	c.claimAddress(n, r.GetNode().GetAddress())
 	if n.phase < phaseLive {
 		n.liveSince = c.now
 		n.wantFull = true // reports may have been lost during the outage
@@ -192,6 +197,23 @@ func (c *cluster) recordReport(n *node, r *metapb.NodeReport) {
 	c.restarted(n, r.GetUptimeSeconds())
 	c.updatePhase(n)
 	c.nextPhase = min(c.nextPhase, c.phaseEnds(n))
+}
+
+// claimAddress records that n runs at an address. Any other node with that address has stopped, and
+// has most likely lost its disk and come back as n. Waiting DeadAfter for it would only prolong the
+// risk, so it counts as dead as soon as it is suspect. If it does return, it is live again like any
+// dead node.
+func (c *cluster) claimAddress(n *node, address string) {
+	if n.desc == nil || address == n.address && !n.displaced {
+		return
+	}
+	n.address, n.displaced = address, false
+	for _, id := range c.order {
+		if o := c.nodes[id]; o != n && cmp.Or(o.address, o.desc.GetAddress()) == address {
+			o.displaced = true
+			c.updatePhase(o)
+		}
+	}
 }
 
 // heldTimestamp returns the oldest read timestamp of any scan in the cluster. A node's last report
@@ -317,7 +339,7 @@ func (c *cluster) silence(n *node) time.Duration { return c.now - n.lastReport }
 
 func (c *cluster) phaseNow(n *node) phase {
 	switch {
-	case n.gone() || c.silence(n) > c.deadAfter:
+	case n.gone() || c.silence(n) > c.deadAfter || n.displaced && c.silence(n) > c.suspectAfter:
 		return phaseDead
 	case c.silence(n) > c.suspectAfter:
 		return phaseSuspect

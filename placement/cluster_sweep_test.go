@@ -22,7 +22,7 @@ func threeZones(t *testing.T, nodes, ranges uint64) (*Driver, []*metapb.NodeRepo
 	reports := make([]*metapb.NodeReport, nodes)
 	for n := range reports {
 		id := uint64(n + 1)
-		desc := &metapb.NodeDescriptor{NodeId: id, StoreId: id, Address: "a:1",
+		desc := &metapb.NodeDescriptor{NodeId: id, StoreId: id,
 			Locality: []string{fmt.Sprintf("zone=z%d", n%3)}}
 		d.cluster.register(desc, 1)
 		reports[n] = &metapb.NodeReport{Node: desc, Full: true, DiskBytes: 1 << 40,

@@ -21,7 +21,8 @@
 // Checkers (check*.go) examine one range or two neighbors and plan repairs. Schedulers
 // (schedule*.go) examine per-node counters and plan rebalancing. Both read the cluster model
 // (cluster*.go) and return operators (operator*.go): lists of steps with a human-readable reason.
-// Repairs precede rebalancing, and the ranges most at risk come first.
+// Repairs precede rebalancing, and the ranges most at risk come first. A range with a replica on a
+// failed node is not rebalanced, even before its repair is due.
 //
 // Each step is sent as a command in the reply to the range leader's report, and resent until a
 // range report shows its effect. A command carries the generation it was planned for, and leaders

@@ -121,7 +121,9 @@ func (w *world) join(locality ...string) *simNode {
 	var id ids.NodeID
 	store := uint64(1000 + len(w.nodes) + 1)
 	w.node(w.driver).d.Join(&adminpb.JoinRequest{
-		Node: &metapb.NodeDescriptor{StoreId: store, Address: "new:1", Life: 1, Locality: locality},
+		Node: &metapb.NodeDescriptor{
+			StoreId: store, Address: fmt.Sprintf("s%d:1", store), Life: 1, Locality: locality,
+		},
 	}, func(r *adminpb.JoinReply, err error) {
 		if err != nil {
 			w.t.Fatal(err)

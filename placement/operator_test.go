@@ -119,7 +119,7 @@ func TestAQuietStepAllocatesNothing(t *testing.T) {
 	d := activeDriver(t, newMemKV())
 	var reports []*metapb.NodeReport
 	for n := uint64(1); n <= 3; n++ {
-		desc := &metapb.NodeDescriptor{NodeId: n, StoreId: n, Address: "a:1"}
+		desc := &metapb.NodeDescriptor{NodeId: n, StoreId: n}
 		d.cluster.register(desc, 1)
 		reports = append(reports, &metapb.NodeReport{Node: desc, Full: true})
 	}

@@ -163,7 +163,7 @@ func (l *byteBalancer) lightest(to diskNode) (best replicaMove) {
 		l.examine(&from.n.holds, maxScan, func(r *rangeState) (enough bool) {
 			w := r.weight()
 			switch {
-			case !l.canMoveReplica(r):
+			case !l.canRebalance(r):
 				l.temporary = true
 			case best.r != nil && w >= best.r.weight():
 				seen++
@@ -251,7 +251,7 @@ func (l *byteBalancer) heaviest(from diskNode, targets []diskNode) replicaMove {
 	var best, leading replicaMove
 	seen := 0
 	l.examine(&from.n.holds, maxScan, func(r *rangeState) (enough bool) {
-		if !l.canMoveReplica(r) {
+		if !l.canRebalance(r) {
 			l.temporary = true
 			return false
 		}
@@ -284,11 +284,22 @@ func (l *byteBalancer) heaviest(from diskNode, targets []diskNode) replicaMove {
 	return replicaMove{}
 }
 
-// canMoveReplica reports whether r may be rebalanced now: it is healthy, and its leader may send
+// canMoveReplica reports whether r may be moved now: it needs no repair, and its leader may send
 // another snapshot.
 func (p *pass) canMoveReplica(r *rangeState) bool {
 	return p.canMoveLeader(r) && p.c.condition(r).need == needNothing &&
 		p.c.maySendForBalance(p.c.nodes[r.leader])
+}
+
+// canRebalance is like canMoveReplica, but leaves a range alone while one of its nodes has failed.
+// Its repair may need the target, and would have to wait for the move.
+func (p *pass) canRebalance(r *rangeState) bool {
+	for _, replica := range r.desc.GetReplicas() {
+		if n := p.c.nodes[ids.NodeID(replica.GetNodeId())]; n.phase < phaseLive || n.displaced {
+			return false
+		}
+	}
+	return p.canMoveReplica(r)
 }
 
 // suits reports whether rebalancing may move a replica of r between the two nodes.

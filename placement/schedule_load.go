@@ -379,7 +379,7 @@ func (p *pass) coolest(f *loadGroup, from *node, cool []*node) (found *operator,
 	}
 	set.descend(maxLoad, func(w warmth) bool {
 		r := p.c.dir.byID[w.id]
-		if p.canMoveReplica(r) && !p.measuring(r) && r.id() != systemRange {
+		if p.canRebalance(r) && !p.measuring(r) && r.id() != systemRange {
 			found, t = p.coolTo(f, r, from, cool)
 		}
 		scanned++

@@ -80,7 +80,7 @@ func previewable(t testing.TB, ranges uint64) (d *Driver, work *[]func()) {
 	d.SetActive(true, 0)
 	const nodes = 5
 	for n := range uint64(nodes) {
-		desc := &metapb.NodeDescriptor{NodeId: n + 1, StoreId: n + 1, Address: "a:1",
+		desc := &metapb.NodeDescriptor{NodeId: n + 1, StoreId: n + 1,
 			Locality: []string{"zone=" + string(rune('a'+n))}}
 		d.cluster.register(desc, 1)
 		r := &metapb.NodeReport{Node: desc, Full: true}
