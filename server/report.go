@@ -23,6 +23,7 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/server/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/server/internal/driver"
+	"github.com/flotilla-kv/flotilla/server/internal/rollout"
 	"github.com/flotilla-kv/flotilla/store"
 )
 
@@ -47,6 +48,8 @@ type reporter struct {
 	n *node
 
 	wake signal.Signal // something has changed
+
+	rollout rollout.Gate // checked from the first accepted report on
 
 	mu          sync.Mutex
 	dirty       map[ids.RangeID]*metapb.RangeFact // latest unsent report of each range
@@ -197,6 +200,13 @@ func (r *reporter) due() time.Duration {
 // run sends reports until ctx is done. Changes are sent immediately, but at most once per
 // reportEvery. An idle node wakes up only for heartbeats.
 func (r *reporter) run(ctx context.Context) error {
+	var checking sync.WaitGroup
+	defer checking.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	checkRollout := sync.OnceFunc(func() {
+		checking.Go(func() { r.rollout.Run(ctx, r.n.self, r.n.admin) })
+	})
 	r.n.awaitHandshakes(ctx)
 	for ctx.Err() == nil {
 		if wait := r.due(); wait > 0 {
@@ -211,6 +221,9 @@ func (r *reporter) run(ctx context.Context) error {
 		}
 		if err := r.round(ctx); err != nil {
 			return err
+		}
+		if r.n.ready.Load() {
+			checkRollout()
 		}
 		ctxtime.Sleep(ctx, reportEvery)
 	}

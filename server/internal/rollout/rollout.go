@@ -1,0 +1,244 @@
+// Package rollout decides when a node's start is complete, so that a rolling restart may stop the
+// next node. That is the case once:
+//
+//   - every live node reaches this one at its address, which stale DNS can delay;
+//   - every range has a leader, and would keep its quorum without any one node;
+//   - the same holds for this node's ranges if only the replicas that have caught up are counted,
+//     and this node's replicas are among them.
+//
+// A range that is not meant to survive a failure, because of its rule or the size of the cluster,
+// only needs all its voters.
+//
+// Nothing in the cluster waits for the result, and no node's result depends on another's, so a cold
+// start cannot deadlock. A passed check is final: otherwise the failure of one node would make all
+// the others unready. The check uses only calls that release 0.3.0 serves, because an upgrade is
+// when it matters most.
+package rollout
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/server/internal/ctxtime"
+	"github.com/flotilla-kv/flotilla/server/internal/noderpc"
+)
+
+const (
+	// The pause between checks is 1/pauseDivisor of the time waited so far, within these limits.
+	minPause     = 100 * time.Millisecond
+	maxPause     = 5 * time.Second
+	pauseDivisor = 20
+	// checkTimeout limits one check. The next one skips the ranges that have caught up.
+	checkTimeout = time.Minute
+	// maxLag is how far a replica that has caught up may be behind a busy leader.
+	maxLag = 500 * time.Millisecond
+	// maxCalls limits the nodes or ranges that are examined at a time.
+	maxCalls = 16
+)
+
+// Cluster is the part of the node's Admin service that the check uses.
+type Cluster interface {
+	Status(context.Context, *adminpb.StatusRequest) (*adminpb.StatusReply, error)
+	ListRanges(context.Context, *adminpb.ListRangesRequest) (*adminpb.ListRangesReply, error)
+	ShowRange(context.Context, *adminpb.ShowRangeRequest) (*adminpb.ShowRangeReply, error)
+	// ProbeFrom returns an error unless a peer reaches this node.
+	ProbeFrom(ctx context.Context, peer ids.NodeID) error
+}
+
+// Gate holds the result of the check. The zero value has not passed.
+type Gate struct{ result atomic.Pointer[error] }
+
+// Err returns what a rolling restart must wait for, or nil. It is safe for concurrent use.
+func (g *Gate) Err() error {
+	if result := g.result.Load(); result != nil {
+		return *result
+	}
+	return errors.New("this node has not checked the cluster yet")
+}
+
+// Run repeats the check until it passes or ctx ends.
+func (g *Gate) Run(ctx context.Context, self ids.NodeID, cluster Cluster) {
+	c := &checker{Cluster: cluster, self: uint64(self)}
+	for began := time.Now(); ctx.Err() == nil; {
+		err := c.check(ctx)
+		if g.result.Store(&err); err == nil {
+			return
+		}
+		ctxtime.Sleep(ctx, min(max(time.Since(began)/pauseDivisor, minPause), maxPause))
+	}
+}
+
+type checker struct {
+	Cluster
+	self     uint64
+	caughtUp sync.Map // the IDs of the ranges that have passed checkReplicas
+}
+
+// nodeSet is a set of node IDs.
+type nodeSet = map[uint64]bool
+
+func (c *checker) check(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
+	defer cancel()
+	status, err := c.Status(ctx, &adminpb.StatusRequest{})
+	if err != nil || status.GetRanges() == 0 || status.GetCollecting() {
+		return errors.New("the placement driver has not reported the state of the ranges yet")
+	}
+	live := nodeSet{}
+	var peers []uint64
+	for _, n := range status.GetNodes() {
+		id := n.GetNode().GetNodeId()
+		if live[id] = n.GetLive() && !n.GetDiskStalled(); live[id] && id != c.self {
+			peers = append(peers, id)
+		}
+	}
+	if err := checkAll(ctx, peers, c.checkReachedBy); err != nil {
+		return err
+	}
+	if !live[c.self] {
+		return errors.New("the cluster does not count this node as live yet")
+	}
+	own, err := c.checkRanges(ctx, live, status.GetUnderReplicated() > 0)
+	if err != nil {
+		return err
+	}
+	return checkAll(ctx, own, c.checkReplicas)
+}
+
+// checkAll checks nodes or ranges in parallel, and stops at the first error.
+func checkAll(ctx context.Context, all []uint64, check func(context.Context, uint64) error) error {
+	g, running := errgroup.WithContext(ctx)
+	g.SetLimit(maxCalls)
+	for _, id := range all {
+		if running.Err() == nil {
+			g.Go(func() error { return check(running, id) })
+		}
+	}
+	if err := g.Wait(); err != nil {
+		return err
+	}
+	return ctx.Err() // some may have been skipped
+}
+
+func (c *checker) checkReachedBy(ctx context.Context, peer uint64) error {
+	if err := c.ProbeFrom(ctx, ids.NodeID(peer)); err != nil {
+		return fmt.Errorf("n%d does not reach this node yet; check DNS and --advertise if this lasts (%s)", peer, noderpc.ErrorText(err))
+	}
+	return nil
+}
+
+// checkRanges checks that every range can spare a node, and returns those with a voter on this one.
+// repairing is set if any range has fewer live voters than it should.
+func (c *checker) checkRanges(
+	ctx context.Context, live nodeSet, repairing bool,
+) (own []uint64, err error) {
+	errGap := errors.New("some ranges have no leader yet")
+	for next := []byte{kv.SystemPrefix}; !bytes.Equal(next, []byte{kv.EndPrefix}); {
+		page, err := c.ListRanges(ctx, &adminpb.ListRangesRequest{Start: next})
+		if err != nil {
+			return nil, fmt.Errorf("cannot list the ranges: %s", noderpc.ErrorText(err))
+		}
+		if len(page.GetRanges()) == 0 {
+			return nil, errGap
+		}
+		for _, r := range page.GetRanges() {
+			d := r.GetDescriptor_()
+			switch missing := neededVoter(d, live); {
+			case bytes.Compare(d.GetStart(), next) > 0:
+				return nil, errGap
+			case missing != 0:
+				return nil, fmt.Errorf("r%d cannot spare a node until n%d is back or its replica is replaced", d.GetRangeId(), missing)
+			case !live[r.GetLeaderNode()]:
+				return nil, fmt.Errorf("r%d has no leader yet", d.GetRangeId())
+			case repairing && len(voters(d)[0]) < minRedundant:
+				return nil, fmt.Errorf("r%d cannot spare a node, and the cluster is under-replicated", d.GetRangeId())
+			}
+			if v := voters(d); slices.Contains(v[0], c.self) || slices.Contains(v[1], c.self) {
+				own = append(own, d.GetRangeId())
+			}
+			next = d.GetEnd()
+		}
+	}
+	return own, nil
+}
+
+// checkReplicas checks that this node's replica of a range has caught up, and enough others.
+func (c *checker) checkReplicas(ctx context.Context, id uint64) error {
+	if _, ok := c.caughtUp.Load(id); ok {
+		return nil
+	}
+	// The followers of a busy range always trail its leader, so they get time to reach the commit
+	// index that was seen first.
+	var target uint64
+	for waited := time.Duration(0); ; waited += minPause {
+		shown, err := c.ShowRange(ctx, &adminpb.ShowRangeRequest{RangeId: id})
+		if err != nil {
+			return fmt.Errorf("cannot examine r%d: %s", id, noderpc.ErrorText(err))
+		}
+		for _, r := range shown.GetReplicas() {
+			if target == 0 && r.GetRaftState() == "leader" {
+				target = r.GetCommit()
+			}
+		}
+		current := nodeSet{}
+		for _, r := range shown.GetReplicas() {
+			current[r.GetNodeId()] = target > 0 && r.GetError() == "" && r.GetApplied() >= target
+		}
+		behind := c.self
+		if current[c.self] {
+			behind = neededVoter(shown.GetRange().GetDescriptor_(), current)
+		}
+		if behind == 0 {
+			c.caughtUp.Store(id, true)
+			return nil
+		}
+		if waited >= maxLag {
+			return fmt.Errorf("the replica of r%d on n%d has not caught up yet", id, behind)
+		}
+		ctxtime.Sleep(ctx, minPause)
+	}
+}
+
+// minRedundant is the smallest number of voters that survives a failure.
+const minRedundant = 3
+
+// neededVoter returns 0 if the usable voters of a range include all of them, or more than a quorum.
+// Otherwise it returns the node of a voter that is not usable.
+func neededVoter(d *metapb.RangeDescriptor, usable nodeSet) uint64 {
+	for _, nodes := range voters(d) {
+		all := len(nodes)
+		missing := slices.DeleteFunc(nodes, func(n uint64) bool { return usable[n] })
+		if len(missing) > 0 && all-len(missing) <= all/2+1 {
+			return missing[0]
+		}
+	}
+	return 0
+}
+
+// voters returns the nodes of a range's outgoing and incoming voters. They differ only in a joint
+// configuration, which needs a quorum of each.
+func voters(d *metapb.RangeDescriptor) (halves [2][]uint64) {
+	for _, r := range d.GetReplicas() {
+		role := r.GetRole()
+		incoming := role == metapb.ReplicaRole_REPLICA_ROLE_VOTER_INCOMING
+		if !incoming && role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER {
+			halves[0] = append(halves[0], r.GetNodeId())
+		}
+		if incoming || role == metapb.ReplicaRole_REPLICA_ROLE_VOTER {
+			halves[1] = append(halves[1], r.GetNodeId())
+		}
+	}
+	return halves
+}

@@ -1,0 +1,124 @@
+package rollout
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// fakeCluster has one busy range, which n1 leads. Its strings have one letter for each node.
+type fakeCluster struct {
+	roles  string // voter, learner, incoming, outgoing, or - for no replica
+	states string // up, down, behind, halted, or stale: it does not reach the node under test
+	under  uint64
+	gap    bool
+	commit uint64
+}
+
+func (f *fakeCluster) Status(context.Context, *adminpb.StatusRequest) (*adminpb.StatusReply, error) {
+	reply := &adminpb.StatusReply{Ranges: 1, UnderReplicated: f.under}
+	for i, s := range f.states {
+		reply.Nodes = append(reply.Nodes,
+			&adminpb.NodeStatus{Node: &metapb.NodeDescriptor{NodeId: uint64(i + 1)}, Live: s != 'd'})
+	}
+	return reply, nil
+}
+
+func (f *fakeCluster) info() *adminpb.RangeInfo {
+	d := &metapb.RangeDescriptor{RangeId: 1, Start: []byte{kv.SystemPrefix}, End: []byte{kv.EndPrefix}}
+	if f.gap {
+		d.Start = append(d.Start, 1)
+	}
+	roles := map[rune]metapb.ReplicaRole{
+		'v': metapb.ReplicaRole_REPLICA_ROLE_VOTER,
+		'l': metapb.ReplicaRole_REPLICA_ROLE_LEARNER,
+		'i': metapb.ReplicaRole_REPLICA_ROLE_VOTER_INCOMING,
+		'o': metapb.ReplicaRole_REPLICA_ROLE_VOTER_DEMOTING,
+	}
+	for i, letter := range f.roles {
+		if role, ok := roles[letter]; ok {
+			d.Replicas = append(d.Replicas, &metapb.Replica{NodeId: uint64(i + 1), Role: role})
+		}
+	}
+	return &adminpb.RangeInfo{Descriptor_: d, LeaderNode: 1}
+}
+
+func (f *fakeCluster) ListRanges(
+	context.Context, *adminpb.ListRangesRequest,
+) (*adminpb.ListRangesReply, error) {
+	return &adminpb.ListRangesReply{Ranges: []*adminpb.RangeInfo{f.info()}}, nil
+}
+
+func (f *fakeCluster) ShowRange(context.Context, *adminpb.ShowRangeRequest) (*adminpb.ShowRangeReply, error) {
+	f.commit += 1000
+	reply := &adminpb.ShowRangeReply{Range: f.info()}
+	for _, r := range reply.Range.GetDescriptor_().GetReplicas() {
+		info := &adminpb.ReplicaInfo{NodeId: r.NodeId, Applied: f.commit - 500}
+		switch f.states[r.NodeId-1] {
+		case 'b':
+			info.Applied = 1
+		case 'd', 'h':
+			info.Error = "failed"
+		}
+		reply.Replicas = append(reply.Replicas, info)
+	}
+	reply.Replicas[0].RaftState, reply.Replicas[0].Commit = "leader", f.commit
+	return reply, nil
+}
+
+func (f *fakeCluster) ProbeFrom(_ context.Context, peer ids.NodeID) error {
+	if slices.Contains([]byte("ds"), f.states[peer-1]) {
+		return errors.New("connection refused")
+	}
+	return nil
+}
+
+// The node under test is the last one.
+func TestTheGateOpensOnlyIfTheNextNodeMayStop(t *testing.T) {
+	const open = "<nil>"
+	for name, c := range map[string]struct {
+		cluster fakeCluster
+		want    string
+	}{
+		"one node":       {fakeCluster{roles: "v", states: "u"}, open},
+		"two nodes":      {fakeCluster{roles: "v-", states: "uu"}, open},
+		"three nodes":    {fakeCluster{roles: "vvv", states: "uuu"}, open},
+		"still growing":  {fakeCluster{roles: "vll", states: "uuu", under: 1}, "under-replicated"},
+		"stale DNS":      {fakeCluster{roles: "vvv", states: "usu"}, "n2 does not reach"},
+		"not live":       {fakeCluster{roles: "vvv-", states: "uuud"}, "as live"},
+		"behind":         {fakeCluster{roles: "vvvvv", states: "uuuub"}, "n5 has not caught up"},
+		"peer behind":    {fakeCluster{roles: "vvv", states: "ubu"}, "n2 has not caught up"},
+		"peer halted":    {fakeCluster{roles: "vvv", states: "uhu"}, "n2 has not caught up"},
+		"lost volume":    {fakeCluster{roles: "vvv-", states: "uudu"}, "until n3 is back"},
+		"being replaced": {fakeCluster{roles: "vvoi", states: "uudu"}, "until n3 is back"},
+		"replaced":       {fakeCluster{roles: "vv-v", states: "uudu"}, open},
+		"four of five":   {fakeCluster{roles: "vvvvv", states: "uduuu", under: 1}, open},
+		"three of five":  {fakeCluster{roles: "vvvvv", states: "udduu"}, "until n2 is back"},
+		"dead leader":    {fakeCluster{roles: "vvvvv", states: "duuuu"}, "r1 has no leader"},
+		"unknown range":  {fakeCluster{roles: "vvv", states: "uuu", gap: true}, "no leader"},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			var g Gate
+			if g.Err() == nil {
+				t.Error("the gate is open before the first check")
+			}
+			go g.Run(ctx, ids.NodeID(len(c.cluster.states)), &c.cluster)
+			<-time.After(time.Minute)
+			if got := fmt.Sprint(g.Err()); !strings.Contains(got, c.want) {
+				t.Errorf("%s: got %q, want %q", name, got, c.want)
+			}
+		})
+	}
+}
