@@ -6,9 +6,16 @@
 #   docker compose --file deploy/compose.yaml run --rm flotilla health --wait 60s
 #   docker compose --file deploy/compose.yaml run --rm flotilla kv put hello world
 #
-# To connect an application, attach it to the network and use node1:7001,node2:7001,node3:7001.
-# "down" keeps the data, and "down --volumes" deletes it. For a permanent cluster with TLS, see
-# docs/operate/operations.md.
+# To connect an application, attach it to the network and use node1:7001,node2:7001,node3:7001, or
+# port 2379 for the etcd API. To back up to the volume "backup", and to restore from it:
+#
+#   docker compose --file deploy/compose.yaml run --rm flotilla backup init --no-encryption
+#   docker compose --file deploy/compose.yaml run --rm flotilla backup run --once
+#   docker compose --file deploy/compose.yaml run --rm flotilla restore --prefix hello --as old/hello
+#   docker compose --file deploy/compose.yaml up --detach backup    # keeps the backup current
+#
+# "--profile backup down" keeps the data. With --volumes, it deletes the data AND the backup. For a
+# permanent cluster with TLS, see docs/operate/operations.md.
 name: flotilla
 
 x-node: &node
@@ -19,15 +26,18 @@ x-node: &node
   ulimits:
     nofile: 65536
 
+# node1 creates the cluster, but only after both other nodes have answered that their volumes are
+# empty. After losing its own volume, it waits for them and joins as a new node.
 services:
   node1:
     <<: *node
     volumes: ["data1:/data"]
     environment:
       FLOTILLA_ADVERTISE: node1:7001
-      FLOTILLA_JOIN: node2:7001,node3:7001
-      FLOTILLA_INIT: "true" # bootstraps a cluster if neither of the other nodes responds
-      FLOTILLA_BOOTSTRAP_AFTER: 5s
+      FLOTILLA_JOIN: node1:7001,node2:7001,node3:7001
+      FLOTILLA_AUTO_INIT: "true"
+      FLOTILLA_ETCD: ":2379"
+      FLOTILLA_ETCD_ADVERTISE: node1:2379
       FLOTILLA_INSECURE: "true"
 
   node2:
@@ -35,7 +45,10 @@ services:
     volumes: ["data2:/data"]
     environment:
       FLOTILLA_ADVERTISE: node2:7001
-      FLOTILLA_JOIN: node1:7001,node3:7001
+      FLOTILLA_JOIN: node1:7001,node2:7001,node3:7001
+      FLOTILLA_AUTO_INIT: "true"
+      FLOTILLA_ETCD: ":2379"
+      FLOTILLA_ETCD_ADVERTISE: node2:2379
       FLOTILLA_INSECURE: "true"
 
   node3:
@@ -43,19 +56,33 @@ services:
     volumes: ["data3:/data"]
     environment:
       FLOTILLA_ADVERTISE: node3:7001
-      FLOTILLA_JOIN: node1:7001,node2:7001
+      FLOTILLA_JOIN: node1:7001,node2:7001,node3:7001
+      FLOTILLA_AUTO_INIT: "true"
+      FLOTILLA_ETCD: ":2379"
+      FLOTILLA_ETCD_ADVERTISE: node3:2379
       FLOTILLA_INSECURE: "true"
 
   # The command-line client. It starts only with "docker compose run".
-  flotilla:
+  flotilla: &client
     image: flotilla
     pull_policy: never
     profiles: [tools]
     entrypoint: ["/usr/bin/flotilla"]
+    volumes: ["backup:/backup"]
     environment:
       FLOTILLA_ENDPOINTS: node1:7001,node2:7001,node3:7001
+      FLOTILLA_BACKUP: /backup/cluster
+
+  # The backup agent. It starts only if it is named.
+  backup:
+    <<: *client
+    profiles: [backup]
+    command: [backup, run]
+    restart: on-failure
+    stop_grace_period: 45s # to flush its log
 
 volumes:
   data1:
   data2:
   data3:
+  backup:

@@ -14,6 +14,7 @@ spec:
   ports:
     - { name: grpc, port: 7001, targetPort: grpc, protocol: TCP }
     - { name: support, port: 7001, targetPort: support, protocol: UDP }
+    - { name: etcd, port: 2379, targetPort: etcd, protocol: TCP }
     - { name: http, port: 7081, targetPort: http, protocol: TCP }
 ---
 # The address for clients. They learn the pods' own addresses from the first node that they reach.
@@ -24,7 +25,10 @@ metadata:
   labels:
     app.kubernetes.io/name: flotilla
 spec:
+  # Pods that start with a bare quorum serve requests, but are not ready, because none can be spared.
+  publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: flotilla
   ports:
     - { name: grpc, port: 7001, targetPort: grpc, protocol: TCP }
+    - { name: etcd, port: 2379, targetPort: etcd, protocol: TCP }

@@ -11,7 +11,8 @@ spec:
   replicas: 3 # FLOTILLA_ENDPOINTS below lists every pod
   # No pod becomes ready without a quorum, so starting them one by one would wait forever.
   podManagementPolicy: Parallel
-  # Lets a restarted node catch up before a rolling update stops the next one.
+  # Gives clients time to find a restarted node. Safety rests on the readiness probe alone, because
+  # disruption budgets ignore this setting.
   minReadySeconds: 30
   selector:
     matchLabels:
@@ -61,6 +62,8 @@ spec:
             # flotilla-0 creates the cluster, but only if all other pods answer that their volumes
             # are empty. After losing its own volume, it joins them.
             - --auto-init
+            - --etcd=:2379
+            - --etcd-advertise=$(POD_NAME).flotilla-peers.$(POD_NAMESPACE).svc:2379
             - --http=:7081
             - --open-http # the kubelet's probes have no client certificate
             - --drain-timeout=60s
@@ -83,6 +86,7 @@ spec:
           ports:
             - { name: grpc, containerPort: 7001, protocol: TCP }
             - { name: support, containerPort: 7001, protocol: UDP }
+            - { name: etcd, containerPort: 2379, protocol: TCP }
             - { name: http, containerPort: 7081, protocol: TCP }
           # /healthz answers once the store is open, with or without a quorum. Restarting a node
           # that waits for its peers would only delay the quorum.
@@ -96,8 +100,9 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+          # Passes once the other nodes reach this one, and the cluster can spare any one node.
           readinessProbe:
-            httpGet: { path: /readyz, port: http }
+            httpGet: { path: "/readyz?rollout", port: http }
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 3
@@ -114,7 +119,10 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: certs, mountPath: /certs, readOnly: true }
+            - { name: tmp, mountPath: /tmp } # for commands that run with "kubectl exec"
       volumes:
+        - name: tmp
+          emptyDir: {}
         - name: certs
           secret:
             secretName: flotilla-certs

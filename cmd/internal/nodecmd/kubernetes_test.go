@@ -117,6 +117,9 @@ func TestStatefulSetMatchesTheNodesFlags(t *testing.T) {
 		if ports["grpc"] != cfg.Listen+"/TCP" || ports["support"] != cfg.Listen+"/UDP" {
 			t.Errorf("the node listens on %s, but the ports are %v", cfg.Listen, ports)
 		}
+		if ports["etcd"] != cfg.Etcd+"/TCP" {
+			t.Errorf("the etcd API is at %q, but the ports are %v", cfg.Etcd, ports)
+		}
 		for _, p := range []podProbe{c.Startup, c.Liveness, c.Readiness} {
 			if ports[p.Get.Port] != cfg.HTTP+"/TCP" {
 				t.Errorf("probe %v does not use the HTTP port %s", p, cfg.HTTP)
@@ -153,7 +156,7 @@ func startablePods(t *testing.T) (*cluster, podContainer) {
 	}
 	for i, p := range c.nodes {
 		pairs := []string{"=:7001", "=" + p.grpc, "=:7081", "=" + p.http, "=/certs", "=" + secret,
-			"=/data", "=" + filepath.Join(c.dir, fmt.Sprint(i+1))}
+			"=:2379", "=127.0.0.1:0", "=/data", "=" + filepath.Join(c.dir, fmt.Sprint(i+1))}
 		for j, peer := range c.nodes {
 			pairs = append(pairs, fmt.Sprintf("flotilla-%d.%s.db.svc:7001", j, s.Spec.ServiceName), peer.grpc)
 		}
@@ -209,12 +212,7 @@ func TestStatefulSetBootstrapsOnceAndSurvivesALostVolume(t *testing.T) {
 		c.awaitOutput(1, origin)
 	}
 	startAll("initialised a new cluster")
-	wait.For(t, "every range has three replicas", func() bool {
-		return slices.ContainsFunc([]int{1, 2, 3}, func(i int) bool {
-			_, metrics := c.fetch(i, "/metrics")
-			return strings.Contains(metrics, "\nflotilla_placement_tolerates 1\n")
-		})
-	})
+	// All pods are ready, so any one volume can be spared.
 	for i := range c.nodes {
 		c.kill(i + 1)
 	}
@@ -225,4 +223,14 @@ func TestStatefulSetBootstrapsOnceAndSurvivesALostVolume(t *testing.T) {
 	if log := c.nodes[0].log.String(); strings.Contains(log, "initialised a new cluster") {
 		t.Error("the first pod created a second cluster")
 	}
+	// The lost replicas have been rebuilt, so the other pods have a quorum without the next one.
+	c.kill(2)
+	c.kill(3)
+	probe(1, pod.Readiness, http.StatusOK)
+	c.start(3)
+	wait.For(t, "pod 2 serves, but holds up a rollout", func() bool {
+		serves, _ := c.fetch(3, "/readyz")
+		_, why := c.fetch(3, pod.Readiness.Get.Path)
+		return serves == http.StatusOK && strings.Contains(why, "cannot spare a node")
+	})
 }

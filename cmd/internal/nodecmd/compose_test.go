@@ -1,0 +1,46 @@
+package nodecmd
+
+import (
+	"os"
+	"strings"
+	"testing"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/flotilla-kv/flotilla/server"
+)
+
+func TestComposeNodesNeverTakeAStoppedPeerForAnEmptyOne(t *testing.T) {
+	t.Parallel()
+	var file struct {
+		Services map[string]struct{ Environment map[string]string }
+	}
+	text, err := os.ReadFile("../../../deploy/compose.yaml")
+	if err == nil {
+		err = yaml.Unmarshal(text, &file)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i, name := range []string{"node1", "node2", "node3"} {
+		args := []string{"--data=d", "--listen=:7001"}
+		for variable, value := range file.Services[name].Environment {
+			flag := strings.NewReplacer("FLOTILLA_", "--", "_", "-").Replace(variable)
+			args = append(args, strings.ToLower(flag)+"="+value)
+		}
+		cfg, err := parseStart(args...)
+		if err != nil || cfg.Init != (i == 0) || cfg.Init && cfg.FoundAfter != server.NeverAfterRefusal {
+			t.Errorf("%s bootstraps: %v, after %v; error %v", name, cfg.Init, cfg.FoundAfter, err)
+		}
+	}
+}
+
+func TestImageHasWhatBackupsNeed(t *testing.T) {
+	t.Parallel()
+	text, err := os.ReadFile("../../../deploy/Dockerfile")
+	for _, path := range []string{"/etc/ssl/certs/ca-certificates.crt", "/image/tmp", "/image/backup"} {
+		if !strings.Contains(string(text), path) {
+			t.Errorf("the image lacks %s; error %v", path, err)
+		}
+	}
+}
