@@ -25,6 +25,7 @@
 //   - internal/driver: the placement driver's goroutine, and routing to the active driver
 //   - internal/connlimit, internal/idalloc, internal/pool: connection limits, range IDs, read
 //     workers
+//   - internal/rollout: whether a rolling restart may stop the next node
 //   - internal/noderpc, internal/ctxtime: helpers for calls between nodes and for timers
 //
 // # Files

@@ -273,7 +273,7 @@ func (n *node) wireServices() {
 	n.listener = n.s.limitedGRPC(n.s.grpcLn)
 	n.grpc = n.s.auth.NewServer(
 		grpc.ChainUnaryInterceptor(n.listener.Unary, rpc.StampServer(n.clock, n.cluster),
-			n.forwardActivity),
+			rpc.CheckAddressee(n.self), n.forwardActivity),
 		grpc.StreamInterceptor(n.listener.Stream), grpc.ChainStreamInterceptor(n.proxy.Intercept),
 		// The store closes after the server, so no handler may outlive it.
 		grpc.WaitForHandlers(true))

@@ -52,6 +52,7 @@ func baseLayers() map[string]string {
 		"internal/humanize":    "proto/kv",
 		"internal/ids":         "",
 		"internal/invariant":   "",
+		"internal/netdial":     "",
 		"internal/recovery":    leaves + " internal/health internal/humanize",
 		"internal/rows":        "internal/hlc",
 		"internal/signal":      "",
@@ -78,7 +79,7 @@ func storageLayers() map[string]string {
 		"ranges/splitkey":     leaves,
 		"ranges/versioncache": "internal/hlc store/mvcc",
 		"ranges":              leaves + " store store/mvcc store/rowcache multiraft nodelease ranges/descriptor ranges/latch ranges/logentry ranges/procedure ranges/protect ranges/splitkey ranges/versioncache",
-		"rpc":                 leaves + " store multiraft nodelease",
+		"rpc":                 leaves + " store multiraft nodelease internal/netdial",
 		"placement/meta":      leaves + " internal/humanize",
 		"placement/rules":     leaves,
 		"placement":           leaves + " internal/humanize placement/meta placement/rules",
@@ -98,6 +99,7 @@ func serverLayers() map[string]string {
 		"server/internal/pool":      "",
 		"server/internal/connlimit": base,
 		"server/internal/idalloc":   base,
+		"server/internal/rollout":   base,
 		"server/internal/driver":    base + " placement placement/meta server/members",
 		"server/clocksync":          leaves + " internal/hlc/osclock",
 		"server/fairshare":          leaves,
@@ -124,7 +126,7 @@ func clientLayers() map[string]string {
 		"client/core":           base,
 		"client/internal/model": base,
 		"internal/clienthook":   "client/core proto/kv",
-		"client":                base + " client/core proto/framecodec internal/canary internal/certs internal/clienthook internal/endpoints",
+		"client":                base + " client/core proto/framecodec internal/canary internal/certs internal/clienthook internal/endpoints internal/netdial",
 		"client/clienttest":     base + " client/internal/model internal/clienthook proto/framecodec",
 		"client/recipes":        "client",
 		"internal/health":       leaves + " client internal/humanize placement/meta",
@@ -189,7 +191,7 @@ func isWrapper(dir string) bool {
 func commandLayers() map[string]string {
 	const base = leaves + " client cmd/internal/cli internal/humanize"
 	return map[string]string{
-		"cmd/internal/cli":        leaves + " client internal/endpoints internal/health internal/humanize",
+		"cmd/internal/cli":        leaves + " client internal/endpoints internal/health internal/humanize internal/netdial",
 		"cmd/internal/kvfile":     base + " etcd/dbfile",
 		"cmd/internal/txnscript":  base + " cmd/internal/kvfile",
 		"cmd/internal/authcmd":    base + " internal/access internal/certs internal/endpoints",
@@ -261,7 +263,7 @@ func readsTime(dir string) bool {
 	case "server", "server/admin", "server/auth", "server/kvservice", "server/members",
 		"server/metrics", "server/proxy", "etcd", "client", "client/clienttest", "loadtest",
 		"internal/certs", "internal/health", "test/bench", "test/testcluster", "test/wait",
-		"backup/agent", "backup/restore", "etcd/keyspaceclient", "server/repair",
+		"backup/agent", "backup/restore", "etcd/keyspaceclient", "server/repair", "internal/netdial",
 		"server/activity", "console", "internal/browse", "internal/observe", "etcd/migrate":
 		return true
 	}

@@ -104,9 +104,9 @@ func TestTheComposeFileMakesACluster(t *testing.T) {
 	for i := 1; i <= 3; i++ {
 		m := newMachine(t, n, i, pack)
 		m.run(fmt.Sprintf(`dpkg --extract flotilla-*.deb /package
-mkdir -p /image/{usr,etc,proc,data}
+mkdir -p /image/{usr,etc,proc,data,backup,tmp}
 cp -r /package/usr/bin /image/usr/
-chown %s /image/data
+chown %s /image/{data,backup,tmp}
 mount -t proc proc /image/proc
 echo '%s' >/image/etc/hosts`, image(t).user, hosts))
 		machines = append(machines, m)

@@ -24,6 +24,8 @@ type App struct {
 	Timeout   time.Duration
 	output    string
 
+	timeoutSet bool // Timeout is from the flag or the environment
+
 	envCerts string   // FLOTILLA_CERTS, if it was copied to Certs
 	running  bool     // the command line was parsed successfully
 	session  *Session // nil outside flotilla shell
