@@ -18,6 +18,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/textfile"
 )
 
 // Default and maximum validity periods, in days.
@@ -71,7 +73,7 @@ func CreateCA(dir string, days int) (*CA, error) {
 // OpenCA loads the CA in a directory.
 func OpenCA(dir string) (*CA, error) {
 	path := filepath.Join(dir, caKeyFile)
-	data, err := os.ReadFile(path)
+	data, err := textfile.Read(path)
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, fmt.Errorf("%s is missing: pass the CA's directory with --certs, or create a CA with \"flotilla cert create-ca\"", path)
 	} else if err != nil {

@@ -8,6 +8,8 @@ import (
 	"os"
 	"slices"
 	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/textfile"
 )
 
 // External describes a server certificate from a PKI that is separate from the cluster's, with the
@@ -93,7 +95,7 @@ func readCRL(path string) (revokedKeys, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read the revocation list: %w", err)
 	}
-	blocks, err := decodePEM(path, data)
+	blocks, err := decodePEM(path, textfile.Normalize(data)) // data itself may be DER
 	if err != nil {
 		return nil, err
 	}

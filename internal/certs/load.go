@@ -11,6 +11,8 @@ import (
 	"path/filepath"
 	"slices"
 	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/textfile"
 )
 
 // state is a consistent snapshot of the loaded files. It is immutable once published.
@@ -147,7 +149,7 @@ func (i *Identity) readPair() (own keyPair, err error) {
 	if own.chain, err = readCerts(i.certPath()); err != nil {
 		return own, err
 	}
-	data, err := os.ReadFile(i.keyPath())
+	data, err := textfile.Read(i.keyPath())
 	if err != nil {
 		return own, fmt.Errorf("read a key: %w", err)
 	}

@@ -8,8 +8,11 @@ import (
 	"os"
 	"path"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
+
+	"github.com/flotilla-kv/flotilla/internal/textfile"
 )
 
 // A node has full access, and one CA may sign the certificates of both nodes and users. A
@@ -24,17 +27,20 @@ import (
 // nodeNames holds the names of node certificates, and patterns in the syntax of path.Match.
 type nodeNames []string
 
+// nameComment matches a comment in nodes.txt. A name may contain #, as in "db #1".
+var nameComment = regexp.MustCompile(`^#.*|\s#\s.*`)
+
 // readNodeNames reads nodes.txt in dir. It returns nil if the file does not exist.
 func readNodeNames(dir string) (names nodeNames, err error) {
 	file := filepath.Join(dir, nodesFile)
-	data, err := os.ReadFile(file)
+	data, err := textfile.Read(file)
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, nil
 	} else if err != nil {
 		return nil, fmt.Errorf("read the node names: %w", err)
 	}
 	for line := range strings.Lines(string(data)) {
-		if line = strings.TrimSpace(line); line == "" || line[0] == '#' {
+		if line = strings.TrimSpace(nameComment.ReplaceAllString(line, "")); line == "" {
 			continue
 		}
 		if _, err := path.Match(line, ""); err != nil {

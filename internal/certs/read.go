@@ -11,6 +11,8 @@ import (
 	"path/filepath"
 	"strings"
 	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/textfile"
 )
 
 // Types of PEM blocks.
@@ -108,7 +110,7 @@ func decodePEM(path string, data []byte) (blocks []*pem.Block, err error) {
 }
 
 func readPEM(path string) ([]*pem.Block, error) {
-	data, err := os.ReadFile(path)
+	data, err := textfile.Read(path)
 	if err != nil {
 		return nil, fmt.Errorf("read a certificate: %w", err)
 	}

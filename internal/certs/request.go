@@ -8,8 +8,9 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
+
+	"github.com/flotilla-kv/flotilla/internal/textfile"
 )
 
 // Request is a new node's certificate signing request. The private key never leaves the machine.
@@ -58,7 +59,7 @@ func (a *CA) Certify(request []byte) (certificate, ca []byte, err error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	ca, err = os.ReadFile(filepath.Join(a.dir, caCertFile))
+	ca, err = textfile.Read(filepath.Join(a.dir, caCertFile))
 	if err != nil {
 		return nil, nil, fmt.Errorf("read the CA certificate: %w", err)
 	}

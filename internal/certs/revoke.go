@@ -11,6 +11,8 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+
+	"github.com/flotilla-kv/flotilla/internal/textfile"
 )
 
 var errRevoked = errors.New("the certificate was revoked")
@@ -50,7 +52,7 @@ func (r revokedKeys) encode() (data []byte) {
 // leave a leaked key valid.
 func readRevoked(dir string) (revokedKeys, error) {
 	path, revoked := filepath.Join(dir, revokedFile), revokedKeys{}
-	data, err := os.ReadFile(path)
+	data, err := textfile.Read(path)
 	if errors.Is(err, os.ErrNotExist) {
 		return revoked, nil
 	} else if err != nil {

@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc/credentials"
+
+	"github.com/flotilla-kv/flotilla/internal/textfile"
 )
 
 // Tokens authenticate callers that have no certificate. Each starts with a truncated hash of the
@@ -67,7 +69,7 @@ func NewUserToken(dir string) (*Token, error) {
 
 // ParseToken parses a token. Its errors never include any part of the text.
 func ParseToken(text string) (*Token, error) {
-	text = strings.TrimSpace(text)
+	text = strings.TrimSpace(string(textfile.Normalize([]byte(text))))
 	for kind, secret := range map[string]int{
 		userToken: secretBytes, joinToken: claimBytes + macBytes,
 	} {
