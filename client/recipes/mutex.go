@@ -17,14 +17,16 @@ import (
 // instead.
 //
 // A Mutex is safe for concurrent use. It is not reentrant: Lock calls from one process also wait
-// for each other. It owns all keys that begin with its name followed by "/line". One of them
-// remains while the lock is free, to store the last token.
+// for each other. It owns all keys that begin with its name followed by "/line". The last Unlock
+// deletes them all, unless a client of release 0.3.0 or earlier has used the lock.
 type Mutex struct{ queue *waitQueue }
 
 // NewMutex returns the lock with the given name, which is created on first use. A name must not be
 // shared with an Election, but may be a prefix of another name.
 func NewMutex(c *client.Client, name []byte) *Mutex {
-	return &Mutex{newWaitQueue(c, name, tokensPerMilli)}
+	queue := newWaitQueue(c, name, tokensPerMilli)
+	queue.temporary = true
+	return &Mutex{queue}
 }
 
 // Held represents a lock that this process holds.

@@ -38,6 +38,8 @@ func TestTicketsDoNotRepeatAfterARestore(t *testing.T) {
 		},
 	} {
 		key := []byte(name + "/line")
+		_, err := p.Client.Put(t.Context(), key, []byte("1 1")) // a key that outlives the holder
+		must(t, err)
 		draw()
 		saved, err := p.Get(t.Context(), key)
 		must(t, err)

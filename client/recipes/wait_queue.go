@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
 )
@@ -31,11 +32,14 @@ import (
 // time at the transaction's snapshot. A transaction commits only if its snapshot is newer than the
 // restore, and the cluster's time never goes back. The new ticket is therefore above all earlier
 // ones, unless those were issued faster than the clock ticks.
+//
+// The ticket key of a free lock is deleted; see cleanup.go.
 type waitQueue struct {
-	c        *client.Client
-	ticket   []byte
-	prefix   []byte
-	perMilli int64 // tickets per millisecond of the cluster's time
+	c         *client.Client
+	ticket    []byte
+	prefix    []byte
+	perMilli  int64 // tickets per millisecond of the cluster's time
+	temporary bool  // a ticket key that this queue creates may be deleted
 
 	// empty is a version of the ticket key at which the queue is known to be empty.
 	empty   atomic.Uint64
@@ -72,13 +76,14 @@ func (l *waitQueue) end() []byte { return l.from(1e13) }
 
 // tickets is the value of the ticket key.
 type tickets struct {
-	last  int64 // the last ticket issued
-	floor int64 // lower bound of all waiters' tickets, so that scans skip tombstones
+	last      int64 // the last ticket issued
+	floor     int64 // lower bound of all waiters' tickets, so that scans skip tombstones
+	temporary bool  // the key may be deleted once the queue is empty
 }
 
 func (l *waitQueue) tickets(text []byte, err error) (t tickets, _ error) {
 	if errors.Is(err, client.ErrNotFound) {
-		return tickets{floor: 1}, nil
+		return tickets{floor: 1, temporary: l.temporary}, nil
 	}
 	if err != nil {
 		return t, err
@@ -86,11 +91,16 @@ func (l *waitQueue) tickets(text []byte, err error) (t tickets, _ error) {
 	if _, err := fmt.Sscanf(string(text), "%d %d", &t.last, &t.floor); err != nil {
 		return t, l.foreign(l.ticket)
 	}
+	t.temporary = bytes.HasSuffix(text, []byte(temporaryMark))
 	return t, nil
 }
 
-func (l *waitQueue) setTickets(tx *client.Tx, t tickets) {
-	tx.Put(l.ticket, fmt.Appendf(nil, "%d %d", t.last, t.floor))
+func (t tickets) encode() []byte {
+	text := fmt.Appendf(nil, "%d %d", t.last, t.floor)
+	if t.temporary {
+		text = append(text, temporaryMark...)
+	}
+	return text
 }
 
 func (l *waitQueue) foreign(key []byte) error {
@@ -168,6 +178,10 @@ type waiter struct {
 	first   bool
 	taken   client.Version // version at which the key was written; 0 if the outcome is unknown
 
+	temporary bool        // the ticket key was temporary when the waiter joined
+	joined    time.Time   // when the ticket was chosen
+	attached  atomic.Bool // the ticket key may be attached to the session
+
 	once sync.Once
 	left chan struct{} // closed once the key has been removed
 	err  error
@@ -220,7 +234,7 @@ func (p *waiter) take(ctx context.Context, tx *client.Tx, value []byte, tryOnly 
 	}
 	var before *client.KeyValue
 	var floor int64
-	if r.Version == 0 || uint64(r.Version) != l.empty.Load() {
+	if r.Version != 0 && uint64(r.Version) != l.empty.Load() {
 		// This scan need not be part of the transaction: a removed waiter never reappears, and
 		// adding a waiter forces the transaction to retry.
 		if before, floor, err = l.lowest(ctx, t); err != nil {
@@ -237,9 +251,10 @@ func (p *waiter) take(ctx context.Context, tx *client.Tx, value []byte, tryOnly 
 	if t.floor = t.last; before != nil {
 		t.floor = floor
 	}
-	p.ticket, p.floor, p.first = t.last, t.floor, before == nil
+	p.ticket, p.floor, p.first, p.temporary = t.last, t.floor, before == nil, t.temporary
+	p.joined = time.Now() //lint:allow clock only shortens a wait
 	p.key = fmt.Appendf(l.from(p.ticket), "/%v-%s", p.session.ID(), p.attempt)
-	l.setTickets(tx, t)
+	tx.Put(l.ticket, t.encode())
 	return tx.PutDuring(p.session, p.key, value)
 }
 
@@ -294,6 +309,9 @@ func (p *waiter) Check(tx *client.Tx) error {
 	if errors.Is(err, client.ErrNotFound) {
 		return p.lost()
 	}
+	if err == nil && p.attached.Load() {
+		return p.checkTickets(tx)
+	}
 	return err
 }
 
@@ -304,7 +322,8 @@ func (p *waiter) giveUp() {
 		p.queue.leaving.Go(func() {
 			defer close(p.left)
 			ctx := sessionContext{context.Background(), p.session}
-			for again := true; again; {
+			cleaned := p.removeWithTickets(ctx)
+			for again := !cleaned; again; {
 				p.err = p.queue.c.Txn(ctx, p.remove)
 				again = errors.Is(p.err, client.ErrUnknownOutcome) && ctx.Err() == nil
 			}
@@ -312,6 +331,9 @@ func (p *waiter) giveUp() {
 				p.err = nil // the key is deleted with the session
 			} else if p.err == nil && p.first && p.taken != 0 {
 				p.queue.empty.Store(uint64(p.taken))
+			}
+			if p.err == nil && !cleaned && ctx.Err() == nil {
+				p.cleanUp(ctx)
 			}
 		})
 	})
@@ -326,10 +348,13 @@ func (p *waiter) remove(tx *client.Tx) error {
 		if err != nil {
 			return err
 		}
-		p.queue.setTickets(tx, t)
+		tx.Put(p.queue.ticket, t.encode())
 	}
 	tx.Delete(p.key)
 	tx.Detach(p.session, p.key)
+	if p.attached.Load() {
+		tx.Detach(p.session, p.queue.ticket)
+	}
 	return nil
 }
 

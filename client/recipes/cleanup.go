@@ -1,0 +1,131 @@
+package recipes
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/client"
+)
+
+// Applications lock records by name, so a free lock must leave no key. Its ticket key is deleted by
+// a transaction that has read it, under three conditions:
+//
+//  1. No other waiter exists. Clients of every release rewrite the ticket key when they join, so
+//     the deletion conflicts with a new waiter. They all take a missing key for an empty queue,
+//     which is then true: mutual exclusion holds.
+//  2. The transaction's snapshot, as a ticket, is above the last ticket. A later waiter commits
+//     only if its snapshot includes the deletion, and takes at least that snapshot as its ticket:
+//     tokens keep rising. This needs only versions that never go back, not accurate clocks.
+//  3. The value ends with temporaryMark. Clients of release 0.2.0 ignore the time, and would count
+//     from 1 again. Only the key's creator sets the mark, and clients up to 0.3.0 drop it when they
+//     write, so a lock that one of them has used keeps its key. Nothing can protect a 0.2.0 client
+//     that is the first of them to use a name: its tokens start at 1.
+//
+// An election keeps its ticket key, because its observers would not see a term that went back.
+
+const (
+	temporaryMark = " temporary"
+	// maxCleanupDelay limits the backoff while condition 2 is false. The key then remains until the
+	// lock's next use.
+	maxCleanupDelay = 8 * time.Millisecond
+)
+
+var errClockBehind = errors.New("the cluster's time has not passed the lock's last token: try again")
+
+// disposable reports whether the ticket key may be deleted together with this waiter's key.
+func (p *waiter) disposable(ctx context.Context, tx *client.Tx) (tickets, bool, error) {
+	l := p.queue
+	r, err := tx.Get(l.ticket)
+	t, err := l.tickets(r.Value, err)
+	if err != nil || r.Version == 0 || !t.temporary {
+		return t, false, err
+	}
+	if !p.first || r.Version != p.taken {
+		// As in take, the scan need not be part of the transaction.
+		for kv, err := range l.c.Scan(ctx, l.from(t.floor), l.from(t.last+1), client.WithLimit(2)) {
+			if err != nil || !bytes.Equal(kv.Key, p.key) {
+				return t, false, err
+			}
+		}
+	}
+	if tx.Snapshot().Time().UnixMilli()*l.perMilli <= t.last {
+		return t, false, errClockBehind
+	}
+	return t, true, nil
+}
+
+// ifDisposable calls write in a transaction in which the ticket key is disposable, if it is.
+func (p *waiter) ifDisposable(ctx context.Context, write func(*client.Tx, tickets) error) error {
+	if !p.temporary {
+		return nil
+	}
+	for delay := time.Millisecond; ; delay *= 2 {
+		err := p.queue.c.Txn(ctx, func(tx *client.Tx) error {
+			t, ok, err := p.disposable(ctx, tx)
+			if !ok {
+				return err
+			}
+			return write(tx, t)
+		})
+		if !errors.Is(err, errClockBehind) || delay > maxCleanupDelay {
+			return err
+		}
+		time.Sleep(delay) //lint:allow clock waits for the cluster's next millisecond
+	}
+}
+
+// removeWithTickets releases an uncontended lock and deletes its ticket key in one transaction, and
+// reports whether it did. Any other release reads nothing, so that new waiters cannot delay it.
+func (p *waiter) removeWithTickets(ctx context.Context) (ok bool) {
+	if !p.temporary || p.floor != p.ticket || p.taken == 0 {
+		return false
+	}
+	if p.taken.Time().UnixMilli()*p.queue.perMilli <= p.ticket {
+		//lint:allow clock waiting for condition 2 costs less than another transaction
+		time.Sleep(time.Millisecond - time.Since(p.joined))
+	}
+	err := p.queue.c.Txn(ctx, func(tx *client.Tx) (err error) {
+		if _, ok, err = p.disposable(ctx, tx); !ok {
+			return err
+		}
+		tx.Delete(p.queue.ticket)
+		return p.remove(tx)
+	})
+	return ok && err == nil
+}
+
+// cleanUp runs after the waiter's key is gone, so the last of several that leave at once finds the
+// queue empty. After a failure, the lock's next user cleans up.
+func (p *waiter) cleanUp(ctx context.Context) {
+	_ = p.ifDisposable(ctx, func(tx *client.Tx, _ tickets) error {
+		tx.Delete(p.queue.ticket)
+		return nil
+	})
+}
+
+// CleanUpWithSession makes the lock leave no key even if the session ends without Unlock, as after
+// a crash. Otherwise one key remains until the lock's next use. It costs a transaction and one more
+// of the session's keys, and has no effect once another process waits for the lock.
+func (h *Held) CleanUpWithSession(ctx context.Context) error {
+	// The conditions still hold when the session ends: a new waiter's write detaches the key.
+	return h.ifDisposable(ctx, func(tx *client.Tx, t tickets) error {
+		h.attached.Store(true)
+		if err := h.Check(tx); err != nil {
+			return err
+		}
+		return tx.PutDuring(h.session, h.queue.ticket, t.encode())
+	})
+}
+
+// checkTickets fails if the ticket key was deleted with the session. An oversized session ends in
+// several transactions, so the lock may have passed on although the waiter's key still exists.
+func (p *waiter) checkTickets(tx *client.Tx) error {
+	r, err := tx.Get(p.queue.ticket)
+	t, err := p.queue.tickets(r.Value, err)
+	if err == nil && (p.ticket < t.floor || p.ticket > t.last) {
+		return p.lost()
+	}
+	return err
+}
