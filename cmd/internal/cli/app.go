@@ -48,6 +48,9 @@ func (a *App) Bind(root *cobra.Command) {
 		"time limit for one request, including retries")
 	flags.StringVarP(&a.output, "output", "o", output, "output format: table or json")
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
+		if a.session == nil {
+			WarnAboutVariables(cmd)
+		}
 		if err := a.applyEnvironment(cmd); err != nil {
 			return err
 		}
@@ -59,20 +62,25 @@ func (a *App) Bind(root *cobra.Command) {
 
 // Execute runs a command line against root, prints any error, and returns the exit code.
 func (a *App) Execute(ctx context.Context, root *cobra.Command, args []string) int {
-	root.SetArgs(protectNegativeNumbers(root, args))
+	root.SetArgs(ProtectNegativeNumbers(root, args))
 	root.SetIn(a.Stdin)
 	root.SetOut(a.Stdout)
 	root.SetErr(a.Stderr)
-	err := root.ExecuteContext(ctx)
+	code := a.Report(root.ExecuteContext(ctx))
+	if code != ExitOK && !a.running {
+		return ExitUsage
+	}
+	return code
+}
+
+// Report prints a command's error, if any, and returns its exit code.
+func (a *App) Report(err error) int {
 	if err == nil {
 		return ExitOK
 	}
 	a.PrintError(err)
 	if a.session != nil && errors.Is(err, client.ErrClusterReplaced) {
 		_ = a.session.Close() // this client cannot use the new cluster
-	}
-	if !a.running {
-		return ExitUsage
 	}
 	return ExitCode(err)
 }

@@ -72,7 +72,7 @@ func RangeArgs(minArgs, maxArgs int) cobra.PositionalArgs {
 const UnlimitedArgs = math.MaxInt
 
 func unknownCommand(cmd *cobra.Command, name string) error {
-	text := fmt.Sprintf("unknown command %q for %q", name, cmd.CommandPath())
+	text := fmt.Sprintf("unknown command %q for %q", ShortWord(name), cmd.CommandPath())
 	if intended := suggestCommand(cmd, name); intended != "" {
 		text += fmt.Sprintf("; did you mean %q?", intended)
 	}

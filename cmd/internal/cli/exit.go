@@ -101,7 +101,7 @@ func (a *App) PrintError(err error) {
 	if a.useColor() {
 		mark, plain = "\x1b[31m", "\x1b[0m"
 	}
-	text := humanize.Printable(strings.ReplaceAll(RedactSecrets(err.Error()), "\n", " "))
+	text := humanize.Printable(strings.ReplaceAll(ErrorText(err), "\n", " "))
 	fmt.Fprintf(a.Stderr, "%sflotilla:%s %s\n", mark, plain, text)
 	if errors.Is(err, client.ErrUnknownOutcome) {
 		fmt.Fprintln(a.Stderr,

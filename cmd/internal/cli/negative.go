@@ -20,8 +20,8 @@ func AllowNegativeNumbers(cmd *cobra.Command) {
 	cmd.Annotations[negativeNumbers] = "true"
 }
 
-// protectNegativeNumbers moves the arguments of a command that allows negative numbers behind "--".
-func protectNegativeNumbers(root *cobra.Command, args []string) []string {
+// ProtectNegativeNumbers moves the arguments of a command that allows negative numbers behind "--".
+func ProtectNegativeNumbers(root *cobra.Command, args []string) []string {
 	if !slices.ContainsFunc(args, negativeNumber.MatchString) {
 		return args
 	}

@@ -122,6 +122,9 @@ const (
 
 // nearest returns the name of the subcommand that word most likely misspells or abbreviates, or "".
 func nearest(group *cobra.Command, word string) string {
+	if len(word) > maxNameBytes { // the search takes quadratic time
+		return ""
+	}
 	maxEdits := 1
 	if len(word) > shortWord {
 		maxEdits = 2

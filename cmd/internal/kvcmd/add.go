@@ -14,7 +14,7 @@ import (
 
 func addCommand(a *cli.App) *cobra.Command {
 	var inHex bool
-	var ttl ttlFlag
+	var ttl cli.TTLFlag
 	cmd := &cobra.Command{
 		Use:   "add KEY [DELTA]",
 		Short: "Add to a counter atomically, and print the sum",
@@ -33,7 +33,7 @@ first addition starts the window of a rate limit.`,
 			if err != nil {
 				return err
 			}
-			opts, err := ttl.options()
+			opts, err := ttl.Options()
 			if err != nil {
 				return err
 			}
@@ -56,7 +56,7 @@ first addition starts the window of a rate limit.`,
 			})
 		},
 	}
-	ttl.register(cmd, "delete the counter after this `duration`, unless it already has an expiry")
+	ttl.Register(cmd, "delete the counter after this `duration`, unless it already has an expiry")
 	cli.HexFlag(cmd, &inHex)
 	cli.AllowNegativeNumbers(cmd)
 	return cmd

@@ -13,7 +13,7 @@ func casCommand(a *cli.App) *cobra.Command {
 	var value, valueSet = "", "if-value"
 	var version uint64
 	var absent, exists, remove, inHex bool
-	var ttl ttlFlag
+	var ttl cli.TTLFlag
 	cmd := &cobra.Command{
 		Use:   "cas KEY [VALUE]",
 		Short: "Compare and swap: write a value if a condition holds (exit code 4 if not)",
@@ -46,7 +46,7 @@ func casCommand(a *cli.App) *cobra.Command {
 			if len(opts) != 1 {
 				return cli.Usagef("specify exactly one of --if-value, --if-version, --if-absent and --if-exists")
 			}
-			expiry, err := ttl.options()
+			expiry, err := ttl.Options()
 			if err != nil {
 				return err
 			}
@@ -71,7 +71,8 @@ func casCommand(a *cli.App) *cobra.Command {
 	cmd.Flags().BoolVar(&absent, "if-absent", false, "write only if the key does not exist")
 	cmd.Flags().BoolVar(&exists, "if-exists", false, "write only if the key exists")
 	cmd.Flags().BoolVar(&remove, "delete", false, "delete the key instead of writing a value")
-	ttl.register(cmd, ttlHelp)
+	ttl.Register(cmd, ttlHelp)
 	cli.HexFlag(cmd, &inHex)
+	cli.AllowNegativeNumbers(cmd)
 	return cmd
 }

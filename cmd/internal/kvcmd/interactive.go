@@ -1,13 +1,15 @@
 package kvcmd
 
 import (
+	"bufio"
 	"context"
-	"iter"
+	"errors"
 	"sync"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/cmd/internal/txnscript"
 )
 
 // Transaction is an interactive transaction of flotilla shell. It keeps the function of one
@@ -17,13 +19,13 @@ type Transaction struct {
 	written map[string]bool
 	commit  chan struct{} // closed to commit
 	cancel  context.CancelFunc
-	running sync.WaitGroup // the Txn call, and reads that the user has abandoned
+	running sync.WaitGroup // the Txn call
 	err     error          // the result of the Txn call
 }
 
 // Begin starts a transaction. The caller must call Commit or Rollback.
 func Begin(c *client.Client) *Transaction {
-	// The transaction outlives each command, so cancelling a command must not end this context.
+	// The transaction outlives each command, so it has a context of its own.
 	ctx, cancel := context.WithCancel(context.Background())
 	t := &Transaction{written: map[string]bool{}, commit: make(chan struct{}), cancel: cancel}
 	started := make(chan struct{})
@@ -61,7 +63,7 @@ func (t *Transaction) Commit(ctx context.Context, a *cli.App) error {
 	if t.running.Wait(); t.err != nil {
 		return t.err
 	}
-	return printCommit(a, nil, t.tx.Version(), false)
+	return printCommit(a, t.tx.Version())
 }
 
 // Rollback discards the transaction. Its writes have not left the client.
@@ -70,49 +72,40 @@ func (t *Transaction) Rollback() {
 	t.running.Wait()
 }
 
-// read calls each for every row, and waits at most timeout for the next one. A Tx has one context
-// for all reads, so read abandons an interrupted read instead of cancelling it. That can only add
-// keys to those that the commit validates.
-func (t *Transaction) read(
-	ctx context.Context, timeout time.Duration, rows iter.Seq2[client.KeyValue, error],
-	each func(client.KeyValue) error,
+// Run executes steps and prints their results. After an error, the caller must call Rollback.
+func (t *Transaction) Run(ctx context.Context, a *cli.App, steps []txnscript.Step) error {
+	return t.run(ctx, a, steps, false)
+}
+
+// run waits at most --timeout for each result.
+func (t *Transaction) run(
+	ctx context.Context, a *cli.App, steps []txnscript.Step, valueOnly bool,
 ) error {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	var failure error // set before next is closed
-	next := make(chan client.KeyValue)
-	t.running.Go(func() {
-		defer close(next)
-		for row, err := range rows {
-			if failure = err; err != nil {
-				return
-			}
-			select {
-			case next <- row:
-			case <-ctx.Done():
-				failure = ctx.Err()
-				return
-			}
-		}
-	})
-	abandoned := &client.Error{Verb: "read", Kind: client.ErrUnavailable}
-	timer := time.NewTimer(timeout)
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	timeout := errors.New("no response within --timeout")
+	timer := time.AfterFunc(a.Timeout, func() { cancel(timeout) })
 	defer timer.Stop()
-	for ; ; timer.Reset(timeout) {
-		select {
-		case row, more := <-next:
-			if !more {
-				return failure
-			}
-			if err := each(row); err != nil {
-				return err
-			}
-		case <-timer.C:
-			abandoned.Detail = "no response within --timeout"
-			return abandoned
-		case <-ctx.Done():
-			abandoned.Detail = "the call was cancelled"
-			return abandoned
+	stop := context.AfterFunc(ctx, t.cancel)
+	w := bufio.NewWriter(a.Stdout)
+	err := txnscript.Run(t.tx, steps, t.written, func(row txnscript.Row) error {
+		timer.Stop() // the output may block
+		defer timer.Reset(a.Timeout)
+		if !row.Missing() || a.IsJSON() {
+			return writeRow(a, w, row, valueOnly)
 		}
+		err := w.Flush()
+		a.Logf("%q: not found", row.Key)
+		return err
+	})
+	if !stop() {
+		detail := "the call was cancelled"
+		if errors.Is(context.Cause(ctx), timeout) {
+			detail = timeout.Error()
+		}
+		err = &client.Error{Verb: "read", Kind: client.ErrUnavailable, Detail: detail}
+	} else if len(t.written) > client.MaxTxnKeys {
+		err = cli.Usagef("a transaction writes at most %d keys: split it", client.MaxTxnKeys)
 	}
+	return errors.Join(err, w.Flush())
 }

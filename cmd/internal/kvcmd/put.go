@@ -14,7 +14,7 @@ import (
 
 func putCommand(a *cli.App) *cobra.Command {
 	var inHex bool
-	var ttl ttlFlag
+	var ttl cli.TTLFlag
 	cmd := &cobra.Command{
 		Use:   "put KEY VALUE",
 		Short: "Write a value; if VALUE is -, read it from stdin",
@@ -27,7 +27,7 @@ func putCommand(a *cli.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			opts, err := ttl.options()
+			opts, err := ttl.Options()
 			if err != nil {
 				return err
 			}
@@ -44,8 +44,9 @@ func putCommand(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	ttl.register(cmd, ttlHelp)
+	ttl.Register(cmd, ttlHelp)
 	cli.HexFlag(cmd, &inHex)
+	cli.AllowNegativeNumbers(cmd)
 	return cmd
 }
 

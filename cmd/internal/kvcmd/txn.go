@@ -19,22 +19,24 @@ import (
 const txnHelp = `Run a script as one atomic transaction, on keys anywhere in the cluster. The script is read from
 stdin or --file, and is validated in full before anything is sent. Each line is one statement:
 
-  get KEY           print the key and its value
-  put KEY VALUE     write a value
-  delete KEY        delete the key if it exists
+  get KEY...        print keys and their values
+  scan [PREFIX]     print the keys with a prefix, and their values
+  put KEY VALUE     write a value; with --ttl DURATION, it expires
+  delete KEY...     delete keys if they exist; del is the same
   if KEY absent     start a conditional block; the other conditions are if KEY exists,
                     if KEY = VALUE and if KEY version N. Consecutive ifs must all hold.
   then              required; starts the statements to run if the conditions hold
   else              starts the statements to run otherwise. Without an else, a false condition
                     aborts the transaction: nothing is written, and the exit code is 4.
   end               end the conditional block
-  # text            a comment
+  # text            a comment, also after a statement
 
 Quote a key or value that contains spaces. Single quotes are literal. Double quotes support the
 escapes \n, \t, \", \\ and \x00 to \xff, as in the quoted keys that other commands print. Each
-statement sees the writes of earlier statements.
+statement sees the writes of earlier statements. As in flotilla shell, the script may start with
+begin, and must then end with commit or rollback.
 
-After the commit, the command prints one line for each get that ran, in the format of kv scan, or
+After the commit, the command prints one line for each key it read, in the format of kv scan, or
 just the key if it does not exist. It then prints the commit version to stderr or, with -o json,
 as a final object.`
 
@@ -67,19 +69,7 @@ func TxnCommand(a *cli.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-				var last *client.Tx
-				var rows []client.KeyValue
-				err := c.Txn(ctx, func(tx *client.Tx) (err error) {
-					last = tx
-					rows, err = txnscript.Run(tx, steps)
-					return err
-				})
-				if err != nil {
-					return err
-				}
-				return printCommit(a, rows, last.Version(), inHex)
-			})
+			return RunScript(cmd.Context(), a, steps)
 		},
 	}
 	cmd.Flags().StringVar(&file, "file", "-", "script file; - is stdin")
@@ -116,30 +106,77 @@ func readScript(ctx context.Context, a *cli.App, file string) ([]byte, error) {
 	return text, nil
 }
 
-// printCommit prints the rows that a transaction read, and its commit version.
-func printCommit(a *cli.App, rows []client.KeyValue, version client.Version, inHex bool) error {
-	found, missing := escapeForTerminal(a, kvfile.WriteTSV), escapeForTerminal(a, kvfile.WriteKey)
-	if a.IsJSON() {
-		found, missing = kvfile.WriteVersioned, kvfile.WriteVersioned
-	} else if inHex {
-		found, missing = kvfile.HexKeys(found), kvfile.HexKeys(missing)
-	}
-	w := bufio.NewWriter(a.Stdout)
-	for _, row := range rows {
-		write := found
-		if row.Value == nil {
-			write = missing
+const (
+	// maxScannedBytes limits the results of a script's scans, which wait in memory for the commit.
+	maxScannedBytes = 256 << 20
+	rowOverhead     = 128
+)
+
+// RunScript runs steps as one transaction, and then prints their results.
+func RunScript(ctx context.Context, a *cli.App, steps []txnscript.Step) error {
+	return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
+		var last *client.Tx
+		var rows []txnscript.Row
+		outcome := c.Txn(ctx, func(tx *client.Tx) error {
+			last, rows = tx, nil
+			scanned := 0
+			return txnscript.Run(tx, steps, map[string]bool{}, func(row txnscript.Row) error {
+				if rows = append(rows, row); row.Scanned {
+					scanned += len(row.Key) + len(row.Value) + rowOverhead
+				}
+				if scanned > maxScannedBytes {
+					return fmt.Errorf("the script scans more than %d MiB, so nothing was written: add --limit, or use flotilla kv scan", maxScannedBytes>>20)
+				}
+				return nil
+			})
+		})
+		if outcome != nil && !errors.Is(outcome, txnscript.ErrRollback) {
+			return outcome
 		}
-		if err := write(w, row); err != nil {
+		w := bufio.NewWriter(a.Stdout)
+		for _, row := range rows {
+			if err := writeRow(a, w, row, false); err != nil {
+				return err
+			}
+		}
+		if err := w.Flush(); err != nil {
 			return err
 		}
+		if outcome != nil {
+			a.Logf("OK  rolled back")
+			return nil
+		}
+		return printCommit(a, last.Version())
+	})
+}
+
+// writeRow prints a statement's result.
+func writeRow(a *cli.App, w *bufio.Writer, row txnscript.Row, valueOnly bool) error {
+	write := kvfile.RowWriter(kvfile.WriteTSV)
+	switch {
+	case a.IsJSON():
+		return kvfile.WriteVersioned(w, row.KeyValue)
+	case row.KeyOnly || row.Missing():
+		write = kvfile.WriteKey
+	case valueOnly:
+		write = writeValue
 	}
+	if write = escapeForTerminal(a, write); row.Hex {
+		write = kvfile.HexKeys(write)
+	}
+	return write(w, row.KeyValue)
+}
+
+func writeValue(w *bufio.Writer, row client.KeyValue) error {
+	_, err := fmt.Fprintf(w, "%s\n", row.Value)
+	return err
+}
+
+// printCommit prints a transaction's commit version.
+func printCommit(a *cli.App, version client.Version) error {
 	if a.IsJSON() {
 		last := kvfile.Record{Version: version, VersionString: cli.DecimalString(version)}
-		return errors.Join(kvfile.EncodeRecord(w, last), w.Flush())
-	}
-	if err := w.Flush(); err != nil {
-		return err
+		return a.PrintJSON(last)
 	}
 	a.Logf("OK  version %d", version)
 	return nil

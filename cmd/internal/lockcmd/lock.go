@@ -23,8 +23,6 @@ const (
 	exitNoCommand = 127
 )
 
-const supervisorFlag = "supervisor"
-
 const help = `Acquire a cluster-wide lock, run COMMAND, and release the lock when it exits. Waiters get the lock
 in the order of their arrival. Without COMMAND, print the fencing token and hold the lock until
 interrupted.
@@ -34,6 +32,8 @@ COMMAND receives flotilla's signals, and these environment variables:
   FLOTILLA_LOCK_TOKEN    the fencing token, above every earlier holder's
   FLOTILLA_LOCK_NAME     NAME
   FLOTILLA_LOCK_SESSION  the session, as flotilla session ls shows it
+
+FLOTILLA_CONTEXT or FLOTILLA_ENDPOINTS is set so that COMMAND uses the lock's cluster.
 
 If the cluster stops responding, or flotilla is killed, COMMAND and its descendants receive SIGTERM
 and then SIGKILL, before --ttl lets the lock pass to another process. When COMMAND exits, the
@@ -92,8 +92,8 @@ func Command(a *cli.App) *cobra.Command {
 	flags.VarP(&l.wait, "wait", "w", "give up if the lock is still busy after this long (default: wait forever)")
 	flags.BoolVarP(&noWait, "no-wait", "n", false, "give up at once if the lock is busy")
 	flags.Uint8VarP(&l.conflictCode, "conflict-exit-code", "E", cli.ExitConflict, "exit code if the lock is busy")
-	flags.IntSliceVar(&pipes, supervisorFlag, nil, "")
-	flags.Lookup(supervisorFlag).Hidden = true
+	flags.IntSliceVar(&pipes, cli.SupervisorFlag, nil, "")
+	flags.Lookup(cli.SupervisorFlag).Hidden = true
 	cli.FlagAliases(cmd, map[string]string{"nonblock": "no-wait"})
 	return cmd
 }
@@ -141,8 +141,8 @@ func (l *locker) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	defer l.end(session)
 	held, err := l.acquire(ctx, recipes.NewMutex(c, []byte(l.name)), session)
+	defer l.end(session, held)
 	if err != nil {
 		return err
 	}
@@ -151,6 +151,7 @@ func (l *locker) run(ctx context.Context) error {
 	var watching sync.WaitGroup
 	defer watching.Wait()
 	defer lose(nil)
+	watching.Go(func() { _ = held.CleanUpWithSession(holding) }) // the lock works without it
 	watching.Go(func() { watchKey(holding, c, held.Key(), lose) })
 	watching.Go(func() {
 		select {
@@ -281,11 +282,14 @@ func (l *locker) lostError(cause error, consequence string) error {
 }
 
 // end ends the session, which releases the lock or leaves its queue.
-func (l *locker) end(session *client.Session) {
+func (l *locker) end(session *client.Session, held *recipes.Held) {
 	// After its deadline the session expires without help.
 	limit := min(l.app.Timeout, time.Until(session.Deadline()))
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
+	if held != nil {
+		_ = held.Unlock(ctx) // deletes the ticket key too; End reports a failure to release
+	}
 	if err := session.End(ctx); err != nil {
 		l.app.Logf("note   the cluster did not confirm the release of lock %q, so it expires after its TTL of %v", l.name, time.Duration(l.ttl))
 	}

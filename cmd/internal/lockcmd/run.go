@@ -118,13 +118,17 @@ func (l *locker) startSupervisor(
 	if err != nil {
 		return nil, nil, nil, err
 	}
+	env, err := l.app.ChildEnvironment()
+	if err != nil {
+		return nil, nil, nil, err
+	}
 	controlEnd, control, controlErr := os.Pipe()
 	outcomes, outcomeEnd, outcomeErr := os.Pipe()
-	pipes := fmt.Sprintf("--%s=%d,%d", supervisorFlag, controlEnd.Fd(), outcomeEnd.Fd())
+	pipes := fmt.Sprintf("--%s=%d,%d", cli.SupervisorFlag, controlEnd.Fd(), outcomeEnd.Fd())
 	cmd = &exec.Cmd{
 		Path: self, Args: append([]string{"flotilla", "lock", pipes, "--"}, l.argv...),
 		Stdout: l.app.Stdout, Stderr: l.app.Stderr,
-		Env: append(os.Environ(), fmt.Sprint("FLOTILLA_LOCK_TOKEN=", held.Token()),
+		Env: append(env, fmt.Sprint("FLOTILLA_LOCK_TOKEN=", held.Token()),
 			"FLOTILLA_LOCK_NAME="+l.name, "FLOTILLA_LOCK_SESSION="+session.ID().String()),
 	}
 	if in, ok := l.app.Stdin.(*os.File); ok {

@@ -50,7 +50,7 @@ func supervise(ctx context.Context, controlFD, outcomeFD int, argv []string) err
 	for _, fd := range []int{controlFD, outcomeFD} {
 		var stat unix.Stat_t
 		if unix.Fstat(fd, &stat) != nil || stat.Mode&unix.S_IFMT != unix.S_IFIFO {
-			return cli.Usagef("--%s is for flotilla's internal use", supervisorFlag)
+			return cli.Usagef("--%s is for flotilla's internal use", cli.SupervisorFlag)
 		}
 		unix.CloseOnExec(fd)
 	}

@@ -4,10 +4,12 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"os"
 	"strings"
 
 	"github.com/spf13/pflag"
 
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/bytesize"
 )
 
@@ -90,6 +92,13 @@ func warnAboutZeros(fs *pflag.FlagSet, log *slog.Logger) {
 				"default", f.DefValue)
 		}
 	})
+}
+
+// warnAboutVariables logs a warning for each FLOTILLA_ variable that has no effect.
+func warnAboutVariables(log *slog.Logger) {
+	for _, v := range cli.UnknownVariables(os.Environ()) {
+		log.Warn("ignoring an unknown variable", "variable", v.Name, "advice", v.Advice)
+	}
 }
 
 // size is a flag value in bytes.

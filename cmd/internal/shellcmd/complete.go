@@ -11,17 +11,25 @@ import (
 
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/complete"
+	"github.com/flotilla-kv/flotilla/cmd/internal/txnscript"
 )
 
 // complete returns the replacements for the last word of a line, and the text before that word.
 func (s *shell) complete(ctx context.Context, line string) (head string, options []string) {
-	words, start, ok := splitPartial(line)
+	words, ok := splitPartial(line)
 	if !ok {
 		return line, nil
 	}
-	flag := flagWithValue.FindString(line[start:])
-	head, prefix := line[:start+len(flag)], words[len(words)-1][len(flag):]
-	before := normalize(words[:len(words)-1])
+	last := words[len(words)-1]
+	flag := last.Flag
+	head, prefix := line[:last.Start+len(flag)], last.Text[len(flag):]
+	var before []string
+	if verb, rest := txnscript.CutVerb(words[:len(words)-1]); verb != "" {
+		before = append(before, verb)
+		for _, w := range rest {
+			before = append(before, w.Text)
+		}
+	}
 	if len(before) > 0 && before[0] == "help" {
 		before = before[1:]
 	}
@@ -45,18 +53,18 @@ func (s *shell) complete(ctx context.Context, line string) (head string, options
 }
 
 // splitPartial splits a line whose last word may be empty or lack its closing quote.
-func splitPartial(line string) (words []string, start int, ok bool) {
+func splitPartial(line string) (words []txnscript.Word, ok bool) {
 	for _, closing := range []string{"", `"`, `'`} {
-		words, start, err := scanWords(line + closing)
+		words, err := txnscript.Words(line + closing)
 		if err != nil {
 			continue
 		}
 		if closing == "" && (line == "" || strings.TrimRight(line, " \t") != line) {
-			return append(words, ""), len(line), true
+			return append(words, txnscript.Word{Start: len(line)}), true
 		}
-		return words, start, true
+		return words, true
 	}
-	return nil, 0, false
+	return nil, false
 }
 
 // candidates completes prefix, which follows the given words. flag is set for --flag=prefix.
@@ -110,4 +118,9 @@ func flagNames(cmd *cobra.Command, prefix string) (all []complete.Candidate) {
 		}
 	})
 	return all
+}
+
+// needsQuotes reports whether a word would not be read back, or displayed, as itself.
+func needsQuotes(word string) bool {
+	return strings.ContainsAny(word, " '#;") || strconv.Quote(word) != `"`+word+`"`
 }

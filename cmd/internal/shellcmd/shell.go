@@ -4,6 +4,7 @@ package shellcmd
 
 import (
 	"bufio"
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -12,22 +13,27 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
 
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/kvcmd"
 	"github.com/flotilla-kv/flotilla/cmd/internal/kvfile"
+	"github.com/flotilla-kv/flotilla/cmd/internal/txnscript"
 )
 
 const help = `Run commands over one connection, without the word flotilla. Tab completes commands, flags and
 keys, and Ctrl-R searches the history. Ctrl-C cancels the running command, and Ctrl-D exits.
 
 Quote a word that contains spaces. Single quotes are literal. Double quotes support the escapes
-\n, \t, \", \\ and \x00 to \xff. A line that starts with # is a comment.
+\n, \t, \", \\ and \x00 to \xff. A # at the start of a line, or between spaces, starts a comment.
 
   begin      start a transaction; get, scan, put and del then use it
   commit     apply its writes atomically; after a conflict, nothing is written or retried
   rollback   discard it, as leaving the shell does
+  if         start a conditional block, as in flotilla txn; it runs atomically at its end
 
+If a line fails in a transaction, nothing is written, and no line runs until commit or rollback.
 If stdin is a file or pipe, the shell stops at the first command that fails, and exits with that
 command's exit code. The exit code is 1 if the input ends inside a transaction.`
 
@@ -67,7 +73,11 @@ type shell struct {
 	session     *cli.Session
 	newRoot     func(*cli.App) *cobra.Command
 	interactive bool
-	txn         *kvcmd.Transaction // nil outside a transaction
+	splitter    txnscript.Splitter
+	line        int                // the number of the script's current line; 0 on a terminal
+	txn         *kvcmd.Transaction // nil outside a transaction, and in a failed one
+	failed      bool               // the transaction was rolled back, but the user has not ended it
+	block       *block             // nil outside an if statement
 	exited      bool               // the user has typed exit
 }
 
@@ -76,12 +86,15 @@ const maxLineBytes = 65 << 20
 
 // runScript runs the lines of stdin until one fails. Continuing could commit half a transaction.
 func (s *shell) runScript(ctx context.Context) error {
-	lines := bufio.NewScanner(kvfile.NewInput(ctx, s.app.Stdin))
+	in := kvfile.NewInput(ctx, s.app.Stdin)
+	lines := bufio.NewScanner(transform.NewReader(in, unicode.BOMOverride(transform.Nop)))
+	lines.Split(scanLines())
 	lines.Buffer(nil, maxLineBytes)
 	n := 1
 	// After a read error, Scan first returns the incomplete line, which must not run.
 	for ; !s.exited && lines.Scan() && lines.Err() == nil && ctx.Err() == nil; n++ {
-		if code := s.execute(ctx, strings.TrimPrefix(lines.Text(), "\ufeff")); code != cli.ExitOK {
+		s.line = n
+		if code := s.execute(ctx, lines.Text()); code != cli.ExitOK {
 			return cli.StatusError{Code: code, Err: fmt.Errorf("the script stopped at line %d", n)}
 		}
 	}
@@ -92,10 +105,26 @@ func (s *shell) runScript(ctx context.Context) error {
 		return cli.Usagef("line %d exceeds %d MiB", n, maxLineBytes>>20)
 	case lines.Err() != nil:
 		return fmt.Errorf("read line %d: %w", n, lines.Err())
+	case s.block != nil:
+		return errUnfinishedBlock
 	case s.txn != nil:
 		return errors.New("the script ended inside a transaction: add commit or rollback")
 	}
 	return nil
+}
+
+// scanLines is bufio.ScanLines, except that carriage returns end lines in input without a newline.
+func scanLines() bufio.SplitFunc {
+	newlines, returns := false, false
+	return func(data []byte, atEOF bool) (int, []byte, error) {
+		newlines = newlines || !returns && bytes.IndexByte(data, '\n') >= 0
+		if returns = atEOF && !newlines; returns {
+			if line, _, ok := bytes.Cut(data, []byte{'\r'}); ok {
+				return len(line) + 1, line, nil
+			}
+		}
+		return bufio.ScanLines(data, atEOF)
+	}
 }
 
 // abandon rolls back the open transaction, if any.
@@ -105,31 +134,6 @@ func (s *shell) abandon() {
 		s.txn = nil
 		s.app.Logf("the open transaction was rolled back")
 	}
-}
-
-// execute runs one line, prints any error, and returns the exit code.
-func (s *shell) execute(ctx context.Context, line string) int {
-	a := s.session.NewApp(s.interactive)
-	words, err := splitLine(line)
-	if err != nil {
-		a.PrintError(err)
-		return cli.ExitUsage
-	}
-	if words = normalize(words); len(words) == 0 {
-		return cli.ExitOK
-	}
-	return a.Execute(ctx, s.tree(a), words)
-}
-
-// normalize accepts the habits of other shells: a pasted "flotilla", "GET" and "commit;".
-func normalize(words []string) []string {
-	if len(words) > 0 && words[0] == "flotilla" {
-		words = words[1:]
-	}
-	if len(words) > 0 && !strings.HasPrefix(words[0], "-") {
-		words[0] = strings.ToLower(strings.TrimSuffix(words[0], ";"))
-	}
-	return words
 }
 
 // tree returns the commands that are available in the shell's current state.
@@ -178,7 +182,7 @@ func noTransaction() error { return cli.Usagef("no transaction is open: start on
 
 func (s *shell) begin(ctx context.Context, a *cli.App) error {
 	if s.txn != nil {
-		return cli.Usagef("a transaction is already open: end it with commit or rollback")
+		return cli.Usagef("a transaction is already open, and transactions cannot be nested")
 	}
 	c, release, err := a.Acquire(ctx)
 	if err != nil {
@@ -189,6 +193,10 @@ func (s *shell) begin(ctx context.Context, a *cli.App) error {
 }
 
 func (s *shell) commit(ctx context.Context, a *cli.App) error {
+	if s.failed {
+		s.failed = false
+		return errors.New("nothing was written, because a line of the transaction failed: correct it, and start again with begin")
+	}
 	txn := s.txn
 	if s.txn = nil; txn == nil {
 		return noTransaction()
@@ -197,11 +205,12 @@ func (s *shell) commit(ctx context.Context, a *cli.App) error {
 }
 
 func (s *shell) rollback(_ context.Context, a *cli.App) error {
-	txn := s.txn
-	if s.txn = nil; txn == nil {
+	if s.txn != nil {
+		s.txn.Rollback()
+	} else if !s.failed {
 		return noTransaction()
 	}
-	txn.Rollback()
+	s.txn, s.failed = nil, false
 	a.Logf("OK  rolled back")
 	return nil
 }

@@ -10,9 +10,12 @@ import (
 	"strings"
 	"sync"
 	"syscall"
+	"unicode/utf8"
 
 	"github.com/peterh/liner"
 
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/cmd/internal/txnscript"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/internal/observe"
 )
@@ -29,12 +32,11 @@ func (s *shell) runTerminal(ctx context.Context, keepHistory bool) error {
 	signal.Notify(interrupts, os.Interrupt)
 	defer signal.Stop(interrupts)
 
-	ensureWindowSize()
-	editor := liner.NewLiner()
-	defer editor.Close() //nolint:errcheck // the terminal may be gone
-	editor.SetCtrlCAborts(true)
-	editor.SetMultiLineMode(true)
-	editor.SetTabCompletionStyle(liner.TabPrints)
+	editor, err := newLineEditor()
+	if err != nil {
+		return err
+	}
+	defer editor.close()
 	// After a signal, the editor's goroutine must not use the session while the shell closes it.
 	var completing sync.Mutex
 	defer completing.Lock()
@@ -43,29 +45,54 @@ func (s *shell) runTerminal(ctx context.Context, keepHistory bool) error {
 		defer completing.Unlock()
 		runes := []rune(line)
 		head, options := s.complete(ctx, string(runes[:pos]))
+		if len(options) > maxCompletions { // the last one limits their common prefix
+			options = append(options[:maxCompletions-1], options[len(options)-1])
+		}
 		return head, options, string(runes[pos:])
 	})
-	h := &history{app: s.app, editor: editor}
+	h := &history{app: s.app, editor: editor.State}
 	if keepHistory {
 		h.load()
 	}
 	interruptible(ctx, interrupts, s.greet)
+	return s.readCommands(ctx, editor, h, interrupts)
+}
+
+func (s *shell) readCommands(
+	ctx context.Context, editor *lineEditor, h *history, interrupts <-chan os.Signal,
+) error {
 	mode, modeErr := liner.TerminalMode()
 	for !s.exited && ctx.Err() == nil {
 		if modeErr == nil {
 			_ = mode.ApplyMode() // a command or Ctrl-Z may have changed it
 		}
-		line, err := readLine(ctx, editor, s.prompt())
+		line, err := editor.readLine(ctx, s.prompt())
+		code := cli.ExitOK
 		switch {
 		case errors.Is(err, liner.ErrPromptAborted):
+			if s.block != nil {
+				s.block = nil
+				s.reject(errUnfinishedBlock)
+			}
+		case errors.Is(err, errLineTooLong):
+			code = s.reject(err)
 		case errors.Is(err, io.EOF):
 			fmt.Fprintln(s.app.Stdout)
 			return nil
 		case err != nil:
 			return err
+		case strings.ContainsRune(line, utf8.RuneError): // the editor has replaced invalid bytes
+			code = s.reject(txnscript.ErrNotUTF8)
 		default:
 			h.add(line)
-			interruptible(ctx, interrupts, func(ctx context.Context) { s.execute(ctx, line) })
+			interruptible(ctx, interrupts, func(ctx context.Context) {
+				code = s.execute(ctx, restoreControls(line))
+			})
+		}
+		// The line may be a misspelled begin. A failed transaction or block reads to its end.
+		stops := code != cli.ExitOK && code != cli.ExitNotFound && !s.failed && s.block == nil
+		if stops && editor.filter.discardPaste() {
+			s.app.Logf("note   the rest of the pasted text was not run")
 		}
 	}
 	return context.Cause(ctx)
@@ -91,23 +118,6 @@ func interruptible(ctx context.Context, interrupts <-chan os.Signal, f func(cont
 	listening.Wait()
 }
 
-func readLine(ctx context.Context, editor *liner.State, prompt string) (string, error) {
-	var line string
-	var err error
-	done := make(chan struct{})
-	//lint:allow bare-go a terminal read cannot be interrupted, so this may outlive the shell
-	go func() {
-		defer close(done)
-		line, err = editor.Prompt(prompt)
-	}()
-	select {
-	case <-done:
-		return line, err
-	case <-ctx.Done():
-		return "", context.Cause(ctx)
-	}
-}
-
 // greet connects to the cluster. If that fails the shell still starts, and commands try again.
 func (s *shell) greet(ctx context.Context) {
 	c, err := s.session.Client(ctx)
@@ -127,6 +137,10 @@ func (s *shell) prompt() string {
 		text += ":" + name
 	}
 	switch {
+	case s.failed:
+		text += " (txn, failed)"
+	case s.block != nil:
+		text += " (if)"
 	case s.txn == nil:
 	case s.txn.Writes() == 0:
 		text += " (txn)"

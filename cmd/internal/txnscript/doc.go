@@ -1,4 +1,5 @@
-// Package txnscript parses and runs the scripts of flotilla txn. Parse validates a whole script,
-// including the transaction size limits, before anything is sent; Run executes it in a transaction.
-// docs/reference/cli.md describes the language.
+// Package txnscript is the language of flotilla txn and flotilla shell. Both split lines with a
+// Splitter, parse a transaction's statements with Statement, and execute them with Run. Parse
+// validates a whole script, including the transaction size limits, before anything is sent.
+// docs/guide/cli.md describes the language.
 package txnscript

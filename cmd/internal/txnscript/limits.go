@@ -33,7 +33,7 @@ func (l *limits) check(steps []Step) error {
 			if err := l.check(part); err != nil {
 				return err
 			}
-		default:
+		case "put", "delete":
 			before, again := l.written[string(s.key)]
 			if !again {
 				l.bytes += len(s.key)

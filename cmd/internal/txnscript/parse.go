@@ -4,18 +4,26 @@ import (
 	"bytes"
 	"fmt"
 	"strconv"
+	"strings"
+
+	"github.com/spf13/cobra"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/kvfile"
-	"github.com/flotilla-kv/flotilla/internal/humanize"
 )
 
 // Step is one statement of a script. An if statement includes its branches.
 type Step struct {
 	line       int
-	verb       string // get, put, delete or if
+	verb       string // get, put, delete, scan, if or rollback
 	key, value []byte
+	hex        bool // keys are printed in hex
+	expiry     []client.CompareOption
+
+	end               []byte // of a scan, which starts at key
+	limit             uint32
+	reverse, keysOnly bool
 
 	conditions  []condition // all must hold
 	then        []Step
@@ -37,8 +45,9 @@ const maxDepth = 100
 
 // parser parses a script line by line.
 type parser struct {
-	lines [][]byte
-	line  int // current line, starting at 1
+	Splitter
+	lines []string // those that remain
+	line  int      // current line, starting at 1
 	hex   bool
 }
 
@@ -53,89 +62,105 @@ func Parse(data []byte, inHex bool) ([]Step, error) {
 	if err != nil {
 		return nil, cli.Usagef("%v", err)
 	}
-	s := &parser{lines: bytes.Split(text, []byte{'\n'}), hex: inHex}
+	separator := "\n"
+	if !bytes.Contains(text, []byte(separator)) {
+		separator = "\r"
+	}
+	return ParseLines(strings.Split(string(text), separator), 1, inHex)
+}
+
+// ParseLines is like Parse, for lines whose numbers start at first.
+func ParseLines(lines []string, first int, inHex bool) ([]Step, error) {
+	s := &parser{Splitter: Splitter{script: true}, lines: lines, line: first - 1, hex: inHex}
 	steps, end, err := s.block(0)
+	if begin := s.line; end == "begin" && len(steps) == 0 {
+		if steps, end, err = s.block(0); err == nil && end == "" {
+			err = scriptError(begin, "this begin has no commit: add commit or rollback at the end")
+		}
+	}
 	switch {
 	case err != nil:
 		return nil, err
-	case end != "":
+	case end == "begin":
+		return nil, scriptError(s.line, "a script is one transaction, so begin must come first: use flotilla shell for several")
+	case end == "rollback":
+		steps = append(steps, Step{line: s.line, verb: end})
+	case end != "" && end != "commit":
 		return nil, scriptError(s.line, "%s without a matching if: remove it, or add if KEY CONDITION before it", end)
 	case len(steps) == 0:
 		return nil, cli.Usagef("the script is empty: add statements such as get KEY or put KEY VALUE")
 	}
+	if l, err := s.next(); err != nil || l.Verb != "" && l.Verb != "exit" {
+		return nil, scriptError(s.line, "a script is one transaction, so %s must come last: use flotilla shell for several", end)
+	}
 	return steps, newLimits().check(steps)
 }
 
-// next returns the words of the next statement, or nil at the end of the script.
-func (s *parser) next() (words [][]byte, err error) {
-	for s.line < len(s.lines) {
-		line := bytes.Trim(s.lines[s.line], " \t\r")
+// next returns the next statement, which has no verb at the end of the script.
+func (s *parser) next() (l Line, err error) {
+	for ; len(s.lines) > 0 && l.Verb == ""; s.lines = s.lines[1:] {
 		s.line++
-		if len(line) == 0 || line[0] == '#' {
-			continue
+		if l, err = s.Split(s.lines[0]); err != nil {
+			return l, scriptError(s.line, "%v", err)
 		}
-		if words, err = splitWords(line); err != nil {
-			return nil, scriptError(s.line, "%v", err)
-		}
-		return words, nil
 	}
-	return nil, nil
+	return l, nil
 }
 
-// block parses steps until the end of the script or a then, else or end keyword, which it returns.
+// block parses steps until the end of the script or a keyword, which it returns.
 func (s *parser) block(depth int) (steps []Step, end string, err error) {
 	for {
-		words, err := s.next()
-		if err != nil || words == nil {
+		l, err := s.next()
+		if err != nil || l.Verb == "" {
 			return steps, "", err
 		}
-		var one Step
-		switch verb := string(words[0]); verb {
-		case "then", "else", "end":
-			if len(words) > 1 {
-				return nil, "", scriptError(s.line, "%s must be on a line of its own", verb)
+		switch l.Verb {
+		case "then", "else", "end", "begin", "commit", "rollback":
+			if len(l.Args) > 0 {
+				return nil, "", scriptError(s.line, "%s must be on a line of its own", l.Verb)
 			}
-			return steps, verb, nil
+			return steps, l.Verb, nil
 		case "if":
 			if depth == maxDepth {
 				return nil, "", scriptError(s.line, "ifs are nested more than %d deep: split the script",
 					maxDepth)
 			}
-			one, err = s.branch(words, depth)
+			one, err := s.branch(l, depth)
+			if err != nil {
+				return nil, "", err
+			}
+			steps = append(steps, one)
 		default:
-			one, err = s.operation(verb, words[1:])
+			more, err := s.statement(l)
+			if err != nil {
+				return nil, "", scriptError(s.line, "%v", err)
+			}
+			steps = append(steps, more...)
 		}
-		if err != nil {
-			return nil, "", err
-		}
-		steps = append(steps, one)
 	}
 }
 
-func (s *parser) operation(verb string, arguments [][]byte) (one Step, err error) {
-	want, usage := 1, "get KEY"
-	switch verb {
-	case "get":
-	case "put":
-		want, usage = 2, "put KEY VALUE"
-	case "delete", "del":
-		verb, usage = "delete", "delete KEY"
-	default:
-		return Step{}, scriptError(s.line, "unknown statement %q%s: a line must start with get, put, delete, if, then, else, end or #", verb, suggestVerb(verb))
+func (s *parser) statement(l Line) (steps []Step, err error) {
+	cmd := Statement(l.Verb, func(_ *cobra.Command, parsed []Step) error {
+		steps = parsed
+		return nil
+	})
+	if cmd == nil {
+		return nil, fmt.Errorf("unknown statement %q%s: a line must start with get, put, delete, scan, if, then, else, end or #", cli.ShortWord(l.Verb), suggestVerb(l.Verb))
 	}
-	if len(arguments) != want {
-		hint := ""
-		if len(arguments) > want && bytes.HasPrefix(arguments[want], []byte{'#'}) {
-			hint = "; a comment needs a line of its own, because keys and values may start with #"
-		}
-		return Step{}, scriptError(s.line, "expected %s; quote words that contain spaces%s", usage,
-			hint)
+	if s.hex {
+		l.Args = append([]string{"--hex"}, l.Args...)
 	}
-	one = Step{line: s.line, verb: verb}
-	if one.key, err = s.key(arguments[0]); err == nil && want > 1 {
-		one.value = arguments[1]
+	if err := cmd.ParseFlags(cli.ProtectNegativeNumbers(cmd, l.Args)); err != nil {
+		return nil, fmt.Errorf("%w; if it is a key or value, put -- before the key", err)
 	}
-	return one, err
+	if err = cmd.ValidateArgs(cmd.Flags().Args()); err == nil {
+		err = cmd.RunE(cmd, cmd.Flags().Args())
+	}
+	for i := range steps {
+		steps[i].line = s.line
+	}
+	return steps, err
 }
 
 // suggestVerb returns a hint if word is a synonym for get, put or delete.
@@ -149,38 +174,21 @@ func suggestVerb(word string) string {
 	return ""
 }
 
-func (s *parser) key(word []byte) ([]byte, error) {
-	key, err := cli.ParseKey(string(word), s.hex)
-	switch {
-	case err != nil:
-		return nil, scriptError(s.line, "%v", err)
-	case len(key) == 0:
-		return nil, scriptError(s.line, "the key is empty")
-	case len(key) > client.MaxKeyBytes:
-		return nil, scriptError(s.line, "the key has %d bytes, the limit is %d", len(key),
-			client.MaxKeyBytes)
-	}
-	return key, nil
-}
-
-// branch parses an if statement up to and including its end keyword. words holds the statement's
+// branch parses an if statement up to and including its end keyword. l is the statement's
 // first line.
-func (s *parser) branch(words [][]byte, depth int) (Step, error) {
+func (s *parser) branch(l Line, depth int) (Step, error) {
 	one := Step{line: s.line, verb: "if"}
-	for string(words[0]) == "if" {
-		c, err := s.condition(words[1:])
+	for l.Verb == "if" {
+		c, err := s.condition(l.Args)
 		if err != nil {
 			return Step{}, err
 		}
 		one.conditions = append(one.conditions, c)
-		if words, err = s.next(); err != nil {
+		if l, err = s.next(); err != nil {
 			return Step{}, err
 		}
-		if words == nil {
-			words = [][]byte{nil}
-		}
 	}
-	if string(words[0]) != "then" || len(words) > 1 {
+	if l.Verb != "then" || len(l.Args) > 0 {
 		return Step{}, scriptError(one.line, "this if has no then: put then on its own line after the conditions, and close the block with end")
 	}
 	var end string
@@ -192,7 +200,7 @@ func (s *parser) branch(words [][]byte, depth int) (Step, error) {
 	switch {
 	case err != nil:
 		return Step{}, err
-	case end == "":
+	case end != "end" && end != "then" && end != "else":
 		return Step{}, scriptError(one.line, "this if has no end: close the block with end")
 	case end != "end":
 		return Step{}, scriptError(s.line, "a second %s for the if on line %d: add end before it",
@@ -201,14 +209,14 @@ func (s *parser) branch(words [][]byte, depth int) (Step, error) {
 	return one, nil
 }
 
-func (s *parser) condition(words [][]byte) (c condition, err error) {
+func (s *parser) condition(words []string) (c condition, err error) {
 	const usage = "expected if KEY absent, if KEY exists, if KEY = VALUE or if KEY version N"
 	if len(words) < 2 {
 		return c, scriptError(s.line, "%s", usage)
 	}
-	c = condition{line: s.line, kind: string(words[1])}
-	if c.key, err = s.key(words[0]); err != nil {
-		return c, err
+	c = condition{line: s.line, kind: strings.ToLower(words[1])}
+	if c.key, err = parseKey(words[0], s.hex); err != nil {
+		return c, scriptError(s.line, "%v", err)
 	}
 	want := 2
 	switch c.kind {
@@ -219,73 +227,18 @@ func (s *parser) condition(words [][]byte) (c condition, err error) {
 		return c, scriptError(s.line, "unknown condition %q: %s", c.kind, usage)
 	}
 	switch {
-	case len(words) == want+1 && string(words[want]) == "then":
+	case len(words) == want+1 && words[want] == "then":
 		return c, scriptError(s.line, "then must be on a line of its own")
 	case len(words) != want:
 		return c, scriptError(s.line, "%s; quote words that contain spaces", usage)
 	case c.kind == "=":
-		c.value = words[2]
+		c.value = []byte(words[2])
 	case c.kind == "version":
-		n, err := strconv.ParseUint(string(words[2]), 10, 64)
+		n, err := strconv.ParseUint(words[2], 10, 64)
 		if err != nil || n == 0 {
 			return c, scriptError(s.line, "invalid version %q: use the number printed by a write or by -o json", words[2])
 		}
 		c.version = client.Version(n)
 	}
 	return c, nil
-}
-
-// splitWords splits a line at spaces and tabs.
-func splitWords(line []byte) (words [][]byte, err error) {
-	for {
-		if line = bytes.TrimLeft(line, " \t"); len(line) == 0 {
-			return words, nil
-		}
-		var word []byte
-		if word, line, err = CutWord(line); err != nil {
-			return nil, err
-		}
-		words = append(words, word)
-	}
-}
-
-// CutWord removes the word at the start of line. Single-quoted words are literal; double-quoted
-// words use Go escapes, like the keys that other commands print.
-func CutWord(line []byte) (word, rest []byte, err error) {
-	if len(line) == 0 || line[0] != '"' && line[0] != '\'' {
-		end := bytes.IndexAny(line, " \t")
-		if end < 0 {
-			end = len(line)
-		}
-		return line[:end], line[end:], nil
-	}
-	quote, end := line[0], closingQuote(line)
-	if end < 0 {
-		return nil, nil, fmt.Errorf("the closing %c is missing", quote)
-	}
-	word, rest = line[1:end], line[end+1:]
-	if len(rest) > 0 && rest[0] != ' ' && rest[0] != '\t' {
-		return nil, nil, fmt.Errorf("%q follows a closing %c: add a space, or quote the whole word", rest, quote)
-	}
-	if quote == '"' {
-		text, err := strconv.Unquote(string(line[:end+1]))
-		if err != nil {
-			return nil, nil, fmt.Errorf(`%s has an invalid escape: the escapes are \n, \t, \", \\ and \x00 to \xff, and single-quoted words need none`, humanize.Printable(string(line[:end+1])))
-		}
-		word = []byte(text)
-	}
-	return word, rest, nil
-}
-
-// closingQuote returns the index of the quote that matches line[0], or -1.
-func closingQuote(line []byte) int {
-	for i := 1; i < len(line); i++ {
-		switch {
-		case line[i] == line[0]:
-			return i
-		case line[i] == '\\' && line[0] == '"':
-			i++
-		}
-	}
-	return -1
 }

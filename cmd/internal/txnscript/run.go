@@ -8,18 +8,30 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 )
 
-// Run executes the steps in tx and returns the results of the get statements, with a nil
-// Value for each missing key. A false condition without an else is a *client.ConflictError.
-func Run(tx *client.Tx, steps []Step) ([]client.KeyValue, error) {
-	t := &transaction{tx: tx}
-	err := t.run(steps)
-	return t.rows, err
+// ErrRollback is the result of a script that ends with rollback.
+var ErrRollback = errors.New("rolled back")
+
+// Row is a result of a get or scan statement.
+type Row struct {
+	client.KeyValue
+	Scanned      bool
+	Hex, KeyOnly bool // how the statement prints it
+}
+
+// Missing reports whether the key does not exist.
+func (r Row) Missing() bool { return !r.Scanned && r.Value == nil }
+
+// Run executes the steps in tx. It passes each result to read, and adds the keys that it writes to
+// written. A false condition without an else is a *client.ConflictError.
+func Run(tx *client.Tx, steps []Step, written map[string]bool, read func(Row) error) error {
+	return (&transaction{tx, written, read}).run(steps)
 }
 
 // transaction is one attempt to run a script.
 type transaction struct {
-	tx   *client.Tx
-	rows []client.KeyValue // results of gets; Value is nil for a missing key
+	tx      *client.Tx
+	written map[string]bool
+	read    func(Row) error
 }
 
 func (t *transaction) run(steps []Step) error {
@@ -34,17 +46,46 @@ func (t *transaction) run(steps []Step) error {
 		if steps = steps[gets:]; len(steps) == 0 {
 			break
 		}
-		switch s := &steps[0]; s.verb {
-		case "put":
-			t.tx.Put(s.key, s.value)
-		case "delete":
-			t.tx.Delete(s.key)
-		default:
-			if err := t.branch(s); err != nil {
-				return err
-			}
+		if err := t.step(&steps[0]); err != nil {
+			return err
 		}
 		steps = steps[1:]
+	}
+	return nil
+}
+
+func (t *transaction) step(s *Step) error {
+	switch s.verb {
+	case "if":
+		return t.branch(s)
+	case "scan":
+		return t.scan(s)
+	case "rollback":
+		return ErrRollback
+	case "put":
+		t.tx.PutWith(s.key, s.value, s.expiry...)
+	case "delete":
+		t.tx.Delete(s.key)
+	}
+	t.written[string(s.key)] = true
+	return nil
+}
+
+func (t *transaction) scan(s *Step) error {
+	opts := []client.ScanOption{client.WithLimit(int(s.limit))}
+	if s.reverse {
+		opts = append(opts, client.Reverse())
+	}
+	if s.keysOnly {
+		opts = append(opts, client.KeysOnly())
+	}
+	for row, err := range t.tx.Scan(s.key, s.end, opts...) {
+		if err == nil {
+			err = t.read(Row{KeyValue: row, Scanned: true, Hex: s.hex, KeyOnly: s.keysOnly})
+		}
+		if err != nil {
+			return err
+		}
 	}
 	return nil
 }
@@ -57,9 +98,10 @@ func (t *transaction) get(steps []Step) error {
 	}
 	all, err := t.tx.GetAll(keys...)
 	for i, r := range all {
-		t.rows = append(t.rows, client.KeyValue{
-			Key: keys[i], Value: r.Value, Version: r.Version, Expires: r.Expires,
-		})
+		row := client.KeyValue{Key: keys[i], Value: r.Value, Version: r.Version, Expires: r.Expires}
+		if err := t.read(Row{KeyValue: row, Hex: steps[i].hex}); err != nil {
+			return err
+		}
 	}
 	return err
 }

@@ -1,0 +1,119 @@
+package cli
+
+import (
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/flotilla-kv/flotilla/internal/endpoints"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+)
+
+const variablePrefix = "FLOTILLA_"
+
+// The variables that have a meaning, without their prefix. The binaries often share an environment,
+// so each accepts those of the others. TestEveryDocumentedVariableIsKnown keeps the lists complete.
+const (
+	nodeVariables = `
+		ACCEPT_PLAINTEXT ADVERTISE ADVERTISE_CLIENTS AUDIT_LOG AUTO_INIT AUTO_REPAIR
+		BOOTSTRAP_AFTER CACHE_SIZE CERTS CHECK_EVERY CLUSTER DATA DEAD_AFTER DRAIN_TIMEOUT ETCD
+		ETCD_ADVERTISE ETCD_CERT_FILE ETCD_CIPHER_SUITES ETCD_CLIENT_CERT_AUTH
+		ETCD_CLIENT_CRL_FILE ETCD_KEYSPACE ETCD_KEY_FILE ETCD_MAX_REQUEST_BYTES ETCD_MAX_TXN_OPS
+		ETCD_QUOTA ETCD_TLS_MIN_VERSION ETCD_TRUSTED_CA_FILE ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL
+		FAIR_SHARES FOUND_AFTER GC_WINDOW HTTP INIT INSECURE JOIN JOIN_TOKEN LEASE_READS LISTEN
+		LOAD_SPLIT_CPU LOAD_SPLIT_OPS LOCALITY LOG_FORMAT LOG_LEVEL MAX_VALUE_SIZE MERGE_AFTER
+		MERGE_BELOW NODE OPEN_HTTP RAFT_WORKERS RANGE_SIZE READ_WORKERS REFUSE_INSECURE
+		REPLICATION RESERVE ROW_CACHE_SIZE SCRUB_EVERY SHARDS SLOW_REQUEST SUPPORT_DURATION
+		SUPPORT_INTERVAL USER_RATE`
+	clientVariables = `
+		BACKUP BACKUP_FLAGS BACKUP_KEY CONTEXT ENDPOINTS FROM_PASSWORD LOCK_NAME LOCK_SESSION
+		LOCK_TOKEN OUTPUT TIMEOUT TOKEN USER`
+	developmentVariables = `
+		BIN BIN_DIR BROWSER CANARY CLUSTER_DIR FAULTCLOCK_FILE QUICK_NODES SEED SEEDS`
+)
+
+var (
+	// testVariable matches the names that are reserved for tests.
+	testVariable = regexp.MustCompile(`^FLOTILLA_(TEST|REQUIRE)_`)
+	// serviceLink matches what Kubernetes sets in every pod for a service named flotilla or
+	// flotilla-something. FLOTILLA_PORT=7001 is not one of those, but a user's mistake.
+	serviceLink = regexp.MustCompile(
+		`^\w+_(SERVICE_(HOST|PORT\w*)=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=(tcp|udp|sctp)://)`)
+)
+
+// UnknownVariable is a FLOTILLA_ variable that no binary reads. Its value may be a secret, and is
+// never shown.
+type UnknownVariable struct{ Name, Advice string }
+
+// UnknownVariables returns the unknown variables in the result of os.Environ.
+func UnknownVariables(environ []string) (unknown []UnknownVariable) {
+	known := strings.Fields(nodeVariables + clientVariables + developmentVariables)
+	for _, entry := range environ {
+		name, _, _ := strings.Cut(entry, "=")
+		upper := strings.ToUpper(strings.TrimPrefix(name, "\ufeff"))
+		setting, ours := strings.CutPrefix(upper, variablePrefix)
+		if !ours || name == upper && slices.Contains(known, setting) ||
+			testVariable.MatchString(name) || serviceLink.MatchString(entry) {
+			continue
+		}
+		v := UnknownVariable{humanize.Printable(ShortWord(name)), "correct its name, or unset it"}
+		var candidates cobra.Command
+		for _, k := range known {
+			candidates.AddCommand(&cobra.Command{Use: k, Run: func(*cobra.Command, []string) {}})
+		}
+		if similar := nearest(&candidates, setting); similar != "" {
+			v.Advice = "did you mean " + variablePrefix + similar + "?"
+		}
+		unknown = append(unknown, v)
+	}
+	return unknown
+}
+
+// SupervisorFlag marks the second process of flotilla lock.
+const SupervisorFlag = "supervisor"
+
+// WarnAboutVariables prints a warning for each unknown variable, unless the user did not run cmd
+// directly.
+func WarnAboutVariables(cmd *cobra.Command) {
+	if cmd.Name() == cobra.ShellCompRequestCmd || cmd.Flags().Changed(SupervisorFlag) {
+		return
+	}
+	for _, v := range UnknownVariables(os.Environ()) {
+		cmd.PrintErrf("%s: warning: ignoring the unknown variable %s; %s\n",
+			cmd.Root().Name(), v.Name, v.Advice)
+	}
+}
+
+// ChildEnvironment returns the environment in which another process uses the same cluster and
+// credentials as this command. A context is passed by name, so that its credentials never reach
+// endpoints that the child chooses itself.
+func (a *App) ChildEnvironment() ([]string, error) {
+	t, err := a.Target()
+	if err != nil {
+		return nil, err
+	}
+	flags, env := a.TargetFlags(), os.Environ()
+	if a.session != nil {
+		flags = a.session.app.TargetFlags()
+	}
+	set := func(name, value string, wanted bool) {
+		env = slices.DeleteFunc(env, func(v string) bool { return strings.HasPrefix(v, name+"=") })
+		if wanted && value != "" {
+			env = append(env, name+"="+value)
+		}
+	}
+	// The child finds the packaged node and the default address by itself.
+	listed := t.Origin == endpoints.FromProfile || t.Origin == endpoints.FromList
+	set(endpoints.Variable, strings.Join(t.Endpoints, ","), listed)
+	set(endpoints.ContextVariable, t.Context, true)
+	set(endpoints.TokenVariable, t.Token, t.Token == os.Getenv(endpoints.TokenVariable))
+	certs := t.Certs != "" &&
+		(listed || flags.Certs != "" || t.Certs == os.Getenv(endpoints.CertsVariable))
+	set(endpoints.CertsVariable, AbsolutePath(t.Certs), certs)
+	set(endpoints.UserVariable, t.User,
+		certs || flags.User != "" || t.User == os.Getenv(endpoints.UserVariable))
+	return env, nil
+}

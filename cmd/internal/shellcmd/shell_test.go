@@ -1,0 +1,86 @@
+package shellcmd
+
+import (
+	"bufio"
+	"bytes"
+	"cmp"
+	"errors"
+	"io"
+	"strings"
+	"testing"
+
+	"github.com/spf13/cobra"
+
+	"github.com/flotilla-kv/flotilla/client/clienttest"
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/cmd/internal/kvcmd"
+)
+
+// Unlike a script, a terminal continues after an error.
+func TestNothingOfAFailedTransactionOrBlockIsWritten(t *testing.T) {
+	t.Parallel()
+	scripts := []string{
+		"begin work\nput a 1\ncommit", "START TRANSACTION;\nput a 1\ncommit", "begin '\nput a 1\ncommit",
+		"if a is\nthen\nput a 1\nend", "if 'a\nthen\nif b absent\nthen\nend\nput a 1\nend",
+		"if a absent\nthen\nput a 1\ncommit",
+	}
+	for _, bad := range []string{
+		"add b 1", "put b", "put 'b", "pt b 1", "put b 1 --ttl x", "begin", "commit now", "del --prefix b",
+		"if b exists\nthen\nend", "if b absent\nthen", "put b \xff", `"" b`,
+	} {
+		scripts = append(scripts, "begin\nput a 1\n"+bad+"\nput c 1\ncommit")
+	}
+	newRoot := func(a *cli.App) *cobra.Command {
+		root := cli.Group(&cobra.Command{Use: "flotilla", SilenceErrors: true, SilenceUsage: true})
+		a.Bind(root)
+		root.AddCommand(append(kvcmd.Shortcuts(a), kvcmd.KVCommand(a))...)
+		return root
+	}
+	for _, script := range scripts {
+		var out, messages bytes.Buffer
+		a := &cli.App{Stdout: &out, Stderr: &messages}
+		flagErr := newRoot(a).ParseFlags([]string{"--endpoints", clienttest.Start(t, 1).Endpoints()[0]})
+		session, err := cli.NewSession(a)
+		if err = cmp.Or(flagErr, err); err != nil {
+			t.Fatal(err)
+		}
+		s := &shell{app: a, session: session, newRoot: newRoot, interactive: true}
+		code := 0
+		for line := range strings.SplitSeq(script, "\n") {
+			code = s.execute(t.Context(), line)
+		}
+		s.execute(t.Context(), "put later 1")
+		if s.execute(t.Context(), "scan"); code == cli.ExitOK || out.String() != "later\t1\n" {
+			t.Errorf("%q ended with code %d and left %q:\n%s", script, code, &out, &messages)
+		}
+		_ = session.Close()
+	}
+}
+
+func TestPastedTextIsNotTakenForKeys(t *testing.T) {
+	t.Parallel()
+	paste := func(text string) string { return "\x1b" + pasteStart + text + "\x1b" + pasteEnd }
+	// In a result, ^I is the Tab key. A line that reads "bad" fails.
+	for typed, want := range map[string]string{
+		paste("\tput a '1\t\x1b[A\x7f␉'\rget\t") + "\t\r": "\tput a '1\t\x1b[A\x7f␉'\nget\t^I\n",
+		"put\ta '1\t2'\r":                             "put\ta '1\t2'\n",
+		"ge\tke\t\r":                                  "ge^Ike^I\n",
+		paste("bad\rput a 1\rput b") + "get a\r":      "bad\nget a\n",
+		paste(strings.Repeat("x", 3<<20)) + "get a\r": "too long\nget a\n",
+	} {
+		f, got := pasteFilter{in: bufio.NewReader(strings.NewReader(typed))}, ""
+		for err := error(nil); !errors.Is(err, io.EOF); {
+			var keys strings.Builder
+			if err = f.copyLine(&keys); errors.Is(err, errLineTooLong) {
+				got += "too long"
+			}
+			got += restoreControls(strings.ReplaceAll(keys.String(), "\t", "^I"))
+			if keys.String() == "bad\n" && !f.discardPaste() {
+				t.Error("the discarded lines are not reported")
+			}
+		}
+		if got != want {
+			t.Errorf("%.80q became %.80q, want %q", typed, got, want)
+		}
+	}
+}

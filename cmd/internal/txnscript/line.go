@@ -1,0 +1,180 @@
+package txnscript
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+)
+
+// ErrNotUTF8 rejects a line in another encoding.
+var ErrNotUTF8 = errors.New(`the line is not valid UTF-8: write other bytes in double quotes, as in "\xff"`)
+
+// Line is a statement, or any other command of the shell.
+type Line struct {
+	Verb string   // "" if the line is blank or a comment
+	Args []string // for a flag parser: operands that resemble flags follow "--"
+}
+
+// Splitter splits consecutive lines. The zero value suits the shell.
+type Splitter struct {
+	script     bool // of flotilla txn, where a line cannot be a request for help
+	semicolons bool // the transaction started with "begin;"
+}
+
+// Split removes a line's quotes and comment. It returns the verb even with an error.
+func (s *Splitter) Split(text string) (l Line, err error) {
+	text = strings.Trim(strings.TrimPrefix(text, "\ufeff"), " \t\r")
+	words, err := Words(text)
+	l.Verb, words = CutVerb(words)
+	plain := err == nil && isPlain(l.Verb, words)
+	comment := slices.IndexFunc(words, func(w Word) bool { return w.raw == "#" })
+	switch {
+	case hasStrayReturn(text, words):
+		return l, errors.New("the line contains a carriage return: use one kind of line ending")
+	case strings.HasPrefix(text, "#"):
+		return Line{}, nil
+	case comment >= 0 && !plain:
+		text, words = text[:words[comment].Start], words[:comment]
+		plain = isPlain(l.Verb, words)
+	case err != nil:
+		return l, err
+	}
+	if !utf8.ValidString(text) {
+		return l, ErrNotUTF8
+	}
+	if l.Verb == "" && text != "" && text != "flotilla" && text != ";" {
+		return l, errors.New("the line does not start with a command")
+	}
+	if err := s.checkSemicolon(l.Verb, text); err != nil {
+		return l, err
+	}
+	literal := plain && !s.hasFlag(l.Verb, words)
+	if literal && l.Verb != "if" {
+		l.Args = []string{"--"}
+	}
+	for _, w := range words {
+		if literal && !w.quoted() {
+			w.Text = w.raw
+		}
+		l.Args = append(l.Args, w.Text)
+	}
+	if plain {
+		return l, nil
+	}
+	return l, checkAmbiguity(l.Verb, words)
+}
+
+// CutVerb accepts the habits of other shells: a pasted "flotilla kv", "GET" and "commit;".
+func CutVerb(words []Word) (verb string, rest []Word) {
+	if len(words) > 0 && words[0].Text == "flotilla" {
+		words = words[1:]
+	}
+	if len(words) == 0 {
+		return "", nil
+	}
+	if verb = canonical(words[0].Text); verb == "kv" && len(words) > 1 {
+		if sub := canonical(words[1].Text); sub != "" && cli.KVVerb(sub) == sub {
+			return sub, words[2:]
+		}
+	}
+	return verb, words[1:]
+}
+
+func canonical(verb string) string {
+	if strings.HasPrefix(verb, "-") {
+		return verb
+	}
+	verb = strings.ToLower(strings.TrimSuffix(verb, ";"))
+	aliases := map[string]string{"delete": "del", "abort": "rollback", "quit": "exit"}
+	return cmp.Or(aliases[verb], verb)
+}
+
+// hasStrayReturn reports whether a carriage return outside quotes joins two lines.
+func hasStrayReturn(text string, words []Word) bool {
+	n := strings.Count(text, "\r")
+	for _, w := range words {
+		if w.quoted() {
+			n -= strings.Count(w.raw, "\r")
+		}
+	}
+	return n > 0
+}
+
+// isPlain reports whether a statement has exactly the words that it requires. They are then keys
+// and values, even if they start with # or a dash.
+func isPlain(verb string, words []Word) bool {
+	switch verb {
+	case "get", "del":
+		return len(words) == 1
+	case "put":
+		return len(words) == 2
+	case "if":
+		compares := len(words) > 1 && (words[1].Text == "=" || words[1].Text == "version")
+		return len(words) == 2 || len(words) == 3 && compares
+	}
+	return false
+}
+
+var (
+	spanFlag = regexp.MustCompile(`^(--all$|["']?--(prefix|start|end)=)`)
+	putFlag  = regexp.MustCompile(`^--(ttl|hex|help)(=|$)`)
+	anyFlag  = regexp.MustCompile(`^--?[a-z]`)
+	// notAKey matches the comments, separators and quotes of other languages.
+	notAKey = regexp.MustCompile(`^(#|//|/\*|[“‘—]|(&&|\|\|?|>>?)$)|[;#]$|\x{a0}#`)
+)
+
+// hasFlag reports whether a plain statement has a flag in place of an operand.
+func (s *Splitter) hasFlag(verb string, words []Word) bool {
+	if verb == "del" && spanFlag.MatchString(words[0].raw) {
+		return true
+	}
+	key, last := words[0].raw, words[len(words)-1].raw
+	return !s.script && verb != "if" &&
+		(key == "--" || anyFlag.MatchString(key) || putFlag.MatchString(last))
+}
+
+// checkSemicolon rejects "put a 1;" after "begin;". Elsewhere a value may end with a semicolon.
+func (s *Splitter) checkSemicolon(verb, text string) error {
+	ends := strings.HasSuffix(strings.TrimRight(text, " \t"), ";")
+	switch verb {
+	case "begin", "commit", "rollback":
+		s.semicolons = ends && verb == "begin"
+	case "get", "put", "del", "if":
+		if ends && s.semicolons {
+			return errors.New("the final ; would be part of the key or value: remove it, or quote the word")
+		}
+	}
+	return nil
+}
+
+// checkAmbiguity rejects a word that could be either an argument or the start of a comment.
+func checkAmbiguity(verb string, words []Word) error {
+	// The number of leading operands that can only be data.
+	data := map[string]int{
+		"put": 2, "cas": 2, "get": 1, "add": 1, "scan": 1, "count": 1, "watch": 1, "lock": 1,
+	}[verb]
+	operands, afterFlag := 0, false
+	for i, w := range words {
+		flag := anyFlag.MatchString(w.raw)
+		ambiguous := w.raw[0] == '#' && operands >= data
+		if verb == "del" && !w.quoted() && !flag { // every further word would be deleted
+			dashes := w.raw == "--" && operands > 0 && i+1 < len(words) &&
+				!strings.HasPrefix(words[i+1].Text, "-")
+			ambiguous = dashes || notAKey.MatchString(w.raw)
+		}
+		if ambiguous && !afterFlag {
+			return fmt.Errorf("%q is ambiguous: quote it if it is an argument; a line has one command, and a comment starts with # between spaces", cli.ShortWord(w.Text))
+		}
+		if !flag && !afterFlag && w.raw != "--" {
+			operands++
+		}
+		afterFlag = flag && w.Flag == ""
+	}
+	return nil
+}

@@ -1,0 +1,115 @@
+package txnscript
+
+import (
+	"github.com/spf13/cobra"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+)
+
+// Statement returns the command that parses a get, put, del or scan statement and passes its steps
+// to run. It returns nil for any other verb.
+func Statement(verb string, run func(*cobra.Command, []Step) error) *cobra.Command {
+	cmd := &cobra.Command{}
+	var parse func(args []string) ([]Step, error)
+	switch verb {
+	case "get":
+		cmd.Use, cmd.Short = "get KEY...", "Read keys in the transaction; a missing key is not an error"
+		parse = keysStatement(cmd, "get")
+	case "del":
+		cmd.Use, cmd.Short = "del KEY...", "Delete keys when the transaction commits"
+		parse = keysStatement(cmd, "delete")
+	case "put":
+		cmd.Use, cmd.Short = "put KEY VALUE", "Write a value when the transaction commits"
+		parse = putStatement(cmd)
+	case "scan":
+		cmd.Use, cmd.Short = "scan [PREFIX]", "Print keys and values in the transaction, including its own writes"
+		parse = scanStatement(cmd)
+	default:
+		return nil
+	}
+	cli.AllowNegativeNumbers(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		steps, err := parse(args)
+		if err != nil {
+			return err
+		}
+		return run(cmd, steps)
+	}
+	return cmd
+}
+
+func operands(minArgs, maxArgs int) cobra.PositionalArgs {
+	return func(cmd *cobra.Command, args []string) error {
+		if len(args) < minArgs || len(args) > maxArgs {
+			return cli.Usagef("expected %s; quote words that contain spaces", cmd.Use)
+		}
+		return nil
+	}
+}
+
+// parseKey also checks the key's size. The client would report a bad write only at the commit.
+func parseKey(word string, inHex bool) ([]byte, error) {
+	key, err := cli.ParseKey(word, inHex)
+	switch {
+	case err != nil:
+		return nil, err
+	case len(key) == 0:
+		return nil, cli.Usagef("the key is empty")
+	case len(key) > client.MaxKeyBytes:
+		return nil, cli.Usagef("the key has %d bytes, the limit is %d", len(key), client.MaxKeyBytes)
+	}
+	return key, nil
+}
+
+func keysStatement(cmd *cobra.Command, verb string) func([]string) ([]Step, error) {
+	one := Step{verb: verb}
+	cmd.Args = operands(1, cli.UnlimitedArgs)
+	cli.HexFlag(cmd, &one.hex)
+	return func(args []string) (steps []Step, err error) {
+		if len(args) > client.MaxTxnKeys {
+			return nil, cli.Usagef("a statement has at most %d keys: split the transaction", client.MaxTxnKeys)
+		}
+		for _, arg := range args {
+			if one.key, err = parseKey(arg, one.hex); err != nil {
+				return nil, err
+			}
+			steps = append(steps, one)
+		}
+		return steps, nil
+	}
+}
+
+func putStatement(cmd *cobra.Command) func([]string) ([]Step, error) {
+	one := Step{verb: "put"}
+	var ttl cli.TTLFlag
+	cmd.Args = operands(2, 2)
+	ttl.Register(cmd, "delete the key this `duration` after the commit, such as 30s, 15m or 7d (default: never, even if the key had a TTL)")
+	cli.HexFlag(cmd, &one.hex)
+	return func(args []string) (_ []Step, err error) {
+		if one.key, err = parseKey(args[0], one.hex); err != nil {
+			return nil, err
+		}
+		one.value = []byte(args[1])
+		one.expiry, err = ttl.Options()
+		return []Step{one}, err
+	}
+}
+
+func scanStatement(cmd *cobra.Command) func([]string) ([]Step, error) {
+	one := Step{verb: "scan"}
+	var span cli.SpanFlags
+	cmd.Args = operands(0, 1)
+	span.Register(cmd, "")
+	cmd.Flags().Uint32Var(&one.limit, "limit", 0, "maximum number of keys to print (0: no limit)")
+	cmd.Flags().BoolVar(&one.reverse, "reverse", false, "print in descending key order")
+	cmd.Flags().BoolVar(&one.keysOnly, "keys-only", false, "print only the keys")
+	return func(args []string) (_ []Step, err error) {
+		if err := span.Argument(args); err != nil {
+			return nil, err
+		}
+		one.hex = span.Hex
+		one.key, one.end, _, err = span.Bounds()
+		return []Step{one}, err
+	}
+}
