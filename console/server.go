@@ -42,6 +42,8 @@ const (
 // Config configures a Server. Only Client is required.
 type Config struct {
 	Client *client.Client
+	// Name identifies the cluster on every page and dialog. The default is the first endpoint.
+	Name string
 	// Endpoints and Dial let the Overview page detect a second cluster, as flotilla status does.
 	Endpoints []string
 	Dial      health.Dialer
@@ -77,6 +79,9 @@ type Server struct {
 // New returns a console with the standard pages.
 func New(cfg Config) *Server {
 	cfg.Timeout = cmp.Or(cfg.Timeout, defaultTimeout)
+	if cfg.Name == "" && len(cfg.Endpoints) > 0 {
+		cfg.Name = cfg.Endpoints[0]
+	}
 	s := &Server{
 		cfg: cfg, auth: newAuthenticator(), mux: http.NewServeMux(),
 		observer: observe.New(cfg.Client),
@@ -177,7 +182,7 @@ func (s *Server) writeIndex(w http.ResponseWriter, status int, session string) {
 	w.WriteHeader(status)
 	_, _ = strings.NewReplacer( // the browser may have left
 		"{{pages}}", html.EscapeString(string(pages)), "{{session}}", session,
-		"{{styles}}", strings.Join(styles, "\n"),
+		"{{styles}}", strings.Join(styles, "\n"), "{{cluster}}", html.EscapeString(s.cfg.Name),
 	).WriteString(w, indexHTML)
 }
 

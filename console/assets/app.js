@@ -12,6 +12,7 @@ import * as ui from './ui.js';
 const pages = JSON.parse(document.querySelector('meta[name=pages]').content);
 const nav = h('nav.pages', { 'aria-label': 'Pages' });
 const healthLink = h('a.health', { href: '/' });
+const clusterSlot = h('.cluster', ui.clusterLabel());
 const banner = h('.banner', { role: 'status' });
 const main = h('main', { tabindex: -1 });
 
@@ -26,7 +27,7 @@ function newView(root, path, signal) {
     query: new URLSearchParams(location.search),
     signal, // aborts when the view is left
     navigate,
-    setTitle: (text) => { document.title = `${fmt.printable(text)} · Flotilla`; },
+    setTitle: (text) => { document.title = `${fmt.printable(text)} · ${ui.cluster.name} · Flotilla`; },
     shortcut: (key, description, run) => shortcuts.set(key, { description, run }),
 
     // setQuery changes parameters of the URL without remounting. Empty values remove them.
@@ -217,8 +218,11 @@ function watchHealth() {
   show(null, 'Connecting');
   poll('/api/status', {
     every: 3000,
-    onData: ({ health }) =>
-      show({ healthy: 'ok', degraded: 'warn' }[health] ?? 'bad', health[0].toUpperCase() + health.slice(1)),
+    onData({ health, cluster_id: id }) {
+      ui.cluster.id = id || ui.cluster.id;
+      render(clusterSlot, ui.clusterLabel());
+      show({ healthy: 'ok', degraded: 'warn' }[health] ?? 'bad', health[0].toUpperCase() + health.slice(1));
+    },
     onError({ kind }) {
       const neutral = { denied: 'Connected', offline: 'Disconnected', 'signed-out': 'Signed out' }[kind];
       if (kind === 'slow') show('warn', 'No response'); // the last verdict may be out of date
@@ -240,6 +244,7 @@ document.body.append(
   h('button.button.skip', { type: 'button', onclick: () => main.focus() }, 'Skip to content'),
   h('aside.sidebar',
     h('a.brand', { href: '/' }, h('img', { src: '/assets/logo.svg', alt: '' }), 'Flotilla'),
+    clusterSlot,
     nav,
     h('.tools', healthLink, toolButton('theme', 'Switch between light and dark', toggleTheme),
       toolButton('help', 'Keyboard shortcuts', showHelp))),

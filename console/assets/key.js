@@ -9,6 +9,8 @@ import * as ui from './ui.js';
 const maxShownBytes = 64 << 10;
 const absent = { absent: true, version: '0', value_hex: '', size: 0 };
 const isWhole = (e) => e.value_hex.length === 2 * e.size;
+const bindingOf = (e) => (e.session ? `session ${e.session}` : e.lease ? `lease ${e.lease}`
+  : e.expires && `expiry (${fmt.dateTime(e.expires)})`);
 const drafts = new Map(); // unsaved edits, which survive navigation
 addEventListener('beforeunload', (event) => drafts.size && event.preventDefault());
 
@@ -24,10 +26,11 @@ export function showKey(root, key, page, signal) {
   let format;
 
   // write asks for confirmation, and writes if the key is still as in base. If it is not, the
-  // result has the newer entry.
-  async function write({ title, action, target = key, base, after, change, explanation }) {
-    const binding = base.session ? `session ${base.session}` : base.lease ? `lease ${base.lease}`
-      : base.expires && `expiry (${fmt.dateTime(base.expires)})`;
+  // result has the newer entry. earlierBinding is what made the key temporary, if it is gone.
+  async function write({ title, action, target = key, base, after, change, explanation, earlierBinding }) {
+    const binding = bindingOf(base);
+    const lost = base.absent && earlierBinding;
+    const permanent = h('input', { type: 'checkbox' });
     const keep = h('input', { type: 'checkbox', checked: true });
     let newer;
     const confirmed = await ui.confirm({
@@ -35,9 +38,14 @@ export function showKey(root, key, page, signal) {
       body: [h('p', ui.keyText(target), keyspace && ` in keyspace ${keyspace}`), explanation,
         bytes.diff(base, after),
         !change.delete && binding && h('label.row', keep, `Keep the key's ${binding}`),
+        lost && [ui.notice('warn', `This key was temporary, and is gone. Its ${lost} cannot be kept.`),
+          h('label.row', permanent, 'Create a permanent key, which never expires')],
         !change.delete && base.session_unknown && ui.notice('warn',
           'The console cannot list all sessions. If this key belongs to one, writing detaches it, and it will outlive the session.')],
       async run() {
+        if (lost && !permanent.checked) {
+          throw new Error('nothing was written: confirm that the key becomes permanent, or cancel');
+        }
         try {
           await post(api('write', { key: target }), { ...change, expect: base.version, detach: !keep.checked });
         } catch (error) {
@@ -52,7 +60,8 @@ export function showKey(root, key, page, signal) {
   }
 
   const conflict = (base, newer) => `Nothing was written, because the key ${
-    newer.absent ? 'has been deleted' : base.absent ? 'already exists' : 'has changed since you loaded it'}.`;
+    newer.absent ? `has ${bindingOf(base) ? 'expired or ' : ''}been deleted`
+      : base.absent ? 'already exists' : 'has changed since you loaded it'}.`;
 
   async function change(options) {
     const base = current;
@@ -105,10 +114,11 @@ export function showKey(root, key, page, signal) {
       const { done, newer } = await write({
         title: from.absent ? 'Create this key?' : 'Save this change?', action: from.absent ? 'Create' : 'Save',
         target, base: from, after: { value_hex: hex, size: hex.length / 2 }, change: { value_hex: hex },
+        earlierBinding: draft.target === target && draft.earlierBinding,
       });
       if (done) leave(target);
       if (!newer) return;
-      Object.assign(draft, { base: newer, target });
+      Object.assign(draft, { base: newer, target, earlierBinding: bindingOf(from) || draft.earlierBinding });
       render(problem, ui.notice('warn', conflict(from, newer),
         ' The other change is shown below, and your text is kept. Saving again replaces that change.'),
       bytes.diff(from, newer));
@@ -168,6 +178,7 @@ export function showKey(root, key, page, signal) {
           !older && ui.badge('oldest'),
           !e.absent && !isCurrent && ui.button('Restore…', () => change({
             title: 'Restore this version?', action: 'Restore', after: e, change: { restore_at: e.read_at },
+            earlierBinding: bindingOf(e),
             explanation: h('p.muted', `The value from ${keyspace ? `revision ${e.version}` : when(e)} will be written as a new version.`),
           }), 'small')),
         (!e.absent || (older && !older.absent)) && (e.diff ??= h('div', bytes.diff(older, e))).cloneNode(true));

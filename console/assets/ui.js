@@ -23,6 +23,11 @@ const icons = {
 export const icon = (name) => svg('svg.icon', { viewBox: '0 0 16 16', 'aria-hidden': true },
   svg('path', { d: icons[name] ?? icons.info }));
 
+// cluster identifies the cluster. The frame adds its ID, if the user may read the status.
+export const cluster = { name: document.querySelector('meta[name=cluster]').content, id: '' };
+export const clusterLabel = () => h('p.cluster-label',
+  h('span', 'Cluster ', h('strong', cluster.name)), ' ', cluster.id && h('code', cluster.id));
+
 // header is the top of a page. Its remaining arguments are controls, shown on the right.
 export const header = (title, subtitle, ...controls) => h('header.page-header',
   h('div', h('h1', title), subtitle && h('p.muted', subtitle)), h('.row', controls));
@@ -133,7 +138,8 @@ export const pager = ({ offset, limit, total, onchange }) => total > limit && h(
 
 // dialog opens a modal dialog, and returns it. Escape and navigation close it.
 export function dialog(title, ...children) {
-  const el = h('dialog', { 'aria-label': title, onclose: () => el.remove() }, h('h2', title), children);
+  const el = h('dialog', { 'aria-label': title, onclose: () => el.remove() },
+    clusterLabel(), h('h2', title), children);
   document.body.append(el);
   el.showModal();
   return el;

@@ -49,9 +49,10 @@ func Command(a *cli.App) *cobra.Command {
 				return err
 			}
 			defer func() { err = errors.Join(err, c.Close()) }()
-			endpoints, _, _ := a.EndpointList() // already validated by Connect
+			target, _ := a.Target() // already validated by Connect
 			s := console.New(console.Config{
-				Client: c, Endpoints: endpoints, Dial: a.ConnectTo, Timeout: a.Timeout,
+				Client: c, Name: target.Context, Endpoints: target.Endpoints,
+				Dial: a.ConnectTo, Timeout: a.Timeout,
 			})
 			s.DiscoverNodes(cmd.Context())
 			return flags.Serve(cmd.Context(), a, s, ln, "/")
