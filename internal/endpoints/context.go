@@ -12,6 +12,8 @@ import (
 	"strconv"
 	"strings"
 	"syscall"
+
+	"github.com/flotilla-kv/flotilla/internal/textfile"
 )
 
 // Each context is the file contexts/NAME.json in the configuration directory, and the file
@@ -164,5 +166,6 @@ func readSmall(path string) ([]byte, error) {
 		return nil, err
 	}
 	defer f.Close() //nolint:errcheck // read-only
-	return io.ReadAll(io.LimitReader(f, maxContextBytes))
+	data, err := io.ReadAll(io.LimitReader(f, maxContextBytes))
+	return textfile.Normalize(data), err
 }

@@ -23,6 +23,7 @@ import (
 	"strings"
 
 	"github.com/flotilla-kv/flotilla/internal/defaults"
+	"github.com/flotilla-kv/flotilla/internal/textfile"
 )
 
 // Environment variables.
@@ -157,7 +158,7 @@ func ancestors(yield func(string) bool) {
 func profile() (t Target, found bool, err error) {
 	for dir := range ancestors {
 		path := filepath.Join(dir, ".cluster", "endpoints")
-		data, err := os.ReadFile(path)
+		data, err := textfile.Read(path)
 		if errors.Is(err, os.ErrNotExist) || errors.Is(err, os.ErrPermission) {
 			continue
 		}

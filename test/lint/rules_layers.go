@@ -8,7 +8,7 @@ import (
 )
 
 // leaves are the packages that any layer may import.
-const leaves = "proto/kv proto/metapb proto/adminpb proto/activitypb proto/repairpb proto/framecodec internal/reqtrace internal/hlc internal/ids internal/rows internal/invariant internal/canary internal/version internal/fullness internal/histogram internal/signal internal/defaults"
+const leaves = "proto/kv proto/metapb proto/adminpb proto/activitypb proto/repairpb proto/framecodec internal/reqtrace internal/hlc internal/ids internal/rows internal/invariant internal/canary internal/version internal/fullness internal/histogram internal/signal internal/defaults internal/textfile"
 
 // everything stands for all packages except those for which onTop or isWrapper is true.
 const everything = "*"
@@ -41,9 +41,9 @@ func baseLayers() map[string]string {
 		"internal/alarm":       "",
 		"internal/bytesize":    "",
 		"internal/canary":      "internal/invariant",
-		"internal/certs":       "",
+		"internal/certs":       "internal/textfile",
 		"internal/defaults":    "",
-		"internal/endpoints":   "internal/defaults",
+		"internal/endpoints":   "internal/defaults internal/textfile",
 		"internal/fullness":    "",
 		"internal/histogram":   "",
 		"internal/hlc":         "internal/canary",
@@ -55,6 +55,7 @@ func baseLayers() map[string]string {
 		"internal/recovery":    leaves + " internal/health internal/humanize",
 		"internal/rows":        "internal/hlc",
 		"internal/signal":      "",
+		"internal/textfile":    "",
 		"internal/version":     "",
 	}
 }
@@ -164,7 +165,7 @@ func backupLayers() map[string]string {
 		"backup/target/s3":         "backup/target",
 		"backup/target/targettest": "backup/target",
 		"backup/format":            leaves + " backup/target",
-		"backup/format/agekey":     "backup/format",
+		"backup/format/agekey":     "backup/format internal/textfile",
 		"backup/history":           base,
 		"backup/record":            leaves + " client placement/meta",
 		"backup/agent":             cluster,
@@ -210,7 +211,7 @@ func commandLayers() map[string]string {
 		"cmd/internal/debugcmd":   base + " backup/format backup/target placement/meta ranges/descriptor ranges/logentry store store/mvcc",
 		"cmd/internal/recovercmd": base + " cmd/internal/backupcmd cmd/internal/kvfile backup/format backup/history backup/restore/keyspace etcd/keyspace internal/bulk internal/health internal/recovery placement/meta",
 		"cmd/internal/rootcmd":    base + " cmd/internal/authcmd cmd/internal/backupcmd cmd/internal/clustercmd cmd/internal/etcdcmd cmd/internal/kvcmd cmd/internal/recovercmd cmd/internal/complete cmd/internal/consolecmd cmd/internal/contextcmd cmd/internal/democmd cmd/internal/lockcmd cmd/internal/lockscmd cmd/internal/observecmd cmd/internal/shellcmd",
-		"cmd/internal/loadcmd":    leaves + " client cmd/internal/complete loadtest internal/endpoints",
+		"cmd/internal/loadcmd":    leaves + " client cmd/internal/cli cmd/internal/complete loadtest internal/endpoints",
 		"cmd/internal/nodecmd":    everything + " cmd/internal/cli cmd/internal/complete cmd/internal/debugcmd",
 		"cmd/flotilla":            "cmd/internal/rootcmd",
 		"cmd/flotilla-loadtest":   "cmd/internal/loadcmd",

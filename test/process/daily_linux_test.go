@@ -113,7 +113,9 @@ func TestShellOnATerminal(t *testing.T) {
 		return nil
 	})
 	c.Nodes[0].Signal(syscall.SIGCONT)
-	sh.expect("commit\r", "OK  version.*flotilla> ")
+	sh.expect("commit\r", "nothing was written.*flotilla> ")
+	sh.expect("\x1b[200~begn\rput b 1\rcommit\r\x1b[201~", "was not run.*flotilla> ")
+	sh.expect("\x1b[200~begin\r\tput\ta\t1\rcommit\r\x1b[201~", "OK  version.*flotilla> ")
 	sh.expect("begin\r", `\(txn\)> `)
 	sh.expect("put b 1\r", `1 write\)> `)
 	sh.expect("\x04", "rolled back")

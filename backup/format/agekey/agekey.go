@@ -14,6 +14,7 @@ import (
 	"filippo.io/age"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/internal/textfile"
 )
 
 const maxFileBytes = 64 << 10
@@ -51,13 +52,8 @@ func Load(path string) (*Key, error) {
 	if err != nil {
 		return nil, fmt.Errorf("cannot read the backup key: %w", err)
 	}
-	// A key that was kept in a password manager may come back with a byte order mark or spaces.
-	var clean bytes.Buffer
-	for line := range bytes.Lines(bytes.TrimPrefix(data, []byte("\ufeff"))) {
-		clean.Write(bytes.TrimSpace(line))
-		clean.WriteByte('\n')
-	}
-	if identities, err := age.ParseIdentities(&clean); err == nil {
+	text := bytes.NewReader(textfile.Normalize(data))
+	if identities, err := age.ParseIdentities(text); err == nil {
 		switch id := identities[0].(type) {
 		case *age.X25519Identity:
 			return &Key{identities, id.String(), id.Recipient().String()}, nil

@@ -111,7 +111,7 @@ func run(
 		return err
 	}
 	defer func() { err = errors.Join(err, c.Close()) }()
-	s := console.New(console.Config{Client: c, Timeout: a.Timeout})
+	s := console.New(console.Config{Client: c, Name: "demo", Timeout: a.Timeout})
 	d.AddLab(s)
 	if err = printAddresses(a, d, time.Since(began), credentials); err == nil {
 		err = flags.Serve(ctx, a, s, ln, "/lab")

@@ -1,6 +1,7 @@
 package etcdcmd
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -19,6 +20,7 @@ import (
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/etcd/migrate"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/textfile"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -122,7 +124,7 @@ func (f *migrateFlags) tlsConfig() (*tls.Config, error) {
 	}
 	config := &tls.Config{MinVersion: tls.VersionTLS12}
 	if f.cacert != "" {
-		text, err := os.ReadFile(f.cacert)
+		text, err := textfile.Read(f.cacert)
 		if err != nil {
 			return nil, cli.Usagef("--from-cacert: %v", err)
 		}
@@ -131,8 +133,10 @@ func (f *migrateFlags) tlsConfig() (*tls.Config, error) {
 		}
 	}
 	if f.cert != "" {
-		pair, err := tls.LoadX509KeyPair(f.cert, f.key)
-		if err != nil {
+		cert, certErr := textfile.Read(f.cert)
+		key, keyErr := textfile.Read(f.key)
+		pair, err := tls.X509KeyPair(cert, key)
+		if err = cmp.Or(certErr, keyErr, err); err != nil {
 			return nil, cli.Usagef("--from-cert and --from-key: %v", err)
 		}
 		config.Certificates = []tls.Certificate{pair}

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/complete"
 	"github.com/flotilla-kv/flotilla/loadtest"
 )
@@ -55,7 +56,7 @@ func run(ctx context.Context, args []string) int {
 	case err == nil:
 		return exitOK
 	case errors.As(err, &usage):
-		fmt.Fprintf(os.Stderr, "flotilla-loadtest: %v (see flotilla-loadtest --help)\n", err)
+		fmt.Fprintf(os.Stderr, "flotilla-loadtest: %v (see flotilla-loadtest --help)\n", cli.ErrorText(err))
 		return exitUsage
 	case errors.Is(err, loadtest.ErrWrongData):
 		fmt.Fprintf(os.Stderr, "flotilla-loadtest: %v\n", err)
@@ -65,7 +66,7 @@ func run(ctx context.Context, args []string) int {
 		fmt.Fprintf(os.Stderr, "flotilla-loadtest: %v\n", err)
 		return exitUnavailable
 	default:
-		fmt.Fprintf(os.Stderr, "flotilla-loadtest: %v\n", err)
+		fmt.Fprintf(os.Stderr, "flotilla-loadtest: %v\n", cli.ErrorText(err))
 		return exitError
 	}
 }

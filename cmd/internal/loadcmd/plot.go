@@ -14,6 +14,8 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+
+	"github.com/flotilla-kv/flotilla/internal/textfile"
 )
 
 // Sizes in pixels.
@@ -83,7 +85,7 @@ An input line "# SECONDS TEXT" adds a labelled marker.`,
 			return nil
 		},
 		RunE: func(c *cobra.Command, args []string) error {
-			raw, err := os.ReadFile(args[0])
+			raw, err := textfile.Read(args[0])
 			if err != nil {
 				return usageError{err}
 			}

@@ -60,7 +60,7 @@ func run(args []string) int {
 	case err == nil:
 		return 0
 	case errors.As(err, &usage):
-		fmt.Fprintln(stderr, "flotilla-node: "+usage.Error())
+		fmt.Fprintln(stderr, "flotilla-node: "+cli.ErrorText(usage))
 		return exitUsage
 	}
 	fmt.Fprintln(stderr, "flotilla-node: "+oneLine(err))
@@ -73,7 +73,7 @@ func run(args []string) int {
 	return exitError
 }
 
-func oneLine(err error) string { return strings.ReplaceAll(err.Error(), "\n", "; ") }
+func oneLine(err error) string { return strings.ReplaceAll(cli.ErrorText(err), "\n", "; ") }
 
 // usageError reports an invalid command line.
 type usageError struct{ error }
@@ -101,6 +101,11 @@ func command() *cobra.Command {
 				args[0], hint)}
 		},
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
+	}
+	root.PersistentPreRun = func(cmd *cobra.Command, _ []string) {
+		if cmd.Name() != "start" { // which warns in its log's format
+			cli.WarnAboutVariables(cmd)
+		}
 	}
 	root.SuggestionsMinimumDistance = 2
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {

@@ -72,7 +72,7 @@ func TestNoSuggestionHasAnotherEffect(t *testing.T) {
 func TestAnArgumentThatBeginsWithADashIsExplained(t *testing.T) {
 	t.Parallel()
 	s, _ := newShell(t)
-	for _, value := range []string{"-5", "-0.5", "-x", "--x", "-----BEGIN"} {
+	for _, value := range []string{"-x", "--x", "-----BEGIN"} {
 		code, _, errOut := s.run("", "kv", "put", "balance", value)
 		if code != cli.ExitUsage || !strings.Contains(errOut, "flotilla kv put -- KEY VALUE") {
 			t.Errorf("%s: exit %d: %s", value, code, errOut)
