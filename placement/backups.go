@@ -202,7 +202,7 @@ func (d *Driver) addBackupStatus(reply *adminpb.StatusReply) {
 			reply.Problems = append(reply.Problems, fmt.Sprintf("the backup to %s is %s behind: %s",
 				name, millisText(s.GetLagMillis()), lagCause(s)))
 		}
-		if problem := s.GetRecord().GetProblem(); problem != "" {
+		if problem := meta.BackupProblem(s.GetRecord()); problem != "" {
 			reply.Problems = append(reply.Problems, fmt.Sprintf("the backup to %s needs attention: %s", name, problem))
 		}
 	}

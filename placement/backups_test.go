@@ -52,7 +52,7 @@ func (l *recordsLab) put(name string, expect, revision uint64) *adminpb.BackupRe
 	return &adminpb.BackupRecordsRequest{Expect: expect, Change: &adminpb.BackupRecordsRequest_PutBackup{
 		PutBackup: &metapb.BackupRecord{
 			Header:     &metapb.RecordHeader{Name: name, Owner: "db1", Revision: revision},
-			Checkpoint: uint64(hlc.New(l.now.Milliseconds(), 0)),
+			Checkpoint: uint64(hlc.New(l.now.Milliseconds(), 0)), Base: 1,
 		},
 	}}
 }
@@ -237,6 +237,15 @@ func TestStatusExplainsABackupThatIsBehind(t *testing.T) {
 	record.Checkpoint, record.Problem = uint64(hlc.New(l.now.Milliseconds(), 0)), "a part is damaged"
 	renew()
 	l.wantProblem("the backup to s3://b needs attention: a part is damaged")
+}
+
+func TestALogWithoutABaseBackupIsAProblem(t *testing.T) {
+	t.Parallel()
+	l := newRecordsLab(t)
+	current := l.put("a", 0, 1)
+	current.GetPutBackup().Base = 0
+	l.must(current)
+	l.wantProblem("the backup to a needs attention: its base backup is unfinished, so the present cannot be restored")
 }
 
 func TestStatusReportsAnUnfinishedRestore(t *testing.T) {

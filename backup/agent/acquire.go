@@ -1,16 +1,15 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"os"
-	"strconv"
-	"strings"
-	"syscall"
+	"io/fs"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/backup/history"
 	"github.com/flotilla-kv/flotilla/backup/record"
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/bulk"
@@ -24,6 +23,8 @@ const (
 	// it (tenure.awaitLease), so a log that does shows that the cluster has lost writes. It must
 	// cover the renewal interval, a failover of the placement driver, and the clock offset.
 	maxLead = 30 * time.Second
+	// releasedLead replaces maxLead once an agent has finished its uploads and released the record.
+	releasedLead = time.Second
 )
 
 var errTargetLost = errors.New("the target has lost " + format.ConfigName)
@@ -32,18 +33,31 @@ var errTargetLost = errors.New("the target has lost " + format.ConfigName)
 // record. The decision must come first, because the claim overwrites the evidence of a rollback.
 func (a *agent) acquire(ctx context.Context) (t *tenure, err error) {
 	var standby standby
+	var logged time.Time
 	for t == nil {
 		err := a.retry(ctx, "start the backup", shortPause, nil, func() error {
 			rec, err := a.readRecord(ctx)
 			if err != nil {
 				return err
 			}
-			if free, err := standby.free(a, rec); !free {
+			if free, err := standby.free(ctx, a, rec); !free {
 				return err
 			}
 			t, err = a.claim(ctx, rec)
+			// Without the record, an agent can report a failure only by exiting.
+			if a.once() && errors.Is(err, history.ErrForked) ||
+				!a.served && errors.Is(err, fs.ErrPermission) {
+				return gaveUpError{err}
+			}
 			return err
 		})
+		if errors.Is(err, ErrPaused) && !a.once() {
+			if time.Since(logged) >= logEvery {
+				logged = time.Now()
+				a.Logger.Warn("waiting", "reason", err)
+			}
+			err = nil
+		}
 		if t == nil && (err == nil || errors.Is(err, errConflict)) {
 			err = sleep(ctx, standbyPoll)
 		}
@@ -60,9 +74,10 @@ func (a *agent) readRecord(ctx context.Context) (record.Backup, error) {
 	defer cancel()
 	rec, err := a.records.Backup(ctx, a.Backup.ID())
 	switch {
-	case errors.Is(err, client.ErrNotFound) && a.last.Revision != 0:
-		return rec, ErrStopped
 	case errors.Is(err, client.ErrNotFound):
+		if err := a.checkStopped(ctx, a.last); err != nil {
+			return rec, err
+		}
 		return record.Backup{Header: record.Header{Name: a.Backup.ID()}}, nil
 	case err != nil:
 		return rec, err
@@ -70,80 +85,48 @@ func (a *agent) readRecord(ctx context.Context) (record.Backup, error) {
 	if rec.Timeline != a.last.Timeline {
 		a.broken = nil // another agent has started a new timeline
 	} else if rec.Checkpoint < a.last.Checkpoint {
-		a.broken = &brokenError{reason: "the cluster was rolled back: its record has an older checkpoint than before"}
+		a.broken = forked(rec, "the cluster's record has an older checkpoint than before")
 	}
 	a.last = rec
 	return rec, nil
 }
 
 // writeRecord stores a record, and translates the outcomes that end a tenure.
-func (a *agent) writeRecord(ctx context.Context, rec record.Backup) (record.Backup, error) {
+func (a *agent) writeRecord(ctx context.Context, next record.Backup) (record.Backup, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	rec, err := a.records.PutBackup(ctx, rec)
+	rec, err := a.records.PutBackup(ctx, next)
 	switch {
 	case errors.Is(err, client.ErrConflict):
 		err = errConflict
 	case errors.Is(err, client.ErrNotFound):
-		err = ErrStopped
+		err = cmp.Or(a.checkStopped(ctx, next), errConflict)
 	}
 	return rec, err
 }
 
-// standby observes a record that another agent owns.
-type standby struct {
-	owner    string
-	revision uint64
-	since    time.Time // when the revision was first seen
-}
-
-// free reports whether the agent may claim the record. A wrong guess costs only duplicate work: two
-// agents write overlapping log files with the same versions, until one fails to renew.
-func (s *standby) free(a *agent, rec record.Backup) (bool, error) {
-	if rec.Owner == "" || rec.Owner == a.owner {
-		return true, nil
+// checkStopped explains why a record that the agent has seen is missing. It returns ErrStopped,
+// unless a recovery has lost the record since then.
+func (a *agent) checkStopped(ctx context.Context, seen record.Backup) error {
+	if seen.Revision == 0 {
+		return nil
 	}
-	if rec.Revision != s.revision {
-		if a.once() && s.revision != 0 {
-			return false, fmt.Errorf("%w (%s), so this run is not needed: stop that agent, or the scheduled runs", ErrBusy, rec.Owner)
-		}
-		s.revision, s.since = rec.Revision, time.Now()
+	recovery, err := a.records.LastRecovery(ctx)
+	if err == nil && !timeOf(recovery.Started).After(seen.Renewed.Add(seen.Silence)) {
+		return ErrStopped
 	}
-	// Silence alone would not do, because the cluster's wall clock may step back.
-	silence := max(rec.Silence, time.Since(s.since))
-	if silence >= a.Takeover || !a.served && exited(rec.Owner, a.owner) {
-		a.Logger.Info("taking over", "from", rec.Owner, "silent_for", silence.Round(time.Second))
-		return true, nil
-	}
-	if rec.Owner != s.owner {
-		s.owner = rec.Owner
-		a.Logger.Info("standing by: another agent owns this backup", "owner", rec.Owner)
-	}
-	return false, nil
-}
-
-// exited reports whether an owner (record.NewOwner) was a process on this machine that has exited,
-// so that a restarted agent need not wait. Containers that share a host name can make it wrong, so
-// an agent relies on it only once.
-func exited(owner, self string) bool {
-	theirs, ours := strings.Split(owner, ":"), strings.Split(self, ":")
-	if len(theirs) != 3 || len(ours) != 3 || theirs[0] != ours[0] {
-		return false
-	}
-	pid, err := strconv.Atoi(theirs[1])
-	if err != nil || pid <= 0 {
-		return false
-	}
-	process, err := os.FindProcess(pid)
-	if err != nil {
-		return false
-	}
-	defer process.Release() //nolint:errcheck // only frees a handle
-	return theirs[1] == ours[1] || errors.Is(process.Signal(syscall.Signal(0)), os.ErrProcessDone)
+	return err
 }
 
 // claim makes this agent the record's owner, in the recorded timeline if it can continue.
-func (a *agent) claim(ctx context.Context, rec record.Backup) (*tenure, error) {
+func (a *agent) claim(ctx context.Context, found record.Backup) (*tenure, error) {
+	recovery, err := a.checkComplete(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if found.Timeline == record.NoTimeline && a.forkNoted {
+		return nil, errRefused
+	}
 	if err := a.checkTarget(ctx); err != nil {
 		return nil, err
 	}
@@ -155,29 +138,33 @@ func (a *agent) claim(ctx context.Context, rec record.Backup) (*tenure, error) {
 	if len(timelines) > 0 {
 		newest = timelines[len(timelines)-1]
 	}
+	rec := found
 	timeline, _ := parseTimeline(rec.Timeline)
 	rec.Checkpoint, err = a.resume(ctx, rec, timeline, newest)
 	broken, isBroken := errors.AsType[*brokenError](err)
 	if isBroken {
+		if err := a.admitFork(ctx, found, broken, newest, recovery); err != nil {
+			return nil, err
+		}
 		if rec.Checkpoint, err = a.clusterNow(ctx); err != nil {
 			return nil, err
 		}
 		timeline = max(format.Timeline(rec.Checkpoint), newest+1, timeline+1)
-		rec.Timeline, rec.Base, rec.Verified = timeline.String(), 0, 0
+		rec.Timeline, rec.Base, rec.Verified, rec.Problem = timeline.String(), 0, 0, ""
 		if broken.unsound {
 			rec.Problem = broken.reason + "; a new timeline is replacing it"
 		}
 	} else if err != nil {
 		return nil, err
 	}
-	rec.Owner, rec.Target, rec.Error = a.owner, a.Backup.Target().String(), ""
-	a.inherit(rec)
-	rec.Keep, rec.Weekly, rec.Every = a.Retention.Keep, a.Retention.Weekly, a.schedule
-	rec.MaxLag, rec.Hold = a.maxLag(), 0
+	rec.Owner, rec.Target, rec.Error, rec.Hold = a.owner, a.Backup.Target().String(), "", 0
+	if err := a.applySettings(ctx, &rec, isBroken && broken.agreed != 0); err != nil {
+		return nil, err
+	}
 	if rec, err = a.writeRecord(ctx, rec); err != nil {
 		return nil, err
 	}
-	a.last, a.served, a.broken = rec, true, nil
+	a.last, a.served, a.broken, a.NewTimeline, a.forkNoted = rec, true, nil, false, false
 	attrs := []any{
 		"target", rec.Target, "timeline", timeline, "checkpoint", timeOf(rec.Checkpoint),
 		"keep", rec.Keep, "keep_weekly", rec.Weekly,
@@ -191,23 +178,7 @@ func (a *agent) claim(ctx context.Context, rec record.Backup) (*tenure, error) {
 		a.Logger.Warn("starting a new timeline; moments between the end of the old log and the next base backup will not be restorable",
 			append(attrs, "reason", broken.reason)...)
 	}
-	return newTenure(a, timeline, rec), nil
-}
-
-// inherit adopts the settings of the previous agent, where Config.Inherit allows it.
-func (a *agent) inherit(rec record.Backup) {
-	if a.schedule = a.Every; rec.Keep <= 0 { // there was none
-		return
-	}
-	if a.Inherit.Keep {
-		a.Retention.Keep = rec.Keep
-	}
-	if a.Inherit.Weekly {
-		a.Retention.Weekly = rec.Weekly
-	}
-	if a.Inherit.Every && a.once() {
-		a.schedule = rec.Every
-	}
+	return newTenure(a, timeline, rec, logLimit(found)), nil
 }
 
 // resume returns the end of the recorded timeline's log, or a *brokenError.
@@ -215,17 +186,23 @@ func (a *agent) resume(
 	ctx context.Context, rec record.Backup, timeline, newest format.Timeline,
 ) (hlc.Timestamp, error) {
 	switch {
-	case rec.Revision == 0 || timeline == 0:
-		// The history may still be there, but nothing shows that it is the same history.
-		return 0, &brokenError{reason: "the cluster has no record of this backup, as after flotilla backup stop"}
-	case a.broken != nil:
-		return 0, a.broken
-	case newest > timeline:
-		return 0, &brokenError{reason: "the cluster was rolled back: the target has a newer timeline than its record"}
+	case rec.Revision == 0:
+		return 0, a.withoutRecord(ctx, newest)
+	case timeline == 0 || newest > timeline:
+		return 0, forked(rec, "the target has a newer timeline than the cluster's record")
 	}
 	logs, err := a.Backup.Logs(ctx, timeline, rec.Checkpoint-1)
 	if err != nil {
 		return 0, err
+	}
+	if len(logs) > 0 && logs[len(logs)-1].To > logLimit(rec) {
+		return 0, forked(rec, "the log is newer than the last write of the cluster's record")
+	}
+	if a.broken != nil {
+		return 0, a.broken
+	}
+	if a.NewTimeline {
+		return 0, &brokenError{reason: "--new-timeline was given"}
 	}
 	return logEnd(rec, timeline, logs)
 }
@@ -237,9 +214,6 @@ func logEnd(
 ) (hlc.Timestamp, error) {
 	end, present := rec.Checkpoint, rec.Checkpoint <= hlc.Timestamp(timeline)
 	for _, f := range logs {
-		if f.To > leaseOf(rec) {
-			return 0, &brokenError{reason: "the cluster was rolled back: the log is newer than the last write of its record"}
-		}
 		present = present || f.From < rec.Checkpoint
 		if f.From <= end {
 			end = max(end, f.To)
@@ -264,6 +238,17 @@ func leaseOf(rec record.Backup) hlc.Timestamp {
 	return hlc.New(writtenAt(rec).Wall()+maxLead.Milliseconds(), 0)
 }
 
+// logLimit returns the highest timestamp at which a log file of the record's last owner can end.
+func logLimit(rec record.Backup) hlc.Timestamp {
+	switch {
+	case rec.Revision == 0:
+		return 0
+	case rec.Owner == "" && rec.Error == "":
+		return hlc.New(writtenAt(rec).Wall()+releasedLead.Milliseconds(), 0)
+	}
+	return leaseOf(rec)
+}
+
 func parseTimeline(text string) (t format.Timeline, err error) {
 	_, err = fmt.Sscanf(text, "%016x", (*uint64)(&t))
 	return t, err
@@ -272,6 +257,8 @@ func parseTimeline(text string) (t format.Timeline, err error) {
 // checkTarget returns an error unless the target is reachable and still holds a backup. A directory
 // whose file system is not mounted, for example, would accept writes that no restore finds.
 func (a *agent) checkTarget(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, targetTimeout)
+	defer cancel()
 	for e, err := range a.Backup.Target().List(ctx, format.ConfigName, "") {
 		if err != nil || e.Name == format.ConfigName {
 			return err
@@ -287,13 +274,4 @@ func (a *agent) clusterNow(ctx context.Context) (hlc.Timestamp, error) {
 	defer cancel()
 	system := sections()[0]
 	return bulk.Now(ctx, a.ranges, system.Start, system.End)
-}
-
-// maxLag returns the age of the checkpoint at which the cluster's health check must fail. With
-// scheduled runs, that is when one is overdue by a quarter of their interval, or by an hour.
-func (a *agent) maxLag() time.Duration {
-	if a.schedule == 0 {
-		return 0
-	}
-	return a.schedule + min(max(a.schedule/4, record.DefaultMaxLag), time.Hour)
 }

@@ -45,8 +45,10 @@ type Config struct {
 	// Inherit marks the settings that are only defaults, and yield to those of the previous agent.
 	// A run by hand must not expire what the usual schedule keeps, or release its history.
 	Inherit struct{ Keep, Weekly, Every bool }
-	// Takeover is how long the record's owner must be silent before a standby replaces it; 0 means
-	// DefaultTakeover.
+	// NewTimeline starts a new timeline, even if the backup holds another history of the cluster.
+	NewTimeline bool
+	// Takeover is how long the record's owner must be silent or stuck before a standby replaces it;
+	// 0 means DefaultTakeover.
 	Takeover time.Duration
 	Log      LogConfig
 }
@@ -57,6 +59,8 @@ var (
 	ErrStopped = errors.New("the backup was ended with flotilla backup stop")
 	// ErrBusy means that a single run found another agent at work.
 	ErrBusy = errors.New("another agent is running this backup")
+	// ErrPaused means that the cluster's data is incomplete, and must not be backed up.
+	ErrPaused = errors.New("the backup is paused")
 )
 
 // Result is the state in which Run left the backup.
@@ -64,6 +68,8 @@ type Result struct {
 	Timeline format.Timeline
 	// Checkpoint is the end of the log, and Base the timestamp of the newest base backup.
 	Checkpoint, Base hlc.Timestamp
+	// Scheduled is set if the health check allows for the time until the next single run.
+	Scheduled bool
 }
 
 // rangeClient is the part of clienthook.RawClient that the agent uses.
@@ -75,6 +81,8 @@ type rangeClient interface {
 // recordStore is the part of record.Store that the agent uses.
 type recordStore interface {
 	Backup(ctx context.Context, name string) (record.Backup, error)
+	All(ctx context.Context) ([]record.Backup, []record.Restore, error)
+	LastRecovery(ctx context.Context) (record.Recovery, error)
 	PutBackup(ctx context.Context, b record.Backup) (record.Backup, error)
 }
 
@@ -90,6 +98,15 @@ type agent struct {
 	last record.Backup
 	// schedule is the time between runs that the record announces; 0 for a continuous agent.
 	schedule time.Duration
+	// defaults is the retention before anything was inherited.
+	defaults history.Retention
+	// shortenedAt is when this process shortened the retention.
+	shortenedAt time.Time
+	// forkNoted is set once the target has a note of the fork that the record shows.
+	forkNoted bool
+	// evictions counts the recent takeovers from running agents, the last at evictedAt.
+	evictions int
+	evictedAt time.Time
 	// served is set once this process has owned the record.
 	served bool
 	// broken is why the timeline of last cannot continue, or nil.
@@ -113,7 +130,7 @@ func newAgent(ranges rangeClient, records recordStore, cfg Config) *agent {
 	cfg.Log.MaxLag = cmp.Or(cfg.Log.MaxLag, defaultMaxLag)
 	return &agent{
 		Config: cfg, ranges: ranges, records: records, owner: record.NewOwner(),
-		started: time.Now(),
+		started: time.Now(), defaults: cfg.Retention,
 	}
 }
 
@@ -133,8 +150,9 @@ func (a *agent) run(ctx context.Context) (Result, error) {
 		case errors.As(err, &broken):
 			a.broken = broken
 		case errors.Is(err, errConflict): // acquire finds out what happened
+		case errors.Is(err, ErrPaused) && !a.once() && ctx.Err() == nil:
 		default:
-			return Result{t.timeline, t.checkpoint, t.base}, err
+			return Result{t.timeline, t.checkpoint, t.base, t.stored.MaxLag != 0}, err
 		}
 	}
 }

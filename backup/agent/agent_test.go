@@ -136,6 +136,13 @@ func TestWhatStartsANewTimeline(t *testing.T) {
 		c.with(func() { c.rec, c.versions = old, c.versions[:1] })
 	}
 	collect := func(c *fakeCluster, _ record.Backup) { c.with(func() { c.threshold = c.tick() }) }
+	recovered := func(c *fakeCluster, old record.Backup) {
+		c.pass(100 * time.Millisecond)
+		c.with(func() {
+			c.rec, c.versions, c.threshold = old, c.versions[:1], c.tick()
+			c.recovery.Started = c.threshold
+		})
+	}
 	for name, test := range map[string]struct {
 		after   time.Duration // between the snapshot of the record and the event
 		restart bool
@@ -143,11 +150,22 @@ func TestWhatStartsANewTimeline(t *testing.T) {
 	}{
 		"collected under the watch":  {0, false, collect},
 		"collected before an export": {0, true, collect},
-		"rolled back":                {time.Minute, true, rollBack},
-		"briefly rolled back":        {12 * time.Second, false, rollBack},
-		"no record":                  {0, true, func(c *fakeCluster, _ record.Backup) { rollBack(c, record.Backup{}) }},
-		"log deleted":                {0, true, func(c *fakeCluster, _ record.Backup) { deleteAll(c, "log") }},
-		"base deleted":               {0, false, func(c *fakeCluster, _ record.Backup) { deleteAll(c, "base") }},
+		"recovered":                  {time.Minute, false, recovered},
+		"recovered without a hold": {time.Minute, true, func(c *fakeCluster, old record.Backup) {
+			old.Hold = record.NoHold
+			recovered(c, old)
+		}},
+		"recovered without the record": {time.Minute, false, func(c *fakeCluster, _ record.Backup) {
+			recovered(c, record.Backup{})
+		}},
+		"recovered by range": {time.Minute, true, func(c *fakeCluster, old record.Backup) {
+			rollBack(c, old)
+			collect(c, old)
+		}},
+		"parts deleted": {0, false, func(c *fakeCluster, _ record.Backup) { deleteAll(c, "part") }},
+		"no record":     {0, true, func(c *fakeCluster, _ record.Backup) { rollBack(c, record.Backup{}) }},
+		"log deleted":   {0, true, func(c *fakeCluster, _ record.Backup) { deleteAll(c, "log") }},
+		"base deleted":  {0, false, func(c *fakeCluster, _ record.Backup) { deleteAll(c, "base") }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			scenario(t, Config{}, func(t *testing.T, c *fakeCluster, a *running) {
@@ -175,7 +193,7 @@ func TestWhatStartsANewTimeline(t *testing.T) {
 
 func TestAHoleInTheLogStartsANewTimeline(t *testing.T) {
 	for name, notice := range map[string]func(*testing.T, *fakeCluster, *running){
-		"running agent": func(_ *testing.T, c *fakeCluster, _ *running) { c.pass(checkLogEvery + inspectEvery) },
+		"running agent": func(_ *testing.T, c *fakeCluster, _ *running) { c.pass(2 * inspectEvery) },
 		"single run": func(t *testing.T, c *fakeCluster, a *running) {
 			must(t, a.stop())
 			must(t, c.start("cron", Config{Every: time.Hour}).wait())
@@ -325,7 +343,9 @@ func TestATargetThatReturnsUnchangedKeepsItsTimeline(t *testing.T) {
 	scenario(t, Config{}, func(t *testing.T, c *fakeCluster, _ *running) {
 		config, err := c.target.Get(t.Context(), format.ConfigName, 1<<20)
 		must(t, errors.Join(err, c.target.Delete(t.Context(), format.ConfigName)))
-		c.pass(3 * inspectEvery)
+		if c.pass(3 * inspectEvery); c.record().Problem == "" {
+			t.Error("the loss of the target is no problem")
+		}
 		at := c.put("k")
 		must(t, c.target.Put(t.Context(), format.ConfigName, config))
 		c.pass(time.Minute)

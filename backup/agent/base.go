@@ -5,9 +5,11 @@ import (
 	"context"
 	"errors"
 	"io"
+	"slices"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/backup/history"
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/bulk"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -30,24 +32,41 @@ const (
 // It reads at the watch's resolved timestamp. That is only a moment old, so a long base holds back
 // no garbage. It is not below the checkpoint, so the record protects it, and no write is in flight
 // below it, so the export waits for nothing.
-func (t *tenure) takeBase(ctx context.Context, previous []format.Part) (format.Object, error) {
-	began, report := time.Now(), t.reportBase
-	t.Logger.Info("starting a base backup")
-	plan, pacer := NewBasePlan(previous, smallPartBytes), bulk.NewPacer(t.Rate)
+func (m *maintainer) takeBase(ctx context.Context, previous []format.Part) (format.Object, error) {
+	began, report := time.Now(), m.reportBase
+	if err := m.await(ctx, func() bool { return !m.restoring }); err != nil {
+		return format.Object{}, err
+	}
+	drafted, err := m.readDrafts(ctx)
+	if err != nil {
+		return format.Object{}, err
+	}
+	if len(drafted) == 0 {
+		m.Logger.Info("starting a base backup")
+	} else {
+		m.Logger.Info("continuing an unfinished base backup", "parts", len(drafted))
+	}
+	plan, pacer := NewBasePlan(previous, smallPartBytes), bulk.NewPacer(m.Rate)
+	plan.Resume(drafted)
 	for more, logged := true, began; more; {
-		err := t.retry(ctx, "write a base backup", longPause, report, func() (err error) {
-			var task BaseTask
-			if task, more = plan.Next(read(t, &t.resolved)); more {
-				err = t.runTask(ctx, plan, task, pacer)
+		err := m.retry(ctx, "write a base backup", longPause, report, func() (err error) {
+			if !time.Now().Before(m.auditAt) { // a base backup can take a day
+				if err := m.audit(ctx); err != nil {
+					return err
+				}
 			}
-			return err
+			var task BaseTask
+			if task, more = plan.Next(read(m.tenure, &m.resolved)); more {
+				err = m.runTask(ctx, plan, task, pacer)
+			}
+			return m.reclaim(ctx, err, 0)
 		})
 		if err != nil {
 			return format.Object{}, err
 		}
 		if time.Since(logged) >= logEvery {
 			logged = time.Now()
-			t.Logger.Info("the base backup is in progress", "parts", len(plan.parts))
+			m.Logger.Info("the base backup is in progress", "parts", len(plan.parts))
 		}
 	}
 	// The log comes first. A base in the target is then always restorable, and never holds writes
@@ -56,21 +75,52 @@ func (t *tenure) takeBase(ctx context.Context, previous []format.Part) (format.O
 	for _, p := range parts {
 		last = max(last, p.Timestamp)
 	}
-	if err := t.flush(ctx, last); err != nil {
+	if err := m.flush(ctx, last); err != nil {
 		return format.Object{}, err
 	}
 	var base format.Object
-	err := t.retry(ctx, "write a base backup", longPause, report, func() (err error) {
-		base, err = t.Backup.WriteBase(ctx, t.timeline, parts)
-		return err
+	err = m.retry(ctx, "write a base backup", longPause, report, func() (err error) {
+		base, err = m.Backup.WriteBase(ctx, m.timeline, parts)
+		return m.reclaim(ctx, err, 0)
 	})
 	if err == nil {
 		uploaded, reused := sizes(base, parts)
-		t.Logger.Info("the base backup is complete", "at", timeOf(base.To), "parts", len(parts),
+		m.Logger.Info("the base backup is complete", "at", timeOf(base.To), "parts", len(parts),
 			"uploaded", humanize.Bytes(uploaded), "reused", humanize.Bytes(reused),
 			"took", time.Since(began).Round(time.Millisecond))
 	}
 	return base, err
+}
+
+// readDrafts returns the parts that earlier attempts at the next base backup have stored.
+func (m *maintainer) readDrafts(ctx context.Context) (all []format.Part, err error) {
+	drafts, err := m.Backup.Drafts(ctx, m.timeline)
+	drafts = slices.DeleteFunc(drafts, func(d format.Object) bool { return d.To <= m.newest.To })
+	if err != nil || len(drafts) == 0 {
+		return nil, err
+	}
+	index, err := history.ListParts(ctx, m.Backup, m.timeline)
+	if err != nil {
+		return nil, err
+	}
+	for _, draft := range drafts {
+		parts, err := index.Read(ctx, m.Backup, draft)
+		if err != nil && !errors.Is(err, format.ErrDamaged) { // a damaged span is exported again
+			return nil, err
+		}
+		all = append(all, parts...)
+	}
+	return all, nil
+}
+
+// deleteDrafts cleans up after a base backup. Pruning deletes what a failure leaves.
+func (m *maintainer) deleteDrafts(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, targetTimeout)
+	defer cancel()
+	drafts, err := m.Backup.Drafts(ctx, m.timeline)
+	for i := 0; i < len(drafts) && err == nil; i++ {
+		err = m.Backup.Target().Delete(ctx, drafts[i].String())
+	}
 }
 
 // sizes returns the stored size of the parts that a base backup uploaded, and of those it reused.
@@ -109,6 +159,11 @@ func (t *tenure) runTask(
 	}
 	if piece.end != nil {
 		parts[len(parts)-1].Span.End = piece.end
+	}
+	if parts[0].Rows > 0 {
+		if _, err := t.Backup.WriteDraft(ctx, t.timeline, parts); err != nil {
+			return err
+		}
 	}
 	plan.Exported(parts)
 	return nil

@@ -3,6 +3,7 @@ package agent
 import (
 	"bytes"
 	"slices"
+	"sort"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/internal/canary"
@@ -57,6 +58,48 @@ func NewBasePlan(previous []format.Part, smallBytes int64) *BasePlan {
 	}
 	return p
 }
+
+// Resume adopts the parts of an interrupted attempt, before the first task. They must be from the
+// same timeline, and newer than the previous base. They need no check: each keeps its timestamp,
+// and the log has all changes since. Of parts that overlap, the first in key order is used.
+func (p *BasePlan) Resume(stored []format.Part) {
+	for _, part := range slices.SortedStableFunc(slices.Values(stored), compareParts) {
+		if n := len(p.parts); n == 0 || !p.parts[n-1].Span.Overlaps(part.Span) {
+			p.parts = append(p.parts, part)
+		}
+	}
+	spans := p.changed
+	p.unchecked = slices.DeleteFunc(p.unchecked, func(old format.Part) bool {
+		replaced := len(p.overlapping(old.Span)) > 0
+		if replaced {
+			spans = append(spans, old.Span)
+		}
+		return replaced
+	})
+	p.changed = nil
+	for _, rest := range spans {
+		for _, part := range p.overlapping(rest) {
+			p.changed = append(p.changed, format.Span{Start: rest.Start, End: part.Span.Start})
+			rest.Start = part.Span.End
+		}
+		p.changed = append(p.changed, rest)
+	}
+	p.changed = slices.DeleteFunc(p.changed, format.Span.IsEmpty)
+}
+
+// overlapping returns the parts that overlap a span, while they are in key order.
+func (p *BasePlan) overlapping(span format.Span) []format.Part {
+	first := sort.Search(len(p.parts), func(i int) bool {
+		return bytes.Compare(p.parts[i].Span.End, span.Start) > 0
+	})
+	end := first
+	for end < len(p.parts) && p.parts[end].Span.Overlaps(span) {
+		end++
+	}
+	return p.parts[first:end]
+}
+
+func compareParts(a, b format.Part) int { return bytes.Compare(a.Span.Start, b.Span.Start) }
 
 // sections returns the spans of placement's records, sessions, keyspaces and user keys. No part
 // crosses their bounds, because they change at very different rates and are restored separately.
@@ -134,8 +177,6 @@ func (p *BasePlan) Parts() []format.Part {
 			p.parts[i].Timestamp = p.at
 		}
 	}
-	slices.SortFunc(p.parts, func(a, b format.Part) int {
-		return bytes.Compare(a.Span.Start, b.Span.Start)
-	})
+	slices.SortFunc(p.parts, compareParts)
 	return p.parts
 }

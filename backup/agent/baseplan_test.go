@@ -74,3 +74,29 @@ func TestAnIdleBaseOfEmptySectionsExportsNothing(t *testing.T) {
 		t.Errorf("checked the spans at %x", checked)
 	}
 }
+
+func TestAResumedBaseExportsOnlyWhatIsLeft(t *testing.T) {
+	parts := func(at hlc.Timestamp, spans ...string) (list []format.Part) {
+		for _, s := range spans {
+			span := format.Span{Start: []byte(s[:1]), End: []byte(s[1:])}
+			list = append(list, format.Part{Span: span, Timestamp: at})
+		}
+		return list
+	}
+	plan := NewBasePlan(parts(1, "ac", "cf", "fk", "kz"), 0)
+	plan.Resume(parts(2, "hi", "dg", "eh"))
+	for task, more := plan.Next(3); more; task, more = plan.Next(3) {
+		if task.Since != 0 {
+			plan.Checked(false)
+		} else {
+			plan.Exported([]format.Part{{Span: task.Span, Timestamp: 4}})
+		}
+	}
+	got := ""
+	for _, p := range plan.Parts() {
+		got += fmt.Sprintf("%s%s%d ", p.Span.Start, p.Span.End, p.Timestamp)
+	}
+	if got != "ac3 cd4 dg2 gh4 hi2 ik4 kz3 " {
+		t.Errorf("the parts are %s", got)
+	}
+}

@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -35,6 +36,8 @@ type fakeCluster struct {
 	revisions uint64          // drawn so far
 	cutOff    map[string]bool // owners that cannot write the record
 	unwatched string          // a key whose changes watches lose
+	markers   []record.Restore
+	recovery  record.Recovery
 	// exportTakes is the duration of an export of all keys.
 	exportTakes time.Duration
 	exported    int // rows that exports of versions have returned
@@ -138,10 +141,21 @@ func (c *fakeCluster) Watch(ctx context.Context, w *core.Watch, changed func(cor
 
 func (c *fakeCluster) Backup(context.Context, string) (record.Backup, error) {
 	rec := c.record()
+	rec.Lag = time.Since(timeOf(rec.Checkpoint))
 	if rec.Silence = time.Since(rec.Renewed); rec.Revision == 0 {
 		return record.Backup{}, client.ErrNotFound
 	}
 	return rec, nil
+}
+
+func (c *fakeCluster) All(context.Context) (all []record.Backup, markers []record.Restore, _ error) {
+	c.with(func() { all, markers = []record.Backup{c.rec}, c.markers })
+	return all, markers, nil
+}
+
+func (c *fakeCluster) LastRecovery(context.Context) (r record.Recovery, _ error) {
+	c.with(func() { r = c.recovery })
+	return r, nil
 }
 
 func (c *fakeCluster) PutBackup(_ context.Context, rec record.Backup) (record.Backup, error) {
@@ -169,7 +183,8 @@ type running struct {
 }
 
 func (c *fakeCluster) start(owner string, cfg Config) *running {
-	cfg.Backup, cfg.Logger = c.backup, slog.New(slog.NewTextHandler(c.t.Output(), nil)).With("agent", owner)
+	cfg.Backup = cmp.Or(cfg.Backup, c.backup)
+	cfg.Logger = slog.New(slog.NewTextHandler(c.t.Output(), nil)).With("agent", owner)
 	if cfg.Retention.Keep == 0 {
 		cfg.Retention.Keep = time.Hour
 	}

@@ -22,11 +22,16 @@
 // LogWriter and BasePlan make the decisions on which a backup's contents depend, and carry the
 // safety arguments. They have no I/O, clock or goroutine, so the simulator runs them too.
 //
-//	acquire.go    waits as a standby, decides where the backup continues, and claims the record
+//	standby.go    waits until the record's owner is gone or stuck
+//	acquire.go    decides where the backup continues, and claims the record
+//	fork.go       keeps a second history of the cluster out of the backup
+//	settings.go   inherits the retention and the schedule
 //	tenure.go     renews the record while this agent owns it; flushes and releases at the end
 //	log.go        extends the log from the watch, or by export when it has fallen behind
-//	maintain.go   schedules base backups, verifies each, and then prunes
-//	base.go       exports and uploads the parts of a base backup
+//	pause.go      keeps the log from ending inside a full restore or a recovery
+//	maintain.go   schedules base backups, verifies each, prunes, and looks for missing objects
+//	reclaim.go    frees space in a full target
+//	base.go       exports and uploads the parts of a base backup, with drafts for a successor
 //
 // Whatever is named is stored before its name is: parts, then the log up to their timestamps, then
 // their manifest, and last the record. An agent may therefore be killed at any point. Its successor
@@ -39,7 +44,7 @@
 //
 //   - The cluster has no record of the backup, or has collected history after the checkpoint. A
 //     recovery that lost writes causes the latter on purpose.
-//   - The cluster was rolled back, as after a restore of its disks. Agents upload no log file
+//   - The cluster was rolled back, and an administrator accepts that. Agents upload no log file
 //     that ends more than maxLead after the last write of the record, so such a file proves that
 //     the record is an old one. The time of that write is a better reference than the recorded
 //     checkpoint, which a catch-up can pass by a day. A rollback by less than maxLead is noticed
@@ -48,10 +53,10 @@
 //
 // # Costs
 //
-// An idle cluster costs a poll of each node every two seconds (client/core/watch_backup.go), a
-// write of the record every five, and an empty log file every minute. That file lets the recorded
-// checkpoint be exactly what the target holds, and still stay far below the lag at which the health
-// check fails.
+// An idle cluster costs a poll of each node every two seconds (client/core/watch_backup.go), each
+// followed by a read of the records, a write of the record every five, and an empty log file every
+// minute. That file lets the recorded checkpoint be exactly what the target holds, and still stay
+// far below the lag at which the health check fails.
 //
 // Parts are cut by size and not at range boundaries, so that thousands of small keyspaces share one
 // object. Memory is bounded by LogConfig.MaxBytes, plus one part while a base backup is written, or

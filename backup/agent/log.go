@@ -15,10 +15,19 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/internal/signal"
 )
 
 // logTick is how often the log writer is polled while the resolved timestamp does not advance.
 const logTick = 500 * time.Millisecond
+
+// The first attempt to upload a log file gets requestTimeout, plus its time at minUploadRate bytes
+// per second. The target would retry for minutes, during which neither the status nor a standby
+// would learn of the failure. Each timeout doubles the limit, up to maxUploadTime.
+const (
+	minUploadRate = 256 << 10
+	maxUploadTime = time.Hour
+)
 
 var errBehind = errors.New("the log has fallen behind the cluster")
 
@@ -65,7 +74,7 @@ func (t *tenure) catchUp(ctx context.Context) error {
 		if err := t.checkTarget(ctx); err != nil {
 			return err
 		}
-		to, err := t.clusterNow(ctx)
+		to, err := t.completeNow(ctx)
 		if err != nil || to <= from {
 			return err
 		}
@@ -86,9 +95,9 @@ func (t *tenure) catchUp(ctx context.Context) error {
 			}
 		}
 		changes := storedRows{export(from)}
-		file, err := t.Backup.WriteLog(ctx, t.timeline, from, to, changes)
+		file, err := t.storeLog(ctx, from, to, changes)
 		if err != nil {
-			return historyGone(err)
+			return t.reclaim(ctx, historyGone(err), to)
 		}
 		size := t.storedBytes(ctx, file)
 		t.update(func() { t.checkpoint, t.resolved, t.logBytes = to, to, t.logBytes+size })
@@ -97,6 +106,14 @@ func (t *tenure) catchUp(ctx context.Context) error {
 			"size", humanize.Bytes(size), "took", time.Since(began).Round(time.Millisecond))
 		return nil
 	})
+}
+
+// storeLog uploads a log file, and remembers it for checkWriters.
+func (t *tenure) storeLog(
+	ctx context.Context, from, to hlc.Timestamp, changes rows.Iterator,
+) (format.Object, error) {
+	t.update(func() { t.uploads[to] = true })
+	return t.Backup.WriteLog(ctx, t.timeline, from, to, changes)
 }
 
 // storedBytes returns the size of a log file with its parts. It only schedules base backups, so a
@@ -129,14 +146,18 @@ type follower struct {
 	began    time.Time
 	writerMu sync.Mutex
 	writer   *LogWriter
-	idle     atomic.Bool // nothing is waiting for the resolved timestamp
+	offered  hlc.Timestamp // the watch's resolved timestamp, which admit passes on
+	lastData hlc.Timestamp // of the newest change for which isData holds
+
+	wakeAdmit signal.Signal
+	idle      atomic.Bool // nothing is waiting for the resolved timestamp
 }
 
 // follow extends the log from a watch until the watch ends, and returns why it did. Everything that
-// the watch resolved is in the target by then, unless the error is an upload's.
+// was admitted is in the target by then, unless the error is an upload's.
 func (t *tenure) follow(ctx context.Context) error {
 	from := read(t, &t.checkpoint)
-	f := &follower{tenure: t, began: time.Now()}
+	f := &follower{tenure: t, began: time.Now(), wakeAdmit: signal.New()}
 	f.writer = NewLogWriter(t.Log, time.Since(t.started), from)
 	watching, stop := context.WithCancelCause(ctx)
 	var running sync.WaitGroup
@@ -145,6 +166,7 @@ func (t *tenure) follow(ctx context.Context) error {
 	watch := NewWatch(from)
 	watch.Idle = f.idle.Load
 	running.Go(func() { stop(t.ranges.Watch(watching, watch, f.add)) })
+	running.Go(func() { stop(f.admit(watching)) })
 	tick := time.NewTicker(logTick)
 	defer tick.Stop()
 	for {
@@ -176,14 +198,18 @@ func (t *tenure) follow(ctx context.Context) error {
 // add receives a batch of the watch.
 func (f *follower) add(b core.Batch) error {
 	f.writerMu.Lock()
-	before := f.writer.Resolved()
-	f.writer.Add(b)
-	resolved, full := f.writer.Resolved(), f.writer.Behind(0)
-	f.writerMu.Unlock()
-	if resolved > before {
-		f.update(func() { f.resolved = max(f.resolved, resolved) })
-		f.wakeLog.Give()
+	if b.Version > max(f.offered, f.writer.Resolved()) {
+		f.offered = b.Version
+		f.wakeAdmit.Give()
 	}
+	for i := range b.Changes {
+		if c := &b.Changes[i]; c.Version > f.lastData && isData(c.Key) {
+			f.lastData = c.Version
+		}
+	}
+	f.writer.Add(core.Batch{Changes: b.Changes})
+	full := f.writer.Behind(0)
+	f.writerMu.Unlock()
 	if full {
 		return errBehind
 	}
@@ -212,9 +238,15 @@ func (f *follower) upload(ctx context.Context, file *LogFile) error {
 	}
 	sorted := file.Rows()
 	var stored format.Object
+	limit := requestTimeout + time.Duration(file.bytes/minUploadRate)*time.Second
 	err := f.retry(ctx, "upload the log", shortPause, f.reporter(&f.logError), func() (err error) {
-		stored, err = f.Backup.WriteLog(ctx, f.timeline, file.From, file.To, rows.FromSlice(sorted))
-		return err
+		attempt, cancel := context.WithTimeout(ctx, limit)
+		defer cancel()
+		stored, err = f.storeLog(attempt, file.From, file.To, rows.FromSlice(sorted))
+		if attempt.Err() != nil {
+			limit = min(2*limit, maxUploadTime)
+		}
+		return f.reclaim(ctx, err, file.To)
 	})
 	if err != nil {
 		return err

@@ -26,8 +26,13 @@ type LogConfig struct {
 	MaxBytes int
 }
 
+// The default and the limit of LogConfig.Interval. Standbys and the health check rely on the limit.
 const (
-	defaultInterval     = 2 * time.Second
+	DefaultLogInterval = 2 * time.Second
+	MaxLogInterval     = 30 * time.Second
+)
+
+const (
 	defaultIdleInterval = time.Minute
 	defaultMaxLag       = 30 * time.Second
 	defaultMaxBytes     = 128 << 20
@@ -115,7 +120,7 @@ type LogWriter struct {
 // NewLogWriter returns a writer that continues a log which ends at checkpoint. Here and in Next,
 // now is a monotonic time.
 func NewLogWriter(cfg LogConfig, now time.Duration, checkpoint hlc.Timestamp) *LogWriter {
-	cfg.Interval = cmp.Or(cfg.Interval, defaultInterval)
+	cfg.Interval = cmp.Or(cfg.Interval, DefaultLogInterval)
 	cfg.IdleInterval = cmp.Or(cfg.IdleInterval, defaultIdleInterval)
 	cfg.MaxLag = cmp.Or(cfg.MaxLag, defaultMaxLag)
 	cfg.MaxBytes = cmp.Or(cfg.MaxBytes, defaultMaxBytes)

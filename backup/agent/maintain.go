@@ -9,7 +9,6 @@ import (
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/backup/history"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
-	"github.com/flotilla-kv/flotilla/internal/humanize"
 )
 
 const (
@@ -21,8 +20,9 @@ const (
 	minBaseGap  = 10 * time.Minute
 	// pruneEvery limits how often the whole backup is listed.
 	pruneEvery = time.Hour
-	// checkLogEvery limits how often the log since the newest base backup is listed.
-	checkLogEvery = time.Hour
+	// auditPerObject is the time between two searches for missing objects, for each one listed.
+	// That is a request every five seconds, or four minutes for a day of continuous writes.
+	auditPerObject = 5 * time.Millisecond
 	// restartEvery limits the new timelines after failed verifications. Each uploads all data.
 	restartEvery = time.Hour
 	// verifyRest is how many times as long as it has worked a paced verification pauses. A limit in
@@ -38,7 +38,8 @@ type maintainer struct {
 	pruneDue bool
 	prunedAt time.Time
 
-	logCheckedAt time.Time
+	auditAt time.Time // when the next audit is due
+	noted   bool      // the target has the retention
 }
 
 // maintain returns nil when a single run is complete, and otherwise only with an error.
@@ -49,7 +50,7 @@ func (t *tenure) maintain(ctx context.Context) error {
 	m := &maintainer{tenure: t, pruneDue: true}
 	for {
 		err := t.retry(ctx, "maintain the base backups", longPause, t.reportBase,
-			func() error { return m.step(ctx) })
+			func() error { return t.reclaim(ctx, m.step(ctx), 0) })
 		if err == nil {
 			err = m.prune(ctx)
 		}
@@ -57,7 +58,11 @@ func (t *tenure) maintain(ctx context.Context) error {
 			return err
 		}
 		if t.once() {
-			return t.flushPresent(ctx)
+			if err := t.flushPresent(ctx); err != nil {
+				return err
+			}
+			return t.retry(ctx, "check the backup", longPause, t.reportBase,
+				func() error { return m.audit(ctx) })
 		}
 		left := t.BaseInterval - between(m.newest.To, read(t, &t.resolved))
 		if err := sleep(ctx, min(max(left, logTick), inspectEvery)); err != nil {
@@ -71,8 +76,16 @@ func (m *maintainer) step(ctx context.Context) error {
 	if err := m.inspect(ctx); err != nil {
 		return err
 	}
-	if err := m.checkLog(ctx); err != nil {
-		return m.unsound(ctx, err)
+	if !time.Now().Before(m.auditAt) {
+		if err := m.audit(ctx); err != nil {
+			return err
+		}
+	}
+	if !m.noted {
+		if err := m.noteRetention(ctx); err != nil {
+			return err
+		}
+		m.noted = true
 	}
 	if m.baseDue() {
 		var previous []format.Part
@@ -87,6 +100,8 @@ func (m *maintainer) step(ctx context.Context) error {
 			return err
 		}
 		m.update(func() { m.base = base.To })
+		m.wakeRenew.Give()
+		m.deleteDrafts(ctx)
 		if err := m.inspect(ctx); err != nil {
 			return err
 		}
@@ -97,7 +112,7 @@ func (m *maintainer) step(ctx context.Context) error {
 		}
 	}
 	m.update(func() {
-		if m.verified != m.newest.To {
+		if m.verified != m.newest.To || m.problem != "" {
 			m.wakeRenew.Give()
 		}
 		m.verified, m.problem = m.newest.To, ""
@@ -111,6 +126,7 @@ func (m *maintainer) inspect(ctx context.Context) error {
 	if errors.Is(err, errTargetLost) {
 		// Stop writing there. Once the target is back, acquire checks whether the log is whole.
 		m.Logger.Warn("pausing the backup", "error", err)
+		m.update(func() { m.problem = err.Error() })
 		return fmt.Errorf("%w, or the target: %w", errConflict, err)
 	} else if err != nil {
 		return err
@@ -135,18 +151,24 @@ func (m *maintainer) inspect(ctx context.Context) error {
 	return nil
 }
 
-// checkLog looks for a missing log file. No later moment would be restorable until the next base
-// backup, although the checkpoint keeps advancing.
-func (m *maintainer) checkLog(ctx context.Context) error {
-	if m.newest.To == 0 || time.Since(m.logCheckedAt) < checkLogEvery {
-		return nil
+// audit checks that a restore would reach the checkpoint, which keeps advancing even if objects are
+// missing or another history takes precedence.
+func (m *maintainer) audit(ctx context.Context) error {
+	if err := m.checkWriters(ctx); err != nil {
+		return err
 	}
-	// Every file up to the checkpoint was stored before the listing begins.
-	err := history.CheckLog(ctx, m.Backup, m.newest.Object, read(m.tenure, &m.checkpoint))
-	if err == nil {
-		m.logCheckedAt = time.Now()
+	pause := inspectEvery
+	if m.newest.To != 0 {
+		// Every file up to the checkpoint was stored before the listing begins.
+		checkpoint := read(m.tenure, &m.checkpoint)
+		listed, err := history.CheckPresent(ctx, m.Backup, m.newest.Object, checkpoint)
+		if err != nil {
+			return m.unsound(ctx, err)
+		}
+		pause = max(pause, time.Duration(listed)*auditPerObject)
 	}
-	return err
+	m.auditAt = time.Now().Add(pause)
+	return nil
 }
 
 // measure finds the sizes on which the next base backup's schedule depends.
@@ -223,12 +245,14 @@ func (m *maintainer) unsound(ctx context.Context, err error) error {
 // prune applies the retention policy after a base backup has been verified. A failure must not hold
 // up later base backups, so it is only reported, and the next attempt follows after pruneEvery.
 func (m *maintainer) prune(ctx context.Context) error {
-	if !m.pruneDue || time.Since(m.prunedAt) < pruneEvery {
+	if !m.pruneDue || time.Since(m.prunedAt) < pruneEvery || read(m.tenure, &m.rival) != "" ||
+		!m.pruning.TryLock() {
 		return nil
 	}
 	m.prunedAt = time.Now()
 	pruned, err := history.Prune(ctx, m.Backup, m.Retention)
-	if err != nil {
+	m.pruning.Unlock()
+	if err = m.reclaim(ctx, err, 0); err != nil {
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
@@ -239,9 +263,6 @@ func (m *maintainer) prune(ctx context.Context) error {
 	}
 	m.pruneDue = err != nil
 	m.reporter(&m.pruneError)(err)
-	if pruned != (history.Pruned{}) {
-		m.Logger.Info("pruned", "expired_bases", pruned.Expired, "weekly_bases", pruned.Trimmed,
-			"deleted_objects", pruned.Objects, "deleted", humanize.Bytes(pruned.Bytes))
-	}
+	m.logPruned(pruned)
 	return nil
 }

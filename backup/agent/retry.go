@@ -9,6 +9,7 @@ import (
 	"github.com/flotilla-kv/flotilla/backup/record"
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/bulk"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
 
 const (
@@ -23,6 +24,8 @@ const (
 	giveUpAfter = time.Minute
 	// requestTimeout limits one request to the cluster, so that its failure gets reported.
 	requestTimeout = 10 * time.Second
+	// targetTimeout does the same for a few small requests to the target, which retries by itself.
+	targetTimeout = 45 * time.Second
 )
 
 // errConflict ends a tenure whose record has another revision than expected.
@@ -33,6 +36,8 @@ type brokenError struct {
 	reason string
 	// unsound is set if the timeline may restore wrong data or none, as opposed to just ending.
 	unsound bool
+	// agreed, if not 0, is the moment after which the backup holds another history (fork.go).
+	agreed hlc.Timestamp
 }
 
 func (e *brokenError) Error() string { return e.reason }
@@ -45,7 +50,7 @@ func (e gaveUpError) Unwrap() error { return e.error }
 // final reports whether an error calls for something other than a retry.
 func final(err error) bool {
 	for _, kind := range []error{
-		errConflict, ErrStopped, ErrBusy, record.ErrRefused, bulk.ErrUnsupported,
+		errConflict, ErrStopped, ErrBusy, ErrPaused, record.ErrRefused, bulk.ErrUnsupported,
 		client.ErrDenied, client.ErrInvalid, client.ErrClosed, client.ErrClusterReplaced,
 	} {
 		if errors.Is(err, kind) {

@@ -31,12 +31,22 @@ type tenure struct {
 	wakeLog   signal.Signal
 	wakeRenew signal.Signal
 
+	pruning     sync.Mutex // only tried, never waited for
+	reclaimedAt time.Time  // guarded by pruning
+
 	mu         sync.Mutex
 	changed    chan struct{} // closed and replaced by every update
 	stored     record.Backup // as last written
 	checkpoint hlc.Timestamp // the end of the log in the target
 	resolved   hlc.Timestamp // all changes up to it have arrived; 0 until it is recent
 	wanted     hlc.Timestamp // the log should reach this timestamp without the usual delay
+
+	restoring bool // a full restore is unfinished
+
+	// Every log file that ends after soleAfter must be among the uploads, which holds their ends.
+	soleAfter hlc.Timestamp
+	uploads   map[hlc.Timestamp]bool
+	rival     string // a problem that checkWriters found
 
 	base, verified hlc.Timestamp
 	logBytes       int64 // stored size of the log since base
@@ -46,11 +56,14 @@ type tenure struct {
 	problem                         string    // see record.Backup.Problem
 }
 
-func newTenure(a *agent, timeline format.Timeline, rec record.Backup) *tenure {
+func newTenure(
+	a *agent, timeline format.Timeline, rec record.Backup, soleAfter hlc.Timestamp,
+) *tenure {
 	return &tenure{
 		agent: a, timeline: timeline, wakeLog: signal.New(), wakeRenew: signal.New(),
 		changed: make(chan struct{}), stored: rec, checkpoint: rec.Checkpoint,
 		base: rec.Base, verified: rec.Verified, problem: rec.Problem,
+		soleAfter: soleAfter, uploads: map[hlc.Timestamp]bool{},
 	}
 }
 
@@ -79,6 +92,12 @@ func (t *tenure) run(ctx context.Context) error {
 	}
 	fail(nil)
 	running.Wait()
+	if problem := cmp.Or(t.problem, t.rival); err == nil && problem != "" {
+		err = fmt.Errorf("the backup needs attention: %s", problem)
+	}
+	if errors.Is(err, errTargetLost) && ctx.Err() == nil {
+		t.release(ctx, err) // publishes the problem
+	}
 	_, broken := errors.AsType[*brokenError](err)
 	if ctx.Err() == nil && (broken || errors.Is(err, errConflict)) {
 		return err
@@ -181,6 +200,9 @@ func (t *tenure) flushPresent(ctx context.Context) error {
 	for round := 0; round < 2 && err == nil; round++ {
 		err = step(t.clusterNow)
 	}
+	if errors.Is(err, ErrPaused) {
+		return err
+	}
 	if err != nil {
 		return fmt.Errorf("the log ends at %s, and later writes are not backed up yet: %s",
 			timeOf(read(t, &t.checkpoint)).Format(time.DateTime),
@@ -195,9 +217,10 @@ func (t *tenure) progress() record.Backup {
 	defer t.mu.Unlock()
 	rec := t.stored
 	rec.Checkpoint, rec.Base, rec.Verified = t.checkpoint, t.base, t.verified
-	rec.Error, rec.Problem = cmp.Or(t.logError, t.baseError, t.pruneError), t.problem
+	rec.Error = cmp.Or(t.logError, t.baseError, t.pruneError)
+	rec.Problem = cmp.Or(t.problem, t.rival)
 	if t.baseError != "" && time.Since(t.baseFailingSince) > maxBaseFailure {
-		rec.Problem = cmp.Or(t.problem, t.baseError)
+		rec.Problem = cmp.Or(rec.Problem, t.baseError)
 	}
 	return rec
 }
@@ -237,7 +260,8 @@ func (t *tenure) release(ctx context.Context, failure error) {
 		if failure != nil {
 			rec.Error = failure.Error()
 		}
-		if t.schedule > MaxHeldInterval {
+		// A run that failed needs the history to continue its base backup.
+		if t.schedule > MaxHeldInterval && failure == nil {
 			rec.Hold = record.NoHold // a day of garbage would cost more than a new base backup
 		}
 		_, err = t.writeRecord(ctx, rec)

@@ -59,6 +59,7 @@ type Backup struct {
 	key        Key // nil if the backup is not encrypted
 	recipients []string
 	partBytes  int
+	only       Timeline // see WithTimeline
 }
 
 // Config describes a new backup.
@@ -128,6 +129,9 @@ func CheckEmpty(ctx context.Context, t target.Target) error {
 		}
 		if err != nil {
 			return err
+		}
+		if strings.HasPrefix(e.Name, probePrefix) {
+			continue
 		}
 		if _, ours := ParseName(e.Name); ours {
 			return configDamage("")

@@ -11,6 +11,9 @@
 //	TIMELINE/part/TO-0000000000000000-SHA    the live rows of a span at TO
 //	TIMELINE/part/TO-FROM-SHA.log            a part of a log file
 //	TIMELINE/mark/TO-FROM-SHA.STATE-AT       that base backup was verified, trimmed or expired
+//	TIMELINE/draft/TO-FROM-SHA               manifest of some parts of an unfinished base backup
+//	note-fork-TIMELINE-AGREED-END            an agent found that its cluster has another history
+//	note-retention-SEQUENCE-KEEP-WEEKLY      the retention that an agent was given
 //
 // A timeline is one unbroken log with its base backups. Numbers are 16 hex digits, and SHA is the
 // SHA-256 of the stored bytes. TO comes first, so that a listing from a timestamp finds exactly the
@@ -28,7 +31,7 @@
 //
 // A row has an expiry, in milliseconds since the Unix epoch, if 2^34 is added to len(key).
 //
-// A mark contains only its own name and the backup ID, in plain text.
+// A mark or a note contains only its own name and the backup ID, in plain text.
 //
 // # What is detected
 //

@@ -161,7 +161,7 @@ func TestInvalidInputIsNotStored(t *testing.T) {
 
 func TestNamesHaveOneSpelling(t *testing.T) {
 	t.Parallel()
-	for kind := KindLog; kind <= KindLogPart; kind++ {
+	for kind := KindLog; kind <= KindDraft; kind++ {
 		n := Name{0xab, kind, 0xc, 0xd, sha256.Sum256(nil)}
 		text := n.String()
 		if got, ok := ParseName(text); !ok || got != n || target.CheckName(text) != nil {

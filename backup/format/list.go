@@ -20,7 +20,7 @@ func (b *Backup) Timelines(ctx context.Context) (list []Timeline, err error) {
 			if !nested {
 				continue
 			}
-			if id, ok := parseNumber(dir); ok {
+			if id, ok := parseNumber(dir); ok && b.shows(Timeline(id)) {
 				list = append(list, Timeline(id))
 			}
 			after, more = dir+"0", true // '0' follows '/', so this skips the directory
@@ -29,6 +29,16 @@ func (b *Backup) Timelines(ctx context.Context) (list []Timeline, err error) {
 	}
 	return list, nil
 }
+
+// WithTimeline returns a view of the backup for readers, which has only one timeline and no forks.
+// That is how a user chooses between two histories.
+func (b *Backup) WithTimeline(t Timeline) *Backup {
+	view := *b
+	view.only = t
+	return &view
+}
+
+func (b *Backup) shows(t Timeline) bool { return b.only == 0 || b.only == t }
 
 // Logs returns the log files of a timeline that end after a timestamp, ordered by To.
 func (b *Backup) Logs(ctx context.Context, t Timeline, after hlc.Timestamp) ([]Object, error) {
@@ -43,6 +53,11 @@ func (b *Backup) Bases(ctx context.Context, t Timeline) ([]Object, error) {
 // Parts returns the parts of a timeline, including those that no manifest lists.
 func (b *Backup) Parts(ctx context.Context, t Timeline) ([]Object, error) {
 	return b.listObjects(ctx, t, dirPart, "")
+}
+
+// Drafts returns the drafts of a timeline, ordered by To.
+func (b *Backup) Drafts(ctx context.Context, t Timeline) ([]Object, error) {
+	return b.listObjects(ctx, t, dirDraft, "")
 }
 
 // Marks returns the marks of a timeline.

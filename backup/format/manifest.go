@@ -40,6 +40,14 @@ func (b *Backup) WriteBase(ctx context.Context, t Timeline, parts []Part) (Objec
 	return b.writeManifest(ctx, name, parts)
 }
 
+// WriteDraft stores the result of one call of WriteParts, so that another process can finish the
+// base backup. No restore reads a draft.
+func (b *Backup) WriteDraft(ctx context.Context, t Timeline, parts []Part) (Object, error) {
+	name := Name{Timeline: t, Kind: KindDraft}
+	name.From, name.To = timestampRange(parts)
+	return b.writeManifest(ctx, name, parts)
+}
+
 func timestampRange(parts []Part) (first, last hlc.Timestamp) {
 	first = hlc.MaxTimestamp
 	for _, p := range parts {
@@ -76,13 +84,13 @@ func (b *Backup) writeManifest(ctx context.Context, name Name, parts []Part) (Ob
 
 // partName returns the name of a manifest's part, without its hash.
 func partName(manifest Name, to hlc.Timestamp) Name {
-	if manifest.Kind == KindBase {
+	if manifest.Kind != KindLogManifest {
 		return Name{Timeline: manifest.Timeline, Kind: KindPart, To: to}
 	}
 	return Name{Timeline: manifest.Timeline, Kind: KindLogPart, From: manifest.From, To: to}
 }
 
-// ReadManifest returns the parts of a base backup, or of a log file of KindLogManifest.
+// ReadManifest returns the parts of a base backup, a draft, or a log file of KindLogManifest.
 func (b *Backup) ReadManifest(ctx context.Context, o Object) ([]Part, error) {
 	blob, err := b.Fetch(ctx, o)
 	if err != nil {
@@ -92,7 +100,7 @@ func (b *Backup) ReadManifest(ctx context.Context, o Object) ([]Part, error) {
 }
 
 func (b *Backup) decodeManifest(blob Blob) (parts []Part, err error) {
-	if blob.Kind != KindBase && blob.Kind != KindLogManifest {
+	if blob.Kind != KindBase && blob.Kind != KindLogManifest && blob.Kind != KindDraft {
 		return nil, fmt.Errorf("%v is not a manifest", blob.Name)
 	}
 	d, err := b.open(blob)

@@ -29,14 +29,16 @@ const (
 	KindBase                    // the manifest of a base backup
 	KindPart                    // a part of a base backup
 	KindLogPart                 // a part of a log file
+	KindDraft                   // a manifest of some parts of an unfinished base backup
 )
 
 // The directories of a timeline.
 const (
-	dirLog  = "log"
-	dirBase = "base"
-	dirPart = "part"
-	dirMark = "mark"
+	dirLog   = "log"
+	dirBase  = "base"
+	dirPart  = "part"
+	dirMark  = "mark"
+	dirDraft = "draft"
 )
 
 func (k Kind) affixes() (dir, suffix string) {
@@ -49,6 +51,8 @@ func (k Kind) affixes() (dir, suffix string) {
 		return dirBase, ""
 	case KindPart:
 		return dirPart, ""
+	case KindDraft:
+		return dirDraft, ""
 	default:
 		return dirPart, ".log"
 	}
@@ -115,7 +119,7 @@ func cutName(text string) (n Name, dir, suffix string, ok bool) {
 // ParseName is the inverse of Name.String.
 func ParseName(text string) (Name, bool) {
 	n, dir, suffix, ok := cutName(text)
-	for n.Kind = KindLog; ok && n.Kind <= KindLogPart; n.Kind++ {
+	for n.Kind = KindLog; ok && n.Kind <= KindDraft; n.Kind++ {
 		if d, s := n.Kind.affixes(); d == dir && s == suffix {
 			return n, true
 		}

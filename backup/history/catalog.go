@@ -17,6 +17,7 @@ import (
 // hold, and not whether the objects are intact.
 type Catalog struct {
 	Timelines []*Timeline // oldest first
+	Forks     []format.Fork
 }
 
 // Timeline is a listing of one timeline.
@@ -40,7 +41,8 @@ type Base struct {
 	// Missing is set if only marks are left of the base backup.
 	Missing bool
 
-	marks []format.Mark
+	marks      []format.Mark
+	incomplete bool // see Timeline.CheckParts
 }
 
 // continuous reports whether the log after the base backup is meant to be kept.
@@ -104,6 +106,9 @@ func load(ctx context.Context, b *format.Backup, start logStart) (*Catalog, erro
 		return nil, err
 	}
 	c := &Catalog{}
+	if c.Forks, err = b.Forks(ctx); err != nil {
+		return nil, err
+	}
 	for _, id := range ids {
 		t, err := loadTimeline(ctx, b, id, start)
 		if err != nil {
@@ -112,16 +117,6 @@ func load(ctx context.Context, b *format.Backup, start logStart) (*Catalog, erro
 		c.Timelines = append(c.Timelines, t)
 	}
 	return c, nil
-}
-
-// CheckLog returns a *HoleError unless the log is whole from a base backup up to a timestamp. It
-// only lists files, and reads none.
-func CheckLog(ctx context.Context, b *format.Backup, base format.Object, to hlc.Timestamp) error {
-	t, err := loadTimeline(ctx, b, base.Timeline, func([]Base) hlc.Timestamp { return base.From })
-	if err == nil {
-		_, err = t.chain(base.From, to)
-	}
-	return err
 }
 
 // relistWindow is how long a listing may take and still tolerate a running agent.
@@ -141,6 +136,12 @@ func loadTimeline(
 	if t.Logs, err = relistEnd(ctx, b, t.Logs); err != nil {
 		return nil, err
 	}
+	t.index()
+	return t, nil
+}
+
+// index computes the fields that depend on the listings.
+func (t *Timeline) index() {
 	t.minFrom = make([]hlc.Timestamp, len(t.Logs))
 	lowest := hlc.MaxTimestamp
 	for i, o := range slices.Backward(t.Logs) {
@@ -152,7 +153,6 @@ func loadTimeline(
 			t.Checkpoint = max(t.Checkpoint, base.To, base.Verified)
 		}
 	}
-	return t, nil
 }
 
 // relistEnd repeats the end of a listing if it has a hole. A directory is read in no particular
@@ -242,7 +242,7 @@ func (t *Timeline) promised(base Base) hlc.Timestamp {
 // usable reports whether a base backup is listed, with the log that its first moment needs.
 func (t *Timeline) usable(base Base) bool {
 	_, err := t.chain(base.From, base.To)
-	return base.Expired == 0 && !base.Missing && err == nil
+	return base.Expired == 0 && !base.Missing && !base.incomplete && err == nil
 }
 
 // HoleError reports that no log file covers the versions in (From, To]. It matches

@@ -48,15 +48,68 @@ type Pruned struct {
 // grace period has passed: manifests first, and then whatever no remaining manifest needs. So every
 // moment that Find offers is complete at all times, and the next call removes any leftovers.
 func Prune(ctx context.Context, b *format.Backup, r Retention) (Pruned, error) {
-	if r.Keep <= 0 || r.Weekly < 0 || r.Grace < 0 {
-		return Pruned{}, fmt.Errorf("invalid retention %+v", r)
-	}
 	r.Grace = cmp.Or(r.Grace, DefaultGrace)
-	c, err := Load(ctx, b)
-	if err != nil {
+	p, err := newPruner(ctx, b, r)
+	if p == nil {
 		return Pruned{}, err
 	}
-	p := &pruner{backup: b, Retention: r}
+	err = p.run(ctx)
+	return p.result, err
+}
+
+// Reclaim is Prune for a full target, where the log cannot advance and a mark may not fit. It
+// counts ages from now, and grants no grace period, so a running restore of a moment outside the
+// retention may fail. The newest verified base backup and its log always stay.
+//
+// It also deletes the parts of unfinished log files that end at or before abandoned.
+func Reclaim(
+	ctx context.Context, b *format.Backup, r Retention, now, abandoned hlc.Timestamp,
+) (Pruned, error) {
+	r.Grace = 0
+	p, err := newPruner(ctx, b, r)
+	if p == nil {
+		return Pruned{}, err
+	}
+	p.cutoff, p.abandoned = before(now, r.Keep), abandoned
+	weekly := p.weekly()
+	for _, t := range p.timelines {
+		old := p.superseded(t)
+		for i := range old {
+			if !weekly[old[i].Name] && old[i].Expired == 0 {
+				old[i].Expired = p.now
+				p.result.Expired++
+			}
+		}
+		if err := p.sweep(ctx, t); err != nil {
+			return p.result, err
+		}
+	}
+	err = p.run(ctx) // the marks of the weekly base backups may fit by now
+	return p.result, err
+}
+
+type pruner struct {
+	Retention
+	backup    *format.Backup
+	timelines []*Timeline // up to that of the anchor
+	forks     []format.Fork
+	anchor    Base // the newest verified base backup
+	now       hlc.Timestamp
+	cutoff    hlc.Timestamp // the first moment that must stay restorable
+	abandoned hlc.Timestamp // see Reclaim
+	result    Pruned
+}
+
+// newPruner returns nil if nothing may be deleted.
+func newPruner(ctx context.Context, b *format.Backup, r Retention) (*pruner, error) {
+	if r.Keep <= 0 || r.Weekly < 0 || r.Grace < 0 {
+		return nil, fmt.Errorf("invalid retention %+v", r)
+	}
+	c, err := Load(ctx, b)
+	if err != nil {
+		return nil, err
+	}
+	p := &pruner{backup: b, Retention: r, forks: c.Forks}
 	for i, t := range c.Timelines {
 		for _, base := range t.Bases {
 			if base.Verified != 0 && base.continuous() {
@@ -66,65 +119,43 @@ func Prune(ctx context.Context, b *format.Backup, r Retention) (Pruned, error) {
 		}
 	}
 	if p.timelines == nil {
-		return Pruned{}, nil
+		return nil, nil
 	}
 	p.now = max(c.Timelines[len(c.Timelines)-1].Checkpoint, p.anchor.Verified)
-	if err := p.checkAnchor(ctx); err != nil {
-		return Pruned{}, fmt.Errorf("not pruning, because the newest verified base backup cannot be restored: %w", err)
+	p.cutoff = before(p.anchor.To, p.Keep)
+	// All else may be deleted, so the anchor must be intact, and must not be that of a clone.
+	t := p.timelines[len(p.timelines)-1]
+	if _, err := t.checkPresent(ctx, b, p.anchor.Object, p.anchor.To); err != nil {
+		return nil, fmt.Errorf("not pruning, because the newest verified base backup cannot be restored: %w", err)
 	}
-	err = p.mark(ctx)
+	if err := c.Ambiguous(t, hlc.Timestamp(t.ID)); err != nil {
+		return nil, fmt.Errorf("not pruning, because %w", ErrForked)
+	}
+	return p, nil
+}
+
+func (p *pruner) run(ctx context.Context) error {
+	err := p.mark(ctx)
 	for _, t := range p.timelines {
 		if err == nil {
 			err = p.sweep(ctx, t)
 		}
 	}
-	return p.result, err
-}
-
-type pruner struct {
-	Retention
-	backup    *format.Backup
-	timelines []*Timeline // up to that of the anchor
-	anchor    Base        // the newest verified base backup
-	now       hlc.Timestamp
-	result    Pruned
-}
-
-// checkAnchor checks that the objects of the anchor still exist, since all else may be deleted.
-func (p *pruner) checkAnchor(ctx context.Context) error {
-	t := p.timelines[len(p.timelines)-1]
-	if _, err := t.chain(p.anchor.From, p.anchor.To); err != nil {
-		return err
-	}
-	parts, err := p.backup.ReadManifest(ctx, p.anchor.Object)
-	if err != nil {
-		return err
-	}
-	listed, err := p.backup.Parts(ctx, t.ID)
-	if err != nil {
-		return err
-	}
-	exists := make(map[format.Object]bool, len(listed))
-	for _, o := range listed {
-		exists[o] = true
-	}
-	for _, part := range parts {
-		if part.Rows > 0 && !exists[part.Object] {
-			_, err := p.backup.Fetch(ctx, part.Object) // says what is wrong with it
-			return cmp.Or(err, error(&format.DamageError{Name: part.Object.String()}))
+	for _, f := range p.forks {
+		if err == nil && f.End < before(p.anchor.To, p.Keep) {
+			err = p.backup.Target().Delete(ctx, f.String())
 		}
 	}
-	return nil
+	return err
 }
 
 // superseded returns the base backups that no moment within Keep needs, oldest first.
 func (p *pruner) superseded(t *Timeline) []Base {
-	cutoff := before(p.anchor.To, p.Keep)
-	if t.ID != p.anchor.Timeline && t.Checkpoint < cutoff {
+	if t.ID != p.anchor.Timeline && t.Checkpoint < p.cutoff {
 		return t.Bases
 	}
 	for i, base := range slices.Backward(t.Bases) {
-		if base.To <= cutoff && base.Verified != 0 && base.continuous() && t.usable(base) {
+		if base.To <= p.cutoff && base.Verified != 0 && base.continuous() && t.usable(base) {
 			return t.Bases[:i]
 		}
 	}
@@ -190,7 +221,7 @@ func (p *pruner) mark(ctx context.Context) error {
 
 // elapsed reports whether a mark exists and its grace period has passed.
 func (p *pruner) elapsed(mark hlc.Timestamp) bool {
-	return mark != 0 && mark < before(p.now, p.Grace)
+	return mark != 0 && (p.Grace == 0 || mark < before(p.now, p.Grace))
 }
 
 // sweep deletes the objects of a timeline that are past their grace period.
@@ -210,14 +241,26 @@ func (p *pruner) sweep(ctx context.Context, t *Timeline) error {
 	for _, base := range kept {
 		manifests = append(manifests, base.Object)
 	}
+	logs := t.Logs[:0]
 	for _, file := range t.Logs {
 		needed := file.To >= horizon || slices.ContainsFunc(kept, func(base Base) bool {
 			return file.To > base.From && (file.From < base.To || !p.elapsed(base.Trimmed))
 		})
 		if !needed {
 			unused = append(unused, file)
-		} else if file.Kind == format.KindLogManifest {
+		} else if logs = append(logs, file); file.Kind == format.KindLogManifest {
 			manifests = append(manifests, file)
+		}
+	}
+	t.Bases, t.Logs = kept, logs
+	t.index()
+	drafts, err := p.backup.Drafts(ctx, t.ID)
+	if err != nil {
+		return err
+	}
+	for _, draft := range drafts {
+		if draft.To < horizon {
+			unused = append(unused, draft)
 		}
 	}
 	if err := p.deleteAll(ctx, unused); err != nil {
@@ -230,17 +273,15 @@ func (p *pruner) sweep(ctx context.Context, t *Timeline) error {
 	return p.deleteAll(ctx, parts)
 }
 
-// deleteBase deletes the mark of expiry last, so that the rest never looks like a damaged backup.
+// deleteBase deletes the marks that restrict a base backup after its manifest, and the others
+// before it. What an interruption leaves then neither looks damaged nor promises too much.
 func (p *pruner) deleteBase(ctx context.Context, base Base) error {
-	var others, expiry []string
+	marks := map[format.State][]string{}
 	for _, m := range base.marks {
-		if m.State == format.Expired {
-			expiry = append(expiry, m.String())
-		} else {
-			others = append(others, m.String())
-		}
+		marks[m.State] = append(marks[m.State], m.String())
 	}
-	for _, name := range slices.Concat([]string{base.String()}, others, expiry) {
+	for _, name := range slices.Concat(marks[format.Verified], []string{base.String()},
+		marks[format.Mismatched], marks[format.Trimmed], marks[format.Expired]) {
 		if err := p.backup.Target().Delete(ctx, name); err != nil {
 			return fmt.Errorf("delete %s: %w", name, err)
 		}
@@ -269,7 +310,8 @@ func (p *pruner) unusedParts(
 	}
 	listed, err := p.backup.Parts(ctx, id)
 	return slices.DeleteFunc(listed, func(o format.Object) bool {
-		return used[o.Name] || o.To >= horizon || o.To <= unknown
+		abandoned := o.Kind == format.KindLogPart && o.To <= p.abandoned
+		return used[o.Name] || o.To >= horizon && !abandoned || o.To <= unknown
 	}), err
 }
 

@@ -1,6 +1,7 @@
 package history
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -72,12 +73,15 @@ func Find(ctx context.Context, b *format.Backup, at hlc.Timestamp) (*Snapshot, e
 	return s, nil
 }
 
-// find prefers the newer of two timelines that overlap, which continues the cluster's history.
+// find prefers the newer of two timelines, unless they are different histories.
 func (c *Catalog) find(at hlc.Timestamp) (*Snapshot, error) {
 	for _, t := range slices.Backward(c.Timelines) {
 		s, err := t.find(at)
 		if s != nil {
-			s.Checkpoint, s.Doubt = c.Checkpoint(), t.Doubt(s.At)
+			if err := c.Ambiguous(t, at); err != nil {
+				return nil, err
+			}
+			s.Checkpoint, s.Doubt = c.Checkpoint(), cmp.Or(t.Doubt(s.At), c.ForkWarning(t, s.At))
 		}
 		if s != nil || err != nil {
 			return s, err

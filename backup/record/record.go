@@ -3,6 +3,7 @@ package record
 import (
 	"fmt"
 	"os"
+	"strings"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -18,6 +19,8 @@ const (
 	MaxHold = meta.MaxHold
 	// NoHold is the Backup.Hold of a backup that needs no history between its runs.
 	NoHold = time.Millisecond
+	// NoTimeline is the Backup.Timeline of a cluster whose history differs from the backup's.
+	NoTimeline = meta.NoTimeline
 	// MaxState limits Restore.State, in bytes.
 	MaxState = meta.MaxRestoreState
 	// RenewEvery is how often a running process should write its record. After 30 seconds without
@@ -87,6 +90,9 @@ type Restore struct {
 	// and no longer starts new keyspaces at revision 1.
 	Full bool
 }
+
+// IsRecovery reports whether the marker is that of flotilla recover.
+func (r *Restore) IsRecovery() bool { return strings.HasPrefix(r.Name, "recover") }
 
 // NewOwner returns a name for this process that no other process has, such as "db1:4711:9f3a07c2".
 func NewOwner() string {

@@ -28,12 +28,20 @@ func New(c *client.Client) *Store { return &Store{c} }
 
 // Backups returns the records of all backups, sorted by name.
 func (s *Store) Backups(ctx context.Context) ([]Backup, error) {
-	reply, err := s.call(ctx, "read the backup records", &adminpb.BackupRecordsRequest{})
-	var list []Backup
-	for _, b := range reply.GetBackups() {
-		list = append(list, decodeBackup(b))
-	}
+	list, _, err := s.All(ctx)
 	return list, err
+}
+
+// All returns the results of Backups and Restores, from one read.
+func (s *Store) All(ctx context.Context) (backups []Backup, restores []Restore, err error) {
+	reply, err := s.call(ctx, "read the backup records", &adminpb.BackupRecordsRequest{})
+	for _, b := range reply.GetBackups() {
+		backups = append(backups, decodeBackup(b))
+	}
+	for _, r := range reply.GetRestores() {
+		restores = append(restores, decodeRestore(r))
+	}
+	return backups, restores, err
 }
 
 // Backup returns the record of one backup, or client.ErrNotFound.
@@ -60,11 +68,7 @@ func (s *Store) RemoveBackup(ctx context.Context, name string, revision uint64) 
 
 // Restores returns the markers of all unfinished restores, sorted by name.
 func (s *Store) Restores(ctx context.Context) ([]Restore, error) {
-	reply, err := s.call(ctx, "read the restore markers", &adminpb.BackupRecordsRequest{})
-	var list []Restore
-	for _, r := range reply.GetRestores() {
-		list = append(list, decodeRestore(r))
-	}
+	_, list, err := s.All(ctx)
 	return list, err
 }
 

@@ -3,6 +3,8 @@ package health
 import (
 	"cmp"
 	"fmt"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -23,6 +25,8 @@ type Backup struct {
 	Checkpoint time.Time `json:"checkpoint"`
 	LagSeconds float64   `json:"lag_seconds"`
 	Behind     bool      `json:"behind"`
+	// Restorable is set if the checkpoint can be restored, as far as the agent knows.
+	Restorable bool `json:"restorable"`
 	// Agent is the process that is running the backup, if any.
 	Agent string `json:"agent,omitempty"`
 	// Base and Verified are the moments of the last complete and the last verified base backup.
@@ -39,7 +43,8 @@ type Restore struct {
 	// Process is the process that is running the restore, unless it was interrupted.
 	Process string `json:"process,omitempty"`
 
-	advice string
+	advice        string
+	pausesBackups bool
 }
 
 func timeOf(timestamp uint64) time.Time {
@@ -57,7 +62,7 @@ func (s *Report) addBackups(reply *adminpb.StatusReply) {
 			Checkpoint: timeOf(r.GetCheckpoint()), Behind: status.GetBehind(),
 			LagSeconds: float64(status.GetLagMillis()) / 1000,
 			Base:       timeOf(r.GetBase()), Verified: timeOf(r.GetVerified()),
-			Error: r.GetError(), Problem: r.GetProblem(),
+			Error: r.GetError(), Problem: r.GetProblem(), Restorable: meta.BackupProblem(r) == "",
 		}
 		if !meta.OwnerGone(r.GetHeader(), status.GetSilentMillis()) {
 			b.Agent = r.GetHeader().GetOwner()
@@ -72,6 +77,7 @@ func (s *Report) addBackups(reply *adminpb.StatusReply) {
 		restore := Restore{
 			Description: cmp.Or(r.GetDescription(), r.GetHeader().GetName()),
 			At:          timeOf(r.GetTimestamp()), advice: r.GetAdvice(),
+			pausesBackups: r.GetFull() || strings.HasPrefix(r.GetHeader().GetName(), "recover"),
 		}
 		if !meta.OwnerGone(r.GetHeader(), status.GetSilentMillis()) {
 			restore.Process = r.GetHeader().GetOwner()
@@ -84,6 +90,8 @@ func (s *Report) addBackups(reply *adminpb.StatusReply) {
 func (b *Backup) Summary() string {
 	base := "no base backup yet, so nothing of this timeline can be restored"
 	switch {
+	case b.Problem != "":
+		base = "the present may not be restorable"
 	case !b.Verified.IsZero():
 		base = "last verified base backup " + b.Verified.Format(time.DateTime) + " UTC"
 	case !b.Base.IsZero():
@@ -98,14 +106,20 @@ func (b *Backup) Summary() string {
 
 // backupAdvice returns the next step for each backup or restore that is a problem.
 func (s *Report) backupAdvice() (steps []string) {
+	paused := slices.ContainsFunc(s.Restores, func(r Restore) bool { return r.pausesBackups })
 	for _, b := range s.Backups {
 		switch {
-		case b.Behind && b.Agent == "":
+		case paused: // a waiting agent looks like none, and no run could succeed
+		case b.Timeline == meta.NoTimeline:
+			steps = append(steps, fmt.Sprintf("if this cluster is a copy, disable its backup agent and run flotilla backup stop; if its data should become the latest state in %s, run flotilla backup run --once --new-timeline", b.Target))
+		case (b.Behind || b.Base.IsZero()) && b.Agent == "":
 			steps = append(steps, fmt.Sprintf("start flotilla backup run for %s, or end that backup with flotilla backup stop", b.Target))
-		case b.Behind && b.Error != "":
+		case (b.Behind || b.Base.IsZero()) && b.Error != "":
 			steps = append(steps, fmt.Sprintf("fix the error of the backup to %s, which its agent keeps retrying", b.Target))
 		case b.Behind:
 			steps = append(steps, fmt.Sprintf("check the log of the backup agent %s", b.Agent))
+		case b.Base.IsZero():
+			steps = append(steps, fmt.Sprintf("wait for the base backup to %s, or restart its agent with a higher --rate", b.Target))
 		case b.Problem != "":
 			steps = append(steps, fmt.Sprintf("check %s with flotilla backup verify", b.Target))
 		}

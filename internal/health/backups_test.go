@@ -29,12 +29,29 @@ func TestAdviceForBackups(t *testing.T) {
 		s.addBackups(&adminpb.StatusReply{Backups: []*adminpb.BackupStatus{{
 			Behind: c.behind, SilentMillis: c.silentMillis, Record: &metapb.BackupRecord{
 				Header: &metapb.RecordHeader{Name: "b1", Owner: "db1"}, Target: "/b",
-				Error: c.failure, Problem: c.problem,
+				Error: c.failure, Problem: c.problem, Base: 1,
 			},
 		}}})
 		advice, warning := s.Advice(), strings.Join(s.Warnings, "")
 		if advice != c.advice || warning != c.warning {
 			t.Errorf("%+v: got advice %q and warning %q", c, advice, warning)
+		}
+	}
+}
+
+func TestAdviceForABackupThatCannotRestoreThePresent(t *testing.T) {
+	t.Parallel()
+	for want, s := range map[string]*Report{
+		"wait for the base backup":  {Backups: []Backup{{Agent: "db1"}}},
+		"start flotilla backup run": {Backups: []Backup{{}}},
+		"if this cluster is a copy": {Backups: []Backup{{Timeline: "none", Behind: true}}},
+		"resume it": {
+			Backups:  []Backup{{Behind: true}},
+			Restores: []Restore{{advice: "resume it", pausesBackups: true}},
+		},
+	} {
+		if got := s.Advice(); !strings.HasPrefix(got, want) {
+			t.Errorf("got advice %q, want %q", got, want)
 		}
 	}
 }

@@ -32,6 +32,8 @@ const (
 	DefaultMaxLag = 5 * time.Minute
 	// MaxHold is the age at which a checkpoint stops holding back garbage collection.
 	MaxHold = 24 * time.Hour
+	// NoTimeline replaces the timeline in the record of a backup that holds another history.
+	NoTimeline = "none"
 	// ownerGoneAfter is several times the interval at which processes renew their records.
 	ownerGoneAfter = 30 * time.Second
 )
@@ -218,6 +220,14 @@ func CheckBackupSupport(nodes []*metapb.NodeDescriptor) error {
 // BackupTarget returns the name under which administrators know a backup.
 func BackupTarget(b *metapb.BackupRecord) string {
 	return cmp.Or(b.GetTarget(), b.GetHeader().GetName())
+}
+
+// BackupProblem returns why a backup cannot be relied on to restore its checkpoint, or "".
+func BackupProblem(b *metapb.BackupRecord) string {
+	if b.GetProblem() == "" && b.GetBase() == 0 {
+		return "its base backup is unfinished, so the present cannot be restored"
+	}
+	return b.GetProblem()
 }
 
 // OwnerGone reports whether the process that wrote a record has released it, or has been silent for

@@ -15,7 +15,8 @@ func (e Emitter) backups(s *adminpb.StatusReply) {
 		name := Label{"backup", r.GetHeader().GetName()}
 		target := Label{"target", meta.BackupTarget(r)}
 		e.Gauge("backup_lag_seconds", "Age of the backup's recorded checkpoint. It keeps growing while no agent runs.", float64(b.GetLagMillis())/1000, name, target)
-		e.Flag("backup_healthy", "Whether the backup's lag is within its limit, and its agent reports no problem such as a failed verification.", !b.GetBehind() && r.GetProblem() == "", name, target)
-		e.Flag("backup_restorable", "Whether the backup's current timeline has a complete base backup.", r.GetBase() != 0, name, target)
+		restorable := meta.BackupProblem(r) == ""
+		e.Flag("backup_healthy", "Whether the backup can restore its checkpoint, and its lag is within its limit.", !b.GetBehind() && restorable, name, target)
+		e.Flag("backup_restorable", "Whether the backup can restore its checkpoint: the current timeline has a complete base backup, and the agent reports no problem such as a missing object.", restorable, name, target)
 	}
 }

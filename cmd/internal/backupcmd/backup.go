@@ -42,12 +42,19 @@ credentials file (AWS_PROFILE).`,
 // TargetFlags holds the flags that locate a backup and its key.
 type TargetFlags struct {
 	location, keyFile string
+	timeline          string
 	s3                s3.Config
 	flags             *pflag.FlagSet
 }
 
-// Register adds the flags to cmd.
+// Register adds the flags to a command that reads a backup.
 func (t *TargetFlags) Register(cmd *cobra.Command) {
+	t.registerLocation(cmd)
+	t.flags.StringVar(&t.timeline, "timeline", "",
+		"read only this timeline, if the backup holds two histories of the cluster")
+}
+
+func (t *TargetFlags) registerLocation(cmd *cobra.Command) {
 	t.flags = cmd.Flags()
 	t.flags.StringVar(&t.location, "backup", "",
 		"the backup's directory or s3://bucket/prefix (default $FLOTILLA_BACKUP)")
@@ -142,7 +149,20 @@ func (t *TargetFlags) Open(ctx context.Context) (*format.Backup, error) {
 	if err != nil {
 		return nil, err
 	}
-	return format.Open(ctx, store, key)
+	b, err := format.Open(ctx, store, key)
+	if err != nil || !t.flags.Changed("timeline") {
+		return b, err
+	}
+	all, err := b.Timelines(ctx)
+	if err != nil {
+		return nil, err
+	}
+	for _, id := range all {
+		if id.String() == t.timeline {
+			return b.WithTimeline(id), nil
+		}
+	}
+	return nil, cli.Usagef("the backup has no timeline %q: choose one of %v", t.timeline, all)
 }
 
 // ClusterID returns the ID of the cluster that c is connected to.

@@ -37,7 +37,8 @@ func initCommand(a *cli.App) *cobra.Command {
 		Use:   "init",
 		Short: "Create an empty backup for this cluster",
 		Long: `Prepare an empty directory or bucket prefix for this cluster's backup. No other cluster can
-write to it. Repeating the command with the same settings changes nothing.
+write to it. Repeating the command with the same settings changes nothing. It refuses a store that
+does not return and list a few test objects correctly.
 
 The backup is encrypted with the key in --backup-key, which is created if the file does not exist.
 Keep a copy of that file away from both the cluster and the backup: without it, or the key of a
@@ -48,7 +49,7 @@ Keep a copy of that file away from both the cluster and the backup: without it, 
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error { return in.run(cmd.Context()) },
 	}
-	in.flags.Register(cmd)
+	in.flags.registerLocation(cmd)
 	cmd.Flags().BoolVar(&in.plain, "no-encryption", false,
 		"store keys, values and token hashes unencrypted")
 	cmd.Flags().StringSliceVar(&in.recipients, "recipient", nil,
@@ -81,6 +82,9 @@ func (in *initializer) run(ctx context.Context) error {
 	case errors.Is(err, format.ErrExists):
 		return in.checkExisting(ctx, store, cluster)
 	case err != nil:
+		return err
+	}
+	if err := format.Probe(ctx, store); err != nil {
 		return err
 	}
 	// The key must be durable before anything is encrypted with it.
@@ -179,6 +183,9 @@ func (in *initializer) checkExisting(
 		if !slices.Contains(b.Recipients(), r) {
 			return fmt.Errorf("%w in %v, and %s is not among its recipients, which cannot be changed: choose an empty location", format.ErrExists, store, r)
 		}
+	}
+	if err := format.Probe(ctx, store); err != nil {
+		return err
 	}
 	return in.print(b, false)
 }

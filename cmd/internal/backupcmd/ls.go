@@ -3,6 +3,8 @@ package backupcmd
 import (
 	"context"
 	"fmt"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -85,7 +87,7 @@ func lsCommand(a *cli.App) *cobra.Command {
 periods can be. SIZE is what was stored for the period, and VERIFIED is when the agent last checked
 one of its base backups.
 
-The command needs no cluster. It reads only the names of objects; backup verify reads their
+The command needs no cluster. It checks that the objects exist; backup verify also reads their
 contents.`,
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -117,11 +119,17 @@ func listBackup(ctx context.Context, b *format.Backup) (*listingJSON, error) {
 		Checkpoint: describeMoment(c.Checkpoint()),
 	}
 	damaged := 0
-	for _, t := range c.Timelines {
-		objects, err := b.Parts(ctx, t.ID)
+	for i, t := range c.Timelines {
+		index, err := history.ListParts(ctx, b, t.ID)
 		if err != nil {
 			return nil, err
 		}
+		missing := t.Damage()
+		incomplete, err := t.CheckParts(ctx, b, index)
+		if err != nil {
+			return nil, err
+		}
+		objects := slices.Collect(maps.Keys(index))
 		for _, base := range t.Bases {
 			objects = append(objects, base.Object)
 		}
@@ -129,7 +137,12 @@ func listBackup(ctx context.Context, b *format.Backup) (*listingJSON, error) {
 		if doubt := t.Doubt(t.Checkpoint); doubt != "" {
 			l.Warnings = append(l.Warnings, doubt)
 		}
-		for _, err := range t.Damage() {
+		if err := c.Ambiguous(t, history.Latest); err != nil && i == len(c.Timelines)-1 {
+			l.Warnings = append(l.Warnings, err.Error())
+		} else if warning := c.ForkWarning(t, t.Checkpoint); warning != "" {
+			l.Warnings = append(l.Warnings, warning)
+		}
+		for _, err := range append(missing, incomplete...) {
 			if damaged++; damaged <= maxListedWarnings {
 				l.Warnings = append(l.Warnings, err.Error())
 			}
@@ -139,7 +152,8 @@ func listBackup(ctx context.Context, b *format.Backup) (*listingJSON, error) {
 		l.Warnings = append(l.Warnings, fmt.Sprintf("%d more objects are missing; flotilla backup verify lists them", damaged-maxListedWarnings))
 	}
 	n := len(l.Intervals)
-	if n > 0 && damaged == 0 && l.Intervals[n-1].To.Version < c.Checkpoint() {
+	if n > 0 && damaged == 0 && l.Intervals[n-1].To.Version < c.Checkpoint() &&
+		l.Intervals[n-1].Timeline != c.Timelines[len(c.Timelines)-1].ID.String() {
 		l.Warnings = append(l.Warnings, "a new timeline has begun, and is not restorable until its first base backup is complete")
 	}
 	return l, nil
@@ -175,7 +189,9 @@ func (in intervalJSON) bounds() (from, to string) {
 }
 
 func printListing(a *cli.App, l *listingJSON, now time.Time) (err error) {
-	if len(l.Intervals) == 0 {
+	if len(l.Intervals) == 0 && len(l.Warnings) > 0 {
+		a.Logf("No moment can be restored completely.")
+	} else if len(l.Intervals) == 0 {
 		a.Logf("Nothing can be restored yet. The first base backup of flotilla backup run must complete.")
 	} else {
 		err = a.PrintTable("FROM\tTO\tBASES\tSIZE\tVERIFIED", func(add func(string, ...any)) {

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/flotilla-kv/flotilla/backup/agent"
+	"github.com/flotilla-kv/flotilla/backup/history"
 	"github.com/flotilla-kv/flotilla/backup/record"
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
@@ -23,17 +24,21 @@ allow. Once it has started, it retries for as long as the cluster or the target 
 cluster keeps the missing history for up to a day, and flotilla health fails after five minutes.
 
 A second agent with the same settings waits as a standby, and takes over 15 seconds after the first
-has failed. On SIGTERM or Ctrl-C, an agent stores the last writes and hands over at once. To end
-the backup for good, use flotilla backup stop.
+has failed or reported that it cannot upload. On SIGTERM or Ctrl-C, an agent stores the last writes
+and hands over at once. To end the backup for good, use flotilla backup stop.
+
+The backup pauses while a full restore or a recovery is unfinished. It also refuses a cluster that
+was rolled back, or copied from the disks of another, until a run with --once --new-timeline.
 
 With --once, the agent exits as soon as the present is restorable, which suits cron. Set --every to
 the time between runs: flotilla health fails when a run is overdue. If it is at most 12h, the
 cluster keeps its history between runs, so each run uploads only the changes and every moment is
 restorable. With longer intervals, a run usually uploads all data and covers only its own moments.
+Until a run has stated --every, flotilla health expects a continuous agent within five minutes.
 
-The cluster remembers --keep, --keep-weekly and --every until flotilla backup stop, and a run
-without them uses the previous run's values. Beyond about 30 days of continuous writes, pruning
-needs more than 512 MiB of memory, so prefer --keep-weekly for long retention.
+A run without --keep, --keep-weekly or --every uses the previous run's values. To free space in a
+full target, restart the agent with a shorter --keep. Beyond about 30 days of continuous writes,
+pruning needs more than 512 MiB of memory, so prefer --keep-weekly for long retention.
 
 Verification sorts the log in $TMPDIR, which needs room for the changes between two base backups.`
 
@@ -50,15 +55,17 @@ type runFlags struct {
 	target              TargetFlags
 	keep                retention
 	every, baseInterval period
+	logInterval         period
 	weekly              int
 	rate                bytesize.Size
-	once                bool
+	once, newTimeline   bool
 }
 
 func runCommand(a *cli.App) *cobra.Command {
 	f := &runFlags{
 		keep: retention{period(7 * day)}, every: period(day),
 		baseInterval: period(agent.DefaultBaseInterval), rate: agent.DefaultRate,
+		logInterval: period(agent.DefaultLogInterval),
 	}
 	cmd := &cobra.Command{
 		Use:   "run",
@@ -75,7 +82,7 @@ func runCommand(a *cli.App) *cobra.Command {
 			return runAgent(cmd.Context(), a, &f.target, cfg)
 		},
 	}
-	f.target.Register(cmd)
+	f.target.registerLocation(cmd)
 	flags := cmd.Flags()
 	flags.Var(&f.keep, "keep", "how long every moment stays restorable, such as 36h, 7d or 4w")
 	flags.IntVar(&f.weekly, "keep-weekly", 0, "how many older base backups to keep, one per week")
@@ -83,6 +90,11 @@ func runCommand(a *cli.App) *cobra.Command {
 	flags.Var(&f.rate, "rate", "bytes per second that a base backup reads (0: no limit)")
 	flags.BoolVar(&f.once, "once", false, "exit as soon as the present is restorable")
 	flags.Var(&f.every, "every", "with --once: the time until the next run")
+	flags.Lookup("every").DefValue = "" // the health check does not assume it
+	flags.Var(&f.logInterval, "log-interval",
+		"time between uploads while keys change, up to 30s; a disaster loses that much")
+	flags.BoolVar(&f.newTimeline, "new-timeline", false,
+		"with --once: upload all data as the latest state, even if the backup holds another history")
 	return cmd
 }
 
@@ -90,11 +102,16 @@ func (f *runFlags) config(given func(flag string) bool) (cfg agent.Config, err e
 	switch {
 	case given("every") && !f.once:
 		return cfg, cli.Usagef("--every describes the schedule of runs with --once: add --once, or use --base-interval")
+	case f.newTimeline && !f.once:
+		return cfg, cli.Usagef("--new-timeline needs --once: in the settings of a service, a copy of the cluster would inherit it")
+	case time.Duration(f.logInterval) > agent.MaxLogInterval:
+		return cfg, cli.Usagef("--log-interval is at most %v: for rarer uploads, schedule runs with --once --every", agent.MaxLogInterval)
 	case f.weekly < 0:
 		return cfg, cli.Usagef("--keep-weekly %d: the number must not be negative", f.weekly)
 	}
 	cfg.Retention.Keep, cfg.Retention.Weekly = time.Duration(f.keep.period), f.weekly
 	cfg.Rate, cfg.BaseInterval = int64(f.rate), time.Duration(f.baseInterval)
+	cfg.Log.Interval, cfg.NewTimeline = time.Duration(f.logInterval), f.newTimeline
 	cfg.Inherit.Keep, cfg.Inherit.Weekly = !given("keep"), !given("keep-weekly")
 	if cfg.Inherit.Every = !given("every"); f.once {
 		cfg.Every = time.Duration(f.every)
@@ -126,10 +143,14 @@ func runAgent(ctx context.Context, a *cli.App, where *TargetFlags, cfg agent.Con
 	switch {
 	case errors.Is(err, agent.ErrStopped) && cfg.Every == 0:
 		cfg.Logger.Info(err.Error())
-	case errors.Is(err, agent.ErrBusy):
+	case errors.Is(err, agent.ErrBusy), errors.Is(err, agent.ErrPaused),
+		errors.Is(err, history.ErrForked):
 		return &client.Error{Verb: "run the backup", Kind: client.ErrConflict, Detail: err.Error()}
 	case err != nil:
 		return err
+	}
+	if cfg.Every != 0 && !result.Scheduled {
+		cfg.Logger.Info("flotilla health fails in five minutes, unless a continuous agent starts; for scheduled runs, pass --every")
 	}
 	return printRunResult(a, result)
 }

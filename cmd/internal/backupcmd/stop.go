@@ -41,7 +41,7 @@ func stopCommand(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	where.Register(cmd)
+	where.registerLocation(cmd)
 	return cmd
 }
 
