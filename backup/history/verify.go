@@ -135,7 +135,7 @@ func (v *verifier) findForeign(ctx context.Context) error {
 		}
 		_, isObject := format.ParseName(e.Name)
 		_, isMark := format.ParseMark(e.Name)
-		if isObject || isMark || e.Name == format.ConfigName {
+		if isObject || isMark || format.IsNote(e.Name) || e.Name == format.ConfigName {
 			continue
 		}
 		if v.report.ForeignCount++; v.report.ForeignCount <= maxReported {
