@@ -10,6 +10,7 @@ import (
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/backup/history"
 	"github.com/flotilla-kv/flotilla/backup/record"
+	"github.com/flotilla-kv/flotilla/backup/target"
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/internal/bulk"
@@ -121,6 +122,9 @@ type agent struct {
 // When ctx ends, Run first extends the log to the present and releases the record, unless that
 // stalls for 10 seconds. It then returns nil if the log is complete.
 func Run(ctx context.Context, c *client.Client, cfg Config) (Result, error) {
+	ctx = target.OnRetry(ctx, func(err error) {
+		cfg.Logger.Warn("a request to the target failed; retrying", "error", err)
+	})
 	return newAgent(clienthook.Raw(c), record.New(c), cfg).run(ctx)
 }
 

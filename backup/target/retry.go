@@ -1,14 +1,22 @@
 package target
 
-import "context"
+import (
+	"context"
+	"time"
+
+	"golang.org/x/time/rate"
+)
+
+const reportEvery = 15 * time.Second
 
 type retryKey struct{}
 
-// OnRetry returns a context under which a target calls report with each failure that it is about
-// to retry. A call can retry for minutes, and should not do so silently. report replaces any
-// function that ctx has, and must be safe for concurrent use.
+// OnRetry returns a context under which a target calls report with a failure that it is about to
+// retry, at most every 15 seconds. A call can retry for minutes, and should not do so silently.
+// report replaces any function that ctx has.
 func OnRetry(ctx context.Context, report func(error)) context.Context {
-	return context.WithValue(ctx, retryKey{}, report)
+	limit := &rate.Sometimes{Interval: reportEvery}
+	return context.WithValue(ctx, retryKey{}, func(err error) { limit.Do(func() { report(err) }) })
 }
 
 // ReportRetry calls the function that OnRetry has added to ctx, if there is one.

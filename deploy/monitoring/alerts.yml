@@ -72,8 +72,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The backup to {{ $labels.target }} has no complete base backup."
-          runbook: "Check the agent's log, and `flotilla backup ls`. The first upload of a large cluster may take this long."
+          summary: "The backup to {{ $labels.target }} cannot restore the present."
+          runbook: "Run `flotilla status`, which names the cause. The first upload of a large cluster may take this long."
           runbook_url: https://github.com/flotilla-kv/flotilla/blob/main/docs/operate/monitoring.md#runbook
       - alert: FlotillaRestoreUnfinished
         expr: max by (job) (flotilla_restores_unfinished) > 0

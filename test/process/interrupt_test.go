@@ -26,6 +26,7 @@ import (
 func TestInterruptedCommands(t *testing.T) {
 	long(t)
 	for name, row := range map[string]interruptRow{
+		"base-backup": interruptBaseBackup,
 		"bulk-import": interruptBulkImport,
 		"etcd-import": interruptEtcdImport,
 		"migrate":     interruptMigration,

@@ -31,11 +31,14 @@ const (
 func (b *Bucket) retry(ctx context.Context, try func(context.Context, *minio.Core) error) error {
 	began := time.Now() //lint:allow clock real network requests
 	timeout, backoff := firstTimeout, firstBackoff
+	var last error
 	for attempt := 1; ; attempt++ {
 		err := try(context.WithValue(ctx, timeoutKey{}, timeout), b.core.Load())
 		switch {
 		case err == nil || errors.Is(err, target.ErrNotFound) || errors.Is(err, target.ErrTooLarge):
 			return err
+		case ctx.Err() != nil && last != nil:
+			return interrupted(ctx, last)
 		case ctx.Err() != nil:
 			return b.explain(context.Cause(ctx))
 		case attempt <= maxCorrections && b.correct(err):
@@ -53,15 +56,20 @@ func (b *Bucket) retry(ctx context.Context, try func(context.Context, *minio.Cor
 		case elapsed >= connectFor && !b.transport.reached.Load():
 			return fmt.Errorf("%w; gave up after %v: check the endpoint and the credentials, and that the store is running", err, elapsed)
 		}
+		last = err
 		target.ReportRetry(ctx, err)
 		pause := backoff/2 + rand.N(backoff/2) //lint:allow random spreads out throttled requests
 		backoff = min(2*backoff, maxBackoff)
 		select {
 		case <-time.After(pause): //lint:allow clock real network requests
 		case <-ctx.Done():
-			return fmt.Errorf("%w; the last attempt failed: %v", context.Cause(ctx), err)
+			return interrupted(ctx, last)
 		}
 	}
+}
+
+func interrupted(ctx context.Context, last error) error {
+	return fmt.Errorf("%v; stopped retrying: %w", last, context.Cause(ctx))
 }
 
 // maxCorrections limits the immediate retries with other credentials or another region.

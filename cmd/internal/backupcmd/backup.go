@@ -15,6 +15,7 @@ import (
 	"github.com/flotilla-kv/flotilla/backup/target/s3"
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
 
@@ -39,6 +40,13 @@ credentials file (AWS_PROFILE).`,
 	return cmd
 }
 
+// WarnOnRetry returns a context under which commands say why they are waiting for an object store.
+func WarnOnRetry(ctx context.Context, a *cli.App) context.Context {
+	return target.OnRetry(ctx, func(err error) {
+		a.Logf("warning: %s; retrying", humanize.Printable(err.Error()))
+	})
+}
+
 // TargetFlags holds the flags that locate a backup and its key.
 type TargetFlags struct {
 	location, keyFile string
@@ -61,8 +69,10 @@ func (t *TargetFlags) registerLocation(cmd *cobra.Command) {
 	t.flags.StringVar(&t.keyFile, "backup-key", "",
 		"file with the key of an encrypted backup (default $FLOTILLA_BACKUP_KEY)")
 	t.flags.StringVar(&t.s3.Endpoint, "s3-endpoint", "",
-		"URL of an S3-compatible store (default $AWS_ENDPOINT_URL, or Amazon S3)")
+		"URL of an S3-compatible store (default $AWS_ENDPOINT_URL, the AWS profile's, or Amazon S3)")
 	t.flags.StringVar(&t.s3.Region, "s3-region", "", "the bucket's region (default $AWS_REGION)")
+	t.flags.StringVar(&t.s3.Addressing, "s3-addressing", "",
+		"where URLs name the bucket: path, virtual (in the host name) or auto (the default)")
 	t.flags.BoolVar(&t.s3.InstanceRole, "s3-instance-role", false,
 		"get S3 credentials from the role of this machine or container")
 }
@@ -102,6 +112,9 @@ func (t *TargetFlags) Args(location string) []string {
 	}
 	if t.s3.Region != "" {
 		args = append(args, "--s3-region", t.s3.Region)
+	}
+	if t.s3.Addressing != "" {
+		args = append(args, "--s3-addressing", t.s3.Addressing)
 	}
 	if t.s3.InstanceRole {
 		args = append(args, "--s3-instance-role")

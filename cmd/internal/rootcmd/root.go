@@ -28,7 +28,7 @@ func Run(ctx context.Context, args []string, in io.Reader, out, errOut io.Writer
 	a := &cli.App{Stdin: in, Stdout: out, Stderr: errOut}
 	root := Command(a)
 	complete.Install(root, a, args)
-	return a.Execute(ctx, root, args)
+	return a.Execute(backupcmd.WarnOnRetry(ctx, a), root, args)
 }
 
 const rootHelp = `flotilla is the command-line client for a Flotilla cluster.

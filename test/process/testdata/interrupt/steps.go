@@ -27,8 +27,7 @@ func init() {
 	target.AfterChange = func(verb, name string) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		kind, _, _ := strings.Cut(name, "/")
-		s.done(verb + "-" + kind)
+		s.done(verb + "-" + path.Base(path.Dir(name)))
 	}
 }
 
