@@ -40,10 +40,11 @@ func predecessor(bases []Base, base format.Name) (Base, bool) {
 }
 
 // compare checks that each part of a base backup holds the state that the previous base backup and
-// the log give at that part's timestamp. It decodes every object involved.
+// the log give at that part's timestamp. It decodes every object involved once. If the caller has
+// decoded all parts already, it skips those that both list and that the log does not change.
 func compare(
 	ctx context.Context, b *format.Backup, t *Timeline, previous, base format.Object,
-	tempDir string, read func(bytes int64),
+	tempDir string, decoded bool, read func(bytes int64),
 ) (err error) {
 	old, err := b.ReadManifest(ctx, previous)
 	if err != nil {
@@ -53,23 +54,21 @@ func compare(
 	if err != nil {
 		return err
 	}
-	links, err := t.chain(previous.From, base.To)
+	sources, err := wholeLogSources(ctx, b, t, previous.From, base.To, newSpanSet())
 	if err != nil {
 		return err
 	}
-	sources, err := logSources(ctx, b, links, newSpanSet())
-	if err != nil {
-		return err
-	}
-	sorter, err := sortLog(ctx, b, sources, tempDir, func(r rows.Row) bool {
-		if r.Timestamp <= base.From {
-			return true
-		}
-		i := sort.Search(len(parts), func(i int) bool {
+	changed := map[*format.Part]bool{}
+	sorter, err := sortLog(ctx, b, sources, tempDir, func(r *rows.Row) bool {
+		part := &parts[sort.Search(len(parts), func(i int) bool { // the parts tile all keys
 			return bytes.Compare(parts[i].Span.End, r.Key) > 0
-		})
-		return r.Timestamp <= parts[i].Timestamp // the parts tile all keys, so one is found
-	}, read)
+		})]
+		if r.Timestamp > part.Timestamp {
+			return false
+		}
+		changed[part] = true
+		return true
+	}, strictly(read))
 	if err != nil {
 		return err
 	}
@@ -77,18 +76,46 @@ func compare(
 	if err != nil {
 		return err
 	}
-	want := state(iterateParts(ctx, b, old, format.AllKeys(), prefetchBytes/2, read), log)
-	got := iterateParts(ctx, b, parts, format.AllKeys(), prefetchBytes/2, read)
+	shared := sharedSpans(old, parts)
+	earlier := slices.DeleteFunc(partSources(old, newSpanSet()), func(s source) bool {
+		return shared.overlaps(s.span)
+	})
+	later := slices.DeleteFunc(partSources(parts, newSpanSet()), func(s source) bool {
+		return decoded && !changed[s.part] && shared.overlaps(s.span)
+	})
+	want := rows.Newest(rows.Merge(iterateParts(ctx, b, earlier, prefetchBytes/2, read), log))
+	got := iterateParts(ctx, b, later, prefetchBytes/2, read)
 	mismatch := &MismatchError{Base: base.Name, Previous: previous.Name}
-	err = errors.Join(diff(want, got, mismatch), want.Close(), got.Close())
+	err = errors.Join(diff(want, got, shared, mismatch), want.Close(), got.Close())
 	if err == nil && mismatch.Keys > 0 {
 		return mismatch
 	}
 	return err
 }
 
-// diff counts the keys in which two states differ.
-func diff(a, b rows.Iterator, result *MismatchError) error {
+// sharedSpans returns the spans for which two base backups list the same object.
+func sharedSpans(old, parts []format.Part) spanSet {
+	spans := map[format.Name]format.Span{}
+	for _, p := range old {
+		spans[p.Object.Name] = p.Span
+	}
+	var shared []format.Span
+	for _, p := range parts {
+		s := spans[p.Object.Name]
+		if p.Rows > 0 && bytes.Equal(s.Start, p.Span.Start) && bytes.Equal(s.End, p.Span.End) {
+			shared = append(shared, s)
+		}
+	}
+	if len(shared) == 0 {
+		return nil
+	}
+	return newSpanSet(shared...)
+}
+
+// diff counts the keys in which the state b differs from a, which has the newest version of each
+// key, including deletions. In the shared spans, a has only the log: the rows of b are also those
+// of the previous base backup, and are right unless the log has a version that is as new.
+func diff(a, b rows.Iterator, shared spanSet, result *MismatchError) error {
 	x, errA := a.Next()
 	y, errB := b.Next()
 	for {
@@ -107,8 +134,17 @@ func diff(a, b rows.Iterator, result *MismatchError) error {
 		default:
 			order = bytes.Compare(x.Key, y.Key)
 		}
-		if order != 0 || x.Timestamp != y.Timestamp || x.Expiry != y.Expiry ||
-			!bytes.Equal(x.Value, y.Value) {
+		var same bool
+		switch {
+		case order < 0:
+			same = x.Deleted
+		case order > 0 || x.Timestamp < y.Timestamp:
+			same = shared.contains(y.Key)
+		default:
+			same = !x.Deleted && x.Timestamp == y.Timestamp && x.Expiry == y.Expiry &&
+				bytes.Equal(x.Value, y.Value)
+		}
+		if !same {
 			if result.Keys++; result.Keys == 1 && order <= 0 {
 				result.First = bytes.Clone(x.Key)
 			} else if result.Keys == 1 {
@@ -140,10 +176,11 @@ func VerifyBase(ctx context.Context, b *format.Backup, base format.Object, opts 
 	if err != nil {
 		return err
 	}
+	read := progress(opts.Progress)
 	if previous, ok := predecessor(t.Bases, base.Name); ok {
-		err = compare(ctx, b, t, previous.Object, base, opts.TempDir, progress(opts.Progress))
+		err = compare(ctx, b, t, previous.Object, base, opts.TempDir, false, read)
 	} else {
-		err = decodeBase(ctx, b, t, base, progress(opts.Progress))
+		err = decodeBase(ctx, b, t, base, read)
 	}
 	if _, mismatch := errors.AsType[*MismatchError](err); mismatch {
 		// No checksum shows this, so without the mark a restore would not know.
@@ -166,11 +203,7 @@ func decodeBase(
 	if err != nil {
 		return err
 	}
-	links, err := t.chain(base.From, base.To)
-	if err != nil {
-		return err
-	}
-	logs, err := logSources(ctx, b, links, newSpanSet())
+	logs, err := wholeLogSources(ctx, b, t, base.From, base.To, newSpanSet())
 	if err != nil {
 		return err
 	}
@@ -183,8 +216,5 @@ func decodeBase(
 
 // decode returns an error unless the download succeeded and all its rows are valid.
 func (d *download) decode(b *format.Backup) error {
-	if d.err != nil {
-		return d.err
-	}
-	return d.each(b, d.blob, func(rows.Row) error { return nil })
+	return d.each(b, func(rows.Row) error { return nil })
 }

@@ -7,7 +7,10 @@
 // base's first timestamp to T. For each key it is the newest version at or below T, unless that is
 // a deletion. The parts of a base backup are read at different times, and the log covers the
 // difference. Versions carry their timestamps, so one that appears twice is harmless: log files may
-// overlap, as they do when one agent takes over from another. A hole is always refused.
+// overlap, as they do when one agent takes over from another.
+//
+// A damaged object is replaced by others that give the same state (plan.go). If there are none, the
+// moment is refused, unless the caller asks for a salvage and reports its losses (salvage.go).
 //
 // The log goes through an external sort and is merged with the parts. Nothing is replayed, and
 // memory depends only on the number of objects, at about 100 bytes each.

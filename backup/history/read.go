@@ -26,6 +26,7 @@ const (
 type source struct {
 	format.Object
 	part        *format.Part  // the object's entry in a manifest, if any
+	span        format.Span   // for a part of a base backup: the keys to take
 	after, upto hlc.Timestamp // for the log: the versions to take
 }
 
@@ -37,9 +38,12 @@ func (s source) open(b *format.Backup, blob format.Blob) (rows.Iterator, error) 
 	return b.Rows(blob)
 }
 
-// each calls f for every row of the source's object.
-func (s source) each(b *format.Backup, blob format.Blob, f func(rows.Row) error) error {
-	it, err := s.open(b, blob)
+// each calls f for every row of the object, unless the download has failed.
+func (d *download) each(b *format.Backup, f func(rows.Row) error) error {
+	if d.err != nil {
+		return d.err
+	}
+	it, err := d.open(b, d.blob)
 	if err != nil {
 		return err
 	}
@@ -167,54 +171,67 @@ func (set spanSet) covers(s format.Span) bool {
 	return s.IsEmpty() || found.Contains(s.Start) && bytes.Compare(s.End, found.End) <= 0
 }
 
+// within returns the set's keys that are in a span.
+func (set spanSet) within(s format.Span) (common spanSet) {
+	for _, own := range set {
+		if own.Overlaps(s) {
+			common = append(common, own.Intersect(s))
+		}
+	}
+	return common
+}
+
+// without returns the set's keys that are not in a span.
+func (set spanSet) without(s format.Span) spanSet {
+	return append(set.within(format.Span{End: s.Start}),
+		set.within(format.Span{Start: s.End, End: format.AllKeys().End})...)
+}
+
 // partSources returns the parts that may have rows in the set.
 func partSources(parts []format.Part, set spanSet) (list []source) {
 	for i, p := range parts {
 		if p.Rows > 0 && set.overlaps(p.Span) {
-			list = append(list, source{Object: p.Object, part: &parts[i]})
+			list = append(list, source{Object: p.Object, part: &parts[i], span: p.Span})
 		}
 	}
 	return list
 }
 
-// logSources returns the objects that hold the rows of some log files, oldest first.
-func logSources(
-	ctx context.Context, b *format.Backup, links []link, set spanSet,
-) (list []source, err error) {
-	for _, l := range links {
-		sources := []source{{Object: l.file}}
-		if l.file.Kind == format.KindLogManifest {
-			parts, err := b.ReadManifest(ctx, l.file)
-			if err != nil {
-				return nil, err
-			}
-			sources = partSources(parts, set)
-		}
-		for _, s := range sources {
-			s.after, s.upto = l.after, l.upto
-			list = append(list, s)
-		}
+// wholeLogSources returns the objects that hold the versions in (from, to], oldest first. It fails
+// if the names or the manifests show damage.
+func wholeLogSources(
+	ctx context.Context, b *format.Backup, t *Timeline, from, to hlc.Timestamp, set spanSet,
+) ([]source, error) {
+	list, lost, err := newPlanner(b, t).logSources(ctx, from, to, set)
+	if len(lost) > 0 {
+		return nil, lost[0].cause
 	}
-	return list, nil
+	return list, err
 }
 
-// sortLog sorts the versions in the log that keep accepts. The caller must close the sorter.
+// strictly counts the bytes of each object for sortLog, and tolerates no error.
+func strictly(read func(bytes int64)) func(int64, error) error {
+	return func(size int64, err error) error {
+		read(size)
+		return err
+	}
+}
+
+// sortLog sorts the versions in the log that keep accepts, and may change. It passes the outcome of
+// each object to done, and stops if that fails. The caller must close the sorter.
 func sortLog(
 	ctx context.Context, b *format.Backup, sources []source, tempDir string,
-	keep func(rows.Row) bool, read func(bytes int64),
+	keep func(*rows.Row) bool, done func(bytes int64, err error) error,
 ) (*rows.Sorter, error) {
 	sorter := rows.NewSorter(rows.SorterConfig{Dir: tempDir})
+	var row rows.Row // outside the loop, because it escapes
 	err := fetchAll(ctx, b, sources, func(d *download) error {
-		if d.err != nil {
-			return d.err
-		}
-		defer read(d.Size)
-		return d.each(b, d.blob, func(r rows.Row) error {
-			if r.Timestamp <= d.after || r.Timestamp > d.upto || !keep(r) {
+		return done(d.Size, d.each(b, func(r rows.Row) error {
+			if row = r; r.Timestamp <= d.after || r.Timestamp > d.upto || !keep(&row) {
 				return nil
 			}
-			return sorter.Add(r)
-		})
+			return sorter.Add(row)
+		}))
 	})
 	if err != nil {
 		return nil, errors.Join(err, sorter.Close())
@@ -231,11 +248,9 @@ type partsIterator struct {
 }
 
 func iterateParts(
-	ctx context.Context, b *format.Backup, parts []format.Part, span format.Span,
-	room int64, read func(int64),
+	ctx context.Context, b *format.Backup, sources []source, room int64, read func(int64),
 ) rows.Iterator {
-	sources := partSources(parts, newSpanSet(span))
-	return clip(&partsIterator{fetch: prefetch(ctx, b, sources, room), read: read}, span)
+	return &partsIterator{fetch: prefetch(ctx, b, sources, room), read: read}
 }
 
 func (it *partsIterator) Next() (rows.Row, error) {
@@ -262,7 +277,11 @@ func (it *partsIterator) nextPart() (rows.Iterator, error) {
 		return nil, d.err
 	}
 	it.read(d.Size)
-	return d.open(it.fetch.backup, d.blob)
+	all, err := d.open(it.fetch.backup, d.blob)
+	if err != nil {
+		return nil, err
+	}
+	return clip(all, d.span), nil
 }
 
 var errClosed = errors.New("the stream of rows is closed")

@@ -14,7 +14,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/rows"
 )
 
-// ErrIncomplete means that a base backup lacks some of the requested keys; see Snapshot.Missing.
+// ErrIncomplete means that a base backup lacks some of the requested keys; see State.Missing.
 var ErrIncomplete = errors.New("the backup is incomplete")
 
 // Options configures the reading of a snapshot. The zero value is valid.
@@ -23,8 +23,11 @@ type Options struct {
 	Spans []format.Span
 	// TempDir is where a large log is sorted. The default is os.TempDir.
 	TempDir string
-	// AllowMissing treats the spans of Snapshot.Missing as empty, instead of failing.
+	// AllowMissing treats the spans of State.Missing as empty, instead of failing.
 	AllowMissing bool
+	// Salvage builds the state from whatever is intact, instead of failing with a *LossError. The
+	// caller must report State.Losses.
+	Salvage bool
 	// Progress, if set, is called with the stored bytes that have been checked, and their total.
 	Progress func(done, total int64)
 }
@@ -32,9 +35,17 @@ type Options struct {
 // State is the data of a snapshot, checked and ready to be read. It must be closed.
 type State struct {
 	*Snapshot
+	// Damage lists the damaged objects that were met and avoided.
+	Damage []error
+	// Losses is empty if the state is exact, which it always is without Options.Salvage.
+	Losses []Loss
+
 	spans   spanSet
+	tempDir string
+	plan    *plan
 	log     *rows.Sorter
-	extents []extent // ordered by start
+	later   *rows.Sorter // see ReadLater
+	extents []extent     // ordered by start
 }
 
 // extent is the size of a part, or of a stretch of the sorted log.
@@ -47,42 +58,111 @@ type extent struct {
 // logExtentBytes is the resolution of size estimates and split keys for data in the log.
 const logExtentBytes = 1 << 20
 
+// Find is like Locate, but fails with a *LossError if the names and manifests show that some keys
+// cannot be restored. Latest never falls back to an earlier moment because of damage.
+func Find(ctx context.Context, b *format.Backup, at hlc.Timestamp) (*Snapshot, error) {
+	s, err := Locate(ctx, b, at)
+	if err != nil {
+		return nil, err
+	}
+	p := s.planner()
+	plan, err := p.plan(ctx, s.At, newSpanSet())
+	if err == nil {
+		err = p.refuse(plan.losses)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return s, nil
+}
+
+func (s *Snapshot) planner() *planner {
+	p := newPlanner(s.backup, s.listing)
+	p.partial = true
+	return p
+}
+
 // Open downloads and checks every object that the spans need, so that a restore can refuse a
-// damaged backup before it writes. It also sorts the log, once for all spans. Parts are not kept:
-// State.Rows downloads and checks them again.
-func (s *Snapshot) Open(ctx context.Context, opts Options) (*State, error) {
-	set := newSpanSet(opts.Spans...)
-	for _, span := range s.Missing() {
-		if set.overlaps(span) && !opts.AllowMissing {
-			return nil, fmt.Errorf("%w: it was exported from a damaged store, in which the keys from %s to %s were unreadable",
-				ErrIncomplete, humanize.Key(span.Start), humanize.Key(span.End))
+// damaged backup before it writes. It replaces a damaged object with others that give the same
+// state, and fails with a *LossError if there are none. It also sorts the log, once for all spans.
+// Parts are not kept: State.Rows downloads and checks them again.
+func (s *Snapshot) Open(ctx context.Context, opts Options) (_ *State, err error) {
+	st := &State{Snapshot: s, spans: newSpanSet(opts.Spans...), tempDir: opts.TempDir}
+	p, checked := s.planner(), map[format.Name]bool{}
+	for p.salvage = opts.Salvage; st.log == nil; { // each repetition avoids more objects
+		if st.plan, err = p.plan(ctx, s.At, st.spans); err != nil {
+			return nil, err
+		}
+		if err := p.refuse(st.plan.losses); err != nil {
+			return nil, err
+		}
+		for _, span := range st.Missing() {
+			if st.spans.overlaps(span) && !opts.AllowMissing {
+				return nil, fmt.Errorf("%w: it was exported from a damaged store, in which the keys from %s to %s were unreadable",
+					ErrIncomplete, humanize.Key(span.Start), humanize.Key(span.End))
+			}
+		}
+		if err := st.readPlan(ctx, p, checked, opts.Progress); err != nil {
+			return nil, err
 		}
 	}
-	parts := partSources(s.Parts, set)
-	logs, err := logSources(ctx, s.backup, s.links, set)
-	if err != nil {
-		return nil, err
-	}
-	st, read := &State{Snapshot: s, spans: set}, progress(opts.Progress, parts, logs)
-	// A part that matches the hash in its manifest is the one that was written, so decoding it
-	// would find nothing more.
-	err = fetchAll(ctx, s.backup, parts, func(d *download) error {
-		p, maxValue := d.part, cmp.Or(d.part.MaxValue, d.part.Bytes)
-		st.extents = append(st.extents, extent{p.Span, p.Rows, p.Bytes, maxValue})
-		read(d.Size)
-		return d.err
-	})
-	if err != nil {
-		return nil, err
-	}
-	keep := func(r rows.Row) bool { return set.contains(r.Key) }
-	if st.log, err = sortLog(ctx, s.backup, logs, opts.TempDir, keep, read); err != nil {
-		return nil, err
+	st.Damage, st.Losses = p.damage, st.plan.losses
+	for _, c := range st.plan.parts(st.spans) {
+		maxValue := cmp.Or(c.part.MaxValue, c.part.Bytes)
+		st.extents = append(st.extents, extent{c.span, c.part.Rows, c.part.Bytes, maxValue})
 	}
 	if err := st.measureLog(ctx); err != nil {
 		return nil, errors.Join(err, st.Close())
 	}
 	return st, nil
+}
+
+// readPlan checks the plan's objects, and notes the damaged ones in p. If there are none, it sets
+// st.log.
+func (st *State) readPlan(
+	ctx context.Context, p *planner, checked map[format.Name]bool, report func(done, total int64),
+) error {
+	known, parts := len(p.damage), st.plan.parts(st.spans)
+	parts = slices.DeleteFunc(parts, func(s source) bool { return checked[s.Name] })
+	read := progress(report, parts, st.plan.logs)
+	done := func(size int64, err error) error {
+		read(size)
+		return p.note(err)
+	}
+	// A part that matches the hash in its manifest is the one that was written, so decoding it
+	// would find nothing more.
+	err := fetchAll(ctx, st.backup, parts, func(d *download) error {
+		checked[d.Name] = true
+		return done(d.Size, d.err)
+	})
+	if err != nil || len(p.damage) > known {
+		return err
+	}
+	var newest hlc.Timestamp
+	for _, c := range st.plan.pieces {
+		newest = max(newest, c.part.Timestamp)
+	}
+	// A version that is older than its part must be dropped: a hole may hide its deletion.
+	log, err := sortLog(ctx, st.backup, st.plan.logs, st.tempDir, func(r *rows.Row) bool {
+		return st.spans.contains(r.Key) &&
+			(r.Timestamp > newest || r.Timestamp > st.plan.partAt(r.Key).Timestamp)
+	}, done)
+	if err == nil && len(p.damage) > known {
+		return log.Close()
+	}
+	st.log = log
+	return err
+}
+
+// Missing returns the spans that the base backup lacks, because it was exported from a damaged
+// store. Backups of a running cluster have none. A salvage counts them as losses instead.
+func (st *State) Missing() (spans []format.Span) {
+	for _, c := range st.plan.pieces {
+		if c.part.Missing {
+			spans = append(spans, c.span)
+		}
+	}
+	return spans
 }
 
 // measureLog adds the extents of the log's newest values. It also completes the sort, after which
@@ -132,8 +212,9 @@ func (st *State) Rows(ctx context.Context, span format.Span) rows.Iterator {
 	if err != nil {
 		return failed{err}
 	}
-	base := iterateParts(ctx, st.backup, st.Parts, span, prefetchBytes, func(int64) {})
-	return state(base, clip(log, span))
+	parts := st.plan.parts(newSpanSet(span))
+	base := iterateParts(ctx, st.backup, parts, prefetchBytes, func(int64) {})
+	return state(clip(base, span), clip(log, span))
 }
 
 // Size returns upper bounds for the number of rows in a span, and for the bytes of their keys and
@@ -176,7 +257,12 @@ func (st *State) SplitKeys(span format.Span, pieceBytes int64) (keys [][]byte) {
 }
 
 // Close releases the sorted log.
-func (st *State) Close() error { return st.log.Close() }
+func (st *State) Close() error {
+	if st.later != nil {
+		return errors.Join(st.log.Close(), st.later.Close())
+	}
+	return st.log.Close()
+}
 
 // Changes returns all versions in (after, At] of the keys in opts.Spans, including deletions, in
 // the order of rows.Compare. It has read and checked the log when it returns. If the snapshot's
@@ -188,22 +274,24 @@ func (s *Snapshot) Changes(
 	if err != nil {
 		return nil, err
 	}
-	links, err := t.chain(after, s.At)
+	sorter, err := s.sortChanges(ctx, t, after, s.At, opts)
 	if hole, ok := errors.AsType[*HoleError](err); ok && hole.From < s.Base.From {
 		return nil, fmt.Errorf("%w: its log does not reach back to %s", ErrNotCovered, timeOf(after))
 	}
 	if err != nil {
 		return nil, err
 	}
-	set := newSpanSet(opts.Spans...)
-	logs, err := logSources(ctx, s.backup, links, set)
-	if err != nil {
-		return nil, err
-	}
-	keep := func(r rows.Row) bool { return set.contains(r.Key) }
-	sorter, err := sortLog(ctx, s.backup, logs, opts.TempDir, keep, progress(opts.Progress, logs))
-	if err != nil {
-		return nil, err
-	}
 	return sorter.Sort(ctx)
+}
+
+func (s *Snapshot) sortChanges(
+	ctx context.Context, t *Timeline, after, upto hlc.Timestamp, opts Options,
+) (*rows.Sorter, error) {
+	set := newSpanSet(opts.Spans...)
+	logs, err := wholeLogSources(ctx, s.backup, t, after, upto, set)
+	if err != nil {
+		return nil, err
+	}
+	keep := func(r *rows.Row) bool { return set.contains(r.Key) }
+	return sortLog(ctx, s.backup, logs, opts.TempDir, keep, strictly(progress(opts.Progress, logs)))
 }

@@ -28,6 +28,7 @@ type VerifyOptions struct {
 
 // Report is the result of Verify.
 type Report struct {
+	// Catalog omits what the damage has made unrestorable.
 	Catalog *Catalog
 	// Objects and Bytes count the objects that were checked.
 	Objects, Bytes int64
@@ -65,8 +66,12 @@ func Verify(ctx context.Context, b *format.Backup, opts VerifyOptions) (*Report,
 	if err := v.findForeign(ctx); err != nil {
 		return nil, err
 	}
-	for _, t := range c.Timelines {
+	for i, t := range c.Timelines {
+		v.planner = newPlanner(b, t)
 		if err := v.checkTimeline(ctx, t); err != nil {
+			return nil, err
+		}
+		if c.Timelines[i], err = v.planner.intact(ctx); err != nil {
 			return nil, err
 		}
 	}
@@ -83,11 +88,12 @@ func Verify(ctx context.Context, b *format.Backup, opts VerifyOptions) (*Report,
 }
 
 type verifier struct {
-	backup *format.Backup
-	opts   VerifyOptions
-	report *Report
-	named  map[string]bool // the objects with a problem
-	bytes  int64           // read so far, some of them more than once
+	backup  *format.Backup
+	opts    VerifyOptions
+	report  *Report
+	planner *planner        // of the current timeline
+	named   map[string]bool // the objects with a problem
+	bytes   int64           // read so far, some of them more than once
 }
 
 // note records an error that is a problem of the backup, and returns any other.
@@ -95,6 +101,7 @@ func (v *verifier) note(err error) error {
 	var p Problem
 	if e, ok := errors.AsType[*format.DamageError](err); ok {
 		p = Problem{e.Name, e}
+		_ = v.planner.note(e) // fails only for a mark, which no restore reads
 	} else if e, ok := errors.AsType[*HoleError](err); ok {
 		p = Problem{e.Name(), e}
 	} else if e, ok := errors.AsType[*MismatchError](err); ok {
@@ -235,7 +242,7 @@ func (v *verifier) compareBases(ctx context.Context, t *Timeline) error {
 		if !ok || base.Expired != 0 || base.Missing {
 			continue
 		}
-		err := compare(ctx, v.backup, t, previous.Object, base.Object, v.opts.TempDir, v.read)
+		err := compare(ctx, v.backup, t, previous.Object, base.Object, v.opts.TempDir, true, v.read)
 		if err == nil {
 			v.report.Compared++
 		}
