@@ -32,6 +32,7 @@ type accessPlan struct {
 
 	changes                       []*adminpb.AccessChange
 	users, roles, tokens, removed int64
+	next                          *metapb.AccessList // the outcome; set by check
 }
 
 // planAccess compares the cluster's access list with the backup's, and checks that the driver would
@@ -66,6 +67,7 @@ func (r *run) planAccess(ctx context.Context) error {
 		return fmt.Errorf("cannot restore the backup's users: %w; --skip-access restores everything else", err)
 	}
 	r.access = p
+	r.result.Changes = append(r.result.Changes, describeAccess(shown.GetList(), p.next)...)
 	r.result.Users, r.result.Roles = p.users, p.roles
 	r.result.Tokens, r.result.UsersRemoved = p.tokens, p.removed
 	return nil
@@ -173,14 +175,14 @@ func (p *accessPlan) giveRolesAndTokens(e *metapb.AccessEntry, own []*metapb.Acc
 }
 
 // check applies the changes to a copy of the cluster's list, as the driver will.
-func (p *accessPlan) check(redacted *metapb.AccessList) error {
+func (p *accessPlan) check(redacted *metapb.AccessList) (err error) {
 	l := proto.CloneOf(redacted)
 	for _, e := range l.GetEntries() {
 		for _, t := range e.GetTokens() {
 			t.Hash = make([]byte, len(access.Hash{}))
 		}
 	}
-	_, err := access.Change(l, p.caller, p.changes, p.now.UnixMilli())
+	p.next, err = access.Change(l, p.caller, p.changes, p.now.UnixMilli())
 	return err
 }
 

@@ -38,7 +38,7 @@ func (a *attachments) close() error { return errors.Join(a.byKey.Close(), a.bySe
 func (a *attachments) add(row rows.Row) error {
 	id, key, ok := kv.CutSessionKey(row.Key)
 	switch {
-	case !ok:
+	case !ok || row.Deleted:
 		return nil
 	case len(key) == 0:
 		return a.bySession.Add(row)

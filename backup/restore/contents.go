@@ -48,7 +48,8 @@ type contents struct {
 	rules     *metapb.RuleSet    // nil if none had been set
 	access    *metapb.AccessList // nil if access control was off
 	attached  *attachments
-	keyspaces []keyspace.Info // sorted by name
+	keyspaces []keyspace.Info            // sorted by name
+	configs   map[string]*keyspaceConfig // by the keyspace's head
 
 	keyBytes  int64    // of the native keys and their values; an upper bound in a full restore
 	splitKeys [][]byte // in the destination
@@ -60,7 +61,7 @@ func readContents(
 	ctx context.Context, b *format.Backup, o *Options, at hlc.Timestamp, result *Result,
 ) (*contents, error) {
 	o.report(Progress{Step: "listing the backup"})
-	snapshot, err := history.Find(ctx, b, cmp.Or(at, history.Latest))
+	snapshot, err := locate(ctx, b, o, cmp.Or(at, history.Latest))
 	if err != nil {
 		return nil, err
 	}
@@ -69,16 +70,18 @@ func readContents(
 		spans = append(spans, prefixSpan(kv.SessionPrefix))
 	}
 	state, err := snapshot.Open(ctx, history.Options{
-		Spans: spans, TempDir: o.TempDir, AllowMissing: !o.Replace,
+		Spans: spans, TempDir: o.TempDir, AllowMissing: !o.Replace, Salvage: o.Salvage,
 		Progress: func(done, total int64) { o.report(Progress{"checking the backup", done, total}) },
 	})
 	switch {
 	case errors.Is(err, history.ErrIncomplete):
 		return nil, fmt.Errorf("%w, and --replace would delete them: restore with --as, or into an empty cluster", err)
 	case errors.Is(err, format.ErrDamaged):
-		return nil, fmt.Errorf("%w; get it back from a copy, or choose another moment with --at (flotilla backup verify lists all damage)", err)
+		return nil, explainDamage(err)
 	case err != nil:
 		return nil, err
+	case o.Replace && len(state.Losses) > 0:
+		return nil, errors.Join(fmt.Errorf("%w, and --replace would delete the keys that it lacks: salvage with --as or --out, or into an empty cluster", format.ErrDamaged), state.Close())
 	}
 	c := &contents{State: state, o: o, attached: newAttachments(o.TempDir)}
 	if result.At = c.At; c.Doubt != "" {
@@ -92,8 +95,15 @@ func readContents(
 			result.warnf("the backup lacks the keys from %s to %s", humanize.Key(span.Start), humanize.Key(span.End))
 		}
 	}
+	c.reportDamage(result)
 	o.report(Progress{Step: "reading the backup"})
-	if err := c.read(ctx, result); err != nil {
+	if err = c.read(ctx, result); err == nil && o.At != 0 {
+		err = c.checkDeletions(ctx, result)
+	}
+	if errors.Is(err, client.ErrNotFound) && c.lost(o.span()) {
+		err = fmt.Errorf("%w, and nothing of %v is intact at that moment: flotilla backup verify lists the damage, and the moments that do not depend on it", format.ErrDamaged, o.Scope)
+	}
+	if err != nil {
 		c.close()
 		return nil, err
 	}
@@ -111,13 +121,21 @@ func (c *contents) read(ctx context.Context, result *Result) error {
 	if c.o.Everything() {
 		span.Start = []byte{kv.SystemPrefix}
 	}
-	if err := each(c.Rows(ctx, span), c.addSystemRow); err != nil {
+	read := c.Rows
+	if c.o.Undelete {
+		if err := c.ReadLater(ctx); err != nil {
+			return fmt.Errorf("%w; --undelete needs the log after that moment, but --replace and --as do not", err)
+		}
+		read = c.Later // a key's last value may have been attached at any time
+	}
+	if err := each(read(ctx, span), c.addSystemRow); err != nil {
 		return err
 	}
 	if !c.o.Everything() {
 		return c.measurePrefix(ctx, result)
 	}
-	if slices.ContainsFunc(c.Missing(), prefixSpan(kv.SystemPrefix).Overlaps) {
+	system := prefixSpan(kv.SystemPrefix)
+	if slices.ContainsFunc(c.Missing(), system.Overlaps) || c.lost(system) {
 		result.warnf("the backup may lack the users and the placement rules: check them with flotilla access ls and flotilla placement rules get")
 	}
 	// The manifest is precise enough here, and saves decoding everything twice.
@@ -168,6 +186,12 @@ func (c *contents) measurePrefix(ctx context.Context, result *Result) error {
 	if err != nil || counted.Keys > 0 {
 		return err
 	}
+	if c.o.Undelete {
+		if result.Resumed { // the interrupted run has written them all
+			return nil
+		}
+		return refusef(client.ErrNotFound, "no key with the %v was deleted after %s and is still absent: flotilla backup history --prefix lists the deletions", c.o.Scope, FormatTime(c.At))
+	}
 	text := fmt.Sprintf("the backup has no keys with the %v as of %s", Scope{Prefix: c.o.Prefix}, FormatTime(c.At))
 	if counted.LeftOut > 0 {
 		text += ", except for some that were attached to sessions"
@@ -188,9 +212,15 @@ func (c *contents) readKeyspaces(ctx context.Context, result *Result) (err error
 	all := c.keyspaceRows(ctx, func(name []byte) {
 		result.warnf("the backup has only part of keyspace %q, which is skipped", name)
 	})
-	c.keyspaces, err = keyspace.List(all)
+	c.configs = map[string]*keyspaceConfig{}
+	c.keyspaces, err = keyspace.List(configReader{all, c.configs})
 	if err = errors.Join(err, all.Close()); err != nil {
 		return err
+	}
+	for _, k := range c.keyspaces {
+		if c.lost(Scope{Keyspace: k.Name}.span()) {
+			result.warnf("keyspace %s may be incomplete: check its authentication, users and settings before clients connect; a key whose lease is missing never expires", k.Name)
+		}
 	}
 	if c.o.Everything() {
 		for _, k := range c.keyspaces {
@@ -218,9 +248,8 @@ func (c *contents) readKeyspaces(ctx context.Context, result *Result) (err error
 // keyspaceRows returns the rows of the scope's keyspaces. It passes the name of a keyspace that
 // overlaps a missing span to skip, and omits its rows.
 func (c *contents) keyspaceRows(ctx context.Context, skip func(name []byte)) rows.Iterator {
-	return &wholeKeyspaces{
-		Iterator: c.Rows(ctx, c.o.keyspaceSpan()), missing: c.Missing(), skip: skip,
-	}
+	all := &salvagedHeads{Iterator: c.Rows(ctx, c.o.keyspaceSpan()), contents: c}
+	return &wholeKeyspaces{Iterator: all, missing: c.Missing(), skip: skip}
 }
 
 type wholeKeyspaces struct {
@@ -283,7 +312,11 @@ func (c *contents) totalBytes() int64 {
 func (c *contents) userKeys(
 	ctx context.Context, result *Result, forSessions bool,
 ) (rows.Iterator, error) {
-	keys, err := c.attached.mark(ctx, c.Rows(ctx, c.o.userSpan()),
+	read := c.Rows
+	if c.o.Undelete {
+		read = c.Deleted
+	}
+	keys, err := c.attached.mark(ctx, read(ctx, c.o.userSpan()),
 		func(session uint64, row rows.Row) error {
 			if result.LeftOut++; forSessions {
 				return c.attached.keep(session, row)

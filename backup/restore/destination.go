@@ -35,7 +35,7 @@ const (
 
 // checkEmpty returns an error if the destination has data that the restore may not overwrite.
 func (r *run) checkEmpty(ctx context.Context) error {
-	if r.o.Replace || r.result.Resumed {
+	if r.o.Replace || r.o.Undelete || r.result.Resumed {
 		return nil
 	}
 	to := r.o.Destination()

@@ -3,6 +3,9 @@
 //	restore.go       the order of the steps
 //	options.go       what to restore, and the result
 //	contents.go      checking and reading the backup
+//	salvage.go       damaged backups, and the report of what is missing
+//	deletions.go     moments inside a deletion, and what an undelete waits for
+//	changes.go       the plan: what changes besides keys
 //	destination.go   checks of the cluster: emptiness, room, value size, clock
 //	backups.go       the cluster's own backups, and the moment that undoes a restore
 //	recent.go        moments after the end of the cluster's own backup

@@ -68,7 +68,7 @@ func Snapshot(
 	}
 	defer c.close()
 	o.report(Progress{Step: writingStep})
-	source := c.Rows(ctx, o.keyspaceSpan())
+	source := c.keyspaceRows(ctx, func([]byte) {})
 	info, err := keyspace.WriteSnapshot(ctx, path, source, o.Revision)
 	result.Keyspaces = []KeyspaceResult{{
 		Name: info.Name, Keys: info.Keys, Leases: info.Leases, Written: info.Keys,

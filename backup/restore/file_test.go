@@ -140,7 +140,7 @@ func TestMissingSpansAreReportedAndNeverReplaced(t *testing.T) {
 	t.Parallel()
 	b, err := format.Init(t.Context(), target.NewMemory(), format.Config{Cluster: 7})
 	must(t, err)
-	all, middle := format.AllKeys(), append(kv.KeyspaceHead("orders"), 'k')
+	all, middle := format.AllKeys(), append(kv.KeyspaceHead("orders"), 'n')
 	readable := format.Span{Start: middle, End: userKey("m")}
 	parts, err := b.WriteParts(t.Context(), 1, readable, 100,
 		sorted(rows.Row{Key: append(slices.Clone(middle), 'x'), Timestamp: 50}, put("a", "1", 50)))
@@ -157,6 +157,12 @@ func TestMissingSpansAreReportedAndNeverReplaced(t *testing.T) {
 	if err != nil || got != "a=1" || !strings.Contains(warnings, `from "m" to ∞`) ||
 		!strings.Contains(warnings, `keyspace "orders"`) {
 		t.Errorf("%q, %v, with the warnings:\n%s", got, err, warnings)
+	}
+	// A salvage gives the keyspace a new head.
+	_, result, err = keysOf(t, b, Options{Salvage: true})
+	warnings = strings.Join(result.Warnings, "\n")
+	if err != nil || len(result.Missing) != 4 || !strings.Contains(warnings, "orders may be incomplete") {
+		t.Errorf("the salvage lacks %v (%v), with the warnings:\n%s", result.Missing, err, warnings)
 	}
 	for _, o := range []Options{{Replace: true}, {Scope: Scope{Keyspace: "orders"}}} {
 		if _, _, err := keysOf(t, b, o); !errors.Is(err, history.ErrIncomplete) {

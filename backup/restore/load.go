@@ -7,6 +7,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/backup/restore/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/bulk"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -32,14 +33,21 @@ func (r *run) loadKeys(ctx context.Context) error {
 	// with their sessions. A rollback of a prefix leaves them alone: if such a key still exists,
 	// it belongs to a process that is still running.
 	keep := !r.o.Replace || !r.o.Everything() && r.o.Destination().Prefix == r.o.Prefix
+	var keepAfter hlc.Timestamp
+	if r.o.Undelete { // the keys are absent at the backup's end, but may have been written since
+		keepAfter = r.contents.End()
+	}
 	counts, err := bulk.Load(ctx, r.cluster.raw, source, bulk.LoadOptions{
 		Start: span.Start, End: span.End, Replace: r.o.Replace, DryRun: r.o.DryRun,
-		Keep:     func(row rows.Row) bool { return keep && row.Deleted },
-		Timeout:  r.cluster.timeout,
+		Keep:      func(row rows.Row) bool { return keep && row.Deleted },
+		KeepAfter: keepAfter, Timeout: r.cluster.timeout,
 		Progress: func(c bulk.Counts) { r.progress(min(c.Bytes, r.contents.keyBytes)) },
 	})
 	r.result.Written, r.result.Unchanged = counts.Written, counts.Unchanged
 	r.result.Deleted, r.result.Newer = counts.Deleted, counts.Newer
+	if r.o.Undelete { // keeping newer values is its purpose
+		r.result.Unchanged, r.result.Newer = counts.Unchanged+counts.Newer, 0
+	}
 	r.loaded += r.contents.keyBytes
 	return errors.Join(err, source.Close())
 }
@@ -118,12 +126,9 @@ func (r *run) raiseOtherKeyspaces(ctx context.Context) (low []string, err error)
 	return low, nil
 }
 
-func (r *run) removeKeyspaces(ctx context.Context) error {
+// extraKeyspaces returns the keyspaces that a full restore removes.
+func (r *run) extraKeyspaces(ctx context.Context) (names []string, err error) {
 	existing, err := r.existingKeyspaces(ctx)
-	if err != nil {
-		return err
-	}
-	var names []string
 	for _, k := range existing {
 		// A keyspace that was being loaded cannot be restored, and is left as it is.
 		saved, found := find(r.contents.keyspaces, k.Name)
@@ -131,9 +136,13 @@ func (r *run) removeKeyspaces(ctx context.Context) error {
 			names = append(names, k.Name)
 		}
 	}
-	r.result.KeyspacesRemoved = names
-	if r.o.DryRun {
-		return nil
+	return names, err
+}
+
+func (r *run) removeKeyspaces(ctx context.Context) error {
+	names, err := r.extraKeyspaces(ctx)
+	if r.result.KeyspacesRemoved = names; err != nil || r.o.DryRun {
+		return err
 	}
 	for _, name := range names {
 		_, err := keyspace.Clear(ctx, r.cluster.client, keyspace.Options{

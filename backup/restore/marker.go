@@ -54,6 +54,9 @@ func newMarker(o *Options, source format.ClusterID) *marker {
 		Destination: prefix[:min(len(prefix), maxMarkedPrefix)],
 	}}
 	m.Name, m.Owner, m.Advice = fmt.Sprintf("%x", sha256.Sum256(prefix)), record.NewOwner(), advice
+	if o.Undelete { // not in the hash, which must stay that of earlier releases
+		m.state.Request += " undelete"
+	}
 	m.Full = o.Everything()
 	if o.AtText != "" { // the next run must spell it the same way
 		m.Advice += fmt.Sprintf(" (the command had --at %q)", o.AtText)

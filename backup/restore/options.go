@@ -121,6 +121,11 @@ type Options struct {
 
 	// Replace allows a destination with data, and deletes what the backup does not have.
 	Replace bool
+	// Undelete writes only the keys that were deleted after At and are still absent, each with its
+	// last value. It needs Prefix and At, and excludes As, Replace and Salvage.
+	Undelete bool
+	// Salvage restores what is intact in a damaged backup. The caller must report Result.Missing.
+	Salvage bool
 	// DryRun makes all checks and counts, but writes nothing.
 	DryRun bool
 	// SkipAccess and SkipRules keep the cluster's access list and placement rules.
@@ -138,8 +143,8 @@ type Options struct {
 	Timeout time.Duration
 	// Progress, if set, is called frequently, one call at a time. It must not block.
 	Progress func(Progress)
-	// Began, if set, is called before the first write. The result has the warnings of all
-	// checks, but no counts yet.
+	// Began, if set, is called before the first write. The result has the changes and the
+	// warnings, but no counts yet.
 	Began func(Result)
 }
 
@@ -185,6 +190,12 @@ type Result struct {
 	Users, Roles, Tokens, UsersRemoved   int64 // UsersRemoved includes roles
 	Rules                                int64
 
+	// Changes describes, one per line, what the restore changes besides keys.
+	Changes []string
+	// Missing is what a salvage could not restore. The result is incomplete unless it is empty.
+	Missing []Missing
+	// BeforeDeletion is set if At is inside a deletion. It is the last moment before that.
+	BeforeDeletion hlc.Timestamp
 	// Warnings describe what could not be restored.
 	Warnings []string
 }

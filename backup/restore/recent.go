@@ -32,7 +32,7 @@ func (r *run) resolveRecent(
 	}
 	var checked hlc.Timestamp // an end of the log after which there are writes
 	for began := time.Now(); time.Since(began) < maxLogWait; {
-		end, err := history.Find(ctx, b, history.Latest)
+		end, err := history.Locate(ctx, b, history.Latest)
 		if err != nil {
 			return 0, nil // the caller's own error describes the backup
 		}

@@ -101,6 +101,11 @@ func (r *run) read(ctx context.Context, b *format.Backup) error {
 		return err
 	}
 	at := cmp.Or(r.marker.At, r.o.At)
+	if r.o.Undelete {
+		if err := r.awaitDeletions(ctx, b, at); err != nil {
+			return err
+		}
+	}
 	c, err := readContents(ctx, b, r.o, at, &r.result)
 	if errors.Is(err, history.ErrNotCovered) && r.sameCluster && at != 0 {
 		same, failed := r.resolveRecent(ctx, b, at)
@@ -115,7 +120,10 @@ func (r *run) read(ctx context.Context, b *format.Backup) error {
 	if err != nil {
 		return err
 	}
-	if at == 0 && c.Checkpoint < recorded {
+	// A resumed salvage has a moment, but must report the same loss.
+	if r.o.At == 0 && c.Checkpoint < recorded && r.o.Salvage && !r.o.Replace {
+		r.result.addLoss(history.Loss{Span: r.o.span(), From: c.At, To: recorded})
+	} else if at == 0 && c.Checkpoint < recorded {
 		c.close()
 		return fmt.Errorf("%w: its log ends at %s, but the cluster has recorded that it reaches %s; get the missing log files back from a copy, or accept the earlier state with --at %d",
 			format.ErrDamaged, FormatTime(c.Checkpoint), FormatTime(recorded), uint64(c.At))
@@ -138,6 +146,15 @@ func (r *run) plan(ctx context.Context) error {
 	}
 	if err := r.planAccess(ctx); err != nil {
 		return err
+	}
+	if err := r.planKeyspaces(ctx); err != nil {
+		return err
+	}
+	if r.o.Everything() && r.o.Replace {
+		r.result.changef("end all sessions, which releases their locks")
+	}
+	if r.o.Everything() && (r.o.Replace || r.sameCluster) {
+		r.result.changef("discard the history, so that reads of the past and watches from earlier versions fail")
 	}
 	if err := r.checkRoom(ctx, rules); err != nil {
 		return err

@@ -41,6 +41,7 @@ func (r *run) planRules(ctx context.Context) (set *metapb.RuleSet, changed bool,
 	if proto.Equal(set, current) {
 		return current, false, nil
 	}
+	r.result.Changes = append(r.result.Changes, describeRules(current, set)...)
 	// Until a cluster has needed keyspaces, its nodes refuse rules for them, even in a dry run.
 	// Such a rule is checked as if it were for a prefix: only its placement can be at fault.
 	isForKeyspace := func(rule *metapb.Rule) bool { return rule.GetKeyspace() != "" }

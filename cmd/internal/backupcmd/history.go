@@ -1,7 +1,9 @@
 package backupcmd
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"strconv"
 	"strings"
@@ -29,7 +31,7 @@ type keyHistory struct {
 	app             *cli.App
 	keyspace, since string
 	limit           int
-	hex             bool
+	hex, prefix     bool
 
 	key, internalKey []byte
 	from             hlc.Timestamp
@@ -44,17 +46,22 @@ func historyCommand(a *cli.App) *cobra.Command {
 		Long: `Print the versions of a key that a backup holds, newest first, including deletions. To undo a
 change, restore the moment before it: pass its version minus one to flotilla restore --at.
 
+That is not enough for a deleted prefix, whose keys are deleted page by page. With --prefix, the
+command lists the deletions of keys that begin with KEY, each with the moment before its first
+page. Neighboring spans that were deleted in key order within an hour count as one deletion.
+
 The command needs no cluster. It reads the log from its end, which takes long for a key that has
 rarely changed; --since shortens it. The table abbreviates values, and -o json prints them whole.`,
 		Example: `  flotilla backup history user/7
   flotilla backup history user/7 --since 2h -o json
+  flotilla backup history --prefix user/
   flotilla backup history --keyspace k8s /registry/namespaces/shop`,
 		Args: cli.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := h.parse(cmd, args[0]); err != nil {
 				return err
 			}
-			b, err := flags.Open(cmd.Context())
+			b, err := flags.OpenForReading(cmd.Context(), a)
 			if err != nil {
 				return err
 			}
@@ -66,6 +73,7 @@ rarely changed; --since shortens it. The table abbreviates values, and -o json p
 	cmd.Flags().StringVar(&h.since, "since", "",
 		"ignore versions before this: a version, a time such as 09:30, or an age such as 2h")
 	cmd.Flags().IntVar(&h.limit, "limit", 20, "the most versions to print; 0 prints all")
+	cmd.Flags().BoolVar(&h.prefix, "prefix", false, "list the deletions of the keys that begin with KEY")
 	cli.HexFlag(cmd, &h.hex)
 	return cmd
 }
@@ -100,10 +108,17 @@ func (h *keyHistory) run(ctx context.Context, b *format.Backup) error {
 	if in := c.Intervals(); len(in) > 1 && h.from < in[len(in)-1].From {
 		h.app.Logf("warning: the backup has gaps, and does not know the changes in them (see flotilla backup ls)")
 	}
+	if h.prefix {
+		return h.listDeletions(ctx, b, c)
+	}
 	damage := firstDamage(c, h.from)
-	count := 0
+	count, deleted := 0, false
 	for row, err := range c.Versions(ctx, b, h.internalKey, h.from) {
-		if err == nil {
+		if errors.Is(err, format.ErrDamaged) {
+			damage = cmp.Or(damage, err)
+			continue
+		}
+		if deleted = deleted || row.Deleted; err == nil {
 			err = h.print(row, count == 0)
 		}
 		if err != nil {
@@ -113,6 +128,9 @@ func (h *keyHistory) run(ctx context.Context, b *format.Backup) error {
 			h.app.Logf("stopped after %s; --limit 0 prints all", humanize.Plural(count, "version"))
 			break
 		}
+	}
+	if deleted && h.keyspace == "" && !h.app.IsJSON() {
+		h.app.Logf("note: to undo the deletion of a whole prefix, take the moment from flotilla backup history --prefix")
 	}
 	switch {
 	case damage != nil && count == 0:

@@ -65,7 +65,7 @@ func (o *offlineBackup) check(err error) {
 	}
 }
 
-// expect runs a backup command, checks its exit code and that its output has all the texts, and
+// expect runs a command, checks its exit code and that its output has all the texts, and
 // returns its standard output. Flags in line override those that name the backup.
 func (o *offlineBackup) expect(code int, line string, texts ...string) string {
 	o.t.Helper()
@@ -73,9 +73,12 @@ func (o *offlineBackup) expect(code int, line string, texts ...string) string {
 	a := &cli.App{Stdout: &stdout, Stderr: &stderr}
 	root := &cobra.Command{SilenceUsage: true, SilenceErrors: true}
 	a.Bind(root)
-	root.AddCommand(Command(a))
+	root.AddCommand(Command(a), RestoreCommand(a))
 	words := strings.Fields(line)
 	args := append([]string{"backup", words[0], "--backup", o.dir, "--backup-key", o.key}, words[1:]...)
+	if words[0] == "restore" {
+		args = args[1:]
+	}
 	got := a.Execute(o.t.Context(), root, args)
 	output := stdout.String() + stderr.String()
 	if got != code || strings.Contains(output, "\x1b") {
@@ -130,7 +133,8 @@ func TestHistoryReportsAHoleInTheLog(t *testing.T) {
 	o.check(err)
 	o.check(os.Remove(filepath.Join(o.dir, o.log.String())))
 	o.expect(0, "history user/7", "Ada", "may be incomplete", "is missing")
-	o.expect(1, "history user/8", "cannot tell", "is missing")
+	o.expect(0, "history user/8", "09:31:10", "may be incomplete")
+	o.expect(1, "history user/9", "cannot tell", "is missing")
 }
 
 func TestVerifyNamesDamage(t *testing.T) {

@@ -28,9 +28,17 @@ it writes what differs, deletes what did not exist then, and prints the command 
 --out writes a file and needs no cluster: keys in the formats of kv export, or a keyspace as an
 etcd snapshot.
 
+--undelete brings back the keys with a prefix that were deleted after --at, each with its last
+value, and changes no other key. kv del and backup history --prefix print the moment to use.
+
+A damaged object is replaced by an earlier base backup and the log, if they give the same state.
+Otherwise the restore fails. --salvage then restores what is intact, lists what is missing, and
+exits with code 1.
+
 A full restore also brings back placement rules, users, tokens, and sessions with their keys. You
 stay an administrator. With --replace it ends all current sessions. A restore of a prefix leaves
-out the keys that were attached to sessions, such as locks.
+out the keys that were attached to sessions, such as locks. A keyspace returns with its own users,
+authentication and settings. Every such change is listed before the first write, and by --dry-run.
 
 The backup and the destination are checked before anything is written. The restore itself is not
 atomic: stop the applications that use the destination. flotilla health fails until it ends. After
@@ -68,6 +76,7 @@ func RestoreCommand(a *cli.App) *cobra.Command {
 		Long:  restoreHelp,
 		Example: `  flotilla restore                                  # everything, into a new cluster
   flotilla restore --prefix user/ --at 15m --replace --dry-run
+  flotilla restore --prefix user/ --at 15m --undelete
   flotilla restore --keyspace orders --at 09:10 --as orders-before
   flotilla restore --prefix user/ --at 2026-05-01T09:30:15Z --out users.jsonl`,
 		Args: cli.ExactArgs(0),
@@ -87,6 +96,8 @@ func RestoreCommand(a *cli.App) *cobra.Command {
 	f.StringVar(&o.As, "as", "", "restore the prefix or the keyspace under this name")
 	f.BoolVar(&r.hex, "hex", false, "--prefix and --as are in hex (for binary keys)")
 	f.BoolVar(&o.Replace, "replace", false, "overwrite the destination, and delete what did not exist then")
+	f.BoolVar(&o.Undelete, "undelete", false, "bring back only the keys with --prefix that were deleted after --at")
+	f.BoolVar(&o.Salvage, "salvage", false, "restore what is intact in a damaged backup, and list what is missing")
 	f.BoolVar(&o.DryRun, "dry-run", false, "check and count, but write nothing")
 	f.BoolVar(&r.abandon, "abandon", false, "give up the interrupted restore to this destination, and keep its data as it is")
 	f.Int64Var(&o.Revision, "revision", 0,
@@ -158,6 +169,10 @@ func (r *restorer) checkCombination(given func(name string) bool) error {
 	}{
 		{[]string{"replace", "dry-run", "abandon", "skip-access", "skip-rules", "skip-space-check"},
 			toFile, "is for a restore into a cluster: omit it, or omit --out"},
+		{[]string{"undelete"}, o.Undelete && (o.Prefix == "" || !given("at") || o.AtText == "latest"),
+			"needs --prefix, and --at with a moment before the deletion: flotilla backup history --prefix shows it"},
+		{[]string{"replace", "as", "out", "salvage"}, o.Undelete,
+			"cannot be combined with --undelete, which only adds keys in place: omit one of them"},
 		{[]string{"skip-backup-check"}, toFile || !o.Everything(),
 			"is for a full restore into a cluster: omit it"},
 		{[]string{"format", "checksum"}, !toFile, "is for a file: add --out FILE, or omit it"},
@@ -183,7 +198,7 @@ func (r *restorer) run(ctx context.Context) error {
 	if r.abandon {
 		return r.giveUp(ctx)
 	}
-	b, err := r.target.Open(ctx)
+	b, err := r.target.OpenForReading(ctx, r.app)
 	if err != nil {
 		return err
 	}
@@ -205,7 +220,10 @@ func (r *restorer) run(ctx context.Context) error {
 	if r.bar.clear(); err != nil {
 		return err
 	}
-	return r.print(&result, time.Since(began))
+	if err := r.print(&result, time.Since(began)); err != nil || len(result.Missing) == 0 {
+		return err
+	}
+	return fmt.Errorf("%w, so the salvaged data is incomplete and may hold parts of transactions: check it before applications use it", format.ErrDamaged)
 }
 
 func (r *restorer) toCluster(ctx context.Context, b *format.Backup) (restore.Result, error) {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -25,6 +26,9 @@ func (r *restorer) began(result restore.Result) {
 	r.bar.clear()
 	if result.Resumed {
 		r.log(fmt.Sprintf("note   resuming the interrupted restore as of %s", restore.FormatTime(result.At)))
+	}
+	for _, change := range result.Changes {
+		r.log("plan   " + change)
 	}
 	r.warn(&result)
 	switch {
@@ -92,6 +96,31 @@ type restoreJSON struct {
 	UsersRemoved     int64              `json:"users_removed"`
 	Rules            int64              `json:"rules"`
 	Warnings         []string           `json:"warnings"`
+
+	Changes        []string      `json:"changes"`
+	Missing        []missingJSON `json:"missing"`
+	BeforeDeletion string        `json:"before_deletion_version_string,omitempty"`
+}
+
+// missingJSON is a restore.Missing. Only native keys have bounds, and an absent bound is open.
+type missingJSON struct {
+	Kind     string      `json:"kind"`
+	StartHex string      `json:"start_hex,omitempty"`
+	EndHex   string      `json:"end_hex,omitempty"`
+	After    *momentJSON `json:"after,omitempty"`
+	Through  *momentJSON `json:"through"`
+	Text     string      `json:"text"`
+}
+
+func describeMissing(m restore.Missing) missingJSON {
+	j := missingJSON{
+		Kind: m.Kind, After: describeMoment(m.From), Through: describeMoment(m.To),
+		Text: m.String(),
+	}
+	if m.Kind == "keys" {
+		j.StartHex, j.EndHex = cli.KeyHex(m.Span.Start[1:]), cli.KeyHex(m.Span.End[1:])
+	}
+	return j
 }
 
 type restoredKeyspace struct {
@@ -116,6 +145,11 @@ func (r *restorer) toJSON(s *restore.Result, took time.Duration) restoreJSON {
 		Rules: s.Rules, Keyspaces: []restoredKeyspace{},
 		KeyspacesRemoved: append([]string{}, s.KeyspacesRemoved...),
 		Warnings:         append([]string{}, s.Warnings...),
+		Changes:          append([]string{}, s.Changes...), Missing: []missingJSON{},
+		BeforeDeletion: cli.DecimalString(s.BeforeDeletion),
+	}
+	for _, m := range s.Missing {
+		j.Missing = append(j.Missing, describeMissing(m))
 	}
 	for _, k := range s.Keyspaces {
 		j.Keyspaces = append(j.Keyspaces, restoredKeyspace(k))
@@ -129,20 +163,30 @@ func (r *restorer) print(s *restore.Result, took time.Duration) error {
 		return r.app.PrintJSON(r.toJSON(s, took))
 	}
 	what := fmt.Sprintf("%v as of %s", r.o.Scope, restore.FormatTime(s.At))
+	if r.o.Undelete {
+		what = fmt.Sprintf("the keys with %v that were deleted after %s", r.o.Scope, restore.FormatTime(s.At))
+	}
+	verdict := "OK"
+	if len(s.Missing) > 0 {
+		verdict, what = "INCOMPLETE", "what is intact of "+what
+	}
 	switch {
 	case r.o.DryRun:
-		lines := append([]string{"would restore " + what}, r.summary(s)...)
+		lines := slices.Concat([]string{"would restore " + what}, r.summary(s), s.Changes)
 		if _, err := fmt.Fprintln(r.app.Stdout, strings.Join(lines, "\n    ")); err != nil {
 			return err
 		}
 	case r.out == "":
-		r.log(strings.Join(append([]string{"OK  restored " + what}, r.summary(s)...), "\n    "))
+		r.log(strings.Join(append([]string{verdict + "  restored " + what}, r.summary(s)...), "\n    "))
 	case r.o.Keyspace != "":
 		k := s.Keyspaces[0]
-		r.log(fmt.Sprintf("OK  wrote %s: %s and %s at revision %d", what,
+		r.log(fmt.Sprintf("%s  wrote %s: %s and %s at revision %d", verdict, what,
 			humanize.Plural(k.Keys, "key"), humanize.Plural(k.Leases, "lease"), k.Revision))
 	default:
-		r.log(fmt.Sprintf("OK  wrote %s: %s", what, humanize.Plural(s.Written, "key")))
+		r.log(fmt.Sprintf("%s  wrote %s: %s", verdict, what, humanize.Plural(s.Written, "key")))
+	}
+	for _, m := range s.Missing {
+		r.log("missing  " + m.String())
 	}
 	if s.LeftOut > 0 {
 		r.log(fmt.Sprintf("note   left out: %s attached to sessions, such as locks", humanize.Plural(s.LeftOut, "key")))

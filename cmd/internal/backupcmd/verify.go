@@ -33,7 +33,7 @@ stopped earlier. --cluster detects that too, from the checkpoint that the cluste
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			ctx := cmd.Context()
-			b, err := flags.Open(ctx)
+			b, damage, err := flags.openDamaged(ctx)
 			if err != nil {
 				return err
 			}
@@ -53,6 +53,11 @@ stopped earlier. --cluster detects that too, from the checkpoint that the cluste
 			report, err := history.Verify(ctx, b, opts)
 			if err != nil {
 				return err
+			}
+			if damage != nil {
+				problem := history.Problem{Object: format.ConfigName, Err: damage}
+				report.Problems = append(report.Problems, problem)
+				report.ProblemCount++
 			}
 			return printVerification(a, b, report)
 		},
@@ -158,6 +163,13 @@ func (v *verificationJSON) text() string {
 		fmt.Fprintf(&out, "OK  checked %s (%s) and compared %s with the log; the last restorable moment is %s\n",
 			humanize.Plural(v.Objects, "object"), humanize.Bytes(v.Bytes),
 			humanize.Plural(v.Compared, "base backup"), last)
+	} else if v.ProblemCount > 0 {
+		for _, in := range v.Intervals {
+			fmt.Fprintf(&out, "note: the moments from %s to %s (--at %s) need no damaged object\n",
+				in.From.Time.Local().Format(time.DateTime),
+				in.To.Time.Local().Format(time.DateTime), in.To.VersionString)
+		}
+		fmt.Fprintln(&out, "note: for a moment that needs one, flotilla restore --salvage restores what is intact")
 	}
 	return out.String()
 }

@@ -19,7 +19,10 @@ func delCommand(a *cli.App) *cobra.Command {
 		Short: "Delete keys or a span of keys",
 		Long: `Delete the given keys, or all keys in a span. --start without --end selects every key from --start
 onward. On a terminal you must confirm this with --to-end; in a script the command deletes the
-keys and prints a note.`,
+keys and prints a note.
+
+A span is deleted page by page, not atomically. The command prints the moment before the first
+page, with which flotilla restore --undelete brings the keys back from a backup.`,
 		Example: `  flotilla kv del hello
   flotilla kv del user/1 user/2
   flotilla kv del --prefix user/
@@ -79,10 +82,10 @@ func deleteAll(ctx context.Context, a *cli.App, keys [][]byte) error {
 
 func deleteSpan(ctx context.Context, a *cli.App, start, end []byte) error {
 	return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
-		n, err := c.DeleteRange(ctx, start, end)
+		n, before, err := c.DeleteRangeSnapshot(ctx, start, end)
 		switch {
 		case err != nil && n > 0:
-			return fmt.Errorf("%w (%s deleted so far)", err, humanize.Plural(n, "key"))
+			return fmt.Errorf("%w (%s deleted so far); run the command again to finish, or see flotilla backup history --prefix to undo it", err, humanize.Plural(n, "key"))
 		case err != nil:
 			return err
 		case a.IsJSON():
@@ -91,6 +94,9 @@ func deleteSpan(ctx context.Context, a *cli.App, start, end []byte) error {
 			}{n})
 		}
 		a.Logf("OK  %s deleted", humanize.Plural(n, "key"))
+		if n > 0 {
+			a.Logf("    the moment before, for flotilla restore or kv export: --at %d", uint64(before))
+		}
 		return nil
 	})
 }

@@ -1,0 +1,223 @@
+package restore
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"go.etcd.io/etcd/api/v3/authpb"
+	"google.golang.org/protobuf/proto"
+
+	model "github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/etcd/keyspaceclient"
+	"github.com/flotilla-kv/flotilla/etcd/rbac"
+	"github.com/flotilla-kv/flotilla/internal/access"
+	"github.com/flotilla-kv/flotilla/internal/bulk"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// This file describes what a restore changes besides keys. It runs before the first write, so a dry
+// run, a restore and one that is interrupted all say the same.
+
+func (r *Result) changef(format string, args ...any) {
+	r.Changes = append(r.Changes, fmt.Sprintf(format, args...))
+}
+
+// diffNamed describes the difference between two lists of messages. It names the fields that
+// differ but not their values, which may be password hashes.
+func diffNamed[M proto.Message](current, next []M, name func(M) string) (lines []string) {
+	old := map[string]M{}
+	for _, m := range current {
+		old[name(m)] = m
+	}
+	for _, m := range next {
+		was, exists := old[name(m)]
+		if delete(old, name(m)); !exists {
+			lines = append(lines, "add "+name(m))
+			continue
+		}
+		var differing []string
+		a, b := was.ProtoReflect(), m.ProtoReflect()
+		for i, fields := 0, a.Descriptor().Fields(); i < fields.Len(); i++ {
+			if f := fields.Get(i); !a.Get(f).Equal(b.Get(f)) {
+				differing = append(differing, string(f.Name()))
+			}
+		}
+		if len(differing) > 0 {
+			lines = append(lines, fmt.Sprintf("change %s (%s)", name(m), strings.Join(differing, ", ")))
+		}
+	}
+	for _, gone := range slices.Sorted(maps.Keys(old)) {
+		lines = append(lines, "remove "+gone)
+	}
+	return lines
+}
+
+func describeRules(current, next *metapb.RuleSet) []string {
+	return diffNamed(current.GetRules(), next.GetRules(), func(r *metapb.Rule) string {
+		return fmt.Sprintf("placement rule %q", r.GetName())
+	})
+}
+
+// describeAccess compares tokens by their expiry, because the cluster hides their hashes.
+func describeAccess(current, next *metapb.AccessList) (lines []string) {
+	if current.GetVersion() == 0 {
+		lines = append(lines, "turn access control on")
+	}
+	current, next = proto.CloneOf(current), proto.CloneOf(next)
+	for _, e := range slices.Concat(current.GetEntries(), next.GetEntries()) {
+		for _, t := range e.GetTokens() {
+			t.Hash = nil
+		}
+	}
+	name := func(e *metapb.AccessEntry) string {
+		if role, is := strings.CutPrefix(e.GetName(), access.RolePrefix); is {
+			return fmt.Sprintf("role %q", role)
+		}
+		return fmt.Sprintf("user %q", e.GetName())
+	}
+	return append(lines, diffNamed(current.GetEntries(), next.GetEntries(), name)...)
+}
+
+// keyspaceConfig is what a keyspace has besides its keys and leases.
+type keyspaceConfig struct {
+	head model.Head
+	auth rbac.State
+}
+
+// configReader collects the configuration of each keyspace in a stream, by its head.
+type configReader struct {
+	rows.Iterator
+	configs map[string]*keyspaceConfig
+}
+
+// Next implements rows.Iterator. It leaves malformed rows for keyspace.List to report.
+func (c configReader) Next() (rows.Row, error) {
+	row, err := c.Iterator.Next()
+	if head, relative, ok := kv.CutKeyspaceKey(row.Key); ok && len(relative) == 0 {
+		h, _ := model.DecodeHead(row.Value)
+		c.configs[string(head)] = &keyspaceConfig{head: h}
+	} else if config := c.configs[string(head)]; ok && config != nil {
+		_ = model.DecodeAuthContent(&config.auth, relative, row.Value)
+	}
+	return row, err
+}
+
+// describeKeyspace describes the change from one configuration to another.
+func describeKeyspace(current, next *keyspaceConfig) (lines []string) {
+	switch {
+	case current.auth.Enabled && !next.auth.Enabled:
+		lines = append(lines, "turn authentication OFF")
+	case !current.auth.Enabled && next.auth.Enabled:
+		lines = append(lines, "turn authentication on")
+	}
+	lines = slices.Concat(lines,
+		diffNamed(current.auth.Users, next.auth.Users,
+			func(u *authpb.User) string { return fmt.Sprintf("user %q", u.GetName()) }),
+		diffNamed(current.auth.Roles, next.auth.Roles,
+			func(r *authpb.Role) string { return fmt.Sprintf("role %q", r.GetName()) }))
+	a, b := &current.head, &next.head
+	setting := func(name string, from, to int64, unit string) {
+		show := func(n int64) string {
+			if n == 0 {
+				return "the default"
+			}
+			return humanize.Plural(n, unit)
+		}
+		if from != to {
+			lines = append(lines, fmt.Sprintf("change the %s from %s to %s", name, show(from), show(to)))
+		}
+	}
+	setting("quota", a.Quota, b.Quota, "byte")
+	setting("retention", a.Keep, b.Keep, "second")
+	setting("retention", a.KeepRevisions, b.KeepRevisions, "revision")
+	setting("transaction limit", a.MaxTxnOps, b.MaxTxnOps, "operation")
+	setting("request limit", a.MaxRequestBytes, b.MaxRequestBytes, "byte")
+	if a.Full {
+		lines = append(lines, "clear the NOSPACE alarm")
+	}
+	return lines
+}
+
+// planKeyspaces describes the changes to the keyspaces that the restore loads or removes.
+func (r *run) planKeyspaces(ctx context.Context) error {
+	for _, k := range r.contents.keyspaces {
+		if k.Check() != nil {
+			continue
+		}
+		name := Scope{Keyspace: k.Name, As: r.o.As}.Destination().Keyspace
+		saved := r.contents.configs[string(kv.KeyspaceHead(k.Name))]
+		if err := r.planKeyspace(ctx, name, saved, k.Leases); err != nil {
+			return err
+		}
+	}
+	if !r.o.Everything() {
+		return nil
+	}
+	names, err := r.extraKeyspaces(ctx)
+	for _, name := range names {
+		r.result.changef("keyspace %s: remove it with all its keys", name)
+		if err := r.planKeyspace(ctx, name, &keyspaceConfig{}, 0); err != nil {
+			return err
+		}
+	}
+	return err
+}
+
+func (r *run) planKeyspace(
+	ctx context.Context, name string, next *keyspaceConfig, leases int64,
+) error {
+	current, currentLeases, err := r.cluster.readConfig(ctx, kv.KeyspaceHead(name))
+	if err != nil {
+		return fmt.Errorf("read the settings and users of keyspace %s: %w", name, err)
+	}
+	for _, line := range describeKeyspace(current, next) {
+		r.result.changef("keyspace %s: %s", name, line)
+	}
+	if currentLeases > 0 {
+		r.result.changef("keyspace %s: replace its %s with the backup's %d", name, humanize.Plural(currentLeases, "lease"), leases)
+	}
+	if current.head.Revision > 1 {
+		r.result.changef("keyspace %s: raise the revision and compact the history, which ends all watches", name)
+	}
+	if current.auth.Enabled && !next.auth.Enabled {
+		r.result.warnf("this restore turns authentication off in keyspace %s, so its clients need no password: afterwards, add its users again and run etcdctl auth enable", name)
+	}
+	return nil
+}
+
+// readConfig reads the configuration of a keyspace, and counts its leases. It does not create it.
+func (c *cluster) readConfig(
+	ctx context.Context, head []byte,
+) (config *keyspaceConfig, leases int64, err error) {
+	config = &keyspaceConfig{}
+	row, err := c.first(ctx, prefixSpan(head...))
+	if err != nil || !bytes.Equal(row.Key, head) {
+		return config, 0, err
+	}
+	if config.head, err = model.DecodeHead(row.Value); err != nil {
+		return nil, 0, err
+	}
+	auth, err := retry(ctx, c, func(ctx context.Context) (*rbac.State, error) {
+		return keyspaceclient.Auth(ctx, c.client, head)
+	})
+	if err != nil {
+		return nil, 0, err
+	}
+	config.auth = *auth
+	_, end := model.ContentSpan()
+	err = each(bulk.Export(ctx, c.raw, bulk.ExportOptions{
+		Start: model.LeaseRow(head, 0), End: slices.Concat(head, end), KeysOnly: true,
+		Timeout: c.timeout,
+	}), func(rows.Row) error {
+		leases++
+		return nil
+	})
+	return config, leases, err
+}

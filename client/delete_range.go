@@ -1,0 +1,25 @@
+package client
+
+import (
+	"context"
+
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// DeleteRangeSnapshot is [Client.DeleteRange], and also returns the version of its snapshot. Every
+// deleted key has its last value at that version, so a read with [AtVersion] or a restore can get
+// them all back. The version is 0 after an error.
+func (c *Client) DeleteRangeSnapshot(
+	ctx context.Context, start, end []byte,
+) (deleted int64, before Version, err error) {
+	const verb = "delete range"
+	lo, hi, err := internalSpan(verb, start, end)
+	if err != nil {
+		return 0, 0, err
+	}
+	r, cause := c.do(ctx, &kv.Request{Verb: kv.VerbDeleteRange, Key: lo, End: hi})
+	if err := failure(verb, start, &r, cause); err != nil {
+		return int64(r.Count), 0, err
+	}
+	return int64(r.Count), Version(r.Timestamp), nil
+}
