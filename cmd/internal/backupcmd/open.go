@@ -2,6 +2,7 @@ package backupcmd
 
 import (
 	"context"
+	"errors"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
@@ -18,6 +19,10 @@ func (t *TargetFlags) OpenForReading(ctx context.Context, a *cli.App) (*format.B
 }
 
 func (t *TargetFlags) openDamaged(ctx context.Context) (b *format.Backup, damage, err error) {
+	// Only Open selects a timeline, so that needs the repair which the error names.
+	if b, err = t.Open(ctx); !errors.Is(err, format.ErrDamaged) || t.flags.Changed("timeline") {
+		return b, nil, err
+	}
 	store, err := t.Target()
 	if err != nil {
 		return nil, nil, err
