@@ -151,7 +151,7 @@ type deletionFinder struct {
 type openDeletion struct {
 	Deletion
 	// next is the current key's first version since From, and previous the one before it. They are
-	// zero if there is none, and have no key or value.
+	// zero if they do not exist, and have no key or value.
 	next, previous rows.Row
 }
 
