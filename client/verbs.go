@@ -184,13 +184,8 @@ func (c *Client) write(
 // The deletion proceeds page by page and is not atomic. If ctx ends partway, the error is
 // [ErrUnknownOutcome], and the count includes only keys that are known to be deleted.
 func (c *Client) DeleteRange(ctx context.Context, start, end []byte) (int64, error) {
-	const verb = "delete range"
-	lo, hi, err := internalSpan(verb, start, end)
-	if err != nil {
-		return 0, err
-	}
-	r, cause := c.do(ctx, &kv.Request{Verb: kv.VerbDeleteRange, Key: lo, End: hi})
-	return int64(r.Count), failure(verb, start, &r, cause)
+	deleted, _, err := c.DeleteRangeSnapshot(ctx, start, end)
+	return deleted, err
 }
 
 // internalSpan converts the bounds of a span to internal keys.

@@ -141,6 +141,12 @@ func loadTimeline(
 	if t.Logs, err = relistEnd(ctx, b, t.Logs); err != nil {
 		return nil, err
 	}
+	t.index()
+	return t, nil
+}
+
+// index computes the fields that depend on the listings.
+func (t *Timeline) index() {
 	t.minFrom = make([]hlc.Timestamp, len(t.Logs))
 	lowest := hlc.MaxTimestamp
 	for i, o := range slices.Backward(t.Logs) {
@@ -152,7 +158,6 @@ func loadTimeline(
 			t.Checkpoint = max(t.Checkpoint, base.To, base.Verified)
 		}
 	}
-	return t, nil
 }
 
 // relistEnd repeats the end of a listing if it has a hole. A directory is read in no particular

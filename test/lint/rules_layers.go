@@ -169,7 +169,7 @@ func backupLayers() map[string]string {
 		"backup/record":            leaves + " client placement/meta",
 		"backup/agent":             cluster,
 		"backup/restore/keyspace":  leaves + " client etcd/dbfile etcd/keyspace etcd/keyspaceclient etcd/rbac ranges/procedure",
-		"backup/restore":           cluster + " backup/agent backup/restore/keyspace etcd/keyspace internal/access internal/certs internal/health",
+		"backup/restore":           cluster + " backup/agent backup/restore/keyspace etcd/keyspace etcd/keyspaceclient etcd/rbac internal/access internal/certs internal/health",
 	}
 }
 

@@ -130,7 +130,7 @@ func (r *runbook) follow(count int) {
 
 func (r *runbook) wantData() {
 	r.t.Helper()
-	wantWords(r.t, r.wantCode(0, "kv", "scan", "user/"), "ann", "bob")
+	wantWords(r.t, r.wantCode(0, "kv", "scan", "user/", "--limit", "0"), "ann", "bob")
 }
 
 func (r *runbook) destroy(nodes ...*process) {
@@ -164,11 +164,17 @@ func TestTheDisasterRunbook(t *testing.T) {
 }
 
 func deletedPrefix(r *runbook) {
-	r.examples = []string{"09:14:01", r.awaitBackup()}
-	r.wantCode(0, "kv", "del", "user/7")
-	r.wantCode(0, "kv", "del", "user/8")
+	r.eventually(`seq 9 5006 | sed 's|.*|user/&,v|' | tr , '\t' | flotilla kv import --bulk --format tsv -`)
+	r.wantCode(0, "ranges", "split", "--at", "user/3")
+	r.wantCode(0, "kv", "del", "--start", "user/", "--end", "user/4") // as if it were interrupted
+	r.wantCode(0, "kv", "del", "--prefix", "user/")
+	r.wantCode(0, "kv", "put", "user/later", "kept")
 	r.awaitBackup()
-	r.follow(2)
+	r.follow(1)
+	out, _ := r.shell("flotilla backup history --prefix user/").Output()
+	r.examples = []string{"--at 471414392496848895", string(regexp.MustCompile(`--at \d+`).Find(out))}
+	r.follow(1)
+	wantWords(r.t, r.wantCode(0, "kv", "count"), "5001")
 }
 
 func corruptDisk(r *runbook) {

@@ -26,7 +26,13 @@ import (
 func TestInterruptedCommands(t *testing.T) {
 	long(t)
 	for name, row := range map[string]interruptRow{
-		"bulk-import": interruptBulkImport,
+		"bulk-import":            interruptBulkImport,
+		"restore-full":           interruptFullRestore,
+		"restore-full-replace":   interruptRestoreInPlace("--replace"),
+		"restore-prefix":         interruptPrefixRestore,
+		"restore-prefix-replace": interruptRestoreInPlace("--prefix a/ --replace"),
+		"restore-undelete":       interruptRestoreInPlace("--prefix a/ --undelete"),
+		"restore-keyspace":       interruptRestoreInPlace("--keyspace orders --replace"),
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -89,7 +89,7 @@ The command needs no cluster. It reads only the names of objects; backup verify 
 contents.`,
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			b, err := flags.Open(cmd.Context())
+			b, err := flags.OpenForReading(cmd.Context(), a)
 			if err != nil {
 				return err
 			}

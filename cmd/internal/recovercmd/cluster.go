@@ -69,7 +69,7 @@ func ClusterCommand(a *cli.App) *cobra.Command {
 				return err
 			}
 			if target.Location() != "" {
-				if r.backup, err = target.Open(ctx); err != nil {
+				if r.backup, err = target.OpenForReading(ctx, a); err != nil {
 					return unusable(err)
 				}
 				if r.restoreFlags, err = a.ConnectionFlags(); err != nil {

@@ -20,6 +20,11 @@ import (
 
 // unusable explains an error about the backup that occurs before anything is changed.
 func unusable(err error) error {
+	if loss, ok := errors.AsType[*history.LossError](err); ok && loss.Before != 0 {
+		err = fmt.Errorf("%w; get it back from a copy, or move that log file out of the backup and plan again, which uses the log before it", err)
+	} else if ok {
+		err = fmt.Errorf("%w; get it back from a copy, or read what is intact with flotilla restore --salvage", err)
+	}
 	return fmt.Errorf(`cannot use the backup: %w; to recover without it, pass --backup ""`, err)
 }
 
@@ -46,7 +51,11 @@ func findSnapshot(
 			}
 		}
 	}
-	snapshot, err := history.Find(ctx, b, at)
+	find := history.FindBeforeLoss
+	if unfinished.GetBackup() != nil { // the approved plan has fixed the moment
+		find = history.Find
+	}
+	snapshot, err := find(ctx, b, at)
 	if err != nil {
 		return nil, err
 	}

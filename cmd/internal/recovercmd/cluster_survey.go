@@ -81,6 +81,9 @@ func (r *clusterRecovery) planFrom(
 	if r.snapshot, err = findSnapshot(ctx, r.backup, s); err != nil {
 		return nil, unusable(err)
 	}
+	if r.snapshot.Doubt != "" {
+		r.app.Logf("warning: %s", r.snapshot.Doubt)
+	}
 	return planner.NewClusterPlan(s, &adminpb.RecoveryBackup{
 		Timeline: uint64(r.snapshot.Timeline), Checkpoint: uint64(r.snapshot.At),
 	})
