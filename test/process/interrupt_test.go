@@ -26,10 +26,16 @@ import (
 func TestInterruptedCommands(t *testing.T) {
 	long(t)
 	for name, row := range map[string]interruptRow{
-		"base-backup": interruptBaseBackup,
-		"bulk-import": interruptBulkImport,
-		"etcd-import": interruptEtcdImport,
-		"migrate":     interruptMigration,
+		"base-backup":            interruptBaseBackup,
+		"bulk-import":            interruptBulkImport,
+		"etcd-import":            interruptEtcdImport,
+		"migrate":                interruptMigration,
+		"restore-full":           interruptFullRestore,
+		"restore-full-replace":   interruptRestoreInPlace("--replace"),
+		"restore-prefix":         interruptPrefixRestore,
+		"restore-prefix-replace": interruptRestoreInPlace("--prefix a/ --replace"),
+		"restore-undelete":       interruptRestoreInPlace("--prefix a/ --undelete"),
+		"restore-keyspace":       interruptRestoreInPlace("--keyspace orders --replace"),
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

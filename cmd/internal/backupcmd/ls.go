@@ -91,7 +91,7 @@ The command needs no cluster. It checks that the objects exist; backup verify al
 contents.`,
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			b, err := flags.Open(cmd.Context())
+			b, err := flags.OpenForReading(cmd.Context(), a)
 			if err != nil {
 				return err
 			}
