@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"google.golang.org/protobuf/proto"
 
@@ -39,6 +40,7 @@ type divergences struct {
 	byRange map[ids.RangeID]*metapb.Contest // the values are immutable
 	// recovering maps each range under recovery to the callers waiting for the result.
 	recovering map[ids.RangeID][]func(error)
+	hold       atomic.Uint64 // see Table.HoldForRecovery
 }
 
 // begin registers answer and reports whether the caller should start the recovery. If one is

@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/store"
 )
@@ -91,3 +92,11 @@ func (t *Table) SaveRecoveryPlan(plan []byte) error {
 		return t.cfg.Store.State().PutLocal(b, recoveryRecord, plan)
 	})
 }
+
+// HoldForRecovery holds back garbage collection at ts like a backup, but without a time limit. An
+// unfinished recovery needs the tombstones of later deletions, or its write-back would undo them. 0
+// ends the hold.
+func (t *Table) HoldForRecovery(ts hlc.Timestamp) { t.diverged.hold.Store(uint64(ts)) }
+
+// RecoveryHold returns the timestamp that HoldForRecovery has set.
+func (t *Table) RecoveryHold() hlc.Timestamp { return hlc.Timestamp(t.diverged.hold.Load()) }

@@ -43,11 +43,13 @@ func (s *Report) Advice() string {
 	if s.twoClusters {
 		return "stop one of the two clusters before anything else"
 	}
+	finish := s.unfinishedRecovery()
 	var start, away, stay []string
 	for _, n := range s.Nodes {
 		name := fmt.Sprintf("n%d", n.ID)
 		room := fmt.Sprintf("free up disk space on %s (%s)", name, n.Address)
 		switch {
+		case listsAsGone(finish, name): // starting it could cause a split brain
 		case n.Decommissioned() && n.Replicas > 0 && s.availability.lost == 0:
 			start = append(start, fmt.Sprintf("add a new node with --join to take over the replicas of %s", name))
 		case n.Decommissioned():
@@ -58,7 +60,7 @@ func (s *Report) Advice() string {
 			start = append(start, room+" and start the node if it is not running")
 		case n.Live:
 		case n.Refused != "":
-			start = append(start, fmt.Sprintf("stop %s (%s), then rejoin it as a new node with an empty directory and --join", name, n.Address))
+			start = append(start, fmt.Sprintf("stop %s (%s), keep its directory, then rejoin it as a new node with an empty directory and --join", name, n.Address))
 		case n.DiskStalled:
 			start = append(start, fmt.Sprintf("check the disk of %s (%s)", name, n.Address))
 		case n.ComingBack: // no action needed
@@ -91,6 +93,9 @@ func (s *Report) Advice() string {
 		text += fmt.Sprintf("; if %s %s permanently lost: start a new node with --join",
 			strings.Join(stay, " and "), is)
 	}
+	if finish != "" { // backups wait for it, so their advice would not help
+		return strings.TrimPrefix(text+"; finish the recovery, unless it is still running: "+finish, "; ")
+	}
 	if recovery := s.recoveryAdvice(); recovery != "" {
 		text = strings.TrimPrefix(text+"; "+recovery, "; ")
 	}
@@ -98,6 +103,26 @@ func (s *Report) Advice() string {
 		text = strings.TrimPrefix(text+"; "+step, "; ")
 	}
 	return text
+}
+
+// UnfinishedRecovery begins a node's problem, which ends with a command. Released tools match it.
+const UnfinishedRecovery = "has an unfinished recovery, so data may be missing: unless it is still running, run: "
+
+// unfinishedRecovery returns the command that finishes a recovery, or "".
+func (s *Report) unfinishedRecovery() string {
+	for _, p := range s.Problems {
+		if _, command, found := strings.Cut(p, UnfinishedRecovery); found {
+			return command
+		}
+	}
+	return ""
+}
+
+// listsAsGone reports whether a recover command has a node in its --gone flag.
+func listsAsGone(command, node string) bool {
+	_, rest, _ := strings.Cut(command, " --gone ")
+	list, _, _ := strings.Cut(rest, " ")
+	return slices.Contains(strings.Split(list, ","), node)
 }
 
 // recentSeconds is the silence below which a node that is not live may still be sending.
@@ -125,24 +150,21 @@ func (s *Report) recoveryAdvice() string {
 		return ""
 	}
 	var gone []uint64
-	var keep *Node
-	for i, n := range s.Nodes {
+	var survivor bool
+	for _, n := range s.Nodes {
 		switch {
 		case n.Decommissioned() && n.Replicas == 0:
 		case n.Live && !n.Decommissioned():
-			if keep == nil || s.availability.survivors[n.ID] > s.availability.survivors[keep.ID] ||
-				s.availability.lost == 0 && n.Replicas > keep.Replicas {
-				keep = &s.Nodes[i]
-			}
+			survivor = true
 		case slices.Contains(s.running, n.ID) && n.Refused == "" && !n.Decommissioned():
 		case !n.CutOff && !n.ComingBack && !n.DiskStalled:
 			gone = append(gone, n.ID)
 		}
 	}
-	if keep == nil || len(gone) == 0 || s.availability.lost > 0 &&
-		s.availability.survivors[keep.ID] == 0 {
+	if !survivor || len(gone) == 0 {
 		return ""
 	}
-	return fmt.Sprintf("if the data on %s is permanently lost: flotilla ranges recover --all --keep n%d --gone %s (this loses writes that reached no other node); to see first what would be lost, and to use a backup: flotilla recover --gone %[3]s",
-		humanize.Nodes(gone, " and "), keep.ID, humanize.Nodes(gone, ","))
+	// If this command cannot help, it changes nothing and names the one that can.
+	return fmt.Sprintf("if the data on %s is permanently lost: flotilla recover --gone %s (this only shows a plan, with what would be lost)",
+		humanize.Nodes(gone, " and "), humanize.Nodes(gone, ","))
 }

@@ -29,8 +29,9 @@ type Survey struct {
 	Gone []uint64
 	// Nodes has one reply for each node, with the replicas from all its pages, ordered by node ID.
 	Nodes []*adminpb.SurveyReply
-	// Applying is the ID of the plan that the caller is carrying out, which does not expire.
-	Applying string
+	// Marked is the unfinished plan that range 1 names. It is set only if no node has a plan,
+	// because all nodes that stored it have been replaced.
+	Marked *adminpb.RecoveryPlan
 }
 
 // Recorded returns the latest plan that was started in the cluster, or nil.
@@ -42,7 +43,7 @@ func (s *Survey) Recorded() (latest *adminpb.RecoveryPlan) {
 			latest = p
 		}
 	}
-	return latest
+	return cmp.Or(latest, s.Marked)
 }
 
 // Unfinished returns the plan of an interrupted recovery that can be continued, or nil.
@@ -53,24 +54,33 @@ func (s *Survey) Unfinished() *adminpb.RecoveryPlan {
 	return nil
 }
 
-// Abandoned returns why an interrupted recovery cannot be continued, or "". After the GC window,
-// its write-back would bring back keys that clients have deleted. With other gone nodes, this is
-// another failure, for which its checkpoint is too old.
+// Abandoned returns why an interrupted recovery cannot be continued, or "". Other gone nodes mean
+// another failure. A plan normally continues even then, because backups have waited for it, so its
+// checkpoint is still the latest.
 func (s *Survey) Abandoned() string {
 	p := s.Recorded()
-	if p == nil || p.GetFinished() || p.GetId() == s.Applying {
-		return ""
-	}
-	if !slices.Equal(p.GetGoneNodes(), slices.Sorted(slices.Values(s.Gone))) {
+	if p != nil && !p.GetFinished() && Unguarded(p) &&
+		!slices.Equal(p.GetGoneNodes(), slices.Sorted(slices.Values(s.Gone))) {
 		return "it was for --gone " + humanize.Nodes(p.GetGoneNodes(), ",")
 	}
-	for _, n := range s.Nodes {
-		age := n.GetWallMillis() - hlc.Timestamp(p.GetStarted()).Wall()
-		if age > n.GetGcWindowMillis() {
-			return "it is older than the GC window"
-		}
-	}
 	return ""
+}
+
+// Late reports whether an interrupted recovery is older than some node's GC window.
+func (s *Survey) Late() bool {
+	p := s.Unfinished()
+	return p != nil && slices.ContainsFunc(s.Nodes, func(n *adminpb.SurveyReply) bool {
+		return n.GetWallMillis()-hlc.Timestamp(p.GetStarted()).Wall() > n.GetGcWindowMillis()
+	})
+}
+
+// Unguarded reports whether a stored plan is from release 0.3.0, in which neither backups nor
+// garbage collection wait for a recovery.
+func Unguarded(p *adminpb.RecoveryPlan) bool { return p.GetCommand() == "" }
+
+// FinishCommand returns the command that finishes a plan or, if that is unknown, reviews it.
+func FinishCommand(p *adminpb.RecoveryPlan) string {
+	return cmp.Or(p.GetCommand(), "flotilla recover --gone "+humanize.Nodes(p.GetGoneNodes(), ","))
 }
 
 // IDs returns the IDs of the surveyed nodes.

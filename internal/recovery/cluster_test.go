@@ -212,7 +212,7 @@ func TestALeaderlessRangeWithAQuorumGetsTime(t *testing.T) {
 	}
 }
 
-func TestAnInterruptedPlanIsContinuedOnlyForTheSameFailure(t *testing.T) {
+func TestAnInterruptedPlanIsContinuedAtAnyTime(t *testing.T) {
 	t.Parallel()
 	w := fixture()
 	w.place(1, 2, "\x20", "\x20m", 10)
@@ -234,13 +234,16 @@ func TestAnInterruptedPlanIsContinuedOnlyForTheSameFailure(t *testing.T) {
 		}
 	}
 	check("within the GC window", 2, false, func(*Survey) {})
-	check("after it", 0, true, func(s *Survey) { s.Nodes[0].WallMillis++ })
-	check("in a long run", 2, false, func(s *Survey) {
-		s.Nodes[0].WallMillis, s.Applying = 2000, first.Plan.Id
+	check("after it", 2, false, func(s *Survey) { s.Nodes[0].WallMillis++ })
+	check("from the marker", 2, false, func(s *Survey) {
+		for _, n := range s.Nodes {
+			n.Plan, s.Marked = nil, first.Plan
+		}
 	})
-	check("with another gone node", 1, true, func(s *Survey) {
-		s.Nodes, s.Gone = s.Nodes[:1], append(s.Gone, 2)
-	})
+	loseAnother := func(s *Survey) { s.Nodes, s.Gone = s.Nodes[:1], append(s.Gone, 2) }
+	check("of release 0.3.0, with another gone node", 1, true, loseAnother)
+	w.recorded.Command = "flotilla recover"
+	check("with another gone node", 2, false, loseAnother)
 	w.recorded.Finished = true
 	check("finished", 0, false, func(s *Survey) { s.Nodes[0].WallMillis++ })
 }

@@ -14,8 +14,8 @@
 //
 // An interrupted recovery is not replayed. The nodes store the approved plan, and the next run
 // surveys and plans again. If what is left to do lies within the stored plan, the result has the
-// same ID, and needs no new approval. A stored plan is ignored once it is too old, or if the gone
-// nodes have changed (Survey.Abandoned).
+// same ID, and needs no new approval. A stored plan does not expire. If more nodes are lost, the
+// next plan includes its spans.
 //
 // # One range, from a chosen node
 //

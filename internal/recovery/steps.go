@@ -25,6 +25,9 @@ const (
 	phases
 )
 
+// SystemPhases is the number of phases after which range 1 serves.
+const SystemPhases = phaseSystem + 1
+
 // Keyspace describes a keyspace in the plan's backup.
 type Keyspace struct {
 	Head      []byte

@@ -307,13 +307,16 @@ func (x *SurveyedReplica) GetLastTerm() uint64 {
 
 // RecoveryPlan is what an administrator approves.
 type RecoveryPlan struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	GoneNodes     []uint64               `protobuf:"varint,2,rep,packed,name=gone_nodes,json=goneNodes,proto3" json:"gone_nodes,omitempty"` // sorted
-	Backup        *RecoveryBackup        `protobuf:"bytes,3,opt,name=backup,proto3" json:"backup,omitempty"`                                // absent: no backup is used
-	Started       uint64                 `protobuf:"fixed64,4,opt,name=started,proto3" json:"started,omitempty"`                            // timestamp before its first step; orders a cluster's plans
-	Finished      bool                   `protobuf:"varint,5,opt,name=finished,proto3" json:"finished,omitempty"`
-	Spans         []*LostSpan            `protobuf:"bytes,6,rep,name=spans,proto3" json:"spans,omitempty"` // in key order
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Id        string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	GoneNodes []uint64               `protobuf:"varint,2,rep,packed,name=gone_nodes,json=goneNodes,proto3" json:"gone_nodes,omitempty"` // sorted
+	Backup    *RecoveryBackup        `protobuf:"bytes,3,opt,name=backup,proto3" json:"backup,omitempty"`                                // absent: no backup is used
+	Started   uint64                 `protobuf:"fixed64,4,opt,name=started,proto3" json:"started,omitempty"`                            // timestamp before its first step; orders a cluster's plans
+	Finished  bool                   `protobuf:"varint,5,opt,name=finished,proto3" json:"finished,omitempty"`
+	Spans     []*LostSpan            `protobuf:"bytes,6,rep,name=spans,proto3" json:"spans,omitempty"` // in key order
+	// The command line that finishes the plan. Empty if only release 0.3.0 has handled it.
+	Command       string `protobuf:"bytes,7,opt,name=command,proto3" json:"command,omitempty"`
+	Abandoned     bool   `protobuf:"varint,8,opt,name=abandoned,proto3" json:"abandoned,omitempty"` // with finished: the remaining steps were given up
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -388,6 +391,20 @@ func (x *RecoveryPlan) GetSpans() []*LostSpan {
 		return x.Spans
 	}
 	return nil
+}
+
+func (x *RecoveryPlan) GetCommand() string {
+	if x != nil {
+		return x.Command
+	}
+	return ""
+}
+
+func (x *RecoveryPlan) GetAbandoned() bool {
+	if x != nil {
+		return x.Abandoned
+	}
+	return false
 }
 
 // RecoveryBackup names the state of a backup that a recovery writes back.
@@ -922,7 +939,7 @@ const file_proto_adminpb_recovery_proto_rawDesc = "" +
 	"\x06closed\x18\x02 \x01(\x06R\x06closed\x12\x1d\n" +
 	"\n" +
 	"last_index\x18\x03 \x01(\x04R\tlastIndex\x12\x1b\n" +
-	"\tlast_term\x18\x04 \x01(\x04R\blastTerm\"\xdb\x01\n" +
+	"\tlast_term\x18\x04 \x01(\x04R\blastTerm\"\x93\x02\n" +
 	"\fRecoveryPlan\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1d\n" +
 	"\n" +
@@ -930,7 +947,9 @@ const file_proto_adminpb_recovery_proto_rawDesc = "" +
 	"\x06backup\x18\x03 \x01(\v2\x1e.flotilla.admin.RecoveryBackupR\x06backup\x12\x18\n" +
 	"\astarted\x18\x04 \x01(\x06R\astarted\x12\x1a\n" +
 	"\bfinished\x18\x05 \x01(\bR\bfinished\x12.\n" +
-	"\x05spans\x18\x06 \x03(\v2\x18.flotilla.admin.LostSpanR\x05spans\"L\n" +
+	"\x05spans\x18\x06 \x03(\v2\x18.flotilla.admin.LostSpanR\x05spans\x12\x18\n" +
+	"\acommand\x18\a \x01(\tR\acommand\x12\x1c\n" +
+	"\tabandoned\x18\b \x01(\bR\tabandoned\"L\n" +
 	"\x0eRecoveryBackup\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x1e\n" +
 	"\n" +

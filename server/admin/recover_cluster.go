@@ -15,6 +15,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/recovery"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -50,7 +51,9 @@ type recoveryService struct {
 }
 
 func newRecoveryService(a *Service) *recoveryService {
-	return &recoveryService{a: a, probed: make(map[ids.NodeID]time.Time)}
+	s := &recoveryService{a: a, probed: make(map[ids.NodeID]time.Time)}
+	s.enforceStored()
+	return s
 }
 
 // forwards reports whether a call concerns another node.
@@ -228,9 +231,13 @@ func (s *recoveryService) RecordPlan(
 			return nil, status.Errorf(codes.Aborted, "%v has heard from one of the gone nodes within the last %v", a.self, goneSilence)
 		}
 	}
+	plan.Command = recovery.FinishCommand(plan) // release 0.3.0 sends none
 	data, err := proto.Marshal(plan)
 	s.planMu.Lock()
 	defer s.planMu.Unlock()
+	if s.plan.GetFinished() && !plan.GetFinished() && s.plan.GetStarted() == plan.GetStarted() {
+		return nil, status.Errorf(codes.Aborted, "another command has ended plan %q", plan.GetId())
+	}
 	if err == nil {
 		err = a.table.SaveRecoveryPlan(data)
 	}
@@ -238,8 +245,9 @@ func (s *recoveryService) RecordPlan(
 		return nil, status.Errorf(codes.Internal, "store the recovery plan on %v: %v", a.self, err)
 	}
 	s.plan = plan
+	a.enforce(plan)
 	a.cfg.Logger.Warn("loss-of-quorum recovery", "plan", plan.GetId(), "gone", plan.GetGoneNodes(),
-		"finished", plan.GetFinished())
+		"finished", plan.GetFinished(), "abandoned", plan.GetAbandoned())
 	return &adminpb.RecordPlanReply{}, nil
 }
 

@@ -44,7 +44,9 @@ replica from which each span continues, and the time after which writes to it ma
 
 With --apply and the plan's ID, it carries out that plan, or fails if the plan has changed. It saves
 the plan as recovery-ID.json, restarts the ranges, decommissions the gone nodes, and writes back
-what the backup has newer. After an interruption, run the same command again within --gc-window.
+what the backup has newer. Until it has finished, the cluster is not healthy and backups wait.
+After an interruption, run the command that flotilla status shows, at any time and on any machine.
+--abandon gives the plan up instead, and keeps the data as it is.
 
 The backup is used if --backup or FLOTILLA_BACKUP names one. --backup "" recovers without it.
 
@@ -54,8 +56,9 @@ a split brain, in which two clusters both accept writes.`
 // ClusterCommand returns the recover command.
 func ClusterCommand(a *cli.App) *cobra.Command {
 	var gone []string
+	var abandoned string
 	var target backupcmd.TargetFlags
-	r := &clusterRecovery{app: a}
+	r := &clusterRecovery{app: a, backupFlags: []string{"--backup="}}
 	cmd := &cobra.Command{
 		Use:   "recover --gone NODES",
 		Short: "Recover the cluster after a majority of its nodes are permanently lost",
@@ -65,6 +68,10 @@ func ClusterCommand(a *cli.App) *cobra.Command {
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
 			ctx := cmd.Context()
+			if cmd.Flags().Changed("abandon") {
+				return r.abandon(ctx, abandoned)
+			}
+			r.declinesBackup = cmd.Flags().Changed("backup") && target.Location() == ""
 			if err := r.parse(gone, cmd.Flags().Changed("apply")); err != nil {
 				return err
 			}
@@ -75,7 +82,8 @@ func ClusterCommand(a *cli.App) *cobra.Command {
 				if r.restoreFlags, err = a.ConnectionFlags(); err != nil {
 					return err
 				}
-				r.restoreFlags = append(r.restoreFlags, target.Args(r.backup.Target().String())...)
+				r.backupFlags = target.Args(r.backup.Target().String())
+				r.restoreFlags = append(r.restoreFlags, r.backupFlags...)
 			}
 			if r.client, err = a.Connect(ctx); err != nil {
 				return err
@@ -87,6 +95,8 @@ func ClusterCommand(a *cli.App) *cobra.Command {
 	cmd.Flags().StringSliceVar(&gone, "gone", nil,
 		"nodes whose data is permanently lost; they will be decommissioned")
 	cmd.Flags().StringVar(&r.approved, "apply", "", "carry out the plan with this ID")
+	cmd.Flags().StringVar(&abandoned, "abandon", "",
+		"give up the unfinished plan with this ID, although data may be missing")
 	cmd.Flags().StringVar(&r.saveDir, "save", ".", "directory in which to save the plan")
 	cmd.Flags().StringVar(&r.tempDir, "temp-dir", "",
 		"directory in which to sort the backup's log (default $TMPDIR, or /tmp)")
@@ -96,15 +106,16 @@ func ClusterCommand(a *cli.App) *cobra.Command {
 
 // clusterRecovery is one run of recover.
 type clusterRecovery struct {
-	app      *cli.App
-	client   *client.Client
-	gone     []uint64
-	approved string // the ID from --apply
-	saveDir  string
-	tempDir  string
-	backup   *format.Backup    // nil without a backup
-	snapshot *history.Snapshot // of the latest plan
-	applying string            // the ID of the plan whose steps have begun
+	app            *cli.App
+	client         *client.Client
+	gone           []uint64
+	approved       string // the ID from --apply
+	saveDir        string
+	tempDir        string
+	backup         *format.Backup    // nil without a backup
+	snapshot       *history.Snapshot // of the latest plan
+	backupFlags    []string          // select the same backup, or none
+	declinesBackup bool              // --backup is empty, and not just absent
 	// restoreFlags name this cluster and this backup, for the suggested restore.
 	restoreFlags []string
 
@@ -141,6 +152,8 @@ func (r *clusterRecovery) run(ctx context.Context) error {
 	}
 	last := s.Recorded()
 	switch {
+	case s.Unfinished().GetBackup() != nil && r.backup == nil && !r.declinesBackup:
+		return cli.Usagef("the unfinished recovery needs its backup, so nothing was changed: pass --backup or set FLOTILLA_BACKUP, and run: %s", humanize.Printable(planner.FinishCommand(last)))
 	case r.approved == "":
 		return newReport(p, s).print(r.app)
 	case len(p.Plan.GetSpans()) > 0 && r.approved == p.Plan.GetId():
@@ -149,8 +162,13 @@ func (r *clusterRecovery) run(ctx context.Context) error {
 		return conflict(abandonedWarning(s) + " Nothing was changed: run the command without --apply.")
 	case len(p.Plan.GetSpans()) > 0:
 		return conflict(fmt.Sprintf("the current plan is not %q, so nothing was changed: run the command without --apply to review it, with the same --gone and --backup", r.approved))
+	case r.approved == last.GetId() && last.GetAbandoned():
+		return conflict(fmt.Sprintf("plan %s was abandoned: get missing data with flotilla restore", r.approved))
 	case r.approved != last.GetId():
 		return conflict(fmt.Sprintf("there is no plan %q: every range can serve, so there is nothing to recover", r.approved))
+	}
+	if err := r.finish(ctx, s, last); err != nil { // an earlier run may have stopped within it
+		return err
 	}
 	done := newReport(&planner.ClusterPlan{Plan: last, Serving: p.Serving}, s)
 	done.restoreFlags = r.restoreFlags
@@ -185,21 +203,28 @@ func (r *clusterRecovery) apply(
 	if plan.GetStarted() == 0 {
 		plan.Started = s.Now()
 	}
-	r.applying = plan.GetId()
-	if s, err = r.rebuild(ctx, p, s, contents); err == nil {
-		r.app.Logf("a second survey shows that every key is served")
-		report.Unregistered, err = r.decommission(ctx)
+	plan.Command = fmt.Sprintf("flotilla recover --gone %s --apply %s %s",
+		humanize.Nodes(plan.GetGoneNodes(), ","), plan.GetId(), cli.ShellLine(r.backupFlags...))
+	if warning := lateWarning(s); warning != "" {
+		r.app.Logf("%s", warning)
 	}
-	if err == nil && state != nil {
-		w := &writeBack{app: r.app, plan: plan, state: state, tempDir: r.tempDir}
-		report.WrittenBack, err = &w.done, w.run(ctx)
-	}
+	m := r.newMarker(plan)
+	err = m.renewDuring(ctx, func() (err error) {
+		if s, err = r.rebuild(ctx, p, s, contents, m); err == nil {
+			r.app.Logf("a second survey shows that every key is served")
+			report.Unregistered, err = r.decommission(ctx)
+		}
+		if err == nil && state != nil {
+			w := &writeBack{app: r.app, plan: plan, state: state, tempDir: r.tempDir}
+			report.WrittenBack, err = &w.done, w.run(ctx)
+		}
+		if err == nil {
+			err = r.checkRegistered(ctx)
+		}
+		return err
+	})
 	if err == nil {
-		err = r.checkRegistered(ctx)
-	}
-	if err == nil {
-		plan.Finished = true
-		err = r.record(ctx, s, plan)
+		err = r.finish(ctx, s, plan)
 	}
 	if err != nil {
 		return fmt.Errorf("the recovery is not finished: %w; do not start %s, and run the command again", err, humanize.Nodes(r.gone, " or "))
@@ -223,6 +248,7 @@ func (r *clusterRecovery) save(report *report) error {
 // survey.
 func (r *clusterRecovery) rebuild(
 	ctx context.Context, p *planner.ClusterPlan, s *planner.Survey, contents planner.Contents,
+	m *marker,
 ) (*planner.Survey, error) {
 	approved := p.Plan
 	members, err := memberRecords(s)
@@ -235,7 +261,10 @@ func (r *clusterRecovery) rebuild(
 	})
 	for round := 1; ; round++ {
 		failed := r.record(ctx, s, approved)
-		for _, phase := range p.Steps(contents) {
+		for i, phase := range p.Steps(contents) {
+			if failed == nil && i == planner.SystemPhases {
+				failed = m.create(ctx)
+			}
 			if failed == nil {
 				failed = r.runSteps(ctx, phase)
 			}

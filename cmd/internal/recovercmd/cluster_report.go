@@ -22,6 +22,7 @@ const (
 	statePlanned     = "planned"
 	stateInterrupted = "interrupted"
 	stateFinished    = "finished"
+	stateAbandoned   = "abandoned"
 )
 
 // report is a plan as it is printed and saved.
@@ -42,6 +43,7 @@ type report struct {
 	WrittenBack *writtenBack  `json:"written_back,omitempty"`
 
 	restoreFlags []string
+	unfinished   string // the ID of the interrupted plan
 }
 
 type backupReport struct {
@@ -86,7 +88,7 @@ func newReport(p *planner.ClusterPlan, s *planner.Survey) *report {
 	case plan.GetFinished():
 		r.State = stateFinished
 	case s.Unfinished() != nil:
-		r.State = stateInterrupted
+		r.State, r.unfinished = stateInterrupted, humanize.Printable(s.Unfinished().GetId())
 	}
 	if b := plan.GetBackup(); b != nil {
 		timeline := format.Timeline(b.GetTimeline())
@@ -97,6 +99,9 @@ func newReport(p *planner.ClusterPlan, s *planner.Survey) *report {
 	}
 	r.warn(s.Unfinished())
 	r.warnOfFaults(s)
+	if warning := lateWarning(s); warning != "" {
+		r.Warnings = append(r.Warnings, warning)
+	}
 	return r
 }
 
@@ -108,6 +113,16 @@ func abandonedWarning(s *planner.Survey) string {
 		text += fmt.Sprintf(" Its backup may not have been written back, and keyspaces may still refuse clients: get that data with flotilla restore --at %d.", b.GetCheckpoint())
 	}
 	return text
+}
+
+// lateWarning says when a late write-back undoes a deletion. It returns "" within the GC window.
+func lateWarning(s *planner.Survey) string {
+	p := s.Unfinished()
+	if !s.Late() || p.GetBackup() == nil {
+		return ""
+	}
+	return fmt.Sprintf("The recovery began at %s. A key that a client has deleted since then comes back if its history is gone, which can happen under release 0.3.0, on a node that joined later, or for lack of space.",
+		formatMillis(hlc.Timestamp(p.GetStarted()).Wall()))
 }
 
 // warnOfFaults lists the sources that have disk errors.
@@ -187,6 +202,7 @@ func (r *report) print(a *cli.App) error {
 	}
 	if r.State == stateInterrupted {
 		line("\nAn earlier recovery was interrupted. To finish, add --apply %s", r.ID)
+		line("If the data was already restored in another way: flotilla recover --abandon %s", r.unfinished)
 	} else {
 		line("\nNothing has changed yet. To proceed, add --apply %s", r.ID)
 	}
@@ -256,9 +272,9 @@ func (r *report) printOutcome(line func(string, ...any)) {
 			line("Keyspace %s was being imported or restored when the backup ended: repeat that command.", name)
 		}
 	}
+	line("Recovered ranges may have only one replica: add nodes now, with an empty directory and --join.")
 	if r.Backup != nil {
 		// The command overwrites everything, so it must not depend on the default cluster.
 		line("To make every transaction whole, at the cost of all later writes: flotilla restore --replace --at %d %s", r.Backup.Checkpoint.Version, cli.ShellLine(r.restoreFlags...))
 	}
-	line("Recovered ranges may have only one replica: add nodes now, with an empty directory and --join.")
 }

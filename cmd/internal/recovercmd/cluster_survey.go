@@ -35,6 +35,9 @@ func (r *clusterRecovery) plan(ctx context.Context) (*planner.ClusterPlan, *plan
 		if err != nil {
 			return nil, nil, err
 		}
+		if err := r.findMarked(ctx, s); err != nil {
+			return nil, nil, err
+		}
 		p, err := r.planFrom(ctx, s)
 		switch {
 		case err != nil && !errors.Is(err, planner.ErrChanging):
@@ -101,7 +104,7 @@ func (r *clusterRecovery) survey(ctx context.Context) (*planner.Survey, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &planner.Survey{Gone: r.gone, Nodes: []*adminpb.SurveyReply{first}, Applying: r.applying}
+	s := &planner.Survey{Gone: r.gone, Nodes: []*adminpb.SurveyReply{first}}
 	r.routes = make(map[uint64]*client.Client)
 	members := slices.DeleteFunc(slices.Clone(first.GetMembers()), func(id uint64) bool {
 		return id == first.GetNodeId() || slices.Contains(r.gone, id)

@@ -26,7 +26,8 @@ import (
 // replica had and the backup lacks, or was written after the recovery. The leader decides this per
 // key, under its latch, so the write-back needs no pause of the clients and can be repeated. It
 // cannot see a deletion that was garbage collected. That of the replica is above the checkpoint,
-// and may be lost according to the plan. One made after the recovery is kept for the GC window.
+// and may be lost according to the plan. One made after the recovery began is kept until it ends
+// (ranges.Table.HoldForRecovery), except in the cases that lateWarning names.
 //
 // A keyspace cannot be merged key by key, because its revisions form one sequence. One that is
 // behind refuses clients from the moment of its recovery until it has been reloaded as a whole.

@@ -1,0 +1,31 @@
+package health
+
+import (
+	"strings"
+	"testing"
+)
+
+func withoutQuorum() *Report {
+	return &Report{
+		Nodes:        []Node{{ID: 1, Live: true}, {ID: 2}, {ID: 3}, {ID: 23}},
+		availability: availability{lost: 1},
+	}
+}
+
+func TestAdviceAfterALostQuorumDiscardsNothing(t *testing.T) {
+	t.Parallel()
+	first, rest, _ := strings.Cut(withoutQuorum().Advice(), "flotilla ")
+	if !strings.HasPrefix(first, "start n2") || !strings.HasPrefix(rest, "recover --gone n2,n3,n23 (") {
+		t.Errorf("the advice is %q, and then %q", first, rest)
+	}
+}
+
+func TestAdviceDuringARecoveryStartsNoGoneNode(t *testing.T) {
+	t.Parallel()
+	const command = "flotilla recover --gone n3,n23 --apply 7f3a9c01"
+	s := withoutQuorum()
+	s.Problems = []string{"n1 " + UnfinishedRecovery + command}
+	if got := s.Advice(); !strings.HasPrefix(got, "start n2 (); finish") || !strings.HasSuffix(got, command) {
+		t.Errorf("the advice is %q", got)
+	}
+}
