@@ -13,15 +13,7 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
 
-// RecoverCommand returns the ranges recover command.
-func RecoverCommand(a *cli.App) *cobra.Command {
-	var keep, saveDir string
-	var gone []string
-	var all bool
-	cmd := &cobra.Command{
-		Use:   "recover RANGE --keep NODE",
-		Short: "Recover a range from one node's replica after divergence or loss of quorum",
-		Long: `Recover a range that has diverged or lost its quorum, by keeping the replica on one node. The
+const rangeHelp = `Recover a range that has diverged or lost its quorum, by keeping the replica on one node. The
 command first saves any newer data from the other replicas to files named rRANGE-nNODE, with
 these extensions:
 
@@ -30,6 +22,8 @@ these extensions:
   .unsure.jsonl  old values of keys that the kept replica lacks; it either never had
                  them or deleted them long ago
   .ephemeral     keys that are attached to a session
+  .maybe-ephemeral
+                 keys that may be, where the records of sessions leave that open
   .etcd          keys in etcd keyspaces
   .records       users, rules, sessions, etcd leases and unresolved transactions
 
@@ -40,14 +34,24 @@ The cluster then replaces the other replicas with copies of the kept one. An unr
 keeps its replica: run the same command again when the node is back. If splits or merges after a
 disk rollback have left overlapping ranges, the command recovers all of them together.
 
-After a loss of quorum, list the nodes whose data is permanently lost in --gone. The command
+For lost nodes, prefer flotilla recover, which states what may be lost, chooses the best replica
+of each range, and can use a backup. This command acts at once, and ignores the backup.
+To use it anyway, list the nodes whose data is permanently lost in --gone. The command
 decommissions them. Never restart them with their old data: if they cannot reach this cluster,
 the result is a split brain, in which two clusters both accept writes. --all selects every
-leaderless range that has a replica on NODE. For lost nodes, prefer flotilla recover, which
-states what may be lost, chooses the best replica of each range, and can use a backup.`,
+leaderless range that has a replica on NODE.`
+
+// RecoverCommand returns the ranges recover command.
+func RecoverCommand(a *cli.App) *cobra.Command {
+	var keep, saveDir string
+	var gone []string
+	var all bool
+	cmd := &cobra.Command{
+		Use:   "recover RANGE --keep NODE",
+		Short: "Recover a range from one node's replica after divergence or loss of quorum",
+		Long:  rangeHelp,
 		Example: `  flotilla ranges recover r7 --keep n3
-  flotilla kv import --format jsonl r7-n1.jsonl
-  flotilla ranges recover --all --keep n1 --gone n2,n3`,
+  flotilla kv import --format jsonl r7-n1.jsonl`,
 		Args: cli.RangeArgs(0, 1),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			s := recovery{app: a, saveDir: saveDir}
@@ -95,7 +99,7 @@ type recovery struct {
 	saveDir   string
 	done      map[uint64]bool // ranges recovered so far
 
-	attached map[attachment]bool // keys attached to sessions; nil until loaded
+	sessions *sessionIndex // nil until loaded
 }
 
 // recoverAll recovers every leaderless range that has a replica on the kept node. The system range
@@ -106,6 +110,8 @@ func (s *recovery) recoverAll(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	// Sessions precede their keys: a replica shows its last writes only once it is halted.
+	slices.SortStableFunc(reply.GetCopies(), byStart)
 	var done int
 	for _, x := range reply.GetCopies() {
 		if x.GetNodeId() != s.keep {

@@ -14,7 +14,6 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/kvfile"
-	"github.com/flotilla-kv/flotilla/internal/health"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -31,18 +30,15 @@ type salvage struct {
 	unsure *salvageFile
 	// ephemeral holds keys that are attached to a session. Importing them would make them
 	// permanent.
-	ephemeral *salvageFile
-	etcd      *salvageFile // keys in etcd keyspaces
-	records   *salvageFile // everything else
+	ephemeral      *salvageFile
+	maybeEphemeral *salvageFile // keys that may be attached to a session
+	etcd           *salvageFile // keys in etcd keyspaces
+	records        *salvageFile // everything else
 
-	attached map[attachment]bool
+	sessions *sessionIndex
+	// informed is set if sessions must have the attachments of the replica's keys.
+	informed bool
 	warnings []string
-}
-
-// attachment identifies a key version that is attached to a session.
-type attachment struct {
-	key     string
-	version uint64
 }
 
 // add saves theirs, a row of the removed replica, if it is newer than ours, the newest surviving
@@ -71,8 +67,10 @@ func (s *salvage) add(theirs, ours *adminpb.CopyRow, collected uint64) error {
 	switch {
 	case theirs.GetDeleted():
 		return s.deleted.add(row)
-	case s.attached[attachment{string(key), theirs.GetVersion()}]:
+	case s.sessions.attached(theirs):
 		return s.ephemeral.add(row)
+	case !s.informed || s.sessions.mayBeAttached(theirs):
+		return s.maybeEphemeral.add(row)
 	case unsure:
 		return s.unsure.add(row)
 	}
@@ -109,7 +107,7 @@ func (s *recovery) saveNewer(
 	ctx context.Context, x *adminpb.RangeCopy, replicas []*adminpb.RangeCopy,
 ) error {
 	a, keep, id, from := s.app, s.keep, rangeOf(x), x.GetNodeId()
-	if err := s.loadAttachments(ctx); err != nil {
+	if err := s.loadSessions(ctx, x); err != nil {
 		return err
 	}
 	name := filepath.Join(s.saveDir, fmt.Sprintf("r%d-n%d", id, from))
@@ -122,7 +120,9 @@ func (s *recovery) saveNewer(
 		ephemeral: &salvageFile{app: a, path: name + ".ephemeral", write: kvfile.WriteJSON},
 		etcd:      &salvageFile{app: a, path: name + ".etcd"},
 		records:   &salvageFile{app: a, path: name + ".records"},
-		attached:  s.attached,
+
+		maybeEphemeral: &salvageFile{app: a, path: name + ".maybe-ephemeral", write: kvfile.WriteJSON},
+		sessions:       s.sessions, informed: s.sessions.covers(from),
 	}
 	others := s.survivorReaders(x, replicas)
 	readers := append(slices.Clone(others),
@@ -140,23 +140,33 @@ func (s *recovery) saveNewer(
 		return n.add(rows[len(others)], ours, collected)
 	})
 	if err == nil {
-		err = s.saveIntents(ctx, x, n.records)
+		// A transaction is acknowledged before its locks are resolved, so they may be the replica's
+		// only trace of an acknowledged write.
+		err = s.eachIntent(ctx, x, func(i *adminpb.CopyIntent) error {
+			return n.records.addJSON(newIntentRecord(i))
+		})
 	}
+	return n.finish(a, from, keep, err)
+}
+
+// finish completes the files and reports their contents. If err is set, it discards them instead.
+func (s *salvage) finish(a *cli.App, from, keep uint64, err error) error {
 	for _, f := range []struct {
 		file         *salvageFile
 		noun, format string
 	}{
-		{n.values, "value", "n%d has %s newer than n%d%s"},
-		{n.deleted, "key", "n%d has deleted %s that n%d still has%s"},
-		{n.unsure, "old value", "n%d has %s of keys that n%d lacks and may have deleted long ago%s"},
-		{n.ephemeral, "session key", "n%d has %s newer than n%d%s"},
-		{n.etcd, "etcd key", "n%d has %s newer than n%d%s"},
-		{n.records, "other record", "n%d has %s that n%d may lack%s"},
+		{s.values, "value", "n%d has %s newer than n%d%s"},
+		{s.deleted, "key", "n%d has deleted %s that n%d still has%s"},
+		{s.unsure, "old value", "n%d has %s of keys that n%d lacks and may have deleted long ago%s"},
+		{s.ephemeral, "session key", "n%d has %s newer than n%d%s"},
+		{s.maybeEphemeral, "value", "n%d has %s newer than n%d that may belong to sessions, such as locks%s"},
+		{s.etcd, "etcd key", "n%d has %s newer than n%d%s"},
+		{s.records, "other record", "n%d has %s that n%d may lack%s"},
 	} {
 		// Report "0 values" only if no session keys, etcd keys or other records were saved;
 		// otherwise it would suggest that the replica has no newer data.
-		show := f.file.count > 0 ||
-			f.file == n.values && n.ephemeral.count+n.etcd.count+n.records.count == 0
+		show := f.file.count > 0 || f.file == s.values &&
+			s.ephemeral.count+s.maybeEphemeral.count+s.etcd.count+s.records.count == 0
 		if err = f.file.finish(err); err == nil && show {
 			a.Logf(f.format, from, humanize.Plural(f.file.count, f.noun), keep, f.file.where())
 		}
@@ -164,15 +174,16 @@ func (s *recovery) saveNewer(
 	if err != nil {
 		return err
 	}
-	for _, warning := range n.warnings {
+	for _, warning := range s.warnings {
 		a.Logf("n%d %s", from, warning)
 	}
 	return nil
 }
 
-// saveIntents saves a replica's locks and commit records. A transaction is acknowledged before its
-// locks are resolved, so they may be the replica's only trace of an acknowledged write.
-func (s *recovery) saveIntents(ctx context.Context, x *adminpb.RangeCopy, to *salvageFile) error {
+// eachIntent calls f with each of a replica's locks and commit records.
+func (s *recovery) eachIntent(
+	ctx context.Context, x *adminpb.RangeCopy, f func(*adminpb.CopyIntent) error,
+) error {
 	request := &adminpb.ReadCopyRequest{RangeId: rangeOf(x), NodeId: x.GetNodeId(), Intents: true}
 	for {
 		page, err := cli.CallAdmin(ctx, s.client, adminpb.CopiesClient.ReadCopy, request)
@@ -185,7 +196,7 @@ func (s *recovery) saveIntents(ctx context.Context, x *adminpb.RangeCopy, to *sa
 			return errors.New("the replica has unresolved transactions, and its node runs a release that cannot list them: upgrade that node")
 		}
 		for _, i := range page.GetIntents() {
-			if err := to.addJSON(newIntentRecord(i)); err != nil {
+			if err := f(i); err != nil {
 				return err
 			}
 			request.After = i.GetKey()
@@ -194,40 +205,6 @@ func (s *recovery) saveIntents(ctx context.Context, x *adminpb.RangeCopy, to *sa
 			return nil
 		}
 	}
-}
-
-// loadAttachments reads the session attachments from every reachable replica of the system range.
-// It runs once, before any replica is removed, because recovery may remove one of these replicas.
-func (s *recovery) loadAttachments(ctx context.Context) error {
-	if s.attached != nil {
-		return nil
-	}
-	replicas, err := fetchReplicas(ctx, s.client, health.SystemRange)
-	if err != nil {
-		return err
-	}
-	attached := make(map[attachment]bool)
-	for _, x := range replicas {
-		if rangeOf(x) != health.SystemRange {
-			continue
-		}
-		r := &replicaReader{client: s.client, id: health.SystemRange, node: x.GetNodeId(),
-			keepAlive: s.keepAlive}
-		row, err := r.at(ctx, []byte{kv.SessionPrefix})
-		for ; err == nil && row != nil; row, err = r.peek(ctx) {
-			if _, key, ok := kv.CutSessionKey(row.GetKey()); ok && !row.GetDeleted() {
-				attached[attachment{string(key), row.GetVersion()}] = true
-			}
-			if err := r.next(ctx); err != nil {
-				return err
-			}
-		}
-		if err != nil {
-			return err
-		}
-	}
-	s.attached = attached
-	return nil
 }
 
 // salvageFile is an output file that is created on the first write.

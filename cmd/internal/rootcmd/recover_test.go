@@ -48,7 +48,10 @@ func TestDivergedPrintsCleanupCommand(t *testing.T) {
 func TestRecoverSavesPossiblyDeletedKeysSeparately(t *testing.T) {
 	t.Parallel()
 	f, s := newFake(t)
-	f.replicas.list = func(*adminpb.CopiesRequest) []*adminpb.RangeCopy {
+	f.replicas.list = func(r *adminpb.CopiesRequest) []*adminpb.RangeCopy {
+		if len(r.GetEnd()) > 0 {
+			return []*adminpb.RangeCopy{sessionReplica(2, 1, "\x10", "\x20")}
+		}
 		n1, n2 := fakeReplica(1, 7), fakeReplica(2, 7)
 		n1.Contest, n2.Contest = &metapb.Contest{RangeId: 7}, &metapb.Contest{RangeId: 7}
 		return []*adminpb.RangeCopy{n1, n2}
@@ -106,6 +109,9 @@ func diverged(
 	f *fakeAdmin, id uint64, intents int64, read func(*adminpb.ReadCopyRequest) *adminpb.ReadCopyReply,
 ) (removed func() bool) {
 	f.replicas.list = func(r *adminpb.CopiesRequest) []*adminpb.RangeCopy {
+		if len(r.GetEnd()) > 0 {
+			return []*adminpb.RangeCopy{sessionReplica(2, 1, "\x10", "\x20")}
+		}
 		n1, n2 := fakeReplica(1, r.GetRangeId()), fakeReplica(2, r.GetRangeId())
 		n1.Contest, n2.Contest = &metapb.Contest{RangeId: id}, &metapb.Contest{RangeId: id}
 		n2.Range.Stats.Intents = intents
@@ -185,6 +191,62 @@ func TestRecoverSavesAllReplicatedData(t *testing.T) {
 			if !strings.Contains(got[i], want) || !json.Valid([]byte(got[i])) {
 				t.Errorf("line %d of %s is %s, want JSON with %s", i+1, file, got[i], want)
 			}
+		}
+	}
+}
+
+// sessionReplica returns a replica with internal keys as its bounds.
+func sessionReplica(node, id uint64, start, end string) *adminpb.RangeCopy {
+	x := fakeReplica(node, id)
+	x.Range.Descriptor_.Start, x.Range.Descriptor_.End = []byte(start), []byte(end)
+	return x
+}
+
+func TestRecoverSavesNoSessionKeyAsPermanent(t *testing.T) {
+	t.Parallel()
+	lock := kv.UserKey(nil, []byte("lock"))
+	row := kv.AttachedKey(1<<63, lock)
+	const sure, maybe = "ephemeral", "maybe-ephemeral"
+	for name, c := range map[string]struct {
+		node        uint64 // that has r9, with the session
+		rows        []*adminpb.CopyRow
+		intents     []*adminpb.CopyIntent
+		saved, want string
+	}{
+		"outside r1":  {node: 2, rows: []*adminpb.CopyRow{{Key: row, Version: 9}}, want: sure},
+		"overwritten": {node: 2, rows: []*adminpb.CopyRow{{Key: row, Version: 8}}, want: "jsonl"},
+		"ended":       {node: 2, rows: []*adminpb.CopyRow{{Key: row, Version: 10, Deleted: true}}, want: maybe},
+		"unresolved":  {node: 2, intents: []*adminpb.CopyIntent{{Key: row, Timestamp: 8}}, want: maybe},
+		"stale":       {node: 1, want: maybe},
+		"removed": {
+			node: 2, want: sure,
+			saved: fmt.Sprintf(`{"row_hex":"%x","version_string":"9"} {"expires":"2027-01-10T09:14:02Z"}`, row),
+		},
+	} {
+		f, s := newFake(t)
+		diverged(f, 7, 0, func(r *adminpb.ReadCopyRequest) *adminpb.ReadCopyReply {
+			return map[uint64]*adminpb.ReadCopyReply{
+				1: {}, 7: {Rows: []*adminpb.CopyRow{{Key: lock, Version: 9}}},
+				9: {Rows: c.rows, Intents: c.intents},
+			}[r.GetRangeId()]
+		})
+		byID := f.replicas.list
+		f.replicas.list = func(r *adminpb.CopiesRequest) []*adminpb.RangeCopy {
+			if len(r.GetEnd()) == 0 {
+				return byID(r)
+			}
+			return []*adminpb.RangeCopy{
+				sessionReplica(c.node, 9, "\x18m", "\x20"), sessionReplica(2, 1, "\x10", "\x18m"), {NodeId: 3},
+			}
+		}
+		dir := t.TempDir()
+		if err := os.WriteFile(filepath.Join(dir, "r9-n2.records"), []byte(c.saved), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		s.want(cli.ExitOK, "", "ranges", "recover", "r7", "--keep", "n1", "--save", dir)
+		got, _ := filepath.Glob(filepath.Join(dir, "r7-*"))
+		if len(got) != 1 || filepath.Ext(got[0]) != "."+c.want {
+			t.Errorf("%s: the key is in %v, want .%s", name, got, c.want)
 		}
 	}
 }
