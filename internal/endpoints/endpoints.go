@@ -11,7 +11,9 @@
 //
 // Sources 3 to 6, and --context, can also supply credentials. Each source returns its addresses and
 // credentials as one Target, and only the winning source is read, so stored credentials never reach
-// addresses from another source.
+// addresses from another source. The exception is a list of addresses without any credentials,
+// which borrows the packaged node's certificate. A client shows that only to a server that has
+// proved to be a node of the same cluster.
 package endpoints
 
 import (
@@ -70,6 +72,8 @@ type Target struct {
 
 	Token       string // takes precedence over Certs
 	Certs, User string
+	// Borrowed means that Certs is only a guess: the addresses may belong to another cluster.
+	Borrowed bool
 
 	// Note explains why a source that the user may expect to apply was skipped.
 	Note string
@@ -103,6 +107,11 @@ func resolve(f Flags, node localNode) (Target, error) {
 		return Target{}, usagef("--user selects a certificate, but %s has a token: also pass --certs DIR", t.Source)
 	}
 	t.User = cmp.Or(f.User, t.User)
+	// An empty FLOTILLA_CERTS selects plaintext, as it does for a node.
+	if _, set := os.LookupEnv(CertsVariable); !set && t.Origin == FromList && t.Token+t.Certs == "" {
+		t.Certs = node.target().Certs
+		t.Borrowed = t.Certs != ""
+	}
 	// Scripts that bring only their credentials rely on reaching this node, and no other.
 	if t.atDefault && cmp.Or(f.Certs, os.Getenv(CertsVariable), os.Getenv(TokenVariable)) != "" {
 		t.Endpoints = []string{Default}

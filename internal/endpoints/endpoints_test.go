@@ -147,3 +147,19 @@ func TestPackagedNode(t *testing.T) {
 	with("FLOTILLA_LISTEN=0.0.0.0:7001\nFLOTILLA_ADVERTISE=nat:1\nFLOTILLA_JOIN=j:1", "nat:1,j:1 /certs")
 	m.want(Flags{Certs: "/own"}, Default+" /own")
 }
+
+func TestListedEndpointsKeepThePackagedCertificates(t *testing.T) {
+	m := newMachine(t)
+	m.write("node.env", "FLOTILLA_LISTEN=node:1\n")
+	m.write("certs/ca.crt", "")
+	t.Setenv(Variable, "e:1,e:2")
+	m.want(Flags{}, "e:1,e:2") // FLOTILLA_CERTS is empty
+	if err := os.Unsetenv(CertsVariable); err != nil {
+		t.Fatal(err)
+	}
+	m.want(Flags{}, "e:1,e:2 /certs")
+	m.want(Flags{Endpoints: "f:1"}, "f:1 /certs")
+	m.want(Flags{Certs: "/own"}, "e:1,e:2 /own")
+	t.Setenv(TokenVariable, "token")
+	m.want(Flags{}, "e:1,e:2 token")
+}

@@ -25,26 +25,48 @@ type runbook struct {
 	blocks []string // the section's console blocks that have not run yet
 	// examples alternates between a value on the page and the one that replaces it.
 	examples []string
-	exitCode int // of the last command
+	exitCode int      // of the last command
+	machine  *machine // if set, it runs the commands
 }
 
 func startRunbook(t *testing.T, heading string) *runbook {
 	r := &runbook{cluster: startCluster(t, 3), t: t, dir: t.TempDir()}
-	for _, rest := range strings.Split(section(t, runbookPage, heading), "```console\n")[1:] {
-		block, _, _ := strings.Cut(rest, "```")
-		r.blocks = append(r.blocks, block)
-	}
-	t.Cleanup(func() {
-		if len(r.blocks) > 0 && !t.Failed() {
-			t.Errorf("these commands were not run: %q", r.blocks)
-		}
-	})
+	r.read(heading)
 	r.wantCode(0, "kv", "put", "user/7", "ann")
 	r.wantCode(0, "kv", "put", "user/8", "bob")
 	r.eventually("flotilla backup init")
 	r.startAgent(r.shell("exec flotilla backup run"))
 	r.eventually("flotilla restore --out -") // the first base backup has the keys
 	return r
+}
+
+// read loads the commands of a section, all of which the test must run.
+func (r *runbook) read(heading string) {
+	for _, rest := range strings.Split(section(r.t, runbookPage, heading), "```console\n")[1:] {
+		block, _, _ := strings.Cut(rest, "```")
+		r.blocks = append(r.blocks, block)
+	}
+	r.t.Cleanup(func() {
+		if len(r.blocks) > 0 && !r.t.Failed() {
+			r.t.Errorf("these commands were not run: %q", r.blocks)
+		}
+	})
+}
+
+// execute runs a command of the page, and sets exitCode.
+func (r *runbook) execute(command string) []byte {
+	script := fmt.Sprintf("(exit %d)\n%s", r.exitCode, command)
+	if r.machine == nil {
+		cmd := r.shell(script)
+		out, _ := cmd.CombinedOutput()
+		r.exitCode = cmd.ProcessState.ExitCode()
+		return out
+	}
+	out, code, _ := strings.Cut(r.machine.run("set +e\n"+script+"\necho exit-code=$?; set -e"), "exit-code=")
+	if _, err := fmt.Sscan(code, &r.exitCode); err != nil {
+		r.t.Fatal(err)
+	}
+	return []byte(out)
 }
 
 // startAgent starts a backup agent, and stops it when the test ends.
@@ -94,8 +116,8 @@ func (r *runbook) awaitBackup() string {
 }
 
 // follow runs the next console blocks. A command must succeed unless "echo $?" follows it, and must
-// print the lines that the page shows, except for their times.
-func (r *runbook) follow(count int) {
+// print the lines that the page shows, except for their times. It returns the last output.
+func (r *runbook) follow(count int) (out []byte) {
 	r.t.Helper()
 	varying := regexp.MustCompile(`\d{4}-\d\d-\d\d[ T][\d:.]+Z|\s+`)
 	planID := regexp.MustCompile(`add --apply (\w+)`)
@@ -104,10 +126,9 @@ func (r *runbook) follow(count int) {
 	for i, step := range steps {
 		command, _, _ := strings.Cut(step, "\n")
 		command = strings.NewReplacer(r.examples...).Replace(command)
-		cmd := r.shell(fmt.Sprintf("(exit %d)\n%s", r.exitCode, command))
-		out, _ := cmd.CombinedOutput()
+		out = r.execute(command)
 		mayFail := i+1 < len(steps) && strings.HasPrefix(steps[i+1], "echo $?")
-		if r.exitCode = cmd.ProcessState.ExitCode(); r.exitCode != 0 && !mayFail {
+		if r.exitCode != 0 && !mayFail {
 			r.t.Fatalf("$ %s\nexited with %d:\n%s", command, r.exitCode, out)
 		}
 		r.t.Logf("$ %s\n%s", command, out)
@@ -126,6 +147,7 @@ func (r *runbook) follow(count int) {
 			}
 		}
 	}
+	return out
 }
 
 func (r *runbook) wantData() {
@@ -133,34 +155,15 @@ func (r *runbook) wantData() {
 	wantWords(r.t, r.wantCode(0, "kv", "scan", "user/"), "ann", "bob")
 }
 
-func (r *runbook) destroy(nodes ...*process) {
-	for _, p := range nodes {
-		p.Kill()
-		if err := os.RemoveAll(p.Data); err != nil {
-			r.t.Fatal(err)
-		}
-	}
-}
-
-func TestTheDisasterRunbook(t *testing.T) {
+// TestTheDisasterRunbookOnPackagedNodes covers the other sections.
+func TestTheRunbookUndoesADeletion(t *testing.T) {
 	long(t)
-	cases := map[string]func(*runbook){
-		"I deleted a prefix":          deletedPrefix,
-		"A disk is corrupt":           corruptDisk,
-		"Two of three nodes are gone": twoNodesGone,
-		"The site is gone":            siteGone,
+	if sections := strings.Count(textOf(t, runbookPage), "\n## "); sections != 4 {
+		t.Errorf("the runbook has %d sections, but the tests know 4", sections)
 	}
-	if sections := strings.Count(textOf(t, runbookPage), "\n## "); sections != len(cases) {
-		t.Errorf("the runbook has %d sections, but the test knows %d", sections, len(cases))
-	}
-	for heading, run := range cases {
-		t.Run(heading, func(t *testing.T) {
-			t.Parallel()
-			r := startRunbook(t, heading)
-			run(r)
-			r.wantData()
-		})
-	}
+	r := startRunbook(t, "I deleted a prefix")
+	deletedPrefix(r)
+	r.wantData()
 }
 
 func deletedPrefix(r *runbook) {
@@ -168,40 +171,5 @@ func deletedPrefix(r *runbook) {
 	r.wantCode(0, "kv", "del", "user/7")
 	r.wantCode(0, "kv", "del", "user/8")
 	r.awaitBackup()
-	r.follow(2)
-}
-
-func corruptDisk(r *runbook) {
-	p := r.Nodes[2]
-	r.examples = []string{"/var/lib/flotilla/data", p.Data}
-	p.Kill()
-	manifests, _ := filepath.Glob(filepath.Join(p.Data, "engine", "MANIFEST-*"))
-	for _, name := range manifests {
-		if err := os.WriteFile(name, []byte(strings.Repeat("damage", 100)), 0o600); err != nil {
-			r.t.Fatal(err)
-		}
-	}
-	p.Start()
-	p.AwaitLog("node n4 ready", 2*time.Minute)
-	r.follow(2)
-}
-
-func twoNodesGone(r *runbook) {
-	r.destroy(r.Nodes[1:]...)
-	r.follow(2)
-	for range 2 {
-		p := r.Add()
-		p.ID += 100 // the recovery skips node IDs
-		p.Start()
-		p.AwaitJoined()
-	}
-	r.follow(1)
-}
-
-func siteGone(r *runbook) {
-	r.destroy(r.Nodes...)
-	r.examples = []string{"s3://acme/prod-2", "second"}
-	r.follow(1)
-	r.cluster = startCluster(r.t, 3)
 	r.follow(2)
 }

@@ -12,16 +12,16 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 )
 
-// loseQuorum stops two of three nodes and recovers from n1, as the status output advises.
+// loseQuorum stops two of three nodes and recovers from n1.
 func loseQuorum(t *testing.T) *cluster {
 	t.Helper()
 	c := startCluster(t, 3)
 	c.wantCode(0, "kv", "put", "k", "before")
 	c.process(2).Kill()
 	c.process(3).Kill()
-	const advice = "ranges recover --all --keep n1 --gone n2,n3"
-	c.awaitOutput("status", "flotilla "+advice)
-	wantWords(t, c.wantCode(0, append(strings.Fields(advice), "--save", t.TempDir())...),
+	c.awaitOutput("status", "flotilla recover --gone n2,n3")
+	const command = "ranges recover --all --keep n1 --gone n2,n3"
+	wantWords(t, c.wantCode(0, append(strings.Fields(command), "--save", t.TempDir())...),
 		"decommissioned n2,n3")
 	c.wantCode(0, "kv", "put", "k", "after")
 	return c
@@ -31,6 +31,7 @@ func TestNodesThatAreGoneAreDecommissionedAndDoNotStartAgain(t *testing.T) {
 	quick(t)
 	c := loseQuorum(t)
 	c.awaitOutput("status", "1 of 1 node live")
+	wantWords(t, c.wantCode(10, "health"), "a recovery has left 1 node for 3 replicas")
 	if out := c.wantCode(0, "status"); strings.Contains(out, "start n") {
 		t.Errorf("the status advises starting a node that is gone:\n%s", out)
 	}
