@@ -294,7 +294,7 @@ func (c *cluster) problems(planning bool) []string {
 		}
 		all = append(all, what+" to no known range: "+cause)
 	}
-	all = append(all, c.haltedProblems()...)
+	all = slices.Concat(all, c.haltedProblems(), c.recoveryProblems())
 	if c.under.Len() > 0 {
 		all = append(all, fmt.Sprintf("%d of %d ranges under-replicated",
 			c.under.Len(), len(c.dir.byID)))

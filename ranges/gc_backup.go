@@ -39,9 +39,13 @@ func (t *Table) ProtectedForBackups() hlc.Timestamp {
 	return t.protected.Checkpoint(t.cfg.Store.Identity().Allows(version.Backups))
 }
 
-// backupHold is like Table.ProtectedForBackups, but is 0 if the range cannot afford the history.
+// backupHold returns the lower of Table.ProtectedForBackups and Table.RecoveryHold, or 0 if the
+// range cannot afford the history.
 func (r *Replica) backupHold(s *state) hlc.Timestamp {
 	hold := r.table.ProtectedForBackups()
+	if recovery := r.table.RecoveryHold(); recovery != 0 && (hold == 0 || recovery < hold) {
+		hold = recovery
+	}
 	if hold == 0 || s.exceedsHeldGarbage() || r.diskNearlyFull(s) {
 		return 0
 	}

@@ -288,7 +288,7 @@ func (n *node) wireServices() {
 	n.admin = admin.New(admin.Config{
 		Node: n, Advertise: n.s.advertise, Table: n.table, Router: n.router, Auth: n.s.auth,
 		Support: n.support, Refusals: &n.refused, Dial: n.s.auth.Dial, Wall: n.s.clock.Wall,
-		Logger: n.cfg.Logger, Now: n.cfg.adminClock, Damaged: repairs.Problem,
+		Logger: n.cfg.Logger, Now: n.cfg.adminClock, Damaged: repairs.Problem, Alarms: &n.s.alarms,
 	})
 	n.admin.Register(n.grpc)
 	n.s.auth.RegisterEnrollment(n.grpc)

@@ -114,8 +114,6 @@ type availability struct {
 	uncertain uint64 // ranges that may or may not have a quorum
 	gap       bool   // some keys belong to no known range
 	unknown   bool   // some ranges' replica locations are unknown
-
-	survivors map[uint64]int // number of replicas of lost ranges, by node
 }
 
 // ListTimeout bounds each attempt to list the ranges.
@@ -134,7 +132,6 @@ func checkAvailability(
 	if well {
 		return availability{}
 	}
-	found.survivors = make(map[uint64]int)
 	all, gaps, err := clusterRanges(ctx, admin, r.GetCollecting())
 	if err != nil || len(all) == 0 {
 		// The placement driver is unreachable, possibly after a loss of quorum. Fall back to the
@@ -146,9 +143,6 @@ func checkAvailability(
 		switch quorum(i.GetDescriptor_(), at) {
 		case absent:
 			found.lost++
-			for _, r := range i.GetDescriptor_().GetReplicas() {
-				found.survivors[r.GetNodeId()]++
-			}
 		case uncertain:
 			found.uncertain++
 		}

@@ -237,7 +237,7 @@ func (s *Report) UnhealthyReason(endpoints []string) string {
 	switch {
 	case s.Health != Healthy:
 		reason := strings.Join(append([]string{s.Headline()}, s.Problems...), "; ")
-		if steps := s.backupAdvice(); len(steps) > 0 {
+		if steps := s.backupAdvice(); len(steps) > 0 && s.unfinishedRecovery() == "" {
 			reason += "; next: " + strings.Join(steps, "; ")
 		}
 		return reason

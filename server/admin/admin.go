@@ -24,6 +24,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/flotilla-kv/flotilla/internal/alarm"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/nodelease"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -68,6 +69,7 @@ type Config struct {
 	Dial      func(addr string) (*grpc.ClientConn, error) // opens a new connection to a node
 	Wall      func() int64                                // cluster time in Unix milliseconds
 	Logger    *slog.Logger
+	Alarms    *alarm.Set
 	Now       func() time.Time // the clock that limits retries; the default is time.Now
 	// Damaged, if set, describes a node that is down and waiting to repair itself. It returns ""
 	// for any other node.

@@ -20,6 +20,9 @@ import (
 func (a *Service) BackupRecords(
 	ctx context.Context, r *adminpb.BackupRecordsRequest,
 ) (reply *adminpb.BackupRecordsReply, err error) {
+	if err := a.checkBackupsRun(r); err != nil {
+		return nil, err
+	}
 	var unsupported error
 	local := func(
 		d *placement.Driver, now time.Duration, done func(*adminpb.BackupRecordsReply, error),

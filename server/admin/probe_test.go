@@ -163,7 +163,7 @@ func TestAProbeOnANewConnectionVerifiesTheNodeID(t *testing.T) {
 	n3 := &fakeNode{}
 	n3.Service = New(Config{Node: n3, Router: &driver.Router{Self: 3}})
 	g := rpc.NewServer()
-	n3.Register(g)
+	adminpb.RegisterAdminServer(g, n3)
 	go func() { _ = g.Serve(ln) }()
 	defer g.Stop()
 	// The call ignores the probe's deadline, so that the test does not race against it.

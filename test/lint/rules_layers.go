@@ -110,7 +110,7 @@ func serverLayers() map[string]string {
 		"server/watchservice":       leaves + " ranges server/activity server/kvservice internal/access",
 		"server/auth":               base + " rpc etcd/keyspace server/kvservice internal/access internal/alarm internal/certs",
 		"server/metrics":            leaves + " store store/rowcache nodelease multiraft ranges rpc placement placement/meta server/kvservice internal/alarm etcd",
-		"server/admin":              base + " nodelease ranges rpc placement placement/meta server/auth server/members server/internal/driver internal/access internal/recovery",
+		"server/admin":              base + " nodelease ranges rpc placement placement/meta server/auth server/members server/internal/driver internal/access internal/alarm internal/health internal/recovery",
 		"server/repair":             base + " store placement server/internal/driver",
 		"server":                    everything,
 	}
@@ -208,7 +208,7 @@ func commandLayers() map[string]string {
 		"cmd/internal/kvcmd":      base + " cmd/internal/etcdcmd cmd/internal/kvfile cmd/internal/txnscript internal/bulk internal/clienthook",
 		"cmd/internal/backupcmd":  base + " cmd/internal/etcdcmd cmd/internal/kvfile backup/agent backup/format backup/format/agekey backup/history backup/record backup/restore backup/target backup/target/s3 etcd/keyspace internal/bytesize",
 		"cmd/internal/debugcmd":   base + " backup/format backup/target placement/meta ranges/descriptor ranges/logentry store store/mvcc",
-		"cmd/internal/recovercmd": base + " cmd/internal/backupcmd cmd/internal/kvfile backup/format backup/history backup/restore/keyspace etcd/keyspace internal/bulk internal/health internal/recovery placement/meta",
+		"cmd/internal/recovercmd": base + " cmd/internal/backupcmd cmd/internal/kvfile backup/format backup/history backup/record backup/restore/keyspace etcd/keyspace internal/bulk internal/health internal/recovery placement/meta",
 		"cmd/internal/rootcmd":    base + " cmd/internal/authcmd cmd/internal/backupcmd cmd/internal/clustercmd cmd/internal/etcdcmd cmd/internal/kvcmd cmd/internal/recovercmd cmd/internal/complete cmd/internal/consolecmd cmd/internal/contextcmd cmd/internal/democmd cmd/internal/lockcmd cmd/internal/lockscmd cmd/internal/observecmd cmd/internal/shellcmd",
 		"cmd/internal/loadcmd":    leaves + " client cmd/internal/complete loadtest internal/endpoints",
 		"cmd/internal/nodecmd":    everything + " cmd/internal/cli cmd/internal/complete cmd/internal/debugcmd",

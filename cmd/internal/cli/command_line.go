@@ -46,7 +46,7 @@ func (a *App) ConnectionFlags() ([]string, error) {
 		return []string{"--context", t.Context}, nil
 	}
 	flags := []string{"--endpoints", strings.Join(t.Endpoints, ",")}
-	if t.Certs != "" && t.Token == "" {
+	if t.Certs != "" && t.Token == "" && (!t.Borrowed || t.User != "") {
 		flags = append(flags, "--certs", AbsolutePath(t.Certs))
 		if t.User != "" {
 			flags = append(flags, "--user", t.User)

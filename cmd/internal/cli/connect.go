@@ -127,6 +127,9 @@ func (a *App) open(ctx context.Context, t endpoints.Target) (*client.Client, err
 	c, err := client.Open(ctx, t.Endpoints, opts...)
 	fromVariable := t.Token != "" && t.Token == os.Getenv(endpoints.TokenVariable)
 	switch {
+	case err != nil && t.Borrowed && strings.Contains(err.Error(), "not speak TLS"):
+		t.Certs, t.Borrowed = "", false
+		return a.open(ctx, t)
 	case errors.Is(err, client.ErrInvalid) && fromVariable && strings.Contains(err.Error(), "token"):
 		return nil, Usagef("%v (from FLOTILLA_TOKEN)", err)
 	case errors.Is(err, client.ErrInvalid):

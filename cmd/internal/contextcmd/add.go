@@ -84,7 +84,7 @@ func newContext(cmd *cobra.Command, a *cli.App, tokenFile string) (endpoints.Con
 		if c.Token, err = readToken(cmd, a, tokenFile); err != nil {
 			return c, err
 		}
-	case t.Token == "" && t.Certs != "":
+	case t.Token == "" && t.Certs != "" && !t.Borrowed:
 		c.Certs, c.User = cli.AbsolutePath(t.Certs), t.User
 		if _, err := certs.LoadClient(c.Certs, c.User); err != nil {
 			return c, cli.Usagef("%v", err)
