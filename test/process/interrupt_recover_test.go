@@ -54,7 +54,7 @@ func (l lostMajority) prepare(t *testing.T, nodeFlags ...string) *recoverTrial {
 	id := c.recoveryPlan("recover", "--gone", "n2,n3", "--backup", r.backup).ID
 	command := []string{"recover", "--gone", "n2,n3", "--apply", id, "--backup", r.backup}
 	r.interruptTrial = interruptTrial{
-		cluster: c, args: append(command, "--save", t.TempDir()), check: r.checkData,
+		cluster: c, args: append(command, "--save", t.TempDir()), check: r.checkData, independent: true,
 		unfinished: regexp.QuoteMeta("flotilla "+strings.Join(command, " ")) + "|recovery plan " + id,
 		afterKill: func(health result) {
 			if err := r.checkData(); err != nil {

@@ -11,8 +11,11 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/flotilla-kv/flotilla/test/testcluster"
 )
@@ -30,6 +33,7 @@ func TestInterruptedCommands(t *testing.T) {
 		"bulk-import":            interruptBulkImport,
 		"etcd-import":            interruptEtcdImport,
 		"migrate":                interruptMigration,
+		"recover":                interruptRecover,
 		"restore-full":           interruptFullRestore,
 		"restore-full-replace":   interruptRestoreInPlace("--replace"),
 		"restore-prefix":         interruptPrefixRestore,
@@ -45,7 +49,7 @@ func TestInterruptedCommands(t *testing.T) {
 }
 
 // interruptRow sets up what a command's trials share. It returns a function that prepares one trial.
-// The trials run one at a time, each with its own t.
+// Each trial has its own t.
 type interruptRow func(t *testing.T) (prepare func(t *testing.T) interruptTrial)
 
 // interruptTrial is a command that is ready to run.
@@ -60,6 +64,8 @@ type interruptTrial struct {
 
 	// The remaining fields are optional.
 
+	// independent trials share nothing, so several run at once.
+	independent bool
 	// untouched reports that the killed command has changed no data, so that nothing is unfinished.
 	untouched func() bool
 	// afterKill makes further checks, or changes the situation, before the command is resumed.
@@ -80,21 +86,26 @@ func interruptEachStep(t *testing.T, prepare func(*testing.T) interruptTrial) {
 	steps, _ := first.runUntil(t, "")
 	first.checkAndRepeat(t)
 	t.Logf("steps: %v", steps)
-	missed := 0
+	var missed atomic.Int64
+	var trials errgroup.Group
+	if trials.SetLimit(1); first.independent {
+		trials.SetLimit(4)
+	}
 	for _, step := range steps {
-		t.Run(step, func(t *testing.T) {
+		run := func(t *testing.T) {
 			trial := prepare(t)
 			if _, killed := trial.runUntil(t, step); killed {
 				trial.resumeAfterKill(t)
 			} else {
-				missed++
+				missed.Add(1)
 				t.Log("this run finished without the step, which must be a retry or periodic")
 			}
 			trial.checkAndRepeat(t)
-		})
+		}
+		trials.Go(func() error { t.Run(step, run); return nil })
 	}
-	if 2*missed >= len(steps) {
-		t.Errorf("%d of %d steps were not interrupted", missed, len(steps))
+	if _ = trials.Wait(); 2*int(missed.Load()) >= len(steps) {
+		t.Errorf("%d of %d steps were not interrupted", missed.Load(), len(steps))
 	}
 }
 
