@@ -94,7 +94,7 @@ func remedyFor(err error) string {
 	case syscall.EROFS:
 		return remedyReadOnly
 	case syscall.EMFILE, syscall.ENFILE:
-		return "raise the open file limit and restart the node"
+		return "raise the open file limit"
 	case syscall.EFBIG:
 		return "raise the file size limit (ulimit -f) and restart the node"
 	case syscall.EIO, syscall.ENXIO, syscall.ENODEV, syscall.EBADMSG, syscall.ESTALE:

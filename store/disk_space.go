@@ -60,6 +60,9 @@ func (s *Store) Fullness() fullness.Level {
 // OutOfSpace reports whether a write is waiting for disk space. It is lock-free.
 func (s *Store) OutOfSpace() bool { return s.diskFull.Waiting() }
 
+// OutOfFiles reports whether the store is waiting for a file descriptor. It is lock-free.
+func (s *Store) OutOfFiles() bool { return s.diskFull.WaitingForFiles() }
+
 // ReadOnly reports whether the disk is so full that new user data must be rejected.
 func (s *Store) ReadOnly() bool { return s.Fullness() >= fullness.Nearly }
 

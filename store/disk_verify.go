@@ -17,6 +17,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/sstable"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/flotilla-kv/flotilla/store/diskfull"
 	"github.com/flotilla-kv/flotilla/store/wal"
 )
 
@@ -86,7 +87,7 @@ func (s *Store) TableFiles() ([]TableFile, error) {
 // records a fault and returns the error. A file that has become obsolete passes.
 func (s *Store) VerifyTable(t TableFile) error {
 	err := s.verifyTable(t.name())
-	if err == nil || outOfFiles(err) {
+	if err == nil || diskfull.OutOfFiles(err) {
 		return err
 	}
 	return s.tableFailed(s.path(engineDir, t.name()), err)
@@ -154,7 +155,7 @@ func verifyBlocks(r *sstable.Reader) error {
 func (s *Store) VerifyLogs() error {
 	for _, verify := range []func() error{s.verifyManifest, s.verifyJournal} {
 		err := verify()
-		if e := asFileError(err); e != nil && !outOfFiles(err) {
+		if e := asFileError(err); e != nil && !diskfull.OutOfFiles(err) {
 			s.recordFault(s.fs.PathBase(e.path), err, verify)
 		}
 		if err != nil {

@@ -41,6 +41,7 @@ func Open(o Options) (*Store, error) {
 		_ = s.release()
 		return nil, err
 	}
+	s.diskFull.WaitForFiles()
 	return s, nil
 }
 

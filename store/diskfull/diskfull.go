@@ -1,4 +1,5 @@
-// Package diskfull wraps a file system so that writes wait for space instead of failing.
+// Package diskfull wraps a file system so that writes wait for space, and opens for a file
+// descriptor, instead of failing.
 //
 // Pebble cannot handle a full disk. If a write to its log or MANIFEST hits a full disk, the
 // process exits and cannot restart, because starting also writes. If a flush hits a full disk,
@@ -43,6 +44,9 @@ type Waiter struct {
 	waiting  atomic.Int64
 	stop     chan struct{} // closed by Stop
 	stopOnce sync.Once
+
+	waitsForFiles atomic.Bool  // see WaitForFiles
+	opening       atomic.Int64 // opens that are waiting
 
 	mu         sync.Mutex
 	lastLogged time.Time // when blocked writes were last logged
@@ -155,7 +159,7 @@ func (f waitingFS) Unwrap() vfs.FS { return f.FS }
 
 func (f waitingFS) open(do func() (vfs.File, error)) (file vfs.File, err error) {
 	err = f.w.retry(func() (err error) {
-		file, err = do()
+		file, err = withDescriptor(f.w, do)
 		return err
 	})
 	if err != nil {
