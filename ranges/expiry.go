@@ -74,7 +74,8 @@ func isStuck(ts hlc.Timestamp, wall int64) bool {
 
 // writeExpiry is the state of a write that sets an expiry or depends on one.
 type writeExpiry struct {
-	sweep bool // the write deletes those of its keys that have expired
+	sweep     bool // the write deletes those of its keys that have expired
+	converted bool // its fixed expiries are in cluster time
 	// limit is the earliest expiry in the spans that the write compares, or among the keys that its
 	// transaction has locked in other ranges. The write fails from then on.
 	limit int64
@@ -107,13 +108,17 @@ func (w *write) involvesExpiry() bool {
 // checkExpiry marks the ops whose values have expired. It returns false if it has ended the write.
 // REQUIRES: the newest versions are loaded.
 func (w *write) checkExpiry() bool {
+	if w.expiry == nil {
+		w.expiry = &writeExpiry{}
+	}
+	if refusal := w.checkClusterTime(); refusal != nil {
+		w.end(refusal)
+		return false
+	}
 	at, err := w.r.table.currentTime()
 	if err != nil {
 		w.end(clockError(err))
 		return false
-	}
-	if w.expiry == nil {
-		w.expiry = &writeExpiry{}
 	}
 	e := w.expiry
 	e.at, e.next, e.deletedAt = at, e.limit, 0
@@ -155,7 +160,7 @@ func (o *op) expiredSince(ts hlc.Timestamp) bool {
 // timestampAfterExpiry returns the timestamp of an announced write, given its first one. If the
 // write replaces expired values that no sweep has deleted yet, it deletes them at the first
 // timestamp, so that watchers see every expiry. valid is false if another value has expired since
-// checkExpiry.
+// checkExpiry, or writes with a TTL have been paused.
 func (w *write) timestampAfterExpiry(
 	first hlc.Timestamp,
 ) (ts hlc.Timestamp, valid bool, err error) {
@@ -165,7 +170,8 @@ func (w *write) timestampAfterExpiry(
 		w.expiry.deletedAt = first
 		ts, err = w.r.table.cfg.Clock.Now()
 	}
-	return ts, !kv.Expired(w.expiry.next, ts) || canary.On(canary.ExpiryBeforeTimestamp), err
+	valid = !kv.Expired(w.expiry.next, ts) || canary.On(canary.ExpiryBeforeTimestamp)
+	return ts, valid && !w.awaitsStep(), err
 }
 
 // replacesExpired reports whether the op writes a value over one that has expired at ts.

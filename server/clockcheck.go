@@ -2,9 +2,12 @@ package server
 
 import (
 	"context"
+	"encoding/json"
+	"fmt"
 	"sync"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/alarm"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/hlc/osclock"
 	"github.com/flotilla-kv/flotilla/internal/ids"
@@ -17,11 +20,15 @@ import (
 )
 
 const (
-	// timeTimeout is the timeout for one time request. It also bounds the error of a measured clock
-	// offset, which is at most half the round trip.
-	timeTimeout = 500 * time.Millisecond
+	timeTimeout = clocksync.QueryTimeout
 	// maxTimePeers limits how many peers a node polls.
 	maxTimePeers = 16
+
+	// anchorRecord is the node-local record that holds the clocksync.Anchor.
+	anchorRecord = "clock"
+
+	clusterTimeAlarm = "cluster_time"
+	systemClockAlarm = "system_clock"
 )
 
 // clockKeeper drives a clocksync.Agreement over gRPC.
@@ -33,7 +40,8 @@ type clockKeeper struct {
 	timeout      time.Duration // timeTimeout, except in tests
 	cluster      uint64
 	self         ids.NodeID
-	kick         signal.Signal // a peer has become reachable
+	kick         signal.Signal // a poll may be due
+	polling      sync.Mutex    // held during a poll, whose votes a step would invalidate
 }
 
 func newClockKeeper(s *Server, clock *osclock.Clock) *clockKeeper {
@@ -43,11 +51,30 @@ func newClockKeeper(s *Server, clock *osclock.Clock) *clockKeeper {
 	}
 }
 
-// begin sets the node's cluster ID, node ID and persisted clock bound. It must be called before any
-// time request is sent or served.
+// begin sets the node's cluster ID, node ID and persisted clock bound, and loads its anchor. It
+// must be called before any time request is sent or served.
 func (k *clockKeeper) begin(cluster uint64, self ids.NodeID, recorded hlc.Timestamp) {
+	var anchor clocksync.Anchor
+	data, err := k.s.store.State().GetLocal(anchorRecord)
+	if err == nil && len(data) > 0 {
+		err = json.Unmarshal(data, &anchor)
+	}
+	if err != nil {
+		k.s.cfg.Logger.Warn("cannot read the saved cluster time; relying on the other nodes and the system clock", "error", err)
+	}
 	k.cluster, k.self = cluster, self
-	k.Init(self, recorded)
+	k.Init(self, recorded, anchor, func(a clocksync.Anchor) error {
+		data, _ := json.Marshal(a) // encoding strings and integers cannot fail
+		return saveLocal(k.s.store, anchorRecord, data)
+	})
+}
+
+// wall returns the cluster time, or an unsynchronized node's estimate of it.
+func (k *clockKeeper) wall() int64 { return k.Time().Wall }
+
+func (k *clockKeeper) pollNow() {
+	k.RequestPoll()
+	k.kick.Give()
 }
 
 // peersToPoll returns the addresses to poll, and the number of voting nodes including this one. It
@@ -71,7 +98,7 @@ func (k *clockKeeper) peersToPoll(nodes []*metapb.NodeDescriptor) (addrs []strin
 
 // synchronize agrees on the time with the other nodes at startup, before the hybrid clock is
 // created. It returns once a majority agrees or the start timeout expires, and fails only if ctx is
-// done.
+// done or the disk fails.
 func (k *clockKeeper) synchronize(ctx context.Context, nodes []*metapb.NodeDescriptor) error {
 	addrs, known := k.peersToPoll(nodes)
 	began := time.Now()
@@ -101,7 +128,8 @@ func (k *clockKeeper) synchronize(ctx context.Context, nodes []*metapb.NodeDescr
 		k.s.cfg.Logger.Info("synchronized the clock with the other nodes", "node", k.self,
 			"offset", k.InitialOffset(), "took", time.Since(began))
 	}
-	return nil
+	k.updateAlarms()
+	return k.SaveAnchor()
 }
 
 func (k *clockKeeper) queryUntilAnswered(
@@ -132,21 +160,45 @@ func (k *clockKeeper) run(
 		case <-k.kick:
 		}
 		known := nodes()
-		k.check(ctx, known)
+		if err := k.check(ctx, known); err != nil {
+			return err
+		}
 		if len(known) > 1 {
 			k.CheckLockout(h.Peek())
 		}
 	}
 }
 
-// check polls the peers if a poll is due.
-func (k *clockKeeper) check(ctx context.Context, nodes []*metapb.NodeDescriptor) {
-	if !k.PollDue() {
-		return
+// check polls the peers if a poll is due, and keeps the alarms and the anchor current.
+func (k *clockKeeper) check(ctx context.Context, nodes []*metapb.NodeDescriptor) error {
+	k.polling.Lock()
+	defer k.polling.Unlock()
+	if k.PollDue() {
+		addrs, known := k.peersToPoll(nodes)
+		if votes := k.queryAll(ctx, addrs); ctx.Err() == nil {
+			if err := k.Update(votes, known); err != nil {
+				return err
+			}
+		}
 	}
-	addrs, known := k.peersToPoll(nodes)
-	if votes := k.queryAll(ctx, addrs); ctx.Err() == nil {
-		k.Update(votes, known)
+	k.updateAlarms()
+	return k.SaveAnchor()
+}
+
+// updateAlarms reports a skew as a problem. One wrong system clock affects no data, so it is only a
+// warning.
+func (k *clockKeeper) updateAlarms() {
+	problem := k.SkewProblem()
+	if problem == "" {
+		k.s.alarms.Clear(clusterTimeAlarm)
+	} else {
+		k.s.alarms.Raise(clusterTimeAlarm, alarm.Alarm{Text: problem, Severity: alarm.Problem})
+	}
+	if step := k.clock.Step(); step == 0 || problem != "" || !k.Synchronized() {
+		k.s.alarms.Clear(systemClockAlarm)
+	} else {
+		text := fmt.Sprintf("has a system clock that differs from the cluster time by %v: check the time synchronization of all machines", step.Round(time.Second))
+		k.s.alarms.Raise(systemClockAlarm, alarm.Alarm{Text: text})
 	}
 }
 
@@ -185,12 +237,15 @@ func (k *clockKeeper) timeReply(r *adminpb.TimeRequest) (*adminpb.TimeReply, err
 	if r.GetClusterId() != k.cluster {
 		return nil, otherCluster(k.cluster)
 	}
-	wall, synchronized := k.Time()
-	if !synchronized {
-		k.kick.Give() // the caller is up, so a poll can succeed now
+	t := k.Time()
+	if !t.Synchronized || r.GetSteppedMillis() > t.Stepped {
+		k.pollNow() // the caller is up, so a poll can succeed now
+	} else if r.GetSkewed() && k.Skew() == 0 {
+		k.RequestPoll()
 	}
 	return &adminpb.TimeReply{
-		ClusterId: k.cluster, NodeId: uint64(k.self), WallMillis: wall, Settled: synchronized,
+		ClusterId: k.cluster, NodeId: uint64(k.self), WallMillis: t.Wall, Settled: t.Synchronized,
+		Guessed: t.Guessed, SystemMillis: t.System, FloorMillis: t.Floor, SteppedMillis: t.Stepped,
 		Nonce: k.s.store.Identity().Record().Nonce,
 	}, nil
 }

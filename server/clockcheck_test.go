@@ -115,7 +115,8 @@ func (s *clockScenario) restart(recorded hlc.Timestamp) {
 	server.clock = clock
 	s.keep = newClockKeeper(server, clock)
 	s.keep.startTimeout, s.keep.timeout = time.Minute, time.Minute
-	s.keep.begin(timeCluster, 1, recorded)
+	s.keep.cluster, s.keep.self = timeCluster, 1
+	s.keep.Init(1, recorded, clocksync.Anchor{}, func(clocksync.Anchor) error { return nil })
 }
 
 // synchronizeAlone is synchronize with a short timeout, for tests without a majority.
@@ -149,7 +150,7 @@ func (s *clockScenario) check() {
 	s.t.Helper()
 	s.now.Add(int64(20 * time.Millisecond))
 	s.keep.clock.Wall() // the clock adjusts itself at most once per 10 ms
-	s.keep.check(s.t.Context(), s.nodes)
+	noErrors(s.t, s.keep.check(s.t.Context(), s.nodes))
 }
 
 // recordOf returns the bound that a node with a correct clock wrote some time ago.
@@ -270,12 +271,12 @@ func TestBoundAheadOfClusterTimeIsReportedWithARemedy(t *testing.T) {
 	}
 }
 
-func TestANodeWithoutPeersUsesItsOwnClock(t *testing.T) {
+func TestANodeWithoutPeersContinuesFromItsBound(t *testing.T) {
 	t.Parallel()
 	s := newClockScenario(t, -tenMinutes)
 	s.restart(s.recordOf(time.Second))
 	s.synchronize()
-	s.wantOff(-tenMinutes, "alone")
+	s.wantOff(-time.Second, "alone")
 	if !s.keep.Synchronized() {
 		t.Fatal("not synchronized")
 	}
@@ -284,7 +285,7 @@ func TestANodeWithoutPeersUsesItsOwnClock(t *testing.T) {
 func TestTimeFromAnotherClusterIsIgnored(t *testing.T) {
 	t.Parallel()
 	s := newClockScenario(t, 0, timePeer{offset: tenMinutes}, timePeer{offset: tenMinutes})
-	s.keep.begin(timeCluster+1, 1, 0)
+	s.keep.cluster++
 	s.synchronizeAlone()
 	s.wantOff(0, "with peers from another cluster")
 	if s.keep.Synchronized() {

@@ -25,8 +25,9 @@ func (k *clockKeeper) query(ctx context.Context, addr string) (clocksync.Vote, e
 	ctx, cancel := context.WithTimeout(ctx, k.timeout)
 	defer cancel()
 	before := k.clock.Wall()
-	reply, err := adminpb.NewControlClient(conn).Time(ctx,
-		&adminpb.TimeRequest{ClusterId: k.cluster})
+	reply, err := adminpb.NewControlClient(conn).Time(ctx, &adminpb.TimeRequest{
+		ClusterId: k.cluster, SteppedMillis: k.Time().Stepped, Skewed: k.Skew() != 0,
+	})
 	if err != nil {
 		return clocksync.Vote{}, err
 	}
@@ -34,7 +35,15 @@ func (k *clockKeeper) query(ctx context.Context, addr string) (clocksync.Vote, e
 		return clocksync.Vote{}, fmt.Errorf("request the time from %s: unexpected reply from n%d of cluster %016x",
 			addr, reply.GetNodeId(), reply.GetClusterId())
 	}
-	return clocksync.NewVote(before, k.clock.Wall(), reply.GetWallMillis(), reply.GetSettled()), nil
+	after := k.clock.Wall()
+	if after-before > k.timeout.Milliseconds() { // the process was paused
+		return clocksync.Vote{}, context.DeadlineExceeded
+	}
+	return clocksync.NewVote(before, after, clocksync.Reading{
+		Wall: reply.GetWallMillis(), Synchronized: reply.GetSettled(), Guessed: reply.GetGuessed(),
+		System: reply.GetSystemMillis(), Floor: reply.GetFloorMillis(),
+		Stepped: reply.GetSteppedMillis(),
+	}), nil
 }
 
 func otherCluster(cluster uint64) error {

@@ -1,13 +1,11 @@
 package clocksync
 
 import (
-	"cmp"
 	"log/slog"
-	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/hlc/osclock"
 	"github.com/flotilla-kv/flotilla/internal/ids"
@@ -20,6 +18,9 @@ const (
 	StartTimeout = 3 * time.Second
 	// RetryInterval is the delay before a starting node queries a silent peer again.
 	RetryInterval = 100 * time.Millisecond
+	// QueryTimeout is the timeout for one time request. It also bounds the error of a vote, which
+	// is at most half the round trip.
+	QueryTimeout = 500 * time.Millisecond
 	// CheckInterval is how often a running node calls PollDue.
 	CheckInterval = time.Second
 
@@ -36,48 +37,57 @@ type Clock interface {
 	Step() time.Duration
 	// Adopt shifts the smoothed clock immediately.
 	Adopt(step time.Duration)
+	// Boot identifies the machine's boot, if possible, and returns the time since then.
+	Boot() (id string, uptime time.Duration)
 }
-
-// Vote is the time that one node reported.
-type Vote struct {
-	Offset       time.Duration // relative to the local smoothed clock
-	Synchronized bool          // the node is running, and a peer has confirmed its time
-}
-
-// NewVote converts a peer's reply into a vote. It assumes that the peer read its clock halfway
-// between sent and received, two readings of the local smoothed clock. Times are in milliseconds.
-func NewVote(sent, received, reported int64, synchronized bool) Vote {
-	return Vote{millis(reported - (sent + (received-sent)/2)), synchronized}
-}
-
-func millis(n int64) time.Duration { return time.Duration(n) * time.Millisecond }
 
 // Agreement holds a node's state in the clock synchronization protocol. The caller polls the peers
-// and passes their votes to Start, and later to Update. Time, Synchronized, Adoptions, Lockout and
-// Problems are safe for concurrent use; the other methods must be called from a single goroutine.
+// and passes their votes to Start, and later to Update. Votes are relative to the local clock, so
+// Step and Recover must not be called during a poll. Only the goroutine that polls may call Start,
+// PollDue and Update; the other methods are safe for concurrent use.
 type Agreement struct {
+	// SlowAfter is how long the cluster time must be ahead before it slows down. Tests may change
+	// it before Start.
+	SlowAfter time.Duration
+
 	clock    Clock
 	log      *slog.Logger
 	self     ids.NodeID
 	recorded hlc.Timestamp // clock bound of the previous incarnation
+	began    time.Duration // when Init was called
+	save     func(Anchor) error
 
 	synchronized atomic.Bool
+	pollWanted   atomic.Bool
 	adoptions    atomic.Uint64
 	lockout      atomic.Int64 // nanoseconds
+	skew         atomic.Int64 // nanoseconds
+	anchor       atomic.Pointer[Anchor]
+	pause        atomic.Pointer[pause]
+
+	// mu serializes changes of the clock and the anchor. It is held while the anchor is saved, so
+	// readers never take it.
+	mu     sync.Mutex
+	slowed int64 // see Anchor
 
 	initialOffset time.Duration
 	loggedStep    time.Duration // most recently logged wall clock step
-	lastPoll      time.Duration // on the monotonic clock
+	// on the monotonic clock
+	lastPoll, lastUpdate, aheadSince time.Duration
 }
 
 // NewAgreement returns an unsynchronized Agreement.
 func NewAgreement(clock Clock, log *slog.Logger) *Agreement {
-	return &Agreement{clock: clock, log: log}
+	return &Agreement{SlowAfter: defaultSlowAfter, clock: clock, log: log}
 }
 
-// Init sets the node's ID and recorded clock bound. It must be called before Time and Start.
-func (a *Agreement) Init(self ids.NodeID, recorded hlc.Timestamp) {
-	a.self, a.recorded = self, recorded
+// Init sets the node's ID, and the clock bound and anchor on its disk. save makes an anchor
+// durable. Init must be called before Time and Start.
+func (a *Agreement) Init(
+	self ids.NodeID, recorded hlc.Timestamp, anchor Anchor, save func(Anchor) error,
+) {
+	a.self, a.recorded, a.save, a.began = self, recorded, save, a.clock.Monotonic()
+	a.anchor.Store(&anchor)
 }
 
 // Synchronized reports whether a peer has confirmed this node's time, or the node has no peers.
@@ -92,76 +102,107 @@ func (a *Agreement) Lockout() time.Duration { return time.Duration(a.lockout.Loa
 // InitialOffset returns how far the time chosen by Start was from the local clock.
 func (a *Agreement) InitialOffset() time.Duration { return a.initialOffset }
 
-// Time returns the time to report to a polling peer, in milliseconds, and whether this node is
-// synchronized.
-func (a *Agreement) Time() (wall int64, synchronized bool) {
-	if a.Synchronized() {
-		return a.clock.Wall(), true
+// Time returns the reply to a polling peer.
+func (a *Agreement) Time() Reading {
+	// Read the anchor first, so that a step is never reported with the time from before it.
+	r := Reading{Stepped: a.anchor.Load().Stepped, Synchronized: a.Synchronized()}
+	r.Wall, r.System, r.Floor = a.clock.Wall(), a.clock.Real(), a.floor()
+	if !r.Synchronized {
+		wall, measured := a.estimate()
+		r.Wall, r.Guessed = wall, !measured
 	}
-	wall = a.clock.Real()
-	if a.recorded.Wall()-wall > MaxAhead.Milliseconds() {
-		wall = a.recorded.Wall() - BoundWindow.Milliseconds()
-	}
-	return wall, false
+	return r
 }
 
 func (a *Agreement) ownVote() Vote {
-	wall, _ := a.Time()
-	return Vote{Offset: millis(wall - a.clock.Wall())}
+	before, r := a.clock.Wall(), a.Time()
+	return NewVote(before, a.clock.Wall(), r)
 }
 
 // Start chooses the time of a starting node from the votes received so far. nodes counts the polled
 // peers and this node. If Start returns false, call it again after the next vote, or with timedOut
 // set after StartTimeout. Once it returns true, the caller may create the hybrid clock.
 func (a *Agreement) Start(votes []Vote, nodes int, timedOut bool) (done bool) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
 	a.lastPoll = a.clock.Monotonic()
-	if nodes == 1 {
-		a.synchronized.Store(true)
-		return true
-	}
-	offset, agreed, done := chooseInitial(a.ownVote(), votes, nodes, timedOut)
+	own := a.ownVote()
+	offset, agreed, done := chooseInitial(own, votes, nodes, timedOut)
 	if !done {
 		return false
 	}
 	if !agreed {
-		wall, _ := a.Time()
-		if a.recorded != 0 {
-			wall = min(wall, a.recorded.Wall())
+		if offset = own.Offset; own.Guessed && a.recorded != 0 {
+			offset = min(offset, millis(a.recorded.Wall()-a.clock.Wall()))
 		}
-		offset = millis(wall - a.clock.Wall())
 		a.log.Warn("no other node has reported its time", "node", a.self, "count", nodes-1,
 			"offset", offset)
 	}
 	a.initialOffset = offset
-	a.adopt(offset, "startup")
-	a.synchronized.Store(agreed)
-	if agreed {
+	if moved := a.adopt(offset, "startup"); agreed {
+		a.confirm(votes, moved)
+	}
+	if agreed && nodes > 1 {
 		a.CheckLockout(a.recorded)
 	}
 	return true
 }
 
+// confirm marks the node as synchronized, after it has adopted the result of chooseInitial.
+func (a *Agreement) confirm(votes []Vote, moved time.Duration) {
+	a.synchronized.Store(true)
+	if next := *a.anchor.Load(); lastStep(votes) > next.Stepped {
+		next.Stepped, next.Boot = lastStep(votes), "" // SaveAnchor completes and saves it
+		a.anchor.Store(&next)
+	}
+	a.measureSkew(votes, moved)
+}
+
+// RequestPoll makes the next PollDue return true.
+func (a *Agreement) RequestPoll() { a.pollWanted.Store(true) }
+
 // PollDue reports whether a running node must now poll its peers and call Update: it is not
-// synchronized, its wall clock has jumped, or the periodic poll is due.
+// synchronized, its wall clock has jumped, there is a skew, or the periodic poll is due.
 func (a *Agreement) PollDue() bool {
 	now := a.clock.Monotonic()
-	if _, jumped := a.step(); a.Synchronized() && !jumped && now-a.lastPoll < pollInterval {
+	_, jumped := a.step()
+	urgent := a.pollWanted.Swap(false) || jumped || !a.Synchronized() || a.Skew() != 0
+	if !urgent && now-a.lastPoll < pollInterval {
 		return false
 	}
 	a.lastPoll = now
 	return true
 }
 
-// Update applies the result of a running node's poll, and logs each wall clock step once.
-func (a *Agreement) Update(votes []Vote, nodes int) {
+// Update applies the result of a running node's poll. It fails only if the anchor cannot be saved.
+func (a *Agreement) Update(votes []Vote, nodes int) error {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	defer a.logStep(votes, nodes)
 	if !a.Synchronized() {
 		if offset, agreed, _ := chooseInitial(a.ownVote(), votes, nodes, true); agreed {
-			a.adopt(offset, "peers have responded")
-			a.synchronized.Store(true)
+			a.confirm(votes, a.adopt(offset, "peers have responded"))
 		}
-	} else if offset, outvoted := chooseRunning(votes, nodes); outvoted {
-		a.adopt(offset, "a majority reports a different time")
+		return nil
 	}
+	// A starting node may report a step too, but not on a guess.
+	known := filter(votes, func(v Vote) bool { return v.Detailed && !v.Guessed })
+	stepped := a.anchor.Load().Stepped
+	if last := lastStep(known); last > stepped {
+		offset, _ := largestGroup(sinceStep(known, last))
+		return a.stepBy(max(offset, 0), last)
+	}
+	if offset, outvoted := chooseRunning(sinceStep(votes, stepped), nodes); outvoted {
+		a.measureSkew(votes, a.adopt(offset, "a majority reports a different time"))
+		return nil
+	}
+	a.measureSkew(votes, 0)
+	a.slowDown(votes, nodes)
+	return nil
+}
+
+// logStep logs each wall clock step once.
+func (a *Agreement) logStep(votes []Vote, nodes int) {
 	step, jumped := a.step()
 	if !jumped {
 		return
@@ -170,7 +211,7 @@ func (a *Agreement) Update(votes []Vote, nodes int) {
 		a.log.Info("the wall clock agrees with the cluster's time again", "node", a.self)
 		return
 	}
-	a.log.Warn("the wall clock differs from the cluster's time and is ignored: correct the system clock",
+	a.log.Warn("the wall clock differs from the cluster's time and is ignored: see flotilla status",
 		"node", a.self, "step", step, "nodes", nodes, "answered", len(votes))
 }
 
@@ -182,10 +223,16 @@ func (a *Agreement) step() (step time.Duration, jumped bool) {
 	return step, (step - a.loggedStep).Abs() > Tolerance
 }
 
-func (a *Agreement) adopt(offset time.Duration, reason string) {
+// adopt shifts the clock unless the offset is within Tolerance, and returns how far it moved.
+func (a *Agreement) adopt(offset time.Duration, reason string) time.Duration {
 	if offset.Abs() <= Tolerance {
-		return
+		return 0
 	}
+	a.shift(offset, reason)
+	return offset
+}
+
+func (a *Agreement) shift(offset time.Duration, reason string) {
 	a.clock.Adopt(offset)
 	a.adoptions.Add(1)
 	a.log.Warn("this node's clock differed from the cluster's time and was adjusted",
@@ -220,52 +267,4 @@ func (a *Agreement) Problems() (all []string) {
 		all = append(all, "no other node has confirmed its time yet")
 	}
 	return all
-}
-
-// chooseInitial chooses the time of an unsynchronized node. The result is final if done is set;
-// agreed is false if no peer answered.
-func chooseInitial(own Vote, votes []Vote, nodes int, timedOut bool) (
-	offset time.Duration, agreed, done bool,
-) {
-	median, size := largestGroup(append([]Vote{own}, votes...))
-	switch running := synchronizedVotes(votes); {
-	case size*2 > nodes, canary.On(canary.ClockSkipsQuorum):
-		return median, true, true
-	case !timedOut && len(votes) < nodes-1:
-		return 0, false, false
-	case len(running) > 0:
-		median, _ = largestGroup(running)
-		return median, true, true
-	case len(votes) > 0:
-		return median, true, true
-	}
-	return 0, false, true
-}
-
-// chooseRunning reports whether a majority of nodes are synchronized and agree on a time that
-// differs from this node's.
-func chooseRunning(votes []Vote, nodes int) (offset time.Duration, outvoted bool) {
-	median, size := largestGroup(synchronizedVotes(votes))
-	return median, size*2 > nodes && median.Abs() > Tolerance
-}
-
-// largestGroup returns the lower median and the size of the largest set of votes that agree. Ties
-// go to the earliest set.
-func largestGroup(votes []Vote) (median time.Duration, size int) {
-	sorted := slices.Clone(votes)
-	slices.SortFunc(sorted, func(a, b Vote) int { return cmp.Compare(a.Offset, b.Offset) })
-	for first, last := 0, 0; first < len(sorted); first++ {
-		for last < len(sorted) && sorted[last].Offset-sorted[first].Offset <= Tolerance {
-			last++
-		}
-		if last-first > size {
-			size = last - first
-			median = sorted[first+(size-1)/2].Offset
-		}
-	}
-	return median, size
-}
-
-func synchronizedVotes(votes []Vote) []Vote {
-	return slices.DeleteFunc(slices.Clone(votes), func(v Vote) bool { return !v.Synchronized })
 }

@@ -14,7 +14,7 @@ const tenMinutes = 10 * time.Minute
 func TestChooseInitial(t *testing.T) {
 	t.Parallel()
 	starts := func(d time.Duration) Vote { return Vote{Offset: d} }
-	runs := func(d time.Duration) Vote { return Vote{d, true} }
+	runs := func(d time.Duration) Vote { return Vote{Offset: d, Synchronized: true} }
 	near := 300 * time.Millisecond
 	for name, c := range map[string]struct {
 		own          time.Duration
@@ -67,7 +67,7 @@ func TestChooseInitial(t *testing.T) {
 
 func TestChooseRunning(t *testing.T) {
 	t.Parallel()
-	runs := func(d time.Duration) Vote { return Vote{d, true} }
+	runs := func(d time.Duration) Vote { return Vote{Offset: d, Synchronized: true} }
 	for name, c := range map[string]struct {
 		answers  []Vote
 		nodes    int

@@ -1,6 +1,8 @@
 package osclock
 
 import (
+	"os"
+	"strings"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -13,4 +15,15 @@ func sinceBoot() (time.Duration, error) {
 		return 0, err
 	}
 	return time.Duration(ts.Nano()), nil
+}
+
+// bootID identifies the boot from which sinceBoot counts, or returns "" if it is unknown.
+func bootID() string {
+	id, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	if err != nil {
+		return ""
+	}
+	// A time namespace shifts the time since boot. Kernels without them lack the file.
+	offsets, _ := os.ReadFile("/proc/self/timens_offsets")
+	return strings.Join(strings.Fields(string(id)+string(offsets)), " ")
 }

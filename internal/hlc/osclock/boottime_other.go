@@ -14,3 +14,5 @@ var errNoBoottime = errors.New("no boot-time clock on this system")
 // sinceBoot always fails on this platform. A suspended node's leases are then protected only by its
 // peers' clocks and the incarnation in its messages.
 func sinceBoot() (time.Duration, error) { return 0, errNoBoottime }
+
+func bootID() string { return "" }

@@ -16,9 +16,8 @@
 //
 //   - Up to MaxSlew, Wall slews toward it at 1/SlewRate, which bounds the error of measured
 //     intervals.
-//   - Beyond MaxSlew, Wall ignores it and Step reports it. The caller may poll its peers and call
-//     Adopt: a majority can tell a corrected clock from a broken one, but a single node cannot. A
-//     clock that is wrong at startup is handled the same way.
+//   - Beyond MaxSlew, Wall ignores it and Step reports it. Package clocksync decides when to call
+//     Adopt.
 //
 // Until Adopt is called, timestamps keep their original rate and offset. The only effect is that
 // they differ from the time of day.
@@ -65,6 +64,7 @@ type Clock struct {
 	startMono time.Duration // immutable
 	startBoot time.Duration // immutable
 	hasBoot   bool          // immutable
+	bootID    string        // immutable
 	slept     slept
 
 	// offset converts a monotonic reading to wall time. It includes suspend, slewing and adopted
@@ -107,6 +107,7 @@ func NewShifted(shift func() time.Duration) *Clock {
 		}
 	}
 	c := newClock(read, sinceBoot)
+	c.bootID = bootID()
 	c.mono = func() time.Duration { return time.Since(start) } //lint:allow clock as above
 	return c
 }
@@ -137,6 +138,15 @@ func newClock(read func() reading, boot func() (time.Duration, error)) *Clock {
 
 // Monotonic returns the time since the clock was created, including suspend.
 func (c *Clock) Monotonic() time.Duration { return c.elapsed() }
+
+// Boot identifies the machine's current boot, and returns the time since then. Two processes that
+// get the same ID can compare their uptimes. The ID is empty if it is unknown.
+func (c *Clock) Boot() (id string, uptime time.Duration) {
+	if !c.hasBoot {
+		return "", 0
+	}
+	return c.bootID, c.startBoot + c.elapsed()
+}
 
 // Wall returns the smoothed wall clock in milliseconds since the Unix epoch.
 func (c *Clock) Wall() int64 {
@@ -213,9 +223,8 @@ func (c *Clock) Step() time.Duration {
 	return 0
 }
 
-// Adopt shifts the clock by step immediately. The caller must have confirmed the new time with a
-// majority of peers. A hybrid clock built on this one never goes back; it counts logically until
-// the wall clock catches up.
+// Adopt shifts the clock by step immediately. A hybrid clock built on this one never goes back; it
+// counts logically until the wall clock catches up.
 func (c *Clock) Adopt(step time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -1,0 +1,67 @@
+package clustercmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/clockstep"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+)
+
+// ClockCommand returns the clock command.
+func ClockCommand(a *cli.App) *cobra.Command {
+	cmd := cli.Group(&cobra.Command{Use: "clock", Short: "Correct the cluster time"})
+	cmd.AddCommand(&cobra.Command{
+		Use:   "sync",
+		Short: "Move the cluster time forward to the system clocks",
+		Long: `Move the cluster time forward after the nodes' system clocks were set forward. Check first that
+they are right, because the cluster time can never go back. Every node must be running.
+
+Each key with a TTL is rewritten, so that it keeps its remaining time. Writes with a TTL wait
+until all keys have been scanned. Old versions and backups age by the size of the step.`,
+		Args: cli.ExactArgs(0),
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			c, release, err := a.Acquire(cmd.Context())
+			if err != nil {
+				return err
+			}
+			return errors.Join(syncClock(cmd.Context(), a, c), release())
+		},
+	})
+	return cmd
+}
+
+func syncClock(ctx context.Context, a *cli.App, c *client.Client) error {
+	r, err := cli.ShowClock(ctx, c)
+	step, keys := -time.Duration(r.GetSkewMillis())*time.Millisecond, 0
+	rounded, result := step.Round(time.Second), "the cluster time agrees with the system clocks"
+	switch {
+	case err != nil:
+		return err
+	case r == nil:
+		return errors.New("the node runs a release that cannot step the cluster time: upgrade all nodes")
+	case step < 0:
+		return fmt.Errorf(`the cluster time is %v ahead of the system clocks and cannot go back: it slows down by itself, and "flotilla health" shows for how long`, -rounded)
+	case step > 0:
+		a.Logf("moving all expiries, and then the cluster time, forward by %v", rounded)
+		if keys, err = clockstep.Run(ctx, c, step, a.Timeout); err != nil {
+			if keys > 0 {
+				a.Logf("up to %s may expire %v late", humanize.Plural(keys, "key"), rounded)
+			}
+			return fmt.Errorf("%w; run the command again to finish", cli.AdminError(err))
+		}
+		result = fmt.Sprintf("moved the cluster time and the expiry of %s forward by %v",
+			humanize.Plural(keys, "key"), rounded)
+	}
+	if a.IsJSON() {
+		return a.PrintJSON(map[string]any{"step_seconds": step.Seconds(), "keys": keys})
+	}
+	_, err = fmt.Fprintln(a.Stdout, result)
+	return err
+}
