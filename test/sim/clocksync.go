@@ -1,12 +1,16 @@
 package sim
 
 import (
+	"fmt"
 	"maps"
 	"slices"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/server/clocksync"
 )
+
+// slowAfter lets the cluster time slow down within a run.
+const slowAfter = 3 * time.Second
 
 // timePoll collects votes for a node's clocksync.Agreement over the simulated network.
 type timePoll struct {
@@ -34,10 +38,14 @@ func (p *timePoll) query(m *node) {
 	}
 	sent := n.physical.Wall()
 	n.sim.net.call(n, m, func(reply func(func())) {
-		wall, synchronized := m.agreement.Time()
+		r, current := m.agreement.Time(), n.sim.options.Corrections
+		if !current {
+			r = clocksync.Reading{Wall: r.Wall, Synchronized: r.Synchronized}
+		}
 		reply(func() {
-			if !p.closed {
-				p.votes[m] = clocksync.NewVote(sent, n.physical.Wall(), wall, synchronized)
+			late := current && n.physical.Wall()-sent > clocksync.QueryTimeout.Milliseconds()
+			if !p.closed && !late {
+				p.votes[m] = clocksync.NewVote(sent, n.physical.Wall(), r)
 				p.onVote()
 			}
 		})
@@ -72,6 +80,9 @@ func (n *node) checkClock() {
 	if n.agreement.Synchronized() && !n.sim.options.ClockPolls {
 		return
 	}
+	if n.sim.options.Corrections {
+		_ = n.agreement.SaveAnchor() // saving cannot fail here
+	}
 	if !n.agreement.PollDue() {
 		n.after(clocksync.CheckInterval, n.checkClock)
 		return
@@ -79,7 +90,7 @@ func (n *node) checkClock() {
 	p := n.pollTime(func() {})
 	n.after(clocksync.CheckInterval, func() {
 		p.closed = true
-		n.agreement.Update(p.result(), p.nodes)
+		_ = n.agreement.Update(p.result(), p.nodes) // as above
 		n.checkClock()
 	})
 }
@@ -91,8 +102,21 @@ type agreementClock struct {
 	n *node
 }
 
+// Boot implements clocksync.Clock. The first machine reboots whenever its node restarts.
+func (c agreementClock) Boot() (id string, uptime time.Duration) {
+	if c.n == c.n.sim.machines[0] {
+		return fmt.Sprint(c.n.incarnation), c.machine()
+	}
+	return "first", c.machine()
+}
+
 // Adopt implements clocksync.Clock.
 func (c agreementClock) Adopt(step time.Duration) {
+	if step.Abs() <= clocksync.Tolerance {
+		c.n.sim.count("clocks_slowed")
+		c.adopt(step)
+		return
+	}
 	c.n.sim.count("clocks_adopted")
 	c.n.sim.loop.tracef("%s adjusts its clock by %s to match its peers", c.n, step)
 	c.adopt(step)

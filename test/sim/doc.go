@@ -74,7 +74,8 @@
 // The simulator supplies its own transport and timers. In particular, the timing of support
 // requests (support.go) and the reports to placement (control.go) mirror package server without
 // sharing its code. The handshake runs only with Options.Rollbacks, and the periodic clock poll
-// only with Options.ClockPolls.
+// only with Options.ClockPolls. With Options.Corrections, all wall clocks are also set forward and
+// back together, and no key may expire early (clock_correction.go).
 //
 // Backup agents run the production log writer, base plan, watch, export and format, in loops that
 // mirror package agent (backup_agent.go). They are killed and overlap, and the target loses

@@ -100,6 +100,7 @@ const (
 	concernBackup
 	concernExpiry
 	concernRemoval
+	concernCorrection
 )
 
 func stream(seed uint64, concern uint64) *rand.Rand {

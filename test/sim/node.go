@@ -34,6 +34,7 @@ type node struct {
 	id       ids.NodeID // provisional until the node has joined
 	physical *clock
 	fs       *vfs.MemFS
+	anchor   clocksync.Anchor // durable
 	locality []string
 	rand     *rand.Rand
 
@@ -174,7 +175,11 @@ func (n *node) boot() error {
 	n.control = control{n: n}
 	n.sim.rollback.booted(n)
 	n.agreement = clocksync.NewAgreement(agreementClock{n.physical, n}, n.sim.logger(n.id))
-	n.agreement.Init(n.id, record.Bound)
+	n.agreement.SlowAfter = slowAfter
+	n.agreement.Init(n.id, record.Bound, n.anchor, func(a clocksync.Anchor) error {
+		n.anchor = a
+		return nil
+	})
 	if record.Node != 0 {
 		n.syncClock(func() {
 			if err := n.serve(); err != nil {

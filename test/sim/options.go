@@ -26,6 +26,9 @@ type Options struct {
 	Drift                 float64       // maximum lease clock drift
 	ReadPauses            float64       // probability that a read is suspended before a step
 	Freezes               bool          // machines freeze together with their clocks
+	// All wall clocks are set together; needs ClockPolls. Without it, nodes vote like release
+	// 0.3.0.
+	Corrections bool
 	// synchronized nodes keep polling their peers for the time
 	ClockPolls bool
 	RowCache   int64            // row cache size in bytes; 0 disables it

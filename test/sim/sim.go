@@ -172,6 +172,7 @@ func (s *Sim) run() {
 	s.watches.begin()
 	s.sessions.begin()
 	s.beginExpiry()
+	s.beginCorrections()
 	s.creators.begin()
 	s.beginRemovals()
 	s.rollback.begin()

@@ -4,6 +4,7 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"slices"
 	"sort"
 	"testing"
 	"testing/cryptotest"
@@ -27,7 +28,7 @@ var (
 var sometimes = []string{
 	"crashes", "crashes_between_commits", "snapshots_slow", "partitions", "one_way_cuts",
 	"support_cuts", "pauses", "freezes", "slow_disks", "disk_stalls",
-	"clock_steps", "clocks_adopted", "elections", "transfers_stranded",
+	"clock_steps", "elections", "transfers_stranded",
 	"promises_expired", "promises_outlived", "supports_lapsed", "support_frames_late",
 	"support_frames_refused", "leases_seen", "reads_by_lease", "reads_by_index",
 	"reads_in_the_future", "reads_paused_before_fix", "reads_paused_before_stripes",
@@ -47,6 +48,12 @@ var sometimes = []string{
 	"transactions_ok", "transactions_conflict", "transactions_locked", "transactions_abandoned",
 	"scans_beside_transactions", "coordinators_died", "turns_ok", "locks_of_commits_seen",
 	"snapshots_exact", "snapshots_verified",
+}
+
+// sometimesWithCorrections is like sometimes, for seeds that include Options.Corrections.
+var sometimesWithCorrections = []string{
+	"clocks_set_forward", "clocks_set_back", "clocks_adopted", "clocks_slowed",
+	"restarts_after_corrections", "unexpired_reads",
 }
 
 func replayCommand(seed uint64) string {
@@ -72,6 +79,9 @@ func options(seed uint64) Options {
 	if *backupFlag && !o.Rollbacks {
 		o = withBackups(o)
 	}
+	// Freezes can leave every node on a different time, which polls do not resolve.
+	o.Corrections = !o.Freezes && !o.Rollbacks && !o.Backups
+	o.ClockPolls = o.Corrections
 	return o
 }
 
@@ -105,7 +115,11 @@ func TestSeeds(t *testing.T) {
 	if *seedsFlag < 30 {
 		return
 	}
-	for _, name := range sometimes {
+	wanted := sometimes
+	if !*rewindFlag && !*backupFlag {
+		wanted = slices.Concat(wanted, sometimesWithCorrections)
+	}
+	for _, name := range wanted {
 		if total[name] == 0 {
 			t.Errorf("%s never happened over %d seeds", name, ran)
 		}

@@ -261,7 +261,7 @@ func (s *Sim) clusterVersion() clusterversion.Cluster {
 	if s.options.Removals {
 		return clusterversion.KeyspaceControls
 	}
-	if s.options.Expiry {
+	if s.options.Expiry || s.options.Corrections {
 		return clusterversion.Expiry
 	}
 	if s.options.Backups {
