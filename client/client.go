@@ -34,6 +34,7 @@ type Client struct {
 	running sync.WaitGroup
 
 	interrupted atomic.Pointer[interruption]
+	clock       atomic.Pointer[clockReport]
 
 	// mu guards the core and the state that its effects use. It is held only during a step, never
 	// while sending or waiting. Lock order: mu before peer.mu.

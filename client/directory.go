@@ -356,6 +356,7 @@ func (c *Client) adminAt(
 	err = f(ctx, adminClient{
 		adminpb.NewAdminClient(conn), adminpb.NewCopiesClient(conn), adminpb.NewAccessClient(conn),
 		adminpb.NewBackupsClient(conn), adminpb.NewRecoveryClient(conn),
+		adminpb.NewClockClient(conn),
 	})
 	c.noteError(err)
 	return err
@@ -370,6 +371,7 @@ type adminClient struct {
 	adminpb.AccessClient
 	adminpb.BackupsClient
 	adminpb.RecoveryClient
+	adminpb.ClockClient
 }
 
 // tryNextEndpoint reports whether another endpoint might succeed after this error.

@@ -21,6 +21,9 @@ func AtVersion(v Version) ReadOption { return readTime{version: v} }
 // The call fails with [ErrTooOld] if the snapshot has been garbage collected (see the nodes'
 // --gc-window), and with [ErrInvalid] if t is in the future. If t is at most a second ahead of the
 // cluster's clocks, as time.Now() may be, the read waits until they reach it.
+//
+// It also fails with [ErrInvalid] while the cluster time differs from the nodes' system clocks, and
+// if t precedes the correction of such a difference. [AtVersion] always works.
 func AtTime(t time.Time) ReadOption { return readTime{time: t, timed: true} }
 
 // Stale performs a follower read: the nearest replica serves the snapshot from d ago, according to
@@ -69,14 +72,21 @@ func (c *Client) readTimestamp(
 	now := c.present()
 	switch {
 	case m.timed:
+		clock := c.clusterClock(ctx)
 		if at, err = timestampOf(m.time); err == nil {
+			err = hlc.CheckTimeOfDay(at, clock.GetSkewMillis(), clock.GetCorrectedMillis())
+		}
+		if now = c.present(); err == nil {
 			err = c.awaitClocks(ctx, at, now, maxWait)
 		}
 	case m.stale > 0 && now != 0:
-		age := min(m.stale, maxStaleness).Milliseconds()
-		return hlc.New(max(now.Wall()-age, 1), 0), kv.FlagAnyCopy, nil
+		age := min(m.stale, maxStaleness)
+		now = c.presentWithin(ctx, now, age)
+		return hlc.New(max(now.Wall()-age.Milliseconds(), 1), 0), kv.FlagAnyCopy, nil
 	default:
-		at = hlc.Timestamp(m.version)
+		if at = hlc.Timestamp(m.version); at > now {
+			now = c.presentWithin(ctx, now, 0)
+		}
 		err = c.awaitClocks(ctx, at, now, maxLead)
 	}
 	if at != 0 && now.Wall()-at.Wall() > followerReadAge.Milliseconds() {

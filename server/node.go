@@ -212,7 +212,7 @@ func (n *node) wireTable(phys hlc.Clock) (err error) {
 		Node: n.self, Store: n.store, Clock: n.clock, Physical: phys, CPU: n.s.clock,
 		RangeSize: n.cfg.RangeSize, MaxValueBytes: n.cfg.MaxValueBytes, GCWindow: n.cfg.GCWindow,
 		RowCacheBytes: n.cfg.RowCacheBytes, NewestCacheBytes: n.cfg.CacheBytes / 4,
-		QuorumReads:  n.cfg.QuorumReads,
+		QuorumReads: n.cfg.QuorumReads, ClusterTime: n.s.clocks,
 		LoadSplitCPU: n.cfg.LoadSplitCPU, LoadSplitOps: n.cfg.LoadSplitOps,
 		CheckEvery: n.cfg.CheckEvery, Compare: n.comparer.lead,
 		AcceptsEstimates: func(peer ids.NodeID) bool {
@@ -287,12 +287,14 @@ func (n *node) wireServices() {
 	repairpb.RegisterRepairServer(n.grpc, repairs)
 	n.admin = admin.New(admin.Config{
 		Node: n, Advertise: n.s.advertise, Table: n.table, Router: n.router, Auth: n.s.auth,
-		Support: n.support, Refusals: &n.refused, Dial: n.s.auth.Dial, Wall: n.s.clock.Wall,
+		Support: n.support, Refusals: &n.refused, Dial: n.s.auth.Dial, Wall: n.s.clocks.wall,
 		Logger: n.cfg.Logger, Now: n.cfg.adminClock, Damaged: repairs.Problem,
+		RecoverClock: n.recoverClock,
 	})
 	n.admin.Register(n.grpc)
 	n.s.auth.RegisterEnrollment(n.grpc)
 	adminpb.RegisterControlServer(n.grpc, &controlService{n: n})
+	adminpb.RegisterClockServer(n.grpc, clockService{n: n})
 	adminpb.RegisterContestsServer(n.grpc, &divergenceService{n: n})
 	n.health = health.NewServer()
 	n.health.SetServingStatus("", grpc_health_v1.HealthCheckResponse_NOT_SERVING)

@@ -43,6 +43,9 @@ func (n *node) localStatus() *adminpb.StatusReply {
 	if n.store.OutOfSpace() {
 		reply.Problems = append(reply.Problems, admin.ProblemDiskFull)
 	}
+	if n.store.OutOfFiles() {
+		reply.Problems = append(reply.Problems, "has too many open files: raise its open file limit")
+	}
 	n.s.addAlarms(reply)
 	return reply
 }

@@ -53,12 +53,8 @@ func (r *run) planAccess(ctx context.Context) error {
 	case shown.GetCaller() == "":
 		return invalidf("the backup has users and permissions, which a cluster without certificates cannot enforce: restore into a cluster with TLS and pass --certs, or add --skip-access to open the data to everyone")
 	}
-	now, err := r.cluster.now(ctx)
-	if err != nil {
-		return err
-	}
-	p := &accessPlan{caller: shown.GetCaller(), now: time.UnixMilli(now.Wall())}
-	if p.caller == certs.NodeName { // nodes need no permissions
+	p := &accessPlan{caller: shown.GetCaller(), now: time.Now()} // tokens follow system clocks
+	if p.caller == certs.NodeName {                              // nodes need no permissions
 		p.caller = ""
 	}
 	p.compare(shown.GetList(), r.contents.access, r.o.Replace)

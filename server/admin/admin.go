@@ -24,6 +24,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/nodelease"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -72,6 +73,9 @@ type Config struct {
 	// Damaged, if set, describes a node that is down and waiting to repair itself. It returns ""
 	// for any other node.
 	Damaged func(ids.NodeID) string
+	// RecoverClock, if set, moves the clock to the present before a recovery. known is a timestamp
+	// that the lost nodes have issued, or 0.
+	RecoverClock func(ctx context.Context, known hlc.Timestamp) error
 }
 
 // Service implements the admin services of one node. It is safe for concurrent use.

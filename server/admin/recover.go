@@ -277,6 +277,9 @@ func (a *Service) recoverLocally(
 		}
 		return &adminpb.SettleReply{}, nil
 	}
+	if err := a.recoverClock(ctx, 0); err != nil {
+		return nil, err
+	}
 	done := make(chan error, oneReply)
 	table.Recover(id, ranges.RecoveryFloorOf(r.GetAbove()), func(err error) { done <- err })
 	select {

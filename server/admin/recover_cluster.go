@@ -227,6 +227,9 @@ func (s *recoveryService) RecordPlan(
 		if wait > 0 {
 			return nil, status.Errorf(codes.Aborted, "%v has heard from one of the gone nodes within the last %v", a.self, goneSilence)
 		}
+		if err := a.recoverClock(ctx, plan.GetBackup().GetCheckpoint()); err != nil {
+			return nil, err
+		}
 	}
 	data, err := proto.Marshal(plan)
 	s.planMu.Lock()

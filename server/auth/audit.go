@@ -149,6 +149,11 @@ func (a *audit) command(c *Caller, req any, err error) {
 		*adminpb.OperateRequest, *adminpb.PauseRequest, *adminpb.SettleRequest,
 		*adminpb.ReadCopyRequest, *adminpb.InviteRequest, *adminpb.RecordPlanRequest:
 		order = r.(proto.Message)
+	case *adminpb.SyncClockRequest:
+		if r.GetPhase() == adminpb.SyncPhase_SYNC_PHASE_RENEW {
+			return
+		}
+		order = r
 	case *adminpb.RebuildRequest:
 		hidden := proto.CloneOf(r)
 		hidden.Records = nil // the access list has token hashes

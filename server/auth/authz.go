@@ -90,6 +90,8 @@ func authorize(req any, perms *access.Set) error {
 	case *activitypb.HotKeysRequest, *activitypb.SlowRequestsRequest, *activitypb.ClientsRequest,
 		*activitypb.MembersRequest, *activitypb.EventsRequest, *activitypb.LoadRequest:
 		enough = true // the handler redacts the reply
+	case *adminpb.ShowClockRequest:
+		enough = true // reads by time need it
 	case *adminpb.StatusRequest:
 		enough = r.GetLocalOnly()
 	case *adminpb.ListRangesRequest:

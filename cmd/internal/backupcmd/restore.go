@@ -217,6 +217,9 @@ func (r *restorer) toCluster(ctx context.Context, b *format.Backup) (restore.Res
 	if r.connection, err = r.app.ConnectionFlags(); err != nil {
 		return restore.Result{}, err
 	}
+	if err := cli.CheckTimestamp(ctx, c, r.o.AtText, r.o.At); err != nil {
+		return restore.Result{}, err
+	}
 	r.source = b.Target().String()
 	return restore.Run(ctx, c, b, r.o)
 }

@@ -57,7 +57,9 @@ has the time at which it expires.`,
 					return err
 				case a.IsJSON():
 					record := kvfile.NewRecord(keys[0], r.Value, r.Version)
-					record.Expires.Time = r.Expires
+					if record.Expires.Time, err = cli.TimeOfDay(ctx, c, r.Expires); err != nil {
+						return err
+					}
 					return a.PrintJSON(record)
 				case raw:
 					_, err = a.Stdout.Write(r.Value)
@@ -91,6 +93,9 @@ func getAll(
 		var missing []string
 		for _, key := range keys {
 			r, err := c.Get(ctx, key, opts...)
+			if err == nil && a.IsJSON() {
+				r.Expires, err = cli.TimeOfDay(ctx, c, r.Expires)
+			}
 			keepAlive()
 			switch {
 			case errors.Is(err, client.ErrNotFound):

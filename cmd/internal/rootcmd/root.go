@@ -74,6 +74,7 @@ func Command(a *cli.App) *cobra.Command {
 		clustercmd.StatusCommand(a), clustercmd.HealthCommand(a), clustercmd.PlacementCommand(a),
 		nodes, ranges, authcmd.CertCommand(a), authcmd.AccessCommand(a), etcdcmd.Command(a),
 		backupcmd.Command(a), backupcmd.RestoreCommand(a), versionCommand(a),
+		clustercmd.ClockCommand(a),
 	)
 	root.AddCommand(lockscmd.Command(a))
 	root.AddCommand(consolecmd.Command(a))
