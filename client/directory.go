@@ -316,6 +316,7 @@ func (c *Client) adminAt(
 		adminpb.NewAdminClient(conn), adminpb.NewCopiesClient(conn), adminpb.NewAccessClient(conn),
 		adminpb.NewBackupsClient(conn), adminpb.NewRecoveryClient(conn),
 		adminpb.NewUpgradeClient(conn),
+		adminpb.NewClockClient(conn),
 	})
 	c.directory.release(conn, err)
 	c.noteError(err)
@@ -332,6 +333,7 @@ type adminClient struct {
 	adminpb.BackupsClient
 	adminpb.RecoveryClient
 	adminpb.UpgradeClient
+	adminpb.ClockClient
 }
 
 // tryNextEndpoint reports whether another endpoint might succeed after this error.

@@ -230,6 +230,9 @@ func (s *recoveryService) RecordPlan(
 		if wait > 0 {
 			return nil, status.Errorf(codes.Aborted, "%v has heard from one of the gone nodes within the last %v", a.self, goneSilence)
 		}
+		if err := a.recoverClock(ctx, plan.GetBackup().GetCheckpoint()); err != nil {
+			return nil, err
+		}
 	}
 	plan.Command = recovery.FinishCommand(plan) // release 0.3.0 sends none
 	data, err := proto.Marshal(plan)

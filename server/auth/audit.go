@@ -150,6 +150,11 @@ func (a *audit) command(c *Caller, req any, err error) {
 		*adminpb.ReadCopyRequest, *adminpb.InviteRequest, *adminpb.RecordPlanRequest,
 		*adminpb.FinalizeRequest:
 		order = r.(proto.Message)
+	case *adminpb.SyncClockRequest:
+		if r.GetPhase() == adminpb.SyncPhase_SYNC_PHASE_RENEW {
+			return
+		}
+		order = r
 	case *adminpb.RebuildRequest:
 		hidden := proto.CloneOf(r)
 		hidden.Records = nil // the access list has token hashes
