@@ -31,6 +31,7 @@ func (x *procedureRun) runBatch(v *procedureView, b procedure.Batch) (finish fun
 	}
 	x.proc = b
 	if len(results) == 1 || v.err != nil {
+		v.load(first.Rows)
 		return func() { x.finish(v, first) }
 	}
 	return func() {
@@ -40,14 +41,14 @@ func (x *procedureRun) runBatch(v *procedureView, b procedure.Batch) (finish fun
 			results[i].Refused = true
 		}
 		if last, ok := x.stageEach(v, results); ok {
-			x.w.resp = responseOf(&procedure.Result{Answer: answer}, last)
+			x.w.resp = x.w.r.responseOf(&procedure.Result{Answer: answer}, last)
 		}
 	}
 }
 
 func rowBytes(rows []procedure.Row) (size int) {
 	for i := range rows {
-		size += len(rows[i].Key) + len(rows[i].Value)
+		size += rows[i].Bytes()
 	}
 	return size
 }

@@ -65,10 +65,12 @@ func (e *leaseExpiry) run(v *procedureView) (results []procedure.Result) {
 		if e.postponed = result.Postponed; e.postponed {
 			break
 		}
+		size += rowBytes(result.Rows)
+		if size > cfg.piece(maxPayloadBytes) && len(results) > 0 {
+			break // the lease may need a whole entry
+		}
 		for i := range result.Rows {
-			row := &result.Rows[i]
-			v.overlay(row)
-			size += len(row.Key) + len(row.Value)
+			v.overlay(&result.Rows[i])
 		}
 		if len(result.Rows) > 0 {
 			results = append(results, result)
@@ -92,11 +94,14 @@ func (e *leaseExpiry) stage(v *procedureView, results []procedure.Result) {
 		w.end(internalError(v.err))
 		return
 	}
-	if len(results) == 0 {
+	switch len(results) {
+	case 0:
 		w.end(&kv.Response{})
-		return
+	case 1:
+		x.finish(v, results[0])
+	default:
+		x.stageEach(v, results)
 	}
-	x.stageEach(v, results)
 }
 
 // finished continues with the leases that did not fit, or with the next batch.

@@ -93,13 +93,10 @@ func TestRevokedLeaseStaysRevoked(t *testing.T) {
 // One request may write only a limited amount, so a lease with many keys is revoked in several
 // requests.
 func TestLargeLeaseIsRevokedInParts(t *testing.T) {
-	if testing.Short() {
-		t.Skip("uses one goroutine, and its large keys are very slow under the race detector")
-	}
 	t.Parallel()
-	s := newSpace(t, nil)
+	s := newSpace(t, func(c *Config) { c.Interpreter = keyspace.Interpreter{RevokeBytes: 16 << 10} })
 	all := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, CountOnly: true}
-	long := strings.Repeat("k", 60_000)
+	long := strings.Repeat("k", 100)
 	fill := func() {
 		t.Helper()
 		must(t, s.run(&pb.LeaseGrantRequest{ID: 7, TTL: 20}, &pb.LeaseGrantResponse{}))

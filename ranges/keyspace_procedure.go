@@ -46,6 +46,10 @@ type cachedValue struct {
 // applied.
 const maxStored = 256
 
+// maxRecordedRows is the number of rows above which an exclusive procedure bypasses recentWrites,
+// where a row takes several times the memory and time that it takes in the log entry.
+const maxRecordedRows = 4096
+
 // procedureRun is a procedure in progress.
 type procedureRun struct {
 	w        *write
@@ -56,6 +60,7 @@ type procedureRun struct {
 	leases   *leaseWrites              // nil unless it staged a lease row
 	counted  []countChange             // staged creations and deletions of counted rows
 	expiry   *leaseExpiry              // nil for a client request
+	bulk     bool                      // only its head row is in recentWrites
 }
 
 // mvccRow is a row as read from disk.
@@ -161,6 +166,11 @@ func (x *procedureRun) begin(s *state) {
 		x.expiry.begin()
 		return
 	}
+	// This comes first, so that the retries that queued behind a slow attempt are not all replayed.
+	if x.deadline != 0 && r.table.cfg.Physical.Monotonic() > x.deadline {
+		w.end(waitedTooLong())
+		return
+	}
 	if r.answerDuplicate(w) {
 		return
 	}
@@ -183,10 +193,6 @@ func (x *procedureRun) begin(s *state) {
 			return
 		}
 	}
-	if x.deadline != 0 && r.table.cfg.Physical.Monotonic() > x.deadline {
-		w.end(waitedTooLong())
-		return
-	}
 	if x.proc.Scans() {
 		x.runExclusive(s.lead.term, func(v *procedureView) func() {
 			if b, ok := x.proc.(procedure.Batch); ok {
@@ -207,7 +213,9 @@ func (x *procedureRun) begin(s *state) {
 func (x *procedureRun) runOn(v *procedureView) (result procedure.Result) {
 	defer invariant.Rescue(x.w.r.table.onPanic(&v.err))
 	defer v.notePastError()
-	return x.proc.Run(v)
+	result = x.proc.Run(v)
+	v.written += rowBytes(result.Rows)
+	return result
 }
 
 // onPanic returns a handler that logs a procedure's panic and stores it in *err.
@@ -230,17 +238,37 @@ func (x *procedureRun) runExclusive(term ids.Term, run func(*procedureView) (fin
 		v := x.newView(true)
 		finish := run(v)
 		v.close() // a host that stops never runs the continuation; finish reopens what it needs
-		return func() {
+		var resume func()
+		resume = func() {
 			switch {
 			case w.hold.Released(): // leadership was lost, and the hold was dropped
 				w.answer(r.notLeader(false))
 			case !r.leadsIn(term):
 				w.end(r.notLeader(false))
+			case v.written > maxPayloadBytes && r.afterMaintenance(resume):
+				// Raft accepts an entry above its limit on uncommitted bytes only if it is alone.
 			default:
 				finish()
 			}
 		}
+		return resume
 	})
+}
+
+// afterMaintenance reports whether the last entry in flight is one that takes no latch of a write,
+// such as a page of garbage collection. If so, f runs on the Raft worker once that entry has ended.
+func (r *Replica) afterMaintenance(f func()) bool {
+	queue := r.pending.queue
+	if len(queue) == 0 || queue[len(queue)-1].finish == nil {
+		return false
+	}
+	last := queue[len(queue)-1]
+	finish := last.finish
+	last.finish = func(v proposalOutcome) {
+		r.onWorker(f) // first, so that f precedes the next page
+		finish(v)
+	}
+	return true
 }
 
 // finish stages a procedure's writes, or responds if there are none.
@@ -255,7 +283,6 @@ func (x *procedureRun) finish(v *procedureView, result procedure.Result) {
 		x.confirm(v, result.Answer)
 		return
 	}
-	size := 0
 	for i := range result.Rows {
 		key := result.Rows[i].Key
 		if len(key) > kv.MaxKeyBytes+1 { // plus the prefix byte
@@ -263,9 +290,8 @@ func (x *procedureRun) finish(v *procedureView, result procedure.Result) {
 				len(key), kv.MaxKeyBytes)))
 			return
 		}
-		size += len(key) + len(result.Rows[i].Value)
 	}
-	if limit := max(maxAtomicBytes, r.table.cfg.MaxValueBytes); size > limit {
+	if size, limit := rowBytes(result.Rows), procedure.MaxWriteBytes; size > limit {
 		w.end(tooLarge(fmt.Sprintf("the request writes %d bytes, the limit is %d", size, limit)))
 		return
 	}
@@ -302,11 +328,12 @@ func (x *procedureRun) announceLeases(rows []procedure.Row) {
 // stage adds the procedure's writes to the open entry. On error, it adds none.
 func (x *procedureRun) stage(v *procedureView, result procedure.Result, ts hlc.Timestamp) error {
 	w, r := x.w, x.w.r
+	x.bulk = v.exclusive && len(result.Rows) > r.table.cfg.piece(maxRecordedRows)
 	if err := x.stageRows(v, result, ts); err != nil {
 		return err
 	}
 	x.noteLeases(result.Rows)
-	w.resp = responseOf(&result, ts)
+	w.resp = r.responseOf(&result, ts)
 	w.hold.Timestamp = ts
 	r.open.writes = append(r.open.writes, &w.pendingWrite)
 	r.countWrite(w.ops[:1])
@@ -321,7 +348,9 @@ func (x *procedureRun) stageRows(
 	if v.load(result.Rows); v.err != nil {
 		return errors.Join(errNotStaged, v.err)
 	}
-	w.step, w.undo = x, slices.Grow(w.undo, len(result.Rows))
+	if w.step = x; !x.bulk {
+		w.undo = slices.Grow(w.undo, len(result.Rows))
+	}
 	rec := &writeResult{at: ts, flight: &w.pendingWrite}
 	for i := range result.Rows {
 		row := &result.Rows[i]
@@ -329,9 +358,19 @@ func (x *procedureRun) stageRows(
 		if i == 0 && !result.Refused {
 			version.Identity = w.req.Identity
 		}
-		name, before := string(row.Key), v.row(row.Key).newest
+		before := v.row(row.Key).newest
 		r.markRow(row.Key, ts)
 		x.noteCount(row, before, ts)
+		if x.bulk && i > 0 {
+			batch := r.open.target(r.table.cfg.Store).Pebble()
+			delta, _, err := mvcc.Put(batch, row.Key, version, before)
+			if err != nil {
+				return r.dropStaged(&w.pendingWrite, err)
+			}
+			r.open.delta.Add(delta)
+			continue
+		}
+		name := string(row.Key)
 		err := r.stageVersion(&w.pendingWrite, name, row.Key, version, before, rec)
 		if err != nil {
 			return r.dropStaged(&w.pendingWrite, err)
@@ -344,6 +383,11 @@ func (x *procedureRun) stageRows(
 
 // ended implements step.
 func (x *procedureRun) ended(v proposalOutcome) (retained bool) {
+	if r := x.w.r; x.bulk && v == applied {
+		// The exclusive latch is still held, so no procedure has run since the rows were staged.
+		// The next one trusts neither the caches nor what it has prefetched.
+		r.recent.invalidate(r.table.cfg.Clock.Peek(), r.state.Load().applied)
+	}
 	x.logCounts(v)
 	if x.leases != nil {
 		x.leases.ended(v)
@@ -366,7 +410,8 @@ func (x *procedureRun) confirm(v *procedureView, answer []byte) {
 	w, r := x.w, x.w.r
 	x.failed = r.pending.failures
 	r.latches.Release(&w.hold)
-	done := &confirmedAnswer{w: &w.pendingWrite, resp: &kv.Response{Value: answer}}
+	resp := r.responseOf(&procedure.Result{Answer: answer}, 0)
+	done := &confirmedAnswer{w: &w.pendingWrite, resp: &resp}
 	wait := &pendingReply{x: x, then: func() { r.confirm(0, done) }}
 	if !v.uncommitted || !r.latches.Await(string(w.req.Key), "", hlc.MaxTimestamp, wait) {
 		wait.then()
@@ -391,9 +436,10 @@ func (a *pendingReply) Granted() {
 
 func (a *pendingReply) Aborted() { a.x.w.Aborted() }
 
-// responseOf builds a procedure's response. A Count of 1 means that more work remains.
-func responseOf(result *procedure.Result, at hlc.Timestamp) kv.Response {
-	resp := kv.Response{Timestamp: at, Value: result.Answer}
+// responseOf builds a procedure's response. A Count of 1 means that more work remains. Instant
+// is when the leader began to serve, from which the etcd API derives its term.
+func (r *Replica) responseOf(result *procedure.Result, at hlc.Timestamp) kv.Response {
+	resp := kv.Response{Timestamp: at, Value: result.Answer, Instant: r.state.Load().lead.lowWater}
 	if result.Again {
 		resp.Count = 1
 	}
@@ -409,6 +455,7 @@ type procedureView struct {
 	read        procedure.RowMap[mvccRow] // rows read so far
 	uncommitted bool                      // some rows that were read are not applied yet
 	past        *history                  // nil until Past is called
+	written     int                       // bytes of the rows that procedures have returned
 	err         error
 }
 
@@ -434,10 +481,15 @@ func (v *procedureView) row(key []byte) mvccRow {
 	return row
 }
 
-// load looks up the versions that rows will replace.
+// load looks up the versions that rows will replace. It keeps no values, because a deletion may
+// replace more than fits into memory, so Get must not be called afterwards.
 func (v *procedureView) load(rows []procedure.Row) {
+	v.read.Grow(len(rows))
 	for i := range rows {
-		v.row(rows[i].Key)
+		key := rows[i].Key
+		if _, read := v.read.Get(key); !read {
+			v.read.Set(key, mvccRow{newest: v.look(key).newest})
+		}
 	}
 }
 
@@ -483,12 +535,24 @@ func (v *procedureView) opened() bool {
 	return v.err == nil
 }
 
-// Scan implements procedure.Rows. Only procedures that run exclusively may call it.
-func (v *procedureView) Scan(start, end []byte, expect int, visit func(key, value []byte) bool) {
+// mayScan prepares a scan, and fails a procedure that does not run exclusively.
+func (v *procedureView) mayScan() bool {
 	if !v.exclusive {
 		v.err = errors.New("procedure called Scan although its Scans method returned false")
 	}
-	if v.opened() {
+	return v.opened()
+}
+
+// Visit implements procedure.Rows. Only procedures that run exclusively may call it.
+func (v *procedureView) Visit(start, end []byte, visit func(key, value []byte) bool) {
+	if v.mayScan() {
+		v.err = v.disk.all.Visit(start, end, hlc.MaxTimestamp, visit)
+	}
+}
+
+// Scan implements procedure.Rows. Only procedures that run exclusively may call it.
+func (v *procedureView) Scan(start, end []byte, expect int, visit func(key, value []byte) bool) {
+	if v.mayScan() {
 		err := scanRows(v.disk.all, start, end, hlc.MaxTimestamp, expect, visit)
 		v.err = cmp.Or(v.err, err) // a read within visit may have failed
 	}
@@ -498,7 +562,7 @@ func (v *procedureView) Scan(start, end []byte, expect int, visit func(key, valu
 func (v *procedureView) Count(start, end []byte) int64 { return countRows(v, start, end) }
 
 func countRows(rows procedure.Rows, start, end []byte) (n int64) {
-	rows.Scan(start, end, 0, func(_, _ []byte) bool {
+	rows.Visit(start, end, func(_, _ []byte) bool {
 		n++
 		return true
 	})

@@ -417,3 +417,21 @@ func TestExclusiveProcedureHoldsNoIteratorAfterItsJob(t *testing.T) {
 		t.Errorf("%d keys deleted, by %d jobs", resp.Deleted, jobs)
 	}
 }
+
+func TestKeyspaceResponsesSayWhenTheirLeaderBegan(t *testing.T) {
+	t.Parallel()
+	s := newSpace(t, nil)
+	last := int64(0)
+	for range 3 {
+		l := s.leader(s.id)
+		began := l.do(s.query(&pb.StatusRequest{})).Instant
+		s.pass(1)
+		for _, m := range []proto.Message{put("k", "v"), &pb.AlarmRequest{}} {
+			if got := l.do(s.request(m)).Instant; got != began || got.Wall() <= last {
+				t.Errorf("%T: got %d; a query had %d, and the last leader %d ms", m, got, began, last)
+			}
+		}
+		last = began.Wall()
+		s.transfer(s.id, l.id%3+1)
+	}
+}

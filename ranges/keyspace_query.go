@@ -51,7 +51,11 @@ func (rd *read) query(it *mvcc.Iterator) *kv.Response {
 	case err != nil:
 		return invalid(err.Error())
 	}
-	return &kv.Response{Found: true, Timestamp: rd.ts, Value: answer}
+	resp := &kv.Response{Found: true, Timestamp: rd.ts, Value: answer}
+	if !rd.follower {
+		resp.Instant = s.lead.lowWater // see Replica.responseOf
+	}
+	return resp
 }
 
 // checkChanges rejects a query whose change list may be incomplete. The changes were read with a
@@ -82,7 +86,8 @@ type history struct {
 	now  hlc.Timestamp
 	err  error
 
-	collected hlc.Timestamp // 0 in a procedure's first run, which sees every compaction
+	collected     hlc.Timestamp // 0 in a procedure's first run, which sees every compaction
+	usedCollected bool
 
 	leader *Replica // the leader (in term) that serves the query, or nil
 	term   ids.Term
@@ -93,7 +98,10 @@ type history struct {
 
 func (p *history) Now() hlc.Timestamp { return p.now }
 
-func (p *history) Collected() hlc.Timestamp { return p.collected }
+func (p *history) Collected() hlc.Timestamp {
+	p.usedCollected = true
+	return p.collected
+}
 
 func (p *history) At(at hlc.Timestamp) procedure.Rows {
 	return &pastRows{p, min(at, p.now)}
@@ -184,6 +192,10 @@ func (r *pastRows) Get(key []byte) ([]byte, bool) {
 
 func (r *pastRows) Scan(start, end []byte, expect int, visit func(key, value []byte) bool) {
 	r.p.recordError(scanRows(r.p.it, start, end, r.at, expect, visit))
+}
+
+func (r *pastRows) Visit(start, end []byte, visit func(key, value []byte) bool) {
+	r.p.recordError(r.p.it.Visit(start, end, r.at, visit))
 }
 
 func (r *pastRows) Count(start, end []byte) int64 {

@@ -48,10 +48,16 @@ func (x *procedureRun) rebuildResponse(p *history) *kv.Response {
 	result := run()
 	// The old head row does not show later compactions. If knowing of them changes the response,
 	// the procedure reads a revision that is gone, and neither response is the original one.
-	if p.collected = s.threshold; x.proc.Scans() && !bytes.Equal(run().Answer, result.Answer) {
+	if p.collected = s.threshold; p.usedCollected && !bytes.Equal(run().Answer, result.Answer) {
 		return responseCompacted()
 	}
-	return new(responseOf(&result, p.now))
+	if len(result.Rows) == 0 { // a refusal, for example for lack of memory, would deny the write
+		return &kv.Response{
+			Code:    kv.CodeUnknownOutcome,
+			Message: "the request was applied, but its response cannot be rebuilt",
+		}
+	}
+	return new(p.r.responseOf(&result, p.now))
 }
 
 func responseCompacted() *kv.Response {

@@ -42,7 +42,7 @@ func (x *txn) count(key, end []byte) (n int64) {
 	if len(x.written) == 0 {
 		return x.rows.Count(from, to)
 	}
-	x.rows.Scan(from, to, 0, func(name, _ []byte) bool {
+	x.rows.Visit(from, to, func(name, _ []byte) bool {
 		if _, own := x.own.Get(name); !own {
 			n++
 		}

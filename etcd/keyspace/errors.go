@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/etcd/rbac"
+	"github.com/flotilla-kv/flotilla/ranges/procedure"
 )
 
 var errMalformed = errors.New("malformed keyspace row or request")
@@ -38,6 +39,32 @@ const (
 
 	codeTooManyOps errorCode = 64
 )
+
+// Codes about sizes.
+const (
+	codeHeld     errorCode = 96 + iota // not an error; see FetchLarge
+	codeHeldFull                       // the node holds too many large responses
+
+	// These follow codeTooLarge in a response, and earlier releases read only that.
+	codeLarge // see IsLarge
+	codeResponseTooLarge
+	codeWriteTooLarge
+)
+
+func (f errorCode) encode() []byte {
+	if codeLarge <= f && f <= codeWriteTooLarge {
+		return []byte{byte(codeTooLarge), byte(f)}
+	}
+	return []byte{byte(f)}
+}
+
+// codeOf returns the code of a response, which must not be empty.
+func codeOf(response []byte) errorCode {
+	if errorCode(response[0]) == codeTooLarge && len(response) > 1 {
+		return errorCode(response[1])
+	}
+	return errorCode(response[0])
+}
 
 // Codes about users and roles.
 const (
@@ -81,8 +108,14 @@ func (f errorCode) err() error {
 		return rpctypes.ErrGRPCLeaseExist
 	case codeNoSpace:
 		return rpctypes.ErrGRPCNoSpace
-	case codeTooLarge:
+	case codeTooLarge, codeLarge:
 		return rpctypes.ErrGRPCRequestTooLarge
+	case codeHeldFull:
+		return rpctypes.ErrGRPCRequestTooManyRequests
+	case codeResponseTooLarge:
+		return status.Errorf(codes.InvalidArgument, "etcdserver: the response would exceed the limit of %d MiB, and nothing was changed: use narrower ranges, or omit prev_kv", MaxLargeResponseBytes>>20)
+	case codeWriteTooLarge:
+		return status.Errorf(codes.InvalidArgument, "etcdserver: the request changes more keys than fit into one revision (%d MiB of log), and nothing was changed: divide it, for example into several longer prefixes", procedure.MaxWriteBytes>>20)
 	case codeTooManyOps:
 		return rpctypes.ErrGRPCTooManyOps
 	case codeNotEmpty:
@@ -106,18 +139,10 @@ func (f errorCode) err() error {
 	return rpctypes.ErrGRPCCorrupt // or a code from a newer node
 }
 
-// encodeResponse returns a one-byte error code, followed by the message on success. The code is
-// codeTooLarge if the message exceeds MaxResponseBytes.
+// encodeResponse returns a code, followed by the message on success, within MaxResponseBytes.
 func encodeResponse(f errorCode, m proto.Message) []byte {
-	if f != codeOK {
-		return []byte{byte(f)}
-	}
-	if size := proto.Size(m); size <= MaxResponseBytes {
-		if b, err := marshal(byte(codeOK), m, size); err == nil {
-			return b
-		}
-	}
-	return []byte{byte(codeTooLarge)}
+	response, _ := responder{}.respond(f, m)
+	return response
 }
 
 // DecodeResponse decodes a response into m, or returns the error that etcd clients expect.
@@ -125,7 +150,7 @@ func DecodeResponse(data []byte, m proto.Message) error {
 	if len(data) == 0 {
 		return errMalformed
 	}
-	if err := errorCode(data[0]).err(); err != nil {
+	if err := codeOf(data).err(); err != nil {
 		return err
 	}
 	return proto.Unmarshal(data[1:], m)

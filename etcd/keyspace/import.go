@@ -135,11 +135,14 @@ func (x *txn) used() (found bool) {
 	return found
 }
 
+// deleteAllBytes bounds the row keys that one request of deleteAll deletes.
+const deleteAllBytes = 8 << 20
+
 // deleteAll deletes all rows, or as many as fit into one request.
 func (x *txn) deleteAll() {
 	size := 0
 	x.rows.Scan(row(x.head, tagAttached), row(x.head, tagName+1), 0, func(key, _ []byte) bool {
-		if size += len(key); size > revokedBytes {
+		if size += len(key); size > deleteAllBytes {
 			x.again = true
 			return false
 		}

@@ -75,6 +75,15 @@ func (m memRows) Scan(start, end []byte, _ int, visit func(key, value []byte) bo
 	}
 }
 
+func (m memRows) Visit(start, end []byte, visit func(key, value []byte) bool) {
+	m.Scan(start, end, 0, func(key, value []byte) bool {
+		key, value = slices.Clone(key), slices.Clone(value)
+		defer clear(key) // exposes a caller that keeps the slices
+		defer clear(value)
+		return visit(key, value)
+	})
+}
+
 func (m memRows) Count(start, end []byte) (n int64) {
 	m.Scan(start, end, 0, func(_, _ []byte) bool { n++; return true })
 	return n

@@ -6,6 +6,7 @@ import (
 	"math"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -16,12 +17,7 @@ import (
 // MinTTL is the minimum lease TTL in seconds. As in etcd, shorter TTLs are rounded up.
 const MinTTL = 2
 
-const (
-	// revokedBytes bounds the bytes that one request writes when it revokes a lease. Revoking a
-	// lease with many keys takes several requests.
-	revokedBytes = 8 << 20
-	rowsPerKey   = 3 // the key, name and attachment rows
-)
+const rowsPerKey = 3 // the key, name and attachment rows
 
 func (x *txn) grant(r *pb.LeaseGrantRequest) proto.Message {
 	if x.full() {
@@ -38,7 +34,7 @@ func (x *txn) grant(r *pb.LeaseGrantRequest) proto.Message {
 	return &pb.LeaseGrantResponse{Header: x.header(), ID: r.ID, TTL: ttl}
 }
 
-func (x *txn) revoke(r *pb.LeaseRevokeRequest, expires bool) proto.Message {
+func (x *txn) revoke(r *pb.LeaseRevokeRequest, expires bool, room int) proto.Message {
 	key := LeaseRow(x.head, r.ID)
 	if _, there := x.get(key); !there {
 		if !expires {
@@ -46,24 +42,30 @@ func (x *txn) revoke(r *pb.LeaseRevokeRequest, expires bool) proto.Message {
 		}
 		return &pb.LeaseRevokeResponse{Header: x.header()}
 	}
-	size := 0
-	for _, key := range attached(x.rows, x.head, r.ID) {
-		if size += rowsPerKey * (len(x.head) + 1 + idLen + len(key)); size > revokedBytes {
-			x.again = true
-			return &pb.LeaseRevokeResponse{Header: x.header()}
+	// An expiry cannot be refused, so keys that exceed one revision are left to further requests.
+	lease := procedure.Row{Key: key, Delete: true}
+	room -= lease.Bytes()
+	var list []*mvccpb.KeyValue
+	from, to := attachedRows(x.head, r.ID)
+	x.rows.Visit(from, to, func(attachment, _ []byte) bool {
+		// An attachment is always written and deleted with its key, so the key need not be read.
+		kv := &mvccpb.KeyValue{Key: attachment[len(from):], Lease: r.ID}
+		if room -= x.removalBytes(kv); room >= 0 {
+			list = append(list, detach(kv))
 		}
-		if kv := x.key(key); kv != nil {
-			x.remove(kv)
-		}
+		return room >= 0
+	})
+	x.remove(list...)
+	if x.again = room < 0; !x.again {
+		x.write(lease)
 	}
-	x.write(procedure.Row{Key: key, Delete: true})
 	return &pb.LeaseRevokeResponse{Header: x.header()}
 }
 
 // attached returns the keys attached to a lease.
 func attached(rows procedure.Rows, head []byte, lease int64) (keys [][]byte) {
 	from, to := attachedRows(head, lease)
-	rows.Scan(from, to, 0, func(key, _ []byte) bool {
+	rows.Visit(from, to, func(key, _ []byte) bool {
 		keys = append(keys, bytes.Clone(key[len(from):]))
 		return true
 	})

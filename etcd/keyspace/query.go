@@ -18,6 +18,9 @@ import (
 // PageBytes bounds the keys and values in one response, unless a single key is larger.
 const PageBytes = 4 << 20
 
+// pageReadBytes bounds the rows that one page reads, so that a page without values is quick too.
+const pageReadBytes = 64 << 20
+
 // historyBytes bounds the changes in one history response between nodes; the same limit applies
 // separately to their previous values. It is small because an overloaded leader must still finish a
 // page before the query times out, or the watcher would retry forever. A large response also delays
@@ -26,6 +29,7 @@ const historyBytes = 1 << 20
 
 // query holds the state of a read-only request.
 type query struct {
+	responder
 	head   []byte
 	past   procedure.Past
 	now    Head
@@ -34,13 +38,17 @@ type query struct {
 }
 
 // Query implements procedure.Interpreter.
-func (l Interpreter) Query(head, guarded []byte, past procedure.Past) ([]byte, error) {
+func (l Interpreter) Query(head, whole []byte, past procedure.Past) ([]byte, error) {
+	responder, guarded := l.cutAllowLarge(whole)
 	guard, request, err := cutGuard(guarded)
 	if err != nil {
 		return nil, err
 	}
-	if request[0] == kindTxn {
-		return l.queryTxn(head, guarded, past)
+	switch request[0] {
+	case kindTxn:
+		return l.queryTxn(head, whole, past)
+	case kindPart:
+		return l.LargeResponses.part(request[1:]), nil
 	}
 	rows := past.At(past.Now())
 	value, _ := rows.Get(head)
@@ -58,7 +66,8 @@ func (l Interpreter) Query(head, guarded []byte, past procedure.Past) ([]byte, e
 	if code := guard.check(request[0], rows, head, &now); code != codeOK {
 		return encodeResponse(code, nil), nil
 	}
-	return l.answer(&query{head: head, past: past, now: now, counts: l.Counts}, request)
+	q := &query{responder: responder, head: head, past: past, now: now, counts: l.Counts}
+	return l.answer(q, request)
 }
 
 func (l Interpreter) answer(q *query, request []byte) (_ []byte, err error) {
@@ -108,7 +117,8 @@ func (l Interpreter) answer(q *query, request []byte) (_ []byte, err error) {
 	if err != nil {
 		return nil, errMalformed
 	}
-	return encodeResponse(q.code, m), nil
+	response, _ := q.respond(q.code, m)
+	return response, nil
 }
 
 // queryTxn runs a read-only transaction as a query, so that it blocks no writes.
@@ -142,21 +152,24 @@ func (q *query) page(r *pb.RangeRequest) *pb.RangeResponse {
 		resp.Count = q.count(rows, r.Key, r.RangeEnd)
 		return resp
 	}
-	limit, bytesLeft := max(r.Limit, -r.Limit), PageBytes
-	q.each(rows, r.Key, r.RangeEnd, rowsForLimit(limit), func(key, value []byte) bool {
-		n := int64(len(resp.Kvs))
-		if limit > 0 && n >= limit || bytesLeft < len(value) && n > 0 {
-			resp.More = true
-			return false
-		}
+	limit, size, read := max(r.Limit, -r.Limit), 0, 0
+	q.each(rows, r.Key, r.RangeEnd, func(key, value []byte) bool {
 		kv, err := Decode(key, value)
 		if err != nil {
 			q.code = codeCorrupt
 			return false
 		}
-		bytesLeft -= len(key) + len(value)
+		size, read = size+len(key)+len(value), read+len(value)
 		if r.KeysOnly {
-			kv.Value = nil
+			size, kv.Value = size-len(kv.Value), nil
+		}
+		n := int64(len(resp.Kvs))
+		if n > 0 && (n == limit || size > PageBytes || read > pageReadBytes) {
+			resp.More = true
+			return false
+		}
+		if len(r.RangeEnd) > 0 {
+			detach(kv)
 		}
 		resp.Kvs = append(resp.Kvs, kv)
 		return true
@@ -186,10 +199,9 @@ func (q *query) countPage(rows procedure.Rows, r *pb.RangeRequest, resp *pb.Rang
 	q.counts.set(next, resp.Count-n)
 }
 
-// each visits the keys in [key, end) with their encoded rows.
-func (q *query) each(
-	rows procedure.Rows, key, end []byte, expect int, visit func(key, value []byte) bool,
-) {
+// each visits the keys in [key, end) with their encoded rows. Unless end is empty, the rules of
+// procedure.Rows.Visit apply.
+func (q *query) each(rows procedure.Rows, key, end []byte, visit func(key, value []byte) bool) {
 	if len(end) == 0 {
 		if value, found := rows.Get(KeyRow(q.head, key)); found {
 			visit(key, value)
@@ -201,7 +213,7 @@ func (q *query) each(
 		return
 	}
 	prefix := len(q.head) + 1
-	rows.Scan(from, to, expect, func(key, value []byte) bool { return visit(key[prefix:], value) })
+	rows.Visit(from, to, func(key, value []byte) bool { return visit(key[prefix:], value) })
 }
 
 // status describes the keyspace. Its RaftIndex field carries Head.AuthDigest.
@@ -221,7 +233,7 @@ func (q *query) status(quota int64) *pb.StatusResponse {
 func (q *query) leases() *pb.LeaseLeasesResponse {
 	resp := &pb.LeaseLeasesResponse{Header: q.header()}
 	from, to := Interpreter{}.Leases(q.head)
-	q.past.At(q.past.Now()).Scan(from, to, 0, func(key, _ []byte) bool {
+	q.past.At(q.past.Now()).Visit(from, to, func(key, _ []byte) bool {
 		id, _, _ := Interpreter{}.Lease(key, nil)
 		resp.Leases = append(resp.Leases, &pb.LeaseStatus{ID: int64(id)})
 		return true
@@ -294,7 +306,11 @@ func (q *query) events(list []procedure.Change, previous bool) (events []*mvccpb
 		if room <= 0 && c.Version != list[n-1].Version {
 			break
 		}
-		e := q.event(c)
+		revision := int64(0)
+		if n > 0 && c.Version == list[n-1].Version {
+			revision = events[n-1].Kv.ModRevision
+		}
+		e := q.event(c, revision)
 		if e == nil {
 			return nil, len(list)
 		}
@@ -331,14 +347,14 @@ func (q *query) keepsCompacted() bool {
 // since reconstructs the put events of the compaction revision by scanning for the keys that were
 // last modified at that revision.
 func (q *query) since(r *pb.WatchCreateRequest) (events []*mvccpb.Event) {
-	q.each(q.past.At(q.now.Since), r.Key, r.RangeEnd, 0, func(key, value []byte) bool {
+	q.each(q.past.At(q.now.Since), r.Key, r.RangeEnd, func(key, value []byte) bool {
 		kv, err := Decode(key, value)
 		if err != nil {
 			q.code = codeCorrupt
 			return false
 		}
 		if kv.ModRevision == q.now.Compacted {
-			events = append(events, &mvccpb.Event{Kv: kv})
+			events = append(events, &mvccpb.Event{Kv: detach(kv)})
 		}
 		return true
 	})
@@ -354,12 +370,16 @@ func (q *query) revisionAt(timestamp hlc.Timestamp) int64 {
 	return h.Revision
 }
 
-func (q *query) event(c *procedure.Change) *mvccpb.Event {
+// event converts a change. revision is that of the change, or 0 if it is not known yet.
+func (q *query) event(c *procedure.Change, revision int64) *mvccpb.Event {
 	key := c.Key[len(q.head)+1:]
 	if c.Deleted {
+		if revision == 0 {
+			revision = q.revisionAt(c.Version)
+		}
 		return &mvccpb.Event{
 			Type: mvccpb.Event_DELETE,
-			Kv:   &mvccpb.KeyValue{Key: key, ModRevision: q.revisionAt(c.Version)},
+			Kv:   &mvccpb.KeyValue{Key: key, ModRevision: revision},
 		}
 	}
 	kv, err := Decode(key, c.Value)
@@ -416,7 +436,7 @@ func (q *query) hash(r *pb.HashKVRequest) *pb.HashKVResponse {
 		return nil
 	}
 	sum := crc32.New(crc32.MakeTable(crc32.Castagnoli))
-	q.each(rows, nil, []byte{0}, 0, func(key, value []byte) bool {
+	q.each(rows, nil, []byte{0}, func(key, value []byte) bool {
 		_, _ = sum.Write(key)
 		_, _ = sum.Write(value)
 		return true

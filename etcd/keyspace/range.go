@@ -3,7 +3,6 @@ package keyspace
 import (
 	"bytes"
 	"cmp"
-	"math"
 	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -115,15 +114,6 @@ func oldestRetained(past procedure.Past, head []byte, now Head) int64 {
 func Plain(r *pb.RangeRequest) bool {
 	return r.SortTarget == pb.RangeRequest_KEY && r.SortOrder != pb.RangeRequest_DESCEND &&
 		!filters(r)
-}
-
-// rowsForLimit estimates how many rows a range with a limit visits. One key beyond the limit is
-// needed to set More. It returns 0 if there is no limit, or one that is unlikely to be reached.
-func rowsForLimit(limit int64) int {
-	if limit <= 0 || limit > math.MaxUint16 {
-		return 0
-	}
-	return int(limit) + 1
 }
 
 func filters(r *pb.RangeRequest) bool {

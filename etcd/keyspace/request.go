@@ -44,10 +44,13 @@ const (
 	kindChangeAuth  = 33 // see ChangeAuth
 	kindReplaceAuth = 34 // see ReplaceAuth
 	kindAuth        = 35 // pb.AuthStatusRequest; see AuthQuery
+
+	kindAllowLarge = 96 // see AllowLarge; precedes another request and its guard
+	kindPart       = 97 // see FetchLarge
 )
 
 // MaxResponseBytes bounds a response, which must fit into one frame between nodes. A request with a
-// larger response is rejected without effect.
+// larger response is rejected without effect, unless it has AllowLarge.
 const MaxResponseBytes = 24 << 20
 
 // Encode encodes a request. An unsupported message gets kind 0, which the leader rejects.
@@ -102,6 +105,7 @@ func Kind(request []byte) string {
 		kindChangeAuth: "change users or roles", kindReplaceAuth: "replace users and roles",
 		kindMigration: "migrate",
 	}
+	_, request = Interpreter{}.cutAllowLarge(request)
 	_, request, err := cutGuard(request)
 	if err != nil {
 		return "unknown"
@@ -133,15 +137,26 @@ type Interpreter struct {
 	Quota int64
 	// Counts is a cache shared by all queries. It may be nil.
 	Counts *Counts
+	// LargeResponses is shared by all requests. If it is nil, AllowLarge has no effect.
+	LargeResponses *LargeResponses
+	// RevokeBytes, if set, lowers how much one revision of a lease's revocation writes, for tests.
+	RevokeBytes int
+}
+
+// NewInterpreter returns the interpreter of a node, with a default quota.
+func NewInterpreter(quota int64) Interpreter {
+	return Interpreter{Quota: quota, Counts: &Counts{}, LargeResponses: &LargeResponses{}}
 }
 
 // Parse implements procedure.Interpreter.
 func (l Interpreter) Parse(head, request []byte) (procedure.Procedure, error) {
+	responder, request := l.cutAllowLarge(request)
 	guard, request, err := cutGuard(request)
 	if err != nil {
 		return nil, err
 	}
 	t := &statement{head: head, quota: l.Quota, kind: request[0], guard: guard, request: request}
+	t.responder = responder
 	var m proto.Message
 	switch request[0] {
 	case kindPut:
@@ -167,7 +182,8 @@ func (l Interpreter) Parse(head, request []byte) (procedure.Procedure, error) {
 		m, t.run = r, func(x *txn) proto.Message { return x.grant(r) }
 	case kindRevoke, kindExpire:
 		r, expires := &pb.LeaseRevokeRequest{}, request[0] == kindExpire
-		m, t.run = r, func(x *txn) proto.Message { return x.revoke(r, expires) }
+		room := cmp.Or(l.RevokeBytes, maxWriteBytes)
+		m, t.run = r, func(x *txn) proto.Message { return x.revoke(r, expires, room) }
 		t.expires = expires
 		t.scans = func() bool { return true }
 	case kindAlarm:
@@ -223,6 +239,7 @@ func (t *statement) parseReplace(request []byte) (procedure.Procedure, error) {
 
 // statement is a parsed request. It implements procedure.Procedure.
 type statement struct {
+	responder
 	head  []byte
 	quota int64
 	kind  byte
@@ -259,8 +276,11 @@ func (t *statement) Reads() [][]byte {
 	return t.reads()
 }
 
-// Scans implements procedure.Procedure.
-func (t *statement) Scans() bool { return t.scans != nil && t.scans() || t.guard.scans() }
+// Scans implements procedure.Procedure. A large response also makes a request exclusive, so that it
+// is not built on a Raft worker.
+func (t *statement) Scans() bool {
+	return t.scans != nil && t.scans() || t.guard.scans() || t.held != nil
+}
 
 // Run implements procedure.Procedure.
 func (t *statement) Run(rows procedure.Rows) procedure.Result {
@@ -289,8 +309,9 @@ func (t *statement) Run(rows procedure.Rows) procedure.Result {
 		x.writeAuth(&rbac.State{})
 		x.forgetMigration()
 	}
-	answer := encodeResponse(x.code, m)
-	x.fail(errorCode(answer[0])) // the response may be too large
+	x.checkWritten()
+	answer, code := t.respond(x.code, m)
+	x.fail(code)
 	if x.code != codeOK {
 		if x.code == codeNoSpace && !before.Full {
 			// raise the NOSPACE alarm, which stays set until it is disarmed

@@ -103,6 +103,15 @@ func encode(kv *mvccpb.KeyValue) []byte {
 	return append(b, kv.Value...)
 }
 
+// keyValueBytes is the approximate memory of a decoded key, without its name and value.
+const keyValueBytes = 128
+
+// detach gives kv its own copy of its key and value, and returns it.
+func detach(kv *mvccpb.KeyValue) *mvccpb.KeyValue {
+	kv.Key, kv.Value = bytes.Clone(kv.Key), bytes.Clone(kv.Value)
+	return kv
+}
+
 // Decode decodes a key's row. The result aliases value.
 func Decode(key, value []byte) (*mvccpb.KeyValue, error) {
 	d := decoder{value}

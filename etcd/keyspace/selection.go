@@ -1,8 +1,6 @@
 package keyspace
 
 import (
-	"bytes"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
@@ -25,9 +23,8 @@ func (s *Selection) Add(kv *mvccpb.KeyValue) (more bool) {
 	if r.KeysOnly && r.SortTarget != pb.RangeRequest_VALUE {
 		kv.Value = nil
 	}
-	if r.KeysOnly || !Plain(r) {
-		// copy, so that retained keys do not pin the buffers of discarded ones
-		kv.Key, kv.Value = bytes.Clone(kv.Key), bytes.Clone(kv.Value)
+	if len(r.RangeEnd) > 0 { // the key is in a scan's buffer
+		detach(kv)
 	}
 	s.list = append(s.list, kv)
 	s.bytes += len(kv.Key) + len(kv.Value)

@@ -24,7 +24,7 @@ type txn struct {
 	again    bool   // only partly done; the request must be repeated
 	code     errorCode
 
-	responseBytes int   // lower bound on the keys and values in the response
+	responseBytes int   // see addToResponse
 	putBytes      int64 // keys and values of the request's puts so far
 }
 
@@ -72,8 +72,8 @@ func (x *txn) decode(key, value []byte) *mvccpb.KeyValue {
 }
 
 // each visits the keys in [key, end) in order, including the request's own writes, until visit
-// returns false or the request fails. expect is passed to procedure.Rows.Scan.
-func (x *txn) each(key, end []byte, expect int, visit func(*mvccpb.KeyValue) bool) {
+// returns false or the request fails. The rules of procedure.Rows.Visit apply.
+func (x *txn) each(key, end []byte, visit func(*mvccpb.KeyValue) bool) {
 	if len(end) == 0 {
 		if kv := x.key(key); kv != nil {
 			visit(kv)
@@ -101,7 +101,7 @@ func (x *txn) each(key, end []byte, expect int, visit func(*mvccpb.KeyValue) boo
 			see(own.Key, own.Value)
 		}
 	}
-	x.rows.Scan(from, to, expect, func(row, value []byte) bool {
+	x.rows.Visit(from, to, func(row, value []byte) bool {
 		seeOwnBefore(row)
 		if _, replaced := x.own.Get(row); !replaced {
 			see(row, value)
@@ -111,16 +111,18 @@ func (x *txn) each(key, end []byte, expect int, visit func(*mvccpb.KeyValue) boo
 	seeOwnBefore(to)
 }
 
-// selectRange reads a range, and fails the request if the response exceeds room bytes.
-func (x *txn) selectRange(r *pb.RangeRequest, room int) *pb.RangeResponse {
+// selectRange reads a range, and fails the request if the response has no room for it.
+func (x *txn) selectRange(r *pb.RangeRequest) *pb.RangeResponse {
+	limit, refusal := x.limit()
+	room := limit - x.responseBytes
 	if r.Limit > 0 {
 		room += 2 * MaxResponseBytes // Selection buffers more than it returns
 	}
 	s, seen, whole := Selection{Range: r}, int64(0), true
-	x.each(r.Key, r.RangeEnd, rowsForLimit(r.Limit), func(kv *mvccpb.KeyValue) bool {
+	x.each(r.Key, r.RangeEnd, func(kv *mvccpb.KeyValue) bool {
 		seen++
 		if whole = s.Add(kv); s.bytes > room {
-			x.fail(codeTooLarge)
+			x.fail(refusal)
 		}
 		return whole
 	})
@@ -130,10 +132,22 @@ func (x *txn) selectRange(r *pb.RangeRequest, room int) *pb.RangeResponse {
 	return s.Response(seen)
 }
 
-// addResponseBytes accounts for n more bytes, and fails the request if the response is too large.
-func (x *txn) addResponseBytes(n int) {
-	if x.responseBytes += n; x.responseBytes > MaxResponseBytes {
-		x.fail(codeTooLarge)
+// addToResponse accounts for a key, and fails the request if the response is too large.
+func (x *txn) addToResponse(kv *mvccpb.KeyValue) {
+	n := len(kv.Key) + len(kv.Value)
+	if x.held != nil {
+		n += keyValueBytes // or short keys would take many times the limit in memory
+	}
+	limit, refusal := x.limit()
+	if x.responseBytes += n; x.responseBytes > limit {
+		x.fail(refusal)
+	}
+}
+
+// checkWritten fails the request if its rows do not fit into one log entry.
+func (x *txn) checkWritten() {
+	if x.writtenBytes > maxWriteBytes {
+		x.fail(codeWriteTooLarge)
 	}
 }
 
@@ -201,22 +215,23 @@ func (x *txn) attach(key []byte, from, to int64) {
 
 func (x *txn) deleteRange(r *pb.DeleteRangeRequest) proto.Message {
 	var list []*mvccpb.KeyValue
-	names := 0
-	x.each(r.Key, r.RangeEnd, 0, func(kv *mvccpb.KeyValue) bool {
+	size := 0
+	x.each(r.Key, r.RangeEnd, func(kv *mvccpb.KeyValue) bool {
 		if r.PrevKv {
-			x.addResponseBytes(len(kv.Key) + len(kv.Value))
-		} else { // copy the key, which would otherwise keep the value's memory alive
-			kv.Key, kv.Value = bytes.Clone(kv.Key), nil
+			x.addToResponse(kv)
+		} else {
+			kv.Value = nil
 		}
-		list = append(list, kv)
-		if names += len(kv.Key); names > MaxResponseBytes { // too large for one log entry
-			x.fail(codeTooLarge)
+		list = append(list, detach(kv))
+		if size += x.removalBytes(kv); size > maxWriteBytes {
+			x.fail(codeWriteTooLarge)
 		}
 		return true
 	})
-	for _, kv := range list {
-		x.remove(kv)
+	if x.code != codeOK {
+		return nil
 	}
+	x.remove(list...)
 	resp := &pb.DeleteRangeResponse{Header: x.header(), Deleted: int64(len(list))}
 	if r.PrevKv {
 		resp.PrevKvs = list
@@ -224,11 +239,28 @@ func (x *txn) deleteRange(r *pb.DeleteRangeRequest) proto.Message {
 	return resp
 }
 
-func (x *txn) remove(kv *mvccpb.KeyValue) {
-	x.change()
-	x.attach(kv.Key, kv.Lease, 0)
-	x.write(procedure.Row{Key: KeyRow(x.head, kv.Key), Delete: true})
-	x.write(procedure.Row{Key: nameRow(x.head, kv.Key), Delete: true})
+// removalBytes returns the size of the rows that remove writes.
+func (x *txn) removalBytes(kv *mvccpb.KeyValue) int {
+	each := len(x.head) + 1 + len(kv.Key) + procedure.RowOverhead
+	if kv.Lease == 0 {
+		return (rowsPerKey - 1) * each
+	}
+	return rowsPerKey*each + idLen
+}
+
+// remove deletes keys. Like add, it groups the rows by kind.
+func (x *txn) remove(list ...*mvccpb.KeyValue) {
+	x.grow(rowsPerKey * len(list))
+	for _, kv := range list {
+		x.change()
+		x.attach(kv.Key, kv.Lease, 0)
+	}
+	for _, kv := range list {
+		x.write(procedure.Row{Key: KeyRow(x.head, kv.Key), Delete: true})
+	}
+	for _, kv := range list {
+		x.write(procedure.Row{Key: nameRow(x.head, kv.Key), Delete: true})
+	}
 }
 
 // decide evaluates the comparisons of a transaction and of the nested ones that will run. As in
@@ -282,7 +314,7 @@ func (x *txn) txn(r *pb.TxnRequest) proto.Message {
 			}
 			out.Response = &pb.ResponseOp_ResponseTxn{ResponseTxn: m}
 		}
-		if x.code != codeOK {
+		if x.checkWritten(); x.code != codeOK {
 			return nil
 		}
 		resp.Responses = append(resp.Responses, out)
@@ -306,14 +338,14 @@ func (x *txn) read(r *pb.RangeRequest) proto.Message {
 			x.fail(f)
 			return nil
 		}
-		past := &txn{statement: x.statement, rows: old}
-		resp = past.selectRange(r, MaxResponseBytes-x.responseBytes)
+		past := &txn{statement: x.statement, rows: old, responseBytes: x.responseBytes}
+		resp = past.selectRange(r)
 		x.fail(past.code)
 	} else {
-		resp = x.selectRange(r, MaxResponseBytes-x.responseBytes)
+		resp = x.selectRange(r)
 	}
 	for _, kv := range resp.Kvs {
-		x.addResponseBytes(len(kv.Key) + len(kv.Value))
+		x.addToResponse(kv)
 	}
 	resp.Header = x.header()
 	return resp
@@ -323,7 +355,7 @@ func (x *txn) evalCompares(list []*pb.Compare) bool {
 	for _, c := range list {
 		// A missing key fails value comparisons, and has zero for all other fields.
 		holds := c.Target != pb.Compare_VALUE && compares(c, &mvccpb.KeyValue{})
-		x.each(c.Key, c.RangeEnd, 0, func(kv *mvccpb.KeyValue) bool {
+		x.each(c.Key, c.RangeEnd, func(kv *mvccpb.KeyValue) bool {
 			holds = compares(c, kv)
 			return holds
 		})

@@ -2,12 +2,16 @@ package keyspace
 
 import (
 	"bytes"
+	"slices"
 	"sort"
 
 	"github.com/tidwall/btree"
 
 	"github.com/flotilla-kv/flotilla/ranges/procedure"
 )
+
+// maxWriteBytes bounds the rows of a request. It leaves room for a usual head row.
+const maxWriteBytes = procedure.MaxWriteBytes - 64<<10
 
 // writeBuffer holds the rows that a request has written so far.
 type writeBuffer struct {
@@ -16,11 +20,20 @@ type writeBuffer struct {
 	// sorted is like own, but ordered and without deletions. It is nil until the request reads a
 	// span after a write, which few do.
 	sorted *btree.Map[string, int]
+
+	writtenBytes int // the sum of procedure.Row.Bytes
+}
+
+// grow makes room for n more rows, and the head.
+func (b *writeBuffer) grow(n int) {
+	b.written = slices.Grow(b.written, n+1)
+	b.own.Grow(n)
 }
 
 func (b *writeBuffer) write(r procedure.Row) {
 	i, again := b.own.Get(r.Key)
-	if again {
+	if b.writtenBytes += r.Bytes(); again {
+		b.writtenBytes -= b.written[i].Bytes()
 		b.written[i] = r
 	} else {
 		if b.written == nil {

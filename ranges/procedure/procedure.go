@@ -24,6 +24,17 @@ type Row struct {
 	Elapsed uint32
 }
 
+// MaxWriteBytes bounds the rows of one procedure, as Row.Bytes counts them. They are atomic because
+// they share a log entry, which must fit into the 40 MiB that every release accepts in a message.
+const MaxWriteBytes = 38 << 20
+
+// RowOverhead bounds what a row's version, header and lengths add to a log entry, unless the row is
+// so large that a few more bytes do not matter.
+const RowOverhead = 16
+
+// Bytes returns the size of the row in a log entry.
+func (r *Row) Bytes() int { return len(r.Key) + len(r.Value) + RowOverhead }
+
 // Rows is a snapshot of a keyspace. The returned slices, and the keys passed to Get, must not be
 // modified.
 type Rows interface {
@@ -33,6 +44,9 @@ type Rows interface {
 	// Scan visits the rows of [start, end) in order, until visit returns false. expect is the
 	// number of rows that the caller will probably visit, or 0 if unknown. It affects only speed.
 	Scan(start, end []byte, expect int, visit func(key, value []byte) bool)
+	// Visit is like Scan, but copies nothing. The slices are valid only during the call of visit,
+	// which must not read the keyspace.
+	Visit(start, end []byte, visit func(key, value []byte) bool)
 	// Count returns how many rows Scan would visit.
 	Count(start, end []byte) int64
 	// Past returns the keyspace's history, or nil if the procedure does not run exclusively.

@@ -16,6 +16,9 @@ type RowMap[V any] struct {
 // fewRows covers a put: the head, the key, its name and its lease.
 const fewRows = 4
 
+// manyRows is the number of keys above which sizing the map in advance pays.
+const manyRows = 64
+
 // Get returns the value for a key, or the zero value and false.
 func (m *RowMap[V]) Get(key []byte) (value V, found bool) {
 	for i := range m.n {
@@ -25,6 +28,13 @@ func (m *RowMap[V]) Get(key []byte) (value V, found bool) {
 	}
 	value, found = m.more[string(key)]
 	return value, found
+}
+
+// Grow is a hint that n more keys will be set.
+func (m *RowMap[V]) Grow(n int) {
+	if m.more == nil && n > manyRows {
+		m.more = make(map[string]V, n)
+	}
 }
 
 // Set sets the value for a key.
