@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/hmac"
 	"crypto/sha256"
+	"errors"
 	"maps"
 	"runtime"
 	"sync"
@@ -29,13 +30,16 @@ const (
 	// keyspace.
 	maxWaitingHashes          = 4096
 	maxWaitingHashesPerSource = 1024
-	// A source may fail loginBurst times for a user, and then once in each loginInterval.
+	// A source may try loginBurst wrong passwords for a user, and then one per loginInterval.
 	loginBurst    = 10
 	loginInterval = time.Second
 	// maxLoginRecords bounds both the failure counts and the remembered passwords. A random one is
 	// evicted.
 	maxLoginRecords = 1 << 14
 )
+
+// errWrongAgain is the result of a password that is already known to be wrong.
+var errWrongAgain = errors.New("the same wrong password")
 
 // Passwords hashes and checks passwords, within limits on CPU time and on failed logins. All ports
 // of a node should share one.
@@ -44,13 +48,15 @@ type Passwords struct {
 	key   []byte // for the digests in verified
 	cost  int
 	now   func() time.Time
+	// auditRepeats limits the log of errWrongAgain, which the failure count does not limit.
+	auditRepeats rate.Sometimes
 
 	mu       sync.Mutex
 	waiting  int
 	sources  map[loginSource]*sourceQueue
 	failures map[loginTarget]*rate.Limiter
-	// verified holds keyed digests of correct passwords with their hashes. clientv3 logs in for
-	// each new stream, and etcdctl for each command.
+	// verified records whether passwords are correct, by a keyed digest of the password and the
+	// hash. clientv3 logs in for each new stream, and etcdctl for each command.
 	verified map[[sha256.Size]byte]bool
 }
 
@@ -74,7 +80,8 @@ func NewPasswords() *Passwords {
 		cores: semaphore.NewWeighted(int64(max(runtime.GOMAXPROCS(0)/coresPerHash, 1))),
 		key:   rbac.NewSecret(), cost: bcrypt.DefaultCost, now: time.Now,
 		sources: map[loginSource]*sourceQueue{}, failures: map[loginTarget]*rate.Limiter{},
-		verified: map[[sha256.Size]byte]bool{},
+		verified:     map[[sha256.Size]byte]bool{},
+		auditRepeats: rate.Sometimes{Interval: loginInterval},
 	}
 }
 
@@ -147,8 +154,14 @@ func (p *Passwords) check(
 	digest := [sha256.Size]byte(mac.Sum(nil))
 	return p.inTurn(ctx, target.loginSource, func() error {
 		p.mu.Lock()
-		failures, correct := p.failures[target], p.verified[digest]
+		failures := p.failures[target]
+		correct, known := p.verified[digest]
 		p.mu.Unlock()
+		// A repetition is not a new guess, so it does not count. Otherwise one process with an old
+		// password would lock out all others at its address.
+		if known && !correct {
+			return errWrongAgain
+		}
 		// The limit comes first. Otherwise a remembered password could be guessed at any rate.
 		if failures != nil && failures.TokensAt(p.now()) < 1 {
 			return rpctypes.ErrGRPCRequestTooManyRequests
@@ -157,34 +170,35 @@ func (p *Passwords) check(
 			return nil
 		}
 		return holding(ctx, p.cores, func() error {
-			if bcrypt.CompareHashAndPassword(hash, []byte(password)) != nil {
-				p.countFailure(target)
+			matches := bcrypt.CompareHashAndPassword(hash, []byte(password)) == nil
+			if p.record(target, digest, matches); !matches {
 				return rpctypes.ErrGRPCAuthFailed
 			}
-			p.mu.Lock()
-			defer p.mu.Unlock()
-			evictIfFull(p.verified)
-			p.verified[digest] = true
 			return nil
 		})
 	})
 }
 
-func (p *Passwords) countFailure(target loginTarget) {
+// record remembers the result of a check, and counts a failure.
+func (p *Passwords) record(target loginTarget, digest [sha256.Size]byte, correct bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	evictIfFull(p.verified, maxLoginRecords)
+	if p.verified[digest] = correct; correct {
+		return
+	}
 	failures := p.failures[target]
 	if failures == nil {
-		evictIfFull(p.failures)
+		evictIfFull(p.failures, maxLoginRecords)
 		failures = rate.NewLimiter(rate.Every(loginInterval), loginBurst)
 		p.failures[target] = failures
 	}
 	failures.AllowN(p.now(), 1)
 }
 
-func evictIfFull[K comparable, V any](m map[K]V) {
+func evictIfFull[K comparable, V any](m map[K]V, limit int) {
 	for key := range maps.Keys(m) {
-		if len(m) < maxLoginRecords {
+		if len(m) < limit {
 			return
 		}
 		delete(m, key)

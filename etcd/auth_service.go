@@ -36,7 +36,9 @@ func (s *Server) Authenticate(
 		case err != nil:
 			return nil, err
 		case valid:
-			return &pb.AuthenticateResponse{Header: s.header(nil), Token: r.Password}, nil
+			// No leader was contacted, and an outdated term would mark the node as stale.
+			header := &pb.ResponseHeader{ClusterId: s.cfg.Cluster, MemberId: s.cfg.Self}
+			return &pb.AuthenticateResponse{Header: header, Token: r.Password}, nil
 		}
 		caller, _ := s.caller(ctx) // a certificate is optional, but it may select the keyspace
 		ctx = context.WithValue(ctx, keyspaceKey{}, s.selectKeyspace(ctx, caller.Permissions()))
@@ -62,15 +64,22 @@ func (s *Server) Authenticate(
 	defer cancel()
 	target := loginTarget{s.loginSource(ctx, head), r.Name}
 	if err := s.cfg.Passwords.check(ctx, target, u.Password, r.Password); err != nil {
-		if errors.Is(err, rpctypes.ErrGRPCAuthFailed) {
+		audit := func() {
 			s.cfg.Logger.Warn("audit: wrong password", "keyspace", v.keyspace,
 				"user", "etcd:"+r.Name, "from", target.host)
+		}
+		switch {
+		case errors.Is(err, errWrongAgain):
+			s.cfg.Passwords.auditRepeats.Do(audit)
+			return nil, rpctypes.ErrGRPCAuthFailed
+		case errors.Is(err, rpctypes.ErrGRPCAuthFailed):
+			audit()
 		}
 		return nil, err
 	}
 	// If the password has changed meanwhile, this token is already invalid.
 	token := v.Token(v.keyspace, u, time.Now().Unix())
-	return &pb.AuthenticateResponse{Header: s.header(now.Header), Token: token}, nil
+	return &pb.AuthenticateResponse{Header: s.header(ctx, now.Header), Token: token}, nil
 }
 
 // isClusterToken reports whether the password of a login is a token of the named user of the
@@ -147,7 +156,7 @@ func (s *Server) changeAuth(
 	s.cfg.Logger.Info("audit: changed the users or roles of a keyspace",
 		"keyspace", keyspaceName(head), "user", s.auditName(ctx, head), "call", method,
 		"subject", subject)
-	return s.header(header), nil
+	return s.header(ctx, header), nil
 }
 
 // upgradeTimeout is shorter than etcdctl's default timeout, so that its user sees the reason.
@@ -194,7 +203,7 @@ func (s *Server) inspectAuth(
 		state = v.State
 	}
 	err = s.withGuard(ctx, head, v, true, req, func(*keyspace.Guard) error { return nil })
-	return state, s.header(now.Header), err
+	return state, s.header(ctx, now.Header), err
 }
 
 // reply returns a response, or only the error if there is one.

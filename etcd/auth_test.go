@@ -269,11 +269,17 @@ func TestFailedLoginsAreLimited(t *testing.T) {
 		}
 	}
 	check(here, nil)
+	for range 5 * loginBurst { // a process with an old password locks nobody out
+		if p.check(t.Context(), elsewhere, hash, "old") == nil {
+			t.Fatal("a wrong password was accepted")
+		}
+		check(elsewhere, nil)
+	}
 	var checked atomic.Int64
 	var trying sync.WaitGroup
-	for range 5 * loginBurst {
+	for i := range 5 * loginBurst {
 		trying.Go(func() {
-			if errors.Is(p.check(t.Context(), here, hash, "wrong"), rpctypes.ErrGRPCAuthFailed) {
+			if errors.Is(p.check(t.Context(), here, hash, strings.Repeat("x", i)), rpctypes.ErrGRPCAuthFailed) {
 				checked.Add(1)
 			}
 		})

@@ -3,7 +3,6 @@ package etcd
 import (
 	"context"
 	"errors"
-	"math"
 	"strings"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -249,10 +248,8 @@ func withToken(ctx context.Context, token string) context.Context {
 // Options returns the options for a gRPC server that serves s. They enforce authorization and rate
 // limits on every call, and record it.
 func (s *Server) Options() []grpc.ServerOption {
-	return []grpc.ServerOption{
-		grpc.MaxSendMsgSize(math.MaxInt32), // see MaxResponseBytes
-		grpc.ChainUnaryInterceptor(s.unary), grpc.ChainStreamInterceptor(s.stream, s.countStream),
-	}
+	return append(transportOptions(),
+		grpc.ChainUnaryInterceptor(s.unary), grpc.ChainStreamInterceptor(s.stream, s.countStream))
 }
 
 func (s *Server) unary(

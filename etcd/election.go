@@ -90,14 +90,14 @@ func (l *lockService) leader(
 	if len(resp.Kvs) == 0 {
 		return nil, errNoElectedLeader
 	}
-	return l.leaderResponse(resp.Kvs[0], resp.Header.Revision), nil
+	return l.leaderResponse(ctx, resp.Kvs[0], resp.Header.Revision), nil
 }
 
 func (l *lockService) leaderResponse(
-	kv *mvccpb.KeyValue, revision int64,
+	ctx context.Context, kv *mvccpb.KeyValue, revision int64,
 ) *etcdlockpb.LeaderResponse {
 	return &etcdlockpb.LeaderResponse{
-		Header: lockHeader(l.s.header(&pb.ResponseHeader{Revision: revision})),
+		Header: lockHeader(l.s.header(ctx, &pb.ResponseHeader{Revision: revision})),
 		Kv: &etcdlockpb.KeyValue{
 			Key: kv.Key, CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision,
 			Version: kv.Version, Value: kv.Value, Lease: kv.Lease,
@@ -121,7 +121,7 @@ func (l *lockService) observe(
 			return nil // read again after a compaction
 		}
 		sent = kv
-		return send(l.leaderResponse(kv, revision))
+		return send(l.leaderResponse(ctx, kv, revision))
 	}
 	for {
 		leader, revision, err := l.awaitLeader(ctx, r.Name)

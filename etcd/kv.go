@@ -32,7 +32,7 @@ func (s *Server) Put(ctx context.Context, r *pb.PutRequest) (*pb.PutResponse, er
 	if err := s.write(ctx, r, resp, 0); err != nil {
 		return nil, err
 	}
-	s.header(resp.Header)
+	s.header(ctx, resp.Header)
 	return resp, nil
 }
 
@@ -54,7 +54,7 @@ func (s *Server) DeleteRange(
 	if err := s.write(ctx, r, resp, kv.FlagDelete); err != nil {
 		return nil, err
 	}
-	s.header(resp.Header)
+	s.header(ctx, resp.Header)
 	return resp, nil
 }
 
@@ -69,7 +69,7 @@ func (s *Server) Compact(
 	if err := s.execute(ctx, r, resp, kv.FlagDelete); err != nil {
 		return nil, err
 	}
-	s.header(resp.Header)
+	s.header(ctx, resp.Header)
 	return resp, nil
 }
 
@@ -105,7 +105,7 @@ func (s *Server) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, er
 			if err != nil {
 				return nil, err
 			}
-			s.header(resp.Header)
+			s.header(ctx, resp.Header)
 			return resp, nil
 		}
 	}
@@ -115,7 +115,7 @@ func (s *Server) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, er
 	if err := s.write(ctx, r, resp, flags); err != nil {
 		return nil, err
 	}
-	s.header(resp.Header)
+	s.header(ctx, resp.Header)
 	return resp, nil
 }
 
@@ -151,7 +151,7 @@ func (s *Server) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeRespon
 	if err != nil {
 		return nil, err
 	}
-	s.header(all.Header)
+	s.header(ctx, all.Header)
 	return all, nil
 }
 
@@ -167,9 +167,7 @@ func (s *Server) collect(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResp
 	all, chosen, wanted := &pb.RangeResponse{}, keyspace.Selection{Range: r}, true
 	size := 0
 	err := s.pages(ctx, r, func(part *pb.RangeResponse, _ bool) error {
-		if all.Header == nil {
-			all.Header, all.Count = part.Header, part.Count
-		}
+		all.Header, all.Count = part.Header, part.Count
 		if keyspace.Plain(r) {
 			all.Kvs, all.More = append(all.Kvs, part.Kvs...), part.More
 			for _, kv := range part.Kvs {
@@ -207,15 +205,14 @@ func (s *Server) RangeStream(
 		return s.streamSorted(call, r, stream)
 	}
 	r.Limit = max(r.Limit, 0)
-	ctx, count := context.Context(call), int64(0)
+	ctx := context.Context(call)
 	if r.Serializable {
 		ctx = allowLocalRead(ctx)
 	}
 	return s.pages(ctx, r, func(part *pb.RangeResponse, last bool) error {
-		count = max(count, part.Count) // only the first page has it
 		out := &pb.RangeResponse{Kvs: part.Kvs}
 		if last {
-			out.Header, out.More, out.Count = s.header(part.Header), part.More, count
+			out.Header, out.More, out.Count = s.header(ctx, part.Header), part.More, part.Count
 		}
 		return sendChunks(stream, out)
 	})
@@ -264,7 +261,7 @@ func (s *Server) streamSorted(
 }
 
 // pages reads a range page by page, at a single timestamp. All pages carry the header of the first.
-// If the result must be sorted or filtered, pages ignores the limit.
+// The last has the count. If the result must be sorted or filtered, pages ignores the limit.
 func (s *Server) pages(
 	ctx context.Context, r *pb.RangeRequest, take func(part *pb.RangeResponse, last bool) error,
 ) error {
@@ -281,7 +278,10 @@ func (s *Server) pages(
 		return take(part, true)
 	}
 	var header *pb.ResponseHeader
-	timestamp := uint64(0)
+	if ask.Limit == 0 { // every key is read, so the leader need not count them
+		ask.Limit = -uncounted
+	}
+	timestamp, count, seen := uint64(0), int64(0), int64(0)
 	for {
 		part := &pb.RangeResponse{}
 		var err error
@@ -289,12 +289,13 @@ func (s *Server) pages(
 			return err
 		}
 		if header == nil {
-			header = part.Header
+			header, count = part.Header, part.Count
 		}
 		n := int64(len(part.Kvs))
 		done := !part.More || n == 0 || r.Limit > 0 && keyspace.Plain(r) && left <= n
 		last := part.Kvs
-		part.Header = proto.CloneOf(header)
+		seen += n
+		part.Header, part.Count = proto.CloneOf(header), max(count, seen)
 		if err := take(part, done); err != nil || done {
 			return err
 		}

@@ -53,11 +53,25 @@ func TestRangeIsConsistentDuringCompactions(t *testing.T) {
 	}
 }
 
-// A transaction's response is never split. If it would be too large, the transaction is rejected
-// without effect.
+func TestOmittedValuesDoNotFillAPage(t *testing.T) {
+	t.Parallel()
+	m := newMemory()
+	s := serve(t, m)
+	fill(t, s, 3)
+	all := everyKey()
+	all.KeysOnly = true
+	page := &pb.RangeResponse{}
+	if err := s.query(t.Context(), all, page, false); err != nil || len(page.Kvs) != 3 {
+		t.Errorf("the first page is %v, %v", page, err)
+	}
+}
+
+// A request whose response would exceed the limit is rejected without effect.
 func TestTxnWithOversizedResponseHasNoEffect(t *testing.T) {
 	t.Parallel()
-	s := serve(t, newMemory())
+	m := newMemory()
+	m.interp.LargeResponses = nil // lowers the limit
+	s := serve(t, m)
 	fill(t, s, keyspace.MaxResponseBytes/(3<<20)+1)
 	for name, call := range map[string]func() error{
 		"delete": func() error {

@@ -169,13 +169,14 @@ func (m *leaderMonitor) probeLocked(k *leaderState) {
 	k.cancelProbe = cancel
 	m.s.running.Go(func() {
 		defer cancel()
-		answered := fromLeader(m.s.cfg.Backend.Do(ctx, &kv.Request{
+		resp, err := m.s.cfg.Backend.Do(ctx, &kv.Request{
 			Verb: kv.VerbAsk, Key: k.head, Value: keyspace.Encode(&pb.StatusRequest{}), Limit: 1,
-		}))
+		})
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		k.cancelProbe = nil
-		if answered {
+		if fromLeader(resp, err) {
+			m.s.terms.observe(k.head, resp)
 			k.answered()
 		}
 	})

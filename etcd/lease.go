@@ -41,7 +41,7 @@ func (s *Server) LeaseGrant(
 		if err != nil {
 			return nil, err
 		}
-		s.header(resp.Header)
+		s.header(ctx, resp.Header)
 		return resp, nil
 	}
 }
@@ -54,7 +54,7 @@ func (s *Server) LeaseRevoke(
 	if err := s.execute(ctx, r, resp, kv.FlagDelete); err != nil {
 		return nil, err
 	}
-	s.header(resp.Header)
+	s.header(ctx, resp.Header)
 	return resp, nil
 }
 
@@ -133,7 +133,7 @@ func (s *Server) renew(
 		return err
 	}
 	return stream.Send(&pb.LeaseKeepAliveResponse{
-		Header: s.header(now.Header), ID: id, TTL: max(granted, 0),
+		Header: s.header(ctx, now.Header), ID: id, TTL: max(granted, 0),
 	})
 }
 
@@ -195,7 +195,7 @@ func (s *Server) LeaseTimeToLive(
 			resp.GrantedTTL, resp.Keys = 0, nil
 		}
 	}
-	s.header(resp.Header)
+	s.header(ctx, resp.Header)
 	return resp, nil
 }
 
@@ -207,6 +207,6 @@ func (s *Server) LeaseLeases(
 	if err := s.query(allowLocalRead(ctx), r, resp, false); err != nil {
 		return nil, err
 	}
-	s.header(resp.Header)
+	s.header(ctx, resp.Header)
 	return resp, nil
 }

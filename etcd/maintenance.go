@@ -28,7 +28,7 @@ func (s *Server) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.AlarmRespon
 	if unnamed {
 		resp.Alarms = nil
 	}
-	s.header(resp.Header)
+	s.header(ctx, resp.Header)
 	for _, a := range resp.Alarms {
 		a.MemberID = s.cfg.Self // alarms are per keyspace, but clients disarm them by member
 	}
@@ -52,13 +52,13 @@ func (s *Server) Status(ctx context.Context, r *pb.StatusRequest) (*pb.StatusRes
 	if err := s.authorizeAt(allowLocalRead(ctx), head, resp, r); err != nil {
 		return nil, err
 	}
-	s.header(resp.Header)
+	s.header(ctx, resp.Header)
 	resp.Version, resp.StorageVersion = version.Version, apiRelease()
 	resp.DowngradeInfo = &pb.DowngradeInfo{}
 	for i, alarm := range resp.Errors {
 		resp.Errors[i] = fmt.Sprintf("memberID:%d alarm:%s", s.cfg.Self, alarm)
 	}
-	resp.RaftTerm, resp.RaftIndex = term, uint64(resp.Header.Revision)
+	resp.RaftTerm, resp.RaftIndex = resp.Header.RaftTerm, uint64(resp.Header.Revision)
 	resp.RaftAppliedIndex = resp.RaftIndex
 	if s.leaders.isLost(head) {
 		resp.Errors = append(resp.Errors, rpctypes.ErrNoLeader.Error())
@@ -109,7 +109,7 @@ func (s *Server) Defragment(
 			return nil, contextError(ctx, ctx.Err())
 		}
 	}
-	return &pb.DefragmentResponse{Header: s.header(now.Header)}, nil
+	return &pb.DefragmentResponse{Header: s.header(ctx, now.Header)}, nil
 }
 
 // HashKV implements pb.MaintenanceServer.
@@ -118,7 +118,7 @@ func (s *Server) HashKV(ctx context.Context, r *pb.HashKVRequest) (*pb.HashKVRes
 	if err := s.query(ctx, r, resp, false); err != nil {
 		return nil, err
 	}
-	s.header(resp.Header)
+	s.header(ctx, resp.Header)
 	if resp.CompactRevision == 0 {
 		resp.CompactRevision = -1 // etcd's value for "never compacted"
 	}

@@ -25,7 +25,7 @@ func (s *Server) MemberList(
 	if err := s.authorizeLocal(ctx, r); err != nil {
 		return nil, err
 	}
-	resp, members := &pb.MemberListResponse{Header: s.header(nil)}, s.cfg.Backend.Members()
+	resp, members := &pb.MemberListResponse{Header: s.header(ctx, nil)}, s.cfg.Backend.Members()
 	for i, address := range s.clientAddresses(hostOf(ctx), members) {
 		m := members[i]
 		member := &pb.Member{

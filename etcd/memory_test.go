@@ -32,9 +32,10 @@ type memory struct {
 	lost    chan struct{} // closed to fail the range watches
 	began   chan struct{} // receives a value for each new range watch
 	slow    sync.Mutex    // blocks the range watches while locked
-	counts  keyspace.Counts
-	scanned int   // value bytes visited by scans
-	size    int64 // what the keyspace reports as its size
+	interp  keyspace.Interpreter
+	elected atomic.Uint64 // the timestamp at which the leader began to serve
+	scanned int           // value bytes visited by scans
+	size    int64         // what the keyspace reports as its size
 	held    atomic.Pointer[queryHook]
 }
 
@@ -47,6 +48,7 @@ func (m *memory) beforeQuery(f queryHook) { m.held.Store(&f) }
 func newMemory() *memory {
 	return &memory{
 		clock: 1, news: make(chan struct{}), lost: make(chan struct{}), began: make(chan struct{}, 1000),
+		interp: keyspace.NewInterpreter(0),
 	}
 }
 
@@ -73,10 +75,10 @@ func (m *memory) Do(ctx context.Context, r *kv.Request) (*kv.Response, error) {
 		return &kv.Response{Code: kv.CodeNotFound}, nil
 	}
 	if r.Verb == kv.VerbAsk {
-		answer, err := keyspace.Interpreter{Counts: &m.counts}.Query(r.Key, r.Value, rows)
-		return &kv.Response{Value: answer, Timestamp: rows.at}, err
+		answer, err := m.interp.Query(r.Key, r.Value, rows)
+		return &kv.Response{Value: answer, Timestamp: rows.at, Instant: hlc.Timestamp(m.elected.Load())}, err
 	}
-	p, err := keyspace.Interpreter{}.Parse(r.Key, r.Value)
+	p, err := m.interp.Parse(r.Key, r.Value)
 	if err != nil {
 		return nil, err
 	}
@@ -206,6 +208,15 @@ func (r *memoryRows) Scan(start, end []byte, _ int, visit func(key, value []byte
 			return
 		}
 	}
+}
+
+func (r *memoryRows) Visit(start, end []byte, visit func(key, value []byte) bool) {
+	r.Scan(start, end, 0, func(key, value []byte) bool {
+		key, value = slices.Clone(key), slices.Clone(value)
+		defer clear(key) // exposes a caller that keeps the slices
+		defer clear(value)
+		return visit(key, value)
+	})
 }
 
 func (r *memoryRows) Count(start, end []byte) (n int64) {

@@ -181,6 +181,7 @@ func (s *Server) attempt(
 	if answered = fromLeader(resp, err); err != nil {
 		return nil, interrupted(ctx, err)
 	}
+	s.terms.observe(head, resp)
 	return resp, nil
 }
 

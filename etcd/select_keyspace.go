@@ -22,12 +22,17 @@ const keyspaceLabel = ".keyspace"
 // hostKey is the metadata key under which the gateway forwards the HTTP Host header.
 const hostKey = gatewayKeyPrefix + "host"
 
+// nameOf returns the name of the keyspace that a call addresses, without validating it.
+func (s *Server) nameOf(ctx context.Context) string {
+	if name, admitted := ctx.Value(keyspaceKey{}).(string); admitted {
+		return name
+	}
+	return s.selectKeyspace(ctx, nil)
+}
+
 // headOf returns the head key of the keyspace that a call addresses.
 func (s *Server) headOf(ctx context.Context) ([]byte, error) {
-	name, admitted := ctx.Value(keyspaceKey{}).(string)
-	if !admitted {
-		name = s.selectKeyspace(ctx, nil)
-	}
+	name := s.nameOf(ctx)
 	if err := kv.CheckKeyspaceName(name); err != nil {
 		return nil, status.Errorf(codes.InvalidArgument, "etcdserver: the host name selects an invalid keyspace: %v", err)
 	}

@@ -3,13 +3,10 @@ package etcd
 import (
 	"context"
 	"encoding/json"
-	"errors"
-	"io"
 	"log/slog"
 	"math"
 	"net"
 	"net/http"
-	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -17,7 +14,6 @@ import (
 	"time"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/etcdserverpb/gw"
 	"go.etcd.io/etcd/api/v3/version"
 	"golang.org/x/sync/errgroup"
@@ -25,20 +21,16 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/encoding/protojson"
-
-	"github.com/flotilla-kv/flotilla/etcd/keyspace"
-	"github.com/flotilla-kv/flotilla/internal/access"
 )
 
 // etcd clients use one port for both gRPC and HTTP (the JSON gateway, version and health
 // endpoints). The first bytes of a connection identify the protocol.
 
 const (
-	preface       = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-	tlsHandshake  = 0x16
-	sniffTimeout  = 10 * time.Second
-	idleTimeout   = 2 * time.Minute
-	healthTimeout = 2 * time.Second
+	preface      = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+	tlsHandshake = 0x16
+	sniffTimeout = 10 * time.Second
+	idleTimeout  = 2 * time.Minute
 
 	// drainGrace lets in-flight messages arrive between the steps of a drain.
 	drainGrace = 100 * time.Millisecond
@@ -162,7 +154,7 @@ type gateway struct {
 
 func (s *Server) newGateway() (*gateway, error) {
 	w := &gateway{
-		inner: grpc.NewServer(append(s.Options(), gatewayOptions()...)...),
+		inner: grpc.NewServer(append(s.Options(), grpc.WaitForHandlers(true))...),
 		calls: newMuxListener(&net.UnixAddr{Name: "gateway"}),
 		locks: newLockService(s),
 	}
@@ -205,31 +197,13 @@ func (s *Server) newGateway() (*gateway, error) {
 		})
 	})
 	mux.HandleFunc("GET /metrics", s.serveMetrics)
-	mux.HandleFunc("GET /health", s.health)
-	mux.HandleFunc("GET /livez", func(w http.ResponseWriter, _ *http.Request) {
-		_, _ = io.WriteString(w, "ok\n")
-	})
-	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, r *http.Request) {
-		if _, err := s.healthy(r); err != nil {
-			http.Error(w, err.Error(), http.StatusServiceUnavailable)
-			return
-		}
-		_, _ = io.WriteString(w, "ok\n")
-	})
+	s.registerHealth(mux)
 	w.http = &http.Server{
 		Handler: mux, ReadHeaderTimeout: sniffTimeout, IdleTimeout: idleTimeout,
 		ErrorLog: slog.NewLogLogger(s.cfg.Logger.Handler(), slog.LevelDebug),
 		HTTP2:    &http.HTTP2Config{MaxConcurrentStreams: maxStreams},
 	}
 	return w, nil
-}
-
-// gatewayOptions returns the options of the gateway's gRPC server. It admits any request that a
-// keyspace may allow, and somewhat larger ones get etcd's error instead of gRPC's.
-func gatewayOptions() []grpc.ServerOption {
-	return []grpc.ServerOption{
-		grpc.WaitForHandlers(true), grpc.MaxRecvMsgSize(2 * keyspace.HighestRequestBytes),
-	}
 }
 
 // newJSONMux returns a router for the JSON API, without routes.
@@ -251,37 +225,4 @@ func newJSONMux() *runtime.ServeMux {
 func writeJSON(w http.ResponseWriter, m any) {
 	w.Header().Set("Content-Type", "application/json")
 	_ = json.NewEncoder(w).Encode(m)
-}
-
-// healthy checks that the keyspace responds, and returns its alarms.
-func (s *Server) healthy(r *http.Request) (alarms []string, err error) {
-	ctx, cancel := context.WithTimeout(r.Context(), healthTimeout)
-	defer cancel()
-	now := &pb.StatusResponse{}
-	ctx, _, err = s.authorize(httpCallContext(ctx, r), r.URL.Path, access.Read)
-	if err != nil {
-		return nil, err
-	}
-	if r.URL.Query().Get("serializable") == "true" {
-		ctx = allowLocalRead(ctx)
-	}
-	err = s.query(ctx, &pb.StatusRequest{}, now, true)
-	return now.Errors, err
-}
-
-// health reports whether the keyspace responds and has no alarms other than those the caller
-// excludes.
-func (s *Server) health(w http.ResponseWriter, r *http.Request) {
-	state := map[string]string{"health": "true", "reason": ""}
-	alarms, err := s.healthy(r)
-	for _, a := range alarms {
-		if err == nil && !slices.Contains(r.URL.Query()["exclude"], a) {
-			err = errors.New("ALARM " + a)
-		}
-	}
-	if err != nil {
-		state["health"], state["reason"] = "false", err.Error()
-		w.WriteHeader(http.StatusServiceUnavailable)
-	}
-	writeJSON(w, state)
 }

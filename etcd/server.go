@@ -137,6 +137,7 @@ type Server struct {
 
 	operations operations
 	leaders    leaderMonitor
+	terms      terms
 	redirects  redirects
 	streams    atomic.Int64 // open watch and keep-alive streams
 	// stopping is cancelled to end the watch and keep-alive streams.
@@ -197,17 +198,14 @@ func (s *Server) Register(g *grpc.Server) {
 }
 
 // header fills in the response header fields other than the revision.
-func (s *Server) header(h *pb.ResponseHeader) *pb.ResponseHeader {
+func (s *Server) header(ctx context.Context, h *pb.ResponseHeader) *pb.ResponseHeader {
 	if h == nil {
 		h = &pb.ResponseHeader{}
 	}
-	h.ClusterId, h.MemberId, h.RaftTerm = s.cfg.Cluster, s.cfg.Self, term
+	h.ClusterId, h.MemberId = s.cfg.Cluster, s.cfg.Self
+	h.RaftTerm = s.terms.get(s.nameOf(ctx))
 	return h
 }
-
-// term is the Raft term reported in responses. A constant suffices, because clients only compare
-// terms with each other.
-const term = 1
 
 // requestTimeout bounds a request even if its deadline is later, as in etcd.
 const requestTimeout = 7 * time.Second
@@ -312,6 +310,11 @@ func (s *Server) call(
 			return 0, err
 		}
 		if resp, err = s.send(ctx, r.Key, r); err != nil {
+			return 0, err
+		}
+	}
+	if resp.Code == kv.CodeOK && keyspace.IsLarge(resp.Value) {
+		if resp, err = s.sendLarge(ctx, r); err != nil {
 			return 0, err
 		}
 	}

@@ -61,7 +61,8 @@ func (s *Server) Snapshot(
 		return internalError(err.Error())
 	}
 	defer func() { _ = f.Close() }()
-	return s.sendFile(f, &pb.ResponseHeader{Revision: saved.Revision}, stream)
+	header := s.header(stream.Context(), &pb.ResponseHeader{Revision: saved.Revision})
+	return s.sendFile(f, header, stream)
 }
 
 func (s *Server) sendFile(
@@ -80,7 +81,7 @@ func (s *Server) sendFile(
 		}
 		left -= int64(len(part))
 		err := stream.Send(&pb.SnapshotResponse{
-			Header: s.header(header), RemainingBytes: uint64(left), Blob: part,
+			Header: header, RemainingBytes: uint64(left), Blob: part,
 			Version: apiRelease(),
 		})
 		if err != nil {

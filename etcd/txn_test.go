@@ -88,6 +88,7 @@ func TestARangeIsTheSameWithinATransaction(t *testing.T) {
 func TestTxnReadsAreBoundedByResponseLimit(t *testing.T) {
 	t.Parallel()
 	m := newMemory()
+	m.interp.LargeResponses = nil // lowers the limit, and a refused request runs twice
 	s := serve(t, m)
 	const keys = 12 // 3 MB each
 	fill(t, s, keys)
@@ -95,7 +96,7 @@ func TestTxnReadsAreBoundedByResponseLimit(t *testing.T) {
 		limit int64
 		count bool
 		most  int
-	}{{limit: 2, most: 3}, {count: true, most: 1}, {most: keyspace.MaxResponseBytes/(3<<20) + 1}} {
+	}{{limit: 2, most: 3}, {count: true, most: 1}, {most: 2 * keyspace.MaxResponseBytes / (3 << 20)}} {
 		r := everyKey()
 		r.Limit, r.CountOnly = c.limit, c.count
 		m.scanned = 0
@@ -112,7 +113,7 @@ func TestTxnReadsAreBoundedByResponseLimit(t *testing.T) {
 	some := rangeOp(&pb.RangeRequest{Key: []byte("k2"), RangeEnd: []byte("k6")})
 	m.scanned = 0
 	_, err := s.Txn(t.Context(), &pb.TxnRequest{Success: slices.Repeat([]*pb.RequestOp{some}, 128)})
-	if !errors.Is(err, rpctypes.ErrGRPCRequestTooLarge) || m.scanned > 2*keyspace.MaxResponseBytes {
+	if !errors.Is(err, rpctypes.ErrGRPCRequestTooLarge) || m.scanned > 3*keyspace.MaxResponseBytes {
 		t.Errorf("%d bytes were read: %v", m.scanned, err)
 	}
 }

@@ -180,7 +180,7 @@ func (ws *watchSession) create(r *pb.WatchCreateRequest) error {
 		cancel()
 		return denied
 	}
-	header := ws.s.header(now.Header)
+	header := ws.s.header(ws.ctx, now.Header)
 	if w.from == 0 {
 		w.from = header.Revision + 1
 	}
@@ -231,7 +231,7 @@ func (ws *watchSession) cancelled(id int64) error {
 		return nil
 	}
 	delete(ws.all, id)
-	h := ws.s.header(&pb.ResponseHeader{Revision: max(w.created, w.sent, w.complete())})
+	h := ws.s.header(ws.ctx, &pb.ResponseHeader{Revision: max(w.created, w.sent, w.complete())})
 	w.cancel()
 	err := ws.stream.Send(&pb.WatchResponse{Header: h, WatchId: id, Canceled: true})
 	if err != nil {
@@ -414,7 +414,7 @@ func (w *watcher) fail(ctx context.Context, err error) {
 	defer ws.mu.Unlock()
 	delete(ws.all, w.id)
 	resp := &pb.WatchResponse{
-		Header: ws.s.header(nil), WatchId: w.id, Canceled: true, CancelReason: err.Error(),
+		Header: ws.s.header(ws.ctx, nil), WatchId: w.id, Canceled: true, CancelReason: err.Error(),
 	}
 	var c *compactedError
 	if errors.As(err, &c) {

@@ -62,6 +62,9 @@ func isCheapQuery(m proto.Message) bool {
 // maxKeysPerQuery bounds the keys in a query, since the response may cover only a few of them.
 const maxKeysPerQuery = 1024
 
+// maxKeyBytesPerQuery keeps a query for long keys within a frame.
+const maxKeyBytesPerQuery = 1 << 20
+
 // queryPrevious fetches the previous values for the first events that lack one. It returns at least
 // one.
 func (s *Server) queryPrevious(
@@ -69,7 +72,7 @@ func (s *Server) queryPrevious(
 ) ([]*mvccpb.Event, error) {
 	ask, resp := &pb.WatchResponse{Fragment: true}, &pb.WatchResponse{}
 	// limit the revisions per query here, because an older leader does not
-	revisions, last := 0, int64(0)
+	revisions, last, size := 0, int64(0), 0
 	for _, e := range events {
 		if !lacksPrevious(e) {
 			continue
@@ -77,9 +80,11 @@ func (s *Server) queryPrevious(
 		if e.Kv.ModRevision != last {
 			revisions, last = revisions+1, e.Kv.ModRevision
 		}
-		if len(ask.Events) == maxKeysPerQuery || revisions > keyspace.MaxLocated {
+		if len(ask.Events) == maxKeysPerQuery || revisions > keyspace.MaxLocated ||
+			size >= maxKeyBytesPerQuery {
 			break
 		}
+		size += len(e.Kv.Key)
 		ask.Events = append(ask.Events, &mvccpb.Event{
 			Kv: &mvccpb.KeyValue{Key: e.Kv.Key, ModRevision: e.Kv.ModRevision},
 		})

@@ -43,7 +43,7 @@ func (ws *watchSession) sendProgress() error {
 		return nil
 	}
 	ws.progressRequested = false
-	h := ws.s.header(nil)
+	h := ws.s.header(ws.ctx, nil)
 	h.Revision = revision
 	return ws.stream.Send(&pb.WatchResponse{Header: h, WatchId: noWatch})
 }
@@ -75,7 +75,7 @@ func (w *watcher) notifyProgress() {
 	if !w.notify || at == 0 || at < w.sent || time.Since(w.lastResponse) < ws.s.cfg.ProgressEvery {
 		return
 	}
-	h := ws.s.header(nil)
+	h := ws.s.header(ws.ctx, nil)
 	h.Revision = at
 	_ = ws.stream.Send(&pb.WatchResponse{Header: h, WatchId: w.id})
 }

@@ -156,7 +156,7 @@ func (w *watcher) sendResponse(ctx context.Context, revision int64, events []*mv
 	if ctx.Err() != nil || ws.all[w.id] != w {
 		return ctx.Err() // send nothing after the cancel response
 	}
-	h := ws.s.header(nil)
+	h := ws.s.header(ctx, nil)
 	h.Revision = revision
 	w.lastResponse, w.sent = time.Now(), max(w.sent, revision)
 	for len(events) > 0 {

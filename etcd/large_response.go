@@ -1,0 +1,47 @@
+package etcd
+
+import (
+	"context"
+	"errors"
+	"math/rand/v2"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// sendLarge repeats a request that was refused, without effect, because its response does not fit
+// into a frame. It fetches the response in parts.
+func (s *Server) sendLarge(ctx context.Context, r *kv.Request) (*kv.Response, error) {
+	resp, err := s.send(ctx, r.Key, &kv.Request{
+		Verb: r.Verb, Flags: r.Flags, Key: r.Key, Timestamp: r.Timestamp,
+		Value: keyspace.AllowLarge(r.Value, rand.Uint64()),
+	})
+	if err != nil || resp.Code != kv.CodeOK {
+		return resp, err
+	}
+	whole := *resp
+	whole.Value, err = keyspace.FetchLarge(resp.Value, func(request []byte) ([]byte, error) {
+		query := &kv.Request{Verb: kv.VerbAsk, Key: r.Key, Value: request, Limit: 1}
+		part, err := s.send(ctx, r.Key, query)
+		if err != nil {
+			return nil, err
+		}
+		if part.Code != kv.CodeOK {
+			return nil, keyspace.ErrResponseLost
+		}
+		return part.Value, nil
+	})
+	switch {
+	case err == nil:
+		return &whole, nil
+	case r.Verb == kv.VerbRun: // clients must not get an error after which they repeat a write
+		return nil, status.Error(codes.Unknown, "etcdserver: the request was applied, but the leader was lost while it sent the response: read the keys to see the result")
+	case errors.Is(err, keyspace.ErrResponseLost):
+		return nil, rpctypes.ErrGRPCLeaderChanged
+	}
+	return nil, err
+}

@@ -1,0 +1,62 @@
+package etcd
+
+import (
+	"context"
+	"io"
+	"net"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/status"
+)
+
+func TestCompressedRequestsAreBoundedAfterDecompression(t *testing.T) {
+	t.Parallel()
+	p := newTestPort(t)
+	conn, err := grpc.NewClient("passthrough:///"+p.address,
+		//lint:ignore SA1019 the replacement would also enable gzip in the server under test
+		grpc.WithCompressor(grpc.NewGZIPCompressor()),
+		grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	for size, want := range map[int]codes.Code{
+		1000: codes.OK, MaxRequestBytes: codes.InvalidArgument, maxMessageBytes: codes.ResourceExhausted,
+	} {
+		_, err := pb.NewKVClient(conn).Put(p.ctx, &pb.PutRequest{Key: []byte("k"), Value: make([]byte, size)})
+		if status.Code(err) != want {
+			t.Errorf("%d bytes: got %v, want %v", size, err, want)
+		}
+	}
+}
+
+func TestAPausedClientKeepsItsConnection(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		ofNode := grpc.KeepaliveParams(keepalive.ServerParameters{Time: time.Second, Timeout: time.Second})
+		g := grpc.NewServer(append([]grpc.ServerOption{ofNode}, New(Config{}).Options()...)...)
+		defer g.Stop()
+		ln := newMuxListener(&net.UnixAddr{})
+		go func() { _ = g.Serve(ln) }()
+		near, far := net.Pipe()
+		ln.deliver(far)
+		ctx, closed := context.WithTimeout(t.Context(), time.Hour)
+		go func() {
+			defer closed()
+			_, _ = io.Copy(io.Discard, near)
+		}()
+		const emptySettings = "\x00\x00\x00\x04\x00\x00\x00\x00\x00"
+		if _, err := io.WriteString(near, preface+emptySettings); err != nil {
+			t.Fatal(err)
+		}
+		<-ctx.Done()
+		expectError(t, "an hour without answering pings", ctx.Err(), context.DeadlineExceeded)
+	})
+}
