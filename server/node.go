@@ -225,7 +225,7 @@ func (n *node) wireTable(phys hlc.Clock) (err error) {
 		OnChange: n.history.RangeChanged, OnLoad: n.history.AddLoad,
 		NeedVersion: n.reporter.requestVersion, CheckRestored: n.restores.enqueue,
 		ResolveTxn: n.resolver.enqueue, EndSession: n.cleaner.add,
-		Interpreter: keyspace.Interpreter{Quota: n.cfg.EtcdQuota, Counts: &keyspace.Counts{}},
+		Interpreter: keyspace.NewInterpreter(n.cfg.EtcdQuota),
 	})
 	if err != nil {
 		return fmt.Errorf("set up the ranges: %w", err)

@@ -20,7 +20,7 @@ const (
 	batchEvents = 512
 	batchBytes  = 384 << 10
 	// maxBatchBytes is more than the leader accepts for one revision.
-	maxBatchBytes = 16 << 20
+	maxBatchBytes = 24 << 20
 	// queuedResponses bounds the watch responses that wait for the previous batch. Beyond it, the
 	// source waits.
 	queuedResponses = 128

@@ -150,6 +150,7 @@ func (s *side) all(revision int64) *pb.RangeResponse {
 	s.t.Helper()
 	r, err := s.Range(s.ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Revision: revision})
 	must(s.t, err)
+	r.Header.RaftTerm = 0 // each keyspace has its own
 	return r
 }
 

@@ -70,7 +70,7 @@ var (
 
 	// varying matches the parts of the output that differ between runs.
 	varying = regexp.MustCompile(strings.Join([]string{
-		`"cluster_id":"\d+"`,
+		`"(cluster_id|raft_term)":"\d+"`,
 		version.String(),
 		`\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)?`, // a time
 		`revision \d{16}\b`,
