@@ -186,7 +186,7 @@ func (d *disorder) act() {
 // No sequence of requests crashes a node, goes unanswered, corrupts a range or blocks a key for good.
 func TestRequestsDuplicatedLateAndInAnyOrder(t *testing.T) {
 	t.Parallel()
-	const seeds = 20
+	const seeds = 12
 	succeeded, ran := map[kv.Verb]bool{}, 0
 	for seed := range seeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

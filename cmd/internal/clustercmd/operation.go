@@ -53,7 +53,7 @@ func (o *operation) run(
 		if err != nil {
 			return err
 		}
-		reply, err := cli.CallAdmin(ctx, c, adminpb.AdminClient.Operate, request)
+		reply, err := o.send(ctx, c, request)
 		if err != nil {
 			return err
 		}
@@ -63,6 +63,25 @@ func (o *operation) run(
 		return errors.New("interrupted: the change continues in the cluster; flotilla placement ops shows its progress")
 	}
 	return err
+}
+
+// send repeats the request while its node has only just started. A cluster is healthy a few seconds
+// before that node may receive leaders.
+func (o *operation) send(
+	ctx context.Context, c *client.Client, request *adminpb.OperateRequest,
+) (*adminpb.OperateReply, error) {
+	for end := time.Now().Add(o.app.Timeout * 3 / 4); ; { // the rest is for the change itself
+		reply, err := cli.CallAdmin(ctx, c, adminpb.AdminClient.Operate, request)
+		if err == nil || o.noWait || time.Until(end) < o.interval ||
+			!strings.Contains(err.Error(), "has just started and can receive leaders") {
+			return reply, err
+		}
+		select {
+		case <-time.After(o.interval):
+		case <-ctx.Done():
+			return nil, err
+		}
+	}
 }
 
 // follow prints the operators that the cluster started and waits for them.
