@@ -2,17 +2,21 @@ package clustercmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
 	"github.com/spf13/cobra"
 
-	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/health"
 )
 
-const healthPollInterval = 200 * time.Millisecond
+const (
+	healthPollInterval = 200 * time.Millisecond
+	// minConnectTime is what an attempt gets for connecting, however little of --wait is left.
+	minConnectTime = 2 * time.Second
+)
 
 // HealthCommand returns the health command.
 func HealthCommand(a *cli.App) *cobra.Command {
@@ -32,7 +36,11 @@ failed is not reported as live.`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			began := time.Now()
 			for {
-				s, err := checkHealth(cmd.Context(), a)
+				connectTime := a.Timeout + minConnectTime // only --timeout applies
+				if wait > 0 {
+					connectTime = max(wait-time.Since(began), minConnectTime)
+				}
+				s, err := checkHealth(cmd.Context(), a, connectTime)
 				if cli.ExitCode(err) == cli.ExitUsage {
 					return err
 				}
@@ -56,16 +64,24 @@ failed is not reported as live.`,
 
 // checkHealth returns an UnhealthyError if the cluster is not healthy, or another error if no node
 // responds.
-func checkHealth(ctx context.Context, a *cli.App) (s *health.Report, err error) {
-	err = a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
-		var endpoints []string
-		if s, endpoints, err = fetchReport(ctx, a, c, false); err != nil {
-			return err
-		}
-		if reason := s.UnhealthyReason(endpoints); reason != "" {
-			return cli.UnhealthyError{Text: reason}
-		}
-		return nil
-	})
-	return s, err
+func checkHealth(
+	ctx context.Context, a *cli.App, connectTime time.Duration,
+) (s *health.Report, err error) {
+	connecting, stop := context.WithTimeout(ctx, connectTime)
+	defer stop()
+	c, release, err := a.Acquire(connecting)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, release()) }()
+	ctx, cancel := context.WithTimeout(ctx, a.Timeout)
+	defer cancel()
+	s, endpoints, err := fetchReport(ctx, a, c, false)
+	if err != nil {
+		return nil, err
+	}
+	if reason := s.UnhealthyReason(endpoints); reason != "" {
+		return s, cli.UnhealthyError{Text: reason}
+	}
+	return s, nil
 }
