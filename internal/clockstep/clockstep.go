@@ -1,5 +1,5 @@
 // Package clockstep moves the cluster time forward without shortening any TTL. The argument is in
-// server/clocksync/correction.go.
+// server/clocksync/correction.go. It also reports the skew, for tools that convert expiries.
 package clockstep
 
 import (
@@ -15,7 +15,6 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
-	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 const (
@@ -115,7 +114,7 @@ func (s step) extendAll(ctx context.Context, paused client.Version) (keys int, e
 func (s step) extend(ctx context.Context, key []byte, expires time.Time) error {
 	ctx, cancel := context.WithTimeout(ctx, s.timeout)
 	defer cancel()
-	later := time.UnixMilli(min(expires.Add(s.by).UnixMilli(), kv.MaxExpiry))
+	later := time.UnixMilli(Shift(expires.UnixMilli(), s.by.Milliseconds()))
 	err := s.c.Txn(ctx, func(tx *client.Tx) error {
 		r, err := tx.Get(key)
 		if err != nil || !r.Expires.Equal(expires) {

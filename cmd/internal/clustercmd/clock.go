@@ -38,7 +38,7 @@ until all keys have been scanned. Old versions and backups age by the size of th
 }
 
 func syncClock(ctx context.Context, a *cli.App, c *client.Client) error {
-	r, err := cli.ShowClock(ctx, c)
+	r, err := a.ClusterClock(c).Report(ctx)
 	step, keys := -time.Duration(r.GetSkewMillis())*time.Millisecond, 0
 	rounded, result := step.Round(time.Second), "the cluster time agrees with the system clocks"
 	switch {
@@ -54,7 +54,10 @@ func syncClock(ctx context.Context, a *cli.App, c *client.Client) error {
 			if keys > 0 {
 				a.Logf("up to %s may expire %v late", humanize.Plural(keys, "key"), rounded)
 			}
-			return fmt.Errorf("%w; run the command again to finish", cli.AdminError(err))
+			if err = cli.AdminError(err); errors.Is(err, client.ErrDenied) {
+				return err
+			}
+			return fmt.Errorf("%w; run the command again to finish", err)
 		}
 		result = fmt.Sprintf("moved the cluster time and the expiry of %s forward by %v",
 			humanize.Plural(keys, "key"), rounded)

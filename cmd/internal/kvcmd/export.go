@@ -2,6 +2,7 @@ package kvcmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -12,6 +13,7 @@ import (
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/etcdcmd"
 	"github.com/flotilla-kv/flotilla/cmd/internal/kvfile"
+	"github.com/flotilla-kv/flotilla/internal/clockstep"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 )
 
@@ -127,7 +129,7 @@ func (e *exporter) scan(
 ) error {
 	var snapshot client.Version
 	opts := append(e.opts, client.WithPageTimeout(e.app.Timeout), client.ReportSnapshot(&snapshot))
-	loaded := e.sessionKeys
+	loaded, clock, checked := e.sessionKeys, e.app.ClusterClock(c), false
 	for row, err := range c.Scan(ctx, e.start, e.end, opts...) {
 		if err != nil {
 			return err
@@ -141,11 +143,35 @@ func (e *exporter) scan(
 		if e.omitted.skip(row) || e.expiring.Skip(e.format, row) {
 			continue
 		}
+		if !checked && !row.Expires.IsZero() {
+			checked = true
+			if err := e.checkClock(ctx, clock, snapshot); err != nil {
+				return err
+			}
+		}
+		if row.Expires, err = clock.TimeOfDay(ctx, row.Expires); err != nil {
+			return err
+		}
 		if err := each(row); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// checkClock refuses a snapshot whose expiries the present skew does not convert.
+func (e *exporter) checkClock(
+	ctx context.Context, clock *cli.ClusterClock, snapshot client.Version,
+) error {
+	r, err := clock.Report(ctx)
+	skew := r.GetSkewMillis()
+	if skew <= 0 && snapshot.Time().UnixMilli() < r.GetCorrectedMillis() {
+		return errors.New("the cluster time was corrected after the snapshot, so its expiries would be wrong: export the present, or omit the keys with a TTL by using --format tsv")
+	}
+	if skew != 0 {
+		e.app.Logf("warning  the cluster time is %s, and expiries are converted to those: if they are wrong, correct them and export again", clockstep.DescribeSkew(skew))
+	}
+	return err
 }
 
 const (

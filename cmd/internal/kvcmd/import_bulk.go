@@ -8,7 +8,9 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/bulk"
+	"github.com/flotilla-kv/flotilla/internal/clockstep"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/internal/rows"
@@ -100,6 +102,7 @@ func (b *bulkImport) checkCluster(ctx context.Context) error {
 // key is its newest.
 func (b *bulkImport) read(ctx context.Context) error {
 	var key []byte
+	clock := b.app.ClusterClock(b.client)
 	for {
 		r, err := b.rows.Next()
 		if errors.Is(err, io.EOF) {
@@ -112,7 +115,9 @@ func (b *bulkImport) read(ctx context.Context) error {
 		key = kv.UserKey(key[:0], r.Key)
 		row := rows.Row{Key: key, Value: r.Value, Timestamp: hlc.Timestamp(b.records)}
 		if !r.Expires.IsZero() {
-			row.Expiry = r.Expires.UnixMilli()
+			if row.Expiry, err = clusterExpiry(ctx, clock, r.Expires); err != nil {
+				return fmt.Errorf("line %d: %w", r.Line, err)
+			}
 		}
 		if err := b.sorter.Add(row); err != nil {
 			return err
@@ -128,6 +133,15 @@ func (b *bulkImport) read(ctx context.Context) error {
 			})
 		}
 	}
+}
+
+// clusterExpiry converts a time of day, which nodes do only for ordinary writes.
+func clusterExpiry(ctx context.Context, clock *cli.ClusterClock, t time.Time) (int64, error) {
+	r, err := clock.Report(ctx)
+	if skew := r.GetSkewMillis(); skew < 0 {
+		return 0, cli.Usagef(`the key would expire late, because the cluster time is %s: correct them, or run "flotilla clock sync"`, clockstep.DescribeSkew(skew))
+	}
+	return clockstep.Shift(t.UnixMilli(), r.GetSkewMillis()), err
 }
 
 // checkValueSize submits the largest value as a dry run, because only the nodes know their limit.

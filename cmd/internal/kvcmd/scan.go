@@ -96,7 +96,11 @@ func scanTo(
 	defer func() { err = errors.Join(err, release()) }()
 	w := bufio.NewWriterSize(out, cli.OutputBuffer)
 	opts = append(opts, client.WithPageTimeout(a.Timeout))
+	clock := a.ClusterClock(c)
 	for row, err := range c.Scan(ctx, start, end, opts...) {
+		if err == nil && a.IsJSON() {
+			row.Expires, err = clock.TimeOfDay(ctx, row.Expires)
+		}
 		if err != nil {
 			return n, errors.Join(err, w.Flush())
 		}

@@ -97,7 +97,7 @@ func runWatch(
 	defer cancel(nil)
 	timeout := time.AfterFunc(a.Timeout, func() { cancel(context.DeadlineExceeded) })
 	defer timeout.Stop()
-	w := bufio.NewWriter(a.Stdout)
+	w, clock := bufio.NewWriter(a.Stdout), a.ClusterClock(c)
 	for batch, err := range c.Watch(ctx, start, end, opts...) {
 		timeout.Stop()
 		if err != nil {
@@ -107,6 +107,9 @@ func runWatch(
 			resume := e.Version
 			if i+1 < len(batch.Events) && batch.Events[i+1].Version == e.Version {
 				resume--
+			}
+			if a.IsJSON() {
+				e.Expires = clock.Display(ctx, e.Expires)
 			}
 			if err := write(w, e, resume); err != nil {
 				return last, err

@@ -1,0 +1,42 @@
+package clockstep
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// Show returns a node's report on the cluster time, or nil if its release has none.
+func Show(
+	ctx context.Context, c *client.Client, timeout time.Duration,
+) (reply *adminpb.ShowClockReply, err error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	err = c.Admin(ctx, func(ctx context.Context, a adminpb.AdminClient) (err error) {
+		reply, err = a.(adminpb.ClockClient).ShowClock(ctx, &adminpb.ShowClockRequest{})
+		return err
+	})
+	if status.Code(err) == codes.Unimplemented {
+		return nil, nil
+	}
+	return reply, err
+}
+
+// Shift adds milliseconds to an expiry, within the range of valid ones.
+func Shift(expiry, by int64) int64 { return min(max(expiry+by, 1), kv.MaxExpiry) }
+
+// DescribeSkew completes "the cluster time is", for a skew in milliseconds.
+func DescribeSkew(skew int64) string {
+	d := (time.Duration(skew) * time.Millisecond).Round(time.Second)
+	if skew < 0 {
+		return fmt.Sprintf("%v behind the system clocks", -d)
+	}
+	return fmt.Sprintf("%v ahead of the system clocks", d)
+}
