@@ -15,7 +15,9 @@ import (
 	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/internal/bulk"
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/clockstep"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
 
 // Defaults of Config.
@@ -95,6 +97,9 @@ type agent struct {
 	owner   string
 	started time.Time
 
+	// showClock is clockstep.Show.
+	showClock func(context.Context) (*adminpb.ShowClockReply, error)
+
 	// last is the record as this process last read or wrote it. Its revision is 0 before that.
 	last record.Backup
 	// schedule is the time between runs that the record announces; 0 for a continuous agent.
@@ -125,7 +130,11 @@ func Run(ctx context.Context, c *client.Client, cfg Config) (Result, error) {
 	ctx = target.OnRetry(ctx, func(err error) {
 		cfg.Logger.Warn("a request to the target failed; retrying", "error", err)
 	})
-	return newAgent(clienthook.Raw(c), record.New(c), cfg).run(ctx)
+	a := newAgent(clienthook.Raw(c), record.New(c), cfg)
+	a.showClock = func(ctx context.Context) (*adminpb.ShowClockReply, error) {
+		return clockstep.Show(ctx, c, requestTimeout)
+	}
+	return a.run(ctx)
 }
 
 func newAgent(ranges rangeClient, records recordStore, cfg Config) *agent {

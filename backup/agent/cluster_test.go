@@ -18,6 +18,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
@@ -189,6 +190,7 @@ func (c *fakeCluster) start(owner string, cfg Config) *running {
 		cfg.Retention.Keep = time.Hour
 	}
 	a := newAgent(c, c, cfg)
+	a.showClock = func(context.Context) (*adminpb.ShowClockReply, error) { return nil, nil }
 	a.owner = owner
 	ctx, cancel := context.WithCancel(c.t.Context())
 	r := &running{cancel: cancel, done: make(chan struct{})}

@@ -23,8 +23,8 @@ const (
 	maxBaseFailure = time.Hour
 )
 
-// tenure is the time during which an agent owns the record and extends one timeline. It runs three
-// goroutines: renew, writeLog and maintain.
+// tenure is the time during which an agent owns the record and extends one timeline. It runs four
+// goroutines: renew, writeLog, followClock and maintain.
 type tenure struct {
 	*agent
 	timeline  format.Timeline
@@ -83,6 +83,7 @@ func (t *tenure) run(ctx context.Context) error {
 			fail(err)
 		}
 	})
+	running.Go(func() { t.followClock(work) })
 	err := t.maintain(maintenance)
 	if ctx.Err() != nil && !t.once() && errors.Is(err, context.Cause(ctx)) {
 		t.Logger.Info("stopping: extending the log to the present")
@@ -92,6 +93,9 @@ func (t *tenure) run(ctx context.Context) error {
 	}
 	fail(nil)
 	running.Wait()
+	if err == nil && t.once() { // followClock may not have succeeded yet
+		err = t.noteClock(ctx)
+	}
 	if problem := cmp.Or(t.problem, t.rival); err == nil && problem != "" {
 		err = fmt.Errorf("the backup needs attention: %s", problem)
 	}

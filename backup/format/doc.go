@@ -14,6 +14,8 @@
 //	TIMELINE/draft/TO-FROM-SHA               manifest of some parts of an unfinished base backup
 //	note-fork-TIMELINE-AGREED-END            an agent found that its cluster has another history
 //	note-retention-SEQUENCE-KEEP-WEEKLY      the retention that an agent was given
+//	note-clock-SEQUENCE-SKEW-CORRECTED       the cluster time differs or differed from the clocks
+//	note-step-TO-BY-0000000000000000         the cluster time jumped forward
 //
 // A timeline is one unbroken log with its base backups. Numbers are 16 hex digits, and SHA is the
 // SHA-256 of the stored bytes. TO comes first, so that a listing from a timestamp finds exactly the

@@ -40,7 +40,7 @@ func (r Retention) String() string {
 	return noteName(retentionPrefix, noteFields{r.Sequence, uint64(r.Keep), uint64(r.Weekly)})
 }
 
-// WriteNote stores a Fork or a Retention.
+// WriteNote stores a Fork, a Retention, a Clock or a Step.
 func (b *Backup) WriteNote(ctx context.Context, note fmt.Stringer) error {
 	return b.put(ctx, note.String(), fmt.Appendf(nil, "%v %s\n", note, b.ID()))
 }
@@ -70,7 +70,9 @@ func (b *Backup) Retention(ctx context.Context) (last Retention, err error) {
 func IsNote(name string) bool {
 	_, fork := parseNote(forkPrefix, name)
 	_, retention := parseNote(retentionPrefix, name)
-	return fork || retention
+	_, clock := parseNote(clockPrefix, name)
+	_, step := parseNote(stepPrefix, name)
+	return fork || retention || clock || step
 }
 
 type noteFields [3]uint64

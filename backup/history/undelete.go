@@ -8,6 +8,7 @@ import (
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // End returns the last moment of the snapshot's timeline.
@@ -40,8 +41,9 @@ func (st *State) Deleted(ctx context.Context, span format.Span) rows.Iterator {
 
 type lastValues struct {
 	rows.Iterator
-	key    []byte
-	wanted bool // all versions of key so far are deletions
+	key     []byte
+	wanted  bool          // all versions of key so far are deletions
+	deleted hlc.Timestamp // the earliest of them
 }
 
 func (l *lastValues) Next() (rows.Row, error) {
@@ -53,8 +55,11 @@ func (l *lastValues) Next() (rows.Row, error) {
 		case !bytes.Equal(row.Key, l.key):
 			l.key, l.wanted = append(l.key[:0], row.Key...), row.Deleted
 		case l.wanted && !row.Deleted:
-			l.wanted = false
-			return row, nil
+			// A value that had expired must stay absent, even if a restore delays its expiry.
+			if l.wanted = false; !kv.Expired(row.Expiry, l.deleted) {
+				return row, nil
+			}
 		}
+		l.deleted = row.Timestamp
 	}
 }

@@ -51,6 +51,8 @@ type contents struct {
 	keyspaces []keyspace.Info            // sorted by name
 	configs   map[string]*keyspaceConfig // by the keyspace's head
 
+	scale timeScale
+
 	keyBytes  int64    // of the native keys and their values; an upper bound in a full restore
 	splitKeys [][]byte // in the destination
 }
@@ -60,6 +62,10 @@ type contents struct {
 func readContents(
 	ctx context.Context, b *format.Backup, o *Options, at hlc.Timestamp, result *Result,
 ) (*contents, error) {
+	scale, err := readTimeScale(ctx, b, o, at)
+	if err != nil {
+		return nil, err
+	}
 	o.report(Progress{Step: "listing the backup"})
 	snapshot, err := locate(ctx, b, o, cmp.Or(at, history.Latest))
 	if err != nil {
@@ -83,7 +89,7 @@ func readContents(
 	case o.Replace && len(state.Losses) > 0:
 		return nil, errors.Join(fmt.Errorf("%w, and --replace would delete the keys that it lacks: salvage with --as or --out, or into an empty cluster", format.ErrDamaged), state.Close())
 	}
-	c := &contents{State: state, o: o, attached: newAttachments(o.TempDir)}
+	c := &contents{State: state, o: o, scale: scale, attached: newAttachments(o.TempDir)}
 	if result.At = c.At; c.Doubt != "" {
 		result.warnf("%s", c.Doubt)
 	}
@@ -326,16 +332,17 @@ func (c *contents) userKeys(
 	if err != nil {
 		return nil, err
 	}
-	u := &userKeys{Iterator: keys, result: result}
+	u := &userKeys{Iterator: keys, contents: c, result: result}
 	if c.o.As != "" {
 		u.from, u.to = c.o.internalPrefix(), c.o.Destination().internalPrefix()
 	}
 	return u, nil
 }
 
-// userKeys renames and counts rows. Replacing a common prefix preserves their order.
+// userKeys renames, converts and counts rows. Replacing a common prefix preserves their order.
 type userKeys struct {
 	rows.Iterator
+	contents *contents
 	result   *Result
 	from, to []byte
 	key      []byte
@@ -347,6 +354,7 @@ func (u *userKeys) Next() (rows.Row, error) {
 	if err != nil {
 		return row, err
 	}
+	row.Expiry = u.contents.scale.expiry(row, u.contents.At)
 	if u.to != nil {
 		u.key = append(append(u.key[:0], u.to...), bytes.TrimPrefix(row.Key, u.from)...)
 		row.Key = u.key

@@ -27,6 +27,7 @@ func Keys(
 		return result, err
 	}
 	defer c.close()
+	c.scale.warn(&result)
 	if o.Everything() {
 		result.warnf("the file has only native keys, and no sessions, users or placement rules")
 		if n, _ := c.usableKeyspaces(); n > 0 {

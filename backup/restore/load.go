@@ -37,7 +37,13 @@ func (r *run) loadKeys(ctx context.Context) error {
 	if r.o.Undelete { // the keys are absent at the backup's end, but may have been written since
 		keepAfter = r.contents.End()
 	}
-	counts, err := bulk.Load(ctx, r.cluster.raw, source, bulk.LoadOptions{
+	now, err := r.cluster.now(ctx)
+	if err != nil {
+		return errors.Join(err, source.Close())
+	}
+	expired := &expiredRows{Iterator: source, from: r.contents.At, to: now}
+	defer expired.warn(&r.result)
+	counts, err := bulk.Load(ctx, r.cluster.raw, expired, bulk.LoadOptions{
 		Start: span.Start, End: span.End, Replace: r.o.Replace, DryRun: r.o.DryRun,
 		Keep:      func(row rows.Row) bool { return keep && row.Deleted },
 		KeepAfter: keepAfter, Timeout: r.cluster.timeout,

@@ -137,6 +137,9 @@ func (r *run) plan(ctx context.Context) error {
 	if _, err := r.clockWait(ctx); err != nil {
 		return err
 	}
+	if err := r.planExpiries(ctx); err != nil {
+		return err
+	}
 	rules, changed, err := r.planRules(ctx)
 	if err != nil {
 		return err

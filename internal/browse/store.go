@@ -10,6 +10,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/clockstep"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 const (
@@ -145,7 +147,13 @@ func (s *Store) Get(ctx context.Context, key []byte) (Entry, error) {
 	if len(key) == 0 {
 		return Entry{}, errEmptyKey
 	}
-	return s.reader.get(ctx, key)
+	e, err := s.reader.get(ctx, key)
+	if n, ok := s.reader.(*native); ok && !e.Expires.IsZero() {
+		// The value is useful even if no node reports the skew.
+		clock, _ := clockstep.Show(ctx, n.c, time.Second)
+		e.Expires = kv.ExpiryTime(clockstep.Shift(e.Expires.UnixMilli(), -clock.GetSkewMillis()))
+	}
+	return e, err
 }
 
 func (s *Store) checkLive(key []byte) error {

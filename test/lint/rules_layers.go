@@ -135,7 +135,7 @@ func clientLayers() map[string]string {
 		"etcd/keyspaceclient":   leaves + " client etcd/keyspace etcd/rbac internal/clienthook internal/health",
 		"etcd/migrate":          leaves + " backup/restore/keyspace client etcd/dbfile etcd/keyspace etcd/keyspaceclient internal/humanize",
 		"internal/clockstep":    leaves + " client",
-		"internal/browse":       leaves + " client etcd/keyspace etcd/keyspaceclient internal/access internal/clienthook",
+		"internal/browse":       leaves + " client etcd/keyspace etcd/keyspaceclient internal/access internal/clienthook internal/clockstep",
 		"internal/observe":      leaves + " client etcd/keyspace internal/browse internal/bulk internal/clienthook internal/downsample internal/eventkind internal/humanize",
 		"console":               leaves + " client internal/browse internal/eventkind internal/health internal/observe",
 		"loadtest":              "client internal/hlc internal/ids",
@@ -171,9 +171,9 @@ func backupLayers() map[string]string {
 		"backup/format/agekey":     "backup/format internal/textfile",
 		"backup/history":           base,
 		"backup/record":            leaves + " client placement/meta",
-		"backup/agent":             cluster,
+		"backup/agent":             cluster + " internal/clockstep",
 		"backup/restore/keyspace":  leaves + " client etcd/dbfile etcd/keyspace etcd/keyspaceclient etcd/rbac ranges/procedure",
-		"backup/restore":           cluster + " backup/agent backup/restore/keyspace etcd/keyspace etcd/keyspaceclient etcd/rbac internal/access internal/certs internal/health",
+		"backup/restore":           cluster + " backup/agent backup/restore/keyspace etcd/keyspace etcd/keyspaceclient etcd/rbac internal/access internal/certs internal/clockstep internal/health",
 	}
 }
 
@@ -193,7 +193,7 @@ func isWrapper(dir string) bool {
 func commandLayers() map[string]string {
 	const base = leaves + " client cmd/internal/cli internal/humanize"
 	return map[string]string{
-		"cmd/internal/cli":        leaves + " client internal/endpoints internal/health internal/humanize internal/netdial",
+		"cmd/internal/cli":        leaves + " client internal/clockstep internal/endpoints internal/health internal/humanize internal/netdial",
 		"cmd/internal/kvfile":     base + " etcd/dbfile",
 		"cmd/internal/txnscript":  base + " cmd/internal/kvfile",
 		"cmd/internal/authcmd":    base + " internal/access internal/certs internal/endpoints",
@@ -209,8 +209,8 @@ func commandLayers() map[string]string {
 		"cmd/internal/observecmd": base + " internal/eventkind internal/observe",
 		"cmd/internal/shellcmd":   base + " cmd/internal/complete cmd/internal/kvcmd cmd/internal/kvfile cmd/internal/txnscript internal/endpoints internal/observe",
 		"cmd/internal/etcdcmd":    base + " cmd/internal/clustercmd backup/restore/keyspace etcd/dbfile etcd/keyspace etcd/keyspaceclient etcd/migrate internal/bytesize internal/health",
-		"cmd/internal/kvcmd":      base + " cmd/internal/etcdcmd cmd/internal/kvfile cmd/internal/txnscript internal/bulk internal/clienthook",
-		"cmd/internal/backupcmd":  base + " cmd/internal/etcdcmd cmd/internal/kvfile backup/agent backup/format backup/format/agekey backup/history backup/record backup/restore backup/target backup/target/s3 etcd/keyspace internal/bytesize",
+		"cmd/internal/kvcmd":      base + " cmd/internal/etcdcmd cmd/internal/kvfile cmd/internal/txnscript internal/bulk internal/clienthook internal/clockstep",
+		"cmd/internal/backupcmd":  base + " cmd/internal/etcdcmd cmd/internal/kvfile backup/agent backup/format backup/format/agekey backup/history backup/record backup/restore backup/target backup/target/s3 etcd/keyspace internal/bytesize internal/clockstep",
 		"cmd/internal/debugcmd":   base + " backup/format backup/target placement/meta ranges/descriptor ranges/logentry store store/mvcc",
 		"cmd/internal/recovercmd": base + " cmd/internal/backupcmd cmd/internal/kvfile backup/format backup/history backup/record backup/restore/keyspace etcd/keyspace internal/bulk internal/health internal/recovery placement/meta",
 		"cmd/internal/rootcmd":    base + " cmd/internal/authcmd cmd/internal/backupcmd cmd/internal/clustercmd cmd/internal/etcdcmd cmd/internal/kvcmd cmd/internal/recovercmd cmd/internal/complete cmd/internal/consolecmd cmd/internal/contextcmd cmd/internal/democmd cmd/internal/lockcmd cmd/internal/lockscmd cmd/internal/observecmd cmd/internal/shellcmd",

@@ -12,6 +12,7 @@ import (
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/backup/history"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/clockstep"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 )
@@ -117,6 +118,13 @@ func listBackup(ctx context.Context, b *format.Backup) (*listingJSON, error) {
 	l := &listingJSON{
 		backupJSON: describeBackup(b), Intervals: []intervalJSON{},
 		Checkpoint: describeMoment(c.Checkpoint()),
+	}
+	clock, err := b.Clock(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if clock.Skew != 0 {
+		l.Warnings = append(l.Warnings, "these times are in cluster time, which was "+clockstep.DescribeSkew(clock.Skew))
 	}
 	damaged := 0
 	for i, t := range c.Timelines {

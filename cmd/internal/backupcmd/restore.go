@@ -235,7 +235,7 @@ func (r *restorer) toCluster(ctx context.Context, b *format.Backup) (restore.Res
 	if r.connection, err = r.app.ConnectionFlags(); err != nil {
 		return restore.Result{}, err
 	}
-	if err := cli.CheckTimestamp(ctx, c, r.o.AtText, r.o.At); err != nil {
+	if err := r.app.ClusterClock(c).CheckTimestamp(ctx, r.o.AtText, r.o.At); err != nil {
 		return restore.Result{}, err
 	}
 	r.source = b.Target().String()

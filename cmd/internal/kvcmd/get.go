@@ -57,7 +57,8 @@ has the time at which it expires.`,
 					return err
 				case a.IsJSON():
 					record := kvfile.NewRecord(keys[0], r.Value, r.Version)
-					if record.Expires.Time, err = cli.TimeOfDay(ctx, c, r.Expires); err != nil {
+					record.Expires.Time, err = a.ClusterClock(c).TimeOfDay(ctx, r.Expires)
+					if err != nil {
 						return err
 					}
 					return a.PrintJSON(record)
@@ -89,12 +90,12 @@ func getAll(
 		write = kvfile.HexKeys(write)
 	}
 	return a.WithProgress(ctx, func(ctx context.Context, c *client.Client, keepAlive func()) error {
-		w := bufio.NewWriter(a.Stdout)
+		w, clock := bufio.NewWriter(a.Stdout), a.ClusterClock(c)
 		var missing []string
 		for _, key := range keys {
 			r, err := c.Get(ctx, key, opts...)
 			if err == nil && a.IsJSON() {
-				r.Expires, err = cli.TimeOfDay(ctx, c, r.Expires)
+				r.Expires, err = clock.TimeOfDay(ctx, r.Expires)
 			}
 			keepAlive()
 			switch {

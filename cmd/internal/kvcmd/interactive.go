@@ -15,6 +15,7 @@ import (
 // Transaction is an interactive transaction of flotilla shell. It keeps the function of one
 // Client.Txn call open until the user commits or rolls back.
 type Transaction struct {
+	c       *client.Client
 	tx      *client.Tx
 	written map[string]bool
 	commit  chan struct{} // closed to commit
@@ -27,7 +28,7 @@ type Transaction struct {
 func Begin(c *client.Client) *Transaction {
 	// The transaction outlives each command, so it has a context of its own.
 	ctx, cancel := context.WithCancel(context.Background())
-	t := &Transaction{written: map[string]bool{}, commit: make(chan struct{}), cancel: cancel}
+	t := &Transaction{c: c, written: map[string]bool{}, commit: make(chan struct{}), cancel: cancel}
 	started := make(chan struct{})
 	t.running.Go(func() {
 		defer cancel()
@@ -87,10 +88,13 @@ func (t *Transaction) run(
 	timer := time.AfterFunc(a.Timeout, func() { cancel(timeout) })
 	defer timer.Stop()
 	stop := context.AfterFunc(ctx, t.cancel)
-	w := bufio.NewWriter(a.Stdout)
+	w, clock := bufio.NewWriter(a.Stdout), a.ClusterClock(t.c)
 	err := txnscript.Run(t.tx, steps, t.written, func(row txnscript.Row) error {
 		timer.Stop() // the output may block
 		defer timer.Reset(a.Timeout)
+		if a.IsJSON() {
+			row.Expires = clock.Display(ctx, row.Expires)
+		}
 		if !row.Missing() || a.IsJSON() {
 			return writeRow(a, w, row, valueOnly)
 		}

@@ -133,8 +133,11 @@ func RunScript(ctx context.Context, a *cli.App, steps []txnscript.Step) error {
 		if outcome != nil && !errors.Is(outcome, txnscript.ErrRollback) {
 			return outcome
 		}
-		w := bufio.NewWriter(a.Stdout)
+		w, clock := bufio.NewWriter(a.Stdout), a.ClusterClock(c)
 		for _, row := range rows {
+			if a.IsJSON() {
+				row.Expires = clock.Display(ctx, row.Expires)
+			}
 			if err := writeRow(a, w, row, false); err != nil {
 				return err
 			}

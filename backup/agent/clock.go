@@ -1,0 +1,79 @@
+package agent
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+)
+
+const (
+	// clockEvery is short, because the size of a step is known only from the skew before it.
+	clockEvery = time.Second
+	// skewSlackMillis keeps errors of measurement from causing new notes.
+	skewSlackMillis = 1000
+)
+
+// clockNotes keeps the target's notes on the cluster time current. Without them, a restore would
+// take stored expiries for times of day, and drop keys that have not expired.
+type clockNotes struct {
+	backup *format.Backup
+	show   func(context.Context) (*adminpb.ShowClockReply, error)
+	last   *format.Clock // nil until it has been read
+}
+
+func (n *clockNotes) update(ctx context.Context) error {
+	r, err := n.show(ctx)
+	if err != nil || r == nil {
+		return err
+	}
+	if n.last == nil {
+		last, err := n.backup.Clock(ctx)
+		if err != nil {
+			return err
+		}
+		n.last = &last
+	}
+	old := *n.last
+	next := format.Clock{
+		Sequence: old.Sequence + 1, Skew: r.GetSkewMillis(),
+		Corrected: max(old.Corrected, r.GetCorrectedMillis()),
+	}
+	corrected := next.Corrected > old.Corrected && next.Skew <= 0 // and not still slowing down
+	if !corrected && max(next.Skew-old.Skew, old.Skew-next.Skew) <= skewSlackMillis {
+		return nil
+	}
+	n.last = nil // a write that fails may still have been stored
+	// The step comes first, so that a crash in between can only delay expiries.
+	if step, ok := old.StepTo(next.Corrected); ok {
+		if err := n.backup.WriteNote(ctx, step); err != nil {
+			return err
+		}
+	}
+	if err = n.backup.WriteNote(ctx, next); err == nil && old.Sequence > 0 {
+		_ = n.backup.Target().Delete(ctx, old.String()) // if it stays, it is ignored
+	}
+	return err
+}
+
+// noteClock updates the notes once.
+func (a *agent) noteClock(ctx context.Context) error {
+	if err := (&clockNotes{backup: a.Backup, show: a.showClock}).update(ctx); err != nil {
+		return fmt.Errorf("note the cluster time: %w", err)
+	}
+	return nil
+}
+
+// followClock updates the notes until ctx ends.
+func (a *agent) followClock(ctx context.Context) {
+	notes := clockNotes{backup: a.Backup, show: a.showClock}
+	for failing := false; ctx.Err() == nil; _ = sleep(ctx, clockEvery) {
+		err := notes.update(ctx)
+		if err != nil && !failing && ctx.Err() == nil {
+			a.Logger.Warn("cannot note the cluster time; retrying", "error", err)
+		}
+		failing = err != nil
+	}
+}
