@@ -353,3 +353,17 @@ func TestRelocateAndScatterRequests(t *testing.T) {
 		}
 	}
 }
+
+func TestATransferWaitsForANodeThatHasJustStarted(t *testing.T) {
+	t.Parallel()
+	f, s := newFake(t)
+	calls := 0
+	f.operate = func(*adminpb.OperateRequest) (*adminpb.OperateReply, error) {
+		if calls++; calls < 4 {
+			return nil, status.Error(codes.FailedPrecondition, "it has just started and can receive leaders in 1s")
+		}
+		return &adminpb.OperateReply{}, nil
+	}
+	s.want(cli.ExitError, "", "ranges", "transfer", "r42", "n3", "--no-wait")
+	s.want(cli.ExitOK, "", "ranges", "transfer", "r42", "n3", "--interval", "1ms")
+}
