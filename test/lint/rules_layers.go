@@ -171,7 +171,7 @@ func backupLayers() map[string]string {
 		"backup/format/agekey":     "backup/format internal/textfile",
 		"backup/history":           base,
 		"backup/record":            leaves + " client placement/meta",
-		"backup/agent":             cluster + " internal/clockstep",
+		"backup/agent":             cluster + " backup/target internal/clockstep",
 		"backup/restore/keyspace":  leaves + " client etcd/dbfile etcd/keyspace etcd/keyspaceclient etcd/rbac ranges/procedure",
 		"backup/restore":           cluster + " backup/agent backup/restore/keyspace etcd/keyspace etcd/keyspaceclient etcd/rbac internal/access internal/certs internal/clockstep internal/health",
 	}
