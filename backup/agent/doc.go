@@ -30,6 +30,7 @@
 //	log.go        extends the log from the watch, or by export when it has fallen behind
 //	pause.go      keeps the log from ending inside a full restore or a recovery
 //	maintain.go   schedules base backups, verifies each, prunes, and looks for missing objects
+//	scrub.go      looks for damaged objects between verifications
 //	reclaim.go    frees space in a full target
 //	base.go       exports and uploads the parts of a base backup, with drafts for a successor
 //

@@ -40,6 +40,9 @@ type maintainer struct {
 
 	auditAt time.Time // when the next audit is due
 	noted   bool      // the target has the retention
+
+	scrubber    scrubber
+	scrubBudget int64 // for each audit
 }
 
 // maintain returns nil when a single run is complete, and otherwise only with an error.
@@ -47,7 +50,11 @@ func (t *tenure) maintain(ctx context.Context) error {
 	if err := t.await(ctx, func() bool { return t.resolved != 0 }); err != nil {
 		return err
 	}
-	m := &maintainer{tenure: t, pruneDue: true}
+	m, verified := &maintainer{tenure: t, pruneDue: true}, read(t, &t.verified)
+	m.scrubber.next = uint64(read(t, &t.resolved).Wall()) // each run starts elsewhere
+	if !t.once() {
+		m.scrubBudget = scrubPerAudit
+	}
 	for {
 		err := t.retry(ctx, "maintain the base backups", longPause, t.reportBase,
 			func() error { return t.reclaim(ctx, m.step(ctx), 0) })
@@ -60,6 +67,9 @@ func (t *tenure) maintain(ctx context.Context) error {
 		if t.once() {
 			if err := t.flushPresent(ctx); err != nil {
 				return err
+			}
+			if read(t, &t.verified) == verified { // otherwise this run has just read everything
+				m.scrubBudget = scrubPerRun
 			}
 			return t.retry(ctx, "check the backup", longPause, t.reportBase,
 				func() error { return m.audit(ctx) })
@@ -152,7 +162,7 @@ func (m *maintainer) inspect(ctx context.Context) error {
 }
 
 // audit checks that a restore would reach the checkpoint, which keeps advancing even if objects are
-// missing or another history takes precedence.
+// missing or damaged, or another history takes precedence.
 func (m *maintainer) audit(ctx context.Context) error {
 	if err := m.checkWriters(ctx); err != nil {
 		return err
@@ -161,7 +171,10 @@ func (m *maintainer) audit(ctx context.Context) error {
 	if m.newest.To != 0 {
 		// Every file up to the checkpoint was stored before the listing begins.
 		checkpoint := read(m.tenure, &m.checkpoint)
-		listed, err := history.CheckPresent(ctx, m.Backup, m.newest.Object, checkpoint)
+		unread, listed, err := history.CheckPresent(ctx, m.Backup, m.newest.Object, checkpoint)
+		if err == nil {
+			err = m.scrubber.scrub(ctx, m.Backup, unread, m.scrubBudget)
+		}
 		if err != nil {
 			return m.unsound(ctx, err)
 		}

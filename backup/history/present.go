@@ -41,35 +41,42 @@ func (x PartIndex) Read(
 }
 
 // CheckPresent returns a format.ErrDamaged unless all objects exist that restore a moment from a
-// base backup. It also returns how many it has listed.
+// base backup. It also returns those that it has not read, and how many objects it has listed.
 func CheckPresent(
 	ctx context.Context, b *format.Backup, base format.Object, at hlc.Timestamp,
-) (listed int, err error) {
+) (unread []format.Object, listed int, err error) {
 	t, err := loadTimeline(ctx, b, base.Timeline, func([]Base) hlc.Timestamp { return base.From })
 	if err != nil {
-		return 0, err
+		return nil, 0, err
 	}
 	return t.checkPresent(ctx, b, base, at)
 }
 
 func (t *Timeline) checkPresent(
 	ctx context.Context, b *format.Backup, base format.Object, at hlc.Timestamp,
-) (listed int, err error) {
+) (unread []format.Object, listed int, err error) {
 	links, err := t.chain(base.From, at)
 	if err != nil {
-		return 0, err
+		return nil, 0, err
 	}
 	index, err := ListParts(ctx, b, t.ID)
 	if err != nil {
-		return 0, err
+		return nil, 0, err
 	}
-	_, err = index.Read(ctx, b, base)
-	for _, l := range links {
-		if err == nil && l.file.Kind == format.KindLogManifest {
-			_, err = index.Read(ctx, b, l.file)
+	for _, l := range append([]link{{file: base}}, links...) {
+		if l.file.Kind == format.KindLog {
+			unread = append(unread, l.file)
+			continue
+		}
+		parts, err := index.Read(ctx, b, l.file)
+		if err != nil {
+			return nil, 0, err
+		}
+		for _, s := range partSources(parts, newSpanSet()) {
+			unread = append(unread, s.Object)
 		}
 	}
-	return len(t.Logs) + len(index), err
+	return unread, len(t.Logs) + len(index), nil
 }
 
 // CheckParts returns the damage of each base backup or log file that lacks a part or a valid

@@ -125,7 +125,7 @@ func newPruner(ctx context.Context, b *format.Backup, r Retention) (*pruner, err
 	p.cutoff = before(p.anchor.To, p.Keep)
 	// All else may be deleted, so the anchor must be intact, and must not be that of a clone.
 	t := p.timelines[len(p.timelines)-1]
-	if _, err := t.checkPresent(ctx, b, p.anchor.Object, p.anchor.To); err != nil {
+	if _, _, err := t.checkPresent(ctx, b, p.anchor.Object, p.anchor.To); err != nil {
 		return nil, fmt.Errorf("not pruning, because the newest verified base backup cannot be restored: %w", err)
 	}
 	if err := c.Ambiguous(t, hlc.Timestamp(t.ID)); err != nil {
