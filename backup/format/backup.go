@@ -12,6 +12,7 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"syscall"
 
 	"github.com/flotilla-kv/flotilla/backup/target"
 )
@@ -282,7 +283,16 @@ func (b *Backup) put(ctx context.Context, name string, data []byte) error {
 }
 
 func (b *Backup) get(ctx context.Context, name string, limit int64) ([]byte, error) {
-	switch data, err := b.target.Get(ctx, name, limit); {
+	data, err := b.target.Get(ctx, name, limit)
+	if errors.Is(err, syscall.EIO) && name != ConfigName {
+		// A bad sector fails one file, every time. A lost mount fails all, and is not damage.
+		if _, other := b.target.Get(ctx, ConfigName, maxConfigBytes); other == nil {
+			if data, err = b.target.Get(ctx, name, limit); errors.Is(err, syscall.EIO) {
+				return nil, &DamageError{Name: name, Reason: "reading it fails with an I/O error"}
+			}
+		}
+	}
+	switch {
 	case err == nil:
 		return data, nil
 	case errors.Is(err, target.ErrNotFound):

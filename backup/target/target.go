@@ -61,9 +61,11 @@ func ReadSized(r io.Reader, size, limit int64) ([]byte, error) {
 		return nil, ErrTooLarge
 	}
 	data := make([]byte, size)
-	if _, err := io.ReadFull(r, data); err != nil {
+	if _, err := io.ReadFull(r, data); errors.Is(err, io.EOF) {
 		// Do not wrap the error: a caller could mistake io.EOF for the end of its own stream.
 		return nil, fmt.Errorf("reading %d bytes failed: %v", size, err)
+	} else if err != nil {
+		return nil, fmt.Errorf("reading %d bytes failed: %w", size, err)
 	}
 	return data, nil
 }
