@@ -100,10 +100,17 @@ func TestSalvageReadsPartsWithoutTheirManifests(t *testing.T) {
 	base, log := w.base(), w.log(15)
 	w.log(0)
 	want, _ := w.salvage()
-	w.remove(log)
-	if s := must(FindBeforeLoss(t.Context(), w.b, Latest))(t); s.At != log.From || s.Doubt == "" {
-		t.Errorf("the moment before the loss is %+v", s)
+	for _, how := range []string{"flip", "delete"} {
+		for _, o := range []format.Object{log, must(w.b.ReadManifest(t.Context(), log))(t)[0].Object} {
+			f := w.fork()
+			damages(o.String(), "")[how](f)
+			s := must(must(Locate(t.Context(), f.b, Latest))(t).BeforeLoss(t.Context()))(t)
+			if s.At != log.From || s.Doubt == "" {
+				t.Errorf("%s %v: the moment before the loss is %+v", how, o, s)
+			}
+		}
 	}
+	w.remove(log)
 	w.remove(base)
 	if got, losses := w.salvage(); !reflect.DeepEqual(got, want) || len(losses) == 0 {
 		t.Errorf("got %v with the losses %v, want %v", got, losses, want)

@@ -60,19 +60,42 @@ func (p *planner) refuse(losses []Loss) error {
 	return e
 }
 
-// FindBeforeLoss is like Find, but if part of the log is lost, it returns the last moment before
-// that and says so in Snapshot.Doubt. It suits callers that report the loss after Snapshot.At.
-func FindBeforeLoss(ctx context.Context, b *format.Backup, at hlc.Timestamp) (*Snapshot, error) {
-	s, err := Find(ctx, b, at)
+// BeforeLoss reads the log that a snapshot needs, and returns the snapshot if that is intact.
+// Otherwise it returns the last moment before the loss, and says so in Snapshot.Doubt. It suits
+// callers that report the loss after Snapshot.At.
+func (s *Snapshot) BeforeLoss(ctx context.Context) (*Snapshot, error) {
+	err := s.checkLog(ctx)
 	loss, ok := errors.AsType[*LossError](err)
 	if !ok || loss.Before == 0 {
 		return s, err
 	}
-	if s, err = Find(ctx, b, loss.Before); err != nil {
+	doubt := s.Doubt // a view of one timeline shows no forks
+	if s, err = Find(ctx, s.backup.WithTimeline(s.Timeline), loss.Before); err != nil {
 		return nil, loss
 	}
-	s.Doubt = strings.TrimSuffix(fmt.Sprintf("the backup is used only up to %s, and flotilla restore --salvage can read its later writes: %v; %s", timeOf(s.At), loss, s.Doubt), "; ")
+	s.Doubt = strings.TrimSuffix(fmt.Sprintf("the backup is used only up to %s, and flotilla restore --salvage can read its later writes: %v; %s", timeOf(s.At), loss, doubt), "; ")
 	return s, nil
+}
+
+// checkLog makes the checks of Find, and also those of the log's hashes.
+func (s *Snapshot) checkLog(ctx context.Context) error {
+	for p, checked := s.planner(), map[format.Name]bool{}; ; { // each repetition checks more
+		plan, err := p.plan(ctx, s.At, newSpanSet())
+		if err != nil {
+			return err
+		}
+		logs := slices.DeleteFunc(plan.logs, func(l source) bool { return checked[l.Name] })
+		if len(logs) == 0 {
+			return p.refuse(plan.losses)
+		}
+		err = fetchAll(ctx, s.backup, logs, func(d *download) error {
+			checked[d.Name] = true
+			return p.note(d.err)
+		})
+		if err != nil {
+			return err
+		}
+	}
 }
 
 // LocateWithoutBase returns a snapshot for a salvage of a backup that shows no trace of a manifest,

@@ -22,6 +22,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/backupcmd"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	planner "github.com/flotilla-kv/flotilla/internal/recovery"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -84,6 +85,9 @@ func ClusterCommand(a *cli.App) *cobra.Command {
 				}
 				r.backupFlags = target.Args(r.backup.Target().String())
 				r.restoreFlags = append(r.restoreFlags, r.backupFlags...)
+				if f := cmd.Flag("timeline"); f.Changed {
+					r.restoreFlags = append(r.restoreFlags, "--timeline", f.Value.String())
+				}
 			}
 			if r.client, err = a.Connect(ctx); err != nil {
 				return err
@@ -114,6 +118,7 @@ type clusterRecovery struct {
 	tempDir        string
 	backup         *format.Backup    // nil without a backup
 	snapshot       *history.Snapshot // of the latest plan
+	logChecked     hlc.Timestamp     // the end of the log that was read to find snapshot
 	backupFlags    []string          // select the same backup, or none
 	declinesBackup bool              // --backup is empty, and not just absent
 	// restoreFlags name this cluster and this backup, for the suggested restore.

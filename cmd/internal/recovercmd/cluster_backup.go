@@ -20,9 +20,7 @@ import (
 
 // unusable explains an error about the backup that occurs before anything is changed.
 func unusable(err error) error {
-	if loss, ok := errors.AsType[*history.LossError](err); ok && loss.Before != 0 {
-		err = fmt.Errorf("%w; get it back from a copy, or move that log file out of the backup and plan again, which uses the log before it", err)
-	} else if ok {
+	if _, ok := errors.AsType[*history.LossError](err); ok {
 		err = fmt.Errorf("%w; get it back from a copy, or read what is intact with flotilla restore --salvage", err)
 	}
 	return fmt.Errorf(`cannot use the backup: %w; to recover without it, pass --backup ""`, err)
@@ -30,16 +28,20 @@ func unusable(err error) error {
 
 // findSnapshot returns the latest state of the backup from before the recovery. Once that has
 // begun, a running backup starts a new timeline, which lacks the same writes as the cluster.
-func findSnapshot(
-	ctx context.Context, b *format.Backup, s *planner.Survey,
+func (r *clusterRecovery) findSnapshot(
+	ctx context.Context, s *planner.Survey,
 ) (*history.Snapshot, error) {
+	b := r.backup
 	if err := b.CheckCluster(format.ClusterID(s.Nodes[0].GetClusterId())); err != nil {
 		return nil, err
 	}
 	at, unfinished := history.Latest, s.Unfinished()
 	if used := unfinished.GetBackup(); used != nil {
-		at = hlc.Timestamp(used.GetCheckpoint())
-	} else if unfinished != nil {
+		// The approved plan has fixed the moment, and which of two histories it belongs to.
+		b = b.WithTimeline(format.Timeline(used.GetTimeline()))
+		return history.Find(ctx, b, hlc.Timestamp(used.GetCheckpoint()))
+	}
+	if unfinished != nil {
 		catalog, err := history.Load(ctx, b)
 		if err != nil {
 			return nil, err
@@ -51,14 +53,18 @@ func findSnapshot(
 			}
 		}
 	}
-	find := history.FindBeforeLoss
-	if unfinished.GetBackup() != nil { // the approved plan has fixed the moment
-		find = history.Find
-	}
-	snapshot, err := find(ctx, b, at)
+	end, err := history.Locate(ctx, b, at)
 	if err != nil {
 		return nil, err
 	}
+	if r.snapshot != nil && end.At == r.logChecked {
+		return r.snapshot, nil
+	}
+	snapshot, err := end.BeforeLoss(ctx)
+	if err != nil {
+		return nil, err
+	}
+	r.logChecked = end.At
 	// The write-back deletes what the backup lacks, so the backup must be complete as of its time.
 	// An export of one node's replicas is not, and is the only kind of backup without a log.
 	logs, err := b.Logs(ctx, snapshot.Timeline, snapshot.At-1)

@@ -38,7 +38,11 @@ func (r *clusterRecovery) plan(ctx context.Context) (*planner.ClusterPlan, *plan
 		if err := r.findMarked(ctx, s); err != nil {
 			return nil, nil, err
 		}
+		surveyed, first := time.Now(), r.snapshot == nil
 		p, err := r.planFrom(ctx, s)
+		if first { // reading the log may take minutes, which says nothing about the nodes
+			began = began.Add(time.Since(surveyed))
+		}
 		switch {
 		case err != nil && !errors.Is(err, planner.ErrChanging):
 			return nil, nil, err
@@ -81,10 +85,11 @@ func (r *clusterRecovery) planFrom(
 	case err != nil || r.backup == nil:
 		return p, err
 	}
-	if r.snapshot, err = findSnapshot(ctx, r.backup, s); err != nil {
+	previous := r.snapshot
+	if r.snapshot, err = r.findSnapshot(ctx, s); err != nil {
 		return nil, unusable(err)
 	}
-	if r.snapshot.Doubt != "" {
+	if r.snapshot != previous && r.snapshot.Doubt != "" {
 		r.app.Logf("warning: %s", r.snapshot.Doubt)
 	}
 	return planner.NewClusterPlan(s, &adminpb.RecoveryBackup{

@@ -62,7 +62,7 @@ func TestOnlyABackupFromBeforeTheRecoveryIsUsed(t *testing.T) {
 	}
 	find := func(cluster uint64, unfinished *adminpb.RecoveryPlan) (hlc.Timestamp, error) {
 		s := &planner.Survey{Nodes: []*adminpb.SurveyReply{{ClusterId: cluster, Plan: unfinished}}}
-		snapshot, err := findSnapshot(ctx, b, s)
+		snapshot, err := (&clusterRecovery{backup: b}).findSnapshot(ctx, s)
 		if err != nil {
 			return 0, err
 		}
