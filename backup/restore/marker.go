@@ -35,6 +35,8 @@ type markerState struct {
 	Destination []byte        `json:"destination"`
 	Undo        hlc.Timestamp `json:"undo,omitempty"`
 	UndoTarget  string        `json:"undo_target,omitempty"`
+	// Timeline is the history that is being restored, or 0 in a marker of release 0.3.0.
+	Timeline format.Timeline `json:"timeline,omitempty"`
 	// Stopped is set by a restore that fails, so that the next one need not wait for ownerGone.
 	Stopped bool `json:"stopped,omitempty"`
 }
@@ -62,6 +64,15 @@ func newMarker(o *Options, source format.ClusterID) *marker {
 		m.Advice += fmt.Sprintf(" (the command had --at %q)", o.AtText)
 	}
 	return m
+}
+
+// setTimeline fails if an interrupted run has written the keys of another history.
+func (m *marker) setTimeline(t format.Timeline) error {
+	if first := m.state.Timeline; first != 0 && first != t {
+		return refusef(client.ErrConflict, "it began with another timeline than %v: pass --timeline %v", t, first)
+	}
+	m.state.Timeline = t
+	return nil
 }
 
 func (m *marker) running() bool { return !m.state.Stopped && m.Silence < ownerGone }
@@ -97,6 +108,9 @@ func (c *cluster) interrupted(ctx context.Context, m *marker, o *Options) ([]*ma
 		}
 		waiting := false
 		for _, other := range list {
+			if other.IsRecovery() { // finishing it later would write over the restored data
+				return nil, refusef(client.ErrConflict, "%s are not written back yet: give that plan's ID to flotilla recover --abandon if a restore replaces it, or else %s", other.Description, other.Advice)
+			}
 			if !other.running() {
 				continue
 			}
@@ -131,7 +145,7 @@ func (r *run) findEarlier(ctx context.Context) error {
 		switch {
 		case other.state.Request == m.state.Request:
 			m.At, m.state.Undo, r.result.Resumed = other.At, other.state.Undo, true
-			m.state.UndoTarget = other.state.UndoTarget
+			m.state.UndoTarget, m.state.Timeline = other.state.UndoTarget, other.state.Timeline
 		case !r.o.Replace || !m.covers(other):
 			return refusef(client.ErrConflict, "the restore of %s was interrupted, and overlaps this one: run its command again to finish it, or with --abandon to keep the data as it is", other.Description)
 		}

@@ -49,6 +49,9 @@ func Run(ctx context.Context, c *client.Client, b *format.Backup, o Options) (Re
 		return r.result, r.explain(err)
 	}
 	defer r.contents.close()
+	if err := r.marker.setTimeline(r.contents.Timeline); err != nil {
+		return r.result, r.explain(err)
+	}
 	r.marker.At = r.contents.At
 	r.marker.Description = fmt.Sprintf("%v from %v as of %s", o.Scope, b.Target(), FormatTime(r.marker.At))
 	if err = r.plan(ctx); err != nil {

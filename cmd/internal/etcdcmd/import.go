@@ -93,11 +93,11 @@ func (f *importFlags) run(ctx context.Context, a *cli.App, name, path string) er
 		return err
 	}
 	defer func() { _ = c.Close() }()
-	before, err := restore.Stat(ctx, c, name)
+	loading, err := checkLoading(ctx, a, c, name)
 	if err != nil {
 		return err
 	}
-	if before.Loading {
+	if loading {
 		a.Logf("note  keyspace %s has an unfinished import or restore; starting over", name)
 	}
 	loaded, err := restore.Load(ctx, c, source, restore.Options{

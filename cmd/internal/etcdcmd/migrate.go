@@ -150,6 +150,9 @@ func (f *migrateFlags) run(ctx context.Context, a *cli.App) error {
 		return err
 	}
 	defer func() { _ = c.Close() }()
+	if _, err := checkLoading(ctx, a, c, f.Name); err != nil {
+		return err
+	}
 	out := &migrateOutput{a: a}
 	f.Logf, f.Progress = out.logf, out.progress
 	result, err := migrate.Run(ctx, c, f.Options)

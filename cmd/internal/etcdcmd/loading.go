@@ -1,0 +1,35 @@
+package etcdcmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	restore "github.com/flotilla-kv/flotilla/backup/restore/keyspace"
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+)
+
+// checkLoading reports whether a keyspace has an unfinished load, which an import or a migration
+// replaces. It fails if that may be a restore or a recovery: the keyspace then has live data, and a
+// resumed recovery would take the replacement for its own work.
+func checkLoading(ctx context.Context, a *cli.App, c *client.Client, name string) (bool, error) {
+	if s, err := restore.Stat(ctx, c, name); err != nil || !s.Loading {
+		return false, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, a.Timeout)
+	defer cancel()
+	status, err := cli.CallAdmin(ctx, c, adminpb.AdminClient.Status, &adminpb.StatusRequest{})
+	if all := status.GetRestores(); len(all) > 0 {
+		r := all[0].GetRecord()
+		return true, &client.Error{
+			Verb: "load keyspace " + name, Kind: client.ErrConflict,
+			Detail: fmt.Sprintf("it may be waiting for the unfinished restore of %s; first %s", r.GetDescription(), r.GetAdvice()),
+		}
+	}
+	if errors.Is(err, client.ErrDenied) { // the keyspace's owner must be able to repeat an import
+		err = nil
+	}
+	return true, err
+}
