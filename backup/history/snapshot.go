@@ -26,6 +26,8 @@ type Snapshot struct {
 	// Checkpoint is the highest timestamp in the whole backup. For Latest, it is above At only if a
 	// newer timeline has begun and has no base backup yet.
 	Checkpoint hlc.Timestamp
+	// Previous is the last moment before At that an older timeline claims to hold, or 0.
+	Previous hlc.Timestamp
 	// Doubt is a warning that users must see, or ""; see Timeline.Doubt.
 	Doubt string
 
@@ -69,12 +71,17 @@ func Locate(ctx context.Context, b *format.Backup, at hlc.Timestamp) (*Snapshot,
 
 // find prefers the newer of two timelines, unless they are different histories.
 func (c *Catalog) find(at hlc.Timestamp) (*Snapshot, error) {
-	for _, t := range slices.Backward(c.Timelines) {
+	for i, t := range slices.Backward(c.Timelines) {
 		if s := t.find(at); s != nil {
 			if err := c.Ambiguous(t, at); err != nil {
 				return nil, err
 			}
 			s.Checkpoint, s.Doubt = c.Checkpoint(), cmp.Or(t.Doubt(s.At), c.ForkWarning(t, s.At))
+			for _, older := range c.Timelines[:i] {
+				if end := older.find(Latest); end != nil && end.At < s.At {
+					s.Previous = end.At
+				}
+			}
 			return s, nil
 		}
 	}

@@ -77,7 +77,7 @@ func readContents(
 	case errors.Is(err, history.ErrIncomplete):
 		return nil, fmt.Errorf("%w, and --replace would delete them: restore with --as, or into an empty cluster", err)
 	case errors.Is(err, format.ErrDamaged):
-		return nil, explainDamage(err)
+		return nil, explainDamage(err, snapshot)
 	case err != nil:
 		return nil, err
 	case o.Replace && len(state.Losses) > 0:
@@ -93,6 +93,7 @@ func readContents(
 	for _, span := range c.Missing() {
 		if slices.ContainsFunc(spans, span.Overlaps) {
 			result.warnf("the backup lacks the keys from %s to %s", humanize.Key(span.Start), humanize.Key(span.End))
+			result.addLoss(history.Loss{Span: span.Intersect(o.span()), To: c.At})
 		}
 	}
 	c.reportDamage(result)

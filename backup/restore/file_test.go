@@ -154,7 +154,7 @@ func TestMissingSpansAreReportedAndNeverReplaced(t *testing.T) {
 
 	got, result, err := keysOf(t, b, Options{})
 	warnings := strings.Join(result.Warnings, "\n")
-	if err != nil || got != "a=1" || !strings.Contains(warnings, `from "m" to ∞`) ||
+	if err != nil || got != "a=1" || len(result.Missing) != 4 || !strings.Contains(warnings, `from "m" to ∞`) ||
 		!strings.Contains(warnings, `keyspace "orders"`) {
 		t.Errorf("%q, %v, with the warnings:\n%s", got, err, warnings)
 	}

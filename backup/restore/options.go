@@ -192,7 +192,7 @@ type Result struct {
 
 	// Changes describes, one per line, what the restore changes besides keys.
 	Changes []string
-	// Missing is what a salvage could not restore. The result is incomplete unless it is empty.
+	// Missing is what a damaged backup lacks. The result is incomplete unless it is empty.
 	Missing []Missing
 	// BeforeDeletion is set if At is inside a deletion. It is the last moment before that.
 	BeforeDeletion hlc.Timestamp

@@ -2,6 +2,7 @@ package restore
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -33,12 +34,20 @@ func locate(
 }
 
 // explainDamage adds the remedies to an error that matches format.ErrDamaged, safest first.
-func explainDamage(err error) error {
-	other := "choose another moment with --at"
+func explainDamage(err error, s *history.Snapshot) error {
+	other := cmp.Or(previousTimeline(s), "choose another moment with --at")
 	if e, ok := errors.AsType[*history.LossError](err); ok && e.Before != 0 {
 		other = fmt.Sprintf("restore the last moment before it (%s) with --at %d", FormatTime(e.Before), uint64(e.Before))
 	}
 	return fmt.Errorf("%w; get it back from a copy, %s, or add --salvage to restore what is intact (flotilla backup verify lists all damage)", err, other)
+}
+
+// previousTimeline returns the remedy of an earlier state that shares no object, or "".
+func previousTimeline(s *history.Snapshot) string {
+	if s.Previous == 0 {
+		return ""
+	}
+	return fmt.Sprintf("restore the end of the previous timeline (%s) with --at %d", FormatTime(s.Previous), uint64(s.Previous))
 }
 
 // reportDamage notes the damaged objects, the losses, and what follows from those.
@@ -56,6 +65,10 @@ func (c *contents) reportDamage(result *Result) {
 	}
 	for _, l := range c.Losses {
 		result.addLoss(l)
+	}
+	lostPart := slices.ContainsFunc(c.Losses, func(l history.Loss) bool { return l.From == 0 })
+	if remedy := previousTimeline(c.Snapshot); lostPart && remedy != "" {
+		result.warnf("for older values of the missing keys, %s", remedy)
 	}
 	if c.lost(prefixSpan(kv.SessionPrefix)) {
 		result.warnf("sessions may be missing, and their keys, such as locks, then return as permanent keys: check with flotilla locks")

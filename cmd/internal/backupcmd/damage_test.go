@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 )
 
@@ -53,4 +54,32 @@ func TestAMomentInsideADeletionIsReported(t *testing.T) {
 	}
 	o.expect(2, "restore --prefix a/ --undelete", "needs --prefix, and --at")
 	o.expect(2, "restore --prefix a/ --undelete --replace "+before, "cannot be combined")
+}
+
+// addTimeline starts a timeline with a base backup, and returns its part.
+func (o *offlineBackup) addTimeline(at hlc.Timestamp) format.Object {
+	parts, err := o.backup.WriteParts(o.t.Context(), format.Timeline(at), format.AllKeys(), at,
+		rows.FromSlice([]rows.Row{{Key: []byte(" user/9"), Timestamp: at}}))
+	o.check(err)
+	_, err = o.backup.WriteBase(o.t.Context(), format.Timeline(at), parts)
+	o.check(err)
+	return parts[0].Object
+}
+
+func TestADamagedTimelineNamesThePreviousOne(t *testing.T) {
+	t.Parallel()
+	o := newOfflineBackup(t)
+	o.check(os.Remove(filepath.Join(o.dir, o.addTimeline(o.after(100)).String())))
+	previous := fmt.Sprint("--at ", uint64(o.after(60)))
+	o.expect(1, "restore --out -", previous)
+	o.expect(1, "restore --out - --salvage", previous)
+	o.expect(0, "restore --out - "+previous)
+}
+
+func TestVerifyFailsForTwoHistories(t *testing.T) {
+	t.Parallel()
+	o := newOfflineBackup(t)
+	o.addTimeline(o.after(30))
+	o.expect(1, "verify", "two histories")
+	o.expect(0, "verify --timeline 0000000000000001", "OK")
 }

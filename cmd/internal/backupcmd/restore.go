@@ -220,7 +220,9 @@ func (r *restorer) run(ctx context.Context) error {
 	if r.bar.clear(); err != nil {
 		return err
 	}
-	if err := r.print(&result, time.Since(began)); err != nil || len(result.Missing) == 0 {
+	// Without --salvage, only a partial export lacks spans, and all that it holds was restored.
+	err = r.print(&result, time.Since(began))
+	if err != nil || len(result.Missing) == 0 || !r.o.Salvage {
 		return err
 	}
 	return fmt.Errorf("%w, so the salvaged data is incomplete and may hold parts of transactions: check it before applications use it", format.ErrDamaged)

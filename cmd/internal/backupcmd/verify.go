@@ -86,6 +86,9 @@ func recordedCheckpoint(
 		if err != nil {
 			return err
 		}
+		if r.Timeline == record.NoTimeline {
+			return fmt.Errorf("%w, and the backup holds the other one: flotilla status shows what to do", history.ErrForked)
+		}
 		timeline, err := strconv.ParseUint(r.Timeline, 16, 64)
 		if err != nil {
 			return fmt.Errorf("the cluster's record names the invalid timeline %q: omit --cluster", r.Timeline)
@@ -133,9 +136,12 @@ func printVerification(a *cli.App, b *format.Backup, r *history.Report) error {
 	}
 	var failure error
 	if r.ProblemCount > 0 {
-		failure = fmt.Errorf("%w: found %s; put the objects back from a copy if there is one, and take a new base backup by running the agent once with --base-interval 1s", format.ErrDamaged, humanize.Plural(r.ProblemCount, "problem"))
+		failure = fmt.Errorf("%w: found %s; put the objects back from a copy if there is one, or else make the present restorable: stop any agent, run flotilla backup run --once --new-timeline, and start the agent again", format.ErrDamaged, humanize.Plural(r.ProblemCount, "problem"))
 	} else if len(v.Intervals) == 0 {
 		failure = errors.New("the backup has no complete base backup, so nothing can be restored: run flotilla backup run")
+	} else { // a restore refuses to choose between two histories
+		all := r.Catalog.Timelines
+		failure = r.Catalog.Ambiguous(all[len(all)-1], history.Latest)
 	}
 	if v.OK = failure == nil; a.IsJSON() {
 		return errors.Join(a.PrintJSON(v), failure)
