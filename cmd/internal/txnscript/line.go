@@ -30,7 +30,7 @@ type Splitter struct {
 // Split removes a line's quotes and comment. It returns the verb even with an error.
 func (s *Splitter) Split(text string) (l Line, err error) {
 	text = strings.Trim(strings.TrimPrefix(text, "\ufeff"), " \t\r")
-	words, err := Words(text)
+	words, err := s.words(text)
 	l.Verb, words = CutVerb(words)
 	plain := err == nil && isPlain(l.Verb, words)
 	comment := slices.IndexFunc(words, func(w Word) bool { return w.raw == "#" })
@@ -68,6 +68,19 @@ func (s *Splitter) Split(text string) (l Line, err error) {
 		return l, nil
 	}
 	return l, checkAmbiguity(l.Verb, words)
+}
+
+// words is like Words, but accepts a value such as --re="\d", which would be invalid as a flag.
+func (s *Splitter) words(text string) ([]Word, error) {
+	words, err := Words(text)
+	if err != nil {
+		data, dataErr := splitWords(text, false)
+		verb, rest := CutVerb(data)
+		if dataErr == nil && isPlain(verb, rest) && !s.hasFlag(verb, rest) {
+			return data, nil
+		}
+	}
+	return words, err
 }
 
 // CutVerb accepts the habits of other shells: a pasted "flotilla kv", "GET" and "commit;".
@@ -112,6 +125,8 @@ func isPlain(verb string, words []Word) bool {
 	switch verb {
 	case "get", "del":
 		return len(words) == 1
+	case "scan", "count", "watch": // as an empty comment, this prefix would select every key
+		return len(words) == 1 && words[0].raw == "#"
 	case "put":
 		return len(words) == 2
 	case "if":
@@ -123,8 +138,11 @@ func isPlain(verb string, words []Word) bool {
 
 var (
 	spanFlag = regexp.MustCompile(`^(--all$|["']?--(prefix|start|end)=)`)
-	putFlag  = regexp.MustCompile(`^--(ttl|hex|help)(=|$)`)
-	anyFlag  = regexp.MustCompile(`^--?[a-z]`)
+	putFlag  = regexp.MustCompile(`^(-h$|-o=?(json|table)$|` +
+		`--(ttl|hex|help|output|timeout|context|endpoints|certs|user)(=|$))`)
+	anyFlag = regexp.MustCompile(`^--?[a-z]`)
+	// bareFlag matches a flag whose value, if it has one, is the next word.
+	bareFlag = regexp.MustCompile(`^(-[a-z]|--[a-z][^=]*)$`)
 	// notAKey matches the comments, separators and quotes of other languages.
 	notAKey = regexp.MustCompile(`^(#|//|/\*|[“‘—]|(&&|\|\|?|>>?)$)|[;#]$|\x{a0}#`)
 )
@@ -155,13 +173,20 @@ func (s *Splitter) checkSemicolon(verb, text string) error {
 
 // checkAmbiguity rejects a word that could be either an argument or the start of a comment.
 func checkAmbiguity(verb string, words []Word) error {
+	// Global flags may precede the command. They all have a value.
+	for len(words) > 0 && (verb == "kv" || anyFlag.MatchString(verb)) {
+		if bareFlag.MatchString(verb) {
+			words = words[1:]
+		}
+		verb, words = CutVerb(words)
+	}
 	// The number of leading operands that can only be data.
 	data := map[string]int{
 		"put": 2, "cas": 2, "get": 1, "add": 1, "scan": 1, "count": 1, "watch": 1, "lock": 1,
 	}[verb]
-	operands, afterFlag := 0, false
+	operands, afterFlag, onlyKeys := 0, false, false
 	for i, w := range words {
-		flag := anyFlag.MatchString(w.raw)
+		flag := !onlyKeys && anyFlag.MatchString(w.raw)
 		ambiguous := w.raw[0] == '#' && operands >= data
 		if verb == "del" && !w.quoted() && !flag { // every further word would be deleted
 			dashes := w.raw == "--" && operands > 0 && i+1 < len(words) &&
@@ -174,7 +199,8 @@ func checkAmbiguity(verb string, words []Word) error {
 		if !flag && !afterFlag && w.raw != "--" {
 			operands++
 		}
-		afterFlag = flag && w.Flag == ""
+		afterFlag = flag && bareFlag.MatchString(w.raw)
+		onlyKeys = onlyKeys || verb == "del" && w.raw == "--"
 	}
 	return nil
 }

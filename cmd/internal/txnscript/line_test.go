@@ -68,3 +68,43 @@ func TestArbitraryLinesParseOrNameTheirLine(t *testing.T) {
 		}
 	}
 }
+
+func TestFlagsDoNotHideAComment(t *testing.T) {
+	t.Parallel()
+	for _, command := range []string{
+		"-o json del a", "--timeout=5s kv del a", "kv -ojson del a", "del a -ojson", "del -- a -b",
+	} {
+		for _, comment := range []string{" #keep b", " // keep b", " -- keep b", " ; get b"} {
+			if l, err := new(Splitter).Split(command + comment); err == nil {
+				t.Errorf("%q is accepted as %q", command+comment, l)
+			}
+		}
+	}
+}
+
+func TestDataAndFlagsAreNotConfused(t *testing.T) {
+	t.Parallel()
+	for line, want := range map[string]string{
+		"scan #":             "-- #",
+		"watch #":            "-- #",
+		"count # all keys":   "",
+		"-o json put k #fff": "json put k #fff",
+		"del --prefix #a":    "--prefix #a",
+		`put k --re="\d"`:    `-- k --re="\d"`,
+		`if k = --a="x",b`:   `k = --a="x",b`,
+		`del --prefix="a`:    "error",
+		"put k -h":           "k -h",
+		"put k --timeout=5s": "k --timeout=5s",
+		"put k -ojson":       "k -ojson",
+		"put k -other":       "-- k -other",
+	} {
+		l, err := new(Splitter).Split(line)
+		got := strings.Join(l.Args, " ")
+		if err != nil {
+			got = "error"
+		}
+		if got != want {
+			t.Errorf("%q has the arguments %q (%v), want %q", line, got, err, want)
+		}
+	}
+}

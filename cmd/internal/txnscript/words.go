@@ -22,12 +22,17 @@ func (w Word) quoted() bool { return w.raw[0] == '"' || w.raw[0] == '\'' }
 var flagWithValue = regexp.MustCompile(`^--[\w-]{1,64}=`)
 
 // Words splits a line at spaces and tabs. With an error, it returns the words before the error.
-func Words(line string) (words []Word, err error) {
+func Words(line string) ([]Word, error) { return splitWords(line, true) }
+
+func splitWords(line string, flags bool) (words []Word, err error) {
 	for rest := []byte(line); ; {
 		if rest = bytes.TrimLeft(rest, " \t"); len(rest) == 0 {
 			return words, nil
 		}
-		w := Word{Start: len(line) - len(rest), Flag: string(flagWithValue.Find(rest))}
+		w := Word{Start: len(line) - len(rest)}
+		if flags {
+			w.Flag = string(flagWithValue.Find(rest))
+		}
 		var text []byte
 		if text, rest, err = cutWord(rest[len(w.Flag):]); err != nil {
 			return words, err
