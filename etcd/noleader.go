@@ -193,6 +193,7 @@ func (s *Server) withoutLeader(ctx context.Context, r *kv.Request) (*kv.Response
 	}
 	if r.Verb == kv.VerbAsk && s.cfg.ReadLocal != nil && ctx.Value(localReadKey{}) != nil {
 		if resp, err := s.cfg.ReadLocal(ctx, r); err == nil && resp.Code == kv.CodeOK {
+			s.terms.markStale(r.Key)
 			return resp, nil
 		}
 	}

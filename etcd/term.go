@@ -13,9 +13,12 @@ import (
 //
 // A node reports the highest term that it has received from a leader of the keyspace. A node that
 // is cut off keeps that term for the reads from its own replica.
+//
+// Leaders of earlier releases send no term. A node that has reached only those reports 0, which
+// such clients ignore. Otherwise a restart during an upgrade could leave every node looking stale.
 
 const (
-	// firstTerm is reported until a leader has sent its term, which earlier releases do not.
+	// firstTerm is reported by a node that knows no term and reaches no leader.
 	firstTerm = 1
 	// maxTerms bounds the remembered terms. An evicted one returns with the leader's next response.
 	maxTerms = 1 << 16
@@ -28,15 +31,33 @@ type terms struct {
 }
 
 func (t *terms) get(name string) uint64 {
+	if term, known := t.lookup(name); known {
+		return term
+	}
+	return firstTerm
+}
+
+func (t *terms) lookup(name string) (term uint64, known bool) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	return max(t.byName[name], firstTerm)
+	term, known = t.byName[name]
+	return term, known
+}
+
+// markStale makes sure that a read from the node's own replica has a term that clients compare.
+func (t *terms) markStale(head []byte) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if name := keyspaceName(head); t.byName[name] == 0 {
+		delete(t.byName, name)
+	}
 }
 
 // observe records the term in a leader's response.
 func (t *terms) observe(head []byte, resp *kv.Response) {
 	term := uint64(resp.Instant.Wall())
-	if term <= t.get(keyspaceName(head)) {
+	last, known := t.lookup(keyspaceName(head))
+	if known && term <= last || term == 0 && (resp.Code != kv.CodeOK || len(resp.Value) == 0) {
 		return
 	}
 	t.mu.Lock()

@@ -26,3 +26,18 @@ func TestTheTermIsThatOfTheLatestLeaderThatResponded(t *testing.T) {
 	p.loseLeader()
 	expect(third, second)
 }
+
+func TestALeaderWithoutATermDoesNotMakeTheNodeLookStale(t *testing.T) {
+	t.Parallel()
+	p := newTestPort(t)
+	expect := func(want uint64) {
+		t.Helper()
+		r, err := p.Range(p.ctx, &pb.RangeRequest{Key: []byte("k"), Serializable: true})
+		if err != nil || r.Header.RaftTerm != want {
+			t.Errorf("got %v, %v, want term %d", r.GetHeader(), err, want)
+		}
+	}
+	expect(0)
+	p.loseLeader()
+	expect(firstTerm)
+}

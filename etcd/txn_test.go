@@ -139,11 +139,11 @@ func TestReadOnlyScanTxnRunsAsQuery(t *testing.T) {
 	t.Parallel()
 	for old, want := range map[bool][]kv.Verb{false: {kv.VerbAsk}, true: {kv.VerbAsk, kv.VerbRun}} {
 		l := &leaderOf{memory: newMemory(), old: old}
-		s := New(Config{Backend: l})
+		s := New(Config{Backend: l, Self: 7})
 		last := put(t, s, "k")
 		l.verbs = nil
 		resp, err := s.Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{rangeOp(everyKey())}})
-		if err != nil || resp.Header.Revision != last || resp.Header.RaftTerm == 0 ||
+		if err != nil || resp.Header.Revision != last || resp.Header.MemberId != 7 ||
 			len(resp.Responses[0].GetResponseRange().Kvs) != 1 {
 			t.Fatal(resp, err)
 		}
