@@ -137,6 +137,11 @@ func (a *agent) claim(ctx context.Context, found record.Backup) (*tenure, error)
 	var newest format.Timeline
 	if len(timelines) > 0 {
 		newest = timelines[len(timelines)-1]
+	} else if found.Revision == 0 {
+		// The first record raises the cluster version, which a backup that cannot write must not.
+		if err := format.Probe(ctx, a.Backup.Target()); err != nil {
+			return nil, err
+		}
 	}
 	rec := found
 	timeline, _ := parseTimeline(rec.Timeline)
