@@ -85,6 +85,7 @@ type rangeClient interface {
 type recordStore interface {
 	Backup(ctx context.Context, name string) (record.Backup, error)
 	All(ctx context.Context) ([]record.Backup, []record.Restore, error)
+	EndsRollback(ctx context.Context) (bool, error)
 	LastRecovery(ctx context.Context) (record.Recovery, error)
 	PutBackup(ctx context.Context, b record.Backup) (record.Backup, error)
 }

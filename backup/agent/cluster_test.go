@@ -18,6 +18,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/placement/meta"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/test/wait"
@@ -34,6 +35,7 @@ type fakeCluster struct {
 	versions  []rows.Row
 	threshold hlc.Timestamp
 	rec       record.Backup   // revision 0 if there is none
+	recordAt  hlc.Timestamp   // of the last write of rec
 	revisions uint64          // drawn so far
 	cutOff    map[string]bool // owners that cannot write the record
 	unwatched string          // a key whose changes watches lose
@@ -104,6 +106,9 @@ func (c *fakeCluster) Do(_ context.Context, req *kv.Request) (*kv.Response, erro
 	if resp.Timestamp <= c.threshold || all && req.ExpectedVersion < c.threshold {
 		return &kv.Response{Code: kv.CodeBelowThreshold}, nil
 	}
+	if string(req.Key) == meta.BackupsKey && c.recordAt != 0 {
+		resp.Value = rows.Append(nil, rows.Row{Key: req.Key, Timestamp: c.recordAt})
+	}
 	span := format.Span{Start: req.Key, End: req.End}
 	for _, row := range c.read(span, req.ExpectedVersion, resp.Timestamp, all) {
 		if resp.Value = rows.Append(resp.Value, row); all {
@@ -154,6 +159,11 @@ func (c *fakeCluster) All(context.Context) (all []record.Backup, markers []recor
 	return all, markers, nil
 }
 
+func (c *fakeCluster) EndsRollback(context.Context) (ends bool, _ error) {
+	c.with(func() { ends = c.recordAt == 0 })
+	return ends, nil
+}
+
 func (c *fakeCluster) LastRecovery(context.Context) (r record.Recovery, _ error) {
 	c.with(func() { r = c.recovery })
 	return r, nil
@@ -172,7 +182,7 @@ func (c *fakeCluster) PutBackup(_ context.Context, rec record.Backup) (record.Ba
 	}
 	c.revisions++
 	rec.Revision, rec.Renewed, rec.Silence = c.revisions, time.Now(), 0
-	c.rec = rec
+	c.rec, c.recordAt = rec, c.tick()
 	return rec, nil
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/bulk"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/placement/meta"
 )
 
 // If the backup holds moments that the cluster does not know of, there are two histories. Either
@@ -37,6 +38,18 @@ func (a *agent) withoutRecord(ctx context.Context, newest format.Timeline) error
 		return err
 	}
 	broken := &brokenError{reason: "the cluster has no record of this backup, as after flotilla backup stop"}
+	// A cluster that began the timeline has written its records since then, if only to remove this
+	// one. A copy from before the first run has not.
+	row, err := bulk.Export(ctx, a.ranges, bulk.ExportOptions{
+		Start: []byte(meta.BackupsKey), End: []byte(meta.BackupsKey + "\x00"), KeysOnly: true,
+		Timeout: requestTimeout,
+	}).Next()
+	if err != nil && err != io.EOF {
+		return err
+	}
+	if began := hlc.Timestamp(newest); row.Timestamp < began {
+		broken.reason, broken.agreed = "the cluster has never had a record of this backup", began
+	}
 	for _, f := range forks {
 		if f.Timeline == newest { // removing its record must not get a clone admitted
 			broken.agreed = f.Agreed

@@ -15,7 +15,7 @@ func (c *fakeCluster) clone() (clone *fakeCluster) {
 	c.with(func() {
 		clone = &fakeCluster{
 			t: c.t, target: c.target, backup: c.backup, clock: c.clock, versions: slices.Clone(c.versions),
-			rec: c.rec, revisions: c.revisions,
+			rec: c.rec, recordAt: c.recordAt, revisions: c.revisions,
 		}
 	})
 	return clone
@@ -63,6 +63,18 @@ func TestACloneIsRefused(t *testing.T) {
 		if s := c.latest(); s.At < at || s.Doubt == "" || c.record().Problem != "" {
 			t.Errorf("the latest state is %+v, and the record %+v", s, c.record())
 		}
+	})
+}
+
+func TestACloneFromBeforeTheFirstRunIsRefused(t *testing.T) {
+	scenario(t, Config{}, func(t *testing.T, c *fakeCluster, _ *running) {
+		clone := c.clone()
+		clone.rec, clone.recordAt = record.Backup{}, 0
+		c.pass(time.Minute)
+		if err := clone.runOnce(Config{}); !errors.Is(err, history.ErrForked) {
+			t.Fatal(err)
+		}
+		c.expectTimelines(1)
 	})
 }
 

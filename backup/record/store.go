@@ -1,6 +1,7 @@
 package record
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/binary"
@@ -11,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/placement/meta"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -93,13 +95,16 @@ func (s *Store) RemoveRestore(ctx context.Context, name string, revision uint64)
 	return err
 }
 
-// RaiseVersion raises the cluster version to version.Backups without creating a record. Nodes learn
-// of it within about a second, and cannot be downgraded from then on.
-func (s *Store) RaiseVersion(ctx context.Context) error {
-	_, err := s.call(ctx, "raise the cluster version", &adminpb.BackupRecordsRequest{
-		Change: &adminpb.BackupRecordsRequest_RaiseVersion{RaiseVersion: true},
+// EndsRollback reports whether a record would keep the nodes from going back to an earlier release.
+func (s *Store) EndsRollback(ctx context.Context) (ends bool, err error) {
+	err = s.c.Admin(ctx, func(ctx context.Context, admin adminpb.AdminClient) error {
+		r, err := admin.Status(ctx, &adminpb.StatusRequest{})
+		at := version.Cluster(r.GetClusterVersion())
+		oldest := cmp.Or(r.GetOldestRelease(), at.OldestRelease())
+		ends = err == nil && at < version.Backups && oldest == at.OldestRelease()
+		return err
 	})
-	return err
+	return ends, clientError("read the cluster version", err)
 }
 
 // CheckNodes returns an ErrRefused that names the nodes to upgrade, if any node lacks support for
@@ -199,7 +204,7 @@ func (s *Store) withOldNodes(
 			Detail: "the responding node runs a release without backups: upgrade it or use another endpoint",
 		}
 	case !errors.Is(err, ErrRefused),
-		r.GetPutBackup() != nil, r.GetPutRestore() != nil, r.GetRaiseVersion():
+		r.GetPutBackup() != nil, r.GetPutRestore() != nil:
 		return err
 	}
 	return nil
