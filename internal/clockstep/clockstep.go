@@ -4,15 +4,16 @@ package clockstep
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/flotilla-kv/flotilla/backup/record"
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
@@ -22,30 +23,65 @@ const (
 	renewEvery = 3 * time.Second
 	// writers is how many keys are rewritten concurrently.
 	writers = 64
+	// batchSize is how many keys are rewritten per checkpoint.
+	batchSize = 256
+	// sameStep is how much two measurements of one skew may differ.
+	sameStep = 250 * time.Millisecond
 )
+
+var errSkewChanged = errors.New("the cluster time or the system clocks have just changed")
 
 type step struct {
 	c       *client.Client
 	id      uint64
+	owner   string
 	by      time.Duration
 	timeout time.Duration
+	marker  record.Restore // as last read or written
+	earlier *progress
+}
+
+// move is the change of one key's expiry.
+type move struct {
+	key      []byte
+	from, to time.Time
 }
 
 // Run moves every expiry and then the cluster time forward by d, and returns the number of keys
-// with an expiry. timeout limits each request. After an error, that many keys may expire d late.
+// with an expiry. timeout limits each request. It continues the work of interrupted runs, and makes
+// a concurrent one fail.
 func Run(ctx context.Context, c *client.Client, d, timeout time.Duration) (keys int, err error) {
-	s := step{c, rand.Uint64(), d, timeout} //lint:allow random tells concurrent commands apart
+	s := &step{c: c, owner: record.NewOwner(), by: d, timeout: timeout}
+	s.id = rand.Uint64() //lint:allow random tells concurrent commands apart
 	if keys, err = s.prepare(ctx); err != nil {
-		// The pause also ends by itself.
-		_, _ = s.phase(context.WithoutCancel(ctx), adminpb.SyncPhase_SYNC_PHASE_CANCEL)
+		s.stop(context.WithoutCancel(ctx))
 		return keys, err
 	}
 	// Never cancel from here on: one node may have stepped, and the others must wait until they do.
 	_, err = s.phase(ctx, adminpb.SyncPhase_SYNC_PHASE_STEP)
-	return keys, err
+	if err != nil || s.marker.Revision == 0 {
+		return keys, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	return keys, record.New(c).RemoveRestore(ctx, markerName, 0)
 }
 
-func (s step) phase(ctx context.Context, p adminpb.SyncPhase) (now client.Version, err error) {
+// stop gives up the marker's ownership. If there is a checkpoint, the pause is left to time out:
+// every node's clock has then passed the checkpoint's version before the next write with a TTL.
+func (s *step) stop(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, s.timeout)
+	defer cancel()
+	if _, err := record.New(s.c).Restore(ctx, markerName); errors.Is(err, client.ErrNotFound) {
+		_, _ = s.phase(ctx, adminpb.SyncPhase_SYNC_PHASE_CANCEL)
+	}
+	if m := s.marker; m.Owner == s.owner {
+		m.Owner = ""
+		_ = s.store(ctx, m)
+	}
+}
+
+func (s *step) phase(ctx context.Context, p adminpb.SyncPhase) (now client.Version, err error) {
 	ctx, cancel := context.WithTimeout(ctx, s.timeout)
 	defer cancel()
 	err = s.c.Admin(ctx, func(ctx context.Context, a adminpb.AdminClient) error {
@@ -58,9 +94,23 @@ func (s step) phase(ctx context.Context, p adminpb.SyncPhase) (now client.Versio
 }
 
 // prepare pauses writes with a TTL, and moves the expiries.
-func (s step) prepare(ctx context.Context) (keys int, err error) {
+func (s *step) prepare(ctx context.Context) (keys int, err error) {
 	paused, err := s.phase(ctx, adminpb.SyncPhase_SYNC_PHASE_PAUSE)
 	if err != nil {
+		return 0, err
+	}
+	r, err := Show(ctx, s.c, s.timeout)
+	if err != nil {
+		return 0, err
+	}
+	// Another command may have stepped since the skew was measured. If the responding node has yet
+	// to follow, the pause's version is far ahead of it.
+	skew := time.Duration(r.GetSkewMillis()) * time.Millisecond
+	lead := paused.Time().Sub(client.Version(r.GetNow()).Time())
+	if (s.by+skew).Abs() > time.Second || lead > s.by/2 {
+		return 0, errSkewChanged
+	}
+	if err := s.load(ctx, paused, r.GetCorrectedMillis()); err != nil {
 		return 0, err
 	}
 	g, ctx := errgroup.WithContext(ctx)
@@ -86,7 +136,7 @@ func (s step) prepare(ctx context.Context) (keys int, err error) {
 	return keys, err
 }
 
-func (s step) extendAll(ctx context.Context, paused client.Version) (keys int, err error) {
+func (s *step) extendAll(ctx context.Context, paused client.Version) (keys int, err error) {
 	// A transaction that took its locks before the pause may commit after it. The first scan waits
 	// for all such locks and for writes in flight, so that the second sees their keys.
 	keysOnly, limit := client.KeysOnly(), client.WithPageTimeout(s.timeout)
@@ -95,32 +145,66 @@ func (s step) extendAll(ctx context.Context, paused client.Version) (keys int, e
 			return 0, err
 		}
 	}
-	g, ctx := errgroup.WithContext(ctx)
-	g.SetLimit(writers)
+	var batch []move
 	for row, err := range s.c.Scan(ctx, nil, nil, keysOnly, limit) {
 		if err != nil {
-			return keys, cmp.Or(g.Wait(), err)
+			return keys, err
 		}
-		if !row.Expires.IsZero() {
-			keys++
-			key := bytes.Clone(row.Key)
-			g.Go(func() error { return s.extend(ctx, key, row.Expires) })
+		if row.Expires.IsZero() {
+			continue
+		}
+		keys++
+		moved, err := s.moved(ctx, row)
+		if err != nil {
+			return keys, err
+		}
+		if moved < s.by {
+			to := time.UnixMilli(Shift(row.Expires.UnixMilli(), (s.by - moved).Milliseconds()))
+			batch = append(batch, move{bytes.Clone(row.Key), row.Expires, to})
+		}
+		if len(batch) == batchSize {
+			if err := s.extendBatch(ctx, batch); err != nil {
+				return keys, err
+			}
+			batch = batch[:0]
 		}
 	}
-	return keys, g.Wait()
+	return keys, s.extendBatch(ctx, batch)
 }
 
-// extend moves a key's expiry, unless the key has been deleted or given another one.
-func (s step) extend(ctx context.Context, key []byte, expires time.Time) error {
+func (s *step) extendBatch(ctx context.Context, batch []move) error {
+	if len(batch) == 0 {
+		return nil
+	}
+	now, err := s.phase(ctx, adminpb.SyncPhase_SYNC_PHASE_RENEW)
+	if err != nil {
+		return err
+	}
+	if err := s.announce(ctx, batch, now); err != nil {
+		return err
+	}
+	g, ctx := errgroup.WithContext(ctx)
+	g.SetLimit(writers)
+	for _, m := range batch {
+		g.Go(func() error { return s.extend(ctx, m) })
+	}
+	return g.Wait()
+}
+
+// extend moves a key's expiry, unless a client has deleted the key or given it another one.
+func (s *step) extend(ctx context.Context, m move) error {
 	ctx, cancel := context.WithTimeout(ctx, s.timeout)
 	defer cancel()
-	later := time.UnixMilli(Shift(expires.UnixMilli(), s.by.Milliseconds()))
 	err := s.c.Txn(ctx, func(tx *client.Tx) error {
-		r, err := tx.Get(key)
-		if err != nil || !r.Expires.Equal(expires) {
+		r, err := tx.Get(m.key)
+		if err != nil {
 			return err
 		}
-		tx.PutWith(key, r.Value, client.ExpiresAt(later))
+		// A replaced run with a smaller step may have written the key since the scan.
+		short := func(c checkpoint) bool { return c.By < s.by && c.announces(m.key, r.Expires) }
+		if r.Expires.Equal(m.from) || slices.ContainsFunc(s.earlier.Runs, short) {
+			tx.PutWith(m.key, r.Value, client.ExpiresAt(m.to))
+		}
 		return nil
 	})
 	if err != nil && !errors.Is(err, client.ErrNotFound) {

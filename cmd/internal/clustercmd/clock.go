@@ -37,6 +37,13 @@ until all keys have been scanned. Old versions and backups age by the size of th
 	return cmd
 }
 
+func unfinishedSync(err error) error {
+	if err = cli.AdminError(err); errors.Is(err, client.ErrDenied) {
+		return err
+	}
+	return fmt.Errorf("%w; run the command again to finish", err)
+}
+
 func syncClock(ctx context.Context, a *cli.App, c *client.Client) error {
 	r, err := a.ClusterClock(c).Report(ctx)
 	step, keys := -time.Duration(r.GetSkewMillis())*time.Millisecond, 0
@@ -46,18 +53,21 @@ func syncClock(ctx context.Context, a *cli.App, c *client.Client) error {
 		return err
 	case r == nil:
 		return errors.New("the node runs a release that cannot step the cluster time: upgrade all nodes")
-	case step < 0:
-		return fmt.Errorf(`the cluster time is %v ahead of the system clocks and cannot go back: it slows down by itself, and "flotilla health" shows for how long`, -rounded)
-	case step > 0:
+	case step <= 0:
+		late, err := clockstep.Forget(ctx, c, a.Timeout)
+		if err != nil {
+			return unfinishedSync(err)
+		}
+		if late > 0 {
+			a.Logf("the keys that an interrupted run has rewritten expire %v late, because the cluster time was not moved: set their TTLs again", late.Round(time.Second))
+		}
+		if step < 0 {
+			return fmt.Errorf(`the cluster time is %v ahead of the system clocks and cannot go back: it slows down by itself, and "flotilla health" shows for how long`, -rounded)
+		}
+	default:
 		a.Logf("moving all expiries, and then the cluster time, forward by %v", rounded)
 		if keys, err = clockstep.Run(ctx, c, step, a.Timeout); err != nil {
-			if keys > 0 {
-				a.Logf("up to %s may expire %v late", humanize.Plural(keys, "key"), rounded)
-			}
-			if err = cli.AdminError(err); errors.Is(err, client.ErrDenied) {
-				return err
-			}
-			return fmt.Errorf("%w; run the command again to finish", err)
+			return unfinishedSync(err)
 		}
 		result = fmt.Sprintf("moved the cluster time and the expiry of %s forward by %v",
 			humanize.Plural(keys, "key"), rounded)
