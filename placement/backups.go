@@ -234,6 +234,9 @@ func lagCause(s *adminpb.BackupStatus) string {
 
 func restoreProblem(s *adminpb.RestoreStatus) string {
 	m := s.GetRecord()
+	if m.GetHeader().GetName() == meta.ClockSyncMarker {
+		return "flotilla clock sync has not finished, so some keys would expire late"
+	}
 	what := cmp.Or(m.GetDescription(), m.GetHeader().GetName())
 	if meta.OwnerGone(m.GetHeader(), s.GetSilentMillis()) {
 		return fmt.Sprintf("the restore of %s was interrupted %s ago, and its data is incomplete",

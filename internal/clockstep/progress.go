@@ -12,6 +12,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/backup/record"
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/placement/meta"
 )
 
 // A run moves the expiries in key order. Before each batch, it confirms its pause and stores a
@@ -26,7 +27,7 @@ import (
 // finish a batch that the other knows of. A cluster without expiries has no batch and gets no
 // marker, which would raise its cluster version.
 const (
-	markerName = "clock-sync"
+	markerName = meta.ClockSyncMarker
 	// maxBound is the length to which a checkpoint shortens keys.
 	maxBound   = 1024
 	digestSize = 8

@@ -199,6 +199,9 @@ func OneLine(text string) string {
 	return text
 }
 
+// ClockSyncMarker names the restore record in which flotilla clock sync keeps its progress.
+const ClockSyncMarker = "clock-sync"
+
 // ErrOldNodes means that some nodes run a release without backups.
 var ErrOldNodes = errors.New("backups and restores are unavailable until every node supports them")
 

@@ -134,7 +134,7 @@ func clientLayers() map[string]string {
 		"internal/bulk":         leaves + " client",
 		"etcd/keyspaceclient":   leaves + " client etcd/keyspace etcd/rbac internal/clienthook internal/health",
 		"etcd/migrate":          leaves + " backup/restore/keyspace client etcd/dbfile etcd/keyspace etcd/keyspaceclient internal/humanize",
-		"internal/clockstep":    leaves + " client backup/record",
+		"internal/clockstep":    leaves + " client backup/record placement/meta",
 		"internal/browse":       leaves + " client etcd/keyspace etcd/keyspaceclient internal/access internal/clienthook internal/clockstep",
 		"internal/observe":      leaves + " client etcd/keyspace internal/browse internal/bulk internal/clienthook internal/downsample internal/eventkind internal/humanize",
 		"console":               leaves + " client internal/browse internal/eventkind internal/health internal/observe",
