@@ -25,11 +25,11 @@ func onSmallDisks(t *testing.T, c *cluster, size string) {
 	}
 	for _, p := range c.Nodes {
 		dir := filepath.Dir(p.Data)
-		if err := syscall.Mount("tmpfs", dir, "tmpfs", 0, "size="+size); err != nil {
+		if err := mountTmpfs(dir, size); err != nil {
 			t.Skipf("SKIPPED: no file system can be mounted here: %v", err)
 		}
 		t.Cleanup(func() {
-			if err := syscall.Unmount(dir, syscall.MNT_DETACH); err != nil {
+			if err := detachMount(dir); err != nil {
 				t.Error(err)
 			}
 		})
@@ -194,7 +194,7 @@ func TestAClusterThatFilledItsDisksIsEmptiedByDeleting(t *testing.T) {
 		if err := syscall.Statfs(filepath.Dir(p.Data), &fs); err != nil {
 			t.Fatal(err)
 		}
-		free := int64(fs.Bavail) * fs.Bsize
+		free := int64(fs.Bavail) * int64(fs.Bsize)
 		f, err := os.Create(fillerPath(p))
 		if err == nil {
 			_, err = io.CopyN(f, zeros{}, free-(50<<20))

@@ -10,7 +10,6 @@ import (
 	"path/filepath"
 	"runtime"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -64,7 +63,7 @@ func newMachine(t *testing.T, n *network, i int, pack string) *machine {
 	args := append(within(n.of(i))[1:], "unshare", "--mount", "--pid", "--fork", "--kill-child",
 		"--propagation", "private", "bash", "-c", enterMachine, "machine", t.TempDir(), pack)
 	cmd := exec.Command("ip", args...)
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	cmd.SysProcAttr = testcluster.DieWithParent()
 	in, err := cmd.StdinPipe()
 	if err != nil {
 		t.Fatal(err)
