@@ -1,6 +1,7 @@
 package s3
 
 import (
+	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
@@ -65,12 +66,34 @@ func loadShared(variable, name string) (*ini.File, error) {
 	file, err := ini.LoadSources(ini.LoadOptions{
 		AllowNestedValues: true, SpaceBeforeInlineComment: true, PreserveSurroundedQuote: true,
 		InsensitiveKeys: true, IgnoreContinuation: true,
-	}, data)
+	}, unindent(data))
 	if err != nil {
 		// The parser's message may quote a line of the file, and so a secret.
 		return nil, fmt.Errorf("cannot parse %s: each line must be a [section], a comment, or name = value", path)
 	}
 	return file, nil
+}
+
+// unindent removes the indentation of every line that is not nested. AWS's tools nest a line only
+// if it is indented further than its parent, but the parser would nest any indented line.
+func unindent(data []byte) (out []byte) {
+	parent := -1 // the indentation of the last setting, if it has no value
+	for line := range bytes.Lines(data) {
+		rest := bytes.TrimLeft(line, " \t")
+		text, indent := bytes.TrimSpace(rest), len(line)-len(rest)
+		switch {
+		case len(text) == 0 || text[0] == '#' || text[0] == ';':
+			continue
+		case parent >= 0 && indent > parent:
+			rest = line
+		case bytes.IndexByte(text, '=') == len(text)-1:
+			parent = indent
+		default:
+			parent = -1
+		}
+		out = append(out, rest...)
+	}
+	return out
 }
 
 // add copies the settings of the sections with a name, and returns the number of those sections.

@@ -37,6 +37,8 @@ func TestProfileChoosesTheEndpoint(t *testing.T) {
 		{p + "s3 =\n  " + url, own},
 		{p + "services = s\nendpoint_url = http://other.test\n[services s]\ns3 =\n  " + url +
 			"sts =\n  endpoint_url = http://sts.test", own},
+		{p + "  cli_pager =\n  " + url, own},
+		{p + "services = s\n[services s]\n  sts =\n    endpoint_url = http://sts.test\n\n  s3 =\n  # ours\n    " + url, own},
 		{p + url + "s3 =\n  addressing_style = virtual", "http://bucket.store.test/a"},
 		{p, "https://bucket.s3.eu-west-1.amazonaws.com/a"},
 		{p + "use_dualstack_endpoint = true", "https://bucket.s3.dualstack.eu-west-1.amazonaws.com/a"},
@@ -48,7 +50,7 @@ func TestProfileChoosesTheEndpoint(t *testing.T) {
 		var got string
 		b, err := openWithConfig(t, c[0], func(r *http.Request) (*http.Response, error) {
 			got = r.URL.String()
-			return respond(200, "")(r)
+			return stored(r)
 		})
 		if err == nil {
 			err = b.Put(t.Context(), "a", nil)
@@ -67,7 +69,7 @@ func TestBucketMayBeOutsideTheProfilesRegion(t *testing.T) {
 		case !strings.Contains(r.Header.Get("Authorization"), "/us-west-2/"):
 			return reject(301, "PermanentRedirect")(r)
 		}
-		return respond(200, "")(r)
+		return stored(r)
 	})
 	if err == nil {
 		err = b.Put(t.Context(), "a", nil)
@@ -90,7 +92,7 @@ echo "{\"Version\":1,\"AccessKeyId\":\"id$1\",\"SecretAccessKey\":\"s\"}"`
 		config := fmt.Sprintf("[profile p]\nregion = r\ncredential_process = %q%s", path, args)
 		b, err := openWithConfig(t, config, func(r *http.Request) (*http.Response, error) {
 			got = r.Header.Get("Authorization")
-			return respond(200, "")(r)
+			return stored(r)
 		})
 		if err == nil {
 			err = b.Put(t.Context(), "a", nil)

@@ -35,6 +35,12 @@ func respond(status int, body string) responder {
 	}
 }
 
+func stored(r *http.Request) (*http.Response, error) {
+	resp, err := respond(200, "")(r)
+	resp.Header.Set("ETag", `"0"`)
+	return resp, err
+}
+
 func reject(status int, code string) responder {
 	return respond(status, "<Error><Code>"+code+"</Code></Error>")
 }
@@ -59,7 +65,7 @@ func strictStore(objects map[string]string) responder {
 		case r.Method == http.MethodPut:
 			data, _ := io.ReadAll(r.Body)
 			objects[key] = string(data)
-			return respond(200, "")(r)
+			return stored(r)
 		case r.Method == http.MethodDelete:
 			delete(objects, key)
 			return respond(204, "")(r)
@@ -83,6 +89,12 @@ func TestEveryRequestOutlastsAnOutage(t *testing.T) {
 		"throttled": reject(503, "SlowDown"), "rate limited": respond(429, "later"),
 		"bad gateway": respond(502, "<html></html>"), "404 of a proxy": respond(404, "404 page not found"),
 		"maintenance page": respond(200, "<html>Back soon</html>"), "down": refuse,
+		"empty 200 of a proxy": func(r *http.Request) (*http.Response, error) {
+			if r.Method != http.MethodPut {
+				return refuse(r)
+			}
+			return respond(200, "")(r)
+		},
 		"silent": func(r *http.Request) (*http.Response, error) {
 			<-r.Context().Done()
 			return nil, r.Context().Err()

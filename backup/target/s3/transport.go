@@ -95,6 +95,10 @@ func checkSuccess(req *http.Request, resp *http.Response, body *bufio.Reader) er
 		if !bytes.Contains(head, []byte("ListBucket")) && !bytes.Contains(head, []byte("ListObjects")) {
 			return errNotS3
 		}
+	case req.Method == http.MethodPut:
+		if resp.Header.Get("ETag") == "" && resp.Header.Get("X-Amz-Request-Id") == "" {
+			return errNotS3
+		}
 	case !query.Has("location") && resp.ContentLength != 0 &&
 		strings.HasPrefix(resp.Header.Get("Content-Type"), "text/html") &&
 		resp.Header.Get("X-Amz-Request-Id") == "":
