@@ -152,6 +152,13 @@ func nearest(group *cobra.Command, word string) string {
 	return ""
 }
 
+// IsTypo reports whether word is name, or would get name as its suggestion.
+func IsTypo(word, name string) bool {
+	group := &cobra.Command{}
+	group.AddCommand(&cobra.Command{Use: name, Run: func(*cobra.Command, []string) {}})
+	return nearest(group, word) == name
+}
+
 // isDestructive reports whether a command removes data or nodes, which makes a wrong suggestion
 // dangerous.
 func isDestructive(name string) bool {

@@ -11,17 +11,22 @@ import (
 	"github.com/flotilla-kv/flotilla/cmd/internal/txnscript"
 )
 
-var errUnfinishedBlock = errors.New("the if has no end, so none of its lines ran: close the block with end")
+var errUnfinishedBlock = errors.New("the if has no end, so none of its lines will run: close the block with end")
 
 // execute runs one line, prints any error, and returns the exit code.
 func (s *shell) execute(ctx context.Context, text string) int {
 	l, err := s.splitter.Split(text)
 	ends := l.Verb == "commit" || l.Verb == "rollback" || l.Verb == "exit"
 	if s.block != nil && ends {
-		s.block = nil
-		if code := s.reject(errUnfinishedBlock); !s.interactive {
+		// The block goes on to its end. Outside it, each remaining line would take effect at once.
+		if code := s.reject(errUnfinishedBlock); !s.interactive || l.Verb != "exit" {
 			return code
 		}
+		s.block = nil
+	}
+	if s.block == nil && !s.failed && l.Verb == "then" { // its if was misspelled
+		s.block = &block{depth: 1}
+		return s.reject(cli.Usagef("then without an if, so no line will run until end"))
 	}
 	code := cli.ExitUsage
 	switch {
@@ -37,10 +42,10 @@ func (s *shell) execute(ctx context.Context, text string) int {
 		a := s.session.NewApp(s.interactive)
 		code = a.Execute(ctx, s.tree(a), append([]string{l.Verb}, l.Args...))
 	}
-	// The lines after a begin that failed, also in SQL's or Redis's spelling, must not run alone.
-	begins := l.Verb == "begin" || l.Verb == "multi" ||
-		l.Verb == "start" && strings.Contains(strings.ToLower(text), "transaction")
-	if code != cli.ExitOK && (s.txn != nil || begins) {
+	// The lines after a begin that failed must not run alone, even if it has a typo or the spelling
+	// of SQL or Redis.
+	if code != cli.ExitOK && (s.txn != nil || cli.IsTypo(l.Verb, "begin") || l.Verb == "multi" ||
+		l.Verb == "start" && strings.Contains(strings.ToLower(text), "transaction")) {
 		s.fail()
 	}
 	return code

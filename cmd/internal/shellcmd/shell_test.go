@@ -22,11 +22,12 @@ func TestNothingOfAFailedTransactionOrBlockIsWritten(t *testing.T) {
 	scripts := []string{
 		"begin work\nput a 1\ncommit", "START TRANSACTION;\nput a 1\ncommit", "begin '\nput a 1\ncommit",
 		"if a is\nthen\nput a 1\nend", "if 'a\nthen\nif b absent\nthen\nend\nput a 1\nend",
-		"if a absent\nthen\nput a 1\ncommit",
+		"if a absent\nthen\nput a 1\ncommit\nend", "if a = 5\nthen\nrollback\nelse\nput a 1\nend",
+		"begn\nput a 1\ncommit", "iff a = 5\nthen\nput a 1\nend",
 	}
 	for _, bad := range []string{
 		"add b 1", "put b", "put 'b", "pt b 1", "put b 1 --ttl x", "begin", "commit now", "del --prefix b",
-		"if b exists\nthen\nend", "if b absent\nthen", "put b \xff", `"" b`,
+		"if b exists\nthen\nend", "if b = 5\nthen\nrollback\nend", "put b \xff", `"" b`,
 	} {
 		scripts = append(scripts, "begin\nput a 1\n"+bad+"\nput c 1\ncommit")
 	}

@@ -71,7 +71,6 @@ func (s *shell) readCommands(
 		switch {
 		case errors.Is(err, liner.ErrPromptAborted):
 			if s.block != nil {
-				s.block = nil
 				s.reject(errUnfinishedBlock)
 			}
 		case errors.Is(err, errLineTooLong):

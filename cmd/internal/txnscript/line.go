@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"regexp"
-	"slices"
 	"strings"
 	"unicode/utf8"
 
@@ -33,7 +32,7 @@ func (s *Splitter) Split(text string) (l Line, err error) {
 	words, err := s.words(text)
 	l.Verb, words = CutVerb(words)
 	plain := err == nil && isPlain(l.Verb, words)
-	comment := slices.IndexFunc(words, func(w Word) bool { return w.raw == "#" })
+	comment := findComment(l.Verb, words)
 	switch {
 	case hasStrayReturn(text, words):
 		return l, errors.New("the line contains a carriage return: use one kind of line ending")
@@ -68,6 +67,25 @@ func (s *Splitter) Split(text string) (l Line, err error) {
 		return l, nil
 	}
 	return l, checkAmbiguity(l.Verb, words)
+}
+
+// findComment returns the index of the # that begins a comment, or -1. A # is data where the
+// command would be incomplete without it, and as a prefix that flags follow.
+func findComment(verb string, words []Word) int {
+	required := map[string]int{"put": 2, "cas": 2, "get": 1, "add": 1}[verb]
+	takesPrefix := verb == "scan" || verb == "count" || verb == "watch"
+	for i, w := range words {
+		beforeFlag := i+1 < len(words) && anyFlag.MatchString(words[i+1].raw)
+		switch {
+		case w.raw != "#":
+		case i > 0 && dataFlag.MatchString(words[i-1].raw):
+		case i < required && (beforeFlag || verb == "cas" || verb == "add"):
+		case i == 0 && takesPrefix && beforeFlag:
+		default:
+			return i
+		}
+	}
+	return -1
 }
 
 // words is like Words, but accepts a value such as --re="\d", which would be invalid as a flag.
@@ -143,6 +161,8 @@ var (
 	anyFlag = regexp.MustCompile(`^--?[a-z]`)
 	// bareFlag matches a flag whose value, if it has one, is the next word.
 	bareFlag = regexp.MustCompile(`^(-[a-z]|--[a-z][^=]*)$`)
+	// dataFlag matches a flag whose value is a key or a value.
+	dataFlag = regexp.MustCompile(`^--(prefix|start|end|if-value)$`)
 	// notAKey matches the comments, separators and quotes of other languages.
 	notAKey = regexp.MustCompile(`^(#|//|/\*|[“‘—]|(&&|\|\|?|>>?)$)|[;#]$|\x{a0}#`)
 )

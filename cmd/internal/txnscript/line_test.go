@@ -108,3 +108,18 @@ func TestDataAndFlagsAreNotConfused(t *testing.T) {
 		}
 	}
 }
+
+func TestAHashIsDataWhereACommandNeedsIt(t *testing.T) {
+	t.Parallel()
+	for _, command := range []string{
+		"scan # --keys-only", "count # -o json", "scan --prefix #", "del --prefix #", "put a # --ttl 1h",
+		"cas a # --if-exists", "cas a b --if-value #", "add # 1",
+	} {
+		for _, comment := range []string{"", " # a comment"} {
+			l, err := new(Splitter).Split(command + comment)
+			if err != nil || !slices.Equal(l.Args, strings.Fields(command)[1:]) {
+				t.Errorf("%q is %q: %v", command+comment, l.Args, err)
+			}
+		}
+	}
+}
