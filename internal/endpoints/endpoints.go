@@ -35,6 +35,9 @@ const (
 	CertsVariable   = "FLOTILLA_CERTS"
 	UserVariable    = "FLOTILLA_USER"
 	TokenVariable   = "FLOTILLA_TOKEN"
+	// InheritedVariable repeats Variable if flotilla lock has set that for its command. A context
+	// that the command selects then takes precedence.
+	InheritedVariable = "FLOTILLA_LOCK_ENDPOINTS"
 )
 
 // Default is the address used if no source is set.
@@ -86,6 +89,10 @@ type Target struct {
 func Resolve(f Flags) (Target, error) { return resolve(f, localNode{nodeEnvFile, nodeCerts}) }
 
 func resolve(f Flags, node localNode) (Target, error) {
+	if list := os.Getenv(Variable); list != "" && list == os.Getenv(InheritedVariable) &&
+		f.Endpoints == "" {
+		f.Context = cmp.Or(f.Context, os.Getenv(ContextVariable))
+	}
 	t, err := find(f, node)
 	if err != nil {
 		return Target{}, err

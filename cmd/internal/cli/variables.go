@@ -29,8 +29,8 @@ const (
 		REPLICATION RESERVE ROW_CACHE_SIZE SCRUB_EVERY SHARDS SLOW_REQUEST SUPPORT_DURATION
 		SUPPORT_INTERVAL USER_RATE`
 	clientVariables = `
-		BACKUP BACKUP_FLAGS BACKUP_KEY CONTEXT ENDPOINTS FROM_PASSWORD LOCK_NAME LOCK_SESSION
-		LOCK_TOKEN OUTPUT TIMEOUT TOKEN USER`
+		BACKUP BACKUP_FLAGS BACKUP_KEY CONTEXT ENDPOINTS FROM_PASSWORD LOCK_ENDPOINTS LOCK_NAME
+		LOCK_SESSION LOCK_TOKEN OUTPUT TIMEOUT TOKEN USER`
 	developmentVariables = `
 		BIN BIN_DIR BROWSER CANARY CLUSTER_DIR FAULTCLOCK_FILE QUICK_NODES SEED SEEDS`
 )
@@ -107,7 +107,10 @@ func (a *App) ChildEnvironment() ([]string, error) {
 	}
 	// The child finds the packaged node and the default address by itself.
 	listed := t.Origin == endpoints.FromProfile || t.Origin == endpoints.FromList
-	set(endpoints.Variable, strings.Join(t.Endpoints, ","), listed)
+	list, own := strings.Join(t.Endpoints, ","), os.Getenv(endpoints.Variable)
+	set(endpoints.Variable, list, listed)
+	set(endpoints.InheritedVariable, list,
+		listed && (own == "" || own == os.Getenv(endpoints.InheritedVariable)))
 	set(endpoints.ContextVariable, t.Context, true)
 	set(endpoints.TokenVariable, t.Token, t.Token == os.Getenv(endpoints.TokenVariable))
 	certs := t.Certs != "" &&

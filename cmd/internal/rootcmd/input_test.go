@@ -134,5 +134,9 @@ func TestAChildProcessUsesTheSameClusterAndCredentials(t *testing.T) {
 		if child, _ := resolve(""); child != parent {
 			t.Errorf("%+v: the child uses %q, want %q", c, child, parent)
 		}
+		t.Setenv("FLOTILLA_CONTEXT", "staging")
+		if child, _ := resolve(""); !strings.HasPrefix(child, "[db2:1]") {
+			t.Errorf("%+v: a child that selects a context uses %q", c, child)
+		}
 	}
 }
