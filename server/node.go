@@ -377,6 +377,7 @@ func (n *node) run(ctx context.Context) error {
 
 // stopServing closes the node's gRPC streams, and waits for those that it proxies.
 func (n *node) stopServing() {
+	n.store.StopWaitingForFiles() // or goroutines that open a file could never end
 	n.grpc.Stop()
 	n.proxy.Wait()
 }

@@ -48,3 +48,21 @@ func TestARunningStoreWaitsForFileDescriptors(t *testing.T) {
 		})
 	}
 }
+
+func TestAStoppingStoreDoesNotWaitForFileDescriptors(t *testing.T) {
+	t.Parallel()
+	var exhausted atomic.Bool
+	s := mustOpen(t, testOptions(errorfs.Wrap(vfs.NewMem(), errorfs.InjectorFunc(func(op errorfs.Op) error {
+		if op.Kind == errorfs.OpOpenDir && exhausted.Load() {
+			return syscall.EMFILE
+		}
+		return nil
+	}))))
+	defer func() { must(t, s.Close()) }()
+	exhausted.Store(true)
+	done := make(chan error, 1)
+	go func() { done <- syncDir(s.fs, s.path(journalDir)) }()
+	wait.For(t, "the store to wait", s.OutOfFiles)
+	s.StopWaitingForFiles()
+	wantError(t, wait.Receive(t, "the open to fail", done), syscall.EMFILE)
+}

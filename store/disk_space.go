@@ -63,6 +63,9 @@ func (s *Store) OutOfSpace() bool { return s.diskFull.Waiting() }
 // OutOfFiles reports whether the store is waiting for a file descriptor. It is lock-free.
 func (s *Store) OutOfFiles() bool { return s.diskFull.WaitingForFiles() }
 
+// StopWaitingForFiles makes opens fail for lack of a descriptor, so that a stopping node can exit.
+func (s *Store) StopWaitingForFiles() { s.diskFull.WaitForFiles(false) }
+
 // ReadOnly reports whether the disk is so full that new user data must be rejected.
 func (s *Store) ReadOnly() bool { return s.Fullness() >= fullness.Nearly }
 

@@ -41,7 +41,7 @@ func Open(o Options) (*Store, error) {
 		_ = s.release()
 		return nil, err
 	}
-	s.diskFull.WaitForFiles()
+	s.diskFull.WaitForFiles(true)
 	return s, nil
 }
 

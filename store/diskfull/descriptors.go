@@ -16,9 +16,9 @@ func OutOfFiles(err error) bool {
 	return errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE)
 }
 
-// WaitForFiles makes later opens wait for a file descriptor. Until then they fail, so that a store
+// WaitForFiles sets whether opens wait for a file descriptor. At first they fail, so that a store
 // that cannot start reports why.
-func (w *Waiter) WaitForFiles() { w.waitsForFiles.Store(true) }
+func (w *Waiter) WaitForFiles(wait bool) { w.waitsForFiles.Store(wait) }
 
 // WaitingForFiles reports whether an open is waiting for a file descriptor. It is lock-free.
 func (w *Waiter) WaitingForFiles() bool { return w.opening.Load() > 0 }
@@ -33,8 +33,9 @@ func withDescriptor[T any](w *Waiter, do func() (T, error)) (T, error) {
 		w.logger.Error("too many open files, so the store is blocked: raise the open file limit (prlimit --nofile, or fs.file-max); no restart is needed",
 			"dir", w.dir, "error", err)
 	}
-	for pause := minBackoff; OutOfFiles(err) && w.Sleep(pause); pause = min(2*pause, maxBackoff) {
+	for pause := minBackoff; OutOfFiles(err) && w.waitsForFiles.Load() && w.Sleep(pause); {
 		result, err = do()
+		pause = min(2*pause, maxBackoff)
 	}
 	if w.opening.Add(-1) == 0 && err == nil {
 		w.logger.Info("the store can open files again", "dir", w.dir)
