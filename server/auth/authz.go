@@ -104,7 +104,7 @@ func authorize(req any, perms *access.Set) error {
 	case enough || perms.Global()&access.Admin != 0:
 		return nil
 	case perms.Unknown():
-		return status.Error(codes.Unavailable, "the node has just started and has not loaded user permissions yet")
+		return status.Error(codes.Unavailable, "the node has not loaded user permissions since it started: retry, or if the cluster has lost its quorum, run the command on a node's machine, with the node's certificate")
 	}
 	return status.Errorf(codes.PermissionDenied, "user %q is not a cluster administrator: \"flotilla access ls\" shows your permissions", perms.Name())
 }
