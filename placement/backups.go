@@ -3,6 +3,7 @@ package placement
 import (
 	"cmp"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -204,7 +205,9 @@ func (d *Driver) addBackupStatus(reply *adminpb.StatusReply) {
 		}
 	}
 	for _, s := range reply.Restores {
-		reply.Problems = append(reply.Problems, restoreProblem(s))
+		if problem := restoreProblem(s); problem != "" {
+			reply.Problems = append(reply.Problems, problem)
+		}
 	}
 }
 
@@ -237,12 +240,15 @@ func restoreProblem(s *adminpb.RestoreStatus) string {
 	if m.GetHeader().GetName() == meta.ClockSyncMarker {
 		return "flotilla clock sync has not finished, so some keys would expire late"
 	}
-	what := cmp.Or(m.GetDescription(), m.GetHeader().GetName())
+	what := meta.MarkerSubject(m.GetHeader().GetName(), m.GetDescription())
 	if meta.OwnerGone(m.GetHeader(), s.GetSilentMillis()) {
-		return fmt.Sprintf("the restore of %s was interrupted %s ago, and its data is incomplete",
+		return fmt.Sprintf("%s was interrupted %s ago, and its data is incomplete",
 			what, millisText(s.GetSilentMillis()))
 	}
-	return fmt.Sprintf("the restore of %s is in progress (%s), and its data is incomplete",
+	if strings.HasPrefix(m.GetHeader().GetName(), meta.ImportMarker) {
+		return "" // a running import is ordinary work
+	}
+	return fmt.Sprintf("%s is in progress (%s), and its data is incomplete",
 		what, m.GetHeader().GetOwner())
 }
 

@@ -31,9 +31,10 @@ func (c clockService) ShowClock(
 	context.Context, *adminpb.ShowClockRequest,
 ) (*adminpb.ShowClockReply, error) {
 	k := c.n.s.clocks
+	t := k.Time()
 	return &adminpb.ShowClockReply{
 		Now: uint64(c.n.clock.NowOrLast()), SkewMillis: k.Skew().Milliseconds(),
-		CorrectedMillis: k.Corrected(),
+		CorrectedMillis: k.Corrected(), SteppedMillis: t.Stepped, SkippedMillis: t.Skipped,
 	}, nil
 }
 
@@ -106,7 +107,7 @@ func (c clockService) syncPeer(
 	case codes.FailedPrecondition:
 		return 0, status.Errorf(codes.FailedPrecondition, "%v: %s", id, noderpc.ErrorText(err))
 	}
-	return 0, status.Errorf(codes.FailedPrecondition, "a step needs every node, and %v does not respond (%s): start or decommission it", id, noderpc.ErrorText(err))
+	return 0, status.Errorf(codes.FailedPrecondition, "a step needs every node, and %v does not respond (%s): start or decommission it, or retry if it has only just been decommissioned", id, noderpc.ErrorText(err))
 }
 
 // recoverClock prepares the clock for a loss-of-quorum recovery; see clocksync.Agreement.Recover.

@@ -246,6 +246,7 @@ func (k *clockKeeper) timeReply(r *adminpb.TimeRequest) (*adminpb.TimeReply, err
 	return &adminpb.TimeReply{
 		ClusterId: k.cluster, NodeId: uint64(k.self), WallMillis: t.Wall, Settled: t.Synchronized,
 		Guessed: t.Guessed, SystemMillis: t.System, FloorMillis: t.Floor, SteppedMillis: t.Stepped,
-		Nonce: k.s.store.Identity().Record().Nonce,
+		SkippedMillis: t.Skipped,
+		Nonce:         k.s.store.Identity().Record().Nonce,
 	}, nil
 }

@@ -42,7 +42,7 @@ func (k *clockKeeper) query(ctx context.Context, addr string) (clocksync.Vote, e
 	return clocksync.NewVote(before, after, clocksync.Reading{
 		Wall: reply.GetWallMillis(), Synchronized: reply.GetSettled(), Guessed: reply.GetGuessed(),
 		System: reply.GetSystemMillis(), Floor: reply.GetFloorMillis(),
-		Stepped: reply.GetSteppedMillis(),
+		Stepped: reply.GetSteppedMillis(), Skipped: reply.GetSkippedMillis(),
 	}), nil
 }
 

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"strings"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
@@ -214,6 +215,9 @@ func (a *agent) resume(
 	if a.broken != nil {
 		return 0, a.broken
 	}
+	if strings.HasPrefix(rec.Problem, record.FailedVerification) {
+		return 0, &brokenError{reason: "a verification has failed", unsound: true}
+	}
 	if a.NewTimeline {
 		return 0, &brokenError{reason: "--new-timeline was given"}
 	}
@@ -267,15 +271,23 @@ func parseTimeline(text string) (t format.Timeline, err error) {
 	return t, err
 }
 
-// checkTarget returns an error unless the target is reachable and still holds a backup. A directory
-// whose file system is not mounted, for example, would accept writes that no restore finds.
+// checkTarget returns an error unless the target is reachable and still holds the backup. A
+// directory whose file system is not mounted, for example, would accept writes that no restore
+// finds.
 func (a *agent) checkTarget(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, targetTimeout)
 	defer cancel()
 	for e, err := range a.Backup.Target().List(ctx, format.ConfigName, "") {
-		if err != nil || e.Name == format.ConfigName {
+		if err != nil {
 			return err
 		}
+		if e.Name != format.ConfigName {
+			continue
+		}
+		if replaced, err := a.Backup.Replaced(ctx); !replaced {
+			return err
+		}
+		return fmt.Errorf("%w, and holds a new backup: run flotilla backup stop, and then restart the agent", errTargetLost)
 	}
 	return fmt.Errorf("%w: check that %v is mounted and was not emptied", errTargetLost, a.Backup.Target())
 }

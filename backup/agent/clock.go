@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	// clockEvery is short, because the size of a step is known only from the skew before it.
+	// clockEvery is short, because a cluster may be lost soon after its clocks were set.
 	clockEvery = time.Second
 	// skewSlackMillis keeps errors of measurement from causing new notes.
 	skewSlackMillis = 1000
@@ -41,13 +41,18 @@ func (n *clockNotes) update(ctx context.Context) error {
 		Sequence: old.Sequence + 1, Skew: r.GetSkewMillis(),
 		Corrected: max(old.Corrected, r.GetCorrectedMillis()),
 	}
-	corrected := next.Corrected > old.Corrected && next.Skew <= 0 // and not still slowing down
+	corrected := next.Corrected > old.Corrected && next.Skew <= 0 || // and not still slowing down
+		r.GetSteppedMillis() > old.Corrected
 	if !corrected && max(next.Skew-old.Skew, old.Skew-next.Skew) <= skewSlackMillis {
 		return nil
 	}
 	n.last = nil // a write that fails may still have been stored
 	// The step comes first, so that a crash in between can only delay expiries.
-	if step, ok := old.StepTo(next.Corrected); ok {
+	steps, err := n.backup.Steps(ctx)
+	if err != nil {
+		return err
+	}
+	if step, ok := steps.Unnoted(r.GetSteppedMillis(), r.GetSkippedMillis()); ok {
 		if err := n.backup.WriteNote(ctx, step); err != nil {
 			return err
 		}

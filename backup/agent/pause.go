@@ -71,8 +71,8 @@ func (a *agent) checkComplete(ctx context.Context) (record.Recovery, error) {
 }
 
 // checkOwner returns errConflict if the record was taken over or rolled back, and otherwise the
-// result of blocking. A removed record is no error, because the last writes are still stored.
-func (t *tenure) checkOwner(ctx context.Context) (*record.Restore, error) {
+// markers. A removed record is no error, because the last writes are still stored.
+func (t *tenure) checkOwner(ctx context.Context) ([]record.Restore, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	stored := read(t, &t.stored)
@@ -82,14 +82,17 @@ func (t *tenure) checkOwner(ctx context.Context) (*record.Restore, error) {
 			return nil, errConflict
 		}
 	}
-	return blocking(markers), err
+	return markers, err
 }
 
 // completeNow returns a current timestamp at which the log may end.
 func (t *tenure) completeNow(ctx context.Context) (hlc.Timestamp, error) {
 	check := func() error {
-		marker, err := t.checkOwner(ctx)
-		return cmp.Or(err, pausedBy(marker))
+		markers, err := t.checkOwner(ctx)
+		if err == nil {
+			t.noteLoads(ctx, markers)
+		}
+		return cmp.Or(err, pausedBy(blocking(markers)))
 	}
 	if err := check(); err != nil {
 		return 0, err
@@ -139,7 +142,11 @@ func (g *gate) step(ctx context.Context) error {
 	g.writerMu.Lock()
 	offered, changed := g.offered, g.lastData > g.writer.Resolved()
 	g.writerMu.Unlock()
-	marker, err := g.checkOwner(ctx)
+	markers, err := g.checkOwner(ctx)
+	if err == nil {
+		g.noteLoads(ctx, markers)
+	}
+	marker := blocking(markers)
 	if err != nil || marker != nil {
 		g.floor = 0
 	} else if g.floor == 0 {

@@ -33,6 +33,7 @@ type tenure struct {
 
 	pruning     sync.Mutex // only tried, never waited for
 	reclaimedAt time.Time  // guarded by pruning
+	loadNotes   loadNotes
 
 	mu         sync.Mutex
 	changed    chan struct{} // closed and replaced by every update

@@ -245,6 +245,15 @@ func configDamage(reason string) error {
 		&DamageError{Name: ConfigName, Reason: reason})
 }
 
+// Replaced reports whether an intact backup.json in the target describes another backup.
+func (b *Backup) Replaced(ctx context.Context) (bool, error) {
+	c, err := readConfig(ctx, b.target)
+	if errors.Is(err, ErrDamaged) { // a restore does without it
+		return false, nil
+	}
+	return err == nil && c.ID != b.ID(), err
+}
+
 // Target returns the target that holds the backup.
 func (b *Backup) Target() target.Target { return b.target }
 

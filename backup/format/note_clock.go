@@ -20,11 +20,6 @@ func (c Clock) String() string {
 	return noteName(clockPrefix, noteFields{c.Sequence, uint64(c.Skew), uint64(c.Corrected)})
 }
 
-// StepTo returns the step that a later report of the last correction implies, if any.
-func (c Clock) StepTo(corrected int64) (_ Step, ok bool) {
-	return Step{To: corrected, By: -c.Skew}, c.Skew < 0 && corrected > c.Corrected
-}
-
 // Step notes that the cluster time jumped forward. Times are in milliseconds.
 type Step struct{ To, By int64 }
 
@@ -41,9 +36,23 @@ func (b *Backup) Clock(ctx context.Context) (last Clock, err error) {
 	return last, err
 }
 
-// Steps returns the size of each step, by its target.
-func (b *Backup) Steps(ctx context.Context) (map[int64]int64, error) {
-	steps := map[int64]int64{}
+// Steps has the size of each step, by its target.
+type Steps map[int64]int64
+
+// Unnoted combines the steps that s lacks into one, given the cluster's last target and the total
+// of all its steps. Placing them at the last target can only delay expiries.
+func (s Steps) Unnoted(target, total int64) (_ Step, ok bool) {
+	for to, by := range s {
+		if to != target {
+			total -= by
+		}
+	}
+	return Step{To: target, By: total}, total > s[target]
+}
+
+// Steps returns the steps that were noted.
+func (b *Backup) Steps(ctx context.Context) (Steps, error) {
+	steps := Steps{}
 	err := b.listNotes(ctx, stepPrefix, func(n noteFields) { steps[int64(n[0])] = int64(n[1]) })
 	return steps, err
 }

@@ -21,6 +21,10 @@ const (
 	NoHold = time.Millisecond
 	// NoTimeline is the Backup.Timeline of a cluster whose history differs from the backup's.
 	NoTimeline = meta.NoTimeline
+	// FailedVerification begins a Backup.Problem that the next agent solves with a new timeline.
+	FailedVerification = "flotilla backup verify found the present unrestorable: "
+	// ImportMarker begins the Restore.Name of a bulk import.
+	ImportMarker = meta.ImportMarker
 	// MaxState limits Restore.State, in bytes.
 	MaxState = meta.MaxRestoreState
 	// RenewEvery is how often a running process should write its record. After 30 seconds without
@@ -93,6 +97,18 @@ type Restore struct {
 
 // IsRecovery reports whether the marker is that of flotilla recover.
 func (r *Restore) IsRecovery() bool { return strings.HasPrefix(r.Name, "recover") }
+
+// IsPartialLoad reports whether the marker is that of a bulk import, or of a restore of only some
+// keys.
+func (r *Restore) IsPartialLoad() bool {
+	return !r.Full && !r.IsRecovery() && r.Name != meta.ClockSyncMarker
+}
+
+// IsImport reports whether the marker is that of a bulk import.
+func (r *Restore) IsImport() bool { return strings.HasPrefix(r.Name, ImportMarker) }
+
+// Subject names the marker's operation, as in "the restore of keyspace orders".
+func (r *Restore) Subject() string { return meta.MarkerSubject(r.Name, r.Description) }
 
 // NewOwner returns a name for this process that no other process has, such as "db1:4711:9f3a07c2".
 func NewOwner() string {

@@ -17,14 +17,17 @@ import (
 // them, because a skew does not tell whether the cluster time or the system clocks were wrong.
 type timeScale struct {
 	source format.Clock
-	steps  map[int64]int64 // see format.Backup.Steps
-	skew   int64           // of the destination; 0 for a file
+	steps  format.Steps
+	skew   int64 // of the destination; 0 for a file
 }
 
 // readTimeScale reads the backup's notes, and refuses a time of day that they make ambiguous.
 func readTimeScale(
 	ctx context.Context, b *format.Backup, o *Options, at hlc.Timestamp,
 ) (s timeScale, err error) {
+	if s.steps, err = b.Steps(ctx); err != nil {
+		return s, err
+	}
 	if s.source, err = b.Clock(ctx); err != nil || s.source.Sequence == 0 {
 		return s, err
 	}
@@ -33,8 +36,7 @@ func readTimeScale(
 			return s, invalidf("--at %s: in this backup, %v", o.AtText, err)
 		}
 	}
-	s.steps, err = b.Steps(ctx)
-	return s, err
+	return s, nil
 }
 
 // expiry returns the expiry in the destination of a row that is restored as of at.
@@ -72,7 +74,7 @@ func (r *run) planExpiries(ctx context.Context) error {
 	if s.skew = clock.GetSkewMillis(); r.sameCluster {
 		// Only steps separate the two scales, and the agent may not have noted the last one.
 		s.skew = s.source.Skew
-		if step, ok := s.source.StepTo(clock.GetCorrectedMillis()); ok {
+		if step, ok := s.steps.Unnoted(clock.GetSteppedMillis(), clock.GetSkippedMillis()); ok {
 			s.steps[step.To] = step.By
 		}
 	}

@@ -107,6 +107,9 @@ func readContents(
 	if err = c.read(ctx, result); err == nil && o.At != 0 {
 		err = c.checkDeletions(ctx, result)
 	}
+	if err == nil && o.Keyspace == "" && !o.Undelete {
+		err = c.checkLoads(ctx, b, result)
+	}
 	if errors.Is(err, client.ErrNotFound) && c.lost(o.span()) {
 		err = fmt.Errorf("%w, and nothing of %v is intact at that moment: flotilla backup verify lists the damage, and the moments that do not depend on it", format.ErrDamaged, o.Scope)
 	}
@@ -115,6 +118,16 @@ func readContents(
 		return nil, err
 	}
 	return c, nil
+}
+
+// checkLoads warns if the source was in the middle of a load, which may have been of other keys.
+func (c *contents) checkLoads(ctx context.Context, b *format.Backup, result *Result) error {
+	last, err := b.LastLoad(ctx)
+	if last.Unfinished(c.At) {
+		result.Incomplete = result.Incomplete || c.o.Everything()
+		result.warnf("a restore or a bulk import was unfinished at that moment, so it has loaded only some keys: repeat it afterwards, or restore an earlier moment with --at %d", uint64(last.From))
+	}
+	return err
 }
 
 // close releases the temporary files. They have no names, so an error leaves nothing behind.
@@ -232,6 +245,7 @@ func (c *contents) readKeyspaces(ctx context.Context, result *Result) (err error
 	if c.o.Everything() {
 		for _, k := range c.keyspaces {
 			if k.Loading {
+				result.Incomplete = true
 				result.warnf("keyspace %s was being imported or restored at that moment, and is skipped: restore it with --keyspace and another --at", k.Name)
 			}
 		}

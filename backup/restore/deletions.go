@@ -48,7 +48,7 @@ func (c *contents) checkDeletions(ctx context.Context, result *Result) error {
 // the present. An undelete would otherwise succeed with only the first pages.
 func (r *run) awaitDeletions(ctx context.Context, b *format.Backup, at hlc.Timestamp) error {
 	if !r.sameCluster {
-		return invalidf("--undelete needs the cluster's own backup, and this one is of another cluster: check --endpoints and --backup, or use --as")
+		return invalidf("--undelete needs the cluster's own backup, and this one is of another cluster: check --endpoints and --backup, or restore the prefix with --as or --replace")
 	}
 	span := r.o.span()
 	now, err := retry(ctx, r.cluster, func(ctx context.Context) (hlc.Timestamp, error) {

@@ -130,7 +130,7 @@ func (c *cluster) interrupted(ctx context.Context, m *marker, o *Options) ([]*ma
 }
 
 func (m *marker) stillRunning() error {
-	return refusef(client.ErrConflict, "the restore of %s is still running (%s): wait for it to end, or stop it", m.Description, m.Owner)
+	return refusef(client.ErrConflict, "%s is still running (%s): wait for it to end, or stop it", m.Subject(), m.Owner)
 }
 
 // findEarlier decides how the restore relates to interrupted ones. It resumes one with the same
@@ -147,7 +147,7 @@ func (r *run) findEarlier(ctx context.Context) error {
 			m.At, m.state.Undo, r.result.Resumed = other.At, other.state.Undo, true
 			m.state.UndoTarget, m.state.Timeline = other.state.UndoTarget, other.state.Timeline
 		case !r.o.Replace || !m.covers(other):
-			return refusef(client.ErrConflict, "the restore of %s was interrupted, and overlaps this one: run its command again to finish it, or with --abandon to keep the data as it is", other.Description)
+			return refusef(client.ErrConflict, "%s was interrupted, and overlaps this one: run its command again to finish it, or with --abandon to keep the data as it is", other.Subject())
 		}
 		if other.Name == m.Name {
 			m.Revision = other.Revision

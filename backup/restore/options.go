@@ -194,6 +194,8 @@ type Result struct {
 	Changes []string
 	// Missing is what a damaged backup lacks. The result is incomplete unless it is empty.
 	Missing []Missing
+	// Incomplete is set if the source itself was in the middle of a load. Warnings has the details.
+	Incomplete bool
 	// BeforeDeletion is set if At is inside a deletion. It is the last moment before that.
 	BeforeDeletion hlc.Timestamp
 	// Warnings describe what could not be restored.

@@ -11,8 +11,10 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/etcd/keyspaceclient"
+	"github.com/flotilla-kv/flotilla/internal/clockstep"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -158,7 +160,14 @@ func (m *migrator) readClock(ctx context.Context) (clusterClock, error) {
 	ctx, cancel := context.WithTimeout(ctx, m.Timeout)
 	defer cancel()
 	r := &kv.Request{Verb: kv.VerbAsk, Key: m.head, Value: keyspace.SettingsQuery()}
+	// Steps of the cluster time take no time at the source, so they are left out.
+	steps, err := clockstep.Show(ctx, m.c, m.Timeout)
+	if err != nil {
+		return clusterClock{}, &client.Error{
+			Verb: "read the cluster time", Kind: client.ErrUnavailable, Detail: err.Error(),
+		}
+	}
 	sent := time.Now()
 	now, err := keyspaceclient.Call(ctx, m.c, r, &metapb.KeyspaceSettings{})
-	return clusterClock{now.Wall(), sent, time.Now()}, err
+	return clusterClock{now.Wall() - steps.GetSkippedMillis(), sent, time.Now()}, err
 }

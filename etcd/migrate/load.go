@@ -68,7 +68,7 @@ func (m *migrator) load(ctx context.Context, source *member) error {
 		last := max(c.Revision, 1)
 		base := max(c.Compacted, last-m.History, m.record.FirstRevision, 1)
 		if base > last {
-			return fmt.Errorf("keyspace %s must continue at revision %d or later, but the source is at revision %d: its name may have been used before, as any name may after a restore, a recovery or the removal of many keyspaces; stop its former clients, and add --reuse-revisions", m.Name, base, last)
+			return fmt.Errorf("keyspace %s must continue at revision %d or later, but the source is at revision %d: its name may have been used before, as any name may after a restore, a recovery or the removal of many keyspaces; if it was cut over before such a restore, it is in use and must not be migrated again; otherwise stop its former clients, and add --reuse-revisions", m.Name, base, last)
 		}
 		if err := m.importAt(ctx, path, base); err != nil {
 			return err

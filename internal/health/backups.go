@@ -43,6 +43,7 @@ type Restore struct {
 	// Process is the process that is running the restore, unless it was interrupted.
 	Process string `json:"process,omitempty"`
 
+	subject       string
 	advice        string
 	pausesBackups bool
 }
@@ -77,6 +78,7 @@ func (s *Report) addBackups(reply *adminpb.StatusReply) {
 		restore := Restore{
 			Description: cmp.Or(r.GetDescription(), r.GetHeader().GetName()),
 			At:          timeOf(r.GetTimestamp()), advice: r.GetAdvice(),
+			subject:       meta.MarkerSubject(r.GetHeader().GetName(), r.GetDescription()),
 			pausesBackups: r.GetFull() || strings.HasPrefix(r.GetHeader().GetName(), "recover"),
 		}
 		if !meta.OwnerGone(r.GetHeader(), status.GetSilentMillis()) {
@@ -126,7 +128,7 @@ func (s *Report) backupAdvice() (steps []string) {
 	}
 	for _, r := range s.Restores {
 		if r.Process != "" {
-			steps = append(steps, fmt.Sprintf("wait for the restore of %s to finish", r.Description))
+			steps = append(steps, fmt.Sprintf("wait for %s to finish", r.subject))
 			continue
 		}
 		steps = append(steps, cmp.Or(r.advice, "run the same flotilla restore command again"))

@@ -202,6 +202,20 @@ func OneLine(text string) string {
 // ClockSyncMarker names the restore record in which flotilla clock sync keeps its progress.
 const ClockSyncMarker = "clock-sync"
 
+// ImportMarker begins the name of the restore record of a bulk import.
+const ImportMarker = "import-"
+
+// MarkerSubject names the operation that a restore record stands for.
+func MarkerSubject(name, description string) string {
+	switch {
+	case name == ClockSyncMarker:
+		return "flotilla clock sync"
+	case strings.HasPrefix(name, ImportMarker):
+		return "the bulk import of " + description
+	}
+	return "the restore of " + cmp.Or(description, name)
+}
+
 // ErrOldNodes means that some nodes run a release without backups.
 var ErrOldNodes = errors.New("backups and restores are unavailable until every node supports them")
 

@@ -119,6 +119,8 @@ type ShowClockReply struct {
 	Now             uint64                 `protobuf:"fixed64,1,opt,name=now,proto3" json:"now,omitempty"`                                               // a timestamp of the present
 	SkewMillis      int64                  `protobuf:"varint,2,opt,name=skew_millis,json=skewMillis,proto3" json:"skew_millis,omitempty"`                // cluster time minus the system clocks; 0 if they agree
 	CorrectedMillis int64                  `protobuf:"varint,3,opt,name=corrected_millis,json=correctedMillis,proto3" json:"corrected_millis,omitempty"` // cluster time of its last correction; 0: none
+	SteppedMillis   int64                  `protobuf:"varint,4,opt,name=stepped_millis,json=steppedMillis,proto3" json:"stepped_millis,omitempty"`       // cluster time right after its last step; 0: none
+	SkippedMillis   int64                  `protobuf:"varint,5,opt,name=skipped_millis,json=skippedMillis,proto3" json:"skipped_millis,omitempty"`       // total of all steps of flotilla clock sync
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -170,6 +172,20 @@ func (x *ShowClockReply) GetSkewMillis() int64 {
 func (x *ShowClockReply) GetCorrectedMillis() int64 {
 	if x != nil {
 		return x.CorrectedMillis
+	}
+	return 0
+}
+
+func (x *ShowClockReply) GetSteppedMillis() int64 {
+	if x != nil {
+		return x.SteppedMillis
+	}
+	return 0
+}
+
+func (x *ShowClockReply) GetSkippedMillis() int64 {
+	if x != nil {
+		return x.SkippedMillis
 	}
 	return 0
 }
@@ -283,12 +299,14 @@ var File_proto_adminpb_clock_proto protoreflect.FileDescriptor
 const file_proto_adminpb_clock_proto_rawDesc = "" +
 	"\n" +
 	"\x19proto/adminpb/clock.proto\x12\x0eflotilla.admin\"\x12\n" +
-	"\x10ShowClockRequest\"n\n" +
+	"\x10ShowClockRequest\"\xbc\x01\n" +
 	"\x0eShowClockReply\x12\x10\n" +
 	"\x03now\x18\x01 \x01(\x06R\x03now\x12\x1f\n" +
 	"\vskew_millis\x18\x02 \x01(\x03R\n" +
 	"skewMillis\x12)\n" +
-	"\x10corrected_millis\x18\x03 \x01(\x03R\x0fcorrectedMillis\"t\n" +
+	"\x10corrected_millis\x18\x03 \x01(\x03R\x0fcorrectedMillis\x12%\n" +
+	"\x0estepped_millis\x18\x04 \x01(\x03R\rsteppedMillis\x12%\n" +
+	"\x0eskipped_millis\x18\x05 \x01(\x03R\rskippedMillis\"t\n" +
 	"\x10SyncClockRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12/\n" +
 	"\x05phase\x18\x02 \x01(\x0e2\x19.flotilla.admin.SyncPhaseR\x05phase\x12\x1f\n" +

@@ -197,8 +197,8 @@ type SourceLease struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Id         int64                  `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	TtlSeconds int64                  `protobuf:"varint,2,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
-	// Bounds of the deadline, in Unix milliseconds on this cluster's clock. The earliest is 0 if the
-	// deadline may have passed.
+	// Bounds of the deadline, in Unix milliseconds on this cluster's clock, less its steps. The
+	// earliest is 0 if the deadline may have passed.
 	EarliestMillis int64  `protobuf:"varint,3,opt,name=earliest_millis,json=earliestMillis,proto3" json:"earliest_millis,omitempty"`
 	LatestMillis   int64  `protobuf:"varint,4,opt,name=latest_millis,json=latestMillis,proto3" json:"latest_millis,omitempty"`
 	Term           uint64 `protobuf:"varint,5,opt,name=term,proto3" json:"term,omitempty"` // the source's Raft term

@@ -105,7 +105,8 @@ func (a *Agreement) InitialOffset() time.Duration { return a.initialOffset }
 // Time returns the reply to a polling peer.
 func (a *Agreement) Time() Reading {
 	// Read the anchor first, so that a step is never reported with the time from before it.
-	r := Reading{Stepped: a.anchor.Load().Stepped, Synchronized: a.Synchronized()}
+	anchor := a.anchor.Load()
+	r := Reading{Stepped: anchor.Stepped, Skipped: anchor.Skipped, Synchronized: a.Synchronized()}
 	r.Wall, r.System, r.Floor = a.clock.Wall(), a.clock.Real(), a.floor()
 	if !r.Synchronized {
 		wall, measured := a.estimate()
@@ -152,7 +153,8 @@ func (a *Agreement) Start(votes []Vote, nodes int, timedOut bool) (done bool) {
 func (a *Agreement) confirm(votes []Vote, moved time.Duration) {
 	a.synchronized.Store(true)
 	if next := *a.anchor.Load(); lastStep(votes) > next.Stepped {
-		next.Stepped, next.Boot = lastStep(votes), "" // SaveAnchor completes and saves it
+		next.Stepped, next.Skipped = lastStep(votes), skippedBy(votes)
+		next.Boot = "" // SaveAnchor completes and saves it
 		a.anchor.Store(&next)
 	}
 	a.measureSkew(votes, moved)
@@ -190,7 +192,7 @@ func (a *Agreement) Update(votes []Vote, nodes int) error {
 	stepped := a.anchor.Load().Stepped
 	if last := lastStep(known); last > stepped {
 		offset, _ := largestGroup(sinceStep(known, last))
-		return a.stepBy(max(offset, 0), last)
+		return a.stepBy(max(offset, 0), last, skippedBy(known))
 	}
 	if offset, outvoted := chooseRunning(sinceStep(votes, stepped), nodes); outvoted {
 		a.measureSkew(votes, a.adopt(offset, "a majority reports a different time"))

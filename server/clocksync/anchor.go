@@ -12,6 +12,7 @@ type Anchor struct {
 	BootedAt int64  `json:"booted_at"` // cluster time minus the time since boot
 	Lead     int64  `json:"lead"`      // cluster time minus the system clock; 0 if they agree
 	Stepped  int64  `json:"stepped"`   // target of the cluster's last step
+	Skipped  int64  `json:"skipped"`   // total of the steps that moved expiries
 	Slowed   int64  `json:"slowed"`    // when the cluster time last ran slow
 }
 

@@ -148,14 +148,14 @@ func (a *Agreement) Step(id uint64, d time.Duration) error {
 	if skew := a.Skew(); skew >= 0 || (d+skew).Abs() > Tolerance {
 		return fmt.Errorf("the system clocks are not %v ahead of the cluster time", d)
 	}
-	return a.stepBy(d, a.clock.Wall()+d.Milliseconds())
+	return a.stepBy(d, a.clock.Wall()+d.Milliseconds(), a.anchor.Load().Skipped+d.Milliseconds())
 }
 
 // stepBy carries out the step with the given target. The anchor is saved first: a node that
 // restarted with only the new bound would be outvoted and locked out.
-func (a *Agreement) stepBy(offset time.Duration, target int64) error {
+func (a *Agreement) stepBy(offset time.Duration, target, skipped int64) error {
 	next := a.anchorAfter(offset)
-	next.Stepped = target
+	next.Stepped, next.Skipped = target, skipped
 	if err := a.save(next); err != nil {
 		return err
 	}
@@ -184,5 +184,5 @@ func (a *Agreement) Recover(known hlc.Timestamp) error {
 		return nil
 	}
 	// The cluster time had already passed known, so this node's clock has missed elapsed time.
-	return a.stepBy(behind+MaxAhead, known.Wall()+MaxAhead.Milliseconds())
+	return a.stepBy(behind+MaxAhead, known.Wall()+MaxAhead.Milliseconds(), a.anchor.Load().Skipped)
 }

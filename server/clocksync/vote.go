@@ -14,10 +14,10 @@ type Reading struct {
 	Synchronized bool  // the node is running, and a peer has confirmed its time
 
 	// Release 0.3.0 leaves the other fields zero.
-	Guessed bool  // Wall relies on the system clock for the node's downtime
-	System  int64 // the system clock
-	Floor   int64 // a time that the cluster has certainly reached
-	Stepped int64 // see Anchor
+	Guessed          bool  // Wall relies on the system clock for the node's downtime
+	System           int64 // the system clock
+	Floor            int64 // a time that the cluster has certainly reached
+	Stepped, Skipped int64 // see Anchor
 }
 
 // Vote is a Reading whose times are relative to the local smoothed clock.
@@ -25,10 +25,10 @@ type Vote struct {
 	Offset       time.Duration
 	Synchronized bool
 
-	Detailed      bool // the node reported the other fields
-	Guessed       bool
-	System, Floor time.Duration
-	Stepped       int64
+	Detailed         bool // the node reported the other fields
+	Guessed          bool
+	System, Floor    time.Duration
+	Stepped, Skipped int64
 }
 
 // NewVote converts a peer's reply into a vote. It assumes that the peer read its clock halfway
@@ -38,7 +38,8 @@ func NewVote(sent, received int64, r Reading) Vote {
 	return Vote{
 		Offset: millis(r.Wall - at), Synchronized: r.Synchronized,
 		Detailed: r.System != 0, Guessed: r.Guessed,
-		System: millis(r.System - at), Floor: millis(r.Floor - at), Stepped: r.Stepped,
+		System: millis(r.System - at), Floor: millis(r.Floor - at),
+		Stepped: r.Stepped, Skipped: r.Skipped,
 	}
 }
 
@@ -90,6 +91,14 @@ func lastStep(votes []Vote) (target int64) {
 		target = max(target, v.Stepped)
 	}
 	return target
+}
+
+// skippedBy returns the total of all steps that any of the nodes has made.
+func skippedBy(votes []Vote) (total int64) {
+	for _, v := range votes {
+		total = max(total, v.Skipped)
+	}
+	return total
 }
 
 // sinceStep omits the votes of nodes that have yet to make a step.

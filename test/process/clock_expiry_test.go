@@ -13,6 +13,13 @@ import (
 // hour. It then corrects the clock.
 func startWrongClockRig(t *testing.T, dir string, d time.Duration) *restoreRig {
 	t.Helper()
+	r := newWrongClockRig(t, dir, d)
+	r.correctClock()
+	return r
+}
+
+func newWrongClockRig(t *testing.T, dir string, d time.Duration) *restoreRig {
+	t.Helper()
 	r := &restoreRig{cluster: newCluster(t, 1), t: t, dir: dir}
 	r.Wrapper = []string{"env", "FLOTILLA_BACKUP=" + dir + "/backup", "FLOTILLA_BACKUP_KEY=" + dir + "/key"}
 	useFaultClock(t, r.cluster)
@@ -20,6 +27,10 @@ func startWrongClockRig(t *testing.T, dir string, d time.Duration) *restoreRig {
 	r.StartAll()
 	r.admin = r.connect()
 	r.ok("kv put a/ttl v --ttl 30m")
+	return r
+}
+
+func (r *restoreRig) correctClock() {
 	skewClock(r.Nodes[0], 0)
 	r.poll("health to report the skew", func() error {
 		if out := r.Flotilla("health").Stderr; !strings.Contains(out, "the system clocks") {
@@ -27,7 +38,6 @@ func startWrongClockRig(t *testing.T, dir string, d time.Duration) *restoreRig {
 		}
 		return nil
 	})
-	return r
 }
 
 // expiresInHalfAnHour checks the first record that a command has printed.

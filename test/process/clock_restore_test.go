@@ -4,8 +4,11 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
 func TestRestoresKeepTTLsUnderSkewAndAfterAStep(t *testing.T) {
@@ -42,5 +45,35 @@ func TestRestoresKeepTTLsUnderSkewAndAfterAStep(t *testing.T) {
 	for _, name := range notes {
 		r.check(os.Remove(name))
 	}
-	r.ok("restore --prefix a/ --as lost/"+before, "not restored: 1 key")
+	restores(r, "own/", before)
+	other.ok("restore --prefix a/ --as lost/"+before, "not restored: 1 key")
+}
+
+func TestAStepBetweenTwoScheduledBackupsExpiresNoKeyEarly(t *testing.T) {
+	long(t)
+	r := newWrongClockRig(t, t.TempDir(), -time.Hour)
+	r.ok("backup init")
+	r.ok("backup run --once --every 2h")
+	before := fmt.Sprint(" --at ", uint64(r.put("b", "v")))
+	r.ok("backup run --once")
+	r.correctClock()
+	r.ok("clock sync")
+	r.ok("restore --prefix a/ --replace", "0 deleted")
+	r.expiresInHalfAnHour(r.ok("kv get -o json a/ttl"))
+	r.ok("backup run --once")
+	r.expiresInHalfAnHour(r.ok("restore --prefix a/ --out - --format jsonl" + before))
+}
+
+func TestTheCheckAfterACutoverOutlastsAStepOfTheClock(t *testing.T) {
+	long(t)
+	source := startKeyspaceCopies(t)
+	r := newWrongClockRig(t, t.TempDir(), -time.Hour)
+	migrate := "etcd migrate copy --from " + strings.TrimPrefix(source.conn.Target(), "passthrough:///")
+	r.ok(migrate + " --cutover")
+	r.correctClock()
+	r.ok("clock sync")
+	r.ok(migrate)
+	_, err := pb.NewLeaseClient(source.conn).LeaseRevoke(t.Context(), &pb.LeaseRevokeRequest{ID: 7})
+	r.check(err)
+	r.expect(1, migrate, "revoked lease 7")
 }

@@ -23,7 +23,7 @@ func interruptBulkImport(t *testing.T) func(*testing.T) interruptTrial {
 		export := func() string { return c.Flotilla("kv", "export", "--prefix", prefix).Stdout }
 		return interruptTrial{
 			cluster: c, args: []string{"kv", "import", "--bulk", file},
-			unfinished: `keys written, [1-9]\d* unchanged`,
+			unfinished: "interrupted bulk import of|bulk import of .* was interrupted",
 			untouched:  func() bool { return export() == "" },
 			check: func() error {
 				if got := export(); got != input.String() {

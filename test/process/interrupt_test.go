@@ -112,6 +112,16 @@ func interruptEachStep(t *testing.T, prepare func(*testing.T) interruptTrial) {
 // runUntil runs the command until it succeeds or is killed after a step, and returns its steps.
 func (tr interruptTrial) runUntil(t *testing.T, step string) (steps []string, killed bool) {
 	t.Helper()
+	r, steps := tr.runInterruptible(t, step)
+	if killed = slices.Contains(steps, step); r.Code != 0 && !killed {
+		t.Fatalf("%v: after the steps %v: %+v", tr.args, steps, r)
+	}
+	return steps, killed
+}
+
+// runInterruptible kills the command after a step, given by its name or its position from 1.
+func (tr interruptTrial) runInterruptible(t *testing.T, step string) (r result, steps []string) {
+	t.Helper()
 	bin, err := testcluster.Build("interruptible", buildInterruptible)
 	if err != nil {
 		t.Fatal(err)
@@ -125,16 +135,17 @@ func (tr interruptTrial) runUntil(t *testing.T, step string) (steps []string, ki
 	cmd := exec.CommandContext(ctx, line[0], line[1:]...)
 	cmd.Env = append(os.Environ(),
 		"GRPC_BINARY_LOG_FILTER=*", "INTERRUPT_LOG="+log, "INTERRUPT_AFTER="+step, "TMPDIR="+temp)
-	out, err := cmd.CombinedOutput()
-	logged, _ := os.ReadFile(log)
-	steps = strings.Fields(string(logged))
-	if killed = slices.Contains(steps, step); err != nil && !killed {
-		t.Fatalf("%v: %v after the steps %v:\n%s", tr.args, err, steps, out)
+	var stdout, stderr strings.Builder
+	cmd.Stdout, cmd.Stderr = &stdout, &stderr
+	if err := cmd.Run(); cmd.ProcessState == nil || ctx.Err() != nil {
+		t.Fatalf("%v: %v\n%s", tr.args, err, &stderr)
 	}
+	logged, _ := os.ReadFile(log)
 	if left, _ := os.ReadDir(temp); len(left) > 0 {
 		t.Errorf("the command left temporary files: %v", left)
 	}
-	return steps, killed
+	r = result{Stdout: stdout.String(), Stderr: stderr.String(), Code: cmd.ProcessState.ExitCode()}
+	return r, strings.Fields(string(logged))
 }
 
 func (tr interruptTrial) resumeAfterKill(t *testing.T) {

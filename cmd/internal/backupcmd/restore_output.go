@@ -99,6 +99,7 @@ type restoreJSON struct {
 
 	Changes        []string      `json:"changes"`
 	Missing        []missingJSON `json:"missing"`
+	Incomplete     bool          `json:"incomplete"`
 	BeforeDeletion string        `json:"before_deletion_version_string,omitempty"`
 }
 
@@ -147,6 +148,7 @@ func (r *restorer) toJSON(s *restore.Result, took time.Duration) restoreJSON {
 		Warnings:         append([]string{}, s.Warnings...),
 		Changes:          append([]string{}, s.Changes...), Missing: []missingJSON{},
 		BeforeDeletion: cli.DecimalString(s.BeforeDeletion),
+		Incomplete:     s.Incomplete || len(s.Missing) > 0,
 	}
 	for _, m := range s.Missing {
 		j.Missing = append(j.Missing, describeMissing(m))
@@ -169,6 +171,8 @@ func (r *restorer) print(s *restore.Result, took time.Duration) error {
 	verdict := "OK"
 	if len(s.Missing) > 0 {
 		verdict, what = "INCOMPLETE", "what is intact of "+what
+	} else if s.Incomplete {
+		verdict = "INCOMPLETE"
 	}
 	switch {
 	case r.o.DryRun:

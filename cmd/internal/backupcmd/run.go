@@ -121,6 +121,7 @@ func (f *runFlags) config(given func(flag string) bool) (cfg agent.Config, err e
 
 func runAgent(ctx context.Context, a *cli.App, where *TargetFlags, cfg agent.Config) (err error) {
 	if cfg.Backup, err = where.Open(ctx); err != nil {
+		recordLostTarget(ctx, a, where, err)
 		return err
 	}
 	c, err := a.Connect(ctx)

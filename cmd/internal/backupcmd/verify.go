@@ -26,10 +26,12 @@ func verifyCommand(a *cli.App) *cobra.Command {
 		Short: "Read a whole backup and check it (exit code 1 if it is damaged)",
 		Long: `Check the hash and contents of every object, that the log has no holes, and that each base backup
 equals the previous one plus the log. The command names every damaged or missing object, and changes
-nothing. A large log is sorted in TMPDIR.
+nothing in the backup. A large log is sorted in TMPDIR.
 
 It needs no cluster. However, a backup whose newest log files were deleted looks like one that
-stopped earlier. --cluster detects that too, from the checkpoint that the cluster has recorded.`,
+stopped earlier. --cluster detects that too, from the checkpoint that the cluster has recorded. If
+the present cannot be restored, it also makes flotilla health fail until an agent has taken a new
+base backup, or this check passes.`,
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			ctx := cmd.Context()
@@ -59,7 +61,10 @@ stopped earlier. --cluster detects that too, from the checkpoint that the cluste
 				report.Problems = append(report.Problems, problem)
 				report.ProblemCount++
 			}
-			return printVerification(a, b, report)
+			if err = printVerification(a, b, report); withCluster {
+				err = errors.Join(err, recordVerification(ctx, a, b, opts, report))
+			}
+			return err
 		},
 	}
 	flags.Register(cmd)

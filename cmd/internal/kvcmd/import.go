@@ -36,6 +36,7 @@ type importer struct {
 	window  int
 	bulk    bool
 	dry     bool
+	abandon bool
 	began   time.Time
 	shown   time.Time
 	width   int // length of the progress line on the terminal
@@ -92,7 +93,8 @@ acknowledged for --timeout.
 and sorts the whole input, so nothing is written if any line is bad. That needs about as much space
 as the input in the temporary directory ($TMPDIR). It then splits ranges and writes the keys in
 sorted pages. The last line for a key wins, and keys that already have their value keep their
-version. If it is interrupted, import the same input again.`
+version. If it is interrupted, flotilla health fails until you import the same keys again, or run
+this command with --abandon.`
 
 func importCommand(a *cli.App) *cobra.Command {
 	im := &importer{app: a, seed: maphash.MakeSeed()}
@@ -106,6 +108,9 @@ func importCommand(a *cli.App) *cobra.Command {
   flotilla kv export --format jsonl | flotilla --endpoints other:7001 kv import --format jsonl`,
 		Args: cli.RangeArgs(0, 1),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			if im.abandon {
+				return abandonImports(cmd.Context(), a)
+			}
 			for name, flag := range map[string]**bool{
 				"exact": &im.options.Exact, "header": &im.options.Header, "trim": &im.options.Trim,
 			} {
@@ -167,6 +172,8 @@ func (im *importer) addFlags(cmd *cobra.Command) {
 	flags.IntVar(&im.window, "window", defaultWindow, "maximum number of writes in flight (fewer for large values)")
 	flags.Int64Var(&im.options.Skip, "skip-lines", 0, "number of lines to skip at the start")
 	flags.BoolVar(&im.bulk, "bulk", false, "check and sort the whole input, then write it in large pages (for administrators)")
+	flags.BoolVar(&im.abandon, "abandon", false, "give up all interrupted bulk imports, and keep their data as it is")
+	cmd.MarkFlagsMutuallyExclusive("abandon", "dry-run")
 }
 
 const (

@@ -1,12 +1,16 @@
 package kvcmd
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"time"
 
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/flotilla-kv/flotilla/backup/restore"
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/bulk"
@@ -31,6 +35,8 @@ type bulkImport struct {
 	records, bytes int64
 	largest        rows.Row // the first record with the largest value
 	largestLine    int64
+	digest         uint64 // of the keys, in any order
+	prefix         []byte // that all internal keys share
 }
 
 func (im *importer) runBulk(ctx context.Context, c *client.Client) (err error) {
@@ -43,19 +49,42 @@ func (im *importer) runBulk(ctx context.Context, c *client.Client) (err error) {
 		im.clearProgress()
 		return fmt.Errorf("%w; nothing was imported", interrupted(ctx, err))
 	}
-	counts, err := bulk.Load(ctx, c, rows.Newest(sorted), bulk.LoadOptions{
-		Timeout: im.app.Timeout,
-		Progress: func(n bulk.Counts) {
-			im.showProgress(func(time.Time) string {
-				return fmt.Sprintf("loaded %s of at most %d", humanize.Plural(n.Rows, "key"), b.records)
-			})
-		},
+	var counts bulk.Counts
+	err = restore.MarkImport(ctx, c, b.describe(), func(ctx context.Context) (err error) {
+		counts, err = bulk.Load(ctx, c, rows.Newest(sorted), bulk.LoadOptions{
+			Timeout: im.app.Timeout,
+			Progress: func(n bulk.Counts) {
+				im.showProgress(func(time.Time) string {
+					return fmt.Sprintf("loaded %s of at most %d", humanize.Plural(n.Rows, "key"), b.records)
+				})
+			},
+		})
+		return err
 	})
 	im.clearProgress()
 	if err != nil {
 		return fmt.Errorf("import stopped: %w; at least %s written; import the same input again, which skips them", interrupted(ctx, err), humanize.Plural(counts.Written, "key"))
 	}
 	return b.report(counts)
+}
+
+// describe identifies the input by its keys, so that it may come from another file or a pipe.
+func (b *bulkImport) describe() restore.Import {
+	return restore.Import{
+		Digest: b.digest, Prefix: b.prefix, Keys: b.records, Timeout: b.app.Timeout,
+		Note: func(text string) { b.clearProgress(); b.app.Logf("note   %s", text) },
+	}
+}
+
+// abandonImports implements kv import --abandon.
+func abandonImports(ctx context.Context, a *cli.App) error {
+	return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
+		abandoned, err := restore.AbandonImports(ctx, c, a.Timeout)
+		for _, what := range abandoned {
+			a.Logf("OK  abandoned %s; its data may be incomplete", humanize.Printable(what))
+		}
+		return err
+	})
 }
 
 // interrupted returns err, unless it is only the result of a signal.
@@ -123,6 +152,12 @@ func (b *bulkImport) read(ctx context.Context) error {
 			return err
 		}
 		b.sampler.Add(key, len(r.Value))
+		if b.digest += xxhash.Sum64(key); b.records == 1 {
+			b.prefix = bytes.Clone(key)
+		}
+		for !bytes.HasPrefix(key, b.prefix) {
+			b.prefix = b.prefix[:len(b.prefix)-1]
+		}
 		if len(r.Value) > len(b.largest.Value) {
 			b.largest, b.largestLine = row.Clone(), r.Line
 			b.largest.Expiry = 0 // a dry run must not raise the cluster version

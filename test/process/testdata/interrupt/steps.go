@@ -1,5 +1,5 @@
 // buildInterruptible adds this file to cmd/flotilla. It logs each step to $INTERRUPT_LOG, and kills
-// the process after the step that $INTERRUPT_AFTER names.
+// the process after the step that $INTERRUPT_AFTER names or numbers.
 package main
 
 import (
@@ -36,6 +36,7 @@ type steps struct {
 	mu     sync.Mutex
 	log    *os.File
 	counts map[string]int
+	total  int
 	calls  map[uint64]*call
 }
 
@@ -112,7 +113,8 @@ func (s *steps) done(kind string) {
 	s.counts[kind]++
 	step := fmt.Sprintf("%s-%d", kind, s.counts[kind])
 	fmt.Fprintln(s.log, step)
-	if step == os.Getenv("INTERRUPT_AFTER") {
+	s.total++
+	if after := os.Getenv("INTERRUPT_AFTER"); step == after || fmt.Sprint(s.total) == after {
 		_ = syscall.Kill(os.Getpid(), syscall.SIGKILL)
 		select {}
 	}

@@ -1,0 +1,116 @@
+package restore
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/backup/record"
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+)
+
+// maxImportMarkers leaves half of the cluster's records for restores and recoveries.
+const maxImportMarkers = 8
+
+// Import describes a bulk import, which is as incomplete as a restore until it ends.
+type Import struct {
+	// Digest identifies the keys, and Prefix is the internal prefix that they share.
+	Digest uint64
+	Prefix []byte
+	Keys   int64
+	// Timeout limits each request.
+	Timeout time.Duration
+	// Note receives messages for the user.
+	Note func(text string)
+}
+
+// MarkImport calls load under a marker, which stays unless load succeeds. Imports do not exclude
+// each other: a second one of the same keys takes the marker over.
+func MarkImport(
+	ctx context.Context, c *client.Client, im Import, load func(context.Context) error,
+) error {
+	if im.Keys == 0 {
+		return load(ctx)
+	}
+	to, prefix := newCluster(c, im.Timeout), im.Prefix[:min(len(im.Prefix), maxMarkedPrefix)]
+	m := &marker{state: markerState{Request: "import", Destination: prefix}}
+	m.Name, m.Owner = fmt.Sprintf("%s%016x", record.ImportMarker, im.Digest), record.NewOwner()
+	m.Description = fmt.Sprintf("%s with the prefix %.80q", humanize.Plural(im.Keys, "record"), prefix[1:])
+	m.Advice = "import the same keys again with flotilla kv import --bulk, or keep the data as it is with flotilla kv import --abandon"
+	all, err := retry(ctx, to, to.records.Restores)
+	if err != nil {
+		return err
+	}
+	if i := slices.IndexFunc(all, func(r record.Restore) bool { return r.Name == m.Name }); i >= 0 {
+		im.Note("finishing the interrupted bulk import of " + m.Description)
+		m.Revision = all[i].Revision
+	} else if len(all) >= maxImportMarkers {
+		err = fmt.Errorf("%w: %d other imports or restores are unfinished", record.ErrRefused, len(all))
+	}
+	if err == nil {
+		err = to.store(ctx, m)
+	}
+	if errors.Is(err, record.ErrRefused) || errors.Is(err, client.ErrConflict) {
+		im.Note(fmt.Sprintf("flotilla health will not report an interruption of this import: %v", err))
+		return load(ctx)
+	} else if err != nil {
+		return err
+	}
+	renewing, done := context.WithCancel(ctx)
+	var group sync.WaitGroup
+	group.Go(func() { _ = to.renew(renewing, m) }) // fails only if the marker was taken over
+	err = load(ctx)
+	done()
+	group.Wait()
+	if err != nil {
+		to.release(ctx, m)
+		return err
+	}
+	if err := to.remove(ctx, m); !errors.Is(err, client.ErrConflict) {
+		return err
+	}
+	return nil
+}
+
+// release is like stop, but also gives up the ownership, so that the health check fails at once.
+func (c *cluster) release(ctx context.Context, m *marker) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), stopTimeout)
+	defer cancel()
+	m.state.Stopped = true
+	if c.store(ctx, m) == nil { // which also learns the revision of a cancelled renewal
+		m.Owner = ""
+		_ = c.store(ctx, m) // without it, the health check fails half a minute later
+	}
+}
+
+// AbandonImports removes the markers of all bulk imports that are not running, and names them.
+func AbandonImports(
+	ctx context.Context, c *client.Client, timeout time.Duration,
+) (abandoned []string, err error) {
+	to := newCluster(c, timeout)
+	all, err := to.overlapping(ctx, &marker{})
+	if err != nil {
+		return nil, err
+	}
+	err = refusef(client.ErrNotFound, "no bulk import is unfinished")
+	for _, m := range all {
+		switch {
+		case !m.IsImport():
+		case m.running():
+			err = refusef(client.ErrConflict, "%s is running, or was killed less than %v ago: try again", m.Subject(), ownerGone)
+		default:
+			if err := to.remove(ctx, m); err != nil {
+				return abandoned, err
+			}
+			abandoned = append(abandoned, m.Subject())
+		}
+	}
+	if len(abandoned) > 0 {
+		return abandoned, nil
+	}
+	return nil, err
+}
