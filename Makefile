@@ -206,6 +206,11 @@ process-rest:
 	$(GO) test -count=1 -parallel $(PROCESSES) -timeout 30m ./test/process -process.long
 	$(GO) test -count=1 -skip 'TestReadme|TestTutorial' ./test/manual -manual.long
 
+.PHONY: drill
+drill: ## two disasters at a time, repaired as the runbook says: FIRST=1 SEEDS=50
+	$(GO) test -count=1 -parallel 3 -timeout 3h -v ./test/process -run DisasterDrill \
+	  -drill.first=$(FIRST) -drill.seeds=$(SEEDS)
+
 .PHONY: test-kubernetes
 test-kubernetes: build ## the storage tests that Kubernetes exports, against three nodes
 	cd test/kubernetes && $(GO) vet ./... && $(GO) test -count=1 -timeout 10m ./...
