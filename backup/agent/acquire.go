@@ -221,7 +221,11 @@ func (a *agent) resume(
 	if a.NewTimeline {
 		return 0, &brokenError{reason: "--new-timeline was given"}
 	}
-	return logEnd(rec, timeline, logs)
+	end, err := logEnd(rec, timeline, logs)
+	if err == nil && end > rec.Checkpoint && rec.Owner != a.owner {
+		err = a.checkTail(ctx, rec, logs, end)
+	}
+	return end, err
 }
 
 // logEnd returns where the log ends, given the files that reach the recorded checkpoint, ordered by

@@ -143,3 +143,23 @@ func TestConcurrentTimelinesAreKeptAndReported(t *testing.T) {
 		c.latest()
 	})
 }
+
+// The log may run ahead of the record, so its position alone does not reveal a recent copy.
+func TestACloneFromSecondsAgoIsRefused(t *testing.T) {
+	for _, originalWrites := range []bool{true, false} {
+		scenario(t, Config{}, func(t *testing.T, c *fakeCluster, a *running) {
+			clone := c.clone()
+			if originalWrites {
+				c.put("production")
+			} else {
+				clone.put("staging")
+			}
+			c.pass(5 * time.Second)
+			must(t, a.stop())
+			if err := clone.runOnce(Config{}); !errors.Is(err, history.ErrForked) {
+				t.Fatal(err)
+			}
+			clone.expectFork()
+		})
+	}
+}
