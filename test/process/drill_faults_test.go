@@ -59,12 +59,14 @@ func drawFaults(random *rand.Rand) [2]drillFault {
 // knownFaults is what the administrator knows without asking the tools.
 type knownFaults struct {
 	// lost has the nodes whose data is gone or corrupt, with their machine until it is replaced.
-	lost        map[string]*process
-	corrupt     *process // it is started again, and may repair itself
-	clocksWrong bool
-	s3Down      bool
-	deleted     bool     // user/ must be brought back
-	importLine  []string // a command that was killed
+	lost         map[string]*process
+	corrupt      *process // it is started again, and may repair itself
+	clocksWrong  bool
+	majorityLost bool
+	losingSite   bool // the next recovery is interrupted for good
+	s3Down       bool
+	deleted      bool     // user/ must be brought back
+	importLine   []string // a command that was killed
 }
 
 func (d *drill) anyNode() *process { return d.Nodes[d.random.IntN(len(d.Nodes))] }
@@ -256,10 +258,21 @@ func (d *drill) loseMajority() {
 	if !isRunning(survivor) {
 		d.start(survivor)
 	}
+	d.majorityLost = true
 	d.logf("%s survives; stale: %v; empty pods return: %v", d.nodeName(survivor), stale, podsReturn)
 }
 
+// loseSite loses all machines. If a majority is gone already, that happens during its recovery.
 func (d *drill) loseSite() {
+	if d.losingSite = d.majorityLost; d.losingSite {
+		d.followStatusUntil("a recovery to be interrupted", func() error {
+			if d.losingSite {
+				return errors.New("none has begun")
+			}
+			return nil
+		})
+		time.Sleep(4 * time.Second) // in which the agent must not adopt the incomplete data
+	}
 	d.killAgents()
 	for _, p := range d.Nodes {
 		d.lost[d.nodeName(p)] = p

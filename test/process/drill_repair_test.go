@@ -161,7 +161,7 @@ func (d *drill) followAdvice(status string) {
 			return !lost
 		})
 	}
-	finish := find(`finish the recovery, unless it is still running: flotilla (.*)`)
+	finish := find(`finish the recovery(?:, unless it is still running)?: flotilla ([^;\n]*)`)
 	gone := find(`permanently lost: flotilla recover --gone (\S+)`)
 	leaving := find(`if permanently lost: flotilla nodes decommission((?: n\d+)+)`)
 	switch {
@@ -175,8 +175,7 @@ func (d *drill) followAdvice(status string) {
 		d.planRecovery(gone)
 	case areLost(leaving):
 		d.run(strings.Fields("nodes decommission" + leaving)...)
-	case find(`new node with --join|add nodes`) != "":
-		d.addNodes()
+	case find(`new node with --join|add \d+ nodes?`) != "" && d.addNodes():
 	case find(`flotilla clock sync`) != "" && !d.clocksWrong && !slices.ContainsFunc(d.Nodes, isDown):
 		if d.runLong(10, "clock", "sync").Code == 0 {
 			d.checkCluster("clock sync succeeded")
@@ -186,15 +185,16 @@ func (d *drill) followAdvice(status string) {
 
 func isDown(p *process) bool { return !isRunning(p) }
 
-// addNodes replaces the lost machines that are off.
-func (d *drill) addNodes() {
+// addNodes replaces the lost machines that are off, and reports whether there were any.
+func (d *drill) addNodes() (added bool) {
 	for name, p := range d.lost {
 		if p != nil && p != d.corrupt {
 			d.logf("starting a new node in place of %s", name)
 			d.start(p)
-			d.lost[name] = nil
+			d.lost[name], added = nil, true
 		}
 	}
+	return added
 }
 
 // planRecovery follows the runbook's section on a lost majority.
@@ -235,7 +235,12 @@ func (d *drill) planRecovery(gone string) {
 }
 
 func (d *drill) applyRecovery(command []string) {
-	r := d.runLong(20, append(command, "--save", d.t.TempDir())...)
+	command = append(command, "--save", d.t.TempDir())
+	if d.losingSite {
+		d.losingSite = d.runKilled(1+d.random.IntN(12), command...).Code > 0
+		return
+	}
+	r := d.runLong(20, command...)
 	if r.Code != 0 {
 		return
 	}
@@ -246,6 +251,8 @@ func (d *drill) applyRecovery(command []string) {
 		d.awaitHealth()
 		d.stopApplications()
 		d.restoreAll(strings.Fields(whole[1]))
+		d.log.partialTransactions = false
+		d.checkCluster("the restore made every transaction whole")
 		d.startApplications()
 	}
 }
@@ -334,7 +341,6 @@ func (d *drill) restoreAll(command []string) {
 			maps.DeleteFunc(data, func(key string, _ storedKey) bool { return strings.HasPrefix(key, "ttl/short") })
 			d.log.check("health succeeded after a kill", func() (map[string]storedKey, error) { return data, nil })
 		}
-		d.log.partialTransactions = len(got.Missing) > 0
 		d.checkCluster("restore ended")
 		return nil
 	})
@@ -353,16 +359,33 @@ func (d *drill) undelete() error {
 		r := d.run(append(d.runbook("flotilla backup history --prefix user/"), in...)...)
 		moments := regexp.MustCompile(`--at (\d+)`).FindAllStringSubmatch(r.Stdout, -1)
 		if err = failure(r); err != nil {
-			continue
+			// The backup may have ended before the deletion, and have started a new timeline after it.
+			r = d.run(append(d.runbook("flotilla backup ls"), append(in, "-o", "json")...)...)
+			var ls struct {
+				Intervals []struct {
+					To struct{ Version client.Version }
+				}
+			}
+			if json.Unmarshal([]byte(r.Stdout), &ls) != nil || len(ls.Intervals) < 2 {
+				continue
+			}
+			moments = [][]string{{"", fmt.Sprint(uint64(ls.Intervals[0].To.Version))}}
 		}
-		command := d.runbook("flotilla restore --prefix user/ --at 471414392496848895 --undelete",
-			"471414392496848895", moments[len(moments)-1][1])
+		restore := func(flag string) result {
+			const example = "471414392496848895"
+			command := d.runbook("flotilla restore --prefix user/ --at "+example+" "+flag,
+				example, moments[len(moments)-1][1])
+			for {
+				if r := d.runLong(5, append(command, in...)...); r.Code >= 0 {
+					return r
+				}
+			}
+		}
 		d.log.setDeletion("user/", loggedOp{attempted: true})
-		if backup != d.backup {
-			command = d.runbook("flotilla restore --prefix user/ --at 471414392496848895 --replace",
-				"471414392496848895", moments[len(moments)-1][1])
+		if r = restore("--undelete"); outputMatches(r, "--replace") {
+			r = restore("--replace")
 		}
-		if err = failure(d.runLong(5, append(command, in...)...)); err == nil {
+		if err = failure(r); err == nil {
 			d.log.setDeletion("user/", loggedOp{})
 			d.checkCluster("the restore of the prefix succeeded")
 			break
