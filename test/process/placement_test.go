@@ -331,3 +331,16 @@ func TestPlacementRejectsUnsafeCommands(t *testing.T) {
 		}
 	}
 }
+
+func TestATransferWaitsForAnEarlierOne(t *testing.T) {
+	long(t)
+	c := startCluster(t, 3)
+	c.wantCode(0, "placement", "pause")
+	for _, n := range []string{"n2", "n3", "n1"} {
+		c.eventually("ranges", "transfer", "r2", n) // every node may receive leaders
+	}
+	for range 3 {
+		c.wantCode(0, "ranges", "transfer", "r2", "n2", "--no-wait")
+		c.wantCode(0, "ranges", "transfer", "r2", "n3")
+	}
+}

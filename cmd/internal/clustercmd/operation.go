@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -65,15 +66,19 @@ func (o *operation) run(
 	return err
 }
 
-// send repeats the request while its node has only just started. A cluster is healthy a few seconds
-// before that node may receive leaders.
+// briefRefusal matches the refusals that a healthy cluster gives for a few seconds: a node has only
+// just started, or the range's leadership is being transferred.
+var briefRefusal = regexp.MustCompile(
+	`has just started and can receive leaders|is busy; .*\(transfer leadership to n\d+\)`)
+
+// send repeats the request during a briefRefusal.
 func (o *operation) send(
 	ctx context.Context, c *client.Client, request *adminpb.OperateRequest,
 ) (*adminpb.OperateReply, error) {
 	for end := time.Now().Add(o.app.Timeout * 3 / 4); ; { // the rest is for the change itself
 		reply, err := cli.CallAdmin(ctx, c, adminpb.AdminClient.Operate, request)
 		if err == nil || o.noWait || time.Until(end) < o.interval ||
-			!strings.Contains(err.Error(), "has just started and can receive leaders") {
+			!briefRefusal.MatchString(err.Error()) {
 			return reply, err
 		}
 		select {
