@@ -41,6 +41,8 @@ CONCURRENT := ./internal/hlc/... ./store ./store/rowcache ./store/wal ./nodeleas
 STEPPED := ./multiraft ./ranges ./store/mvcc
 THREADED = $(shell grep -lE 'go func|\.Go\b|newBusyNode' $(STEPPED:=/*_test.go) \
   | xargs sed -n 's/^func \(Test[A-Za-z0-9_]*\).*/\1/p' | paste -sd '|' -)
+# Packages with files that only the canary tag compiles.
+PLANTED = $(sort $(dir $(shell grep -rl --include='*.go' '^//go:build canary' .)))
 # The race detector makes nodes about ten times slower. Tests with real nodes therefore run alone and
 # few at a time; otherwise they starve each other past the nodes' own timeouts.
 RACE = CGO_ENABLED=1 $(GO) test -vet=off -race -gcflags=all=-dwarf=false -short -timeout 30m
@@ -122,7 +124,7 @@ static: ## lint, generate-check and api-check
 lint: ## the house rules, go vet, staticcheck and actionlint
 	$(GO) test -count=1 ./test/lint
 	$(GO) vet ./...
-	$(GO) vet -tags canary ./...
+	$(GO) vet -tags canary $(PLANTED)
 	$(GO) tool $(TOOLS) staticcheck ./...
 	$(GO) tool $(TOOLS) actionlint -shellcheck= -pyflakes= .github/workflows/ci.yml
 
@@ -182,8 +184,7 @@ sim-rest:
 .PHONY: canary
 canary: ## plant known bugs and check that the tests catch each one
 	$(GO) test -vet=off -count=1 -timeout 60m -tags canary \
-	  -run 'Canary|Planted|Misspelled|SwitchedOff' \
-	  ./internal/canary ./internal/recovery ./store ./nodelease ./multiraft ./ranges ./rpc ./test/sim
+	  -run 'Canary|Planted|Misspelled|SwitchedOff' $(PLANTED)
 
 .PHONY: fuzz
 fuzz: ## run every fuzz target for FUZZTIME=30s ("make test" runs only their seed inputs)

@@ -202,9 +202,13 @@ func TestAnIdleClusterWakes(t *testing.T) {
 
 // acknowledged writes a key through its range's leader, and waits for the response.
 func (s *Sim) acknowledged(d time.Duration, key string) {
-	n := s.leads(userKey("%s", key))
+	// A new leader holds its lease before it has loaded the range's locks. That counts toward d.
+	var n *node
+	d -= s.within(d, "a ready leader of "+key, func() bool {
+		n = s.leads(userKey("%s", key))
+		return n != nil
+	})
 	if n == nil {
-		s.fail("no leader for %s", key)
 		return
 	}
 	done := false
