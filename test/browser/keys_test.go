@@ -11,6 +11,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/recipes"
+	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
 const (
@@ -115,6 +116,10 @@ func TestKeysOffersStaleReadsWithoutAQuorum(t *testing.T) {
 	cluster.AwaitHealthy(time.Minute)
 	cluster.Nodes[1].Kill()
 	cluster.Nodes[2].Kill()
+	wait.For(t, "the survivor's leases to end", func() bool { // until then it serves current reads
+		held, err := cluster.Nodes[0].Metric("flotilla_leases_held")
+		return err == nil && held == 0
+	})
 	b.visit("/keys?stale=1")
 	b.waitText(".key-list a", "survivor")
 	b.click("a", "Read current data")
