@@ -27,7 +27,7 @@ const (
 	// baseVerified is what the agent logs once a base backup needs no more work.
 	baseVerified = "the base backup is verified"
 	baseTimeout  = 30 * time.Minute
-	// logWarmup covers one log file, so that the agent does its full share of a measurement's work.
+	// logWarmup covers one log file.
 	logWarmup = 2500 * time.Millisecond
 	// recoverySample is the time between two samples of the recovery point.
 	recoverySample = 25 * time.Millisecond
@@ -181,29 +181,20 @@ func (b *bench) backupBase() {
 
 // backupThroughput compares two clusters, of which the first has an agent.
 func (b *bench) backupThroughput() {
-	const agentCPU = "agent CPU"
 	var stores [2]*store
 	for i := range stores {
-		stores[i] = b.startSplit(b.bin, defaultRanges, fixedRanges()...)
+		stores[i] = b.startSplit(b.bin, defaultRanges, append(fixedRanges(), inTurnsFlags(false)...)...)
 	}
 	stores[0].name = "with an agent"
 	a := stores[0].startAgent()
 	a.AwaitLog(baseVerified, baseTimeout)
-	c := compare(b.pairs, stores, func(s *store, m series) {
-		before := a.cpu()
-		r := s.run(m, phase{"put", "put", logWarmup, b.duration}, b.concurrency()...)
-		s.awaitIdle()
-		if s == stores[0] {
-			b.sleep(logWarmup) // the last log file must not slow down the other cluster
-			puts := r.Total.PerSecond * (logWarmup + b.duration).Seconds()
-			m.add(agentCPU, float64((a.cpu()-before).Microseconds())/puts)
-		}
-	})
-	b.table(fmt.Sprintf("With / without an agent on the same cores. Puts of %s bytes from %s clients; %d pairs of runs of %v; median ratio with its confidence interval.",
-		count(b.valueSize), b.concurrency()[1], b.pairs, b.duration),
+	stores[0].sidecars = []*testcluster.Node{&a.Node}
+	c := b.compareInTurns(stores, "put", b.concurrency()...)
+	b.table(fmt.Sprintf("With / without an agent on the same cores. Puts of %s bytes from %s clients; %s, with the lowest and highest ratio.",
+		count(b.valueSize), b.concurrency()[1], b.periods()),
 		"puts/s", "ratio", "server CPU µs/op", "agent CPU µs/op", "agent's peak MiB", "errors",
 	).row(c.medians(throughput), c.ratioWithInterval(throughput), c.medians(serverCPU),
-		c[0].median(agentCPU), count(a.peakMiB()), c.failures())
+		c[0].median(sidecarCPU), count(a.peakMiB()), c.failures())
 	a.discard()
 	for _, s := range stores {
 		s.discard()

@@ -39,6 +39,9 @@ func sections() []section { return append(shortSections(), longSections()...) }
 // longSections lists the benchmarks that run only when they are named.
 func longSections() []section {
 	return []section{
+		{name: "steady", help: "overwrites while history is discarded, compared with etcd", run: steady},
+		{name: "tail", help: "the worst seconds of a large store", run: tail},
+		{name: "resolution", help: "this build compared with itself, in turns", run: resolution},
 		{name: "large", help: "a large store, compared with a small one and bare Pebble", run: large},
 		{name: "large-etcd", help: "a large store, compared with etcd", run: largeEtcd},
 		{name: "soak", help: "overwrites at 70% of the peak rate, for several GC windows", run: soak},
@@ -56,13 +59,17 @@ func longSections() []section {
 // defaults returns the flags whose default differs for a section.
 func (s section) defaults() string {
 	return map[string]string{
+		"steady":      "-duration 220s",
+		"tail":        "-records 5000000 -duration 1m -beside other",
+		"against":     "-duration 5s",
+		"resolution":  "-duration 5s -runs 5",
 		"large":       "-records 10000000 -duration 2m -runs 1 -beside small,pebble",
 		"large-etcd":  "-records 5000000 -duration 2m -runs 1 -beside etcd",
 		"soak":        "-duration 45m",
 		"memory":      "-records 10000000 -duration 2m",
 		"scale":       "-duration 15s -runs 1",
 		"range-count": "-duration 5s",
-		"backup":      "-records 500000 -duration 4s -pairs 3 -rate 5000",
+		"backup":      "-records 500000 -duration 4s -rate 5000",
 		"restore":     "-records 10000000",
 		"expiry":      "-records 1000000 -duration 15s",
 		"kubernetes":  "-records 5000 -value-size 512 -duration 6s",
@@ -77,7 +84,7 @@ func shortSections() []section {
 		{"peers", "puts and gets with the native client, compared with etcd", peers, 130 * s},
 		{"etcd-tool", "the etcd API under etcd's benchmark tool, compared with etcd", etcdTool, 130 * s},
 		{"failover", "unavailability when a node is killed or paused", failover, 110 * s},
-		{"against", "this build compared with another, in paired runs", against, 110 * s},
+		{"against", "this build compared with another, in turns", against, 110 * s},
 		{"transactions", "bank transfers, compared with etcd", transactions, 80 * s},
 		{"rolling", "a rolling restart under load", rolling, 60 * s},
 		{"watch", "watch latency", watchLatency, 50 * s},
@@ -92,7 +99,7 @@ func shortSections() []section {
 // own default.
 type options struct {
 	duration, timeout          time.Duration
-	runs, pairs, rate, peak    int
+	runs, rate, peak           int
 	records, valueSize, ranges int
 	memory                     int
 	cpu                        float64
@@ -113,11 +120,10 @@ func (o *options) register(f *flag.FlagSet) {
 	f.DurationVar(&o.duration, "duration", 1500*time.Millisecond, "length of one measurement")
 	f.DurationVar(&o.timeout, "timeout", 0, `limit for the whole command (default 12m for "all" with default sizes, otherwise none)`)
 	f.IntVar(&o.runs, "runs", 3, "measurements per row; tables show the median")
-	f.IntVar(&o.pairs, "pairs", 6, "against: pairs of measurements per row")
-	f.IntVar(&o.rate, "rate", 2000, "against: operations per second in the fixed-rate rows; fairness: of all quiet tenants")
+	f.IntVar(&o.rate, "rate", 2000, "backup: operations per second; fairness: of all quiet tenants")
 	f.IntVar(&o.records, "records", 100_000, "records to load")
 	f.IntVar(&o.valueSize, "value-size", 256, "value size in bytes")
-	f.IntVar(&o.peak, "peak", 0, "soak: the peak in puts per second (default: measured for a ninth of the duration)")
+	f.IntVar(&o.peak, "peak", 0, "soak, tail: the peak in puts per second (default: measured)")
 	f.IntVar(&o.ranges, "ranges", 0, "number of ranges (default depends on the section)")
 	f.Func("loads", "`list` of flotilla-loadtest workloads, or bank-hot", func(list string) error {
 		o.loads = split(list)
@@ -142,7 +148,7 @@ func (o *options) register(f *flag.FlagSet) {
 	f.Func("nodes", "scale, fairness: ascending `list` of cluster sizes (default 3,6,9 and 1,3)", numbers(&o.nodes))
 	f.Float64Var(&o.cpu, "cpu", 0.15, "scale: each node's CPU quota in cores")
 	f.IntVar(&o.memory, "memory", 0, "memory: each node's limit in MiB (default: a quarter of the data)")
-	f.Func("beside", "large, large-etcd: `list` of stores to compare with: small, pebble, etcd, other", func(list string) error {
+	f.Func("beside", "large, large-etcd, tail: `list` of stores to compare with: small, pebble, etcd, other", func(list string) error {
 		o.beside = split(list)
 		known := []string{besideSmall, besidePebble, besideEtcd, besideOther}
 		for _, name := range o.beside {
@@ -156,7 +162,7 @@ func (o *options) register(f *flag.FlagSet) {
 		o.nodeFlags = strings.Fields(list)
 		return nil
 	})
-	f.StringVar(&o.data, "data", "", "large, large-etcd, memory: `directory` in which to keep loaded data for later runs")
+	f.StringVar(&o.data, "data", "", "large, large-etcd, tail, memory: `directory` in which to keep loaded data for later runs")
 	f.StringVar(&o.profiles, "profile", "", "`directory` in which to save the nodes' CPU profiles of each measurement")
 	f.StringVar(&o.bin, "bin", "", "directory of the binaries to measure (default: build this tree)")
 	f.StringVar(&o.other, "other", "1f99e95e", "against, -beside other: a commit to build, or a directory of binaries named after their commit")
@@ -226,9 +232,9 @@ func parse(args []string, help io.Writer) (*options, error) {
 		return nil, err
 	case f.NArg() > 0 || len(o.sections) == 0:
 		return nil, errors.New("name at least one benchmark, and put the names before the flags")
-	case min(o.runs, o.pairs, o.rate, o.records, o.valueSize) < 1 ||
+	case min(o.runs, o.rate, o.records, o.valueSize) < 1 ||
 		o.duration <= 0 || o.ranges < 0 || o.peak < 0:
-		return nil, errors.New("-duration, -runs, -pairs, -rate, -peak, -records, -value-size and -ranges must be positive")
+		return nil, errors.New("-duration, -runs, -rate, -peak, -records, -value-size and -ranges must be positive")
 	case !(o.cpu >= minQuota) || o.memory < 0:
 		return nil, fmt.Errorf("-cpu must be at least %v, and -memory must be positive", minQuota)
 	case !slices.IsSorted(append([]int{o.minNodes()}, o.nodes...)):
@@ -250,7 +256,7 @@ func (o *options) minNodes() int {
 func sizeFlags(f *flag.FlagSet, o *options) (words []string) {
 	f.Visit(func(given *flag.Flag) {
 		switch given.Name {
-		case "duration", "runs", "pairs", "rate", "peak", "records", "value-size", "ranges", "cpu", "memory":
+		case "duration", "runs", "rate", "peak", "records", "value-size", "ranges", "cpu", "memory":
 			words = append(words, "-"+given.Name, given.Value.String())
 		case "loads":
 			words = append(words, "-loads", strings.Join(o.loads, ","))

@@ -40,6 +40,8 @@ type store struct {
 	addresses []string // all addresses that the first three nodes listen on
 	protocol  string   // the --store flag of flotilla-loadtest
 	endpoints []string // client addresses for that protocol
+	// sidecars are other processes that take turns with the nodes.
+	sidecars []*testcluster.Node
 }
 
 // newFlotilla configures three nodes from the binaries in bin, for clients of the given protocol.

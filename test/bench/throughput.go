@@ -44,8 +44,8 @@ func clusterLoads(b *bench) {
 // comparison holds paired measurements of two stores.
 type comparison [2]series
 
-// compare measures two stores in pairs of runs. The order alternates, so that drift and background
-// work affect both equally.
+// compare measures two stores in pairs of runs, for tools that time themselves and so cannot take
+// turns. The order alternates, so that drift and background work affect both equally.
 func compare(pairs int, stores [2]*store, measure func(*store, series)) comparison {
 	c := comparison{{}, {}}
 	for pair := range pairs {
@@ -78,27 +78,29 @@ func transactions(b *bench) {
 func (b *bench) nativeVersusEtcd(data string, loads []string, clients []int) {
 	b.need(b.etcd)
 	ranges := cmp.Or(b.ranges, defaultRanges)
-	b.versusEtcd(b.startSplit(b.bin, ranges), fmt.Sprintf("%s in %d ranges", data, ranges),
-		loads, clients)
+	b.versusEtcd(b.startSplit(b.bin, ranges, inTurnsFlags(false)...),
+		fmt.Sprintf("%s in %d ranges", data, ranges), loads, clients)
 }
 
 func etcdAPI(b *bench) {
 	b.need(b.etcd)
-	b.versusEtcd(b.startFlotilla(b.bin, "etcd"), b.dataset()+" in one keyspace",
+	b.versusEtcd(b.startFlotilla(b.bin, "etcd", inTurnsFlags(false)...), b.dataset()+" in one keyspace",
 		orDefault(b.loads, "apiserver"), orDefault(b.clients, 512))
 }
 
 func (b *bench) versusEtcd(flotilla *store, data string, loads []string, concurrency []int) {
-	etcd := b.startEtcd()
+	etcd := b.newEtcd().tolerateTurns()
+	etcd.launch()
+	stores := [2]*store{flotilla, etcd}
 	flotilla.prepare(loads...)
 	etcd.prepare(loads...)
-	t := b.table(fmt.Sprintf("Flotilla / %s. %s; %s.", etcd.name, data, b.medians()),
+	t := b.table(fmt.Sprintf("Flotilla / %s. %s; %s. Latency is from one run alone.", etcd.name, data, b.periods()),
 		"workload", "clients", "ops/s", "ratio", "p50 ms", "p99 ms", "server CPU µs/op", "errors")
 	for _, load := range loads {
 		for _, clients := range concurrency {
-			c := compare(b.runs, [2]*store{flotilla, etcd}, func(s *store, m series) {
-				s.measure(m, load, b.duration, "--clients", fmt.Sprint(clients))
-			})
+			flags := []string{"--clients", fmt.Sprint(clients)}
+			c := b.compareInTurns(stores, load, flags...)
+			b.addLatency(c, stores, load, flags...)
 			t.row(load, count(clients), c.medians(throughput), c.ratio(throughput), c.medians(p50),
 				c.medians(p99), c.medians(serverCPU), c.failures())
 		}
@@ -120,39 +122,36 @@ func (b *bench) otherBuild() (other, name string) {
 
 func against(b *bench) {
 	other, name := b.otherBuild()
+	b.compareBuilds(other, name)
+}
+
+// resolution compares this build with itself, which shows the smallest difference that counts.
+func resolution(b *bench) { b.compareBuilds(b.bin, "itself") }
+
+func (b *bench) compareBuilds(other, name string) {
 	ranges, loads := cmp.Or(b.ranges, defaultRanges), orDefault(b.loads, "put", "get")
-	// Short runs keep the two halves of a pair close together in time.
-	d := b.duration / 2
-	_, _, confidence := medianInterval(make([]float64, b.pairs))
-	t := b.table(fmt.Sprintf("This build / %s. %s in %d ranges or one keyspace; %d pairs of runs of %v; median ratio with its %.0f%% confidence interval.",
-		name, b.dataset(), ranges, b.pairs, d, 100*confidence),
-		"workload", "load", "ops/s", "ratio", "server CPU µs/op", "ratio", "errors")
-	clients := fmt.Sprint(orDefault(b.clients, 512)[0])
+	t := b.table(fmt.Sprintf("This build / %s. %s in %d ranges or one keyspace, %s clients; %s, with the lowest and highest ratio.",
+		name, b.dataset(), ranges, b.concurrency()[1], b.periods()),
+		"workload", "ops/s", "ratio", "server CPU µs/op", "ratio", "errors")
 	for _, protocol := range orDefault(b.protocols, "flotilla") {
 		var stores [2]*store
 		suffix := ""
 		for i, bin := range []string{b.bin, other} {
-			if protocol == "etcd" {
-				stores[i], suffix = b.startFlotilla(bin, protocol), ", etcd API"
+			s := b.newFlotilla(bin, protocol, fixedRanges()...).tolerateTurns().shareMemory()
+			s.Bin = b.bin // both get the same load tool
+			if s.launch(); protocol == "etcd" {
+				suffix = ", etcd API"
 			} else {
-				stores[i] = b.startSplit(bin, ranges)
+				s.presplit(ranges)
 			}
-			stores[i].prepare(loads...)
+			s.prepare(loads...)
+			stores[i] = s
 		}
 		stores[1].name = name
 		for _, load := range loads {
-			for _, rate := range []int{0, b.rate} {
-				c := compare(b.pairs, stores, func(s *store, m series) {
-					s.measure(m, load, d, "--clients", clients, "--rate", fmt.Sprint(rate))
-					s.awaitIdle() // so that its compactions do not slow down the other build
-				})
-				offered := clients + " clients"
-				if rate > 0 {
-					offered = count(rate) + " ops/s"
-				}
-				t.row(load+suffix, offered, c.medians(throughput), c.ratioWithInterval(throughput),
-					c.medians(serverCPU), c.ratioWithInterval(serverCPU), c.failures())
-			}
+			c := b.compareInTurns(stores, load, b.concurrency()...)
+			t.row(load+suffix, c.medians(throughput), c.ratioWithInterval(throughput),
+				c.medians(serverCPU), c.ratioWithInterval(serverCPU), c.failures())
 		}
 		stores[0].discard()
 		stores[1].discard()
@@ -164,18 +163,16 @@ func rangeCount(b *bench) {
 	many, loads := cmp.Or(b.ranges, 1000), orDefault(b.loads, "put")
 	var stores [2]*store
 	for i, ranges := range []int{many, defaultRanges} {
-		stores[i] = b.startSplit(b.bin, ranges, fixedRanges()...)
+		stores[i] = b.startSplit(b.bin, ranges, append(fixedRanges(), inTurnsFlags(false)...)...)
 		stores[i].name = fmt.Sprint(ranges, " ranges")
 		stores[i].prepare(loads...)
 	}
 	t := b.table(fmt.Sprintf("%s / %d ranges. %s, %s clients; %s.",
-		count(many), defaultRanges, b.dataset(), b.concurrency()[1], b.medians()),
+		count(many), defaultRanges, b.dataset(), b.concurrency()[1], b.periods()),
 		"workload", "ops/s", "ratio", "p99 ms", "server CPU µs/op", "errors")
 	for _, load := range loads {
-		c := compare(b.runs, stores, func(s *store, m series) {
-			s.measure(m, load, b.duration, b.concurrency()...)
-			s.awaitIdle() // so that its compactions do not slow down the other store
-		})
+		c := b.compareInTurns(stores, load, b.concurrency()...)
+		b.addLatency(c, stores, load, b.concurrency()...)
 		t.row(load, c.medians(throughput), c.ratio(throughput), c.medians(p99),
 			c.medians(serverCPU), c.failures())
 	}

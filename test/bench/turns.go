@@ -1,0 +1,158 @@
+package main
+
+import (
+	"fmt"
+	"slices"
+	"syscall"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/loadtest"
+	"github.com/flotilla-kv/flotilla/test/testcluster"
+)
+
+// A shared machine's speed drifts by much more than the differences that matter, even between two
+// runs of a second. Stores are therefore compared in turns: while one runs, the nodes and the load
+// tool of every other are stopped with SIGSTOP. All see the same drift, and each pays for its own
+// background work. A stopped store's requests wait, so turns cannot measure latency.
+
+const (
+	turnLength = 200 * time.Millisecond
+	sidecarCPU = "sidecar CPU"
+)
+
+// inTurnsFlags returns the flags that keep a store from taking its pauses for failed nodes.
+func inTurnsFlags(isEtcd bool) []string {
+	if isEtcd {
+		return []string{"--election-timeout=3000"}
+	}
+	return []string{"--support-duration=3s"}
+}
+
+// tolerateTurns prepares a store that has not been started for measurements in turns.
+func (s *store) tolerateTurns() *store {
+	for _, n := range s.Nodes {
+		n.Flags = append(n.Flags, inTurnsFlags(s.isEtcd)...)
+	}
+	return s
+}
+
+// freeze stops the store's processes. Only SIGCONT and SIGKILL affect them afterwards.
+func (s *store) freeze() { testcluster.Pause(s.processes()...) }
+
+func (s *store) thaw() {
+	for _, p := range s.processes() {
+		p.Signal(syscall.SIGCONT)
+	}
+}
+
+// processes returns the running nodes, and whatever else counts as the store's own work.
+func (s *store) processes() []*testcluster.Node {
+	return slices.DeleteFunc(slices.Concat(s.Nodes, s.sidecars),
+		func(n *testcluster.Node) bool { return n.Cmd == nil })
+}
+
+// runner is a store's part in one period of turns.
+type runner struct {
+	*store
+	job      *job
+	ran      time.Duration
+	before   [2]time.Duration // see cpu
+	profiled func()
+}
+
+// cpu returns the CPU time of the nodes, and that of the sidecars.
+func (s *store) cpu() (times [2]time.Duration) {
+	for i, nodes := range [][]*testcluster.Node{s.Nodes, s.sidecars} {
+		times[i], _ = (&testcluster.Cluster{T: s.b, Nodes: nodes}).Usage()
+	}
+	return times
+}
+
+// inTurns runs a workload on every store for d of its own time, and adds one result to each
+// series. It leaves the stores frozen.
+func inTurns(stores []*store, into []series, load string, d time.Duration, flags ...string) {
+	var runners []*runner
+	for _, s := range stores {
+		s.freeze()
+		runners = append(runners, &runner{store: s, before: s.cpu()})
+	}
+	turns := max(int(d/turnLength), 1)
+	for turn := range turns {
+		for i, r := range runners {
+			began := time.Now()
+			if r.thaw(); turn == 0 {
+				r.profiled = r.profile(load, 0, d*time.Duration(len(stores))*4/5)
+				r.job = r.start(slices.Concat(r.workload(load), flags,
+					[]string{"--duration", "24h", "--report-every", "24h", "--timeout", "1m"})...)
+			}
+			r.signal(syscall.SIGCONT)
+			r.b.sleep(turnLength)
+			if turn < turns-1 {
+				r.signal(syscall.SIGSTOP)
+				r.freeze()
+				r.ran += time.Since(began)
+				continue
+			}
+			r.ran += time.Since(began)
+			r.finish(into[i], load)
+		}
+	}
+}
+
+func (r *runner) signal(s syscall.Signal) { r.b.must(r.job.cmd.Process.Signal(s)) }
+
+// finish stops the load tool and the store, and records their result.
+func (r *runner) finish(into series, load string) {
+	cpu := r.cpu()
+	r.job.interrupt()
+	var result loadtest.Result
+	r.job.skipTo("result")
+	r.job.decode(&result)
+	for r.job.lines.Scan() {
+	}
+	_ = r.job.cmd.Wait() // an interrupted tool exits with an error
+	r.profiled()
+	r.freeze()
+	total := result.Total
+	if total.Count == 0 || load == "get" && total.Missing > 0 || result.Bank != nil && result.Bank.Wrong != "" {
+		r.b.Fatalf("%s, %s: no operation completed, or the data is wrong:\n%s", r.name, load, &r.job.stderr)
+	}
+	rate := float64(total.Count) / r.ran.Seconds()
+	micros := func(i int) float64 {
+		return float64((cpu[i] - r.before[i]).Microseconds()) / float64(total.Count)
+	}
+	errors := total.Errors - total.ErrorKinds["interrupted"]
+	r.b.Logf("%s, %s in turns: %s ops/s, %s µs/op, %d errors", r.name, load, number(rate), number(micros(0)), errors)
+	into.add(throughput, rate)
+	into.add(serverCPU, micros(0))
+	into.add(sidecarCPU, micros(1))
+	into.add(failures, float64(errors))
+}
+
+// compareInTurns measures two stores for -runs periods of -duration. It discards a shorter first
+// period, in which caches and memtables are still growing.
+func (b *bench) compareInTurns(stores [2]*store, load string, flags ...string) comparison {
+	inTurns(stores[:], []series{{}, {}}, load, b.duration/2, flags...)
+	c := comparison{{}, {}}
+	for range b.runs {
+		inTurns(stores[:], c[:], load, b.duration, flags...)
+	}
+	return c
+}
+
+// addLatency runs a workload on each frozen store alone, and adds its percentiles.
+func (b *bench) addLatency(c comparison, stores [2]*store, load string, flags ...string) {
+	for i, s := range stores {
+		alone := series{}
+		s.thaw()
+		s.measure(alone, load, b.duration, flags...)
+		s.freeze()
+		c[i][p50], c[i][p99] = alone[p50], alone[p99]
+		c[i].add(failures, alone[failures][0])
+	}
+}
+
+// periods describes the measurements of compareInTurns.
+func (b *bench) periods() string {
+	return fmt.Sprintf("in turns, %s of %v for each", b.repeats(), b.duration)
+}
