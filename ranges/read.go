@@ -310,9 +310,6 @@ func (r *Replica) serveReads(list []*read) {
 		}
 		return
 	}
-	if len(list) > 0 && !list[0].long() { // a scan already reads sequentially
-		defer func() { r.noteMissed(view.missedBytes()) }()
-	}
 	now, there := r.afterOpen()
 	for _, rd := range list {
 		resp := rd.checkAgain(now, before)

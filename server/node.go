@@ -86,7 +86,6 @@ type node struct {
 	scans      *pool.Pool
 	rangeScans *pool.Pool // for full-range scans
 	gcPages    *pool.Pool // for garbage collection
-	warmUps    *pool.Pool // for loading the block cache
 	comparer   *comparer
 	resolver   *txnResolver
 	restores   restoreChecks
@@ -155,7 +154,6 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 	n.scans = pool.New(n.cfg.ReadWorkers, 1)
 	n.rangeScans = pool.New(n.cfg.ReadWorkers+extraRangeScanWorkers, 1)
 	n.gcPages = pool.New(n.cfg.ReadWorkers, 1)
-	n.warmUps = pool.New(min(n.cfg.ReadWorkers, store.MaxWarmUps), 1)
 	n.comparer, n.resolver = newComparer(n), newTxnResolver(n)
 	n.cleaner, n.restores = newSessionCleaner(n), make(restoreChecks, maxRestoreChecks)
 	err := n.wireTable(phys)
@@ -220,7 +218,7 @@ func (n *node) wireTable(phys hlc.Clock) (err error) {
 		},
 		Logger:  n.cfg.Logger,
 		Execute: n.reads.Execute, Scan: n.scans.Execute, FullScan: n.rangeScans.Execute,
-		Collect: n.gcPages.Execute, Warm: n.warmUps.ExecuteUnlessStopped,
+		Collect:     n.gcPages.Execute,
 		NextRangeID: n.ids.Next, OnReport: n.reporter.rangeChanged,
 		OnChange: n.history.RangeChanged, OnLoad: n.history.AddLoad,
 		NeedVersion: n.reporter.requestVersion, WantVersion: n.reporter.suggestVersion,
@@ -331,7 +329,6 @@ func (n *node) run(ctx context.Context) error {
 	part("scans", n.scans.Run)                 // worker pool for scans
 	part("range scans", n.rangeScans.Run)      // worker pool for full-range scans
 	part("garbage collection", n.gcPages.Run)  // worker pool for garbage collection
-	part("warm-up", n.warmUps.Run)             // worker pool for loading the block cache
 	part("placement", n.driver.Run)            // runs the placement driver
 	part("reports", n.reporter.run)            // sends range reports, executes commands
 	part("range ids", n.ids.Run)               // prefetches range IDs

@@ -2,6 +2,8 @@ package store
 
 import (
 	"errors"
+	"fmt"
+	"math/rand/v2"
 	"strings"
 	"sync/atomic"
 	"syscall"
@@ -9,6 +11,10 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
 
 func TestTablesAreWrittenInLargePieces(t *testing.T) {
@@ -69,4 +75,17 @@ func TestABufferedTableNeverReportsUnwrittenBytesAsDurable(t *testing.T) {
 			}
 		}
 	}
+}
+
+func flushRandomValues(t *testing.T, s *Store, ts hlc.Timestamp, size int) {
+	value, random := make([]byte, size), rand.NewChaCha8([32]byte{})
+	for i := range 1024 {
+		_, _ = random.Read(value) // incompressible; never fails
+		b := s.NewBatch()
+		key := mvcc.AppendKey(nil, fmt.Appendf([]byte{kv.UserPrefix}, "%04d", i), ts)
+		must(t, b.Pebble().Set(key, value, nil))
+		must(t, s.CommitNoSync(b))
+		b.Close()
+	}
+	must(t, s.Flush())
 }

@@ -43,18 +43,6 @@ func (p *Pool) Execute(job func()) {
 	p.ready.Signal()
 }
 
-// ExecuteUnlessStopped is like Execute, but skips the job if the pool stops before it begins.
-func (p *Pool) ExecuteUnlessStopped(job func()) {
-	p.Execute(func() {
-		p.mu.Lock()
-		stopped := p.stopped
-		p.mu.Unlock()
-		if !stopped {
-			job()
-		}
-	})
-}
-
 // Run runs the workers until ctx is done and the queue is empty.
 func (p *Pool) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
