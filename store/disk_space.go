@@ -87,13 +87,15 @@ func (s *Store) checkEvery() uint64 {
 
 func (s *Store) reserve() uint64 { return uint64(max(s.o.ReserveBytes, 0)) }
 
-// CheckDisk returns the disk's total and free bytes, and updates Fullness and WriteStalled. The
-// server calls it every few seconds and whenever CheckDiskNow is signaled. A file system without a
-// known size, such as an in-memory one, has total 0 and is never full.
+// CheckDisk returns the disk's total and free bytes, and updates Fullness, WriteStalled and the
+// pace of compactions. The server calls it every few seconds and whenever CheckDiskNow is signaled.
+// A file system without a known size, such as an in-memory one, has total 0 and is never full.
 func (s *Store) CheckDisk() (total, free uint64, err error) {
 	m := s.db.Metrics()
 	s.checked.Store(m)
 	s.checkPressure(m)
+	pace := paceFor(m)
+	defer func() { s.pacer.setRate(pace) }()
 	u, err := s.fs.GetDiskUsage(s.o.Dir)
 	if errors.Is(err, vfs.ErrUnsupported) {
 		return 0, 0, nil
@@ -111,6 +113,7 @@ func (s *Store) CheckDisk() (total, free uint64, err error) {
 		s.logFullnessChange(before, now, u.AvailBytes)
 	}
 	if u.AvailBytes < reserveNear*s.reserve() && !s.o.Simulated {
+		pace = 0 // a compaction frees its inputs only when it ends
 		// Shrinking the journal frees space and reduces the space that a restart needs.
 		err = errors.Join(s.shrinkJournal(), s.DeleteObsoleteSegments())
 	}

@@ -72,7 +72,7 @@ func TestFullnessLevelsHaveHysteresis(t *testing.T) {
 func TestWritesTriggerDiskChecks(t *testing.T) {
 	t.Parallel()
 	o := testOptions(vfs.NewMem())
-	o.ReserveBytes = 64 << 20
+	o.ReserveBytes, o.MemTableBytes = 64<<20, 256<<20 // a flush would trigger a check too
 	s := mustOpen(t, o)
 	defer func() { must(t, s.Close()) }()
 	looks, written := 0, 0

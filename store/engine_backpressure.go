@@ -50,7 +50,7 @@ func (s *Store) checkMemTables(m *pebble.Metrics) {
 }
 
 // checkPressure updates backpressure from the memtable size and, with hysteresis, from the depth of
-// L0. The depth grows by one per flush, so a check every few seconds is enough.
+// L0.
 func (s *Store) checkPressure(m *pebble.Metrics) {
 	s.checkMemTables(m)
 	switch depth := m.Levels[0].Sublevels; {

@@ -144,6 +144,7 @@ func (s *Store) Reclaim(ctx context.Context) error {
 }
 
 func (s *Store) compact(ctx context.Context, sp keys.Span) error {
+	defer s.pacer.suspend()() // deleted data slows down reads, and its space may be needed
 	if err := s.db.Compact(ctx, sp.Lo, sp.Hi, false); err != nil {
 		return fmt.Errorf("compact deleted data in store %q: %w", s.o.Dir, err)
 	}

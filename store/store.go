@@ -41,6 +41,7 @@ type Store struct {
 	faults      faults
 	simMemTable simMemTable
 	reclaim     reclaim
+	pacer       pacer
 	batches     sync.Pool // *Batch
 
 	nextStallCheck atomic.Uint64 // no stall is possible until this many bytes are committed
@@ -120,6 +121,7 @@ func (s *Store) Flush() error {
 // Compact compacts the whole store synchronously. It is intended for tests, tools and the
 // simulator.
 func (s *Store) Compact() error {
+	defer s.pacer.suspend()()
 	lo, hi := keys.Engine(keys.PrefixNode), keys.Engine(0xff)
 	if err := s.db.Compact(context.Background(), lo, hi, false); err != nil {
 		return fmt.Errorf("compact store %q: %w", s.o.Dir, err)
