@@ -36,6 +36,9 @@ const (
 	// maxRowCacheBytes bounds the default row cache size. The cache is meant for a few hot keys,
 	// and preallocates tables in proportion to its size.
 	maxRowCacheBytes = 256 << 20
+	// maxMemTableBytes bounds the journal that a restart replays. The engine's levels and tables
+	// grow with the memtable, so a larger one makes compactions rewrite less.
+	maxMemTableBytes = 256 << 20
 )
 
 // memoryLimit returns the minimum of the process's cgroup limits and the machine's memory, or 0 if
@@ -135,7 +138,7 @@ func fitMemory(c *server.Config, fs *pflag.FlagSet, limit int64) {
 		c.RowCacheBytes = min(maxRowCacheBytes, limit/rowShare)
 	}
 	c.EntryCacheBytes = min(defaults.EntryCacheBytes, limit/entryShare)
-	c.MemTableBytes = min(defaults.MemTableBytes, limit/memTableShare)
+	c.MemTableBytes = min(maxMemTableBytes, limit/memTableShare)
 	c.ClientBytes = min(defaults.ClientBytes, limit/clientShare)
 }
 
