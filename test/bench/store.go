@@ -280,15 +280,28 @@ func (j *job) wait() (lines []string) {
 func (j *job) interrupt() { j.b.must(j.cmd.Process.Signal(syscall.SIGTERM)) }
 
 // prepare loads the records or accounts that the workloads need.
-func (s *store) prepare(loads ...string) {
+func (s *store) prepare(loads ...string) { prepareTogether([]*store{s}, loads...) }
+
+// prepareTogether loads several stores at once. One that waited for the next would go idle, flush
+// its memtable and return its memory, and so begin a comparison in another state.
+func prepareTogether(stores []*store, loads ...string) {
 	isBank := func(load string) bool { return strings.HasPrefix(load, loadtest.BankWorkload) }
-	if slices.ContainsFunc(loads, func(load string) bool { return !isBank(load) }) {
-		s.start("load", "--bulk", "--clients", "16", "--timeout", "1m").wait()
+	var jobs []*job
+	for _, s := range stores {
+		if slices.ContainsFunc(loads, func(load string) bool { return !isBank(load) }) {
+			jobs = append(jobs, s.start("load", "--bulk", "--clients", "16", "--timeout", "1m",
+				"--report-every", "24h")) // nothing reads the output meanwhile
+		}
 	}
-	if slices.ContainsFunc(loads, isBank) {
-		s.start(append(s.workload(loadtest.BankWorkload), "--ops", "1")...).wait()
-		if s.protocol == "flotilla" {
-			s.start("spread").wait()
+	for _, j := range jobs {
+		j.wait()
+	}
+	for _, s := range stores {
+		if slices.ContainsFunc(loads, isBank) {
+			s.start(append(s.workload(loadtest.BankWorkload), "--ops", "1")...).wait()
+			if s.protocol == "flotilla" {
+				s.start("spread").wait()
+			}
 		}
 	}
 }

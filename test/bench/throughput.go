@@ -144,9 +144,9 @@ func (b *bench) compareBuilds(other, name string) {
 			} else {
 				s.presplit(ranges)
 			}
-			s.prepare(loads...)
 			stores[i] = s
 		}
+		prepareTogether(stores[:], loads...)
 		stores[1].name = name
 		for _, load := range loads {
 			c := b.compareInTurns(stores, load, b.concurrency()...)
@@ -165,8 +165,8 @@ func rangeCount(b *bench) {
 	for i, ranges := range []int{many, defaultRanges} {
 		stores[i] = b.startSplit(b.bin, ranges, append(fixedRanges(), inTurnsFlags(false)...)...)
 		stores[i].name = fmt.Sprint(ranges, " ranges")
-		stores[i].prepare(loads...)
 	}
+	prepareTogether(stores[:], loads...)
 	t := b.table(fmt.Sprintf("%s / %d ranges. %s, %s clients; %s.",
 		count(many), defaultRanges, b.dataset(), b.concurrency()[1], b.periods()),
 		"workload", "ops/s", "ratio", "p99 ms", "server CPU µs/op", "errors")

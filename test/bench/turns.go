@@ -16,7 +16,7 @@ import (
 // background work. A stopped store's requests wait, so turns cannot measure latency.
 
 const (
-	turnLength = 200 * time.Millisecond
+	turnLength = 100 * time.Millisecond
 	sidecarCPU = "sidecar CPU"
 )
 
