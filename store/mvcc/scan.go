@@ -3,6 +3,7 @@ package mvcc
 import (
 	"bytes"
 	"fmt"
+	"slices"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -29,6 +30,8 @@ const (
 	maxSteps = 8
 	// arenaBytes is the maximum size of the blocks that rows are copied into.
 	arenaBytes = 16 << 10
+	// minRowBytes limits the rows that are expected in a block, because each has a header too.
+	minRowBytes = 128
 )
 
 // page accumulates the result of a scan.
@@ -84,9 +87,13 @@ func (p *page) add(key []byte, v *Version) bool {
 	}
 	p.bytes += n
 	if n > cap(p.arena)-len(p.arena) {
-		// Block sizes double up to arenaBytes, so that a single-row page stays small.
-		size := min(max(2*cap(p.arena), 256), arenaBytes)
-		p.arena = make([]byte, 0, max(size, n))
+		// A single-row page stays small. A longer one probably fills up with similar rows.
+		expected := 1
+		if len(p.rows) > 0 {
+			expected = max(min(p.o.Limit-len(p.rows), arenaBytes/max(n, minRowBytes)), 1)
+		}
+		p.arena = make([]byte, 0, expected*n)
+		p.rows = slices.Grow(p.rows, expected)
 	}
 	at := len(p.arena)
 	p.arena = append(append(p.arena, key...), value...)
