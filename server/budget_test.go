@@ -38,7 +38,8 @@ func allocations(t *testing.T, f func(i int) error) uint64 {
 }
 
 // The budgets cover the client and all three nodes, for one request at a time, so nothing is
-// amortized by batching. Lower a budget when a change saves allocations.
+// amortized by batching. Each is about a tenth above its count. Lower it when a change saves
+// allocations.
 func TestRequestsStayWithinTheirAllocationBudgets(t *testing.T) { // not parallel: counts allocations
 	nodes := startCluster(t, 3, stableLeases, func(cfg *Config) { cfg.Etcd = testport.Draw(t, 1)[0] })
 	c, ctx := openClient(t, nodes...), t.Context()
@@ -69,14 +70,14 @@ func TestRequestsStayWithinTheirAllocationBudgets(t *testing.T) { // not paralle
 		budget uint64
 		call   func(i int) error
 	}{
-		{"put", 1, func(i int) error { return errorOf(c.Put(ctx, key("a", i), value)) }},
-		{"get", 1, func(i int) error { return errorOf(c.Get(ctx, key("a", i))) }},
-		{"commit in one range", 1, commit("b", "c")},
-		{"commit across ranges", 1, commit("d", "x")},
-		{"etcd put", 1, func(i int) error {
+		{"put", 320, func(i int) error { return errorOf(c.Put(ctx, key("a", i), value)) }},
+		{"get", 43, func(i int) error { return errorOf(c.Get(ctx, key("a", i))) }},
+		{"commit in one range", 355, commit("b", "c")},
+		{"commit across ranges", 790, commit("d", "x")},
+		{"etcd put", 520, func(i int) error {
 			return errorOf(etcd[i%3].Put(ctx, &pb.PutRequest{Key: key("a", i), Value: value}))
 		}},
-		{"etcd range", 1, func(i int) error {
+		{"etcd range", 215, func(i int) error {
 			return errorOf(etcd[i%3].Range(ctx, &pb.RangeRequest{Key: key("a", i)}))
 		}},
 	} {
