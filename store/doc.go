@@ -53,8 +53,8 @@
 // Store, State, Log and Identity are safe for concurrent use. A Batch belongs to one goroutine, and
 // then to its PendingSync until Wait returns. A GroupLog belongs to its group's Raft worker. An
 // OutgoingSnapshot or IncomingSnapshot belongs to one goroutine. The package starts no goroutines,
-// though Pebble does. The only clock that affects its state is Options.Monotonic, which times syncs,
-// detects a hung disk and paces compactions.
+// though Pebble does. The only clock that affects its state is Options.Monotonic, which times
+// syncs, detects a hung disk and paces compactions.
 //
 // CommitNoSync and CommitSync block only during a Pebble write stall, which WriteStalled predicts
 // so that callers can apply backpressure. Identity writes, PendingSync.Wait and

@@ -69,7 +69,8 @@ func (p *pacer) delay(bytes int, now time.Duration) time.Duration {
 	if p.rate == 0 || p.urgent > 0 {
 		return 0
 	}
-	p.next = max(p.next, now-maxPaceCredit) + time.Duration(float64(bytes)/p.rate*float64(time.Second))
+	cost := time.Duration(float64(bytes) / p.rate * float64(time.Second))
+	p.next = max(p.next, now-maxPaceCredit) + cost
 	return p.next - now
 }
 

@@ -183,7 +183,8 @@ func (b *bench) backupBase() {
 func (b *bench) backupThroughput() {
 	var stores [2]*store
 	for i := range stores {
-		stores[i] = b.startSplit(b.bin, defaultRanges, append(fixedRanges(), inTurnsFlags(false)...)...)
+		flags := append(fixedRanges(), inTurnsFlags(false)...)
+		stores[i] = b.startSplit(b.bin, defaultRanges, flags...)
 	}
 	stores[0].name = "with an agent"
 	a := stores[0].startAgent()

@@ -42,7 +42,8 @@ func steady(b *bench) {
 		return c
 	}
 	row := func(name string, c comparison, p99 string) {
-		t.row(name, c.medians(throughput), c.ratio(throughput), c.medians(serverCPU), p99, c.failures())
+		t.row(name, c.medians(throughput), c.ratio(throughput), c.medians(serverCPU), p99,
+			c.failures())
 	}
 	row("puts into a new store", measure("put", 0.08, 1), "")
 	measure("put", 1.17, 1) // until the first versions have been discarded
@@ -70,7 +71,8 @@ func (s *store) keepHistory(window time.Duration) (compactions func() int) {
 		var revisions []int64
 		for ctx.Err() == nil {
 			r, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte("hello")})
-			if revisions = append(revisions, r.GetHeader().GetRevision()); len(revisions) > compactionsPerWindow {
+			revisions = append(revisions, r.GetHeader().GetRevision())
+			if len(revisions) > compactionsPerWindow {
 				_, err = kv.Compact(ctx, &pb.CompactionRequest{Revision: revisions[0]})
 				if revisions = revisions[1:]; err == nil {
 					done.Add(1)

@@ -16,7 +16,8 @@ const (
 )
 
 // tail measures the worst moments of a large store: the latency of puts while all replicas compact,
-// and the rate of gets while the caches are cold. Each build runs alone, on a copy of the same data.
+// and the rate of gets while the caches are cold. Each build runs alone, on a copy of the same
+// data.
 func tail(b *bench) {
 	names, bins := []string{thisBuild}, []string{b.bin}
 	if slices.Contains(b.beside, besideOther) {
@@ -51,7 +52,8 @@ func tail(b *bench) {
 		}
 	}
 	t := b.table(fmt.Sprintf("%s, %s clients. Gets for %d s after a start, then %s puts/s for %v, which is 55%% of the peak of %s, then gets again; %s.",
-		b.dataset(), b.concurrency()[1], coldSeconds, count(rate), b.duration, names[baseline], b.repeats()),
+		b.dataset(), b.concurrency()[1], coldSeconds, count(rate), b.duration, names[baseline],
+		b.repeats()),
 		"build", "put p99 ms, median window of 5 s", "worst window", "gets/s after a start, worst second",
 		"mean", "gets/s after the puts, worst second", "mean", "errors")
 	for i, name := range names {
