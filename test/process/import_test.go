@@ -56,10 +56,13 @@ func TestImportSurvivesAKillAndExportsTheSameBytes(t *testing.T) {
 		t.Errorf("export differs: %d bytes instead of %d", len(out.Stdout), in.Len())
 	}
 	checkVersions(t, c, records)
-	ranges := c.Flotilla("-o", "json", "ranges", "ls")
-	if n := strings.Count(ranges.Stdout, `"generation"`); n < 4 {
-		t.Errorf("only %d ranges: nothing split\n%s", n, ranges.Stdout)
-	}
+	c.poll("the ranges to split", func() error { // splits run behind the writes
+		ranges := c.Flotilla("-o", "json", "ranges", "ls")
+		if n := strings.Count(ranges.Stdout, `"generation"`); n < 4 {
+			return fmt.Errorf("only %d ranges:\n%s", n, ranges.Stdout)
+		}
+		return nil
+	})
 }
 
 // checkVersions waits until the range directory, whose counts are exact for idle ranges, reports

@@ -355,7 +355,8 @@ func TestASurvivorWithoutPermissionsNamesTheNodeCertificate(t *testing.T) {
 	}
 	c.StartAll()
 	c.eventually("upgrade", "finalize")
-	c.Nodes[0].AwaitLog("cluster version raised", wait.Timeout)
+	// A node stores the new version only when the reply to its next report arrives.
+	c.awaitOutput("status --endpoints "+c.Endpoints()[0], "cluster version 9")
 	for _, p := range c.Nodes {
 		p.Kill()
 	}

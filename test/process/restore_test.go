@@ -85,7 +85,7 @@ func TestFullRestoreIntoANewSecureCluster(t *testing.T) {
 	next.ok("restore --dry-run", "keys: 2 to write", "keyspace orders: 1 to write", "sessions: 1 with 3 keys")
 	next.holds("", "")
 	done := next.restore("")
-	next.ok("health")
+	next.ok("health --wait 1m") // placement hears of the restore's splits in the node's next report
 	next.holds("", "app/lock=attached app/overwritten=permanent secret=s")
 	if ahead := next.version("secret").Time().Sub(done.Version.Time()); ahead < 10*time.Second {
 		t.Errorf("the new versions are only %v past the backup", ahead)
