@@ -13,7 +13,6 @@
 //	read*                    lease reads, ReadIndex reads, the row cache
 //	read_follower.go         follower reads, based on closed_timestamp.go
 //	read_view.go             the iterators of a batch of reads; gets that skip the memtables
-//	read_warm.go             loading a range into the block cache after its gets miss
 //	txn*                     two-phase commit: txn_prepare.go, txn_decide.go
 //	keyspace*                etcd keyspaces and their procedures
 //	session*                 expiry of sessions and etcd leases
