@@ -121,3 +121,45 @@ func BenchmarkScan100(b *testing.B) {
 		})
 	}
 }
+
+// BenchmarkGCOfOverwrites measures a pass over keys that are all overwritten many times per GC
+// window, while the engine still holds the deletions of earlier passes.
+func BenchmarkGCOfOverwrites(b *testing.B) {
+	const keys, perPass, kept, passes = 2000, 5, 40, 8
+	db, ts := openIdleDB(b, 16<<10), hlc.Timestamp(0)
+	must := func(err error) {
+		if err != nil {
+			b.Fatal(err)
+		}
+	}
+	pass := func(old, threshold hlc.Timestamp, apply bool) {
+		for start := []byte{0}; start != nil; {
+			batch := db.NewBatch()
+			_, resume, err := GCPage(db, batch, start, nil, old, threshold, 1<<20)
+			must(err)
+			if start = resume; apply {
+				must(batch.Commit(pebble.NoSync))
+			}
+			must(batch.Close())
+		}
+	}
+	for round := range kept + passes*perPass {
+		batch := db.NewBatch()
+		for i := range keys {
+			ts++
+			_, _, err := Put(batch, benchKey(nil, i), Version{Timestamp: ts, Value: make([]byte, 256)}, Newest{})
+			must(err)
+		}
+		must(batch.Commit(pebble.NoSync))
+		if round%20 == 19 {
+			must(db.Flush())
+		}
+	}
+	const step = keys * perPass
+	for i := range hlc.Timestamp(passes - 1) {
+		pass(i*step, (i+1)*step, true)
+	}
+	for b.Loop() {
+		pass((passes-1)*step, passes*step, false)
+	}
+}

@@ -94,6 +94,8 @@ type collector struct {
 	delta                Delta
 	key, seek, anchor    []byte // scratch
 	pending              deletionRun
+	// deep is set while keys have many versions above the threshold, so that find seeks at once.
+	deep bool
 }
 
 // deletionRun holds the pending deletions that are not in the batch yet: all versions of a run of
@@ -160,17 +162,43 @@ func (c *collector) visit() (resume []byte, err error) {
 			it.NextPrefix()
 		default:
 			c.key = append(c.key[:0], key...)
-			done, err := c.collect()
-			if err != nil {
-				return nil, err
+			n, resume, err := c.collectAdjacent()
+			switch {
+			case resume != nil || err != nil:
+				return resume, err
+			case n == 1:
+				it.NextPrefix()
+			default:
+				c.seek = AppendKey(c.seek[:0], append(c.key, 0), 0)
+				it.SeekGE(c.seek)
 			}
-			if !done {
-				return bytes.Clone(c.key), nil
-			}
-			it.NextPrefix()
 		}
 	}
 	return nil, it.Error()
+}
+
+// collectAdjacent collects c.key, and then its successors for as long as each has garbage. Where
+// most keys have some, the filter skips nothing, and moving both iterators would double the work.
+// It returns the number of keys visited, and leaves the last one in c.key.
+func (c *collector) collectAdjacent() (n int, resume []byte, err error) {
+	for n = 1; ; n++ {
+		before := c.delta.Stats.Versions
+		done, err := c.collect()
+		switch {
+		case err != nil:
+			return n, nil, err
+		case !done:
+			return n, bytes.Clone(c.key), nil
+		case c.delta.Stats.Versions == before || !c.versions.Valid():
+			return n, nil, c.versions.Error()
+		}
+		key, _, ok := DecodeKey(c.versions.Key())
+		if !ok || c.exhausted() {
+			return n, nil, nil // the caller reports either
+		}
+		c.key = append(c.key[:0], key...)
+		c.seen++
+	}
 }
 
 // atKey reports whether the unfiltered iterator is positioned at a version of c.key.
@@ -196,10 +224,11 @@ func (c *collector) find() (found, newer bool, err error) {
 	}
 	for steps := 0; c.atKey(); steps++ {
 		if _, ts, _ := DecodeKey(it.Key()); ts <= c.threshold {
+			c.deep = c.deep && newer
 			return true, newer, nil
 		}
 		newer = true
-		if steps < maxSteps {
+		if c.deep = c.deep || steps == maxSteps; !c.deep {
 			it.Next()
 			continue
 		}
@@ -237,6 +266,12 @@ func (c *collector) collect() (done bool, err error) {
 		}
 		c.seen++
 		c.take(e, e.engineKey, e.fingerprint())
+		// This was the last pass's anchor, so only deleted versions follow, and stepping over them
+		// is most of a pass's work. A tombstone is deleted only after all have been seen.
+		if e.version.Timestamp < c.old && !anchor.version.Tombstone {
+			it.NextPrefix()
+			break
+		}
 	}
 	if err := it.Error(); err != nil {
 		return false, err
