@@ -28,7 +28,7 @@
 //	maintenance.go           periodic work
 //	load.go, report.go       load measurement, reports to the placement driver
 //
-// The subpackages descriptor, latch, logentry, procedure, protect, splitkey and versioncache do
+// The subpackages descriptor, latch, logentry, procedure, protect and splitkey do
 // not depend on this package. References such as (R9) name rules in docs/internals/leases.md.
 //
 // # Structure

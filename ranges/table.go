@@ -20,7 +20,6 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges/descriptor"
 	"github.com/flotilla-kv/flotilla/ranges/protect"
-	"github.com/flotilla-kv/flotilla/ranges/versioncache"
 	"github.com/flotilla-kv/flotilla/store"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
 	"github.com/flotilla-kv/flotilla/store/rowcache"
@@ -50,10 +49,9 @@ type Table struct {
 	metrics     nodeCounters
 	protected   *protect.Tracker
 	leaseCounts leaseCounts
-	stripes     stripes             // counters of writes in flight
-	rows        *rowcache.Cache     // may be nil
-	staged      *stagedAt           // nil if rows is nil
-	newest      *versioncache.Cache // may be nil
+	stripes     stripes         // counters of writes in flight
+	rows        *rowcache.Cache // may be nil
+	staged      *stagedAt       // nil if rows is nil
 	buffers     changeBuffers
 	// lease is groupLease; tests replace it.
 	lease func(r *Replica, term ids.Term, ts hlc.Timestamp) multiraft.LeaseState
@@ -135,7 +133,6 @@ func New(cfg Config) (*Table, error) {
 	}
 	t := &Table{
 		cfg: cfg, verbs: newVerbs(), gcTrigger: gcTriggerBytes, lease: groupLease,
-		newest:    versioncache.New(cfg.NewestCacheBytes),
 		protected: protect.New(cfg.Physical, cfg.GCWindow, cfg.ProtectScans),
 	}
 	t.dirty.freezes = newFreezes()

@@ -27,8 +27,8 @@ import (
 // Its keys are not recorded in recentWrites, which would cost more than writing them. Until the
 // entry is applied, the exclusive latch keeps all other writes to them from being evaluated. The
 // cache is then invalidated, before the latch is released (ingest.ended). That also invalidates the
-// version cache and the prefetches of the writes that were waiting. The keys are announced like
-// those of any write, which keeps lease reads and the row cache correct.
+// prefetches of the writes that were waiting. The keys are announced like those of any write, which
+// keeps lease reads and the row cache correct.
 type ingest struct {
 	pendingWrite
 	term ids.Term

@@ -10,7 +10,6 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
-	"github.com/flotilla-kv/flotilla/ranges/versioncache"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
 
@@ -24,10 +23,6 @@ import (
 // Memory plus a disk lookup that began with at least floorIndex applied therefore yields the newest
 // version of any key. A write ID whose floor is at or above memFloor needs no disk lookup.
 //
-// Evicted keys move to the version cache, which avoids most disk lookups. Within an epoch, that
-// cache holds the newest on-disk version of keys that are not in memory. A new epoch therefore
-// starts whenever the data changes other than through the recorded writes.
-//
 // Memory is bounded by two generations. When a rotation is due and the old one has no writes in
 // flight, the old one is dropped whole and the floors rise. Nothing is copied, so a write's cost
 // does not depend on the number of writes in flight. While the old generation waits for its last
@@ -38,9 +33,8 @@ type recentWrites struct {
 	young, old *generation // nil if empty
 	memFloor   hlc.Timestamp
 	floorIndex ids.Index
-	filter     keyFilter // safe for concurrent use
-	cache      *versioncache.Cache
-	epoch      uint32
+	filter     keyFilter     // safe for concurrent use
+	epoch      uint32        // counts invalidations
 	nodeBytes  *atomic.Int64 // total size of the generations of all ranges on the node
 }
 
@@ -138,7 +132,7 @@ type writeResult struct {
 func (m *recentWrites) start(lowWater hlc.Timestamp, applied ids.Index) {
 	m.clear()
 	m.memFloor, m.floorIndex = lowWater, applied
-	m.epoch = m.cache.NewEpoch()
+	m.epoch++
 	m.filter.reset(m)
 }
 
@@ -159,7 +153,7 @@ func (m *recentWrites) newest(k string) (mvcc.Newest, bool) {
 	if r := m.key(k); r != nil {
 		return r.newest, true
 	}
-	return m.cache.Get(m.epoch, k)
+	return mvcc.Newest{}, false
 }
 
 func (m *recentWrites) key(k string) *keyRecord {
@@ -308,41 +302,22 @@ func (m *recentWrites) rotate() {
 		}
 		m.memFloor = max(m.memFloor, m.old.newest)
 		m.floorIndex = max(m.floorIndex, m.old.index)
-		m.spill(m.old)
 		m.release(m.old)
 	}
 	m.old, m.young = m.young, nil
 	m.filter.rotate(m.memFloor)
 }
 
-// spill copies a generation's keys that are not in flight to the version cache.
-func (m *recentWrites) spill(g *generation) {
-	if g == nil || m.cache == nil {
-		return
-	}
-	for k, r := range g.keys {
-		if r.inFlight == 0 {
-			m.cache.Put(m.epoch, k, r.newest)
-		}
-	}
+// invalidate is forget for when the records may be wrong: after a write that others built on is
+// rejected, or after a merge.
+func (m *recentWrites) invalidate(now hlc.Timestamp, applied ids.Index) {
+	m.epoch++
+	m.forget(now, applied)
 }
 
 // forget drops everything that is not in flight. It is used for idle ranges, and after garbage
 // collection, which may delete tombstones that are still cached in memory.
 func (m *recentWrites) forget(now hlc.Timestamp, applied ids.Index) {
-	m.spill(m.young)
-	m.spill(m.old)
-	m.drop(now, applied)
-}
-
-// invalidate drops everything that is not in flight, and starts a new cache epoch. It is used when
-// the records may be wrong: after a write that others built on is rejected, or after a merge.
-func (m *recentWrites) invalidate(now hlc.Timestamp, applied ids.Index) {
-	m.epoch = m.cache.NewEpoch()
-	m.drop(now, applied)
-}
-
-func (m *recentWrites) drop(now hlc.Timestamp, applied ids.Index) {
 	m.young, m.old = m.onlyInFlight(m.young), m.onlyInFlight(m.old)
 	m.memFloor = max(m.memFloor, now)
 	m.floorIndex = max(m.floorIndex, applied)
@@ -379,9 +354,8 @@ func (m *recentWrites) onlyInFlight(g *generation) *generation {
 
 func (m *recentWrites) empty() bool { return m.young == nil && m.old == nil }
 
-// keyFilter lets any goroutine predict whether recentWrites and the version cache have everything
-// that a write needs. If so, the write skips its prefetch, the most expensive step of a put outside
-// the engine.
+// keyFilter lets any goroutine predict whether recentWrites has everything that a write needs. If
+// so, the write skips its prefetch, the most expensive step of a put outside the engine.
 //
 // The filter is only a hint and affects only speed. The Raft worker consults recentWrites itself,
 // and reads from disk if the hint was wrong because of a fingerprint collision or an eviction.
@@ -394,8 +368,6 @@ type keyFilter struct {
 type filterKeys struct {
 	young, old fingerprints  // nil if empty
 	floor      hlc.Timestamp // recentWrites.memFloor
-	cache      *versioncache.Cache
-	epoch      uint32
 }
 
 // slotsPerKey is the minimum number of slots for each key of a generation, so that collisions are
@@ -445,11 +417,7 @@ func (f *keyFilter) mayHold(w *write) bool {
 		if !o.adds && o.comparesValue() || o.identity.Client != 0 && o.identity.Floor < keys.floor {
 			return false
 		}
-		hash := xxhash.Sum64(o.key)
-		if keys.young.has(hash) || keys.old.has(hash) {
-			continue
-		}
-		if _, known := keys.cache.Get(keys.epoch, o.name); !known {
+		if hash := xxhash.Sum64(o.key); !keys.young.has(hash) && !keys.old.has(hash) {
 			return false
 		}
 	}
@@ -465,7 +433,7 @@ func (f *keyFilter) older(floor hlc.Timestamp) bool {
 // reset clears the filter after recentWrites drops its keys. It and the methods below must run on
 // the Raft worker.
 func (f *keyFilter) reset(m *recentWrites) {
-	f.now.Store(&filterKeys{floor: m.memFloor, cache: m.cache, epoch: m.epoch})
+	f.now.Store(&filterKeys{floor: m.memFloor})
 }
 
 // add records a key of the young generation, which is expected to reach at least n keys.

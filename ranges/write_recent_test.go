@@ -12,7 +12,6 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
-	"github.com/flotilla-kv/flotilla/ranges/versioncache"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
 
@@ -131,9 +130,6 @@ func TestRecentWritesMatchesModel(t *testing.T) {
 func recentAgainstTwin(t *testing.T, seed uint64) {
 	rng := rand.New(rand.NewPCG(seed, 1))
 	m := newRecent(100, 10)
-	m.cache = versioncache.New(128 << 10)
-	m.invalidate(100, 10)
-	hits := 0
 	tw := twin{newest: map[string]mvcc.Newest{}, applied: map[string]mvcc.Newest{}}
 	type flight struct {
 		u              undo
@@ -197,8 +193,6 @@ func recentAgainstTwin(t *testing.T, seed uint64) {
 			got, known := m.newest(k)
 			if !known {
 				got = l.disk[k]
-			} else if m.key(k) == nil {
-				hits++
 			}
 			if got.Timestamp != tw.newest[k].Timestamp {
 				t.Fatalf("seed %d step %d: %s is %+v, not %+v",
@@ -208,9 +202,6 @@ func recentAgainstTwin(t *testing.T, seed uint64) {
 		if n := m.size(); n > 2*(perWindow+len(flights)+1) {
 			t.Fatalf("seed %d: %d keys in memory, %d writes in flight", seed, n, len(flights))
 		}
-	}
-	if hits == 0 {
-		t.Errorf("seed %d: the cache never had a key that was evicted from memory", seed)
 	}
 	for _, f := range flights {
 		if m.key(f.u.key) == nil || m.result(f.u.id) == nil {

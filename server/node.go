@@ -209,8 +209,8 @@ func (n *node) wireTable(phys hlc.Clock) (err error) {
 	n.table, err = ranges.New(ranges.Config{
 		Node: n.self, Store: n.store, Clock: n.clock, Physical: phys, CPU: n.s.clock,
 		RangeSize: n.cfg.RangeSize, MaxValueBytes: n.cfg.MaxValueBytes, GCWindow: n.cfg.GCWindow,
-		RowCacheBytes: n.cfg.RowCacheBytes, NewestCacheBytes: n.cfg.CacheBytes / 4,
-		QuorumReads: n.cfg.QuorumReads, ClusterTime: n.s.clocks,
+		RowCacheBytes: n.cfg.RowCacheBytes,
+		QuorumReads:   n.cfg.QuorumReads, ClusterTime: n.s.clocks,
 		LoadSplitCPU: n.cfg.LoadSplitCPU, LoadSplitOps: n.cfg.LoadSplitOps,
 		CheckEvery: n.cfg.CheckEvery, Compare: n.comparer.lead,
 		AcceptsEstimates: func(peer ids.NodeID) bool {

@@ -235,8 +235,7 @@ func (n *node) serve() error {
 		OnDivergence: n.sim.rollback.onDivergence, ResolveTxn: n.resolveAbandoned,
 		EndSession: n.endSession,
 		Witness:    &witness{n}, Pause: n.pauseRead, RowCacheBytes: n.sim.options.RowCache,
-		NewestCacheBytes: 512 << 10, // small, to force evictions
-		Interpreter:      keyspace.Interpreter{}, Pieces: n.sim.options.Pieces,
+		Interpreter: keyspace.Interpreter{}, Pieces: n.sim.options.Pieces,
 		BlindAfter: n.sim.options.BlindAfter,
 	})
 	if err != nil {
