@@ -3,7 +3,8 @@
 package reqtrace
 
 import (
-	"fmt"
+	"strconv"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -82,15 +83,37 @@ func (t *Trace) Times(began, now time.Duration, read bool) (times Times) {
 	return times
 }
 
-// remoteFormat is the text in which a leader reports a range ID and its stages, in microseconds, to
-// the node that forwarded a request.
-const remoteFormat = "stages %d %d %d %d %d %d"
+// reportPrefix begins the text in which a leader reports a range ID and its stages, in
+// microseconds, to the node that forwarded a request. Every forwarded request carries one, so it is
+// written and read without package fmt.
+const reportPrefix = "stages "
 
 // Report returns the text for Trace.Return.
 func (times Times) Report(r ids.RangeID) string {
-	return fmt.Sprintf(remoteFormat, uint64(r), times[Queue].Microseconds(),
-		times[LockWait].Microseconds(), times[Raft].Microseconds(), times[Fsync].Microseconds(),
-		times[Apply].Microseconds())
+	text := strconv.AppendUint(append(make([]byte, 0, 64), reportPrefix...), uint64(r), 10)
+	for _, d := range times[:Forward] {
+		text = strconv.AppendInt(append(text, ' '), d.Microseconds(), 10)
+	}
+	return string(text)
+}
+
+// parseReport is the inverse of Times.Report.
+func parseReport(text string) (r ids.RangeID, micros [Forward]uint32, ok bool) {
+	if text, ok = strings.CutPrefix(text, reportPrefix); !ok {
+		return 0, micros, false
+	}
+	next := func(bits int) uint64 {
+		var word string
+		word, text, _ = strings.Cut(text, " ")
+		n, err := strconv.ParseUint(word, 10, bits)
+		ok = ok && err == nil
+		return n
+	}
+	r = ids.RangeID(next(64))
+	for s := range micros {
+		micros[s] = uint32(next(32))
+	}
+	return r, micros, ok
 }
 
 // Return ends the Forward stage, and moves the time that the leader has reported from it to the
@@ -100,17 +123,11 @@ func (t *Trace) Return(report string, now time.Duration) {
 		return
 	}
 	t.Enter(Queue, now)
-	if report == "" {
+	r, m, ok := parseReport(report)
+	if !ok {
 		return
 	}
-	var r uint64
-	var m [Forward]uint32
-	_, err := fmt.Sscanf(report, remoteFormat, &r, &m[Queue], &m[LockWait], &m[Raft], &m[Fsync],
-		&m[Apply])
-	if err != nil {
-		return
-	}
-	t.Range = ids.RangeID(r)
+	t.Range = r
 	left := t.micros[Forward].Load()
 	for s, micros := range m {
 		micros = min(micros, left)
