@@ -86,7 +86,8 @@ func (s *store) restore(dataset string) {
 	}
 }
 
-// cloneDir copies a directory tree. It links sstables if it can, because they are immutable.
+// cloneDir copies a directory tree, and leaves it in the page cache, as the restart of a process
+// does. It links sstables if it can, because they are immutable.
 func cloneDir(from, to string) error {
 	return fs.WalkDir(os.DirFS(from), ".", func(name string, entry fs.DirEntry, err error) error {
 		source, target := filepath.Join(from, name), filepath.Join(to, name)
@@ -96,7 +97,8 @@ func cloneDir(from, to string) error {
 		case entry.IsDir():
 			return os.MkdirAll(target, 0o700)
 		case filepath.Ext(name) == ".sst" && os.Link(source, target) == nil:
-			return nil
+			_, err := os.ReadFile(target)
+			return err
 		}
 		return copyFile(source, target)
 	})
