@@ -148,7 +148,7 @@ func (o *options) register(f *flag.FlagSet) {
 	f.Func("nodes", "scale, fairness: ascending `list` of cluster sizes (default 3,6,9 and 1,3)", numbers(&o.nodes))
 	f.Float64Var(&o.cpu, "cpu", 0.15, "scale: each node's CPU quota in cores")
 	f.IntVar(&o.memory, "memory", 0, "memory: each node's limit in MiB (default: a quarter of the data)")
-	f.Func("beside", "large, large-etcd, tail: `list` of stores to compare with: small, pebble, etcd, other", func(list string) error {
+	f.Func("beside", "large, large-etcd, steady, tail: `list` of stores to compare with: small, pebble, etcd, other", func(list string) error {
 		o.beside = split(list)
 		known := []string{besideSmall, besidePebble, besideEtcd, besideOther}
 		for _, name := range o.beside {

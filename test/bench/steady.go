@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -16,45 +17,59 @@ import (
 // compactionsPerWindow is how often etcd's history is compacted.
 const compactionsPerWindow = 8
 
-// steady compares overwrites with etcd's while both stores discard history. -duration is the
-// window of history that they keep. A store's own time is half of the elapsed time.
+// steady compares overwrites with etcd's while all stores discard history. -duration is the window
+// of history that they keep. The stores share it, so each holds the writes of its own turns.
 func steady(b *bench) {
 	b.need(b.etcd)
 	window, ranges := b.duration, cmp.Or(b.ranges, defaultRanges)
-	flotilla := b.newFlotilla(b.bin, "flotilla", "--gc-window", window.String()).shareMemory()
-	stores := [2]*store{flotilla.tolerateTurns(), b.newEtcd().tolerateTurns()}
+	build := func(bin string) *store {
+		s := b.newFlotilla(bin, "flotilla", "--gc-window", window.String()).shareMemory()
+		s.Bin = b.bin // all get the same load tool
+		return s.tolerateTurns()
+	}
+	stores := []*store{b.newEtcd().tolerateTurns(), build(b.bin)}
+	if slices.Contains(b.beside, besideOther) {
+		other, name := b.otherBuild()
+		stores = append(stores, build(other))
+		stores[2].name = name
+	}
 	for _, s := range stores {
 		if s.launch(); !s.isEtcd {
 			s.presplit(ranges)
 		}
 		s.prepare("put")
 	}
-	compactions := stores[1].keepHistory(window)
-	t := b.table(fmt.Sprintf("Flotilla / %s. %s in %d ranges, %s clients, %v of history. Rates are measured in turns, for steady puts as the median of three periods; latency with each store alone.",
-		stores[1].name, b.dataset(), ranges, b.concurrency()[1], window),
-		"phase", "ops/s", "ratio", "server CPU µs/op", "p99 ms", "errors")
-	measure := func(load string, windows float64, periods int) comparison {
-		c := comparison{{}, {}}
-		for range periods {
-			own := time.Duration(windows * float64(window) / 2 / float64(periods))
-			inTurns(stores[:], c[:], load, own, b.concurrency()...)
+	compactions := stores[0].keepHistory(window)
+	t := b.table(fmt.Sprintf("%s in %d ranges, %s clients, %v of history. Rates are measured in turns, for steady puts as the median of three periods; latency with each store alone.",
+		b.dataset(), ranges, b.concurrency()[1], window),
+		"phase", "store", "ops/s", "times etcd", "server CPU µs/op", "p99 ms", "errors")
+	measure := func(load string, windows float64, periods int) []series {
+		results := make([]series, len(stores))
+		for i := range results {
+			results[i] = series{}
 		}
-		return c
+		for range periods {
+			own := time.Duration(windows * float64(window) / float64(len(stores)*periods))
+			inTurns(stores, results, load, own, b.concurrency()...)
+		}
+		return results
 	}
-	row := func(name string, c comparison, p99 string) {
-		t.row(name, c.medians(throughput), c.ratio(throughput), c.medians(serverCPU), p99,
-			c.failures())
+	rows := func(phase string, results []series) {
+		for i, m := range results {
+			t.row(phase, stores[i].name, m.median(throughput), m.ratio(results[0], throughput),
+				m.median(serverCPU), m.median(p99), m.sum(failures))
+		}
 	}
-	row("puts into a new store", measure("put", 0.08, 1), "")
+	rows("puts into a new store", measure("put", 0.08, 1))
 	measure("put", 1.17, 1) // until the first versions have been discarded
 	puts, gets := measure("put", 1, 3), measure("get", 0.08, 1)
 	if n := compactions(); n < compactionsPerWindow {
 		b.Fatalf("etcd was compacted only %d times", n)
 	}
-	b.duration = window / 10
+	b.duration = window / 20
 	b.addLatency(puts, stores, "put", b.concurrency()...)
-	row("steady puts", puts, puts.medians(p99))
-	row("gets right afterwards", gets, "")
+	rows("steady puts", puts)
+	rows("gets right afterwards", gets)
 }
 
 // keepHistory compacts etcd until the section ends. The result counts the compactions so far.

@@ -100,7 +100,7 @@ func (b *bench) versusEtcd(flotilla *store, data string, loads []string, concurr
 		for _, clients := range concurrency {
 			flags := []string{"--clients", fmt.Sprint(clients)}
 			c := b.compareInTurns(stores, load, flags...)
-			b.addLatency(c, stores, load, flags...)
+			b.addLatency(c[:], stores[:], load, flags...)
 			t.row(load, count(clients), c.medians(throughput), c.ratio(throughput), c.medians(p50),
 				c.medians(p99), c.medians(serverCPU), c.failures())
 		}
@@ -172,7 +172,7 @@ func rangeCount(b *bench) {
 		"workload", "ops/s", "ratio", "p99 ms", "server CPU µs/op", "errors")
 	for _, load := range loads {
 		c := b.compareInTurns(stores, load, b.concurrency()...)
-		b.addLatency(c, stores, load, b.concurrency()...)
+		b.addLatency(c[:], stores[:], load, b.concurrency()...)
 		t.row(load, c.medians(throughput), c.ratio(throughput), c.medians(p99),
 			c.medians(serverCPU), c.failures())
 	}

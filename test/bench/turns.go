@@ -142,7 +142,7 @@ func (b *bench) compareInTurns(stores [2]*store, load string, flags ...string) c
 }
 
 // addLatency runs a workload on each frozen store alone, and adds its percentiles.
-func (b *bench) addLatency(c comparison, stores [2]*store, load string, flags ...string) {
+func (b *bench) addLatency(c []series, stores []*store, load string, flags ...string) {
 	for i, s := range stores {
 		alone := series{}
 		s.thaw()
