@@ -3,6 +3,7 @@ package store
 import (
 	"math"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -15,11 +16,15 @@ import (
 //
 // The limit cannot cause backpressure. It grows exponentially with the depth of L0, so it settles
 // at what the load needs, and exceeds any disk's speed at half of l0Refuse. It also grows with the
-// compaction debt, which covers the lower levels. Flushes are not limited.
+// compaction debt, which covers the lower levels.
+//
+// The flush of a large memtable is a burst of the same kind, and shares the limit while writes are
+// slow enough; see paceFlush.
 
 const (
-	// compactionWrites is Pebble's category for the tables that compactions write.
+	// Pebble's categories for the tables that it writes.
 	compactionWrites vfs.DiskWriteCategory = "pebble-compaction"
+	flushWrites      vfs.DiskWriteCategory = "pebble-memtable-flush"
 
 	minPace = 20 << 20 // bytes per second
 	// debtSeconds is the longest time over which the present debt is spread.
@@ -37,11 +42,24 @@ func paceFor(m *pebble.Metrics) float64 {
 		math.Pow(paceGrowth, float64(extra))
 }
 
+// paceFlush decides how long a flush that begins now is paced: until a quarter of a memtable has
+// been committed, and not at all if several memtables are waiting. A flush that falls behind would
+// cause backpressure.
+func (s *Store) paceFlush(i pebble.FlushInfo) {
+	until := uint64(0)
+	if i.InputBytes <= s.o.MemTableBytes {
+		until = s.metrics.commitBytes.Load() + s.o.MemTableBytes/4
+	}
+	s.pacer.flushUntil.Store(until)
+}
+
 // pacer spreads the writes of all compactions over time. Its zero value has no limit.
 type pacer struct {
+	flushUntil atomic.Uint64 // committed bytes from which the running flush is not paced
+
 	mu     sync.Mutex
 	rate   float64       // bytes per second; 0 for no limit
-	urgent int           // callers that are waiting for a compaction
+	urgent int           // callers that are waiting for a flush or a compaction
 	next   time.Duration // when the writes so far are paid for
 }
 
@@ -74,15 +92,19 @@ func (p *pacer) delay(bytes int, now time.Duration) time.Duration {
 	return p.next - now
 }
 
-// pacedTable is a table that a compaction is writing. It waits above the disk health check, which
-// would otherwise take the delay for a slow disk.
+// pacedTable is a table that a flush or a compaction is writing. It waits above the disk health
+// check, which would otherwise take the delay for a slow disk.
 type pacedTable struct {
 	vfs.File
-	s *Store
+	s     *Store
+	flush bool
 }
 
 // Write implements vfs.File. It does not wait once the store is closing.
 func (t pacedTable) Write(p []byte) (int, error) {
+	if t.flush && t.s.metrics.commitBytes.Load() >= t.s.pacer.flushUntil.Load() {
+		return t.File.Write(p)
+	}
 	if d := t.s.pacer.delay(len(p), t.s.o.Monotonic()); d > 0 {
 		t.s.diskFull.Sleep(d)
 	}

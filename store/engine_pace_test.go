@@ -1,6 +1,7 @@
 package store
 
 import (
+	"errors"
 	"testing"
 	"time"
 
@@ -67,7 +68,7 @@ func openPaced(t *testing.T, fs vfs.FS) *Store {
 }
 
 // At one byte per second, whatever waits for the pacer hangs the test.
-func TestOnlyBackgroundCompactionsWaitForThePacer(t *testing.T) {
+func TestOnlyBackgroundWorkWaitsForThePacer(t *testing.T) {
 	t.Parallel()
 	s := openPaced(t, vfs.NewMem())
 	s.pacer.setRate(1)
@@ -82,6 +83,36 @@ func TestOnlyBackgroundCompactionsWaitForThePacer(t *testing.T) {
 	}
 	wait.For(t, "a compaction to be paced", func() bool { _, next := s.pacer.reading(); return next > 0 })
 	must(t, s.Close())
+}
+
+// A flush that nobody waits for is paced, unless writes are catching up with it.
+func TestAFlushIsPacedOnlyWhileWritesAreSlow(t *testing.T) {
+	t.Parallel()
+	s := openPaced(t, vfs.NewMem())
+	defer func() { must(t, s.Close()) }()
+	s.pacer.setRate(1 << 40)
+	paced := func() bool {
+		_, before := s.pacer.reading()
+		f, err := engineFS{s.fs, s}.Create(s.fs.PathJoin(s.o.Dir, "test"+tableSuffix), flushWrites)
+		must(t, err)
+		_, err = f.Write(make([]byte, tableWriteBytes))
+		must(t, errors.Join(err, f.Close()))
+		_, after := s.pacer.reading()
+		return after > before
+	}
+	s.pacer.next = time.Nanosecond
+	s.paceFlush(pebble.FlushInfo{InputBytes: s.o.MemTableBytes})
+	if !paced() {
+		t.Error("the flush of an idle store is not paced")
+	}
+	s.metrics.commitBytes.Add(s.o.MemTableBytes / 2)
+	if paced() {
+		t.Error("a flush is paced although the next memtable is half full")
+	}
+	s.paceFlush(pebble.FlushInfo{InputBytes: 2 * s.o.MemTableBytes})
+	if paced() {
+		t.Error("the flush of two memtables is paced")
+	}
 }
 
 func TestANearlyFullDiskIsNotPaced(t *testing.T) {

@@ -241,6 +241,7 @@ func (in *IncomingSnapshot) ingest(
 	}
 	// The ingest waits for a memtable flush, and blocks all commits meanwhile. Flush beforehand, so
 	// that the ingest has little left to flush.
+	defer s.pacer.suspend()()
 	if err := s.db.Flush(); err != nil {
 		return err
 	}

@@ -110,8 +110,9 @@ func (s *Store) syncTo(n uint64) error {
 	return s.journal.log.Load().Sync(n)
 }
 
-// Flush flushes the memtable synchronously. It is intended for tests, tools and the simulator.
+// Flush flushes the memtable synchronously, at full speed.
 func (s *Store) Flush() error {
+	defer s.pacer.suspend()()
 	if err := s.db.Flush(); err != nil {
 		return fmt.Errorf("flush store %q: %w", s.o.Dir, err)
 	}
