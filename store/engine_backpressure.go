@@ -35,6 +35,9 @@ func (s *Store) checkMemTables(m *pebble.Metrics) {
 	written := s.metrics.commitBytes.Load()
 	limit := uint64(memTableStopWrites) * s.o.MemTableBytes
 	size := m.MemTable.Size
+	if size > 2*s.o.MemTableBytes {
+		s.pacer.flushUntil.Store(0)
+	}
 	if size >= limit {
 		if !s.memTablesFull.Swap(true) {
 			// check again: a flush that finished before the flag was set did not trigger a check

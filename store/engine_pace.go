@@ -43,8 +43,9 @@ func paceFor(m *pebble.Metrics) float64 {
 }
 
 // paceFlush decides how long a flush that begins now is paced: until a quarter of a memtable has
-// been committed, and not at all if several memtables are waiting. A flush that falls behind would
-// cause backpressure.
+// been committed, and not at all if it has more than a memtable to write. A flush that fell behind
+// would cause backpressure. checkMemTables also ends the pacing once another memtable is waiting,
+// because a range deletion retires one however empty it is.
 func (s *Store) paceFlush(i pebble.FlushInfo) {
 	until := uint64(0)
 	if i.InputBytes <= s.o.MemTableBytes {

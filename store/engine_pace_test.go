@@ -113,6 +113,12 @@ func TestAFlushIsPacedOnlyWhileWritesAreSlow(t *testing.T) {
 	if paced() {
 		t.Error("the flush of two memtables is paced")
 	}
+	s.paceFlush(pebble.FlushInfo{InputBytes: s.o.MemTableBytes})
+	var m pebble.Metrics
+	m.MemTable.Size = 3 * s.o.MemTableBytes
+	if s.checkMemTables(&m); paced() {
+		t.Error("a flush is paced although an empty memtable is waiting behind it")
+	}
 }
 
 func TestANearlyFullDiskIsNotPaced(t *testing.T) {
@@ -126,5 +132,24 @@ func TestANearlyFullDiskIsNotPaced(t *testing.T) {
 		if rate, _ := s.pacer.reading(); err != nil || rate != want {
 			t.Errorf("with %d bytes free, the pace is %v (%v), want %v", free, rate, err, want)
 		}
+	}
+}
+
+// Memtables count as used space, so large ones can make a disk full that has much space left.
+func TestADiskThatIsFullOfMemTablesIsNotPaced(t *testing.T) {
+	t.Parallel()
+	mem := vfs.NewMem()
+	o := testOptions(mem)
+	o.ReserveBytes = 64 << 10
+	s := mustOpen(t, o)
+	defer func() { must(t, s.Close()) }()
+	free := s.db.Metrics().MemTable.Size + s.reserve()
+	if free < reserveNear*s.reserve() {
+		t.Fatalf("%d free bytes are too few even without the memtable", free)
+	}
+	mem.TestingSetDiskUsage(vfs.DiskUsage{AvailBytes: free, TotalBytes: 200 << 30})
+	_, _, err := s.CheckDisk()
+	if rate, _ := s.pacer.reading(); err != nil || rate != 0 {
+		t.Errorf("the pace is %v (%v)", rate, err)
 	}
 }

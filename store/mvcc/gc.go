@@ -35,7 +35,8 @@ const minRun = 1000
 //
 // old is the threshold of the last completed pass over the span, or 0. REQUIRES: before the first
 // page, the threshold is durable and enforced on reads; each page's batch is applied before the
-// next page is read.
+// next page is read. A key with several versions below old may keep all but the newest of them,
+// until a pass with a lower old or a tombstone collects them.
 func GCPage(
 	r Reader, b *pebble.Batch, start, end []byte, old, threshold hlc.Timestamp, maxBytes int,
 ) (d Delta, resume []byte, err error) {

@@ -1,7 +1,10 @@
 package mvcc
 
 import (
+	"errors"
 	"fmt"
+	"maps"
+	"math/rand/v2"
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -223,4 +226,73 @@ func TestEmptiedSpanNeedsFewDeletions(t *testing.T) {
 	if deletions > 20 {
 		t.Errorf("%d deletions for %d items", deletions, n)
 	}
+}
+
+// Successive passes leave exactly the versions that a reader above the threshold may see, also
+// after abandoned passes and with any size of page.
+func TestGCPassesLeaveExactlyTheVisibleVersions(t *testing.T) {
+	t.Parallel()
+	for seed := range uint64(30) {
+		rng, o := rand.New(rand.NewPCG(seed, 1)), dbOptions(256)
+		o.MemTableSize = 1 << 20
+		w := &writer{t: t, db: openWith(t, o), minRun: 1 + rng.IntN(6)}
+		history, keys, tombstones := map[string][]Version{}, 2+rng.IntN(25), rng.IntN(70)
+		var ts, old hlc.Timestamp
+		upToNow := func(from hlc.Timestamp) hlc.Timestamp { return from + rng64(rng, ts-from+1) }
+		for range 12 {
+			for range rng.IntN(150) {
+				ts++
+				key := fmt.Sprint("k", rng.IntN(1+rng.IntN(keys)), "\x00"[:rng.IntN(2)])
+				v := Version{Timestamp: ts, Tombstone: rng.IntN(100) < tombstones}
+				w.put([]byte(key), v)
+				history[key] = append(history[key], v)
+			}
+			if rng.IntN(2) == 0 {
+				w.check(w.db.Flush())
+			}
+			threshold := upToNow(old)
+			if rng.IntN(3) == 0 {
+				b := w.db.NewBatch()
+				d, _, err := gcPage(w.db, b, nil, nil, old, threshold, 1+rng.IntN(300), w.minRun)
+				w.check(errors.Join(err, b.Commit(pebble.NoSync)))
+				w.total.Add(d)
+				threshold = upToNow(threshold)
+			}
+			w.collect(nil, nil, old, threshold, 1+rng.IntN(2000))
+			w.agree()
+			if old = threshold; !maps.Equal(w.storedVersions(), visibleAbove(history, old)) {
+				t.Fatalf("seed %d: stored %v, want %v", seed, w.storedVersions(), visibleAbove(history, old))
+			}
+		}
+	}
+}
+
+func rng64(rng *rand.Rand, n hlc.Timestamp) hlc.Timestamp {
+	return hlc.Timestamp(rng.Uint64N(uint64(n)))
+}
+
+// visibleAbove maps the timestamps of the versions that must survive a threshold to their keys.
+func visibleAbove(history map[string][]Version, threshold hlc.Timestamp) map[hlc.Timestamp]string {
+	visible := map[hlc.Timestamp]string{}
+	for key, versions := range history {
+		for i, v := range versions {
+			anchor := i == len(versions)-1 || versions[i+1].Timestamp > threshold
+			if v.Timestamp > threshold || anchor && !v.Tombstone {
+				visible[v.Timestamp] = key
+			}
+		}
+	}
+	return visible
+}
+
+func (w *writer) storedVersions() map[hlc.Timestamp]string {
+	it, err := w.db.NewIter(nil)
+	w.check(err)
+	stored := map[hlc.Timestamp]string{}
+	for it.First(); it.Valid(); it.Next() {
+		key, ts, _ := DecodeKey(it.Key())
+		stored[ts] = string(key)
+	}
+	w.check(it.Close())
+	return stored
 }
