@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"syscall"
 	"time"
 )
 
@@ -13,8 +14,10 @@ const mixedKeys = 1000
 
 func etcdTool(b *bench) {
 	b.need(b.etcdTool)
-	etcd := b.startEtcd()
-	stores := [2]*store{b.startFlotilla(b.bin, "etcd"), etcd}
+	b.need(b.etcd)
+	etcd := b.newEtcd().tolerateTurns()
+	etcd.launch()
+	stores := [2]*store{b.startFlotilla(b.bin, "etcd", inTurnsFlags(false)...), etcd}
 	stores[0].putHello()
 	clients := orDefault(b.clients, 512)[0]
 	// The tool takes a request count, not a duration, so convert -duration using a typical rate.
@@ -23,14 +26,17 @@ func etcdTool(b *bench) {
 	size := fmt.Sprint(" --val-size ", b.valueSize)
 	keys := fmt.Sprint(size, " --key-space-size ", b.records)
 	few := fmt.Sprint(size, " --key-space-size ", mixedKeys, concurrent)
-	t := b.table(fmt.Sprintf("Flotilla / %s. One keyspace, %d clients; %s. Keys are created in one run.",
+	t := b.table(fmt.Sprintf("Flotilla / %s. One keyspace, %d clients; in turns, %s. Latency and the creation of keys are from one run alone.",
 		etcd.name, clients, b.repeats()),
 		"command", "requests/s", "ratio", "p50 ms", "p99 ms")
 	measure := func(name string, runs int, command string) {
-		c := compare(runs, stores, func(s *store, m series) {
+		c := compare(1, stores, func(s *store, m series) {
 			defer s.profile(name, 0, b.duration)()
-			b.must(parseToolOutput(s.runTool(command), m))
+			b.must(parseToolOutput(s.startTool(command).wait(), m))
 		})
+		if runs > 0 {
+			c[0][throughput], c[1][throughput] = toolInTurns(stores, command, runs)
+		}
 		rates, ratio := c.medians(throughput), c.ratio(throughput)
 		if name == "watch-latency" {
 			rates, ratio = "fixed rate", ""
@@ -40,23 +46,82 @@ func etcdTool(b *bench) {
 	// txn-mixed runs first, while there are few keys. A write that creates a key changes the count,
 	// so creating and updating are measured separately.
 	const mixed = "txn-mixed all --limit 10"
-	measure("txn-mixed, creating keys", 1, fmt.Sprint(mixed, few, 2*mixedKeys))
+	measure("txn-mixed, creating keys", 0, fmt.Sprint(mixed, few, 2*mixedKeys))
 	for _, s := range stores {
 		// Create the remaining keys. The tool's second pass differs from its first in a few keys.
-		s.runTool(fmt.Sprint("put --sequential-keys", few, 2*mixedKeys))
+		s.startTool(fmt.Sprint("put --sequential-keys", few, 2*mixedKeys)).wait()
 	}
 	measure("txn-mixed", b.runs, fmt.Sprint(mixed, few, total(5000)))
 	measure("put", b.runs, fmt.Sprint("put", keys, concurrent, total(6000)))
 	measure("range", b.runs, fmt.Sprint("range hello", concurrent, total(12000)))
 	measure("txn-put", b.runs, fmt.Sprint("txn-put --txn-ops 4", keys, concurrent, total(1500)))
-	measure("watch-latency", b.runs, fmt.Sprint("watch-latency --put-rate 100", size,
+	measure("watch-latency", 0, fmt.Sprint("watch-latency --put-rate 100", size,
 		" --put-total ", int(max(10, 75*b.duration.Seconds()))))
 }
 
-// runTool runs a command of etcd's benchmark tool and returns its output.
-func (s *store) runTool(command string) []string {
+// startTool starts a command of etcd's benchmark tool.
+func (s *store) startTool(command string) *job {
 	flags := []string{"--precise", "--endpoints", strings.Join(s.endpoints, ",")}
-	return s.b.startJob(s.b.etcdTool, append(flags, strings.Fields(command)...)...).wait()
+	return s.b.startJob(s.b.etcdTool, append(flags, strings.Fields(command)...)...)
+}
+
+// toolInTurns repeats a command on two stores in turns, until each has completed it runs times, and
+// returns the rates.
+func toolInTurns(stores [2]*store, command string, runs int) (first, second []float64) {
+	runners := [2]toolRunner{{store: stores[0]}, {store: stores[1]}}
+	stores[1].freeze()
+	for min(len(runners[0].rates), len(runners[1].rates)) < runs {
+		runners[0].turn(command)
+		runners[1].turn(command)
+	}
+	for _, r := range runners {
+		if r.thaw(); r.job != nil {
+			_ = r.job.cmd.Process.Kill()
+			<-r.output
+			_ = r.job.cmd.Wait()
+		}
+	}
+	return runners[0].rates[:runs], runners[1].rates[:runs]
+}
+
+// toolRunner is a store's part in toolInTurns.
+type toolRunner struct {
+	*store
+	job    *job          // nil between two runs of the tool
+	output chan []string // receives the job's output when it ends
+	began  time.Time
+	ran    time.Duration
+	rates  []float64
+}
+
+// turn runs the tool for one turn, or until it ends, and leaves the store frozen.
+func (r *toolRunner) turn(command string) {
+	began := time.Now()
+	defer r.freeze()
+	if r.thaw(); r.job == nil {
+		j, output := r.startTool(command), make(chan []string, 1)
+		r.job, r.output, r.began, r.ran = j, output, began, 0
+		go func() {
+			var lines []string
+			for j.lines.Scan() {
+				lines = append(lines, j.lines.Text())
+			}
+			output <- lines
+		}()
+	}
+	r.b.must(r.job.cmd.Process.Signal(syscall.SIGCONT))
+	select {
+	case <-time.After(turnLength):
+		r.b.must(r.job.cmd.Process.Signal(syscall.SIGSTOP))
+		r.ran += time.Since(began)
+	case lines := <-r.output:
+		// The tool divides by the elapsed time, which includes the other store's turns.
+		share := (r.ran + time.Since(began)).Seconds() / time.Since(r.began).Seconds()
+		r.job.wait()
+		m := series{}
+		r.b.must(parseToolOutput(lines, m))
+		r.job, r.rates = nil, append(r.rates, m[throughput][0]/share)
+	}
 }
 
 // parseToolOutput adds the result of a command to a series. txn-mixed reports its reads and writes

@@ -44,8 +44,8 @@ func clusterLoads(b *bench) {
 // comparison holds paired measurements of two stores.
 type comparison [2]series
 
-// compare measures two stores in pairs of runs, for tools that time themselves and so cannot take
-// turns. The order alternates, so that drift and background work affect both equally.
+// compare measures two stores in pairs of runs, for latencies, which turns would
+// distort. The order alternates, so that drift and background work affect both equally.
 func compare(pairs int, stores [2]*store, measure func(*store, series)) comparison {
 	c := comparison{{}, {}}
 	for pair := range pairs {
