@@ -147,7 +147,8 @@ func BenchmarkGCOfOverwrites(b *testing.B) {
 		batch := db.NewBatch()
 		for i := range keys {
 			ts++
-			_, _, err := Put(batch, benchKey(nil, i), Version{Timestamp: ts, Value: make([]byte, 256)}, Newest{})
+			v := Version{Timestamp: ts, Value: make([]byte, 256)}
+			_, _, err := Put(batch, benchKey(nil, i), v, Newest{})
 			must(err)
 		}
 		must(batch.Commit(pebble.NoSync))

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 )
@@ -74,12 +75,14 @@ func toolInTurns(stores [2]*store, command string, runs int) (first, second []fl
 		runners[0].turn(command)
 		runners[1].turn(command)
 	}
-	for _, r := range runners {
+	for i := range runners {
+		r := &runners[i]
 		if r.thaw(); r.job != nil {
 			_ = r.job.cmd.Process.Kill()
 			<-r.output
 			_ = r.job.cmd.Wait()
 		}
+		r.reading.Wait()
 	}
 	return runners[0].rates[:runs], runners[1].rates[:runs]
 }
@@ -87,11 +90,12 @@ func toolInTurns(stores [2]*store, command string, runs int) (first, second []fl
 // toolRunner is a store's part in toolInTurns.
 type toolRunner struct {
 	*store
-	job    *job          // nil between two runs of the tool
-	output chan []string // receives the job's output when it ends
-	began  time.Time
-	ran    time.Duration
-	rates  []float64
+	job     *job          // nil between two runs of the tool
+	output  chan []string // receives the job's output when it ends
+	reading sync.WaitGroup
+	began   time.Time
+	ran     time.Duration
+	rates   []float64
 }
 
 // turn runs the tool for one turn, or until it ends, and leaves the store frozen.
@@ -99,15 +103,15 @@ func (r *toolRunner) turn(command string) {
 	began := time.Now()
 	defer r.freeze()
 	if r.thaw(); r.job == nil {
-		j, output := r.startTool(command), make(chan []string, 1)
+		j, output := r.startTool(command), make(chan []string)
 		r.job, r.output, r.began, r.ran = j, output, began, 0
-		go func() {
+		r.reading.Go(func() {
 			var lines []string
 			for j.lines.Scan() {
 				lines = append(lines, j.lines.Text())
 			}
 			output <- lines
-		}()
+		})
 	}
 	r.b.must(r.job.cmd.Process.Signal(syscall.SIGCONT))
 	select {
