@@ -112,7 +112,7 @@ simulated:
 with-processes:
 	@$(MAKE) process-rest
 	@$(MAKE) test-kubernetes
-	@$(MAKE) test-browser test-invariants
+	@$(MAKE) test-browser test-datastore test-invariants
 
 .PHONY: static
 static: ## lint, generate-check and api-check
@@ -145,6 +145,10 @@ test-unit: ## unit tests, and tests with nodes in one process
 .PHONY: test-manual
 test-manual: ## the commands of the README and the tutorial
 	$(GO) test -vet=off -count=1 ./test/manual
+
+.PHONY: test-datastore
+test-datastore: ## go-datastore's test suite, on the adapter in examples/datastore
+	cd examples/datastore && $(GO) vet ./... && $(GO) test -count=1 -timeout 10m
 
 .PHONY: test-browser
 test-browser: ## the console in headless Chromium; SCREENSHOTS=DIR also saves screenshots

@@ -19,7 +19,9 @@
 //   - Single keys: [Client.Get], [Client.Put], [Client.Delete], [Client.CompareAndSwap] and the
 //     counter [Client.Add].
 //   - Many keys: [Client.Scan], [Client.DeleteRange] and [Client.Batch].
-//   - Atomic updates: [Client.Atomic] within one range, [Client.If] and [Client.Txn] across ranges.
+//   - Atomic updates: [Client.Atomic] within one range, [Client.If] and [Client.Txn] across ranges,
+//     and [Client.Begin] for callers that retry by themselves.
+//   - Several reads at one snapshot: [Client.View].
 //   - Historical and follower reads: [AtVersion], [AtTime] and [Stale].
 //   - Change notifications: [Client.Watch].
 //   - Keys that disappear with their owner: [Client.NewSession].

@@ -27,10 +27,37 @@ type scan struct {
 	limit    int           // 0 means no limit
 	at       hlc.Timestamp // the snapshot; 0 until it is chosen
 	count    int           // rows so far
+	pages    int           // pages so far
 	readTime readTime      // the requested snapshot
 
 	pageTimeout time.Duration // 0 if only the context's deadline applies
 	snapshot    *Version      // if not nil, receives the snapshot's version
+}
+
+// A loop may leave a scan at any row, so pages start small, and grow by a factor of four up to
+// kv.MaxScanBytes. The bytes fetched are then a bounded multiple of those consumed.
+const (
+	firstPageBytes = 64 << 10
+	growingPages   = 3
+)
+
+// Rows are copied out of their page into blocks of these sizes, so that a key or value that the
+// caller keeps holds little other memory.
+const keyBlockBytes, valueBlockBytes = 512, 4 << 10
+
+// block allocates small byte slices together.
+type block []byte
+
+// clone copies b. The result is not nil, and appending to it changes no other slice.
+func (k *block) clone(b []byte, size int) []byte {
+	if len(b) == 0 || len(b) > size/4 {
+		return append([]byte{}, b...)
+	}
+	if len(b) > cap(*k)-len(*k) {
+		*k = make(block, 0, size)
+	}
+	*k = append(*k, b...)
+	return (*k)[len(*k)-len(b) : len(*k) : len(*k)]
 }
 
 // touchEvery is how often the client issues a read at a scan's snapshot while the loop body runs.
@@ -145,13 +172,17 @@ func (s *scan) request() *kv.Request {
 	r := &kv.Request{Verb: kv.VerbScan, Key: s.lo, End: s.hi, Flags: s.flags, Timestamp: s.at}
 	if left := s.limit - s.count; s.limit > 0 && left <= kv.MaxScanLimit {
 		r.Limit = uint32(left)
+	} else if s.pages < growingPages {
+		r.SetPageBytes(firstPageBytes << (2 * s.pages))
 	}
 	return r
 }
 
 // take yields the rows of a page and reports whether to fetch another one.
 func (s *scan) take(r *kv.Response, yield func(KeyValue, error) bool) (more bool, err error) {
+	var keys, values block
 	s.at = r.Timestamp
+	s.pages++
 	if s.snapshot != nil {
 		*s.snapshot = Version(s.at)
 	}
@@ -165,11 +196,11 @@ func (s *scan) take(r *kv.Response, yield func(KeyValue, error) bool) (more bool
 			}
 		}
 		out := KeyValue{
-			Key: key[:len(key):len(key)], Value: row.Value[:len(row.Value):len(row.Value)],
-			Version: Version(row.Version), Expires: kv.ExpiryTime(row.Expiry),
+			Key: keys.clone(key, keyBlockBytes), Version: Version(row.Version),
+			Expires: kv.ExpiryTime(row.Expiry),
 		}
-		if out.Value == nil && s.flags&kv.FlagKeysOnly == 0 {
-			out.Value = []byte{} // non-nil, to distinguish an empty value from a missing one
+		if s.flags&kv.FlagKeysOnly == 0 {
+			out.Value = values.clone(row.Value, valueBlockBytes)
 		}
 		if !yield(out, nil) {
 			return false, nil

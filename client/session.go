@@ -280,7 +280,7 @@ func (tx *Tx) PutDuring(s *Session, key, value []byte) error {
 	if err != nil {
 		return err
 	}
-	if _, err := tx.get(nil, s.key()); isNotFound(err) {
+	if _, err := (Reader{tx, true}).get(nil, s.key()); isNotFound(err) {
 		return &Error{Verb: sessionVerb, Kind: ErrSessionEnded, Detail: "cannot attach the key"}
 	} else if err != nil {
 		return err

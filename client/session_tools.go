@@ -22,13 +22,13 @@ func init() {
 // transaction cannot undo a concurrent detachment or the end of the session.
 func (tx *Tx) keepAttached(session uint64, key []byte, version Version) error {
 	row := kv.AttachedKey(session, kv.UserKey(nil, key))
-	attached, err := tx.get(nil, row)
+	attached, err := Reader{tx, true}.get(nil, row)
 	if isNotFound(err) || err == nil && attached.Version != version {
 		return nil
 	} else if err != nil {
 		return err
 	}
-	if _, err := tx.get(nil, kv.SessionKey(session)); isNotFound(err) {
+	if _, err := (Reader{tx, true}).get(nil, kv.SessionKey(session)); isNotFound(err) {
 		return &Error{Verb: "put", Key: key, Kind: ErrConflict, Detail: "the key's session has ended"}
 	} else if err != nil {
 		return err

@@ -7,10 +7,11 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/tidwall/btree"
 
 	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/internal/canary"
@@ -21,10 +22,14 @@ import (
 
 // Transaction limits. A transaction that exceeds them fails with [ErrTooLarge] and writes nothing.
 const (
-	MaxTxnKeys  = 4096     // applies separately to keys written and to keys and spans read
+	MaxTxnWrites = 32_768 // keys written
+	// MaxTxnReads limits the keys and spans that a transaction reads, if it also writes.
+	MaxTxnReads = 32_768
 	MaxTxnBytes = 32 << 20 // total size of the keys and values written
-	// maxReadKeyBytes limits the total size of the keys read, so that the read set fits into one
-	// frame.
+	// MaxTxnKeys is a number of keys that every release lets a transaction read, and write.
+	MaxTxnKeys = 4096
+	// maxReadKeyBytes limits the total size of the keys that a writing transaction reads, so that
+	// the read set fits into one frame.
 	maxReadKeyBytes = 8 << 20
 )
 
@@ -91,12 +96,22 @@ func (c *txnRunner) Txn(ctx context.Context, f func(tx *Tx) error) error {
 func (c *txnRunner) try(
 	ctx context.Context, f func(tx *Tx) error, retry *retryState,
 ) (again bool, err error) {
-	began := c.env.Now()
-	tx := &Tx{c: c, ctx: ctx, writes: make(map[string]kv.Op), reads: make(map[string]*txRead)}
+	tx := c.newTx(ctx, retry)
+	defer tx.releaseClaims()
+	return tx.commit(f(tx), retry)
+}
+
+func (c *txnRunner) newTx(ctx context.Context, retry *retryState) *Tx {
+	tx := &Tx{c: c, ctx: ctx, began: c.env.Now(), reads: make(map[string]*txRead)}
 	tx.reserved, tx.certify = len(retry.reserved) > 0, retry.certify
 	tx.use(retry.snapshot)
-	defer tx.releaseClaims()
-	t := tx.end(f(tx))
+	return tx
+}
+
+// commit ends an attempt whose function has returned a result, and reports whether to retry.
+func (tx *Tx) commit(result error, retry *retryState) (again bool, err error) {
+	c, ctx, began := tx.c, tx.ctx, tx.began
+	t := tx.end(result)
 	function := c.env.Now() - began
 	if tx.collected.Load() && t != nil {
 		retry.noteConflict(t, function, function)
@@ -116,6 +131,7 @@ func (c *txnRunner) try(
 		if tx.err == nil {
 			tx.version.Store(uint64(r.Timestamp))
 			tx.attached.apply()
+			retry.succeeded(t)
 		}
 		return false, tx.err
 	case kv.CodeConflict, kv.CodeLocked, kv.CodeBelowThreshold:
@@ -125,7 +141,7 @@ func (c *txnRunner) try(
 		}
 		retry.noteConflict(t, function, c.env.Now()-began)
 		if retry.readOnly && tx.err == nil && tx.firstKey != nil {
-			c.readSets.remember(tx.firstKey, retry.footprint)
+			retry.firstKey = tx.firstKey
 		}
 		// Reads below the GC threshold cannot be validated, and nodes report that as a conflict.
 		if c.isCollectable(t.Since) {
@@ -162,6 +178,7 @@ const txnVerb = "transaction"
 type Tx struct {
 	c        *txnRunner
 	ctx      context.Context
+	began    time.Duration
 	reserved bool // the attempt holds reservations, so others may be waiting for it
 	certify  bool // the leader that serves the first read chooses the snapshot
 
@@ -175,8 +192,9 @@ type Tx struct {
 	ended bool
 	// at is the read snapshot, 0 until it is chosen. It must never change afterwards: concurrent
 	// reads use it immediately, and the commit validates all reads from this timestamp on.
-	at     hlc.Timestamp
-	chosen bool // the snapshot was chosen by the client, not by a leader
+	at        hlc.Timestamp
+	chosen    bool // the snapshot was chosen by the client, not by a leader
+	unchecked bool // a read that is not in the read set may have chosen the snapshot
 	// current lists the spans in which the snapshot is known to be up to date; see txn_snapshot.go.
 	current   []kv.Check
 	firstKey  []byte     // key of the first read; nil if the snapshot came from an earlier attempt
@@ -184,7 +202,7 @@ type Tx struct {
 
 	reads  map[string]*txRead
 	spans  []kv.Check
-	writes map[string]kv.Op
+	writes btree.Map[string, kv.Op]
 	bytes  int
 	// readBytes is the total size of the keys read, which the commit sends for validation.
 	readBytes int
@@ -201,100 +219,6 @@ func (tx *Tx) Version() Version { return Version(tx.version.Load()) }
 
 // Snapshot returns the version at which this attempt reads, or 0 before its first read.
 func (tx *Tx) Snapshot() Version { return Version(tx.currentSnapshot()) }
-
-// txRead is the cached result of reading a key.
-type txRead struct {
-	result Result
-	err    error // nil or an ErrNotFound
-}
-
-// Get returns a key's value in the transaction's snapshot, or the transaction's own write to it. If
-// the key does not exist, the error is [ErrNotFound].
-func (tx *Tx) Get(key []byte) (Result, error) {
-	k, err := internalKey("get", key)
-	if err != nil {
-		return Result{}, err
-	}
-	return tx.get(key, k)
-}
-
-// get reads the internal key k. key is the user key, for error messages.
-func (tx *Tx) get(key, k []byte) (Result, error) {
-	if r, known, err := tx.known(key, k); known {
-		return r, err
-	}
-	tx.predict(k)
-	at, release := tx.acquireSnapshot()
-	defer release()
-	request := &kv.Request{Verb: kv.VerbGet, Key: k, Timestamp: at, Flags: kv.FlagInstant}
-	r, cause := tx.c.env.Do(tx.ctx, request)
-	switch {
-	case r.Code != kv.CodeOK && r.Code != kv.CodeNotFound:
-		return Result{}, tx.readFailed(failure("get", key, &r, cause))
-	case at == 0 && r.Instant == 0:
-		return Result{}, &Error{
-			Verb: txnVerb, Kind: ErrInvalid,
-			Detail: "a node runs a release that does not support transactions: upgrade it",
-		}
-	}
-	read := &txRead{}
-	if r.Code == kv.CodeOK && r.Found {
-		read.result = resultOf(&r)
-	} else {
-		read.err = &Error{Verb: "get", Key: bytes.Clone(key), Kind: ErrNotFound}
-	}
-	if at == 0 {
-		tx.useExact(tx.exactSnapshot(r.Instant, request, &r))
-	}
-	tx.recordRead(k, read)
-	return read.copy()
-}
-
-// GetAll reads several keys concurrently. A missing key has a nil Value and Version 0. A key that
-// the transaction has written has its new Value and Version 0.
-func (tx *Tx) GetAll(keys ...[]byte) ([]Result, error) {
-	// For a few keys, choose the snapshot locally so that all reads run in parallel. For many keys,
-	// let the first read choose it: the extra round trip may yield a snapshot that needs no
-	// validation.
-	if len(keys) > 1 && len(keys) <= fewKeys && !tx.certify {
-		tx.predict(kv.UserKey(nil, keys[0]))
-		tx.fixPresent()
-	}
-	var ops []Op
-	for _, key := range keys {
-		k, err := internalKey("get", key)
-		if err != nil {
-			return nil, err
-		}
-		if _, known, _ := tx.known(key, k); known {
-			continue
-		}
-		if tx.currentSnapshot() == 0 { // this read chooses the snapshot for the rest
-			if _, err := tx.Get(key); err != nil && !isNotFound(err) {
-				return nil, err
-			}
-			continue
-		}
-		ops = append(ops, GetOp(key))
-	}
-	for i, r := range batch(tx.ctx, tx.c.env, ops, tx.currentSnapshot()) {
-		if r.Err != nil && !isNotFound(r.Err) {
-			return nil, tx.readFailed(r.Err)
-		}
-		tx.recordRead(kv.UserKey(nil, ops[i].op.Key), &txRead{
-			result: Result{Value: r.Value, Version: r.Version, Expires: r.Expires}, err: r.Err,
-		})
-	}
-	all := make([]Result, len(keys))
-	for i, key := range keys {
-		r, err := tx.Get(key) // served from the cache
-		if err != nil && !isNotFound(err) {
-			return nil, err
-		}
-		all[i] = r
-	}
-	return all, nil
-}
 
 // readFailed returns err. If the read failed because the snapshot was garbage collected, it also
 // marks the attempt for a retry.
@@ -316,46 +240,9 @@ func (tx *Tx) currentSnapshot() hlc.Timestamp {
 	return tx.at
 }
 
-// recordRead adds a key to the read set.
-func (tx *Tx) recordRead(k []byte, read *txRead) {
-	tx.mu.Lock()
-	defer tx.mu.Unlock()
-	if tx.reads[string(k)] == nil {
-		tx.readBytes += len(k)
-	}
-	tx.reads[string(k)] = read
-	tx.checkLimits()
-}
-
-func (r *txRead) copy() (Result, error) {
-	result := r.result
-	result.Value = bytes.Clone(result.Value)
-	return result, r.err
-}
-
-// known serves a get from the transaction's own writes or earlier reads, if possible.
-func (tx *Tx) known(key, k []byte) (r Result, known bool, err error) {
-	tx.mu.Lock()
-	defer tx.mu.Unlock()
-	if tx.ended {
-		return r, true, errTxEnded()
-	}
-	if w, ok := tx.writes[string(k)]; ok {
-		if w.Delete {
-			return r, true, &Error{Verb: "get", Key: bytes.Clone(key), Kind: ErrNotFound}
-		}
-		return Result{Value: append([]byte{}, w.Value...), Expires: tx.expiryOf(&w)}, true, nil
-	}
-	if read := tx.reads[string(k)]; read != nil {
-		r, err = read.copy()
-		return r, true, err
-	}
-	return r, false, nil
-}
-
 func errTxEnded() error {
 	return &Error{
-		Verb: txnVerb, Kind: ErrInvalid, Detail: "the transaction has ended: use a Tx only inside its function",
+		Verb: txnVerb, Kind: ErrInvalid, Detail: "the transaction has ended: use a Tx only inside its function, or before its commit",
 	}
 }
 
@@ -402,6 +289,32 @@ func (tx *Tx) put(key, value []byte, lifetime kv.Lifetime) {
 // Delete buffers a deletion until the transaction commits. The key need not exist.
 func (tx *Tx) Delete(key []byte) { tx.write("delete", key, kv.Op{Delete: true}) }
 
+// DeleteRange buffers the deletion of all keys in [start, end), and returns their number. It scans
+// the span, so a concurrent write to it is a conflict. If the keys exceed [MaxTxnWrites], it stops
+// and fails the transaction with [ErrTooLarge]. [Client.DeleteRange] has no limit, but is not
+// atomic. After any error, the transaction cannot commit.
+func (tx *Tx) DeleteRange(start, end []byte) (deleted int, err error) {
+	for row, err := range tx.Scan(start, end, KeysOnly()) {
+		if err != nil {
+			tx.set(kv.Op{}, err)
+			return 0, err
+		}
+		tx.Delete(row.Key)
+		if err := tx.failure(); err != nil {
+			return 0, err
+		}
+		deleted++
+	}
+	return deleted, nil
+}
+
+// failure returns why the transaction cannot commit, or nil.
+func (tx *Tx) failure() error {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	return tx.err
+}
+
 func (tx *Tx) write(verb string, key []byte, op kv.Op) {
 	k, err := internalKey(verb, key)
 	op.Key = k
@@ -422,12 +335,11 @@ func (tx *Tx) set(op kv.Op, err error) {
 		tx.fail(err)
 		return
 	}
-	before := tx.writes[string(op.Key)]
+	before, _ := tx.writes.Set(string(op.Key), op)
 	tx.bytes += len(op.Value) - len(before.Value)
 	if before.Key == nil {
 		tx.bytes += len(op.Key)
 	}
-	tx.writes[string(op.Key)] = op
 	tx.checkLimits()
 }
 
@@ -442,10 +354,12 @@ func (tx *Tx) fail(err error) {
 func (tx *Tx) checkLimits() {
 	detail := ""
 	switch {
-	case len(tx.writes) > MaxTxnKeys:
-		detail = fmt.Sprintf("more than %d keys written", MaxTxnKeys)
-	case len(tx.reads)+len(tx.spans) > MaxTxnKeys:
-		detail = fmt.Sprintf("more than %d keys and spans read", MaxTxnKeys)
+	case tx.writes.Len() == 0:
+		return
+	case tx.writes.Len() > MaxTxnWrites:
+		detail = fmt.Sprintf("more than %d keys written", MaxTxnWrites)
+	case len(tx.reads)+len(tx.spans) > MaxTxnReads:
+		detail = fmt.Sprintf("more than %d keys and spans read by a transaction that writes", MaxTxnReads)
 	case tx.readBytes > maxReadKeyBytes:
 		detail = fmt.Sprintf("more than %d MiB of keys read", maxReadKeyBytes>>20)
 	case tx.bytes > MaxTxnBytes:
@@ -468,30 +382,31 @@ func (tx *Tx) end(err error) *core.Commit {
 	if err != nil {
 		tx.err = err
 	}
-	t := &core.Commit{Since: tx.at, Chosen: tx.chosen, Reads: tx.spans, Current: tx.current}
+	t := &core.Commit{Since: tx.at, Reads: tx.spans, Current: tx.current}
+	t.Chosen = tx.chosen || tx.unchecked
 	if tx.err != nil {
 		if tx.at == 0 || tx.ctx.Err() != nil {
 			return nil
 		}
-		clear(tx.writes)
+		tx.writes.Clear()
 	}
-	for k, op := range tx.writes {
+	tx.writes.Scan(func(k string, op kv.Op) bool {
 		if tx.reads[k] != nil && !canary.On(canary.TxnLostUpdate) {
 			op.Expect, op.ExpectedVersion = kv.ExpectUnchanged, tx.at
 		}
 		t.Writes = append(t.Writes, op)
-	}
+		return true
+	})
 	for k := range tx.reads {
-		if _, written := tx.writes[k]; !written {
+		if _, written := tx.writes.Get(k); !written {
 			t.Reads = append(t.Reads, kv.Check{Key: []byte(k)})
 		}
 	}
 	if canary.On(canary.TxnReadsUnchecked) && len(t.Writes) == 0 {
 		t.Reads = nil
 	}
-	slices.SortFunc(t.Writes, func(a, b kv.Op) int { return bytes.Compare(a.Key, b.Key) })
 	slices.SortFunc(t.Reads, func(a, b kv.Check) int {
-		return strings.Compare(string(a.Key)+"\x00"+string(a.End), string(b.Key)+"\x00"+string(b.End))
+		return cmp.Or(bytes.Compare(a.Key, b.Key), bytes.Compare(a.End, b.End))
 	})
 	return t
 }

@@ -21,6 +21,7 @@ type retryState struct {
 	c         *txnRunner
 	key       []byte     // the internal key of the last conflict; nil if unknown
 	footprint []kv.Check // the keys and spans that the last attempt read or wrote
+	writes    []kv.Op    // the last attempt's writes, sorted
 	conflicts int
 	timeouts  int           // commits that were aborted without a conflict
 	ran       time.Duration // duration of the last attempt
@@ -33,6 +34,7 @@ type retryState struct {
 	chosen     bool     // the client chose the last attempt's snapshot
 	snapshot   snapshot // a verified snapshot for the next attempt
 	certify    bool     // the next attempt reads a single range, whose leader chooses the snapshot
+	firstKey   []byte   // the first read of the first attempt, if that was read-only
 	unverified int      // consecutive failures to verify a snapshot
 }
 
@@ -114,8 +116,11 @@ func (s *retryState) noteConflict(t *core.Commit, function, ran time.Duration) {
 		s.overruns = 0
 	}
 	s.conflicts++
-	s.ran = ran
+	s.ran, s.writes = ran, t.Writes
 	s.footprint, s.readOnly, s.chosen = t.Footprint(), len(t.Writes) == 0, t.Chosen
+	if t.Chosen && len(t.Current) > 0 {
+		s.snapshot.spans = t.Current // verified, possibly from a prediction
+	}
 	if len(t.Contended) == 0 {
 		return
 	}
@@ -126,6 +131,18 @@ func (s *retryState) noteConflict(t *core.Commit, function, ran time.Duration) {
 		}
 	}
 	s.key = bytes.Clone(t.Contended[at])
+}
+
+// succeeded remembers what a read-only transaction that had to retry has read, for its next run.
+func (s *retryState) succeeded(t *core.Commit) {
+	if s.firstKey == nil || len(t.Writes) > 0 {
+		return
+	}
+	spans := s.snapshot.spans // they may have been widened
+	if read := t.Footprint(); !core.Covers(spans, read) {
+		spans = read
+	}
+	s.c.readSets.remember(s.firstKey, spans)
 }
 
 // wait blocks until the transaction should retry, or ctx ends.
@@ -180,6 +197,7 @@ func (s *retryState) reserve(
 		s.reserved = append(s.reserved, rest[0].Key)
 		r, cause := s.c.env.Do(ctx, &kv.Request{
 			Verb: kv.VerbReserve, Key: rest[0].Key, Checks: rest, Ticket: s.ticket, Flags: flags,
+			Value: s.modes(rest),
 			Limit: uint32(2 * s.ran.Milliseconds()), // how long to keep the reservation
 		})
 		if r.Code != kv.CodeOK {
@@ -192,6 +210,19 @@ func (s *retryState) reserve(
 		rest = core.Beyond(rest, r.ResumeKey)
 	}
 	return true, nil
+}
+
+// modes marks the keys and spans in which the last attempt wrote nothing as shared.
+func (s *retryState) modes(checks []kv.Check) []byte {
+	modes := make([]byte, len(checks))
+	for i, c := range checks {
+		at, found := slices.BinarySearchFunc(s.writes, c.Key,
+			func(op kv.Op, key []byte) int { return bytes.Compare(op.Key, key) })
+		if !found && (at == len(s.writes) || bytes.Compare(s.writes[at].Key, c.End) >= 0) {
+			modes[i] = kv.ReserveShared
+		}
+	}
+	return modes
 }
 
 // ticket returns a random ticket whose high bits identify this client.

@@ -8,11 +8,9 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-// Scan iterates over the keys in [start, end) in the transaction's snapshot, including writes that
-// the transaction made before the scan began. It accepts the options of [Client.Scan], but ignores
-// those that select a snapshot. Only the part of the span that the loop consumed can cause a
-// conflict.
-func (tx *Tx) Scan(start, end []byte, opts ...ScanOption) iter.Seq2[KeyValue, error] {
+// Scan is like [Tx.Scan].
+func (r Reader) Scan(start, end []byte, opts ...ScanOption) iter.Seq2[KeyValue, error] {
+	tx := r.tx
 	return func(yield func(KeyValue, error) bool) {
 		lo, hi, err := internalSpan("scan", start, end)
 		if err != nil {
@@ -38,7 +36,11 @@ func (tx *Tx) Scan(start, end []byte, opts ...ScanOption) iter.Seq2[KeyValue, er
 		}
 		check := kv.Check{Key: lo, End: hi}
 		// Record the whole span first, because the function may return before this loop does.
-		noted := tx.noteSpan(check)
+		noted := -1
+		if r.checked {
+			noted = tx.noteSpan(check)
+		}
+		r.prepare(s.lo)
 		m.run(&s, yield)
 		if m.left {
 			tx.narrowSpan(noted, m.seen(check))
@@ -54,12 +56,13 @@ func (tx *Tx) ownWrites(s *scan) ([]kv.Op, error) {
 		return nil, errTxEnded()
 	}
 	var own []kv.Op
-	for _, op := range tx.writes {
-		if bytes.Compare(op.Key, s.lo) >= 0 && bytes.Compare(op.Key, s.hi) < 0 {
+	tx.writes.Ascend(string(s.lo), func(_ string, op kv.Op) bool {
+		inside := bytes.Compare(op.Key, s.hi) < 0
+		if inside {
 			own = append(own, op)
 		}
-	}
-	slices.SortFunc(own, func(a, b kv.Op) int { return bytes.Compare(a.Key, b.Key) })
+		return inside
+	})
 	if s.flags&kv.FlagReverse != 0 {
 		slices.Reverse(own)
 	}
@@ -118,7 +121,6 @@ func (m *mergedScan) before(a, b []byte) bool {
 }
 
 func (m *mergedScan) run(s *scan, yield func(KeyValue, error) bool) {
-	m.tx.predict(s.lo)
 	at, release := m.tx.acquireSnapshot()
 	s.at = at
 	for more := true; more; {

@@ -142,10 +142,10 @@ func (tx *Tx) predict(key []byte) {
 // REQUIRES: tx.first is held.
 func (tx *Tx) verifyScan(s *scan, exact snapshot) bool {
 	tx.mu.Lock()
-	span, ranges := kv.Check{Key: s.lo, End: s.hi}, 0
-	writes, certified := len(tx.writes) > 0, core.Covers(exact.spans, []kv.Check{span})
+	span, ranges, unchecked := kv.Check{Key: s.lo, End: s.hi}, 0, tx.unchecked
+	writes, certified := tx.writes.Len() > 0, core.Covers(exact.spans, []kv.Check{span})
 	tx.mu.Unlock()
-	if writes || certified || tx.reserved || s.limit > 0 {
+	if writes || certified || tx.reserved || unchecked || s.limit > 0 {
 		return false
 	}
 	tx.c.env.WithCore(func(k *core.Core, _ time.Duration) { ranges = k.RangesIn(span) })

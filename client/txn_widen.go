@@ -1,7 +1,6 @@
 package client
 
 import (
-	"bytes"
 	"slices"
 	"unicode"
 
@@ -15,38 +14,34 @@ const widenBy = 2
 
 // widen returns the sorted spans to verify after a transaction has read keys outside the verified
 // spans. The transaction probably derives those keys from a value that keeps changing, so its next
-// key will resemble the earlier ones. widen therefore adds a span for the common prefix of the keys
-// that differ between attempts. This is only a heuristic: the commit validates any read outside the
-// verified spans.
+// keys will resemble the earlier ones. For each such key, widen therefore adds a span for its
+// common prefix with the nearest key that was verified and not read again. This is only a
+// heuristic: the commit validates any read outside the verified spans.
 func widen(verified, read []kv.Check) []kv.Check {
-	gone, added := outside(read, verified), outside(verified, read)
-	if len(gone) == 0 || len(added) == 0 {
-		return read
-	}
-	prefix := added[0].Key
-	for _, c := range slices.Concat(gone, added) {
+	gone, all := outside(read, verified), core.Commit{Reads: slices.Clone(read)}
+	for _, c := range outside(verified, read) {
 		n := 0
-		for n < min(len(prefix), len(c.Key)) && prefix[n] == c.Key[n] {
-			n++
+		for _, g := range gone {
+			n = max(n, commonPrefix(c.Key, g.Key))
 		}
-		prefix = prefix[:n]
-	}
-	for range widenBy {
-		n := len(prefix) - 1
-		if n > 1 && unicode.In(rune(prefix[n]), unicode.Letter, unicode.Digit) {
-			prefix = prefix[:n]
+		for range widenBy {
+			if n > 2 && unicode.In(rune(c.Key[n-1]), unicode.Letter, unicode.Digit) {
+				n--
+			}
+		}
+		// A prefix of one byte is that of all user keys.
+		if end := PrefixEnd(c.Key[:n]); len(end) > 1 {
+			all.Reads = append(all.Reads, kv.Check{Key: c.Key[:n], End: end})
 		}
 	}
-	end := bytes.Clone(prefix)
-	for len(end) > 0 && end[len(end)-1] == 0xff {
-		end = end[:len(end)-1]
-	}
-	if len(end) <= 1 { // only the keyspace prefix is shared
-		return read
-	}
-	end[len(end)-1]++
-	all := core.Commit{Reads: append(slices.Clone(read), kv.Check{Key: prefix, End: end})}
 	return all.Footprint()
+}
+
+func commonPrefix(a, b []byte) (n int) {
+	for n < min(len(a), len(b)) && a[n] == b[n] {
+		n++
+	}
+	return n
 }
 
 // outside returns the checks that spans do not cover.

@@ -18,8 +18,10 @@ const (
 	openingBalance = 1000
 	maxTransfer    = 10
 
-	// snapshotPause is the pause between two audits of all accounts.
-	snapshotPause = 20 * time.Millisecond
+	// An audit reads all accounts and waits for their locks, which slows the transfers down. The
+	// pause after one is auditPause times its duration, within these limits.
+	auditPause                   = 50
+	minAuditPause, maxAuditPause = 20 * time.Millisecond, 2 * time.Second
 )
 
 // ErrWrongData means that the store violated a consistency guarantee.
@@ -121,12 +123,13 @@ func (b *bank) startAudits(ctx context.Context) context.Context {
 	b.stop = stop
 	b.audits.Go(func() {
 		for looks.Err() == nil {
+			began := time.Now()
 			if err := b.audit(looks); err != nil && looks.Err() == nil {
 				count(&b.result.SnapshotErrors, b.store.ErrorKind(err), 1)
 			}
 			select {
 			case <-looks.Done():
-			case <-time.After(snapshotPause):
+			case <-time.After(min(max(auditPause*time.Since(began), minAuditPause), maxAuditPause)):
 			}
 		}
 	})

@@ -13,6 +13,12 @@ import (
 // violations of all transaction rules except TxnBatchPassesAbort.
 func plantedTxns() []plantedCase {
 	return []plantedCase{
+		{canary.TxnReadsUnlatched, func(t *testing.T) bool {
+			return newPair(t, nil).commitOverWriteInSpan().Code == kv.CodeOK
+		}},
+		{canary.TxnRefreshSkipsChecks, func(t *testing.T) bool {
+			return newPair(t, nil).refreshOverwritten().Code == kv.CodeOK
+		}},
 		{canary.TxnAbortUnwritten, func(t *testing.T) bool {
 			return newPair(t, nil).lockAfterAbort().Code == kv.CodeOK
 		}},

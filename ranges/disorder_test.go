@@ -75,13 +75,13 @@ func (d *disorder) newRequest() *kv.Request {
 		r.Timestamp = recentOf(rng, d.times) + hlc.Timestamp(rng.IntN(3)) - 1
 	}
 	keys := r.Verb.Keys()
-	if keys == kv.Span || keys == kv.KeyAndSpan && rng.IntN(2) == 0 {
+	if keys == kv.Span || (keys == kv.KeyAndSpan || keys == kv.SpanAndChecks) && rng.IntN(2) == 0 {
 		r.End = d.key()
 	}
 	if keys == kv.KeysOfOps {
 		r.Ops, r.Others = []kv.Op{o, d.op()}[:1+rng.IntN(2)], [][]byte{d.key()}[:rng.IntN(2)]
 	}
-	if (keys == kv.KeysOfOps || keys == kv.KeyAndChecks) && rng.IntN(3) == 0 {
+	if (keys == kv.KeysOfOps || keys == kv.KeyAndChecks || keys == kv.SpanAndChecks) && rng.IntN(3) == 0 {
 		r.Checks = []kv.Check{{Key: d.key(), End: recentOf(rng, [][]byte{nil, d.key()})}}
 	}
 	switch r.Verb {

@@ -431,7 +431,7 @@ func (rd *read) scan(it *mvcc.Iterator) *kv.Response {
 		End:       rd.end,
 		Timestamp: rd.ts,
 		Limit:     limit,
-		MaxBytes:  kv.MaxScanBytes,
+		MaxBytes:  req.PageBytes(),
 		Reverse:   reverse,
 		KeysOnly:  req.Flags&kv.FlagKeysOnly != 0,
 	})

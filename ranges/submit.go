@@ -185,6 +185,13 @@ func validateSpan(req *kv.Request) *kv.Response {
 	return nil
 }
 
+func validateCheck(c kv.Check) *kv.Response {
+	if len(c.End) == 0 {
+		return validateKey(c.Key)
+	}
+	return validateSpan(&kv.Request{Key: c.Key, End: c.End})
+}
+
 func (t *Table) validateValue(value []byte) *kv.Response {
 	if len(value) > t.cfg.MaxValueBytes {
 		return tooLarge(fmt.Sprintf("the value has %d bytes, the limit is %d (set by --max-value-size on the nodes)", len(value), t.cfg.MaxValueBytes))
@@ -219,11 +226,7 @@ func (t *Table) validateAtomic(req *kv.Request) *kv.Response {
 	}
 	for i := range req.Checks {
 		c := &req.Checks[i]
-		resp := validateKey(c.Key)
-		if resp == nil && len(c.End) > 0 {
-			resp = validateSpan(&kv.Request{Key: c.Key, End: c.End})
-		}
-		if resp != nil {
+		if resp := validateCheck(*c); resp != nil {
 			return resp
 		}
 		if len(c.End) == 0 {

@@ -1,10 +1,13 @@
 package ranges
 
 import (
+	"slices"
+
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
 // Reads and transactions: see "Rules for reads" in txn.go.
@@ -75,10 +78,10 @@ func (rd *read) newestWanted() bool {
 	return rd.req.Timestamp == 0 && rd.req.Flags&kv.FlagInstant == 0
 }
 
-// refresh validates a transaction's read of a key or span: there must be no version above the read
-// timestamp (ExpectedVersion) and no lock of another transaction. The client sends it once it holds
-// all locks. The refresh first advances the clock to the commit timestamp. It counts as a read at
-// that timestamp, so later writes are above it, even under later leaders (R9).
+// refresh validates a transaction's reads of keys and spans: there must be no version above the
+// read timestamp (ExpectedVersion) and no lock of another transaction. The client sends it once it
+// holds all locks. The refresh first advances the clock to the commit timestamp. It counts as a
+// read at that timestamp, so later writes are above it, even under later leaders (R9).
 //
 // Any version newer than the read fails the refresh, even one above the commit timestamp. A leader
 // with a fast clock may have acknowledged that version before the transaction began.
@@ -87,16 +90,25 @@ type refresh struct {
 	req  *kv.Request
 	done func(*kv.Response)
 	term ids.Term
+	// reads holds the request's key or span, and then its checks in this range. The first awaited
+	// of them were found without a lock or a write in flight.
+	reads   []kv.Check
+	awaited int
 }
 
 func checkRefresh(_ *Table, req *kv.Request) *kv.Response {
 	if req.ExpectedVersion == 0 {
 		return invalid("a refresh requires the read timestamp")
 	}
-	if len(req.End) > 0 {
-		return validateSpan(req)
+	if len(req.Checks) > kv.MaxRefreshChecks {
+		return tooLarge("the refresh has too many keys and spans")
 	}
-	return validateKey(req.Key)
+	for _, c := range req.Checks {
+		if resp := validateCheck(c); resp != nil {
+			return resp
+		}
+	}
+	return validateCheck(kv.Check{Key: req.Key, End: req.End})
 }
 
 func (r *Replica) submitRefresh(req *kv.Request, done func(*kv.Response)) {
@@ -109,7 +121,7 @@ func (r *Replica) submitRefresh(req *kv.Request, done func(*kv.Response)) {
 		f.answer(clockError(err))
 		return
 	}
-	if err := r.enqueue(f, 64+len(req.Key)+len(req.End)); err != nil {
+	if err := r.enqueue(f, 64+req.Size()); err != nil {
 		f.answer(r.enqueueError(err))
 	}
 }
@@ -129,7 +141,13 @@ func (f *refresh) Run() {
 		f.answer(f.r.notLeader(false))
 		return
 	}
-	f.term = s.lead.term
+	f.term, f.reads = s.lead.term, []kv.Check{{Key: f.req.Key, End: f.req.End}}
+	for _, c := range f.req.Checks {
+		if !holdsCheck(s.desc, c) {
+			break
+		}
+		f.reads = append(f.reads, c)
+	}
 	f.r.confirm(f.at(), f)
 }
 
@@ -142,7 +160,7 @@ func (f *refresh) ReadReady(err error) {
 	f.Granted()
 }
 
-// Granted waits for all evaluated writes in the span to be applied. It runs again after each wait.
+// Granted waits for all evaluated writes to the keys to be applied. It runs again after each wait.
 func (f *refresh) Granted() {
 	r := f.r
 	s := r.state.Load()
@@ -150,8 +168,7 @@ func (f *refresh) Granted() {
 	case !s.leads() || s.lead.term != f.term || s.frozen():
 		f.answer(r.notLeader(false))
 		return
-	case len(f.req.End) == 0 && !s.desc.Holds(f.req.Key),
-		len(f.req.End) > 0 && !s.desc.HoldsSpan(f.req.Key, f.req.End):
+	case !holdsCheck(s.desc, f.reads[0]):
 		f.answer(r.table.wrongRange(f.req.Key, f.req.End))
 		return
 	case f.req.ExpectedVersion < s.threshold:
@@ -159,14 +176,31 @@ func (f *refresh) Granted() {
 		f.answer(changed())
 		return
 	}
-	free, waits := r.latches.AwaitWrites(
-		string(f.req.Key), string(f.req.End), txnOf(f.req.Identity), f)
-	switch {
-	case !free && !canary.On(canary.TxnRefreshMissesLocks):
-		f.answer(locked())
-	case !waits:
-		r.table.cfg.Execute(func() { f.validate(s) })
+	for ; f.awaited < len(f.reads); f.awaited++ {
+		c := f.reads[f.awaited]
+		free, waits := r.latches.AwaitWrites(string(c.Key), string(c.End), txnOf(f.req.Identity), f)
+		if !free && !canary.On(canary.TxnRefreshMissesLocks) {
+			f.answer(about(f.awaited, locked()))
+			return
+		}
+		if waits {
+			return
+		}
 	}
+	r.table.cfg.Execute(func() { f.validate(s) })
+}
+
+func holdsCheck(d *metapb.RangeDescriptor, c kv.Check) bool {
+	if len(c.End) == 0 {
+		return d.Holds(c.Key)
+	}
+	return d.HoldsSpan(c.Key, c.End)
+}
+
+// about marks a response as being about the request's key or span with an index.
+func about(i int, resp *kv.Response) *kv.Response {
+	resp.Operation = uint32(i + 1)
+	return resp
 }
 
 func changed() *kv.Response {
@@ -176,39 +210,59 @@ func changed() *kv.Response {
 // Aborted is called if leadership is lost or the wait for a lock times out.
 func (f *refresh) Aborted() { f.answer(f.r.notLeader(false)) }
 
+// firstChanged returns the index of a read that is no longer current, or -1.
+func (f *refresh) firstChanged() (stale int, failure *kv.Response) {
+	first, expiry := -1, int64(0)
+	for i, c := range f.reads {
+		newer, next, err := f.r.changesSince(c.Key, endOf(&c), f.req.ExpectedVersion)
+		if err != nil {
+			return -1, internalError(err)
+		}
+		if newer && !canary.On(canary.TxnRefreshMissesVersions) {
+			return i, nil
+		}
+		if kv.Earlier(expiry, next) != expiry {
+			first, expiry = i, next
+		}
+		if canary.On(canary.TxnRefreshSkipsChecks) {
+			break
+		}
+	}
+	if expiry == 0 || canary.On(canary.ExpiryNotValidated) {
+		return -1, nil
+	}
+	// Like a newer version, an expiry above the commit timestamp may already have been seen.
+	at, err := f.r.table.currentTime()
+	switch {
+	case err != nil:
+		return -1, clockError(err)
+	case !kv.Expired(expiry, at):
+		return -1, nil
+	}
+	return first, nil
+}
+
 // validate looks for newer versions, off the Raft worker. Concurrent writes are above the commit
 // timestamp.
 func (f *refresh) validate(before *state) {
 	r, req := f.r, f.req
-	end := req.End
-	if len(end) == 0 {
-		end = append(append([]byte{}, req.Key...), 0)
-	}
-	newer, expiry, err := r.changesSince(req.Key, end, req.ExpectedVersion)
-	newer = newer && !canary.On(canary.TxnRefreshMissesVersions)
-	if expiry != 0 && !canary.On(canary.ExpiryNotValidated) {
-		// Like a newer version, an expiry above the commit timestamp may already have been seen.
-		at, err := r.table.currentTime()
-		if err != nil {
-			f.answer(clockError(err))
-			return
-		}
-		newer = newer || kv.Expired(expiry, at)
-	}
+	stale, failure := f.firstChanged()
 	now, there := r.afterOpen()
 	switch {
-	case err != nil:
-		f.answer(internalError(err))
+	case failure != nil:
+		f.answer(failure)
 	case !there || now.grown != before.grown || now.lead.term != f.term || !now.lead.isLeader:
 		f.answer(r.notLeader(false))
-	case !now.desc.HoldsSpan(req.Key, end):
+	case slices.ContainsFunc(f.reads, func(c kv.Check) bool { return !holdsCheck(now.desc, c) }):
 		f.answer(r.table.wrongRange(req.Key, req.End))
-	case newer || req.ExpectedVersion < now.threshold:
+	case stale >= 0:
+		f.answer(about(stale, changed()))
+	case req.ExpectedVersion < now.threshold:
 		f.answer(changed())
 	default:
 		if w := r.table.cfg.Witness; w != nil {
 			w.Read(r.id, f.term, f.at(), false)
 		}
-		f.answer(&kv.Response{Timestamp: f.at()})
+		f.answer(&kv.Response{Timestamp: f.at(), Count: uint32(len(f.reads) - 1)})
 	}
 }

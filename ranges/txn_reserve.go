@@ -11,10 +11,11 @@ import (
 
 // Reservations form a wait queue for contended keys. A transaction that loses a conflict runs
 // again, and with plain retries many transactions on one key would keep aborting each other, and
-// some would starve. A retry therefore queues first. A reservation is an exclusive hold, and waits
-// like a conditional write. Once it is granted, the client runs the transaction function, and
-// requests with its ticket go ahead of the queue. The reservation ends with the request that uses
-// it, or after a timeout. Only fairness depends on it.
+// some would starve. A retry therefore queues first. A reservation waits like the commit will: it
+// is exclusive for the keys that the transaction writes, and shared for those that it only reads.
+// Once it is granted, the client runs the transaction function, and requests with its ticket go
+// ahead of the queue. The reservation ends with the request that uses it, or after a timeout. Only
+// fairness depends on it.
 //
 // A transaction that has lost repeatedly reserves everything that it reads and writes, including
 // spans. All of its holds in one range are queued atomically, so reservations cannot deadlock.
@@ -134,35 +135,29 @@ func (v *reservation) granted() *kv.Response {
 	return &kv.Response{More: v.rest != nil, ResumeKey: v.rest}
 }
 
-// makeHolds creates the holds for the keys in this range. A transaction that read a span latches
-// everything from its first to its last key when it writes (write.compareSpan), so it reserves the
-// same span.
+// makeHolds creates one hold for each key and span in this range.
 func (v *reservation) makeHolds(d *metapb.RangeDescriptor) {
 	list := v.req.Checks
 	if len(list) == 0 {
 		list = []kv.Check{{Key: v.req.Key}}
 	}
-	var keys []string
-	spans, last := false, []byte(nil)
-	for i := range list {
-		c := &list[i]
+	for i, c := range list {
 		if bytes.Compare(c.Key, d.GetEnd()) >= 0 {
 			v.rest = d.GetEnd()
 			break
 		}
-		keys, spans, last = append(keys, string(c.Key)), spans || len(c.End) > 0, endOf(c)
-	}
-	if bytes.Compare(last, d.GetEnd()) > 0 {
-		last, v.rest = d.GetEnd(), d.GetEnd()
-	}
-	for _, key := range keys {
-		h := latch.Hold{Exclusive: true, Ticket: v.req.Ticket, Reserves: true}
-		if spans {
-			h.Start, h.End = key, string(last)
-			v.holds = append(v.holds, h)
-			break
+		if bytes.Compare(c.End, d.GetEnd()) > 0 {
+			c.End, v.rest = d.GetEnd(), d.GetEnd()
 		}
-		h.Keys = []string{key}
+		h := latch.Hold{Exclusive: true, Ticket: v.req.Ticket, Reserves: true}
+		switch {
+		case i < len(v.req.Value) && v.req.Value[i] == kv.ReserveShared:
+			h.Reads = []latch.Span{{Start: string(c.Key), End: string(c.End)}}
+		case len(c.End) > 0:
+			h.Start, h.End = string(c.Key), string(c.End)
+		default:
+			h.Keys = []string{string(c.Key)}
+		}
 		v.holds = append(v.holds, h)
 	}
 	v.waits = len(v.holds)

@@ -170,16 +170,11 @@ func fillAtomic(w *write, req *kv.Request) {
 			lifetime: from.Lifetime,
 		})
 	}
-	for i := range req.Checks {
-		if c := &req.Checks[i]; len(c.End) == 0 {
-			w.compare(op{
-				key: c.Key, expect: kv.ExpectUnchanged, expectedVersion: req.ExpectedVersion,
-			})
-		}
-	}
-	for i := range req.Checks { // spans come after all keys; see compareSpan
-		if c := &req.Checks[i]; len(c.End) > 0 {
-			w.compareSpan(*c)
+	for _, spans := range [...]bool{false, true} {
+		for _, c := range req.Checks {
+			if len(c.End) > 0 == spans {
+				w.compare(c)
+			}
 		}
 	}
 }

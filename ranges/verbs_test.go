@@ -15,7 +15,7 @@ func TestEveryVerbHasHandler(t *testing.T) {
 		has, fills := verbs[v], !v.Reads() && v.Keys() != kv.Span &&
 			v != kv.VerbDecide && v != kv.VerbResolve && v != kv.VerbReserve && v != kv.VerbHeartbeat
 		// A keep-alive has no read handler because it issues a separate get.
-		looks := v.Reads() && v.Keys() != kv.KeyAndSpan && v != kv.VerbKeepAlive
+		looks := v.Reads() && v.Keys() != kv.KeyAndSpan && v != kv.VerbRefresh && v != kv.VerbKeepAlive
 		if has.check == nil || has.submit == nil || has.frees == nil != v.Reads() ||
 			has.fill != nil != fills || has.read != nil != looks {
 			t.Errorf("%v has no complete entry in the table", v)

@@ -22,7 +22,7 @@ jobs:
       fail-fast: false
       matrix:
         targets:
-          - test test-browser
+          - test test-browser test-datastore
           - static cross-build
           - test-race
           - sim-rest canary test-invariants

@@ -390,33 +390,6 @@ func (m *commit) queryOutcome(r *kv.Response) {
 	})
 }
 
-// refresh validates the reads that no lock covers.
-func (m *commit) refresh() {
-	one := len(m.Writes) == 0 && len(m.Reads) == 1 && len(m.Reads[0].End) == 0
-	if one && !m.Chosen && !m.Verify || len(m.Reads) == 0 {
-		// nothing to validate: at most one key was read, at a timestamp chosen by its leader
-		m.refreshed()
-		return
-	}
-	m.pending = len(m.Reads)
-	for i := range m.Reads {
-		m.call(kv.Request{
-			Verb: kv.VerbRefresh, Key: m.Reads[i].Key, End: m.Reads[i].End, Identity: m.id,
-			Timestamp: m.at, ExpectedVersion: m.Since,
-		}, m.Deadline, func(r *kv.Response) {
-			if m.pending--; r.Code != kv.CodeOK {
-				m.refuse(r)
-				if len(m.Reads[i].End) == 0 {
-					m.Contended = append(m.Contended, m.Reads[i].Key)
-				}
-			}
-			if m.pending == 0 {
-				m.refreshed()
-			}
-		})
-	}
-}
-
 func (m *commit) refreshed() {
 	switch {
 	case m.refused != nil:

@@ -213,6 +213,10 @@ const (
 	TxnRefreshClockStays Bug = "txn-refresh-clock-stays"
 	// a refresh does not see newer versions
 	TxnRefreshMissesVersions Bug = "txn-refresh-misses-versions"
+	// a refresh reports reads as validated that it has not checked
+	TxnRefreshSkipsChecks Bug = "txn-refresh-skips-checks"
+	// a commit does not latch the keys and spans that it only compares
+	TxnReadsUnlatched Bug = "txn-reads-unlatched"
 	// a refresh does not see other transactions' locks
 	TxnRefreshMissesLocks Bug = "txn-refresh-misses-locks"
 	// resolving locks does not advance the clock past the versions that it creates
@@ -276,7 +280,7 @@ func Bugs() []Bug {
 		ClockSkipsQuorum, HandshakeIgnoresRollback,
 		TailForgetsFlight, WatchResumesHigh,
 		TxnReadPassesLock, TxnReadNotRaised, TxnRefreshEarly, TxnRefreshClockStays,
-		TxnRefreshMissesVersions, TxnRefreshMissesLocks,
+		TxnRefreshMissesVersions, TxnRefreshMissesLocks, TxnRefreshSkipsChecks, TxnReadsUnlatched,
 		TxnResolveClockStays, TxnRecordGoesEarly, TxnAbortUnwritten, TxnWaitsForLocks,
 		TxnWritesBelowReads, TxnCommitsBelowLocks, TxnReadsUnchecked, TxnLocksNotLoaded,
 		TxnReadsBeforeLocks, TxnCommitsAborted, TxnAbortUnasked, TxnResolvedUnconfirmed,

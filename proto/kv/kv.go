@@ -141,6 +141,18 @@ type Request struct {
 	Trace *reqtrace.Trace
 }
 
+// SetPageBytes asks for a scan's page to end after about n bytes. A scan has no other use for
+// ExpectedVersion, and release 0.3.0 ignores it.
+func (r *Request) SetPageBytes(n int) { r.ExpectedVersion = hlc.Timestamp(n) }
+
+// PageBytes returns the size limit of a scan's page.
+func (r *Request) PageBytes() int {
+	if r.Verb != VerbScan || r.ExpectedVersion == 0 {
+		return MaxScanBytes
+	}
+	return int(min(r.ExpectedVersion, MaxScanBytes))
+}
+
 // Code is the result of a request.
 type Code uint8
 

@@ -25,11 +25,12 @@ const (
 
 	// Steps of the two-phase commit across ranges. Package ranges describes the protocol.
 	VerbLock    Verb = 9  // prepare: turns Ops into locks if their conditions hold
-	VerbRefresh Verb = 10 // checks for locks and versions above ExpectedVersion; advances the clock
+	VerbRefresh Verb = 10 // validates reads and advances the clock; see MaxRefreshChecks
 	VerbDecide  Verb = 11 // writes a commit or abort record at the anchor, Ops[0]; the first wins
 	VerbResolve Verb = 12 // commits or removes the range's locks
 	// VerbReserve joins the wait queue for Key, or for all of Checks, so that the next attempt with
 	// this Ticket goes first. If More is set, the keys from ResumeKey on are in other ranges.
+	// Value has one byte for each check; see ReserveShared.
 	VerbReserve Verb = 13
 
 	VerbAdd Verb = 14 // adds Value to the counter at Key; both are decimal integers
@@ -62,11 +63,12 @@ type Keys uint8
 
 // The key layouts.
 const (
-	OneKey       Keys = iota // Key
-	Span                     // [Key, End)
-	KeyAndSpan               // Key, or [Key, End) if End is set
-	KeysOfOps                // Ops, Checks, Anchor and Others; Key is only for routing
-	KeyAndChecks             // Key and Checks
+	OneKey        Keys = iota // Key
+	Span                      // [Key, End)
+	KeyAndSpan                // Key, or [Key, End) if End is set
+	KeysOfOps                 // Ops, Checks, Anchor and Others; Key is only for routing
+	KeyAndChecks              // Key and Checks
+	SpanAndChecks             // as KeyAndSpan, and Checks
 )
 
 // verbs holds the properties of each verb. Package ranges implements the verbs for nodes, and
@@ -88,7 +90,7 @@ var verbs = [verbCount]struct {
 	VerbAtomic:         {name: "atomic", keys: KeysOfOps},
 	VerbReadTimestamp:  {name: "read-timestamp", read: true, keys: KeyAndSpan},
 	VerbLock:           {name: "lock", step: true, keys: KeysOfOps},
-	VerbRefresh:        {name: "refresh", read: true, keys: KeyAndSpan},
+	VerbRefresh:        {name: "refresh", read: true, keys: SpanAndChecks},
 	VerbDecide:         {name: "decide", step: true, keys: KeysOfOps},
 	VerbResolve:        {name: "resolve", step: true},
 	VerbReserve:        {name: "reserve", step: true, keys: KeyAndChecks},
@@ -102,10 +104,22 @@ var verbs = [verbCount]struct {
 	VerbIngest:         {name: "ingest", step: true, keys: Span},
 }
 
+// MaxRefreshChecks limits the Checks of a VerbRefresh request.
+//
+// A refresh fails if Key, or [Key, End), has a lock or a version above ExpectedVersion. It then
+// does the same for Checks, up to the first that is not in the range, and its response's Count
+// tells how many of those it has validated. Release 0.3.0 validates none, and may refuse a request
+// that has any as invalid. On a conflict, Operation is 1 for Key and i+2 for Checks[i].
+const MaxRefreshChecks = 1024
+
 // StopsBatches, as the Limit of a VerbDecide request, asks for an abort record that also blocks a
 // VerbAtomic request that arrives late. As the Count of the response, it confirms that every future
 // leader will enforce this.
 const StopsBatches = 1
+
+// ReserveShared, as byte i of a VerbReserve request's Value, means that the transaction only reads
+// Checks[i], so other readers need not wait. Release 0.3.0 ignores it, and reserves exclusively.
+const ReserveShared = 1
 
 // WasAborted is a value for the Count of a CodeLocked response. It means that the transaction
 // already has an abort record.

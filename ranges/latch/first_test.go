@@ -31,8 +31,17 @@ func TestReservationsNeverDeadlock(t *testing.T) {
 		var l Latches
 		span := func(h *Hold) {
 			from := r.IntN(8)
-			h.Start, h.End = string(rune('a'+from)), string(rune('b'+from+r.IntN(4)))
-			h.Exclusive = true
+			s := Span{string(rune('a' + from)), string(rune('b' + from + r.IntN(4)))}
+			switch h.Exclusive = true; r.IntN(4) {
+			case 0:
+				h.Start, h.End = s.Start, s.End
+			case 1:
+				h.Keys = []string{s.Start, s.End}
+			case 2:
+				h.Reads = []Span{s}
+			default:
+				h.Keys, h.Reads = []string{s.End}, []Span{{Start: s.Start}, s}
+			}
 		}
 		var open []*turn
 		begun, ended := 0, 0
@@ -59,12 +68,19 @@ func TestReservationsNeverDeadlock(t *testing.T) {
 				ended, idle = ended+1, 0
 			case x.reserved && !x.begun:
 				x.begun, idle = true, 0
-				if !l.AcquireReserved(&x.write, writeOf{x}) {
+				if l.Lock(&x.write, writeOf{x}) >= 0 {
 					l.Release(&x.place)
 					l.Acquire(&x.write, writeOf{x})
 				}
 			}
 			l.Resume()
+			for j, a := range open {
+				for _, b := range open[:j] {
+					if a.writes && b.writes && conflict(&a.write, &b.write) {
+						t.Fatalf("seed %d: %+v and %+v are both granted", seed, a.write, b.write)
+					}
+				}
+			}
 		}
 		if ended != begun || !l.Idle() {
 			t.Fatalf("seed %d: %d of %d transactions finished", seed, ended, begun)

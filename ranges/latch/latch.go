@@ -2,8 +2,6 @@
 package latch
 
 import (
-	"github.com/tidwall/btree"
-
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
@@ -16,23 +14,23 @@ import (
 // collecting tombstones) acquire an exclusive hold, which conflicts with all others. A request
 // waits only for conflicting holds that arrived before it, so there is no starvation or deadlock.
 //
+// A transaction that validates its reads also latches them, in shared mode (Hold.Reads). Those
+// conflict with every write, but not with each other. A writer that is waiting holds back later
+// readers, so a stream of readers cannot starve it.
+//
 // A transaction lock is a hold that outlives its request. To avoid deadlock across ranges, a
 // transaction that has locks must not wait for a request that may itself be waiting for those
 // locks. A lock request therefore waits only for holds that are certain to end, and is refused
 // otherwise (Lock). AbortWaiters bounds the wait for a lock.
 //
-// A read acquires no hold. Once leadership is confirmed, it either waits for the writes evaluated
-// at or below its timestamp, or moves its timestamp below them. A write that has not been evaluated
-// yet will get a higher timestamp.
+// A get or scan acquires no hold. Once leadership is confirmed, it either waits for the writes
+// evaluated at or below its timestamp, or moves its timestamp below them. A write that has not been
+// evaluated yet will get a higher timestamp.
 type Latches struct {
-	points   *points // nil in an idle range
-	spans    []*Hold // usually few: range deletions, splits, garbage collection
-	runnable []Waiter
-	resuming bool
+	writes, reads index
+	runnable      []Waiter
+	resuming      bool
 }
-
-// points maps each key to its holds, in arrival order.
-type points = btree.Map[string, []*Hold]
 
 // Waiter is a request that waits for latches.
 type Waiter interface {
@@ -75,12 +73,14 @@ type wait struct {
 	hold     *Hold  // the hold being acquired; nil for a read
 }
 
-// Hold is a set of keys, or one span, that a request has latched.
+// Hold is what a request has latched: a set of keys or one span to write, and any keys and spans
+// that it only reads.
 type Hold struct {
 	wait
 	Keys       []string
 	Start, End string // a span, if End is not empty
-	Exclusive  bool
+	Exclusive  bool   // applies to Keys and to the span
+	Reads      []Span
 	// Timestamp is the timestamp of the evaluated write, 0 until the write is evaluated.
 	// Structural entries use EveryRead.
 	Timestamp hlc.Timestamp
@@ -99,6 +99,7 @@ type Hold struct {
 	behind     []*Hold // reservations that the request uses
 	users      int     // for a reservation, the unfinished requests that use it
 	contended  bool    // a request was refused because of this hold
+	urgent     bool    // acquired with Lock, so its transaction may have locks elsewhere
 	waiters    []*wait
 	done       bool
 	inline     [1]*Hold // avoids an allocation for a key with no other hold
@@ -110,170 +111,146 @@ func (h *Hold) Released() bool { return h.done }
 // EveryRead is the Timestamp of a hold that blocks all reads.
 const EveryRead = hlc.Timestamp(1)
 
+// each visits the keys and spans of a hold: first those that it writes, then those that it reads.
+func (h *Hold) each(visit func(s Span, read bool)) {
+	if h.End != "" {
+		visit(Span{h.Start, h.End}, false)
+	}
+	for _, k := range h.Keys {
+		visit(Span{Start: k}, false)
+	}
+	for _, s := range h.Reads {
+		visit(s, true)
+	}
+}
+
+// conflicts visits the holds that conflict with one of h's keys or spans.
+func (l *Latches) conflicts(h *Hold, s Span, read bool, visit func(*Hold)) {
+	l.writes.over(s, func(o *Hold) {
+		if read || o.Exclusive || h.Exclusive {
+			visit(o)
+		}
+	})
+	if !read {
+		l.reads.over(s, visit)
+	}
+}
+
+// waitFor makes w wait until o is released.
+func (w *wait) waitFor(o *Hold) {
+	o.waiters = append(o.waiters, w)
+	w.blockers++
+}
+
+// enter makes h visible to later requests, and grants it unless it has to wait.
+func (l *Latches) enter(h *Hold, op Waiter) {
+	h.op, h.hold = op, h
+	first := h.inline[:0:1] // capacity 1, so a second append reallocates
+	h.each(func(s Span, read bool) {
+		if read {
+			l.reads.add(s, h, first)
+		} else {
+			l.writes.add(s, h, first)
+		}
+		first = nil
+	})
+	grantOrWait(h, op)
+}
+
 // Acquire registers h and calls op.Granted once no conflicting hold remains, possibly before
 // returning.
 func (l *Latches) Acquire(h *Hold, op Waiter) {
-	h.op, h.hold = op, h
-	passes := false
-	block := func(o *Hold) {
-		if (!passes || h.sharesReservation(o)) && (o.Exclusive || h.Exclusive) {
-			o.waiters = append(o.waiters, &h.wait)
-			h.blockers++
-		}
-	}
-	if h.End != "" {
-		l.overSpan(h.Start, h.End, block)
-		l.spans = append(l.spans, h)
-	} else {
-		if l.points == nil {
-			l.points = new(points)
-		}
-		for i, k := range h.Keys {
-			passes = l.reserved(k, h)
-			held := l.overKey(k, block)
-			if i == 0 && len(held) == 0 {
-				h.inline[0] = h
-				held = h.inline[:0:1] // capacity 1, so a second append reallocates
-			}
-			l.points.Set(k, append(held, h))
-		}
-	}
-	grantOrWait(h, op)
-}
-
-// AcquireReserved is like Acquire, for a span request that has a reservation. The request goes
-// ahead of the waiters, since they may be waiting for that reservation. It does nothing and returns
-// false if there is no reservation, or if the request would wait for another transaction, which
-// could deadlock.
-func (l *Latches) AcquireReserved(h *Hold, op Waiter) bool {
-	reserved, free := false, true
-	l.overSpan(h.Start, h.End, func(o *Hold) {
-		mine := h.reservedBy(o)
-		reserved = reserved || mine
-		free = free && (mine || o.blockers > 0 || !o.Reserves && o.Owner == nil)
-	})
-	if !reserved || !free {
-		return false
-	}
-	h.op, h.hold = op, h
-	l.overSpan(h.Start, h.End, func(o *Hold) {
-		switch {
-		case !o.Exclusive && !h.Exclusive:
-		case h.reservedBy(o):
-			h.behind = append(h.behind, o)
-			o.users++
-		case o.blockers > 0:
-			h.waiters = append(h.waiters, &o.wait)
-			o.blockers++
-		default:
-			o.waiters = append(o.waiters, &h.wait)
-			h.blockers++
-		}
-	})
-	l.spans = append(l.spans, h)
-	grantOrWait(h, op)
-	return true
-}
-
-// reservedBy reports whether o is a granted reservation with h's ticket.
-func (h *Hold) reservedBy(o *Hold) bool {
-	return h.Ticket != 0 && o.Reserves && o.Ticket == h.Ticket && o.blockers == 0
-}
-
-// sharesReservation reports whether o is an earlier request that uses a reservation with h's
-// ticket. h may bypass the reservation's waiters, but not o, which may be writing the same key.
-func (h *Hold) sharesReservation(o *Hold) bool {
-	return o.Ticket == h.Ticket && !o.Reserves && len(o.behind) > 0
+	h.each(func(s Span, read bool) { l.conflicts(h, s, read, h.waitFor) })
+	l.enter(h, op)
 }
 
 // Lock is like Acquire, for a request that others may be waiting on: a lock request, or one that
 // may use a reservation. If the request would wait for another transaction, or for a request that
-// is itself waiting, Lock does nothing and returns the index of the first conflicting key.
-// Otherwise it returns -1.
+// is itself waiting, Lock does nothing and returns the index of the first such key or span, with
+// Reads counted after Keys. Otherwise it returns -1.
+//
+// Where the request has a reservation, it goes ahead of the waiting requests instead, since they
+// may be waiting for that reservation. It thus waits only for granted requests that are certain to
+// end, which rules out a deadlock.
 func (l *Latches) Lock(h *Hold, op Waiter) (taken int) {
-	free, passes := true, false
-	visit := func(o *Hold) {
-		if passes && !h.sharesReservation(o) {
-			return
-		}
-		o.contended = true
-		free = free && o.Owner == nil && !o.Reserves && !o.CrossRange && o.blockers == 0
+	taken, i := -1, 0
+	h.each(func(s Span, read bool) {
+		reserved := len(l.reservations(h, s)) > 0
+		l.conflicts(h, s, read, func(o *Hold) {
+			if h.reservedBy(o) || reserved && h.overtakes(o) {
+				return
+			}
+			o.contended = true
+			if taken < 0 && (o.Owner != nil || o.Reserves || o.CrossRange || o.blockers > 0) {
+				taken = i
+			}
+		})
+		i++
+	})
+	if taken >= 0 && !canary.On(canary.TxnWaitsForLocks) {
+		return taken
 	}
-	for i, k := range h.Keys {
-		passes = l.reservation(k, h.Ticket) != nil
-		l.overKey(k, visit)
-		if !free && !canary.On(canary.TxnWaitsForLocks) {
-			return i
+	h.urgent = true
+	h.each(func(s Span, read bool) {
+		own := l.reservations(h, s)
+		for _, o := range own {
+			h.behind = append(h.behind, o)
+			o.users++
 		}
-	}
-	l.Acquire(h, op)
+		l.conflicts(h, s, read, func(o *Hold) {
+			switch {
+			case h.reservedBy(o):
+			case len(own) > 0 && h.overtakes(o):
+				o.waitFor(h)
+			default:
+				h.waitFor(o)
+			}
+		})
+	})
+	l.enter(h, op)
 	return -1
 }
 
-// reservation returns the granted reservation on k with the given ticket. All other requests for k
-// wait behind it.
-func (l *Latches) reservation(k string, ticket uint64) *Hold {
-	if ticket == 0 {
-		return nil
-	}
-	h := Hold{Ticket: ticket}
-	if l.points != nil {
-		held, _ := l.points.Get(k)
-		for _, o := range held {
-			if h.reservedBy(o) {
-				return o
-			}
-		}
-	}
-	for _, o := range l.spans {
-		if o.Start <= k && k < o.End && h.reservedBy(o) {
-			return o
-		}
-	}
-	return nil
+// reservedBy reports whether o is a granted reservation with h's ticket.
+func (h *Hold) reservedBy(o *Hold) bool {
+	return o.Reserves && o.Ticket == h.Ticket && o.blockers == 0
 }
 
-// reserved reports whether h has a reservation on k and may therefore bypass the waiters. If so, it
-// registers h as a user of that reservation.
-func (l *Latches) reserved(k string, h *Hold) bool {
-	o := l.reservation(k, h.Ticket)
-	if o == nil || o == h {
-		return false
+// overtakes reports whether h, which has a reservation, may go ahead of o. A request that was
+// admitted by Lock must never come to wait for a lock.
+func (h *Hold) overtakes(o *Hold) bool { return o.blockers > 0 && (h.Owner == nil || !o.urgent) }
+
+// reservations returns h's granted reservations that overlap s.
+func (l *Latches) reservations(h *Hold, s Span) (own []*Hold) {
+	if h.Ticket == 0 {
+		return nil
 	}
-	h.behind = append(h.behind, o)
-	o.users++
-	return true
+	visit := func(o *Hold) {
+		if h.reservedBy(o) {
+			own = append(own, o)
+		}
+	}
+	l.writes.over(s, visit)
+	l.reads.over(s, visit)
+	return own
 }
 
 // AcquireRecord is like Acquire, for a change stored alongside its keys, such as a transaction
 // record. It conflicts only with span holds other than reservations. It goes ahead of span holds
 // that are still waiting, since they may be waiting for the same transaction.
 func (l *Latches) AcquireRecord(h *Hold, op Waiter) {
-	h.op, h.hold = op, h
 	for _, k := range h.Keys {
-		for _, o := range l.spans {
-			switch {
-			case k < o.Start || o.End <= k || o.Reserves:
+		for _, s := range l.writes.spans {
+			switch o := s.hold; {
+			case k < s.Start || s.End <= k || o.Reserves:
 			case o.blockers > 0:
-				h.waiters = append(h.waiters, &o.wait)
-				o.blockers++
+				o.waitFor(h)
 			default:
-				o.waiters = append(o.waiters, &h.wait)
-				h.blockers++
+				h.waitFor(o)
 			}
 		}
-		l.enter(k, h)
 	}
-	grantOrWait(h, op)
-}
-
-// enter adds h to the holds of a key.
-func (l *Latches) enter(k string, h *Hold) {
-	if l.points == nil {
-		l.points = new(points)
-	}
-	held, _ := l.points.Get(k)
-	l.points.Set(k, append(held, h))
+	l.enter(h, op)
 }
 
 // AwaitWrites makes a request wait for all evaluated writes in [start, end), or to the key start if
@@ -281,7 +258,7 @@ func (l *Latches) enter(k string, h *Hold) {
 // lock of a transaction other than owner.
 func (l *Latches) AwaitWrites(start, end string, owner any, op Waiter) (free, waits bool) {
 	w, free := &wait{op: op}, true
-	l.over(start, end, func(o *Hold) {
+	l.writes.over(Span{start, end}, func(o *Hold) {
 		if o.Owner != nil && o.Owner != owner || o.CrossRange {
 			free, o.contended = false, true
 		}
@@ -289,21 +266,12 @@ func (l *Latches) AwaitWrites(start, end string, owner any, op Waiter) (free, wa
 	if !free {
 		return false, false
 	}
-	l.over(start, end, func(o *Hold) {
+	l.writes.over(Span{start, end}, func(o *Hold) {
 		if o.Timestamp != 0 && o.Owner == nil {
-			o.waiters = append(o.waiters, w)
-			w.blockers++
+			w.waitFor(o)
 		}
 	})
 	return true, w.begins()
-}
-
-func (l *Latches) over(start, end string, visit func(*Hold)) {
-	if end == "" {
-		l.overKey(start, visit)
-	} else {
-		l.overSpan(start, end, visit)
-	}
 }
 
 // Contended reports whether a request is waiting for the hold or was refused because of it.
@@ -327,42 +295,6 @@ func (l *Latches) AbortWaiters(h *Hold) {
 	}
 }
 
-// overKey visits all holds that cover k and returns the point holds among them.
-func (l *Latches) overKey(k string, visit func(*Hold)) []*Hold {
-	var held []*Hold
-	if l.points != nil {
-		held, _ = l.points.Get(k)
-	}
-	for _, o := range held {
-		visit(o)
-	}
-	for _, o := range l.spans {
-		if o.Start <= k && k < o.End {
-			visit(o)
-		}
-	}
-	return held
-}
-
-func (l *Latches) overSpan(start, end string, visit func(*Hold)) {
-	if l.points != nil {
-		l.points.Ascend(start, func(k string, held []*Hold) bool {
-			if k >= end {
-				return false
-			}
-			for _, o := range held {
-				visit(o)
-			}
-			return true
-		})
-	}
-	for _, o := range l.spans {
-		if o.Start < end && start < o.End {
-			visit(o)
-		}
-	}
-}
-
 // Await makes a read of [start, end), or of the key start if end is empty, wait for the evaluated
 // writes at or below ts. If there are none, it returns false and never calls op.
 func (l *Latches) Await(start, end string, ts hlc.Timestamp, op Waiter) bool {
@@ -372,21 +304,19 @@ func (l *Latches) Await(start, end string, ts hlc.Timestamp, op Waiter) bool {
 	w := &wait{op: op}
 	block := func(o *Hold) {
 		if o.Timestamp != 0 && o.Timestamp <= ts {
-			o.waiters = append(o.waiters, w)
-			w.blockers++
+			w.waitFor(o)
 		}
 	}
-	l.over(start, end, block)
+	l.writes.over(Span{start, end}, block)
 	return w.begins()
 }
 
 // AwaitLocks is like Await but waits only for transaction locks.
 func (l *Latches) AwaitLocks(start, end string, ts hlc.Timestamp, op Waiter) bool {
 	w := &wait{op: op}
-	l.over(start, end, func(o *Hold) {
+	l.writes.over(Span{start, end}, func(o *Hold) {
 		if o.Owner != nil && o.Timestamp <= ts && o.Timestamp != 0 {
-			o.waiters = append(o.waiters, w)
-			w.blockers++
+			w.waitFor(o)
 		}
 	})
 	return w.begins()
@@ -396,7 +326,7 @@ func (l *Latches) AwaitLocks(start, end string, ts hlc.Timestamp, op Waiter) boo
 // flight. ok is false if a span hold, a lock or a structural change rules that out.
 func (l *Latches) Below(key string, ts hlc.Timestamp) (below hlc.Timestamp, ok bool) {
 	ok = true
-	l.overKey(key, func(o *Hold) {
+	l.writes.over(Span{Start: key}, func(o *Hold) {
 		switch {
 		case o.Timestamp == 0 || o.Timestamp > ts:
 		case o.End != "" || o.Timestamp == EveryRead || o.Owner != nil:
@@ -422,16 +352,21 @@ func (l *Latches) Release(h *Hold) {
 		}
 	}
 	h.behind = nil
-	if h.End != "" {
-		l.spans = without(l.spans, h)
-	}
-	for _, k := range h.Keys {
-		held, _ := l.points.Get(k)
-		if held = without(held, h); len(held) == 0 {
-			l.points.Delete(k)
-		} else {
-			l.points.Set(k, held)
+	readSpans := false
+	h.each(func(s Span, read bool) {
+		switch {
+		case read && s.End != "":
+			readSpans = true
+		case read:
+			l.reads.removeKey(s.Start, h)
+		case s.End != "":
+			l.writes.removeSpans(h)
+		default:
+			l.writes.removeKey(s.Start, h)
 		}
+	})
+	if readSpans {
+		l.reads.removeSpans(h)
 	}
 	for _, w := range h.waiters {
 		if w.blockers--; w.blockers == 0 && w.op != nil {
@@ -439,22 +374,6 @@ func (l *Latches) Release(h *Hold) {
 		}
 	}
 	h.waiters = nil
-}
-
-func without(held []*Hold, h *Hold) []*Hold {
-	for i, o := range held {
-		switch {
-		case o != h:
-		case len(held) == 1:
-			return nil // an empty slice would keep h and its request alive
-		case i == 0:
-			// the common case: writes finish in arrival order, and a hot key has hundreds of holds
-			return held[1:]
-		default:
-			return append(held[:i:i], held[i+1:]...)
-		}
-	}
-	return held
 }
 
 // Resume runs the unblocked requests in order, including any that they unblock in turn.
@@ -478,14 +397,7 @@ func (l *Latches) Resuming() bool { return l.resuming }
 
 // Reset drops every hold because leadership is lost, and aborts all waiting requests.
 func (l *Latches) Reset() {
-	var dropped []*Hold
-	if l.points != nil {
-		l.points.Scan(func(_ string, held []*Hold) bool {
-			dropped = append(dropped, held...)
-			return true
-		})
-	}
-	dropped = append(dropped, l.spans...)
+	dropped := l.reads.all(l.writes.all(nil))
 	waiting := l.runnable
 	*l = Latches{resuming: l.resuming}
 	for _, h := range dropped {
@@ -504,9 +416,7 @@ func (l *Latches) Reset() {
 }
 
 // Free reports whether there are no holds.
-func (l *Latches) Free() bool {
-	return (l.points == nil || l.points.Len() == 0) && len(l.spans) == 0
-}
+func (l *Latches) Free() bool { return l.writes.empty() && l.reads.empty() }
 
 // Idle reports whether there are no holds and no runnable requests.
 func (l *Latches) Idle() bool { return l.Free() && len(l.runnable) == 0 }
@@ -514,6 +424,6 @@ func (l *Latches) Idle() bool { return l.Free() && len(l.runnable) == 0 }
 // Shrink frees the memory that idle latches do not need.
 func (l *Latches) Shrink() {
 	if l.Idle() {
-		l.points = nil
+		l.writes, l.reads = index{}, index{}
 	}
 }

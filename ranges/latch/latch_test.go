@@ -2,6 +2,7 @@ package latch
 
 import (
 	"math/rand/v2"
+	"slices"
 	"testing"
 )
 
@@ -17,26 +18,20 @@ type fakeOp struct{ f *fake }
 func (o fakeOp) Granted() { o.f.running = true }
 func (o fakeOp) Aborted() { o.f.aborted = true }
 
-func (f *fake) overlaps(o *fake) bool {
-	in := func(k string, h *Hold) bool { return h.Start <= k && k < h.End }
-	switch {
-	case f.h.End != "" && o.h.End != "":
-		return f.h.Start < o.h.End && o.h.Start < f.h.End
-	case f.h.End != "":
-		for _, k := range o.h.Keys {
-			if in(k, &f.h) {
-				return true
-			}
-		}
-		return false
-	case o.h.End != "":
-		return o.overlaps(f)
-	}
-	for _, a := range f.h.Keys {
-		for _, b := range o.h.Keys {
-			if a == b {
-				return true
-			}
+// modes returns whether a hold writes and reads a key.
+func (h *Hold) modes(k string) (writes, reads bool) {
+	in := func(s Span) bool { return s.Start == k || s.Start < k && k < s.End }
+	return slices.Contains(h.Keys, k) || h.End != "" && in(Span{h.Start, h.End}),
+		slices.ContainsFunc(h.Reads, in)
+}
+
+// conflict is the definition of a conflict, for keys of one letter.
+func conflict(a, b *Hold) bool {
+	for k := 'a'; k <= 'z'; k++ {
+		aWrites, aReads := a.modes(string(k))
+		bWrites, bReads := b.modes(string(k))
+		if aWrites && bReads || aReads && bWrites || aWrites && bWrites && (a.Exclusive || b.Exclusive) {
+			return true
 		}
 	}
 	return false
@@ -62,6 +57,13 @@ func TestLatchesAgreeWithAListOfRequests(t *testing.T) {
 				default:
 					f.h.Keys = []string{a}
 				}
+				for range rng.IntN(3) {
+					s := Span{letter(), letter()}
+					if s.End <= s.Start {
+						s.End = ""
+					}
+					f.h.Reads = append(f.h.Reads, s)
+				}
 				live = append(live, f)
 				l.Acquire(&f.h, fakeOp{f})
 			} else {
@@ -79,7 +81,7 @@ func TestLatchesAgreeWithAListOfRequests(t *testing.T) {
 			for i, f := range live {
 				want := true
 				for _, o := range live[:i] {
-					if f.overlaps(o) && (f.h.Exclusive || o.h.Exclusive) {
+					if conflict(&f.h, &o.h) {
 						want = false
 					}
 				}

@@ -129,6 +129,9 @@ func (d *keyCheck) request(r *kv.Request) {
 	case kv.Span:
 		d.span(r.Key, r.End, perms)
 		return
+	case kv.SpanAndChecks:
+		d.checks(r.Checks, perms)
+		fallthrough
 	case kv.KeyAndSpan:
 		if len(r.End) > 0 {
 			d.span(r.Key, r.End, perms)
@@ -151,9 +154,11 @@ func (d *keyCheck) keyspace(key []byte) {
 
 // strayKeys rejects keys in fields that the verb does not use. It applies to restricted callers.
 func (d *keyCheck) strayKeys(r *kv.Request, keys kv.Keys) {
-	ofOps, spans := keys == kv.KeysOfOps, keys == kv.Span || keys == kv.KeyAndSpan
+	ofOps, both := keys == kv.KeysOfOps, keys == kv.SpanAndChecks
+	spans := both || keys == kv.Span || keys == kv.KeyAndSpan
+	checks := both || keys == kv.KeyAndChecks
 	if !ofOps && (len(r.Ops) > 0 || len(r.Anchor) > 0 || len(r.Others) > 0) ||
-		!ofOps && keys != kv.KeyAndChecks && len(r.Checks) > 0 || !spans && len(r.End) > 0 {
+		!ofOps && !checks && len(r.Checks) > 0 || !spans && len(r.End) > 0 {
 		d.invalid = "the request sets key fields that its operation does not use"
 	}
 }

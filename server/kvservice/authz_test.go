@@ -14,6 +14,7 @@ func carries(v kv.Verb) []string {
 	return map[kv.Keys][]string{
 		kv.OneKey: {"Key"}, kv.Span: {"Key", "End"}, kv.KeyAndSpan: {"Key", "End"},
 		kv.KeysOfOps: {"Key", "Op", "Anchor", "Check", "Others"}, kv.KeyAndChecks: {"Key", "Check"},
+		kv.SpanAndChecks: {"Key", "End", "Check"},
 	}[v.Keys()]
 }
 
@@ -56,7 +57,7 @@ func TestEveryKeyOfEveryVerbIsChecked(t *testing.T) {
 				r := validRequest(v)
 				*place.of(r) = k
 				optional := len(k) == 0 && (v.Keys() == kv.KeysOfOps && place.name == "Key" ||
-					v.Keys() == kv.KeyAndSpan && place.name == "End" ||
+					(v.Keys() == kv.KeyAndSpan || v.Keys() == kv.SpanAndChecks) && place.name == "End" ||
 					place.name == "Anchor" || place.name == "end of a check")
 				if authorize(r, nil, nil) == nil && !optional {
 					t.Errorf("%v accepts %x as %s", v, k, place.name)

@@ -28,6 +28,10 @@ func Transactions(t *testing.T, c *client.Client) {
 		s.scans()
 		s.chooses()
 		s.refusals()
+		s.views()
+		s.explicit()
+		s.readsWithoutConflict()
+		s.deletesRange()
 	}
 }
 
@@ -338,7 +342,7 @@ func (s *transactions) refusals() {
 
 func (s *transactions) tooMany(tx *client.Tx) error {
 	tx.Put(s.key("many"), nil)
-	for i := range client.MaxTxnKeys {
+	for i := range client.MaxTxnWrites {
 		tx.Put(s.key(fmt.Sprint("many", i)), nil)
 	}
 	return nil

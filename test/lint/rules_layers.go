@@ -138,6 +138,7 @@ func clientLayers() map[string]string {
 		"internal/observe":      leaves + " client etcd/keyspace internal/browse internal/bulk internal/clienthook internal/downsample internal/eventkind internal/humanize",
 		"console":               leaves + " client internal/browse internal/eventkind internal/health internal/observe",
 		"loadtest":              "client internal/hlc internal/ids",
+		"examples/datastore":    "client",
 		"examples/lock":         "client client/recipes",
 		"examples/orderedlog":   "client",
 		"examples/scheduler":    "client client/recipes",

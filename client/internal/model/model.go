@@ -159,7 +159,7 @@ func (c *Cluster) admit(node ids.NodeID, r *kv.Request, out *kv.Response) *Range
 	key := r.Key
 	rg := c.Holder(key)
 	keys := r.Verb.Keys()
-	span := keys == kv.Span || keys == kv.KeyAndSpan
+	span := keys == kv.Span || keys == kv.KeyAndSpan || keys == kv.SpanAndChecks
 	switch {
 	case rg == nil:
 		out.Code, out.Message = kv.CodeInvalid, "key outside the user keyspace"

@@ -108,8 +108,8 @@ func (t *Transaction) run(
 			detail = timeout.Error()
 		}
 		err = &client.Error{Verb: "read", Kind: client.ErrUnavailable, Detail: detail}
-	} else if len(t.written) > client.MaxTxnKeys {
-		err = cli.Usagef("a transaction writes at most %d keys: split it", client.MaxTxnKeys)
+	} else if len(t.written) > client.MaxTxnWrites {
+		err = cli.Usagef("a transaction writes at most %d keys: split it", client.MaxTxnWrites)
 	}
 	return errors.Join(err, w.Flush())
 }

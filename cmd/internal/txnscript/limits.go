@@ -42,10 +42,10 @@ func (l *limits) check(steps []Step) error {
 			l.written[string(s.key)] = len(s.value)
 		}
 		switch {
-		case len(l.read) > client.MaxTxnKeys:
-			return scriptError(s.line, "a transaction reads at most %d keys: split the script", client.MaxTxnKeys)
-		case len(l.written) > client.MaxTxnKeys:
-			return scriptError(s.line, "a transaction writes at most %d keys: split the script", client.MaxTxnKeys)
+		case len(l.read) > client.MaxTxnReads && len(l.written) > 0:
+			return scriptError(s.line, "a transaction that writes reads at most %d keys: split the script", client.MaxTxnReads)
+		case len(l.written) > client.MaxTxnWrites:
+			return scriptError(s.line, "a transaction writes at most %d keys: split the script", client.MaxTxnWrites)
 		case l.bytes > client.MaxTxnBytes:
 			return scriptError(s.line, "a transaction writes at most %d MiB: split the script", client.MaxTxnBytes>>20)
 		}

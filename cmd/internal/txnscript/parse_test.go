@@ -67,15 +67,16 @@ func TestParseChecksTransactionLimits(t *testing.T) {
 		}
 		return b.String()
 	}
+	const most = client.MaxTxnWrites - 96
 	value := strings.Repeat("v", 1<<20)
 	for text, want := range map[string]string{
-		lines("put k%d v", client.MaxTxnKeys+1):                                                        "line 4097: a transaction writes at most 4096 keys",
-		lines("get k%d", client.MaxTxnKeys+1):                                                          "line 4097: a transaction reads at most 4096 keys",
+		lines("put k%d v", client.MaxTxnWrites+1):                                                      "line 32769: a transaction writes at most 32768 keys",
+		"put k v\n" + lines("get k%d", client.MaxTxnReads+1):                                           "line 32770: a transaction that writes reads at most 32768 keys",
 		lines("put k%d "+value, 33):                                                                    "line 32: a transaction writes at most 32 MiB",
-		lines("put k%d v", client.MaxTxnKeys):                                                          "",
+		lines("put k%d v", client.MaxTxnWrites):                                                        "",
 		strings.Repeat("put k "+value+"\n", 40):                                                        "",
-		lines("put k%d v", 4000) + "if a exists\nthen\n" + lines("delete x%d", 97) + "end":             "line 4099: ",
-		"if a exists\nthen\n" + lines("put k%d v", 4000) + "else\n" + lines("put x%d v", 4000) + "end": "",
+		lines("put k%d v", most) + "if a exists\nthen\n" + lines("delete x%d", 97) + "end":             "line 32771: ",
+		"if a exists\nthen\n" + lines("put k%d v", most) + "else\n" + lines("put x%d v", most) + "end": "",
 	} {
 		_, err := Parse([]byte(text), false)
 		if want == "" && err != nil || want != "" && (err == nil || !strings.HasPrefix(err.Error(), want)) {

@@ -67,8 +67,8 @@ func keysStatement(cmd *cobra.Command, verb string) func([]string) ([]Step, erro
 	cmd.Args = operands(1, cli.UnlimitedArgs)
 	cli.HexFlag(cmd, &one.hex)
 	return func(args []string) (steps []Step, err error) {
-		if len(args) > client.MaxTxnKeys {
-			return nil, cli.Usagef("a statement has at most %d keys: split the transaction", client.MaxTxnKeys)
+		if len(args) > client.MaxTxnWrites {
+			return nil, cli.Usagef("a statement has at most %d keys: split the transaction", client.MaxTxnWrites)
 		}
 		for _, arg := range args {
 			if one.key, err = parseKey(arg, one.hex); err != nil {

@@ -1,0 +1,79 @@
+package core
+
+import (
+	"bytes"
+
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// maxRefreshBytes limits the keys of one refresh request.
+const maxRefreshBytes = 256 << 10
+
+// refresh validates the reads that no lock covers.
+func (m *commit) refresh() {
+	one := len(m.Writes) == 0 && len(m.Reads) == 1 && len(m.Reads[0].End) == 0
+	if one && !m.Chosen && !m.Verify || len(m.Reads) == 0 {
+		// nothing to validate: at most one key was read, at a timestamp chosen by its leader
+		m.refreshed()
+		return
+	}
+	m.pending = 1 // keeps the commit from advancing until all requests are sent
+	m.refreshAll(m.Reads, true)
+	m.refreshEnded()
+}
+
+// refreshAll sends one request for the reads in each cached range or, unless batch is set, one for
+// each read.
+func (m *commit) refreshAll(reads []kv.Check, batch bool) {
+	for len(reads) > 0 {
+		n := 1
+		if batch {
+			n = m.sameRange(reads)
+		}
+		m.refreshSome(reads[:n])
+		reads = reads[n:]
+	}
+}
+
+// sameRange returns how many of the leading reads one request can validate. If their range is not
+// cached, it assumes that they are all in one; the response tells how many were.
+func (m *commit) sameRange(reads []kv.Check) (n int) {
+	e, size := m.route(reads[0].Key), 0
+	for _, c := range reads[:min(len(reads), kv.MaxRefreshChecks+1)] {
+		size += len(c.Key) + len(c.End)
+		if size > maxRefreshBytes ||
+			e != nil && (!e.holdsKey(c.Key) || bytes.Compare(c.End, e.end()) > 0) {
+			break
+		}
+		n++
+	}
+	return max(n, 1)
+}
+
+func (m *commit) refreshSome(reads []kv.Check) {
+	m.pending++
+	m.call(kv.Request{
+		Verb: kv.VerbRefresh, Key: reads[0].Key, End: reads[0].End, Checks: reads[1:],
+		Identity: m.id, Timestamp: m.at, ExpectedVersion: m.Since,
+	}, m.Deadline, func(r *kv.Response) {
+		switch {
+		case r.Code == kv.CodeOK && m.refused == nil:
+			// Without progress, the node probably runs a release that ignores Checks.
+			m.refreshAll(reads[min(int(r.Count)+1, len(reads)):], r.Count > 0)
+		case r.Code == kv.CodeInvalid && len(reads) > 1 && m.refused == nil:
+			m.refreshAll(reads, false) // or one that refuses them
+		case r.Code != kv.CodeOK:
+			m.refuse(r)
+			if c := reads[min(max(int(r.Operation), 1), len(reads))-1]; len(c.End) == 0 {
+				m.Contended = append(m.Contended, c.Key)
+			}
+		}
+		m.refreshEnded()
+	})
+}
+
+func (m *commit) refreshEnded() {
+	if m.pending--; m.pending == 0 {
+		m.refreshed()
+	}
+}

@@ -1,0 +1,72 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"runtime"
+	"sync/atomic"
+)
+
+// View calls f once, with a reader whose reads all come from one snapshot. Nothing is validated or
+// retried, no writer is delayed, and there is no limit on the keys. View returns f's error.
+//
+// The snapshot is consistent: it has all of a transaction's writes or none, and with each
+// transaction, all that it read. It includes every write that this client has made or read before
+// the call, and every write to the key or span of f's first read that was acknowledged before the
+// call. Another client's write to other keys may be missing if it was acknowledged just before the
+// call, by no longer than the nodes' clocks differ. A read-only [Client.Txn] has no such gap, but
+// may run its function again.
+//
+// Once the snapshot is older than the nodes' --gc-window, reads may fail with [ErrTooOld].
+func (c *Client) View(ctx context.Context, f func(r Reader) error) error {
+	tx := c.txns.newTx(ctx, &retryState{certify: true})
+	defer tx.end(nil)
+	return f(tx.NoConflict())
+}
+
+// Transaction is a transaction that the caller ends and, if it wishes, retries; see [Client.Begin].
+type Transaction struct {
+	*Tx
+	done atomic.Bool
+}
+
+// Begin starts a transaction for callers that cannot give [Client.Txn] a function to run again. ctx
+// applies to all of its reads and to its commit.
+//
+// The guarantees are those of Txn, but only once [Transaction.Commit] has succeeded. Until then,
+// the reads are those of a snapshot that may be outdated, so commit a read-only transaction too.
+// Begin reserves no keys, so under constant contention a transaction may conflict every time.
+// Prefer Txn, whose retries take turns.
+//
+// Nodes keep no state for a transaction before its commit, so a forgotten one holds nothing.
+func (c *Client) Begin(ctx context.Context) *Transaction {
+	tx := c.txns.newTx(ctx, &retryState{})
+	runtime.SetFinalizer(tx, (*Tx).releaseClaims) // they count against the sessions' limits
+	return &Transaction{Tx: tx}
+}
+
+// Commit ends the transaction, and applies its writes. It returns the errors of [Client.Txn], and
+// [ErrConflict] where Txn would retry: nothing was written, and a new transaction may succeed.
+func (t *Transaction) Commit() error {
+	if t.done.Swap(true) {
+		return errTxEnded()
+	}
+	defer t.releaseClaims()
+	again, err := t.commit(nil, &retryState{c: t.c})
+	if again {
+		return &Error{
+			Verb: txnVerb, Kind: ErrConflict,
+			Detail: "another transaction got in its way, or its snapshot is too old; nothing was written, so run it again",
+		}
+	}
+	return err
+}
+
+// Rollback ends the transaction without writing anything. It does nothing after Commit, so it can
+// be deferred.
+func (t *Transaction) Rollback() {
+	if !t.done.Swap(true) {
+		t.end(errors.New("rolled back"))
+		t.releaseClaims()
+	}
+}
