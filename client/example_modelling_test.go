@@ -86,8 +86,16 @@ func Example_counter() {
 		}
 		return err
 	}))
-	fmt.Println(visits, id)
-	// Output: 1 1
+	const user = "ada"
+	check(c.Txn(ctx, func(tx *client.Tx) error {
+		tx.Put([]byte("vote/"+user), []byte("yes"))
+		tx.Add([]byte("votes"), 1)
+		return nil
+	}))
+	votes, err := c.Get(ctx, []byte("votes"))
+	check(err)
+	fmt.Println(visits, id, string(votes.Value))
+	// Output: 1 1 1
 }
 
 // Take a job and store its result atomically, so that no job is lost or done twice.

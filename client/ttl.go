@@ -20,7 +20,8 @@ const MaxTTL = kv.MaxTTL
 //
 // From its expiry on, the key does not exist for reads, conditions and transactions, and watchers
 // receive its deletion shortly afterwards. A snapshot from before the expiry still has the key.
-// Each write sets a new expiry or, without this option, removes it. Only additions keep it.
+// Each write sets a new expiry or, without this option, removes it. Additions and [KeepTTL]
+// keep it, and [Client.SetTTL] changes it without a new value.
 //
 // d is rounded up to a millisecond. Unless it is positive and at most [MaxTTL], the write fails
 // with [ErrInvalid]. Every node of the cluster must support TTLs.
@@ -44,6 +45,11 @@ func ExpiresAt(t time.Time) CompareOption {
 	return func(o *kv.Op) { o.Lifetime = lifetime }
 }
 
+// KeepTTL makes a written value expire when the value that it replaces would have. If the key is
+// missing or has no expiry, the new value never expires. The key's leader must run release 0.4.0 or
+// later.
+func KeepTTL() CompareOption { return func(o *kv.Op) { o.Lifetime = kv.Keep } }
+
 // PutWith is like [Client.Put], with options: a [TTL], a condition such as [IfAbsent], or both. If
 // the condition fails, the error is a [*ConflictError].
 func (c *Client) PutWith(
@@ -61,8 +67,9 @@ func (c *Client) PutWith(
 	return Version(r.Timestamp), nil
 }
 
-// PutWith is like [Tx.Put], and accepts [TTL] or [ExpiresAt]. A TTL starts during the commit. A key
-// that this transaction has attached to a session cannot have one.
+// PutWith is like [Tx.Put], and accepts [TTL], [ExpiresAt] or [KeepTTL]. A TTL starts at the
+// commit, so keys with the same TTL expire together. A key that this transaction has attached to a
+// session cannot have one.
 func (tx *Tx) PutWith(key, value []byte, opts ...CompareOption) {
 	lifetime, err := lifetimeOf("put", key, opts)
 	tx.mu.Lock()
@@ -78,12 +85,34 @@ func (tx *Tx) PutWith(key, value []byte, opts ...CompareOption) {
 	tx.put(key, value, lifetime)
 }
 
-// expiryOf estimates the expiry of a buffered write, as if the transaction committed now.
-func (tx *Tx) expiryOf(op *kv.Op) time.Time {
-	if op.Lifetime == 0 {
-		return time.Time{}
+// SetTTL changes when an existing key expires, and returns its new version. With [TTL] or
+// [ExpiresAt] the key gets that expiry, and without an option it never expires. If the key does not
+// exist, the error is [ErrNotFound].
+//
+// SetTTL writes the current value again in a transaction, so watchers see a put, and a key that was
+// attached to a session is detached.
+func (c *Client) SetTTL(ctx context.Context, key []byte, opts ...CompareOption) (Version, error) {
+	var last *Tx
+	err := c.Txn(ctx, func(tx *Tx) error {
+		last = tx
+		return tx.SetTTL(key, opts...)
+	})
+	if err != nil {
+		return 0, err
 	}
-	return kv.ExpiryTime(op.Lifetime.Expiry(tx.c.present()))
+	return last.Version(), nil
+}
+
+// SetTTL is like [Client.SetTTL]. It reads the key.
+func (tx *Tx) SetTTL(key []byte, opts ...CompareOption) error {
+	if _, err := lifetimeOf("set TTL", key, opts); err != nil {
+		return err
+	}
+	r, err := tx.Get(key)
+	if err == nil {
+		tx.PutWith(key, r.Value, opts...)
+	}
+	return err
 }
 
 // lifetimeOf applies the options of a write that cannot have a condition.
@@ -94,7 +123,7 @@ func lifetimeOf(verb string, key []byte, opts []CompareOption) (kv.Lifetime, err
 	op := newOp(kv.Op{}, opts).op
 	var err error
 	if op.Expect != kv.ExpectNothing || op.Delete {
-		err = invalidOption(verb, key, "this write accepts only the options TTL and ExpiresAt: to check a condition, read the key in a transaction")
+		err = invalidOption(verb, key, "this write accepts only the options TTL, ExpiresAt and KeepTTL: to check a condition, read the key in a transaction")
 	}
 	return op.Lifetime, cmp.Or(err, checkLifetime(verb, key, &op))
 }

@@ -124,8 +124,7 @@ func (tx *Tx) commit(result error, retry *retryState) (again bool, err error) {
 	if tx.predicted != nil && (len(t.Writes) > 0 || !core.Covers(t.Footprint(), tx.predicted)) {
 		c.readSets.forget(tx.firstKey)
 	}
-	t.Ticket, t.Timeouts = retry.ticket, retry.timeouts
-	r, cause := c.env.Commit(ctx, t)
+	t, r, cause := retry.commit(ctx, t, function)
 	switch r.Code {
 	case kv.CodeOK:
 		if tx.err == nil {
@@ -152,7 +151,7 @@ func (tx *Tx) commit(result error, retry *retryState) (again bool, err error) {
 		return err == nil, err
 	default:
 		var key []byte
-		if r.Code == kv.CodeTooLarge && len(t.Contended) == 1 {
+		if (r.Code == kv.CodeTooLarge || r.Code == kv.CodeInvalid) && len(t.Contended) == 1 {
 			key, _ = kv.StripUserKey(t.Contended[0])
 		}
 		return false, cmp.Or(tx.err, failure(txnVerb, key, &r, cause))
@@ -326,6 +325,10 @@ func (tx *Tx) write(verb string, key []byte, op kv.Op) {
 func (tx *Tx) set(op kv.Op, err error) {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
+	tx.setLocked(op, err)
+}
+
+func (tx *Tx) setLocked(op kv.Op, err error) {
 	if tx.ended {
 		// the attempt has ended and may already have committed, so ignore the write rather than
 		// fail
@@ -334,6 +337,12 @@ func (tx *Tx) set(op kv.Op, err error) {
 	if err != nil {
 		tx.fail(err)
 		return
+	}
+	if op.Lifetime == kv.Keep {
+		// A buffered write has already replaced the stored expiry, unless it is an addition.
+		if own, ok := tx.writes.Get(string(op.Key)); ok && !own.Add {
+			op.Lifetime = own.Lifetime
+		}
 	}
 	before, _ := tx.writes.Set(string(op.Key), op)
 	tx.bytes += len(op.Value) - len(before.Value)

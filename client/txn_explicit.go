@@ -19,7 +19,12 @@ import (
 //
 // Once the snapshot is older than the nodes' --gc-window, reads may fail with [ErrTooOld].
 func (c *Client) View(ctx context.Context, f func(r Reader) error) error {
-	tx := c.txns.newTx(ctx, &retryState{certify: true})
+	return c.txns.View(ctx, f)
+}
+
+// View implements Client.View.
+func (c *txnRunner) View(ctx context.Context, f func(r Reader) error) error {
+	tx := c.newTx(ctx, &retryState{certify: true})
 	defer tx.end(nil)
 	return f(tx.NoConflict())
 }
@@ -35,12 +40,15 @@ type Transaction struct {
 //
 // The guarantees are those of Txn, but only once [Transaction.Commit] has succeeded. Until then,
 // the reads are those of a snapshot that may be outdated, so commit a read-only transaction too.
-// Begin reserves no keys, so under constant contention a transaction may conflict every time.
+// Begin reserves no keys to read, so under constant contention it may conflict every time.
 // Prefer Txn, whose retries take turns.
 //
 // Nodes keep no state for a transaction before its commit, so a forgotten one holds nothing.
-func (c *Client) Begin(ctx context.Context) *Transaction {
-	tx := c.txns.newTx(ctx, &retryState{})
+func (c *Client) Begin(ctx context.Context) *Transaction { return c.txns.Begin(ctx) }
+
+// Begin implements Client.Begin.
+func (c *txnRunner) Begin(ctx context.Context) *Transaction {
+	tx := c.newTx(ctx, &retryState{})
 	runtime.SetFinalizer(tx, (*Tx).releaseClaims) // they count against the sessions' limits
 	return &Transaction{Tx: tx}
 }
@@ -52,7 +60,9 @@ func (t *Transaction) Commit() error {
 		return errTxEnded()
 	}
 	defer t.releaseClaims()
-	again, err := t.commit(nil, &retryState{c: t.c})
+	retry := retryState{c: t.c}
+	defer retry.release()
+	again, err := t.commit(nil, &retry)
 	if again {
 		return &Error{
 			Verb: txnVerb, Kind: ErrConflict,

@@ -61,10 +61,16 @@ func (r Reader) prepare(k []byte) {
 
 // get reads the internal key k. key is the user key, for error messages.
 func (r Reader) get(key, k []byte) (Result, error) {
-	tx := r.tx
-	if result, known, err := tx.known(key, k); known {
+	if result, known, err := r.tx.known(key, k); known {
 		return result, err
 	}
+	result, err := r.getStored(key, k)
+	return r.tx.withOwn(key, k, result, err)
+}
+
+// getStored reads a key from the snapshot, without the transaction's own writes.
+func (r Reader) getStored(key, k []byte) (Result, error) {
+	tx := r.tx
 	r.prepare(k)
 	at, release := tx.acquireSnapshot()
 	defer release()
@@ -125,9 +131,14 @@ func (r Reader) GetAll(keys ...[]byte) ([]Result, error) {
 		if o.Err != nil && !isNotFound(o.Err) {
 			return nil, tx.readFailed(o.Err)
 		}
-		all[places[i]], _ = r.record(kv.UserKey(nil, ops[i].op.Key), &txRead{
+		key := ops[i].op.Key
+		k := kv.UserKey(nil, key)
+		result, err := r.record(k, &txRead{
 			result: Result{Value: o.Value, Version: o.Version, Expires: o.Expires}, err: o.Err,
 		})
+		if all[places[i]], err = tx.withOwn(key, k, result, err); err != nil && !isNotFound(err) {
+			return nil, err
+		}
 	}
 	return all, nil
 }
@@ -167,15 +178,50 @@ func (tx *Tx) known(key, k []byte) (r Result, known bool, err error) {
 	if tx.ended {
 		return r, true, errTxEnded()
 	}
-	if w, ok := tx.writes.Get(string(k)); ok {
-		if w.Delete {
-			return r, true, &Error{Verb: "get", Key: bytes.Clone(key), Kind: ErrNotFound}
-		}
-		return Result{Value: append([]byte{}, w.Value...), Expires: tx.expiryOf(&w)}, true, nil
-	}
-	if read := tx.reads[string(k)]; read != nil {
+	w, written := tx.writes.Get(string(k))
+	read := tx.reads[string(k)]
+	switch {
+	case read != nil:
 		r, err = read.copy()
-		return r, true, err
+	case !written || dependsOnStored(&w):
+		return r, false, nil
 	}
-	return r, false, nil
+	if written {
+		r, err = tx.overlay(key, &w, r)
+	}
+	return r, true, err
+}
+
+// withOwn applies the transaction's write to a key, if any, to the result of a read.
+func (tx *Tx) withOwn(key, k []byte, stored Result, err error) (Result, error) {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	if w, ok := tx.writes.Get(string(k)); ok && (err == nil || isNotFound(err)) {
+		return tx.overlay(key, &w, stored)
+	}
+	return stored, err
+}
+
+// dependsOnStored reports whether the result of a buffered write depends on what it replaces.
+func dependsOnStored(w *kv.Op) bool { return w.Add || w.Lifetime == kv.Keep }
+
+// overlay returns what a key would hold if the transaction committed now. stored has a nil Value if
+// the key is missing.
+func (tx *Tx) overlay(key []byte, w *kv.Op, stored Result) (r Result, err error) {
+	if w.Delete {
+		return r, &Error{Verb: "get", Key: bytes.Clone(key), Kind: ErrNotFound}
+	}
+	var expiry int64
+	if !stored.Expires.IsZero() {
+		expiry = stored.Expires.UnixMilli()
+	}
+	if lifetime := w.Lifetime.Replacing(expiry, w.Add); lifetime != 0 {
+		r.Expires = kv.ExpiryTime(lifetime.Expiry(tx.c.present()))
+	}
+	if !w.Add {
+		r.Value = append([]byte{}, w.Value...)
+		return r, nil
+	}
+	r.Value, err = addTo(key, stored.Value, w.Value)
+	return r, err
 }

@@ -22,6 +22,7 @@ type retryState struct {
 	key       []byte     // the internal key of the last conflict; nil if unknown
 	footprint []kv.Check // the keys and spans that the last attempt read or wrote
 	writes    []kv.Op    // the last attempt's writes, sorted
+	unlocked  []kv.Op    // those of them that needed no locks
 	conflicts int
 	timeouts  int           // commits that were aborted without a conflict
 	ran       time.Duration // duration of the last attempt
@@ -116,7 +117,7 @@ func (s *retryState) noteConflict(t *core.Commit, function, ran time.Duration) {
 		s.overruns = 0
 	}
 	s.conflicts++
-	s.ran, s.writes = ran, t.Writes
+	s.ran, s.writes, s.unlocked = ran, t.Writes, t.Unlocked
 	s.footprint, s.readOnly, s.chosen = t.Footprint(), len(t.Writes) == 0, t.Chosen
 	if t.Chosen && len(t.Current) > 0 {
 		s.snapshot.spans = t.Current // verified, possibly from a prediction
@@ -131,6 +132,41 @@ func (s *retryState) noteConflict(t *core.Commit, function, ran time.Duration) {
 		}
 	}
 	s.key = bytes.Clone(t.Contended[at])
+}
+
+// commit commits an attempt whose function took the given time. If only keys that the attempt did
+// not read are in the way, the function's result still holds, so commit queues for them and sends
+// it again. It returns the last commit and its result.
+func (s *retryState) commit(
+	ctx context.Context, t *core.Commit, function time.Duration,
+) (_ *core.Commit, r kv.Response, cause error) {
+	for {
+		began := s.c.env.Now()
+		t.Ticket, t.Timeouts = s.ticket, s.timeouts
+		r, cause = s.c.env.Commit(ctx, t)
+		wasRead := func(key []byte) bool { return !writesBlindly(t.Writes, key) }
+		if r.Code != kv.CodeLocked || len(t.Contended) == 0 ||
+			slices.ContainsFunc(t.Contended, wasRead) {
+			return t, r, cause
+		}
+		s.noteConflict(t, 0, function+s.c.env.Now()-began)
+		if cause = s.wait(ctx); cause != nil {
+			return t, kv.Response{Code: kv.CodeUnavailable, Message: s.failures()}, cause
+		}
+		t = new(*t) // the core may still refer to the old one
+	}
+}
+
+// findOp searches sorted writes for a key.
+func findOp(ops []kv.Op, key []byte) (at int, found bool) {
+	return slices.BinarySearchFunc(ops, key,
+		func(op kv.Op, key []byte) int { return bytes.Compare(op.Key, key) })
+}
+
+// writesBlindly reports whether one of the sorted writes is to key and has no condition.
+func writesBlindly(ops []kv.Op, key []byte) bool {
+	at, found := findOp(ops, key)
+	return found && ops[at].Expect == kv.ExpectNothing
 }
 
 // succeeded remembers what a read-only transaction that had to retry has read, for its next run.
@@ -212,13 +248,14 @@ func (s *retryState) reserve(
 	return true, nil
 }
 
-// modes marks the keys and spans in which the last attempt wrote nothing as shared.
+// modes chooses for each key and span the weakest reservation that suffices for the last attempt.
 func (s *retryState) modes(checks []kv.Check) []byte {
 	modes := make([]byte, len(checks))
 	for i, c := range checks {
-		at, found := slices.BinarySearchFunc(s.writes, c.Key,
-			func(op kv.Op, key []byte) int { return bytes.Compare(op.Key, key) })
-		if !found && (at == len(s.writes) || bytes.Compare(s.writes[at].Key, c.End) >= 0) {
+		switch at, found := findOp(s.writes, c.Key); {
+		case len(c.End) == 0 && writesBlindly(s.unlocked, c.Key):
+			modes[i] = kv.ReserveBlind
+		case !found && (at == len(s.writes) || bytes.Compare(s.writes[at].Key, c.End) >= 0):
 			modes[i] = kv.ReserveShared
 		}
 	}

@@ -164,33 +164,42 @@ func (m *mergedScan) run(s *scan, yield func(KeyValue, error) bool) {
 func (m *mergedScan) row(row KeyValue, yield func(KeyValue, error) bool) bool {
 	k := kv.UserKey(nil, row.Key)
 	for len(m.own) > 0 && m.before(m.own[0].Key, k) {
-		if !m.next(yield) {
+		if !m.next(Result{}, yield) {
 			return false
 		}
 	}
 	if len(m.own) > 0 && bytes.Equal(m.own[0].Key, k) {
-		return m.next(yield)
+		return m.next(Result{Value: append([]byte{}, row.Value...), Expires: row.Expires}, yield)
 	}
 	return m.give(k, row, yield)
 }
 
-// next yields the next buffered write, unless it is a deletion.
-func (m *mergedScan) next(yield func(KeyValue, error) bool) bool {
+// next yields the next buffered write, unless it is a deletion. stored is what it replaces.
+func (m *mergedScan) next(stored Result, yield func(KeyValue, error) bool) bool {
 	op := m.own[0]
 	m.own = m.own[1:]
 	if op.Delete {
 		return true
 	}
-	row := KeyValue{Key: bytes.Clone(op.Key[1:]), Expires: m.tx.expiryOf(&op)}
+	if m.keysOnly {
+		stored.Value = nil
+	}
+	r, err := m.tx.overlay(op.Key[1:], &op, stored)
+	if err != nil {
+		m.last = op.Key
+		yield(KeyValue{}, err)
+		return false
+	}
+	row := KeyValue{Key: bytes.Clone(op.Key[1:]), Expires: r.Expires}
 	if !m.keysOnly {
-		row.Value = append([]byte{}, op.Value...)
+		row.Value = r.Value
 	}
 	return m.give(op.Key, row, yield)
 }
 
 func (m *mergedScan) rest(yield func(KeyValue, error) bool) bool {
 	for len(m.own) > 0 {
-		if !m.next(yield) {
+		if !m.next(Result{}, yield) {
 			return false
 		}
 	}

@@ -28,7 +28,7 @@ func (tx *Tx) Sequence(key []byte, n int64) (last int64, err error) {
 		return 0, &Error{Verb: verb, Key: key, Kind: ErrInvalid,
 			Detail: fmt.Sprintf("requested %d numbers: the count must be at least 1", n)}
 	}
-	if _, known, _ := tx.known(key, k); known || tx.scanned(k) {
+	if tx.touched(k) {
 		return tx.sequenceInTx(key, n)
 	}
 	request := &kv.Request{Verb: kv.VerbAdd, Key: k, Value: strconv.AppendInt(nil, n, 10)}
@@ -47,10 +47,13 @@ func (tx *Tx) Sequence(key []byte, n int64) (last int64, err error) {
 	return 0, failure(verb, key, &r, cause)
 }
 
-// scanned reports whether an internal key is in a span that was read.
-func (tx *Tx) scanned(k []byte) bool {
+// touched reports whether the transaction has read or written an internal key, or has ended.
+func (tx *Tx) touched(k []byte) bool {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
+	if _, written := tx.writes.Get(string(k)); written || tx.reads[string(k)] != nil || tx.ended {
+		return true
+	}
 	return slices.ContainsFunc(tx.spans, func(c kv.Check) bool {
 		return bytes.Compare(c.Key, k) <= 0 && bytes.Compare(k, c.End) < 0
 	})

@@ -75,7 +75,7 @@ func TestCloseLeavesNoLocks(t *testing.T) {
 		switch {
 		case r.Verb == kv.VerbLock:
 			left[fmt.Sprint(r.Identity.Sequence, r.Ops[0].Key)] = true
-		case r.Verb == kv.VerbResolve && r.Flags&kv.FlagDone == 0:
+		case r.Verb == kv.VerbDecide, r.Verb == kv.VerbResolve && r.Flags&kv.FlagDone == 0:
 			delete(left, fmt.Sprint(r.Identity.Sequence, r.Key))
 		}
 		return clienttest.Serve

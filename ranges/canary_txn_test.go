@@ -10,9 +10,16 @@ import (
 )
 
 // plantedTxns lists the transaction rules that have a scenario test. The simulator finds the
-// violations of all transaction rules except TxnBatchPassesAbort.
+// violations of most of them too.
 func plantedTxns() []plantedCase {
-	return []plantedCase{
+	var staged []plantedCase
+	for _, c := range parallelCases() {
+		staged = append(staged, plantedCase{canary.Bug(c.bug), func(t *testing.T) bool {
+			return c.run(newStaging(t)) != c.want
+		}})
+	}
+	return append(staged, []plantedCase{
+		{canary.ExpiryKeptBlindly, func(t *testing.T) bool { return !keepsTTLInBlindRange(t) }},
 		{canary.TxnReadsUnlatched, func(t *testing.T) bool {
 			return newPair(t, nil).commitOverWriteInSpan().Code == kv.CodeOK
 		}},
@@ -54,5 +61,5 @@ func plantedTxns() []plantedCase {
 		{canary.TxnResolvedUnconfirmed, func(t *testing.T) bool {
 			return newPair(t, nil).resolveCutOff().count != 0
 		}},
-	}
+	}...)
 }

@@ -49,11 +49,12 @@ func (d *disorder) key() []byte {
 func (d *disorder) op() kv.Op {
 	o := kv.Op{Key: d.key(), Value: []byte("1"), Expected: []byte("1")}
 	o.ExpectedVersion = recentOf(d.rng, d.times)
+	o.Add = d.rng.IntN(5) == 0
 	switch d.rng.IntN(6) {
 	case 0:
 		o.Delete, o.Value = true, nil
 	case 1:
-		o.Lifetime = kv.For(time.Second)
+		o.Lifetime = recentOf(d.rng, []kv.Lifetime{kv.For(time.Second), kv.Keep})
 	case 2, 3:
 		o.Expect = kv.Expect(d.rng.IntN(int(kv.ExpectUnchanged) + 1))
 	}
@@ -145,6 +146,7 @@ func (d *disorder) passTime() {
 	d.abandoned = nil
 	for _, a := range list {
 		decide := kv.Request{Verb: kv.VerbDecide, Identity: a.Identity, Ops: []kv.Op{{Key: a.Anchor}}}
+		decide.Flags = kv.FlagForce
 		d.send(decide, func(decision *kv.Response) {
 			r := kv.Request{Verb: kv.VerbResolve, Identity: a.Identity, Key: a.Key}
 			if decision.Found {

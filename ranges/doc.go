@@ -13,7 +13,7 @@
 //	read*                    lease reads, ReadIndex reads, the row cache
 //	read_follower.go         follower reads, based on closed_timestamp.go
 //	read_view.go             the iterators of a batch of reads; gets that skip the memtables
-//	txn*                     two-phase commit: txn_prepare.go, txn_decide.go
+//	txn*                     two-phase commit: txn_prepare.go, txn_decide.go, txn_staged.go
 //	keyspace*                etcd keyspaces and their procedures
 //	session*                 expiry of sessions and etcd leases
 //	expiry*                  per-key expiry: visibility, the leader's index, deletion
@@ -142,7 +142,8 @@
 // Clients coordinate cross-range transactions with two-phase commit. Each range prepares by writing
 // locks. The first commit or abort record in the anchor range's log decides the outcome, and the
 // other ranges then resolve their locks. Leaders resolve transactions that their clients abandoned.
-// txn.go has the rules for locks and reads.
+// In a parallel commit, staged locks already imply the outcome (txn_staged.go). txn.go has the
+// rules for locks and reads.
 //
 // # Keyspaces
 //

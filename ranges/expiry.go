@@ -11,7 +11,8 @@ import (
 )
 
 // Per-key expiry. A version may carry an expiry E, which the leader computes once, from the
-// timestamp of the write. A retry finds the write ID and writes nothing, so it cannot extend E.
+// timestamp of the write or commit. A retry finds the write ID and writes nothing, so it cannot
+// extend E.
 //
 // The version counts as deleted at every timestamp from E on. A snapshot is therefore still a
 // function of the data and its timestamp, on any replica and whenever it is read. The tombstone
@@ -192,18 +193,24 @@ func (r *Replica) stageExpired(w *pendingWrite, o *op, ts hlc.Timestamp) (mvcc.N
 	return mvcc.NewestOf(o.key, v), r.stageVersion(w, o.name, o.key, v, o.newest, nil)
 }
 
-// expiryAt returns the expiry of the version that the op writes at ts. A counter keeps its expiry.
-func (o *op) expiryAt(ts hlc.Timestamp) int64 {
-	if o.adds && !o.expired && o.newest.Expiry != 0 {
-		return o.newest.Expiry
+// newLifetime returns the lifetime of the version that the op writes.
+func (o *op) newLifetime() kv.Lifetime {
+	if o.expired {
+		return o.lifetime.Replacing(0, o.adds)
 	}
-	return o.lifetime.Expiry(ts)
+	return o.lifetime.Replacing(o.newest.Expiry, o.adds)
 }
+
+// setsExpiry reports whether the op may store an expiry that the key does not have yet.
+func (o *op) setsExpiry() bool { return o.lifetime != 0 && o.lifetime != kv.Keep }
 
 // response returns the response to a lock request, which bounds the commit timestamp from both
 // sides. If a locked key has an expired value, the lock's own timestamp is left for its tombstone.
 func (l *locks) response() kv.Response {
 	resp := kv.Response{Timestamp: l.at()}
+	if l.list[0].Staged {
+		resp.Count = kv.Staged
+	}
 	for i := range l.w.ops {
 		switch expiry := l.w.ops[i].newest.Expiry; {
 		case kv.Expired(expiry, l.at()):

@@ -28,7 +28,7 @@ var errStepPending = errors.New(`writes with a TTL are paused until "flotilla cl
 func (w *write) awaitsStep() bool {
 	t := w.r.table.cfg.ClusterTime
 	return t != nil && t.Paused() && slices.ContainsFunc(w.ops, func(o op) bool {
-		return o.lifetime != 0 && !o.hasFixedExpiry()
+		return o.lifetime.IsTTL()
 	})
 }
 

@@ -25,6 +25,8 @@ import (
 //	resolve  The other ranges turn their locks into versions at C. The record is
 //	         then deleted.
 //
+// In a parallel commit, the last lock is the commit point instead. See txn_staged.go.
+//
 // A lock is a latch that outlives its request. Its hold blocks writes, and its announcement in the
 // stripes makes it visible to lease reads. It is also stored on disk (mvcc.Lock), and a new leader
 // loads all locks before serving.

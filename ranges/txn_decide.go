@@ -25,7 +25,8 @@ import (
 //
 // An abort record is written even if the anchor is not locked, because the lock request may still
 // be in transit and must be refused on arrival. A client that has never requested a commit needs no
-// record to abort: no commit can follow, so it just resolves its locks.
+// record to abort: no commit can follow, so it just resolves its locks. Staged locks count as such
+// a request; see txn_staged.go.
 type endTxn struct {
 	pendingWrite
 	id     txnID
@@ -42,7 +43,15 @@ func checkDecide(t *Table, req *kv.Request) *kv.Response {
 	if req.Identity.Client == 0 || req.Flags&kv.FlagCommit != 0 && req.Timestamp == 0 {
 		return invalid("a decide request requires a write ID, and a timestamp if it commits")
 	}
-	return t.validateAtomic(req)
+	if len(req.Ops) == 0 {
+		return invalid("a decide request requires the anchor")
+	}
+	for i := range req.Ops { // one for each lock request, which may be more than a batch can have
+		if resp := validateKey(req.Ops[i].Key); resp != nil {
+			return resp
+		}
+	}
+	return nil
 }
 
 func checkResolve(t *Table, req *kv.Request) *kv.Response {
@@ -180,7 +189,7 @@ func (e *endTxn) Granted() {
 		}
 	case r.txns.locked(e.id, o.Anchor):
 		// the request is an abort, and the transaction is still undecided
-		if !e.abort(o) {
+		if e.refuseStaged() || !e.abort(o) {
 			return
 		}
 	case !e.knowsVersion():
@@ -240,13 +249,16 @@ func (e *endTxn) abort(o *txnRecord) (ok bool) {
 }
 
 // locked reports whether a transaction has a lock on a key.
-func (t *txns) locked(id txnID, key []byte) bool {
+func (t *txns) locked(id txnID, key []byte) bool { return t.find(id, key) != nil }
+
+// find returns the locks of a transaction that include a key, or nil.
+func (t *txns) find(id txnID, key []byte) *locks {
 	for _, l := range t.held[id] {
 		if slices.Contains(l.w.hold.Keys, string(key)) {
-			return true
+			return l
 		}
 	}
-	return false
+	return nil
 }
 
 // knowsVersion looks for a version of the anchor written by this transaction, and stores its
@@ -390,8 +402,7 @@ func (e *endTxn) resolveLock(l *locks, i int, commit bool, at hlc.Timestamp) err
 			return err
 		}
 	}
-	v, newest := l.list[i].Version, o.newest
-	v.Timestamp = at
+	v, newest := l.list[i].VersionAt(at), o.newest
 	if o.replacesExpired(l.at()) && at > l.at() && !l.hidden { // see locks.response
 		if newest, err = r.stageExpired(&e.pendingWrite, o, l.at()); err != nil {
 			return err
@@ -531,7 +542,6 @@ func checkCommit(t *Table, req *kv.Request) *kv.Response {
 
 func fillCommit(w *write, req *kv.Request) {
 	fillAtomic(w, req)
-	w.hold.Exclusive = true
 	w.commit = &anchorCommit{w: w}
 	w.step = w.commit
 	w.mustPrecede(req.Lifetime.Expiry(0))
@@ -559,7 +569,7 @@ func (w *write) decided() *kv.Response {
 	case canary.On(canary.TxnBatchPassesAbort) && w.req.Verb == kv.VerbAtomic:
 		return nil
 	case w.locks != nil:
-		// safe even if the transaction committed: its client then no longer waits for this response
+		// safe even if the transaction committed; see answerRepeatedLock
 		return aborted()
 	case !o.applied:
 		return overloaded() // still in flight, so the client must retry

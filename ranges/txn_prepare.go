@@ -1,9 +1,11 @@
 package ranges
 
 import (
+	"bytes"
 	"fmt"
 	"slices"
 
+	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -15,8 +17,19 @@ const maxLocks = 65_536
 
 // checkLock validates a lock request, the prepare phase of two-phase commit.
 func checkLock(t *Table, req *kv.Request) *kv.Response {
+	if req.Flags&kv.FlagStage != 0 && !t.allowsStaging() {
+		t.cfg.WantVersion(version.ParallelCommits)
+	}
 	if resp := t.refuseTxns(); resp != nil {
 		return resp
+	}
+	if len(req.Others) >= kv.MaxStagedParts {
+		return tooLarge("the parallel commit has too many parts")
+	}
+	for _, key := range req.Others {
+		if resp := validateKey(key); resp != nil {
+			return resp
+		}
 	}
 	if resp := validateKey(req.Anchor); resp != nil {
 		return resp
@@ -49,16 +62,7 @@ func (t *Table) refuseBefore(v version.Cluster, message string) *kv.Response {
 // Identity.Operation is the number of this request's first key.
 func fillLock(w *write, req *kv.Request) {
 	w.locks = &locks{w: w, id: txnOf(req.Identity)}
-	for i := range req.Ops {
-		from := &req.Ops[i]
-		id := req.Identity
-		id.Operation += uint32(i)
-		w.add(op{
-			key: from.Key, value: from.Value, identity: id, tombstone: from.Delete,
-			expect: from.Expect, expected: from.Expected, expectedVersion: from.ExpectedVersion,
-			lifetime: from.Lifetime,
-		})
-	}
+	w.addOps(req, req.Identity.Operation)
 	w.hold.Exclusive, w.hold.Owner = true, w.locks.id
 	w.step = w.locks
 }
@@ -109,8 +113,8 @@ func aborted() *kv.Response {
 func (r *Replica) answerRepeatedLock(w *write) bool {
 	id := w.locks.id
 	if o := r.txns.records[id]; o != nil {
-		// This is safe even if the transaction committed, because its client then no longer waits
-		// for this response.
+		// If the transaction committed, an earlier attempt got the locks. A client that still waits
+		// for that response asks the anchor range before it gives up.
 		w.answer(aborted())
 		return true
 	}
@@ -128,21 +132,41 @@ func (r *Replica) answerRepeatedLock(w *write) bool {
 	return false
 }
 
+// newLock returns the lock to store for an op.
+func (w *write) newLock(o *op, ts hlc.Timestamp) mvcc.Lock {
+	lifetime := o.newLifetime()
+	lock := mvcc.Lock{Key: o.key, At: ts, Anchor: w.req.Anchor, Version: mvcc.Version{
+		Tombstone: o.tombstone, Identity: o.identity, Expiry: lifetime.Expiry(ts),
+		Value: o.newValue(),
+	}}
+	if lifetime.IsTTL() && !canary.On(canary.ExpiryFromLock) {
+		lock.TTL = lifetime
+	}
+	lock.Staged = w.req.Flags&kv.FlagStage != 0
+	if lock.Staged && bytes.Equal(o.key, lock.Anchor) {
+		lock.Others = w.req.Others
+	}
+	return lock
+}
+
 // stageLocks adds the locks to the open entry. On error, it adds none.
 func (r *Replica) stageLocks(w *write, ts hlc.Timestamp) error {
 	l := w.locks
 	l.since = r.table.cfg.Physical.Monotonic()
 	l.list = make([]mvcc.Lock, 0, len(w.ops))
+	extended := r.table.allowsStaging()
 	for i := range w.ops {
-		o := &w.ops[i]
-		lock := mvcc.Lock{Key: o.key, At: ts, Anchor: w.req.Anchor, Version: mvcc.Version{
-			Tombstone: o.tombstone, Identity: o.identity, Expiry: o.expiryAt(ts), Value: o.value,
-		}}
+		lock := w.newLock(&w.ops[i], ts)
+		ttl := lock.TTL
+		if !extended {
+			lock.TTL, lock.Staged, lock.Others = 0, false, nil
+		}
 		delta, err := mvcc.PutLock(r.open.target(r.table.cfg.Store).Pebble(), &lock)
 		if err != nil {
 			return r.dropStaged(&w.pendingWrite, err)
 		}
 		r.open.delta.Add(delta)
+		lock.TTL = ttl // if it was not stored, only a later leader counts it from the lock
 		l.list = append(l.list, lock)
 	}
 	w.hold.Timestamp = ts

@@ -12,10 +12,10 @@ import (
 // Reservations form a wait queue for contended keys. A transaction that loses a conflict runs
 // again, and with plain retries many transactions on one key would keep aborting each other, and
 // some would starve. A retry therefore queues first. A reservation waits like the commit will: it
-// is exclusive for the keys that the transaction writes, and shared for those that it only reads.
-// Once it is granted, the client runs the transaction function, and requests with its ticket go
-// ahead of the queue. The reservation ends with the request that uses it, or after a timeout. Only
-// fairness depends on it.
+// is exclusive for the keys that the transaction locks or updates, and shared for those that it
+// only reads or writes blindly. Once it is granted, the client runs the transaction function, and
+// requests with its ticket go ahead of the queue. The reservation ends with the request that uses
+// it, or after a timeout. Only fairness depends on it.
 //
 // A transaction that has lost repeatedly reserves everything that it reads and writes, including
 // spans. All of its holds in one range are queued atomically, so reservations cannot deadlock.
@@ -157,6 +157,7 @@ func (v *reservation) makeHolds(d *metapb.RangeDescriptor) {
 			h.Start, h.End = string(c.Key), string(c.End)
 		default:
 			h.Keys = []string{string(c.Key)}
+			h.Exclusive = i >= len(v.req.Value) || v.req.Value[i] != kv.ReserveBlind
 		}
 		v.holds = append(v.holds, h)
 	}

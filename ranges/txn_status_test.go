@@ -16,7 +16,7 @@ import (
 // batch returns a request that commits the transaction within its anchor range.
 func (p *pair) batch(verb kv.Verb) *kv.Request {
 	return &kv.Request{Verb: verb, Identity: p.id, Ops: []kv.Op{
-		{Key: key("b"), Value: []byte("one")},
+		{Key: key("b"), Value: []byte("one"), Expect: kv.ExpectExists},
 		{Key: key("c"), Expect: kv.ExpectAbsent},
 	}}
 }

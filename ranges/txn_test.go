@@ -199,7 +199,7 @@ func (p *pair) abortWaiting() (commit, abort *call) {
 	before := l.start(l.putRequest("b", "in flight"))
 	commit = l.start(&kv.Request{
 		Verb: kv.VerbCommit, Identity: p.id, Timestamp: two.Timestamp, Others: [][]byte{key("x")},
-		Ops: []kv.Op{{Key: key("b"), Value: []byte("one")}},
+		Ops: []kv.Op{{Key: key("b"), Value: []byte("one"), Expect: kv.ExpectExists}},
 	})
 	abort = l.start(&kv.Request{
 		Verb: kv.VerbDecide, Identity: p.id, Ops: []kv.Op{{Key: key("b")}},

@@ -76,6 +76,9 @@ func newVerbs() []verb {
 	verbs[kv.VerbResolve] = verb{
 		check: checkResolve, submit: (*Replica).submitEnding, frees: always,
 	}
+	verbs[kv.VerbQueryLock] = verb{
+		check: checkKey, submit: (*Replica).submitLockQuery, frees: always,
+	}
 	verbs[kv.VerbHeartbeat] = verb{
 		check: checkKey, submit: (*Replica).submitHeartbeat, frees: always,
 	}
@@ -140,7 +143,14 @@ func checkAtomic(t *Table, req *kv.Request) *kv.Response {
 	resp := t.validateAtomic(req)
 	for i := 0; i < len(req.Ops) && resp == nil; i++ {
 		o := &req.Ops[i]
-		if resp = t.validateLifetime(o.Key, o.Lifetime, o.Delete); resp != nil {
+		switch resp = t.validateLifetime(o.Key, o.Lifetime, o.Delete); {
+		case resp != nil || !o.Add:
+		case o.Delete:
+			resp = invalid("an operation cannot both add and delete")
+		default:
+			resp = validateIncrement(o.Value)
+		}
+		if resp != nil {
 			resp.Operation = uint32(i + 1)
 		}
 	}
@@ -160,16 +170,7 @@ func deletesOnly(req *kv.Request) bool {
 }
 
 func fillAtomic(w *write, req *kv.Request) {
-	for i := range req.Ops {
-		from := &req.Ops[i]
-		id := req.Identity
-		id.Operation = uint32(i)
-		w.add(op{
-			key: from.Key, value: from.Value, identity: id, tombstone: from.Delete,
-			expect: from.Expect, expected: from.Expected, expectedVersion: from.ExpectedVersion,
-			lifetime: from.Lifetime,
-		})
-	}
+	w.addOps(req, 0)
 	for _, spans := range [...]bool{false, true} {
 		for _, c := range req.Checks {
 			if len(c.End) > 0 == spans {

@@ -13,7 +13,8 @@ func TestEveryVerbHasHandler(t *testing.T) {
 	for _, v := range kv.Verbs() {
 		// Decide and resolve need no fill handler: they finish writes that a lock request prepared.
 		has, fills := verbs[v], !v.Reads() && v.Keys() != kv.Span &&
-			v != kv.VerbDecide && v != kv.VerbResolve && v != kv.VerbReserve && v != kv.VerbHeartbeat
+			v != kv.VerbDecide && v != kv.VerbResolve && v != kv.VerbReserve && v != kv.VerbHeartbeat &&
+			v != kv.VerbQueryLock
 		// A keep-alive has no read handler because it issues a separate get.
 		looks := v.Reads() && v.Keys() != kv.KeyAndSpan && v != kv.VerbRefresh && v != kv.VerbKeepAlive
 		if has.check == nil || has.submit == nil || has.frees == nil != v.Reads() ||

@@ -4,6 +4,7 @@ import (
 	"math"
 	"strconv"
 
+	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges/latch"
 )
@@ -15,6 +16,9 @@ import (
 //
 // This is safe because an addition is applied only if all earlier ones were: they share a term and
 // bounds, and any change of bounds latches out all writes.
+//
+// A transaction's additions are pipelined in the same way, unless they are in a lock request. That
+// stores the sum, and excludes other writes until it is resolved.
 
 // counterValue is a counter's value after the last evaluated write, if known.
 type counterValue struct {
@@ -22,9 +26,16 @@ type counterValue struct {
 	n     int64
 }
 
-func checkAdd(t *Table, req *kv.Request) *kv.Response {
-	if _, err := strconv.ParseInt(string(req.Value), 10, 64); err != nil {
+func validateIncrement(value []byte) *kv.Response {
+	if _, err := strconv.ParseInt(string(value), 10, 64); err != nil {
 		return invalid("the increment is not a 64-bit integer")
+	}
+	return nil
+}
+
+func checkAdd(t *Table, req *kv.Request) *kv.Response {
+	if resp := validateIncrement(req.Value); resp != nil {
+		return resp
 	}
 	if resp := validateKey(req.Key); resp != nil {
 		return resp
@@ -33,28 +44,56 @@ func checkAdd(t *Table, req *kv.Request) *kv.Response {
 }
 
 func fillAdd(w *write, req *kv.Request) {
-	delta, _ := strconv.ParseInt(string(req.Value), 10, 64) // validated by checkAdd
 	w.add(op{
-		key: req.Key, identity: req.Identity, lifetime: req.Lifetime, adds: true, delta: delta,
+		key: req.Key, value: req.Value, identity: req.Identity, lifetime: req.Lifetime, adds: true,
 	})
 }
 
-// prepareAdd decides whether an addition must wait for earlier writes. REQUIRES: on the Raft
-// worker, before latches are acquired.
-func (w *write) prepareAdd() {
-	w.hold.Exclusive = !w.r.recent.number(w.ops[0].name).known
+// newValue returns the value that the op writes.
+func (o *op) newValue() []byte {
+	if o.adds {
+		return strconv.AppendInt(nil, o.total, 10)
+	}
+	return o.value
 }
 
-// sum computes an addition's result. ready is false if the current value is unknown and the latch
-// is shared, in which case the write must retry with an exclusive latch.
-func (w *write) sum() (resp *kv.Response, ready bool) {
-	o := &w.ops[0]
+// sumAll computes the results of the write's additions. It returns false if it has ended or
+// restarted the write.
+func (w *write) sumAll() bool {
+	for i := range w.ops[:w.writes] {
+		if !w.ops[i].adds {
+			continue
+		}
+		resp, ready := w.sum(&w.ops[i])
+		if !ready {
+			w.retryExclusive()
+			return false
+		}
+		if resp == nil {
+			continue
+		}
+		if w.req.Verb != kv.VerbAdd { // a transaction would retry a conflict
+			resp = about(i, invalid(resp.Message))
+		}
+		w.fail(resp)
+		return false
+	}
+	return true
+}
+
+// sum computes an addition's result. ready is false if a write in flight hides the current value,
+// in which case the write must retry with an exclusive latch.
+func (w *write) sum(o *op) (resp *kv.Response, ready bool) {
+	delta, _ := strconv.ParseInt(string(o.value), 10, 64) // see validateIncrement
 	have := w.r.recent.number(o.name)
+	if canary.On(canary.TxnAddsToStale) && w.req.Verb != kv.VerbAdd && have.known {
+		have.n, _ = strconv.ParseInt(string(o.current.Value), 10, 64)
+	}
 	switch {
 	case o.expired:
 		have.n = 0
 	case have.known:
-	case !w.hold.Exclusive:
+	case w.r.recent.hidesNumber(o.name):
 		return nil, false
 	case o.currentFound:
 		n, err := strconv.ParseInt(string(o.current.Value), 10, 64)
@@ -66,24 +105,24 @@ func (w *write) sum() (resp *kv.Response, ready bool) {
 		}
 		have.n = n
 	}
-	if o.delta > 0 && have.n > math.MaxInt64-o.delta ||
-		o.delta < 0 && have.n < math.MinInt64-o.delta {
+	if delta > 0 && have.n > math.MaxInt64-delta ||
+		delta < 0 && have.n < math.MinInt64-delta {
 		return &kv.Response{
 			Code: kv.CodeConflict, Found: true, Value: strconv.AppendInt(nil, have.n, 10),
 			Timestamp: o.newest.Timestamp, Message: "the sum overflows a 64-bit integer",
 		}, true
 	}
-	o.total = have.n + o.delta
-	o.value = strconv.AppendInt(nil, o.total, 10)
+	o.total = have.n + delta
 	return nil, true
 }
 
 // retryExclusive reacquires the write's latches in exclusive mode.
 func (w *write) retryExclusive() {
 	w.r.latches.Release(&w.hold)
-	keys := w.hold.Keys
-	w.hold = latch.Hold{Keys: keys, Exclusive: true, Ticket: w.hold.Ticket}
-	w.r.latches.Acquire(&w.hold, w)
+	keys, reads := w.hold.Keys, w.hold.Reads
+	w.hold = latch.Hold{Keys: keys, Reads: reads, Exclusive: true, Ticket: w.hold.Ticket}
+	w.spansChecked = false
+	w.acquire()
 }
 
 // number returns the cached value of a counter.
@@ -92,4 +131,15 @@ func (m *recentWrites) number(k string) counterValue {
 		return r.number
 	}
 	return counterValue{}
+}
+
+// hidesNumber reports whether a key's last write is still in flight, and is not an addition.
+func (m *recentWrites) hidesNumber(k string) bool {
+	r := m.key(k)
+	return r != nil && r.inFlight > 0 && !r.number.known
+}
+
+// numberIsOnDisk reports whether an addition must, and can, read the counter from disk.
+func (m *recentWrites) numberIsOnDisk(k string) bool {
+	return !m.number(k).known && !m.hidesNumber(k)
 }

@@ -52,7 +52,8 @@ func (b *blindState) reset() {
 
 // waivesFound reports whether the write is a put whose client does not need Response.Found.
 func (w *write) waivesFound() bool {
-	return w.req.Verb == kv.VerbPut && w.req.Flags&kv.FlagBlind != 0
+	return w.req.Verb == kv.VerbPut && w.req.Flags&kv.FlagBlind != 0 &&
+		(w.req.Lifetime != kv.Keep || canary.On(canary.ExpiryKeptBlindly))
 }
 
 // mayBeBlind reports whether a put may skip the lookup of the version that it replaces. The caller

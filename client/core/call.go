@@ -45,6 +45,9 @@ type operation struct {
 	sequence uint64     // part of the write ID; shared by all attempts and pages
 	page     subrequest // the request, or the current page of a span
 	ended    bool
+	// unanswered is set at the end if an attempt other than the last may have taken effect, or may
+	// still do so.
+	unanswered bool
 
 	// The remaining fields are for span operations; see span.go.
 	start, end []byte
@@ -92,7 +95,7 @@ func (c *Core) end(op *operation, r *kv.Response) {
 	if op.ended {
 		return
 	}
-	op.ended = true
+	op.ended, op.unanswered = true, op.page.unanswered()
 	c.drop(&op.page)
 	for _, l := range op.pending {
 		c.drop(l)

@@ -88,6 +88,8 @@ type Core struct {
 	stampLasts  time.Duration // how long a stamp is usable as a floor; 0 means StampMaxAge
 	stampRoseAt time.Duration // when stamp last increased
 
+	stageAfter time.Duration // no commit is staged before this; see noteStaging
+
 	resolving int      // committed transactions that still hold locks
 	resolved  []func() // called when resolving drops to 0
 

@@ -118,10 +118,10 @@ func (l *subrequest) attempt(id uint64) attempt {
 func (l *subrequest) current(id uint64) bool { return l.state == subSent && l.awaited == id }
 
 // inDoubt reports whether an attempt of a write may have been applied, or may be applied later.
-func (l *subrequest) inDoubt() bool {
-	if !l.write() {
-		return false
-	}
+func (l *subrequest) inDoubt() bool { return l.write() && l.unanswered() }
+
+// unanswered reports whether any attempt that was sent lacks a conclusive response.
+func (l *subrequest) unanswered() bool {
 	for i := range l.attempts {
 		if !l.attempts[i].ping {
 			return true

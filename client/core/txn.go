@@ -6,12 +6,13 @@ import (
 	"slices"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // Two-phase commit (2PC). The client is the coordinator. The outcome is decided by the first commit
-// or abort record in the Raft log of the anchor range, which holds the first written key.
+// or abort record in the Raft log of the anchor range, which holds one of the written keys.
 // commit.decide and commit.commitLast request that record, and package ranges writes it
 // (kv.VerbDecide, kv.VerbCommit).
 //
@@ -29,6 +30,9 @@ import (
 //	         validates, writes and decides in one request.
 //	resolve  The other ranges turn their locks into versions at C. The commit
 //	         record is then deleted.
+//
+// If every key that was read is also written, the caller is notified after the lock step
+// (txn_parallel.go).
 //
 // # Why this is strictly serializable
 //
@@ -54,9 +58,9 @@ import (
 // # Failures
 //
 // Every step is idempotent: a retry gets the first result. A transaction that fails before decide
-// is sent releases its locks and has definitely not committed. If no response to decide arrives by
-// the deadline, the caller gets an unknown outcome, and nodes resolve the transaction
-// (txn_resolve.go). Heartbeats stop them from doing so while the commit is running
+// is sent, and that has no staged locks, releases its locks and has definitely not committed. If no
+// response to decide arrives by the deadline, the caller gets an unknown outcome, and nodes resolve
+// the transaction (txn_resolve.go). Heartbeats stop them from doing so while the commit is running
 // (txn_heartbeat.go).
 
 // Commit describes a transaction to commit. The core owns it from Core.Commit until Done.
@@ -80,6 +84,8 @@ type Commit struct {
 	Ticket uint64
 	// Contended is set before Done to the keys that conflicted, where known.
 	Contended [][]byte
+	// Unlocked is set before Done to the writes that need no locks, sorted.
+	Unlocked []kv.Op
 	// Timeouts counts the earlier attempts of the transaction that ended with TimedOut.
 	Timeouts int
 	// TimedOut is set before Done if the commit was aborted for lack of heartbeats or because a
@@ -93,12 +99,14 @@ type Commit struct {
 type commit struct {
 	*Commit
 	core    *Core
+	ops     []kv.Op // Writes, rotated to begin with the anchor
 	id      kv.Identity
 	parts   []*part
 	pending int // calls in flight
 	refused *kv.Response
 	at      hlc.Timestamp // the commit timestamp
 	expiry  int64         // the earliest expiry of the locked keys, or 0
+	staging staging
 	ended   bool
 	again   bool               // the second round of a verification has begun
 	calls   map[*Call]struct{} // calls that must finish before Done
@@ -119,7 +127,11 @@ const (
 func (c *Core) Commit(now time.Duration, t *Commit) {
 	c.now = now
 	m := &t.m
-	*m = commit{Commit: t, core: c, calls: make(map[*Call]struct{}), timer: alarm{index: notArmed}}
+	t.Contended, t.Unlocked, t.TimedOut = nil, nil, false
+	*m = commit{
+		Commit: t, core: c, ops: t.Writes, calls: make(map[*Call]struct{}),
+		timer: alarm{index: notArmed},
+	}
 	switch {
 	case len(t.Writes) == 0 && Covers(t.Current, t.Reads):
 		m.end(&kv.Response{Timestamp: t.Since})
@@ -139,22 +151,32 @@ func (c *Core) CancelCommit(now time.Duration, t *Commit) {
 	c.now = now
 	if m := &t.m; !m.ended {
 		t.Deadline = max(now, 1)
-		waiting := slices.Collect(maps.Keys(m.calls))
-		slices.SortFunc(waiting, func(a, b *Call) int {
-			return cmp.Compare(a.op.page.order, b.op.page.order)
-		})
-		for _, call := range waiting {
-			if !call.op.ended {
-				c.giveUp(&call.op)
-			}
-		}
+		m.giveUp()
 	}
 	c.finish(now)
+}
+
+// giveUp ends the calls in flight.
+func (m *commit) giveUp() {
+	waiting := slices.Collect(maps.Keys(m.calls))
+	slices.SortFunc(waiting, func(a, b *Call) int {
+		return cmp.Compare(a.op.page.order, b.op.page.order)
+	})
+	for _, call := range waiting {
+		if !call.op.ended {
+			m.core.giveUp(&call.op)
+		}
+	}
 }
 
 // call starts a request that the commit waits for.
 func (m *commit) call(r kv.Request, deadline time.Duration, done func(*kv.Response)) *Call {
 	call := &Call{Request: r, Deadline: deadline}
+	m.start(call, done)
+	return call
+}
+
+func (m *commit) start(call *Call, done func(*kv.Response)) {
 	m.calls[call] = struct{}{}
 	call.Done = func(r *kv.Response) {
 		delete(m.calls, call)
@@ -162,7 +184,6 @@ func (m *commit) call(r kv.Request, deadline time.Duration, done func(*kv.Respon
 		done(r)
 	}
 	m.core.Start(m.core.now, call)
-	return call
 }
 
 func (m *commit) end(r *kv.Response) {
@@ -176,7 +197,7 @@ func (m *commit) end(r *kv.Response) {
 // atomic commits in one phase, within a single range.
 func (m *commit) atomic() {
 	r := kv.Request{
-		Verb: kv.VerbAtomic, Ops: m.Writes, Checks: m.Reads, ExpectedVersion: m.Since,
+		Verb: kv.VerbAtomic, Ops: m.ops, Checks: m.Reads, ExpectedVersion: m.Since,
 		Ticket: m.Ticket,
 	}
 	if m.Ticket != 0 {
@@ -184,6 +205,7 @@ func (m *commit) atomic() {
 		// sent
 		m.startHeartbeats()
 	}
+	m.Unlocked = m.ops
 	var batch *Call
 	batch = m.call(r, m.Deadline, func(r *kv.Response) {
 		// batch is already assigned here, because an unknown outcome is only reported after the
@@ -192,15 +214,15 @@ func (m *commit) atomic() {
 			// One attempt was lost, and the retry was rejected without a duplicate check, for
 			// example because the range split.
 			m.id = batch.op.page.req.Identity
-			m.queryOutcome(r)
+			m.queryOutcome(r, nil)
 			return
 		}
 		if r.Code == kv.CodeCrossRange {
-			m.distrust(0, len(m.Writes))
+			m.distrust(0, len(m.ops))
 			m.begin()
 			return
 		}
-		m.noteConflict(m.Writes, r)
+		m.noteConflict(m.ops, r)
 		m.end(r)
 	})
 }
@@ -241,7 +263,7 @@ func (m *commit) noteConflict(ops []kv.Op, r *kv.Response) {
 func (m *commit) begin() {
 	c := m.core
 	if c.needsStamp(c.now) {
-		m.call(kv.Request{Verb: kv.VerbReadTimestamp, Key: m.Writes[0].Key}, m.Deadline,
+		m.call(kv.Request{Verb: kv.VerbReadTimestamp, Key: m.ops[0].Key}, m.Deadline,
 			func(r *kv.Response) {
 				if r.Code != kv.CodeOK {
 					m.end(r)
@@ -255,9 +277,21 @@ func (m *commit) begin() {
 	c.nextSequence++
 	m.id = kv.Identity{Client: c.cfg.Client, Sequence: c.nextSequence, Floor: c.stamp}
 	m.startHeartbeats()
-	m.cut(0, len(m.Writes))
-	if p := m.parts[0]; m.readsAreIn(p) {
+	// The anchor range needs no locks if it has all reads. Additions there are then pipelined.
+	add := slices.IndexFunc(m.ops, func(o kv.Op) bool { return o.Add })
+	if len(m.Reads) > 0 {
+		m.anchorNear(m.Reads[0].Key)
+	} else if add >= 0 {
+		m.anchorNear(m.ops[add].Key)
+	}
+	m.cut(0, len(m.ops))
+	m.Unlocked = nil
+	switch p := m.parts[0]; {
+	case add < 0 && m.mayStage():
+		m.stage()
+	case m.readsAreIn(p):
 		p.last, p.sent, p.free = true, true, true
+		m.Unlocked = m.ops[p.from:p.to]
 	}
 	m.lock()
 }
@@ -273,10 +307,13 @@ func (m *commit) lock() {
 		m.pending++
 		id := m.id
 		id.Operation = uint32(p.from)
-		m.call(kv.Request{
-			Verb: kv.VerbLock, Identity: id, Anchor: m.Writes[0].Key, Ops: m.Writes[p.from:p.to],
+		call := &Call{Deadline: m.Deadline, Request: kv.Request{
+			Verb: kv.VerbLock, Identity: id, Anchor: m.ops[0].Key, Ops: m.ops[p.from:p.to],
 			Ticket: m.Ticket,
-		}, m.Deadline, func(r *kv.Response) {
+		}}
+		m.requestStaging(p, &call.Request)
+		m.start(call, func(r *kv.Response) {
+			m.noteStaging(p, r, call.op.unanswered)
 			m.locked(p, r)
 			m.allLocked()
 		})
@@ -300,7 +337,7 @@ func (m *commit) locked(p *part, r *kv.Response) {
 		m.lock()
 	default:
 		m.refuse(r)
-		m.noteConflict(m.Writes[p.from:p.to], r)
+		m.noteConflict(m.ops[p.from:p.to], r)
 	}
 }
 
@@ -318,13 +355,16 @@ func (m *commit) allLocked() {
 	switch {
 	case m.pending > 0:
 	case m.refused != nil:
-		if m.refused.Code == kv.CodeUnknownOutcome {
-			// only the lock's outcome is unknown; the transaction has not committed
+		if m.refused.Code == kv.CodeUnknownOutcome || m.staging.stalled {
+			// only the lock's outcome is unknown; the transaction is safe to retry once aborted
 			m.refused.Code, m.TimedOut = kv.CodeLocked, true
 		}
 		m.abort(m.refused)
 	case kv.Expired(m.expiry, m.at):
 		m.abort(&kv.Response{Code: kv.CodeConflict, Message: "a key expired during the commit"})
+	case m.committedByLocks():
+		m.core.conclude(m.id, m.keys(), kv.FlagCommit, m.at)
+		m.end(&kv.Response{Timestamp: m.at})
 	case m.parts[0].last:
 		m.commitLast(m.parts[0])
 	default:
@@ -335,57 +375,63 @@ func (m *commit) allLocked() {
 // commitLast writes the anchor range's keys and the commit record in one request.
 func (m *commit) commitLast(p *part) {
 	r := kv.Request{
-		Verb: kv.VerbCommit, Identity: m.id, Ops: m.Writes[p.from:p.to], Checks: m.Reads,
-		ExpectedVersion: m.Since, Timestamp: m.at, Ticket: m.Ticket, Others: m.others(),
+		Verb: kv.VerbCommit, Identity: m.id, Ops: m.ops[p.from:p.to], Checks: m.Reads,
+		ExpectedVersion: m.Since, Timestamp: m.at, Ticket: m.Ticket, Others: m.keys()[1:],
 		Lifetime: kv.Until(m.expiry),
 	}
 	m.call(r, m.Deadline, func(r *kv.Response) {
 		switch r.Code {
 		case kv.CodeOK:
-			m.end(&kv.Response{Timestamp: r.Timestamp})
-			m.resolve(r.Timestamp)
+			m.committed(r.Timestamp)
 		case kv.CodeCrossRange:
 			// The anchor's keys turned out to span several ranges, so lock them like the other
 			// parts.
-			m.parts = slices.Clone(m.parts[1:])
+			m.parts, m.Unlocked = slices.Clone(m.parts[1:]), nil
 			m.distrust(p.from, p.to)
 			m.cut(p.from, p.to)
 			m.lock()
 		case kv.CodeUnknownOutcome, kv.CodeInternal:
-			m.queryOutcome(r)
+			m.queryOutcome(r, nil)
 		default:
-			m.noteConflict(m.Writes[p.from:p.to], r)
+			m.noteConflict(m.ops[p.from:p.to], r)
 			m.abort(r)
 		}
 	})
 }
 
-// queryOutcome determines whether a batch with a lost response committed. If it did not, the anchor
-// range records an abort, so that it never will.
-func (m *commit) queryOutcome(r *kv.Response) {
+// queryOutcome determines whether a transaction with a lost response committed. If it did not, the
+// anchor range records an abort, so that it never will. The caller then gets refusal, if it is set.
+func (m *commit) queryOutcome(r, refusal *kv.Response) {
 	lost := *r
-	if m.Deadline != 0 && m.core.now >= m.Deadline {
+	unknown := func() {
+		if m.staging.open {
+			m.core.conclude(m.id, m.keys(), kv.FlagForce, 0)
+		}
 		m.end(&lost)
+	}
+	if m.Deadline != 0 && m.core.now >= m.Deadline {
+		unknown()
 		return
 	}
-	req := kv.Request{Verb: kv.VerbDecide, Identity: m.id, Ops: []kv.Op{{Key: m.Writes[0].Key}}}
+	req := decideRequest(m.id, m.keys()[:1], kv.FlagForce, 0)
 	if len(m.parts) == 0 {
 		req.Limit = kv.StopsBatches
 	}
 	m.call(req, m.Deadline, func(r *kv.Response) {
 		switch {
 		case r.Code != kv.CodeOK, r.MaybeApplied:
-			m.end(&lost)
+			unknown()
 		case r.Found:
-			m.end(&kv.Response{Timestamp: r.Timestamp})
-			m.resolve(r.Timestamp)
+			m.committed(r.Timestamp)
 		case r.Count < req.Limit:
 			// the node runs an older release that cannot block the batch, so it may still be
 			// applied
 			m.end(&lost)
+		case refusal != nil:
+			m.release(refusal)
 		default:
 			m.TimedOut = true
-			m.abort(&kv.Response{Code: kv.CodeLocked, Message: "a commit request was lost"})
+			m.release(&kv.Response{Code: kv.CodeLocked, Message: "a commit request was lost"})
 		}
 	})
 }
@@ -397,7 +443,7 @@ func (m *commit) refreshed() {
 	case m.Verify && !m.again:
 		m.again = true
 		m.refresh()
-	case len(m.Writes) == 0:
+	case len(m.ops) == 0:
 		m.end(&kv.Response{Timestamp: m.Since})
 	default:
 		m.decide()
@@ -407,24 +453,17 @@ func (m *commit) refreshed() {
 // decide asks the anchor range to write the commit record, which decides the two-phase commit. The
 // outcome is unknown until the response arrives.
 func (m *commit) decide() {
-	r := kv.Request{
-		Verb: kv.VerbDecide, Flags: kv.FlagCommit, Timestamp: m.at, Identity: m.id,
-		Ops: []kv.Op{{Key: m.Writes[0].Key}},
-	}
-	for _, key := range m.others() {
-		r.Ops = append(r.Ops, kv.Op{Key: key})
-	}
+	r := decideRequest(m.id, m.keys(), kv.FlagCommit, m.at)
 	m.call(r, m.Deadline, func(r *kv.Response) {
 		switch {
 		case r.Code == kv.CodeOK && r.Found:
-			m.end(&kv.Response{Timestamp: r.Timestamp})
-			m.resolve(r.Timestamp)
+			m.committed(r.Timestamp)
 		case r.Code == kv.CodeOK:
 			m.TimedOut = true
-			m.abort(&kv.Response{
+			m.release(&kv.Response{
 				Code: kv.CodeLocked, Message: "a node aborted the transaction as abandoned",
 			})
-		case r.Code == kv.CodeUnavailable && !r.MaybeApplied:
+		case r.Code == kv.CodeUnavailable && !r.MaybeApplied, r.Code == kv.CodeTooLarge:
 			m.abort(r)
 		default:
 			m.end(&kv.Response{Code: kv.CodeUnknownOutcome, Message: r.Message})
@@ -432,63 +471,27 @@ func (m *commit) decide() {
 	})
 }
 
-// resolve releases a committed transaction's locks in the background.
-func (m *commit) resolve(at hlc.Timestamp) {
-	c := m.core
-	c.resolving++
-	left, failed := 1, false
-	done := func(ok bool) {
-		failed = failed || !ok // nodes resolve any remaining locks
-		if left--; left > 0 {
-			return
-		}
-		if !failed && len(m.parts) > 1 {
-			c.resolveAt(m.Writes[0].Key, m.id, kv.FlagCommit|kv.FlagDone, at, func(bool) {})
-		}
-		if c.resolving--; c.resolving == 0 {
-			c.callResolved()
-		}
+// committed reports a commit that the anchor range has recorded, and resolves the other locks in
+// the background.
+func (m *commit) committed(at hlc.Timestamp) {
+	if keys := m.keys(); len(keys) > 1 {
+		m.core.resolveCommitted(m.id, keys, at)
 	}
-	for _, p := range m.parts {
-		if p.from != 0 {
-			left++
-			c.resolveAt(m.Writes[p.from].Key, m.id, kv.FlagCommit, at, done)
-		}
-	}
-	done(true)
+	m.end(&kv.Response{Timestamp: at})
 }
 
-// OnResolved calls f, possibly immediately, once this client has finished resolving the locks of
-// its committed transactions.
-func (c *Core) OnResolved(f func()) {
-	c.resolved = append(c.resolved, f)
-	if c.resolving == 0 {
-		c.callResolved()
-	}
-}
-
-func (c *Core) callResolved() {
-	for _, f := range c.resolved {
-		f()
-	}
-	c.resolved = nil
-}
-
-// resolveAt resolves a transaction's locks in the range that holds key.
-func (c *Core) resolveAt(
-	key []byte, id kv.Identity, flags uint8, at hlc.Timestamp, done func(ok bool),
-) {
-	c.Start(c.now, &Call{
-		Request: kv.Request{
-			Verb: kv.VerbResolve, Key: key, Identity: id, Flags: flags, Timestamp: at,
-		},
-		Deadline: c.now + resolveTimeout,
-		Done:     func(r *kv.Response) { done(r.Code == kv.CodeOK) },
-	})
-}
-
-// abort releases a failed transaction's locks, and then reports r to the caller.
+// abort ends a transaction that has not requested a commit record, and reports r to the caller.
 func (m *commit) abort(r *kv.Response) {
+	if m.staging.open && !canary.On(canary.TxnStagedReleased) {
+		m.core.timers.disarm(&m.timer)
+		m.queryOutcome(&kv.Response{Code: kv.CodeUnknownOutcome, Message: r.Message}, new(*r))
+		return
+	}
+	m.release(r)
+}
+
+// release releases the locks of a transaction that cannot commit, and then reports r to the caller.
+func (m *commit) release(r *kv.Response) {
 	m.core.timers.disarm(&m.timer)
 	answer := *r
 	deadline := m.core.now + releaseTimeout
@@ -506,7 +509,7 @@ func (m *commit) abort(r *kv.Response) {
 		if p.free {
 			continue
 		}
-		request := kv.Request{Verb: kv.VerbResolve, Key: m.Writes[p.from].Key, Identity: m.id}
+		request := kv.Request{Verb: kv.VerbResolve, Key: m.ops[p.from].Key, Identity: m.id}
 		if waits {
 			left++
 			m.call(request, deadline, done)

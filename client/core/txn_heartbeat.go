@@ -54,6 +54,7 @@ func (m *commit) heartbeat(now time.Duration) {
 		timeout += maxUploadTime
 	}
 	if now-m.progress > timeout {
+		m.abortStalled()
 		return
 	}
 	ttl := min(m.scaled(heartbeatTTL, trip), kv.MaxHeartbeatTTL)
@@ -90,9 +91,9 @@ func (m *commit) heartbeatTargets() (links []*link, keys [][]byte) {
 			}
 		}
 	}
-	add(m.Writes[0].Key)
+	add(m.ops[0].Key)
 	for _, p := range m.parts {
-		add(m.Writes[p.from].Key)
+		add(m.ops[p.from].Key)
 	}
 	return links, keys
 }

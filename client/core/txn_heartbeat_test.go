@@ -9,8 +9,11 @@ import (
 )
 
 // slowCommit starts a transaction that writes two values in two ranges.
-func slowCommit(t *testing.T, valueBytes int) (*windowScenario, *Commit) {
+func slowCommit(t *testing.T, valueBytes int, staged bool) (*windowScenario, *Commit) {
 	s := newWindowScenario(t)
+	if !staged {
+		s.core.stageAfter = time.Hour
+	}
 	s.core.cache.merge(descriptor(2, 2, "\x20", "\x20m", 1, 2, 3), 1)
 	s.core.cache.merge(descriptor(3, 2, "\x20m", "\x21", 1, 2, 3), 1)
 	value := make([]byte, valueBytes)
@@ -37,7 +40,7 @@ func (s *windowScenario) pass(d time.Duration) int {
 
 func TestASlowUploadHasHeartbeatsAndIsSentOnce(t *testing.T) {
 	t.Parallel()
-	s, _ := slowCommit(t, 4<<20)
+	s, _ := slowCommit(t, 4<<20, false)
 	for _, verb := range []kv.Verb{kv.VerbLock, kv.VerbCommit} {
 		for second := range 20 {
 			if n := s.pass(time.Second); n != 3*int(time.Second/heartbeatInterval) {
@@ -58,7 +61,7 @@ func TestASlowUploadHasHeartbeatsAndIsSentOnce(t *testing.T) {
 // unavailable.
 func TestAStalledCommitStopsItsHeartbeats(t *testing.T) {
 	t.Parallel()
-	s, _ := slowCommit(t, 1)
+	s, _ := slowCommit(t, 1, false)
 	if s.pass(stallTimeout) == 0 {
 		t.Fatal("no heartbeats were sent")
 	}
@@ -67,9 +70,26 @@ func TestAStalledCommitStopsItsHeartbeats(t *testing.T) {
 	}
 }
 
+// Nodes cannot abort a parallel commit while one of its ranges is silent, so its coordinator must.
+func TestAStalledParallelCommitAbortsAtItsAnchor(t *testing.T) {
+	t.Parallel()
+	s, m := slowCommit(t, 1, true)
+	s.answer(0, kv.Response{Timestamp: 900, Count: kv.Staged})
+	s.pass(stallTimeout + 2*heartbeatInterval)
+	s.sent = s.sent[len(s.sent)-1:]
+	if r := s.sent[0]; r.Verb != kv.VerbDecide || r.Flags != kv.FlagForce {
+		t.Fatalf("the last request is %+v", r)
+	}
+	s.answer(0, kv.Response{Timestamp: 950})
+	n := s.pass(2 * releaseTimeout)
+	if n != 0 || len(s.done) != 1 || s.done[0].Code != kv.CodeLocked || !m.TimedOut {
+		t.Errorf("%d heartbeats, results %+v, timed out %v", n, s.done, m.TimedOut)
+	}
+}
+
 func TestAnAbortIsNotReportedAsAConflict(t *testing.T) {
 	t.Parallel()
-	s, m := slowCommit(t, 1)
+	s, m := slowCommit(t, 1, false)
 	s.answer(0, kv.Response{Timestamp: 900})
 	s.answer(0, kv.Response{Code: kv.CodeLocked, Count: kv.WasAborted})
 	s.answer(0, kv.Response{})

@@ -69,12 +69,15 @@ func TestATransactionThatIsRefusedAfterALostAttemptEnds(t *testing.T) {
 		want   kv.Code
 	}{
 		"lock":      {kv.VerbLock, kv.Response{}, kv.CodeLocked},
+		"recovered": {kv.VerbLock, kv.Response{Timestamp: 900, Found: true}, kv.CodeOK},
 		"aborted":   {kv.VerbCommit, kv.Response{Timestamp: 900}, kv.CodeLocked},
 		"committed": {kv.VerbCommit, kv.Response{Timestamp: 900, Found: true}, kv.CodeOK},
 		"forgotten": {kv.VerbCommit, kv.Response{Timestamp: 900, MaybeApplied: true}, kv.CodeUnknownOutcome},
 	} {
 		s := newWindowScenario(t)
-		s.core.cfg.PartBytes = 1
+		if s.core.cfg.PartBytes = 1; c.lost == kv.VerbCommit {
+			s.core.stageAfter = time.Hour
+		}
 		var got []kv.Code
 		s.core.Commit(s.now, &Commit{
 			Writes: []kv.Op{{Key: key("a")}, {Key: key("b")}},
@@ -88,12 +91,12 @@ func TestATransactionThatIsRefusedAfterALostAttemptEnds(t *testing.T) {
 			case s.sent[0].Verb == c.lost && !lost:
 				s.sent, lost = s.sent[1:], true
 				s.core.Lost(s.now, 1)
-			case s.sent[0].Verb == c.lost:
+			case s.sent[0].Verb == c.lost && (c.lost == kv.VerbCommit || s.sent[0].Identity.Operation == 0):
 				s.answer(time.Millisecond, kv.Response{Code: kv.CodeLocked})
 			case s.sent[0].Verb == kv.VerbDecide:
 				s.answer(time.Millisecond, c.anchor)
 			default:
-				s.answer(time.Millisecond, kv.Response{Timestamp: 800})
+				s.answer(time.Millisecond, kv.Response{Timestamp: 800, Count: kv.Staged})
 			}
 		}
 		if len(got) != 1 || got[0] != c.want {

@@ -2,14 +2,16 @@ package core
 
 import (
 	"bytes"
+	"slices"
 
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // part is the subset of a transaction's writes that one request locks in one range.
 type part struct {
-	from, to int // indexes into Writes
+	from, to int // indexes into commit.ops
 	sent     bool
+	listed   bool // the anchor's staged lock lists it
 	// the request was rejected, so the part holds no locks unless a lost attempt acquires them
 	// later
 	free bool
@@ -27,11 +29,11 @@ func (m *commit) route(key []byte) *entry {
 	return nil
 }
 
-// distrust handles a node's report that Writes[from:to] spans several ranges. If a single cached
+// distrust handles a node's report that ops[from:to] spans several ranges. If a single cached
 // range contains all those keys, it is marked as suspect.
 func (m *commit) distrust(from, to int) {
-	e := m.route(m.Writes[from].Key)
-	if e != nil && e.holdsKey(m.Writes[to-1].Key) {
+	e := m.route(m.ops[from].Key)
+	if e != nil && e.holdsKey(m.ops[to-1].Key) {
 		e.suspect = true
 	}
 }
@@ -39,22 +41,22 @@ func (m *commit) distrust(from, to int) {
 // fitsOneRange reports whether the transaction appears to fit into one range and one request.
 func (m *commit) fitsOneRange() bool {
 	size := 0
-	for i := range m.Writes {
-		size += len(m.Writes[i].Key) + len(m.Writes[i].Value)
+	for i := range m.ops {
+		size += len(m.ops[i].Key) + len(m.ops[i].Value)
 	}
 	for i := range m.Reads {
 		size += len(m.Reads[i].Key) + len(m.Reads[i].End)
 	}
-	if len(m.Writes) > kv.MaxAtomicOps || len(m.Reads) > kv.MaxAtomicOps ||
-		size > m.core.cfg.PartBytes && len(m.Writes)+len(m.Reads) > 1 {
+	if len(m.ops) > kv.MaxAtomicOps || len(m.Reads) > kv.MaxAtomicOps ||
+		size > m.core.cfg.PartBytes && len(m.ops)+len(m.Reads) > 1 {
 		return false
 	}
-	e := m.route(m.Writes[0].Key)
+	e := m.route(m.ops[0].Key)
 	if e == nil {
 		return true // the range is not cached, so optimistically assume that everything fits
 	}
-	for i := range m.Writes {
-		if !e.holdsKey(m.Writes[i].Key) {
+	for i := range m.ops {
+		if !e.holdsKey(m.ops[i].Key) {
 			return false
 		}
 	}
@@ -67,13 +69,13 @@ func (m *commit) fitsOneRange() bool {
 	return true
 }
 
-// cut splits Writes[from:to] into parts along the cached range boundaries. A part that turns out to
+// cut splits ops[from:to] into parts along the cached range boundaries. A part that turns out to
 // span ranges is rejected and split again.
 func (m *commit) cut(from, to int) {
 	var e *entry
 	size := 0
 	for i := from; i < to; i++ {
-		w := &m.Writes[i]
+		w := &m.ops[i]
 		size += len(w.Key) + len(w.Value)
 		last := len(m.parts) - 1
 		same := i > from && (e == nil && m.route(w.Key) == nil ||
@@ -89,7 +91,7 @@ func (m *commit) cut(from, to int) {
 
 // readsAreIn reports whether every read is a single key in p's range.
 func (m *commit) readsAreIn(p *part) bool {
-	e := m.route(m.Writes[p.from].Key)
+	e := m.route(m.ops[p.from].Key)
 	for i := range m.Reads {
 		if r := &m.Reads[i]; e == nil || len(r.End) > 0 || !e.holdsKey(r.Key) {
 			return false
@@ -98,12 +100,24 @@ func (m *commit) readsAreIn(p *part) bool {
 	return len(m.Reads) <= kv.MaxAtomicOps
 }
 
-// others returns one key from each part except the anchor's.
-func (m *commit) others() (keys [][]byte) {
+// keys returns the anchor, and then the first key of each other part.
+func (m *commit) keys() [][]byte {
+	keys := append(make([][]byte, 0, len(m.parts)), m.ops[0].Key)
 	for _, p := range m.parts {
 		if p.from != 0 {
-			keys = append(keys, m.Writes[p.from].Key)
+			keys = append(keys, m.ops[p.from].Key)
 		}
 	}
 	return keys
+}
+
+// anchorNear makes a key's range the anchor range, if the transaction writes to it.
+func (m *commit) anchorNear(key []byte) {
+	e := m.route(key)
+	if e == nil {
+		return
+	}
+	if i := slices.IndexFunc(m.ops, func(o kv.Op) bool { return e.holdsKey(o.Key) }); i > 0 {
+		m.ops = slices.Concat(m.ops[i:], m.ops[:i])
+	}
 }

@@ -24,7 +24,7 @@ type Abandoned struct {
 func (c *Core) ResolveAbandoned(now time.Duration, a *Abandoned) {
 	c.now = now
 	if a.Key == nil {
-		c.resolveCommitted(a)
+		c.resolveCommitted(a.Identity, append([][]byte{a.Anchor}, a.Others...), a.At)
 	} else {
 		c.resolveLock(a)
 	}
@@ -32,37 +32,104 @@ func (c *Core) ResolveAbandoned(now time.Duration, a *Abandoned) {
 }
 
 // resolveCommitted resolves the locks that a commit record lists, and only then deletes the record.
-func (c *Core) resolveCommitted(a *Abandoned) {
+// keys begins with the anchor.
+func (c *Core) resolveCommitted(id kv.Identity, keys [][]byte, at hlc.Timestamp) {
+	c.resolving++
 	left, failed := 1, false
 	done := func(ok bool) {
-		failed = failed || !ok
-		if left--; left == 0 && !failed {
-			c.resolveAt(a.Anchor, a.Identity, kv.FlagCommit|kv.FlagDone, a.At, func(bool) {})
+		failed = failed || !ok // nodes resolve any remaining locks
+		if left--; left > 0 {
+			return
 		}
+		if !failed {
+			c.resolveAt(keys[0], id, kv.FlagCommit|kv.FlagDone, at, func(bool) {})
+		}
+		c.endResolving()
 	}
-	for _, key := range a.Others {
+	for _, key := range keys[1:] {
 		left++
-		c.resolveAt(key, a.Identity, kv.FlagCommit, a.At, done)
+		c.resolveAt(key, id, kv.FlagCommit, at, done)
 	}
 	done(true)
 }
 
 // resolveLock gets the outcome from the anchor range, which aborts the transaction if it is
-// undecided, and applies that outcome to the lock.
+// undecided and not staged, and applies that outcome to the lock.
 func (c *Core) resolveLock(a *Abandoned) {
-	c.Start(c.now, &Call{
-		Request: kv.Request{
-			Verb: kv.VerbDecide, Identity: a.Identity, Ops: []kv.Op{{Key: a.Anchor}},
-		},
-		Deadline: c.now + resolveTimeout,
-		Done: func(r *kv.Response) {
-			switch {
-			case r.Code != kv.CodeOK:
-			case r.Found:
-				c.resolveAt(a.Key, a.Identity, kv.FlagCommit, r.Timestamp, func(bool) {})
-			default:
-				c.resolveAt(a.Key, a.Identity, 0, 0, func(bool) {})
-			}
-		},
+	c.background(decideRequest(a.Identity, [][]byte{a.Anchor}, 0, 0), func(r *kv.Response) {
+		switch {
+		case r.Code == kv.CodeLocked && r.Count == kv.Staged:
+			c.recoverStaged(a.Identity, r)
+		case r.Code != kv.CodeOK:
+		case r.Found:
+			c.resolveAt(a.Key, a.Identity, kv.FlagCommit, r.Timestamp, func(bool) {})
+		default:
+			c.resolveAt(a.Key, a.Identity, 0, 0, func(bool) {})
+		}
 	})
+}
+
+// conclude proposes an outcome to the anchor range in the background, and applies the outcome that
+// the range has recorded to all locks.
+func (c *Core) conclude(id kv.Identity, keys [][]byte, flags uint8, at hlc.Timestamp) {
+	commits := flags&kv.FlagCommit != 0
+	if commits {
+		c.resolving++
+	}
+	c.background(decideRequest(id, keys, flags, at), func(r *kv.Response) {
+		switch {
+		case r.Code != kv.CodeOK:
+		case r.Found:
+			c.resolveCommitted(id, keys, r.Timestamp)
+		default:
+			for _, key := range keys {
+				c.resolveAt(key, id, 0, 0, func(bool) {})
+			}
+		}
+		if commits {
+			c.endResolving()
+		}
+	})
+}
+
+// decideRequest returns a request for a record. keys has the anchor, and then one key of each other
+// lock request.
+func decideRequest(id kv.Identity, keys [][]byte, flags uint8, at hlc.Timestamp) kv.Request {
+	ops := make([]kv.Op, len(keys))
+	for i, key := range keys {
+		ops[i].Key = key
+	}
+	return kv.Request{Verb: kv.VerbDecide, Identity: id, Flags: flags, Timestamp: at, Ops: ops}
+}
+
+// OnResolved calls f, possibly immediately, once this client has finished resolving the locks of
+// its committed transactions.
+func (c *Core) OnResolved(f func()) {
+	c.resolved = append(c.resolved, f)
+	c.resolving++
+	c.endResolving()
+}
+
+func (c *Core) endResolving() {
+	if c.resolving--; c.resolving > 0 {
+		return
+	}
+	for _, f := range c.resolved {
+		f()
+	}
+	c.resolved = nil
+}
+
+// resolveAt resolves a transaction's locks in the range that holds key.
+func (c *Core) resolveAt(
+	key []byte, id kv.Identity, flags uint8, at hlc.Timestamp, done func(ok bool),
+) {
+	c.background(kv.Request{
+		Verb: kv.VerbResolve, Key: key, Identity: id, Flags: flags, Timestamp: at,
+	}, func(r *kv.Response) { done(r.Code == kv.CodeOK) })
+}
+
+// background starts a step that no caller waits for.
+func (c *Core) background(r kv.Request, done func(*kv.Response)) {
+	c.Start(c.now, &Call{Request: r, Deadline: c.now + resolveTimeout, Done: done})
 }

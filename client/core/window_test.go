@@ -215,7 +215,7 @@ func TestNoRequestOfATransactionIsLargerThanAFrame(t *testing.T) {
 			if size > kv.MaxFrameBytes/2 {
 				t.Errorf("%s: %v with %d bytes of keys", name, r.Verb, size)
 			}
-			s.answer(time.Millisecond, kv.Response{Timestamp: 900})
+			s.answer(time.Millisecond, kv.Response{Timestamp: 900, Found: true})
 		}
 		if len(s.done) != 1 || s.done[0].Code != kv.CodeOK {
 			t.Errorf("%s: %+v", name, s.done)

@@ -215,7 +215,7 @@ func TestLostResponseLeavesNoLockBehind(t *testing.T) {
 		var once sync.Once
 		s.Fates(func(_ int, r *kv.Request) clienttest.Fate {
 			fate := clienttest.Serve
-			if r.Verb == kv.VerbCommit {
+			if r.Verb == kv.VerbCommit || r.Verb == kv.VerbDecide {
 				once.Do(func() { fate = clienttest.CutAfter; cancel() })
 			}
 			return fate

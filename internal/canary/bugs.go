@@ -133,6 +133,8 @@ const (
 	ReadSkipsLatches Bug = "read-skips-latches"
 	// the hot-row cache serves a row without checking its stamp
 	StaleRow Bug = "stale-row"
+	// a get at a past timestamp caches its row as the newest
+	CachesOldSnapshot Bug = "caches-old-snapshot"
 )
 
 // Planted bugs in range merges.
@@ -247,6 +249,18 @@ const (
 	TxnAbortUnasked Bug = "txn-abort-unasked"
 	// a possibly deposed leader reports that no locks remain
 	TxnResolvedUnconfirmed Bug = "txn-resolved-unconfirmed"
+	// a node aborts a staged transaction without querying its locks
+	TxnAbortsStaged Bug = "txn-aborts-staged"
+	// a node commits a staged transaction although a lock is missing
+	TxnRecoversPartial Bug = "txn-recovers-partial"
+	// a client acknowledges a parallel commit with a lock that came too late to count
+	TxnStagedLate Bug = "txn-staged-late"
+	// a client releases its staged locks without a record, although all of them may exist
+	TxnStagedReleased Bug = "txn-staged-released"
+	// a client stages the pieces of a lock request that was divided, which the anchor does not list
+	TxnStagesPieces Bug = "txn-stages-pieces"
+	// an addition in a transaction ignores the additions in flight
+	TxnAddsToStale Bug = "txn-adds-to-stale"
 	// a keep-alive reads the session before recording the deadline
 	SessionReadEarly Bug = "session-read-early"
 	// a leader reuses session deadlines from an earlier term
@@ -270,7 +284,7 @@ func Bugs() []Bug {
 		LeaseBeforeOwnTerm, LeaseNoCeiling, LeaseBoundLate, ReadClockStays,
 		LeaseEndsBelowCeiling, StampsIgnored, StampRefusedStepped, ClockNotStopped,
 		StopForgetsCeilings, ReadIndexLate, WriteBelowClock, CeilingFromHybrid,
-		ReleasePassesCeiling, ReadSkipsLatches, StaleRow,
+		ReleasePassesCeiling, ReadSkipsLatches, StaleRow, CachesOldSnapshot,
 		MergeUnsealed, SealForgetsCommit, FrozenServes, GoneObeyed, SubsumeApart, ThawUnasked,
 		MergeKeepsFloor,
 		CountsFailedWrite,
@@ -284,7 +298,8 @@ func Bugs() []Bug {
 		TxnResolveClockStays, TxnRecordGoesEarly, TxnAbortUnwritten, TxnWaitsForLocks,
 		TxnWritesBelowReads, TxnCommitsBelowLocks, TxnReadsUnchecked, TxnLocksNotLoaded,
 		TxnReadsBeforeLocks, TxnCommitsAborted, TxnAbortUnasked, TxnResolvedUnconfirmed,
-		TxnBatchPassesAbort, TxnLostUpdate,
+		TxnBatchPassesAbort, TxnLostUpdate, TxnAbortsStaged, TxnRecoversPartial, TxnStagedLate,
+		TxnStagedReleased, TxnStagesPieces, TxnAddsToStale,
 		SessionReadEarly, SessionNotesKept, SessionUnclaimed,
 	}, append(backupBugs(), expiryBugs()...)...)
 }

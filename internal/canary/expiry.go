@@ -20,12 +20,16 @@ const (
 	ExpiryDeletesRenewed Bug = "expiry-deletes-renewed"
 	// a blind put replaces an expired value, so watchers never see its deletion
 	ExpiryHiddenByBlindPut Bug = "expiry-hidden-by-blind-put"
+	// a TTL in a transaction counts from the key's lock instead of the commit
+	ExpiryFromLock Bug = "expiry-from-lock"
+	// a put that keeps the expiry is blind, and so removes it
+	ExpiryKeptBlindly Bug = "expiry-kept-blindly"
 )
 
 func expiryBugs() []Bug {
 	return []Bug{
 		ExpiryIgnoredByCache, ExpiryBelowWrites, ExpiryOnStuckClock, ExpiryBeforeTimestamp,
 		ExpiryUnconfirmed, ExpiryNotValidated, ExpiryPassesLock, ExpiryDeletesRenewed,
-		ExpiryHiddenByBlindPut,
+		ExpiryHiddenByBlindPut, ExpiryFromLock, ExpiryKeptBlindly,
 	}
 }

@@ -17,8 +17,8 @@ import (
 //lint:allow package-var set once, when package client is initialized
 var Raw func(client any) RawClient
 
-// NewTxnRunner returns a value with the same Txn method as client.Client, which runs transactions
-// in env. The high bits of clientID are used as the high bits of its reservation tickets.
+// NewTxnRunner returns a value with the Txn, View and Begin methods of client.Client, which
+// run in env. The high bits of clientID are used as the high bits of its reservation tickets.
 //
 //lint:allow package-var set once, when package client is initialized
 var NewTxnRunner func(env Env, clientID uint64) any

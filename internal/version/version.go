@@ -67,9 +67,12 @@ const (
 	// KeyspaceControls adds a keyspace's users and roles, its limits and its migration state. An
 	// older node would not enforce them, and would drop them when it rewrites the head row.
 	KeyspaceControls Cluster = 9
+	// ParallelCommits adds locks that are staged or carry a TTL (package store/mvcc). An older node
+	// could not read them, and would abort a staged transaction that has been acknowledged.
+	ParallelCommits Cluster = 10
 	// Newest is the highest version that this binary supports. Raise it only for a new format,
 	// because doing so locks out older binaries.
-	Newest = KeyspaceControls
+	Newest = ParallelCommits
 )
 
 // OldestRelease returns the oldest release that opens a data directory at version c, or "" if c is
@@ -81,6 +84,8 @@ func (c Cluster) OldestRelease() string {
 		return "v0.2.0"
 	case c <= KeyspaceControls:
 		return "v0.3.0"
+	case c <= ParallelCommits:
+		return "v0.4.0"
 	}
 	return ""
 }

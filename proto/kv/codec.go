@@ -88,6 +88,7 @@ const (
 	reqOthers
 	reqLifetime
 	reqOpLifetimes
+	reqOpAdds
 
 	reqKnown = 1<<iota - 1
 )

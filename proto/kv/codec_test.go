@@ -51,7 +51,8 @@ func drawRequest(t *rapid.T) Request {
 		r.Ops = append(r.Ops, Op{Key: blob(t, "key"), Value: blob(t, "value"),
 			Expected: blob(t, "expected"), ExpectedVersion: drawTime(t),
 			Expect: Expect(rapid.Byte().Draw(t, "expect")),
-			Delete: rapid.Bool().Draw(t, "delete"), Lifetime: Lifetime(drawTime(t))})
+			Delete: rapid.Bool().Draw(t, "delete"), Lifetime: Lifetime(drawTime(t)),
+			Add: rapid.Bool().Draw(t, "add")})
 	}
 	r.Lifetime = Lifetime(drawTime(t))
 	r.Anchor, r.Ticket = blob(t, "anchor"), rapid.Uint64().Draw(t, "ticket")

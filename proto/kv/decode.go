@@ -270,6 +270,11 @@ func (d *decoder) rareFields(r *Request, p uint64) (unknown bool) {
 			r.Ops[i].Lifetime = Lifetime(d.uvarint())
 		}
 	}
+	if p&reqOpAdds != 0 {
+		for i := range r.Ops {
+			r.Ops[i].Add = d.byte() != 0
+		}
+	}
 	if p&^uint64(reqKnown) != 0 {
 		r.Verb = 0
 		return true

@@ -19,7 +19,19 @@ func (r *Request) present() uint64 {
 		when(r.Ticket != 0, reqTicket) |
 		when(len(r.Others) > 0, reqOthers) |
 		when(r.Lifetime != 0, reqLifetime) |
-		when(anyLifetime(r.Ops), reqOpLifetimes)
+		when(anyLifetime(r.Ops), reqOpLifetimes) |
+		when(anyAdd(r.Ops), reqOpAdds)
+}
+
+// anyAdd reports whether the request needs a field for Op.Add. As a flag of the op, it would make
+// release 0.3.0 close the stream instead of refusing the request.
+func anyAdd(ops []Op) bool {
+	for i := range ops {
+		if ops[i].Add {
+			return true
+		}
+	}
+	return false
 }
 
 func anyLifetime(ops []Op) bool {
@@ -104,6 +116,9 @@ func (r *Request) rareSize(p uint64) (n int) {
 			n += uvarintLen(uint64(r.Ops[i].Lifetime))
 		}
 	}
+	if p&reqOpAdds != 0 {
+		n += len(r.Ops)
+	}
 	return n
 }
 
@@ -185,6 +200,11 @@ func (r *Request) appendRare(dst []byte, p uint64) []byte {
 	if p&reqOpLifetimes != 0 {
 		for i := range r.Ops {
 			dst = binary.AppendUvarint(dst, uint64(r.Ops[i].Lifetime))
+		}
+	}
+	if p&reqOpAdds != 0 {
+		for i := range r.Ops {
+			dst = append(dst, byte(when(r.Ops[i].Add, 1)))
 		}
 	}
 	return dst

@@ -36,8 +36,9 @@ func ExpiryTime(expiry int64) time.Time {
 	return time.UnixMilli(expiry)
 }
 
-// Lifetime specifies when a written value expires: never (0), after a time to live (For), or at a
-// fixed time (Until). The low bits hold the kind, and the others a number of milliseconds.
+// Lifetime specifies when a written value expires: never (0), after a time to live (For), at a
+// fixed time (Until), or when the value that it replaces would have (Keep). The low bits hold the
+// kind, and the others a number of milliseconds.
 type Lifetime uint64
 
 const (
@@ -45,6 +46,12 @@ const (
 	lifetimeUntil = 2
 	lifetimeBits  = 2
 )
+
+// Keep is the lifetime that keeps the key's expiry, if it has one. Release 0.3.0 refuses it.
+const Keep Lifetime = 3
+
+// UnknownLifetime is the message with which a node refuses a kind of lifetime from a later release.
+const UnknownLifetime = "the TTL is of an unknown kind"
 
 // For returns the lifetime that ends ttl after the write, rounded up to a millisecond. Check
 // reports a ttl that is out of range.
@@ -71,6 +78,7 @@ func (l Lifetime) Check(deletes bool) error {
 	case l == 0:
 	case deletes:
 		return errors.New("a deletion cannot have a TTL")
+	case l == Keep:
 	case kind == lifetimeFor && millis == 0:
 		return errors.New("the TTL must be positive: omit it for a key that never expires")
 	case kind == lifetimeFor && millis > MaxTTL.Milliseconds():
@@ -78,9 +86,24 @@ func (l Lifetime) Check(deletes bool) error {
 	case kind == lifetimeUntil && (millis == 0 || millis > MaxExpiry):
 		return errors.New("the expiry must be between the years 1970 and 4199")
 	case kind != lifetimeFor && kind != lifetimeUntil:
-		return errors.New("the TTL is of an unknown kind")
+		return errors.New(UnknownLifetime)
 	}
 	return nil
+}
+
+// IsTTL reports whether the expiry depends on the timestamp of the write.
+func (l Lifetime) IsTTL() bool {
+	kind, _ := l.split()
+	return kind == lifetimeFor
+}
+
+// Replacing returns the lifetime of a write that replaces a live value with an expiry, or 0 for
+// none. The result is never Keep. An addition keeps the expiry, and applies l only without one.
+func (l Lifetime) Replacing(expiry int64, adds bool) Lifetime {
+	if l == Keep || adds && expiry != 0 {
+		return Until(expiry)
+	}
+	return l
 }
 
 // Expiry returns the expiry of a value that is written at ts.

@@ -79,6 +79,11 @@ const (
 	// FlagBlind, on a put, indicates that the client ignores Response.Found, so the leader need not
 	// read the key. Earlier releases ignore the flag.
 	FlagBlind = FlagInstant
+	// FlagStage, on a lock request, asks for staged locks; see staging.go.
+	FlagStage = FlagInstant
+	// FlagForce, on a decide request, aborts a transaction even if it is staged. The sender must
+	// know that the commit has not been acknowledged and never will be.
+	FlagForce = FlagDone
 )
 
 // Identity is a write ID (idempotency key). It ensures that a write is applied only once,
@@ -100,6 +105,7 @@ type Op struct {
 	Lifetime        Lifetime
 	Expect          Expect
 	Delete          bool
+	Add             bool // adds Value to a counter, as VerbAdd does
 }
 
 // Check is a key, or the span [Key, End), that must have no version above a read timestamp.
@@ -132,7 +138,7 @@ type Request struct {
 	Anchor          []byte   // lock: the key at which the transaction's commit record is stored
 	Checks          []Check  // atomic: must have no version above ExpectedVersion
 	Ticket          uint64   // identifies the reservations of a retried transaction
-	Others          [][]byte // commit: one locked key from each other range with locks
+	Others          [][]byte // commit, staged lock: the first key of each other lock request
 	// Lifetime applies to the value of a put or compare-and-swap, and to a counter that has no
 	// expiry yet. For a commit, it ends at the earliest Expiry of the responses to its locks.
 	Lifetime Lifetime

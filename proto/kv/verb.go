@@ -30,7 +30,7 @@ const (
 	VerbResolve Verb = 12 // commits or removes the range's locks
 	// VerbReserve joins the wait queue for Key, or for all of Checks, so that the next attempt with
 	// this Ticket goes first. If More is set, the keys from ResumeKey on are in other ranges.
-	// Value has one byte for each check; see ReserveShared.
+	// Value has one byte for each check; see ReserveShared and ReserveBlind.
 	VerbReserve Verb = 13
 
 	VerbAdd Verb = 14 // adds Value to the counter at Key; both are decimal integers
@@ -55,7 +55,10 @@ const (
 	VerbExport Verb = 20
 	VerbIngest Verb = 21
 
-	verbCount = int(VerbIngest) + 1 // includes 0, which stands for unknown verbs
+	// VerbQueryLock reports whether a transaction has a staged lock on Key; see staging.go.
+	VerbQueryLock Verb = 22
+
+	verbCount = int(VerbQueryLock) + 1 // includes 0, which stands for unknown verbs
 )
 
 // Keys specifies which fields of a request hold its keys.
@@ -102,6 +105,7 @@ var verbs = [verbCount]struct {
 	VerbHeartbeat:      {name: "heartbeat", step: true},
 	VerbExport:         {name: "export", read: true, keys: Span},
 	VerbIngest:         {name: "ingest", step: true, keys: Span},
+	VerbQueryLock:      {name: "query-lock", step: true},
 }
 
 // MaxRefreshChecks limits the Checks of a VerbRefresh request.
@@ -120,6 +124,10 @@ const StopsBatches = 1
 // ReserveShared, as byte i of a VerbReserve request's Value, means that the transaction only reads
 // Checks[i], so other readers need not wait. Release 0.3.0 ignores it, and reserves exclusively.
 const ReserveShared = 1
+
+// ReserveBlind is like ReserveShared for a key that the transaction writes without a condition or a
+// lock, so other such writers need not wait.
+const ReserveBlind = 2
 
 // WasAborted is a value for the Count of a CodeLocked response. It means that the transaction
 // already has an abort record.
@@ -171,7 +179,7 @@ func (v Verb) String() string {
 // locks. Urgent requests are rare, and bypass flow control and rate limits.
 func (r *Request) Urgent() bool {
 	switch r.Verb {
-	case VerbRefresh, VerbDecide, VerbResolve, VerbKeepAlive, VerbHeartbeat:
+	case VerbRefresh, VerbDecide, VerbResolve, VerbQueryLock, VerbKeepAlive, VerbHeartbeat:
 		return true
 	case VerbCommit:
 		return len(r.Others) > 0

@@ -2,6 +2,8 @@
 package latch
 
 import (
+	"slices"
+
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
@@ -78,8 +80,9 @@ type wait struct {
 type Hold struct {
 	wait
 	Keys       []string
-	Start, End string // a span, if End is not empty
-	Exclusive  bool   // applies to Keys and to the span
+	Start, End string   // a span, if End is not empty
+	Exclusive  bool     // applies to Keys and to the span
+	Blind      []string // the keys to which Exclusive does not apply, sorted
 	Reads      []Span
 	// Timestamp is the timestamp of the evaluated write, 0 until the write is evaluated.
 	// Structural entries use EveryRead.
@@ -105,6 +108,17 @@ type Hold struct {
 	inline     [1]*Hold // avoids an allocation for a key with no other hold
 }
 
+// Excludes reports whether the hold has a key in exclusive mode.
+func (h *Hold) Excludes(key string) bool { return h.excludes(Span{Start: key}) }
+
+func (h *Hold) excludes(s Span) bool {
+	if len(h.Blind) == 0 || s.End != "" {
+		return h.Exclusive
+	}
+	_, blind := slices.BinarySearch(h.Blind, s.Start)
+	return h.Exclusive && !blind
+}
+
 // Released reports whether Release or Reset has ended the hold.
 func (h *Hold) Released() bool { return h.done }
 
@@ -126,8 +140,9 @@ func (h *Hold) each(visit func(s Span, read bool)) {
 
 // conflicts visits the holds that conflict with one of h's keys or spans.
 func (l *Latches) conflicts(h *Hold, s Span, read bool, visit func(*Hold)) {
+	all := read || h.excludes(s)
 	l.writes.over(s, func(o *Hold) {
-		if read || o.Exclusive || h.Exclusive {
+		if all || o.excludes(s) {
 			visit(o)
 		}
 	})

@@ -82,7 +82,7 @@ func requiredPermissions(v kv.Verb) (perms access.Permissions, known bool) {
 		return access.Read, true
 	case kv.VerbReserve:
 		return 0, true // checked separately in keyCheck.reserve
-	case kv.VerbPut, kv.VerbResolve, kv.VerbKeepAlive, kv.VerbHeartbeat,
+	case kv.VerbPut, kv.VerbResolve, kv.VerbQueryLock, kv.VerbKeepAlive, kv.VerbHeartbeat,
 		kv.VerbAtomic, kv.VerbLock, kv.VerbDecide, kv.VerbCommit:
 		return access.Write, true
 	case kv.VerbDelete, kv.VerbCompareAndSwap, kv.VerbDeleteRange, kv.VerbAdd:
@@ -166,7 +166,7 @@ func (d *keyCheck) strayKeys(r *kv.Request, keys kv.Keys) {
 func (d *keyCheck) ops(r *kv.Request) {
 	for i := range r.Ops {
 		perms := access.Write
-		if r.Ops[i].Expect != kv.ExpectNothing || r.Ops[i].Delete {
+		if r.Ops[i].Expect != kv.ExpectNothing || r.Ops[i].Delete || r.Ops[i].Add {
 			perms |= access.Read
 		}
 		d.key(r.Ops[i].Key, perms)

@@ -23,6 +23,9 @@ import (
 //	lock     format(1) at(8) anchor(bytes) version (as written by AppendValue)
 //	record   format(1) at(8) outcome(1) others(uvarint count, then bytes each)
 //
+// A lock that is staged or has a TTL is in format 2, which needs version.ParallelCommits. It has
+// three more fields before the version: staged(1) ttl(uvarint) others.
+//
 // Each has its own key space (LockSpace, RecordSpace), so readers of versions never see them, and
 // both move with their key when a range splits. Integers are big endian. The statistics count them
 // as Intents, and the fingerprint covers them.
@@ -30,12 +33,11 @@ const (
 	RecordSpace = 0x03
 	LockSpace   = 0x04
 
-	txnFormat     = 1
-	recordKind    = 1  // commit record; other values are unused
-	recordLen     = 18 // bytes for the client, sequence, kind and trailing length byte
-	recordSuffix  = 1 + recordLen
-	recordAborted = 0
-	recordCommits = 1
+	txnFormat    = 1
+	stagedFormat = 2
+	recordKind   = 1  // commit record; other values are unused
+	recordLen    = 18 // bytes for the client, sequence, kind and trailing length byte
+	recordSuffix = 1 + recordLen
 )
 
 // Lock is a transaction's lock on a key, with the version to be written if the transaction commits.
@@ -47,8 +49,23 @@ type Lock struct {
 	Anchor []byte
 	// Version carries the transaction's write ID. Its Timestamp is not set.
 	Version Version
+	// TTL, if not 0, replaces the version's expiry with one that counts from the commit.
+	TTL kv.Lifetime
+	// Staged is set if the lock counts for a parallel commit. The anchor's lock then has Others,
+	// the first key of each other lock request.
+	Staged bool
+	Others [][]byte
 
 	hash uint64 // contribution to the fingerprint
+}
+
+// VersionAt returns the version that the lock becomes if its transaction commits at ts.
+func (l *Lock) VersionAt(ts hlc.Timestamp) Version {
+	v := l.Version
+	if v.Timestamp = ts; l.TTL != 0 {
+		v.Expiry = l.TTL.Expiry(ts)
+	}
+	return v
 }
 
 // Record is a transaction's commit record, which holds its outcome.
@@ -68,7 +85,13 @@ type Record struct {
 func PutLock(b *pebble.Batch, l *Lock) (Delta, error) {
 	k := spaceKey(LockSpace, l.Key)
 	raw := binary.BigEndian.AppendUint64([]byte{txnFormat}, uint64(l.At))
-	raw = AppendValue(appendString(raw, l.Anchor), l.Version)
+	raw = appendString(raw, l.Anchor)
+	if l.Staged || l.TTL != 0 {
+		raw[0] = stagedFormat
+		raw = binary.AppendUvarint(append(raw, flagByte(l.Staged)), uint64(l.TTL))
+		raw = appendList(raw, l.Others)
+	}
+	raw = AppendValue(raw, l.Version)
 	l.hash = fingerprint(k, raw)
 	return Delta{Stats: Stats{Intents: 1}, Fingerprint: l.hash}, b.Set(k, raw, nil)
 }
@@ -82,15 +105,8 @@ func DeleteLock(b *pebble.Batch, l *Lock) (Delta, error) {
 // PutRecord writes a commit record to b. REQUIRES: the transaction has no record yet.
 func PutRecord(b *pebble.Batch, r *Record) (Delta, error) {
 	k := recordKey(r)
-	outcome := byte(recordAborted)
-	if r.Committed {
-		outcome = recordCommits
-	}
-	raw := append(binary.BigEndian.AppendUint64([]byte{txnFormat}, uint64(r.At)), outcome)
-	raw = binary.AppendUvarint(raw, uint64(len(r.Others)))
-	for _, key := range r.Others {
-		raw = appendString(raw, key)
-	}
+	raw := binary.BigEndian.AppendUint64([]byte{txnFormat}, uint64(r.At))
+	raw = appendList(append(raw, flagByte(r.Committed)), r.Others)
 	r.hash = fingerprint(k, raw)
 	return Delta{Stats: Stats{Intents: 1}, Fingerprint: r.hash}, b.Set(k, raw, nil)
 }
@@ -116,6 +132,21 @@ func recordKey(r *Record) []byte {
 
 func appendString(dst, s []byte) []byte {
 	return append(binary.AppendUvarint(dst, uint64(len(s))), s...)
+}
+
+func appendList(dst []byte, list [][]byte) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(list)))
+	for _, s := range list {
+		dst = appendString(dst, s)
+	}
+	return dst
+}
+
+func flagByte(set bool) byte {
+	if set {
+		return 1
+	}
+	return 0
 }
 
 // Txns reads the locks and commit records of the keys in [start, end), in key order.
@@ -171,10 +202,12 @@ func decodeLock(engineKey, raw []byte) (l Lock, err error) {
 	if n < 1 || engineKey[n] != sentinel {
 		return l, fmt.Errorf("%w: malformed lock key", ErrCorrupt)
 	}
-	rest := bytes.Clone(raw)
-	at, rest, ok := txnHeader(rest)
+	at, rest, ok := txnHeader(bytes.Clone(raw), stagedFormat)
 	if ok {
 		l.Anchor, rest, ok = cutString(rest)
+	}
+	if ok && raw[0] == stagedFormat {
+		rest, ok = l.decodeStaging(rest)
 	}
 	if !ok {
 		return l, fmt.Errorf("%w: malformed lock of %d bytes", ErrCorrupt, len(raw))
@@ -182,6 +215,18 @@ func decodeLock(engineKey, raw []byte) (l Lock, err error) {
 	l.Key, l.At, l.hash = bytes.Clone(engineKey[1:n]), at, fingerprint(engineKey, raw)
 	l.Version, err = DecodeValue(rest)
 	return l, err
+}
+
+// decodeStaging reads the fields that format 2 adds.
+func (l *Lock) decodeStaging(data []byte) (rest []byte, ok bool) {
+	var ttl uint64
+	if l.Staged, rest, ok = cutFlag(data); ok {
+		ttl, rest, ok = uvarint(rest)
+	}
+	if l.TTL = kv.Lifetime(ttl); ok {
+		l.Others, rest, ok = cutList(rest)
+	}
+	return rest, ok
 }
 
 func decodeRecord(engineKey, raw []byte) (r Record, err error) {
@@ -193,16 +238,12 @@ func decodeRecord(engineKey, raw []byte) (r Record, err error) {
 	r.Anchor, r.hash = bytes.Clone(engineKey[1:n]), fingerprint(engineKey, raw)
 	r.Identity.Client = binary.BigEndian.Uint64(engineKey[n+1:])
 	r.Identity.Sequence = binary.BigEndian.Uint64(engineKey[n+9:])
-	at, rest, ok := txnHeader(bytes.Clone(raw))
-	if ok = ok && len(rest) > 0 && rest[0] <= recordCommits; ok {
-		r.At, r.Committed = at, rest[0] == recordCommits
-		var count uint64
-		count, rest, ok = uvarint(rest[1:])
-		for i := uint64(0); ok && i < count; i++ {
-			var key []byte
-			key, rest, ok = cutString(rest)
-			r.Others = append(r.Others, key)
-		}
+	at, rest, ok := txnHeader(bytes.Clone(raw), txnFormat)
+	if r.At = at; ok {
+		r.Committed, rest, ok = cutFlag(rest)
+	}
+	if ok {
+		r.Others, rest, ok = cutList(rest)
 	}
 	if !ok || len(rest) != 0 {
 		return r, fmt.Errorf("%w: malformed transaction record of %d bytes", ErrCorrupt, len(raw))
@@ -210,11 +251,28 @@ func decodeRecord(engineKey, raw []byte) (r Record, err error) {
 	return r, nil
 }
 
-func txnHeader(raw []byte) (at hlc.Timestamp, rest []byte, ok bool) {
-	if len(raw) < 9 || raw[0] != txnFormat {
+func txnHeader(raw []byte, maxFormat byte) (at hlc.Timestamp, rest []byte, ok bool) {
+	if len(raw) < 9 || raw[0] < txnFormat || raw[0] > maxFormat {
 		return 0, nil, false
 	}
 	return hlc.Timestamp(binary.BigEndian.Uint64(raw[1:])), raw[9:], true
+}
+
+func cutFlag(data []byte) (set bool, rest []byte, ok bool) {
+	if len(data) == 0 || data[0] > 1 {
+		return false, nil, false
+	}
+	return data[0] == 1, data[1:], true
+}
+
+func cutList(data []byte) (list [][]byte, rest []byte, ok bool) {
+	count, rest, ok := uvarint(data)
+	for i := uint64(0); ok && i < count; i++ {
+		var s []byte
+		s, rest, ok = cutString(rest)
+		list = append(list, s)
+	}
+	return list, rest, ok
 }
 
 func cutString(data []byte) (s, rest []byte, ok bool) {

@@ -3,6 +3,10 @@ package conformance
 import (
 	"errors"
 	"fmt"
+	"math"
+	"sync"
+	"sync/atomic"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
 )
@@ -111,4 +115,127 @@ func (s *transactions) deletesRange() {
 	for _, k := range []string{"l/1", "l/own", "m/1", "m/2"} {
 		s.want(k, "")
 	}
+}
+
+// adds checks how Tx.Add combines with the transaction's other reads and writes, and how it fails.
+func (s *transactions) adds() {
+	s.put("n/stored", "40")
+	s.put("n/deleted", "40")
+	s.check(s.c.Txn(s.Context(), func(tx *client.Tx) error {
+		tx.Put(s.key("c/put"), []byte("10"))
+		tx.Delete(s.key("n/deleted"))
+		for _, k := range []string{"c/put", "n/deleted", "n/missing", "n/stored"} {
+			tx.Add(s.key(k), 5)
+			tx.Add(s.key(k), -3)
+		}
+		all, err := tx.NoConflict().GetAll(s.key("c/put"), s.key("n/missing"), s.key("n/stored"))
+		s.check(err)
+		seen := fmt.Sprintf("%s %s %s", all[0].Value, all[1].Value, all[2].Value)
+		for row, err := range tx.Scan(s.key("n/"), s.key("n0")) {
+			s.check(err)
+			seen += " " + string(row.Value)
+		}
+		if r, err := tx.Get(s.key("n/stored")); err != nil || seen+" "+string(r.Value) != "12 2 42 2 2 42 42" {
+			s.Errorf("the transaction read %s and %s, %v", seen, r.Value, err)
+		}
+		return nil
+	}))
+	for k, v := range map[string]string{"c/put": "12", "n/deleted": "2", "n/missing": "2", "n/stored": "42"} {
+		s.want(k, v)
+	}
+	for _, value := range []string{"text", "", fmt.Sprint(math.MaxInt64)} {
+		s.put("n/stored", value)
+		err := s.c.Txn(s.Context(), func(tx *client.Tx) error {
+			tx.Add(s.key("c/put"), 1)
+			tx.Add(s.key("n/stored"), 1)
+			return nil
+		})
+		if !errors.Is(err, client.ErrInvalid) {
+			s.Errorf("adding to %q returned %v", value, err)
+		}
+		s.want("c/put", "12")
+	}
+}
+
+// addsConcurrently checks that additions to shared counters never make a function run again.
+func (s *transactions) addsConcurrently() {
+	const clients, each = 8, 5
+	for i, counters := range [][]string{{"z/0"}, {"c/1", "z/1"}} {
+		var runs atomic.Int64
+		var all sync.WaitGroup
+		for n := range clients {
+			all.Go(func() {
+				for range each {
+					row := s.key(fmt.Sprint("d/", i, n))
+					err := s.c.Txn(s.Context(), func(tx *client.Tx) error {
+						runs.Add(1)
+						_, err := tx.GetAll(row)
+						tx.Put(row, nil)
+						for _, k := range counters {
+							tx.Add(s.key(k), 1)
+						}
+						return err
+					})
+					if err != nil {
+						s.Error(err)
+					}
+				}
+			})
+		}
+		if all.Wait(); runs.Load() != clients*each {
+			s.Errorf("%d transactions that add to %q ran %d times", clients*each, counters, runs.Load())
+		}
+		for _, k := range counters {
+			s.want(k, fmt.Sprint(clients*each))
+		}
+	}
+}
+
+// changesTTLs checks KeepTTL and SetTTL, and that keys with one TTL expire together.
+func (s *transactions) changesTTLs() {
+	ctx, a, z := s.Context(), s.key("a"), s.key("z")
+	wantTTL := func(key []byte, from client.Version, ttl time.Duration) {
+		s.Helper()
+		want := from.Time().Add(ttl)
+		if ttl == 0 {
+			want = time.Time{}
+		}
+		if r, err := s.c.Get(ctx, key); err != nil || !r.Expires.Equal(want) {
+			s.Errorf("%s expires at %v (%v), want %v", key, r.Expires, err, want)
+		}
+	}
+	tx := s.c.Begin(ctx)
+	tx.PutWith(a, nil, client.TTL(time.Hour))
+	tx.PutWith(z, nil, client.TTL(time.Hour))
+	tx.PutWith(z, []byte("1"), client.KeepTTL())
+	s.check(tx.Commit())
+	_, err := s.c.PutWith(ctx, a, []byte("kept"), client.KeepTTL())
+	s.check(err)
+	s.check(s.c.Txn(ctx, func(next *client.Tx) error {
+		next.PutWith(a, []byte("kept again"), client.KeepTTL())
+		next.Add(z, 1, client.TTL(time.Minute))
+		r, err := next.Get(a)
+		if r.Expires.IsZero() {
+			s.Errorf("a transaction reads its own write as %+v", r)
+		}
+		return err
+	}))
+	wantTTL(a, tx.Version(), time.Hour)
+	wantTTL(z, tx.Version(), time.Hour)
+	options := map[time.Duration][]client.CompareOption{
+		0: nil, time.Minute: {client.TTL(time.Minute)},
+	}
+	for ttl, opts := range options {
+		v, err := s.c.SetTTL(ctx, a, opts...)
+		s.check(err)
+		wantTTL(a, v, ttl)
+	}
+	s.want("a", "kept again")
+	_, err = s.c.SetTTL(ctx, s.key("missing"), client.TTL(time.Hour))
+	if !errors.Is(err, client.ErrNotFound) {
+		s.Errorf("setting the TTL of a missing key returned %v", err)
+	}
+	_, err = s.c.PutWith(ctx, s.key("new"), nil, client.KeepTTL())
+	s.check(err)
+	wantTTL(s.key("new"), 0, 0)
 }

@@ -32,6 +32,9 @@ func Transactions(t *testing.T, c *client.Client) {
 		s.explicit()
 		s.readsWithoutConflict()
 		s.deletesRange()
+		s.adds()
+		s.addsConcurrently()
+		s.changesTTLs()
 	}
 }
 

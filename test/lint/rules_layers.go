@@ -123,7 +123,7 @@ func serverLayers() map[string]string {
 func clientLayers() map[string]string {
 	const base = "proto/kv proto/metapb proto/adminpb internal/hlc internal/ids"
 	return map[string]string{
-		"client/core":           base,
+		"client/core":           base + " internal/canary",
 		"client/internal/model": base,
 		"internal/clienthook":   "client/core proto/kv",
 		"client":                base + " client/core proto/framecodec internal/canary internal/certs internal/clienthook internal/endpoints internal/netdial",

@@ -50,7 +50,9 @@
 //     snapshot. A transaction's versions are above those it read. Its outcome is unknown only at
 //     its deadline, or if its records may have been garbage collected. Transactions never deadlock,
 //     and a commit record outlives its locks (lockcheck.go). No lock or commit record remains soon
-//     after healing.
+//     after healing. They use parallel commits from the start, from a random time on, or never.
+//     Views and reads without conflicts see one snapshot, counters equal the committed additions
+//     (txn_counters.go), and keys with one TTL have one expiry (txn_expiry.go).
 //   - Backups (Options.Backups): no recorded checkpoint is ahead of the log in the target, and no
 //     GC threshold is ahead of the checkpoint. The log holds exactly the committed versions, the
 //     state at random moments equals theirs, and a hole in the log is refused (backup_check.go).

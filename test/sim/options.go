@@ -87,6 +87,12 @@ func Derive(seed uint64) Options {
 		o.Txns.Mishaps = TargetedFaults(r.Uint32()) & AllTargetedFaults
 		o.Txns.TargetedFaultEvery = between(r, 1000, 6000) * time.Millisecond
 	}
+	switch r.IntN(5) {
+	case 0:
+		o.Txns.FinalizeAt = never
+	case 1:
+		o.Txns.FinalizeAt = between(r, 0, o.Duration)
+	}
 	if r = stream(seed, concernSession); chance(r, 0.6) {
 		o.Sessions = 1 + r.IntN(3)
 	}

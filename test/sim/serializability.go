@@ -37,6 +37,7 @@ type txnOp struct {
 	failed   bool // its client was told that it wrote nothing
 	reads    []keyRead
 	wrote    []string
+	adds     []string      // the counters that it increments
 	at       hlc.Timestamp // timestamp of its versions; 0 if none or unknown
 }
 

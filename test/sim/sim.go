@@ -48,6 +48,7 @@ type Sim struct {
 	// transactors run transactions, and txnHistory records them.
 	transactors []*transactor
 	txnHistory  *txnHistory
+	pair        expiringPair
 	injector    *faultInjector
 	deadlocks   *deadlocks
 	txnsAllowed bool
@@ -172,6 +173,7 @@ func (s *Sim) run() {
 	s.watches.begin()
 	s.sessions.begin()
 	s.beginExpiry()
+	s.beginFinalize(stream(s.options.Seed, concernTxnOptions))
 	s.beginCorrections()
 	s.creators.begin()
 	s.beginRemovals()

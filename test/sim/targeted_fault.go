@@ -87,7 +87,8 @@ func (m *faultInjector) intercept(c *client, to *node, r *kv.Request) (taken boo
 // isCommitStep reports whether a request is a step of a commit.
 func isCommitStep(r *kv.Request) bool {
 	switch r.Verb {
-	case kv.VerbAtomic, kv.VerbLock, kv.VerbRefresh, kv.VerbCommit, kv.VerbDecide, kv.VerbResolve:
+	case kv.VerbAtomic, kv.VerbLock, kv.VerbRefresh, kv.VerbCommit, kv.VerbDecide, kv.VerbResolve,
+		kv.VerbQueryLock:
 		return true
 	}
 	return false
@@ -96,7 +97,8 @@ func isCommitStep(r *kv.Request) bool {
 // stall delays a coordinator's requests just before or after its commit, often for so long that
 // nodes consider it dead.
 func (m *faultInjector) stall(c *client, _ *node, r *kv.Request) bool {
-	if len(r.Others) == 0 && r.Flags != kv.FlagCommit || chance(m.rand, 0.5) {
+	staged := r.Verb == kv.VerbLock && r.Flags == kv.FlagStage
+	if len(r.Others) == 0 && r.Flags != kv.FlagCommit && !staged || chance(m.rand, 0.5) {
 		return false
 	}
 	m.sim.count("coordinators_stalled")

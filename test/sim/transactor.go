@@ -33,6 +33,8 @@ type Transacting struct {
 	TargetedFaultEvery time.Duration
 	// Late enables transactions only partway through the run.
 	Late bool
+	// FinalizeAt is when the cluster version rises to the one with parallel commits, or never.
+	FinalizeAt time.Duration
 }
 
 // transactor is an application that runs transactions and single-key operations on the same keys.
@@ -77,6 +79,8 @@ func (t *transactor) next() {
 
 func (t *transactor) operate() {
 	switch p := t.rand.IntN(100); {
+	case p < 8 && t.s.pair.enabled(t.s):
+		t.usePair()
 	case p < 60:
 		t.transact(t.plan())
 	case p < 70:
@@ -85,8 +89,10 @@ func (t *transactor) operate() {
 		t.put(chance(t.rand, 0.2))
 	case p < 88:
 		t.swap()
-	case p < 96:
+	case p < 94:
 		t.scan()
+	case p < 97:
+		t.view()
 	default:
 		t.readPast()
 	}
@@ -256,8 +262,29 @@ func (n *node) learnVersion() {
 	}
 }
 
+// finalizeSpread is the time within which all nodes learn that the upgrade is finalized.
+const finalizeSpread = 500 * time.Millisecond
+
+// beginFinalize schedules the rise of the cluster version.
+func (s *Sim) beginFinalize(r *rand.Rand) {
+	at := s.options.Txns.FinalizeAt
+	if at == 0 || at == never {
+		return
+	}
+	for _, n := range s.machines {
+		s.loop.after(at-s.loop.now+between(r, 0, finalizeSpread), func() {
+			if n.alive && n.table != nil {
+				n.survives(n.learnVersion)
+			}
+		})
+	}
+}
+
 // clusterVersion returns the version that the run's features need.
 func (s *Sim) clusterVersion() clusterversion.Cluster {
+	if s.loop.now >= s.options.Txns.FinalizeAt {
+		return clusterversion.ParallelCommits
+	}
 	if s.options.Removals {
 		return clusterversion.KeyspaceControls
 	}

@@ -22,7 +22,11 @@ type plan struct {
 	reads      []string
 	start, end []byte // empty if there is no scan
 	writes     []string
-	deletes    bool // the last write is a deletion
+	deletes    bool     // the last write is a deletion
+	byRange    bool     // that deletion uses DeleteRange
+	adds       []string // the counters to increment
+	unchecked  string   // a key to read without a conflict, if any
+	explicit   bool     // Begin and Commit replace Txn
 }
 
 // plan returns a random read-only, write-only or read-write transaction.
@@ -52,7 +56,16 @@ func (t *transactor) plan() *plan {
 			p.end = userKey("%s", other[min(from+1+t.rand.IntN(3), len(other)-1)])
 		}
 	}
-	p.deletes = len(p.writes) > 1 && chance(t.rand, 0.1)
+	p.deletes = len(p.writes) > 1 && chance(t.rand, 0.2)
+	p.byRange, p.explicit = chance(t.rand, 0.5), chance(t.rand, 0.15)
+	if chance(t.rand, 0.15) {
+		p.unchecked = t.key()
+	}
+	for _, k := range counterKeys() {
+		if len(p.writes) > 0 && chance(t.rand, 0.15) {
+			p.adds = append(p.adds, k)
+		}
+	}
 	return p
 }
 
@@ -83,9 +96,71 @@ func (t *transactor) transact(p *plan) {
 	x.env.spawn(func() {
 		ctx, cancel := x.env.WithTimeout(context.Background(), txnTimeout)
 		defer cancel()
-		err := x.env.runner.Txn(ctx, func(tx *flotilla.Tx) error { return x.attempt(ctx, tx) })
-		if !x.env.c.dead {
+		if err := x.run(ctx); !x.env.c.dead {
 			x.finish(err)
+		}
+	})
+}
+
+func (x *txn) run(ctx context.Context) error {
+	if !x.explicit {
+		return x.env.runner.Txn(ctx, func(tx *flotilla.Tx) error { return x.attempt(ctx, tx) })
+	}
+	tx := x.env.runner.Begin(ctx)
+	defer tx.Rollback()
+	if err := x.attempt(ctx, tx.Tx); err != nil {
+		return err
+	}
+	return tx.Commit()
+}
+
+// readUnchecked reads a key without adding it to the read set.
+func readUnchecked(r flotilla.Reader, name string) (keyRead, error) {
+	got, err := r.Get([]byte(name))
+	if errors.Is(err, flotilla.ErrNotFound) {
+		err = nil
+	}
+	return keyRead{name, hlc.Timestamp(got.Version), hlc.Timestamp(r.Snapshot())}, err
+}
+
+// readSnapshot records unchecked reads as an operation of their own, which must see one snapshot.
+func (t *transactor) readSnapshot(r flotilla.Reader, names ...string) error {
+	d := t.s.txnHistory.begin("snapshot read")
+	d.snapshot = true
+	for _, name := range names {
+		read, err := readUnchecked(r, name)
+		if err != nil {
+			return err
+		}
+		d.reads = append(d.reads, read)
+	}
+	d.end = t.s.loop.now
+	return nil
+}
+
+// background runs client code that the history's transactions do not include, and then the next
+// operation.
+func (t *transactor) background(f func(context.Context, *txnEnv)) {
+	env := t.env
+	env.txn = nil
+	env.spawn(func() {
+		ctx, cancel := env.WithTimeout(context.Background(), txnTimeout)
+		defer cancel()
+		if f(ctx, env); !env.c.dead {
+			t.next()
+		}
+	})
+}
+
+// view reads a few keys with client.View.
+func (t *transactor) view() {
+	names := []string{t.key(), t.key(), t.key()}
+	t.background(func(ctx context.Context, env *txnEnv) {
+		err := env.runner.View(ctx, func(r flotilla.Reader) error {
+			return t.readSnapshot(r, names...)
+		})
+		if err == nil {
+			t.s.count("views")
 		}
 	})
 }
@@ -101,6 +176,11 @@ func (x *txn) attempt(ctx context.Context, tx *flotilla.Tx) error {
 	if x.attempts++; x.attempts > x.maxAttempts || x.attempts > 1 && s.quiet {
 		return errGaveUp
 	}
+	if x.unchecked != "" {
+		if err := x.t.readSnapshot(tx.NoConflict(), x.unchecked); err != nil {
+			return err
+		}
+	}
 	if err := x.get(); err != nil {
 		return err
 	}
@@ -110,14 +190,35 @@ func (x *txn) attempt(ctx context.Context, tx *flotilla.Tx) error {
 	if err := x.env.Sleep(ctx, between(x.t.rand, 0, 20*time.Millisecond)); err != nil {
 		return err
 	}
+	return x.write()
+}
+
+func (x *txn) write() error {
+	wrote := x.writes
 	for i, name := range x.writes {
-		if x.deletes && i == len(x.writes)-1 {
-			tx.Delete([]byte(name))
-		} else {
-			tx.Put([]byte(name), []byte(x.d.value))
+		switch last := i == len(x.writes)-1; {
+		case !x.deletes || !last:
+			x.tx.Put([]byte(name), []byte(x.d.value))
+		case !x.byRange:
+			x.tx.Delete([]byte(name))
+		default:
+			// The read counts as validated, because DeleteRange must depend on the key.
+			read, err := readUnchecked(x.tx.NoConflict(), name)
+			if err != nil {
+				return err
+			}
+			x.seen.reads = append(x.seen.reads, read)
+			if n, err := x.tx.DeleteRange([]byte(name), []byte(name+"\x00")); err != nil {
+				return err
+			} else if n == 0 {
+				wrote = wrote[:i]
+			}
 		}
 	}
-	x.d.wrote = x.writes
+	for _, name := range x.adds {
+		x.tx.Add([]byte(name), 1)
+	}
+	x.d.wrote, x.d.adds = wrote, x.adds
 	return nil
 }
 

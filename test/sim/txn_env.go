@@ -16,6 +16,8 @@ import (
 // txnRunner is the production implementation of client.Txn.
 type txnRunner interface {
 	Txn(context.Context, func(*flotilla.Tx) error) error
+	View(context.Context, func(flotilla.Reader) error) error
+	Begin(context.Context) *flotilla.Transaction
 }
 
 // txnEnv implements clienthook.Env in simulated time. The blocking transaction code runs in a
@@ -25,7 +27,7 @@ type txnEnv struct {
 	c      *client
 	rand   *rand.Rand
 	runner txnRunner
-	txn    *txn // the transaction in progress
+	txn    *txn // the transaction in progress; nil for one that is not in the history
 
 	next  func() (struct{}, bool)
 	yield func(struct{}) bool
@@ -165,9 +167,9 @@ func (e *txnEnv) Commit(ctx context.Context, m *core.Commit) (kv.Response, error
 		return kv.Response{Code: kv.CodeUnavailable}, err
 	}
 	m.Deadline = deadlineOf(ctx)
-	if m.Verify {
+	if m.Verify || x == nil {
 		r := e.commit(m)
-		if r.Code == kv.CodeOK {
+		if r.Code == kv.CodeOK && m.Verify {
 			s.count("snapshots_verified")
 		}
 		return r, ctx.Err()

@@ -11,11 +11,9 @@ package model
 
 import (
 	"bytes"
-	"cmp"
 	"fmt"
 	"slices"
 	"sort"
-	"strconv"
 
 	"google.golang.org/protobuf/proto"
 
@@ -234,6 +232,7 @@ func (c *Cluster) execute(rg *Range, r *kv.Request, at hlc.Timestamp, out *kv.Re
 		c.resolve(r, out)
 	case kv.VerbHeartbeat:
 		c.heartbeat(r)
+	case kv.VerbQueryLock: // the model stages no locks, like a cluster that is not finalized
 	case kv.VerbReserve: // requests run one at a time, so there is no wait queue
 	case kv.VerbReadTimestamp:
 		out.Timestamp = rg.Clock
@@ -322,6 +321,9 @@ func (c *Cluster) write(rg *Range, ops []kv.Op, id kv.Identity, out *kv.Response
 			return
 		}
 	}
+	if ops = c.evaluate(ops, out); ops == nil {
+		return
+	}
 	rg.Clock = newest + 1
 	for i := range ops {
 		o := &ops[i]
@@ -340,21 +342,36 @@ func (c *Cluster) add(rg *Range, r *kv.Request, out *kv.Response) {
 		return
 	}
 	v, found := c.at(r.Key, hlc.MaxTimestamp)
-	n, err := int64(0), error(nil)
-	if found {
-		n, err = strconv.ParseInt(string(v.Value), 10, 64)
+	add := kv.Op{Key: r.Key, Value: r.Value, Lifetime: r.Lifetime, Add: true}
+	c.write(rg, []kv.Op{add}, r.Identity, out)
+	if out.Code == kv.CodeInvalid {
+		out.Code, out.Found, out.Timestamp, out.Operation = kv.CodeConflict, found, v.At, 0
 	}
-	delta, _ := strconv.ParseInt(string(r.Value), 10, 64)
-	sum := n + delta
-	if err != nil || (sum > n) != (delta > 0) && delta != 0 {
-		out.Code, out.Found, out.Value, out.Timestamp = kv.CodeConflict, found, v.Value, v.At
-		out.Message = "the value or the sum is not a 64-bit integer"
-		return
+	v, _ = c.at(r.Key, hlc.MaxTimestamp)
+	out.Value = v.Value
+}
+
+// evaluate returns the writes with the values and lifetimes that they give their keys. If an
+// addition fails, it fills in the response and returns nil.
+func (c *Cluster) evaluate(ops []kv.Op, out *kv.Response) []kv.Op {
+	ops = slices.Clone(ops)
+	for i := range ops {
+		o, ok := &ops[i], true
+		v, found := c.at(o.Key, hlc.MaxTimestamp)
+		var value []byte
+		if found {
+			value = append([]byte{}, v.Value...)
+		}
+		if o.Lifetime = o.Lifetime.Replacing(v.Expiry, o.Add); o.Add {
+			o.Value, ok = kv.Sum(value, o.Value)
+		}
+		if !ok {
+			out.Code, out.Operation = kv.CodeInvalid, uint32(i+1)
+			out.Message = "the value or the sum is not a 64-bit integer"
+			return nil
+		}
 	}
-	value := strconv.AppendInt(nil, sum, 10)
-	lifetime := cmp.Or(kv.Until(v.Expiry), r.Lifetime)
-	c.write(rg, []kv.Op{{Key: r.Key, Value: value, Lifetime: lifetime}}, r.Identity, out)
-	out.Value = value
+	return ops
 }
 
 func holds(o *kv.Op, v Version, found bool) bool {

@@ -19,11 +19,12 @@ func txnOf(id kv.Identity) txn { return txn{id.Client, id.Sequence} }
 
 // lock is a transaction's pending write to a key.
 type lock struct {
-	id      txn
-	anchor  string
-	at      hlc.Timestamp
-	write   Version
-	blocked int
+	id       txn
+	anchor   string
+	at       hlc.Timestamp
+	write    Version
+	lifetime kv.Lifetime
+	blocked  int
 }
 
 // outcome is a transaction's commit or abort record.
@@ -59,7 +60,7 @@ func (c *Cluster) blocked(r *kv.Request, at hlc.Timestamp, out *kv.Response) boo
 func touches(r *kv.Request, key string) bool {
 	switch r.Verb {
 	case kv.VerbLock, kv.VerbRefresh, kv.VerbDecide, kv.VerbResolve, kv.VerbReserve,
-		kv.VerbCommit, kv.VerbHeartbeat:
+		kv.VerbCommit, kv.VerbHeartbeat, kv.VerbQueryLock:
 		return false // these verbs handle locks themselves
 	}
 	for i := range r.Ops {
@@ -132,7 +133,7 @@ func (c *Cluster) endLock(k string, l *lock, o outcome) {
 	if !o.commit {
 		return
 	}
-	l.write.At = o.at
+	l.write.At, l.write.Expiry = o.at, l.lifetime.Expiry(o.at)
 	rg := c.Holder([]byte(k))
 	rg.Clock = max(rg.Clock, o.at)
 	c.store(k, l.write)
@@ -156,7 +157,7 @@ func (c *Cluster) lock(rg *Range, r *kv.Request, out *kv.Response) {
 			held++
 			out.Timestamp = max(out.Timestamp, l.at)
 		} else if l != nil {
-			*out = kv.Response{Code: kv.CodeLocked}
+			*out = kv.Response{Code: kv.CodeLocked, Operation: uint32(i + 1)}
 			return
 		}
 	}
@@ -171,17 +172,18 @@ func (c *Cluster) lock(rg *Range, r *kv.Request, out *kv.Response) {
 		}
 		rg.Clock = max(rg.Clock, v.At)
 	}
+	ops := c.evaluate(r.Ops, out)
+	if ops == nil {
+		return
+	}
 	rg.Clock++
 	out.Timestamp = rg.Clock
-	for i := range r.Ops {
-		o, identity := &r.Ops[i], r.Identity
+	for i := range ops {
+		o, identity := &ops[i], r.Identity
 		identity.Operation += uint32(i)
 		c.locks[string(o.Key)] = &lock{
-			id: id, anchor: string(r.Anchor), at: rg.Clock,
-			write: Version{
-				Value: bytes.Clone(o.Value), Deleted: o.Delete, Identity: identity,
-				Expiry: o.Lifetime.Expiry(rg.Clock),
-			},
+			id: id, anchor: string(r.Anchor), at: rg.Clock, lifetime: o.Lifetime,
+			write: Version{Value: bytes.Clone(o.Value), Deleted: o.Delete, Identity: identity},
 		}
 	}
 }
@@ -197,9 +199,9 @@ func (c *Cluster) commit(rg *Range, r *kv.Request, out *kv.Response) {
 	}
 	for k, l := range c.locks {
 		taken := func(key []byte) bool { return string(key) == k && l.id != id }
-		if slices.ContainsFunc(r.Ops, func(o kv.Op) bool { return taken(o.Key) }) ||
-			slices.ContainsFunc(r.Checks, func(s kv.Check) bool { return taken(s.Key) }) {
-			out.Code = kv.CodeLocked
+		at := slices.IndexFunc(r.Ops, func(o kv.Op) bool { return taken(o.Key) })
+		if at >= 0 || slices.ContainsFunc(r.Checks, func(s kv.Check) bool { return taken(s.Key) }) {
+			out.Code, out.Operation = kv.CodeLocked, uint32(at+1)
 			return
 		}
 	}

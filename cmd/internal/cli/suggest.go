@@ -112,7 +112,7 @@ func suggestCommand(cmd *cobra.Command, name string) string {
 
 const (
 	// shortWord is the maximum length at which suggestions tolerate only one typo; longer words may
-	// have two. Two edits can turn a short word into an unrelated one: "expire" is not a typo for
+	// have two. Two edits can turn a short word into an unrelated one: "expose" is not a typo for
 	// "export".
 	shortWord = 7
 	// stemLetters is the number of leading letters that must match before a destructive command is

@@ -13,6 +13,7 @@ import (
 type TTLFlag struct {
 	cmd  *cobra.Command
 	text string
+	keep bool
 }
 
 // Register adds the flag to cmd.
@@ -21,17 +22,33 @@ func (f *TTLFlag) Register(cmd *cobra.Command, help string) {
 	cmd.Flags().StringVar(&f.text, "ttl", "", help)
 }
 
+// RegisterKeep also adds --keep-ttl, after Register.
+func (f *TTLFlag) RegisterKeep() {
+	f.cmd.Flags().BoolVar(&f.keep, "keep-ttl", false, "keep the key's expiry, if it has one")
+}
+
 // Options returns the option for the write, or none if the flag is not set.
 func (f *TTLFlag) Options() ([]client.CompareOption, error) {
-	if !f.cmd.Flags().Changed("ttl") {
+	switch set := f.cmd.Flags().Changed("ttl"); {
+	case set && f.keep:
+		return nil, Usagef("--ttl and --keep-ttl contradict each other: give only one")
+	case f.keep:
+		return []client.CompareOption{client.KeepTTL()}, nil
+	case !set:
 		return nil, nil
 	}
-	ttl, ok := ParsePeriod(f.text)
-	if seconds, err := strconv.ParseUint(f.text, 10, 31); err == nil { // as in etcd and Redis
-		ttl, ok = time.Duration(seconds)*time.Second, true
-	}
-	if !ok || ttl < time.Millisecond || ttl > client.MaxTTL {
+	ttl, ok := ParseTTL(f.text)
+	if !ok {
 		return nil, Usagef("--ttl %q: give a positive duration from 1ms to 90 years, such as 30s, 15m or 7d, or omit --ttl for a key that never expires", f.text)
 	}
 	return []client.CompareOption{client.TTL(ttl)}, nil
+}
+
+// ParseTTL parses a duration or a number of seconds, and reports whether it is a valid TTL.
+func ParseTTL(text string) (ttl time.Duration, ok bool) {
+	ttl, ok = ParsePeriod(text)
+	if seconds, err := strconv.ParseUint(text, 10, 31); err == nil { // as in etcd and Redis
+		ttl, ok = time.Duration(seconds)*time.Second, true
+	}
+	return ttl, ok && ttl >= time.Millisecond && ttl <= client.MaxTTL
 }

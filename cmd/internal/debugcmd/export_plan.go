@@ -116,7 +116,8 @@ func (p *exportPlan) catchUp(ctx context.Context, r *store.InspectedReplica) err
 	return err
 }
 
-// resolveLocks writes the versions of the transactions whose commit records are on this node.
+// resolveLocks writes the versions of the transactions whose commit records, or all of whose
+// staged locks, are on this node.
 func (p *exportPlan) resolveLocks(replicas []*store.InspectedReplica) error {
 	type txn struct{ client, sequence uint64 }
 	outcomes := map[txn]mvcc.Record{}
@@ -132,6 +133,12 @@ func (p *exportPlan) resolveLocks(replicas []*store.InspectedReplica) error {
 			outcomes[txn{record.Identity.Client, record.Identity.Sequence}] = record
 		}
 	}
+	for _, record := range mvcc.ImplicitCommits(locks) {
+		id := txn{record.Identity.Client, record.Identity.Sequence}
+		if _, decided := outcomes[id]; !decided {
+			outcomes[id] = record
+		}
+	}
 	for _, l := range locks {
 		record, known := outcomes[txn{l.Version.Identity.Client, l.Version.Identity.Sequence}]
 		if !known {
@@ -140,8 +147,7 @@ func (p *exportPlan) resolveLocks(replicas []*store.InspectedReplica) error {
 		if !record.Committed {
 			continue
 		}
-		l.Version.Timestamp = record.At
-		if err := p.in.PutVersion(l.Key, l.Version); err != nil {
+		if err := p.in.PutVersion(l.Key, l.VersionAt(record.At)); err != nil {
 			return err
 		}
 	}

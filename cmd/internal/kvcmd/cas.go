@@ -72,6 +72,7 @@ func casCommand(a *cli.App) *cobra.Command {
 	cmd.Flags().BoolVar(&exists, "if-exists", false, "write only if the key exists")
 	cmd.Flags().BoolVar(&remove, "delete", false, "delete the key instead of writing a value")
 	ttl.Register(cmd, ttlHelp)
+	ttl.RegisterKeep()
 	cli.HexFlag(cmd, &inHex)
 	cli.AllowNegativeNumbers(cmd)
 	return cmd

@@ -17,7 +17,8 @@ import (
 func KVCommand(a *cli.App) *cobra.Command {
 	cmd := cli.Group(&cobra.Command{Use: "kv", Short: "Read and write keys"})
 	cmd.AddCommand(
-		getCommand(a), putCommand(a), delCommand(a), casCommand(a), addCommand(a), scanCommand(a),
+		getCommand(a), putCommand(a), delCommand(a), casCommand(a), addCommand(a),
+		expireCommand(a), scanCommand(a),
 		countCommand(a), watchCommand(a), importCommand(a), exportCommand(a),
 	)
 	return cmd

@@ -45,6 +45,7 @@ func putCommand(a *cli.App) *cobra.Command {
 		},
 	}
 	ttl.Register(cmd, ttlHelp)
+	ttl.RegisterKeep()
 	cli.HexFlag(cmd, &inHex)
 	cli.AllowNegativeNumbers(cmd)
 	return cmd

@@ -137,7 +137,26 @@ func TestAddAndShellTransactionsSetATTL(t *testing.T) {
 	}
 	s.want(cli.ExitUsage, "begin\nput a 1 --ttl soon\ncommit", "shell")
 	s.want(0, "begin\nput a 1 --ttl 1h\ncommit", "shell")
-	expiry(s.want(0, "begin\nget a -o json\nrollback", "shell"))
+	first = expiry(s.want(0, "begin\nget a -o json\nrollback", "shell"))
+
+	s.want(cli.ExitUsage, "", "put", "a", "2", "--keep-ttl", "--ttl", "1h")
+	s.want(0, "", "put", "a", "2", "--keep-ttl")
+	s.want(0, "", "cas", "a", "3", "--if-value", "2", "--keep-ttl")
+	s.want(0, "put a 4 --keep-ttl", "txn")
+	if kept := expiry(s.want(0, "", "get", "a", "-o", "json")); kept != first {
+		t.Errorf("--keep-ttl changed %s to %s", first, kept)
+	}
+	s.want(cli.ExitUsage, "", "kv", "expire", "a", "-1")
+	s.want(cli.ExitNotFound, "", "kv", "expire", "missing", "1h")
+	s.want(0, "", "kv", "expire", "a", "2h")
+	if later := expiry(s.want(0, "", "get", "a", "-o", "json")); later <= first {
+		t.Errorf("kv expire changed %s to %s", first, later)
+	}
+	s.want(0, "", "kv", "expire", "a", "never")
+	out := s.want(0, "", "get", "a", "-o", "json")
+	if strings.Contains(out, "expires") || !strings.Contains(out, `"4"`) {
+		t.Errorf("after removing the TTL: %s", out)
+	}
 }
 
 func TestShellScripts(t *testing.T) {

@@ -58,7 +58,7 @@ func TestNoSuggestionHasAnotherEffect(t *testing.T) {
 	t.Parallel()
 	s := &shell{t, "127.0.0.1:1"}
 	for _, line := range []string{
-		"kv append a b", "kv expire a 5", "echo a",
+		"kv append a b", "kv expose a 5", "echo a",
 		"rename a b", "reset", "report", "nodes stop n1", "session send", "placement resize",
 	} {
 		code, _, errOut := s.run("", strings.Fields(line)...)

@@ -157,7 +157,7 @@ func isPlain(verb string, words []Word) bool {
 var (
 	spanFlag = regexp.MustCompile(`^(--all$|["']?--(prefix|start|end)=)`)
 	putFlag  = regexp.MustCompile(`^(-h$|-o=?(json|table)$|` +
-		`--(ttl|hex|help|output|timeout|context|endpoints|certs|user)(=|$))`)
+		`--(ttl|keep-ttl|hex|help|output|timeout|context|endpoints|certs|user)(=|$))`)
 	anyFlag = regexp.MustCompile(`^--?[a-z]`)
 	// bareFlag matches a flag whose value, if it has one, is the next word.
 	bareFlag = regexp.MustCompile(`^(-[a-z]|--[a-z][^=]*)$`)

@@ -85,6 +85,7 @@ func putStatement(cmd *cobra.Command) func([]string) ([]Step, error) {
 	var ttl cli.TTLFlag
 	cmd.Args = operands(2, 2)
 	ttl.Register(cmd, "delete the key this `duration` after the commit, such as 30s, 15m or 7d (default: never, even if the key had a TTL)")
+	ttl.RegisterKeep()
 	cli.HexFlag(cmd, &one.hex)
 	return func(args []string) (_ []Step, err error) {
 		if one.key, err = parseKey(args[0], one.hex); err != nil {
