@@ -187,6 +187,7 @@ func plantedLeases() []plantedCase {
 			return string(get.resp.Value) == "old" && put.resp.Timestamp <= at
 		}},
 		{canary.StaleRow, func(t *testing.T) bool { return readersSawStaleRows(t) }},
+		{canary.CachesOldSnapshot, func(t *testing.T) bool { return getAfterSnapshotReads(t) != "new" }},
 	}
 }
 

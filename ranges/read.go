@@ -391,8 +391,23 @@ func (rd *read) serve() *kv.Response {
 
 func (rd *read) verb() *verb { return &rd.r.table.verbs[rd.req.Verb] }
 
+// lookUp returns a get's version. A get at a given timestamp may cache its row only if the key has
+// no version above that, so it looks at the newest first.
+func (rd *read) lookUp(it *mvcc.Iterator) (v mvcc.Version, found bool, err error) {
+	if rd.cached && rd.req.Timestamp != 0 && rd.word != missed {
+		newest, v, err := it.Newest(rd.req.Key)
+		if err != nil || v.Timestamp <= rd.ts {
+			return v, newest.Found && v.LiveAt(rd.ts), err
+		}
+		if !canary.On(canary.CachesOldSnapshot) {
+			rd.word = missed
+		}
+	}
+	return it.Get(rd.req.Key, rd.ts)
+}
+
 func (rd *read) get(it *mvcc.Iterator) *kv.Response {
-	v, found, err := it.Get(rd.req.Key, rd.ts)
+	v, found, err := rd.lookUp(it)
 	rd.r.countRead(rd.req.Key, nil, len(rd.req.Key)+len(v.Value))
 	switch {
 	case err != nil:

@@ -26,7 +26,8 @@ import (
 // timestamp and the point when it had waited for the writes in flight, or moved below them
 // (read.readBelowWrites). In that case no version above the timestamp was visible and none at or
 // below it was missing, so the row is the newest. If a write finishes while the row is being read,
-// the row gets the earlier stamp, which never matches again.
+// the row gets the earlier stamp, which never matches again. A timestamp that the client chose may
+// be in the past, so such a get also checks that its iterator has no newer version (read.lookUp).
 //
 // The generation must also stay the same from before the timestamp is fixed until the read ends. A
 // key that left in a split and returned in a merge may have been written on another node, above the
@@ -74,8 +75,8 @@ func (rd *read) fromCache() *kv.Response {
 // toCache inserts a get's result into the cache. The cache and the response share the value, and
 // neither modifies it.
 func (rd *read) toCache(now *state, resp *kv.Response) {
-	if !rd.cached || !resp.Found || rd.req.Timestamp != 0 ||
-		rd.word == missed || !now.lead.isLeader || now.lead.term != rd.term ||
+	if !rd.cached || !resp.Found || rd.word == missed ||
+		!now.lead.isLeader || now.lead.term != rd.term ||
 		ids.Generation(now.desc.GetGeneration()) != rd.generation {
 		return
 	}

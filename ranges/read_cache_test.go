@@ -248,6 +248,35 @@ func (n *node) warm(k string) {
 	n.w.t.Fatal("the row was never cached")
 }
 
+// getAfterSnapshotReads reads an overwritten version often enough to cache it, and then returns the
+// key's current value. It also checks that reads of the newest version by timestamp fill the cache.
+func getAfterSnapshotReads(t *testing.T) string {
+	_, n := rowsWorld(t)
+	old := n.put("k", "old")
+	n.put("k", "new")
+	hit := func(at hlc.Timestamp, reads int) bool {
+		before := n.table.RowCache().Hits
+		for i := 0; i < reads && n.table.RowCache().Hits == before; i++ {
+			n.table.WaitRowCache()
+			n.read("k", at)
+		}
+		return n.table.RowCache().Hits > before
+	}
+	hit(old, 100)
+	value := string(n.read("k", 0).Value)
+	if !hit(n.put("k", "newer"), 10_000) {
+		t.Error("reads at a timestamp never cached their row")
+	}
+	return value
+}
+
+func TestASnapshotReadCachesOnlyTheNewestVersion(t *testing.T) {
+	t.Parallel()
+	if got := getAfterSnapshotReads(t); got != "new" {
+		t.Errorf("got %q", got)
+	}
+}
+
 func TestRowFromTheCacheEndsWithAnyWriteOfItsKey(t *testing.T) {
 	t.Parallel()
 	w, n := rowsWorld(t)
