@@ -14,6 +14,8 @@ const (
 	// historyKeys is the number of keys in a history. Its operations touch no other keys, so
 	// histories can be checked independently: the run is strictly serializable if each history is.
 	historyKeys = 4
+	// counterKey is the index of one more key, which is only read and incremented.
+	counterKey = historyKeys
 	// checkTimeout limits the check of one history, and shrinkTimeout the search for a minimal
 	// counterexample.
 	checkTimeout  = 20 * time.Second
@@ -31,11 +33,12 @@ type cell struct {
 type operation struct {
 	name          string
 	reads, writes []cell
+	adds          bool // it increments the counter
 	unknown       bool // outcome unknown: it may take effect at any later time, or never
 }
 
 // registers is the state of a history's keys.
-type registers [historyKeys]int64
+type registers [historyKeys + 1]int64
 
 // step is the state transition function of the porcupine model. It applies an operation if its
 // reads match the state. If they do not match and the operation's outcome is unknown, the operation
@@ -50,6 +53,9 @@ func step(state, in, _ any) (bool, any) {
 	}
 	for _, w := range d.writes {
 		s[w.key] = w.value
+	}
+	if d.adds {
+		s[counterKey]++
 	}
 	return true, s
 }
@@ -103,7 +109,7 @@ func without(ops []porcupine.Operation, from, to int) (rest []porcupine.Operatio
 		d := o.Input.(operation)
 		d.reads = reads[i]
 		d.writes = slices.DeleteFunc(slices.Clone(d.writes), func(w cell) bool { return !seen[w] })
-		if len(d.reads)+len(d.writes) > 0 {
+		if len(d.reads)+len(d.writes) > 0 || d.adds {
 			o.Input = d
 			rest = append(rest, o)
 		}
@@ -133,6 +139,9 @@ func describe(ops []porcupine.Operation, name func(key int) string) (lines []str
 				}
 				did = append(did, fmt.Sprintf("%s %s in %s", part.verb, value, name(c.key)))
 			}
+		}
+		if d.adds {
+			did = append(did, "added 1 to "+name(counterKey))
 		}
 		lines = append(lines, fmt.Sprintf("%.6f s to %s, client %d, %s: %s",
 			time.Duration(o.Call).Seconds(), end, o.ClientId, d.name, strings.Join(did, ", ")))

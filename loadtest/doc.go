@@ -37,6 +37,9 @@
 // transfer works as in etcd's own client: one request reads the accounts, and a second compares
 // their revisions and writes.
 //
+// The file-system workload (fs.go) checks every inode that it reads against its directory entry,
+// and the whole tree at the end.
+//
 // Verify checks strict serializability: it records every operation of several clients and searches
 // for a valid order. The search is exponential, so keys are divided into small sets that no
 // operation crosses, and each set is retired after a few hundred operations.

@@ -63,10 +63,12 @@ func OpenEtcd(ctx context.Context, endpoints []string, count int) (*Etcd, error)
 
 func (e *Etcd) call(ctx context.Context, method string, request []byte) ([]byte, error) {
 	var response []byte
-	conn := e.conns[e.next.Add(1)%uint64(len(e.conns))]
-	err := conn.Invoke(ctx, method, &request, &response)
+	err := e.conn().Invoke(ctx, method, &request, &response)
 	return response, err
 }
+
+// conn returns each connection in turn.
+func (e *Etcd) conn() *grpc.ClientConn { return e.conns[e.next.Add(1)%uint64(len(e.conns))] }
 
 // Get performs a linearizable read of a key.
 func (e *Etcd) Get(ctx context.Context, key []byte) (bool, error) {

@@ -2,6 +2,7 @@ package loadtest
 
 import (
 	"context"
+	"iter"
 
 	"github.com/flotilla-kv/flotilla/client"
 )
@@ -11,13 +12,9 @@ func (f *Flotilla) Transact(
 	ctx context.Context, keys [][]byte, change func(values [][]byte) ([][]byte, error),
 ) error {
 	return f.client().Txn(ctx, func(tx *client.Tx) error {
-		read, err := tx.GetAll(keys...)
+		values, err := flotillaReader{tx}.Get(keys...)
 		if err != nil {
 			return err
-		}
-		values := make([][]byte, len(keys))
-		for i := range read {
-			values[i] = read[i].Value
 		}
 		writes, err := change(values)
 		if err != nil {
@@ -45,4 +42,55 @@ func (f *Flotilla) Snapshot(
 	return nil
 }
 
-var _ Transactor = (*Flotilla)(nil)
+// Update runs a function with Client.Txn.
+func (f *Flotilla) Update(ctx context.Context, run func(Tx) error) error {
+	return f.client().Txn(ctx, func(tx *client.Tx) error {
+		return run(flotillaTx{flotillaReader{tx}, tx})
+	})
+}
+
+// View runs a function with Client.View.
+func (f *Flotilla) View(ctx context.Context, run func(Reader) error) error {
+	return f.client().View(ctx, func(r client.Reader) error { return run(flotillaReader{r}) })
+}
+
+// txReader is a client.Tx or a client.Reader.
+type txReader interface {
+	Get(key []byte) (client.Result, error)
+	GetAll(keys ...[]byte) ([]client.Result, error)
+	Scan(start, end []byte, opts ...client.ScanOption) iter.Seq2[client.KeyValue, error]
+}
+
+type flotillaReader struct{ from txReader }
+
+func (r flotillaReader) Get(keys ...[]byte) ([][]byte, error) {
+	read, err := r.from.GetAll(keys...)
+	values := make([][]byte, len(read))
+	for i := range read {
+		values[i] = read[i].Value
+	}
+	return values, err
+}
+
+func (r flotillaReader) Scan(start, end []byte, limit int) (keys, values [][]byte, err error) {
+	for row, err := range r.from.Scan(start, end, client.WithLimit(limit)) {
+		if err != nil {
+			return nil, nil, err
+		}
+		keys, values = append(keys, row.Key), append(values, row.Value)
+	}
+	return keys, values, nil
+}
+
+type flotillaTx struct {
+	flotillaReader
+	tx *client.Tx
+}
+
+func (t flotillaTx) Put(key, value []byte) { t.tx.Put(key, value) }
+func (t flotillaTx) Delete(key []byte)     { t.tx.Delete(key) }
+
+var (
+	_ Transactor  = (*Flotilla)(nil)
+	_ Interactive = (*Flotilla)(nil)
+)

@@ -112,6 +112,11 @@ func (t *TableReporter) transactions(r *Result) {
 		}
 		t.printf("\n")
 	}
+	if x := r.Tree; x != nil && x.Wrong != "" {
+		t.printf("WRONG     %s\n", x.Wrong)
+	} else if x != nil {
+		t.printf("tree      %d files in %d directories, each with one entry and one inode\n", x.Files, x.Directories)
+	}
 	if b := r.Bank; b != nil {
 		t.printf("bank      %d accounts held %d in each of %d snapshots (mean %s ms)\n", b.Accounts,
 			b.Total, b.Snapshots, short(b.SnapshotMillis))

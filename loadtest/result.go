@@ -55,9 +55,10 @@ type Result struct {
 	Seed          uint64            `json:"seed"`
 	Operations    []OperationResult `json:"operations"`
 	Total         OperationResult   `json:"total"`
-	// Transactions, Bank and Watch are nil unless the workload uses them.
+	// Transactions, Bank, Tree and Watch are nil unless the workload uses them.
 	Transactions *TransactionResult `json:"transactions,omitempty"`
 	Bank         *BankResult        `json:"bank,omitempty"`
+	Tree         *TreeResult        `json:"tree,omitempty"`
 	Watch        *WatchResult       `json:"watch,omitempty"`
 	WarmupErrors map[string]int64   `json:"warmup_errors,omitempty"`
 	// ErrorExamples holds the first error of each kind.

@@ -39,6 +39,7 @@ type run struct {
 	gaps      *gaps
 	bulk      *bulk         // nil except in a bulk load
 	bank      *bank         // nil for other workloads
+	tree      *tree         // nil for other workloads
 	watchers  *watchers     // nil for other workloads
 	done      atomic.Int64  // successes, including the warm-up
 	clients   atomic.Int64  // calls of addClient, including those over the limit
@@ -71,6 +72,14 @@ func Run(ctx context.Context, c Config, s Store, out Reporter) (*Result, error) 
 		r.config.Records = uint64(c.Txns.Accounts)
 		r.config.ValueSize = len(strconv.Itoa(openingBalance))
 		r.config.KeyPrefix, r.config.OrderedKeys = b.keys.prefix, false
+	}
+	if c.Workload.Name == FSWorkload {
+		t, running, err := openTree(ctx, &c, s)
+		if err != nil {
+			return nil, fmt.Errorf("load test: %w", err)
+		}
+		r.tree, ctx, r.config.OrderedKeys = t, running, false
+		r.config.Records, r.config.ValueSize = fsDirectories, fsAttributes
 	}
 	if c.Workload.Name == WatchWorkload || c.Workload.Name == NodeLeasesWorkload {
 		running, err := r.openWatchers(ctx)
@@ -166,7 +175,11 @@ func (r *run) execute(ctx context.Context, out Reporter) (*Result, error) {
 
 	var checked *BankResult
 	var watched *WatchResult
+	var files *TreeResult
 	var err error
+	if r.tree != nil {
+		files, err = r.tree.close(ctx)
+	}
 	if r.bank != nil {
 		checked, err = r.bank.close(ctx)
 	}
@@ -180,7 +193,7 @@ func (r *run) execute(ctx context.Context, out Reporter) (*Result, error) {
 		atEnd, _ = r.ranges(context.WithoutCancel(ctx))
 	}
 	result := w.result(listed, atEnd)
-	result.Bank, result.Watch = checked, watched
+	result.Bank, result.Tree, result.Watch = checked, files, watched
 	out.End(result)
 	return result, err
 }
@@ -343,6 +356,8 @@ func (w *worker) attempt(ctx context.Context, now time.Duration, o *outcome) (er
 		found, err = w.rewrite(ctx, o)
 	case Transfer:
 		err = w.transfer(ctx, o)
+	case Create, Lookup, List, Rename:
+		err = w.useTree(ctx, o)
 	default:
 		if w.watchers != nil {
 			return w.publish(ctx, o)

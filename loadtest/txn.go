@@ -18,6 +18,30 @@ type Transactor interface {
 	Snapshot(ctx context.Context, start, end []byte, see func(key, value []byte)) error
 }
 
+// Interactive is a Store with transactions whose reads depend on earlier reads.
+type Interactive interface {
+	Store
+	// Update runs f as a serializable transaction, and again after a conflict.
+	Update(ctx context.Context, f func(Tx) error) error
+	// View runs f once on one snapshot, which is current for its first read.
+	View(ctx context.Context, f func(Reader) error) error
+}
+
+// Reader reads from one snapshot.
+type Reader interface {
+	// Get returns the keys' values. A missing key has a nil value.
+	Get(keys ...[]byte) ([][]byte, error)
+	// Scan returns the first rows of [start, end). It is only for views.
+	Scan(start, end []byte, limit int) (keys, values [][]byte, err error)
+}
+
+// Tx is one attempt of a transaction. It must finish reading before it writes.
+type Tx interface {
+	Reader
+	Put(key, value []byte)
+	Delete(key []byte)
+}
+
 // TransactionResult holds the statistics specific to transactions.
 type TransactionResult struct {
 	Commits int64 `json:"commits"`

@@ -32,8 +32,11 @@ type VerifyConfig struct {
 	Duration   time.Duration
 	Operations int64 // maximum; 0 for no limit
 	KeyPrefix  string
-	Seed       uint64
-	Timeout    time.Duration // per operation
+	// Newest adds the writes that older nodes refuse, or that would end a rollback to them: Tx.Add
+	// and TTLs.
+	Newest  bool
+	Seed    uint64
+	Timeout time.Duration // per operation
 }
 
 // Verdict is the result of Verify. Its JSON format is stable: fields may be added, but are never
@@ -140,7 +143,7 @@ func (v *verifier) newHistory() *history {
 
 // key returns a history's kth key. The keys of one history are spread over the keyspace.
 func (v *verifier) key(h *history, k int) []byte {
-	key := keyspace{prefix: v.KeyPrefix}.append(nil, h.number*historyKeys+uint64(k))
+	key := keyspace{prefix: v.KeyPrefix}.append(nil, h.number*(historyKeys+1)+uint64(k))
 	return append(append(key, '/'), v.run...)
 }
 
@@ -197,7 +200,7 @@ func (v *verifier) leave(h *history, o porcupine.Operation, err error) bool {
 	// Omit failed reads from the history, because they observed nothing, and rejected writes,
 	// because they are never applied.
 	refused := errors.Is(err, client.ErrUnavailable) && !errors.Is(err, client.ErrUnknownOutcome)
-	if err == nil || !refused && len(d.writes) > 0 {
+	if err == nil || !refused && (len(d.writes) > 0 || d.adds) {
 		if err != nil {
 			d.unknown = true
 			o.Input, o.Return = d, math.MaxInt64
@@ -240,7 +243,7 @@ func (v *verifier) check(ctx context.Context, h *history) {
 	ctx, cancel := context.WithTimeout(ctx, v.Timeout)
 	defer cancel()
 	var deletes []client.Op
-	for k := range historyKeys {
+	for k := range historyKeys + 1 {
 		deletes = append(deletes, client.DeleteOp(v.key(h, k)))
 	}
 	v.store.client().Batch(ctx, deletes) // leftover keys are harmless

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"math/rand/v2"
 	"strconv"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
 )
@@ -17,6 +18,8 @@ func (v *verifier) act(
 	switch x := random.IntN(100); {
 	case x < 40:
 		return v.transact(ctx, c, h, random)
+	case x < 45:
+		return v.view(ctx, c, h, k)
 	case x < 60:
 		r, err := c.Get(ctx, v.key(h, k))
 		value, err := valueOf(r.Value, err)
@@ -30,6 +33,24 @@ func (v *verifier) act(
 		return operation{name: "delete", writes: []cell{{k, 0}}}, err
 	}
 	return v.swap(ctx, c, v.key(h, k), k)
+}
+
+// view reads a key twice in a view. Only a view's first read is linearizable.
+func (v *verifier) view(
+	ctx context.Context, c *client.Client, h *history, k int,
+) (d operation, err error) {
+	d.name = "view"
+	err = c.View(ctx, func(r client.Reader) error {
+		for _, scans := range []bool{false, true} {
+			value, err := readKey(r, v.key(h, k), scans)
+			if err != nil {
+				return err
+			}
+			d.reads = append(d.reads, cell{k, value})
+		}
+		return nil
+	})
+	return d, err
 }
 
 // swap reads a key and then replaces the value by compare-and-swap. Only the swap is recorded,
@@ -56,41 +77,100 @@ func (v *verifier) swap(
 	return d, err
 }
 
-// transact runs a transaction that reads some keys, by a randomly chosen method, and writes some.
+// transact runs a transaction that reads some keys and writes some, by randomly chosen methods.
 func (v *verifier) transact(
 	ctx context.Context, c *client.Client, h *history, random *rand.Rand,
 ) (d operation, err error) {
-	keys := random.Perm(historyKeys)[:2+random.IntN(historyKeys-1)]
-	what := random.Uint64() // two bits per key select whether it is read and written
-	err = c.Txn(ctx, func(tx *client.Tx) error {
-		d = operation{name: "transaction"} // reset, because the function may be retried
-		if what>>62 == 1 {
-			if _, err := tx.GetAll(v.key(h, keys[0]), v.key(h, keys[1])); err != nil {
-				return err
-			}
+	seed := random.Uint64()
+	run := func(tx *client.Tx) error {
+		// Every attempt makes the same choices.
+		t := verifyTxn{v: v, h: h, tx: tx, random: rand.New(rand.NewPCG(seed, 0))}
+		err := t.run()
+		d = t.operation
+		return err
+	}
+	if random.IntN(5) > 0 {
+		err = c.Txn(ctx, run)
+		return d, err
+	}
+	for {
+		tx := c.Begin(ctx)
+		if err = run(tx.Tx); err != nil {
+			tx.Rollback()
+			return operation{}, err
 		}
-		for i, k := range keys {
-			reads, writes := what>>(2*i)&1 != 0, what>>(2*i+1)&1 != 0
-			if reads || !writes {
-				value, err := readKey(tx, v.key(h, k), what>>63 != 0)
-				if err != nil {
-					return err
-				}
-				d.reads = append(d.reads, cell{k, value})
-			}
-			if writes {
-				w := cell{k, v.value.Add(1)}
-				tx.Put(v.key(h, k), text(w.value))
-				d.writes = append(d.writes, w)
-			}
+		if err = tx.Commit(); !errors.Is(err, client.ErrConflict) {
+			return d, err
 		}
-		return nil
-	})
-	return d, err
+	}
 }
 
-// readKey reads one key in tx, with a scan if scans is set and with a get otherwise.
-func readKey(tx *client.Tx, key []byte, scans bool) (value int64, err error) {
+// verifyTxn is one attempt of a transaction, and records what it does.
+type verifyTxn struct {
+	operation
+	v      *verifier
+	h      *history
+	tx     *client.Tx
+	random *rand.Rand
+}
+
+func (t *verifyTxn) oneIn(n int) bool { return t.random.IntN(n) == 0 }
+
+func (t *verifyTxn) run() (err error) {
+	t.name = "transaction"
+	keys := t.random.Perm(historyKeys)[:2+t.random.IntN(historyKeys-1)]
+	switch first := t.v.key(t.h, keys[0]); t.random.IntN(8) {
+	case 0, 1:
+		_, err = t.tx.GetAll(first, t.v.key(t.h, keys[1]))
+	case 2: // it may be outdated at the commit, so it is not recorded
+		_, err = readKey(t.tx.NoConflict(), first, t.oneIn(2))
+	}
+	for _, k := range keys {
+		if reads := t.oneIn(2); err == nil && reads {
+			err = t.read(k)
+		}
+		if writes := t.oneIn(2); err == nil && writes {
+			err = t.write(k)
+		}
+	}
+	if err == nil && (t.oneIn(8) || len(t.reads)+len(t.writes) == 0) {
+		err = t.read(counterKey)
+	}
+	if t.adds = t.v.Newest && t.oneIn(6); t.adds {
+		t.tx.Add(t.v.key(t.h, counterKey), 1)
+	}
+	return err
+}
+
+func (t *verifyTxn) read(k int) error {
+	value, err := readKey(t.tx, t.v.key(t.h, k), t.oneIn(2))
+	t.reads = append(t.reads, cell{k, value})
+	return err
+}
+
+// verifyTTL is long enough for no key to expire while it is in use.
+const verifyTTL = 24 * time.Hour
+
+func (t *verifyTxn) write(k int) (err error) {
+	key, w := t.v.key(t.h, k), cell{k, t.v.value.Add(1)}
+	switch method := t.random.IntN(8); {
+	case method == 0:
+		w.value = 0
+		_, err = t.tx.DeleteRange(key, append(key[:len(key):len(key)], 0))
+	case method == 1 && t.v.Newest:
+		t.tx.PutWith(key, text(w.value), client.KeepTTL())
+	case method == 2 && t.v.Newest:
+		t.tx.Put(key, text(w.value))
+		err = t.tx.SetTTL(key, client.TTL(verifyTTL))
+	default:
+		t.tx.Put(key, text(w.value))
+	}
+	t.writes = append(t.writes, w)
+	return err
+}
+
+// readKey reads one key, with a scan if scans is set and with a get otherwise.
+func readKey(tx txReader, key []byte, scans bool) (value int64, err error) {
 	if !scans {
 		r, err := tx.Get(key)
 		return valueOf(r.Value, err)

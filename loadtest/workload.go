@@ -25,6 +25,11 @@ const (
 	Event
 	// Lease creates a key with a lease; see apiserver.go.
 	Lease
+	// Create, Lookup, List and Rename operate on a file system; see fs.go.
+	Create
+	Lookup
+	List
+	Rename
 
 	operationCount = iota
 )
@@ -50,6 +55,14 @@ func (o Operation) String() string {
 		return "event"
 	case Lease:
 		return "lease"
+	case Create:
+		return "create"
+	case Lookup:
+		return "lookup"
+	case List:
+		return "list"
+	case Rename:
+		return "rename"
 	default:
 		return "none"
 	}
@@ -76,6 +89,7 @@ const (
 // The workloads that have their own flags.
 const (
 	BankWorkload  = "bank"
+	FSWorkload    = "fs"
 	TxnWorkload   = "txn"
 	WatchWorkload = "watch"
 )
@@ -99,6 +113,9 @@ func Workloads() []Workload {
 		{"put", mix(Share{Update, 100}), Uniform},
 		{"get", mix(Share{Read, 100}), Uniform},
 		{BankWorkload, mix(Share{Transfer, 100}), Uniform},
+		{FSWorkload, mix(
+			Share{Create, 25}, Share{Lookup, 55}, Share{List, 10}, Share{Rename, 10},
+		), Uniform},
 		{TxnWorkload, mix(Share{Read, 50}, Share{Update, 50}, Share{Transaction, 0}), Uniform},
 		{WatchWorkload, mix(Share{Update, 100}, Share{Event, 0}), Uniform},
 		{APIServerWorkload, mix(
@@ -120,6 +137,19 @@ func FindWorkload(name string) (Workload, error) {
 		names[i] = w.Name
 	}
 	return Workload{}, fmt.Errorf("unknown workload %q; the workloads are %s", name, strings.Join(names, ", "))
+}
+
+// Only returns the workload reduced to the operation with the given name.
+func (w Workload) Only(name string) (Workload, error) {
+	var names []string
+	for _, s := range w.Mix {
+		if s.Operation.String() == name {
+			w.Mix = []Share{{s.Operation, wholeWorkload}}
+			return w, nil
+		}
+		names = append(names, s.Operation.String())
+	}
+	return w, fmt.Errorf("unknown operation %q; the operations are %s", name, strings.Join(names, ", "))
 }
 
 // loading returns the workload that inserts the records.

@@ -40,6 +40,7 @@ func sections() []section { return append(shortSections(), longSections()...) }
 func longSections() []section {
 	return []section{
 		{name: "steady", help: "overwrites while history is discarded, compared with etcd", run: steady},
+		{name: "filesystem", help: "file-system metadata, compared with etcd", run: filesystem},
 		{name: "tail", help: "the worst seconds of a large store", run: tail},
 		{name: "resolution", help: "this build compared with itself, in turns", run: resolution},
 		{name: "large", help: "a large store, compared with a small one and bare Pebble", run: large},
@@ -125,10 +126,10 @@ func (o *options) register(f *flag.FlagSet) {
 	f.IntVar(&o.valueSize, "value-size", 256, "value size in bytes")
 	f.IntVar(&o.peak, "peak", 0, "soak, tail: the peak in puts per second (default: measured)")
 	f.IntVar(&o.ranges, "ranges", 0, "number of ranges (default depends on the section)")
-	f.Func("loads", "`list` of flotilla-loadtest workloads, or bank-hot", func(list string) error {
+	f.Func("loads", "`list` of flotilla-loadtest workloads, bank-hot, or fs-OPERATION", func(list string) error {
 		o.loads = split(list)
 		for _, name := range o.loads {
-			if _, err := loadtest.FindWorkload(name); err != nil && name != bankHot {
+			if _, err := loadtest.FindWorkload(name); err != nil && ownKeys(name) == "" {
 				return err
 			}
 		}

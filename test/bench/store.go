@@ -285,10 +285,11 @@ func (s *store) prepare(loads ...string) { prepareTogether([]*store{s}, loads...
 // prepareTogether loads several stores at once. One that waited for the next would go idle, flush
 // its memtable and return its memory, and so begin a comparison in another state.
 func prepareTogether(stores []*store, loads ...string) {
-	isBank := func(load string) bool { return strings.HasPrefix(load, loadtest.BankWorkload) }
+	// The other workloads create their own keys.
+	needsRecords := func(load string) bool { return ownKeys(load) == "" }
 	var jobs []*job
 	for _, s := range stores {
-		if slices.ContainsFunc(loads, func(load string) bool { return !isBank(load) }) {
+		if slices.ContainsFunc(loads, needsRecords) {
 			jobs = append(jobs, s.start("load", "--bulk", "--clients", "16", "--timeout", "1m",
 				"--report-every", "24h")) // nothing reads the output meanwhile
 		}
@@ -297,23 +298,38 @@ func prepareTogether(stores []*store, loads ...string) {
 		j.wait()
 	}
 	for _, s := range stores {
-		if slices.ContainsFunc(loads, isBank) {
-			s.start(append(s.workload(loadtest.BankWorkload), "--ops", "1")...).wait()
-			if s.protocol == "flotilla" {
-				s.start("spread").wait()
+		done := map[string]bool{"": true}
+		for _, load := range loads {
+			if name := ownKeys(load); !done[name] {
+				done[name] = true
+				s.start(append(s.workload(name), "--ops", "1")...).wait()
 			}
+		}
+		if len(done) > 1 && s.protocol == "flotilla" {
+			s.start("spread").wait()
 		}
 	}
 }
 
+// ownKeys returns the workload of which load is a variant, if it creates its own keys.
+func ownKeys(load string) string {
+	name, _, _ := strings.Cut(load, "-")
+	if name == loadtest.BankWorkload || name == loadtest.FSWorkload {
+		return name
+	}
+	return ""
+}
+
 // workload returns the flotilla-loadtest command that runs a workload.
 func (s *store) workload(name string) []string {
-	bank := []string{"run", "bank", "--ranges", fmt.Sprint(cmp.Or(s.b.ranges, defaultRanges))}
-	switch name {
-	case loadtest.BankWorkload:
-		return bank
-	case bankHot:
-		return append(bank, "--hot", "1")
+	own := []string{"run", ownKeys(name), "--ranges", fmt.Sprint(cmp.Or(s.b.ranges, defaultRanges))}
+	switch operation, only := strings.CutPrefix(name, loadtest.FSWorkload+"-"); {
+	case name == bankHot:
+		return append(own, "--hot", "1")
+	case only:
+		return append(own, "--only", operation)
+	case ownKeys(name) != "":
+		return own
 	}
 	return []string{"run", name}
 }

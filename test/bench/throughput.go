@@ -75,6 +75,11 @@ func transactions(b *bench) {
 	b.nativeVersusEtcd("1,000 accounts", orDefault(b.loads, "bank", bankHot), orDefault(b.clients, 1, 64))
 }
 
+func filesystem(b *bench) {
+	loads := orDefault(b.loads, "fs", "fs-create", "fs-lookup", "fs-list", "fs-rename")
+	b.nativeVersusEtcd("256 directories", loads, orDefault(b.clients, 64))
+}
+
 func (b *bench) nativeVersusEtcd(data string, loads []string, clients []int) {
 	b.need(b.etcd)
 	ranges := cmp.Or(b.ranges, defaultRanges)

@@ -115,7 +115,8 @@ func (r *runner) finish(into series, load string) {
 	r.freeze()
 	total := result.Total
 	if total.Count == 0 || load == "get" && total.Missing > 0 ||
-		result.Bank != nil && result.Bank.Wrong != "" {
+		result.Bank != nil && result.Bank.Wrong != "" ||
+		result.Tree != nil && result.Tree.Wrong != "" {
 		r.b.Fatalf("%s, %s: no operation completed, or the data is wrong:\n%s", r.name, load, &r.job.stderr)
 	}
 	rate := float64(total.Count) / r.ran.Seconds()

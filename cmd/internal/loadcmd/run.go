@@ -20,11 +20,14 @@ type runFlags struct {
 	loadtest.TxnConfig
 	watch  loadtest.WatchConfig
 	ranges int
+	only   string
 }
 
 const (
 	// bankKeys is the default key prefix for accounts.
 	bankKeys = "bank"
+	// fsKeys is the default key prefix for the file system.
+	fsKeys = "fs/"
 	// defaultRanges is the default number of ranges for transactional workloads.
 	defaultRanges = 12
 	// splitTimeout and splitParallel limit the duration and concurrency of the range splits that
@@ -41,7 +44,8 @@ func (t *runFlags) register(s *pflag.FlagSet) {
 	s.IntVar(&t.Accounts, "accounts", 1000, "bank: the number of accounts")
 	s.IntVar(&t.Hot, "hot", 0, "bank: the number of accounts that take part in half of the transfers")
 	s.IntVar(&t.ranges, "ranges", defaultRanges,
-		"bank: number of ranges to split the accounts into on Flotilla (0: do not split)")
+		"bank, fs: number of ranges to split the keys into on Flotilla (0: do not split)")
+	s.StringVar(&t.only, "only", "", "fs: run only this `operation`: create, lookup, list or rename")
 	s.Float64Var(&t.Share, "share", 0.1, "txn: fraction of operations that are transactions, from 0 to 1")
 	s.IntVar(&t.Keys, "keys", 4, "txn: the number of records that a transaction reads and writes")
 	s.IntVar(&t.watch.Watchers, "watchers", 100,
@@ -57,9 +61,10 @@ func (t *runFlags) check(workload string, f *flags, s *pflag.FlagSet) error {
 		"accounts": loadtest.BankWorkload, "hot": loadtest.BankWorkload, "ranges": loadtest.BankWorkload,
 		"share": loadtest.TxnWorkload, "keys": loadtest.TxnWorkload,
 		"watchers": loadtest.WatchWorkload, "span": loadtest.WatchWorkload,
-		"compact-every": loadtest.NodeLeasesWorkload,
+		"compact-every": loadtest.NodeLeasesWorkload, "only": loadtest.FSWorkload,
 	} {
-		if name == "watchers" && workload == loadtest.NodeLeasesWorkload {
+		if name == "watchers" && workload == loadtest.NodeLeasesWorkload ||
+			name == "ranges" && workload == loadtest.FSWorkload {
 			continue
 		}
 		if s.Changed(name) && workload != owner {
@@ -79,6 +84,10 @@ func (t *runFlags) setDefaults(workload string, f *flags, s *pflag.FlagSet) {
 		if !s.Changed("key-prefix") {
 			f.keyPrefix = bankKeys
 		}
+	case loadtest.FSWorkload:
+		if !s.Changed("key-prefix") {
+			f.keyPrefix = fsKeys
+		}
 	case loadtest.WatchWorkload:
 		f.connections = cmp.Or(f.connections, watchConnections)
 	case loadtest.NodeLeasesWorkload:
@@ -89,12 +98,7 @@ func (t *runFlags) setDefaults(workload string, f *flags, s *pflag.FlagSet) {
 	}
 }
 
-func runCommand(f *flags) *cobra.Command {
-	var t runFlags
-	c := &cobra.Command{
-		Use:   "run WORKLOAD",
-		Short: "Run a workload over the loaded records",
-		Long: `Run a workload over the loaded records:
+const runHelp = `Run a workload over the loaded records:
 
   ycsb-a   half reads, half updates           ycsb-d   95 % reads of the latest, 5 % inserts
   ycsb-b   95 % reads, 5 % updates            ycsb-e   95 % scans of 1 to 100 rows, 5 % inserts
@@ -102,6 +106,8 @@ func runCommand(f *flags) *cobra.Command {
   put      updates, uniform                   get      reads, uniform
   txn      half reads, half updates, and a share of transactions that read and write several records
   bank     transactions that transfer money between two accounts; needs no loaded records
+  fs       file-system metadata: 25 % creates, 55 % lookups, 10 % listings of 32 files with their
+           inodes, 10 % renames between directories; needs no loaded records
   watch    updates of one record (or all, with --span) while watchers follow; needs no loaded records
   apiserver  a Kubernetes-like mix (--store etcd): 30 % gets, 10 % lists of 1/4096 of the
            records, 50 % updates that compare the revision, 10 % new keys with a lease each
@@ -112,6 +118,9 @@ The bank workload repeatedly reads a snapshot of all accounts, and once more at 
 total has changed or a balance is negative, it reports that immediately and exits with code 11.
 The accounts are kept for the next run, under the prefix bank<accounts>/.
 
+The fs workload checks that directory entries and inodes refer to each other, and at the end that
+no file is lost; otherwise it exits with code 11. The tree is kept for the next run, under fs/.
+
 With watch and node-leases, every watcher must receive each change once and in order; otherwise the
 command exits with code 11. An event's latency runs from the write's intended start to its arrival
 at a watcher, so it includes the write. The event gap is the longest time without a change at any
@@ -119,7 +128,14 @@ one watcher. With --server-pids, the command also prints the servers' memory and
 event. In watch, the watchers share --connections (default 4), and the writes use one more.
 
 For transactions, the command also prints the attempts per commit (above 1 means conflicts) and the
-share that spanned several ranges.`,
+share that spanned several ranges.`
+
+func runCommand(f *flags) *cobra.Command {
+	var t runFlags
+	c := &cobra.Command{
+		Use:   "run WORKLOAD",
+		Short: "Run a workload over the loaded records",
+		Long:  runHelp,
 		Example: `  flotilla-loadtest run ycsb-a --clients 256 --duration 1m --warmup 5s
   flotilla-loadtest run bank --hot 10
   flotilla-loadtest run txn --share 0.5 --keys 2
@@ -139,6 +155,11 @@ share that spanned several ranges.`,
 			err = errors.Join(t.check(w.Name, f, c.Flags()), f.complete(c.Flags()))
 			if err != nil {
 				return err
+			}
+			if t.only != "" {
+				if w, err = w.Only(t.only); err != nil {
+					return usageError{fmt.Errorf("--only: %w", err)}
+				}
 			}
 			t.setDefaults(w.Name, f, c.Flags())
 			config := f.config(w, c.Flags())
@@ -162,8 +183,11 @@ func workloads() (names []string) {
 }
 
 func runWorkload(ctx context.Context, f *flags, t *runFlags, config loadtest.Config) error {
-	if config.Workload.Name == loadtest.BankWorkload && f.store == storeFlotilla {
-		prefix := loadtest.BankPrefix(f.keyPrefix, t.Accounts)
+	prefix, splits := map[string]string{
+		loadtest.BankWorkload: loadtest.BankPrefix(f.keyPrefix, t.Accounts),
+		loadtest.FSWorkload:   f.keyPrefix,
+	}[config.Workload.Name]
+	if splits && f.store == storeFlotilla {
 		if err := splitKeys(ctx, f, prefix, t.ranges); err != nil {
 			return err
 		}

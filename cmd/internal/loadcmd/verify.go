@@ -11,7 +11,10 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/loadtest"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
 
 const (
@@ -30,6 +33,9 @@ func verifyCommand(f *flags) *cobra.Command {
 		Long: `Check that the cluster is strictly serializable. Several clients read, write, compare-and-swap
 and delete keys, and run transactions on two to four keys. The command records each operation's
 results and its start and end times, and searches for a serial order that is consistent with both.
+
+The transactions use all primitives. Tx.Add and TTLs are left out until "flotilla upgrade finalize"
+has run on an upgraded cluster, and if the user may not read the cluster's status.
 
 If no such order exists, it exits immediately with code 11 and prints the smallest counterexample
 that it finds. The check is most useful if you inject faults while it runs. The keys are
@@ -75,7 +81,7 @@ func verify(ctx context.Context, f *flags, ranges int) error {
 	}
 	verdict, err := loadtest.Verify(ctx, loadtest.VerifyConfig{
 		Clients: f.clients, Duration: f.duration, Operations: f.operations,
-		KeyPrefix: f.keyPrefix, Seed: f.seed, Timeout: f.timeout,
+		KeyPrefix: f.keyPrefix, Seed: f.seed, Timeout: f.timeout, Newest: finalized(opening, f),
 	}, s)
 	err = errors.Join(err, printVerdict(f, verdict), s.Close())
 	switch {
@@ -106,4 +112,25 @@ func printVerdict(f *flags, v *loadtest.Verdict) error {
 	_, err := fmt.Printf("%s: %d operations in %.1f s, %d of them transactions, %d of unknown outcome\n",
 		v.Verdict, v.Operations, v.Seconds, v.Transactions, v.Unknown)
 	return err
+}
+
+// finalized reports whether the cluster is known to support all of this release's features, and to
+// lose no way back to an earlier release by using them.
+func finalized(ctx context.Context, f *flags) bool {
+	c, err := client.Open(ctx, f.endpoints)
+	if err != nil {
+		return false
+	}
+	defer c.Close()
+	var status *adminpb.StatusReply
+	err = c.Admin(ctx, func(ctx context.Context, a adminpb.AdminClient) (err error) {
+		status, err = a.Status(ctx, &adminpb.StatusRequest{})
+		return err
+	})
+	older := func(n *adminpb.NodeStatus) bool {
+		return version.Cluster(n.GetNode().GetNewestVersion()) < version.Newest
+	}
+	return err == nil && (version.Cluster(status.GetClusterVersion()) >= version.Newest ||
+		status.GetOldestRelease() == version.Newest.OldestRelease() &&
+			!slices.ContainsFunc(status.GetNodes(), older))
 }
