@@ -71,18 +71,23 @@ func (c *Client) PutWith(
 // commit, so keys with the same TTL expire together. A key that this transaction has attached to a
 // session cannot have one.
 func (tx *Tx) PutWith(key, value []byte, opts ...CompareOption) {
-	lifetime, err := lifetimeOf("put", key, opts)
-	tx.mu.Lock()
-	attached := tx.holders[string(key)] != nil
-	tx.mu.Unlock()
-	if lifetime != 0 && attached {
-		err = invalidOption("put", key, "a key cannot have both a TTL and a session: use PutWith or PutDuring, not both")
-	}
+	lifetime, err := tx.lifetimeOf("put", key, opts)
 	if err != nil {
 		tx.set(kv.Op{}, err)
 		return
 	}
 	tx.put(key, value, lifetime)
+}
+
+// lifetimeOf applies the options of a buffered write.
+func (tx *Tx) lifetimeOf(verb string, key []byte, opts []CompareOption) (kv.Lifetime, error) {
+	lifetime, err := lifetimeOf(verb, key, opts)
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	if lifetime != 0 && lifetime != kv.Keep && tx.holders[string(key)] != nil {
+		err = invalidOption(verb, key, "a key cannot have both a TTL and a session: use PutWith or PutDuring, not both")
+	}
+	return lifetime, err
 }
 
 // SetTTL changes when an existing key expires, and returns its new version. With [TTL] or

@@ -340,7 +340,10 @@ func (tx *Tx) setLocked(op kv.Op, err error) {
 	}
 	if op.Lifetime == kv.Keep {
 		// A buffered write has already replaced the stored expiry, unless it is an addition.
-		if own, ok := tx.writes.Get(string(op.Key)); ok && !own.Add {
+		switch own, ok := tx.writes.Get(string(op.Key)); {
+		case own.Add && own.Lifetime != 0:
+			tx.fail(errKeepAndAdd(op.Key))
+		case ok && !own.Add:
 			op.Lifetime = own.Lifetime
 		}
 	}

@@ -21,7 +21,7 @@ import (
 // only reads, are in the same range. Otherwise their commits take turns.
 func (tx *Tx) Add(key []byte, delta int64, opts ...CompareOption) {
 	k, err := internalKey("add", key)
-	lifetime, invalid := lifetimeOf("add", key, opts)
+	lifetime, invalid := tx.lifetimeOf("add", key, opts)
 	if err = cmp.Or(err, invalid); lifetime == kv.Keep {
 		lifetime = 0 // an addition keeps the expiry anyway
 	}
@@ -32,8 +32,16 @@ func (tx *Tx) Add(key []byte, delta int64, opts ...CompareOption) {
 	if own, ok := tx.writes.Get(string(k)); ok && err == nil {
 		op.Value, err = addTo(key, own.Value, op.Value) // a deletion has a nil value
 		op.Add, op.Lifetime = own.Add, cmp.Or(own.Lifetime, lifetime)
+		if own.Lifetime == kv.Keep && lifetime != 0 {
+			err = errKeepAndAdd(k)
+		}
 	}
 	tx.setLocked(op, err)
+}
+
+// errKeepAndAdd refuses two writes to an internal key whose expiry no single write can express.
+func errKeepAndAdd(k []byte) error {
+	return invalidOption("add", k[1:], "a transaction cannot combine KeepTTL and an Add with a TTL on one key: read the key, and pass its expiry to ExpiresAt")
 }
 
 // addTo returns the sum of two decimal integers. A nil value counts as 0.

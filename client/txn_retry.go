@@ -144,6 +144,9 @@ func (s *retryState) commit(
 		began := s.c.env.Now()
 		t.Ticket, t.Timeouts = s.ticket, s.timeouts
 		r, cause = s.c.env.Commit(ctx, t)
+		if r.Code == kv.CodeInvalid {
+			r, cause = s.confirmRefusal(ctx, t, r)
+		}
 		wasRead := func(key []byte) bool { return !writesBlindly(t.Writes, key) }
 		if r.Code != kv.CodeLocked || len(t.Contended) == 0 ||
 			slices.ContainsFunc(t.Contended, wasRead) {
@@ -155,6 +158,30 @@ func (s *retryState) commit(
 		}
 		t = new(*t) // the core may still refer to the old one
 	}
+}
+
+// confirmRefusal returns a commit's refusal, unless an addition may have failed because the
+// function decided on outdated reads. It then returns the failure of their validation.
+func (s *retryState) confirmRefusal(
+	ctx context.Context, t *core.Commit, refusal kv.Response,
+) (kv.Response, error) {
+	reads := &core.Commit{Since: t.Since, Chosen: true, Reads: slices.Clone(t.Reads)}
+	adds := false
+	for i := range t.Writes {
+		w := &t.Writes[i]
+		if adds = adds || w.Add; w.Expect != kv.ExpectNothing {
+			reads.Reads = append(reads.Reads, kv.Check{Key: w.Key})
+		}
+	}
+	if !adds || len(reads.Reads) == 0 {
+		return refusal, nil
+	}
+	r, cause := s.c.env.Commit(ctx, reads)
+	if r.Code == kv.CodeOK {
+		return refusal, nil
+	}
+	t.Contended = reads.Contended
+	return r, cause
 }
 
 // findOp searches sorted writes for a key.

@@ -56,6 +56,10 @@ type txnID struct{ client, sequence uint64 }
 
 func txnOf(id kv.Identity) txnID { return txnID{id.Client, id.Sequence} }
 
+func (a txnID) compare(b txnID) int {
+	return cmp.Or(cmp.Compare(a.client, b.client), cmp.Compare(a.sequence, b.sequence))
+}
+
 // locks holds the keys locked by one request of a transaction. It is owned by the Raft worker.
 type locks struct {
 	w       *write // keeps its hold and announcements until the locks are resolved
@@ -151,8 +155,7 @@ func (t *txns) inOrder() []*txnRecord {
 		return nil
 	}
 	return slices.SortedFunc(maps.Values(t.records), func(a, b *txnRecord) int {
-		return cmp.Or(cmp.Compare(a.Identity.Client, b.Identity.Client),
-			cmp.Compare(a.Identity.Sequence, b.Identity.Sequence))
+		return txnOf(a.Identity).compare(txnOf(b.Identity))
 	})
 }
 

@@ -172,6 +172,7 @@ func parallelCases() []parallelCase {
 		{"txn-staged-late", "locked", (*coordinator).lockAfterQuery},
 		{"txn-staged-released", "unknown-outcome b x", (*coordinator).cancelWithAllLocks},
 		{"txn-stages-pieces", "no result", (*coordinator).dieAfterDividing},
+		{"txn-resolves-listed", "ok x y", (*coordinator).commitDuringRecovery},
 		{"expiry-from-lock", "together", (*coordinator).lockTTLsApart},
 		{"txn-adds-to-stale", "3 in one round", (*coordinator).addConcurrently},
 	}
@@ -243,6 +244,27 @@ func (c *coordinator) dieAfterDividing() string {
 	}
 	c.recoverLocks(nil)
 	return c.outcome("b", "x", "y")
+}
+
+// The coordinator of a divided request commits just before a resolver's abort, and dies. The
+// version at the anchor is collected before the last lock is resolved.
+func (c *coordinator) commitDuringRecovery() string {
+	c.split(c.right, "y")
+	c.tick(5)
+	c.delay = isVerb(kv.VerbDecide)
+	c.write(0, "b", "x", "y")
+	resolver := c.recoverLocks(func(r *kv.Request) bool { return r.Flags == kv.FlagForce })
+	c.delay = isVerb(kv.VerbResolve)
+	runWaiters(&c.held)
+	c.run()
+	resolver.deliverHeld()
+	c.holder("b").put("b", "later")
+	for _, n := range c.nodes[1:] {
+		n.table.ProtectBackups(0)
+	}
+	c.collectGarbage(c.left)
+	c.recoverLocks(nil)
+	return c.outcome("x", "y")
 }
 
 // Two keys with one TTL are locked at different times, and resolved by other leaders.

@@ -12,8 +12,33 @@ import (
 	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
 
-// maxLocks limits the locked keys per range. Most locks last only a few milliseconds.
-const maxLocks = 65_536
+// Limits on the locked keys per range. Most locks last only a few milliseconds.
+//
+// A transaction keeps its locks while it waits for more, so large ones could fill a range and wait
+// for each other. The one with the lowest ID may therefore exceed maxLocks. All ranges use the same
+// order, so that transaction finishes. Small requests pass too, so that large ones cannot stop
+// them.
+const (
+	maxLocks         = 65_536
+	hardMaxLocks     = 4 * maxLocks
+	smallLockRequest = 64
+)
+
+// admitsLocks reports whether a transaction may lock n more keys.
+func (t *txns) admitsLocks(id txnID, n int) bool {
+	switch {
+	case t.count+n > hardMaxLocks:
+		return false
+	case t.count+n <= maxLocks || n <= smallLockRequest:
+		return true
+	}
+	for other := range t.held {
+		if other.compare(id) < 0 {
+			return false
+		}
+	}
+	return true
+}
 
 // checkLock validates a lock request, the prepare phase of two-phase commit.
 func checkLock(t *Table, req *kv.Request) *kv.Response {
@@ -73,7 +98,7 @@ func (w *write) lock() {
 	if r.answerRepeatedLock(w) {
 		return
 	}
-	if r.txns.count+len(w.ops) > maxLocks {
+	if !r.txns.admitsLocks(w.locks.id, len(w.ops)) {
 		w.answer(&kv.Response{
 			Code: kv.CodeOverloaded, RetryAfterMillis: retrySoonMillis,
 			Message: fmt.Sprintf("transactions have locked %d keys of the range, the limit is %d",

@@ -113,3 +113,24 @@ func TestARefreshValidatesTheChecksInItsRange(t *testing.T) {
 		t.Errorf("with a lock: %+v", r)
 	}
 }
+
+// Transactions that have filled a range with their locks must not wait for each other for ever.
+func TestOneLargeTransactionProceedsInARangeFullOfLocks(t *testing.T) {
+	t.Parallel()
+	p := newPair(t, nil)
+	l := p.leader(p.right)
+	lock := func(client uint64, prefix string, n int) kv.Code {
+		req := &kv.Request{Verb: kv.VerbLock, Anchor: key("b"), Identity: p.id}
+		req.Identity.Client = client
+		for i := range n {
+			req.Ops = append(req.Ops, kv.Op{Key: key(fmt.Sprint(prefix, i))})
+		}
+		return l.do(req).Code
+	}
+	got := []kv.Code{lock(1, "n", 100), lock(2, "o", 100)}
+	l.table.replica(p.right).txns.count += maxLocks
+	got = append(got, lock(2, "p", 100), lock(1, "q", 100), lock(3, "r", 2))
+	if want := "[ok ok overloaded ok ok]"; fmt.Sprint(got) != want {
+		t.Errorf("got %v, want %s", got, want)
+	}
+}

@@ -159,9 +159,9 @@ func TestLocksBeyondTheLimitOfARangeAreRefused(t *testing.T) {
 	p := newPair(t, nil)
 	n := p.leader(p.left)
 	txns := &n.table.find(key("b")).txns
-	txns.count += maxLocks
+	txns.count += hardMaxLocks
 	r := n.do(p.lockRequest("b", "one", 0))
-	txns.count -= maxLocks
+	txns.count -= hardMaxLocks
 	wantCode(t, r, kv.CodeOverloaded)
 	if r.RetryAfterMillis == 0 || !strings.Contains(r.Message, "65536") {
 		t.Errorf("the refusal lacks the limit or a retry delay: %+v", r)

@@ -44,6 +44,9 @@ import (
 // does not have them. In all other cases the coordinator forces an abort at the anchor, and reports
 // what the anchor has recorded. That may be a commit by a resolver.
 //
+// The commit record outlives all locks. A divided request makes the staged list incomplete, so a
+// resolver deletes the record only if it has found every listed lock staged.
+//
 // Expiry is covered by the third condition, which all parties evaluate on the same responses. A TTL
 // counts from C.
 //

@@ -3,6 +3,7 @@ package core
 import (
 	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -79,8 +80,13 @@ func (c *Core) conclude(id kv.Identity, keys [][]byte, flags uint8, at hlc.Times
 	c.background(decideRequest(id, keys, flags, at), func(r *kv.Response) {
 		switch {
 		case r.Code != kv.CodeOK:
-		case r.Found:
+		case r.Found && (commits || canary.On(canary.TxnResolvesListed)):
 			c.resolveCommitted(id, keys, r.Timestamp)
+		case r.Found:
+			// Someone else's record may list more keys, so its leader must delete it.
+			for _, key := range keys {
+				c.resolveAt(key, id, kv.FlagCommit, r.Timestamp, func(bool) {})
+			}
 		default:
 			for _, key := range keys {
 				c.resolveAt(key, id, 0, 0, func(bool) {})

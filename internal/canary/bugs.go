@@ -259,6 +259,8 @@ const (
 	TxnStagedReleased Bug = "txn-staged-released"
 	// a client stages the pieces of a lock request that was divided, which the anchor does not list
 	TxnStagesPieces Bug = "txn-stages-pieces"
+	// a resolver deletes a commit record after it has resolved only the staged list
+	TxnResolvesListed Bug = "txn-resolves-listed"
 	// an addition in a transaction ignores the additions in flight
 	TxnAddsToStale Bug = "txn-adds-to-stale"
 	// a keep-alive reads the session before recording the deadline
@@ -299,7 +301,7 @@ func Bugs() []Bug {
 		TxnWritesBelowReads, TxnCommitsBelowLocks, TxnReadsUnchecked, TxnLocksNotLoaded,
 		TxnReadsBeforeLocks, TxnCommitsAborted, TxnAbortUnasked, TxnResolvedUnconfirmed,
 		TxnBatchPassesAbort, TxnLostUpdate, TxnAbortsStaged, TxnRecoversPartial, TxnStagedLate,
-		TxnStagedReleased, TxnStagesPieces, TxnAddsToStale,
+		TxnStagedReleased, TxnStagesPieces, TxnResolvesListed, TxnAddsToStale,
 		SessionReadEarly, SessionNotesKept, SessionUnclaimed,
 	}, append(backupBugs(), expiryBugs()...)...)
 }

@@ -157,6 +157,34 @@ func (s *transactions) adds() {
 	}
 }
 
+// addsAfterAChange checks that an addition does not fail because of an outdated read, and that it
+// never loses a TTL silently.
+func (s *transactions) addsAfterAChange() {
+	s.put("a", "counter")
+	s.check(s.c.Txn(s.Context(), func(tx *client.Tx) error {
+		kind, err := tx.Get(s.key("a"))
+		if string(kind.Value) == "counter" {
+			s.put("a", "text")
+			s.put("z", "hello")
+			tx.Add(s.key("z"), 1)
+		}
+		return err
+	}))
+	for _, addsFirst := range []bool{false, true} {
+		tx := s.c.Begin(s.Context())
+		for _, adds := range []bool{addsFirst, !addsFirst} {
+			if adds {
+				tx.Add(s.key("n/new"), 1, client.TTL(time.Hour))
+			} else {
+				tx.PutWith(s.key("n/new"), []byte("5"), client.KeepTTL())
+			}
+		}
+		if err := tx.Commit(); !errors.Is(err, client.ErrInvalid) {
+			s.Errorf("KeepTTL together with an addition's TTL returned %v", err)
+		}
+	}
+}
+
 // addsConcurrently checks that additions to shared counters never make a function run again.
 func (s *transactions) addsConcurrently() {
 	const clients, each = 8, 5

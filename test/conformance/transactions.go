@@ -33,6 +33,7 @@ func Transactions(t *testing.T, c *client.Client) {
 		s.readsWithoutConflict()
 		s.deletesRange()
 		s.adds()
+		s.addsAfterAChange()
 		s.addsConcurrently()
 		s.changesTTLs()
 	}
