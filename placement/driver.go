@@ -253,8 +253,9 @@ func (d *Driver) Report(now time.Duration, r *metapb.NodeReport) *metapb.NodeRep
 		}
 		return reply
 	}
-	d.needVersion(version.Cluster(r.GetNeedsVersion()))
+	// Only one raise runs at a time, and a wanted version usually includes the needed one.
 	d.wantVersion(version.Cluster(r.GetWantsVersion()))
+	d.needVersion(version.Cluster(r.GetNeedsVersion()))
 	wasDead := n.phase == phaseDead
 	if c.recordReport(n, r); wasDead && n.phase > phaseDead {
 		d.cancelObsolete(n)

@@ -22,11 +22,12 @@ func (r *reporter) requestVersion(v version.Cluster) {
 	r.wake.Give()
 }
 
-// suggestVersion tells the driver about a version that background work could use.
+// suggestVersion tells the driver about a version that work could use, but can do without.
 func (r *reporter) suggestVersion(v version.Cluster) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.versions.wanted = min(cmp.Or(r.versions.wanted, v), v)
+	r.wake.Give()
 }
 
 // takeVersionRequests moves the requested versions into a report.

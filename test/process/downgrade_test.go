@@ -30,7 +30,9 @@ func nodesGoBack(t *testing.T, release string) {
 	old := filepath.Join(releasedPrograms(t, release), "flotilla-node")
 	c := newCluster(t, 3, "--merge-below", "0")
 	conns := c.withEtcd()
+	c.Nodes[0].Executable = old // a cluster that the current release creates has no way back
 	c.StartAll()
+	c.restartAs(c.Nodes[0], "")
 	for _, at := range []string{"w1/", "w2/", "w3/"} {
 		c.eventually("ranges", "split", "--at", at)
 	}
@@ -55,7 +57,10 @@ func nodesGoBack(t *testing.T, release string) {
 			}
 		}
 	}
-	useThird("upgrade finalize", "kv put ttl/0 v --ttl 1h", "backup init --no-encryption"+backup,
+	if r := c.FlotillaInput(multiRangeTxn, "txn"); r.Code != 0 { // must not end the rollback
+		t.Errorf("transaction: exit code %d: %s", r.Code, r.Stderr)
+	}
+	useThird("kv put ttl/0 v --ttl 1h", "backup init --no-encryption"+backup,
 		"backup run --once --every 1h"+backup)
 	written := useKeyspace(t, conns, 0)
 	for i, p := range c.Nodes {

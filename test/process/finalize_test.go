@@ -55,13 +55,12 @@ func TestOnlyFinalizingOrANewFeatureEndsRollback(t *testing.T) {
 
 	expect(true, "ranges ls", "orders")
 	for range 2 {
-		expect(true, "upgrade finalize", "go back to release 0.3.0")
+		expect(true, "upgrade finalize", "go back to release 0.4.0")
 	}
-	expect(true, "status", "go back to release 0.3.0")
+	expect(true, "status", "go back to release 0.4.0")
 	wait.For(t, "the removed keyspace's range to be merged", func() bool {
 		time.Sleep(500 * time.Millisecond)
 		r := c.Flotilla("ranges", "ls")
 		return r.Code == 0 && !strings.Contains(r.Stdout, "orders")
 	})
-	c.restartAs(c.Nodes[2], filepath.Join(releasedPrograms(t, thirdRelease), "flotilla-node"))
 }
