@@ -325,7 +325,7 @@ func (tx *Tx) claim(s *Session, key []byte) error {
 	}
 	s.claimed++
 	if tx.claims == nil {
-		tx.claims = make(map[*Session]int)
+		tx.claims = make(claims)
 	}
 	tx.claims[s]++
 	return nil
@@ -334,12 +334,19 @@ func (tx *Tx) claim(s *Session, key []byte) error {
 func (tx *Tx) releaseClaims() {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
-	for s, n := range tx.claims {
+	tx.claims.release()
+}
+
+// claims counts a transaction's uncommitted attachments per session.
+type claims map[*Session]int
+
+func (c claims) release() {
+	for s, n := range c {
 		s.mu.Lock()
 		s.claimed -= n
 		s.mu.Unlock()
 	}
-	tx.claims = nil
+	clear(c)
 }
 
 // Detach detaches a key from a session, so that it remains when the session ends. Also call it when

@@ -3,6 +3,7 @@ package client_test
 import (
 	"errors"
 	"fmt"
+	"runtime"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -458,5 +459,39 @@ func TestExpiredSessionsAreDeletedTogether(t *testing.T) {
 		if len(commits) != 2 {
 			t.Errorf("%d transactions, want 2", len(commits))
 		}
+	})
+}
+
+// A transaction that is never ended gives its share of a session's keys back.
+func TestForgottenTransactionReleasesItsClaims(t *testing.T) {
+	t.Parallel()
+	c, err := client.Open(t.Context(), clienttest.Start(t, 1).Endpoints())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	s, err := c.NewSession(t.Context(), time.Hour)
+	if err != nil {
+		t.Fatal(err)
+	}
+	fill := func() (*client.Transaction, error) {
+		tx := c.Begin(t.Context())
+		for i := range client.MaxSessionKeys {
+			if err := tx.PutDuring(s, fmt.Append(nil, i), nil); err != nil {
+				tx.Rollback()
+				return nil, err
+			}
+		}
+		return tx, nil
+	}
+	first, err := fill()
+	if _, full := fill(); err != nil || !errors.Is(full, client.ErrTooLarge) {
+		t.Fatalf("the first transaction got %v, and the second %v", err, full)
+	}
+	runtime.KeepAlive(first)
+	wait.NoError(t, "the claims to be released", func() error {
+		runtime.GC()
+		_, err := fill()
+		return err
 	})
 }

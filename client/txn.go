@@ -208,8 +208,8 @@ type Tx struct {
 
 	attached attachments
 	holders  map[string]*Session // the session that each key is being attached to
-	claims   map[*Session]int    // uncommitted attachments per session
-	err      error               // why the transaction cannot commit
+	claims   claims
+	err      error // why the transaction cannot commit
 }
 
 // Version returns the version of the transaction's writes, or of its snapshot if it wrote nothing.

@@ -49,7 +49,8 @@ func (c *Client) Begin(ctx context.Context) *Transaction { return c.txns.Begin(c
 // Begin implements Client.Begin.
 func (c *txnRunner) Begin(ctx context.Context) *Transaction {
 	tx := c.newTx(ctx, &retryState{})
-	runtime.SetFinalizer(tx, (*Tx).releaseClaims) // they count against the sessions' limits
+	tx.claims = make(claims)
+	runtime.AddCleanup(tx, claims.release, tx.claims) // they count against the sessions' limits
 	return &Transaction{Tx: tx}
 }
 
