@@ -78,6 +78,11 @@ func TestABufferedTableNeverReportsUnwrittenBytesAsDurable(t *testing.T) {
 }
 
 func flushRandomValues(t *testing.T, s *Store, ts hlc.Timestamp, size int) {
+	commitRandomValues(t, s, ts, size)
+	must(t, s.Flush())
+}
+
+func commitRandomValues(t *testing.T, s *Store, ts hlc.Timestamp, size int) {
 	value, random := make([]byte, size), rand.NewChaCha8([32]byte{})
 	for i := range 1024 {
 		_, _ = random.Read(value) // incompressible; never fails
@@ -87,5 +92,4 @@ func flushRandomValues(t *testing.T, s *Store, ts hlc.Timestamp, size int) {
 		must(t, s.CommitNoSync(b))
 		b.Close()
 	}
-	must(t, s.Flush())
 }

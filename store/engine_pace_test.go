@@ -78,8 +78,12 @@ func TestOnlyBackgroundWorkWaitsForThePacer(t *testing.T) {
 	if _, next := s.pacer.reading(); next != 0 {
 		t.Errorf("a flush or the reclaiming of space was paced")
 	}
+	// Store.Flush also lifts the limit for compactions, which could all finish during such calls.
+	// These flushes leave it in place, and avoid it by appearing larger than a memtable.
+	s.o.MemTableBytes = 0
 	for i := range hlc.Timestamp(l0Compaction) {
-		flushRandomValues(t, s, 3+i, 100)
+		commitRandomValues(t, s, 3+i, 100)
+		must(t, s.db.Flush())
 	}
 	wait.For(t, "a compaction to be paced", func() bool { _, next := s.pacer.reading(); return next > 0 })
 	must(t, s.Close())
