@@ -139,3 +139,18 @@ func TestRejectedRetryOfALostBatchQueriesTheOutcome(t *testing.T) {
 		}
 	}
 }
+
+// A commit that is known to span ranges is not tried as one batch while its first range is being
+// looked up again. That would cause another lookup, during which the next commit does the same.
+func TestSuspectRangeStillShowsThatACommitSpansRanges(t *testing.T) {
+	t.Parallel()
+	s := newWindowScenario(t)
+	s.core.cache.find(key("k"), false).suspect = true
+	m := commit{
+		core: s.core, ops: []kv.Op{{Key: key("k")}},
+		Commit: &Commit{Reads: []kv.Check{{Key: kv.SessionKey(1)}}},
+	}
+	if m.fitsOneRange() {
+		t.Error("the commit is sent as one batch")
+	}
+}

@@ -51,7 +51,9 @@ func (m *commit) fitsOneRange() bool {
 		size > m.core.cfg.PartBytes && len(m.ops)+len(m.Reads) > 1 {
 		return false
 	}
-	e := m.route(m.ops[0].Key)
+	// A suspect range counts too. A batch that spans ranges makes its first range suspect, so
+	// ignoring those would let concurrent commits keep each other in lookups.
+	e := m.core.cache.find(m.ops[0].Key, false)
 	if e == nil {
 		return true // the range is not cached, so optimistically assume that everything fits
 	}
