@@ -101,6 +101,7 @@ test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (nee
 	@$(MAKE) sim FIRST=$$((RANDOM * 10000)) SEEDS=1000 REWINDS=200 SIM_TIMEOUT=3h
 	$(GO) test -count=1 -timeout 30m ./placement ./placement/sim -placement.long
 	seed=$$((RANDOM + 2)); FLOTILLA_SEED=$$seed RAPID_SEED=$$seed $(MAKE) test-unit
+	$(GO) test -count=1 -timeout 60m ./test/process -run APICommitsApplyOnce -api.commits=100000
 	@$(MAKE) fuzz test-kubernetes-faults
 
 # The process tests mostly wait, and the simulator uses one core, so these two groups overlap.
@@ -112,7 +113,7 @@ simulated:
 with-processes:
 	@$(MAKE) process-rest
 	@$(MAKE) test-kubernetes
-	@$(MAKE) test-browser test-datastore test-invariants
+	@$(MAKE) test-browser test-datastore test-api-clients test-invariants
 
 .PHONY: static
 static: ## lint, generate-check and api-check
@@ -149,6 +150,11 @@ test-manual: ## the commands of the README and the tutorial
 .PHONY: test-datastore
 test-datastore: ## go-datastore's test suite, on the adapter in examples/datastore
 	cd examples/datastore && $(GO) vet ./... && $(GO) test -count=1 -timeout 10m
+
+.PHONY: test-api-clients
+test-api-clients: ## the public API from Python, Node.js and grpcurl (test/apiclients/run lists the tools)
+	@if command -v ruff >/dev/null; then GO=$(GO) test/apiclients/run $(BIN)/api-clients; \
+	else echo "test-api-clients: SKIPPED without ruff and the other tools of test/apiclients/run"; fi
 
 .PHONY: test-browser
 test-browser: ## the console in headless Chromium; SCREENSHOTS=DIR also saves screenshots
@@ -293,12 +299,12 @@ etcd-binaries:
 	$(GO) build -modfile=tools/peers.mod -trimpath -o $(BIN)/etcd-benchmark go.etcd.io/etcd/v3/tools/benchmark
 
 .PHONY: generate
-generate: ## generate Go code from the .proto files
-	$(GO) run $(TOOLS) tools/protogen/main.go
+generate: ## generate Go code and the OpenAPI description from the .proto files
+	$(GO) run $(TOOLS) tools/protogen/*.go
 
 .PHONY: generate-check
 generate-check: ## fail if "make generate" would change a file
-	$(GO) run $(TOOLS) tools/protogen/main.go -check
+	$(GO) run $(TOOLS) tools/protogen/*.go -check
 
 .PHONY: api-check
 api-check: ## fail if a program written against a released client would not build

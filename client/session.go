@@ -80,34 +80,16 @@ func WithSessionName(name string) SessionOption {
 func (c *Client) NewSession(
 	ctx context.Context, ttl time.Duration, opts ...SessionOption,
 ) (*Session, error) {
-	if ttl < MinSessionTTL || ttl > MaxSessionTTL {
-		return nil, &Error{Verb: sessionVerb, Kind: ErrInvalid, Detail: fmt.Sprintf(
-			"the TTL is %v, but must be between %v and %v", ttl, MinSessionTTL, MaxSessionTTL)}
-	}
-	row := &metapb.Session{TtlMillis: uint64(ttl.Milliseconds()), Process: describeProcess()}
+	row := &metapb.Session{Process: describeProcess()}
 	for _, o := range opts {
 		o(row)
 	}
-	if len(row.GetName()) > maxSessionName {
-		return nil, &Error{Verb: sessionVerb, Kind: ErrTooLarge, Detail: fmt.Sprintf(
-			"the session name has %d bytes, the limit is %d", len(row.GetName()), maxSessionName)}
-	}
-	value, err := proto.Marshal(row)
+	id, err := c.txns.writeSession(ctx, ttl, row)
 	if err != nil {
-		return nil, &Error{Verb: sessionVerb, Kind: ErrInvalid, Detail: err.Error()}
-	}
-	s := &Session{
-		c: c, id: SessionID(randomID()), ttl: ttl, done: make(chan struct{}),
-		keys: make(map[string]struct{}),
-	}
-	// The session does not exist yet. This keep-alive makes the leader start tracking sessions
-	// before the row is written.
-	if err := s.keepAlive(ctx); err != nil && !errors.Is(err, ErrSessionEnded) {
 		return nil, err
 	}
-	r, cause := c.do(ctx, &kv.Request{Verb: kv.VerbPut, Key: s.key(), Value: value})
-	if r.Code != kv.CodeOK {
-		return nil, failure(sessionVerb, nil, &r, cause)
+	s := &Session{
+		c: c, id: id, ttl: ttl, done: make(chan struct{}), keys: make(map[string]struct{}),
 	}
 	if err := s.keepAlive(ctx); err != nil {
 		return nil, err
@@ -116,6 +98,33 @@ func (c *Client) NewSession(
 	s.stop = stop
 	c.running.Go(func() { s.run(run) })
 	return s, nil
+}
+
+// writeSession stores the row of a new session. The caller must then send a keep-alive.
+func (c *txnRunner) writeSession(
+	ctx context.Context, ttl time.Duration, row *metapb.Session,
+) (SessionID, error) {
+	if ttl < MinSessionTTL || ttl > MaxSessionTTL {
+		return 0, &Error{Verb: sessionVerb, Kind: ErrInvalid, Detail: fmt.Sprintf(
+			"the TTL is %v, but must be between %v and %v", ttl, MinSessionTTL, MaxSessionTTL)}
+	}
+	if len(row.GetName()) > maxSessionName {
+		return 0, &Error{Verb: sessionVerb, Kind: ErrTooLarge, Detail: fmt.Sprintf(
+			"the session name has %d bytes, the limit is %d", len(row.GetName()), maxSessionName)}
+	}
+	row.TtlMillis = uint64(ttl.Milliseconds())
+	value, err := proto.Marshal(row)
+	if err != nil {
+		return 0, &Error{Verb: sessionVerb, Kind: ErrInvalid, Detail: err.Error()}
+	}
+	id := min(randomID(), kv.MaxSessionID)
+	// The session does not exist yet. This keep-alive makes the leader start tracking sessions
+	// before the row is written.
+	if err := c.keepAlive(ctx, SessionID(id), ttl); err != nil && !errors.Is(err, ErrSessionEnded) {
+		return 0, err
+	}
+	r, cause := c.env.Do(ctx, &kv.Request{Verb: kv.VerbPut, Key: kv.SessionKey(id), Value: value})
+	return SessionID(id), failure(sessionVerb, nil, &r, cause)
 }
 
 const (
@@ -151,19 +160,27 @@ func (s *Session) lost() error {
 // keepAlive extends the session. The new TTL counts from when the request was sent.
 func (s *Session) keepAlive(ctx context.Context) error {
 	asked := time.Now()
-	r, cause := s.c.do(ctx, &kv.Request{
-		Verb: kv.VerbKeepAlive, Key: s.key(), Limit: uint32(s.ttl.Milliseconds()),
+	if err := s.c.txns.keepAlive(ctx, s.id, s.ttl); err != nil {
+		return err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.until = asked.Add(s.ttl - s.ttl/sessionMargin)
+	return nil
+}
+
+func (c *txnRunner) keepAlive(ctx context.Context, id SessionID, ttl time.Duration) error {
+	r, cause := c.env.Do(ctx, &kv.Request{
+		Verb: kv.VerbKeepAlive, Key: kv.SessionKey(uint64(id)), Limit: uint32(ttl.Milliseconds()),
 	})
-	switch r.Code {
-	case kv.CodeOK:
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.until = asked.Add(s.ttl - s.ttl/sessionMargin)
-		return nil
-	case kv.CodeNotFound:
-		return &Error{Verb: sessionVerb, Kind: ErrSessionEnded, Detail: "the session no longer exists in the cluster"}
+	if r.Code == kv.CodeNotFound {
+		return errSessionGone()
 	}
 	return failure(sessionVerb, nil, &r, cause)
+}
+
+func errSessionGone() error {
+	return &Error{Verb: sessionVerb, Kind: ErrSessionEnded, Detail: "the session no longer exists in the cluster"}
 }
 
 // run keeps the session alive.

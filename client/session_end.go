@@ -17,7 +17,7 @@ import (
 // EndSession ends any session in the cluster, as its owner would with [Session.End], for example to
 // release a stuck process's locks. It reports whether the session existed.
 func (c *Client) EndSession(ctx context.Context, id SessionID) (found bool, err error) {
-	return c.endSessions(ctx, []SessionID{id}, false)
+	return c.txns.EndSession(ctx, id)
 }
 
 // SettleSession calls [Client.CleanUpSessions] for one session.
@@ -30,7 +30,7 @@ func (c *Client) SettleSession(ctx context.Context, id SessionID) error {
 // CleanUpSessions deletes the keys of expired sessions, in as few transactions as possible, and
 // skips live ones. Nodes call it automatically, so applications do not need to.
 func (c *Client) CleanUpSessions(ctx context.Context, ids []SessionID) error {
-	_, err := c.endSessions(ctx, ids, true)
+	_, err := c.txns.endSessions(ctx, ids, true)
 	return err
 }
 
@@ -47,7 +47,7 @@ const (
 // endSessions deletes each session and its keys in one transaction, possibly shared with other
 // sessions. Only an oversized session needs several: one with very long keys, or one that exceeded
 // the key limit because its client lost responses.
-func (c *Client) endSessions(
+func (c *txnRunner) endSessions(
 	ctx context.Context, ids []SessionID, expiredOnly bool,
 ) (found bool, err error) {
 	for len(ids) > 0 && err == nil {
@@ -143,8 +143,24 @@ func (tx *Tx) deleteUnchanged(keys [][]byte, versions []Version) error {
 }
 
 // sessionRows reads all rows of a session.
-func (tx *Tx) sessionRows(id SessionID) (rows []kv.KeyValue, err error) {
-	all := kv.Check{Key: kv.SessionKey(uint64(id)), End: kv.SessionEnd(uint64(id))}
+func (tx *Tx) sessionRows(id SessionID) ([]kv.KeyValue, error) {
+	rows, err := tx.scanSession(id)
+	if err == nil {
+		tx.noteSpan(sessionSpan(id))
+	}
+	return rows, err
+}
+
+func sessionSpan(id SessionID) kv.Check {
+	return kv.Check{Key: kv.SessionKey(uint64(id)), End: kv.SessionEnd(uint64(id))}
+}
+
+// scanSession is sessionRows without an entry in the read set.
+func (tx *Tx) scanSession(id SessionID) (rows []kv.KeyValue, err error) {
+	if id > kv.MaxSessionID {
+		return nil, nil
+	}
+	all := sessionSpan(id)
 	at, release := tx.acquireSnapshot()
 	defer func() { release() }()
 	next := all.Key
@@ -162,7 +178,6 @@ func (tx *Tx) sessionRows(id SessionID) (rows []kv.KeyValue, err error) {
 		rows = append(rows, r.Rows...)
 		next, more = r.ResumeKey, r.More
 	}
-	tx.noteSpan(all)
 	return rows, nil
 }
 
@@ -179,7 +194,7 @@ type SessionInfo struct {
 func (c *Client) Sessions(ctx context.Context) iter.Seq2[SessionInfo, error] {
 	return func(yield func(SessionInfo, error) bool) {
 		r := kv.Request{
-			Verb: kv.VerbScan, Key: []byte{kv.SessionPrefix}, End: []byte{kv.SessionPrefix + 1},
+			Verb: kv.VerbScan, Key: []byte{kv.SessionPrefix}, End: kv.SessionsEnd(),
 		}
 		var info SessionInfo
 		for more := true; more; {

@@ -84,10 +84,7 @@ func (c *txnRunner) Txn(ctx context.Context, f func(tx *Tx) error) error {
 			return err
 		}
 		if err := retry.wait(ctx); err != nil {
-			return &Error{
-				Verb: txnVerb, Kind: ErrUnavailable, Cause: err, Detail: causeText(err) + "; " +
-					retry.failures() + "; nothing was written",
-			}
+			return retry.gaveUp(err)
 		}
 	}
 }

@@ -65,12 +65,16 @@ func (t *Transaction) Commit() error {
 	defer retry.release()
 	again, err := t.commit(nil, &retry)
 	if again {
-		return &Error{
-			Verb: txnVerb, Kind: ErrConflict,
-			Detail: "another transaction got in its way, or its snapshot is too old; nothing was written, so run it again",
-		}
+		return errConflicted()
 	}
 	return err
+}
+
+func errConflicted() error {
+	return &Error{
+		Verb: txnVerb, Kind: ErrConflict,
+		Detail: "another transaction got in its way, or its snapshot is too old; nothing was written, so run it again",
+	}
 }
 
 // Rollback ends the transaction without writing anything. It does nothing after Commit, so it can

@@ -37,6 +37,10 @@ type retryState struct {
 	certify    bool     // the next attempt reads a single range, whose leader chooses the snapshot
 	firstKey   []byte   // the first read of the first attempt, if that was read-only
 	unverified int      // consecutive failures to verify a snapshot
+
+	// remote means that another process makes the reads, so a verified snapshot cannot help them.
+	remote   bool
+	recorded bool // the condition on a request record has failed
 }
 
 const (
@@ -93,6 +97,14 @@ func (s *retryState) outlived(function time.Duration) error {
 		s.outlives, function.Round(time.Millisecond))}
 }
 
+// gaveUp returns the error for a transaction whose wait for a retry was cut short.
+func (s *retryState) gaveUp(cause error) error {
+	return &Error{
+		Verb: txnVerb, Kind: ErrUnavailable, Cause: cause,
+		Detail: causeText(cause) + "; " + s.failures() + "; nothing was written",
+	}
+}
+
 // failures summarizes why the attempts so far have failed.
 func (s *retryState) failures() string {
 	var causes []string
@@ -118,7 +130,8 @@ func (s *retryState) noteConflict(t *core.Commit, function, ran time.Duration) {
 	}
 	s.conflicts++
 	s.ran, s.writes, s.unlocked = ran, t.Writes, t.Unlocked
-	s.footprint, s.readOnly, s.chosen = t.Footprint(), len(t.Writes) == 0, t.Chosen
+	s.footprint, s.readOnly, s.chosen = t.Footprint(), len(t.Writes) == 0 && !s.remote, t.Chosen
+	t.Contended = slices.DeleteFunc(t.Contended, kv.IsRequestRecord) // see Footprint
 	if t.Chosen && len(t.Current) > 0 {
 		s.snapshot.spans = t.Current // verified, possibly from a prediction
 	}
@@ -147,6 +160,8 @@ func (s *retryState) commit(
 		if r.Code == kv.CodeInvalid {
 			r, cause = s.confirmRefusal(ctx, t, r)
 		}
+		s.recorded = r.Code == kv.CodeConflict && len(t.Contended) > 0 &&
+			kv.IsRequestRecord(t.Contended[0])
 		wasRead := func(key []byte) bool { return !writesBlindly(t.Writes, key) }
 		if r.Code != kv.CodeLocked || len(t.Contended) == 0 ||
 			slices.ContainsFunc(t.Contended, wasRead) {
@@ -169,7 +184,7 @@ func (s *retryState) confirmRefusal(
 	adds := false
 	for i := range t.Writes {
 		w := &t.Writes[i]
-		if adds = adds || w.Add; w.Expect != kv.ExpectNothing {
+		if adds = adds || w.Add; w.Expect == kv.ExpectUnchanged {
 			reads.Reads = append(reads.Reads, kv.Check{Key: w.Key})
 		}
 	}

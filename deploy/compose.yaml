@@ -6,8 +6,9 @@
 #   docker compose --file deploy/compose.yaml run --rm flotilla health --wait 60s
 #   docker compose --file deploy/compose.yaml run --rm flotilla kv put hello world
 #
-# To connect an application, attach it to the network and use node1:7001,node2:7001,node3:7001, or
-# port 2379 for the etcd API. To back up to the volume "backup", and to restore from it:
+# To connect an application, attach it to the network and use node1:7001,node2:7001,node3:7001,
+# port 7241 for the public API, or port 2379 for the etcd API. To back up to the volume "backup",
+# and to restore from it:
 #
 #   docker compose --file deploy/compose.yaml run --rm flotilla backup init --no-encryption
 #   docker compose --file deploy/compose.yaml run --rm flotilla backup run --once
@@ -36,6 +37,7 @@ services:
       FLOTILLA_ADVERTISE: node1:7001
       FLOTILLA_JOIN: node1:7001,node2:7001,node3:7001
       FLOTILLA_AUTO_INIT: "true"
+      FLOTILLA_API: ":7241"
       FLOTILLA_ETCD: ":2379"
       FLOTILLA_ETCD_ADVERTISE: node1:2379
       FLOTILLA_INSECURE: "true"
@@ -47,6 +49,7 @@ services:
       FLOTILLA_ADVERTISE: node2:7001
       FLOTILLA_JOIN: node1:7001,node2:7001,node3:7001
       FLOTILLA_AUTO_INIT: "true"
+      FLOTILLA_API: ":7241"
       FLOTILLA_ETCD: ":2379"
       FLOTILLA_ETCD_ADVERTISE: node2:2379
       FLOTILLA_INSECURE: "true"
@@ -58,6 +61,7 @@ services:
       FLOTILLA_ADVERTISE: node3:7001
       FLOTILLA_JOIN: node1:7001,node2:7001,node3:7001
       FLOTILLA_AUTO_INIT: "true"
+      FLOTILLA_API: ":7241"
       FLOTILLA_ETCD: ":2379"
       FLOTILLA_ETCD_ADVERTISE: node3:2379
       FLOTILLA_INSECURE: "true"

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
-	"net"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -17,6 +16,7 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/etcdlockpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/server/activity"
+	"github.com/flotilla-kv/flotilla/server/muxport"
 )
 
 // This file reports calls to Config.Activity and Config.Metrics. The node that receives a call
@@ -51,18 +51,11 @@ func (o *operations) of(req any) *activity.Operation {
 	return o.other
 }
 
-// clientAddr is the local address of a client's connection. Both gRPC and HTTP pass that address to
-// handlers, which thus find the client without a lookup.
-type clientAddr struct {
-	net.Addr
-	client *activity.Client
-}
-
 // clientOf returns the client that made a call, or nil if it is unknown.
 func (s *Server) clientOf(ctx context.Context) *activity.Client {
 	if p, ok := peer.FromContext(ctx); ok {
-		if a, ok := p.LocalAddr.(*clientAddr); ok {
-			return a.client
+		if a, ok := p.LocalAddr.(*muxport.Addr); ok {
+			return a.Client
 		}
 	}
 	call, _, _ := s.calls.find(ctx)

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"github.com/flotilla-kv/flotilla/server/activity"
+	"github.com/flotilla-kv/flotilla/server/muxport"
 )
 
 // BenchmarkInterceptor measures what recording adds to a get on a node without access control: the
@@ -18,7 +19,7 @@ func BenchmarkInterceptor(b *testing.B) {
 	s := New(Config{})
 	client := s.cfg.Activity.Connect(activity.Origin{Protocol: activity.Etcd})
 	defer client.Close()
-	ctx := peer.NewContext(b.Context(), &peer.Peer{LocalAddr: &clientAddr{client: client}})
+	ctx := peer.NewContext(b.Context(), &peer.Peer{LocalAddr: &muxport.Addr{Client: client}})
 	ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(":authority", "127.0.0.1:2379"))
 	req := &pb.RangeRequest{Key: []byte("/registry/pods/default/web")}
 	info := &grpc.UnaryServerInfo{FullMethod: pb.KV_Range_FullMethodName}

@@ -8,7 +8,6 @@ import (
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
@@ -16,6 +15,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/certs"
 	"github.com/flotilla-kv/flotilla/server/activity"
+	"github.com/flotilla-kv/flotilla/server/muxport"
 )
 
 // The JSON gateway calls the server over in-memory connections, which do not identify the HTTP
@@ -104,8 +104,8 @@ func (s *Server) authenticateHTTP(next http.Handler) http.Handler {
 		}
 		call := httpCaller{by: by}
 		call.peer, _ = peer.FromContext(ctx)
-		if a, ok := r.Context().Value(http.LocalAddrContextKey).(*clientAddr); ok {
-			call.client = a.client
+		if a, ok := call.peer.LocalAddr.(*muxport.Addr); ok {
+			call.client = a.Client
 		}
 		id := s.calls.begin(call)
 		defer s.calls.end(id)
@@ -115,10 +115,6 @@ func (s *Server) authenticateHTTP(next http.Handler) http.Handler {
 
 // httpCallContext returns a context in which an HTTP request looks like a gRPC call.
 func httpCallContext(ctx context.Context, r *http.Request) context.Context {
-	p := &peer.Peer{Addr: httpAddr(r.RemoteAddr)}
-	if r.TLS != nil {
-		p.AuthInfo = credentials.TLSInfo{State: *r.TLS}
-	}
 	md := metadata.Pairs(hostKey, r.Host)
 	// etcd's gateway turns each of these headers into the metadata that carries a login token.
 	for _, header := range []string{
@@ -126,14 +122,5 @@ func httpCallContext(ctx context.Context, r *http.Request) context.Context {
 	} {
 		md.Append(certs.AuthorizationKey, r.Header.Values(header)...)
 	}
-	return metadata.NewIncomingContext(peer.NewContext(ctx, p), md)
+	return metadata.NewIncomingContext(peer.NewContext(ctx, muxport.PeerOf(r)), md)
 }
-
-// httpAddr is the address of an HTTP client.
-type httpAddr string
-
-// Network implements net.Addr.
-func (httpAddr) Network() string { return "tcp" }
-
-// String implements net.Addr.
-func (a httpAddr) String() string { return string(a) }

@@ -3,40 +3,28 @@ package etcd
 import (
 	"context"
 	"encoding/json"
-	"log/slog"
 	"math"
 	"net"
 	"net/http"
 	"strconv"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"go.etcd.io/etcd/api/v3/etcdserverpb/gw"
 	"go.etcd.io/etcd/api/v3/version"
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/encoding/protojson"
+
+	"github.com/flotilla-kv/flotilla/server/activity"
+	"github.com/flotilla-kv/flotilla/server/muxport"
 )
 
-// etcd clients use one port for both gRPC and HTTP (the JSON gateway, version and health
-// endpoints). The first bytes of a connection identify the protocol.
-
-const (
-	preface      = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-	tlsHandshake = 0x16
-	sniffTimeout = 10 * time.Second
-	idleTimeout  = 2 * time.Minute
-
-	// drainGrace lets in-flight messages arrive between the steps of a drain.
-	drainGrace = 100 * time.Millisecond
-	// drainTimeout bounds a drain. All calls except large reads finish sooner.
-	drainTimeout = requestTimeout + time.Second
-)
+// drainTimeout bounds a drain. All calls except large reads finish sooner.
+const drainTimeout = requestTimeout + time.Second
 
 // Serve serves etcd clients until ctx ends or a drain completes (Config.Drain). g must have been
 // created with s.Options and passed to s.Register.
@@ -52,102 +40,30 @@ func (s *Server) Serve(ctx context.Context, ln net.Listener, g *grpc.Server) err
 		return err
 	}
 	w.locks.register(g)
-	// GracefulStop aborts calls that came through ServeHTTP, so they go to the inner server, which
-	// stops only after the HTTP server has drained.
-	w.http.Handler = routeGRPC(w.inner, w.http.Handler)
-	d := &connMux{
-		ln: ln, grpc: newMuxListener(ln.Addr()), http: newMuxListener(ln.Addr()), tls: s.cfg.TLS,
-		activity: s.cfg.Activity, tlsOnly: s.cfg.TLS != nil && s.cfg.Auth == nil,
+	var inner sync.WaitGroup
+	inner.Go(func() { _ = w.inner.Serve(w.calls) }) // its listener cannot fail
+	// etcd clients use one port for both gRPC and HTTP: the JSON gateway, version and health.
+	port := muxport.Port{
+		GRPC: g, OverHTTP: w.inner, HTTP: w.http, MaxStreams: maxStreams, Logger: s.cfg.Logger,
+		// A port with its own certificate has no Auth to reject plaintext calls.
+		TLS: s.cfg.TLS, TLSOnly: s.cfg.TLS != nil && s.cfg.Auth == nil,
+		Activity: s.cfg.Activity, GRPCProtocol: activity.Etcd, HTTPProtocol: activity.EtcdHTTP,
+		Drain: s.cfg.Drain, DrainTimeout: drainTimeout,
+		StopStreams: s.stopStreams, Stopping: w.locks.stop,
 	}
-	defer d.running.Wait()
-	group, ctx := errgroup.WithContext(ctx)
-	var closing atomic.Bool
-	serve := func(f func() error) {
-		group.Go(func() error {
-			if err := f(); !closing.Load() {
-				return err
-			}
-			return nil
-		})
-	}
-	serve(func() error { return w.inner.Serve(w.calls) })
-	serve(func() error { return w.http.Serve(d.http) })
-	serve(func() error { return g.Serve(d.grpc) })
-	sniffing, stopSniffing := context.WithCancel(ctx)
-	defer stopSniffing()
-	serve(func() error { return d.run(sniffing) })
-
-	select {
-	case <-ctx.Done():
-	case <-s.cfg.Drain:
-	}
-	closing.Store(true)
-	_ = ln.Close()
-	var draining sync.WaitGroup
-	if ctx.Err() == nil {
-		s.drain(ctx, g, w.http, &draining)
-	}
-	stopSniffing()
-	w.locks.stop()
-	_ = w.http.Close()
+	err = port.Serve(ctx, ln)
 	_ = w.conn.Close()
 	w.inner.Stop()
-	g.Stop()
-	draining.Wait()
-	return group.Wait()
-}
-
-// drain moves clients to other nodes without failing any call. The listener is already closed.
-//
-// GOAWAY makes a client send new calls elsewhere, and lets those in progress finish. Watch and
-// keep-alive streams never finish, so they are ended with an error that clients retry. This must
-// happen after GOAWAY, or a client would reopen them on the same connection.
-func (s *Server) drain(
-	ctx context.Context, g *grpc.Server, web *http.Server, draining *sync.WaitGroup,
-) {
-	ctx, cancel := context.WithTimeout(ctx, drainTimeout)
-	defer cancel()
-	grace := func() {
-		select {
-		case <-time.After(drainGrace):
-		case <-ctx.Done():
-		}
-	}
-	grace() // let newly accepted connections send their first request
-	draining.Go(func() {
-		grace()
-		s.stopStreams()
-	})
-	stopped := make(chan struct{})
-	draining.Go(func() {
-		defer close(stopped)
-		g.GracefulStop() // returns no later than Stop
-	})
-	_ = web.Shutdown(ctx) // fails if ctx ends; the caller then closes the connections
-	select {
-	case <-stopped:
-	case <-ctx.Done():
-	}
-}
-
-// routeGRPC passes gRPC requests to g. Some gRPC clients can be recognized only by their content
-// type.
-func routeGRPC(g *grpc.Server, others http.Handler) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.ProtoMajor == 2 && strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc") {
-			g.ServeHTTP(w, r)
-			return
-		}
-		others.ServeHTTP(w, r)
-	})
+	inner.Wait()
+	return err
 }
 
 // gateway is the HTTP server. It translates JSON into gRPC calls to this server, over in-memory
 // connections.
 type gateway struct {
-	http  *http.Server
+	http  http.Handler
 	inner *grpc.Server
-	calls *muxListener
+	calls *muxport.Listener
 	conn  *grpc.ClientConn
 	locks *lockService // shared with the gRPC server
 }
@@ -155,7 +71,7 @@ type gateway struct {
 func (s *Server) newGateway() (*gateway, error) {
 	w := &gateway{
 		inner: grpc.NewServer(append(s.Options(), grpc.WaitForHandlers(true))...),
-		calls: newMuxListener(&net.UnixAddr{Name: "gateway"}),
+		calls: muxport.NewListener(&net.UnixAddr{Name: "gateway"}),
 		locks: newLockService(s),
 	}
 	s.Register(w.inner)
@@ -167,7 +83,7 @@ func (s *Server) newGateway() (*gateway, error) {
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)),
 		grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) {
 			near, far := net.Pipe()
-			w.calls.deliver(far)
+			w.calls.Deliver(far)
 			return near, nil
 		}))
 	if err != nil {
@@ -198,11 +114,7 @@ func (s *Server) newGateway() (*gateway, error) {
 	})
 	mux.HandleFunc("GET /metrics", s.serveMetrics)
 	s.registerHealth(mux)
-	w.http = &http.Server{
-		Handler: mux, ReadHeaderTimeout: sniffTimeout, IdleTimeout: idleTimeout,
-		ErrorLog: slog.NewLogLogger(s.cfg.Logger.Handler(), slog.LevelDebug),
-		HTTP2:    &http.HTTP2Config{MaxConcurrentStreams: maxStreams},
-	}
+	w.http = mux
 	return w, nil
 }
 

@@ -53,7 +53,7 @@ func TestAPausedClientKeepsItsConnection(t *testing.T) {
 			_, _ = io.Copy(io.Discard, near)
 		}()
 		const emptySettings = "\x00\x00\x00\x04\x00\x00\x00\x00\x00"
-		if _, err := io.WriteString(near, preface+emptySettings); err != nil {
+		if _, err := io.WriteString(near, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"+emptySettings); err != nil {
 			t.Fatal(err)
 		}
 		<-ctx.Done()

@@ -43,3 +43,12 @@ type Warmer interface {
 	// Warm reads some keys to open every connection and fill its range cache.
 	Warm(ctx context.Context, keys [][]byte)
 }
+
+// getThenPut implements Store.ReadModifyWrite.
+func getThenPut(ctx context.Context, s Store, key, value []byte) (bool, error) {
+	found, err := s.Get(ctx, key)
+	if err != nil {
+		return false, err
+	}
+	return found, s.Put(ctx, key, value)
+}

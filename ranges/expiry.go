@@ -48,7 +48,7 @@ func (t *Table) validateLifetime(key []byte, l kv.Lifetime, deletes bool) *kv.Re
 	if err := l.Check(deletes); err != nil {
 		return invalid(err.Error())
 	}
-	if key[0] != kv.UserPrefix {
+	if key[0] != kv.UserPrefix && !kv.IsRequestRecord(key) {
 		return invalid("only user keys can have a TTL")
 	}
 	return nil
@@ -58,6 +58,14 @@ func (t *Table) validateLifetime(key []byte, l kv.Lifetime, deletes bool) *kv.Re
 // version, so it must be the last check of a write.
 func (t *Table) refuseExpiry() *kv.Response {
 	return t.refuseBefore(version.Expiry, "keys cannot have a TTL until every node supports it: upgrade or decommission the older nodes")
+}
+
+// refuseExpiry is Table.refuseExpiry for a write, whose keys may include a request record.
+func (w *write) refuseExpiry() *kv.Response {
+	if slices.ContainsFunc(w.ops, func(o op) bool { return kv.IsRequestRecord(o.key) }) {
+		return w.r.table.refuseBefore(version.RequestRecords, "commits cannot have a request ID until every node supports it: upgrade or decommission the older nodes")
+	}
+	return w.r.table.refuseExpiry()
 }
 
 // mayExpire reports whether any version in the range has an expiry.

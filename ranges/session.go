@@ -332,7 +332,7 @@ func (r *Replica) hasSessions() bool {
 		return s.leads() && r.hasLeases()
 	}
 	return s.leads() && descriptor.Overlaps(s.desc.GetStart(), s.desc.GetEnd(),
-		[]byte{kv.SessionPrefix}, []byte{kv.SessionPrefix + 1}) &&
+		[]byte{kv.SessionPrefix}, kv.SessionsEnd()) &&
 		r.table.cfg.Store.Identity().Allows(version.Sessions)
 }
 
@@ -478,7 +478,7 @@ func (r *Replica) sessionReader() func(mvcc.Reader) ([]foundSession, error) {
 	if first := []byte{kv.SessionPrefix}; string(start) < string(first) {
 		start = first
 	}
-	if last := []byte{kv.SessionPrefix + 1}; string(end) > string(last) {
+	if last := kv.SessionsEnd(); string(end) > string(last) {
 		end = last
 	}
 	return func(db mvcc.Reader) ([]foundSession, error) { return readSessions(db, start, end) }

@@ -214,7 +214,7 @@ func (t *Table) validateAtomic(req *kv.Request) *kv.Response {
 		if resp == nil {
 			resp = t.validateValue(op.Value)
 		}
-		if resp == nil && op.Expect > kv.ExpectUnchanged {
+		if resp == nil && op.Expect > kv.ExpectUnwritten {
 			resp = invalid("an operation has an unknown comparison type")
 		}
 		if resp != nil {

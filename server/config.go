@@ -53,6 +53,10 @@ type Config struct {
 	AdvertiseClients string
 	// HTTP is the address for metrics, health checks and profiles.
 	HTTP string
+	// API is the address of the public API, which is off if it is empty.
+	API string
+	// APIRequestTTL is how long the cluster remembers a request ID that this node receives.
+	APIRequestTTL time.Duration
 	// Etcd is the address of the etcd API, which is off if it is empty. EtcdAdvertise is the
 	// address that etcd clients use; it defaults to Etcd.
 	Etcd, EtcdAdvertise string
@@ -176,6 +180,7 @@ type Info struct {
 	Cluster  uint64
 	Client   string // address for clients and nodes
 	HTTP     string // HTTP address
+	API      string // address of the public API; empty if it is off
 	Data     string
 	Origin   string // whether it bootstrapped, joined or restarted
 	Nodes    []string
@@ -190,6 +195,7 @@ type Info struct {
 func (c Config) WithDefaults() Config {
 	setDefault(&c.Listen, defaults.Listen)
 	setDefault(&c.HTTP, defaults.HTTP)
+	setDefault(&c.APIRequestTTL, defaults.APIRequestTTL)
 	setDefault(&c.EtcdQuota, defaults.EtcdQuota)
 	setDefault(&c.EtcdMaxTxnOps, defaults.EtcdMaxTxnOps)
 	setDefault(&c.EtcdMaxRequestBytes, defaults.EtcdMaxRequestBytes)
@@ -293,6 +299,8 @@ func (c Config) Validate() error {
 	fault(c.EtcdProgressInterval >= minProgressInterval,
 		"--etcd-watch-progress-notify-interval is %v; the minimum is %v", c.EtcdProgressInterval,
 		minProgressInterval)
+	fault(c.APIRequestTTL >= time.Second && c.APIRequestTTL <= kv.MaxTTL,
+		"--api-request-ttl is %v; it must be between 1s and 100 years", c.APIRequestTTL)
 	fault(c.UserRate >= 0, "--user-rate is %d; it must not be negative", c.UserRate)
 	fault(c.Shards >= 0, "--raft-workers (--shards) is %d; it must not be negative", c.Shards)
 	fault(c.ReadWorkers > 0, "--read-workers is %d; the minimum is 1", c.ReadWorkers)
@@ -305,10 +313,10 @@ func (c Config) Validate() error {
 func (c Config) otherAddresses(faults *[]error) {
 	for _, a := range [...]struct{ name, addr string }{
 		{"--etcd", c.Etcd}, {"--etcd-advertise", c.EtcdAdvertise},
-		{"--advertise-clients", c.AdvertiseClients},
+		{"--advertise-clients", c.AdvertiseClients}, {"--api", c.API},
 	} {
 		if a.addr != "" {
-			c.address(faults, a.name, a.addr, a.name == "--etcd")
+			c.address(faults, a.name, a.addr, a.name == "--etcd" || a.name == "--api")
 		}
 	}
 	for _, a := range c.Join {

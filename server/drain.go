@@ -13,8 +13,8 @@ import (
 //
 //  1. It announces that it is stopping: its health changes, and the placement driver gives it no
 //     more leaders. It continues to serve.
-//  2. It sends etcd clients to other nodes and finishes their calls (etcd.Server.Serve). Slow calls
-//     may finish during the next step.
+//  2. It sends the clients of the etcd API and the public API to other nodes, and finishes their
+//     calls (muxport.Port.Serve). Slow calls may finish during the next step.
 //  3. It transfers all leaders, a few at a time (ranges.Handover). Requests for a range that is
 //     being transferred are redirected to the new leader.
 //  4. It keeps redirecting requests for drainGrace.
@@ -33,8 +33,8 @@ const (
 	drainGrace = 100 * time.Millisecond
 	// disconnectTimeout is how long a node waits for its clients to disconnect.
 	disconnectTimeout = 500 * time.Millisecond
-	// etcdHeadStart is how long the leader transfers wait for etcd clients to disconnect.
-	etcdHeadStart = time.Second
+	// portHeadStart is how long the leader transfers wait for the client ports to drain.
+	portHeadStart = time.Second
 	// flushTime is how long the connections may take to write their buffers.
 	flushTime = 50 * time.Millisecond
 )
@@ -44,12 +44,12 @@ func (n *node) drain(ctx context.Context) {
 	n.draining.Store(true)
 	n.reporter.wake.Give()
 	n.health.Shutdown()
-	for _, p := range n.s.etcdPorts {
+	for _, p := range n.s.clientPorts() {
 		close(p.drain)
 	}
-	headStart, cancel := context.WithTimeout(ctx, etcdHeadStart)
+	headStart, cancel := context.WithTimeout(ctx, portHeadStart)
 	defer cancel()
-	n.awaitEtcdPorts(headStart)
+	n.awaitClientPorts(headStart)
 	began := time.Now()
 	handing, cancel := context.WithTimeout(ctx, n.cfg.DrainTimeout)
 	defer cancel()
@@ -63,15 +63,15 @@ func (n *node) drain(ctx context.Context) {
 		n.cfg.Logger.Warn("stopping while still leading ranges", "count", left)
 	}
 	handed := time.Since(began)
-	n.awaitEtcdPorts(ctx)
+	n.awaitClientPorts(ctx)
 	n.disconnectClients(ctx)
 	n.flush(ctx)
 	n.cfg.Logger.Info("drained", "leaders", led, "handed", handed, "took", time.Since(began))
 }
 
-// awaitEtcdPorts returns when the etcd ports have drained, or when ctx ends.
-func (n *node) awaitEtcdPorts(ctx context.Context) {
-	for _, p := range n.s.etcdPorts {
+// awaitClientPorts returns when the client ports have drained, or when ctx ends.
+func (n *node) awaitClientPorts(ctx context.Context) {
+	for _, p := range n.s.clientPorts() {
 		select {
 		case <-p.stopped:
 		case <-ctx.Done():

@@ -32,29 +32,7 @@ import (
 // etcdPort is a port that serves the etcd API.
 type etcdPort struct {
 	keyspace string // fixed keyspace; empty if clients choose one
-	ln       net.Listener
-	listen   string        // configured address
-	drain    chan struct{} // closed to start a graceful stop
-	stopped  chan struct{} // closed when the port is no longer served
-}
-
-func newEtcdPort(keyspace, listen string, ln net.Listener) etcdPort {
-	return etcdPort{keyspace, ln, listen, make(chan struct{}), make(chan struct{})}
-}
-
-// address returns the port's address. It preserves a configured host name, because certificates
-// contain that name and it may resolve differently for clients.
-func (p etcdPort) address() string {
-	bound := p.ln.Addr().(*net.TCPAddr)
-	if bound.IP.IsUnspecified() {
-		return bound.String()
-	}
-	return net.JoinHostPort(addressHost(p.listen), strconv.Itoa(bound.Port))
-}
-
-func addressHost(address string) string {
-	host, _, _ := net.SplitHostPort(address)
-	return host
+	clientPort
 }
 
 func (s *Server) listenEtcd() error {
@@ -63,7 +41,7 @@ func (s *Server) listenEtcd() error {
 		if err != nil {
 			return err
 		}
-		s.etcdPorts = append(s.etcdPorts, newEtcdPort("", s.cfg.Etcd, ln))
+		s.etcdPorts = append(s.etcdPorts, etcdPort{"", newClientPort(s.cfg.Etcd, ln)})
 	}
 	for _, k := range s.cfg.EtcdKeyspaces {
 		name, addr, _ := strings.Cut(k, "=")
@@ -71,7 +49,7 @@ func (s *Server) listenEtcd() error {
 		if err != nil {
 			return err
 		}
-		s.etcdPorts = append(s.etcdPorts, newEtcdPort(name, addr, ln))
+		s.etcdPorts = append(s.etcdPorts, etcdPort{name, newClientPort(addr, ln)})
 	}
 	return nil
 }

@@ -52,6 +52,9 @@ func (n *node) emitMetrics(e metrics.Emitter) {
 	e.Raft(n.host.Metrics())
 	e.RowCache(n.table.RowCache())
 	e.Requests(n.kv)
+	if n.api != nil {
+		e.API(n.api.Stats())
+	}
 	e.Watches(n.table.Watches(), n.watch.Streams())
 	e.Ranges(n.table.Counters())
 	e.SplitsAndMerges(n.table)

@@ -27,6 +27,7 @@ import (
 	"github.com/flotilla-kv/flotilla/rpc"
 	"github.com/flotilla-kv/flotilla/server/activity"
 	"github.com/flotilla-kv/flotilla/server/admin"
+	"github.com/flotilla-kv/flotilla/server/api"
 	"github.com/flotilla-kv/flotilla/server/fairshare"
 	"github.com/flotilla-kv/flotilla/server/internal/connlimit"
 	"github.com/flotilla-kv/flotilla/server/internal/ctxtime"
@@ -95,6 +96,7 @@ type node struct {
 	history    *nodeHistory
 	kv         *kvservice.Service
 	watch      *watchservice.Service
+	api        *api.Server // nil if the public API is off
 	proxy      *proxy.Proxy
 	verifier   *repair.Verifier
 	grpc       *grpc.Server
@@ -196,6 +198,7 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 	}
 	n.wireDriver(phys)
 	n.wireServices()
+	n.wireAPI()
 	return n, nil
 }
 
@@ -361,6 +364,7 @@ func (n *node) run(ctx context.Context) error {
 	part("serve", func(context.Context) error { return n.serve(n.listener) })
 	part("keyspaces", n.compactKeyspaces)          // compacts etcd history
 	part("etcd", n.serveEtcd)                      // serves the etcd API
+	part("api", n.serveAPI)                        // serves the public API
 	part("stop", func(all context.Context) error { // drains, then stops all other goroutines
 		if n.awaitStop(ctx, all) {
 			n.drain(all)
@@ -490,6 +494,7 @@ func (n *node) markReady() {
 	replicas, leaders := n.table.Counts()
 	info := Info{
 		Node: n.self, Cluster: n.cluster, Client: n.s.advertise, HTTP: n.s.HTTPAddr(),
+		API:  n.s.APIAddr(),
 		Data: n.cfg.Data, Origin: n.origin, Replicas: replicas, Leaders: leaders,
 		Took: time.Since(n.s.began), Version: n.cfg.Version, Commit: n.cfg.Commit,
 	}

@@ -60,6 +60,9 @@ func (s *Server) exposedPorts() (addrs []string) {
 			all = append(all, p.ln.Addr())
 		}
 	}
+	if s.apiPort != nil {
+		all = append(all, s.apiPort.ln.Addr())
+	}
 	for _, addr := range all {
 		if !isLoopback(addr) {
 			addrs = append(addrs, addr.String())
@@ -69,15 +72,20 @@ func (s *Server) exposedPorts() (addrs []string) {
 }
 
 // checkSecureBootstrap refuses to bootstrap a reachable cluster without TLS if it serves the etcd
-// API, or with --refuse-insecure. Otherwise the node only warns, because scripts for the first
-// release, which had no TLS and no etcd API, must keep working.
+// API or the public API, or with --refuse-insecure. Otherwise the node only warns, because scripts
+// for the first release, which had no TLS and neither API, must keep working.
 func (s *Server) checkSecureBootstrap() error {
-	if s.auth.Identity != nil || s.cfg.Insecure || isLoopback(s.grpcLn.Addr()) ||
-		len(s.etcdPorts) == 0 && !s.cfg.RefuseInsecure {
+	flag := "--listen " + s.cfg.Listen
+	switch {
+	case s.auth.Identity != nil || s.cfg.Insecure:
+		return nil
+	case s.apiPort != nil && !isLoopback(s.apiPort.ln.Addr()):
+		flag = "--api " + s.cfg.API
+	case isLoopback(s.grpcLn.Addr()) || len(s.clientPorts()) == 0 && !s.cfg.RefuseInsecure:
 		return nil
 	}
-	return fmt.Errorf("--listen %s can be reached from other machines, and without certificates anyone there could read and write everything: pass --certs DIR (see \"flotilla cert --help\"), or --insecure if the network is private",
-		s.cfg.Listen)
+	return fmt.Errorf("%s can be reached from other machines, and without certificates anyone there could read and write everything: pass --certs DIR (see \"flotilla cert --help\"), or --insecure if the network is private",
+		flag)
 }
 
 func isLoopback(at net.Addr) bool {

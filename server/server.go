@@ -36,6 +36,7 @@ type Server struct {
 	supportConn *net.UDPConn // same port as grpcLn
 	httpLn      net.Listener
 	etcdPorts   []etcdPort
+	apiPort     *clientPort // nil if the public API is off
 	advertise   string
 	auth        *auth.Manager
 	clock       *osclock.Clock
@@ -102,7 +103,7 @@ func openPorts(cfg Config) (*Server, error) {
 		s.closePorts()
 		return nil, err
 	}
-	if err := s.listenEtcd(); err != nil {
+	if err := errors.Join(s.listenEtcd(), s.listenAPI()); err != nil {
 		s.closePorts()
 		return nil, err
 	}
@@ -168,7 +169,7 @@ func (s *Server) closePorts() {
 			_ = ln.Close()
 		}
 	}
-	for _, p := range s.etcdPorts {
+	for _, p := range s.clientPorts() {
 		_ = p.ln.Close()
 	}
 }

@@ -22,7 +22,7 @@ jobs:
       fail-fast: false
       matrix:
         targets:
-          - test test-browser test-datastore
+          - test test-browser test-datastore test-api-clients
           - static cross-build
           - test-race
           - sim-rest canary test-invariants

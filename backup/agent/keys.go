@@ -10,8 +10,8 @@ import (
 // Stored reports whether backups hold the row with this internal key. The package comment lists
 // those rows.
 func Stored(key []byte) bool {
-	return key[0] != kv.SystemPrefix || string(key) == meta.RulesKey ||
-		string(key) == meta.AccessKey
+	return key[0] != kv.SystemPrefix && !kv.IsRequestRecord(key) ||
+		string(key) == meta.RulesKey || string(key) == meta.AccessKey
 }
 
 // NewWatch returns the watch that feeds a LogWriter whose log ends at after.

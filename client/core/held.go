@@ -51,7 +51,9 @@ func comparesVersions(r *kv.Request, operation uint32) bool {
 }
 
 // failsForever reports whether a comparison of this kind can never succeed once it has failed.
-func failsForever(e kv.Expect) bool { return e == kv.ExpectVersion || e == kv.ExpectUnchanged }
+func failsForever(e kv.Expect) bool {
+	return e == kv.ExpectVersion || e == kv.ExpectUnchanged || e == kv.ExpectUnwritten
+}
 
 // hold keeps a response that is not final until the subrequest's other attempts are answered. A
 // node that was only slow responds soon. If an attempt's stream breaks, or stays silent for

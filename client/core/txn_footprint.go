@@ -16,7 +16,9 @@ const maxReservedSpans = 128
 func (t *Commit) Footprint() []kv.Check {
 	all := slices.Clone(t.Reads)
 	for i := range t.Writes {
-		all = append(all, kv.Check{Key: t.Writes[i].Key})
+		if key := t.Writes[i].Key; !kv.IsRequestRecord(key) { // only duplicates contend for those
+			all = append(all, kv.Check{Key: key})
+		}
 	}
 	slices.SortFunc(all, func(a, b kv.Check) int { return bytes.Compare(a.Key, b.Key) })
 	merged := all[:0]

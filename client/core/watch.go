@@ -2,6 +2,7 @@ package core
 
 import (
 	"bytes"
+	"cmp"
 	"slices"
 	"time"
 
@@ -46,6 +47,8 @@ type Watch struct {
 	// Idle, if set for a backup watch, reports whether its owner can wait for the next advance. It
 	// must not block or call the core.
 	Idle func() bool
+	// Window, if not 0, replaces watchWindow.
+	Window int
 	// Changed is called when TakeWatch has a result. It must not block or call the core.
 	Changed func()
 
@@ -273,7 +276,8 @@ func (c *Core) subscribe(now time.Duration, p *segment, n ids.NodeID) {
 
 // share returns each segment's share of the watch's window.
 func (w *Watch) share() int {
-	return min(max(watchWindow/len(w.segments), minSegmentWindow), maxSegmentWindow)
+	return min(max(cmp.Or(w.Window, watchWindow)/len(w.segments), minSegmentWindow),
+		maxSegmentWindow)
 }
 
 // unsubscribe ends a segment's subscription, and notifies the node if tell is set.

@@ -14,6 +14,7 @@ spec:
   ports:
     - { name: grpc, port: 7001, targetPort: grpc, protocol: TCP }
     - { name: support, port: 7001, targetPort: support, protocol: UDP }
+    - { name: api, port: 7241, targetPort: api, protocol: TCP }
     - { name: etcd, port: 2379, targetPort: etcd, protocol: TCP }
     - { name: http, port: 7081, targetPort: http, protocol: TCP }
 ---
@@ -31,4 +32,5 @@ spec:
     app.kubernetes.io/name: flotilla
   ports:
     - { name: grpc, port: 7001, targetPort: grpc, protocol: TCP }
+    - { name: api, port: 7241, targetPort: api, protocol: TCP }
     - { name: etcd, port: 2379, targetPort: etcd, protocol: TCP }

@@ -62,6 +62,7 @@ spec:
             # flotilla-0 creates the cluster, but only if all other pods answer that their volumes
             # are empty. After losing its own volume, it joins them.
             - --auto-init
+            - --api=:7241
             - --etcd=:2379
             - --etcd-advertise=$(POD_NAME).flotilla-peers.$(POD_NAMESPACE).svc:2379
             - --http=:7081
@@ -86,6 +87,7 @@ spec:
           ports:
             - { name: grpc, containerPort: 7001, protocol: TCP }
             - { name: support, containerPort: 7001, protocol: UDP }
+            - { name: api, containerPort: 7241, protocol: TCP }
             - { name: etcd, containerPort: 2379, protocol: TCP }
             - { name: http, containerPort: 7081, protocol: TCP }
           # /healthz answers once the store is open, with or without a quorum. Restarting a node

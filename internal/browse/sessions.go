@@ -29,7 +29,7 @@ type Session struct {
 
 // Sessions lists the sessions, which only administrators may do. It reports whether those are all.
 func (b *Browser) Sessions(ctx context.Context) (all []*Session, complete bool, err error) {
-	return scanSessions(ctx, b.c, []byte{kv.SessionPrefix}, []byte{kv.SessionPrefix + 1})
+	return scanSessions(ctx, b.c, []byte{kv.SessionPrefix}, kv.SessionsEnd())
 }
 
 // Session returns a session, or nil if it has ended. Any user who knows its ID may read it.

@@ -28,7 +28,7 @@ type attachments struct {
 
 func readAttachments(ctx context.Context, c Client, o *LoadOptions) (*attachments, error) {
 	all := Export(ctx, c, ExportOptions{
-		Start: []byte{kv.SessionPrefix}, End: []byte{kv.SessionPrefix + 1},
+		Start: []byte{kv.SessionPrefix}, End: kv.SessionsEnd(),
 		KeysOnly: true, Timeout: o.Timeout,
 	})
 	sorter := rows.NewSorter(rows.SorterConfig{MemoryBytes: attachmentMemory})

@@ -13,6 +13,8 @@
 // On is safe for concurrent use.
 package canary
 
+import "slices"
+
 // A Bug names one planted bug.
 type Bug string
 
@@ -303,5 +305,5 @@ func Bugs() []Bug {
 		TxnBatchPassesAbort, TxnLostUpdate, TxnAbortsStaged, TxnRecoversPartial, TxnStagedLate,
 		TxnStagedReleased, TxnStagesPieces, TxnResolvesListed, TxnAddsToStale,
 		SessionReadEarly, SessionNotesKept, SessionUnclaimed,
-	}, append(backupBugs(), expiryBugs()...)...)
+	}, slices.Concat(backupBugs(), expiryBugs(), apiBugs())...)
 }

@@ -38,6 +38,9 @@ const (
 	DrainTimeout   = 20 * time.Second // time allowed for leadership transfers at shutdown
 	BootstrapAfter = 15 * time.Second // wait for --join peers before bootstrapping a cluster
 
+	// APIRequestTTL is how long a request ID of the public API is remembered.
+	APIRequestTTL = 10 * time.Minute
+
 	// EtcdProgressInterval is the time between progress notifications on an idle watch that
 	// Kubernetes needs. etcd's default is ten minutes.
 	EtcdProgressInterval = 5 * time.Second

@@ -1,4 +1,4 @@
-// Package humanize formats counts, sizes, durations and keys for display.
+// Package humanize formats counts, sizes, durations and keys for display, and parses durations.
 package humanize
 
 import (

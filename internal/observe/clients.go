@@ -36,7 +36,7 @@ type Client struct {
 	ID       string `json:"id"`      // stays the same between reports
 	Address  string `json:"address"` // of its busiest connection
 	User     string `json:"user,omitempty"`
-	Protocol string `json:"protocol"`           // "native", "etcd" or "etcd-http"
+	Protocol string `json:"protocol"`           // "native", "api", "api-http", "etcd" or "etcd-http"
 	Keyspace string `json:"keyspace,omitempty"` // of its latest etcd request
 
 	Requests      float64   `json:"requests_per_second"`

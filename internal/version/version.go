@@ -70,6 +70,9 @@ const (
 	// ParallelCommits adds locks that are staged or carry a TTL (package store/mvcc). An older node
 	// could not read them, and would abort a staged transaction that has been acknowledged.
 	ParallelCommits Cluster = 10
+	// RequestRecords adds the records of commits with a request ID (package kv, request_record.go).
+	// An older node would take them for sessions.
+	RequestRecords = ParallelCommits
 	// Newest is the highest version that this binary supports. Raise it only for a new format,
 	// because doing so locks out older binaries.
 	Newest = ParallelCommits

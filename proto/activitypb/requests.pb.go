@@ -266,7 +266,7 @@ func (x *Interval) GetBytesOut() uint64 {
 type Operation struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A native verb such as "get", "put" or "scan", or "etcd-range", "etcd-put", "etcd-delete",
-	// "etcd-txn", "etcd-lease" or "etcd-other".
+	// "etcd-txn", "etcd-lease" or "etcd-other", or a call of the public API such as "api-commit".
 	Name          string   `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Write         bool     `protobuf:"varint,2,opt,name=write,proto3" json:"write,omitempty"`
 	Count         uint64   `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
@@ -1154,7 +1154,7 @@ func (x *ClientsReply) GetTotal() uint32 {
 type Client struct {
 	state               protoimpl.MessageState `protogen:"open.v1"`
 	Id                  uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`            // unique on one node, until it restarts
-	Protocol            string                 `protobuf:"bytes,2,opt,name=protocol,proto3" json:"protocol,omitempty"` // "native", "etcd" or "etcd-http"
+	Protocol            string                 `protobuf:"bytes,2,opt,name=protocol,proto3" json:"protocol,omitempty"` // "native", "api", "api-http", "etcd" or "etcd-http"
 	Address             string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`   // host:port
 	User                string                 `protobuf:"bytes,4,opt,name=user,proto3" json:"user,omitempty"`         // empty without authentication
 	Keyspace            string                 `protobuf:"bytes,5,opt,name=keyspace,proto3" json:"keyspace,omitempty"` // etcd only: of the latest request

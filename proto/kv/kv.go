@@ -56,6 +56,8 @@ const (
 	// ExpectUnchanged requires that the key has no version above ExpectedVersion, which here is a
 	// read timestamp and not a version of the key.
 	ExpectUnchanged Expect = 5
+	// ExpectUnwritten is ExpectAbsent and ExpectUnchanged together. It is for request records.
+	ExpectUnwritten Expect = 6
 )
 
 // Request flags.

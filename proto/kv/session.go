@@ -42,7 +42,7 @@ func AttachedKey(id uint64, key []byte) []byte { return append(SessionKey(id), k
 
 // CutSessionKey splits a session key. attached is empty for the session's own row.
 func CutSessionKey(key []byte) (id uint64, attached []byte, ok bool) {
-	if len(key) < sessionLen || key[0] != SessionPrefix {
+	if len(key) < sessionLen || key[0] != SessionPrefix || IsRequestRecord(key) {
 		return 0, nil, false
 	}
 	return binary.BigEndian.Uint64(key[1:]), key[sessionLen:], true

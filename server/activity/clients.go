@@ -22,6 +22,8 @@ const (
 	Native   = "native"
 	Etcd     = "etcd"
 	EtcdHTTP = "etcd-http"
+	API      = "api"
+	APIHTTP  = "api-http"
 )
 
 // Origin identifies a connection. The streams of a native client share one.

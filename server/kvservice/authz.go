@@ -228,6 +228,8 @@ func (d *keyCheck) key(key []byte, perms access.Permissions) {
 		d.invalid = fmt.Sprintf("the key has %d bytes, the limit is %d", len(key)-1,
 			kv.MaxKeyBytes)
 	case d.perms == nil:
+	case kv.IsRequestRecord(key):
+		d.invalid = "the key is reserved for the records of request IDs"
 	default:
 		_, attached, ofSession := kv.CutSessionKey(key)
 		if ofSession && len(attached) == 0 && d.perms.Any() {

@@ -2,6 +2,7 @@ package metrics
 
 import (
 	"github.com/flotilla-kv/flotilla/ranges"
+	"github.com/flotilla-kv/flotilla/server/api"
 	"github.com/flotilla-kv/flotilla/server/kvservice"
 )
 
@@ -37,4 +38,18 @@ func (e Emitter) Watches(s ranges.WatchStats, streams int) {
 	e.Gauge("watched_ranges", "Ranges led by this node that buffer recent changes in memory for watches.", float64(s.Tails))
 	e.Gauge("watched_ranges_bytes", "Memory used by the change buffers of watched ranges.", float64(s.Bytes))
 	e.Counter("watch_catch_ups", "Times that a watch read changes from the storage engine because they had left the change buffer.", s.CatchUps)
+}
+
+// API emits the metrics of the public API.
+func (e Emitter) API(all []api.Calls, watches int) {
+	e.Gauge("api_watches", "Open watches of the public API.", float64(watches))
+	for _, c := range all {
+		method := Label{"method", c.Method}
+		for code, count := range c.Codes {
+			e.Counter("api_calls", "Calls of the public API answered, by method and error code.", count,
+				method, Label{"code", code})
+		}
+		e.Histogram("api_call_seconds", "Time from receiving a call of the public API to its response. A watch counts as 0.",
+			c.Times, method)
+	}
 }

@@ -41,6 +41,7 @@ func longSections() []section {
 	return []section{
 		{name: "steady", help: "overwrites while history is discarded, compared with etcd", run: steady},
 		{name: "filesystem", help: "file-system metadata, compared with etcd", run: filesystem},
+		{name: "api", help: "the public API over gRPC and JSON, compared with etcd", run: publicAPI},
 		{name: "tail", help: "the worst seconds of a large store", run: tail},
 		{name: "resolution", help: "this build compared with itself, in turns", run: resolution},
 		{name: "large", help: "a large store, compared with a small one and bare Pebble", run: large},
@@ -62,6 +63,7 @@ func (s section) defaults() string {
 	return map[string]string{
 		"steady":      "-duration 220s",
 		"tail":        "-records 5000000 -duration 1m -beside other",
+		"api":         "-duration 4s",
 		"against":     "-duration 5s",
 		"resolution":  "-duration 5s -runs 5",
 		"large":       "-records 10000000 -duration 2m -runs 1 -beside small,pebble",

@@ -40,6 +40,7 @@ type store struct {
 	addresses []string // all addresses that the first three nodes listen on
 	protocol  string   // the --store flag of flotilla-loadtest
 	endpoints []string // client addresses for that protocol
+	loadFlags []string // more flags of flotilla-loadtest
 	// sidecars are other processes that take turns with the nodes.
 	sidecars []*testcluster.Node
 }
@@ -55,14 +56,20 @@ func (b *bench) newFlotillaOf(nodes int, bin, protocol string, flags ...string) 
 	for range nodes {
 		n := s.Add(slices.Concat(flags, b.nodeFlags)...)
 		s.addresses = append(s.addresses, n.Listen, n.HTTP)
-		endpoint := n.Listen
-		if protocol == "etcd" {
-			endpoint = testport.Draw(b, 1)[0]
-			n.Flags = append(n.Flags, "--etcd", endpoint)
-		}
-		s.endpoints = append(s.endpoints, endpoint)
+	}
+	if s.endpoints = s.Endpoints(); protocol == "etcd" {
+		s.endpoints = s.addPorts("--etcd")
 	}
 	return s
+}
+
+// addPorts gives each node a free address as the value of a flag, and returns those.
+func (s *store) addPorts(flag string) []string {
+	addresses := testport.Draw(s.b, len(s.Nodes))
+	for i, n := range s.Nodes {
+		n.Flags = append(n.Flags, flag, addresses[i])
+	}
+	return addresses
 }
 
 func (b *bench) startFlotilla(bin, protocol string, flags ...string) *store {
@@ -230,7 +237,7 @@ func (s *store) start(args ...string) *job {
 			pids = append(pids, n.Cmd.Process.Pid)
 		}
 	}
-	return s.b.startJob(s.Binary("flotilla-loadtest"), slices.Concat(args, []string{
+	return s.b.startJob(s.Binary("flotilla-loadtest"), slices.Concat(args, s.loadFlags, []string{
 		"-o", "json", "--store", s.protocol, "--endpoints", strings.Join(s.endpoints, ","),
 		"--server-pids", join(pids, ","),
 		"--records", fmt.Sprint(s.records), "--value-size", fmt.Sprint(s.b.valueSize),

@@ -36,6 +36,7 @@ func baseLayers() map[string]string {
 		"proto/adminpb":        "proto/metapb",
 		"proto/repairpb":       "proto/metapb",
 		"proto/etcdlockpb":     "",
+		"proto/apipb":          "",
 		"proto/framecodec":     "",
 		"internal/access":      "proto/kv proto/metapb proto/adminpb",
 		"internal/alarm":       "",
@@ -86,7 +87,7 @@ func storageLayers() map[string]string {
 		"placement/sim":     leaves + " placement placement/meta",
 		"etcd/dbfile":       "etcd/rbac",
 		"etcd/keyspace":     "ranges/procedure proto/kv proto/metapb internal/hlc internal/version etcd/rbac",
-		"etcd":              leaves + " etcd/keyspace etcd/dbfile internal/access internal/certs proto/etcdlockpb server/activity server/fairshare etcd/rbac",
+		"etcd":              leaves + " etcd/keyspace etcd/dbfile internal/access internal/certs proto/etcdlockpb server/activity server/fairshare server/muxport etcd/rbac",
 		"etcd/rbac":         "",
 	}
 }
@@ -103,6 +104,8 @@ func serverLayers() map[string]string {
 		"server/internal/driver":    base + " placement placement/meta server/members",
 		"server/clocksync":          leaves + " internal/hlc/osclock",
 		"server/fairshare":          leaves,
+		"server/api":                leaves + " client client/core internal/access internal/certs internal/clienthook internal/humanize proto/apipb rpc server/activity server/kvservice server/muxport",
+		"server/muxport":            "internal/certs server/activity",
 		"server/members":            leaves,
 		"server/proxy":              leaves,
 		"server/replicacheck":       leaves + " ranges store/mvcc",
@@ -111,7 +114,7 @@ func serverLayers() map[string]string {
 		"server/history":            leaves + " ranges rpc etcd/keyspace internal/access internal/alarm internal/downsample internal/eventkind internal/humanize",
 		"server/watchservice":       leaves + " ranges server/activity server/kvservice internal/access",
 		"server/auth":               base + " rpc etcd/keyspace server/kvservice internal/access internal/alarm internal/certs",
-		"server/metrics":            leaves + " store store/rowcache nodelease multiraft ranges rpc placement placement/meta server/kvservice internal/alarm etcd",
+		"server/metrics":            leaves + " store store/rowcache nodelease multiraft ranges rpc placement placement/meta server/kvservice internal/alarm etcd server/api",
 		"server/admin":              base + " nodelease ranges rpc placement placement/meta server/auth server/members server/internal/driver internal/access internal/alarm internal/health internal/recovery",
 		"server/repair":             base + " store placement server/internal/driver",
 		"server":                    everything,
@@ -125,7 +128,7 @@ func clientLayers() map[string]string {
 	return map[string]string{
 		"client/core":           base + " internal/canary",
 		"client/internal/model": base,
-		"internal/clienthook":   "client/core proto/kv",
+		"internal/clienthook":   "client/core proto/kv internal/hlc",
 		"client":                base + " client/core proto/framecodec internal/canary internal/certs internal/clienthook internal/endpoints internal/netdial",
 		"client/clienttest":     base + " client/internal/model internal/clienthook proto/framecodec",
 		"client/recipes":        "client",
@@ -137,7 +140,7 @@ func clientLayers() map[string]string {
 		"internal/browse":       leaves + " client etcd/keyspace etcd/keyspaceclient internal/access internal/clienthook internal/clockstep",
 		"internal/observe":      leaves + " client etcd/keyspace internal/browse internal/bulk internal/clienthook internal/downsample internal/eventkind internal/humanize",
 		"console":               leaves + " client internal/browse internal/eventkind internal/health internal/observe",
-		"loadtest":              "client internal/hlc internal/ids",
+		"loadtest":              "client internal/hlc internal/ids proto/apipb",
 		"examples/datastore":    "client",
 		"examples/lock":         "client client/recipes",
 		"examples/orderedlog":   "client",
@@ -266,7 +269,8 @@ func readsTime(dir string) bool {
 		"server/metrics", "server/proxy", "etcd", "client", "client/clienttest", "loadtest",
 		"internal/certs", "internal/health", "test/bench", "test/testcluster", "test/wait",
 		"backup/agent", "backup/restore", "etcd/keyspaceclient", "server/repair", "internal/netdial",
-		"server/activity", "console", "internal/browse", "internal/observe", "etcd/migrate":
+		"server/activity", "console", "internal/browse", "internal/observe", "etcd/migrate",
+		"server/api", "server/muxport":
 		return true
 	}
 	return strings.HasPrefix(dir, "cmd/") || strings.HasPrefix(dir, "tools/") ||

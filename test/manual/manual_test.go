@@ -3,7 +3,8 @@
 // Every command in a "console" block runs in a temporary directory, on free ports. Its output must
 // match the page, and it must succeed unless the next command is "echo $?". There are three
 // exceptions: "make cluster" uses binaries that are already built, other make targets only have to
-// exist, and etcdctl is run only if it is installed. An export command applies to all later ones.
+// exist, and etcdctl, curl, grpcurl and python3 are run only if they are installed. An export
+// command applies to all later ones.
 //
 // The pages for operators take longer, and run only with -manual.long.
 package manual
@@ -29,10 +30,11 @@ import (
 )
 
 // Each of a node's ports is the sum of the base port, one of these offsets and the node's number.
-// The default etcd offset in scripts/cluster, 160, is too large for a block of test ports.
+// The offsets in scripts/cluster for etcd and the public API are too large for a block of test ports.
 const (
 	httpOffset = 80
 	etcdOffset = 40
+	apiOffset  = 60
 )
 
 // functions defines shell replacements for the commands that cannot run unmodified in the temporary
@@ -46,6 +48,8 @@ go() { command go -C "$REPOSITORY" "$1" -overlay "$PWD/overlay.json" "${@:2}"; }
 `
 
 var runLong = flag.Bool("manual.long", false, "also run the pages that take more than a few seconds")
+
+var needTools = flag.Bool("manual.api", false, "also run the API guide, which needs curl, grpcurl and python3")
 
 // long marks a parallel test that runs only with -manual.long.
 func long(t *testing.T) {
@@ -82,6 +86,18 @@ func TestTutorial(t *testing.T) {
 	s.follow(s.read("docs/start/tutorial.md"))
 }
 
+func TestAPIGuide(t *testing.T) {
+	if !*needTools {
+		t.Skip("SKIPPED: -manual.api runs this test")
+	}
+	t.Parallel()
+	s := newSandbox(t)
+	page := s.read("docs/guide/api.md")
+	s.write("example.py", s.ports.Replace(strings.Join(blocks(page, "python"), "\n")))
+	s.env = append(s.env, "PYTHONPATH="+filepath.Join(s.repository, "python"), "PYTHONDONTWRITEBYTECODE=1")
+	s.follow(page)
+}
+
 func TestBackupPage(t *testing.T) {
 	long(t)
 	s := newSandbox(t)
@@ -105,18 +121,19 @@ func newSandbox(t *testing.T) *sandbox {
 	s.check(err)
 	s.check(os.Symlink(filepath.Dir(testcluster.Binary(t, "flotilla")), filepath.Join(s.dir, "bin")))
 	script := s.read("scripts/cluster")
-	const scriptOffset = "base + 160 +"
-	if !strings.Contains(script, scriptOffset) {
-		t.Fatalf("scripts/cluster does not compute its etcd ports with %q", scriptOffset)
+	for own, offset := range map[string]int{"base + 160 +": etcdOffset, "base + 240 +": apiOffset} {
+		if !strings.Contains(script, own) {
+			t.Fatalf("scripts/cluster does not compute any ports with %q", own)
+		}
+		script = strings.ReplaceAll(script, own, fmt.Sprintf("base + %d +", offset))
 	}
-	s.write("scripts/cluster",
-		strings.ReplaceAll(script, scriptOffset, fmt.Sprintf("base + %d +", etcdOffset)))
+	s.write("scripts/cluster", script)
 
 	base := freeBasePort(t)
 	var pairs, endpoints []string
 	for i := 1; i <= 3; i++ {
 		pairs = append(pairs, address(7000+i), address(base+i),
-			address(2369+10*i), address(base+etcdOffset+i))
+			address(2369+10*i), address(base+etcdOffset+i), address(7240+i), address(base+apiOffset+i))
 		endpoints = append(endpoints, address(base+i))
 	}
 	s.ports = strings.NewReplacer(pairs...)
@@ -143,7 +160,7 @@ func address(port int) string { return fmt.Sprint("127.0.0.1:", port) }
 func freeBasePort(t *testing.T) int {
 	for {
 		base, free := testport.Block(t), true
-		for _, offset := range []int{0, etcdOffset, httpOffset} {
+		for _, offset := range []int{0, etcdOffset, apiOffset, httpOffset} {
 			for i := 1; i <= 3; i++ {
 				l, err := net.Listen("tcp", address(base+offset+i))
 				free = err == nil && l.Close() == nil && free
@@ -184,10 +201,15 @@ func (s *sandbox) write(name, text string) {
 func (s *sandbox) follow(page string) {
 	// The output of these commands may lag, because nodes report their state asynchronously.
 	lagging := regexp.MustCompile(`^bin/flotilla (status|ranges ls|etcd ls)$`)
+	optional := regexp.MustCompile(`\b(etcdctl|curl|grpcurl|python3)\b`)
 	all := steps(s.t, s.ports.Replace(page))
 	for i, st := range all {
-		if _, err := exec.LookPath("etcdctl"); err != nil && strings.HasPrefix(st.command, "etcdctl") {
-			s.t.Logf("not run, because etcdctl is not installed: %s", st.command)
+		program := optional.FindString(st.command)
+		if _, err := exec.LookPath(program); program != "" && err != nil {
+			if *needTools && program != "etcdctl" {
+				s.t.Fatal(err)
+			}
+			s.t.Logf("not run, because %s is not installed: %s", program, st.command)
 			continue
 		}
 		if variables, ok := strings.CutPrefix(st.command, "export "); ok {

@@ -28,7 +28,8 @@ func blocks(page, language string) (all []string) {
 	return all
 }
 
-// steps returns the commands in a page's console blocks. A here-document is part of its command.
+// steps returns the commands in a page's console blocks. Here-documents and continued lines are
+// part of their command.
 func steps(t *testing.T, page string) (all []step) {
 	t.Helper()
 	hereDocument := regexp.MustCompile(`<<'(\w+)'`)
@@ -41,6 +42,8 @@ func steps(t *testing.T, page string) (all []step) {
 			if line == delimiter {
 				delimiter = ""
 			}
+		case last >= 0 && strings.HasSuffix(all[last].command, `\`):
+			all[last].command += "\n" + line
 		case isCommand:
 			all = append(all, step{command: command})
 			if m := hereDocument.FindStringSubmatch(command); m != nil {

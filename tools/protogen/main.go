@@ -3,7 +3,9 @@
 // Protogen compiles the module's .proto files and runs the protobuf and gRPC plugins on them. It
 // replaces protoc, so that code generation needs only Go modules. Run it from the module root:
 //
-//	go run -modfile=tools/tools.mod tools/protogen/main.go [-check]
+//	go run -modfile=tools/tools.mod tools/protogen/*.go [-check]
+//
+// It also writes the OpenAPI description of the public API (openapi.go).
 //
 // With -check, it writes nothing and fails if a generated file is out of date.
 //
@@ -52,11 +54,14 @@ func run(check bool) error {
 	if err != nil {
 		return err
 	}
-	request, err := compile(sources)
+	request, files, err := compile(sources)
 	if err != nil {
 		return err
 	}
 	want := map[string]string{}
+	if want[apiTarget], err = openAPI(files.FindFileByPath(apiSource)); err != nil {
+		return err
+	}
 	for _, plugin := range []string{"protoc-gen-go", "protoc-gen-go-grpc"} {
 		if err := generate(plugin, request, want); err != nil {
 			return err
@@ -136,14 +141,14 @@ func find(dir string, match func(string) bool) ([]string, error) {
 
 // compile returns the request that protoc would send to a plugin. It omits the compiler version,
 // which would only cause churn in the generated files.
-func compile(sources []string) (*pluginpb.CodeGeneratorRequest, error) {
+func compile(sources []string) (*pluginpb.CodeGeneratorRequest, linker.Files, error) {
 	compiler := protocompile.Compiler{
 		Resolver:       protocompile.WithStandardImports(&protocompile.SourceResolver{}),
 		SourceInfoMode: protocompile.SourceInfoStandard,
 	}
 	files, err := compiler.Compile(context.Background(), sources...)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	request := &pluginpb.CodeGeneratorRequest{
 		FileToGenerate: sources,
@@ -153,7 +158,7 @@ func compile(sources []string) (*pluginpb.CodeGeneratorRequest, error) {
 	for _, file := range files {
 		request.ProtoFile = withImports(file, seen, request.ProtoFile)
 	}
-	return request, nil
+	return request, files, nil
 }
 
 // withImports appends the descriptors of file's imports, followed by its own.

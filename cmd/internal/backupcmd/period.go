@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
 )
 
 const day = 24 * time.Hour
@@ -19,7 +19,7 @@ type period time.Duration
 
 // Set implements pflag.Value.
 func (p *period) Set(text string) error {
-	total, ok := cli.ParsePeriod(strings.TrimSpace(text))
+	total, ok := humanize.ParsePeriod(strings.TrimSpace(text))
 	if !ok || total < time.Second {
 		return errPeriod
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
 )
 
 // ReadTimeFlags holds --at and --stale, which select a read's timestamp.
@@ -138,7 +139,7 @@ func standardSpelling(text string) string {
 	if m := spokenAge.FindStringSubmatch(age); m != nil {
 		return m[1] + m[2][:1]
 	}
-	if _, ok := ParsePeriod(age); ok {
+	if _, ok := humanize.ParsePeriod(age); ok {
 		return age
 	}
 	return text
@@ -155,7 +156,7 @@ func parsePointInTime(given string, now time.Time) (p pointInTime, err error) {
 	age, err := time.ParseDuration(text)
 	isAge := err == nil
 	if !isAge {
-		age, isAge = ParsePeriod(strings.TrimPrefix(text, "-"))
+		age, isAge = humanize.ParsePeriod(strings.TrimPrefix(text, "-"))
 	}
 	if isAge {
 		if text[0] == '+' {

@@ -1,12 +1,10 @@
 package cli
 
 import (
-	"strconv"
-	"time"
-
 	"github.com/spf13/cobra"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
 )
 
 // TTLFlag is the --ttl flag of a command that writes a key.
@@ -37,18 +35,9 @@ func (f *TTLFlag) Options() ([]client.CompareOption, error) {
 	case !set:
 		return nil, nil
 	}
-	ttl, ok := ParseTTL(f.text)
+	ttl, ok := humanize.ParseTTL(f.text)
 	if !ok {
 		return nil, Usagef("--ttl %q: give a positive duration from 1ms to 90 years, such as 30s, 15m or 7d, or omit --ttl for a key that never expires", f.text)
 	}
 	return []client.CompareOption{client.TTL(ttl)}, nil
-}
-
-// ParseTTL parses a duration or a number of seconds, and reports whether it is a valid TTL.
-func ParseTTL(text string) (ttl time.Duration, ok bool) {
-	ttl, ok = ParsePeriod(text)
-	if seconds, err := strconv.ParseUint(text, 10, 31); err == nil { // as in etcd and Redis
-		ttl, ok = time.Duration(seconds)*time.Second, true
-	}
-	return ttl, ok && ttl >= time.Millisecond && ttl <= client.MaxTTL
 }

@@ -113,12 +113,13 @@ func (c *cluster) close() {
 	c.reaper.close()
 }
 
-// endpoints returns the addresses for native clients and for etcd clients.
-func (c *cluster) endpoints() (native, etcd []string) {
+// endpoints returns the addresses for native clients, etcd clients and the public API.
+func (c *cluster) endpoints() (native, etcd, api []string) {
 	for _, r := range c.network.relays[1:] {
 		native, etcd = append(native, r.main.String()), append(etcd, r.etcd.String())
+		api = append(api, r.api.String())
 	}
-	return native, etcd
+	return native, etcd, api
 }
 
 // command returns a node's command line. It inherits no environment, because every flag has a
@@ -133,7 +134,7 @@ func (c *cluster) command(id ids.NodeID, listen ports) *exec.Cmd {
 		"--data="+filepath.Join(c.dir, id.String()), fmt.Sprintf("--cluster=%016x", c.id),
 		"--listen="+listen.main.String(), "--advertise="+relay.main.String(),
 		"--etcd="+listen.etcd.String(), "--etcd-advertise="+relay.etcd.String(),
-		"--http="+anyPort, fmt.Sprintf("--replication=%d", nodeCount),
+		"--api="+listen.api.String(), "--http="+anyPort, fmt.Sprintf("--replication=%d", nodeCount),
 		"--merge-below=0",    // the sample ranges are tiny
 		"--dead-after=8760h", // there is no spare node to replace a dead one
 		"--reserve=32MiB", "--log-level=warn")

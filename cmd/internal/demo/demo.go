@@ -26,8 +26,8 @@ const (
 
 // Demo is a running demo cluster.
 type Demo struct {
-	// Endpoints and EtcdEndpoints hold the nodes' addresses, in the order of their IDs.
-	Endpoints, EtcdEndpoints []string
+	// These hold the nodes' addresses, in the order of their IDs.
+	Endpoints, EtcdEndpoints, APIEndpoints []string
 	// Dir is the temporary directory with the nodes' data.
 	Dir string
 
@@ -98,7 +98,7 @@ func (d *Demo) startNodes(ctx context.Context) error {
 		return err
 	}
 	d.onClose(d.cluster.close)
-	d.Endpoints, d.EtcdEndpoints = d.cluster.endpoints()
+	d.Endpoints, d.EtcdEndpoints, d.APIEndpoints = d.cluster.endpoints()
 	for id := range allNodes {
 		if err := d.cluster.start(ctx, id); err != nil {
 			return err

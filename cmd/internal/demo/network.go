@@ -52,13 +52,13 @@ func (w *wiring) blocks(a, b ids.NodeID) bool {
 }
 
 // ports are the addresses of a node or of its relay. main serves both TCP and UDP.
-type ports struct{ main, etcd netip.AddrPort }
+type ports struct{ main, etcd, api netip.AddrPort }
 
 // relay holds the sockets that stand in for one node.
 type relay struct {
 	ports
-	tcp, etcdTCP net.Listener
-	udp          *net.UDPConn
+	tcp, etcdTCP, apiTCP net.Listener
+	udp                  *net.UDPConn
 }
 
 // openRelay opens free loopback ports.
@@ -68,7 +68,12 @@ func openRelay() (*relay, error) {
 	if r.etcdTCP, err = net.Listen("tcp4", anyPort); err != nil {
 		return nil, fmt.Errorf("open a loopback port: %w", err)
 	}
+	if r.apiTCP, err = net.Listen("tcp4", anyPort); err != nil {
+		_ = r.etcdTCP.Close()
+		return nil, fmt.Errorf("open a loopback port: %w", err)
+	}
 	r.etcd = r.etcdTCP.Addr().(*net.TCPAddr).AddrPort()
+	r.api = r.apiTCP.Addr().(*net.TCPAddr).AddrPort()
 	for range portAttempts { // a free TCP port may be in use for UDP
 		if r.tcp, err = net.Listen("tcp4", anyPort); err != nil {
 			break
@@ -79,11 +84,13 @@ func openRelay() (*relay, error) {
 		}
 		_ = r.tcp.Close()
 	}
-	_ = r.etcdTCP.Close()
+	_, _ = r.etcdTCP.Close(), r.apiTCP.Close()
 	return nil, fmt.Errorf("open a loopback port: %w", err)
 }
 
-func (r *relay) close() { _, _, _ = r.tcp.Close(), r.etcdTCP.Close(), r.udp.Close() }
+func (r *relay) close() {
+	_, _, _, _ = r.tcp.Close(), r.etcdTCP.Close(), r.apiTCP.Close(), r.udp.Close()
+}
 
 // network relays all traffic to the nodes. It is safe for concurrent use.
 type network struct {
@@ -126,6 +133,7 @@ func (n *network) run(ctx context.Context) {
 		r := n.relays[id]
 		wg.Go(func() { n.accept(ctx, id, r.tcp) })
 		wg.Go(func() { n.accept(ctx, id, r.etcdTCP) })
+		wg.Go(func() { n.accept(ctx, id, r.apiTCP) })
 		wg.Go(func() { n.relayDatagrams(ctx, id) })
 		context.AfterFunc(ctx, r.close)
 	}
@@ -253,8 +261,11 @@ func (n *network) serve(ctx context.Context, to ids.NodeID, ln net.Listener, in 
 	}
 	_, nodes := n.snapshot()
 	target := nodes[to].main
-	if ln == n.relays[to].etcdTCP {
+	switch ln {
+	case n.relays[to].etcdTCP:
 		target = nodes[to].etcd
+	case n.relays[to].apiTCP:
+		target = nodes[to].api
 	}
 	if !target.IsValid() {
 		return errNodeDown

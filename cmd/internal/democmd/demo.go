@@ -150,7 +150,7 @@ func printAddresses(a *cli.App, d *demo.Demo, took time.Duration, credentials []
 	if a.IsJSON() {
 		return a.PrintJSON(map[string]any{
 			"endpoints": d.Endpoints, "etcd_endpoints": d.EtcdEndpoints, "data": d.Dir,
-			"seconds": took.Seconds(),
+			"api_endpoints": d.APIEndpoints, "seconds": took.Seconds(),
 		})
 	}
 	a.Logf("Five nodes are ready after %.1f s. Their data is in %s.", took.Seconds(), humanize.Printable(d.Dir))
@@ -160,8 +160,10 @@ func printAddresses(a *cli.App, d *demo.Demo, took time.Duration, credentials []
 	}
 	a.Logf("  export %s=%s", endpoints.Variable, strings.Join(d.Endpoints, ","))
 	a.Logf("  export ETCDCTL_ENDPOINTS=%s", strings.Join(d.EtcdEndpoints, ","))
+	a.Logf("  export FLOTILLA_API_ENDPOINTS=%s", strings.Join(d.APIEndpoints, ","))
 	a.Logf("  flotilla status")
 	a.Logf("  flotilla kv get config/feature-flags")
+	a.Logf("  curl http://%s/v1/keys/config/feature-flags", d.APIEndpoints[0])
 	a.Logf("  etcdctl get --prefix /services/\n")
 	return nil
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
 )
 
 func expireCommand(a *cli.App) *cobra.Command {
@@ -26,7 +27,7 @@ is 3. To change the value and keep the expiry, use kv put --keep-ttl.`,
 				return err
 			}
 			var opts []client.CompareOption
-			if ttl, ok := cli.ParseTTL(args[1]); ok {
+			if ttl, ok := humanize.ParseTTL(args[1]); ok {
 				opts = append(opts, client.TTL(ttl))
 			} else if args[1] != "never" {
 				return cli.Usagef("invalid TTL %q: give a positive duration from 1ms to 90 years, such as 30s, 15m or 7d, or \"never\"", args[1])

@@ -30,7 +30,7 @@ func (f *sessionFilter) load(
 		pageCtx, cancel := context.WithTimeout(ctx, pageTimeout)
 		page, err := clienthook.Raw(c).Do(pageCtx, &kv.Request{
 			Verb: kv.VerbScan, Flags: kv.FlagKeysOnly, Timestamp: hlc.Timestamp(snapshot),
-			Key: next, End: []byte{kv.SessionPrefix + 1},
+			Key: next, End: kv.SessionsEnd(),
 		})
 		cancel()
 		switch {

@@ -1,6 +1,7 @@
 package loadcmd
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -163,12 +164,16 @@ func reporter(f *flags) loadtest.Reporter {
 func open(ctx context.Context, f *flags) (loadtest.Store, error) {
 	ctx, cancel := context.WithTimeout(ctx, openTimeout)
 	defer cancel()
-	if f.store == storeEtcd {
-		connections := f.connections
-		if connections == 0 {
-			connections = etcdConnections
-		}
+	connections := cmp.Or(f.connections, etcdConnections)
+	switch f.store {
+	case storeEtcd:
 		return loadtest.OpenEtcd(ctx, f.endpoints, connections)
+	case storeAPI:
+		return loadtest.OpenAPI(ctx, f.endpoints, connections, f.requestIDs)
+	case storeAPIJSON:
+		return loadtest.OpenJSON(ctx, loadtest.APIDialect(), f.endpoints, f.requestIDs)
+	case storeEtcdJSON:
+		return loadtest.OpenJSON(ctx, loadtest.EtcdDialect(), f.endpoints, false)
 	}
 	return loadtest.OpenFlotilla(ctx, f.endpoints, f.connections, userRanges)
 }

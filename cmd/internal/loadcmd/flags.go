@@ -16,10 +16,12 @@ import (
 
 const (
 	defaultEtcd = "127.0.0.1:2379"
+	defaultAPI  = "127.0.0.1:7241"
 	// etcdConnections is the number of connections that etcd needs for full throughput.
 	etcdConnections = 32
 
-	storeFlotilla, storeEtcd = "flotilla", "etcd"
+	storeFlotilla, storeEtcd              = "flotilla", "etcd"
+	storeAPI, storeAPIJSON, storeEtcdJSON = "api", "api-json", "etcd-json"
 )
 
 // flags holds the global flags.
@@ -36,6 +38,7 @@ type flags struct {
 	records      uint64
 	from         uint64
 	bulk         bool
+	requestIDs   bool
 	valueSize    int
 	compressible float64
 	certs, user  string
@@ -50,12 +53,14 @@ type flags struct {
 }
 
 func (f *flags) register(s *pflag.FlagSet) {
-	s.StringVar(&f.store, "store", storeFlotilla, "the store to test: flotilla or etcd")
+	s.StringVar(&f.store, "store", storeFlotilla,
+		"the store to test: flotilla, etcd, etcd-json, or Flotilla's public API without TLS as api or api-json")
+	s.BoolVar(&f.requestIDs, "request-ids", false, "api, api-json: give each put a request ID")
 	s.StringSliceVar(&f.endpoints, "endpoints", nil,
-		"comma-separated host:port addresses of nodes (default: as for flotilla; for etcd "+defaultEtcd+")")
+		"comma-separated host:port addresses of nodes (default: as for flotilla; for etcd "+defaultEtcd+"; for api "+defaultAPI+")")
 	s.StringVar(&f.context, "context", "", "saved endpoints and credentials to use (see flotilla context)")
 	s.IntVar(&f.connections, "connections", 0,
-		"number of connections (default: 1 client with a stream per node for Flotilla, 32 for etcd)")
+		"number of connections (default: 1 client with a stream per node for Flotilla, 32 for etcd and api)")
 	s.IntVar(&f.clients, "clients", 64, "the maximum number of operations in flight")
 	s.DurationVar(&f.duration, "duration", 0,
 		"the measured time, after the warm-up (default 10s unless --ops is given)")
@@ -90,8 +95,12 @@ func (f *flags) register(s *pflag.FlagSet) {
 
 // complete fills in defaults and validates the flags, before any connection is opened.
 func (f *flags) complete(s *pflag.FlagSet) error {
-	if f.store != storeFlotilla && f.store != storeEtcd {
-		return usageError{fmt.Errorf("--store %q: must be flotilla or etcd", f.store)}
+	isAPI := f.store == storeAPI || f.store == storeAPIJSON
+	if !isAPI && f.store != storeFlotilla && f.store != storeEtcd && f.store != storeEtcdJSON {
+		return usageError{fmt.Errorf("--store %q: must be flotilla or etcd, or api, api-json or etcd-json", f.store)}
+	}
+	if f.requestIDs && !isAPI {
+		return usageError{errors.New("--request-ids needs --store api or --store api-json")}
 	}
 	if f.output != "table" && f.output != "json" {
 		return usageError{fmt.Errorf("--output %q: must be table or json", f.output)}
@@ -102,11 +111,13 @@ func (f *flags) complete(s *pflag.FlagSet) error {
 	if f.duration == 0 && f.operations == 0 {
 		f.duration = 10 * time.Second
 	}
-	if f.store == storeEtcd {
+	if f.store != storeFlotilla {
 		if f.context != "" {
-			return usageError{errors.New("a context has no etcd addresses; pass --endpoints with --store etcd")}
+			return usageError{fmt.Errorf("a context has no %s addresses; pass --endpoints with --store %[1]s", f.store)}
 		}
-		if len(f.endpoints) == 0 {
+		if len(f.endpoints) == 0 && isAPI {
+			f.endpoints = []string{defaultAPI}
+		} else if len(f.endpoints) == 0 {
 			f.endpoints = []string{defaultEtcd}
 		}
 		return nil

@@ -15,6 +15,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/recipes"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
 )
 
 // Exit codes for a command that cannot start, as in POSIX shells.
@@ -117,7 +118,7 @@ func (s *seconds) Set(text string) error {
 	if strings.Trim(text, "0123456789.") == "" {
 		text += "s"
 	}
-	d, ok := cli.ParsePeriod(text)
+	d, ok := humanize.ParsePeriod(text)
 	if !ok {
 		return errors.New("use a duration such as 30s or 5m")
 	}

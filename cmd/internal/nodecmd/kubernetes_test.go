@@ -156,7 +156,8 @@ func startablePods(t *testing.T) (*cluster, podContainer) {
 	}
 	for i, p := range c.nodes {
 		pairs := []string{"=:7001", "=" + p.grpc, "=:7081", "=" + p.http, "=/certs", "=" + secret,
-			"=:2379", "=127.0.0.1:0", "=/data", "=" + filepath.Join(c.dir, fmt.Sprint(i+1))}
+			"=:2379", "=127.0.0.1:0", "=:7241", "=127.0.0.1:0",
+			"=/data", "=" + filepath.Join(c.dir, fmt.Sprint(i+1))}
 		for j, peer := range c.nodes {
 			pairs = append(pairs, fmt.Sprintf("flotilla-%d.%s.db.svc:7001", j, s.Spec.ServiceName), peer.grpc)
 		}

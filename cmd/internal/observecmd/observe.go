@@ -126,7 +126,7 @@ func (f *filters) parse() (err error) {
 // parseWindow parses --window. The empty text means the default, which is 0.
 func parseWindow(text string) (time.Duration, error) {
 	const minWindow = 2 * time.Second
-	d, ok := cli.ParsePeriod(text)
+	d, ok := humanize.ParsePeriod(text)
 	if text != "" && (!ok || d < minWindow || d > observe.MaxWindow) {
 		return 0, cli.Usagef("--window %q: use a duration from 2s to 1h, such as 5m", text)
 	}

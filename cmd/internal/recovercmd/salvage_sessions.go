@@ -69,7 +69,7 @@ func (x *sessionIndex) covers(node uint64) bool {
 			end = d.GetEnd()
 		}
 	}
-	return end[0] > kv.SessionPrefix
+	return bytes.Compare(end, kv.SessionsEnd()) >= 0
 }
 
 func byStart(a, b *adminpb.RangeCopy) int {
@@ -84,7 +84,7 @@ func (s *recovery) loadSessions(ctx context.Context, removed *adminpb.RangeCopy)
 		return s.readSessions(ctx, removed, s.sessions)
 	}
 	request := &adminpb.CopiesRequest{
-		Start: []byte{kv.SessionPrefix}, End: []byte{kv.SessionPrefix + 1},
+		Start: []byte{kv.SessionPrefix}, End: kv.SessionsEnd(),
 	}
 	reply, err := cli.CallAdmin(ctx, s.client, adminpb.CopiesClient.Copies, request)
 	if err != nil {

@@ -1,4 +1,4 @@
-package etcd
+package muxport
 
 import (
 	"bufio"
@@ -17,6 +17,10 @@ import (
 )
 
 const (
+	preface      = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+	tlsHandshake = 0x16
+	sniffTimeout = 10 * time.Second
+
 	httpsRequired = "HTTP/1.0 400 Bad Request\r\nContent-Length: 37\r\n\r\nthis port requires TLS: use https://\n"
 	// refusalTime is how long a refused connection stays open for its client to read the reason.
 	refusalTime = time.Second
@@ -24,14 +28,10 @@ const (
 
 // connMux routes each connection to the gRPC server or the HTTP server.
 type connMux struct {
+	*Port
 	ln         net.Listener
-	grpc, http *muxListener
-	tls        *tls.Config // for HTTPS; nil disables it
-	// tlsOnly refuses plaintext. It is set for a port with its own certificate, which has no
-	// Authenticator to reject plaintext calls.
-	tlsOnly  bool
-	activity *activity.Recorder
-	running  sync.WaitGroup
+	grpc, http *Listener
+	running    sync.WaitGroup
 }
 
 // run accepts connections until the listener fails or is closed. The listener limits their number,
@@ -58,7 +58,7 @@ func (d *connMux) dispatch(ctx context.Context, c net.Conn) {
 	}
 	begun := &sniffedConn{Conn: c, r: r}
 	secure, http := first[0] == tlsHandshake, string(first) != preface[:len(first)]
-	if !secure && http && d.tlsOnly { // gRPC's credentials refuse the other plaintext connections
+	if !secure && http && d.TLSOnly { // gRPC's credentials refuse the other plaintext connections
 		_, _ = io.WriteString(c, httpsRequired)
 		_ = c.SetReadDeadline(time.Now().Add(refusalTime))
 		_, _ = io.Copy(io.Discard, c) // closing with unread data would reset the connection
@@ -66,24 +66,27 @@ func (d *connMux) dispatch(ctx context.Context, c net.Conn) {
 		return
 	}
 	if secure {
-		http = begun.offersHTTP() && d.tls != nil
+		http = begun.offersHTTP() && d.TLS != nil
 	}
 	_ = c.SetReadDeadline(time.Time{})
 	if !keep() {
 		return
 	}
-	origin := activity.Origin{Protocol: activity.Etcd, Address: c.RemoteAddr().String()}
+	origin := activity.Origin{Protocol: d.GRPCProtocol, Address: c.RemoteAddr().String()}
 	if http {
-		origin.Protocol = activity.EtcdHTTP
+		origin.Protocol = d.HTTPProtocol
 	}
-	begun.local = clientAddr{c.LocalAddr(), d.activity.Connect(origin)}
+	begun.local = Addr{Addr: c.LocalAddr(), Client: d.Activity.Connect(origin)}
+	if d.Connect != nil {
+		begun.local.State, begun.release = d.Connect(c)
+	}
 	switch {
 	case !http:
-		d.grpc.deliver(begun)
+		d.grpc.Deliver(begun)
 	case secure:
-		d.http.deliver(certs.Accept(begun, d.tls))
+		d.http.Deliver(certs.Accept(begun, d.TLS))
 	default:
-		d.http.deliver(begun)
+		d.http.Deliver(begun)
 	}
 }
 
@@ -91,27 +94,32 @@ func (d *connMux) dispatch(ctx context.Context, c net.Conn) {
 // client's traffic.
 type sniffedConn struct {
 	net.Conn
-	r      io.Reader
-	local  clientAddr
-	closed sync.Once
+	r       io.Reader
+	local   Addr
+	release func() // may be nil
+	closed  sync.Once
 }
 
 func (c *sniffedConn) Read(b []byte) (int, error) {
 	n, err := c.r.Read(b)
-	c.local.client.Received(n)
+	c.local.Client.Received(n)
 	return n, err
 }
 
 func (c *sniffedConn) Write(b []byte) (int, error) {
 	n, err := c.Conn.Write(b)
-	c.local.client.Sent(n)
+	c.local.Client.Sent(n)
 	return n, err
 }
 
 func (c *sniffedConn) LocalAddr() net.Addr { return &c.local }
 
 func (c *sniffedConn) Close() error {
-	c.closed.Do(c.local.client.Close)
+	c.closed.Do(func() {
+		if c.local.Client.Close(); c.release != nil {
+			c.release()
+		}
+	})
 	return c.Conn.Close()
 }
 
@@ -142,19 +150,21 @@ type readOnlyConn struct {
 func (l readOnlyConn) Read(b []byte) (int, error)  { return l.r.Read(b) }
 func (l readOnlyConn) Write(b []byte) (int, error) { return len(b), nil }
 
-// muxListener delivers connections to one of the servers.
-type muxListener struct {
+// Listener delivers connections to one of the servers.
+type Listener struct {
 	addr  net.Addr
 	conns chan net.Conn
 	done  chan struct{}
 	once  sync.Once
 }
 
-func newMuxListener(addr net.Addr) *muxListener {
-	return &muxListener{addr: addr, conns: make(chan net.Conn), done: make(chan struct{})}
+// NewListener returns a listener that reports addr as its address.
+func NewListener(addr net.Addr) *Listener {
+	return &Listener{addr: addr, conns: make(chan net.Conn), done: make(chan struct{})}
 }
 
-func (b *muxListener) deliver(c net.Conn) {
+// Deliver waits until c is accepted. It closes c if the listener is closed first.
+func (b *Listener) Deliver(c net.Conn) {
 	select {
 	case b.conns <- c:
 	case <-b.done:
@@ -162,10 +172,10 @@ func (b *muxListener) deliver(c net.Conn) {
 	}
 }
 
-func (b *muxListener) end() { b.once.Do(func() { close(b.done) }) }
+func (b *Listener) end() { b.once.Do(func() { close(b.done) }) }
 
 // Accept implements net.Listener.
-func (b *muxListener) Accept() (net.Conn, error) {
+func (b *Listener) Accept() (net.Conn, error) {
 	select {
 	case c := <-b.conns:
 		return c, nil
@@ -175,10 +185,10 @@ func (b *muxListener) Accept() (net.Conn, error) {
 }
 
 // Close implements net.Listener.
-func (b *muxListener) Close() error {
+func (b *Listener) Close() error {
 	b.end()
 	return nil
 }
 
 // Addr implements net.Listener.
-func (b *muxListener) Addr() net.Addr { return b.addr }
+func (b *Listener) Addr() net.Addr { return b.addr }

@@ -1,9 +1,11 @@
-package cli
+package humanize
 
 import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // maxPeriodHours is about 90 years, so that the sum of three terms cannot overflow.
@@ -34,4 +36,13 @@ func ParsePeriod(text string) (total time.Duration, ok bool) {
 		total += d
 	}
 	return total, text != ""
+}
+
+// ParseTTL parses a duration or a number of seconds, and reports whether it is a valid TTL.
+func ParseTTL(text string) (ttl time.Duration, ok bool) {
+	ttl, ok = ParsePeriod(text)
+	if seconds, err := strconv.ParseUint(text, 10, 31); err == nil { // as in etcd and Redis
+		ttl, ok = time.Duration(seconds)*time.Second, true
+	}
+	return ttl, ok && ttl >= time.Millisecond && ttl <= kv.MaxTTL
 }

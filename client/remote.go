@@ -1,0 +1,149 @@
+package client
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// This file has the methods with which a node serves the public API (package server/api). A remote
+// caller reads, commits and retries in separate calls, each of which may reach another node, so
+// nothing here outlives a call.
+
+//lint:allow init the hook keeps this entry point out of the public API
+func init() {
+	clienthook.EnvOf = func(c any) clienthook.Env { return liveEnv{c.(*Client)} }
+}
+
+// Do sends a request with internal keys, and converts a failure to an error.
+func (c *txnRunner) Do(ctx context.Context, request *kv.Request) (kv.Response, error) {
+	r, cause := c.env.Do(ctx, request)
+	key, _ := kv.StripUserKey(request.Key)
+	return r, failure(request.Verb.String(), key, &r, cause)
+}
+
+// ViewAt is View at a given snapshot. If that is 0, the first read chooses it.
+func (c *txnRunner) ViewAt(ctx context.Context, at Version, f func(r Reader) error) error {
+	tx := c.newTx(ctx, &retryState{certify: true, snapshot: snapshot{at: hlcOf(at)}})
+	defer tx.end(nil)
+	return f(tx.NoConflict())
+}
+
+// CommitRemote commits what f buffers. If the caller has made no reads, f is retried as in Txn.
+//
+// Otherwise a conflict returns ErrConflict, and queue. That function waits as Txn does before a
+// retry, and returns the state for the caller's next attempt. A failed condition of t.Record also
+// returns ErrConflict.
+func (c *txnRunner) CommitRemote(
+	ctx context.Context, t *clienthook.RemoteTxn, f func(tx *Tx) error,
+) (_ Version, queue func() clienthook.Retry, _ error) {
+	c.env.WithCore(func(k *core.Core, now time.Duration) { k.Stamp(now, t.Floor) })
+	retry := &retryState{
+		c: c, remote: len(t.Reads) > 0, ticket: t.Retry.Ticket, reserved: t.Retry.Reserved,
+		conflicts: t.Retry.Conflicts, timeouts: t.Retry.Timeouts,
+	}
+	defer retry.release()
+	for {
+		if retry.remote {
+			retry.snapshot = snapshot{at: t.Snapshot}
+		}
+		tx := c.newTx(ctx, retry)
+		result := f(tx)
+		tx.addRemote(t)
+		again, err := tx.commit(result, retry)
+		switch {
+		case !again:
+			return tx.Version(), nil, err
+		case retry.recorded:
+			return 0, nil, errConflicted()
+		case retry.remote:
+			// The attempt began with the caller's first read.
+			retry.ran += time.Duration(t.Floor.Wall()-t.Snapshot.Wall()) * time.Millisecond
+			return 0, func() clienthook.Retry { return retry.queue(ctx) }, errConflicted()
+		}
+		if err := retry.wait(ctx); err != nil {
+			return 0, nil, retry.gaveUp(err)
+		}
+	}
+}
+
+// addRemote adds the caller's reads and the record. Their values are unknown, so the attempt's
+// function must have returned.
+func (tx *Tx) addRemote(t *clienthook.RemoteTxn) {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	unknown := &txRead{}
+	for _, c := range t.Reads {
+		tx.readBytes += len(c.Key) + len(c.End)
+		if len(c.End) == 0 {
+			tx.reads[string(c.Key)] = unknown
+		} else if bytes.Compare(c.Key, c.End) < 0 {
+			tx.spans = append(tx.spans, c)
+		}
+	}
+	tx.checkLimits()
+	if t.Record.Key != nil {
+		tx.writes.Set(string(t.Record.Key), t.Record)
+	}
+}
+
+// queue waits for the transaction's turn, and hands its reservations over to the caller.
+func (s *retryState) queue(ctx context.Context) clienthook.Retry {
+	_ = s.wait(ctx) // if ctx has ended, the caller retries without reservations
+	return clienthook.Retry{
+		Conflicts: s.conflicts, Timeouts: s.timeouts, Ticket: s.ticket, Reserved: s.reserved,
+	}
+}
+
+// CreateSession creates a session that only KeepAlive keeps alive.
+func (c *txnRunner) CreateSession(
+	ctx context.Context, ttl time.Duration, name, process string,
+) (SessionID, error) {
+	id, err := c.writeSession(ctx, ttl, &metapb.Session{Name: name, Process: process})
+	if err != nil {
+		return 0, err
+	}
+	return id, c.keepAlive(ctx, id, ttl)
+}
+
+// KeepAlive extends a session by its TTL, and returns that.
+func (c *txnRunner) KeepAlive(ctx context.Context, id SessionID) (time.Duration, error) {
+	r, cause := c.env.Do(ctx, &kv.Request{Verb: kv.VerbGet, Key: kv.SessionKey(uint64(id))})
+	if r.Code == kv.CodeNotFound {
+		return 0, errSessionGone()
+	} else if r.Code != kv.CodeOK {
+		return 0, failure(sessionVerb, nil, &r, cause)
+	}
+	var row metapb.Session
+	_ = proto.Unmarshal(r.Value, &row) // a corrupt row leaves the TTL at 0
+	ttl := cmp.Or(time.Duration(row.GetTtlMillis())*time.Millisecond, MinSessionTTL)
+	return ttl, c.keepAlive(ctx, id, ttl)
+}
+
+// EndSession implements Client.EndSession.
+func (c *txnRunner) EndSession(ctx context.Context, id SessionID) (found bool, err error) {
+	return c.endSessions(ctx, []SessionID{id}, false)
+}
+
+// Session returns a session of another process, for tx.PutDuring and tx.Detach only. It reads the
+// attached keys to count them. They do not enter the read set, so concurrent transactions can
+// exceed MaxSessionKeys together, which endSessions tolerates.
+func (c *txnRunner) Session(tx *Tx, id SessionID) (*Session, error) {
+	tx.NoConflict().prepare(nil)
+	rows, err := tx.scanSession(id)
+	s := &Session{id: id, until: time.Now().Add(MaxSessionTTL), keys: map[string]struct{}{}}
+	for _, row := range rows {
+		if _, k, _ := kv.CutSessionKey(row.Key); len(k) > 0 {
+			s.keys[string(k[1:])] = struct{}{}
+		}
+	}
+	return s, tx.readFailed(err)
+}

@@ -1,0 +1,30 @@
+package clienthook
+
+import (
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// EnvOf returns the environment in which a *client.Client runs its transactions. A node wraps it,
+// and passes it to NewTxnRunner, to make calls on behalf of a remote caller (client/remote.go).
+//
+//lint:allow package-var set once, when package client is initialized
+var EnvOf func(client any) Env
+
+// RemoteTxn is the commit of a remote caller, who has made any reads before.
+type RemoteTxn struct {
+	Snapshot hlc.Timestamp
+	Reads    []kv.Check // internal keys
+	// Floor is a current timestamp that is not below Snapshot. The commit's timestamp is above it.
+	Floor hlc.Timestamp
+	// Record, if it has a key, is written with the transaction.
+	Record kv.Op
+	Retry  Retry
+}
+
+// Retry is what one attempt of a remote transaction passes on to the next.
+type Retry struct {
+	Conflicts, Timeouts int
+	Ticket              uint64
+	Reserved            [][]byte // one key from each range in which the ticket has a reservation
+}

@@ -1,0 +1,114 @@
+"""The values that calls take and return, and their JSON forms."""
+
+import base64
+import math
+from dataclasses import dataclass
+from datetime import datetime, timedelta, timezone
+from typing import Any
+
+from ._errors import InvalidArgument
+
+# A key or value. Text is stored as UTF-8.
+Data = str | bytes | bytearray | memoryview
+# A timedelta, or a number of seconds.
+Duration = float | timedelta
+Json = dict[str, Any]
+
+_EPOCH = datetime.fromtimestamp(0, timezone.utc)
+
+
+def to_bytes(data: Data) -> bytes:
+    if isinstance(data, str):
+        return data.encode()
+    if not isinstance(data, bytes | bytearray | memoryview):  # bytes(7) is seven zeros
+        raise TypeError(f"keys and values must be str or bytes, not {type(data).__name__}")
+    return bytes(data)
+
+
+def encode(data: Data) -> str:
+    return base64.b64encode(to_bytes(data)).decode()
+
+
+def to_millis(duration: Duration) -> int:
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if not 0 < seconds < math.inf:
+        raise InvalidArgument(f"the duration is {duration}, but must be positive and finite")
+    return max(round(seconds * 1000), 1)
+
+
+@dataclass(frozen=True)
+class Row:
+    """A key and its value. A transaction's own write has version 0."""
+
+    key: bytes
+    value: bytes
+    version: int
+    expires: datetime | None = None
+
+
+@dataclass(frozen=True)
+class Event:
+    """A change to a key. The value is None if the key was deleted or has expired."""
+
+    key: bytes
+    value: bytes | None
+    version: int
+    expires: datetime | None = None
+
+
+@dataclass(frozen=True)
+class Batch:
+    """All changes of one or more versions, in order. A watch can resume after version."""
+
+    events: list[Event]
+    version: int
+
+
+def row_of(fields: Json) -> Row:
+    expires = int(fields["expires_ms"])
+    return Row(
+        base64.b64decode(fields["key"]),
+        base64.b64decode(fields["value"]),
+        int(fields["version"]),
+        _EPOCH + timedelta(milliseconds=expires) if expires else None,
+    )
+
+
+def event_of(fields: Json) -> Event:
+    row = row_of(fields)
+    return Event(row.key, None if fields["deleted"] else row.value, row.version, row.expires)
+
+
+@dataclass
+class Span:
+    """The keys in [start, end). An empty end is unbounded."""
+
+    start: bytes
+    end: bytes
+
+    @classmethod
+    def of(cls, prefix: Data, start: Data, end: Data) -> "Span":
+        first = to_bytes(prefix)
+        stem = first.rstrip(b"\xff")
+        ends = [to_bytes(end), stem[:-1] + bytes([stem[-1] + 1]) if stem else b""]
+        return cls(max(first, to_bytes(start)), min(filter(None, ends), default=b""))
+
+    def __contains__(self, key: bytes) -> bool:
+        return self.start <= key and (not self.end or key < self.end)
+
+    def to_json(self) -> Json:
+        return {"start": encode(self.start), "end": encode(self.end)}
+
+
+def lifetime(ttl: Duration | None, keep_ttl: bool = False, session: int | None = None) -> Json:
+    """Return the lifetime of a Write."""
+    fields: Json = {}
+    if ttl is not None:
+        fields["ttl_ms"] = to_millis(ttl)
+    if keep_ttl:
+        fields["keep_ttl"] = True
+    if session is not None:
+        fields["session"] = str(session)
+    if len(fields) > 1:
+        raise InvalidArgument("give only one of ttl, keep_ttl and session")
+    return fields

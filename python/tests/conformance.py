@@ -1,0 +1,121 @@
+"""Runs the conformance cases of test/apiclients with the Python client."""
+
+import json
+import sys
+from collections.abc import Iterable
+from typing import Any
+
+import flotilla
+
+Step = dict[str, Any]
+
+
+class Runner:
+    """Runs one case. Each step is the method of its name."""
+
+    def __init__(self, db: flotilla.Client, prefix: str) -> None:
+        self.db = db
+        self.prefix = prefix
+        self.last = self.marked = 0
+        self.session: flotilla.Session | None = None
+
+    def key(self, key: str = "") -> bytes:
+        return (self.prefix + key).encode("latin1")
+
+    def span(self, s: Step) -> dict[str, Any]:
+        return {"prefix": self.key(), **{k: self.key(s[k]) for k in ("start", "end") if k in s}}
+
+    def pairs(self, rows: Iterable[flotilla.Row | flotilla.Event]) -> str:
+        start = len(self.prefix)
+        pairs = (r.key[start:] + (b" deleted" if r.value is None else b"=" + r.value) for r in rows)
+        return b" ".join(pairs).decode("latin1")
+
+    def rows(self, s: Step) -> list[flotilla.Row]:
+        return list(self.db.scan(**self.span(s), limit=s.get("limit"), reverse="reverse" in s))
+
+    def put(self, s: Step) -> None:
+        self.last = self.db.put(
+            self.key(s["key"]),
+            s["value"].encode("latin1"),
+            ttl=s["ttl_ms"] / 1000 if "ttl_ms" in s else None,
+            keep_ttl="keep_ttl" in s,
+            session=self.session if "session" in s else None,
+            if_exists=s.get("if_exists"),
+            if_value=s.get("if_value"),
+            if_version=self.marked if "if_marked" in s else None,
+        )
+
+    def delete(self, s: Step) -> None:
+        self.db.delete(self.key(s["key"]), if_value=s.get("if_value"))
+
+    def add(self, s: Step) -> None:
+        self.db.add(self.key(s["key"]), s["delta"])
+
+    def fill(self, s: Step) -> None:
+        def write(tx: flotilla.Transaction) -> None:
+            for i in range(s["count"]):
+                tx.put(self.key(f"{'az'[i % 2]}{i}"), bytes(s["size"]))
+
+        self.db.transact(write)
+
+    def mark(self, _: Step) -> None:
+        self.marked = self.last
+
+    def start_session(self, _: Step) -> None:
+        self.session = self.db.session(60)
+
+    def end_session(self, _: Step) -> None:
+        assert self.session is not None
+        self.session.close()
+
+    def get(self, s: Step) -> str:
+        row = self.db.get_row(self.key(s["key"]), snapshot=self.marked if "at_mark" in s else 0)
+        if row is None:
+            return "missing"
+        return "=" + row.value.decode("latin1") + (" expires" if row.expires else "")
+
+    def scan(self, s: Step) -> str:
+        return self.pairs(self.rows(s))
+
+    def count(self, s: Step) -> str:
+        return str(len(self.rows(s)))
+
+    def delete_range(self, s: Step) -> str:
+        return str(self.db.delete_range(**self.span(s)))
+
+    def copy(self, s: Step) -> str:
+        attempts = 0
+
+        def run(tx: flotilla.Transaction) -> None:
+            nonlocal attempts
+            value = (
+                tx.get(self.key(s["key"])) if "key" in s else self.pairs(tx.scan(**self.span(s)))
+            )
+            tx.put(self.key(s["to"]), value or b"")
+            attempts += 1
+            if attempts == 1:
+                self.put({"key": s["interfere"], "value": "interfered"})
+
+        self.db.transact(run)
+        return f"{attempts} attempts"
+
+    def watch(self, s: Step) -> str:
+        events: list[flotilla.Event] = []
+        with self.db.watch(**self.span(s), after=self.marked) as watch:
+            while len(events) < s["count"]:
+                events += next(watch).events
+        return self.pairs(events)
+
+    def run(self, s: Step) -> str:
+        try:
+            result = getattr(self, s["op"])(s)
+        except flotilla.Error as error:
+            return error.code
+        return "ok" if result is None else str(result)
+
+
+if __name__ == "__main__":
+    with flotilla.Client(sys.argv[1]) as client:
+        for case in map(json.loads, sys.stdin.buffer):
+            runner = Runner(client, case["prefix"])
+            print(json.dumps([runner.run(step) for step in case["steps"]]))

@@ -1,0 +1,65 @@
+package server
+
+import (
+	"context"
+	"fmt"
+
+	"google.golang.org/grpc"
+
+	"github.com/flotilla-kv/flotilla/internal/certs"
+	"github.com/flotilla-kv/flotilla/server/api"
+	"github.com/flotilla-kv/flotilla/server/history"
+)
+
+func (s *Server) listenAPI() error {
+	if s.cfg.API == "" {
+		return nil
+	}
+	ln, err := listen("--api", s.cfg.API)
+	if err == nil {
+		s.apiPort = new(newClientPort(s.cfg.API, ln))
+	}
+	return err
+}
+
+// APIAddr returns the host:port of the public API, or "" if it is off.
+func (s *Server) APIAddr() string {
+	if s.apiPort == nil {
+		return ""
+	}
+	return s.apiPort.address()
+}
+
+func (n *node) wireAPI() {
+	s := n.s
+	if s.apiPort == nil {
+		return
+	}
+	cfg := api.Config{
+		Open: n.openClient, Now: n.clock.NowOrLast, Cluster: n.cluster, OpenGate: n.kv.OpenGate,
+		Activity: n.activity, Health: n.health, Logger: n.cfg.Logger,
+		Hosts:      append(ownHosts(s.cfg), addressHost(s.cfg.API)),
+		RequestTTL: s.cfg.APIRequestTTL, Bytes: s.cfg.ClientBytes,
+		OnRangeDeleted: func(user, address string, start, end []byte, keys int) {
+			n.history.Deleted(history.Caller{User: user, Address: address}, start, end, keys)
+		},
+	}
+	if id := s.auth.Identity; id != nil {
+		cfg.Auth, cfg.TLS = s.auth.EtcdCallers(), id.Callers(certs.Protocol{})
+		cfg.Options = []grpc.ServerOption{grpc.Creds(s.auth.Creds.WithProtocol(certs.Protocol{}))}
+	}
+	n.api = api.New(cfg)
+}
+
+// serveAPI serves the public API until ctx is done.
+func (n *node) serveAPI(ctx context.Context) error {
+	p := n.s.apiPort
+	if p == nil {
+		return nil
+	}
+	defer close(p.stopped)
+	if err := n.api.Serve(ctx, n.s.limited(p.ln, n.s.connections), p.drain); err != nil {
+		return fmt.Errorf("serve the public API: %w", err)
+	}
+	return nil
+}

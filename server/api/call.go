@@ -1,0 +1,249 @@
+package api
+
+import (
+	"context"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/access"
+	"github.com/flotilla-kv/flotilla/internal/certs"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/reqtrace"
+	"github.com/flotilla-kv/flotilla/proto/apipb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/server/activity"
+	"github.com/flotilla-kv/flotilla/server/kvservice"
+	"github.com/flotilla-kv/flotilla/server/muxport"
+)
+
+// runner is the embedded client, acting for one caller; see client/remote.go.
+type runner interface {
+	Do(context.Context, *kv.Request) (kv.Response, error)
+	Txn(context.Context, func(*client.Tx) error) error
+	ViewAt(context.Context, client.Version, func(client.Reader) error) error
+	CommitRemote(context.Context, *clienthook.RemoteTxn, func(*client.Tx) error) (
+		client.Version, func() clienthook.Retry, error)
+	CreateSession(ctx context.Context, ttl time.Duration, name, process string) (
+		client.SessionID, error)
+	KeepAlive(context.Context, client.SessionID) (time.Duration, error)
+	EndSession(context.Context, client.SessionID) (found bool, err error)
+	Session(*client.Tx, client.SessionID) (*client.Session, error)
+}
+
+// call is a call in progress, on either transport.
+type call struct {
+	s      *Server
+	m      *method
+	ctx    context.Context
+	conn   *connection
+	client *activity.Client
+	from   *peer.Peer
+	caller *access.Caller // nil is unrestricted
+	began  time.Duration
+
+	timeout time.Duration             // that the caller has chosen; 0 if none
+	send    func(proto.Message) error // sends a message of a watch
+	held    int                       // bytes charged to conn until the call ends
+	runner  runner                    // set by start
+	cancel  context.CancelFunc        // set by start
+	key     []byte                    // the first key, for the slow-request log
+	keys    int
+}
+
+// begin authenticates a call. The caller must call end, even after an error.
+func (s *Server) begin(ctx context.Context, m *method, from *peer.Peer) (*call, error) {
+	local := from.LocalAddr.(*muxport.Addr)
+	c := &call{
+		s: s, m: m, ctx: ctx, from: from, client: local.Client, conn: local.State.(*connection),
+		began: s.cfg.Activity.Now(),
+	}
+	c.client.Begin(1, m.operation)
+	if s.calls.Add(1)-s.watches.Load() > maxCalls {
+		return c, errorf(apipb.Code_OVERLOADED, "the node has %d calls in progress: send fewer at a time", maxCalls)
+	}
+	if s.cfg.Auth == nil {
+		return c, nil
+	}
+	var err error
+	switch c.caller, err = s.cfg.Auth.Caller(ctx); {
+	case err == nil:
+		c.client.Identify(c.caller.Name(), "")
+		return c, nil
+	case status.Code(err) == codes.Unavailable:
+		return c, errorf(apipb.Code_UNAVAILABLE, "%s", status.Convert(err).Message())
+	}
+	why := status.Convert(err).Message()
+	switch why { // these name the options of the command line
+	case certs.ErrUnauthenticated.Error():
+		why = "not authenticated: present a client certificate, or a token as \"Authorization: Bearer TOKEN\""
+	case certs.ErrNoTLS.Error():
+		why = "the cluster requires TLS: connect with https://, or with TLS credentials for gRPC"
+	}
+	return c, errorf(apipb.Code_UNAUTHENTICATED, "%s", why)
+}
+
+// start sets the deadline of a valid call, and waits until it may run. It is charged for n native
+// requests. Keep-alives pass 0, because a limit must not end a session.
+func (c *call) start(n int) error {
+	s := c.s
+	switch {
+	case c.send != nil:
+		c.ctx, c.cancel = context.WithCancel(c.ctx)
+	case c.timeout != 0: // answer shortly before the caller gives up, so that it learns why
+		c.timeout -= min(c.timeout/10, 100*time.Millisecond)
+		c.ctx, c.cancel = context.WithTimeout(c.ctx, c.timeout)
+	default:
+		c.ctx, c.cancel = context.WithTimeout(c.ctx, defaultTimeout)
+	}
+	if n > 0 {
+		if err := refusalError(c.conn.gate(c.caller.Name()).Enter(c.ctx, n)); err != nil {
+			return err
+		}
+	}
+	select {
+	case <-s.opened:
+	default:
+		select {
+		case <-s.opened:
+		case <-c.ctx.Done():
+			return errorf(apipb.Code_UNAVAILABLE, "the node is still starting: try another")
+		}
+	}
+	env := s.env
+	if c.caller != nil {
+		env = callerEnv{env, c.caller}
+	}
+	// Each transaction counts as a client of its own, because a node that sees one reservation of a
+	// client lapse releases the others.
+	c.runner = clienthook.NewTxnRunner(env, rand.Uint64()).(runner)
+	return nil
+}
+
+// limitTimeout records the caller's timeout.
+func (c *call) limitTimeout(d time.Duration) {
+	if c.timeout = max(d, 1); c.m.path != "delete-range" {
+		c.timeout = min(c.timeout, maxTimeout)
+	}
+}
+
+// end records the call's outcome, and returns its error, if any.
+func (c *call) end(err error) (e *apipb.Error) {
+	if c.cancel != nil {
+		c.cancel()
+	}
+	c.s.calls.Add(-1)
+	c.conn.release(c.held)
+	c.client.End(1)
+	if err != nil {
+		e = errorOf(err)
+	}
+	code, rec := e.GetCode(), c.s.cfg.Activity
+	c.m.codes[code].Add(1)
+	denied := code == apipb.Code_PERMISSION_DENIED || code == apipb.Code_UNAUTHENTICATED
+	if denied && c.s.cfg.Auth != nil {
+		c.s.cfg.Auth.Refused(c.ctx, c.caller.Name(), c.m.name, e.GetMessage())
+	}
+	if c.send != nil { // a watch lasts as long as its caller wants
+		c.m.operation.Count(c.client, 0, isFailure(code) && code != apipb.Code_UNAVAILABLE)
+		return e
+	}
+	now := rec.Now()
+	c.m.operation.Count(c.client, now-c.began, isFailure(code))
+	if rec.AdmitSlow(now, now-c.began, code == apipb.Code_OUTCOME_UNKNOWN) {
+		var trace reqtrace.Trace
+		trace.Enter(reqtrace.Forward, c.began)
+		slow := activity.SlowRequest{
+			Operation: c.m.operation, Client: c.client, User: c.caller.Name(), Key: c.key,
+			Keys: c.keys, Result: "ok", Failed: isFailure(code),
+			Times: trace.Times(c.began, now, false),
+		}
+		if e != nil {
+			slow.Result = code.String()
+		}
+		rec.LogSlow(&slow)
+	}
+	return e
+}
+
+// noteKey reports a key that an authorized call reads or writes.
+func (c *call) noteKey(key []byte, write bool) {
+	if c.keys++; c.keys == 1 {
+		c.key = key
+	}
+	c.s.cfg.Activity.Access("", key, write)
+}
+
+// authorize checks a request with internal keys against the caller's current permissions.
+func (c *call) authorize(r *kv.Request) error {
+	return refusalError(kvservice.Authorize(r, c.caller.Permissions()))
+}
+
+// maxLead is how far a version may be ahead of the node's clock. Nodes adopt each other's clocks
+// with every message, so a version from any response is much closer.
+const maxLead = time.Second
+
+// checkVersion waits until the node's clock has reached a caller's version. Using a later one would
+// advance the cluster's clocks, and so expire keys early.
+func (c *call) checkVersion(field string, v uint64) error {
+	if v == 0 {
+		return nil
+	}
+	ahead := hlc.Timestamp(v).Wall() - c.s.cfg.Now().Wall()
+	if ahead > maxLead.Milliseconds() {
+		return invalidf("%s %d is in the future: use a version from a response of this cluster", field, v)
+	}
+	if ahead > 0 && c.s.env.Sleep(c.ctx, time.Duration(ahead)*time.Millisecond) != nil {
+		return errorf(apipb.Code_UNAVAILABLE, "the deadline passed before the node's clock reached %s %d", field, v)
+	}
+	return nil
+}
+
+// callerEnv lets through only the requests that a caller could send on the native protocol.
+type callerEnv struct {
+	clienthook.Env
+	caller *access.Caller
+}
+
+func (e callerEnv) Do(ctx context.Context, r *kv.Request) (kv.Response, error) {
+	if refusal := kvservice.Authorize(r, e.caller.Permissions()); refusal != nil {
+		return *refusal, nil
+	}
+	return e.Env.Do(ctx, r)
+}
+
+func (e callerEnv) DoAll(ctx context.Context, requests []kv.Request) ([]kv.Response, error) {
+	perms := e.caller.Permissions()
+	for i := range requests {
+		if refusal := kvservice.Authorize(&requests[i], perms); refusal != nil {
+			return slices.Repeat([]kv.Response{*refusal}, len(requests)), nil
+		}
+	}
+	return e.Env.DoAll(ctx, requests)
+}
+
+func (e callerEnv) Post(r kv.Request) {
+	if kvservice.Authorize(&r, e.caller.Permissions()) == nil {
+		e.Env.Post(r)
+	}
+}
+
+// Commit checks a transaction like an atomic batch, which needs the same permissions as the steps
+// of a two-phase commit. The request record is the node's own write.
+func (e callerEnv) Commit(ctx context.Context, t *core.Commit) (kv.Response, error) {
+	own := slices.DeleteFunc(slices.Clone(t.Writes),
+		func(op kv.Op) bool { return kv.IsRequestRecord(op.Key) })
+	batch := &kv.Request{Verb: kv.VerbAtomic, Ops: own, Checks: t.Reads}
+	if refusal := kvservice.Authorize(batch, e.caller.Permissions()); refusal != nil {
+		return *refusal, nil
+	}
+	return e.Env.Commit(ctx, t)
+}

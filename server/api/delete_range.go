@@ -1,0 +1,42 @@
+package api
+
+import (
+	"cmp"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/proto/apipb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+func (c *call) deleteRange(r *apipb.DeleteRangeRequest) (*apipb.DeleteRangeResponse, error) {
+	if start, end := boundsOf(r.Span); r.All != (len(start) == 0 && len(end) == 0) {
+		return nil, invalidf("give either a span with a start, an end or a prefix, or set all to delete every key")
+	}
+	span, err := internalSpan(r.Span)
+	if err == nil {
+		c.timeout = min(cmp.Or(c.timeout, longTimeout), longTimeout)
+		err = c.start(1)
+	}
+	if err == nil {
+		err = c.checkVersion("the snapshot", r.Snapshot)
+	}
+	if err != nil {
+		return nil, err
+	}
+	resp, err := c.runner.Do(c.ctx, &kv.Request{
+		Verb: kv.VerbDeleteRange, Key: span.Key, End: span.End,
+		Timestamp: hlc.Timestamp(r.Snapshot),
+	})
+	if err == nil || resp.Count > 0 {
+		c.noteKey(span.Key[1:], true)
+		c.s.cfg.OnRangeDeleted(c.caller.Name(), c.from.Addr.String(), span.Key, span.End,
+			int(resp.Count))
+	}
+	if err != nil {
+		e := errorOf(err)
+		e.MaybeApplied = e.MaybeApplied || resp.Count > 0
+		return nil, callError{e}
+	}
+	return &apipb.DeleteRangeResponse{Deleted: uint64(resp.Count),
+		Snapshot: uint64(resp.Timestamp)}, nil
+}

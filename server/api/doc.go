@@ -1,0 +1,22 @@
+// Package api serves the public API of the sharded keyspace (proto/apipb/flotilla.proto) as gRPC
+// and as HTTP/JSON, and plain HTTP for single keys.
+//
+// A node runs each call through the Go client that is embedded in it, so there is one commit
+// protocol and one set of guarantees. That client has the node's authority. Every request that it
+// sends for a caller therefore passes the checks of the native protocol first (call.go).
+//
+// No state outlives a call. What a caller must remember is in its cursors and retry tokens
+// (token.go), and what the cluster must remember is in request records (record.go).
+//
+//   - read.go, commit.go, watch.go, delete_range.go, session.go: the calls
+//   - grpc.go, http.go, http_keys.go, http_text.go: the transports
+//   - browser.go: the guards against web pages
+//   - connection.go: memory limits
+//
+// # Rejected alternatives
+//
+//   - The request ID as the write ID. Two nodes would then coordinate one transaction, and one of
+//     them could release the locks that the other commits.
+//   - grpc-gateway, which the etcd API uses. It needs annotations that a stock gRPC package cannot
+//     load from one file, and its router unescapes and splits paths, which would change keys.
+package api

@@ -1,0 +1,163 @@
+package api
+
+import (
+	"slices"
+	"strconv"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/reflection"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/flotilla-kv/flotilla/proto/apipb"
+	"github.com/flotilla-kv/flotilla/proto/framecodec"
+	"github.com/flotilla-kv/flotilla/rpc"
+)
+
+// workers is the number of long-lived goroutines for gRPC calls. Their stacks have already grown.
+const workers = 512
+
+// newGRPC returns a gRPC server for the API. The handlers take raw messages instead of using the
+// generated code, so that they can authenticate a call and check its size before they decode it.
+func (s *Server) newGRPC(opts ...grpc.ServerOption) *grpc.Server {
+	g := rpc.NewServer(slices.Concat(opts, s.cfg.Options, []grpc.ServerOption{
+		grpc.WaitForHandlers(true), grpc.MaxConcurrentStreams(maxStreams),
+		grpc.MaxRecvMsgSize(2 * maxRequestBytes), // gRPC's own refusal has no code
+	})...)
+	desc := grpc.ServiceDesc{
+		ServiceName: apipb.KV_ServiceDesc.ServiceName, Metadata: apipb.KV_ServiceDesc.Metadata,
+	}
+	for _, m := range s.methods {
+		desc.Streams = append(desc.Streams, grpc.StreamDesc{
+			StreamName: m.name, ServerStreams: m.streams(),
+			Handler: func(_ any, stream grpc.ServerStream) error { return s.serveGRPC(m, stream) },
+		})
+	}
+	g.RegisterService(&desc, nil)
+	grpc_health_v1.RegisterHealthServer(g, s.cfg.Health)
+	reflection.Register(g)
+	return g
+}
+
+func (m *method) streams() bool { return m.path == "watch" }
+
+func (m *method) newRequest() proto.Message { return m.request.ProtoReflect().New().Interface() }
+
+func (s *Server) serveGRPC(m *method, stream grpc.ServerStream) error {
+	from, _ := peer.FromContext(stream.Context())
+	c, err := s.begin(stream.Context(), m, from)
+	if err == nil {
+		err = c.runGRPC(stream)
+	}
+	e := c.end(err)
+	if e == nil {
+		return nil
+	}
+	trailers := metadata.Pairs("flotilla-code", e.Code.String(),
+		"flotilla-maybe-applied", strconv.FormatBool(e.MaybeApplied))
+	if e.Code == apipb.Code_CONDITION_FAILED {
+		trailers.Set("flotilla-condition", strconv.Itoa(int(e.Condition)))
+	}
+	if e.RetryToken != "" {
+		trailers.Set("flotilla-retry-token", e.RetryToken)
+	}
+	stream.SetTrailer(trailers)
+	_, code := statusOf(e.Code)
+	detailed, _ := status.New(code, e.Message).WithDetails(e) // fails only for invalid UTF-8
+	return detailed.Err()
+}
+
+func (c *call) runGRPC(stream grpc.ServerStream) error {
+	var in framecodec.Raw
+	if err := stream.RecvMsg(&in); err != nil {
+		return invalidf("cannot receive the request: %v", status.Convert(err).Message())
+	}
+	request := c.m.newRequest()
+	if err := c.holdRequest(len(in.Data)); err != nil {
+		return err
+	}
+	if err := decode(in.Data, request); err != nil {
+		return err
+	}
+	if deadline, ok := c.ctx.Deadline(); ok {
+		c.limitTimeout(time.Until(deadline))
+	}
+	if c.m.streams() {
+		c.send = func(m proto.Message) error { return c.sendGRPC(stream, m) }
+	}
+	response, err := c.m.run(c, request)
+	if err != nil {
+		return err
+	}
+	return c.sendGRPC(stream, response)
+}
+
+func (c *call) sendGRPC(stream grpc.ServerStream, m proto.Message) error {
+	data, err := proto.Marshal(m)
+	if err != nil {
+		return err
+	}
+	out := &framecodec.Raw{Data: data}
+	sent, err := c.holdResponse(len(data))
+	if err != nil {
+		return err
+	} else if sent != nil {
+		out.Pool = onSent(sent)
+	}
+	if err := stream.SendMsg(out); err != nil {
+		return errCallerGone()
+	}
+	return nil
+}
+
+// errCallerGone ends a call whose response cannot be sent. Only the node's records see it.
+func errCallerGone() error { return errorf(apipb.Code_UNAVAILABLE, "the caller has gone") }
+
+// onSent is a mem.BufferPool that learns when gRPC has written or dropped a message.
+type onSent func()
+
+func (onSent) Get(int) *[]byte { return nil }
+func (f onSent) Put(*[]byte)   { f() }
+
+// decode decodes a protobuf request strictly.
+func decode(data []byte, request proto.Message) error {
+	for rest, fields := data, 0; len(rest) > 0; fields++ {
+		_, _, n := protowire.ConsumeField(rest)
+		if n < 0 {
+			break // Unmarshal reports it
+		} else if fields > maxElements {
+			return errTooManyElements()
+		}
+		rest = rest[n:]
+	}
+	if err := proto.Unmarshal(data, request); err != nil {
+		return invalidf("the request is not a valid %s: %v", proto.MessageName(request), err)
+	}
+	return refuseUnknown(request.ProtoReflect())
+}
+
+func refuseUnknown(m protoreflect.Message) (err error) {
+	if unknown := m.GetUnknown(); len(unknown) > 0 {
+		number, _, _ := protowire.ConsumeTag(unknown)
+		return invalidf("%s has the unknown field %d, or one of the wrong type: upgrade the node, or leave the field unset", m.Descriptor().FullName(), number)
+	}
+	fields := m.Descriptor().Fields()
+	for i := 0; i < fields.Len() && err == nil; i++ {
+		switch f := fields.Get(i); {
+		case f.Kind() != protoreflect.MessageKind || !m.Has(f):
+		case f.IsList():
+			for list, j := m.Get(f).List(), 0; j < list.Len() && err == nil; j++ {
+				err = refuseUnknown(list.Get(j).Message())
+			}
+		default:
+			err = refuseUnknown(m.Get(f).Message())
+		}
+	}
+	return err
+}

@@ -1,0 +1,345 @@
+package api
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"io"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/flotilla-kv/flotilla/internal/certs"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/proto/apipb"
+	"github.com/flotilla-kv/flotilla/server/muxport"
+)
+
+const (
+	jsonType = "application/json"
+	// fieldsPerElement is the most JSON values that an element of a request has.
+	fieldsPerElement = 4
+)
+
+// httpCall is a call over HTTP.
+type httpCall struct {
+	*call
+	w     http.ResponseWriter
+	r     *http.Request
+	query url.Values
+	text  bool // JSON has keys and values as text instead of base64
+	sent  bool // the header has been sent
+}
+
+// serveHTTP routes a request. It does not use http.ServeMux, which redirects paths with "..".
+func (s *Server) serveHTTP(w http.ResponseWriter, r *http.Request) {
+	protectResponse(w.Header())
+	path, versioned := strings.CutPrefix(r.URL.Path, "/v1/")
+	reads := r.Method == http.MethodGet || r.Method == http.MethodHead
+	m, err := s.method(path), s.refuseWebPage(r)
+	switch {
+	case err != nil:
+		writeError(w, errorOf(err))
+	case r.URL.Path == "/healthz" && reads:
+		s.serveHealth(w, r)
+	case r.URL.Path == "/v1/openapi.json" && reads:
+		w.Header().Set("Content-Type", jsonType)
+		_, _ = io.WriteString(w, apipb.OpenAPI)
+	case versioned && (path == "keys" || strings.HasPrefix(path, "keys/")):
+		switch {
+		case reads:
+			s.runHTTP(w, r, s.method("read"), (*httpCall).getKeys)
+		case r.Method == http.MethodPut || r.Method == http.MethodDelete:
+			s.runHTTP(w, r, s.method("commit"), (*httpCall).writeKey)
+		default:
+			refuseMethod(w, r, "GET, HEAD, PUT, DELETE")
+		}
+	case m == nil || !versioned:
+		// Not 404, which a client would take for a missing key.
+		writeError(w, errorOf(invalidf("there is no route %q: keys are under /v1/keys/, and /v1/openapi.json lists the other routes", r.URL.Path)))
+	case r.Method != http.MethodPost:
+		refuseMethod(w, r, http.MethodPost)
+	default:
+		s.runHTTP(w, r, m, (*httpCall).runJSON)
+	}
+}
+
+func refuseMethod(w http.ResponseWriter, r *http.Request, allowed string) {
+	w.Header().Set("Allow", allowed)
+	w.Header().Set("Content-Type", jsonType)
+	w.WriteHeader(http.StatusMethodNotAllowed)
+	_, _ = w.Write(errorLine(errorOf(invalidf("this route does not accept %s: use %s", r.Method, allowed))))
+}
+
+// serveHealth answers a load balancer as gRPC's health service does.
+func (s *Server) serveHealth(w http.ResponseWriter, r *http.Request) {
+	reply, _ := s.cfg.Health.Check(r.Context(), &grpc_health_v1.HealthCheckRequest{})
+	if reply.GetStatus() != grpc_health_v1.HealthCheckResponse_SERVING {
+		writeError(w, errorf(apipb.Code_UNAVAILABLE, "the node is starting or stopping").pb)
+		return
+	}
+	w.Header().Set("Content-Type", "text/plain")
+	_, _ = io.WriteString(w, "ok\n")
+}
+
+func (s *Server) runHTTP(
+	w http.ResponseWriter, r *http.Request, m *method, run func(*httpCall) error,
+) {
+	ctx, from := r.Context(), muxport.PeerOf(r)
+	if s.cfg.Auth != nil {
+		ctx = metadata.NewIncomingContext(peer.NewContext(ctx, from),
+			metadata.MD{certs.AuthorizationKey: r.Header.Values("Authorization")})
+	}
+	c, err := s.begin(ctx, m, from)
+	h := &httpCall{call: c, w: w, r: r}
+	if err == nil {
+		err = run(h)
+	}
+	if e := c.end(err); e != nil && !h.sent {
+		writeError(w, e)
+	} else if e != nil && c.send != nil {
+		_, _ = w.Write(errorLine(e))
+	}
+}
+
+// parseQuery accepts a timeout and the given parameters, once each. A misspelled one must not be
+// ignored: a value could outlive its TTL.
+func (h *httpCall) parseQuery(known ...string) (err error) {
+	if h.r.URL.RawQuery == "" {
+		return nil
+	}
+	if h.query, err = url.ParseQuery(h.r.URL.RawQuery); err != nil {
+		return invalidf("the query is malformed (%v): percent-encode its values", err)
+	}
+	known = append(known, "timeout")
+	for name, values := range h.query {
+		if !slices.Contains(known, name) || len(values) > 1 {
+			return invalidf("the query parameter %q is unknown or repeated: this call accepts %s", name, strings.Join(known, ", "))
+		}
+	}
+	if h.query.Has("timeout") {
+		timeout, err := h.duration("timeout")
+		h.limitTimeout(timeout)
+		return err
+	}
+	return nil
+}
+
+func (h *httpCall) duration(name string) (time.Duration, error) {
+	d, ok := humanize.ParseTTL(h.query.Get(name))
+	if !ok {
+		return 0, invalidf("%s is %q: give a positive duration such as 500ms, 30s or 7d", name, h.query.Get(name))
+	}
+	return d, nil
+}
+
+// readBody returns the request's body.
+func (h *httpCall) readBody() ([]byte, error) {
+	size := h.r.ContentLength
+	if size == 0 {
+		return []byte{}, nil
+	}
+	if coding := h.r.Header.Get("Content-Encoding"); coding != "" && coding != "identity" {
+		return nil, invalidf("Content-Encoding %q is not supported: send the body without it", coding)
+	}
+	if err := h.holdRequest(int(min(max(size, 0), maxRequestBytes+1))); err != nil {
+		return nil, err
+	}
+	control := http.NewResponseController(h.w)
+	_ = control.SetReadDeadline(time.Now().Add(stallTimeout)) // both HTTP versions support it
+	var body bytes.Buffer
+	body.Grow(int(min(max(size, 0), pageBytes)) + bytes.MinRead)
+	for {
+		n, err := io.CopyN(&body, h.r.Body, pageBytes)
+		if body.Len() > maxRequestBytes {
+			return nil, errRequestTooLarge()
+		}
+		if size < 0 { // a chunked body is counted as it arrives
+			if err := h.holdRequest(int(n)); err != nil {
+				return nil, err
+			}
+		}
+		if errors.Is(err, io.EOF) {
+			_ = control.SetReadDeadline(time.Time{}) // or it would cancel a long call
+			return body.Bytes(), nil
+		} else if err != nil {
+			return nil, invalidf("cannot read the body: %v", err)
+		}
+	}
+}
+
+// runJSON serves a call of the .proto file.
+func (h *httpCall) runJSON() error {
+	if err := h.parseQuery("encoding"); err != nil {
+		return err
+	}
+	switch encoding := h.query.Get("encoding"); encoding {
+	case "", "base64", "text":
+		h.text = encoding == "text"
+	default:
+		return invalidf("encoding is %q: it must be text or base64", encoding)
+	}
+	body, err := h.readBody()
+	if err != nil {
+		return err
+	}
+	request := h.m.newRequest()
+	if err := h.decodeJSON(body, request); err != nil {
+		return err
+	}
+	if err := h.applyHeaders(request); err != nil {
+		return err
+	}
+	if h.m.streams() {
+		h.send = func(m proto.Message) error { return h.sendJSON("application/x-ndjson", m) }
+	}
+	response, err := h.m.run(h.call, request)
+	if err != nil {
+		return err
+	}
+	return h.sendJSON(jsonType, response)
+}
+
+// applyHeaders gives Idempotency-Key its usual meaning, and refuses the conditions of plain HTTP.
+func (h *httpCall) applyHeaders(request proto.Message) error {
+	if h.r.Header.Get("If-Match") != "" || h.r.Header.Get("If-None-Match") != "" {
+		return invalidf("If-Match and If-None-Match apply only to /v1/keys/: use the conditions of a commit")
+	}
+	commit, ok := request.(*apipb.CommitRequest)
+	id, err := h.idempotencyKey()
+	switch {
+	case !ok || id == "":
+	case commit.RequestId != "" && commit.RequestId != id:
+		return invalidf("Idempotency-Key and request_id differ: give only one")
+	default:
+		commit.RequestId = id
+	}
+	return err
+}
+
+func (h *httpCall) decodeJSON(body []byte, request proto.Message) error {
+	body = bytes.TrimPrefix(body, []byte("\ufeff")) // Windows tools write a byte order mark
+	if len(body) == 0 {
+		return invalidf("the body is empty: send a JSON object, as /v1/openapi.json describes it")
+	}
+	if hasTooManyElements(body) {
+		return errTooManyElements()
+	}
+	if h.text {
+		return h.s.text.decode(body, request)
+	}
+	if err := protojson.Unmarshal(body, request); err != nil {
+		hint := ""
+		if strings.Contains(err.Error(), "bytes field") {
+			hint = "; keys and values are base64, unless the URL ends in ?encoding=text"
+		}
+		return invalidJSON(request, err, hint)
+	}
+	return nil
+}
+
+func invalidJSON(request proto.Message, err error, hint string) error {
+	detail := strings.TrimSpace(strings.TrimPrefix(err.Error(), "proto:"))
+	return invalidf("the body is not a valid %s: %.300s%s", proto.MessageName(request).Name(), detail, hint)
+}
+
+// hasTooManyElements counts the objects and values of a JSON text.
+func hasTooManyElements(text []byte) bool {
+	if len(text) < maxElements {
+		return false
+	}
+	objects, values, quoted := 0, 0, false
+	for i := 0; i < len(text); i++ {
+		switch c := text[i]; {
+		case c == '"':
+			quoted = !quoted
+		case quoted && c == '\\':
+			i++
+		case quoted:
+		case c == '{':
+			objects++
+		case c == ',':
+			values++
+		}
+	}
+	return objects > maxElements || values > fieldsPerElement*maxElements
+}
+
+// jsonLine encodes a message on one line. protojson varies its spacing between builds.
+func jsonLine(prefix string, m proto.Message, suffix string) ([]byte, error) {
+	data, err := protojson.MarshalOptions{UseProtoNames: true, EmitDefaultValues: true}.Marshal(m)
+	if err != nil {
+		return nil, err
+	}
+	line := bytes.NewBuffer(make([]byte, 0, len(prefix)+len(data)+len(suffix)))
+	line.WriteString(prefix)
+	err = json.Compact(line, data)
+	line.WriteString(suffix)
+	return line.Bytes(), err
+}
+
+func (h *httpCall) sendJSON(contentType string, m proto.Message) (err error) {
+	if h.text {
+		if m, err = h.s.text.convert(m); err != nil {
+			return err
+		}
+	}
+	line, err := jsonLine("", m, "\n")
+	if err != nil {
+		return err
+	}
+	return h.write(contentType, line)
+}
+
+// write sends a response, or one message of a watch.
+func (h *httpCall) write(contentType string, data []byte) error {
+	sent, err := h.holdResponse(len(data))
+	if err != nil {
+		return err
+	} else if sent != nil {
+		defer sent()
+	}
+	if !h.sent {
+		h.sent = true
+		h.w.Header().Set("Content-Type", contentType)
+		if h.send == nil {
+			h.w.Header().Set("Content-Length", strconv.Itoa(len(data)))
+		} else {
+			h.w.Header().Set("X-Accel-Buffering", "no") // or nginx holds the changes back
+		}
+	}
+	if _, err = h.w.Write(data); err == nil && h.send != nil {
+		err = http.NewResponseController(h.w).Flush()
+	}
+	if err != nil {
+		return errCallerGone()
+	}
+	return nil
+}
+
+func errorLine(e *apipb.Error) []byte {
+	line, _ := jsonLine(`{"error":`, e, "}\n") // errorf has made the message valid UTF-8
+	return line
+}
+
+func writeError(w http.ResponseWriter, e *apipb.Error) {
+	switch e.Code {
+	case apipb.Code_UNAUTHENTICATED:
+		w.Header().Set("WWW-Authenticate", "Bearer")
+	case apipb.Code_OVERLOADED:
+		w.Header().Set("Retry-After", "1")
+	}
+	w.Header().Set("Content-Type", jsonType)
+	code, _ := statusOf(e.Code)
+	w.WriteHeader(code)
+	_, _ = w.Write(errorLine(e))
+}

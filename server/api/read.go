@@ -1,0 +1,211 @@
+package api
+
+import (
+	"bytes"
+	"cmp"
+	"iter"
+	"slices"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/proto/apipb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+const (
+	maxReadParts = 10_000 // keys and spans of one request
+	// pageBytes is the size after which a response ends. gRPC clients accept 4 MiB by default.
+	pageBytes = 1 << 20
+	// rowOverhead is about the encoded size of a row without its key and value.
+	rowOverhead = 32
+	// maxLargeReads limits the reads of more than one key that run at once, and so their memory.
+	maxLargeReads = 256
+	// The keys of a request are fetched in groups that double in size. Any value may be large, so
+	// that bounds both the memory and the work that a full page wastes.
+	firstKeyGroup, maxKeyGroup = 16, 64
+)
+
+// reader is what client.Tx and client.Reader have in common.
+type reader interface {
+	GetAll(keys ...[]byte) ([]client.Result, error)
+	Scan(start, end []byte, opts ...client.ScanOption) iter.Seq2[client.KeyValue, error]
+	Snapshot() client.Version
+}
+
+// page is a response under construction.
+type page struct {
+	request *apipb.ReadRequest
+	next    position
+	rows    []*apipb.Row
+	bytes   int
+	full    bool // more rows follow
+}
+
+func (c *call) read(r *apipb.ReadRequest) (*apipb.ReadResponse, error) {
+	parts := len(r.Keys) + len(r.Spans)
+	if parts > maxReadParts {
+		return nil, tooLargef("the read has %d keys and spans, the limit is %d: split it, and pass the first response's snapshot", parts, maxReadParts)
+	}
+	from, err := c.s.startOf(r)
+	if err == nil {
+		err = c.checkRead(r)
+	}
+	if err == nil {
+		err = c.start(max(parts-from.index, 1))
+	}
+	if err == nil {
+		err = c.checkVersion("the snapshot", from.snapshot)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if len(r.Keys) == 1 && parts == 1 {
+		return c.get(r, from.snapshot)
+	}
+	if parts > 0 {
+		select {
+		case c.s.largeReads <- struct{}{}:
+			defer func() { <-c.s.largeReads }()
+		case <-c.ctx.Done():
+			return nil, errorf(apipb.Code_OVERLOADED, "the node was busy with %d other large reads until the deadline", maxLargeReads)
+		}
+	}
+	var p page
+	fill := func(rd reader) error {
+		p = page{request: r, next: from}
+		err := p.fill(rd)
+		p.next.snapshot = cmp.Or(uint64(rd.Snapshot()), uint64(c.s.cfg.Now()))
+		return err
+	}
+	if parts > 1 && from.snapshot == 0 { // a view is current only for its first read
+		err = c.runner.Txn(c.ctx, func(tx *client.Tx) error { return fill(tx) })
+	} else {
+		err = c.runner.ViewAt(c.ctx, client.Version(from.snapshot),
+			func(rd client.Reader) error { return fill(rd) })
+	}
+	if err != nil {
+		return nil, err
+	}
+	out := &apipb.ReadResponse{Rows: p.rows, Snapshot: p.next.snapshot}
+	if p.full {
+		out.Cursor = c.s.encodeCursor(r, p.next)
+	}
+	return out, nil
+}
+
+// get reads one key. It spares the commonest call the cost of a transaction.
+func (c *call) get(r *apipb.ReadRequest, snapshot uint64) (*apipb.ReadResponse, error) {
+	got, err := c.runner.Do(c.ctx, &kv.Request{
+		Verb: kv.VerbGet, Key: kv.UserKey(nil, r.Keys[0]), Flags: kv.FlagInstant,
+		Timestamp: hlc.Timestamp(snapshot),
+	})
+	if err != nil && got.Code != kv.CodeNotFound {
+		return nil, err
+	}
+	p := page{request: r}
+	if got.Found {
+		p.add(client.KeyValue{
+			Key: r.Keys[0], Value: got.Value, Version: client.Version(got.Timestamp),
+			Expires: kv.ExpiryTime(got.Expiry),
+		})
+	}
+	return &apipb.ReadResponse{Rows: p.rows, Snapshot: cmp.Or(snapshot, uint64(got.Instant))}, nil
+}
+
+// checkRead validates and authorizes the whole request, so that no later page is refused.
+func (c *call) checkRead(r *apipb.ReadRequest) error {
+	checks, err := checksOf(r.Keys, r.Spans)
+	if err == nil {
+		err = c.authorize(&kv.Request{Verb: kv.VerbAtomic, Checks: checks})
+	}
+	for i := 0; err == nil && i < len(checks); i++ {
+		c.noteKey(checks[i].Key[1:], false)
+	}
+	return err
+}
+
+func (p *page) fill(rd reader) error {
+	keys, spans := p.request.Keys, p.request.Spans
+	group := firstKeyGroup
+	if p.next.index > 0 {
+		group = 1
+	}
+	for ; p.next.index < len(keys) && !p.full; group = min(2*group, maxKeyGroup) {
+		some := keys[p.next.index:min(p.next.index+group, len(keys))]
+		results, err := rd.GetAll(some...)
+		if err != nil {
+			return err
+		}
+		for i, r := range results {
+			row := client.KeyValue{
+				Key: some[i], Value: r.Value, Version: r.Version, Expires: r.Expires,
+			}
+			if r.Version != 0 && !p.add(row) {
+				break
+			}
+			p.next.index++
+		}
+	}
+	for p.next.index < len(keys)+len(spans) && !p.full {
+		if err := p.scan(rd, spans[p.next.index-len(keys)]); err != nil || p.full {
+			return err
+		}
+		p.next.index, p.next.last = p.next.index+1, nil
+	}
+	return nil
+}
+
+func (p *page) scan(rd reader, span *apipb.Span) error {
+	start, end := boundsOf(span)
+	var opts []client.ScanOption
+	switch last := p.next.last; {
+	case last == nil:
+	case !p.request.Reverse:
+		start = slices.MaxFunc([][]byte{start, append(bytes.Clone(last), 0)}, bytes.Compare)
+	default:
+		end = earlierEnd(end, last)
+	}
+	if p.request.Reverse {
+		opts = append(opts, client.Reverse())
+	}
+	if p.request.KeysOnly {
+		opts = append(opts, client.KeysOnly())
+	}
+	if limit := p.request.Limit; limit > 0 && limit < kv.MaxScanLimit {
+		opts = append(opts,
+			client.WithLimit(int(limit)-len(p.rows)+1)) // one more shows if any follow
+	}
+	for row, err := range rd.Scan(start, end, opts...) {
+		if err != nil || !p.add(row) {
+			return err
+		}
+		p.next.last = row.Key
+	}
+	return nil
+}
+
+// add adds a row, unless the page is full.
+func (p *page) add(row client.KeyValue) bool {
+	if p.request.KeysOnly {
+		row.Value = nil
+	}
+	size := rowOverhead + len(row.Key) + len(row.Value)
+	limit := min(cmp.Or(p.request.Limit, kv.MaxScanLimit), kv.MaxScanLimit)
+	if p.full = len(p.rows) >= int(limit) || len(p.rows) > 0 && p.bytes+size > pageBytes; p.full {
+		return false
+	}
+	p.bytes += size
+	p.rows = append(p.rows, &apipb.Row{
+		Key: row.Key, Value: row.Value, Version: uint64(row.Version),
+		ExpiresMs: millisOf(row.Expires),
+	})
+	return true
+}
+
+func millisOf(t time.Time) uint64 {
+	if t.IsZero() {
+		return 0
+	}
+	return uint64(t.UnixMilli())
+}

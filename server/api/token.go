@@ -1,0 +1,139 @@
+package api
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/binary"
+
+	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/proto/apipb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// Cursors and retry tokens are three numbers and some keys, with a checksum that also covers what
+// they are for. The checksum detects mistakes, and is no secret. A caller who forges a token gains
+// nothing, because its snapshot and its keys are checked like those of any request.
+
+const (
+	checksumBytes = 8
+	// maxTokenKeyBytes keeps a retry token small enough for a header. Reservations that it cannot
+	// list lapse by themselves.
+	maxTokenKeyBytes = 2 << 10
+	// maxCount bounds the counters of a retry token.
+	maxCount = 1 << 20
+)
+
+type token struct {
+	numbers [3]uint64
+	keys    [][]byte
+}
+
+func (s *Server) checksum(purpose, payload []byte) []byte {
+	text := protowire.AppendBytes(binary.BigEndian.AppendUint64(nil, s.cfg.Cluster), purpose)
+	sum := sha256.Sum256(append(text, payload...))
+	return sum[:checksumBytes]
+}
+
+func (s *Server) encodeToken(purpose []byte, t token) string {
+	var b []byte
+	for _, n := range t.numbers {
+		b = protowire.AppendVarint(b, n)
+	}
+	for _, key := range t.keys {
+		b = protowire.AppendBytes(b, key)
+	}
+	return base64.RawURLEncoding.EncodeToString(append(b, s.checksum(purpose, b)...))
+}
+
+func (s *Server) decodeToken(purpose []byte, text string) (t token, ok bool) {
+	b, err := base64.RawURLEncoding.Strict().DecodeString(text)
+	end := len(b) - checksumBytes
+	if err != nil || end < 0 || !bytes.Equal(b[end:], s.checksum(purpose, b[:end])) {
+		return t, false
+	}
+	b = b[:end]
+	var n int
+	for i := range t.numbers {
+		if t.numbers[i], n = protowire.ConsumeVarint(b); n < 0 {
+			return t, false
+		}
+		b = b[n:]
+	}
+	for ; len(b) > 0; b = b[n:] {
+		var key []byte
+		if key, n = protowire.ConsumeBytes(b); len(key) == 0 || len(t.keys) > maxTokenKeyBytes {
+			return t, false
+		}
+		t.keys = append(t.keys, key)
+	}
+	return t, true
+}
+
+const retryPurpose = "retry"
+
+func (s *Server) encodeRetry(r clienthook.Retry) string {
+	t := token{numbers: [3]uint64{r.Ticket, uint64(r.Conflicts), uint64(r.Timeouts)}}
+	size := 0
+	for _, key := range r.Reserved {
+		if size+len(key) <= maxTokenKeyBytes {
+			t.keys, size = append(t.keys, key), size+len(key)
+		}
+	}
+	return s.encodeToken([]byte(retryPurpose), t)
+}
+
+func (s *Server) decodeRetry(text string) (r clienthook.Retry, err error) {
+	if text == "" {
+		return r, nil
+	}
+	t, ok := s.decodeToken([]byte(retryPurpose), text)
+	for _, key := range t.keys {
+		ok = ok && kv.OfUsers(key) && !kv.IsRequestRecord(key)
+	}
+	if !ok {
+		return r, invalidf("retry_token was altered, or is from another cluster: send it as the conflict returned it, or omit it")
+	}
+	return clienthook.Retry{
+		Ticket: t.numbers[0], Reserved: t.keys,
+		Conflicts: int(min(t.numbers[1], maxCount)), Timeouts: int(min(t.numbers[2], maxCount)),
+	}, nil
+}
+
+// position is the place at which a read continues.
+type position struct {
+	snapshot uint64
+	index    int    // in the request's keys, followed by its spans
+	last     []byte // the last row that was returned from that span, if any
+}
+
+// cursorPurpose ties a cursor to the keys, spans and order of its request.
+func cursorPurpose(r *apipb.ReadRequest) []byte {
+	return digest(&apipb.ReadRequest{Keys: r.Keys, Spans: r.Spans, Reverse: r.Reverse})
+}
+
+func (s *Server) encodeCursor(r *apipb.ReadRequest, p position) string {
+	t := token{numbers: [3]uint64{p.snapshot, uint64(p.index)}}
+	if p.last != nil {
+		t.keys = [][]byte{p.last}
+	}
+	return s.encodeToken(cursorPurpose(r), t)
+}
+
+// startOf returns the position at which a request starts.
+func (s *Server) startOf(r *apipb.ReadRequest) (position, error) {
+	if r.Cursor == "" {
+		return position{snapshot: r.Snapshot}, nil
+	}
+	t, ok := s.decodeToken(cursorPurpose(r), r.Cursor)
+	p := position{snapshot: t.numbers[0], index: int(min(t.numbers[1], maxElements))}
+	if len(t.keys) > 0 {
+		p.last = t.keys[0]
+	}
+	if !ok || r.Snapshot != 0 && r.Snapshot != p.snapshot {
+		return p, invalidf("the cursor was altered, or belongs to another read: send it with the keys, spans, order and snapshot of the read that returned it")
+	}
+	return p, nil
+}

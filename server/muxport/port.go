@@ -1,0 +1,168 @@
+// Package muxport serves gRPC and HTTP on one port, with or without TLS, for the etcd API and the
+// public API. The first bytes of a connection identify its protocol.
+package muxport
+
+import (
+	"context"
+	"crypto/tls"
+	"log/slog"
+	"net"
+	"net/http"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/peer"
+
+	"github.com/flotilla-kv/flotilla/server/activity"
+)
+
+const (
+	idleTimeout = 2 * time.Minute
+	// drainGrace lets in-flight messages arrive between the steps of a drain.
+	drainGrace = 100 * time.Millisecond
+)
+
+// Port describes what a port serves.
+type Port struct {
+	GRPC *grpc.Server
+	// OverHTTP serves the gRPC clients that can be recognized only by their content type. It must
+	// differ from GRPC, because GracefulStop aborts such calls. Serve does not stop it.
+	OverHTTP *grpc.Server
+	HTTP     http.Handler
+	// MaxStreams limits the concurrent requests of an HTTP/2 connection to HTTP.
+	MaxStreams int
+	TLS        *tls.Config // for HTTPS; nil disables it
+	// TLSOnly refuses HTTP in plaintext, for a port whose handlers would not.
+	TLSOnly bool
+	Logger  *slog.Logger
+
+	Activity *activity.Recorder
+	// GRPCProtocol and HTTPProtocol label the clients in Activity.
+	GRPCProtocol, HTTPProtocol string
+	// Connect, if set, creates the Addr.State of a connection, and a function that releases it.
+	Connect func(net.Conn) (state any, closed func())
+
+	// Drain is closed to start a graceful stop, which lasts for at most DrainTimeout.
+	Drain        <-chan struct{}
+	DrainTimeout time.Duration
+	// StopStreams ends the calls that never finish, with an error that clients retry.
+	StopStreams func()
+	// Stopping, if set, is called before the remaining connections are closed.
+	Stopping func()
+}
+
+// Serve serves ln until ctx ends or a drain completes.
+func (p *Port) Serve(ctx context.Context, ln net.Listener) error {
+	web := &http.Server{
+		Handler: http.HandlerFunc(p.route), ReadHeaderTimeout: sniffTimeout,
+		IdleTimeout: idleTimeout,
+		ErrorLog:    slog.NewLogLogger(p.Logger.Handler(), slog.LevelDebug),
+		HTTP2:       &http.HTTP2Config{MaxConcurrentStreams: p.MaxStreams},
+	}
+	d := &connMux{Port: p, ln: ln, grpc: NewListener(ln.Addr()), http: NewListener(ln.Addr())}
+	defer d.running.Wait()
+	group, ctx := errgroup.WithContext(ctx)
+	var closing atomic.Bool
+	serve := func(f func() error) {
+		group.Go(func() error {
+			if err := f(); !closing.Load() {
+				return err
+			}
+			return nil
+		})
+	}
+	serve(func() error { return web.Serve(d.http) })
+	serve(func() error { return p.GRPC.Serve(d.grpc) })
+	sniffing, stopSniffing := context.WithCancel(ctx)
+	defer stopSniffing()
+	serve(func() error { return d.run(sniffing) })
+
+	select {
+	case <-ctx.Done():
+	case <-p.Drain:
+	}
+	closing.Store(true)
+	_ = ln.Close()
+	var draining sync.WaitGroup
+	if ctx.Err() == nil {
+		p.drain(ctx, web, &draining)
+	}
+	stopSniffing()
+	if p.Stopping != nil {
+		p.Stopping()
+	}
+	_ = web.Close()
+	p.GRPC.Stop()
+	draining.Wait()
+	return group.Wait()
+}
+
+// drain moves clients to other nodes without failing any call. The listener is already closed.
+//
+// GOAWAY makes a client send new calls elsewhere, and lets those in progress finish. Streams must
+// be stopped after GOAWAY, or a client would reopen them on the same connection.
+func (p *Port) drain(ctx context.Context, web *http.Server, draining *sync.WaitGroup) {
+	ctx, cancel := context.WithTimeout(ctx, p.DrainTimeout)
+	defer cancel()
+	grace := func() {
+		select {
+		case <-time.After(drainGrace):
+		case <-ctx.Done():
+		}
+	}
+	grace() // let newly accepted connections send their first request
+	draining.Go(func() {
+		grace()
+		p.StopStreams()
+	})
+	stopped := make(chan struct{})
+	draining.Go(func() {
+		defer close(stopped)
+		p.GRPC.GracefulStop() // returns no later than Stop
+	})
+	_ = web.Shutdown(ctx) // fails if ctx ends; the caller then closes the connections
+	select {
+	case <-stopped:
+	case <-ctx.Done():
+	}
+}
+
+func (p *Port) route(w http.ResponseWriter, r *http.Request) {
+	if r.ProtoMajor == 2 && strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc") {
+		p.OverHTTP.ServeHTTP(w, r)
+		return
+	}
+	p.HTTP.ServeHTTP(w, r)
+}
+
+// Addr is the local address of a client's connection. Both gRPC and HTTP pass that address to
+// handlers, which thus find the connection's state without a lookup.
+type Addr struct {
+	net.Addr
+	Client *activity.Client
+	State  any // see Port.Connect
+}
+
+// PeerOf describes the client of an HTTP request as gRPC would.
+func PeerOf(r *http.Request) *peer.Peer {
+	p := &peer.Peer{Addr: httpAddr(r.RemoteAddr)}
+	p.LocalAddr, _ = r.Context().Value(http.LocalAddrContextKey).(net.Addr)
+	if r.TLS != nil {
+		p.AuthInfo = credentials.TLSInfo{State: *r.TLS}
+	}
+	return p
+}
+
+// httpAddr is the address of an HTTP client.
+type httpAddr string
+
+// Network implements net.Addr.
+func (httpAddr) Network() string { return "tcp" }
+
+// String implements net.Addr.
+func (a httpAddr) String() string { return string(a) }

@@ -1,0 +1,116 @@
+// Package apiclients runs one set of conformance cases, cases.json, with the Go client, the Python
+// client, and Node.js with the stock gRPC package. "make test-api-clients" installs the last two.
+//
+// A case is a list of steps, each with the result that it must have. Its keys get a prefix of their
+// own, and its strings stand for the bytes of their code points. A runner for another language takes
+// an endpoint, reads one {"prefix", "steps"} from each line, and prints a list of results for each.
+package apiclients
+
+import (
+	"encoding/json"
+	"flag"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/flotilla-kv/flotilla/test/testcluster"
+	"github.com/flotilla-kv/flotilla/test/testport"
+)
+
+var (
+	python  = flag.String("python", "", "a Python with the client installed")
+	modules = flag.String("node-modules", "", "a directory with @grpc/grpc-js and @grpc/proto-loader")
+)
+
+func TestMain(m *testing.M) {
+	defer testcluster.RemoveBuilds()
+	m.Run()
+}
+
+func check(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// runCases runs all cases through run, with the keys of each divided between two ranges.
+func runCases(t *testing.T, run func(c *testcluster.Cluster, api, input string) (output string)) {
+	t.Parallel()
+	c, api := &testcluster.Cluster{T: t}, testport.Draw(t, 1)[0]
+	c.Add("--api", api)
+	c.StartAll()
+	data, err := os.ReadFile("cases.json")
+	check(t, err)
+	var cases map[string][]map[string]any
+	check(t, json.Unmarshal(data, &cases))
+	names := slices.Sorted(maps.Keys(cases))
+	var input strings.Builder
+	for _, name := range names {
+		check(t, json.NewEncoder(&input).Encode(map[string]any{"prefix": name + "/", "steps": cases[name]}))
+		if r := c.Flotilla("ranges", "split", "--at", name+"/m"); r.Code != 0 {
+			t.Fatal(r.Stderr)
+		}
+	}
+	output := json.NewDecoder(strings.NewReader(run(c, api, input.String())))
+	for _, name := range names {
+		var results []string
+		check(t, output.Decode(&results))
+		for i, step := range cases[name] {
+			if results[i] != step["want"] {
+				t.Errorf("%s, step %d: got %q for %v", name, i, results[i], step)
+			}
+		}
+	}
+}
+
+func succeed(t *testing.T, input, program string, args ...string) string {
+	t.Helper()
+	r := testcluster.Run(t, input, program, args...)
+	if r.Code != 0 {
+		t.Fatalf("%s exited with %d:\n%s%s", program, r.Code, r.Stdout, r.Stderr)
+	}
+	return r.Stdout
+}
+
+func need(t *testing.T, flag string) {
+	if flag == "" {
+		t.Skip("SKIPPED: make test-api-clients runs this test")
+	}
+}
+
+func TestGo(t *testing.T) {
+	runCases(t, func(c *testcluster.Cluster, _, input string) string { return runInGo(t, c.Open(), input) })
+}
+
+func TestPython(t *testing.T) {
+	need(t, *python)
+	runCases(t, func(_ *testcluster.Cluster, api, input string) string {
+		return succeed(t, input, *python, "-I", "../../python/tests/conformance.py", api)
+	})
+}
+
+func TestNode(t *testing.T) {
+	need(t, *modules)
+	runCases(t, func(_ *testcluster.Cluster, api, input string) string {
+		return succeed(t, input, "env", "NODE_PATH="+*modules, "node", "conformance.js", api)
+	})
+}
+
+// The Python client's own tests start and kill nodes themselves.
+func TestPythonUnit(t *testing.T) {
+	need(t, *python)
+	t.Parallel()
+	succeed(t, "", "env", "FLOTILLA_BIN_DIR="+filepath.Dir(testcluster.Binary(t, "flotilla")),
+		"FLOTILLA_TEST_PORT="+strings.TrimSpace(jsonOf(t, testport.Block(t))),
+		*python, "-I", "-B", "-X", "dev", "../../python/tests/test_client.py")
+}
+
+func jsonOf(t *testing.T, v any) string {
+	data, err := json.Marshal(v)
+	check(t, err)
+	return string(data) + "\n"
+}
