@@ -39,8 +39,9 @@ func (c *txnRunner) ViewAt(ctx context.Context, at Version, f func(r Reader) err
 
 // CommitRemote commits what f buffers. If the caller has made no reads, f is retried as in Txn.
 //
-// Otherwise a conflict returns ErrConflict, and queue. That function waits as Txn does before a
-// retry, and returns the state for the caller's next attempt. A failed condition of t.Record also
+// Otherwise a conflict returns ErrConflict, and queue, which returns the state for the caller's
+// next attempt. If the caller has retried before, queue first waits as Txn does. A caller that
+// never retries thus reserves nothing, and delays nobody. A failed condition of t.Record also
 // returns ErrConflict.
 func (c *txnRunner) CommitRemote(
 	ctx context.Context, t *clienthook.RemoteTxn, f func(tx *Tx) error,
@@ -67,7 +68,8 @@ func (c *txnRunner) CommitRemote(
 		case retry.remote:
 			// The attempt began with the caller's first read.
 			retry.ran += time.Duration(t.Floor.Wall()-t.Snapshot.Wall()) * time.Millisecond
-			return 0, func() clienthook.Retry { return retry.queue(ctx) }, errConflicted()
+			retried := t.Retry.Conflicts+t.Retry.Timeouts > 0
+			return 0, func() clienthook.Retry { return retry.queue(ctx, retried) }, errConflicted()
 		}
 		if err := retry.wait(ctx); err != nil {
 			return 0, nil, retry.gaveUp(err)
@@ -96,8 +98,10 @@ func (tx *Tx) addRemote(t *clienthook.RemoteTxn) {
 }
 
 // queue waits for the transaction's turn, and hands its reservations over to the caller.
-func (s *retryState) queue(ctx context.Context) clienthook.Retry {
-	_ = s.wait(ctx) // if ctx has ended, the caller retries without reservations
+func (s *retryState) queue(ctx context.Context, reserve bool) clienthook.Retry {
+	if reserve {
+		_ = s.wait(ctx) // if ctx has ended, the caller retries without reservations
+	}
 	return clienthook.Retry{
 		Conflicts: s.conflicts, Timeouts: s.timeouts, Ticket: s.ticket, Reserved: s.reserved,
 	}

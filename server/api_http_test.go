@@ -65,6 +65,22 @@ func TestPlainHTTPConditions(t *testing.T) {
 	c.expect(204, "DELETE", k, "", "If-Match", second)
 }
 
+// A header or parameter either has its effect or is refused.
+func TestHTTPOptionsAreNotIgnored(t *testing.T) {
+	t.Parallel()
+	_, c := apiNode(t)
+	c.expect(400, "POST", "/v1/delete-range", `{"all":true}`, "Idempotency-Key", "id")
+	c.expect(400, "POST", "/v1/create-session", `{"ttl_ms":1000}`, "Idempotency-Key", "id")
+	c.expect(200, "POST", "/v1/read", `{}`, "Idempotency-Key", "id")
+	if a := c.do("POST", "/v1/watch?timeout=200ms", `{}`); !strings.Contains(a.body, "UNAVAILABLE") {
+		t.Errorf("the watch ended with %q", a.body)
+	}
+	empty := `{"span":{"start":"z","end":"a"}}`
+	if a := c.expect(200, "POST", "/v1/delete-range?encoding=text", empty); strings.Contains(a.body, `"snapshot":"0"`) {
+		t.Errorf("the snapshot of %s would mean the present", a.body)
+	}
+}
+
 func TestPlainHTTPListsKeys(t *testing.T) {
 	t.Parallel()
 	_, c := apiNode(t)

@@ -3,6 +3,7 @@ package server
 import (
 	"bytes"
 	"context"
+	"encoding/base64"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -20,6 +21,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/proto/apipb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
@@ -191,7 +193,39 @@ func TestAPIReadsContinueAtTheirSnapshot(t *testing.T) {
 	}
 }
 
-// A conflict reserves the keys, so the next attempt commits although another writer wants them.
+// The highest clock of the leaders is not enough for strict serializability, so every read of the
+// present that crosses ranges must be validated in each of them.
+func TestAPIReadsAcrossRangesAreValidated(t *testing.T) {
+	t.Parallel()
+	r, c := apiNode(t)
+	r.split(t, 3)
+	for _, request := range []*apipb.ReadRequest{
+		{Keys: keysOf("k00", "k02")},
+		{Spans: []*apipb.Span{prefixOf("k")}},
+		{Spans: []*apipb.Span{prefixOf("k")}, Limit: 5, Reverse: true},
+	} {
+		before := answered(t, r, kv.VerbRefresh)
+		_, err := c.Read(t.Context(), request)
+		if n := answered(t, r, kv.VerbRefresh) - before; err != nil || n < 2 {
+			t.Errorf("%v was validated in %v ranges: %v", request, n, err)
+		}
+	}
+}
+
+// Values that keys_only leaves out are fetched all the same, so they must end the page.
+func TestAPIReadsOfKeysBoundWhatTheyFetch(t *testing.T) {
+	t.Parallel()
+	_, c := apiNode(t)
+	c.write(putOf("large", strings.Repeat("v", 600<<10)))
+	page, err := c.Read(t.Context(),
+		&apipb.ReadRequest{Keys: slices.Repeat(keysOf("large"), 200), KeysOnly: true})
+	if err != nil || len(page.Rows) != 1 || len(page.Rows[0].Value) > 0 || page.Cursor == "" {
+		t.Errorf("got %d rows and the cursor %q: %v", len(page.GetRows()), page.GetCursor(), err)
+	}
+}
+
+// A second conflict reserves the keys, so the next attempt commits although another writer wants
+// them. The first reserves nothing, because its caller may not retry.
 func TestAPIRetryTokensGiveATransactionItsTurn(t *testing.T) {
 	t.Parallel()
 	r, c := apiNode(t)
@@ -201,8 +235,14 @@ func TestAPIRetryTokensGiveATransactionItsTurn(t *testing.T) {
 		RequestId: "1", Snapshot: snapshot - 2000<<18, Issued: snapshot, // a slow one is kept longer
 		ReadKeys: keysOf("k"), Writes: []*apipb.Write{putOf("k", "slow")},
 	}
+	_, err := c.Commit(t.Context(), request)
+	request.RequestId, request.RetryToken = "again", apiError(err).GetRetryToken()
+	if token, _ := base64.RawURLEncoding.DecodeString(request.RetryToken); len(token) == 0 ||
+		token[0] != 0 { // the ticket of its reservations
+		t.Fatalf("the first conflict has the token %q: %v", token, err)
+	}
 	var trailers metadata.MD
-	_, err := c.Commit(t.Context(), request, grpc.Trailer(&trailers))
+	_, err = c.Commit(t.Context(), request, grpc.Trailer(&trailers))
 	e := apiError(err)
 	if e.GetCode() != apipb.Code_CONFLICT || e.MaybeApplied || e.RetryToken == "" ||
 		fmt.Sprint(trailers["flotilla-code"], trailers["flotilla-maybe-applied"],
@@ -365,7 +405,7 @@ func TestAPIDrains(t *testing.T) {
 	r, c := apiNode(t)
 	c.expect(200, "GET", "/healthz", "")
 	health, err := grpc_health_v1.NewHealthClient(c.conn).Watch(t.Context(),
-		&grpc_health_v1.HealthCheckRequest{})
+		&grpc_health_v1.HealthCheckRequest{Service: "flotilla.v1.KV"})
 	noErrors(t, err)
 	watch, err := c.Watch(t.Context(), &apipb.WatchRequest{})
 	noErrors(t, err)

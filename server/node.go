@@ -299,7 +299,7 @@ func (n *node) wireServices() {
 	adminpb.RegisterClockServer(n.grpc, clockService{n: n})
 	adminpb.RegisterContestsServer(n.grpc, &divergenceService{n: n})
 	n.health = health.NewServer()
-	n.health.SetServingStatus("", grpc_health_v1.HealthCheckResponse_NOT_SERVING)
+	n.setHealth(grpc_health_v1.HealthCheckResponse_NOT_SERVING)
 	grpc_health_v1.RegisterHealthServer(n.grpc, n.health)
 }
 
@@ -490,7 +490,7 @@ func (n *node) markReady() {
 	if n.ready.Swap(true) {
 		return
 	}
-	n.health.SetServingStatus("", grpc_health_v1.HealthCheckResponse_SERVING)
+	n.setHealth(grpc_health_v1.HealthCheckResponse_SERVING)
 	replicas, leaders := n.table.Counts()
 	info := Info{
 		Node: n.self, Cluster: n.cluster, Client: n.s.advertise, HTTP: n.s.HTTPAddr(),

@@ -55,7 +55,7 @@ const (
 	// 422, INVALID_ARGUMENT. The request ID belongs to a different request.
 	Code_REQUEST_ID_REUSED Code = 8
 	// 410, FAILED_PRECONDITION. The request was issued before what the cluster remembers, or before
-	// a restore, so its outcome cannot be known.
+	// it was restored from another cluster's backup, so its outcome cannot be known.
 	Code_REQUEST_TOO_OLD Code = 9
 	// 410, OUT_OF_RANGE. The snapshot or version is older than --gc-window.
 	Code_VERSION_TOO_OLD Code = 10
@@ -277,8 +277,8 @@ func (x *Row) GetExpiresMs() uint64 {
 	return 0
 }
 
-// ReadRequest asks for at most 10,000 keys and spans. Without a snapshot, the response has every
-// write that was acknowledged before the call.
+// ReadRequest asks for at most 10,000 keys and spans. Without a snapshot, the response is strictly
+// serializable: it was the current state at some moment during the call.
 type ReadRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Keys  [][]byte               `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
@@ -289,7 +289,7 @@ type ReadRequest struct {
 	Limit uint32 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	// Returns the rows of each span in descending order.
 	Reverse bool `protobuf:"varint,5,opt,name=reverse,proto3" json:"reverse,omitempty"`
-	// Leaves the values empty.
+	// Leaves the values empty. Those of keys, but not of spans, still count towards the 1 MiB.
 	KeysOnly bool `protobuf:"varint,6,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
 	// Continues an earlier response, at its snapshot. Keys, spans and order must be the same.
 	Cursor        string `protobuf:"bytes,7,opt,name=cursor,proto3" json:"cursor,omitempty"`
@@ -380,7 +380,8 @@ type ReadResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The keys that exist, in the order of the request, followed by the rows of each span.
 	Rows []*Row `protobuf:"bytes,1,rep,name=rows,proto3" json:"rows,omitempty"`
-	// The version at which the rows were read.
+	// The version at which the rows were read. Later writes to what was read have higher versions.
+	// Later writes to other keys may not, because the nodes' clocks differ.
 	Snapshot uint64 `protobuf:"varint,2,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	// Set if more rows may follow.
 	Cursor        string `protobuf:"bytes,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
@@ -446,6 +447,7 @@ type CommitRequest struct {
 	// Makes the commit safe to send again: all requests of a user with this ID are applied at most
 	// once, and get the same answer. Use a new random ID, of at most 256 bytes, for each transaction
 	// and for each attempt after a CONFLICT. Nodes remember an ID for --api-request-ttl (10 minutes).
+	// A commit without writes needs none, and is checked again each time.
 	RequestId string `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// A version from a response that arrived shortly before request_id was first sent. Once the ID
 	// is forgotten, the request then fails with REQUEST_TOO_OLD instead of being applied again. The
@@ -460,7 +462,8 @@ type CommitRequest struct {
 	Conditions []*Condition `protobuf:"bytes,6,rep,name=conditions,proto3" json:"conditions,omitempty"`
 	// Applied in order. At most 32,768.
 	Writes []*Write `protobuf:"bytes,7,rep,name=writes,proto3" json:"writes,omitempty"`
-	// From the CONFLICT of the transaction's previous attempt, which has reserved the contended keys.
+	// From the CONFLICT of the transaction's previous attempt. If this attempt conflicts too, the node
+	// reserves the contended keys for the next one. Other writers then wait for it, for up to 5 s.
 	RetryToken    string `protobuf:"bytes,8,opt,name=retry_token,json=retryToken,proto3" json:"retry_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -904,7 +907,8 @@ func (x *CommitResponse) GetVersion() uint64 {
 type WatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Span  *Span                  `protobuf:"bytes,1,opt,name=span,proto3" json:"span,omitempty"`
-	// Starts with the first change after this version; 0 starts at the present.
+	// Starts with the first change after this version; 0 starts at the present. To miss nothing,
+	// take the version from a watch of the span, or read the span at it.
 	After         uint64 `protobuf:"varint,2,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1094,7 +1098,7 @@ type DeleteRangeRequest struct {
 	// Must be set instead of span to delete every key.
 	All bool `protobuf:"varint,2,opt,name=all,proto3" json:"all,omitempty"`
 	// Spares the keys that were written after this version, which makes the call safe to send again.
-	// 0 means the present.
+	// Take it from a Read of the same span. 0 means the present.
 	Snapshot      uint64 `protobuf:"varint,3,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -2,6 +2,7 @@
 
 import base64
 import heapq
+import inspect
 import itertools
 import re
 import threading
@@ -94,7 +95,8 @@ class Transaction:
             self._check_open()
             earlier = self._writes.setdefault(to_bytes(key), [])
             if "add" not in write and "keep_ttl" not in write:
-                earlier.clear()
+                # The commit still depends on the session of a write that is replaced.
+                earlier[:] = {w["session"]: w for w in earlier if "session" in w}.values()
             earlier.append(write)
 
     def _read(self, request: Json) -> Json:
@@ -213,6 +215,12 @@ def transact(transport: Transport, function: Callable[[Transaction], T]) -> T:
         try:
             try:
                 result = function(tx)
+                if inspect.iscoroutine(result) or inspect.isgenerator(result):
+                    result.close()
+                    raise TypeError(
+                        "the function must finish its work before it returns: "
+                        "it cannot be async or return a generator"
+                    )
             except Exception:
                 # The function may have failed because its snapshot was outdated.
                 committing = True
@@ -225,4 +233,4 @@ def transact(transport: Transport, function: Callable[[Transaction], T]) -> T:
         except Conflict as conflict:
             if not committing or time.monotonic() >= deadline:
                 raise
-            token = conflict.retry_token
+            token = conflict.retry_token or token  # a repeated request gets none

@@ -37,7 +37,7 @@ _VERSION_SECONDS = 5.0
 
 _TRANSIENT = {"UNAVAILABLE", "OVERLOADED", "OUTCOME_UNKNOWN"}
 # The answers that hold for every call with a request ID.
-_FINAL = (Conflict, ConditionFailed, SessionEnded, InvalidArgument)
+_FINAL = (Conflict, ConditionFailed, SessionEnded)
 
 NETWORK_ERRORS = (OSError, http.client.HTTPException, json.JSONDecodeError, UnicodeDecodeError)
 
@@ -156,6 +156,9 @@ class Transport:
             endpoint, connection = self._connection()
             sent = False
             try:
+                if self.closed:
+                    connection.close()
+                    raise InvalidArgument("the client is closed")
                 connection.timeout = seconds
                 if connection.sock is None:
                     connection.connect()
@@ -195,8 +198,6 @@ class Transport:
 
     def _connection(self) -> tuple[_Endpoint, http.client.HTTPConnection]:
         with self._lock:
-            if self.closed:
-                raise InvalidArgument("the client is closed")
             endpoint = self._endpoints[self._current]
             forked, self._pid = self._pid != os.getpid(), os.getpid()
             while self._idle:
@@ -220,9 +221,8 @@ class Transport:
     ) -> tuple[Json, Exchange]:
         sock = connection.sock
         sock.settimeout(seconds)
-        connection.request(
-            "POST", f"/v1/{path}?timeout={seconds * 1000:.0f}ms", body, self._headers
-        )
+        query = "" if streams else f"?timeout={seconds * 1000:.0f}ms"
+        connection.request("POST", f"/v1/{path}{query}", body, self._headers)
         response = connection.getresponse()
         streams = streams and response.status == 200
         data = response.readline() if streams else response.read()

@@ -69,13 +69,14 @@ class Proxy(http.server.ThreadingHTTPServer):
 
     def __init__(self, node: str, lose: Callable[[str], bool] = lambda _: False) -> None:
         paths: list[str] = []
+        proxy = self
+        self.garbles = False  # cuts the requests short
 
         class Handler(http.server.BaseHTTPRequestHandler):
             def do_POST(self) -> None:
                 upstream = http.client.HTTPConnection(node)
-                upstream.request(
-                    "POST", self.path, self.rfile.read(int(self.headers["Content-Length"]))
-                )
+                request = self.rfile.read(int(self.headers["Content-Length"]))
+                upstream.request("POST", self.path, request[:-1] if proxy.garbles else request)
                 response = upstream.getresponse()
                 body = response.read()
                 upstream.close()
@@ -141,6 +142,42 @@ class ClientTest(unittest.TestCase):
             self.open(f"127.0.0.1:{FIRST_PORT + 99}", timeout=0.1).add("n", 1)
         with self.assertRaisesRegex(flotilla.Unavailable, "--api port"):
             self.open(self.cluster.http[0], timeout=2).get("n")
+
+    def test_no_later_failure_hides_an_unanswered_write(self) -> None:
+        def close_and_lose(path: str) -> bool:
+            if path == "/v1/commit":
+                closing.close()
+            return path == "/v1/commit"
+
+        closing = self.open(self.proxy(close_and_lose).address)
+        self.assertRaises(flotilla.OutcomeUnknown, closing.add, "n", 1)
+        self.assertRaises(flotilla.InvalidArgument, closing.add, "n", 1)
+
+        def garble_and_lose(path: str) -> bool:
+            first = path == "/v1/commit" and not proxy.garbles
+            proxy.garbles = proxy.garbles or first
+            return first
+
+        proxy = self.proxy(garble_and_lose)
+        self.assertRaises(flotilla.OutcomeUnknown, self.open(proxy.address).add, "n", 1)
+        self.assertEqual(self.db.get("n"), b"2")
+
+    def test_a_replaced_write_still_needs_its_session(self) -> None:
+        with self.db.session(10) as ended:
+            pass
+
+        def run(tx: flotilla.Transaction) -> None:
+            tx.put("k", "", session=ended)
+            tx.delete("k")
+
+        self.assertRaises(flotilla.SessionEnded, self.db.transact, run)
+
+    def test_functions_that_would_run_after_the_commit_are_refused(self) -> None:
+        async def later(tx: flotilla.Transaction) -> None:
+            tx.put("k", "")
+
+        self.assertRaises(TypeError, self.db.transact, later)
+        self.assertRaises(TypeError, self.db.transact, lambda tx: (tx.get(k) for k in "ab"))
 
     def test_a_transaction_sees_its_own_writes(self) -> None:
         rng = random.Random(2)

@@ -96,7 +96,7 @@ func (s *Server) begin(ctx context.Context, m *method, from *peer.Peer) (*call, 
 func (c *call) start(n int) error {
 	s := c.s
 	switch {
-	case c.send != nil:
+	case c.send != nil && c.timeout == 0:
 		c.ctx, c.cancel = context.WithCancel(c.ctx)
 	case c.timeout != 0: // answer shortly before the caller gives up, so that it learns why
 		c.timeout -= min(c.timeout/10, 100*time.Millisecond)
@@ -130,7 +130,7 @@ func (c *call) start(n int) error {
 
 // limitTimeout records the caller's timeout.
 func (c *call) limitTimeout(d time.Duration) {
-	if c.timeout = max(d, 1); c.m.path != "delete-range" {
+	if c.timeout = max(d, 1); c.m.path != "delete-range" && !c.m.streams() {
 		c.timeout = min(c.timeout, maxTimeout)
 	}
 }

@@ -37,6 +37,8 @@ func (c *call) deleteRange(r *apipb.DeleteRangeRequest) (*apipb.DeleteRangeRespo
 		e.MaybeApplied = e.MaybeApplied || resp.Count > 0
 		return nil, callError{e}
 	}
-	return &apipb.DeleteRangeResponse{Deleted: uint64(resp.Count),
-		Snapshot: uint64(resp.Timestamp)}, nil
+	return &apipb.DeleteRangeResponse{
+		Deleted:  uint64(resp.Count),
+		Snapshot: uint64(cmp.Or(resp.Timestamp, c.s.cfg.Now())), // an empty span reaches no range
+	}, nil
 }

@@ -217,7 +217,10 @@ func (h *httpCall) applyHeaders(request proto.Message) error {
 	commit, ok := request.(*apipb.CommitRequest)
 	id, err := h.idempotencyKey()
 	switch {
-	case !ok || id == "":
+	case id == "":
+	case h.m.path == "delete-range" || h.m.path == "create-session":
+		return invalidf("Idempotency-Key applies only to commits: a range deletion is safe to send again with a snapshot, and an unused session ends after its TTL")
+	case !ok: // the other calls are idempotent
 	case commit.RequestId != "" && commit.RequestId != id:
 		return invalidf("Idempotency-Key and request_id differ: give only one")
 	default:

@@ -78,7 +78,9 @@ func (c *call) read(r *apipb.ReadRequest) (*apipb.ReadResponse, error) {
 		p.next.snapshot = cmp.Or(uint64(rd.Snapshot()), uint64(c.s.cfg.Now()))
 		return err
 	}
-	if parts > 1 && from.snapshot == 0 { // a view is current only for its first read
+	// A view's snapshot may have a write without an earlier one in another range, even within one
+	// span; see client/core/txn_snapshot.go.
+	if parts > 0 && from.snapshot == 0 {
 		err = c.runner.Txn(c.ctx, func(tx *client.Tx) error { return fill(tx) })
 	} else {
 		err = c.runner.ViewAt(c.ctx, client.Version(from.snapshot),
@@ -187,10 +189,10 @@ func (p *page) scan(rd reader, span *apipb.Span) error {
 
 // add adds a row, unless the page is full.
 func (p *page) add(row client.KeyValue) bool {
+	size := rowOverhead + len(row.Key) + len(row.Value) // a transaction keeps what it has fetched
 	if p.request.KeysOnly {
 		row.Value = nil
 	}
-	size := rowOverhead + len(row.Key) + len(row.Value)
 	limit := min(cmp.Or(p.request.Limit, kv.MaxScanLimit), kv.MaxScanLimit)
 	if p.full = len(p.rows) >= int(limit) || len(p.rows) > 0 && p.bytes+size > pageBytes; p.full {
 		return false

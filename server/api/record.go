@@ -26,7 +26,8 @@ import (
 // timestamp I at which the request was issued, and with I not below the GC threshold. The write's
 // own timestamp is above I. So once one delivery has written the record, the condition fails for
 // all others with the same I, for ever: they find the record, or its expiry, or a threshold that
-// has passed both. A restore raises the threshold too, which matters because backups omit records.
+// has passed both. A restore into a new cluster raises the threshold too, because backups omit
+// records.
 // None of this depends on clocks.
 //
 // A delivery that fails cannot say so at once, because a delayed duplicate might still succeed. It

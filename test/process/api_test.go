@@ -216,6 +216,10 @@ func TestAPICommitsApplyOnceThroughFaults(t *testing.T) {
 		c.AwaitHealthy(2 * time.Minute)
 		kills++
 		enough.Store(kills >= 3 && merges > 0)
+		// A dead node's locks stall the workers for seconds, so let them catch up.
+		for next := started.Load() + *apiCommits/25; started.Load() < next && finished.Load() == 0; {
+			time.Sleep(10 * time.Millisecond)
+		}
 	}
 	front.Close()
 	p.late.Wait()
