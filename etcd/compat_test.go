@@ -23,6 +23,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/internal/access"
+	"github.com/flotilla-kv/flotilla/server/muxport"
 )
 
 // These tests expect the responses of etcd 3.7. "make test-etcd-clients" compares with a real etcd.
@@ -49,14 +50,14 @@ func must[M proto.Message](m M, err error) func(*testing.T) M {
 // connect returns a gRPC connection to s.
 func connect(t *testing.T, s *Server) *grpc.ClientConn {
 	t.Helper()
-	g, calls := grpc.NewServer(s.Options()...), newMuxListener(&net.UnixAddr{})
+	g, calls := grpc.NewServer(s.Options()...), muxport.NewListener(&net.UnixAddr{})
 	s.Register(g)
 	var serving sync.WaitGroup
 	serving.Go(func() { _ = g.Serve(calls) })
 	conn, err := grpc.NewClient("passthrough:///test", grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) {
 			near, far := net.Pipe()
-			calls.deliver(far)
+			calls.Deliver(far)
 			return near, nil
 		}))
 	if err != nil {
@@ -263,7 +264,7 @@ func TestProbesAndOlderClientsFindWhatEtcdServes(t *testing.T) {
 	defer g.inner.Stop()
 	defer func() { _ = g.conn.Close() }()
 	w := httptest.NewRecorder()
-	g.http.Handler.ServeHTTP(w,
+	g.http.ServeHTTP(w,
 		httptest.NewRequest(http.MethodPost, "/v3beta/kv/put", strings.NewReader(`{"key":"YQ=="}`)))
 	if w.Code != http.StatusOK {
 		t.Errorf("/v3beta: %d %s", w.Code, w.Body)

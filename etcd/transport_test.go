@@ -14,6 +14,8 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
+
+	"github.com/flotilla-kv/flotilla/server/muxport"
 )
 
 func TestCompressedRequestsAreBoundedAfterDecompression(t *testing.T) {
@@ -43,10 +45,10 @@ func TestAPausedClientKeepsItsConnection(t *testing.T) {
 		ofNode := grpc.KeepaliveParams(keepalive.ServerParameters{Time: time.Second, Timeout: time.Second})
 		g := grpc.NewServer(append([]grpc.ServerOption{ofNode}, New(Config{}).Options()...)...)
 		defer g.Stop()
-		ln := newMuxListener(&net.UnixAddr{})
+		ln := muxport.NewListener(&net.UnixAddr{})
 		go func() { _ = g.Serve(ln) }()
 		near, far := net.Pipe()
-		ln.deliver(far)
+		ln.Deliver(far)
 		ctx, closed := context.WithTimeout(t.Context(), time.Hour)
 		go func() {
 			defer closed()
