@@ -27,7 +27,7 @@ var apiCommits = flag.Int64("api.commits", 4000, "commits of TestAPICommitsApply
 
 const (
 	apiWorkers   = 48
-	apiRegisters = 400
+	apiRegisters = 1000
 )
 
 // unreliableProxy sends requests to the nodes in turn. It loses requests and responses, and delivers
@@ -173,7 +173,7 @@ func (w *apiWorker) transact() {
 // is applied. The history is strictly serializable.
 func TestAPICommitsApplyOnceThroughFaults(t *testing.T) {
 	long(t)
-	c := newCluster(t, 3, "--range-size=256KiB")
+	c := newCluster(t, 3, "--range-size=1MiB")
 	web := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 4 * apiWorkers}, Timeout: time.Minute}
 	p := &unreliableProxy{nodes: testport.Draw(t, 3), web: web}
 	for i, n := range c.Nodes {
@@ -215,9 +215,10 @@ func TestAPICommitsApplyOnceThroughFaults(t *testing.T) {
 		victim.Start()
 		c.AwaitHealthy(2 * time.Minute)
 		kills++
+		t.Logf("kill %d, after %d transactions", kills, started.Load())
 		enough.Store(kills >= 3 && merges > 0)
 		// A dead node's locks stall the workers for seconds, so let them catch up.
-		for next := started.Load() + *apiCommits/25; started.Load() < next && finished.Load() == 0; {
+		for next := started.Load() + *apiCommits/12; started.Load() < next && finished.Load() == 0; {
 			time.Sleep(10 * time.Millisecond)
 		}
 	}
