@@ -274,14 +274,15 @@ type targetQuery struct {
 
 // findTarget returns the best node for a new voter, or nil. paced means that a suitable node exists
 // but is at its snapshot limit. Nodes are ranked by diversity, then by whether they already have a
-// learner, then by disk usage. Even a repair waits for a node at its snapshot limit if that node
-// gives better diversity: the wait lasts only one snapshot, whereas two replicas placed in one zone
-// stay there until one is moved again.
+// learner, then by whether they share copysets with the other voters, then by disk usage. Even a
+// repair waits for a node at its snapshot limit if that node gives better diversity: the wait lasts
+// only one snapshot, whereas two replicas placed in one zone stay there until one is moved again.
 func (c *cluster) findTarget(w targetQuery) (best *node, paced bool) {
 	var bestScore, pacedScore score
 	nearest := math.MaxInt // lowest added collision score among temporarily unavailable nodes
 	bytes := w.r.load.bytes
 	limited := c.nodes[w.r.leader] == nil || !c.maySend(c.nodes[w.r.leader])
+	partners := c.partnersOf(w.r, w.taken)
 	for _, id := range c.order {
 		n := c.nodes[id]
 		if n.desc == nil || slices.Contains(w.taken, id) || !w.r.rule.Allows(n.labels) ||
@@ -297,7 +298,8 @@ func (c *cluster) findTarget(w targetQuery) (best *node, paced bool) {
 		}
 		s := score{canWait: w.canWait, avoided: id == w.r.avoid || c.now < n.sched.shunUntil,
 			draining: lends, near: w.r.rule.Adds(w.others, n.labels), distrusted: c.distrusts(n),
-			fresh: w.r.desc.ReplicaOn(uint64(id)) == nil, fill: n.fill(), replicas: n.replicas()}
+			fresh: w.r.desc.ReplicaOn(uint64(id)) == nil, partners: partners[n], fill: n.fill(),
+			replicas: n.replicas()}
 		switch {
 		case w.below > 0 && (s.near >= w.below || s.distrusted):
 		case s.fresh && (limited || !c.mayReceive(n, bytes)):
@@ -327,6 +329,7 @@ type score struct {
 	near       int
 	distrusted bool // replicas halted there recently
 	fresh      bool // has no learner of the range yet
+	partners   int  // see cluster.partnersOf
 	fill       float64
 	replicas   int
 }
@@ -345,6 +348,8 @@ func (s score) less(o score) bool {
 		return o.distrusted
 	case s.fresh != o.fresh:
 		return o.fresh
+	case s.partners != o.partners:
+		return s.partners > o.partners
 	case s.fill != o.fill:
 		return s.fill < o.fill
 	default:

@@ -23,6 +23,7 @@ type cluster struct {
 	rangeSize    int64
 	mergeBelow   int64 // combined size limit for merges; 0 disables them
 	mergeAfter   time.Duration
+	maxPeers     int           // 0 disables copysets
 	wall         func() int64  // wall clock in milliseconds; may be nil, see wallNow
 	since        time.Duration // when this node became the driver
 	now          time.Duration
@@ -41,6 +42,8 @@ type cluster struct {
 	topology        uint64 // incremented by node changes that affect rules
 	resolvedAt      uint64 // value of topology when all rules were last resolved
 	sweep           sweep
+	copysets        []*copysetTable // empty if the cluster does not use copysets
+	copysetsAt      uint64          // value of topology when all tables were complete
 	settings        *metapb.PlacementSettings
 	settingsVersion hlc.Timestamp // version of the settings in range 1
 
@@ -125,6 +128,7 @@ func newCluster(cfg Config, now time.Duration) *cluster {
 		rangeSize:    cfg.RangeSize,
 		mergeBelow:   cfg.MergeBelow,
 		mergeAfter:   cfg.MergeAfter,
+		maxPeers:     cfg.MaxPeers,
 		wall:         cfg.Wall,
 		since:        now,
 		now:          now,
@@ -235,6 +239,7 @@ func (c *cluster) evict(r *rangeState) {
 	c.hold(r, false)
 	c.untrack(r)
 	c.dequeueMerge(r)
+	c.setCopyset(r, nil)
 	c.dir.remove(r)
 }
 
@@ -362,6 +367,7 @@ func (c *cluster) reviewSince(r *rangeState, since time.Duration) {
 		r.since = never
 	}
 	c.trackMisplacedLeader(r)
+	c.trackCopyset(r)
 }
 
 // repairItem returns r's entry in the repair queue.

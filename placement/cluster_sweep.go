@@ -14,6 +14,8 @@ type resolvedRule struct {
 	at    uint64 // value of cluster.topology when the fields below were computed
 	fit   int    // number of replicas that can be placed on nodes that are not leaving, live or not
 	ideal int    // best collision score achievable on the nodes that are not dead
+
+	copysets *copysetTable // nil if the cluster does not use copysets
 }
 
 // goal returns how many live voters a range should have, given the rule and the available nodes.

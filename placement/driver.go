@@ -27,7 +27,10 @@ type Config struct {
 	// SuspectAfter is how long a node may go without reporting before it counts as failed and
 	// receives no new replicas or leaders. It should span several report intervals.
 	SuspectAfter time.Duration
-	MaxMoves     int // concurrent operators that change replicas; default 4
+	// MaxPeers is how many other nodes a node should share ranges with; see copyset.go. 0 means no
+	// limit.
+	MaxPeers int
+	MaxMoves int // concurrent operators that change replicas; default 4
 	// MaxTransfers limits concurrent leadership transfers; default 8. The limit grows in large
 	// clusters; see rangesPerTransfer.
 	MaxTransfers int

@@ -107,6 +107,7 @@ func (c *cluster) startCooldown(r *rangeState, pause time.Duration) {
 // plan starts operators within the limits: repairs first, then merges and rebalancing.
 func (d *Driver) plan() {
 	c := d.cluster
+	c.updateCopysets()
 	c.sweepSome()
 	paused := c.settings.GetPaused()
 	if paused && len(c.sched.scatters) == 0 {

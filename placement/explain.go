@@ -459,6 +459,11 @@ func (c *cluster) lastFailure(id ids.RangeID) (last *ended) {
 // stays explains why no replica is moving even though other nodes hold less data. It returns "" if
 // the nodes are balanced.
 func (e *explainer) stays() string {
+	if t := e.r.rule.copysets; t != nil && e.r.copyset == &t.strays {
+		return "its replicas are not on a copyset, so they will move to one: only a few ranges move at a time"
+	} else if t != nil {
+		return "its replicas are on a copyset, and rebalancing moves them only to another one"
+	}
 	l := newByteBalancer(&pass{c: e.c})
 	return cmp.Or(e.waits(l), e.kept(l))
 }

@@ -23,13 +23,14 @@ const (
 	kindMerge                    // merge small, cold neighbors
 	kindSplit                    // split at a rule boundary
 	kindRequest                  // requested by an administrator
+	kindCopyset                  // move a stray onto a copyset
 	kinds            = iota
 )
 
 // String returns the name used in listings and metrics.
 func (k kind) String() string {
 	return [...]string{"repair", "drain", "decommission", "rule", "balance-leaders",
-		"balance-bytes", "hot", "merge", "split", "request"}[k]
+		"balance-bytes", "hot", "merge", "split", "request", "copyset"}[k]
 }
 
 // resendAfter is how long to wait for a command's effect before resending it.
@@ -183,15 +184,18 @@ func (op *operator) commandFor(c *cluster, n ids.NodeID) *metapb.Order {
 	return order
 }
 
-// snapshots visits the learners that are receiving, or are about to receive, a snapshot for this
-// operator.
-func (op *operator) snapshots(c *cluster, visit func(r *rangeState, to ids.NodeID)) {
+// snapshots visits the nodes that are receiving, or are about to receive, a snapshot for this
+// operator. sends is false for a reservation that follows another snapshot of the same leader.
+func (op *operator) snapshots(c *cluster, visit func(r *rangeState, to ids.NodeID, sends bool)) {
+	leading, first := true, true
 	for _, s := range op.steps[op.at:] {
-		if s.kind != addLearner && s.kind != catchUp {
+		leading = leading && (s.kind == addLearner || s.kind == catchUp)
+		if !leading && !s.reserved {
 			return
 		}
 		if r := op.rangeOf(c, s); r != nil && s.kind == catchUp && !s.finished(r) {
-			visit(r, s.node)
+			visit(r, s.node, leading || first)
+			first = false
 		}
 	}
 }
@@ -273,11 +277,11 @@ func (c *cluster) expect(op *operator) {
 			p.load.add(l)
 		})
 	}
-	op.snapshots(c, func(r *rangeState, to ids.NodeID) {
+	op.snapshots(c, func(r *rangeState, to ids.NodeID, sends bool) {
 		p := &c.node(to).pending
 		p.receiving++
 		p.receivingBytes += r.load.bytes
-		if r.leader != 0 {
+		if sends && r.leader != 0 {
 			c.node(r.leader).pending.sending++
 		}
 	})

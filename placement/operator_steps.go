@@ -41,8 +41,10 @@ const (
 // step is a single change to a range.
 type step struct {
 	kind stepKind
-	node ids.NodeID // node of the affected replica; 0 for split and merge
-	from ids.NodeID // swap: the voter to demote
+	// reserved makes a snapshot count towards the limits before the earlier steps have finished.
+	reserved bool
+	node     ids.NodeID // node of the affected replica; 0 for split and merge
+	from     ids.NodeID // swap: the voter to demote
 	// range that the step applies to: the right side of a merge, or 0 for the operator's own range
 	of    ids.RangeID
 	other ids.RangeID // merge: the right side

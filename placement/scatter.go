@@ -351,7 +351,8 @@ func (s *spanScan) spreadLeads() (uneven bool) {
 				to = n
 			}
 		}
-		if to == nil {
+		if to == nil || !s.keepsCounts(from, to) &&
+			s.nearlyEven(s.of(from.id).leaders, s.of(to.id).leaders, 1, len(s.leaders)) {
 			continue
 		}
 		uneven = true
@@ -363,6 +364,22 @@ func (s *spanScan) spreadLeads() (uneven bool) {
 		s.moveLeader(r, from, to)
 	}
 	return uneven
+}
+
+// nearlyEven reports whether two nodes' counts are within one of their rounded share, if each range
+// of the span counts for perRange. A large cluster accepts that if it cannot do better without an
+// exchange: few of a node's other ranges can move to one particular node.
+func (s *spanScan) nearlyEven(from, to, perRange, nodes int) bool {
+	share := float64(len(s.ranges)*perRange) / float64(max(1, nodes))
+	return s.c.registered > smallCluster &&
+		float64(from) <= math.Ceil(share)+1 && float64(to) >= math.Floor(share)-1
+}
+
+// needless reports whether moving a replica of r would refine a nearly even spread at the expense
+// of the nodes' bytes.
+func (s *spanScan) needless(r *rangeState, from, to *node) bool {
+	return s.nearlyEven(s.of(from.id).replicas, s.of(to.id).replicas, r.rule.Replicas,
+		len(s.levels.nodes)) && !s.keepsEven(from, to, r.weight())
 }
 
 // whyNotMoving returns the reason why r cannot move now, or "". left is the remaining operator
@@ -438,13 +455,22 @@ func (s *spanScan) spreadReplicas(of *scatterJob) (uneven bool) {
 		if s.c.nodes[r.leader] == nil {
 			continue
 		}
-		from, to := s.pair(r)
-		if from == nil {
+		var needed, moved bool
+		if r.rule.copysets != nil {
+			m := s.spreadShift(r)
+			needed = m.r != nil
+			moved = needed && s.shiftRange(m)
+		} else {
+			from, to := s.pair(r)
+			needed = from != nil && !s.needless(r, from, to.n)
+			moved = needed && s.moveReplica(r, from, to)
+		}
+		if !needed {
 			continue
 		}
 		uneven = true
 		s.better[r.id()] = true
-		if s.moveReplica(r, from, to) {
+		if moved {
 			s.moves++
 		} else {
 			s.stay++

@@ -20,13 +20,14 @@ type budget struct {
 type scheduler uint8
 
 const (
-	leadersByRule   scheduler = iota // enforce leader preferences and drains
-	leadersByCount                   // equalize leader counts
-	leadersByLoad                    // equalize the leaders' CPU time
-	fullDisks                        // move replicas off nearly full disks
-	replicasByBytes                  // equalize data size relative to disk size
-	hotNodes                         // move replicas of hot ranges off nodes that are still hot
-	scattered                        // continue manual scatters
+	leadersByRule    scheduler = iota // enforce leader preferences and drains
+	leadersByCount                    // equalize leader counts
+	leadersByLoad                     // equalize the leaders' CPU time
+	fullDisks                         // move replicas off nearly full disks
+	straysToCopysets                  // move ranges onto copysets
+	replicasByBytes                   // equalize data size relative to disk size
+	hotNodes                          // move replicas of hot ranges off nodes that are still hot
+	scattered                         // continue manual scatters
 	schedulers
 )
 
@@ -181,7 +182,7 @@ func newPass(c *cluster, b budget) *pass {
 // affords reports whether a scheduler has any budget left. A scheduler without budget remains due.
 func (p *pass) affords(k scheduler) bool {
 	switch k {
-	case fullDisks, replicasByBytes:
+	case fullDisks, straysToCopysets, replicasByBytes:
 		return p.left.moves > 0
 	case hotNodes, scattered:
 		return p.left.moves > 0 || p.left.transfers > 0
@@ -200,6 +201,8 @@ func (p *pass) run(k scheduler) verdict {
 		return balanceLeaderLoad(p)
 	case fullDisks:
 		return relieveDiskPressure(p)
+	case straysToCopysets:
+		return placeStrays(p)
 	case replicasByBytes:
 		return balanceBytes(p)
 	case hotNodes:

@@ -62,6 +62,8 @@ func balanceBytes(p *pass) verdict {
 	l := newByteBalancer(p)
 	if len(l.nodes) < 2 {
 		return balanced
+	} else if len(p.c.copysets) > 0 {
+		return l.balanceCopysets()
 	}
 	for planned := false; ; planned = true {
 		slices.SortStableFunc(l.nodes, func(a, b diskNode) int {

@@ -405,7 +405,9 @@ func (p *pass) coolTo(f *loadGroup, r *rangeState, from *node, cool []*node) (*o
 		var steps []step
 		t := trade{r: r, from: from, to: to}
 		if f.of == ofWrites {
-			if p.c.mayReplace(r, from, to) {
+			if r.rule.copysets != nil {
+				steps = p.coolingSteps(f, r, from, to)
+			} else if p.c.mayReplace(r, from, to) {
 				steps = p.c.moveSteps(r, from.id, to.id)
 			}
 		} else if to.mayLead() && r.rank(to) <= r.rank(from) && p.hasCPUHeadroom(f, r, to) &&
@@ -424,6 +426,9 @@ func (p *pass) coolTo(f *loadGroup, r *rangeState, from *node, cool []*node) (*o
 // newLeader returns steps that move r's most loaded follower to a node and transfer leadership
 // there, or nil if no follower can move.
 func (p *pass) newLeader(f *loadGroup, r *rangeState, from, to *node) []step {
+	if r.rule.copysets != nil {
+		return p.coolingSteps(f, r, from, to)
+	}
 	var out *node
 	for _, o := range r.desc.GetReplicas() {
 		n := p.c.nodes[ids.NodeID(o.GetNodeId())]

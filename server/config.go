@@ -23,9 +23,11 @@ const (
 	// minDeadAfter is twice the time after which an unresponsive node becomes suspect. The
 	// placement driver must stop using such a node before it replaces the node's replicas.
 	minDeadAfter = 2 * defaults.SuspectAfter
-	minCache     = 1 << 20
-	maxValue     = 16 << 20 // a value must fit in a log entry, and an entry in a frame
-	maxLocality  = 16
+	// With fewer peers, data cannot be balanced. With more, copysets have little use.
+	minMaxPeers, maxMaxPeers = 8, 128
+	minCache                 = 1 << 20
+	maxValue                 = 16 << 20 // a value must fit in a log entry, and an entry in a frame
+	maxLocality              = 16
 
 	// Bounds for SupportDuration. With a shorter duration, any scheduling delay would make support
 	// lapse. A longer one would slow failover, and a clock that advances past the timestamp ceiling
@@ -131,6 +133,9 @@ type Config struct {
 	MergeBelow int64
 	// MergeAfter is how long adjacent ranges must stay small and cold before they are merged.
 	MergeAfter time.Duration
+	// MaxPeers is how many other nodes a node shares ranges with, in a cluster of more than nine. A
+	// negative value removes the limit.
+	MaxPeers int
 	// LoadSplitCPU (CPU time per second) and LoadSplitOps (requests per second) are the thresholds
 	// for load-based splits. A negative value disables the threshold.
 	LoadSplitCPU time.Duration
@@ -209,6 +214,7 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.DeadAfter, defaults.DeadAfter)
 	setDefault(&c.FoundAfter, defaults.BootstrapAfter)
 	setDefault(&c.MergeAfter, defaults.MergeAfter)
+	setDefault(&c.MaxPeers, defaults.MaxPeers)
 	setDefault(&c.LoadSplitCPU, defaults.LoadSplitCPU)
 	setDefault(&c.LoadSplitOps, defaults.LoadSplitOps)
 	setDefault(&c.GCWindow, defaults.GCWindow)
@@ -287,6 +293,9 @@ func (c Config) Validate() error {
 		"--merge-below is %d bytes; it must be between 0 (never) and half of --range-size, %d",
 		c.MergeBelow, c.RangeSize/2)
 	fault(c.MergeAfter > 0, "--merge-after is %v; it must be positive", c.MergeAfter)
+	fault(c.MaxPeers < 0 || c.MaxPeers >= minMaxPeers && c.MaxPeers <= maxMaxPeers,
+		"--max-peers is %d; it must be between %d and %d, or -1 for no limit",
+		c.MaxPeers, minMaxPeers, maxMaxPeers)
 	fault(c.GCWindow > 0, "--gc-window is %v; it must be positive", c.GCWindow)
 	fault(c.DrainTimeout > 0, "--drain-timeout is %v; it must be positive", c.DrainTimeout)
 	fault(c.SupportDuration >= minSupport && c.SupportDuration <= maxSupport,

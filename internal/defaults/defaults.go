@@ -56,6 +56,9 @@ const (
 // ReplicationFactor is the number of replicas per range.
 const ReplicationFactor = 3
 
+// MaxPeers is how many other nodes a node shares ranges with, in a large cluster.
+const MaxPeers = 16
+
 // Thresholds for load-based splitting.
 const (
 	// LoadSplitCPU is the CPU time per second above which a range is split: a tenth of a core. It

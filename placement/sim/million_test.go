@@ -269,6 +269,13 @@ func BenchmarkPass(b *testing.B) {
 			c.d.Step(c.now)
 		}
 	})
+	b.Run("lookup", func(b *testing.B) {
+		r := &adminpb.LookupRequest{End: []byte{kv.EndPrefix}, Limit: 64} // as a client sends it
+		for i := 0; b.Loop(); i++ {
+			r.Start = binary.BigEndian.AppendUint32([]byte{kv.UserPrefix}, uint32(i*7919%c.ranges))
+			c.d.Lookup(r)
+		}
+	})
 	generation := uint64(1)
 	b.Run("thousand-changes", func(b *testing.B) {
 		b.ReportAllocs()

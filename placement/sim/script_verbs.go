@@ -2,6 +2,7 @@ package sim
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -9,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -74,6 +76,7 @@ func (w *World) violationError() error {
 //
 //	world nodes=N zones=a,b,c regions=x,y disks=1T,2T in= out= cores= tenants=a,b
 //	      ranges= bytes= skew= size= factor= dead-after= merge-below= merge-after= seed=
+//	      max-peers= [shuffled]
 //
 // Zones, regions and disks are assigned round-robin.
 func makeWorld(c *command) (*World, error) {
@@ -82,6 +85,7 @@ func makeWorld(c *command) (*World, error) {
 		RangeBytes: c.size("bytes", 0), Skew: c.number("skew", 0), RangeSize: c.size("size", 0),
 		Factor: c.count("factor", 0), DeadAfter: c.time("dead-after", 0),
 		MergeBelow: c.size("merge-below", 0), MergeAfter: c.time("merge-after", 0),
+		MaxPeers: c.count("max-peers", defaults.MaxPeers), Shuffled: slices.Contains(c.words, "shuffled"),
 	}
 	specs, err := readSpecs(c, c.count("nodes", 3))
 	if err != nil {
@@ -388,6 +392,7 @@ func operate(w *World, c *command) (string, error) {
 	if err != nil {
 		return err.Error(), nil // record the rejection in the trace rather than fail the script
 	}
+	w.scatter = cmp.Or(reply.GetScatter().GetId(), w.scatter)
 	return fmt.Sprintf("%d operators %s", len(reply.GetOperators()), reply.GetNote()), nil
 }
 
@@ -595,6 +600,10 @@ func (w *World) quantity(name string) (float64, func(float64) string, error) {
 		return float64(t.merges), asNumber, nil
 	case "ranges":
 		return float64(len(w.ranges)), asNumber, nil
+	case "peers": // the most nodes that any node shares ranges with
+		return float64(w.layout().peers), asNumber, nil
+	case "replica-sets":
+		return float64(w.layout().sets), asNumber, nil
 	case "receiving": // peak concurrent snapshots to one node
 		return float64(t.receiving), asNumber, nil
 	case "receive-rate": // peak bytes received by one node in a second
@@ -677,6 +686,11 @@ func progress(w *World, _ *command) (string, error) {
 		return "no placement driver is active", nil
 	}
 	var out strings.Builder
+	if w.scatter != 0 {
+		s := d.Operators(&adminpb.OperatorsRequest{ScatterId: w.scatter}).GetScatter()
+		fmt.Fprintf(&out, "scatter: ended=%v, %d of %d ranges waiting, %s\n", s.GetEnded(),
+			s.GetWaiting(), s.GetRanges(), cmp.Or(s.GetWhy(), "no obstacle"))
+	}
 	for _, p := range d.Nodes(w.now).GetNodes() {
 		s := p.GetStatus()
 		if s.GetStanding() == metapb.NodeStanding_NODE_STANDING_ACTIVE {

@@ -14,10 +14,10 @@ var (
 )
 
 // randomScript generates a scenario of random events, after which the cluster must converge.
-func randomScript(seed uint64) string {
+func randomScript(seed uint64, minNodes int) string {
 	rng := rand.New(rand.NewPCG(seed, 7))
 	pick := func(from ...string) string { return from[rng.IntN(len(from))] }
-	count := 5 + rng.IntN(5)
+	count := minNodes + rng.IntN(5)
 	var s strings.Builder
 	say := func(format string, args ...any) { fmt.Fprintf(&s, format+"\n", args...) }
 	say("world nodes=%d zones=%s tenants=a,b ranges=%d bytes=%s skew=%s factor=%s dead-after=1m merge-below=4M merge-after=2m seed=%d", count, pick("a,b,c", "a", "a,b,c,d,e"),
@@ -77,7 +77,7 @@ func TestTurmoilUnderIsolation(t *testing.T) {
 	for seed := *firstSeed; seed < *firstSeed+uint64(*turmoils+1)/2; seed++ {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
-			if trace, _, err := Play(isolate.Replace(randomScript(seed))); err != nil {
+			if trace, _, err := Play(isolate.Replace(randomScript(seed, 5))); err != nil {
 				t.Fatalf("seed %d: %v\n%s", seed, err, trace)
 			}
 		})
@@ -91,7 +91,7 @@ func TestTurmoil(t *testing.T) {
 	for seed := *firstSeed; seed < *firstSeed+uint64(*turmoils); seed++ {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
-			if trace, _, err := Play(randomScript(seed)); err != nil {
+			if trace, _, err := Play(randomScript(seed, 5)); err != nil {
 				t.Fatalf("seed %d: %v\n%s", seed, err, trace)
 			}
 		})

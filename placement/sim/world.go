@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -78,6 +79,9 @@ type Config struct {
 	DeadAfter  time.Duration // default 5 minutes
 	MergeBelow int64         // 0 disables merges
 	MergeAfter time.Duration // default 1 h
+	Shuffled   bool          // the initial replicas are on random nodes instead of the emptiest
+	Untraced   bool          // operators are not recorded, which a large world cannot afford
+	MaxPeers   int           // 0 disables copysets
 }
 
 func (c Config) withDefaults() Config {
@@ -133,6 +137,7 @@ type World struct {
 	rules      []*metapb.Rule // current rules; nil for the default
 	membership map[ids.NodeID]metapb.NodeStanding
 
+	scatter    uint64 // ID of the last scatter job
 	counters   counters
 	minWork    minWork
 	watch      watcher
@@ -235,7 +240,9 @@ func (w *World) drive() {
 		return
 	}
 	w.node(w.driver).driver.Step(w.now)
-	w.observe()
+	if !w.cfg.Untraced {
+		w.observe()
+	}
 }
 
 // follow moves the driver to the leader of range 1.
@@ -273,7 +280,7 @@ func (w *World) newDriver(id ids.NodeID) *placement.Driver {
 	return placement.NewDriver(placement.Config{
 		Self: id, ClusterID: clusterID, KV: w.kv, ReplicationFactor: w.cfg.Factor,
 		DeadAfter: w.cfg.DeadAfter, RangeSize: w.cfg.RangeSize,
-		MergeBelow: w.cfg.MergeBelow, MergeAfter: w.cfg.MergeAfter,
+		MergeBelow: w.cfg.MergeBelow, MergeAfter: w.cfg.MergeAfter, MaxPeers: w.cfg.MaxPeers,
 	})
 }
 
@@ -349,22 +356,20 @@ func (w *World) place(id ids.RangeID, start, end []byte) *metapb.RangeDescriptor
 	d := &metapb.RangeDescriptor{RangeId: uint64(id), Start: start, End: end, Generation: 1}
 	order := slices.Clone(w.nodes)
 	fill := func(n *node) float64 { return float64(n.bytes) / float64(n.spec.Disk) }
-	slices.SortStableFunc(order, func(a, b *node) int {
-		switch {
-		case fill(a) < fill(b):
-			return -1
-		case fill(a) > fill(b):
-			return 1
-		}
-		return 0
-	})
+	if w.cfg.Shuffled && id != systemID {
+		w.rng.Shuffle(len(order), func(i, j int) { order[i], order[j] = order[j], order[i] })
+	} else {
+		slices.SortStableFunc(order, func(a, b *node) int { return cmp.Compare(fill(a), fill(b)) })
+	}
 	for len(d.Replicas) < min(w.cfg.Factor, len(w.nodes)) {
 		var best *node
 		nearest := 0
 		for _, n := range order {
 			near := w.nearness(d, n)
 			if d.ReplicaOn(uint64(n.id)) == nil && (best == nil || near < nearest) {
-				best, nearest = n, near
+				if best, nearest = n, near; near == 0 {
+					break
+				}
 			}
 		}
 		d.Replicas = append(d.Replicas, &metapb.Replica{
