@@ -9,7 +9,8 @@
 // and a heartbeat never waits behind a snapshot.
 //
 //   - Raft: one stream per ordered pair of nodes. After a Hello in each direction, frames flow one
-//     way, and the receiver sends keep-alives that carry its store position.
+//     way, and the receiver sends keep-alives that carry its store position. It closes a minute
+//     after the last message if the nodes share no range.
 //   - Support: datagrams of about 100 bytes, because leases expire if they are late (nodelease.go).
 //     If no stream can be opened, datagrams also carry Raft messages, through a relay if necessary
 //     (detour.go).

@@ -47,7 +47,10 @@ const (
 // The watchdog closes a stream after silenceLimit consecutive intervals without a frame. That
 // corresponds to four missed keep-alives, so that a busy node is not mistaken for a dead one.
 const (
-	watchdogInterval  = 500 * time.Millisecond
+	watchdogInterval = 500 * time.Millisecond
+	// unusedLimit is the number of watchdog periods (a minute) after which the stream to a node is
+	// closed if it has had no messages and shares no range. The next message opens another.
+	unusedLimit       = 120
 	silenceLimit      = 8
 	keepAliveInterval = time.Second
 )
@@ -205,7 +208,7 @@ func (t *Transport) Run(ctx context.Context) error {
 			running = false
 		case <-t.started:
 			for _, p := range t.takeUnstarted() {
-				wg.Go(func() { p.run(ctx) })
+				wg.Go(func() { p.runWhileUsed(ctx) })
 			}
 		}
 	}
@@ -260,6 +263,9 @@ func (t *Transport) enqueue(p *peer, msgs []multiraft.Message) bool {
 func (t *Transport) peer(n ids.NodeID) *peer {
 	t.mu.Lock()
 	p, ok := t.peers[n]
+	if ok {
+		p.unused = 0
+	}
 	t.mu.Unlock()
 	if ok {
 		return p
@@ -358,8 +364,9 @@ func (t *Transport) unlink(l *link) {
 	delete(t.links, l)
 }
 
-// watchdog closes streams whose peer has stopped responding, for example because it was suspended
-// or lost power. Without a FIN, TCP alone would take many minutes to detect this.
+// watchdog ends unused peers, and closes streams whose peer has stopped responding, for example
+// because it was suspended or lost power. Without a FIN, TCP alone would take many minutes to
+// detect this.
 func (t *Transport) watchdog(ctx context.Context) {
 	for {
 		t.cfg.Pause(ctx, watchdogInterval)
@@ -370,6 +377,12 @@ func (t *Transport) watchdog(ctx context.Context) {
 		for l := range t.links { // order does not matter
 			if l.silent.Add(1) > silenceLimit {
 				l.cancel()
+			}
+		}
+		for n, p := range t.peers { // order does not matter
+			if p.unused++; p.unused > unusedLimit {
+				delete(t.peers, n)
+				p.end()
 			}
 		}
 		t.mu.Unlock()

@@ -322,6 +322,27 @@ func TestQueueIsBoundedAndAnUnknownNodeRefused(t *testing.T) {
 	}
 }
 
+func TestAnUnusedStreamClosesAndOpensAgain(t *testing.T) {
+	t.Parallel()
+	book := newBook()
+	a, b := startNode(t, book, 1, nil), startNode(t, book, 2, nil)
+	for range 2 {
+		a.send(2, 1)
+		wait.Receive(t, "the message", b.got)
+		a.tr.mu.Lock()
+		a.tr.peers[2].unused = unusedLimit
+		a.tr.mu.Unlock()
+		wait.For(t, "the stream to close", func() bool {
+			a.tr.mu.Lock()
+			defer a.tr.mu.Unlock()
+			return len(a.tr.peers)+len(a.tr.links) == 0
+		})
+	}
+	if len(a.lost) > 0 || a.tr.Metrics().StreamsLost > 0 {
+		t.Error("the stream was reported as lost")
+	}
+}
+
 func TestWatchdogClosesASilentStream(t *testing.T) {
 	t.Parallel()
 	book := newBook()
