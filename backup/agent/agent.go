@@ -40,6 +40,8 @@ type Config struct {
 	Retention history.Retention
 	// Rate limits the bytes per second that a base backup reads; 0 means no limit.
 	Rate int64
+	// ScaleRate raises Rate to what a base backup needs to finish in a quarter of BaseInterval.
+	ScaleRate bool
 	// BaseInterval is the longest time between base backups; 0 means DefaultBaseInterval.
 	BaseInterval time.Duration
 	// Every, if not 0, makes Run return as soon as the present is restorable. It is the time until
@@ -85,6 +87,7 @@ type rangeClient interface {
 type recordStore interface {
 	Backup(ctx context.Context, name string) (record.Backup, error)
 	All(ctx context.Context) ([]record.Backup, []record.Restore, error)
+	DataBytes(ctx context.Context) (int64, error)
 	EndsRollback(ctx context.Context) (bool, error)
 	LastRecovery(ctx context.Context) (record.Recovery, error)
 	PutBackup(ctx context.Context, b record.Backup) (record.Backup, error)

@@ -27,6 +27,20 @@ const (
 	basePageBytes = 64 << 10
 )
 
+// baseRate returns the bytes per second at which to read a base backup, or 0 for no limit.
+func (a *agent) baseRate(ctx context.Context) int64 {
+	if !a.ScaleRate || a.Rate == 0 {
+		return a.Rate
+	}
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	size, err := a.records.DataBytes(ctx)
+	if err != nil {
+		a.Logger.Warn("the base backup runs at the lowest default rate", "error", err)
+	}
+	return max(a.Rate, int64(float64(size)/(a.BaseInterval/4).Seconds()))
+}
+
 // takeBase stores a base backup, and reuses those of the previous parts that have not changed.
 //
 // It reads at the watch's resolved timestamp. That is only a moment old, so a long base holds back
@@ -41,12 +55,13 @@ func (m *maintainer) takeBase(ctx context.Context, previous []format.Part) (form
 	if err != nil {
 		return format.Object{}, err
 	}
+	rate := m.baseRate(ctx)
 	if len(drafted) == 0 {
-		m.Logger.Info("starting a base backup")
+		m.Logger.Info("starting a base backup", "bytes_per_second", rate)
 	} else {
 		m.Logger.Info("continuing an unfinished base backup", "parts", len(drafted))
 	}
-	plan, pacer := NewBasePlan(previous, smallPartBytes), bulk.NewPacer(m.Rate)
+	plan, pacer := NewBasePlan(previous, smallPartBytes), bulk.NewPacer(rate)
 	plan.Resume(drafted)
 	for more, logged := true, began; more; {
 		err := m.retry(ctx, "write a base backup", longPause, report, func() (err error) {

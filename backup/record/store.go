@@ -107,6 +107,19 @@ func (s *Store) EndsRollback(ctx context.Context) (ends bool, err error) {
 	return ends, clientError("read the cluster version", err)
 }
 
+// DataBytes estimates the size of the cluster's keys and values, counting each once.
+func (s *Store) DataBytes(ctx context.Context) (total int64, err error) {
+	err = s.c.Admin(ctx, func(ctx context.Context, admin adminpb.AdminClient) error {
+		r, err := admin.Status(ctx, &adminpb.StatusRequest{})
+		total = 0
+		for _, n := range r.GetNodes() {
+			total += int64(n.GetReplicaBytes()) / int64(max(1, r.GetReplicationFactor()))
+		}
+		return err
+	})
+	return total, clientError("read the cluster's size", err)
+}
+
 // CheckNodes returns an ErrRefused that names the nodes to upgrade, if any node lacks support for
 // backups. It changes nothing.
 func (s *Store) CheckNodes(ctx context.Context) error {

@@ -87,7 +87,8 @@ func runCommand(a *cli.App) *cobra.Command {
 	flags.Var(&f.keep, "keep", "how long every moment stays restorable, such as 36h, 7d or 4w")
 	flags.IntVar(&f.weekly, "keep-weekly", 0, "how many older base backups to keep, one per week")
 	flags.Var(&f.baseInterval, "base-interval", "longest time between two base backups")
-	flags.Var(&f.rate, "rate", "bytes per second that a base backup reads (0: no limit)")
+	flags.Var(&f.rate, "rate",
+		"bytes per second that a base backup reads (0: no limit); the default grows with the data")
 	flags.BoolVar(&f.once, "once", false, "exit as soon as the present is restorable")
 	flags.Var(&f.every, "every", "with --once: the time until the next run")
 	flags.Lookup("every").DefValue = "" // the health check does not assume it
@@ -111,6 +112,7 @@ func (f *runFlags) config(given func(flag string) bool) (cfg agent.Config, err e
 	}
 	cfg.Retention.Keep, cfg.Retention.Weekly = time.Duration(f.keep.period), f.weekly
 	cfg.Rate, cfg.BaseInterval = int64(f.rate), time.Duration(f.baseInterval)
+	cfg.ScaleRate = !given("rate")
 	cfg.Log.Interval, cfg.NewTimeline = time.Duration(f.logInterval), f.newTimeline
 	cfg.Inherit.Keep, cfg.Inherit.Weekly = !given("keep"), !given("keep-weekly")
 	if cfg.Inherit.Every = !given("every"); f.once {
