@@ -22,7 +22,10 @@ import (
 const (
 	// maxQueued limits the queries in the mailbox. Further queries fail with errBusy, and their
 	// callers retry.
-	maxQueued    = 1024
+	maxQueued = 1024
+	// maxReports is a separate limit for reports, so that no number of queries can make a node seem
+	// dead. Each node has one report in flight.
+	maxReports   = 16384
 	tickInterval = 250 * time.Millisecond
 )
 
@@ -43,8 +46,9 @@ type Runner struct {
 	now    func() time.Duration
 	wake   signal.Signal
 
-	mu      sync.Mutex
-	mailbox []func()
+	mu               sync.Mutex
+	mailbox          []func()
+	queries, reports int // in the mailbox
 }
 
 // Config configures a Runner.
@@ -84,14 +88,19 @@ func (r *Runner) post(f func()) {
 	r.wake.Give()
 }
 
-// offer is like post, but for external requests. It returns false if maxQueued functions are
+// offer is like post, but for external requests. It returns false if too many of the same kind are
 // already queued.
-func (r *Runner) offer(f func()) bool {
+func (r *Runner) offer(report bool, f func()) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if len(r.mailbox) >= maxQueued {
+	queued, limit := &r.queries, maxQueued
+	if report {
+		queued, limit = &r.reports, maxReports
+	}
+	if *queued >= limit {
 		return false
 	}
+	*queued++
 	r.mailbox = append(r.mailbox, f)
 	r.wake.Give()
 	return true
@@ -113,7 +122,7 @@ func (r *Runner) Run(ctx context.Context) error {
 		}
 		r.mu.Lock()
 		mail := r.mailbox
-		r.mailbox = nil
+		r.mailbox, r.queries, r.reports = nil, 0, 0
 		r.mu.Unlock()
 		for _, f := range mail {
 			f()
@@ -128,7 +137,7 @@ type Query[T any] func(d *placement.Driver, now time.Duration, reply func(T, err
 // driver is active and has loaded its registry. It skips query if ctx is done by then, because the
 // caller may have retried on another node or sent a conflicting request.
 func Call[T any](ctx context.Context, r *Runner, query Query[T]) (T, error) {
-	return Deliver(ctx, r, func(d *placement.Driver, now time.Duration, reply func(T, error)) {
+	return run(ctx, r, false, func(d *placement.Driver, now time.Duration, reply func(T, error)) {
 		var none T
 		switch {
 		case ctx.Err() != nil:
@@ -144,13 +153,17 @@ func Call[T any](ctx context.Context, r *Runner, query Query[T]) (T, error) {
 // Deliver is like Call, but also runs query while the driver is loading or after ctx is done. It is
 // used for reports, because even a late report shows that its node is alive.
 func Deliver[T any](ctx context.Context, r *Runner, query Query[T]) (T, error) {
+	return run(ctx, r, true, query)
+}
+
+func run[T any](ctx context.Context, r *Runner, report bool, query Query[T]) (T, error) {
 	type answer struct {
 		value T
 		err   error
 	}
 	var none T
 	answers := make(chan answer, oneReply)
-	asked := r.offer(func() {
+	asked := r.offer(report, func() {
 		reply := func(v T, err error) { answers <- answer{v, err} }
 		now := r.now()
 		leads := r.leads()

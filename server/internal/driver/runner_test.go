@@ -75,11 +75,14 @@ func TestQueriesFailWhenTheDriverIsBusyOrInactive(t *testing.T) {
 	r := newRunner(func() bool { return false }, func() time.Duration { return 0 })
 	r.driver = placement.NewDriver(placement.Config{Self: 1})
 	for range maxQueued {
-		r.offer(func() {})
+		r.offer(false, func() {})
 	}
 	query := func(d *placement.Driver, _ time.Duration, reply func(int, error)) { reply(1, nil) }
 	if _, err := Call(context.Background(), r, query); !errors.Is(err, errBusy) {
 		t.Fatalf("a full mailbox: %v", err)
+	}
+	if !r.offer(true, func() {}) {
+		t.Fatal("queries have crowded out a report")
 	}
 	go func() { _ = r.Run(t.Context()) }()
 	var err error
