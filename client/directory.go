@@ -174,9 +174,10 @@ func (d *directory) candidatesLocked() []string {
 		}
 	}
 	var unique []string
+	seen := map[string]bool{"": true}
 	for _, a := range append(all, others...) {
-		if a != "" && !slices.Contains(unique, a) {
-			unique = append(unique, a)
+		if !seen[a] {
+			seen[a], unique = true, append(unique, a)
 		}
 	}
 	return unique

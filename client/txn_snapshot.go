@@ -80,7 +80,7 @@ func (c *txnRunner) inOneRange(spans []kv.Check) (one bool) {
 	if len(last.End) == 0 {
 		all.End = append(slices.Clone(last.Key), 0)
 	}
-	c.env.WithCore(func(k *core.Core, _ time.Duration) { one = k.RangesIn(all) == 1 })
+	c.env.WithCore(func(k *core.Core, _ time.Duration) { one = k.RangesIn(all, 1) == 1 })
 	return one
 }
 
@@ -148,7 +148,9 @@ func (tx *Tx) verifyScan(s *scan, exact snapshot) bool {
 	if writes || certified || tx.reserved || unchecked || s.limit > 0 {
 		return false
 	}
-	tx.c.env.WithCore(func(k *core.Core, _ time.Duration) { ranges = k.RangesIn(span) })
+	tx.c.env.WithCore(func(k *core.Core, _ time.Duration) {
+		ranges = k.RangesIn(span, maxVerifiedRanges)
+	})
 	return ranges <= maxVerifiedRanges && tx.use(tx.c.verifySnapshot(tx.ctx, []kv.Check{span}))
 }
 

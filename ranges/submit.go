@@ -26,10 +26,13 @@ func (t *Table) Submit(req *kv.Request, done func(*kv.Response)) {
 	}
 }
 
-// route returns the replica for a request, or answers the request and returns nil.
+// route returns the replica for a request, or handles the request and returns nil.
 func (t *Table) route(req *kv.Request, done func(*kv.Response)) *Replica {
 	resp := t.validate(req)
-	if resp == nil {
+	if resp == nil && req.Verb == kv.VerbNodeTimestamp {
+		t.submitNodeTimestamp(req, done)
+		return nil
+	} else if resp == nil {
 		key, r := routeKey(req), (*Replica)(nil)
 		if req.Verb == kv.VerbScan && req.Flags&kv.FlagReverse != 0 {
 			r = t.findBefore(req.End)

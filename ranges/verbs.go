@@ -36,6 +36,7 @@ func newVerbs() []verb {
 		check: checkSpan, submit: (*Replica).submitRead, read: (*read).scan,
 	}
 	verbs[kv.VerbReadTimestamp] = verb{check: checkKey, submit: (*Replica).submitRead}
+	verbs[kv.VerbNodeTimestamp] = verb{check: checkSpan} // not for one replica; see Table.route
 	verbs[kv.VerbPut] = verb{
 		check: checkPut, submit: (*Replica).submitWrite, frees: never,
 		fill: func(w *write, req *kv.Request) {

@@ -11,6 +11,9 @@ func TestEveryVerbHasHandler(t *testing.T) {
 	t.Parallel()
 	verbs := newVerbs()
 	for _, v := range kv.Verbs() {
+		if v == kv.VerbNodeTimestamp && verbs[v].check != nil {
+			continue // the table runs it
+		}
 		// Decide and resolve need no fill handler: they finish writes that a lock request prepared.
 		has, fills := verbs[v], !v.Reads() && v.Keys() != kv.Span &&
 			v != kv.VerbDecide && v != kv.VerbResolve && v != kv.VerbReserve && v != kv.VerbHeartbeat &&

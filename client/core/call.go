@@ -57,6 +57,7 @@ type operation struct {
 	firstEmpty bool          // the first range was empty
 	ahead      int           // number of ranges that lookAhead queries concurrently
 	cursor     []byte        // the first key that has not been queried yet
+	covered    []kv.Check    // the spans after cursor whose timestamps nodes have sent, in order
 	probing    bool          // the end of the last pending subrequest's range is not known yet
 	highest    hlc.Timestamp // highest timestamp received so far
 	deleted    uint64        // keys deleted by the pages so far

@@ -25,12 +25,13 @@ const (
 
 	maxLookups = 8 // concurrent lookups; further subrequests queue
 	// ranges fetched per lookup, since neighbouring ranges are often needed next
-	lookupRanges    = 64
-	collectWindow   = 64      // concurrent timestamp requests per call
-	firstAhead      = 4       // ranges that a scan probes concurrently after finding an empty range
-	growAhead       = 4       // factor by which that number grows if those ranges are also empty
-	maxAttempts     = 8       // unanswered attempts tracked per subrequest
-	maxCachedRanges = 1 << 16 // capacity of the range cache
+	lookupRanges  = 64
+	collectWindow = 64 // concurrent timestamp requests per call
+	firstAhead    = 4  // ranges that a scan probes concurrently after finding an empty range
+	growAhead     = 4  // factor by which that number grows if those ranges are also empty
+	maxAttempts   = 8  // unanswered attempts tracked per subrequest
+	// cachedRouteAge is the age up to which a node may answer a first lookup from its cache.
+	cachedRouteAge = time.Minute
 )
 
 // Config configures a core.
@@ -49,6 +50,9 @@ type Config struct {
 	Window int
 	// PartBytes limits the keys and values in one lock request. The default is 4 MiB.
 	PartBytes int
+	// NodeTimestampsFrom is the number of ranges from which a span gets its timestamps by node; see
+	// node_timestamps.go.
+	NodeTimestampsFrom int
 	// RenewFloors resends any write whose floor the GC threshold has passed, if no attempt can have
 	// been applied. Otherwise only procedures are resent; see stale_floor.go.
 	RenewFloors bool

@@ -9,9 +9,9 @@
 //	                      └── response.go ◄── Response, Lost, Tick
 //
 // A Call is one client operation. It consists of one subrequest (a request to one range), or of
-// several for scans and range deletions: one per range to choose the timestamp, then one per page
-// (span.go). A subrequest is sent in one or more attempts, and all attempts of a write carry the
-// same write ID.
+// several for scans and range deletions: one per range or node to choose the timestamp, then one
+// per page (span.go). A subrequest is sent in one or more attempts, and all attempts of a write
+// carry the same write ID.
 //
 // After a leader fails, the client finds its successor within a round trip of the election. It
 // detects a dead node immediately if the stream breaks, and within 200 ms if the node goes silent

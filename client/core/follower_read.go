@@ -58,8 +58,7 @@ func (c *Core) sendNear(now time.Duration, l *subrequest, e *entry) bool {
 func (c *Core) nearest(now time.Duration, l *subrequest, e *entry) ids.NodeID {
 	var room [8]*link
 	links, best := room[:0], time.Duration(0)
-	for _, r := range e.desc.Replicas {
-		n := ids.NodeID(r.NodeId)
+	for _, n := range e.replicas {
 		if n == l.avoid || !c.healthy(now, n) {
 			continue
 		}
@@ -86,8 +85,8 @@ func (c *Core) nearest(now time.Duration, l *subrequest, e *entry) ids.NodeID {
 
 // anyReplica picks a replica when neither the distances nor the leader are known.
 func (c *Core) anyReplica(now time.Duration, l *subrequest, e *entry) ids.NodeID {
-	for range e.desc.Replicas {
-		n := ids.NodeID(e.desc.Replicas[l.turn%len(e.desc.Replicas)].NodeId)
+	for range e.replicas {
+		n := e.replicas[l.turn%len(e.replicas)]
 		l.turn++
 		if n != l.avoid && c.healthy(now, n) {
 			return n

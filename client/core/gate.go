@@ -162,7 +162,7 @@ func (c *Core) avoidSilent(now time.Duration, l *subrequest, n ids.NodeID) {
 	e := c.cache.find(l.routeKey(), l.reverse())
 	l.avoid = n
 	switch {
-	case l.followerRead():
+	case l.followerRead(), l.node != 0:
 		c.again(now, l)
 	case e == nil || e.suspect || e.leader != 0 || l.gate != nil:
 		c.again(now, l)

@@ -43,8 +43,10 @@ func (c *Core) lookup(now time.Duration, l *subrequest) {
 		c.queued.push(l)
 		return
 	}
+	// After any failure, the node's cache may be what has misled this subrequest.
+	fresh := stale != nil || l.hops+l.pauses > 0
 	l.hops++
-	c.startLookup(key, reverse, stale).waiters.push(l)
+	c.startLookup(key, reverse, stale, fresh).waiters.push(l)
 }
 
 // refresh looks up a subrequest's range in the background while the subrequest keeps using the
@@ -54,15 +56,18 @@ func (c *Core) refresh(l *subrequest) {
 	e := c.cache.find(l.routeKey(), l.reverse())
 	asked := slices.ContainsFunc(c.lookups, func(q *lookup) bool { return q.suspect == e })
 	if e != nil && !asked && len(c.lookups) < maxLookups {
-		c.startLookup(l.routeKey(), l.reverse(), e)
+		c.startLookup(l.routeKey(), l.reverse(), e, true)
 	}
 }
 
-func (c *Core) startLookup(key []byte, reverse bool, stale *entry) *lookup {
+func (c *Core) startLookup(key []byte, reverse bool, stale *entry, fresh bool) *lookup {
 	c.nextID++
 	q := &lookup{token: c.nextID, key: key, reverse: reverse, suspect: stale}
 	c.lookups = append(c.lookups, q)
-	r := &adminpb.LookupRequest{Start: key, Reverse: reverse, Limit: 1}
+	r := &adminpb.LookupRequest{Start: key, Reverse: reverse, Limit: 1, MaxAgeMillis: 1}
+	if !fresh {
+		r.MaxAgeMillis = uint32(cachedRouteAge.Milliseconds())
+	}
 	if !reverse {
 		r.End, r.Limit = []byte{kv.EndPrefix}, lookupRanges
 	}

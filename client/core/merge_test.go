@@ -29,7 +29,7 @@ func TestMergedRangeEvictsItsHalvesPermanently(t *testing.T) {
 		t.Fatal("the merged descriptor did not supersede both halves")
 	}
 	for _, key := range []string{"b", "m", "p"} {
-		if e := rc.find([]byte(key), false); e == nil || e.desc != merged || e.leader != 2 {
+		if e := rc.find([]byte(key), false); e == nil || !e.same(merged) || e.leader != 2 {
 			t.Errorf("%q is routed to %+v, want r2 in generation 10, led by n2", key, e)
 		}
 	}
@@ -42,7 +42,7 @@ func TestMergedRangeEvictsItsHalvesPermanently(t *testing.T) {
 			t.Errorf("r%d in generation %d was cached again", old.GetRangeId(), old.GetGeneration())
 		}
 	}
-	if e := rc.find([]byte("z"), false); e == nil || e.desc != beside {
+	if e := rc.find([]byte("z"), false); e == nil || !e.same(beside) {
 		t.Errorf("the next range is %+v", e)
 	}
 }

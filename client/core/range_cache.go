@@ -2,28 +2,58 @@ package core
 
 import (
 	"bytes"
+	"cmp"
 	"slices"
+
+	"github.com/tidwall/btree"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
-// entry is one range in the cache. Its descriptor is immutable.
+const (
+	// maxCacheBytes limits the range cache. It holds a million ranges if their boundaries have up
+	// to 40 bytes on average.
+	maxCacheBytes = 320 << 20
+	// entryOverhead is the memory of an entry and its slot, besides its keys and replicas.
+	entryOverhead = 224
+)
+
+// entry is one range in the cache. Its span, generation and replicas are immutable.
 type entry struct {
-	desc      *metapb.RangeDescriptor
-	start     []byte     // desc.Start, copied to speed up searches
+	id, generation uint64
+	start, limit   []byte
+	replicas       []ids.NodeID
+
 	leader    ids.NodeID // last known leader, or 0
 	gate      *gate      // non-nil while requests wait for a leader
 	suspect   bool       // a response showed the entry to be stale: look it up before the next use
 	emptyFrom []byte     // the last scan found no keys from here to the end; nil if unknown
 }
 
-func (e *entry) end() []byte { return e.desc.End }
+// newEntry copies what routing needs, so that the entry keeps no reply alive.
+func newEntry(d *metapb.RangeDescriptor) *entry {
+	keys, n := slices.Clip(slices.Concat(d.Start, d.End)), len(d.Start)
+	e := &entry{
+		id: d.RangeId, generation: d.Generation, start: keys[:n:n], limit: keys[n:],
+		replicas: make([]ids.NodeID, len(d.Replicas)),
+	}
+	for i, r := range d.Replicas {
+		e.replicas[i] = ids.NodeID(r.NodeId)
+	}
+	return e
+}
+
+func (e *entry) end() []byte { return e.limit }
+
+func (e *entry) size() int {
+	return entryOverhead + len(e.start) + len(e.limit) + 8*len(e.replicas)
+}
 
 // same reports whether d describes the same range and generation.
 func (e *entry) same(d *metapb.RangeDescriptor) bool {
-	return e.desc.RangeId == d.RangeId && e.desc.Generation == d.Generation &&
-		bytes.Equal(e.desc.Start, d.Start) && bytes.Equal(e.desc.End, d.End)
+	return e.id == d.RangeId && e.generation == d.Generation &&
+		bytes.Equal(e.start, d.Start) && bytes.Equal(e.limit, d.End)
 }
 
 // noteScan records whether a scan found keys between from and the end of the range. This is only a
@@ -43,11 +73,7 @@ func (e *entry) seemsEmpty(from []byte) bool {
 }
 
 // holds reports whether a node has a replica of the range.
-func (e *entry) holds(n ids.NodeID) bool {
-	return slices.ContainsFunc(e.desc.Replicas, func(r *metapb.Replica) bool {
-		return ids.NodeID(r.NodeId) == n
-	})
-}
+func (e *entry) holds(n ids.NodeID) bool { return slices.Contains(e.replicas, n) }
 
 // rangeCache maps keys to ranges. Its entries are sorted by start key and do not overlap. It is
 // only a hint, since a node rejects a request that was routed by a stale entry.
@@ -55,11 +81,18 @@ func (e *entry) holds(n ids.NodeID) bool {
 // Merge rule: the generation of the range that holds a key only increases. A descriptor therefore
 // evicts all older ones that it overlaps, and is ignored if it overlaps a newer one.
 type rangeCache struct {
-	entries []*entry
-	hand    int // the next entry to evict when the cache is full
+	entries *btree.BTreeG[slot] // nil while empty
+	bytes   int
+	hand    []byte // where the next eviction starts
 	// orphans are the gates of evicted or suspect entries. Their subrequests are rerouted at the
 	// end of the step.
 	orphans []*gate
+}
+
+// slot is an entry in the tree, or a key to search for.
+type slot struct {
+	start []byte
+	entry *entry
 }
 
 // orphan schedules the subrequests waiting at an entry for rerouting.
@@ -69,31 +102,30 @@ func (rc *rangeCache) orphan(e *entry) {
 	}
 }
 
-// before returns the number of entries that start at or before key.
-func (rc *rangeCache) before(key []byte) int {
-	low, high := 0, len(rc.entries)
-	for low < high {
-		middle := (low + high) / 2
-		if bytes.Compare(rc.entries[middle].start, key) <= 0 {
-			low = middle + 1
-		} else {
-			high = middle
-		}
-	}
-	return low
-}
-
 // predecessor returns the last entry that starts at or before key (forward) or
 // strictly before key (reverse), or nil.
-func (rc *rangeCache) predecessor(key []byte, reverse bool) *entry {
-	i := rc.before(key)
-	if reverse && i > 0 && bytes.Equal(rc.entries[i-1].start, key) {
-		i--
+func (rc *rangeCache) predecessor(key []byte, reverse bool) (e *entry) {
+	if rc.entries != nil {
+		rc.entries.Descend(slot{start: key}, func(s slot) bool {
+			if !reverse || !bytes.Equal(s.start, key) {
+				e = s.entry
+			}
+			return e == nil
+		})
 	}
-	if i == 0 {
-		return nil
+	return e
+}
+
+// overlapping visits the entries that overlap [start, end) in order, until visit returns false.
+func (rc *rangeCache) overlapping(start, end []byte, visit func(*entry) bool) {
+	if e := rc.find(start, false); e != nil {
+		start = e.start
 	}
-	return rc.entries[i-1]
+	if rc.entries != nil {
+		rc.entries.Ascend(slot{start: start}, func(s slot) bool {
+			return bytes.Compare(s.start, end) < 0 && visit(s.entry)
+		})
+	}
 }
 
 // find returns the entry that holds key or, for reverse, the keys just below
@@ -115,62 +147,64 @@ func (rc *rangeCache) merge(d *metapb.RangeDescriptor, leader ids.NodeID) bool {
 	if d == nil || bytes.Compare(d.Start, d.End) >= 0 || len(d.Replicas) == 0 {
 		return false
 	}
-	first := rc.before(d.Start)
-	if first > 0 && bytes.Compare(rc.entries[first-1].end(), d.Start) > 0 {
-		first--
+	var room [4]*entry
+	overlapped, newer := room[:0], false
+	rc.overlapping(d.Start, d.End, func(e *entry) bool {
+		overlapped, newer = append(overlapped, e), e.generation > d.Generation
+		return !newer
+	})
+	if newer {
+		return false
 	}
-	last := first
-	for last < len(rc.entries) && bytes.Compare(rc.entries[last].start, d.End) < 0 {
-		if rc.entries[last].desc.Generation > d.Generation {
-			return false
-		}
-		last++
-	}
-	if last == first+1 && rc.entries[first].same(d) {
+	if len(overlapped) == 1 && overlapped[0].same(d) {
 		// The range is unchanged. Keep the cached leader, if any, because it is more recent than
 		// the one in the reply.
-		old := rc.entries[first]
-		old.desc = d
-		if old.leader == 0 {
-			old.leader = leader
-		}
+		overlapped[0].leader = cmp.Or(overlapped[0].leader, leader)
 		return true
 	}
-	fresh := &entry{desc: d, start: d.Start}
-	for _, old := range rc.entries[first:last] {
-		rc.orphan(old)
+	fresh := newEntry(d)
+	for _, old := range overlapped {
+		rc.remove(old)
 		// After a split, the same node usually leads both halves.
 		if fresh.leader == 0 && fresh.holds(old.leader) {
 			fresh.leader = old.leader
 		}
 	}
-	if leader != 0 {
-		fresh.leader = leader
+	fresh.leader = cmp.Or(leader, fresh.leader)
+	if rc.entries == nil {
+		less := func(a, b slot) bool { return bytes.Compare(a.start, b.start) < 0 }
+		rc.entries = btree.NewBTreeGOptions(less, btree.Options{NoLocks: true})
 	}
-	rc.entries = slices.Replace(rc.entries, first, last, fresh)
-	if len(rc.entries) > maxCachedRanges {
-		rc.evict(fresh)
+	for rc.bytes += fresh.size(); rc.bytes > maxCacheBytes && rc.entries.Len() > 0; {
+		rc.evict()
 	}
+	rc.entries.Set(slot{fresh.start, fresh})
 	return true
 }
 
-// evict removes the entry under the clock hand, skipping keep.
-func (rc *rangeCache) evict(keep *entry) {
-	if rc.hand >= len(rc.entries) {
-		rc.hand = 0
-	}
-	if rc.entries[rc.hand] == keep {
-		rc.hand = (rc.hand + 1) % len(rc.entries)
-	}
-	rc.orphan(rc.entries[rc.hand])
-	rc.entries = slices.Delete(rc.entries, rc.hand, rc.hand+1)
+func (rc *rangeCache) remove(e *entry) {
+	rc.orphan(e)
+	rc.entries.Delete(slot{start: e.start})
+	rc.bytes -= e.size()
+}
+
+// evict removes the entry under the clock hand.
+func (rc *rangeCache) evict() {
+	victim, _ := rc.entries.Min()
+	rc.entries.Ascend(slot{start: rc.hand}, func(s slot) bool {
+		victim = s
+		return false
+	})
+	rc.hand = victim.entry.limit
+	rc.remove(victim.entry)
 }
 
 // forgetLeader removes a node as the known leader of all ranges.
 func (rc *rangeCache) forgetLeader(n ids.NodeID) {
-	for _, e := range rc.entries {
+	rc.overlapping(nil, []byte{0xff}, func(e *entry) bool {
 		if e.leader == n {
 			e.leader = 0
 		}
-	}
+		return true
+	})
 }

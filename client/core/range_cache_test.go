@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"math/rand/v2"
+	"runtime"
 	"slices"
 	"testing"
 
@@ -67,16 +68,14 @@ func TestRangeCacheMatchesReference(t *testing.T) {
 				for _, reverse := range []bool{false, true} {
 					want := slow.find([]byte(key(n)), reverse)
 					got := fast.find([]byte(key(n)), reverse)
-					if (got == nil) != (want == nil) || got != nil && got.desc != want {
+					if (got == nil) != (want == nil) || got != nil && !got.same(want) {
 						t.Fatalf("round %d step %d: find(%d, %t) = %v, want %v",
 							round, step, n, reverse, got, want)
 					}
 				}
 			}
-			for i := 1; i < len(fast.entries); i++ {
-				if bytes.Compare(fast.entries[i-1].end(), fast.entries[i].start) > 0 {
-					t.Fatalf("entries %d and %d overlap", i-1, i)
-				}
+			if fast.entries.Len() != len(slow) || fast.bytes != len(slow)*newEntry(d).size() {
+				t.Fatalf("%d entries of %d bytes, want %d", fast.entries.Len(), fast.bytes, len(slow))
 			}
 		}
 	}
@@ -105,15 +104,55 @@ func TestHalvesOfASplitInheritTheLeader(t *testing.T) {
 
 func TestFullRangeCacheKeepsTheNewEntry(t *testing.T) {
 	t.Parallel()
-	var rc rangeCache
+	rc := rangeCache{bytes: maxCacheBytes - 100_000} // as if other entries took the rest
 	key := func(n int) string { return fmt.Sprintf("%07d", n) }
-	for n := range maxCachedRanges + 100 {
+	for n := range 2000 {
 		rc.merge(descriptor(uint64(n+1), 1, key(n), key(n+1), 1), 1)
-		if rc.find([]byte(key(n)), false) == nil {
-			t.Fatalf("range %d is not cached right after it was added", n)
+		if rc.find([]byte(key(n)), false) == nil || rc.bytes > maxCacheBytes {
+			t.Fatalf("after range %d was added, it is missing, or the cache has %d bytes", n, rc.bytes)
 		}
 	}
-	if len(rc.entries) != maxCachedRanges {
-		t.Errorf("%d entries, the bound is %d", len(rc.entries), maxCachedRanges)
+	if n := rc.entries.Len(); n < 300 || n > 500 {
+		t.Errorf("%d entries are cached", n)
+	}
+}
+
+// BenchmarkRangeCache fills a cache as random keys would, with one lookup of lookupRanges ranges per
+// miss. It fails if any range is missing afterwards, or if the cache takes more than it accounts for.
+func BenchmarkRangeCache(b *testing.B) {
+	key := func(n int) string { return fmt.Sprintf("tenant/%012d/%020d", n/1000, n) }
+	heap := func() int {
+		var m runtime.MemStats
+		runtime.GC()
+		runtime.ReadMemStats(&m)
+		return int(m.HeapAlloc)
+	}
+	for _, ranges := range []int{10_000, 1_000_000} {
+		b.Run(fmt.Sprint(ranges), func(b *testing.B) {
+			all := make([]*metapb.RangeDescriptor, ranges)
+			for n := range all {
+				all[n] = descriptor(uint64(n+1), 1, key(n), key(n+1), 1, 2, 3)
+			}
+			replies := slices.Collect(slices.Chunk(all, lookupRanges))
+			rand.Shuffle(len(replies), func(i, j int) { replies[i], replies[j] = replies[j], replies[i] })
+			var rc rangeCache
+			before := heap()
+			for b.Loop() {
+				rc = rangeCache{}
+				for _, reply := range replies {
+					for _, d := range reply {
+						rc.merge(d, 1)
+					}
+				}
+			}
+			used := heap() - before
+			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*ranges), "ns/insertion")
+			b.ReportMetric(float64(used)/float64(ranges), "bytes/range")
+			if slices.ContainsFunc(all, func(d *metapb.RangeDescriptor) bool {
+				return rc.find(d.Start, false) == nil
+			}) || used > rc.bytes {
+				b.Errorf("%d ranges are cached, in %d bytes instead of %d", rc.entries.Len(), used, rc.bytes)
+			}
+		})
 	}
 }

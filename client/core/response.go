@@ -8,7 +8,7 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-// answered handles the response to an attempt. It contains the only switch over all response codes.
+// answered handles the response to an attempt.
 func (c *Core) answered(now time.Duration, l *subrequest, from ids.NodeID, r *kv.Response) {
 	a := l.attempt(r.ID)
 	if k := a.link; k != nil {
@@ -26,12 +26,21 @@ func (c *Core) answered(now time.Duration, l *subrequest, from ids.NodeID, r *kv
 	current := l.current(r.ID)
 	c.forget(l, r.ID)
 	c.learn(r.Descriptors)
-	if a.ping {
-		if current {
-			c.again(now, l)
-		}
-		return
+	switch {
+	case a.ping && current:
+		c.again(now, l)
+	case a.ping:
+	case l.node != 0:
+		c.nodeAnswered(now, l, r)
+	default:
+		c.rangeAnswered(now, l, a, from, r, current)
 	}
+}
+
+// rangeAnswered contains the only switch over all response codes.
+func (c *Core) rangeAnswered(
+	now time.Duration, l *subrequest, a attempt, from ids.NodeID, r *kv.Response, current bool,
+) {
 	if r.MaybeApplied {
 		l.open = true
 	}

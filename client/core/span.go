@@ -127,15 +127,16 @@ func (c *Core) collect(now time.Duration, op *operation) {
 	c.drop(&op.page)
 	op.collecting = true
 	op.cursor = op.start
-	c.collectMore(now, op)
+	if !c.askNodes(now, op) {
+		c.collectMore(now, op)
+	}
 }
 
 // collectMore keeps up to collectWindow timestamp requests in flight. Cached ranges are queried in
 // parallel. For an uncached one it sends a single probe, whose response reveals where the range
 // ends.
 func (c *Core) collectMore(now time.Duration, op *operation) {
-	for !op.ended && !op.probing && len(op.pending) < collectWindow &&
-		bytes.Compare(op.cursor, op.end) < 0 {
+	for !op.ended && !op.probing && len(op.pending) < collectWindow && op.nextGap() {
 		l := &subrequest{}
 		c.initSub(l, op, &kv.Request{Verb: kv.VerbReadTimestamp, Key: op.cursor})
 		l.want = op.end
@@ -151,7 +152,7 @@ func (c *Core) collectMore(now time.Duration, op *operation) {
 	if op.ended || op.probing || len(op.pending) > 0 || !op.collecting {
 		return
 	}
-	op.collecting = false
+	op.collecting, op.covered = false, nil
 	op.fixed = op.highest
 	if op.firstEmpty {
 		c.lookAhead(now, op, firstAhead)

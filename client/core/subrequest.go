@@ -51,6 +51,8 @@ type subrequest struct {
 	avoid  ids.NodeID // the node that failed last
 	last   string     // the last problem, for error messages
 
+	node ids.NodeID // kv.VerbNodeTimestamp: the node that it is for
+
 	want    []byte // timestamp and look-ahead requests: end of the requested span
 	probe   bool   // timestamp requests: the span may cover several ranges
 	refused bool   // a replica could not serve this follower read
@@ -164,6 +166,10 @@ func (c *Core) drop(l *subrequest) {
 // dispatch sends a subrequest to the presumed leader of its range. If the leader is unknown, it
 // waits at the range's gate. If the range is unknown, it waits for a lookup.
 func (c *Core) dispatch(now time.Duration, l *subrequest) {
+	if l.node != 0 {
+		c.askNode(now, l)
+		return
+	}
 	e := c.cache.find(l.routeKey(), l.reverse())
 	if e == nil || e.suspect {
 		if e != nil {
@@ -229,17 +235,17 @@ func (c *Core) target(now time.Duration, l *subrequest, e *entry) ids.NodeID {
 			return k.node
 		}
 	}
-	replicas := e.desc.Replicas
+	replicas := e.replicas
 	for pass := range 2 {
 		for range replicas {
-			n := ids.NodeID(replicas[l.turn%len(replicas)].NodeId)
+			n := replicas[l.turn%len(replicas)]
 			l.turn++
 			if n != l.avoid && (pass > 0 || c.healthy(now, n)) {
 				return n
 			}
 		}
 	}
-	return ids.NodeID(replicas[0].NodeId)
+	return replicas[0]
 }
 
 // send sends an attempt as soon as the node's window allows.
@@ -302,13 +308,13 @@ func (c *Core) round(now time.Duration, l *subrequest) int {
 	if l.entry == nil {
 		return minRound
 	}
-	replicas := l.entry.desc.Replicas
+	replicas := l.entry.replicas
 	if l.gate == nil {
 		return max(minRound, len(replicas)+1)
 	}
 	healthy := 0
-	for _, r := range replicas {
-		if c.healthy(now, ids.NodeID(r.NodeId)) {
+	for _, n := range replicas {
+		if c.healthy(now, n) {
 			healthy++
 		}
 	}

@@ -4,7 +4,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -85,8 +84,8 @@ func (m *commit) heartbeatTargets() (links []*link, keys [][]byte) {
 		if e == nil {
 			return
 		}
-		for _, r := range e.desc.Replicas {
-			if k := m.core.link(ids.NodeID(r.NodeId)); !slices.Contains(links, k) {
+		for _, n := range e.replicas {
+			if k := m.core.link(n); !slices.Contains(links, k) {
 				links, keys = append(links, k), append(keys, key)
 			}
 		}

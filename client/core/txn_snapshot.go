@@ -37,20 +37,23 @@ func (c *Core) ExactSpan(r *kv.Request, count uint32) (span kv.Check, ok bool) {
 	}
 	// The generation of a key's range only increases, so the key and generation together determine
 	// the range's bounds.
-	if count != kv.ExactIn(ids.Generation(e.desc.Generation)) {
+	if count != kv.ExactIn(ids.Generation(e.generation)) {
 		e.suspect = true
 		return span, false
 	}
 	return kv.Check{Key: e.start, End: e.end()}, true
 }
 
-// RangesIn returns how many cached ranges overlap a span.
-func (c *Core) RangesIn(span kv.Check) int {
-	n, first := c.cache.before(span.End), c.cache.before(span.Key)
-	if n > first && bytes.Equal(c.cache.entries[n-1].start, span.End) {
-		n--
-	}
-	return n - first + 1
+// RangesIn returns how many cached ranges overlap a span, counting no further than limit+1. It is
+// at least 1.
+func (c *Core) RangesIn(span kv.Check, limit int) (n int) {
+	c.cache.overlapping(span.Key, span.End, func(e *entry) bool {
+		if n++; n == 1 && bytes.Compare(e.start, span.Key) > 0 {
+			n++ // an uncached range precedes it
+		}
+		return n <= limit
+	})
+	return max(n, 1)
 }
 
 // Covers reports whether each of reads lies within one of spans.

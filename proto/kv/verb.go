@@ -58,7 +58,12 @@ const (
 	// VerbQueryLock reports whether a transaction has a staged lock on Key; see staging.go.
 	VerbQueryLock Verb = 22
 
-	verbCount = int(VerbQueryLock) + 1 // includes 0, which stands for unknown verbs
+	// VerbNodeTimestamp is VerbReadTimestamp for all ranges in [Key, End) that the node leads. The
+	// response has the highest timestamp, and a row for each span [Key, Value) that it holds for.
+	// If More is set, the node has not examined the keys from ResumeKey on.
+	VerbNodeTimestamp Verb = 23
+
+	verbCount = int(VerbNodeTimestamp) + 1 // includes 0, which stands for unknown verbs
 )
 
 // Keys specifies which fields of a request hold its keys.
@@ -106,6 +111,7 @@ var verbs = [verbCount]struct {
 	VerbExport:         {name: "export", read: true, keys: Span},
 	VerbIngest:         {name: "ingest", step: true, keys: Span},
 	VerbQueryLock:      {name: "query-lock", step: true},
+	VerbNodeTimestamp:  {name: "node-timestamp", read: true, keys: Span},
 }
 
 // MaxRefreshChecks limits the Checks of a VerbRefresh request.

@@ -92,6 +92,8 @@ type Service struct {
 	self     ids.NodeID
 	table    *ranges.Table
 	registry *members.Registry
+
+	lookups lookupCache
 }
 
 // New returns the admin services of a node.

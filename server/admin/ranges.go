@@ -30,11 +30,20 @@ const maxLocalLookup = 1000
 // Clients often look up ranges because a node has failed, and the driver may have been on it.
 const lookupTimeout = 300 * time.Millisecond
 
-// Lookup returns the ranges that cover a span. Without the placement driver it uses local replicas,
-// which may cover only part of the span.
+// Lookup returns the ranges that cover a span. Without the placement driver it uses local replicas
+// and the lookup cache, which may cover only part of the span.
 func (a *Service) Lookup(
 	ctx context.Context, r *adminpb.LookupRequest,
 ) (*adminpb.LookupReply, error) {
+	// Lookups of local ranges are rare in a large cluster, and cheap for the driver in a small one.
+	_, _, local := a.table.Route(r.GetStart())
+	caches, now := r.GetMaxAgeMillis() > 0 && !noderpc.IsForwarded(ctx), a.cfg.Now()
+	if caches && !local {
+		maxAge := time.Duration(r.GetMaxAgeMillis()) * time.Millisecond
+		if reply := a.cachedLookup(r, now.Add(-maxAge)); reply != nil {
+			return reply, nil
+		}
+	}
 	asking, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
 	reply, err := fromDriver(asking, a, func(
@@ -45,15 +54,43 @@ func (a *Service) Lookup(
 		return c.Lookup(ctx, r)
 	})
 	if err == nil && len(reply.GetRanges()) > 0 {
+		if caches {
+			a.lookups.add(reply, now)
+		}
 		return reply, nil
 	}
 	if local := a.localLookup(r); len(local.Ranges) > 0 {
 		return local, nil
 	}
+	if cached := a.cachedLookup(r, time.Time{}); caches && cached != nil {
+		return cached, nil
+	}
 	if err != nil {
 		return nil, driver.StatusError(err)
 	}
 	return reply, nil
+}
+
+// cachedLookup serves a lookup from the ranges that were cached after a time, or returns nil.
+func (a *Service) cachedLookup(r *adminpb.LookupRequest, after time.Time) *adminpb.LookupReply {
+	reply := &adminpb.LookupReply{Ranges: a.lookups.find(r, after)}
+	if len(reply.Ranges) == 0 {
+		return nil
+	}
+	return a.withHolders(reply)
+}
+
+// withHolders adds the descriptors of the nodes that have replicas of a reply's ranges.
+func (a *Service) withHolders(reply *adminpb.LookupReply) *adminpb.LookupReply {
+	seen := map[uint64]bool{}
+	for _, info := range reply.GetRanges() {
+		for _, p := range info.GetDescriptor_().GetReplicas() {
+			if n := a.registry.Node(ids.NodeID(p.GetNodeId())); n != nil && !seen[p.GetNodeId()] {
+				seen[p.GetNodeId()], reply.Nodes = true, append(reply.Nodes, n)
+			}
+		}
+	}
+	return reply
 }
 
 // localLookup serves a lookup from local replicas. It returns consecutive ranges from the start key

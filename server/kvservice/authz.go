@@ -78,7 +78,7 @@ func (d *keyCheck) response(id uint64) *kv.Response {
 // false for an unlisted verb, which is denied.
 func requiredPermissions(v kv.Verb) (perms access.Permissions, known bool) {
 	switch v {
-	case kv.VerbGet, kv.VerbScan, kv.VerbReadTimestamp, kv.VerbRefresh:
+	case kv.VerbGet, kv.VerbScan, kv.VerbReadTimestamp, kv.VerbNodeTimestamp, kv.VerbRefresh:
 		return access.Read, true
 	case kv.VerbReserve:
 		return 0, true // checked separately in keyCheck.reserve

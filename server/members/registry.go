@@ -81,6 +81,13 @@ func (r *Registry) List() []*metapb.NodeDescriptor {
 	return out
 }
 
+// Node returns a node's descriptor, or nil if it is unknown.
+func (r *Registry) Node(n ids.NodeID) *metapb.NodeDescriptor {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return r.nodes[n]
+}
+
 // IDs returns the IDs of all known nodes, sorted.
 func (r *Registry) IDs() []ids.NodeID {
 	r.mu.RLock()

@@ -50,7 +50,7 @@ func newClient(s *Sim, id int) *client {
 	c.core = core.New(core.Config{
 		Client: s.clientRand.Uint64() | 1, Random: s.clientRand.Uint64,
 		AttemptTimeout: 700 * time.Millisecond, PartBytes: s.options.Txns.PartBytes,
-		Window: narrowWindows()[id%len(narrowWindows())],
+		Window: narrowWindows()[id%len(narrowWindows())], NodeTimestampsFrom: 2 * (id % 2),
 	}, c)
 	return c
 }

@@ -145,11 +145,23 @@ func (c *Cluster) Handle(node ids.NodeID, r *kv.Request) *kv.Response {
 	} else if refuse(r, out) {
 		out.ID = r.ID
 		return out
+	} else if r.Verb == kv.VerbNodeTimestamp {
+		c.nodeTimestamp(node, r, out)
 	} else if rg := c.admit(node, r, out); rg != nil {
 		c.serve(rg, r, out)
 	}
 	out.ID = r.ID
 	return out
+}
+
+func (c *Cluster) nodeTimestamp(node ids.NodeID, r *kv.Request, out *kv.Response) {
+	for _, rg := range c.Ranges {
+		if d := rg.Desc; rg.Leader == node && rg.Frozen == nil &&
+			bytes.Compare(d.Start, r.End) < 0 && bytes.Compare(r.Key, d.End) < 0 {
+			out.Timestamp = max(out.Timestamp, rg.Clock)
+			out.Rows = append(out.Rows, kv.KeyValue{Key: d.Start, Value: d.End})
+		}
+	}
 }
 
 // admit returns the request's range if the node may serve it, and otherwise fills in the rejection.

@@ -1,0 +1,90 @@
+package core
+
+import (
+	"bytes"
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// A span of many ranges gets its timestamps with one request per node (kv.VerbNodeTimestamp). A
+// node runs the timestamp request of each range that it leads, and returns the highest result and
+// the spans for which it holds. That is all that the argument in span.go needs.
+//
+// These requests are never retried. Whatever their responses do not cover is then requested range
+// by range, which handles moved leaders, failed nodes and nodes of earlier releases.
+
+// defaultNodeTimestampsFrom is the default of Config.NodeTimestampsFrom. Below it, the requests for
+// all ranges take one round trip and share a few frames anyway.
+const defaultNodeTimestampsFrom = collectWindow + 1
+
+// askNodes sends a request to each leader in the span, and reports whether that was worthwhile.
+func (c *Core) askNodes(now time.Duration, op *operation) bool {
+	ranges, leaders := 0, map[ids.NodeID]bool{}
+	c.cache.overlapping(op.start, op.end, func(e *entry) bool {
+		ranges, leaders[e.leader] = ranges+1, true
+		return true
+	})
+	if ranges < cmp.Or(c.cfg.NodeTimestampsFrom, defaultNodeTimestampsFrom) {
+		return false
+	}
+	var nodes []ids.NodeID
+	for n := range leaders {
+		if n != 0 && c.healthy(now, n) {
+			nodes = append(nodes, n)
+		}
+	}
+	slices.Sort(nodes)
+	for _, n := range nodes {
+		l := &subrequest{node: n}
+		c.initSub(l, op, &kv.Request{Verb: kv.VerbNodeTimestamp, Key: op.start, End: op.end})
+		op.pending = append(op.pending, l)
+	}
+	for _, l := range slices.Clone(op.pending) {
+		c.dispatch(now, l)
+	}
+	return len(nodes) > 0
+}
+
+// askNode is dispatch for a request to a node.
+func (c *Core) askNode(now time.Duration, l *subrequest) {
+	if l.sent || !c.healthy(now, l.node) {
+		c.nodeAnswered(now, l, &kv.Response{Code: kv.CodeUnavailable})
+		return
+	}
+	c.send(now, l, l.node, false)
+}
+
+// nodeAnswered handles the end of a request to a node, whatever its outcome.
+func (c *Core) nodeAnswered(now time.Duration, l *subrequest, r *kv.Response) {
+	op := l.op
+	c.drop(l)
+	if r.Code == kv.CodeOK {
+		op.highest = max(op.highest, r.Timestamp)
+		for _, row := range r.Rows {
+			op.covered = append(op.covered, kv.Check{Key: row.Key, End: row.Value})
+		}
+		if r.More && bytes.Compare(r.ResumeKey, l.req.Key) > 0 {
+			l.req.Key, l.sent = r.ResumeKey, false
+			c.dispatch(now, l)
+			return
+		}
+	}
+	op.pending = slices.DeleteFunc(op.pending, func(o *subrequest) bool { return o == l })
+	if len(op.pending) > 0 {
+		return
+	}
+	slices.SortFunc(op.covered, func(a, b kv.Check) int { return bytes.Compare(a.Key, b.Key) })
+	c.collectMore(now, op)
+}
+
+// nextGap advances the cursor past what the nodes have covered, and reports whether keys remain.
+func (op *operation) nextGap() bool {
+	for len(op.covered) > 0 && bytes.Compare(op.covered[0].Key, op.cursor) <= 0 {
+		op.cursor, op.covered = maxKey(op.cursor, op.covered[0].End), op.covered[1:]
+	}
+	return bytes.Compare(op.cursor, op.end) < 0
+}

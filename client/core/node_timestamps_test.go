@@ -1,0 +1,93 @@
+package core
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// manyRanges returns a client that has cached all ranges of three nodes, and counts of the requests
+// that the nodes handle from then on.
+func manyRanges(t *testing.T, ranges int) (*world, *user, map[kv.Verb]int) {
+	w := newWorld(t, 1, 3)
+	for i := 1; i < ranges; i++ {
+		w.cluster.Split(key(fmt.Sprintf("k%05d", i)))
+	}
+	for i, r := range w.cluster.Ranges {
+		r.Leader = ids.NodeID(i/2%3 + 1)
+	}
+	u, handled := w.newUser(1), map[kv.Verb]int{}
+	u.wait(put("a", "first"), 0)
+	u.wait(scanAll(), 0)
+	w.handle = func(n ids.NodeID, r *kv.Request) *kv.Response {
+		handled[r.Verb]++
+		return w.cluster.Handle(n, r)
+	}
+	return w, u, handled
+}
+
+func TestAScanOfManyRangesStartsWithOneRequestPerNode(t *testing.T) {
+	t.Parallel()
+	w, u, handled := manyRanges(t, 10_000)
+	const roundTrip = 50 * time.Millisecond
+	w.delay = map[ids.NodeID]time.Duration{1: roundTrip, 2: roundTrip, 3: roundTrip}
+	began := w.now
+	r := u.wait(scanAll(), 0)
+	if trips := (w.now - began) / roundTrip; len(r.Rows) != 1 || trips != 2 ||
+		handled[kv.VerbNodeTimestamp] != 3 || handled[kv.VerbReadTimestamp] != 0 {
+		t.Errorf("%d rows after %d round trips and the requests %v", len(r.Rows), trips, handled)
+	}
+}
+
+// Whatever keeps a node from vouching for a range, the snapshot includes that range's writes.
+func TestRangesThatNoNodeCoversAreAskedThemselves(t *testing.T) {
+	t.Parallel()
+	const last = "k00099"
+	for name, trouble := range map[string]func(*world){
+		"nothing":           func(*world) {},
+		"an unknown leader": func(w *world) { w.users[0].core.cache.forgetLeader(2) },
+		"a dead node":       func(w *world) { w.leadAllFrom(2, 1); w.down[2] = true },
+		"a paused node":     func(w *world) { w.leadAllFrom(2, 1); w.pause(2) },
+		"an earlier release": func(w *world) {
+			w.handle = func(n ids.NodeID, r *kv.Request) *kv.Response {
+				if n == 2 && r.Verb == kv.VerbNodeTimestamp {
+					return &kv.Response{ID: r.ID, Code: kv.CodeUnknownVerb}
+				}
+				return w.cluster.Handle(n, r)
+			}
+		},
+		"one row per page": func(w *world) {
+			w.handle = func(n ids.NodeID, r *kv.Request) *kv.Response {
+				out := w.cluster.Handle(n, r)
+				if r.Verb == kv.VerbNodeTimestamp && len(out.Rows) > 1 {
+					out.Timestamp = w.cluster.Holder(out.Rows[0].Key).Clock
+					out.More, out.ResumeKey, out.Rows = true, out.Rows[1].Key, out.Rows[:1]
+				}
+				return out
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			w, u, _ := manyRanges(t, 100)
+			ahead := w.cluster.Holder(key(last)) // led by node 2
+			ahead.Clock = hlc.New(ahead.Clock.Wall()+1000, 0)
+			trouble(w)
+			if r := u.wait(scanAll(), 0); r.Code != kv.CodeOK || r.Timestamp != ahead.Clock {
+				t.Errorf("got %v at %v, want the snapshot %v", r.Code, r.Timestamp, ahead.Clock)
+			}
+		})
+	}
+}
+
+func (w *world) leadAllFrom(from, to ids.NodeID) {
+	for _, r := range w.cluster.Ranges {
+		if r.Leader == from {
+			r.Leader = to
+		}
+	}
+}
