@@ -33,6 +33,7 @@ type rangeState struct {
 	rule      *resolvedRule // non-nil while the range is in the directory
 	straddles bool          // spans a rule boundary
 	copyset   *copyset      // derived; nil if the cluster does not use copysets
+	strayedAt uint64        // cluster.topology when byte balancing last moved it off the copysets
 	health    health        // derived; see cluster.review
 
 	since         time.Duration // when it entered the repair queue, or never

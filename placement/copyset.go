@@ -81,7 +81,7 @@ func (c *cluster) updateCopysets() {
 		complete = complete && t.complete
 	}
 	if complete {
-		c.copysetsAt = c.topology
+		c.copysetsAt, c.sched.shiftedAt = c.topology, c.now
 		c.unbalanced = c.unbalanced || len(c.copysets) > 0
 	}
 }

@@ -460,9 +460,9 @@ func (c *cluster) lastFailure(id ids.RangeID) (last *ended) {
 // the nodes are balanced.
 func (e *explainer) stays() string {
 	if t := e.r.rule.copysets; t != nil && e.r.copyset == &t.strays {
-		return "its replicas are not on a copyset, so they will move to one: only a few ranges move at a time"
+		return "its replicas are not on a copyset, and will move to one when that leaves the nodes balanced: only a few ranges move at a time"
 	} else if t != nil {
-		return "its replicas are on a copyset, and rebalancing moves them only to another one"
+		return "its replicas are on a copyset, and rebalancing prefers to move them to another one"
 	}
 	l := newByteBalancer(&pass{c: e.c})
 	return cmp.Or(e.waits(l), e.kept(l))

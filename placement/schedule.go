@@ -63,6 +63,8 @@ type scheduling struct {
 	able  int                       // nodes that could receive replicas in the last pass
 	// a range's load or placement has changed since the last check
 	loadsMoved bool
+	// when a range last began to move to a copyset, or the copysets changed
+	shiftedAt time.Duration
 
 	// misplacedLeaders holds the ranges whose rule prefers another voter as leader.
 	misplacedLeaders btree.Set[ids.RangeID]

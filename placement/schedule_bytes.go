@@ -65,12 +65,22 @@ func balanceBytes(p *pass) verdict {
 	} else if len(p.c.copysets) > 0 {
 		return l.balanceCopysets()
 	}
+	v := l.balanceReplicas()
+	if !l.uneven() {
+		v = max(v, l.balanceReplicaCounts())
+	}
+	return v
+}
+
+// balanceReplicas plans moves of single replicas.
+func (l *byteBalancer) balanceReplicas() verdict {
+	p := l.pass
 	for planned := false; ; planned = true {
 		slices.SortStableFunc(l.nodes, func(a, b diskNode) int {
 			return cmp.Compare(b.fill(), a.fill())
 		})
 		if !l.uneven() {
-			return max(p.ended(planned, false), l.balanceReplicaCounts())
+			return p.ended(planned, false)
 		}
 		if p.full(p.left.moves) {
 			return acted

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
 )
@@ -18,6 +19,14 @@ const (
 	// nodes with too few to lead their share.
 	copysetCandidates = 8
 	copysetTargets    = 8
+	// Balance comes before the peer limit if the copysets cannot provide both, as with very unequal
+	// disks or zones. A stray does not move to a node that is too full already. If a node is more
+	// than fallbackTolerance times the slack from the mean, single replicas move, and so create
+	// strays. Until the nodes change, those return only by a shift that improves the balance, so
+	// balancing still terminates.
+	fallbackTolerance = 2
+	// fallbackAfter is how long no range must have moved to a copyset before that.
+	fallbackAfter = time.Minute
 )
 
 // shift is the move of a range to a copyset.
@@ -50,7 +59,7 @@ func (c *cluster) permits(m shift) bool {
 	return len(m.in) > 0 && len(m.in) == len(m.out) && c.usable(m.to) &&
 		!slices.ContainsFunc(m.out, func(n *node) bool {
 			return r.rank(n) < rank || r.id() == systemRange && n.id == r.leader
-		})
+		}) && c.collisionsOn(r, m.to.ids()) <= c.collisions(r) // it may be on a draining node
 }
 
 // receivable reports whether all new nodes of a shift have room for a snapshot now.
@@ -74,6 +83,7 @@ func (c *cluster) shiftSteps(m shift, lead ids.NodeID) []step {
 }
 
 func (p *pass) shift(m shift, k kind, why string) {
+	p.c.sched.shiftedAt = p.c.now
 	p.move(newOperator(m.r, k, fmt.Sprintf("%s: moving to %s", why, names(m.to.ids())),
 		p.c.shiftSteps(m, 0)...))
 }
@@ -83,7 +93,7 @@ type copysetBalancer struct {
 	*byteBalancer
 	table    *copysetTable
 	capacity map[*node]float64 // of the nodes that take part in byte balancing
-	sets     []filledSet       // those whose nodes all take part, emptiest first
+	sets     []filledSet       // emptiest first
 }
 
 type filledSet struct {
@@ -98,9 +108,7 @@ func (l *byteBalancer) over(t *copysetTable) *copysetBalancer {
 		b.capacity[h.n] = h.capacity
 	}
 	for _, s := range t.sets {
-		if !slices.ContainsFunc(s.nodes, func(n *node) bool { return b.capacity[n] == 0 }) {
-			b.sets = append(b.sets, filledSet{s, b.fill(s.nodes, 0)})
-		}
+		b.sets = append(b.sets, filledSet{s, b.fill(s.nodes, 0)})
 	}
 	slices.SortFunc(b.sets, func(x, y filledSet) int { return cmp.Compare(x.fill, y.fill) })
 	return b
@@ -169,7 +177,7 @@ func (b *copysetBalancer) homeOf(r *rangeState) (best shift) {
 	var lowest [4]float64
 	try := func(s *copyset) {
 		m := b.c.shiftOf(r, s)
-		if !b.c.permits(m) {
+		if !b.c.permits(m) || b.unbalances(m) || r.strayedAt == b.c.topology && !b.evens(m) {
 			return
 		}
 		overfills := slices.ContainsFunc(s.nodes, func(n *node) bool {
@@ -195,6 +203,25 @@ func (b *copysetBalancer) homeOf(r *rangeState) (best shift) {
 		}
 	}
 	return best
+}
+
+// evens reports whether a shift lowers the sum of the squared fills. The margin keeps rounding from
+// allowing both a shift and its reverse.
+func (b *copysetBalancer) evens(m shift) bool {
+	half := m.r.weight() / 2
+	return b.fill(m.out, -half) > b.fill(m.in, half)+1
+}
+
+// unbalances reports whether a shift would add to a node that is fuller than both the mean and the
+// sources, by more than the slack, or the reverse. Rules may keep all of them far from the mean.
+func (b *copysetBalancer) unbalances(m shift) bool {
+	fill := func(n *node) float64 { return b.fill([]*node{n}, 0) }
+	low, high := b.meanFill, b.meanFill
+	for i := range m.in {
+		low, high = min(low, fill(m.in[i])), max(high, fill(m.out[i]))
+	}
+	return slices.ContainsFunc(m.in, func(n *node) bool { return fill(n) > high+b.slack }) ||
+		slices.ContainsFunc(m.out, func(n *node) bool { return fill(n) < low-b.slack })
 }
 
 // balanceCopysets is balanceBytes with copysets. While any node is outside the band, it moves
@@ -225,6 +252,16 @@ func (l *byteBalancer) balanceCopysets() verdict {
 			b.level(sources, l.slack)
 		}
 	}
+	settled := l.c.copysetsAt == l.c.topology && !l.c.sweep.running && l.c.ops.Len() == 0 &&
+		l.c.now-l.c.sched.shiftedAt >= fallbackAfter
+	if settled && len(l.ops) == 0 && !l.temporary {
+		l.slack *= fallbackTolerance
+		v := l.balanceReplicas()
+		for _, op := range l.ops {
+			l.c.dir.byID[op.rng].strayedAt = l.c.topology
+		}
+		return max(v, blocked)
+	}
 	return l.ended(len(l.ops) > before || l.temporary, true)
 }
 
@@ -254,7 +291,7 @@ func (b *copysetBalancer) level(sources []filledSet, gap float64) {
 		if best.r != nil {
 			out, in := best.out[0], best.in[0]
 			b.shift(best, kindBytes, b.reason(replicaMove{
-				from: diskNode{out, b.capacity[out]}, to: diskNode{in, b.capacity[in]},
+				from: diskNode{out, cmp.Or(b.capacity[out], 1)}, to: diskNode{in, b.capacity[in]},
 			}))
 		}
 	}
@@ -267,8 +304,8 @@ func (b *copysetBalancer) levelling(r *rangeState, targets []filledSet, gap floa
 			n.projectedLoad().applied+r.load.applied > b.maxWriteRate
 	}
 	for _, to := range targets {
-		m, half := b.c.shiftOf(r, to.copyset), r.weight()/2
-		if b.fill(m.out, 0)-b.fill(m.in, 0) > gap && b.fill(m.out, -half) > b.fill(m.in, half) &&
+		m := b.c.shiftOf(r, to.copyset)
+		if b.fill(m.out, 0)-b.fill(m.in, 0) > gap && b.evens(m) &&
 			b.c.permits(m) && b.c.receivable(m) && !slices.ContainsFunc(m.in, overloaded) {
 			return m
 		}

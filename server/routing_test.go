@@ -47,8 +47,8 @@ func TestNodeTimestampsTileTheSpan(t *testing.T) {
 	})
 }
 
-// A node without replicas answers clients from its cache, also when no driver is left. Tools, which
-// accept no cached routes, get an error.
+// A node without replicas answers clients from its cache, also when no driver is left. A client that
+// has found a route to be stale gets an error, so that it tries another node.
 func TestLookupsAreCached(t *testing.T) {
 	t.Parallel()
 	single := func(cfg *Config) { cfg.ReplicationFactor = 1 }
@@ -56,15 +56,15 @@ func TestLookupsAreCached(t *testing.T) {
 	other := startNode(t, []*testNode{first}, single)
 	system := []byte{kv.SystemPrefix} // its range is never rebalanced
 	eventually(t, "a lookup", func(ctx context.Context) error {
-		_, err := other.Lookup(ctx, &adminpb.LookupRequest{Start: system, MaxAgeMillis: 1})
+		_, err := other.Lookup(ctx, &adminpb.LookupRequest{Start: system})
 		return err
 	})
 	first.server.skipHandover.Store(true)
 	first.end()
-	for _, age := range []uint32{3_600_000, 1, 0} {
-		reply, err := other.Lookup(t.Context(), &adminpb.LookupRequest{Start: system, MaxAgeMillis: age})
-		if found := len(reply.GetRanges()) == 1 && len(reply.GetNodes()) == 1; found != (age > 0) {
-			t.Errorf("with an age of %d ms: got %v, %v", age, reply, err)
+	for _, accepts := range []bool{true, false} {
+		reply, err := other.Lookup(t.Context(), &adminpb.LookupRequest{Start: system, AcceptCached: accepts})
+		if found := len(reply.GetRanges()) == 1 && len(reply.GetNodes()) == 1; found != accepts {
+			t.Errorf("AcceptCached is %v: got %v, %v", accepts, reply, err)
 		}
 	}
 }

@@ -30,8 +30,7 @@ const (
 	firstAhead    = 4  // ranges that a scan probes concurrently after finding an empty range
 	growAhead     = 4  // factor by which that number grows if those ranges are also empty
 	maxAttempts   = 8  // unanswered attempts tracked per subrequest
-	// cachedRouteAge is the age up to which a node may answer a first lookup from its cache.
-	cachedRouteAge = time.Minute
+
 )
 
 // Config configures a core.

@@ -64,10 +64,7 @@ func (c *Core) startLookup(key []byte, reverse bool, stale *entry, fresh bool) *
 	c.nextID++
 	q := &lookup{token: c.nextID, key: key, reverse: reverse, suspect: stale}
 	c.lookups = append(c.lookups, q)
-	r := &adminpb.LookupRequest{Start: key, Reverse: reverse, Limit: 1, MaxAgeMillis: 1}
-	if !fresh {
-		r.MaxAgeMillis = uint32(cachedRouteAge.Milliseconds())
-	}
+	r := &adminpb.LookupRequest{Start: key, Reverse: reverse, Limit: 1, AcceptCached: !fresh}
 	if !reverse {
 		r.End, r.Limit = []byte{kv.EndPrefix}, lookupRanges
 	}

@@ -170,3 +170,27 @@ func TestScattersOfSmallRangesSucceedInLargeClusters(t *testing.T) {
 		}
 	}
 }
+
+// Where copysets cannot spread the data evenly, the peer limit yields, and the cluster comes to rest.
+func TestCopysetsDoNotUnbalanceACluster(t *testing.T) {
+	t.Parallel()
+	for _, setup := range []string{
+		"nodes=10 factor=7 ranges=200",
+		"nodes=11 factor=5 ranges=300",
+		"nodes=12 disks=1T,1T,1T,1T,1T,4T ranges=400 shuffled",
+		"nodes=12 zones=a,b,c ranges=300\nmembership draining n1\nadd nodes=3 zones=a,b,c",
+	} {
+		script := "world bytes=16M " + setup + "\nrun 15m\nplacement off\nrun 5s\nplacement on\n" +
+			"run 5m\nquiet 10m"
+		trace, w, err := Play(script)
+		if err != nil {
+			t.Fatalf("%v\n%s", err, trace)
+		}
+		shares := w.shares()
+		for _, n := range w.nodes {
+			if _, active := w.usable(n); active && math.Abs(float64(n.bytes)/shares[n.id].bytes-1) > 0.12 {
+				t.Errorf("%q: %v holds %s of %s", setup, n.id, size(n.bytes), size(int64(shares[n.id].bytes)))
+			}
+		}
+	}
+}

@@ -1417,9 +1417,9 @@ type LookupRequest struct {
 	End     []byte                 `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`          // exclusive; empty: only the range of start
 	Reverse bool                   `protobuf:"varint,3,opt,name=reverse,proto3" json:"reverse,omitempty"` // the range before start instead
 	Limit   uint32                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
-	// If not 0, the caller needs only routes, and accepts those that the node has cached for at most
-	// this long, or for any time if the placement driver is unavailable.
-	MaxAgeMillis  uint32 `protobuf:"varint,5,opt,name=max_age_millis,json=maxAgeMillis,proto3" json:"max_age_millis,omitempty"`
+	// The caller needs only routes, and accepts those that the node has cached: recent ones, or any
+	// if the placement driver is unavailable.
+	AcceptCached  bool `protobuf:"varint,5,opt,name=accept_cached,json=acceptCached,proto3" json:"accept_cached,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1482,11 +1482,11 @@ func (x *LookupRequest) GetLimit() uint32 {
 	return 0
 }
 
-func (x *LookupRequest) GetMaxAgeMillis() uint32 {
+func (x *LookupRequest) GetAcceptCached() bool {
 	if x != nil {
-		return x.MaxAgeMillis
+		return x.AcceptCached
 	}
-	return 0
+	return false
 }
 
 type RangeInfo struct {
@@ -5362,13 +5362,13 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\bcontests\x18\x10 \x03(\v2\x16.flotilla.meta.ContestR\bcontests\x126\n" +
 	"\abackups\x18\x11 \x03(\v2\x1c.flotilla.admin.BackupStatusR\abackups\x129\n" +
 	"\brestores\x18\x12 \x03(\v2\x1d.flotilla.admin.RestoreStatusR\brestores\x12%\n" +
-	"\x0eoldest_release\x18\x1e \x01(\tR\roldestRelease\"\x8d\x01\n" +
+	"\x0eoldest_release\x18\x1e \x01(\tR\roldestRelease\"\x8c\x01\n" +
 	"\rLookupRequest\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x18\n" +
 	"\areverse\x18\x03 \x01(\bR\areverse\x12\x14\n" +
-	"\x05limit\x18\x04 \x01(\rR\x05limit\x12$\n" +
-	"\x0emax_age_millis\x18\x05 \x01(\rR\fmaxAgeMillis\"\xba\x02\n" +
+	"\x05limit\x18\x04 \x01(\rR\x05limit\x12#\n" +
+	"\raccept_cached\x18\x05 \x01(\bR\facceptCached\"\xba\x02\n" +
 	"\tRangeInfo\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.flotilla.meta.RangeDescriptorR\n" +

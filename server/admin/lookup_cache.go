@@ -19,6 +19,8 @@ const (
 	lookupCacheBytes = 64 << 20
 	// cachedRangeOverhead is the memory of a cached range besides its encoded descriptor and start.
 	cachedRangeOverhead = 128
+	// cachedRouteAge is how long an entry is served in preference to a query of the driver.
+	cachedRouteAge = time.Minute
 )
 
 // lookupCache remembers what the placement driver has answered to clients' lookups. It spares the

@@ -37,10 +37,10 @@ func (a *Service) Lookup(
 ) (*adminpb.LookupReply, error) {
 	// Lookups of local ranges are rare in a large cluster, and cheap for the driver in a small one.
 	_, _, local := a.table.Route(r.GetStart())
-	caches, now := r.GetMaxAgeMillis() > 0 && !noderpc.IsForwarded(ctx), a.cfg.Now()
-	if caches && !local {
-		maxAge := time.Duration(r.GetMaxAgeMillis()) * time.Millisecond
-		if reply := a.cachedLookup(r, now.Add(-maxAge)); reply != nil {
+	forwarded, now := noderpc.IsForwarded(ctx), a.cfg.Now()
+	accepts := r.GetAcceptCached() && !forwarded
+	if accepts && !local {
+		if reply := a.cachedLookup(r, now.Add(-cachedRouteAge)); reply != nil {
 			return reply, nil
 		}
 	}
@@ -54,7 +54,7 @@ func (a *Service) Lookup(
 		return c.Lookup(ctx, r)
 	})
 	if err == nil && len(reply.GetRanges()) > 0 {
-		if caches {
+		if !forwarded {
 			a.lookups.add(reply, now)
 		}
 		return reply, nil
@@ -62,7 +62,7 @@ func (a *Service) Lookup(
 	if local := a.localLookup(r); len(local.Ranges) > 0 {
 		return local, nil
 	}
-	if cached := a.cachedLookup(r, time.Time{}); caches && cached != nil {
+	if cached := a.cachedLookup(r, time.Time{}); accepts && cached != nil {
 		return cached, nil
 	}
 	if err != nil {
