@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -31,6 +32,9 @@ type Call struct {
 	Done func(*kv.Response)
 
 	op operation // private to the core
+	// spanEnd, if set, is the end of a span whose ranges are all needed soon. Lookups then fetch as
+	// many of them as they can.
+	spanEnd []byte
 }
 
 // LastRetryBefore returns the LastRetry for a call that starts now and is cancelled at end. It
@@ -58,6 +62,8 @@ type operation struct {
 	ahead      int           // number of ranges that lookAhead queries concurrently
 	cursor     []byte        // the first key that has not been queried yet
 	covered    []kv.Check    // the spans after cursor whose timestamps nodes have sent, in order
+	asked      []ids.NodeID  // the nodes whose timestamps have been requested
+	asking     int           // how many of them have not answered yet
 	probing    bool          // the end of the last pending subrequest's range is not known yet
 	highest    hlc.Timestamp // highest timestamp received so far
 	deleted    uint64        // keys deleted by the pages so far

@@ -46,7 +46,7 @@ func (c *Core) lookup(now time.Duration, l *subrequest) {
 	// After any failure, the node's cache may be what has misled this subrequest.
 	fresh := stale != nil || l.hops+l.pauses > 0
 	l.hops++
-	c.startLookup(key, reverse, stale, fresh).waiters.push(l)
+	c.startLookup(l, stale, fresh).waiters.push(l)
 }
 
 // refresh looks up a subrequest's range in the background while the subrequest keeps using the
@@ -56,16 +56,19 @@ func (c *Core) refresh(l *subrequest) {
 	e := c.cache.find(l.routeKey(), l.reverse())
 	asked := slices.ContainsFunc(c.lookups, func(q *lookup) bool { return q.suspect == e })
 	if e != nil && !asked && len(c.lookups) < maxLookups {
-		c.startLookup(l.routeKey(), l.reverse(), e, true)
+		c.startLookup(l, e, true)
 	}
 }
 
-func (c *Core) startLookup(key []byte, reverse bool, stale *entry, fresh bool) *lookup {
+func (c *Core) startLookup(l *subrequest, stale *entry, fresh bool) *lookup {
+	key, reverse := l.routeKey(), l.reverse()
 	c.nextID++
 	q := &lookup{token: c.nextID, key: key, reverse: reverse, suspect: stale}
 	c.lookups = append(c.lookups, q)
 	r := &adminpb.LookupRequest{Start: key, Reverse: reverse, Limit: 1, AcceptCached: !fresh}
-	if !reverse {
+	if end := l.op.call.spanEnd; end != nil && stale == nil {
+		r.End, r.Limit = end, spanLookupRanges
+	} else if !reverse {
 		r.End, r.Limit = []byte{kv.EndPrefix}, lookupRanges
 	}
 	c.effects.Lookup(q.token, r)

@@ -3,6 +3,7 @@ package core
 import (
 	"bytes"
 	"cmp"
+	"maps"
 	"slices"
 	"time"
 
@@ -18,35 +19,34 @@ import (
 // by range, which handles moved leaders, failed nodes and nodes of earlier releases.
 
 // defaultNodeTimestampsFrom is the default of Config.NodeTimestampsFrom. Below it, the requests for
-// all ranges take one round trip and share a few frames anyway.
-const defaultNodeTimestampsFrom = collectWindow + 1
+// all ranges take one round trip and share a few frames anyway. One lookup must reach it, because a
+// client with an empty cache knows no more of the span.
+const defaultNodeTimestampsFrom = lookupRanges / 2
 
-// askNodes sends a request to each leader in the span, and reports whether that was worthwhile.
-func (c *Core) askNodes(now time.Duration, op *operation) bool {
+// askNodes sends a request for the rest of the span to each of its known leaders that has not had
+// one, if that is worthwhile. A response covers uncached ranges too, so an empty cache costs a few
+// lookups to find the leaders, and not one for each part of the span.
+func (c *Core) askNodes(now time.Duration, op *operation) {
 	ranges, leaders := 0, map[ids.NodeID]bool{}
-	c.cache.overlapping(op.start, op.end, func(e *entry) bool {
+	c.cache.overlapping(op.cursor, op.end, func(e *entry) bool {
 		ranges, leaders[e.leader] = ranges+1, true
 		return true
 	})
 	if ranges < cmp.Or(c.cfg.NodeTimestampsFrom, defaultNodeTimestampsFrom) {
-		return false
+		return
 	}
-	var nodes []ids.NodeID
-	for n := range leaders {
-		if n != 0 && c.healthy(now, n) {
-			nodes = append(nodes, n)
+	var requests []*subrequest
+	for _, n := range slices.Sorted(maps.Keys(leaders)) {
+		if n != 0 && c.healthy(now, n) && !slices.Contains(op.asked, n) {
+			l := &subrequest{node: n}
+			c.initSub(l, op, &kv.Request{Verb: kv.VerbNodeTimestamp, Key: op.cursor, End: op.end})
+			requests, op.asked = append(requests, l), append(op.asked, n)
 		}
 	}
-	slices.Sort(nodes)
-	for _, n := range nodes {
-		l := &subrequest{node: n}
-		c.initSub(l, op, &kv.Request{Verb: kv.VerbNodeTimestamp, Key: op.start, End: op.end})
-		op.pending = append(op.pending, l)
-	}
-	for _, l := range slices.Clone(op.pending) {
+	op.pending, op.asking = append(op.pending, requests...), op.asking+len(requests)
+	for _, l := range requests {
 		c.dispatch(now, l)
 	}
-	return len(nodes) > 0
 }
 
 // askNode is dispatch for a request to a node.
@@ -74,7 +74,7 @@ func (c *Core) nodeAnswered(now time.Duration, l *subrequest, r *kv.Response) {
 		}
 	}
 	op.pending = slices.DeleteFunc(op.pending, func(o *subrequest) bool { return o == l })
-	if len(op.pending) > 0 {
+	if op.asking--; op.asking > 0 {
 		return
 	}
 	slices.SortFunc(op.covered, func(a, b kv.Check) int { return bytes.Compare(a.Key, b.Key) })

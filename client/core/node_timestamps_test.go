@@ -43,6 +43,25 @@ func TestAScanOfManyRangesStartsWithOneRequestPerNode(t *testing.T) {
 	}
 }
 
+// A command-line tool starts with an empty cache. It needs a few lookups to find the leaders,
+// whether or not the first ranges have them all.
+func TestAColdScanOfManyRangesAsksEachNodeOnce(t *testing.T) {
+	t.Parallel()
+	for _, run := range []int{2, 4000} { // neighbours with the same leader
+		w, _, handled := manyRanges(t, 10_000)
+		for i, r := range w.cluster.Ranges {
+			r.Leader = ids.NodeID(i/run%3 + 1)
+		}
+		last := w.cluster.Holder(key("k09999"))
+		last.Clock = hlc.New(last.Clock.Wall()+1000, 0)
+		r := w.newUser(2).wait(scanAll(), 0)
+		if r.Timestamp != last.Clock || handled[kv.VerbNodeTimestamp] != 3 ||
+			handled[kv.VerbReadTimestamp] > 2 {
+			t.Errorf("got %v at %v, want %v; requests: %v", r.Code, r.Timestamp, last.Clock, handled)
+		}
+	}
+}
+
 // Whatever keeps a node from vouching for a range, the snapshot includes that range's writes.
 func TestRangesThatNoNodeCoversAreAskedThemselves(t *testing.T) {
 	t.Parallel()

@@ -127,16 +127,16 @@ func (c *Core) collect(now time.Duration, op *operation) {
 	c.drop(&op.page)
 	op.collecting = true
 	op.cursor = op.start
-	if !c.askNodes(now, op) {
-		c.collectMore(now, op)
-	}
+	c.askNodes(now, op)
+	c.collectMore(now, op)
 }
 
 // collectMore keeps up to collectWindow timestamp requests in flight. Cached ranges are queried in
 // parallel. For an uncached one it sends a single probe, whose response reveals where the range
 // ends.
 func (c *Core) collectMore(now time.Duration, op *operation) {
-	for !op.ended && !op.probing && len(op.pending) < collectWindow && op.nextGap() {
+	for !op.ended && !op.probing && op.asking == 0 && len(op.pending) < collectWindow &&
+		op.nextGap() {
 		l := &subrequest{}
 		c.initSub(l, op, &kv.Request{Verb: kv.VerbReadTimestamp, Key: op.cursor})
 		l.want = op.end
@@ -152,7 +152,7 @@ func (c *Core) collectMore(now time.Duration, op *operation) {
 	if op.ended || op.probing || len(op.pending) > 0 || !op.collecting {
 		return
 	}
-	op.collecting, op.covered = false, nil
+	op.collecting, op.covered, op.asked = false, nil, nil
 	op.fixed = op.highest
 	if op.firstEmpty {
 		c.lookAhead(now, op, firstAhead)
@@ -177,6 +177,9 @@ func (c *Core) collected(now time.Duration, l *subrequest, a attempt, r *kv.Resp
 		return
 	}
 	op.pending = slices.DeleteFunc(op.pending, func(o *subrequest) bool { return o == l })
+	if l.probe && op.nextGap() {
+		c.askNodes(now, op) // the probe's lookup may have found more leaders
+	}
 	c.collectMore(now, op)
 }
 

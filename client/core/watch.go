@@ -212,7 +212,8 @@ func (c *Core) route(now time.Duration, p *segment) {
 		}
 		rest := c.newSegment(p.watch, e.end(), p.end, p.at)
 		p.end = e.end()
-		i := slices.Index(p.watch.segments, p)
+		i, _ := slices.BinarySearchFunc(p.watch.segments, p.start,
+			func(q *segment, key []byte) int { return bytes.Compare(q.start, key) })
 		p.watch.segments = slices.Insert(p.watch.segments, i+1, rest)
 		c.subscribe(now, p, e.leader)
 		p = rest
@@ -225,6 +226,9 @@ func (c *Core) findLeader(now time.Duration, p *segment) {
 		Verb: kv.VerbScan, Flags: kv.FlagKeysOnly, Limit: 1,
 		Key: p.start, End: append(bytes.Clone(p.start), 0),
 	}}
+	if len(p.watch.segments) > 1 { // the span has outgrown an ordinary lookup
+		call.spanEnd = p.end
+	}
 	switch {
 	case p.watch.Backup && !kv.OfUsers(p.start):
 		// Only user keys can be scanned. Unlike a query, this also works if a keyspace is gone.

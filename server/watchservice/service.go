@@ -59,7 +59,9 @@ type Service struct {
 }
 
 // New returns a service. Call Register to serve it.
-func New(cfg Config) *Service { return &Service{cfg: cfg, leaving: make(chan struct{})} }
+func New(cfg Config) *Service {
+	return &Service{cfg: cfg, limits: Limits{counts: cfg.Table.Counts}, leaving: make(chan struct{})}
+}
 
 // Leave asks all clients to close their streams and resume on other nodes.
 func (k *Service) Leave() { close(k.leaving) }

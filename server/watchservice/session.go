@@ -17,7 +17,8 @@ import (
 
 const (
 	// maxStreamWatches and maxNodeWatches bound the watches per client and per node. A watch takes
-	// a few hundred bytes, and a span needs one per range.
+	// a few hundred bytes, and a span needs one per range. Both limits therefore grow in proportion
+	// on a node with more than maxStreamWatches replicas.
 	maxStreamWatches = 1 << 16
 	maxNodeWatches   = 1 << 18
 	// pageBytes bounds the changes in one response, unless the changes at a single timestamp exceed
@@ -29,7 +30,18 @@ const (
 )
 
 // Limits counts the watches across all sessions of a node.
-type Limits struct{ watches atomic.Int64 }
+type Limits struct {
+	watches atomic.Int64
+	counts  func() (replicas, leaders int) // may be nil
+}
+
+func (l *Limits) get() (perStream int, perNode int64) {
+	if l.counts != nil {
+		perStream, _ = l.counts()
+	}
+	perStream = max(perStream, maxStreamWatches)
+	return perStream, int64(perStream) * (maxNodeWatches / maxStreamWatches)
+}
 
 // Session holds the watches of one client. It starts no goroutines: the owner calls Handle for each
 // request, and Fill after each call to wake.
@@ -141,6 +153,7 @@ func (s *Session) enter(r *kv.Request) *watch {
 		session: s, id: r.ID, start: r.Key, end: r.End, credit: int(r.Limit),
 		inParts: r.Flags&kv.FlagParts != 0, backup: r.Flags&kv.FlagBackup != 0,
 	}
+	perStream, perNode := s.limits.get()
 	bad := x.authorize()
 	switch {
 	case bad != nil:
@@ -149,14 +162,14 @@ func (s *Session) enter(r *kv.Request) *watch {
 	case repeated:
 		s.refuseLocked(r.ID, kv.CodeInvalid, "watch IDs must increase")
 		return nil
-	case count >= maxStreamWatches:
+	case count >= perStream:
 		s.refuseLocked(r.ID, kv.CodeTooLarge, fmt.Sprintf(
 			"this client has reached the limit of %d watches per node", count))
 		return nil
-	case s.limits.watches.Add(1) > maxNodeWatches:
+	case s.limits.watches.Add(1) > perNode:
 		s.limits.watches.Add(-1)
 		s.refuseLocked(r.ID, kv.CodeTooLarge, fmt.Sprintf(
-			"the node has reached its limit of %d watches", maxNodeWatches))
+			"the node has reached its limit of %d watches", perNode))
 		return nil
 	}
 	s.client.AddWatches(1)

@@ -42,6 +42,17 @@ func TestWatchChecksKeysAndLimits(t *testing.T) {
 	refuse(21, user, end, kv.CodeTooLarge)
 }
 
+// A backup watches every range, and one node may lead all of its replicas.
+func TestTheLimitsAllowAWatchOfEveryReplica(t *testing.T) {
+	t.Parallel()
+	for replicas, want := range map[int]int{1: maxStreamWatches, 200_000: 200_000} {
+		l := &Limits{counts: func() (int, int) { return replicas, 0 }}
+		if perStream, perNode := l.get(); perStream != want || perNode != 4*int64(want) {
+			t.Errorf("with %d replicas, the limits are %d and %d", replicas, perStream, perNode)
+		}
+	}
+}
+
 // A progress response covers all watches received so far, so their errors must precede it.
 func TestProgressFollowsTheRefusalsOfItsWatches(t *testing.T) {
 	t.Parallel()

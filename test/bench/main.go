@@ -49,6 +49,7 @@ func longSections() []section {
 		{name: "soak", help: "overwrites at 70% of the peak rate, for several GC windows", run: soak},
 		{name: "memory", help: "more data than each node's cgroup memory limit", run: memoryLimit},
 		{name: "scale", help: "3, 6 and 9 nodes with equal cgroup CPU quotas", run: scale},
+		{name: "spans", help: "starting a scan and a watch of 10,000 ranges from 50 ms away", run: spans},
 		{name: "range-count", help: "puts over 1,000 ranges, compared with 48", run: rangeCount},
 		{name: "backup", help: "the backup agent's recovery point and costs", run: backup},
 		{name: "restore", help: "a restore and a base backup, compared with kv import", run: restoreSection},

@@ -1,0 +1,170 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/stats"
+
+	"github.com/flotilla-kv/flotilla/client"
+)
+
+// spanRoundTrip is the distance between the client and the nodes.
+const spanRoundTrip = 50 * time.Millisecond
+
+// spans measures what a distant client pays to start a scan or a watch of all ranges.
+func spans(b *bench) {
+	ranges := cmp.Or(b.ranges, 10_000)
+	s := b.startFlotilla(b.bin, "flotilla", fixedRanges()...)
+	s.start("presplit", "--ranges", fmt.Sprint(ranges), "--spread", "--wait=2h").wait()
+	_, err := s.Open().Put(b.ctx, []byte("first"), nil)
+	b.must(err)
+	s.awaitIdle()
+	t := b.table(fmt.Sprintf("%s ranges on three nodes, %v from the client; %s.",
+		count(ranges), spanRoundTrip, b.medians()),
+		"until", "range cache", "round trips", "messages sent", "messages received")
+	scan := func(c *client.Client) {
+		for _, err := range c.Scan(b.ctx, nil, nil) {
+			b.must(err)
+			return
+		}
+		b.Fatal("the scan returned no row")
+	}
+	var watches []context.CancelFunc
+	watch := func(c *client.Client) {
+		ctx, cancel := context.WithCancel(b.ctx)
+		watches = append(watches, cancel)
+		started := make(chan error, 1)
+		go func() {
+			for _, err := range c.Watch(ctx, nil, nil) {
+				started <- err
+				<-ctx.Done() // unsubscribing is not measured
+				return
+			}
+		}()
+		b.must(<-started)
+	}
+	results := map[string]series{}
+	for range b.runs {
+		var messages messageCounter
+		open := func() *client.Client {
+			c, err := client.Open(b.ctx, s.Endpoints(), client.WithDialOptions(
+				grpc.WithContextDialer(dialDistant), grpc.WithStatsHandler(&messages)))
+			b.must(err)
+			return c
+		}
+		measure := func(name string, c *client.Client, f func(*client.Client)) {
+			began, sent, received := time.Now(), messages.sent.Load(), messages.received.Load()
+			f(c)
+			if results[name] == nil {
+				results[name] = series{}
+			}
+			results[name].add("trips", float64(time.Since(began))/float64(spanRoundTrip))
+			results[name].add("sent", float64(messages.sent.Load()-sent))
+			results[name].add("received", float64(messages.received.Load()-received))
+			for _, cancel := range watches {
+				cancel()
+			}
+			s.awaitIdle()
+		}
+		c := open()
+		measure("cold scan", c, scan)
+		b.must(c.Close())
+		c = open()
+		measure("cold watch", c, watch) // this fills the cache
+		measure("warm scan", c, scan)
+		measure("warm watch", c, watch)
+		b.must(c.Close())
+	}
+	for _, row := range [][3]string{
+		{"warm scan", "a scan's first row", "full"}, {"cold scan", "a scan's first row", "empty"},
+		{"warm watch", "a watch has started", "full"}, {"cold watch", "a watch has started", "empty"},
+	} {
+		m := results[row[0]]
+		t.row(row[1], row[2], m.median("trips"), m.median("sent"), m.median("received"))
+	}
+}
+
+// messageCounter counts the gRPC messages of a client.
+type messageCounter struct{ sent, received atomic.Int64 }
+
+// HandleRPC implements stats.Handler.
+func (m *messageCounter) HandleRPC(_ context.Context, event stats.RPCStats) {
+	switch event.(type) {
+	case *stats.OutPayload:
+		m.sent.Add(1)
+	case *stats.InPayload:
+		m.received.Add(1)
+	}
+}
+
+// TagRPC implements stats.Handler.
+func (*messageCounter) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context { return ctx }
+
+// TagConn implements stats.Handler.
+func (*messageCounter) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
+
+// HandleConn implements stats.Handler.
+func (*messageCounter) HandleConn(context.Context, stats.ConnStats) {}
+
+// distantConn delays everything that is written to it by spanRoundTrip.
+type distantConn struct {
+	net.Conn
+	writes chan delayedWrite
+	ctx    context.Context
+	cancel context.CancelFunc
+}
+
+type delayedWrite struct {
+	data []byte
+	due  time.Time
+}
+
+// maxDelayedWrites exceeds the writes of a round trip, so that the delay does not limit throughput.
+const maxDelayedWrites = 1 << 14
+
+func dialDistant(ctx context.Context, addr string) (net.Conn, error) {
+	conn, err := new(net.Dialer).DialContext(ctx, "tcp", addr)
+	if err != nil {
+		return nil, err
+	}
+	c := &distantConn{Conn: conn, writes: make(chan delayedWrite, maxDelayedWrites)}
+	c.ctx, c.cancel = context.WithCancel(context.Background())
+	go c.deliver()
+	return c, nil
+}
+
+func (c *distantConn) deliver() {
+	for {
+		select {
+		case <-c.ctx.Done():
+			return
+		case w := <-c.writes:
+			<-time.After(time.Until(w.due))
+			if _, err := c.Conn.Write(w.data); err != nil {
+				c.cancel()
+			}
+		}
+	}
+}
+
+// Write implements net.Conn.
+func (c *distantConn) Write(p []byte) (int, error) {
+	select {
+	case <-c.ctx.Done():
+		return 0, net.ErrClosed
+	case c.writes <- delayedWrite{append([]byte(nil), p...), time.Now().Add(spanRoundTrip)}:
+		return len(p), nil
+	}
+}
+
+// Close implements net.Conn.
+func (c *distantConn) Close() error {
+	c.cancel()
+	return c.Conn.Close()
+}
