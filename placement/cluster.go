@@ -36,6 +36,7 @@ type cluster struct {
 	leaving         []ids.NodeID  // draining or decommissioning nodes, sorted
 	held            hlc.Timestamp // cached result of heldTimestamp
 	heldAt          time.Duration
+	fullRequests    []fullRequest
 
 	ruleSet         *rules.Set
 	resolved        map[*rules.Rule]*resolvedRule

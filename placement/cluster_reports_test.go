@@ -16,6 +16,37 @@ func rangeReport(generation, term, leader uint64) *metapb.RangeFact {
 		Replicas: []*metapb.Replica{voter(1, 1), voter(2, 2), voter(3, 3)}}}
 }
 
+func TestANewDriverRequestsAFewFullReportsAtATime(t *testing.T) {
+	t.Parallel()
+	const nodes, leaders, atOnce = 200, 1024, maxRequestedRanges / 1024
+	d := NewDriver(Config{Self: 1, ClusterID: 7, KV: newMemKV()})
+	d.SetActive(true, 0)
+	report := func(now time.Duration, n uint64, full bool) bool {
+		return d.Report(now, &metapb.NodeReport{
+			Node: &metapb.NodeDescriptor{NodeId: n, StoreId: n}, Leaders: leaders, Full: full,
+		}).GetWantFull()
+	}
+	heartbeats := func(now time.Duration, from uint64) (asked []uint64) {
+		for n := from; n <= nodes; n++ {
+			if report(now, n, false) {
+				asked = append(asked, n)
+			}
+		}
+		return asked
+	}
+	if asked := heartbeats(0, 1); len(asked) != atOnce {
+		t.Fatalf("asked %v", asked)
+	}
+	report(0, 1, true)
+	if asked := heartbeats(0, 1); len(asked) != atOnce || asked[0] != 2 {
+		t.Errorf("after one report, asked %v", asked)
+	}
+	const rest = atOnce + 2 // the nodes that were asked have died
+	if asked := heartbeats(fullReportTimeout, rest); len(asked) != atOnce || asked[0] != rest {
+		t.Errorf("after the timeout, asked %v", asked)
+	}
+}
+
 func TestLeaderFollowsTerm(t *testing.T) {
 	t.Parallel()
 	for _, s := range []struct {

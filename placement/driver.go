@@ -207,6 +207,9 @@ func nodesFrom() []byte {
 // Active reports whether the driver is active and has loaded the registry.
 func (d *Driver) Active() bool { return d.active && d.loaded }
 
+// Collecting reports whether the driver is still waiting for a live node's first full report.
+func (d *Driver) Collecting() bool { return !d.planning }
+
 // Step finishes or times out operators, plans new ones, and retries failed edits of range 1. The
 // owner calls it several times per second with a monotonic time. Its cost is proportional to the
 // number of changes. If more than SuspectAfter passes between calls, the driver assumes that it
@@ -356,7 +359,7 @@ func (d *Driver) fillReply(n *node, r *metapb.NodeReport, reply *metapb.NodeRepo
 		// A report was lost; resynchronize with a full one.
 		n.agreed, n.wantFull = c.now, true
 	}
-	reply.WantFull = n.wantFull
+	reply.WantFull = c.requestFull(n, int(r.GetLeaders()))
 	reply.RegistryVersion = uint64(c.registryVersion)
 	if n.nodesSent != c.registryVersion {
 		n.nodesSent, n.sends = c.registryVersion, 0

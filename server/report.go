@@ -17,7 +17,6 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/internal/version"
-	"github.com/flotilla-kv/flotilla/placement"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -57,6 +56,7 @@ type reporter struct {
 
 	// The remaining fields are owned by run.
 	full      bool // the next report must cover all ranges
+	asked     bool // the driver is waiting for it, and requests no others meanwhile
 	parts     fullReport
 	draining  bool // as last reported
 	usage     cpuUsage
@@ -166,7 +166,7 @@ func (r *reporter) putBack(reports []*metapb.RangeFact) {
 func (r *reporter) due() time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if len(r.dirty) > 0 || r.versions.needed != 0 || r.parts.next > 0 ||
+	if len(r.dirty) > 0 || r.versions.needed != 0 || r.parts.next > 0 || r.asked ||
 		r.draining != r.n.draining.Load() {
 		return 0
 	}
@@ -213,7 +213,7 @@ func (r *reporter) run(ctx context.Context) error {
 // round sends one report. Its range reports count as delivered only if it is answered. An error
 // means that this binary does not support the cluster version, and stops the node.
 func (r *reporter) round(ctx context.Context) error {
-	r.lastSent = time.Now()
+	r.lastSent, r.asked = time.Now(), false
 	report := r.compose()
 	reply, tried, err := r.n.report(ctx, report)
 	if err != nil {
@@ -241,7 +241,7 @@ func (r *reporter) round(ctx context.Context) error {
 	r.search.lastReply = time.Now()
 	r.parts.sent(report, true)
 	// A driver that missed part of a full report asks for another.
-	r.full = report.More || reply.GetWantFull()
+	r.full, r.asked = report.More || reply.GetWantFull(), reply.GetWantFull() && !report.Full
 	r.protected = hlc.Timestamp(reply.GetHeldInstant())
 	r.n.table.Protect(r.protected)
 	if reply.BackupCheckpoint != nil {
@@ -346,11 +346,7 @@ func (n *node) report(
 func (n *node) reportHere(
 	ctx context.Context, r *metapb.NodeReport,
 ) (*metapb.NodeReportReply, error) {
-	return driver.Deliver(ctx, n.driver, func(
-		d *placement.Driver, now time.Duration, reply func(*metapb.NodeReportReply, error),
-	) {
-		reply(d.Report(now, r), nil)
-	})
+	return n.driver.Report(ctx, r)
 }
 
 // systemLeader returns the presumed leader of the system range, or 0 if it is unknown.

@@ -132,7 +132,7 @@ func (w *World) compose(n *node) *metapb.NodeReport {
 		msg.More = len(msg.Facts) < len(n.rest)
 	default:
 		msg.Facts = w.rangeReports(n.dirty)
-		clear(n.dirty)
+		n.dirty = map[ids.RangeID]bool{} // a cleared map would stay as slow to iterate
 	}
 	return msg
 }

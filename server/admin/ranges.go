@@ -46,13 +46,10 @@ func (a *Service) Lookup(
 	}
 	asking, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
-	reply, err := fromDriver(asking, a, func(
-		d *placement.Driver, _ time.Duration, reply func(*adminpb.LookupReply, error),
-	) {
-		reply(d.Lookup(r), nil)
-	}, func(ctx context.Context, c adminpb.AdminClient) (*adminpb.LookupReply, error) {
-		return c.Lookup(ctx, r)
-	})
+	reply, err := fromDriver(asking, a, a.cfg.Router.Local.Lookup(r),
+		func(ctx context.Context, c adminpb.AdminClient) (*adminpb.LookupReply, error) {
+			return c.Lookup(ctx, r)
+		})
 	if err == nil && len(reply.GetRanges()) > 0 {
 		if !forwarded {
 			a.lookups.add(reply, now)

@@ -164,3 +164,22 @@ func BenchmarkGCOfOverwrites(b *testing.B) {
 		pass((passes-1)*step, passes*step, false)
 	}
 }
+
+// BenchmarkFindExpiries measures, per key, the read with which a new leader builds its expiry index.
+func BenchmarkFindExpiries(b *testing.B) {
+	db, _ := benchDB(b)
+	it, err := NewIterator(db, nil, nil)
+	if err != nil {
+		b.Fatal(err)
+	}
+	defer func() { _ = it.Close() }()
+	for b.Loop() {
+		for at := []byte{kv.UserPrefix}; at != nil; {
+			page := ExpiryPage{At: 1, MaxKeys: 1}
+			if _, at, err = page.Read(it, at, []byte{kv.EndPrefix}); err != nil {
+				b.Fatal(err)
+			}
+		}
+	}
+	b.ReportMetric(float64(b.Elapsed())/float64(b.N*benchKeys), "ns/key")
+}

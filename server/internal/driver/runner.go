@@ -13,10 +13,15 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/placement"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
 const (
@@ -25,8 +30,13 @@ const (
 	maxQueued = 1024
 	// maxReports is a separate limit for reports, so that no number of queries can make a node seem
 	// dead. Each node has one report in flight.
-	maxReports   = 16384
-	tickInterval = 250 * time.Millisecond
+	maxReports = 16384
+	// While at least busyQueries are waiting, or a new driver is collecting reports, a client's
+	// lookup gets only busyLookupRanges. It needs just the first, and 64 take several times as
+	// long.
+	busyQueries      = 64
+	busyLookupRanges = 4
+	tickInterval     = 250 * time.Millisecond
 )
 
 // oneReply is the capacity of a channel for a single reply, so that the sender never blocks.
@@ -45,6 +55,7 @@ type Runner struct {
 	leads  func() bool // reports whether this node leads the system range
 	now    func() time.Duration
 	wake   signal.Signal
+	busy   bool // the mail that is being handled has at least busyQueries
 
 	mu               sync.Mutex
 	mailbox          []func()
@@ -122,6 +133,7 @@ func (r *Runner) Run(ctx context.Context) error {
 		}
 		r.mu.Lock()
 		mail := r.mailbox
+		r.busy = r.queries >= busyQueries
 		r.mailbox, r.queries, r.reports = nil, 0, 0
 		r.mu.Unlock()
 		for _, f := range mail {
@@ -154,6 +166,44 @@ func Call[T any](ctx context.Context, r *Runner, query Query[T]) (T, error) {
 // used for reports, because even a late report shows that its node is alive.
 func Deliver[T any](ctx context.Context, r *Runner, query Query[T]) (T, error) {
 	return run(ctx, r, true, query)
+}
+
+// Report delivers a node's report to the local driver.
+func (r *Runner) Report(ctx context.Context, in *metapb.NodeReport) (*metapb.NodeReportReply, error) {
+	return Deliver(ctx, r, func(
+		d *placement.Driver, now time.Duration, reply func(*metapb.NodeReportReply, error),
+	) {
+		report := in
+		if ctx.Err() != nil && len(in.GetFacts()) > 0 {
+			// The node sends these range reports again. A driver that has fallen behind would
+			// never catch up if it handled every copy.
+			report = withoutRanges(in)
+		}
+		reply(d.Report(now, report), nil)
+	})
+}
+
+// withoutRanges returns a report as a mere heartbeat. The original may still be in use.
+func withoutRanges(r *metapb.NodeReport) *metapb.NodeReport {
+	heartbeat := &metapb.NodeReport{}
+	r.ProtoReflect().Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {
+		heartbeat.ProtoReflect().Set(f, v)
+		return true
+	})
+	heartbeat.Facts, heartbeat.Full, heartbeat.Part, heartbeat.More = nil, false, 0, false
+	return heartbeat
+}
+
+// Lookup returns the query for a lookup.
+func (r *Runner) Lookup(in *adminpb.LookupRequest) Query[*adminpb.LookupReply] {
+	return func(d *placement.Driver, _ time.Duration, reply func(*adminpb.LookupReply, error)) {
+		request := in
+		if (r.busy || d.Collecting()) && in.GetAcceptCached() && in.GetLimit() > busyLookupRanges {
+			request = proto.CloneOf(in)
+			request.Limit = busyLookupRanges
+		}
+		reply(d.Lookup(request), nil)
+	}
 }
 
 func run[T any](ctx context.Context, r *Runner, report bool, query Query[T]) (T, error) {

@@ -95,6 +95,27 @@ func TestQueriesFailWhenTheDriverIsBusyOrInactive(t *testing.T) {
 	}
 }
 
+// A node that has stopped waiting sends its range reports again.
+func TestALateReportCountsOnlyAsAHeartbeat(t *testing.T) {
+	t.Parallel()
+	r := newRunner(func() bool { return true }, func() time.Duration { return 0 })
+	r.driver = placement.NewDriver(placement.Config{Self: 1, ClusterID: 7, KV: memoryKV{}})
+	report := benchReport(0)
+	late, cancel := context.WithCancel(t.Context())
+	cancel()
+	_, _ = r.Report(late, report)
+	r.mailbox[0]()
+	r.mailbox = nil
+	if s := r.driver.Status(0); s.GetRanges() != 0 || len(r.driver.Tokens()) != 1 {
+		t.Errorf("after a late report: %v", s)
+	}
+	go func() { _ = r.Run(t.Context()) }()
+	reply, err := r.Report(t.Context(), report)
+	if err != nil || reply.GetWantFull() {
+		t.Errorf("the repeated report: %v, %v", reply, err)
+	}
+}
+
 // By the time a hung driver resumes, the callers of its queued requests have retried on other
 // nodes, and may have sent conflicting requests.
 func TestCancelledQueriesAreSkipped(t *testing.T) {
