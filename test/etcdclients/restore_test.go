@@ -149,7 +149,7 @@ func TestKubernetesCarriesOnAfterARestore(t *testing.T) {
 	a := startAPIServer(t, s)
 	leads := startControllerManager(t, a, "--controllers=namespace")
 	cache, conn := startInformer(t, a), dial(t, s.endpoint())
-	// The API server's compactor panics if its key disappears; see docs/guide/etcd.md.
+	// The API server's compactor panics if its key disappears; see docs/operate/restore.md.
 	await(t, "the API server has compacted", func() bool {
 		return strings.Contains(call(t, conn, "KV.Range", `key:"compact_rev_key"`), "count:1")
 	})

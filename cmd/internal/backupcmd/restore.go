@@ -46,7 +46,7 @@ an interruption, run the same command again; it continues with the same moment, 
 an age or is omitted.
 
 Restored keys get new versions, and a restored keyspace continues at a higher revision. Counters
-that applications keep in keys go back with the data. See docs/operate/backup.md.`
+that applications keep in keys go back with the data. See docs/operate/restore.md.`
 
 // restoreMemoryLimit makes the garbage collector work harder before the process reaches 512 MiB.
 const restoreMemoryLimit = 400 << 20
