@@ -11,7 +11,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 )
 
-// The examples in this file appear in docs/guide/client.md.
+// The examples in this file accompany docs/guide/client.md.
 
 func ExampleWithCertificate() {
 	ctx := context.Background()

@@ -24,7 +24,7 @@ import (
 
 // This file serves the metrics of one keyspace under etcd's names, so that the alerts and
 // dashboards for an etcd cluster work for a keyspace. A name is served only if Flotilla has the
-// same quantity. docs/operate/etcd-metrics.md lists them.
+// same quantity. docs/reference/etcd-differences.md lists them.
 
 // scrapeReadTimeout bounds the reads of a scrape that follow the check for a leader.
 const scrapeReadTimeout = time.Second

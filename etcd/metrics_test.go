@@ -121,7 +121,7 @@ func TestEveryEtcdMetricNameIsDocumented(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	page, err := os.ReadFile("../docs/operate/etcd-metrics.md")
+	page, err := os.ReadFile("../docs/reference/etcd-differences.md")
 	if err != nil {
 		t.Fatal(err)
 	}

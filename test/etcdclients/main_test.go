@@ -177,7 +177,7 @@ var variable = regexp.MustCompile(`127\.0\.0\.1:\d+|\b[0-9a-f]{12,20}\b|` +
 
 // compare runs a client against both stores and compares the transcripts. A transcript is a list of
 // steps, each starting with a line "$ command". Steps must be equal, except for the differences in
-// known, which docs/guide/etcd.md documents. If a step starts with a key in known, Flotilla's
+// known, which docs/reference/etcd-differences.md documents. If a step starts with a key in known, Flotilla's
 // output must contain that key's value. Both stores start at revision base+1.
 func compare(t *testing.T, base int64, known map[string]string, client func(endpoint string) string) {
 	t.Helper()

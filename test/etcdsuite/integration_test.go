@@ -105,7 +105,7 @@ func (s *suite) count(outcome string) {
 // readFailures reads the list of expected failures. A line "[difference]" names a row in the table
 // of differences from etcd, and the following lines name the tests that fail because of it.
 func readFailures(t *testing.T) map[string]string {
-	_, table, _ := strings.Cut(readFile(t, root+"/docs/guide/etcd.md"), "\n## What differs from etcd\n")
+	_, table, _ := strings.Cut(readFile(t, root+"/docs/reference/etcd-differences.md"), "\n## What differs from etcd\n")
 	table, _, _ = strings.Cut(table, "\n## ")
 	expected, difference := map[string]string{}, ""
 	for line := range strings.Lines(readFile(t, failuresFile)) {
@@ -114,7 +114,7 @@ func readFailures(t *testing.T) map[string]string {
 		case line[0] == '[':
 			difference = line[1 : len(line)-1]
 			if !strings.Contains(table, "\n| "+difference+" |") {
-				t.Errorf("%s: %q is not a row of the differences in docs/guide/etcd.md", failuresFile, difference)
+				t.Errorf("%s: %q is not a row of the differences in docs/reference/etcd-differences.md", failuresFile, difference)
 			}
 		case difference == "":
 			t.Errorf("%s: %s has no reason", failuresFile, line)
