@@ -17,7 +17,7 @@ import (
 	"github.com/flotilla-kv/flotilla/ranges/descriptor"
 )
 
-// Tests for the range-level bug classes in docs/internals/testing.md that no other test in this
+// Tests for the range-level bug classes in test/README.md that no other test in this
 // package covers.
 
 // isolate drops all messages between the nodes of a and the others.
