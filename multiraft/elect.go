@@ -105,13 +105,19 @@ func (g *Group) promotable() bool {
 	return g.isVoter(uint64(g.cfg.Replica)) && g.applied > 0 && g.incoming == nil
 }
 
-// tickFollower nominates the group if it has waited long enough for a leader.
+// tickFollower nominates the group if it has waited long enough for a leader, and reports whether
+// the group stays awake.
 func (g *Group) tickFollower() bool {
 	if !g.host.cfg.Support.MayVote() {
 		return true
 	}
 	if g.electing && !g.mayWin() {
 		g.endElection() // another voter was lost; free the slot for a group that can win
+	}
+	if g.nominated && !g.electing && g.awaited.abandoned && g.status.Leader == 0 {
+		// It has nothing to do until startElection wakes it. After a restart the queues hold every
+		// group, and ticking them all would leave no time for elections.
+		return false
 	}
 	if g.promotable() && g.worker.now >= g.deadline {
 		g.endElection()
@@ -221,6 +227,7 @@ func (s *worker) electFrom(list []*Group, quiet bool) []*Group {
 			}
 		} else {
 			s.unlikely = append(s.unlikely, g)
+			s.resumeTicks()
 		}
 	}
 	if n == len(list) {
@@ -238,7 +245,10 @@ func (s *worker) mayElect() bool {
 // startElection campaigns, unless a leader appeared while the group was queued. If counted is set,
 // the election occupies a slot.
 func (s *worker) startElection(g *Group, counted bool) {
-	if !g.live() || g.bound() || !g.promotable() {
+	if !g.live() || g.bound() {
+		return
+	}
+	if g.wake(); !g.promotable() {
 		return
 	}
 	st := g.rn.BasicStatus()

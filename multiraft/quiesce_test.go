@@ -227,6 +227,28 @@ func TestWholeClusterRestartsAndLeadsAgain(t *testing.T) {
 	}
 }
 
+// Ticks for every queued group would make the time of a restart quadratic in the number of groups.
+func TestGroupsAreNotTickedWhileTheyWaitForAnElection(t *testing.T) {
+	t.Parallel()
+	const groups = 10 * quietElections
+	l := newLeases(t, 3, func(c *Config) { c.Workers = 1 })
+	l.drop = func(_, _ ids.NodeID, _ *Message) bool { return true } // elections keep their slots
+	for r := ids.RangeID(1); r <= groups; r++ {
+		l.bootstrap(r, 1, 2, 3)
+	}
+	l.pass(4 * time.Second)
+	if awake := l.nodes[1].host.Metrics().Awake; awake > 2*quietElections {
+		t.Errorf("%d of %d groups are awake, with %d elections at a time", awake, groups, quietElections)
+	}
+	l.heal()
+	l.pass(4 * time.Second)
+	for r := ids.RangeID(1); r <= groups; r++ {
+		if held := l.holders(r); len(held) != 1 {
+			t.Fatalf("range %d: lease held by %v", r, held)
+		}
+	}
+}
+
 // If the digests of quiescent nodes differed, they would query each other forever.
 func TestDigestsAgreeWhenQuiescent(t *testing.T) {
 	t.Parallel()

@@ -18,8 +18,8 @@ type worker struct {
 	host  *Host
 	inbox inbox
 	more  atomic.Bool // the last pass left work undone
-	// needsTicks is set while a group is awake or has a backlog, or a message is held for a missing
-	// group.
+	// needsTicks is set while a group is awake, has a backlog or waits for an unlikely election, or
+	// a message is held for a missing group.
 	needsTicks atomic.Bool
 	metrics    metrics
 	logger     raftLogger

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"slices"
 	"syscall"
 	"time"
@@ -103,6 +104,19 @@ func rolling(b *bench) {
 		m.median("fault dense read gap"), m.median("fault dense update gap"), m.median("calm dense read gap"))
 }
 
+// awaitRollout waits until each node has checked all of its replicas, as it does once after a
+// start.
+func (s *store) awaitRollout() {
+	for _, n := range s.Nodes {
+		for passed := false; !passed; s.b.sleep(time.Second) {
+			resp, err := http.Get("http://" + n.HTTP + "/readyz?rollout")
+			s.b.must(err)
+			s.b.must(resp.Body.Close())
+			passed = resp.StatusCode == http.StatusOK
+		}
+	}
+}
+
 func manyRanges(b *bench) {
 	ranges, window := cmp.Or(b.ranges, 10_000), 2*b.duration
 	s := b.startFlotilla(b.bin, "flotilla", fixedRanges()...)
@@ -132,7 +146,7 @@ func manyRanges(b *bench) {
 			Half  float64 `json:"half_s"`
 			All   float64 `json:"all_s"`
 		}
-		s.start("reach", "--ranges", fmt.Sprint(ranges)).finish("reach", &r)
+		s.start("reach", "--ranges", fmt.Sprint(ranges), "--wait=2h").finish("reach", &r)
 		restarts.row(name, number(r.First), number(r.Half), number(r.All))
 	}
 	measureIdle(1, b.duration)
@@ -141,6 +155,7 @@ func manyRanges(b *bench) {
 	restart("all nodes, after SIGKILL", s.Nodes...)
 	s.AwaitHealthy(healthTimeout)
 	s.start("spread").wait()
+	s.awaitRollout()
 	measureIdle(ranges, 4*b.duration)
 	restart("one node, after SIGKILL", s.Nodes[1])
 }

@@ -119,6 +119,10 @@ nodes.`,
 	return c
 }
 
+// reachConcurrency limits the reads that wait at one time. Their retries would otherwise take the
+// CPU time that the nodes need to recover.
+const reachConcurrency = 2048
+
 // reach retries a read of each range until it succeeds.
 func reach(ctx context.Context, f *flags, ranges int) error {
 	began := time.Now()
@@ -138,8 +142,11 @@ func reach(ctx context.Context, f *flags, ranges int) error {
 	var mu sync.Mutex
 	var first, half, all time.Duration
 	var group sync.WaitGroup
+	slots := make(chan struct{}, reachConcurrency)
 	for _, k := range keys {
+		slots <- struct{}{}
 		group.Go(func() {
+			defer func() { <-slots }()
 			for ctx.Err() == nil {
 				call, cancel := context.WithTimeout(ctx, f.timeout)
 				_, err := cl.Get(call, k)
