@@ -15,7 +15,8 @@ import (
 )
 
 var (
-	grownNodes  = flag.Int("growth.nodes", 80, "nodes of TestGrowth, after it has grown tenfold")
+	grownNodes  = flag.Int("growth.nodes", 80, "nodes of TestGrowth, after it has grown")
+	grownFactor = flag.Int("growth.factor", 10, "by how much TestGrowth's cluster grows")
 	grownRanges = flag.Int("growth.ranges", 1600, "ranges of TestGrowth")
 	grownPeers  = flag.Int("growth.peers", defaults.MaxPeers, "peer limit of TestGrowth; 0 for none")
 )
@@ -55,7 +56,7 @@ func TestGrowth(t *testing.T) {
 		Seed: 1, Ranges: *grownRanges, RangeBytes: 32 * mib, DeadAfter: time.Minute,
 		MaxPeers: *grownPeers, Shuffled: true, Untraced: true,
 	}
-	for i := range *grownNodes / 10 {
+	for i := range *grownNodes / *grownFactor {
 		cfg.Nodes = append(cfg.Nodes, zoned(i))
 	}
 	w, err := New(cfg)

@@ -119,6 +119,10 @@ func (s *store) awaitRollout() {
 
 func manyRanges(b *bench) {
 	ranges, window := cmp.Or(b.ranges, 10_000), 2*b.duration
+	if ranges > 10_000 {
+		// Go collects garbage at least this often, which dominates the cost of a large idle heap.
+		window = max(window, 2*time.Minute)
+	}
 	s := b.startFlotilla(b.bin, "flotilla", fixedRanges()...)
 	idle := b.table(fmt.Sprintf("Three idle nodes together, over %v.", window),
 		"ranges", "% of one core", "resident MB", "Raft groups not quiescent")
