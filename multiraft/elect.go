@@ -117,6 +117,7 @@ func (g *Group) tickFollower() bool {
 	if g.nominated && !g.electing && g.awaited.abandoned && g.status.Leader == 0 {
 		// It has nothing to do until startElection wakes it. After a restart the queues hold every
 		// group, and ticking them all would leave no time for elections.
+		g.sleptAt = g.worker.now
 		return false
 	}
 	if g.promotable() && g.worker.now >= g.deadline {

@@ -67,6 +67,7 @@ type Group struct {
 	ticks       int         // leader ticks since Raft's last quorum check
 	awakeUntil  uint64      // a leader does not quiesce before this tick
 	deadline    uint64      // when this replica campaigns if there is no leader
+	sleptAt     uint64      // when it fell asleep in an election queue, or 0
 	tries       uint32      // varies the election timeout between attempts
 	prioritized atomic.Bool // a client is waiting for a leader
 

@@ -544,3 +544,33 @@ func TestRemovedReplicasThatReachEachOtherQueryAllNodes(t *testing.T) {
 		t.Fatalf("reported %v", notified)
 	}
 }
+
+// A node returns after its ranges have moved to other copysets, so none of the replicas that it
+// knows is left. Each of its replicas must query all nodes, also while it waits for an election.
+func TestManyRemovedVotersQueryAllNodes(t *testing.T) {
+	t.Parallel()
+	const groups = 20 * quietElections
+	l := newLeases(t, 4, func(cfg *Config) {
+		cfg.Nodes = func() []ids.NodeID { return []ids.NodeID{1, 2, 3, 4} }
+	})
+	for r := ids.RangeID(1); r <= groups; r++ {
+		l.bootstrap(r, 1, 2, 3)
+	}
+	l.leadAll(groups, 1)
+	for r := ids.RangeID(1); r <= groups; r++ {
+		l.nodes[1].host.RemoveGroup(r, nil)
+		l.nodes[3].host.RemoveGroup(r, nil)
+	}
+	l.nodes[4].host.cfg.Gone = func(ids.RangeID, ids.ReplicaID) (ids.ReplicaID, bool) {
+		return ids.EveryReplica, true
+	}
+	notified := map[ids.RangeID]bool{}
+	l.nodes[2].host.cfg.OnGone = func(r ids.RangeID, _ ids.ReplicaID) {
+		notified[r] = true
+		l.nodes[2].host.RemoveGroup(r, nil)
+	}
+	l.pass(queryAllTicks * 150 * time.Millisecond)
+	if len(notified) != groups {
+		t.Errorf("after a minute, %d of %d replicas know of their removal", len(notified), groups)
+	}
+}

@@ -64,7 +64,7 @@ func (g *Group) receive(from ids.NodeID, m *Message) {
 	}
 	g.lastMessage = s.now
 	if fromLeader(m.Raft) {
-		g.lastLeaderMessage = s.now
+		g.lastLeaderMessage, g.sleptAt = s.now, 0
 	}
 	sender := ids.ReplicaID(m.Raft.GetFrom())
 	if p := g.peer(sender); p != nil {

@@ -36,11 +36,15 @@ const (
 // queryTerm is below every term in which a leader was elected.
 const queryTerm = 1
 
-// maybeQueryRemoval asks other replicas whether this one was removed, if a query is due. It is
-// called on every tick.
+// maybeQueryRemoval asks other replicas whether this one was removed, if a query is due, or came
+// due while the group slept in an election queue. It is called on every tick.
 func (g *Group) maybeQueryRemoval() {
-	silent := g.worker.now - g.lastLeaderMessage
-	if silent < queryTicks || silent%queryTicks != 0 || g.incoming != nil {
+	silent, elapsed := g.worker.now-g.lastLeaderMessage, uint64(1)
+	if g.sleptAt != 0 {
+		elapsed, g.sleptAt = g.worker.now-g.sleptAt, 0
+	}
+	due := func(interval uint64) bool { return silent >= interval && silent%interval < elapsed }
+	if !due(queryTicks) || g.incoming != nil {
 		return
 	}
 	for i := range g.peers {
@@ -50,7 +54,7 @@ func (g *Group) maybeQueryRemoval() {
 		}
 		g.sendQuery(p.node, p.replica, 0)
 	}
-	if silent%queryAllTicks == 0 {
+	if due(queryAllTicks) {
 		g.queryOtherNodes(silent / queryAllTicks)
 	}
 }

@@ -7,9 +7,12 @@ import (
 	"slices"
 	"testing"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
@@ -66,5 +69,27 @@ func TestLookupsAreCached(t *testing.T) {
 		if found := len(reply.GetRanges()) == 1 && len(reply.GetNodes()) == 1; found != accepts {
 			t.Errorf("AcceptCached is %v: got %v, %v", accepts, reply, err)
 		}
+	}
+}
+
+// A new driver learns some ranges before others. A node that has a route must answer with it, and
+// not with the ranges that the driver knows further on.
+func TestLookupsFallBackAtAGapInTheDirectory(t *testing.T) {
+	t.Parallel()
+	node := startNode(t, nil, func(cfg *Config) { cfg.ReplicationFactor = 1 })
+	node.split(t, 4)
+	key := userKey("k02")
+	d, _, _ := node.n.table.Route(key)
+	rest := proto.CloneOf(d) // it displaces d, and leaves a gap at key
+	rest.Start, rest.Generation = userKey("k02/rest"), d.GetGeneration()+1
+	_, err := node.n.driver.Report(t.Context(), &metapb.NodeReport{
+		Node: node.n.s.descriptor(node.n.self), Facts: []*metapb.RangeFact{{Descriptor_: rest}},
+	})
+	noErrors(t, err)
+	reply, err := node.Lookup(t.Context(),
+		&adminpb.LookupRequest{Start: key, End: []byte{kv.EndPrefix}, Limit: 64})
+	noErrors(t, err)
+	if got := reply.GetRanges()[0].GetDescriptor_(); !got.Holds(key) {
+		t.Errorf("the answer for %q begins with %v", key, got)
 	}
 }

@@ -63,6 +63,7 @@ type operation struct {
 	cursor     []byte        // the first key that has not been queried yet
 	covered    []kv.Check    // the spans after cursor whose timestamps nodes have sent, in order
 	asked      []ids.NodeID  // the nodes whose timestamps have been requested
+	visited    int           // the ranges before cursor that were asked themselves
 	asking     int           // how many of them have not answered yet
 	probing    bool          // the end of the last pending subrequest's range is not known yet
 	highest    hlc.Timestamp // highest timestamp received so far

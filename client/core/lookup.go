@@ -43,8 +43,9 @@ func (c *Core) lookup(now time.Duration, l *subrequest) {
 		c.queued.push(l)
 		return
 	}
-	// After any failure, the node's cache may be what has misled this subrequest.
-	fresh := stale != nil || l.hops+l.pauses > 0
+	// After any failure, the node's cache may be what has misled this subrequest. But if
+	// no fresh route could be found, a cached one is better than none.
+	fresh := stale != nil || l.hops+l.pauses > 0 && !l.lookupFailed
 	l.hops++
 	c.startLookup(l, stale, fresh).waiters.push(l)
 }
@@ -107,7 +108,7 @@ func (c *Core) LookupDone(
 		e.suspect = false
 	}
 	for l := q.waiters.pop(); l != nil; l = q.waiters.pop() {
-		l.state = subIdle
+		l.state, l.lookupFailed = subIdle, err != nil
 		if err != nil {
 			l.last = "looking up the range: " + err.Error()
 			c.pause(now, l, 0)

@@ -19,15 +19,15 @@ import (
 // by range, which handles moved leaders, failed nodes and nodes of earlier releases.
 
 // defaultNodeTimestampsFrom is the default of Config.NodeTimestampsFrom. Below it, the requests for
-// all ranges take one round trip and share a few frames anyway. One lookup must reach it, because a
-// client with an empty cache knows no more of the span.
+// all ranges take one round trip and share a few frames anyway. One lookup normally reaches it,
+// because a client with an empty cache knows no more of the span.
 const defaultNodeTimestampsFrom = lookupRanges / 2
 
 // askNodes sends a request for the rest of the span to each of its known leaders that has not had
 // one, if that is worthwhile. A response covers uncached ranges too, so an empty cache costs a few
 // lookups to find the leaders, and not one for each part of the span.
 func (c *Core) askNodes(now time.Duration, op *operation) {
-	ranges, leaders := 0, map[ids.NodeID]bool{}
+	ranges, leaders := op.visited, map[ids.NodeID]bool{}
 	c.cache.overlapping(op.cursor, op.end, func(e *entry) bool {
 		ranges, leaders[e.leader] = ranges+1, true
 		return true

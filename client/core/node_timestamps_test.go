@@ -1,12 +1,14 @@
 package core
 
 import (
+	"errors"
 	"fmt"
 	"testing"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -108,5 +110,54 @@ func (w *world) leadAllFrom(from, to ids.NodeID) {
 		if r.Leader == from {
 			r.Leader = to
 		}
+	}
+}
+
+// shortLookups answers lookups as a driver does that is busy or collecting reports.
+type shortLookups struct {
+	*user
+	lookups int
+}
+
+func (s *shortLookups) Lookup(token uint64, r *adminpb.LookupRequest) {
+	if s.lookups++; r.AcceptCached {
+		r.Limit = min(r.Limit, 4) // busyLookupRanges in server/internal/driver
+	}
+	s.user.Lookup(token, r)
+}
+
+// driverless answers only the lookups that a node's cache may serve, except for the first.
+type driverless struct{ shortLookups }
+
+func (d *driverless) Lookup(token uint64, r *adminpb.LookupRequest) {
+	if d.lookups++; d.lookups > 1 && r.AcceptCached {
+		d.user.Lookup(token, r)
+		return
+	}
+	d.w.after(time.Millisecond, func() {
+		d.do(func(now time.Duration) { d.core.LookupDone(now, token, nil, errors.New("unavailable")) })
+	})
+}
+
+func TestAFailedLookupIsRepeatedFromANodesCache(t *testing.T) {
+	t.Parallel()
+	u := &driverless{shortLookups{user: newWorld(t, 1, 3).newUser(1)}}
+	u.core.effects = u
+	if r := u.wait(put("a", "v"), time.Minute); r.Code != kv.CodeOK {
+		t.Errorf("got %v after %d lookups", r.Code, u.lookups)
+	}
+}
+
+func TestAColdScanAsksNodesWhileTheDriverIsBusy(t *testing.T) {
+	t.Parallel()
+	w, _, handled := manyRanges(t, 10_000)
+	const roundTrip = 50 * time.Millisecond
+	w.delay = map[ids.NodeID]time.Duration{1: roundTrip, 2: roundTrip, 3: roundTrip}
+	short := &shortLookups{user: w.newUser(2)}
+	short.core.effects = short
+	began := w.now
+	if r := short.wait(scanAll(), 0); r.Code != kv.CodeOK || handled[kv.VerbReadTimestamp] > 64 {
+		t.Errorf("got %v after %v, %d lookups and the requests %v",
+			r.Code, w.now-began, short.lookups, handled)
 	}
 }

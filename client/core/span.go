@@ -139,7 +139,7 @@ func (c *Core) collectMore(now time.Duration, op *operation) {
 		op.nextGap() {
 		l := &subrequest{}
 		c.initSub(l, op, &kv.Request{Verb: kv.VerbReadTimestamp, Key: op.cursor})
-		l.want = op.end
+		l.want, op.visited = op.end, op.visited+1
 		if e := c.cache.find(op.cursor, false); e != nil && !e.suspect {
 			l.want = minKey(op.end, e.end())
 			op.cursor = l.want

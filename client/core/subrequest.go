@@ -45,6 +45,8 @@ type subrequest struct {
 	// a response that is not final until the other attempts are answered; see hold
 	held *kv.Response
 
+	lookupFailed bool // its last lookup ended with an error
+
 	hops   int        // sends and lookups since the last backoff
 	pauses int        // backoffs since the last success
 	turn   int        // index of the next replica to try

@@ -50,7 +50,7 @@ func (a *Service) Lookup(
 		func(ctx context.Context, c adminpb.AdminClient) (*adminpb.LookupReply, error) {
 			return c.Lookup(ctx, r)
 		})
-	if err == nil && len(reply.GetRanges()) > 0 {
+	if err == nil && beginsAtStart(r, reply) {
 		if !forwarded {
 			a.lookups.add(reply, now)
 		}
@@ -66,6 +66,19 @@ func (a *Service) Lookup(
 		return nil, driver.StatusError(err)
 	}
 	return reply, nil
+}
+
+// beginsAtStart reports whether a reply has the first range of the requested span. The driver skips
+// the ranges that it does not know yet.
+func beginsAtStart(r *adminpb.LookupRequest, reply *adminpb.LookupReply) bool {
+	if len(reply.GetRanges()) == 0 {
+		return false
+	}
+	first := reply.GetRanges()[0].GetDescriptor_()
+	if r.GetReverse() {
+		return bytes.Compare(first.GetEnd(), r.GetStart()) >= 0
+	}
+	return bytes.Compare(first.GetStart(), r.GetStart()) <= 0
 }
 
 // cachedLookup serves a lookup from the ranges that were cached after a time, or returns nil.

@@ -60,7 +60,9 @@ type Service struct {
 
 // New returns a service. Call Register to serve it.
 func New(cfg Config) *Service {
-	return &Service{cfg: cfg, limits: Limits{counts: cfg.Table.Counts}, leaving: make(chan struct{})}
+	k := &Service{cfg: cfg, leaving: make(chan struct{})}
+	k.limits.counts = cfg.Table.Counts
+	return k
 }
 
 // Leave asks all clients to close their streams and resume on other nodes.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -28,30 +29,25 @@ func spans(b *bench) {
 	t := b.table(fmt.Sprintf("%s ranges on three nodes, %v from the client; %s.",
 		count(ranges), spanRoundTrip, b.medians()),
 		"until", "range cache", "round trips", "messages sent", "messages received")
+	var messages messageCounter
+	var ended messageCount // read before the iterator cleans up
 	scan := func(c *client.Client) {
 		for _, err := range c.Scan(b.ctx, nil, nil) {
 			b.must(err)
+			ended = messages.read()
 			return
 		}
 		b.Fatal("the scan returned no row")
 	}
-	var watches []context.CancelFunc
 	watch := func(c *client.Client) {
-		ctx, cancel := context.WithCancel(b.ctx)
-		watches = append(watches, cancel)
-		started := make(chan error, 1)
-		go func() {
-			for _, err := range c.Watch(ctx, nil, nil) {
-				started <- err
-				<-ctx.Done() // unsubscribing is not measured
-				return
-			}
-		}()
-		b.must(<-started)
+		for _, err := range c.Watch(b.ctx, nil, nil) {
+			b.must(err)
+			ended = messages.read()
+			return
+		}
 	}
 	results := map[string]series{}
 	for range b.runs {
-		var messages messageCounter
 		open := func() *client.Client {
 			c, err := client.Open(b.ctx, s.Endpoints(), client.WithDialOptions(
 				grpc.WithContextDialer(dialDistant), grpc.WithStatsHandler(&messages)))
@@ -59,17 +55,14 @@ func spans(b *bench) {
 			return c
 		}
 		measure := func(name string, c *client.Client, f func(*client.Client)) {
-			began, sent, received := time.Now(), messages.sent.Load(), messages.received.Load()
+			began := messages.read()
 			f(c)
 			if results[name] == nil {
 				results[name] = series{}
 			}
-			results[name].add("trips", float64(time.Since(began))/float64(spanRoundTrip))
-			results[name].add("sent", float64(messages.sent.Load()-sent))
-			results[name].add("received", float64(messages.received.Load()-received))
-			for _, cancel := range watches {
-				cancel()
-			}
+			results[name].add("trips", float64(ended.at.Sub(began.at))/float64(spanRoundTrip))
+			results[name].add("sent", float64(ended.sent-began.sent))
+			results[name].add("received", float64(ended.received-began.received))
 			s.awaitIdle()
 		}
 		c := open()
@@ -93,6 +86,15 @@ func spans(b *bench) {
 // messageCounter counts the gRPC messages of a client.
 type messageCounter struct{ sent, received atomic.Int64 }
 
+type messageCount struct {
+	at             time.Time
+	sent, received int64
+}
+
+func (m *messageCounter) read() messageCount {
+	return messageCount{time.Now(), m.sent.Load(), m.received.Load()}
+}
+
 // HandleRPC implements stats.Handler.
 func (m *messageCounter) HandleRPC(_ context.Context, event stats.RPCStats) {
 	switch event.(type) {
@@ -104,10 +106,14 @@ func (m *messageCounter) HandleRPC(_ context.Context, event stats.RPCStats) {
 }
 
 // TagRPC implements stats.Handler.
-func (*messageCounter) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context { return ctx }
+func (*messageCounter) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context {
+	return ctx
+}
 
 // TagConn implements stats.Handler.
-func (*messageCounter) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
+func (*messageCounter) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context {
+	return ctx
+}
 
 // HandleConn implements stats.Handler.
 func (*messageCounter) HandleConn(context.Context, stats.ConnStats) {}
@@ -115,9 +121,10 @@ func (*messageCounter) HandleConn(context.Context, stats.ConnStats) {}
 // distantConn delays everything that is written to it by spanRoundTrip.
 type distantConn struct {
 	net.Conn
-	writes chan delayedWrite
-	ctx    context.Context
-	cancel context.CancelFunc
+	writes  chan delayedWrite
+	ctx     context.Context
+	cancel  context.CancelFunc
+	running sync.WaitGroup
 }
 
 type delayedWrite struct {
@@ -135,7 +142,7 @@ func dialDistant(ctx context.Context, addr string) (net.Conn, error) {
 	}
 	c := &distantConn{Conn: conn, writes: make(chan delayedWrite, maxDelayedWrites)}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
-	go c.deliver()
+	c.running.Go(c.deliver)
 	return c, nil
 }
 
@@ -166,5 +173,6 @@ func (c *distantConn) Write(p []byte) (int, error) {
 // Close implements net.Conn.
 func (c *distantConn) Close() error {
 	c.cancel()
+	defer c.running.Wait()
 	return c.Conn.Close()
 }

@@ -11,6 +11,8 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/placement"
 	"github.com/flotilla-kv/flotilla/placement/meta"
@@ -108,14 +110,14 @@ func (c *benchCluster) lookUp(ctx context.Context) {
 	const interval = benchClients * time.Second / benchLookups
 	<-time.After(rand.N(interval))
 	for ticks := time.Tick(interval); ctx.Err() == nil; <-ticks {
+		key := benchKey(rand.IntN(benchRanges))
 		reply, err := Call(ctx, c.runner, c.runner.Lookup(&adminpb.LookupRequest{
-			Start: benchKey(rand.IntN(benchRanges)), End: []byte{kv.EndPrefix},
-			Limit: 64, AcceptCached: true,
+			Start: key, End: []byte{kv.EndPrefix}, Limit: prefetchedRanges, AcceptCached: true,
 		}))
 		switch {
 		case err != nil:
 			c.refusedLookups.Add(1)
-		case len(reply.GetRanges()) > 0:
+		case len(reply.GetRanges()) > 0 && reply.GetRanges()[0].GetDescriptor_().Holds(key):
 			c.answered.Add(1)
 		}
 	}
@@ -137,7 +139,8 @@ func BenchmarkAThousandNodes(b *testing.B) {
 	reports := make([]*metapb.NodeReport, benchNodes)
 	for i := range reports {
 		if reports[i] = benchReport(i); i > 0 { // the first node registers with its report
-			joining := &metapb.NodeDescriptor{StoreId: uint64(i + 1), Life: 1, Address: reports[i].Node.Address}
+			joining := proto.CloneOf(reports[i].Node)
+			joining.NodeId = 0
 			d.Join(&adminpb.JoinRequest{Node: joining}, func(_ *adminpb.JoinReply, err error) {
 				if err != nil {
 					b.Fatal(err)

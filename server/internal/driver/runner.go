@@ -36,6 +36,8 @@ const (
 	// long.
 	busyQueries      = 64
 	busyLookupRanges = 4
+	// prefetchedRanges is the limit of such a lookup. A watch asks for more, and needs them all.
+	prefetchedRanges = 64
 	tickInterval     = 250 * time.Millisecond
 )
 
@@ -169,7 +171,9 @@ func Deliver[T any](ctx context.Context, r *Runner, query Query[T]) (T, error) {
 }
 
 // Report delivers a node's report to the local driver.
-func (r *Runner) Report(ctx context.Context, in *metapb.NodeReport) (*metapb.NodeReportReply, error) {
+func (r *Runner) Report(
+	ctx context.Context, in *metapb.NodeReport,
+) (*metapb.NodeReportReply, error) {
 	return Deliver(ctx, r, func(
 		d *placement.Driver, now time.Duration, reply func(*metapb.NodeReportReply, error),
 	) {
@@ -198,7 +202,8 @@ func withoutRanges(r *metapb.NodeReport) *metapb.NodeReport {
 func (r *Runner) Lookup(in *adminpb.LookupRequest) Query[*adminpb.LookupReply] {
 	return func(d *placement.Driver, _ time.Duration, reply func(*adminpb.LookupReply, error)) {
 		request := in
-		if (r.busy || d.Collecting()) && in.GetAcceptCached() && in.GetLimit() > busyLookupRanges {
+		prefetches := in.GetAcceptCached() && in.GetLimit() == prefetchedRanges
+		if prefetches && (r.busy || d.Collecting()) {
 			request = proto.CloneOf(in)
 			request.Limit = busyLookupRanges
 		}
