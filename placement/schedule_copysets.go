@@ -248,8 +248,12 @@ func (l *byteBalancer) balanceCopysets() verdict {
 			continue
 		}
 		widest := sources[len(sources)-1].fill - b.sets[0].fill
-		if b.level(sources, max(widest/2, l.slack)); len(l.ops) == before && !l.temporary {
-			b.level(sources, l.slack)
+		// A node can be outside the band while its sets are not, if its partners err the other way.
+		finest := l.slack / float64(t.rule.Replicas)
+		for _, gap := range [...]float64{max(widest/2, l.slack), l.slack, finest} {
+			if b.level(sources, gap); len(l.ops) > before || l.temporary {
+				break
+			}
 		}
 	}
 	settled := l.c.copysetsAt == l.c.topology && !l.c.sweep.running && l.c.ops.Len() == 0 &&

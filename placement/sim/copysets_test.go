@@ -76,7 +76,7 @@ func TestGrowth(t *testing.T) {
 		// The balance is within 5%, or one range if that is more.
 		slack := max(0.05, float64(l.nodes)/float64(3*cfg.Ranges))
 		if cfg.MaxPeers > 0 && l.peers > cfg.MaxPeers || bytes > slack*1.01 || w.underReplicated() {
-			t.Errorf("%s: the cluster has not converged: %v", change, w.driving().Status(w.now))
+			t.Errorf("%s: the cluster has not converged: %v", change, w.driving().Status(w.now).GetProblems())
 		}
 	}
 	for i := len(w.nodes); i < *grownNodes; i++ {
