@@ -72,6 +72,14 @@ func (f *feed) drain() []kv.Request {
 	return q
 }
 
+// next is drain for the writer. It waits for the core's current step to end, so that a watch of
+// many ranges subscribes to all that a node leads with one message.
+func (f *feed) next() []kv.Request {
+	f.client.mu.Lock()
+	defer f.client.mu.Unlock()
+	return f.drain()
+}
+
 // run opens a stream whenever there is something to send, until the client closes.
 func (f *feed) run() {
 	for {
@@ -93,7 +101,7 @@ func (f *feed) run() {
 
 // session runs one stream until it fails. It returns nil only if there was nothing to send.
 func (f *feed) session() error {
-	first := f.drain()
+	first := f.next()
 	if len(first) == 0 {
 		return nil
 	}
@@ -144,7 +152,7 @@ func (f *feed) transmit(ctx context.Context, stream grpc.ClientStream, q []kv.Re
 			return ctx.Err()
 		case <-f.wake:
 		}
-		q = f.drain()
+		q = f.next()
 	}
 }
 
