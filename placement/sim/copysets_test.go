@@ -18,6 +18,7 @@ var (
 	grownNodes  = flag.Int("growth.nodes", 80, "nodes of TestGrowth, after it has grown")
 	grownFactor = flag.Int("growth.factor", 10, "by how much TestGrowth's cluster grows")
 	grownRanges = flag.Int("growth.ranges", 1600, "ranges of TestGrowth")
+	grownSplits = flag.Int("growth.splits", 0, "how often TestGrowth's ranges double after the nodes were added")
 	grownPeers  = flag.Int("growth.peers", defaults.MaxPeers, "peer limit of TestGrowth; 0 for none")
 )
 
@@ -53,7 +54,7 @@ func TestGrowth(t *testing.T) {
 	const zones = 4
 	zoned := func(i int) NodeSpec { return NodeSpec{Zone: fmt.Sprint(i % zones), Disk: 4096 * gib} }
 	cfg := Config{
-		Seed: 1, Ranges: *grownRanges, RangeBytes: 32 * mib, DeadAfter: time.Minute,
+		Seed: 1, Ranges: *grownRanges >> *grownSplits, RangeBytes: 32 * mib, DeadAfter: time.Minute,
 		MaxPeers: *grownPeers, Shuffled: true, Untraced: true,
 	}
 	for i := range *grownNodes / *grownFactor {
@@ -74,7 +75,7 @@ func TestGrowth(t *testing.T) {
 			change, l.nodes, took, w.counters.moves-moves,
 			l.peers, l.sets, 100*bytes, 100*leaders, loss, quorum)
 		// The balance is within 5%, or one range if that is more.
-		slack := max(0.05, float64(l.nodes)/float64(3*cfg.Ranges))
+		slack := max(0.05, float64(l.nodes)/float64(3*(len(w.ranges)-1)))
 		if cfg.MaxPeers > 0 && l.peers > cfg.MaxPeers || bytes > slack*1.01 || w.underReplicated() {
 			t.Errorf("%s: the cluster has not converged: %v", change, w.driving().Status(w.now).GetProblems())
 		}
@@ -85,6 +86,12 @@ func TestGrowth(t *testing.T) {
 		}
 	}
 	after("growth")
+	if *grownSplits > 0 { // this reaches a large size with far fewer moves
+		for range *grownSplits {
+			w.doubleRanges(t)
+		}
+		after("splits")
+	}
 
 	w.kill(w.nodes[len(w.nodes)/2])
 	w.Run(cfg.DeadAfter)
@@ -113,6 +120,17 @@ func TestGrowth(t *testing.T) {
 		}
 	}
 	after("a lost zone")
+}
+
+// doubleRanges lets each range grow to twice its size, and splits it.
+func (w *World) doubleRanges(t *testing.T) {
+	for _, r := range w.byStart.Values() {
+		w.grow(r, r.bytes)
+		if err := w.split(r, nil); err != nil {
+			t.Fatal(err)
+		}
+	}
+	w.settle(t)
 }
 
 // underReplicated reports whether a node that is down or leaving has a replica.
