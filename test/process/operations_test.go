@@ -85,7 +85,7 @@ func TestTheManualSetsUpASecureCluster(t *testing.T) {
 		m := newMachine(t, n, i+1, pack)
 		m.run(install)
 		m.run("echo FLOTILLA_ETCD=" + m.address + ":2379 >>/etc/flotilla/node.env")
-		m.run("echo FLOTILLA_API=" + m.address + ":7241 >>/etc/flotilla/node.env")
+		m.run("echo FLOTILLA_API=" + m.address + ":" + apiPort + " >>/etc/flotilla/node.env")
 		machines = append(machines, m)
 	}
 	admin := machines[0]

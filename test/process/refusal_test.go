@@ -10,6 +10,7 @@ import (
 	"io"
 	"net/http"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -28,6 +29,14 @@ import (
 // refusalTime is the timeout of one request to a port.
 const refusalTime = 10 * time.Second
 
+// apiPort is where the machines serve the public API.
+const apiPort = "7241"
+
+// isPublic reports whether the public API serves a path or a method to anyone, for load balancers.
+func isPublic(name string) bool {
+	return name == "/healthz" || strings.HasPrefix(name, "/grpc.health.")
+}
+
 // rejectsAnonymous sends every kind of request to every open port of a machine, with and without
 // TLS, but without a client certificate.
 func rejectsAnonymous(t *testing.T, n *network, m *machine) {
@@ -39,13 +48,19 @@ func rejectsAnonymous(t *testing.T, n *network, m *machine) {
 	}
 	methods, refused := rpcs(t), map[string]bool{}
 	for _, port := range ports {
+		private := func(names ...string) []string {
+			return slices.DeleteFunc(slices.Clone(names), func(name string) bool {
+				return strings.HasSuffix(port, ":"+apiPort) && isPublic(name)
+			})
+		}
 		for _, secure := range []bool{false, true} {
-			for _, path := range []string{
+			for _, path := range private(
 				"/", "/metrics", "/healthz", "/readyz", "/debug/pprof/", "/debug/pprof/heap",
-			} {
+				"/v1/keys", "/v1/keys/hello",
+			) {
 				refusesHTTP(t, space, port, path, secure)
 			}
-			refusesCalls(t, space, port, methods, secure, refused)
+			refusesCalls(t, space, port, private(methods...), secure, refused)
 		}
 	}
 	for _, method := range methods {
