@@ -147,9 +147,10 @@ test-unit: ## unit tests, and tests with nodes in one process
 test-manual: ## the commands of the README and the tutorial
 	$(GO) test -vet=off -count=1 ./test/manual
 
+# The suite waits for a quarter of a million commits, one at a time: six minutes with a 1 ms sync.
 .PHONY: test-datastore
 test-datastore: ## go-datastore's test suite, on the adapter in examples/datastore
-	cd examples/datastore && $(GO) vet ./... && $(GO) test -count=1 -timeout 10m
+	cd examples/datastore && $(GO) vet ./... && $(GO) test -count=1 -timeout 25m
 
 .PHONY: test-api-clients
 test-api-clients: ## the public API from Python, Node.js and grpcurl (test/apiclients/run lists the tools)
