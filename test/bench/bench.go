@@ -17,13 +17,12 @@ type bench struct {
 	testing.TB // always nil; embedded to satisfy the interface
 	*options
 
-	name       string
-	ctx        context.Context
-	cleanups   []func()
-	failed     bool
-	tables     []*table
-	profiled   int    // number of measurements that were profiled
-	extraFlags string // appended to the command shown on the benchmarks page
+	name     string
+	ctx      context.Context
+	cleanups []func()
+	failed   bool
+	tables   []*table
+	profiled int // number of measurements that were profiled
 }
 
 // execute calls f and then the cleanups. If limit is positive, the context ends after that time.
@@ -66,7 +65,7 @@ func (b *bench) Failed() bool { return b.failed }
 
 // Logf writes a progress message to standard error.
 func (b *bench) Logf(format string, args ...any) {
-	fmt.Fprintf(os.Stderr, "bench %s: %s\n", b.name, fmt.Sprintf(format, args...))
+	logf("%s: %s", b.name, fmt.Sprintf(format, args...))
 }
 
 // Errorf marks the section as failed.

@@ -70,19 +70,19 @@ func TestNumber(t *testing.T) {
 func TestRender(t *testing.T) {
 	empty := &table{caption: "Empty.", header: []string{"x"}}
 	full := &table{caption: "Full.", header: []string{"a", "b"}, rows: [][]string{{"1", "2"}}}
-	const want = "Full. `cmd`, commit abc.\n\n| a | b |\n|---|---|\n| 1 | 2 |\n"
-	if got := render([]*table{empty, full}, "cmd", "commit abc", false); got != want {
+	const want = "Full. `cmd`\n\n| a | b |\n|---|---|\n| 1 | 2 |\n"
+	if got := render([]*table{empty, full}, "cmd", false); got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
-	if got := render([]*table{full}, "cmd", "", true); !strings.Contains(got, "ended early") {
+	if got := render([]*table{full}, "cmd", true); !strings.Contains(got, "ended early") {
 		t.Errorf("a failed run is not marked: %q", got)
 	}
-	if got := render([]*table{empty}, "cmd", "", true); got != "" {
+	if got := render([]*table{empty}, "cmd", true); got != "" {
 		t.Errorf("a run without rows rendered %q", got)
 	}
 }
 
-func TestUpdatePageChangesOnlyItsSection(t *testing.T) {
+func TestWithBlocksChangesOnlyItsBlocks(t *testing.T) {
 	page := func(text string) string {
 		return "intro\n<!-- bench:a-b -->\nkept\n<!-- /bench:a-b -->\n<!-- bench:a -->\n" + text +
 			"<!-- /bench:a -->\n<!-- bench:open -->\nend\n"
@@ -92,28 +92,17 @@ func TestUpdatePageChangesOnlyItsSection(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, ok := range map[string]bool{"a": true, "missing": false, "open": false} {
-		if err := updatePage(path, name, "new\n"); (err == nil) != ok {
-			t.Errorf("section %s: error %v", name, err)
+		got, err := withBlocks(path, map[string]string{name: "new\n"})
+		if (err == nil) != ok || ok && got != page("new\n") {
+			t.Errorf("block %s: error %v, page:\n%s", name, err, got)
 		}
-	}
-	if got, _ := os.ReadFile(path); string(got) != page("new\n") {
-		t.Errorf("the page is now:\n%s", got)
 	}
 }
 
 func TestThePageHasMarkersForEverySection(t *testing.T) {
-	page, err := os.ReadFile("../../docs/reference/benchmarks.md")
-	path := filepath.Join(t.TempDir(), "page.md")
-	if err == nil {
-		err = os.WriteFile(path, page, 0o600)
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, s := range sections() {
-		if err := updatePage(path, s.name, ""); err != nil {
-			t.Error(err)
-		}
+	t.Chdir("../..")
+	if err := checkMarkers(pageSections()); err != nil {
+		t.Error(err)
 	}
 }
 
@@ -140,6 +129,7 @@ func TestParse(t *testing.T) {
 	for _, bad := range []string{
 		"", "nope", "-write all", "all -runs 0", "all -duration 0s", "all -loads nope", "all -clients 0",
 		"large -beside nope", "scale -nodes 6,3", "scale -nodes 2", "scale -cpu 0.01", "memory -memory -1",
+		"soak -gc-window 0s", "expiry -write", "all -write -bin x", "all -write -data x", "all -write -profile x",
 	} {
 		if _, err := parse(strings.Fields(bad), io.Discard); err == nil {
 			t.Errorf("accepted %q", bad)

@@ -86,7 +86,7 @@ func (b *bench) confine(parent cgroup, n *testcluster.Node) cgroup {
 
 func (b *bench) mustControl(err error) {
 	if err != nil {
-		b.Fatalf("cannot set up cgroups: %v; this benchmark needs write access to its own cgroup (root with cgroup v1), and with v2 it must be that cgroup's only process: go build -o bin/bench ./test/bench && systemd-run --user --scope -p Delegate=yes bin/bench %s", err, b.name)
+		b.Fatalf("cannot set up cgroups: %v; this benchmark needs write access to its own cgroup (root with cgroup v1), and with v2 it must be that cgroup's only process: go build -o bin/bench ./test/bench && systemd-run --user --scope -p Delegate=yes bin/bench %s", err, strings.Join(os.Args[1:], " "))
 	}
 }
 

@@ -142,10 +142,16 @@ func memoryShare() int64 {
 
 // shareMemory tells Flotilla's nodes their share of the memory. Each would otherwise size its
 // caches for the whole machine, and with much data they would exhaust it together.
-func (s *store) shareMemory() *store {
-	if share := memoryShare(); share > 0 && !s.isEtcd {
+func (s *store) shareMemory() *store { return s.withMemory(memoryShare()) }
+
+// nodeMemory returns the bytes of memory for each node in the sections that obey -memory.
+func (b *bench) nodeMemory() int64 { return cmp.Or(int64(b.memory)<<20, memoryShare()) }
+
+// withMemory makes Flotilla's nodes size their caches and memtables for the given memory.
+func (s *store) withMemory(bytes int64) *store {
+	if bytes > 0 && !s.isEtcd {
 		for _, n := range s.Nodes {
-			n.Env = append(n.Env, fmt.Sprint("GOMEMLIMIT=", share))
+			n.Env = append(n.Env, fmt.Sprint("GOMEMLIMIT=", bytes))
 		}
 	}
 	return s

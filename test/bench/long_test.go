@@ -18,14 +18,14 @@ func TestFlagsOverrideASectionsDefaults(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for i, want := range []time.Duration{2 * time.Minute, 45 * time.Minute, 1500 * time.Millisecond} {
+	for i, want := range []time.Duration{2 * time.Minute, 270 * time.Second, 1500 * time.Millisecond} {
 		got := o.forSection(o.sections[i])
 		if got.duration != want || got.records != 7 || len(got.beside) > 0 || len(got.clients) != 1 {
 			t.Errorf("%s: %+v", o.sections[i].name, got)
 		}
 	}
-	for _, s := range longSections() {
-		if _, err := parse(strings.Fields(s.name+" "+s.defaults()), io.Discard); err != nil {
+	for _, s := range sections() {
+		if _, err := parse(strings.Fields(s.name+" "+s.defaults), io.Discard); err != nil {
 			t.Errorf("the defaults of %s: %v", s.name, err)
 		}
 	}

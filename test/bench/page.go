@@ -1,15 +1,18 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"math"
 	"os"
-	"os/exec"
 	"strconv"
 	"strings"
-	"time"
+)
 
-	"github.com/flotilla-kv/flotilla/loadtest"
+// The files that -write changes, and their blocks that are not sections.
+const (
+	pagePath, originBlock     = "docs/reference/benchmarks.md", "origin"
+	readmePath, headlineBlock = "README.md", "headline"
 )
 
 // table is a Markdown table with a caption.
@@ -26,62 +29,67 @@ func (t *table) row(cells ...string) {
 	t.logf("| %s |", strings.Join(cells, " | "))
 }
 
-// render formats a section's tables and their origin. It returns "" if there are no rows.
-func render(tables []*table, command, origin string, failed bool) string {
-	var text strings.Builder
-	source := fmt.Sprintf(" `%s`, %s.", command, origin)
+func (t *table) markdown() string {
+	line := func(cells []string) string { return "| " + strings.Join(cells, " | ") + " |\n" }
+	text := line(t.header) + strings.Repeat("|---", len(t.header)) + "|\n"
+	for _, row := range t.rows {
+		text += line(row)
+	}
+	return text
+}
+
+// render formats a section's tables and its command. It returns "" if there are no rows.
+func render(tables []*table, command string, failed bool) string {
+	source := " `" + command + "`"
 	if failed {
 		source += " **The run ended early, so rows are missing.**"
 	}
-	line := func(cells []string) { fmt.Fprintf(&text, "| %s |\n", strings.Join(cells, " | ")) }
+	var parts []string
 	for _, t := range tables {
-		if len(t.rows) == 0 {
-			continue
-		}
-		if text.Len() > 0 {
-			text.WriteString("\n")
-		}
-		text.WriteString(t.caption + source + "\n\n")
-		source = ""
-		line(t.header)
-		text.WriteString(strings.Repeat("|---", len(t.header)) + "|\n")
-		for _, row := range t.rows {
-			line(row)
+		if len(t.rows) > 0 {
+			parts, source = append(parts, t.caption+source+"\n\n"+t.markdown()), ""
 		}
 	}
-	return text.String()
+	return strings.Join(parts, "\n")
 }
 
-// updatePage replaces the text between a section's markers.
-func updatePage(path, name, text string) error {
-	page, err := os.ReadFile(path)
-	if err != nil {
-		return err
-	}
+// cutBlock divides a text around what lies between a block's markers.
+func cutBlock(text, name string) (before, block, after string, err error) {
 	begin, end := "<!-- bench:"+name+" -->\n", "<!-- /bench:"+name+" -->\n"
-	before, rest, _ := strings.Cut(string(page), begin)
-	_, after, found := strings.Cut(rest, end)
+	before, rest, _ := strings.Cut(text, begin)
+	block, after, found := strings.Cut(rest, end)
 	if !found {
-		return fmt.Errorf("%s has no markers for section %s: add the lines\n%s%s", path, name, begin, end)
+		return "", "", "", fmt.Errorf("no markers for %s: add the lines\n%s%s", name, begin, end)
 	}
-	return os.WriteFile(path, []byte(before+begin+text+end+after), 0o644)
+	return before + begin, block, end + after, nil
 }
 
-// describeOrigin returns the commit, date and machine of this run. Changes to the page itself do
-// not count as uncommitted changes.
-func describeOrigin(page string) string {
-	commit := "unknown"
-	if out, err := exec.Command("git", "rev-parse", "--short=7", "HEAD").Output(); err == nil {
-		commit = strings.TrimSpace(string(out))
-		if exec.Command("git", "diff", "--quiet", "HEAD", "--", ".", ":!"+page).Run() != nil {
-			commit += " with uncommitted changes"
-		}
+// withBlocks returns a file's text with new contents in the given blocks.
+func withBlocks(path string, blocks map[string]string) (string, error) {
+	contents, err := os.ReadFile(path)
+	if err != nil {
+		return "", err
 	}
-	e := loadtest.DescribeEnvironment(commit, nil)
-	kib, _ := strconv.ParseFloat(strings.TrimSuffix(e.Memory, " kB"), 64)
-	system, _, _ := strings.Cut(e.OS, "-")
-	return fmt.Sprintf("commit %s, %s; %d cores (%s), %.0f GiB, %s, %s",
-		commit, time.Now().Format(time.DateOnly), e.CPUs, e.CPUModel, kib/(1<<20), system, e.Go)
+	text := string(contents)
+	for name, block := range blocks {
+		before, _, after, err := cutBlock(text, name)
+		if err != nil {
+			return "", fmt.Errorf("%s: %w", path, err)
+		}
+		text = before + block + after
+	}
+	return text, nil
+}
+
+// checkMarkers fails if the page or the README has no place for a result.
+func checkMarkers(page []section) error {
+	blocks := map[string]string{originBlock: ""}
+	for _, s := range page {
+		blocks[s.name] = ""
+	}
+	_, pageErr := withBlocks(pagePath, blocks)
+	_, readmeErr := withBlocks(readmePath, map[string]string{headlineBlock: ""})
+	return errors.Join(pageErr, readmeErr)
 }
 
 // number formats a measurement with at least three significant digits, or two decimals below 1.

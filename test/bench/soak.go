@@ -25,21 +25,21 @@ const (
 
 // soak overwrites the records at a fixed rate for much longer than the GC window.
 func soak(b *bench) {
-	s := b.newFlotilla(b.bin, "flotilla").shareMemory()
+	s := b.newFlotilla(b.bin, "flotilla", "--gc-window", b.gcWindow.String()).withMemory(b.nodeMemory())
 	s.launch()
 	s.presplit(cmp.Or(b.ranges, defaultRanges))
 	s.prepare("put")
 	peak := float64(b.peak)
 	if peak == 0 {
-		// A new store has little to compact, so it starts at a rate that it cannot sustain. An open
-		// loop near that rate would measure only its own backlog.
-		peak = s.run(series{}, phase{"peak", "put", 0, max(b.duration/soakRows, time.Second)},
+		// A new store has no garbage to collect, so it starts at a rate that it cannot sustain. An
+		// open loop near that rate would measure only its own backlog.
+		peak = s.run(series{}, phase{"peak", "put", b.gcWindow * 5 / 4, b.gcWindow},
 			b.concurrency()...).Total.PerSecond
 	}
 	rate, window := int(soakShare*peak), min(soakWindow, b.duration/(2*soakRows))
 	windows, admin, m := int(b.duration/window), s.Open(), series{}
-	t := b.table(fmt.Sprintf("%s, overwritten at %s puts/s, 70%% of the peak. Sizes are MB per node; p99 is per window of %v.",
-		b.dataset(), count(rate), window),
+	t := b.table(fmt.Sprintf("%s, overwritten at %s puts/s, 70%% of the peak; %v of history, %s MiB per node. Sizes are MB per node; p99 is per window of %v.",
+		b.dataset(), count(rate), b.gcWindow, count(int(b.nodeMemory()>>20)), window),
 		"until", "puts/s", "median p99 ms", "worst p99 ms", garbage, disk, resident, "errors")
 	j := s.start(append(b.concurrency(), "run", "put", "--rate", fmt.Sprint(rate),
 		"--duration", b.duration.String(), "--report-every", window.String())...)

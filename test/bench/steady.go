@@ -14,34 +14,28 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 )
 
-// compactionsPerWindow is how often etcd's history is compacted.
+// compactionsPerWindow is how often the history of etcd and of a keyspace is compacted.
 const compactionsPerWindow = 8
+
+// The stores and phases that the README shows.
+const (
+	steadyNative, steadyKeyspace = "Flotilla, native client", "Flotilla, etcd API"
+	steadyPuts, steadyGets       = "sustained puts", "gets right afterwards"
+)
 
 // steady compares overwrites with etcd's while all stores discard history. -duration is the window
 // of history that they keep. The stores share it, so each holds the writes of its own turns.
 func steady(b *bench) {
-	b.need(b.etcd)
-	window, ranges := b.duration, cmp.Or(b.ranges, defaultRanges)
-	build := func(bin string) *store {
-		s := b.newFlotilla(bin, "flotilla", "--gc-window", window.String()).shareMemory()
-		s.Bin = b.bin // all get the same load tool
-		return s.tolerateTurns()
-	}
-	stores := []*store{b.newEtcd().tolerateTurns(), build(b.bin)}
-	if slices.Contains(b.beside, besideOther) {
-		other, name := b.otherBuild()
-		stores = append(stores, build(other))
-		stores[2].name = name
-	}
+	window, stores := b.duration, b.startSteady()
+	var compactions []func() int
 	for _, s := range stores {
-		if s.launch(); !s.isEtcd {
-			s.presplit(ranges)
+		if s.protocol == "etcd" {
+			compactions = append(compactions, s.keepHistory(window))
 		}
-		s.prepare("put")
 	}
-	compactions := stores[0].keepHistory(window)
-	t := b.table(fmt.Sprintf("%s in %d ranges, %s clients, %v of history. Rates are measured in turns, for steady puts as the median of three periods; latency with each store alone.",
-		b.dataset(), ranges, b.concurrency()[1], window),
+	t := b.table(fmt.Sprintf("%s in %d ranges or one keyspace, %s clients, %v of history, %s MiB per Flotilla node. Rates are measured in turns, and latency with each store alone. Sustained puts are the mean of three periods, with the lowest and highest ratio.",
+		b.dataset(), cmp.Or(b.ranges, defaultRanges), b.concurrency()[1], window,
+		count(int(b.nodeMemory()>>20))),
 		"phase", "store", "ops/s", "times etcd", "server CPU µs/op", "p99 ms", "errors")
 	measure := func(load string, windows float64, periods int) []series {
 		results := make([]series, len(stores))
@@ -56,23 +50,62 @@ func steady(b *bench) {
 	}
 	rows := func(phase string, results []series) {
 		for i, m := range results {
-			t.row(phase, stores[i].name, m.median(throughput), m.ratio(results[0], throughput),
-				m.median(serverCPU), m.median(p99), m.sum(failures))
+			t.row(steadyRow(phase, stores[i].name, m, results[0])...)
 		}
 	}
 	rows("puts into a new store", measure("put", 0.08, 1))
 	measure("put", 1.17, 1) // until the first versions have been discarded
-	puts, gets := measure("put", 1, 3), measure("get", 0.08, 1)
-	if n := compactions(); n < compactionsPerWindow {
-		b.Fatalf("etcd was compacted only %d times", n)
+	puts, gets := measure("put", 1, 3), measure("get", 0.12, 1)
+	for _, done := range compactions {
+		if n := done(); n < compactionsPerWindow {
+			b.Fatalf("etcd or the keyspace was compacted only %d times", n)
+		}
 	}
 	b.duration = window / 20
 	b.addLatency(puts, stores, "put", b.concurrency()...)
-	rows("steady puts", puts)
-	rows("gets right afterwards", gets)
+	rows(steadyPuts, puts)
+	rows(steadyGets, gets)
 }
 
-// keepHistory compacts etcd until the section ends. The result counts the compactions so far.
+// startSteady starts and loads the stores of steady. The first is etcd.
+func (b *bench) startSteady() []*store {
+	build := func(name, bin, protocol string) *store {
+		s := b.newFlotilla(bin, protocol, "--gc-window", b.duration.String()).withMemory(b.nodeMemory())
+		s.name, s.Bin = name, b.bin // all get the same load tool
+		return s
+	}
+	stores := []*store{
+		b.newEtcd(), build(steadyNative, b.bin, "flotilla"), build(steadyKeyspace, b.bin, "etcd"),
+	}
+	if slices.Contains(b.beside, besideOther) {
+		other, name := b.otherBuild()
+		stores = append(stores, build(name, other, "flotilla"))
+	}
+	for _, s := range stores {
+		if s.tolerateTurns().launch(); s.protocol == "flotilla" {
+			s.presplit(cmp.Or(b.ranges, defaultRanges))
+		}
+		s.prepare("put")
+	}
+	return stores
+}
+
+// steadyRow averages over equally long periods. A median would leave out the period in which the
+// compactions fall.
+func steadyRow(phase, store string, m, etcd series) []string {
+	rate, micros := mean(m[throughput]), 0.0
+	for i, perSecond := range m[throughput] {
+		micros += m[serverCPU][i] * perSecond / rate / float64(len(m[throughput]))
+	}
+	ratio, ratios := number(rate/mean(etcd[throughput])), m.ratios(etcd, throughput)
+	if low, high := slices.Min(ratios), slices.Max(ratios); low < high {
+		ratio += fmt.Sprintf(" (%s to %s)", number(low), number(high))
+	}
+	return []string{phase, store, number(rate), ratio, number(micros), m.median(p99), m.sum(failures)}
+}
+
+// keepHistory compacts etcd or a keyspace until the section ends. The result counts the compactions
+// so far.
 func (s *store) keepHistory(window time.Duration) (compactions func() int) {
 	conn, err := grpc.NewClient("passthrough:///"+s.endpoints[0],
 		grpc.WithTransportCredentials(insecure.NewCredentials()))
@@ -94,7 +127,7 @@ func (s *store) keepHistory(window time.Duration) (compactions func() int) {
 				}
 			}
 			if err != nil && ctx.Err() == nil {
-				s.b.Logf("compact etcd: %v", err)
+				s.b.Logf("compact %s: %v", s.name, err)
 			}
 			select {
 			case <-ticks:

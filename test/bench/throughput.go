@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 
 	"github.com/flotilla-kv/flotilla/test/testcluster"
@@ -112,16 +113,27 @@ func (b *bench) versusEtcd(flotilla *store, data string, loads []string, concurr
 	}
 }
 
-// otherBuild returns the directory and the name of the binaries that -other selects.
+// The previous release, which is the default of -other.
+const previousCommit, previousName = "1f99e95e", "v0.3.0"
+
+// otherBuild returns the directory and the name of the binaries that -other selects. It builds a
+// commit only once.
 func (b *bench) otherBuild() (other, name string) {
-	other, name = b.other, filepath.Base(b.other)
-	if _, err := os.Stat(other); err != nil {
-		other = b.TempDir()
-		if r := testcluster.Run(b, "", "scripts/released/build", b.other, other); r.Code != 0 {
-			b.Fatalf("-other %s is not a directory, and building it failed: %s", b.other, r.Stderr)
-		}
+	if name = filepath.Base(b.other); b.other == previousCommit {
+		name = previousName
 	}
-	b.extraFlags = " -other " + name
+	if _, err := os.Stat(b.other); err == nil {
+		return b.other, name
+	}
+	other, err := testcluster.Build(b.other, func(dir string) error {
+		b.Logf("building %s", name)
+		out, err := exec.CommandContext(b.ctx, "scripts/released/build", b.other, dir).CombinedOutput()
+		if err != nil {
+			return fmt.Errorf("-other %s is not a directory, and building it failed: %w\n%s", b.other, err, out)
+		}
+		return nil
+	})
+	b.must(err)
 	return other, name
 }
 

@@ -1,0 +1,95 @@
+package main
+
+import (
+	"slices"
+	"time"
+)
+
+// section is one benchmark.
+type section struct {
+	name, help string
+	run        func(*bench)
+	defaults   string // the flags whose default differs for this section
+	// needs fails if the section cannot run here. It is called before any section runs.
+	needs func(*bench)
+	// minutes is the expected time on two cores with the defaults, for a section of the page.
+	minutes float64
+}
+
+func (s section) expected() time.Duration { return time.Duration(s.minutes * float64(time.Minute)) }
+
+// sections lists all benchmarks.
+func sections() []section { return slices.Concat(pageSections(), otherSections()) }
+
+// pageSections lists the sections of the benchmarks page, in the order in which "all" runs them.
+// The last two share their loaded data, which would otherwise take disk space from the others.
+func pageSections() []section {
+	etcd := func(b *bench) { b.need(b.etcd) }
+	return []section{
+		{"peers", "puts and gets with the native client, compared with etcd", peers, "", etcd, 2},
+		{"etcd-tool", "the etcd API under etcd's benchmark tool, compared with etcd", etcdTool,
+			"", func(b *bench) { etcd(b); b.need(b.etcdTool) }, 2},
+		{"etcd-api", "a Kubernetes-like load on the etcd API, compared with etcd", etcdAPI,
+			"", etcd, 0.5},
+		{"transactions", "bank transfers, compared with etcd", transactions,
+			"-duration 2s", etcd, 1.5},
+		{"api", "the public API over gRPC and JSON, compared with etcd", publicAPI,
+			"-duration 2s", etcd, 2},
+		{"against", "this build compared with the previous release", against,
+			"-duration 4s -loads put,get,ycsb-a,ycsb-e", func(b *bench) { b.otherBuild() }, 2.5},
+		{"cluster", "YCSB workloads on three nodes", clusterLoads, "", nil, 1},
+		{"watch", "watch latency", watchLatency, "", nil, 0.5},
+		{"failover", "unavailability when a node is killed or paused", failover, "", nil, 1.5},
+		{"rolling", "a rolling restart under load", rolling, "", nil, 0.5},
+		{"ranges", "idle cost and restart time with many ranges", manyRanges, "", nil, 2},
+		{"range-count", "puts over 1,000 ranges, compared with 48", rangeCount,
+			"-duration 3s", nil, 1},
+		{"scale", "3, 6 and 9 nodes with equal cgroup CPU quotas", scale,
+			"-duration 12s -runs 1", needsCgroup("cpu"), 3.5},
+		{"backup", "the backup agent's recovery point and costs", backup,
+			"-records 200000 -duration 4s -rate 5000 -parts base,throughput,recovery", nil, 3.5},
+		{"restore", "a restore and a base backup, compared with kv import", restoreSection,
+			"-records 2000000", nil, 2.5},
+		{"steady", "overwrites while history is discarded, compared with etcd", steady,
+			"-duration 4m -memory 2048", etcd, 10.5},
+		{"soak", "overwrites at 70% of the sustained rate, for several GC windows", soak,
+			"-duration 4m30s -gc-window 1m -memory 1024", nil, 7},
+		{"large-etcd", "a large store, compared with etcd", largeEtcd,
+			"-records 3000000 -duration 1m -runs 1 -beside etcd", etcd, 6.5},
+		{"tail", "the worst seconds of a large store", tail,
+			"-records 3000000 -duration 1m -runs 1", nil, 3},
+	}
+}
+
+// otherSections lists the benchmarks that run only when they are named.
+func otherSections() []section {
+	return []section{
+		{name: "resolution", help: "this build compared with itself, in turns", run: resolution,
+			defaults: "-duration 5s -runs 5"},
+		{name: "filesystem", help: "file-system metadata, compared with etcd", run: filesystem},
+		{name: "kubernetes", help: "node lease renewals with watchers, compared with etcd",
+			run: kubernetes, defaults: "-records 5000 -value-size 512 -duration 6s"},
+		{name: "large", help: "a large store, compared with a small one and bare Pebble", run: large,
+			defaults: "-records 10000000 -duration 2m -runs 1 -beside small,pebble"},
+		{name: "memory", help: "more data than each node's cgroup memory limit", run: memoryLimit,
+			defaults: "-records 10000000 -duration 2m", needs: needsCgroup("memory")},
+		{name: "growth", help: "adding, decommissioning and losing nodes under load", run: growth},
+		{name: "spans", help: "starting a scan and a watch of 10,000 ranges from 50 ms away", run: spans},
+		{name: "expiry", help: "the latency of other requests while many keys expire",
+			run: expirySection, defaults: "-records 1000000 -duration 15s"},
+		{name: "fairness", help: "one busy tenant among 100, on both protocols", run: fairness,
+			defaults: "-records 10000 -duration 5s -rate 100"},
+	}
+}
+
+func needsCgroup(controller string) func(*bench) {
+	return func(b *bench) { b.ownCgroup(controller) }
+}
+
+func findSection(in []section, name string) (section, bool) {
+	i := slices.IndexFunc(in, func(s section) bool { return s.name == name })
+	if i < 0 {
+		return section{}, false
+	}
+	return in[i], true
+}
