@@ -101,7 +101,9 @@ func steadyRow(phase, store string, m, etcd series) []string {
 	if low, high := slices.Min(ratios), slices.Max(ratios); low < high {
 		ratio += fmt.Sprintf(" (%s to %s)", number(low), number(high))
 	}
-	return []string{phase, store, number(rate), ratio, number(micros), m.median(p99), m.sum(failures)}
+	return []string{
+		phase, store, number(rate), ratio, number(micros), m.median(p99), m.sum(failures),
+	}
 }
 
 // keepHistory compacts etcd or a keyspace until the section ends. The result counts the compactions
