@@ -183,6 +183,9 @@ func (b *bench) largeTables(contenders []contender, this, small phaseResults, al
 				m.median(p99), m.median(serverCPU), ours.ratio(m, serverCPU), m.sum(failures))
 		}
 	}
+	if len(small) == 0 {
+		t.dropColumn("of the small store")
+	}
 	t = b.table("After the puts, all nodes are killed and restarted.",
 		"store", "seconds until half of the warm get rate")
 	for _, c := range contenders {

@@ -63,6 +63,15 @@ func TestLargeTablesCompareWithTheRightPhase(t *testing.T) {
 	}
 }
 
+func TestLargeTablesHaveNoColumnForAnAbsentSmallStore(t *testing.T) {
+	b, this := &bench{options: &options{}}, phaseResults{puts: {throughput: {15}, p99: {7}}}
+	b.largeTables([]contender{{name: thisBuild, results: this}}, this, nil, phases(time.Minute))
+	text := b.tables[0].markdown()
+	if strings.Contains(text, "small") || findCell(text, "p99 ms", []string{puts}) != "7.00" {
+		t.Errorf("got\n%s", text)
+	}
+}
+
 func TestGrowth(t *testing.T) {
 	for want, values := range map[string][]float64{
 		"1.40 (still growing)": {1, 3, 5, 7, 9, 11, 13, 15},

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 )
@@ -27,6 +28,14 @@ type table struct {
 func (t *table) row(cells ...string) {
 	t.rows = append(t.rows, cells)
 	t.logf("| %s |", strings.Join(cells, " | "))
+}
+
+func (t *table) dropColumn(name string) {
+	i := slices.Index(t.header, name)
+	t.header = slices.Delete(t.header, i, i+1)
+	for row, cells := range t.rows {
+		t.rows[row] = slices.Delete(cells, i, i+1)
+	}
 }
 
 func (t *table) markdown() string {

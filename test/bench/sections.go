@@ -55,9 +55,9 @@ func pageSections() []section {
 		{"soak", "overwrites at 70% of the sustained rate, for several GC windows", soak,
 			"-duration 4m30s -gc-window 1m -memory 1024", nil, 7},
 		{"large-etcd", "a large store, compared with etcd", largeEtcd,
-			"-records 3000000 -duration 1m -runs 1 -beside etcd", etcd, 6.5},
+			"-records 2000000 -duration 1m -runs 1 -beside etcd", etcd, 6},
 		{"tail", "the worst seconds of a large store", tail,
-			"-records 3000000 -duration 1m -runs 1", nil, 3},
+			"-records 2000000 -duration 1m -runs 1", nil, 3},
 	}
 }
 
