@@ -18,14 +18,14 @@ func TestFlagsOverrideASectionsDefaults(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for i, want := range []time.Duration{2 * time.Minute, 45 * time.Minute, 1500 * time.Millisecond} {
+	for i, want := range []time.Duration{2 * time.Minute, 270 * time.Second, 1500 * time.Millisecond} {
 		got := o.forSection(o.sections[i])
 		if got.duration != want || got.records != 7 || len(got.beside) > 0 || len(got.clients) != 1 {
 			t.Errorf("%s: %+v", o.sections[i].name, got)
 		}
 	}
-	for _, s := range longSections() {
-		if _, err := parse(strings.Fields(s.name+" "+s.defaults()), io.Discard); err != nil {
+	for _, s := range sections() {
+		if _, err := parse(strings.Fields(s.name+" "+s.defaults), io.Discard); err != nil {
 			t.Errorf("the defaults of %s: %v", s.name, err)
 		}
 	}
@@ -60,6 +60,15 @@ func TestLargeTablesCompareWithTheRightPhase(t *testing.T) {
 	}
 	if got := b.tables[0].rows; !reflect.DeepEqual(got, want) {
 		t.Errorf("got\n%q, want\n%q", got, want)
+	}
+}
+
+func TestLargeTablesHaveNoColumnForAnAbsentSmallStore(t *testing.T) {
+	b, this := &bench{options: &options{}}, phaseResults{puts: {throughput: {15}, p99: {7}}}
+	b.largeTables([]contender{{name: thisBuild, results: this}}, this, nil, phases(time.Minute))
+	text := b.tables[0].markdown()
+	if strings.Contains(text, "small") || findCell(text, "p99 ms", []string{puts}) != "7.00" {
+		t.Errorf("got\n%s", text)
 	}
 }
 
