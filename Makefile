@@ -297,7 +297,7 @@ bench-etcd-tool: etcd-binaries ## one keyspace compared with etcd, using etcd's 
 	$(GO) run ./test/bench etcd-tool $(BENCH)
 
 .PHONY: bench-all
-bench-all: etcd-binaries ## the short benchmarks; rewrites their tables in docs/reference/benchmarks.md
+bench-all: etcd-binaries ## the benchmark page and the README's figures; resumable, about an hour
 	$(GO) run ./test/bench all -write $(BENCH)
 
 .PHONY: etcd-binaries
