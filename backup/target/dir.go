@@ -134,7 +134,11 @@ func (d *Dir) makeDirs(dir string) error {
 		return err
 	}
 	d.inheritOwner(func(uid, gid int) error { return os.Lchown(dir, uid, gid) })
-	return atomicfile.SyncDir(parent)
+	err := atomicfile.SyncDir(parent)
+	if err != nil {
+		_ = os.Remove(dir) // or the next attempt would take it for durable
+	}
+	return err
 }
 
 // removeStale deletes the temporary files of writers that crashed. Failures only waste space.

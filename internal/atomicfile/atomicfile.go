@@ -15,6 +15,9 @@ import (
 // maxBaseName leaves room for a suffix within the 255-byte limit of a file name.
 const maxBaseName = 200
 
+// errUnreadableDir marks a change that was made, but that may not survive a crash.
+var errUnreadableDir = errors.New("a directory must be readable to be synced")
+
 // Create creates a hidden temporary file for path in dir. The umask applies to mode.
 func Create(dir, path string, mode os.FileMode) (*os.File, error) {
 	base := filepath.Base(path)
@@ -49,7 +52,7 @@ func Write(path string, data []byte, mode os.FileMode, move func(temp, path stri
 	}
 	defer os.Remove(f.Name()) //nolint:errcheck // it is gone after a rename
 	_, err = f.Write(data)
-	return Commit(f, path, errors.Join(err, f.Chmod(mode)), move)
+	return AllowWriteOnlyDir(Commit(f, path, errors.Join(err, f.Chmod(mode)), move))
 }
 
 // Build is for writers that open files themselves. It calls write with the name of an empty private
@@ -68,26 +71,35 @@ func Build(path string, write func(temp string) error) error {
 		_ = os.Remove(temp) // write may have removed it
 		return err
 	}
-	err = Commit(f, path, nil, os.Rename)
+	err = AllowWriteOnlyDir(Commit(f, path, nil, os.Rename))
 	if _, renaming := errors.AsType[*os.LinkError](err); renaming {
 		return fmt.Errorf("%w; the complete data is in %s", err, temp)
 	}
 	return err
 }
 
-// SyncDir makes the changes to a directory's entries durable. It does nothing where that is
-// impossible: on Windows, and in a directory that is writable but not readable.
+// SyncDir makes the changes to a directory's entries durable. It does nothing on Windows, where
+// that is impossible.
 func SyncDir(dir string) error {
 	if runtime.GOOS == "windows" {
 		return nil
 	}
 	f, err := os.Open(dir)
 	if errors.Is(err, os.ErrPermission) {
-		return nil
+		return fmt.Errorf("%w: %w", err, errUnreadableDir)
 	} else if err != nil {
 		return err
 	}
 	return errors.Join(ignoreUnsupported(f.Sync()), f.Close())
+}
+
+// AllowWriteOnlyDir drops the error of a Commit that only failed to sync an unreadable directory.
+// A command's output may go to such a directory, so Write and Build allow it. A backup may not.
+func AllowWriteOnlyDir(err error) error {
+	if errors.Is(err, errUnreadableDir) {
+		return nil
+	}
+	return err
 }
 
 // ignoreUnsupported drops the error of a file system that cannot sync directories, such as some SMB

@@ -121,7 +121,7 @@ func (o *OutFile) Finish(failed error) error {
 	case o.target == "":
 		return errors.Join(failed, o.file.Close())
 	}
-	return atomicfile.Commit(o.file, o.target, failed, o.move)
+	return atomicfile.AllowWriteOnlyDir(atomicfile.Commit(o.file, o.target, failed, o.move))
 }
 
 func (o *OutFile) move(part, target string) error {
