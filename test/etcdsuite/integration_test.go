@@ -266,8 +266,37 @@ func failedTests(log, name string, exit error) (failed []string) {
 			failed = append(failed, m[1])
 		}
 	}
-	if exit != nil && len(failed) == 0 { // a timeout or a crash
+	if exit != nil && len(failed) == 0 && !leakedOnlyCleanups(log) { // a timeout or a crash
 		return []string{name}
 	}
 	return failed
+}
+
+// leakedOnlyCleanups reports whether a test passed, and etcd's leak check then found nothing but
+// the runtime's own goroutines. The runtime lists those while they run a cleanup function.
+func leakedOnlyCleanups(log string) bool {
+	_, report, _ := strings.Cut(log, "\nPASS\nUnexpected goroutines running after all test(s).\n")
+	stacks := strings.Split(report, " instances of:\n")[1:]
+	return len(stacks) > 0 && !slices.ContainsFunc(stacks, func(stack string) bool {
+		return !strings.Contains(stack, "runtime.runCleanups()\n")
+	})
+}
+
+func TestIntegrationIgnoresOnlyTheRuntimesGoroutines(t *testing.T) {
+	const (
+		report  = "Unexpected goroutines running after all test(s).\n"
+		cleanup = "1 instances of:\nruntime.runCleanups()\n\truntime/mcleanup.go:745 +0xd9\n"
+		leak    = "2 instances of:\nclientv3.(*lessor).deadlineLoop(...)\n\tlease.go:1 +0x1\n"
+	)
+	for log, wantFailure := range map[string]bool{
+		"\nPASS\n" + report + cleanup:        false,
+		"\nPASS\n" + report + cleanup + leak: true,
+		"\nPASS\n" + report + leak:           true,
+		"\nFAIL\n" + report + cleanup:        true,
+		"\nPASS\n":                           true,
+	} {
+		if failed := failedTests(log, "TestA", &exec.ExitError{}); (len(failed) > 0) != wantFailure {
+			t.Errorf("the failures in %q are %q", log, failed)
+		}
+	}
 }
