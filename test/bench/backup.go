@@ -207,8 +207,9 @@ func (b *bench) backupRecoveryPoint() {
 	s := b.startSplit(b.bin, defaultRanges, fixedRanges()...)
 	a := s.startAgent()
 	a.AwaitLog(baseVerified, baseTimeout)
-	t := b.table(fmt.Sprintf("Recovery point: seconds from the end of the stored log to the present, sampled every %v during puts from %s clients. Each node fails once.",
-		recoverySample, b.concurrency()[1]), "fault", "samples", "p50", "p99", "worst")
+	healthy := 15 * b.duration // long enough to show an agent that falls behind
+	t := b.table(fmt.Sprintf("Recovery point: seconds from the end of the stored log to the present, sampled every %v during puts from %s clients. After %v, each node fails once.",
+		recoverySample, b.concurrency()[1], healthy), "fault", "samples", "p50", "p99", "worst")
 	load := s.start(append([]string{"run", "put", "--duration=1h", "--timeout=1m"}, b.concurrency()...)...)
 	b.sleep(logWarmup)
 	row := func(fault string, seconds []float64) {
@@ -216,7 +217,7 @@ func (b *bench) backupRecoveryPoint() {
 		at := func(percent int) string { return number(seconds[(len(seconds)-1)*percent/100]) }
 		t.row(fault, count(len(seconds)), at(50), at(99), at(100))
 	}
-	row("none", a.sampleRecoveryPoint(2*b.duration))
+	row("none", a.sampleRecoveryPoint(healthy))
 	for i, n := range s.Nodes {
 		s.start("spread").wait()
 		fault, signal := "SIGKILL", syscall.SIGKILL

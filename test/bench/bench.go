@@ -126,3 +126,10 @@ func orDefault[T any](given []T, fallback ...T) []T {
 	}
 	return fallback
 }
+
+// needDuration fails a section whose -duration is too short to yield a result.
+func (b *bench) needDuration(minimum time.Duration) {
+	if b.duration < minimum {
+		b.Fatalf("this section needs a -duration of at least %v", minimum)
+	}
+}

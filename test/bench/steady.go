@@ -26,6 +26,7 @@ const (
 // steady compares overwrites with etcd's while all stores discard history. -duration is the window
 // of history that they keep. The stores share it, so each holds the writes of its own turns.
 func steady(b *bench) {
+	b.needDuration(20 * time.Second)
 	window, stores := b.duration, b.startSteady()
 	var compactions []func() int
 	for _, s := range stores {
@@ -33,7 +34,7 @@ func steady(b *bench) {
 			compactions = append(compactions, s.keepHistory(window))
 		}
 	}
-	t := b.table(fmt.Sprintf("%s in %d ranges or one keyspace, %s clients, %v of history, %s MiB per Flotilla node. Rates are measured in turns, and latency with each store alone. Sustained puts are the mean of three periods, with the lowest and highest ratio.",
+	t := b.table(fmt.Sprintf("%s in %d ranges or one keyspace, %s clients, %v of history, %s MiB per Flotilla node. Rates are measured in turns, and latency with each store alone. The last two phases are the mean of three periods, with the lowest and highest ratio.",
 		b.dataset(), cmp.Or(b.ranges, defaultRanges), b.concurrency()[1], window,
 		count(int(b.nodeMemory()>>20))),
 		"phase", "store", "ops/s", "times etcd", "server CPU µs/op", "p99 ms", "errors")
@@ -55,7 +56,11 @@ func steady(b *bench) {
 	}
 	rows("puts into a new store", measure("put", 0.08, 1))
 	measure("put", 1.17, 1) // until the first versions have been discarded
-	puts, gets := measure("put", 1, 3), measure("get", 0.12, 1)
+	puts := measure("put", 1, 3)
+	// A GC that falls behind would inflate the rate. The store ran for its share of the window.
+	perWindow := mean(puts[1][throughput]) * window.Seconds() / float64(len(stores))
+	kept := stores[1].oldVersions() / perWindow
+	gets := measure("get", 0.36, 3)
 	for _, done := range compactions {
 		if n := done(); n < compactionsPerWindow {
 			b.Fatalf("etcd or the keyspace was compacted only %d times", n)
@@ -65,9 +70,21 @@ func steady(b *bench) {
 	b.addLatency(puts, stores, "put", b.concurrency()...)
 	rows(steadyPuts, puts)
 	rows(steadyGets, gets)
+	b.table("Garbage collection of the native keys, at the end of the sustained puts.",
+		"measure", "result").row("windows of writes that are not collected", number(kept))
 }
 
-// startSteady starts and loads the stores of steady. The first is etcd.
+// oldVersions returns the number of overwritten versions in a frozen store.
+func (s *store) oldVersions() float64 {
+	s.thaw()
+	defer s.freeze()
+	m := series{}
+	s.sampleSizes(m, s.Open())
+	return m[versions][0] - float64(s.b.records)
+}
+
+// startSteady starts and loads the stores of steady. The first is etcd, and the second has
+// the native keys.
 func (b *bench) startSteady() []*store {
 	build := func(name, bin, protocol string) *store {
 		s := b.newFlotilla(bin, protocol, "--gc-window", b.duration.String()).withMemory(b.nodeMemory())

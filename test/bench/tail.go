@@ -19,6 +19,7 @@ const (
 // and the rate of gets while the caches are cold. Each build runs alone, on a copy of the same
 // data.
 func tail(b *bench) {
+	b.needDuration(tailWindow)
 	names, bins := []string{thisBuild}, []string{b.bin}
 	if slices.Contains(b.beside, besideOther) {
 		other, name := b.otherBuild()

@@ -26,7 +26,7 @@ func (b *bench) repeats() string {
 func clusterLoads(b *bench) {
 	ranges := cmp.Or(b.ranges, defaultRanges)
 	loads := orDefault(b.loads, "ycsb-a", "ycsb-b", "ycsb-c", "ycsb-d", "ycsb-e", "ycsb-f")
-	s := b.startSplit(b.bin, ranges)
+	s := b.startSplit(b.bin, ranges, fixedRanges()...)
 	s.prepare(loads...)
 	t := b.table(fmt.Sprintf("%s in %d ranges; %s.", b.dataset(), ranges, b.medians()),
 		"workload", "clients", "ops/s", "p50 ms", "p99 ms", "server CPU µs/op", "errors")
