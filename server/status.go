@@ -34,6 +34,9 @@ func (n *node) localStatus() *adminpb.StatusReply {
 			AwakeSeconds: n.Awake().Seconds(),
 		}},
 	}
+	if err := n.reporter.rollout.Err(); err != nil {
+		reply.Nodes[0].RolloutWait = err.Error()
+	}
 	add := func(kind finding.Kind, text string) {
 		finding.Add(reply, finding.Entry{Kind: kind, Text: text})
 	}

@@ -948,9 +948,11 @@ type NodeStatus struct {
 	// started or reconnected. The node does not count as live.
 	ComingBack bool `protobuf:"varint,21,opt,name=coming_back,json=comingBack,proto3" json:"coming_back,omitempty"`
 	// How long the node has run without an interruption, such as a process pause.
-	AwakeSeconds  float64  `protobuf:"fixed64,22,opt,name=awake_seconds,json=awakeSeconds,proto3" json:"awake_seconds,omitempty"`
-	Alarms        []*Alarm `protobuf:"bytes,23,rep,name=alarms,proto3" json:"alarms,omitempty"`                                // only if the node responded
-	SyncSeconds   float64  `protobuf:"fixed64,30,opt,name=sync_seconds,json=syncSeconds,proto3" json:"sync_seconds,omitempty"` // typical recent disk sync time, in its own status; 0: unknown
+	AwakeSeconds float64  `protobuf:"fixed64,22,opt,name=awake_seconds,json=awakeSeconds,proto3" json:"awake_seconds,omitempty"`
+	Alarms       []*Alarm `protobuf:"bytes,23,rep,name=alarms,proto3" json:"alarms,omitempty"` // only if the node responded
+	// What a rolling restart must still wait for after this node's start, in its own status.
+	RolloutWait   string  `protobuf:"bytes,24,opt,name=rollout_wait,json=rolloutWait,proto3" json:"rollout_wait,omitempty"`
+	SyncSeconds   float64 `protobuf:"fixed64,30,opt,name=sync_seconds,json=syncSeconds,proto3" json:"sync_seconds,omitempty"` // typical recent disk sync time, in its own status; 0: unknown
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1144,6 +1146,13 @@ func (x *NodeStatus) GetAlarms() []*Alarm {
 		return x.Alarms
 	}
 	return nil
+}
+
+func (x *NodeStatus) GetRolloutWait() string {
+	if x != nil {
+		return x.RolloutWait
+	}
+	return ""
 }
 
 func (x *NodeStatus) GetSyncSeconds() float64 {
@@ -5378,7 +5387,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\bmay_vote\x18\t \x01(\bR\amayVote\x12!\n" +
 	"\fdisk_stalled\x18\n" +
 	" \x01(\bR\vdiskStalled\x12\x14\n" +
-	"\x05clock\x18\v \x03(\tR\x05clock\"\x8d\a\n" +
+	"\x05clock\x18\v \x03(\tR\x05clock\"\xb0\a\n" +
 	"\n" +
 	"NodeStatus\x121\n" +
 	"\x04node\x18\x01 \x01(\v2\x1d.flotilla.meta.NodeDescriptorR\x04node\x12\x12\n" +
@@ -5407,6 +5416,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"comingBack\x12#\n" +
 	"\rawake_seconds\x18\x16 \x01(\x01R\fawakeSeconds\x12-\n" +
 	"\x06alarms\x18\x17 \x03(\v2\x15.flotilla.admin.AlarmR\x06alarms\x12!\n" +
+	"\frollout_wait\x18\x18 \x01(\tR\vrolloutWait\x12!\n" +
 	"\fsync_seconds\x18\x1e \x01(\x01R\vsyncSeconds\"\x82\x01\n" +
 	"\x05Alarm\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +

@@ -60,3 +60,24 @@ func TestARollingRestartFailsNoOperation(t *testing.T) {
 	}
 	w.verify(t, cl)
 }
+
+// A restarted node is live before it has caught up, so plain health would pass too early.
+func TestHealthWithRolloutWaitsUntilARestartedNodeHasCaughtUp(t *testing.T) {
+	long(t)
+	c := startCluster(t, 3)
+	c.presplit(200, "--key-prefix", "w")
+	w := startWriters(c, c.Open(), 8)
+	for _, p := range c.Nodes {
+		if err := p.Stop(); err != nil {
+			t.Fatal(err)
+		}
+		w.awaitProgress(t, 2000, time.Minute)
+		p.Start()
+		if r := c.Flotilla("health", "--wait", "2m", "--rollout"); r.Code != 0 {
+			t.Fatalf("exit %d: %s%s", r.Code, r.Stdout, r.Stderr)
+		}
+		if err := rolloutProbe(p); err != nil {
+			t.Errorf("health passed, but node %d is %v", p.ID, err)
+		}
+	}
+}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/finding"
+	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/health"
 	"github.com/flotilla-kv/flotilla/ops/observe"
 )
@@ -24,6 +25,7 @@ const (
 // HealthCommand returns the health command.
 func HealthCommand(a *cli.App) *cobra.Command {
 	var wait time.Duration
+	var rollout bool
 	cmd := &cobra.Command{
 		Use:   "health",
 		Short: "Check cluster health (exit code 0: healthy, 10: unhealthy, 5: unreachable)",
@@ -33,9 +35,13 @@ responds. If you list several endpoints, the cluster must have at least that man
 decommissioned ones.
 
 The responding node first probes every node with which it shares a range, so a node that has just
-failed is not reported as live.`,
-		Example: `  flotilla health --wait 30s`,
-		Args:    cli.ExactArgs(0),
+failed is not reported as live.
+
+A node that has just started is live while its replicas still catch up. If you stop another node
+then, writes to those ranges wait. Use --rollout between the steps of a rolling restart.`,
+		Example: `  flotilla health --wait 30s
+  flotilla health --wait 10m --rollout`,
+		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			began := time.Now()
 			for {
@@ -43,7 +49,7 @@ failed is not reported as live.`,
 				if wait > 0 {
 					connectTime = max(wait-time.Since(began), minConnectTime)
 				}
-				s, err := checkHealth(cmd.Context(), a, connectTime)
+				s, err := checkHealth(cmd.Context(), a, connectTime, rollout)
 				if cli.ExitCode(err) == cli.ExitUsage {
 					return err
 				}
@@ -63,6 +69,7 @@ failed is not reported as live.`,
 		},
 	}
 	cmd.Flags().DurationVar(&wait, "wait", 0, "wait up to this long for the cluster to become healthy")
+	cmd.Flags().BoolVar(&rollout, "rollout", false, "also require that every node has caught up since its start, so that the next may stop")
 	return cmd
 }
 
@@ -79,7 +86,7 @@ func printWarnings(a *cli.App, s *health.Report) {
 // checkHealth returns an UnhealthyError if the cluster is not healthy, or another error if no node
 // responds.
 func checkHealth(
-	ctx context.Context, a *cli.App, connectTime time.Duration,
+	ctx context.Context, a *cli.App, connectTime time.Duration, rollout bool,
 ) (s *health.Report, err error) {
 	connecting, stop := context.WithTimeout(ctx, connectTime)
 	defer stop()
@@ -88,6 +95,7 @@ func checkHealth(
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, release()) }()
+	unlimited := ctx
 	ctx, cancel := context.WithTimeout(ctx, a.Timeout)
 	defer cancel()
 	s, endpoints, err := fetchReport(ctx, a, c, false)
@@ -103,7 +111,11 @@ func checkHealth(
 			s = s.With(top.Findings, top.Answered...)
 		}
 	}
-	if reason := s.UnhealthyReason(endpoints); reason != "" {
+	reason := s.UnhealthyReason(endpoints)
+	if reason == "" && rollout {
+		reason = s.RolloutWait(unlimited, ops.Conn{Client: c, Timeout: a.Timeout}.Admin)
+	}
+	if reason != "" {
 		return s, cli.UnhealthyError{Text: reason}
 	}
 	return s, nil
