@@ -19,6 +19,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/test/testcluster"
@@ -123,18 +124,22 @@ func ownAddress(t *testing.T, address string) string {
 }
 
 // lockSubnet reserves a subnet's fixed addresses until the test ends. The lock excludes all other
-// test processes on this machine.
+// tests on this machine, whichever user runs them.
 func lockSubnet(t *testing.T, subnet string) {
 	t.Helper()
-	name := filepath.Join(os.TempDir(), "flotilla-test-"+subnet+".lock")
-	f, err := os.OpenFile(name, os.O_CREATE|os.O_RDWR, 0o600)
-	if err == nil {
-		err = syscall.Flock(int(f.Fd()), syscall.LOCK_EX)
+	for {
+		guard, err := net.Listen("tcp", subnet+".254:10700")
+		switch {
+		case err == nil:
+			t.Cleanup(func() { _ = guard.Close() })
+			return
+		case errors.Is(err, syscall.EADDRNOTAVAIL):
+			return // ownAddress reports it
+		case !errors.Is(err, syscall.EADDRINUSE):
+			t.Fatal(err)
+		}
+		time.Sleep(100 * time.Millisecond)
 	}
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = f.Close() })
 }
 
 // releasedCluster starts current nodes on data directories written by a release. The addresses must

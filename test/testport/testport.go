@@ -6,23 +6,21 @@ import (
 	"io"
 	"math/rand/v2"
 	"net"
-	"os"
-	"path/filepath"
 	"sync"
 	"testing"
-
-	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
 // Ports are allocated below the ephemeral range (32768 and up on Linux), so a restarted node finds
 // its port free.
 //
 // The tests of different packages run in parallel processes. Each process therefore reserves whole
-// blocks of ports, by locking one file per block until it exits.
+// blocks of ports, by listening on one guard port per block until it exits. Lock files would
+// belong to the first user who ran the tests, and exclude all others.
 const (
 	first, last = 11000, 32000
 	block       = 100
 	blocks      = (last - first) / block
+	firstGuard  = first - blocks
 )
 
 // ports holds the ports that this process has reserved.
@@ -31,7 +29,7 @@ const (
 var ports struct {
 	sync.Mutex
 	next, end int
-	locks     []io.Closer // held until the process exits
+	guards    []io.Closer // held until the process exits
 }
 
 // Draw returns n free loopback addresses that no other test will receive.
@@ -68,14 +66,12 @@ func Block(t testing.TB) int {
 func take(t testing.TB) int {
 	t.Helper()
 	for _, i := range rand.Perm(blocks) { //lint:allow random each process begins elsewhere
-		from := first + i*block
-		name := filepath.Join(os.TempDir(), fmt.Sprintf("flotilla-ports-%d", from))
-		lock, err := vfs.Default.Lock(name)
+		guard, err := net.Listen("tcp", fmt.Sprint("127.0.0.1:", firstGuard+i))
 		if err != nil {
 			continue
 		}
-		ports.locks = append(ports.locks, lock)
-		return from
+		ports.guards = append(ports.guards, guard)
+		return first + i*block
 	}
 	t.Fatalf("all ports from %d to %d are reserved by other tests", first, last)
 	return 0
