@@ -8,6 +8,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/flotilla-kv/flotilla/backup/format/agekey"
 	"github.com/flotilla-kv/flotilla/backup/target"
 	"github.com/flotilla-kv/flotilla/internal/atomicfile"
 )
@@ -51,5 +52,20 @@ func TestDirFailsWhereItCannotSync(t *testing.T) {
 	if err := errors.Join(atomicfile.Write(out, nil, 0o600, os.Rename),
 		atomicfile.Build(out, func(string) error { return nil })); err != nil {
 		t.Error(err)
+	}
+}
+
+// A key that remained would be used by the next attempt, although a crash could lose it.
+func TestAKeyThatCannotBeSyncedIsRemoved(t *testing.T) {
+	key, err := agekey.Generate()
+	if err != nil {
+		t.Fatal(err)
+	}
+	path := filepath.Join(writeOnlyDir(t), "key")
+	if err := key.Save(path); !errors.Is(err, os.ErrPermission) {
+		t.Errorf("Save returned %v", err)
+	}
+	if _, err := os.Stat(path); !errors.Is(err, os.ErrNotExist) {
+		t.Errorf("the key remains: %v", err)
 	}
 }

@@ -14,6 +14,7 @@ import (
 	"filippo.io/age"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/internal/atomicfile"
 	"github.com/flotilla-kv/flotilla/internal/textfile"
 )
 
@@ -71,14 +72,11 @@ func (k *Key) Save(path string) error {
 		return fmt.Errorf("cannot create the backup key: %w", err)
 	}
 	_, err = fmt.Fprintf(f, "# Flotilla backup key. The backup cannot be read without it.\n# public key: %s\n%s\n", k.recipient, k.secret)
-	if err = errors.Join(err, f.Sync(), f.Close()); err != nil {
+	err = errors.Join(err, f.Sync(), f.Close(), atomicfile.SyncDir(filepath.Dir(path)))
+	if err != nil {
 		return errors.Join(fmt.Errorf("cannot write the backup key: %w", err), os.Remove(path))
 	}
-	dir, err := os.Open(filepath.Dir(path))
-	if err != nil {
-		return err
-	}
-	return errors.Join(dir.Sync(), dir.Close())
+	return nil
 }
 
 // Recipient implements format.Key.
