@@ -32,10 +32,10 @@ func TestARolloutWaitsForEveryLiveNode(t *testing.T) {
 	}
 	s := &Report{Nodes: []Node{{ID: 1, Live: true}, {ID: 2}, {ID: 3, Live: true}}}
 	for want, third := range map[string]*adminpb.StatusReply{
-		"":                               own(3, ""),
-		"r7 is behind":                   own(3, "r7 is behind"),
-		"no response":                    nil,
-		"it did not give its own status": own(1, ""),
+		"":                       own(3, ""),
+		"r7 is behind":           own(3, "r7 is behind"),
+		"no response":            nil,
+		"another node responded": own(1, ""),
 	} {
 		admin := ownStatuses{of: map[uint64]*adminpb.StatusReply{1: own(1, ""), 3: third}}
 		got := s.RolloutWait(t.Context(),
