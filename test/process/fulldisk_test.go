@@ -74,7 +74,7 @@ func TestNodesSurviveDisksFilledByOtherProcesses(t *testing.T) {
 	c := newCluster(t, 3, "--reserve", "64MiB")
 	onSmallDisks(t, c, "700m")
 	c.StartAll()
-	f := &fillers{t: t, c: c, cl: c.Open(), taken: map[string]bool{}}
+	f := &fillers{t: t, c: c, cl: c.Open(), results: map[string]error{}}
 	for count := 1; count <= len(c.Nodes); count++ {
 		f.fill(c.Nodes[len(c.Nodes)-count:])
 	}
@@ -82,22 +82,69 @@ func TestNodesSurviveDisksFilledByOtherProcesses(t *testing.T) {
 
 // fillers fills the nodes' disks and tracks the writes made meanwhile.
 type fillers struct {
-	t     *testing.T
-	c     *cluster
-	cl    *client.Client
-	taken map[string]bool // keys whose puts were acknowledged
+	t       *testing.T
+	c       *cluster
+	cl      *client.Client
+	results map[string]error // of each key's only put
 }
 
-// put writes a new key and records it if the write was acknowledged.
+// put writes a new key and records the result.
 func (f *fillers) put(timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(f.t.Context(), timeout)
 	defer cancel()
-	key := fmt.Sprint("k", len(f.taken))
+	key := fmt.Sprint("k", len(f.results))
 	_, err := f.cl.Put(ctx, []byte(key), []byte("v"))
-	if err == nil {
-		f.taken[key] = true
-	}
+	f.results[key] = err
 	return err
+}
+
+// total returns the sum of a metric over all nodes.
+func (f *fillers) total(metric string) (sum float64) {
+	f.t.Helper()
+	for _, p := range f.c.Nodes {
+		value, err := p.Metric(metric)
+		if err != nil {
+			f.t.Fatal(err)
+		}
+		sum += value
+	}
+	return sum
+}
+
+// putWithoutLeaders returns the result of a put during which no range had a leader.
+//
+// A node reports a full disk as soon as any of its writes waits. It may still have space in its
+// journal, and it supports its leaders until its clock reaches the durable bound. A leader can
+// therefore accept a write that it cannot commit, whose outcome is unknown. Leaders also return
+// whenever a node frees some space.
+func (f *fillers) putWithoutLeaders(full []*process) error {
+	f.t.Helper()
+	for end := time.Now().Add(90 * time.Second); time.Now().Before(end); {
+		for _, p := range full {
+			fillDisk(p)
+		}
+		won, leaders := f.total("flotilla_elections_won_total"), f.total("flotilla_leaders")
+		err := f.put(5 * time.Second)
+		if leaders == 0 && f.total("flotilla_elections_won_total") == won {
+			return err
+		}
+	}
+	f.t.Fatalf("ranges still have leaders although %d disks are full", len(full))
+	return nil
+}
+
+// wantResultsHold checks that acknowledged writes are present, and that refused writes are absent.
+func (f *fillers) wantResultsHold() {
+	f.t.Helper()
+	for key, put := range f.results {
+		_, err := f.cl.Get(f.t.Context(), []byte(key))
+		switch {
+		case put == nil && err != nil:
+			f.t.Errorf("an acknowledged write is lost: %v", err)
+		case errors.Is(put, client.ErrUnavailable) && !errors.Is(err, client.ErrNotFound):
+			f.t.Errorf("%v, but a get returns error %v instead of ErrNotFound", put, err)
+		}
+	}
 }
 
 // fill fills some nodes' disks, checks how the nodes behave, and frees the space again.
@@ -122,17 +169,11 @@ func (f *fillers) fill(full []*process) {
 	if strings.Count(said, "writes nothing, its disk is full") != want {
 		t.Errorf("health does not name %d full disks: %s", want, said)
 	}
-	err := f.put(5 * time.Second)
-	for tries := 0; err == nil && 2*want > len(f.c.Nodes) && tries < 10; tries++ {
-		for _, p := range full { // fill the space that the nodes have released in the meantime
-			fillDisk(p)
+	if 2*want < len(f.c.Nodes) {
+		if err := f.put(5 * time.Second); err != nil {
+			t.Errorf("with %d of %d disks full: %v", want, len(f.c.Nodes), err)
 		}
-		err = f.put(5 * time.Second)
-	}
-	switch {
-	case 2*want < len(f.c.Nodes) && err != nil:
-		t.Errorf("with %d of %d disks full: %v", want, len(f.c.Nodes), err)
-	case 2*want > len(f.c.Nodes) && !errors.Is(err, client.ErrUnavailable):
+	} else if err := f.putWithoutLeaders(full); !errors.Is(err, client.ErrUnavailable) {
 		t.Errorf("a write to %d full disks: %v", want, err)
 	}
 	full[0].Kill()
@@ -145,7 +186,7 @@ func (f *fillers) fill(full []*process) {
 		}
 	}
 	f.c.AwaitHealthy(90 * time.Second)
-	err = f.put(20 * time.Second)
+	err := f.put(20 * time.Second)
 	for tries := 0; errors.Is(err, client.ErrReadOnly) && tries < 20; tries++ {
 		time.Sleep(time.Second) // a node checks its free space every few seconds
 		err = f.put(20 * time.Second)
@@ -153,11 +194,7 @@ func (f *fillers) fill(full []*process) {
 	if err != nil {
 		t.Errorf("a write after space was freed: %v", err)
 	}
-	for key := range f.taken {
-		if _, err := f.cl.Get(t.Context(), []byte(key)); err != nil {
-			t.Errorf("an acknowledged write is lost: %v", err)
-		}
-	}
+	f.wantResultsHold()
 	f.wantAlive()
 }
 
