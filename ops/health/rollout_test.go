@@ -3,7 +3,7 @@ package health
 import (
 	"context"
 	"errors"
-	"strings"
+	"fmt"
 	"testing"
 
 	"google.golang.org/grpc"
@@ -28,22 +28,28 @@ func (o ownStatuses) Status(
 
 func TestARolloutWaitsForEveryLiveNode(t *testing.T) {
 	own := func(id uint64, wait string) *adminpb.StatusReply {
-		return &adminpb.StatusReply{AnsweredBy: id, Nodes: []*adminpb.NodeStatus{{RolloutWait: wait}}}
+		return &adminpb.StatusReply{
+			AnsweredBy: id, Ready: true, ClusterVersion: 1, Nodes: []*adminpb.NodeStatus{{RolloutWait: wait}},
+		}
 	}
+	firstRelease := own(3, "")
+	firstRelease.ClusterVersion = 0
 	s := &Report{Nodes: []Node{{ID: 1, Live: true}, {ID: 2}, {ID: 3, Live: true}}}
-	for want, third := range map[string]*adminpb.StatusReply{
-		"":                       own(3, ""),
-		"r7 is behind":           own(3, "r7 is behind"),
-		"no response":            nil,
-		"another node responded": own(1, ""),
+	for want, replies := range map[string][2]*adminpb.StatusReply{
+		"<nil>":                                   {own(1, ""), own(3, "")},
+		"n3 reports: r7 is behind":                {own(1, ""), own(3, "r7 is behind")},
+		"n1 reports: r6 is behind":                {own(1, "r6 is behind"), own(3, "r7 is behind")},
+		"cannot query n3: no response":            {own(1, ""), nil},
+		"cannot query n3: another node responded": {own(1, ""), own(1, "")},
+		"n3 " + ErrNoRolloutCheck.Error():         {own(1, "n3 does not reach this node"), firstRelease},
 	} {
-		admin := ownStatuses{of: map[uint64]*adminpb.StatusReply{1: own(1, ""), 3: third}}
-		got := s.RolloutWait(t.Context(),
+		admin := ownStatuses{of: map[uint64]*adminpb.StatusReply{1: replies[0], 3: replies[1]}}
+		err := s.CheckRollout(t.Context(),
 			func(ctx context.Context, f func(context.Context, adminpb.AdminClient) error) error {
 				return f(ctx, admin)
 			})
-		if (got == "") != (want == "") || !strings.HasSuffix(got, want) {
-			t.Errorf("got %q, want the reason %q", got, want)
+		if fmt.Sprint(err) != want {
+			t.Errorf("got %v, want %s", err, want)
 		}
 	}
 }

@@ -208,6 +208,12 @@ func rollingUpgrade(t *testing.T, release string) {
 		p.Executable = "" // the current binary
 		p.Start()
 		c.AwaitHealthy(90 * time.Second)
+		r := c.Flotilla("health", "--wait", "90s", "--rollout")
+		if release == firstRelease && p != c.Nodes[len(c.Nodes)-1] {
+			r.ExpectLine(t, 10, "runs release 0.1.0", "omit --rollout")
+		} else if r.Code != 0 {
+			t.Errorf("health --rollout after node %d: exit code %d: %s", p.ID, r.Code, r.Stderr)
+		}
 	}
 	if r := c.FlotillaInput(multiRangeTxn, "txn"); r.Code != 0 {
 		t.Errorf("transaction after the upgrade: exit code %d: %s", r.Code, r.Stderr)

@@ -61,8 +61,9 @@ func TestARollingRestartFailsNoOperation(t *testing.T) {
 	w.verify(t, cl)
 }
 
-// A restarted node is live before it has caught up, so plain health would pass too early.
-func TestHealthWithRolloutWaitsUntilARestartedNodeHasCaughtUp(t *testing.T) {
+// A restarted node is live before it has caught up. Rolling restarts written for earlier releases
+// rely on --wait alone.
+func TestHealthWaitsUntilARestartedNodeHasCaughtUp(t *testing.T) {
 	long(t)
 	c := startCluster(t, 3)
 	c.presplit(200, "--key-prefix", "w")
@@ -73,7 +74,7 @@ func TestHealthWithRolloutWaitsUntilARestartedNodeHasCaughtUp(t *testing.T) {
 		}
 		w.awaitProgress(t, 2000, time.Minute)
 		p.Start()
-		if r := c.Flotilla("health", "--wait", "2m", "--rollout"); r.Code != 0 {
+		if r := c.Flotilla("health", "--wait", "2m"); r.Code != 0 || r.Stderr != "" {
 			t.Fatalf("exit %d: %s%s", r.Code, r.Stdout, r.Stderr)
 		}
 		if err := rolloutProbe(p); err != nil {

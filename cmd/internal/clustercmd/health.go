@@ -20,6 +20,8 @@ const (
 	healthPollInterval = 200 * time.Millisecond
 	// minConnectTime is what an attempt gets for connecting, however little of --wait is left.
 	minConnectTime = 2 * time.Second
+	// announceAfter is when a terminal is told why the command still waits for a healthy cluster.
+	announceAfter = 2 * time.Second
 )
 
 // HealthCommand returns the health command.
@@ -38,40 +40,73 @@ The responding node first probes every node with which it shares a range, so a n
 failed is not reported as live.
 
 A node that has just started is live while its replicas still catch up. If you stop another node
-then, writes to those ranges wait. Use --rollout between the steps of a rolling restart.`,
+then, writes to those ranges wait. So --wait also waits until every node has caught up. If the time
+ends first, it only prints a warning, unless you pass --rollout.`,
 		Example: `  flotilla health --wait 30s
   flotilla health --wait 10m --rollout`,
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			began := time.Now()
-			for {
-				connectTime := a.Timeout + minConnectTime // only --timeout applies
-				if wait > 0 {
-					connectTime = max(wait-time.Since(began), minConnectTime)
-				}
-				s, err := checkHealth(cmd.Context(), a, connectTime, rollout)
-				if cli.ExitCode(err) == cli.ExitUsage {
-					return err
-				}
-				if err == nil && a.IsJSON() {
-					return a.PrintJSON(s)
-				}
-				if err == nil {
-					fmt.Fprintln(a.Stdout, s.Headline())
-					printWarnings(a, s)
-					return nil
-				}
-				if time.Since(began)+healthPollInterval > wait || cmd.Context().Err() != nil {
-					return err
-				}
-				time.Sleep(healthPollInterval)
+			s, err := awaitHealth(cmd.Context(), a, wait, rollout)
+			switch {
+			case err != nil:
+				return err
+			case a.IsJSON():
+				return a.PrintJSON(s)
 			}
+			fmt.Fprintln(a.Stdout, s.Headline())
+			printWarnings(a, s)
+			return nil
 		},
 	}
-	cmd.Flags().DurationVar(&wait, "wait", 0, "wait up to this long for the cluster to become healthy")
-	cmd.Flags().BoolVar(&rollout, "rollout", false, "also require that every node has caught up since its start, so that the next may stop")
+	cmd.Flags().DurationVar(&wait, "wait", 0, "wait up to this long for the cluster to become healthy, and for restarted nodes to catch up")
+	cmd.Flags().BoolVar(&rollout, "rollout", false, "fail unless every node has caught up since its start, so that the next may stop")
 	return cmd
 }
+
+// awaitHealth returns the report of a healthy cluster, or the last attempt's error.
+//
+// Scripts written for earlier releases restart the next node after a plain --wait, so that also
+// waits for the rollout check. Only rollout makes a failed check an error: a large cluster can need
+// longer than such a script allows, and the script must keep its exit code.
+func awaitHealth(
+	ctx context.Context, a *cli.App, wait time.Duration, rollout bool,
+) (*health.Report, error) {
+	announced := false
+	for began := time.Now(); ; time.Sleep(healthPollInterval) {
+		connectTime := a.Timeout + minConnectTime // only --timeout applies
+		if wait > 0 {
+			connectTime = max(wait-time.Since(began), minConnectTime)
+		}
+		s, err := checkHealth(ctx, a, connectTime, rollout || wait > 0)
+		expired := time.Since(began)+healthPollInterval > wait
+		behind, isBehind := errors.AsType[rolloutError](err)
+		switch {
+		case err == nil || cli.ExitCode(err) == cli.ExitUsage:
+			return s, err
+		case !isBehind:
+			if expired || ctx.Err() != nil {
+				return nil, err
+			}
+		case errors.Is(behind.cause, health.ErrNoRolloutCheck) && rollout:
+			return nil, cli.UnhealthyError{Text: behind.cause.Error() + ": omit --rollout"}
+		case errors.Is(behind.cause, health.ErrNoRolloutCheck):
+			return s, nil
+		case ctx.Err() != nil || expired && rollout:
+			return nil, cli.UnhealthyError{Text: behind.Error()}
+		case expired:
+			a.Logf("warning  %v", behind)
+			return s, nil
+		case !announced && time.Since(began) > announceAfter && cli.IsTerminal(a.Stderr):
+			a.Logf("waiting: %v", behind.cause)
+			announced = true
+		}
+	}
+}
+
+// rolloutError means that the cluster is healthy, but has not passed the rollout check.
+type rolloutError struct{ cause error }
+
+func (e rolloutError) Error() string { return "do not stop another node yet; " + e.cause.Error() }
 
 // printWarnings prints only to a terminal, because scripts expect one line, and cron mails the
 // rest.
@@ -83,8 +118,8 @@ func printWarnings(a *cli.App, s *health.Report) {
 	}
 }
 
-// checkHealth returns an UnhealthyError if the cluster is not healthy, or another error if no node
-// responds.
+// checkHealth returns an UnhealthyError if the cluster is not healthy, a rolloutError if rollout is
+// set and that check fails, or another error if no node responds.
 func checkHealth(
 	ctx context.Context, a *cli.App, connectTime time.Duration, rollout bool,
 ) (s *health.Report, err error) {
@@ -111,12 +146,14 @@ func checkHealth(
 			s = s.With(top.Findings, top.Answered...)
 		}
 	}
-	reason := s.UnhealthyReason(endpoints)
-	if reason == "" && rollout {
-		reason = s.RolloutWait(unlimited, ops.Conn{Client: c, Timeout: a.Timeout}.Admin)
-	}
-	if reason != "" {
+	if reason := s.UnhealthyReason(endpoints); reason != "" {
 		return s, cli.UnhealthyError{Text: reason}
+	}
+	if rollout {
+		conn := ops.Conn{Client: c, Timeout: a.Timeout}
+		if err := s.CheckRollout(unlimited, conn.Admin); err != nil {
+			return s, rolloutError{err}
+		}
 	}
 	return s, nil
 }

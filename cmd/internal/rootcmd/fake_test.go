@@ -65,6 +65,7 @@ type fakeAdmin struct {
 	ranges     map[uint64]*adminpb.RangeInfo
 	split      func(*adminpb.SplitRangeRequest) *adminpb.SplitRangeReply
 	explain    func(*adminpb.ExplainRequest) (*adminpb.ExplainReply, error)
+	own        func(node uint64) *adminpb.StatusReply // the local status of another node
 	replicas   fakeCopies
 }
 
@@ -145,6 +146,10 @@ func (f *fakeAdmin) find(id uint64) *adminpb.NodeProgress {
 func (f *fakeAdmin) Status(
 	_ context.Context, r *adminpb.StatusRequest,
 ) (*adminpb.StatusReply, error) {
+	if r.GetOfNode() != 0 && f.own != nil {
+		defer f.record("own status")()
+		return f.own(r.GetOfNode()), nil
+	}
 	if r.GetLocalOnly() {
 		return &adminpb.StatusReply{ClusterId: 7, AnsweredBy: 1}, nil
 	}

@@ -1,0 +1,84 @@
+package rootcmd
+
+import (
+	"context"
+	"strings"
+	"testing"
+
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+)
+
+// catchingUp returns a healthy cluster whose node n2 is behind for as long as behind returns true.
+func catchingUp(t *testing.T, behind func() bool) (*fakeAdmin, *shell) {
+	f, s := threeNodes(t)
+	f.own = func(node uint64) *adminpb.StatusReply {
+		own := &adminpb.NodeStatus{}
+		if node == 2 && behind() {
+			own.RolloutWait = "r7 is behind"
+		}
+		return &adminpb.StatusReply{
+			AnsweredBy: node, Ready: true, ClusterVersion: 1, Nodes: []*adminpb.NodeStatus{own},
+		}
+	}
+	return f, s
+}
+
+func TestHealthWaitsForARestartedNodeToCatchUp(t *testing.T) {
+	t.Parallel()
+	polls := 0
+	f, s := catchingUp(t, func() bool { polls++; return polls < 3 })
+	code, out, errOut := s.run("", "health", "--wait", "1h")
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if code != cli.ExitOK || !strings.HasPrefix(out, "healthy") || errOut != "" || polls != 3 {
+		t.Errorf("exit %d after %d polls: %s%s", code, polls, out, errOut)
+	}
+}
+
+func TestOnlyRolloutFailsIfANodeStaysBehind(t *testing.T) {
+	t.Parallel()
+	const reason = "do not stop another node yet; n2 reports: r7 is behind"
+	_, s := catchingUp(t, func() bool { return true })
+	for _, c := range []struct {
+		args  string
+		code  int
+		warns bool
+	}{
+		{"health", cli.ExitOK, false},
+		{"health --wait 1ms", cli.ExitOK, true},
+		{"health --wait 1ms -o json", cli.ExitOK, true},
+		{"health --rollout", cli.ExitUnhealthy, true},
+		{"health --wait 1ms --rollout", cli.ExitUnhealthy, true},
+	} {
+		code, out, errOut := s.run("", strings.Fields(c.args)...)
+		if code != c.code || strings.Contains(errOut, reason) != c.warns ||
+			strings.Contains(out, "healthy") != (code == cli.ExitOK) {
+			t.Errorf("%s: exit %d: %s%s", c.args, code, out, errOut)
+		}
+	}
+}
+
+// A script must not go on to the next node because the user pressed Ctrl-C.
+func TestAnInterruptedWaitForANodeFails(t *testing.T) {
+	t.Parallel()
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	_, s := catchingUp(t, func() bool { cancel(); return true })
+	if code, out, errOut := s.runContext(ctx, "", "health", "--wait", "1h"); code == cli.ExitOK {
+		t.Errorf("exit 0: %s%s", out, errOut)
+	}
+}
+
+func TestHealthDoesNotWaitForACheckThatCannotPass(t *testing.T) {
+	t.Parallel()
+	f, s := threeNodes(t)
+	f.own = func(uint64) *adminpb.StatusReply { // the first release replies for itself
+		return &adminpb.StatusReply{AnsweredBy: 3, Ready: true}
+	}
+	s.want(cli.ExitOK, "", "health", "--wait", "1h")
+	code, _, errOut := s.run("", "health", "--wait", "1h", "--rollout")
+	if code != cli.ExitUnhealthy || !strings.Contains(errOut, "n3 runs release 0.1.0") {
+		t.Errorf("exit %d: %s", code, errOut)
+	}
+}
