@@ -157,9 +157,9 @@ func manyRanges(b *bench) {
 	s.start("presplit", "--ranges", fmt.Sprint(ranges), "--wait=2h").wait()
 	// The restart also discards the garbage that the splits left in memory.
 	restart("all nodes, after SIGKILL", s.Nodes...)
+	s.awaitRollout() // with many ranges, this takes longer than healthTimeout
 	s.AwaitHealthy(healthTimeout)
 	s.start("spread").wait()
-	s.awaitRollout()
 	measureIdle(ranges, 4*b.duration)
 	restart("one node, after SIGKILL", s.Nodes[1])
 }

@@ -139,6 +139,9 @@ func (f *fillers) wantResultsHold() {
 	for key, put := range f.results {
 		_, err := f.cl.Get(f.t.Context(), []byte(key))
 		switch {
+		case put != nil && !errors.Is(put, client.ErrUnavailable) &&
+			(!errors.Is(put, client.ErrUnknownOutcome) || errors.Is(put, client.ErrInternal)):
+			f.t.Errorf("a full disk does not explain this error: %v", put)
 		case put == nil && err != nil:
 			f.t.Errorf("an acknowledged write is lost: %v", err)
 		case errors.Is(put, client.ErrUnavailable) && !errors.Is(err, client.ErrNotFound):

@@ -74,7 +74,7 @@ func TestHealthWaitsUntilARestartedNodeHasCaughtUp(t *testing.T) {
 		}
 		w.awaitProgress(t, 2000, time.Minute)
 		p.Start()
-		if r := c.Flotilla("health", "--wait", "2m"); r.Code != 0 || r.Stderr != "" {
+		if r := c.Flotilla("health", "--wait", "90s"); r.Code != 0 || r.Stderr != "" {
 			t.Fatalf("exit %d: %s%s", r.Code, r.Stdout, r.Stderr)
 		}
 		if err := rolloutProbe(p); err != nil {

@@ -82,10 +82,11 @@ func (c *Cluster) KillOnCleanup() {
 	})
 }
 
-// AwaitHealthy waits until every range has all its replicas and a leader.
+// AwaitHealthy waits until every range has all its replicas and a leader, and restarted nodes have
+// caught up.
 func (c *Cluster) AwaitHealthy(timeout time.Duration) {
 	c.T.Helper()
-	if r := c.Flotilla("health", "--wait", timeout.String()); r.Code != 0 {
+	if r := c.Flotilla("health", "--wait", timeout.String()); r.Code != 0 || r.Stderr != "" {
 		c.T.Fatalf("cluster not healthy after %s (exit %d):\n%s%s", timeout, r.Code, r.Stdout, r.Stderr)
 	}
 }

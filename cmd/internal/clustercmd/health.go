@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/finding"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/health"
@@ -40,8 +41,9 @@ The responding node first probes every node with which it shares a range, so a n
 failed is not reported as live.
 
 A node that has just started is live while its replicas still catch up. If you stop another node
-then, writes to those ranges wait. So --wait also waits until every node has caught up. If the time
-ends first, it only prints a warning, unless you pass --rollout.`,
+then, writes to those ranges wait. So --wait also waits until each such node has caught up, and all
+others reach it. If the time ends first and the cluster is healthy, the command prints a warning and
+exits with code 0, unless you pass --rollout.`,
 		Example: `  flotilla health --wait 30s
   flotilla health --wait 10m --rollout`,
 		Args: cli.ExactArgs(0),
@@ -72,7 +74,7 @@ func awaitHealth(
 	ctx context.Context, a *cli.App, wait time.Duration, rollout bool,
 ) (*health.Report, error) {
 	announced := false
-	for began := time.Now(); ; time.Sleep(healthPollInterval) {
+	for began := time.Now(); ; {
 		connectTime := a.Timeout + minConnectTime // only --timeout applies
 		if wait > 0 {
 			connectTime = max(wait-time.Since(began), minConnectTime)
@@ -83,22 +85,20 @@ func awaitHealth(
 		switch {
 		case err == nil || cli.ExitCode(err) == cli.ExitUsage:
 			return s, err
-		case !isBehind:
-			if expired || ctx.Err() != nil {
-				return nil, err
-			}
+		case !isBehind || ctx.Err() != nil:
 		case errors.Is(behind.cause, health.ErrNoRolloutCheck) && rollout:
 			return nil, cli.UnhealthyError{Text: behind.cause.Error() + ": omit --rollout"}
 		case errors.Is(behind.cause, health.ErrNoRolloutCheck):
 			return s, nil
-		case ctx.Err() != nil || expired && rollout:
-			return nil, cli.UnhealthyError{Text: behind.Error()}
-		case expired:
+		case expired && !rollout:
 			a.Logf("warning  %v", behind)
 			return s, nil
 		case !announced && time.Since(began) > announceAfter && cli.IsTerminal(a.Stderr):
 			a.Logf("waiting: %v", behind.cause)
 			announced = true
+		}
+		if expired || ctxtime.Sleep(ctx, healthPollInterval) != nil {
+			return nil, err
 		}
 	}
 }
@@ -107,6 +107,9 @@ func awaitHealth(
 type rolloutError struct{ cause error }
 
 func (e rolloutError) Error() string { return "do not stop another node yet; " + e.cause.Error() }
+
+// Unwrap gives the error its exit code.
+func (e rolloutError) Unwrap() error { return cli.UnhealthyError{Text: e.Error()} }
 
 // printWarnings prints only to a terminal, because scripts expect one line, and cron mails the
 // rest.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -59,14 +60,17 @@ func TestOnlyRolloutFailsIfANodeStaysBehind(t *testing.T) {
 	}
 }
 
-// A script must not go on to the next node because the user pressed Ctrl-C.
+// A script must not go on to the next node because the user pressed Ctrl-C. Depending on the delay,
+// the signal arrives during a query or between two.
 func TestAnInterruptedWaitForANodeFails(t *testing.T) {
 	t.Parallel()
-	ctx, cancel := context.WithCancel(t.Context())
-	defer cancel()
-	_, s := catchingUp(t, func() bool { cancel(); return true })
-	if code, out, errOut := s.runContext(ctx, "", "health", "--wait", "1h"); code == cli.ExitOK {
-		t.Errorf("exit 0: %s%s", out, errOut)
+	for _, delay := range []time.Duration{0, 100 * time.Millisecond} {
+		ctx, cancel := context.WithCancel(t.Context())
+		_, s := catchingUp(t, func() bool { time.AfterFunc(delay, cancel); return true })
+		if code, out, errOut := s.runContext(ctx, "", "health", "--wait", "1h"); code == cli.ExitOK {
+			t.Errorf("exit 0 after %v: %s%s", delay, out, errOut)
+		}
+		cancel()
 	}
 }
 
