@@ -3,7 +3,6 @@ package etcd
 import (
 	"context"
 	"maps"
-	"strings"
 	"sync"
 	"time"
 
@@ -33,7 +32,8 @@ func (s *Server) admittedCaller(ctx context.Context) *access.Caller {
 func tokenOf(ctx context.Context) (token string, ok bool) {
 	for _, key := range [...]string{rpctypes.TokenFieldNameGRPC, rpctypes.TokenFieldNameSwagger} {
 		if shown := metadata.ValueFromIncomingContext(ctx, key); len(shown) > 0 {
-			return strings.TrimPrefix(shown[0], certs.Bearer), true
+			token, _ = certs.CutBearer(shown[0])
+			return token, true
 		}
 	}
 	return "", false

@@ -158,6 +158,12 @@ func peerOf(name string, level credentials.SecurityLevel) Peer {
 // ErrUnauthenticated unless they carry a token. For an External identity, the peer is a
 // credentials.TLSInfo, as with gRPC's own credentials, and plaintext is refused.
 func (c *Credentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	if a, ok := raw.(*Accepted); ok {
+		if err := a.TLS.Handshake(); err != nil {
+			return nil, nil, c.refuse(a, err)
+		}
+		return a.Conn, c.authInfo(a.TLS), nil
+	}
 	first := make([]byte, 1)
 	if _, err := io.ReadFull(raw, first); err != nil {
 		return nil, nil, err // for example a TCP health check
@@ -175,20 +181,36 @@ func (c *Credentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthI
 	}
 	conn, err := c.accept(begun)
 	if err != nil {
-		err = c.id.explainCaller(err)
-		c.refused(raw.RemoteAddr(), err)
-		// Drain what the client has sent. Otherwise the kernel resets the connection, and the
-		// client never sees the TLS alert.
-		_ = raw.SetDeadline(time.Now().Add(refusalTime))
-		_, _ = io.Copy(io.Discard, raw)
-		return nil, nil, err
+		return nil, nil, c.refuse(raw, err)
 	}
+	return conn, c.authInfo(conn), nil
+}
+
+// Accepted is a connection whose TLS handshake has already ended, so that ServerHandshake only
+// reports the result.
+type Accepted struct {
+	net.Conn           // decrypted, unless the handshake failed
+	TLS      *tls.Conn // from Accept, with the credentials' Identity.Callers
+}
+
+// refuse reports a failed handshake, and returns its explanation.
+func (c *Credentials) refuse(raw net.Conn, err error) error {
+	err = c.id.explainCaller(err)
+	c.refused(raw.RemoteAddr(), err)
+	// Drain what the client has sent. Otherwise the kernel resets the connection, and the client
+	// never sees the TLS alert.
+	_ = raw.SetDeadline(time.Now().Add(refusalTime))
+	_, _ = io.Copy(io.Discard, raw)
+	return err
+}
+
+func (c *Credentials) authInfo(conn *tls.Conn) credentials.AuthInfo {
 	info := credentials.TLSInfo{State: conn.ConnectionState()}
 	info.SecurityLevel = credentials.PrivacyAndIntegrity
 	if c.id.external != nil {
-		return conn, info, nil
+		return info
 	}
-	return conn, c.id.PeerOf(info), nil
+	return c.id.PeerOf(info)
 }
 
 // accept performs the server side of the TLS handshake.

@@ -98,10 +98,19 @@ func (t *Token) ForJoin() bool { return t.kind == joinToken }
 // Hash returns the hash that the cluster stores for a user token.
 func (t *Token) Hash() [sha256.Size]byte { return sha256.Sum256(t.secret) }
 
+// CutBearer removes the scheme Bearer from an authorization, and reports whether it was there. The
+// scheme is case-insensitive, and several spaces may follow it (RFC 9110, section 11).
+func CutBearer(authorization string) (token string, found bool) {
+	if len(authorization) < len(Bearer) || !strings.EqualFold(authorization[:len(Bearer)], Bearer) {
+		return authorization, false
+	}
+	return strings.TrimLeft(authorization[len(Bearer):], " "), true
+}
+
 // TokenFromMetadata returns the token in a call's authorization metadata, or nil.
 func TokenFromMetadata(values []string) *Token {
 	for _, v := range values {
-		if text, ok := strings.CutPrefix(v, Bearer); ok {
+		if text, ok := CutBearer(v); ok {
 			if t, err := ParseToken(text); err == nil {
 				return t
 			}

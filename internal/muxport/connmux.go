@@ -56,30 +56,30 @@ func (d *connMux) dispatch(ctx context.Context, c net.Conn) {
 		_ = c.Close()
 		return
 	}
-	begun := &sniffedConn{Conn: c, r: r}
+	begun := &sniffedConn{Conn: c, r: r, local: Addr{Addr: c.LocalAddr()}}
 	secure, http := first[0] == tlsHandshake, string(first) != preface[:len(first)]
 	if !secure && http && d.TLSOnly { // gRPC's credentials refuse the other plaintext connections
 		_, _ = io.WriteString(c, httpsRequired)
-		_ = c.SetReadDeadline(time.Now().Add(refusalTime))
-		_, _ = io.Copy(io.Discard, c) // closing with unread data would reset the connection
-		_ = c.Close()
+		closeAfterRefusal(c)
 		return
 	}
+	var offered []string
 	if secure {
-		http = begun.offersHTTP() && d.TLS != nil
+		offered = begun.offeredProtocols()
+		http = d.TLS != nil && slices.Contains(offered, "http/1.1")
 	}
-	_ = c.SetReadDeadline(time.Time{})
+	if d.TLS != nil && slices.Equal(offered, []string{"h2"}) {
+		conn := certs.Accept(begun, d.TLS)
+		_ = conn.Handshake() // conn keeps the result
+		if keep() {
+			d.dispatchHTTP2(ctx, c, conn)
+		}
+		return
+	}
 	if !keep() {
 		return
 	}
-	origin := activity.Origin{Protocol: d.GRPCProtocol, Address: c.RemoteAddr().String()}
-	if http {
-		origin.Protocol = d.HTTPProtocol
-	}
-	begun.local = Addr{Addr: c.LocalAddr(), Client: d.Activity.Connect(origin)}
-	if d.Connect != nil {
-		begun.local.State, begun.release = d.Connect(c)
-	}
+	d.register(c, begun, http)
 	switch {
 	case !http:
 		d.grpc.Deliver(begun)
@@ -88,6 +88,47 @@ func (d *connMux) dispatch(ctx context.Context, c net.Conn) {
 	default:
 		d.http.Deliver(begun)
 	}
+}
+
+// dispatchHTTP2 routes a connection by its first request, after its TLS handshake.
+func (d *connMux) dispatchHTTP2(ctx context.Context, raw net.Conn, conn *tls.Conn) {
+	state := conn.ConnectionState()
+	if !state.HandshakeComplete { // gRPC's credentials log the reason
+		d.grpc.Deliver(&certs.Accepted{Conn: conn.NetConn(), TLS: conn})
+		return
+	}
+	sniffed, err := sniffHTTP2(ctx, conn, d.MaxStreams)
+	if err != nil {
+		closeAfterRefusal(conn)
+		return
+	}
+	begun := &sniffedConn{Conn: sniffed, r: sniffed}
+	d.register(raw, begun, !sniffed.grpc)
+	if sniffed.grpc {
+		d.grpc.Deliver(&certs.Accepted{Conn: begun, TLS: conn})
+		return
+	}
+	begun.local.tls = &state
+	d.http.Deliver(begun)
+}
+
+// register prepares a connection for its server, and records its client until c is closed.
+func (d *connMux) register(raw net.Conn, c *sniffedConn, http bool) {
+	_ = raw.SetDeadline(time.Time{})
+	origin := activity.Origin{Protocol: d.GRPCProtocol, Address: raw.RemoteAddr().String()}
+	if http {
+		origin.Protocol = d.HTTPProtocol
+	}
+	c.local = Addr{Addr: raw.LocalAddr(), Client: d.Activity.Connect(origin)}
+	if d.Connect != nil {
+		c.local.State, c.release = d.Connect(raw)
+	}
+}
+
+func closeAfterRefusal(c net.Conn) {
+	_ = c.SetReadDeadline(time.Now().Add(refusalTime))
+	_, _ = io.Copy(io.Discard, c) // closing with unread data would reset the connection
+	_ = c.Close()
 }
 
 // sniffedConn replays the bytes that were read to detect the protocol, and counts its
@@ -123,20 +164,22 @@ func (c *sniffedConn) Close() error {
 	return c.Conn.Close()
 }
 
-// offersHTTP inspects the ALPN protocols in the TLS ClientHello without consuming it. gRPC clients
-// offer only HTTP/2; other clients also offer HTTP/1.1, or nothing.
-func (c *sniffedConn) offersHTTP() bool {
+// offeredProtocols returns the ALPN protocols in the TLS ClientHello without consuming it, or nil
+// if that is invalid. A client without ALPN speaks HTTP/1.1.
+func (c *sniffedConn) offeredProtocols() (offered []string) {
 	var seen bytes.Buffer
-	offered, said := []string(nil), false
 	_ = tls.Server(readOnlyConn{c.Conn, io.TeeReader(c.r, &seen)}, &tls.Config{
 		MinVersion: tls.VersionTLS13,
 		GetConfigForClient: func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-			offered, said = hello.SupportedProtos, true
+			offered = hello.SupportedProtos
+			if len(offered) == 0 {
+				offered = []string{"http/1.1"}
+			}
 			return nil, errHelloSeen
 		},
 	}).Handshake()
 	c.r = io.MultiReader(&seen, c.r)
-	return said && (len(offered) == 0 || slices.Contains(offered, "http/1.1"))
+	return offered
 }
 
 var errHelloSeen = errors.New("handshake stopped after the ClientHello")

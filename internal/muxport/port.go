@@ -8,7 +8,6 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -63,7 +62,11 @@ func (p *Port) Serve(ctx context.Context, ln net.Listener) error {
 		IdleTimeout: idleTimeout,
 		ErrorLog:    slog.NewLogLogger(p.Logger.Handler(), slog.LevelDebug),
 		HTTP2:       &http.HTTP2Config{MaxConcurrentStreams: p.MaxStreams},
+		Protocols:   new(http.Protocols),
 	}
+	web.Protocols.SetHTTP1(true)
+	web.Protocols.SetHTTP2(true)
+	web.Protocols.SetUnencryptedHTTP2(true) // for connections that dispatchHTTP2 decrypts
 	d := &connMux{Port: p, ln: ln, grpc: NewListener(ln.Addr()), http: NewListener(ln.Addr())}
 	defer d.running.Wait()
 	group, ctx := errgroup.WithContext(ctx)
@@ -90,7 +93,7 @@ func (p *Port) Serve(ctx context.Context, ln net.Listener) error {
 	_ = ln.Close()
 	var draining sync.WaitGroup
 	if ctx.Err() == nil {
-		p.drain(ctx, web, &draining)
+		p.drain(ctx, web, &draining, stopSniffing)
 	}
 	stopSniffing()
 	if p.Stopping != nil {
@@ -106,7 +109,9 @@ func (p *Port) Serve(ctx context.Context, ln net.Listener) error {
 //
 // GOAWAY makes a client send new calls elsewhere, and lets those in progress finish. Streams must
 // be stopped after GOAWAY, or a client would reopen them on the same connection.
-func (p *Port) drain(ctx context.Context, web *http.Server, draining *sync.WaitGroup) {
+func (p *Port) drain(
+	ctx context.Context, web *http.Server, draining *sync.WaitGroup, stopSniffing func(),
+) {
 	ctx, cancel := context.WithTimeout(ctx, p.DrainTimeout)
 	defer cancel()
 	grace := func() {
@@ -116,6 +121,7 @@ func (p *Port) drain(ctx context.Context, web *http.Server, draining *sync.WaitG
 		}
 	}
 	grace() // let newly accepted connections send their first request
+	stopSniffing()
 	draining.Go(func() {
 		grace()
 		p.StopStreams()
@@ -133,7 +139,10 @@ func (p *Port) drain(ctx context.Context, web *http.Server, draining *sync.WaitG
 }
 
 func (p *Port) route(w http.ResponseWriter, r *http.Request) {
-	if r.ProtoMajor == 2 && strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc") {
+	if r.ProtoMajor == 2 && r.TLS == nil {
+		r.TLS = r.Context().Value(http.LocalAddrContextKey).(*Addr).tls
+	}
+	if r.ProtoMajor == 2 && isGRPC(r.Header.Get("Content-Type")) {
 		p.OverHTTP.ServeHTTP(w, r)
 		return
 	}
@@ -144,6 +153,8 @@ func (p *Port) route(w http.ResponseWriter, r *http.Request) {
 // handlers, which thus find the connection's state without a lookup.
 type Addr struct {
 	net.Addr
+	tls *tls.ConnectionState // set if the HTTP server cannot see the encryption
+
 	Client *activity.Client
 	State  any // see Port.Connect
 }
