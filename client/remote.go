@@ -145,7 +145,9 @@ func (c *txnRunner) Session(tx *Tx, id SessionID) (*Session, error) {
 	rows, err := tx.scanSession(id)
 	s := &Session{id: id, until: time.Now().Add(MaxSessionTTL), keys: map[string]struct{}{}}
 	for _, row := range rows {
-		if _, k, _ := kv.CutSessionKey(row.Key); len(k) > 0 {
+		if isRedacted(row) {
+			s.claimed++
+		} else if _, k, _ := kv.CutSessionKey(row.Key); len(k) > 0 {
 			s.keys[string(k[1:])] = struct{}{}
 		}
 	}

@@ -104,9 +104,19 @@ func isAttachment(row kv.KeyValue) bool {
 	return len(attached) > 0
 }
 
+// isRedacted reports whether a row attaches a key that the user may not read. Nodes replace such a
+// key with the empty one.
+func isRedacted(row kv.KeyValue) bool {
+	_, attached, _ := kv.CutSessionKey(row.Key)
+	return len(attached) == 1
+}
+
 // deleteSessionRows deletes session rows, and any attached keys that have not been overwritten,
 // that is, keys that still have the same version as their attachment row.
 func (tx *Tx) deleteSessionRows(rows []kv.KeyValue) error {
+	if slices.ContainsFunc(rows, isRedacted) {
+		return &Error{Verb: "end session", Kind: ErrDenied, Detail: "it has keys that you may not read: let it expire, or end it as a user who may read and write all its keys"}
+	}
 	keys := make([][]byte, 0, len(rows))
 	attached := make([]Version, 0, len(rows))
 	for _, row := range rows {

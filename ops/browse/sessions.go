@@ -34,7 +34,8 @@ func (b *Browser) Sessions(ctx context.Context) (all []*Session, complete bool, 
 	return scanSessions(ctx, b.c, []byte{kv.SessionPrefix}, kv.SessionsEnd())
 }
 
-// Session returns a session, or nil if it has ended. Any user who knows its ID may read it.
+// Session returns a session, or nil if it has ended. Any user who knows its ID may read it,
+// without the keys that they may not read.
 func (b *Browser) Session(ctx context.Context, id client.SessionID) (*Session, error) {
 	all, _, err := scanSessions(ctx, b.c, kv.SessionKey(uint64(id)), kv.SessionEnd(uint64(id)))
 	if len(all) == 0 {
@@ -57,7 +58,7 @@ func scanSessions(ctx context.Context, c *client.Client, start, end []byte) (
 				TTL:   time.Duration(s.GetTtlMillis()) * time.Millisecond,
 				Began: client.Version(row.Timestamp).Time(), Keys: map[string]uint64{},
 			})
-		} else if n := len(all); attaches && n > 0 && uint64(all[n-1].ID) == id {
+		} else if n := len(all); attaches && len(key) > 1 && n > 0 && uint64(all[n-1].ID) == id {
 			all[n-1].Keys[string(key[1:])] = uint64(row.Timestamp)
 		}
 		return nil

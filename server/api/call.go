@@ -214,10 +214,13 @@ type callerEnv struct {
 }
 
 func (e callerEnv) Do(ctx context.Context, r *kv.Request) (kv.Response, error) {
-	if refusal := kvservice.Authorize(r, e.caller.Permissions()); refusal != nil {
+	perms := e.caller.Permissions()
+	if refusal := kvservice.Authorize(r, perms); refusal != nil {
 		return *refusal, nil
 	}
-	return e.Env.Do(ctx, r)
+	response, err := e.Env.Do(ctx, r)
+	response.Rows, _ = kvservice.RedactAttachments(response.Rows, perms)
+	return response, err
 }
 
 func (e callerEnv) DoAll(ctx context.Context, requests []kv.Request) ([]kv.Response, error) {

@@ -202,7 +202,7 @@ func (d *keyCheck) span(start, end []byte, perms access.Permissions) {
 	case bytes.Compare(start, end) >= 0: // empty span
 		d.key(start, perms)
 		d.key(end, perms)
-	case withinSession(start, end):
+	case withinSession(start, end) && !d.perms.Unknown():
 		// A session ID is a capability: the caller created the session or got the ID from its
 		// creator.
 	case start[0] == kv.SessionPrefix:

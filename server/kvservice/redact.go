@@ -1,6 +1,8 @@
 package kvservice
 
 import (
+	"slices"
+
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/internal/access"
@@ -12,6 +14,14 @@ import (
 // which may be shared.
 func redact(r *kv.Response, request *kv.Request, perms *access.Set) *kv.Response {
 	r = RedactRanges(r, perms)
+	if isUnreadableAttachment(r.ResumeKey, perms) {
+		return &kv.Response{ID: r.ID, Code: kv.CodeDenied, Message: "the session has too many keys that you may not read: ask its owner or an administrator"}
+	}
+	if rows, changed := RedactAttachments(r.Rows, perms); changed {
+		out := *r
+		out.Rows = rows
+		return &out
+	}
 	if perms == nil || !r.Found || request.Verb != kv.VerbPut &&
 		(request.Verb.Keys() != kv.KeysOfOps || request.Verb == kv.VerbDecide) {
 		return r
@@ -22,6 +32,31 @@ func redact(r *kv.Response, request *kv.Request, perms *access.Set) *kv.Response
 	out := *r
 	out.Found = false
 	return &out
+}
+
+// RedactAttachments replaces the unreadable keys in a session's rows, which anyone with its ID may
+// scan, with the empty key. Omitting the rows would let a client end the session without deleting
+// those keys. No client can delete the empty key.
+func RedactAttachments(rows []kv.KeyValue, perms *access.Set) (_ []kv.KeyValue, changed bool) {
+	if perms == nil || len(rows) == 0 {
+		return rows, false
+	}
+	id, _, ofSession := kv.CutSessionKey(rows[0].Key)
+	for i := 0; ofSession && i < len(rows); i++ {
+		if isUnreadableAttachment(rows[i].Key, perms) {
+			if !changed {
+				rows, changed = slices.Clone(rows), true
+			}
+			rows[i].Key = kv.AttachedKey(id, kv.UserKey(nil, nil))
+		}
+	}
+	return rows, changed
+}
+
+func isUnreadableAttachment(row []byte, perms *access.Set) bool {
+	_, key, _ := kv.CutSessionKey(row)
+	return perms != nil && len(key) > 0 && perms.Global()&access.Admin == 0 &&
+		perms.Key(key)&access.Read == 0
 }
 
 // RedactRanges clips the range descriptors in a response to the keys that the caller may access.
