@@ -48,7 +48,7 @@ func TestPlainHTTPConditions(t *testing.T) {
 	c.expect(412, "DELETE", k, "", "If-Match", first)
 	c.expect(412, "GET", k, "", "If-Match", first)
 	for _, ignored := range [][2]string{
-		{"If-Match", ""}, {"If-Match", "W/" + second}, {"If-None-Match", second}, {"Idempotency-Key", ""},
+		{"If-Match", ""}, {"If-Match", "null"}, {"If-None-Match", `"1" "2"`}, {"Idempotency-Key", ""},
 		{"Content-Encoding", "gzip"}, {"Content-Range", "bytes 0-0/9"},
 	} {
 		c.expect(400, "PUT", k, "4", ignored[:]...)

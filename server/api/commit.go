@@ -21,9 +21,16 @@ const (
 )
 
 func (c *call) commit(r *apipb.CommitRequest) (*apipb.CommitResponse, error) {
+	return c.commitIf(r, nil)
+}
+
+// commitIf is commit with further conditions.
+func (c *call) commitIf(
+	r *apipb.CommitRequest, lists []listCondition,
+) (*apipb.CommitResponse, error) {
 	t, ops, err := c.checkCommit(r)
 	if err == nil {
-		err = c.start(1 + len(r.Conditions))
+		err = c.start(1 + len(r.Conditions) + len(lists))
 	}
 	if err == nil {
 		err = cmp.Or(c.checkVersion("the snapshot", r.Snapshot), c.checkVersion("issued", r.Issued))
@@ -31,7 +38,7 @@ func (c *call) commit(r *apipb.CommitRequest) (*apipb.CommitResponse, error) {
 	if err != nil {
 		return nil, err
 	}
-	if isLonePut(r) {
+	if isLonePut(r) && len(lists) == 0 {
 		op := &ops[0]
 		put, err := c.runner.Do(c.ctx, &kv.Request{
 			Verb: kv.VerbPut, Flags: kv.FlagBlind, Key: op.Key, Value: op.Value,
@@ -42,11 +49,15 @@ func (c *call) commit(r *apipb.CommitRequest) (*apipb.CommitResponse, error) {
 	t.Floor = max(c.s.cfg.Now(), t.Snapshot, hlc.Timestamp(r.Issued))
 	var rec *record
 	if r.RequestId != "" && len(r.Writes) > 0 {
-		rec = c.newRecord(r, t.Floor)
+		rec = c.newRecord(r, lists, t.Floor)
 		t.Record = rec.op(nil)
 	}
-	version, queue, err := c.runner.CommitRemote(c.ctx, t,
-		func(tx *client.Tx) error { return c.buffer(tx, r) })
+	version, queue, err := c.runner.CommitRemote(c.ctx, t, func(tx *client.Tx) error {
+		if err := checkLists(tx, lists); err != nil {
+			return err
+		}
+		return c.buffer(tx, r)
+	})
 	if err != nil && rec != nil {
 		var recorded bool
 		if version, recorded, err = rec.conclude(errorOf(err)); !recorded {

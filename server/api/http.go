@@ -247,7 +247,7 @@ func (h *httpCall) decodeJSON(body []byte, request proto.Message) error {
 		}
 		return invalidJSON(request, err, hint)
 	}
-	return nil
+	return refuseText(body)
 }
 
 func invalidJSON(request proto.Message, err error, hint string) error {

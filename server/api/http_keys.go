@@ -28,21 +28,6 @@ func (h *httpCall) parseKey(parameters ...string) (key []byte, err error) {
 	return []byte(h.query.Get("key")), err
 }
 
-func etag(version uint64) string { return `"` + strconv.FormatUint(version, 10) + `"` }
-
-// listsTag reports whether a header is "*" or lists a version. weak also accepts weak tags.
-func listsTag(header []string, version uint64, weak bool) bool {
-	for tag := range strings.SplitSeq(strings.Join(header, ","), ",") {
-		if tag = strings.TrimSpace(tag); weak {
-			tag = strings.TrimPrefix(tag, "W/")
-		}
-		if tag == "*" || strings.Trim(tag, `"`) == strconv.FormatUint(version, 10) {
-			return true
-		}
-	}
-	return false
-}
-
 // getKeys serves GET and HEAD.
 func (h *httpCall) getKeys() error {
 	if h.r.URL.Path == "/v1/keys" && !h.r.URL.Query().Has("key") {
@@ -60,14 +45,14 @@ func (h *httpCall) getKeys() error {
 		return errorf(apipb.Code_NOT_FOUND, "the key %.80q does not exist", key)
 	}
 	row, header := got.Rows[0], h.w.Header()
-	if tags := h.r.Header["If-Match"]; tags != nil && !listsTag(tags, row.Version, false) {
+	if tags := h.r.Header["If-Match"]; tags != nil && !parseTags(tags, false).matches(row.Version) {
 		return errorf(apipb.Code_CONDITION_FAILED, "If-Match does not hold: the key is at version %d", row.Version)
 	}
 	header.Set("ETag", etag(row.Version))
 	if row.ExpiresMs != 0 {
 		header.Set("Flotilla-Expires-Ms", strconv.FormatUint(row.ExpiresMs, 10))
 	}
-	if listsTag(h.r.Header["If-None-Match"], row.Version, true) {
+	if parseTags(h.r.Header["If-None-Match"], true).matches(row.Version) {
 		h.w.WriteHeader(http.StatusNotModified)
 		return nil
 	}
@@ -83,8 +68,9 @@ func (h *httpCall) writeKey() (err error) {
 	} else if w.Key, err = h.parseKey("ttl"); err == nil {
 		err = h.parsePut(w)
 	}
+	var lists []listCondition
 	if err == nil {
-		request.Conditions, err = h.conditions(w.Key)
+		request.Conditions, lists, err = h.conditions(w.Key)
 	}
 	if err == nil {
 		request.RequestId, err = h.idempotencyKey()
@@ -92,7 +78,7 @@ func (h *httpCall) writeKey() (err error) {
 	if err != nil {
 		return err
 	}
-	done, err := h.commit(request)
+	done, err := h.commitIf(request, lists)
 	if err != nil {
 		return err
 	}
@@ -117,28 +103,6 @@ func (h *httpCall) parsePut(w *apipb.Write) error {
 	value, err := h.readBody()
 	w.Operation = &apipb.Write_Put{Put: value}
 	return err
-}
-
-// conditions converts the conditional headers of a write.
-func (h *httpCall) conditions(key []byte) (all []*apipb.Condition, err error) {
-	if tags := h.r.Header["If-Match"]; tags != nil {
-		cond := &apipb.Condition{Key: key, Requirement: &apipb.Condition_Exists{Exists: true}}
-		if tag := strings.Join(tags, ","); tag != "*" {
-			version, err := strconv.ParseUint(strings.Trim(tag, `"`), 10, 64)
-			if err != nil {
-				return nil, invalidf("If-Match is %q: a write accepts * or one strong ETag from a response", tag)
-			}
-			cond.Requirement = &apipb.Condition_Version{Version: version}
-		}
-		all = append(all, cond)
-	}
-	if tags := h.r.Header["If-None-Match"]; tags != nil {
-		if tag := strings.Join(tags, ","); tag != "*" {
-			return nil, invalidf("If-None-Match is %q: a write accepts only *, which requires that the key does not exist", tag)
-		}
-		all = append(all, &apipb.Condition{Key: key, Requirement: &apipb.Condition_Exists{}})
-	}
-	return all, nil
 }
 
 // idempotencyKey returns the request ID in the header, which may be quoted.

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"crypto/sha256"
+	"slices"
 
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
@@ -55,7 +56,7 @@ func digest(m proto.Message) []byte {
 	return sum[:digestBytes]
 }
 
-func (c *call) newRecord(r *apipb.CommitRequest, now hlc.Timestamp) *record {
+func (c *call) newRecord(r *apipb.CommitRequest, lists []listCondition, now hlc.Timestamp) *record {
 	user := c.caller.Name()
 	if canary.On(canary.RequestIDsShared) {
 		user = ""
@@ -66,7 +67,7 @@ func (c *call) newRecord(r *apipb.CommitRequest, now hlc.Timestamp) *record {
 		issued: hlc.Timestamp(cmp.Or(r.Issued, r.Snapshot, uint64(now))),
 		digest: digest(&apipb.CommitRequest{
 			Snapshot: r.Snapshot, ReadKeys: r.ReadKeys, ReadSpans: r.ReadSpans,
-			Conditions: r.Conditions, Writes: r.Writes,
+			Conditions: append(slices.Clip(r.Conditions), digestForm(lists)...), Writes: r.Writes,
 		}),
 	}
 }

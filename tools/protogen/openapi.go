@@ -169,9 +169,9 @@ func keyRoutes() object {
 	const rawType = "application/octet-stream"
 	text, flag, raw := typed("string"), typed("boolean"), object{"type": "string", "format": "binary"}
 	etag := object{"schema": text, "description": "The key's version, in quotes."}
-	ifMatch := param("header", "If-Match", text, "An ETag that the key must have, or * if it must exist.")
+	ifMatch := param("header", "If-Match", text, "ETags of which the key must have one, or * if it must exist.")
 	write := []object{
-		ifMatch, param("header", "If-None-Match", text, "* if the key must not exist."),
+		ifMatch, param("header", "If-None-Match", text, "ETags that the key must not have, or * if it must not exist."),
 		param("header", "Idempotency-Key", text, "The request_id of a commit."),
 	}
 	value := response("The value.", rawType, raw)
