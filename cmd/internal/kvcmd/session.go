@@ -79,7 +79,9 @@ func sessionEndCommand(a *cli.App) *cobra.Command {
 		Short: "End sessions immediately and delete their attached keys",
 		Long: `End sessions immediately, as if their clients had closed them. Use this when an unresponsive client
 holds a lock and you cannot wait for its TTL to expire. The client finds out at its next keep-alive,
-and may keep working until then. The exit code is 3 if a session does not exist.`,
+and may keep working until then. The exit code is 3 if a session does not exist.
+
+SESSION is hexadecimal, as flotilla session ls prints it, or decimal, as the public API does.`,
 		Example: `  flotilla session ls
   flotilla session end 252d1eeaa6d86586`,
 		Args: cli.RangeArgs(1, math.MaxInt),
@@ -90,14 +92,14 @@ and may keep working until then. The exit code is 3 if a session does not exist.
 			}
 			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 				var missing []error
-				for _, id := range ids {
-					found, err := c.EndSession(ctx, id)
+				for i, readings := range ids {
+					id, err := endFirst(ctx, c, readings)
 					if err != nil {
 						return err
 					}
-					if !found {
+					if id == 0 {
 						missing = append(missing, &client.Error{
-							Verb: "end session " + id.String(), Kind: client.ErrNotFound,
+							Verb: "end session " + args[i], Kind: client.ErrNotFound,
 						})
 						continue
 					}
@@ -109,13 +111,34 @@ and may keep working until then. The exit code is 3 if a session does not exist.
 	}
 }
 
-func parseSessionIDs(args []string) (ids []client.SessionID, err error) {
-	for _, text := range args {
-		id, err := strconv.ParseUint(strings.TrimPrefix(strings.ToLower(text), "0x"), 16, 64)
-		if err != nil || id == 0 {
+// endFirst ends the first session that exists and returns it, or 0 if none does.
+func endFirst(
+	ctx context.Context, c *client.Client, ids []client.SessionID,
+) (client.SessionID, error) {
+	for _, id := range ids {
+		found, err := c.EndSession(ctx, id)
+		if found || err != nil {
+			return id, err
+		}
+	}
+	return 0, nil
+}
+
+// parseSessionIDs returns the IDs that each argument may mean: up to 16 digits are valid both as
+// hexadecimal and as decimal. IDs are random 64-bit numbers, so at most one of the two exists.
+func parseSessionIDs(args []string) ([][]client.SessionID, error) {
+	ids := make([][]client.SessionID, len(args))
+	for i, text := range args {
+		add := func(id uint64, err error) {
+			if err == nil && id != 0 {
+				ids[i] = append(ids[i], client.SessionID(id))
+			}
+		}
+		add(strconv.ParseUint(strings.TrimPrefix(strings.ToLower(text), "0x"), 16, 64))
+		add(strconv.ParseUint(text, 10, 64))
+		if ids[i] == nil {
 			return nil, cli.Usagef("invalid session ID %q (example: 252d1eeaa6d86586): run flotilla session ls to list sessions", text)
 		}
-		ids = append(ids, client.SessionID(id))
 	}
 	return ids, nil
 }

@@ -3,6 +3,7 @@ package rootcmd
 import (
 	"encoding/json"
 	"regexp"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -41,8 +42,8 @@ func TestSessionsAreListedAndEnded(t *testing.T) {
 	}
 	s.want(cli.ExitUsage, "", "session", "end")
 	s.want(cli.ExitUsage, "", "session", "end", "mine")
-	s.want(cli.ExitOK, "", "session", "end", strings.ToUpper(id))
-	s.want(cli.ExitNotFound, "", "session", "end", id)
+	s.want(cli.ExitOK, "", "session", "end", strconv.FormatUint(uint64(session.ID()), 10))
+	s.want(cli.ExitNotFound, "", "session", "end", strings.ToUpper(id))
 	s.want(cli.ExitNotFound, "", "kv", "get", "lock")
 	if out := s.want(cli.ExitOK, "", "session", "ls", "-o", "json"); out != "[]\n" {
 		t.Errorf("an empty session list is printed as %q", out)
