@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/http"
+	"regexp"
 	"time"
 
 	"github.com/minio/minio-go/v7"
@@ -32,7 +33,8 @@ func (b *Bucket) retry(ctx context.Context, try func(context.Context, *minio.Cor
 	began := time.Now() //lint:allow clock real network requests
 	timeout, backoff := firstTimeout, firstBackoff
 	var last error
-	for attempt := 1; ; attempt++ {
+	corrections, expiries := 0, 0
+	for {
 		err := try(context.WithValue(ctx, timeoutKey{}, timeout), b.core.Load())
 		switch {
 		case err == nil || errors.Is(err, target.ErrNotFound) || errors.Is(err, target.ErrTooLarge):
@@ -41,8 +43,12 @@ func (b *Bucket) retry(ctx context.Context, try func(context.Context, *minio.Cor
 			return interrupted(ctx, last)
 		case ctx.Err() != nil:
 			return b.explain(context.Cause(ctx))
-		case attempt <= maxCorrections && b.correct(err):
+		case corrections < maxCorrections && b.correct(err):
+			corrections++
 			continue
+		case expiries < maxExpiries && tokenExpired(err):
+			expiries++
+			b.credentials.Expire()
 		case !transient(err):
 			return b.explain(err)
 		case errors.Is(err, errStalled):
@@ -75,6 +81,15 @@ func interrupted(ctx context.Context, last error) error {
 // maxCorrections limits the immediate retries with other credentials or another region.
 const maxCorrections = 2
 
+// maxExpiries limits the further retries with an expired token, which another process may be about
+// to replace. With backoff, they take about ten seconds.
+const maxExpiries = 8
+
+func tokenExpired(err error) bool {
+	code := minio.ToErrorResponse(err).Code
+	return code == "ExpiredToken" || code == "ExpiredTokenException"
+}
+
 // correct discards the credentials or the region if the store has rejected them, and reports
 // whether the next attempt may use different ones.
 func (b *Bucket) correct(err error) bool {
@@ -94,6 +109,13 @@ func (b *Bucket) correct(err error) bool {
 	}
 }
 
+// transientCode matches the error codes that are retried with any status. Stores spell them in many
+// ways, such as ThrottlingException, RequestThrottled and SlowDownRead.
+var transientCode = regexp.MustCompile(`Throttl|SlowDown|TooManyRequests|(Request|Rate|Qps|Bandwidth)LimitExceeded|ThroughputExceeded|` +
+	`RequestTimeout|RequestError|Internal(Server)?(Error|Failure)|ServiceUnavailable|ServerBusy|` +
+	`OperationAborted|ConditionalRequestConflict|PriorRequestNotComplete|` +
+	`IncompleteBody|BadDigest|XAmzContentSHA256Mismatch`)
+
 // transient reports whether an error may end without a change of settings.
 func transient(err error) bool {
 	r, responded := errors.AsType[minio.ErrorResponse](err)
@@ -102,9 +124,7 @@ func transient(err error) bool {
 		return !untrusted && !errors.Is(err, http.ErrSchemeMismatch) &&
 			!errors.Is(err, errUnordered)
 	}
-	switch r.Code {
-	case "RequestTimeout", "SlowDown", "Throttling", "OperationAborted", "IncompleteBody",
-		"BadDigest", "XAmzContentSHA256Mismatch", "InternalError":
+	if transientCode.MatchString(r.Code) {
 		return true
 	}
 	switch r.StatusCode {
@@ -131,7 +151,7 @@ func (b *Bucket) explain(err error) error {
 	switch r.Code {
 	case minio.NoSuchBucket:
 		remedy = "; create the bucket first"
-	case "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken":
+	case "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "ExpiredTokenException":
 		remedy = "; check the S3 credentials"
 	case minio.AccessDenied:
 		remedy = "; a backup needs permission to list the bucket, and to get, put and delete objects"

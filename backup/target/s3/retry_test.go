@@ -129,6 +129,30 @@ func TestEveryRequestOutlastsAnOutage(t *testing.T) {
 	}
 }
 
+// The list includes every code that the client library would retry.
+func TestTransientCodesAreRetriedWithAnyStatus(t *testing.T) {
+	for code := range strings.FieldsSeq(`RequestError RequestTimeout Throttling ThrottlingException
+		RequestLimitExceeded RequestThrottled InternalError ExpiredToken ExpiredTokenException SlowDown
+		SlowDownWrite SlowDownRead TooManyRequestsException BandwidthLimitExceeded ServiceUnavailable`) {
+		simulate(t, code, func(t *testing.T, b *Bucket) {
+			store, requests := strictStore(map[string]string{}), 0
+			b.transport.base = responder(func(r *http.Request) (*http.Response, error) {
+				requests++
+				if requests%8 != 0 {
+					return reject([]int{400, 403}[requests%2], code)(r)
+				}
+				return store(r)
+			})
+			put := b.Put(t.Context(), "a", []byte("1"))
+			_, get := b.Get(t.Context(), "a", 1)
+			names := targettest.Names(t, b, "", "")
+			if err := errors.Join(put, get, b.Delete(t.Context(), "a")); err != nil || len(names) != 1 {
+				t.Errorf("listed %q: %v", names, err)
+			}
+		})
+	}
+}
+
 func TestRetriesEnd(t *testing.T) {
 	for want, c := range map[string]struct {
 		fault responder
@@ -138,6 +162,7 @@ func TestRetriesEnd(t *testing.T) {
 		"check the endpoint":  {refuse, connectFor},
 		"not from an S3":      {respond(404, "not here"), connectFor},
 		"check the S3 cred":   {reject(403, "InvalidAccessKeyId"), 0},
+		"S3 credentials":      {reject(400, "ExpiredToken"), 11 * time.Second},
 		"needs permission":    {reject(403, "AccessDenied"), 0},
 		"create the bucket":   {reject(404, "NoSuchBucket"), 0},
 		"InsufficientStorage": {reject(507, "InsufficientStorage"), 0},
