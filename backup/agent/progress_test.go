@@ -159,7 +159,7 @@ func TestAFullTargetIsPrunedWithoutWriting(t *testing.T) {
 	}
 }
 
-func TestARunByHandWithoutARecordKeepsTheAlarmAndTheRetention(t *testing.T) {
+func TestARunByHandWithoutARecordKeepsTheRetention(t *testing.T) {
 	usual := Config{Retention: history.Retention{Keep: 720 * time.Hour, Weekly: 8}}
 	scenario(t, usual, func(t *testing.T, c *fakeCluster, a *running) {
 		must(t, a.stop())
@@ -168,9 +168,36 @@ func TestARunByHandWithoutARecordKeepsTheAlarmAndTheRetention(t *testing.T) {
 		byHand.Inherit.Keep, byHand.Inherit.Weekly, byHand.Inherit.Every = true, true, true
 		for range 2 {
 			must(t, c.start("ann", byHand).wait())
-			if r := c.record(); r.Keep != usual.Retention.Keep || r.Weekly != 8 || r.MaxLag != 0 {
+			if r := c.record(); r.Keep != usual.Retention.Keep || r.Weekly != 8 {
 				t.Errorf("the record is %+v", r)
 			}
 		}
 	})
+}
+
+func TestARunWithoutAScheduleIsDailyUnlessAnotherAgentHadOne(t *testing.T) {
+	for name, tc := range map[string]struct {
+		earlier func(*record.Backup)
+		maxLag  time.Duration
+	}{
+		"none":       {func(r *record.Backup) { *r = record.Backup{} }, 25 * time.Hour},
+		"continuous": {func(*record.Backup) {}, 0},
+		"hourly":     {func(r *record.Backup) { r.Every = time.Hour }, 75 * time.Minute},
+		"0.4.0":      {func(r *record.Backup) { r.Every, r.MaxLag = 24*time.Hour, 0 }, 25 * time.Hour},
+	} {
+		t.Run(name, func(t *testing.T) {
+			cfg := Config{Retention: history.Retention{Keep: 720 * time.Hour}}
+			scenario(t, cfg, func(t *testing.T, c *fakeCluster, a *running) {
+				must(t, a.stop())
+				tc.earlier(&c.rec)
+				cfg.Every, cfg.Inherit.Every = 24*time.Hour, true
+				for range 2 {
+					must(t, c.start("cron", cfg).wait())
+					if got := c.record().MaxLag; got != tc.maxLag {
+						t.Errorf("the health check allows %v", got)
+					}
+				}
+			})
+		})
+	}
 }

@@ -31,12 +31,12 @@ func (a *agent) applySettings(ctx context.Context, rec *record.Backup, stale boo
 	if a.Retention.Keep < rec.Keep || a.Retention.Weekly < rec.Weekly {
 		a.shortenedAt = time.Now()
 	}
-	// Only a schedule that was stated moves the alarm. A run by hand promises no next run.
-	if a.schedule = a.Every; !a.once() || !a.Inherit.Every {
-		rec.MaxLag = a.maxLag()
-	} else if recorded {
+	// A run by hand inherits a continuous agent's schedule of 0, and so does not delay its alarm.
+	a.schedule = a.Every
+	if a.once() && a.Inherit.Every && recorded {
 		a.schedule = rec.Every
 	}
+	rec.MaxLag = a.maxLag()
 	rec.Keep, rec.Weekly, rec.Every = a.Retention.Keep, a.Retention.Weekly, a.schedule
 	return nil
 }

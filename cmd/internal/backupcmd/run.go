@@ -36,7 +36,7 @@ With --once, the agent exits as soon as the present is restorable, which suits c
 the time between runs: flotilla health fails when a run is overdue. If it is at most 12h, the
 cluster keeps its history between runs, so each run uploads only the changes and every moment is
 restorable. With longer intervals, a run usually uploads all data and covers only its own moments.
-Until a run has stated --every, flotilla health expects a continuous agent within five minutes.
+After a continuous agent, a run without --every leaves the limit at five minutes.
 
 A run without --keep, --keep-weekly or --every uses the previous run's values. To free space in a
 full target, restart the agent with a shorter --keep. Beyond about 30 days of continuous writes,
@@ -90,7 +90,6 @@ func runCommand(a *cli.App) *cobra.Command {
 		"bytes per second that a base backup reads (0: no limit); the default grows with the data")
 	flags.BoolVar(&f.once, "once", false, "exit as soon as the present is restorable")
 	flags.DurationVar(&f.every, "every", humanize.Day, "with --once: the time until the next run")
-	flags.Lookup("every").DefValue = "" // the health check does not assume it
 	flags.DurationVar(&f.logInterval, "log-interval", agent.DefaultLogInterval,
 		"time between uploads while keys change, up to 30s; a disaster loses that much")
 	flags.BoolVar(&f.newTimeline, "new-timeline", false,
