@@ -242,6 +242,9 @@ func restoreProblem(s *adminpb.RestoreStatus) string {
 		return "flotilla clock sync has not finished, so some keys would expire late"
 	}
 	what := meta.MarkerSubject(m.GetHeader().GetName(), m.GetDescription())
+	if meta.EndedIncomplete(m.GetHeader().GetName(), m.GetHeader().GetOwner()) {
+		return what + " has ended, but its data is incomplete"
+	}
 	if meta.OwnerGone(m.GetHeader(), s.GetSilentMillis()) {
 		return fmt.Sprintf("%s was interrupted %s ago, and its data is incomplete",
 			what, millisText(s.GetSilentMillis()))

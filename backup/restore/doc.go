@@ -24,7 +24,8 @@
 // The first write is a marker in the cluster, which fails its health check until the restore ends.
 // A full restore then raises the GC threshold, so that older watch positions get an error, and sets
 // the rules and the access list, so that the data is never in the wrong region or open to everyone.
-// Native keys, keyspaces and sessions follow.
+// Native keys, keyspaces and sessions follow. If the backup lacked data, the marker outlives the
+// restore (marker_incomplete.go).
 //
 // # Resuming
 //

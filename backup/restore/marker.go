@@ -137,6 +137,9 @@ func (m *marker) stillRunning() error {
 
 // findEarlier decides how the restore relates to interrupted ones. It resumes one with the same
 // request. With Options.Replace it supersedes those whose destination it overwrites completely.
+//
+// A restore that ended with incomplete data is never resumed, because applications may have written
+// since. It does not block restores of a part of its keys, which may be filling the gaps.
 func (r *run) findEarlier(ctx context.Context) error {
 	m := r.marker
 	list, err := r.cluster.interrupted(ctx, m, r.o)
@@ -145,6 +148,12 @@ func (r *run) findEarlier(ctx context.Context) error {
 	}
 	for _, other := range list {
 		switch {
+		case other.EndedIncomplete() && m.covers(other) && !r.o.Undelete:
+			// Its data is replaced, or checkEmpty finds that it is gone.
+		case other.EndedIncomplete() && other.Name != m.Name:
+			continue
+		case other.EndedIncomplete():
+			return ops.Errorf(client.ErrConflict, "%s left incomplete data: first %s", other.Subject(), other.Advice)
 		case other.state.Request == m.state.Request:
 			m.At, m.state.Undo, r.result.Resumed = other.At, other.state.Undo, true
 			m.state.UndoTarget, m.state.Timeline = other.state.UndoTarget, other.state.Timeline
@@ -179,7 +188,7 @@ func (r *run) claim(ctx context.Context) error {
 	}
 	list, err := c.overlapping(ctx, m)
 	for _, other := range list {
-		if other.Name == m.Name {
+		if other.Name == m.Name || other.EndedIncomplete() {
 			continue
 		}
 		if !inherited { // otherwise the marker still stands for incomplete data
@@ -249,8 +258,8 @@ func (c *cluster) stop(ctx context.Context, m *marker) {
 	_ = c.store(ctx, m) // without it, the next run only waits longer
 }
 
-// Abandon removes the marker of the interrupted restore to a destination, so that the cluster is
-// healthy with its data as it is. It returns the restore's description.
+// Abandon removes the marker of the interrupted or incomplete restore to a destination, so that the
+// cluster is healthy with its data as it is. It returns the restore's description.
 func Abandon(ctx context.Context, c *client.Client, o Options) (string, error) {
 	if err := o.Check(); err != nil {
 		return "", err

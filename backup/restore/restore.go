@@ -35,7 +35,8 @@ type run struct {
 }
 
 // Run restores a backup into the cluster of c, whose user must be an administrator. If it fails
-// after Options.Began, calling it again with the same options resumes the restore.
+// after Options.Began, calling it again with the same options resumes the restore. If it
+// succeeds, the caller must check Result.Complete.
 func Run(ctx context.Context, c *client.Client, b *format.Backup, o Options) (Result, error) {
 	if err := o.Check(); err != nil {
 		return Result{}, err
@@ -198,7 +199,7 @@ func (r *run) write(ctx context.Context) error {
 	})
 	err := group.Wait()
 	if err == nil {
-		err = r.cluster.remove(ctx, r.marker)
+		err = r.finish(ctx)
 	}
 	if err == nil {
 		return nil

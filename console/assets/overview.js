@@ -112,7 +112,7 @@ function backupTable(s) {
     : b.behind ? ui.dot('warn', 'behind') : b.agent ? ui.dot('ok', 'current') : ui.dot('warn', 'no agent'));
   return [
     s.restores?.map((r) => ui.notice('warn', `The restore of ${r.description} `,
-      r.process ? `is running in ${r.process}.` : 'was interrupted.')),
+      r.process ? `is running in ${r.process}.` : 'has left incomplete data.')),
     ui.table({
       rows: s.backups,
       key: (b) => b.name,

@@ -52,7 +52,8 @@ func TestAConnectionWithoutARequestIsAnsweredUntilItIsToldToReconnect(t *testing
 			got, err := io.ReadAll(near)
 			var want bytes.Buffer
 			f := http2.NewFramer(&want, nil)
-			err = errors.Join(err, f.WriteSettings(http2.Setting{ID: http2.SettingMaxConcurrentStreams, Val: 7}),
+			err = errors.Join(err,
+				f.WriteSettings(http2.Setting{ID: http2.SettingMaxConcurrentStreams, Val: 7}),
 				f.WriteSettingsAck(), f.WritePing(true, [8]byte{1}), f.WriteGoAway(0, http2.ErrCodeNo, nil))
 			took := time.Since(began)
 			if err != nil || !bytes.Equal(got, want.Bytes()) || took != min(stopAfter, idleTimeout) {

@@ -96,7 +96,10 @@ type Restore struct {
 }
 
 // IsRecovery reports whether the marker is that of flotilla recover.
-func (r *Restore) IsRecovery() bool { return strings.HasPrefix(r.Name, "recover") }
+func (r *Restore) IsRecovery() bool { return strings.HasPrefix(r.Name, meta.RecoveryMarker) }
+
+// EndedIncomplete reports whether the restore has ended, but its backup lacked data.
+func (r *Restore) EndedIncomplete() bool { return meta.EndedIncomplete(r.Name, r.Owner) }
 
 // IsPartialLoad reports whether the marker is that of a bulk import, or of a restore of only some
 // keys.

@@ -205,6 +205,16 @@ const ClockSyncMarker = "clock-sync"
 // ImportMarker begins the name of the restore record of a bulk import.
 const ImportMarker = "import-"
 
+// RecoveryMarker begins the name of the restore record of flotilla recover.
+const RecoveryMarker = "recover"
+
+// EndedIncomplete reports whether a restore record is that of a restore that ran to its end, from a
+// backup that lacked data. Only then does a restore give up the ownership of its record.
+func EndedIncomplete(name, owner string) bool {
+	return owner == "" && name != ClockSyncMarker && !strings.HasPrefix(name, ImportMarker) &&
+		!strings.HasPrefix(name, RecoveryMarker)
+}
+
 // MarkerSubject names the operation that a restore record stands for.
 func MarkerSubject(name, description string) string {
 	switch {

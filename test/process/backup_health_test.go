@@ -69,6 +69,7 @@ func TestAnInterruptedBulkImportShowsInHealthAndInRestores(t *testing.T) {
 	long(t)
 	r := startRestoreRig(t, t.TempDir())
 	r.ok("backup init")
+	r.ok("kv put b/1 v")
 	r.ok("backup run --once --every 1h")
 	var input strings.Builder
 	for i := range 3000 {
@@ -82,12 +83,22 @@ func TestAnInterruptedBulkImportShowsInHealthAndInRestores(t *testing.T) {
 		t.Fatalf("the import's steps were %v", steps)
 	}
 	r.ok("backup run --once")
-	startRestoreRig(t, r.dir).ok("restore", "INCOMPLETE", "bulk import was unfinished")
+	next := startRestoreRig(t, r.dir)
+	next.expect(1, "restore --out "+os.DevNull, "INCOMPLETE")
+	next.expect(1, "restore --dry-run", "incomplete")
+	next.expect(1, "restore", "INCOMPLETE", "bulk import was unfinished", "flotilla restore --abandon")
+	next.expect(4, "restore", "not empty")
+	// It blocks neither other restores nor backups, and they do not hide it.
+	next.ok("restore --prefix b/ --as c/")
+	next.ok("backup init --backup " + r.dir + "/next")
+	next.ok("backup run --once --backup " + r.dir + "/next")
+	next.awaitUnhealthy("has ended, but its data is incomplete")
 	r.awaitUnhealthy(`the bulk import of 3000 records with the prefix "a/" was interrupted`)
 	r.ok("kv import --abandon", "abandoned the bulk import")
 	r.ok("health")
 	r.expect(3, "kv import --abandon")
 	r.ok("kv import --bulk " + file)
 	r.ok("backup run --once")
-	startRestoreRig(t, r.dir).ok("restore", "OK  restored")
+	next.ok("restore --replace --skip-backup-check", "OK  restored")
+	next.ok("health")
 }

@@ -74,7 +74,7 @@ func TestTheExportOfADamagedNodeIsRestored(t *testing.T) {
 
 	fresh := startCluster(t, 1, repairFlags)
 	fresh.Wrapper = []string{"env", "FLOTILLA_BACKUP=" + backup}
-	if r = fresh.Flotilla("restore"); r.Code != 0 {
+	if r = fresh.Flotilla("restore"); r.Code != 1 || !strings.Contains(r.Stderr, "INCOMPLETE") {
 		t.Fatalf("restore: exit code %d: %s", r.Code, r.Stderr)
 	}
 	keys := fresh.Flotilla("kv", "scan", "--keys-only").Stdout

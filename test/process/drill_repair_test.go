@@ -279,9 +279,10 @@ func (d *drill) restoreSite() {
 
 // restoreResult is part of the JSON output of flotilla restore.
 type restoreResult struct {
-	Version  client.Version `json:"version_string,string"`
-	Warnings []string
-	Missing  []struct {
+	Version    client.Version `json:"version_string,string"`
+	Incomplete bool
+	Warnings   []string
+	Missing    []struct {
 		Kind           string
 		StartHex       string `json:"start_hex"`
 		EndHex         string `json:"end_hex"`
@@ -331,8 +332,12 @@ func (d *drill) restoreAll(command []string) {
 				}
 			}
 			return failure(r)
-		case (r.Code == 0) != (len(got.Missing) == 0):
-			d.t.Fatalf("the exit code is %d, but %d spans are missing", r.Code, len(got.Missing))
+		case (r.Code != 0) != got.Incomplete || r.Code == 0 && len(got.Missing) > 0:
+			d.t.Fatalf("the exit code is %d, but the result is %+v", r.Code, got)
+		case got.Incomplete && d.Flotilla("health").Code == 0:
+			d.t.Fatal("health succeeds after an incomplete restore")
+		case got.Incomplete:
+			d.must(failure(d.run(d.runbook("flotilla restore --abandon")...)))
 		}
 		d.log.excuse(got.lacks)
 		d.log.lateExpiry = d.log.lateExpiry || outputMatches(r, "expire.* late")

@@ -59,4 +59,9 @@ func TestSalvageIntoACluster(t *testing.T) {
 	r.holds("", "a/1=then a/2=then a/logged=v b/logged=v lock=held")
 	r.expect(1, "restore --keyspace orders --as saved --salvage", "INCOMPLETE", "keyspace saved: 1 written",
 		"before the end of etcd orders", "check its authentication")
+	r.awaitUnhealthy("has ended, but its data is incomplete")
+	r.ok("restore --abandon --prefix b/")
+	r.awaitUnhealthy("keyspace orders as saved")
+	r.ok("restore --abandon --keyspace saved")
+	r.ok("health")
 }

@@ -32,8 +32,11 @@ etcd snapshot.
 value, and changes no other key. kv del and backup history --prefix print the moment to use.
 
 A damaged object is replaced by an earlier base backup and the log, if they give the same state.
-Otherwise the restore fails. --salvage then restores what is intact, lists what is missing, and
-exits with code 1.
+Otherwise the restore fails. --salvage then restores what is intact, and lists what is missing.
+
+If data is missing, or a full restore's moment is inside a bulk import or another restore, the
+command prints INCOMPLETE and exits with code 1. flotilla health then fails until you accept the
+data with --abandon, or restore another moment with --replace.
 
 A full restore also brings back placement rules, users, tokens, and sessions with their keys. You
 stay an administrator. With --replace it ends all current sessions. A restore of a prefix leaves
@@ -99,7 +102,7 @@ func RestoreCommand(a *cli.App) *cobra.Command {
 	f.BoolVar(&o.Undelete, "undelete", false, "bring back only the keys with --prefix that were deleted after --at")
 	f.BoolVar(&o.Salvage, "salvage", false, "restore what is intact in a damaged backup, and list what is missing")
 	f.BoolVar(&o.DryRun, "dry-run", false, "check and count, but write nothing")
-	f.BoolVar(&r.abandon, "abandon", false, "give up the interrupted restore to this destination, and keep its data as it is")
+	f.BoolVar(&r.abandon, "abandon", false, "give up the interrupted or incomplete restore to this destination, and keep its data as it is")
 	f.Int64Var(&o.Revision, "revision", 0,
 		"the revision at which the keyspace continues (default the time in microseconds; with --out, the saved one)")
 	f.BoolVar(&o.SkipAccess, "skip-access", false, "keep the cluster's users, roles and tokens")
@@ -220,12 +223,17 @@ func (r *restorer) run(ctx context.Context) error {
 	if r.bar.Clear(); err != nil {
 		return err
 	}
-	// Without --salvage, only a partial export lacks spans, and all that it holds was restored.
-	err = r.print(&result, time.Since(began))
-	if err != nil || len(result.Missing) == 0 || !r.o.Salvage {
+	if err := r.print(&result, time.Since(began)); err != nil || result.Complete() {
 		return err
 	}
-	return fmt.Errorf("%w, so the salvaged data is incomplete and may hold parts of transactions: check it before applications use it", format.ErrDamaged)
+	err = restore.ErrIncomplete
+	if len(result.Missing) > 0 && r.o.Salvage {
+		err = fmt.Errorf("%w, so the salvaged data is incomplete and may hold parts of transactions", format.ErrDamaged)
+	}
+	if r.out != "" || r.o.DryRun {
+		return fmt.Errorf("%w: check it before applications use it", err)
+	}
+	return fmt.Errorf("%w: flotilla health fails until you %s", err, r.o.IncompleteAdvice())
 }
 
 func (r *restorer) toCluster(ctx context.Context, b *format.Backup) (restore.Result, error) {

@@ -144,7 +144,7 @@ func (r *restorer) toJSON(s *restore.Result, took time.Duration) restoreJSON {
 		Warnings:         append([]string{}, s.Warnings...),
 		Changes:          append([]string{}, s.Changes...), Missing: []missingJSON{},
 		BeforeDeletion: cli.DecimalString(s.BeforeDeletion),
-		Incomplete:     s.Incomplete || len(s.Missing) > 0,
+		Incomplete:     !s.Complete(),
 	}
 	for _, m := range s.Missing {
 		j.Missing = append(j.Missing, describeMissing(m))
@@ -165,10 +165,11 @@ func (r *restorer) print(s *restore.Result, took time.Duration) error {
 		what = fmt.Sprintf("the keys with %v that were deleted after %s", r.o.Scope, restore.FormatTime(s.At))
 	}
 	verdict := "OK"
-	if len(s.Missing) > 0 {
-		verdict, what = "INCOMPLETE", "what is intact of "+what
-	} else if s.Incomplete {
+	if !s.Complete() {
 		verdict = "INCOMPLETE"
+	}
+	if len(s.Missing) > 0 {
+		what = "what is intact of " + what
 	}
 	switch {
 	case r.o.DryRun:

@@ -1,0 +1,47 @@
+package restore
+
+import (
+	"context"
+	"errors"
+	"regexp"
+)
+
+// ErrIncomplete means that a restore has run to its end, but the backup lacked some of the data.
+var ErrIncomplete = errors.New("the restored data is incomplete")
+
+// Complete reports whether the backup had all the requested data.
+func (r *Result) Complete() bool { return len(r.Missing) == 0 && !r.Incomplete }
+
+// finish removes the marker of a restore that has written everything it could. If the data is
+// incomplete, the marker stays without an owner (meta.EndedIncomplete), and fails the health check
+// until an administrator accepts the data or replaces it.
+func (r *run) finish(ctx context.Context) error {
+	if r.result.Complete() {
+		return r.cluster.remove(ctx, r.marker)
+	}
+	// This learns the revision of a cancelled renewal, which only the owner can.
+	if err := r.cluster.store(ctx, r.marker); err != nil {
+		return err
+	}
+	ended := *r.marker
+	ended.Owner, ended.Advice, ended.state.Stopped = "", r.o.IncompleteAdvice(), true
+	ended.Full = false // or it would pause the backups, although applications may be writing
+	return r.cluster.store(ctx, &ended)
+}
+
+// plainPrefix matches a prefix that needs no quoting in a shell, and fits into a marker's advice.
+var plainPrefix = regexp.MustCompile(`^[\w/.:-]{1,256}$`)
+
+// IncompleteAdvice returns the next steps after a restore into a cluster has left incomplete data.
+func (s Scope) IncompleteAdvice() string {
+	flags := ""
+	switch to := s.Destination(); {
+	case to.Keyspace != "":
+		flags = " --keyspace " + to.Keyspace
+	case plainPrefix.MatchString(to.Prefix):
+		flags = " --prefix " + to.Prefix
+	case to.Prefix != "":
+		flags = " and the same --prefix and --as"
+	}
+	return "restore another moment with --replace, or check the data and accept it with flotilla restore --abandon" + flags
+}
