@@ -268,6 +268,11 @@ func (c *Core) send(now time.Duration, l *subrequest, n ids.NodeID, ping bool) {
 	if bytes > 0 {
 		timeout += k.window.uploadTime()
 	}
+	if !ping && l.req.Verb == kv.VerbAsk && l.req.Limit != 1 {
+		// A query may have to read a whole revision of any size. At a fixed timeout, its retries
+		// would slow it down, and every attempt could be forgotten before its response arrives.
+		timeout <<= len(l.attempts)
+	}
 	c.nextID++
 	l.attempts = append(l.attempts, attempt{
 		id: c.nextID, node: n, link: k, at: now, ping: ping, key: l.req.Key, end: l.req.End,
