@@ -152,7 +152,9 @@ func (s *Server) attempt(
 	_, hasDeadline := parent.Deadline()
 	c := &pendingCall{
 		cancel: cancel, interruptible: interruptible,
-		scan: hasDeadline && r.Verb == kv.VerbAsk && r.Limit != 1,
+		// A watch would only repeat a query that timed out, and might never catch up.
+		scan: r.Verb == kv.VerbAsk && r.Limit != 1 &&
+			(hasDeadline || parent.Value(openWatchKey{}) != nil),
 	}
 	answered := false
 	noLeader, decided := s.leaders.begin(head, c)

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
@@ -348,5 +349,36 @@ func TestABurstOfEqualCallsIsNotMistakenForRetries(t *testing.T) {
 	}
 	if r.allow(ctx, []byte("get"), now.Add(redirectPeriod)) {
 		t.Error("a repeatedly retried call was redirected")
+	}
+}
+
+func TestASlowHistoryQueryDoesNotStartOver(t *testing.T) {
+	t.Parallel()
+	p := newTestPort(t)
+	from := &pb.WatchCreateRequest{Key: []byte("k"), StartRevision: 1}
+	var queries atomic.Int64
+	finish := make(chan struct{})
+	p.backend.beforeQuery(func(ctx context.Context, query []byte) error {
+		if slices.Equal(query, keyspace.Encode(from)) {
+			queries.Add(1)
+			<-finish
+		}
+		return ctx.Err()
+	})
+	ctx, cancel := context.WithCancel(t.Context()) // watches have no deadline
+	defer context.AfterFunc(p.ctx, cancel)()
+	stream, err := p.Watch(ctx)
+	expectError(t, "the stream", err, nil)
+	create := &pb.WatchRequest_CreateRequest{CreateRequest: from}
+	expectError(t, "the request", stream.Send(&pb.WatchRequest{RequestUnion: create}), nil)
+	expectError(t, "the creation", errorOf(stream.Recv()), nil)
+	wait.For(t, "the query", func() bool { return queries.Load() > 0 })
+	for range 2 * requestTicks {
+		p.tick(1)
+		expectError(t, "a put during the query", p.put(p.ctx), nil)
+	}
+	close(finish)
+	if resp, err := stream.Recv(); len(resp.GetEvents()) == 0 || queries.Load() != 1 {
+		t.Errorf("after %d queries, the watch returned %v, %v", queries.Load(), resp, err)
 	}
 }

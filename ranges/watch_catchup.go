@@ -220,3 +220,10 @@ func (t *changeBuffer) dropIndexes(match func(*changeIndex) bool) {
 		return true
 	})
 }
+
+// Led reports whether this node still leads the watch's range, so that a slow call of Next is worth
+// waiting for. It never blocks, and is safe for concurrent use.
+func (w *Watch) Led() bool {
+	t := w.buffer.Load()
+	return t != nil && t.r.leadsIn(t.term)
+}

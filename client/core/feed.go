@@ -14,6 +14,11 @@ import (
 // A feed is the watch stream to one node. The core polls the node periodically for the progress of
 // its watches, and polls immediately if changes from other nodes cannot be delivered without that
 // progress. Polling also detects a hung node, which, unlike a crashed node, leaves the stream open.
+//
+// A version arrives whole or not at all, and may take any time to read and to transfer. Resetting
+// the stream discards that work, so a fixed timeout could repeat it for ever. A node thus sends
+// heartbeats while it reads, and the timeout doubles with each reset, for slow links and for nodes
+// of earlier releases. In both cases the core checks meanwhile whether the leaders have moved.
 
 // WatchEffects performs the I/O for watches. An Effects must implement it if watches are started.
 // The driver opens a node's watch stream on the first send.
@@ -30,6 +35,8 @@ const (
 	// a response.
 	pollInterval = 2 * time.Second
 	pollTimeout  = 1500 * time.Millisecond
+	// maxPollDoublings limits the timeout to 96 s, in which a link of 100 kbit/s carries a frame.
+	maxPollDoublings = 6
 	// promptInterval replaces pollInterval for a node that serves watches with Prompt set. If a
 	// poll goes unanswered for this long, the segments of those watches search for their leader
 	// again, which is harmless if the node is only slow.
@@ -58,6 +65,8 @@ type feed struct {
 	pollDeadline time.Duration // when the outstanding poll times out
 	backup       *Watch        // the last backup watch that subscribed here, or nil
 	prompt       int           // number of segments whose watch has Prompt set
+	pinged       bool          // the outstanding poll is a ping
+	doublings    int           // of pollTimeout, since the segments were last up to date
 }
 
 // interval returns the time between a response and the next poll.
@@ -70,8 +79,8 @@ func (f *feed) interval() time.Duration {
 
 // awaitPoll restarts the timeout of the outstanding poll.
 func (c *Core) awaitPoll(now time.Duration, f *feed) {
-	f.pollDeadline = now + pollTimeout
-	c.timers.arm(&f.alarm, min(now+f.interval(), f.pollDeadline))
+	f.pollDeadline = now + pollTimeout<<f.doublings
+	c.timers.arm(&f.alarm, now+min(f.interval(), pollTimeout))
 }
 
 // feed returns the feed of a node. There are few nodes, so feeds are never removed.
@@ -117,7 +126,8 @@ func (c *Core) poll(now time.Duration, f *feed) {
 		f.polledAt = now
 		c.awaitPoll(now, f)
 		poll := &kv.Request{Verb: kv.VerbWatchAsk}
-		if c.pingSuffices(now, f) {
+		f.pinged = c.pingSuffices(now, f)
+		if f.pinged {
 			poll.Flags = kv.FlagPing
 		}
 		c.sendWatch(now, f, poll)
@@ -128,11 +138,32 @@ func (c *Core) poll(now time.Duration, f *feed) {
 				c.findLeader(now, p)
 			}
 		}
+		c.recheckLeaders(now, f)
 	default:
+		f.doublings = min(f.doublings+1, maxPollDoublings)
 		if e, ok := c.effects.(WatchEffects); ok {
 			e.ResetWatch(f.node)
 		}
 		c.dropFeed(now, f)
+	}
+}
+
+// recheckLeaders moves the segments whose ranges have other leaders, if the feed's poll is overdue.
+func (c *Core) recheckLeaders(now time.Duration, f *feed) {
+	if now-f.polledAt < pollTimeout {
+		return
+	}
+	for _, p := range f.inOrder() {
+		c.recheckLeader(now, p)
+	}
+}
+
+// recheckLeader searches for a segment's leader, at most once per stuckAfter. The subscription
+// continues if the leader is the same.
+func (c *Core) recheckLeader(now time.Duration, p *segment) {
+	if p.call == nil && now-p.checked > stuckAfter {
+		p.checked = now
+		c.findLeader(now, p)
 	}
 }
 
@@ -202,7 +233,14 @@ func (c *Core) dropFeed(now time.Duration, f *feed) {
 
 // progress handles the response to a progress poll.
 func (c *Core) progress(now time.Duration, f *feed, r *kv.Response) {
-	f.polledAt, f.heard = 0, now
+	if r.ID == 0 && !f.pinged { // a heartbeat
+		if f.polledAt != 0 {
+			c.awaitPoll(now, f)
+			c.recheckLeaders(now, f)
+		}
+		return
+	}
+	f.polledAt, f.heard, f.pinged = 0, now, false
 	c.timers.arm(&f.alarm, now+f.interval())
 	if r.ID == 0 { // the response to a ping
 		if f.backup != nil {
@@ -213,9 +251,11 @@ func (c *Core) progress(now time.Duration, f *feed, r *kv.Response) {
 	f.progressAt = now
 	late := make(map[uint64]hlc.Timestamp)
 	r.Progress(func(id uint64, at hlc.Timestamp) { late[id] = at })
+	upToDate := true
 	for _, p := range f.inOrder() {
 		if p.id > r.ID {
 			// the segment subscribed after the poll was sent, so the response does not cover it
+			upToDate = false
 			continue
 		}
 		at, behind := late[p.id]
@@ -225,11 +265,15 @@ func (c *Core) progress(now time.Duration, f *feed, r *kv.Response) {
 		p.at = max(p.at, at)
 		c.touch(p.watch)
 		old := time.Duration(r.Timestamp.Wall()-p.at.Wall()) * time.Millisecond
-		stuck := behind && old > stuckAfter && now-p.checked > stuckAfter
-		if stuck && p.call == nil && p.held == nil {
-			p.checked = now
-			c.findLeader(now, p)
+		if behind && old > stuckAfter {
+			upToDate = false
+			if p.held == nil {
+				c.recheckLeader(now, p)
+			}
 		}
+	}
+	if upToDate {
+		f.doublings = 0
 	}
 	for _, w := range c.watching.dirty {
 		if len(w.segments) > 1 && now-w.joinedAt >= pollInterval {

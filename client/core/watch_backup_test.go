@@ -52,7 +52,7 @@ func TestOnlyALargeIdleBackupWatchReplacesPollsWithPings(t *testing.T) {
 		c.watching.segments, c.watching.feeds = map[uint64]*segment{}, map[ids.NodeID]*feed{}
 		w := &Watch{Backup: true, Changed: func() {}, Idle: func() bool { return test.idle }}
 		f := c.feed(1)
-		f.backup = w
+		f.backup, f.pinged = w, true
 		for i := range test.segments {
 			p := c.newSegment(w, nil, nil, 5)
 			p.id, p.feed = uint64(i+1), f

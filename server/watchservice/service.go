@@ -148,8 +148,15 @@ func (k *Service) write(
 	ctx context.Context, s grpc.ServerStream, session *Session, news signal.Signal,
 ) {
 	leaving := k.leaving
+	alive := newHeartbeat(func() {
+		// If a disk hangs and the leaders move away, silence makes the client follow them.
+		if session.readsAsLeader() {
+			ping := []kv.Response{{Found: true}}
+			_ = k.send(s, session, &kv.Frame{Kind: kv.FrameResponses, Responses: ping})
+		}
+	})
 	for {
-		list := session.Fill()
+		list := alive.during(session.Fill)
 		for rest := list; len(rest) > 0; {
 			n := fitInFrame(rest)
 			if k.send(s, session, &kv.Frame{Kind: kv.FrameResponses, Responses: rest[:n]}) != nil {

@@ -22,8 +22,7 @@ const (
 	maxStreamWatches = 1 << 16
 	maxNodeWatches   = 1 << 18
 	// pageBytes bounds the changes in one response, unless the changes at a single timestamp exceed
-	// it. Responses must be small, because the client times out if the node takes too long to read
-	// one.
+	// it. Responses must be small, because the stream's other watches wait while one is read.
 	pageBytes = 1 << 20
 	// targetFrame is the size in bytes at which a frame is sent and a new one is started.
 	targetFrame = 1 << 20
@@ -55,6 +54,8 @@ type Session struct {
 
 	// Set by Fill; see Interval.
 	backup, urgent bool
+	// reading is the watch that the running Fill read last, or nil.
+	reading atomic.Pointer[ranges.Watch]
 
 	mu                sync.Mutex
 	watches           map[uint64]*watch
@@ -294,6 +295,7 @@ func (s *Session) Close() {
 // changes and progress responses, so a progress response is never sent before the changes that it
 // covers.
 func (s *Session) Fill() (list []kv.Response) {
+	defer s.reading.Store(nil)
 	s.endForbidden()
 	s.backup, s.urgent = false, false
 	s.mu.Lock()
@@ -309,6 +311,7 @@ func (s *Session) Fill() (list []kv.Response) {
 		if x == nil {
 			break
 		}
+		s.reading.Store(x.source)
 		resp := x.source.Next(min(room, pageBytes))
 		if resp == nil {
 			continue
@@ -343,6 +346,12 @@ func (s *Session) Fill() (list []kv.Response) {
 		list = s.progress(list)
 	}
 	return list
+}
+
+// readsAsLeader reports whether Fill is reading a range that this node still leads.
+func (s *Session) readsAsLeader() bool {
+	w := s.reading.Load()
+	return w != nil && w.Led()
 }
 
 // Interval returns how long to wait after sending the result of Fill. If that held only changes for
