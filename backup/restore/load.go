@@ -68,7 +68,7 @@ func (r *run) loadKeyspaces(ctx context.Context) error {
 		loaded, err := keyspaces.Load(ctx, r.cluster.Client, source, keyspaces.Options{
 			// A resumed restore finds the keyspaces that it has loaded already.
 			Name: r.o.As, Replace: r.o.Replace || r.result.Resumed, DryRun: r.o.DryRun,
-			Revision: r.o.Revision, Timeout: r.cluster.Timeout,
+			Revision: r.o.Revision, SameCluster: r.sameCluster, Timeout: r.cluster.Timeout,
 			Progress: func(k keyspaces.Result) { r.progress(k.Bytes) },
 		})
 		r.loaded += loaded.Bytes

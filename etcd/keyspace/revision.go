@@ -24,6 +24,27 @@ func (h *Head) UnusedRevision(now hlc.Timestamp) int64 {
 	return max((now.Wall()+1)*microsPerMilli+lead, h.Revision+skippedRevisions)
 }
 
+// Microseconds have 16 digits, and lua-cjson, which Lua clients use, rounds numbers to 14. So the
+// jump is shorter if the highest revision is known. It cannot be where history was lost, because
+// that history may have jumped to microseconds itself, and the revision would then fall.
+const (
+	shortPerMilli = 10 // has 14 digits until the year 2286
+	// maxShortRevision is far below the clock in microseconds, so UnusedRevision stays above every
+	// history that continues from a short revision.
+	maxShortRevision = 1e14 - 1
+)
+
+// RevisionAfter is like UnusedRevision, if the keyspace that this head was saved from still exists
+// and is at the revision current. The result has at most 14 digits unless either revision has more.
+func (h *Head) RevisionAfter(current int64, now hlc.Timestamp) int64 {
+	next := max(h.Revision, current) + skippedRevisions
+	if next > maxShortRevision {
+		return max(next, h.UnusedRevision(now))
+	}
+	// The clock adds a margin for a copy under another name, whose original is still being written.
+	return max(next, (now.Wall()+1)*shortPerMilli)
+}
+
 // FirstImportRevision returns the lowest revision at which an import can finish in a keyspace that
 // is at the given one.
 func FirstImportRevision(revision int64) int64 {

@@ -41,7 +41,10 @@ type Options struct {
 	Replace bool
 	// DryRun only counts. The destination stays unchanged and keeps serving its clients.
 	DryRun bool
-	// Revision, if not 0, is used instead of the cluster's clock in microseconds. It must not be
+	// SameCluster says that the source was saved from this cluster, which therefore knows how far
+	// its revision has got since. That allows a shorter revision (model.Head.RevisionAfter).
+	SameCluster bool
+	// Revision, if not 0, is used instead of one derived from the cluster's clock. It must not be
 	// below the source's revision. It is raised if the destination has already reached it.
 	Revision int64
 	// EndsWithDeletion says that Revision deleted keys. A load has no such events, so a watch from
@@ -228,22 +231,42 @@ func (l *loader) finish(ctx context.Context, r *reader) error {
 			return err
 		}
 	}
-	revision := l.o.Revision
-	if revision == 0 {
-		// Use the cluster's clock, which the nodes check against each other, and not this host's.
-		now, err := l.call(ctx, kv.VerbAsk, model.SettingsQuery(), &metapb.KeyspaceSettings{})
-		if err != nil {
-			return err
-		}
-		revision = r.state.UnusedRevision(now)
+	revision, err := l.chooseRevision(ctx, r)
+	if err != nil {
+		return err
 	}
 	request, done := model.FinishImport(l.id, revision), &pb.RangeResponse{}
 	if l.o.EndsWithDeletion {
 		model.MarkDeletion(request)
 	}
-	err := l.run(ctx, request, done)
+	err = l.run(ctx, request, done)
 	l.result.Revision = done.GetHeader().GetRevision()
 	return err
+}
+
+// chooseRevision returns a revision above all that the source's clients may have seen. The leader
+// raises it above those of the destination.
+func (l *loader) chooseRevision(ctx context.Context, r *reader) (int64, error) {
+	if l.o.Revision != 0 {
+		return l.o.Revision, nil
+	}
+	// Use the cluster's clock, which the nodes check against each other, and not this host's.
+	current := &metapb.KeyspaceSettings{}
+	now, err := l.call(ctx, kv.VerbAsk, model.SettingsQuery(), current)
+	if err != nil {
+		return 0, err
+	}
+	// Within a cluster, the revision of a name never falls, even across a removal or a recovery.
+	known := l.o.SameCluster
+	if known && r.info.Name != l.o.Name {
+		original := &loader{c: l.c, head: r.head, o: l.o}
+		_, err := original.call(ctx, kv.VerbAsk, model.SettingsQuery(), current)
+		known = err == nil // a copy must also work if the original is gone or unavailable
+	}
+	if !known {
+		return r.state.UnusedRevision(now), nil
+	}
+	return r.state.RevisionAfter(current.GetRevision(), now), nil
 }
 
 // replaceAuth gives the destination the source's users and roles. It sends no change unless one is

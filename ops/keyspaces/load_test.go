@@ -174,7 +174,7 @@ func TestLoad(t *testing.T) {
 	n := startNode(t)
 	for name, test := range map[string]func(*testing.T, *node){
 		"in-place": loadsInPlace, "clone": clones, "resume": resumes, "clear": clears,
-		"compactor": keepsTheCompactorKey,
+		"compactor": keepsTheCompactorKey, "short": keepsRevisionsShortAndRising,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -345,5 +345,35 @@ func clears(t *testing.T, n *node) {
 	}
 	if _, err := Load(n.ctx, n.c, rows.FromSlice(n.export()), Options{}); !errors.Is(err, ErrNotFound) {
 		t.Errorf("a backup of a deleted keyspace: %v", err)
+	}
+}
+
+// Lua clients round numbers to 14 digits.
+func keepsRevisionsShortAndRising(t *testing.T, n *node) {
+	last := n.put("k", 0)
+	backup := n.export()
+	for i, step := range []struct {
+		Options
+		short bool
+	}{
+		{Options{SameCluster: true}, true},
+		{Options{SameCluster: true}, true},
+		{Options{Revision: 9e13}, true},
+		{Options{SameCluster: true}, true},
+		{Options{SameCluster: true, Name: "short-copy"}, true},
+		{Options{}, false}, // also what earlier releases do
+		{Options{SameCluster: true}, false},
+		{Options{SameCluster: true, Name: "long-copy"}, false},
+	} {
+		step.Replace = true
+		got := n.load(backup, step.Options).Revision
+		if got <= last+1 || (got < 1e14) != step.short {
+			t.Errorf("step %d: revision %d follows %d", i, got, last)
+		}
+		last = n.put("k", 0)
+	}
+	got := n.load(stored("gone", model.HeadContent(5)), Options{SameCluster: true, Name: "copy-of-gone"}).Revision
+	if got <= last {
+		t.Errorf("the copy of a lost keyspace is at revision %d, want more than %d", got, last)
 	}
 }

@@ -76,7 +76,7 @@ var (
 		`"(cluster_id|raft_term)":"\d+"`,
 		version.String(),
 		`\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)?`, // a time
-		`revision \d{16}\b`,
+		`revision \d{14,16}\b`,
 		`\br\d+\b`,               // a range ID
 		`\d+ n\d( n\d\*?){3} .*`, // a range's generation, leader, three replicas and sizes
 		`\d+ B\b`,                // a size

@@ -204,3 +204,18 @@ func TestARestoreInPlaceRepeatsNoRevisionOfALaterKeyspace(t *testing.T) {
 	}
 	wantStartAfter(t, r.conn, "later", began)
 }
+
+func TestARestoreIntoTheSameClusterKeepsRevisionsExactInLua(t *testing.T) {
+	long(t)
+	r := startEtcdRig(t, t.TempDir())
+	putInKeyspace(t, r.conn, "routes")
+	r.ok("backup init")
+	for _, flags := range []string{"--keyspace routes --replace", "--replace"} {
+		last := putInKeyspace(t, r.conn, "routes")
+		r.ok("backup run --once")
+		r.restore(flags)
+		if got := putInKeyspace(t, r.conn, "routes"); got <= last+2 || got >= 1e14 {
+			t.Errorf("restore %s: revision %d follows %d, want a jump within 14 digits", flags, got, last)
+		}
+	}
+}
