@@ -54,6 +54,13 @@ func (s *Server) LeaseRevoke(
 	if err := s.execute(ctx, r, resp, kv.FlagDelete); err != nil {
 		return nil, err
 	}
+	if resp.Header == nil { // the leader ran the last of several steps itself
+		now := &pb.StatusResponse{}
+		if err := s.query(withoutRedirect(ctx), &pb.StatusRequest{}, now, true); err != nil {
+			return nil, err
+		}
+		resp.Header = now.Header
+	}
 	s.header(ctx, resp.Header)
 	return resp, nil
 }

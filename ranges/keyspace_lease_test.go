@@ -1,11 +1,14 @@
 package ranges
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -191,4 +194,65 @@ func TestLeaseKeptAliveBeforeGrantExpires(t *testing.T) {
 	if s.get(&pb.RangeRequest{Key: []byte("k")}).Count != 0 {
 		t.Error("a 5 s lease is still alive after 200 s")
 	}
+}
+
+func TestAPartlyRevokedLeaseEndsWithoutItsCaller(t *testing.T) {
+	t.Parallel()
+	for name, request := range map[string][]byte{
+		"revocation": keyspace.Encode(&pb.LeaseRevokeRequest{ID: 7}),
+		"expiry":     keyspace.Interpreter{}.Expire(7),
+	} {
+		for _, transfer := range []bool{false, true} {
+			t.Run(fmt.Sprint(name, ", transfer ", transfer), func(t *testing.T) {
+				s := newSpace(t, func(c *Config) { c.Interpreter = keyspace.Interpreter{RevokeBytes: 1000} })
+				must(t, s.run(&pb.LeaseGrantRequest{ID: 7, TTL: 3600}, &pb.LeaseGrantResponse{}))
+				for i := range 40 {
+					must(t, s.run(&pb.PutRequest{Key: fmt.Append(nil, i), Lease: 7}, &pb.PutResponse{}))
+				}
+				s.pass(12) // a checkpoint lists the remaining time
+				first := s.request(&pb.LeaseRevokeRequest{})
+				first.Value = request
+				if resp := s.leader(s.id).do(first); resp.Count == 0 {
+					t.Fatalf("the first step returned %v, want more to do", resp)
+				}
+				if transfer {
+					s.transfer(s.id, s.leader(s.id).id%3+1)
+				}
+				s.wantRevoked(t, 7)
+			})
+		}
+	}
+}
+
+func TestARestoreDoesNotReviveAPartlyRevokedLease(t *testing.T) {
+	t.Parallel()
+	s := newSpace(t, nil)
+	s.pass(1)
+	must(t, s.load(keyspace.BeginImport(1)))
+	must(t, s.load(keyspace.ContinueImport(1, []*mvccpb.KeyValue{
+		{Key: []byte("k"), CreateRevision: 2, ModRevision: 2, Version: 1, Lease: 7}, keyspace.ImportLease(7, 0),
+	})))
+	must(t, s.load(keyspace.FinishImport(1, 9)))
+	s.wantRevoked(t, 7)
+}
+
+// wantRevoked checks that a lease, which has all keys of the keyspace, is unusable and soon gone.
+func (s *space) wantRevoked(t *testing.T, lease int64) {
+	t.Helper()
+	err := s.run(&pb.PutRequest{Key: []byte("late"), Lease: lease}, &pb.PutResponse{})
+	if !errors.Is(err, rpctypes.ErrGRPCLeaseNotFound) {
+		t.Errorf("attaching a key returned %v", err)
+	}
+	renewal := s.leader(s.id).start(&kv.Request{
+		Verb: kv.VerbKeepAlive, Key: keyspace.LeaseRow(s.head, lease), Limit: 1,
+	})
+	s.runUntilIdle()
+	s.pass(1)
+	if renewal.resp.Code == kv.CodeOK {
+		t.Error("the lease was renewed")
+	}
+	if left := s.get(&pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}).Count; left != 0 {
+		t.Errorf("%d keys are left", left)
+	}
+	wantCode(t, s.keepAlive(lease), kv.CodeNotFound)
 }

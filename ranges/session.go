@@ -238,7 +238,7 @@ func (r *Replica) keepAlive(req *kv.Request, then func(refusal *kv.Response, lef
 	}
 	id := r.sessionAt(req.Key)
 	at := all.known[id]
-	if at != nil && at.ending {
+	if at != nil && (at.ending || at.ttl == 0) { // a partly revoked lease has no TTL
 		then(&kv.Response{
 			Code: kv.CodeUnavailable, RetryAfterMillis: retrySoonMillis,
 			Message: "the session is expiring",

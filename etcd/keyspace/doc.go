@@ -13,7 +13,7 @@
 //	'Z'                the record of a live migration (migration.go)
 //	'a' lease(8) key   attaches a key to a lease; no value
 //	'k' key            a key's revisions, version, lease and value
-//	'l' lease(8)       a lease's TTL in seconds
+//	'l' lease(8)       a lease's TTL in seconds; 0 while it is being revoked (lease.go)
 //	'n' key            a key's name, so that keys can be counted without reading values
 //
 // # Revisions

@@ -44,9 +44,7 @@ func KeyContent(kv *mvccpb.KeyValue) procedure.Row {
 
 // LeaseContent returns the relative row of a lease; see Page.
 func LeaseContent(id, ttl int64) procedure.Row {
-	return procedure.Row{
-		Key: LeaseRow(nil, id), Value: binary.AppendUvarint(nil, uint64(max(ttl, MinTTL))),
-	}
+	return procedure.Row{Key: LeaseRow(nil, id), Value: encodeTTL(max(ttl, MinTTL))}
 }
 
 // DecodeContent decodes a relative row within ContentSpan to an entry for ContinueImport: a key, or
@@ -110,6 +108,9 @@ func (x *txn) add(list []*mvccpb.KeyValue) {
 	for _, kv := range list {
 		if len(kv.Key) == 0 {
 			ttl := LeaseContent(kv.Lease, kv.Version).Value
+			if kv.Version == revokedTTL { // the backup lacks some of its keys
+				ttl = encodeTTL(revokedTTL)
+			}
 			x.write(procedure.Row{Key: LeaseRow(x.head, kv.Lease), Value: ttl})
 		} else {
 			x.write(procedure.Row{Key: KeyRow(x.head, kv.Key), Value: encode(kv)})

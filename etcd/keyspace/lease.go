@@ -19,6 +19,19 @@ const MinTTL = 2
 
 const rowsPerKey = 3 // the key, name and attachment rows
 
+// revokedTTL is the TTL of a lease whose keys take several revisions to delete. The first of them
+// stores it, which commits the revocation: no renewal can extend such a lease, so every leader, of
+// any release, expires it at once. Finishing thus depends on neither the caller nor the leader.
+const revokedTTL = 0
+
+func encodeTTL(ttl int64) []byte { return binary.AppendUvarint(nil, uint64(ttl)) }
+
+// isLive reports whether the value of a lease row, which may be missing, allows attaching keys.
+func isLive(value []byte) bool {
+	ttl, _ := binary.Uvarint(value)
+	return ttl != revokedTTL
+}
+
 func (x *txn) grant(r *pb.LeaseGrantRequest) proto.Message {
 	if x.full() {
 		x.fail(codeNoSpace)
@@ -30,21 +43,22 @@ func (x *txn) grant(r *pb.LeaseGrantRequest) proto.Message {
 		return nil
 	}
 	ttl := max(r.TTL, MinTTL)
-	x.write(procedure.Row{Key: key, Value: binary.AppendUvarint(nil, uint64(ttl))})
+	x.write(procedure.Row{Key: key, Value: encodeTTL(ttl)})
 	return &pb.LeaseGrantResponse{Header: x.header(), ID: r.ID, TTL: ttl}
 }
 
 func (x *txn) revoke(r *pb.LeaseRevokeRequest, expires bool, room int) proto.Message {
 	key := LeaseRow(x.head, r.ID)
-	if _, there := x.get(key); !there {
+	value, there := x.get(key)
+	if !there {
 		if !expires {
 			x.fail(codeLeaseNotFound)
 		}
 		return &pb.LeaseRevokeResponse{Header: x.header()}
 	}
 	// An expiry cannot be refused, so keys that exceed one revision are left to further requests.
-	lease := procedure.Row{Key: key, Delete: true}
-	room -= lease.Bytes()
+	revoked := procedure.Row{Key: key, Value: encodeTTL(revokedTTL)}
+	room -= revoked.Bytes()
 	var list []*mvccpb.KeyValue
 	from, to := attachedRows(x.head, r.ID)
 	x.rows.Visit(from, to, func(attachment, _ []byte) bool {
@@ -56,8 +70,11 @@ func (x *txn) revoke(r *pb.LeaseRevokeRequest, expires bool, room int) proto.Mes
 		return room >= 0
 	})
 	x.remove(list...)
-	if x.again = room < 0; !x.again {
-		x.write(lease)
+	x.again = room < 0
+	if !x.again {
+		x.write(procedure.Row{Key: key, Delete: true})
+	} else if isLive(value) {
+		x.write(revoked)
 	}
 	return &pb.LeaseRevokeResponse{Header: x.header()}
 }

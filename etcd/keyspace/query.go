@@ -251,6 +251,9 @@ func (q *query) lease(r *pb.LeaseTimeToLiveRequest) *pb.LeaseTimeToLiveResponse 
 	}
 	ttl, _ := binary.Uvarint(value)
 	resp.GrantedTTL = int64(ttl)
+	if ttl == revokedTTL {
+		resp.TTL = 0 // -1 would tell the client that the keys are gone
+	}
 	if r.Keys {
 		resp.Keys = attached(rows, q.head, r.ID)
 	}

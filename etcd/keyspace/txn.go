@@ -163,7 +163,7 @@ func (x *txn) put(r *pb.PutRequest) proto.Message {
 		return nil
 	}
 	if r.Lease != 0 {
-		if _, there := x.get(LeaseRow(x.head, r.Lease)); !there {
+		if value, _ := x.get(LeaseRow(x.head, r.Lease)); !isLive(value) {
 			x.fail(codeLeaseNotFound)
 			return nil
 		}
