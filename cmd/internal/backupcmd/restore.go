@@ -104,7 +104,7 @@ func RestoreCommand(a *cli.App) *cobra.Command {
 	f.BoolVar(&o.DryRun, "dry-run", false, "check and count, but write nothing")
 	f.BoolVar(&r.abandon, "abandon", false, "give up the interrupted or incomplete restore to this destination, and keep its data as it is")
 	f.Int64Var(&o.Revision, "revision", 0,
-		"the revision at which the keyspace continues (default the time in microseconds; with --out, the saved one)")
+		"the revision at which the keyspace continues (default derived from the clock; with --out, the saved one)")
 	f.BoolVar(&o.SkipAccess, "skip-access", false, "keep the cluster's users, roles and tokens")
 	f.BoolVar(&o.SkipRules, "skip-rules", false, "keep the cluster's placement rules")
 	f.BoolVar(&o.SkipSpaceCheck, "skip-space-check", false, "restore even if the nodes' disks seem too small")
