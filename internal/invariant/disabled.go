@@ -2,5 +2,4 @@
 
 package invariant
 
-// Enabled reports whether expensive checks run in this build. Cheap checks always run.
-const Enabled = false
+const enabledByTag = false

@@ -12,6 +12,19 @@ import (
 	"runtime"
 )
 
+// Enabled reports whether expensive checks run: in a binary linked with LinkerFlag, with the build
+// tag "invariants", which also enables Pebble's far costlier checks, and under the race detector.
+// Only a TestMain may set it.
+//
+//lint:allow package-var with a constant, tests would have to compile every package a second time
+var Enabled = enabledByTag || enabledByLinker != ""
+
+// LinkerFlag sets Enabled when it is passed in -ldflags.
+const LinkerFlag = "-X=github.com/flotilla-kv/flotilla/internal/invariant.enabledByLinker=1"
+
+//lint:allow package-var only the linker sets it
+var enabledByLinker string
+
 // Violation is the panic value of a failed assertion.
 type Violation struct{ Message string }
 

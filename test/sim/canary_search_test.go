@@ -43,10 +43,12 @@ func catch(t *testing.T, bug canary.Bug, variants ...func(seed uint64) Options) 
 		}
 		return err != nil
 	}
+	recordedSeeds.tried++
 	recorded, ok := loadSeeds(t)[bug]
 	if ok && recorded.Variant < len(variants) && catches(recorded) {
 		return
 	}
+	recordedSeeds.stale++
 	for seed := range uint64(*canarySeeds) {
 		for variant := range variants {
 			if r := (canaryRun{seed + 1, variant}); r != recorded && catches(r) {

@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"sync"
 	"testing"
+
+	"github.com/flotilla-kv/flotilla/internal/invariant"
 )
 
 // builds holds the result of every Build, by name.
@@ -39,10 +41,14 @@ func RemoveBuilds() {
 	}
 }
 
-// GoBuild builds commands of this module, such as "flotilla-node", into dir.
+// GoBuild builds commands of this module, such as "flotilla-node", into dir, with assertions on.
 func GoBuild(dir, tags string, commands ...string) error {
+	return goBuild(dir, tags, invariant.LinkerFlag, commands...)
+}
+
+func goBuild(dir, tags, linkerFlag string, commands ...string) error {
 	// Debug information takes most of the linker's time. Stack traces and profiles do not need it.
-	cmd := exec.Command("go", "build", "-ldflags=-w", "-tags", tags, "-o", dir)
+	cmd := exec.Command("go", "build", "-ldflags=-w "+linkerFlag, "-tags", tags, "-o", dir)
 	for _, name := range commands {
 		cmd.Args = append(cmd.Args, "github.com/flotilla-kv/flotilla/cmd/"+name)
 	}
@@ -53,17 +59,25 @@ func GoBuild(dir, tags string, commands ...string) error {
 	return nil
 }
 
-// BuildCurrent builds flotilla, flotilla-node and flotilla-loadtest from this tree.
-func BuildCurrent() (dir string, err error) {
-	return Build("current", func(dir string) error {
-		return GoBuild(dir, "", "flotilla", "flotilla-node", "flotilla-loadtest")
+// BuildCurrent builds flotilla, flotilla-node and flotilla-loadtest from this tree, for
+// measurements. As in a release, expensive assertions are off.
+func BuildCurrent() (dir string, err error) { return buildAll("current", "") }
+
+func buildAll(name, linkerFlag string) (dir string, err error) {
+	return Build(name, func(dir string) error {
+		return goBuild(dir, "", linkerFlag, "flotilla", "flotilla-node", "flotilla-loadtest")
 	})
 }
 
-// Binary returns the path of a binary built by BuildCurrent.
+// Binary returns the path of a binary built from this tree. It has assertions on in a test, but
+// not in a benchmark.
 func Binary(t testing.TB, name string) string {
 	t.Helper()
-	dir, err := BuildCurrent()
+	build := BuildCurrent
+	if _, benchmark := t.(*testing.B); !benchmark {
+		build = func() (string, error) { return buildAll("asserting", invariant.LinkerFlag) }
+	}
+	dir, err := build()
 	if err != nil {
 		t.Fatal(err)
 	}
