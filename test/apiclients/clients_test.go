@@ -23,6 +23,7 @@ import (
 var (
 	python  = flag.String("python", "", "a Python with the client installed")
 	modules = flag.String("node-modules", "", "a directory with @grpc/grpc-js and @grpc/proto-loader")
+	source  = flag.String("source", "../..", "the source tree that has the cases and the Python tests")
 )
 
 func TestMain(m *testing.M) {
@@ -43,7 +44,7 @@ func runCases(t *testing.T, run func(c *testcluster.Cluster, api, input string) 
 	c, api := &testcluster.Cluster{T: t}, testport.Draw(t, 1)[0]
 	c.Add("--api", api)
 	c.StartAll()
-	data, err := os.ReadFile("cases.json")
+	data, err := os.ReadFile(*source + "/test/apiclients/cases.json")
 	check(t, err)
 	var cases map[string][]map[string]any
 	check(t, json.Unmarshal(data, &cases))
@@ -89,7 +90,7 @@ func TestGo(t *testing.T) {
 func TestPython(t *testing.T) {
 	need(t, *python)
 	runCases(t, func(_ *testcluster.Cluster, api, input string) string {
-		return succeed(t, input, *python, "-I", "../../python/tests/conformance.py", api)
+		return succeed(t, input, *python, "-I", *source+"/python/tests/conformance.py", api)
 	})
 }
 
@@ -106,7 +107,7 @@ func TestPythonUnit(t *testing.T) {
 	t.Parallel()
 	succeed(t, "", "env", "FLOTILLA_BIN_DIR="+filepath.Dir(testcluster.Binary(t, "flotilla")),
 		"FLOTILLA_TEST_PORT="+strings.TrimSpace(jsonOf(t, testport.Block(t))),
-		*python, "-I", "-B", "-X", "dev", "../../python/tests/test_client.py")
+		*python, "-I", "-B", "-X", "dev", *source+"/python/tests/test_client.py")
 }
 
 func jsonOf(t *testing.T, v any) string {

@@ -114,7 +114,7 @@ func (b *bench) versusEtcd(flotilla *store, data string, loads []string, concurr
 }
 
 // The previous release, which is the default of -other.
-const previousCommit, previousName = "1f99e95e", "v0.3.0"
+const previousCommit, previousName = "a8b6820c", "v0.4.0"
 
 // otherBuild returns the directory and the name of the binaries that -other selects. It builds a
 // commit only once.

@@ -31,7 +31,9 @@ func forEachBackupFixture(t *testing.T, test func(t *testing.T, dir string)) {
 		name := fmt.Sprint("format-", version)
 		t.Run(name, func(t *testing.T) { test(t, filepath.Join(backupFixtures, name)) })
 	}
-	t.Run(thirdRelease, func(t *testing.T) { test(t, filepath.Join(backupFixtures, thirdRelease)) })
+	for _, release := range []string{thirdRelease, fourthRelease} {
+		t.Run(release, func(t *testing.T) { test(t, filepath.Join(backupFixtures, release)) })
+	}
 }
 
 // The fixture has two base backups. The last writes are only in the log, and the file "before"

@@ -18,7 +18,7 @@ import (
 // also covers mixed clusters with one and two old nodes.
 func TestNodesGoBackToThePreviousRelease(t *testing.T) {
 	long(t)
-	for _, release := range []string{secondRelease, thirdRelease} {
+	for _, release := range []string{secondRelease, thirdRelease, fourthRelease} {
 		t.Run(release, func(t *testing.T) {
 			t.Parallel()
 			nodesGoBack(t, release)
@@ -30,9 +30,12 @@ func nodesGoBack(t *testing.T, release string) {
 	old := filepath.Join(releasedPrograms(t, release), "flotilla-node")
 	c := newCluster(t, 3, "--merge-below", "0")
 	conns := c.withEtcd()
-	c.Nodes[0].Executable = old // a cluster that the current release creates has no way back
+	c.Nodes[0].Executable = old // a cluster cannot go back beyond the formats of its creator
 	c.StartAll()
 	c.restartAs(c.Nodes[0], "")
+	if release == fourthRelease { // it has all current formats, so even this leaves the way open
+		c.eventually("upgrade", "finalize")
+	}
 	for _, at := range []string{"w1/", "w2/", "w3/"} {
 		c.eventually("ranges", "split", "--at", at)
 	}
@@ -49,7 +52,7 @@ func nodesGoBack(t *testing.T, release string) {
 	backup := " --backup " + t.TempDir()
 	useThird := func(lines ...string) {
 		for _, line := range lines {
-			if release != thirdRelease {
+			if release == secondRelease {
 				return
 			}
 			if r := c.Flotilla(strings.Fields(line)...); r.Code != 0 {
@@ -88,7 +91,7 @@ func nodesGoBack(t *testing.T, release string) {
 		t.Errorf("%d writes failed", failed)
 	}
 	w.verify(t, cl)
-	if release == thirdRelease {
+	if release != secondRelease {
 		r := testcluster.Run(t, "", filepath.Join(filepath.Dir(old), "flotilla"),
 			strings.Fields("backup history ttl/3"+backup)...)
 		if r.Code != 0 || !strings.Contains(r.Stdout, `"v"`) {

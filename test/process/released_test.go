@@ -34,11 +34,12 @@ const (
 	firstRelease  = "2cdab79"  // format 1
 	secondRelease = "f4a15d1"  // format 2: the journal, transactions, sessions and keyspaces
 	thirdRelease  = "1f99e95e" // backups, keys with a TTL, and users of keyspaces
+	fourthRelease = "a8b6820c" // parallel commits, and the public API with its request IDs
 )
 
 // forEachRelease runs a subtest for each release.
 func forEachRelease(t *testing.T, test func(t *testing.T, release string)) {
-	for _, release := range []string{firstRelease, secondRelease, thirdRelease} {
+	for _, release := range []string{firstRelease, secondRelease, thirdRelease, fourthRelease} {
 		t.Run(release, func(t *testing.T) {
 			t.Parallel()
 			test(t, release)
@@ -150,6 +151,7 @@ func releasedCluster(t *testing.T, name string) *cluster {
 		firstRelease + "/stopped": "127.77.1", firstRelease + "/killed": "127.77.2",
 		secondRelease + "/stopped": "127.77.3", secondRelease + "/killed": "127.77.4",
 		thirdRelease + "/stopped": "127.77.5", thirdRelease + "/killed": "127.77.6",
+		fourthRelease + "/stopped": "127.77.7", fourthRelease + "/killed": "127.77.8",
 	}[name]
 	lockSubnet(t, subnet)
 	dir := t.TempDir()

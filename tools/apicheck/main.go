@@ -34,10 +34,11 @@ import (
 const released = "tools/apicheck/released"
 
 // publicPackages returns the packages with a stable API: the client, its test server and recipes,
-// and the messages that client.Client.Admin exposes.
+// the messages that client.Client.Admin exposes, and the stubs of the public API.
 func publicPackages() []string {
 	return []string{
 		"./client", "./client/clienttest", "./client/recipes", "./proto/adminpb", "./proto/metapb",
+		"./proto/apipb",
 	}
 }
 
