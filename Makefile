@@ -92,14 +92,20 @@ screenshot: build ## take the README's picture of the demo's Lab page (needs Chr
 	cd test/browser && FLOTILLA_REQUIRE_BROWSER=1 $(GO) test -count=1 -run '^TestLabStory$$' . \
 	  -bin $(abspath $(BIN)) -readme-picture $(CURDIR)/docs/lab.png
 
+# timed-TARGET makes TARGET, and prints how long that took.
+timed-%:
+	@trap 'echo "stage $*: $$SECONDS s, exit code $$?"' EXIT; $(MAKE) $*
+
 .PHONY: test
 test: ## run before each commit: the house rules, unit tests, a few seeds, quick process tests
-	@$(MAKE) -j2 test-unit process-quick test-manual sim-quick
+	@$(MAKE) -j2 timed-test-unit timed-process-quick timed-test-manual timed-sim-quick
 
 .PHONY: test-all
 test-all: test ## all that a change must pass; CI runs this
-	@$(MAKE) test-race
-	@$(MAKE) -j2 with-processes simulated
+	@$(MAKE) -j3 timed-test-datastore timed-race-packages timed-sim-rest
+	@$(MAKE) timed-race-nodes
+	@$(MAKE) timed-process-alone
+	@$(MAKE) -j2 timed-with-processes timed-without-processes
 
 .PHONY: test-long
 test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (needs root)
@@ -110,16 +116,16 @@ test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (nee
 	$(GO) test -count=1 -timeout 60m ./test/process -run APICommitsApplyOnce -api.commits=100000
 	@$(MAKE) fuzz test-kubernetes-faults
 
-# The process tests mostly wait, and the simulator uses one core, so these two groups overlap.
-.PHONY: with-processes simulated
-simulated:
-	@$(MAKE) static cross-build
-	@$(MAKE) sim-rest
-	@$(MAKE) canary
+# The process tests mostly wait, and the others compute, so these two groups overlap.
+.PHONY: with-processes without-processes
+without-processes:
+	@$(MAKE) timed-static timed-cross-build
+	@$(MAKE) timed-canary
+	@$(MAKE) timed-test-invariants
 with-processes:
-	@$(MAKE) process-rest
-	@$(MAKE) test-kubernetes
-	@$(MAKE) test-browser test-datastore test-api-clients test-invariants
+	@$(MAKE) timed-process-rest
+	@$(MAKE) timed-test-kubernetes
+	@$(MAKE) timed-test-browser timed-test-api-clients
 
 .PHONY: static
 static: ## lint, generate-check and api-check
@@ -169,10 +175,19 @@ test-browser: ## the console in headless Chromium; SCREENSHOTS=DIR also saves sc
 
 .PHONY: test-race
 test-race: ## unit tests under the race detector (needs a C compiler)
-	@if command -v "$$($(GO) env CC)" >/dev/null; then set -x; \
+	@$(MAKE) race-packages
+	@$(MAKE) race-nodes
+
+NEED_CC = command -v "$$($(GO) env CC)" >/dev/null || \
+  { echo "$@: SKIPPED: no C compiler ($$($(GO) env CC)), which the race detector needs"; exit; }
+
+.PHONY: race-packages race-nodes
+race-packages:
+	@$(NEED_CC); set -ex; \
 	  $(RACE) -parallel $(PARALLEL) $$($(GO) list ./... | grep -vxF "$$($(GO) list $(RACE_EXCEPT))"); \
-	  $(RACE) -run '^($(THREADED))$$' $(STEPPED); $(RACE) -parallel 4 $(NODES); \
-	else echo "test-race: SKIPPED: no C compiler ($$($(GO) env CC)), which the race detector needs"; fi
+	  $(RACE) -run '^($(THREADED))$$' $(STEPPED)
+race-nodes:
+	@$(NEED_CC); set -x; $(RACE) -parallel 4 $(NODES)
 
 .PHONY: test-invariants
 test-invariants: ## costly assertions, Pebble's too, in the tests that test-race leaves out
@@ -198,10 +213,13 @@ sim-rest:
 	$(GO) $(SIM_SEEDS) -sim.first=$$(($(QUICK_REWINDS) + 1)) \
 	  -sim.seeds=$$(($(REWINDS) - $(QUICK_REWINDS))) -sim.rewind
 
+CANARY = $(GO) test -vet=off -count=1 -timeout 60m -tags canary -run 'Canary|Planted|Misspelled|SwitchedOff'
+
+# Only without a package argument does go test show the simulator's count of stale seeds.
 .PHONY: canary
 canary: ## plant known bugs and check that the tests catch each one
-	$(GO) test -vet=off -count=1 -timeout 60m -tags canary \
-	  -run 'Canary|Planted|Misspelled|SwitchedOff' $(PLANTED)
+	$(CANARY) $(filter-out ./test/sim/,$(PLANTED))
+	cd test/sim && $(CANARY)
 
 .PHONY: fuzz
 fuzz: ## run every fuzz target for FUZZTIME=30s ("make test" runs only their seed inputs)
@@ -212,16 +230,24 @@ fuzz: ## run every fuzz target for FUZZTIME=30s ("make test" runs only their see
 test-process: ## real processes that are killed, paused and partitioned
 	@$(MAKE) process-quick
 	@$(MAKE) process-rest
+	@$(MAKE) process-alone
 
 .PHONY: process-quick
 process-quick: ## only the quick process tests
 	$(GO) test -count=1 -short -parallel $(PROCESSES) -timeout 10m ./test/process
 
+# These tests diagnose a shortage of CPU time, so nothing may run beside them.
+ALONE := ^TestCause
+
+.PHONY: process-alone
+process-alone:
+	$(GO) test -count=1 -timeout 15m -run '$(ALONE)' ./test/process
+
 .PHONY: process-rest
 process-rest:
 	@[ "$$(id -u)" = 0 ] || echo "test-process: SKIPPED without root: partitions in network namespaces"
 	@scripts/released/build 2cdab79 -n || echo "test-process: SKIPPED: clusters with nodes of earlier releases"
-	$(GO) test -count=1 -parallel $(PROCESSES) -timeout 30m ./test/process -process.long
+	$(GO) test -count=1 -parallel $(PROCESSES) -timeout 30m -skip '$(ALONE)' ./test/process -process.long
 	$(GO) test -count=1 -skip 'TestReadme|TestTutorial' ./test/manual -manual.long
 
 .PHONY: drill
@@ -316,6 +342,7 @@ generate-check: ## fail if "make generate" would change a file
 .PHONY: api-check
 api-check: ## fail if a program written against a released client would not build
 	$(GO) run $(TOOLS) tools/apicheck/main.go
+	$(GO) test -vet=off ./proto/apipb
 
 .PHONY: dist
 dist: ## Linux archives and packages of this commit, with checksums, in dist/

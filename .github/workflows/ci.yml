@@ -26,7 +26,7 @@ jobs:
           - static cross-build
           - test-race
           - sim-rest canary test-invariants
-          - process-rest test-kubernetes
+          - process-rest process-alone test-kubernetes
     steps:
       - uses: actions/checkout@v4
         with:
@@ -35,8 +35,17 @@ jobs:
       - uses: actions/setup-go@v5
         with:
           go-version-file: go.mod
-          cache: false # the tests run as root, with root's caches
+          cache: false # each job compiles other variants, and needs its own cache
+      - uses: actions/cache@v4
+        with:
+          path: ${{ runner.temp }}/cache
+          key: go-${{ strategy.job-index }}-${{ hashFiles('go.mod', '**/*.sum') }}-${{ github.sha }}
+          restore-keys: go-${{ strategy.job-index }}-${{ hashFiles('go.mod', '**/*.sum') }}-
       # The partition tests need root to create network namespaces.
       - run: |
           sudo git config --global --add safe.directory '*'
-          sudo env "PATH=$PATH" bash .ci/run ${{ matrix.targets }}
+          cache=$RUNNER_TEMP/cache
+          mkdir -p "$cache"
+          sudo env "PATH=$PATH" "GOCACHE=$cache/build" "GOMODCACHE=$cache/modules" \
+            "RELEASE_CACHE=$cache/releases" bash .ci/run ${{ matrix.targets }}
+          sudo chown -R "$USER" "$cache" # the cache is saved without root

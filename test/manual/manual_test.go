@@ -206,7 +206,7 @@ func (s *sandbox) follow(page string) {
 	for i, st := range all {
 		program := optional.FindString(st.command)
 		if _, err := exec.LookPath(program); program != "" && err != nil {
-			if *needTools && program != "etcdctl" {
+			if *needTools || program == "etcdctl" && os.Getenv("FLOTILLA_REQUIRE_ETCDCTL") != "" {
 				s.t.Fatal(err)
 			}
 			s.t.Logf("not run, because %s is not installed: %s", program, st.command)

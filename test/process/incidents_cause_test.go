@@ -24,9 +24,12 @@ import (
 // These incidents all make requests slow. Each must be named, and none of the others.
 
 // causeOfSlowness marks a long test that runs alone, because parallel tests could starve its nodes,
-// and it could starve theirs.
+// and it could starve theirs. "make process-alone" selects these tests by name.
 func causeOfSlowness(t *testing.T) {
 	t.Helper()
+	if !strings.HasPrefix(t.Name(), "TestCause") {
+		t.Fatal("the name must begin with TestCause, or make runs other tests beside this one")
+	}
 	if testing.Short() {
 		t.Skip("SKIPPED with -short: -process.long runs this test")
 	}
