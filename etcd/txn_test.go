@@ -113,7 +113,9 @@ func TestTxnReadsAreBoundedByResponseLimit(t *testing.T) {
 	some := rangeOp(&pb.RangeRequest{Key: []byte("k2"), RangeEnd: []byte("k6")})
 	m.scanned = 0
 	_, err := s.Txn(t.Context(), &pb.TxnRequest{Success: slices.Repeat([]*pb.RequestOp{some}, 128)})
-	if !errors.Is(err, rpctypes.ErrGRPCRequestTooLarge) || m.scanned > 3*keyspace.MaxResponseBytes {
+	// Each of the two runs stops at the first value beyond the limit.
+	const valuesPerRun = keyspace.MaxResponseBytes/(3<<20) + 1
+	if !errors.Is(err, rpctypes.ErrGRPCRequestTooLarge) || m.scanned/(3<<20) > 2*valuesPerRun {
 		t.Errorf("%d bytes were read: %v", m.scanned, err)
 	}
 }

@@ -22,6 +22,7 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
 // apiAs returns a client with a user's certificate, or with none if user is empty.
@@ -220,10 +221,15 @@ func wantRecordsHidden(t *testing.T, ann *client.Client) {
 		{Verb: kv.VerbScan, Key: kv.SessionsEnd(), End: []byte{kv.SessionPrefix + 1}},
 		{Verb: kv.VerbDeleteRange, Key: kv.SessionKey(kv.MaxSessionID), End: []byte{kv.SessionPrefix + 1}},
 	} {
-		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-		resp, _ := clienthook.Raw(ann).Do(ctx, r)
-		if cancel(); resp.Code == kv.CodeOK || resp.Code == kv.CodeNotFound {
-			t.Errorf("%v of %x: %v", r.Verb, r.Key, resp.Code)
+		ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
+		resp, err := clienthook.Raw(ann).Do(ctx, r)
+		cancel()
+		want := kv.CodeInvalid // a reserved key
+		if r.End != nil {
+			want = kv.CodeDenied
+		}
+		if err != nil || resp.Code != want {
+			t.Errorf("%v of %x: %+v, %v, want %v", r.Verb, r.Key, resp, err, want)
 		}
 	}
 }

@@ -77,7 +77,7 @@ func TestTheMemberListNamesThePortOfAKeyspace(t *testing.T) {
 // old leader's log must then succeed, and apply once.
 func TestLeaderTransfersFailNoEtcdWrite(t *testing.T) {
 	// Not parallel: its writers saturate the CPU, and would starve the nodes of other tests.
-	nodes := startCluster(t, 3, func(cfg *Config) { cfg.Etcd = testport.Draw(t, 1)[0] })
+	nodes := startCluster(t, 3, stableLeases, func(cfg *Config) { cfg.Etcd = testport.Draw(t, 1)[0] })
 	var clients []etcdClient
 	for _, r := range nodes {
 		c := etcdAt(t, r.cfg.Etcd)

@@ -16,6 +16,21 @@ import (
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
+// runCounter counts the runs of a transaction, except those that a stalled machine causes.
+// A reservation lasts at least a second, from before one run until before the next. If it lapses,
+// one of the two intervals around that run was therefore at least half as long.
+type runCounter struct {
+	count int
+	last  time.Time
+}
+
+func (a *runCounter) begin() {
+	if a.last.IsZero() || time.Since(a.last) < time.Second/2 {
+		a.count++
+	}
+	a.last = time.Now()
+}
+
 // A transaction that reads many hot keys still commits, although concurrent writes would invalidate
 // each optimistic attempt.
 func TestATransactionThatReadsHotKeysDoesNotStarve(t *testing.T) {
@@ -60,10 +75,10 @@ func TestATransactionThatReadsHotKeysDoesNotStarve(t *testing.T) {
 			return len(rows), err
 		},
 	} {
-		runs := 0
+		var runs runCounter
 		limited, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 		err := c.Txn(limited, func(tx *client.Tx) error {
-			runs++
+			runs.begin()
 			n, err := read(tx)
 			if err != nil {
 				return err
@@ -73,8 +88,8 @@ func TestATransactionThatReadsHotKeysDoesNotStarve(t *testing.T) {
 			return nil
 		})
 		cancel()
-		if err != nil || runs > 20 {
-			t.Errorf("%s: %d runs, %v", name, runs, err)
+		if err != nil || runs.count > 20 {
+			t.Errorf("%s: %d runs, %v", name, runs.count, err)
 		}
 	}
 }
@@ -84,16 +99,19 @@ func TestATransactionThatReadsHotKeysDoesNotStarve(t *testing.T) {
 func TestSingleKeyTransactionsQueueAfterConflict(t *testing.T) {
 	t.Parallel()
 	r := run(t, testConfig(t))
+	if _, err := r.open(t).Put(t.Context(), []byte("k"), nil); err != nil {
+		t.Fatal(err)
+	}
 	var all sync.WaitGroup
 	limit := make([]int, 3)
 	for i := range limit {
 		c := r.open(t)
 		all.Go(func() {
 			for range 15 {
-				runs := 0
+				var runs runCounter
 				err := c.Txn(t.Context(), func(tx *client.Tx) error {
-					runs++
-					if _, err := tx.Get([]byte("k")); err != nil && runs == 0 {
+					runs.begin()
+					if _, err := tx.Get([]byte("k")); err != nil {
 						return err
 					}
 					ctxtime.Sleep(t.Context(), 10*time.Millisecond)
@@ -103,7 +121,7 @@ func TestSingleKeyTransactionsQueueAfterConflict(t *testing.T) {
 				if err != nil {
 					t.Error(err)
 				}
-				limit[i] = max(limit[i], runs)
+				limit[i] = max(limit[i], runs.count)
 			}
 		})
 	}

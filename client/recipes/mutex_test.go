@@ -289,15 +289,21 @@ func TestAFreeLockIsCheap(t *testing.T) {
 		asked[r.Verb]++
 		return clienttest.Serve
 	})
-	const times = 100
-	for range times {
-		must(t, p.take().Unlock(t.Context()))
+	wantCost := func(call string, gets int) {
+		t.Helper()
+		mu.Lock()
+		defer mu.Unlock()
+		if asked[kv.VerbGet] != gets || asked[kv.VerbCommit] != 1 ||
+			asked[kv.VerbScan]+asked[kv.VerbRefresh] > 0 {
+			t.Fatalf("%s cost %v, want %d gets and one commit", call, asked, gets)
+		}
+		clear(asked)
 	}
-	mu.Lock()
-	defer mu.Unlock()
-	if asked[kv.VerbGet] > 3*times+10 || asked[kv.VerbScan] > 0 || asked[kv.VerbRefresh] > 0 ||
-		asked[kv.VerbCommit] > 2*times+10 {
-		t.Errorf("%d locks cost %v", times, asked)
+	for range 3 {
+		held := p.take()
+		wantCost("Lock", 2)
+		must(t, held.Unlock(t.Context()))
+		wantCost("Unlock", 1)
 	}
 }
 

@@ -88,6 +88,8 @@ type demo struct {
 	out    io.Writer
 	began  time.Time
 
+	onFreeze func(worker string) // optional
+
 	mu      sync.Mutex
 	workers map[string]*os.Process
 	frozen  string
@@ -201,6 +203,9 @@ func (s *demo) freeze(ctx context.Context, e Entry) error {
 	}
 	s.print(e, "is frozen while holding the lock")
 	s.mu.Unlock()
+	if s.onFreeze != nil {
+		s.onFreeze(e.Worker)
+	}
 	select {
 	case <-s.others:
 	case <-ctx.Done(): // the worker has been killed

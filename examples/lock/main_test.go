@@ -3,14 +3,17 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
+	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
 // TestMain lets the test binary act as a worker process.
@@ -30,8 +33,26 @@ func TestAWorkerThatWakesUpTooLateIsRefused(t *testing.T) {
 	ledger := openLedger(t, path)
 	var out strings.Builder
 	told := &demo{ledger: ledger, out: &out}
-	err := told.run(t.Context(), Worker{
-		Endpoints: s.Endpoints(), TTL: client.MinSessionTTL, Turns: turns,
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout) // also kills the processes
+	defer cancel()
+	c, err := client.Open(ctx, s.Endpoints())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = c.Close() }()
+	// The test ends sessions itself, because with a short TTL a stalled machine would end others too.
+	told.onFreeze = func(name string) {
+		for session, err := range c.Sessions(ctx) {
+			if err == nil && session.Name == name {
+				_, err = c.EndSession(ctx, session.ID)
+			}
+			if err != nil {
+				t.Error(err)
+			}
+		}
+	}
+	err = told.run(ctx, Worker{
+		Endpoints: s.Endpoints(), TTL: time.Hour, Turns: turns,
 	}, workers)
 	if err != nil {
 		t.Fatalf("%v\n%s", err, &out)

@@ -72,6 +72,7 @@ type demo struct {
 	schedulers, kills, times int
 	every, ttl               time.Duration
 	out                      io.Writer
+	onDeath                  func(scheduler string) // optional; called before the restart
 
 	mu        sync.Mutex
 	processes map[string]*os.Process // running schedulers, by name
@@ -169,10 +170,13 @@ func (p *demo) start(
 		if !gone {
 			return
 		}
+		if p.onDeath != nil {
+			p.onDeath(s.Name)
+		}
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(s.TTL): // avoid a tight crash loop
+		case <-time.After(time.Second): // avoid a tight crash loop
 		}
 		if err := p.start(ctx, s, all, cancel); err != nil {
 			cancel(err)

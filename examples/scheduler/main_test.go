@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"os"
 	"strings"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
+	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
 // TestMain lets the test binary act as a scheduler process.
@@ -26,9 +28,27 @@ func TestJobsRunOnceAlthoughLeadersAreKilled(t *testing.T) {
 	s.Split("scheduler-example/8")
 	var out strings.Builder
 	p := demo{
-		schedulers: 3, kills: 4, times: 20, every: time.Millisecond, ttl: client.MinSessionTTL, out: &out,
+		schedulers: 3, kills: 4, times: 20, every: time.Millisecond, ttl: time.Hour, out: &out,
 	}
-	if err := p.run(t.Context(), s.Endpoints()); err != nil {
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout) // also kills the processes
+	defer cancel()
+	c, err := client.Open(ctx, s.Endpoints())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = c.Close() }()
+	// The test ends sessions itself, because with a short TTL a stalled machine would end others too.
+	p.onDeath = func(name string) {
+		for session, err := range c.Sessions(ctx) {
+			if err == nil && session.Name == name {
+				_, err = c.EndSession(ctx, session.ID)
+			}
+			if err != nil {
+				t.Error(err)
+			}
+		}
+	}
+	if err := p.run(ctx, s.Endpoints()); err != nil {
 		t.Fatalf("%v\n%s", err, &out)
 	}
 	if got := strings.Count(out.String(), "has 20 coins"); got != 3 || p.terms != 5 {

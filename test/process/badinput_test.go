@@ -12,6 +12,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/test/testcluster"
 	"github.com/flotilla-kv/flotilla/test/testport"
+	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
 // Bad input produces one line with the cause and the remedy, the documented exit code, and no data
@@ -153,11 +154,13 @@ func TestDamagedFilesAreFoundAtTheStart(t *testing.T) {
 		if r := c.Flotilla("kv", "put", fmt.Sprintf("k%02d", i), strings.Repeat("v", 5000)); r.Code != 0 {
 			t.Fatal(r.Stderr)
 		}
-		if i == 0 {
-			// wait for the node to persist the records that detect a lost log tail
-			time.Sleep(3 * time.Second)
-		}
 	}
+	// Damage to the log differs from a torn tail only if an identity record was written after it.
+	identity := func() string {
+		return textOf(t, filepath.Join(n.Data, "IDENTITY-A")) + textOf(t, filepath.Join(n.Data, "IDENTITY-B"))
+	}
+	before := identity()
+	wait.For(t, "a new identity record", func() bool { return identity() != before })
 	n.Kill()
 	pristine := filepath.Join(t.TempDir(), "copy")
 	if err := os.CopyFS(pristine, os.DirFS(n.Data)); err != nil {

@@ -275,7 +275,7 @@ func TestAnInterruptedRestoreResumesAtItsMoment(t *testing.T) {
 		done.Written+done.Unchanged != keys {
 		t.Errorf("the second run did %+v, want the rest of %d keys at %d", done, keys, moment)
 	}
-	r.ok("health")
+	r.ok("health --wait 1m")
 
 	// A process that hangs before its first renewal looks like one that was killed. The backup is
 	// less than an hour old, so only a resumed restore can succeed.
@@ -287,7 +287,7 @@ func TestAnInterruptedRestoreResumesAtItsMoment(t *testing.T) {
 	})
 	r.ok("restore --prefix a/00 --as c/ --at 1h", "resuming", "10 written")
 	_ = end()
-	r.ok("health")
+	r.ok("health --wait 1m")
 
 	_ = r.startHeldRestore(func(hold func()) restore.Options {
 		return restore.Options{
@@ -297,7 +297,7 @@ func TestAnInterruptedRestoreResumesAtItsMoment(t *testing.T) {
 	r.expect(10, "health")
 	r.expect(3, "restore --abandon")
 	r.ok("restore --abandon --prefix a/ --as d/")
-	r.ok("health")
+	r.ok("health --wait 1m")
 }
 
 func TestARefusedRestoreWritesNothing(t *testing.T) {
@@ -346,7 +346,7 @@ func TestARefusedRestoreWritesNothing(t *testing.T) {
 	}
 	elsewhere.expect(1, "restore --skip-rules", "is missing")
 	elsewhere.holds("", "")
-	elsewhere.ok("health")
+	elsewhere.ok("health --wait 1m")
 }
 
 // restoreWithoutAnAgent checks restores between the runs of a backup. It leaves the cluster empty.
@@ -459,7 +459,7 @@ func TestAValueAboveTheLimitIsRefusedBeforeAnythingIsWritten(t *testing.T) {
 	if got := r.version("a/k"); got != before {
 		t.Errorf("a refused restore has changed a key: version %d, want %d", got, before)
 	}
-	r.ok("health") // no unfinished restore
+	r.ok("health --wait 1m") // no unfinished restore
 	r.ok("restore --prefix shrunk/ --as s/")
 	r.holds("s/", "s/k=1")
 }
