@@ -48,6 +48,7 @@ type Client struct {
 		done    waiters              // callers whose calls finished in this step
 		timer   *time.Timer
 		timerAt time.Duration // when timer fires; 0 if it is not armed
+		closing bool          // Close has been called, so no commit starts
 		closed  bool
 
 		checking bool // a check for a replaced cluster is running; see replaced.go
@@ -143,8 +144,8 @@ func randomID() uint64 {
 const resolveTimeout = 500 * time.Millisecond
 
 // Close closes the client. Calls in flight return immediately, as if their deadline had passed. If
-// a committed transaction still holds locks, Close first releases them, which takes one round trip
-// and at most half a second.
+// a transaction still holds locks, whether it has committed or failed, Close first releases them,
+// which takes at most half a second.
 //
 // Close stops the keep-alives of sessions but does not end them: call [Session.End] first, or their
 // keys remain until the TTL expires.
@@ -172,11 +173,15 @@ func (c *Client) cancelWaitingLocked(k *core.Core, now time.Duration, cause erro
 	}
 }
 
-// awaitResolved waits until this client's committed transactions have released their locks.
-// Otherwise the locks would remain until nodes consider the transactions abandoned.
+// awaitResolved cancels the commits in flight, and waits until all transactions have released their
+// locks. Nodes would release them later, but not while one of their ranges is unavailable.
 func (c *Client) awaitResolved() {
 	resolved := make(chan struct{})
-	c.step(func(k *core.Core, _ time.Duration) { k.OnResolved(func() { close(resolved) }) })
+	c.step(func(k *core.Core, _ time.Duration) {
+		c.mu.closing = true
+		k.OnResolved(func() { close(resolved) })
+	})
+	c.interrupted.Load().cancel(ErrClosed)
 	select {
 	case <-resolved:
 	case <-time.After(resolveTimeout):
@@ -275,7 +280,8 @@ func (c *Client) start(ctx context.Context, f func(k *core.Core, now time.Durati
 	}
 	closed := false
 	c.step(func(k *core.Core, now time.Duration) {
-		if closed = c.mu.closed; !closed {
+		closed = c.mu.closing
+		if !closed {
 			f(k, now)
 		}
 	})

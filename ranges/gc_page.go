@@ -20,7 +20,8 @@ import (
 // A page that deletes tombstones may remove a key's newest version, which recentWrites may hold. It
 // may also use a range tombstone, which would cover concurrent writes. Such a page is read again
 // under an exclusive latch that lasts until it is applied, and recentWrites is then cleared. The
-// following page is likely to be similar, so it starts with the latch.
+// following page is likely to be similar, so it starts with the latch. The latch ends before the
+// first locked key, which gets a page of its own, so that no other key waits for the transaction.
 //
 // The same holds in a keyspace. A procedure reads no revision below the last compaction in its head
 // row, and the threshold follows only compactions that are applied. A replay checks the threshold.
@@ -49,6 +50,9 @@ func (c *gcPass) page() {
 		start = d.GetStart()
 	}
 	c.hold = latch.Hold{Start: string(start), End: string(d.GetEnd()), Exclusive: true}
+	if !c.r.isKeyspace() && len(c.r.txns.held)+len(c.r.txns.reserved) > 0 {
+		c.r.latches.Narrow(&c.hold)
+	}
 	c.r.latches.Acquire(&c.hold, c)
 }
 
@@ -151,6 +155,7 @@ func (p *gcPage) Granted() {
 func (p *gcPage) next() {
 	c := p.pass
 	c.r.latches.Release(&c.hold)
-	c.cursor, c.latched = p.resume, p.delta.Stats.Tombstones != 0
+	narrowed := c.latched && string(p.resume) == c.hold.End // the tombstones may be further on
+	c.cursor, c.latched = p.resume, narrowed || p.delta.Stats.Tombstones != 0
 	c.page()
 }

@@ -207,7 +207,7 @@ const (
 // load reach the limit together, and without the budget they would all block at once.
 func (r *Replica) splitBySize(s *state) {
 	t := r.table
-	if s.desc.IsJoint() || s.desc.GetMerge() != nil {
+	if s.desc.IsJoint() || s.desc.GetMerge() != nil || len(r.txns.awaited) > 0 {
 		r.revisit() // the split would be refused, so it must not use the budget
 		return
 	}

@@ -93,6 +93,8 @@ func (m *merge) checkLeft(o *metapb.Order) error {
 	case m.l.isKeyspace() && !m.r.isKeyspace():
 		// A keyspace cannot split, so absorbed keys could never be separated again.
 		return fmt.Errorf("%w: a keyspace is never merged", ErrRefused)
+	case len(m.l.txns.awaited) > 0: // the right half would be frozen in vain
+		return m.l.latchAllFailed()
 	case !d.Aligned(m.r.descriptor()):
 		return fmt.Errorf("%w: the replicas of %v are not on the same nodes as those of its left neighbor", ErrRefused, other)
 	case !m.l.allCaughtUp():
@@ -167,7 +169,7 @@ func (m *merge) absorb() {
 		return
 	}
 	m.hold.Start, m.hold.End = string(s.desc.GetStart()), string(s.desc.GetEnd())
-	m.hold.Exclusive = true
+	m.hold.Exclusive, m.hold.Background = true, true
 	m.taken = m.l.table.cfg.Physical.Monotonic()
 	m.l.latchAll(&m.hold, m)
 }
@@ -197,7 +199,7 @@ func (m *merge) Granted() {
 	}
 }
 
-func (m *merge) Aborted() { m.end(ErrNotLeader) }
+func (m *merge) Aborted() { m.end(m.l.latchAllFailed()) }
 
 func (m *merge) finished(v proposalOutcome) {
 	if v == applied {
@@ -304,7 +306,7 @@ func (f *freezing) freeze() {
 		return
 	}
 	f.hold.Start, f.hold.End = string(s.desc.GetStart()), string(s.desc.GetEnd())
-	f.hold.Exclusive, f.hold.CrossRange = true, true
+	f.hold.Exclusive, f.hold.CrossRange, f.hold.Background = true, true, true
 	f.taken = r.table.cfg.Physical.Monotonic()
 	r.latchAll(&f.hold, f)
 }
@@ -343,7 +345,7 @@ func (f *freezing) Granted() {
 	f.marking = true
 }
 
-func (f *freezing) Aborted() { f.fail(ErrNotLeader) }
+func (f *freezing) Aborted() { f.fail(f.m.r.latchAllFailed()) }
 
 // frozen proposes the barrier entry once the freeze is applied here. When every replica has the
 // barrier on disk, each can apply the freeze on its own, even after a crash (multiraft,

@@ -7,6 +7,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/invariant"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -163,6 +164,9 @@ func (rd *read) Granted() {
 	if !rd.readBelowWrites(s) && !r.latches.Idle() && !rd.passesLocks() &&
 		r.latches.Await(string(rd.latchedFrom(s)), string(rd.end), rd.ts, rd) {
 		return
+	}
+	if invariant.Enabled {
+		rd.assertUnlocked()
 	}
 	r.reads.push(rd, r)
 }

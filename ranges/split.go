@@ -184,6 +184,9 @@ func (sp *split) enter(key []byte, err error) {
 	sp.key = bytes.Clone(key)
 	sp.hold.Start, sp.hold.End = string(s.desc.GetStart()), string(s.desc.GetEnd())
 	sp.hold.Exclusive = true
+	// Slow commits must not starve a split that a user waits for, or that of an oversized range.
+	sp.hold.Background = sp.sticky == 0 && !kv.IsKeyspaceHead(key) &&
+		s.size()/2 < r.table.cfg.RangeSize
 	r.latchAll(&sp.hold, sp)
 }
 
@@ -202,7 +205,7 @@ func (sp *split) Granted() {
 	})
 }
 
-func (sp *split) Aborted() { sp.end(ErrNotLeader) }
+func (sp *split) Aborted() { sp.end(sp.r.latchAllFailed()) }
 
 func (sp *split) propose(right mvcc.Delta, err error) {
 	r := sp.r

@@ -336,7 +336,7 @@ func (r *Replica) lockWaitFailed() *kv.Response {
 	}
 	resp := overloaded()
 	resp.RetryAfterMillis = retryMillis
-	resp.Message = "the key is locked by a transaction whose anchor range is not responding"
+	resp.Message = "the key is " + r.lockWaitCause()
 	return resp
 }
 

@@ -44,6 +44,7 @@ type Table struct {
 	sweeps      sweepQueue
 	splitBudget scanBudget
 	blindPuts   atomic.Uint64
+	stalled     stalledRanges
 	txnRanges   rangeSet // ranges with transactions
 	heartbeats  heartbeats
 	metrics     nodeCounters

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"maps"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -37,7 +38,7 @@ import (
 //     keeps its bounds, and a locked key's newest version does not change.
 //   - A transaction that holds locks never waits for a request that may be waiting for locks
 //     (latch.Latches.Lock).
-//   - Lock waits are bounded: requests blocked on an old lock are aborted (txn_resolver.go).
+//   - Lock waits are bounded: requests blocked on an old lock are aborted (txn_stalled.go).
 //
 // Rules for reads:
 //
@@ -67,6 +68,7 @@ type locks struct {
 	list    []mvcc.Lock   // one per element of w.ops
 	since   time.Duration // when the locks were evaluated or loaded
 	asked   time.Duration // when Config.ResolveTxn was last called
+	awaits  atomic.Uint64 // the range that last left the resolver without a response, or 0
 	applied bool
 	hidden  bool     // an earlier leader failed to load these locks; see restoreTxns
 	endedBy *endTxn  // the request that is resolving them, if any
@@ -92,6 +94,7 @@ type txns struct {
 	order    []*locks // sorted by timestamp; resolved locks stay until they reach the front
 	count    int      // number of locked keys
 	obsolete []*txnRecord
+	awaited  []ids.RangeID // see setAwaited
 	// reserved lists the reservations. Released ones stay until the next check.
 	reserved []*reservation
 	// Brief reservations are refused until the monotonic time briefAfter.
@@ -177,6 +180,7 @@ func (t *txns) clip(d *metapb.RangeDescriptor) {
 // disk.
 func (r *Replica) abandonTxns() {
 	all, records := r.txns.order, r.txns.inOrder()
+	r.setAwaited(nil)
 	r.txns = txns{}
 	for _, l := range all {
 		if l.list != nil {

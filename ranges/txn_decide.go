@@ -7,6 +7,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/invariant"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges/latch"
@@ -221,6 +222,9 @@ func (e *endTxn) Granted() {
 		e.stage()
 		return
 	}
+	if invariant.Enabled {
+		e.assertDecision(o)
+	}
 	e.record = o
 	r.txns.note(o)
 	e.stage()
@@ -369,6 +373,9 @@ func (e *endTxn) stage() {
 		}
 		r.open.delta.Add(delta)
 	}
+	if invariant.Enabled {
+		r.assertLocks()
+	}
 	e.list = e.part()
 	for _, l := range e.list {
 		l.endedBy = e
@@ -453,6 +460,9 @@ func (e *endTxn) ended(v proposalOutcome) (retained bool) {
 			r.countWrites(e.list)
 		}
 		for _, l := range e.list {
+			if r.changes != nil {
+				r.changes.locksEnded(l)
+			}
 			r.txns.remove(l)
 			l.w.retract()
 			r.latches.Release(&l.w.hold)
@@ -594,6 +604,9 @@ func (r *Replica) stageCommit(w *write, ts hlc.Timestamp) error {
 		return r.dropStaged(&w.pendingWrite, err)
 	}
 	r.open.delta.Add(delta)
+	if invariant.Enabled {
+		r.assertFirstRecord(o)
+	}
 	w.commit.record = o
 	r.txns.note(o)
 	r.scheduleTxnCheck()

@@ -7,6 +7,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/invariant"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
@@ -115,6 +116,9 @@ func (w *write) latchOrRefuse() {
 	w.preemptBrief()
 	if i := w.r.latches.Lock(&w.hold, w); i >= 0 {
 		resp := locked()
+		if w.r.blockedByOldLock(&w.hold) {
+			resp.Message = "a key is " + w.r.lockWaitCause()
+		}
 		resp.Operation = uint32(i + 1)
 		w.answer(resp)
 	}
@@ -192,11 +196,17 @@ func (r *Replica) stageLocks(w *write, ts hlc.Timestamp) error {
 		}
 		r.open.delta.Add(delta)
 		lock.TTL = ttl // if it was not stored, only a later leader counts it from the lock
+		if invariant.Enabled {
+			assertLockExpiry(&w.ops[i], &lock)
+		}
 		l.list = append(l.list, lock)
 	}
 	w.hold.Timestamp = ts
 	w.resp = l.response()
 	r.txns.add(l)
+	if invariant.Enabled {
+		r.assertLocks()
+	}
 	r.scheduleTxnCheck()
 	r.open.writes = append(r.open.writes, &w.pendingWrite)
 	r.witnessWrite(ts)

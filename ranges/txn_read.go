@@ -6,6 +6,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/invariant"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -92,8 +93,9 @@ type refresh struct {
 	term ids.Term
 	// reads holds the request's key or span, and then its checks in this range. The first awaited
 	// of them were found without a lock or a write in flight.
-	reads   []kv.Check
-	awaited int
+	reads     []kv.Check
+	awaited   int
+	validated int // how many of them were found unchanged
 }
 
 func checkRefresh(_ *Table, req *kv.Request) *kv.Response {
@@ -221,6 +223,7 @@ func (f *refresh) firstChanged() (stale int, failure *kv.Response) {
 		if newer && !canary.On(canary.TxnRefreshMissesVersions) {
 			return i, nil
 		}
+		f.validated++
 		if kv.Earlier(expiry, next) != expiry {
 			first, expiry = i, next
 		}
@@ -262,6 +265,9 @@ func (f *refresh) validate(before *state) {
 	default:
 		if w := r.table.cfg.Witness; w != nil {
 			w.Read(r.id, f.term, f.at(), false)
+		}
+		if invariant.Enabled && f.validated != len(f.reads) {
+			invariant.Failf("%v: a refresh validated %d of %d reads", r.id, f.validated, len(f.reads))
 		}
 		f.answer(&kv.Response{Timestamp: f.at(), Count: uint32(len(f.reads) - 1)})
 	}

@@ -107,6 +107,12 @@ func (v *reservation) Run() {
 			v.answer(v.granted())
 			return
 		}
+		for i := range v.holds {
+			if r.blockedByOldLock(&v.holds[i]) {
+				v.answer(r.lockWaitFailed())
+				return
+			}
+		}
 		r.txns.reserved = append(r.txns.reserved, v)
 		r.scheduleTxnCheck()
 		for i := range v.holds {
@@ -224,6 +230,10 @@ func (t *txns) releaseTicket(ticket uint64, l *latch.Latches) {
 // blocked on the right half of the merge, which in turn stays frozen until the left half is
 // latched.
 func (r *Replica) latchAll(h *latch.Hold, op latch.Waiter) {
+	if r.blockedByOldLock(h) {
+		op.Aborted()
+		return
+	}
 	for _, v := range r.txns.reserved {
 		v.release(&r.latches)
 		v.answer(overloaded())

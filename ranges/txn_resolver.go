@@ -43,6 +43,9 @@ type AbandonedTxn struct {
 	Key    []byte
 	At     hlc.Timestamp
 	Others [][]byte // keys in the other ranges with locks
+	// Awaits, if set, is called with each range that is needed for the outcome and does not
+	// respond. It does not block, and is safe for concurrent use.
+	Awaits func(ids.RangeID)
 }
 
 // rangeSet is a set of range IDs that is safe for concurrent use.
@@ -97,6 +100,7 @@ func (r *Replica) checkTxns() {
 		return
 	}
 	now := r.table.cfg.Physical.Monotonic()
+	r.setAwaited(t.awaitedRanges(now))
 	for _, l := range append([]*locks(nil), t.order...) {
 		if l.list != nil && l.applied && l.endedBy == nil {
 			r.checkLocks(l, now)
@@ -134,8 +138,16 @@ func (r *Replica) checkLocks(l *locks, now time.Duration) {
 		l.asked = now
 		id := l.w.ops[0].identity
 		id.Operation, id.Floor = 0, l.at()-1
-		r.resolveAbandoned(AbandonedTxn{Identity: id, Anchor: l.list[0].Anchor,
-			Key: l.w.ops[0].key})
+		r.resolveAbandoned(AbandonedTxn{
+			Identity: id, Anchor: l.list[0].Anchor, Key: l.w.ops[0].key,
+			Awaits: func(other ids.RangeID) { l.awaits.Store(uint64(other)) },
+		})
+	}
+	if age > slowLockAge {
+		r.latches.AbortBackground(&l.w.hold)
+		if r.changes != nil {
+			r.changes.passLocks(l)
+		}
 	}
 	if age > lockWaitTimeout {
 		r.latches.AbortWaiters(&l.w.hold)

@@ -29,6 +29,7 @@ type Watch struct {
 	// Guarded by the buffer's lock. An idle watch has received everything up to the buffer's closed
 	// timestamp. Otherwise only Next advances at.
 	at        hlc.Timestamp
+	limit     hlc.Timestamp // see watch_locks.go
 	idle      bool
 	confirmed bool
 	number    uint64 // attachment order within the buffer
@@ -90,6 +91,7 @@ func (r *Replica) attach(w *Watch) {
 	t.mu.Lock()
 	t.count++
 	w.number = t.count
+	t.setLimit(w)
 	if w.single() {
 		t.points[string(w.start)] = append(t.points[string(w.start)], w)
 	} else {
@@ -206,12 +208,12 @@ func (w *Watch) next(maxBytes int) *kv.Response {
 		t.mu.Unlock()
 		return &kv.Response{Timestamp: at}
 	}
-	if w.at < t.start {
+	if w.at < min(t.start, w.limit) {
 		return t.catchUp(w, maxBytes) // catchUp releases t.mu
 	}
 	defer t.mu.Unlock()
 	resp := t.read(w, maxBytes)
-	w.idle = w.at >= t.closed
+	w.idle = w.at >= t.closedFor(w)
 	if len(resp.Rows) == 0 {
 		return nil
 	}
@@ -223,7 +225,7 @@ func (t *changeBuffer) read(w *Watch, maxBytes int) *kv.Response {
 	resp, size := &kv.Response{}, 0
 	from := sort.Search(len(t.ring), func(i int) bool { return t.ring[i].Timestamp > w.at })
 	t.used = t.r.table.buffers.clock.Add(1)
-	for i := from; i < len(t.ring); i++ {
+	for i := from; i < len(t.ring) && t.ring[i].Timestamp <= w.limit; i++ {
 		c := &t.ring[i]
 		if i > from && c.Timestamp != t.ring[i-1].Timestamp && size >= maxBytes {
 			w.at = t.ring[i-1].Timestamp
@@ -235,7 +237,7 @@ func (t *changeBuffer) read(w *Watch, maxBytes int) *kv.Response {
 			addChange(resp, c)
 		}
 	}
-	w.at = max(w.at, t.closed)
+	w.at = max(w.at, t.closedFor(w))
 	resp.Timestamp = w.at
 	return resp
 }
@@ -252,8 +254,8 @@ func addChange(resp *kv.Response, c *mvcc.Change) {
 // catchUp reads changes older than the ring from the store, once the closed timestamp has reached
 // the buffer's start. The caller holds the lock, and catchUp releases it.
 func (t *changeBuffer) catchUp(w *Watch, maxBytes int) *kv.Response {
-	upto := t.closed
-	if upto < t.start {
+	upto := t.closedFor(w)
+	if t.closed < t.start {
 		t.early = append(t.early, w)
 		t.mu.Unlock()
 		if now, err := w.table.cfg.Clock.Now(); err == nil {
@@ -326,7 +328,7 @@ func (t *changeBuffer) position(w *Watch, now hlc.Timestamp) hlc.Timestamp {
 	if !w.idle || t.ended {
 		return 0
 	}
-	return max(w.at, t.closed)
+	return max(w.at, t.closedFor(w))
 }
 
 // WatchStats summarizes the watches on a node.

@@ -38,13 +38,18 @@ type changeBuffer struct {
 	oldest hlc.Timestamp
 
 	scheduled  atomic.Bool // a release job is pending
-	confirming atomic.Bool // a ReadIndex is in flight
+	confirming atomic.Bool // a ReadIndex or a passingClose is in flight
+	passing    atomic.Bool // passed is not empty
 
 	mu     sync.Mutex
 	start  hlc.Timestamp // the ring has every change in (start, closed]
 	closed hlc.Timestamp
 	ring   []mvcc.Change // sorted by version
 	bytes  int           // size of ring
+
+	// passed holds the locks whose keys are exempt from closed (watch_locks.go). Only the Raft
+	// worker changes it, so the worker reads it without mu.
+	passed map[*locks]passedLock
 
 	indexes []*changeIndex // catch-up indexes for changes older than the ring
 
@@ -122,7 +127,7 @@ func (r *Replica) closeChanges() {
 	t.ended, t.early = true, nil
 	for _, w := range t.all() {
 		if w.idle {
-			w.idle, w.at = false, max(w.at, t.closed)
+			w.idle, w.at = false, max(w.at, t.closedFor(w))
 			woken = append(woken, w)
 		}
 	}
@@ -169,19 +174,30 @@ func (t *changeBuffer) release(now hlc.Timestamp) (woken []*Watch) {
 	t.applied = t.applied[:0]
 	before := t.closed
 	t.closed = max(t.closed, t.logClosed, now)
-	if before == t.closed {
+	complete := max(t.start, before) // no change at or below this belongs in the ring
+	if len(t.passed) > 0 {
+		complete = t.start
+	} else if before == t.closed {
 		return nil
 	}
 	mvcc.SortChanges(t.open)
 	n := sort.Search(len(t.open), func(i int) bool { return t.open[i].Timestamp > t.closed })
+	late := -1 // where in the ring the changes of a passed lock begin
+	if n > 0 && len(t.passed) > 0 && t.open[0].Timestamp <= before {
+		first := t.open[0].Timestamp
+		late = sort.Search(len(t.ring), func(i int) bool { return t.ring[i].Timestamp >= first })
+	}
 	for i := range t.open[:n] {
 		c := &t.open[i]
-		if c.Timestamp <= max(t.start, before) {
+		if c.Timestamp <= complete {
 			continue // watches read changes at or below start from the store
 		}
 		t.ring = append(t.ring, *c)
 		t.addBytes(c.Bytes())
 		woken = t.match(c, before, woken)
+	}
+	if late >= 0 {
+		mvcc.SortChanges(t.ring[late:])
 	}
 	rest := copy(t.open, t.open[n:])
 	clear(t.open[rest:])
@@ -199,7 +215,7 @@ func (t *changeBuffer) release(now hlc.Timestamp) (woken []*Watch) {
 func (t *changeBuffer) match(c *mvcc.Change, before hlc.Timestamp, woken []*Watch) []*Watch {
 	for _, list := range [...][]*Watch{t.points[string(c.Key)], t.spans} {
 		for _, w := range list {
-			if w.idle && c.Timestamp > w.at && w.holds(c.Key) {
+			if w.idle && c.Timestamp > w.at && c.Timestamp <= w.limit && w.holds(c.Key) {
 				w.idle, w.at = false, max(w.at, before)
 				woken = append(woken, w)
 			}
@@ -257,6 +273,10 @@ func (t *changeBuffer) addBytes(bytes int) {
 //
 // If only the lease is missing, a ReadIndex closes the timestamp later.
 func (t *changeBuffer) closeIdle(now hlc.Timestamp) {
+	if t.passing.Load() {
+		t.closePastLocks()
+		return
+	}
 	r := t.r
 	s := r.state.Load()
 	if !s.leads() || s.lead.term != t.term || s.frozen() || !r.nothingInFlight() {

@@ -66,7 +66,7 @@ func (d *deleteRange) Run() {
 	}
 	d.hold.Start, d.hold.End = string(d.req.Key), string(end)
 	d.hold.Exclusive = true
-	d.r.latches.Acquire(&d.hold, d)
+	d.r.acquire(&d.hold, d)
 }
 
 func (d *deleteRange) refuse() *kv.Response {

@@ -117,7 +117,7 @@ func (g *ingest) enter(l *admissionQueue) {
 		g.hold.Start, g.hold.End = string(d.GetStart()), string(d.GetEnd())
 	}
 	g.hold.Exclusive = true
-	g.r.latches.Acquire(&g.hold, g)
+	g.r.acquire(&g.hold, g)
 }
 
 func (g *ingest) refuse(latched bool) *kv.Response {

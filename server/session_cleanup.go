@@ -17,6 +17,7 @@ const (
 	cleanupBatch   = 256 // sessions
 	batchWorkers   = 8
 	batchTimeout   = 5 * time.Second
+	singleTimeout  = 2 * time.Second
 	retryWorkers   = 32
 	cleanupTimeout = 30 * time.Second
 
@@ -32,8 +33,8 @@ type sessionClient interface {
 }
 
 // sessionCleaner deletes the keys of expired sessions in batches, as a client of the cluster. One
-// locked or unavailable key fails its whole batch, so separate workers retry the sessions of a
-// failed batch one by one.
+// locked or unavailable key fails its whole batch, so each session of a failed batch gets a short
+// attempt of its own. Separate workers retry those that fail again, which may take minutes.
 //
 // It shares nothing with the transaction resolver. Abandoned transactions may hold locks on the
 // keys, so their resolution must never wait for the cleaner.
@@ -146,6 +147,14 @@ func (s *sessionCleaner) clean(
 	if err != nil && from == &s.retries && ctx.Err() == nil {
 		s.logger.Warn("cannot delete the keys of an expired session; retrying within a minute",
 			"session", batch[0], "error", err)
+	}
+	if err != nil && len(batch) > 1 && c != nil {
+		var singles sync.WaitGroup
+		for i := range batch {
+			singles.Go(func() { s.clean(ctx, from, batch[i:i+1], singleTimeout) })
+		}
+		singles.Wait()
+		return
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -32,6 +32,18 @@ func (f *fakeSessions) CleanUpSessions(_ context.Context, ids []client.SessionID
 
 func (f *fakeSessions) Close() error { return nil }
 
+// The retry workers do not run here, as if they were all waiting for an unavailable range.
+func TestSessionCleanupDoesNotQueueBehindStuckSessions(t *testing.T) {
+	t.Parallel()
+	cluster := &fakeSessions{stuck: 2, cleaned: make(chan client.SessionID, 3)}
+	s := newSessionCleaner(&node{cfg: &Config{Logger: slog.New(slog.DiscardHandler)}})
+	s.open = func(context.Context) (sessionClient, error) { return cluster, nil }
+	s.clean(t.Context(), &s.fresh, []client.SessionID{1, 2, 3}, wait.Timeout)
+	if len(cluster.cleaned) != 2 || !slices.Equal(s.retries.ids, []client.SessionID{2}) {
+		t.Errorf("%d sessions are cleaned up, and %v wait", len(cluster.cleaned), s.retries.ids)
+	}
+}
+
 func TestTheKeysOfManyExpiredSessionsAreDeletedInBatches(t *testing.T) {
 	t.Parallel()
 	const sessions = 10_000
@@ -60,8 +72,8 @@ func TestTheKeysOfManyExpiredSessionsAreDeletedInBatches(t *testing.T) {
 	if err := <-done; err != nil {
 		t.Error(err)
 	}
-	// Only the batch of the stuck session is retried one by one.
-	if calls, want := cluster.calls.Load(), int64(sessions/cleanupBatch+1+cleanupBatch); calls > want {
+	// Only the batch of the stuck session is retried one by one, and then that session again.
+	if calls, want := cluster.calls.Load(), int64(sessions/cleanupBatch+1+cleanupBatch+1); calls > want {
 		t.Errorf("%d calls, want at most %d", calls, want)
 	}
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/alarm"
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/ranges"
@@ -20,6 +21,8 @@ const (
 	txnScanEvery = 250 * time.Millisecond
 	// maxAbandoned limits the queue of transactions to resolve. A later scan finds the rest.
 	maxAbandoned = 1024
+
+	stalledLocksAlarm = "stalled_locks"
 )
 
 // resolverClient is the part of client.Client that resolves abandoned transactions.
@@ -102,7 +105,19 @@ func (n *node) endpoints() []string {
 }
 
 func (n *node) scanTransactions(ctx context.Context) error {
-	return ctxtime.Every(ctx, txnScanEvery, n.table.CheckTransactions)
+	return ctxtime.Every(ctx, txnScanEvery, func() {
+		n.table.CheckTransactions()
+		locks := n.table.StalledLocks()
+		if locks == "" {
+			n.s.alarms.Clear(stalledLocksAlarm)
+			return
+		}
+		text := "has " + locks + ": restore the quorum there to release them"
+		isNew := n.s.alarms.Raise(stalledLocksAlarm, alarm.Alarm{Text: text})
+		if isNew {
+			n.cfg.Logger.Warn("this node " + text)
+		}
+	})
 }
 
 // openClient opens a cluster client for the node's internal use.

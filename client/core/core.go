@@ -95,7 +95,7 @@ type Core struct {
 
 	stageAfter time.Duration // no commit is staged before this; see noteStaging
 
-	resolving int      // committed transactions that still hold locks
+	resolving int      // two-phase commits in progress, and background steps that end locks
 	resolved  []func() // called when resolving drops to 0
 
 	nextID       uint64 // for requests and lookups

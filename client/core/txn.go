@@ -107,6 +107,9 @@ type commit struct {
 	at      hlc.Timestamp // the commit timestamp
 	expiry  int64         // the earliest expiry of the locked keys, or 0
 	staging staging
+	probed  bool // awaitLeaders has run
+	stalled bool // abortStalled has ended the calls
+	locking bool // it counts in Core.resolving
 	ended   bool
 	again   bool               // the second round of a verification has begun
 	calls   map[*Call]struct{} // calls that must finish before Done
@@ -190,6 +193,9 @@ func (m *commit) end(r *kv.Response) {
 	if !m.ended {
 		m.ended = true
 		m.core.timers.disarm(&m.timer)
+		if m.locking {
+			m.core.endResolving()
+		}
 		m.Done(r)
 	}
 }
@@ -286,6 +292,12 @@ func (m *commit) begin() {
 	}
 	m.cut(0, len(m.ops))
 	m.Unlocked = nil
+	if keys := m.leaderless(); len(keys) > 0 && !m.probed {
+		m.awaitLeaders(keys)
+		return
+	}
+	m.locking = true
+	c.resolving++
 	switch p := m.parts[0]; {
 	case add < 0 && m.mayStage():
 		m.stage()
@@ -355,7 +367,7 @@ func (m *commit) allLocked() {
 	switch {
 	case m.pending > 0:
 	case m.refused != nil:
-		if m.refused.Code == kv.CodeUnknownOutcome || m.staging.stalled {
+		if m.refused.Code == kv.CodeUnknownOutcome || m.stalled {
 			// only the lock's outcome is unknown; the transaction is safe to retry once aborted
 			m.refused.Code, m.TimedOut = kv.CodeLocked, true
 		}
@@ -363,6 +375,7 @@ func (m *commit) allLocked() {
 	case kv.Expired(m.expiry, m.at):
 		m.abort(&kv.Response{Code: kv.CodeConflict, Message: "a key expired during the commit"})
 	case m.committedByLocks():
+		m.assertImplicitCommit()
 		m.core.conclude(m.id, m.keys(), kv.FlagCommit, m.at)
 		m.end(&kv.Response{Timestamp: m.at})
 	case m.parts[0].last:
@@ -374,6 +387,7 @@ func (m *commit) allLocked() {
 
 // commitLast writes the anchor range's keys and the commit record in one request.
 func (m *commit) commitLast(p *part) {
+	m.assertLocked()
 	r := kv.Request{
 		Verb: kv.VerbCommit, Identity: m.id, Ops: m.ops[p.from:p.to], Checks: m.Reads,
 		ExpectedVersion: m.Since, Timestamp: m.at, Ticket: m.Ticket, Others: m.keys()[1:],
@@ -394,6 +408,9 @@ func (m *commit) commitLast(p *part) {
 			m.queryOutcome(r, nil)
 		default:
 			m.noteConflict(m.ops[p.from:p.to], r)
+			if m.stalled {
+				r, m.TimedOut = &kv.Response{Code: kv.CodeLocked, Message: r.Message}, true
+			}
 			m.abort(r)
 		}
 	})
@@ -428,10 +445,10 @@ func (m *commit) queryOutcome(r, refusal *kv.Response) {
 			// applied
 			m.end(&lost)
 		case refusal != nil:
-			m.release(refusal)
+			m.aborted(refusal)
 		default:
 			m.TimedOut = true
-			m.release(&kv.Response{Code: kv.CodeLocked, Message: "a commit request was lost"})
+			m.aborted(&kv.Response{Code: kv.CodeLocked, Message: "a commit request was lost"})
 		}
 	})
 }
@@ -453,6 +470,7 @@ func (m *commit) refreshed() {
 // decide asks the anchor range to write the commit record, which decides the two-phase commit. The
 // outcome is unknown until the response arrives.
 func (m *commit) decide() {
+	m.assertLocked()
 	r := decideRequest(m.id, m.keys(), kv.FlagCommit, m.at)
 	m.call(r, m.Deadline, func(r *kv.Response) {
 		switch {
@@ -460,7 +478,7 @@ func (m *commit) decide() {
 			m.committed(r.Timestamp)
 		case r.Code == kv.CodeOK:
 			m.TimedOut = true
-			m.release(&kv.Response{
+			m.aborted(&kv.Response{
 				Code: kv.CodeLocked, Message: "a node aborted the transaction as abandoned",
 			})
 		case r.Code == kv.CodeUnavailable && !r.MaybeApplied, r.Code == kv.CodeTooLarge:
@@ -490,8 +508,15 @@ func (m *commit) abort(r *kv.Response) {
 	m.release(r)
 }
 
+// aborted ends a transaction that has an abort record, and reports r to the caller.
+func (m *commit) aborted(r *kv.Response) {
+	m.staging.open = false
+	m.release(r)
+}
+
 // release releases the locks of a transaction that cannot commit, and then reports r to the caller.
 func (m *commit) release(r *kv.Response) {
+	m.assertCannotCommit()
 	m.core.timers.disarm(&m.timer)
 	answer := *r
 	deadline := m.core.now + releaseTimeout
@@ -500,8 +525,9 @@ func (m *commit) release(r *kv.Response) {
 	}
 	waits := deadline > m.core.now
 	left := 1
-	done := func(*kv.Response) {
-		if left--; left == 0 {
+	done := func() {
+		left--
+		if left == 0 {
 			m.end(&answer)
 		}
 	}
@@ -510,12 +536,17 @@ func (m *commit) release(r *kv.Response) {
 			continue
 		}
 		request := kv.Request{Verb: kv.VerbResolve, Key: m.ops[p.from].Key, Identity: m.id}
-		if waits {
-			left++
-			m.call(request, deadline, done)
-		} else {
-			m.core.resolveAt(request.Key, m.id, 0, 0, func(bool) {})
+		if !waits {
+			m.core.background(request, func(*kv.Response) {})
+			continue
 		}
+		left++
+		m.call(request, deadline, func(r *kv.Response) {
+			if r.Code != kv.CodeOK { // nodes cannot release the locks without the anchor range
+				m.core.background(request, func(*kv.Response) {})
+			}
+			done()
+		})
 	}
-	done(nil)
+	done()
 }

@@ -51,8 +51,8 @@ import (
 // counts from C.
 //
 // Backups, watches and follower reads see only closed timestamps, and a range closes none at or
-// above a lock. They get all versions at C or none, and nothing after C before them. An offline
-// export applies the conditions to the locks that it finds.
+// above a lock for its key. They get all versions at C or none, and nothing after C before them. An
+// offline export applies the conditions to the locks that it finds.
 //
 // Recovery from a loss of quorum can lose a lock, like any other write of that range. If the anchor
 // has no record yet, the resolver then aborts the whole transaction.
@@ -69,7 +69,6 @@ type staging struct {
 	open    bool // a resolver may find the transaction implicitly committed
 	missing int  // listed requests that have not reported staged locks
 	limit   hlc.Timestamp
-	stalled bool // the coordinator has given up waiting for locks
 }
 
 // mayStage reports whether the commit should be parallel. A retry after a timeout is not, so that
@@ -91,7 +90,8 @@ func (m *commit) requestStaging(p *part, r *kv.Request) {
 	if !p.listed && (m.staging.missing == 0 || !canary.On(canary.TxnStagesPieces)) {
 		return
 	}
-	if r.Flags = kv.FlagStage; p.from == 0 {
+	r.Flags = kv.FlagStage
+	if p.from == 0 {
 		r.Others = m.keys()[1:]
 	}
 }
@@ -101,7 +101,8 @@ func (m *commit) noteStaging(p *part, r *kv.Response, unanswered bool) {
 	switch {
 	case !p.listed:
 	case r.Code == kv.CodeOK && r.Count == kv.Staged:
-		if m.staging.missing--; p.from == 0 {
+		m.staging.missing--
+		if p.from == 0 {
 			m.staging.limit = kv.StagingLimit(r.Timestamp)
 		}
 	case unanswered || r.Code == kv.CodeUnknownOutcome || r.Code == kv.CodeInternal:
@@ -120,19 +121,10 @@ func (m *commit) committedByLocks() bool {
 	return s.open && s.missing == 0 && (m.at <= s.limit || canary.On(canary.TxnStagedLate))
 }
 
-// abortStalled gives up on a parallel commit that makes no progress. Nodes could not abort it while
-// a range is unavailable, and its locks would block the keys of healthy ranges.
-func (m *commit) abortStalled() {
-	if m.staging.open && m.pending > 0 {
-		m.staging.stalled = true
-		m.giveUp()
-	}
-}
-
 // recoverStaged decides a staged transaction from its locks, given the anchor's refusal to abort
 // it.
-func (c *Core) recoverStaged(id kv.Identity, staged *kv.Response) {
-	limit := kv.StagingLimit(staged.Timestamp)
+func (c *Core) recoverStaged(a *Abandoned, staged *kv.Response) {
+	id, limit := a.Identity, kv.StagingLimit(staged.Timestamp)
 	keys := make([][]byte, len(staged.Rows))
 	for i := range keys {
 		keys[i] = staged.Rows[i].Key
@@ -146,14 +138,16 @@ func (c *Core) recoverStaged(id kv.Identity, staged *kv.Response) {
 		}
 		at, expiry = max(at, r.Timestamp), kv.Earlier(expiry, r.Expiry)
 		found := r.Count == kv.Staged || canary.On(canary.TxnRecoversPartial)
-		if aborted = !found || at > limit || kv.Expired(expiry, at); aborted {
+		aborted = !found || at > limit || kv.Expired(expiry, at)
+		missing--
+		if aborted {
 			c.conclude(id, keys, kv.FlagForce, 0)
-		} else if missing--; missing == 0 {
+		} else if missing == 0 {
 			c.conclude(id, keys, kv.FlagCommit, at)
 		}
 	}
 	for _, key := range keys {
 		query := kv.Request{Verb: kv.VerbQueryLock, Key: key, Identity: id, Timestamp: limit}
-		c.background(query, answered)
+		c.queryFor(a, key, query, answered)
 	}
 }

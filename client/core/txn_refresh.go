@@ -11,6 +11,7 @@ const maxRefreshBytes = 256 << 10
 
 // refresh validates the reads that no lock covers.
 func (m *commit) refresh() {
+	m.assertLocked()
 	one := len(m.ops) == 0 && len(m.Reads) == 1 && len(m.Reads[0].End) == 0
 	if one && !m.Chosen && !m.Verify || len(m.Reads) == 0 {
 		// nothing to validate: at most one key was read, at a timestamp chosen by its leader

@@ -5,6 +5,8 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/invariant"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -18,6 +20,9 @@ type Abandoned struct {
 	Key    []byte
 	At     hlc.Timestamp
 	Others [][]byte
+	// Awaits, if set, is called with each range that is needed for the outcome and does not
+	// respond. It does not block, and is safe for concurrent use.
+	Awaits func(ids.RangeID)
 }
 
 // ResolveAbandoned completes the two-phase commit of an abandoned transaction. It is best effort:
@@ -35,17 +40,16 @@ func (c *Core) ResolveAbandoned(now time.Duration, a *Abandoned) {
 // resolveCommitted resolves the locks that a commit record lists, and only then deletes the record.
 // keys begins with the anchor.
 func (c *Core) resolveCommitted(id kv.Identity, keys [][]byte, at hlc.Timestamp) {
-	c.resolving++
 	left, failed := 1, false
 	done := func(ok bool) {
 		failed = failed || !ok // nodes resolve any remaining locks
-		if left--; left > 0 {
+		left--
+		if left > 0 {
 			return
 		}
 		if !failed {
 			c.resolveAt(keys[0], id, kv.FlagCommit|kv.FlagDone, at, func(bool) {})
 		}
-		c.endResolving()
 	}
 	for _, key := range keys[1:] {
 		left++
@@ -57,10 +61,11 @@ func (c *Core) resolveCommitted(id kv.Identity, keys [][]byte, at hlc.Timestamp)
 // resolveLock gets the outcome from the anchor range, which aborts the transaction if it is
 // undecided and not staged, and applies that outcome to the lock.
 func (c *Core) resolveLock(a *Abandoned) {
-	c.background(decideRequest(a.Identity, [][]byte{a.Anchor}, 0, 0), func(r *kv.Response) {
+	query := decideRequest(a.Identity, [][]byte{a.Anchor}, 0, 0)
+	c.queryFor(a, a.Anchor, query, func(r *kv.Response) {
 		switch {
 		case r.Code == kv.CodeLocked && r.Count == kv.Staged:
-			c.recoverStaged(a.Identity, r)
+			c.recoverStaged(a, r)
 		case r.Code != kv.CodeOK:
 		case r.Found:
 			c.resolveAt(a.Key, a.Identity, kv.FlagCommit, r.Timestamp, func(bool) {})
@@ -74,13 +79,13 @@ func (c *Core) resolveLock(a *Abandoned) {
 // the range has recorded to all locks.
 func (c *Core) conclude(id kv.Identity, keys [][]byte, flags uint8, at hlc.Timestamp) {
 	commits := flags&kv.FlagCommit != 0
-	if commits {
-		c.resolving++
-	}
 	c.background(decideRequest(id, keys, flags, at), func(r *kv.Response) {
 		switch {
 		case r.Code != kv.CodeOK:
 		case r.Found && (commits || canary.On(canary.TxnResolvesListed)):
+			if invariant.Enabled && !commits {
+				invariant.Failf("transaction %v: deleting a record that may list other locks", id)
+			}
 			c.resolveCommitted(id, keys, r.Timestamp)
 		case r.Found:
 			// Someone else's record may list more keys, so its leader must delete it.
@@ -91,9 +96,6 @@ func (c *Core) conclude(id kv.Identity, keys [][]byte, flags uint8, at hlc.Times
 			for _, key := range keys {
 				c.resolveAt(key, id, 0, 0, func(bool) {})
 			}
-		}
-		if commits {
-			c.endResolving()
 		}
 	})
 }
@@ -109,7 +111,7 @@ func decideRequest(id kv.Identity, keys [][]byte, flags uint8, at hlc.Timestamp)
 }
 
 // OnResolved calls f, possibly immediately, once this client has finished resolving the locks of
-// its committed transactions.
+// its transactions, whether they committed or not.
 func (c *Core) OnResolved(f func()) {
 	c.resolved = append(c.resolved, f)
 	c.resolving++
@@ -117,7 +119,11 @@ func (c *Core) OnResolved(f func()) {
 }
 
 func (c *Core) endResolving() {
-	if c.resolving--; c.resolving > 0 {
+	c.resolving--
+	if invariant.Enabled && c.resolving < 0 {
+		invariant.Failf("a step of a transaction has ended twice")
+	}
+	if c.resolving > 0 {
 		return
 	}
 	for _, f := range c.resolved {
@@ -137,5 +143,31 @@ func (c *Core) resolveAt(
 
 // background starts a step that no caller waits for.
 func (c *Core) background(r kv.Request, done func(*kv.Response)) {
-	c.Start(c.now, &Call{Request: r, Deadline: c.now + resolveTimeout, Done: done})
+	call := &Call{Request: r, Deadline: c.now + resolveTimeout, Done: done}
+	if r.Verb != kv.VerbResolve || r.Flags&kv.FlagDone == 0 { // a leftover record blocks nobody
+		c.resolving++
+		call.Done = func(r *kv.Response) {
+			done(r) // may start the next step
+			c.endResolving()
+		}
+	}
+	c.Start(c.now, call)
+}
+
+// awaitedAfter is how long a range may take to respond before Abandoned.Awaits reports it.
+const awaitedAfter = 500 * time.Millisecond
+
+// queryFor starts a background step at the range of key, without which a cannot be resolved.
+func (c *Core) queryFor(a *Abandoned, key []byte, r kv.Request, done func(*kv.Response)) {
+	c.nextOrder++
+	late := &alarm{order: c.nextOrder, index: notArmed, run: func(time.Duration) {
+		if e := c.cache.find(key, false); e != nil && a.Awaits != nil {
+			a.Awaits(ids.RangeID(e.id))
+		}
+	}}
+	c.timers.arm(late, c.now+awaitedAfter)
+	c.background(r, func(r *kv.Response) {
+		c.timers.disarm(late)
+		done(r)
+	})
 }

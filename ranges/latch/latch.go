@@ -6,6 +6,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/invariant"
 )
 
 // Latches orders a range's conflicting requests. It must be used only on the range's Raft worker.
@@ -99,6 +100,9 @@ type Hold struct {
 	// to a transaction that also needs keys here, so a transaction with locks never waits for this
 	// hold.
 	CrossRange bool
+	// Background marks work that can be retried later; see AbortBackground.
+	Background bool
+	noTimeout  bool    // its wait blocks only a key that is blocked anyway; see Narrow
 	behind     []*Hold // reservations that the request uses
 	users      int     // for a reservation, the unfinished requests that use it
 	contended  bool    // a request was refused because of this hold
@@ -196,7 +200,7 @@ func (l *Latches) Lock(h *Hold, op Waiter) (taken int) {
 				return
 			}
 			o.contended = true
-			if taken < 0 && (o.Owner != nil || o.Reserves || o.CrossRange || o.blockers > 0) {
+			if taken < 0 && o.mayLast() {
 				taken = i
 			}
 		})
@@ -217,6 +221,8 @@ func (l *Latches) Lock(h *Hold, op Waiter) (taken int) {
 			case h.reservedBy(o):
 			case len(own) > 0 && h.overtakes(o):
 				o.waitFor(h)
+			case invariant.Enabled && o.Owner != nil:
+				invariant.Failf("a request that others may wait for waits for a lock of %v", o.Owner)
 			default:
 				h.waitFor(o)
 			}
@@ -292,14 +298,28 @@ func (l *Latches) AwaitWrites(start, end string, owner any, op Waiter) (free, wa
 // Contended reports whether a request is waiting for the hold or was refused because of it.
 func (h *Hold) Contended() bool { return h.contended || len(h.waiters) > 0 }
 
-// AbortWaiters aborts all requests that wait for h. Requests queued behind them continue in the
+// AbortWaiters aborts the requests that wait for h. Requests queued behind them continue in the
 // next Resume.
 func (l *Latches) AbortWaiters(h *Hold) {
+	l.abort(h, func(o *Hold) bool { return o == nil || !o.noTimeout })
+}
+
+// AbortBackground is like AbortWaiters, for Background holds only.
+func (l *Latches) AbortBackground(h *Hold) {
+	l.abort(h, func(o *Hold) bool { return o != nil && o.Background })
+}
+
+// abort aborts the waiters of h whose own hold matches. That hold is nil for a read.
+func (l *Latches) abort(h *Hold, match func(*Hold) bool) {
 	waiters := h.waiters
 	h.waiters = nil
 	for _, w := range waiters {
 		op := w.op
 		if op == nil {
+			continue
+		}
+		if !match(w.hold) {
+			h.waiters = append(h.waiters, w)
 			continue
 		}
 		w.op = nil
