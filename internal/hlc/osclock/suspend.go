@@ -8,8 +8,8 @@ import (
 // Reading CLOCK_BOOTTIME takes a system call, and costs thirty times as much as reading the other
 // clocks. Its offset from Go's monotonic clock changes only when the machine sleeps. The offset
 // between the wall clock and the monotonic clock then grows by the same amount; otherwise it
-// changes only when the wall clock is stepped, since both clocks are slewed equally. Boot time is
-// therefore read only when that offset changes, or after bootCheckInterval.
+// changes only when the wall clock is stepped, or slewed on macOS. Boot time is therefore read only
+// when that offset changes, or after bootCheckInterval.
 //
 // Between two reads Monotonic may lag by sleepSlack, which is small compared with the lease rules'
 // drift margin (12.5 ms, docs/internals/leases.md). A longer sleep is missed only if the wall clock
