@@ -22,8 +22,8 @@ func AtVersion(v Version) ReadOption { return readTime{version: v} }
 // --gc-window), and with [ErrInvalid] if t is in the future. If t is at most a second ahead of the
 // cluster's clocks, as time.Now() may be, the read waits until they reach it.
 //
-// It also fails with [ErrInvalid] while the cluster time differs from the nodes' system clocks, and
-// if t precedes the correction of such a difference. [AtVersion] always works.
+// It also fails with [ErrInvalid] if the cluster time differed from the nodes' system clocks at t.
+// [AtVersion] always works.
 func AtTime(t time.Time) ReadOption { return readTime{time: t, timed: true} }
 
 // Stale performs a follower read: the nearest replica serves the snapshot from d ago, according to
@@ -74,7 +74,7 @@ func (c *Client) readTimestamp(
 	case m.timed:
 		clock := c.clusterClock(ctx)
 		if at, err = timestampOf(m.time); err == nil {
-			err = hlc.CheckTimeOfDay(at, clock.GetSkewMillis(), clock.GetCorrectedMillis())
+			err = hlc.TimeOfDayOf(clock).Check(at)
 		}
 		if now = c.present(); err == nil {
 			err = c.awaitClocks(ctx, at, now, maxWait)

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -17,10 +18,7 @@ type ClusterTime interface {
 	Paused() bool
 }
 
-// maxLateExpiry is how much a cluster time that is behind may delay a fixed expiry.
-const maxLateExpiry = 5 * time.Second
-
-var errStepPending = errors.New(`writes with a TTL are paused until "flotilla clock sync" has finished`)
+var errStepPending = errors.New(`writes with a TTL are paused until "flotilla clock advance" or "flotilla clock sync" has finished`)
 
 // awaitsStep reports whether the write has a TTL that a pending step would shorten. A write checks
 // both before and after it takes its timestamp, which is therefore from before the pause or from
@@ -60,8 +58,8 @@ func (w *write) checkClusterTime() *kv.Response {
 		case !o.hasFixedExpiry() || expiry == o.newest.Expiry:
 		case skew > 0:
 			o.lifetime = kv.Until(min(expiry+skew.Milliseconds(), kv.MaxExpiry))
-		case skew < -maxLateExpiry && !t.Paused():
-			return invalid(fmt.Sprintf(`the key would expire late, because the cluster time is %v behind the system clocks: use a TTL instead of a fixed time, or run "flotilla clock sync"`, -skew.Round(time.Second)))
+		case skew < -hlc.SmallSkew && !t.Paused():
+			return invalid(fmt.Sprintf(`the key would expire late, because the cluster time is %v behind the system clocks: use a TTL instead of a fixed time, or run "flotilla clock advance" or "flotilla clock sync", as "flotilla health" explains`, -skew.Round(time.Second)))
 		}
 	}
 	return nil

@@ -31,10 +31,11 @@ func (c clockService) ShowClock(
 	context.Context, *adminpb.ShowClockRequest,
 ) (*adminpb.ShowClockReply, error) {
 	k := c.n.s.clocks
-	t := k.Time()
+	t, day := k.Time(), k.TimeOfDay()
 	return &adminpb.ShowClockReply{
-		Now: uint64(c.n.clock.NowOrLast()), SkewMillis: k.Skew().Milliseconds(),
-		CorrectedMillis: k.Corrected(), SteppedMillis: t.Stepped, SkippedMillis: t.Skipped,
+		Now: uint64(c.n.clock.NowOrLast()), SkewMillis: day.Skew,
+		SinceMillis: day.Since, DoubtMillis: day.Doubts,
+		CorrectedMillis: day.Corrected, SteppedMillis: t.Stepped, SkippedMillis: t.Skipped,
 	}, nil
 }
 
@@ -46,6 +47,10 @@ func (c clockService) SyncClock(
 	if r.GetPhase() == adminpb.SyncPhase_SYNC_PHASE_CANCEL {
 		k.Cancel(r.GetId()) // even if another node is unreachable
 	}
+	if isStep(r) && noderpc.IsForwarded(ctx) { // release 0.4.0 forwards unknown phases
+		return nil, status.Error(codes.FailedPrecondition, "the node that received the command cannot advance the cluster time: upgrade all nodes")
+	}
+	step := time.Duration(r.GetStepMillis()) * time.Millisecond
 	var now uint64
 	if !noderpc.IsForwarded(ctx) {
 		if now, err = c.syncPeers(ctx, r); err != nil {
@@ -59,9 +64,9 @@ func (c clockService) SyncClock(
 	case adminpb.SyncPhase_SYNC_PHASE_RENEW:
 		err = k.Renew(r.GetId())
 	case adminpb.SyncPhase_SYNC_PHASE_STEP:
-		err = c.n.moveClock(ctx, func() error {
-			return k.Step(r.GetId(), time.Duration(r.GetStepMillis())*time.Millisecond)
-		})
+		err = c.n.moveClock(ctx, func() error { return k.Step(r.GetId(), step) })
+	case adminpb.SyncPhase_SYNC_PHASE_ADVANCE:
+		err = c.n.moveClock(ctx, func() error { return k.Advance(r.GetId(), step) })
 	default:
 		return nil, status.Errorf(codes.InvalidArgument, "unknown phase %v", r.GetPhase())
 	}
@@ -71,9 +76,14 @@ func (c clockService) SyncClock(
 	return &adminpb.SyncClockReply{Now: max(now, uint64(c.n.clock.NowOrLast()))}, nil
 }
 
+func isStep(r *adminpb.SyncClockRequest) bool {
+	return r.GetPhase() == adminpb.SyncPhase_SYNC_PHASE_STEP ||
+		r.GetPhase() == adminpb.SyncPhase_SYNC_PHASE_ADVANCE
+}
+
 // syncPeers forwards a phase to all other nodes, and returns their highest timestamp.
 func (c clockService) syncPeers(ctx context.Context, r *adminpb.SyncClockRequest) (uint64, error) {
-	if r.GetPhase() == adminpb.SyncPhase_SYNC_PHASE_STEP {
+	if isStep(r) {
 		r = &adminpb.SyncClockRequest{Id: r.GetId(), Phase: adminpb.SyncPhase_SYNC_PHASE_RENEW}
 	}
 	ctx, cancel := context.WithTimeout(noderpc.Forward(ctx), noderpc.Timeout)

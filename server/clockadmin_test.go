@@ -28,6 +28,11 @@ func skewedNode(t *testing.T, by time.Duration) (*testNode, *client.Client) {
 		_, err := c.PutWith(ctx, []byte("before"), nil, client.TTL(tenMinutes))
 		return err
 	})
+	last, err := c.Get(t.Context(), []byte("before"))
+	noErrors(t, err)
+	wait.For(t, "the clock to pass the write", func() bool {
+		return n.server.clock.Wall() > last.Version.Time().UnixMilli()
+	})
 	shift.Store(int64(by))
 	eventually(t, "the skew to be a problem", func(context.Context) error {
 		all := fmt.Sprint(n.server.node.Load().localStatus().GetProblems())
@@ -36,7 +41,7 @@ func skewedNode(t *testing.T, by time.Duration) (*testNode, *client.Client) {
 		}
 		return nil
 	})
-	_, err := c.Get(t.Context(), []byte("before"), client.AtTime(time.Now().Add(by)))
+	_, err = c.Get(t.Context(), []byte("before"), client.AtTime(time.Now().Add(by)))
 	wantInvalid(t, err, "differs from the system clocks")
 	return n, c
 }
@@ -82,6 +87,40 @@ func TestAStepKeepsTheRemainingTTLs(t *testing.T) {
 	noErrors(t, err)
 	_, err = c.Get(ctx, []byte("before"), client.AtTime(r.Version.Time().Add(-tenMinutes)))
 	wantInvalid(t, err, "differed from the system clocks")
+}
+
+func TestTimeThatHasPassedExpiresOnlyEarlierKeys(t *testing.T) {
+	t.Parallel()
+	_, c := skewedNode(t, time.Hour)
+	ctx := t.Context()
+	_, err := c.PutWith(ctx, []byte("after"), nil, client.TTL(tenMinutes))
+	noErrors(t, err)
+	_, err = clockstep.Advance(ctx, c, time.Hour, wait.Timeout)
+	noErrors(t, err)
+	_, err = c.Get(ctx, []byte("after"))
+	noErrors(t, err)
+	if r, err := c.Get(ctx, []byte("before")); !errors.Is(err, client.ErrNotFound) {
+		t.Fatalf("a key outlived its TTL: %v, %v", r, err)
+	}
+	r, err := clockstep.Show(ctx, c, wait.Timeout)
+	if err != nil || r.GetSkewMillis() != 0 || r.GetSkippedMillis() != 0 {
+		t.Fatalf("got %v, %v; want no skew, and nothing for restores to add", r, err)
+	}
+}
+
+func TestAFastSlewNamesTheSettingForAnHour(t *testing.T) {
+	t.Parallel()
+	s := newClockScenario(t, 0)
+	for i, step := range []struct {
+		slew  float64
+		warns bool
+	}{{0.01, false}, {1.0 / 12, true}, {0, true}, {0, false}, {-1.0 / 12, true}} {
+		s.now.Add(int64(clockRateAlarmFor / 2))
+		s.keep.checkRate(step.slew)
+		if all := fmt.Sprint(s.keep.s.alarms.Active()); strings.Contains(all, "maxslewrate") != step.warns {
+			t.Errorf("step %d: alarms %s", i, all)
+		}
+	}
 }
 
 func TestAFixedExpiryIsNotEarlyWhileClusterTimeIsAhead(t *testing.T) {

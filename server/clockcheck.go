@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"math"
 	"sync"
 	"time"
 
@@ -29,6 +30,12 @@ const (
 
 	clusterTimeAlarm = "cluster_time"
 	systemClockAlarm = "system_clock"
+	clockRateAlarm   = "clock_rate"
+
+	// maxClockSlew is the error of a clock's rate that leases and sessions allow for.
+	maxClockSlew = 0.025
+	// clockRateAlarmFor outlasts a fast slew, which may take only seconds.
+	clockRateAlarmFor = time.Hour
 )
 
 // clockKeeper drives a clocksync.Agreement over gRPC.
@@ -42,6 +49,7 @@ type clockKeeper struct {
 	self         ids.NodeID
 	kick         signal.Signal // a poll may be due
 	polling      sync.Mutex    // held during a poll, whose votes a step would invalidate
+	lastFastSlew time.Duration // on the monotonic clock; owned by run
 }
 
 func newClockKeeper(s *Server, clock *osclock.Clock) *clockKeeper {
@@ -152,6 +160,7 @@ func (k *clockKeeper) run(
 ) error {
 	ticker := time.NewTicker(clocksync.CheckInterval)
 	defer ticker.Stop()
+	rate := osclock.NewRateMeter(k.clock)
 	for {
 		select {
 		case <-ctx.Done():
@@ -159,6 +168,7 @@ func (k *clockKeeper) run(
 		case <-ticker.C:
 		case <-k.kick:
 		}
+		k.checkRate(rate.Slew())
 		known := nodes()
 		if err := k.check(ctx, known); err != nil {
 			return err
@@ -185,20 +195,40 @@ func (k *clockKeeper) check(ctx context.Context, nodes []*metapb.NodeDescriptor)
 	return k.SaveAnchor()
 }
 
-// updateAlarms reports a skew as a problem. One wrong system clock affects no data, so it is only a
-// warning.
+// updateAlarms reports a large skew as a problem. A small one ends by itself, and one wrong system
+// clock affects no data, so those are only warnings.
 func (k *clockKeeper) updateAlarms() {
-	problem := k.SkewProblem()
-	if problem == "" {
+	skew, small := k.DescribeSkew()
+	switch {
+	case skew == "":
 		k.s.alarms.Clear(clusterTimeAlarm)
-	} else {
-		k.s.alarms.Raise(clusterTimeAlarm, alarm.Alarm{Text: problem, Severity: alarm.Problem})
+	case small:
+		k.s.alarms.Raise(clusterTimeAlarm, alarm.Alarm{Text: skew})
+	default:
+		k.s.alarms.Raise(clusterTimeAlarm, alarm.Alarm{Text: skew, Severity: alarm.Problem})
 	}
-	if step := k.clock.Step(); step == 0 || problem != "" || !k.Synchronized() {
+	if step := k.clock.Step(); step == 0 || skew != "" || !k.Synchronized() {
 		k.s.alarms.Clear(systemClockAlarm)
 	} else {
 		text := fmt.Sprintf("has a system clock that differs from the cluster time by %v: check the time synchronization of all machines", step.Round(time.Second))
 		k.s.alarms.Raise(systemClockAlarm, alarm.Alarm{Text: text})
+	}
+}
+
+// checkRate warns of a time daemon that slews the clock too fast, as chrony may by default.
+func (k *clockKeeper) checkRate(slew float64) {
+	now := k.clock.Monotonic()
+	if math.Abs(slew) <= maxClockSlew {
+		if now-k.lastFastSlew >= clockRateAlarmFor {
+			k.s.alarms.Clear(clockRateAlarm)
+		}
+		return
+	}
+	k.lastFastSlew = now
+	text := fmt.Sprintf(`had its clock slewed by %+.1f%% within the last hour, and leases and sessions allow for %.1f%%: set "maxslewrate 10000" in chrony.conf on all machines`, 100*slew, 100*maxClockSlew)
+	isNew := k.s.alarms.Raise(clockRateAlarm, alarm.Alarm{Text: text})
+	if isNew {
+		k.s.cfg.Logger.Warn("this node "+text, "node", k.self)
 	}
 }
 
@@ -246,7 +276,7 @@ func (k *clockKeeper) timeReply(r *adminpb.TimeRequest) (*adminpb.TimeReply, err
 	return &adminpb.TimeReply{
 		ClusterId: k.cluster, NodeId: uint64(k.self), WallMillis: t.Wall, Settled: t.Synchronized,
 		Guessed: t.Guessed, SystemMillis: t.System, FloorMillis: t.Floor, SteppedMillis: t.Stepped,
-		SkippedMillis: t.Skipped,
-		Nonce:         k.s.store.Identity().Record().Nonce,
+		SkippedMillis: t.Skipped, SkewedSinceMillis: t.SkewedSince, DoubtMillis: t.Doubts,
+		Nonce: k.s.store.Identity().Record().Nonce,
 	}, nil
 }

@@ -43,6 +43,7 @@ func (k *clockKeeper) query(ctx context.Context, addr string) (clocksync.Vote, e
 		Wall: reply.GetWallMillis(), Synchronized: reply.GetSettled(), Guessed: reply.GetGuessed(),
 		System: reply.GetSystemMillis(), Floor: reply.GetFloorMillis(),
 		Stepped: reply.GetSteppedMillis(), Skipped: reply.GetSkippedMillis(),
+		SkewedSince: reply.GetSkewedSinceMillis(), Doubts: reply.GetDoubtMillis(),
 	}), nil
 }
 

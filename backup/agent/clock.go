@@ -3,10 +3,12 @@ package agent
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
 
@@ -38,13 +40,9 @@ func (n *clockNotes) update(ctx context.Context) error {
 		n.last = &last
 	}
 	old := *n.last
-	next := format.Clock{
-		Sequence: old.Sequence + 1, Skew: r.GetSkewMillis(),
-		Corrected: max(old.Corrected, r.GetCorrectedMillis()),
-	}
-	corrected := next.Corrected > old.Corrected && next.Skew <= 0 || // and not still slowing down
-		r.GetSteppedMillis() > old.Corrected
-	if !corrected && max(next.Skew-old.Skew, old.Skew-next.Skew) <= skewSlackMillis {
+	next := hlc.TimeOfDayOf(r)
+	next.Corrected, next.Doubts = max(old.Corrected, next.Corrected), old.Doubts.Union(next.Doubts)
+	if r.GetSteppedMillis() <= old.Corrected && !outdated(old.TimeOfDay, next) {
 		return nil
 	}
 	n.last = nil // a write that fails may still have been stored
@@ -58,10 +56,19 @@ func (n *clockNotes) update(ctx context.Context) error {
 			return err
 		}
 	}
-	if err = n.backup.WriteNote(ctx, next); err == nil && old.Sequence > 0 {
-		_ = n.backup.Target().Delete(ctx, old.String()) // if it stays, it is ignored
+	return n.backup.ReplaceClock(ctx, old, next)
+}
+
+// outdated reports whether a note must be replaced. A correction in progress changes the report
+// every second, but only within the times that the skew already puts in doubt.
+func outdated(old, next hlc.TimeOfDay) bool {
+	switch {
+	case max(next.Skew-old.Skew, old.Skew-next.Skew) > skewSlackMillis:
+		return true
+	case next.Skew == 0:
+		return next.Corrected > old.Corrected || !slices.Equal(next.Doubts, old.Doubts)
 	}
-	return err
+	return next.Since != 0 && (old.Since == 0 || next.Since < old.Since-skewSlackMillis)
 }
 
 // noteClock updates the notes once.

@@ -15,6 +15,7 @@
 //	note-fork-TIMELINE-AGREED-END            an agent found that its cluster has another history
 //	note-retention-SEQUENCE-KEEP-WEEKLY      the retention that an agent was given
 //	note-clock-SEQUENCE-SKEW-CORRECTED       the cluster time differs or differed from the clocks
+//	note-doubt-SEQUENCE-FROM-TO              times of day in doubt; TO is 0 while the skew lasts
 //	note-step-TO-BY-0000000000000000         the cluster time jumped forward
 //
 // A timeline is one unbroken log with its base backups. Numbers are 16 hex digits, and SHA is the

@@ -66,7 +66,7 @@ func (b *Backup) LastLoad(ctx context.Context) (last Load, err error) {
 	return last, err
 }
 
-// WriteNote stores a Fork, a Retention, a Clock, a Step or a Load.
+// WriteNote stores a Fork, a Retention, a Step or a Load.
 func (b *Backup) WriteNote(ctx context.Context, note fmt.Stringer) error {
 	return b.put(ctx, note.String(), fmt.Appendf(nil, "%v %s\n", note, b.ID()))
 }
@@ -99,7 +99,8 @@ func IsNote(name string) bool {
 	_, clock := parseNote(clockPrefix, name)
 	_, step := parseNote(stepPrefix, name)
 	_, load := parseNote(loadPrefix, name)
-	return fork || retention || clock || step || load
+	_, doubt := parseNote(doubtPrefix, name)
+	return fork || retention || clock || doubt || step || load
 }
 
 type noteFields [3]uint64

@@ -19,6 +19,8 @@ type timeScale struct {
 	source format.Clock
 	steps  format.Steps
 	skew   int64 // of the destination; 0 for a file
+	// setLater means that the moment is a time of day, and the system clocks were set after it.
+	setLater bool
 }
 
 // readTimeScale reads the backup's notes, and refuses a time of day that they make ambiguous.
@@ -32,9 +34,10 @@ func readTimeScale(
 		return s, err
 	}
 	if _, err := strconv.ParseUint(o.AtText, 10, 64); err != nil && o.AtText != "" && at == o.At {
-		if err := hlc.CheckTimeOfDay(at, s.source.Skew, s.source.Corrected); err != nil {
+		if err := s.source.Check(at); err != nil {
 			return s, invalidf("--at %s: in this backup, %v", o.AtText, err)
 		}
+		s.setLater = s.source.Skew != 0 || at.Wall() < s.source.Corrected
 	}
 	return s, nil
 }
@@ -53,8 +56,11 @@ func (s *timeScale) expiry(row rows.Row, at hlc.Timestamp) int64 {
 	return clockstep.Shift(row.Expiry, delay)
 }
 
-// warn reports the difference that expiry leaves uncorrected.
+// warn reports the differences that remain uncorrected.
 func (s *timeScale) warn(result *Result) {
+	if s.setLater {
+		result.warnf("the nodes' clocks were set after that moment: --at means the time that they showed then, even if it was wrong")
+	}
 	const late = "keys with a TTL may expire late, because the cluster time of the %s %s"
 	switch {
 	case s.skew >= s.source.Skew:

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/record"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -40,6 +41,9 @@ type step struct {
 	timeout time.Duration
 	marker  record.Restore // as last read or written
 	earlier *progress
+
+	passed bool           // the step is for time that has passed
+	skewed client.Version // when the skew began
 }
 
 // move is the change of one key's expiry.
@@ -52,20 +56,31 @@ type move struct {
 // with an expiry. timeout limits each request. It continues the work of interrupted runs, and makes
 // a concurrent one fail.
 func Run(ctx context.Context, c *client.Client, d, timeout time.Duration) (keys int, err error) {
-	s := &step{c: c, owner: record.NewOwner(), by: d, timeout: timeout}
-	s.id = rand.Uint64()
+	s := &step{c: c, by: d, timeout: timeout}
+	return s.run(ctx, adminpb.SyncPhase_SYNC_PHASE_STEP)
+}
+
+// Advance is like Run if d has passed without the cluster noticing. It moves and counts only the
+// expiries that were set afterwards.
+func Advance(ctx context.Context, c *client.Client, d, timeout time.Duration) (int, error) {
+	s := &step{c: c, by: d, timeout: timeout, passed: true}
+	return s.run(ctx, adminpb.SyncPhase_SYNC_PHASE_ADVANCE)
+}
+
+func (s *step) run(ctx context.Context, last adminpb.SyncPhase) (keys int, err error) {
+	s.id, s.owner = rand.Uint64(), record.NewOwner()
 	if keys, err = s.prepare(ctx); err != nil {
 		s.stop(context.WithoutCancel(ctx))
 		return keys, err
 	}
 	// Never cancel from here on: one node may have stepped, and the others must wait until they do.
-	_, err = s.phase(ctx, adminpb.SyncPhase_SYNC_PHASE_STEP)
+	_, err = s.phase(ctx, last)
 	if err != nil || s.marker.Revision == 0 {
 		return keys, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	ctx, cancel := context.WithTimeout(ctx, s.timeout)
 	defer cancel()
-	return keys, record.New(c).RemoveRestore(ctx, markerName, 0)
+	return keys, record.New(s.c).RemoveRestore(ctx, markerName, 0)
 }
 
 // stop gives up the marker's ownership. If there is a checkpoint, the pause is left to time out:
@@ -105,6 +120,10 @@ func (s *step) prepare(ctx context.Context) (keys int, err error) {
 	lead := paused.Time().Sub(client.Version(r.GetNow()).Time())
 	if (s.by+skew).Abs() > time.Second || lead > s.by/2 {
 		return 0, errSkewChanged
+	}
+	s.skewed = client.Version(hlc.New(r.GetSinceMillis(), 0))
+	if s.passed && s.skewed == 0 {
+		return 0, errors.New("the node runs a release that cannot advance the cluster time: upgrade all nodes")
 	}
 	if err := s.load(ctx, paused, r.GetCorrectedMillis()); err != nil {
 		return 0, err
@@ -149,6 +168,13 @@ func (s *step) extendAll(ctx context.Context, paused client.Version) (keys int, 
 		if row.Expires.IsZero() {
 			continue
 		}
+		aged, err := s.aged(ctx, row)
+		if err != nil {
+			return keys, err
+		}
+		if aged {
+			continue
+		}
 		keys++
 		moved, err := s.moved(ctx, row)
 		if err != nil {
@@ -166,6 +192,18 @@ func (s *step) extendAll(ctx context.Context, paused client.Version) (keys int, 
 		}
 	}
 	return keys, s.extendBatch(ctx, batch)
+}
+
+// aged reports whether the time of the step has passed since a row's expiry was set.
+func (s *step) aged(ctx context.Context, row client.KeyValue) (bool, error) {
+	switch {
+	case !s.passed, row.Version > s.earlier.Since: // checkpoints claim that such rows were moved
+		return false, nil
+	case row.Version < s.skewed:
+		return true, nil
+	}
+	then, err := s.expiryAt(ctx, row.Key, s.skewed) // an addition keeps the expiry
+	return then.Equal(row.Expires), err
 }
 
 func (s *step) extendBatch(ctx context.Context, batch []move) error {

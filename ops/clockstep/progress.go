@@ -23,6 +23,10 @@ import (
 //   - A key of the batch has been moved if it has the announced expiry.
 //
 // An expiry without such evidence is moved, so losing a checkpoint makes keys late, never early.
+// Evidence is lacking if a later write kept the expiry and the checkpoint is older than the GC
+// window, if keys share maxBound bytes with a bound, or if too many checkpoints fill the marker.
+// A new TTL that ends in the very millisecond of the key's moved expiry counts as moved.
+//
 // The marker is written by compare-and-swap. A run that another has replaced can therefore only
 // finish a batch that the other knows of. A cluster without expiries has no batch and gets no
 // marker, which would raise its cluster version.
@@ -151,6 +155,9 @@ func (s *step) announce(ctx context.Context, batch []move, at client.Version) er
 	m.Name, m.Owner = markerName, s.owner
 	m.Description = "the remaining TTLs by flotilla clock sync"
 	m.Advice = "check the system clocks, and run flotilla clock sync again"
+	if s.passed {
+		m.Advice = "check the system clocks, and run flotilla clock advance again"
+	}
 	return s.store(ctx, m)
 }
 

@@ -2501,19 +2501,21 @@ func (x *TimeRequest) GetSkewed() bool {
 }
 
 type TimeReply struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ClusterId     uint64                 `protobuf:"fixed64,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	WallMillis    int64                  `protobuf:"varint,3,opt,name=wall_millis,json=wallMillis,proto3" json:"wall_millis,omitempty"`           // the cluster's time, as far as the node knows it
-	Settled       bool                   `protobuf:"varint,4,opt,name=settled,proto3" json:"settled,omitempty"`                                   // the clock is synchronized with peers, or there are none
-	Nonce         uint64                 `protobuf:"fixed64,5,opt,name=nonce,proto3" json:"nonce,omitempty"`                                      // random, per process; 0: not reported
-	Guessed       bool                   `protobuf:"varint,6,opt,name=guessed,proto3" json:"guessed,omitempty"`                                   // wall_millis relies on the system clock for the node's downtime
-	SystemMillis  int64                  `protobuf:"varint,7,opt,name=system_millis,json=systemMillis,proto3" json:"system_millis,omitempty"`     // the system clock; 0: fields 6 to 9 are not reported
-	FloorMillis   int64                  `protobuf:"varint,8,opt,name=floor_millis,json=floorMillis,proto3" json:"floor_millis,omitempty"`        // a time that the cluster has certainly reached
-	SteppedMillis int64                  `protobuf:"varint,9,opt,name=stepped_millis,json=steppedMillis,proto3" json:"stepped_millis,omitempty"`  // target of the last step of the cluster time
-	SkippedMillis int64                  `protobuf:"varint,10,opt,name=skipped_millis,json=skippedMillis,proto3" json:"skipped_millis,omitempty"` // total of the steps that moved expiries
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	ClusterId         uint64                 `protobuf:"fixed64,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	NodeId            uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	WallMillis        int64                  `protobuf:"varint,3,opt,name=wall_millis,json=wallMillis,proto3" json:"wall_millis,omitempty"`                         // the cluster's time, as far as the node knows it
+	Settled           bool                   `protobuf:"varint,4,opt,name=settled,proto3" json:"settled,omitempty"`                                                 // the clock is synchronized with peers, or there are none
+	Nonce             uint64                 `protobuf:"fixed64,5,opt,name=nonce,proto3" json:"nonce,omitempty"`                                                    // random, per process; 0: not reported
+	Guessed           bool                   `protobuf:"varint,6,opt,name=guessed,proto3" json:"guessed,omitempty"`                                                 // wall_millis relies on the system clock for the node's downtime
+	SystemMillis      int64                  `protobuf:"varint,7,opt,name=system_millis,json=systemMillis,proto3" json:"system_millis,omitempty"`                   // the system clock; 0: fields 6 to 9 are not reported
+	FloorMillis       int64                  `protobuf:"varint,8,opt,name=floor_millis,json=floorMillis,proto3" json:"floor_millis,omitempty"`                      // a time that the cluster has certainly reached
+	SteppedMillis     int64                  `protobuf:"varint,9,opt,name=stepped_millis,json=steppedMillis,proto3" json:"stepped_millis,omitempty"`                // target of the last step of the cluster time
+	SkippedMillis     int64                  `protobuf:"varint,10,opt,name=skipped_millis,json=skippedMillis,proto3" json:"skipped_millis,omitempty"`               // total of the steps that moved expiries
+	SkewedSinceMillis int64                  `protobuf:"varint,11,opt,name=skewed_since_millis,json=skewedSinceMillis,proto3" json:"skewed_since_millis,omitempty"` // cluster time at which the present skew began; 0: no skew
+	DoubtMillis       []int64                `protobuf:"varint,12,rep,packed,name=doubt_millis,json=doubtMillis,proto3" json:"doubt_millis,omitempty"`              // see ShowClockReply
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *TimeReply) Reset() {
@@ -2614,6 +2616,20 @@ func (x *TimeReply) GetSkippedMillis() int64 {
 		return x.SkippedMillis
 	}
 	return 0
+}
+
+func (x *TimeReply) GetSkewedSinceMillis() int64 {
+	if x != nil {
+		return x.SkewedSinceMillis
+	}
+	return 0
+}
+
+func (x *TimeReply) GetDoubtMillis() []int64 {
+	if x != nil {
+		return x.DoubtMillis
+	}
+	return nil
 }
 
 type AllocateRangeIDsRequest struct {
@@ -5545,7 +5561,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x06R\tclusterId\x12%\n" +
 	"\x0estepped_millis\x18\x02 \x01(\x03R\rsteppedMillis\x12\x16\n" +
-	"\x06skewed\x18\x03 \x01(\bR\x06skewed\"\xc4\x02\n" +
+	"\x06skewed\x18\x03 \x01(\bR\x06skewed\"\x97\x03\n" +
 	"\tTimeReply\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x06R\tclusterId\x12\x17\n" +
@@ -5559,7 +5575,9 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\ffloor_millis\x18\b \x01(\x03R\vfloorMillis\x12%\n" +
 	"\x0estepped_millis\x18\t \x01(\x03R\rsteppedMillis\x12%\n" +
 	"\x0eskipped_millis\x18\n" +
-	" \x01(\x03R\rskippedMillis\"H\n" +
+	" \x01(\x03R\rskippedMillis\x12.\n" +
+	"\x13skewed_since_millis\x18\v \x01(\x03R\x11skewedSinceMillis\x12!\n" +
+	"\fdoubt_millis\x18\f \x03(\x03R\vdoubtMillis\"H\n" +
 	"\x17AllocateRangeIDsRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\"h\n" +

@@ -31,6 +31,7 @@ const (
 	SyncPhase_SYNC_PHASE_RENEW       SyncPhase = 2 // extend the pause; fails if it has ended on any node
 	SyncPhase_SYNC_PHASE_STEP        SyncPhase = 3 // renew, and then move the cluster time forward
 	SyncPhase_SYNC_PHASE_CANCEL      SyncPhase = 4 // end the pause
+	SyncPhase_SYNC_PHASE_ADVANCE     SyncPhase = 5 // like STEP, for time that has passed
 )
 
 // Enum value maps for SyncPhase.
@@ -41,6 +42,7 @@ var (
 		2: "SYNC_PHASE_RENEW",
 		3: "SYNC_PHASE_STEP",
 		4: "SYNC_PHASE_CANCEL",
+		5: "SYNC_PHASE_ADVANCE",
 	}
 	SyncPhase_value = map[string]int32{
 		"SYNC_PHASE_UNSPECIFIED": 0,
@@ -48,6 +50,7 @@ var (
 		"SYNC_PHASE_RENEW":       2,
 		"SYNC_PHASE_STEP":        3,
 		"SYNC_PHASE_CANCEL":      4,
+		"SYNC_PHASE_ADVANCE":     5,
 	}
 )
 
@@ -121,6 +124,8 @@ type ShowClockReply struct {
 	CorrectedMillis int64                  `protobuf:"varint,3,opt,name=corrected_millis,json=correctedMillis,proto3" json:"corrected_millis,omitempty"` // cluster time of its last correction; 0: none
 	SteppedMillis   int64                  `protobuf:"varint,4,opt,name=stepped_millis,json=steppedMillis,proto3" json:"stepped_millis,omitempty"`       // cluster time right after its last step; 0: none
 	SkippedMillis   int64                  `protobuf:"varint,5,opt,name=skipped_millis,json=skippedMillis,proto3" json:"skipped_millis,omitempty"`       // total of all steps of flotilla clock sync
+	SinceMillis     int64                  `protobuf:"varint,6,opt,name=since_millis,json=sinceMillis,proto3" json:"since_millis,omitempty"`             // first time of day that the present skew puts in doubt; 0: unknown
+	DoubtMillis     []int64                `protobuf:"varint,7,rep,packed,name=doubt_millis,json=doubtMillis,proto3" json:"doubt_millis,omitempty"`      // start and end of each period in which a skew was corrected
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -188,6 +193,20 @@ func (x *ShowClockReply) GetSkippedMillis() int64 {
 		return x.SkippedMillis
 	}
 	return 0
+}
+
+func (x *ShowClockReply) GetSinceMillis() int64 {
+	if x != nil {
+		return x.SinceMillis
+	}
+	return 0
+}
+
+func (x *ShowClockReply) GetDoubtMillis() []int64 {
+	if x != nil {
+		return x.DoubtMillis
+	}
+	return nil
 }
 
 type SyncClockRequest struct {
@@ -299,27 +318,30 @@ var File_proto_adminpb_clock_proto protoreflect.FileDescriptor
 const file_proto_adminpb_clock_proto_rawDesc = "" +
 	"\n" +
 	"\x19proto/adminpb/clock.proto\x12\x0eflotilla.admin\"\x12\n" +
-	"\x10ShowClockRequest\"\xbc\x01\n" +
+	"\x10ShowClockRequest\"\x82\x02\n" +
 	"\x0eShowClockReply\x12\x10\n" +
 	"\x03now\x18\x01 \x01(\x06R\x03now\x12\x1f\n" +
 	"\vskew_millis\x18\x02 \x01(\x03R\n" +
 	"skewMillis\x12)\n" +
 	"\x10corrected_millis\x18\x03 \x01(\x03R\x0fcorrectedMillis\x12%\n" +
 	"\x0estepped_millis\x18\x04 \x01(\x03R\rsteppedMillis\x12%\n" +
-	"\x0eskipped_millis\x18\x05 \x01(\x03R\rskippedMillis\"t\n" +
+	"\x0eskipped_millis\x18\x05 \x01(\x03R\rskippedMillis\x12!\n" +
+	"\fsince_millis\x18\x06 \x01(\x03R\vsinceMillis\x12!\n" +
+	"\fdoubt_millis\x18\a \x03(\x03R\vdoubtMillis\"t\n" +
 	"\x10SyncClockRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12/\n" +
 	"\x05phase\x18\x02 \x01(\x0e2\x19.flotilla.admin.SyncPhaseR\x05phase\x12\x1f\n" +
 	"\vstep_millis\x18\x03 \x01(\x03R\n" +
 	"stepMillis\"\"\n" +
 	"\x0eSyncClockReply\x12\x10\n" +
-	"\x03now\x18\x01 \x01(\x06R\x03now*\x7f\n" +
+	"\x03now\x18\x01 \x01(\x06R\x03now*\x97\x01\n" +
 	"\tSyncPhase\x12\x1a\n" +
 	"\x16SYNC_PHASE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10SYNC_PHASE_PAUSE\x10\x01\x12\x14\n" +
 	"\x10SYNC_PHASE_RENEW\x10\x02\x12\x13\n" +
 	"\x0fSYNC_PHASE_STEP\x10\x03\x12\x15\n" +
-	"\x11SYNC_PHASE_CANCEL\x10\x042\xa5\x01\n" +
+	"\x11SYNC_PHASE_CANCEL\x10\x04\x12\x16\n" +
+	"\x12SYNC_PHASE_ADVANCE\x10\x052\xa5\x01\n" +
 	"\x05Clock\x12M\n" +
 	"\tShowClock\x12 .flotilla.admin.ShowClockRequest\x1a\x1e.flotilla.admin.ShowClockReply\x12M\n" +
 	"\tSyncClock\x12 .flotilla.admin.SyncClockRequest\x1a\x1e.flotilla.admin.SyncClockReplyB/Z-github.com/flotilla-kv/flotilla/proto/adminpbb\x06proto3"

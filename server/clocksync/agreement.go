@@ -35,6 +35,8 @@ type Clock interface {
 	Real() int64
 	// Step returns Real minus Wall if the difference exceeds Tolerance, and 0 otherwise.
 	Step() time.Duration
+	// Jumped returns what Wall read when Real last jumped, or 0 if that is unknown.
+	Jumped() int64
 	// Adopt shifts the smoothed clock immediately.
 	Adopt(step time.Duration)
 	// Boot identifies the machine's boot, if possible, and returns the time since then.
@@ -46,8 +48,8 @@ type Clock interface {
 // Step and Recover must not be called during a poll. Only the goroutine that polls may call Start,
 // PollDue and Update; the other methods are safe for concurrent use.
 type Agreement struct {
-	// SlowAfter is how long the cluster time must be ahead before it slows down. Tests may change
-	// it before Start.
+	// SlowAfter is how long the cluster time must be far ahead before it slows down. Tests may
+	// change it before Start.
 	SlowAfter time.Duration
 
 	clock    Clock
@@ -67,8 +69,9 @@ type Agreement struct {
 
 	// mu serializes changes of the clock and the anchor. It is held while the anchor is saved, so
 	// readers never take it.
-	mu     sync.Mutex
-	slowed int64 // see Anchor
+	mu      sync.Mutex
+	unsaved bool // the anchor has changed in memory
+	slewed  bool // this process has slewed the cluster time
 
 	initialOffset time.Duration
 	loggedStep    time.Duration // most recently logged wall clock step
@@ -87,6 +90,7 @@ func (a *Agreement) Init(
 	self ids.NodeID, recorded hlc.Timestamp, anchor Anchor, save func(Anchor) error,
 ) {
 	a.self, a.recorded, a.save, a.began = self, recorded, save, a.clock.Monotonic()
+	anchor.Doubts = anchor.Doubts.Covering(max(anchor.Stepped, anchor.Slowed))
 	a.anchor.Store(&anchor)
 }
 
@@ -107,6 +111,7 @@ func (a *Agreement) Time() Reading {
 	// Read the anchor first, so that a step is never reported with the time from before it.
 	anchor := a.anchor.Load()
 	r := Reading{Stepped: anchor.Stepped, Skipped: anchor.Skipped, Synchronized: a.Synchronized()}
+	r.SkewedSince, r.Doubts = anchor.SkewedSince, anchor.Doubts
 	r.Wall, r.System, r.Floor = a.clock.Wall(), a.clock.Real(), a.floor()
 	if !r.Synchronized {
 		wall, measured := a.estimate()
@@ -199,7 +204,7 @@ func (a *Agreement) Update(votes []Vote, nodes int) error {
 		return nil
 	}
 	a.measureSkew(votes, 0)
-	a.slowDown(votes, nodes)
+	a.slew(votes, nodes)
 	return nil
 }
 

@@ -1,6 +1,10 @@
 package clocksync
 
-import "time"
+import (
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+)
 
 // anchorSlack is how inaccurate the saved Anchor may become before it is saved again.
 const anchorSlack = 100 * time.Millisecond
@@ -14,6 +18,10 @@ type Anchor struct {
 	Stepped  int64  `json:"stepped"`   // target of the cluster's last step
 	Skipped  int64  `json:"skipped"`   // total of the steps that moved expiries
 	Slowed   int64  `json:"slowed"`    // when the cluster time last ran slow
+
+	// Release 0.4.0 ignores these fields and drops them, which puts more times in doubt.
+	SkewedSince int64       `json:"skewed_since,omitempty"` // start of the present skew, or 0
+	Doubts      hlc.Periods `json:"doubts,omitempty"`       // see doubt.go
 }
 
 // floor returns a time that the cluster has certainly reached: the time at which this node wrote
@@ -53,7 +61,6 @@ func (a *Agreement) anchorAfter(offset time.Duration) Anchor {
 	if next.Lead = wall - a.clock.Real(); millis(next.Lead).Abs() <= Tolerance {
 		next.Lead = 0
 	}
-	next.Slowed = max(next.Slowed, a.slowed)
 	return next
 }
 
@@ -64,12 +71,13 @@ func (a *Agreement) SaveAnchor() error {
 	defer a.mu.Unlock()
 	old, next := a.anchor.Load(), a.anchorAfter(0)
 	drift := max(millis(next.BootedAt-old.BootedAt).Abs(), millis(next.Lead-old.Lead).Abs())
-	if !a.Synchronized() || next.Boot == old.Boot && drift <= anchorSlack {
+	if !a.Synchronized() || next.Boot == old.Boot && drift <= anchorSlack && !a.unsaved {
 		return nil
 	}
 	if err := a.save(next); err != nil {
 		return err
 	}
 	a.anchor.Store(&next)
+	a.unsaved = false
 	return nil
 }

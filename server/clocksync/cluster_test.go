@@ -156,7 +156,7 @@ func correctAndRestart(c *cluster, set, restarted int, by time.Duration, reboot,
 	c.run(pollInterval)
 	c.wantGain(-lost, 0)
 	for _, m := range c.machines {
-		if problem := m.a.SkewProblem(); (problem != "") != (set*2 > size) {
+		if problem, small := m.a.DescribeSkew(); small == (set*2 > size) {
 			c.t.Fatalf("problem %q", problem)
 		}
 	}
@@ -176,11 +176,11 @@ func TestClusterTimeSlowsDownOnlyOnAllNodesTogether(t *testing.T) {
 	last.old = false
 	c.start(last)
 	c.run(defaultSlowAfter - time.Second)
-	c.wantGain(-2*maxSlowLag, 0)
-	c.run(slowdown * time.Minute)
+	c.wantGain(-2*maxSlewLag, 0)
+	c.run(slewDivisor * time.Minute)
 	c.wantGain(-time.Minute, Tolerance-time.Minute)
-	if last.a.Skew() != 0 || last.a.Corrected() == 0 {
-		t.Fatalf("skew %v, corrected at %d", last.a.Skew(), last.a.Corrected())
+	if last.a.Skew() != 0 || last.a.TimeOfDay().Corrected == 0 {
+		t.Fatalf("skew %v, corrected at %d", last.a.Skew(), last.a.TimeOfDay().Corrected)
 	}
 }
 

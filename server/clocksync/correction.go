@@ -1,6 +1,7 @@
 package clocksync
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -9,10 +10,11 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
 
-// Slowing down. Each node holds its clock back by 1/slowdown of the elapsed time, which only delays
-// expiries. It does so only while all polled peers answer and none is more than maxSlowLag ahead.
-// No node is thus left ahead of the others and locked out, even one that is cut off or runs release
-// 0.3.0.
+// Slewing. Each node moves its clock toward the system clocks by 1/slewDivisor of the elapsed time.
+// It does so only while all polled peers answer and none trails it by more than maxSlewLag. No node
+// is thus left out of step and locked out, even one that is cut off or runs an older release.
+// Running slower only delays expiries. Running faster shortens a TTL by 2%, and by at most the
+// skew, so it is limited to hlc.SmallSkew.
 //
 // Stepping forward by d. "flotilla clock sync" proceeds in this order:
 //
@@ -25,10 +27,13 @@ import (
 //
 // Every expiry was therefore either moved by d or computed from the new time. An interruption
 // before the step leaves some keys with a later expiry, and none with an earlier one.
+//
+// "flotilla clock advance" is for time that has passed. In 2, it leaves out the keys that were
+// written before the skew began, because they have aged by d. In 4, it calls Advance.
 const (
-	// slowdown keeps the rate of the cluster time within the 2.5% that is allowed for any clock.
-	slowdown   = 50
-	maxSlowLag = Tolerance / 4
+	// slewDivisor keeps the rate of the cluster time within the 2.5% allowed for any clock.
+	slewDivisor = 50
+	maxSlewLag  = Tolerance / 4
 	// defaultSlowAfter gives a wrong change of the system clocks time to be reverted, which would
 	// leave a slowed cluster behind.
 	defaultSlowAfter = 5 * time.Minute
@@ -47,23 +52,22 @@ type pause struct {
 // Skew returns the cluster time minus the time of most system clocks, or 0 if they agree.
 func (a *Agreement) Skew() time.Duration { return time.Duration(a.skew.Load()) }
 
-// Corrected returns the cluster time of the last correction in milliseconds, or 0. Earlier
-// timestamps may differ from the time of day at which they were issued.
-func (a *Agreement) Corrected() int64 {
-	anchor := a.anchor.Load()
-	return max(anchor.Stepped, anchor.Slowed)
-}
-
-// SkewProblem describes the skew and its remedy, or returns "".
-func (a *Agreement) SkewProblem() string {
-	switch skew := a.Skew().Round(time.Second); {
+// DescribeSkew describes the skew and its remedies, or returns "". A small skew needs no
+// administrator.
+func (a *Agreement) DescribeSkew() (text string, small bool) {
+	skew := a.Skew()
+	size := skew.Abs().Round(time.Second)
+	switch {
+	case skew == 0:
+		return "", true
+	case skew.Abs() <= hlc.SmallSkew:
+		return fmt.Sprintf("runs on a cluster time that differs from the system clocks by %v, so reads at a recent time of day are refused: it meets them within %v if all nodes are running and upgraded",
+			size, size*slewDivisor), true
 	case skew < 0:
-		return fmt.Sprintf(`runs on a cluster time that is %v behind the system clocks: if they are right, run "flotilla clock sync"; otherwise correct them`, -skew)
-	case skew > 0:
-		return fmt.Sprintf("runs on a cluster time that is %v ahead of the system clocks and cannot go back: if they are wrong, correct them; otherwise keep all nodes running and upgraded, and it slows down to meet them in about %v",
-			skew, a.SlowAfter+min(skew, maxForecast)*slowdown)
+		return fmt.Sprintf(`runs on a cluster time that is %v behind the system clocks: if that time has passed while the machines were asleep, paused or off, run "flotilla clock advance"; if the clocks were slow and are right now, run "flotilla clock sync"; if they are wrong now, correct them`, size), false
 	}
-	return ""
+	return fmt.Sprintf("runs on a cluster time that is %v ahead of the system clocks and cannot go back: if they are wrong, correct them; otherwise keep all nodes running and upgraded, and it slows down to meet them in about %v",
+		size, a.SlowAfter+min(size, maxForecast)*slewDivisor), false
 }
 
 // maxForecast keeps the duration of a slowdown from overflowing.
@@ -71,38 +75,56 @@ const maxForecast = 5 * 365 * 24 * time.Hour
 
 // measureSkew updates Skew. The clock has been shifted by moved since the votes were taken.
 func (a *Agreement) measureSkew(votes []Vote, moved time.Duration) {
-	clocks := []Vote{{Offset: millis(a.clock.Real() - a.clock.Wall())}}
+	clocks := []time.Duration{millis(a.clock.Real() - a.clock.Wall())}
 	for _, v := range votes {
 		if v.Detailed {
-			clocks = append(clocks, Vote{Offset: v.System - moved})
+			clocks = append(clocks, v.System-moved)
 		}
 	}
-	differing := filter(clocks, func(v Vote) bool { return v.Offset.Abs() > Tolerance })
-	offset, _ := largestGroup(differing)
-	if len(differing)*2 <= len(clocks) {
+	// The median does not change as the cluster time approaches it, so slewing ends even if the
+	// system clocks disagree. Any time between two middle clocks counts as the median.
+	slices.Sort(clocks)
+	offset := min(max(0, clocks[(len(clocks)-1)/2]), clocks[len(clocks)/2])
+	if offset.Abs() <= Tolerance {
 		offset = 0
 	}
-	if a.Skew() <= 0 {
+	if a.Skew() <= hlc.SmallSkew {
 		a.aheadSince = a.clock.Monotonic()
 	}
+	a.trackDoubts(votes, offset != 0)
 	a.skew.Store(int64(-offset))
 }
 
-// slowDown holds back a clock that is ahead of the system clocks.
-func (a *Agreement) slowDown(votes []Vote, nodes int) {
+// slewDirection returns 1 if the clock should run faster, -1 if slower, and otherwise 0.
+func (a *Agreement) slewDirection() time.Duration {
+	skew, step := a.Skew(), a.clock.Step()
+	switch {
+	case a.Paused(), skew < -hlc.SmallSkew,
+		skew > hlc.SmallSkew && a.clock.Monotonic()-a.aheadSince < a.SlowAfter:
+		return 0
+	case skew == 0 && a.slewed && step.Abs() < Tolerance+2*maxSlewLag:
+		// The last nodes still have to get close enough for package osclock to take over.
+		return time.Duration(cmp.Compare(step, 0))
+	}
+	return time.Duration(cmp.Compare(0, skew))
+}
+
+// slew moves the clock toward the system clocks.
+func (a *Agreement) slew(votes []Vote, nodes int) {
 	now := a.clock.Monotonic()
 	passed := min(now-a.lastUpdate, 2*CheckInterval)
 	a.lastUpdate = now
-	lagging := func(v Vote) bool { return !v.Detailed || !v.Synchronized || v.Offset > maxSlowLag }
-	// Once the skew is gone, the last nodes still have to get close enough to slew.
-	step := a.clock.Step()
-	finishing := a.Skew() == 0 && a.slowed != 0 && step < 0 && step > -Tolerance-2*maxSlowLag
-	due := a.Skew() > 0 && now-a.aheadSince >= a.SlowAfter
-	if (due || finishing) && len(votes) == nodes-1 && !slices.ContainsFunc(votes, lagging) {
-		a.clock.Adopt(-passed / slowdown)
-		a.slowed = a.clock.Wall()
-		a.RequestPoll()
+	direction := a.slewDirection()
+	trails := func(v Vote) bool {
+		return !v.Detailed || !v.Synchronized || -direction*v.Offset > maxSlewLag
 	}
+	if direction == 0 || len(votes) != nodes-1 || slices.ContainsFunc(votes, trails) {
+		return
+	}
+	a.clock.Adopt(direction * passed / slewDivisor)
+	a.slewed = true
+	a.noteSlew()
+	a.RequestPoll()
 }
 
 // Paused reports whether writes with a TTL must wait for a step.
@@ -139,7 +161,12 @@ func (a *Agreement) Cancel(id uint64) {
 
 // Step moves the cluster time forward by d, to the system clocks. REQUIRES: all other nodes have
 // just renewed the pause.
-func (a *Agreement) Step(id uint64, d time.Duration) error {
+func (a *Agreement) Step(id uint64, d time.Duration) error { return a.beginStep(id, d, d) }
+
+// Advance is like Step, for time that has passed. Restores do not add it to expiries.
+func (a *Agreement) Advance(id uint64, d time.Duration) error { return a.beginStep(id, d, 0) }
+
+func (a *Agreement) beginStep(id uint64, d, skipped time.Duration) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if err := a.Renew(id); err != nil {
@@ -148,7 +175,8 @@ func (a *Agreement) Step(id uint64, d time.Duration) error {
 	if skew := a.Skew(); skew >= 0 || (d+skew).Abs() > Tolerance {
 		return fmt.Errorf("the system clocks are not %v ahead of the cluster time", d)
 	}
-	return a.stepBy(d, a.clock.Wall()+d.Milliseconds(), a.anchor.Load().Skipped+d.Milliseconds())
+	total := a.anchor.Load().Skipped + skipped.Milliseconds()
+	return a.stepBy(d, a.clock.Wall()+d.Milliseconds(), total)
 }
 
 // stepBy carries out the step with the given target. The anchor is saved first: a node that
@@ -156,6 +184,8 @@ func (a *Agreement) Step(id uint64, d time.Duration) error {
 func (a *Agreement) stepBy(offset time.Duration, target, skipped int64) error {
 	next := a.anchorAfter(offset)
 	next.Stepped, next.Skipped = target, skipped
+	from := min(cmp.Or(next.SkewedSince, a.clock.Wall()), target)
+	next.SkewedSince, next.Doubts = 0, next.Doubts.Union(hlc.Periods{from, target})
 	if err := a.save(next); err != nil {
 		return err
 	}

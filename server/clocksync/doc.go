@@ -7,8 +7,7 @@
 // Versions, expiries, the GC window and the age of backups are all in cluster time. Setting it back
 // is impossible, because versions must not repeat. Setting it forward expires keys early, and
 // cannot be undone if the new time was the wrong one. Cluster time therefore starts at the system
-// clocks, follows their changes up to Tolerance, and ignores larger ones, however many machines
-// make them:
+// clocks, and never jumps with them, however many machines are set:
 //
 //   - A running node extrapolates from its monotonic clock (package osclock).
 //   - A restarted node continues from its Anchor. Unless the machine has rebooted, the time since
@@ -32,11 +31,11 @@
 //
 // # Returning to the system clocks
 //
-// Votes also carry the system clocks. The skew is the cluster time minus the time on which most of
-// them agree. While it is not 0, durations are right and times of day are not: health fails, reads
-// by time are refused, and fixed expiries are converted or refused. A cluster time that is ahead
-// runs slower until the skew is gone. One that is behind steps forward on an administrator's
-// request, after every expiry has been moved by as much. Both arguments are in correction.go.
+// Votes also carry the system clocks. The skew is the cluster time minus their median. While it is
+// not 0, times of day are in doubt (doubt.go). The cluster time runs 2% faster or slower until the
+// skew is gone, unless it is behind by more than hlc.SmallSkew. No node can tell whether that much
+// time has passed or the clocks were wrong, so an administrator says which, and the cluster time
+// steps forward. The arguments are in correction.go.
 //
 // # Limits
 //
@@ -47,6 +46,7 @@
 //
 //   - Following a majority of system clocks at once: they usually share one time server, so they
 //     are wrong together.
-//   - Running faster to catch up: long TTLs would end early by the whole skew.
+//   - Running faster to make up a large skew: long TTLs would end early by all of it.
+//   - Stepping over a small skew: a lock with a TTL of a few seconds would end at once.
 //   - A second time scale for expiries: release 0.3.0 compares them with timestamps.
 package clocksync

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
 
 // Reading is a node's reply to a poll. Times are in Unix milliseconds.
@@ -18,6 +19,10 @@ type Reading struct {
 	System           int64 // the system clock
 	Floor            int64 // a time that the cluster has certainly reached
 	Stepped, Skipped int64 // see Anchor
+
+	// Release 0.4.0 leaves these zero; see Anchor.
+	SkewedSince int64
+	Doubts      hlc.Periods
 }
 
 // Vote is a Reading whose times are relative to the local smoothed clock.
@@ -29,6 +34,8 @@ type Vote struct {
 	Guessed          bool
 	System, Floor    time.Duration
 	Stepped, Skipped int64
+	SkewedSince      int64
+	Doubts           hlc.Periods
 }
 
 // NewVote converts a peer's reply into a vote. It assumes that the peer read its clock halfway
@@ -39,7 +46,7 @@ func NewVote(sent, received int64, r Reading) Vote {
 		Offset: millis(r.Wall - at), Synchronized: r.Synchronized,
 		Detailed: r.System != 0, Guessed: r.Guessed,
 		System: millis(r.System - at), Floor: millis(r.Floor - at),
-		Stepped: r.Stepped, Skipped: r.Skipped,
+		Stepped: r.Stepped, Skipped: r.Skipped, SkewedSince: r.SkewedSince, Doubts: r.Doubts,
 	}
 }
 

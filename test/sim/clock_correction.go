@@ -14,6 +14,8 @@ const (
 	// maxTimeLead is how far the cluster time may be ahead of the true time. It follows steps of
 	// under a second, which add up.
 	maxTimeLead = 10 * time.Second
+	// It may also gain 1/catchUpDivisor of the elapsed time, while it makes up a small skew.
+	catchUpDivisor = 50
 )
 
 // corrector sets the wall clocks of all or most machines, as a time server does, and checks that no
@@ -93,7 +95,7 @@ func (c *corrector) useKeys() {
 	}
 	for _, n := range s.machines {
 		lead := time.Duration(n.physical.Wall()-epoch)*time.Millisecond - s.loop.now
-		if n.alive && n.clock != nil && lead > maxTimeLead {
+		if n.alive && n.clock != nil && lead > maxTimeLead+s.loop.now/catchUpDivisor {
 			s.fail("the cluster time of %s has gained %s, so keys expire early", n, lead)
 		}
 	}

@@ -110,6 +110,9 @@ func (c agreementClock) Boot() (id string, uptime time.Duration) {
 	return "first", c.machine()
 }
 
+// Jumped implements clocksync.Clock.
+func (agreementClock) Jumped() int64 { return 0 }
+
 // Adopt implements clocksync.Clock.
 func (c agreementClock) Adopt(step time.Duration) {
 	if step.Abs() <= clocksync.Tolerance {

@@ -51,7 +51,7 @@ func (k *ClusterClock) CheckTimestamp(ctx context.Context, text string, at hlc.T
 	if err != nil {
 		return err
 	}
-	if err := hlc.CheckTimeOfDay(at, r.GetSkewMillis(), r.GetCorrectedMillis()); err != nil {
+	if err := hlc.TimeOfDayOf(r).Check(at); err != nil {
 		return Usagef("--at %s: %v", text, err)
 	}
 	return nil

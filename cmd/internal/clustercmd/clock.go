@@ -18,23 +18,39 @@ import (
 // ClockCommand returns the clock command.
 func ClockCommand(a *cli.App) *cobra.Command {
 	cmd := cli.Group(&cobra.Command{Use: "clock", Short: "Correct the cluster time"})
-	cmd.AddCommand(&cobra.Command{
+	cmd.AddCommand(stepCommand(a, clockstep.Advance, &cobra.Command{
+		Use:   "advance",
+		Short: "Add time that passed while the machines were asleep, paused or off",
+		Long: `Move the cluster time forward to the system clocks, by time that has really passed. Check first
+that they are right, because the cluster time can never go back. Every node must be running.
+
+Keys that were due in that time expire. A TTL that was set after the system clocks jumped keeps
+its remaining time. If the clocks were only slow, use "flotilla clock sync".`,
+	}), stepCommand(a, clockstep.Run, &cobra.Command{
 		Use:   "sync",
 		Short: "Move the cluster time forward to the system clocks",
 		Long: `Move the cluster time forward after the nodes' system clocks were set forward. Check first that
 they are right, because the cluster time can never go back. Every node must be running.
 
 Each key with a TTL is rewritten, so that it keeps its remaining time. Writes with a TTL wait
-until all keys have been scanned. Old versions and backups age by the size of the step.`,
-		Args: cli.ExactArgs(0),
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			c, release, err := a.Acquire(cmd.Context())
-			if err != nil {
-				return err
-			}
-			return errors.Join(syncClock(cmd.Context(), a, c), release())
-		},
-	})
+until all keys have been scanned. Old versions and backups age by the size of the step. If the
+time has really passed, use "flotilla clock advance".`,
+	}))
+	return cmd
+}
+
+// stepFunc is clockstep.Run or clockstep.Advance.
+type stepFunc func(ctx context.Context, c *client.Client, d, timeout time.Duration) (int, error)
+
+func stepCommand(a *cli.App, run stepFunc, cmd *cobra.Command) *cobra.Command {
+	cmd.Args = cli.ExactArgs(0)
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		c, release, err := a.Acquire(cmd.Context())
+		if err != nil {
+			return err
+		}
+		return errors.Join(syncClock(cmd.Context(), a, c, run), release())
+	}
 	return cmd
 }
 
@@ -45,7 +61,7 @@ func unfinishedSync(err error) error {
 	return fmt.Errorf("%w; run the command again to finish", err)
 }
 
-func syncClock(ctx context.Context, a *cli.App, c *client.Client) error {
+func syncClock(ctx context.Context, a *cli.App, c *client.Client, run stepFunc) error {
 	r, err := a.ClusterClock(c).Report(ctx)
 	step, keys := -time.Duration(r.GetSkewMillis())*time.Millisecond, 0
 	rounded, result := step.Round(time.Second), "the cluster time agrees with the system clocks"
@@ -63,11 +79,11 @@ func syncClock(ctx context.Context, a *cli.App, c *client.Client) error {
 			a.Logf("the keys that an interrupted run has rewritten expire %v late, because the cluster time was not moved: set their TTLs again", late.Round(time.Second))
 		}
 		if step < 0 {
-			return fmt.Errorf(`the cluster time is %v ahead of the system clocks and cannot go back: it slows down by itself, and "flotilla health" shows for how long`, -rounded)
+			return fmt.Errorf(`the cluster time is %v ahead of the system clocks and cannot go back: it slows down by itself, and "flotilla status" shows for how long`, -rounded)
 		}
 	default:
-		a.Logf("moving all expiries, and then the cluster time, forward by %v", rounded)
-		if keys, err = clockstep.Run(ctx, c, step, a.Timeout); err != nil {
+		a.Logf("moving expiries, and then the cluster time, forward by %v", rounded)
+		if keys, err = run(ctx, c, step, a.Timeout); err != nil {
 			return unfinishedSync(err)
 		}
 		result = fmt.Sprintf("moved the cluster time and the expiry of %s forward by %v",

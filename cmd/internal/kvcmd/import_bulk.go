@@ -168,10 +168,10 @@ func (b *bulkImport) read(ctx context.Context) error {
 // clusterExpiry converts a time of day, which nodes do only for ordinary writes.
 func clusterExpiry(ctx context.Context, clock *cli.ClusterClock, t time.Time) (int64, error) {
 	r, err := clock.Report(ctx)
-	if skew := r.GetSkewMillis(); skew < 0 {
-		return 0, cli.Usagef(`the key would expire late, because the cluster time is %s: correct them, or run "flotilla clock sync"`, clockstep.DescribeSkew(skew))
+	if skew := r.GetSkewMillis(); skew < -hlc.SmallSkew.Milliseconds() {
+		return 0, cli.Usagef(`the key would expire late, because the cluster time is %s: correct them, or run "flotilla clock advance" or "flotilla clock sync", as "flotilla health" explains`, clockstep.DescribeSkew(skew))
 	}
-	return clockstep.Shift(t.UnixMilli(), r.GetSkewMillis()), err
+	return clockstep.Shift(t.UnixMilli(), max(r.GetSkewMillis(), 0)), err
 }
 
 // checkValueSize submits the largest value as a dry run, because only the nodes know their limit.

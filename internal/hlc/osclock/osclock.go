@@ -4,8 +4,8 @@
 //
 // A suspended leaseholder must not assume that no time has passed. On Linux, Go's monotonic clock
 // stops during suspend, so Monotonic also reads CLOCK_BOOTTIME and returns the larger elapsed time.
-// That takes a system call, so it is done only if the machine may have slept (suspend.go). Other
-// systems fall back to Go's clock, which is not guaranteed to count suspend (boottime_other.go).
+// That takes a system call, so it is done only if the machine may have slept (suspend.go). macOS
+// has a similar clock. Other systems fall back to Go's, which is not guaranteed to count suspend.
 //
 // # Wall time is extrapolated
 //
@@ -59,6 +59,7 @@ type Clock struct {
 	// immutable; reads only the monotonic clock, which is cheaper
 	mono func() time.Duration
 	boot func() (time.Duration, error) // immutable; time since boot, including suspend
+	raw  func() (time.Duration, bool)  // immutable; see unslewed; may be nil
 
 	startWall time.Duration // immutable; unsmoothed
 	startMono time.Duration // immutable
@@ -72,6 +73,7 @@ type Clock struct {
 	offset atomic.Int64
 	// deviation is the real wall clock's distance from Wall at the last adjustment, in nanoseconds.
 	deviation atomic.Int64
+	jumped    atomic.Int64 // see Jumped
 
 	mu struct {
 		sync.Mutex
@@ -107,7 +109,7 @@ func NewShifted(shift func() time.Duration) *Clock {
 		}
 	}
 	c := newClock(read, sinceBoot)
-	c.bootID = bootID()
+	c.bootID, c.raw = bootID(), unslewed
 	c.mono = func() time.Duration { return time.Since(start) } //lint:allow clock as above
 	return c
 }
@@ -192,6 +194,9 @@ func (c *Clock) adjust(now reading) {
 	}
 
 	deviation := now.wall - now.mono - time.Duration(c.offset.Load())
+	if (deviation - time.Duration(c.deviation.Load())).Abs() > MaxSlew {
+		c.jumped.Store((now.wall - deviation).Milliseconds())
+	}
 	c.deviation.Store(int64(deviation))
 	if deviation.Abs() > MaxSlew {
 		return
@@ -222,6 +227,9 @@ func (c *Clock) Step() time.Duration {
 	}
 	return 0
 }
+
+// Jumped returns what Wall read when the real wall clock last jumped by more than MaxSlew, or 0.
+func (c *Clock) Jumped() int64 { return c.jumped.Load() }
 
 // Adopt shifts the clock by step immediately. A hybrid clock built on this one never goes back; it
 // counts logically until the wall clock catches up.
