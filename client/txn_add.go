@@ -17,8 +17,10 @@ import (
 // [ErrInvalid]. The options are those of [Client.AddWith]. The counter's leader must run release
 // 0.4.0 or later.
 //
-// Additions to one counter are pipelined if the transaction's other counters, and the keys that it
-// only reads, are in the same range. Otherwise their commits take turns.
+// A key that this transaction has attached to a session stays attached.
+//
+// Additions to one counter are pipelined if the transaction's other contended keys, its scans and
+// the keys that it only reads are in the same range. Otherwise their commits take turns.
 func (tx *Tx) Add(key []byte, delta int64, opts ...CompareOption) {
 	k, err := internalKey("add", key)
 	lifetime, invalid := tx.lifetimeOf("add", key, opts)
@@ -26,7 +28,6 @@ func (tx *Tx) Add(key []byte, delta int64, opts ...CompareOption) {
 		lifetime = 0 // an addition keeps the expiry anyway
 	}
 	op := kv.Op{Key: k, Value: strconv.AppendInt(nil, delta, 10), Lifetime: lifetime, Add: true}
-	tx.unhold(key)
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
 	if own, ok := tx.writes.Get(string(k)); ok && err == nil {

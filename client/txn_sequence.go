@@ -13,7 +13,7 @@ import (
 
 // Sequence allocates the next n numbers from a counter (see [Client.Add]) and returns the last. No
 // two committed transactions get the same number, and allocation rarely causes conflicts. As with
-// SQL sequences, an attempt that does not commit may leave a gap.
+// SQL sequences, an attempt that does not commit may leave a gap. The counter keeps its expiry.
 //
 // Use it instead of Client.Add inside a transaction, where Add could block on the transaction's own
 // reservation. If Sequence would have to wait, it reads and writes the counter as part of the
@@ -73,6 +73,13 @@ func (tx *Tx) sequenceInTx(key []byte, n int64) (int64, error) {
 		return 0, &Error{Verb: "sequence", Key: key, Kind: ErrConflict,
 			Detail: "the value or the sum is not a 64-bit integer"}
 	}
-	tx.Put(key, strconv.AppendInt(nil, last+n, 10))
+	tx.mu.Lock()
+	_, written := tx.writes.Get(string(kv.UserKey(nil, key)))
+	tx.mu.Unlock()
+	if written || !r.Expires.IsZero() {
+		tx.Add(key, n) // keeps the expiry or the session
+	} else {
+		tx.Put(key, strconv.AppendInt(nil, last+n, 10)) // allows a parallel commit
+	}
 	return last + n, nil
 }
