@@ -39,7 +39,7 @@ type Transaction struct {
 // applies to all of its reads and to its commit.
 //
 // The guarantees are those of Txn, but only once [Transaction.Commit] has succeeded. Until then,
-// the reads are those of a snapshot that may be outdated, so commit a read-only transaction too.
+// the reads are those of a [Client.View], so commit a read-only transaction too.
 // Begin reserves no keys to read, so under constant contention it may conflict every time.
 // Prefer Txn, whose retries take turns.
 //
@@ -48,7 +48,8 @@ func (c *Client) Begin(ctx context.Context) *Transaction { return c.txns.Begin(c
 
 // Begin implements Client.Begin.
 func (c *txnRunner) Begin(ctx context.Context) *Transaction {
-	tx := c.newTx(ctx, &retryState{})
+	// A snapshot that the client estimates may precede a finished write, and nothing would retry.
+	tx := c.newTx(ctx, &retryState{certify: true})
 	tx.claims = make(claims)
 	runtime.AddCleanup(tx, claims.release, tx.claims) // they count against the sessions' limits
 	return &Transaction{Tx: tx}

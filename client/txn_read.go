@@ -102,8 +102,8 @@ func (r Reader) GetAll(keys ...[]byte) ([]Result, error) {
 	tx := r.tx
 	// For a few keys, choose the snapshot locally so that all reads run in parallel. For many keys,
 	// let the first read choose it: the extra round trip may yield a snapshot that needs no
-	// validation.
-	if len(keys) > 1 && len(keys) <= fewKeys && !tx.certify {
+	// validation. A local snapshot may miss a finished write, which only validation would notice.
+	if len(keys) > 1 && len(keys) <= fewKeys && !tx.certify && r.checked {
 		r.prepare(kv.UserKey(nil, keys[0]))
 		tx.fixPresent()
 	}

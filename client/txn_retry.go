@@ -23,6 +23,8 @@ type retryState struct {
 	footprint []kv.Check // the keys and spans that the last attempt read or wrote
 	writes    []kv.Op    // the last attempt's writes, sorted
 	unlocked  []kv.Op    // those of them that needed no locks
+	reads     []kv.Check // the spans that it read, and the keys that it only read
+	blocked   [][]byte   // its contended keys that it wrote blindly
 	conflicts int
 	timeouts  int           // commits that were aborted without a conflict
 	ran       time.Duration // duration of the last attempt
@@ -129,9 +131,11 @@ func (s *retryState) noteConflict(t *core.Commit, function, ran time.Duration) {
 		s.overruns = 0
 	}
 	s.conflicts++
-	s.ran, s.writes, s.unlocked = ran, t.Writes, t.Unlocked
+	s.ran, s.writes, s.unlocked, s.reads = ran, t.Writes, t.Unlocked, t.Reads
 	s.footprint, s.readOnly, s.chosen = t.Footprint(), len(t.Writes) == 0 && !s.remote, t.Chosen
 	t.Contended = slices.DeleteFunc(t.Contended, kv.IsRequestRecord) // see Footprint
+	s.blocked = slices.DeleteFunc(slices.Clone(t.Contended),
+		func(key []byte) bool { return !writesBlindly(t.Writes, t.Reads, key) })
 	if t.Chosen && len(t.Current) > 0 {
 		s.snapshot.spans = t.Current // verified, possibly from a prediction
 	}
@@ -162,7 +166,7 @@ func (s *retryState) commit(
 		}
 		s.recorded = r.Code == kv.CodeConflict && len(t.Contended) > 0 &&
 			kv.IsRequestRecord(t.Contended[0])
-		wasRead := func(key []byte) bool { return !writesBlindly(t.Writes, key) }
+		wasRead := func(key []byte) bool { return !writesBlindly(t.Writes, t.Reads, key) }
 		if r.Code != kv.CodeLocked || len(t.Contended) == 0 ||
 			slices.ContainsFunc(t.Contended, wasRead) {
 			return t, r, cause
@@ -205,10 +209,12 @@ func findOp(ops []kv.Op, key []byte) (at int, found bool) {
 		func(op kv.Op, key []byte) int { return bytes.Compare(op.Key, key) })
 }
 
-// writesBlindly reports whether one of the sorted writes is to key and has no condition.
-func writesBlindly(ops []kv.Op, key []byte) bool {
+// writesBlindly reports whether one of the sorted writes is to key, and the transaction has not
+// read that key. A get leaves a condition on the write, and a scan leaves a span in reads.
+func writesBlindly(ops []kv.Op, reads []kv.Check, key []byte) bool {
 	at, found := findOp(ops, key)
-	return found && ops[at].Expect == kv.ExpectNothing
+	return found && ops[at].Expect == kv.ExpectNothing &&
+		!core.Covers(reads, []kv.Check{{Key: key}})
 }
 
 // succeeded remembers what a read-only transaction that had to retry has read, for its next run.
@@ -273,6 +279,7 @@ func (s *retryState) reserve(
 	s.ticket = s.c.ticket()
 	for len(rest) > 0 {
 		s.reserved = append(s.reserved, rest[0].Key)
+		began := s.c.env.Now()
 		r, cause := s.c.env.Do(ctx, &kv.Request{
 			Verb: kv.VerbReserve, Key: rest[0].Key, Checks: rest, Ticket: s.ticket, Flags: flags,
 			Value: s.modes(rest),
@@ -282,6 +289,7 @@ func (s *retryState) reserve(
 			s.release()
 			return false, cause
 		}
+		s.noteWait(rest, &r, s.c.env.Now()-began)
 		if !r.More {
 			break
 		}
@@ -290,12 +298,23 @@ func (s *retryState) reserve(
 	return true, nil
 }
 
+// noteWait reports how long one range took to grant its share of the requested keys, so that later
+// commits can choose their anchor by contention.
+func (s *retryState) noteWait(requested []kv.Check, r *kv.Response, wait time.Duration) {
+	for _, key := range s.blocked {
+		inRange := !r.More || bytes.Compare(key, r.ResumeKey) < 0
+		if inRange && core.Covers(requested, []kv.Check{{Key: key}}) {
+			s.c.env.WithCore(func(k *core.Core, now time.Duration) { k.NoteWait(now, key, wait) })
+		}
+	}
+}
+
 // modes chooses for each key and span the weakest reservation that suffices for the last attempt.
 func (s *retryState) modes(checks []kv.Check) []byte {
 	modes := make([]byte, len(checks))
 	for i, c := range checks {
 		switch at, found := findOp(s.writes, c.Key); {
-		case len(c.End) == 0 && writesBlindly(s.unlocked, c.Key):
+		case len(c.End) == 0 && writesBlindly(s.unlocked, s.reads, c.Key):
 			modes[i] = kv.ReserveBlind
 		case !found && (at == len(s.writes) || bytes.Compare(s.writes[at].Key, c.End) >= 0):
 			modes[i] = kv.ReserveShared

@@ -220,3 +220,34 @@ func TestACommitThatIsLostWhileItsRangeSplitsAppliesOnce(t *testing.T) {
 		}
 	}
 }
+
+func TestReadsWithoutARetrySeeFinishedWrites(t *testing.T) {
+	t.Parallel()
+	s, ctx := clienttest.Start(t, 1), t.Context()
+	reader, writer, a, b := open(t, s), open(t, s), []byte("a"), []byte("b")
+	put := func(c *client.Client) client.Version {
+		v, err := c.Put(ctx, a, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return v
+	}
+	put(reader)
+	want := put(writer)
+	explicit := reader.Begin(ctx)
+	explicit.Lag()
+	got, err := explicit.GetAll(a, b)
+	explicit.Put(b, nil)
+	if err := errors.Join(err, explicit.Commit()); err != nil || got[0].Version != want {
+		t.Errorf("Begin: got %v, %v, want version %v", got, err, want)
+	}
+	want = put(writer)
+	err = reader.Txn(ctx, func(tx *client.Tx) (err error) {
+		tx.Lag()
+		got, err = tx.NoConflict().GetAll(a, b)
+		return err
+	})
+	if err != nil || got[0].Version != want {
+		t.Errorf("NoConflict: got %v, %v, want version %v", got, err, want)
+	}
+}

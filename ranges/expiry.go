@@ -32,7 +32,8 @@ import (
 //   - A transaction's read is invalid if the value has expired since the snapshot, as if it had
 //     been deleted. Atomic batches check that at their timestamp, and refreshes at or above the
 //     commit timestamp. A lock is taken before the commit timestamp is known, so its response
-//     reports the earliest expiry of its keys, and the transaction commits only below that. A
+//     reports the earliest expiry of the values that its writes depend on, and the transaction
+//     commits only below that. A blind write has the same effect on either side of an expiry. A
 //     client of release 0.2.0 ignores the report. Reads wait for its locks, so only a snapshot
 //     between the expiry and the commit can tell.
 //
@@ -174,19 +175,43 @@ func (o *op) expiredSince(ts hlc.Timestamp) bool {
 
 // timestampAfterExpiry returns the timestamp of an announced write, given its first one. If the
 // write replaces expired values that no sweep has deleted yet, it deletes them at the first
-// timestamp, so that watchers see every expiry. valid is false if another value has expired since
+// timestamp, so that watchers see every expiry. valid is false if an expiry has invalidated
 // checkExpiry, or writes with a TTL have been paused.
 func (w *write) timestampAfterExpiry(
 	first hlc.Timestamp,
 ) (ts hlc.Timestamp, valid bool, err error) {
 	ts = first
-	replaces := func(o op) bool { return o.replacesExpired(w.expiry.at) }
+	if kv.Expired(w.expiry.next, first) {
+		w.expireOverwritten(first)
+	}
+	replaces := func(o op) bool { return o.expired && !o.tombstone }
 	if w.locks == nil && slices.ContainsFunc(w.ops[:w.writes], replaces) {
 		w.expiry.deletedAt = first
 		ts, err = w.r.table.cfg.Clock.Now()
 	}
 	valid = !kv.Expired(w.expiry.next, ts) || canary.On(canary.ExpiryBeforeTimestamp)
 	return ts, valid && !w.awaitsStep(), err
+}
+
+// expireOverwritten advances checkExpiry to ts for the ops that do not depend on the old value.
+// Evaluating a large batch again could take until the next of its keys expires, every time.
+func (w *write) expireOverwritten(ts hlc.Timestamp) {
+	e := w.expiry
+	e.next = e.limit
+	for i := range w.ops {
+		o := &w.ops[i]
+		if !o.dependsOnOld() && kv.Expired(o.newest.Expiry, ts) {
+			o.expired = true
+		}
+		if !o.expired {
+			e.next = kv.Earlier(e.next, o.newest.Expiry)
+		}
+	}
+}
+
+// dependsOnOld reports whether the op's effect depends on the value that it replaces.
+func (o *op) dependsOnOld() bool {
+	return o.expect != kv.ExpectNothing || o.adds || o.lifetime == kv.Keep
 }
 
 // replacesExpired reports whether the op writes a value over one that has expired at ts.
@@ -214,19 +239,27 @@ func (o *op) setsExpiry() bool { return o.lifetime != 0 && o.lifetime != kv.Keep
 
 // response returns the response to a lock request, which bounds the commit timestamp from both
 // sides. If a locked key has an expired value, the lock's own timestamp is left for its tombstone.
+// A value that expires between the lock and the commit gets its tombstone at its expiry.
 func (l *locks) response() kv.Response {
 	resp := kv.Response{Timestamp: l.at()}
 	if l.list[0].Staged {
 		resp.Count = kv.Staged
 	}
+	var limit int64
+	restored := l.w.writes == 0 // no request filled in the ops, so their conditions are unknown
 	for i := range l.w.ops {
-		switch expiry := l.w.ops[i].newest.Expiry; {
+		o := &l.w.ops[i]
+		switch expiry := o.newest.Expiry; {
 		case kv.Expired(expiry, l.at()):
 			resp.Timestamp = l.at() + 1
 		case !canary.On(canary.ExpiryPassesLock):
 			resp.Expiry = kv.Earlier(resp.Expiry, expiry)
+			if restored || o.dependsOnOld() {
+				limit = kv.Earlier(limit, expiry)
+			}
 		}
 	}
+	resp.SetCommitLimit(limit)
 	return resp
 }
 

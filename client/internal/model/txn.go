@@ -200,7 +200,8 @@ func (c *Cluster) commit(rg *Range, r *kv.Request, out *kv.Response) {
 	for k, l := range c.locks {
 		taken := func(key []byte) bool { return string(key) == k && l.id != id }
 		at := slices.IndexFunc(r.Ops, func(o kv.Op) bool { return taken(o.Key) })
-		if at >= 0 || slices.ContainsFunc(r.Checks, func(s kv.Check) bool { return taken(s.Key) }) {
+		read := func(s kv.Check) bool { return within(s.Key, s.End, k) && l.id != id }
+		if at >= 0 || slices.ContainsFunc(r.Checks, read) {
 			out.Code, out.Operation = kv.CodeLocked, uint32(at+1)
 			return
 		}

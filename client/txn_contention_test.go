@@ -1,0 +1,66 @@
+package client
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// lockedOnceEnv refuses the first commit, because its first key is locked.
+type lockedOnceEnv struct {
+	recordingEnv
+	commits int
+}
+
+func (*lockedOnceEnv) Now() time.Duration                       { return 0 }
+func (*lockedOnceEnv) WithCore(func(*core.Core, time.Duration)) {}
+
+func (e *lockedOnceEnv) Commit(_ context.Context, t *core.Commit) (kv.Response, error) {
+	e.commits++
+	if e.commits > 1 {
+		return kv.Response{}, nil
+	}
+	t.Contended, t.Unlocked = [][]byte{t.Writes[0].Key}, t.Writes
+	return kv.Response{Code: kv.CodeLocked}, nil
+}
+
+// The lock's holder is about to change the key, so a commit that has read it would fail again.
+func TestOnlyBlindWritesAreSentAgain(t *testing.T) {
+	t.Parallel()
+	k := func(s string) []byte { return kv.UserKey(nil, []byte(s)) }
+	for name, test := range map[string]struct {
+		expect  kv.Expect
+		scanEnd string
+		blind   bool
+	}{
+		"unread":  {scanEnd: "b", blind: true},
+		"read":    {scanEnd: "b", expect: kv.ExpectUnchanged},
+		"scanned": {scanEnd: "c"},
+	} {
+		env := &lockedOnceEnv{}
+		s := retryState{c: &txnRunner{env: env}}
+		last, _, err := s.commit(t.Context(), &core.Commit{
+			Reads:  []kv.Check{{Key: k("a"), End: k(test.scanEnd)}},
+			Writes: []kv.Op{{Key: k("b"), Expect: test.expect}},
+		}, 0)
+		s.noteConflict(last, 0, 0)
+		mode := s.modes([]kv.Check{{Key: k("b")}})[0]
+		if err != nil || (env.commits > 1) != test.blind || (mode == kv.ReserveBlind) != test.blind {
+			t.Errorf("%s: %d commits, reservation mode %d, error %v", name, env.commits, mode, err)
+		}
+	}
+}
+
+// laggingEnv makes the client's estimate of the cluster time stand still.
+type laggingEnv struct{ clienthook.Env }
+
+func (e laggingEnv) WithCore(f func(*core.Core, time.Duration)) {
+	e.Env.WithCore(func(k *core.Core, _ time.Duration) { f(k, 0) })
+}
+
+// Lag makes the transaction underestimate the cluster time, as a distant client does.
+func (tx *Tx) Lag() { tx.c = &txnRunner{env: laggingEnv{tx.c.env}, clientID: tx.c.clientID} }
