@@ -26,8 +26,8 @@ func TestExpiryStopsOnlyWritesThatDependOnTheValue(t *testing.T) {
 		op       kv.Op
 		versions string // empty for a conflict
 	}{
-		"put":    {kv.Op{Value: two}, "1-2"},
-		"delete": {kv.Op{Delete: true}, "1-"},
+		"put":    {kv.Op{Value: two}, "before1-2"},
+		"delete": {kv.Op{Delete: true}, "before1-"},
 		"update": {op: kv.Op{Value: two, Expect: kv.ExpectUnchanged}},
 		"add":    {op: kv.Op{Value: two, Add: true}},
 		"keep":   {op: kv.Op{Value: two, Lifetime: kv.Keep}},
@@ -123,6 +123,8 @@ func TestContendedKeysAreNotLocked(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			c, locked, want := newStaging(t), "", kv.CodeOK
+			c.holder("b").putTTL("b", "1", time.Hour)
+			c.holder("x").putTTL("x", "1", time.Hour)
 			since := c.holder("y").putTTL("y1", "v", time.Hour)
 			if test.phantom {
 				c.holder("y").putTTL("y2", "v", time.Hour)
