@@ -410,8 +410,9 @@ func (e *endTxn) resolveLock(l *locks, i int, commit bool, at hlc.Timestamp) err
 		}
 	}
 	v, newest := l.list[i].VersionAt(at), o.newest
-	if o.replacesExpired(l.at()) && at > l.at() && !l.hidden { // see locks.response
-		if newest, err = r.stageExpired(&e.pendingWrite, o, l.at()); err != nil {
+	deletedAt := max(l.at(), hlc.New(newest.Expiry, 0)) // see locks.response
+	if o.replacesExpired(deletedAt) && at > deletedAt && !l.hidden {
+		if newest, err = r.stageExpired(&e.pendingWrite, o, deletedAt); err != nil {
 			return err
 		}
 	}
@@ -532,11 +533,6 @@ func checkCommit(t *Table, req *kv.Request) *kv.Response {
 	if len(req.Others) > 0 {
 		if resp := t.refuseTxns(); resp != nil {
 			return resp
-		}
-	}
-	for i := range req.Checks {
-		if len(req.Checks[i].End) > 0 {
-			return invalid("a commit can compare only single keys")
 		}
 	}
 	for _, key := range req.Others {

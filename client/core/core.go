@@ -94,6 +94,7 @@ type Core struct {
 	stampRoseAt time.Duration // when stamp last increased
 
 	stageAfter time.Duration // no commit is staged before this; see noteStaging
+	hot        hotKeys
 
 	resolving int      // two-phase commits in progress, and background steps that end locks
 	resolved  []func() // called when resolving drops to 0

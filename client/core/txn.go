@@ -50,7 +50,7 @@ import (
 // versions at C (see package ranges).
 //
 // An expiry counts as a deletion. Locks do not prevent one, so C must be below the earliest expiry
-// of the locked keys, which the responses to the locks report.
+// of the locked values that the transaction depends on, which the responses to the locks report.
 //
 // The refresh must follow the last lock. A read validated earlier could be overwritten in between,
 // by a transaction that has itself read a key that this one writes.
@@ -105,7 +105,7 @@ type commit struct {
 	pending int // calls in flight
 	refused *kv.Response
 	at      hlc.Timestamp // the commit timestamp
-	expiry  int64         // the earliest expiry of the locked keys, or 0
+	expiry  int64         // the earliest kv.Response.CommitLimit, or 0
 	staging staging
 	probed  bool // awaitLeaders has run
 	stalled bool // abortStalled has ended the calls
@@ -283,13 +283,7 @@ func (m *commit) begin() {
 	c.nextSequence++
 	m.id = kv.Identity{Client: c.cfg.Client, Sequence: c.nextSequence, Floor: c.stamp}
 	m.startHeartbeats()
-	// The anchor range needs no locks if it has all reads. Additions there are then pipelined.
-	add := slices.IndexFunc(m.ops, func(o kv.Op) bool { return o.Add })
-	if len(m.Reads) > 0 {
-		m.anchorNear(m.Reads[0].Key)
-	} else if add >= 0 {
-		m.anchorNear(m.ops[add].Key)
-	}
+	shared := m.chooseAnchor()
 	m.cut(0, len(m.ops))
 	m.Unlocked = nil
 	if keys := m.leaderless(); len(keys) > 0 && !m.probed {
@@ -299,9 +293,9 @@ func (m *commit) begin() {
 	m.locking = true
 	c.resolving++
 	switch p := m.parts[0]; {
-	case add < 0 && m.mayStage():
+	case !shared && m.mayStage():
 		m.stage()
-	case m.readsAreIn(p):
+	case m.readsAreIn(p), shared && m.spansAreIn(p):
 		p.last, p.sent, p.free = true, true, true
 		m.Unlocked = m.ops[p.from:p.to]
 	}
@@ -341,7 +335,7 @@ func (m *commit) locked(p *part, r *kv.Response) {
 	}
 	switch {
 	case r.Code == kv.CodeOK:
-		m.at, m.expiry = max(m.at, r.Timestamp), kv.Earlier(m.expiry, r.Expiry)
+		m.at, m.expiry = max(m.at, r.Timestamp), kv.Earlier(m.expiry, r.CommitLimit())
 	case r.Code == kv.CodeCrossRange && m.refused == nil:
 		m.parts = slices.DeleteFunc(slices.Clone(m.parts), func(o *part) bool { return o == p })
 		m.distrust(p.from, p.to)
@@ -393,10 +387,13 @@ func (m *commit) commitLast(p *part) {
 		ExpectedVersion: m.Since, Timestamp: m.at, Ticket: m.Ticket, Others: m.keys()[1:],
 		Lifetime: kv.Until(m.expiry),
 	}
-	m.call(r, m.Deadline, func(r *kv.Response) {
+	call := &Call{Request: r, Deadline: m.Deadline}
+	m.start(call, func(r *kv.Response) {
 		switch r.Code {
 		case kv.CodeOK:
 			m.committed(r.Timestamp)
+		case kv.CodeInvalid:
+			m.commitInvalid(p, r, call.op.unanswered)
 		case kv.CodeCrossRange:
 			// The anchor's keys turned out to span several ranges, so lock them like the other
 			// parts.

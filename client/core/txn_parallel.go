@@ -48,7 +48,9 @@ import (
 // resolver deletes the record only if it has found every listed lock staged.
 //
 // Expiry is covered by the third condition, which all parties evaluate on the same responses. A TTL
-// counts from C.
+// counts from C. Stored locks do not say which writes are blind, so the condition covers them all.
+// If only values that are replaced blindly have expired, the coordinator requests the commit record
+// and waits for it, as it does for late locks.
 //
 // Backups, watches and follower reads see only closed timestamps, and a range closes none at or
 // above a lock for its key. They get all versions at C or none, and nothing after C before them. An
@@ -69,6 +71,7 @@ type staging struct {
 	open    bool // a resolver may find the transaction implicitly committed
 	missing int  // listed requests that have not reported staged locks
 	limit   hlc.Timestamp
+	expiry  int64 // the earliest expiry of the locked keys, or 0
 }
 
 // mayStage reports whether the commit should be parallel. A retry after a timeout is not, so that
@@ -98,6 +101,7 @@ func (m *commit) requestStaging(p *part, r *kv.Request) {
 
 // noteStaging records the response to a lock request.
 func (m *commit) noteStaging(p *part, r *kv.Response, unanswered bool) {
+	m.staging.expiry = kv.Earlier(m.staging.expiry, r.Expiry)
 	switch {
 	case !p.listed:
 	case r.Code == kv.CodeOK && r.Count == kv.Staged:
@@ -114,11 +118,11 @@ func (m *commit) noteStaging(p *part, r *kv.Response, unanswered bool) {
 	}
 }
 
-// committedByLocks reports whether the transaction is implicitly committed. The caller has checked
-// the expiries.
+// committedByLocks reports whether the transaction is implicitly committed.
 func (m *commit) committedByLocks() bool {
 	s := &m.staging
-	return s.open && s.missing == 0 && (m.at <= s.limit || canary.On(canary.TxnStagedLate))
+	return s.open && s.missing == 0 && !kv.Expired(s.expiry, m.at) &&
+		(m.at <= s.limit || canary.On(canary.TxnStagedLate))
 }
 
 // recoverStaged decides a staged transaction from its locks, given the anchor's refusal to abort
