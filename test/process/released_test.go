@@ -338,7 +338,7 @@ func answersHaveAllFields(t *testing.T, release string) {
 		}
 		got, want := shapeOf(t, r.Stdout), shapeOf(t, answer)
 		for _, path := range slices.Sorted(maps.Keys(want)) {
-			if list, _, inside := cutLast(path, "[]"); inside && got[list] == "list" && got[list+"[]"] == "" {
+			if inEmptyList(got, path) {
 				continue // an empty list reveals nothing about its elements
 			}
 			if got[path] != want[path] {
@@ -348,11 +348,14 @@ func answersHaveAllFields(t *testing.T, release string) {
 	}
 }
 
-func cutLast(s, sep string) (before, after string, found bool) {
-	if i := strings.LastIndex(s, sep); i >= 0 {
-		return s[:i], s[i+len(sep):], true
+// inEmptyList reports whether any of the lists around a path is empty.
+func inEmptyList(shapes map[string]string, path string) bool {
+	for list, kind := range shapes {
+		if kind == "list" && shapes[list+"[]"] == "" && strings.HasPrefix(path, list+"[]") {
+			return true
+		}
 	}
-	return s, "", false
+	return false
 }
 
 // Every command and flag of each release exists, and each flag accepts the same type.
