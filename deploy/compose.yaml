@@ -24,6 +24,7 @@ x-node: &node
   pull_policy: never
   restart: on-failure
   stop_grace_period: 90s # longer than --drain-timeout
+  mem_limit: 1g # without a limit, each node sizes its caches for the whole machine
   ulimits:
     nofile: 65536
 

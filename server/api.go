@@ -5,10 +5,8 @@ import (
 	"fmt"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/flotilla-kv/flotilla/internal/certs"
-	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/server/api"
 	"github.com/flotilla-kv/flotilla/server/history"
 )
@@ -64,10 +62,4 @@ func (n *node) serveAPI(ctx context.Context) error {
 		return fmt.Errorf("serve the public API: %w", err)
 	}
 	return nil
-}
-
-// setHealth sets the node's status. Load balancers may request it by the API's service name.
-func (n *node) setHealth(status grpc_health_v1.HealthCheckResponse_ServingStatus) {
-	n.health.SetServingStatus("", status)
-	n.health.SetServingStatus(apipb.KV_ServiceDesc.ServiceName, status)
 }

@@ -11,8 +11,8 @@ import (
 
 // A node drains as follows, so that clients see no interruption:
 //
-//  1. It announces that it is stopping: its health changes, and the placement driver gives it no
-//     more leaders. It continues to serve.
+//  1. It announces that it is stopping: its health checks fail, and once load balancers have had
+//     time to notice, the placement driver gives it no more leaders. It continues to serve.
 //  2. It sends the clients of the etcd API and the public API to other nodes, and finishes their
 //     calls (muxport.Port.Serve). Slow calls may finish during the next step.
 //  3. It transfers all leaders, a few at a time (ranges.Handover). Requests for a range that is
@@ -41,9 +41,13 @@ const (
 
 // drain runs once, when the node is stopping, and returns when the process may exit.
 func (n *node) drain(ctx context.Context) {
+	delay := min(n.health.Stop(), n.cfg.DrainTimeout)
+	if delay > 0 {
+		n.cfg.Logger.Info("waiting for load balancers to notice the stop", "delay", delay)
+		ctxtime.Sleep(ctx, delay)
+	}
 	n.draining.Store(true)
 	n.reporter.wake.Give()
-	n.health.Shutdown()
 	for _, p := range n.s.clientPorts() {
 		close(p.drain)
 	}

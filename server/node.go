@@ -10,7 +10,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
@@ -24,6 +23,7 @@ import (
 	"github.com/flotilla-kv/flotilla/nodelease"
 	"github.com/flotilla-kv/flotilla/placement"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/proto/repairpb"
 	"github.com/flotilla-kv/flotilla/ranges"
@@ -34,6 +34,7 @@ import (
 	"github.com/flotilla-kv/flotilla/server/internal/driver"
 	"github.com/flotilla-kv/flotilla/server/internal/idalloc"
 	"github.com/flotilla-kv/flotilla/server/internal/pool"
+	"github.com/flotilla-kv/flotilla/server/internal/serving"
 	"github.com/flotilla-kv/flotilla/server/kvservice"
 	"github.com/flotilla-kv/flotilla/server/members"
 	"github.com/flotilla-kv/flotilla/server/proxy"
@@ -101,7 +102,7 @@ type node struct {
 	verifier   *repair.Verifier
 	grpc       *grpc.Server
 	listener   *connlimit.Listener // gRPC port
-	health     *health.Server
+	health     *serving.State
 
 	diskTotal, diskFree, diskUsed atomic.Uint64
 	ready                         atomic.Bool // registered with the placement driver
@@ -300,8 +301,7 @@ func (n *node) wireServices() {
 	adminpb.RegisterControlServer(n.grpc, &controlService{n: n})
 	adminpb.RegisterClockServer(n.grpc, clockService{n: n})
 	adminpb.RegisterContestsServer(n.grpc, &divergenceService{n: n})
-	n.health = health.NewServer()
-	n.setHealth(grpc_health_v1.HealthCheckResponse_NOT_SERVING)
+	n.health = serving.New("", apipb.KV_ServiceDesc.ServiceName)
 	grpc_health_v1.RegisterHealthServer(n.grpc, n.health)
 }
 
@@ -487,12 +487,13 @@ func (n *node) admitSnapshot(h *metapb.SnapshotHeader) (rpc.SnapshotSink, rpc.Ad
 	return a.Incoming, a, nil
 }
 
-// markReady announces, once, that this node is serving.
+// markReady records a reply from the driver, and announces, once, that this node is serving.
 func (n *node) markReady() {
-	if n.ready.Swap(true) {
+	announced := n.ready.Swap(true)
+	n.health.Observe(true)
+	if announced {
 		return
 	}
-	n.setHealth(grpc_health_v1.HealthCheckResponse_SERVING)
 	replicas, leaders := n.table.Counts()
 	info := Info{
 		Node: n.self, Cluster: n.cluster, Client: n.s.advertise, HTTP: n.s.HTTPAddr(),

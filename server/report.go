@@ -184,8 +184,9 @@ func (r *reporter) run(ctx context.Context) error {
 	defer checking.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	checkRollout := sync.OnceFunc(func() {
+	startChecks := sync.OnceFunc(func() {
 		checking.Go(func() { r.rollout.Run(ctx, r.n.self, r.n.admin) })
+		checking.Go(func() { r.n.watchServing(ctx) })
 	})
 	r.n.awaitHandshakes(ctx)
 	for ctx.Err() == nil {
@@ -203,7 +204,7 @@ func (r *reporter) run(ctx context.Context) error {
 			return err
 		}
 		if r.n.ready.Load() {
-			checkRollout()
+			startChecks()
 		}
 		ctxtime.Sleep(ctx, reportEvery)
 	}

@@ -26,8 +26,6 @@ metadata:
   labels:
     app.kubernetes.io/name: flotilla
 spec:
-  # Pods that start with a bare quorum serve requests, but are not ready, because none can be spared.
-  publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: flotilla
   ports:

@@ -102,9 +102,9 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # Passes once the other nodes reach this one, and the cluster can spare any one node.
+          # Passes once the other nodes reach this one, and it has its data.
           readinessProbe:
-            httpGet: { path: "/readyz?rollout", port: http }
+            httpGet: { path: "/readyz?rollout=self", port: http }
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 3

@@ -227,11 +227,13 @@ func TestStatefulSetBootstrapsOnceAndSurvivesALostVolume(t *testing.T) {
 	// The lost replicas have been rebuilt, so the other pods have a quorum without the next one.
 	c.kill(2)
 	c.kill(3)
-	probe(1, pod.Readiness, http.StatusOK)
+	probe(1, pod.Readiness, http.StatusServiceUnavailable)
+	probe(1, pod.Liveness, http.StatusOK)
 	c.start(3)
-	wait.For(t, "pod 2 serves, but holds up a rollout", func() bool {
-		serves, _ := c.fetch(3, "/readyz")
-		_, why := c.fetch(3, pod.Readiness.Get.Path)
+	probe(1, pod.Readiness, http.StatusOK)
+	wait.For(t, "pod 2 is ready, although no node can be spared", func() bool {
+		serves, _ := c.fetch(3, pod.Readiness.Get.Path)
+		_, why := c.fetch(3, "/readyz?rollout")
 		return serves == http.StatusOK && strings.Contains(why, "cannot spare a node")
 	})
 }

@@ -9,6 +9,10 @@
 // A range that is not meant to survive a failure, because of its rule or the size of the cluster,
 // only needs all its voters.
 //
+// Kubernetes has one readiness bit for traffic, updates and evictions, and counts failed pods
+// itself. It gets a weaker check (Gate.SelfErr), which waits only for this node's own reachability
+// and data, and never for a failed node or a lost range.
+//
 // Nothing in the cluster waits for the result, and no node's result depends on another's, so a cold
 // start cannot deadlock. A passed check is final: otherwise the failure of one node would make all
 // the others unready. The check uses only calls that release 0.3.0 serves, because an upgrade is
@@ -58,11 +62,21 @@ type Cluster interface {
 }
 
 // Gate holds the result of the check. The zero value has not passed.
-type Gate struct{ result atomic.Pointer[error] }
+type Gate struct{ result, selfResult atomic.Pointer[error] }
 
 // Err returns what a rolling restart must wait for, or nil. It is safe for concurrent use.
-func (g *Gate) Err() error {
-	if result := g.result.Load(); result != nil {
+func (g *Gate) Err() error { return load(&g.result) }
+
+// SelfErr is like Err, but covers only this node's own reachability and data.
+func (g *Gate) SelfErr() error {
+	if g.Err() == nil {
+		return nil
+	}
+	return load(&g.selfResult)
+}
+
+func load(p *atomic.Pointer[error]) error {
+	if result := p.Load(); result != nil {
 		return *result
 	}
 	return errors.New("this node has not checked the cluster yet")
@@ -71,10 +85,14 @@ func (g *Gate) Err() error {
 // Run repeats the check until it passes or ctx ends.
 func (g *Gate) Run(ctx context.Context, self ids.NodeID, cluster Cluster) {
 	c := &checker{Cluster: cluster, self: uint64(self)}
+	own := &checker{Cluster: cluster, self: uint64(self), selfOnly: true}
 	for began := time.Now(); ctx.Err() == nil; {
 		err := c.check(ctx)
 		if g.result.Store(&err); err == nil {
 			return
+		}
+		if g.SelfErr() != nil {
+			g.selfResult.Store(new(own.check(ctx)))
 		}
 		ctxtime.Sleep(ctx, min(max(time.Since(began)/pauseDivisor, minPause), maxPause))
 	}
@@ -83,6 +101,7 @@ func (g *Gate) Run(ctx context.Context, self ids.NodeID, cluster Cluster) {
 type checker struct {
 	Cluster
 	self     uint64
+	selfOnly bool     // see Gate.SelfErr
 	caughtUp sync.Map // the IDs of the ranges that have passed checkReplicas
 }
 
@@ -110,7 +129,7 @@ func (c *checker) check(ctx context.Context) error {
 	if !live[c.self] {
 		return errors.New("the cluster does not count this node as live yet")
 	}
-	own, err := c.checkRanges(ctx, live, status.GetUnderReplicated() > 0)
+	own, err := c.checkRanges(ctx, view{status, live})
 	if err != nil {
 		return err
 	}
@@ -139,39 +158,58 @@ func (c *checker) checkReachedBy(ctx context.Context, peer uint64) error {
 	return nil
 }
 
-// checkRanges checks that every range can spare a node, and returns those with a voter on this one.
-// repairing is set if any range has fewer live voters than it should.
-func (c *checker) checkRanges(
-	ctx context.Context, live nodeSet, repairing bool,
-) (own []uint64, err error) {
+// checkRanges checks every range, and returns those with a voter on this node.
+func (c *checker) checkRanges(ctx context.Context, v view) (own []uint64, err error) {
 	errGap := errors.New("some ranges have no leader yet")
+	skipGaps := c.selfOnly && v.degraded() // a new driver does not know the lost ranges
 	for next := []byte{kv.SystemPrefix}; !bytes.Equal(next, []byte{kv.EndPrefix}); {
 		page, err := c.ListRanges(ctx, &adminpb.ListRangesRequest{Start: next})
 		if err != nil {
 			return nil, fmt.Errorf("cannot list the ranges: %s", noderpc.ErrorText(err))
 		}
 		if len(page.GetRanges()) == 0 {
+			if skipGaps {
+				break
+			}
 			return nil, errGap
 		}
 		for _, r := range page.GetRanges() {
 			d := r.GetDescriptor_()
-			switch missing := neededVoter(d, live); {
-			case bytes.Compare(d.GetStart(), next) > 0:
+			if bytes.Compare(d.GetStart(), next) > 0 && !skipGaps {
 				return nil, errGap
-			case missing != 0:
-				return nil, fmt.Errorf("r%d cannot spare a node until n%d is back or its replica is replaced", d.GetRangeId(), missing)
-			case !live[r.GetLeaderNode()]:
-				return nil, fmt.Errorf("r%d has no leader yet", d.GetRangeId())
-			case repairing && len(voters(d)[0]) < minRedundant:
-				return nil, fmt.Errorf("r%d cannot spare a node, and the cluster is under-replicated", d.GetRangeId())
-			}
-			if v := voters(d); slices.Contains(v[0], c.self) || slices.Contains(v[1], c.self) {
-				own = append(own, d.GetRangeId())
 			}
 			next = d.GetEnd()
+			switch {
+			case !c.selfOnly:
+				err = checkSpare(v, r)
+			case v.lost(d):
+				continue
+			default:
+				err = c.checkPlaced(v, d)
+			}
+			if err != nil {
+				return nil, err
+			}
+			if h := voters(d); slices.Contains(h[0], c.self) || slices.Contains(h[1], c.self) {
+				own = append(own, d.GetRangeId())
+			}
 		}
 	}
 	return own, nil
+}
+
+// checkSpare checks that a range can spare a node.
+func checkSpare(v view, r *adminpb.RangeInfo) error {
+	d := r.GetDescriptor_()
+	switch missing := neededVoter(d, v.live); {
+	case missing != 0:
+		return fmt.Errorf("r%d cannot spare a node until n%d is back or its replica is replaced", d.GetRangeId(), missing)
+	case !v.live[r.GetLeaderNode()]:
+		return fmt.Errorf("r%d has no leader yet", d.GetRangeId())
+	case v.GetUnderReplicated() > 0 && len(voters(d)[0]) < minRedundant:
+		return fmt.Errorf("r%d cannot spare a node, and the cluster is under-replicated", d.GetRangeId())
+	}
+	return nil
 }
 
 // checkReplicas checks that this node's replica of a range has caught up, and enough others.
@@ -196,8 +234,10 @@ func (c *checker) checkReplicas(ctx context.Context, id uint64) error {
 		for _, r := range shown.GetReplicas() {
 			current[r.GetNodeId()] = target > 0 && r.GetError() == "" && r.GetApplied() >= target
 		}
-		behind := c.self
-		if current[c.self] {
+		var behind uint64
+		if !current[c.self] {
+			behind = c.self
+		} else if !c.selfOnly {
 			behind = neededVoter(shown.GetRange().GetDescriptor_(), current)
 		}
 		if behind == 0 {

@@ -20,6 +20,7 @@ import (
 type fakeCluster struct {
 	roles  string // voter, learner, incoming, outgoing, or - for no replica
 	states string // up, down, behind, halted, or stale: it does not reach the node under test
+	hosts  string // addresses, if they matter
 	under  uint64
 	gap    bool
 	commit uint64
@@ -30,6 +31,9 @@ func (f *fakeCluster) Status(context.Context, *adminpb.StatusRequest) (*adminpb.
 	for i, s := range f.states {
 		reply.Nodes = append(reply.Nodes,
 			&adminpb.NodeStatus{Node: &metapb.NodeDescriptor{NodeId: uint64(i + 1)}, Live: s != 'd'})
+	}
+	for i, host := range f.hosts {
+		reply.Nodes[i].Node.Address = string(host)
 	}
 	return reply, nil
 }
@@ -117,6 +121,34 @@ func TestTheGateOpensOnlyIfTheNextNodeMayStop(t *testing.T) {
 			go g.Run(ctx, ids.NodeID(len(c.cluster.states)), &c.cluster)
 			<-time.After(time.Minute)
 			if got := fmt.Sprint(g.Err()); !strings.Contains(got, c.want) {
+				t.Errorf("%s: got %q, want %q", name, got, c.want)
+			}
+		})
+	}
+}
+
+func TestAPodWaitsOnlyForItsOwnReachabilityAndData(t *testing.T) {
+	const open = "<nil>"
+	for name, c := range map[string]struct {
+		cluster fakeCluster
+		want    string
+	}{
+		"peer down":     {fakeCluster{roles: "vvv", states: "udu", under: 1}, open},
+		"peer behind":   {fakeCluster{roles: "vvv", states: "ubu"}, open},
+		"lost range":    {fakeCluster{roles: "vv--v", states: "dduub"}, open},
+		"unknown range": {fakeCluster{roles: "vvv", states: "udu", gap: true}, open},
+		"added pod":     {fakeCluster{roles: "vvv-", states: "uudu", hosts: "abcd"}, open},
+		"lost volume":   {fakeCluster{roles: "vvv-", states: "uudu", hosts: "abcc"}, "not been replaced"},
+		"replacing":     {fakeCluster{roles: "vvoi", states: "uudu", hosts: "abcc"}, "not been replaced"},
+		"behind":        {fakeCluster{roles: "vvv", states: "udb"}, "n3 has not caught up"},
+		"stale DNS":     {fakeCluster{roles: "vvv", states: "usu"}, "n2 does not reach"},
+		"still growing": {fakeCluster{roles: "vll", states: "uuu", under: 1}, "under-replicated"},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var g Gate
+			go g.Run(t.Context(), ids.NodeID(len(c.cluster.states)), &c.cluster)
+			<-time.After(time.Minute)
+			if got := fmt.Sprint(g.SelfErr()); !strings.Contains(got, c.want) {
 				t.Errorf("%s: got %q, want %q", name, got, c.want)
 			}
 		})
