@@ -399,6 +399,13 @@ func TestAPIWatchesSplitLargeBatches(t *testing.T) {
 	})
 }
 
+func TestAPIAnswersTheDefaultCheckOfHaproxy(t *testing.T) {
+	t.Parallel()
+	_, c := apiNode(t)
+	c.expect(200, "OPTIONS", "/", "")
+	c.expect(200, "OPTIONS", "/healthz", "")
+}
+
 // A stopping node fails its health checks, and sends watchers elsewhere.
 func TestAPIDrains(t *testing.T) {
 	t.Parallel()

@@ -49,7 +49,8 @@ func (s *Server) serveHTTP(w http.ResponseWriter, r *http.Request) {
 	switch {
 	case err != nil:
 		writeError(w, errorOf(err))
-	case r.URL.Path == "/healthz" && reads:
+	case r.URL.Path == "/healthz" && reads,
+		r.Method == http.MethodOptions && (r.URL.Path == "/" || r.URL.Path == "/healthz"):
 		s.serveHealth(w, r)
 	case r.URL.Path == "/v1/openapi.json" && reads:
 		w.Header().Set("Content-Type", jsonType)
@@ -84,7 +85,7 @@ func refuseMethod(w http.ResponseWriter, r *http.Request, allowed string) {
 func (s *Server) serveHealth(w http.ResponseWriter, r *http.Request) {
 	reply, _ := s.cfg.Health.Check(r.Context(), &grpc_health_v1.HealthCheckRequest{})
 	if reply.GetStatus() != grpc_health_v1.HealthCheckResponse_SERVING {
-		writeError(w, errorf(apipb.Code_UNAVAILABLE, "the node is starting or stopping").pb)
+		writeError(w, errorf(apipb.Code_UNAVAILABLE, "the node is starting, stopping or cut off: use another node").pb)
 		return
 	}
 	w.Header().Set("Content-Type", "text/plain")
