@@ -236,8 +236,8 @@ test-process: ## real processes that are killed, paused and partitioned
 process-quick: ## only the quick process tests
 	$(GO) test -count=1 -short -parallel $(PROCESSES) -timeout 10m ./test/process
 
-# These tests diagnose a shortage of CPU time, so nothing may run beside them.
-ALONE := ^TestCause
+# These tests diagnose or cause a shortage of CPU time, so nothing may run beside them.
+ALONE := ^Test(Cause|LargeCalls)
 
 .PHONY: process-alone
 process-alone:

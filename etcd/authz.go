@@ -249,7 +249,8 @@ func withToken(ctx context.Context, token string) context.Context {
 // limits on every call, and record it.
 func (s *Server) Options() []grpc.ServerOption {
 	return append(transportOptions(),
-		grpc.ChainUnaryInterceptor(s.unary), grpc.ChainStreamInterceptor(s.stream, s.countStream))
+		grpc.ChainUnaryInterceptor(s.unary),
+		grpc.ChainStreamInterceptor(s.meterStream, s.stream, s.countStream))
 }
 
 func (s *Server) unary(

@@ -120,7 +120,7 @@ func (l *lockService) observe(
 		if kv.ModRevision == sent.GetModRevision() && string(kv.Key) == string(sent.GetKey()) {
 			return nil // read again after a compaction
 		}
-		sent = kv
+		sent = &mvccpb.KeyValue{Key: kv.Key, ModRevision: kv.ModRevision} // the value may be large
 		return send(l.leaderResponse(ctx, kv, revision))
 	}
 	for {

@@ -10,10 +10,6 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-// maxRequestsToWait is the number of requests in progress above which a request is rejected if its
-// tenant has a backlog. The rest of maxRequests remains for the other tenants.
-const maxRequestsToWait = maxRequests * 3 / 4
-
 // maxTenantName bounds the part of a user's name that is sent with each forwarded request.
 const maxTenantName = 256
 
@@ -26,7 +22,8 @@ func (s *Server) awaitShare(ctx context.Context, head []byte, r *kv.Request) err
 	if s.cfg.Scheduler.Take(t, 1) == 1 {
 		return nil
 	}
-	if !t.KeepAlive && s.inFlight.Load() > maxRequestsToWait && s.cfg.Scheduler.Waiting(t) {
+	// A quarter of the requests in progress remains for tenants without a backlog.
+	if !t.KeepAlive && s.inFlight.Load() > s.maxRequests*3/4 && s.cfg.Scheduler.Waiting(t) {
 		return rpctypes.ErrGRPCRequestTooManyRequests
 	}
 	if _, err := s.cfg.Scheduler.Wait(ctx, t, 1); err != nil {

@@ -54,10 +54,10 @@ func TestOnlyTheBusyKeyspaceWaitsForItsShare(t *testing.T) {
 			want           error
 		}{
 			{"busy", "ann", put, 0, rpctypes.ErrGRPCTimeout},
-			{"busy", "ann", put, maxRequestsToWait, rpctypes.ErrGRPCRequestTooManyRequests},
-			{"busy", "ann", renew, maxRequestsToWait, started},
-			{"busy", "bob", put, maxRequestsToWait, rpctypes.ErrGRPCTimeout},
-			{"quiet", "ann", put, maxRequestsToWait, started},
+			{"busy", "ann", put, maxRequests * 3 / 4, rpctypes.ErrGRPCRequestTooManyRequests},
+			{"busy", "ann", renew, maxRequests * 3 / 4, started},
+			{"busy", "bob", put, maxRequests * 3 / 4, rpctypes.ErrGRPCTimeout},
+			{"quiet", "ann", put, maxRequests * 3 / 4, started},
 		} {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			call := s.observe(ctx, &pb.PutRequest{})

@@ -15,7 +15,9 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/activity"
 	"github.com/flotilla-kv/flotilla/internal/certs"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/internal/muxport"
+	"github.com/flotilla-kv/flotilla/internal/signal"
 )
 
 // The JSON gateway calls the server over in-memory connections, which do not identify the HTTP
@@ -42,6 +44,7 @@ type httpCaller struct {
 	by     *access.Caller // nil is unrestricted
 	client *activity.Client
 	peer   *peer.Peer
+	writer *meteredWriter
 }
 
 func (c *gatewayCalls) begin(by httpCaller) (id string) {
@@ -93,6 +96,12 @@ func (s *Server) authenticateHTTP(next http.Handler) http.Handler {
 		if err != nil && r.URL.Path == "/v3/auth/authenticate" && r.TLS != nil {
 			by, err = s.guest, nil
 		}
+		claim := s.cfg.Memory.ConnOf(ctx).Claim(membudget.Call)
+		defer claim.Release()
+		writer := &meteredWriter{ResponseWriter: w, claim: claim, flushed: signal.New()}
+		if err == nil {
+			err = writer.readBody(r)
+		}
 		if err != nil {
 			w.Header().Set("Content-Type", "application/json")
 			w.WriteHeader(runtime.HTTPStatusFromCode(status.Code(err)))
@@ -102,14 +111,14 @@ func (s *Server) authenticateHTTP(next http.Handler) http.Handler {
 			})
 			return
 		}
-		call := httpCaller{by: by}
+		call := httpCaller{by: by, writer: writer}
 		call.peer, _ = peer.FromContext(ctx)
 		if a, ok := call.peer.LocalAddr.(*muxport.Addr); ok {
 			call.client = a.Client
 		}
 		id := s.calls.begin(call)
 		defer s.calls.end(id)
-		next.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), callID{}, id)))
+		next.ServeHTTP(writer, r.WithContext(context.WithValue(r.Context(), callID{}, id)))
 	})
 }
 

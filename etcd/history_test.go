@@ -157,6 +157,7 @@ func TestWatcherResumesAtFirstMissingRevision(t *testing.T) {
 				s: New(Config{}), revision: 100, began: make(chan struct{}),
 				watchers: newWatcherGroup(),
 			}
+			w.claim = b.s.newClaim(t.Context())
 			b.watchers.add(w)
 			if joined { // it has also read the history, which had no matching events
 				w.restart(b)

@@ -158,6 +158,9 @@ func (s *Server) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeRespon
 // attempts bounds the retries of a range that was compacted while it was read.
 const attempts = 5
 
+// keyValueBytes is about the memory for a decoded key-value pair, without its contents.
+const keyValueBytes = 128
+
 // collect assembles the pages of a range into one response.
 func (s *Server) collect(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
 	if len(r.RangeEnd) == 0 && keyspace.Plain(r) { // fast path for a single key
@@ -165,7 +168,9 @@ func (s *Server) collect(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResp
 		return one, s.query(ctx, r, one, true)
 	}
 	all, chosen, wanted := &pb.RangeResponse{}, keyspace.Selection{Range: r}, true
-	size := 0
+	size, memory := 0, memoryOf(ctx)
+	memory.keep(0)
+	limit := min(s.maxResponseBytes, (s.cfg.Memory.Largest()-2*keyspace.PageBytes)/memory.copies())
 	err := s.pages(ctx, r, func(part *pb.RangeResponse, _ bool) error {
 		all.Header, all.Count = part.Header, part.Count
 		if keyspace.Plain(r) {
@@ -179,8 +184,9 @@ func (s *Server) collect(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResp
 			}
 			size = chosen.Bytes()
 		}
-		if size > s.maxResponseBytes {
-			return status.Errorf(codes.ResourceExhausted, "etcdserver: the range exceeds the limit of %d bytes: paginate it, or use RangeStream", s.maxResponseBytes)
+		memory.keep((size + keyValueBytes*len(all.Kvs)) * memory.copies())
+		if size > limit {
+			return status.Errorf(codes.ResourceExhausted, "etcdserver: the range exceeds the limit of %d bytes: paginate it, or use RangeStream", limit)
 		}
 		return nil
 	})

@@ -10,12 +10,22 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
+
+// LargeResponseBytes returns the largest response that a node builds or fetches in parts.
+func LargeResponseBytes(memory *membudget.Budget) int {
+	return min(keyspace.MaxLargeResponseBytes, memory.Largest()/2)
+}
 
 // sendLarge repeats a request that was refused, without effect, because its response does not fit
 // into a frame. It fetches the response in parts.
 func (s *Server) sendLarge(ctx context.Context, r *kv.Request) (*kv.Response, error) {
+	// The size is known only once the request has been applied.
+	if err := memoryOf(ctx).expect(ctx, LargeResponseBytes(s.cfg.Memory)); err != nil {
+		return nil, err
+	}
 	resp, err := s.send(ctx, r.Key, &kv.Request{
 		Verb: r.Verb, Flags: r.Flags, Key: r.Key, Timestamp: r.Timestamp,
 		Value: keyspace.AllowLarge(r.Value, rand.Uint64()),

@@ -45,7 +45,7 @@ func TestAWriteWhoseLargeResponseIsLostSaysThatItWasApplied(t *testing.T) {
 	m.beforeQuery(func(context.Context, []byte) error {
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		m.interp = keyspace.NewInterpreter(0) // that of another leader
+		m.interp = keyspace.NewInterpreter(0, 0) // that of another leader
 		return nil
 	})
 	all := &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, PrevKv: true}

@@ -23,8 +23,6 @@ import (
 const (
 	lockServiceName     = "v3lockpb.Lock"
 	electionServiceName = "v3electionpb.Election"
-	// maxLockJSONBytes bounds a JSON request. It leaves room for the largest value in base64.
-	maxLockJSONBytes = 32 << 20
 )
 
 // lockMethod is a method of the Lock or Election service.
@@ -123,7 +121,7 @@ func (l *lockService) register(g *grpc.Server) {
 				})
 			}
 		}
-		g.RegisterService(desc, l)
+		meteredServer{l.s, g}.RegisterService(desc, l)
 	}
 }
 
@@ -158,8 +156,7 @@ func (m lockMethod) serveJSON(
 		return err
 	}
 	in, out := runtime.MarshalerForRequest(mux, r)
-	// The HTTP server notices that a client has disconnected only after the whole body is read.
-	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxLockJSONBytes))
+	body, err := io.ReadAll(r.Body) // see meteredWriter.readBody
 	req := newLike(m.request)
 	if err == nil && len(body) > 0 {
 		err = in.Unmarshal(body, req)

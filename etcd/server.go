@@ -32,6 +32,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/fairshare"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -100,6 +101,8 @@ type Config struct {
 	MaxTxnOps, MaxRequestBytes int64
 	// Scheduler shares the node between its tenants. It may be nil.
 	Scheduler *fairshare.Scheduler
+	// Memory is the node's budget for requests and responses. The default is private.
+	Memory *membudget.Budget
 	// Scratch returns a temporary path with space for a snapshot of the given size.
 	Scratch func(size int64) (path string, err error)
 	// LeaderSuspect, if set, reports whether the node's own state suggests that it cannot reach the
@@ -145,6 +148,7 @@ type Server struct {
 	stopStreams context.CancelFunc
 
 	maxResponseBytes int
+	maxRequests      int64
 
 	pb.UnimplementedKVServer
 	pb.UnimplementedWatchServer
@@ -167,7 +171,13 @@ func New(cfg Config) *Server {
 	if cfg.Metrics == nil {
 		cfg.Metrics = &Metrics{}
 	}
-	s := &Server{cfg: cfg, ctx: context.Background(), maxResponseBytes: MaxResponseBytes}
+	if cfg.Memory == nil {
+		cfg.Memory = membudget.New(defaults.ClientBytes)
+	}
+	s := &Server{cfg: cfg, ctx: context.Background()}
+	// The claim of a range also covers its next page.
+	s.maxResponseBytes = min(MaxResponseBytes, cfg.Memory.Largest()-2*keyspace.PageBytes)
+	s.maxRequests = int64(min(maxRequests, cfg.Memory.MaxCalls()))
 	s.operations = newOperations(cfg.Activity)
 	s.leaders.s, s.leaders.tick = s, defaultTick
 	s.redirects.period, s.redirects.memory = redirectPeriod, redirectMemory
@@ -183,7 +193,8 @@ func New(cfg Config) *Server {
 }
 
 // Register registers all services.
-func (s *Server) Register(g *grpc.Server) {
+func (s *Server) Register(server *grpc.Server) {
+	g := meteredServer{s, server}
 	pb.RegisterKVServer(g, s)
 	pb.RegisterWatchServer(g, s)
 	pb.RegisterLeaseServer(g, s)
@@ -294,10 +305,10 @@ func (s *Server) call(
 	ctx context.Context, r *kv.Request, into proto.Message,
 ) (timestamp hlc.Timestamp, err error) {
 	defer s.inFlight.Add(-1)
-	if s.inFlight.Add(1) > maxRequests && ctx.Value(urgentKey{}) == nil {
+	if s.inFlight.Add(1) > s.maxRequests && ctx.Value(urgentKey{}) == nil {
 		return 0, rpctypes.ErrGRPCRequestTooManyRequests
 	}
-	resp, err := s.send(ctx, r.Key, r)
+	resp, err := s.fetch(ctx, r)
 	if err != nil {
 		return 0, err
 	}
@@ -309,7 +320,7 @@ func (s *Server) call(
 		if err := s.do(ctx, create, &pb.AlarmResponse{}); err != nil {
 			return 0, err
 		}
-		if resp, err = s.send(ctx, r.Key, r); err != nil {
+		if resp, err = s.fetch(ctx, r); err != nil {
 			return 0, err
 		}
 	}

@@ -8,6 +8,8 @@ import (
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
+	"github.com/flotilla-kv/flotilla/proto/framecodec"
 )
 
 const (
@@ -24,10 +26,12 @@ const (
 // transportOptions returns the settings in which an etcd port differs from a node's other ports.
 func transportOptions() []grpc.ServerOption {
 	return []grpc.ServerOption{
+		grpc.ForceServerCodecV2(framecodec.Codec{}),
+		grpc.StaticStreamWindowSize(membudget.StreamWindow),
 		grpc.MaxRecvMsgSize(maxMessageBytes),
 		grpc.MaxSendMsgSize(math.MaxInt32), // see MaxResponseBytes
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: pingInterval, Timeout: pingTimeout}),
-		// gRPC stops this decompressor at maxMessageBytes.
+		// This makes gRPC accept the encoding. Package membudget decompresses.
 		//lint:ignore SA1019 the replacement would enable gzip on every port of the process
 		grpc.RPCDecompressor(grpc.NewGZIPDecompressor()),
 	}

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/internal/activity"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/internal/signal"
 )
 
@@ -66,9 +67,10 @@ type watcher struct {
 	first        int64 // the start revision
 	cancel       context.CancelFunc
 	wake         signal.Signal
-	from         int64        // next revision to send; owned by the watcher's goroutine
-	rate         revisionRate // owned by the watcher's goroutine
-	authDigest   int64        // of the users and roles that allowed the watch; same owner
+	from         int64            // next revision to send; owned by the watcher's goroutine
+	rate         revisionRate     // owned by the watcher's goroutine
+	authDigest   int64            // of the users and roles that allowed the watch; same owner
+	claim        *membudget.Claim // for the queue, and for what the watcher fetches
 	lastResponse time.Time
 	sent         int64 // highest revision sent to the client; guarded by session.mu
 
@@ -76,6 +78,8 @@ type watcher struct {
 	mux      *watchMux
 	queue    []*revisionEvents
 	queued   int  // bytes in queue
+	charged  int  // the watcher's share of those bytes
+	reserved int  // the part of claim that is for the queue
 	unsynced bool // must catch up from history
 	busy     bool // has unsent events
 	// reached is the revision up to which the watcher is known to have no unsent events when it
@@ -160,7 +164,8 @@ func (ws *watchSession) receive() error {
 
 func newWatcher(ws *watchSession, r *pb.WatchCreateRequest) *watcher {
 	w := &watcher{
-		session: ws, head: ws.head, id: r.WatchId, key: r.Key, end: r.RangeEnd, filters: r.Filters,
+		session: ws, head: ws.head, id: r.WatchId, filters: r.Filters,
+		key: shortBound(r.Key), end: shortBound(r.RangeEnd),
 		prev: r.PrevKv, fragments: r.Fragment, notify: r.ProgressNotify,
 		wake: signal.New(), from: r.StartRevision,
 		unsynced: true, // report no progress until the history has been read
@@ -169,6 +174,14 @@ func newWatcher(ws *watchSession, r *pb.WatchCreateRequest) *watcher {
 		w.key = []byte{0}
 	}
 	return w
+}
+
+// shortBound cuts a bound that is longer than any key, which does not change the keys in its span.
+func shortBound(bound []byte) []byte {
+	if len(bound) > maxKeyBytes {
+		return bytes.Clone(bound[:maxKeyBytes+1])
+	}
+	return bound
 }
 
 func (ws *watchSession) create(r *pb.WatchCreateRequest) error {
@@ -216,9 +229,11 @@ func (ws *watchSession) create(r *pb.WatchCreateRequest) error {
 	}
 	ws.all[w.id] = w
 	ws.client.AddWatches(1)
+	w.claim = ws.s.newClaim(ctx)
 	ws.running.Go(func() {
+		defer w.claim.Release()
 		defer ws.client.AddWatches(-1)
-		w.run(context.WithValue(ctx, openWatchKey{}, true))
+		w.run(&callMemory{Context: context.WithValue(ctx, openWatchKey{}, true), claim: w.claim})
 	})
 	return ws.stream.Send(&pb.WatchResponse{Header: header, WatchId: w.id, Created: true})
 }
@@ -257,13 +272,41 @@ func (w *watcher) offer(g *revisionEvents) {
 	if w.unsynced || !slices.ContainsFunc(w.part(g), w.wants) {
 		return
 	}
-	if w.queued += g.size; w.queued > maxQueueBytes && len(w.queue) > 0 {
+	w.queue = append(w.queue, g)
+	w.queued += g.size
+	if w.queued > maxQueueBytes && len(w.queue) > 1 || !w.charge(g) {
 		w.unsynced, w.reached = true, w.queue[0].revision-1
-		w.queue, w.queued = nil, 0
-	} else {
-		w.queue = append(w.queue, g)
+		_, reserved := w.takeQueue()
+		w.release(reserved)
 	}
 	w.wake.Give()
+}
+
+// charge reserves the memory for a queued revision. Watchers share its events, so the nth of them
+// is charged an nth. REQUIRES: w.mu and the mux's mutex are held.
+func (w *watcher) charge(g *revisionEvents) bool {
+	g.watchers++
+	w.charged += g.size / g.watchers
+	if more := w.charged - w.reserved; more > membudget.Small {
+		if w.claim.TryGrow(more) != nil {
+			return false
+		}
+		w.reserved = w.charged
+	}
+	return true
+}
+
+// takeQueue empties the queue, whose memory the caller must release. REQUIRES: w.mu is held.
+func (w *watcher) takeQueue() (queue []*revisionEvents, reserved int) {
+	queue, reserved = w.queue, w.reserved
+	w.queue, w.queued, w.charged, w.reserved = nil, 0, 0, 0
+	return queue, reserved
+}
+
+func (w *watcher) release(reserved int) {
+	if reserved > 0 {
+		w.claim.Add(-reserved)
+	}
 }
 
 // part returns the events of g that are in the watcher's span.

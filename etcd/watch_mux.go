@@ -42,6 +42,8 @@ type watchMux struct {
 
 // revisionEvents holds the events of one revision.
 type revisionEvents struct {
+	watchers int // that have queued it; guarded by watchMux.mu
+
 	revision int64
 	events   []*mvccpb.Event // in key order; with PrevKv if the leader sent it
 	order    keyspace.EventOrder
@@ -110,7 +112,9 @@ func (h *watchMuxes) join(ctx context.Context, w *watcher) (revision int64, err 
 func (w *watcher) restart(b *watchMux) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.mux, w.queue, w.queued, w.unsynced, w.busy = b, nil, 0, false, true
+	_, reserved := w.takeQueue()
+	w.release(reserved)
+	w.mux, w.unsynced, w.busy = b, false, true
 	w.from, w.reached = max(w.from, w.reached+1), 0
 }
 

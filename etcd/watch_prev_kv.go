@@ -33,6 +33,7 @@ func (s *Server) withPrevious(
 		}
 		if lacksPrevious(e) {
 			if len(known) == 0 {
+				memoryOf(ctx).keep(size)
 				if known, err = s.queryPrevious(ctx, head, events[i:]); err != nil {
 					return nil, err
 				}

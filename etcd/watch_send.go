@@ -42,8 +42,7 @@ func (r *revisionRate) add(n int, now time.Time) (batch bool) {
 func (w *watcher) drain(ctx context.Context) error {
 	for {
 		w.mu.Lock()
-		queue := w.queue
-		w.queue, w.queued = nil, 0
+		queue, reserved := w.takeQueue()
 		w.busy = len(queue) > 0
 		w.mu.Unlock()
 		if len(queue) == 0 {
@@ -51,7 +50,9 @@ func (w *watcher) drain(ctx context.Context) error {
 			defer w.session.mu.Unlock()
 			return w.session.sendProgress()
 		}
-		if err := w.sendRevisions(ctx, queue); err != nil {
+		err := w.sendRevisions(ctx, queue)
+		w.release(reserved)
+		if err != nil {
 			return err
 		}
 	}
@@ -91,6 +92,7 @@ func (w *watcher) sendRevisions(ctx context.Context, queue []*revisionEvents) er
 
 // send sends all of the watcher's events up to a revision.
 func (w *watcher) send(ctx context.Context, revision int64, events []*mvccpb.Event) error {
+	defer memoryOf(ctx).keep(0)
 	for len(events) > 0 {
 		ready := events
 		if w.prev && slices.ContainsFunc(events, lacksPrevious) {

@@ -96,7 +96,7 @@ func (r *Replica) headRow() (mvccRow, error) {
 	if err != nil {
 		return mvccRow{}, err
 	}
-	row, err := readRow(it, head)
+	row, err := readRow(it, head, math.MaxInt)
 	return row, errors.Join(err, it.Close())
 }
 

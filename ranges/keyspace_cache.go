@@ -2,6 +2,7 @@ package ranges
 
 import (
 	"errors"
+	"math"
 	"sync/atomic"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -119,7 +120,10 @@ func (l *lookup) iterator() (it *mvcc.Iterator, err error) {
 	return l.all, err
 }
 
-func (l *lookup) row(key []byte) (row mvccRow, err error) {
+func (l *lookup) row(key []byte) (mvccRow, error) { return l.rowUpTo(key, math.MaxInt) }
+
+// rowUpTo is like row, but omits a value that it would have to copy if that exceeds maxValue.
+func (l *lookup) rowUpTo(key []byte, maxValue int) (row mvccRow, err error) {
 	if len(key) > len(l.head) {
 		// bypass the cache for the head row, because the cache does not store its write ID
 		if hot, ok := l.hot.get(key, hlc.MaxTimestamp); ok {
@@ -132,14 +136,14 @@ func (l *lookup) row(key []byte) (row mvccRow, err error) {
 		if err != nil {
 			return row, err
 		}
-		return readRow(it, key)
+		return readRow(it, key, maxValue)
 	}
 	if l.flushed == nil {
 		if l.flushed, err = mvcc.NewIterator(l.tables, l.head, kv.KeyspaceEnd(l.head)); err != nil {
 			return row, err
 		}
 	}
-	return readRow(l.flushed, key)
+	return readRow(l.flushed, key, maxValue)
 }
 
 func (l *lookup) close() (err error) {
@@ -152,8 +156,11 @@ func (l *lookup) close() (err error) {
 	return err
 }
 
-func readRow(it *mvcc.Iterator, key []byte) (row mvccRow, err error) {
+func readRow(it *mvcc.Iterator, key []byte, maxValue int) (row mvccRow, err error) {
 	n, v, err := it.Newest(key)
+	if len(v.Value) > maxValue {
+		return mvccRow{omitted: len(v.Value)}, err
+	}
 	if err != nil || !n.Found || n.Tombstone {
 		return mvccRow{newest: n}, err
 	}

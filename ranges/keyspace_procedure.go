@@ -50,6 +50,10 @@ const maxStored = 256
 // where a row takes several times the memory and time that it takes in the log entry.
 const maxRecordedRows = 4096
 
+// maxViewBytes limits the values that a procedure prefetches, and those that it caches while it
+// runs. It reads other rows each time that it needs them.
+const maxViewBytes = 8 << 20
+
 // procedureRun is a procedure in progress.
 type procedureRun struct {
 	w        *write
@@ -65,8 +69,9 @@ type procedureRun struct {
 
 // mvccRow is a row as read from disk.
 type mvccRow struct {
-	newest mvcc.Newest
-	value  []byte // may be nil
+	newest  mvcc.Newest
+	value   []byte // may be nil
+	omitted int    // if not 0, the size of the value, and nothing else is set
 }
 
 func checkProcedure(t *Table, req *kv.Request) *kv.Response {
@@ -129,16 +134,16 @@ func (x *procedureRun) readAhead() error {
 	s := w.r.state.Load()
 	rows := w.r.lookup(w.req.Key)
 	x.ahead = procedure.RowMap[mvccRow]{}
-	var err error
-	for _, key := range keys {
-		if _, read := x.ahead.Get(key); read {
-			continue // a transaction usually compares, writes and reads the same key
+	// A short request can name large rows. They count as its response, which they may become.
+	unreserved := unreservedAheadBytes + min(2*len(w.req.Value), 1<<20)
+	size, err := x.prefetch(&rows, keys, unreserved)
+	if err == nil && size > unreserved {
+		size = min(size, maxViewBytes)
+		if refusal := w.req.ReserveResponse(size); refusal != nil {
+			err = refusalError{refusal}
+		} else {
+			_, err = x.prefetch(&rows, keys, size)
 		}
-		var row mvccRow
-		if row, err = rows.row(key); err != nil {
-			break
-		}
-		x.ahead.Set(key, row)
 	}
 	if old && err == nil {
 		var it *mvcc.Iterator
@@ -151,6 +156,27 @@ func (x *procedureRun) readAhead() error {
 		w.hint = hint{term: s.lead.term, applied: s.applied}
 	}
 	return err
+}
+
+// unreservedAheadBytes is how much any procedure may prefetch.
+const unreservedAheadBytes = 16 << 10
+
+// prefetch adds rows to x.ahead, up to limit bytes. It returns the size of all that were missing.
+func (x *procedureRun) prefetch(rows *lookup, keys [][]byte, limit int) (size int, err error) {
+	for _, key := range keys {
+		if _, read := x.ahead.Get(key); read {
+			continue // a transaction usually compares, writes and reads the same key
+		}
+		row, err := rows.rowUpTo(key, max(limit-size, 0))
+		if err != nil {
+			return 0, err
+		}
+		size += len(row.value) + row.omitted
+		if row.omitted == 0 {
+			x.ahead.Set(key, row)
+		}
+	}
+	return size, nil
 }
 
 // begin runs the procedure. REQUIRES: on the Raft worker of a ready leader, with latches granted.
@@ -271,6 +297,10 @@ func (x *procedureRun) finish(v *procedureView, result procedure.Result) {
 	defer v.close()
 	if v.err != nil {
 		w.end(internalError(v.err))
+		return
+	}
+	if refusal := w.req.ReserveResponse(len(result.Answer)); refusal != nil {
+		w.end(refusal)
 		return
 	}
 	if len(result.Rows) == 0 {
@@ -460,6 +490,7 @@ type procedureView struct {
 	exclusive   bool // no write is in flight, so the disk is current
 	disk        lookup
 	read        procedure.RowMap[mvccRow] // rows read so far
+	cached      int                       // bytes of their values
 	uncommitted bool                      // some rows that were read are not applied yet
 	past        *history                  // nil until Past is called
 	written     int                       // bytes of the rows that procedures have returned
@@ -483,7 +514,10 @@ func (v *procedureView) row(key []byte) mvccRow {
 	row, read := v.read.Get(key)
 	if !read {
 		row = v.look(key)
-		v.read.Set(key, row)
+		if v.cached+len(row.value) <= maxViewBytes {
+			v.cached += len(row.value)
+			v.read.Set(key, row)
+		}
 	}
 	return row
 }

@@ -292,6 +292,9 @@ func (rd *read) clip(d *metapb.RangeDescriptor) *kv.Response {
 }
 
 func (rd *read) answer(resp *kv.Response) {
+	if refusal := rd.req.ReserveResponse(resp.DataBytes()); refusal != nil {
+		resp = refusal
+	}
 	resp.ID, resp.MaybeApplied = rd.req.ID, false // a failed read has no effect
 	rd.done(resp)
 }
@@ -421,6 +424,9 @@ func (rd *read) get(it *mvcc.Iterator) *kv.Response {
 			Code: kv.CodeNotFound, Timestamp: rd.ts,
 			Instant: rd.snapshotTimestamp(), Count: rd.exact(),
 		}
+	}
+	if refusal := rd.req.ReserveResponse(len(v.Value)); refusal != nil {
+		return refusal
 	}
 	return &kv.Response{
 		Found: true, Timestamp: v.Timestamp, Value: bytes.Clone(v.Value), Expiry: v.Expiry,

@@ -273,10 +273,18 @@ func overLimit(limit string) *kv.Response {
 	return resp
 }
 
+// refusalError carries a refusal for lack of memory to internalError.
+type refusalError struct{ response *kv.Response }
+
+func (e refusalError) Error() string { return e.response.Message }
+
 // internalError is the response to a request that failed on this node. A disk error is retryable,
 // because the node is about to transfer its leaderships to healthy nodes. A write may have failed
 // while looking for its own earlier attempt, so its outcome is reported as unknown.
 func internalError(err error) *kv.Response {
+	if refusal, ok := errors.AsType[refusalError](err); ok {
+		return refusal.response
+	}
 	if store.IsDiskError(err) {
 		resp := unavailable("disk error: " + store.Explain(err).Error())
 		resp.MaybeApplied = true

@@ -137,6 +137,8 @@ func New(cfg Config) (*Table, error) {
 		protected: protect.New(cfg.Physical, cfg.GCWindow, cfg.ProtectScans),
 	}
 	t.dirty.freezes = newFreezes()
+	t.buffers.limit = cfg.ChangeBufferBytes
+	t.buffers.loadSlots = make(chan struct{}, max(cfg.ChangeBufferBytes/kv.MaxFrameBytes, 2))
 	t.buffers.scanSlots = make(chan struct{}, maxCatchUps)
 	if err := t.openRowCache(); err != nil {
 		return nil, err

@@ -293,6 +293,8 @@ func (t *changeBuffer) catchUp(w *Watch, maxBytes int) *kv.Response {
 }
 
 func (w *Watch) load(page *mvcc.ChangePage) error {
+	w.table.buffers.loadSlots <- struct{}{}
+	defer func() { <-w.table.buffers.loadSlots }()
 	it, err := mvcc.NewIterator(w.table.cfg.Store.State().DB(), w.start, w.end)
 	if err != nil {
 		return err

@@ -333,12 +333,15 @@ func (p *idleClose) ReadReady(err error) {
 
 // changeBuffers tracks all change buffers on a node.
 type changeBuffers struct {
+	limit int64 // Config.ChangeBufferBytes
+
 	watches   atomic.Int64
 	bytes     atomic.Int64
 	catchUps  atomic.Uint64 // pages read from the store
 	visited   atomic.Uint64 // engine keys visited by catch-up scans
 	clock     atomic.Uint64 // logical clock for changeBuffer.used
 	scanSlots chan struct{} // limits concurrent scans
+	loadSlots chan struct{} // limits the pages that are being loaded, and not yet reserved
 
 	mu  sync.Mutex
 	all map[*Replica]*changeBuffer
@@ -380,7 +383,8 @@ func (l *changeBuffers) list() (all []*changeBuffer) {
 
 // trim frees the least recently used buffers while the total size is over the limit.
 func (l *changeBuffers) trim() {
-	if l.bytes.Load() <= maxRingsBytes {
+	limit := min(cmp.Or(l.limit, maxRingsBytes), maxRingsBytes)
+	if l.bytes.Load() <= limit {
 		return
 	}
 	all := l.list()
@@ -394,7 +398,7 @@ func (l *changeBuffers) trim() {
 		return cmp.Or(cmp.Compare(used[a], used[b]), cmp.Compare(a.r.id, b.r.id))
 	})
 	for _, t := range all {
-		if l.bytes.Load() <= maxRingsBytes-maxRingsBytes/8 {
+		if l.bytes.Load() <= limit-limit/8 {
 			return
 		}
 		t.mu.Lock()

@@ -39,7 +39,7 @@ func (n *node) wireAPI() {
 		Open: n.openClient, Now: n.clock.NowOrLast, Cluster: n.cluster, OpenGate: n.kv.OpenGate,
 		Activity: n.activity, Health: n.health, Logger: n.cfg.Logger,
 		Hosts:      append(ownHosts(s.cfg), addressHost(s.cfg.API)),
-		RequestTTL: s.cfg.APIRequestTTL, Bytes: s.cfg.ClientBytes,
+		RequestTTL: s.cfg.APIRequestTTL, Memory: n.memory,
 		OnRangeDeleted: func(user, address string, start, end []byte, keys int) {
 			n.history.Deleted(history.Caller{User: user, Address: address}, start, end, keys)
 		},
@@ -58,7 +58,8 @@ func (n *node) serveAPI(ctx context.Context) error {
 		return nil
 	}
 	defer close(p.stopped)
-	if err := n.api.Serve(ctx, n.s.limited(p.ln, n.s.connections), p.drain); err != nil {
+	ln := n.memory.Listen(n.s.limited(p.ln, n.s.connections))
+	if err := n.api.Serve(ctx, ln, p.drain); err != nil {
 		return fmt.Errorf("serve the public API: %w", err)
 	}
 	return nil

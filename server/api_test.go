@@ -344,10 +344,11 @@ func TestAPISlowReadersAreBounded(t *testing.T) {
 		noErrors(t, err, s.SendMsg(read))
 	}
 	var codes map[string]uint64
-	wait.For(t, "the calls to be answered", func() bool {
+	wait.For(t, "the calls to be answered, or to wait", func() bool {
 		all, _ := r.n.api.Stats()
 		codes = all[0].Codes
-		return all[0].Method == "Read" && codes["OK"]+codes["OVERLOADED"] == 40
+		return all[0].Method == "Read" &&
+			int(codes["OK"]+codes["OVERLOADED"])+r.n.memory.Stats().Waiting == 40
 	})
 	if codes["OK"] > 16 {
 		t.Errorf("the node holds %d responses of 1 MiB", codes["OK"])

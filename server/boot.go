@@ -50,6 +50,7 @@ func openStore(cfg Config, monotonic func() time.Duration) (*store.Store, error)
 		Dir:             cfg.Data,
 		Create:          cfg.Init || len(cfg.Join) > 0,
 		CacheBytes:      cfg.CacheBytes,
+		BlockLoads:      cfg.blockLoads(),
 		EntryCacheBytes: cfg.EntryCacheBytes,
 		MemTableBytes:   uint64(cfg.MemTableBytes),
 		ReserveBytes:    cfg.ReserveBytes,

@@ -116,7 +116,7 @@ func (n *node) serveEtcdAt(ctx context.Context, b *etcdBackend, p etcdPort) erro
 		Passwords: b.passwords, ProgressEvery: n.s.cfg.EtcdProgressInterval,
 		Metrics: &n.s.etcdMetrics, LocalMetrics: n.localEtcdMetrics,
 		MaxTxnOps: n.s.cfg.EtcdMaxTxnOps, MaxRequestBytes: n.s.cfg.EtcdMaxRequestBytes,
-		Scheduler: n.scheduler,
+		Scheduler: n.scheduler, Memory: n.memory,
 		Scratch: func(size int64) (string, error) {
 			return n.store.Scratch("etcd"+p.keyspace, etcdFileRatio*uint64(max(size, 0)))
 		},
@@ -130,7 +130,7 @@ func (n *node) serveEtcdAt(ctx context.Context, b *etcdBackend, p etcdPort) erro
 	api := etcd.New(cfg)
 	g := rpc.NewServer(append(opts, api.Options()...)...)
 	api.Register(g)
-	if err := api.Serve(ctx, n.s.limited(p.ln, n.s.connections), g); err != nil {
+	if err := api.Serve(ctx, n.memory.Listen(n.s.limited(p.ln, n.s.connections)), g); err != nil {
 		return fmt.Errorf("serve the etcd API: %w", err)
 	}
 	return nil
@@ -257,6 +257,7 @@ func (b *etcdBackend) forward(ctx context.Context, r *kv.Request) (*kv.Response,
 // a planned transfer. The new leader deduplicates by write ID, so the write is applied at most
 // once.
 func (b *etcdBackend) resend(ctx context.Context, r *kv.Request) (*kv.Response, error) {
+	r.ResponseLimit = 0 // the caller could not repeat this write with a higher one
 	resp, err := b.forward(ctx, r)
 	if err == nil && resp.Code != kv.CodeOK { // the first attempt may still have been applied
 		return nil, errOutcomeUnknown

@@ -54,6 +54,7 @@ func (n *node) emitMetrics(e metrics.Emitter) {
 	e.Raft(n.host.Metrics())
 	e.RowCache(n.table.RowCache())
 	e.Requests(n.kv)
+	e.ClientMemory(n.memory.Stats())
 	if n.api != nil {
 		e.API(n.api.Stats())
 	}

@@ -12,12 +12,14 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
+	"github.com/flotilla-kv/flotilla/etcd"
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/activity"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/fairshare"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/nodelease"
@@ -65,6 +67,8 @@ const systemID = ids.RangeID(1)
 
 // node holds the components of a booted node.
 type node struct {
+	memory *membudget.Budget // for the requests and responses of all ports
+
 	s       *Server
 	cfg     *Config
 	self    ids.NodeID
@@ -138,6 +142,7 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 		s: s, cfg: &s.cfg, self: m.node, cluster: m.cluster, origin: m.origin, store: s.store,
 		decommissioned: make(chan struct{}), rollbackErr: make(chan error, oneReply),
 		positions: positions{s.store, signal.New()}, repairing: make(chan struct{}),
+		memory: membudget.New(s.cfg.ClientBytes),
 	}
 	rec := n.store.Identity().Record()
 	phys := s.clock
@@ -154,8 +159,7 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 	n.reporter, n.activity = newReporter(n), newActivity(n)
 	n.history, n.cpu = newHistory(n), newCPUMonitor(s.cfg.cpuFiles)
 	n.ids = idalloc.New(n.allocateIDs, n.registry.Recoveries)
-	n.reads = pool.New(n.cfg.ReadWorkers, maxReadBatch)
-	n.scans = pool.New(n.cfg.ReadWorkers, 1)
+	n.reads, n.scans = pool.New(n.cfg.ReadWorkers, maxReadBatch), pool.New(n.cfg.ReadWorkers, 1)
 	n.rangeScans = pool.New(n.cfg.ReadWorkers+extraRangeScanWorkers, 1)
 	n.gcPages = pool.New(n.cfg.ReadWorkers, 1)
 	n.comparer, n.resolver = newComparer(n), newTxnResolver(n)
@@ -214,8 +218,8 @@ func (n *node) wireTable(phys hlc.Clock) (err error) {
 	n.table, err = ranges.New(ranges.Config{
 		Node: n.self, Store: n.store, Clock: n.clock, Physical: phys, CPU: n.s.clock,
 		RangeSize: n.cfg.RangeSize, MaxValueBytes: n.cfg.MaxValueBytes, GCWindow: n.cfg.GCWindow,
-		RowCacheBytes: n.cfg.RowCacheBytes,
-		QuorumReads:   n.cfg.QuorumReads, ClusterTime: n.s.clocks,
+		RowCacheBytes: n.cfg.RowCacheBytes, ChangeBufferBytes: n.cfg.ClientBytes,
+		QuorumReads: n.cfg.QuorumReads, ClusterTime: n.s.clocks,
 		LoadSplitCPU: n.cfg.LoadSplitCPU, LoadSplitOps: n.cfg.LoadSplitOps,
 		CheckEvery: n.cfg.CheckEvery, Compare: n.comparer.lead,
 		AcceptsEstimates: func(peer ids.NodeID) bool {
@@ -229,7 +233,7 @@ func (n *node) wireTable(phys hlc.Clock) (err error) {
 		NeedVersion: n.reporter.requestVersion, WantVersion: n.reporter.suggestVersion,
 		CheckRestored: n.restores.enqueue,
 		ResolveTxn:    n.resolver.enqueue, EndSession: n.cleaner.add,
-		Interpreter: keyspace.NewInterpreter(n.cfg.EtcdQuota),
+		Interpreter: keyspace.NewInterpreter(n.cfg.EtcdQuota, etcd.LargeResponseBytes(n.memory)),
 	})
 	if err != nil {
 		return fmt.Errorf("set up the ranges: %w", err)
@@ -264,7 +268,7 @@ func (n *node) wireServices() {
 	n.kv = kvservice.New(kvservice.Config{
 		Submit: n.table.SubmitBatch, Clock: n.clock, OnRejectedStamp: n.bound.observe,
 		Hello: n.hello,
-		Self:  n.self, Cluster: n.cluster, Bytes: n.s.cfg.ClientBytes,
+		Self:  n.self, Cluster: n.cluster, Memory: n.memory,
 		Caller: n.s.auth.StreamCaller, Denied: n.s.auth.AuditDenied, UserRate: n.s.cfg.UserRate,
 		OnProcedure: n.s.auth.AuditKeyspaceChange, Activity: n.activity, Origin: n.streamOrigin,
 		OnRangeDeleted: n.history.RangeDeleted, Scheduler: n.scheduler,
@@ -272,14 +276,16 @@ func (n *node) wireServices() {
 	n.watch = watchservice.New(watchservice.Config{
 		Table: n.table, Clock: n.clock, Greet: n.kv.Greet, Adopt: n.kv.Adopt,
 		Pause: sleep, Caller: n.s.auth.StreamCaller, Denied: n.s.auth.AuditDenied,
-		Connect: n.kv.Connect,
+		Connect: n.kv.Connect, Memory: n.memory,
 	})
-	n.proxy = proxy.New(n.self, n.transport.ConnForClients, n.draining.Load, n.s.auth.OnBehalf)
+	n.proxy = proxy.New(n.self, n.transport.ConnForClients, n.draining.Load, n.s.auth.OnBehalf,
+		n.memory)
 	n.listener = n.s.limitedGRPC(n.s.grpcLn)
 	n.grpc = n.s.auth.NewServer(
 		grpc.ChainUnaryInterceptor(n.listener.Unary, rpc.StampServer(n.clock, n.cluster),
 			rpc.CheckAddressee(n.self), n.forwardActivity),
 		grpc.StreamInterceptor(n.listener.Stream), grpc.ChainStreamInterceptor(n.proxy.Intercept),
+		grpc.StaticStreamWindowSize(n.memory.NativeWindow()),
 		// The store closes after the server, so no handler may outlive it.
 		grpc.WaitForHandlers(true))
 	n.transport.Register(n.grpc)
@@ -363,7 +369,7 @@ func (n *node) run(ctx context.Context) error {
 	part("activity", n.activity.Run)           // measures request rates and CPU shortage
 	part("fair shares", n.scheduler.Run)       // starts the requests that wait for their share
 	part("events", n.history.run)              // notices changes of peers and alarms
-	part("serve", func(context.Context) error { return n.serve(n.listener) })
+	part("serve", func(context.Context) error { return n.serve(n.memory.Listen(n.listener)) })
 	part("keyspaces", n.compactKeyspaces)          // compacts etcd history
 	part("etcd", n.serveEtcd)                      // serves the etcd API
 	part("api", n.serveAPI)                        // serves the public API

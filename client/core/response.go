@@ -80,6 +80,12 @@ func (c *Core) rangeAnswered(
 	default:
 		// CrossRange, Invalid, TooLarge, ReadOnly, BelowThreshold, Internal, UnknownOutcome,
 		// UnknownVerb, and codes from later releases.
+		if r.NeededBytes() > 0 && l.inDoubt() {
+			// The caller could not repeat this write with a higher limit.
+			l.req.ResponseLimit = 0
+			c.leaderBusy(now, l, from, r, current)
+			return
+		}
 		if c.retryWithFreshFloor(now, l, r) {
 			return
 		}

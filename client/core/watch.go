@@ -49,6 +49,12 @@ type Watch struct {
 	Idle func() bool
 	// Window, if not 0, replaces watchWindow.
 	Window int
+	// Reserve, if set, is called with the bytes that the watch holds, including the batch that was
+	// taken last. If it refuses an increase, the watch fails. It must not block or call the core.
+	Reserve func(bytes int) bool
+	// MaxBytes, if not 0, makes an ordered watch with Reserve drop its latest changes above that
+	// size, and fetch them again later.
+	MaxBytes int
 	// Changed is called when TakeWatch has a result. It must not block or call the core.
 	Changed func()
 
@@ -58,6 +64,8 @@ type Watch struct {
 	failure  *kv.Response  // why the watch ended
 	stopped  bool
 	dirty    bool // the watch must be checked at the end of the step
+
+	reserved, lent int // the last argument of Reserve, and the part of it that was taken
 
 	joinedAt time.Duration // when its segments were last merged
 

@@ -12,6 +12,10 @@ import (
 
 // arrived handles a response to a segment's subscription.
 func (c *Core) arrived(now time.Duration, p *segment, r *kv.Response) {
+	if !p.watch.reserve(r) {
+		c.failWatch(now, p.watch, &kv.Response{Code: kv.CodeOverloaded})
+		return
+	}
 	changes := slices.Grow(p.parts, len(r.Rows))
 	for i := range r.Rows {
 		switch row := &r.Rows[i]; {
@@ -50,6 +54,7 @@ func (c *Core) arrived(now time.Duration, p *segment, r *kv.Response) {
 	}
 	if r.Code == kv.CodeOK {
 		p.joined, p.misses, p.since = true, 0, 0
+		c.shed(now, p.watch)
 		return
 	}
 	from, known := p.feed.node, c.cache.find(p.start, false)
@@ -185,6 +190,10 @@ func (c *Core) TakeWatch(now time.Duration, w *Watch) (b Batch, ok bool, failure
 	if w.failure != nil || w.stopped {
 		return Batch{}, false, w.failure
 	}
+	if w.lent > 0 {
+		w.reserved, w.lent = w.reserved-w.lent, 0
+		w.Reserve(w.reserved)
+	}
 	low := w.reached()
 	if !w.established() || !w.due(now, low) {
 		return Batch{}, false, nil
@@ -214,6 +223,9 @@ func (c *Core) TakeWatch(now time.Duration, w *Watch) (b Batch, ok bool, failure
 		slices.SortStableFunc(b.Changes, func(x, y Change) int {
 			return cmp.Or(cmp.Compare(x.Version, y.Version), bytes.Compare(x.Key, y.Key))
 		})
+	}
+	if w.reserved > 0 {
+		w.lent = w.reserved - w.heldBytes()
 	}
 	w.taken, w.takenAt = low, now
 	c.finish(now)

@@ -113,7 +113,7 @@ func (f errorCode) err() error {
 	case codeHeldFull:
 		return rpctypes.ErrGRPCRequestTooManyRequests
 	case codeResponseTooLarge:
-		return status.Errorf(codes.InvalidArgument, "etcdserver: the response would exceed the limit of %d MiB, and nothing was changed: use narrower ranges, or omit prev_kv", MaxLargeResponseBytes>>20)
+		return status.Errorf(codes.InvalidArgument, "etcdserver: the response would exceed the limit of %d MiB (less on a node with under 5 GiB of memory), and nothing was changed: use narrower ranges, or omit prev_kv", MaxLargeResponseBytes>>20)
 	case codeWriteTooLarge:
 		return status.Errorf(codes.InvalidArgument, "etcdserver: the request changes more keys than fit into one revision (%d MiB of log), and nothing was changed: divide it, for example into several longer prefixes", procedure.MaxWriteBytes>>20)
 	case codeTooManyOps:

@@ -1,6 +1,7 @@
 package keyspace
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"sync"
@@ -19,9 +20,6 @@ import (
 const (
 	// MaxLargeResponseBytes bounds a response that is fetched in parts.
 	MaxLargeResponseBytes = 512 << 20
-	// maxHeldBytes bounds the responses that a node holds. Beyond it, requests with large responses
-	// are refused without effect.
-	maxHeldBytes = 2 * MaxLargeResponseBytes
 	// holdTimeout is how long a response is held after its last use, in case its caller has gone.
 	holdTimeout = 15 * time.Second
 )
@@ -86,7 +84,7 @@ func (r responder) limit() (int, errorCode) {
 	if r.held == nil {
 		return MaxResponseBytes, codeLarge
 	}
-	return MaxLargeResponseBytes, codeResponseTooLarge
+	return r.held.maxBytes(), codeResponseTooLarge
 }
 
 // respond returns the response for a code and, on success, a message. It also returns the final
@@ -119,10 +117,16 @@ func (r responder) respond(code errorCode, m proto.Message) ([]byte, errorCode) 
 // LargeResponses holds a node's large responses until they are fetched. The zero value is empty. It
 // is safe for concurrent use.
 type LargeResponses struct {
+	// MaxBytes, if set, replaces MaxLargeResponseBytes. Twice as much may be held. Beyond that,
+	// requests with large responses are refused without effect.
+	MaxBytes int
+
 	mu    sync.Mutex
 	byID  map[uint64]*heldResponse
 	bytes int
 }
+
+func (l *LargeResponses) maxBytes() int { return cmp.Or(l.MaxBytes, MaxLargeResponseBytes) }
 
 type heldResponse struct {
 	data   []byte
@@ -133,7 +137,7 @@ type heldResponse struct {
 func (l *LargeResponses) hold(id uint64, data []byte) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.releaseLocked(id); l.bytes+len(data) > maxHeldBytes {
+	if l.releaseLocked(id); l.bytes+len(data) > 2*l.maxBytes() {
 		return false
 	}
 	if l.byID == nil {

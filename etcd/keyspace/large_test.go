@@ -48,7 +48,7 @@ func TestHeldResponsesAreBoundedAndReleased(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const room = 100
 		var l LargeResponses
-		data := make([]byte, maxHeldBytes/room)
+		data := make([]byte, 2*MaxLargeResponseBytes/room)
 		for id := range uint64(room + 1) {
 			if l.hold(id, data) != (id < room) {
 				t.Fatalf("response %d, with %d bytes held", id, l.bytes)

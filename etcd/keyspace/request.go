@@ -143,9 +143,11 @@ type Interpreter struct {
 	RevokeBytes int
 }
 
-// NewInterpreter returns the interpreter of a node, with a default quota.
-func NewInterpreter(quota int64) Interpreter {
-	return Interpreter{Quota: quota, Counts: &Counts{}, LargeResponses: &LargeResponses{}}
+// NewInterpreter returns the interpreter of a node, with a default quota. largeBytes is
+// LargeResponses.MaxBytes.
+func NewInterpreter(quota int64, largeBytes int) Interpreter {
+	large := &LargeResponses{MaxBytes: largeBytes}
+	return Interpreter{Quota: quota, Counts: &Counts{}, LargeResponses: large}
 }
 
 // Parse implements procedure.Interpreter.

@@ -159,6 +159,9 @@ type Addr struct {
 	State  any // see Port.Connect
 }
 
+// Unwrap returns the address that the listener gave to the connection.
+func (a *Addr) Unwrap() net.Addr { return a.Addr }
+
 // PeerOf describes the client of an HTTP request as gRPC would.
 func PeerOf(r *http.Request) *peer.Peer {
 	p := &peer.Peer{Addr: httpAddr(r.RemoteAddr)}

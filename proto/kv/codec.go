@@ -50,7 +50,7 @@ import (
 // Op lifetimes and row expiries are one u for each op or row, and are omitted if all are 0.
 //
 // Clients of the first release use request bit 1 to name a range and its generation. Nodes route by
-// key, and skip the field.
+// key. With range 0, the second number is Request.ResponseLimit, which releases up to 0.4.0 skip.
 //
 // Frequent fields have the low bits, so the bitmap of a get or put fits into one byte.
 //
@@ -71,7 +71,7 @@ const FrameOverhead = 1 + 8 + binary.MaxVarintLen64
 
 const (
 	reqKey   = 1 << iota
-	reqRoute // sent by old clients and ignored; see the frame format above
+	reqRoute // carries ResponseLimit; see the frame format above
 	reqIdentity
 	reqValue
 	reqTimestamp

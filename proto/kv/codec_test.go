@@ -55,6 +55,7 @@ func drawRequest(t *rapid.T) Request {
 			Add: rapid.Bool().Draw(t, "add")})
 	}
 	r.Lifetime = Lifetime(drawTime(t))
+	r.ResponseLimit = rapid.Uint32().Draw(t, "response limit")
 	r.Anchor, r.Ticket = blob(t, "anchor"), rapid.Uint64().Draw(t, "ticket")
 	for range rapid.IntRange(0, 3).Draw(t, "others") {
 		r.Others = append(r.Others, blob(t, "key"))

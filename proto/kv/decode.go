@@ -199,6 +199,14 @@ func (d *decoder) requests(into []Request, count uint64) []Request {
 	return into
 }
 
+// responseLimit decodes the route field. Clients of release 0.1.0 put a range into it.
+func (d *decoder) responseLimit() uint32 {
+	if rangeID, limit := d.uvarint(), d.uvarint(); rangeID == 0 {
+		return uint32(min(limit, math.MaxUint32))
+	}
+	return 0
+}
+
 // request decodes a request body and reports whether it has unknown fields. If so, it clears the
 // verb.
 func (d *decoder) request(r *Request) (unknown bool) {
@@ -209,8 +217,7 @@ func (d *decoder) request(r *Request) (unknown bool) {
 		r.Key = d.bytes()
 	}
 	if p&reqRoute != 0 {
-		d.uvarint()
-		d.uvarint()
+		r.ResponseLimit = d.responseLimit()
 	}
 	if p&reqIdentity != 0 {
 		r.Identity.Client = d.fixed()

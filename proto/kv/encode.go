@@ -4,6 +4,7 @@ import "encoding/binary"
 
 func (r *Request) present() uint64 {
 	return when(len(r.Key) > 0, reqKey) |
+		when(r.ResponseLimit != 0, reqRoute) |
 		when(r.Identity != Identity{}, reqIdentity) |
 		when(len(r.Value) > 0, reqValue) |
 		when(r.Timestamp != 0, reqTimestamp) |
@@ -48,6 +49,9 @@ func (r *Request) bodySize() int {
 	n := 1 + uvarintLen(p) + uvarintLen(r.ID)
 	if p&reqKey != 0 {
 		n += bytesLen(r.Key)
+	}
+	if p&reqRoute != 0 {
+		n += 1 + uvarintLen(uint64(r.ResponseLimit))
 	}
 	if p&reqIdentity != 0 {
 		n += 16 + uvarintLen(r.Identity.Sequence) + uvarintLen(uint64(r.Identity.Operation))
@@ -131,6 +135,9 @@ func AppendRequest(dst []byte, r *Request) []byte {
 	dst = binary.AppendUvarint(dst, r.ID)
 	if p&reqKey != 0 {
 		dst = appendBytes(dst, r.Key)
+	}
+	if p&reqRoute != 0 {
+		dst = binary.AppendUvarint(append(dst, 0), uint64(r.ResponseLimit))
 	}
 	if p&reqIdentity != 0 {
 		dst = binary.LittleEndian.AppendUint64(dst, r.Identity.Client)

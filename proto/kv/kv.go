@@ -145,6 +145,11 @@ type Request struct {
 	// expiry yet. For a commit, it ends at the earliest Expiry of the responses to its locks.
 	Lifetime Lifetime
 
+	// ResponseLimit, if not 0, is the most data that the sender has memory for; see memory.go.
+	ResponseLimit uint32
+
+	// Memory, if set, gives the memory for the response within a node. It is not sent.
+	Memory Reserver
 	// Trace, if set, records the request's stages within a node. It is not sent.
 	Trace *reqtrace.Trace
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/certs"
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/internal/muxport"
 	"github.com/flotilla-kv/flotilla/internal/reqtrace"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
@@ -52,10 +53,11 @@ type call struct {
 
 	timeout time.Duration             // that the caller has chosen; 0 if none
 	send    func(proto.Message) error // sends a message of a watch
-	held    int                       // bytes charged to conn until the call ends
-	runner  runner                    // set by start
-	cancel  context.CancelFunc        // set by start
-	key     []byte                    // the first key, for the slow-request log
+	claim   *membudget.Claim
+	env     meteredEnv         // set by start
+	runner  runner             // set by start
+	cancel  context.CancelFunc // set by start
+	key     []byte             // the first key, for the slow-request log
 	keys    int
 }
 
@@ -67,8 +69,10 @@ func (s *Server) begin(ctx context.Context, m *method, from *peer.Peer) (*call, 
 		began: s.cfg.Activity.Now(),
 	}
 	c.client.Begin(1, m.operation)
-	if s.calls.Add(1)-s.watches.Load() > maxCalls {
-		return c, errorf(apipb.Code_OVERLOADED, "the node has %d calls in progress: send fewer at a time", maxCalls)
+	c.claim = c.conn.memory.Claim(membudget.Call)
+	calls, limit := s.calls.Add(1)-s.watches.Load(), min(maxCalls, s.cfg.Memory.MaxCalls())
+	if calls > int64(limit) && m.path != "keep-alive" {
+		return c, errorf(apipb.Code_OVERLOADED, "the node has %d calls in progress: send fewer at a time", limit)
 	}
 	if s.cfg.Auth == nil {
 		return c, nil
@@ -118,7 +122,8 @@ func (c *call) start(n int) error {
 			return errorf(apipb.Code_UNAVAILABLE, "the node is still starting: try another")
 		}
 	}
-	env := s.env
+	c.env = meteredEnv{Env: s.env, claim: c.claim}
+	env := clienthook.Env(&c.env)
 	if c.caller != nil {
 		env = callerEnv{env, c.caller}
 	}
@@ -141,7 +146,7 @@ func (c *call) end(err error) (e *apipb.Error) {
 		c.cancel()
 	}
 	c.s.calls.Add(-1)
-	c.conn.release(c.held)
+	c.claim.Release()
 	c.client.End(1)
 	if err != nil {
 		e = errorOf(err)

@@ -53,6 +53,7 @@ func (c *call) commitIf(
 		t.Record = rec.op(nil)
 	}
 	version, queue, err := c.runner.CommitRemote(c.ctx, t, func(tx *client.Tx) error {
+		c.env.forget()
 		if err := checkLists(tx, lists); err != nil {
 			return err
 		}
@@ -178,7 +179,7 @@ func durationOf(ms uint64) time.Duration {
 
 // buffer checks the conditions of a commit, and buffers its writes.
 func (c *call) buffer(tx *client.Tx, r *apipb.CommitRequest) error {
-	if err := checkConditions(tx, r.Conditions); err != nil {
+	if err := c.checkConditions(tx, r.Conditions); err != nil {
 		return err
 	}
 	sessions := map[uint64]*client.Session{}
@@ -212,14 +213,15 @@ func (c *call) buffer(tx *client.Tx, r *apipb.CommitRequest) error {
 	return nil
 }
 
-func checkConditions(tx *client.Tx, all []*apipb.Condition) error {
+func (c *call) checkConditions(tx *client.Tx, all []*apipb.Condition) error {
 	index, size := 0, 0
-	for group := range slices.Chunk(all, firstKeyGroup) {
+	for index < len(all) {
+		group := all[index:min(index+firstKeyGroup, len(all))]
 		keys := make([][]byte, len(group))
 		for i, cond := range group {
 			keys[i] = cond.Key
 		}
-		results, err := tx.GetAll(keys...)
+		results, err := c.env.getGroup(tx, keys)
 		if err != nil {
 			return err
 		}

@@ -11,7 +11,7 @@
 //   - read.go, commit.go, watch.go, delete_range.go, session.go: the calls
 //   - grpc.go, http.go, http_keys.go, http_text.go: the transports
 //   - browser.go: the guards against web pages
-//   - connection.go: memory limits
+//   - memory.go: what a call reserves from the node's budget
 //
 // # Rejected alternatives
 //

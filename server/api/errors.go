@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -50,6 +51,8 @@ func errorOf(err error) *apipb.Error {
 	case errors.Is(err, client.ErrInternal):
 	case errors.Is(err, client.ErrUnknownOutcome):
 		code = apipb.Code_OUTCOME_UNKNOWN
+	case errors.Is(err, membudget.ErrOverloaded):
+		code = apipb.Code_OVERLOADED
 	case errors.Is(err, client.ErrReadOnly):
 		code = apipb.Code_READ_ONLY
 	case errors.Is(err, client.ErrUnavailable):
@@ -58,7 +61,7 @@ func errorOf(err error) *apipb.Error {
 		code = apipb.Code_CONFLICT
 	case errors.Is(err, client.ErrInvalid):
 		code = apipb.Code_INVALID_ARGUMENT
-	case errors.Is(err, client.ErrTooLarge):
+	case errors.Is(err, client.ErrTooLarge), errors.Is(err, membudget.ErrTooLarge):
 		code = apipb.Code_TOO_LARGE
 	case errors.Is(err, client.ErrTooOld):
 		code = apipb.Code_VERSION_TOO_OLD

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
 	"github.com/flotilla-kv/flotilla/rpc"
@@ -28,7 +29,8 @@ const workers = 512
 func (s *Server) newGRPC(opts ...grpc.ServerOption) *grpc.Server {
 	g := rpc.NewServer(slices.Concat(opts, s.cfg.Options, []grpc.ServerOption{
 		grpc.WaitForHandlers(true), grpc.MaxConcurrentStreams(maxStreams),
-		grpc.MaxRecvMsgSize(2 * maxRequestBytes), // gRPC's own refusal has no code
+		grpc.StaticStreamWindowSize(membudget.StreamWindow),
+		grpc.MaxRecvMsgSize(membudget.StreamWindow), // for health checks and reflection
 	})...)
 	desc := grpc.ServiceDesc{
 		ServiceName: apipb.KV_ServiceDesc.ServiceName, Metadata: apipb.KV_ServiceDesc.Metadata,
@@ -74,15 +76,8 @@ func (s *Server) serveGRPC(m *method, stream grpc.ServerStream) error {
 }
 
 func (c *call) runGRPC(stream grpc.ServerStream) error {
-	var in framecodec.Raw
-	if err := stream.RecvMsg(&in); err != nil {
-		return invalidf("cannot receive the request: %v", status.Convert(err).Message())
-	}
-	request := c.m.newRequest()
-	if err := c.holdRequest(len(in.Data)); err != nil {
-		return err
-	}
-	if err := decode(in.Data, request); err != nil {
+	request, err := c.receive()
+	if err != nil {
 		return err
 	}
 	if deadline, ok := c.ctx.Deadline(); ok {
@@ -98,17 +93,34 @@ func (c *call) runGRPC(stream grpc.ServerStream) error {
 	return c.sendGRPC(stream, response)
 }
 
+// receive reserves, receives and decodes the request.
+func (c *call) receive() (proto.Message, error) {
+	var data []byte
+	in, err := membudget.Next(c.ctx, maxRequestBytes)
+	if in.Size > maxRequestBytes {
+		err = membudget.ErrBodyTooLarge
+	} else if err == nil {
+		data, err = in.ReceiveOnly(c.ctx, c.claim)
+	}
+	if err != nil {
+		return nil, receiveError(err)
+	}
+	if err := c.holdElements(membudget.CountFields(data) - 1); err != nil {
+		return nil, err
+	}
+	request := c.m.newRequest()
+	return request, decode(data, request)
+}
+
 func (c *call) sendGRPC(stream grpc.ServerStream, m proto.Message) error {
 	data, err := proto.Marshal(m)
 	if err != nil {
 		return err
 	}
-	out := &framecodec.Raw{Data: data}
-	sent, err := c.holdResponse(len(data))
-	if err != nil {
-		return err
-	} else if sent != nil {
-		out.Pool = onSent(sent)
+	out := c.conn.memory.Hold(membudget.Call, &framecodec.Raw{Data: data})
+	if c.send != nil { // only a stream's later messages can block
+		c.claim.BeginTransfer(len(data))
+		defer c.claim.EndTransfer()
 	}
 	if err := stream.SendMsg(out); err != nil {
 		return errCallerGone()
@@ -119,23 +131,8 @@ func (c *call) sendGRPC(stream grpc.ServerStream, m proto.Message) error {
 // errCallerGone ends a call whose response cannot be sent. Only the node's records see it.
 func errCallerGone() error { return errorf(apipb.Code_UNAVAILABLE, "the caller has gone") }
 
-// onSent is a mem.BufferPool that learns when gRPC has written or dropped a message.
-type onSent func()
-
-func (onSent) Get(int) *[]byte { return nil }
-func (f onSent) Put(*[]byte)   { f() }
-
 // decode decodes a protobuf request strictly.
 func decode(data []byte, request proto.Message) error {
-	for rest, fields := data, 0; len(rest) > 0; fields++ {
-		_, _, n := protowire.ConsumeField(rest)
-		if n < 0 {
-			break // Unmarshal reports it
-		} else if fields > maxElements {
-			return errTooManyElements()
-		}
-		rest = rest[n:]
-	}
 	if err := proto.Unmarshal(data, request); err != nil {
 		return invalidf("the request is not a valid %s: %v", proto.MessageName(request), err)
 	}

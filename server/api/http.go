@@ -2,8 +2,8 @@ package api
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
-	"errors"
 	"io"
 	"net/http"
 	"net/url"
@@ -20,6 +20,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/certs"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/internal/muxport"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 )
@@ -145,37 +146,25 @@ func (h *httpCall) duration(name string) (time.Duration, error) {
 
 // readBody returns the request's body.
 func (h *httpCall) readBody() ([]byte, error) {
-	size := h.r.ContentLength
-	if size == 0 {
+	if h.r.ContentLength == 0 {
 		return []byte{}, nil
 	}
 	if coding := h.r.Header.Get("Content-Encoding"); coding != "" && coding != "identity" {
 		return nil, invalidf("Content-Encoding %q is not supported: send the body without it", coding)
 	}
-	if err := h.holdRequest(int(min(max(size, 0), maxRequestBytes+1))); err != nil {
-		return nil, err
-	}
 	control := http.NewResponseController(h.w)
 	_ = control.SetReadDeadline(time.Now().Add(stallTimeout)) // both HTTP versions support it
-	var body bytes.Buffer
-	body.Grow(int(min(max(size, 0), pageBytes)) + bytes.MinRead)
-	for {
-		n, err := io.CopyN(&body, h.r.Body, pageBytes)
-		if body.Len() > maxRequestBytes {
-			return nil, errRequestTooLarge()
-		}
-		if size < 0 { // a chunked body is counted as it arrives
-			if err := h.holdRequest(int(n)); err != nil {
-				return nil, err
-			}
-		}
-		if errors.Is(err, io.EOF) {
-			_ = control.SetReadDeadline(time.Time{}) // or it would cancel a long call
-			return body.Bytes(), nil
-		} else if err != nil {
-			return nil, invalidf("cannot read the body: %v", err)
-		}
+	ctx := h.ctx
+	if h.timeout != 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, min(h.timeout, stallTimeout/2))
+		defer cancel()
 	}
+	body, err := h.claim.ReadBody(ctx, h.r, maxRequestBytes)
+	if err == nil {
+		_ = control.SetReadDeadline(time.Time{}) // or it would cancel a long call
+	}
+	return body, receiveError(err)
 }
 
 // runJSON serves a call of the .proto file.
@@ -235,8 +224,8 @@ func (h *httpCall) decodeJSON(body []byte, request proto.Message) error {
 	if len(body) == 0 {
 		return invalidf("the body is empty: send a JSON object, as /v1/openapi.json describes it")
 	}
-	if hasTooManyElements(body) {
-		return errTooManyElements()
+	if err := h.holdElements(countElements(body)); err != nil {
+		return err
 	}
 	if h.text {
 		return h.s.text.decode(body, request)
@@ -256,10 +245,10 @@ func invalidJSON(request proto.Message, err error, hint string) error {
 	return invalidf("the body is not a valid %s: %.300s%s", proto.MessageName(request).Name(), detail, hint)
 }
 
-// hasTooManyElements counts the objects and values of a JSON text.
-func hasTooManyElements(text []byte) bool {
-	if len(text) < maxElements {
-		return false
+// countElements estimates the elements of a JSON request, or returns 0 for a short one.
+func countElements(text []byte) int {
+	if len(text) < membudget.Small {
+		return 0
 	}
 	objects, values, quoted := 0, 0, false
 	for i := 0; i < len(text); i++ {
@@ -275,7 +264,7 @@ func hasTooManyElements(text []byte) bool {
 			values++
 		}
 	}
-	return objects > maxElements || values > fieldsPerElement*maxElements
+	return max(objects, (values+fieldsPerElement-1)/fieldsPerElement)
 }
 
 // jsonLine encodes a message on one line. protojson varies its spacing between builds.
@@ -306,11 +295,12 @@ func (h *httpCall) sendJSON(contentType string, m proto.Message) (err error) {
 
 // write sends a response, or one message of a watch.
 func (h *httpCall) write(contentType string, data []byte) error {
-	sent, err := h.holdResponse(len(data))
-	if err != nil {
-		return err
-	} else if sent != nil {
-		defer sent()
+	if len(data) > membudget.Small || h.send != nil {
+		if h.send == nil {
+			h.claim.Set(len(data)) // the call holds nothing else
+		}
+		h.claim.BeginTransfer(len(data))
+		defer h.claim.EndTransfer()
 	}
 	if !h.sent {
 		h.sent = true
@@ -321,7 +311,8 @@ func (h *httpCall) write(contentType string, data []byte) error {
 			h.w.Header().Set("X-Accel-Buffering", "no") // or nginx holds the changes back
 		}
 	}
-	if _, err = h.w.Write(data); err == nil && h.send != nil {
+	_, err := h.w.Write(data)
+	if err == nil && h.send != nil {
 		err = http.NewResponseController(h.w).Flush()
 	}
 	if err != nil {

@@ -19,10 +19,8 @@ const (
 	pageBytes = 1 << 20
 	// rowOverhead is about the encoded size of a row without its key and value.
 	rowOverhead = 32
-	// maxLargeReads limits the reads of more than one key that run at once, and so their memory.
-	maxLargeReads = 256
-	// The keys of a request are fetched in groups that double in size. Any value may be large, so
-	// that bounds both the memory and the work that a full page wastes.
+	// The keys of a request are fetched in groups that double in size. That bounds the
+	// work that a full page wastes.
 	firstKeyGroup, maxKeyGroup = 16, 64
 )
 
@@ -63,18 +61,11 @@ func (c *call) read(r *apipb.ReadRequest) (*apipb.ReadResponse, error) {
 	if len(r.Keys) == 1 && parts == 1 {
 		return c.get(r, from.snapshot)
 	}
-	if parts > 0 {
-		select {
-		case c.s.largeReads <- struct{}{}:
-			defer func() { <-c.s.largeReads }()
-		case <-c.ctx.Done():
-			return nil, errorf(apipb.Code_OVERLOADED, "the node was busy with %d other large reads until the deadline", maxLargeReads)
-		}
-	}
 	var p page
 	fill := func(rd reader) error {
 		p = page{request: r, next: from}
-		err := p.fill(rd)
+		c.env.forget()
+		err := p.fill(&c.env, rd)
 		p.next.snapshot = cmp.Or(uint64(rd.Snapshot()), uint64(c.s.cfg.Now()))
 		return err
 	}
@@ -127,7 +118,7 @@ func (c *call) checkRead(r *apipb.ReadRequest) error {
 	return err
 }
 
-func (p *page) fill(rd reader) error {
+func (p *page) fill(env *meteredEnv, rd reader) error {
 	keys, spans := p.request.Keys, p.request.Spans
 	group := firstKeyGroup
 	if p.next.index > 0 {
@@ -135,10 +126,11 @@ func (p *page) fill(rd reader) error {
 	}
 	for ; p.next.index < len(keys) && !p.full; group = min(2*group, maxKeyGroup) {
 		some := keys[p.next.index:min(p.next.index+group, len(keys))]
-		results, err := rd.GetAll(some...)
+		results, err := env.getGroup(rd, some)
 		if err != nil {
 			return err
 		}
+		group = len(results)
 		for i, r := range results {
 			row := client.KeyValue{
 				Key: some[i], Value: r.Value, Version: r.Version, Expires: r.Expires,

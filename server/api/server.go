@@ -21,6 +21,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/internal/histogram"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/internal/muxport"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/server/kvservice"
@@ -34,10 +35,12 @@ const (
 	longTimeout = time.Hour
 	// drainTimeout bounds a graceful stop. A commit that is cut short can be sent again.
 	drainTimeout = 3 * time.Second
+	// stallTimeout is how long a caller may take to send the body of a request.
+	stallTimeout = time.Minute
 	// reopenDelay is the pause between attempts to open the embedded client.
 	reopenDelay = 100 * time.Millisecond
 
-	maxCalls        = 8192 // in progress on a node, apart from watches
+	maxCalls        = 8192 // in progress on a node, apart from watches and keep-alives
 	maxStreams      = 1024 // concurrent calls on one connection
 	maxRequestBytes = 32 << 20
 	// maxElements limits the list elements of a request before it is decoded, because an element of
@@ -73,8 +76,8 @@ type Config struct {
 
 	// RequestTTL is how long a request record is kept.
 	RequestTTL time.Duration
-	// Bytes bounds the memory for large requests and unsent responses.
-	Bytes int64
+	// Memory is the node's budget for requests and responses.
+	Memory *membudget.Budget
 }
 
 // Server serves the API on one port. It is safe for concurrent use.
@@ -89,9 +92,8 @@ type Server struct {
 
 	streams     context.Context // ends when watches must move to another node
 	stopStreams context.CancelFunc
-	largeReads  chan struct{} // a semaphore; see maxLargeReads
 
-	calls, watches, bytes atomic.Int64
+	calls, watches atomic.Int64
 
 	mu    sync.Mutex
 	gates map[string]*kvservice.Gate // by user; kept, so that a new connection gets no new burst
@@ -124,7 +126,7 @@ func newMethod[Request, Response proto.Message](
 func New(cfg Config) *Server {
 	s := &Server{
 		cfg: cfg, text: newTextEncoding(), opened: make(chan struct{}),
-		largeReads: make(chan struct{}, maxLargeReads), gates: map[string]*kvservice.Gate{},
+		gates: map[string]*kvservice.Gate{},
 	}
 	s.streams, s.stopStreams = context.WithCancel(context.Background())
 	newMethod(s, "Read", "read", false, (*call).read)

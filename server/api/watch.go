@@ -2,9 +2,11 @@ package api
 
 import (
 	"context"
+	"errors"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/server/kvservice"
 )
@@ -50,13 +52,31 @@ func (c *call) watch(r *apipb.WatchRequest) (*apipb.WatchResponse, error) {
 			stop(err)
 		}
 	})()
-	start, end := boundsOf(r.Span)
-	small := func(w *core.Watch) { w.Window = watchWindow }
-	for b, err := range c.s.client.Watch(ctx, start, end, client.After(client.Version(r.After)),
-		small) {
+	m := &watchMemory{claim: c.claim}
+	for {
+		err := c.follow(ctx, r, m, authorize)
+		if m.refused > 0 && errors.Is(err, client.ErrUnavailable) {
+			err = m.await(ctx)
+		}
 		if cause, ok := context.Cause(ctx).(callError); ok {
 			return nil, cause
+		} else if err != nil {
+			return nil, err
 		}
+	}
+}
+
+// follow sends changes, and advances r.After, until the embedded client's watch fails.
+func (c *call) follow(
+	ctx context.Context, r *apipb.WatchRequest, m *watchMemory, authorize func() error,
+) error {
+	start, end := boundsOf(r.Span)
+	small := func(w *core.Watch) {
+w.Window, w.Reserve = watchWindow, m.reserve
+w.MaxBytes = c.s.cfg.Memory.Largest() / 4 * 3 // and one more response
+}
+	for b, err := range c.s.client.Watch(ctx, start, end, client.After(client.Version(r.After)),
+		small) {
 		if err == nil {
 			err = authorize() // a token expires without notice
 		}
@@ -64,10 +84,50 @@ func (c *call) watch(r *apipb.WatchRequest) (*apipb.WatchResponse, error) {
 			err = c.sendBatch(b)
 		}
 		if err != nil {
-			return nil, err
+			return err
 		}
+		r.After = uint64(b.Version)
 	}
-	return nil, errorf(apipb.Code_INTERNAL, "the watch ended without a reason")
+	return errorf(apipb.Code_INTERNAL, "the watch ended without a reason")
+}
+
+// watchMemory reserves what a watch buffers. Changes for which there is no memory are dropped. The
+// watch then waits for it, and resumes. The embedded client owns the fields while it watches.
+type watchMemory struct {
+	claim                   *membudget.Claim
+	used, reserved, refused int
+}
+
+// reserve implements core.Watch.Reserve.
+func (m *watchMemory) reserve(n int) bool {
+	switch {
+	case n < m.used: // a batch was sent, or changes were dropped
+		m.claim.Add(n - m.reserved)
+		m.reserved = n
+	case n <= m.reserved:
+	case m.claim.TryGrow(n-m.reserved) == nil:
+		m.reserved = n
+	default:
+		m.refused = n
+		return false
+	}
+	m.used = n
+	// Changes that wait for a lost range must not keep the memory from others for ever.
+	if n > membudget.Small {
+		m.claim.BeginTransfer(n)
+	} else {
+		m.claim.EndTransfer()
+	}
+	return true
+}
+
+// await reserves twice what was refused, which may have been only the first part of a version.
+func (m *watchMemory) await(ctx context.Context) error {
+	n := max(min(2*m.refused, m.claim.Conn().Budget().Largest()), m.refused)
+	m.used, m.reserved, m.refused = 0, n, 0
+	m.claim.Set(0)
+	m.claim.EndTransfer()
+	return m.claim.Wait(ctx, n)
 }
 
 // sendBatch sends a batch in messages that any gRPC client accepts, if it accepts the values.

@@ -1,63 +1,115 @@
 package kvservice
 
-import "sync"
+import (
+	"google.golang.org/grpc/status"
 
-// Memory limits for the requests of one stream.
-const (
-	maxStreamBytes = 64 << 20 // requests plus estimated responses
-	// ownStreamBytes is the memory that each stream may use without borrowing from the node's
-	// budget. Clients that do not read their responses can therefore slow others down, but never
-	// block them.
-	ownStreamBytes = 1 << 20
-	// borrowedUnit is the granularity at which a stream borrows from the node's budget, so that
-	// most requests do not touch the budget.
-	borrowedUnit = 1 << 20
+	"github.com/flotilla-kv/flotilla/internal/membudget"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-// budget bounds the memory that all streams of a node use beyond ownStreamBytes.
-type budget struct {
-	mu      sync.Mutex
-	free    int
-	waiting map[*stream]struct{} // streams to wake when memory is released
+// A large request or response has its own claim on the node's budget. Without memory it is refused,
+// and the client retries it, so nothing waits behind it. Small ones share their stream's claim.
+
+const (
+	// borrowedUnit is the memory that a stream has for small messages without any claim, and the
+	// step in which its claim changes. Most requests thus do not touch the budget.
+	borrowedUnit = 256 << 10
+)
+
+// weight estimates the memory for a request.
+func weight(r *kv.Request) int {
+	return r.Size() + membudget.ElementBytes*(2+len(r.Ops)+len(r.Checks))
 }
 
-func newBudget(bytes int64) *budget {
-	return &budget{free: int(bytes), waiting: map[*stream]struct{}{}}
+// reserveRequest gives a large request its own claim, or returns a refusal. frame, if not nil, has
+// the memory for the request already.
+func (p *pending) reserveRequest(frame *membudget.Claim) *kv.Response {
+	n := weight(p.request)
+	if n <= membudget.Small {
+		p.weight = n
+		return nil
+	}
+	p.claim = p.stream.conn.Claim(membudget.Native)
+	if frame == nil && !p.request.Urgent() {
+		return p.claim.GrowOrRefuse(n)
+	}
+	p.claim.Add(n)
+	if frame != nil {
+		frame.Add(-n)
+	}
+	return nil
 }
 
-// acquire takes n bytes if they are available, or unconditionally if must is true. Otherwise it
-// registers the stream for a wake-up.
-func (b *budget) acquire(s *stream, n int, must bool) bool {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.free < n && !must {
-		b.waiting[s] = struct{}{}
+// Reserve implements kv.Reserver. It leaves small responses to pending.done.
+func (p *pending) Reserve(n int) *kv.Response {
+	if n <= max(p.reserved, membudget.Small) {
+		return nil
+	}
+	if p.claim == nil {
+		p.claim = p.stream.conn.Claim(membudget.Native)
+	}
+	refusal := p.claim.GrowOrRefuse(n - p.reserved)
+	if refusal == nil {
+		p.reserved = n
+	}
+	return refusal
+}
+
+// charge counts n bytes of small messages if they fit, or if force is set. It always does for a
+// node, which limits the calls that it forwards. The caller holds c.mu.
+func (c *stream) charge(n int, force bool) bool {
+	switch more := ((c.bytes+n)/borrowedUnit - c.bytes/borrowedUnit) * borrowedUnit; {
+	case more == 0:
+	case force || c.node:
+		c.claim.Add(more)
+	case c.bytes+n > c.k.maxStreamBytes || c.claim.TryGrow(more) != nil:
 		return false
 	}
-	b.free -= n
+	c.bytes += n
 	return true
 }
 
-func (b *budget) release(n int) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.free += n
-	for s := range b.waiting {
-		s.sent.Give()
+// enter admits a request if it fits the stream's limits. It does if no other is in flight. If only
+// the node lacks the memory, it admits the request as refused, so that the stream is still read.
+func (c *stream) enter(p *pending) bool {
+	urgent := p.weight == 0 || p.request.Verb == verbPing || p.request.Urgent()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.requests >= maxStreamRequests {
+		return false
 	}
-	clear(b.waiting)
+	if !c.charge(p.weight, urgent) {
+		if c.bytes+p.weight > c.k.maxStreamBytes {
+			return false
+		}
+		p.refusal, p.weight = c.k.cfg.Memory.Refusal(p.weight), 0
+	}
+	c.requests++
+	return true
 }
 
-// forget removes a closed stream from the waiters.
-func (b *budget) forget(s *stream) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	delete(b.waiting, s)
+// admit blocks until the request fits the limits.
+func (c *stream) admit(p *pending) error {
+	for !c.enter(p) {
+		select {
+		case <-c.sent:
+		case <-c.ctx.Done():
+			return status.FromContextError(c.ctx.Err()).Err()
+		}
+	}
+	return nil
 }
 
-// borrowed returns how many bytes a stream must borrow from the node's budget to hold n bytes of
-// requests.
-func borrowed(n int) int {
-	beyond := max(0, n-ownStreamBytes)
-	return (beyond + borrowedUnit - 1) / borrowedUnit * borrowedUnit
+// leave releases the requests whose responses have been sent or dropped.
+func (c *stream) leave(list ...queuedResponse) {
+	weight := 0
+	for _, q := range list {
+		weight += q.weight
+		q.claim.Release()
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.requests -= len(list)
+	c.client.End(len(list))
+	c.charge(-weight, true)
 }

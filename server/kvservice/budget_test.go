@@ -1,94 +1,81 @@
 package kvservice
 
 import (
+	"cmp"
 	"context"
 	"testing"
 
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 func testStream(k *Service) *stream {
-	return &stream{k: k, ctx: context.Background(), ready: signal.New(), sent: signal.New()}
+	conn := k.cfg.Memory.ConnAt(nil)
+	return &stream{
+		k: k, ctx: context.Background(), ready: signal.New(), sent: signal.New(),
+		conn: conn, claim: conn.Claim(membudget.Native),
+	}
 }
 
-// fill admits requests until the stream is full, and returns their number.
-func fill(s *stream, weight int) (n int) {
-	for s.enter(weight) {
-		n++
+// startGets admits up to n gets.
+func startGets(s *stream, n int) (calls []*pending) {
+	for range n {
+		p := &pending{stream: s, request: &kv.Request{Verb: kv.VerbGet}}
+		if p.reserveRequest(nil) == nil && s.enter(p) {
+			calls = append(calls, p)
+		}
 	}
-	return n
+	return calls
+}
+
+func answerGets(calls []*pending, value []byte) {
+	for _, p := range calls {
+		p.done(cmp.Or(p.refusal, p.Reserve(len(value)), &kv.Response{Value: value}))
+	}
 }
 
 // Clients that do not read their responses hold on to memory. Together they must stay within the
 // node's budget, and later clients must still be served.
 func TestClientsThatDoNotReadLeaveMemoryForOthers(t *testing.T) {
 	t.Parallel()
-	const (
-		bound   = 100 << 20
-		clients = 50
-		weight  = 100 << 10
-	)
-	k := New(Config{Bytes: bound})
-	total := 0
-	for range clients {
-		s := testStream(k)
-		n := fill(s, weight)
-		if n*weight < ownStreamBytes/2 {
-			t.Fatalf("a client may have only %d requests in flight", n)
+	const bound, clients = 100 << 20, 50
+	for _, size := range []int{membudget.Small, membudget.Small + 1, 8 << 20} {
+		k, value, total := New(Config{Memory: membudget.New(bound)}), make([]byte, size), 0
+		for range clients {
+			s := testStream(k)
+			answerGets(startGets(s, 1000), value)
+			for _, q := range s.out {
+				total += len(q.response.Value)
+			}
 		}
-		total += n * weight
-	}
-	if most := bound + clients*ownStreamBytes; total > most {
-		t.Fatalf("all clients hold %d bytes, the bound is %d", total, most)
-	}
-	if large := testStream(k); !large.enter(2 * maxStreamBytes) {
-		t.Fatal("a large request was rejected although its client has none in flight")
+		if total > bound || total < bound/8 {
+			t.Errorf("values of %d bytes: all clients hold %d, the bound is %d", size, total, bound)
+		}
+		late := testStream(k)
+		answerGets(startGets(late, 1), value[:membudget.Small])
+		if len(late.out) != 1 || late.out[0].response.Code != kv.CodeOK {
+			t.Errorf("values of %d bytes: a small get was not served", size)
+		}
 	}
 }
 
 // However a request ends, its memory is released, so that another client can use the whole budget.
 func TestRequestMemoryIsReleased(t *testing.T) {
 	t.Parallel()
-	const weight = 1 << 20
-	for name, end := range map[string]func(s *stream, calls []pending){
-		"responses never sent": func(s *stream, calls []pending) {
-			for i := range calls {
-				calls[i].done(&kv.Response{})
+	for _, size := range []int{membudget.Small, 1 << 20} {
+		for _, closedFirst := range []bool{false, true} {
+			k := New(Config{})
+			s := testStream(k)
+			calls := startGets(s, 1000)
+			if closedFirst {
+				s.close()
 			}
+			answerGets(calls, make([]byte, size))
 			s.close()
-		},
-		"responses after the client disconnected": func(s *stream, calls []pending) {
-			s.close()
-			for i := range calls {
-				calls[i].done(&kv.Response{})
+			if n := k.cfg.Memory.Stats().Reserved; n != 0 || s.requests != 0 {
+				t.Errorf("size %d, closed first %v: %d bytes and %d requests remain", size, closedFirst, n, s.requests)
 			}
-		},
-	} {
-		k := New(Config{Bytes: maxStreamBytes})
-		s, waits := testStream(k), testStream(k)
-		calls := make([]pending, fill(s, weight))
-		for i := range calls {
-			calls[i] = pending{stream: s, request: &kv.Request{}, weight: weight}
-		}
-		fill(waits, weight)
-		select {
-		case <-waits.sent:
-			t.Errorf("%s: a stream was notified although no quota is free", name)
-		default:
-		}
-		end(s, calls)
-		select {
-		case <-waits.sent:
-		default:
-			t.Errorf("%s: a waiting stream was not notified of free quota", name)
-		}
-		waits.close()
-		if k.budget.free != maxStreamBytes-borrowed(waits.bytes) {
-			t.Errorf("%s: %d of %d bytes were released", name, k.budget.free, maxStreamBytes)
-		}
-		if len(k.budget.waiting) > 0 {
-			t.Errorf("%s: a closed stream is still waiting", name)
 		}
 	}
 }

@@ -16,7 +16,7 @@ import (
 func scheduledStream(t *testing.T) (*stream, *fakeTable, context.CancelFunc) {
 	table := &fakeTable{}
 	c := testStream(New(Config{
-		Submit: table.submitAll, Bytes: 1 << 30,
+		Submit:    table.submitAll,
 		Scheduler: fairshare.New(func() time.Duration { return 0 }),
 	}))
 	var cancel context.CancelFunc
@@ -28,7 +28,7 @@ func scheduledStream(t *testing.T) (*stream, *fakeTable, context.CancelFunc) {
 
 func submitFrame(t *testing.T, c *stream, requests ...kv.Request) {
 	t.Helper()
-	if err := c.submit(&kv.Frame{Requests: requests}, nil); err != nil {
+	if err := c.submit(&kv.Frame{Requests: requests}, nil, nil); err != nil {
 		t.Fatal(err)
 	}
 }

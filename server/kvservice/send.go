@@ -4,6 +4,7 @@ import (
 	"runtime"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -58,10 +59,9 @@ func (c *stream) write() {
 func (c *stream) send(out []queuedResponse) error {
 	pool := framecodec.Buffers()
 	for len(out) > 0 {
-		n, size, weight := 0, kv.FrameOverhead, 0
+		n, size := 0, kv.FrameOverhead
 		for n < len(out) && n < kv.MaxFrameItems && size < targetResponseFrame {
 			size += out[n].response.Size()
-			weight += out[n].weight
 			n++
 		}
 		buf := *pool.Get(size)
@@ -73,25 +73,18 @@ func (c *stream) send(out []queuedResponse) error {
 			buf = kv.AppendResponse(buf, out[i].response)
 		}
 		c.client.Sent(len(buf))
-		err := c.s.SendMsg(&framecodec.Raw{Data: buf, Pool: pool})
-		c.mu.Lock()
-		c.leave(n, weight)
-		c.mu.Unlock()
+		frame := c.conn.Hold(membudget.Native, &framecodec.Raw{Data: buf, Pool: pool})
+		c.claim.BeginTransfer(size)
+		err := c.s.SendMsg(frame)
+		c.claim.EndTransfer()
+		c.leave(out[:n]...)
 		c.sent.Give()
+		clear(out[:n])
 		out = out[n:]
 		if err != nil {
-			c.drop(out)
+			c.leave(out...)
 			return err
 		}
 	}
 	return nil
-}
-
-// drop releases the memory of responses that will not be sent.
-func (c *stream) drop(out []queuedResponse) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for _, a := range out {
-		c.leave(1, a.weight)
-	}
 }

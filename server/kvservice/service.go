@@ -4,6 +4,7 @@
 package kvservice
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,9 +20,11 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/activity"
+	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/fairshare"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/internal/reqtrace"
 	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
@@ -29,13 +32,12 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges"
 	"github.com/flotilla-kv/flotilla/rpc"
+	"github.com/flotilla-kv/flotilla/server/proxy"
 )
 
 const (
-	// maxStreamRequests limits the in-flight requests of one client stream; maxStreamBytes and the
-	// node's budget limit their memory. When a limit is reached, the node applies backpressure: it
-	// stops reading the stream until it has sent responses. The client's flow control window fills
-	// up, and no request is rejected or lost.
+	// maxStreamRequests limits the in-flight requests of one client stream. At this limit, or that
+	// on their memory (budget.go), the node stops reading the stream until it has sent responses.
 	maxStreamRequests = 4096
 
 	// targetResponseFrame is the size in bytes at which a response frame is sent and a new one is
@@ -44,10 +46,6 @@ const (
 	// stampEvery is how often the node sends its clock on an idle stream, so that the Floor
 	// timestamps in the client's write IDs stay recent.
 	stampEvery = 5 * time.Second
-
-	// Estimated response sizes for a value and for a scanned row.
-	estimatedValueBytes = 4 << 10
-	estimatedRowBytes   = 1 << 10
 
 	// retryAfterBound is the suggested retry delay when a frame's clock stamp is rejected.
 	retryAfterBound = 20 // milliseconds
@@ -79,8 +77,8 @@ type Config struct {
 	Activity *activity.Recorder
 	// Origin, if set, returns the address of a stream's client, and the node that forwards it.
 	Origin func(s context.Context) (address string, via ids.NodeID)
-	// Bytes bounds the memory for the in-flight requests of all clients.
-	Bytes int64
+	// Memory is the node's budget for requests and responses. The default is private.
+	Memory *membudget.Budget
 	// UserRate limits the requests per second of each user. 0 means unlimited.
 	UserRate int
 	// Scheduler shares the node between its tenants. It may be nil.
@@ -92,8 +90,9 @@ type Service struct {
 	cfg     Config
 	leaving chan struct{} // closed by Leave
 	metrics *metrics
-	budget  *budget
 	rates   rateLimits
+
+	maxStreamBytes int // of small messages, so that a client that does not read leaves some
 
 	anonymous atomic.Uint64 // numbers the streams that have no user
 }
@@ -106,8 +105,11 @@ func New(cfg Config) *Service {
 	if cfg.Activity == nil {
 		cfg.Activity = activity.New(activity.Config{})
 	}
+	if cfg.Memory == nil {
+		cfg.Memory = membudget.New(defaults.ClientBytes)
+	}
 	return &Service{
-		cfg: cfg, leaving: make(chan struct{}), budget: newBudget(cfg.Bytes),
+		cfg: cfg, leaving: make(chan struct{}), maxStreamBytes: cfg.Memory.Stats().Limit / 16,
 		metrics: newMetrics(cfg.Activity),
 		rates:   rateLimits{limit: cfg.UserRate, users: map[string]*userLimiter{}},
 	}
@@ -141,9 +143,11 @@ type stream struct {
 	k            *Service
 	s            grpc.ServerStream
 	ctx          context.Context
-	ready        signal.Signal // signalled when out has responses
-	sent         signal.Signal // signalled when memory is released
-	batch        []ranges.Call // reused by the reader
+	conn         *membudget.Conn
+	claim        *membudget.Claim // for bytes
+	ready        signal.Signal    // signalled when out has responses
+	sent         signal.Signal    // signalled when memory is released
+	batch        []ranges.Call    // reused by the reader
 	caller       *access.Caller
 	node         bool             // the caller is a node
 	observer     bool             // the caller is a tool that inspects the cluster
@@ -157,7 +161,7 @@ type stream struct {
 	mu       sync.Mutex
 	out      []queuedResponse
 	requests int // in flight: read and not yet sent
-	bytes    int
+	bytes    int // of small requests and responses
 	closed   bool
 }
 
@@ -165,16 +169,20 @@ type stream struct {
 type queuedResponse struct {
 	response *kv.Response
 	weight   int
+	claim    *membudget.Claim
 }
 
 // pending is one request in flight.
 type pending struct {
-	stream  *stream
-	request *kv.Request
-	weight  int
-	began   time.Duration // on the clock of Config.Activity
-	trace   reqtrace.Trace
-	perms   *access.Set // as of the request's arrival; nil means unrestricted
+	stream   *stream
+	request  *kv.Request
+	weight   int              // its part of stream.bytes
+	claim    *membudget.Claim // nil while the request and its response are small
+	refusal  *kv.Response     // for lack of memory
+	reserved int              // the part of claim that is for the response
+	began    time.Duration    // on the clock of Config.Activity
+	trace    reqtrace.Trace
+	perms    *access.Set // as of the request's arrival; nil means unrestricted
 }
 
 // serve runs one stream until the client ends it or it breaks.
@@ -199,6 +207,9 @@ func (k *Service) serve(s grpc.ServerStream) error {
 		k: k, s: s, ctx: ctx, caller: k.cfg.Caller(ctx),
 		ready: signal.New(), sent: signal.New(), observer: activity.IsObserver(userAgent(ctx)),
 	}
+	c.conn = k.cfg.Memory.ConnOf(ctx)
+	c.claim = c.conn.Claim(membudget.Native)
+	defer c.claim.Release()
 	c.client = k.Connect(ctx)
 	defer c.client.Close()
 	if c.node = c.client == nil; !c.node {
@@ -207,6 +218,9 @@ func (k *Service) serve(s grpc.ServerStream) error {
 		defer done()
 		c.backlog.tenant = k.tenantOf(c.caller.Name())
 		defer k.cfg.Scheduler.Leave(c.backlog.tenant)
+	}
+	if _, via := proxy.Origin(ctx, true); c.node || via != 0 {
+		c.conn.SetShared()
 	}
 	defer c.backlog.running.Wait()
 	var wg sync.WaitGroup
@@ -278,33 +292,51 @@ func (k *Service) Adopt(stamp hlc.Timestamp) error {
 
 func (c *stream) read() error {
 	for {
-		var in framecodec.Raw
-		if err := c.s.RecvMsg(&in); err != nil {
-			return err
-		}
-		c.client.Received(len(in.Data))
-		// Decode into a new frame each time, because its requests stay in use until they complete.
-		var f kv.Frame
-		if err := kv.DecodeFrame(in.Data, &f); err != nil {
-			return status.Error(codes.InvalidArgument, err.Error())
-		}
-		refusal := c.k.Adopt(f.Stamp)
-		switch f.Kind {
-		case kv.FrameStamp:
-			continue
-		case kv.FrameRequests:
+		in, err := c.conn.ReceiveFrame(c.ctx)
+		switch {
+		case err != nil:
+		case in.Refusal != nil:
+			err = c.refuse(in.Refusal)
 		default:
-			return status.Errorf(codes.InvalidArgument, "unexpected frame of kind %d from a client", f.Kind)
+			err = c.handle(in)
 		}
-		if err := c.submit(&f, refusal); err != nil {
+		if err != nil {
 			return err
 		}
 	}
 }
 
+// refuse answers a request that was not received.
+func (c *stream) refuse(r *kv.Response) error {
+	if err := c.admit(&pending{}); err != nil {
+		return err
+	}
+	c.client.Begin(1, nil)
+	c.queue(queuedResponse{response: r}, 0, true)
+	return nil
+}
+
+func (c *stream) handle(in membudget.Frame) error {
+	defer in.Claim.Release()
+	c.client.Received(len(in.Data))
+	// Decode into a new frame each time, because its requests stay in use until they complete.
+	var f kv.Frame
+	if err := kv.DecodeFrame(in.Data, &f); err != nil {
+		return status.Error(codes.InvalidArgument, err.Error())
+	}
+	refusal := c.k.Adopt(f.Stamp)
+	switch f.Kind {
+	case kv.FrameStamp:
+		return nil
+	case kv.FrameRequests:
+		return c.submit(&f, in.Claim, refusal)
+	}
+	return status.Errorf(codes.InvalidArgument, "unexpected frame of kind %d from a client", f.Kind)
+}
+
 // submit submits the requests of a frame as one batch, so that its gets share a clock reading and
 // an iterator.
-func (c *stream) submit(f *kv.Frame, refusal error) error {
+func (c *stream) submit(f *kv.Frame, claim *membudget.Claim, refusal error) error {
 	calls := make([]pending, len(f.Requests))
 	began, perms := c.k.cfg.Activity.Now(), c.caller.Permissions()
 	arrived, resumed := c.k.cfg.Activity.Time(began), time.Duration(0)
@@ -313,14 +345,16 @@ func (c *stream) submit(f *kv.Frame, refusal error) error {
 	for i := range f.Requests {
 		req := &f.Requests[i]
 		p := &calls[i]
-		p.stream, p.request, p.weight, p.began, p.perms = c, req, weight(req), began, perms
-		req.Trace = &p.trace
-		if !c.enter(p.weight) {
+		p.stream, p.request, p.began, p.perms = c, req, began, perms
+		req.Trace, req.Memory = &p.trace, p
+		p.refusal = p.reserveRequest(claim)
+		if !c.enter(p) {
 			// Submit the batch so far before blocking, because admit may be waiting for memory that
 			// the batch holds.
 			c.start(batch)
 			batch = batch[:0]
-			if err := c.admit(p.weight); err != nil {
+			if err := c.admit(p); err != nil {
+				p.claim.Release()
 				c.client.End(len(calls) - i)
 				return err
 			}
@@ -329,7 +363,7 @@ func (c *stream) submit(f *kv.Frame, refusal error) error {
 		if resumed != 0 && req.Verb.Reads() { // or the backpressure would count as reading
 			p.trace.Enter(reqtrace.Apply, resumed)
 		}
-		bad := authorize(req, refusal, perms)
+		bad := cmp.Or(authorize(req, refusal, perms), p.refusal)
 		if bad == nil {
 			bad = c.rate.refuse(req, arrived)
 		}
@@ -352,66 +386,6 @@ func (c *stream) submit(f *kv.Frame, refusal error) error {
 	return nil
 }
 
-// weight estimates the memory for a request and its response.
-func weight(r *kv.Request) int {
-	n := r.Size()
-	if !r.Verb.Reads() {
-		return n
-	}
-	switch r.Verb.Keys() {
-	case kv.OneKey:
-		n += estimatedValueBytes
-	case kv.Span:
-		rows := int(r.Limit)
-		if rows == 0 {
-			rows = kv.MaxScanLimit
-		}
-		n += min(rows*estimatedRowBytes+estimatedValueBytes, kv.MaxScanBytes)
-	}
-	return n
-}
-
-// enter admits a request if it fits the limits. An oversized request is admitted if the stream has
-// no other request in flight.
-func (c *stream) enter(weight int) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	alone := c.requests == 0
-	if !alone && (c.requests >= maxStreamRequests || c.bytes+weight > maxStreamBytes) {
-		return false
-	}
-	more := borrowed(c.bytes+weight) - borrowed(c.bytes)
-	if more > 0 && !c.k.budget.acquire(c, more, alone) {
-		return false
-	}
-	c.requests++
-	c.bytes += weight
-	return true
-}
-
-// leave releases n requests with a total of weight bytes. The caller holds c.mu.
-func (c *stream) leave(n, weight int) {
-	before := borrowed(c.bytes)
-	c.requests -= n
-	c.client.End(n)
-	c.bytes -= weight
-	if less := before - borrowed(c.bytes); less > 0 {
-		c.k.budget.release(less)
-	}
-}
-
-// admit blocks until the request fits the limits.
-func (c *stream) admit(weight int) error {
-	for !c.enter(weight) {
-		select {
-		case <-c.sent:
-		case <-c.ctx.Done():
-			return status.FromContextError(c.ctx.Err()).Err()
-		}
-	}
-	return nil
-}
-
 // done queues a response. It never blocks, because it may run on a Raft worker.
 func (p *pending) done(r *kv.Response) {
 	if r.ID != p.request.ID {
@@ -420,13 +394,26 @@ func (p *pending) done(r *kv.Response) {
 		r = &copied
 	}
 	r = p.record(redact(r, p.request, p.perms))
-	c := p.stream
+	unreserved := max(r.DataBytes()-p.reserved, 0)
+	p.stream.queue(queuedResponse{r, p.weight, p.claim}, unreserved, !p.request.Verb.Reads())
+}
+
+// queue queues a response, of which n bytes are not reserved yet. Unless force is set, it queues a
+// refusal if they do not fit.
+func (c *stream) queue(q queuedResponse, n int, force bool) {
 	c.mu.Lock()
 	if c.closed {
-		c.leave(1, p.weight)
-	} else {
-		c.out = append(c.out, queuedResponse{r, p.weight})
+		c.mu.Unlock()
+		c.leave(q)
+		return
 	}
+	if c.charge(n, force || n <= membudget.ElementBytes) {
+		q.weight += n
+	} else {
+		refusal := c.k.cfg.Memory.Refusal(n)
+		refusal.ID, q.response = q.response.ID, refusal
+	}
+	c.out = append(c.out, q)
 	c.mu.Unlock()
 	c.ready.Give()
 }
@@ -448,7 +435,7 @@ func (c *stream) finish() error {
 	}
 }
 
-// close makes the stream discard all further responses. Requests that are still in flight count
+// close makes the stream discard all further responses. Large requests in flight count
 // against the budget until they complete.
 func (c *stream) close() {
 	c.mu.Lock()
@@ -456,6 +443,5 @@ func (c *stream) close() {
 	out := c.out
 	c.out = nil
 	c.mu.Unlock()
-	c.drop(out)
-	c.k.budget.forget(c)
+	c.leave(out...)
 }

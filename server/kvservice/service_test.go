@@ -84,7 +84,7 @@ func openService(t testing.TB, hello *metapb.Hello) (*testService, error) {
 	d.clock = hlc.NewHybrid(frozenClock{wall: 1000}, hlc.New(1000, 0), time.Second)
 	d.clock.SetBound(hlc.New(5000, 0))
 	k := New(Config{
-		Submit: d.table.submitAll, Clock: d.clock, Self: 3, Cluster: 9, Bytes: 1 << 30,
+		Submit: d.table.submitAll, Clock: d.clock, Self: 3, Cluster: 9,
 		OnRejectedStamp: func(ts hlc.Timestamp) { d.heard <- ts },
 		Hello:           func() *metapb.Hello { return &metapb.Hello{NodeId: 3, ClusterId: 9} },
 	})

@@ -27,7 +27,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // Metadata keys that identify the target of a stream and the proxy. The proxy's ID is sent to both
@@ -89,6 +91,7 @@ type Proxy struct {
 	self     ids.NodeID
 	connect  func(ids.NodeID) (grpc.ClientConnInterface, error)
 	stopping func() bool
+	memory   *membudget.Budget
 	// onBehalf adds the client's identity to the outgoing context.
 	onBehalf func(context.Context) context.Context
 
@@ -103,10 +106,10 @@ type Proxy struct {
 // New returns the proxy of node self. It refuses new streams while stopping returns true.
 func New(
 	self ids.NodeID, connect func(ids.NodeID) (grpc.ClientConnInterface, error),
-	stopping func() bool, onBehalf func(context.Context) context.Context,
+	stopping func() bool, onBehalf func(context.Context) context.Context, memory *membudget.Budget,
 ) *Proxy {
 	return &Proxy{
-		self: self, connect: connect, stopping: stopping, onBehalf: onBehalf,
+		self: self, connect: connect, stopping: stopping, onBehalf: onBehalf, memory: memory,
 		open: map[ids.NodeID]int{},
 	}
 }
@@ -183,16 +186,17 @@ func (p *Proxy) forward(s grpc.ServerStream, to ids.NodeID, method string) error
 		p.refused.Add(1)
 		return err
 	}
+	c := &client{stream: s, conn: p.memory.ConnOf(ctx)}
 	// This goroutine exits soon after forward returns, because returning closes the client's stream
 	// and unblocks RecvMsg.
 	p.pumps.Go(func() {
-		if err := p.pump(s.RecvMsg, out.SendMsg); !errors.Is(err, io.EOF) {
+		if err := p.pumpRequests(c, out); !errors.Is(err, io.EOF) {
 			cancel(err)
 			return
 		}
 		_ = out.CloseSend() // either side has finished; the target's status is read below
 	})
-	err = p.pump(out.RecvMsg, s.SendMsg)
+	err = p.pumpResponses(out, c)
 	if errors.Is(err, io.EOF) {
 		return nil
 	}
@@ -224,14 +228,62 @@ func (p *Proxy) dial(
 	return out, nil
 }
 
-// pump copies frames until receive or send fails. gRPC returns each buffer to the pool after
-// sending it.
-func (p *Proxy) pump(receive, send func(any) error) error {
+// client is the client's half of a forwarded stream.
+type client struct {
+	stream  grpc.ServerStream
+	conn    *membudget.Conn
+	sending sync.Mutex
+}
+
+// send sends a frame, or ends the stream if there is no memory to keep it. The client then retries.
+func (c *client) send(frame *framecodec.Raw) error {
+	if len(frame.Data) > maxFrameBuffer {
+		claim := c.conn.Claim(membudget.Reply)
+		// The frame has arrived already, so any part of the budget may hold it.
+		n, budget := len(frame.Data), c.conn.Budget().Stats()
+		if budget.Reserved+n > budget.Limit && claim.TryGrow(n) != nil {
+			return status.Error(codes.ResourceExhausted, membudget.ErrOverloaded.Error())
+		}
+		c.conn.Hold(membudget.Reply, frame)
+		claim.Release()
+	}
+	c.sending.Lock()
+	defer c.sending.Unlock()
+	return c.stream.SendMsg(frame)
+}
+
+// pumpRequests copies frames to the target until that fails.
+func (p *Proxy) pumpRequests(c *client, out grpc.ClientStream) error {
+	for {
+		in, err := c.conn.ReceiveFrame(c.stream.Context())
+		switch {
+		case err != nil:
+		case in.Refusal != nil:
+			header := kv.AppendFrameHeader(nil, kv.FrameResponses, 0, 1)
+			err = c.send(&framecodec.Raw{Data: kv.AppendResponse(header, in.Refusal)})
+		default:
+			p.frames.Add(1)
+			frame := &framecodec.Raw{Data: in.Data}
+			if in.Claim != nil {
+				c.conn.Hold(membudget.Native, frame)
+				in.Claim.Release()
+			}
+			err = out.SendMsg(frame)
+		}
+		if err != nil {
+			return err
+		}
+	}
+}
+
+// pumpResponses copies frames to the client until that fails. gRPC returns each buffer to the pool
+// after sending it.
+func (p *Proxy) pumpResponses(out grpc.ClientStream, c *client) error {
 	pool := framecodec.Buffers()
 	for size := minFrameBuffer; ; {
 		buffer := pool.Get(size)
 		frame := framecodec.Raw{Data: *buffer, Again: true, Pool: pool}
-		if err := receive(&frame); err != nil {
+		if err := out.RecvMsg(&frame); err != nil {
 			pool.Put(buffer)
 			return err
 		}
@@ -240,7 +292,7 @@ func (p *Proxy) pump(receive, send func(any) error) error {
 		}
 		size = min(max(len(frame.Data), minFrameBuffer), maxFrameBuffer)
 		p.frames.Add(1)
-		if err := send(&frame); err != nil {
+		if err := c.send(&frame); err != nil {
 			return err
 		}
 	}

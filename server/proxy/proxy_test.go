@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
 	"github.com/flotilla-kv/flotilla/rpc"
 )
@@ -63,7 +64,7 @@ func newFixture(t *testing.T, serve func(grpc.ServerStream) error) *fixture {
 			return nil, rpc.ErrUnknownNode
 		}
 		return target, nil
-	}, p.stopping.Load, noIdentity)
+	}, p.stopping.Load, noIdentity, membudget.New(1<<30))
 	p.conn = bare(t, func(any, grpc.ServerStream) error { return errors.New("served here") },
 		grpc.StreamInterceptor(p.proxy.Intercept))
 	t.Cleanup(p.proxy.pumps.Wait)
@@ -214,7 +215,7 @@ func TestASlowReaderCausesBackpressure(t *testing.T) {
 
 func TestTheStreamsToOneNodeAreBounded(t *testing.T) {
 	t.Parallel()
-	r := New(2, nil, func() bool { return false }, noIdentity)
+	r := New(2, nil, func() bool { return false }, noIdentity, membudget.New(1<<30))
 	for range maxStreams {
 		if err := r.enter(1); err != nil {
 			t.Fatal(err)

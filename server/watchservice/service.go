@@ -21,6 +21,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/activity"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -38,11 +39,12 @@ const backupFrameInterval = 40 * time.Millisecond
 
 // Config holds the dependencies and settings of a Service.
 type Config struct {
-	Table *ranges.Table
-	Clock *hlc.Hybrid
-	Greet func(grpc.ServerStream) error // exchanges hellos
-	Adopt func(hlc.Timestamp) error     // advances the clock to a client's stamp
-	Pause func(context.Context, time.Duration)
+	Table  *ranges.Table
+	Clock  *hlc.Hybrid
+	Memory *membudget.Budget
+	Greet  func(grpc.ServerStream) error // exchanges hellos
+	Adopt  func(hlc.Timestamp) error     // advances the clock to a client's stamp
+	Pause  func(context.Context, time.Duration)
 	// Caller and Denied are as in kvservice.Config.
 	Caller func(context.Context) *access.Caller
 	Denied func(s context.Context, verb, why string)
@@ -107,6 +109,8 @@ func (k *Service) serve(s grpc.ServerStream) error {
 	session.caller = k.cfg.Caller(ctx)
 	session.client = k.cfg.Connect(ctx)
 	defer session.client.Close()
+	session.claim = k.cfg.Memory.ConnOf(ctx).Claim(membudget.Native)
+	defer session.claim.Release()
 	session.denied = func(why string) { k.cfg.Denied(ctx, "watch", why) }
 	defer session.caller.Watch(session.recheck)()
 	defer session.Close()
@@ -164,6 +168,8 @@ func (k *Service) write(
 			}
 			rest = rest[n:]
 		}
+		clear(list)
+		session.release()
 		if session.More() {
 			continue
 		}
@@ -189,5 +195,8 @@ func (k *Service) send(s grpc.ServerStream, session *Session, f *kv.Frame) error
 	buf := pool.Get(f.Size())
 	data := f.AppendTo((*buf)[:0])
 	session.client.Sent(len(data))
-	return s.SendMsg(&framecodec.Raw{Data: data, Pool: pool})
+	frame := session.claim.Conn().Hold(membudget.Native, &framecodec.Raw{Data: data, Pool: pool})
+	session.claim.BeginTransfer(len(data))
+	defer session.claim.EndTransfer()
+	return s.SendMsg(frame)
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/activity"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges"
 	"github.com/flotilla-kv/flotilla/server/kvservice"
@@ -51,6 +52,9 @@ type Session struct {
 	caller *access.Caller   // nil means unrestricted
 	client *activity.Client // may be nil
 	denied func(why string) // called when a watch is denied
+
+	claim    *membudget.Claim // for the result of Fill; nil means unlimited
+	reserved bool             // claim is not empty
 
 	// Set by Fill; see Interval.
 	backup, urgent bool
@@ -312,7 +316,7 @@ func (s *Session) Fill() (list []kv.Response) {
 			break
 		}
 		s.reading.Store(x.source)
-		resp := x.source.Next(min(room, pageBytes))
+		resp := s.read(x, min(room, pageBytes))
 		if resp == nil {
 			continue
 		}

@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"fmt"
 	"time"
+
+	"github.com/flotilla-kv/flotilla/test/testcluster"
 )
 
 // keySize is the length of a record's key.
@@ -16,17 +18,17 @@ func memoryLimit(b *bench) {
 	dataset := b.newFlotilla(b.bin, "flotilla").shareMemory().ensureDataset()
 	s := b.newFlotilla(b.bin, "flotilla")
 	s.restore(dataset)
-	var groups []cgroup
+	var groups []testcluster.Cgroup
 	for _, n := range s.Nodes {
-		c := b.confine(parent, n)
-		b.mustControl(c.limitMemory(limit))
+		c := parent.Confine(b, n)
+		b.mustControl(c.LimitMemory(limit))
 		groups = append(groups, c)
 		// A cached page counts against the cgroup that first read it, and is free for all others.
 		b.must(evictDir(n.Data))
 	}
 	kills := func() (total int) {
 		for _, c := range groups {
-			n, err := c.kills()
+			n, err := c.Kills()
 			b.must(err)
 			total += n
 		}
@@ -55,13 +57,13 @@ func memoryLimit(b *bench) {
 func scale(b *bench) {
 	parent := b.ownCgroup("cpu")
 	s := b.newFlotilla(b.bin, "flotilla")
-	var groups []cgroup
+	var groups []testcluster.Cgroup
 	for _, n := range s.Nodes {
-		groups = append(groups, b.confine(parent, n))
+		groups = append(groups, parent.Confine(b, n))
 	}
 	setQuota := func(cores float64) {
 		for _, c := range groups {
-			b.mustControl(c.limitCPU(cores))
+			b.mustControl(c.LimitCPU(cores))
 		}
 	}
 	s.launch()
@@ -69,7 +71,7 @@ func scale(b *bench) {
 	s.prepare("get")
 	admin, first := s.Open(), phaseResults{}
 	t := b.table(fmt.Sprintf("%s, %v cores per node in periods of %v; %s.",
-		b.dataset(), b.cpu, cpuPeriod, b.medians()),
+		b.dataset(), b.cpu, testcluster.CPUPeriod, b.medians()),
 		"nodes", "clients", "workload", "ops/s", "ratio", "p99 ms", "server CPU µs/op", "% of quota used",
 		"load tool cores", "elections", "errors")
 	spread := b.table("Placement at each size.",
@@ -78,7 +80,7 @@ func scale(b *bench) {
 		start := time.Now()
 		for len(s.Nodes) < nodes {
 			n := s.Add(b.nodeFlags...)
-			groups = append(groups, b.confine(parent, n))
+			groups = append(groups, parent.Confine(b, n))
 			n.Start()
 			n.AwaitJoined()
 		}

@@ -5,7 +5,6 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -113,43 +112,6 @@ func TestMixedTransactionsCountReadsAndWrites(t *testing.T) {
 	err := parseToolOutput(strings.Split(report, "\n"), got)
 	if want := (series{throughput: {22}, p50: {4}, p99: {2000}}); !reflect.DeepEqual(got, want) {
 		t.Errorf("got %v (%v), want %v", got, err, want)
-	}
-}
-
-func TestFindCgroup(t *testing.T) {
-	for membership, want := range map[string]cgroup{
-		"0::/a/b\n": {"/sys/fs/cgroup/a/b", true},
-		"0::/a\n3:cpuset:/b\n2:cpu,cpuacct:/c:d\n": {"/sys/fs/cgroup/cpu/c:d", false},
-		"3:cpuset:/b\n": {},
-		"":              {},
-	} {
-		if got, found := findCgroup(membership, "cpu"); got != want || found != (want != cgroup{}) {
-			t.Errorf("%q: got %+v, %v", membership, got, found)
-		}
-	}
-}
-
-func TestCgroupFilesOfBothVersions(t *testing.T) {
-	for v2, want := range map[bool]map[string]string{
-		false: {"cpu.cfs_period_us": "20000", "cpu.cfs_quota_us": "3000", "memory.limit_in_bytes": "4096"},
-		true:  {"cpu.max": "3000 20000", "memory.max": "4096"},
-	} {
-		c := cgroup{t.TempDir(), v2}
-		for file := range want {
-			writeFile(t, filepath.Join(c.dir, file), "")
-		}
-		events := map[bool]string{false: "memory.oom_control", true: "memory.events"}[v2]
-		writeFile(t, filepath.Join(c.dir, events), "oom_kill_disable 0\noom 5\noom_kill 2\n")
-		kills, err := c.kills()
-		if errs := []error{err, c.limitCPU(0.15), c.limitMemory(4096)}; kills != 2 ||
-			slices.ContainsFunc(errs, func(err error) bool { return err != nil }) {
-			t.Errorf("v2 %v: %d kills, errors %v", v2, kills, errs)
-		}
-		for file, value := range want {
-			if got := c.read(file); got != value {
-				t.Errorf("%s holds %q, want %q", file, got, value)
-			}
-		}
 	}
 }
 

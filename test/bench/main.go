@@ -163,8 +163,8 @@ func parse(args []string, help io.Writer) (*options, error) {
 	case min(o.runs, o.rate, o.records, o.valueSize) < 1 ||
 		min(o.duration, o.gcWindow) <= 0 || o.ranges < 0 || o.peak < 0:
 		return nil, errors.New("-duration, -gc-window, -runs, -rate, -peak, -records, -value-size and -ranges must be positive")
-	case !(o.cpu >= minQuota) || o.memory < 0:
-		return nil, fmt.Errorf("-cpu must be at least %v, and -memory must be positive", minQuota)
+	case !(o.cpu >= testcluster.MinQuota) || o.memory < 0:
+		return nil, fmt.Errorf("-cpu must be at least %v, and -memory must be positive", testcluster.MinQuota)
 	case !slices.IsSorted(append([]int{o.minNodes()}, o.nodes...)):
 		return nil, fmt.Errorf("-nodes must be ascending, and at least %d", o.minNodes())
 	}

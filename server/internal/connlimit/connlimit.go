@@ -106,12 +106,17 @@ func headroomAt(number, files uint64) headroom {
 // fileDescriptor returns a connection's descriptor number, or 0 if it is unknown. The system
 // assigns the lowest free number, so at least that many files are open.
 func fileDescriptor(c net.Conn) (number uint64) {
+	control(c, func(fd uintptr) { number = uint64(fd) })
+	return number
+}
+
+// control calls f with a connection's descriptor, if it has one.
+func control(c net.Conn, f func(fd uintptr)) {
 	if s, ok := c.(syscall.Conn); ok {
 		if raw, err := s.SyscallConn(); err == nil {
-			_ = raw.Control(func(fd uintptr) { number = uint64(fd) }) // fails only if it is closed
+			_ = raw.Control(f) // fails only if it is closed
 		}
 	}
-	return number
 }
 
 // Listener closes new connections immediately when the connection limit is reached or file
@@ -142,6 +147,7 @@ func (l *Listener) Accept() (net.Conn, error) {
 		if err != nil {
 			return nil, err
 		}
+		limitUnsent(conn)
 		c := &limitedConn{Conn: conn, l: l}
 		room := l.headroomFor(conn)
 		if room == fullHeadroom {

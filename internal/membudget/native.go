@@ -1,0 +1,94 @@
+package membudget
+
+import (
+	"context"
+	"errors"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+const (
+	// maxBatchFrame is the largest frame in which the Go client sends several requests. Up to this
+	// size a frame is always read, because it may hold keep-alives.
+	maxBatchFrame = 256<<10 + kv.FrameOverhead
+	// discardBytes is the buffer through which a refused request is skipped.
+	discardBytes = 32 << 10
+)
+
+// NativeWindow returns the flow-control window of the native port. Its streams are always read, but
+// gRPC fills their windows while the readers wait for a core. Those of 256 clients fit the limit.
+// Raft shares the port, and needs a large window on a long link.
+func (b *Budget) NativeWindow() int32 {
+	const clients, minWindow, maxWindow = 256, 256 << 10, 4 << 20
+	return int32(min(max(b.limit/clients, minWindow), maxWindow))
+}
+
+// GrowOrRefuse is like TryGrow, but returns a refusal for the native protocol.
+func (c *Claim) GrowOrRefuse(n int) *kv.Response {
+	switch err := c.TryGrow(n); {
+	case err == nil:
+		return nil
+	case errors.Is(err, ErrTooLarge):
+		return &kv.Response{Code: kv.CodeTooLarge, Message: err.Error()}
+	}
+	return c.conn.budget.Refusal(n)
+}
+
+// Refusal returns the response to a native request that could not have n bytes.
+func (b *Budget) Refusal(n int) *kv.Response {
+	return &kv.Response{
+		Code: kv.CodeOverloaded, RetryAfterMillis: uint32(b.retryAfter(n).Milliseconds()),
+		Message: "overloaded: the node has no memory left for large messages",
+	}
+}
+
+// Frame is the next frame of a client's stream, or the refusal of the request that it held.
+type Frame struct {
+	Data    []byte
+	Claim   *Claim // for Data, if that is large; the caller must release it
+	Refusal *kv.Response
+}
+
+// ReceiveFrame receives a frame on the stream that ctx belongs to.
+func (c *Conn) ReceiveFrame(ctx context.Context) (r Frame, err error) {
+	in, err := Next(ctx, kv.MaxFrameBytes)
+	if err != nil {
+		return r, err
+	}
+	if in.Size <= maxBatchFrame {
+		r.Data = make([]byte, in.Size)
+		return r, in.ReadFull(r.Data)
+	}
+	start := make([]byte, kv.LoneRequestBytes)
+	if err := in.ReadFull(start); err != nil {
+		return r, err
+	}
+	claim := c.Claim(Native)
+	if id, lone := kv.LoneRequestID(start); !lone {
+		if err := claim.Grow(ctx, in.Size); err != nil {
+			return r, status.Error(codes.ResourceExhausted, err.Error())
+		}
+	} else if refusal := claim.GrowOrRefuse(in.Size); refusal != nil {
+		refusal.ID = id
+		return Frame{Refusal: refusal}, discard(in, in.Size-len(start))
+	}
+	data := make([]byte, in.Size)
+	claim.BeginTransfer(in.Size)
+	defer claim.EndTransfer()
+	if err := in.ReadFull(data[copy(data, start):]); err != nil {
+		claim.Release()
+		return r, err
+	}
+	return Frame{Data: data, Claim: claim}, nil
+}
+
+func discard(in Incoming, n int) (err error) {
+	buffer := make([]byte, discardBytes)
+	for ; n > 0 && err == nil; n -= len(buffer) {
+		err = in.ReadFull(buffer[:min(n, len(buffer))])
+	}
+	return err
+}

@@ -1,0 +1,42 @@
+package membudget
+
+import (
+	"runtime"
+
+	"google.golang.org/grpc/mem"
+
+	"github.com/flotilla-kv/flotilla/proto/framecodec"
+)
+
+// Hold keeps an encoded message reserved until gRPC has written or dropped it, which is long after
+// SendMsg returns if the client is slow. The caller must pass m to SendMsg, and should release the
+// claim under which it built m.
+func (c *Conn) Hold(s Stage, m *framecodec.Raw) *framecodec.Raw {
+	if len(m.Data) <= Small {
+		return m
+	}
+	claim := c.Claim(s)
+	claim.Add(cap(m.Data))
+	claim.watch(true)
+	claim.BeginTransfer(len(m.Data))
+	r := &releaser{BufferPool: m.Pool, claim: claim}
+	// gRPC does not free a message whose stream is cancelled just as it is queued.
+	r.cleanup = runtime.AddCleanup(r, (*Claim).Release, claim)
+	m.Pool = r
+	return m
+}
+
+// releaser is a pool that learns when gRPC is done with a message.
+type releaser struct {
+	mem.BufferPool // may be nil
+	claim          *Claim
+	cleanup        runtime.Cleanup
+}
+
+func (r *releaser) Put(buffer *[]byte) {
+	r.cleanup.Stop()
+	r.claim.Release()
+	if r.BufferPool != nil {
+		r.BufferPool.Put(buffer)
+	}
+}

@@ -1,0 +1,157 @@
+package api
+
+import (
+	"cmp"
+	"context"
+	"errors"
+
+	"google.golang.org/grpc/status"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// maxGroupBytes limits the values that one group of gets fetches; see getGroup.
+const maxGroupBytes = 2 * pageBytes
+
+// meteredEnv adds what a call reads to its claim, before the leaders send it. A transaction keeps
+// all of it. Its methods are called on the call's goroutine.
+type meteredEnv struct {
+	clienthook.Env
+	claim   *membudget.Claim
+	fetched int
+	// grouping makes DoAll refuse several values that exceed maxGroupBytes together.
+	grouping bool
+}
+
+func (e *meteredEnv) Do(ctx context.Context, r *kv.Request) (resp kv.Response, cause error) {
+	if r.Verb != kv.VerbGet && r.Verb != kv.VerbScan {
+		return e.Env.Do(ctx, r)
+	}
+	size, err := e.claim.Fetch(ctx, 0, func(limit uint32) (*kv.Response, error) {
+		r.ResponseLimit = limit
+		resp, cause = e.Env.Do(ctx, r)
+		return &resp, nil
+	})
+	if err == nil {
+		err = e.keep(ctx, size)
+	}
+	if err != nil {
+		return refusalOf(err), err
+	}
+	return resp, cause
+}
+
+// Commit ends an attempt, which must not hold its reads while it queues for the next.
+func (e *meteredEnv) Commit(ctx context.Context, t *core.Commit) (kv.Response, error) {
+	defer e.forget()
+	return e.Env.Commit(ctx, t)
+}
+
+// keep counts a response. Small ones are not reserved in advance, so a call that collects many
+// waits for them afterwards.
+func (e *meteredEnv) keep(ctx context.Context, size int) error {
+	e.fetched += size
+	if size > membudget.Small || e.fetched <= membudget.Small {
+		return nil
+	}
+	e.claim.Add(-size)
+	return e.claim.Grow(ctx, size)
+}
+
+// forget releases what an earlier run of a transaction has read.
+func (e *meteredEnv) forget() {
+	if e.fetched > 0 {
+		e.claim.Add(-e.fetched)
+		e.fetched = 0
+	}
+}
+
+// DoAll is like Do, for gets at one snapshot. Their sizes cannot change, so two rounds suffice.
+func (e *meteredEnv) DoAll(ctx context.Context, requests []kv.Request) ([]kv.Response, error) {
+	allowed, added := e.claim.Allowance()
+	for i := range requests {
+		requests[i].ResponseLimit = uint32(max(min(allowed, maxGroupBytes)/len(requests), 1))
+	}
+	responses, cause := e.Env.DoAll(ctx, requests)
+	var again []kv.Request
+	size, needed := 0, 0
+	for i := range responses {
+		size += responses[i].DataBytes()
+		if n := responses[i].NeededBytes(); n > 0 {
+			requests[i].ResponseLimit = uint32(n)
+			again, needed = append(again, requests[i]), needed+n
+		}
+	}
+	if e.grouping && len(requests) > 1 && needed > maxGroupBytes {
+		e.claim.Add(-added)
+		return fillWith(responses, membudget.ErrTooLarge)
+	}
+	e.claim.Add(size - added)
+	err := e.keep(ctx, size)
+	if err == nil && needed > 0 {
+		err = e.claim.Grow(ctx, needed)
+	}
+	if err != nil {
+		return fillWith(responses, err)
+	} else if needed == 0 {
+		return responses, cause
+	}
+	e.fetched += needed
+	large, err := e.Env.DoAll(ctx, again)
+	for i := range responses {
+		if responses[i].NeededBytes() > 0 {
+			responses[i], large = large[0], large[1:]
+		}
+	}
+	return responses, cmp.Or(cause, err)
+}
+
+func fillWith(responses []kv.Response, err error) ([]kv.Response, error) {
+	for i := range responses {
+		responses[i] = refusalOf(err)
+	}
+	return responses, err
+}
+
+func refusalOf(err error) kv.Response {
+	if errors.Is(err, membudget.ErrTooLarge) {
+		return kv.Response{Code: kv.CodeTooLarge, Message: err.Error()}
+	}
+	return kv.Response{Code: kv.CodeUnavailable}
+}
+
+// getGroup reads the first of the keys, and as many more as are small.
+func (e *meteredEnv) getGroup(rd reader, keys [][]byte) ([]client.Result, error) {
+	e.grouping = true
+	defer func() { e.grouping = false }()
+	for {
+		results, err := rd.GetAll(keys...)
+		if len(keys) == 1 || !errors.Is(err, client.ErrTooLarge) {
+			return results, err
+		}
+		keys = keys[:max(len(keys)/8, 1)]
+	}
+}
+
+// receiveError converts the failure to receive a request.
+func receiveError(err error) error {
+	switch {
+	case errors.Is(err, membudget.ErrBodyTooLarge):
+		return tooLargef("the request exceeds the limit of %d MiB: split it", maxRequestBytes>>20)
+	case err == nil, errors.Is(err, membudget.ErrOverloaded):
+		return err
+	}
+	return invalidf("cannot receive the request: %v", status.Convert(err).Message())
+}
+
+// holdElements reserves the memory to decode a request with n elements.
+func (c *call) holdElements(n int) error {
+	if n > maxElements {
+		return tooLargef("the request has more than %d keys, spans and writes: split it", maxElements)
+	}
+	return c.claim.GrowForElements(c.ctx, n)
+}

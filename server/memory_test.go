@@ -1,0 +1,120 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
+	"github.com/flotilla-kv/flotilla/proto/apipb"
+	"github.com/flotilla-kv/flotilla/rpc"
+	"github.com/flotilla-kv/flotilla/test/wait"
+)
+
+// With a budget of a few values, nearly every call is refused or made to wait at some point. Each
+// write must still be applied once, and each watcher must get every change in order.
+func TestScarceMemoryLosesAndRepeatsNothing(t *testing.T) {
+	t.Parallel()
+	const clients, rounds = 6, 4
+	r, api := apiNode(t, func(cfg *Config) { cfg.ClientBytes, cfg.Etcd = 2<<20, "127.0.0.1:0" })
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
+	defer cancel()
+	db, err := client.Open(ctx, r.n.endpoints())
+	noErrors(t, err)
+	defer func() { _ = db.Close() }()
+	conn, err := rpc.Dial(r.n.s.etcdAddr())
+	noErrors(t, err)
+	defer func() { _ = conn.Close() }()
+	etcd, key, value := pb.NewKVClient(conn), []byte("k"), make([]byte, 300<<10)
+	began, err := db.Put(ctx, key, value)
+	first, etcdErr := etcd.Put(ctx, &pb.PutRequest{Key: key, Value: value})
+	noErrors(t, err, etcdErr)
+
+	var mu sync.Mutex
+	var written []uint64
+	seen := make([][]uint64, 2*clients)
+	var group errgroup.Group
+	for i := range clients {
+		for range rounds {
+			group.Go(func() error {
+				version, err := db.Put(ctx, key, value)
+				_, readErr := api.Read(ctx, &apipb.ReadRequest{Keys: keysOf("a", "k")})
+				_, etcdErr := etcd.Put(ctx, &pb.PutRequest{Key: key, IgnoreValue: true, PrevKv: true})
+				mu.Lock()
+				defer mu.Unlock()
+				written = append(written, uint64(version))
+				return errors.Join(err, readErr, etcdErr)
+			})
+		}
+		group.Go(func() error {
+			for b, err := range db.Watch(ctx, key, nil, client.After(began)) {
+				for _, e := range b.Events {
+					seen[i] = append(seen[i], uint64(e.Version))
+				}
+				if err != nil || len(seen[i]) >= clients*rounds {
+					return err
+				}
+			}
+			return nil
+		})
+		group.Go(func() error {
+			watch, err := api.Watch(ctx, &apipb.WatchRequest{Span: prefixOf("k"), After: uint64(began)})
+			for own := &seen[clients+i]; err == nil && len(*own) < clients*rounds; {
+				var m *apipb.WatchResponse
+				m, err = watch.Recv()
+				for _, e := range m.GetEvents() {
+					*own = append(*own, e.Version)
+				}
+			}
+			return err
+		})
+		group.Go(func() error {
+			return watchRevisions(ctx, conn, key, first.Header.Revision+1, clients*rounds)
+		})
+	}
+	noErrors(t, group.Wait())
+	slices.Sort(written)
+	for i := range seen {
+		if !slices.Equal(seen[i], written) {
+			t.Errorf("watcher %d got %v, want %v", i, seen[i], written)
+		}
+	}
+	last, err := etcd.Range(ctx, &pb.RangeRequest{Key: key})
+	noErrors(t, err)
+	if got := last.Kvs[0].Version; got != 1+clients*rounds || r.n.memory.Stats().Refused == 0 {
+		t.Errorf("the etcd key was written %d times; the budget is %+v", got, r.n.memory.Stats())
+	}
+	wait.For(t, "idle watches to hold next to nothing", func() bool {
+		return r.n.memory.Stats().Reserved < membudget.Small
+	})
+}
+
+// watchRevisions checks that a key changes in each of n revisions.
+func watchRevisions(ctx context.Context, conn *grpc.ClientConn, key []byte, from, n int64) error {
+	watch, err := pb.NewWatchClient(conn).Watch(ctx)
+	if err != nil {
+		return err
+	}
+	err = watch.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
+		CreateRequest: &pb.WatchCreateRequest{Key: key, StartRevision: from, PrevKv: true},
+	}})
+	for next := from; err == nil && next < from+n; {
+		var m *pb.WatchResponse
+		m, err = watch.Recv()
+		for _, e := range m.GetEvents() {
+			if e.Kv.ModRevision != next || e.PrevKv == nil {
+				return fmt.Errorf("got revision %d, want %d with its previous value", e.Kv.ModRevision, next)
+			}
+			next++
+		}
+	}
+	return err
+}
