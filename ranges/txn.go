@@ -91,7 +91,7 @@ type txnRecord struct {
 type txns struct {
 	held     map[txnID][]*locks
 	records  map[txnID]*txnRecord
-	order    []*locks // sorted by timestamp; resolved locks stay until they reach the front
+	order    []*locks // sorted by timestamp
 	count    int      // number of locked keys
 	obsolete []*txnRecord
 	awaited  []ids.RangeID // see setAwaited
@@ -128,8 +128,12 @@ func (t *txns) remove(l *locks) {
 	}
 	t.count -= len(l.list)
 	l.list = nil
-	for len(t.order) > 0 && t.order[0].list == nil {
+	// Locks mostly end in order, so the search is short.
+	switch i := slices.Index(t.order, l); {
+	case i == 0:
 		t.order = t.order[1:]
+	case i > 0:
+		t.order = slices.Delete(t.order, i, i+1)
 	}
 	if len(t.order) == 0 {
 		t.order = nil

@@ -19,8 +19,6 @@ func (r *Replica) assertLocks() {
 	var last hlc.Timestamp
 	for _, l := range r.txns.order {
 		switch {
-		case l.list == nil:
-			continue
 		case l.at() < last:
 			invariant.Failf("%v: lock at %d follows lock at %d", r.id, l.at(), last)
 		case !l.hidden && l.at() <= r.pending.closed:

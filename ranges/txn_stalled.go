@@ -101,7 +101,7 @@ type stalledRanges struct {
 // awaitedRanges returns the ranges that keep the resolver from ending old locks, sorted.
 func (t *txns) awaitedRanges(now time.Duration) (list []ids.RangeID) {
 	for _, l := range t.order {
-		if id := l.awaits.Load(); id != 0 && l.list != nil && now-l.since > lockWaitTimeout {
+		if id := l.awaits.Load(); id != 0 && now-l.since > lockWaitTimeout {
 			list = append(list, ids.RangeID(id))
 		}
 	}

@@ -147,3 +147,19 @@ func wantJustBelow(t *testing.T, x *watcher, lock hlc.Timestamp) {
 		t.Fatalf("a watch of a key that is locked at %d has reached %d", lock, at)
 	}
 }
+
+// Each entry keeps its request's values in memory, and a lock may stall for hours.
+func TestResolvedLocksDoNotAccumulateBehindAStalledLock(t *testing.T) {
+	t.Parallel()
+	p := newPair(t, nil)
+	n := p.leader(p.left)
+	stalled := n.do(p.lockRequest("b", "one", 0)).Timestamp
+	for range 10 {
+		p.id = n.identity()
+		at := n.do(p.lockRequest("d", "two", 0)).Timestamp
+		wantCode(t, n.do(p.resolveRequest("d", kv.FlagCommit, at)), kv.CodeOK)
+	}
+	if txns := &n.table.replica(p.left).txns; len(txns.order) != 1 || txns.lowest() != stalled {
+		t.Errorf("%d lock requests from %d on, want 1 at %d", len(txns.order), txns.lowest(), stalled)
+	}
+}

@@ -139,7 +139,7 @@ func (c *passingClose) Granted() {
 		return
 	}
 	for _, l := range t.r.txns.order {
-		if _, passed := t.passed[l]; !passed && l.list != nil && l.at() <= c.at {
+		if _, passed := t.passed[l]; !passed && l.at() <= c.at {
 			t.advance(l.at() - 1)
 			return
 		}
