@@ -63,6 +63,9 @@ func (m *commit) refreshSome(reads []kv.Check) {
 			m.refreshAll(reads[min(int(r.Count)+1, len(reads)):], r.Count > 0)
 		case r.Code == kv.CodeInvalid && len(reads) > 1 && m.refused == nil:
 			m.refreshAll(reads, false) // or one that refuses them
+		case r.Code != kv.CodeOK && m.stalled:
+			m.TimedOut = true
+			m.refuse(&kv.Response{Code: kv.CodeLocked, Message: r.Message})
 		case r.Code != kv.CodeOK:
 			m.refuse(r)
 			if c := reads[min(max(int(r.Operation), 1), len(reads))-1]; len(c.End) == 0 {

@@ -54,7 +54,8 @@ func (m *commit) abortStalled() {
 func (m *commit) lacksLeader() bool {
 	for call := range m.calls {
 		l, verb := &call.op.page, call.Request.Verb
-		undecided := verb == kv.VerbLock || verb == kv.VerbCommit && !l.unanswered()
+		undecided := verb == kv.VerbLock || verb == kv.VerbRefresh ||
+			verb == kv.VerbCommit && !l.unanswered()
 		if undecided && l.gate != nil {
 			return true
 		}

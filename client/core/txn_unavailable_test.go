@@ -66,3 +66,35 @@ func (s *windowScenario) answerVerb(verb kv.Verb, r kv.Response) {
 	s.sent = s.sent[s.sentIndex(verb):]
 	s.answer(0, r)
 }
+
+// The anchor range has the scanned span, and loses its leader after the lock step.
+func TestACommitHoldsNoLocksWhileItsRefreshHasNoLeader(t *testing.T) {
+	t.Parallel()
+	s := newWindowScenario(t)
+	s.core.cache.merge(descriptor(2, 2, "\x20", "\x20m", 1, 2, 3), 1)
+	s.core.cache.merge(descriptor(3, 2, "\x20m", "\x21", 1, 2, 3), 1)
+	m := &Commit{
+		Since: 800, Reads: []kv.Check{{Key: key("b")}, {Key: key("c"), End: key("d")}},
+		Writes: []kv.Op{{Key: key("a")}, {Key: key("z")}},
+		Done:   func(r *kv.Response) { s.done = append(s.done, r) },
+	}
+	s.core.Commit(s.now, m)
+	s.answerVerb(kv.VerbLock, kv.Response{Timestamp: 900})
+	s.answerVerb(kv.VerbLock, kv.Response{Timestamp: 900})
+	released := false
+	for end := s.now + 2*stallTimeout; s.now < end; s.pass(10 * time.Millisecond) {
+		for len(s.sent) > 0 {
+			resp := kv.Response{Code: kv.CodeNotLeader}
+			if r := s.sent[0]; r.Verb == kv.VerbResolve && string(r.Key) == string(key("z")) {
+				released, resp = true, kv.Response{}
+			}
+			s.answer(0, resp)
+		}
+	}
+	if !released {
+		t.Fatal("the lock in the healthy range is not released")
+	}
+	if len(s.done) != 1 || s.done[0].Code != kv.CodeLocked || !m.TimedOut || m.Contended != nil {
+		t.Errorf("results %+v, timed out %v, contended %q", s.done, m.TimedOut, m.Contended)
+	}
+}
