@@ -32,6 +32,7 @@ type retryState struct {
 	outlives  int           // attempts whose snapshot was garbage collected
 	ticket    uint64
 	reserved  [][]byte // one key from each range in which it holds a reservation
+	waitedFor string   // why a reservation was still pending when the context ended
 
 	readOnly   bool     // the last attempt wrote nothing
 	chosen     bool     // the client chose the last attempt's snapshot
@@ -121,6 +122,9 @@ func (s *retryState) failures() string {
 		causes = append(causes, fmt.Sprintf(
 			"the commit timed out %d times (check the network, and upgrade any nodes on older releases)",
 			s.timeouts))
+	}
+	if s.waitedFor != "" {
+		causes = append(causes, "then waited for its keys ("+s.waitedFor+")")
 	}
 	return strings.Join(causes, ", ")
 }
@@ -286,6 +290,9 @@ func (s *retryState) reserve(
 			Limit: uint32(2 * s.ran.Milliseconds()), // how long to keep the reservation
 		})
 		if r.Code != kv.CodeOK {
+			if cause != nil {
+				s.waitedFor = r.Message
+			}
 			s.release()
 			return false, cause
 		}

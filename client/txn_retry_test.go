@@ -1,6 +1,7 @@
 package client
 
 import (
+	"context"
 	"errors"
 	"strings"
 	"testing"
@@ -36,5 +37,27 @@ func TestTimeoutsAreNotReportedAsConflicts(t *testing.T) {
 	l := retryState{timeouts: 3}
 	if got := l.failures(); strings.Contains(got, "conflict") || !strings.Contains(got, "timed out") {
 		t.Errorf("got error %q", got)
+	}
+}
+
+// stalledLockEnv refuses a commit, and then its reservation until the deadline.
+type stalledLockEnv struct{ lockedOnceEnv }
+
+func (*stalledLockEnv) Post(kv.Request) {}
+
+func (*stalledLockEnv) Do(context.Context, *kv.Request) (kv.Response, error) {
+	return kv.Response{Code: kv.CodeUnavailable, Message: "unavailable range r9"},
+		context.DeadlineExceeded
+}
+
+func TestTxnReportsWhatItsReservationWaitedFor(t *testing.T) {
+	t.Parallel()
+	c := &txnRunner{env: &stalledLockEnv{}}
+	err := c.Txn(t.Context(), func(tx *Tx) error {
+		tx.Put([]byte("k"), nil)
+		return nil
+	})
+	if !errors.Is(err, ErrUnavailable) || !strings.Contains(err.Error(), "range r9") {
+		t.Errorf("got %v", err)
 	}
 }
