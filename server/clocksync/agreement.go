@@ -90,7 +90,7 @@ func (a *Agreement) Init(
 	self ids.NodeID, recorded hlc.Timestamp, anchor Anchor, save func(Anchor) error,
 ) {
 	a.self, a.recorded, a.save, a.began = self, recorded, save, a.clock.Monotonic()
-	anchor.Doubts = anchor.Doubts.Covering(max(anchor.Stepped, anchor.Slowed))
+	anchor.addUntracked()
 	a.anchor.Store(&anchor)
 }
 

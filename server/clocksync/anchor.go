@@ -22,6 +22,7 @@ type Anchor struct {
 	// Release 0.4.0 ignores these fields and drops them, which puts more times in doubt.
 	SkewedSince int64       `json:"skewed_since,omitempty"` // start of the present skew, or 0
 	Doubts      hlc.Periods `json:"doubts,omitempty"`       // see doubt.go
+	Tracked     bool        `json:"tracked,omitempty"`      // false if 0.4.0 saved the anchor
 }
 
 // floor returns a time that the cluster has certainly reached: the time at which this node wrote

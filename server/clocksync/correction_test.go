@@ -99,3 +99,25 @@ func TestARevertedJumpLeavesNoDoubt(t *testing.T) {
 	}
 	c.wantDoubt(false, c.now, c.now-90*time.Second, c.now-210*time.Second, c.now-time.Hour/2)
 }
+
+func TestAnUpgradeDoesNotMoveTheStartOfASkew(t *testing.T) {
+	t.Parallel()
+	for _, by := range []time.Duration{time.Minute, -time.Minute} {
+		for wrong := 1; wrong <= 3; wrong++ {
+			t.Run(fmt.Sprint(by, " on ", wrong), func(t *testing.T) {
+				c := newCluster(t, 3)
+				c.set(by, c.machines[:wrong]...)
+				during := c.now + time.Minute
+				c.run(4 * time.Minute)
+				for _, m := range c.machines { // as release 0.4.0 saves it
+					m.anchor.SkewedSince, m.anchor.Doubts, m.anchor.Tracked = 0, nil, false
+				}
+				c.start(c.machines...)
+				c.run(time.Minute)
+				c.wantDoubt(wrong > 1, during)
+				c.run(time.Hour)
+				c.wantDoubt(wrong > 1, during)
+			})
+		}
+	}
+}
