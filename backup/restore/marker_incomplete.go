@@ -23,10 +23,17 @@ func (r *run) finish(ctx context.Context) error {
 	if err := r.cluster.store(ctx, r.marker); err != nil {
 		return err
 	}
-	ended := *r.marker
-	ended.Owner, ended.Advice, ended.state.Stopped = "", r.o.IncompleteAdvice(), true
+	return r.cluster.store(ctx, r.marker.asIncomplete(r.o.IncompleteAdvice()))
+}
+
+// asIncomplete returns the marker that outlives the restore.
+func (m *marker) asIncomplete(advice string) *marker {
+	ended := *m
+	ended.Owner, ended.Advice, ended.state.Stopped = "", advice, true
 	ended.Full = false // or it would pause the backups, although applications may be writing
-	return r.cluster.store(ctx, &ended)
+	// Earlier releases resume any marker with their request, and would overwrite those writes.
+	ended.state.Request = ""
+	return &ended
 }
 
 // plainPrefix matches a prefix that needs no quoting in a shell, and fits into a marker's advice.
