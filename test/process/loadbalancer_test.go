@@ -2,6 +2,7 @@ package process
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -36,7 +37,11 @@ func startBalancer(t *testing.T, n *network, name string) {
 	}
 	if name == "nginx" {
 		p.Flags = []string{"-p", dir, "-e", "stderr", "-c", file}
-		config = "daemon off; master_process off; pid pid; events {} http { access_log off;\n" + config + "}"
+		for _, kind := range []string{"client_body", "proxy", "fastcgi", "uwsgi", "scgi"} {
+			config += kind + "_temp_path .;\n" // the defaults exist only if nginx is installed
+		}
+		config = "daemon off; master_process off; pid pid; error_log stderr warn; events {}\n" +
+			"http { access_log off;\n" + config + "}"
 	}
 	if err := os.WriteFile(file, []byte(config), 0o600); err != nil {
 		t.Fatal(err)
@@ -110,9 +115,12 @@ func testBalancer(t *testing.T, name string) {
 	}
 	blackhole("add")
 	began := time.Now()
-	for range 2 * len(c.Nodes) { // nginx learns only from requests that wait for their failure
-		requests.Go(func() { _ = hubRequest(n, "GET", key, time.Minute) })
-	}
+	c.poll("n1's lease ends", func() error {
+		if hubRequest(n, "GET", n.address(1, "7241", ":")+"/v1/keys/k", time.Second) == nil {
+			return errors.New("n1 still serves")
+		}
+		return nil
+	})
 	c.poll("n1 is out of rotation", func() (err error) {
 		for i := 0; i < 4*len(c.Nodes) && err == nil; i++ {
 			err = hubRequest(n, "GET", key, time.Second)

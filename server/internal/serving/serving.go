@@ -15,8 +15,9 @@ import (
 const (
 	// cutOffAfter is how long a node passes without reaching a leader. It outlasts an election.
 	cutOffAfter = 5 * time.Second
-	// stopDelay is how long load balancers get to notice that a node is stopping.
-	stopDelay = 5 * time.Second
+	// stopDelay is how long load balancers get to notice that a node is stopping. With its
+	// defaults, haproxy needs three checks, 2 s apart.
+	stopDelay = 7 * time.Second
 	// A load balancer is assumed after minChecks passed checks, at most maxCheckGap apart. A script
 	// that waits for the node to start ends at the first.
 	minChecks   = 3
