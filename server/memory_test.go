@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 
@@ -15,6 +16,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/rpc"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
@@ -117,4 +119,25 @@ func watchRevisions(ctx context.Context, conn *grpc.ClientConn, key []byte, from
 		}
 	}
 	return err
+}
+
+// A batch keeps only the value that it may return, however much its conditions name.
+func TestConditionsOnLargeValuesNeedMemoryForOne(t *testing.T) {
+	t.Parallel()
+	r, api := apiNode(t)
+	value := strings.Repeat("v", 1000)
+	api.write(putOf("a", value), putOf("b", value), putOf("c", value))
+	for expect, want := range map[kv.Expect]kv.Code{
+		kv.ExpectAbsent: kv.CodeConflict, kv.ExpectExists: kv.CodeOK,
+	} {
+		batch := &kv.Request{Verb: kv.VerbAtomic, ResponseLimit: uint32(len(value))}
+		for _, key := range keysOf("a", "b", "c") {
+			batch.Ops = append(batch.Ops,
+				kv.Op{Key: kv.UserKey(nil, key), Value: []byte(value), Expect: expect})
+		}
+		got, err := r.n.submit(t.Context(), batch)
+		if err != nil || got.Code != want || want == kv.CodeConflict && string(got.Value) != value {
+			t.Errorf("condition %d: got %+v, %v", expect, got, err)
+		}
+	}
 }

@@ -306,5 +306,8 @@ func (c *Core) unsubscribe(p *segment, tell bool) {
 	if tell {
 		c.sendWatch(c.now, p.feed, &kv.Request{ID: p.id, Verb: kv.VerbWatchEnd})
 	}
+	for i := 0; i < len(p.parts) && p.watch.Reserve != nil; i++ {
+		p.watch.reserved -= p.parts[i].bytes()
+	}
 	p.id, p.feed, p.parts = 0, nil, nil
 }

@@ -18,7 +18,7 @@ import (
 const maxGroupBytes = 2 * pageBytes
 
 // meteredEnv adds what a call reads to its claim, before the leaders send it. A transaction keeps
-// all of it. Its methods are called on the call's goroutine.
+// all of it. It is not safe for concurrent use.
 type meteredEnv struct {
 	clienthook.Env
 	claim   *membudget.Claim
@@ -70,7 +70,7 @@ func (e *meteredEnv) forget() {
 	}
 }
 
-// DoAll is like Do, for gets at one snapshot. Their sizes cannot change, so two rounds suffice.
+// DoAll is like Do, for reads at one snapshot. Their sizes cannot change, so two rounds suffice.
 func (e *meteredEnv) DoAll(ctx context.Context, requests []kv.Request) ([]kv.Response, error) {
 	allowed, added := e.claim.Allowance()
 	for i := range requests {

@@ -3,6 +3,7 @@ package api
 import (
 	"context"
 	"errors"
+	"sync"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/core"
@@ -72,9 +73,9 @@ func (c *call) follow(
 ) error {
 	start, end := boundsOf(r.Span)
 	small := func(w *core.Watch) {
-w.Window, w.Reserve = watchWindow, m.reserve
-w.MaxBytes = c.s.cfg.Memory.Largest() / 4 * 3 // and one more response
-}
+		w.Window, w.Reserve = watchWindow, m.reserve
+		w.MaxBytes = c.s.cfg.Memory.Largest() / 4 * 3 // and one more response
+	}
 	for b, err := range c.s.client.Watch(ctx, start, end, client.After(client.Version(r.After)),
 		small) {
 		if err == nil {
@@ -87,46 +88,65 @@ w.MaxBytes = c.s.cfg.Memory.Largest() / 4 * 3 // and one more response
 			return err
 		}
 		r.After = uint64(b.Version)
+		m.sent(len(b.Events))
 	}
 	return errorf(apipb.Code_INTERNAL, "the watch ended without a reason")
 }
 
 // watchMemory reserves what a watch buffers. Changes for which there is no memory are dropped. The
-// watch then waits for it, and resumes. The embedded client owns the fields while it watches.
+// watch then waits for it, and resumes.
 type watchMemory struct {
-	claim                   *membudget.Claim
-	used, reserved, refused int
+	claim *membudget.Claim
+
+	mu                sync.Mutex
+	reserved, refused int
+	// awaited is kept until changes have been sent, or two watches could take turns at failing.
+	awaited int
 }
 
 // reserve implements core.Watch.Reserve.
 func (m *watchMemory) reserve(n int) bool {
-	switch {
-	case n < m.used: // a batch was sent, or changes were dropped
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	n = max(n, m.awaited)
+	if n <= m.reserved {
 		m.claim.Add(n - m.reserved)
-		m.reserved = n
-	case n <= m.reserved:
-	case m.claim.TryGrow(n-m.reserved) == nil:
-		m.reserved = n
-	default:
+	} else if m.claim.TryGrow(n-m.reserved) != nil {
 		m.refused = n
 		return false
 	}
-	m.used = n
-	// Changes that wait for a lost range must not keep the memory from others for ever.
-	if n > membudget.Small {
-		m.claim.BeginTransfer(n)
-	} else {
-		m.claim.EndTransfer()
-	}
+	m.reserved = n
+	m.expectProgress()
 	return true
 }
 
-// await reserves twice what was refused, which may have been only the first part of a version.
+// expectProgress keeps changes that wait for a lost range from holding scarce memory for ever.
+func (m *watchMemory) expectProgress() {
+	if m.reserved > membudget.Small {
+		m.claim.BeginTransfer(m.reserved)
+	} else {
+		m.claim.EndTransfer()
+	}
+}
+
+// sent records that a batch has been sent.
+func (m *watchMemory) sent(events int) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if events > 0 {
+		m.awaited = 0
+	}
+	m.expectProgress()
+}
+
+// await reserves twice what was refused, which may have been only the first part of a version. The
+// embedded client's watch must have ended.
 func (m *watchMemory) await(ctx context.Context) error {
 	n := max(min(2*m.refused, m.claim.Conn().Budget().Largest()), m.refused)
-	m.used, m.reserved, m.refused = 0, n, 0
+	m.reserved, m.awaited, m.refused = n, n, 0
 	m.claim.Set(0)
 	m.claim.EndTransfer()
+	defer m.expectProgress()
 	return m.claim.Wait(ctx, n)
 }
 
