@@ -70,7 +70,7 @@ func TestConditionalHeadersTakeLists(t *testing.T) {
 	for list, matches := range map[string]struct{ strongly, weakly bool }{
 		`"1", "V"`: {true, true}, `,"a,b" ,, "V","2",`: {true, true}, `1, V`: {true, true},
 		`W/"V"`: {false, true}, `"1", "2", W/"V"`: {false, true},
-		`"1", "2"`: {}, `"other"`: {}, `"a,V,b"`: {}, `""`: {}, `"*"`: {}, `"0", "1"`: {},
+		`"1", "2"`: {}, `"other"`: {}, `"a,V,b"`: {}, `""`: {}, `"0", "1"`: {},
 	} {
 		try := func(method, header string, holds bool, success, failure int) {
 			t.Helper()
@@ -94,6 +94,7 @@ func TestConditionalHeadersTakeLists(t *testing.T) {
 		c.expect(204, "PUT", k+"2", "", "If-Match", list, "Idempotency-Key", "a")
 	}
 	c.expect(422, "PUT", k+"2", "", "If-None-Match", list, "Idempotency-Key", "a")
+	c.expect(400, "PUT", k, "", "If-None-Match", `"*"`)
 }
 
 func TestASessionIDDoesNotNameUnreadableKeys(t *testing.T) {

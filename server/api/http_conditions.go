@@ -39,6 +39,8 @@ func parseTags(header []string, weak bool) (l tagList) {
 		switch {
 		case m[1] == "" && tag == "*":
 			l.any = true
+		case tag == `"*"`: // as an ordinary tag, it would let If-None-Match overwrite the key
+			l.malformed = true
 		case err != nil:
 			quoted := strings.Count(tag, `"`) == 2 && tag[0] == '"' && tag[len(tag)-1] == '"'
 			l.malformed = l.malformed || !quoted
