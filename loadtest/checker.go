@@ -72,49 +72,54 @@ func checkHistory(ops []porcupine.Operation, timeout time.Duration) porcupine.Ch
 // reduced one.
 func shrink(ops []porcupine.Operation) []porcupine.Operation {
 	end := time.Now().Add(shrinkTimeout)
-	for size := (countReads(ops) + 1) / 2; size > 0; size /= 2 {
-		for at := 0; at < countReads(ops) && time.Now().Before(end); {
-			less := without(ops, at, at+size)
-			if checkHistory(less, time.Until(end)) == porcupine.Illegal {
-				ops = less
-			} else {
-				at += size
+	// Writes go last, and not all at once: a read can be stale because of a write that no one read.
+	for _, writes := range []bool{false, true} {
+		_, count := without(ops, writes, 0, 0)
+		for size := count; size > 0; size /= 2 {
+			for at := 0; at < count && time.Now().Before(end); {
+				less, left := without(ops, writes, at, at+size)
+				if checkHistory(less, time.Until(end)) == porcupine.Illegal {
+					ops, count = less, left
+				} else {
+					at += size
+				}
 			}
 		}
 	}
-	return without(ops, 0, 0)
+	return ops
 }
 
-func countReads(ops []porcupine.Operation) (n int) {
+// without removes the reads, or else the unobserved writes, that are numbered [from, to) across all
+// operations. It also returns how many of that kind are left.
+func without(
+	ops []porcupine.Operation, writes bool, from, to int,
+) (rest []porcupine.Operation, left int) {
+	observed := make(map[cell]bool)
 	for _, o := range ops {
-		n += len(o.Input.(operation).reads)
-	}
-	return n
-}
-
-// without removes the reads numbered [from, to) across all operations, and then every write that no
-// remaining read observed.
-func without(ops []porcupine.Operation, from, to int) (rest []porcupine.Operation) {
-	n, reads, seen := 0, make([][]cell, len(ops)), make(map[cell]bool)
-	for i, o := range ops {
 		for _, r := range o.Input.(operation).reads {
-			if n < from || n >= to {
-				reads[i] = append(reads[i], r)
-				seen[r] = true
+			observed[r] = true
+		}
+	}
+	n := 0
+	for _, o := range ops {
+		d := o.Input.(operation)
+		cells := &d.reads
+		if writes {
+			cells = &d.writes
+		}
+		*cells = slices.DeleteFunc(slices.Clone(*cells), func(c cell) bool {
+			if writes && observed[c] {
+				return false
 			}
 			n++
-		}
-	}
-	for i, o := range ops {
-		d := o.Input.(operation)
-		d.reads = reads[i]
-		d.writes = slices.DeleteFunc(slices.Clone(d.writes), func(w cell) bool { return !seen[w] })
+			return from < n && n <= to
+		})
 		if len(d.reads)+len(d.writes) > 0 || d.adds {
 			o.Input = d
 			rest = append(rest, o)
 		}
 	}
-	return rest
+	return rest, n - (min(to, n) - from)
 }
 
 // describe returns one line per operation, in order of start time.

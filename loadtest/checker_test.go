@@ -91,3 +91,21 @@ func TestShrinkFindsAMinimalCounterexample(t *testing.T) {
 		}
 	}
 }
+
+func TestShrinkKeepsTheUnreadWriteThatMakesAReadStale(t *testing.T) {
+	t.Parallel()
+	var ops []porcupine.Operation
+	add := func(d operation) {
+		at := int64(2 * len(ops))
+		ops = append(ops, porcupine.Operation{Call: at, Return: at + 1, Input: d})
+	}
+	for value := range int64(50) {
+		add(operation{writes: []cell{{0, value + 1}}})
+		add(operation{reads: []cell{{0, value + 1}}})
+	}
+	add(operation{writes: []cell{{0, 51}}})
+	add(operation{reads: []cell{{0, 50}}})
+	if part := shrink(ops); len(part) != 3 || checkHistory(part, time.Minute) != porcupine.Illegal {
+		t.Errorf("%d operations are left, want two writes and the stale read", len(part))
+	}
+}
