@@ -101,9 +101,12 @@ func (c *Conn) SetShared() {
 	c.shared = true
 }
 
+// TransferTimeout returns the time after which a transfer of n bytes counts as stalled.
+func TransferTimeout(n int) time.Duration { return stallTimeout + timeFor(n, minTransferRate) }
+
 // BeginTransfer records that the claim's owner waits for the client to send or accept n bytes.
 func (c *Claim) BeginTransfer(n int) {
-	c.due.Store(int64(c.conn.budget.now() + stallTimeout + timeFor(n, minTransferRate)))
+	c.due.Store(int64(c.conn.budget.now() + TransferTimeout(n)))
 	if !c.watched.Load() {
 		c.watch(false)
 	}

@@ -2,8 +2,6 @@ package api
 
 import (
 	"context"
-	"errors"
-	"sync"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/core"
@@ -53,12 +51,9 @@ func (c *call) watch(r *apipb.WatchRequest) (*apipb.WatchResponse, error) {
 			stop(err)
 		}
 	})()
-	m := &watchMemory{claim: c.claim}
+	m := &watchMemory{claim: c.claim, timeout: membudget.TransferTimeout}
 	for {
-		err := c.follow(ctx, r, m, authorize)
-		if m.refused > 0 && errors.Is(err, client.ErrUnavailable) {
-			err = m.await(ctx)
-		}
+		err := m.attempt(ctx, func(ctx context.Context) error { return c.follow(ctx, r, m, authorize) })
 		if cause, ok := context.Cause(ctx).(callError); ok {
 			return nil, cause
 		} else if err != nil {
@@ -91,63 +86,6 @@ func (c *call) follow(
 		m.sent(len(b.Events))
 	}
 	return errorf(apipb.Code_INTERNAL, "the watch ended without a reason")
-}
-
-// watchMemory reserves what a watch buffers. Changes for which there is no memory are dropped. The
-// watch then waits for it, and resumes.
-type watchMemory struct {
-	claim *membudget.Claim
-
-	mu                sync.Mutex
-	reserved, refused int
-	// awaited is kept until changes have been sent, or two watches could take turns at failing.
-	awaited int
-}
-
-// reserve implements core.Watch.Reserve.
-func (m *watchMemory) reserve(n int) bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	n = max(n, m.awaited)
-	if n <= m.reserved {
-		m.claim.Add(n - m.reserved)
-	} else if m.claim.TryGrow(n-m.reserved) != nil {
-		m.refused = n
-		return false
-	}
-	m.reserved = n
-	m.expectProgress()
-	return true
-}
-
-// expectProgress keeps changes that wait for a lost range from holding scarce memory for ever.
-func (m *watchMemory) expectProgress() {
-	if m.reserved > membudget.Small {
-		m.claim.BeginTransfer(m.reserved)
-	} else {
-		m.claim.EndTransfer()
-	}
-}
-
-// sent records that a batch has been sent.
-func (m *watchMemory) sent(events int) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if events > 0 {
-		m.awaited = 0
-	}
-	m.expectProgress()
-}
-
-// await reserves twice what was refused, which may have been only the first part of a version. The
-// embedded client's watch must have ended.
-func (m *watchMemory) await(ctx context.Context) error {
-	n := max(min(2*m.refused, m.claim.Conn().Budget().Largest()), m.refused)
-	m.reserved, m.awaited, m.refused = n, n, 0
-	m.claim.Set(0)
-	m.claim.EndTransfer()
-	defer m.expectProgress()
-	return m.claim.Wait(ctx, n)
 }
 
 // sendBatch sends a batch in messages that any gRPC client accepts, if it accepts the values.

@@ -122,6 +122,7 @@ func newMemoryRig(t *testing.T) *memoryRig {
 		r.check(r.groups[i].LimitMemory(memoryLimit))
 	}
 	r.StartAll()
+	r.eventually("placement", "pause") // slow readers would not follow a leader that moves
 	r.db = r.Open()
 	r.session, err = r.db.NewSession(t.Context(), 10*time.Second)
 	r.check(err)
@@ -174,11 +175,14 @@ func (r *memoryRig) flood(t *testing.T, call largeCaller, slow bool) {
 			}
 		})
 	}
-	wait.For(t, "answers, or the slow readers to use up the budget", func() bool {
+	wait.NoError(t, "answers, or the slow readers to use up the budget", func() error {
 		time.Sleep(20 * time.Millisecond)
-		return t.Failed() || answers.Load() >= memoryAnswers || paused.Load() == memoryCallers &&
+		if t.Failed() || answers.Load() >= memoryAnswers || paused.Load() == memoryCallers &&
 			r.total(t, "flotilla_client_memory_waiting")+
-				r.total(t, "flotilla_client_memory_refusals_total") > refusals
+				r.total(t, "flotilla_client_memory_refusals_total") > refusals {
+			return nil
+		}
+		return fmt.Errorf("%d answers and %d slow readers", answers.Load(), paused.Load())
 	})
 	time.Sleep(*memoryTime)
 	r.smallCalls(t)
