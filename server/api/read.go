@@ -19,9 +19,6 @@ const (
 	pageBytes = 1 << 20
 	// rowOverhead is about the encoded size of a row without its key and value.
 	rowOverhead = 32
-	// The keys of a request are fetched in groups that double in size. That bounds the
-	// work that a full page wastes.
-	firstKeyGroup, maxKeyGroup = 16, 64
 )
 
 // reader is what client.Tx and client.Reader have in common.
@@ -37,6 +34,7 @@ type page struct {
 	next    position
 	rows    []*apipb.Row
 	bytes   int
+	missing int  // keys without a row
 	full    bool // more rows follow
 }
 
@@ -62,10 +60,15 @@ func (c *call) read(r *apipb.ReadRequest) (*apipb.ReadResponse, error) {
 		return c.get(r, from.snapshot)
 	}
 	var p page
+	group := 1
+	if len(r.Keys) > 1 && from.index == 0 {
+		group = c.s.groups.begin()
+		defer func() { c.s.groups.end(&p) }()
+	}
 	fill := func(rd reader) error {
 		p = page{request: r, next: from}
 		c.env.forget()
-		err := p.fill(&c.env, rd)
+		err := p.fill(&c.env, rd, group)
 		p.next.snapshot = cmp.Or(uint64(rd.Snapshot()), uint64(c.s.cfg.Now()))
 		return err
 	}
@@ -118,28 +121,26 @@ func (c *call) checkRead(r *apipb.ReadRequest) error {
 	return err
 }
 
-func (p *page) fill(env *meteredEnv, rd reader) error {
+func (p *page) fill(env *meteredEnv, rd reader, group int) error {
 	keys, spans := p.request.Keys, p.request.Spans
-	group := firstKeyGroup
-	if p.next.index > 0 {
-		group = 1
-	}
-	for ; p.next.index < len(keys) && !p.full; group = min(2*group, maxKeyGroup) {
+	for p.next.index < len(keys) && !p.full {
 		some := keys[p.next.index:min(p.next.index+group, len(keys))]
 		results, err := env.getGroup(rd, some)
 		if err != nil {
 			return err
 		}
-		group = len(results)
 		for i, r := range results {
 			row := client.KeyValue{
 				Key: some[i], Value: r.Value, Version: r.Version, Expires: r.Expires,
 			}
-			if r.Version != 0 && !p.add(row) {
+			if r.Version == 0 {
+				p.missing++
+			} else if !p.add(row) {
 				break
 			}
 			p.next.index++
 		}
+		group = p.nextGroup(len(results))
 	}
 	for p.next.index < len(keys)+len(spans) && !p.full {
 		if err := p.scan(rd, spans[p.next.index-len(keys)]); err != nil || p.full {

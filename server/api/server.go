@@ -94,6 +94,7 @@ type Server struct {
 	stopStreams context.CancelFunc
 
 	calls, watches atomic.Int64
+	groups         firstGroups
 
 	mu    sync.Mutex
 	gates map[string]*kvservice.Gate // by user; kept, so that a new connection gets no new burst

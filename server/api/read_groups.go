@@ -1,0 +1,50 @@
+package api
+
+import "sync"
+
+// The keys of a read are fetched in groups. A large group saves round trips. But a leader reads a
+// value from its disk even to learn that it is too large, so keys beyond the end of the page waste
+// its time.
+const (
+	firstKeyGroup, maxKeyGroup = 16, 64
+	// The bounds of firstGroups' credit.
+	initialCredit, maxCredit = 4, 128
+)
+
+// firstGroups chooses the size of a read's first group, before it has seen a value. A whole group
+// costs a credit, and only reads of small values earn any. Without one, a read begins with one key.
+type firstGroups struct {
+	mu     sync.Mutex
+	earned int // the credit, less initialCredit
+}
+
+func (g *firstGroups) begin() (keys int) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.earned == -initialCredit {
+		return 1
+	}
+	g.earned--
+	return firstKeyGroup
+}
+
+func (g *firstGroups) end(p *page) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	switch {
+	case p.bytes*firstKeyGroup > len(p.rows)*maxGroupBytes:
+		g.earned = -initialCredit
+	case p.next.index > 0:
+		g.earned = min(g.earned+2, maxCredit-initialCredit)
+	}
+}
+
+// nextGroup returns how many keys to fetch after a group of the given size: at most those that
+// would fill the page if they were like its rows, and one more. Each missing key raises that limit.
+func (p *page) nextGroup(last int) int {
+	keys := min(max(2*last, firstKeyGroup), maxKeyGroup)
+	if p.bytes == 0 {
+		return keys
+	}
+	return min(keys, 1+max(pageBytes-p.bytes, 0)*len(p.rows)/p.bytes+p.missing)
+}
