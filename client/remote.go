@@ -43,6 +43,8 @@ func (c *txnRunner) ViewAt(ctx context.Context, at Version, f func(r Reader) err
 // next attempt. If the caller has retried before, queue first waits as Txn does. A caller that
 // never retries thus reserves nothing, and delays nobody. A failed condition of t.Record also
 // returns ErrConflict.
+//
+// The values that f puts must never be modified.
 func (c *txnRunner) CommitRemote(
 	ctx context.Context, t *clienthook.RemoteTxn, f func(tx *Tx) error,
 ) (_ Version, queue func() clienthook.Retry, _ error) {
@@ -57,6 +59,7 @@ func (c *txnRunner) CommitRemote(
 			retry.snapshot = snapshot{at: t.Snapshot}
 		}
 		tx := c.newTx(ctx, retry)
+		tx.borrows = true
 		result := f(tx)
 		tx.addRemote(t)
 		again, err := tx.commit(result, retry)

@@ -306,7 +306,7 @@ func (tx *Tx) PutDuring(s *Session, key, value []byte) error {
 		return err
 	}
 	tx.unhold(key)
-	tx.set(kv.Op{Key: k, Value: append([]byte{}, value...)}, nil)
+	tx.set(kv.Op{Key: k, Value: tx.own(value)}, nil)
 	tx.attach(s, k, kv.Op{Value: []byte{}})
 	return nil
 }

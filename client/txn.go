@@ -176,6 +176,7 @@ type Tx struct {
 	ctx      context.Context
 	began    time.Duration
 	reserved bool // the attempt holds reservations, so others may be waiting for it
+	borrows  bool // the values that are put never change, so they need no copy
 	certify  bool // the leader that serves the first read chooses the snapshot
 
 	first      sync.Mutex // held by the read that chooses the snapshot
@@ -279,7 +280,15 @@ func (tx *Tx) fix(at hlc.Timestamp) {
 func (tx *Tx) Put(key, value []byte) { tx.put(key, value, 0) }
 
 func (tx *Tx) put(key, value []byte, lifetime kv.Lifetime) {
-	tx.write("put", key, kv.Op{Value: append([]byte{}, value...), Lifetime: lifetime})
+	tx.write("put", key, kv.Op{Value: tx.own(value), Lifetime: lifetime})
+}
+
+// own returns a value that is not nil, and that the caller will not change.
+func (tx *Tx) own(value []byte) []byte {
+	if tx.borrows && value != nil {
+		return value
+	}
+	return append([]byte{}, value...)
 }
 
 // Delete buffers a deletion until the transaction commits. The key need not exist.

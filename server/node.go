@@ -365,6 +365,7 @@ func (n *node) run(ctx context.Context) error {
 	part("space", n.reclaimSpace)              // reclaims the disk space of deleted data
 	part("journal", n.trimJournal)             // deletes obsolete journal segments
 	part("memory", returnMemory)               // returns free memory after a burst of work
+	part("block cache", n.yieldBlockCache)     // shrinks it while the heap is nearly full
 	part("huge pages", useHugePages)           // reduces TLB misses
 	part("activity", n.activity.Run)           // measures request rates and CPU shortage
 	part("fair shares", n.scheduler.Run)       // starts the requests that wait for their share

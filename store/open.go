@@ -349,6 +349,8 @@ func (s *Store) openEngineWith(o *pebble.Options) (err error) {
 		o.DisableAutomaticCompactions, o.DisableTableStats = true, true
 		o.L0StopWritesThreshold = math.MaxInt32
 	}
+	o.Cache = pebble.NewCache(o.CacheSize) // for ShrinkBlockCache
+	defer o.Cache.Unref()                  // the database has its own reference
 	s.options = o
 	db, err := pebble.Open(dir, s.options)
 	if err != nil {

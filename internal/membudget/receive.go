@@ -19,6 +19,9 @@ import (
 // each, and widens the window once the rest of a message is read.
 const StreamWindow = 64 << 10
 
+// ReadBuffer is the size of the read buffer that each connection to such a port keeps.
+const ReadBuffer = 32 << 10
+
 // ErrBodyTooLarge means that a request exceeds the limit of its protocol.
 var ErrBodyTooLarge = errors.New("the request is too large")
 

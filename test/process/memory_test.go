@@ -177,7 +177,8 @@ func (r *memoryRig) flood(t *testing.T, call largeCaller, slow bool) {
 	}
 	wait.NoError(t, "answers, or the slow readers to use up the budget", func() error {
 		time.Sleep(20 * time.Millisecond)
-		if t.Failed() || answers.Load() >= memoryAnswers || paused.Load() == memoryCallers &&
+		// A caller whose upload waits for memory does not get as far as reading.
+		if t.Failed() || answers.Load() >= memoryAnswers || paused.Load() > memoryCallers/2 &&
 			r.total(t, "flotilla_client_memory_waiting")+
 				r.total(t, "flotilla_client_memory_refusals_total") > refusals {
 			return nil
