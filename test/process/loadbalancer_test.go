@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 )
@@ -121,16 +122,25 @@ func testBalancer(t *testing.T, name string) {
 		}
 		return nil
 	})
-	c.poll("n1 is out of rotation", func() (err error) {
-		for i := 0; i < 4*len(c.Nodes) && err == nil; i++ {
-			err = hubRequest(n, "GET", key, time.Second)
-		}
-		return err
-	})
-	t.Logf("n1 was out of rotation after %v", time.Since(began))
+	awaitRemoval := func(node string) {
+		c.poll(node+" is out of rotation", func() (err error) {
+			for i := 0; i < 4*len(c.Nodes) && err == nil; i++ {
+				err = hubRequest(n, "GET", key, time.Second)
+			}
+			return err
+		})
+		t.Logf("%s was out of rotation after %v", node, time.Since(began))
+	}
+	awaitRemoval("the cut-off n1")
 	blackhole("del")
 	await("OPTIONS", c.Nodes[0].HTTP+"/")
 	await("GET", n.address(1, "7241", ":")+"/v1/keys/k")
+
+	c.Nodes[1].Signal(syscall.SIGSTOP)
+	began = time.Now()
+	awaitRemoval("the hung n2")
+	c.Nodes[1].Signal(syscall.SIGCONT)
+	await("GET", c.Nodes[1].HTTP+"/readyz?rollout")
 
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
