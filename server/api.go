@@ -3,10 +3,14 @@ package server
 import (
 	"context"
 	"fmt"
+	"time"
 
 	"google.golang.org/grpc"
 
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/internal/certs"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/server/api"
 	"github.com/flotilla-kv/flotilla/server/history"
 )
@@ -36,7 +40,7 @@ func (n *node) wireAPI() {
 		return
 	}
 	cfg := api.Config{
-		Open: n.openClient, Now: n.clock.NowOrLast, Cluster: n.cluster, OpenGate: n.kv.OpenGate,
+		Open: n.openForCallers, Now: n.clock.NowOrLast, Cluster: n.cluster, OpenGate: n.kv.OpenGate,
 		Activity: n.activity, Health: n.health, Logger: n.cfg.Logger,
 		Hosts:      append(ownHosts(s.cfg), addressHost(s.cfg.API)),
 		RequestTTL: s.cfg.APIRequestTTL, Memory: n.memory,
@@ -63,4 +67,13 @@ func (n *node) serveAPI(ctx context.Context) error {
 		return fmt.Errorf("serve the public API: %w", err)
 	}
 	return nil
+}
+
+// openForCallers opens a client whose calls hold memory of the node's budget.
+func (n *node) openForCallers(ctx context.Context) (*client.Client, error) {
+	c, err := n.openClient(ctx)
+	if err == nil {
+		clienthook.EnvOf(c).WithCore(func(k *core.Core, _ time.Duration) { k.ShedWhen(n.memory.Scarce) })
+	}
+	return c, err
 }

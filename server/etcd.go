@@ -191,7 +191,7 @@ func (b *etcdBackend) connect(ctx context.Context) (*client.Client, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.client == nil {
-		c, err := b.n.openClient(ctx)
+		c, err := b.n.openForCallers(ctx)
 		if err != nil {
 			return nil, err
 		}

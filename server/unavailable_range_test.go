@@ -32,9 +32,10 @@ type outage struct {
 	etcd, otherEtcd etcdClient
 }
 
-func newOutage(t *testing.T) *outage {
+func newOutage(t *testing.T, clientBytes int64) *outage {
 	ports := testport.Draw(t, 2)
 	first := startNode(t, nil, stableLeases, withAPI, func(cfg *Config) {
+		cfg.ClientBytes = clientBytes
 		cfg.Etcd, cfg.EtcdKeyspaces = ports[0], []string{"other=" + ports[1]}
 	})
 	o := &outage{
@@ -262,7 +263,7 @@ func TestCallsWhileARangeIsUnavailable(t *testing.T) {
 	for column, kind := range []string{"user", "system", "keyspace"} {
 		t.Run(kind, func(t *testing.T) {
 			t.Parallel()
-			o := newOutage(t)
+			o := newOutage(t, 64<<20)
 			lost := o.isolate(t, keys[column])
 			for name, call := range o.calls() {
 				eventually(t, name, func(ctx context.Context) error { return call(ctx, "a/before/"+name) })
@@ -281,5 +282,47 @@ func TestCallsWhileARangeIsUnavailable(t *testing.T) {
 			}
 			o.check(t, documentedCalls(t, column))
 		})
+	}
+}
+
+// Each of these writes needs its stage's whole share of the budget.
+func TestLargeWritesToALostRangeYieldTheirMemory(t *testing.T) {
+	t.Parallel()
+	o, value := newOutage(t, 1<<20), strings.Repeat("v", 300<<10)
+	o.isolate(t, userKey("z"))
+	o.isolate(t, kv.KeyspaceHead("other"))
+	commit := func(ctx context.Context, id string, keys ...string) error {
+		r := &apipb.CommitRequest{RequestId: id}
+		for _, key := range keys {
+			r.Writes = append(r.Writes, putOf(key, value))
+		}
+		return errorOf(o.api.Commit(ctx, r))
+	}
+	put := &pb.PutRequest{Key: []byte("k"), Value: []byte(value)}
+	writes := map[string]outageCall{
+		"put":         func(ctx context.Context, _ string) error { return commit(ctx, "", "z") },
+		"batch":       func(ctx context.Context, _ string) error { return commit(ctx, "", "z1", "z2") },
+		"transaction": func(ctx context.Context, id string) error { return commit(ctx, "", "a"+id, "z3") },
+		"request ID":  func(ctx context.Context, id string) error { return commit(ctx, id, "z4") },
+		"etcd":        func(ctx context.Context, _ string) error { return errorOf(o.otherEtcd.Put(ctx, put)) },
+	}
+	for _, stopped := range [][]*testNode{o.nodes[3:], o.nodes[2:3]} { // the majority, and then all
+		for _, n := range stopped {
+			n.server.skipHandover.Store(true)
+			n.end()
+		}
+		for name, write := range writes {
+			ended := make(chan error, 1)
+			go func() { ended <- write.within(t.Context(), time.Hour, fmt.Sprint(len(stopped))) }()
+			wait.For(t, name+" to hold memory", func() bool {
+				return len(ended) > 0 || o.nodes[0].n.memory.Stats().Reserved >= len(value)
+			})
+			if _, err := o.etcd.Put(t.Context(), put); err != nil {
+				t.Fatalf("a healthy keyspace, beside a stalled %s: %v", name, err)
+			}
+			if <-ended == nil {
+				t.Errorf("%s succeeded on a lost range", name)
+			}
+		}
 	}
 }

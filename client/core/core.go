@@ -95,6 +95,7 @@ type Core struct {
 
 	stageAfter time.Duration // no commit is staged before this; see noteStaging
 	hot        hotKeys
+	scarce     func() bool // see ShedWhen
 
 	resolving int      // two-phase commits in progress, and background steps that end locks
 	resolved  []func() // called when resolving drops to 0

@@ -278,7 +278,7 @@ func (c *Core) leaderFound(now time.Duration, l *subrequest, by ids.NodeID) {
 	if e == nil {
 		return
 	}
-	e.leader = by
+	e.leader, e.failingSince = by, 0
 	g := e.gate
 	if g == nil {
 		return

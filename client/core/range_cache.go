@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"slices"
+	"time"
 
 	"github.com/tidwall/btree"
 
@@ -29,6 +30,8 @@ type entry struct {
 	gate      *gate      // non-nil while requests wait for a leader
 	suspect   bool       // a response showed the entry to be stale: look it up before the next use
 	emptyFrom []byte     // the last scan found no keys from here to the end; nil if unknown
+	// failingSince is the end of the first backoff since the leader last answered; see shedLost.
+	failingSince time.Duration
 }
 
 // newEntry copies what routing needs, so that the entry keeps no reply alive.

@@ -385,6 +385,10 @@ func (c *Core) timeUp(now time.Duration, l *subrequest) {
 		l.note(late.node, "no response for "+late.timeout.Round(time.Millisecond).String())
 		c.elsewhere(now, l, late.node)
 	case subPaused:
+		c.shedLost(now, l)
+		if l.op.ended {
+			return
+		}
 		if last := l.op.call.LastRetry; last != 0 && now > last && !l.inDoubt() {
 			c.drop(l) // the call only waits for its end
 			c.setTimer(l, 0)

@@ -95,6 +95,13 @@ func (b *Budget) Stats() Stats {
 	return s
 }
 
+// Scarce reports whether a claim waits for memory, or was just refused for lack of it.
+func (b *Budget) Scarce() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.stats.Waiting > 0 || b.swept > 0 && b.now()-b.swept < sweepEvery
+}
+
 // Largest returns the most that one claim may hold. A large node can spare more than its limit,
 // because its fixed costs are a smaller part of its memory.
 func (b *Budget) Largest() int { return max(2*b.limit-minLargest, minLargest) }

@@ -34,7 +34,7 @@ func (m *watchMemory) attempt(ctx context.Context, follow func(context.Context) 
 	m.stall = time.AfterFunc(m.timeout(m.reserved), func() {
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		if m.reserved > membudget.Small && m.claim.Conn().Budget().Stats().Waiting > 0 {
+		if m.reserved > membudget.Small && m.claim.Conn().Budget().Scarce() {
 			yield()
 		} else if running.Err() == nil {
 			m.expectProgress()

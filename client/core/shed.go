@@ -1,0 +1,52 @@
+package core
+
+import (
+	"time"
+
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// lostAfter is how long a range must have had no leader before its calls are shed. A failover takes
+// a fraction of that.
+const lostAfter = 2 * time.Second
+
+// ShedWhen makes calls to a lost range end as if their deadline had passed, while scarce returns
+// true. A node uses it so that they do not hold the memory that calls to healthy ranges wait for.
+// scarce must not block or call the core.
+func (c *Core) ShedWhen(scarce func() bool) { c.scarce = scarce }
+
+// shedLost is called after l's backoff. It may end l's call, and those that wait behind it.
+func (c *Core) shedLost(now time.Duration, l *subrequest) {
+	e := l.entry
+	if c.scarce == nil || e == nil {
+		return
+	}
+	if e.failingSince == 0 {
+		e.failingSince = now
+	}
+	if now-e.failingSince < lostAfter || !c.scarce() {
+		return
+	}
+	var waiting []*subrequest
+	if l.gate != nil {
+		for f := l.gate.followers.first; f != nil; f = f.next {
+			waiting = append(waiting, f)
+		}
+	}
+	for _, f := range append(waiting, l) {
+		if sheddable(f.op.call.Request.Verb) && !f.op.ended {
+			c.giveUp(f.op)
+		}
+	}
+}
+
+// sheddable leaves out the steps of a two-phase commit. A commit that lacks a leader aborts by
+// itself, and then waits with a timestamp request (txn_unavailable.go).
+func sheddable(v kv.Verb) bool {
+	switch v {
+	case kv.VerbGet, kv.VerbScan, kv.VerbReadTimestamp, kv.VerbPut, kv.VerbAtomic, kv.VerbReserve,
+		kv.VerbRun, kv.VerbAsk:
+		return true
+	}
+	return false
+}
