@@ -4,14 +4,20 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
 	"github.com/flotilla-kv/flotilla/client/recipes"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -276,10 +282,30 @@ func TestLockResetsAfterItsKeysAreDeleted(t *testing.T) {
 }
 
 // An uncontended lock costs two transactions: one that reads two keys, and one that reads one.
+// The clock is fake, because the client tries a parallel commit from time to time.
 func TestAFreeLockIsCheap(t *testing.T) {
 	t.Parallel()
-	s := clienttest.Start(t, 3)
-	p := start(t, s)
+	synctest.Test(t, testFreeLock)
+}
+
+// pipeListener is an in-memory listener with a host:port address.
+type pipeListener struct{ *bufconn.Listener }
+
+func (pipeListener) Addr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 1} }
+
+func testFreeLock(t *testing.T) {
+	pipe := pipeListener{bufconn.Listen(1 << 16)}
+	cluster, err := clienthook.NewTestCluster(1, func(string) (net.Listener, error) { return pipe, nil })
+	must(t, err)
+	s := cluster.(*clienttest.Server)
+	defer s.Close()
+	c, err := client.Open(t.Context(), s.Endpoints(), client.WithDialOptions(grpc.WithContextDialer(
+		func(ctx context.Context, _ string) (net.Conn, error) { return pipe.DialContext(ctx) })))
+	must(t, err)
+	defer func() { _ = c.Close() }()
+	session, err := c.NewSession(t.Context(), time.Minute)
+	must(t, err)
+	p := &process{t, c, session, recipes.NewMutex(c, []byte(printer))}
 	must(t, p.take().Unlock(t.Context()))
 	var mu sync.Mutex
 	asked := make(map[kv.Verb]int)
