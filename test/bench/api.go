@@ -43,3 +43,5 @@ func publicAPI(b *bench) {
 	with.name, with.loadFlags = "with IDs", []string{"--request-ids"}
 	row("put", "gRPC: with a request ID / without", [2]*store{with, without})
 }
+
+func isPublicAPI(protocol string) bool { return protocol == "api" || protocol == "api-json" }

@@ -40,6 +40,9 @@ func fairness(b *bench) {
 	b.must(pinSelf(toolCores))
 	for _, nodes := range orDefault(b.nodes, 1, clusterSize) {
 		for _, protocol := range orDefault(b.protocols, "etcd", "flotilla") {
+			if isPublicAPI(protocol) {
+				b.Fatalf("this section cannot measure %s: give -protocols etcd or flotilla", protocol)
+			}
 			s := b.startPinned(nodes, protocol, nodeCores)
 			quiet := s.openQuietTenants()
 			s.prepare("get")

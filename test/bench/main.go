@@ -72,11 +72,11 @@ func (o *options) register(f *flag.FlagSet) {
 		return nil
 	})
 	f.Func("parts", "backup: `list` of its measurements: base, throughput, recovery, idle", o.setParts)
-	f.Func("protocols", "against, fairness: `list` of protocols: etcd, flotilla", func(list string) error {
+	f.Func("protocols", "against, fairness: `list` of protocols: etcd, flotilla; against: also api, api-json", func(list string) error {
 		o.protocols = split(list)
 		for _, name := range o.protocols {
-			if name != "etcd" && name != "flotilla" {
-				return fmt.Errorf("%q is not etcd or flotilla", name)
+			if name != "etcd" && name != "flotilla" && !isPublicAPI(name) {
+				return fmt.Errorf("%q is not etcd, flotilla, api or api-json", name)
 			}
 		}
 		return nil

@@ -152,10 +152,14 @@ func (b *bench) compareBuilds(other, name string) {
 		"workload", "ops/s", "ratio", "server CPU µs/op", "ratio", "errors")
 	for _, protocol := range orDefault(b.protocols, "flotilla") {
 		var stores [2]*store
+		var api [2][]string
 		suffix := ""
 		for i, bin := range []string{b.bin, other} {
 			s := b.newFlotilla(bin, protocol, fixedRanges()...).tolerateTurns().shareMemory()
 			s.Bin = b.bin // both get the same load tool
+			if isPublicAPI(protocol) { // the native protocol splits and loads
+				s.protocol, api[i], suffix = "flotilla", s.addPorts("--api"), ", "+protocol
+			}
 			if s.launch(); protocol == "etcd" {
 				suffix = ", etcd API"
 			} else {
@@ -164,6 +168,11 @@ func (b *bench) compareBuilds(other, name string) {
 			stores[i] = s
 		}
 		prepareTogether(stores[:], loads...)
+		for i, s := range stores {
+			if api[i] != nil {
+				s.protocol, s.endpoints = protocol, api[i]
+			}
+		}
 		stores[1].name = name
 		for _, load := range loads {
 			c := b.compareInTurns(stores, load, b.concurrency()...)
