@@ -27,7 +27,8 @@ const (
 func transportOptions() []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.ForceServerCodecV2(framecodec.Codec{}),
-		grpc.StaticStreamWindowSize(membudget.StreamWindow), grpc.ReadBufferSize(membudget.ReadBuffer),
+		grpc.StaticStreamWindowSize(membudget.StreamWindow),
+		grpc.ReadBufferSize(membudget.ReadBuffer),
 		grpc.MaxRecvMsgSize(maxMessageBytes),
 		grpc.MaxSendMsgSize(math.MaxInt32), // see MaxResponseBytes
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: pingInterval, Timeout: pingTimeout}),

@@ -73,7 +73,9 @@ func (n *node) serveAPI(ctx context.Context) error {
 func (n *node) openForCallers(ctx context.Context) (*client.Client, error) {
 	c, err := n.openClient(ctx)
 	if err == nil {
-		clienthook.EnvOf(c).WithCore(func(k *core.Core, _ time.Duration) { k.ShedWhen(n.memory.Scarce) })
+		clienthook.EnvOf(c).WithCore(func(k *core.Core, _ time.Duration) {
+			k.ShedWhen(n.memory.Scarce)
+		})
 	}
 	return c, err
 }

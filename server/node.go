@@ -327,15 +327,14 @@ func (n *node) run(ctx context.Context) error {
 			return nil
 		})
 	}
-	part("clock bound", n.bound.run)               // keeps the durable bound ahead of the clock
-	part("raft groups", n.host.Run)                // Raft workers, sync waiters, ticker
-	part("tls", n.monitorTLS)                      // raises alarms for expiring certificates
-	part("transport", n.transport.Run)             // sends messages and snapshots
-	part("support", n.expireSupport)               // withdraws expired promises
-	part("latency", n.reportLongLinks)             // warns if round trips are too long for support
-	part("time", func(ctx context.Context) error { // synchronizes the clock with other nodes
-		return n.s.clocks.run(ctx, n.clock, n.registry.List)
-	})
+	part("clock bound", n.bound.run)   // keeps the durable bound ahead of the clock
+	part("raft groups", n.host.Run)    // Raft workers, sync waiters, ticker
+	part("tls", n.monitorTLS)          // raises alarms for expiring certificates
+	part("transport", n.transport.Run) // sends messages and snapshots
+	part("support", n.expireSupport)   // withdraws expired promises
+	part("latency", n.reportLongLinks) // warns if round trips are too long for support
+	part("time", n.syncClock)          // synchronizes the clock with other nodes
+
 	part("reads", n.reads.Run)                 // worker pool for point reads
 	part("scans", n.scans.Run)                 // worker pool for scans
 	part("range scans", n.rangeScans.Run)      // worker pool for full-range scans
@@ -383,6 +382,10 @@ func (n *node) run(ctx context.Context) error {
 		return nil
 	})
 	return g.Wait()
+}
+
+func (n *node) syncClock(ctx context.Context) error {
+	return n.s.clocks.run(ctx, n.clock, n.registry.List)
 }
 
 // stopServing closes the node's gRPC streams, and waits for those that it proxies.

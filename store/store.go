@@ -168,4 +168,6 @@ func (s *Store) hasKeys(sp keys.Span) (bool, error) {
 }
 
 // ShrinkBlockCache makes the block cache n bytes smaller, until restore is called.
-func (s *Store) ShrinkBlockCache(n int64) (restore func()) { return s.options.Cache.Reserve(int(n)) }
+func (s *Store) ShrinkBlockCache(n int64) (restore func()) {
+	return s.options.Cache.Reserve(int(n))
+}

@@ -29,7 +29,8 @@ const workers = 512
 func (s *Server) newGRPC(opts ...grpc.ServerOption) *grpc.Server {
 	g := rpc.NewServer(slices.Concat(opts, s.cfg.Options, []grpc.ServerOption{
 		grpc.WaitForHandlers(true), grpc.MaxConcurrentStreams(maxStreams),
-		grpc.StaticStreamWindowSize(membudget.StreamWindow), grpc.ReadBufferSize(membudget.ReadBuffer),
+		grpc.StaticStreamWindowSize(membudget.StreamWindow),
+		grpc.ReadBufferSize(membudget.ReadBuffer),
 		grpc.MaxRecvMsgSize(membudget.StreamWindow), // for health checks and reflection
 	})...)
 	desc := grpc.ServiceDesc{

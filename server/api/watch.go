@@ -53,7 +53,9 @@ func (c *call) watch(r *apipb.WatchRequest) (*apipb.WatchResponse, error) {
 	})()
 	m := &watchMemory{claim: c.claim, timeout: membudget.TransferTimeout}
 	for {
-		err := m.attempt(ctx, func(ctx context.Context) error { return c.follow(ctx, r, m, authorize) })
+		err := m.attempt(ctx, func(ctx context.Context) error {
+			return c.follow(ctx, r, m, authorize)
+		})
 		if cause, ok := context.Cause(ctx).(callError); ok {
 			return nil, cause
 		} else if err != nil {
