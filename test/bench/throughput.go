@@ -156,7 +156,7 @@ func (b *bench) compareBuilds(other, name string) {
 		suffix := ""
 		for i, bin := range []string{b.bin, other} {
 			s := b.newFlotilla(bin, protocol, fixedRanges()...).tolerateTurns().shareMemory()
-			s.Bin = b.bin // both get the same load tool
+			s.Bin = b.bin              // both get the same load tool
 			if isPublicAPI(protocol) { // the native protocol splits and loads
 				s.protocol, api[i], suffix = "flotilla", s.addPorts("--api"), ", "+protocol
 			}
