@@ -35,6 +35,8 @@ type Call struct {
 	// spanEnd, if set, is the end of a span whose ranges are all needed soon. Lookups then fetch as
 	// many of them as they can.
 	spanEnd []byte
+	// forWatch marks the search for a watch's leader, which is never shed.
+	forWatch bool
 }
 
 // LastRetryBefore returns the LastRetry for a call that starts now and is cancelled at end. It

@@ -34,7 +34,7 @@ func (c *Core) shedLost(now time.Duration, l *subrequest) {
 		}
 	}
 	for _, f := range append(waiting, l) {
-		if sheddable(f.op.call.Request.Verb) && !f.op.ended {
+		if sheddable(f.op.call.Request.Verb) && !f.op.call.forWatch && !f.op.ended {
 			c.giveUp(f.op)
 		}
 	}

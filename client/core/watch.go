@@ -258,7 +258,7 @@ func (c *Core) findLeader(now time.Duration, p *segment) {
 		}
 		c.finish(c.now)
 	}
-	p.call = call
+	p.call, call.forWatch = call, true
 	c.begin(now, call)
 }
 
