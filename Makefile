@@ -44,7 +44,7 @@ RACE_EXCEPT = ./placement/... ./test/sim ./test/lint ./test/process ./test/manua
 NODES := ./server/... ./ops/keyspaces ./ops/migrate
 # Packages whose tests mostly step the code on one goroutine, where the race detector finds nothing.
 # It runs only the tests in their files that start goroutines.
-STEPPED := ./multiraft ./ranges ./store/mvcc
+STEPPED := ./multiraft ./ranges ./store/mvcc ./client/core
 THREADED = $(shell grep -lE 'go func|\.Go\b|newBusyNode' $(STEPPED:=/*_test.go) \
   | xargs sed -n 's/^func \(Test[A-Za-z0-9_]*\).*/\1/p' | paste -sd '|' -)
 # Packages with files that only the canary tag compiles.
