@@ -97,8 +97,9 @@ func (s *Server) authenticateHTTP(next http.Handler) http.Handler {
 			by, err = s.guest, nil
 		}
 		claim := s.cfg.Memory.ConnOf(ctx).Claim(membudget.Call)
-		defer claim.Release()
 		writer := &meteredWriter{ResponseWriter: w, claim: claim, flushed: signal.New()}
+		writer.users.Add(1)
+		defer writer.release()
 		if err == nil {
 			err = writer.readBody(r)
 		}

@@ -26,9 +26,18 @@ const (
 type meteredWriter struct {
 	http.ResponseWriter
 	claim *membudget.Claim
+	// users counts the HTTP handler and the gRPC call, which outlives it if the client hangs up.
+	users atomic.Int32
 	// unflushed counts the messages of a stream that are on their way to the client.
 	unflushed atomic.Int64
 	flushed   signal.Signal
+}
+
+// release ends one user's need for the claim.
+func (w *meteredWriter) release() {
+	if w.users.Add(-1) == 0 {
+		w.claim.Release()
+	}
 }
 
 // readBody reserves and reads a request's body, unless it is an open-ended stream of requests.

@@ -26,7 +26,7 @@ type callMemory struct {
 	claim         *membudget.Claim
 	fetched, kept atomic.Int64
 	last          atomic.Int64   // the size of the last response
-	http          *meteredWriter // set for a call of the JSON gateway, which owns the claim
+	http          *meteredWriter // set for a call of the JSON gateway, which shares the claim
 }
 
 type memoryKey struct{}
@@ -46,6 +46,7 @@ func memoryOf(ctx context.Context) *callMemory {
 // beginMemory returns the memory of a new gRPC call. The caller must call end.
 func (s *Server) beginMemory(ctx context.Context) *callMemory {
 	if by, _, _ := s.calls.find(ctx); by.writer != nil {
+		by.writer.users.Add(1)
 		return &callMemory{Context: ctx, claim: by.writer.claim, http: by.writer}
 	}
 	return &callMemory{Context: ctx, claim: s.cfg.Memory.ConnOf(ctx).Claim(membudget.Call)}
@@ -54,6 +55,8 @@ func (s *Server) beginMemory(ctx context.Context) *callMemory {
 func (m *callMemory) end() {
 	if m.http == nil {
 		m.claim.Release()
+	} else {
+		m.http.release()
 	}
 }
 

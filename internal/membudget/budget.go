@@ -71,6 +71,7 @@ type waiter struct {
 	claim   *Claim
 	bytes   int
 	granted chan struct{}
+	err     error // set before granted is closed
 }
 
 // Stats describes a budget.
@@ -217,7 +218,9 @@ func (b *Budget) grant() {
 		waiters := &b.stages[i].waiters
 		for e := first(waiters.Front()); e != nil; {
 			w, next := e.Value.(*waiter), e.Next()
-			if !w.claim.fits(w.bytes) {
+			if w.claim.released {
+				w.err = ErrOverloaded
+			} else if !w.claim.fits(w.bytes) {
 				break
 			}
 			waiters.Remove(e)
@@ -233,6 +236,8 @@ func (c *Claim) take(n int) error {
 	b := c.conn.budget
 	switch {
 	case n <= 0 || c.held+n <= Small:
+	case c.released: // the memory would not be counted
+		return ErrOverloaded
 	case (c.held+n)*modestShare <= b.limit-b.stats.Reserved: // which leaves room for smaller ones
 	case c.held+n > b.Largest():
 		return ErrTooLarge
@@ -288,12 +293,13 @@ func (c *Claim) enqueue(n int) (*list.Element, error) {
 	b := c.conn.budget
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if err := c.take(n); !errors.Is(err, ErrOverloaded) {
+	if err := c.take(n); c.released || !errors.Is(err, ErrOverloaded) {
 		return nil, err
 	}
 	defer b.grant() // the stage now has fewer running claims
 	c.change(0, 1)
-	w, waiters := &waiter{c, n, make(chan struct{})}, &b.stages[c.stage].waiters
+	w := &waiter{claim: c, bytes: n, granted: make(chan struct{})}
+	waiters := &b.stages[c.stage].waiters
 	for e := waiters.Front(); e != nil && c.held > Small; e = e.Next() {
 		if e.Value.(*waiter).claim.held < c.held {
 			return waiters.InsertBefore(w, e), nil
@@ -310,7 +316,7 @@ func (c *Claim) await(ctx context.Context, e *list.Element, active bool) error {
 	for ctx.Err() == nil {
 		select {
 		case <-w.granted:
-			return nil
+			return w.err
 		case <-ctx.Done():
 		case <-tick.C:
 			b.mu.Lock()
@@ -325,7 +331,7 @@ func (c *Claim) await(ctx context.Context, e *list.Element, active bool) error {
 	defer b.mu.Unlock()
 	select {
 	case <-w.granted:
-		return nil
+		return w.err
 	default:
 	}
 	b.stages[c.stage].waiters.Remove(e)

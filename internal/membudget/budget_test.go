@@ -164,3 +164,27 @@ func TestBodiesOfUnknownLengthAreCountedAndLimited(t *testing.T) {
 		}
 	}
 }
+
+// A released claim counts nothing, so memory that it was granted would be used without a limit.
+func TestAReleasedClaimIsGrantedNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := New(64 * mib)
+		holder, late := b.ConnAt(nil).Claim(Call), b.ConnAt(nil).Claim(Call)
+		holder.Add(32 * mib)
+		waited := make(chan error)
+		go func() { waited <- late.Wait(t.Context(), 8*mib) }()
+		synctest.Wait()
+		late.Release()
+		holder.Release()
+		for name, err := range map[string]error{
+			"Wait": <-waited, "Grow": late.Grow(t.Context(), mib), "TryGrow": late.TryGrow(mib),
+		} {
+			if !errors.Is(err, ErrOverloaded) {
+				t.Errorf("%s returned %v, want %v", name, err, ErrOverloaded)
+			}
+		}
+		if s := b.Stats(); s.Reserved != 0 || s.Waiting != 0 {
+			t.Errorf("the budget is still in use: %+v", s)
+		}
+	})
+}
