@@ -121,8 +121,8 @@ const (
 	maxHeldBytes     = 64 << 10
 	holdExpiryFactor = 2 // hold periods without messages before the record is deleted
 
-	// activeElections is how many election timeouts a leader waits for an unresponsive replica
-	// before it truncates entries that the replica still needs.
+	// activeElections is how many election timeouts a leader waits for an unresponsive replica,
+	// at least, before it truncates entries that the replica still needs.
 	activeElections = 3
 )
 

@@ -63,6 +63,10 @@ type Config struct {
 	// responding; use Progress to tell which. It is optional, runs on the range's worker and must
 	// not block.
 	OnHalted func(r ids.RangeID)
+	// OnProgress is called on the leader of range r when a follower has installed a snapshot, or
+	// its PeerProgress.Behind has changed. It is optional, runs on the range's worker and must not
+	// block.
+	OnProgress func(r ids.RangeID)
 	// OnDivergence reports that a range has lost committed entries. The local replica has halted,
 	// and both sides still have their data. It is optional, runs on the range's worker, and must
 	// not block or call the host.
@@ -70,14 +74,17 @@ type Config struct {
 	// Nodes returns all known nodes in order, optionally including this one. A replica that may
 	// have been removed queries them. It is optional and is called from any goroutine.
 	Nodes func() []ids.NodeID
-	// Background runs a job that blocks on disk I/O (a snapshot install). Background itself must
-	// not block. The default is a pool of two goroutines started by Run. The simulator queues the
-	// job as an event.
+	// Background runs a job that blocks on disk I/O (a snapshot install, or a read of old
+	// entries). Background itself must not block. The default is a pool for each kind, started by
+	// Run. The simulator queues the job as an event.
 	Background func(job func())
+	// RetainFor is how long a leader keeps its log for a silent follower. The minimum, and the
+	// default, is a few election timeouts.
+	RetainFor time.Duration
 	// Limits. budget.go gives their defaults and effects.
 	InboxBytes      int64 // node-wide, for incoming Raft messages and tasks
 	TruncateEntries int   // minimum entries per truncation; default 64
-	MaxLogBytes     int64 // per group; beyond it lagging followers need a snapshot
+	MaxLogBytes     int64 // per group, unless its snapshot is larger
 	SnapshotsOut    int   // concurrent outgoing snapshots per node; default 2
 	CrowdedGroups   int   // groups appending per tick that make a worker crowded; default 64
 }
@@ -113,6 +120,9 @@ func (c Config) withDefaults() (Config, error) {
 	}
 	if c.OnHalted == nil {
 		c.OnHalted = func(ids.RangeID) {}
+	}
+	if c.OnProgress == nil {
+		c.OnProgress = func(ids.RangeID) {}
 	}
 	if c.OnDivergence == nil {
 		c.OnDivergence = func(*metapb.Contest) {}

@@ -49,6 +49,8 @@
 //     two changes behind one in force.
 //   - A replica reports a configuration change as committed to its leader only once that fact is on
 //     its disk (confchange.go).
+//   - A worker does not wait for the disk to read old entries for a follower, unless a background
+//     read has failed (catchup.go).
 //   - No append or apply runs for a group while it installs a snapshot.
 //   - Passes are deterministic: the result depends on neither map iteration order nor clocks.
 //

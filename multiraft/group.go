@@ -40,6 +40,7 @@ type Group struct {
 	peers             []peer // sorted by replica ID
 	reads             reads
 	truncation        truncation
+	lag               lagMarks
 	sending           []sending
 	incoming          *incoming
 	parked            []*raftpb.Message // deferred applies, in order; see park.go
@@ -109,6 +110,11 @@ type peer struct {
 	matchTick  uint64 // first tick after that acknowledgement
 	commitDue  uint64 // tick from which the next append carries the commit index
 	pacedBytes int    // size of the entries sent since the last append that did
+
+	fetching bool // it is queued for old entries, or they are being read; see catchup.go
+	// See lag.go.
+	needsSnapshot bool
+	behind        int64
 
 	compared ids.Term // term in which its log was last checked for divergence; see divergence.go
 }
@@ -448,6 +454,7 @@ func (g *Group) Progress() []PeerProgress {
 		}
 		if known := g.peer(p.Replica); known != nil {
 			p.Committed, p.Halted = ids.Index(known.committed), known.halted
+			p.Behind = known.behind
 		}
 		switch pr.State {
 		case tracker.StateProbe:
@@ -466,21 +473,21 @@ func (g *Group) Progress() []PeerProgress {
 // or unreadable entry, which the store has already recorded as a fault, must therefore be handled
 // here.
 //
-// Raft reads applied entries only to send them to a follower. Reporting them as compacted makes it
-// send a snapshot instead, and nothing is lost.
+// Raft reads applied entries only to send them to a follower (catchup.go). Reporting them as
+// compacted makes it send a snapshot instead, and nothing is lost.
 //
 // If the entry is unapplied, the replica cannot continue, and Raft accepts no error at all. It gets
 // a placeholder, and the group halts on its next Ready. The placeholder is never sent or applied,
 // because a Ready is Raft's only output and that one is dropped.
 func (st storage) Entries(lo, hi, maxSize uint64) ([]*raftpb.Entry, error) {
 	g := st.g
+	if lo <= uint64(g.applied) && lo <= g.rn.BasicStatus().Applied {
+		return g.entriesToSend(lo, hi, maxSize)
+	}
 	if g.unreadable == nil {
 		entries, err := st.GroupLog.Entries(lo, hi, maxSize)
 		if err == nil || errors.Is(err, raft.ErrCompacted) || errors.Is(err, raft.ErrUnavailable) {
 			return entries, err
-		}
-		if lo <= g.rn.BasicStatus().Applied {
-			return nil, raft.ErrCompacted
 		}
 		g.unreadable = store.Explain(err)
 		g.worker.queue(g)

@@ -23,8 +23,9 @@ type Host struct {
 	stopped    atomic.Bool
 	failure    atomic.Pointer[error] // first fatal store error
 
-	jobs        jobQueue
-	ticksNeeded signal.Signal // signaled when a worker needs ticks again
+	jobs, fetches jobQueue
+	startFetch    func(job func())
+	ticksNeeded   signal.Signal // signaled when a worker needs ticks again
 
 	groupsMu sync.Mutex
 	// used only to reject duplicates in AddGroup, and by RemoveGroup
@@ -41,8 +42,9 @@ func NewHost(cfg Config) (*Host, error) {
 	h := &Host{cfg: cfg, groups: make(map[ids.RangeID]*Group)}
 	h.ticksNeeded = signal.New()
 	h.jobs.notify = make(signal.Signal, installGoroutines)
-	if h.cfg.Background == nil {
-		h.cfg.Background = h.jobs.push
+	h.fetches.notify = make(signal.Signal, fetchGoroutines)
+	if h.startFetch = h.cfg.Background; h.startFetch == nil {
+		h.cfg.Background, h.startFetch = h.jobs.push, h.fetches.push
 	}
 	for i := range cfg.Workers {
 		h.workers = append(h.workers, newWorker(h, i))

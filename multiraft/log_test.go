@@ -392,8 +392,10 @@ func TestALogIsKeptForASnapshotInFlight(t *testing.T) {
 // snapshot are small compared with its state.
 func TestALargeGroupKeepsALongerLog(t *testing.T) {
 	t.Parallel()
-	for size, snapshots := range map[int64]uint64{0: 1, 16 << 10: 1, 1 << 20: 0} {
-		c := newCluster(t, 3, func(cfg *Config) { cfg.TruncateEntries, cfg.MaxLogBytes = 4, 1<<10 })
+	for size, snapshots := range map[int64]uint64{0: 1, 8 << 10: 1, 16 << 10: 0} {
+		c := newCluster(t, 3, func(cfg *Config) {
+			cfg.TruncateEntries, cfg.MaxLogBytes, cfg.RetainFor = 4, 1<<10, time.Minute
+		})
 		c.bootstrap(7, 1, 2, 3)
 		m := c.elect(7, 1)
 		m.g.cfg.Size = func() int64 { return size }

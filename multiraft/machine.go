@@ -89,6 +89,8 @@ type PeerProgress struct {
 	RecentActive bool
 	Halted       bool // it announced a halt and has been silent since
 	Learner      bool
+	// Behind estimates the bytes that a voter lacks, if it is far behind; see lag.go.
+	Behind int64
 }
 
 // GroupConfig describes a group to add.
@@ -122,8 +124,7 @@ type GroupConfig struct {
 	// Grows reports whether a payload adds more data than it removes. It is optional and runs on
 	// the worker while the disk is full. See budget.go.
 	Grows func(payload []byte) bool
-	// Size returns the state's size in bytes if the range cannot be split, and 0 otherwise. It is
-	// optional and runs on the worker. See logLimit.
+	// Size returns the state's size in bytes. It is optional and runs on the worker. See logLimit.
 	Size func() int64
 	// Span returns the replica's user span, which is cleared when a snapshot replaces the replica.
 	// It is optional, may return an empty span, and runs on the worker.

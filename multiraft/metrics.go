@@ -36,6 +36,7 @@ type Metrics struct {
 	SnapshotsFailed      uint64
 	SnapshotsInstalled   uint64
 	HaltedReplicas       uint64
+	CatchUpBytes         uint64 // old entries read from the journal and sent
 
 	Groups       int64 // gauge
 	Awake        int64 // gauge: groups that are ticked
@@ -53,7 +54,7 @@ type metrics struct {
 	readRequests, truncations, forcedTruncations             atomic.Uint64
 	snapshotsSent, snapshotsRefused, snapshotsFailed, halted atomic.Uint64
 	snapshotsInstalled                                       atomic.Uint64
-	campaigns, ticks                                         atomic.Uint64
+	campaigns, ticks, catchUpBytes                           atomic.Uint64
 	groups, awake                                            atomic.Int64
 }
 
@@ -93,6 +94,7 @@ func (h *Host) Metrics() Metrics {
 		m.SnapshotsFailed += c.snapshotsFailed.Load()
 		m.SnapshotsInstalled += c.snapshotsInstalled.Load()
 		m.HaltedReplicas += c.halted.Load()
+		m.CatchUpBytes += c.catchUpBytes.Load()
 		m.Groups += c.groups.Load()
 	}
 	m.InboxBytes = h.inboxBytes.Load()

@@ -116,6 +116,7 @@ func (g *Group) becomeLeader() {
 	g.leadTerm, g.ticks, g.retries, g.parkedTicks = g.status.Term, 0, 0, 0
 	g.setRecord(record{}) // a leader follows no one
 	g.deferred, g.awaitedCommit = nil, 0
+	g.resetLag()
 	g.wake()
 	g.awake = 0
 }

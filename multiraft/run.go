@@ -28,6 +28,9 @@ func (h *Host) Run(ctx context.Context) error {
 	for range installGoroutines {
 		group.Go(func() error { return h.jobs.run(ctx) })
 	}
+	for range fetchGoroutines {
+		group.Go(func() error { return h.fetches.run(ctx) })
+	}
 	err := group.Wait()
 	h.drain()
 	return err
@@ -120,8 +123,8 @@ func (h *Host) drain() {
 	}
 }
 
-// jobQueue hands jobs to the background pool. It is bounded by maxInstalls, which is
-// checked before a snapshot is stepped.
+// jobQueue hands jobs to a background pool. It is bounded by maxInstalls, which is checked before a
+// snapshot is stepped, or by catchUpWindow.
 type jobQueue struct {
 	notify signal.Signal
 	mu     sync.Mutex

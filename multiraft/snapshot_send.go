@@ -40,6 +40,14 @@ func (g *Group) snapshotMetadata() (*raftpb.Snapshot, error) {
 // now, it reports a failure to Raft, which retries after the follower's next heartbeat response.
 func (g *Group) sendSnapshot(m *raftpb.Message) {
 	to := m.GetTo()
+	if p := g.peer(ids.ReplicaID(to)); p != nil && p.node != 0 {
+		if g.probeInsteadOfSnapshot(p, m.GetTerm()) {
+			g.rn.ReportSnapshot(to, raft.SnapshotFailure)
+			return
+		}
+		// The follower may have acknowledged an earlier snapshot since Raft asked for this one.
+		p.needsSnapshot = p.match < m.GetSnapshot().GetMetadata().GetIndex()
+	}
 	if err := g.startSnapshot(m); err != nil {
 		g.worker.metrics.snapshotsRefused.Add(1)
 		g.host.cfg.Logger.Debug("snapshot not sent", "range", g.cfg.Range,
@@ -104,11 +112,27 @@ func (g *Group) startSnapshot(m *raftpb.Message) error {
 	g.worker.metrics.snapshotsSent.Add(1)
 	h.cfg.Transport.SendSnapshot(p.node, header, data, func(err error) {
 		h.snapshots.release()
+		h.wakeSnapshotWaiter()
 		g.worker.inbox.push(item{kind: itemControl, control: func(s *worker) {
 			g.snapshotDone(to, index, err)
 		}})
 	})
 	return nil
+}
+
+// wakeSnapshotWaiter sends the next waiter's heartbeat early, so that a free slot does not idle.
+func (h *Host) wakeSnapshotWaiter() {
+	w, ok := h.snapshots.lastAdmissible(&h.cfg)
+	if !ok {
+		return
+	}
+	h.workerFor(w.group).inbox.push(item{kind: itemControl, control: func(s *worker) {
+		if g := s.groups[w.group]; g != nil && g.live() && g.status.IsLeader {
+			if p := g.peer(ids.ReplicaID(w.to)); p != nil {
+				g.requestAck(p)
+			}
+		}
+	}})
 }
 
 // snapshotDone reports the result of a transfer to Raft.
@@ -183,6 +207,17 @@ func (t *snapshotQueue) acquire(group ids.RangeID, to uint64, c *Config, now lea
 		t.waiting = append(t.waiting, snapshotWaiter{group: group, to: to, asked: now})
 	}
 	return false
+}
+
+// lastAdmissible returns the waiter for which the latest release has freed a slot. It is safe for
+// concurrent use.
+func (t *snapshotQueue) lastAdmissible(c *Config) (w snapshotWaiter, ok bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if free := c.SnapshotsOut - t.out; free > 0 && free <= len(t.waiting) {
+		return t.waiting[free-1], true
+	}
+	return w, false
 }
 
 // release frees a slot. It is safe for concurrent use.

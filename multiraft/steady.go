@@ -59,6 +59,9 @@ func (g *Group) noteAppend(entries []*raftpb.Entry) {
 func (g *Group) noteMatch(p *peer, m *raftpb.Message) {
 	if m.GetType() == raftpb.MsgAppResp && !m.GetReject() && m.GetIndex() > p.match {
 		p.match, p.matchTick = m.GetIndex(), g.worker.now+1
+		if p.needsSnapshot {
+			g.noteSnapshotInstalled(p)
+		}
 	}
 }
 

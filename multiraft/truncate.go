@@ -6,7 +6,6 @@ import (
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/tracker"
 
-	"github.com/flotilla-kv/flotilla/internal/fullness"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/store"
 )
@@ -19,9 +18,6 @@ const earlyTruncateDivisor = 16
 // until they receive the leader's safe index, and on leaders that are sending a snapshot.
 const followerLogFactor = 2
 
-// A log may grow to GroupConfig.Size/largeLogDivisor, if that exceeds MaxLogBytes.
-const largeLogDivisor = 4
-
 // truncation tracks how far a group's log may be truncated.
 //
 // Truncation needs neither a sync nor a log entry. It is staged in the batch that writes the
@@ -29,15 +25,20 @@ const largeLogDivisor = 4
 // store's journal, so a crash keeps a prefix of the batches: if the truncation survives, so does
 // the applied state that replaces the entries.
 //
-// A leader's safe index is the lowest match index among the recently active replicas, including
-// learners, so all of them have the entries up to it. That stays true, so a follower keeps the
-// highest safe index it has received from any leader. A replica that joins, or returns after a long
-// silence, may still find the entries gone, and gets a snapshot. For slowly growing logs, a
-// leader also raises the safe index to the lowest match index of all replicas (raiseSafeIndex) on
-// each tick in which it expects no append.
+// A leader's safe index is the lowest match index among the replicas that it waits for, including
+// learners and those that are away for less than Config.RetainFor. All of them have the entries up
+// to it. That stays true, so a follower keeps the highest safe index it has received from any
+// leader, and the next leader has what an absent replica needs. For slowly growing logs, a leader
+// also raises the safe index to the lowest match index of all replicas (raiseSafeIndex) on each
+// tick in which it expects no append.
+//
+// Two limits override the safe index: the size of a snapshot (logLimit), and the budget of the
+// node's journal (store/journal_retention.go).
 type truncation struct {
 	safe ids.Index // entries at or below it may be truncated
 	next ids.Index // applied index at which a leader recomputes safe
+	// unannounced is set if followers may retain entries for a replica that has caught up since.
+	unannounced bool
 }
 
 // stageTruncation stages the truncation of a group's log, after entries up to applied were
@@ -50,9 +51,15 @@ func (g *Group) stageTruncation(b *store.Batch, applied ids.Index) {
 	if uint64(applied) < first {
 		return
 	}
+	if g.hasAbsentMember() {
+		// Its entries would displace useful ones, and would later bypass the catch-up window.
+		g.log.Uncache(applied)
+	}
 	cfg := &g.host.cfg
-	size := g.log.Bytes()
-	limit := g.logLimit()
+	size, limit := g.log.Bytes(), cfg.MaxLogBytes
+	if size > limit {
+		limit = g.logLimit()
+	}
 	if !g.status.IsLeader || len(g.sending) > 0 {
 		limit *= followerLogFactor
 	}
@@ -87,6 +94,20 @@ func (g *Group) raiseSafeIndex() {
 	g.truncation.safe = max(g.truncation.safe, lowest)
 }
 
+// announceSafeIndex lets followers drop what they retained, before their leader quiesces.
+func (g *Group) announceSafeIndex() {
+	if !g.truncation.unannounced {
+		return
+	}
+	g.truncation.unannounced = false
+	g.raiseSafeIndex()
+	for i := range g.peers {
+		if p := &g.peers[i]; p.member && p.present() {
+			g.requestAck(p)
+		}
+	}
+}
+
 // truncatableIndex returns the index up to which the log may be truncated.
 func (g *Group) truncatableIndex(applied ids.Index) ids.Index {
 	to := min(g.truncation.safe, applied)
@@ -96,22 +117,30 @@ func (g *Group) truncatableIndex(applied ids.Index) ids.Index {
 	return to
 }
 
-// truncatableForAll is like truncatableIndex, but more conservative, for a log that is within its
-// size limits. It returns 0 if there is nothing to truncate, or if a replica is down, since that
-// replica may lack entries below the safe index and would then need a snapshot.
-func (g *Group) truncatableForAll() ids.Index {
+func (g *Group) hasAbsentMember() bool {
+	for i := range g.peers {
+		p := &g.peers[i]
+		if p.member && p.replica != g.cfg.Replica && p.support != nil && !p.isLive() {
+			return true
+		}
+	}
+	return false
+}
+
+// truncatableForJournal returns how far to truncate a log that keeps journal segments, or 0.
+func (g *Group) truncatableForJournal() ids.Index {
 	if !g.live() || g.stopped.Load() {
 		return 0
-	}
-	for i := range g.peers {
-		if p := &g.peers[i]; p.member && p.replica != g.cfg.Replica && !p.isLive() {
-			return 0
-		}
 	}
 	// Do not truncate past Raft's own applied index. It advances only when a whole MsgStorageApply
 	// has been applied, which can take a long time (park.go), and Raft reads the entries above it
 	// before campaigning (raft.hasUnappliedConfChanges).
-	to := g.truncatableIndex(min(g.applied, ids.Index(g.rn.BasicStatus().Applied)))
+	applied := min(g.applied, ids.Index(g.rn.BasicStatus().Applied))
+	to := g.truncatableIndex(applied)
+	if expired := min(g.log.LastExpired(), applied); expired > to {
+		to = expired
+		g.worker.metrics.forcedTruncations.Add(1)
+	}
 	if first, _ := g.log.FirstIndex(); uint64(to) < first {
 		return 0
 	}
@@ -126,11 +155,12 @@ func (g *Group) truncate(b *store.Batch, to ids.Index) {
 	g.worker.metrics.truncations.Add(1)
 }
 
-// rewriteOldEntries moves this log out of old journal segments, and reports whether it had entries
-// there. It truncates the entries that no replica needs, however few, and rewrites the rest. A log
-// that a snapshot is replacing is left alone.
+// rewriteOldEntries frees the journal segments that this log keeps, and reports whether it did any
+// work. It truncates the entries that no replica needs, however few, and the expired ones, and
+// rewrites the old ones that remain. A log that a snapshot is replacing is left alone.
 func (g *Group) rewriteOldEntries() bool {
-	if g.log == nil || g.detached || g.incoming != nil && g.incoming.running || !g.log.HasOld() {
+	if g.log == nil || g.detached || g.incoming != nil && g.incoming.running ||
+		!g.log.HasSettled() {
 		return false
 	}
 	commit := func(stage func(*store.Batch)) {
@@ -141,8 +171,12 @@ func (g *Group) rewriteOldEntries() bool {
 			g.host.fail(fmt.Errorf("rewrite old log entries: %w", err))
 		}
 	}
-	if to := g.truncatableForAll(); to != 0 {
+	to := g.truncatableForJournal()
+	if to != 0 {
 		commit(func(b *store.Batch) { g.truncate(b, to) })
+	}
+	if !g.log.HasOld() {
+		return to != 0
 	}
 	for left := true; left && g.host.failure.Load() == nil; {
 		commit(func(b *store.Batch) {
@@ -158,28 +192,48 @@ func (g *Group) rewriteOldEntries() bool {
 	return true
 }
 
-// logLimit returns how large the log may grow for the sake of lagging followers. A multi-gigabyte
-// snapshot takes minutes to send, and the log must retain the writes made meanwhile, or the
-// follower would need one snapshot after another.
-func (g *Group) logLimit() int64 {
-	if g.cfg.Size == nil || g.host.cfg.Store.Fullness() != fullness.Roomy {
-		return g.host.cfg.MaxLogBytes
+// stateBytes returns the size of a snapshot.
+func (g *Group) stateBytes() int64 {
+	if g.cfg.Size == nil {
+		return 0
 	}
-	return max(g.host.cfg.MaxLogBytes, g.cfg.Size()/largeLogDivisor)
+	return g.cfg.Size()
 }
 
-// safeIndex returns the lowest match index among the replicas that were active within the last few
-// election timeouts. A replica that is not in the descriptor yet counts as active. So do all
-// replicas of a large group, so that a restarted follower does not need a snapshot.
+// logLimit returns how large the log may grow for the sake of lagging followers: until a snapshot
+// is cheaper. The log must also retain the writes made while a snapshot is sent, or the follower
+// would need one after another.
+func (g *Group) logLimit() int64 {
+	if g.host.cfg.Store.ShortOfSpace() {
+		return g.host.cfg.MaxLogBytes
+	}
+	return max(g.host.cfg.MaxLogBytes, g.stateBytes())
+}
+
+// safeIndex returns the lowest match index among the replicas that the leader waits for.
 func (g *Group) safeIndex() ids.Index {
-	grace := activeElections*electionTicks + heartbeatTicks*(max(1, g.worker.stride)-1)
-	safe, large := g.applied, g.logLimit() > g.host.cfg.MaxLogBytes
+	safe := g.applied
 	g.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
-		p := g.peer(ids.ReplicaID(id))
-		silent := p != nil && id != uint64(g.cfg.Replica) && g.worker.now-p.seen > grace
-		if !silent || large {
+		// A replica that is not in the descriptor yet counts as active.
+		if p := g.peer(ids.ReplicaID(id)); p == nil || g.retainsFor(p, pr.Match) {
 			safe = min(safe, ids.Index(pr.Match))
 		}
 	})
 	return safe
+}
+
+// retainsFor reports whether a leader keeps its log for a replica. match is 0 if it is unknown.
+func (g *Group) retainsFor(p *peer, match uint64) bool {
+	cfg, silence := &g.host.cfg, g.worker.now-p.seen
+	first, _ := g.log.FirstIndex()
+	switch {
+	case p.replica == g.cfg.Replica,
+		silence <= activeElections*electionTicks+heartbeatTicks*(max(1, g.worker.stride)-1):
+		return true
+	case p.halted, match > 0 && match+1 < first: // the log is of no use to it
+		return false
+	case uint64(g.applied) < max(match, first)+uint64(cfg.TruncateEntries):
+		return true // even a dead node should not need a snapshot for so few entries
+	}
+	return silence <= uint64(cfg.RetainFor/cfg.TickInterval) && !cfg.Store.ShortOfSpace()
 }

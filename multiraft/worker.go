@@ -32,6 +32,9 @@ type worker struct {
 	held   heldMessages
 	walks  []eventWalk
 
+	catchUps []*catchUp // one for each node that needs old entries
+	fetched  *fetch     // set while Raft takes its entries
+
 	backlogs  []*backlog // sorted by due tick
 	appending int        // groups that have appended entries since the last tick
 	crowded   bool       // see steady.go
@@ -262,6 +265,7 @@ func (h *Host) Poll(worker int) (more bool) {
 		s.apply()
 	}
 	s.send()
+	s.continueCatchUps(tick)
 	work, _ := s.inbox.pending()
 	left := len(s.work) > 0 || len(s.appends) > 0 || len(s.walks) > 0 || s.canSyncDeferred() ||
 		s.mayElect() || s.hasDueBacklog()

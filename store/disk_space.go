@@ -112,7 +112,9 @@ func (s *Store) CheckDisk() (total, free uint64, err error) {
 	if before != now {
 		s.logFullnessChange(before, now, u.AvailBytes)
 	}
-	if (u.AvailBytes < reserveNear*s.reserve() || now != fullness.Roomy) && !s.o.Simulated {
+	tight := u.AvailBytes < reserveNear*s.reserve() || now != fullness.Roomy
+	s.journal.noteFreeSpace(avail, tight)
+	if tight && !s.o.Simulated {
 		pace = 0 // a compaction frees its inputs only when it ends
 		// Shrinking the journal frees space and reduces the space that a restart needs.
 		err = errors.Join(s.shrinkJournal(), s.DeleteObsoleteSegments())

@@ -60,6 +60,7 @@ type pacer struct {
 
 	mu     sync.Mutex
 	rate   float64       // bytes per second; 0 for no limit
+	floor  float64       // replaces a lower rate
 	urgent int           // callers that are waiting for a flush or a compaction
 	next   time.Duration // when the writes so far are paid for
 }
@@ -68,6 +69,12 @@ func (p *pacer) setRate(rate float64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.rate = rate
+}
+
+func (p *pacer) setFloor(rate float64) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.floor = rate
 }
 
 // suspend lifts the limit until resume is called.
@@ -88,7 +95,7 @@ func (p *pacer) delay(bytes int, now time.Duration) time.Duration {
 	if p.rate == 0 || p.urgent > 0 {
 		return 0
 	}
-	cost := time.Duration(float64(bytes) / p.rate * float64(time.Second))
+	cost := time.Duration(float64(bytes) / max(p.rate, p.floor) * float64(time.Second))
 	p.next = max(p.next, now-maxPaceCredit) + cost
 	return p.next - now
 }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"math"
 	"slices"
 	"sync"
 
@@ -44,10 +45,11 @@ type reclaim struct {
 	step  uint64
 
 	// Used only by Reclaim.
-	written uint64 // committed bytes at the last step
-	idleFor int    // consecutive idle steps
-	cleaned uint64 // committed bytes when the Raft state was last compacted
-	shrunk  uint64 // committed bytes when the journal was last shrunk
+	throttle Throttle // may be nil
+	written  uint64   // committed bytes at the last step
+	idleFor  int      // consecutive idle steps
+	cleaned  uint64   // committed bytes when the Raft state was last compacted
+	shrunk   uint64   // committed bytes when the journal was last shrunk
 }
 
 // emptied is a span whose keys were mostly deleted.
@@ -121,6 +123,16 @@ func (c *reclaim) due() (list []emptied) {
 	return list
 }
 
+// Throttle makes bulk work yield to requests; see package throttle.
+type Throttle interface {
+	Rate() float64
+	Wait(ctx context.Context, bytes int) error
+}
+
+// ThrottleReclaim subjects Reclaim to a throttle, except while the disk is nearly full. Call it on
+// the goroutine that calls Reclaim.
+func (s *Store) ThrottleReclaim(t Throttle) { s.reclaim.throttle = t }
+
 // Reclaim performs one step of space reclamation. The server calls it from one goroutine about once
 // a second. It blocks while compacting, until ctx ends; the caller should pause after a long step.
 func (s *Store) Reclaim(ctx context.Context) error {
@@ -144,7 +156,19 @@ func (s *Store) Reclaim(ctx context.Context) error {
 }
 
 func (s *Store) compact(ctx context.Context, sp keys.Span) error {
-	defer s.pacer.suspend()() // deleted data slows down reads, and its space may be needed
+	pace := math.Inf(1)
+	if t := s.reclaim.throttle; t != nil && !s.ShortOfSpace() {
+		// The pacer sees only writes, and a compaction of deleted data mostly reads.
+		size, err := s.db.EstimateDiskUsage(sp.Lo, sp.Hi)
+		for left := int(size); left > 0 && err == nil && !s.ShortOfSpace(); left -= burstBytes {
+			err = t.Wait(ctx, min(left, burstBytes))
+		}
+		if pace = t.Rate(); err != nil {
+			return fmt.Errorf("wait to compact deleted data in store %q: %w", s.o.Dir, err)
+		}
+	}
+	s.pacer.setFloor(pace) // deleted data slows down reads
+	defer s.pacer.setFloor(0)
 	if err := s.db.Compact(ctx, sp.Lo, sp.Hi, false); err != nil {
 		return fmt.Errorf("compact deleted data in store %q: %w", s.o.Dir, err)
 	}

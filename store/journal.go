@@ -49,8 +49,12 @@ const minReferenceBytes = 64
 type journal struct {
 	log   atomic.Pointer[wal.Log] // nil until replay is done
 	slots [journalSlots]slot
-	// live entries in segments below this number should be rewritten; see findOld
-	old atomic.Uint32
+	// Segments below these numbers are closed and flushed, old, and over the budget; see
+	// journal_retention.go. Each is 0 unless such a segment has a live entry.
+	settled, old, expired atomic.Uint32
+	// diskBudget is the size that the disk's free space allows, or 0 if that is unknown.
+	diskBudget atomic.Int64
+	tight      atomic.Bool // the disk is short of space
 	// shrunk is the value of Log.Written when shrinkJournal last rotated the log.
 	shrunk atomic.Uint64
 

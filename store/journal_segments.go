@@ -13,6 +13,7 @@ type segmentUse struct {
 	// segment or refers to it.
 	needed  [journalSlots]uint64
 	entries int    // live Raft log entries
+	written int64  // entries that were ever stored in it
 	bytes   int64  // total size of those entries
 	freed   uint64 // last record that freed an entry; must be durable before deletion
 }
@@ -59,7 +60,7 @@ func (s *Store) DeleteObsoleteSegments() error {
 			break
 		}
 	}
-	j.findOld(before, newest, &flushed)
+	j.classify(before, newest, &flushed, s.journalBudget())
 	j.mu.Unlock()
 	if _, err := log.DeleteBefore(before); err != nil {
 		return err
@@ -73,32 +74,6 @@ func (j *journal) deleteUses(before uint32) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	maps.DeleteFunc(j.uses, func(n uint32, _ *segmentUse) bool { return n < before })
-}
-
-// An idle log keeps its last entries, and the log of a range without a quorum keeps all of them.
-// Segments are deleted in order, so such entries would prevent the deletion of their own segment
-// and every later one. Their groups therefore copy them to the newest segment (GroupLog.RewriteOld)
-// when that frees at least as many bytes as it writes.
-
-// findOld decides which segments are old, meaning that their live entries should be rewritten. The
-// caller holds mu.
-func (j *journal) findOld(oldest, newest uint32, flushed *[journalSlots]uint64) {
-	var live, size int64
-	old := uint32(0)
-	for n := oldest; n < newest; n++ {
-		u := j.uses[n]
-		if u != nil && !u.flushed(flushed) {
-			break
-		}
-		if u != nil {
-			live += u.bytes
-		}
-		size += j.log.Load().SizeOf(n)
-		if live > 0 && size >= j.minRewriteBytes && live <= size/2 {
-			old = n + 1
-		}
-	}
-	j.old.Store(old)
 }
 
 // rewriteUnloaded rewrites the old entries of logs that no group has loaded. Except during startup,
@@ -154,9 +129,6 @@ func (j *journal) setMinRewriteBytes(bytes int64) {
 	j.minRewriteBytes = bytes
 }
 
-// HasOldEntries reports whether any log has entries that pin old journal segments. It is cheap.
-func (s *Store) HasOldEntries() bool { return s.journal.old.Load() > 0 }
-
 // hold adds a live entry of the given size to the segment's usage, or subtracts one if size is
 // negative.
 func (u *segmentUse) hold(size int) {
@@ -164,6 +136,7 @@ func (u *segmentUse) hold(size int) {
 		u.entries--
 	} else {
 		u.entries++
+		u.written++
 	}
 }
 

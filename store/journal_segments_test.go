@@ -66,8 +66,9 @@ func TestLongLogIsRewrittenCompletely(t *testing.T) {
 		must(t, other.Truncate(b, 9))
 	})
 	s.journal.setMinRewriteBytes(1)
+	s.journal.tight.Store(true)
 	deleteAllObsolete(t, s)
-	if !s.HasOldEntries() {
+	if !g.HasOld() {
 		t.Fatal("no entries are old")
 	}
 	newest := s.journal.log.Load().Newest()

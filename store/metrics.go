@@ -89,3 +89,9 @@ func (s *Store) Metrics() Metrics {
 	s.cache.metrics(&m)
 	return m
 }
+
+// SyncTotals returns the count and the sum of Metrics.Syncs, at a lower cost.
+func (s *Store) SyncTotals() (count uint64, sum time.Duration) {
+	r := s.metrics.syncs.Read()
+	return r.Count, r.Sum
+}

@@ -103,6 +103,17 @@ func (c *entryCache) read(
 	return entries, from
 }
 
+// has reports whether an entry is cached, and counts a miss if it is not.
+func (c *entryCache) has(r *ring, index uint64) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	found := index >= r.first && index < r.first+uint64(r.n)
+	if !found {
+		c.misses++
+	}
+	return found
+}
+
 // truncate drops entries at or below index.
 func (c *entryCache) truncate(r *ring, index uint64) {
 	c.mu.Lock()

@@ -138,7 +138,7 @@ func (in *IncomingSnapshot) write(key, value []byte) error {
 	t := &in.tables
 	before, fresh := in.space, in.last == nil
 	var lastPrefix []byte // never split a key's versions across tables
-	if t.bytes >= tableBytes {
+	if t.bytes >= in.s.tableBytes() {
 		lastPrefix = bytes.Clone(in.last[:cockroachkvs.Split(in.last)])
 	}
 	if err := in.check(key); err != nil {
@@ -195,8 +195,9 @@ func (in *IncomingSnapshot) Discard() {
 	in.pairs = nil
 }
 
-// tableBytes is the target size of the tables to which a received snapshot is written.
-const tableBytes = 16 << 20
+// tableBytes returns the target size of the tables to which a received snapshot is written. A range
+// usually takes one, so that a terabyte does not need more files than the store can keep open.
+func (s *Store) tableBytes() int { return 2 * int(s.o.MemTableBytes) }
 
 // tableWriter writes a sequence of sstables to the snapshot directory.
 type tableWriter struct {
@@ -218,7 +219,10 @@ func (t *tableWriter) begin() error {
 		return err
 	}
 	t.paths = append(t.paths, path)
-	t.w = sstable.NewWriter(objstorageprovider.NewFileWritable(newBufferedTable(f)),
+	// Without steady writeback, the final sync would hold up those of the journal.
+	f = vfs.NewSyncingFile(newBufferedTable(f),
+		vfs.SyncingFileOptions{BytesPerSync: t.s.options.BytesPerSync})
+	t.w = sstable.NewWriter(objstorageprovider.NewFileWritable(f),
 		t.s.options.MakeWriterOptions(0, t.s.db.TableFormat()))
 	t.bytes = 0
 	return nil
