@@ -270,11 +270,14 @@ type targetQuery struct {
 	// collision score.
 	canWait bool
 	accepts int
+	from    *node // whose voter is replaced, if any
+	// sparesRoom excludes nodes that would have too little space left for writes.
+	sparesRoom bool
 }
 
 // findTarget returns the best node for a new voter, or nil. paced means that a suitable node exists
 // but is at its snapshot limit. Nodes are ranked by diversity, then by whether they already have a
-// learner, then by whether they share copysets with the other voters, then by disk usage. Even a
+// learner, then by disk usage, which counts for more if the move adds peers. Even a
 // repair waits for a node at its snapshot limit if that node gives better diversity: the wait lasts
 // only one snapshot, whereas two replicas placed in one zone stay there until one is moved again.
 func (c *cluster) findTarget(w targetQuery) (best *node, paced bool) {
@@ -282,11 +285,10 @@ func (c *cluster) findTarget(w targetQuery) (best *node, paced bool) {
 	nearest := math.MaxInt // lowest added collision score among temporarily unavailable nodes
 	bytes := w.r.load.bytes
 	limited := c.nodes[w.r.leader] == nil || !c.maySend(c.nodes[w.r.leader])
-	partners := c.partnersOf(w.r, w.taken)
 	for _, id := range c.order {
 		n := c.nodes[id]
 		if n.desc == nil || slices.Contains(w.taken, id) || !w.r.rule.Allows(n.labels) ||
-			w.r.rule.Bars(w.others, n.labels) {
+			w.r.rule.Bars(w.others, n.labels) || w.sparesRoom && !n.keepsWriteRoom(w.r) {
 			continue
 		}
 		lends := w.useDraining && n.canFallBack(w.r)
@@ -298,8 +300,8 @@ func (c *cluster) findTarget(w targetQuery) (best *node, paced bool) {
 		}
 		s := score{canWait: w.canWait, avoided: id == w.r.avoid || c.now < n.sched.shunUntil,
 			draining: lends, near: w.r.rule.Adds(w.others, n.labels), distrusted: c.distrusts(n),
-			fresh: w.r.desc.ReplicaOn(uint64(id)) == nil, partners: partners[n], fill: n.fill(),
-			replicas: n.replicas()}
+			fresh: w.r.desc.ReplicaOn(uint64(id)) == nil, replicas: n.replicas()}
+		s.fill = n.fill() * (1 + bytesPercent*c.replacementCost(w.r, w.from, n).price())
 		switch {
 		case w.below > 0 && (s.near >= w.below || s.distrusted):
 		case s.fresh && (limited || !c.mayReceive(n, bytes)):
@@ -313,7 +315,10 @@ func (c *cluster) findTarget(w targetQuery) (best *node, paced bool) {
 	switch {
 	case best == nil:
 		return nil, paced
-	case paced && pacedScore.near < bestScore.near:
+	case paced && pacedScore.near < bestScore.near,
+		// A range that is not at risk also waits if its replica would otherwise move twice.
+		paced && w.canWait && pacedScore.less(bestScore) &&
+			pacedScore.fill*(1+2*bytesPercent) < bestScore.fill:
 		return nil, true
 	case bestScore.near > max(nearest, w.accepts):
 		return nil, false
@@ -329,7 +334,6 @@ type score struct {
 	near       int
 	distrusted bool // replicas halted there recently
 	fresh      bool // has no learner of the range yet
-	partners   int  // see cluster.partnersOf
 	fill       float64
 	replicas   int
 }
@@ -348,8 +352,6 @@ func (s score) less(o score) bool {
 		return o.distrusted
 	case s.fresh != o.fresh:
 		return o.fresh
-	case s.partners != o.partners:
-		return s.partners > o.partners
 	case s.fill != o.fill:
 		return s.fill < o.fill
 	default:
@@ -366,7 +368,8 @@ func spread(c *cluster, r *rangeState, s replicaSummary) plan {
 	for _, id := range s.voters {
 		others := c.labelsOf(r, id)
 		now := r.rule.Adds(others, c.nodes[id].labels)
-		n, wait := c.findTarget(targetQuery{r: r, others: others, taken: s.voters, below: now})
+		n, wait := c.findTarget(targetQuery{r: r, others: others, taken: s.voters, below: now,
+			from: c.nodes[id]})
 		paced = paced || wait
 		if now == 0 || n == nil {
 			continue
@@ -504,10 +507,14 @@ func preferFollower(all []ids.NodeID, leader ids.NodeID) ids.NodeID {
 // unavailable nodes.
 func (c *cluster) move(r *rangeState, s replicaSummary, from ids.NodeID, k kind, why string) plan {
 	others := c.labelsOf(r, from)
-	to, paced := c.findTarget(targetQuery{r: r, others: others, taken: s.voters,
+	q := targetQuery{r: r, others: others, taken: s.voters, from: c.nodes[from],
 		useDraining: s.useDraining,
-		canWait:     k != kindRepair, accepts: r.rule.Adds(others, c.nodes[from].labels)})
-	if to == nil {
+		sparesRoom:  k == kindRepair && r.id() != systemRange && c.wideOutage(),
+		canWait:     k != kindRepair, accepts: r.rule.Adds(others, c.nodes[from].labels)}
+	to, paced := c.findTarget(q)
+	if to == nil && !paced && q.sparesRoom {
+		return plan{why: "several nodes are down, and the others keep their remaining space for writes; bring those nodes back, add nodes, or decommission them"}
+	} else if to == nil {
 		return plan{paced: paced}
 	}
 	steps := c.moveSteps(r, from, to.id)
@@ -517,6 +524,18 @@ func (c *cluster) move(r *rangeState, s replicaSummary, from ids.NodeID, k kind,
 	op := newOperator(r, k, fmt.Sprintf("%s moves to %v", why, to.id), steps...)
 	op.blame = from
 	return plan{op: op}
+}
+
+// wideOutage reports whether several nodes with replicas are down, as when a zone is lost. All
+// their data may not fit on the others, and a full cluster would refuse writes until they return.
+func (c *cluster) wideOutage() bool {
+	down := 0
+	for _, n := range c.nodes { // order-free: a count
+		if n.phase < phaseLive && n.membership < memberDecommissioning && n.holds.Len() > 0 {
+			down++
+		}
+	}
+	return down > 1
 }
 
 func removeLearners(r *rangeState, learners []ids.NodeID) *operator {

@@ -23,7 +23,7 @@ type cluster struct {
 	rangeSize    int64
 	mergeBelow   int64 // combined size limit for merges; 0 disables them
 	mergeAfter   time.Duration
-	maxPeers     int           // 0 disables copysets
+	maxPeers     int           // 0 for no limit
 	wall         func() int64  // wall clock in milliseconds; may be nil, see wallNow
 	since        time.Duration // when this node became the driver
 	now          time.Duration
@@ -43,8 +43,8 @@ type cluster struct {
 	topology        uint64 // incremented by node changes that affect rules
 	resolvedAt      uint64 // value of topology when all rules were last resolved
 	sweep           sweep
-	copysets        []*copysetTable // empty if the cluster does not use copysets
-	copysetsAt      uint64          // value of topology when all tables were complete
+	peerGraphs      []*peerGraph
+	layout          uint64 // incremented by changes of those graphs
 	settings        *metapb.PlacementSettings
 	settingsVersion hlc.Timestamp // version of the settings in range 1
 
@@ -68,7 +68,9 @@ type cluster struct {
 	changing   btree.Set[ids.RangeID] // in a joint configuration or merging
 	halted     btree.Set[ids.RangeID] // ranges with a halted replica
 	tolerates  [maxTolerates + 1]int  // number of ranges, indexed by failures tolerated
-	reviews    uint64                 // total range reviews, a measure of work done
+	missing    int64                  // sum of health.missing
+	movements  movements
+	reviews    uint64 // total range reviews, a measure of work done
 
 	unbalanced bool          // leader counts or nodes changed since the schedulers last ran
 	balanceAt  time.Duration // time of the next unconditional balance check
@@ -121,6 +123,7 @@ type health struct {
 	leaderless bool
 	changing   bool
 	halted     bool
+	missing    int64 // bytes that its repair must copy
 	tolerates  uint8
 }
 
@@ -242,7 +245,7 @@ func (c *cluster) evict(r *rangeState) {
 	c.hold(r, false)
 	c.untrack(r)
 	c.dequeueMerge(r)
-	c.setCopyset(r, nil)
+	r.countedIn.add(r.home, -r.counted)
 	c.dir.remove(r)
 }
 
@@ -311,6 +314,8 @@ func (c *cluster) setLeader(r *rangeState, leader ids.NodeID, term ids.Term) {
 func (c *cluster) observe(r *rangeState, f *metapb.RangeFact) {
 	c.weigh(r, -1)
 	r.stats, r.load, r.hotBecause = f.GetStats(), c.effectiveLoad(r, f), f.GetHotBecause()
+	c.unbalanced = c.unbalanced || len(r.behind) != len(f.GetBehind())
+	r.behind = f.GetBehind()
 	c.weigh(r, +1)
 	if !slices.Equal(r.silent, f.GetSilent()) {
 		c.unbalanced = true
@@ -348,6 +353,7 @@ func (c *cluster) reviewSince(r *rangeState, since time.Duration) {
 	h.counted = true
 	r.health = h
 	c.tolerates[h.tolerates]++
+	c.missing += h.missing
 	if h.under {
 		c.under.Insert(r.id())
 	}
@@ -370,7 +376,7 @@ func (c *cluster) reviewSince(r *rangeState, since time.Duration) {
 		r.since = never
 	}
 	c.trackMisplacedLeader(r)
-	c.trackCopyset(r)
+	c.trackPeers(r, c.opByRange[r.id()])
 }
 
 // repairItem returns r's entry in the repair queue.
@@ -384,6 +390,7 @@ func (c *cluster) untrack(r *rangeState) {
 		return
 	}
 	c.tolerates[r.health.tolerates]--
+	c.missing -= r.health.missing
 	if r.health.under {
 		c.under.Delete(r.id())
 	}
@@ -449,8 +456,11 @@ func (c *cluster) assess(r *rangeState) health {
 		}
 		live := is >= phaseLive
 		before, after := votes(replica.GetRole())
+		behind := live && r.lagOf(replica) > 0
 		in.add(after, live)
 		out.add(before, live)
+		in.behind += boolToInt(after && behind)
+		out.behind += boolToInt(before && behind)
 		learners = learners || replica.GetRole() == roleLearner
 		if n == nil || !before && !after {
 			continue
@@ -483,6 +493,9 @@ func (c *cluster) assess(r *rangeState) health {
 		h.need = needLeave
 	case misplaced, r.straddles, r.rule.Collisions(voters) > r.rule.ideal:
 		h.need = needRule
+	}
+	if dead || few || leaves || misplaced || h.need == needRule && !r.straddles {
+		h.missing = int64(max(1, r.rule.goal()-in.live)) * r.load.bytes
 	}
 	return h
 }
@@ -518,20 +531,18 @@ func votes(role metapb.ReplicaRole) (outgoing, incoming bool) {
 	}
 }
 
-// half counts the voters in one half of a configuration.
-type half struct{ voters, live int }
+// half counts the voters in one half of a configuration. Those that are behind are also live.
+type half struct{ voters, live, behind int }
 
 func (h *half) add(votes, live bool) {
 	if votes {
 		h.voters++
-		if live {
-			h.live++
-		}
+		h.live += boolToInt(live)
 	}
 }
 
-// tolerates returns how many more voters can fail without losing quorum.
-func (h half) tolerates() int { return max(0, h.live-(h.voters/2+1)) }
+// tolerates returns how many more voters can fail without an interruption of writes.
+func (h half) tolerates() int { return max(0, h.live-h.behind-(h.voters/2+1)) }
 
 // lagging reports whether r has a learner that still needs entries or a snapshot.
 func (r *rangeState) lagging() bool {

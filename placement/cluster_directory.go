@@ -23,8 +23,9 @@ type rangeState struct {
 	caughtUp []uint64 // replica IDs of learners that have caught up
 	silent   []uint64 // replica IDs not responding to the leader; see unresponsive
 	silentAt time.Duration
-	halted   []haltedReplica // as reported by the leader
-	load     load            // measured by the leader
+	halted   []haltedReplica      // as reported by the leader
+	behind   []*metapb.ReplicaLag // likewise
+	load     load                 // measured by the leader
 	// hotBecause is the leader's reason for not splitting a hot range.
 	hotBecause string
 	// reclaimable is set if the range is a removed keyspace that may be merged.
@@ -32,9 +33,10 @@ type rangeState struct {
 
 	rule      *resolvedRule // non-nil while the range is in the directory
 	straddles bool          // spans a rule boundary
-	copyset   *copyset      // derived; nil if the cluster does not use copysets
-	strayedAt uint64        // cluster.topology when byte balancing last moved it off the copysets
-	health    health        // derived; see cluster.review
+	home      []*node       // its voters after its operator; see trackPeers
+	countedIn *peerGraph
+	counted   int    // units
+	health    health // derived; see cluster.review
 
 	since         time.Duration // when it entered the repair queue, or never
 	changedAt     time.Duration // when this driver first saw its descriptor

@@ -130,6 +130,7 @@ func (c *cluster) weigh(r *rangeState, sign int64) {
 	for _, p := range r.desc.GetReplicas() {
 		n := c.node(ids.NodeID(p.GetNodeId()))
 		n.load.add(held)
+		n.behind += sign * r.lagOf(p)
 		if r.load.applied >= warmApplied {
 			n.sched.writeHeavy.change(warmth{r.load.applied, r.id()}, sign)
 		}

@@ -83,8 +83,10 @@ type node struct {
 	// reviewPending is set while the node is queued in the sweep.
 	reviewPending bool
 
-	load  load // total over its replicas; see cluster.weigh
-	sched nodeSched
+	load   load  // total over its replicas; see cluster.weigh
+	behind int64 // bytes that its voters lack; likewise
+	sched  nodeSched
+	window window
 
 	ops     btree.Map[uint64, *operator] // operators on ranges that it leads; see cluster.index
 	pending pending                      // effect of running operators; see cluster.influence
@@ -125,6 +127,16 @@ func (n *node) leaders() int  { return n.leads.Len() + n.pending.leaders }
 func (n *node) mayHold() bool {
 	return n.desc != nil && n.full && n.phase >= phaseLive && n.membership == memberActive &&
 		!n.readOnly && !n.stopping && !n.lowDisk
+}
+
+// writeRoomShare divides a node's data, to give the free space that it should keep for writes. That
+// is a sixth of a disk that holds nothing else.
+const writeRoomShare = 5
+
+// keepsWriteRoom reports whether n would have enough free space after it received r.
+func (n *node) keepsWriteRoom(r *rangeState) bool {
+	free := int64(n.diskFree) - n.pending.receivingBytes - r.load.bytes
+	return n.disk == 0 || free >= min(n.load.bytes/writeRoomShare, int64(n.disk)/(writeRoomShare+1))
 }
 
 // mayLead reports whether n may receive leaders.
@@ -192,6 +204,7 @@ func (c *cluster) recordReport(n *node, r *metapb.NodeReport) {
 		n.unfit = r.GetUnfitToLead()
 		c.nodesChanged()
 	}
+	n.window.adapts = r.GetQueuesSnapshots()
 	n.held = hlc.Timestamp(r.GetHeldInstant())
 	n.disk, n.diskFree, n.binaryVersion = r.GetDiskBytes(), r.GetDiskFreeBytes(), r.GetVersion()
 	c.restarted(n, r.GetUptimeSeconds())

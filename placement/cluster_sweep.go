@@ -15,7 +15,7 @@ type resolvedRule struct {
 	fit   int    // number of replicas that can be placed on nodes that are not leaving, live or not
 	ideal int    // best collision score achievable on the nodes that are not dead
 
-	copysets *copysetTable // nil if the cluster does not use copysets
+	peers *peerGraph // nil without a peer limit
 }
 
 // goal returns how many live voters a range should have, given the rule and the available nodes.
@@ -117,6 +117,7 @@ func (c *cluster) setRules(s *rules.Set) {
 	for _, r := range s.Rules() {
 		c.resolved[r] = &resolvedRule{Rule: r}
 	}
+	c.assignPeerGraphs()
 	c.topology++
 	c.sweepAll()
 	c.nodesChanged()

@@ -22,8 +22,8 @@
 // (schedule*.go) examine per-node counters and plan rebalancing. Both read the cluster model
 // (cluster*.go) and return operators (operator*.go): lists of steps with a human-readable reason.
 // Repairs precede rebalancing, and the ranges most at risk come first. A range with a replica on a
-// failed node is not rebalanced, even before its repair is due. A large cluster keeps its ranges on
-// a few replica sets (copyset.go).
+// failed node is not rebalanced, even before its repair is due. A large cluster limits the peers
+// of each node (peers.go).
 //
 // Each step is sent as a command in the reply to the range leader's report, and resent until a
 // range report shows its effect. A command carries the generation it was planned for, and leaders
@@ -53,6 +53,7 @@
 //     rebalancing.
 //   - A flapping node waits exponentially longer before it receives leaders.
 //   - Every balancing transfer lowers a sum of squares, so balancing terminates in any order.
+//   - Whether a replica should move depends on the cluster, not on the driver's memory of it.
 //
 // # Threads
 //

@@ -27,7 +27,7 @@ type Config struct {
 	// SuspectAfter is how long a node may go without reporting before it counts as failed and
 	// receives no new replicas or leaders. It should span several report intervals.
 	SuspectAfter time.Duration
-	// MaxPeers is how many other nodes a node should share ranges with; see copyset.go. 0 means no
+	// MaxPeers is how many other nodes a node should share ranges with; see peers.go. 0 means no
 	// limit.
 	MaxPeers int
 	MaxMoves int // concurrent operators that change replicas; default 4
@@ -239,6 +239,7 @@ func (d *Driver) Step(now time.Duration) {
 	}
 	d.finishDecommissions()
 	d.plan()
+	d.cluster.measureMovements()
 }
 
 // Report processes a node's report and returns commands for the ranges that the node leads. It

@@ -23,6 +23,7 @@ func (d *Driver) advanceAll() {
 func (d *Driver) advance(op *operator) {
 	before := op.at
 	result, why := op.advance(d.cluster)
+	d.cluster.adaptWindows(op, before)
 	if result != running {
 		d.end(op, result, why)
 		return
@@ -107,7 +108,6 @@ func (c *cluster) startCooldown(r *rangeState, pause time.Duration) {
 // plan starts operators within the limits: repairs first, then merges and rebalancing.
 func (d *Driver) plan() {
 	c := d.cluster
-	c.updateCopysets()
 	c.sweepSome()
 	paused := c.settings.GetPaused()
 	if paused && len(c.sched.scatters) == 0 {

@@ -232,7 +232,9 @@ func (e *explainer) missing() {
 		if p.GetRole() == roleLearner && !slices.Contains(r.caughtUp, p.GetReplicaId()) {
 			e.addf("the learner on %v has not caught up yet", n.id)
 		}
-		if r.haltedOn(n.id) == nil && e.c.unresponsive(r, p) {
+		if lag := r.lagOf(p); lag > 0 {
+			e.addf("the replica on %v is about %s behind", n.id, formatBytes(lag))
+		} else if r.haltedOn(n.id) == nil && e.c.unresponsive(r, p) {
 			e.addf("the replica on %v is not responding to its leader", n.id)
 		}
 	}
@@ -462,10 +464,8 @@ func (c *cluster) lastFailure(id ids.RangeID) (last *ended) {
 // stays explains why no replica is moving even though other nodes hold less data. It returns "" if
 // the nodes are balanced.
 func (e *explainer) stays() string {
-	if t := e.r.rule.copysets; t != nil && e.r.copyset == &t.strays {
-		return "its replicas are not on a copyset, and will move to one when that leaves the nodes balanced: only a few ranges move at a time"
-	} else if t != nil {
-		return "its replicas are on a copyset, and rebalancing prefers to move them to another one"
+	if e.c.limitsPeers() && e.r.rule.peers.strays(e.r.home) {
+		return "it gives one of its nodes too many peers, and will move when that leaves the nodes balanced: only a few ranges move at a time"
 	}
 	l := newByteBalancer(&pass{c: e.c})
 	return cmp.Or(e.waits(l), e.kept(l))
@@ -510,9 +510,12 @@ func (e *explainer) blocker(l *byteBalancer, from, to diskNode) string {
 	case targetWrites:
 		return fmt.Sprintf("but %v would then receive too many writes", to.n.id)
 	case runsDriver:
-		return "but it leads the system range, which is not rebalanced"
+		return "but the system range is not rebalanced"
 	}
+	cost := e.c.replacementCost(e.r, from.n, to.n)
 	switch leader := e.c.nodes[e.r.leader]; {
+	case cost.excess > 0 && !l.worth(e.r, l.gap(e.r, from.n, to.n), cost):
+		return "but a node would then have too many peers"
 	case !e.c.maySendForBalance(leader):
 		return fmt.Sprintf("once its leader %v has finished sending other snapshots", leader.id)
 	case e.c.moveSteps(e.r, from.n.id, to.n.id) == nil:

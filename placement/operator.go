@@ -23,7 +23,7 @@ const (
 	kindMerge                    // merge small, cold neighbors
 	kindSplit                    // split at a rule boundary
 	kindRequest                  // requested by an administrator
-	kindCopyset                  // move a stray onto a copyset
+	kindCopyset                  // remove excess peers
 	kinds            = iota
 )
 
@@ -211,6 +211,19 @@ func (c *cluster) addOperator(op *operator) {
 		c.opByRange[op.other] = op
 	}
 	c.index(op)
+	c.trackMove(op)
+}
+
+// trackMove records the replica changes of a new operator for the schedulers.
+func (c *cluster) trackMove(op *operator) {
+	if r := c.dir.byID[op.rng]; r != nil && op.from == 0 {
+		c.trackPeers(r, op)
+	}
+	for _, s := range op.steps {
+		if s.kind == addLearner && op.kind != kindCopyset {
+			c.node(s.node).sched.movedAt = c.now
+		}
+	}
 }
 
 func (c *cluster) removeOperator(op *operator) {

@@ -4,13 +4,16 @@ import (
 	"time"
 
 	"github.com/tidwall/btree"
+
+	"github.com/flotilla-kv/flotilla/internal/defaults"
+	"github.com/flotilla-kv/flotilla/internal/ids"
 )
 
 // Snapshots compete with foreground traffic for disk I/O on both the sender and the receiver, so
 // each node sends and receives only a few at a time. The in-flight counts are derived from the
 // running operators (see pending), so they cannot leak.
 const (
-	// Concurrent rebalancing snapshots per node.
+	// Concurrent rebalancing snapshots per node, before its window widens.
 	receiveLimit = 2
 	sendLimit    = 2
 	// repairReserve is the number of additional snapshots allowed for urgent work, so that
@@ -25,6 +28,42 @@ const (
 	// A fraction 1/balanceShare of the move limit, but at least one move, is reserved for repairs.
 	balanceShare = 4
 )
+
+// window widens a node's limits while its snapshots end quickly. A move spends about a second on
+// reports and commands, in which fast hardware could copy many ranges. The node queues what it
+// cannot run at once, so the window settles where that queue is a few seconds long.
+type window struct {
+	adapts bool // the node's release queues snapshots
+	extra  int
+	usedAt time.Duration
+}
+
+const (
+	quickSnapshot, slowSnapshot = 2 * time.Second, 4 * time.Second
+	// maxExtra bounds a window, and maxExtraMoves what all windows add to the move limit.
+	maxExtra, maxExtraMoves = 30, 256
+	// windowMemory is how long an unused window stays wide.
+	windowMemory = 10 * time.Second
+)
+
+// adaptWindows runs after op has advanced from the step before.
+func (c *cluster) adaptWindows(op *operator, before int) {
+	const first = 1 // the catchUp step of a move
+	r := c.dir.byID[op.rng]
+	if r == nil || r.leader == 0 || before > first || op.at <= first ||
+		op.steps[first].kind != catchUp {
+		return
+	}
+	for _, id := range [...]ids.NodeID{r.leader, op.steps[first].node} {
+		w := &c.node(id).window
+		switch w.usedAt = c.now; {
+		case c.now-op.created > slowSnapshot:
+			w.extra = w.extra * 3 / 4
+		case c.now-op.created < quickSnapshot && w.adapts:
+			w.extra = min(w.extra+1, maxExtra)
+		}
+	}
+}
 
 // mayReceive reports whether n may receive another snapshot of this size for urgent work: repair,
 // decommissioning, rules and manual requests. REQUIRES: influence is up to date.
@@ -48,14 +87,15 @@ func (c *cluster) shun(n *node) {
 func (c *cluster) trust(n *node) { n.sched.shuns, n.sched.shunUntil = 0, never }
 
 func (n *node) roomFor(bytes int64, limit int) bool {
-	p := n.pending
-	return p.receiving == 0 || p.receiving < limit && p.receivingBytes+bytes <= receiveBytes
+	p, extra := n.pending, n.window.extra
+	return p.receiving == 0 || p.receiving < limit+extra &&
+		p.receivingBytes+bytes <= receiveBytes+int64(extra)*defaults.RangeSize
 }
 
 // maySend reports whether n may send another snapshot for urgent work.
-func (c *cluster) maySend(n *node) bool {
-	return n.pending.sending < sendLimit+repairReserve
-}
+func (c *cluster) maySend(n *node) bool { return n.freeSends()+repairReserve > 0 }
+
+func (n *node) freeSends() int { return sendLimit + n.window.extra - n.pending.sending }
 
 // awaitSender keeps a range out of the check queue until its leader may send a snapshot. The repair
 // queue has each dead node's ranges together, and they have few leaders, so they would otherwise
@@ -85,7 +125,7 @@ func (c *cluster) stopAwaitingSender(r *rangeState) {
 func (c *cluster) resumeSenders() {
 	senders, queues := c.awaitsSender.KeyValues()
 	for i, queue := range queues {
-		free := sendLimit + repairReserve - c.node(senders[i]).pending.sending
+		free := c.node(senders[i]).freeSends() + repairReserve
 		for range min(free, queue.Len()) {
 			first, _ := queue.Min()
 			c.stopAwaitingSender(c.dir.byID[first.id])
@@ -95,17 +135,23 @@ func (c *cluster) resumeSenders() {
 }
 
 // maySendForBalance is like maySend, but leaves room for repair.
-func (c *cluster) maySendForBalance(n *node) bool { return n.pending.sending < sendLimit }
+func (c *cluster) maySendForBalance(n *node) bool { return n.freeSends() > 0 }
 
 // moveLimit returns the limit on concurrent operators that change replicas: the configured limit or
-// the number of eligible nodes, whichever is larger. The node count is cached from the last
-// scheduler pass, so that an idle Step stays cheap.
-func (c *cluster) moveLimit(configured int) int { return max(configured, c.sched.able) }
+// the number of eligible nodes, whichever is larger, plus their windows. Both are cached from the
+// last scheduler pass, so that an idle Step stays cheap.
+func (c *cluster) moveLimit(configured int) int {
+	return max(configured, c.sched.able) + min(c.sched.extra, maxExtraMoves)
+}
 
 func (c *cluster) countAble() {
-	c.sched.able = 0
+	c.sched.able, c.sched.extra = 0, 0
 	for _, n := range c.nodes { // order-free: a count
+		if c.now-n.window.usedAt > windowMemory {
+			n.window.extra = 0
+		}
 		if n.mayHold() {
+			c.sched.extra += n.window.extra
 			c.sched.able++
 		}
 	}

@@ -456,7 +456,7 @@ func (s *spanScan) spreadReplicas(of *scatterJob) (uneven bool) {
 			continue
 		}
 		var needed, moved bool
-		if r.rule.copysets != nil {
+		if s.c.limitsPeers() {
 			m := s.spreadShift(r)
 			needed = m.r != nil
 			moved = needed && s.shiftRange(m)

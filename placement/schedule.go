@@ -20,14 +20,14 @@ type budget struct {
 type scheduler uint8
 
 const (
-	leadersByRule    scheduler = iota // enforce leader preferences and drains
-	leadersByCount                    // equalize leader counts
-	leadersByLoad                     // equalize the leaders' CPU time
-	fullDisks                         // move replicas off nearly full disks
-	straysToCopysets                  // move ranges onto copysets
-	replicasByBytes                   // equalize data size relative to disk size
-	hotNodes                          // move replicas of hot ranges off nodes that are still hot
-	scattered                         // continue manual scatters
+	leadersByRule   scheduler = iota // enforce leader preferences and drains
+	leadersByCount                   // equalize leader counts
+	leadersByLoad                    // equalize the leaders' CPU time
+	fullDisks                        // move replicas off nearly full disks
+	replicasByBytes                  // equalize data size relative to disk size
+	excessPeers                      // keep nodes within the peer limit
+	hotNodes                         // move replicas of hot ranges off nodes that are still hot
+	scattered                        // continue manual scatters
 	schedulers
 )
 
@@ -61,10 +61,9 @@ type scheduling struct {
 	last  [schedulers]time.Duration // last run of each scheduler
 	begun bool                      // next and last are initialized
 	able  int                       // nodes that could receive replicas in the last pass
+	extra int                       // the sum of their windows
 	// a range's load or placement has changed since the last check
 	loadsMoved bool
-	// when a range last began to move to a copyset, or the copysets changed
-	shiftedAt time.Duration
 
 	// misplacedLeaders holds the ranges whose rule prefers another voter as leader.
 	misplacedLeaders btree.Set[ids.RangeID]
@@ -90,6 +89,10 @@ type nodeSched struct {
 	haltedUntil time.Duration
 	halts       uint
 	coolUntil   time.Duration // no replica is moved off the node for load until this time
+	movedAt     time.Duration // when balancing or repair last chose it as a target, or 0
+	capacity    float64       // as in diskNode, from the latest byteBalancer
+
+	unevenSearch failedSearch // see balanceWithinPeers
 }
 
 // pass is one run of the schedulers. Planned operators count toward node load immediately, so that
@@ -184,7 +187,7 @@ func newPass(c *cluster, b budget) *pass {
 // affords reports whether a scheduler has any budget left. A scheduler without budget remains due.
 func (p *pass) affords(k scheduler) bool {
 	switch k {
-	case fullDisks, straysToCopysets, replicasByBytes:
+	case fullDisks, excessPeers, replicasByBytes:
 		return p.left.moves > 0
 	case hotNodes, scattered:
 		return p.left.moves > 0 || p.left.transfers > 0
@@ -203,8 +206,8 @@ func (p *pass) run(k scheduler) verdict {
 		return balanceLeaderLoad(p)
 	case fullDisks:
 		return relieveDiskPressure(p)
-	case straysToCopysets:
-		return placeStrays(p)
+	case excessPeers:
+		return removeExcessPeers(p)
 	case replicasByBytes:
 		return balanceBytes(p)
 	case hotNodes:
@@ -232,6 +235,7 @@ func (p *pass) plan(op *operator) {
 	}
 	p.planned[op.rng] = true
 	p.c.expect(op)
+	p.c.trackMove(op)
 	p.ops = append(p.ops, op)
 }
 

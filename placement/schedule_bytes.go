@@ -22,6 +22,9 @@ const (
 	// larger. A node outside the band always has a partner for a move, because some other node must
 	// be at the mean or on the opposite side of it.
 	bytesPercent = 0.05
+	// While a node is away, the mean is uncertain, and the slack is awayFactor times as large. No
+	// two nodes of a balanced cluster differ by that much, so a restart moves nothing.
+	awayFactor = 3
 	// Disks are treated as equal in size if the largest is at most evenDisks times the smallest.
 	evenDisks = 1.1
 	// maxTargets limits the nodes tried for a replica, emptiest first. maxCandidates limits the
@@ -53,8 +56,12 @@ type byteBalancer struct {
 	nodes        []diskNode // fullest first
 	meanFill     float64    // every node's fill under perfect balance
 	slack        float64
-	maxWriteRate int64 // limit on a target's written bytes per second
-	temporary    bool  // a useful move is temporarily blocked
+	meanWeight   float64 // of a replica
+	members      int     // nodes that are expected to keep their replicas
+	incomplete   bool    // one of them is away
+	work         int     // see maxPeerWork
+	maxWriteRate int64   // limit on a target's written bytes per second
+	temporary    bool    // a useful move is temporarily blocked
 }
 
 // balanceBytes plans replica moves that equalize disk usage.
@@ -62,11 +69,13 @@ func balanceBytes(p *pass) verdict {
 	l := newByteBalancer(p)
 	if len(l.nodes) < 2 {
 		return balanced
-	} else if len(p.c.copysets) > 0 {
-		return l.balanceCopysets()
 	}
-	v := l.balanceReplicas()
-	if !l.uneven() {
+	balance := l.balanceReplicas
+	if p.c.limitsPeers() {
+		balance = l.balanceWithinPeers
+	}
+	v := balance()
+	if !l.uneven() && !l.incomplete {
 		v = max(v, l.balanceReplicaCounts())
 	}
 	return v
@@ -76,9 +85,7 @@ func balanceBytes(p *pass) verdict {
 func (l *byteBalancer) balanceReplicas() verdict {
 	p := l.pass
 	for planned := false; ; planned = true {
-		slices.SortStableFunc(l.nodes, func(a, b diskNode) int {
-			return cmp.Compare(b.fill(), a.fill())
-		})
+		l.sortNodes()
 		if !l.uneven() {
 			return p.ended(planned, false)
 		}
@@ -93,34 +100,50 @@ func (l *byteBalancer) balanceReplicas() verdict {
 	}
 }
 
-// newByteBalancer computes the mean fill and slack over the live nodes that are not draining,
-// stopping or leaving.
+func (l *byteBalancer) sortNodes() {
+	slices.SortStableFunc(l.nodes, func(a, b diskNode) int {
+		return cmp.Compare(b.fill(), a.fill())
+	})
+}
+
+// newByteBalancer computes the mean fill and slack over the live nodes that are not leaving. Those
+// that are draining or stopping count, so that a restart does not change the mean, but take no
+// part.
 func newByteBalancer(p *pass) *byteBalancer {
 	l := &byteBalancer{pass: p}
-	var weight, disks float64
+	var weight, disks, count float64
 	var written int64
 	lowest, highest, replicas := uint64(1<<63), uint64(0), 0
 	for _, id := range p.c.order {
 		n := p.c.nodes[id]
-		if n.desc == nil || !n.full || n.phase < phaseLive || n.sheds() {
+		if n.desc == nil || !n.stays() {
 			continue
 		}
-		l.nodes = append(l.nodes, diskNode{n, 1})
-		lowest, highest = min(lowest, n.disk), max(highest, n.disk)
+		if l.members++; !n.full || n.phase < phaseLive {
+			l.incomplete = l.incomplete || n.holds.Len() > 0
+			continue
+		}
+		lowest, highest, count = min(lowest, n.disk), max(highest, n.disk), count+1
 		weight, disks, replicas = weight+n.weight(), disks+float64(n.disk), replicas+n.replicas()
-		written += n.projectedLoad().applied
+		if !n.sheds() {
+			l.nodes = append(l.nodes, diskNode{n, 1})
+			written += n.projectedLoad().applied
+		}
 	}
 	if len(l.nodes) == 0 {
 		return l
 	}
-	count := float64(len(l.nodes))
-	if lowest > 0 && float64(highest) > evenDisks*float64(lowest) {
-		for i := range l.nodes {
-			l.nodes[i].capacity = float64(l.nodes[i].n.disk) / (disks / count)
+	for i := range l.nodes {
+		h := &l.nodes[i]
+		if lowest > 0 && float64(highest) > evenDisks*float64(lowest) {
+			h.capacity = float64(h.n.disk) / (disks / count)
 		}
+		h.n.sched.capacity = h.capacity
 	}
-	l.meanFill = weight / count
-	l.slack = max(bytesPercent*l.meanFill, weight/float64(max(1, replicas)))
+	l.meanFill, l.meanWeight = weight/count, weight/float64(max(1, replicas))
+	if l.slack = max(bytesPercent*l.meanFill, l.meanWeight); l.incomplete {
+		l.slack *= awayFactor
+	}
 	hot := hotWrites.limits()
 	written /= int64(len(l.nodes))
 	l.maxWriteRate = written + max(written*hot.percent/100, hot.floor)/2
@@ -139,10 +162,9 @@ func (l *byteBalancer) balanceReplicaCounts() verdict {
 	if len(l.leaders) < 2 {
 		return balanced
 	}
-	l.updateMean()
 	planned, lacking := false, false
 	for _, to := range slices.Backward(l.nodes) {
-		for to.n.mayLead() && to.n.mayHold() && float64(to.n.replicas()) < l.mean {
+		for to.n.mayLead() && to.n.mayHold() && float64(to.n.replicas()) < l.leaderShare() {
 			lacking = true
 			if l.full(l.left.moves) {
 				return acted
@@ -160,6 +182,11 @@ func (l *byteBalancer) balanceReplicaCounts() verdict {
 	return l.ended(planned || l.temporary && lacking, lacking)
 }
 
+// leaderShare returns how many ranges each node should lead once all of them can.
+func (l *byteBalancer) leaderShare() float64 {
+	return float64(len(l.c.dir.byID)) / float64(l.members)
+}
+
 // lightest returns the lightest replica that can move to a node without unbalancing bytes. The
 // source must keep enough replicas to lead its share.
 func (l *byteBalancer) lightest(to diskNode) (best replicaMove) {
@@ -168,7 +195,7 @@ func (l *byteBalancer) lightest(to diskNode) (best replicaMove) {
 		return best
 	}
 	for _, from := range l.nodes {
-		if has := from.n.replicas() - 1; float64(has) < l.mean || has <= to.n.replicas() {
+		if has := from.n.replicas() - 1; float64(has) < l.leaderShare() || has <= to.n.replicas() {
 			continue
 		}
 		seen := 0
@@ -183,7 +210,7 @@ func (l *byteBalancer) lightest(to diskNode) (best replicaMove) {
 				to.n.weight()+w > (l.meanFill+l.slack)*to.capacity,
 				from.n.weight()-w < (l.meanFill-l.slack)*from.capacity,
 				!l.c.mayReceiveForBalance(to.n, r.load.bytes),
-				!l.c.mayReplace(r, from.n, to.n):
+				!l.c.mayReplace(r, from.n, to.n), l.c.replacementCost(r, from.n, to.n).excess > 0:
 			default:
 				if steps := l.c.moveSteps(r, from.n.id, to.n.id); steps != nil {
 					best = replicaMove{r, from, to, steps}
@@ -328,7 +355,7 @@ const (
 	targetBusy          // receiving other snapshots, or backing off
 	// the target would be overloaded by writes, so the move would later be undone
 	targetWrites
-	runsDriver // the source leads the system range
+	runsDriver // the system range, if the source leads it or it is too light to matter
 )
 
 func (l *byteBalancer) obstacle(r *rangeState, from, to diskNode) obstacle {
@@ -340,16 +367,21 @@ func (l *byteBalancer) obstacle(r *rangeState, from, to diskNode) obstacle {
 	case r.load.applied >= warmApplied &&
 		to.n.projectedLoad().applied+r.load.applied > l.maxWriteRate:
 		return targetWrites
-	case r.leader == from.n.id && r.id() == systemRange:
+	case r.id() == systemRange && (r.leader == from.n.id || r.weight() < l.meanWeight/4):
 		return runsDriver
 	}
 	return noObstacle
 }
 
 // helps reports whether a move is useful: one of the nodes is outside the band, and they differ by
-// more than the slack.
+// more than the slack. Half of it is enough if peers are limited, because a node's peers may all be
+// on its side of the mean.
 func (l *byteBalancer) helps(from, to diskNode) bool {
-	return to.fill() < from.fill()-l.slack &&
+	least := l.slack
+	if l.c.limitsPeers() && !l.incomplete {
+		least /= 2
+	}
+	return to.fill() < from.fill()-least &&
 		(from.fill() > l.meanFill+l.slack || to.fill() < l.meanFill-l.slack)
 }
 
@@ -402,7 +434,9 @@ func relieveDiskPressure(p *pass) verdict {
 	before, full := len(p.ops), false
 	for _, id := range p.c.order {
 		from := p.c.nodes[id]
-		if !from.readOnly || from.phase < phaseLive || from.gone() || from.holds.Len() == 0 {
+		pressed := from.readOnly ||
+			from.lowDisk && int64(from.diskFree) < from.load.bytes/writeRoomShare
+		if !pressed || from.phase < phaseLive || from.gone() || from.holds.Len() == 0 {
 			continue
 		}
 		full = true
@@ -443,7 +477,7 @@ func (p *pass) emptiestTarget(r *rangeState, from *node) (best *node) {
 	for _, id := range p.c.order {
 		to := p.c.nodes[id]
 		if to == from || !to.mayHold() || !p.c.mayReceiveForBalance(to, r.load.bytes) ||
-			!p.c.mayReplace(r, from, to) {
+			!p.c.mayReplace(r, from, to) || !from.readOnly && !to.keepsWriteRoom(r) {
 			continue
 		}
 		if best == nil || to.fill() < best.fill() {

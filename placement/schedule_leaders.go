@@ -188,10 +188,10 @@ const (
 	unresponsiveFor = 30 * time.Second
 )
 
-// unresponsive reports whether a replica has halted or was recently reported by its leader as not
-// responding. Reports from before the replica's node last came up are ignored.
+// unresponsive reports whether a replica has halted, is far behind, or was recently reported by its
+// leader as not responding. Such reports from before the replica's node last came up are ignored.
 func (c *cluster) unresponsive(r *rangeState, p *metapb.Replica) bool {
-	if r.haltedOn(ids.NodeID(p.GetNodeId())) != nil {
+	if r.haltedOn(ids.NodeID(p.GetNodeId())) != nil || r.lagOf(p) > 0 {
 		return true
 	}
 	if !slices.Contains(r.silent, p.GetReplicaId()) || c.now-r.silentAt >= unresponsiveFor {

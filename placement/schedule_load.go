@@ -405,7 +405,7 @@ func (p *pass) coolTo(f *loadGroup, r *rangeState, from *node, cool []*node) (*o
 		var steps []step
 		t := trade{r: r, from: from, to: to}
 		if f.of == ofWrites {
-			if r.rule.copysets != nil {
+			if p.c.limitsPeers() {
 				steps = p.coolingSteps(f, r, from, to)
 			} else if p.c.mayReplace(r, from, to) {
 				steps = p.c.moveSteps(r, from.id, to.id)
@@ -426,7 +426,7 @@ func (p *pass) coolTo(f *loadGroup, r *rangeState, from *node, cool []*node) (*o
 // newLeader returns steps that move r's most loaded follower to a node and transfer leadership
 // there, or nil if no follower can move.
 func (p *pass) newLeader(f *loadGroup, r *rangeState, from, to *node) []step {
-	if r.rule.copysets != nil {
+	if p.c.limitsPeers() {
 		return p.coolingSteps(f, r, from, to)
 	}
 	var out *node

@@ -142,7 +142,7 @@ func (d *Driver) Status(now time.Duration) *adminpb.StatusReply {
 	// Assume the worst: nodes that have not reported yet may be dead.
 	reply.Tolerates -= min(reply.Tolerates, uint32(c.unheard()))
 	reply.MayLeave = c.mayLeaveNow(d.planning)
-	reply.Operators = uint64(c.ops.Len())
+	reply.Operators, reply.Movements = uint64(c.ops.Len()), c.describeMovements()
 	finding.Add(reply, c.problems(d.planning)...)
 	reply.Collecting = !d.planning || c.collecting()
 	if c.settings.GetPaused() {

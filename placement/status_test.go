@@ -7,6 +7,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
 // A new driver gives nodes a grace period, but Status must not report them as live during it.
@@ -93,5 +94,30 @@ func TestStatusNamesTheSilentNodesThatMayLeave(t *testing.T) {
 		if _, err := d.toChange(all, memberDecommissioning); err != nil {
 			t.Errorf("%d nodes: %v may not leave: %v", c.nodes, all, err)
 		}
+	}
+}
+
+func TestAReplicaThatIsBehindIsNoProtection(t *testing.T) {
+	t.Parallel()
+	w := grown(t, 1, 12, 3)
+	w.run(time.Minute)
+	c := w.d.cluster
+	r := c.dir.last()
+	slow := r.desc.ReplicaOn(uint64(without(r.votersOf(), r.leader)[0]))
+	report := func(behind ...*metapb.ReplicaLag) *adminpb.StatusReply {
+		c.applyReport(r.leader, &metapb.RangeFact{Descriptor_: r.desc, Term: uint64(r.term), Behind: behind})
+		w.run(time.Second)
+		return w.status()
+	}
+	for left := int64(20); left > 0; left-- {
+		s := report(&metapb.ReplicaLag{ReplicaId: slow.GetReplicaId(), Bytes: left << 20})
+		if m := s.GetMovements(); s.GetTolerates() != 0 || len(m) != 1 ||
+			m[0].BytesLeft != uint64(left<<20) || !slices.Equal(m[0].Nodes, []uint64{slow.GetNodeId()}) ||
+			left < 10 && (m[0].BytesPerSecond < 900<<10 || m[0].BytesPerSecond > 1100<<10) {
+			t.Fatalf("%d MiB behind: tolerates %d, %v", left, s.GetTolerates(), m)
+		}
+	}
+	if s := report(); s.GetTolerates() != 1 || len(s.GetMovements()) > 0 {
+		t.Errorf("after the catch-up: %v", s)
 	}
 }

@@ -72,3 +72,7 @@ const (
 	// cost.
 	LoadSplitOps = 2500
 )
+
+// SnapshotSlots returns how many snapshots a node sends at once, and how many it receives. Each
+// keeps up to one core busy.
+func SnapshotSlots(cores int) int { return min(max(cores/4, 2), 8) }

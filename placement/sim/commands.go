@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -147,7 +148,10 @@ type transfer struct {
 	from    ids.NodeID // 0 if not started
 	to      *node
 	left    float64
+	running bool // otherwise it waits for a slot
 }
+
+func (n *node) slots() int { return defaults.SnapshotSlots(int(n.spec.Cores)) }
 
 // minSnapshot is the snapshot size of an empty range.
 const minSnapshot = 64 * kib
@@ -192,11 +196,14 @@ func (w *World) copyBytes() {
 			t.from = t.r.leader
 			t.left = float64(max(t.r.bytes, minSnapshot))
 		}
-		w.node(t.from).sends++
-		t.to.receives++
+		from := w.node(t.from)
+		if t.running = from.sends < from.slots() && t.to.receives < t.to.slots(); t.running {
+			from.sends++
+			t.to.receives++
+		}
 	}
 	for _, t := range w.transfers {
-		if t.from == 0 {
+		if t.from == 0 || !t.running {
 			continue
 		}
 		from := w.node(t.from)
@@ -209,6 +216,7 @@ func (w *World) copyBytes() {
 		w.counters.receiving = max(w.counters.receiving, t.to.receives)
 		if t.left <= 0 {
 			t.r.caught[t.replica] = true
+			w.markDirty(t.r)
 		}
 	}
 }

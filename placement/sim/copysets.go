@@ -7,7 +7,7 @@ import (
 )
 
 // layout describes which nodes share ranges. It is computed from the true state, without the
-// driver's copysets.
+// driver's counts.
 type layout struct {
 	nodes int // that hold replicas
 	peers int // the most that any node has

@@ -13,9 +13,10 @@
 // changes within a second. Reported load decays over ten seconds and restarts from zero on a new
 // leader, which is the hardest case for schedulers.
 //
-// A snapshot runs at the lesser of the sender's and receiver's bandwidth share, and restarts if the
-// sender fails. A range with a quorum elects a new leader after 400 ms. The leader of range 1 runs
-// the driver, whose key-value store is a map that is available while range 1 has a leader.
+// A snapshot waits for a slot at both ends, runs at the lesser of the sender's and receiver's
+// bandwidth share, and restarts if the sender fails. A range with a quorum elects a new leader
+// after 400 ms. The leader of range 1 runs the driver, whose key-value store is a map that is
+// available while range 1 has a leader.
 //
 // The Raft log (a restarted voter catches up in one second), duplicated or delayed messages, and
 // individual client requests are not modeled. The tests of package placement and test/sim cover

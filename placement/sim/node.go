@@ -45,6 +45,7 @@ type node struct {
 	dirty      map[ids.RangeID]bool
 	nextReport time.Duration
 	lastReport time.Duration
+	commanded  time.Duration
 
 	cpu      float64 // CPU demand in microseconds per second
 	demand   float64 // demand accumulated in the current second; copied to cpu afterward
@@ -90,7 +91,8 @@ func (n *node) served() float64 {
 
 // report sends n's changes or a heartbeat, and executes the commands in the reply.
 func (w *World) report(n *node) {
-	if len(n.dirty) == 0 && !n.full && w.now-n.lastReport < heartbeatEvery {
+	eager := w.now-n.commanded < heartbeatEvery // one command is often followed by another
+	if len(n.dirty) == 0 && !n.full && !eager && w.now-n.lastReport < heartbeatEvery {
 		return
 	}
 	n.lastReport = w.now
@@ -108,6 +110,7 @@ func (w *World) report(n *node) {
 		n.part, n.rest = 0, nil
 	}
 	for _, o := range reply.GetOrders() {
+		n.commanded = w.now
 		w.handleCommand(n, o)
 	}
 }
@@ -118,7 +121,7 @@ func (w *World) compose(n *node) *metapb.NodeReport {
 		Node: n.describe(), Full: n.full, Part: n.part,
 		DiskBytes: uint64(n.spec.Disk), DiskFreeBytes: uint64(free), UsedBytes: uint64(n.bytes),
 		Replicas: uint32(len(n.holds)), Leaders: uint32(len(n.leads)),
-		ReadOnly: free < n.spec.Disk/readOnlyBelow, Version: "sim",
+		ReadOnly: free < n.spec.Disk/readOnlyBelow, Version: "sim", QueuesSnapshots: true,
 		UptimeSeconds: (w.now - n.began).Seconds(),
 		CpuLoad:       min(n.cpu/microsPerCore, n.spec.Cores),
 	}

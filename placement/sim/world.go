@@ -81,7 +81,7 @@ type Config struct {
 	MergeAfter time.Duration // default 1 h
 	Shuffled   bool          // the initial replicas are on random nodes instead of the emptiest
 	Untraced   bool          // operators are not recorded, which a large world cannot afford
-	MaxPeers   int           // 0 disables copysets
+	MaxPeers   int           // 0 for no limit
 }
 
 func (c Config) withDefaults() Config {

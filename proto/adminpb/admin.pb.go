@@ -1262,6 +1262,7 @@ type StatusReply struct {
 	Restores       []*RestoreStatus  `protobuf:"bytes,18,rep,name=restores,proto3" json:"restores,omitempty"`                                // unfinished restores
 	OldestRelease  string            `protobuf:"bytes,30,opt,name=oldest_release,json=oldestRelease,proto3" json:"oldest_release,omitempty"` // that nodes can go back to, such as "v0.3.0"; empty: not known
 	ProblemKinds   []*ProblemKind    `protobuf:"bytes,31,rep,name=problem_kinds,json=problemKinds,proto3" json:"problem_kinds,omitempty"`    // lacks the problems that older nodes have added
+	Movements      []*Movement       `protobuf:"bytes,32,rep,name=movements,proto3" json:"movements,omitempty"`                              // those in progress
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1436,6 +1437,82 @@ func (x *StatusReply) GetProblemKinds() []*ProblemKind {
 	return nil
 }
 
+func (x *StatusReply) GetMovements() []*Movement {
+	if x != nil {
+		return x.Movements
+	}
+	return nil
+}
+
+// Movement estimates the progress of one kind of data movement.
+type Movement struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Kind           string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"` // "catch-up", "repair" or "rebalancing"
+	BytesLeft      uint64                 `protobuf:"varint,2,opt,name=bytes_left,json=bytesLeft,proto3" json:"bytes_left,omitempty"`
+	BytesPerSecond uint64                 `protobuf:"varint,3,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"` // at which bytes_left has recently fallen; 0 if it has not
+	Nodes          []uint64               `protobuf:"varint,4,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`                                    // that are catching up
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *Movement) Reset() {
+	*x = Movement{}
+	mi := &file_proto_adminpb_admin_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Movement) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Movement) ProtoMessage() {}
+
+func (x *Movement) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_adminpb_admin_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Movement.ProtoReflect.Descriptor instead.
+func (*Movement) Descriptor() ([]byte, []int) {
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *Movement) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *Movement) GetBytesLeft() uint64 {
+	if x != nil {
+		return x.BytesLeft
+	}
+	return 0
+}
+
+func (x *Movement) GetBytesPerSecond() uint64 {
+	if x != nil {
+		return x.BytesPerSecond
+	}
+	return 0
+}
+
+func (x *Movement) GetNodes() []uint64 {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
 // ProblemKind classifies one of StatusReply.problems.
 type ProblemKind struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1448,7 +1525,7 @@ type ProblemKind struct {
 
 func (x *ProblemKind) Reset() {
 	*x = ProblemKind{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[14]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1460,7 +1537,7 @@ func (x *ProblemKind) String() string {
 func (*ProblemKind) ProtoMessage() {}
 
 func (x *ProblemKind) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[14]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1473,7 +1550,7 @@ func (x *ProblemKind) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProblemKind.ProtoReflect.Descriptor instead.
 func (*ProblemKind) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{14}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ProblemKind) GetText() string {
@@ -1512,7 +1589,7 @@ type LookupRequest struct {
 
 func (x *LookupRequest) Reset() {
 	*x = LookupRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[15]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1524,7 +1601,7 @@ func (x *LookupRequest) String() string {
 func (*LookupRequest) ProtoMessage() {}
 
 func (x *LookupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[15]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1537,7 +1614,7 @@ func (x *LookupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupRequest.ProtoReflect.Descriptor instead.
 func (*LookupRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{15}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *LookupRequest) GetStart() []byte {
@@ -1590,7 +1667,7 @@ type RangeInfo struct {
 
 func (x *RangeInfo) Reset() {
 	*x = RangeInfo{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[16]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1602,7 +1679,7 @@ func (x *RangeInfo) String() string {
 func (*RangeInfo) ProtoMessage() {}
 
 func (x *RangeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[16]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1615,7 +1692,7 @@ func (x *RangeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeInfo.ProtoReflect.Descriptor instead.
 func (*RangeInfo) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{16}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RangeInfo) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1677,7 +1754,7 @@ type LookupReply struct {
 
 func (x *LookupReply) Reset() {
 	*x = LookupReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[17]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1689,7 +1766,7 @@ func (x *LookupReply) String() string {
 func (*LookupReply) ProtoMessage() {}
 
 func (x *LookupReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[17]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1702,7 +1779,7 @@ func (x *LookupReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupReply.ProtoReflect.Descriptor instead.
 func (*LookupReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{17}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *LookupReply) GetRanges() []*RangeInfo {
@@ -1729,7 +1806,7 @@ type ListRangesRequest struct {
 
 func (x *ListRangesRequest) Reset() {
 	*x = ListRangesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[18]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1741,7 +1818,7 @@ func (x *ListRangesRequest) String() string {
 func (*ListRangesRequest) ProtoMessage() {}
 
 func (x *ListRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[18]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1754,7 +1831,7 @@ func (x *ListRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRangesRequest.ProtoReflect.Descriptor instead.
 func (*ListRangesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{18}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListRangesRequest) GetStart() []byte {
@@ -1780,7 +1857,7 @@ type ListRangesReply struct {
 
 func (x *ListRangesReply) Reset() {
 	*x = ListRangesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[19]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1792,7 +1869,7 @@ func (x *ListRangesReply) String() string {
 func (*ListRangesReply) ProtoMessage() {}
 
 func (x *ListRangesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[19]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1805,7 +1882,7 @@ func (x *ListRangesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRangesReply.ProtoReflect.Descriptor instead.
 func (*ListRangesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{19}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListRangesReply) GetRanges() []*RangeInfo {
@@ -1826,7 +1903,7 @@ type ShowRangeRequest struct {
 
 func (x *ShowRangeRequest) Reset() {
 	*x = ShowRangeRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[20]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1838,7 +1915,7 @@ func (x *ShowRangeRequest) String() string {
 func (*ShowRangeRequest) ProtoMessage() {}
 
 func (x *ShowRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[20]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1851,7 +1928,7 @@ func (x *ShowRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShowRangeRequest.ProtoReflect.Descriptor instead.
 func (*ShowRangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{20}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ShowRangeRequest) GetRangeId() uint64 {
@@ -1895,7 +1972,7 @@ type ReplicaInfo struct {
 
 func (x *ReplicaInfo) Reset() {
 	*x = ReplicaInfo{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[21]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1907,7 +1984,7 @@ func (x *ReplicaInfo) String() string {
 func (*ReplicaInfo) ProtoMessage() {}
 
 func (x *ReplicaInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[21]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1920,7 +1997,7 @@ func (x *ReplicaInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaInfo.ProtoReflect.Descriptor instead.
 func (*ReplicaInfo) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{21}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ReplicaInfo) GetNodeId() uint64 {
@@ -2017,7 +2094,7 @@ type ShowRangeReply struct {
 
 func (x *ShowRangeReply) Reset() {
 	*x = ShowRangeReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2029,7 +2106,7 @@ func (x *ShowRangeReply) String() string {
 func (*ShowRangeReply) ProtoMessage() {}
 
 func (x *ShowRangeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2042,7 +2119,7 @@ func (x *ShowRangeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShowRangeReply.ProtoReflect.Descriptor instead.
 func (*ShowRangeReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{22}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ShowRangeReply) GetRange() *RangeInfo {
@@ -2072,7 +2149,7 @@ type SplitRangeRequest struct {
 
 func (x *SplitRangeRequest) Reset() {
 	*x = SplitRangeRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2084,7 +2161,7 @@ func (x *SplitRangeRequest) String() string {
 func (*SplitRangeRequest) ProtoMessage() {}
 
 func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2097,7 +2174,7 @@ func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeRequest.ProtoReflect.Descriptor instead.
 func (*SplitRangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{23}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SplitRangeRequest) GetRangeId() uint64 {
@@ -2131,7 +2208,7 @@ type SplitRangeReply struct {
 
 func (x *SplitRangeReply) Reset() {
 	*x = SplitRangeReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2143,7 +2220,7 @@ func (x *SplitRangeReply) String() string {
 func (*SplitRangeReply) ProtoMessage() {}
 
 func (x *SplitRangeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2156,7 +2233,7 @@ func (x *SplitRangeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeReply.ProtoReflect.Descriptor instead.
 func (*SplitRangeReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{24}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SplitRangeReply) GetLeft() *metapb.RangeDescriptor {
@@ -2183,7 +2260,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2195,7 +2272,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2208,7 +2285,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{25}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *TransferLeaderRequest) GetRangeId() uint64 {
@@ -2234,7 +2311,7 @@ type TransferLeaderReply struct {
 
 func (x *TransferLeaderReply) Reset() {
 	*x = TransferLeaderReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2246,7 +2323,7 @@ func (x *TransferLeaderReply) String() string {
 func (*TransferLeaderReply) ProtoMessage() {}
 
 func (x *TransferLeaderReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2259,7 +2336,7 @@ func (x *TransferLeaderReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderReply.ProtoReflect.Descriptor instead.
 func (*TransferLeaderReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{26}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *TransferLeaderReply) GetLeaderNode() uint64 {
@@ -2280,7 +2357,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2292,7 +2369,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2305,7 +2382,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{27}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *JoinRequest) GetNode() *metapb.NodeDescriptor {
@@ -2349,7 +2426,7 @@ type JoinReply struct {
 
 func (x *JoinReply) Reset() {
 	*x = JoinReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2361,7 +2438,7 @@ func (x *JoinReply) String() string {
 func (*JoinReply) ProtoMessage() {}
 
 func (x *JoinReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2374,7 +2451,7 @@ func (x *JoinReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinReply.ProtoReflect.Descriptor instead.
 func (*JoinReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{28}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *JoinReply) GetClusterId() uint64 {
@@ -2451,7 +2528,7 @@ type TimeRequest struct {
 
 func (x *TimeRequest) Reset() {
 	*x = TimeRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2463,7 +2540,7 @@ func (x *TimeRequest) String() string {
 func (*TimeRequest) ProtoMessage() {}
 
 func (x *TimeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2476,7 +2553,7 @@ func (x *TimeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeRequest.ProtoReflect.Descriptor instead.
 func (*TimeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{29}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *TimeRequest) GetClusterId() uint64 {
@@ -2520,7 +2597,7 @@ type TimeReply struct {
 
 func (x *TimeReply) Reset() {
 	*x = TimeReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2532,7 +2609,7 @@ func (x *TimeReply) String() string {
 func (*TimeReply) ProtoMessage() {}
 
 func (x *TimeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2545,7 +2622,7 @@ func (x *TimeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeReply.ProtoReflect.Descriptor instead.
 func (*TimeReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{30}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *TimeReply) GetClusterId() uint64 {
@@ -2642,7 +2719,7 @@ type AllocateRangeIDsRequest struct {
 
 func (x *AllocateRangeIDsRequest) Reset() {
 	*x = AllocateRangeIDsRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2654,7 +2731,7 @@ func (x *AllocateRangeIDsRequest) String() string {
 func (*AllocateRangeIDsRequest) ProtoMessage() {}
 
 func (x *AllocateRangeIDsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2667,7 +2744,7 @@ func (x *AllocateRangeIDsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllocateRangeIDsRequest.ProtoReflect.Descriptor instead.
 func (*AllocateRangeIDsRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{31}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *AllocateRangeIDsRequest) GetNodeId() uint64 {
@@ -2695,7 +2772,7 @@ type AllocateRangeIDsReply struct {
 
 func (x *AllocateRangeIDsReply) Reset() {
 	*x = AllocateRangeIDsReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2707,7 +2784,7 @@ func (x *AllocateRangeIDsReply) String() string {
 func (*AllocateRangeIDsReply) ProtoMessage() {}
 
 func (x *AllocateRangeIDsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2720,7 +2797,7 @@ func (x *AllocateRangeIDsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllocateRangeIDsReply.ProtoReflect.Descriptor instead.
 func (*AllocateRangeIDsReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{32}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *AllocateRangeIDsReply) GetFirst() uint64 {
@@ -2759,7 +2836,7 @@ type SetStandingRequest struct {
 
 func (x *SetStandingRequest) Reset() {
 	*x = SetStandingRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2771,7 +2848,7 @@ func (x *SetStandingRequest) String() string {
 func (*SetStandingRequest) ProtoMessage() {}
 
 func (x *SetStandingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2784,7 +2861,7 @@ func (x *SetStandingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetStandingRequest.ProtoReflect.Descriptor instead.
 func (*SetStandingRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{33}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *SetStandingRequest) GetNodeId() uint64 {
@@ -2825,7 +2902,7 @@ type SetStandingReply struct {
 
 func (x *SetStandingReply) Reset() {
 	*x = SetStandingReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2837,7 +2914,7 @@ func (x *SetStandingReply) String() string {
 func (*SetStandingReply) ProtoMessage() {}
 
 func (x *SetStandingReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2850,7 +2927,7 @@ func (x *SetStandingReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetStandingReply.ProtoReflect.Descriptor instead.
 func (*SetStandingReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{34}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *SetStandingReply) GetNode() *NodeProgress {
@@ -2875,7 +2952,7 @@ type NodesRequest struct {
 
 func (x *NodesRequest) Reset() {
 	*x = NodesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2887,7 +2964,7 @@ func (x *NodesRequest) String() string {
 func (*NodesRequest) ProtoMessage() {}
 
 func (x *NodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2900,7 +2977,7 @@ func (x *NodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodesRequest.ProtoReflect.Descriptor instead.
 func (*NodesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{35}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{36}
 }
 
 // NodeProgress is the placement driver's view of a node, and what must still move off it.
@@ -2925,7 +3002,7 @@ type NodeProgress struct {
 
 func (x *NodeProgress) Reset() {
 	*x = NodeProgress{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2937,7 +3014,7 @@ func (x *NodeProgress) String() string {
 func (*NodeProgress) ProtoMessage() {}
 
 func (x *NodeProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2950,7 +3027,7 @@ func (x *NodeProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeProgress.ProtoReflect.Descriptor instead.
 func (*NodeProgress) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{36}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *NodeProgress) GetStatus() *NodeStatus {
@@ -3032,7 +3109,7 @@ type NodesReply struct {
 
 func (x *NodesReply) Reset() {
 	*x = NodesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3044,7 +3121,7 @@ func (x *NodesReply) String() string {
 func (*NodesReply) ProtoMessage() {}
 
 func (x *NodesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3057,7 +3134,7 @@ func (x *NodesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodesReply.ProtoReflect.Descriptor instead.
 func (*NodesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{37}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *NodesReply) GetNodes() []*NodeProgress {
@@ -3083,7 +3160,7 @@ type OperateRequest struct {
 
 func (x *OperateRequest) Reset() {
 	*x = OperateRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3095,7 +3172,7 @@ func (x *OperateRequest) String() string {
 func (*OperateRequest) ProtoMessage() {}
 
 func (x *OperateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3108,7 +3185,7 @@ func (x *OperateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperateRequest.ProtoReflect.Descriptor instead.
 func (*OperateRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{38}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *OperateRequest) GetRangeId() uint64 {
@@ -3199,7 +3276,7 @@ type MergeWith struct {
 
 func (x *MergeWith) Reset() {
 	*x = MergeWith{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3211,7 +3288,7 @@ func (x *MergeWith) String() string {
 func (*MergeWith) ProtoMessage() {}
 
 func (x *MergeWith) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3224,7 +3301,7 @@ func (x *MergeWith) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeWith.ProtoReflect.Descriptor instead.
 func (*MergeWith) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{39}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *MergeWith) GetRightId() uint64 {
@@ -3244,7 +3321,7 @@ type Relocate struct {
 
 func (x *Relocate) Reset() {
 	*x = Relocate{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3256,7 +3333,7 @@ func (x *Relocate) String() string {
 func (*Relocate) ProtoMessage() {}
 
 func (x *Relocate) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3269,7 +3346,7 @@ func (x *Relocate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Relocate.ProtoReflect.Descriptor instead.
 func (*Relocate) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{40}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Relocate) GetNodes() []uint64 {
@@ -3290,7 +3367,7 @@ type Scatter struct {
 
 func (x *Scatter) Reset() {
 	*x = Scatter{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3302,7 +3379,7 @@ func (x *Scatter) String() string {
 func (*Scatter) ProtoMessage() {}
 
 func (x *Scatter) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3315,7 +3392,7 @@ func (x *Scatter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scatter.ProtoReflect.Descriptor instead.
 func (*Scatter) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{41}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Scatter) GetStart() []byte {
@@ -3341,7 +3418,7 @@ type TransferTo struct {
 
 func (x *TransferTo) Reset() {
 	*x = TransferTo{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3353,7 +3430,7 @@ func (x *TransferTo) String() string {
 func (*TransferTo) ProtoMessage() {}
 
 func (x *TransferTo) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3366,7 +3443,7 @@ func (x *TransferTo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferTo.ProtoReflect.Descriptor instead.
 func (*TransferTo) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{42}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *TransferTo) GetNodeId() uint64 {
@@ -3390,7 +3467,7 @@ type OperateReply struct {
 
 func (x *OperateReply) Reset() {
 	*x = OperateReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3402,7 +3479,7 @@ func (x *OperateReply) String() string {
 func (*OperateReply) ProtoMessage() {}
 
 func (x *OperateReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3415,7 +3492,7 @@ func (x *OperateReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperateReply.ProtoReflect.Descriptor instead.
 func (*OperateReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{43}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *OperateReply) GetOperators() []*Operator {
@@ -3465,7 +3542,7 @@ type ScatterProgress struct {
 
 func (x *ScatterProgress) Reset() {
 	*x = ScatterProgress{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3477,7 +3554,7 @@ func (x *ScatterProgress) String() string {
 func (*ScatterProgress) ProtoMessage() {}
 
 func (x *ScatterProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3490,7 +3567,7 @@ func (x *ScatterProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScatterProgress.ProtoReflect.Descriptor instead.
 func (*ScatterProgress) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{44}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ScatterProgress) GetId() uint64 {
@@ -3582,7 +3659,7 @@ type Operator struct {
 
 func (x *Operator) Reset() {
 	*x = Operator{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3594,7 +3671,7 @@ func (x *Operator) String() string {
 func (*Operator) ProtoMessage() {}
 
 func (x *Operator) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3607,7 +3684,7 @@ func (x *Operator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operator.ProtoReflect.Descriptor instead.
 func (*Operator) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{45}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *Operator) GetId() uint64 {
@@ -3692,7 +3769,7 @@ type OperatorsRequest struct {
 
 func (x *OperatorsRequest) Reset() {
 	*x = OperatorsRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3704,7 +3781,7 @@ func (x *OperatorsRequest) String() string {
 func (*OperatorsRequest) ProtoMessage() {}
 
 func (x *OperatorsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3717,7 +3794,7 @@ func (x *OperatorsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperatorsRequest.ProtoReflect.Descriptor instead.
 func (*OperatorsRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{46}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *OperatorsRequest) GetHistory() bool {
@@ -3760,7 +3837,7 @@ type OperatorsReply struct {
 
 func (x *OperatorsReply) Reset() {
 	*x = OperatorsReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3772,7 +3849,7 @@ func (x *OperatorsReply) String() string {
 func (*OperatorsReply) ProtoMessage() {}
 
 func (x *OperatorsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3785,7 +3862,7 @@ func (x *OperatorsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperatorsReply.ProtoReflect.Descriptor instead.
 func (*OperatorsReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{47}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *OperatorsReply) GetOperators() []*Operator {
@@ -3826,7 +3903,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3838,7 +3915,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3851,7 +3928,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{48}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ExplainRequest) GetRangeId() uint64 {
@@ -3878,7 +3955,7 @@ type ExplainReply struct {
 
 func (x *ExplainReply) Reset() {
 	*x = ExplainReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3890,7 +3967,7 @@ func (x *ExplainReply) String() string {
 func (*ExplainReply) ProtoMessage() {}
 
 func (x *ExplainReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3903,7 +3980,7 @@ func (x *ExplainReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainReply.ProtoReflect.Descriptor instead.
 func (*ExplainReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{49}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ExplainReply) GetRange() *RangeInfo {
@@ -3930,7 +4007,7 @@ type PauseRequest struct {
 
 func (x *PauseRequest) Reset() {
 	*x = PauseRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3942,7 +4019,7 @@ func (x *PauseRequest) String() string {
 func (*PauseRequest) ProtoMessage() {}
 
 func (x *PauseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3955,7 +4032,7 @@ func (x *PauseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseRequest.ProtoReflect.Descriptor instead.
 func (*PauseRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{50}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *PauseRequest) GetPaused() bool {
@@ -3981,7 +4058,7 @@ type PauseReply struct {
 
 func (x *PauseReply) Reset() {
 	*x = PauseReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3993,7 +4070,7 @@ func (x *PauseReply) String() string {
 func (*PauseReply) ProtoMessage() {}
 
 func (x *PauseReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4006,7 +4083,7 @@ func (x *PauseReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseReply.ProtoReflect.Descriptor instead.
 func (*PauseReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{51}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *PauseReply) GetSettings() *metapb.PlacementSettings {
@@ -4024,7 +4101,7 @@ type GetRulesRequest struct {
 
 func (x *GetRulesRequest) Reset() {
 	*x = GetRulesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4036,7 +4113,7 @@ func (x *GetRulesRequest) String() string {
 func (*GetRulesRequest) ProtoMessage() {}
 
 func (x *GetRulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4049,7 +4126,7 @@ func (x *GetRulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRulesRequest.ProtoReflect.Descriptor instead.
 func (*GetRulesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{52}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{53}
 }
 
 type GetRulesReply struct {
@@ -4061,7 +4138,7 @@ type GetRulesReply struct {
 
 func (x *GetRulesReply) Reset() {
 	*x = GetRulesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4073,7 +4150,7 @@ func (x *GetRulesReply) String() string {
 func (*GetRulesReply) ProtoMessage() {}
 
 func (x *GetRulesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4086,7 +4163,7 @@ func (x *GetRulesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRulesReply.ProtoReflect.Descriptor instead.
 func (*GetRulesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{53}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *GetRulesReply) GetRules() *metapb.RuleSet {
@@ -4106,7 +4183,7 @@ type SetRulesRequest struct {
 
 func (x *SetRulesRequest) Reset() {
 	*x = SetRulesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4118,7 +4195,7 @@ func (x *SetRulesRequest) String() string {
 func (*SetRulesRequest) ProtoMessage() {}
 
 func (x *SetRulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4131,7 +4208,7 @@ func (x *SetRulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRulesRequest.ProtoReflect.Descriptor instead.
 func (*SetRulesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{54}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *SetRulesRequest) GetRules() *metapb.RuleSet {
@@ -4167,7 +4244,7 @@ type SetRulesReply struct {
 
 func (x *SetRulesReply) Reset() {
 	*x = SetRulesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4179,7 +4256,7 @@ func (x *SetRulesReply) String() string {
 func (*SetRulesReply) ProtoMessage() {}
 
 func (x *SetRulesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4192,7 +4269,7 @@ func (x *SetRulesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRulesReply.ProtoReflect.Descriptor instead.
 func (*SetRulesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{55}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *SetRulesReply) GetRules() *metapb.RuleSet {
@@ -4285,7 +4362,7 @@ type HeldRequest struct {
 
 func (x *HeldRequest) Reset() {
 	*x = HeldRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4297,7 +4374,7 @@ func (x *HeldRequest) String() string {
 func (*HeldRequest) ProtoMessage() {}
 
 func (x *HeldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4310,7 +4387,7 @@ func (x *HeldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldRequest.ProtoReflect.Descriptor instead.
 func (*HeldRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{56}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *HeldRequest) GetRangeId() uint64 {
@@ -4345,7 +4422,7 @@ type HeldReply struct {
 
 func (x *HeldReply) Reset() {
 	*x = HeldReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4357,7 +4434,7 @@ func (x *HeldReply) String() string {
 func (*HeldReply) ProtoMessage() {}
 
 func (x *HeldReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4370,7 +4447,7 @@ func (x *HeldReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldReply.ProtoReflect.Descriptor instead.
 func (*HeldReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{57}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *HeldReply) GetKnown() bool {
@@ -4405,7 +4482,7 @@ type ContestReply struct {
 
 func (x *ContestReply) Reset() {
 	*x = ContestReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4417,7 +4494,7 @@ func (x *ContestReply) String() string {
 func (*ContestReply) ProtoMessage() {}
 
 func (x *ContestReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4430,7 +4507,7 @@ func (x *ContestReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ContestReply.ProtoReflect.Descriptor instead.
 func (*ContestReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{58}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ContestReply) GetSettled() uint64 {
@@ -4450,7 +4527,7 @@ type ClaimRequest struct {
 
 func (x *ClaimRequest) Reset() {
 	*x = ClaimRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4462,7 +4539,7 @@ func (x *ClaimRequest) String() string {
 func (*ClaimRequest) ProtoMessage() {}
 
 func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4475,7 +4552,7 @@ func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRequest.ProtoReflect.Descriptor instead.
 func (*ClaimRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{59}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ClaimRequest) GetNodeId() uint64 {
@@ -4500,7 +4577,7 @@ type ClaimReply struct {
 
 func (x *ClaimReply) Reset() {
 	*x = ClaimReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4512,7 +4589,7 @@ func (x *ClaimReply) String() string {
 func (*ClaimReply) ProtoMessage() {}
 
 func (x *ClaimReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4525,7 +4602,7 @@ func (x *ClaimReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimReply.ProtoReflect.Descriptor instead.
 func (*ClaimReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{60}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{61}
 }
 
 // RangeCopy is the state of one node's replica of a range.
@@ -4545,7 +4622,7 @@ type RangeCopy struct {
 
 func (x *RangeCopy) Reset() {
 	*x = RangeCopy{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4557,7 +4634,7 @@ func (x *RangeCopy) String() string {
 func (*RangeCopy) ProtoMessage() {}
 
 func (x *RangeCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4570,7 +4647,7 @@ func (x *RangeCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeCopy.ProtoReflect.Descriptor instead.
 func (*RangeCopy) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{61}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *RangeCopy) GetNodeId() uint64 {
@@ -4644,7 +4721,7 @@ type CopiesRequest struct {
 
 func (x *CopiesRequest) Reset() {
 	*x = CopiesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4656,7 +4733,7 @@ func (x *CopiesRequest) String() string {
 func (*CopiesRequest) ProtoMessage() {}
 
 func (x *CopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4669,7 +4746,7 @@ func (x *CopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiesRequest.ProtoReflect.Descriptor instead.
 func (*CopiesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{62}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *CopiesRequest) GetRangeId() uint64 {
@@ -4716,7 +4793,7 @@ type CopiesReply struct {
 
 func (x *CopiesReply) Reset() {
 	*x = CopiesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4728,7 +4805,7 @@ func (x *CopiesReply) String() string {
 func (*CopiesReply) ProtoMessage() {}
 
 func (x *CopiesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4741,7 +4818,7 @@ func (x *CopiesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiesReply.ProtoReflect.Descriptor instead.
 func (*CopiesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{63}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *CopiesReply) GetCopies() []*RangeCopy {
@@ -4763,7 +4840,7 @@ type ReadCopyRequest struct {
 
 func (x *ReadCopyRequest) Reset() {
 	*x = ReadCopyRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4775,7 +4852,7 @@ func (x *ReadCopyRequest) String() string {
 func (*ReadCopyRequest) ProtoMessage() {}
 
 func (x *ReadCopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4788,7 +4865,7 @@ func (x *ReadCopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopyRequest.ProtoReflect.Descriptor instead.
 func (*ReadCopyRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{64}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *ReadCopyRequest) GetRangeId() uint64 {
@@ -4836,7 +4913,7 @@ type CopyIntent struct {
 
 func (x *CopyIntent) Reset() {
 	*x = CopyIntent{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4848,7 +4925,7 @@ func (x *CopyIntent) String() string {
 func (*CopyIntent) ProtoMessage() {}
 
 func (x *CopyIntent) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4861,7 +4938,7 @@ func (x *CopyIntent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyIntent.ProtoReflect.Descriptor instead.
 func (*CopyIntent) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{65}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *CopyIntent) GetKey() []byte {
@@ -4934,7 +5011,7 @@ type CopyRow struct {
 
 func (x *CopyRow) Reset() {
 	*x = CopyRow{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4946,7 +5023,7 @@ func (x *CopyRow) String() string {
 func (*CopyRow) ProtoMessage() {}
 
 func (x *CopyRow) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4959,7 +5036,7 @@ func (x *CopyRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRow.ProtoReflect.Descriptor instead.
 func (*CopyRow) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{66}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *CopyRow) GetKey() []byte {
@@ -5011,7 +5088,7 @@ type ReadCopyReply struct {
 
 func (x *ReadCopyReply) Reset() {
 	*x = ReadCopyReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5023,7 +5100,7 @@ func (x *ReadCopyReply) String() string {
 func (*ReadCopyReply) ProtoMessage() {}
 
 func (x *ReadCopyReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5036,7 +5113,7 @@ func (x *ReadCopyReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopyReply.ProtoReflect.Descriptor instead.
 func (*ReadCopyReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{67}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ReadCopyReply) GetRows() []*CopyRow {
@@ -5084,7 +5161,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5096,7 +5173,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5109,7 +5186,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{68}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *SettleRequest) GetRangeId() uint64 {
@@ -5168,7 +5245,7 @@ type SettleAbove struct {
 
 func (x *SettleAbove) Reset() {
 	*x = SettleAbove{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5180,7 +5257,7 @@ func (x *SettleAbove) String() string {
 func (*SettleAbove) ProtoMessage() {}
 
 func (x *SettleAbove) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5193,7 +5270,7 @@ func (x *SettleAbove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleAbove.ProtoReflect.Descriptor instead.
 func (*SettleAbove) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{69}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *SettleAbove) GetGeneration() uint64 {
@@ -5241,7 +5318,7 @@ type CopyName struct {
 
 func (x *CopyName) Reset() {
 	*x = CopyName{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5253,7 +5330,7 @@ func (x *CopyName) String() string {
 func (*CopyName) ProtoMessage() {}
 
 func (x *CopyName) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5266,7 +5343,7 @@ func (x *CopyName) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyName.ProtoReflect.Descriptor instead.
 func (*CopyName) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{70}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *CopyName) GetRangeId() uint64 {
@@ -5292,7 +5369,7 @@ type SettleReply struct {
 
 func (x *SettleReply) Reset() {
 	*x = SettleReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5304,7 +5381,7 @@ func (x *SettleReply) String() string {
 func (*SettleReply) ProtoMessage() {}
 
 func (x *SettleReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5317,7 +5394,7 @@ func (x *SettleReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleReply.ProtoReflect.Descriptor instead.
 func (*SettleReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{71}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *SettleReply) GetRanges() []uint64 {
@@ -5439,7 +5516,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x18\n" +
 	"\aproblem\x18\x03 \x01(\bR\aproblem\x12#\n" +
 	"\rsheds_leaders\x18\x04 \x01(\bR\fshedsLeaders\x12\x12\n" +
-	"\x04late\x18\x05 \x01(\bR\x04late\"\x92\x06\n" +
+	"\x04late\x18\x05 \x01(\bR\x04late\"\xca\x06\n" +
 	"\vStatusReply\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x06R\tclusterId\x12\x1f\n" +
@@ -5467,7 +5544,14 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\abackups\x18\x11 \x03(\v2\x1c.flotilla.admin.BackupStatusR\abackups\x129\n" +
 	"\brestores\x18\x12 \x03(\v2\x1d.flotilla.admin.RestoreStatusR\brestores\x12%\n" +
 	"\x0eoldest_release\x18\x1e \x01(\tR\roldestRelease\x12@\n" +
-	"\rproblem_kinds\x18\x1f \x03(\v2\x1b.flotilla.admin.ProblemKindR\fproblemKinds\"N\n" +
+	"\rproblem_kinds\x18\x1f \x03(\v2\x1b.flotilla.admin.ProblemKindR\fproblemKinds\x126\n" +
+	"\tmovements\x18  \x03(\v2\x18.flotilla.admin.MovementR\tmovements\"}\n" +
+	"\bMovement\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x1d\n" +
+	"\n" +
+	"bytes_left\x18\x02 \x01(\x04R\tbytesLeft\x12(\n" +
+	"\x10bytes_per_second\x18\x03 \x01(\x04R\x0ebytesPerSecond\x12\x14\n" +
+	"\x05nodes\x18\x04 \x03(\x04R\x05nodes\"N\n" +
 	"\vProblemKind\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x17\n" +
@@ -5836,7 +5920,7 @@ func file_proto_adminpb_admin_proto_rawDescGZIP() []byte {
 	return file_proto_adminpb_admin_proto_rawDescData
 }
 
-var file_proto_adminpb_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 72)
+var file_proto_adminpb_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 73)
 var file_proto_adminpb_admin_proto_goTypes = []any{
 	(*ShowAccessRequest)(nil),        // 0: flotilla.admin.ShowAccessRequest
 	(*ShowAccessReply)(nil),          // 1: flotilla.admin.ShowAccessReply
@@ -5852,202 +5936,204 @@ var file_proto_adminpb_admin_proto_goTypes = []any{
 	(*NodeStatus)(nil),               // 11: flotilla.admin.NodeStatus
 	(*Alarm)(nil),                    // 12: flotilla.admin.Alarm
 	(*StatusReply)(nil),              // 13: flotilla.admin.StatusReply
-	(*ProblemKind)(nil),              // 14: flotilla.admin.ProblemKind
-	(*LookupRequest)(nil),            // 15: flotilla.admin.LookupRequest
-	(*RangeInfo)(nil),                // 16: flotilla.admin.RangeInfo
-	(*LookupReply)(nil),              // 17: flotilla.admin.LookupReply
-	(*ListRangesRequest)(nil),        // 18: flotilla.admin.ListRangesRequest
-	(*ListRangesReply)(nil),          // 19: flotilla.admin.ListRangesReply
-	(*ShowRangeRequest)(nil),         // 20: flotilla.admin.ShowRangeRequest
-	(*ReplicaInfo)(nil),              // 21: flotilla.admin.ReplicaInfo
-	(*ShowRangeReply)(nil),           // 22: flotilla.admin.ShowRangeReply
-	(*SplitRangeRequest)(nil),        // 23: flotilla.admin.SplitRangeRequest
-	(*SplitRangeReply)(nil),          // 24: flotilla.admin.SplitRangeReply
-	(*TransferLeaderRequest)(nil),    // 25: flotilla.admin.TransferLeaderRequest
-	(*TransferLeaderReply)(nil),      // 26: flotilla.admin.TransferLeaderReply
-	(*JoinRequest)(nil),              // 27: flotilla.admin.JoinRequest
-	(*JoinReply)(nil),                // 28: flotilla.admin.JoinReply
-	(*TimeRequest)(nil),              // 29: flotilla.admin.TimeRequest
-	(*TimeReply)(nil),                // 30: flotilla.admin.TimeReply
-	(*AllocateRangeIDsRequest)(nil),  // 31: flotilla.admin.AllocateRangeIDsRequest
-	(*AllocateRangeIDsReply)(nil),    // 32: flotilla.admin.AllocateRangeIDsReply
-	(*SetStandingRequest)(nil),       // 33: flotilla.admin.SetStandingRequest
-	(*SetStandingReply)(nil),         // 34: flotilla.admin.SetStandingReply
-	(*NodesRequest)(nil),             // 35: flotilla.admin.NodesRequest
-	(*NodeProgress)(nil),             // 36: flotilla.admin.NodeProgress
-	(*NodesReply)(nil),               // 37: flotilla.admin.NodesReply
-	(*OperateRequest)(nil),           // 38: flotilla.admin.OperateRequest
-	(*MergeWith)(nil),                // 39: flotilla.admin.MergeWith
-	(*Relocate)(nil),                 // 40: flotilla.admin.Relocate
-	(*Scatter)(nil),                  // 41: flotilla.admin.Scatter
-	(*TransferTo)(nil),               // 42: flotilla.admin.TransferTo
-	(*OperateReply)(nil),             // 43: flotilla.admin.OperateReply
-	(*ScatterProgress)(nil),          // 44: flotilla.admin.ScatterProgress
-	(*Operator)(nil),                 // 45: flotilla.admin.Operator
-	(*OperatorsRequest)(nil),         // 46: flotilla.admin.OperatorsRequest
-	(*OperatorsReply)(nil),           // 47: flotilla.admin.OperatorsReply
-	(*ExplainRequest)(nil),           // 48: flotilla.admin.ExplainRequest
-	(*ExplainReply)(nil),             // 49: flotilla.admin.ExplainReply
-	(*PauseRequest)(nil),             // 50: flotilla.admin.PauseRequest
-	(*PauseReply)(nil),               // 51: flotilla.admin.PauseReply
-	(*GetRulesRequest)(nil),          // 52: flotilla.admin.GetRulesRequest
-	(*GetRulesReply)(nil),            // 53: flotilla.admin.GetRulesReply
-	(*SetRulesRequest)(nil),          // 54: flotilla.admin.SetRulesRequest
-	(*SetRulesReply)(nil),            // 55: flotilla.admin.SetRulesReply
-	(*HeldRequest)(nil),              // 56: flotilla.admin.HeldRequest
-	(*HeldReply)(nil),                // 57: flotilla.admin.HeldReply
-	(*ContestReply)(nil),             // 58: flotilla.admin.ContestReply
-	(*ClaimRequest)(nil),             // 59: flotilla.admin.ClaimRequest
-	(*ClaimReply)(nil),               // 60: flotilla.admin.ClaimReply
-	(*RangeCopy)(nil),                // 61: flotilla.admin.RangeCopy
-	(*CopiesRequest)(nil),            // 62: flotilla.admin.CopiesRequest
-	(*CopiesReply)(nil),              // 63: flotilla.admin.CopiesReply
-	(*ReadCopyRequest)(nil),          // 64: flotilla.admin.ReadCopyRequest
-	(*CopyIntent)(nil),               // 65: flotilla.admin.CopyIntent
-	(*CopyRow)(nil),                  // 66: flotilla.admin.CopyRow
-	(*ReadCopyReply)(nil),            // 67: flotilla.admin.ReadCopyReply
-	(*SettleRequest)(nil),            // 68: flotilla.admin.SettleRequest
-	(*SettleAbove)(nil),              // 69: flotilla.admin.SettleAbove
-	(*CopyName)(nil),                 // 70: flotilla.admin.CopyName
-	(*SettleReply)(nil),              // 71: flotilla.admin.SettleReply
-	(*metapb.AccessList)(nil),        // 72: flotilla.meta.AccessList
-	(*metapb.AccessGrant)(nil),       // 73: flotilla.meta.AccessGrant
-	(*metapb.AccessToken)(nil),       // 74: flotilla.meta.AccessToken
-	(*metapb.KeyspaceGrant)(nil),     // 75: flotilla.meta.KeyspaceGrant
-	(*metapb.NodeDescriptor)(nil),    // 76: flotilla.meta.NodeDescriptor
-	(metapb.NodeStanding)(0),         // 77: flotilla.meta.NodeStanding
-	(*metapb.Contest)(nil),           // 78: flotilla.meta.Contest
-	(*BackupStatus)(nil),             // 79: flotilla.admin.BackupStatus
-	(*RestoreStatus)(nil),            // 80: flotilla.admin.RestoreStatus
-	(*metapb.RangeDescriptor)(nil),   // 81: flotilla.meta.RangeDescriptor
-	(*metapb.RangeStats)(nil),        // 82: flotilla.meta.RangeStats
-	(*metapb.Beginning)(nil),         // 83: flotilla.meta.Beginning
-	(*metapb.PlacementSettings)(nil), // 84: flotilla.meta.PlacementSettings
-	(*metapb.RuleSet)(nil),           // 85: flotilla.meta.RuleSet
-	(*metapb.NodeReport)(nil),        // 86: flotilla.meta.NodeReport
-	(*metapb.NodeReportReply)(nil),   // 87: flotilla.meta.NodeReportReply
+	(*Movement)(nil),                 // 14: flotilla.admin.Movement
+	(*ProblemKind)(nil),              // 15: flotilla.admin.ProblemKind
+	(*LookupRequest)(nil),            // 16: flotilla.admin.LookupRequest
+	(*RangeInfo)(nil),                // 17: flotilla.admin.RangeInfo
+	(*LookupReply)(nil),              // 18: flotilla.admin.LookupReply
+	(*ListRangesRequest)(nil),        // 19: flotilla.admin.ListRangesRequest
+	(*ListRangesReply)(nil),          // 20: flotilla.admin.ListRangesReply
+	(*ShowRangeRequest)(nil),         // 21: flotilla.admin.ShowRangeRequest
+	(*ReplicaInfo)(nil),              // 22: flotilla.admin.ReplicaInfo
+	(*ShowRangeReply)(nil),           // 23: flotilla.admin.ShowRangeReply
+	(*SplitRangeRequest)(nil),        // 24: flotilla.admin.SplitRangeRequest
+	(*SplitRangeReply)(nil),          // 25: flotilla.admin.SplitRangeReply
+	(*TransferLeaderRequest)(nil),    // 26: flotilla.admin.TransferLeaderRequest
+	(*TransferLeaderReply)(nil),      // 27: flotilla.admin.TransferLeaderReply
+	(*JoinRequest)(nil),              // 28: flotilla.admin.JoinRequest
+	(*JoinReply)(nil),                // 29: flotilla.admin.JoinReply
+	(*TimeRequest)(nil),              // 30: flotilla.admin.TimeRequest
+	(*TimeReply)(nil),                // 31: flotilla.admin.TimeReply
+	(*AllocateRangeIDsRequest)(nil),  // 32: flotilla.admin.AllocateRangeIDsRequest
+	(*AllocateRangeIDsReply)(nil),    // 33: flotilla.admin.AllocateRangeIDsReply
+	(*SetStandingRequest)(nil),       // 34: flotilla.admin.SetStandingRequest
+	(*SetStandingReply)(nil),         // 35: flotilla.admin.SetStandingReply
+	(*NodesRequest)(nil),             // 36: flotilla.admin.NodesRequest
+	(*NodeProgress)(nil),             // 37: flotilla.admin.NodeProgress
+	(*NodesReply)(nil),               // 38: flotilla.admin.NodesReply
+	(*OperateRequest)(nil),           // 39: flotilla.admin.OperateRequest
+	(*MergeWith)(nil),                // 40: flotilla.admin.MergeWith
+	(*Relocate)(nil),                 // 41: flotilla.admin.Relocate
+	(*Scatter)(nil),                  // 42: flotilla.admin.Scatter
+	(*TransferTo)(nil),               // 43: flotilla.admin.TransferTo
+	(*OperateReply)(nil),             // 44: flotilla.admin.OperateReply
+	(*ScatterProgress)(nil),          // 45: flotilla.admin.ScatterProgress
+	(*Operator)(nil),                 // 46: flotilla.admin.Operator
+	(*OperatorsRequest)(nil),         // 47: flotilla.admin.OperatorsRequest
+	(*OperatorsReply)(nil),           // 48: flotilla.admin.OperatorsReply
+	(*ExplainRequest)(nil),           // 49: flotilla.admin.ExplainRequest
+	(*ExplainReply)(nil),             // 50: flotilla.admin.ExplainReply
+	(*PauseRequest)(nil),             // 51: flotilla.admin.PauseRequest
+	(*PauseReply)(nil),               // 52: flotilla.admin.PauseReply
+	(*GetRulesRequest)(nil),          // 53: flotilla.admin.GetRulesRequest
+	(*GetRulesReply)(nil),            // 54: flotilla.admin.GetRulesReply
+	(*SetRulesRequest)(nil),          // 55: flotilla.admin.SetRulesRequest
+	(*SetRulesReply)(nil),            // 56: flotilla.admin.SetRulesReply
+	(*HeldRequest)(nil),              // 57: flotilla.admin.HeldRequest
+	(*HeldReply)(nil),                // 58: flotilla.admin.HeldReply
+	(*ContestReply)(nil),             // 59: flotilla.admin.ContestReply
+	(*ClaimRequest)(nil),             // 60: flotilla.admin.ClaimRequest
+	(*ClaimReply)(nil),               // 61: flotilla.admin.ClaimReply
+	(*RangeCopy)(nil),                // 62: flotilla.admin.RangeCopy
+	(*CopiesRequest)(nil),            // 63: flotilla.admin.CopiesRequest
+	(*CopiesReply)(nil),              // 64: flotilla.admin.CopiesReply
+	(*ReadCopyRequest)(nil),          // 65: flotilla.admin.ReadCopyRequest
+	(*CopyIntent)(nil),               // 66: flotilla.admin.CopyIntent
+	(*CopyRow)(nil),                  // 67: flotilla.admin.CopyRow
+	(*ReadCopyReply)(nil),            // 68: flotilla.admin.ReadCopyReply
+	(*SettleRequest)(nil),            // 69: flotilla.admin.SettleRequest
+	(*SettleAbove)(nil),              // 70: flotilla.admin.SettleAbove
+	(*CopyName)(nil),                 // 71: flotilla.admin.CopyName
+	(*SettleReply)(nil),              // 72: flotilla.admin.SettleReply
+	(*metapb.AccessList)(nil),        // 73: flotilla.meta.AccessList
+	(*metapb.AccessGrant)(nil),       // 74: flotilla.meta.AccessGrant
+	(*metapb.AccessToken)(nil),       // 75: flotilla.meta.AccessToken
+	(*metapb.KeyspaceGrant)(nil),     // 76: flotilla.meta.KeyspaceGrant
+	(*metapb.NodeDescriptor)(nil),    // 77: flotilla.meta.NodeDescriptor
+	(metapb.NodeStanding)(0),         // 78: flotilla.meta.NodeStanding
+	(*metapb.Contest)(nil),           // 79: flotilla.meta.Contest
+	(*BackupStatus)(nil),             // 80: flotilla.admin.BackupStatus
+	(*RestoreStatus)(nil),            // 81: flotilla.admin.RestoreStatus
+	(*metapb.RangeDescriptor)(nil),   // 82: flotilla.meta.RangeDescriptor
+	(*metapb.RangeStats)(nil),        // 83: flotilla.meta.RangeStats
+	(*metapb.Beginning)(nil),         // 84: flotilla.meta.Beginning
+	(*metapb.PlacementSettings)(nil), // 85: flotilla.meta.PlacementSettings
+	(*metapb.RuleSet)(nil),           // 86: flotilla.meta.RuleSet
+	(*metapb.NodeReport)(nil),        // 87: flotilla.meta.NodeReport
+	(*metapb.NodeReportReply)(nil),   // 88: flotilla.meta.NodeReportReply
 }
 var file_proto_adminpb_admin_proto_depIdxs = []int32{
-	72, // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
+	73, // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
 	3,  // 1: flotilla.admin.ChangeAccessRequest.changes:type_name -> flotilla.admin.AccessChange
-	73, // 2: flotilla.admin.AccessChange.grant:type_name -> flotilla.meta.AccessGrant
-	73, // 3: flotilla.admin.AccessChange.revoke:type_name -> flotilla.meta.AccessGrant
-	74, // 4: flotilla.admin.AccessChange.add_token:type_name -> flotilla.meta.AccessToken
-	75, // 5: flotilla.admin.AccessChange.grant_keyspace:type_name -> flotilla.meta.KeyspaceGrant
-	75, // 6: flotilla.admin.AccessChange.revoke_keyspace:type_name -> flotilla.meta.KeyspaceGrant
+	74, // 2: flotilla.admin.AccessChange.grant:type_name -> flotilla.meta.AccessGrant
+	74, // 3: flotilla.admin.AccessChange.revoke:type_name -> flotilla.meta.AccessGrant
+	75, // 4: flotilla.admin.AccessChange.add_token:type_name -> flotilla.meta.AccessToken
+	76, // 5: flotilla.admin.AccessChange.grant_keyspace:type_name -> flotilla.meta.KeyspaceGrant
+	76, // 6: flotilla.admin.AccessChange.revoke_keyspace:type_name -> flotilla.meta.KeyspaceGrant
 	9,  // 7: flotilla.admin.NodeSupport.pairs:type_name -> flotilla.admin.SupportPair
-	76, // 8: flotilla.admin.NodeStatus.node:type_name -> flotilla.meta.NodeDescriptor
+	77, // 8: flotilla.admin.NodeStatus.node:type_name -> flotilla.meta.NodeDescriptor
 	10, // 9: flotilla.admin.NodeStatus.support:type_name -> flotilla.admin.NodeSupport
-	77, // 10: flotilla.admin.NodeStatus.standing:type_name -> flotilla.meta.NodeStanding
+	78, // 10: flotilla.admin.NodeStatus.standing:type_name -> flotilla.meta.NodeStanding
 	12, // 11: flotilla.admin.NodeStatus.alarms:type_name -> flotilla.admin.Alarm
 	11, // 12: flotilla.admin.StatusReply.nodes:type_name -> flotilla.admin.NodeStatus
-	78, // 13: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
-	79, // 14: flotilla.admin.StatusReply.backups:type_name -> flotilla.admin.BackupStatus
-	80, // 15: flotilla.admin.StatusReply.restores:type_name -> flotilla.admin.RestoreStatus
-	14, // 16: flotilla.admin.StatusReply.problem_kinds:type_name -> flotilla.admin.ProblemKind
-	81, // 17: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	82, // 18: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
-	16, // 19: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
-	76, // 20: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	16, // 21: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
-	16, // 22: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
-	21, // 23: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
-	81, // 24: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
-	81, // 25: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
-	76, // 26: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
-	83, // 27: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
-	76, // 28: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	81, // 29: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
-	83, // 30: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
-	77, // 31: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
-	36, // 32: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
-	36, // 33: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
-	11, // 34: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
-	36, // 35: flotilla.admin.NodesReply.nodes:type_name -> flotilla.admin.NodeProgress
-	39, // 36: flotilla.admin.OperateRequest.merge:type_name -> flotilla.admin.MergeWith
-	40, // 37: flotilla.admin.OperateRequest.relocate:type_name -> flotilla.admin.Relocate
-	41, // 38: flotilla.admin.OperateRequest.scatter:type_name -> flotilla.admin.Scatter
-	42, // 39: flotilla.admin.OperateRequest.transfer:type_name -> flotilla.admin.TransferTo
-	45, // 40: flotilla.admin.OperateReply.operators:type_name -> flotilla.admin.Operator
-	44, // 41: flotilla.admin.OperateReply.scatter:type_name -> flotilla.admin.ScatterProgress
-	45, // 42: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
-	44, // 43: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
-	16, // 44: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
-	84, // 45: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
-	85, // 46: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	85, // 47: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
-	85, // 48: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	82, // 49: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
-	81, // 50: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
-	16, // 51: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
-	21, // 52: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
-	78, // 53: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
-	61, // 54: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
-	66, // 55: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
-	65, // 56: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
-	70, // 57: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
-	69, // 58: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
-	8,  // 59: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
-	15, // 60: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
-	18, // 61: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
-	20, // 62: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
-	23, // 63: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
-	25, // 64: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
-	33, // 65: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
-	35, // 66: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
-	38, // 67: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
-	46, // 68: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
-	48, // 69: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
-	50, // 70: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
-	52, // 71: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
-	54, // 72: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
-	62, // 73: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
-	64, // 74: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
-	68, // 75: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
-	27, // 76: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
-	86, // 77: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
-	31, // 78: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
-	29, // 79: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
-	56, // 80: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
-	78, // 81: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
-	59, // 82: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
-	0,  // 83: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
-	2,  // 84: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
-	4,  // 85: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
-	6,  // 86: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
-	13, // 87: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
-	17, // 88: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
-	19, // 89: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
-	22, // 90: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
-	24, // 91: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
-	26, // 92: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
-	34, // 93: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
-	37, // 94: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
-	43, // 95: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
-	47, // 96: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
-	49, // 97: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
-	51, // 98: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
-	53, // 99: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
-	55, // 100: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
-	63, // 101: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
-	67, // 102: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
-	71, // 103: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
-	28, // 104: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
-	87, // 105: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
-	32, // 106: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
-	30, // 107: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
-	57, // 108: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
-	58, // 109: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
-	60, // 110: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
-	1,  // 111: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
-	1,  // 112: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
-	5,  // 113: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
-	7,  // 114: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
-	87, // [87:115] is the sub-list for method output_type
-	59, // [59:87] is the sub-list for method input_type
-	59, // [59:59] is the sub-list for extension type_name
-	59, // [59:59] is the sub-list for extension extendee
-	0,  // [0:59] is the sub-list for field type_name
+	79, // 13: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
+	80, // 14: flotilla.admin.StatusReply.backups:type_name -> flotilla.admin.BackupStatus
+	81, // 15: flotilla.admin.StatusReply.restores:type_name -> flotilla.admin.RestoreStatus
+	15, // 16: flotilla.admin.StatusReply.problem_kinds:type_name -> flotilla.admin.ProblemKind
+	14, // 17: flotilla.admin.StatusReply.movements:type_name -> flotilla.admin.Movement
+	82, // 18: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	83, // 19: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
+	17, // 20: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
+	77, // 21: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	17, // 22: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
+	17, // 23: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
+	22, // 24: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
+	82, // 25: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
+	82, // 26: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
+	77, // 27: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
+	84, // 28: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
+	77, // 29: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	82, // 30: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
+	84, // 31: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
+	78, // 32: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
+	37, // 33: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
+	37, // 34: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
+	11, // 35: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
+	37, // 36: flotilla.admin.NodesReply.nodes:type_name -> flotilla.admin.NodeProgress
+	40, // 37: flotilla.admin.OperateRequest.merge:type_name -> flotilla.admin.MergeWith
+	41, // 38: flotilla.admin.OperateRequest.relocate:type_name -> flotilla.admin.Relocate
+	42, // 39: flotilla.admin.OperateRequest.scatter:type_name -> flotilla.admin.Scatter
+	43, // 40: flotilla.admin.OperateRequest.transfer:type_name -> flotilla.admin.TransferTo
+	46, // 41: flotilla.admin.OperateReply.operators:type_name -> flotilla.admin.Operator
+	45, // 42: flotilla.admin.OperateReply.scatter:type_name -> flotilla.admin.ScatterProgress
+	46, // 43: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
+	45, // 44: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
+	17, // 45: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
+	85, // 46: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
+	86, // 47: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	86, // 48: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
+	86, // 49: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	83, // 50: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
+	82, // 51: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
+	17, // 52: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
+	22, // 53: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
+	79, // 54: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
+	62, // 55: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
+	67, // 56: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
+	66, // 57: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
+	71, // 58: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
+	70, // 59: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
+	8,  // 60: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
+	16, // 61: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
+	19, // 62: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
+	21, // 63: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
+	24, // 64: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
+	26, // 65: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
+	34, // 66: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
+	36, // 67: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
+	39, // 68: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
+	47, // 69: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
+	49, // 70: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
+	51, // 71: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
+	53, // 72: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
+	55, // 73: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
+	63, // 74: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
+	65, // 75: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
+	69, // 76: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
+	28, // 77: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
+	87, // 78: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
+	32, // 79: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
+	30, // 80: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
+	57, // 81: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
+	79, // 82: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
+	60, // 83: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
+	0,  // 84: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
+	2,  // 85: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
+	4,  // 86: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
+	6,  // 87: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
+	13, // 88: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
+	18, // 89: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
+	20, // 90: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
+	23, // 91: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
+	25, // 92: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
+	27, // 93: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
+	35, // 94: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
+	38, // 95: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
+	44, // 96: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
+	48, // 97: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
+	50, // 98: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
+	52, // 99: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
+	54, // 100: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
+	56, // 101: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
+	64, // 102: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
+	68, // 103: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
+	72, // 104: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
+	29, // 105: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
+	88, // 106: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
+	33, // 107: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
+	31, // 108: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
+	58, // 109: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
+	59, // 110: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
+	61, // 111: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
+	1,  // 112: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
+	1,  // 113: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
+	5,  // 114: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
+	7,  // 115: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
+	88, // [88:116] is the sub-list for method output_type
+	60, // [60:88] is the sub-list for method input_type
+	60, // [60:60] is the sub-list for extension type_name
+	60, // [60:60] is the sub-list for extension extendee
+	0,  // [0:60] is the sub-list for field type_name
 }
 
 func init() { file_proto_adminpb_admin_proto_init() }
@@ -6067,8 +6153,8 @@ func file_proto_adminpb_admin_proto_init() {
 		(*AccessChange_GrantKeyspace)(nil),
 		(*AccessChange_RevokeKeyspace)(nil),
 	}
-	file_proto_adminpb_admin_proto_msgTypes[23].OneofWrappers = []any{}
-	file_proto_adminpb_admin_proto_msgTypes[38].OneofWrappers = []any{
+	file_proto_adminpb_admin_proto_msgTypes[24].OneofWrappers = []any{}
+	file_proto_adminpb_admin_proto_msgTypes[39].OneofWrappers = []any{
 		(*OperateRequest_Merge)(nil),
 		(*OperateRequest_Relocate)(nil),
 		(*OperateRequest_Scatter)(nil),
@@ -6080,7 +6166,7 @@ func file_proto_adminpb_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_adminpb_admin_proto_rawDesc), len(file_proto_adminpb_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   72,
+			NumMessages:   73,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

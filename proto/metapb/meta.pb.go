@@ -1243,7 +1243,8 @@ type RangeFact struct {
 	// listed in silent.
 	Halted []uint64 `protobuf:"varint,13,rep,packed,name=halted,proto3" json:"halted,omitempty"`
 	// The range is a removed keyspace whose rows are no longer needed. Its left neighbor may absorb it.
-	Reclaimable   bool `protobuf:"varint,14,opt,name=reclaimable,proto3" json:"reclaimable,omitempty"`
+	Reclaimable   bool          `protobuf:"varint,14,opt,name=reclaimable,proto3" json:"reclaimable,omitempty"`
+	Behind        []*ReplicaLag `protobuf:"bytes,15,rep,name=behind,proto3" json:"behind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1376,6 +1377,66 @@ func (x *RangeFact) GetReclaimable() bool {
 	return false
 }
 
+func (x *RangeFact) GetBehind() []*ReplicaLag {
+	if x != nil {
+		return x.Behind
+	}
+	return nil
+}
+
+// ReplicaLag describes a voter that needs a snapshot, or lacks entries that are seconds old.
+type ReplicaLag struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	ReplicaId     uint64                 `protobuf:"varint,1,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
+	Bytes         int64                  `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"` // an estimate of what it lacks
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReplicaLag) Reset() {
+	*x = ReplicaLag{}
+	mi := &file_proto_metapb_meta_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReplicaLag) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReplicaLag) ProtoMessage() {}
+
+func (x *ReplicaLag) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_metapb_meta_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReplicaLag.ProtoReflect.Descriptor instead.
+func (*ReplicaLag) Descriptor() ([]byte, []int) {
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *ReplicaLag) GetReplicaId() uint64 {
+	if x != nil {
+		return x.ReplicaId
+	}
+	return 0
+}
+
+func (x *ReplicaLag) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
 // NodeReport goes from a node to the placement driver, with the changed range reports or all of
 // them.
 type NodeReport struct {
@@ -1394,23 +1455,24 @@ type NodeReport struct {
 	// A full report is sent in parts, because a node may lead very many ranges. part counts from 0,
 	// and more is set on all but the last. The report is complete when one driver has received all
 	// parts in order.
-	Part          uint32       `protobuf:"varint,12,opt,name=part,proto3" json:"part,omitempty"`
-	More          bool         `protobuf:"varint,13,opt,name=more,proto3" json:"more,omitempty"`
-	UsedBytes     uint64       `protobuf:"varint,14,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`                   // of the store, on disk
-	CpuLoad       float64      `protobuf:"fixed64,15,opt,name=cpu_load,json=cpuLoad,proto3" json:"cpu_load,omitempty"`                        // cores used by the process, decayed over about ten seconds
-	HeldInstant   uint64       `protobuf:"varint,18,opt,name=held_instant,json=heldInstant,proto3" json:"held_instant,omitempty"`             // oldest read timestamp of a long-running scan; 0: none
-	Beginnings    []*Beginning `protobuf:"bytes,19,rep,name=beginnings,proto3" json:"beginnings,omitempty"`                                   // as in a Hello, with the same check
-	NeedsVersion  uint64       `protobuf:"varint,20,opt,name=needs_version,json=needsVersion,proto3" json:"needs_version,omitempty"`          // cluster version that a request on the node needs; 0: none
-	AccessVersion *uint64      `protobuf:"varint,21,opt,name=access_version,json=accessVersion,proto3,oneof" json:"access_version,omitempty"` // of the node's AccessList; absent: not known yet
-	UnfitToLead   bool         `protobuf:"varint,22,opt,name=unfit_to_lead,json=unfitToLead,proto3" json:"unfit_to_lead,omitempty"`           // an alarm requires that its leaders move to other nodes
-	WantsVersion  uint64       `protobuf:"varint,30,opt,name=wants_version,json=wantsVersion,proto3" json:"wants_version,omitempty"`          // like needs_version, but for work that must not end a rollback
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Part            uint32       `protobuf:"varint,12,opt,name=part,proto3" json:"part,omitempty"`
+	More            bool         `protobuf:"varint,13,opt,name=more,proto3" json:"more,omitempty"`
+	UsedBytes       uint64       `protobuf:"varint,14,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`                   // of the store, on disk
+	CpuLoad         float64      `protobuf:"fixed64,15,opt,name=cpu_load,json=cpuLoad,proto3" json:"cpu_load,omitempty"`                        // cores used by the process, decayed over about ten seconds
+	HeldInstant     uint64       `protobuf:"varint,18,opt,name=held_instant,json=heldInstant,proto3" json:"held_instant,omitempty"`             // oldest read timestamp of a long-running scan; 0: none
+	Beginnings      []*Beginning `protobuf:"bytes,19,rep,name=beginnings,proto3" json:"beginnings,omitempty"`                                   // as in a Hello, with the same check
+	NeedsVersion    uint64       `protobuf:"varint,20,opt,name=needs_version,json=needsVersion,proto3" json:"needs_version,omitempty"`          // cluster version that a request on the node needs; 0: none
+	AccessVersion   *uint64      `protobuf:"varint,21,opt,name=access_version,json=accessVersion,proto3,oneof" json:"access_version,omitempty"` // of the node's AccessList; absent: not known yet
+	UnfitToLead     bool         `protobuf:"varint,22,opt,name=unfit_to_lead,json=unfitToLead,proto3" json:"unfit_to_lead,omitempty"`           // an alarm requires that its leaders move to other nodes
+	WantsVersion    uint64       `protobuf:"varint,30,opt,name=wants_version,json=wantsVersion,proto3" json:"wants_version,omitempty"`          // like needs_version, but for work that must not end a rollback
+	QueuesSnapshots bool         `protobuf:"varint,31,opt,name=queues_snapshots,json=queuesSnapshots,proto3" json:"queues_snapshots,omitempty"` // senders wait for a free slot, instead of being refused
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *NodeReport) Reset() {
 	*x = NodeReport{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[12]
+	mi := &file_proto_metapb_meta_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1422,7 +1484,7 @@ func (x *NodeReport) String() string {
 func (*NodeReport) ProtoMessage() {}
 
 func (x *NodeReport) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[12]
+	mi := &file_proto_metapb_meta_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1435,7 +1497,7 @@ func (x *NodeReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeReport.ProtoReflect.Descriptor instead.
 func (*NodeReport) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{12}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *NodeReport) GetNode() *NodeDescriptor {
@@ -1585,6 +1647,13 @@ func (x *NodeReport) GetWantsVersion() uint64 {
 	return 0
 }
 
+func (x *NodeReport) GetQueuesSnapshots() bool {
+	if x != nil {
+		return x.QueuesSnapshots
+	}
+	return false
+}
+
 // Session is the record that a client stores for its session.
 type Session struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1597,7 +1666,7 @@ type Session struct {
 
 func (x *Session) Reset() {
 	*x = Session{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[13]
+	mi := &file_proto_metapb_meta_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1609,7 +1678,7 @@ func (x *Session) String() string {
 func (*Session) ProtoMessage() {}
 
 func (x *Session) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[13]
+	mi := &file_proto_metapb_meta_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1622,7 +1691,7 @@ func (x *Session) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Session.ProtoReflect.Descriptor instead.
 func (*Session) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{13}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Session) GetTtlMillis() uint64 {
@@ -1671,7 +1740,7 @@ type NodeReportReply struct {
 
 func (x *NodeReportReply) Reset() {
 	*x = NodeReportReply{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[14]
+	mi := &file_proto_metapb_meta_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1683,7 +1752,7 @@ func (x *NodeReportReply) String() string {
 func (*NodeReportReply) ProtoMessage() {}
 
 func (x *NodeReportReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[14]
+	mi := &file_proto_metapb_meta_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1696,7 +1765,7 @@ func (x *NodeReportReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeReportReply.ProtoReflect.Descriptor instead.
 func (*NodeReportReply) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{14}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *NodeReportReply) GetWantFull() bool {
@@ -1788,7 +1857,7 @@ type AccessList struct {
 
 func (x *AccessList) Reset() {
 	*x = AccessList{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[15]
+	mi := &file_proto_metapb_meta_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1800,7 +1869,7 @@ func (x *AccessList) String() string {
 func (*AccessList) ProtoMessage() {}
 
 func (x *AccessList) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[15]
+	mi := &file_proto_metapb_meta_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1813,7 +1882,7 @@ func (x *AccessList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessList.ProtoReflect.Descriptor instead.
 func (*AccessList) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{15}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AccessList) GetVersion() uint64 {
@@ -1844,7 +1913,7 @@ type AccessEntry struct {
 
 func (x *AccessEntry) Reset() {
 	*x = AccessEntry{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[16]
+	mi := &file_proto_metapb_meta_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1856,7 +1925,7 @@ func (x *AccessEntry) String() string {
 func (*AccessEntry) ProtoMessage() {}
 
 func (x *AccessEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[16]
+	mi := &file_proto_metapb_meta_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1869,7 +1938,7 @@ func (x *AccessEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessEntry.ProtoReflect.Descriptor instead.
 func (*AccessEntry) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{16}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *AccessEntry) GetName() string {
@@ -1917,7 +1986,7 @@ type AccessGrant struct {
 
 func (x *AccessGrant) Reset() {
 	*x = AccessGrant{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[17]
+	mi := &file_proto_metapb_meta_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1929,7 +1998,7 @@ func (x *AccessGrant) String() string {
 func (*AccessGrant) ProtoMessage() {}
 
 func (x *AccessGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[17]
+	mi := &file_proto_metapb_meta_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1942,7 +2011,7 @@ func (x *AccessGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessGrant.ProtoReflect.Descriptor instead.
 func (*AccessGrant) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{17}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *AccessGrant) GetPrefix() []byte {
@@ -1969,7 +2038,7 @@ type KeyspaceGrant struct {
 
 func (x *KeyspaceGrant) Reset() {
 	*x = KeyspaceGrant{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[18]
+	mi := &file_proto_metapb_meta_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1981,7 +2050,7 @@ func (x *KeyspaceGrant) String() string {
 func (*KeyspaceGrant) ProtoMessage() {}
 
 func (x *KeyspaceGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[18]
+	mi := &file_proto_metapb_meta_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1994,7 +2063,7 @@ func (x *KeyspaceGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceGrant.ProtoReflect.Descriptor instead.
 func (*KeyspaceGrant) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{18}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *KeyspaceGrant) GetKeyspace() string {
@@ -2021,7 +2090,7 @@ type AccessToken struct {
 
 func (x *AccessToken) Reset() {
 	*x = AccessToken{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[19]
+	mi := &file_proto_metapb_meta_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2033,7 +2102,7 @@ func (x *AccessToken) String() string {
 func (*AccessToken) ProtoMessage() {}
 
 func (x *AccessToken) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[19]
+	mi := &file_proto_metapb_meta_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2046,7 +2115,7 @@ func (x *AccessToken) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessToken.ProtoReflect.Descriptor instead.
 func (*AccessToken) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{19}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *AccessToken) GetHash() []byte {
@@ -2084,7 +2153,7 @@ type Order struct {
 
 func (x *Order) Reset() {
 	*x = Order{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[20]
+	mi := &file_proto_metapb_meta_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2096,7 +2165,7 @@ func (x *Order) String() string {
 func (*Order) ProtoMessage() {}
 
 func (x *Order) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[20]
+	mi := &file_proto_metapb_meta_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2109,7 +2178,7 @@ func (x *Order) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Order.ProtoReflect.Descriptor instead.
 func (*Order) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{20}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Order) GetRangeId() uint64 {
@@ -2202,7 +2271,7 @@ type Rule struct {
 
 func (x *Rule) Reset() {
 	*x = Rule{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[21]
+	mi := &file_proto_metapb_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2214,7 +2283,7 @@ func (x *Rule) String() string {
 func (*Rule) ProtoMessage() {}
 
 func (x *Rule) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[21]
+	mi := &file_proto_metapb_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2227,7 +2296,7 @@ func (x *Rule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rule.ProtoReflect.Descriptor instead.
 func (*Rule) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{21}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Rule) GetName() string {
@@ -2314,7 +2383,7 @@ type KeyspaceSettings struct {
 
 func (x *KeyspaceSettings) Reset() {
 	*x = KeyspaceSettings{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[22]
+	mi := &file_proto_metapb_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2326,7 +2395,7 @@ func (x *KeyspaceSettings) String() string {
 func (*KeyspaceSettings) ProtoMessage() {}
 
 func (x *KeyspaceSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[22]
+	mi := &file_proto_metapb_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2339,7 +2408,7 @@ func (x *KeyspaceSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceSettings.ProtoReflect.Descriptor instead.
 func (*KeyspaceSettings) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{22}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *KeyspaceSettings) GetQuotaBytes() int64 {
@@ -2417,7 +2486,7 @@ type RuleSet struct {
 
 func (x *RuleSet) Reset() {
 	*x = RuleSet{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[23]
+	mi := &file_proto_metapb_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2429,7 +2498,7 @@ func (x *RuleSet) String() string {
 func (*RuleSet) ProtoMessage() {}
 
 func (x *RuleSet) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[23]
+	mi := &file_proto_metapb_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2442,7 +2511,7 @@ func (x *RuleSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RuleSet.ProtoReflect.Descriptor instead.
 func (*RuleSet) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{23}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RuleSet) GetVersion() uint64 {
@@ -2470,7 +2539,7 @@ type PlacementSettings struct {
 
 func (x *PlacementSettings) Reset() {
 	*x = PlacementSettings{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[24]
+	mi := &file_proto_metapb_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2482,7 +2551,7 @@ func (x *PlacementSettings) String() string {
 func (*PlacementSettings) ProtoMessage() {}
 
 func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[24]
+	mi := &file_proto_metapb_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2495,7 +2564,7 @@ func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementSettings.ProtoReflect.Descriptor instead.
 func (*PlacementSettings) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{24}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *PlacementSettings) GetPaused() bool {
@@ -2539,7 +2608,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[25]
+	mi := &file_proto_metapb_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2551,7 +2620,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[25]
+	mi := &file_proto_metapb_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2564,7 +2633,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{25}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Hello) GetProtocolMin() uint32 {
@@ -2663,7 +2732,7 @@ type Beginning struct {
 
 func (x *Beginning) Reset() {
 	*x = Beginning{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[26]
+	mi := &file_proto_metapb_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2675,7 +2744,7 @@ func (x *Beginning) String() string {
 func (*Beginning) ProtoMessage() {}
 
 func (x *Beginning) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[26]
+	mi := &file_proto_metapb_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2688,7 +2757,7 @@ func (x *Beginning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Beginning.ProtoReflect.Descriptor instead.
 func (*Beginning) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{26}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Beginning) GetLife() uint64 {
@@ -2733,7 +2802,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[27]
+	mi := &file_proto_metapb_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2745,7 +2814,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[27]
+	mi := &file_proto_metapb_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2758,7 +2827,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{27}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SnapshotHeader) GetRangeId() uint64 {
@@ -2932,7 +3001,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\fetcd_address\x18\n" +
 	" \x01(\tR\vetcdAddress\x12\x1d\n" +
 	"\n" +
-	"etcd_ports\x18\v \x03(\tR\tetcdPorts\"\xb2\x04\n" +
+	"etcd_ports\x18\v \x03(\tR\tetcdPorts\"\xe5\x04\n" +
 	"\tRangeFact\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.flotilla.meta.RangeDescriptorR\n" +
@@ -2952,7 +3021,13 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\vhot_because\x18\f \x01(\tR\n" +
 	"hotBecause\x12\x16\n" +
 	"\x06halted\x18\r \x03(\x04R\x06halted\x12 \n" +
-	"\vreclaimable\x18\x0e \x01(\bR\vreclaimable\"\xe6\x05\n" +
+	"\vreclaimable\x18\x0e \x01(\bR\vreclaimable\x121\n" +
+	"\x06behind\x18\x0f \x03(\v2\x19.flotilla.meta.ReplicaLagR\x06behind\"A\n" +
+	"\n" +
+	"ReplicaLag\x12\x1d\n" +
+	"\n" +
+	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x14\n" +
+	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\"\x91\x06\n" +
 	"\n" +
 	"NodeReport\x121\n" +
 	"\x04node\x18\x01 \x01(\v2\x1d.flotilla.meta.NodeDescriptorR\x04node\x12\x12\n" +
@@ -2980,7 +3055,8 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\rneeds_version\x18\x14 \x01(\x04R\fneedsVersion\x12*\n" +
 	"\x0eaccess_version\x18\x15 \x01(\x04H\x00R\raccessVersion\x88\x01\x01\x12\"\n" +
 	"\runfit_to_lead\x18\x16 \x01(\bR\vunfitToLead\x12#\n" +
-	"\rwants_version\x18\x1e \x01(\x04R\fwantsVersionB\x11\n" +
+	"\rwants_version\x18\x1e \x01(\x04R\fwantsVersion\x12)\n" +
+	"\x10queues_snapshots\x18\x1f \x01(\bR\x0fqueuesSnapshotsB\x11\n" +
 	"\x0f_access_version\"V\n" +
 	"\aSession\x12\x1d\n" +
 	"\n" +
@@ -3145,7 +3221,7 @@ func file_proto_metapb_meta_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_proto_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_proto_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_proto_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),          // 0: flotilla.meta.ReplicaRole
 	(MergePhase)(0),           // 1: flotilla.meta.MergePhase
@@ -3163,22 +3239,23 @@ var file_proto_metapb_meta_proto_goTypes = []any{
 	(*ConfState)(nil),         // 13: flotilla.meta.ConfState
 	(*NodeDescriptor)(nil),    // 14: flotilla.meta.NodeDescriptor
 	(*RangeFact)(nil),         // 15: flotilla.meta.RangeFact
-	(*NodeReport)(nil),        // 16: flotilla.meta.NodeReport
-	(*Session)(nil),           // 17: flotilla.meta.Session
-	(*NodeReportReply)(nil),   // 18: flotilla.meta.NodeReportReply
-	(*AccessList)(nil),        // 19: flotilla.meta.AccessList
-	(*AccessEntry)(nil),       // 20: flotilla.meta.AccessEntry
-	(*AccessGrant)(nil),       // 21: flotilla.meta.AccessGrant
-	(*KeyspaceGrant)(nil),     // 22: flotilla.meta.KeyspaceGrant
-	(*AccessToken)(nil),       // 23: flotilla.meta.AccessToken
-	(*Order)(nil),             // 24: flotilla.meta.Order
-	(*Rule)(nil),              // 25: flotilla.meta.Rule
-	(*KeyspaceSettings)(nil),  // 26: flotilla.meta.KeyspaceSettings
-	(*RuleSet)(nil),           // 27: flotilla.meta.RuleSet
-	(*PlacementSettings)(nil), // 28: flotilla.meta.PlacementSettings
-	(*Hello)(nil),             // 29: flotilla.meta.Hello
-	(*Beginning)(nil),         // 30: flotilla.meta.Beginning
-	(*SnapshotHeader)(nil),    // 31: flotilla.meta.SnapshotHeader
+	(*ReplicaLag)(nil),        // 16: flotilla.meta.ReplicaLag
+	(*NodeReport)(nil),        // 17: flotilla.meta.NodeReport
+	(*Session)(nil),           // 18: flotilla.meta.Session
+	(*NodeReportReply)(nil),   // 19: flotilla.meta.NodeReportReply
+	(*AccessList)(nil),        // 20: flotilla.meta.AccessList
+	(*AccessEntry)(nil),       // 21: flotilla.meta.AccessEntry
+	(*AccessGrant)(nil),       // 22: flotilla.meta.AccessGrant
+	(*KeyspaceGrant)(nil),     // 23: flotilla.meta.KeyspaceGrant
+	(*AccessToken)(nil),       // 24: flotilla.meta.AccessToken
+	(*Order)(nil),             // 25: flotilla.meta.Order
+	(*Rule)(nil),              // 26: flotilla.meta.Rule
+	(*KeyspaceSettings)(nil),  // 27: flotilla.meta.KeyspaceSettings
+	(*RuleSet)(nil),           // 28: flotilla.meta.RuleSet
+	(*PlacementSettings)(nil), // 29: flotilla.meta.PlacementSettings
+	(*Hello)(nil),             // 30: flotilla.meta.Hello
+	(*Beginning)(nil),         // 31: flotilla.meta.Beginning
+	(*SnapshotHeader)(nil),    // 32: flotilla.meta.SnapshotHeader
 }
 var file_proto_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: flotilla.meta.Replica.role:type_name -> flotilla.meta.ReplicaRole
@@ -3193,29 +3270,30 @@ var file_proto_metapb_meta_proto_depIdxs = []int32{
 	13, // 9: flotilla.meta.AppliedState.conf:type_name -> flotilla.meta.ConfState
 	5,  // 10: flotilla.meta.RangeFact.descriptor:type_name -> flotilla.meta.RangeDescriptor
 	11, // 11: flotilla.meta.RangeFact.stats:type_name -> flotilla.meta.RangeStats
-	14, // 12: flotilla.meta.NodeReport.node:type_name -> flotilla.meta.NodeDescriptor
-	15, // 13: flotilla.meta.NodeReport.facts:type_name -> flotilla.meta.RangeFact
-	30, // 14: flotilla.meta.NodeReport.beginnings:type_name -> flotilla.meta.Beginning
-	24, // 15: flotilla.meta.NodeReportReply.orders:type_name -> flotilla.meta.Order
-	14, // 16: flotilla.meta.NodeReportReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	5,  // 17: flotilla.meta.NodeReportReply.system_range:type_name -> flotilla.meta.RangeDescriptor
-	3,  // 18: flotilla.meta.NodeReportReply.standing:type_name -> flotilla.meta.NodeStanding
-	19, // 19: flotilla.meta.NodeReportReply.access:type_name -> flotilla.meta.AccessList
-	20, // 20: flotilla.meta.AccessList.entries:type_name -> flotilla.meta.AccessEntry
-	21, // 21: flotilla.meta.AccessEntry.grants:type_name -> flotilla.meta.AccessGrant
-	23, // 22: flotilla.meta.AccessEntry.tokens:type_name -> flotilla.meta.AccessToken
-	22, // 23: flotilla.meta.AccessEntry.keyspaces:type_name -> flotilla.meta.KeyspaceGrant
-	2,  // 24: flotilla.meta.Order.kind:type_name -> flotilla.meta.OrderKind
-	25, // 25: flotilla.meta.RuleSet.rules:type_name -> flotilla.meta.Rule
-	30, // 26: flotilla.meta.Hello.beginnings:type_name -> flotilla.meta.Beginning
-	5,  // 27: flotilla.meta.SnapshotHeader.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	12, // 28: flotilla.meta.SnapshotHeader.applied:type_name -> flotilla.meta.AppliedState
-	7,  // 29: flotilla.meta.SnapshotHeader.terms:type_name -> flotilla.meta.TermStart
-	30, // [30:30] is the sub-list for method output_type
-	30, // [30:30] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	16, // 12: flotilla.meta.RangeFact.behind:type_name -> flotilla.meta.ReplicaLag
+	14, // 13: flotilla.meta.NodeReport.node:type_name -> flotilla.meta.NodeDescriptor
+	15, // 14: flotilla.meta.NodeReport.facts:type_name -> flotilla.meta.RangeFact
+	31, // 15: flotilla.meta.NodeReport.beginnings:type_name -> flotilla.meta.Beginning
+	25, // 16: flotilla.meta.NodeReportReply.orders:type_name -> flotilla.meta.Order
+	14, // 17: flotilla.meta.NodeReportReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	5,  // 18: flotilla.meta.NodeReportReply.system_range:type_name -> flotilla.meta.RangeDescriptor
+	3,  // 19: flotilla.meta.NodeReportReply.standing:type_name -> flotilla.meta.NodeStanding
+	20, // 20: flotilla.meta.NodeReportReply.access:type_name -> flotilla.meta.AccessList
+	21, // 21: flotilla.meta.AccessList.entries:type_name -> flotilla.meta.AccessEntry
+	22, // 22: flotilla.meta.AccessEntry.grants:type_name -> flotilla.meta.AccessGrant
+	24, // 23: flotilla.meta.AccessEntry.tokens:type_name -> flotilla.meta.AccessToken
+	23, // 24: flotilla.meta.AccessEntry.keyspaces:type_name -> flotilla.meta.KeyspaceGrant
+	2,  // 25: flotilla.meta.Order.kind:type_name -> flotilla.meta.OrderKind
+	26, // 26: flotilla.meta.RuleSet.rules:type_name -> flotilla.meta.Rule
+	31, // 27: flotilla.meta.Hello.beginnings:type_name -> flotilla.meta.Beginning
+	5,  // 28: flotilla.meta.SnapshotHeader.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	12, // 29: flotilla.meta.SnapshotHeader.applied:type_name -> flotilla.meta.AppliedState
+	7,  // 30: flotilla.meta.SnapshotHeader.terms:type_name -> flotilla.meta.TermStart
+	31, // [31:31] is the sub-list for method output_type
+	31, // [31:31] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_proto_metapb_meta_proto_init() }
@@ -3223,16 +3301,16 @@ func file_proto_metapb_meta_proto_init() {
 	if File_proto_metapb_meta_proto != nil {
 		return
 	}
-	file_proto_metapb_meta_proto_msgTypes[12].OneofWrappers = []any{}
-	file_proto_metapb_meta_proto_msgTypes[14].OneofWrappers = []any{}
-	file_proto_metapb_meta_proto_msgTypes[22].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[13].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[15].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[23].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_metapb_meta_proto_rawDesc), len(file_proto_metapb_meta_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   28,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

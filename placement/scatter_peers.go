@@ -5,8 +5,8 @@ import (
 	"slices"
 )
 
-// spreadShift is pair in a cluster with copysets. It chooses the shift of r that most lowers the
-// sum of the squared replica counts of the span, among the sets of the nodes that have the fewest.
+// spreadShift is pair in a cluster that limits peers. It chooses the shift of r that most lowers
+// the sum of the squared replica counts of the span, among those to the nodes that have the fewest.
 func (s *spanScan) spreadShift(r *rangeState) (best shift) {
 	gain := func(m shift) float64 {
 		sum := -len(m.in)
@@ -19,16 +19,17 @@ func (s *spanScan) spreadShift(r *rangeState) (best shift) {
 		return float64(sum) / float64(len(m.in))
 	}
 	targets := s.targets(r.rule)
-	for _, h := range targets[:min(len(targets), copysetTargets)] {
-		s.tries -= len(r.rule.copysets.of[h.n]) * r.rule.Replicas
-		if m := s.c.bestShift(r, h.n, gain); m.r != nil && (best.r == nil || gain(m) > gain(best)) {
+	for _, h := range targets[:min(len(targets), extremeNodes)] {
+		m, work := s.c.bestShift(r, h.n, gain)
+		s.tries -= work * r.rule.Replicas
+		if m.r != nil && (best.r == nil || gain(m) > gain(best)) {
 			best = m
 		}
 	}
 	return best
 }
 
-// shiftRange is moveReplica in a cluster with copysets.
+// shiftRange is moveReplica in a cluster that limits peers.
 func (s *spanScan) shiftRange(m shift) bool {
 	r := m.r
 	if why := s.whyNotShifting(m); why != "" {
@@ -45,13 +46,11 @@ func (s *spanScan) shiftRange(m shift) bool {
 	}
 	var back shift
 	if !keepsEven(r.weight()) {
-		if r.copyset == nil || r.copyset.nodes == nil {
-			s.bar.waits(r, "it must move to a copyset first")
-			return false
-		}
-		s.examine(&m.to.ranges, maxExchangeScan, func(o *rangeState) (enough bool) {
-			other := s.c.shiftOf(o, r.copyset)
-			if s.within[o.id()] || !s.c.permits(other) || !keepsEven(r.weight()-o.weight()) {
+		s.examine(&m.in[0].holds, maxExchangeScan, func(o *rangeState) (enough bool) {
+			other := shiftOf(o, append(nodesWithout(o.home, m.in), m.out...))
+			if s.within[o.id()] || len(other.in) != len(m.out) || !s.c.permits(other) ||
+				o.id() == systemRange || other.cost().excess > 0 ||
+				!keepsEven(r.weight()-o.weight()) {
 				return false
 			}
 			if why := s.whyNotShifting(other); why != "" {
