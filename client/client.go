@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/internal/endpoints"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
@@ -235,6 +236,9 @@ func (c *Client) do(ctx context.Context, request *kv.Request) (r kv.Response, ca
 	w := c.waiters.Get().(*waiter)
 	defer c.waiters.Put(w)
 	w.call.Request, w.call.LastRetry, w.cause = *request, 0, nil
+	if request.Verb == kv.VerbDeleteRange {
+		w.call.Deleted = clienthook.DeleteProgress(ctx)
+	}
 	var end time.Time
 	if !request.Verb.Reads() {
 		end, _ = ctx.Deadline()

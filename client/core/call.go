@@ -30,6 +30,9 @@ type Call struct {
 	// deletion, Count is then the number of keys known to be deleted. Done may call Start and
 	// Cancel, but must not block.
 	Done func(*kv.Response)
+	// Deleted, if set, receives the running count after each page of a range deletion. It must not
+	// block or call the core.
+	Deleted func(keys uint64)
 
 	op operation // private to the core
 	// spanEnd, if set, is the end of a span whose ranges are all needed soon. Lookups then fetch as

@@ -337,7 +337,9 @@ func (c *Core) looked(now time.Duration, l *subrequest, a attempt, r *kv.Respons
 // deletedPage handles a page of a range deletion, and requests the next one.
 func (c *Core) deletedPage(now time.Duration, l *subrequest, a attempt, r *kv.Response) {
 	op := l.op
-	op.deleted += uint64(r.Count)
+	if op.deleted += uint64(r.Count); op.call.Deleted != nil {
+		op.call.Deleted(op.deleted)
+	}
 	c.drop(l)
 	start, _, more := remains(l, a, r)
 	if !more {

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"io"
 	"os"
@@ -10,6 +11,8 @@ import (
 	"time"
 
 	"golang.org/x/term"
+
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 )
 
 const (
@@ -51,6 +54,18 @@ func (p *Progress) Due() bool {
 func (p *Progress) Update(format string, args ...any) {
 	if p.Due() {
 		p.Show(fmt.Sprintf(format, args...))
+	}
+}
+
+// Poll shows the result of line whenever one is due, until stop is called, which also clears it.
+func (p *Progress) Poll(line func() string) (stop func()) {
+	ctx, cancel := context.WithCancel(context.Background())
+	var polling sync.WaitGroup
+	polling.Go(func() { _ = ctxtime.Every(ctx, redrawInterval, func() { p.Update("%s", line()) }) })
+	return func() {
+		cancel()
+		polling.Wait()
+		p.Clear()
 	}
 }
 

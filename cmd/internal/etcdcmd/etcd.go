@@ -32,13 +32,15 @@ Use etcdctl to read and write their keys.`,
 type keyspaceClient struct {
 	c    *client.Client
 	head []byte
+	// answered is called after each successful request.
+	answered func()
 }
 
 func openKeyspace(c *client.Client, name string) (keyspaceClient, error) {
 	if err := kv.CheckKeyspaceName(name); err != nil {
 		return keyspaceClient{}, cli.Usagef("%v", err)
 	}
-	return keyspaceClient{c, kv.KeyspaceHead(name)}, nil
+	return keyspaceClient{c, kv.KeyspaceHead(name), func() {}}, nil
 }
 
 // do sends an etcd request and decodes the response.
@@ -69,6 +71,9 @@ func (k keyspaceClient) call(
 ) (at uint64, err error) {
 	request.Key = k.head
 	timestamp, err := keyspaces.Call(ctx, k.c, request, into)
+	if err == nil {
+		k.answered()
+	}
 	return uint64(timestamp), err
 }
 

@@ -110,7 +110,7 @@ func (f *importFlags) run(ctx context.Context, a *cli.App, name, path string) er
 	} else if err != nil {
 		return err
 	}
-	keyspaceClient{c, kv.KeyspaceHead(name)}.awaitListed(ctx)
+	keyspaceClient{c, kv.KeyspaceHead(name), func() {}}.awaitListed(ctx)
 	a.Logf("OK  imported %d keys and %d leases at revision %d into keyspace %s", loaded.Keys,
 		loaded.Leases, loaded.Revision, name)
 	if auth := &contents.Auth; !auth.Empty() {

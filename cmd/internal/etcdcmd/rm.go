@@ -33,10 +33,18 @@ later, once all backups have recorded the removal. Stop its clients first: any l
 watch or health probe creates the keyspace again, empty and at a higher revision.`,
 		Args: cli.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			return a.WithProgress(cmd.Context(), func(
+				ctx context.Context, c *client.Client, keepAlive func(),
+			) error {
 				k, err := openKeyspace(c, args[0])
 				if err != nil {
 					return err
+				}
+				progress, requests := cli.NewProgress(a.Stderr), 0
+				k.answered = func() {
+					keepAlive()
+					requests++
+					progress.Update("deleting %s: %d requests so far", args[0], requests)
 				}
 				deleted, err := k.deleteAll(ctx)
 				if err == nil {
@@ -45,7 +53,7 @@ watch or health probe creates the keyspace again, empty and at a higher revision
 				if err == nil {
 					err = deleteRule(ctx, c, args[0])
 				}
-				if err == nil {
+				if progress.Clear(); err == nil {
 					a.Logf("OK  deleted %d keys from %s", deleted, args[0])
 				}
 				return err
@@ -73,6 +81,7 @@ func (k keyspaceClient) deleteAll(ctx context.Context) (deleted int64, err error
 		_, err := keyspaces.Clear(ctx, k.c, keyspaces.Options{
 			Name: string(k.head[1 : len(k.head)-1]), KeepSettings: true,
 			Revision: now.GetRevision(), // the leader raises it just enough to end open watches
+			Progress: func(keyspaces.Result) { k.answered() },
 		})
 		return 0, err
 	}

@@ -3,12 +3,14 @@ package kvcmd
 import (
 	"context"
 	"fmt"
+	"sync/atomic"
 
 	"github.com/spf13/cobra"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/ops/bulk"
 )
 
 func delCommand(a *cli.App) *cobra.Command {
@@ -81,8 +83,16 @@ func deleteAll(ctx context.Context, a *cli.App, keys [][]byte) error {
 }
 
 func deleteSpan(ctx context.Context, a *cli.App, start, end []byte) error {
-	return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
-		n, before, err := c.DeleteRangeSnapshot(ctx, start, end)
+	return a.WithProgress(ctx, func(ctx context.Context, c *client.Client, keepAlive func()) error {
+		var deleted atomic.Uint64
+		stop := cli.NewProgress(a.Stderr).Poll(func() string {
+			return humanize.Plural(deleted.Load(), "key") + " deleted so far"
+		})
+		n, before, err := bulk.DeleteSpan(ctx, c, start, end, func(keys uint64) {
+			deleted.Store(keys)
+			keepAlive()
+		})
+		stop()
 		switch {
 		case err != nil && n > 0:
 			return fmt.Errorf("%w (%s deleted so far); run the command again to finish, or see flotilla backup history --prefix to undo it", err, humanize.Plural(n, "key"))

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/client/clienttest"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
@@ -126,6 +127,27 @@ func TestScanAndDeleteSpans(t *testing.T) {
 	}
 	if out := s.want(cli.ExitOK, "", "kv", "del", "--all", "-o", "json"); out != "{\"deleted\":2}\n" {
 		t.Errorf("del --all: %q", out)
+	}
+}
+
+func TestTheTimeoutLimitsEachPageOfADeletion(t *testing.T) {
+	t.Parallel()
+	const pages, delay = 40, 100 * time.Millisecond
+	s, cluster := newShell(t)
+	for i := range pages {
+		cluster.Split(fmt.Sprint("k", i))
+		s.want(cli.ExitOK, "", "kv", "put", fmt.Sprint("k", i), "v")
+	}
+	cluster.Fates(func(_ int, r *kv.Request) clienttest.Fate {
+		if r.Verb == kv.VerbDeleteRange {
+			//lint:allow sleep it stands for a slow disk
+			time.Sleep(delay)
+		}
+		return clienttest.Serve
+	})
+	out := s.want(cli.ExitOK, "", "kv", "del", "--all", "-o", "json", "--timeout", fmt.Sprint(pages*delay*3/4))
+	if want := fmt.Sprintf("{\"deleted\":%d}\n", pages); out != want {
+		t.Errorf("got %q, want %q", out, want)
 	}
 }
 
