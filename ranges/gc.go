@@ -232,13 +232,13 @@ func (l *gcQueue) add(e gcQueueEntry, dense bool) {
 }
 
 // due removes and returns the ranges that are due, within the limits of one step.
-func (l *gcQueue) due(now time.Duration) (list []gcQueueEntry) {
+func (l *gcQueue) due(now time.Duration, scale int64) (list []gcQueueEntry) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for len(l.dense) > 0 && l.dense[0].at <= now && len(list) < maxDense {
 		list, l.dense = append(list, l.dense[0]), l.dense[1:]
 	}
-	for left := int64(sparseBytes); left > 0 && len(l.sparse) > 0 && l.sparse[0].at <= now; {
+	for left := scale * sparseBytes; left > 0 && len(l.sparse) > 0 && l.sparse[0].at <= now; {
 		left -= l.sparse[0].size
 		list, l.sparse = append(list, l.sparse[0]), l.sparse[1:]
 	}
@@ -247,7 +247,7 @@ func (l *gcQueue) due(now time.Duration) (list []gcQueueEntry) {
 
 // markGCEligible marks the due ranges as dirty and eligible for collection.
 func (t *Table) markGCEligible() {
-	for _, e := range t.gcQueue.due(t.cfg.Physical.Monotonic()) {
+	for _, e := range t.gcQueue.due(t.cfg.Physical.Monotonic(), t.cfg.scanScale()) {
 		r := t.replica(e.id)
 		if r == nil {
 			continue

@@ -23,14 +23,6 @@ import (
 // is fixed.
 func (r *Replica) isKeyspace() bool { return kv.IsKeyspaceHead(r.descriptor().GetStart()) }
 
-// keyspaceSize returns the size of a keyspace, and 0 for other ranges.
-func (r *Replica) keyspaceSize() int64 {
-	if !r.isKeyspace() {
-		return 0
-	}
-	return r.state.Load().size()
-}
-
 // Keyspace is a keyspace that this node leads.
 type Keyspace struct {
 	Range   ids.RangeID

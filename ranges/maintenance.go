@@ -41,7 +41,7 @@ func (t *Table) Maintain() {
 	t.checkNext()
 	t.markGCEligible()
 	t.startRecounts()
-	t.splitBudget.refill(splitBytes)
+	t.splitBudget.refill(splitBytes * t.cfg.scanScale())
 	t.dirty.mu.Lock()
 	set := t.dirty.set
 	t.dirty.set = nil

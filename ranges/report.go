@@ -28,7 +28,8 @@ import (
 // responded, and the others have had no time to. A replica that has not responded a second later is
 // reported as silent, and changes are reported for the next maxSilentChecks maintenance steps.
 //
-// A halted replica, and its recovery, are reported at any time (Table.OnHalted).
+// A halted replica, and its recovery, are reported at any time (Table.OnHalted). So is a voter
+// that is far behind, and its progress (Table.OnProgress).
 
 const (
 	// A size change is reported if it exceeds both 1/reportSizeStep of the size and reportSizeFloor
@@ -44,9 +45,10 @@ const (
 
 // peerStatus is the leader's view of the other replicas, as lists of replica IDs.
 type peerStatus struct {
-	caughtUp []uint64 // learners that have caught up with the log
-	silent   []uint64 // replicas that do not respond
-	halted   []uint64 // unresponsive replicas that are known to have halted
+	caughtUp []uint64             // learners that have caught up with the log
+	silent   []uint64             // replicas that do not respond
+	halted   []uint64             // unresponsive replicas that are known to have halted
+	behind   []*metapb.ReplicaLag // voters that are far behind
 }
 
 // sameLiveness reports whether n and o list the same silent and halted replicas.
@@ -66,6 +68,7 @@ func (r *Replica) newReport(s *state, peers *peerStatus, reclaimable bool) *meta
 		CaughtUp:            peers.caughtUp,
 		Silent:              peers.silent,
 		Halted:              peers.halted,
+		Behind:              peers.behind,
 		ReadsPerSecond:      load.reads,
 		WritesPerSecond:     load.writes,
 		CpuMicrosPerSecond:  uint64(load.cpu),
@@ -95,6 +98,10 @@ func (r *Replica) peerStatus() *peerStatus {
 		if p.Learner && p.State == multiraft.Replicating && p.Match+maxLag >= s.applied {
 			peers.caughtUp = append(peers.caughtUp, uint64(p.Replica))
 		}
+		if p.Behind > 0 {
+			peers.behind = append(peers.behind,
+				&metapb.ReplicaLag{ReplicaId: uint64(p.Replica), Bytes: p.Behind})
+		}
 		if p.Halted {
 			peers.halted = append(peers.halted, uint64(p.Replica))
 		}
@@ -103,6 +110,13 @@ func (r *Replica) peerStatus() *peerStatus {
 		}
 	}
 	return peers
+}
+
+// OnProgress implements multiraft.Config.OnProgress.
+func (t *Table) OnProgress(id ids.RangeID) {
+	if r := t.replica(id); r != nil {
+		r.sendReport()
+	}
 }
 
 // reportSilence sends a report if the set of unresponsive replicas has changed since the last

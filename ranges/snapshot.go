@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -119,7 +120,7 @@ func (t *Table) reserve(h *metapb.SnapshotHeader) (a *Admission, outdated *Repli
 // that are being destroyed.
 func (t *Table) checkSpanLocked(h *metapb.SnapshotHeader) error {
 	d, id := h.GetDescriptor_(), ids.RangeID(h.GetRangeId())
-	if len(t.mu.placeholders) >= maxSnapshotsIn {
+	if len(t.mu.placeholders) >= defaults.SnapshotSlots(t.cfg.Cores) {
 		return refuseSnapshot(h, "this node is already receiving the maximum number of snapshots")
 	}
 	for _, p := range t.mu.placeholders {

@@ -67,7 +67,7 @@ type Table struct {
 		sync.RWMutex
 		byID         map[ids.RangeID]*Replica
 		spans        spans
-		placeholders []*Admission // snapshots being received, at most maxSnapshotsIn
+		placeholders []*Admission // snapshots being received
 		removing     map[ids.RangeID]pendingRemoval
 		creating     map[ids.RangeID]struct{} // right halves of splits that are being written
 	}

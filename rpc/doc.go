@@ -14,7 +14,7 @@
 //   - Support: datagrams of about 100 bytes, because leases expire if they are late (nodelease.go).
 //     If no stream can be opened, datagrams also carry Raft messages, through a relay if necessary
 //     (detour.go).
-//   - Snapshot: one connection per snapshot, at most SnapshotsOut at a time, rate-limited.
+//   - Snapshot: one connection per snapshot, SnapshotSlots at a time in each direction, throttled.
 //   - Control: unary calls to the Admin and Control services, on a persistent connection. It is
 //     closed if it reaches the wrong node (addressee.go).
 //
@@ -43,7 +43,7 @@
 //
 // # Goroutines
 //
-// NewTransport starts none. Run owns one sender per peer, SnapshotsOut snapshot senders and a
+// NewTransport starts none. Run owns one sender per peer, SnapshotSlots snapshot senders and a
 // watchdog. For node support it also runs two request loops (periodic and on demand), a receiver,
 // two workers for blocking tasks (DNS lookups and handshakes), an address refresher and two detour
 // loops. Send and SendSnapshot are safe for concurrent use and never block; Run starts the sender

@@ -17,9 +17,6 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
-// snapshotBurstBytes is the rate limiter's minimum burst size.
-const snapshotBurstBytes = 1 << 20
-
 // snapshotStatus is the first byte of a kindStatus frame.
 type snapshotStatus byte
 
@@ -49,7 +46,7 @@ func (o *outgoing) finish(err error) {
 	o.done(err)
 }
 
-// sendSnapshots sends queued snapshots one at a time. Run starts SnapshotsOut of these loops.
+// sendSnapshots sends queued snapshots one at a time. Run starts SnapshotSlots of these loops.
 func (t *Transport) sendSnapshots(ctx context.Context) {
 	for {
 		o := t.nextSnapshot()
@@ -199,12 +196,8 @@ func (t *Transport) sendChunks(ctx context.Context, s grpc.ClientStream, src sou
 		if err != nil {
 			return fmt.Errorf("read snapshot: %w", err)
 		}
-		// Acquire tokens in pieces, because a chunk with one large row may exceed the limiter's
-		// burst size.
-		for left := len(chunk); left > 0; left -= t.limiter.Burst() {
-			if err := t.limiter.WaitN(ctx, min(left, t.limiter.Burst())); err != nil {
-				return err
-			}
+		if err := t.cfg.Throttle(ctx, len(chunk)); err != nil {
+			return err
 		}
 		buf := make([]byte, 0, headerBytes+len(chunk)+checksumBytes)
 		buf = append(beginFrame(buf, kindChunk, t.cfg.Self), chunk...)
@@ -262,16 +255,25 @@ func (t *Transport) receiveSnapshot(
 	ctx context.Context, s grpc.ServerStream, h *metapb.SnapshotHeader,
 	reply func(snapshotStatus, string) error,
 ) error {
+	// The sender receives keep-alives meanwhile, so one of any release waits.
+	if err := t.slots.Acquire(ctx, 1); err != nil {
+		return err
+	}
 	in, admission, err := t.cfg.Admit(h)
 	if err != nil {
+		t.slots.Release(1)
 		return err
 	}
 	if err := t.receiveChunks(s, in, reply); err != nil {
 		admission.Abandon()
+		t.slots.Release(1)
 		return err
 	}
 	outcome := make(chan error, oneResult)
-	admission.Deliver(func(err error) { outcome <- err })
+	admission.Deliver(func(err error) {
+		t.slots.Release(1)
+		outcome <- err
+	})
 	select {
 	case err := <-outcome:
 		return err
@@ -308,6 +310,9 @@ func (t *Transport) receiveChunks(
 		}
 		switch env.kind {
 		case kindChunk:
+			if err := t.cfg.Throttle(s.Context(), len(env.payload)); err != nil {
+				return err
+			}
 			if err := in.Add(env.payload); err != nil {
 				return err
 			}

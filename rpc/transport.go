@@ -10,7 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/time/rate"
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
 
 	"github.com/flotilla-kv/flotilla/internal/fullness"
@@ -39,9 +39,8 @@ var (
 
 // Config defaults.
 const (
-	DefaultSnapshotsOut           = 2
-	DefaultSnapshotBytesPerSecond = 64 << 20
-	DefaultSupportInterval        = nodelease.DefaultInterval
+	DefaultSnapshotSlots   = 2
+	DefaultSupportInterval = nodelease.DefaultInterval
 )
 
 // The watchdog closes a stream after silenceLimit consecutive intervals without a frame. That
@@ -111,17 +110,18 @@ type Config struct {
 	Cipher *DatagramCipher
 	// Logger receives connection events.
 	Logger *slog.Logger
-	// SnapshotsOut is the number of snapshots sent concurrently. Defaults to 2.
-	SnapshotsOut int
-	// SnapshotBytesPerSecond limits the total rate of outgoing snapshots. Defaults to 64 MiB/s.
-	SnapshotBytesPerSecond int
+	// SnapshotSlots is the number of snapshots sent concurrently, and of those received. Further
+	// ones wait. Defaults to 2.
+	SnapshotSlots int
+	// Throttle blocks until a chunk of a snapshot may be sent or stored. By default it does not.
+	Throttle func(ctx context.Context, bytes int) error
 }
 
 // Transport implements multiraft.Transport over gRPC. The package comment describes its
 // concurrency.
 type Transport struct {
 	cfg     Config
-	limiter *rate.Limiter
+	slots   *semaphore.Weighted // for incoming snapshots, in order of arrival
 	metrics counters
 	support supportTable // cfg.Support; may be nil
 	detours *detours     // used only if support is enabled, because detours share its UDP socket
@@ -144,11 +144,11 @@ var _ multiraft.Transport = (*Transport)(nil)
 
 // NewTransport returns a transport. It opens streams on demand once Run has started.
 func NewTransport(cfg Config) *Transport {
-	if cfg.SnapshotsOut <= 0 {
-		cfg.SnapshotsOut = DefaultSnapshotsOut
+	if cfg.SnapshotSlots <= 0 {
+		cfg.SnapshotSlots = DefaultSnapshotSlots
 	}
-	if cfg.SnapshotBytesPerSecond <= 0 {
-		cfg.SnapshotBytesPerSecond = DefaultSnapshotBytesPerSecond
+	if cfg.Throttle == nil {
+		cfg.Throttle = func(context.Context, int) error { return nil }
 	}
 	if cfg.Fullness == nil {
 		cfg.Fullness = func() fullness.Level { return fullness.Roomy }
@@ -171,10 +171,9 @@ func NewTransport(cfg Config) *Transport {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
-	pace := rate.Limit(cfg.SnapshotBytesPerSecond)
 	t := &Transport{
 		cfg:          cfg,
-		limiter:      rate.NewLimiter(pace, max(snapshotBurstBytes, cfg.SnapshotBytesPerSecond/16)),
+		slots:        semaphore.NewWeighted(int64(cfg.SnapshotSlots)),
 		peers:        make(map[ids.NodeID]*peer),
 		links:        make(map[*link]struct{}),
 		detours:      newDetours(),
@@ -199,7 +198,7 @@ func (t *Transport) Run(ctx context.Context) error {
 	if t.support != nil {
 		wg.Go(func() { newSupporter(t).run(ctx) })
 	}
-	for range t.cfg.SnapshotsOut {
+	for range t.cfg.SnapshotSlots {
 		wg.Go(func() { t.sendSnapshots(ctx) })
 	}
 	for running := true; running; {

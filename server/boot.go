@@ -19,6 +19,7 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges"
+	"github.com/flotilla-kv/flotilla/server/internal/connlimit"
 	"github.com/flotilla-kv/flotilla/store"
 )
 
@@ -51,6 +52,7 @@ func openStore(cfg Config, monotonic func() time.Duration) (*store.Store, error)
 		Create:          cfg.Init || len(cfg.Join) > 0,
 		CacheBytes:      cfg.CacheBytes,
 		BlockLoads:      cfg.blockLoads(),
+		OpenTables:      connlimit.OpenTables(),
 		EntryCacheBytes: cfg.EntryCacheBytes,
 		MemTableBytes:   uint64(cfg.MemTableBytes),
 		ReserveBytes:    cfg.ReserveBytes,

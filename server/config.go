@@ -24,7 +24,7 @@ const (
 	// minDeadAfter is twice the time after which an unresponsive node becomes suspect. The
 	// placement driver must stop using such a node before it replaces the node's replicas.
 	minDeadAfter = 2 * defaults.SuspectAfter
-	// With fewer peers, data cannot be balanced. With more, copysets have little use.
+	// With fewer peers, data cannot be balanced. With more, the limit has little use.
 	minMaxPeers, maxMaxPeers = 8, 128
 	minCache                 = 1 << 20
 	maxValue                 = 16 << 20 // a value must fit in a log entry, and an entry in a frame
@@ -126,6 +126,8 @@ type Config struct {
 	SlowRequest time.Duration
 	// ReplicationFactor is the number of replicas of every range.
 	ReplicationFactor int
+	// SnapshotRate caps the bytes per second of snapshots and of reclaiming space. 0 means no cap.
+	SnapshotRate int64
 	// DeadAfter is how long a node may be silent, or a replica halted, before it is replaced.
 	DeadAfter time.Duration
 	// MergeBelow is the combined size below which two adjacent, lightly loaded ranges are merged.
@@ -296,6 +298,8 @@ func (c Config) Validate() error {
 		"--merge-below is %d bytes; it must be between 0 (never) and half of --range-size, %d",
 		c.MergeBelow, c.RangeSize/2)
 	fault(c.MergeAfter > 0, "--merge-after is %v; it must be positive", c.MergeAfter)
+	fault(c.SnapshotRate == 0 || c.SnapshotRate >= minSnapshotRate,
+		"--snapshot-rate is %d bytes per second; use at least 8MiB, because slower moves time out, or 0 for no cap", c.SnapshotRate)
 	fault(c.MaxPeers < 0 || c.MaxPeers >= minMaxPeers && c.MaxPeers <= maxMaxPeers,
 		"--max-peers is %d; it must be between %d and %d, or -1 for no limit",
 		c.MaxPeers, minMaxPeers, maxMaxPeers)

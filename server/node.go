@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"runtime"
 	"sync/atomic"
 	"time"
 
@@ -21,6 +22,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/internal/signal"
+	"github.com/flotilla-kv/flotilla/internal/throttle"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/nodelease"
 	"github.com/flotilla-kv/flotilla/placement"
@@ -122,6 +124,7 @@ type node struct {
 	repairing   chan struct{} // closed when the node must stop for a self-repair
 	repairCause string        // the damage; set before repairing is closed
 
+	throttle     *throttle.Throttle
 	cpu          *cpuMonitor
 	syncTime     syncTimer
 	awake        awake
@@ -142,7 +145,7 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 		s: s, cfg: &s.cfg, self: m.node, cluster: m.cluster, origin: m.origin, store: s.store,
 		decommissioned: make(chan struct{}), rollbackErr: make(chan error, oneReply),
 		positions: positions{s.store, signal.New()}, repairing: make(chan struct{}),
-		memory: membudget.New(s.cfg.ClientBytes),
+		memory: membudget.New(s.cfg.ClientBytes), throttle: throttle.New(s.cfg.SnapshotRate),
 	}
 	rec := n.store.Identity().Record()
 	phys := s.clock
@@ -179,10 +182,9 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 			n.host.Receive(f)
 			n.bound.observe(f.Stamp)
 		},
-		Lost:   func(p ids.NodeID) { n.host.Unreachable(p) },
-		Admit:  n.admitSnapshot,
-		Pause:  sleep,
-		Logger: n.cfg.Logger,
+		Lost:  func(p ids.NodeID) { n.host.Unreachable(p) },
+		Admit: n.admitSnapshot, Throttle: n.throttle.Wait, SnapshotSlots: snapshotSlots(),
+		Pause: sleep, Logger: n.cfg.Logger,
 
 		Support: n.support, SupportConn: s.supportConn,
 		SupportInterval: n.cfg.SupportInterval, Refused: n.bound.observe,
@@ -195,6 +197,7 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 		Support: n.support, Workers: n.cfg.Shards, Logger: n.cfg.Logger, Now: n.activity.Now,
 		Gone: n.table.Gone, OnGone: n.table.OnGone, OnHalted: n.table.OnHalted,
 		OnCandidate: n.table.OnCandidate, Nodes: n.registry.IDs, OnDivergence: n.table.OnDivergence,
+		OnProgress: n.table.OnProgress, RetainFor: n.cfg.DeadAfter, SnapshotsOut: snapshotSlots(),
 	})
 	if err != nil {
 		return nil, fmt.Errorf("set up the Raft groups: %w", err)
@@ -221,7 +224,7 @@ func (n *node) wireTable(phys hlc.Clock) (err error) {
 		RowCacheBytes: n.cfg.RowCacheBytes, ChangeBufferBytes: n.cfg.ClientBytes,
 		QuorumReads: n.cfg.QuorumReads, ClusterTime: n.s.clocks,
 		LoadSplitCPU: n.cfg.LoadSplitCPU, LoadSplitOps: n.cfg.LoadSplitOps,
-		CheckEvery: n.cfg.CheckEvery, Compare: n.comparer.lead,
+		CheckEvery: n.cfg.CheckEvery, Compare: n.comparer.lead, Cores: runtime.GOMAXPROCS(0),
 		AcceptsEstimates: func(peer ids.NodeID) bool {
 			return n.transport.Features(peer).Has(rpc.FeatureEstimates)
 		},
@@ -327,14 +330,13 @@ func (n *node) run(ctx context.Context) error {
 			return nil
 		})
 	}
-	part("clock bound", n.bound.run)   // keeps the durable bound ahead of the clock
-	part("raft groups", n.host.Run)    // Raft workers, sync waiters, ticker
-	part("tls", n.monitorTLS)          // raises alarms for expiring certificates
-	part("transport", n.transport.Run) // sends messages and snapshots
-	part("support", n.expireSupport)   // withdraws expired promises
-	part("latency", n.reportLongLinks) // warns if round trips are too long for support
-	part("time", n.syncClock)          // synchronizes the clock with other nodes
-
+	part("clock bound", n.bound.run)           // keeps the durable bound ahead of the clock
+	part("raft groups", n.host.Run)            // Raft workers, sync waiters, ticker
+	part("tls", n.monitorTLS)                  // raises alarms for expiring certificates
+	part("transport", n.transport.Run)         // sends messages and snapshots
+	part("support", n.expireSupport)           // withdraws expired promises
+	part("latency", n.reportLongLinks)         // warns if round trips are too long for support
+	part("time", n.syncClock)                  // synchronizes the clock with other nodes
 	part("reads", n.reads.Run)                 // worker pool for point reads
 	part("scans", n.scans.Run)                 // worker pool for scans
 	part("range scans", n.rangeScans.Run)      // worker pool for full-range scans
@@ -362,6 +364,7 @@ func (n *node) run(ctx context.Context) error {
 	part("bootstrap", n.watchForOlderCluster)  // yields to an older cluster
 	part("membership", n.watchSplitBrain)      // stops the node in a split brain
 	part("space", n.reclaimSpace)              // reclaims the disk space of deleted data
+	part("throttle", n.adjustThrottle)         // makes bulk work yield to requests
 	part("journal", n.trimJournal)             // deletes obsolete journal segments
 	part("memory", returnMemory)               // returns free memory after a burst of work
 	part("block cache", n.yieldBlockCache)     // shrinks it while the heap is nearly full
@@ -423,7 +426,9 @@ func (n *node) maintain(ctx context.Context) error {
 // the step took, so that it uses only a small share of the disk's time, however fast data is
 // deleted.
 func (n *node) reclaimSpace(ctx context.Context) error {
+	n.store.ThrottleReclaim(n.throttle)
 	for ctx.Err() == nil {
+		n.yieldToSnapshots(ctx)
 		began := time.Now()
 		if err := n.store.Reclaim(ctx); err != nil && ctx.Err() == nil {
 			n.cfg.Logger.Warn("cannot reclaim the space of deleted data", "error", err)

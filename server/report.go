@@ -280,7 +280,7 @@ func (r *reporter) compose() *metapb.NodeReport {
 		HeldInstant: uint64(n.table.ScanningSince()),
 		CpuLoad:     r.usage.sample(time.Since(n.s.began), cpuTime()),
 		Beginnings:  n.s.startPositions(),
-		UnfitToLead: n.s.alarms.ShedsLeaders(),
+		UnfitToLead: n.s.alarms.ShedsLeaders(), QueuesSnapshots: true,
 	}
 	r.takeVersionRequests(report)
 	if v, known := n.s.auth.Guard.Version(); known {

@@ -62,6 +62,17 @@ func (o *Operation) Count(c *Client, took time.Duration, failed bool) {
 // Times returns the latencies since the node started.
 func (o *Operation) Times() histogram.Reading { return o.times.Read() }
 
+// Totals returns the number of all requests since the node started, and the sum of their latencies.
+func (r *Recorder) Totals() (count uint64, sum time.Duration) {
+	r.rates.mu.Lock()
+	defer r.rates.mu.Unlock()
+	for _, o := range r.rates.operations {
+		times := o.Times()
+		count, sum = count+times.Count, sum+times.Sum
+	}
+	return count, sum
+}
+
 // latency is a compact histogram. Totals wrap around, which keeps their differences correct.
 type latency struct {
 	sum         time.Duration

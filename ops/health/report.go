@@ -47,6 +47,8 @@ type Report struct {
 	Notes   []string  `json:"notes,omitempty"`
 	Leases  []Leases  `json:"leases,omitempty"`
 	Support []Support `json:"support,omitempty"`
+	// Movements lists the data that is being copied. Notes describes it too.
+	Movements []Movement `json:"movements,omitempty"`
 	// MayLeave lists the unresponsive nodes that could all be decommissioned now.
 	MayLeave []uint64 `json:"may_leave,omitempty"`
 	// ClusterVersion is the version of the stored formats. A binary that does not support it cannot
@@ -141,6 +143,7 @@ func newReport(r *adminpb.StatusReply, found availability) *Report {
 		}
 	}
 	s.addSupport(r.GetNodes())
+	s.addMovements(r)
 	s.addBackups(r)
 	s.addAvailability(found)
 	s.classify(r.GetReady())

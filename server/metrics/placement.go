@@ -35,7 +35,24 @@ func (e Emitter) Placement(d *Driver) {
 	for _, node := range s.GetNodes() {
 		e.node(node)
 	}
+	e.movements(s)
 	e.backups(s)
+}
+
+func (e Emitter) movements(s *adminpb.StatusReply) {
+	for _, name := range placement.MovementKinds() {
+		var left, rate, seconds float64
+		for _, m := range s.GetMovements() {
+			if m.GetKind() == name {
+				left, rate = float64(m.GetBytesLeft()), float64(m.GetBytesPerSecond())
+				seconds = left / rate
+			}
+		}
+		kind := Label{"kind", name}
+		e.Gauge("placement_movement_left_bytes", "Estimated data that catch-up, repair or rebalancing has yet to copy.", left, kind)
+		e.Gauge("placement_movement_bytes_per_second", "Rate at which the data left to copy has fallen in the last 30 seconds.", rate, kind)
+		e.Gauge("placement_movement_left_seconds", "Estimated time until the data is copied. It is infinite while there is no progress.", seconds, kind)
+	}
 }
 
 // SplitsAndMerges emits the splits and merges that this node has led.

@@ -52,6 +52,7 @@ func (e Emitter) Raft(m multiraft.Metrics) {
 	e.Counter("raft_snapshots_refused", "Snapshots postponed because too many were in progress or the recipient has no known address.", m.SnapshotsRefused)
 	e.Counter("raft_snapshots_failed", "Snapshots that failed to arrive. They are sent again.",
 		m.SnapshotsFailed)
+	e.Counter("raft_catch_up_sent_bytes", "Size of the old log entries that this node has sent to lagging followers.", m.CatchUpBytes)
 	e.Counter("raft_snapshots_installed", "Snapshots installed on this node.", m.SnapshotsInstalled)
 	e.Counter("raft_replicas_halted", "Replicas that halted after an error, such as a disk error, or because they diverged. The node's log has the reason.", m.HaltedReplicas)
 }

@@ -250,6 +250,7 @@ func (n *node) serve() error {
 			n.after(between(n.rand, n.disk, 10*n.disk), job)
 		},
 		TruncateEntries: 16, MaxLogBytes: n.sim.options.MaxLogBytes,
+		OnProgress: table.OnProgress, RetainFor: n.sim.options.Placement.DeadAfter,
 		CrowdedGroups: int(n.id % 2), // every other node is crowded by a single group
 	})
 	if err != nil {

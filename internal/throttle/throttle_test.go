@@ -1,0 +1,45 @@
+package throttle
+
+import (
+	"testing"
+	"time"
+)
+
+func TestTheRateSettlesWhereRequestsBeginToSuffer(t *testing.T) {
+	const mib, hardware = 1 << 20, 2000 << 20
+	ms := func(slow bool) time.Duration {
+		if slow {
+			return 20 * time.Millisecond
+		}
+		return time.Millisecond
+	}
+	for name, c := range map[string]struct {
+		ceiling   int64
+		latency   func(used float64) time.Duration
+		low, high float64
+	}{
+		"no delay":         {0, func(float64) time.Duration { return ms(false) }, 2000, 2000},
+		"a knee":           {0, func(u float64) time.Duration { return ms(u > 300*mib) }, 220, 380},
+		"an unrelated one": {0, func(float64) time.Duration { return ms(true) }, 2000, 2000},
+		"a ceiling":        {10 * mib, func(float64) time.Duration { return ms(false) }, 10, 10},
+	} {
+		for _, ofSyncs := range []bool{false, true} {
+			throttle, total := New(c.ceiling), Latency{}
+			step := func(used float64, mean time.Duration) {
+				total = Latency{total.Count + 100, total.Sum + 100*mean}
+				if throttle.passed.Store(int64(used)); ofSyncs {
+					throttle.Adjust(time.Second, Latency{}, total)
+				} else {
+					throttle.Adjust(time.Second, total, Latency{})
+				}
+			}
+			step(0, ms(false))
+			for i := range 300 {
+				used := min(throttle.Rate(), hardware)
+				if step(used, c.latency(used)); i > 100 && (used < c.low*mib || used > c.high*mib) {
+					t.Fatalf("%s: %.0f MiB/s in step %d", name, used/mib, i)
+				}
+			}
+		}
+	}
+}
