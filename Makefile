@@ -122,6 +122,7 @@ without-processes:
 	@$(MAKE) timed-static timed-cross-build
 	@$(MAKE) timed-canary
 	@$(MAKE) timed-test-invariants
+	@$(MAKE) timed-test-size
 with-processes:
 	@$(MAKE) timed-process-rest
 	@$(MAKE) timed-test-kubernetes
@@ -163,6 +164,10 @@ test-manual: ## the commands of the README and the tutorial
 .PHONY: test-datastore
 test-datastore: ## go-datastore's test suite, on the adapter in examples/datastore
 	cd examples/datastore && $(GO) vet ./... && $(GO) test -count=1 -timeout 25m
+
+.PHONY: test-size
+test-size: ## the size benchmark with 100 MB; it checks the bytes copied and every value
+	$(GO) test -count=1 ./test/bench -run TestSize -size
 
 .PHONY: test-api-clients
 test-api-clients: ## the public API from Python, Node.js and grpcurl (test/apiclients/run lists the tools)

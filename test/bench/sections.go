@@ -74,6 +74,8 @@ func otherSections() []section {
 		{name: "memory", help: "more data than each node's cgroup memory limit", run: memoryLimit,
 			defaults: "-records 10000000 -duration 2m", needs: needsCgroup("memory")},
 		{name: "growth", help: "adding, decommissioning and losing nodes under load", run: growth},
+		{name: "size", help: "restarts, repair, backup and deletion with real data; -duration is the outage",
+			run: sizeSection, defaults: "-duration 2m -rate 600 -memory 1024", needs: needsDiskForSize},
 		{name: "spans", help: "starting a scan and a watch of 10,000 ranges from 50 ms away", run: spans},
 		{name: "expiry", help: "the latency of other requests while many keys expire",
 			run: expirySection, defaults: "-records 1000000 -duration 15s"},
