@@ -30,6 +30,8 @@ const (
 	fetchGoroutines = 8
 	// A lost append counts for lostFetchTicks, so that a node that rejects entries is not flooded.
 	lostFetchTicks = 5
+	// An unanswered one counts for maxFetchTicks, so that one replica cannot hold up the others.
+	maxFetchTicks = 100
 )
 
 // follower identifies a replica that a local group leads.
@@ -40,7 +42,8 @@ type follower struct {
 
 // next returns the next entry to send, or 0 unless Raft is pipelining appends to the follower.
 func (f follower) next() (next uint64) {
-	if g := f.group; g.live() && g.status.IsLeader {
+	g := f.group
+	if p := g.peer(f.replica); p != nil && !p.halted && g.live() && g.status.IsLeader {
 		g.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
 			if id == uint64(f.replica) && pr.State == tracker.StateReplicate {
 				next = pr.Next
@@ -85,18 +88,36 @@ func (g *Group) entriesToSend(lo, hi, maxSize uint64) ([]*raftpb.Entry, error) {
 		}
 		return entries, nil
 	}
-	entries := g.log.Cached(lo, hi, maxSize)
-	for i := 0; entries == nil && i < len(g.peers); i++ {
-		if p := &g.peers[i]; !p.fetching && (follower{g, p.replica}).next() == lo {
+	if entries := g.log.Cached(lo, hi, maxSize); entries != nil {
+		return entries, nil
+	}
+	g.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
+		p := g.peer(ids.ReplicaID(id))
+		if p != nil && !p.fetching && pr.State == tracker.StateReplicate && pr.Next == lo {
 			g.queueFetch(p)
 		}
+	})
+	return nil, nil
+}
+
+// repeatsProbe reports whether m is a further empty append to an absent follower in this tick. Raft
+// pauses only after a probe that has entries, so it sends one for each proposal.
+func (g *Group) repeatsProbe(p *peer, m *raftpb.Message) bool {
+	if m.GetType() != raftpb.MsgApp || len(m.GetEntries()) > 0 ||
+		p.seen+electionTicks > g.worker.now {
+		return false
 	}
-	return entries, nil
+	repeats := p.probedAt == g.worker.now
+	p.probedAt = g.worker.now
+	return repeats
 }
 
 func (g *Group) queueFetch(p *peer) {
 	s := g.worker
 	i := slices.IndexFunc(s.catchUps, func(c *catchUp) bool { return c.node == p.node })
+	if len(s.catchUps) == 0 {
+		s.host.catchingUp.Add(1)
+	}
 	if i < 0 {
 		i, s.catchUps = len(s.catchUps), append(s.catchUps, &catchUp{node: p.node})
 	}
@@ -106,8 +127,11 @@ func (g *Group) queueFetch(p *peer) {
 
 // continueCatchUps starts as many fetches as the windows allow. It runs at the end of each pass.
 func (s *worker) continueCatchUps(ticked bool) {
+	if len(s.catchUps) == 0 {
+		return
+	}
 	s.catchUps = slices.DeleteFunc(s.catchUps, func(c *catchUp) bool {
-		free := max(catchUpWindow/len(s.host.workers), maxFetchBytes)
+		free := max(catchUpWindow/int(s.host.catchingUp.Load()), maxFetchBytes)
 		c.inflight = slices.DeleteFunc(c.inflight, func(f *fetch) bool { return f.ended(ticked) })
 		for _, f := range c.inflight {
 			free -= max(f.Bytes, minFetchBytes)
@@ -120,14 +144,17 @@ func (s *worker) continueCatchUps(ticked bool) {
 		}
 		return len(c.inflight) == 0
 	})
+	if len(s.catchUps) == 0 {
+		s.host.catchingUp.Add(-1)
+	}
 }
 
 // ended reports whether the entries were acknowledged or lost. Raft notices a loss from the
 // rejection of a later append, and then goes back.
 func (f *fetch) ended(ticked bool) bool {
-	p := f.group.peer(f.replica)
-	return f.sent && (p == nil || p.match >= f.Last ||
-		ticked && f.group.worker.now >= f.sentAt+lostFetchTicks && f.next() <= f.Last)
+	p, age := f.group.peer(f.replica), f.group.worker.now-f.sentAt
+	return f.sent && (p == nil || p.match >= f.Last || age >= maxFetchTicks ||
+		ticked && age >= lostFetchTicks && f.next() <= f.Last)
 }
 
 // startFetch starts to read the next entries, or returns nil if the follower needs no old ones.

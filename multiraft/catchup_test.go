@@ -140,3 +140,19 @@ func TestANodeThatStaysAwayDoesNotFillTheJournal(t *testing.T) {
 		l.agree(m.g.cfg.Range, 1, 2, 3)
 	}
 }
+
+func TestTimeSpentQuiescentDoesNotCountAsAbsence(t *testing.T) {
+	t.Parallel()
+	l := newLeases(t, 3, func(cfg *Config) { cfg.TruncateEntries, cfg.RetainFor = 4, 20*time.Second })
+	l.bootstrap(7, 1, 2, 3)
+	m := l.lead(7, 1)
+	l.pass(30 * time.Second)
+	l.nodes[3].crash()
+	l.pass(5 * time.Second)
+	writeKiB(l, m, 20, 1)
+	l.nodes[3].restart()
+	l.pass(3 * time.Second)
+	if l.agree(7, 1, 2, 3); l.nodes[3].machines[7].restored > 0 {
+		t.Error("the node needed a snapshot")
+	}
+}

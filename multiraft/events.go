@@ -123,6 +123,7 @@ func (g *Group) handleEvent(k eventKind, n ids.NodeID) bool {
 	case k == eventUnsupported && leads && g.active:
 		g.reportUnreachable(n) // messages may have been lost
 	case k == eventUnsupported && leads:
+		g.beginSilence(n)
 		if g.Lease(g.status.Term, 0) != LeaseHeld {
 			g.wake() // CheckQuorum decides whether it stays leader
 		}
@@ -136,6 +137,15 @@ func (g *Group) handleEvent(k eventKind, n ids.NodeID) bool {
 		return false
 	}
 	return true
+}
+
+// beginSilence dates the silence of a quiescent leader's followers from their node's failure.
+func (g *Group) beginSilence(n ids.NodeID) {
+	for i := range g.peers {
+		if g.peers[i].node == n {
+			g.peers[i].seen = g.worker.now
+		}
+	}
 }
 
 func (g *Group) hasMemberOn(n ids.NodeID) bool {

@@ -111,7 +111,8 @@ type peer struct {
 	commitDue  uint64 // tick from which the next append carries the commit index
 	pacedBytes int    // size of the entries sent since the last append that did
 
-	fetching bool // it is queued for old entries, or they are being read; see catchup.go
+	fetching bool   // it is queued for old entries, or they are being read; see catchup.go
+	probedAt uint64 // tick; see repeatsProbe
 	// See lag.go.
 	needsSnapshot bool
 	behind        int64

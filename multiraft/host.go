@@ -19,6 +19,7 @@ type Host struct {
 
 	inboxBytes atomic.Int64
 	snapshots  snapshotQueue // outgoing snapshots
+	catchingUp atomic.Int32  // workers that share catchUpWindow
 	installs   atomic.Int64
 	stopped    atomic.Bool
 	failure    atomic.Pointer[error] // first fatal store error

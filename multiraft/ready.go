@@ -146,6 +146,9 @@ func (g *Group) route(m *raftpb.Message) {
 		g.worker.metrics.messagesUnsent.Add(1)
 		return
 	}
+	if g.repeatsProbe(p, m) {
+		return
+	}
 	if old := p.delayed; old != nil {
 		p.delayed = nil
 		if !supersedes(m, old) {

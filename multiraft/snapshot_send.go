@@ -62,21 +62,22 @@ func (g *Group) startSnapshot(m *raftpb.Message) error {
 	if p == nil || p.node == 0 {
 		return fmt.Errorf("no known node for replica %d", to)
 	}
-	if !h.snapshots.acquire(g.cfg.Range, to, &h.cfg, h.cfg.Support.Now()) {
+	node := p.node
+	if !h.snapshots.acquire(g.cfg.Range, to, node, &h.cfg, h.cfg.Support.Now()) {
 		// stay awake to retry after each heartbeat, or the group loses its place in the queue
 		g.keepAwake()
 		return fmt.Errorf("send snapshot: %w", ErrOverloaded)
 	}
 	data, err := h.cfg.Store.NewSnapshot(g.cfg.Range)
 	if err != nil {
-		h.snapshots.release()
+		h.snapshots.release(node)
 		return fmt.Errorf("pin snapshot: %w", err)
 	}
 	state := data.State()
 	stats := state.Applied.GetStats()
 	bytes := stats.GetKeyBytes() + stats.GetValueBytes()
 	if bytes > fullSnapshotBytes && h.Fullness(p.node) == fullness.Full {
-		h.snapshots.release()
+		h.snapshots.release(node)
 		data.Close()
 		return errFull
 	}
@@ -84,7 +85,7 @@ func (g *Group) startSnapshot(m *raftpb.Message) error {
 	terms, err := g.log.TermStarts(index)
 	if err != nil {
 		data.Close()
-		h.snapshots.release()
+		h.snapshots.release(node)
 		return fmt.Errorf("read term history: %w", err)
 	}
 	if promised := m.GetSnapshot().GetMetadata().GetIndex(); uint64(index) < promised {
@@ -111,8 +112,10 @@ func (g *Group) startSnapshot(m *raftpb.Message) error {
 	p.commitSent = max(p.commitSent, uint64(index))
 	g.worker.metrics.snapshotsSent.Add(1)
 	h.cfg.Transport.SendSnapshot(p.node, header, data, func(err error) {
-		h.snapshots.release()
-		h.wakeSnapshotWaiter()
+		h.snapshots.release(node)
+		if err == nil { // refusals must not follow each other without a pause
+			h.wakeSnapshotWaiter()
+		}
 		g.worker.inbox.push(item{kind: itemControl, control: func(s *worker) {
 			g.snapshotDone(to, index, err)
 		}})
@@ -164,10 +167,11 @@ func (g *Group) snapshotDone(to uint64, index ids.Index, err error) {
 // the slot to another right-hand range, the left one would never be sent.
 //
 // A group without a slot retries after the follower's next heartbeat response. If it does not retry
-// within snapshotWaitHeartbeats, it is dropped from the queue.
+// within snapshotWaitHeartbeats, it is dropped from the queue. Waiters for a node that has no slot
+// go first, so that one slow receiver does not hold up the others.
 type snapshotQueue struct {
 	mu  sync.Mutex
-	out int
+	out []ids.NodeID // the receiver of each slot in use
 	// oldest first; at most maxSnapshotWaiters
 	waiting []snapshotWaiter
 }
@@ -175,12 +179,15 @@ type snapshotQueue struct {
 type snapshotWaiter struct {
 	group ids.RangeID
 	to    uint64 // replica ID
+	node  ids.NodeID
 	asked time.Duration
 }
 
 // acquire reports whether a group may send a snapshot to a replica now. If so, the caller must call
 // release. It is safe for concurrent use.
-func (t *snapshotQueue) acquire(group ids.RangeID, to uint64, c *Config, now leaseTime) bool {
+func (t *snapshotQueue) acquire(
+	group ids.RangeID, to uint64, node ids.NodeID, c *Config, now leaseTime,
+) bool {
 	timeout := snapshotWaitHeartbeats * heartbeatTicks * c.TickInterval
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -190,23 +197,32 @@ func (t *snapshotQueue) acquire(group ids.RangeID, to uint64, c *Config, now lea
 	place := slices.IndexFunc(t.waiting, func(w snapshotWaiter) bool {
 		return w.group == group && w.to == to
 	})
-	before := place
 	if place < 0 {
-		before = len(t.waiting)
+		place, t.waiting = len(t.waiting), append(t.waiting, snapshotWaiter{group, to, node, now})
 	}
-	switch {
-	case t.out+before < c.SnapshotsOut:
-		t.out++
-		if place >= 0 {
-			t.waiting = slices.Delete(t.waiting, place, place+1)
+	t.waiting[place].asked = now
+	admitted := slices.Contains(t.admissible(c), t.waiting[place])
+	if admitted {
+		t.out = append(t.out, node)
+	}
+	if admitted || place >= maxSnapshotWaiters {
+		t.waiting = slices.Delete(t.waiting, place, place+1)
+	}
+	return admitted
+}
+
+// admissible returns the waiters to which the free slots belong. The caller holds mu.
+func (t *snapshotQueue) admissible(c *Config) (first []snapshotWaiter) {
+	for _, served := range [...]bool{false, true} {
+		for _, w := range t.waiting {
+			if len(t.out)+len(first) >= c.SnapshotsOut {
+				return first
+			} else if slices.Contains(t.out, w.node) == served {
+				first = append(first, w)
+			}
 		}
-		return true
-	case place >= 0:
-		t.waiting[place].asked = now
-	case len(t.waiting) < maxSnapshotWaiters:
-		t.waiting = append(t.waiting, snapshotWaiter{group: group, to: to, asked: now})
 	}
-	return false
+	return first
 }
 
 // lastAdmissible returns the waiter for which the latest release has freed a slot. It is safe for
@@ -214,22 +230,23 @@ func (t *snapshotQueue) acquire(group ids.RangeID, to uint64, c *Config, now lea
 func (t *snapshotQueue) lastAdmissible(c *Config) (w snapshotWaiter, ok bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if free := c.SnapshotsOut - t.out; free > 0 && free <= len(t.waiting) {
-		return t.waiting[free-1], true
+	if first := t.admissible(c); len(first) > 0 {
+		return first[len(first)-1], true
 	}
 	return w, false
 }
 
 // release frees a slot. It is safe for concurrent use.
-func (t *snapshotQueue) release() {
+func (t *snapshotQueue) release(node ids.NodeID) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.out--
+	i := slices.Index(t.out, node)
+	t.out = slices.Delete(t.out, i, i+1)
 }
 
 // sending returns how many snapshots are being sent. It is safe for concurrent use.
 func (t *snapshotQueue) sending() int64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return int64(t.out)
+	return int64(len(t.out))
 }

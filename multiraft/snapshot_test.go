@@ -20,10 +20,10 @@ func TestGroupsWhoseSnapshotsFailDoNotKeepOthersOut(t *testing.T) {
 		now += 200 * time.Millisecond
 		for r := ids.RangeID(1); r <= 4; r++ {
 			if sending == r {
-				turns.release() // refused
+				turns.release(2) // refused
 				sending = 0
 			}
-			if turns.acquire(r, 6, c, now) {
+			if turns.acquire(r, 6, 2, c, now) {
 				sending = r
 				sent[r]++
 			}
@@ -40,15 +40,28 @@ func TestAbandonedSnapshotRequestLeavesTheQueue(t *testing.T) {
 	now := time.Duration(0)
 	c := &Config{SnapshotsOut: 1, TickInterval: 100 * time.Millisecond}
 	var turns snapshotQueue
-	if !turns.acquire(1, 6, c, now) || turns.acquire(2, 6, c, now) || turns.acquire(3, 6, c, now) {
+	if !turns.acquire(1, 6, 2, c, now) || turns.acquire(2, 6, 2, c, now) || turns.acquire(3, 6, 2, c, now) {
 		t.Fatal("more than one group is sending")
 	}
-	turns.release()
-	if turns.acquire(3, 6, c, now) {
+	turns.release(2)
+	if turns.acquire(3, 6, 2, c, now) {
 		t.Fatal("group 3 overtakes group 2")
 	}
 	now += 2 * time.Second
-	if !turns.acquire(3, 6, c, now) || turns.sending() != 1 || len(turns.waiting) != 0 {
+	if !turns.acquire(3, 6, 2, c, now) || turns.sending() != 1 || len(turns.waiting) != 0 {
 		t.Fatalf("group 2 left, and others still wait for its turn: %+v", turns.waiting)
+	}
+}
+
+func TestASlowReceiverDoesNotHoldUpOthers(t *testing.T) {
+	t.Parallel()
+	c := &Config{SnapshotsOut: 2, TickInterval: 100 * time.Millisecond}
+	var q snapshotQueue
+	for r := range ids.RangeID(30) {
+		q.acquire(r, 2, 2, c, 0)
+	}
+	q.acquire(99, 3, 3, c, 0)
+	if q.release(2); q.acquire(2, 2, 2, c, 0) || !q.acquire(99, 3, 3, c, 0) {
+		t.Error("the free slot did not go to the node that had none")
 	}
 }

@@ -18,6 +18,10 @@ const earlyTruncateDivisor = 16
 // until they receive the leader's safe index, and on leaders that are sending a snapshot.
 const followerLogFactor = 2
 
+// A log below 1/tinyLogDivisor of its state is rewritten when it expires, because a few missed
+// bytes should not cost a snapshot. Such logs add at most 256 MiB per TiB to the journal.
+const tinyLogDivisor = 4096
+
 // truncation tracks how far a group's log may be truncated.
 //
 // Truncation needs neither a sync nor a log entry. It is staged in the batch that writes the
@@ -137,7 +141,8 @@ func (g *Group) truncatableForJournal() ids.Index {
 	// before campaigning (raft.hasUnappliedConfChanges).
 	applied := min(g.applied, ids.Index(g.rn.BasicStatus().Applied))
 	to := g.truncatableIndex(applied)
-	if expired := min(g.log.LastExpired(), applied); expired > to {
+	tiny := g.log.Bytes() < g.stateBytes()/tinyLogDivisor
+	if expired := min(g.log.LastExpired(), applied); expired > to && !tiny {
 		to = expired
 		g.worker.metrics.forcedTruncations.Add(1)
 	}

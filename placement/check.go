@@ -149,6 +149,8 @@ type plan struct {
 	// why describes any other reason that no operator can start. No event fires when such an
 	// obstacle clears, so the check is retried on a timer.
 	why string
+	// lasting means that many ranges may have that obstacle for hours, so retries must be rare.
+	lasting bool
 }
 
 // check returns the next change that r needs, if one can start now. It is a pure function of the
@@ -301,7 +303,9 @@ func (c *cluster) findTarget(w targetQuery) (best *node, paced bool) {
 		s := score{canWait: w.canWait, avoided: id == w.r.avoid || c.now < n.sched.shunUntil,
 			draining: lends, near: w.r.rule.Adds(w.others, n.labels), distrusted: c.distrusts(n),
 			fresh: w.r.desc.ReplicaOn(uint64(id)) == nil, replicas: n.replicas()}
-		s.fill = n.fill() * (1 + bytesPercent*c.replacementCost(w.r, w.from, n).price())
+		if s.fill = n.fill(); !limited && (best == nil || s.near <= bestScore.near) {
+			s.fill *= 1 + bytesPercent*c.replacementCost(w.r, w.from, n).price()
+		}
 		switch {
 		case w.below > 0 && (s.near >= w.below || s.distrusted):
 		case s.fresh && (limited || !c.mayReceive(n, bytes)):
@@ -369,7 +373,7 @@ func spread(c *cluster, r *rangeState, s replicaSummary) plan {
 		others := c.labelsOf(r, id)
 		now := r.rule.Adds(others, c.nodes[id].labels)
 		n, wait := c.findTarget(targetQuery{r: r, others: others, taken: s.voters, below: now,
-			from: c.nodes[id]})
+			from: c.nodes[id], sparesRoom: c.wideOutage()})
 		paced = paced || wait
 		if now == 0 || n == nil {
 			continue
@@ -513,7 +517,7 @@ func (c *cluster) move(r *rangeState, s replicaSummary, from ids.NodeID, k kind,
 		canWait:     k != kindRepair, accepts: r.rule.Adds(others, c.nodes[from].labels)}
 	to, paced := c.findTarget(q)
 	if to == nil && !paced && q.sparesRoom {
-		return plan{why: "several nodes are down, and the others keep their remaining space for writes; bring those nodes back, add nodes, or decommission them"}
+		return plan{lasting: true, why: "many nodes are down, and the others keep their remaining space for writes; bring those nodes back, add nodes, or decommission them"}
 	} else if to == nil {
 		return plan{paced: paced}
 	}
@@ -526,16 +530,18 @@ func (c *cluster) move(r *rangeState, s replicaSummary, from ids.NodeID, k kind,
 	return plan{op: op}
 }
 
-// wideOutage reports whether several nodes with replicas are down, as when a zone is lost. All
-// their data may not fit on the others, and a full cluster would refuse writes until they return.
+// wideOutage reports whether a tenth of the nodes, and at least two, are down, as when a zone is
+// lost. All their data may not fit on the others, and a full cluster would refuse writes until they
+// return.
 func (c *cluster) wideOutage() bool {
 	down := 0
 	for _, n := range c.nodes { // order-free: a count
-		if n.phase < phaseLive && n.membership < memberDecommissioning && n.holds.Len() > 0 {
+		if n.phase < phaseLive && n.membership < memberDecommissioning && !n.displaced {
 			down++
 		}
 	}
-	return down > 1
+	const share = 10
+	return down > 1 && down*share >= c.registered
 }
 
 func removeLearners(r *rangeState, learners []ids.NodeID) *operator {

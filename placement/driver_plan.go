@@ -169,6 +169,8 @@ func (d *Driver) repair(left *budget) {
 			c.expect(p.op)
 			left.moves--
 			quota--
+		case p.lasting:
+			c.timers.Set(rangeTimer{until: c.now.Truncate(retryLasting) + retryLasting, id: r.id()})
 		case p.why != "":
 			c.timers.Set(rangeTimer{until: c.now + retryAfter, id: r.id()})
 		case p.paced && !c.maySend(c.nodes[r.leader]):

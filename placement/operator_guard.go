@@ -132,7 +132,8 @@ func (c *cluster) betterThan(r *rangeState, s step, then, now []ids.NodeID) (*no
 	if from != nil && !c.mustLeave(r, from) && r.rule.Adds(others, from.labels) < adds {
 		return from, false
 	}
-	return c.findTarget(targetQuery{r: r, others: others, taken: append(then, now...), below: adds})
+	return c.findTarget(targetQuery{r: r, others: others, taken: append(then, now...), below: adds,
+		sparesRoom: c.wideOutage()})
 }
 
 // mustLeave reports whether r's replica cannot stay on n.

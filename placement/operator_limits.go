@@ -35,6 +35,7 @@ const (
 type window struct {
 	adapts bool // the node's release queues snapshots
 	extra  int
+	bytes  int64 // added to receiveBytes; it grows by what was copied
 	usedAt time.Duration
 }
 
@@ -58,9 +59,10 @@ func (c *cluster) adaptWindows(op *operator, before int) {
 		w := &c.node(id).window
 		switch w.usedAt = c.now; {
 		case c.now-op.created > slowSnapshot:
-			w.extra = w.extra * 3 / 4
+			w.extra, w.bytes = w.extra*3/4, w.bytes*3/4
 		case c.now-op.created < quickSnapshot && w.adapts:
 			w.extra = min(w.extra+1, maxExtra)
+			w.bytes = min(w.bytes+r.load.bytes, maxExtra*defaults.RangeSize)
 		}
 	}
 }
@@ -74,7 +76,8 @@ func (c *cluster) mayReceive(n *node, bytes int64) bool {
 // mayReceiveForBalance is like mayReceive, but leaves room for repair and avoids nodes with recent
 // failures.
 func (c *cluster) mayReceiveForBalance(n *node, bytes int64) bool {
-	return c.now >= n.sched.shunUntil && !c.distrusts(n) && n.roomFor(bytes, receiveLimit)
+	return c.now >= n.sched.shunUntil && !c.distrusts(n) && !n.nearsDiskPressure() &&
+		n.roomFor(bytes, receiveLimit)
 }
 
 // shun starts or extends n's backoff after a failed snapshot.
@@ -89,7 +92,7 @@ func (c *cluster) trust(n *node) { n.sched.shuns, n.sched.shunUntil = 0, never }
 func (n *node) roomFor(bytes int64, limit int) bool {
 	p, extra := n.pending, n.window.extra
 	return p.receiving == 0 || p.receiving < limit+extra &&
-		p.receivingBytes+bytes <= receiveBytes+int64(extra)*defaults.RangeSize
+		p.receivingBytes+bytes <= receiveBytes+n.window.bytes
 }
 
 // maySend reports whether n may send another snapshot for urgent work.
@@ -148,7 +151,7 @@ func (c *cluster) countAble() {
 	c.sched.able, c.sched.extra = 0, 0
 	for _, n := range c.nodes { // order-free: a count
 		if c.now-n.window.usedAt > windowMemory {
-			n.window.extra = 0
+			n.window.extra, n.window.bytes = 0, 0
 		}
 		if n.mayHold() {
 			c.sched.extra += n.window.extra

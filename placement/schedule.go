@@ -34,7 +34,8 @@ const (
 // Scheduler intervals and limits.
 const (
 	// retryAfter is the delay before a blocked scheduler or checker runs again.
-	retryAfter = 5 * time.Second
+	retryAfter   = 5 * time.Second
+	retryLasting = 5 * time.Minute // see plan.lasting
 	// loadPause is the minimum interval between runs triggered by load changes. Other triggers take
 	// effect immediately.
 	loadPause = time.Second

@@ -58,7 +58,7 @@ type byteBalancer struct {
 	slack        float64
 	meanWeight   float64 // of a replica
 	members      int     // nodes that are expected to keep their replicas
-	incomplete   bool    // one of them is away
+	incomplete   bool    // one of them is away, or awaits its upgrade
 	work         int     // see maxPeerWork
 	maxWriteRate int64   // limit on a target's written bytes per second
 	temporary    bool    // a useful move is temporarily blocked
@@ -123,6 +123,9 @@ func newByteBalancer(p *pass) *byteBalancer {
 			l.incomplete = l.incomplete || n.holds.Len() > 0
 			continue
 		}
+		// A driver of release 0.4.0 would undo small corrections, to restore its copysets.
+		l.incomplete = l.incomplete ||
+			!n.window.adapts && p.c.maxPeers > 0 && p.c.registered > smallCluster
 		lowest, highest, count = min(lowest, n.disk), max(highest, n.disk), count+1
 		weight, disks, replicas = weight+n.weight(), disks+float64(n.disk), replicas+n.replicas()
 		if !n.sheds() {
@@ -427,6 +430,11 @@ func (l *byteBalancer) reason(m replicaMove) string {
 // diskPressureBackoff is how long rebalancing avoids a node whose disk was nearly full. The disk
 // may be filled by other files, in which case the node looks emptier than it is.
 const diskPressureBackoff = 30 * time.Minute
+
+// nearsDiskPressure reports whether a little more data would make n shed replicas again.
+func (n *node) nearsDiskPressure() bool {
+	return n.diskFree < n.disk/fullBelow*3/2 && int64(n.diskFree) < 2*n.load.bytes/writeRoomShare
+}
 
 // relieveDiskPressure moves replicas, heaviest first, off nodes whose disks are nearly full. Byte
 // balancing alone misses disks that are small or filled by other files.

@@ -23,6 +23,8 @@ const (
 	sampledRanges, extremeNodes = 256, 8
 	// If that finds nothing, it tries again with thoroughFactor times as many ranges.
 	thoroughFactor = 16
+	// stride is a prime, so that every node or range comes first in some pass.
+	stride = 7919
 	// maxPeerWork limits the moves that one scheduler compares per pass, to about 20 ms.
 	maxPeerWork = 1 << 15
 )
@@ -57,7 +59,6 @@ func (l *byteBalancer) worth(r *rangeState, gap float64, cost peerCost) bool {
 // sample visits up to count ranges of a node. They are evenly spaced, because ranges with adjacent
 // IDs often have the same nodes, and differ between passes.
 func (l *byteBalancer) sample(n *node, count int, visit func(*rangeState)) {
-	const stride = 257 // a prime, so that every range comes first in some pass
 	size := n.holds.Len()
 	count = min(count, size)
 	for i := range count {
@@ -119,8 +120,9 @@ func (s *moveSearch) fill(to diskNode, ranges int) {
 			holders = append(holders, h.n)
 		}
 	}
-	// Rules may keep all of those from giving anything.
-	holders = append(holders, s.nodes[s.round()%len(s.nodes)].n)
+	for i := range ranges / sampledRanges { // rules may keep all of those from giving anything
+		holders = append(holders, s.nodes[(s.round()+i)*stride%len(s.nodes)].n)
+	}
 	for _, n := range holders {
 		s.sample(n, 1+ranges/len(holders), func(r *rangeState) {
 			for _, from := range r.home {
@@ -133,28 +135,51 @@ func (s *moveSearch) fill(to diskNode, ranges int) {
 // drain tries to move a node's ranges to the peers of their other voters, and to the emptiest
 // nodes.
 func (s *moveSearch) drain(from diskNode, ranges int) {
-	emptiest := s.nodes[max(0, len(s.nodes)-extremeNodes):]
 	s.sample(from.n, ranges/extremeNodes, func(r *rangeState) {
 		if others := nodesWithout(r.home, []*node{from.n}); len(others) > 0 {
 			for _, to := range r.rule.peers.of(others[0]).preferred {
 				s.try(r, from, s.disk(to))
 			}
 		}
-		for _, to := range emptiest {
-			s.try(r, from, to)
+		for i, tried := len(s.nodes)-1, 0; i >= 0 && tried < extremeNodes; i-- {
+			if to := s.nodes[i]; r.rule.Allows(to.n.labels) {
+				s.try(r, from, to)
+				tried++
+			}
 		}
 	})
 }
 
 // failedSearch spares the driver from repeating a search that has found nothing.
 type failedSearch struct {
-	at     time.Duration // 0 if there was none
-	layout uint64
+	at      time.Duration // 0 if there was none
+	layout  uint64
+	repeats uint // with that layout
+}
+
+func (f *failedSearch) record(c *cluster) {
+	const maxDoublings = 4
+	if f.repeats = min(f.repeats+1, maxDoublings); f.layout != c.layout {
+		f.repeats = 0
+	}
+	f.at, f.layout = c.now, c.layout
+}
+
+// inTurn orders nodes by their last failed search, so that those which rules keep from ever
+// succeeding do not use up the work of each pass. The order of equal ones rotates.
+func (l *byteBalancer) inTurn(nodes []diskNode, last func(*node) failedSearch) []diskNode {
+	first := l.round() * stride % max(1, len(nodes))
+	nodes = slices.Concat(nodes[first:], nodes[:first])
+	slices.SortStableFunc(nodes, func(a, b diskNode) int {
+		return cmp.Compare(last(a.n).at, last(b.n).at)
+	})
+	return nodes
 }
 
 func (f failedSearch) paused(c *cluster) bool {
 	return f.at > 0 &&
-		(c.now-f.at < retryAfter || f.layout == c.layout && c.now-f.at < noCandidatesPause)
+		(c.now-f.at < retryAfter ||
+			f.layout == c.layout && c.now-f.at < noCandidatesPause<<f.repeats)
 }
 
 // even plans a move for a node that is outside the band, and reports whether one can start now.
@@ -177,7 +202,7 @@ func (l *byteBalancer) even(h diskNode) bool {
 	}
 	m, pair := l.evenByShift(h)
 	if m.r == nil {
-		h.n.sched.unevenSearch = failedSearch{l.c.now, l.c.layout}
+		h.n.sched.unevenSearch.record(l.c)
 		return false
 	} else if !l.c.receivable(m) {
 		l.temporary = true
@@ -227,8 +252,8 @@ func (l *byteBalancer) balanceWithinPeers() verdict {
 	l.sortNodes()
 	outside := slices.DeleteFunc(slices.Clone(l.nodes),
 		func(h diskNode) bool { return math.Abs(h.fill()-l.meanFill) <= l.slack })
-	for i := range outside {
-		h := outside[(l.round()*extremeNodes+i)%len(outside)]
+	last := func(n *node) failedSearch { return n.sched.unevenSearch }
+	for _, h := range l.inTurn(outside, last) {
 		for math.Abs(h.fill()-l.meanFill) > l.slack && !h.n.sched.unevenSearch.paused(l.c) {
 			if l.full(l.left.moves) || l.work > maxPeerWork {
 				return acted
@@ -260,8 +285,9 @@ func removeExcessPeers(p *pass) verdict {
 				roomy = append(roomy, h.n)
 			}
 		}
-		for i := range l.nodes {
-			n := l.nodes[(l.round()*extremeNodes+i)%len(l.nodes)].n
+		last := func(n *node) failedSearch { return g.list(n).search }
+		for _, h := range l.inTurn(l.nodes, last) {
+			n := h.n
 			if len(g.list(n).shared) <= p.c.maxPeers || len(g.of(n).ranked) <= p.c.maxPeers {
 				continue
 			}
@@ -300,7 +326,7 @@ func (l *byteBalancer) removeExcess(g *peerGraph, n *node, roomy []*node) {
 		}
 	})
 	if found == 0 {
-		g.list(n).search = failedSearch{l.c.now, l.c.layout}
+		g.list(n).search.record(l.c)
 	}
 }
 
@@ -311,6 +337,9 @@ func (l *byteBalancer) homeOf(r *rangeState, roomy []*node) (best shift) {
 	try := func(m shift) {
 		gap, cost := l.gapOf(m), m.cost()
 		score := gap - l.slack*(cost.price()+float64(len(m.in)))
+		if r.id() == systemRange && slices.Contains(m.out, l.c.nodes[r.leader]) {
+			score -= l.meanFill // the driver would move too
+		}
 		if cost.excess < 0 && score > highest && l.worth(r, gap, cost) {
 			best, highest = m, score
 		}

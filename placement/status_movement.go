@@ -50,7 +50,7 @@ func (r *rangeState) lagOf(p *metapb.Replica) int64 {
 }
 
 // bytesLeft estimates what each kind of movement has yet to copy, and returns the nodes that are
-// catching up. Work for which no operator can start does not count.
+// catching up. Repair and rebalancing count only while they have operators.
 func (c *cluster) bytesLeft() (left [movementKinds]int64, behind []uint64) {
 	for _, id := range c.order {
 		if n := c.nodes[id]; n.behind > 0 && n.phase >= phaseLive && n.reported {

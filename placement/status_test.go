@@ -101,7 +101,7 @@ func TestAReplicaThatIsBehindIsNoProtection(t *testing.T) {
 	t.Parallel()
 	w := grown(t, 1, 12, 3)
 	w.run(time.Minute)
-	c := w.d.cluster
+	c := w.node(w.driver).d.cluster
 	r := c.dir.last()
 	slow := r.desc.ReplicaOn(uint64(without(r.votersOf(), r.leader)[0]))
 	report := func(behind ...*metapb.ReplicaLag) *adminpb.StatusReply {

@@ -51,8 +51,9 @@ const (
 	maintainEvery = time.Second
 	reclaimEvery  = time.Second
 	// reclaimRest is the pause after a reclamation step, as a multiple of the step's duration.
-	reclaimRest = 3
-	diskEvery   = 2 * time.Second
+	reclaimRest    = 3
+	maxReclaimRest = 30 * time.Second
+	diskEvery      = 2 * time.Second
 
 	// maxReadBatch is the maximum number of point reads that a worker takes at a time.
 	maxReadBatch = 64
@@ -422,9 +423,8 @@ func (n *node) maintain(ctx context.Context) error {
 	return ctxtime.Every(ctx, maintainEvery, n.table.Maintain)
 }
 
-// reclaimSpace reclaims the disk space of deleted data. It pauses after each step for longer than
-// the step took, so that it uses only a small share of the disk's time, however fast data is
-// deleted.
+// reclaimSpace reclaims the disk space of deleted data. It pauses after each step, so that spans
+// that are emptied again and again use only a small share of the disk's time.
 func (n *node) reclaimSpace(ctx context.Context) error {
 	n.store.ThrottleReclaim(n.throttle)
 	for ctx.Err() == nil {
@@ -433,7 +433,7 @@ func (n *node) reclaimSpace(ctx context.Context) error {
 		if err := n.store.Reclaim(ctx); err != nil && ctx.Err() == nil {
 			n.cfg.Logger.Warn("cannot reclaim the space of deleted data", "error", err)
 		}
-		ctxtime.Sleep(ctx, max(reclaimEvery, reclaimRest*time.Since(began)))
+		ctxtime.Sleep(ctx, min(max(reclaimEvery, reclaimRest*time.Since(began)), maxReclaimRest))
 	}
 	return nil
 }

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/invariant"
 	"github.com/flotilla-kv/flotilla/store/keys"
 )
@@ -158,12 +159,14 @@ func (s *Store) Reclaim(ctx context.Context) error {
 func (s *Store) compact(ctx context.Context, sp keys.Span) error {
 	pace := math.Inf(1)
 	if t := s.reclaim.throttle; t != nil && !s.ShortOfSpace() {
-		// The pacer sees only writes, and a compaction of deleted data mostly reads.
+		// The pacer sees only writes, and a compaction of deleted data mostly reads. A long wait
+		// without any work would make the throttle raise its rate, so the charge is limited.
+		pace = t.Rate()
 		size, err := s.db.EstimateDiskUsage(sp.Lo, sp.Hi)
-		for left := int(size); left > 0 && err == nil && !s.ShortOfSpace(); left -= burstBytes {
-			err = t.Wait(ctx, min(left, burstBytes))
+		if err == nil {
+			err = t.Wait(ctx, int(min(size, defaults.RangeSize)))
 		}
-		if pace = t.Rate(); err != nil {
+		if err != nil {
 			return fmt.Errorf("wait to compact deleted data in store %q: %w", s.o.Dir, err)
 		}
 	}

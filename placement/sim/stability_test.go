@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/defaults"
+	"github.com/flotilla-kv/flotilla/internal/ids"
 )
 
 var shapes = flag.Int("shapes", 20, "random clusters of TestRestartsMoveNoData")
@@ -134,16 +135,16 @@ func TestFastHardwareFillsANewNodeQuickly(t *testing.T) {
 
 func TestRepairOfALostZoneLeavesRoomForWrites(t *testing.T) {
 	t.Parallel()
-	w := settled(t, "world nodes=12 zones=a,b,c ranges=550 bytes=48M disks=10G dead-after=1m")
-	for _, n := range w.nodes {
-		if n.spec.Zone == "c" {
-			w.kill(n)
+	for _, lost := range [][]ids.NodeID{{3, 6, 9, 12}, {3, 6}} { // all of zone c, and half of it
+		w := settled(t, "world nodes=12 zones=a,b,c ranges=550 bytes=48M disks=10G dead-after=1m")
+		for _, id := range lost {
+			w.kill(w.node(id))
 		}
-	}
-	w.settle(t)
-	for _, n := range w.nodes {
-		if full := 100 * n.bytes / n.spec.Disk; n.up && (full < 80 || full > 85) {
-			t.Errorf("%v is %d%% full", n.id, full)
+		w.settle(t)
+		for _, n := range w.nodes {
+			if full := 100 * n.bytes / n.spec.Disk; n.up && (full < 70 || full > 85) {
+				t.Errorf("without %v, %v is %d%% full", lost, n.id, full)
+			}
 		}
 	}
 }

@@ -162,6 +162,8 @@ func rangesLsCommand(a *cli.App) *cobra.Command {
 			}
 			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 				page := func() (*adminpb.ListRangesReply, error) {
+					ctx, cancel := context.WithTimeout(cmd.Context(), a.Timeout) // for each page
+					defer cancel()
 					return ops.Call(ctx, c, adminpb.AdminClient.ListRanges, request)
 				}
 				all, gaps, err := ops.ListRanges(ctx, request, page)

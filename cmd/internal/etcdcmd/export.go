@@ -33,6 +33,11 @@ their password hashes, but no history. FILE is created only when the snapshot is
 			if err != nil {
 				return err
 			}
+			progress, pages := cli.NewProgress(a.Stderr), 0
+			k.answered = func() {
+				pages++
+				progress.Update("exporting %s: %d pages so far", args[0], pages)
+			}
 			saved, err := saveSnapshot(args[1], func(
 				query, into proto.Message, at uint64,
 			) (uint64, error) {
@@ -40,7 +45,7 @@ their password hashes, but no history. FILE is created only when the snapshot is
 				defer cancel()
 				return k.queryAt(ctx, query, into, at)
 			})
-			if err != nil {
+			if progress.Clear(); err != nil {
 				return err
 			}
 			a.Logf("OK  %d keys at revision %d", saved.Keys, saved.Revision)

@@ -42,7 +42,9 @@ the number of keys attached to it. They are deleted when the session ends, unles
 overwritten since.`,
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			return a.WithProgress(cmd.Context(), func(
+				ctx context.Context, c *client.Client, keepAlive func(),
+			) error {
 				all := []sessionReport{}
 				for s, err := range c.Sessions(ctx) {
 					if errors.Is(err, client.ErrDenied) {
@@ -53,6 +55,7 @@ overwritten since.`,
 					} else if err != nil {
 						return err
 					}
+					keepAlive()
 					all = append(all, sessionReport{
 						ID: s.ID.String(), Name: s.Name, TTLSeconds: s.TTL.Seconds(),
 						Began: s.Began.UTC(), Keys: s.Keys,
@@ -90,13 +93,16 @@ SESSION is hexadecimal, as flotilla session ls prints it, or decimal, as the pub
 			if err != nil {
 				return err
 			}
-			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			return a.WithProgress(cmd.Context(), func(
+				ctx context.Context, c *client.Client, keepAlive func(),
+			) error {
 				var missing []error
 				for i, readings := range ids {
 					id, err := endFirst(ctx, c, readings)
 					if err != nil {
 						return err
 					}
+					keepAlive()
 					if id == 0 {
 						missing = append(missing, &client.Error{
 							Verb: "end session " + args[i], Kind: client.ErrNotFound,
