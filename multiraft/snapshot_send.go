@@ -104,6 +104,9 @@ func (g *Group) startSnapshot(m *raftpb.Message) error {
 
 		ApproximateBytes: bytes,
 	}
+	if first, _ := g.log.FirstIndex(); p.match+1 < first { // otherwise an entry is unreadable
+		header.LogBase = first - 1
+	}
 	if h.cfg.Clock != nil {
 		header.Stamp = uint64(h.cfg.Clock.Peek())
 	}

@@ -43,6 +43,9 @@ const (
 	quickSnapshot, slowSnapshot = 2 * time.Second, 4 * time.Second
 	// maxExtra bounds a window, and maxExtraMoves what all windows add to the move limit.
 	maxExtra, maxExtraMoves = 30, 256
+	// Windows do not widen in the first slowStart of a repair. If the node is only late, every
+	// replica that was replaced is copied twice.
+	slowStart = 10 * time.Second
 	// windowMemory is how long an unused window stays wide.
 	windowMemory = 10 * time.Second
 )
@@ -53,6 +56,10 @@ func (c *cluster) adaptWindows(op *operator, before int) {
 	r := c.dir.byID[op.rng]
 	if r == nil || r.leader == 0 || before > first || op.at <= first ||
 		op.steps[first].kind != catchUp {
+		return
+	}
+	if lost := c.nodes[op.blame]; lost != nil && c.silence(lost) > c.deadAfter &&
+		c.silence(lost) < c.deadAfter+slowStart {
 		return
 	}
 	for _, id := range [...]ids.NodeID{r.leader, op.steps[first].node} {

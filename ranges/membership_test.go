@@ -250,6 +250,11 @@ func TestSnapshotOfTheRightHalfWaitsForTheLocalSplit(t *testing.T) {
 	if slow.table.replica(id) == nil {
 		t.Fatal("the right half was not created")
 	}
+	h.LogBase = rs.Applied.GetIndex()
+	if _, err := slow.table.AdmitSnapshot(h); !errors.Is(err, ErrSnapshotRefused) {
+		t.Fatalf("although the log is enough: %v", err)
+	}
+	h.LogBase += 100
 	// after the split the snapshot is admitted, and Raft decides whether to use it
 	a, err := slow.table.AdmitSnapshot(h)
 	must(t, err)

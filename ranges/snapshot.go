@@ -111,6 +111,9 @@ func (t *Table) reserve(h *metapb.SnapshotHeader) (a *Admission, outdated *Repli
 		return nil, a.replica, refuseSnapshot(h, "an older replica must be removed first")
 	case a.replica.self > self:
 		return nil, nil, refuseSnapshot(h, "this node has a newer replica")
+	case h.GetLogBase() > 0 && uint64(a.replica.state.Load().applied) >= h.GetLogBase():
+		// A split has just created the replica. Its next response tells the leader.
+		return nil, nil, refuseSnapshot(h, "the replica can catch up from the log")
 	}
 	t.mu.placeholders = append(t.mu.placeholders, a)
 	return a, nil, nil

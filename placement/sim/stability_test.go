@@ -148,3 +148,16 @@ func TestRepairOfALostZoneLeavesRoomForWrites(t *testing.T) {
 		}
 	}
 }
+
+func TestANodeThatIsLateCostsLessThanALostOne(t *testing.T) {
+	t.Parallel()
+	w := settled(t, "world shuffled nodes=30 zones=a,b,c ranges=2000 bytes=48M dead-after=1m")
+	n, before := w.node(7), w.counters.moves
+	held := len(n.holds)
+	w.kill(n)
+	w.Run(65 * time.Second)
+	w.start(n)
+	if w.settle(t); w.counters.moves-before > held {
+		t.Errorf("%d replicas were copied for a node with %d", w.counters.moves-before, held)
+	}
+}

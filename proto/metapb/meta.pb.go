@@ -2795,7 +2795,9 @@ type SnapshotHeader struct {
 	Stamp            uint64                 `protobuf:"fixed64,9,opt,name=stamp,proto3" json:"stamp,omitempty"`
 	// The first index of each term up to this state, oldest first. The oldest terms may be missing.
 	// The receiver compares them with what it knows to be committed.
-	Terms         []*TermStart `protobuf:"bytes,10,rep,name=terms,proto3" json:"terms,omitempty"`
+	Terms []*TermStart `protobuf:"bytes,10,rep,name=terms,proto3" json:"terms,omitempty"`
+	// If not 0, the sender's log can serve a replica that has applied this index.
+	LogBase       uint64 `protobuf:"varint,11,opt,name=log_base,json=logBase,proto3" json:"log_base,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2898,6 +2900,13 @@ func (x *SnapshotHeader) GetTerms() []*TermStart {
 		return x.Terms
 	}
 	return nil
+}
+
+func (x *SnapshotHeader) GetLogBase() uint64 {
+	if x != nil {
+		return x.LogBase
+	}
+	return 0
 }
 
 var File_proto_metapb_meta_proto protoreflect.FileDescriptor
@@ -3165,7 +3174,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\tBeginning\x12\x12\n" +
 	"\x04life\x18\x01 \x01(\x04R\x04life\x12\x1a\n" +
 	"\bposition\x18\x02 \x01(\x04R\bposition\x12\x14\n" +
-	"\x05nonce\x18\x03 \x01(\x04R\x05nonce\"\x91\x03\n" +
+	"\x05nonce\x18\x03 \x01(\x04R\x05nonce\"\xac\x03\n" +
 	"\x0eSnapshotHeader\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1b\n" +
 	"\tfrom_node\x18\x02 \x01(\x04R\bfromNode\x12!\n" +
@@ -3180,7 +3189,8 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x11approximate_bytes\x18\b \x01(\x03R\x10approximateBytes\x12\x14\n" +
 	"\x05stamp\x18\t \x01(\x06R\x05stamp\x12.\n" +
 	"\x05terms\x18\n" +
-	" \x03(\v2\x18.flotilla.meta.TermStartR\x05terms*\xa2\x01\n" +
+	" \x03(\v2\x18.flotilla.meta.TermStartR\x05terms\x12\x19\n" +
+	"\blog_base\x18\v \x01(\x04R\alogBase*\xa2\x01\n" +
 	"\vReplicaRole\x12\x16\n" +
 	"\x12REPLICA_ROLE_VOTER\x10\x00\x12\x18\n" +
 	"\x14REPLICA_ROLE_LEARNER\x10\x01\x12\x1f\n" +

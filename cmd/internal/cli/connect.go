@@ -232,7 +232,18 @@ func (a *App) WithProgress(
 	defer cancel(nil)
 	timer := time.AfterFunc(a.Timeout, func() { cancel(context.DeadlineExceeded) })
 	defer timer.Stop()
-	return f(ctx, c, func() { timer.Reset(a.Timeout) })
+	return f(progressContext{ctx}, c, func() { timer.Reset(a.Timeout) })
+}
+
+// progressContext reports a lack of progress as a timeout, not as a cancellation.
+type progressContext struct{ context.Context }
+
+func (c progressContext) Err() error {
+	err := c.Context.Err()
+	if err != nil && errors.Is(context.Cause(c.Context), context.DeadlineExceeded) {
+		return context.DeadlineExceeded
+	}
+	return err
 }
 
 // ConnectTo opens a client for one node of the target cluster, with the target's credentials.

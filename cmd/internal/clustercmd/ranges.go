@@ -173,6 +173,8 @@ func rangesLsCommand(a *cli.App) *cobra.Command {
 				for _, gap := range gaps {
 					a.Logf("note   no range is known %s: it has no leader, or its leader has not reported yet", gap)
 				}
+				ctx, cancel := context.WithTimeout(cmd.Context(), a.Timeout)
+				defer cancel()
 				clearLeadersWithoutQuorum(ctx, a, c, all)
 				return printRanges(a, all)
 			})
