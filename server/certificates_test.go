@@ -275,6 +275,22 @@ func (c *tlsCluster) leaderAndOthers(t *testing.T) (leader *testNode, others []*
 
 func TestARevokedNodeIsCutOff(t *testing.T) {
 	t.Parallel()
+	revokeLeader(t, func([]*testNode) {})
+}
+
+// The driver may fail before it has told an older member of a new one.
+func TestSurvivorsElectALeaderAlthoughOneDoesNotKnowTheOther(t *testing.T) {
+	t.Parallel()
+	revokeLeader(t, func(others []*testNode) {
+		a, b := others[0].n, others[1].n
+		noErrors(t, b.registry.Update(append(b.registry.List(), a.s.descriptor(a.self)), nil))
+		noErrors(t, a.registry.Update(slices.DeleteFunc(a.registry.List(),
+			func(d *metapb.NodeDescriptor) bool { return d.GetNodeId() == uint64(b.self) }), nil))
+	})
+}
+
+// revokeLeader cuts off the leader, calls then, and waits until the other nodes serve.
+func revokeLeader(t *testing.T, then func(others []*testNode)) {
 	c := newTLSCluster(t)
 	revoked, others := c.leaderAndOthers(t)
 	for _, r := range others {
@@ -282,6 +298,7 @@ func TestARevokedNodeIsCutOff(t *testing.T) {
 		noErrors(t, err)
 		r.n.s.auth.Identity.Recheck(time.Now())
 	}
+	then(others)
 	eventually(t, "the others take over", func(context.Context) error {
 		if ranges, _ := others[0].n.table.Counts(); others[0].leads()+others[1].leads() < ranges {
 			return errors.New("they do not lead every range")

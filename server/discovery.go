@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
@@ -130,4 +131,19 @@ func (n *node) knownMembers() []*metapb.NodeDescriptor {
 		}
 	}
 	return members
+}
+
+// peerAddress returns the address of a member. A replica of the system range counts as one even if
+// the driver has not listed it yet, because without its vote there may never be another driver.
+func (n *node) peerAddress(id ids.NodeID) (string, bool) {
+	if address, ok := n.registry.Address(id); ok {
+		return address, true
+	}
+	system, _, _ := n.table.Route([]byte{kv.SystemPrefix})
+	for _, d := range n.registry.Unlisted() {
+		if d.GetNodeId() == uint64(id) && system.ReplicaOn(uint64(id)) != nil {
+			return d.GetAddress(), true
+		}
+	}
+	return "", false
 }

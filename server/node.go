@@ -177,7 +177,7 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 	}
 	n.transport = rpc.NewTransport(rpc.Config{
 		Self: n.self, Clock: n.clock, Hello: n.peerHello, CheckHello: n.acceptPeer,
-		Resolve: n.registry.Address,
+		Resolve: n.peerAddress,
 		Version: n.store.Identity().Version, Newest: n.cfg.newest,
 		Receive: func(f multiraft.Frame) {
 			n.host.Receive(f)
@@ -499,6 +499,7 @@ func (n *node) admitSnapshot(h *metapb.SnapshotHeader) (rpc.SnapshotSink, rpc.Ad
 	if err != nil {
 		return nil, nil, err
 	}
+	n.reporter.expectNews() // the range may have members that have only just joined
 	return a.Incoming, a, nil
 }
 

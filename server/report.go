@@ -50,9 +50,10 @@ type reporter struct {
 
 	rollout rollout.Gate // checked from the first accepted report on
 
-	mu       sync.Mutex
-	dirty    map[ids.RangeID]*metapb.RangeFact // latest unsent report of each range
-	versions versionRequests
+	mu        sync.Mutex
+	dirty     map[ids.RangeID]*metapb.RangeFact // latest unsent report of each range
+	versions  versionRequests
+	eagerFrom time.Time // see expectNews
 
 	// The remaining fields are owned by run.
 	full      bool // the next report must cover all ranges
@@ -61,7 +62,6 @@ type reporter struct {
 	draining  bool // as last reported
 	usage     cpuUsage
 	lastSent  time.Time
-	commanded time.Time     // when the latest command arrived
 	protected hlc.Timestamp // oldest protected timestamp, from the driver
 	search    search
 
@@ -82,6 +82,14 @@ func (r *reporter) rangeChanged(f *metapb.RangeFact) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.dirty[ids.RangeID(f.GetDescriptor_().GetRangeId())] = f
+	r.wake.Give()
+}
+
+// expectNews shortens the heartbeat interval for a while.
+func (r *reporter) expectNews() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.eagerFrom = time.Now()
 	r.wake.Give()
 }
 
@@ -171,7 +179,7 @@ func (r *reporter) due() time.Duration {
 		return 0
 	}
 	// Commands arrive only in replies, and one operator is often followed by another.
-	if !r.n.ready.Load() || time.Since(r.commanded) < heartbeatEvery {
+	if !r.n.ready.Load() || time.Since(r.eagerFrom) < heartbeatEvery {
 		return eagerEvery - time.Since(r.lastSent)
 	}
 	return heartbeatEvery - time.Since(r.lastSent)
@@ -258,7 +266,7 @@ func (r *reporter) round(ctx context.Context) error {
 		return nil
 	}
 	for _, o := range reply.GetOrders() {
-		r.commanded = time.Now()
+		r.expectNews()
 		r.n.execute(o)
 	}
 	if _, registered := r.n.registry.Address(r.n.self); registered {
