@@ -23,8 +23,6 @@ const (
 	partBytes       = format.MaxPartBytes / 2
 	encodedOverhead = 16
 	smallPartBytes  = partBytes / 16
-	// basePageBytes keeps each burst of work on a node, and in the agent, under a millisecond.
-	basePageBytes = 64 << 10
 )
 
 // baseRate returns the bytes per second at which to read a base backup, or 0 for no limit.
@@ -166,8 +164,13 @@ func (t *tenure) runTask(
 		plan.Checked(err != io.EOF)
 		return nil
 	}
-	options.PageBytes, options.Pacer = basePageBytes, pacer
+	options.PageBytes, options.Pacer, options.ReadAhead = pacer.PageBytes(), pacer, true
+	ctx, cancel := context.WithCancel(ctx)
 	piece := &piece{Iterator: storedRows{bulk.Export(ctx, t.ranges, options)}, room: partBytes}
+	defer func() {
+		cancel()
+		_ = piece.Close() // never fails
+	}()
 	parts, err := t.Backup.WriteParts(ctx, t.timeline, task.Span, task.At, piece)
 	if err != nil {
 		return err

@@ -101,6 +101,11 @@ func (e *encoder) flush() {
 }
 
 func (e *encoder) write(data []byte) {
+	// Most large objects are parts of a base backup. Doubling would allocate four times their size.
+	const large, usual = 2 << 20, MaxPartBytes/2 + 1<<20
+	if e.name.Kind == KindPart && e.stored.Len() > large && e.stored.Cap() < usual {
+		e.stored.Grow(usual - e.stored.Len())
+	}
 	if e.flushed += len(data); e.err == nil {
 		_, e.err = e.zstd.Write(data)
 	}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"io"
+	"sync"
 	"time"
 
 	"golang.org/x/time/rate"
@@ -30,25 +31,29 @@ type ExportOptions struct {
 	// OneRange ends the export at the end of the range that holds Start; see Exporter.End.
 	OneRange bool
 	KeysOnly bool
+	// ReadAhead fetches the next page while the caller works on one.
+	ReadAhead bool
 
 	PageBytes int           // approximate size of a response; 0 means 512 KiB
 	Pacer     *Pacer        // nil means no limit
 	Timeout   time.Duration // for each request; 0 means that only the context limits it
 }
 
-// Exporter is a rows.Iterator over the rows of a cluster. It holds one page in memory.
+// Exporter is a rows.Iterator over the rows of a cluster. It holds one or two pages in memory.
 //
 // It fails with client.ErrTooOld if a range's GC threshold has reached At, or has passed After. An
 // export of the state protects its timestamp like a scan, as long as it fetches a page at least
 // once per GC window. An export of versions protects nothing.
 type Exporter struct {
-	ctx    context.Context
-	client Client
-	o      ExportOptions // Start advances with each page, and At is set by the first
-	cursor []byte        // the position within Start
-	page   []byte        // rows that Next has not returned yet
-	done   bool          // there are no further pages
-	err    error
+	ctx     context.Context
+	client  Client
+	o       ExportOptions // Start advances with each page, and At is set by the first
+	cursor  []byte        // the position within Start
+	page    []byte        // rows that Next has not returned yet
+	done    bool          // there are no further pages
+	err     error
+	ahead   func() (*kv.Response, error) // waits for the page that is being read ahead
+	reading sync.WaitGroup
 }
 
 // Export returns an iterator over a span. It sends no request until Next is called, and uses ctx
@@ -86,8 +91,12 @@ func (e *Exporter) Timestamp() hlc.Timestamp { return e.o.At }
 // ExportOptions.End only with OneRange.
 func (e *Exporter) End() []byte { return e.o.Start }
 
-// Close implements rows.Iterator. An export holds nothing on the nodes.
-func (e *Exporter) Close() error { return nil }
+// Close implements rows.Iterator. It waits for a page that is being read ahead, so cancel the
+// context first. An export holds nothing on the nodes.
+func (e *Exporter) Close() error {
+	e.reading.Wait()
+	return nil
+}
 
 func (e *Exporter) fetch() (err error) {
 	o := &e.o
@@ -97,6 +106,31 @@ func (e *Exporter) fetch() (err error) {
 			return err
 		}
 	}
+	if e.ahead == nil {
+		e.ahead = e.request()
+	}
+	resp, err := e.ahead()
+	e.ahead = nil
+	if err != nil {
+		return err
+	}
+	// Copy the key, so that callers who keep it do not keep the whole page.
+	o.At, o.Start, e.page, e.cursor = resp.Timestamp, bytes.Clone(resp.ResumeKey), resp.Value, nil
+	if resp.More {
+		e.cursor = kv.ExportCursor(resp.Instant)
+	}
+	e.done = !resp.More && (o.OneRange || bytes.Equal(o.Start, o.End))
+	if err = o.Pacer.wait(e.ctx, len(e.page)); err == nil && o.ReadAhead && !e.done {
+		ahead := sync.OnceValues(e.request())
+		e.ahead = ahead
+		e.reading.Go(func() { _, _ = ahead() })
+	}
+	return err
+}
+
+// request returns a function that fetches the next page. It shares no variable with e.
+func (e *Exporter) request() func() (*kv.Response, error) {
+	o, ctx, c := e.o, e.ctx, e.client
 	req := &kv.Request{
 		Verb: kv.VerbExport, Key: o.Start, End: o.End, Expected: e.cursor, Timestamp: o.At,
 		ExpectedVersion: o.After, Limit: uint32(min(o.PageBytes, kv.MaxScanBytes)+1023) >> 10,
@@ -107,17 +141,7 @@ func (e *Exporter) fetch() (err error) {
 	if o.KeysOnly {
 		req.Flags |= kv.FlagKeysOnly
 	}
-	resp, err := do(e.ctx, e.client, req, o.Timeout)
-	if err != nil {
-		return err
-	}
-	// Copy the key, so that callers who keep it do not keep the whole page.
-	o.At, o.Start, e.page, e.cursor = resp.Timestamp, bytes.Clone(resp.ResumeKey), resp.Value, nil
-	if resp.More {
-		e.cursor = kv.ExportCursor(resp.Instant)
-	}
-	e.done = !resp.More && (o.OneRange || bytes.Equal(o.Start, o.End))
-	return o.Pacer.wait(e.ctx, len(e.page))
+	return func() (*kv.Response, error) { return do(ctx, c, req, o.Timeout) }
 }
 
 // Pacer limits the total rate of the exports that share it. It is safe for concurrent use.
@@ -130,6 +154,16 @@ func NewPacer(bytesPerSecond int64) *Pacer {
 		return nil
 	}
 	return &Pacer{rate.NewLimiter(rate.Limit(bytesPerSecond), defaultPageBytes)}
+}
+
+// PageBytes returns a page size that suits the rate. Small pages keep each burst of work on a node
+// under a millisecond, but every page costs a round trip, and the disk's readahead starts over.
+func (p *Pacer) PageBytes() int {
+	const pagesPerSecond, smallest, largest = 64, 64 << 10, 1 << 20
+	if p == nil {
+		return largest
+	}
+	return int(min(max(p.limiter.Limit()/pagesPerSecond, smallest), largest))
 }
 
 // wait blocks until n more bytes are within the rate.
