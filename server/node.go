@@ -454,6 +454,9 @@ func (n *node) trimJournal(ctx context.Context) error {
 func (n *node) watchDisk(ctx context.Context) error {
 	check := func() {
 		total, free, err := n.store.CheckDisk()
+		if closed := connlimit.ReserveTables(n.store.Tables()); closed > 0 {
+			n.cfg.Logger.Warn("closed connections because the store needs their file descriptors: raise the open file limit (ulimit -n)", "connections", closed)
+		}
 		if err != nil {
 			n.cfg.Logger.Warn("cannot determine the free disk space", "error", err)
 			return

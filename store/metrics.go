@@ -95,3 +95,6 @@ func (s *Store) SyncTotals() (count uint64, sum time.Duration) {
 	r := s.metrics.syncs.Read()
 	return r.Count, r.Sum
 }
+
+// Tables returns the number of tables at the last CheckDisk, which must have been called.
+func (s *Store) Tables() uint64 { return uint64(s.checked.Load().Total().TablesCount) }

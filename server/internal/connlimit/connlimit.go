@@ -26,7 +26,7 @@ import (
 // idle client connections could exhaust the descriptors, and a store that cannot write stops the
 // node.
 const (
-	storeFiles     = 1000 // Pebble's table cache, at least; see extraTables
+	storeFiles     = 1000 // Pebble's table cache, at least; see tables.go
 	ownFiles       = 512
 	MaxHTTP        = 128 // connection limit of the HTTP port
 	minConnections = 256
@@ -62,20 +62,11 @@ func Max() (int, error) {
 	return limitForFiles(uint64(l.Cur))
 }
 
-// OpenTables returns how many tables the store may keep open.
-func OpenTables() int { return storeFiles + int(extraTables(openFilesLimit())) }
-
-// extraTables gives the store a third of a generous limit. A terabyte has about 15,000 tables.
-func extraTables(files uint64) uint64 {
-	const generous, share, limit = 1 << 14, 3, 1 << 17
-	return min((max(files, generous)-generous)/share, limit)
-}
-
 func limitForFiles(files uint64) (int, error) {
 	if files < minFiles {
 		return 0, fmt.Errorf("the open file limit is %d, but a node needs at least %d: raise the limit (ulimit -n 65536, or LimitNOFILE in the systemd unit)", files, minFiles)
 	}
-	return int(min(files-extraTables(files)-minFiles+minConnections, maxConnections)), nil
+	return int(min(files-minFiles+minConnections, maxConnections)), nil
 }
 
 // openFilesLimit returns the current descriptor limit, which can be lowered at run time.
@@ -89,7 +80,7 @@ func openFilesLimit() uint64 {
 
 // reserved returns the number of descriptors that client connections may never use.
 func reserved(files uint64) uint64 {
-	return min(storeFiles+extraTables(files)+ownFiles, files/2)
+	return min(storeFiles+min(tables.extra.Load(), maxExtraTables(files))+ownFiles, files/2)
 }
 
 // headroom indicates which kinds of peer may still connect.
@@ -163,6 +154,7 @@ func (l *Listener) Accept() (net.Conn, error) {
 		room := l.headroomFor(conn)
 		if room == fullHeadroom {
 			if l.open.Add(1) <= l.limit {
+				tables.lend(c, fileDescriptor(conn), openFilesLimit())
 				return c, nil
 			}
 			l.open.Add(-1)
@@ -278,6 +270,7 @@ type limitedConn struct {
 func (c *limitedConn) Close() error {
 	c.once.Do(func() {
 		if c.from == "" {
+			tables.release(c)
 			c.l.open.Add(-1)
 			return
 		}
