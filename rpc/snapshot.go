@@ -199,9 +199,10 @@ func (t *Transport) sendChunks(ctx context.Context, s grpc.ClientStream, src sou
 		if err := t.cfg.Throttle(ctx, len(chunk)); err != nil {
 			return err
 		}
-		buf := make([]byte, 0, headerBytes+len(chunk)+checksumBytes)
-		buf = append(beginFrame(buf, kindChunk, t.cfg.Self), chunk...)
-		if err := s.SendMsg(&framecodec.Raw{Data: endFrame(buf, t.cfg.Clock.Peek())}); err != nil {
+		pool := framecodec.Buffers()
+		buf := (*pool.Get(headerBytes + len(chunk) + checksumBytes))[:0]
+		buf = endFrame(append(beginFrame(buf, kindChunk, t.cfg.Self), chunk...), t.cfg.Clock.Peek())
+		if err := s.SendMsg(&framecodec.Raw{Data: buf, Pool: pool}); err != nil {
 			return err
 		}
 		t.metrics.snapshotBytesOut.Add(uint64(len(chunk)))
@@ -293,8 +294,22 @@ type Admission interface {
 
 // SnapshotSink receives the chunks of an admitted snapshot, such as a *store.IncomingSnapshot.
 type SnapshotSink interface {
-	Add(chunk []byte) error
+	Add(chunk []byte) error // must copy what it keeps
 	Finish() error
+}
+
+// reusingStream receives each frame into the memory of the previous one.
+type reusingStream struct {
+	rawStream
+	last []byte
+}
+
+func (s *reusingStream) RecvMsg(m any) error {
+	frame := m.(*framecodec.Raw)
+	frame.Data, frame.Again = s.last, true
+	err := s.rawStream.RecvMsg(frame)
+	s.last = frame.Data
+	return err
 }
 
 func (t *Transport) receiveChunks(
@@ -303,8 +318,8 @@ func (t *Transport) receiveChunks(
 	if err := reply(statusAdmitted, ""); err != nil {
 		return err
 	}
-	for {
-		env, err := t.receive(s)
+	for frames := (&reusingStream{rawStream: s}); ; {
+		env, err := t.receive(frames)
 		if err != nil {
 			return err
 		}

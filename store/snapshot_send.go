@@ -75,7 +75,7 @@ func checkNotGone(it *pebble.Iterator, r ids.RangeID) error {
 // State returns the view's descriptor and applied state. The caller must not modify them.
 func (o *OutgoingSnapshot) State() *ReplicaState { return o.state }
 
-// Next returns the next chunk of about 256 KiB, or io.EOF at the end. The caller owns the chunk.
+// Next returns the next chunk of about 256 KiB, or io.EOF at the end. The next call overwrites it.
 func (o *OutgoingSnapshot) Next() ([]byte, error) {
 	for len(o.spans) > 0 && !o.chunk.full() {
 		var ok bool
@@ -135,7 +135,7 @@ type chunkWriter struct {
 
 func (c *chunkWriter) add(key, value []byte) {
 	if c.n == 0 {
-		c.b = append(make([]byte, 0, chunkBytes+chunkBytes/4), 0, 0, 0, 0)
+		c.b = append(c.b[:0], 0, 0, 0, 0)
 	}
 	c.b = binary.AppendUvarint(c.b, uint64(len(key)))
 	c.b = append(c.b, key...)
@@ -150,7 +150,7 @@ func (c *chunkWriter) full() bool { return len(c.b) >= chunkBytes }
 func (c *chunkWriter) take() []byte {
 	binary.LittleEndian.PutUint32(c.b, c.n)
 	out := binary.LittleEndian.AppendUint64(c.b, xxhash.Sum64(c.b))
-	*c = chunkWriter{}
+	*c = chunkWriter{b: out[:0]}
 	return out
 }
 

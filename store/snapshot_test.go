@@ -650,3 +650,29 @@ func TestMetricsDoNotBlockWhileTheManifestHangs(t *testing.T) {
 	}
 	must(t, s.Close())
 }
+
+// BenchmarkSnapshotInstall measures the step that a node does for one snapshot at a time: it
+// flushes a megabyte of other writes, and ingests 48 MiB.
+func BenchmarkSnapshotInstall(b *testing.B) {
+	open := func() *Store {
+		o := testOptions(vfs.Default)
+		o.Dir, o.Simulated, o.MemTableBytes = b.TempDir(), false, 128<<20
+		s := mustOpen(b, o)
+		b.Cleanup(func() { must(b, s.Close()) })
+		return s
+	}
+	from, to, value := open(), open(), make([]byte, 16<<10)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(value)
+	fill(b, from, descriptor(2, "\x20c", "\x20e"), 1024, string(value))
+	for b.Loop() {
+		b.StopTimer()
+		in := transfer(b, from, to, 2)
+		to.with(b, true, func(batch *Batch) {
+			for v := range uint64(64) {
+				must(b, batch.Pebble().Set(versionKey("\x20x", v+1), value, nil))
+			}
+		})
+		b.StartTimer()
+		must(b, in.Install(hardStateProto(4, 0, 50), 1, nil, nil))
+	}
+}
