@@ -11,6 +11,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
+	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -36,7 +37,7 @@ import (
 // replicas agree, no node stops: the mismatch is counted and logged, and the leader corrects the
 // recorded values (Table.Correct). Estimated statistics (write_blind.go) are not a mismatch.
 //
-// The cost is bounded. A node checks one range per CheckEvery, computes at most maxChecksums
+// The cost is bounded. A node checks one range per checkInterval, computes at most maxChecksums
 // checksums at a time (further replicas do not answer) and keeps maxKeptChecksums results. Ranges
 // without writes are never read. The pace is slow because the reads use CPU time and evict other
 // pages from the block cache. The data is pinned by an iterator rather than an engine snapshot,
@@ -171,6 +172,19 @@ func (r *Replica) queueCheck() {
 	}
 }
 
+// checkInterval returns the time until the next check. A node with spare cores shortens the default
+// interval while its queue would take more than a day.
+func (t *Table) checkInterval() time.Duration {
+	every := t.cfg.CheckEvery
+	if every != defaults.CheckEvery {
+		return every
+	}
+	t.checks.mu.Lock()
+	defer t.checks.mu.Unlock()
+	daily := 24 * time.Hour / time.Duration(len(t.checks.queue)+1)
+	return min(max(daily, every/time.Duration(t.cfg.scanScale())), every)
+}
+
 // checkNext starts a consistency check if one is due.
 func (t *Table) checkNext() {
 	now := t.cfg.Physical.Monotonic()
@@ -186,7 +200,7 @@ func (t *Table) checkNext() {
 		if r == nil || !r.state.Load().leads() {
 			continue // no longer led by this node; the new leader schedules the check
 		}
-		t.checks.due = now + t.cfg.CheckEvery
+		t.checks.due = now + t.checkInterval()
 		if err := r.enqueue(multiraft.TaskFunc(r.startCheck), 0); err != nil {
 			t.checks.enqueue(id)
 		}

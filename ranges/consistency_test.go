@@ -268,3 +268,24 @@ func TestFullScansDoNotBlockRequests(t *testing.T) {
 		t.Error("the range is not split")
 	}
 }
+
+func TestALargeNodeChecksItsRangesDaily(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		cores, ranges int
+		every, round  time.Duration
+	}{
+		{32, 10_000, time.Minute, 24 * time.Hour},
+		{32, 60, time.Minute, time.Hour},
+		{2, 10_000, time.Minute, 10_000 * time.Minute},
+		{32, 10_000, time.Hour, 10_000 * time.Hour},
+	} {
+		table := &Table{cfg: Config{Cores: c.cores, CheckEvery: c.every}}
+		for id := range ids.RangeID(c.ranges - 1) {
+			table.checks.enqueue(id)
+		}
+		if got := table.checkInterval() * time.Duration(c.ranges); got != c.round {
+			t.Errorf("%+v: a round takes %v", c, got)
+		}
+	}
+}

@@ -79,7 +79,7 @@ func (r *Replica) queueRecount(s *state) {
 // startRecounts starts the recounts that are due, within the budget of one maintenance step.
 func (t *Table) startRecounts() {
 	q, now := &t.recounts, t.cfg.Physical.Monotonic()
-	q.budget.refill(recountBytes)
+	q.budget.refill(recountBytes * t.cfg.scanScale())
 	if q.running.Load() > 0 {
 		return
 	}
