@@ -109,13 +109,14 @@ func TestCatchUpSurvivesLostAppends(t *testing.T) {
 	}
 }
 
-// Each log stays far below its own limit. The retained entries are never rewritten.
+// Each log stays far below its own limit. Only the entries of a tiny log are rewritten.
 func TestANodeThatStaysAwayDoesNotFillTheJournal(t *testing.T) {
 	t.Parallel()
 	const budget = 4 << 20 // of a simulated store
-	l, leaders := withAbsentNode(t, 10, time.Hour)
+	l, leaders := withAbsentNode(t, 11, time.Hour)
+	leaders[0].g.cfg.Size = func() int64 { return 64 << 20 }
 	for range 40 {
-		for _, m := range leaders {
+		for _, m := range leaders[1:] {
 			writeKiB(l, m, 1, 25)
 		}
 		for _, n := range []*node{l.nodes[1], l.nodes[2]} {
@@ -139,6 +140,9 @@ func TestANodeThatStaysAwayDoesNotFillTheJournal(t *testing.T) {
 	for _, m := range leaders {
 		l.agree(m.g.cfg.Range, 1, 2, 3)
 	}
+	if l.nodes[3].machines[7].restored > 0 {
+		t.Error("a large range needed a snapshot for the few bytes that it missed")
+	}
 }
 
 func TestTimeSpentQuiescentDoesNotCountAsAbsence(t *testing.T) {
@@ -155,4 +159,24 @@ func TestTimeSpentQuiescentDoesNotCountAsAbsence(t *testing.T) {
 	if l.agree(7, 1, 2, 3); l.nodes[3].machines[7].restored > 0 {
 		t.Error("the node needed a snapshot")
 	}
+}
+
+func TestReplicasThatHaltWhileTheyCatchUpDoNotHoldUpTheOthers(t *testing.T) {
+	t.Parallel()
+	const groups = 25
+	l, leaders := withAbsentNode(t, groups, time.Minute)
+	for _, m := range leaders {
+		writeKiB(l, m, 10, 50)
+	}
+	l.nodes[1].holdJobs = true
+	l.nodes[3].restart()
+	l.pass(2 * time.Second)
+	healthy := leaders[groups-1].g.cfg.Range
+	for _, leader := range leaders[:groups-1] {
+		m := l.nodes[3].machines[leader.g.cfg.Range]
+		m.do(func() { m.g.halt("test", ErrStopped) })
+	}
+	l.nodes[1].holdJobs = false
+	l.pass(4 * time.Second) // far less than maxFetchTicks
+	l.agree(healthy, 1, 2, 3)
 }

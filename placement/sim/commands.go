@@ -3,6 +3,7 @@ package sim
 import (
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/ids"
@@ -148,7 +149,8 @@ type transfer struct {
 	from    ids.NodeID // 0 if not started
 	to      *node
 	left    float64
-	running bool // otherwise it waits for a slot
+	running bool          // otherwise it waits for a slot
+	queued  time.Duration // how long it has waited
 }
 
 func (n *node) slots() int { return defaults.SnapshotSlots(int(n.spec.Cores)) }
@@ -200,6 +202,9 @@ func (w *World) copyBytes() {
 		if t.running = from.sends < from.slots() && t.to.receives < t.to.slots(); t.running {
 			from.sends++
 			t.to.receives++
+		} else {
+			t.queued += tick
+			w.counters.queued = max(w.counters.queued, t.queued)
 		}
 	}
 	for _, t := range w.transfers {

@@ -25,6 +25,7 @@ type counters struct {
 	splits      int
 	loadSplits  int
 	merges      int
+	queued      time.Duration // longest time that a snapshot waited for a slot
 	receiving   int           // peak concurrent snapshots to one node
 	receiveRate int64         // peak bytes received by one node in a second
 	leaderless  time.Duration // longest time any range had no leader

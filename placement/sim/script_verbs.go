@@ -604,8 +604,8 @@ func (w *World) quantity(name string) (float64, func(float64) string, error) {
 		return float64(w.layout().peers), asNumber, nil
 	case "replica-sets":
 		return float64(w.layout().sets), asNumber, nil
-	case "receiving": // peak concurrent snapshots to one node
-		return float64(t.receiving), asNumber, nil
+	case "queued": // longest time that a snapshot waited for a slot, in seconds
+		return t.queued.Seconds(), asTime, nil
 	case "receive-rate": // peak bytes received by one node in a second
 		return float64(t.receiveRate), asBytes, nil
 	case "leaderless": // longest time any range had no leader, in seconds

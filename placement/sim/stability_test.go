@@ -142,7 +142,12 @@ func TestRepairOfALostZoneLeavesRoomForWrites(t *testing.T) {
 		}
 		w.settle(t)
 		for _, n := range w.nodes {
-			if full := 100 * n.bytes / n.spec.Disk; n.up && (full < 70 || full > 85) {
+			// Repair stops only when the nodes are at the limit, or every range has three replicas.
+			least := int64(80)
+			if w.driving().Status(w.now).GetUnderReplicated() == 0 {
+				least = 0
+			}
+			if full := 100 * n.bytes / n.spec.Disk; n.up && (full < least || full > 85) {
 				t.Errorf("without %v, %v is %d%% full", lost, n.id, full)
 			}
 		}
