@@ -15,6 +15,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/ops/health"
 	"github.com/flotilla-kv/flotilla/test/testcluster"
 	"github.com/flotilla-kv/flotilla/test/wait"
@@ -55,14 +56,16 @@ func sizeSection(b *bench) { b.measureSize() }
 
 func (b *bench) measureSize() *sizeRun {
 	records := int(b.gigabytes * 1e9 / meanSizeValue)
-	r := &sizeRun{
-		store: b.newFlotilla(b.bin, "flotilla").withMemory(b.nodeMemory()), overhead: map[string]float64{},
+	r := &sizeRun{store: b.newFlotilla(b.bin, "flotilla"), overhead: map[string]float64{}}
+	limit, limitedBy := r.memoryLimiter()
+	for _, n := range r.Nodes {
+		limit(n)
 	}
 	r.launch()
 	r.client = r.Open()
 	r.load = &verifiedLoad{client: r.Open(), versions: make([]atomic.Uint32, records/2)}
-	r.table = b.table(fmt.Sprintf("%v GB of incompressible values of 1 to 4 KB, nodes with %d MiB, and %d puts and verified gets per second; one run. Memory is the highest peak of any node, and disk the sum over all nodes.", b.gigabytes, b.nodeMemory()>>20, b.rate),
-		"step", "seconds", "copied MB", "minimum MB", "p99 ms", "errors", "memory MiB", "disk GB")
+	r.table = b.table(fmt.Sprintf("%v GB of incompressible values of 1 to 4 KB, nodes with %d MiB (%s), and %d puts and verified gets per second; one run. Memory is the highest peak of any node, and disk the sum over all nodes.", b.gigabytes, b.nodeMemory()>>20, limitedBy, b.rate),
+		"step", "seconds", "copied MB", "minimum MB", "p99 ms", "max ms", "errors", "memory MiB", "disk GB")
 	r.step("load", func() { b.must(loadRecords(b.ctx, r.client, records)) })
 	r.awaitIdle()
 
@@ -80,6 +83,7 @@ func (b *bench) measureSize() *sizeRun {
 	})
 	r.copyStep(stepOutage, func() int64 { return r.rejoin(r.Nodes[2], before) })
 	n := r.Add(b.nodeFlags...)
+	limit(n)
 	r.copyStep(stepAdd, func() int64 { return r.addNode(n) })
 	r.copyStep(stepReplace, r.replaceNode)
 	dir := b.TempDir()
@@ -90,10 +94,41 @@ func (b *bench) measureSize() *sizeRun {
 	})
 	r.command("backup", "stop")
 	b.must(os.RemoveAll(dir))
+	full := r.diskBytes(".sst")
 	r.step("delete half", func() { r.command("kv", "del", "--start", string(sizeKey(records/2)), "--to-end") })
 	r.step("scan the rest", func() { b.must(r.load.scan(b.ctx)) })
-	r.step("afterwards", func() { b.sleep(b.duration) })
+	r.reclaim(full)
 	return r
+}
+
+// memoryLimiter returns a function that limits a node's memory. Only a cgroup also limits the page
+// cache, and kills a node that uses too much, but it needs privileges.
+func (r *sizeRun) memoryLimiter() (limit func(*testcluster.Node), method string) {
+	b := r.b
+	parent, err := testcluster.OwnCgroup(b, "memory")
+	if err != nil {
+		return func(n *testcluster.Node) {
+			n.Env = append(n.Env, fmt.Sprint("GOMEMLIMIT=", b.nodeMemory()))
+		}, "GOMEMLIMIT only, for lack of a cgroup"
+	}
+	return func(n *testcluster.Node) {
+		b.mustControl(parent.Confine(b, n).LimitMemory(int(b.nodeMemory())))
+	}, "in cgroups"
+}
+
+// reclaim waits until the nodes have freed most of the deleted half of their tables.
+func (r *sizeRun) reclaim(full float64) {
+	deleted := clusterSize * r.b.gigabytes * 1e9 / 2
+	deadline := time.Now().Add(3*defaults.GCWindow + time.Duration(deleted/1e7)*time.Second)
+	await := func(share float64) {
+		for ; full-r.diskBytes(".sst") < share*deleted; r.b.sleep(time.Second) {
+			if full = max(full, r.diskBytes(".sst")); time.Now().After(deadline) {
+				r.b.Fatal("the deleted data is still on the disks")
+			}
+		}
+	}
+	r.step("wait for the GC window", func() { await(0.1) })
+	r.step("reclaim 80% of the deleted space", func() { await(0.8) })
 }
 
 func (r *sizeRun) step(name string, run func()) {
@@ -117,8 +152,8 @@ func (r *sizeRun) copyStep(name string, run func() (minimum int64)) {
 	result.latencies = result.latencies[:max(0, len(result.latencies)-resting)]
 	r.overhead[name] = copied / minimum
 	r.table.row(name, number(took.Seconds()), number(copied/1e6), number(minimum/1e6),
-		number(result.p99()), count(len(result.errors)), number(r.peak/(1<<20)),
-		number(r.diskBytes()/1e9))
+		number(result.quantile(0.99)), number(result.quantile(1)), count(len(result.errors)),
+		number(r.peak/(1<<20)), number(r.diskBytes("")/1e9))
 	if len(result.errors) > 0 {
 		r.b.Errorf("%s: %d errors, first: %v", name, len(result.errors), result.errors[0])
 	}
@@ -179,7 +214,6 @@ func (r *sizeRun) restartAll() (missed int64) {
 }
 
 func (r *sizeRun) addNode(n *testcluster.Node) int64 {
-	n.Env = r.Nodes[0].Env
 	r.b.Cleanup(n.Kill) // before its directory is removed
 	n.Start()
 	return r.awaitRest(n.ID)
@@ -211,10 +245,11 @@ func (r *sizeRun) awaitRest(id int) int64 {
 	}
 }
 
-func (r *sizeRun) diskBytes() (sum float64) {
+// diskBytes returns the size of all nodes' files whose names have a suffix.
+func (r *sizeRun) diskBytes(suffix string) (sum float64) {
 	for _, n := range r.Nodes {
 		_ = filepath.Walk(n.Data, func(_ string, info fs.FileInfo, err error) error {
-			if err == nil { // files disappear meanwhile
+			if err == nil && strings.HasSuffix(info.Name(), suffix) { // files disappear meanwhile
 				sum += float64(info.Size())
 			}
 			return nil

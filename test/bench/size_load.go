@@ -71,11 +71,12 @@ type loadResult struct {
 	errors    []error         // failed requests and wrong values
 }
 
-func (r loadResult) p99() float64 {
+// quantile returns a latency in milliseconds.
+func (r loadResult) quantile(q float64) float64 {
 	if slices.Sort(r.latencies); len(r.latencies) == 0 {
 		return 0
 	}
-	return 1000 * r.latencies[len(r.latencies)*99/100].Seconds()
+	return 1000 * r.latencies[int(q*float64(len(r.latencies)-1))].Seconds()
 }
 
 const loadWorkers, loadTimeout = 64, 10 * time.Second

@@ -16,7 +16,7 @@ func TestSizeCopiesLittleMoreThanItMust(t *testing.T) {
 	}
 	t.Chdir("../..")
 	o, err := parse(append(strings.Fields("size -gb 0.1 -duration 10s -rate 200 -node-flags"),
-		"--range-size=8MiB"), io.Discard)
+		"--range-size=8MiB --gc-window=30s"), io.Discard)
 	if err != nil {
 		t.Fatal(err)
 	}
