@@ -62,7 +62,7 @@ type operation struct {
 	start, end []byte
 	fixed      hlc.Timestamp // the read timestamp; 0 until it is chosen
 	collecting bool
-	pending    []*subrequest // the other subrequests in flight, in key order
+	pending    []*subrequest // timestamp or look-ahead subrequests in flight, in key order
 	firstEmpty bool          // the first range was empty
 	ahead      int           // number of ranges that lookAhead queries concurrently
 	cursor     []byte        // the first key that has not been queried yet

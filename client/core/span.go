@@ -49,7 +49,7 @@ func (c *Core) clip(now time.Duration, l *subrequest, e *entry) bool {
 			l.req.End = minKey(op.end, e.end())
 		}
 	case kv.VerbDeleteRange:
-		l.req.End = minKey(l.deletionEnd(), e.end())
+		l.req.End = minKey(op.end, e.end())
 	case kv.VerbScan:
 		if l.reverse() {
 			l.req.Key = maxKey(op.start, e.start)
@@ -187,12 +187,9 @@ func (c *Core) collected(now time.Duration, l *subrequest, a attempt, r *kv.Resp
 // number, so that a node can recognize and count keys that were already deleted by an earlier
 // attempt with different bounds.
 func (c *Core) nextPage(now time.Duration, op *operation) {
-	c.requestPage(now, &op.page, op.start, op.end)
-}
-
-func (c *Core) requestPage(now time.Duration, l *subrequest, start, end []byte) {
-	l.req.Timestamp = l.op.fixed
-	l.req.Key, l.req.End = start, end
+	l := &op.page
+	l.req.Timestamp = op.fixed
+	l.req.Key, l.req.End = op.start, op.end
 	l.open, l.held, l.avoid, l.refused = false, nil, 0, false
 	l.hops, l.pauses = 0, 0
 	l.renew()
@@ -335,4 +332,25 @@ func (c *Core) looked(now time.Duration, l *subrequest, a attempt, r *kv.Respons
 	default:
 		c.lookAhead(now, op, min(growAhead*op.ahead, collectWindow))
 	}
+}
+
+// deletedPage handles a page of a range deletion, and requests the next one.
+//
+// The pages must stay in key order. The event log and backup/history recognize a deletion by that,
+// and a restore could otherwise undo only a part of one that was interrupted.
+func (c *Core) deletedPage(now time.Duration, l *subrequest, a attempt, r *kv.Response) {
+	op := l.op
+	if op.deleted += uint64(r.Count); op.call.Deleted != nil {
+		op.call.Deleted(op.deleted)
+	}
+	c.drop(l)
+	start, _, more := remains(l, a, r)
+	if !more {
+		c.end(op, &kv.Response{
+			Count: uint32(min(op.deleted, 1<<32-1)), Timestamp: op.fixed, Found: op.deleted > 0,
+		})
+		return
+	}
+	op.start = start
+	c.nextPage(now, op)
 }
