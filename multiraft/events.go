@@ -121,6 +121,7 @@ func (g *Group) handleEvent(k eventKind, n ids.NodeID) bool {
 	case k == eventSupported && leads:
 		g.supportBegan(n)
 	case k == eventUnsupported && leads && g.active:
+		g.beginSilence(n)      // it may have woken since the failure
 		g.reportUnreachable(n) // messages may have been lost
 	case k == eventUnsupported && leads:
 		g.beginSilence(n)

@@ -141,7 +141,7 @@ func (g *Group) truncatableForJournal() ids.Index {
 	// before campaigning (raft.hasUnappliedConfChanges).
 	applied := min(g.applied, ids.Index(g.rn.BasicStatus().Applied))
 	to := g.truncatableIndex(applied)
-	tiny := g.log.Bytes() < g.stateBytes()/tinyLogDivisor
+	tiny := g.log.Bytes() < g.stateBytes()/tinyLogDivisor && !g.host.cfg.Store.ShortOfSpace()
 	if expired := min(g.log.LastExpired(), applied); expired > to && !tiny {
 		to = expired
 		g.worker.metrics.forcedTruncations.Add(1)

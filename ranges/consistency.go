@@ -88,6 +88,7 @@ type consistencyChecks struct {
 	mu      sync.Mutex
 	queued  map[ids.RangeID]struct{} // ranges led here and written since their last check
 	queue   []ids.RangeID            // the queued ranges, in order
+	longest int                      // the greatest length of the queue since it was last empty
 	running int
 	kept    []Comparison // newest last
 
@@ -107,6 +108,7 @@ func (c *consistencyChecks) enqueue(id ids.RangeID) {
 	}
 	c.queued[id] = struct{}{}
 	c.queue = append(c.queue, id)
+	c.longest = max(c.longest, len(c.queue))
 }
 
 // next removes the first range from the queue. It returns false if the queue is empty.
@@ -114,6 +116,7 @@ func (c *consistencyChecks) next() (ids.RangeID, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if len(c.queue) == 0 {
+		c.longest = 0
 		return 0, false
 	}
 	id := c.queue[0]
@@ -181,7 +184,7 @@ func (t *Table) checkInterval() time.Duration {
 	}
 	t.checks.mu.Lock()
 	defer t.checks.mu.Unlock()
-	daily := 24 * time.Hour / time.Duration(len(t.checks.queue)+1)
+	daily := 24 * time.Hour / time.Duration(max(t.checks.longest, 1))
 	return min(max(daily, every/time.Duration(t.cfg.scanScale())), every)
 }
 

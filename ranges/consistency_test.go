@@ -281,10 +281,14 @@ func TestALargeNodeChecksItsRangesDaily(t *testing.T) {
 		{32, 10_000, time.Hour, 10_000 * time.Hour},
 	} {
 		table := &Table{cfg: Config{Cores: c.cores, CheckEvery: c.every}}
-		for id := range ids.RangeID(c.ranges - 1) {
+		for id := range ids.RangeID(c.ranges) {
 			table.checks.enqueue(id)
 		}
-		if got := table.checkInterval() * time.Duration(c.ranges); got != c.round {
+		var got time.Duration
+		for _, ok := table.checks.next(); ok; _, ok = table.checks.next() {
+			got += table.checkInterval()
+		}
+		if got != c.round {
 			t.Errorf("%+v: a round takes %v", c, got)
 		}
 	}

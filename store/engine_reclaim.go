@@ -8,6 +8,9 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/cockroachkvs"
+
 	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/invariant"
 	"github.com/flotilla-kv/flotilla/store/keys"
@@ -27,6 +30,8 @@ import (
 const (
 	// maxEmptied bounds the number of remembered spans; beyond it, adjacent spans are merged.
 	maxEmptied = 256
+	// pieceBytes is the size of one compaction. A single range is rarely divided.
+	pieceBytes = 2 * defaults.RangeSize
 	// A span is compacted quietSteps calls to Reclaim after its last deletion, or after at most
 	// maxWaitSteps calls if deletions continue.
 	quietSteps, maxWaitSteps = 2, 30
@@ -138,7 +143,11 @@ func (s *Store) ThrottleReclaim(t Throttle) { s.reclaim.throttle = t }
 // a second. It blocks while compacting, until ctx ends; the caller should pause after a long step.
 func (s *Store) Reclaim(ctx context.Context) error {
 	for _, e := range s.reclaim.due() {
-		if err := s.compact(ctx, keys.SpanIn(keys.PrefixData, e.start, e.end)); err != nil {
+		pieces, err := s.divide(keys.SpanIn(keys.PrefixData, e.start, e.end), pieceBytes)
+		for i := 0; i < len(pieces) && err == nil; i++ {
+			err = s.compact(ctx, pieces[i])
+		}
+		if err != nil {
 			return err
 		}
 	}
@@ -156,6 +165,27 @@ func (s *Store) Reclaim(ctx context.Context) error {
 	return s.shrinkWhenIdle()
 }
 
+// divide cuts a span where tables begin, into pieces of about the given size. A span that was merged
+// from many ranges then yields as often as they would have.
+func (s *Store) divide(sp keys.Span, size uint64) (pieces []keys.Span, _ error) {
+	levels, err := s.db.SSTables(pebble.WithKeyRangeFilter(sp.Lo, sp.Hi))
+	if err != nil {
+		return nil, fmt.Errorf("list the tables of store %q: %w", s.o.Dir, err)
+	}
+	tables, compare := slices.Concat(levels...), cockroachkvs.Comparer.Compare
+	slices.SortFunc(tables, func(a, b pebble.SSTableInfo) int {
+		return compare(a.Smallest.UserKey, b.Smallest.UserKey)
+	})
+	sum := uint64(0)
+	for _, t := range tables {
+		if at := t.Smallest.UserKey; sum >= size && compare(sp.Lo, at) < 0 && compare(at, sp.Hi) < 0 {
+			pieces, sp.Lo, sum = append(pieces, keys.Span{Lo: sp.Lo, Hi: at}), at, 0
+		}
+		sum += t.Size
+	}
+	return append(pieces, sp), nil
+}
+
 func (s *Store) compact(ctx context.Context, sp keys.Span) error {
 	pace := math.Inf(1)
 	if t := s.reclaim.throttle; t != nil && !s.ShortOfSpace() {
@@ -164,7 +194,7 @@ func (s *Store) compact(ctx context.Context, sp keys.Span) error {
 		pace = t.Rate()
 		size, err := s.db.EstimateDiskUsage(sp.Lo, sp.Hi)
 		if err == nil {
-			err = t.Wait(ctx, int(min(size, defaults.RangeSize)))
+			err = t.Wait(ctx, int(min(size, pieceBytes)))
 		}
 		if err != nil {
 			return fmt.Errorf("wait to compact deleted data in store %q: %w", s.o.Dir, err)

@@ -6,13 +6,16 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"reflect"
 	"slices"
 	"syscall"
 	"testing"
 
+	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/store/keys"
 )
 
 // userKey is the engine key of a user's key, without a version.
@@ -151,4 +154,25 @@ func TestIdleStoreUsesLittleDisk(t *testing.T) {
 	}
 	o.Create = false
 	s = mustOpen(t, o)
+}
+
+func TestALargeSpanIsReclaimedInPieces(t *testing.T) {
+	t.Parallel()
+	o := testOptions(vfs.NewMem())
+	o.Simulated = true // no compactions
+	s := mustOpen(t, o)
+	defer func() { must(t, s.Close()) }()
+	for _, key := range []string{" a", " c", " d", " e", " g"} {
+		must(t, s.db.Set(versionKey(key, 1), nil, pebble.NoSync))
+		must(t, s.db.Flush())
+	}
+	whole := keys.SpanIn(keys.PrefixData, []byte(" b"), []byte(" f"))
+	d, e := versionKey(" d", 1), versionKey(" e", 1)
+	for size, want := range map[uint64][]keys.Span{
+		1 << 20: {whole}, 1: {{Lo: whole.Lo, Hi: d}, {Lo: d, Hi: e}, {Lo: e, Hi: whole.Hi}},
+	} {
+		if got, err := s.divide(whole, size); err != nil || !reflect.DeepEqual(got, want) {
+			t.Errorf("pieces of %d bytes: %q, %v", size, got, err)
+		}
+	}
 }

@@ -96,5 +96,9 @@ func (s *Store) SyncTotals() (count uint64, sum time.Duration) {
 	return r.Count, r.Sum
 }
 
-// Tables returns the number of tables at the last CheckDisk, which must have been called.
-func (s *Store) Tables() uint64 { return uint64(s.checked.Load().Total().TablesCount) }
+// Tables returns the number of tables at the last CheckDisk, and how many were open. CheckDisk must
+// have been called.
+func (s *Store) Tables() (count, open uint64) {
+	m := s.checked.Load()
+	return uint64(m.Total().TablesCount), uint64(m.FileCache.TableCount)
+}

@@ -123,7 +123,7 @@ func (r *sizeRun) reclaim(full float64) {
 	await := func(share float64) {
 		for ; full-r.diskBytes(".sst") < share*deleted; r.b.sleep(time.Second) {
 			if full = max(full, r.diskBytes(".sst")); time.Now().After(deadline) {
-				r.b.Fatal("the deleted data is still on the disks")
+				r.b.Fatal("the deleted data is still on the disks after three times the default GC window")
 			}
 		}
 	}

@@ -29,6 +29,9 @@ func TestSizeCopiesLittleMoreThanItMust(t *testing.T) {
 	if b.execute(t.Context(), 0, func(b *bench) { r = b.measureSize() }); b.failed {
 		t.FailNow()
 	}
+	if got := r.overhead[stepRestart]; got > 2 {
+		t.Errorf("%s: copied %.2f times what the nodes missed", stepRestart, got)
+	}
 	// A replacement repairs onto any node first, and may then move each replica once more.
 	for step, limit := range map[string]float64{stepOutage: 2, stepAdd: 1.5, stepReplace: 2.5} {
 		if got := r.overhead[step]; !(got > 0.5 && got <= limit) {

@@ -13,7 +13,7 @@ import (
 var tables tableShare
 
 type tableShare struct {
-	extra atomic.Uint64 // descriptors that the store needs beyond storeFiles
+	extra atomic.Uint64 // descriptors that the store may still take, beyond storeFiles
 
 	mu   sync.Mutex
 	lent map[io.Closer]uint64 // connections whose descriptors the store may need, and their numbers
@@ -29,12 +29,16 @@ func maxExtraTables(files uint64) uint64 {
 // OpenTables returns how many tables the store may keep open.
 func OpenTables() int { return storeFiles + int(maxExtraTables(openFilesLimit())) }
 
-// ReserveTables reserves descriptors for a store that has count tables. It closes the connections
-// that hold them, and returns their number. ownFiles covers the growth between two calls.
-func ReserveTables(count uint64) (closed int) { return tables.reserve(count, openFilesLimit()) }
+// ReserveTables reserves descriptors for those of the store's tables that are not open yet. It
+// closes the connections that hold them, and returns their number. Other nodes can connect again at
+// once. ownFiles covers the growth between two calls.
+func ReserveTables(count, open uint64) (closed int) {
+	return tables.reserve(count, open, openFilesLimit())
+}
 
-func (s *tableShare) reserve(count, files uint64) int {
-	extra := min(max(count, storeFiles)-storeFiles, maxExtraTables(files))
+func (s *tableShare) reserve(count, open, files uint64) int {
+	extra := min(count, storeFiles+maxExtraTables(files))
+	extra -= min(extra, max(open, storeFiles))
 	if s.extra.Swap(extra) >= extra {
 		return 0
 	}
