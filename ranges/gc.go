@@ -37,7 +37,8 @@ type gcPass struct {
 	term           ids.Term
 	old, threshold hlc.Timestamp
 	cursor         []byte
-	latched        bool // the next page is read under a latch
+	latched        bool          // the next page is read under a latch
+	worked         time.Duration // spent on reading since the last pause
 	hold           latch.Hold
 }
 

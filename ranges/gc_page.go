@@ -1,6 +1,8 @@
 package ranges
 
 import (
+	"time"
+
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/ranges/latch"
@@ -82,13 +84,18 @@ func (c *gcPass) read(end []byte, offWorker func(job func() (then func()))) {
 	start, old := c.cursor, c.old // a merge may change c.old during the read
 	offWorker(func() func() {
 		var err error
+		began := cfg.Physical.Monotonic()
 		p.batch = cfg.Store.NewBatch()
 		p.delta, p.resume, err = mvcc.GCPage(cfg.Store.State().DB(), p.batch.Pebble(), start, end,
 			old, c.threshold, cfg.piece(gcPageBytes))
 		if p.resume == nil {
 			p.resume = end
 		}
-		return func() { p.acquire(err) }
+		took := cfg.Physical.Monotonic() - began
+		return func() {
+			c.worked += took
+			p.acquire(err)
+		}
 	})
 }
 
@@ -157,5 +164,36 @@ func (p *gcPage) next() {
 	c.r.latches.Release(&c.hold)
 	narrowed := c.latched && string(p.resume) == c.hold.End // the tombstones may be further on
 	c.cursor, c.latched = p.resume, narrowed || p.delta.Stats.Tombstones != 0
-	c.page()
+	if !c.yields() {
+		c.page()
+		return
+	}
+	worked := c.worked
+	c.worked = 0
+	c.r.table.cfg.PaceGC(worked, func() {
+		c.r.onWorker(func() {
+			if c.active() {
+				c.page()
+			} else {
+				c.end(false)
+			}
+		})
+	})
+}
+
+const (
+	// minPacedWork is how long a pass reads before it pauses, so that a small range never does.
+	minPacedWork = 10 * time.Millisecond
+	// busyOperations is the rate above which a range's requests would suffer more from its garbage
+	// than from the collection.
+	busyOperations = 100
+)
+
+// yields reports whether the pass pauses for requests before its next page. After a large deletion,
+// hundreds of ranges would otherwise read all their values at once. A keyspace must free its quota.
+func (c *gcPass) yields() bool {
+	r := c.r
+	return r.table.cfg.PaceGC != nil && c.worked >= minPacedWork && !r.isKeyspace() &&
+		r.load.current.Load().load().operations() < busyOperations &&
+		!r.table.cfg.Store.ShortOfSpace() && !r.diskNearlyFull(r.state.Load())
 }

@@ -95,6 +95,7 @@ type node struct {
 	scans      *pool.Pool
 	rangeScans *pool.Pool // for full-range scans
 	gcPages    *pool.Pool // for garbage collection
+	lookups    *pool.Pool
 	comparer   *comparer
 	resolver   *txnResolver
 	restores   restoreChecks
@@ -125,7 +126,8 @@ type node struct {
 	repairing   chan struct{} // closed when the node must stop for a self-repair
 	repairCause string        // the damage; set before repairing is closed
 
-	throttle     *throttle.Throttle
+	throttle     *throttle.Throttle // for snapshots
+	reclaiming   *reclaimThrottle
 	cpu          *cpuMonitor
 	syncTime     syncTimer
 	awake        awake
@@ -146,7 +148,8 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 		s: s, cfg: &s.cfg, self: m.node, cluster: m.cluster, origin: m.origin, store: s.store,
 		decommissioned: make(chan struct{}), rollbackErr: make(chan error, oneReply),
 		positions: positions{s.store, signal.New()}, repairing: make(chan struct{}),
-		memory: membudget.New(s.cfg.ClientBytes), throttle: throttle.New(s.cfg.SnapshotRate),
+		memory: membudget.New(s.cfg.ClientBytes), reclaiming: newReclaimThrottle(),
+		throttle: throttle.New(throttle.RepairFloor, s.cfg.SnapshotRate),
 	}
 	rec := n.store.Identity().Record()
 	phys := s.clock
@@ -165,7 +168,7 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 	n.ids = idalloc.New(n.allocateIDs, n.registry.Recoveries)
 	n.reads, n.scans = pool.New(n.cfg.ReadWorkers, maxReadBatch), pool.New(n.cfg.ReadWorkers, 1)
 	n.rangeScans = pool.New(n.cfg.ReadWorkers+extraRangeScanWorkers, 1)
-	n.gcPages = pool.New(n.cfg.ReadWorkers, 1)
+	n.gcPages, n.lookups = pool.New(n.cfg.ReadWorkers, 1), pool.New(diskDepth*n.cfg.ReadWorkers, 1)
 	n.comparer, n.resolver = newComparer(n), newTxnResolver(n)
 	n.cleaner, n.restores = newSessionCleaner(n), make(restoreChecks, maxRestoreChecks)
 	err := n.wireTable(phys)
@@ -231,7 +234,7 @@ func (n *node) wireTable(phys hlc.Clock) (err error) {
 		},
 		Logger:  n.cfg.Logger,
 		Execute: n.reads.Execute, Scan: n.scans.Execute, FullScan: n.rangeScans.Execute,
-		Collect:     n.gcPages.Execute,
+		Collect: n.gcPages.Execute, PaceGC: n.reclaiming.pace,
 		NextRangeID: n.ids.Next, OnReport: n.reporter.rangeChanged,
 		OnChange: n.history.RangeChanged, OnLoad: n.history.AddLoad,
 		NeedVersion: n.reporter.requestVersion, WantVersion: n.reporter.suggestVersion,
@@ -271,8 +274,8 @@ func (n *node) wireServices() {
 	}
 	n.kv = kvservice.New(kvservice.Config{
 		Submit: n.table.SubmitBatch, Clock: n.clock, OnRejectedStamp: n.bound.observe,
-		Hello: n.hello,
-		Self:  n.self, Cluster: n.cluster, Memory: n.memory,
+		Hello: n.hello, Offload: n.lookups.Execute,
+		Self: n.self, Cluster: n.cluster, Memory: n.memory,
 		Caller: n.s.auth.StreamCaller, Denied: n.s.auth.AuditDenied, UserRate: n.s.cfg.UserRate,
 		OnProcedure: n.s.auth.AuditKeyspaceChange, Activity: n.activity, Origin: n.streamOrigin,
 		OnRangeDeleted: n.history.RangeDeleted, Scheduler: n.scheduler,
@@ -366,6 +369,8 @@ func (n *node) run(ctx context.Context) error {
 	part("membership", n.watchSplitBrain)      // stops the node in a split brain
 	part("space", n.reclaimSpace)              // reclaims the disk space of deleted data
 	part("throttle", n.adjustThrottle)         // makes bulk work yield to requests
+	part("gc pacing", n.reclaiming.run)        // delays pages of garbage collection
+	part("lookups", n.lookups.Run)             // worker pool for requests that wait for the disk
 	part("journal", n.trimJournal)             // deletes obsolete journal segments
 	part("memory", returnMemory)               // returns free memory after a burst of work
 	part("block cache", n.yieldBlockCache)     // shrinks it while the heap is nearly full
@@ -426,7 +431,7 @@ func (n *node) maintain(ctx context.Context) error {
 // reclaimSpace reclaims the disk space of deleted data. It pauses after each step, so that spans
 // that are emptied again and again use only a small share of the disk's time.
 func (n *node) reclaimSpace(ctx context.Context) error {
-	n.store.ThrottleReclaim(n.throttle)
+	n.store.ThrottleReclaim(n.reclaiming)
 	for ctx.Err() == nil {
 		n.yieldToSnapshots(ctx)
 		began := time.Now()

@@ -8,6 +8,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/throttle"
+	"github.com/flotilla-kv/flotilla/server/internal/pool"
 )
 
 // minSnapshotRate lets the snapshots that placement queues for a node end before their operators
@@ -25,7 +26,9 @@ func (n *node) adjustThrottle(ctx context.Context) error {
 		var requests, syncs throttle.Latency
 		requests.Count, requests.Sum = n.activity.Totals()
 		syncs.Count, syncs.Sum = n.store.SyncTotals()
-		pause = n.throttle.Adjust(time.Since(began), requests, syncs)
+		elapsed := time.Since(began)
+		pause = min(n.throttle.Adjust(elapsed, requests, syncs),
+			n.reclaiming.Adjust(elapsed, requests, syncs))
 	}
 	return nil
 }
@@ -41,4 +44,39 @@ func (n *node) yieldToSnapshots(ctx context.Context) {
 		}
 		ctxtime.Sleep(ctx, reclaimEvery)
 	}
+}
+
+// diskDepth is how many requests may wait for the disk at once, for each read worker.
+const diskDepth = 8
+
+// gcBytesPerSecond converts the time of a page of garbage collection to bytes for the throttle. At
+// the lowest rate, the pages thus take an eighth of one goroutine's time.
+const gcBytesPerSecond = 8 * throttle.ReclaimFloor
+
+// reclaimThrottle paces both steps that free deleted data: garbage collection, and compactions.
+type reclaimThrottle struct {
+	*throttle.Throttle
+	waits *pool.Pool
+	ended context.Context
+	end   context.CancelFunc
+}
+
+func newReclaimThrottle() *reclaimThrottle {
+	t := &reclaimThrottle{Throttle: throttle.New(throttle.ReclaimFloor, 0), waits: pool.New(1, 1)}
+	t.ended, t.end = context.WithCancel(context.Background())
+	return t
+}
+
+// pace implements ranges.Config.PaceGC.
+func (t *reclaimThrottle) pace(worked time.Duration, then func()) {
+	t.waits.Execute(func() {
+		// A longer page means that the process was paused. The wait fails only if the node stops.
+		_ = t.Wait(t.ended, int(min(worked, time.Second).Seconds()*gcBytesPerSecond))
+		then()
+	})
+}
+
+func (t *reclaimThrottle) run(ctx context.Context) error {
+	context.AfterFunc(ctx, t.end)
+	return t.waits.Run(ctx)
 }

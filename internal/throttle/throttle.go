@@ -3,7 +3,7 @@
 //
 // The node cannot know what its disk, cores and network can do, so it watches the result: the mean
 // latencies of its requests and of its syncs. If one is well above its level without bulk work, the
-// rate falls, and otherwise it rises. The rate never falls below Floor, so repair always ends.
+// rate falls, and otherwise it rises. The rate never falls below a floor, so the work ends.
 package throttle
 
 import (
@@ -15,8 +15,9 @@ import (
 )
 
 const (
-	// Floor is the lowest rate in bytes per second, unless the ceiling is lower.
-	Floor = 48 << 20
+	// The lowest rates in bytes per second, unless the ceiling is lower. Repair protects data, while
+	// deleted space can wait.
+	RepairFloor, ReclaimFloor = 48 << 20, 8 << 20
 	// initial is the rate at which work begins.
 	initial = 64 << 20
 	// burst bounds the bytes that pass without a pause.
@@ -39,16 +40,16 @@ type Latency struct {
 
 // Throttle limits the bytes per second of bulk work. Only Adjust is not safe for concurrent use.
 type Throttle struct {
-	limiter *rate.Limiter
-	ceiling float64
-	passed  atomic.Int64 // bytes since the last Adjust
+	limiter        *rate.Limiter
+	floor, ceiling float64
+	passed         atomic.Int64 // bytes since the last Adjust
 
 	requests, syncs level
 }
 
 // New returns a throttle whose rate stays at or below ceiling, unless that is 0.
-func New(ceiling int64) *Throttle {
-	t := &Throttle{ceiling: float64(rate.Inf)}
+func New(floor, ceiling int64) *Throttle {
+	t := &Throttle{floor: float64(floor), ceiling: float64(rate.Inf)}
 	if ceiling > 0 {
 		t.ceiling = float64(ceiling)
 	}
@@ -74,7 +75,7 @@ func (t *Throttle) Wait(ctx context.Context, bytes int) error {
 func (t *Throttle) Adjust(elapsed time.Duration, requests, syncs Latency) time.Duration {
 	used, limit := float64(t.passed.Swap(0))/elapsed.Seconds(), t.Rate()
 	// A delay that remains at the floor has another cause, such as more load.
-	blameless := used == 0 || limit <= Floor
+	blameless := used == 0 || limit <= t.floor
 	slowRequests := t.requests.raised(requests, blameless)
 	slowSyncs := t.syncs.raised(syncs, blameless)
 	next := busyInterval
@@ -82,7 +83,7 @@ func (t *Throttle) Adjust(elapsed time.Duration, requests, syncs Latency) time.D
 	case used == 0:
 		limit, next = initial+(limit-initial)*fall, idleInterval
 	case slowRequests || slowSyncs:
-		limit = max(limit*fall, Floor)
+		limit = max(limit*fall, t.floor)
 	case used > limit/2: // a limit far above what the hardware does would take long to matter
 		limit *= rise
 	}

@@ -24,7 +24,7 @@ func TestTheRateSettlesWhereRequestsBeginToSuffer(t *testing.T) {
 		"a ceiling":        {10 * mib, func(float64) time.Duration { return ms(false) }, 10, 10},
 	} {
 		for _, ofSyncs := range []bool{false, true} {
-			throttle, total := New(c.ceiling), Latency{}
+			throttle, total := New(RepairFloor, c.ceiling), Latency{}
 			step := func(used float64, mean time.Duration) {
 				total = Latency{total.Count + 100, total.Sum + 100*mean}
 				if throttle.passed.Store(int64(used)); ofSyncs {

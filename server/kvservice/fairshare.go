@@ -42,7 +42,7 @@ func unscheduled(r *kv.Request) bool {
 // batch.
 func (c *stream) start(batch []ranges.Call) {
 	if !c.node {
-		c.k.cfg.Submit(c.holdBack(batch[:0], batch))
+		c.run(c.holdBack(batch[:0], batch))
 		return
 	}
 	now := batch[:0]
@@ -62,7 +62,7 @@ func (c *stream) start(batch []ranges.Call) {
 		}
 		batch = batch[n:]
 	}
-	c.k.cfg.Submit(now)
+	c.run(now)
 }
 
 // keyspaceOf returns the name of a request's keyspace, or nil.

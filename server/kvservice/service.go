@@ -56,6 +56,7 @@ const (
 // Config holds the dependencies and settings of a Service.
 type Config struct {
 	Submit          func([]ranges.Call) // Table.SubmitBatch
+	Offload         func(job func())    // runs a job on another goroutine; may be nil
 	Clock           *hlc.Hybrid
 	OnRejectedStamp func(hlc.Timestamp) // called with each rejected clock stamp
 	Hello           func() *metapb.Hello
@@ -154,6 +155,7 @@ type stream struct {
 	client       *activity.Client // nil for a node
 	rate         *userLimiter
 	backlog      backlog
+	slowBatches  atomic.Int32 // see offload.go
 	reservations reservations // owned by the reader
 	ran          string       // head and kind of the last audited procedure; owned by the reader
 	ranAt        time.Time

@@ -1,0 +1,49 @@
+package ranges
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// laboringClock makes all work appear to take a while.
+type laboringClock struct {
+	hlc.Clock
+	ahead time.Duration
+}
+
+func (c *laboringClock) Monotonic() time.Duration {
+	c.ahead += minPacedWork
+	return c.Clock.Monotonic() + c.ahead
+}
+
+func TestCollectionOfDeletedDataPausesWithoutBlockingWrites(t *testing.T) {
+	t.Parallel()
+	var paused []func()
+	w := oneNode(t, func(c *Config) {
+		c.GCWindow, c.Physical = time.Minute, &laboringClock{Clock: c.Physical}
+		c.PaceGC = func(_ time.Duration, then func()) { paused = append(paused, then) }
+	})
+	n := w.nodes[1]
+	for i := range 24 { // two pages
+		k := fmt.Sprintf("k%02d", i)
+		n.put(k, strings.Repeat("v", 512<<10))
+		n.do(&kv.Request{Verb: kv.VerbDelete, Key: key(k), Identity: n.identity()})
+	}
+	w.wall += 2 * time.Minute.Milliseconds()
+	if w.maintain(10); len(paused) != 1 || w.stats(2).Versions == 0 {
+		t.Fatalf("%d pauses, and %+v", len(paused), w.stats(2))
+	}
+	n.put("k23", "written during the pause")
+	for ; len(paused) > 0; paused = paused[1:] {
+		paused[0]()
+		w.runUntilIdle()
+	}
+	if w.check(); w.stats(2).Versions != 1 || n.get("k23") != "written during the pause" {
+		t.Errorf("the pass left %+v", w.stats(2))
+	}
+}
