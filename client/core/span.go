@@ -314,7 +314,12 @@ func (c *Core) looked(now time.Duration, l *subrequest, a attempt, r *kv.Respons
 		return
 	}
 	l.looked, l.some = true, some
-	c.noteScan(a.key, a.end, some)
+	// A range of recently deleted values looks empty, but only after all of them have been read.
+	// Dozens of such requests would fill the nodes' queues, and narrow this client's windows.
+	slow := a.link != nil && now-a.at > slowResponse+2*a.link.rtt
+	if c.noteScan(a.key, a.end, some || slow); slow {
+		op.ahead = firstAhead / growAhead
+	}
 	for len(op.pending) > 0 && op.pending[0].looked && !op.pending[0].some {
 		op.start, op.pending = op.pending[0].want, op.pending[1:]
 	}
