@@ -37,7 +37,6 @@ import (
 	"github.com/flotilla-kv/flotilla/server/internal/connlimit"
 	"github.com/flotilla-kv/flotilla/server/internal/driver"
 	"github.com/flotilla-kv/flotilla/server/internal/idalloc"
-	"github.com/flotilla-kv/flotilla/server/internal/pool"
 	"github.com/flotilla-kv/flotilla/server/internal/serving"
 	"github.com/flotilla-kv/flotilla/server/kvservice"
 	"github.com/flotilla-kv/flotilla/server/members"
@@ -78,39 +77,35 @@ type node struct {
 	cluster uint64
 	origin  string
 
-	store      *store.Store
-	clock      *hlc.Hybrid
-	bound      *boundKeeper
-	host       *multiraft.Host
-	table      *ranges.Table
-	transport  *rpc.Transport
-	support    *nodelease.Table
-	registry   *members.Registry
-	driver     *driver.Runner
-	router     *driver.Router
-	admin      *admin.Service
-	reporter   *reporter
-	ids        *idalloc.Allocator
-	reads      *pool.Pool
-	scans      *pool.Pool
-	rangeScans *pool.Pool // for full-range scans
-	gcPages    *pool.Pool // for garbage collection
-	lookups    *pool.Pool
-	comparer   *comparer
-	resolver   *txnResolver
-	restores   restoreChecks
-	cleaner    *sessionCleaner
-	activity   *activity.Recorder
-	scheduler  *fairshare.Scheduler
-	history    *nodeHistory
-	kv         *kvservice.Service
-	watch      *watchservice.Service
-	api        *api.Server // nil if the public API is off
-	proxy      *proxy.Proxy
-	verifier   *repair.Verifier
-	grpc       *grpc.Server
-	listener   *connlimit.Listener // gRPC port
-	health     *serving.State
+	store     *store.Store
+	clock     *hlc.Hybrid
+	bound     *boundKeeper
+	host      *multiraft.Host
+	table     *ranges.Table
+	transport *rpc.Transport
+	support   *nodelease.Table
+	registry  *members.Registry
+	driver    *driver.Runner
+	router    *driver.Router
+	admin     *admin.Service
+	reporter  *reporter
+	ids       *idalloc.Allocator
+	pools
+	comparer  *comparer
+	resolver  *txnResolver
+	restores  restoreChecks
+	cleaner   *sessionCleaner
+	activity  *activity.Recorder
+	scheduler *fairshare.Scheduler
+	history   *nodeHistory
+	kv        *kvservice.Service
+	watch     *watchservice.Service
+	api       *api.Server // nil if the public API is off
+	proxy     *proxy.Proxy
+	verifier  *repair.Verifier
+	grpc      *grpc.Server
+	listener  *connlimit.Listener // gRPC port
+	health    *serving.State
 
 	diskTotal, diskFree, diskUsed atomic.Uint64
 	ready                         atomic.Bool // registered with the placement driver
@@ -166,9 +161,7 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 	n.reporter, n.activity = newReporter(n), newActivity(n)
 	n.history, n.cpu = newHistory(n), newCPUMonitor(s.cfg.cpuFiles)
 	n.ids = idalloc.New(n.allocateIDs, n.registry.Recoveries)
-	n.reads, n.scans = pool.New(n.cfg.ReadWorkers, maxReadBatch), pool.New(n.cfg.ReadWorkers, 1)
-	n.rangeScans = pool.New(n.cfg.ReadWorkers+extraRangeScanWorkers, 1)
-	n.gcPages, n.lookups = pool.New(n.cfg.ReadWorkers, 1), pool.New(diskDepth*n.cfg.ReadWorkers, 1)
+	n.pools = newPools(n.cfg.ReadWorkers)
 	n.comparer, n.resolver = newComparer(n), newTxnResolver(n)
 	n.cleaner, n.restores = newSessionCleaner(n), make(restoreChecks, maxRestoreChecks)
 	err := n.wireTable(phys)
@@ -234,7 +227,7 @@ func (n *node) wireTable(phys hlc.Clock) (err error) {
 		},
 		Logger:  n.cfg.Logger,
 		Execute: n.reads.Execute, Scan: n.scans.Execute, FullScan: n.rangeScans.Execute,
-		Collect: n.gcPages.Execute, PaceGC: n.reclaiming.pace,
+		Collect: n.gcPages.Execute, PaceGC: n.paceGC,
 		NextRangeID: n.ids.Next, OnReport: n.reporter.rangeChanged,
 		OnChange: n.history.RangeChanged, OnLoad: n.history.AddLoad,
 		NeedVersion: n.reporter.requestVersion, WantVersion: n.reporter.suggestVersion,
@@ -274,7 +267,7 @@ func (n *node) wireServices() {
 	}
 	n.kv = kvservice.New(kvservice.Config{
 		Submit: n.table.SubmitBatch, Clock: n.clock, OnRejectedStamp: n.bound.observe,
-		Hello: n.hello, Offload: n.lookups.Execute,
+		Hello: n.hello, Offload: n.lookups.TryExecute,
 		Self: n.self, Cluster: n.cluster, Memory: n.memory,
 		Caller: n.s.auth.StreamCaller, Denied: n.s.auth.AuditDenied, UserRate: n.s.cfg.UserRate,
 		OnProcedure: n.s.auth.AuditKeyspaceChange, Activity: n.activity, Origin: n.streamOrigin,
@@ -341,10 +334,7 @@ func (n *node) run(ctx context.Context) error {
 	part("support", n.expireSupport)           // withdraws expired promises
 	part("latency", n.reportLongLinks)         // warns if round trips are too long for support
 	part("time", n.syncClock)                  // synchronizes the clock with other nodes
-	part("reads", n.reads.Run)                 // worker pool for point reads
-	part("scans", n.scans.Run)                 // worker pool for scans
-	part("range scans", n.rangeScans.Run)      // worker pool for full-range scans
-	part("garbage collection", n.gcPages.Run)  // worker pool for garbage collection
+	part("pools", n.pools.run)                 // runs reads off the Raft workers
 	part("placement", n.driver.Run)            // runs the placement driver
 	part("reports", n.reporter.run)            // sends range reports, executes commands
 	part("range ids", n.ids.Run)               // prefetches range IDs
@@ -370,7 +360,6 @@ func (n *node) run(ctx context.Context) error {
 	part("space", n.reclaimSpace)              // reclaims the disk space of deleted data
 	part("throttle", n.adjustThrottle)         // makes bulk work yield to requests
 	part("gc pacing", n.reclaiming.run)        // delays pages of garbage collection
-	part("lookups", n.lookups.Run)             // worker pool for requests that wait for the disk
 	part("journal", n.trimJournal)             // deletes obsolete journal segments
 	part("memory", returnMemory)               // returns free memory after a burst of work
 	part("block cache", n.yieldBlockCache)     // shrinks it while the heap is nearly full

@@ -46,9 +46,6 @@ func (n *node) yieldToSnapshots(ctx context.Context) {
 	}
 }
 
-// diskDepth is how many requests may wait for the disk at once, for each read worker.
-const diskDepth = 8
-
 // gcBytesPerSecond converts the time of a page of garbage collection to bytes for the throttle. At
 // the lowest rate, the pages thus take an eighth of one goroutine's time.
 const gcBytesPerSecond = 8 * throttle.ReclaimFloor
@@ -67,11 +64,14 @@ func newReclaimThrottle() *reclaimThrottle {
 	return t
 }
 
-// pace implements ranges.Config.PaceGC.
-func (t *reclaimThrottle) pace(worked time.Duration, then func()) {
+// paceGC implements ranges.Config.PaceGC.
+func (n *node) paceGC(worked time.Duration, then func()) {
+	t := n.reclaiming
 	t.waits.Execute(func() {
-		// A longer page means that the process was paused. The wait fails only if the node stops.
-		_ = t.Wait(t.ended, int(min(worked, time.Second).Seconds()*gcBytesPerSecond))
+		if !n.store.ShortOfSpace() && !n.host.AnyFull() { // a disk may have filled meanwhile
+			// A longer page means that the process was paused. Wait fails only if the node stops.
+			_ = t.Wait(t.ended, int(min(worked, time.Second).Seconds()*gcBytesPerSecond))
+		}
 		then()
 	})
 }

@@ -132,7 +132,7 @@ func (c *reclaim) due() (list []emptied) {
 // Throttle makes bulk work yield to requests; see package throttle.
 type Throttle interface {
 	Rate() float64
-	Wait(ctx context.Context, bytes int) error
+	Do(ctx context.Context, bytes int, work func() error) error
 }
 
 // ThrottleReclaim subjects Reclaim to a throttle, except while the disk is nearly full. Call it on
@@ -165,8 +165,8 @@ func (s *Store) Reclaim(ctx context.Context) error {
 	return s.shrinkWhenIdle()
 }
 
-// divide cuts a span where tables begin, into pieces of about the given size. A span that was merged
-// from many ranges then yields as often as they would have.
+// divide cuts a span where tables begin, into pieces of about the given size. A span that was
+// merged from many ranges then yields as often as they would have.
 func (s *Store) divide(sp keys.Span, size uint64) (pieces []keys.Span, _ error) {
 	levels, err := s.db.SSTables(pebble.WithKeyRangeFilter(sp.Lo, sp.Hi))
 	if err != nil {
@@ -178,7 +178,8 @@ func (s *Store) divide(sp keys.Span, size uint64) (pieces []keys.Span, _ error) 
 	})
 	sum := uint64(0)
 	for _, t := range tables {
-		if at := t.Smallest.UserKey; sum >= size && compare(sp.Lo, at) < 0 && compare(at, sp.Hi) < 0 {
+		at := t.Smallest.UserKey
+		if sum >= size && compare(sp.Lo, at) < 0 && compare(at, sp.Hi) < 0 {
 			pieces, sp.Lo, sum = append(pieces, keys.Span{Lo: sp.Lo, Hi: at}), at, 0
 		}
 		sum += t.Size
@@ -187,19 +188,20 @@ func (s *Store) divide(sp keys.Span, size uint64) (pieces []keys.Span, _ error) 
 }
 
 func (s *Store) compact(ctx context.Context, sp keys.Span) error {
-	pace := math.Inf(1)
-	if t := s.reclaim.throttle; t != nil && !s.ShortOfSpace() {
-		// The pacer sees only writes, and a compaction of deleted data mostly reads. A long wait
-		// without any work would make the throttle raise its rate, so the charge is limited.
-		pace = t.Rate()
-		size, err := s.db.EstimateDiskUsage(sp.Lo, sp.Hi)
-		if err == nil {
-			err = t.Wait(ctx, int(min(size, pieceBytes)))
-		}
-		if err != nil {
-			return fmt.Errorf("wait to compact deleted data in store %q: %w", s.o.Dir, err)
-		}
+	t := s.reclaim.throttle
+	if t == nil || s.ShortOfSpace() {
+		return s.compactAt(ctx, sp, math.Inf(1))
 	}
+	// The pacer sees only writes, and a compaction of deleted data mostly reads.
+	size, err := s.db.EstimateDiskUsage(sp.Lo, sp.Hi)
+	if err != nil {
+		return fmt.Errorf("estimate the deleted data in store %q: %w", s.o.Dir, err)
+	}
+	return t.Do(ctx, int(min(size, pieceBytes)),
+		func() error { return s.compactAt(ctx, sp, t.Rate()) })
+}
+
+func (s *Store) compactAt(ctx context.Context, sp keys.Span, pace float64) error {
 	s.pacer.setFloor(pace) // deleted data slows down reads
 	defer s.pacer.setFloor(0)
 	if err := s.db.Compact(ctx, sp.Lo, sp.Hi, false); err != nil {

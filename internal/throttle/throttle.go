@@ -15,8 +15,8 @@ import (
 )
 
 const (
-	// The lowest rates in bytes per second, unless the ceiling is lower. Repair protects data, while
-	// deleted space can wait.
+	// The lowest rates in bytes per second, unless the ceiling is lower. Repair protects data,
+	// while deleted space can wait.
 	RepairFloor, ReclaimFloor = 48 << 20, 8 << 20
 	// initial is the rate at which work begins.
 	initial = 64 << 20
@@ -43,6 +43,8 @@ type Throttle struct {
 	limiter        *rate.Limiter
 	floor, ceiling float64
 	passed         atomic.Int64 // bytes since the last Adjust
+	// The bytes of the calls of Do that are waiting and running.
+	waiting, running atomic.Int64
 
 	requests, syncs level
 }
@@ -71,15 +73,33 @@ func (t *Throttle) Wait(ctx context.Context, bytes int) error {
 	return nil
 }
 
+// Do is Wait for work that cannot be divided. Only the latency during the work changes the rate,
+// because the long wait before it shows nothing.
+func (t *Throttle) Do(ctx context.Context, bytes int, work func() error) (err error) {
+	size := int64(bytes)
+	t.waiting.Add(size)
+	for ; bytes > 0 && err == nil; bytes -= burst {
+		err = t.limiter.WaitN(ctx, min(bytes, burst))
+	}
+	if t.waiting.Add(-size); err != nil {
+		return err
+	}
+	t.running.Add(size)
+	defer t.running.Add(-size)
+	defer t.passed.Add(size)
+	return work()
+}
+
 // Adjust sets the rate, given the time since the last call. It returns when to call it again.
 func (t *Throttle) Adjust(elapsed time.Duration, requests, syncs Latency) time.Duration {
-	used, limit := float64(t.passed.Swap(0))/elapsed.Seconds(), t.Rate()
+	used, limit := float64(t.passed.Swap(0)+t.running.Load())/elapsed.Seconds(), t.Rate()
 	// A delay that remains at the floor has another cause, such as more load.
 	blameless := used == 0 || limit <= t.floor
 	slowRequests := t.requests.raised(requests, blameless)
 	slowSyncs := t.syncs.raised(syncs, blameless)
 	next := busyInterval
 	switch {
+	case used == 0 && t.waiting.Load() > 0:
 	case used == 0:
 		limit, next = initial+(limit-initial)*fall, idleInterval
 	case slowRequests || slowSyncs:

@@ -43,3 +43,19 @@ func TestTheRateSettlesWhereRequestsBeginToSuffer(t *testing.T) {
 		}
 	}
 }
+
+func TestADelayDuringLongWorkLowersTheRate(t *testing.T) {
+	t.Parallel()
+	throttle, total := New(ReclaimFloor, 0), Latency{}
+	observe := func(mean time.Duration) {
+		for range 8 {
+			total.Count, total.Sum = total.Count+100, total.Sum+100*mean
+			throttle.Adjust(busyInterval, total, Latency{})
+		}
+	}
+	observe(time.Millisecond)
+	err := throttle.Do(t.Context(), burst, func() error { observe(time.Second); return nil })
+	if err != nil || throttle.Rate() != ReclaimFloor {
+		t.Errorf("the rate is %v, with error %v", throttle.Rate(), err)
+	}
+}

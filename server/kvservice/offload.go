@@ -30,7 +30,9 @@ func (c *stream) run(batch []ranges.Call) {
 		c.k.cfg.Submit(batch)
 	case c.slowBatches.Load() > 0:
 		own := slices.Clone(batch)
-		c.k.cfg.Offload(func() { c.runTimed(own) })
+		if !c.k.cfg.Offload(func() { c.runTimed(own) }) {
+			c.runTimed(batch) // a queue would make one client wait for another
+		}
 	default:
 		c.runTimed(batch)
 	}

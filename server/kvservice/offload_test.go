@@ -15,7 +15,7 @@ func TestTheReaderLeavesLookupsToOthersOnlyWhileTheyAreSlow(t *testing.T) {
 	var jobs []func()
 	c := &stream{k: &Service{cfg: Config{
 		Activity: activity.New(activity.Config{Now: func() time.Duration { return now }}),
-		Offload:  func(job func()) { jobs = append(jobs, job) },
+		Offload:  func(job func()) bool { jobs = append(jobs, job); return true },
 		Submit: func(batch []ranges.Call) {
 			if now += cost; batch[0].Request == nil {
 				t.Error("a job shares the reader's batch")

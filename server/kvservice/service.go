@@ -55,8 +55,8 @@ const (
 
 // Config holds the dependencies and settings of a Service.
 type Config struct {
-	Submit          func([]ranges.Call) // Table.SubmitBatch
-	Offload         func(job func())    // runs a job on another goroutine; may be nil
+	Submit          func([]ranges.Call)   // Table.SubmitBatch
+	Offload         func(job func()) bool // starts a job if a goroutine is free; may be nil
 	Clock           *hlc.Hybrid
 	OnRejectedStamp func(hlc.Timestamp) // called with each rejected clock stamp
 	Hello           func() *metapb.Hello

@@ -15,8 +15,9 @@ var tables tableShare
 type tableShare struct {
 	extra atomic.Uint64 // descriptors that the store may still take, beyond storeFiles
 
-	mu   sync.Mutex
-	lent map[io.Closer]uint64 // connections whose descriptors the store may need, and their numbers
+	mu          sync.Mutex
+	connections uint64
+	lent        map[io.Closer]struct{} // connections whose descriptors the store may need
 }
 
 // maxExtraTables gives the store up to a third of a generous limit. A terabyte has about 15,000
@@ -29,25 +30,26 @@ func maxExtraTables(files uint64) uint64 {
 // OpenTables returns how many tables the store may keep open.
 func OpenTables() int { return storeFiles + int(maxExtraTables(openFilesLimit())) }
 
-// ReserveTables reserves descriptors for those of the store's tables that are not open yet. It
-// closes the connections that hold them, and returns their number. Other nodes can connect again at
-// once. ownFiles covers the growth between two calls.
+// ReserveTables keeps new connections from the descriptors of tables that are not open yet. If the
+// existing connections leave too few for all tables, it closes some and returns their number. Other
+// nodes can connect again at once. ownFiles covers the growth between two calls.
 func ReserveTables(count, open uint64) (closed int) {
 	return tables.reserve(count, open, openFilesLimit())
 }
 
 func (s *tableShare) reserve(count, open, files uint64) int {
-	extra := min(count, storeFiles+maxExtraTables(files))
-	extra -= min(extra, max(open, storeFiles))
-	if s.extra.Swap(extra) >= extra {
+	wanted := min(count, storeFiles+maxExtraTables(files))
+	s.extra.Store(wanted - min(wanted, max(open, storeFiles)))
+	if wanted <= storeFiles {
 		return 0
 	}
 	var needed []io.Closer
 	s.mu.Lock()
-	for c, number := range s.lent {
-		if number+storeFiles+extra+ownFiles >= files {
-			needed = append(needed, c)
+	for c := range s.lent {
+		if s.connections-uint64(len(needed))+wanted+ownFiles <= files {
+			break
 		}
+		needed = append(needed, c)
 	}
 	s.mu.Unlock()
 	for _, c := range needed {
@@ -56,21 +58,22 @@ func (s *tableShare) reserve(count, open, files uint64) int {
 	return len(needed)
 }
 
-// lend records a connection if the store may need its descriptor later.
+// lend counts a connection, and records it if the store may need its descriptor later.
 func (s *tableShare) lend(c io.Closer, number, files uint64) {
-	if number+storeFiles+maxExtraTables(files)+ownFiles < files {
-		return
-	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.lent == nil {
-		s.lent = map[io.Closer]uint64{}
+	if s.connections++; number+storeFiles+maxExtraTables(files)+ownFiles < files {
+		return
 	}
-	s.lent[c] = number
+	if s.lent == nil {
+		s.lent = map[io.Closer]struct{}{}
+	}
+	s.lent[c] = struct{}{}
 }
 
 func (s *tableShare) release(c io.Closer) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.connections--
 	delete(s.lent, c)
 }

@@ -3,6 +3,7 @@ package pool
 
 import (
 	"context"
+	"slices"
 	"sync"
 )
 
@@ -19,6 +20,7 @@ type Pool struct {
 	ready   sync.Cond // signaled when a job is queued or the pool stops
 	queue   []func()
 	head    int // queue[:head] has been taken
+	idle    int // workers that wait for a job
 	stopped bool
 }
 
@@ -41,6 +43,18 @@ func (p *Pool) Execute(job func()) {
 	p.queue = append(p.queue, job)
 	p.mu.Unlock()
 	p.ready.Signal()
+}
+
+// TryExecute starts a job if a worker is free for it, and reports whether it did.
+func (p *Pool) TryExecute(job func()) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.stopped || len(p.queue)-p.head >= p.idle {
+		return false
+	}
+	p.queue = append(p.queue, job)
+	p.ready.Signal()
+	return true
 }
 
 // Run runs the workers until ctx is done and the queue is empty.
@@ -80,14 +94,16 @@ func (p *Pool) take(batch []func()) []func() {
 		if p.stopped {
 			return nil
 		}
+		p.idle++
 		p.ready.Wait()
+		p.idle--
 	}
 	// Leave jobs for the other workers, so that they do not wait behind a slow one.
 	n := min(max(1, (len(p.queue)-p.head)/p.workers), p.batch)
 	batch = append(batch, p.queue[p.head:p.head+n]...)
 	clear(p.queue[p.head : p.head+n])
-	if p.head += n; p.head == len(p.queue) {
-		p.queue, p.head = p.queue[:0], 0
+	if p.head += n; 2*p.head >= len(p.queue) { // the queue may never become empty
+		p.queue, p.head = slices.Delete(p.queue, 0, p.head), 0
 	}
 	return batch
 }
