@@ -421,6 +421,9 @@ func (n *node) maintain(ctx context.Context) error {
 // that are emptied again and again use only a small share of the disk's time.
 func (n *node) reclaimSpace(ctx context.Context) error {
 	n.store.ThrottleReclaim(n.reclaiming)
+	if err := n.table.FindEmptied(ctx); err != nil {
+		n.cfg.Logger.Warn("cannot look for deleted data to reclaim", "error", err)
+	}
 	for ctx.Err() == nil {
 		n.yieldToSnapshots(ctx)
 		began := time.Now()

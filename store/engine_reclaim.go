@@ -90,6 +90,13 @@ func (st *State) MarkEmptied(start, end []byte) {
 	}
 }
 
+// TableBytes estimates the disk space of a span of replicated keys.
+func (st *State) TableBytes(start, end []byte) (int64, error) {
+	sp := keys.SpanIn(keys.PrefixData, start, end)
+	size, err := st.s.db.EstimateDiskUsage(sp.Lo, sp.Hi)
+	return int64(size), err
+}
+
 // mergeAdjacent merges the spans in pairs.
 func (c *reclaim) mergeAdjacent() {
 	half := c.spans[:0]

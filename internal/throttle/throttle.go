@@ -43,7 +43,7 @@ type Throttle struct {
 	limiter        *rate.Limiter
 	floor, ceiling float64
 	passed         atomic.Int64 // bytes since the last Adjust
-	// The bytes of the calls of Do that are waiting and running.
+	// The calls of Do that are waiting and running.
 	waiting, running atomic.Int64
 
 	requests, syncs level
@@ -77,15 +77,15 @@ func (t *Throttle) Wait(ctx context.Context, bytes int) error {
 // because the long wait before it shows nothing.
 func (t *Throttle) Do(ctx context.Context, bytes int, work func() error) (err error) {
 	size := int64(bytes)
-	t.waiting.Add(size)
+	t.waiting.Add(1)
 	for ; bytes > 0 && err == nil; bytes -= burst {
 		err = t.limiter.WaitN(ctx, min(bytes, burst))
 	}
-	if t.waiting.Add(-size); err != nil {
+	if t.waiting.Add(-1); err != nil {
 		return err
 	}
-	t.running.Add(size)
-	defer t.running.Add(-size)
+	t.running.Add(1) // counts as a byte, so the rate can fall, but rises only when work has ended
+	defer t.running.Add(-1)
 	defer t.passed.Add(size)
 	return work()
 }

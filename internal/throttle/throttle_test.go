@@ -54,7 +54,13 @@ func TestADelayDuringLongWorkLowersTheRate(t *testing.T) {
 		}
 	}
 	observe(time.Millisecond)
-	err := throttle.Do(t.Context(), burst, func() error { observe(time.Second); return nil })
+	err := throttle.Do(t.Context(), 10*burst, func() error {
+		if observe(time.Millisecond); throttle.Rate() != initial {
+			t.Errorf("unfinished work raised the rate to %v", throttle.Rate())
+		}
+		observe(time.Second)
+		return nil
+	})
 	if err != nil || throttle.Rate() != ReclaimFloor {
 		t.Errorf("the rate is %v, with error %v", throttle.Rate(), err)
 	}
