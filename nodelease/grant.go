@@ -11,6 +11,7 @@ import (
 // requester is this node's state for requesting support from a peer. The support that the peer has
 // granted is published in Peer.view.
 type requester struct {
+	last      sent  // the latest request, even if it has been answered
 	notified  Epoch // last epoch reported to OnSupported
 	sequence  uint64
 	sent      [maxOutstanding]sent // ring buffer indexed by sequence number
@@ -22,7 +23,7 @@ type requester struct {
 // roundTripSamples is how many round trips Status.MinRoundTrip covers.
 const roundTripSamples = 16
 
-// sent is an unanswered request.
+// sent describes a request.
 type sent struct {
 	sequence  uint64        // 0 if answered or unused
 	at        time.Duration // lease clock
@@ -47,12 +48,13 @@ func (t *Table) Request(to ids.NodeID) (Request, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	a := &p.requester
+	p.jumpedSince(&a.last) // notices a jump even if no read does
 	a.sequence++
 	now := sent{
 		sequence: a.sequence, at: t.Now(),
 		deviation: t.cfg.Deviation(), wall: t.cfg.Physical.Wall(),
 	}
-	a.sent[a.sequence%maxOutstanding] = now
+	a.sent[a.sequence%maxOutstanding], a.last = now, now
 	p.counts.requests++
 	return Request{
 		Incarnation: t.cfg.Incarnation, Sequence: a.sequence, Duration: t.cfg.Duration,
@@ -106,8 +108,8 @@ func (t *Table) noteSupport(p *Peer, g Grant, r sent) {
 	p.counts.grants++
 
 	next := supported{
-		View:      View{Epoch: g.Epoch, Until: t.countsUntil(r.at, now), Ceiling: g.Ceiling},
-		deviation: r.deviation,
+		View:    View{Epoch: g.Epoch, Until: t.countsUntil(r.at, now), Ceiling: g.Ceiling},
+		request: r,
 	}
 	if last := p.view.Load(); last != nil {
 		if g.Epoch < last.Epoch {
@@ -117,7 +119,7 @@ func (t *Table) noteSupport(p *Peer, g Grant, r sent) {
 		if g.Epoch == last.Epoch {
 			next.Ceiling = max(next.Ceiling, last.Ceiling)
 			if last.Until >= next.Until {
-				next.Until, next.deviation = last.Until, last.deviation
+				next.Until, next.request = last.Until, last.request
 			}
 		}
 	}

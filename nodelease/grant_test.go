@@ -239,6 +239,32 @@ func TestASlowGrantAfterAFreezeDoesNotCount(t *testing.T) {
 	}
 }
 
+// The wall clock reveals a freeze, and is then set back by about as much.
+func TestSupportStaysVoidWhenTheWallClockJumpsBack(t *testing.T) {
+	for _, noticedBy := range []string{"a read", "a request"} {
+		t.Run(noticedBy, func(t *testing.T) {
+			w, a, b := pair(t)
+			a.table.HandleGrant(2, b.grant(1, a.request(2)))
+			w.now += ms
+			delayed := b.grant(1, a.request(2))
+			a.deviation = time.Second
+			if noticedBy == "a read" {
+				a.counted(b)
+			} else {
+				a.request(2)
+				a.table.HandleGrant(2, delayed)
+			}
+			if a.deviation = 0; a.counted(b) {
+				t.Error("support from before the freeze counts again")
+			}
+			w.now += ms
+			if a.table.HandleGrant(2, b.grant(1, a.request(2))); !a.counted(b) {
+				t.Error("new support does not count")
+			}
+		})
+	}
+}
+
 func TestSupportIsRequestedOnlyFromWantedNodes(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3)
