@@ -30,25 +30,30 @@ type Session struct {
 }
 
 // Sessions lists the sessions, which only administrators may do. It reports whether those are all.
-func (b *Browser) Sessions(ctx context.Context) (all []*Session, complete bool, err error) {
-	return scanSessions(ctx, b.c, []byte{kv.SessionPrefix}, kv.SessionsEnd())
+// It calls progress for each row.
+func (b *Browser) Sessions(ctx context.Context, progress func()) (
+	all []*Session, complete bool, err error,
+) {
+	return scanSessions(ctx, b.c, []byte{kv.SessionPrefix}, kv.SessionsEnd(), progress)
 }
 
 // Session returns a session, or nil if it has ended. Any user who knows its ID may read it,
 // without the keys that they may not read.
 func (b *Browser) Session(ctx context.Context, id client.SessionID) (*Session, error) {
-	all, _, err := scanSessions(ctx, b.c, kv.SessionKey(uint64(id)), kv.SessionEnd(uint64(id)))
+	all, _, err := scanSessions(ctx, b.c, kv.SessionKey(uint64(id)), kv.SessionEnd(uint64(id)),
+		func() {})
 	if len(all) == 0 {
 		return nil, err
 	}
 	return all[0], nil
 }
 
-func scanSessions(ctx context.Context, c *client.Client, start, end []byte) (
+func scanSessions(ctx context.Context, c *client.Client, start, end []byte, progress func()) (
 	all []*Session, complete bool, err error,
 ) {
 	request := &kv.Request{Verb: kv.VerbScan, Key: start, End: end}
 	add := func(row rows.Row) error {
+		progress()
 		id, key, attaches := sessions.CutAttachment(row.Key)
 		if len(key) == 0 {
 			var s metapb.Session
@@ -107,7 +112,7 @@ func (n *native) sessionOf(ctx context.Context, e Entry) (session *Session, know
 	if !n.admin {
 		return nil, false, nil
 	}
-	all, complete, err := New(n.c).Sessions(ctx)
+	all, complete, err := New(n.c).Sessions(ctx, func() {})
 	for _, s := range all {
 		if s.Keys[string(e.Key)] == e.Version {
 			return s, true, nil

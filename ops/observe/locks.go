@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -13,6 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/ops/browse"
 )
@@ -90,10 +92,11 @@ type lockName struct{ keyspace, name string }
 // lockSearch finds locks in two steps. It collects the names of locks from the keys that are
 // attached to sessions and leases, and then reads the queues of the most contended ones.
 type lockSearch struct {
-	c      *client.Client
-	b      *browse.Browser
-	admin  bool
-	prefix []byte
+	c         *client.Client
+	b         *browse.Browser
+	admin     bool
+	prefix    []byte
+	keepAlive func() // reports the progress of the current step
 
 	mu       sync.Mutex
 	found    map[lockName]map[string]client.Version // each contender's key, and when it queued
@@ -106,6 +109,14 @@ type lockSearch struct {
 func ListLocks(ctx context.Context, c *client.Client, b *browse.Browser, prefix []byte) (
 	*Locks, error,
 ) {
+	return ListLocksUntilIdle(ctx, c, b, prefix, math.MaxInt64)
+}
+
+// ListLocksUntilIdle is like ListLocks, but also ends each of its two steps when that has made no
+// progress for a timeout.
+func ListLocksUntilIdle(
+	ctx context.Context, c *client.Client, b *browse.Browser, prefix []byte, timeout time.Duration,
+) (*Locks, error) {
 	perms := b.Permissions(ctx)
 	s := &lockSearch{
 		c: c, b: b, admin: perms.Admin, prefix: prefix,
@@ -113,7 +124,12 @@ func ListLocks(ctx context.Context, c *client.Client, b *browse.Browser, prefix 
 		sessions: map[client.SessionID]*browse.Session{},
 		report:   Locks{Locks: []Lock{}, Sessions: []Session{}, Notes: []string{}},
 	}
-	failed := s.findAll(ctx, len(perms.Prefixes) > 0)
+	finding, keepAlive, cancel := ctxtime.WithIdleTimeout(ctx, timeout)
+	defer cancel()
+	s.keepAlive = keepAlive
+	failed := s.findAll(finding, len(perms.Prefixes) > 0)
+	ctx, s.keepAlive, cancel = ctxtime.WithIdleTimeout(ctx, timeout)
+	defer cancel()
 	s.report.partial = len(s.report.Notes) > 0
 	names := slices.SortedFunc(maps.Keys(s.found), func(a, b lockName) int {
 		return cmp.Or(len(s.found[b])-len(s.found[a]), cmp.Compare(s.oldest(a), s.oldest(b)))
@@ -155,10 +171,11 @@ func (s *lockSearch) findAll(ctx context.Context, native bool) error {
 		g.Go(func() error { return s.check("search the native keys", s.findNative(ctx)) })
 	}
 	keyspaces, err := s.b.Keyspaces(ctx, false)
+	err = s.check("list the keyspaces", err)
 	for _, name := range keyspaces {
 		g.Go(func() error { return s.check("search keyspace "+name, s.findEtcd(ctx, name)) })
 	}
-	return cmp.Or(s.check("list the keyspaces", err), g.Wait())
+	return cmp.Or(err, g.Wait())
 }
 
 func (s *lockSearch) oldest(name lockName) client.Version {
@@ -186,10 +203,12 @@ func (s *lockSearch) note(format string, args ...any) {
 	}
 }
 
-// check notes an error, and returns it.
+// check notes the result of an action, and returns it.
 func (s *lockSearch) check(action string, err error) error {
 	if err != nil {
 		s.note("could not %s: %v", action, err)
+	} else {
+		s.keepAlive()
 	}
 	return err
 }

@@ -43,6 +43,7 @@ func newContender(key []byte, queued client.Version) Contender {
 
 func (s *lockSearch) findNative(ctx context.Context) error {
 	visit := func(e browse.Entry) {
+		s.keepAlive()
 		if name, _, _, ok := browse.CutWaiter(e.Key); ok {
 			s.saw(lockName{name: name}, e.Key, client.Version(e.Version))
 		}
@@ -50,7 +51,7 @@ func (s *lockSearch) findNative(ctx context.Context) error {
 	if !s.admin {
 		return s.scanKeys(ctx, "", visit)
 	}
-	sessions, complete, err := s.b.Sessions(ctx)
+	sessions, complete, err := s.b.Sessions(ctx, s.keepAlive)
 	if err == nil && !complete {
 		s.note("only the first %d sessions were searched", len(sessions))
 	}
@@ -77,6 +78,7 @@ func (s *lockSearch) readNative(ctx context.Context, name lockName, l *Lock) (
 		if err != nil {
 			return nil, err
 		}
+		s.keepAlive()
 		owner, ticket, id, ok := browse.CutWaiter(row.Key)
 		if !ok || owner != name.name {
 			continue
@@ -119,6 +121,7 @@ func (s *lockSearch) identify(ctx context.Context, c *Contender, id client.Sessi
 
 func (s *lockSearch) findEtcd(ctx context.Context, space string) error {
 	visit := func(e browse.Entry, queued client.Version) {
+		s.keepAlive()
 		if name, ok := cutEtcdWaiter(e.Key, e.Lease); ok {
 			s.saw(lockName{space, name}, e.Key, queued)
 		}
@@ -160,6 +163,7 @@ func (s *lockSearch) readEtcd(ctx context.Context, name lockName, l *Lock) (
 	}
 	var entries []browse.Entry
 	_, err = store.Keys(ctx, []byte(name.name+"/"), maxQueue, func(e browse.Entry) {
+		s.keepAlive()
 		if owner, ok := cutEtcdWaiter(e.Key, e.Lease); ok && owner == name.name {
 			entries = append(entries, e)
 		}
@@ -214,6 +218,7 @@ func (s *lockSearch) acquired(ctx context.Context, name lockName, holder Contend
 		} else if err != nil {
 			break
 		}
+		s.keepAlive()
 		if row.Deleted {
 			left = client.Version(row.Timestamp)
 		} else if e, err := keyspace.Decode(nil, row.Value); name.keyspace != "" && err == nil &&

@@ -100,7 +100,7 @@ func (s *Server) begin(ctx context.Context, m *method, from *peer.Peer) (*call, 
 func (c *call) start(n int) error {
 	s := c.s
 	switch {
-	case c.send != nil && c.timeout == 0:
+	case c.timeout == 0 && c.isLong():
 		c.ctx, c.cancel = context.WithCancel(c.ctx)
 	case c.timeout != 0: // answer shortly before the caller gives up, so that it learns why
 		c.timeout -= min(c.timeout/10, 100*time.Millisecond)
@@ -133,9 +133,12 @@ func (c *call) start(n int) error {
 	return nil
 }
 
+// isLong reports whether the call may last as long as its caller waits.
+func (c *call) isLong() bool { return c.m.path == "delete-range" || c.m.streams() }
+
 // limitTimeout records the caller's timeout.
 func (c *call) limitTimeout(d time.Duration) {
-	if c.timeout = max(d, 1); c.m.path != "delete-range" && !c.m.streams() {
+	if c.timeout = max(d, 1); !c.isLong() {
 		c.timeout = min(c.timeout, maxTimeout)
 	}
 }

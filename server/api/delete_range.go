@@ -3,6 +3,8 @@ package api
 import (
 	"cmp"
 
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -14,7 +16,6 @@ func (c *call) deleteRange(r *apipb.DeleteRangeRequest) (*apipb.DeleteRangeRespo
 	}
 	span, err := internalSpan(r.Span)
 	if err == nil {
-		c.timeout = min(cmp.Or(c.timeout, longTimeout), longTimeout)
 		err = c.start(1)
 	}
 	if err == nil {
@@ -23,7 +24,7 @@ func (c *call) deleteRange(r *apipb.DeleteRangeRequest) (*apipb.DeleteRangeRespo
 	if err != nil {
 		return nil, err
 	}
-	resp, err := c.runner.Do(c.ctx, &kv.Request{
+	resp, err := c.deletePages(&kv.Request{
 		Verb: kv.VerbDeleteRange, Key: span.Key, End: span.End,
 		Timestamp: hlc.Timestamp(r.Snapshot),
 	})
@@ -41,4 +42,11 @@ func (c *call) deleteRange(r *apipb.DeleteRangeRequest) (*apipb.DeleteRangeRespo
 		Deleted:  uint64(resp.Count),
 		Snapshot: uint64(cmp.Or(resp.Timestamp, c.s.cfg.Now())), // an empty span reaches no range
 	}, nil
+}
+
+// deletePages runs a range deletion for as long as it makes progress.
+func (c *call) deletePages(r *kv.Request) (kv.Response, error) {
+	ctx, keepAlive, cancel := ctxtime.WithIdleTimeout(c.ctx, longTimeout)
+	defer cancel()
+	return c.runner.Do(clienthook.WithDeleteProgress(ctx, func(uint64) { keepAlive() }), r)
 }

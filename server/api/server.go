@@ -31,7 +31,7 @@ const (
 	// defaultTimeout applies to a call without a deadline, and maxTimeout to one with a later one.
 	defaultTimeout = 10 * time.Second
 	maxTimeout     = time.Minute
-	// longTimeout replaces both for a range deletion.
+	// longTimeout replaces both for a range deletion, and begins again with each page.
 	longTimeout = time.Hour
 	// drainTimeout bounds a graceful stop. A commit that is cut short can be sent again.
 	drainTimeout = 3 * time.Second

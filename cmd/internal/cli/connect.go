@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/endpoints"
 	"github.com/flotilla-kv/flotilla/internal/netdial"
 	"github.com/flotilla-kv/flotilla/ops"
@@ -228,22 +229,9 @@ func (a *App) WithProgress(
 		return err
 	}
 	defer func() { err = errors.Join(err, release()) }()
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	timer := time.AfterFunc(a.Timeout, func() { cancel(context.DeadlineExceeded) })
-	defer timer.Stop()
-	return f(progressContext{ctx}, c, func() { timer.Reset(a.Timeout) })
-}
-
-// progressContext reports a lack of progress as a timeout, not as a cancellation.
-type progressContext struct{ context.Context }
-
-func (c progressContext) Err() error {
-	err := c.Context.Err()
-	if err != nil && errors.Is(context.Cause(c.Context), context.DeadlineExceeded) {
-		return context.DeadlineExceeded
-	}
-	return err
+	ctx, keepAlive, cancel := ctxtime.WithIdleTimeout(ctx, a.Timeout)
+	defer cancel()
+	return f(ctx, c, keepAlive)
 }
 
 // ConnectTo opens a client for one node of the target cluster, with the target's credentials.

@@ -2,13 +2,12 @@
 package lockscmd
 
 import (
-	"context"
+	"errors"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
-	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/ops"
@@ -42,16 +41,18 @@ first 20 waiters.`,
 				return err
 			}
 			ctx := ops.AsObserver(cmd.Context())
-			return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
-				report, err := observe.ListLocks(ctx, c, browse.New(c), prefix)
-				if err != nil {
-					return ops.StatusError(err)
-				}
-				if a.IsJSON() {
-					return a.PrintJSON(report)
-				}
-				return printLocks(a, report)
-			})
+			c, release, err := a.Acquire(ctx)
+			if err != nil {
+				return err
+			}
+			report, err := observe.ListLocksUntilIdle(ctx, c, browse.New(c), prefix, a.Timeout)
+			if err := errors.Join(ops.StatusError(err), release()); err != nil {
+				return err
+			}
+			if a.IsJSON() {
+				return a.PrintJSON(report)
+			}
+			return printLocks(a, report)
 		},
 	}
 	cmd.Flags().BoolVar(&inHex, "hex", false, "read PREFIX in hex (for binary names)")

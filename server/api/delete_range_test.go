@@ -1,0 +1,56 @@
+package api
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// slowDeleter deletes ten pages of one key each.
+type slowDeleter struct {
+	runner
+	perPage time.Duration
+}
+
+func (d slowDeleter) Do(ctx context.Context, _ *kv.Request) (r kv.Response, _ error) {
+	for r.Count < 10 && ctxtime.Sleep(ctx, d.perPage) == nil {
+		r.Count++
+		clienthook.DeleteProgress(ctx)(uint64(r.Count))
+	}
+	return r, ctx.Err()
+}
+
+func TestRangeDeletionTimesOutOnlyWithoutProgress(t *testing.T) {
+	for _, tc := range []struct {
+		timeout, perPage time.Duration
+		deleted          uint32
+		err              error
+	}{
+		{0, longTimeout / 2, 10, nil},
+		{0, longTimeout * 2, 0, context.DeadlineExceeded},
+		{3 * longTimeout, longTimeout / 2, 5, context.DeadlineExceeded},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			s := &Server{opened: make(chan struct{})}
+			close(s.opened)
+			c := &call{s: s, m: &method{path: "delete-range"}, ctx: t.Context()}
+			if tc.timeout != 0 {
+				c.limitTimeout(tc.timeout)
+			}
+			if err := c.start(0); err != nil {
+				t.Fatal(err)
+			}
+			defer c.cancel()
+			c.runner = slowDeleter{perPage: tc.perPage}
+			if r, err := c.deletePages(nil); r.Count != tc.deleted || !errors.Is(err, tc.err) {
+				t.Errorf("%+v: deleted %d keys: %v", tc, r.Count, err)
+			}
+		})
+	}
+}
