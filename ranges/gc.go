@@ -39,6 +39,7 @@ type gcPass struct {
 	cursor         []byte
 	latched        bool          // the next page is read under a latch
 	worked         time.Duration // spent on reading since the last pause
+	garbage        int64         // bytes when the pass began
 	hold           latch.Hold
 }
 
@@ -123,7 +124,7 @@ func (r *Replica) collectKeyspace(s *state) {
 // collectUpTo starts a pass that removes the versions invisible to reads above threshold.
 func (r *Replica) collectUpTo(s *state, threshold hlc.Timestamp) {
 	c := &gcPass{
-		r: r, term: s.lead.term, old: r.maint.collected,
+		r: r, term: s.lead.term, old: r.maint.collected, garbage: s.data.Stats.GarbageBytes,
 		threshold: max(threshold, s.threshold), cursor: s.desc.GetStart(),
 	}
 	r.maint.gc = c

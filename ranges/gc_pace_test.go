@@ -21,15 +21,16 @@ func (c *laboringClock) Monotonic() time.Duration {
 	return c.Clock.Monotonic() + c.ahead
 }
 
-func TestCollectionOfDeletedDataPausesWithoutBlockingWrites(t *testing.T) {
-	t.Parallel()
+// pausedCollection deletes several pages of data, and runs their collection up to its first pause.
+// resume completes it, and returns the number of pauses.
+func pausedCollection(t *testing.T) (w *world, resume func() int) {
 	var paused []func()
-	w := oneNode(t, func(c *Config) {
+	w = oneNode(t, func(c *Config) {
 		c.GCWindow, c.Physical = time.Minute, &laboringClock{Clock: c.Physical}
 		c.PaceGC = func(_ time.Duration, then func()) { paused = append(paused, then) }
 	})
 	n := w.nodes[1]
-	for i := range 24 { // two pages
+	for i := range 40 {
 		k := fmt.Sprintf("k%02d", i)
 		n.put(k, strings.Repeat("v", 512<<10))
 		n.do(&kv.Request{Verb: kv.VerbDelete, Key: key(k), Identity: n.identity()})
@@ -38,10 +39,33 @@ func TestCollectionOfDeletedDataPausesWithoutBlockingWrites(t *testing.T) {
 	if w.maintain(10); len(paused) != 1 || w.stats(2).Versions == 0 {
 		t.Fatalf("%d pauses, and %+v", len(paused), w.stats(2))
 	}
+	return w, func() int {
+		for i := 0; i < len(paused); i++ {
+			paused[i]()
+			w.runUntilIdle()
+		}
+		return len(paused)
+	}
+}
+
+func TestCollectionStopsPausingWhenOverwritesOutrunIt(t *testing.T) {
+	t.Parallel()
+	w, resume := pausedCollection(t)
+	for range 64 {
+		w.nodes[1].put("a", strings.Repeat("v", 512<<10))
+	}
+	if pauses := resume(); pauses != 1 || w.stats(2).Tombstones != 0 {
+		t.Errorf("%d pauses, and %+v", pauses, w.stats(2))
+	}
+}
+
+func TestCollectionOfDeletedDataPausesWithoutBlockingWrites(t *testing.T) {
+	t.Parallel()
+	w, resume := pausedCollection(t)
+	n := w.nodes[1]
 	n.put("k23", "written during the pause")
-	for ; len(paused) > 0; paused = paused[1:] {
-		paused[0]()
-		w.runUntilIdle()
+	if resume() == 1 {
+		t.Error("the pass paused only once")
 	}
 	if w.check(); w.stats(2).Versions != 1 || n.get("k23") != "written during the pause" {
 		t.Errorf("the pass left %+v", w.stats(2))

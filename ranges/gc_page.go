@@ -191,9 +191,11 @@ const (
 
 // yields reports whether the pass pauses for requests before its next page. After a large deletion,
 // hundreds of ranges would otherwise read all their values at once. A keyspace must free its quota.
+// A pass that overwrites are outrunning does not pause either, which bounds the garbage.
 func (c *gcPass) yields() bool {
-	r := c.r
-	return r.table.cfg.PaceGC != nil && c.worked >= minPacedWork && !r.isKeyspace() &&
+	r, s := c.r, c.r.state.Load()
+	outrun := s.data.Stats.GarbageBytes-c.garbage > r.table.cfg.RangeSize/denseShare
+	return r.table.cfg.PaceGC != nil && c.worked >= minPacedWork && !r.isKeyspace() && !outrun &&
 		r.load.current.Load().load().operations() < busyOperations &&
-		!r.table.cfg.Store.ShortOfSpace() && !r.diskNearlyFull(r.state.Load())
+		!r.table.cfg.Store.ShortOfSpace() && !r.diskNearlyFull(s)
 }
