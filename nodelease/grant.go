@@ -28,6 +28,7 @@ type sent struct {
 	sequence  uint64        // 0 if answered or unused
 	at        time.Duration // lease clock
 	deviation time.Duration // Config.Deviation at that time
+	jumps     uint64        // Table.jumps at that time
 	wall      int64         // milliseconds
 }
 
@@ -48,10 +49,12 @@ func (t *Table) Request(to ids.NodeID) (Request, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	a := &p.requester
-	p.jumpedSince(&a.last) // notices a jump even if no read does
+	if a.sequence > 0 && t.Now() < a.last.at+t.cfg.Duration {
+		t.jumpedSince(&a.last) // notices a jump even if no read does
+	}
 	a.sequence++
 	now := sent{
-		sequence: a.sequence, at: t.Now(),
+		sequence: a.sequence, at: t.Now(), jumps: t.jumps.Load(),
 		deviation: t.cfg.Deviation(), wall: t.cfg.Physical.Wall(),
 	}
 	a.sent[a.sequence%maxOutstanding], a.last = now, now

@@ -252,9 +252,9 @@ func TestSupportStaysVoidWhenTheWallClockJumpsBack(t *testing.T) {
 				a.counted(b)
 			} else {
 				a.request(2)
-				a.table.HandleGrant(2, delayed)
 			}
-			if a.deviation = 0; a.counted(b) {
+			a.deviation = 0
+			if a.table.HandleGrant(2, delayed); a.counted(b) {
 				t.Error("support from before the freeze counts again")
 			}
 			w.now += ms

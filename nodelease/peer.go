@@ -18,7 +18,6 @@ type Peer struct {
 	promise atomic.Uint64             // Epoch of the live promise, or 0; written under Table.mu
 	view    atomic.Pointer[supported] // nil until the first grant; written under Table.mu
 	present atomic.Bool               // see Present; written under Table.mu
-	void    atomic.Uint64             // the last request before a wall clock jump
 	// digest of local groups that follow a leader on the peer; see GroupHash
 	records atomic.Uint64
 	// digest of the peer's followers that acked a local leader; see GroupHash
@@ -82,7 +81,7 @@ func (p *Peer) Counts(e Epoch, now time.Duration, ts hlc.Timestamp) (ok, short b
 	if s == nil || e == 0 || s.Epoch != e || now >= s.Until {
 		return false, false
 	}
-	if p.jumpedSince(&s.request) && !canary.On(canary.LeaseThroughFreeze) {
+	if p.table.jumpedSince(&s.request) && !canary.On(canary.LeaseThroughFreeze) {
 		return false, false
 	}
 	if ts > s.Ceiling && !canary.On(canary.LeaseNoCeiling) {
@@ -93,17 +92,12 @@ func (p *Peer) Counts(e Epoch, now time.Duration, ts hlc.Timestamp) (ok, short b
 
 // jumpedSince reports whether the machine may have been frozen since a request was sent (the second
 // half of R4). The lease clock does not advance during a freeze, which shows up only as a jump in
-// the wall clock once that clock is corrected. A jump is remembered, because a later step in the
-// other direction would hide it.
-func (p *Peer) jumpedSince(r *sent) bool {
-	cfg := &p.table.cfg
-	jumped := (cfg.Deviation() - r.deviation).Abs() > cfg.maxDeviation()
-	for {
-		void := p.void.Load()
-		if r.sequence <= void || jumped && p.void.CompareAndSwap(void, r.sequence) {
-			return true
-		} else if !jumped {
-			return false
-		}
+// the wall clock once that clock is corrected. A jump voids all earlier requests for good, because
+// a later step in the other direction would hide it.
+func (t *Table) jumpedSince(r *sent) bool {
+	jumped := (t.cfg.Deviation() - r.deviation).Abs() > t.cfg.maxDeviation()
+	if jumped && t.jumps.CompareAndSwap(r.jumps, r.jumps+1) {
+		t.RequestNow()
 	}
+	return t.jumps.Load() != r.jumps
 }

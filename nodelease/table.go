@@ -26,6 +26,7 @@ type Table struct {
 	fullUntil atomic.Int64
 	// peers holds the entries sorted by node ID. The slice is copied on write.
 	peers atomic.Pointer[[]*Peer]
+	jumps atomic.Uint64 // of the wall clock; see jumpedSince
 
 	// mu is the node-level lock of R3: it serializes making, extending and withdrawing promises.
 	// Readers use atomics instead.
