@@ -1,6 +1,7 @@
 package mvcc
 
 import (
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"testing"
@@ -182,4 +183,32 @@ func BenchmarkFindExpiries(b *testing.B) {
 		}
 	}
 	b.ReportMetric(float64(b.Elapsed())/float64(b.N*benchKeys), "ns/key")
+}
+
+// BenchmarkRangeScans measures the background work that reads a whole range, which is cached.
+func BenchmarkRangeScans(b *testing.B) {
+	db, _ := benchDB(b)
+	all, err := Compute(db, nil, nil)
+	if err != nil {
+		b.Fatal(err)
+	}
+	run := func(name string, scan func() error) {
+		b.Run(name, func(b *testing.B) {
+			b.SetBytes(all.Stats.LiveBytes + all.Stats.GarbageBytes)
+			for b.Loop() {
+				if err := scan(); err != nil {
+					b.Fatal(err)
+				}
+			}
+		})
+	}
+	run("checksum", func() error { _, err := Compute(db, nil, nil); return err })
+	run("recount", func() error { _, err := Recount(db, nil, nil, all.Stats); return err })
+	run("sparse-garbage", func() (err error) {
+		batch := db.NewBatch()
+		for start := []byte{0}; start != nil && err == nil; {
+			_, start, err = GCPage(db, batch, start, nil, 0, benchKeys+100, 1<<20)
+		}
+		return errors.Join(err, batch.Close())
+	})
 }

@@ -1,0 +1,39 @@
+package ranges
+
+import (
+	"testing"
+
+	"github.com/flotilla-kv/flotilla/internal/defaults"
+)
+
+// This counts the seconds that a node needs to get through 100 full ranges. They are charged to the
+// budgets without holding any data. The sizing page quotes the results.
+func TestBackgroundScansScaleWithCores(t *testing.T) {
+	t.Parallel()
+	type seconds struct{ splits, recounts, sparseGarbage int }
+	for cores, want := range map[int]seconds{2: {400, 800, 100}, 32: {25, 50, 13}} {
+		table := oneNode(t, func(c *Config) { c.Cores = cores }).nodes[1].table
+		table.Maintain()
+		for range 100 {
+			table.splitBudget.spend(defaults.RangeSize)
+			table.recounts.budget.spend(defaults.RangeSize)
+			table.gcQueue.add(gcQueueEntry{size: defaults.RangeSize}, false)
+		}
+		var got seconds
+		for step := 1; step < 1000; step++ {
+			if !table.splitBudget.available() {
+				got.splits = step
+			}
+			if !table.recounts.budget.available() {
+				got.recounts = step
+			}
+			if len(table.gcQueue.sparse) > 0 {
+				got.sparseGarbage = step
+			}
+			table.Maintain()
+		}
+		if got != want {
+			t.Errorf("%d cores need %+v, want %+v", cores, got, want)
+		}
+	}
+}
