@@ -41,14 +41,16 @@ const (
 	// (snapshotQueue): Raft sees a failure and retries after a heartbeat.
 	defaultSnapshotsOut = 2
 
-	// defaultCrowdedGroups is how many of a worker's groups must append within one tick for it to
+	// defaultCrowdedGroups is how many of a node's groups must be writing in one tick for it to
 	// trade the freshness of followers for throughput (steady.go). With fewer, commit notifications
 	// and applies cost a few percent of a core at most.
 	defaultCrowdedGroups = 64
-	// On a crowded worker, a leader sends a commit notification crowdedSteadyTicks after its last
+	// On a crowded node, a leader sends a commit notification crowdedSteadyTicks after its last
 	// append, and puts the commit index in one append per crowdedCommitTicks.
 	crowdedSteadyTicks = 3
 	crowdedCommitTicks = 5
+	// maxTransitTicks is how long an append may count as slow rather than lost (transit.go).
+	maxTransitTicks = 2 * electionTicks
 )
 
 // Fixed limits.

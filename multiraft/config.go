@@ -86,7 +86,7 @@ type Config struct {
 	TruncateEntries int   // minimum entries per truncation; default 64
 	MaxLogBytes     int64 // per group, unless its snapshot is larger
 	SnapshotsOut    int   // concurrent outgoing snapshots per node; default 2
-	CrowdedGroups   int   // groups appending per tick that make a worker crowded; default 64
+	CrowdedGroups   int   // groups writing in a tick that make a node crowded; default 64
 }
 
 // withDefaults fills in the defaults and checks the required settings.

@@ -74,17 +74,19 @@ type Group struct {
 
 	// See steady.go.
 	appendTick    uint64 // first tick after the last append
+	countedTick   uint64 // the last tick at which it counts as writing
 	awaitedCommit uint64 // end of this leader's last append that held more than plain writes
 
 	unreadable error // error from reading an unapplied entry; see storage.Entries
 
-	queued    bool // on the worker's work list
-	active    bool // on the worker's list of awake groups
-	nominated bool // queued for an election
-	electing  bool // occupies an election slot
-	quiet     bool // no client is waiting for the election that occupies the slot
-	ranTasks  bool
-	detached  bool // removed from the worker
+	queued      bool // on the worker's work list
+	active      bool // on the worker's list of awake groups
+	nominated   bool // queued for an election
+	electing    bool // occupies an election slot
+	quiet       bool // no client is waiting for the election that occupies the slot
+	ranTasks    bool
+	mayTransfer bool // Raft may be transferring the leadership
+	detached    bool // removed from the worker
 }
 
 // peer describes a replica of the group and its node.
@@ -107,7 +109,7 @@ type peer struct {
 
 	// See steady.go.
 	match      uint64 // highest index that it acknowledged in this term
-	matchTick  uint64 // first tick after that acknowledgement
+	transit    transit
 	commitDue  uint64 // tick from which the next append carries the commit index
 	pacedBytes int    // size of the entries sent since the last append that did
 
@@ -396,7 +398,7 @@ func (g *Group) TransferLeader(to ids.ReplicaID) {
 			"range", g.cfg.Range, "replica", to)
 		return
 	}
-	g.transferee = to
+	g.transferee, g.mayTransfer = to, true
 	before := g.rn.BasicStatus().LeadTransferee
 	g.rn.TransferLeader(uint64(to))
 	if now := g.rn.BasicStatus().LeadTransferee; now != before && now != 0 {

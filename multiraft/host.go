@@ -21,6 +21,7 @@ type Host struct {
 	snapshots  snapshotQueue // outgoing snapshots
 	catchingUp atomic.Int32  // workers that share catchUpWindow
 	installs   atomic.Int64
+	writing    atomic.Int64 // groups that were writing at the last tick; see steady.go
 	stopped    atomic.Bool
 	failure    atomic.Pointer[error] // first fatal store error
 

@@ -146,7 +146,7 @@ func (g *Group) holders(voters []uint64) []holder {
 func unknownPeer() *nodelease.Peer { return (*nodelease.Table)(nil).Peer(0) }
 
 // noteAck records the parts of a follower's response that Raft does not use: the epoch of its ack
-// (R1), and its commit index. It also notes the follower's progress, for steady.go.
+// (R1), and its commit index. It also notes the follower's progress, for transit.go.
 func (g *Group) noteAck(sender ids.ReplicaID, m *Message) {
 	p := g.peer(sender)
 	if p == nil || !g.status.IsLeader || m.Raft.GetTerm() != uint64(g.status.Term) {
@@ -173,7 +173,7 @@ func (g *Group) forgetAck(p *peer, term ids.Term) {
 	if p.ack != 0 {
 		p.support.NoteAck(g.ackHash(p.replica, term), -1)
 	}
-	p.ack, p.committed, p.match = 0, 0, 0
+	p.ack, p.committed, p.match, p.transit = 0, 0, 0, transit{}
 }
 
 func (g *Group) ackHash(follower ids.ReplicaID, term ids.Term) uint64 {

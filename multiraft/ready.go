@@ -173,6 +173,9 @@ func (g *Group) emit(p *peer, m *raftpb.Message) {
 	switch m.GetType() {
 	case raftpb.MsgApp, raftpb.MsgHeartbeat:
 		out.Truncate = min(g.truncation.safe, g.applied)
+		if m.GetType() == raftpb.MsgApp {
+			g.noteSent(p, m)
+		}
 	case raftpb.MsgAppResp, raftpb.MsgHeartbeatResp:
 		out.Epoch = g.ackEpoch(m)
 		// Raft neither sets nor reads the Commit and Vote fields of a response, so they carry the

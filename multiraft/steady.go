@@ -10,10 +10,10 @@ import (
 // that writes a few times per tick would send as many again in heartbeats and commit notifications,
 // although each append already proves that the leader is alive and can carry the commit index.
 //
-// A leader is steady while it keeps appending plain writes and every follower keeps acknowledging
-// them. A steady leader sends heartbeats only when Raft checks for a quorum (tickRaft).
+// A leader is steady while it replicates plain writes and no follower is stalled (transit.go). A
+// steady leader sends heartbeats only when Raft checks for a quorum (tickRaft).
 //
-// A worker is crowded if many of its groups append in the same tick. Few writes then share an
+// A node is crowded if many of its groups are writing in the same tick. Few writes then share an
 // entry, and the cost per entry dominates, so its leaders let their followers lag further. A steady
 // leader holds its commit notifications (see mayDelay) until the next append is unlikely to
 // supersede them, and most appends omit the commit index. Raft on the follower then releases
@@ -21,22 +21,31 @@ import (
 // below one second, the age from which clients send historical reads to followers.
 //
 // To Raft, a message that is never sent looks like network loss, and an append without a commit
-// index says nothing false. Leases use neither. Failure detection is no slower:
+// index says nothing false. Leases use neither. Failures are still detected:
 //
-//   - Raft's election clock advances on every tick, so a leader that loses its quorum steps down no
-//     later than it would with heartbeats.
-//   - A follower that lacks an entry and is silent for one tick ends the steady state. Heartbeats
-//     then resume, and their responses make Raft resend what was lost.
+//   - A stalled follower ends the steady state. Heartbeats then resume, and their responses make
+//     Raft resend what was lost.
+//   - On a crowded node, Raft's election clock pauses while a steady leader holds the lease. A
+//     leader without a quorum loses the lease or sees a stall, and then steps down as usual.
 //
 // After an entry that is not a plain write, including a leader's first, the leader omits nothing
 // until the follower has reported that entry as committed.
 
 // measureCrowding runs once per tick.
 func (s *worker) measureCrowding() {
-	s.crowded, s.appending = s.appending >= s.host.cfg.CrowdedGroups, 0
+	all := s.host.writing.Add(int64(s.writing - s.counted))
+	s.crowded, s.counted, s.writing = all >= int64(s.host.cfg.CrowdedGroups), s.writing, 0
 }
 
-// steadyTicks returns the number of ticks for which a leader may stay steady after an append.
+// countWriting counts the group as writing at the next tick.
+func (g *Group) countWriting() {
+	if next := g.worker.now + 1; g.countedTick != next {
+		g.countedTick = next
+		g.worker.writing++
+	}
+}
+
+// steadyTicks returns the number of ticks for which a leader may stay steady without news.
 func (s *worker) steadyTicks() uint64 {
 	if s.crowded {
 		return crowdedSteadyTicks
@@ -46,47 +55,35 @@ func (s *worker) steadyTicks() uint64 {
 
 // noteAppend records that entries were appended to the log.
 func (g *Group) noteAppend(entries []*raftpb.Entry) {
-	if next := g.worker.now + 1; g.appendTick != next {
-		g.appendTick = next
-		g.worker.appending++
-	}
+	g.appendTick = g.worker.now + 1
+	g.countWriting()
 	if g.status.IsLeader && !g.allPlainWrites(entries) && !canary.On(canary.SteadyHoldsAnyCommit) {
 		g.awaitedCommit = entries[len(entries)-1].GetIndex()
-	}
-}
-
-// noteMatch records a follower's acknowledgement of an append.
-func (g *Group) noteMatch(p *peer, m *raftpb.Message) {
-	if m.GetType() == raftpb.MsgAppResp && !m.GetReject() && m.GetIndex() > p.match {
-		p.match, p.matchTick = m.GetIndex(), g.worker.now+1
-		if p.needsSnapshot {
-			g.noteSnapshotInstalled(p)
-		}
 	}
 }
 
 // steady reports, during a tick, whether this leader's appends make heartbeats unnecessary.
 func (g *Group) steady(transferring bool) bool {
 	s := g.worker
-	if s.now >= g.appendTick+s.steadyTicks() || g.busyBeyondWrites(transferring) {
+	if g.busyBeyondWrites(transferring) || len(g.parked) > 0 {
 		return false
 	}
 	last, _ := g.log.LastIndex()
+	replicating := s.now < g.appendTick+s.steadyTicks() || uint64(g.applied) < last
 	for i := range g.peers {
 		p := &g.peers[i]
 		if !p.member || p.replica == g.cfg.Replica {
 			continue
 		}
-		stalled := p.match < last && p.matchTick != s.now && !canary.On(canary.SteadyIgnoresStall)
-		if stalled || p.committed < g.awaitedCommit {
+		if g.stalled(p, last) || p.committed < g.awaitedCommit {
 			return false
 		}
+		replicating = replicating || p.transit.since != 0 || p.delayed != nil
 	}
-	return true
+	return replicating
 }
 
 // expectsAppend reports whether a steady leader holds its commit notifications through this tick.
-// It sends them on its last steady tick, so that they replace that tick's heartbeats.
 func (g *Group) expectsAppend() bool {
 	return g.worker.now+1 < g.appendTick+g.worker.steadyTicks()
 }

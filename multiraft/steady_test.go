@@ -77,7 +77,7 @@ func TestSteadyLeaderOmitsMessages(t *testing.T) {
 			return false
 		}
 		s.writeEachTick(ticks)
-		if heartbeats != ticks/electionTicks || notifications != wantNotifications {
+		if heartbeats != wantNotifications/electionTicks || notifications != wantNotifications {
 			t.Errorf("crowded %v: %d heartbeats and %d commit notifications in %d ticks",
 				crowded, heartbeats, notifications, ticks)
 		}
@@ -95,8 +95,7 @@ func TestFollowersOfACrowdedWorkerLagLessThanASecond(t *testing.T) {
 		follower := s.nodes[2].machines[7]
 		applies := follower.applies
 		s.writeEachTick(electionTicks)
-		// One commit index arrives in the heartbeat that follows the quorum check.
-		if n := follower.applies - applies; n > electionTicks/crowdedCommitTicks+1 {
+		if n := follower.applies - applies; n > electionTicks/crowdedCommitTicks {
 			t.Errorf("the follower applied %d times in %d ticks", n, electionTicks)
 		}
 		s.writeEachTick(extra)
@@ -119,9 +118,10 @@ func TestFollowersOfACrowdedWorkerLagLessThanASecond(t *testing.T) {
 func TestSteadyLeaderThatIsCutOffStepsDownInTime(t *testing.T) {
 	t.Parallel()
 	for _, elapsed := range []int{1, electionTicks / 2, electionTicks - 1} {
-		s := newSteadyGroup(t, true)
+		s := newSteadyGroup(t, false)
 		s.writeEachTick(electionTicks + elapsed - s.leader.g.ticks)
 		s.drop = func(_, to ids.NodeID, _ *Message) bool { return to == 1 }
+		s.write()
 		ticks := s.ticksUntil(false, func() bool { return !s.leader.status().IsLeader })
 		if want := 2*electionTicks - elapsed; ticks != want {
 			t.Errorf("stepped down after %d ticks, want %d", ticks, want)
@@ -156,7 +156,7 @@ func steadyAfterLostAppend(t testing.TB) string {
 	s.heal()
 	lost, follower := s.leader.status().LastIndex, s.nodes[3].machines[7]
 	ticks := s.ticksUntil(true, func() bool { return follower.status().LastIndex >= lost })
-	if ticks > heartbeatTicks {
+	if ticks > crowdedSteadyTicks+heartbeatTicks {
 		return fmt.Sprintf("a lost append was resent after %d ticks", ticks)
 	}
 	return ""

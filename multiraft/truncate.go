@@ -58,6 +58,9 @@ func (g *Group) stageTruncation(b *store.Batch, applied ids.Index) {
 	if g.hasAbsentMember() {
 		// Its entries would displace useful ones, and would later bypass the catch-up window.
 		g.log.Uncache(applied)
+	} else if g.worker.crowded {
+		// Thousands of short logs would fill the cache, and Go's collector would keep scanning it.
+		g.log.Uncache(min(applied, g.lowestMatch()))
 	}
 	cfg := &g.host.cfg
 	size, limit := g.log.Bytes(), cfg.MaxLogBytes
@@ -96,6 +99,17 @@ func (g *Group) raiseSafeIndex() {
 		lowest = min(lowest, ids.Index(pr.Match))
 	})
 	g.truncation.safe = max(g.truncation.safe, lowest)
+}
+
+// lowestMatch returns the index up to which this replica has nothing to send to any follower.
+func (g *Group) lowestMatch() ids.Index {
+	lowest, _ := g.log.LastIndex()
+	for i := range g.peers {
+		if p := &g.peers[i]; g.status.IsLeader && p.member && p.replica != g.cfg.Replica {
+			lowest = min(lowest, p.match)
+		}
+	}
+	return ids.Index(lowest)
 }
 
 // announceSafeIndex lets followers drop what they retained, before their leader quiesces.

@@ -35,9 +35,10 @@ type worker struct {
 	catchUps []*catchUp // one for each node that needs old entries
 	fetched  *fetch     // set while Raft takes its entries
 
-	backlogs  []*backlog // sorted by due tick
-	appending int        // groups that have appended entries since the last tick
-	crowded   bool       // see steady.go
+	backlogs []*backlog // sorted by due tick
+	writing  int        // groups that appended since the last tick, or were still replicating at it
+	counted  int        // this worker's part of Host.writing
+	crowded  bool       // see steady.go
 
 	active      []*Group // awake groups, which are ticked
 	spareActive []*Group
@@ -84,6 +85,7 @@ type storageWork struct {
 type outbound struct {
 	node     ids.NodeID
 	messages []Message
+	answers  answers
 }
 
 func newWorker(h *Host, index int) *worker {
@@ -180,13 +182,19 @@ func (s *worker) removeGroup(g *Group, done func()) {
 
 // emit queues a message for the next call to send.
 func (s *worker) emit(to ids.NodeID, m Message) {
+	o := s.outboundTo(to)
+	o.messages = append(o.messages, m)
+}
+
+// outboundTo returns a node's entry, which is valid until the next call.
+func (s *worker) outboundTo(n ids.NodeID) *outbound {
 	for i := range s.out {
-		if s.out[i].node == to {
-			s.out[i].messages = append(s.out[i].messages, m)
-			return
+		if s.out[i].node == n {
+			return &s.out[i]
 		}
 	}
-	s.out = append(s.out, outbound{node: to, messages: []Message{m}})
+	s.out = append(s.out, outbound{node: n})
+	return &s.out[len(s.out)-1]
 }
 
 // send hands the queued messages to the transport, one call for each node.
