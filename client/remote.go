@@ -41,8 +41,8 @@ func (c *txnRunner) ViewAt(ctx context.Context, at Version, f func(r Reader) err
 //
 // Otherwise a conflict returns ErrConflict, and queue, which returns the state for the caller's
 // next attempt. If the caller has retried before, queue first waits as Txn does. A caller that
-// never retries thus reserves nothing, and delays nobody. A failed condition of t.Record also
-// returns ErrConflict.
+// never retries thus reserves nothing, and delays nobody. A failed condition of t.Record or
+// t.Request also returns ErrConflict, without queue.
 //
 // The values that f puts must never be modified.
 func (c *txnRunner) CommitRemote(
@@ -51,7 +51,7 @@ func (c *txnRunner) CommitRemote(
 	c.env.WithCore(func(k *core.Core, now time.Duration) { k.Stamp(now, t.Floor) })
 	retry := &retryState{
 		c: c, remote: len(t.Reads) > 0, ticket: t.Retry.Ticket, reserved: t.Retry.Reserved,
-		conflicts: t.Retry.Conflicts, timeouts: t.Retry.Timeouts,
+		conflicts: t.Retry.Conflicts, timeouts: t.Retry.Timeouts, request: t.Request,
 	}
 	defer retry.release()
 	for {

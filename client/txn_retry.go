@@ -43,7 +43,8 @@ type retryState struct {
 
 	// remote means that another process makes the reads, so a verified snapshot cannot help them.
 	remote   bool
-	recorded bool // the condition on a request record has failed
+	request  kv.SingleUse
+	recorded bool // the condition on a request record or guard has failed
 }
 
 const (
@@ -163,13 +164,13 @@ func (s *retryState) commit(
 ) (_ *core.Commit, r kv.Response, cause error) {
 	for {
 		began := s.c.env.Now()
-		t.Ticket, t.Timeouts = s.ticket, s.timeouts
+		t.Ticket, t.Timeouts, t.Request = s.ticket, s.timeouts, s.request
 		r, cause = s.c.env.Commit(ctx, t)
 		if r.Code == kv.CodeInvalid {
 			r, cause = s.confirmRefusal(ctx, t, r)
 		}
-		s.recorded = r.Code == kv.CodeConflict && len(t.Contended) > 0 &&
-			kv.IsRequestRecord(t.Contended[0])
+		s.recorded = r.Code == kv.CodeConflict && (r.Count == kv.RequestEnded ||
+			len(t.Contended) > 0 && kv.IsRequestRecord(t.Contended[0]))
 		wasRead := func(key []byte) bool { return !writesBlindly(t.Writes, t.Reads, key) }
 		if r.Code != kv.CodeLocked || len(t.Contended) == 0 ||
 			slices.ContainsFunc(t.Contended, wasRead) {

@@ -86,6 +86,12 @@ func (d *disorder) newRequest() *kv.Request {
 		r.Checks = []kv.Check{{Key: d.key(), End: recentOf(rng, [][]byte{nil, d.key()})}}
 	}
 	switch r.Verb {
+	case kv.VerbAbortRequest:
+		r.Flags, r.Timestamp = 0, 0
+	case kv.VerbAtomic, kv.VerbLock:
+		if r.Ticket == 1 {
+			r.Ops[0].Issued = r.Timestamp
+		}
 	case kv.VerbExport:
 		r.Flags, r.Expected = r.Flags&kv.FlagVersions, nil
 	case kv.VerbDecide, kv.VerbCommit:
@@ -279,4 +285,21 @@ func TestAWriteIDReusedForALaterOpIsEvaluated(t *testing.T) {
 	wantCode(t, l.do(&kv.Request{Verb: kv.VerbAtomic, Identity: put.Identity, Ops: []kv.Op{
 		{Key: key("b")}, {Key: key("c"), Expect: kv.ExpectAbsent},
 	}}), kv.CodeConflict)
+}
+
+// A faulty client reuses a write ID with another first key, which makes the batch a new one.
+func TestALaterOpWithAUsedWriteIDSeesTheNewestValue(t *testing.T) {
+	t.Parallel()
+	n := oneNode(t, nil).nodes[1]
+	id := n.identity()
+	for _, first := range []string{"a", "b"} {
+		n.put("n", "10")
+		n.forgetWrites()
+		wantCode(t, n.do(&kv.Request{Verb: kv.VerbAtomic, Identity: id, Ops: []kv.Op{
+			{Key: key(first)}, {Key: key("n"), Value: []byte("1"), Add: true},
+		}}), kv.CodeOK)
+		if got := n.get("n"); got != "11" {
+			t.Errorf("the sum is %s, want 11", got)
+		}
+	}
 }

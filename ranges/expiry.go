@@ -64,6 +64,9 @@ func (t *Table) refuseExpiry() *kv.Response {
 // refuseExpiry is Table.refuseExpiry for a write, whose keys may include a request record.
 func (w *write) refuseExpiry() *kv.Response {
 	if slices.ContainsFunc(w.ops, func(o op) bool { return kv.IsRequestRecord(o.key) }) {
+		if t := w.r.table; !t.cfg.Store.Identity().Allows(version.SingleUseIDs) {
+			t.cfg.WantVersion(version.SingleUseIDs) // the client may be waiting to use those
+		}
 		return w.r.table.refuseBefore(version.RequestRecords, "commits cannot have a request ID until every node supports it: upgrade or decommission the older nodes")
 	}
 	return w.r.table.refuseExpiry()

@@ -182,7 +182,8 @@ func (c *gcPass) end(complete bool) {
 // with estimated statistics, so a wrong estimate can delay a pass but not prevent it.
 //
 // A leader's first pass reads the whole range, so each step limits the total size of ranges with
-// sparse garbage. Ranges with dense garbage have their own queue.
+// sparse garbage. Ranges with dense garbage have their own queue. So do those that only have
+// estimates, which may be all ranges of a busy node, and must not delay known garbage.
 //
 // Visiting every range with garbage in each step would cost time proportional to the number of
 // ranges, and a timer per range would cost memory.
@@ -198,51 +199,73 @@ const (
 	sparseBytes = 32 << 20
 )
 
-// gcQueue holds the ranges with garbage, ordered by due time. Each replica appears at most once.
+// gcKind is why a range is queued. The most urgent comes first.
+type gcKind uint8
+
+const (
+	denseGarbage gcKind = iota
+	sparseGarbage
+	possibleGarbage
+	gcKinds
+)
+
+// gcQueue holds the ranges with garbage, ordered by due time. A replica is in each list at most
+// once.
 type gcQueue struct {
-	mu            sync.Mutex
-	dense, sparse []gcQueueEntry
+	mu    sync.Mutex
+	lists [gcKinds][]gcQueueEntry
 }
 
 type gcQueueEntry struct {
 	id   ids.RangeID
 	at   time.Duration
 	size int64
+	kind gcKind
 }
 
 // queueForGC queues the range if it has garbage and is not already queued or eligible. It must run
 // on the Raft worker.
 func (r *Replica) queueForGC(s *state) {
-	if !s.data.Stats.MayHaveGarbage() || r.maint.gcQueued || r.maint.gcEligible || !s.leads() {
+	if !s.data.Stats.MayHaveGarbage() || r.maint.gcEligible || !s.leads() {
 		return
 	}
-	r.maint.gcQueued = true
+	kind := sparseGarbage
+	if stats := &s.data.Stats; stats.GarbageBytes*denseShare >= s.size() {
+		kind = denseGarbage
+	} else if stats.LiveBytes >= s.size() { // GarbageBytes only marks the estimates
+		kind = possibleGarbage
+	}
+	if slices.Contains(r.maint.gcQueued[:kind+1], true) {
+		return
+	}
+	r.maint.gcQueued[kind] = true
 	t := r.table
 	after := t.cfg.GCWindow / gcSteps * gcDelaySteps
-	t.gcQueue.add(gcQueueEntry{r.id, t.cfg.Physical.Monotonic() + after, s.size()},
-		s.data.Stats.GarbageBytes*denseShare >= s.size())
+	t.gcQueue.add(gcQueueEntry{r.id, t.cfg.Physical.Monotonic() + after, s.size(), kind})
 }
 
-func (l *gcQueue) add(e gcQueueEntry, dense bool) {
+func (l *gcQueue) add(e gcQueueEntry) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if dense {
-		l.dense = append(l.dense, e)
-	} else {
-		l.sparse = append(l.sparse, e)
-	}
+	l.lists[e.kind] = append(l.lists[e.kind], e)
 }
 
 // due removes and returns the ranges that are due, within the limits of one step.
 func (l *gcQueue) due(now time.Duration, scale int64) (list []gcQueueEntry) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for len(l.dense) > 0 && l.dense[0].at <= now && len(list) < maxDense {
-		list, l.dense = append(list, l.dense[0]), l.dense[1:]
+	take := func(kind gcKind) bool {
+		q := l.lists[kind]
+		if len(q) == 0 || q[0].at > now {
+			return false
+		}
+		list, l.lists[kind] = append(list, q[0]), q[1:]
+		return true
 	}
-	for left := scale * sparseBytes; left > 0 && len(l.sparse) > 0 && l.sparse[0].at <= now; {
-		left -= l.sparse[0].size
-		list, l.sparse = append(list, l.sparse[0]), l.sparse[1:]
+	for len(list) < maxDense && take(denseGarbage) {
+	}
+	for left := scale * sparseBytes; left > 0 && (take(sparseGarbage) || take(possibleGarbage)); {
+		left -= list[len(list)-1].size
 	}
 	return list
 }
@@ -255,14 +278,14 @@ func (t *Table) markGCEligible() {
 			continue
 		}
 		err := r.enqueue(multiraft.TaskFunc(func() {
-			r.maint.gcQueued = false
+			r.maint.gcQueued[e.kind] = false
 			if s := r.state.Load(); s.leads() && s.data.Stats.MayHaveGarbage() {
 				r.maint.gcEligible = true
 				r.revisit()
 			}
 		}), 0)
 		if err != nil {
-			t.gcQueue.add(e, true) // the inbox is full, so retry in the next maintenance step
+			t.gcQueue.add(e) // the inbox is full, so retry later
 		}
 	}
 }

@@ -2,6 +2,7 @@ package ranges
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
@@ -36,7 +37,7 @@ func TestSmallGarbageIsEventuallyCollected(t *testing.T) {
 	}
 	w.check()
 	for _, n := range w.nodes[1:] {
-		if len(n.table.gcQueue.dense)+len(n.table.gcQueue.sparse) != 0 {
+		if len(slices.Concat(n.table.gcQueue.lists[:]...)) != 0 {
 			t.Errorf("%v is still queued for GC without garbage", n.id)
 		}
 		if n.table.dirty.set != nil {

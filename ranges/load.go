@@ -47,6 +47,12 @@ const (
 	// half of a split must first elect a leader, and lost leadership may return.
 	loadGrace = loadDecay
 
+	// A node that tracks manyTracked ranges samples each only after coldOperations, coldBytes or
+	// coldInterval. The rate of a few requests is mostly noise, which would be reported.
+	manyTracked               = 256
+	coldOperations, coldBytes = 64, 256 << 10
+	coldInterval              = 8 * time.Second
+
 	measureBits  = 5
 	measureEvery = 1 << measureBits
 	maxMeasured  = 2 * time.Millisecond
@@ -171,6 +177,13 @@ func (m *meter) sample(w *loadSample, now time.Duration) *loadSample {
 	return &next
 }
 
+// staysCold reports whether too little has happened since w for another sample.
+func (m *meter) staysCold(w *loadSample, now time.Duration) bool {
+	operations, bytes := trafficBetween(w.reads+w.writes, m.reads.word.Load()+m.writes.word.Load())
+	return w.measured() && now-w.at < coldInterval && w.heat.keys == nil && bytes < coldBytes &&
+		max(operations, w.load().operations()) < coldOperations
+}
+
 // stamp records the current time and counters in w.
 func (m *meter) stamp(w *loadSample, now time.Duration) {
 	w.at = now
@@ -245,6 +258,7 @@ func (r *Replica) countWrite(ops []op) {
 	for i := range ops {
 		bytes += len(ops[i].key) + len(ops[i].value)
 	}
+	r.table.activity.writes.Add(1)
 	k := r.counted(&r.load.writes, len(ops), bytes)
 	for i := range ops {
 		if k != nil {
@@ -382,7 +396,8 @@ func (t *Table) sampleLoads() {
 	}
 	slices.SortFunc(list, func(a, b *Replica) int { return cmp.Compare(a.id, b.id) })
 	now := t.cfg.Physical.Monotonic()
-	list = slices.DeleteFunc(list, func(r *Replica) bool { return !r.sampleLoad(now) })
+	many := len(list) >= t.cfg.piece(manyTracked)
+	list = slices.DeleteFunc(list, func(r *Replica) bool { return !r.sampleLoad(now, many) })
 	t.dirty.mu.Lock()
 	defer t.dirty.mu.Unlock()
 	t.dirty.tracked = append(list, t.dirty.tracked...)
@@ -393,7 +408,7 @@ func (t *Table) sampleLoads() {
 
 // sampleLoad takes a sample and reports whether the range is still tracked. A sample stored
 // concurrently by a split or merge takes precedence.
-func (r *Replica) sampleLoad(now time.Duration) (watched bool) {
+func (r *Replica) sampleLoad(now time.Duration, skipCold bool) (watched bool) {
 	r.notifyLoad()
 	m, s := &r.load, r.state.Load()
 	w := m.current.Load()
@@ -404,7 +419,7 @@ func (r *Replica) sampleLoad(now time.Duration) (watched bool) {
 		return false
 	case s.destroyed || !s.lead.isLeader && now-w.at >= loadGrace:
 		// The load is not needed, so stop tracking.
-	case !s.lead.isLeader || now-w.at < minSample:
+	case !s.lead.isLeader || now-w.at < minSample || skipCold && m.staysCold(w, now):
 		return true
 	default:
 		next = m.sample(w, now)

@@ -60,6 +60,7 @@ func (t *Table) Maintain() {
 			t.revisit(id)
 		}
 	}
+	t.checkIdleRanges()
 }
 
 // scanBudget limits the average number of bytes that one kind of background scan reads per
@@ -76,8 +77,9 @@ func (b *scanBudget) spend(bytes int64) { b.left.Add(-bytes) }
 
 // maintenanceState is a leader's state for periodic work. It is owned by the Raft worker.
 type maintenanceState struct {
-	queued    bool // in the table's dirty set
-	unchecked bool // queued for a consistency check
+	queued     bool // in the table's dirty set
+	idleQueued bool // queued for forgetIfIdle
+	unchecked  bool // queued for a consistency check
 	// in the table's recountQueue, or being recounted
 	recountQueued bool
 	// Log index of the last statistics correction. Mismatches found before it are ignored.
@@ -85,11 +87,11 @@ type maintenanceState struct {
 	noSplit      int64 // skip the split key search until the range exceeds this size; 0 if unset
 	collected    hlc.Timestamp
 	gc           *gcPass
-	gcQueued     bool          // in the table's gcQueue
+	gcQueued     [gcKinds]bool // in each list of the table's gcQueue
 	gcEligible   bool          // collect the range's old garbage now, even if there is very little
 	uncompacted  bool          // a keyspace that has not been compacted since the last GC pass
 	heldUntil    time.Duration // when a keyspace stops waiting for a backup's checkpoint, or 0
-	writes       uint64        // the write counter at the last step
+	writes       uint64        // the write counter at the last idle check
 	since        time.Duration // when this leadership began
 	silentChecks int           // remaining checks for unresponsive replicas; see report.go
 	// when this range was latched for a merge that was later aborted, or 0
@@ -147,11 +149,12 @@ func (r *Replica) leaderApplied(old *state, structural bool) {
 	}
 	r.queueForGC(s)
 	r.queueRecount(s)
+	r.queueIdleCheck()
 	if old.data != s.data {
 		r.queueCheck()
 	}
 	if r.wantsSplit(s) || r.wantsCollection(s) || s.desc.HasLearner() && structural ||
-		old.data != s.data && r.reportIsStale(s) || !r.recent.empty() {
+		old.data != s.data && (r.reportIsStale(s) || r.isKeyspace()) { // it may have been removed
 		r.revisit()
 	}
 }
@@ -187,7 +190,6 @@ func (r *Replica) maintain() {
 		r.collect(s)
 		r.revisit()
 	}
-	r.forgetIfIdle()
 }
 
 func (r *Replica) wantsSplit(s *state) bool {
@@ -234,28 +236,5 @@ func (r *Replica) sizeSplitEnded(size int64) func(_, _ *metapb.RangeDescriptor, 
 			r.table.revisit(r.id)
 		}
 		r.table.cfg.Logger.Debug("cannot split an oversized range", "range", r.id, "error", err)
-	}
-}
-
-// forgetIfIdle frees recentWrites if there was no write since the last step, so that an idle range
-// uses little memory.
-func (r *Replica) forgetIfIdle() {
-	if r.recent.empty() {
-		return
-	}
-	writes := r.load.writes.word.Load()
-	if writes == r.maint.writes && r.latches.Idle() && r.open.empty() {
-		r.recent.forget(r.table.cfg.Clock.Peek(), r.state.Load().applied)
-		r.latches.Shrink()
-		if r.admission.idle() {
-			r.admission = nil
-		}
-		if !r.reportedExactly(r.state.Load()) {
-			r.sendReport() // give the placement driver exact statistics for an idle range
-		}
-	}
-	r.maint.writes = writes
-	if !r.recent.empty() {
-		r.revisit()
 	}
 }

@@ -17,7 +17,7 @@ func TestBackgroundScansScaleWithCores(t *testing.T) {
 		for range 100 {
 			table.splitBudget.spend(defaults.RangeSize)
 			table.recounts.budget.spend(defaults.RangeSize)
-			table.gcQueue.add(gcQueueEntry{size: defaults.RangeSize}, false)
+			table.gcQueue.add(gcQueueEntry{size: defaults.RangeSize, kind: sparseGarbage})
 		}
 		var got seconds
 		for step := 1; step < 1000; step++ {
@@ -27,7 +27,7 @@ func TestBackgroundScansScaleWithCores(t *testing.T) {
 			if !table.recounts.budget.available() {
 				got.recounts = step
 			}
-			if len(table.gcQueue.sparse) > 0 {
+			if len(table.gcQueue.lists[sparseGarbage]) > 0 {
 				got.sparseGarbage = step
 			}
 			table.Maintain()

@@ -156,6 +156,7 @@ func (r *Replica) publishAbsorb(next *state, a *stagedAbsorb) {
 		// too, or it is not ready yet and will initialize recentWrites when it is.
 		if !canary.On(canary.MergeKeepsFloor) {
 			r.recent.invalidate(t.cfg.Clock.Peek(), next.applied)
+			r.recent.aborted.abortAll(t.cfg.Clock.Peek())
 		}
 		if c := r.change; c != nil && c.merge != nil {
 			r.takeRecords(c.merge.freezing.records)

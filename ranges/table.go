@@ -43,6 +43,7 @@ type Table struct {
 	recounts    recountQueue
 	sweeps      sweepQueue
 	splitBudget scanBudget
+	activity    writeActivity
 	blindPuts   atomic.Uint64
 	stalled     stalledRanges
 	txnRanges   rangeSet // ranges with transactions

@@ -417,7 +417,11 @@ func (e *endTxn) resolveLock(l *locks, i int, commit bool, at hlc.Timestamp) err
 		}
 	}
 	rec := &writeResult{at: at, flight: &e.pendingWrite, found: o.found()}
-	return r.stageVersion(&e.pendingWrite, o.name, o.key, v, newest, rec)
+	if err := r.stageVersion(&e.pendingWrite, o.name, o.key, v, newest, rec); err != nil {
+		return err
+	}
+	r.recent.noteWriter(v.Identity.Client) // a stored lock does not say whether it is a guard
+	return nil
 }
 
 // follows reports whether the locks were taken after their transaction committed at a timestamp.

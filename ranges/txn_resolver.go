@@ -63,12 +63,16 @@ func (t *rangeSet) add(id ids.RangeID) {
 	t.set[id] = struct{}{}
 }
 
-func (t *rangeSet) take() map[ids.RangeID]struct{} {
+// take empties the set, and returns its IDs in order.
+func (t *rangeSet) take() []ids.RangeID {
 	t.mu.Lock()
-	defer t.mu.Unlock()
 	set := t.set
 	t.set = nil
-	return set
+	t.mu.Unlock()
+	if set == nil {
+		return nil
+	}
+	return slices.Sorted(maps.Keys(set))
 }
 
 // CheckTransactions resolves abandoned transactions and expires reservations, sessions and keys in
@@ -77,7 +81,7 @@ func (t *rangeSet) take() map[ids.RangeID]struct{} {
 func (t *Table) CheckTransactions() {
 	t.stepSweeps()
 	t.heartbeats.expire(t.cfg.Physical.Monotonic())
-	for _, id := range slices.Sorted(maps.Keys(t.txnRanges.take())) {
+	for _, id := range t.txnRanges.take() {
 		if r := t.replica(id); r != nil && r.enqueue(multiraft.TaskFunc(r.checkTxns), 0) != nil {
 			t.txnRanges.add(id)
 		}

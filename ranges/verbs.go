@@ -105,6 +105,9 @@ func newVerbs() []verb {
 	verbs[kv.VerbIngest] = verb{
 		check: checkIngest, submit: (*Replica).submitIngest, frees: addsNoRows,
 	}
+	verbs[kv.VerbAbortRequest] = verb{
+		check: checkAbortRequest, submit: (*Replica).submitAbortRequest, read: (*read).findRequest,
+	}
 	return verbs
 }
 

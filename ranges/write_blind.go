@@ -27,10 +27,13 @@ import (
 // The guess affects only the statistics. recentWrites records the new version, which is the key's
 // newest because its timestamp comes from the leader's clock.
 //
-// Estimates cost a scan, so a range goes blind only after Config.BlindAfter lookups, and a range
-// with few writes keeps exact statistics. Estimates need no new format. However, the consistency
-// check of release 0.2.0 logs them as an error before it corrects them, so a range with a replica
-// on such a node does not go blind.
+// Estimates cost a scan, so a range on a quiet node goes blind only after Config.BlindAfter
+// lookups, and one with few writes keeps exact statistics. On a busy node (maintenance_idle.go) one
+// lookup suffices: its puts may be spread so thinly that no range reaches that number, and the
+// scans have a budget.
+//
+// Estimates need no new format. However, the consistency check of release 0.2.0 logs them as an
+// error before it corrects them, so a range with a replica on such a node does not go blind.
 
 // sampleBits sets the share of puts that are samples: one in 1<<sampleBits.
 const sampleBits = 5
@@ -74,7 +77,7 @@ func (w *write) needsPrefetch() bool {
 		(!filter.older(w.req.Identity.Floor) || canary.On(canary.BlindRetry)) {
 		return false
 	}
-	return !filter.mayHold(w)
+	return w.guardIsOld() || !filter.mayHold(w)
 }
 
 // guessNewest makes a put blind.
@@ -98,8 +101,8 @@ func (r *Replica) sampleLookup(o *op, s *state) {
 	limit := uint32(r.table.cfg.BlindAfter)
 	b.lookups = min(b.lookups+1, limit)
 	// If the statistics are estimated already, more blind puts cause no additional scan.
-	b.allowed.Store((b.lookups == limit || s.data.Stats.Estimated()) && r.acceptsEstimates(s) &&
-		!r.expiresSoon())
+	worthwhile := b.lookups == limit || s.data.Stats.Estimated() || r.table.activity.busy.Load()
+	b.allowed.Store(worthwhile && r.acceptsEstimates(s) && !r.expiresSoon())
 }
 
 // acceptsEstimates reports whether the nodes of all replicas accept estimated statistics.

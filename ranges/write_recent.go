@@ -33,6 +33,7 @@ type recentWrites struct {
 	young, old *generation // nil if empty
 	memFloor   hlc.Timestamp
 	floorIndex ids.Index
+	aborted    abortedRequests
 	filter     keyFilter     // safe for concurrent use
 	epoch      uint32        // counts invalidations
 	nodeBytes  *atomic.Int64 // total size of the generations of all ranges on the node
@@ -43,6 +44,8 @@ const (
 	// busy client's floor is about one round trip old, so the window must exceed the latency under
 	// load. Memory then follows the node's write rate and not its number of ranges.
 	recentWindow = time.Second
+	// minGenerationBytes keeps a rarely written range from allocating a generation per write.
+	minGenerationBytes = 3 * generationBytes
 	// maxGenerationBytes limits one generation, and with it the time that a rotation blocks the
 	// Raft worker.
 	maxGenerationBytes = 4 << 20
@@ -54,6 +57,7 @@ const (
 	generationBytes = 1024
 	keyRecordBytes  = 240 // without the key
 	resultBytes     = 112
+	writerBytes     = 32
 )
 
 // keyBytes returns the approximate size of a key's record.
@@ -70,11 +74,12 @@ func keyBytes(k string) int64 {
 type generation struct {
 	keys     map[string]*keyRecord
 	results  map[writeID]*writeResult
-	inFlight int           // writes neither applied nor rolled back
-	newest   hlc.Timestamp // highest recorded timestamp
-	index    ids.Index     // highest index at which one of its writes was applied
-	bytes    int64         // its part of recentWrites.nodeBytes
-	expected int           // number of keys that it was sized for
+	writers  map[uint64]bool // see noteWriter
+	inFlight int             // writes neither applied nor rolled back
+	newest   hlc.Timestamp   // highest recorded timestamp
+	index    ids.Index       // highest index at which one of its writes was applied
+	bytes    int64           // its part of recentWrites.nodeBytes
+	expected int             // number of keys that it was sized for
 }
 
 // newGeneration returns a generation sized like the previous one, which may be nil.
@@ -132,6 +137,7 @@ type writeResult struct {
 func (m *recentWrites) start(lowWater hlc.Timestamp, applied ids.Index) {
 	m.clear()
 	m.memFloor, m.floorIndex = lowWater, applied
+	m.aborted.abortAll(lowWater)
 	m.epoch++
 	m.filter.reset(m)
 }
@@ -141,6 +147,7 @@ func (m *recentWrites) clear() {
 	m.release(m.young)
 	m.release(m.old)
 	m.young, m.old, m.memFloor, m.floorIndex = nil, nil, 0, 0
+	m.aborted = abortedRequests{}
 	m.filter.clear()
 }
 
@@ -289,7 +296,8 @@ func (m *recentWrites) rotationDue(now hlc.Timestamp) bool {
 	if m.old != nil {
 		began = max(began, m.old.newest)
 	}
-	return now.Wall()-began.Wall() >= recentWindow.Milliseconds() ||
+	aged := now.Wall()-began.Wall() >= recentWindow.Milliseconds()
+	return aged && m.young.bytes >= minGenerationBytes ||
 		m.young.bytes >= maxGenerationBytes || m.nodeBytes.Load() >= maxRecentBytes
 }
 
@@ -321,6 +329,7 @@ func (m *recentWrites) forget(now hlc.Timestamp, applied ids.Index) {
 	m.young, m.old = m.onlyInFlight(m.young), m.onlyInFlight(m.old)
 	m.memFloor = max(m.memFloor, now)
 	m.floorIndex = max(m.floorIndex, applied)
+	m.aborted.trim(now)
 	m.filter.reset(m)
 }
 
@@ -348,11 +357,13 @@ func (m *recentWrites) onlyInFlight(g *generation) *generation {
 	if g.inFlight == 0 && len(g.keys) == 0 && len(g.results) == 0 {
 		return nil
 	}
-	m.charge(g, size+int64(len(g.results))*resultBytes)
+	m.charge(g, size+int64(len(g.results)*resultBytes+len(g.writers)*writerBytes))
 	return g
 }
 
-func (m *recentWrites) empty() bool { return m.young == nil && m.old == nil }
+func (m *recentWrites) empty() bool {
+	return m.young == nil && m.old == nil && m.aborted.issued == nil
+}
 
 // keyFilter lets any goroutine predict whether recentWrites has everything that a write needs. If
 // so, the write skips its prefetch, the most expensive step of a put outside the engine.

@@ -44,6 +44,7 @@ func (n *node) wireAPI() {
 		Activity: n.activity, Health: n.health, Logger: n.cfg.Logger,
 		Hosts:      append(ownHosts(s.cfg), addressHost(s.cfg.API)),
 		RequestTTL: s.cfg.APIRequestTTL, Memory: n.memory,
+		Allows: n.store.Identity().Allows, WantVersion: n.reporter.suggestVersion,
 		OnRangeDeleted: func(user, address string, start, end []byte, keys int) {
 			n.history.Deleted(history.Caller{User: user, Address: address}, start, end, keys)
 		},

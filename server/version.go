@@ -27,7 +27,6 @@ func (r *reporter) suggestVersion(v version.Cluster) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.versions.wanted = min(cmp.Or(r.versions.wanted, v), v)
-	r.wake.Give()
 }
 
 // takeVersionRequests moves the requested versions into a report.

@@ -12,7 +12,8 @@ import (
 // be applied twice. It is false for a response without a committed entry (a failed comparison, a
 // deletion that found nothing, a rejection) while another attempt is unanswered, because that
 // attempt may still reach another leader and succeed. There are two exceptions:
-//   - A version comparison failed. A key's versions only increase, so it will always fail.
+//   - A version comparison failed. A key's versions only increase, so it will always fail. So does
+//     the guard of a request that has ended.
 //   - A page of a range deletion completed. The request only affects versions at or below its
 //     timestamp, and those are already deleted.
 func isFinal(l *subrequest, r *kv.Response) bool {
@@ -23,7 +24,7 @@ func isFinal(l *subrequest, r *kv.Response) bool {
 	case kv.CodeOK:
 		return r.Timestamp != 0 || l.req.Verb == kv.VerbDeleteRange
 	case kv.CodeConflict:
-		return comparesVersions(&l.req, r.Operation)
+		return r.Count == kv.RequestEnded || comparesVersions(&l.req, r.Operation)
 	default:
 		return false
 	}

@@ -82,6 +82,8 @@ type Commit struct {
 	Done func(*kv.Response)
 	// Ticket identifies the transaction's reservations; 0 if it has none.
 	Ticket uint64
+	// Request, if it has a hash, is the request that the transaction delivers.
+	Request kv.SingleUse
 	// Contended is set before Done to the keys that conflicted, where known.
 	Contended [][]byte
 	// Unlocked is set before Done to the writes that need no locks, sorted.
@@ -141,6 +143,8 @@ func (c *Core) Commit(now time.Duration, t *Commit) {
 	case len(t.Writes) == 0:
 		m.at = t.Since
 		m.refresh()
+	case !m.markGuard():
+		m.end(&kv.Response{Code: kv.CodeInternal, Message: "the commit does not write the guard of its request"})
 	case m.fitsOneRange():
 		m.atomic()
 	default:
@@ -205,6 +209,9 @@ func (m *commit) atomic() {
 	r := kv.Request{
 		Verb: kv.VerbAtomic, Ops: m.ops, Checks: m.Reads, ExpectedVersion: m.Since,
 		Ticket: m.Ticket,
+	}
+	if m.Request.Hash != 0 {
+		r.Identity = m.newID()
 	}
 	if m.Ticket != 0 {
 		// no locks are taken, but heartbeats keep the reservation alive while the request is being
@@ -280,8 +287,7 @@ func (m *commit) begin() {
 			})
 		return
 	}
-	c.nextSequence++
-	m.id = kv.Identity{Client: c.cfg.Client, Sequence: c.nextSequence, Floor: c.stamp}
+	m.id = m.newID()
 	m.startHeartbeats()
 	shared := m.chooseAnchor()
 	m.cut(0, len(m.ops))

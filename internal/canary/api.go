@@ -12,11 +12,15 @@ const (
 	RequestDigestIgnored Bug = "request-digest-ignored"
 	// all users share one space of request IDs
 	RequestIDsShared Bug = "request-ids-shared"
+	// a new leader accepts a request with a single-use ID that an earlier one has aborted
+	SingleUseForgetsAborts Bug = "single-use-forgets-aborts"
+	// a request with a single-use ID is applied again while its first write is in flight
+	SingleUseMissesInFlight Bug = "single-use-misses-in-flight"
 )
 
 func apiBugs() []Bug {
 	return []Bug{
 		RequestRecordBlind, RequestFailureUnrecorded, RequestOutlivesRecord, RequestDigestIgnored,
-		RequestIDsShared,
+		RequestIDsShared, SingleUseForgetsAborts, SingleUseMissesInFlight,
 	}
 }

@@ -18,8 +18,9 @@ type RemoteTxn struct {
 	// Floor is a current timestamp that is not below Snapshot. The commit's timestamp is above it.
 	Floor hlc.Timestamp
 	// Record, if it has a key, is written with the transaction.
-	Record kv.Op
-	Retry  Retry
+	Record  kv.Op
+	Request kv.SingleUse // replaces Record if it has a hash
+	Retry   Retry
 }
 
 // Retry is what one attempt of a remote transaction passes on to the next.

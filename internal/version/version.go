@@ -74,9 +74,12 @@ const (
 	// RequestRecords adds the records of commits with a request ID (package kv, request_record.go).
 	// An older node would take them for sessions.
 	RequestRecords = ParallelCommits
+	// SingleUseIDs adds requests whose record is a version of one of their keys
+	// (ranges/single_use.go). No stored format changes, but an older node could not decide them.
+	SingleUseIDs Cluster = 11
 	// Newest is the highest version that this binary supports. Raise it only for a new format,
 	// because doing so locks out older binaries.
-	Newest = ParallelCommits
+	Newest = SingleUseIDs
 )
 
 // OldestRelease returns the oldest release that opens a data directory at version c, or "" if c is
@@ -90,6 +93,8 @@ func (c Cluster) OldestRelease() string {
 		return "v0.3.0"
 	case c <= ParallelCommits:
 		return "v0.4.0"
+	case c <= SingleUseIDs:
+		return "v0.5.0"
 	}
 	return ""
 }

@@ -18,11 +18,12 @@
 package apipb
 
 import (
-	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
-	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
+
+	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
+	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 )
 
 const (
@@ -71,6 +72,9 @@ const (
 	Code_READ_ONLY Code = 15
 	// 500, INTERNAL. A bug in Flotilla.
 	Code_INTERNAL Code = 16
+	// 409, ABORTED. A request with single_use_id was not applied, and never will be, for example
+	// because a leader has changed since it was issued. Send it with a new request_id and issued.
+	Code_REQUEST_ABORTED Code = 17
 )
 
 // Enum value maps for Code.
@@ -93,6 +97,7 @@ var (
 		14: "OUTCOME_UNKNOWN",
 		15: "READ_ONLY",
 		16: "INTERNAL",
+		17: "REQUEST_ABORTED",
 	}
 	Code_value = map[string]int32{
 		"CODE_UNSPECIFIED":  0,
@@ -112,6 +117,7 @@ var (
 		"OUTCOME_UNKNOWN":   14,
 		"READ_ONLY":         15,
 		"INTERNAL":          16,
+		"REQUEST_ABORTED":   17,
 	}
 )
 
@@ -464,7 +470,12 @@ type CommitRequest struct {
 	Writes []*Write `protobuf:"bytes,7,rep,name=writes,proto3" json:"writes,omitempty"`
 	// From the CONFLICT of the transaction's previous attempt. If this attempt conflicts too, the node
 	// reserves the contended keys for the next one. Other writers then wait for it, for up to 5 s.
-	RetryToken    string `protobuf:"bytes,8,opt,name=retry_token,json=retryToken,proto3" json:"retry_token,omitempty"`
+	RetryToken string `protobuf:"bytes,8,opt,name=retry_token,json=retryToken,proto3" json:"retry_token,omitempty"`
+	// Declares that request_id is only ever sent with this very request, which must have issued. The
+	// commit is then faster, and needs only the ranges of its own keys. It is still applied at most
+	// once, and a failure is still final, but repeating a failed request may give another error.
+	// The client must handle REQUEST_ABORTED. Needs cluster version 11.
+	SingleUseId   bool `protobuf:"varint,9,opt,name=single_use_id,json=singleUseId,proto3" json:"single_use_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -553,6 +564,13 @@ func (x *CommitRequest) GetRetryToken() string {
 		return x.RetryToken
 	}
 	return ""
+}
+
+func (x *CommitRequest) GetSingleUseId() bool {
+	if x != nil {
+		return x.SingleUseId
+	}
+	return false
 }
 
 // Condition is a requirement on a key's state before the commit.
@@ -1517,7 +1535,7 @@ const file_proto_apipb_flotilla_proto_rawDesc = "" +
 	"\fReadResponse\x12$\n" +
 	"\x04rows\x18\x01 \x03(\v2\x10.flotilla.v1.RowR\x04rows\x12\x1a\n" +
 	"\bsnapshot\x18\x02 \x01(\x04R\bsnapshot\x12\x16\n" +
-	"\x06cursor\x18\x03 \x01(\tR\x06cursor\"\xb6\x02\n" +
+	"\x06cursor\x18\x03 \x01(\tR\x06cursor\"\xda\x02\n" +
 	"\rCommitRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\tR\trequestId\x12\x16\n" +
@@ -1531,7 +1549,8 @@ const file_proto_apipb_flotilla_proto_rawDesc = "" +
 	"conditions\x12*\n" +
 	"\x06writes\x18\a \x03(\v2\x12.flotilla.v1.WriteR\x06writes\x12\x1f\n" +
 	"\vretry_token\x18\b \x01(\tR\n" +
-	"retryToken\"z\n" +
+	"retryToken\x12\"\n" +
+	"\rsingle_use_id\x18\t \x01(\bR\vsingleUseId\"z\n" +
 	"\tCondition\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\x06exists\x18\x02 \x01(\bH\x00R\x06exists\x12\x1a\n" +
@@ -1589,7 +1608,7 @@ const file_proto_apipb_flotilla_proto_rawDesc = "" +
 	"\rmaybe_applied\x18\x03 \x01(\bR\fmaybeApplied\x12\x1c\n" +
 	"\tcondition\x18\x04 \x01(\rR\tcondition\x12\x1f\n" +
 	"\vretry_token\x18\x05 \x01(\tR\n" +
-	"retryToken*\xc7\x02\n" +
+	"retryToken*\xdc\x02\n" +
 	"\x04Code\x12\x14\n" +
 	"\x10CODE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10INVALID_ARGUMENT\x10\x01\x12\r\n" +
@@ -1609,7 +1628,8 @@ const file_proto_apipb_flotilla_proto_rawDesc = "" +
 	"\vUNAVAILABLE\x10\r\x12\x13\n" +
 	"\x0fOUTCOME_UNKNOWN\x10\x0e\x12\r\n" +
 	"\tREAD_ONLY\x10\x0f\x12\f\n" +
-	"\bINTERNAL\x10\x102\xee\x03\n" +
+	"\bINTERNAL\x10\x10\x12\x13\n" +
+	"\x0fREQUEST_ABORTED\x10\x112\xee\x03\n" +
 	"\x02KV\x12;\n" +
 	"\x04Read\x12\x18.flotilla.v1.ReadRequest\x1a\x19.flotilla.v1.ReadResponse\x12A\n" +
 	"\x06Commit\x12\x1a.flotilla.v1.CommitRequest\x1a\x1b.flotilla.v1.CommitResponse\x12@\n" +

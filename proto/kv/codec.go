@@ -39,6 +39,8 @@ import (
 //	 15  others                        row expiries
 //	 16  lifetime u
 //	 17  op lifetimes
+//	 18  op adds
+//	 19  op issue times
 //
 //	identity     client(8) sequence(u) operation(u) floor(8)
 //	ops          count(u) op...
@@ -47,7 +49,8 @@ import (
 //	rows         count(u), each key bytes, value bytes, version(8)
 //	descriptors  count(u), each bytes
 //
-// Op lifetimes and row expiries are one u for each op or row, and are omitted if all are 0.
+// Op lifetimes, op issue times and row expiries are one u for each op or row, and are omitted if
+// all are 0.
 //
 // Clients of the first release use request bit 1 to name a range and its generation. Nodes route by
 // key. With range 0, the second number is Request.ResponseLimit, which releases up to 0.4.0 skip.
@@ -89,6 +92,7 @@ const (
 	reqLifetime
 	reqOpLifetimes
 	reqOpAdds
+	reqOpIssued
 
 	reqKnown = 1<<iota - 1
 )

@@ -52,7 +52,8 @@ func drawRequest(t *rapid.T) Request {
 			Expected: blob(t, "expected"), ExpectedVersion: drawTime(t),
 			Expect: Expect(rapid.Byte().Draw(t, "expect")),
 			Delete: rapid.Bool().Draw(t, "delete"), Lifetime: Lifetime(drawTime(t)),
-			Add: rapid.Bool().Draw(t, "add")})
+			Issued: drawTime(t),
+			Add:    rapid.Bool().Draw(t, "add")})
 	}
 	r.Lifetime = Lifetime(drawTime(t))
 	r.ResponseLimit = rapid.Uint32().Draw(t, "response limit")

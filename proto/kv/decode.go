@@ -282,6 +282,11 @@ func (d *decoder) rareFields(r *Request, p uint64) (unknown bool) {
 			r.Ops[i].Add = d.byte() != 0
 		}
 	}
+	if p&reqOpIssued != 0 {
+		for i := range r.Ops {
+			r.Ops[i].Issued = hlc.Timestamp(d.uvarint())
+		}
+	}
 	if p&^uint64(reqKnown) != 0 {
 		r.Verb = 0
 		return true

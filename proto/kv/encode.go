@@ -21,6 +21,7 @@ func (r *Request) present() uint64 {
 		when(len(r.Others) > 0, reqOthers) |
 		when(r.Lifetime != 0, reqLifetime) |
 		when(anyLifetime(r.Ops), reqOpLifetimes) |
+		when(anyIssued(r.Ops), reqOpIssued) |
 		when(anyAdd(r.Ops), reqOpAdds)
 }
 
@@ -29,6 +30,15 @@ func (r *Request) present() uint64 {
 func anyAdd(ops []Op) bool {
 	for i := range ops {
 		if ops[i].Add {
+			return true
+		}
+	}
+	return false
+}
+
+func anyIssued(ops []Op) bool {
+	for i := range ops {
+		if ops[i].Issued != 0 {
 			return true
 		}
 	}
@@ -123,6 +133,11 @@ func (r *Request) rareSize(p uint64) (n int) {
 	if p&reqOpAdds != 0 {
 		n += len(r.Ops)
 	}
+	if p&reqOpIssued != 0 {
+		for i := range r.Ops {
+			n += uvarintLen(uint64(r.Ops[i].Issued))
+		}
+	}
 	return n
 }
 
@@ -212,6 +227,11 @@ func (r *Request) appendRare(dst []byte, p uint64) []byte {
 	if p&reqOpAdds != 0 {
 		for i := range r.Ops {
 			dst = append(dst, byte(when(r.Ops[i].Add, 1)))
+		}
+	}
+	if p&reqOpIssued != 0 {
+		for i := range r.Ops {
+			dst = binary.AppendUvarint(dst, uint64(r.Ops[i].Issued))
 		}
 	}
 	return dst

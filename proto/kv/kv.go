@@ -104,6 +104,7 @@ type Op struct {
 	Value           []byte
 	Expected        []byte
 	ExpectedVersion hlc.Timestamp
+	Issued          hlc.Timestamp // makes the write the guard of a request; see SingleUse
 	Lifetime        Lifetime
 	Expect          Expect
 	Delete          bool

@@ -63,7 +63,10 @@ const (
 	// If More is set, the node has not examined the keys from ResumeKey on.
 	VerbNodeTimestamp Verb = 23
 
-	verbCount = int(VerbNodeTimestamp) + 1 // includes 0, which stands for unknown verbs
+	// VerbAbortRequest decides a request with a single-use ID; see SingleUse.Abort.
+	VerbAbortRequest Verb = 24
+
+	verbCount = int(VerbAbortRequest) + 1 // includes 0, which stands for unknown verbs
 )
 
 // Keys specifies which fields of a request hold its keys.
@@ -110,6 +113,7 @@ var verbs = [verbCount]struct {
 	VerbIngest:         {name: "ingest", step: true, keys: Span},
 	VerbQueryLock:      {name: "query-lock", step: true},
 	VerbNodeTimestamp:  {name: "node-timestamp", read: true, keys: Span},
+	VerbAbortRequest:   {name: "abort-request", read: true},
 }
 
 // MaxRefreshChecks limits the Checks of a VerbRefresh request.

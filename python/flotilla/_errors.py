@@ -71,6 +71,12 @@ class ReadOnly(Unavailable):
     code = "READ_ONLY"
 
 
+class RequestAborted(Unavailable):
+    """The request was not applied, and needs a new ID. The client retries until its timeout."""
+
+    code = "REQUEST_ABORTED"
+
+
 class OutcomeUnknown(Error):
     """The write may have been applied, or may be later."""
 
@@ -92,6 +98,7 @@ _CLASSES: dict[str, type[Error]] = {
             SessionEnded,
             Unavailable,
             ReadOnly,
+            RequestAborted,
             OutcomeUnknown,
         )
     },

@@ -19,6 +19,7 @@ from ._errors import (
     Error,
     InvalidArgument,
     OutcomeUnknown,
+    RequestAborted,
     SessionEnded,
     TooLarge,
     Unauthenticated,
@@ -34,10 +35,14 @@ _MAX_IDLE_CONNECTIONS = 64
 _MAX_REQUEST_BYTES = 32 << 20
 # How old the version that dates a request ID may be.
 _VERSION_SECONDS = 5.0
+# A leader recognizes a single-use ID from memory for this long, and later only from disk.
+_SINGLE_USE_VERSION_SECONDS = 1.0
+# With less time than this, a new attempt would probably have an unknown outcome.
+_MIN_RETRY_SECONDS = 0.1
 
 _TRANSIENT = {"UNAVAILABLE", "OVERLOADED", "OUTCOME_UNKNOWN"}
 # The answers that hold for every call with a request ID.
-_FINAL = (Conflict, ConditionFailed, SessionEnded)
+_FINAL = (Conflict, ConditionFailed, SessionEnded, RequestAborted)
 
 NETWORK_ERRORS = (OSError, http.client.HTTPException, json.JSONDecodeError, UnicodeDecodeError)
 
@@ -73,6 +78,10 @@ class _NoAnswer(Exception):
     """A response is not from a node, but from a proxy or another server."""
 
 
+def _until(deadline: float) -> float:
+    return max(round(deadline - time.monotonic(), 2), 0.01)
+
+
 class Transport:
     """Sends calls until a node answers them. It is safe for concurrent use."""
 
@@ -92,6 +101,7 @@ class Transport:
         self._idle: list[tuple[_Endpoint, http.client.HTTPConnection]] = []
         self._pid = os.getpid()
         self._version = ("0", -_VERSION_SECONDS)  # a recent one, and when it was requested
+        self._single_use = False  # the cluster supports single-use request IDs
         self.closed = False
 
     def close(self) -> None:
@@ -112,13 +122,28 @@ class Transport:
         """Commit under a new request ID, and return the version."""
         if not request.get("writes"):
             return int(self.call("commit", request)["version"])
-        asked = time.monotonic()
-        if asked - self._version[1] >= _VERSION_SECONDS:
+        max_age = _SINGLE_USE_VERSION_SECONDS if self._single_use else _VERSION_SECONDS
+        if time.monotonic() - self._version[1] >= max_age:
             self.read({})
-        request = {**request, "request_id": uuid.uuid4().hex, "issued": self._version[0]}
-        version = self.call("commit", request, writes=True)["version"]
-        self._version = (version, asked)
-        return int(version)
+        issued, pause = self._version[0], 0.0
+        deadline = time.monotonic() + self.timeout
+        while True:
+            asked = time.monotonic()
+            attempt = {**request, "request_id": uuid.uuid4().hex, "issued": issued}
+            if self._single_use:
+                attempt["single_use_id"] = True
+            try:
+                response = self.call("commit", attempt, writes=True, timeout=_until(deadline))
+            except RequestAborted:
+                if time.monotonic() + pause + _MIN_RETRY_SECONDS >= deadline:
+                    raise
+            else:
+                self._version = (response["version"], asked)
+                return int(response["version"])
+            time.sleep(pause)  # the node's clock may be behind that of a new leader
+            pause = min(2 * pause + 0.005, _MAX_PAUSE_SECONDS)
+            issued = self.call("read", {}, timeout=_until(deadline))["snapshot"]
+            self._version = (issued, asked)
 
     def call(
         self,
@@ -235,6 +260,8 @@ class Transport:
             self._release(endpoint, connection)
         if failed:
             raise from_json(fields["error"])
+        if not streams:
+            self._single_use = response.getheader("Flotilla-Single-Use-Ids") == "true"
         return fields, Exchange(endpoint, connection, sock, response)
 
     def _release(self, endpoint: _Endpoint, connection: http.client.HTTPConnection) -> None:

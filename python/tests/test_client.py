@@ -70,6 +70,7 @@ class Proxy(http.server.ThreadingHTTPServer):
     def __init__(self, node: str, lose: Callable[[str], bool] = lambda _: False) -> None:
         paths: list[str] = []
         proxy = self
+        self.aborts = 0  # responses with REQUEST_ABORTED
         self.garbles = False  # cuts the requests short
 
         class Handler(http.server.BaseHTTPRequestHandler):
@@ -80,10 +81,13 @@ class Proxy(http.server.ThreadingHTTPServer):
                 response = upstream.getresponse()
                 body = response.read()
                 upstream.close()
+                proxy.aborts += b"REQUEST_ABORTED" in body
                 paths.append(self.path.split("?")[0])
                 if not lose(paths[-1]):
                     self.send_response_only(response.status)
                     self.send_header("Content-Type", "application/json")
+                    if value := response.getheader("Flotilla-Single-Use-Ids"):
+                        self.send_header("Flotilla-Single-Use-Ids", value)
                     self.end_headers()
                     self.wfile.write(body)
 
@@ -125,6 +129,18 @@ class ClientTest(unittest.TestCase):
         db.transact(lambda tx: tx.put("b", repr(tx.get_many(["a", "b"]))))
         db.transact(lambda tx: tx.get_many(["a", "b"]))
         self.assertEqual(proxy.paths, ["/v1/read", "/v1/commit", "/v1/read"])
+
+    def test_a_write_gets_a_new_id_after_a_split(self) -> None:
+        proxy = self.proxy(lambda _: False)
+        db = self.open(proxy.address)
+        writes = 0
+        while not proxy.aborts:  # the first IDs of a cluster are not single-use
+            self.assertLess(writes, 50)
+            at = f"split/{writes:02}"
+            self.cluster.run("ranges", "split", "--at", at, "--endpoints", self.cluster.native[0])
+            db.add("split/counter", 1)
+            writes += 1
+        self.assertEqual(db.get("split/counter"), str(writes).encode())
 
     def test_lost_responses_apply_writes_once(self) -> None:
         rng = random.Random(1)

@@ -35,6 +35,9 @@ func (c *call) commitIf(
 	if err == nil {
 		err = cmp.Or(c.checkVersion("the snapshot", r.Snapshot), c.checkVersion("issued", r.Issued))
 	}
+	if err == nil && r.SingleUseId {
+		err = c.awaitSingleUse()
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -49,8 +52,11 @@ func (c *call) commitIf(
 	t.Floor = max(c.s.cfg.Now(), t.Snapshot, hlc.Timestamp(r.Issued))
 	var rec *record
 	if r.RequestId != "" && len(r.Writes) > 0 {
-		rec = c.newRecord(r, lists, t.Floor)
-		t.Record = rec.op(nil)
+		if rec = c.newRecord(r, lists, t.Floor); r.SingleUseId {
+			t.Request = rec.singleUse(ops[0].Key)
+		} else {
+			t.Record = rec.op(nil)
+		}
 	}
 	version, queue, err := c.runner.CommitRemote(c.ctx, t, func(tx *client.Tx) error {
 		c.env.forget()
@@ -61,7 +67,13 @@ func (c *call) commitIf(
 	})
 	if err != nil && rec != nil {
 		var recorded bool
-		if version, recorded, err = rec.conclude(errorOf(err)); !recorded {
+		if failure := errorOf(err); r.SingleUseId {
+			refused := failure.Code == apipb.Code_CONFLICT && queue == nil
+			version, recorded, err = c.abort(t.Request, failure, refused)
+		} else {
+			version, recorded, err = rec.conclude(failure)
+		}
+		if !recorded {
 			queue = nil // another call has decided the request
 		}
 	}
@@ -94,6 +106,8 @@ func (c *call) checkCommit(r *apipb.CommitRequest) (*clienthook.RemoteTxn, []kv.
 		return nil, nil, tooLargef("the commit has %d writes, the limit is %d: split the transaction", len(r.Writes), client.MaxTxnWrites)
 	case len(r.Conditions) > maxConditions:
 		return nil, nil, tooLargef("the commit has %d conditions, the limit is %d: read the keys, and send them as read_keys", len(r.Conditions), maxConditions)
+	case r.SingleUseId && (r.RequestId == "" || r.Issued == 0):
+		return nil, nil, invalidf("single_use_id needs a request_id, and a recent version as issued: an empty read returns one")
 	case reads > 0 && r.Snapshot == 0:
 		return nil, nil, invalidf("read_keys and read_spans need the snapshot at which they were read")
 	}

@@ -103,7 +103,7 @@ func codeName(code apipb.Code) string {
 // isFailure reports whether a code is an error, as opposed to an answer such as a conflict.
 func isFailure(code apipb.Code) bool {
 	return code != 0 && code != apipb.Code_NOT_FOUND && code != apipb.Code_CONFLICT &&
-		code != apipb.Code_CONDITION_FAILED
+		code != apipb.Code_CONDITION_FAILED && code != apipb.Code_REQUEST_ABORTED
 }
 
 // statusOf returns the statuses that flotilla.proto lists for a code.
@@ -121,7 +121,7 @@ func statusOf(code apipb.Code) (int, codes.Code) {
 		return http.StatusNotFound, codes.NotFound
 	case apipb.Code_CONDITION_FAILED:
 		return http.StatusPreconditionFailed, codes.FailedPrecondition
-	case apipb.Code_CONFLICT:
+	case apipb.Code_CONFLICT, apipb.Code_REQUEST_ABORTED:
 		return http.StatusConflict, codes.Aborted
 	case apipb.Code_REQUEST_ID_REUSED:
 		return http.StatusUnprocessableEntity, codes.InvalidArgument

@@ -22,6 +22,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/internal/muxport"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 )
 
@@ -195,6 +196,9 @@ func (h *httpCall) runJSON() error {
 	response, err := h.m.run(h.call, request)
 	if err != nil {
 		return err
+	}
+	if h.s.cfg.Allows(version.SingleUseIDs) {
+		h.w.Header().Set(singleUseHeader, "true")
 	}
 	return h.sendJSON(jsonType, response)
 }

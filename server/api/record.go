@@ -82,13 +82,21 @@ func (r *record) op(failure *apipb.Error) kv.Op {
 	return op
 }
 
+// isFinal reports whether a failure must hold for all deliveries of a request. After any other,
+// another delivery is welcome to succeed.
+func isFinal(code apipb.Code) bool {
+	switch code {
+	case apipb.Code_CONFLICT, apipb.Code_CONDITION_FAILED, apipb.Code_SESSION_ENDED,
+		apipb.Code_INVALID_ARGUMENT, apipb.Code_TOO_LARGE:
+		return true
+	}
+	return false
+}
+
 // conclude returns the request's outcome after this delivery has failed. recorded reports whether
 // that failure has become the outcome.
 func (r *record) conclude(failure *apipb.Error) (_ client.Version, recorded bool, _ error) {
-	switch failure.Code {
-	case apipb.Code_CONFLICT, apipb.Code_CONDITION_FAILED, apipb.Code_SESSION_ENDED,
-		apipb.Code_INVALID_ARGUMENT, apipb.Code_TOO_LARGE:
-	default: // another delivery is welcome to succeed
+	if !isFinal(failure.Code) {
 		return 0, false, callError{failure}
 	}
 	if canary.On(canary.RequestFailureUnrecorded) {

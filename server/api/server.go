@@ -23,6 +23,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/internal/muxport"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/server/kvservice"
 )
@@ -64,6 +65,9 @@ type Config struct {
 	Activity *activity.Recorder
 	Health   grpc_health_v1.HealthServer
 	Logger   *slog.Logger
+	// Allows reports whether the cluster has reached a version, and WantVersion suggests one.
+	Allows      func(version.Cluster) bool
+	WantVersion func(version.Cluster)
 	// OnRangeDeleted records a range deletion. It must not block.
 	OnRangeDeleted func(user, address string, start, end []byte, keys int)
 
@@ -106,7 +110,7 @@ type method struct {
 	request    proto.Message // of the right type; never modified
 	run        func(*call, proto.Message) (proto.Message, error)
 	operation  *activity.Operation
-	codes      [apipb.Code_INTERNAL + 1]atomic.Uint64 // index 0 counts successes
+	codes      [apipb.Code_REQUEST_ABORTED + 1]atomic.Uint64 // index 0 counts successes
 }
 
 func newMethod[Request, Response proto.Message](

@@ -97,7 +97,7 @@ func (d *keyCheck) request(r *kv.Request) {
 		d.keyspace(r.Key)
 		return
 	}
-	if r.Verb == kv.VerbExport || r.Verb == kv.VerbIngest {
+	if r.Verb == kv.VerbExport || r.Verb == kv.VerbIngest || r.Verb == kv.VerbAbortRequest {
 		// Administrators may export any replicated key. Package ranges rejects spans that include
 		// node-local records, and ingests of anything but user keys.
 		if d.perms != nil && d.perms.Global()&access.Admin == 0 {

@@ -9,7 +9,8 @@ import (
 )
 
 func isAdminVerb(v kv.Verb) bool {
-	return v == kv.VerbRun || v == kv.VerbAsk || v == kv.VerbExport || v == kv.VerbIngest
+	return v == kv.VerbRun || v == kv.VerbAsk || v == kv.VerbExport || v == kv.VerbIngest ||
+		v == kv.VerbAbortRequest
 }
 
 func userVerbs() []kv.Verb { return slices.DeleteFunc(kv.Verbs(), isAdminVerb) }

@@ -219,7 +219,18 @@ func (e *entry) newest() Newest {
 
 // Probe reads the newest version of key, and searches the versions above id.Floor for one with that
 // write ID. An ID with client 0 never matches.
-func (it *Iterator) Probe(key []byte, id kv.Identity) (p Probe, err error) {
+func (it *Iterator) Probe(key []byte, id kv.Identity) (Probe, error) {
+	return it.probe(key, id, sameWrite)
+}
+
+// ProbeClient is like Probe, but any write of id.Client matches.
+func (it *Iterator) ProbeClient(key []byte, id kv.Identity) (Probe, error) {
+	return it.probe(key, id, func(a, b kv.Identity) bool { return a.Client == b.Client })
+}
+
+func (it *Iterator) probe(
+	key []byte, id kv.Identity, matches func(a, b kv.Identity) bool,
+) (p Probe, err error) {
 	ok, err := it.seek(key, 0)
 	if !ok || err != nil {
 		return p, err
@@ -233,7 +244,7 @@ func (it *Iterator) Probe(key []byte, id kv.Identity) (p Probe, err error) {
 		return p, nil
 	}
 	for e.version.Timestamp > id.Floor {
-		if sameWrite(e.version.Identity, id) {
+		if matches(e.version.Identity, id) {
 			p.Duplicate, p.DuplicateAt = true, e.version.Timestamp
 			return p, nil
 		}

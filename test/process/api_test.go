@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -106,7 +107,7 @@ func (w *apiWorker) call(path string, request, response proto.Message) (ok bool,
 		var e apipb.Error
 		answer = bytes.TrimSuffix(bytes.TrimPrefix(answer, []byte(`{"error":`)), []byte("}\n"))
 		switch _ = protojson.Unmarshal(answer, &e); e.Code {
-		case apipb.Code_CONFLICT:
+		case apipb.Code_CONFLICT, apipb.Code_REQUEST_ABORTED:
 			return false, e.RetryToken
 		case 0, apipb.Code_UNAVAILABLE, apipb.Code_OUTCOME_UNKNOWN, apipb.Code_OVERLOADED:
 			time.Sleep(time.Millisecond)
@@ -160,6 +161,13 @@ func (w *apiWorker) transact() {
 		}
 		if writes == 2 { // without an addition, it can be a parallel commit
 			commit.Writes[0].Operation = &apipb.Write_Put{Put: []byte("1")}
+		}
+		if commit.SingleUseId = rand.IntN(3) > 0; commit.SingleUseId {
+			var now apipb.ReadResponse
+			w.call("/v1/read", &apipb.ReadRequest{}, &now)
+			if commit.Issued = now.Snapshot; rand.IntN(2) == 0 {
+				slices.Reverse(commit.Writes) // a contended key guards the request
+			}
 		}
 		var done apipb.CommitResponse
 		if ok, token = w.call("/v1/commit", commit, &done); ok {

@@ -356,7 +356,7 @@ func TestASurvivorWithoutPermissionsNamesTheNodeCertificate(t *testing.T) {
 	c.StartAll()
 	c.eventually("upgrade", "finalize")
 	// A node stores the new version only when the reply to its next report arrives.
-	c.awaitOutput("status --endpoints "+c.Endpoints()[0], "cluster version 10")
+	c.awaitOutput("status --endpoints "+c.Endpoints()[0], "cluster version 11")
 	for _, p := range c.Nodes {
 		p.Kill()
 	}

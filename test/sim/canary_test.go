@@ -40,3 +40,9 @@ func TestPlantedSplitBugIsCaught(t *testing.T) {
 	}
 	t.Error("the bug was not caught")
 }
+
+func TestPlantedBugsInSingleUseIDsAreCaught(t *testing.T) {
+	for _, bug := range []canary.Bug{canary.SingleUseForgetsAborts, canary.SingleUseMissesInFlight} {
+		t.Run(string(bug), func(t *testing.T) { catch(t, bug, withGateways) })
+	}
+}

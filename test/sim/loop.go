@@ -101,6 +101,7 @@ const (
 	concernExpiry
 	concernRemoval
 	concernCorrection
+	concernGateway
 )
 
 func stream(seed uint64, concern uint64) *rand.Rand {

@@ -36,6 +36,7 @@ type Options struct {
 	Rollbacks  bool             // one disk is rolled back
 	Txns       Transacting
 	Sessions   int       // number of clients with sessions
+	Gateways   int       // number of clients that deliver requests with single-use IDs
 	Creators   int       // number of clients that share an etcd keyspace
 	Removals   bool      // etcd keyspaces are removed and used again
 	Expiry     bool      // clients create, renew and read keys with short TTLs

@@ -177,6 +177,7 @@ func (s *Sim) run() {
 	s.beginCorrections()
 	s.creators.begin()
 	s.beginRemovals()
+	s.beginGateways()
 	s.rollback.begin()
 	s.watch()
 	end := s.loop.now + s.options.Duration

@@ -162,7 +162,11 @@ func open(ctx context.Context, f *flags) (loadtest.Store, error) {
 	case storeEtcd:
 		return loadtest.OpenEtcd(ctx, f.endpoints, connections)
 	case storeAPI:
-		return loadtest.OpenAPI(ctx, f.endpoints, connections, f.requestIDs)
+		api, err := loadtest.OpenAPI(ctx, f.endpoints, connections, f.requestIDs)
+		if f.singleUseIDs {
+			api.UseSingleUseIDs()
+		}
+		return api, err
 	case storeAPIJSON:
 		return loadtest.OpenJSON(ctx, loadtest.APIDialect(), f.endpoints, f.requestIDs)
 	case storeEtcdJSON:

@@ -39,6 +39,7 @@ type flags struct {
 	from         uint64
 	bulk         bool
 	requestIDs   bool
+	singleUseIDs bool
 	valueSize    int
 	compressible float64
 	certs, user  string
@@ -56,6 +57,7 @@ func (f *flags) register(s *pflag.FlagSet) {
 	s.StringVar(&f.store, "store", storeFlotilla,
 		"the store to test: flotilla, etcd, etcd-json, or Flotilla's public API without TLS as api or api-json")
 	s.BoolVar(&f.requestIDs, "request-ids", false, "api, api-json: give each put a request ID")
+	s.BoolVar(&f.singleUseIDs, "single-use-ids", false, "api: give each put a single-use request ID, as the Python client does")
 	s.StringSliceVar(&f.endpoints, "endpoints", nil,
 		"comma-separated host:port addresses of nodes (default: as for flotilla; for etcd "+defaultEtcd+"; for api "+defaultAPI+")")
 	s.StringVar(&f.context, "context", "", "saved endpoints and credentials to use (see flotilla context)")
@@ -98,6 +100,9 @@ func (f *flags) complete(s *pflag.FlagSet) error {
 	isAPI := f.store == storeAPI || f.store == storeAPIJSON
 	if !isAPI && f.store != storeFlotilla && f.store != storeEtcd && f.store != storeEtcdJSON {
 		return usageError{fmt.Errorf("--store %q: must be flotilla or etcd, or api, api-json or etcd-json", f.store)}
+	}
+	if f.singleUseIDs && f.store != storeAPI {
+		return usageError{errors.New("--single-use-ids needs --store api")}
 	}
 	if f.requestIDs && !isAPI {
 		return usageError{errors.New("--request-ids needs --store api or --store api-json")}

@@ -114,7 +114,7 @@ func printVerdict(f *flags, v *loadtest.Verdict) error {
 	return err
 }
 
-// finalized reports whether the cluster is known to support all of this release's features, and to
+// finalized reports whether the cluster is known to support the features that are verified, and to
 // lose no way back to an earlier release by using them.
 func finalized(ctx context.Context, f *flags) bool {
 	c, err := client.Open(ctx, f.endpoints)
@@ -127,10 +127,12 @@ func finalized(ctx context.Context, f *flags) bool {
 		status, err = a.Status(ctx, &adminpb.StatusRequest{})
 		return err
 	})
+	const needed = version.ParallelCommits
 	older := func(n *adminpb.NodeStatus) bool {
-		return version.Cluster(n.GetNode().GetNewestVersion()) < version.Newest
+		return version.Cluster(n.GetNode().GetNewestVersion()) < needed
 	}
-	return err == nil && (version.Cluster(status.GetClusterVersion()) >= version.Newest ||
-		status.GetOldestRelease() == version.Newest.OldestRelease() &&
+	supporting := []string{needed.OldestRelease(), version.Newest.OldestRelease()}
+	return err == nil && (version.Cluster(status.GetClusterVersion()) >= needed ||
+		slices.Contains(supporting, status.GetOldestRelease()) &&
 			!slices.ContainsFunc(status.GetNodes(), older))
 }
