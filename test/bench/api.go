@@ -40,7 +40,9 @@ func publicAPI(b *bench) {
 	etcd.discard()
 	with, without := start(), start()
 	with.protocol, without.protocol = "api", "api"
-	with.name, with.loadFlags = "with IDs", []string{"--request-ids"}
+	with.name, with.loadFlags = "with IDs", []string{"--single-use-ids"}
+	row("put", "gRPC: with a single-use ID / without", [2]*store{with, without})
+	with.loadFlags = []string{"--request-ids"}
 	row("put", "gRPC: with a request ID / without", [2]*store{with, without})
 }
 

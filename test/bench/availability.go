@@ -27,7 +27,8 @@ const (
 // baseline has been measured.
 func (s *store) startProbes(flags ...string) *job {
 	j := s.start(append([]string{
-		"probe", "--read-rate=1000", "--write-rate=300", "--dense=16", "--warmup=1s", "--calm=1s",
+		"probe", "--read-rate=1000", fmt.Sprint("--write-rate=", s.b.rate),
+		"--dense=16", "--warmup=1s", "--calm=1s",
 	}, flags...)...)
 	j.skipTo("ready")
 	return j
@@ -145,6 +146,7 @@ func manyRanges(b *bench) {
 		for _, n := range nodes {
 			n.Start()
 		}
+		defer s.profile(name, time.Second/2, b.duration)()
 		var r struct {
 			First float64 `json:"first_s"`
 			Half  float64 `json:"half_s"`

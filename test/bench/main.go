@@ -58,7 +58,7 @@ func (o *options) register(f *flag.FlagSet) {
 	f.DurationVar(&o.timeout, "timeout", 0, "limit for the whole command")
 	f.DurationVar(&o.gcWindow, "gc-window", time.Minute, "soak: the nodes' --gc-window")
 	f.IntVar(&o.runs, "runs", 3, "measurements per row; tables show the median")
-	f.IntVar(&o.rate, "rate", 2000, "backup, size: operations per second; fairness: of all quiet tenants")
+	f.IntVar(&o.rate, "rate", 2000, "backup, size: operations per second; failover, rolling: writes; fairness: of all quiet tenants")
 	f.Float64Var(&o.gigabytes, "gb", 10, "size: gigabytes to load")
 	f.IntVar(&o.records, "records", 100_000, "records to load")
 	f.IntVar(&o.valueSize, "value-size", 256, "value size in bytes")
@@ -84,7 +84,7 @@ func (o *options) register(f *flag.FlagSet) {
 		return nil
 	})
 	f.Func("clients", "`list` of concurrency levels, such as 1,64,512", numbers(&o.clients))
-	f.Func("nodes", "scale, fairness: ascending `list` of cluster sizes (default 3,6,9 and 1,3)", numbers(&o.nodes))
+	f.Func("nodes", "scale, spread, fairness: ascending `list` of cluster sizes (default 3,6,9; 3,9; 1,3)", numbers(&o.nodes))
 	f.Float64Var(&o.cpu, "cpu", 0.15, "scale: each node's CPU quota in cores")
 	f.IntVar(&o.memory, "memory", 0, "each node's limit in MiB: its cgroup's for memory (default: a quarter of the data), and GOMEMLIMIT for size, steady and soak (0: 30% of the machine's)")
 	f.Func("beside", "large, large-etcd, steady, tail: `list` of stores to compare with: small, pebble, etcd, other", func(list string) error {

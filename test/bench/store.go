@@ -41,6 +41,7 @@ type store struct {
 	protocol  string   // the --store flag of flotilla-loadtest
 	endpoints []string // client addresses for that protocol
 	loadFlags []string // more flags of flotilla-loadtest
+	counted   []string // the metrics that inTurns divides by the operations
 	// sidecars are other processes that take turns with the nodes.
 	sidecars []*testcluster.Node
 }

@@ -184,26 +184,6 @@ func (b *bench) compareBuilds(other, name string) {
 	}
 }
 
-// rangeCount compares the same load over many ranges and over few.
-func rangeCount(b *bench) {
-	many, loads := cmp.Or(b.ranges, 1000), orDefault(b.loads, "put")
-	var stores [2]*store
-	for i, ranges := range []int{many, defaultRanges} {
-		stores[i] = b.startSplit(b.bin, ranges, append(fixedRanges(), inTurnsFlags(false)...)...)
-		stores[i].name = fmt.Sprint(ranges, " ranges")
-	}
-	prepareTogether(stores[:], loads...)
-	t := b.table(fmt.Sprintf("%s / %d ranges. %s, %s clients; %s.",
-		count(many), defaultRanges, b.dataset(), b.concurrency()[1], b.periods()),
-		"workload", "ops/s", "ratio", "p99 ms", "server CPU µs/op", "errors")
-	for _, load := range loads {
-		c := b.compareInTurns(stores, load, b.concurrency()...)
-		b.addLatency(c[:], stores[:], load, b.concurrency()...)
-		t.row(load, c.medians(throughput), c.ratio(throughput), c.medians(p99),
-			c.medians(serverCPU), c.failures())
-	}
-}
-
 func watchLatency(b *bench) {
 	ranges := cmp.Or(b.ranges, defaultRanges)
 	s := b.startSplit(b.bin, ranges, fixedRanges()...)

@@ -57,7 +57,15 @@ type runner struct {
 	job      *job
 	ran      time.Duration
 	before   [2]time.Duration // see cpu
+	counts   []float64        // of store.counted, at the start
 	profiled func()
+}
+
+func (s *store) readCounts() (counts []float64) {
+	for _, metric := range s.counted {
+		counts = append(counts, s.counter(metric))
+	}
+	return counts
 }
 
 // cpu returns the CPU time of the nodes, and that of the sidecars.
@@ -73,8 +81,10 @@ func (s *store) cpu() (times [2]time.Duration) {
 func inTurns(stores []*store, into []series, load string, d time.Duration, flags ...string) {
 	var runners []*runner
 	for _, s := range stores {
+		s.thaw()
+		counts := s.readCounts()
 		s.freeze()
-		runners = append(runners, &runner{store: s, before: s.cpu()})
+		runners = append(runners, &runner{store: s, before: s.cpu(), counts: counts})
 	}
 	turns := max(int(d/turnLength), 1)
 	for turn := range turns {
@@ -111,6 +121,7 @@ func (r *runner) finish(into series, load string) {
 	for r.job.lines.Scan() {
 	}
 	_ = r.job.cmd.Wait() // an interrupted tool exits with an error
+	counts := r.readCounts()
 	r.profiled()
 	r.freeze()
 	total := result.Total
@@ -125,21 +136,31 @@ func (r *runner) finish(into series, load string) {
 	}
 	errors := total.Errors - total.ErrorKinds["interrupted"]
 	r.b.Logf("%s, %s in turns: %s ops/s, %s µs/op, %d errors", r.name, load, number(rate), number(micros(0)), errors)
+	for i, metric := range r.counted {
+		into.add(metric, (counts[i]-r.counts[i])/float64(total.Count))
+	}
 	into.add(throughput, rate)
 	into.add(serverCPU, micros(0))
 	into.add(sidecarCPU, micros(1))
 	into.add(failures, float64(errors))
 }
 
-// compareInTurns measures two stores for -runs periods of -duration. It discards a shorter first
+// measureInTurns measures stores for -runs periods of -duration. It discards a shorter first
 // period, in which caches and memtables are still growing.
-func (b *bench) compareInTurns(stores [2]*store, load string, flags ...string) comparison {
-	inTurns(stores[:], []series{{}, {}}, load, b.duration/2, flags...)
-	c := comparison{{}, {}}
-	for range b.runs {
-		inTurns(stores[:], c[:], load, b.duration, flags...)
+func (b *bench) measureInTurns(stores []*store, load string, flags ...string) []series {
+	var discarded, kept []series
+	for range stores {
+		discarded, kept = append(discarded, series{}), append(kept, series{})
 	}
-	return c
+	inTurns(stores, discarded, load, b.duration/2, flags...)
+	for range b.runs {
+		inTurns(stores, kept, load, b.duration, flags...)
+	}
+	return kept
+}
+
+func (b *bench) compareInTurns(stores [2]*store, load string, flags ...string) comparison {
+	return comparison(b.measureInTurns(stores[:], load, flags...))
 }
 
 // addLatency runs a workload on each frozen store alone, and adds its percentiles.
