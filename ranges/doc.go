@@ -7,6 +7,7 @@
 //	submit.go, verbs.go      request validation and dispatch
 //	write*                   evaluation, write IDs, counters, range deletion
 //	write_blind.go           puts without a disk lookup; write_recount.go corrects their estimates
+//	single_use.go            requests that several nodes may deliver, and only one applies
 //	write_ingest.go          pages of bulk loads; read_export.go reads pages for backups
 //	write_admission.go       admission control and backpressure, full disks
 //	proposal.go, apply.go    proposing and applying log entries

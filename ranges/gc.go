@@ -197,6 +197,8 @@ const (
 	// others.
 	maxDense    = 64
 	sparseBytes = 32 << 20
+	// Possible garbage goes first in one of so many steps, so that it cannot starve.
+	possibleEvery = 8
 )
 
 // gcKind is why a range is queued. The most urgent comes first.
@@ -214,6 +216,7 @@ const (
 type gcQueue struct {
 	mu    sync.Mutex
 	lists [gcKinds][]gcQueueEntry
+	steps int
 }
 
 type gcQueueEntry struct {
@@ -264,7 +267,11 @@ func (l *gcQueue) due(now time.Duration, scale int64) (list []gcQueueEntry) {
 	}
 	for len(list) < maxDense && take(denseGarbage) {
 	}
-	for left := scale * sparseBytes; left > 0 && (take(sparseGarbage) || take(possibleGarbage)); {
+	first, second := sparseGarbage, possibleGarbage
+	if l.steps++; l.steps%possibleEvery == 0 {
+		first, second = second, first
+	}
+	for left := scale * sparseBytes; left > 0 && (take(first) || take(second)); {
 		left -= list[len(list)-1].size
 	}
 	return list

@@ -70,3 +70,16 @@ func TestEstimatesDoNotDelayKnownGarbage(t *testing.T) {
 		t.Errorf("the overwritten version is still there: %+v", w.stats(2))
 	}
 }
+
+func TestKnownGarbageDoesNotStarveEstimates(t *testing.T) {
+	t.Parallel()
+	var q gcQueue
+	q.add(gcQueueEntry{kind: possibleGarbage})
+	for range possibleEvery {
+		q.add(gcQueueEntry{size: sparseBytes, kind: sparseGarbage})
+		q.due(0, 1)
+	}
+	if len(q.lists[possibleGarbage]) > 0 {
+		t.Error("the range with estimates is still queued")
+	}
+}

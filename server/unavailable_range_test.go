@@ -114,7 +114,8 @@ func (o *outage) calls() map[string]outageCall {
 			return errors.Join(o.commit(ctx, key, ""),
 				errorOf(o.api.Read(ctx, &apipb.ReadRequest{Keys: keysOf(key)})))
 		},
-		"Public API: write with a request ID, as Python does": func(ctx context.Context, key string) error {
+		"Public API: write with a single-use ID, as Python does": o.commitOnce,
+		"Public API: write with another request ID": func(ctx context.Context, key string) error {
 			return o.commit(ctx, key, key)
 		},
 		"etcd: put, range, lease": func(ctx context.Context, key string) error {
@@ -133,6 +134,20 @@ func (o *outage) pause(ctx context.Context, by string) error {
 func (o *outage) commit(ctx context.Context, key, id string) error {
 	r := &apipb.CommitRequest{RequestId: id, Writes: []*apipb.Write{putOf(key, "")}}
 	return errorOf(o.api.Commit(ctx, r))
+}
+
+func (o *outage) commitOnce(ctx context.Context, key string) error {
+	for {
+		now, err := o.api.Read(ctx, &apipb.ReadRequest{})
+		if err == nil {
+			r := addition(fmt.Sprint(key, now.Snapshot), key)
+			r.SingleUseId, r.Issued = true, now.Snapshot
+			_, err = o.api.Commit(ctx, r)
+		}
+		if apiError(err).GetCode() != apipb.Code_REQUEST_ABORTED {
+			return err
+		}
+	}
 }
 
 func (o *outage) connect(ctx context.Context, key string) error {

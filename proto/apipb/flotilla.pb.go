@@ -471,9 +471,10 @@ type CommitRequest struct {
 	// From the CONFLICT of the transaction's previous attempt. If this attempt conflicts too, the node
 	// reserves the contended keys for the next one. Other writers then wait for it, for up to 5 s.
 	RetryToken string `protobuf:"bytes,8,opt,name=retry_token,json=retryToken,proto3" json:"retry_token,omitempty"`
-	// Declares that request_id is only ever sent with this very request, which must have issued. The
-	// commit is then faster, and needs only the ranges of its own keys. It is still applied at most
-	// once, and a failure is still final, but repeating a failed request may give another error.
+	// Declares that request_id is only ever sent with this very request, including its issued, which
+	// is required. The commit is then faster, and needs only the ranges of its keys and sessions. It
+	// is still applied at most once, and a failure is still final, but repeating a failed request
+	// may give another error.
 	// The client must handle REQUEST_ABORTED. Needs cluster version 11.
 	SingleUseId   bool `protobuf:"varint,9,opt,name=single_use_id,json=singleUseId,proto3" json:"single_use_id,omitempty"`
 	unknownFields protoimpl.UnknownFields

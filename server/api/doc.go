@@ -6,7 +6,8 @@
 // sends for a caller therefore passes the checks of the native protocol first (call.go).
 //
 // No state outlives a call. What a caller must remember is in its cursors and retry tokens
-// (token.go), and what the cluster must remember is in request records (record.go).
+// (token.go), and what the cluster must remember is in request records (record.go), or for a
+// single-use ID in the written versions (single_use.go).
 //
 //   - read.go, commit.go, watch.go, delete_range.go, session.go: the calls
 //   - grpc.go, http.go, http_keys.go, http_text.go: the transports
@@ -16,7 +17,8 @@
 // # Rejected alternatives
 //
 //   - The request ID as the write ID. Two nodes would then coordinate one transaction, and one of
-//     them could release the locks that the other commits.
+//     them could release the locks that the other commits. A single-use ID is only one half of
+//     the write ID, so each delivery remains a transaction of its own.
 //   - grpc-gateway, which the etcd API uses. It needs annotations that a stock gRPC package cannot
 //     load from one file, and its router unescapes and splits paths, which would change keys.
 package api

@@ -33,9 +33,6 @@ func nodesGoBack(t *testing.T, release string) {
 	c.Nodes[0].Executable = old // a cluster cannot go back beyond the formats of its creator
 	c.StartAll()
 	c.restartAs(c.Nodes[0], "")
-	if release == fourthRelease { // it has all current formats, so even this leaves the way open
-		c.eventually("upgrade", "finalize")
-	}
 	for _, at := range []string{"w1/", "w2/", "w3/"} {
 		c.eventually("ranges", "split", "--at", at)
 	}
