@@ -186,14 +186,21 @@ func pass(t *testing.T, q *recipes.Queue) {
 func TestConsumersSkipFewTombstones(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t, 1)
-	q := queue(t, s)
+	c, q := open(t, s), queue(t, s)
 	for range 3 {
+		_, err := c.Add(t.Context(), []byte(jobs+"next"), 3000) // as a retried Put skips numbers
+		must(t, err)
 		pass(t, q)
 	}
-	r, err := open(t, s).Get(t.Context(), []byte(jobs+"floor"))
-	must(t, err)
-	if floor, err := strconv.Atoi(string(r.Value)); err != nil || floor < 9000-1024 || floor > 9001 {
-		t.Fatalf("after 9,000 items the floor is %q", r.Value)
+	number := func(name string) int {
+		r, err := c.Get(t.Context(), []byte(jobs+name))
+		must(t, err)
+		n, err := strconv.Atoi(string(r.Value))
+		must(t, err)
+		return n
+	}
+	if floor, last := number("floor"), number("next"); floor < last-1024 || floor > last+1 {
+		t.Fatalf("after item %d the floor is %d", last, floor)
 	}
 }
 
