@@ -40,9 +40,15 @@ func TestWhatClientsSeeIsStrictlySerializable(t *testing.T) {
 func TestOnlyUnknownOutcomesGiveNoVerdict(t *testing.T) {
 	t.Parallel()
 	f, s := openMemory(t, "verify")
-	s.Fates(func(int, *kv.Request) clienttest.Fate { return clienttest.CutAfter })
-	c := VerifyConfig{Clients: 4, Operations: 20, KeyPrefix: "verify", Timeout: 50 * time.Millisecond}
-	v, err := Verify(t.Context(), c, f)
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	s.Fates(func(_ int, r *kv.Request) clienttest.Fate {
+		if r.Verb == kv.VerbPut {
+			stop() // a timeout could end every write before it is sent
+		}
+		return clienttest.CutAfter
+	})
+	v, err := Verify(ctx, VerifyConfig{Clients: 16, KeyPrefix: "verify", Timeout: time.Minute}, f)
 	if err != nil || v.Verdict != NoVerdict || v.Unknown == 0 || v.Operations != v.Unknown {
 		t.Errorf("%+v, %v", v, err)
 	}
