@@ -258,7 +258,9 @@ func (r *Replica) countWrite(ops []op) {
 	for i := range ops {
 		bytes += len(ops[i].key) + len(ops[i].value)
 	}
-	r.table.activity.writes.Add(1)
+	if all := &r.table.activity.writes; all.Load() < busyWrites {
+		all.Add(1) // no further, so that the workers do not contend for its cache line
+	}
 	k := r.counted(&r.load.writes, len(ops), bytes)
 	for i := range ops {
 		if k != nil {

@@ -3,6 +3,7 @@ package ranges
 import (
 	"errors"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
@@ -46,6 +47,8 @@ const (
 	// any sooner would keep refusing the requests of slow clients.
 	maxAborted  = 16_384
 	abortMemory = time.Minute
+	// With maxNodeAborted requests on a node (about 12 MiB), each replaces another of its range.
+	maxNodeAborted = 16 * maxAborted
 )
 
 // abortedRequests is owned by the Raft worker.
@@ -53,6 +56,7 @@ type abortedRequests struct {
 	floor  hlc.Timestamp            // all requests that were issued at or below it count as aborted
 	issued map[uint64]hlc.Timestamp // by hash
 	order  []uint64                 // the hashes, oldest abort first
+	onNode *atomic.Int64            // the number of hashes in all ranges
 }
 
 func (a *abortedRequests) has(hash uint64, issued hlc.Timestamp) bool {
@@ -68,6 +72,7 @@ func (a *abortedRequests) add(hash uint64, issued hlc.Timestamp) (first bool) {
 		a.issued = make(map[uint64]hlc.Timestamp)
 	}
 	a.issued[hash], a.order = issued, append(a.order, hash)
+	a.onNode.Add(1)
 	return true
 }
 
@@ -75,17 +80,24 @@ func (a *abortedRequests) add(hash uint64, issued hlc.Timestamp) (first bool) {
 func (a *abortedRequests) trim(now hlc.Timestamp) {
 	for ; len(a.order) > 0; a.order = a.order[1:] {
 		issued := a.issued[a.order[0]]
-		if len(a.order) < maxAborted && now.Wall()-issued.Wall() < abortMemory.Milliseconds() {
+		full := len(a.order) >= maxAborted || a.onNode.Load() >= maxNodeAborted
+		if !full && now.Wall()-issued.Wall() < abortMemory.Milliseconds() {
 			return
 		}
 		a.floor = max(a.floor, issued)
 		delete(a.issued, a.order[0])
+		a.onNode.Add(-1)
 	}
 	a.issued, a.order = nil, nil
 }
 
 // abortAll aborts all requests so far. REQUIRES: now is the clock, which is above those in memory.
-func (a *abortedRequests) abortAll(now hlc.Timestamp) { *a = abortedRequests{floor: now} }
+func (a *abortedRequests) abortAll(now hlc.Timestamp) {
+	if len(a.order) > 0 {
+		a.onNode.Add(-int64(len(a.order)))
+	}
+	*a = abortedRequests{floor: now, onNode: a.onNode}
+}
 
 // noteWriter records the client of the last recorded write, which may be a guard. Searching the
 // versions of a hot key for every request would take quadratic time.

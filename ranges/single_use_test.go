@@ -2,9 +2,12 @@ package ranges
 
 import (
 	"fmt"
+	"slices"
+	"sync/atomic"
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/internal/defaults"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -110,4 +113,26 @@ func TestAbortsSpareTheRequestOfASlowClient(t *testing.T) {
 		p.maintain(1)
 	}
 	wantCode(t, p.deliver(slow), kv.CodeOK)
+}
+
+func TestAbortedRequestsAreBoundedPerNode(t *testing.T) {
+	t.Parallel()
+	var onNode atomic.Int64
+	all := slices.Repeat([]abortedRequests{{onNode: &onNode}}, 100)
+	for i := range uint64(2 * maxNodeAborted) {
+		all[i%100].add(i, hlc.Timestamp(i+1))
+	}
+	for i := range uint64(2 * maxNodeAborted) {
+		if !all[i%100].has(i, hlc.Timestamp(i+1)) {
+			t.Fatalf("request %d is no longer aborted", i)
+		}
+	}
+	kept := 0
+	for i := range all {
+		kept += len(all[i].issued)
+		all[i].abortAll(0)
+	}
+	if kept > maxNodeAborted || onNode.Load() != 0 {
+		t.Errorf("the node kept %d requests, and counts %d after dropping them", kept, onNode.Load())
+	}
 }

@@ -33,6 +33,7 @@ type Table struct {
 	leaders     atomic.Int64
 	waiting     atomic.Int64 // bytes of writes in admission queues
 	recentBytes atomic.Int64 // size of all recent-write caches
+	aborted     atomic.Int64 // single-use requests that the leaders remember as aborted
 	interned    interner
 	verbs       []verb // request handlers, indexed by verb
 	dirty       dirtySet

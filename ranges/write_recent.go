@@ -147,7 +147,7 @@ func (m *recentWrites) clear() {
 	m.release(m.young)
 	m.release(m.old)
 	m.young, m.old, m.memFloor, m.floorIndex = nil, nil, 0, 0
-	m.aborted = abortedRequests{}
+	m.aborted.abortAll(0)
 	m.filter.clear()
 }
 
