@@ -196,7 +196,7 @@ func (c *call) authorize(r *kv.Request) error {
 }
 
 // maxLead is how far a version may be ahead of the node's clock. Nodes adopt each other's clocks
-// with every message, so a version from any response is much closer.
+// with every message, so a version from any response is usually much closer.
 const maxLead = time.Second
 
 // checkVersion waits until the node's clock has reached a caller's version. Using a later one would
@@ -207,6 +207,10 @@ func (c *call) checkVersion(field string, v uint64) error {
 	}
 	ahead := hlc.Timestamp(v).Wall() - c.s.cfg.Now().Wall()
 	if ahead > maxLead.Milliseconds() {
+		// After a pause, or with a slow disk, the clock stands still until its bound is durable.
+		if hlc.Timestamp(v) <= c.s.cfg.Tolerated() {
+			return errorf(apipb.Code_UNAVAILABLE, "%s %d is in the future of this node's clock: try another node", field, v)
+		}
 		return invalidf("%s %d is in the future: use a version from a response of this cluster", field, v)
 	}
 	if ahead > 0 && c.s.env.Sleep(c.ctx, time.Duration(ahead)*time.Millisecond) != nil {

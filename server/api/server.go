@@ -58,13 +58,14 @@ type Callers interface {
 
 // Config holds the dependencies and settings of a Server.
 type Config struct {
-	Open     func(context.Context) (*client.Client, error) // opens the embedded client
-	Now      func() hlc.Timestamp                          // the node's clock
-	Cluster  uint64
-	OpenGate func(user string) *kvservice.Gate
-	Activity *activity.Recorder
-	Health   grpc_health_v1.HealthServer
-	Logger   *slog.Logger
+	Open      func(context.Context) (*client.Client, error) // opens the embedded client
+	Now       func() hlc.Timestamp                          // the node's clock
+	Tolerated func() hlc.Timestamp                          // the highest that another node's can be
+	Cluster   uint64
+	OpenGate  func(user string) *kvservice.Gate
+	Activity  *activity.Recorder
+	Health    grpc_health_v1.HealthServer
+	Logger    *slog.Logger
 	// Allows reports whether the cluster has reached a version, and WantVersion suggests one.
 	Allows      func(version.Cluster) bool
 	WantVersion func(version.Cluster)
