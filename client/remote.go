@@ -40,9 +40,8 @@ func (c *txnRunner) ViewAt(ctx context.Context, at Version, f func(r Reader) err
 // CommitRemote commits what f buffers. If the caller has made no reads, f is retried as in Txn.
 //
 // Otherwise a conflict returns ErrConflict, and queue, which returns the state for the caller's
-// next attempt. If the caller has retried before, queue first waits as Txn does. A caller that
-// never retries thus reserves nothing, and delays nobody. A failed condition of t.Record or
-// t.Request also returns ErrConflict, without queue.
+// next attempt. A failed condition of t.Record or t.Request also returns
+// ErrConflict, without queue.
 //
 // The values that f puts must never be modified.
 func (c *txnRunner) CommitRemote(
@@ -57,6 +56,9 @@ func (c *txnRunner) CommitRemote(
 	for {
 		if retry.remote {
 			retry.snapshot = snapshot{at: t.Snapshot}
+			if t.Snapshot == t.Retry.Snapshot {
+				retry.snapshot.spans = t.Retry.Current
+			}
 		}
 		tx := c.newTx(ctx, retry)
 		tx.borrows = true
@@ -71,8 +73,7 @@ func (c *txnRunner) CommitRemote(
 		case retry.remote:
 			// The attempt began with the caller's first read.
 			retry.ran += time.Duration(t.Floor.Wall()-t.Snapshot.Wall()) * time.Millisecond
-			retried := t.Retry.Conflicts+t.Retry.Timeouts > 0
-			return 0, func() clienthook.Retry { return retry.queue(ctx, retried) }, errConflicted()
+			return 0, func() clienthook.Retry { return retry.queue(ctx, t) }, errConflicted()
 		}
 		if err := retry.wait(ctx); err != nil {
 			return 0, nil, retry.gaveUp(err)
@@ -100,9 +101,22 @@ func (tx *Tx) addRemote(t *clienthook.RemoteTxn) {
 	}
 }
 
-// queue waits for the transaction's turn, and hands its reservations over to the caller.
-func (s *retryState) queue(ctx context.Context, reserve bool) clienthook.Retry {
-	if reserve {
+// queue prepares the caller's next attempt.
+//
+// A read-only transaction gets a verified snapshot, as in Txn, unless it has ignored one. Any other
+// waits for its turn, and takes over the reservations. That begins with the second conflict, so a
+// caller that never retries leaves nothing reserved.
+func (s *retryState) queue(ctx context.Context, t *clienthook.RemoteTxn) clienthook.Retry {
+	retried := t.Retry.Conflicts+t.Retry.Timeouts > 0
+	if len(s.writes) == 0 && len(s.footprint) > 0 && s.conflicts <= conflictsBeforeReserve &&
+		(!retried || t.Snapshot == t.Retry.Snapshot) &&
+		s.verify(ctx, coarsen(widen(t.Retry.Current, s.footprint)), coarsen(s.footprint)) {
+		return clienthook.Retry{
+			Conflicts: s.conflicts, Timeouts: s.timeouts,
+			Snapshot: s.snapshot.at, Current: s.snapshot.spans,
+		}
+	}
+	if retried {
 		_ = s.wait(ctx) // if ctx has ended, the caller retries without reservations
 	}
 	return clienthook.Retry{

@@ -41,8 +41,7 @@ type retryState struct {
 	firstKey   []byte   // the first read of the first attempt, if that was read-only
 	unverified int      // consecutive failures to verify a snapshot
 
-	// remote means that another process makes the reads, so a verified snapshot cannot help them.
-	remote   bool
+	remote   bool // another process makes the reads
 	request  kv.SingleUse
 	recorded bool // the condition on a request record or guard has failed
 }
@@ -247,13 +246,7 @@ func (s *retryState) wait(ctx context.Context) error {
 		if s.certify = s.conflicts == 1 && s.chosen && s.c.inOneRange(s.footprint); s.certify {
 			return nil
 		}
-		spans := widen(verified, s.footprint)
-		s.snapshot = s.c.verifySnapshot(ctx, spans)
-		if s.snapshot.at == 0 && !core.Covers(s.footprint, spans) {
-			// the user may lack permission for the widened span, so verify only what was read
-			s.snapshot = s.c.verifySnapshot(ctx, s.footprint)
-		}
-		if s.snapshot.at != 0 {
+		if s.verify(ctx, widen(verified, s.footprint), s.footprint) {
 			s.unverified = 0
 			return nil
 		}
@@ -274,6 +267,16 @@ func (s *retryState) wait(ctx context.Context) error {
 		}
 	}
 	return s.c.backoff(ctx, s.conflicts+s.timeouts)
+}
+
+// verify finds a snapshot for the next attempt, and reports whether it did.
+func (s *retryState) verify(ctx context.Context, widened, read []kv.Check) bool {
+	s.snapshot = s.c.verifySnapshot(ctx, widened)
+	if s.snapshot.at == 0 && !core.Covers(read, widened) {
+		// the user may lack permission for the widened span, so verify only what was read
+		s.snapshot = s.c.verifySnapshot(ctx, read)
+	}
+	return s.snapshot.at != 0
 }
 
 // reserve blocks until all spans are reserved. If a node rejects a request, reserve releases all

@@ -5,6 +5,7 @@ import (
 	"unicode"
 
 	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -49,4 +50,33 @@ func outside(spans, checks []kv.Check) []kv.Check {
 	return slices.DeleteFunc(slices.Clone(checks), func(c kv.Check) bool {
 		return core.Covers(spans, []kv.Check{c})
 	})
+}
+
+// coarsen returns spans that cover the sorted checks, and fit into a clienthook.Retry. It joins the
+// most similar neighbours first, which most likely share a range and a permission.
+func coarsen(checks []kv.Check) []kv.Check {
+	const longest = clienthook.MaxRetryBytes / 8
+	all := core.Commit{Reads: slices.Clone(checks)}
+	for i, c := range checks {
+		if end := core.EndOf(c); len(end) > longest {
+			all.Reads[i].End = PrefixEnd(end[:longest-1])
+		}
+		all.Reads[i].Key = c.Key[:min(len(c.Key), longest)]
+	}
+	for spans := all.Footprint(); ; {
+		size, best, shared := 0, 0, -1
+		for i, c := range spans {
+			if size += len(c.Key) + len(c.End); i == 0 {
+				continue
+			}
+			if n := commonPrefix(spans[i-1].Key, c.Key); n > shared {
+				best, shared = i, n
+			}
+		}
+		if size <= clienthook.MaxRetryBytes {
+			return spans
+		}
+		spans[best-1].End = core.EndOf(spans[best])
+		spans = slices.Delete(spans, best, best+1)
+	}
 }

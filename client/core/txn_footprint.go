@@ -23,9 +23,9 @@ func (t *Commit) Footprint() []kv.Check {
 	slices.SortFunc(all, func(a, b kv.Check) int { return bytes.Compare(a.Key, b.Key) })
 	merged := all[:0]
 	for _, c := range all {
-		if n := len(merged); n > 0 && bytes.Compare(c.Key, endOf(merged[n-1])) < 0 {
-			if last := &merged[n-1]; bytes.Compare(endOf(c), endOf(*last)) > 0 {
-				last.End = endOf(c)
+		if n := len(merged); n > 0 && bytes.Compare(c.Key, EndOf(merged[n-1])) < 0 {
+			if last := &merged[n-1]; bytes.Compare(EndOf(c), EndOf(*last)) > 0 {
+				last.End = EndOf(c)
 			}
 			continue
 		}
@@ -37,13 +37,13 @@ func (t *Commit) Footprint() []kv.Check {
 	spans := make([]kv.Check, 0, maxReservedSpans)
 	for i := range maxReservedSpans {
 		group := merged[i*len(merged)/maxReservedSpans : (i+1)*len(merged)/maxReservedSpans]
-		spans = append(spans, kv.Check{Key: group[0].Key, End: endOf(group[len(group)-1])})
+		spans = append(spans, kv.Check{Key: group[0].Key, End: EndOf(group[len(group)-1])})
 	}
 	return spans
 }
 
-// endOf returns the exclusive end of a key or span.
-func endOf(c kv.Check) []byte {
+// EndOf returns the exclusive end of a key or span.
+func EndOf(c kv.Check) []byte {
 	if len(c.End) > 0 {
 		return c.End
 	}
@@ -53,7 +53,7 @@ func endOf(c kv.Check) []byte {
 // Beyond clips the given keys and spans to the keys at or above from.
 func Beyond(all []kv.Check, from []byte) (rest []kv.Check) {
 	for _, c := range all {
-		if bytes.Compare(endOf(c), from) <= 0 {
+		if bytes.Compare(EndOf(c), from) <= 0 {
 			continue
 		}
 		if bytes.Compare(c.Key, from) < 0 {

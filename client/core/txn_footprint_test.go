@@ -36,13 +36,13 @@ func TestFootprintCoversAllKeys(t *testing.T) {
 			t.Fatalf("%d reservations for %d writes and %d reads", len(places), len(c.Writes), len(c.Reads))
 		}
 		for i := range places[1:] {
-			if bytes.Compare(endOf(places[i]), places[i+1].Key) > 0 {
+			if bytes.Compare(EndOf(places[i]), places[i+1].Key) > 0 {
 				t.Fatalf("%q and %q overlap, or are not in order", places[i], places[i+1])
 			}
 		}
 		covered := func(c kv.Check) bool {
 			for _, p := range places {
-				if bytes.Compare(p.Key, c.Key) <= 0 && bytes.Compare(endOf(c), endOf(p)) <= 0 {
+				if bytes.Compare(p.Key, c.Key) <= 0 && bytes.Compare(EndOf(c), EndOf(p)) <= 0 {
 					return true
 				}
 			}

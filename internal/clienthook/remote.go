@@ -28,4 +28,10 @@ type Retry struct {
 	Conflicts, Timeouts int
 	Ticket              uint64
 	Reserved            [][]byte // one key from each range in which the ticket has a reservation
+	// Snapshot, if not 0, was verified for the sorted spans of Current. There is then no ticket.
+	Snapshot hlc.Timestamp
+	Current  []kv.Check
 }
+
+// MaxRetryBytes limits the keys of a Retry, so that it fits into a header.
+const MaxRetryBytes = 2 << 10

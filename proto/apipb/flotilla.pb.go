@@ -297,7 +297,10 @@ type ReadRequest struct {
 	// Leaves the values empty. Those of keys, but not of spans, still count towards the 1 MiB.
 	KeysOnly bool `protobuf:"varint,6,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
 	// Continues an earlier response, at its snapshot. Keys, spans and order must be the same.
-	Cursor        string `protobuf:"bytes,7,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	Cursor string `protobuf:"bytes,7,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// Ends the response after about this many bytes, if that is less than 1 MiB. Over HTTP, the
+	// header Flotilla-Max-Bytes does the same, and nodes that lack this field ignore it.
+	MaxBytes      uint32 `protobuf:"varint,8,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -379,6 +382,13 @@ func (x *ReadRequest) GetCursor() string {
 		return x.Cursor
 	}
 	return ""
+}
+
+func (x *ReadRequest) GetMaxBytes() uint32 {
+	if x != nil {
+		return x.MaxBytes
+	}
+	return 0
 }
 
 type ReadResponse struct {
@@ -1426,8 +1436,8 @@ func (x *EndSessionResponse) GetFound() bool {
 
 // Error describes a failed call. Over HTTP, the body is {"error": Error}. Over gRPC it is in the
 // status details, and its other fields are also in the trailers flotilla-code,
-// flotilla-maybe-applied, flotilla-condition and flotilla-retry-token. A failure without a code
-// comes from the network or a proxy, and the write may have been applied.
+// flotilla-maybe-applied, flotilla-condition, flotilla-retry-token and flotilla-snapshot. A failure
+// without a code comes from the network or a proxy, and the write may have been applied.
 type Error struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Code  Code                   `protobuf:"varint,1,opt,name=code,proto3,enum=flotilla.v1.Code" json:"code,omitempty"`
@@ -1439,7 +1449,11 @@ type Error struct {
 	// With CONDITION_FAILED: the index of the first condition that does not hold.
 	Condition uint32 `protobuf:"varint,4,opt,name=condition,proto3" json:"condition,omitempty"`
 	// With CONFLICT: to be sent with the next attempt's commit. It may be empty.
-	RetryToken    string `protobuf:"bytes,5,opt,name=retry_token,json=retryToken,proto3" json:"retry_token,omitempty"`
+	RetryToken string `protobuf:"bytes,5,opt,name=retry_token,json=retryToken,proto3" json:"retry_token,omitempty"`
+	// With the CONFLICT of a commit without writes: the snapshot for the next attempt, or 0. The node
+	// has verified it for what was read. If that attempt reads the same, and commits with retry_token
+	// and no writes, it cannot conflict. Nothing is reserved meanwhile.
+	Snapshot      uint64 `protobuf:"varint,6,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1509,6 +1523,13 @@ func (x *Error) GetRetryToken() string {
 	return ""
 }
 
+func (x *Error) GetSnapshot() uint64 {
+	if x != nil {
+		return x.Snapshot
+	}
+	return 0
+}
+
 var File_proto_apipb_flotilla_proto protoreflect.FileDescriptor
 
 const file_proto_apipb_flotilla_proto_rawDesc = "" +
@@ -1523,7 +1544,7 @@ const file_proto_apipb_flotilla_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x1d\n" +
 	"\n" +
-	"expires_ms\x18\x04 \x01(\x04R\texpiresMs\"\xcb\x01\n" +
+	"expires_ms\x18\x04 \x01(\x04R\texpiresMs\"\xe8\x01\n" +
 	"\vReadRequest\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\fR\x04keys\x12'\n" +
 	"\x05spans\x18\x02 \x03(\v2\x11.flotilla.v1.SpanR\x05spans\x12\x1a\n" +
@@ -1531,7 +1552,8 @@ const file_proto_apipb_flotilla_proto_rawDesc = "" +
 	"\x05limit\x18\x04 \x01(\rR\x05limit\x12\x18\n" +
 	"\areverse\x18\x05 \x01(\bR\areverse\x12\x1b\n" +
 	"\tkeys_only\x18\x06 \x01(\bR\bkeysOnly\x12\x16\n" +
-	"\x06cursor\x18\a \x01(\tR\x06cursor\"h\n" +
+	"\x06cursor\x18\a \x01(\tR\x06cursor\x12\x1b\n" +
+	"\tmax_bytes\x18\b \x01(\rR\bmaxBytes\"h\n" +
 	"\fReadResponse\x12$\n" +
 	"\x04rows\x18\x01 \x03(\v2\x10.flotilla.v1.RowR\x04rows\x12\x1a\n" +
 	"\bsnapshot\x18\x02 \x01(\x04R\bsnapshot\x12\x16\n" +
@@ -1601,14 +1623,15 @@ const file_proto_apipb_flotilla_proto_rawDesc = "" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x15\n" +
 	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"*\n" +
 	"\x12EndSessionResponse\x12\x14\n" +
-	"\x05found\x18\x01 \x01(\bR\x05found\"\xac\x01\n" +
+	"\x05found\x18\x01 \x01(\bR\x05found\"\xc8\x01\n" +
 	"\x05Error\x12%\n" +
 	"\x04code\x18\x01 \x01(\x0e2\x11.flotilla.v1.CodeR\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12#\n" +
 	"\rmaybe_applied\x18\x03 \x01(\bR\fmaybeApplied\x12\x1c\n" +
 	"\tcondition\x18\x04 \x01(\rR\tcondition\x12\x1f\n" +
 	"\vretry_token\x18\x05 \x01(\tR\n" +
-	"retryToken*\xdc\x02\n" +
+	"retryToken\x12\x1a\n" +
+	"\bsnapshot\x18\x06 \x01(\x04R\bsnapshot*\xdc\x02\n" +
 	"\x04Code\x12\x14\n" +
 	"\x10CODE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10INVALID_ARGUMENT\x10\x01\x12\r\n" +

@@ -78,8 +78,8 @@ func (c *call) commitIf(
 		}
 	}
 	if queue != nil {
-		conflict := errorOf(err)
-		conflict.RetryToken = c.s.encodeRetry(queue())
+		conflict, next := errorOf(err), queue()
+		conflict.RetryToken, conflict.Snapshot = c.s.encodeRetry(next), uint64(next.Snapshot)
 		err = callError{conflict}
 	}
 	return &apipb.CommitResponse{Version: uint64(cmp.Or(version, client.Version(t.Floor)))}, err

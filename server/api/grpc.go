@@ -70,6 +70,9 @@ func (s *Server) serveGRPC(m *method, stream grpc.ServerStream) error {
 	if e.RetryToken != "" {
 		trailers.Set("flotilla-retry-token", e.RetryToken)
 	}
+	if e.Snapshot != 0 {
+		trailers.Set("flotilla-snapshot", strconv.FormatUint(e.Snapshot, 10))
+	}
 	stream.SetTrailer(trailers)
 	_, code := statusOf(e.Code)
 	detailed, _ := status.New(code, e.Message).WithDetails(e) // fails only for invalid UTF-8

@@ -2,6 +2,7 @@ package api
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"io"
@@ -27,7 +28,8 @@ import (
 )
 
 const (
-	jsonType = "application/json"
+	jsonType       = "application/json"
+	maxBytesHeader = "Flotilla-Max-Bytes"
 	// fieldsPerElement is the most JSON values that an element of a request has.
 	fieldsPerElement = 4
 )
@@ -203,10 +205,17 @@ func (h *httpCall) runJSON() error {
 	return h.sendJSON(jsonType, response)
 }
 
-// applyHeaders gives Idempotency-Key its usual meaning, and refuses the conditions of plain HTTP.
+// applyHeaders sets the fields that have a header, and refuses the conditions of plain HTTP.
 func (h *httpCall) applyHeaders(request proto.Message) error {
 	if h.r.Header.Get("If-Match") != "" || h.r.Header.Get("If-None-Match") != "" {
 		return invalidf("If-Match and If-None-Match apply only to /v1/keys/: use the conditions of a commit")
+	}
+	if read, ok := request.(*apipb.ReadRequest); ok && h.r.Header[maxBytesHeader] != nil {
+		n, err := strconv.ParseUint(h.r.Header.Get(maxBytesHeader), 10, 32)
+		if err != nil {
+			return invalidf("%s is %q: give a number of bytes", maxBytesHeader, h.r.Header.Get(maxBytesHeader))
+		}
+		read.MaxBytes = cmp.Or(read.MaxBytes, uint32(n))
 	}
 	commit, ok := request.(*apipb.CommitRequest)
 	id, err := h.idempotencyKey()

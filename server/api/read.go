@@ -187,7 +187,8 @@ func (p *page) add(row client.KeyValue) bool {
 		row.Value = nil
 	}
 	limit := min(cmp.Or(p.request.Limit, kv.MaxScanLimit), kv.MaxScanLimit)
-	if p.full = len(p.rows) >= int(limit) || len(p.rows) > 0 && p.bytes+size > pageBytes; p.full {
+	maxBytes := int(min(cmp.Or(p.request.MaxBytes, pageBytes), pageBytes))
+	if p.full = len(p.rows) >= int(limit) || len(p.rows) > 0 && p.bytes+size > maxBytes; p.full {
 		return false
 	}
 	p.bytes += size

@@ -9,19 +9,21 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // Cursors and retry tokens are three numbers and some keys, with a checksum that also covers what
 // they are for. The checksum detects mistakes, and is no secret. A caller who forges a token gains
-// nothing, because its snapshot and its keys are checked like those of any request.
+// nothing, because its snapshot and its keys are checked like those of any request. Verified
+// spans only spare its own read-only commit the validation.
 
 const (
 	checksumBytes = 8
 	// maxTokenKeyBytes keeps a retry token small enough for a header. Reservations that it cannot
 	// list lapse by themselves.
-	maxTokenKeyBytes = 2 << 10
+	maxTokenKeyBytes = clienthook.MaxRetryBytes
 	// maxCount bounds the counters of a retry token.
 	maxCount = 1 << 20
 )
@@ -76,6 +78,9 @@ const retryPurpose = "retry"
 
 func (s *Server) encodeRetry(r clienthook.Retry) string {
 	t := token{numbers: [3]uint64{r.Ticket, uint64(r.Conflicts), uint64(r.Timeouts)}}
+	if r.Snapshot != 0 {
+		t.keys = [][]byte{encodeVerified(r)}
+	}
 	size := 0
 	for _, key := range r.Reserved {
 		if size+len(key) <= maxTokenKeyBytes {
@@ -93,13 +98,44 @@ func (s *Server) decodeRetry(text string) (r clienthook.Retry, err error) {
 	for _, key := range t.keys {
 		ok = ok && kv.OfUsers(key) && !kv.IsRequestRecord(key)
 	}
+	if ok && t.numbers[0] == 0 && len(t.keys) == 1 {
+		ok, t.keys = decodeVerified(t.keys[0][1:], &r), nil
+	}
 	if !ok {
 		return r, invalidf("retry_token was altered, or is from another cluster: send it as the conflict returned it, or omit it")
 	}
-	return clienthook.Retry{
-		Ticket: t.numbers[0], Reserved: t.keys,
-		Conflicts: int(min(t.numbers[1], maxCount)), Timeouts: int(min(t.numbers[2], maxCount)),
-	}, nil
+	r.Ticket, r.Reserved = t.numbers[0], t.keys
+	r.Conflicts, r.Timeouts = int(min(t.numbers[1], maxCount)), int(min(t.numbers[2], maxCount))
+	return r, nil
+}
+
+// encodeVerified encodes a verified snapshot as a key. A node of release 0.4.0 accepts that as a
+// reservation without a ticket, and validates the commit as usual.
+func encodeVerified(r clienthook.Retry) []byte {
+	b := protowire.AppendVarint(kv.UserKey(nil, nil), uint64(r.Snapshot))
+	for _, span := range r.Current {
+		b = protowire.AppendBytes(protowire.AppendBytes(b, span.Key), span.End)
+	}
+	return b
+}
+
+func decodeVerified(b []byte, r *clienthook.Retry) bool {
+	at, n := protowire.ConsumeVarint(b)
+	if n < 0 || len(b) > 2*maxTokenKeyBytes {
+		return false
+	}
+	r.Snapshot = hlc.Timestamp(at)
+	for b = b[n:]; len(b) > 0; {
+		var span kv.Check
+		for _, field := range []*[]byte{&span.Key, &span.End} {
+			if *field, n = protowire.ConsumeBytes(b); n < 0 {
+				return false
+			}
+			b = b[n:]
+		}
+		r.Current = append(r.Current, span)
+	}
+	return true
 }
 
 // position is the place at which a read continues.
