@@ -7,12 +7,14 @@ with flotilla.Client("127.0.0.1:7241") as db:
     assert db.get("greeting") == b"hello"
 """
 
-from ._client import Client
+from ._blocking import Client, Election, Leadership, Lock, Reader, Session, Transaction, Watch
+from ._client import AsyncClient
 from ._errors import (
     ConditionFailed,
     Conflict,
     Error,
     InvalidArgument,
+    LockBusy,
     OutcomeUnknown,
     PermissionDenied,
     ReadOnly,
@@ -22,22 +24,37 @@ from ._errors import (
     Unavailable,
     VersionTooOld,
 )
-from ._session import Session
-from ._transaction import Transaction
-from ._types import Batch, Event, Row
-from ._watch import Watch
+from ._lock import AsyncElection, AsyncLeadership, AsyncLock
+from ._session import AsyncSession
+from ._transaction import AsyncReader, AsyncTransaction
+from ._types import Batch, Event, Leader, Row
+from ._watch import AsyncWatch
 
 __all__ = [
+    "AsyncClient",
+    "AsyncElection",
+    "AsyncLeadership",
+    "AsyncLock",
+    "AsyncReader",
+    "AsyncSession",
+    "AsyncTransaction",
+    "AsyncWatch",
     "Batch",
     "Client",
     "ConditionFailed",
     "Conflict",
+    "Election",
     "Error",
     "Event",
     "InvalidArgument",
+    "Leader",
+    "Leadership",
+    "Lock",
+    "LockBusy",
     "OutcomeUnknown",
     "PermissionDenied",
     "ReadOnly",
+    "Reader",
     "Row",
     "Session",
     "SessionEnded",

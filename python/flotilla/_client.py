@@ -1,41 +1,64 @@
-"""The client."""
+"""The client's calls. The blocking client in _blocking.py runs the same code."""
 
-import functools
+import inspect
 import math
 import os
 import ssl
-from collections.abc import Callable, Iterable, Iterator
-from typing import Concatenate, ParamSpec, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from typing import Any, Concatenate, ParamSpec, TypeVar, overload
 
+from ._call import Route
+from ._connection import Connection, Response
+from ._decorator import Decorated, check_finished
+from ._delete_range import delete_range
+from ._endpoints import Endpoint, Pool
 from ._errors import InvalidArgument
-from ._read import Read, check_limit, read_keys, read_span
-from ._session import Session
-from ._transaction import Transaction, id_of, key_list, transact
+from ._lock import AsyncElection, AsyncLock
+from ._opening import Opening
+from ._runtime import Flag, Runtime
+from ._scan import Scan, check_limit
+from ._session import AsyncSession
+from ._snapshot import Keeper, Snapshot
+from ._tls import TLS, Path
+from ._transaction import AsyncReader, AsyncTransaction, Function, enclosing, transact, view
 from ._transport import Transport
-from ._types import Data, Duration, Json, Row, Span, encode, lifetime, to_bytes, to_millis
-from ._watch import Watch
+from ._types import (
+    AnySession,
+    Data,
+    Duration,
+    Json,
+    Row,
+    Span,
+    encode,
+    key_list,
+    lifetime,
+    to_bytes,
+)
+from ._wait_queue import WaitQueue
+from ._watch import AsyncWatch
 
 P = ParamSpec("P")
+S = TypeVar("S")
 T = TypeVar("T")
-Path = str | os.PathLike[str]
 
 _DEFAULT_ENDPOINT = "127.0.0.1:7241"  # the first node of "make cluster"
 
 
-class Client:
-    """A client of a cluster's public API. One client can serve all threads of a process.
+def _awaited(function: Callable[[AsyncTransaction], Any]) -> Function[Any]:
+    async def call(tx: AsyncTransaction) -> Any:
+        result = function(tx)
+        if inspect.isawaitable(result):
+            result = await result
+        check_finished(result)
+        return result
 
-    Keys and values are bytes, or text that is stored as UTF-8. Calls fail over between the
-    endpoints, and a write is applied at most once however often it is sent.
+    return call
 
-    Args:
-        endpoints: The --api addresses of any nodes or load balancers, as a list or separated by
-            commas. The default is $FLOTILLA_API_ENDPOINTS, or else 127.0.0.1:7241.
-        token: A user's token. The default is $FLOTILLA_TOKEN.
-        ca_file: The cluster's CA certificate, ca.crt.
-        cert_file: A user's certificate, instead of a token.
-        key_file: The key of that certificate.
-        timeout: How many seconds a call keeps trying.
+
+class AsyncClient:
+    """Client for asyncio, with the same arguments and calls. It needs the asyncio extra.
+
+    It can be created before the event loop. A cancelled write may still be applied, once.
     """
 
     def __init__(
@@ -46,6 +69,7 @@ class Client:
         ca_file: Path | None = None,
         cert_file: Path | None = None,
         key_file: Path | None = None,
+        ssl_context: ssl.SSLContext | None = None,
         timeout: float = 30.0,
     ) -> None:
         if endpoints is None:
@@ -56,43 +80,52 @@ class Client:
             raise InvalidArgument("there are no endpoints: pass the --api address of a node")
         if not 0 < timeout < math.inf:
             raise InvalidArgument(f"the timeout is {timeout}, but must be positive and finite")
-        tls = None
-        if ca_file is not None or cert_file is not None:
-            tls = ssl.create_default_context(cafile=ca_file)
-            if cert_file is not None:
-                tls.load_cert_chain(cert_file, key_file)
         if token is None:
             token = "" if cert_file is not None else os.environ.get("FLOTILLA_TOKEN", "")
-        self._transport = Transport(addresses, tls, token.strip(), timeout)
-        self._open: set[Session | Watch] = set()
+        headers = "Content-Type: application/json\r\n"
+        if token := token.strip():
+            if not token.isprintable():
+                raise InvalidArgument("the token has a line break or a control character")
+            headers += f"Authorization: Bearer {token}\r\n"
+        secure = bool(token) or any(x is not None for x in (ca_file, cert_file, ssl_context))
+        parsed = [Endpoint(address, secure) for address in addresses]
+        tls = TLS(ssl_context, ca_file, cert_file, key_file) if any(e.tls for e in parsed) else None
+        self._transport = Transport(Route(*self._io(), Pool(parsed), tls, headers, Flag()), timeout)
+        self._keeper = Keeper(self._transport)
 
-    def close(self) -> None:
-        """Close the connections and watches. Open sessions end after their TTL."""
+    def _io(self) -> tuple[Runtime, Callable[[Connection], Response]]:
+        from ._asyncio import AsyncioResponse, AsyncioRuntime
+
+        return AsyncioRuntime(), AsyncioResponse
+
+    async def close(self) -> None:
+        """Close the connections and watches. Open sessions and their locks end after their TTL."""
         self._transport.close()
-        for each in self._open.copy():
-            each.close()
+        await self._transport.runtime.stop()
 
-    def __enter__(self) -> "Client":
+    async def __aenter__(self) -> "AsyncClient":
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
-    def get(self, key: Data, *, snapshot: int = 0) -> bytes | None:
+    async def get(self, key: Data, *, snapshot: int = 0) -> bytes | None:
         """Return a key's value, or None if it does not exist.
 
         Reads return current data, or with snapshot, the data as of that version.
         """
-        return self.get_many([key], snapshot=snapshot)[0]
+        row = await self.get_row(key, snapshot=snapshot)
+        return None if row is None else row.value
 
-    def get_row(self, key: Data, *, snapshot: int = 0) -> Row | None:
+    async def get_row(self, key: Data, *, snapshot: int = 0) -> Row | None:
         """Return a key's value, version and expiry, or None if it does not exist."""
-        return read_keys(self._at(snapshot), [to_bytes(key)]).get(to_bytes(key))
+        key = to_bytes(key)
+        return (await Snapshot(self._keeper, snapshot).rows([key])).get(key)
 
-    def get_many(self, keys: Iterable[Data], *, snapshot: int = 0) -> list[bytes | None]:
+    async def get_many(self, keys: Iterable[Data], *, snapshot: int = 0) -> list[bytes | None]:
         """Return the values of several keys, from one snapshot."""
         wanted = key_list(keys)
-        rows = read_keys(self._at(snapshot), wanted)
+        rows = await Snapshot(self._keeper, snapshot).rows(wanted)
         return [rows[key].value if key in rows else None for key in wanted]
 
     def scan(
@@ -105,23 +138,23 @@ class Client:
         reverse: bool = False,
         keys_only: bool = False,
         snapshot: int = 0,
-    ) -> Iterator[Row]:
+    ) -> AsyncIterator[Row]:
         """Iterate in order over the keys in [start, end) that have a prefix, from one snapshot.
 
-        Pages are fetched as the loop needs them. If it pauses for longer than the nodes'
-        --gc-window, it raises VersionTooOld.
+        Pages are fetched as the loop needs them. The loop may be slow: the cluster keeps the
+        snapshot while the iterator exists, for up to a day or until a disk is nearly full.
         """
-        check_limit(limit)
-        return read_span(self._at(snapshot), Span.of(prefix, start, end), limit, reverse, keys_only)
+        at, span = Snapshot(self._keeper, snapshot), Span.of(prefix, start, end)
+        return Scan(at, span, check_limit(limit), reverse, keys_only)
 
-    def put(
+    async def put(
         self,
         key: Data,
         value: Data,
         *,
         ttl: Duration | None = None,
         keep_ttl: bool = False,
-        session: Session | None = None,
+        session: AnySession | None = None,
         if_exists: bool | None = None,
         if_version: int | None = None,
         if_value: Data | None = None,
@@ -131,14 +164,14 @@ class Client:
         The value expires after ttl, or with keep_ttl when the previous one would have, or when a
         session ends. If a condition does not hold, the call raises ConditionFailed.
         """
-        write = {"put": encode(value), **lifetime(ttl, keep_ttl, id_of(session))}
-        return self._write(key, write, if_exists, if_version, if_value)
+        write = {"put": encode(value), **lifetime(ttl, keep_ttl, session)}
+        return await self._write(key, write, if_exists, if_version, if_value)
 
-    def delete(
+    async def delete(
         self,
         key: Data,
         *,
-        session: Session | None = None,
+        session: AnySession | None = None,
         if_exists: bool | None = None,
         if_version: int | None = None,
         if_value: Data | None = None,
@@ -147,71 +180,102 @@ class Client:
 
         Pass the session of an attached key, or it still counts towards the session's 2,047 keys.
         """
-        write = {"delete": True, **lifetime(None, session=id_of(session))}
-        return self._write(key, write, if_exists, if_version, if_value)
+        write = {"delete": True, **lifetime(None, session=session)}
+        return await self._write(key, write, if_exists, if_version, if_value)
 
-    def add(self, key: Data, delta: int, *, ttl: Duration | None = None) -> int:
+    async def add(self, key: Data, delta: int, *, ttl: Duration | None = None) -> int:
         """Add to a decimal integer, and return the version, at which get finds the sum.
 
         A missing key counts as 0. ttl applies only if the key has no expiry yet.
         """
-        return self._write(key, {"add": str(delta), **lifetime(ttl)}, None, None, None)
+        return await self._write(key, {"add": str(delta), **lifetime(ttl)}, None, None, None)
 
-    def delete_range(
+    async def delete_range(
         self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", all_keys: bool = False
     ) -> int:
         """Delete the keys that scan would return. This is not atomic.
 
         Without a prefix, start or end, all_keys must be true. The result is the number of keys
-        that the last attempt deleted.
+        that the last attempt deleted. The call outlasts the timeout while it makes progress.
         """
-        span = Span.of(prefix, start, end).to_json()
-        # With a snapshot, a repeated request spares the keys that are written in the meantime.
-        snapshot = self._transport.read({"spans": [span], "keys_only": True})["snapshot"]
-        request = {"span": span, "all": all_keys, "snapshot": snapshot}
-        return int(self._transport.call("delete-range", request, writes=True)["deleted"])
+        return await delete_range(self._transport, Span.of(prefix, start, end), all_keys)
 
-    def transact(self, function: Callable[[Transaction], T]) -> T:
-        """Run a function as a strictly serializable transaction, and return its result.
+    @overload
+    async def transact(self, function: Callable[[AsyncTransaction], Awaitable[T]]) -> T: ...
+    @overload
+    async def transact(self, function: Callable[[AsyncTransaction], T]) -> T: ...
+    async def transact(self, function: Callable[[AsyncTransaction], Any]) -> Any:
+        """Run a function as a strictly serializable transaction; see Client.transact.
 
-        After a conflict the function runs again, so it must have no other side effects. If it
-        raises an exception, nothing is written.
+        The transactions of the tasks that it creates join it, so it must wait for them.
         """
-        return transact(self._transport, function)
+        return await self._transact(_awaited(function))
 
-    def transactional(self, function: Callable[Concatenate[Transaction, P], T]) -> Callable[P, T]:
-        """Decorate a function so that each call runs as a transaction, its first argument."""
+    @overload
+    def transactional(
+        self, function: Callable[Concatenate[AsyncTransaction, P], Awaitable[T]]
+    ) -> Callable[P, Coroutine[Any, Any, T]]: ...
+    @overload
+    def transactional(
+        self, function: Callable[Concatenate[S, AsyncTransaction, P], Awaitable[T]]
+    ) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]: ...
+    def transactional(self, function: Callable[..., Any]) -> Any:
+        """Decorate a function so that each call runs as a transaction; see Client.transactional."""
+        decorated = Decorated(function)
 
-        @functools.wraps(function)
-        def run(*args: P.args, **kwargs: P.kwargs) -> T:
-            return self.transact(lambda tx: function(tx, *args, **kwargs))
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            given, bound = decorated.bind(AsyncTransaction, args, kwargs)
+            return await self._transact(_awaited(bound), given)
 
-        return run
+        return decorated.describe(call)
+
+    async def view(
+        self, function: Callable[[AsyncReader], Awaitable[T]], *, snapshot: int = 0
+    ) -> T:
+        """Run a function once, with reads from one snapshot; see Client.view."""
+        result: T = await self._view(_awaited(function), snapshot)
+        return result
 
     def watch(
         self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", after: int = 0
-    ) -> Watch:
-        """Follow every change to the keys that scan would return, once and in version order.
+    ) -> Opening[AsyncWatch]:
+        """Follow every change to the keys that scan would return; see Client.watch."""
+        return Opening(AsyncWatch._start(self._transport, Span.of(prefix, start, end), after))
 
-        The watch starts before this call returns, or after the given version. To mirror the keys,
-        scan them with snapshot=watch.version first.
-        """
-        watch = Watch(self._transport, Span.of(prefix, start, end), after, self._open.discard)
-        self._open.add(watch)
-        return watch
+    def session(self, ttl: Duration = 10.0, *, name: str = "") -> Opening[AsyncSession]:
+        """Start a session that a task keeps alive. It outlives its last keep-alive by ttl."""
+        return Opening(AsyncSession._start(self._transport, ttl, name))
 
-    def session(self, ttl: Duration = 10.0, *, name: str = "") -> Session:
-        """Start a session that a thread keeps alive. It outlives its last keep-alive by ttl."""
-        session = Session(self._transport, to_millis(ttl), name, self._open.discard)
-        self._open.add(session)
-        return session
+    def lock(
+        self,
+        name: Data,
+        *,
+        timeout: Duration | None = None,
+        ttl: Duration = 10.0,
+        session: AsyncSession | None = None,
+    ) -> Opening[AsyncLock]:
+        """Wait for a lock, and return it; see Client.lock. A cancelled wait leaves the queue."""
+        queue = WaitQueue(self._keeper, to_bytes(name), is_lock=True)
+        return Opening(AsyncLock._acquire(queue, b"", timeout, ttl, session))
 
-    def _at(self, snapshot: int) -> Read:
-        if not snapshot:
-            return self._transport.read
-        return lambda request: self._transport.read({**request, "snapshot": str(snapshot)})
+    def election(self, name: Data) -> AsyncElection:
+        """Return the election with a name, which no lock may have."""
+        return AsyncElection(WaitQueue(self._keeper, to_bytes(name), is_lock=False))
 
-    def _write(
+    async def _transact(self, function: Function[T], given: AsyncTransaction | None = None) -> T:
+        outer = enclosing(self._keeper)
+        if given and (outer is None or outer._attempt is not given._attempt):
+            outer = given
+        if outer is not None:
+            return await outer._join(function, writable=True)
+        return await transact(self._keeper, function)
+
+    async def _view(self, function: Function[T], snapshot: int) -> T:
+        if not snapshot and (outer := enclosing(self._keeper)):
+            return await outer._join(function, writable=False)
+        return await view(self._keeper, function, snapshot)
+
+    async def _write(
         self, key: Data, write: Json, exists: bool | None, version: int | None, value: Data | None
     ) -> int:
         k = encode(key)
@@ -222,4 +286,6 @@ class Client:
             conditions.append({"key": k, "version": str(version)})
         if value is not None:
             conditions.append({"key": k, "value": encode(value)})
-        return self._transport.commit({"conditions": conditions, "writes": [{"key": k, **write}]})
+        return await self._transport.commit(
+            {"conditions": conditions, "writes": [{"key": k, **write}]}
+        )

@@ -45,6 +45,13 @@ class Conflict(Error):
 
     code = "CONFLICT"
     retry_token: str = ""
+    snapshot: int = 0  # at which the same reads will not conflict again
+
+
+class LockBusy(Error):
+    """Another process still held the lock, or was the leader, when the wait ended."""
+
+    code = "LOCK_BUSY"
 
 
 class VersionTooOld(Error):
@@ -54,7 +61,7 @@ class VersionTooOld(Error):
 
 
 class SessionEnded(Error):
-    """The session has ended, or may have."""
+    """The session has ended, or may have, or its lock or leadership was lost."""
 
     code = "SESSION_ENDED"
 
@@ -115,4 +122,5 @@ def from_json(fields: dict[str, Any]) -> Error:
     error.code = code
     if isinstance(error, Conflict):
         error.retry_token = fields.get("retry_token", "")
+        error.snapshot = int(fields.get("snapshot", 0))
     return error

@@ -1,83 +1,124 @@
-"""Sessions, and the thread that keeps one alive."""
+"""Sessions, and their keep-alives."""
 
-import threading
+import logging
+import os
+import sys
 import time
-from collections.abc import Callable
 
-from ._errors import Error, Unavailable
+from ._errors import Error, SessionEnded
+from ._runtime import Flag, log
 from ._transport import Transport
+from ._types import Duration, to_millis, to_timeout
 
 # The clocks of the client and of a node may each run 2.5% fast or slow.
 _TRUSTED_SHARE = 0.95
 # Bounds how long it takes to notice that someone else has ended the session.
 _MAX_INTERVAL_SECONDS = 5.0
-_MAX_ATTEMPT_SECONDS = 3.0
+_MAX_OVERDUE_SECONDS = 3.0
 
 
-class Session:
+def _now() -> float:
+    """Return a monotonic time that includes the machine's sleep."""
+    if sys.platform == "linux":
+        return time.clock_gettime(time.CLOCK_BOOTTIME)
+    if sys.platform == "darwin":
+        return time.clock_gettime(time.CLOCK_MONOTONIC)
+    return time.monotonic()
+
+
+class AsyncSession:
     """A live process; see Client.session. Keys that are put with it are deleted when it ends.
 
     A paused process may notice the end too late. A write is safe from that if its transaction also
     puts a key with the session, because that fails with SessionEnded.
+
+    It belongs to the process that has started it. In a forked child it is not alive, and closing
+    it does nothing.
     """
 
-    def __init__(
-        self, transport: Transport, ttl_ms: int, name: str, on_end: Callable[["Session"], None]
-    ) -> None:
-        self._transport = transport
-        self._ttl = ttl_ms / 1000
-        self._on_end = on_end
-        created = transport.call("create-session", {"ttl_ms": ttl_ms, "name": name})
-        self.id = int(created["session"])
+    def __init__(self, transport: Transport, session_id: int, ttl: float) -> None:
+        self.id = session_id
+        self._transport, self._ttl = transport, ttl
+        self._pid = os.getpid()
         self._until = 0.0
-        self._keep_alive(transport.timeout)  # the creation may have taken most of the TTL
-        self._ended = threading.Event()
-        threading.Thread(target=self._run, name=f"flotilla session {self.id}", daemon=True).start()
+        self._ended = Flag()
+        self._failure = "the process or its event loop was paused"
+
+    @classmethod
+    async def _start(cls, transport: Transport, ttl: Duration, name: str) -> "AsyncSession":
+        ttl_ms, deadline = to_millis(ttl), time.monotonic() + transport.timeout
+        while True:
+            asked = _now()
+            created = await transport.call("create-session", {"ttl_ms": ttl_ms, "name": name})
+            session = cls(transport, int(created["session"]), ttl_ms / 1000)
+            session._until = asked + session._ttl * _TRUSTED_SHARE
+            try:
+                if not session._pause():  # the creation has taken much of the TTL
+                    await session._keep_alive(transport.timeout)
+                break
+            except SessionEnded:
+                if time.monotonic() >= deadline:
+                    raise
+        transport.on_close.add(session._abandon)
+        transport.runtime.spawn(session._run, f"session {session.id}")
+        return session
 
     @property
     def alive(self) -> bool:
         """False once the session has ended, or may have."""
-        return not self._ended.is_set() and time.monotonic() < self._until
+        if _now() >= self._until:
+            self._end(f"no keep-alive was acknowledged within the TTL: {self._failure}")
+        return self._pid == os.getpid() and not self._ended.is_set
 
-    def wait(self, timeout: float | None = None) -> bool:
+    async def wait(self, timeout: Duration | None = None) -> bool:
         """Wait until the session has ended or may have, and return whether that is so."""
-        return self._ended.wait(timeout)
+        return not self.alive or await self._transport.runtime.wait(
+            to_timeout(timeout), self._ended
+        )
 
-    def close(self) -> None:
+    async def close(self) -> None:
         """End the session, and delete its keys. If that fails, it ends after its TTL."""
-        self._stop()
-        if not self._transport.closed:
-            self._transport.call("end-session", {"session": str(self.id)}, writes=True)
+        self._end("it was closed", logging.DEBUG)
+        if self._pid == os.getpid() and not self._transport.closed.is_set:
+            await self._transport.call("end-session", {"session": str(self.id)}, writes=True)
 
-    def __enter__(self) -> "Session":
+    async def __aenter__(self) -> "AsyncSession":
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
-    def _stop(self) -> None:
-        self._ended.set()
-        self._on_end(self)
+    def _abandon(self) -> None:
+        self._end("its client or event loop was closed", logging.INFO)
 
-    def _keep_alive(self, timeout: float) -> None:
-        asked = time.monotonic()
-        attempt = min(self._ttl / 5, _MAX_ATTEMPT_SECONDS)  # leaves time for the other nodes
+    def _end(self, reason: str, level: int = logging.WARNING) -> None:
+        if self._pid == os.getpid() and not self._ended.is_set:
+            log.log(level, "session %016x has ended: %s", self.id, reason)
+            self._ended.set()
+            self._transport.on_close.discard(self._abandon)
+
+    async def _keep_alive(self, timeout: float) -> None:
+        asked = _now()
+        overdue = min(self._ttl / 10, _MAX_OVERDUE_SECONDS)  # leaves time for the other nodes
         request = {"session": str(self.id)}
-        self._transport.call("keep-alive", request, timeout=timeout, attempt=attempt)
+        await self._transport.call("keep-alive", request, timeout=timeout, overdue=overdue)
         self._until = asked + self._ttl * _TRUSTED_SHARE
 
-    def _run(self) -> None:
+    async def _run(self) -> None:
+        pause, paused = self._pause(), self._failure
         try:
-            while not self._ended.wait(self._pause()):
-                left = self._until - time.monotonic()
-                if left <= 0:
-                    raise Unavailable("no keep-alive was acknowledged within the TTL")
-                self._keep_alive(left)
-        except Error:
-            pass
+            while not await self.wait(pause) and self.alive:
+                try:
+                    self._failure = "no node has answered"
+                    await self._keep_alive(self._until - _now())
+                    pause, self._failure = self._pause(), paused
+                except SessionEnded as error:
+                    self._end(str(error))
+                except Error as error:  # even a refused certificate may be replaced in time
+                    pause, self._failure = min(0.5, self._until - _now()), str(error)
         finally:
-            self._stop()
+            self._abandon()
 
     def _pause(self) -> float:
-        due = self._until - self._ttl * 2 / 3 - time.monotonic()
+        due = self._until - self._ttl * 2 / 3 - _now()
         return min(max(due, 0), _MAX_INTERVAL_SECONDS)

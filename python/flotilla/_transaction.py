@@ -1,54 +1,64 @@
-"""Transactions: buffered writes, the read set, and the retry loop."""
+"""Transactions and views: what their functions get, the retry loop, and nesting."""
 
-import base64
-import heapq
-import inspect
-import itertools
-import re
-import threading
+import os
 import time
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import replace
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextvars import ContextVar
 from typing import TypeVar
 
-from ._errors import Conflict, InvalidArgument, VersionTooOld
-from ._read import check_limit, read_keys, read_span
-from ._session import Session
-from ._transport import Transport
-from ._types import Data, Duration, Json, Row, Span, encode, lifetime, to_bytes
+from ._attempt import Attempt, MergedScan, compact, replaces
+from ._errors import Conflict, InvalidArgument, PermissionDenied, TooLarge
+from ._runtime import log
+from ._scan import check_limit
+from ._snapshot import Keeper
+from ._types import (
+    AnySession,
+    Data,
+    Duration,
+    Json,
+    Row,
+    Span,
+    encode,
+    key_list,
+    lifetime,
+    to_bytes,
+)
 
 T = TypeVar("T")
 
+_MAX_WRITES = 32_768
+# The failures of a read that an outdated snapshot can cause, by leading to a wrong key.
+_DEPENDS_ON_KEYS = (InvalidArgument, PermissionDenied)
 
-class Transaction:
-    """One attempt of Client.transact. It reads one snapshot, and sees its own writes.
+
+class AsyncReader:
+    """Reads from the snapshot of a view or transaction, and sees the transaction's own writes.
 
     It is safe for concurrent use, but is valid only until the function returns.
     """
 
-    def __init__(self, transport: Transport) -> None:
-        self._transport = transport
-        self._lock = threading.RLock()
-        self._snapshot = ""
-        self._calls = 0
-        self._too_old: VersionTooOld | None = None
-        self._ended = False
-        self._rows: dict[bytes, Row | None] = {}  # the keys that were read
-        self._spans: list[Span] = []
-        self._writes: dict[bytes, list[Json]] = {}  # by key, since it was last replaced
+    def __init__(self, attempt: Attempt, checked: bool) -> None:
+        self._attempt = attempt
+        self._checked = checked  # the reads enter the read set
 
-    def get(self, key: Data) -> bytes | None:
+    @property
+    def snapshot(self) -> int:
+        """The version that is read, or 0 before the first read has chosen it."""
+        return self._attempt.version
+
+    async def get(self, key: Data) -> bytes | None:
         """Return a key's value, or None if it does not exist."""
-        row = self.get_row(key)
+        row = await self.get_row(key)
         return None if row is None else row.value
 
-    def get_row(self, key: Data) -> Row | None:
+    async def get_row(self, key: Data) -> Row | None:
         """Return a key's value, version and expiry, or None if it does not exist."""
-        return self._get_rows([to_bytes(key)])[0]
+        return (await self._attempt.get_rows([to_bytes(key)], self._checked))[0]
 
-    def get_many(self, keys: Iterable[Data]) -> list[bytes | None]:
+    async def get_many(self, keys: Iterable[Data]) -> list[bytes | None]:
         """Return the values of several keys, in one round trip."""
-        return [None if row is None else row.value for row in self._get_rows(key_list(keys))]
+        rows = await self._attempt.get_rows(key_list(keys), self._checked)
+        return [None if row is None else row.value for row in rows]
 
     def scan(
         self,
@@ -59,11 +69,30 @@ class Transaction:
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
-    ) -> Iterator[Row]:
+    ) -> AsyncIterator[Row]:
         """Iterate like Client.scan. Only the part that the loop consumes can cause a conflict."""
-        check_limit(limit)
-        rows = self._scan(Span.of(prefix, start, end), limit, reverse, keys_only)
-        return itertools.islice(rows, limit)
+        span = Span.of(prefix, start, end)
+        return MergedScan(
+            self._attempt, span, check_limit(limit), reverse, keys_only, self._checked
+        )
+
+
+class AsyncTransaction(AsyncReader):
+    """One attempt of a transaction. Its writes are buffered, so they need no await."""
+
+    def __init__(self, attempt: Attempt, checked: bool, writable: bool, nested: bool) -> None:
+        super().__init__(attempt, checked)
+        self._writable = writable
+        # What to undo if this is a nested call, and it fails.
+        self._undo: list[tuple[bytes, Json]] | None = [] if nested else None
+        self._returned = self._failed = False
+        # Concurrent nested calls would overwrite each other's updates.
+        self._nested_call = attempt.keeper.transport.runtime.mutex()
+
+    @property
+    def no_conflict(self) -> AsyncReader:
+        """Reads that never cause a retry. What they return may have changed by the commit."""
+        return AsyncReader(self._attempt, checked=False)
 
     def put(
         self,
@@ -72,165 +101,164 @@ class Transaction:
         *,
         ttl: Duration | None = None,
         keep_ttl: bool = False,
-        session: Session | None = None,
+        session: AnySession | None = None,
     ) -> None:
         """Store a value at the commit. The options are those of Client.put."""
-        self._write(key, {"put": encode(value), **lifetime(ttl, keep_ttl, id_of(session))})
+        self._write(key, {"put": encode(value), **lifetime(ttl, keep_ttl, session)})
 
-    def delete(self, key: Data, *, session: Session | None = None) -> None:
+    def delete(self, key: Data, *, session: AnySession | None = None) -> None:
         """Delete a key at the commit. The option is that of Client.delete."""
-        self._write(key, {"delete": True, **lifetime(None, session=id_of(session))})
+        self._write(key, {"delete": True, **lifetime(None, session=session)})
 
     def add(self, key: Data, delta: int, *, ttl: Duration | None = None) -> None:
         """Add to a counter at the commit. Additions do not conflict unless the counter is read."""
         self._write(key, {"add": str(delta), **lifetime(ttl)})
 
+    async def delete_range(
+        self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", all_keys: bool = False
+    ) -> int:
+        """Delete at the commit the keys that scan returns, and return their number.
+
+        Any other write to the span is a conflict. Without a prefix, start or end, all_keys must
+        be true.
+        """
+        if all_keys == bool(prefix or start or end):
+            raise InvalidArgument("give either a prefix, a start or an end, or all_keys=True")
+        rows = self.scan(prefix, start=start, end=end, limit=_MAX_WRITES + 1, keys_only=True)
+        keys = [row.key async for row in rows]
+        if len(keys) > _MAX_WRITES:
+            raise TooLarge(
+                f"a transaction can delete {_MAX_WRITES} keys: "
+                "use Client.delete_range, which is not atomic"
+            )
+        for key in keys:
+            self.delete(key)
+        return len(keys)
+
     def _check_open(self) -> None:
-        if self._ended:
+        self._attempt.check_open()
+        if self._returned:
             raise InvalidArgument("the transaction has ended: use it only inside its function")
 
     def _write(self, key: Data, write: Json) -> None:
+        if not self._writable:
+            raise InvalidArgument("a view cannot write: use transact")
+        self._check_open()  # after a fork, the lock may be held forever
+        key = to_bytes(key)
         write["key"] = encode(key)
-        with self._lock:
+        with self._attempt.lock:
             self._check_open()
-            earlier = self._writes.setdefault(to_bytes(key), [])
-            if "add" not in write and "keep_ttl" not in write:
-                # The commit still depends on the session of a write that is replaced.
-                earlier[:] = {w["session"]: w for w in earlier if "session" in w}.values()
-            earlier.append(write)
+            self._attempt.writes.setdefault(key, []).append(write)
+            self._adopt(key, write)
 
-    def _read(self, request: Json) -> Json:
-        with self._lock:  # the first read chooses the snapshot for all others
-            self._check_open()
-            if self._snapshot:
-                request = {**request, "snapshot": self._snapshot}
-            try:
-                page = self._transport.read(request)
-            except VersionTooOld as error:
-                self._too_old = error
-                raise
-            self._snapshot = page["snapshot"]
-            self._calls += 1
-            return page
+    def _adopt(self, key: bytes, write: Json) -> None:
+        if self._undo is not None:
+            self._undo.append((key, write))
+        elif replaces(write):
+            self._attempt.writes[key] = compact(self._attempt.writes[key])
 
-    def _get_rows(self, keys: list[bytes]) -> list[Row | None]:
-        with self._lock:
-            self._check_open()
-            unread = [
-                key
-                for key in dict.fromkeys(keys)
-                if key not in self._rows
-                and all("add" in write for write in self._writes.get(key, ()))
-            ]
-            found = read_keys(self._read, unread)
-            self._rows.update((key, found.get(key)) for key in unread)
-            return [_apply(key, self._rows.get(key), self._writes.get(key, [])) for key in keys]
+    async def _call(self, function: "Function[T]") -> T:
+        """Call a function, within which the client's other transactions join this one."""
+        previous = _current.set({**_current.get({}), self._attempt.keeper: self})
+        try:
+            return await function(self)
+        except BaseException:
+            self._failed = True
+            raise
+        finally:
+            self._returned = True
+            _current.reset(previous)
 
-    def _scan(self, span: Span, limit: int | None, reverse: bool, keys_only: bool) -> Iterator[Row]:
-        with self._lock:
-            own = {key: list(writes) for key, writes in self._writes.items() if key in span}
-        if limit is not None:
-            limit += len(own)  # they may hide as many rows
-        stored = read_span(self._read, span, limit, reverse, keys_only)
-        merged = heapq.merge(
-            ((row.key, row) for row in stored),
-            ((key, None) for key in sorted(own, reverse=reverse)),
-            key=lambda pair: pair[0],
-            reverse=reverse,
-        )
-        seen = replace(span)
-        noted = False
-        last = None
-        for key, stored_row in merged:  # a stored row comes before the write to its key
-            if key == last:
-                continue
-            last = key
-            if reverse:
-                seen.start = key
+    async def _join(self, function: "Function[T]", writable: bool) -> T:
+        attempt = self._attempt
+        self._check_open()
+        inner = AsyncTransaction(attempt, self._checked, writable and self._writable, nested=True)
+        with attempt.lock:
+            attempt.nested += 1
+        try:
+            async with self._nested_call:
+                self._check_open()
+                try:
+                    return await inner._call(function)
+                finally:
+                    self._conclude(inner)
+        finally:
+            with attempt.lock:
+                attempt.nested -= 1
+
+    def _conclude(self, inner: "AsyncTransaction") -> None:
+        """Keep or undo the writes of a nested call. Its reads stay: it has acted on them."""
+        made, writes = inner._undo or [], self._attempt.writes
+        with self._attempt.lock:
+            if inner._failed or self._returned:
+                undone = {id(write) for _, write in made}
+                for key in {key for key, _ in made}:
+                    writes[key] = [write for write in writes[key] if id(write) not in undone]
             else:
-                seen.end = key + b"\0"
-            if not noted:
-                noted = True
-                self._spans.append(seen)
-            if keys_only and key in own:
-                row = None if "delete" in own[key][-1] else Row(key, b"", 0)
-            else:
-                row = _apply(key, stored_row, own.get(key, []))
-            if row is not None:
-                yield row
-        seen.start, seen.end = span.start, span.end
-        if not noted:
-            self._spans.append(seen)
-
-    def _commit(self, retry_token: str, failed: bool) -> None:
-        with self._lock:
-            self._ended = True
-        if self._too_old is not None:
-            raise Conflict(f"the transaction took too long: {self._too_old}")
-        writes = [] if failed else [write for each in self._writes.values() for write in each]
-        # One call without a snapshot is current by itself.
-        if writes or self._calls > 1 or retry_token:
-            self._transport.commit(
-                {
-                    "snapshot": self._snapshot or "0",
-                    "read_keys": [encode(key) for key in self._rows],
-                    "read_spans": [span.to_json() for span in self._spans],
-                    "writes": writes,
-                    "retry_token": retry_token,
-                }
-            )
+                for key, write in made:
+                    self._adopt(key, write)
+        if not inner._failed:
+            self._check_open()
 
 
-def _apply(key: bytes, row: Row | None, writes: list[Json]) -> Row | None:
-    """Return what a key holds after a transaction's writes."""
-    for write in writes:
-        if "put" in write:
-            row = Row(key, base64.b64decode(write["put"]), 0)
-        elif "delete" in write:
-            row = None
-        elif row is None or re.fullmatch(rb"[+-]?[0-9]+", row.value):
-            row = Row(key, b"%d" % (int(row.value if row else 0) + int(write["add"])), 0)
-        else:
-            raise InvalidArgument(f"cannot add to {key!r}: its value is not an integer")
-    return row
+Function = Callable[[AsyncTransaction], Awaitable[T]]
+
+# The innermost transaction of each client. Tasks inherit it from their creators.
+_current: ContextVar[Mapping[Keeper, AsyncTransaction]] = ContextVar("flotilla.transaction")
 
 
-def id_of(session: Session | None) -> int | None:
-    return None if session is None else session.id
+def enclosing(keeper: Keeper) -> AsyncTransaction | None:
+    """Return the transaction that a new one must join.
+
+    A task that outlives a successful transaction is on its own. One that outlives a failed attempt
+    must fail too, or a part of that attempt would commit.
+    """
+    tx = _current.get({}).get(keeper)
+    if tx is None or tx._attempt.pid != os.getpid() or (tx._attempt.succeeded and not tx._failed):
+        return None
+    return tx
 
 
-def key_list(keys: Iterable[Data]) -> list[bytes]:
-    if isinstance(keys, str | bytes):
-        raise TypeError("pass a list of keys, not one key")
-    return [to_bytes(key) for key in keys]
+async def view(keeper: Keeper, function: Function[T], version: int) -> T:
+    attempt = Attempt(keeper, version)
+    try:
+        tx = AsyncTransaction(attempt, checked=False, writable=False, nested=False)
+        result = await tx._call(function)
+        attempt.succeeded = True
+        return result
+    finally:
+        attempt.end()
 
 
-def transact(transport: Transport, function: Callable[[Transaction], T]) -> T:
-    """Implement Client.transact."""
-    deadline = time.monotonic() + transport.timeout
-    token = ""
+async def transact(keeper: Keeper, function: Function[T]) -> T:
+    """Run a transaction of its own, even within another."""
+    deadline = time.monotonic() + keeper.transport.timeout
+    token, version, attempts = "", 0, 0
     while True:
-        tx = Transaction(transport)
+        attempt, attempts = Attempt(keeper, version), attempts + 1
+        tx = AsyncTransaction(attempt, checked=True, writable=True, nested=False)
         committing = False  # a Conflict that the function raises is its own
         try:
             try:
-                result = function(tx)
-                if inspect.iscoroutine(result) or inspect.isgenerator(result):
-                    result.close()
-                    raise TypeError(
-                        "the function must finish its work before it returns: "
-                        "it cannot be async or return a generator"
-                    )
-            except Exception:
+                result = await tx._call(function)
+            except Exception as error:
                 # The function may have failed because its snapshot was outdated.
-                committing = True
-                tx._commit(token, failed=True)
-                committing = False
+                if error is not attempt.read_error or isinstance(error, _DEPENDS_ON_KEYS):
+                    committing = True
+                    await attempt.commit(token, failed=True)
+                    committing = False
                 raise
             committing = True
-            tx._commit(token, failed=False)
+            await attempt.commit(token, failed=False)
+            attempt.succeeded = True
             return result
         except Conflict as conflict:
-            if not committing or time.monotonic() >= deadline:
+            # However slow a read-only function is, it gets the attempt that cannot conflict.
+            verified = conflict.snapshot and attempts == 1
+            if not committing or (time.monotonic() >= deadline and not verified):
                 raise
+            log.debug("attempt %d of a transaction has conflicted: %s", attempts, conflict)
             token = conflict.retry_token or token  # a repeated request gets none
+            version = conflict.snapshot
+        finally:
+            attempt.end()

@@ -1,10 +1,11 @@
 """The values that calls take and return, and their JSON forms."""
 
-import base64
 import math
+from binascii import a2b_base64, b2a_base64
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
-from typing import Any
+from typing import Any, Protocol
 
 from ._errors import InvalidArgument
 
@@ -26,7 +27,21 @@ def to_bytes(data: Data) -> bytes:
 
 
 def encode(data: Data) -> str:
-    return base64.b64encode(to_bytes(data)).decode()
+    return b2a_base64(to_bytes(data), newline=False).decode()
+
+
+def key_list(keys: Iterable[Data]) -> list[bytes]:
+    if isinstance(keys, str | bytes):
+        raise TypeError("pass a list of keys, not one key")
+    return [to_bytes(key) for key in keys]
+
+
+def to_timeout(timeout: Duration | None) -> float | None:
+    """Return the seconds to wait, or None for no limit."""
+    seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    if seconds is not None and math.isnan(seconds):
+        raise InvalidArgument("the timeout is not a number")
+    return None if seconds == math.inf else seconds
 
 
 def to_millis(duration: Duration) -> int:
@@ -64,11 +79,19 @@ class Batch:
     version: int
 
 
+@dataclass(frozen=True)
+class Leader:
+    """An election's leader: its term, and the value with which it has campaigned."""
+
+    term: int
+    value: bytes
+
+
 def row_of(fields: Json) -> Row:
     expires = int(fields["expires_ms"])
     return Row(
-        base64.b64decode(fields["key"]),
-        base64.b64decode(fields["value"]),
+        a2b_base64(fields["key"]),
+        a2b_base64(fields["value"]),
         int(fields["version"]),
         _EPOCH + timedelta(milliseconds=expires) if expires else None,
     )
@@ -100,7 +123,15 @@ class Span:
         return {"start": encode(self.start), "end": encode(self.end)}
 
 
-def lifetime(ttl: Duration | None, keep_ttl: bool = False, session: int | None = None) -> Json:
+class AnySession(Protocol):
+    """A Session or an AsyncSession."""
+
+    id: int
+
+
+def lifetime(
+    ttl: Duration | None, keep_ttl: bool = False, session: AnySession | None = None
+) -> Json:
     """Return the lifetime of a Write."""
     fields: Json = {}
     if ttl is not None:
@@ -108,7 +139,7 @@ def lifetime(ttl: Duration | None, keep_ttl: bool = False, session: int | None =
     if keep_ttl:
         fields["keep_ttl"] = True
     if session is not None:
-        fields["session"] = str(session)
+        fields["session"] = str(session.id)
     if len(fields) > 1:
         raise InvalidArgument("give only one of ttl, keep_ttl and session")
     return fields

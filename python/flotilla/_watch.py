@@ -1,110 +1,172 @@
 """Watches, which resume on another node after a failure."""
 
-import contextlib
-import json
-import socket
+import functools
+import math
+import os
 import threading
-import time
-from collections.abc import Callable
 
-from ._errors import Unavailable, from_json
-from ._transport import NETWORK_ERRORS, Exchange, Transport
-from ._types import Batch, Event, Json, Span, event_of
+from ._call import MAX_PAUSE_SECONDS, Answer, Call, decode
+from ._connection import NetworkError
+from ._errors import Unavailable
+from ._runtime import Flag, log
+from ._transport import Transport
+from ._types import Batch, Duration, Event, Span, event_of, to_timeout
 
 # A node sends a message every 5 seconds.
 _SILENCE_SECONDS = 12.0
 
 
-class Watch:
+class _Fetch:
+    """The wait for one batch. It outlasts a caller who times out or is cancelled."""
+
+    def __init__(self) -> None:
+        self.claimed = threading.Lock()
+        self.done = Flag()
+        self.result: Batch | Exception | None = None
+
+
+class AsyncWatch:
     """An iterator over batches of changes; see Client.watch.
 
-    One thread may iterate, and any thread may close it, which ends the iteration.
+    One thread or task may iterate, and any may close it, which ends the iteration. A wait that
+    times out, is cancelled or is interrupted loses no change. After a fork, each process gets
+    every change.
     """
 
-    def __init__(
-        self, transport: Transport, span: Span, after: int, on_end: Callable[["Watch"], None]
-    ) -> None:
-        self._transport = transport
-        self._span = span
-        self._on_end = on_end
-        self._closed = False
-        self._iterating = threading.Lock()
+    def __init__(self, transport: Transport, span: Span, after: int) -> None:
         #: All changes up to this version have been returned. A new watch can resume after it.
         self.version = after
-        self._exchange: Exchange | None = None
-        self._first: Json | None = self._connect(transport.timeout)
-        self.version = after or int(self._first["version"])
+        self._transport, self._span = transport, span
+        self._pid = os.getpid()
+        self._closed = Flag()
+        self._reading = threading.Lock()  # its holder may close the stream
+        self._stream: Answer | None = None
+        self._fetch: _Fetch | None = None
 
-    def __iter__(self) -> "Watch":
-        return self
+    @classmethod
+    async def _start(cls, transport: Transport, span: Span, after: int) -> "AsyncWatch":
+        watch = cls(transport, span, after)
+        stream = await watch._connect()
+        watch.version = after or int(stream.fields["version"])
+        transport.on_close.add(watch._close)
+        return watch
 
-    def __next__(self) -> Batch:
-        with self._iterating:
-            try:
-                batch = self._next()
-            except BaseException:
-                self._disconnect()  # the next call resumes after self.version
-                if not self._closed:
-                    raise
-                batch = None
-            if batch is None:
-                self._disconnect()
-                raise StopIteration
-            return batch
+    @property
+    def closed(self) -> bool:
+        """True once the watch or its client has been closed."""
+        return self._closed.is_set
 
-    def close(self) -> None:
+    async def next(self, timeout: Duration | None = None) -> Batch | None:
+        """Return the next batch, or None if the timeout passes or the watch is closed."""
+        return await self._next(to_timeout(timeout))
+
+    async def close(self) -> None:
         """End the watch."""
-        self._closed = True
-        self._on_end(self)
-        if (exchange := self._exchange) is not None:
-            with contextlib.suppress(OSError):  # wakes the thread that reads
-                socket.socket.shutdown(exchange.socket, socket.SHUT_RDWR)
-        if self._iterating.acquire(blocking=False):
-            self._disconnect()
-            self._iterating.release()
+        self._close()
 
-    def __enter__(self) -> "Watch":
+    def __aiter__(self) -> "AsyncWatch":
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    async def __anext__(self) -> Batch:
+        if (batch := await self._next(None)) is None:
+            raise StopAsyncIteration
+        return batch
 
-    def _connect(self, timeout: float) -> Json:
-        request = {"span": self._span.to_json(), "after": str(self.version)}
-        first, self._exchange = self._transport.stream("watch", request, timeout)
-        self._exchange.socket.settimeout(_SILENCE_SECONDS)
-        return first
+    async def __aenter__(self) -> "AsyncWatch":
+        return self
 
-    def _disconnect(self) -> None:
-        exchange, self._exchange = self._exchange, None
-        if exchange is not None:
-            exchange.response.close()
-            exchange.connection.close()
+    async def __aexit__(self, *_: object) -> None:
+        self._close()
 
-    def _receive(self, exchange: Exchange) -> Json | None:
-        """Return the next message, or None if the watch must resume elsewhere."""
-        with contextlib.suppress(*NETWORK_ERRORS, Unavailable):
-            message: Json = json.loads(exchange.response.readline())
-            if "error" in message:
-                raise from_json(message["error"])
-            return message
-        if not self._closed:
-            self._transport.avoid(exchange.endpoint)
-        self._disconnect()
+    async def _next(self, timeout: float | None, *stop: Flag) -> Batch | None:
+        self._check_fork()
+        runtime = self._transport.runtime
+        while not self.closed:
+            fetch = self._fetch = self._fetch or _Fetch()
+            if not fetch.claimed.locked():
+                # In the background, no signal handler can interrupt the reading of a message.
+                runtime.spawn(functools.partial(self._run, fetch), "watch")
+            await runtime.wait(timeout, fetch.done, self._closed, *stop)
+            if not fetch.done.is_set or self.closed:
+                break
+            if self._fetch is fetch:
+                if isinstance(result := fetch.result, Batch):
+                    self.version, self._fetch = result.version, None
+                    return result
+                self._fetch = None
+                if result is not None:
+                    raise result
         return None
 
-    def _next(self) -> Batch | None:
+    async def _run(self, fetch: _Fetch) -> None:
+        if not fetch.claimed.acquire(blocking=False):
+            return
+        try:
+            with self._reading:
+                try:
+                    fetch.result = await self._read_batch()
+                except Exception as error:
+                    fetch.result = error
+                finally:
+                    if not isinstance(fetch.result, Batch):
+                        self._disconnect()  # the next fetch resumes after self.version
+        finally:
+            if self.closed:
+                self._close()
+            fetch.done.set()
+
+    async def _read_batch(self) -> Batch | None:
         events: list[Event] = []
-        while not self._closed:
-            message, self._first = self._first, None
-            if self._exchange is None:
-                events, message = [], self._connect(self._transport.timeout)
-            elif message is None and (message := self._receive(self._exchange)) is None:
-                time.sleep(0.01)  # or a proxy that cuts every stream would cause a busy loop
+        pause = 0.01
+        while not self.closed:
+            if (stream := self._stream) is None:
+                await self._connect()  # its first message has no events
+                continue
+            try:
+                message = decode(await stream.response.readline())
+            except (NetworkError, Unavailable) as error:
+                self._disconnect()
+                if not self.closed:
+                    log.warning("watch failed at %s, and resumes: %s", stream.target, error)
+                    self._transport.route.pool.avoid(stream.target)
+                # A proxy that cuts every stream must not cause a busy loop.
+                await self._transport.runtime.wait(pause, self._closed)
+                events, pause = [], min(2 * pause, MAX_PAUSE_SECONDS)
                 continue
             events += map(event_of, message["events"])
             if version := int(message["version"]):  # otherwise the batch continues
-                self.version = version
                 if events:
                     return Batch(events, version)
+                self.version = version
         return None
+
+    async def _connect(self) -> Answer:
+        transport = self._transport
+        request = {"span": self._span.to_json(), "after": str(self.version)}
+        call = Call(transport.route, "watch", request, transport.timeout, stream=self._closed)
+        stream = self._stream = await call.run()
+        stream.connection.stall, stream.connection.deadline = _SILENCE_SECONDS, math.inf
+        return stream
+
+    def _disconnect(self) -> None:
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            stream.connection.close()
+
+    def _check_fork(self) -> None:
+        if self._pid != os.getpid():
+            self._disconnect()
+            self._closed.waiters.clear()
+            self._pid, self._reading, self._fetch = os.getpid(), threading.Lock(), None
+
+    def _close(self) -> None:
+        self._check_fork()
+        self._closed.set()
+        self._transport.on_close.discard(self._close)
+        if self._reading.acquire(blocking=False):
+            try:
+                self._disconnect()
+            finally:
+                self._reading.release()
+        elif (stream := self._stream) is not None:
+            stream.connection.interrupt()

@@ -5,6 +5,8 @@ import sys
 from collections.abc import Iterable
 from typing import Any
 
+from bridge import connect_async
+
 import flotilla
 
 Step = dict[str, Any]
@@ -115,7 +117,8 @@ class Runner:
 
 
 if __name__ == "__main__":
-    with flotilla.Client(sys.argv[1]) as client:
+    connect = connect_async if sys.argv[2:] == ["asyncio"] else flotilla.Client
+    with connect(sys.argv[1]) as client:
         for case in map(json.loads, sys.stdin.buffer):
             runner = Runner(client, case["prefix"])
             print(json.dumps([runner.run(step) for step in case["steps"]]))

@@ -1,108 +1,20 @@
 """Tests against real nodes. "make test-api-clients" runs them."""
 
-import http.client
-import http.server
-import os
 import random
-import subprocess
-import tempfile
 import threading
 import unittest
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
+
+from bridge import connect_async
+from helpers import FIRST_PORT, WAIT_SECONDS, Cluster, Connect, Proxy
 
 import flotilla
-
-BIN = Path(os.environ["FLOTILLA_BIN_DIR"])
-FIRST_PORT = int(os.environ["FLOTILLA_TEST_PORT"])
-WAIT_SECONDS = 60
-
-
-class Cluster:
-    """Nodes on loopback, with the ports from first on."""
-
-    def __init__(self, nodes: int, first: int, secure: bool = False) -> None:
-        self.temporary = tempfile.TemporaryDirectory()
-        self.dir = Path(self.temporary.name)
-        self.native, self.http, self.api = (
-            [f"127.0.0.1:{first + 10 * kind + i}" for i in range(nodes)] for kind in range(3)
-        )
-        self.certs = ["--certs", str(self.dir / "certs")] if secure else []
-        if secure:
-            for what in (["create-ca"], ["node", "127.0.0.1"], ["client", "admin"]):
-                self.run("cert", *what)
-        self.processes = [self.spawn(i) for i in range(nodes)]
-        self.run("health", "--wait", "60s", "--endpoints", self.native[0])
-        while f"{nodes} of {nodes}" not in self.run("status", "--endpoints", self.native[0]):
-            pass
-        self.await_health()
-
-    def run(self, *args: str) -> str:
-        command = [str(BIN / "flotilla"), *args, *self.certs]
-        return subprocess.run(command, check=True, capture_output=True, text=True).stdout
-
-    def spawn(self, i: int) -> "subprocess.Popen[bytes]":
-        flags = ["--listen", self.native[i], "--http", self.http[i], "--api", self.api[i]]
-        flags += ["--data", str(self.dir / str(i)), *self.certs]
-        flags += ["--join", self.native[0]] if i else ["--init"]
-        quiet = subprocess.DEVNULL
-        return subprocess.Popen(
-            [BIN / "flotilla-node", "start", *flags], stdout=quiet, stderr=quiet
-        )
-
-    def await_health(self) -> None:
-        self.run("health", "--wait", "60s", "--endpoints", ",".join(self.native))
-
-    def kill(self, i: int) -> None:
-        self.processes[i].kill()
-        self.processes[i].wait()
-
-    def close(self) -> None:
-        for i in range(len(self.processes)):
-            self.kill(i)
-        self.temporary.cleanup()
-
-
-class Proxy(http.server.ThreadingHTTPServer):
-    """Forwards calls to a node, records their paths, and loses the responses that lose selects."""
-
-    def __init__(self, node: str, lose: Callable[[str], bool] = lambda _: False) -> None:
-        paths: list[str] = []
-        proxy = self
-        self.aborts = 0  # responses with REQUEST_ABORTED
-        self.garbles = False  # cuts the requests short
-
-        class Handler(http.server.BaseHTTPRequestHandler):
-            def do_POST(self) -> None:
-                upstream = http.client.HTTPConnection(node)
-                request = self.rfile.read(int(self.headers["Content-Length"]))
-                upstream.request("POST", self.path, request[:-1] if proxy.garbles else request)
-                response = upstream.getresponse()
-                body = response.read()
-                upstream.close()
-                proxy.aborts += b"REQUEST_ABORTED" in body
-                paths.append(self.path.split("?")[0])
-                if not lose(paths[-1]):
-                    self.send_response_only(response.status)
-                    self.send_header("Content-Type", "application/json")
-                    if value := response.getheader("Flotilla-Single-Use-Ids"):
-                        self.send_header("Flotilla-Single-Use-Ids", value)
-                    self.end_headers()
-                    self.wfile.write(body)
-
-        super().__init__(("127.0.0.1", 0), Handler)
-        self.paths = paths
-        self.address = f"127.0.0.1:{self.server_port}"
-        threading.Thread(target=self.serve_forever, args=[0.01]).start()
-
-    def close(self) -> None:
-        self.shutdown()
-        self.server_close()
 
 
 class ClientTest(unittest.TestCase):
     cluster: Cluster
+    connect: Connect = flotilla.Client
 
     @classmethod
     def setUpClass(cls) -> None:
@@ -114,7 +26,7 @@ class ClientTest(unittest.TestCase):
         self.db.delete_range(all_keys=True)
 
     def open(self, endpoints: str | list[str], timeout: float = WAIT_SECONDS) -> flotilla.Client:
-        db = flotilla.Client(endpoints, timeout=timeout)
+        db = self.connect(endpoints, timeout=timeout)
         self.addCleanup(db.close)
         return db
 
@@ -300,7 +212,7 @@ class ClientTest(unittest.TestCase):
             lost.set()
             self.assertTrue(session.wait(WAIT_SECONDS))
             self.assertIsNone(next(watch).events[0].value)
-        db._transport.close()
+        db.close()
         with self.assertRaises(flotilla.SessionEnded):
             self.db.put("held", "", session=session)
 
@@ -313,26 +225,5 @@ class ClientTest(unittest.TestCase):
             self.assertEqual(batches.result(WAIT_SECONDS), [])
 
 
-class SecurityTest(unittest.TestCase):
-    def test_certificates_and_tokens(self) -> None:
-        cluster = Cluster(1, FIRST_PORT + 50, secure=True)
-        self.addCleanup(cluster.close)
-        certs, node = cluster.dir / "certs", ["--endpoints", cluster.native[0]]
-        cluster.run("access", "grant", "ann", "read,write", "ann/", *node)
-        token = cluster.run("access", "token", "ann", *node)
-        ca, own = certs / "ca.crt", certs / "client.admin"
-        with flotilla.Client(
-            cluster.api, ca_file=ca, cert_file=f"{own}.crt", key_file=f"{own}.key"
-        ) as admin:
-            admin.put("secret", "1")
-        with flotilla.Client(cluster.api, ca_file=ca, token=token) as ann:
-            with ann.watch("ann/") as watch:
-                self.assertEqual(ann.put("ann/k", "1"), next(watch).events[0].version)
-            self.assertRaises(flotilla.PermissionDenied, ann.get, "secret")
-        for ca_file, sent in ((ca, ""), (None, token), (None, "")):
-            with flotilla.Client(cluster.api, ca_file=ca_file, token=sent) as db:
-                self.assertRaises(flotilla.Unauthenticated, db.get, "ann/k")
-
-
-if __name__ == "__main__":
-    unittest.main()
+class AsyncClientTest(ClientTest):
+    connect = staticmethod(connect_async)

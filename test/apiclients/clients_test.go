@@ -11,6 +11,7 @@ import (
 	"flag"
 	"maps"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -90,7 +91,14 @@ func TestGo(t *testing.T) {
 func TestPython(t *testing.T) {
 	need(t, *python)
 	runCases(t, func(_ *testcluster.Cluster, api, input string) string {
-		return succeed(t, input, *python, "-I", *source+"/python/tests/conformance.py", api)
+		return succeed(t, input, *python, "-EB", *source+"/python/tests/conformance.py", api)
+	})
+}
+
+func TestAsyncio(t *testing.T) {
+	need(t, *python)
+	runCases(t, func(_ *testcluster.Cluster, api, input string) string {
+		return succeed(t, input, *python, "-EB", *source+"/python/tests/conformance.py", api, "asyncio")
 	})
 }
 
@@ -105,9 +113,14 @@ func TestNode(t *testing.T) {
 func TestPythonUnit(t *testing.T) {
 	need(t, *python)
 	t.Parallel()
-	succeed(t, "", "env", "FLOTILLA_BIN_DIR="+filepath.Dir(testcluster.Binary(t, "flotilla")),
-		"FLOTILLA_TEST_PORT="+strings.TrimSpace(jsonOf(t, testport.Block(t))),
-		*python, "-I", "-B", "-X", "dev", *source+"/python/tests/test_client.py")
+	bin := filepath.Dir(testcluster.Binary(t, "flotilla"))
+	cmd := exec.CommandContext(t.Context(), *python, "-IB", "-X", "dev", "-m", "pytest", "-q", "--tb=short",
+		"-p", "no:cacheprovider", *source+"/python/tests")
+	cmd.Env = append(os.Environ(), "FLOTILLA_BIN_DIR="+bin, "PATH="+bin+":"+os.Getenv("PATH"),
+		"FLOTILLA_TEST_PORT="+strings.TrimSpace(jsonOf(t, testport.Block(t))))
+	if output, err := cmd.CombinedOutput(); err != nil {
+		t.Errorf("%v:\n%s", err, output)
+	}
 }
 
 func jsonOf(t *testing.T, v any) string {

@@ -49,7 +49,7 @@ go() { command go -C "$REPOSITORY" "$1" -overlay "$PWD/overlay.json" "${@:2}"; }
 
 var runLong = flag.Bool("manual.long", false, "also run the pages that take more than a few seconds")
 
-var needTools = flag.Bool("manual.api", false, "also run the API guide, which needs curl, grpcurl and python3")
+var needTools = flag.Bool("manual.api", false, "also run the API and Python guides, which need curl, grpcurl and python3")
 
 // long marks a parallel test that runs only with -manual.long.
 func long(t *testing.T) {
@@ -92,9 +92,24 @@ func TestAPIGuide(t *testing.T) {
 	}
 	t.Parallel()
 	s := newSandbox(t)
-	page := s.read("docs/guide/api.md")
-	s.write("example.py", s.ports.Replace(strings.Join(blocks(page, "python"), "\n")))
-	s.env = append(s.env, "PYTHONPATH="+filepath.Join(s.repository, "python"), "PYTHONDONTWRITEBYTECODE=1")
+	s.follow(s.read("docs/guide/api.md"))
+}
+
+// Each Python block begins with a comment that names its file. python3 must have the client.
+func TestPythonGuide(t *testing.T) {
+	if !*needTools {
+		t.Skip("SKIPPED: -manual.api runs this test")
+	}
+	t.Parallel()
+	s := newSandbox(t)
+	page := s.read("docs/guide/python.md")
+	for _, program := range blocks(page, "python") {
+		name := strings.Fields(program)[1]
+		if !regexp.MustCompile(`\$ .*python3 .*` + name).MatchString(page) {
+			t.Fatalf("no command runs the example %s", name)
+		}
+		s.write(name, s.ports.Replace(program))
+	}
 	s.follow(page)
 }
 

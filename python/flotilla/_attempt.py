@@ -1,0 +1,190 @@
+"""One attempt of a transaction: its snapshot, read set and buffered writes."""
+
+import os
+import re
+import threading
+from binascii import a2b_base64
+from dataclasses import replace
+
+from ._errors import Conflict, InvalidArgument, VersionTooOld
+from ._scan import Scan
+from ._snapshot import Keeper, Snapshot
+from ._types import Json, Row, Span, encode
+
+
+class Attempt(Snapshot):
+    """The state that a transaction's function shares with the nested ones. A view has one too."""
+
+    def __init__(self, keeper: Keeper, version: int = 0) -> None:
+        super().__init__(keeper, version)
+        self.pid = os.getpid()
+        self.lock = threading.RLock()  # never held while waiting
+        self.ended = self.succeeded = False
+        self.nested = 0  # calls in progress
+        self.read_error: BaseException | None = None  # the last
+        self.keys: dict[bytes, Row | None] = {}
+        self.spans: list[Span] = []
+        self.writes: dict[bytes, list[Json]] = {}
+        self._first_read = keeper.transport.runtime.mutex()
+        self._needs_validation = False
+        self._too_old: VersionTooOld | None = None
+
+    def check_open(self) -> None:
+        if self.ended:
+            raise InvalidArgument("the transaction has ended: use it only inside its function")
+        if self.pid != os.getpid():
+            raise InvalidArgument("the transaction belongs to the parent process: start another")
+
+    async def read(self, request: Json, max_bytes: int = 0) -> Json:
+        self.check_open()
+        try:
+            if not self.version:
+                async with self._first_read:
+                    if not self.version:  # a read without a snapshot is current by itself
+                        return await super().read(request, max_bytes)
+            self._needs_validation = True
+            return await super().read(request, max_bytes)
+        except VersionTooOld as error:
+            self._too_old = error
+            raise
+        except BaseException as error:
+            self.read_error = error
+            raise
+
+    def scan_ended(self) -> None:
+        """Keep the snapshot, for the other reads."""
+
+    async def get_rows(self, keys: list[bytes], checked: bool) -> list[Row | None]:
+        self.check_open()
+        with self.lock:
+            own = {key: compact(self.writes.get(key, [])) for key in keys}
+        unread = [k for k in own if k not in self.keys and all("add" in w for w in own[k])]
+        found = await self.rows(unread)
+        with self.lock:
+            self.check_open()
+            if checked:
+                self.keys.update((key, found.get(key)) for key in unread)
+        return [_apply(key, found.get(key) or self.keys.get(key), own[key]) for key in keys]
+
+    def end(self) -> None:
+        self.ended = True
+        self.keeper.release(self)
+
+    async def commit(self, retry_token: str, failed: bool) -> None:
+        """Commit the attempt, or if its function has failed, only validate its reads."""
+        self.check_open()
+        with self.lock:
+            self.ended = True
+        if self.nested and not failed:
+            raise InvalidArgument("a nested transaction is still running: wait for it to return")
+        if self._too_old is not None:
+            raise Conflict(f"the transaction took too long: {self._too_old}")
+        writes = [] if failed else [w for each in self.writes.values() for w in compact(each)]
+        if writes or retry_token or (self._needs_validation and (self.keys or self.spans)):
+            await self.keeper.transport.commit(
+                {
+                    "snapshot": str(self.version),
+                    "read_keys": [encode(key) for key in self.keys],
+                    "read_spans": [span.to_json() for span in self.spans],
+                    "writes": writes,
+                    "retry_token": retry_token,
+                }
+            )
+
+
+def replaces(write: Json) -> bool:
+    return "add" not in write and "keep_ttl" not in write
+
+
+def compact(writes: list[Json]) -> list[Json]:
+    """Return a key's writes without those that were replaced."""
+    for i in reversed(range(1, len(writes))):
+        if replaces(writes[i]):
+            # The commit still depends on the session of a write that is replaced.
+            return [*{w["session"]: w for w in writes[:i] if "session" in w}.values(), *writes[i:]]
+    return list(writes)
+
+
+def _apply(key: bytes, row: Row | None, writes: list[Json]) -> Row | None:
+    """Return what a key holds after a transaction's writes."""
+    for write in writes:
+        if "put" in write:
+            row = Row(key, a2b_base64(write["put"]), 0)
+        elif "delete" in write:
+            row = None
+        elif row is None or re.fullmatch(rb"[+-]?[0-9]+", row.value):
+            row = Row(key, b"%d" % (int(row.value if row else 0) + int(write["add"])), 0)
+        else:
+            raise InvalidArgument(f"cannot add to {key!r}: its value is not an integer")
+    return row
+
+
+class MergedScan:
+    """Merges a scan with the writes before its first row, and notes the part that is consumed."""
+
+    def __init__(
+        self,
+        attempt: Attempt,
+        span: Span,
+        limit: float,
+        reverse: bool,
+        keys_only: bool,
+        checked: bool,
+    ) -> None:
+        self._attempt, self._span, self._left = attempt, span, limit
+        self._reverse, self._keys_only, self._unnoted = reverse, keys_only, checked
+        self._seen = replace(span)
+        self._own: list[tuple[bytes, list[Json]]] = []  # the next is last
+        self._stored: Scan | None = None
+        self._next_stored: Row | None = None
+
+    def __aiter__(self) -> "MergedScan":
+        return self
+
+    async def __anext__(self) -> Row:
+        stored = self._stored = self._stored or self._start()
+        while self._left:
+            row = self._next_stored = self._next_stored or await anext(stored, None)
+            if self._own and (row is None or self._is_due(self._own[-1][0], row.key)):
+                key, writes = self._own.pop()
+            elif row is not None:
+                key, writes = row.key, []
+            else:
+                self._note(None)
+                break
+            if row is not None and row.key == key:
+                self._next_stored = None
+            else:
+                row = None
+            self._note(key)
+            if writes and self._keys_only:
+                row = None if "delete" in writes[-1] else Row(key, b"", 0)
+            else:
+                row = _apply(key, row, writes)
+            if row is not None:
+                self._left -= 1
+                return row
+        raise StopAsyncIteration
+
+    def _start(self) -> Scan:
+        self._attempt.check_open()
+        with self._attempt.lock:
+            own = [
+                (k, compact(w)) for k, w in self._attempt.writes.items() if w and k in self._span
+            ]
+        self._own = sorted(own, reverse=not self._reverse)
+        limit = self._left + len(own)  # they may hide as many rows
+        return Scan(self._attempt, self._span, limit, self._reverse, self._keys_only)
+
+    def _is_due(self, own: bytes, stored: bytes) -> bool:
+        return own >= stored if self._reverse else own <= stored
+
+    def _note(self, key: bytes | None) -> None:
+        """Extend the read set up to a key, or to the end of the span."""
+        if self._reverse:
+            self._seen.start = self._span.start if key is None else key
+        else:
+            self._seen.end = self._span.end if key is None else key + b"\0"
+        if self._unnoted:
+            self._unnoted = False
+            self._attempt.spans.append(self._seen)

@@ -1,0 +1,371 @@
+"""The blocking client. Each class wraps its Async counterpart, which has the logic."""
+
+import inspect
+import ssl
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
+
+from ._client import AsyncClient
+from ._connection import BlockingResponse, Connection, Response
+from ._decorator import Decorated, check_finished
+from ._lock import AsyncElection, AsyncLeadership, AsyncLock, Holder
+from ._runtime import BlockingRuntime, Runtime, run
+from ._session import AsyncSession
+from ._tls import Path
+from ._transaction import AsyncReader, AsyncTransaction, Function
+from ._types import Batch, Data, Duration
+from ._watch import AsyncWatch
+
+C = TypeVar("C")
+H = TypeVar("H", bound=Holder)
+P = ParamSpec("P")
+S = TypeVar("S")
+T = TypeVar("T")
+
+
+def _wrap(method: Callable[..., Any], finish: Callable[[Any], Any]) -> Any:
+    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return finish(method(self._core, *args, **kwargs))
+
+    # With functools.wraps, unittest.mock would take it for a coroutine function.
+    call.__name__, call.__doc__ = method.__name__, method.__doc__
+    call.__qualname__ = method.__qualname__.removeprefix("Async")
+    signature = inspect.signature(method)
+    if finish is _iterate:
+        signature = signature.replace(return_annotation=Iterator)
+    vars(call)["__signature__"] = signature
+    return call
+
+
+def _iterate(items: AsyncIterator[T]) -> Iterator[T]:
+    step: Any = items.__anext__
+    try:
+        while True:
+            yield run(step())
+    except StopAsyncIteration:
+        return
+
+
+def _blocking(
+    method: Callable[Concatenate[C, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Any, P], T]:
+    return cast("Callable[Concatenate[Any, P], T]", _wrap(method, run))
+
+
+def _iterating(
+    method: Callable[Concatenate[C, P], AsyncIterator[T]],
+) -> Callable[Concatenate[Any, P], Iterator[T]]:
+    return cast("Callable[Concatenate[Any, P], Iterator[T]]", _wrap(method, _iterate))
+
+
+def _buffering(method: Callable[Concatenate[C, P], None]) -> Callable[Concatenate[Any, P], None]:
+    return cast("Callable[Concatenate[Any, P], None]", _wrap(method, lambda _: None))
+
+
+class _Resource:
+    _core: Any
+
+    def __enter__(self: S) -> S:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        run(self._core.__aexit__())
+
+
+class Reader:
+    __doc__ = AsyncReader.__doc__
+
+    def __init__(self, core: AsyncReader) -> None:
+        self._core = core
+
+    @property
+    def snapshot(self) -> int:
+        """The version that is read, or 0 before the first read has chosen it."""
+        return self._core.snapshot
+
+    get = _blocking(AsyncReader.get)
+    get_row = _blocking(AsyncReader.get_row)
+    get_many = _blocking(AsyncReader.get_many)
+    scan = _iterating(AsyncReader.scan)
+
+
+class Transaction(Reader):
+    """One attempt of Client.transact. It reads one snapshot, and sees its own writes.
+
+    It is safe for concurrent use, but is valid only until the function returns.
+    """
+
+    _core: AsyncTransaction
+
+    @property
+    def no_conflict(self) -> Reader:
+        """Reads that never cause a retry. What they return may have changed by the commit."""
+        return Reader(self._core.no_conflict)
+
+    put = _buffering(AsyncTransaction.put)
+    delete = _buffering(AsyncTransaction.delete)
+    add = _buffering(AsyncTransaction.add)
+    delete_range = _blocking(AsyncTransaction.delete_range)
+
+
+class Session(_Resource):
+    __doc__ = AsyncSession.__doc__
+
+    def __init__(self, core: AsyncSession) -> None:
+        self._core: AsyncSession = core
+        self.id = core.id
+
+    @property
+    def alive(self) -> bool:
+        """False once the session has ended, or may have."""
+        return self._core.alive
+
+    wait = _blocking(AsyncSession.wait)
+    close = _blocking(AsyncSession.close)
+
+
+class Watch(_Resource):
+    __doc__ = AsyncWatch.__doc__
+
+    def __init__(self, core: AsyncWatch) -> None:
+        self._core: AsyncWatch = core
+
+    @property
+    def version(self) -> int:
+        """All changes up to this version have been returned. A new watch can resume after it."""
+        return self._core.version
+
+    @property
+    def closed(self) -> bool:
+        """True once the watch or its client has been closed."""
+        return self._core.closed
+
+    def __iter__(self) -> "Watch":
+        return self
+
+    def __next__(self) -> Batch:
+        if (batch := self.next()) is None:
+            raise StopIteration
+        return batch
+
+    next = _blocking(AsyncWatch.next)
+    close = _blocking(AsyncWatch.close)
+
+
+class _Holder(_Resource, Generic[H]):
+    def __init__(self, core: H) -> None:
+        self._core: H = core
+
+    @property
+    def alive(self) -> bool:
+        """False once it was given up, or may have been lost. It is false in a forked child."""
+        return self._core.alive
+
+    def check(self, tx: Transaction) -> None:
+        """Make a transaction commit only while this is held. Otherwise raise SessionEnded."""
+        run(self._core.check(tx._core))
+
+    wait = _blocking(Holder.wait)
+
+
+class Lock(_Holder[AsyncLock]):
+    __doc__ = AsyncLock.__doc__
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is higher than that of every earlier holder."""
+        return self._core.token
+
+    release = _blocking(AsyncLock.release)
+
+
+class Leadership(_Holder[AsyncLeadership]):
+    __doc__ = AsyncLeadership.__doc__
+
+    @property
+    def term(self) -> int:
+        """The fencing token, which is higher than that of every earlier leader."""
+        return self._core.term
+
+    resign = _blocking(AsyncLeadership.resign)
+
+
+class Election:
+    __doc__ = AsyncElection.__doc__
+
+    def __init__(self, core: AsyncElection) -> None:
+        self._core = core
+
+    def campaign(
+        self,
+        value: Data = b"",
+        *,
+        timeout: Duration | None = None,
+        ttl: Duration = 10.0,
+        session: Session | None = None,
+    ) -> Leadership:
+        """Wait to become the leader, and publish a value. The options are those of Client.lock."""
+        core = session._core if session else None
+        return Leadership(run(self._core.campaign(value, timeout=timeout, ttl=ttl, session=core)))
+
+    leader = _blocking(AsyncElection.leader)
+    observe = _iterating(AsyncElection.observe)
+
+
+class _Core(AsyncClient):
+    def _io(self) -> tuple[Runtime, Callable[[Connection], Response]]:
+        return BlockingRuntime(), BlockingResponse
+
+
+class _Stopped(Exception):
+    """Carries a function's StopIteration, which a coroutine would turn into a RuntimeError."""
+
+
+def _run_function(
+    start: Callable[[Function[T]], Coroutine[Any, Any, T]], function: Callable[[Transaction], T]
+) -> T:
+    async def call(tx: AsyncTransaction) -> T:
+        try:
+            result = function(Transaction(tx))
+        except StopIteration as stop:
+            raise _Stopped(stop) from None
+        check_finished(result)
+        return result
+
+    try:
+        return run(start(call))
+    except _Stopped as stopped:
+        raise stopped.args[0] from None
+
+
+class Client(_Resource):
+    """A client of a cluster's public API. One client can serve all threads, and survives a fork.
+
+    Keys and values are bytes, or text that is stored as UTF-8. Calls fail over between the
+    endpoints, and a write is applied at most once however often it is sent.
+
+    Args:
+        endpoints: The --api addresses of any nodes or load balancers, as a list or separated by
+            commas. The default is $FLOTILLA_API_ENDPOINTS, or else 127.0.0.1:7241.
+        token: A user's token. The default is $FLOTILLA_TOKEN.
+        ca_file: The cluster's CA certificate, ca.crt. The files are read again when they change.
+        cert_file: A user's certificate, instead of a token.
+        key_file: The key of that certificate.
+        ssl_context: A TLS configuration, instead of the files.
+        timeout: How many seconds a call keeps trying.
+    """
+
+    def __init__(
+        self,
+        endpoints: str | Iterable[str] | None = None,
+        *,
+        token: str | None = None,
+        ca_file: Path | None = None,
+        cert_file: Path | None = None,
+        key_file: Path | None = None,
+        ssl_context: ssl.SSLContext | None = None,
+        timeout: float = 30.0,
+    ) -> None:
+        self._core: AsyncClient = _Core(
+            endpoints,
+            token=token,
+            ca_file=ca_file,
+            cert_file=cert_file,
+            key_file=key_file,
+            ssl_context=ssl_context,
+            timeout=timeout,
+        )
+        self._transport = self._core._transport  # the tests of release 0.4.0 use it
+
+    close = _blocking(AsyncClient.close)
+    get = _blocking(AsyncClient.get)
+    get_row = _blocking(AsyncClient.get_row)
+    get_many = _blocking(AsyncClient.get_many)
+    scan = _iterating(AsyncClient.scan)
+    put = _blocking(AsyncClient.put)
+    delete = _blocking(AsyncClient.delete)
+    add = _blocking(AsyncClient.add)
+    delete_range = _blocking(AsyncClient.delete_range)
+
+    def __exit__(self, *_: object) -> None:
+        self.close()  # which a subclass may override
+
+    def transact(self, function: Callable[[Transaction], T]) -> T:
+        """Run a function as a strictly serializable transaction, and return its result.
+
+        After a conflict the function runs again, so it must have no other side effects. If it
+        raises an exception, nothing is written. Within another transaction of this client, it
+        joins that one, and its writes commit only with those of the outer function.
+        """
+        return _run_function(self._core._transact, function)
+
+    @overload
+    def transactional(
+        self, function: Callable[Concatenate[Transaction, P], T]
+    ) -> Callable[P, T]: ...
+    @overload
+    def transactional(
+        self, function: Callable[Concatenate[S, Transaction, P], T]
+    ) -> Callable[Concatenate[S, P], T]: ...
+    def transactional(self, function: Callable[..., Any]) -> Any:
+        """Decorate a function so that each call runs as a transaction, like transact.
+
+        The transaction is its first argument, or follows self or cls. Callers omit it, unless they
+        run in another thread than the transaction that they want to join.
+        """
+        decorated = Decorated(function)
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            given, bound = decorated.bind(Transaction, args, kwargs)
+            if given is None:
+                return self.transact(bound)
+            return _run_function(lambda f: self._core._transact(f, given._core), bound)
+
+        return decorated.describe(call)
+
+    def view(self, function: Callable[[Reader], T], *, snapshot: int = 0) -> T:
+        """Run a function once, with reads from one snapshot, and return its result.
+
+        Nothing is validated, so a read after the first may miss a write that was acknowledged just
+        before the call. Within a transaction, a view without a snapshot joins it.
+        """
+        return _run_function(lambda f: self._core._view(f, snapshot), function)
+
+    def watch(
+        self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", after: int = 0
+    ) -> Watch:
+        """Follow every change to the keys that scan would return, once and in version order.
+
+        The watch starts before this call returns, or after the given version. To mirror the keys,
+        scan them with snapshot=watch.version first.
+        """
+        return Watch(run(self._core.watch(prefix, start=start, end=end, after=after)))
+
+    def session(self, ttl: Duration = 10.0, *, name: str = "") -> Session:
+        """Start a session that a thread keeps alive. It outlives its last keep-alive by ttl."""
+        return Session(run(self._core.session(ttl, name=name)))
+
+    def lock(
+        self,
+        name: Data,
+        *,
+        timeout: Duration | None = None,
+        ttl: Duration = 10.0,
+        session: Session | None = None,
+    ) -> Lock:
+        """Wait for a lock, and return it. It is fair, and not reentrant.
+
+        It excludes recipes.Mutex in Go and "flotilla lock". A paused process may lose it without
+        noticing, so guard writes with Lock.check or Lock.token.
+
+        Args:
+            timeout: How long to wait for other holders before LockBusy; by default, forever.
+            ttl: How long the lock outlives this process.
+            session: Ties the lock to a session, instead of a new one with that TTL.
+        """
+        core = session._core if session else None
+        return Lock(run(self._core.lock(name, timeout=timeout, ttl=ttl, session=core)))
+
+    def election(self, name: Data) -> Election:
+        """Return the election with a name, which no lock may have. Go's candidates take part."""
+        return Election(self._core.election(name))

@@ -1,0 +1,328 @@
+"""One call, which is sent to one node after another until it is answered.
+
+A client cannot tell a frozen node from a slow call. So an attempt that is overdue stays open while
+the next one starts, and the first answer counts. Every request must be safe to send twice.
+"""
+
+import json
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from ._connection import Connection, NetworkError, Refusal, Response
+from ._endpoints import Pool, Target, jitter
+from ._errors import (
+    ConditionFailed,
+    Conflict,
+    Error,
+    InvalidArgument,
+    OutcomeUnknown,
+    PermissionDenied,
+    RequestAborted,
+    SessionEnded,
+    TooLarge,
+    Unauthenticated,
+    Unavailable,
+    from_json,
+)
+from ._runtime import Flag, Runtime, log
+from ._tls import TLS
+from ._types import Json
+
+# When an attempt is overdue, at first. A short timeout lowers it.
+_OVERDUE_SECONDS = 3.0
+_MAX_OPEN_ATTEMPTS = 4
+MAX_PAUSE_SECONDS = 0.5
+_MAX_REQUEST_BYTES = 32 << 20
+# A node is expected to process a request at least this fast.
+_NODE_BYTES_PER_SECOND = 2 << 20
+# A load balancer may have a node with a better certificate, so one refusal is not enough.
+_MIN_REFUSALS = 5
+
+_TRANSIENT = {"UNAVAILABLE", "OVERLOADED", "OUTCOME_UNKNOWN"}
+# The answers that hold for every attempt with a request ID.
+_FINAL = (Conflict, ConditionFailed, SessionEnded, RequestAborted, OutcomeUnknown)
+# The statuses with which a proxy, or some other server, refuses a request.
+_REFUSALS: dict[int, type[Error]] = {
+    **dict.fromkeys((301, 302, 307, 308, 400, 404, 405, 415), Unavailable),
+    401: Unauthenticated,
+    403: PermissionDenied,
+    407: Unauthenticated,
+    413: TooLarge,
+}
+
+_to_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
+
+
+@dataclass
+class Route:
+    """What the calls of a client share."""
+
+    runtime: Runtime
+    response: Callable[[Connection], Response]
+    pool: Pool
+    tls: TLS | None
+    headers: str
+    closed: Flag
+
+
+@dataclass
+class Answer:
+    """A node's message. Only the connection of a stream is still open."""
+
+    fields: Json
+    response: Response
+    target: Target
+    connection: Connection
+
+
+def decode(data: bytes, status: int = 200) -> Json:
+    """Return a node's message, or raise its error."""
+    try:
+        fields = json.loads(data.decode())
+    except (json.JSONDecodeError, UnicodeDecodeError):
+        fields = None
+    if isinstance(fields, dict):
+        if isinstance(error := fields.get("error"), dict) and "maybe_applied" in error:
+            raise from_json(error)
+        if status == 200:
+            return fields
+    if status == 200 and data[:1] in b"{":
+        raise NetworkError("the connection was closed before the response ended")
+    message = f"HTTP {status} {data[:100]!r}"
+    if status not in _REFUSALS and status != 200:
+        raise NetworkError(message)
+    if (kind := _REFUSALS.get(status, Unavailable)) is not Unavailable:
+        raise Refusal(kind, f"{message}; a proxy has refused the request: check its settings")
+    message += "; is this a node's --api port?"
+    raise NetworkError(message) if status == 200 else Refusal(kind, message)
+
+
+class Call:
+    """The attempts of one call.
+
+    Args:
+        writes: An attempt without an answer makes the outcome unknown.
+        overdue: Replaces the time after which the second attempt starts.
+        serial: Nodes end each attempt before the next one starts.
+        stream: Makes the call a stream, and ends it.
+    """
+
+    def __init__(
+        self,
+        route: Route,
+        path: str,
+        request: Json,
+        timeout: float,
+        *,
+        writes: bool = False,
+        overdue: float | None = None,
+        serial: bool = False,
+        stream: Flag | None = None,
+        headers: str = "",
+    ) -> None:
+        self._body = _to_json(request).encode()
+        if len(self._body) > _MAX_REQUEST_BYTES:
+            raise TooLarge(f"the request has {len(self._body)} bytes in JSON, the limit is 32 MiB")
+        self._route, self._path, self._headers = route, path, headers
+        self._writes, self._serial, self._stream = writes, serial, stream
+        self._timeout, self._deadline = timeout, time.monotonic() + timeout
+        self._overdue = overdue or min(_OVERDUE_SECONDS, max(timeout / 5, min(timeout / 2, 0.1)))
+        self._open: dict[Connection, Target] = {}  # oldest first
+        self._in_doubt: set[Connection] = set()  # the attempts that may be applied
+        self._tried: set[Target] = set()  # in this round
+        self._refusals: dict[Target, Refusal] = {}  # in this round
+        self._reached = False  # in this round, a target was reached, and did not refuse
+        self._failures = self._slow = self._refused = 0
+        self._last: tuple[object, Exception] | None = None
+
+    async def run(self) -> Answer:
+        try:
+            while True:
+                if self._route.closed.is_set or (self._stream and self._stream.is_set):
+                    raise InvalidArgument("the client is closed")
+                if time.monotonic() >= self._deadline:
+                    break
+                if answer := await self._attempt() or await self._end_round():
+                    return answer
+            if answer := await self._await_answer(0):
+                return answer
+        except Error as error:
+            if self._in_doubt and not isinstance(error, _FINAL):
+                raise OutcomeUnknown(f"an attempt got no answer, then: {error}") from error
+            raise
+        finally:
+            # An interrupted call thus never leaves its response for another call to read.
+            for connection in self._open:
+                connection.close()
+        source, cause = self._last or ("the client", Exception("too many calls are in progress"))
+        kind = OutcomeUnknown if self._in_doubt else Unavailable
+        raise kind(
+            f"no answer within {self._timeout:.3g} s; last error, from {source}: {cause}"
+        ) from cause
+
+    async def _attempt(self) -> Answer | None:
+        began, pool = time.monotonic(), self._route.pool
+        target = pool.choose(self._tried)
+        if len(self._open) == _MAX_OPEN_ATTEMPTS:
+            self._close(next(iter(self._open)))
+        if connection := pool.take(target) or await self._connect(target):
+            self._open[connection] = target
+            due = await self._send(target, connection)
+            if answer := await self._await_answer(due, connection):
+                return answer
+            if connection in self._open:
+                self._fail(target, NetworkError(f"no response in {time.monotonic() - began:.1f} s"))
+        if time.monotonic() - began > self._overdue * 0.8:
+            self._slow += 1
+            if self._slow % max(len(pool.targets()), 3) == 0:
+                self._overdue *= 2
+        return None
+
+    async def _connect(self, target: Target) -> Connection | None:
+        route, endpoint = self._route, target.endpoint
+        if target.address is None:
+            seconds = min(self._overdue, self._deadline - time.monotonic())
+            await route.runtime.wait(seconds, endpoint.look_up())
+            if target in endpoint.targets:
+                self._fail(target, NetworkError(endpoint.lookup_error), reached=False)
+            return None
+        if endpoint.is_name:
+            endpoint.look_up()
+        tls = route.tls.context() if route.tls and endpoint.tls else None
+        connection = Connection(route.runtime, tls)
+        connection.stall, connection.deadline = self._overdue, self._deadline
+        self._open[connection] = target
+        try:
+            await connection.open(target.address, endpoint.host)
+        except NetworkError as error:
+            self._close(connection)
+            self._fail(target, error, reached=False)
+            return None
+        return connection
+
+    async def _send(self, target: Target, connection: Connection) -> float:
+        """Send the request, and return when its answer is overdue."""
+        began = time.monotonic()
+        seconds = self._deadline - began
+        if self._serial:
+            seconds = min(seconds, self._overdue)
+        query = "" if self._stream else f"?timeout={min(max(seconds, 0.01), 3600) * 1000:.0f}ms"
+        head = (
+            f"POST /v1/{self._path}{query} HTTP/1.1\r\nHost: {target.endpoint.authority}\r\n"
+            f"Content-Length: {len(self._body)}\r\n{self._route.headers}{self._headers}\r\n"
+        )
+        # A large transfer is expensive to repeat, so it may pause for longer.
+        extra = min(len(self._body) / _NODE_BYTES_PER_SECOND, self._timeout / 5)
+        connection.stall, connection.deadline = self._overdue + extra, self._deadline
+        try:
+            await connection.send(head.encode() + self._body)
+        except NetworkError as error:
+            if isinstance(error, Refusal) or not connection.readable():  # else it says why
+                self._close(connection)
+                self._fail(target, error)
+            return 0
+        if self._writes:
+            self._in_doubt.add(connection)
+        # Buffers on the way may still hold a part of a slow upload.
+        now = time.monotonic()
+        upload = now - began
+        return min(now + connection.stall + upload / 2, self._deadline + upload * 1.5)
+
+    async def _await_answer(self, until: float, latest: Connection | None = None) -> Answer | None:
+        """Wait for an answer to any attempt, until the latest has failed."""
+        while self._open and (latest is None or latest in self._open):
+            sockets = [connection.socket for connection in self._open]
+            seconds = min(until - time.monotonic(), 3600)
+            await self._route.runtime.select(sockets, False, seconds)
+            for connection in list(self._open):
+                if connection.readable() and (answer := await self._receive(connection)):
+                    return answer
+            if time.monotonic() >= until:
+                break
+        return None
+
+    async def _receive(self, connection: Connection) -> Answer | None:
+        route, target = self._route, self._open[connection]
+        response = route.response(connection)
+        streams = False
+        try:
+            status = await response.status()
+            streams = self._stream is not None and status == 200
+            fields = decode(await (response.readline() if streams else response.read()), status)
+        except NetworkError as error:
+            if isinstance(error, Refusal):
+                self._in_doubt.discard(connection)
+            cause: Exception = error
+        except Error as error:
+            # A transient error leaves a doubt, because a proxy may have tried another node first.
+            if error.code not in _TRANSIENT:
+                self._in_doubt.discard(connection)
+                if not isinstance(error, Unauthenticated) or not self._renewed(connection):
+                    self._release(connection, not streams, response)
+                    raise
+            cause = error
+        else:
+            if streams:
+                del self._open[connection]
+            else:
+                self._release(connection, True, response)
+            return Answer(fields, response, target, connection)
+        self._close(connection)
+        self._fail(target, cause)
+        return None
+
+    def _renewed(self, connection: Connection) -> bool:
+        """Return whether the certificate has been replaced since a connection was opened."""
+        return self._route.tls is not None and connection.tls not in (
+            None,
+            self._route.tls.context(),
+        )
+
+    def _release(self, connection: Connection, complete: bool, response: Response) -> None:
+        reusable = complete and connection.intact and response.keeps_alive()
+        self._route.pool.put(self._open.pop(connection), connection, reusable)
+        if self._route.closed.is_set:
+            self._route.pool.clear()
+
+    def _close(self, connection: Connection) -> None:
+        connection.close()
+        del self._open[connection]
+
+    def _fail(self, target: Target, cause: Exception, reached: bool = True) -> None:
+        level = logging.INFO if self._failures else logging.WARNING
+        log.log(
+            level, "%s failed at %s, and is retried if time is left: %s", self._path, target, cause
+        )
+        self._route.pool.avoid(target)
+        self._tried.add(target)
+        self._failures += 1
+        if isinstance(cause, Refusal):
+            self._refusals[target] = cause
+        elif reached:
+            self._reached = True
+        # An attempt that the deadline cuts short says little.
+        if self._last is None or time.monotonic() < self._deadline:
+            self._last = (target, cause)
+
+    async def _end_round(self) -> Answer | None:
+        """Once all targets have failed, report their refusal, or pause."""
+        targets = self._route.pool.targets()
+        if not self._tried.issuperset(targets):
+            return None
+        pause = min(0.01 * self._failures, MAX_PAUSE_SECONDS) * (1 - jitter() / 2)
+        until = min(time.monotonic() + pause, self._deadline)
+        # A few bad certificates must not end a call while most nodes are restarting.
+        if not self._open and not self._reached and 2 * len(self._refusals) >= len(targets):
+            self._refused += len(self._refusals)
+            if self._refused >= _MIN_REFUSALS or self._slow or until == self._deadline:
+                target, refusal = self._refusals.popitem()
+                raise refusal.kind(f"{target}: {refusal}")
+        else:
+            self._refused = 0
+        self._tried, self._refusals, self._reached = set(), {}, False
+        if answer := await self._await_answer(until):
+            return answer
+        await self._route.runtime.wait(until - time.monotonic(), self._route.closed)
+        return None

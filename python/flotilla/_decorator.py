@@ -1,0 +1,61 @@
+"""Where the transactional decorator puts the transaction among a function's arguments."""
+
+import functools
+import inspect
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+R = TypeVar("R")
+
+
+class Decorated:
+    """A function that takes a transaction first, or after self or cls.
+
+    Names decide that, because a descriptor would not see self through other decorators.
+    """
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        if isinstance(function, classmethod | staticmethod):
+            raise TypeError(f"put @{type(function).__name__} above @transactional")
+        self._function = function
+        try:
+            self._signature = inspect.signature(function)
+        except ValueError:  # some built-in functions have none
+            self._signature = inspect.signature(lambda *args, **kwargs: None)
+        first, second, *_ = [*self._signature.parameters, "", ""]
+        scope = getattr(function, "__qualname__", "").rpartition(".")[0]
+        in_class = scope and not scope.endswith(">") and not inspect.ismethod(function)
+        self._index = 1 if first in ("self", "cls") or (in_class and second == "tx") else 0
+
+    def bind(
+        self, kind: type[R], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[R | None, Callable[[Any], Any]]:
+        """Return the transaction that the caller has passed, if any, and the function to run."""
+        before, after = args[: self._index], args[self._index :]
+        given = None
+        if after and isinstance(after[0], kind):
+            given, after = after[0], after[1:]
+        return given, lambda tx: self._function(*before, tx, *after, **kwargs)
+
+    def describe(self, wrapper: Any) -> Any:
+        """Give a wrapper the function's name, and a signature from which frameworks can call it."""
+        kept = [
+            parameter
+            for i, parameter in enumerate(self._signature.parameters.values())
+            if i != self._index or parameter.kind is parameter.VAR_POSITIONAL
+        ]
+        functools.update_wrapper(wrapper, self._function)
+        wrapper.__signature__ = self._signature.replace(parameters=kept)
+        return wrapper
+
+
+def check_finished(result: object) -> None:
+    """Refuse a result that would use its transaction after the commit."""
+    if inspect.iscoroutine(result) or inspect.isgenerator(result):
+        result.close()
+    elif not inspect.isasyncgen(result):
+        return
+    raise TypeError(
+        "the function must finish its work before it returns: it cannot return a generator "
+        "or a coroutine, and only AsyncClient accepts an async function"
+    )

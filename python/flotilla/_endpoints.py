@@ -1,0 +1,151 @@
+"""The endpoints, their addresses, and the idle connections to the one in use."""
+
+import ipaddress
+import math
+import os
+import random
+import socket
+import threading
+import time
+from collections.abc import Container, Sequence
+from dataclasses import dataclass, field
+from urllib.parse import urlsplit
+
+from ._connection import Address, Connection
+from ._errors import InvalidArgument
+from ._runtime import Flag
+
+MAX_CONNECTIONS = 128
+# Many load balancers forget a connection after a minute.
+_MAX_IDLE_SECONDS = 50.0
+_LOOKUP_INTERVAL_SECONDS = 0.2
+
+# Unlike the module's functions, this is independent of the application's seed, and of forks.
+jitter = random.SystemRandom().random
+
+
+@dataclass(eq=False)
+class Target:
+    """One address of an endpoint. It has none until the name has been looked up."""
+
+    endpoint: "Endpoint"
+    address: Address | None
+    # When it last failed. The random start spreads clients over the targets.
+    failed: float = field(default_factory=lambda: -jitter())
+
+    def __str__(self) -> str:
+        if self.address is None or self.address[1][0] == self.endpoint.host:
+            return self.endpoint.authority
+        return f"{self.endpoint.authority} ({self.address[1][0]})"
+
+
+class Endpoint:
+    def __init__(self, text: str, tls: bool) -> None:
+        try:
+            url = urlsplit(text if "://" in text else f"{'https' if tls else 'http'}://{text}")
+            self.tls = url.scheme == "https"
+            self.host = (url.hostname or "").encode("idna").decode()
+            self._port = url.port or (443 if self.tls else 80)
+        except ValueError as error:
+            raise InvalidArgument(f"the endpoint {text!r} is not HOST:PORT: {error}") from None
+        if url.scheme not in ("http", "https") or not self.host or url.path.strip("/"):
+            raise InvalidArgument(f"the endpoint {text!r} is not HOST:PORT or a URL without a path")
+        if tls and not self.tls:
+            raise InvalidArgument(f"the endpoint {text!r} has no TLS for credentials: use https://")
+        self.authority = f"[{self.host}]" if ":" in self.host else self.host
+        if self._port != (443 if self.tls else 80):
+            self.authority += f":{self._port}"
+        self.targets = [Target(self, None)]
+        self.lookup_error = "the lookup timed out"
+        self._lookup = (Flag(), -math.inf, 0)  # its end, its start, and its process
+        try:
+            ipaddress.ip_address(self.host)
+        except ValueError:
+            self.is_name = True
+        else:
+            self.is_name = False
+            self._resolve(Flag())
+
+    def look_up(self) -> Flag:
+        """Refresh the targets. This takes a thread, because getaddrinfo has no timeout."""
+        done, began, pid = self._lookup
+        age = time.monotonic() - began
+        if pid != os.getpid() or age > (_LOOKUP_INTERVAL_SECONDS if done.is_set else 10):
+            done = Flag()
+            self._lookup = (done, time.monotonic(), os.getpid())
+            try:
+                threading.Thread(target=self._resolve, args=[done], daemon=True).start()
+            except RuntimeError:  # the interpreter is shutting down
+                self._resolve(done)
+        return done
+
+    def _resolve(self, done: Flag) -> None:
+        try:
+            found = socket.getaddrinfo(self.host, self._port, 0, socket.SOCK_STREAM)
+            known = {target.address: target for target in self.targets}
+            addresses = {(entry[0], entry[4]) for entry in found}
+            self.targets = [known.get(a) or Target(self, a) for a in addresses] or self.targets
+        except OSError as error:  # the known addresses stay in use
+            self.lookup_error = str(error)
+        finally:
+            done.set()
+
+
+class Pool:
+    """All calls use one target until it fails, and then the one that failed least recently."""
+
+    def __init__(self, endpoints: Sequence[Endpoint]) -> None:
+        self._endpoints = endpoints
+        self._current: Target | None = None
+        self._idle: list[tuple[Target, Connection, float]] = []
+        self._pid = os.getpid()
+
+    def targets(self) -> list[Target]:
+        return [target for endpoint in self._endpoints for target in endpoint.targets]
+
+    def choose(self, tried: Container[Target]) -> Target:
+        if self._pid != os.getpid():
+            self.clear()
+            for target in self.targets():
+                if target.failed < 0:
+                    target.failed = -jitter()  # or all workers would use their parent's node
+            self._current, self._pid = None, os.getpid()
+        current = self._current
+        if current is not None and current not in tried and current in current.endpoint.targets:
+            return current
+        return min(self.targets(), key=lambda target: (target in tried, target.failed))
+
+    def avoid(self, target: Target) -> None:
+        """Note a failure. What has broken one connection has probably broken the idle ones too."""
+        target.failed = time.monotonic()
+        if self._current is target:
+            self._current = None
+            self.clear()
+
+    def take(self, target: Target) -> Connection | None:
+        while target is self._current and (idle := self._pop()):
+            to, connection, expires = idle
+            if to is target and time.monotonic() < expires and not connection.readable():
+                return connection
+            connection.close()
+        return None
+
+    def put(self, target: Target, connection: Connection, reusable: bool) -> None:
+        """Note an answer, and keep or close its connection."""
+        current = self._current
+        if current is None or current not in current.endpoint.targets:
+            self._current = current = target
+        if reusable and target is current and len(self._idle) < MAX_CONNECTIONS:
+            self._idle.append((target, connection, time.monotonic() + _MAX_IDLE_SECONDS))
+        else:
+            connection.close()
+
+    def clear(self) -> None:
+        while idle := self._pop():
+            idle[1].close()
+
+    def _pop(self) -> tuple[Target, Connection, float] | None:
+        try:
+            return self._idle.pop()
+        except IndexError:
+            return None

@@ -1,0 +1,73 @@
+"""Scans, which fetch each page when it is needed."""
+
+import math
+from collections import deque
+
+from ._errors import InvalidArgument
+from ._snapshot import MAX_ROWS, Snapshot
+from ._types import Json, Row, Span, row_of
+
+# A loop may stop at any row, so pages start small and grow. What is fetched is then a bounded
+# multiple of what is consumed.
+FIRST_PAGE_BYTES = 64 << 10
+_FIRST_PAGE_ROWS = 256
+_GROWTH = 4
+_MAX_SCALE = 64
+
+
+def check_limit(limit: int | None) -> float:
+    if limit is not None and limit < 0:
+        raise InvalidArgument(f"the limit is {limit}, but must not be negative")
+    return math.inf if limit is None else limit
+
+
+class Scan:
+    """An iterator over the rows of a span.
+
+    It is no asynchronous generator, because a cancelled step would end that as if it were complete.
+    """
+
+    def __init__(
+        self,
+        snapshot: Snapshot,
+        span: Span,
+        limit: float,
+        reverse: bool = False,
+        keys_only: bool = False,
+    ) -> None:
+        self._snapshot = snapshot
+        self._request = {"spans": [span.to_json()], "reverse": reverse, "keys_only": keys_only}
+        self._left = limit  # rows to fetch
+        self._scale = 1
+        self._page: deque[Json] = deque()
+        self._fetching = False
+
+    def __aiter__(self) -> "Scan":
+        return self
+
+    async def __anext__(self) -> Row:
+        while self._left and not self._page:
+            await self._fetch()
+        if self._snapshot.keeper.starved():
+            await self._snapshot.keeper.touch()
+        if not self._page:
+            raise StopAsyncIteration
+        return row_of(self._page.popleft())
+
+    async def _fetch(self) -> None:
+        if self._fetching:
+            raise InvalidArgument("the scan is already being read: iterate over it in one task")
+        self._request["limit"] = int(min(self._left, _FIRST_PAGE_ROWS * self._scale, MAX_ROWS))
+        try:
+            self._fetching = True
+            page = await self._snapshot.read(self._request, FIRST_PAGE_BYTES * self._scale)
+        finally:
+            self._fetching = False
+        self._page.extend(page["rows"])
+        self._left = self._left - len(self._page) if page["cursor"] else 0
+        self._request["cursor"] = page["cursor"]
+        self._scale = min(self._scale * _GROWTH, _MAX_SCALE)
+        if not self._left:
+            self._snapshot.scan_ended()
+        elif self._page:
+            self._snapshot.keeper.hold(self._snapshot, row_of(self._page[-1]).key)

@@ -1,0 +1,95 @@
+"""Snapshots, and what protects them from garbage collection during slow reads."""
+
+import contextlib
+import math
+import os
+import time
+import weakref
+from collections.abc import Sequence
+
+from ._errors import Error
+from ._transport import Transport
+from ._types import Json, Row, Span, encode, row_of
+
+MAX_ROWS = 10_000  # in one request or response
+# Any read protects its snapshot, and all later ones, for one GC window in the whole cluster.
+_TOUCH_SECONDS = 2.0
+
+
+class Keeper:
+    """Keeps reading at the oldest snapshot in use. An abandoned scan's snapshot is not in use."""
+
+    def __init__(self, transport: Transport) -> None:
+        self.transport = transport
+        self._held: dict[weakref.ref[Snapshot], tuple[int, bytes]] = {}  # with a readable key
+        self._running_in = 0  # a process
+        self._touched = -math.inf
+
+    def hold(self, snapshot: "Snapshot", key: bytes) -> None:
+        if self._running_in not in (0, os.getpid()):
+            self._held, self._running_in = {}, 0  # those are the parent's
+        self._held[weakref.ref(snapshot, self._drop)] = (snapshot.version, key)
+        self._start()
+
+    def release(self, snapshot: "Snapshot") -> None:
+        self._drop(weakref.ref(snapshot))
+
+    def starved(self) -> bool:
+        """Return whether the caller must touch, because it keeps the event loop from doing so."""
+        return bool(self._held) and time.monotonic() > self._touched + 1.5 * _TOUCH_SECONDS
+
+    async def touch(self) -> None:
+        self._touched = time.monotonic()
+        for version, key in sorted(self._held.copy().values())[:3]:  # the oldest may be lost
+            span = Span(key, key + b"\0").to_json()
+            with contextlib.suppress(Error):  # the next page reports it
+                request = {"spans": [span], "keys_only": True, "snapshot": str(version)}
+                await self.transport.read(request, timeout=_TOUCH_SECONDS)
+                break
+        self._touched = time.monotonic()
+
+    def _drop(self, reference: "weakref.ref[Snapshot]") -> None:
+        self._held.pop(reference, None)
+
+    def _start(self) -> None:
+        if self._held and not self._running_in and not self.transport.closed.is_set:
+            self._running_in, self._touched = os.getpid(), time.monotonic()
+            with contextlib.suppress(RuntimeError):  # the interpreter is shutting down
+                self.transport.runtime.spawn(self._run, "snapshots")
+
+    async def _run(self) -> None:
+        try:
+            await self.transport.runtime.wait(_TOUCH_SECONDS, self.transport.closed)
+            await self.touch()
+        finally:
+            self._running_in = 0
+        self._start()
+
+
+class Snapshot:
+    """Reads at one version. If that is 0, the first read chooses it."""
+
+    def __init__(self, keeper: Keeper, version: int = 0) -> None:
+        self.keeper, self.version = keeper, int(version or 0)
+
+    async def read(self, request: Json, max_bytes: int = 0) -> Json:
+        if self.version:
+            request = {**request, "snapshot": str(self.version)}
+        page = await self.keeper.transport.read(request, max_bytes)
+        self.version = int(page["snapshot"])
+        return page
+
+    async def rows(self, keys: Sequence[bytes]) -> dict[bytes, Row]:
+        """Return the rows of those keys that exist."""
+        rows: dict[bytes, Row] = {}
+        for i in range(0, len(keys), MAX_ROWS):
+            request: Json = {"keys": [encode(key) for key in keys[i : i + MAX_ROWS]]}
+            while request.get("cursor") != "":
+                page = await self.read(request)
+                for row in map(row_of, page["rows"]):
+                    rows[row.key] = row
+                request["cursor"] = page["cursor"]
+        return rows
+
+    def scan_ended(self) -> None:
+        self.keeper.release(self)

@@ -1,0 +1,61 @@
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from helpers import WAIT_SECONDS, eventually
+
+import flotilla
+from flotilla import Client, Transaction
+
+
+def test_holders_exclude_each_other_and_leave_no_key(db: Client) -> None:
+    tokens: list[int] = []
+
+    def work(i: int) -> None:
+        with db.lock("lock", session=shared if i % 2 else None) as lock:
+            tokens.append(lock.token)
+            db.put("n", str(int(db.get("n") or 0) + 1))
+
+    with db.session(60) as shared, ThreadPoolExecutor(4) as pool:
+        list(pool.map(work, range(20)))
+        assert [(row.key, row.value) for row in db.scan()] == [(b"n", b"20")]
+    assert tokens == sorted(set(tokens))
+
+
+@pytest.mark.parametrize("timeout", [0, 0.2])
+def test_a_waiter_that_gives_up_leaves_the_queue(db: Client, timeout: float) -> None:
+    with db.session(60) as shared:
+        with db.lock("lock"):
+            for session in shared, None:
+                with pytest.raises(flotilla.LockBusy):
+                    db.lock("lock", timeout=timeout, session=session)
+        db.lock("lock", timeout=0).release()
+
+
+def test_a_deposed_leader_cannot_write(db: Client) -> None:
+    election, session = db.election("e"), db.session(60)
+    assert election.leader() is None
+    first, leaders = election.campaign("first", session=session), election.observe()
+    assert next(leaders) == flotilla.Leader(first.term, b"first")
+
+    def write(tx: Transaction) -> None:
+        first.check(tx)
+        session.close()
+        tx.put("k", "")
+
+    with ThreadPoolExecutor(1) as pool:
+        campaign = pool.submit(election.campaign, "second")
+        eventually(lambda: len(list(db.scan("e/line/"))) == 2)
+        with pytest.raises(flotilla.SessionEnded):
+            db.transact(write)
+        with campaign.result(WAIT_SECONDS) as second:
+            assert next(leaders) == election.leader() == flotilla.Leader(second.term, b"second")
+            assert second.term > first.term
+    assert first.wait() and not first.alive and db.get("k") is None
+    first.resign()
+
+
+def test_a_foreign_key_is_left_alone(db: Client) -> None:
+    db.put("lock/line", "mine")
+    with pytest.raises(flotilla.InvalidArgument, match="another name"):
+        db.lock("lock")
+    assert db.get("lock/line") == b"mine"

@@ -1,0 +1,106 @@
+"""Forks and signals."""
+
+import asyncio
+import contextlib
+import os
+import random
+import signal
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from helpers import WAIT_SECONDS, Relay
+
+from flotilla import AsyncClient, Client
+from flotilla.testing import Node
+
+
+def in_child(function: Callable[[], object]) -> None:
+    if (child := os.fork()) == 0:
+        signal.alarm(WAIT_SECONDS)
+        try:
+            function()
+        except BaseException:
+            traceback.print_exc()
+            os._exit(1)
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+
+
+def test_a_child_leaves_what_its_parent_has_opened_intact(flotilla_db: Client) -> None:
+    db = flotilla_db
+
+    def child() -> None:
+        with db, session, lock, watch:
+            assert session.wait() and not lock.alive
+            assert db.put("k", "child") == next(watch).events[0].version
+
+    with db.session(60) as session, db.lock("lock") as lock, db.watch("k") as watch:
+        assert watch.next(timeout=0.05) is None
+        in_child(child)
+        assert next(watch).events[0].value == b"child"
+        db.put("k", "parent", session=session)
+        db.transact(lock.check)
+
+
+def test_a_fork_among_busy_threads(flotilla_db: Client) -> None:
+    stop = threading.Event()
+
+    def read() -> None:
+        while not stop.is_set():
+            assert flotilla_db.get("missing") is None
+
+    with ThreadPoolExecutor(3) as pool:
+        readers = [pool.submit(read) for _ in range(3)]
+        try:
+            for _ in range(30):
+                in_child(lambda: flotilla_db.add("n", 1))
+        finally:
+            stop.set()
+    assert not any(reader.exception() for reader in readers)
+    assert flotilla_db.get("n") == b"30"
+
+
+def test_an_async_client_outlives_loops_and_forks(flotilla_node: Node, flotilla_db: Client) -> None:
+    db = AsyncClient(flotilla_node.endpoint)
+    asyncio.run(db.add("n", 1))
+    in_child(lambda: asyncio.run(db.add("n", 1)))
+    assert asyncio.run(db.get("n")) == b"2"
+    asyncio.run(db.close())
+
+
+@contextlib.contextmanager
+def on_alarm(handler: Callable[[], object], seconds: float) -> Iterator[None]:
+    previous = signal.signal(signal.SIGALRM, lambda *_: handler())
+    try:
+        signal.setitimer(signal.ITIMER_REAL, seconds)
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, previous)
+
+
+def test_a_signal_handler_can_use_the_client(flotilla_db: Client) -> None:
+    db, rng, seen = flotilla_db, random.Random(1), list[bytes | None]()
+    db.put("k", "v")
+    for count in range(200):
+        with on_alarm(lambda: seen.append(db.get("k")), rng.uniform(1e-5, 1e-3)):
+            while len(seen) == count:
+                assert db.get("missing") is None
+    assert set(seen) == {b"v"}
+    with db.watch() as watch, on_alarm(watch.close, 0.05):
+        assert list(watch) == []
+    with db.session() as session, on_alarm(session.close, 0.05):
+        assert session.wait()
+
+
+def test_a_handlers_exception_is_not_taken_for_a_network_error(relay: Relay) -> None:
+    def give_up() -> None:
+        raise TimeoutError
+
+    relay.freeze()
+    relay.on_request = lambda _: signal.setitimer(signal.ITIMER_REAL, 0.05)
+    with Client(relay.address) as db, pytest.raises(TimeoutError), on_alarm(give_up, 0):
+        db.get("k")

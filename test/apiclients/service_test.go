@@ -1,0 +1,140 @@
+package apiclients
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/client/recipes"
+	"github.com/flotilla-kv/flotilla/test/testport"
+	"github.com/flotilla-kv/flotilla/test/wait"
+)
+
+// startHAProxy runs haproxy with the manual's settings.
+func startHAProxy(t *testing.T, listen string, apis []string) {
+	page, err := os.ReadFile(*source + "/docs/operate/load-balancers.md")
+	check(t, err)
+	_, config, _ := strings.Cut(string(page), "```haproxy\n")
+	config, _, _ = strings.Cut(config, "```")
+	config = strings.NewReplacer("127.0.0.1:7240", listen,
+		"10.0.0.1:7241", apis[0], "10.0.0.2:7241", apis[1], "10.0.0.3:7241", apis[2]).Replace(config)
+	file := filepath.Join(t.TempDir(), "config")
+	check(t, os.WriteFile(file, []byte(config), 0o600))
+	startProcess(t, nil, "haproxy", "-db", "-n", "200", "-f", file)
+}
+
+// bank sends transfers to the services of python/examples, which do not recognize a repeated one.
+type bank struct {
+	balances [6]atomic.Int64
+	served   [2]atomic.Int64 // by service
+}
+
+func (b *bank) transfer(ctx context.Context, t *testing.T, service int, address string) {
+	web := http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: 2 * time.Minute}
+	for ctx.Err() == nil {
+		from, to, amount := rand.N(len(b.balances)), rand.N(len(b.balances)), rand.Int64N(1e9)
+		r, err := web.Post(fmt.Sprintf("http://%s/?from=%d&to=%d&amount=%d", address, from, to, amount), "", nil)
+		if err != nil || r.Body.Close() != nil || r.StatusCode != http.StatusOK {
+			t.Errorf("a transfer through service %d: %v, %v", service, r, err)
+			return
+		}
+		b.balances[from].Add(-amount)
+		b.balances[to].Add(amount)
+		b.served[service].Add(1)
+	}
+}
+
+func TestTheExampleServicesSurviveFaults(t *testing.T) {
+	need(t, *python)
+	t.Parallel()
+	c, apis := startThree(t, "account/3")
+	db, addresses := c.Open(), testport.Draw(t, 3)
+	began, err := db.Put(t.Context(), []byte("begin"), nil)
+	check(t, err)
+	startHAProxy(t, addresses[2], apis)
+	env := []string{"FLOTILLA_API_ENDPOINTS=" + addresses[2], "PYTHONPATH=" + *source + "/python/examples"}
+	_, port, _ := strings.Cut(addresses[1], ":")
+	uvicorn := startProcess(t, env, *python, "-Bm", "uvicorn", "--no-access-log", "--port", port, "bank_asgi:app")
+	uvicorn.AwaitLog("Uvicorn running", time.Minute)
+	gunicorn := startProcess(t, env, *python, "-Bm", "gunicorn", "--bind", addresses[0], "--preload",
+		"--workers=2", "--max-requests=25", "--timeout=120", "--config=python:bank_wsgi", "bank_wsgi:app")
+	defer func() { _ = gunicorn.Stop() }() // which also stops its workers
+	gunicorn.AwaitLog("Listening at", time.Minute)
+
+	var b bank
+	var customers sync.WaitGroup
+	ctx, stop := context.WithCancel(t.Context())
+	defer customers.Wait()
+	defer stop()
+	for i := range 4 {
+		customers.Go(func() { b.transfer(ctx, t, i%2, addresses[i%2]) })
+	}
+	progress := func() {
+		for i := range b.served {
+			want := b.served[i].Load() + 10
+			wait.For(t, "transfers", func() bool { return b.served[i].Load() >= want })
+		}
+	}
+	breakEachNode(c, progress)
+
+	// Workers of gunicorn are recycled, so uvicorn's turn comes. It then oversleeps its term.
+	awaitAudit := func(byUvicorn bool) {
+		wait.For(t, "an audit", func() bool {
+			leader, err := recipes.NewElection(db, []byte("auditor")).Leader(ctx)
+			audit, _ := db.Get(ctx, []byte("audit"))
+			return err == nil && strings.HasPrefix(string(audit.Value), fmt.Sprint(leader.Term)) &&
+				byUvicorn == (string(leader.Value) == strconv.Itoa(uvicorn.Cmd.Process.Pid))
+		})
+	}
+	awaitAudit(true)
+	uvicorn.Signal(syscall.SIGSTOP)
+	awaitAudit(false)
+	uvicorn.Signal(syscall.SIGCONT)
+	uvicorn.AwaitLog("is not held", time.Minute)
+	progress()
+	stop()
+	customers.Wait()
+
+	for i := range b.balances {
+		got, err := db.Get(t.Context(), fmt.Append(nil, "account/", i))
+		if want := fmt.Sprint(b.balances[i].Load()); err != nil || string(got.Value) != want {
+			t.Errorf("account %d has %s, want %s: %v", i, got.Value, want, err)
+		}
+	}
+	checkAudits(t, db, began)
+}
+
+// checkAudits replays the election. Only its first candidate may write an audit, of a zero sum.
+func checkAudits(t *testing.T, db *client.Client, after client.Version) {
+	last, err := db.Get(t.Context(), []byte("audit"))
+	check(t, err)
+	var terms []string
+	for batch, err := range db.Watch(t.Context(), []byte("audit"), []byte("b"), client.After(after)) {
+		check(t, err)
+		for _, e := range batch.Events {
+			switch parts := strings.Split(string(e.Key), "/"); {
+			case len(parts) == 1 && (len(terms) == 0 || string(e.Value) != strings.TrimLeft(terms[0], "0")+" 0"):
+				t.Fatalf("the audit %q was written while the candidates were %v", e.Value, terms)
+			case len(parts) == 4 && e.Deleted:
+				terms = slices.DeleteFunc(terms, func(term string) bool { return term == parts[2] })
+			case len(parts) == 4:
+				terms = append(terms, parts[2])
+			}
+		}
+		if batch.Version >= last.Version {
+			return
+		}
+	}
+}
