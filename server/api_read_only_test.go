@@ -1,12 +1,12 @@
 package server
 
 import (
+	"encoding/base64"
 	"fmt"
 	"strings"
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/proto/apipb"
-	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 func TestReadOnlyAPITransactionsConflictOnlyOnce(t *testing.T) {
@@ -42,8 +42,8 @@ func TestReadOnlyAPITransactionsConflictOnlyOnce(t *testing.T) {
 			if e := commit(first, "z"); e.GetSnapshot() <= first.Snapshot {
 				t.Errorf("with a key that was not verified: %v", e)
 			}
-			if n := answered(t, r, kv.VerbReserve); n != 0 {
-				t.Errorf("the reads made %v reservations", n)
+			if token, _ := base64.RawURLEncoding.DecodeString(first.RetryToken); token[0] != 0 {
+				t.Error("the token has the ticket of a reservation")
 			}
 			for what, e := range map[string]*apipb.Error{
 				"a write":          commit(first, keys[0], putOf("out", "")),

@@ -60,7 +60,7 @@ type Callers interface {
 type Config struct {
 	Open      func(context.Context) (*client.Client, error) // opens the embedded client
 	Now       func() hlc.Timestamp                          // the node's clock
-	Tolerated func() hlc.Timestamp                          // the highest that another node's can be
+	Tolerated func() hlc.Timestamp                          // bounds the other nodes' clocks
 	Cluster   uint64
 	OpenGate  func(user string) *kvservice.Gate
 	Activity  *activity.Recorder
