@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -110,7 +111,7 @@ func (s *retryState) queue(ctx context.Context, t *clienthook.RemoteTxn) clienth
 	retried := t.Retry.Conflicts+t.Retry.Timeouts > 0
 	if len(s.writes) == 0 && len(s.footprint) > 0 && s.conflicts <= conflictsBeforeReserve &&
 		(!retried || t.Snapshot == t.Retry.Snapshot) &&
-		s.verify(ctx, coarsen(widen(t.Retry.Current, s.footprint)), coarsen(s.footprint)) {
+		s.verify(ctx, coarsen(s.widenRemote(t.Retry.Current)), coarsen(s.footprint)) {
 		return clienthook.Retry{
 			Conflicts: s.conflicts, Timeouts: s.timeouts,
 			Snapshot: s.snapshot.at, Current: s.snapshot.spans,
@@ -122,6 +123,24 @@ func (s *retryState) queue(ctx context.Context, t *clienthook.RemoteTxn) clienth
 	return clienthook.Retry{
 		Conflicts: s.conflicts, Timeouts: s.timeouts, Ticket: s.ticket, Reserved: s.reserved,
 	}
+}
+
+// widenRemote is widen, until that has failed. A remote attempt costs far more than a verification,
+// so it then tries all keys with the reads' common prefix, if those are in few ranges.
+func (s *retryState) widenRemote(verified []kv.Check) []kv.Check {
+	spans := widen(verified, s.footprint)
+	if s.conflicts < 3 {
+		return spans
+	}
+	all := (&core.Commit{Reads: slices.Concat(verified, spans)}).Footprint()
+	prefix := all[0].Key[:max(commonPrefix(all[0].Key, core.EndOf(all[len(all)-1])), 1)]
+	whole := kv.Check{Key: prefix, End: PrefixEnd(prefix)}
+	s.c.env.WithCore(func(k *core.Core, _ time.Duration) {
+		if k.RangesIn(whole, maxVerifiedRanges) <= maxVerifiedRanges {
+			all = []kv.Check{whole}
+		}
+	})
+	return all
 }
 
 // CreateSession creates a session that only KeepAlive keeps alive.

@@ -42,6 +42,9 @@ func TestReadOnlyAPITransactionsConflictOnlyOnce(t *testing.T) {
 			if e := commit(first, "z"); e.GetSnapshot() <= first.Snapshot {
 				t.Errorf("with a key that was not verified: %v", e)
 			}
+			if e := commit(commit(commit(first, "z"), "a"), "p"); e != nil {
+				t.Errorf("the fourth attempt with unrelated keys: %v", e)
+			}
 			if token, _ := base64.RawURLEncoding.DecodeString(first.RetryToken); token[0] != 0 {
 				t.Error("the token has the ticket of a reservation")
 			}

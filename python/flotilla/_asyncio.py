@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from ._connection import Connection, NetworkError
 from ._endpoints import MAX_CONNECTIONS
-from ._runtime import Flag, Work, select_blocking
+from ._runtime import Flag, Work, deadlock, select_blocking
 
 try:
     import h11
@@ -29,6 +29,18 @@ async def _result(future: "asyncio.Future[bool]", timeout: float | None) -> bool
         return await future
     finally:
         timer.cancel()
+
+
+class _Mutex(asyncio.Lock):
+    def __init__(self, timeout: float | None) -> None:
+        super().__init__()
+        self._timeout = timeout
+
+    async def __aenter__(self) -> None:
+        try:
+            await asyncio.wait_for(self.acquire(), self._timeout if self.locked() else None)
+        except asyncio.TimeoutError:
+            raise deadlock() from None
 
 
 class AsyncioRuntime:
@@ -86,8 +98,8 @@ class AsyncioRuntime:
                 task.cancel()
             await asyncio.wait(tasks)
 
-    def mutex(self) -> asyncio.Lock:
-        return asyncio.Lock()
+    def mutex(self, timeout: float | None = None) -> _Mutex:
+        return _Mutex(timeout)
 
     def slot(self) -> asyncio.Semaphore:
         loop = asyncio.get_running_loop()

@@ -41,15 +41,22 @@ class Attempt(Snapshot):
             if not self.version:
                 async with self._first_read:
                     if not self.version:  # a read without a snapshot is current by itself
-                        return await super().read(request, max_bytes)
+                        return await self._read_and_hold(request, max_bytes)
             self._needs_validation = True
-            return await super().read(request, max_bytes)
+            return await self._read_and_hold(request, max_bytes)
         except VersionTooOld as error:
             self._too_old = error
             raise
         except BaseException as error:
             self.read_error = error
             raise
+
+    async def _read_and_hold(self, request: Json, max_bytes: int) -> Json:
+        page = await super().read(request, max_bytes)
+        if not self.ended:
+            key = request["keys"][0] if "keys" in request else request["spans"][0]["start"]
+            self.keeper.hold(self, a2b_base64(key))
+        return page
 
     def scan_ended(self) -> None:
         """Keep the snapshot, for the other reads."""

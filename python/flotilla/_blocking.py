@@ -31,19 +31,29 @@ def _wrap(method: Callable[..., Any], finish: Callable[[Any], Any]) -> Any:
     call.__name__, call.__doc__ = method.__name__, method.__doc__
     call.__qualname__ = method.__qualname__.removeprefix("Async")
     signature = inspect.signature(method)
-    if finish is _iterate:
+    if finish is _Iterator:
         signature = signature.replace(return_annotation=Iterator)
     vars(call)["__signature__"] = signature
     return call
 
 
-def _iterate(items: AsyncIterator[T]) -> Iterator[T]:
-    step: Any = items.__anext__
-    try:
-        while True:
-            yield run(step())
-    except StopAsyncIteration:
-        return
+class _Iterator(Iterator[T]):
+    """Unlike a generator, it continues after an error, instead of appearing to be complete."""
+
+    def __init__(self, items: AsyncIterator[T]) -> None:
+        self._step: Any = items.__anext__
+
+    def __next__(self) -> T:
+        if self._step is not None:
+            try:
+                item: T = run(self._step())
+                return item
+            except StopAsyncIteration:
+                self.close()
+        raise StopIteration
+
+    def close(self) -> None:
+        self._step = None
 
 
 def _blocking(
@@ -55,7 +65,7 @@ def _blocking(
 def _iterating(
     method: Callable[Concatenate[C, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[Any, P], Iterator[T]]:
-    return cast("Callable[Concatenate[Any, P], Iterator[T]]", _wrap(method, _iterate))
+    return cast("Callable[Concatenate[Any, P], Iterator[T]]", _wrap(method, _Iterator))
 
 
 def _buffering(method: Callable[Concatenate[C, P], None]) -> Callable[Concatenate[Any, P], None]:

@@ -156,7 +156,7 @@ class Call:
             # An interrupted call thus never leaves its response for another call to read.
             for connection in self._open:
                 connection.close()
-        source, cause = self._last or ("the client", Exception("too many calls are in progress"))
+        source, cause = self._last or ("the client", Exception("the lookup timed out"))
         kind = OutcomeUnknown if self._in_doubt else Unavailable
         raise kind(
             f"no answer within {self._timeout:.3g} s; last error, from {source}: {cause}"
@@ -302,8 +302,9 @@ class Call:
             self._refusals[target] = cause
         elif reached:
             self._reached = True
-        # An attempt that the deadline cuts short says little.
-        if self._last is None or time.monotonic() < self._deadline:
+        # An attempt that the deadline cuts short says little, and so does a closed port.
+        telling = reached or self._last is None or not isinstance(self._last[1], Refusal)
+        if self._last is None or (telling and time.monotonic() < self._deadline):
             self._last = (target, cause)
 
     async def _end_round(self) -> Answer | None:
@@ -314,7 +315,10 @@ class Call:
         pause = min(0.01 * self._failures, MAX_PAUSE_SECONDS) * (1 - jitter() / 2)
         until = min(time.monotonic() + pause, self._deadline)
         # A few bad certificates must not end a call while most nodes are restarting.
-        if not self._open and not self._reached and 2 * len(self._refusals) >= len(targets):
+        definite = 2 * len(self._refusals) >= len(targets) or any(
+            r.of_client for r in self._refusals.values()
+        )
+        if definite and not self._open and not self._reached:
             self._refused += len(self._refusals)
             if self._refused >= _MIN_REFUSALS or self._slow or until == self._deadline:
                 target, refusal = self._refusals.popitem()

@@ -31,9 +31,10 @@ class NetworkError(Exception):
 class Refusal(NetworkError):
     """A server has turned a request away, and would do so again. Another server may accept it."""
 
-    def __init__(self, kind: type[Error], message: str) -> None:
+    def __init__(self, kind: type[Error], message: str, of_client: bool = False) -> None:
         super().__init__(message)
         self.kind = kind
+        self.of_client = of_client  # the other nodes would probably refuse too
 
 
 def _explain(error: OSError, opening: bool = False) -> Exception:
@@ -49,6 +50,7 @@ def _explain(error: OSError, opening: bool = False) -> Exception:
             Unauthenticated,
             f"the client certificate was refused ({reason}): it is missing, revoked, expired "
             'or from another CA; issue one with "flotilla cert client"',
+            of_client=True,
         )
     if opening and reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
         return Refusal(Unavailable, "the port has no TLS: connect without certificates or a token")

@@ -26,6 +26,7 @@ class Decorated:
         scope = getattr(function, "__qualname__", "").rpartition(".")[0]
         in_class = scope and not scope.endswith(">") and not inspect.ismethod(function)
         self._index = 1 if first in ("self", "cls") or (in_class and second == "tx") else 0
+        self._name = (first, second)[self._index]
 
     def bind(
         self, kind: type[R], args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -35,6 +36,8 @@ class Decorated:
         given = None
         if after and isinstance(after[0], kind):
             given, after = after[0], after[1:]
+        elif isinstance(kwargs.get(self._name), kind):
+            given = kwargs.pop(self._name)
         return given, lambda tx: self._function(*before, tx, *after, **kwargs)
 
     def describe(self, wrapper: Any) -> Any:

@@ -73,7 +73,7 @@ class Unavailable(Error):
 
 
 class ReadOnly(Unavailable):
-    """A disk is nearly full."""
+    """A disk is nearly full, or the cluster's mode allows no writes."""
 
     code = "READ_ONLY"
 

@@ -83,6 +83,8 @@ class Holder:
         if not tx._checked:
             raise InvalidArgument("check needs a transaction: a view or no_conflict checks nothing")
         if await tx.get(self._key) is None:
+            if self.alive and self._queue.time_of(tx.snapshot) <= self._ticket:
+                raise SessionEnded("the transaction is older than the lock: take the lock first")
             raise self._lost()
 
     async def __aenter__(self: H) -> H:

@@ -14,6 +14,8 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any, Protocol, TypeVar
 
+from ._errors import InvalidArgument
+
 T = TypeVar("T")
 Work = Callable[[], Coroutine[Any, Any, None]]
 
@@ -47,8 +49,8 @@ class Runtime(Protocol):
     async def stop(self) -> None:
         """Cancel the background work, if it cannot be left to end by itself."""
 
-    def mutex(self) -> AbstractAsyncContextManager[Any]:
-        """Return a new mutex that may be held while waiting."""
+    def mutex(self, timeout: float | None = None) -> AbstractAsyncContextManager[Any]:
+        """Return a new mutex that may be held while waiting. A timeout raises deadlock()."""
 
     def slot(self) -> AbstractAsyncContextManager[Any]:
         """Return what limits the number of calls in progress."""
@@ -75,12 +77,21 @@ def select_blocking(sockets: Sequence[socket.socket], write: bool, timeout: floa
     return bool(poll.poll(timeout * 1000))
 
 
+def deadlock() -> InvalidArgument:
+    return InvalidArgument(
+        "nested transactions run one at a time, and this one has waited for the whole timeout: "
+        "do not let one wait for another"
+    )
+
+
 class _Mutex:
-    def __init__(self) -> None:
+    def __init__(self, timeout: float | None) -> None:
+        self._timeout = min(timeout or -1, threading.TIMEOUT_MAX)
         self._lock = threading.RLock()
 
     async def __aenter__(self) -> None:
-        self._lock.acquire()
+        if not self._lock.acquire(timeout=self._timeout):
+            raise deadlock()
 
     async def __aexit__(self, *_: object) -> None:
         self._lock.release()
@@ -113,8 +124,8 @@ class BlockingRuntime:
     async def stop(self) -> None:
         pass
 
-    def mutex(self) -> AbstractAsyncContextManager[Any]:
-        return _Mutex()
+    def mutex(self, timeout: float | None = None) -> AbstractAsyncContextManager[Any]:
+        return _Mutex(timeout)
 
     def slot(self) -> AbstractAsyncContextManager[Any]:
         return nullcontext()  # each call needs a thread

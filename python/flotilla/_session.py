@@ -59,8 +59,12 @@ class AsyncSession:
             except SessionEnded:
                 if time.monotonic() >= deadline:
                     raise
-        transport.on_close.add(session._abandon)
-        transport.runtime.spawn(session._run, f"session {session.id}")
+        try:
+            transport.on_close.add(session._abandon)
+            transport.runtime.spawn(session._run, f"session {session.id}")
+        except BaseException:
+            session._end("its start was interrupted", logging.INFO)
+            raise
         return session
 
     @property

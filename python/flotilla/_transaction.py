@@ -1,5 +1,6 @@
 """Transactions and views: what their functions get, the retry loop, and nesting."""
 
+import contextlib
 import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
@@ -10,6 +11,7 @@ from ._attempt import Attempt, MergedScan, compact, replaces
 from ._errors import Conflict, InvalidArgument, PermissionDenied, TooLarge
 from ._runtime import log
 from ._scan import check_limit
+from ._signals import from_handler, in_handler
 from ._snapshot import Keeper
 from ._types import (
     AnySession,
@@ -87,7 +89,7 @@ class AsyncTransaction(AsyncReader):
         self._undo: list[tuple[bytes, Json]] | None = [] if nested else None
         self._returned = self._failed = False
         # Concurrent nested calls would overwrite each other's updates.
-        self._nested_call = attempt.keeper.transport.runtime.mutex()
+        self._nested_call = attempt.keeper.transport.runtime.mutex(attempt.keeper.transport.timeout)
 
     @property
     def no_conflict(self) -> AsyncReader:
@@ -149,7 +151,10 @@ class AsyncTransaction(AsyncReader):
         with self._attempt.lock:
             self._check_open()
             self._attempt.writes.setdefault(key, []).append(write)
-            self._adopt(key, write)
+            # A nested function may write through the transaction of an outer one.
+            caller = _current.get({}).get(self._attempt.keeper, self)
+            within = caller._attempt is self._attempt and not caller._returned
+            (caller if within else self)._adopt(key, write)
 
     def _adopt(self, key: bytes, write: Json) -> None:
         if self._undo is not None:
@@ -176,7 +181,7 @@ class AsyncTransaction(AsyncReader):
         with attempt.lock:
             attempt.nested += 1
         try:
-            async with self._nested_call:
+            async with self._nested_call if writable else contextlib.nullcontext():
                 self._check_open()
                 try:
                     return await inner._call(function)
@@ -216,17 +221,16 @@ def enclosing(keeper: Keeper) -> AsyncTransaction | None:
     tx = _current.get({}).get(keeper)
     if tx is None or tx._attempt.pid != os.getpid() or (tx._attempt.succeeded and not tx._failed):
         return None
-    return tx
+    return None if in_handler(since=AsyncTransaction._call.__code__) else tx
 
 
 async def view(keeper: Keeper, function: Function[T], version: int) -> T:
     attempt = Attempt(keeper, version)
+    tx = AsyncTransaction(attempt, checked=False, writable=False, nested=False)
     try:
-        tx = AsyncTransaction(attempt, checked=False, writable=False, nested=False)
-        result = await tx._call(function)
-        attempt.succeeded = True
-        return result
+        return await tx._call(function)
     finally:
+        attempt.succeeded, tx._failed = True, False  # its tasks cannot complete any write of it
         attempt.end()
 
 
@@ -243,7 +247,8 @@ async def transact(keeper: Keeper, function: Function[T]) -> T:
                 result = await tx._call(function)
             except Exception as error:
                 # The function may have failed because its snapshot was outdated.
-                if error is not attempt.read_error or isinstance(error, _DEPENDS_ON_KEYS):
+                own = error is not attempt.read_error or isinstance(error, _DEPENDS_ON_KEYS)
+                if own and not from_handler(error):
                     committing = True
                     await attempt.commit(token, failed=True)
                     committing = False

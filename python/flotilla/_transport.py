@@ -4,9 +4,10 @@ import math
 import os
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 
 from ._call import MAX_PAUSE_SECONDS, Call, Route
-from ._errors import RequestAborted
+from ._errors import RequestAborted, Unavailable
 from ._runtime import log
 from ._types import Json
 
@@ -26,6 +27,7 @@ class Transport:
         self.timeout = timeout
         self.on_close: set[Callable[[], object]] = self.closed.waiters
         self._version = ("0", -math.inf)  # a recent one, and when it was requested
+        self._answered = -math.inf
         self._single_use = False  # the cluster supports single-use request IDs
 
     def close(self) -> None:
@@ -45,22 +47,24 @@ class Transport:
     ) -> Json:
         """Send a request, and return the response. The options are those of Call."""
         seconds = self.timeout if timeout is None else max(timeout, 0.01)
-        call = Call(
-            self.route,
-            path,
-            request,
-            seconds,
-            writes=writes,
-            overdue=overdue,
-            serial=serial,
-            headers=headers,
-        )
+        queued = time.monotonic()
         # A serial call waits at the node, perhaps for a transaction that needs a slot to finish.
-        if serial or path == "keep-alive":
-            answer = await call.run()
-        else:
-            async with self.runtime.slot():
-                answer = await call.run()
+        async with nullcontext() if serial or path == "keep-alive" else self.runtime.slot():
+            # The wait for a slot counts only while no other call is answered.
+            left = seconds - (time.monotonic() - max(queued, self._answered))
+            if left < min(seconds / 2, _MIN_RETRY_SECONDS):
+                raise Unavailable(f"no earlier call was answered within {seconds:.3g} s")
+            answer = await Call(
+                self.route,
+                path,
+                request,
+                left,
+                writes=writes,
+                overdue=overdue,
+                serial=serial,
+                headers=headers,
+            ).run()
+            self._answered = time.monotonic()
         self._single_use = answer.response.header("flotilla-single-use-ids") == "true"
         return answer.fields
 

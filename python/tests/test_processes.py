@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from helpers import WAIT_SECONDS, Relay
 
-from flotilla import AsyncClient, Client
+from flotilla import AsyncClient, Client, Transaction
 from flotilla.testing import Node
 
 
@@ -104,3 +104,17 @@ def test_a_handlers_exception_is_not_taken_for_a_network_error(relay: Relay) -> 
     relay.on_request = lambda _: signal.setitimer(signal.ITIMER_REAL, 0.05)
     with Client(relay.address) as db, pytest.raises(TimeoutError), on_alarm(give_up, 0):
         db.get("k")
+
+
+def test_a_handler_is_not_part_of_the_transaction_that_it_interrupts(flotilla_db: Client) -> None:
+    def save_and_stop() -> None:
+        flotilla_db.transact(lambda tx: tx.add("saved", 1))
+        raise TimeoutError
+
+    def work(tx: Transaction) -> None:
+        if tx.get("saved") is None and tx.get("other") is None:
+            signal.raise_signal(signal.SIGALRM)
+
+    with pytest.raises(TimeoutError), on_alarm(save_and_stop, 0):
+        flotilla_db.transact(work)
+    assert flotilla_db.get("saved") == b"1"

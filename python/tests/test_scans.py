@@ -1,7 +1,7 @@
 import pytest
 from helpers import Connect, Relay, eventually
 
-from flotilla import Client, Transaction
+from flotilla import Client, Reader, Transaction, Unavailable
 
 
 def fill(db: Client, rows: int, size: int) -> None:
@@ -30,3 +30,22 @@ def test_a_paused_scan_keeps_its_snapshot(connect: Connect, relay: Relay) -> Non
     next(scan)
     relay.on_request = requests.append
     eventually(lambda: any(b'"snapshot":"%d"' % version in request for request in requests))
+
+
+def test_a_slow_view_keeps_its_snapshot(connect: Connect, relay: Relay) -> None:
+    def report(view: Reader) -> None:
+        view.get("k")
+        sent = relay.sent
+        eventually(lambda: relay.sent > sent)
+
+    connect(relay.address).view(report)
+
+
+def test_a_scan_continues_after_an_error(connect: Connect, relay: Relay) -> None:
+    db = connect(relay.address)
+    fill(db, 3, 1)
+    scan, relay.reply = db.scan(), b"HTTP/1.1 404 No\r\nContent-Length: 0\r\n\r\n"
+    with pytest.raises(Unavailable):
+        next(scan)
+    relay.reply = b""
+    assert len(list(scan)) == 3

@@ -2,6 +2,7 @@ import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from helpers import Connect
 
 import flotilla
 from flotilla import Client, Reader, Transaction
@@ -110,3 +111,18 @@ def test_a_range_deletion_conflicts_with_a_new_key(db: Client) -> None:
 def test_stop_iteration_reaches_the_caller(flotilla_db: Client) -> None:
     with pytest.raises(StopIteration):
         flotilla_db.transact(lambda tx: next(tx.scan()))
+
+
+def test_nested_calls_that_wait_for_each_other_fail(connect: Connect) -> None:
+    db = connect("127.0.0.1:1", timeout=0.1)  # no call reaches the network
+
+    @db.transactional
+    def sibling(_: Transaction) -> None:
+        pass
+
+    def outer(tx: Transaction) -> None:
+        with ThreadPoolExecutor(1) as pool:
+            db.transact(lambda _: pool.submit(sibling, tx).result())  # type: ignore[call-arg]
+
+    with pytest.raises(flotilla.InvalidArgument, match="one at a time"):
+        db.transact(outer)
