@@ -257,8 +257,8 @@ process-rest:
 
 .PHONY: drill
 drill: ## two disasters at a time, repaired as the runbook says: FIRST=1 SEEDS=50
-	$(GO) test -count=1 -parallel 3 -timeout 3h -v ./test/process -run DisasterDrill \
-	  -drill.first=$(FIRST) -drill.seeds=$(SEEDS)
+	$(GO) test -count=1 -parallel 3 -timeout 3h -v ./test/process -run 'DisasterDrill|SiteDrill' \
+	  -drill.first=$(FIRST) -drill.seeds=$(SEEDS) -drill.sites=$(SEEDS)
 
 .PHONY: test-kubernetes
 test-kubernetes: build ## the storage tests that Kubernetes exports, against three nodes

@@ -45,6 +45,14 @@ contents:
     type: config|noreplace
     expand: true
     file_info: { mode: 0600 }
+  - src: ${STAGE}/flotilla-standby.service
+    dst: /usr/lib/systemd/system/flotilla-standby.service
+    expand: true
+  - src: ${STAGE}/standby.env
+    dst: /etc/flotilla/standby.env
+    type: config|noreplace
+    expand: true
+    file_info: { mode: 0600 }
   # Globs rather than trees, so that the package does not own these shared directories.
   - { src: "${STAGE}/man/man1/*", dst: /usr/share/man/man1/, expand: true }
   - { src: "${STAGE}/completions/bash/*", dst: /usr/share/bash-completion/completions/, expand: true }

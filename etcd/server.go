@@ -22,8 +22,10 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
@@ -361,6 +363,9 @@ func toEtcdError(r *kv.Response) error {
 	case kv.CodeOverloaded:
 		return rpctypes.ErrGRPCRequestTooManyRequests
 	case kv.CodeReadOnly:
+		if r.Count == kv.ByMode {
+			return status.Error(codes.Unavailable, "flotilla: "+r.Message)
+		}
 		return rpctypes.ErrGRPCNoSpace
 	case kv.CodeDenied:
 		return rpctypes.ErrGRPCPermissionDenied

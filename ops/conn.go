@@ -43,6 +43,19 @@ func (c Conn) Do(ctx context.Context, verb string, request *kv.Request) (*kv.Res
 	return response, ResponseError(verb, response, cause)
 }
 
+// DoAll sends requests concurrently, and returns the first failure other than CodeNotFound.
+func (c Conn) DoAll(ctx context.Context, verb string, requests []kv.Request) error {
+	ctx, cancel := c.Limit(ctx)
+	defer cancel()
+	responses, cause := clienthook.EnvOf(c.Client).DoAll(ctx, requests)
+	for i := range responses {
+		if r := &responses[i]; r.Code != kv.CodeOK && r.Code != kv.CodeNotFound {
+			return ResponseError(verb, r, cause)
+		}
+	}
+	return cause
+}
+
 // Raw returns the protocol-level interface, which applies no timeout and converts no errors.
 func (c Conn) Raw() clienthook.RawClient { return clienthook.Raw(c.Client) }
 

@@ -105,6 +105,7 @@ func (d *Driver) BackupRecords(
 			}
 			done(&adminpb.BackupRecordsReply{
 				Backups: d.backups(), Restores: d.restores(), Restored: d.records.all.GetRestored(),
+				Mode: d.mode(),
 			}, nil)
 		},
 	})
@@ -119,7 +120,11 @@ func (d *Driver) admitRecordsRequest(r *adminpb.BackupRecordsRequest) error {
 		return err
 	}
 	creates := (r.GetPutBackup() != nil || r.GetPutRestore() != nil) && r.GetExpect() == 0
-	if d.version >= version.Backups || !creates && !r.GetRaiseVersion() {
+	needed, check := version.Backups, meta.CheckBackupSupport
+	if r.GetPutMode() != nil {
+		needed, check, creates = version.Modes, meta.CheckModeSupport, true
+	}
+	if d.version >= needed || !creates && !r.GetRaiseVersion() {
 		return nil
 	}
 	var members []*metapb.NodeDescriptor
@@ -128,10 +133,10 @@ func (d *Driver) admitRecordsRequest(r *adminpb.BackupRecordsRequest) error {
 			members = append(members, n.desc)
 		}
 	}
-	if err := meta.CheckBackupSupport(members); err != nil {
+	if err := check(members); err != nil {
 		return err
 	}
-	if d.needVersion(version.Backups); d.version < version.Backups {
+	if d.needVersion(needed); d.version < needed {
 		return fmt.Errorf("%w: the cluster version is being raised", meta.ErrRetry)
 	}
 	return nil
@@ -143,6 +148,9 @@ func (d *Driver) age(wall int64) int64 { return max(d.cluster.wallNow()-wall, 0)
 // holds reports whether a backup's checkpoint is recent enough to hold back garbage collection. An
 // older one is ignored altogether: keeping only the latest part of its history would not help it.
 func (d *Driver) holds(b *metapb.BackupRecord) bool {
+	if d.records.all.GetMode().GetStandby().GetApplied() != 0 {
+		return false // the backup waits for the promotion, which discards the history
+	}
 	limit := cmp.Or(b.GetHoldMillis(), meta.MaxHold.Milliseconds())
 	return d.age(hlc.Timestamp(b.GetCheckpoint()).Wall()) <= limit
 }
@@ -160,6 +168,7 @@ func (d *Driver) attachCheckpoint(reply *metapb.NodeReportReply) {
 		}
 	}
 	reply.BackupCheckpoint = &oldest
+	reply.Offline = d.records.all.GetMode().GetWanted().GetMode() == metapb.Mode_MODE_OFFLINE
 }
 
 func (d *Driver) backups() (list []*adminpb.BackupStatus) {
@@ -194,12 +203,20 @@ func (d *Driver) addBackupStatus(reply *adminpb.StatusReply) {
 		reply.Collecting = true
 		return
 	}
+	reply.Mode = d.mode()
+	finding.Add(reply, modeProblems(reply.Mode)...)
+	if reply.Mode.GetRecord().GetStandby() != nil {
+		return // its own backups wait, and its restore lasts until the promotion
+	}
 	reply.Backups, reply.Restores = d.backups(), d.restores()
 	for _, s := range reply.Backups {
 		name := meta.BackupTarget(s.GetRecord())
 		if s.GetBehind() {
 			finding.Add(reply, problem(finding.Backup, 0, "the backup to %s is %s behind: %s",
 				name, millisText(s.GetLagMillis()), lagCause(s)))
+		}
+		if s.GetRecord().GetCheckpoint() < reply.Mode.GetRecord().GetReinstated() {
+			finding.Add(reply, problem(finding.Backup, 0, "the backup to %s has not continued since the cluster was reopened: check that its agent runs", name))
 		}
 		if text := meta.BackupProblem(s.GetRecord()); text != "" {
 			finding.Add(reply, problem(finding.Backup, 0, "the backup to %s needs attention: %s", name, text))

@@ -201,6 +201,8 @@ func (r *Replica) applyKind(
 		}
 		r.staged.checksum = logentry.IsComparison(body)
 		return true, nil
+	case logentry.Mode:
+		return true, next.applyMode(body) // published before any later write is visible
 	default: // GCThreshold; Decode rejects all other kinds
 		t, err := logentry.DecodeThreshold(body)
 		if err != nil {
@@ -281,6 +283,9 @@ func (r *Replica) Applied() {
 	}
 	if r.changes != nil {
 		r.feedChanges(s.batches, s.next.closed)
+	}
+	if s.next.mode != old.mode && s.next.leads() {
+		r.modeChanged(old.mode)
 	}
 	for _, res := range s.results {
 		if s.next.lead.isLeader && res.term == s.next.lead.term {

@@ -86,6 +86,8 @@ func (d *disorder) newRequest() *kv.Request {
 		r.Checks = []kv.Check{{Key: d.key(), End: recentOf(rng, [][]byte{nil, d.key()})}}
 	}
 	switch r.Verb {
+	case kv.VerbMode:
+		r.Value, _ = proto.Marshal(&metapb.RangeMode{Epoch: 1 + rng.Uint64N(3)})
 	case kv.VerbAbortRequest:
 		r.Flags, r.Timestamp = 0, 0
 	case kv.VerbAtomic, kv.VerbLock:

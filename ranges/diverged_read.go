@@ -202,7 +202,7 @@ func (t *Table) unappliedWrites(
 		}
 		copied.applied, copied.term = ids.Index(e.GetIndex()), ids.Term(e.GetTerm())
 	}
-	copied.threshold = logged.threshold
+	copied.threshold, copied.mode = logged.threshold, logged.mode
 	return writes, &copied, nil
 }
 
@@ -222,7 +222,7 @@ func decodeEntry(e *raftpb.Entry) (h logentry.Header, body []byte, err error) {
 	return logentry.Decode(data)
 }
 
-// applyMetadata applies an entry's descriptor and GC threshold changes to s.
+// applyMetadata applies an entry's descriptor, mode and GC threshold changes to s.
 func (s *state) applyMetadata(k logentry.Kind, body []byte) (err error) {
 	switch k {
 	case logentry.Split:
@@ -234,6 +234,8 @@ func (s *state) applyMetadata(k logentry.Kind, body []byte) (err error) {
 		s.desc = descriptor.Clone(s.desc)
 		s.desc.Generation++
 		s.desc.Merge, err = logentry.DecodeMergeMark(body)
+	case logentry.Mode:
+		err = s.applyMode(body)
 	case logentry.GCThreshold:
 		var to hlc.Timestamp
 		to, err = logentry.DecodeThreshold(body)

@@ -52,6 +52,12 @@ func (r *Replica) withoutKeyspace(w *write) {
 		w.answer(noKeyspace())
 		return
 	}
+	if s := r.state.Load(); s.leads() {
+		if resp := s.refuseByMode(w.req, w.req.Key); resp != nil {
+			w.answer(resp)
+			return
+		}
+	}
 	r.table.SplitSticky(r.id, w.req.Key, math.MaxInt64,
 		func(_, _ *metapb.RangeDescriptor, err error) {
 			resp := unavailable("the keyspace is being created")

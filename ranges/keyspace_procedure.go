@@ -183,7 +183,9 @@ func (x *procedureRun) prefetch(rows *lookup, keys [][]byte, limit int) (size in
 func (x *procedureRun) begin(s *state) {
 	w, r := x.w, x.w.r
 	if x.expiry != nil {
-		x.expiry.begin()
+		if w.checkMode(s) {
+			x.expiry.begin()
+		}
 		return
 	}
 	// This comes first, so that the retries that queued behind a slow attempt are not all replayed.
@@ -212,6 +214,10 @@ func (x *procedureRun) begin(s *state) {
 			})
 			return
 		}
+	}
+	// In read-only mode, a single procedure may turn out to write nothing; see finish.
+	if _, batch := x.proc.(procedure.Batch); (batch || s.offline()) && !w.checkMode(s) {
+		return
 	}
 	if x.proc.Scans() {
 		x.runExclusive(s.lead.term, func(v *procedureView) func() {
@@ -319,7 +325,7 @@ func (x *procedureRun) finish(v *procedureView, result procedure.Result) {
 		w.end(tooLarge(fmt.Sprintf("the request writes %d bytes, the limit is %d", size, limit)))
 		return
 	}
-	if !result.Refused && !x.checkVersion() {
+	if !w.checkMode(r.state.Load()) || !result.Refused && !x.checkVersion() {
 		return
 	}
 	w.announce(w.req.Key)

@@ -68,6 +68,9 @@ func (r *Replica) applyAbsorb(b *store.Batch, next *state, h logentry.Header, bo
 		next.threshold = max(next.threshold, xs.threshold)
 		next.checkpoint = 0 // its sessions may have been renewed in the absorbed range
 	}
+	if next.adoptMode(xs.mode); canary.On(canary.MergeTakesOlderMode) {
+		next.mode = xs.mode
+	}
 	next.grown++
 	r.staged.absorb = &stagedAbsorb{right: x}
 	r.group().SendDelayed()

@@ -185,7 +185,8 @@ func (r *Replica) submitKeepAlive(req *kv.Request, done func(*kv.Response)) {
 	}
 	left := uint32(0)
 	look := func() {
-		r.submitRead(&kv.Request{Verb: kv.VerbGet, Key: req.Key}, func(resp *kv.Response) {
+		get := &kv.Request{Verb: kv.VerbGet, Key: req.Key, Epoch: req.Epoch}
+		r.submitRead(get, func(resp *kv.Response) {
 			if resp.Code == kv.CodeNotFound {
 				r.onWorker(func() { r.forgetMissingSession(req.Key) })
 			}
@@ -371,7 +372,7 @@ func (r *Replica) expireDue(s *sessions) {
 			return
 		}
 	}
-	if !r.leadsIn(s.term) || !r.knowsDeadlines(s) {
+	if !r.leadsIn(s.term) || !r.knowsDeadlines(s) || r.state.Load().restricted() {
 		return
 	}
 	var due []*session
@@ -455,6 +456,8 @@ func (r *Replica) noteFound(s *sessions, found []foundSession, previous inherite
 	now := s.now(r.table.cfg.Physical.Monotonic())
 	for _, f := range found {
 		switch at := s.known[f.id]; {
+		case !r.isKeyspace() && r.state.Load().offline(), f.ended && r.state.Load().restricted():
+			// The holder may delete the row. modeChanged starts another scan.
 		case f.ended:
 			r.table.cfg.EndSession(f.id)
 		case at == nil:

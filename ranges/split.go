@@ -307,7 +307,7 @@ func (r *Replica) applySplit(b *store.Batch, next *state, h logentry.Header, bod
 			data:      data,
 			threshold: parent.inheritedThreshold(right),
 			closed:    parent.closed,
-			conf:      parent.conf,
+			conf:      parent.conf, mode: parent.mode,
 		},
 		campaign: parent.lead.isLeader,
 	}

@@ -64,6 +64,12 @@ func (r *Replica) submitWrite(req *kv.Request, done func(*kv.Response)) {
 		w.answer(resp)
 		return
 	}
+	if canary.On(canary.ModeCheckedAtAdmission) {
+		if resp := r.state.Load().refuseByMode(req, routeKey(req)); resp != nil {
+			w.answer(resp)
+			return
+		}
+	}
 	if w.needsPrefetch() {
 		if err := w.prefetch(); err != nil {
 			w.answer(internalError(err))

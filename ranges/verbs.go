@@ -108,6 +108,7 @@ func newVerbs() []verb {
 	verbs[kv.VerbAbortRequest] = verb{
 		check: checkAbortRequest, submit: (*Replica).submitAbortRequest, read: (*read).findRequest,
 	}
+	verbs[kv.VerbMode] = verb{check: checkMode, submit: (*Replica).submitMode, frees: always}
 	return verbs
 }
 

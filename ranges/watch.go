@@ -21,6 +21,7 @@ type Watch struct {
 	start, end []byte
 	previous   []byte // prefix of the keys for which to include previous values, or empty
 	wake       func()
+	backup     bool // exempt from the mode
 
 	buffer  atomic.Pointer[changeBuffer] // nil until the Raft worker attaches the watch
 	refusal atomic.Pointer[kv.Response]
@@ -41,6 +42,7 @@ type Watch struct {
 func (t *Table) Watch(req *kv.Request, wake func()) *Watch {
 	w := &Watch{
 		table: t, start: req.Key, end: req.End, previous: req.Value, at: req.Timestamp, wake: wake,
+		backup: req.Flags&kv.FlagBackup != 0,
 	}
 	if canary.On(canary.WatchResumesHigh) {
 		w.at++
@@ -78,6 +80,10 @@ func (r *Replica) attach(w *Watch) {
 	s := r.state.Load()
 	if !s.leads() || s.frozen() || !s.desc.HoldsSpan(w.start, w.end) {
 		w.refuse(r.redirectWatch(w))
+		return
+	}
+	if resp := w.refuseByMode(s); resp != nil {
+		w.refuse(resp)
 		return
 	}
 	if r.changes == nil {

@@ -2,6 +2,7 @@ package ranges
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -93,7 +94,7 @@ func (d *deleteRange) Granted() {
 	s := r.state.Load()
 	resp := d.refuse()
 	if resp == nil {
-		resp = r.refuseFrozen(true)
+		resp = cmp.Or(r.refuseFrozen(true), s.refuseByMode(d.req, d.req.Key))
 	}
 	if resp != nil {
 		d.end(resp)

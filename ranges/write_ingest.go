@@ -131,7 +131,10 @@ func (g *ingest) refuse(latched bool) *kv.Response {
 	case req.Timestamp < s.threshold && req.Flags&kv.FlagRaiseThreshold == 0:
 		return belowThreshold()
 	}
-	return r.refuseFrozen(latched)
+	if req.Flags&kv.FlagDryRun != 0 {
+		return r.refuseFrozen(latched)
+	}
+	return cmp.Or(r.refuseFrozen(latched), s.refuseByMode(req, req.Key))
 }
 
 // Aborted is called if leadership is lost before evaluation, or the wait for a lock times out.

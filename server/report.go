@@ -254,6 +254,7 @@ func (r *reporter) round(ctx context.Context) error {
 	r.protected = hlc.Timestamp(reply.GetHeldInstant())
 	r.n.table.Protect(r.protected)
 	if reply.BackupCheckpoint != nil {
+		r.n.health.SetOffline(reply.GetOffline())
 		r.n.table.ProtectBackups(hlc.Timestamp(reply.GetBackupCheckpoint()))
 		if holds := reply.GetBackupCheckpoint() != 0; holds != r.holdsHistory {
 			r.holdsHistory = holds

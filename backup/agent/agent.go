@@ -16,6 +16,7 @@ import (
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
 	"github.com/flotilla-kv/flotilla/ops/clockstep"
+	"github.com/flotilla-kv/flotilla/ops/mode"
 	"github.com/flotilla-kv/flotilla/ops/record"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
@@ -103,6 +104,7 @@ type agent struct {
 
 	// showClock is clockstep.Show.
 	showClock func(context.Context) (*adminpb.ShowClockReply, error)
+	modes     *mode.Switch // nil in tests without a cluster
 
 	// last is the record as this process last read or wrote it. Its revision is 0 before that.
 	last record.Backup
@@ -138,6 +140,7 @@ func Run(ctx context.Context, c *client.Client, cfg Config) (Result, error) {
 	a.showClock = func(ctx context.Context) (*adminpb.ShowClockReply, error) {
 		return clockstep.Show(ctx, c, requestTimeout)
 	}
+	a.modes = mode.New(ops.Conn{Client: c, Timeout: requestTimeout})
 	return a.run(ctx)
 }
 

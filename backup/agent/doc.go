@@ -29,6 +29,7 @@
 //	tenure.go     renews the record while this agent owns it; flushes and releases at the end
 //	log.go        extends the log from the watch, or by export when it has fallen behind
 //	pause.go      keeps the log from ending inside a full restore or a recovery
+//	mode.go       flushes when writes have stopped; takes the cluster offline after a promotion
 //	maintain.go   schedules base backups, verifies each, prunes, and looks for missing objects
 //	scrub.go      looks for damaged objects between verifications
 //	reclaim.go    frees space in a full target
@@ -55,8 +56,9 @@
 // # Costs
 //
 // An idle cluster costs a poll of each node every two seconds (client/core/watch_backup.go), each
-// followed by a read of the records, a write of the record every five, and an empty log file every
-// minute. That file lets the recorded checkpoint be exactly what the target holds, and still stay
+// followed by a read of the records, a read of the mode every second, a write of the record and a
+// listing of the promotions every five, and an empty log file every minute.
+// That file lets the recorded checkpoint be exactly what the target holds, and still stay
 // far below the lag at which the health check fails.
 //
 // Parts are cut by size and not at range boundaries, so that thousands of small keyspaces share one

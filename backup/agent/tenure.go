@@ -23,8 +23,8 @@ const (
 	maxBaseFailure = time.Hour
 )
 
-// tenure is the time during which an agent owns the record and extends one timeline. It runs four
-// goroutines: renew, writeLog, followClock and maintain.
+// tenure is the time during which an agent owns the record and extends one timeline. It runs five
+// goroutines: renew, writeLog, followClock, followMode and maintain.
 type tenure struct {
 	*agent
 	timeline  format.Timeline
@@ -85,6 +85,14 @@ func (t *tenure) run(ctx context.Context) error {
 		}
 	})
 	running.Go(func() { t.followClock(work) })
+	if t.modes != nil {
+		checked := make(chan struct{})
+		running.Go(func() { fail(t.followMode(work, checked)) })
+		select { // a single run must not end before that
+		case <-checked:
+		case <-maintenance.Done():
+		}
+	}
 	err := t.maintain(maintenance)
 	if ctx.Err() != nil && !t.once() && errors.Is(err, context.Cause(ctx)) {
 		t.Logger.Info("stopping: extending the log to the present")

@@ -50,6 +50,8 @@ type Key interface {
 	Encrypt(dst io.Writer, recipients []string) (io.WriteCloser, error)
 	// Decrypt fails with ErrWrongKey if the key is not among the recipients of src.
 	Decrypt(src io.Reader) (io.Reader, error)
+	// Secret returns bytes that only the recipients of an encrypted object can derive from it.
+	Secret(object []byte) ([]byte, error)
 }
 
 // Backup is an open backup. It is safe for concurrent use, and holds no resources.
@@ -59,6 +61,7 @@ type Backup struct {
 	id         uint64
 	key        Key // nil if the backup is not encrypted
 	recipients []string
+	secret     []byte // authenticates notes of promotions
 	partBytes  int
 	only       Timeline // see WithTimeline
 }
@@ -209,7 +212,8 @@ func Open(ctx context.Context, t target.Target, key Key) (*Backup, error) {
 		return nil, configDamage("its encrypted section is invalid")
 	}
 	b.recipients = lines[1:]
-	return b, nil
+	b.secret, err = key.Secret(c.Recipients)
+	return b, err
 }
 
 func readConfig(ctx context.Context, t target.Target) (c configFile, err error) {

@@ -17,6 +17,7 @@
 //	note-clock-SEQUENCE-SKEW-CORRECTED       the cluster time differs or differed from the clocks
 //	note-doubt-SEQUENCE-FROM-TO              times of day in doubt; TO is 0 while the skew lasts
 //	note-step-TO-BY-0000000000000000         the cluster time jumped forward
+//	note-promoted-TIMELINE-VERSION-MAC       a standby took over with the versions up to VERSION
 //
 // A timeline is one unbroken log with its base backups. Numbers are 16 hex digits, and SHA is the
 // SHA-256 of the stored bytes. TO comes first, so that a listing from a timestamp finds exactly the

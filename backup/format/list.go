@@ -1,10 +1,13 @@
 package format
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 
+	"github.com/flotilla-kv/flotilla/backup/target"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
 
@@ -43,6 +46,27 @@ func (b *Backup) shows(t Timeline) bool { return b.only == 0 || b.only == t }
 // Logs returns the log files of a timeline that end after a timestamp, ordered by To.
 func (b *Backup) Logs(ctx context.Context, t Timeline, after hlc.Timestamp) ([]Object, error) {
 	return b.listObjects(ctx, t, dirLog, fmt.Sprintf("%016x.", uint64(after))) // '.' follows '-'
+}
+
+// RecentLogs is like Logs, but is cheaper in a directory, where it may miss the newest files.
+func (b *Backup) RecentLogs(
+	ctx context.Context, t Timeline, after hlc.Timestamp,
+) (list []Object, err error) {
+	continues := false
+	if dir, ok := b.target.(*target.Dir); ok {
+		for _, e := range dir.Recent() {
+			if n, ok := ParseName(e.Name); ok && n.Timeline == t && n.To >= after {
+				if continues = continues || n.From <= after; n.To > after {
+					list = append(list, Object{n, e.Size})
+				}
+			}
+		}
+	}
+	if !continues {
+		return b.Logs(ctx, t, after)
+	}
+	slices.SortFunc(list, func(a, b Object) int { return cmp.Compare(a.To, b.To) })
+	return list, nil
 }
 
 // Bases returns the manifests of a timeline's base backups, ordered by To.

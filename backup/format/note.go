@@ -100,7 +100,8 @@ func IsNote(name string) bool {
 	_, step := parseNote(stepPrefix, name)
 	_, load := parseNote(loadPrefix, name)
 	_, doubt := parseNote(doubtPrefix, name)
-	return fork || retention || clock || doubt || step || load
+	_, promotion := parseNote(promotionPrefix, name)
+	return promotion || fork || retention || clock || doubt || step || load
 }
 
 type noteFields [3]uint64

@@ -14,6 +14,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
+	"github.com/flotilla-kv/flotilla/ops/mode"
 	"github.com/flotilla-kv/flotilla/ops/record"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -29,10 +30,12 @@ const (
 type cluster struct {
 	ops.Conn
 	records *record.Store
+	mode    *mode.Switch
 }
 
 func newCluster(c *client.Client, timeout time.Duration) *cluster {
-	return &cluster{ops.Conn{Client: c, Timeout: cmp.Or(timeout, defaultTimeout)}, record.New(c)}
+	conn := ops.Conn{Client: c, Timeout: cmp.Or(timeout, defaultTimeout)}
+	return &cluster{conn, record.New(c), mode.New(conn)}
 }
 
 // retry repeats an idempotent call while the cluster is unavailable, until the timeout.
@@ -72,6 +75,15 @@ func (c *cluster) now(ctx context.Context) (hlc.Timestamp, error) {
 	ctx, cancel := c.Limit(ctx)
 	defer cancel()
 	return bulk.Now(ctx, c.Raw(), []byte{kv.SystemPrefix}, []byte{kv.SystemPrefix + 1})
+}
+
+// discardHistory makes all earlier versions, watch positions and request IDs too old.
+func (c *cluster) discardHistory(ctx context.Context) error {
+	all := format.AllKeys()
+	return bulk.Walk(ctx, c.Conn, all.Start, all.End,
+		func(ctx context.Context, start, end []byte) error {
+			return bulk.RaiseThreshold(ctx, c.Raw(), start, end, c.Timeout)
+		})
 }
 
 // first returns the first row in a span. Its key is nil if there is none.

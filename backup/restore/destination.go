@@ -36,13 +36,17 @@ const (
 
 // checkEmpty returns an error if the destination has data that the restore may not overwrite.
 func (r *run) checkEmpty(ctx context.Context) error {
-	if r.o.Replace || r.o.Undelete || r.result.Resumed {
+	if r.o.Replace && (r.standby == nil || !r.standby.needsEmpty) || r.o.Undelete ||
+		r.result.Resumed {
 		return nil
 	}
 	to := r.o.Destination()
 	remedy := "add --replace to overwrite it (--dry-run shows what would change), or restore under another name with --as"
 	if to.Everything() {
 		remedy = "check --endpoints, restore a part with --prefix or --keyspace, or add --replace to overwrite everything (--dry-run shows what would change)"
+	}
+	if r.standby != nil {
+		remedy = "check --endpoints, or add --replace to overwrite everything"
 	}
 	row, err := r.cluster.first(ctx, to.userSpan())
 	if err != nil {
@@ -227,7 +231,7 @@ func (r *run) clockWait(ctx context.Context) (time.Duration, error) {
 	}
 	behind := time.Duration(r.contents.Checkpoint.Wall()-now.Wall()) * time.Millisecond
 	wait := behind
-	if !r.sameCluster {
+	if !r.sameCluster && r.standby == nil { // a promotion waits instead
 		wait += clockMargin
 	}
 	if wait > maxClockWait {

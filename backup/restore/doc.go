@@ -14,6 +14,8 @@
 //	sessions.go      writing and ending sessions
 //	access.go        users, roles and tokens
 //	rules.go         placement rules
+//	offline.go       the cluster's mode during a restore
+//	standby*.go      a full restore that keeps following the backup, until it is promoted
 //	file.go          restores without a cluster
 //
 // # Order

@@ -60,6 +60,9 @@ func (r *run) loadKeyspaces(ctx context.Context) error {
 	if r.o.Prefix != "" {
 		return nil
 	}
+	if r.standby != nil {
+		return r.mirrorKeyspaces(ctx)
+	}
 	source := r.contents.keyspaceRows(ctx, func([]byte) {})
 	err := keyspaces.Each(source, func(name string, source rows.Iterator) error {
 		if info, _ := find(r.contents.keyspaces, name); info.Check() != nil {

@@ -269,6 +269,10 @@ func Abandon(ctx context.Context, c *client.Client, o Options) (string, error) {
 	if err != nil {
 		return "", err
 	}
+	held, err := to.abandonOffline(ctx, &o)
+	if err != nil || held && len(list) == 0 {
+		return o.String(), err
+	}
 	for _, other := range list {
 		if other.Name == m.Name {
 			return other.Description, to.remove(ctx, other)

@@ -12,7 +12,6 @@ import (
 	"github.com/flotilla-kv/flotilla/backup/history"
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/ops"
-	"github.com/flotilla-kv/flotilla/ops/bulk"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -25,6 +24,7 @@ type run struct {
 	sourceID    string
 	marker      *marker
 	superseded  []*marker
+	standby     *standby // set if this is its first copy
 
 	contents *contents
 	rules    *metapb.RuleSet // nil if they stay as they are
@@ -42,6 +42,12 @@ func Run(ctx context.Context, c *client.Client, b *format.Backup, o Options) (Re
 		return Result{}, err
 	}
 	r := &run{o: &o, cluster: newCluster(c, o.Timeout), marker: newMarker(&o, b.Cluster())}
+	defer r.cluster.mode.Drop()
+	return r.restore(ctx, b)
+}
+
+func (r *run) restore(ctx context.Context, b *format.Backup) (Result, error) {
+	o := r.o
 	r.sourceID = b.ID()
 	err := r.checkCluster(ctx, b.Cluster())
 	if err == nil {
@@ -90,6 +96,9 @@ func (r *run) checkCluster(ctx context.Context, source format.ClusterID) error {
 		return struct{}{}, c.records.CheckNodes(ctx)
 	})
 	if err != nil {
+		return err
+	}
+	if err := r.checkMode(ctx); err != nil {
 		return err
 	}
 	if err := r.findEarlier(ctx); err != nil {
@@ -178,6 +187,9 @@ func (r *run) write(ctx context.Context) error {
 	if err := r.awaitClock(ctx); err != nil {
 		return err
 	}
+	if err := r.goOffline(ctx); err != nil {
+		return err
+	}
 	if err := r.findUndo(ctx); err != nil {
 		return err
 	}
@@ -198,11 +210,15 @@ func (r *run) write(ctx context.Context) error {
 		return r.load(running)
 	})
 	err := group.Wait()
+	if err == nil && r.standby != nil {
+		r.cluster.stop(ctx, r.marker) // it stays until the promotion
+		return nil
+	}
 	if err == nil {
 		err = r.finish(ctx)
 	}
 	if err == nil {
-		return nil
+		return r.reopen(ctx)
 	}
 	r.cluster.stop(ctx, r.marker)
 	switch {
@@ -220,14 +236,14 @@ func (r *run) prepare(ctx context.Context) error {
 		return nil
 	}
 	r.o.report(Progress{Step: "preparing the cluster"})
-	if !r.sameCluster { // at once, because reconnecting clients may be about to write
+	// At once, because reconnecting clients may be about to write.
+	if !r.sameCluster && r.standby == nil {
 		if _, err := r.raiseOtherKeyspaces(ctx); err != nil {
 			return err
 		}
 	}
-	all := format.AllKeys()
-	err := bulk.RaiseThreshold(ctx, r.cluster.Raw(), all.Start, all.End, r.cluster.Timeout)
-	if err == nil {
+	err := r.cluster.discardHistory(ctx)
+	if err == nil && r.standby == nil {
 		// A backup that falls behind under the load can catch up only from above the threshold.
 		err = r.awaitBackups(ctx)
 	}

@@ -30,9 +30,10 @@ const (
 
 // Dir is a target in a directory. Only the directory's owner can read the files that it creates.
 type Dir struct {
-	root  string
-	mkdir sync.Mutex // held from creating a directory until its parent is synced
-	sweep sync.Once
+	root   string
+	mkdir  sync.Mutex // held from creating a directory until its parent is synced
+	sweep  sync.Once
+	recent recentNames
 }
 
 var _ Target = (*Dir)(nil)
@@ -93,8 +94,10 @@ func (d *Dir) Put(ctx context.Context, name string, data []byte) error {
 	_, err = f.Write(data)
 	if err = atomicfile.Commit(f, d.path(name), err, os.Rename); err != nil {
 		_ = os.Remove(f.Name()) // otherwise removeStale will
+		return err
 	}
-	return err
+	d.noteRecent(name)
+	return nil
 }
 
 // prepare creates the directories that a Put needs.

@@ -75,6 +75,7 @@ type Effects interface {
 type Core struct {
 	cfg     Config
 	effects Effects
+	epoch   uint64 // see SetEpoch
 
 	now        time.Duration // time of the current step
 	cache      rangeCache
@@ -276,3 +277,6 @@ func (c *Core) deliver() {
 	c.finished = c.finished[:0]
 	c.delivering = false
 }
+
+// SetEpoch makes later requests those of the holder of the cluster's mode; see kv.Request.Epoch.
+func (c *Core) SetEpoch(epoch uint64) { c.epoch = epoch }

@@ -2,6 +2,7 @@ package core
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"time"
 
@@ -288,6 +289,7 @@ func (c *Core) send(now time.Duration, l *subrequest, n ids.NodeID, ping bool) {
 		return
 	}
 	l.req.ID, l.sent = c.nextID, true
+	l.req.Epoch = cmp.Or(l.req.Epoch, c.epoch)
 	c.effects.Send(n, &l.req)
 }
 

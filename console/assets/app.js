@@ -14,6 +14,7 @@ const nav = h('nav.pages', { 'aria-label': 'Pages' });
 const healthLink = h('a.health', { href: '/' });
 const clusterSlot = h('.cluster', ui.clusterLabel());
 const banner = h('.banner', { role: 'status' });
+const modeBanner = h('.mode-banner', { role: 'status' });
 const main = h('main', { tabindex: -1 });
 
 let mounted; // aborts when the current view is left
@@ -221,7 +222,8 @@ function watchHealth() {
   show(null, 'Connecting');
   poll('/api/status', {
     every: 3000,
-    onData({ health, cluster_id: id }) {
+    onData({ health, mode, cluster_id: id }) {
+      render(modeBanner, mode && ui.notice('warn', `The cluster is ${mode.summary}.`));
       ui.cluster.id = id || ui.cluster.id;
       render(clusterSlot, ui.clusterLabel());
       show({ healthy: 'ok', degraded: 'warn' }[health] ?? 'bad', health[0].toUpperCase() + health.slice(1));
@@ -251,7 +253,7 @@ document.body.append(
     nav,
     h('.tools', healthLink, toolButton('theme', 'Switch between light and dark', toggleTheme),
       toolButton('help', 'Keyboard shortcuts', showHelp))),
-  h('.content', banner, main),
+  h('.content', banner, modeBanner, main),
   h('.toasts', { role: 'status' }),
   h('.tooltip', { hidden: true }));
 systemDark.addEventListener('change', () => applyTheme());

@@ -84,6 +84,24 @@ groups:
           summary: "A restore into {{ $labels.job }} has not finished, so its data is incomplete."
           runbook: "If the restore was interrupted, run the same command again."
           runbook_url: https://github.com/flotilla-kv/flotilla/blob/main/docs/operate/monitoring.md#runbook
+      - alert: FlotillaWritesStopped
+        expr: max by (job) (flotilla_cluster_mode + flotilla_cluster_mode_unfinished) > 0 unless on (job) flotilla_standby_healthy
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} is read-only or offline."
+          runbook: "`flotilla mode` shows who has stopped it, and how to reopen it."
+          runbook_url: https://github.com/flotilla-kv/flotilla/blob/main/docs/operate/monitoring.md#runbook
+      - alert: FlotillaStandbyUnhealthy
+        expr: min by (job) (flotilla_standby_healthy) == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The standby {{ $labels.job }} is behind, has stopped, or lacks its first copy."
+          runbook: "Run `flotilla health` there, which names the cause."
+          runbook_url: https://github.com/flotilla-kv/flotilla/blob/main/docs/operate/monitoring.md#runbook
       - alert: FlotillaMetricsMissing
         expr: absent(up{job=~".*flotilla.*"})
         for: 5m

@@ -39,6 +39,7 @@ const (
 
 	kindBeginReplace = 11 // wrapperspb.UInt64Value
 	kindReplace      = 12 // see Page.Replace; also a query
+	kindMirror       = 13 // see Mirror
 
 	kindGuard       = 32 // see Guard.Wrap; precedes another request
 	kindChangeAuth  = 33 // see ChangeAuth
@@ -103,7 +104,7 @@ func Kind(request []byte) string {
 		kindAlarm: "alarm", kindLoad: "import", kindSet: "settings",
 		kindBeginReplace: "restore", kindReplace: "restore",
 		kindChangeAuth: "change users or roles", kindReplaceAuth: "replace users and roles",
-		kindMigration: "migrate",
+		kindMigration: "migrate", kindMirror: "follow a backup",
 	}
 	_, request = Interpreter{}.cutAllowLarge(request)
 	_, request, err := cutGuard(request)
@@ -204,6 +205,8 @@ func (l Interpreter) Parse(head, request []byte) (procedure.Procedure, error) {
 		t.scans = r.GetRemoved
 	case kindBeginReplace, kindReplace:
 		return t.parseReplace(request)
+	case kindMirror:
+		return t.parseMirror(request[1:])
 	case kindChangeAuth, kindReplaceAuth:
 		return t.parseAuth(request)
 	case kindMigration:
@@ -328,7 +331,7 @@ func (t *statement) Run(rows procedure.Rows) procedure.Result {
 	result := procedure.Result{Answer: answer, Again: x.again}
 	if len(x.written) > 0 || x.now != before {
 		// any write to a deleted keyspace recreates it
-		x.now.Removed = x.now.Removed && !before.Removed
+		x.now.Removed = x.now.Removed && (!before.Removed || t.kind == kindMirror)
 		order := eventOrder(t.head, x.written)
 		head := procedure.Row{Key: t.head, Value: order.appendTo(x.now.encode())}
 		result.Rows = slices.Insert(x.written, 0, head)

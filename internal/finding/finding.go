@@ -36,6 +36,8 @@ const (
 	UnderReplicated Kind = "under_replicated"
 	DiskLow         Kind = "disk_low"
 	Restore         Kind = "restore"
+	ModeUnfinished  Kind = "mode_unfinished"
+	Standby         Kind = "standby"
 	Backup          Kind = "backup"
 	StuckChange     Kind = "stuck_change"
 	Transition      Kind = "transition" // a node or the placement driver is starting or stopping
@@ -48,6 +50,7 @@ const (
 	StuckLock       Kind = "stuck_lock"
 	Saturated       Kind = "cpu" // a node uses all its cores itself
 	BackupFailing   Kind = "backup_failing"
+	Mode            Kind = "mode"
 	NodeWarning     Kind = "node_warning"
 	BusyClient      Kind = "busy_client"
 	HotKey          Kind = "hot_key"
@@ -99,6 +102,8 @@ var definitions = []definition{
 	{UnderReplicated, Problem, `placement adds the missing replicas; if this lasts, "flotilla placement explain" gives the reason for a range`},
 	{DiskLow, Problem, "enlarge the disk, add nodes, or delete data"},
 	{Restore, Problem, ""},
+	{ModeUnfinished, Problem, "flotilla mode shows the change, and who began it"},
+	{Standby, Problem, "check that flotilla standby run and the primary's backup agent are running, and read their logs"},
 	{Backup, Problem, ""},
 	{StuckChange, Problem, `"flotilla placement explain" shows what the range is waiting for`},
 	{Transition, Problem, "wait a few seconds"},
@@ -111,6 +116,7 @@ var definitions = []definition{
 	{StuckLock, Warning, ""},
 	{Saturated, Warning, `add cores or nodes; "flotilla hot --ranges" shows which ranges cause the load`},
 	{BackupFailing, Warning, "fix the error, and the backup's agent will continue"},
+	{Mode, Warning, "flotilla mode shows who set it, and how to reopen the cluster"},
 	{NodeWarning, Warning, ""},
 	{BusyClient, Note, "if that is not intended, stop it, or limit each user with the nodes' --user-rate"},
 	{HotKey, Note, ""},

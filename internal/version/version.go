@@ -77,6 +77,8 @@ const (
 	// SingleUseIDs adds requests whose record is a version of one of their keys
 	// (ranges/single_use.go). No stored format changes, but an older node could not decide them.
 	SingleUseIDs Cluster = 11
+	// Modes adds the cluster's mode to log entries and the applied state (ranges/mode.go).
+	Modes = SingleUseIDs
 	// Newest is the highest version that this binary supports. Raise it only for a new format,
 	// because doing so locks out older binaries.
 	Newest = SingleUseIDs

@@ -6,6 +6,7 @@
 //	load.go       Load writes sorted rows in parallel pages, and can replace a span
 //	split.go      Split prepares ranges for a large load
 //	request.go    requests and errors; Now, Boundaries, RaiseThreshold and CheckNodes
+//	walk.go       Walk visits many ranges at a time; ClusterNow and SetMode
 //
 // # Ranges
 //

@@ -81,14 +81,18 @@ func failure(req *kv.Request, resp *kv.Response, cause error) error {
 func probe(
 	ctx context.Context, c Client, start, end []byte, timeout time.Duration,
 ) (ts hlc.Timestamp, limit []byte, err error) {
-	resp, err := do(ctx, c, &kv.Request{
-		Verb: kv.VerbExport, Flags: kv.FlagVersions, ExpectedVersion: hlc.MaxTimestamp,
-		Key: start, End: end, Limit: 1,
-	}, timeout)
+	resp, err := do(ctx, c, probeRequest(start, end), timeout)
 	if err != nil {
 		return 0, nil, err
 	}
 	return resp.Timestamp, resp.ResumeKey, nil
+}
+
+func probeRequest(start, end []byte) *kv.Request {
+	return &kv.Request{
+		Verb: kv.VerbExport, Flags: kv.FlagVersions, ExpectedVersion: hlc.MaxTimestamp,
+		Key: start, End: end, Limit: 1,
+	}
 }
 
 // Now returns a timestamp at or above every write to [start, end) that was acknowledged before the

@@ -68,6 +68,9 @@ func Advance(ctx context.Context, c *client.Client, d, timeout time.Duration) (i
 }
 
 func (s *step) run(ctx context.Context, last adminpb.SyncPhase) (keys int, err error) {
+	if err := record.New(s.c).CheckWritable(ctx); err != nil {
+		return 0, err
+	}
 	s.id, s.owner = rand.Uint64(), record.NewOwner()
 	if keys, err = s.prepare(ctx); err != nil {
 		s.stop(context.WithoutCancel(ctx))

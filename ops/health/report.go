@@ -59,6 +59,8 @@ type Report struct {
 	// Backups lists the cluster's backups, and Restores its unfinished restores.
 	Backups  []Backup  `json:"backups,omitempty"`
 	Restores []Restore `json:"restores,omitempty"`
+	// Mode is nil while the cluster is read-write.
+	Mode *Mode `json:"mode,omitempty"`
 
 	entries      []finding.Entry   // one for each of Problems
 	warnings     []finding.Finding // one for each of Warnings
@@ -145,6 +147,7 @@ func newReport(r *adminpb.StatusReply, found availability) *Report {
 	s.addSupport(r.GetNodes())
 	s.addMovements(r)
 	s.addBackups(r)
+	s.addMode(r.GetMode())
 	s.addAvailability(found)
 	s.classify(r.GetReady())
 	s.diagnose()

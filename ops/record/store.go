@@ -92,10 +92,14 @@ func (s *Store) RemoveRestore(ctx context.Context, name string, revision uint64)
 
 // EndsRollback reports whether a record would keep the nodes from going back to an earlier release.
 func (s *Store) EndsRollback(ctx context.Context) (ends bool, err error) {
+	return s.endsRollback(ctx, version.Backups)
+}
+
+func (s *Store) endsRollback(ctx context.Context, needed version.Cluster) (bool, error) {
 	r, err := ops.Call(ctx, s.c, adminpb.AdminClient.Status, &adminpb.StatusRequest{})
 	at := version.Cluster(r.GetClusterVersion())
 	oldest := cmp.Or(r.GetOldestRelease(), at.OldestRelease())
-	return err == nil && at < version.Backups && oldest == at.OldestRelease(), err
+	return err == nil && at < needed && oldest < needed.OldestRelease(), err
 }
 
 // DataBytes estimates the size of the cluster's keys and values, counting each once.
@@ -110,6 +114,10 @@ func (s *Store) DataBytes(ctx context.Context) (total int64, err error) {
 // CheckNodes returns an ops.ErrRefused that names the nodes to upgrade, if any node lacks support
 // for backups. It changes nothing.
 func (s *Store) CheckNodes(ctx context.Context) error {
+	return s.checkNodes(ctx, meta.CheckBackupSupport)
+}
+
+func (s *Store) checkNodes(ctx context.Context, check func([]*metapb.NodeDescriptor) error) error {
 	reply, err := ops.Call(ctx, s.c, adminpb.AdminClient.Nodes, &adminpb.NodesRequest{})
 	if err != nil {
 		return fmt.Errorf("check the nodes' releases: %w", err)
@@ -120,7 +128,7 @@ func (s *Store) CheckNodes(ctx context.Context) error {
 			members = append(members, n.GetStatus().GetNode())
 		}
 	}
-	if err := meta.CheckBackupSupport(members); err != nil {
+	if err := check(members); err != nil {
 		return fmt.Errorf("%w: %w", ops.ErrRefused, err)
 	}
 	return nil
@@ -204,7 +212,7 @@ func (s *Store) withOldNodes(
 			Detail: "the responding node runs a release without backups: upgrade it or use another endpoint",
 		}
 	case !errors.Is(err, ops.ErrRefused),
-		r.GetPutBackup() != nil, r.GetPutRestore() != nil:
+		r.GetPutBackup() != nil, r.GetPutRestore() != nil, r.GetPutMode() != nil:
 		return err
 	}
 	return nil

@@ -73,6 +73,14 @@ func ChangeRecords(
 		if errors.Is(err, ErrRecordsFull) {
 			err = fmt.Errorf("%w: %d restores are unfinished; flotilla status shows how to resume or abandon them", err, MaxRecords)
 		}
+	case *adminpb.BackupRecordsRequest_PutMode:
+		var list []*metapb.ModeRecord
+		if all.Mode != nil {
+			list = append(list, all.Mode)
+		}
+		if changed, err = putRecord(&list, c.PutMode, r.GetExpect(), now); changed {
+			all.Mode = list[0]
+		}
 	case *adminpb.BackupRecordsRequest_RemoveBackup:
 		changed, err = removeRecord(&all.Backups, c.RemoveBackup, r.GetExpect())
 	case *adminpb.BackupRecordsRequest_RemoveRestore:
@@ -157,6 +165,13 @@ func CheckRecordsRequest(r *adminpb.BackupRecordsRequest) error {
 		if len(m.GetState()) > MaxRestoreState {
 			fault = fmt.Sprintf("the state of a restore is limited to %d bytes", MaxRestoreState)
 		}
+	case *adminpb.BackupRecordsRequest_PutMode:
+		m := c.PutMode
+		fault = recordFault(m, r.GetExpect(), m.GetWanted().GetReason(), m.GetSetBy(),
+			m.GetStandby().GetLocation(), m.GetStandby().GetError())
+		if m.GetHeader().GetName() != ModeRecord {
+			fault = "a cluster has only one mode"
+		}
 	case nil:
 		if len(r.ProtoReflect().GetUnknown()) > 0 {
 			fault = "this node does not support the change: upgrade it"
@@ -199,6 +214,9 @@ func OneLine(text string) string {
 	return text
 }
 
+// ModeRecord names the record of the cluster's mode.
+const ModeRecord = "mode"
+
 // ClockSyncMarker names the restore record in which flotilla clock sync keeps its progress.
 const ClockSyncMarker = "clock-sync"
 
@@ -226,22 +244,31 @@ func MarkerSubject(name, description string) string {
 	return "the restore of " + cmp.Or(description, name)
 }
 
-// ErrOldNodes means that some nodes run a release without backups.
-var ErrOldNodes = errors.New("backups and restores are unavailable until every node supports them")
+// ErrOldNodes means that some nodes run a release without the records.
+var ErrOldNodes = errors.New("are unavailable until every node supports them")
 
 // CheckBackupSupport returns an ErrOldNodes that names the nodes whose binaries do not support
 // version.Backups, if there are any. The list must not include decommissioned nodes.
 func CheckBackupSupport(nodes []*metapb.NodeDescriptor) error {
+	return checkSupport(nodes, version.Backups, "backups and restores")
+}
+
+// CheckModeSupport is like CheckBackupSupport, for version.Modes.
+func CheckModeSupport(nodes []*metapb.NodeDescriptor) error {
+	return checkSupport(nodes, version.Modes, "modes and standby clusters")
+}
+
+func checkSupport(nodes []*metapb.NodeDescriptor, needed version.Cluster, features string) error {
 	var old []uint64
 	for _, n := range nodes {
-		if version.Cluster(n.GetNewestVersion()) < version.Backups {
+		if version.Cluster(n.GetNewestVersion()) < needed {
 			old = append(old, n.GetNodeId())
 		}
 	}
 	if len(old) == 0 {
 		return nil
 	}
-	return fmt.Errorf("%w: upgrade %s", ErrOldNodes, humanize.Nodes(old, ", "))
+	return fmt.Errorf("%s %w: upgrade %s", features, ErrOldNodes, humanize.Nodes(old, ", "))
 }
 
 // BackupTarget returns the name under which administrators know a backup.

@@ -1260,6 +1260,7 @@ type StatusReply struct {
 	Contests       []*metapb.Contest `protobuf:"bytes,16,rep,name=contests,proto3" json:"contests,omitempty"`                                    // one for each diverged range that needs recovery
 	Backups        []*BackupStatus   `protobuf:"bytes,17,rep,name=backups,proto3" json:"backups,omitempty"`
 	Restores       []*RestoreStatus  `protobuf:"bytes,18,rep,name=restores,proto3" json:"restores,omitempty"`                                // unfinished restores
+	Mode           *ModeStatus       `protobuf:"bytes,19,opt,name=mode,proto3" json:"mode,omitempty"`                                        // absent until the mode is first changed
 	OldestRelease  string            `protobuf:"bytes,30,opt,name=oldest_release,json=oldestRelease,proto3" json:"oldest_release,omitempty"` // that nodes can go back to, such as "v0.3.0"; empty: not known
 	ProblemKinds   []*ProblemKind    `protobuf:"bytes,31,rep,name=problem_kinds,json=problemKinds,proto3" json:"problem_kinds,omitempty"`    // lacks the problems that older nodes have added
 	Movements      []*Movement       `protobuf:"bytes,32,rep,name=movements,proto3" json:"movements,omitempty"`                              // those in progress
@@ -1419,6 +1420,13 @@ func (x *StatusReply) GetBackups() []*BackupStatus {
 func (x *StatusReply) GetRestores() []*RestoreStatus {
 	if x != nil {
 		return x.Restores
+	}
+	return nil
+}
+
+func (x *StatusReply) GetMode() *ModeStatus {
+	if x != nil {
+		return x.Mode
 	}
 	return nil
 }
@@ -5516,7 +5524,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x18\n" +
 	"\aproblem\x18\x03 \x01(\bR\aproblem\x12#\n" +
 	"\rsheds_leaders\x18\x04 \x01(\bR\fshedsLeaders\x12\x12\n" +
-	"\x04late\x18\x05 \x01(\bR\x04late\"\xca\x06\n" +
+	"\x04late\x18\x05 \x01(\bR\x04late\"\xfa\x06\n" +
 	"\vStatusReply\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x06R\tclusterId\x12\x1f\n" +
@@ -5542,7 +5550,8 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x0fcluster_version\x18\x0f \x01(\x04R\x0eclusterVersion\x122\n" +
 	"\bcontests\x18\x10 \x03(\v2\x16.flotilla.meta.ContestR\bcontests\x126\n" +
 	"\abackups\x18\x11 \x03(\v2\x1c.flotilla.admin.BackupStatusR\abackups\x129\n" +
-	"\brestores\x18\x12 \x03(\v2\x1d.flotilla.admin.RestoreStatusR\brestores\x12%\n" +
+	"\brestores\x18\x12 \x03(\v2\x1d.flotilla.admin.RestoreStatusR\brestores\x12.\n" +
+	"\x04mode\x18\x13 \x01(\v2\x1a.flotilla.admin.ModeStatusR\x04mode\x12%\n" +
 	"\x0eoldest_release\x18\x1e \x01(\tR\roldestRelease\x12@\n" +
 	"\rproblem_kinds\x18\x1f \x03(\v2\x1b.flotilla.admin.ProblemKindR\fproblemKinds\x126\n" +
 	"\tmovements\x18  \x03(\v2\x18.flotilla.admin.MovementR\tmovements\"}\n" +
@@ -6004,13 +6013,14 @@ var file_proto_adminpb_admin_proto_goTypes = []any{
 	(*metapb.Contest)(nil),           // 79: flotilla.meta.Contest
 	(*BackupStatus)(nil),             // 80: flotilla.admin.BackupStatus
 	(*RestoreStatus)(nil),            // 81: flotilla.admin.RestoreStatus
-	(*metapb.RangeDescriptor)(nil),   // 82: flotilla.meta.RangeDescriptor
-	(*metapb.RangeStats)(nil),        // 83: flotilla.meta.RangeStats
-	(*metapb.Beginning)(nil),         // 84: flotilla.meta.Beginning
-	(*metapb.PlacementSettings)(nil), // 85: flotilla.meta.PlacementSettings
-	(*metapb.RuleSet)(nil),           // 86: flotilla.meta.RuleSet
-	(*metapb.NodeReport)(nil),        // 87: flotilla.meta.NodeReport
-	(*metapb.NodeReportReply)(nil),   // 88: flotilla.meta.NodeReportReply
+	(*ModeStatus)(nil),               // 82: flotilla.admin.ModeStatus
+	(*metapb.RangeDescriptor)(nil),   // 83: flotilla.meta.RangeDescriptor
+	(*metapb.RangeStats)(nil),        // 84: flotilla.meta.RangeStats
+	(*metapb.Beginning)(nil),         // 85: flotilla.meta.Beginning
+	(*metapb.PlacementSettings)(nil), // 86: flotilla.meta.PlacementSettings
+	(*metapb.RuleSet)(nil),           // 87: flotilla.meta.RuleSet
+	(*metapb.NodeReport)(nil),        // 88: flotilla.meta.NodeReport
+	(*metapb.NodeReportReply)(nil),   // 89: flotilla.meta.NodeReportReply
 }
 var file_proto_adminpb_admin_proto_depIdxs = []int32{
 	73, // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
@@ -6029,111 +6039,112 @@ var file_proto_adminpb_admin_proto_depIdxs = []int32{
 	79, // 13: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
 	80, // 14: flotilla.admin.StatusReply.backups:type_name -> flotilla.admin.BackupStatus
 	81, // 15: flotilla.admin.StatusReply.restores:type_name -> flotilla.admin.RestoreStatus
-	15, // 16: flotilla.admin.StatusReply.problem_kinds:type_name -> flotilla.admin.ProblemKind
-	14, // 17: flotilla.admin.StatusReply.movements:type_name -> flotilla.admin.Movement
-	82, // 18: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	83, // 19: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
-	17, // 20: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
-	77, // 21: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	17, // 22: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
-	17, // 23: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
-	22, // 24: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
-	82, // 25: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
-	82, // 26: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
-	77, // 27: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
-	84, // 28: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
-	77, // 29: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	82, // 30: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
-	84, // 31: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
-	78, // 32: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
-	37, // 33: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
-	37, // 34: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
-	11, // 35: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
-	37, // 36: flotilla.admin.NodesReply.nodes:type_name -> flotilla.admin.NodeProgress
-	40, // 37: flotilla.admin.OperateRequest.merge:type_name -> flotilla.admin.MergeWith
-	41, // 38: flotilla.admin.OperateRequest.relocate:type_name -> flotilla.admin.Relocate
-	42, // 39: flotilla.admin.OperateRequest.scatter:type_name -> flotilla.admin.Scatter
-	43, // 40: flotilla.admin.OperateRequest.transfer:type_name -> flotilla.admin.TransferTo
-	46, // 41: flotilla.admin.OperateReply.operators:type_name -> flotilla.admin.Operator
-	45, // 42: flotilla.admin.OperateReply.scatter:type_name -> flotilla.admin.ScatterProgress
-	46, // 43: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
-	45, // 44: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
-	17, // 45: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
-	85, // 46: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
-	86, // 47: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	86, // 48: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
-	86, // 49: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	83, // 50: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
-	82, // 51: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
-	17, // 52: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
-	22, // 53: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
-	79, // 54: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
-	62, // 55: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
-	67, // 56: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
-	66, // 57: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
-	71, // 58: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
-	70, // 59: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
-	8,  // 60: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
-	16, // 61: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
-	19, // 62: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
-	21, // 63: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
-	24, // 64: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
-	26, // 65: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
-	34, // 66: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
-	36, // 67: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
-	39, // 68: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
-	47, // 69: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
-	49, // 70: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
-	51, // 71: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
-	53, // 72: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
-	55, // 73: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
-	63, // 74: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
-	65, // 75: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
-	69, // 76: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
-	28, // 77: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
-	87, // 78: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
-	32, // 79: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
-	30, // 80: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
-	57, // 81: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
-	79, // 82: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
-	60, // 83: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
-	0,  // 84: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
-	2,  // 85: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
-	4,  // 86: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
-	6,  // 87: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
-	13, // 88: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
-	18, // 89: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
-	20, // 90: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
-	23, // 91: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
-	25, // 92: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
-	27, // 93: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
-	35, // 94: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
-	38, // 95: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
-	44, // 96: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
-	48, // 97: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
-	50, // 98: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
-	52, // 99: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
-	54, // 100: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
-	56, // 101: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
-	64, // 102: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
-	68, // 103: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
-	72, // 104: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
-	29, // 105: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
-	88, // 106: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
-	33, // 107: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
-	31, // 108: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
-	58, // 109: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
-	59, // 110: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
-	61, // 111: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
-	1,  // 112: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
-	1,  // 113: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
-	5,  // 114: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
-	7,  // 115: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
-	88, // [88:116] is the sub-list for method output_type
-	60, // [60:88] is the sub-list for method input_type
-	60, // [60:60] is the sub-list for extension type_name
-	60, // [60:60] is the sub-list for extension extendee
-	0,  // [0:60] is the sub-list for field type_name
+	82, // 16: flotilla.admin.StatusReply.mode:type_name -> flotilla.admin.ModeStatus
+	15, // 17: flotilla.admin.StatusReply.problem_kinds:type_name -> flotilla.admin.ProblemKind
+	14, // 18: flotilla.admin.StatusReply.movements:type_name -> flotilla.admin.Movement
+	83, // 19: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	84, // 20: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
+	17, // 21: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
+	77, // 22: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	17, // 23: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
+	17, // 24: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
+	22, // 25: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
+	83, // 26: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
+	83, // 27: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
+	77, // 28: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
+	85, // 29: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
+	77, // 30: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	83, // 31: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
+	85, // 32: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
+	78, // 33: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
+	37, // 34: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
+	37, // 35: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
+	11, // 36: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
+	37, // 37: flotilla.admin.NodesReply.nodes:type_name -> flotilla.admin.NodeProgress
+	40, // 38: flotilla.admin.OperateRequest.merge:type_name -> flotilla.admin.MergeWith
+	41, // 39: flotilla.admin.OperateRequest.relocate:type_name -> flotilla.admin.Relocate
+	42, // 40: flotilla.admin.OperateRequest.scatter:type_name -> flotilla.admin.Scatter
+	43, // 41: flotilla.admin.OperateRequest.transfer:type_name -> flotilla.admin.TransferTo
+	46, // 42: flotilla.admin.OperateReply.operators:type_name -> flotilla.admin.Operator
+	45, // 43: flotilla.admin.OperateReply.scatter:type_name -> flotilla.admin.ScatterProgress
+	46, // 44: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
+	45, // 45: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
+	17, // 46: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
+	86, // 47: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
+	87, // 48: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	87, // 49: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
+	87, // 50: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	84, // 51: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
+	83, // 52: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
+	17, // 53: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
+	22, // 54: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
+	79, // 55: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
+	62, // 56: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
+	67, // 57: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
+	66, // 58: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
+	71, // 59: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
+	70, // 60: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
+	8,  // 61: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
+	16, // 62: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
+	19, // 63: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
+	21, // 64: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
+	24, // 65: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
+	26, // 66: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
+	34, // 67: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
+	36, // 68: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
+	39, // 69: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
+	47, // 70: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
+	49, // 71: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
+	51, // 72: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
+	53, // 73: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
+	55, // 74: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
+	63, // 75: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
+	65, // 76: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
+	69, // 77: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
+	28, // 78: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
+	88, // 79: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
+	32, // 80: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
+	30, // 81: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
+	57, // 82: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
+	79, // 83: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
+	60, // 84: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
+	0,  // 85: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
+	2,  // 86: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
+	4,  // 87: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
+	6,  // 88: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
+	13, // 89: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
+	18, // 90: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
+	20, // 91: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
+	23, // 92: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
+	25, // 93: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
+	27, // 94: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
+	35, // 95: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
+	38, // 96: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
+	44, // 97: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
+	48, // 98: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
+	50, // 99: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
+	52, // 100: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
+	54, // 101: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
+	56, // 102: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
+	64, // 103: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
+	68, // 104: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
+	72, // 105: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
+	29, // 106: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
+	89, // 107: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
+	33, // 108: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
+	31, // 109: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
+	58, // 110: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
+	59, // 111: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
+	61, // 112: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
+	1,  // 113: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
+	1,  // 114: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
+	5,  // 115: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
+	7,  // 116: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
+	89, // [89:117] is the sub-list for method output_type
+	61, // [61:89] is the sub-list for method input_type
+	61, // [61:61] is the sub-list for extension type_name
+	61, // [61:61] is the sub-list for extension extendee
+	0,  // [0:61] is the sub-list for field type_name
 }
 
 func init() { file_proto_adminpb_admin_proto_init() }

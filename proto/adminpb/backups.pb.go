@@ -33,6 +33,7 @@ type BackupRecordsRequest struct {
 	//	*BackupRecordsRequest_RemoveBackup
 	//	*BackupRecordsRequest_RemoveRestore
 	//	*BackupRecordsRequest_RaiseVersion
+	//	*BackupRecordsRequest_PutMode
 	Change isBackupRecordsRequest_Change `protobuf_oneof:"change"`
 	// The revision that the record must have. With 0, a put requires that the record does not
 	// exist, and a removal is unconditional.
@@ -123,6 +124,15 @@ func (x *BackupRecordsRequest) GetRaiseVersion() bool {
 	return false
 }
 
+func (x *BackupRecordsRequest) GetPutMode() *metapb.ModeRecord {
+	if x != nil {
+		if x, ok := x.Change.(*BackupRecordsRequest_PutMode); ok {
+			return x.PutMode
+		}
+	}
+	return nil
+}
+
 func (x *BackupRecordsRequest) GetExpect() uint64 {
 	if x != nil {
 		return x.Expect
@@ -154,6 +164,10 @@ type BackupRecordsRequest_RaiseVersion struct {
 	RaiseVersion bool `protobuf:"varint,5,opt,name=raise_version,json=raiseVersion,proto3,oneof"` // only raise the cluster version, as the first put does
 }
 
+type BackupRecordsRequest_PutMode struct {
+	PutMode *metapb.ModeRecord `protobuf:"bytes,7,opt,name=put_mode,json=putMode,proto3,oneof"`
+}
+
 func (*BackupRecordsRequest_PutBackup) isBackupRecordsRequest_Change() {}
 
 func (*BackupRecordsRequest_PutRestore) isBackupRecordsRequest_Change() {}
@@ -164,11 +178,14 @@ func (*BackupRecordsRequest_RemoveRestore) isBackupRecordsRequest_Change() {}
 
 func (*BackupRecordsRequest_RaiseVersion) isBackupRecordsRequest_Change() {}
 
+func (*BackupRecordsRequest_PutMode) isBackupRecordsRequest_Change() {}
+
 type BackupRecordsReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Backups       []*BackupStatus        `protobuf:"bytes,1,rep,name=backups,proto3" json:"backups,omitempty"`
 	Restores      []*RestoreStatus       `protobuf:"bytes,2,rep,name=restores,proto3" json:"restores,omitempty"`
 	Restored      bool                   `protobuf:"varint,3,opt,name=restored,proto3" json:"restored,omitempty"` // a full restore has begun at some time
+	Mode          *ModeStatus            `protobuf:"bytes,4,opt,name=mode,proto3" json:"mode,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -224,6 +241,74 @@ func (x *BackupRecordsReply) GetRestored() bool {
 	return false
 }
 
+func (x *BackupRecordsReply) GetMode() *ModeStatus {
+	if x != nil {
+		return x.Mode
+	}
+	return nil
+}
+
+// ModeStatus is the cluster's mode, judged by the placement driver's clock.
+type ModeStatus struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Record        *metapb.ModeRecord     `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
+	SilentMillis  int64                  `protobuf:"varint,2,opt,name=silent_millis,json=silentMillis,proto3" json:"silent_millis,omitempty"` // since the record was last written
+	LagMillis     int64                  `protobuf:"varint,3,opt,name=lag_millis,json=lagMillis,proto3" json:"lag_millis,omitempty"`          // of a standby: the age of its data, or of its unfinished first copy
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ModeStatus) Reset() {
+	*x = ModeStatus{}
+	mi := &file_proto_adminpb_backups_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ModeStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ModeStatus) ProtoMessage() {}
+
+func (x *ModeStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_adminpb_backups_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ModeStatus.ProtoReflect.Descriptor instead.
+func (*ModeStatus) Descriptor() ([]byte, []int) {
+	return file_proto_adminpb_backups_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ModeStatus) GetRecord() *metapb.ModeRecord {
+	if x != nil {
+		return x.Record
+	}
+	return nil
+}
+
+func (x *ModeStatus) GetSilentMillis() int64 {
+	if x != nil {
+		return x.SilentMillis
+	}
+	return 0
+}
+
+func (x *ModeStatus) GetLagMillis() int64 {
+	if x != nil {
+		return x.LagMillis
+	}
+	return 0
+}
+
 // BackupStatus is a backup's record, judged by the placement driver's clock.
 type BackupStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -238,7 +323,7 @@ type BackupStatus struct {
 
 func (x *BackupStatus) Reset() {
 	*x = BackupStatus{}
-	mi := &file_proto_adminpb_backups_proto_msgTypes[2]
+	mi := &file_proto_adminpb_backups_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -250,7 +335,7 @@ func (x *BackupStatus) String() string {
 func (*BackupStatus) ProtoMessage() {}
 
 func (x *BackupStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_backups_proto_msgTypes[2]
+	mi := &file_proto_adminpb_backups_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -263,7 +348,7 @@ func (x *BackupStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupStatus.ProtoReflect.Descriptor instead.
 func (*BackupStatus) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_backups_proto_rawDescGZIP(), []int{2}
+	return file_proto_adminpb_backups_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *BackupStatus) GetRecord() *metapb.BackupRecord {
@@ -312,7 +397,7 @@ type RestoreStatus struct {
 
 func (x *RestoreStatus) Reset() {
 	*x = RestoreStatus{}
-	mi := &file_proto_adminpb_backups_proto_msgTypes[3]
+	mi := &file_proto_adminpb_backups_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -324,7 +409,7 @@ func (x *RestoreStatus) String() string {
 func (*RestoreStatus) ProtoMessage() {}
 
 func (x *RestoreStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_backups_proto_msgTypes[3]
+	mi := &file_proto_adminpb_backups_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -337,7 +422,7 @@ func (x *RestoreStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreStatus.ProtoReflect.Descriptor instead.
 func (*RestoreStatus) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_backups_proto_rawDescGZIP(), []int{3}
+	return file_proto_adminpb_backups_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *RestoreStatus) GetRecord() *metapb.RestoreRecord {
@@ -358,7 +443,7 @@ var File_proto_adminpb_backups_proto protoreflect.FileDescriptor
 
 const file_proto_adminpb_backups_proto_rawDesc = "" +
 	"\n" +
-	"\x1bproto/adminpb/backups.proto\x12\x0eflotilla.admin\x1a\x1aproto/metapb/backups.proto\"\xae\x02\n" +
+	"\x1bproto/adminpb/backups.proto\x12\x0eflotilla.admin\x1a\x1aproto/metapb/backups.proto\"\xe6\x02\n" +
 	"\x14BackupRecordsRequest\x12<\n" +
 	"\n" +
 	"put_backup\x18\x01 \x01(\v2\x1b.flotilla.meta.BackupRecordH\x00R\tputBackup\x12?\n" +
@@ -366,13 +451,21 @@ const file_proto_adminpb_backups_proto_rawDesc = "" +
 	"putRestore\x12%\n" +
 	"\rremove_backup\x18\x03 \x01(\tH\x00R\fremoveBackup\x12'\n" +
 	"\x0eremove_restore\x18\x04 \x01(\tH\x00R\rremoveRestore\x12%\n" +
-	"\rraise_version\x18\x05 \x01(\bH\x00R\fraiseVersion\x12\x16\n" +
+	"\rraise_version\x18\x05 \x01(\bH\x00R\fraiseVersion\x126\n" +
+	"\bput_mode\x18\a \x01(\v2\x19.flotilla.meta.ModeRecordH\x00R\aputMode\x12\x16\n" +
 	"\x06expect\x18\x06 \x01(\x06R\x06expectB\b\n" +
-	"\x06change\"\xa3\x01\n" +
+	"\x06change\"\xd3\x01\n" +
 	"\x12BackupRecordsReply\x126\n" +
 	"\abackups\x18\x01 \x03(\v2\x1c.flotilla.admin.BackupStatusR\abackups\x129\n" +
 	"\brestores\x18\x02 \x03(\v2\x1d.flotilla.admin.RestoreStatusR\brestores\x12\x1a\n" +
-	"\brestored\x18\x03 \x01(\bR\brestored\"\xb3\x01\n" +
+	"\brestored\x18\x03 \x01(\bR\brestored\x12.\n" +
+	"\x04mode\x18\x04 \x01(\v2\x1a.flotilla.admin.ModeStatusR\x04mode\"\x83\x01\n" +
+	"\n" +
+	"ModeStatus\x121\n" +
+	"\x06record\x18\x01 \x01(\v2\x19.flotilla.meta.ModeRecordR\x06record\x12#\n" +
+	"\rsilent_millis\x18\x02 \x01(\x03R\fsilentMillis\x12\x1d\n" +
+	"\n" +
+	"lag_millis\x18\x03 \x01(\x03R\tlagMillis\"\xb3\x01\n" +
 	"\fBackupStatus\x123\n" +
 	"\x06record\x18\x01 \x01(\v2\x1b.flotilla.meta.BackupRecordR\x06record\x12\x1d\n" +
 	"\n" +
@@ -398,29 +491,34 @@ func file_proto_adminpb_backups_proto_rawDescGZIP() []byte {
 	return file_proto_adminpb_backups_proto_rawDescData
 }
 
-var file_proto_adminpb_backups_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_proto_adminpb_backups_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_proto_adminpb_backups_proto_goTypes = []any{
 	(*BackupRecordsRequest)(nil), // 0: flotilla.admin.BackupRecordsRequest
 	(*BackupRecordsReply)(nil),   // 1: flotilla.admin.BackupRecordsReply
-	(*BackupStatus)(nil),         // 2: flotilla.admin.BackupStatus
-	(*RestoreStatus)(nil),        // 3: flotilla.admin.RestoreStatus
-	(*metapb.BackupRecord)(nil),  // 4: flotilla.meta.BackupRecord
-	(*metapb.RestoreRecord)(nil), // 5: flotilla.meta.RestoreRecord
+	(*ModeStatus)(nil),           // 2: flotilla.admin.ModeStatus
+	(*BackupStatus)(nil),         // 3: flotilla.admin.BackupStatus
+	(*RestoreStatus)(nil),        // 4: flotilla.admin.RestoreStatus
+	(*metapb.BackupRecord)(nil),  // 5: flotilla.meta.BackupRecord
+	(*metapb.RestoreRecord)(nil), // 6: flotilla.meta.RestoreRecord
+	(*metapb.ModeRecord)(nil),    // 7: flotilla.meta.ModeRecord
 }
 var file_proto_adminpb_backups_proto_depIdxs = []int32{
-	4, // 0: flotilla.admin.BackupRecordsRequest.put_backup:type_name -> flotilla.meta.BackupRecord
-	5, // 1: flotilla.admin.BackupRecordsRequest.put_restore:type_name -> flotilla.meta.RestoreRecord
-	2, // 2: flotilla.admin.BackupRecordsReply.backups:type_name -> flotilla.admin.BackupStatus
-	3, // 3: flotilla.admin.BackupRecordsReply.restores:type_name -> flotilla.admin.RestoreStatus
-	4, // 4: flotilla.admin.BackupStatus.record:type_name -> flotilla.meta.BackupRecord
-	5, // 5: flotilla.admin.RestoreStatus.record:type_name -> flotilla.meta.RestoreRecord
-	0, // 6: flotilla.admin.Backups.BackupRecords:input_type -> flotilla.admin.BackupRecordsRequest
-	1, // 7: flotilla.admin.Backups.BackupRecords:output_type -> flotilla.admin.BackupRecordsReply
-	7, // [7:8] is the sub-list for method output_type
-	6, // [6:7] is the sub-list for method input_type
-	6, // [6:6] is the sub-list for extension type_name
-	6, // [6:6] is the sub-list for extension extendee
-	0, // [0:6] is the sub-list for field type_name
+	5,  // 0: flotilla.admin.BackupRecordsRequest.put_backup:type_name -> flotilla.meta.BackupRecord
+	6,  // 1: flotilla.admin.BackupRecordsRequest.put_restore:type_name -> flotilla.meta.RestoreRecord
+	7,  // 2: flotilla.admin.BackupRecordsRequest.put_mode:type_name -> flotilla.meta.ModeRecord
+	3,  // 3: flotilla.admin.BackupRecordsReply.backups:type_name -> flotilla.admin.BackupStatus
+	4,  // 4: flotilla.admin.BackupRecordsReply.restores:type_name -> flotilla.admin.RestoreStatus
+	2,  // 5: flotilla.admin.BackupRecordsReply.mode:type_name -> flotilla.admin.ModeStatus
+	7,  // 6: flotilla.admin.ModeStatus.record:type_name -> flotilla.meta.ModeRecord
+	5,  // 7: flotilla.admin.BackupStatus.record:type_name -> flotilla.meta.BackupRecord
+	6,  // 8: flotilla.admin.RestoreStatus.record:type_name -> flotilla.meta.RestoreRecord
+	0,  // 9: flotilla.admin.Backups.BackupRecords:input_type -> flotilla.admin.BackupRecordsRequest
+	1,  // 10: flotilla.admin.Backups.BackupRecords:output_type -> flotilla.admin.BackupRecordsReply
+	10, // [10:11] is the sub-list for method output_type
+	9,  // [9:10] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_proto_adminpb_backups_proto_init() }
@@ -434,6 +532,7 @@ func file_proto_adminpb_backups_proto_init() {
 		(*BackupRecordsRequest_RemoveBackup)(nil),
 		(*BackupRecordsRequest_RemoveRestore)(nil),
 		(*BackupRecordsRequest_RaiseVersion)(nil),
+		(*BackupRecordsRequest_PutMode)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -441,7 +540,7 @@ func file_proto_adminpb_backups_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_adminpb_backups_proto_rawDesc), len(file_proto_adminpb_backups_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -93,6 +93,7 @@ const (
 	reqOpLifetimes
 	reqOpAdds
 	reqOpIssued
+	reqEpoch
 
 	reqKnown = 1<<iota - 1
 )

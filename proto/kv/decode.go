@@ -287,6 +287,9 @@ func (d *decoder) rareFields(r *Request, p uint64) (unknown bool) {
 			r.Ops[i].Issued = hlc.Timestamp(d.uvarint())
 		}
 	}
+	if p&reqEpoch != 0 {
+		r.Epoch = d.fixed()
+	}
 	if p&^uint64(reqKnown) != 0 {
 		r.Verb = 0
 		return true

@@ -22,6 +22,7 @@ func (r *Request) present() uint64 {
 		when(r.Lifetime != 0, reqLifetime) |
 		when(anyLifetime(r.Ops), reqOpLifetimes) |
 		when(anyIssued(r.Ops), reqOpIssued) |
+		when(r.Epoch != 0, reqEpoch) |
 		when(anyAdd(r.Ops), reqOpAdds)
 }
 
@@ -138,6 +139,9 @@ func (r *Request) rareSize(p uint64) (n int) {
 			n += uvarintLen(uint64(r.Ops[i].Issued))
 		}
 	}
+	if p&reqEpoch != 0 {
+		n += 8
+	}
 	return n
 }
 
@@ -233,6 +237,9 @@ func (r *Request) appendRare(dst []byte, p uint64) []byte {
 		for i := range r.Ops {
 			dst = binary.AppendUvarint(dst, uint64(r.Ops[i].Issued))
 		}
+	}
+	if p&reqEpoch != 0 {
+		dst = binary.LittleEndian.AppendUint64(dst, r.Epoch)
 	}
 	return dst
 }

@@ -146,6 +146,8 @@ type Request struct {
 	// expiry yet. For a commit, it ends at the earliest Expiry of the responses to its locks.
 	Lifetime Lifetime
 
+	// Epoch, if not 0, is that of the mode which the sender holds. Only administrators may set it.
+	Epoch uint64
 	// ResponseLimit, if not 0, is the most data that the sender has memory for; see memory.go.
 	ResponseLimit uint32
 
@@ -185,7 +187,7 @@ const (
 	CodeCrossRange     Code = 8  // atomic batch spans ranges
 	CodeInvalid        Code = 9  // invalid request; Message has details
 	CodeTooLarge       Code = 10 // key, value or batch above its limit
-	CodeReadOnly       Code = 11 // the node's disk is nearly full
+	CodeReadOnly       Code = 11 // a disk is nearly full, or see ByMode
 	CodeBelowThreshold Code = 12 // timestamp at or below the garbage collection threshold
 	CodeInternal       Code = 13 // a bug; Message has details
 	CodeUnknownVerb    Code = 14

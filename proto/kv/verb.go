@@ -65,8 +65,12 @@ const (
 
 	// VerbAbortRequest decides a request with a single-use ID; see SingleUse.Abort.
 	VerbAbortRequest Verb = 24
+	// VerbMode gives the range of Key the metapb.RangeMode in Value, once its locks are resolved.
+	// The response has a timestamp above all that the range served before, and its end, up to End,
+	// as ResumeKey. Without a Value, the response has the range's mode, and nothing changes.
+	VerbMode Verb = 25
 
-	verbCount = int(VerbAbortRequest) + 1 // includes 0, which stands for unknown verbs
+	verbCount = int(VerbMode) + 1 // includes 0, which stands for unknown verbs
 )
 
 // Keys specifies which fields of a request hold its keys.
@@ -114,6 +118,7 @@ var verbs = [verbCount]struct {
 	VerbQueryLock:      {name: "query-lock", step: true},
 	VerbNodeTimestamp:  {name: "node-timestamp", read: true, keys: Span},
 	VerbAbortRequest:   {name: "abort-request", read: true},
+	VerbMode:           {name: "mode", step: true, keys: Span},
 }
 
 // MaxRefreshChecks limits the Checks of a VerbRefresh request.
@@ -136,6 +141,9 @@ const ReserveShared = 1
 // ReserveBlind is like ReserveShared for a key that the transaction writes without a condition or a
 // lock, so other such writers need not wait.
 const ReserveBlind = 2
+
+// ByMode, as the Count of a CodeReadOnly response, means that the cause is the cluster's mode.
+const ByMode = 1
 
 // WasAborted is a value for the Count of a CodeLocked response. It means that the transaction
 // already has an abort record.

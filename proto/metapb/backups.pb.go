@@ -29,6 +29,7 @@ type BackupRecords struct {
 	Backups       []*BackupRecord        `protobuf:"bytes,1,rep,name=backups,proto3" json:"backups,omitempty"`
 	Restores      []*RestoreRecord       `protobuf:"bytes,2,rep,name=restores,proto3" json:"restores,omitempty"`
 	Restored      bool                   `protobuf:"varint,3,opt,name=restored,proto3" json:"restored,omitempty"` // a full restore has begun at some time; never cleared
+	Mode          *ModeRecord            `protobuf:"bytes,4,opt,name=mode,proto3" json:"mode,omitempty"`          // absent until the mode is first changed; needs cluster version 11
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -82,6 +83,13 @@ func (x *BackupRecords) GetRestored() bool {
 		return x.Restored
 	}
 	return false
+}
+
+func (x *BackupRecords) GetMode() *ModeRecord {
+	if x != nil {
+		return x.Mode
+	}
+	return nil
 }
 
 // RecordHeader is what the records of backups and restores have in common.
@@ -380,15 +388,261 @@ func (x *RestoreRecord) GetFull() bool {
 	return false
 }
 
+// ModeRecord is the last change of the cluster's mode. The ranges enforce their own copies.
+type ModeRecord struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Header    *RecordHeader          `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	Wanted    *RangeMode             `protobuf:"bytes,2,opt,name=wanted,proto3" json:"wanted,omitempty"`
+	Version   uint64                 `protobuf:"fixed64,3,opt,name=version,proto3" json:"version,omitempty"` // timestamp from which all ranges have the mode; 0: not yet
+	SetBy     string                 `protobuf:"bytes,4,opt,name=set_by,json=setBy,proto3" json:"set_by,omitempty"`
+	SetMillis int64                  `protobuf:"varint,5,opt,name=set_millis,json=setMillis,proto3" json:"set_millis,omitempty"`
+	// The mode to which a restore returns. Present while a restore holds the cluster offline.
+	BeforeRestore *RangeMode     `protobuf:"bytes,6,opt,name=before_restore,json=beforeRestore,proto3" json:"before_restore,omitempty"`
+	Standby       *StandbyRecord `protobuf:"bytes,7,opt,name=standby,proto3" json:"standby,omitempty"`          // present while the cluster is a standby
+	Promoted      *StandbyRecord `protobuf:"bytes,8,opt,name=promoted,proto3" json:"promoted,omitempty"`        // the standby that it was until its last promotion
+	Demoted       bool           `protobuf:"varint,9,opt,name=demoted,proto3" json:"demoted,omitempty"`         // a standby has taken over, or is about to
+	Reinstated    uint64         `protobuf:"fixed64,10,opt,name=reinstated,proto3" json:"reinstated,omitempty"` // timestamp; promotions of other clusters below it are void
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ModeRecord) Reset() {
+	*x = ModeRecord{}
+	mi := &file_proto_metapb_backups_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ModeRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ModeRecord) ProtoMessage() {}
+
+func (x *ModeRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_metapb_backups_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ModeRecord.ProtoReflect.Descriptor instead.
+func (*ModeRecord) Descriptor() ([]byte, []int) {
+	return file_proto_metapb_backups_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *ModeRecord) GetHeader() *RecordHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *ModeRecord) GetWanted() *RangeMode {
+	if x != nil {
+		return x.Wanted
+	}
+	return nil
+}
+
+func (x *ModeRecord) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *ModeRecord) GetSetBy() string {
+	if x != nil {
+		return x.SetBy
+	}
+	return ""
+}
+
+func (x *ModeRecord) GetSetMillis() int64 {
+	if x != nil {
+		return x.SetMillis
+	}
+	return 0
+}
+
+func (x *ModeRecord) GetBeforeRestore() *RangeMode {
+	if x != nil {
+		return x.BeforeRestore
+	}
+	return nil
+}
+
+func (x *ModeRecord) GetStandby() *StandbyRecord {
+	if x != nil {
+		return x.Standby
+	}
+	return nil
+}
+
+func (x *ModeRecord) GetPromoted() *StandbyRecord {
+	if x != nil {
+		return x.Promoted
+	}
+	return nil
+}
+
+func (x *ModeRecord) GetDemoted() bool {
+	if x != nil {
+		return x.Demoted
+	}
+	return false
+}
+
+func (x *ModeRecord) GetReinstated() uint64 {
+	if x != nil {
+		return x.Reinstated
+	}
+	return 0
+}
+
+// StandbyRecord is the progress of a standby. Its timestamps are the primary's, unless noted.
+type StandbyRecord struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Backup   string                 `protobuf:"bytes,1,opt,name=backup,proto3" json:"backup,omitempty"`     // the backup's ID
+	Location string                 `protobuf:"bytes,2,opt,name=location,proto3" json:"location,omitempty"` // descriptive only
+	Timeline uint64                 `protobuf:"fixed64,3,opt,name=timeline,proto3" json:"timeline,omitempty"`
+	// The standby has all versions up to applied, and none above target. Until the first copy is
+	// complete, both are 0.
+	Applied       uint64 `protobuf:"fixed64,4,opt,name=applied,proto3" json:"applied,omitempty"`
+	Target        uint64 `protobuf:"fixed64,5,opt,name=target,proto3" json:"target,omitempty"`
+	Snapshot      uint64 `protobuf:"fixed64,6,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // the standby's own timestamp at which it equals the backup at applied
+	Error         string `protobuf:"bytes,7,opt,name=error,proto3" json:"error,omitempty"`         // the last failure
+	Stopped       bool   `protobuf:"varint,8,opt,name=stopped,proto3" json:"stopped,omitempty"`    // that failure needs an administrator
+	SkipAccess    bool   `protobuf:"varint,9,opt,name=skip_access,json=skipAccess,proto3" json:"skip_access,omitempty"`
+	Drill         bool   `protobuf:"varint,10,opt,name=drill,proto3" json:"drill,omitempty"`         // the promotion leaves the primary alone
+	Committed     bool   `protobuf:"varint,11,opt,name=committed,proto3" json:"committed,omitempty"` // a promotion has chosen applied as its version, and must be finished
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StandbyRecord) Reset() {
+	*x = StandbyRecord{}
+	mi := &file_proto_metapb_backups_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StandbyRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StandbyRecord) ProtoMessage() {}
+
+func (x *StandbyRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_metapb_backups_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StandbyRecord.ProtoReflect.Descriptor instead.
+func (*StandbyRecord) Descriptor() ([]byte, []int) {
+	return file_proto_metapb_backups_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *StandbyRecord) GetBackup() string {
+	if x != nil {
+		return x.Backup
+	}
+	return ""
+}
+
+func (x *StandbyRecord) GetLocation() string {
+	if x != nil {
+		return x.Location
+	}
+	return ""
+}
+
+func (x *StandbyRecord) GetTimeline() uint64 {
+	if x != nil {
+		return x.Timeline
+	}
+	return 0
+}
+
+func (x *StandbyRecord) GetApplied() uint64 {
+	if x != nil {
+		return x.Applied
+	}
+	return 0
+}
+
+func (x *StandbyRecord) GetTarget() uint64 {
+	if x != nil {
+		return x.Target
+	}
+	return 0
+}
+
+func (x *StandbyRecord) GetSnapshot() uint64 {
+	if x != nil {
+		return x.Snapshot
+	}
+	return 0
+}
+
+func (x *StandbyRecord) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+func (x *StandbyRecord) GetStopped() bool {
+	if x != nil {
+		return x.Stopped
+	}
+	return false
+}
+
+func (x *StandbyRecord) GetSkipAccess() bool {
+	if x != nil {
+		return x.SkipAccess
+	}
+	return false
+}
+
+func (x *StandbyRecord) GetDrill() bool {
+	if x != nil {
+		return x.Drill
+	}
+	return false
+}
+
+func (x *StandbyRecord) GetCommitted() bool {
+	if x != nil {
+		return x.Committed
+	}
+	return false
+}
+
 var File_proto_metapb_backups_proto protoreflect.FileDescriptor
 
 const file_proto_metapb_backups_proto_rawDesc = "" +
 	"\n" +
-	"\x1aproto/metapb/backups.proto\x12\rflotilla.meta\"\x9c\x01\n" +
+	"\x1aproto/metapb/backups.proto\x12\rflotilla.meta\x1a\x17proto/metapb/meta.proto\"\xcb\x01\n" +
 	"\rBackupRecords\x125\n" +
 	"\abackups\x18\x01 \x03(\v2\x1b.flotilla.meta.BackupRecordR\abackups\x128\n" +
 	"\brestores\x18\x02 \x03(\v2\x1c.flotilla.meta.RestoreRecordR\brestores\x12\x1a\n" +
-	"\brestored\x18\x03 \x01(\bR\brestored\"{\n" +
+	"\brestored\x18\x03 \x01(\bR\brestored\x12-\n" +
+	"\x04mode\x18\x04 \x01(\v2\x19.flotilla.meta.ModeRecordR\x04mode\"{\n" +
 	"\fRecordHeader\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x06R\brevision\x12\x14\n" +
@@ -420,7 +674,37 @@ const file_proto_metapb_backups_proto_rawDesc = "" +
 	"\x06advice\x18\x03 \x01(\tR\x06advice\x12\x1c\n" +
 	"\ttimestamp\x18\x04 \x01(\x06R\ttimestamp\x12\x14\n" +
 	"\x05state\x18\x05 \x01(\fR\x05state\x12\x12\n" +
-	"\x04full\x18\x06 \x01(\bR\x04fullB.Z,github.com/flotilla-kv/flotilla/proto/metapbb\x06proto3"
+	"\x04full\x18\x06 \x01(\bR\x04full\"\xb0\x03\n" +
+	"\n" +
+	"ModeRecord\x123\n" +
+	"\x06header\x18\x01 \x01(\v2\x1b.flotilla.meta.RecordHeaderR\x06header\x120\n" +
+	"\x06wanted\x18\x02 \x01(\v2\x18.flotilla.meta.RangeModeR\x06wanted\x12\x18\n" +
+	"\aversion\x18\x03 \x01(\x06R\aversion\x12\x15\n" +
+	"\x06set_by\x18\x04 \x01(\tR\x05setBy\x12\x1d\n" +
+	"\n" +
+	"set_millis\x18\x05 \x01(\x03R\tsetMillis\x12?\n" +
+	"\x0ebefore_restore\x18\x06 \x01(\v2\x18.flotilla.meta.RangeModeR\rbeforeRestore\x126\n" +
+	"\astandby\x18\a \x01(\v2\x1c.flotilla.meta.StandbyRecordR\astandby\x128\n" +
+	"\bpromoted\x18\b \x01(\v2\x1c.flotilla.meta.StandbyRecordR\bpromoted\x12\x18\n" +
+	"\ademoted\x18\t \x01(\bR\ademoted\x12\x1e\n" +
+	"\n" +
+	"reinstated\x18\n" +
+	" \x01(\x06R\n" +
+	"reinstated\"\xb2\x02\n" +
+	"\rStandbyRecord\x12\x16\n" +
+	"\x06backup\x18\x01 \x01(\tR\x06backup\x12\x1a\n" +
+	"\blocation\x18\x02 \x01(\tR\blocation\x12\x1a\n" +
+	"\btimeline\x18\x03 \x01(\x06R\btimeline\x12\x18\n" +
+	"\aapplied\x18\x04 \x01(\x06R\aapplied\x12\x16\n" +
+	"\x06target\x18\x05 \x01(\x06R\x06target\x12\x1a\n" +
+	"\bsnapshot\x18\x06 \x01(\x06R\bsnapshot\x12\x14\n" +
+	"\x05error\x18\a \x01(\tR\x05error\x12\x18\n" +
+	"\astopped\x18\b \x01(\bR\astopped\x12\x1f\n" +
+	"\vskip_access\x18\t \x01(\bR\n" +
+	"skipAccess\x12\x14\n" +
+	"\x05drill\x18\n" +
+	" \x01(\bR\x05drill\x12\x1c\n" +
+	"\tcommitted\x18\v \x01(\bR\tcommittedB.Z,github.com/flotilla-kv/flotilla/proto/metapbb\x06proto3"
 
 var (
 	file_proto_metapb_backups_proto_rawDescOnce sync.Once
@@ -434,23 +718,32 @@ func file_proto_metapb_backups_proto_rawDescGZIP() []byte {
 	return file_proto_metapb_backups_proto_rawDescData
 }
 
-var file_proto_metapb_backups_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_proto_metapb_backups_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_proto_metapb_backups_proto_goTypes = []any{
 	(*BackupRecords)(nil), // 0: flotilla.meta.BackupRecords
 	(*RecordHeader)(nil),  // 1: flotilla.meta.RecordHeader
 	(*BackupRecord)(nil),  // 2: flotilla.meta.BackupRecord
 	(*RestoreRecord)(nil), // 3: flotilla.meta.RestoreRecord
+	(*ModeRecord)(nil),    // 4: flotilla.meta.ModeRecord
+	(*StandbyRecord)(nil), // 5: flotilla.meta.StandbyRecord
+	(*RangeMode)(nil),     // 6: flotilla.meta.RangeMode
 }
 var file_proto_metapb_backups_proto_depIdxs = []int32{
-	2, // 0: flotilla.meta.BackupRecords.backups:type_name -> flotilla.meta.BackupRecord
-	3, // 1: flotilla.meta.BackupRecords.restores:type_name -> flotilla.meta.RestoreRecord
-	1, // 2: flotilla.meta.BackupRecord.header:type_name -> flotilla.meta.RecordHeader
-	1, // 3: flotilla.meta.RestoreRecord.header:type_name -> flotilla.meta.RecordHeader
-	4, // [4:4] is the sub-list for method output_type
-	4, // [4:4] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	2,  // 0: flotilla.meta.BackupRecords.backups:type_name -> flotilla.meta.BackupRecord
+	3,  // 1: flotilla.meta.BackupRecords.restores:type_name -> flotilla.meta.RestoreRecord
+	4,  // 2: flotilla.meta.BackupRecords.mode:type_name -> flotilla.meta.ModeRecord
+	1,  // 3: flotilla.meta.BackupRecord.header:type_name -> flotilla.meta.RecordHeader
+	1,  // 4: flotilla.meta.RestoreRecord.header:type_name -> flotilla.meta.RecordHeader
+	1,  // 5: flotilla.meta.ModeRecord.header:type_name -> flotilla.meta.RecordHeader
+	6,  // 6: flotilla.meta.ModeRecord.wanted:type_name -> flotilla.meta.RangeMode
+	6,  // 7: flotilla.meta.ModeRecord.before_restore:type_name -> flotilla.meta.RangeMode
+	5,  // 8: flotilla.meta.ModeRecord.standby:type_name -> flotilla.meta.StandbyRecord
+	5,  // 9: flotilla.meta.ModeRecord.promoted:type_name -> flotilla.meta.StandbyRecord
+	10, // [10:10] is the sub-list for method output_type
+	10, // [10:10] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_proto_metapb_backups_proto_init() }
@@ -458,13 +751,14 @@ func file_proto_metapb_backups_proto_init() {
 	if File_proto_metapb_backups_proto != nil {
 		return
 	}
+	file_proto_metapb_meta_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_metapb_backups_proto_rawDesc), len(file_proto_metapb_backups_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

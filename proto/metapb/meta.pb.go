@@ -136,6 +136,56 @@ func (MergePhase) EnumDescriptor() ([]byte, []int) {
 	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{1}
 }
 
+// Mode is what a cluster lets its clients do.
+type Mode int32
+
+const (
+	Mode_MODE_READ_WRITE Mode = 0
+	Mode_MODE_READ_ONLY  Mode = 1
+	Mode_MODE_OFFLINE    Mode = 2
+)
+
+// Enum value maps for Mode.
+var (
+	Mode_name = map[int32]string{
+		0: "MODE_READ_WRITE",
+		1: "MODE_READ_ONLY",
+		2: "MODE_OFFLINE",
+	}
+	Mode_value = map[string]int32{
+		"MODE_READ_WRITE": 0,
+		"MODE_READ_ONLY":  1,
+		"MODE_OFFLINE":    2,
+	}
+)
+
+func (x Mode) Enum() *Mode {
+	p := new(Mode)
+	*p = x
+	return p
+}
+
+func (x Mode) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Mode) Descriptor() protoreflect.EnumDescriptor {
+	return file_proto_metapb_meta_proto_enumTypes[2].Descriptor()
+}
+
+func (Mode) Type() protoreflect.EnumType {
+	return &file_proto_metapb_meta_proto_enumTypes[2]
+}
+
+func (x Mode) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Mode.Descriptor instead.
+func (Mode) EnumDescriptor() ([]byte, []int) {
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{2}
+}
+
 // OrderKind is the type of a command for a range's leader.
 type OrderKind int32
 
@@ -185,11 +235,11 @@ func (x OrderKind) String() string {
 }
 
 func (OrderKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_proto_metapb_meta_proto_enumTypes[2].Descriptor()
+	return file_proto_metapb_meta_proto_enumTypes[3].Descriptor()
 }
 
 func (OrderKind) Type() protoreflect.EnumType {
-	return &file_proto_metapb_meta_proto_enumTypes[2]
+	return &file_proto_metapb_meta_proto_enumTypes[3]
 }
 
 func (x OrderKind) Number() protoreflect.EnumNumber {
@@ -198,7 +248,7 @@ func (x OrderKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OrderKind.Descriptor instead.
 func (OrderKind) EnumDescriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{2}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{3}
 }
 
 // NodeStanding is a node's membership state, as set by administrators. It is stored in the system
@@ -239,11 +289,11 @@ func (x NodeStanding) String() string {
 }
 
 func (NodeStanding) Descriptor() protoreflect.EnumDescriptor {
-	return file_proto_metapb_meta_proto_enumTypes[3].Descriptor()
+	return file_proto_metapb_meta_proto_enumTypes[4].Descriptor()
 }
 
 func (NodeStanding) Type() protoreflect.EnumType {
-	return &file_proto_metapb_meta_proto_enumTypes[3]
+	return &file_proto_metapb_meta_proto_enumTypes[4]
 }
 
 func (x NodeStanding) Number() protoreflect.EnumNumber {
@@ -252,7 +302,7 @@ func (x NodeStanding) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use NodeStanding.Descriptor instead.
 func (NodeStanding) EnumDescriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{3}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{4}
 }
 
 // Replica is a member of a range's group, on one node.
@@ -924,7 +974,8 @@ type AppliedState struct {
 	Conf        *ConfState             `protobuf:"bytes,7,opt,name=conf,proto3" json:"conf,omitempty"`
 	// Term of the replica's session checkpoint while a leader may still use it, otherwise 0.
 	// Releases without checkpoints drop the field, which invalidates the checkpoint.
-	CheckpointTerm uint64 `protobuf:"varint,8,opt,name=checkpoint_term,json=checkpointTerm,proto3" json:"checkpoint_term,omitempty"`
+	CheckpointTerm uint64     `protobuf:"varint,8,opt,name=checkpoint_term,json=checkpointTerm,proto3" json:"checkpoint_term,omitempty"`
+	Mode           *RangeMode `protobuf:"bytes,9,opt,name=mode,proto3" json:"mode,omitempty"` // absent until the cluster's mode is first changed
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1015,6 +1066,82 @@ func (x *AppliedState) GetCheckpointTerm() uint64 {
 	return 0
 }
 
+func (x *AppliedState) GetMode() *RangeMode {
+	if x != nil {
+		return x.Mode
+	}
+	return nil
+}
+
+// RangeMode is a range's copy of the cluster's mode. It needs cluster version 11.
+type RangeMode struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Epoch         uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"` // rises with each change
+	Mode          Mode                   `protobuf:"varint,2,opt,name=mode,proto3,enum=flotilla.meta.Mode" json:"mode,omitempty"`
+	Reason        string                 `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	NotBefore     uint64                 `protobuf:"fixed64,4,opt,name=not_before,json=notBefore,proto3" json:"not_before,omitempty"` // timestamp; clients cannot read or watch below it
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RangeMode) Reset() {
+	*x = RangeMode{}
+	mi := &file_proto_metapb_meta_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RangeMode) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RangeMode) ProtoMessage() {}
+
+func (x *RangeMode) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_metapb_meta_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RangeMode.ProtoReflect.Descriptor instead.
+func (*RangeMode) Descriptor() ([]byte, []int) {
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *RangeMode) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *RangeMode) GetMode() Mode {
+	if x != nil {
+		return x.Mode
+	}
+	return Mode_MODE_READ_WRITE
+}
+
+func (x *RangeMode) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *RangeMode) GetNotBefore() uint64 {
+	if x != nil {
+		return x.NotBefore
+	}
+	return 0
+}
+
 // ConfState is raft's configuration as applied.
 type ConfState struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
@@ -1029,7 +1156,7 @@ type ConfState struct {
 
 func (x *ConfState) Reset() {
 	*x = ConfState{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[9]
+	mi := &file_proto_metapb_meta_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1041,7 +1168,7 @@ func (x *ConfState) String() string {
 func (*ConfState) ProtoMessage() {}
 
 func (x *ConfState) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[9]
+	mi := &file_proto_metapb_meta_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1054,7 +1181,7 @@ func (x *ConfState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfState.ProtoReflect.Descriptor instead.
 func (*ConfState) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{9}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ConfState) GetVoters() []uint64 {
@@ -1114,7 +1241,7 @@ type NodeDescriptor struct {
 
 func (x *NodeDescriptor) Reset() {
 	*x = NodeDescriptor{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[10]
+	mi := &file_proto_metapb_meta_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1126,7 +1253,7 @@ func (x *NodeDescriptor) String() string {
 func (*NodeDescriptor) ProtoMessage() {}
 
 func (x *NodeDescriptor) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[10]
+	mi := &file_proto_metapb_meta_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1139,7 +1266,7 @@ func (x *NodeDescriptor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeDescriptor.ProtoReflect.Descriptor instead.
 func (*NodeDescriptor) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{10}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *NodeDescriptor) GetNodeId() uint64 {
@@ -1251,7 +1378,7 @@ type RangeFact struct {
 
 func (x *RangeFact) Reset() {
 	*x = RangeFact{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[11]
+	mi := &file_proto_metapb_meta_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1263,7 +1390,7 @@ func (x *RangeFact) String() string {
 func (*RangeFact) ProtoMessage() {}
 
 func (x *RangeFact) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[11]
+	mi := &file_proto_metapb_meta_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1276,7 +1403,7 @@ func (x *RangeFact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeFact.ProtoReflect.Descriptor instead.
 func (*RangeFact) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{11}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RangeFact) GetDescriptor_() *RangeDescriptor {
@@ -1395,7 +1522,7 @@ type ReplicaLag struct {
 
 func (x *ReplicaLag) Reset() {
 	*x = ReplicaLag{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[12]
+	mi := &file_proto_metapb_meta_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1407,7 +1534,7 @@ func (x *ReplicaLag) String() string {
 func (*ReplicaLag) ProtoMessage() {}
 
 func (x *ReplicaLag) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[12]
+	mi := &file_proto_metapb_meta_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1420,7 +1547,7 @@ func (x *ReplicaLag) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaLag.ProtoReflect.Descriptor instead.
 func (*ReplicaLag) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{12}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ReplicaLag) GetReplicaId() uint64 {
@@ -1472,7 +1599,7 @@ type NodeReport struct {
 
 func (x *NodeReport) Reset() {
 	*x = NodeReport{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[13]
+	mi := &file_proto_metapb_meta_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1484,7 +1611,7 @@ func (x *NodeReport) String() string {
 func (*NodeReport) ProtoMessage() {}
 
 func (x *NodeReport) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[13]
+	mi := &file_proto_metapb_meta_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1497,7 +1624,7 @@ func (x *NodeReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeReport.ProtoReflect.Descriptor instead.
 func (*NodeReport) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{13}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *NodeReport) GetNode() *NodeDescriptor {
@@ -1666,7 +1793,7 @@ type Session struct {
 
 func (x *Session) Reset() {
 	*x = Session{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[14]
+	mi := &file_proto_metapb_meta_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1678,7 +1805,7 @@ func (x *Session) String() string {
 func (*Session) ProtoMessage() {}
 
 func (x *Session) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[14]
+	mi := &file_proto_metapb_meta_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1691,7 +1818,7 @@ func (x *Session) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Session.ProtoReflect.Descriptor instead.
 func (*Session) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{14}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Session) GetTtlMillis() uint64 {
@@ -1734,13 +1861,14 @@ type NodeReportReply struct {
 	// The oldest backup checkpoint that holds back garbage collection, or 0. Absent if the driver
 	// has not read the backup records yet.
 	BackupCheckpoint *uint64 `protobuf:"varint,12,opt,name=backup_checkpoint,json=backupCheckpoint,proto3,oneof" json:"backup_checkpoint,omitempty"`
+	Offline          bool    `protobuf:"varint,13,opt,name=offline,proto3" json:"offline,omitempty"` // the cluster's mode; valid only together with backup_checkpoint
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
 
 func (x *NodeReportReply) Reset() {
 	*x = NodeReportReply{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[15]
+	mi := &file_proto_metapb_meta_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1752,7 +1880,7 @@ func (x *NodeReportReply) String() string {
 func (*NodeReportReply) ProtoMessage() {}
 
 func (x *NodeReportReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[15]
+	mi := &file_proto_metapb_meta_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1765,7 +1893,7 @@ func (x *NodeReportReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeReportReply.ProtoReflect.Descriptor instead.
 func (*NodeReportReply) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{15}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *NodeReportReply) GetWantFull() bool {
@@ -1845,6 +1973,13 @@ func (x *NodeReportReply) GetBackupCheckpoint() uint64 {
 	return 0
 }
 
+func (x *NodeReportReply) GetOffline() bool {
+	if x != nil {
+		return x.Offline
+	}
+	return false
+}
+
 // AccessList holds the permissions of all users. It is stored in the system range and on every
 // node.
 type AccessList struct {
@@ -1857,7 +1992,7 @@ type AccessList struct {
 
 func (x *AccessList) Reset() {
 	*x = AccessList{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[16]
+	mi := &file_proto_metapb_meta_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1869,7 +2004,7 @@ func (x *AccessList) String() string {
 func (*AccessList) ProtoMessage() {}
 
 func (x *AccessList) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[16]
+	mi := &file_proto_metapb_meta_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1882,7 +2017,7 @@ func (x *AccessList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessList.ProtoReflect.Descriptor instead.
 func (*AccessList) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{16}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *AccessList) GetVersion() uint64 {
@@ -1913,7 +2048,7 @@ type AccessEntry struct {
 
 func (x *AccessEntry) Reset() {
 	*x = AccessEntry{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[17]
+	mi := &file_proto_metapb_meta_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1925,7 +2060,7 @@ func (x *AccessEntry) String() string {
 func (*AccessEntry) ProtoMessage() {}
 
 func (x *AccessEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[17]
+	mi := &file_proto_metapb_meta_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1938,7 +2073,7 @@ func (x *AccessEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessEntry.ProtoReflect.Descriptor instead.
 func (*AccessEntry) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{17}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *AccessEntry) GetName() string {
@@ -1986,7 +2121,7 @@ type AccessGrant struct {
 
 func (x *AccessGrant) Reset() {
 	*x = AccessGrant{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[18]
+	mi := &file_proto_metapb_meta_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1998,7 +2133,7 @@ func (x *AccessGrant) String() string {
 func (*AccessGrant) ProtoMessage() {}
 
 func (x *AccessGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[18]
+	mi := &file_proto_metapb_meta_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2011,7 +2146,7 @@ func (x *AccessGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessGrant.ProtoReflect.Descriptor instead.
 func (*AccessGrant) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{18}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *AccessGrant) GetPrefix() []byte {
@@ -2038,7 +2173,7 @@ type KeyspaceGrant struct {
 
 func (x *KeyspaceGrant) Reset() {
 	*x = KeyspaceGrant{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[19]
+	mi := &file_proto_metapb_meta_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2050,7 +2185,7 @@ func (x *KeyspaceGrant) String() string {
 func (*KeyspaceGrant) ProtoMessage() {}
 
 func (x *KeyspaceGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[19]
+	mi := &file_proto_metapb_meta_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2063,7 +2198,7 @@ func (x *KeyspaceGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceGrant.ProtoReflect.Descriptor instead.
 func (*KeyspaceGrant) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{19}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *KeyspaceGrant) GetKeyspace() string {
@@ -2090,7 +2225,7 @@ type AccessToken struct {
 
 func (x *AccessToken) Reset() {
 	*x = AccessToken{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[20]
+	mi := &file_proto_metapb_meta_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2102,7 +2237,7 @@ func (x *AccessToken) String() string {
 func (*AccessToken) ProtoMessage() {}
 
 func (x *AccessToken) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[20]
+	mi := &file_proto_metapb_meta_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2115,7 +2250,7 @@ func (x *AccessToken) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessToken.ProtoReflect.Descriptor instead.
 func (*AccessToken) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{20}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *AccessToken) GetHash() []byte {
@@ -2153,7 +2288,7 @@ type Order struct {
 
 func (x *Order) Reset() {
 	*x = Order{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[21]
+	mi := &file_proto_metapb_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2165,7 +2300,7 @@ func (x *Order) String() string {
 func (*Order) ProtoMessage() {}
 
 func (x *Order) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[21]
+	mi := &file_proto_metapb_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2178,7 +2313,7 @@ func (x *Order) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Order.ProtoReflect.Descriptor instead.
 func (*Order) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{21}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Order) GetRangeId() uint64 {
@@ -2271,7 +2406,7 @@ type Rule struct {
 
 func (x *Rule) Reset() {
 	*x = Rule{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[22]
+	mi := &file_proto_metapb_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2283,7 +2418,7 @@ func (x *Rule) String() string {
 func (*Rule) ProtoMessage() {}
 
 func (x *Rule) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[22]
+	mi := &file_proto_metapb_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2296,7 +2431,7 @@ func (x *Rule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rule.ProtoReflect.Descriptor instead.
 func (*Rule) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{22}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Rule) GetName() string {
@@ -2383,7 +2518,7 @@ type KeyspaceSettings struct {
 
 func (x *KeyspaceSettings) Reset() {
 	*x = KeyspaceSettings{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[23]
+	mi := &file_proto_metapb_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2395,7 +2530,7 @@ func (x *KeyspaceSettings) String() string {
 func (*KeyspaceSettings) ProtoMessage() {}
 
 func (x *KeyspaceSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[23]
+	mi := &file_proto_metapb_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2408,7 +2543,7 @@ func (x *KeyspaceSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceSettings.ProtoReflect.Descriptor instead.
 func (*KeyspaceSettings) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{23}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *KeyspaceSettings) GetQuotaBytes() int64 {
@@ -2486,7 +2621,7 @@ type RuleSet struct {
 
 func (x *RuleSet) Reset() {
 	*x = RuleSet{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[24]
+	mi := &file_proto_metapb_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2498,7 +2633,7 @@ func (x *RuleSet) String() string {
 func (*RuleSet) ProtoMessage() {}
 
 func (x *RuleSet) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[24]
+	mi := &file_proto_metapb_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2511,7 +2646,7 @@ func (x *RuleSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RuleSet.ProtoReflect.Descriptor instead.
 func (*RuleSet) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{24}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RuleSet) GetVersion() uint64 {
@@ -2539,7 +2674,7 @@ type PlacementSettings struct {
 
 func (x *PlacementSettings) Reset() {
 	*x = PlacementSettings{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[25]
+	mi := &file_proto_metapb_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2551,7 +2686,7 @@ func (x *PlacementSettings) String() string {
 func (*PlacementSettings) ProtoMessage() {}
 
 func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[25]
+	mi := &file_proto_metapb_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2564,7 +2699,7 @@ func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementSettings.ProtoReflect.Descriptor instead.
 func (*PlacementSettings) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{25}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *PlacementSettings) GetPaused() bool {
@@ -2608,7 +2743,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[26]
+	mi := &file_proto_metapb_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2620,7 +2755,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[26]
+	mi := &file_proto_metapb_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2633,7 +2768,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{26}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Hello) GetProtocolMin() uint32 {
@@ -2732,7 +2867,7 @@ type Beginning struct {
 
 func (x *Beginning) Reset() {
 	*x = Beginning{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[27]
+	mi := &file_proto_metapb_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2744,7 +2879,7 @@ func (x *Beginning) String() string {
 func (*Beginning) ProtoMessage() {}
 
 func (x *Beginning) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[27]
+	mi := &file_proto_metapb_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2757,7 +2892,7 @@ func (x *Beginning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Beginning.ProtoReflect.Descriptor instead.
 func (*Beginning) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{27}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Beginning) GetLife() uint64 {
@@ -2804,7 +2939,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[28]
+	mi := &file_proto_metapb_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2816,7 +2951,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[28]
+	mi := &file_proto_metapb_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2829,7 +2964,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{28}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SnapshotHeader) GetRangeId() uint64 {
@@ -2980,7 +3115,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"live_bytes\x18\x06 \x01(\x12R\tliveBytes\x12\x18\n" +
 	"\aintents\x18\a \x01(\x12R\aintents\x12#\n" +
 	"\rgarbage_bytes\x18\b \x01(\x12R\fgarbageBytes\x12\x1a\n" +
-	"\bexpiring\x18\t \x01(\x12R\bexpiring\"\x9d\x02\n" +
+	"\bexpiring\x18\t \x01(\x12R\bexpiring\"\xcb\x02\n" +
 	"\fAppliedState\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12/\n" +
@@ -2989,7 +3124,14 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\fgc_threshold\x18\x05 \x01(\x06R\vgcThreshold\x12\x16\n" +
 	"\x06closed\x18\x06 \x01(\x06R\x06closed\x12,\n" +
 	"\x04conf\x18\a \x01(\v2\x18.flotilla.meta.ConfStateR\x04conf\x12'\n" +
-	"\x0fcheckpoint_term\x18\b \x01(\x04R\x0echeckpointTerm\"\xac\x01\n" +
+	"\x0fcheckpoint_term\x18\b \x01(\x04R\x0echeckpointTerm\x12,\n" +
+	"\x04mode\x18\t \x01(\v2\x18.flotilla.meta.RangeModeR\x04mode\"\x81\x01\n" +
+	"\tRangeMode\x12\x14\n" +
+	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12'\n" +
+	"\x04mode\x18\x02 \x01(\x0e2\x13.flotilla.meta.ModeR\x04mode\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x1d\n" +
+	"\n" +
+	"not_before\x18\x04 \x01(\x06R\tnotBefore\"\xac\x01\n" +
 	"\tConfState\x12\x16\n" +
 	"\x06voters\x18\x01 \x03(\x04R\x06voters\x12\x1a\n" +
 	"\blearners\x18\x02 \x03(\x04R\blearners\x12'\n" +
@@ -3071,7 +3213,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"ttl_millis\x18\x01 \x01(\x04R\tttlMillis\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
-	"\aprocess\x18\x03 \x01(\tR\aprocess\"\xb6\x04\n" +
+	"\aprocess\x18\x03 \x01(\tR\aprocess\"\xd0\x04\n" +
 	"\x0fNodeReportReply\x12\x1b\n" +
 	"\twant_full\x18\x01 \x01(\bR\bwantFull\x12,\n" +
 	"\x06orders\x18\x02 \x03(\v2\x14.flotilla.meta.OrderR\x06orders\x123\n" +
@@ -3084,7 +3226,8 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\fheld_instant\x18\n" +
 	" \x01(\x04R\vheldInstant\x121\n" +
 	"\x06access\x18\v \x01(\v2\x19.flotilla.meta.AccessListR\x06access\x120\n" +
-	"\x11backup_checkpoint\x18\f \x01(\x04H\x01R\x10backupCheckpoint\x88\x01\x01B\v\n" +
+	"\x11backup_checkpoint\x18\f \x01(\x04H\x01R\x10backupCheckpoint\x88\x01\x01\x12\x18\n" +
+	"\aoffline\x18\r \x01(\bR\aofflineB\v\n" +
 	"\t_standingB\x14\n" +
 	"\x12_backup_checkpoint\"\\\n" +
 	"\n" +
@@ -3202,7 +3345,11 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x17MERGE_PHASE_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14MERGE_PHASE_INTENDED\x10\x01\x12\x17\n" +
 	"\x13MERGE_PHASE_ABORTED\x10\x02\x12\x16\n" +
-	"\x12MERGE_PHASE_FROZEN\x10\x03*\xdd\x01\n" +
+	"\x12MERGE_PHASE_FROZEN\x10\x03*A\n" +
+	"\x04Mode\x12\x13\n" +
+	"\x0fMODE_READ_WRITE\x10\x00\x12\x12\n" +
+	"\x0eMODE_READ_ONLY\x10\x01\x12\x10\n" +
+	"\fMODE_OFFLINE\x10\x02*\xdd\x01\n" +
 	"\tOrderKind\x12\x1a\n" +
 	"\x16ORDER_KIND_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16ORDER_KIND_ADD_LEARNER\x10\x01\x12\x16\n" +
@@ -3230,80 +3377,84 @@ func file_proto_metapb_meta_proto_rawDescGZIP() []byte {
 	return file_proto_metapb_meta_proto_rawDescData
 }
 
-var file_proto_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_proto_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_proto_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
+var file_proto_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_proto_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),          // 0: flotilla.meta.ReplicaRole
 	(MergePhase)(0),           // 1: flotilla.meta.MergePhase
-	(OrderKind)(0),            // 2: flotilla.meta.OrderKind
-	(NodeStanding)(0),         // 3: flotilla.meta.NodeStanding
-	(*Replica)(nil),           // 4: flotilla.meta.Replica
-	(*RangeDescriptor)(nil),   // 5: flotilla.meta.RangeDescriptor
-	(*FormerKeyspaces)(nil),   // 6: flotilla.meta.FormerKeyspaces
-	(*TermStart)(nil),         // 7: flotilla.meta.TermStart
-	(*Account)(nil),           // 8: flotilla.meta.Account
-	(*Contest)(nil),           // 9: flotilla.meta.Contest
-	(*MergeMark)(nil),         // 10: flotilla.meta.MergeMark
-	(*RangeStats)(nil),        // 11: flotilla.meta.RangeStats
-	(*AppliedState)(nil),      // 12: flotilla.meta.AppliedState
-	(*ConfState)(nil),         // 13: flotilla.meta.ConfState
-	(*NodeDescriptor)(nil),    // 14: flotilla.meta.NodeDescriptor
-	(*RangeFact)(nil),         // 15: flotilla.meta.RangeFact
-	(*ReplicaLag)(nil),        // 16: flotilla.meta.ReplicaLag
-	(*NodeReport)(nil),        // 17: flotilla.meta.NodeReport
-	(*Session)(nil),           // 18: flotilla.meta.Session
-	(*NodeReportReply)(nil),   // 19: flotilla.meta.NodeReportReply
-	(*AccessList)(nil),        // 20: flotilla.meta.AccessList
-	(*AccessEntry)(nil),       // 21: flotilla.meta.AccessEntry
-	(*AccessGrant)(nil),       // 22: flotilla.meta.AccessGrant
-	(*KeyspaceGrant)(nil),     // 23: flotilla.meta.KeyspaceGrant
-	(*AccessToken)(nil),       // 24: flotilla.meta.AccessToken
-	(*Order)(nil),             // 25: flotilla.meta.Order
-	(*Rule)(nil),              // 26: flotilla.meta.Rule
-	(*KeyspaceSettings)(nil),  // 27: flotilla.meta.KeyspaceSettings
-	(*RuleSet)(nil),           // 28: flotilla.meta.RuleSet
-	(*PlacementSettings)(nil), // 29: flotilla.meta.PlacementSettings
-	(*Hello)(nil),             // 30: flotilla.meta.Hello
-	(*Beginning)(nil),         // 31: flotilla.meta.Beginning
-	(*SnapshotHeader)(nil),    // 32: flotilla.meta.SnapshotHeader
+	(Mode)(0),                 // 2: flotilla.meta.Mode
+	(OrderKind)(0),            // 3: flotilla.meta.OrderKind
+	(NodeStanding)(0),         // 4: flotilla.meta.NodeStanding
+	(*Replica)(nil),           // 5: flotilla.meta.Replica
+	(*RangeDescriptor)(nil),   // 6: flotilla.meta.RangeDescriptor
+	(*FormerKeyspaces)(nil),   // 7: flotilla.meta.FormerKeyspaces
+	(*TermStart)(nil),         // 8: flotilla.meta.TermStart
+	(*Account)(nil),           // 9: flotilla.meta.Account
+	(*Contest)(nil),           // 10: flotilla.meta.Contest
+	(*MergeMark)(nil),         // 11: flotilla.meta.MergeMark
+	(*RangeStats)(nil),        // 12: flotilla.meta.RangeStats
+	(*AppliedState)(nil),      // 13: flotilla.meta.AppliedState
+	(*RangeMode)(nil),         // 14: flotilla.meta.RangeMode
+	(*ConfState)(nil),         // 15: flotilla.meta.ConfState
+	(*NodeDescriptor)(nil),    // 16: flotilla.meta.NodeDescriptor
+	(*RangeFact)(nil),         // 17: flotilla.meta.RangeFact
+	(*ReplicaLag)(nil),        // 18: flotilla.meta.ReplicaLag
+	(*NodeReport)(nil),        // 19: flotilla.meta.NodeReport
+	(*Session)(nil),           // 20: flotilla.meta.Session
+	(*NodeReportReply)(nil),   // 21: flotilla.meta.NodeReportReply
+	(*AccessList)(nil),        // 22: flotilla.meta.AccessList
+	(*AccessEntry)(nil),       // 23: flotilla.meta.AccessEntry
+	(*AccessGrant)(nil),       // 24: flotilla.meta.AccessGrant
+	(*KeyspaceGrant)(nil),     // 25: flotilla.meta.KeyspaceGrant
+	(*AccessToken)(nil),       // 26: flotilla.meta.AccessToken
+	(*Order)(nil),             // 27: flotilla.meta.Order
+	(*Rule)(nil),              // 28: flotilla.meta.Rule
+	(*KeyspaceSettings)(nil),  // 29: flotilla.meta.KeyspaceSettings
+	(*RuleSet)(nil),           // 30: flotilla.meta.RuleSet
+	(*PlacementSettings)(nil), // 31: flotilla.meta.PlacementSettings
+	(*Hello)(nil),             // 32: flotilla.meta.Hello
+	(*Beginning)(nil),         // 33: flotilla.meta.Beginning
+	(*SnapshotHeader)(nil),    // 34: flotilla.meta.SnapshotHeader
 }
 var file_proto_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: flotilla.meta.Replica.role:type_name -> flotilla.meta.ReplicaRole
-	4,  // 1: flotilla.meta.RangeDescriptor.replicas:type_name -> flotilla.meta.Replica
-	10, // 2: flotilla.meta.RangeDescriptor.merge:type_name -> flotilla.meta.MergeMark
-	6,  // 3: flotilla.meta.RangeDescriptor.former:type_name -> flotilla.meta.FormerKeyspaces
-	8,  // 4: flotilla.meta.Contest.knows:type_name -> flotilla.meta.Account
-	8,  // 5: flotilla.meta.Contest.lacks:type_name -> flotilla.meta.Account
-	5,  // 6: flotilla.meta.Contest.rival:type_name -> flotilla.meta.RangeDescriptor
+	5,  // 1: flotilla.meta.RangeDescriptor.replicas:type_name -> flotilla.meta.Replica
+	11, // 2: flotilla.meta.RangeDescriptor.merge:type_name -> flotilla.meta.MergeMark
+	7,  // 3: flotilla.meta.RangeDescriptor.former:type_name -> flotilla.meta.FormerKeyspaces
+	9,  // 4: flotilla.meta.Contest.knows:type_name -> flotilla.meta.Account
+	9,  // 5: flotilla.meta.Contest.lacks:type_name -> flotilla.meta.Account
+	6,  // 6: flotilla.meta.Contest.rival:type_name -> flotilla.meta.RangeDescriptor
 	1,  // 7: flotilla.meta.MergeMark.phase:type_name -> flotilla.meta.MergePhase
-	11, // 8: flotilla.meta.AppliedState.stats:type_name -> flotilla.meta.RangeStats
-	13, // 9: flotilla.meta.AppliedState.conf:type_name -> flotilla.meta.ConfState
-	5,  // 10: flotilla.meta.RangeFact.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	11, // 11: flotilla.meta.RangeFact.stats:type_name -> flotilla.meta.RangeStats
-	16, // 12: flotilla.meta.RangeFact.behind:type_name -> flotilla.meta.ReplicaLag
-	14, // 13: flotilla.meta.NodeReport.node:type_name -> flotilla.meta.NodeDescriptor
-	15, // 14: flotilla.meta.NodeReport.facts:type_name -> flotilla.meta.RangeFact
-	31, // 15: flotilla.meta.NodeReport.beginnings:type_name -> flotilla.meta.Beginning
-	25, // 16: flotilla.meta.NodeReportReply.orders:type_name -> flotilla.meta.Order
-	14, // 17: flotilla.meta.NodeReportReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	5,  // 18: flotilla.meta.NodeReportReply.system_range:type_name -> flotilla.meta.RangeDescriptor
-	3,  // 19: flotilla.meta.NodeReportReply.standing:type_name -> flotilla.meta.NodeStanding
-	20, // 20: flotilla.meta.NodeReportReply.access:type_name -> flotilla.meta.AccessList
-	21, // 21: flotilla.meta.AccessList.entries:type_name -> flotilla.meta.AccessEntry
-	22, // 22: flotilla.meta.AccessEntry.grants:type_name -> flotilla.meta.AccessGrant
-	24, // 23: flotilla.meta.AccessEntry.tokens:type_name -> flotilla.meta.AccessToken
-	23, // 24: flotilla.meta.AccessEntry.keyspaces:type_name -> flotilla.meta.KeyspaceGrant
-	2,  // 25: flotilla.meta.Order.kind:type_name -> flotilla.meta.OrderKind
-	26, // 26: flotilla.meta.RuleSet.rules:type_name -> flotilla.meta.Rule
-	31, // 27: flotilla.meta.Hello.beginnings:type_name -> flotilla.meta.Beginning
-	5,  // 28: flotilla.meta.SnapshotHeader.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	12, // 29: flotilla.meta.SnapshotHeader.applied:type_name -> flotilla.meta.AppliedState
-	7,  // 30: flotilla.meta.SnapshotHeader.terms:type_name -> flotilla.meta.TermStart
-	31, // [31:31] is the sub-list for method output_type
-	31, // [31:31] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	12, // 8: flotilla.meta.AppliedState.stats:type_name -> flotilla.meta.RangeStats
+	15, // 9: flotilla.meta.AppliedState.conf:type_name -> flotilla.meta.ConfState
+	14, // 10: flotilla.meta.AppliedState.mode:type_name -> flotilla.meta.RangeMode
+	2,  // 11: flotilla.meta.RangeMode.mode:type_name -> flotilla.meta.Mode
+	6,  // 12: flotilla.meta.RangeFact.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	12, // 13: flotilla.meta.RangeFact.stats:type_name -> flotilla.meta.RangeStats
+	18, // 14: flotilla.meta.RangeFact.behind:type_name -> flotilla.meta.ReplicaLag
+	16, // 15: flotilla.meta.NodeReport.node:type_name -> flotilla.meta.NodeDescriptor
+	17, // 16: flotilla.meta.NodeReport.facts:type_name -> flotilla.meta.RangeFact
+	33, // 17: flotilla.meta.NodeReport.beginnings:type_name -> flotilla.meta.Beginning
+	27, // 18: flotilla.meta.NodeReportReply.orders:type_name -> flotilla.meta.Order
+	16, // 19: flotilla.meta.NodeReportReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	6,  // 20: flotilla.meta.NodeReportReply.system_range:type_name -> flotilla.meta.RangeDescriptor
+	4,  // 21: flotilla.meta.NodeReportReply.standing:type_name -> flotilla.meta.NodeStanding
+	22, // 22: flotilla.meta.NodeReportReply.access:type_name -> flotilla.meta.AccessList
+	23, // 23: flotilla.meta.AccessList.entries:type_name -> flotilla.meta.AccessEntry
+	24, // 24: flotilla.meta.AccessEntry.grants:type_name -> flotilla.meta.AccessGrant
+	26, // 25: flotilla.meta.AccessEntry.tokens:type_name -> flotilla.meta.AccessToken
+	25, // 26: flotilla.meta.AccessEntry.keyspaces:type_name -> flotilla.meta.KeyspaceGrant
+	3,  // 27: flotilla.meta.Order.kind:type_name -> flotilla.meta.OrderKind
+	28, // 28: flotilla.meta.RuleSet.rules:type_name -> flotilla.meta.Rule
+	33, // 29: flotilla.meta.Hello.beginnings:type_name -> flotilla.meta.Beginning
+	6,  // 30: flotilla.meta.SnapshotHeader.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	13, // 31: flotilla.meta.SnapshotHeader.applied:type_name -> flotilla.meta.AppliedState
+	8,  // 32: flotilla.meta.SnapshotHeader.terms:type_name -> flotilla.meta.TermStart
+	33, // [33:33] is the sub-list for method output_type
+	33, // [33:33] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_proto_metapb_meta_proto_init() }
@@ -3311,16 +3462,16 @@ func file_proto_metapb_meta_proto_init() {
 	if File_proto_metapb_meta_proto != nil {
 		return
 	}
-	file_proto_metapb_meta_proto_msgTypes[13].OneofWrappers = []any{}
-	file_proto_metapb_meta_proto_msgTypes[15].OneofWrappers = []any{}
-	file_proto_metapb_meta_proto_msgTypes[23].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[14].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[16].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[24].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_metapb_meta_proto_rawDesc), len(file_proto_metapb_meta_proto_rawDesc)),
-			NumEnums:      4,
-			NumMessages:   29,
+			NumEnums:      5,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

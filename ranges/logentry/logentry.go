@@ -42,6 +42,7 @@ const (
 	MergeMark   Kind = 5 // body: see EncodeMergeMark
 	Barrier     Kind = 6 // changes no data; body: empty, EncodeComparison or EncodeCheckpoint
 	Absorb      Kind = 7 // body: see EncodeAbsorb
+	Mode        Kind = 8 // body: a metapb.RangeMode; needs version.Modes
 )
 
 // IsBarrier reports whether an entry is a barrier. Group.stageAppend in multiraft explains their
@@ -114,7 +115,7 @@ func Decode(data []byte) (h Header, body []byte, err error) {
 		return h, nil, fmt.Errorf("%w: entry is too short (%d bytes)", ErrUnknown, len(data))
 	}
 	h.Kind = Kind(data[1])
-	if !knownFormat(data) || h.Kind < Write || h.Kind > Absorb {
+	if !knownFormat(data) || h.Kind < Write || h.Kind > Mode {
 		return h, nil, fmt.Errorf("%w: format %d, kind %d", ErrUnknown, data[0], data[1])
 	}
 	h.Closed = hlc.Timestamp(binary.LittleEndian.Uint64(data[2:]))

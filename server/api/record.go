@@ -96,6 +96,9 @@ func isFinal(code apipb.Code) bool {
 // conclude returns the request's outcome after this delivery has failed. recorded reports whether
 // that failure has become the outcome.
 func (r *record) conclude(failure *apipb.Error) (_ client.Version, recorded bool, _ error) {
+	if failure.Code == apipb.Code_READ_ONLY {
+		return r.recall(callError{failure})
+	}
 	if !isFinal(failure.Code) {
 		return 0, false, callError{failure}
 	}
@@ -110,10 +113,21 @@ func (r *record) conclude(failure *apipb.Error) (_ client.Version, recorded bool
 		return client.Version(resp.Timestamp), false, r.outcome(resp.Value)
 	case resp.Code == kv.CodeConflict:
 		return 0, false, errorf(apipb.Code_REQUEST_TOO_OLD, "the request was issued before the oldest request ID that the cluster remembers (--api-request-ttl, --gc-window), or before a restore: read the keys to see whether an earlier call applied it")
+	case resp.Code == kv.CodeReadOnly:
+		return r.recall(errorf(apipb.Code_READ_ONLY, "%s", resp.Message))
 	case resp.Code == kv.CodeInvalid:
 		return 0, false, errorf(apipb.Code_UNAVAILABLE, "commits cannot have a request ID until every node supports it: upgrade or decommission the older nodes")
 	}
 	return 0, false, errorf(apipb.Code_UNAVAILABLE, "this call wrote nothing, but the request's record is unavailable (%v): send the request again", resp.Code)
+}
+
+// recall is conclude while nothing can be recorded. A repeated request still gets its first answer.
+func (r *record) recall(refusal error) (_ client.Version, recorded bool, _ error) {
+	resp, _ := r.c.s.env.Do(r.c.ctx, &kv.Request{Verb: kv.VerbGet, Key: r.key})
+	if resp.Code == kv.CodeOK && resp.Found {
+		return client.Version(resp.Timestamp), false, r.outcome(resp.Value)
+	}
+	return 0, false, refusal
 }
 
 // outcome returns the error that a stored record stands for, or nil for a success.

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"encoding/binary"
 	"slices"
@@ -30,7 +31,7 @@ func (r *record) singleUse(guard []byte) kv.SingleUse {
 func (c *call) abort(
 	request kv.SingleUse, failure *apipb.Error, refused bool,
 ) (_ client.Version, first bool, _ error) {
-	if !isFinal(failure.Code) {
+	if !isFinal(failure.Code) && failure.Code != apipb.Code_READ_ONLY {
 		return 0, false, callError{failure}
 	}
 	resp, _ := c.s.env.Do(c.ctx, new(request.Abort()))
@@ -38,7 +39,7 @@ func (c *call) abort(
 	case resp.Code == kv.CodeBelowThreshold:
 		return 0, false, errorf(apipb.Code_REQUEST_TOO_OLD, "the request was issued before the oldest version that the cluster keeps (--gc-window), or before a restore: read the keys to see whether an earlier call applied it")
 	case resp.Code != kv.CodeOK:
-		return 0, false, errorf(apipb.Code_UNAVAILABLE, "this call wrote nothing, but the range of the request's first write is unavailable (%v): send the request again", resp.Code)
+		return 0, false, errorf(apipb.Code_UNAVAILABLE, "this call wrote nothing, but the range of the request's first write is unavailable (%s): send the request again", cmp.Or(resp.Message, resp.Code.String()))
 	case resp.Found:
 		return client.Version(resp.Timestamp), false, nil
 	case refused:

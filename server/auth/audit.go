@@ -202,7 +202,7 @@ func (a *audit) command(c *Caller, req any, err error) {
 // contain keys.
 func auditedRecordChange(r *adminpb.BackupRecordsRequest) proto.Message {
 	puts := r.GetPutBackup() != nil || r.GetPutRestore() != nil
-	if r.GetChange() == nil || puts && r.GetExpect() != 0 {
+	if r.GetChange() == nil || puts && r.GetExpect() != 0 || r.GetPutMode().GetVersion() != 0 {
 		return nil
 	}
 	hidden := proto.CloneOf(r)

@@ -162,6 +162,8 @@ func describeAccess(c *adminpb.AccessChange) string {
 
 func describeBackup(e *activitypb.Event, c *adminpb.BackupRecordsRequest) string {
 	switch {
+	case c.GetPutMode() != nil:
+		return "set the mode to " + c.GetPutMode().GetWanted().Summary()
 	case c.GetPutRestore() != nil:
 		e.Kind = eventkind.Restore
 		return "began a restore of " + c.GetPutRestore().GetDescription()

@@ -92,12 +92,16 @@ func requiredPermissions(v kv.Verb) (perms access.Permissions, known bool) {
 }
 
 func (d *keyCheck) request(r *kv.Request) {
+	if r.Epoch != 0 && d.perms != nil && d.perms.Global()&access.Admin == 0 {
+		d.deny(access.Admin, nil)
+	}
 	_, row, _ := kv.CutKeyspaceKey(r.Key)
 	if r.Verb == kv.VerbRun || r.Verb == kv.VerbAsk || r.Verb == kv.VerbKeepAlive && len(row) > 0 {
 		d.keyspace(r.Key)
 		return
 	}
-	if r.Verb == kv.VerbExport || r.Verb == kv.VerbIngest || r.Verb == kv.VerbAbortRequest {
+	if r.Verb == kv.VerbExport || r.Verb == kv.VerbIngest || r.Verb == kv.VerbAbortRequest ||
+		r.Verb == kv.VerbMode {
 		// Administrators may export any replicated key. Package ranges rejects spans that include
 		// node-local records, and ingests of anything but user keys.
 		if d.perms != nil && d.perms.Global()&access.Admin == 0 {

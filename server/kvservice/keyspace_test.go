@@ -10,7 +10,7 @@ import (
 
 func isAdminVerb(v kv.Verb) bool {
 	return v == kv.VerbRun || v == kv.VerbAsk || v == kv.VerbExport || v == kv.VerbIngest ||
-		v == kv.VerbAbortRequest
+		v == kv.VerbAbortRequest || v == kv.VerbMode
 }
 
 func userVerbs() []kv.Verb { return slices.DeleteFunc(kv.Verbs(), isAdminVerb) }

@@ -7,6 +7,7 @@ import (
 
 // backups emits the driver's view of backups and restores.
 func (e Emitter) backups(s *adminpb.StatusReply) {
+	e.mode(s.GetMode())
 	e.Gauge("restores_unfinished", "Restores that are running or were interrupted.",
 		float64(len(s.GetRestores())))
 	for _, b := range s.GetBackups() {
@@ -18,5 +19,20 @@ func (e Emitter) backups(s *adminpb.StatusReply) {
 		restorable := meta.BackupProblem(r) == ""
 		e.Flag("backup_healthy", "Whether the backup can restore its checkpoint, and its lag is within its limit.", !b.GetBehind() && restorable, name, target)
 		e.Flag("backup_restorable", "Whether the backup can restore its checkpoint: the current timeline has a complete base backup, and the agent reports no problem such as a missing object.", restorable, name, target)
+	}
+}
+
+// mode emits the cluster's mode, and the progress of a standby.
+func (e Emitter) mode(s *adminpb.ModeStatus) {
+	r := s.GetRecord()
+	e.Gauge("cluster_mode", "The cluster's mode: 0 is read-write, 1 read-only and 2 offline.",
+		float64(r.GetWanted().GetMode()))
+	e.Flag("cluster_mode_unfinished", "Whether a change of mode is running or was interrupted.",
+		r.Unfinished())
+	if r.GetStandby() != nil {
+		e.Gauge("standby_lag_seconds", "Age of a standby's data, or of its unfinished first copy. It keeps growing while no process runs.",
+			float64(s.GetLagMillis())/1000)
+		e.Flag("standby_healthy", "Whether a standby can be promoted, has not stopped, and is less than five minutes behind.",
+			meta.StandbyProblem(s) == "")
 	}
 }

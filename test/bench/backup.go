@@ -68,7 +68,7 @@ type backupAgent struct {
 }
 
 // startAgent creates a backup and starts its agent, which begins with a base backup.
-func (s *store) startAgent() *backupAgent {
+func (s *store) startAgent(flags ...string) *backupAgent {
 	dir := s.b.TempDir()
 	a := &backupAgent{b: s.b, dir: filepath.Join(dir, "backup")}
 	where := []string{"--backup", a.dir, "--backup-key", filepath.Join(dir, "key")}
@@ -79,6 +79,7 @@ func (s *store) startAgent() *backupAgent {
 		T: s.b, Executable: s.Binary("flotilla"), LogPath: filepath.Join(dir, "log"),
 		Flags: append([]string{"backup", "run", "--endpoints", strings.Join(s.endpoints, ",")}, where...),
 	}
+	a.Flags = append(a.Flags, flags...)
 	a.Start()
 	s.b.Cleanup(func() {
 		if a.Kill(); s.b.failed {

@@ -51,6 +51,8 @@ func pageSections() []section {
 			"-records 200000 -duration 4s -rate 5000 -parts base,throughput,recovery", nil, 4.5},
 		{"restore", "a restore and a base backup, compared with kv import", restoreSection,
 			"-records 2000000", nil, 2.5},
+		{"standby", "a standby's lag, and the time of a planned promotion", standbySection,
+			"-records 2000000 -value-size 1024", nil, 12},
 		{"steady", "overwrites while history is discarded, compared with etcd", steady,
 			"-duration 4m -memory 2048", etcd, 11.5},
 		{"soak", "overwrites at 70% of the sustained rate, for several GC windows", soak,

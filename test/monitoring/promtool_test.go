@@ -127,6 +127,10 @@ func scenarios() []scenario {
 		{"overload", 8, series{requests("overloaded"): "0+500"}, "RequestsFailing"},
 		{"backup behind", 11, series{backupHealthy: "0"}, "BackupBehind"},
 		{"no base backup", 61, series{backupRestorable: "0"}, "BackupNotRestorable"},
+		{"read-only", 16, series{"flotilla_cluster_mode": "1", "flotilla_cluster_mode_unfinished": "0"}, "WritesStopped"},
+		{"stopped standby", 16, series{
+			"flotilla_cluster_mode": "2", "flotilla_cluster_mode_unfinished": "0", "flotilla_standby_healthy": "0",
+		}, "StandbyUnhealthy"},
 		{"interrupted restore", 61, series{"flotilla_restores_unfinished": "1"}, "RestoreUnfinished"},
 		{"disk filling", 11, series{"flotilla_disk_free_bytes": "10"}, "DiskFilling"},
 		{"disk full", 2, series{"flotilla_store_read_only": "1"}, "DiskFull"},

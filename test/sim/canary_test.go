@@ -46,3 +46,9 @@ func TestPlantedBugsInSingleUseIDsAreCaught(t *testing.T) {
 		t.Run(string(bug), func(t *testing.T) { catch(t, bug, withGateways) })
 	}
 }
+
+func TestPlantedBugsInModesAreCaught(t *testing.T) {
+	for _, bug := range canary.ModeBugs() {
+		t.Run(string(bug), func(t *testing.T) { catch(t, bug, withModes) })
+	}
+}

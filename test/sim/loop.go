@@ -102,6 +102,7 @@ const (
 	concernRemoval
 	concernCorrection
 	concernGateway
+	concernMode
 )
 
 func stream(seed uint64, concern uint64) *rand.Rand {

@@ -38,6 +38,7 @@ type Options struct {
 	Sessions   int       // number of clients with sessions
 	Gateways   int       // number of clients that deliver requests with single-use IDs
 	Creators   int       // number of clients that share an etcd keyspace
+	Modes      bool      // an administrator keeps changing the mode; needs Expiry to be false
 	Removals   bool      // etcd keyspaces are removed and used again
 	Expiry     bool      // clients create, renew and read keys with short TTLs
 	Backups    bool      // a continuous backup runs; needs Txns.Late to be false

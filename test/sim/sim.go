@@ -178,6 +178,7 @@ func (s *Sim) run() {
 	s.creators.begin()
 	s.beginRemovals()
 	s.beginGateways()
+	s.beginModes()
 	s.rollback.begin()
 	s.watch()
 	end := s.loop.now + s.options.Duration

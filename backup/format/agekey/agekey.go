@@ -113,3 +113,12 @@ func (k *Key) Decrypt(src io.Reader) (io.Reader, error) {
 	}
 	return r, err
 }
+
+// Secret implements format.Key. It returns the object's file key.
+func (k *Key) Secret(object []byte) ([]byte, error) {
+	header, err := age.ExtractHeader(bytes.NewReader(object))
+	if err != nil {
+		return nil, err
+	}
+	return age.DecryptHeader(header, k.identities...)
+}

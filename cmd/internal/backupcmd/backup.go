@@ -37,7 +37,7 @@ credentials file (AWS_PROFILE).`,
   flotilla backup ls`,
 	})
 	cmd.AddCommand(initCommand(a), runCommand(a), lsCommand(a), verifyCommand(a), historyCommand(a),
-		stopCommand(a))
+		changesCommand(a), stopCommand(a))
 	return cmd
 }
 

@@ -2,6 +2,7 @@ package backupcmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -18,6 +19,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/atomicfile"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/ops"
+	"github.com/flotilla-kv/flotilla/ops/record"
 )
 
 const restoreHelp = `Restore a backup: everything, the native keys with a prefix, or one etcd keyspace. The default is
@@ -44,7 +46,8 @@ out the keys that were attached to sessions, such as locks. A keyspace returns w
 authentication and settings. Every such change is listed before the first write, and by --dry-run.
 
 The backup and the destination are checked before anything is written. The restore itself is not
-atomic: stop the applications that use the destination. flotilla health fails until it ends. After
+atomic: stop the applications that use the destination, or add --offline to a full restore, which
+refuses all clients until the data is complete. flotilla health fails until it ends. After
 an interruption, run the same command again; it continues with the same moment, even if --at is
 an age or is omitted.
 
@@ -53,6 +56,15 @@ that applications keep in keys go back with the data. See docs/operate/restore.m
 
 // restoreMemoryLimit makes the garbage collector work harder before the process reaches 512 MiB.
 const restoreMemoryLimit = 400 << 20
+
+// limitMemory applies that limit, unless the user has set one, until undo is called.
+func limitMemory() (undo func()) {
+	old := debug.SetMemoryLimit(-1)
+	if os.Getenv("GOMEMLIMIT") == "" {
+		debug.SetMemoryLimit(restoreMemoryLimit)
+	}
+	return func() { debug.SetMemoryLimit(old) }
+}
 
 // restorer is one run of flotilla restore.
 type restorer struct {
@@ -99,6 +111,8 @@ func RestoreCommand(a *cli.App) *cobra.Command {
 	f.StringVar(&o.As, "as", "", "restore the prefix or the keyspace under this name")
 	f.BoolVar(&r.hex, "hex", false, "--prefix and --as are in hex (for binary keys)")
 	f.BoolVar(&o.Replace, "replace", false, "overwrite the destination, and delete what did not exist then")
+	f.BoolVar(&o.Offline, "offline", false, "keep the cluster offline during a full restore, so that clients see all of it or none")
+	f.BoolVar(&o.EndRollback, "yes", false, "with --offline: accept that it ends the rollback to earlier releases")
 	f.BoolVar(&o.Undelete, "undelete", false, "bring back only the keys with --prefix that were deleted after --at")
 	f.BoolVar(&o.Salvage, "salvage", false, "restore what is intact in a damaged backup, and list what is missing")
 	f.BoolVar(&o.DryRun, "dry-run", false, "check and count, but write nothing")
@@ -148,8 +162,8 @@ func (r *restorer) parse(given func(name string) bool) (err error) {
 			return err
 		}
 	}
-	if info, err := os.Stat(o.TempDir); o.TempDir != "" && (err != nil || !info.IsDir()) {
-		return cli.Usagef("--temp-dir %s is not a directory: create it, or choose another", o.TempDir)
+	if err := checkTempDir(o.TempDir); err != nil {
+		return err
 	}
 	if !given("format") {
 		r.format = "tsv"
@@ -160,6 +174,13 @@ func (r *restorer) parse(given func(name string) bool) (err error) {
 	o.Timeout = r.app.Timeout
 	_, err = kvfile.WriterFor(r.format)
 	return err
+}
+
+func checkTempDir(dir string) error {
+	if info, err := os.Stat(dir); dir != "" && (err != nil || !info.IsDir()) {
+		return cli.Usagef("--temp-dir %s is not a directory: create it, or choose another", dir)
+	}
+	return nil
 }
 
 // checkCombination rejects flags that contradict each other or would have no effect.
@@ -176,7 +197,7 @@ func (r *restorer) checkCombination(given func(name string) bool) error {
 			"needs --prefix, and --at with a moment before the deletion: flotilla backup history --prefix shows it"},
 		{[]string{"replace", "as", "out", "salvage"}, o.Undelete,
 			"cannot be combined with --undelete, which only adds keys in place: omit one of them"},
-		{[]string{"skip-backup-check"}, toFile || !o.Everything(),
+		{[]string{"skip-backup-check", "offline"}, toFile || !o.Everything(),
 			"is for a full restore into a cluster: omit it"},
 		{[]string{"format", "checksum"}, !toFile, "is for a file: add --out FILE, or omit it"},
 		{[]string{"format", "checksum", "as"}, toFile && o.Keyspace != "",
@@ -205,9 +226,7 @@ func (r *restorer) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if os.Getenv("GOMEMLIMIT") == "" {
-		defer debug.SetMemoryLimit(debug.SetMemoryLimit(restoreMemoryLimit))
-	}
+	defer limitMemory()()
 	r.bar = &progressBar{Progress: cli.NewProgress(r.app.Stderr)}
 	r.o.Progress, r.o.Began = r.bar.update, r.began
 	began := time.Now()
@@ -345,6 +364,9 @@ func (r *restorer) giveUp(ctx context.Context) error {
 		return r.app.PrintJSON(map[string]string{"abandoned": what})
 	}
 	r.log(fmt.Sprintf("OK  abandoned the restore of %s; its data may be incomplete", what))
+	if err := record.New(c).CheckWritable(ctx); errors.Is(err, ops.ErrRefused) {
+		r.log("note  " + err.Error())
+	}
 	if r.o.Prefix == "" {
 		r.log("note   a keyspace that flotilla etcd ls shows as loading rejects its clients until you restore it with --replace, or delete it")
 	}

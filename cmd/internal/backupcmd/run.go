@@ -25,7 +25,7 @@ when the log has outgrown the last one, verifies it, and then deletes what --kee
 allow. Once it has started, it retries for as long as the cluster or the target is down. The
 cluster keeps the missing history for up to a day, and flotilla health fails after five minutes.
 
-A second agent with the same settings waits as a standby, and takes over 15 seconds after the first
+A second agent with the same settings waits as a spare, and takes over 15 seconds after the first
 has failed or reported that it cannot upload. On SIGTERM or Ctrl-C, an agent stores the last writes
 and hands over at once. To end the backup for good, use flotilla backup stop.
 

@@ -243,3 +243,18 @@ func (a *App) ConnectTo(ctx context.Context, endpoint string) (*client.Client, e
 	t.Endpoints = []string{endpoint}
 	return a.openIfRunning(ctx, t)
 }
+
+// ConnectOther opens a client of a second cluster, which the caller must close. name is a context,
+// or a list of addresses that take this command's credentials.
+func (a *App) ConnectOther(ctx context.Context, name string) (*client.Client, error) {
+	t, err := a.Target()
+	if strings.Contains(name, ":") {
+		t.Endpoints, t.Source, t.Origin = strings.Split(name, ","), "--from", endpoints.FromList
+	} else {
+		t, err = endpoints.Resolve(endpoints.Flags{Context: name})
+	}
+	if err != nil {
+		return nil, err
+	}
+	return a.open(ctx, t)
+}

@@ -139,7 +139,7 @@ func describeEntry(e *raftpb.Entry) (kind string, batch []byte) {
 	}
 	names := map[logentry.Kind]string{
 		logentry.Split: "split", logentry.GCThreshold: "gc-threshold", logentry.Barrier: "barrier",
-		logentry.MergeMark: "merge-mark", logentry.Absorb: "absorb",
+		logentry.MergeMark: "merge-mark", logentry.Absorb: "absorb", logentry.Mode: "mode",
 	}
 	if name, known := names[h.Kind]; known {
 		return name, nil

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -65,6 +66,9 @@ collected, the command fails and you must read the keys again.`,
 					a.Logf("to resume this watch, use --after %d", last)
 				}
 				return nil
+			}
+			if errors.Is(err, client.ErrTooOld) {
+				return fmt.Errorf("%w; flotilla backup changes reads older changes from a backup", err)
 			}
 			return err
 		},

@@ -23,6 +23,7 @@ import (
 	planner "github.com/flotilla-kv/flotilla/internal/recovery"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
+	"github.com/flotilla-kv/flotilla/ops/mode"
 	"github.com/flotilla-kv/flotilla/ops/rebuild"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
@@ -225,7 +226,7 @@ func (r *clusterRecovery) apply(
 			r.app.Logf("a second survey shows that every key is served")
 			report.Unregistered, err = r.decommission(ctx)
 		}
-		if err == nil && state != nil {
+		if err == nil {
 			report.WrittenBack, err = r.writeBack(ctx, state)
 		}
 		if err == nil {
@@ -243,6 +244,21 @@ func (r *clusterRecovery) apply(
 	return report.print(r.app)
 }
 
+// recoverMode restores the cluster's mode in the recovered ranges, and lets c write despite it.
+func recoverMode(ctx context.Context, a *cli.App, c ops.Conn) error {
+	s := mode.New(c)
+	if err := s.Recover(ctx); err != nil {
+		return fmt.Errorf("restore the cluster's mode: %w", err)
+	}
+	if r := s.Record(); r.GetStandby() != nil {
+		a.Logf("the cluster stays a standby, and needs a new copy: start flotilla standby run again")
+	} else if r.Restricted() {
+		a.Logf("the cluster stays %s", r.GetWanted().Summary())
+	}
+	return nil
+}
+
+// writeBack restores the mode, and then the data of state, unless that is nil.
 func (r *clusterRecovery) writeBack(
 	ctx context.Context, state *writeback.State,
 ) (*writeback.Result, error) {
@@ -250,8 +266,12 @@ func (r *clusterRecovery) writeBack(
 	if err != nil {
 		return nil, err
 	}
+	conn := ops.Conn{Client: c, Timeout: r.app.Timeout}
+	if err := recoverMode(ctx, r.app, conn); err != nil || state == nil {
+		return nil, errors.Join(err, c.Close())
+	}
 	progress := cli.NewProgress(r.app.Stderr)
-	done, err := state.Write(ctx, ops.Conn{Client: c, Timeout: r.app.Timeout}, func(n bulk.Counts) {
+	done, err := state.Write(ctx, conn, func(n bulk.Counts) {
 		progress.Update("writing back: %d keys of this span compared, %d written", n.Rows, n.Written)
 	})
 	progress.Clear()

@@ -12,6 +12,7 @@ import (
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/ops"
+	"github.com/flotilla-kv/flotilla/ops/mode"
 	"github.com/flotilla-kv/flotilla/ops/replicas"
 	"github.com/flotilla-kv/flotilla/ops/sessions"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -80,7 +81,11 @@ func RecoverCommand(a *cli.App) *cobra.Command {
 				ctx context.Context, c *client.Client, keepAlive func(),
 			) error {
 				s.conn, s.keepAlive = ops.Conn{Client: c}, keepAlive
-				return s.run(ctx)
+				if err := s.run(ctx); err != nil {
+					return err
+				}
+				s.restoreMode(ctx)
+				return nil
 			})
 		},
 	}
@@ -107,6 +112,24 @@ type rangeRecovery struct {
 	// sessionReplicas were read into attached, and are ordered by start key.
 	sessionReplicas []*adminpb.RangeCopy
 	sessionsLoaded  bool
+}
+
+// restoreMode gives the recovered ranges the cluster's mode, if it has one. That fails while other
+// ranges are unavailable, and the recovery of the last one then does it.
+func (s *rangeRecovery) restoreMode(ctx context.Context) {
+	if len(s.done) == 0 {
+		return
+	}
+	s.keepAlive()
+	c := ops.Conn{Client: s.conn.Client, Timeout: s.app.Timeout / 2}
+	current := mode.New(c)
+	defer current.Drop() // a shell keeps the client
+	if status, _ := current.Read(ctx); status == nil {
+		return
+	}
+	if err := recoverMode(ctx, s.app, c); err != nil {
+		s.app.Logf("warning: %v; once all ranges are available, set it again with flotilla mode, or restart a standby with --replace", err)
+	}
 }
 
 // recoverAll recovers every leaderless range that has a replica on the kept node. The system range

@@ -86,10 +86,11 @@ func addCommands(root *cobra.Command, a *cli.App) {
 	cli.AddSection(root, "Monitor and diagnose", append(observecmd.Commands(a),
 		clustercmd.StatusCommand(a), clustercmd.HealthCommand(a), consolecmd.Command(a))...)
 	cli.AddSection(root, "Manage the cluster", nodes, ranges, clustercmd.PlacementCommand(a),
-		clustercmd.UpgradeCommand(a), clustercmd.ClockCommand(a))
+		clustercmd.UpgradeCommand(a), clustercmd.ClockCommand(a), clustercmd.ModeCommand(a))
 	cli.AddSection(root, "Control access", authcmd.CertCommand(a), authcmd.AccessCommand(a))
 	cli.AddSection(root, "Back up and recover",
-		backupcmd.Command(a), backupcmd.RestoreCommand(a), recovercmd.ClusterCommand(a))
+		backupcmd.Command(a), backupcmd.RestoreCommand(a), recovercmd.ClusterCommand(a),
+		backupcmd.StandbyCommand(a))
 	const other = "Other commands"
 	cli.AddSection(root, other, versionCommand(a))
 	root.SetHelpCommandGroupID(other)

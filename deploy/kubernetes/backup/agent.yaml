@@ -1,4 +1,4 @@
-# The backup agent and its standby. They need two Secrets: see docs/operate/kubernetes.md.
+# The backup agent and its spare. They need two Secrets: see docs/operate/kubernetes.md.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -30,6 +30,9 @@ var (
 	errStopping = errors.New("stopping: this node is handing over its leaders")
 )
 
+// ErrOffline means that the node is sound, but its cluster refuses clients.
+var ErrOffline = errors.New("offline: the cluster refuses clients; see flotilla mode")
+
 // State records whether a node should get requests, and implements gRPC's health service. It is
 // safe for concurrent use.
 type State struct {
@@ -38,6 +41,7 @@ type State struct {
 
 	mu        sync.Mutex // held while calling Server, so that watchers see changes in order
 	err       error
+	sound     error // what err is while the node reaches a leader
 	reached   time.Time
 	lastCheck time.Time
 	checks    int
@@ -70,9 +74,18 @@ func (s *State) Observe(reached bool) {
 	defer s.mu.Unlock()
 	if reached {
 		s.reached = time.Now()
-		s.set(nil)
-	} else if s.err == nil && time.Since(s.reached) >= cutOffAfter {
+		s.set(s.sound)
+	} else if (s.err == nil || s.err == ErrOffline) && time.Since(s.reached) >= cutOffAfter {
 		s.set(errCutOff)
+	}
+}
+
+// SetOffline records the cluster's mode, which takes effect with the next Observe.
+func (s *State) SetOffline(offline bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.sound = nil; offline {
+		s.sound = ErrOffline
 	}
 }
 

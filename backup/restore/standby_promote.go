@@ -1,0 +1,352 @@
+package restore
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/client"
+	model "github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/ops"
+	"github.com/flotilla-kv/flotilla/ops/bulk"
+	"github.com/flotilla-kv/flotilla/ops/keyspaces"
+	"github.com/flotilla-kv/flotilla/ops/mode"
+	"github.com/flotilla-kv/flotilla/ops/record"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// PromoteOptions configures a promotion.
+type PromoteOptions struct {
+	// Primary, if not nil, is taken offline first, so that nothing is lost.
+	Primary *client.Client
+	// Drill leaves no note in the backup, so that the primary keeps serving.
+	Drill bool
+	// AsIs reads no more of the log. Only then may the backup be nil.
+	AsIs bool
+	// Options gives DryRun, EndRollback (for the primary), TempDir, Timeout and Progress.
+	Options
+}
+
+// Promotion describes what a promotion did, or would do.
+type Promotion struct {
+	// Version is the primary's last version that the cluster has.
+	Version hlc.Timestamp
+	// Repeated is set if an earlier command has promoted the cluster.
+	Repeated bool
+	Drill    bool
+	Warnings []string
+}
+
+// promotion is one run of Promote.
+type promotion struct {
+	*standby
+	options PromoteOptions
+	primary *cluster
+	result  Promotion
+}
+
+// Promote opens a standby for clients. After a failure, calling it again continues.
+func Promote(
+	ctx context.Context, c *client.Client, b *format.Backup, o PromoteOptions,
+) (Promotion, error) {
+	p := &promotion{options: o, result: Promotion{Drill: o.Drill}, standby: &standby{
+		cluster: newCluster(c, o.Timeout), backup: b, o: o.Options,
+		log: slog.New(slog.DiscardHandler),
+	}}
+	status, err := p.mode.Read(ctx)
+	if r := status.GetRecord(); r.GetStandby() == nil && r.GetPromoted() != nil &&
+		r.GetWanted().GetMode() == mode.ReadWrite {
+		err := p.repeat(ctx)
+		return p.result, err
+	}
+	if err == nil {
+		err = p.check(ctx)
+	}
+	if err != nil || o.DryRun {
+		return p.result, err
+	}
+	if err = p.renewing(ctx, p.prepare); err == nil {
+		err = p.open(ctx)
+	}
+	if err != nil {
+		p.release(ctx, nil)
+		err = fmt.Errorf("%w; the promotion is unfinished: run the command again", err)
+	}
+	return p.result, err
+}
+
+func (p *promotion) warnf(format string, args ...any) {
+	p.result.Warnings = append(p.result.Warnings, fmt.Sprintf(format, args...))
+}
+
+// checkCopy returns an error unless the cluster is a standby of the backup, with a complete copy.
+func (s *standby) checkCopy() error {
+	switch p := s.progress(); {
+	case p == nil:
+		return ops.Errorf(client.ErrConflict, "the cluster is not a standby: check --endpoints, or start flotilla standby run")
+	case p.Applied == 0:
+		return ops.Errorf(client.ErrConflict, "the standby has not finished its first copy: let flotilla standby run finish it")
+	case s.backup == nil:
+		return nil
+	}
+	return s.checkBackup()
+}
+
+// check changes nothing, and finds the version that the promotion will at least reach.
+func (p *promotion) check(ctx context.Context) error {
+	if err := p.checkCopy(); err != nil {
+		return err
+	}
+	r := p.progress()
+	p.result.Version = hlc.Timestamp(r.Applied)
+	switch {
+	case r.Committed && !r.Drill && p.options.Drill:
+		return ops.Errorf(client.ErrConflict, "a real promotion has begun: finish it without --drill")
+	case p.options.AsIs:
+		p.warnf("the rest of the log is not read, so writes that the backup has may be lost too")
+		return p.awaitBatch(ctx)
+	case p.options.Primary != nil:
+		if err := p.checkPrimary(ctx); err != nil {
+			return err
+		}
+	}
+	if r.Committed && !r.Drill {
+		return nil
+	}
+	p.o.report(Progress{Step: "checking the rest of the log"})
+	p.resume(false)
+	for began := time.Now(); p.tail.At.Wall() < began.UnixMilli(); {
+		chunk, err := p.tail.Next(ctx, func(row *rows.Row) { row.Value = nil })
+		if err != nil {
+			return fmt.Errorf("%w; nothing was changed: make the backup readable, let flotilla standby run --replace copy its latest state, or add --as-is to open the cluster as of %s", err, FormatTime(hlc.Timestamp(r.Applied)))
+		}
+		if chunk == nil {
+			break
+		}
+		p.tail.At, p.result.Version = chunk.End, chunk.End
+		_ = chunk.Close() // only a temporary file is released
+	}
+	return nil
+}
+
+func errInsideBatch() error {
+	return ops.Errorf(client.ErrConflict, "the standby stopped inside a batch, and holds parts of transactions: make the backup readable, and promote it without --as-is")
+}
+
+// awaitBatch lets a running process finish its batch.
+func (p *promotion) awaitBatch(ctx context.Context) error {
+	ctx, cancel := p.Limit(ctx)
+	defer cancel()
+	for p.progress().GetApplied() != p.progress().GetTarget() {
+		if _, err := p.mode.Read(ctx); err != nil || ctxtime.Sleep(ctx, retryDelay) != nil {
+			return errInsideBatch()
+		}
+	}
+	return p.checkCopy()
+}
+
+// checkPrimary returns an error unless the primary's last writes can reach the standby.
+func (p *promotion) checkPrimary(ctx context.Context) error {
+	a := newCluster(p.options.Primary, p.Timeout)
+	status, err := callAdmin(ctx, a, adminpb.AdminClient.Status, &adminpb.StatusRequest{})
+	if err == nil {
+		_, err = a.mode.Read(ctx)
+	}
+	switch {
+	case err != nil:
+		return fmt.Errorf("the primary: %w; if it is lost, omit --from", err)
+	case format.ClusterID(status.GetClusterId()) != p.backup.Cluster():
+		return invalidf("--from names another cluster than the one that %v backs up", p.backup.Target())
+	case a.mode.Record().GetStandby() != nil || a.mode.Record().GetBeforeRestore() != nil:
+		return ops.Errorf(client.ErrConflict, "the primary is itself a standby, or is being restored: see its flotilla mode")
+	}
+	if p.primary = a; a.mode.Record().GetDemoted() {
+		return nil // the log may be complete already
+	}
+	if r := p.progress(); r.Committed && !r.Drill {
+		return errUnplanned()
+	}
+	own, err := retry(ctx, a, func(ctx context.Context) (record.Backup, error) {
+		return a.records.Backup(ctx, p.backup.ID())
+	})
+	if ops.Transient(err) {
+		return err
+	}
+	if !agentRuns(&own) || own.Error != "" || own.Lag > record.DefaultMaxLag ||
+		own.Timeline != format.Timeline(p.progress().Timeline).String() {
+		return ops.Errorf(client.ErrConflict, "the primary's last writes could not reach the standby: start or repair its flotilla backup run, and wait until flotilla health passes on both clusters")
+	}
+	if err := a.mode.CheckSupport(ctx, p.o.EndRollback); err != nil {
+		return fmt.Errorf("the primary: %w", err)
+	}
+	return nil
+}
+
+func errUnplanned() error {
+	return ops.Errorf(client.ErrConflict, "a promotion has begun that lacks the primary's last writes: finish it with --apply instead of --from")
+}
+
+// prepare does everything but open the cluster.
+func (p *promotion) prepare(ctx context.Context) error {
+	if err := p.takeOver(ctx, nil); err != nil {
+		return err
+	}
+	if err := p.applyRest(ctx); err != nil {
+		return err
+	}
+	r := p.progress()
+	if r.Applied != r.Target {
+		return errInsideBatch()
+	}
+	// The version is recorded before the note names it, and cannot change afterwards.
+	err := p.update(ctx, func(r *metapb.StandbyRecord) {
+		r.Committed, r.Drill = true, p.options.Drill
+	})
+	if err == nil {
+		err = p.announce(ctx, p.progress())
+	}
+	passed := hlc.Timestamp(r.Applied)
+	if p.primary == nil && !p.options.Drill {
+		passed += hlc.New(clockMargin.Milliseconds(), 0)
+	}
+	p.o.report(Progress{Step: "waiting until the cluster's clock is past the primary's"})
+	if err == nil {
+		err = p.awaitVersion(ctx, passed)
+	}
+	if err == nil {
+		err = p.openKeyspaces(ctx)
+	}
+	if err == nil {
+		err = p.discardHistory(ctx)
+	}
+	return err
+}
+
+// applyRest applies the log up to its end, or in a planned promotion up to the primary's.
+func (p *promotion) applyRest(ctx context.Context) error {
+	final := p.options.AsIs || p.progress().Committed && !p.progress().Drill
+	p.o.report(Progress{Step: "applying the rest of the log"})
+	if p.resume(false); !final { // first, which shortens the time for which neither cluster serves
+		now := hlc.New(time.Now().UnixMilli(), 0)
+		if err := p.catchUp(ctx, max(now, p.result.Version, p.tail.AtLeast)); err != nil {
+			return err
+		}
+	}
+	if p.primary == nil {
+		return nil
+	}
+	p.o.report(Progress{Step: "taking the primary offline"})
+	if err := p.primary.mode.Demote(ctx); err != nil {
+		return fmt.Errorf("the primary: %w", err)
+	}
+	p.o.report(Progress{Step: "waiting for the primary's last writes"})
+	last := hlc.Timestamp(p.primary.mode.Record().GetVersion())
+	if final && p.tail.At < last {
+		return errUnplanned()
+	}
+	for began := time.Now(); ; {
+		if err := p.catchUp(ctx, last); err != nil || p.tail.At >= last {
+			return err
+		}
+		if time.Since(began) > maxBackupWait {
+			return ops.Errorf(client.ErrUnavailable, "the primary is offline, but its backup lacks its last writes: start or repair its agent, or reopen it with flotilla mode read-write --force")
+		}
+		if err := ctxtime.Sleep(ctx, retryDelay); err != nil {
+			return err
+		}
+	}
+}
+
+// announce stores the note that takes the primary offline, and ends the feeds.
+func (p *promotion) announce(ctx context.Context, r *metapb.StandbyRecord) error {
+	p.result.Version, p.result.Drill = hlc.Timestamp(r.Applied), r.Drill
+	err := errors.New("the backup is not available")
+	if p.backup != nil && p.backup.ID() == r.Backup {
+		ctx, cancel := p.Limit(ctx)
+		defer cancel()
+		if load, _ := p.backup.LastLoad(ctx); load.Unfinished(p.result.Version) {
+			p.warnf("a restore or a bulk import was unfinished at that moment, so it has loaded only some keys: repeat it")
+		}
+		if !r.Drill {
+			err = p.backup.WritePromotion(ctx, format.Timeline(r.Timeline), p.result.Version)
+		}
+	}
+	switch {
+	case r.Drill || err == nil:
+	case p.options.AsIs || p.primary != nil:
+		p.warnf("the backup has no note of the promotion, which stops the old primary and its feeds (%v): repeat this command once it can be written", err)
+	default:
+		return fmt.Errorf("store the note that stops the old primary (--as-is goes on without it): %w", err)
+	}
+	return nil
+}
+
+// openKeyspaces raises the revisions of all keyspaces above the primary's.
+func (p *promotion) openKeyspaces(ctx context.Context) error {
+	now, err := p.now(ctx)
+	if err != nil {
+		return err
+	}
+	span, mirror := prefixSpan(kv.KeyspacePrefix), keyspaces.NewMirror(ctx, p.Conn)
+	starts, err := bulk.Boundaries(ctx, p.Raw(), span.Start, span.End, p.Timeout)
+	for i := 0; i < len(starts) && err == nil; i++ {
+		if kv.IsKeyspaceHead(starts[i]) {
+			err = p.openKeyspace(ctx, starts[i], now, mirror)
+		}
+	}
+	return cmp.Or(mirror.Finish(), err)
+}
+
+func (p *promotion) openKeyspace(
+	ctx context.Context, key []byte, now hlc.Timestamp, mirror *keyspaces.Mirror,
+) error {
+	row, err := p.first(ctx, format.Span{Start: key, End: append(slices.Clip(key), 0)})
+	if err != nil {
+		return err
+	}
+	head, err := model.DecodeHead(row.Value)
+	if err != nil {
+		return err
+	}
+	if head.Loading != 0 {
+		p.warnf("keyspace %s was being imported or restored, and rejects its clients until you repeat that", key[1:len(key)-1])
+	}
+	return mirror.Add(rows.Row{Key: key, Value: head.Promoted(now)})
+}
+
+func (p *promotion) open(ctx context.Context) error {
+	p.o.report(Progress{Step: "opening the cluster"})
+	if err := p.remove(ctx, newMarker(&Options{}, 0)); err != nil {
+		return err
+	}
+	return p.mode.Set(ctx, mode.ReadWrite, "",
+		func(r *metapb.ModeRecord) { r.Promoted, r.Standby = r.Standby, nil })
+}
+
+// repeat finishes a promotion that had begun to open the cluster.
+func (p *promotion) repeat(ctx context.Context) error {
+	r := p.mode.Record()
+	if r.Promoted.Drill && !p.options.Drill {
+		return ops.Errorf(client.ErrConflict, "a drill has opened the cluster, so it lacks the primary's later writes: run flotilla standby run --replace first")
+	}
+	p.result.Repeated, p.result.Version = true, hlc.Timestamp(r.Promoted.Applied)
+	if r.Unfinished() && !p.o.DryRun {
+		if err := p.mode.Set(ctx, mode.ReadWrite, "", nil); err != nil {
+			return err
+		}
+	}
+	if p.o.DryRun || p.options.Drill {
+		return nil
+	}
+	return p.announce(ctx, r.Promoted)
+}

@@ -1,0 +1,240 @@
+// Package mode changes the cluster's mode, which only administrators may do.
+//
+// A change first stores a record with a new epoch, by compare-and-swap. It then gives every range
+// that mode (ranges/mode.go), and last stores the version from which all have it. Ranges ignore
+// lower epochs, so of two concurrent changes the later one wins everywhere. An interrupted change
+// is finished by making another.
+//
+// The process that has made the last change holds the mode, and may still write. The next change
+// fences it: once that is finished, nothing that it has sent can be applied.
+package mode
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/user"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
+	"github.com/flotilla-kv/flotilla/internal/version"
+	"github.com/flotilla-kv/flotilla/ops"
+	"github.com/flotilla-kv/flotilla/ops/bulk"
+	"github.com/flotilla-kv/flotilla/ops/record"
+	"github.com/flotilla-kv/flotilla/placement/meta"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// The modes.
+const (
+	ReadWrite = metapb.Mode_MODE_READ_WRITE
+	ReadOnly  = metapb.Mode_MODE_READ_ONLY
+	Offline   = metapb.Mode_MODE_OFFLINE
+)
+
+// MaxReason limits a reason, in bytes.
+const MaxReason = 200
+
+// ErrSuperseded means that another process has changed the record.
+var ErrSuperseded = fmt.Errorf("%w: another command has changed the cluster's mode meanwhile: see flotilla mode", client.ErrConflict)
+
+// Switch reads and changes the mode of one cluster. It is safe for concurrent use.
+type Switch struct {
+	conn    ops.Conn
+	records *record.Store
+	owner   string
+
+	mu     sync.Mutex // held while the record is written
+	record atomic.Pointer[metapb.ModeRecord]
+}
+
+// New returns a Switch. Its changes succeed only if nobody has made one since its last Read.
+func New(c ops.Conn) *Switch {
+	return &Switch{conn: c, records: record.New(c.Client), owner: record.NewOwner()}
+}
+
+// Read reads the mode, which is nil if it has never been changed.
+func (s *Switch) Read(ctx context.Context) (*adminpb.ModeStatus, error) {
+	ctx, cancel := s.conn.Limit(ctx)
+	defer cancel()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for {
+		status, err := s.records.Mode(ctx)
+		if err == nil {
+			s.record.Store(status.GetRecord())
+		}
+		if !ops.Transient(err) || ctxtime.Sleep(ctx, 100*time.Millisecond) != nil {
+			return status, err
+		}
+	}
+}
+
+// Record returns the record as last read or written. It may be nil, and must not be modified.
+func (s *Switch) Record() *metapb.ModeRecord { return s.record.Load() }
+
+// Owns reports whether this Switch wrote that record.
+func (s *Switch) Owns() bool { return s.Record().GetHeader().GetOwner() == s.owner }
+
+// CheckSupport returns an error if the cluster cannot have a mode, or if that would end its
+// rollback without the user's consent.
+func (s *Switch) CheckSupport(ctx context.Context, consent bool) error {
+	if s.Record() != nil {
+		return nil
+	}
+	ctx, cancel := s.conn.Limit(ctx)
+	defer cancel()
+	ends, err := s.records.CheckModes(ctx)
+	if ends && !consent {
+		return ops.Errorf(ops.ErrRefused, "the first change of mode ends the rollback: afterwards, the nodes cannot go back to a release before %s; add --yes to accept that", version.Modes.OldestRelease())
+	}
+	return err
+}
+
+// Set changes the mode. edit, if not nil, changes the rest of the record in the same write.
+func (s *Switch) Set(
+	ctx context.Context, to metapb.Mode, reason string, edit func(*metapb.ModeRecord),
+) error {
+	old := s.Record()
+	wanted := &metapb.RangeMode{
+		Mode: to, Reason: meta.OneLine(reason), NotBefore: old.GetWanted().GetNotBefore(),
+	}
+	// This also shows that all ranges have a leader, before anything is changed.
+	now, err := bulk.ClusterNow(ctx, s.conn)
+	if err != nil {
+		return fmt.Errorf("the mode is unchanged, because not every range is available: %w", err)
+	}
+	// The clock keeps the epochs rising if the record is lost or rolled back.
+	wanted.Epoch = max(old.GetWanted().GetEpoch()+1, uint64(now))
+	if old.GetWanted().GetMode() == Offline && to != Offline {
+		wanted.NotBefore = uint64(now)
+	}
+	err = s.Update(ctx, func(r *metapb.ModeRecord) {
+		r.Wanted, r.Version, r.SetBy, r.SetMillis = wanted, 0, operator(), now.Wall()
+		if edit != nil {
+			edit(r)
+		}
+		if !r.Demoted && r.Standby == nil && (old.GetDemoted() || old.GetStandby() != nil) {
+			r.Reinstated = uint64(now)
+		}
+	})
+	if err != nil {
+		return err
+	}
+	from, err := bulk.SetMode(ctx, s.conn, wanted)
+	if errors.Is(err, client.ErrInvalid) {
+		return ErrSuperseded
+	} else if err != nil {
+		return fmt.Errorf("not all ranges are %s yet, so run the command again: %w", to.Name(), err)
+	}
+	return s.Update(ctx, func(r *metapb.ModeRecord) { r.Version = uint64(from) })
+}
+
+func operator() string {
+	host, _ := os.Hostname() // descriptive only
+	if u, err := user.Current(); err == nil {
+		host = u.Username + "@" + host
+	}
+	return meta.OneLine(host)
+}
+
+// Hold lets the client read and write despite the mode that this Switch has just set.
+func (s *Switch) Hold() { s.setEpoch(s.Record().GetWanted().GetEpoch()) }
+
+// Inspect lets the client read despite any mode, and makes its writes fail.
+func (s *Switch) Inspect() { s.setEpoch(1) }
+
+// Drop makes the client an ordinary one again.
+func (s *Switch) Drop() { s.setEpoch(0) }
+
+func (s *Switch) setEpoch(epoch uint64) {
+	clienthook.EnvOf(s.conn.Client).WithCore(
+		func(k *core.Core, _ time.Duration) { k.SetEpoch(epoch) })
+}
+
+// Update changes the record, but no range.
+func (s *Switch) Update(ctx context.Context, edit func(*metapb.ModeRecord)) error {
+	return s.write(ctx, s.owner, edit)
+}
+
+// Release is a last Update, after which the record has no owner.
+func (s *Switch) Release(ctx context.Context, edit func(*metapb.ModeRecord)) error {
+	return s.write(ctx, "", edit)
+}
+
+func (s *Switch) write(ctx context.Context, owner string, edit func(*metapb.ModeRecord)) error {
+	ctx, cancel := s.conn.Limit(ctx)
+	defer cancel()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for base := s.Record(); ; {
+		next := cmp.Or(proto.CloneOf(base), &metapb.ModeRecord{})
+		edit(next)
+		stored, err := s.records.PutMode(ctx, next, owner)
+		if err == nil {
+			s.record.Store(stored)
+		}
+		if !errors.Is(err, client.ErrConflict) {
+			return err
+		}
+		// Within one epoch, the record changes only by its holder's progress, or by a write of
+		// this process whose reply was lost.
+		status, err := s.records.Mode(ctx)
+		if err != nil {
+			return err
+		}
+		if status.GetRecord().GetWanted().GetEpoch() != base.GetWanted().GetEpoch() {
+			return ErrSuperseded
+		}
+		base = status.GetRecord()
+	}
+}
+
+// Demote takes a primary offline, because its standby takes over.
+func (s *Switch) Demote(ctx context.Context) error {
+	if r := s.Record(); r.GetDemoted() && !r.Unfinished() {
+		return nil
+	}
+	return s.Set(ctx, Offline, "its standby has taken over",
+		func(r *metapb.ModeRecord) { r.Demoted = true })
+}
+
+// Recover gives all ranges one mode again after a recovery, and holds it. That is the newest that
+// the record or any range has. A standby may have lost writes, so it needs a new copy.
+func (s *Switch) Recover(ctx context.Context) error {
+	status, err := ops.Call(ctx, s.conn, adminpb.AdminClient.Status, &adminpb.StatusRequest{})
+	if err != nil || version.Cluster(status.GetClusterVersion()) < version.Modes {
+		return err
+	}
+	if _, err := s.Read(ctx); err != nil {
+		return err
+	}
+	newest, err := bulk.NewestMode(ctx, s.conn)
+	if recorded := s.Record().GetWanted(); recorded.GetEpoch() > newest.GetEpoch() {
+		newest = recorded
+	}
+	if err != nil || newest == nil {
+		return err
+	}
+	err = s.Set(ctx, newest.Mode, newest.Reason, func(r *metapb.ModeRecord) {
+		if newest.Mode != Offline { // the record is outdated
+			r.Standby, r.BeforeRestore, r.Demoted = nil, nil, false
+		} else if r.Standby != nil {
+			r.Standby.Applied, r.Standby.Target, r.Standby.Committed = 0, 0, false
+		}
+	})
+	if err == nil {
+		s.Hold()
+	}
+	return err
+}

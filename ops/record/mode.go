@@ -1,0 +1,57 @@
+package record
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
+	"github.com/flotilla-kv/flotilla/internal/version"
+	"github.com/flotilla-kv/flotilla/ops"
+	"github.com/flotilla-kv/flotilla/placement/meta"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// Mode returns the cluster's mode, or nil if it has never been changed.
+func (s *Store) Mode(ctx context.Context) (*adminpb.ModeStatus, error) {
+	reply, err := s.call(ctx, "read the cluster's mode", &adminpb.BackupRecordsRequest{})
+	return reply.GetMode(), err
+}
+
+// PutMode is like PutBackup, for the cluster's mode. It retries until ctx ends.
+func (s *Store) PutMode(
+	ctx context.Context, r *metapb.ModeRecord, owner string,
+) (*metapb.ModeRecord, error) {
+	next := proto.CloneOf(r)
+	next.Header = (&Header{Name: meta.ModeRecord, Owner: owner}).encode()
+	request := &adminpb.BackupRecordsRequest{
+		Change: &adminpb.BackupRecordsRequest_PutMode{PutMode: next},
+		Expect: r.GetHeader().GetRevision(),
+	}
+	for {
+		_, err := s.call(ctx, "write the cluster's mode", request)
+		if !ops.Transient(err) || ctxtime.Sleep(ctx, 100*time.Millisecond) != nil {
+			return next, err
+		}
+	}
+}
+
+// CheckModes returns an ops.ErrRefused if any node lacks support for modes. Otherwise it reports
+// whether a change of mode would keep the nodes from going back to an earlier release.
+func (s *Store) CheckModes(ctx context.Context) (endsRollback bool, err error) {
+	if err := s.checkNodes(ctx, meta.CheckModeSupport); err != nil {
+		return false, err
+	}
+	return s.endsRollback(ctx, version.Modes)
+}
+
+// CheckWritable returns an ops.ErrRefused unless the cluster is read-write.
+func (s *Store) CheckWritable(ctx context.Context) error {
+	status, err := s.Mode(ctx)
+	if r := status.GetRecord(); r.Restricted() {
+		return ops.Errorf(ops.ErrRefused, "the cluster refuses writes, because its mode is or is becoming %s: see flotilla mode", r.GetWanted().Summary())
+	}
+	return err
+}

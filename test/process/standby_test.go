@@ -1,0 +1,169 @@
+package process
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/flotilla-kv/flotilla/client"
+	model "github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
+	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/ops"
+	"github.com/flotilla-kv/flotilla/ops/keyspaces"
+	"github.com/flotilla-kv/flotilla/ops/mode"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+func TestStandbyRefusalsChangeNothing(t *testing.T) {
+	long(t)
+	a, b := startSites(t, 1, nil)
+	a.backUp()
+	b.wantRefusal("not a standby", b.standby("promote", "--apply")...)
+	a.wantRefusal("own backup", b.standby("run", "--replace")...)
+	b.wantCode(0, "kv", "put", "own", "1")
+	b.wantRefusal("not empty", b.standby("run")...)
+	b.wantRefusal("encrypted", b.standby("run", "--replace", "--backup-key", "")...)
+	b.wantCode(0, "kv", "del", "own")
+
+	b.follow()
+	b.wantCode(0, "health")
+	b.wantRefusal("another backup", a.standby("run")...)
+	b.wantRefusal("another backup", a.standby("promote", "--apply")...)
+	b.wantRefusal("another cluster", b.standby("promote", "--from", b.Endpoints()[0])...)
+	b.wantRefusal("standby promote", "mode", "read-write")
+	b.wantRefusal("standby promote", "restore", "--abandon")
+	b.wantRefusal("standby promote", "restore", "--replace", "--offline", "--backup", a.backup)
+
+	b.must(b.follower.Stop())
+	a.backUp()
+	a.must(a.agent.Stop())
+	logs, _ := filepath.Glob(a.backup + "/*/log/*")
+	a.must(os.Truncate(logs[len(logs)-1], 10))
+	b.wantRefusal("--as-is", b.standby("promote", "--apply")...)
+	b.wantRefusal("--replace", b.standby("run")...)
+	b.wantRefusal("has stopped", "health")
+	b.promote("--drill", "--as-is")
+	b.wantCode(0, "kv", "get", "touch")
+}
+
+func TestStandbyVerificationAndDrills(t *testing.T) {
+	long(t)
+	a, b := startSites(t, 1, nil)
+	ctx := t.Context()
+	a.wantCode(0, "access", "grant", "bob", "read", "value")
+	token := strings.TrimSpace(a.Flotilla("access", "token", "bob").Stdout)
+	a.backUp()
+	b.follow()
+	session, err := a.db.NewSession(ctx, time.Hour)
+	a.must(err)
+	_, err = session.Put(ctx, []byte("attached"), []byte("1"))
+	a.must(err)
+	_, err = pb.NewLeaseClient(a.etcd).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: 7, TTL: 3600})
+	a.must(err)
+	a.wantCode(0, "kv", "put", "value", "0")
+	a.wantCode(0, "kv", "put", "expiry", "1", "--ttl", "1h")
+	a.wantCode(0, "access", "remove", "bob")
+	b.awaitVersion(a.touch())
+	b.wantCode(0, b.standby("verify")...)
+
+	b.must(b.follower.Stop())
+	conn := ops.Conn{Client: b.db}
+	holder := mode.New(conn)
+	_, err = holder.Read(ctx)
+	b.must(err)
+	holder.Hold()
+	for _, key := range []string{"attached", "expiry", "value"} {
+		_, err := b.db.Put(ctx, []byte(key), []byte("1"))
+		b.must(err)
+	}
+	mirror := keyspaces.NewMirror(ctx, conn)
+	b.must(mirror.Add(rows.Row{Key: model.LeaseRow(kv.KeyspaceHead("default"), 7), Deleted: true}))
+	b.must(mirror.Finish())
+	b.wantRefusal("4 differences", b.standby("verify")...)
+	b.must(holder.Recover(ctx))
+	b.wantRefusal("first copy", b.standby("promote", "--apply")...)
+	b.must(holder.Release(ctx, func(*metapb.ModeRecord) {}))
+	b.follow()
+	b.wantCode(0, b.standby("verify")...)
+
+	b.promote("--drill")
+	if _, err := b.db.Put(ctx, []byte("value"), nil); err == nil {
+		t.Error("an earlier holder can still write")
+	}
+	bob, err := client.Open(ctx, b.Endpoints(), client.WithToken(token))
+	if err == nil {
+		defer bob.Close()
+		_, err = bob.Get(ctx, []byte("value"))
+	}
+	if !errors.Is(err, client.ErrDenied) {
+		t.Errorf("a revoked token got %v", err)
+	}
+	b.wantCode(0, "kv", "put", "drill", "1")
+	b.follow("--replace")
+	b.wantCode(0, b.standby("verify")...)
+	if notes, _ := filepath.Glob(a.backup + "/note-promoted-*"); len(notes) > 0 || a.mode().SetBy != "" {
+		t.Errorf("the drill has left %v, and the primary is %s", notes, a.mode().Summary)
+	}
+}
+
+func TestAnOfflineRestoreIsAtomicForClients(t *testing.T) {
+	long(t)
+	a, _ := startSites(t, 1, nil)
+	const keys = 30_000
+	fill := func(value string) {
+		var input strings.Builder
+		for i := range keys {
+			fmt.Fprintf(&input, "k%05d\t%s\n", i, value)
+		}
+		if r := a.FlotillaInput(input.String(), "kv", "import", "-"); r.Code != 0 {
+			t.Fatal(r.Stderr)
+		}
+	}
+	a.wantCode(0, "ranges", "split", "--at", "k15")
+	fill("saved")
+	a.backUp()
+	args := []string{"restore", "--backup", a.backup, "--replace", "--offline", "--at", fmt.Sprint(a.touch())}
+	fill("later")
+	a.backUp()
+	a.wantCode(0, "mode", "read-only", "--reason", "a test")
+	a.wantRefusal("--offline", args[:4]...)
+
+	ctx, cancel := context.WithCancel(t.Context())
+	var reader sync.WaitGroup
+	defer reader.Wait()
+	defer cancel()
+	reader.Go(func() {
+		for ctxtime.Sleep(ctx, time.Millisecond) == nil {
+			_ = a.db.View(ctx, func(r client.Reader) error {
+				got, err := r.GetAll([]byte("k00000"), fmt.Appendf(nil, "k%05d", keys-1))
+				if err == nil && !bytes.Equal(got[0].Value, got[1].Value) {
+					t.Errorf("a client saw %q and %q", got[0].Value, got[1].Value)
+				}
+				return err
+			})
+		}
+	})
+	a.agent.Signal(syscall.SIGSTOP) // the restore waits for it
+	first := a.spawn(args...)
+	a.awaitOutput("mode", "being restored")
+	first.Kill()
+	a.agent.Signal(syscall.SIGCONT)
+	a.wantRefusal("offline", "health")
+	a.wantCode(0, args...)
+	if got := a.wantCode(0, "kv", "get", "k00000"); !strings.Contains(got, "saved") ||
+		a.mode().Summary != "read-only (a test)" {
+		t.Errorf("the key has %q, and the cluster is %s", got, a.mode().Summary)
+	}
+}
