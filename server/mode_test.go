@@ -35,7 +35,8 @@ func TestEveryVerbHasARuleForEachMode(t *testing.T) {
 	r, _ := apiNode(t)
 	c, set := switchOf(t, r)
 	key, end, head := kv.UserKey(nil, []byte("k")), kv.UserKey(nil, []byte("l")), kv.KeyspaceHead("a")
-	put := kv.Request{Verb: kv.VerbRun, Flags: kv.FlagCreate, Key: head, Value: keyspace.Encode(&pb.PutRequest{Key: key})}
+	put := kv.Request{Verb: kv.VerbRun, Flags: kv.FlagCreate, Key: head,
+		Value: keyspace.Encode(&pb.PutRequest{Key: key})}
 	if _, err := keyspaces.Call(t.Context(), c, new(put), &pb.PutResponse{}); err != nil {
 		t.Fatal(err)
 	}
@@ -81,7 +82,8 @@ func TestEveryVerbHasARuleForEachMode(t *testing.T) {
 				t.Fatalf("%v has no rule", verb)
 			}
 			request, done := &rule.Request, make(chan *kv.Response, 1)
-			request.Verb, request.Identity = verb, kv.Identity{Client: uint64(m), Sequence: uint64(i + 1), Floor: now}
+			request.Verb, request.Identity = verb,
+				kv.Identity{Client: uint64(m), Sequence: uint64(i + 1), Floor: now}
 			if request.Key == nil {
 				request.Key = key
 			}
@@ -101,7 +103,8 @@ func TestModesThroughThePublicAPI(t *testing.T) {
 	ctx := t.Context()
 	set(mode.ReadWrite)
 	_, issued := c.get("n")
-	single := &apipb.CommitRequest{RequestId: "2", SingleUseId: true, Issued: issued, Writes: []*apipb.Write{addOf("n", 1)}}
+	single := &apipb.CommitRequest{RequestId: "2", SingleUseId: true, Issued: issued,
+		Writes: []*apipb.Write{addOf("n", 1)}}
 	for _, request := range []*apipb.CommitRequest{addition("1", "n"), single} {
 		first, err := c.Commit(ctx, request)
 		set(mode.ReadOnly)
@@ -116,7 +119,8 @@ func TestModesThroughThePublicAPI(t *testing.T) {
 	set(mode.Offline)
 	wait.For(t, "the check of load balancers to fail", func() bool { return r.n.health.Err() != nil })
 	set(mode.ReadWrite)
-	if code := codeOf(c.Read(ctx, &apipb.ReadRequest{Keys: keysOf("n"), Snapshot: issued})); code != apipb.Code_VERSION_TOO_OLD {
+	if code := codeOf(c.Read(ctx, &apipb.ReadRequest{Keys: keysOf("n"),
+		Snapshot: issued})); code != apipb.Code_VERSION_TOO_OLD {
 		t.Errorf("a snapshot from before the cluster was offline got %v", code)
 	}
 	if err := errors.Join(c.wantCode(0, addition("refused", "n")), c.wantValue("n", "3")); err != nil {

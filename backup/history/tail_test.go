@@ -23,19 +23,24 @@ func TestTailNeverSkipsOrRepeats(t *testing.T) {
 		end     hlc.Timestamp
 		err     string
 	}{
-		"overlap":          {files: []file{{5, 15}, {12, 20}, {22, 25}, {18, 30}}, end: 30},
-		"hole":             {files: []file{{10, 20}, {21, 30}}, end: 20, err: "deleted"},
-		"pruned":           {files: []file{{20, 30}}, end: 10, err: "pruned"},
-		"damage":           {files: []file{{10, 20}, {20, 30}, {30, 40}}, damaged: file{20, 30}, end: 20, err: "damaged"},
-		"replaced damage":  {files: []file{{10, 20}, {20, 30}, {15, 40}}, damaged: file{20, 30}, end: 40},
-		"unreached target": {files: []file{{10, 20}}, prepare: func(t *Tail) error { t.AtLeast = 25; return nil }, end: 10, err: "deleted"},
+		"overlap": {files: []file{{5, 15}, {12, 20}, {22, 25}, {18, 30}}, end: 30},
+		"hole":    {files: []file{{10, 20}, {21, 30}}, end: 20, err: "deleted"},
+		"pruned":  {files: []file{{20, 30}}, end: 10, err: "pruned"},
+		"damage": {files: []file{{10, 20}, {20, 30}, {30, 40}}, damaged: file{20, 30}, end: 20,
+			err: "damaged"},
+		"replaced damage": {files: []file{{10, 20}, {20, 30}, {15, 40}}, damaged: file{20, 30}, end: 40},
+		"unreached target": {files: []file{{10, 20}},
+			prepare: func(t *Tail) error { t.AtLeast = 25; return nil }, end: 10, err: "deleted"},
 		"promotion": {files: []file{{10, 30}}, end: 25, err: "taken over",
 			prepare: func(t *Tail) error { return t.Backup.WritePromotion(ctx, 1, 25) }},
 		"forged promotion": {files: []file{{10, 30}}, end: 30, prepare: func(t *Tail) error {
 			return t.Backup.Target().Put(ctx, fmt.Sprintf("note-promoted-%016x-%016x-%016x", 1, 25, 0), nil)
 		}},
 		"fork": {files: []file{{10, 20}}, end: 20, err: "two histories",
-			prepare: func(t *Tail) error { return t.Backup.WriteNote(ctx, format.Fork{Timeline: 1, Agreed: 15, End: 20}) }},
+			prepare: func(t *Tail) error {
+				return t.Backup.WriteNote(ctx,
+					format.Fork{Timeline: 1, Agreed: 15, End: 20})
+			}},
 		"new timeline": {files: []file{{10, 20}}, end: 20, err: "has ended", prepare: func(t *Tail) error {
 			_, err := t.Backup.WriteLog(ctx, 50, 50, 60, rows.FromSlice(nil))
 			return err
@@ -79,7 +84,8 @@ func TestTailNeverSkipsOrRepeats(t *testing.T) {
 						}))
 					}
 				}
-				if tail.At != tc.end || Ended(err) != (tc.err != "") || !strings.Contains(fmt.Sprint(err), tc.err) {
+				if tail.At != tc.end || Ended(err) != (tc.err != "") ||
+					!strings.Contains(fmt.Sprint(err), tc.err) {
 					t.Errorf("ended at %d with %v", tail.At, err)
 				}
 			})

@@ -24,7 +24,8 @@ import (
 func standbySection(b *bench) {
 	t := b.table(fmt.Sprintf("Two clusters of three nodes on one machine, with %d-byte values and an encrypted directory as the backup. The lag is sampled every %v, for %v. The promotion is planned, under the same load. To find the highest rate, the standby catches up with the log of an unlimited load.",
 		b.valueSize, recoverySample, 15*b.duration),
-		"records", "first copy, s", "puts/s", "lag p50, s", "lag p99, s", "highest rows/s", "peak MiB", "promotion, s")
+		"records", "first copy, s", "puts/s", "lag p50, s", "lag p99, s", "highest rows/s",
+		"peak MiB", "promotion, s")
 	all := b.records
 	for _, b.records = range []int{all / 10, all} {
 		t.row(b.measureStandby()...)

@@ -29,7 +29,8 @@ func changesOf(t *testing.T, output string) (changes []string, position string) 
 			t.Fatal(err)
 		}
 		if position = line.Position; position == "" {
-			changes = append(changes, describeChange(line.Key+string(line.KeyB64), line.Value, line.Version, line.Deleted))
+			changes = append(changes, describeChange(line.Key+string(line.KeyB64), line.Value, line.Version,
+				line.Deleted))
 		}
 	}
 	return changes, position
@@ -67,7 +68,8 @@ func TestTheFeedEqualsAWatch(t *testing.T) {
 	for batch, err := range a.db.Watch(ctx, nil, nil, client.After(client.Version(began))) {
 		a.must(err)
 		for _, e := range batch.Events {
-			if want := describeChange(string(e.Key), string(e.Value), uint64(e.Version), e.Deleted); got[0] != want {
+			if want := describeChange(string(e.Key), string(e.Value), uint64(e.Version),
+				e.Deleted); got[0] != want {
 				t.Fatalf("the feed has %s, and the watch %s", got[0], want)
 			}
 			if got = got[1:]; uint64(e.Version) == ended {

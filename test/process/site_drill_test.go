@@ -95,9 +95,8 @@ func drillSites(t *testing.T, random *rand.Rand) {
 		}
 	}
 
-	for _, p := range lostSite {
-		p.Start()
-	}
+	a.StartAll()
+	a.agent.Start()
 	b.backUp()
 	a.awaitOutput("mode", "its standby may be serving")
 	a.poll("the lost writes to be listed", func() error {

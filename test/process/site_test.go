@@ -108,7 +108,8 @@ func (s *pairedSite) backUp() {
 		s.agent = s.spawn("backup", "run", "--backup", s.backup)
 	}
 	wait.For(s.t, "a base backup since the last promotion", func() bool {
-		r, _ := ops.Call(s.t.Context(), s.db, adminpb.BackupsClient.BackupRecords, &adminpb.BackupRecordsRequest{})
+		r, _ := ops.Call(s.t.Context(), s.db, adminpb.BackupsClient.BackupRecords,
+			&adminpb.BackupRecordsRequest{})
 		return len(r.GetBackups()) > 0 && r.Backups[0].Record.Base > r.GetMode().GetRecord().GetReinstated()
 	})
 	s.eventually("restore", "--backup", s.backup, "--at", fmt.Sprint(s.touch()), "--prefix", "touch",

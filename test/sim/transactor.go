@@ -282,6 +282,9 @@ func (s *Sim) beginFinalize(r *rand.Rand) {
 
 // clusterVersion returns the version that the run's features need.
 func (s *Sim) clusterVersion() clusterversion.Cluster {
+	if s.options.Modes {
+		return clusterversion.Modes
+	}
 	if s.loop.now >= s.options.Txns.FinalizeAt {
 		return clusterversion.ParallelCommits
 	}
