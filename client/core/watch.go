@@ -238,8 +238,8 @@ func (c *Core) findLeader(now time.Duration, p *segment) {
 		call.spanEnd = p.end
 	}
 	switch {
-	case p.watch.Backup && !kv.OfUsers(p.start):
-		// Only user keys can be scanned. Unlike a query, this also works if a keyspace is gone.
+	case p.watch.Backup:
+		// An export works for any key, in any mode, and also if a keyspace is gone.
 		call.Request.Verb = kv.VerbExport
 	case kv.IsKeyspaceHead(p.start):
 		call.Request = kv.Request{Verb: kv.VerbAsk, Key: p.start, Limit: 1}

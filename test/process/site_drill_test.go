@@ -1,11 +1,13 @@
 package process
 
 import (
+	"bytes"
 	"errors"
 	"flag"
 	"fmt"
 	"maps"
 	"math/rand/v2"
+	"os"
 	"slices"
 	"strings"
 	"syscall"
@@ -139,6 +141,9 @@ func TestPlannedPromotionsLoseNothing(t *testing.T) {
 		standby.wantRefusal("outdated", standby.standby("run", "--replace")...)
 		if lost, lostEtcd := log.check(standby, version); len(lost)+len(lostEtcd) > 0 {
 			t.Fatalf("lost %v and %v", lost, lostEtcd)
+		}
+		if log, _ := os.ReadFile(primary.agent.LogPath); bytes.Contains(log, []byte("has fallen behind")) {
+			t.Fatal("the agent's watch stalled while its cluster was offline")
 		}
 		primary, standby = standby, primary
 	}

@@ -15,7 +15,10 @@ func (s *Sim) mergeOne() {
 		return
 	}
 	at := 1 + s.nemesisRand.IntN(len(list)-2) // skip the system range
-	left, right := list[at], list[at+1]
+	s.mergePair(list[at], list[at+1])
+}
+
+func (s *Sim) mergePair(left, right *metapb.RangeDescriptor) {
 	n := s.leads(left.Start)
 	if n == nil || n.paused {
 		return

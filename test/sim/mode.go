@@ -58,12 +58,25 @@ func (x *modeChanger) walk(r kv.Request, each func([]byte, *kv.Response), done f
 			if r.Key = bytes.Clone(resp.ResumeKey); bytes.Equal(r.Key, r.End) {
 				done()
 			} else {
-				x.walk(r, each, done)
+				x.sim.loop.after(x.mergeAcross(r), func() { x.walk(r, each, done) })
 			}
 		default:
 			x.sim.fail("%v at %q: %v: %s", r.Verb, r.Key, resp.Code, resp.Message)
 		}
 	})
+}
+
+// mergeAcross sometimes merges the last range that has a new mode with the first that lacks it. It
+// returns how long the walk must pause for that.
+func (x *modeChanger) mergeAcross(next kv.Request) time.Duration {
+	list := x.sim.checker.tiles.list
+	for i := 2; i < len(list) && len(next.Value) > 0 && !x.sim.quiet; i++ {
+		if bytes.Equal(list[i].Start, next.Key) && chance(x.rand, 0.3) {
+			x.sim.mergePair(list[i-1], list[i])
+			return between(x.rand, 0, time.Second)
+		}
+	}
+	return 0
 }
 
 // set changes the mode, and checks that every range has it.
