@@ -26,6 +26,8 @@ type RecoveryFloor struct {
 	Recoveries uint64
 	// RaiseThreshold makes Table.Recover raise the GC threshold to the present.
 	RaiseThreshold bool
+	// Mode replaces an older mode, before the range serves its first request.
+	Mode *metapb.RangeMode
 }
 
 // RecoveryFloorOf converts the starting values that a planner has chosen.
@@ -33,7 +35,7 @@ func RecoveryFloorOf(a *adminpb.SettleAbove) RecoveryFloor {
 	return RecoveryFloor{
 		Generation: a.GetGeneration(), Replica: ids.ReplicaID(a.GetReplicaId()),
 		Term: ids.Term(a.GetTerm()), Recoveries: a.GetSettled(),
-		RaiseThreshold: a.GetRaiseThreshold(),
+		RaiseThreshold: a.GetRaiseThreshold(), Mode: a.GetMode(),
 	}
 }
 
@@ -204,6 +206,7 @@ func (t *Table) stageSoleVoter(
 	d.Replicas = []*metapb.Replica{
 		{NodeId: uint64(t.cfg.Node), ReplicaId: uint64(a.Replica), Role: roleVoter},
 	}
+	s.adoptMode(a.Mode)
 	applied := s.appliedState()
 	applied.Conf = descriptor.ConfState(d)
 	id, st := ids.RangeID(d.GetRangeId()), t.cfg.Store.State()

@@ -43,7 +43,7 @@ func (r *Replica) survey() *adminpb.SurveyedReplica {
 	t, s := r.table, r.state.Load()
 	c := &adminpb.RangeCopy{
 		NodeId: uint64(t.cfg.Node), Serves: s.leads(), Contest: t.diverged.get(r.id),
-		Range: &adminpb.RangeInfo{Descriptor_: s.desc},
+		Range: &adminpb.RangeInfo{Descriptor_: s.desc}, Mode: s.mode,
 		Replica: &adminpb.ReplicaInfo{
 			ReplicaId: uint64(r.self), Term: uint64(s.lead.term), Applied: uint64(s.applied),
 		},
@@ -63,6 +63,7 @@ func (r *Replica) survey() *adminpb.SurveyedReplica {
 			break
 		}
 		found.LastIndex, found.LastTerm = uint64(with.applied), uint64(with.term)
+		c.Mode = with.mode
 	}
 	return found
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -128,6 +129,17 @@ func (s *state) adoptMode(m *metapb.RangeMode) {
 	if m.GetEpoch() > s.mode.GetEpoch() {
 		s.mode, s.checkpoint = m, 0 // a later leader grants each session its whole TTL
 	}
+}
+
+// ModeOf returns the newer mode of this node's replicas of a range and of range 1, or nil.
+func (t *Table) ModeOf(id ids.RangeID) *metapb.RangeMode {
+	var newest state
+	for _, r := range []*Replica{t.replica(id), t.replica(1)} {
+		if r != nil {
+			newest.adoptMode(r.state.Load().mode)
+		}
+	}
+	return newest.mode
 }
 
 // modeChanged runs on the ready leader, once the new mode is published.

@@ -61,6 +61,9 @@ func (rd *read) fromCache() *kv.Response {
 	if !ok || kv.Expired(row.Expiry, rd.ts) && !canary.On(canary.ExpiryIgnoredByCache) {
 		return nil
 	}
+	if rd.below && rd.state.hides(rd.req.Key, row.Version) {
+		return nil // that version is no valid snapshot
+	}
 	if rd.below {
 		rd.ts = row.Version // read at the cached version, which is below all writes in flight
 	}

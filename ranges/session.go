@@ -255,6 +255,9 @@ func (r *Replica) keepAlive(req *kv.Request, then func(refusal *kv.Response, lef
 			// fresh.
 			then(nil, unknownLeft)
 			return
+		case ttl == 0 && r.state.Load().restricted(): // it gets its whole TTL at the reopening
+			then(nil, uint32(at.ttl/time.Second))
+			return
 		case ttl == 0: // the request only queries the remaining time
 			then(nil, uint32(max(at.due-now, 0)/time.Second))
 			return

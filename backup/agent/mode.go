@@ -6,6 +6,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
 const (
@@ -45,23 +46,33 @@ func (t *tenure) followMode(ctx context.Context, checked chan<- struct{}) error 
 func (t *tenure) checkPromotions(ctx context.Context) error {
 	limited, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	all, _ := t.Backup.Promotions(limited) // the uploads report a failing target
-	r := t.modes.Record()
-	if r.GetStandby() != nil || r.GetDemoted() && !r.Unfinished() {
-		return nil
-	}
-	for _, at := range all {
-		if uint64(at) <= r.GetReinstated() {
-			continue
-		}
-		t.Logger.Warn("a standby has taken over; taking this cluster offline", "version", uint64(at))
-		if err := t.modes.Demote(ctx); err != nil && ctx.Err() == nil {
+	all, signed, _ := t.Backup.SignedPromotions(limited) // the uploads report a failing target
+	r, own := t.modes.Record(), all[t.timeline]
+	switch void := hlc.Timestamp(r.GetVoidPromotion()); {
+	case r.GetStandby() != nil:
+	case signed > void:
+		if err := t.demote(ctx, signed); err != nil && ctx.Err() == nil {
 			t.Logger.Error("cannot take the cluster offline, so keep its clients away", "error", err)
 		}
-		return nil
-	}
-	if all[t.timeline] != 0 {
+		if own == 0 { // the standby lacks this timeline too
+			_ = t.Backup.WritePromotion(limited, t.timeline, signed) // the next check repeats it
+		}
+	case own == 0 || r.GetDemoted():
+	case own <= max(void, hlc.Timestamp(r.GetReinstated())):
 		return &brokenError{reason: "the cluster was reopened after its standby had taken over"}
+	default:
+		t.Logger.Error("ignoring a promotion with an invalid MAC: repeat flotilla standby promote if a standby has taken over, and otherwise delete the backup's note-promoted file", "version", uint64(own))
 	}
 	return nil
+}
+
+// demote takes the cluster offline, and records the promotion that is the cause.
+func (t *tenure) demote(ctx context.Context, at hlc.Timestamp) error {
+	if !t.modes.Record().GetDemoted() {
+		t.Logger.Warn("a standby has taken over; taking this cluster offline", "version", uint64(at))
+	}
+	if err := t.modes.Demote(ctx); err != nil || t.modes.Record().GetSeenPromotion() >= uint64(at) {
+		return err
+	}
+	return t.modes.Update(ctx, func(r *metapb.ModeRecord) { r.SeenPromotion = uint64(at) })
 }

@@ -41,7 +41,7 @@ func blocking(markers []record.Restore) (found *record.Restore) {
 
 var (
 	errRecovering = fmt.Errorf("%w, because a recovery is unfinished and the data is incomplete: finish flotilla recover", ErrPaused)
-	errRestoring  = fmt.Errorf("%w, because a full restore is unfinished and the data is incomplete: finish or abandon flotilla restore", ErrPaused)
+	errRestoring  = fmt.Errorf("%w, because a full restore is unfinished and the data is incomplete: finish or abandon flotilla restore (a standby has no backup until its promotion)", ErrPaused)
 )
 
 // pausedBy returns the ErrPaused for a result of blocking.

@@ -11,8 +11,10 @@ import (
 	"sort"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // MismatchError reports that a base backup differs from its predecessor plus the log, although all
@@ -137,7 +139,7 @@ func diff(a, b rows.Iterator, shared spanSet, result *MismatchError) error {
 		var same bool
 		switch {
 		case order < 0:
-			same = x.Deleted
+			same = x.Deleted || isRemovedKeyspace(x)
 		case order > 0 || x.Timestamp < y.Timestamp:
 			same = shared.contains(y.Key)
 		default:
@@ -158,6 +160,15 @@ func diff(a, b rows.Iterator, shared spanSet, result *MismatchError) error {
 			y, errB = b.Next()
 		}
 	}
+}
+
+// isRemovedKeyspace reports whether a merge may drop a row, without a deletion in the log.
+func isRemovedKeyspace(row rows.Row) bool {
+	if !kv.IsKeyspaceHead(row.Key) {
+		return false
+	}
+	head, err := keyspace.DecodeHead(row.Value)
+	return err == nil && head.Removed
 }
 
 // VerifyBase checks one base backup and, if it passes, marks it as verified, which allows Prune to

@@ -186,8 +186,12 @@ func (t *Tail) checkPromotion(ctx context.Context) (hlc.Timestamp, error) {
 
 // checkEnd returns why the timeline cannot continue, if its log ends at the position.
 func (t *Tail) checkEnd(ctx context.Context) error {
-	if _, err := t.checkPromotion(ctx); err != nil {
+	limit, err := t.checkPromotion(ctx)
+	if err != nil {
 		return err
+	}
+	if limit != hlc.MaxTimestamp { // the standby has read that far
+		return &HoleError{Timeline: t.Timeline, From: t.At, To: limit}
 	}
 	all, err := t.Backup.Timelines(ctx)
 	if err != nil {
@@ -200,8 +204,11 @@ func (t *Tail) checkEnd(ctx context.Context) error {
 	if n := len(bases); err == nil && n > 0 && bases[n-1].To > t.At {
 		err = &HoleError{Timeline: t.Timeline, From: t.At, To: bases[n-1].To}
 	}
-	if err != nil || t.PastPromotion {
+	if err != nil {
 		return err
+	}
+	if t.PastPromotion {
+		return t.checkLaterLosses(ctx, all)
 	}
 	if newest := all[len(all)-1]; newest != t.Timeline {
 		return fmt.Errorf("%w at %s, and timeline %v began after a gap, a recovery or a restore", ErrTimelineEnded, timeOf(t.At), newest)
@@ -210,6 +217,17 @@ func (t *Tail) checkEnd(ctx context.Context) error {
 	for _, f := range forks {
 		if f.Timeline == t.Timeline && t.At <= f.End {
 			return fmt.Errorf("%w: %s", ErrForked, describeFork(f))
+		}
+	}
+	return err
+}
+
+// checkLaterLosses returns an error if the old primary has continued in another timeline.
+func (t *Tail) checkLaterLosses(ctx context.Context, all []format.Timeline) error {
+	promotions, err := t.Backup.Promotions(ctx)
+	for _, next := range all {
+		if err == nil && next > t.Timeline && promotions[next] == promotions[t.Timeline] {
+			return fmt.Errorf("%w at %s, so this list is incomplete: the log continues with --after %d, and flotilla restore --out exports the old primary's last state, with the writes in between", ErrTimelineEnded, timeOf(t.At), uint64(next))
 		}
 	}
 	return err

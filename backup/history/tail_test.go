@@ -1,12 +1,14 @@
 package history
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/backup/target"
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -33,9 +35,22 @@ func TestTailNeverSkipsOrRepeats(t *testing.T) {
 			prepare: func(t *Tail) error { t.AtLeast = 25; return nil }, end: 10, err: "deleted"},
 		"promotion": {files: []file{{10, 30}}, end: 25, err: "taken over",
 			prepare: func(t *Tail) error { return t.Backup.WritePromotion(ctx, 1, 25) }},
-		"forged promotion": {files: []file{{10, 30}}, end: 30, prepare: func(t *Tail) error {
-			return t.Backup.Target().Put(ctx, fmt.Sprintf("note-promoted-%016x-%016x-%016x", 1, 25, 0), nil)
-		}},
+		"promotion with an outdated MAC": {files: []file{{10, 30}}, end: 25, err: "taken over",
+			prepare: func(t *Tail) error {
+				err := t.Backup.Target().Put(ctx, fmt.Sprintf("note-promoted-%016x-%016x-%016x", 1, 25, 0), nil)
+				if _, signed, _ := t.Backup.SignedPromotions(ctx); signed != 0 {
+					return errors.New("the MAC was accepted")
+				}
+				return err
+			}},
+		"hole before a promotion": {files: []file{{10, 20}}, end: 20, err: "log",
+			prepare: func(t *Tail) error { return t.Backup.WritePromotion(ctx, 1, 25) }},
+		"lost writes in a newer timeline": {files: []file{{10, 20}}, end: 20, err: "--after 50",
+			prepare: func(t *Tail) error {
+				t.PastPromotion = true
+				_, err := t.Backup.WriteLog(ctx, 50, 50, 60, rows.FromSlice(nil))
+				return errors.Join(err, t.Backup.AnnouncePromotion(ctx, 1, 10))
+			}},
 		"fork": {files: []file{{10, 20}}, end: 20, err: "two histories",
 			prepare: func(t *Tail) error {
 				return t.Backup.WriteNote(ctx,
@@ -89,6 +104,19 @@ func TestTailNeverSkipsOrRepeats(t *testing.T) {
 					t.Errorf("ended at %d with %v", tail.At, err)
 				}
 			})
+		}
+	}
+}
+
+// The mismatch would end the timeline, and so stop every standby.
+func TestOnlyARemovedKeyspaceMayVanishBetweenBaseBackups(t *testing.T) {
+	for _, removed := range []bool{false, true} {
+		head := keyspace.Head{Revision: 2, Removed: removed}
+		before := rows.FromSlice([]rows.Row{{Key: kv.KeyspaceHead("a"), Value: head.Promoted(1)}})
+		var result MismatchError
+		if err := diff(before, rows.FromSlice(nil), nil, &result); err != nil ||
+			(result.Keys == 0) != removed {
+			t.Errorf("removed %v: %d keys differ, %v", removed, result.Keys, err)
 		}
 	}
 }

@@ -93,14 +93,17 @@ func (r *run) checkStoppedBackups(ctx context.Context) (current *record.Backup, 
 	}
 	all, err := retry(ctx, r.cluster, r.cluster.records.Backups)
 	for _, b := range all {
+		if r.standby != nil {
+			if err := r.standby.checkSaved(ctx, &b); err != nil {
+				return nil, err
+			}
+			continue
+		}
 		if agentRuns(&b) || !isHeld(&b) || b.Base == 0 {
 			continue
 		}
 		r.o.report(Progress{Step: "looking for writes that are not backed up"})
-		written, err := r.cluster.written(ctx, b.Checkpoint, 0, func(key []byte) bool {
-			// touch changes the rows of sessions too. The keys that are attached to them count.
-			return agent.Stored(key) && key[0] != kv.SessionPrefix
-		})
+		written, err := r.cluster.written(ctx, b.Checkpoint, 0, isClientWrite)
 		switch {
 		case errors.Is(err, client.ErrTooOld): // its next run starts a new timeline in any case
 		case err != nil:
@@ -114,6 +117,9 @@ func (r *run) checkStoppedBackups(ctx context.Context) (current *record.Backup, 
 	}
 	return current, err
 }
+
+// isClientWrite omits the rows of sessions, which touch changes too, but not their attached keys.
+func isClientWrite(key []byte) bool { return agent.Stored(key) && key[0] != kv.SessionPrefix }
 
 // written reports whether a key that counts has changed in (after, upto]. An upto of 0 is the
 // present.

@@ -44,7 +44,13 @@ func (r *run) goOffline(ctx context.Context) error {
 	if !r.o.Offline {
 		return nil
 	}
-	if _, err := r.checkStoppedBackups(ctx); err != nil { // a refusal must change nothing
+	// A refusal must change nothing, and an agent may have died just now.
+	if !r.cluster.mode.Record().Restricted() {
+		if err := r.awaitBackups(ctx); err != nil {
+			return err
+		}
+	}
+	if _, err := r.checkStoppedBackups(ctx); err != nil {
 		return err
 	}
 	if r.standby != nil {
@@ -60,7 +66,7 @@ func (r *run) goOffline(ctx context.Context) error {
 
 // reopen returns to the mode before the restore. It follows the removal of the marker, because a
 // resumed restore would overwrite what clients have written.
-func (r *run) reopen(ctx context.Context) error {
+func (r *run) reopen(ctx context.Context, outcome string) error {
 	if !r.o.Offline {
 		return nil
 	}
@@ -69,7 +75,7 @@ func (r *run) reopen(ctx context.Context) error {
 	err := m.Set(ctx, before.GetMode(), before.GetReason(),
 		func(record *metapb.ModeRecord) { record.BeforeRestore = nil })
 	if err != nil {
-		return fmt.Errorf("the data is restored, so finish with flotilla mode %s --force: %w", before.GetMode().Name(), err)
+		return fmt.Errorf("the data is %s, so finish with flotilla mode %s --force: %w", outcome, before.GetMode().Name(), err)
 	}
 	return nil
 }

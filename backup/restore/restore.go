@@ -187,10 +187,14 @@ func (r *run) write(ctx context.Context) error {
 	if err := r.awaitClock(ctx); err != nil {
 		return err
 	}
+	intact := r.cluster.mode.Record().GetBeforeRestore() == nil
 	if err := r.goOffline(ctx); err != nil {
 		return err
 	}
 	if err := r.findUndo(ctx); err != nil {
+		if intact && r.standby == nil {
+			err = errors.Join(err, r.reopen(context.WithoutCancel(ctx), "unchanged"))
+		}
 		return err
 	}
 	if err := r.claim(ctx); err != nil {
@@ -218,7 +222,7 @@ func (r *run) write(ctx context.Context) error {
 		err = r.finish(ctx)
 	}
 	if err == nil {
-		return r.reopen(ctx)
+		return r.reopen(ctx, "restored")
 	}
 	r.cluster.stop(ctx, r.marker)
 	switch {

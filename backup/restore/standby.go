@@ -149,7 +149,7 @@ func (s *standby) serve(ctx context.Context) error {
 	})
 }
 
-// awaitTurn waits until no other process works on the standby.
+// awaitTurn waits until no other process works on the standby. A new copy does not wait.
 func (s *standby) awaitTurn(ctx context.Context) error {
 	for waiting := false; ; waiting = true {
 		status, err := s.mode.Read(ctx)
@@ -164,7 +164,7 @@ func (s *standby) awaitTurn(ctx context.Context) error {
 			return nil
 		case r.Standby.Backup != s.backup.ID() && !s.o.Replace:
 			return fmt.Errorf("%w, or add --replace to follow this one", s.checkBackup())
-		case !r.Standby.Committed && (s.mode.Owns() || r.Header.Owner == "" ||
+		case !r.Standby.Committed && (s.o.Replace || s.mode.Owns() || r.Header.Owner == "" ||
 			status.SilentMillis >= standbyGone.Milliseconds()):
 			return nil
 		case !waiting:

@@ -14,6 +14,7 @@ import (
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
 	"github.com/flotilla-kv/flotilla/ops/keyspaces"
+	"github.com/flotilla-kv/flotilla/ops/record"
 	"github.com/flotilla-kv/flotilla/placement/meta"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -81,6 +82,21 @@ func (s *standby) beginCopy(ctx context.Context, c *contents) error {
 		Timeline: uint64(c.Timeline), SkipAccess: s.o.SkipAccess,
 		Snapshot: s.progress().GetSnapshot(),
 	})
+}
+
+// checkSaved returns an error unless one of the cluster's own backups has all its writes, or is
+// about to. Those of an old primary may exist nowhere else, so doubt is a reason to refuse.
+func (s *standby) checkSaved(ctx context.Context, b *record.Backup) (err error) {
+	r := s.mode.Record()
+	lacks := b.Base == 0 && r.GetDemoted()
+	stopped := stoppedBy(r, b.Checkpoint)
+	if !lacks && !stopped && !agentRuns(b) && !r.GetPromoted().GetDrill() {
+		lacks, err = s.written(ctx, b.Checkpoint, 0, isClientWrite)
+	}
+	if lacks || errors.Is(err, client.ErrTooOld) {
+		return ops.Errorf(client.ErrConflict, "this cluster's own backup, in %s, may lack its last writes, which the copy would overwrite: run its flotilla backup run until it has caught up and has a base backup, or pass --skip-backup-check to lose them", b.Target)
+	}
+	return err
 }
 
 func (s *standby) warnOfRules() {

@@ -198,7 +198,7 @@ func errUnplanned() error {
 
 // prepare does everything but open the cluster.
 func (p *promotion) prepare(ctx context.Context) error {
-	if err := p.takeOver(ctx, nil); err != nil {
+	if err := p.preempt(ctx); err != nil {
 		return err
 	}
 	if err := p.applyRest(ctx); err != nil {
@@ -232,6 +232,25 @@ func (p *promotion) prepare(ctx context.Context) error {
 	return err
 }
 
+// preempt is takeOver, even if a standby's process has taken over since the checks.
+func (p *promotion) preempt(ctx context.Context) error {
+	if err := p.takeOver(ctx, nil); !errors.Is(err, mode.ErrSuperseded) {
+		return err
+	}
+	if _, err := p.mode.Read(ctx); err != nil {
+		return err
+	}
+	if err := p.check(ctx); err != nil {
+		return err
+	}
+	return p.takeOver(ctx, nil)
+}
+
+// stoppedBy reports whether a primary is offline for its standby, with no write above a version.
+func stoppedBy(primary *metapb.ModeRecord, version hlc.Timestamp) bool {
+	return primary.GetDemoted() && !primary.Unfinished() && primary.GetVersion() <= uint64(version)
+}
+
 // applyRest applies the log up to its end, or in a planned promotion up to the primary's.
 func (p *promotion) applyRest(ctx context.Context) error {
 	final := p.options.AsIs || p.progress().Committed && !p.progress().Drill
@@ -255,8 +274,17 @@ func (p *promotion) applyRest(ctx context.Context) error {
 		return errUnplanned()
 	}
 	for began := time.Now(); ; {
-		if err := p.catchUp(ctx, last); err != nil || p.tail.At >= last {
+		if err := p.catchUp(ctx, last); err != nil {
 			return err
+		}
+		status, err := p.primary.mode.Read(ctx)
+		switch {
+		case err != nil:
+			return fmt.Errorf("the primary: %w", err)
+		case !stoppedBy(status.GetRecord(), last):
+			return ops.Errorf(client.ErrConflict, "another command has changed the primary's mode, so it may have accepted more writes")
+		case p.tail.At >= last:
+			return nil
 		}
 		if time.Since(began) > maxBackupWait {
 			return ops.Errorf(client.ErrUnavailable, "the primary is offline, but its backup lacks its last writes: start or repair its agent, or reopen it with flotilla mode read-write --force")
@@ -278,7 +306,7 @@ func (p *promotion) announce(ctx context.Context, r *metapb.StandbyRecord) error
 			p.warnf("a restore or a bulk import was unfinished at that moment, so it has loaded only some keys: repeat it")
 		}
 		if !r.Drill {
-			err = p.backup.WritePromotion(ctx, format.Timeline(r.Timeline), p.result.Version)
+			err = p.backup.AnnouncePromotion(ctx, format.Timeline(r.Timeline), p.result.Version)
 		}
 	}
 	switch {
@@ -348,5 +376,13 @@ func (p *promotion) repeat(ctx context.Context) error {
 	if p.o.DryRun || p.options.Drill {
 		return nil
 	}
-	return p.announce(ctx, r.Promoted)
+	if err := p.announce(ctx, r.Promoted); err != nil || p.options.Primary == nil {
+		return err
+	}
+	status, err := newCluster(p.options.Primary, p.Timeout).mode.Read(ctx)
+	if a := status.GetRecord(); err != nil || a.GetStandby() != nil ||
+		stoppedBy(a, p.result.Version) {
+		return err
+	}
+	return ops.Errorf(client.ErrConflict, "the cluster is already promoted, but the old primary did not stop first, and may still serve: start its backup agent, which takes it offline, and list its lost writes with flotilla backup changes --after %d", uint64(p.result.Version))
 }

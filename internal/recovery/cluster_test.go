@@ -319,3 +319,16 @@ func TestKeyspacesBehindTheBackupAreHeld(t *testing.T) {
 		t.Errorf("held %q, and left %v", held, w.replicas)
 	}
 }
+
+func TestEveryStepCarriesTheNewestMode(t *testing.T) {
+	w := fixture()
+	w.place(1, 2, "\x20", "\x20a", 1).Copy.Mode = &metapb.RangeMode{Epoch: 1}
+	w.place(2, 3, "\x20a", "\x20b", 1).Copy.Mode = &metapb.RangeMode{Epoch: 2}
+	var epochs []uint64
+	for _, step := range slices.Concat(w.plan(t, nil).Steps(Contents{})...) {
+		epochs = append(epochs, step.Above.GetMode().GetEpoch())
+	}
+	if len(epochs) < 3 || slices.Min(epochs) != 2 { // the third range is empty
+		t.Errorf("the steps have the epochs %v", epochs)
+	}
+}

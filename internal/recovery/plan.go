@@ -331,7 +331,7 @@ func (p *Plan) planDrops(
 // aboveAll returns a generation, replica ID, term and recovery count that exceed those of every
 // replica.
 func aboveAll(replicas []*adminpb.RangeCopy) *adminpb.SettleAbove {
-	a := &adminpb.SettleAbove{}
+	a := &adminpb.SettleAbove{Mode: newestMode(replicas)}
 	for _, c := range replicas {
 		d := c.GetRange().GetDescriptor_()
 		a.Generation = max(a.Generation, d.GetGeneration())
@@ -355,7 +355,7 @@ func offsetByNode(a *adminpb.SettleAbove, node uint64) *adminpb.SettleAbove {
 	apart := margin * node
 	return &adminpb.SettleAbove{
 		Generation: a.GetGeneration() + apart, ReplicaId: a.GetReplicaId() + apart,
-		Term: a.GetTerm() + apart, Settled: a.GetSettled(),
+		Term: a.GetTerm() + apart, Settled: a.GetSettled(), Mode: a.GetMode(),
 	}
 }
 
@@ -508,4 +508,13 @@ func nodeNames(replicas []*adminpb.RangeCopy, which func(*adminpb.RangeCopy) boo
 		return noNode
 	}
 	return strings.Join(names, ", ")
+}
+
+func newestMode(replicas []*adminpb.RangeCopy) (newest *metapb.RangeMode) {
+	for _, c := range replicas {
+		if c.GetMode().GetEpoch() > newest.GetEpoch() {
+			newest = c.GetMode()
+		}
+	}
+	return newest
 }

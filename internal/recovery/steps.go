@@ -6,6 +6,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
 // The phases of a recovery. After any step, the remaining replicas yield the same plan.
@@ -135,4 +136,15 @@ func (x piece) describe(keyspaces []Keyspace) *adminpb.RebuildPiece {
 		r.Hold = keyspaces[i].LastWrite > x.source.GetClosed()
 	}
 	return r
+}
+
+// Mode returns the mode in which the recovered ranges begin, or nil.
+func (s *Survey) Mode() *metapb.RangeMode {
+	var copies []*adminpb.RangeCopy
+	for _, node := range s.Nodes {
+		for _, r := range node.GetReplicas() {
+			copies = append(copies, r.GetCopy())
+		}
+	}
+	return newestMode(copies)
 }

@@ -125,7 +125,12 @@ func (s *Switch) Set(
 			edit(r)
 		}
 		if !r.Demoted && r.Standby == nil && (old.GetDemoted() || old.GetStandby() != nil) {
-			r.Reinstated = uint64(now)
+			// Reopening by hand overrules only the promotions that were known. One that follows
+			// may well have a lower version than now.
+			r.Reinstated, r.VoidPromotion = uint64(now), max(r.VoidPromotion, r.SeenPromotion)
+			if old.GetStandby() != nil {
+				r.VoidPromotion = uint64(now)
+			}
 		}
 	})
 	if err != nil {

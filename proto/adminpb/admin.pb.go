@@ -4624,6 +4624,7 @@ type RangeCopy struct {
 	Error         string                 `protobuf:"bytes,7,opt,name=error,proto3" json:"error,omitempty"`            // why the node's state is unavailable
 	Why           string                 `protobuf:"bytes,8,opt,name=why,proto3" json:"why,omitempty"`                // a description of the divergence
 	Serves        bool                   `protobuf:"varint,9,opt,name=serves,proto3" json:"serves,omitempty"`         // this node leads the range, and reads and writes are served
+	Mode          *metapb.RangeMode      `protobuf:"bytes,10,opt,name=mode,proto3" json:"mode,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4712,6 +4713,13 @@ func (x *RangeCopy) GetServes() bool {
 		return x.Serves
 	}
 	return false
+}
+
+func (x *RangeCopy) GetMode() *metapb.RangeMode {
+	if x != nil {
+		return x.Mode
+	}
+	return nil
 }
 
 type CopiesRequest struct {
@@ -5246,7 +5254,8 @@ type SettleAbove struct {
 	Term       uint64                 `protobuf:"varint,3,opt,name=term,proto3" json:"term,omitempty"`
 	Settled    uint64                 `protobuf:"varint,4,opt,name=settled,proto3" json:"settled,omitempty"`
 	// Settle also raises the GC threshold to the present. Rebuild always does.
-	RaiseThreshold bool `protobuf:"varint,5,opt,name=raise_threshold,json=raiseThreshold,proto3" json:"raise_threshold,omitempty"`
+	RaiseThreshold bool              `protobuf:"varint,5,opt,name=raise_threshold,json=raiseThreshold,proto3" json:"raise_threshold,omitempty"`
+	Mode           *metapb.RangeMode `protobuf:"bytes,6,opt,name=mode,proto3" json:"mode,omitempty"` // the newest that a surveyed replica has
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -5314,6 +5323,13 @@ func (x *SettleAbove) GetRaiseThreshold() bool {
 		return x.RaiseThreshold
 	}
 	return false
+}
+
+func (x *SettleAbove) GetMode() *metapb.RangeMode {
+	if x != nil {
+		return x.Mode
+	}
+	return nil
 }
 
 type CopyName struct {
@@ -5808,7 +5824,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x124\n" +
 	"\x05range\x18\x02 \x01(\v2\x1e.flotilla.meta.RangeDescriptorR\x05range\"\f\n" +
 	"\n" +
-	"ClaimReply\"\xa4\x02\n" +
+	"ClaimReply\"\xd2\x02\n" +
 	"\tRangeCopy\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12/\n" +
 	"\x05range\x18\x02 \x01(\v2\x19.flotilla.admin.RangeInfoR\x05range\x125\n" +
@@ -5819,7 +5835,9 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"superseded\x12\x14\n" +
 	"\x05error\x18\a \x01(\tR\x05error\x12\x10\n" +
 	"\x03why\x18\b \x01(\tR\x03why\x12\x16\n" +
-	"\x06serves\x18\t \x01(\bR\x06servesJ\x04\b\x06\x10\a\"\x91\x01\n" +
+	"\x06serves\x18\t \x01(\bR\x06serves\x12,\n" +
+	"\x04mode\x18\n" +
+	" \x01(\v2\x18.flotilla.meta.RangeModeR\x04modeJ\x04\b\x06\x10\a\"\x91\x01\n" +
 	"\rCopiesRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +
@@ -5864,7 +5882,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x04ends\x18\a \x01(\bR\x04ends\x121\n" +
 	"\x05above\x18\x04 \x01(\v2\x1b.flotilla.admin.SettleAboveR\x05above\x12\x1d\n" +
 	"\n" +
-	"gone_nodes\x18\x05 \x03(\x04R\tgoneNodesJ\x04\b\x03\x10\x04\"\xa3\x01\n" +
+	"gone_nodes\x18\x05 \x03(\x04R\tgoneNodesJ\x04\b\x03\x10\x04\"\xd1\x01\n" +
 	"\vSettleAbove\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x01 \x01(\x04R\n" +
@@ -5873,7 +5891,8 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12\x12\n" +
 	"\x04term\x18\x03 \x01(\x04R\x04term\x12\x18\n" +
 	"\asettled\x18\x04 \x01(\x04R\asettled\x12'\n" +
-	"\x0fraise_threshold\x18\x05 \x01(\bR\x0eraiseThreshold\">\n" +
+	"\x0fraise_threshold\x18\x05 \x01(\bR\x0eraiseThreshold\x12,\n" +
+	"\x04mode\x18\x06 \x01(\v2\x18.flotilla.meta.RangeModeR\x04mode\">\n" +
 	"\bCopyName\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\"+\n" +
@@ -6019,8 +6038,9 @@ var file_proto_adminpb_admin_proto_goTypes = []any{
 	(*metapb.Beginning)(nil),         // 85: flotilla.meta.Beginning
 	(*metapb.PlacementSettings)(nil), // 86: flotilla.meta.PlacementSettings
 	(*metapb.RuleSet)(nil),           // 87: flotilla.meta.RuleSet
-	(*metapb.NodeReport)(nil),        // 88: flotilla.meta.NodeReport
-	(*metapb.NodeReportReply)(nil),   // 89: flotilla.meta.NodeReportReply
+	(*metapb.RangeMode)(nil),         // 88: flotilla.meta.RangeMode
+	(*metapb.NodeReport)(nil),        // 89: flotilla.meta.NodeReport
+	(*metapb.NodeReportReply)(nil),   // 90: flotilla.meta.NodeReportReply
 }
 var file_proto_adminpb_admin_proto_depIdxs = []int32{
 	73, // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
@@ -6079,72 +6099,74 @@ var file_proto_adminpb_admin_proto_depIdxs = []int32{
 	17, // 53: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
 	22, // 54: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
 	79, // 55: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
-	62, // 56: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
-	67, // 57: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
-	66, // 58: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
-	71, // 59: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
-	70, // 60: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
-	8,  // 61: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
-	16, // 62: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
-	19, // 63: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
-	21, // 64: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
-	24, // 65: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
-	26, // 66: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
-	34, // 67: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
-	36, // 68: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
-	39, // 69: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
-	47, // 70: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
-	49, // 71: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
-	51, // 72: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
-	53, // 73: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
-	55, // 74: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
-	63, // 75: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
-	65, // 76: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
-	69, // 77: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
-	28, // 78: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
-	88, // 79: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
-	32, // 80: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
-	30, // 81: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
-	57, // 82: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
-	79, // 83: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
-	60, // 84: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
-	0,  // 85: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
-	2,  // 86: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
-	4,  // 87: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
-	6,  // 88: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
-	13, // 89: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
-	18, // 90: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
-	20, // 91: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
-	23, // 92: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
-	25, // 93: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
-	27, // 94: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
-	35, // 95: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
-	38, // 96: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
-	44, // 97: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
-	48, // 98: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
-	50, // 99: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
-	52, // 100: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
-	54, // 101: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
-	56, // 102: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
-	64, // 103: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
-	68, // 104: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
-	72, // 105: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
-	29, // 106: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
-	89, // 107: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
-	33, // 108: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
-	31, // 109: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
-	58, // 110: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
-	59, // 111: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
-	61, // 112: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
-	1,  // 113: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
-	1,  // 114: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
-	5,  // 115: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
-	7,  // 116: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
-	89, // [89:117] is the sub-list for method output_type
-	61, // [61:89] is the sub-list for method input_type
-	61, // [61:61] is the sub-list for extension type_name
-	61, // [61:61] is the sub-list for extension extendee
-	0,  // [0:61] is the sub-list for field type_name
+	88, // 56: flotilla.admin.RangeCopy.mode:type_name -> flotilla.meta.RangeMode
+	62, // 57: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
+	67, // 58: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
+	66, // 59: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
+	71, // 60: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
+	70, // 61: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
+	88, // 62: flotilla.admin.SettleAbove.mode:type_name -> flotilla.meta.RangeMode
+	8,  // 63: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
+	16, // 64: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
+	19, // 65: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
+	21, // 66: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
+	24, // 67: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
+	26, // 68: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
+	34, // 69: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
+	36, // 70: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
+	39, // 71: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
+	47, // 72: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
+	49, // 73: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
+	51, // 74: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
+	53, // 75: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
+	55, // 76: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
+	63, // 77: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
+	65, // 78: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
+	69, // 79: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
+	28, // 80: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
+	89, // 81: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
+	32, // 82: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
+	30, // 83: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
+	57, // 84: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
+	79, // 85: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
+	60, // 86: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
+	0,  // 87: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
+	2,  // 88: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
+	4,  // 89: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
+	6,  // 90: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
+	13, // 91: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
+	18, // 92: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
+	20, // 93: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
+	23, // 94: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
+	25, // 95: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
+	27, // 96: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
+	35, // 97: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
+	38, // 98: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
+	44, // 99: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
+	48, // 100: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
+	50, // 101: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
+	52, // 102: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
+	54, // 103: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
+	56, // 104: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
+	64, // 105: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
+	68, // 106: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
+	72, // 107: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
+	29, // 108: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
+	90, // 109: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
+	33, // 110: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
+	31, // 111: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
+	58, // 112: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
+	59, // 113: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
+	61, // 114: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
+	1,  // 115: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
+	1,  // 116: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
+	5,  // 117: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
+	7,  // 118: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
+	91, // [91:119] is the sub-list for method output_type
+	63, // [63:91] is the sub-list for method input_type
+	63, // [63:63] is the sub-list for extension type_name
+	63, // [63:63] is the sub-list for extension extendee
+	0,  // [0:63] is the sub-list for field type_name
 }
 
 func init() { file_proto_adminpb_admin_proto_init() }

@@ -401,7 +401,11 @@ type ModeRecord struct {
 	Standby       *StandbyRecord `protobuf:"bytes,7,opt,name=standby,proto3" json:"standby,omitempty"`          // present while the cluster is a standby
 	Promoted      *StandbyRecord `protobuf:"bytes,8,opt,name=promoted,proto3" json:"promoted,omitempty"`        // the standby that it was until its last promotion
 	Demoted       bool           `protobuf:"varint,9,opt,name=demoted,proto3" json:"demoted,omitempty"`         // a standby has taken over, or is about to
-	Reinstated    uint64         `protobuf:"fixed64,10,opt,name=reinstated,proto3" json:"reinstated,omitempty"` // timestamp; promotions of other clusters below it are void
+	Reinstated    uint64         `protobuf:"fixed64,10,opt,name=reinstated,proto3" json:"reinstated,omitempty"` // timestamp at which it last stopped being demoted or a standby
+	// The versions of promotions of this cluster's standbys: the highest that it has seen while
+	// demoted, and the highest that no longer takes it offline.
+	SeenPromotion uint64 `protobuf:"fixed64,11,opt,name=seen_promotion,json=seenPromotion,proto3" json:"seen_promotion,omitempty"`
+	VoidPromotion uint64 `protobuf:"fixed64,12,opt,name=void_promotion,json=voidPromotion,proto3" json:"void_promotion,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -502,6 +506,20 @@ func (x *ModeRecord) GetDemoted() bool {
 func (x *ModeRecord) GetReinstated() uint64 {
 	if x != nil {
 		return x.Reinstated
+	}
+	return 0
+}
+
+func (x *ModeRecord) GetSeenPromotion() uint64 {
+	if x != nil {
+		return x.SeenPromotion
+	}
+	return 0
+}
+
+func (x *ModeRecord) GetVoidPromotion() uint64 {
+	if x != nil {
+		return x.VoidPromotion
 	}
 	return 0
 }
@@ -674,7 +692,7 @@ const file_proto_metapb_backups_proto_rawDesc = "" +
 	"\x06advice\x18\x03 \x01(\tR\x06advice\x12\x1c\n" +
 	"\ttimestamp\x18\x04 \x01(\x06R\ttimestamp\x12\x14\n" +
 	"\x05state\x18\x05 \x01(\fR\x05state\x12\x12\n" +
-	"\x04full\x18\x06 \x01(\bR\x04full\"\xb0\x03\n" +
+	"\x04full\x18\x06 \x01(\bR\x04full\"\xfe\x03\n" +
 	"\n" +
 	"ModeRecord\x123\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.flotilla.meta.RecordHeaderR\x06header\x120\n" +
@@ -690,7 +708,9 @@ const file_proto_metapb_backups_proto_rawDesc = "" +
 	"\n" +
 	"reinstated\x18\n" +
 	" \x01(\x06R\n" +
-	"reinstated\"\xb2\x02\n" +
+	"reinstated\x12%\n" +
+	"\x0eseen_promotion\x18\v \x01(\x06R\rseenPromotion\x12%\n" +
+	"\x0evoid_promotion\x18\f \x01(\x06R\rvoidPromotion\"\xb2\x02\n" +
 	"\rStandbyRecord\x12\x16\n" +
 	"\x06backup\x18\x01 \x01(\tR\x06backup\x12\x1a\n" +
 	"\blocation\x18\x02 \x01(\tR\blocation\x12\x1a\n" +

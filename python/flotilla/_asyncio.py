@@ -35,12 +35,18 @@ class _Mutex(asyncio.Lock):
     def __init__(self, timeout: float | None) -> None:
         super().__init__()
         self._timeout = timeout
+        self._turns = 0
 
     async def __aenter__(self) -> None:
-        try:
-            await asyncio.wait_for(self.acquire(), self._timeout if self.locked() else None)
-        except asyncio.TimeoutError:
-            raise deadlock() from None
+        while True:
+            turns = self._turns
+            try:
+                await asyncio.wait_for(self.acquire(), self._timeout if self.locked() else None)
+                break
+            except asyncio.TimeoutError:
+                if self._turns == turns:
+                    raise deadlock() from None
+        self._turns += 1
 
 
 class AsyncioRuntime:

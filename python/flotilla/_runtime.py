@@ -50,7 +50,7 @@ class Runtime(Protocol):
         """Cancel the background work, if it cannot be left to end by itself."""
 
     def mutex(self, timeout: float | None = None) -> AbstractAsyncContextManager[Any]:
-        """Return a new mutex that may be held while waiting. A timeout raises deadlock()."""
+        """Return a new mutex that may be held while waiting. One turn may last for timeout."""
 
     def slot(self) -> AbstractAsyncContextManager[Any]:
         """Return what limits the number of calls in progress."""
@@ -88,10 +88,15 @@ class _Mutex:
     def __init__(self, timeout: float | None) -> None:
         self._timeout = min(timeout or -1, threading.TIMEOUT_MAX)
         self._lock = threading.RLock()
+        self._turns = 0
 
     async def __aenter__(self) -> None:
-        if not self._lock.acquire(timeout=self._timeout):
-            raise deadlock()
+        turns = self._turns
+        while not self._lock.acquire(timeout=self._timeout):
+            if self._turns == turns:
+                raise deadlock()
+            turns = self._turns
+        self._turns += 1
 
     async def __aexit__(self, *_: object) -> None:
         self._lock.release()

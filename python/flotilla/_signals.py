@@ -1,6 +1,6 @@
 """Recognizes signal handlers, which run inside whatever code they interrupt.
 
-The interpreter passes a handler the frame of its caller, which ordinary calls hardly ever do.
+The interpreter passes a handler a number and its caller's frame, which other calls hardly ever do.
 """
 
 import inspect
@@ -19,7 +19,7 @@ def _is_handler(frame: FrameType, caller: FrameType) -> bool:
     if variadic:
         rest = values.get(code.co_varnames[code.co_argcount + code.co_kwonlyargcount])
         arguments += rest if isinstance(rest, tuple) else ()
-    return any(argument is caller for argument in arguments)
+    return any(isinstance(a, int) and b is caller for a, b in itertools.pairwise(arguments))
 
 
 def in_handler(since: CodeType) -> bool:

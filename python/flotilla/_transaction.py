@@ -88,7 +88,7 @@ class AsyncTransaction(AsyncReader):
         # What to undo if this is a nested call, and it fails.
         self._undo: list[tuple[bytes, Json]] | None = [] if nested else None
         self._returned = self._failed = False
-        # Concurrent nested calls would overwrite each other's updates.
+        # Concurrent nested calls would overwrite each other's updates, or read unfinished ones.
         self._nested_call = attempt.keeper.transport.runtime.mutex(attempt.keeper.transport.timeout)
 
     @property
@@ -181,7 +181,7 @@ class AsyncTransaction(AsyncReader):
         with attempt.lock:
             attempt.nested += 1
         try:
-            async with self._nested_call if writable else contextlib.nullcontext():
+            async with self._nested_call if self._writable else contextlib.nullcontext():
                 self._check_open()
                 try:
                     return await inner._call(function)

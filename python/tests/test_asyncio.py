@@ -85,3 +85,17 @@ async def test_a_task_that_outlives_a_failed_transaction_commits_nothing(db: Asy
         await db.transact(order)
     with pytest.raises(InvalidArgument, match="ended"):
         await tasks[0]
+
+
+@with_client
+async def test_a_nested_view_misses_the_writes_of_a_failing_sibling(db: AsyncClient) -> None:
+    async def fail(tx: AsyncTransaction) -> None:
+        tx.put("k", "undone")
+        await tx.get("other")
+        raise LookupError
+
+    async def both(_: AsyncTransaction) -> object:
+        view = db.view(lambda tx: tx.get("k"))
+        return (await asyncio.gather(db.transact(fail), view, return_exceptions=True))[1]
+
+    assert await db.transact(both) is None

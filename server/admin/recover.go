@@ -102,6 +102,7 @@ func (a *Service) localReplicas(
 	for _, id := range wanted {
 		c := &adminpb.RangeCopy{
 			NodeId: uint64(a.self), Superseded: a.table.Superseded(id), Serves: a.table.Leads(id),
+			Mode: a.table.ModeOf(id),
 		}
 		if m := why[id]; m != nil {
 			c.Contest, c.Why = m, ranges.DescribeDivergence(m)

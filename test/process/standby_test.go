@@ -24,6 +24,7 @@ import (
 	"github.com/flotilla-kv/flotilla/ops/mode"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
 func TestStandbyRefusalsChangeNothing(t *testing.T) {
@@ -166,4 +167,39 @@ func TestAnOfflineRestoreIsAtomicForClients(t *testing.T) {
 		a.mode().Summary != "read-only (a test)" {
 		t.Errorf("the key has %q, and the cluster is %s", got, a.mode().Summary)
 	}
+}
+
+// The promotion's version is then below the moment of the reopening.
+func TestAPromotionStopsAPrimaryThatWasReopenedBeforeIt(t *testing.T) {
+	long(t)
+	a, b := startSites(t, 1, nil)
+	a.backUp()
+	b.follow()
+	a.agent.Signal(syscall.SIGSTOP)
+	planned := b.spawn(append(b.standby("promote"), b.planned()...)...)
+	a.awaitOutput("mode", "no client has written")
+	a.wantCode(0, "mode", "read-write", "--force")
+	if planned.Cmd.Wait() == nil {
+		t.Fatal("the planned promotion succeeded")
+	}
+	a.wantCode(0, "kv", "put", "lost", "1")
+	b.promote("--apply")
+	b.wantRefusal("did not stop first", append(b.standby("promote"), b.planned()...)...)
+
+	a.agent.Signal(syscall.SIGCONT)
+	a.awaitOutput("mode", "its standby may be serving")
+}
+
+func TestFailbackKeepsWritesThatOnlyTheOldPrimaryHas(t *testing.T) {
+	long(t)
+	a, b := startSites(t, 1, nil)
+	a.wantCode(0, "backup", "run", "--once", "--every", "13h", "--backup", a.backup) // holds no history
+	a.wantCode(0, "kv", "put", "unsaved", "1")
+	b.backUp()
+	a.wantRefusal("--skip-backup-check", a.standby("run", "--replace")...)
+	a.wantCode(0, "kv", "get", "unsaved")
+
+	a.follow("--replace", "--skip-backup-check")
+	a.follow("--replace")
+	a.follower.AwaitLog("the first copy is complete", wait.Timeout) // although the other process runs
 }

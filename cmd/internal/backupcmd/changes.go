@@ -129,7 +129,7 @@ func (f *feed) run(ctx context.Context) (err error) {
 		switch chunk, err = f.tail.Next(ctx, byVersion); {
 		case errors.Is(err, history.ErrPromoted):
 			return fmt.Errorf("%w: continue with --first-copy from the new primary's backup", err)
-		case history.Ended(err):
+		case history.Ended(err) && !f.tail.PastPromotion:
 			return fmt.Errorf("%w; the feed cannot continue without a gap: bring back any missing files, or start again with --first-copy and without --after", err)
 		case chunk != nil:
 			err = errors.Join(f.printChunk(ctx, chunk), chunk.Close())
@@ -151,6 +151,13 @@ func (f *feed) printCopy(ctx context.Context) error {
 	snapshot, err := history.Locate(ctx, b, cmp.Or(t.At, history.Latest))
 	if err != nil {
 		return err
+	}
+	promotions, err := b.Promotions(ctx)
+	if err != nil {
+		return err
+	}
+	if at := promotions[snapshot.Timeline]; at != 0 && snapshot.At > at && !t.PastPromotion {
+		return fmt.Errorf("%w at version %d: use the new primary's backup", history.ErrPromoted, uint64(at))
 	}
 	if snapshot.Doubt != "" {
 		f.app.Logf("warning: %s", snapshot.Doubt)

@@ -47,7 +47,7 @@ authentication and settings. Every such change is listed before the first write,
 
 The backup and the destination are checked before anything is written. The restore itself is not
 atomic: stop the applications that use the destination, or add --offline to a full restore, which
-refuses all clients until the data is complete. flotilla health fails until it ends. After
+refuses all clients for as long as it is unfinished. flotilla health fails until it ends. After
 an interruption, run the same command again; it continues with the same moment, even if --at is
 an age or is omitted.
 

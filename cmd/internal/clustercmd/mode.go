@@ -29,7 +29,7 @@ The command prints a version. Every acknowledged write is at or below it, and ev
 complete or absent. That survives restarts and partitions. A change needs a majority of every range.
 If it is interrupted, flotilla health fails until you run it again.
 
-Administration and backups continue in every mode. After being offline, earlier versions cannot be
+Node administration and backups always continue. After being offline, earlier versions cannot be
 read or watched. See docs/operate/standby.md.`
 
 // modeChange is one run of flotilla mode with an argument.
@@ -161,6 +161,12 @@ func (m *modeChange) apply(ctx context.Context, s *mode.Switch) error {
 	}
 	if err := s.CheckSupport(ctx, m.yes); err != nil {
 		return err
+	}
+	if old.GetStandby() != nil || old.GetBeforeRestore() != nil {
+		// Its process must be fenced in all ranges before clients can see any.
+		if err := s.Set(ctx, mode.Offline, old.GetWanted().GetReason(), nil); err != nil {
+			return err
+		}
 	}
 	return s.Set(ctx, m.to, m.reason, func(r *metapb.ModeRecord) {
 		r.Standby, r.BeforeRestore, r.Demoted = nil, nil, false

@@ -100,6 +100,9 @@ func newReport(p *planner.ClusterPlan, s *planner.Survey) *report {
 	}
 	r.warn(s.Unfinished())
 	r.warnOfFaults(s)
+	if m := s.Mode(); m.GetMode() != metapb.Mode_MODE_READ_WRITE {
+		r.Warnings = append(r.Warnings, "The cluster stays "+humanize.Printable(m.Summary())+".")
+	}
 	if warning := lateWarning(s); warning != "" {
 		r.Warnings = append(r.Warnings, warning)
 	}
