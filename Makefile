@@ -140,7 +140,7 @@ lint: ## the house rules, go vet, staticcheck and actionlint
 	$(GO) vet ./...
 	$(GO) vet -tags canary $(PLANTED)
 	$(GO) tool $(TOOLS) staticcheck ./...
-	$(GO) tool $(TOOLS) actionlint -shellcheck= -pyflakes= .github/workflows/ci.yml
+	$(GO) tool $(TOOLS) actionlint -shellcheck= -pyflakes= .github/workflows/*.yml
 
 # Compiles without optimizing or linking.
 COMPILE = $(GO) list -export -gcflags='all=-N -l -dwarf=false'

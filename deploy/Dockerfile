@@ -10,9 +10,11 @@ COPY go.mod go.sum ./
 RUN go mod download
 COPY . .
 RUN make build && mkdir -p /image/data /image/backup && mkdir -m 1777 /image/tmp
+RUN scripts/notices >THIRD-PARTY-NOTICES
 
 FROM scratch
 COPY --from=build /src/bin/ /usr/bin/
+COPY --from=build /src/LICENSE /src/THIRD-PARTY-NOTICES /usr/share/licenses/flotilla/
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
 COPY --from=build --chown=65532:65532 /image/ /
 USER 65532:65532

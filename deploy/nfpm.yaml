@@ -60,4 +60,5 @@ contents:
   - { src: "${STAGE}/completions/zsh/*", dst: /usr/share/zsh/vendor-completions/, packager: deb, expand: true }
   - { src: "${STAGE}/completions/zsh/*", dst: /usr/share/zsh/site-functions/, packager: rpm, expand: true }
   - { src: "${STAGE}/LICENSE", dst: /usr/share/doc/flotilla/copyright, expand: true }
+  - { src: "${STAGE}/THIRD-PARTY-NOTICES", dst: /usr/share/licenses/flotilla/THIRD-PARTY-NOTICES, expand: true }
   - { src: "${STAGE}/docs/", dst: /usr/share/doc/flotilla/, type: tree, expand: true }

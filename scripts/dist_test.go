@@ -34,6 +34,9 @@ func TestPackagedDocsHaveNoDeadLinks(t *testing.T) {
 	if len(pages) == 0 {
 		t.Fatal("the archive has no docs")
 	}
+	if found, _ := filepath.Glob(filepath.Join(out, "flotilla-*", "THIRD-PARTY-NOTICES")); len(found) != 1 {
+		t.Error("the archive has no third-party notices")
+	}
 	link := regexp.MustCompile(`\]\(([^)#:]+)[)#]`)
 	code := regexp.MustCompile("(?s)```.*?```") // f[T](x) is not a link
 	for _, page := range pages {
