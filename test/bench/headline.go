@@ -16,16 +16,20 @@ func headline(page string) (text string, err error) {
 		}
 		return value
 	}
-	rates := &table{header: []string{"Store", "Sustained puts/s", "Times etcd", "Gets/s", "Times etcd"}}
-	for _, store := range [][2]string{
-		{steadyNative, steadyNative}, {steadyKeyspace, steadyKeyspace}, {"etcd", "etcd "},
-	} {
-		row := []string{store[0]}
-		for _, phase := range []string{steadyPuts, steadyGets} {
-			ratio, _, _ := strings.Cut(cell("steady", "times etcd", phase, store[1]), " ")
-			row = append(row, cell("steady", "ops/s", phase, store[1]), ratio)
-		}
-		rates.rows = append(rates.rows, row)
+	// Runs in turns give reliable ratios, but their absolute rates exceed a continuous run's.
+	rates := &table{header: []string{"Throughput, times etcd's", "Puts", "Gets"}}
+	for _, store := range []string{steadyNative, steadyKeyspace} {
+		rates.rows = append(rates.rows, []string{store + ", sustained",
+			cell("steady", "times etcd", steadyPuts, store),
+			cell("steady", "times etcd", steadyGets, store)})
+	}
+	for _, ranges := range []string{"1,000 ranges", "10,000 ranges"} {
+		rates.rows = append(rates.rows,
+			[]string{steadyNative + ", " + ranges, cell("range-count", "ratio", "put", ranges), ""})
+	}
+	for _, protocol := range []string{"gRPC", "JSON"} {
+		rates.rows = append(rates.rows, []string{"Flotilla, public API over " + protocol,
+			cell("api", "ratio", "put", protocol), cell("api", "ratio", "get", protocol)})
 	}
 	afterKill := func(column string) string {
 		median, _, _ := strings.Cut(cell("failover", column, "SIGKILL"), " / ")

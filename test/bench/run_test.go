@@ -36,7 +36,8 @@ func newFakeRepo(t *testing.T) *fakeRepo {
 		r.page, page = append(r.page, section{name: name, run: r.measure}), page+markers(name)
 	}
 	for path, text := range map[string]string{
-		pagePath: page, readmePath: markers(headlineBlock), "test/bench/main.go": "", ".gitignore": "/bin/",
+		pagePath:   page + fixedSections,
+		readmePath: markers(headlineBlock), "test/bench/main.go": "", ".gitignore": "/bin/",
 	} {
 		if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 			t.Fatal(err)
@@ -125,6 +126,21 @@ func (r *fakeRepo) expectText(path string, parts ...string) {
 	}
 }
 
+// fixedSections are those that the headline needs besides allFakes.
+const fixedSections = `<!-- bench:range-count -->
+| workload | store | ratio |
+| put | 1,000 ranges | 2.1 |
+| put | 10,000 ranges | 1.2 |
+<!-- /bench:range-count -->
+<!-- bench:api -->
+| workload | compared | ratio |
+| get | gRPC | 1.3 |
+| put | gRPC | 1.4 |
+| get | JSON | 1.5 |
+| put | JSON | 1.6 |
+<!-- /bench:api -->
+`
+
 const allFakes = "steady failover backup"
 
 func TestARunWritesThePageAndTheHeadline(t *testing.T) {
@@ -132,8 +148,8 @@ func TestARunWritesThePageAndTheHeadline(t *testing.T) {
 	r.expect("all", allFakes, "")
 	r.expectText(pagePath, "commit "+r.git("rev-parse", "HEAD")[:8], "2 cores",
 		"Gaps. `go run ./test/bench failover`\n", "| 300 | 3.00 (2.90 to 3.10) |", "Recovery point.")
-	r.expectText(readmePath, "| Flotilla, native client | 300 | 3.00 | 600 | 6.00 |\n",
-		"| Flotilla, etcd API | 150 | 1.50 | 300 | 3.00 |\n", "| etcd | 100 | 1.00 | 100 | 1.00 |\n",
+	r.expectText(readmePath, "client, sustained | 3.00 (2.90 to 3.10) | 6.00 (5.90 to 6.10) |\n",
+		"etcd API, sustained | 1.50", "10,000 ranges | 1.2 |", "JSON | 1.6 | 1.5 |",
 		"reads again in 250 ms, and writes in 320 ms", "2.80 seconds", "Prose.")
 }
 
@@ -160,7 +176,7 @@ func TestANamedSectionIsMeasuredAgain(t *testing.T) {
 	r.rate = 400
 	r.expect("steady -runs 5", "steady", "")
 	r.expectText(pagePath, "`go run ./test/bench steady -runs 5`", "Gaps.")
-	r.expectText(readmePath, "native client | 400 | 4.00 |")
+	r.expectText(readmePath, "native client, sustained | 4.00 (")
 	r.expect("all -runs 5", "failover backup", "")
 }
 

@@ -52,7 +52,7 @@ func pageSections() []section {
 		{"restore", "a restore and a base backup, compared with kv import", restoreSection,
 			"-records 2000000", nil, 2.5},
 		{"standby", "a standby's lag, and the time of a planned promotion", standbySection,
-			"-records 2000000 -value-size 1024", nil, 12},
+			"-duration 4s -records 2000000 -value-size 1024", nil, 6},
 		{"steady", "overwrites while history is discarded, compared with etcd", steady,
 			"-duration 4m -memory 2048", etcd, 11.5},
 		{"soak", "overwrites at 70% of the sustained rate, for several GC windows", soak,
