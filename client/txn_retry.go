@@ -168,7 +168,7 @@ func (s *retryState) commit(
 		if r.Code == kv.CodeInvalid {
 			r, cause = s.confirmRefusal(ctx, t, r)
 		}
-		s.recorded = r.Code == kv.CodeConflict && (r.Count == kv.RequestEnded ||
+		s.recorded = r.Code == kv.CodeConflict && (r.RequestEnded() ||
 			len(t.Contended) > 0 && kv.IsRequestRecord(t.Contended[0]))
 		wasRead := func(key []byte) bool { return !writesBlindly(t.Writes, t.Reads, key) }
 		if r.Code != kv.CodeLocked || len(t.Contended) == 0 ||

@@ -168,7 +168,8 @@ func (s *Server) currentAuth(
 
 func statusQuery(head []byte) *kv.Request {
 	return &kv.Request{
-		Verb: kv.VerbAsk, Key: head, Value: keyspace.Encode(&pb.StatusRequest{}), Limit: 1,
+		Verb: kv.VerbAsk, Key: head, Value: keyspace.Encode(&pb.StatusRequest{}),
+		Limit: kv.ShortQuery,
 	}
 }
 
@@ -213,7 +214,7 @@ func (s *Server) loadAuth(ctx context.Context, head []byte) (v *authView, err er
 func (s *Server) readAuth(ctx context.Context, head []byte) (*rbac.State, int, error) {
 	response := &wrapperspb.BytesValue{}
 	// The limit keeps the query from waiting behind scans, since keep-alives may depend on it.
-	r := &kv.Request{Verb: kv.VerbAsk, Key: head, Value: keyspace.AuthQuery(), Limit: 1}
+	r := &kv.Request{Verb: kv.VerbAsk, Key: head, Value: keyspace.AuthQuery(), Limit: kv.ShortQuery}
 	err := s.do(ctx, r, response)
 	state, err := rbac.DecodeQuery(response.Value, err)
 	return state, len(response.Value), err

@@ -35,7 +35,7 @@ func (s *Server) sendLarge(ctx context.Context, r *kv.Request) (*kv.Response, er
 	}
 	whole := *resp
 	whole.Value, err = keyspace.FetchLarge(resp.Value, func(request []byte) ([]byte, error) {
-		query := &kv.Request{Verb: kv.VerbAsk, Key: r.Key, Value: request, Limit: 1}
+		query := &kv.Request{Verb: kv.VerbAsk, Key: r.Key, Value: request, Limit: kv.ShortQuery}
 		part, err := s.send(ctx, r.Key, query)
 		if err != nil {
 			return nil, err

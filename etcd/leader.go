@@ -170,7 +170,8 @@ func (m *leaderMonitor) probeLocked(k *leaderState) {
 	m.s.running.Go(func() {
 		defer cancel()
 		resp, err := m.s.cfg.Backend.Do(ctx, &kv.Request{
-			Verb: kv.VerbAsk, Key: k.head, Value: keyspace.Encode(&pb.StatusRequest{}), Limit: 1,
+			Verb: kv.VerbAsk, Key: k.head, Value: keyspace.Encode(&pb.StatusRequest{}),
+			Limit: kv.ShortQuery,
 		})
 		m.mu.Lock()
 		defer m.mu.Unlock()

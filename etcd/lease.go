@@ -182,7 +182,7 @@ func (s *Server) leaseTTL(ctx context.Context, id int64, on bool) (granted, left
 		return 0, 0, toEtcdError(resp)
 	}
 	ttl, _ := binary.Uvarint(resp.Value)
-	return int64(ttl), int64(resp.Count), nil
+	return int64(ttl), resp.SecondsLeft(), nil
 }
 
 // LeaseTimeToLive implements pb.LeaseServer.

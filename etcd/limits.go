@@ -48,6 +48,7 @@ func (s *Server) keyspaceSettings(ctx context.Context) (*metapb.KeyspaceSettings
 		return nil, err
 	}
 	settings := &metapb.KeyspaceSettings{}
-	r := &kv.Request{Verb: kv.VerbAsk, Key: head, Value: keyspace.SettingsQuery(), Limit: 1}
+	r := &kv.Request{Verb: kv.VerbAsk, Key: head, Value: keyspace.SettingsQuery(),
+		Limit: kv.ShortQuery}
 	return settings, s.do(ctx, r, settings)
 }

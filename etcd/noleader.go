@@ -153,7 +153,7 @@ func (s *Server) attempt(
 	c := &pendingCall{
 		cancel: cancel, interruptible: interruptible,
 		// A watch would only repeat a query that timed out, and might never catch up.
-		scan: r.Verb == kv.VerbAsk && r.Limit != 1 &&
+		scan: r.IsLongQuery() &&
 			(hasDeadline || parent.Value(openWatchKey{}) != nil),
 	}
 	answered := false

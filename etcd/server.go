@@ -253,7 +253,7 @@ func (s *Server) queryKeyspace(
 ) error {
 	r := &kv.Request{Verb: kv.VerbAsk, Key: head, Value: keyspace.Encode(m)}
 	if one {
-		r.Limit = 1
+		r.Limit = kv.ShortQuery
 	}
 	switch m.(type) {
 	case *pb.StatusRequest, *pb.WatchResponse: // the node's own queries
@@ -334,7 +334,7 @@ func (s *Server) call(
 	if resp.Code != kv.CodeOK {
 		return 0, toEtcdError(resp)
 	}
-	if r.Verb == kv.VerbRun && resp.Count > 0 { // the procedure is incomplete, so run it again
+	if r.Verb == kv.VerbRun && resp.RunAgain() {
 		timestamp, err = s.call(withoutRedirect(ctx), r, into)
 		if errors.Is(err, rpctypes.ErrGRPCLeaseNotFound) {
 			// the lease expired while it was being revoked in several steps
@@ -363,7 +363,7 @@ func toEtcdError(r *kv.Response) error {
 	case kv.CodeOverloaded:
 		return rpctypes.ErrGRPCRequestTooManyRequests
 	case kv.CodeReadOnly:
-		if r.Count == kv.ByMode {
+		if r.RefusedByMode() {
 			return status.Error(codes.Unavailable, "flotilla: "+r.Message)
 		}
 		return rpctypes.ErrGRPCNoSpace

@@ -29,7 +29,7 @@ type readList struct {
 // long reports whether the read may be slow (a scan or a multi-key query) and so belongs in the
 // scan queue.
 func (rd *read) long() bool {
-	return rd.req.Verb.Keys() == kv.Span || rd.req.Verb == kv.VerbAsk && rd.req.Limit != 1
+	return rd.req.Verb.Keys() == kv.Span || rd.req.IsLongQuery()
 }
 
 func (q *readQueue) push(rd *read, r *Replica) {

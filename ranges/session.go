@@ -165,7 +165,7 @@ func checkKeepAlive(t *Table, req *kv.Request) *kv.Response {
 	if id, attached, ok := kv.CutSessionKey(req.Key); !ok || id == 0 || len(attached) > 0 {
 		return invalid("the key is not a session key")
 	}
-	ttl := time.Duration(req.Limit) * time.Millisecond
+	ttl := req.TTL()
 	if ttl < kv.MinSessionTTL || ttl > kv.MaxSessionTTL {
 		return invalid("the time to live must be between " + kv.MinSessionTTL.String() + " and " +
 			kv.MaxSessionTTL.String())
@@ -247,7 +247,7 @@ func (r *Replica) keepAlive(req *kv.Request, then func(refusal *kv.Response, lef
 		return
 	}
 	now := all.now(r.table.cfg.Physical.Monotonic())
-	ttl := time.Duration(req.Limit) * time.Millisecond
+	ttl := req.TTL()
 	if r.isKeyspace() {
 		switch {
 		case at == nil:

@@ -233,7 +233,7 @@ func (e *endTxn) Granted() {
 // abort fills in an abort record. Its timestamp is above the transaction's floor, which may come
 // from a faster clock, so the GC threshold cannot reach the record before it passes the floor.
 func (e *endTxn) abort(o *txnRecord) (ok bool) {
-	if e.req.Limit == kv.StopsBatches {
+	if e.req.StopsBatches() {
 		if resp := e.r.table.refuseBefore(version.Aborts, "cannot abort a commit whose outcome is unknown until every node is upgraded: an older node could still apply the delayed commit"); resp != nil {
 			e.end(resp)
 			return false

@@ -207,7 +207,7 @@ func (v *reservation) timeout() time.Duration {
 	if v.rest != nil {
 		return maxReservation
 	}
-	return min(max(time.Duration(v.req.Limit)*time.Millisecond, minReservation), maxReservation)
+	return min(max(v.req.TTL(), minReservation), maxReservation)
 }
 
 // committing reports whether the client that holds the reservation is in the middle of a commit, as

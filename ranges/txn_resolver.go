@@ -285,7 +285,7 @@ func (h *heartbeats) expire(now time.Duration) {
 // Raft worker cannot delay it.
 func (r *Replica) submitHeartbeat(req *kv.Request, done func(*kv.Response)) {
 	t := r.table
-	ttl := min(time.Duration(req.Limit)*time.Millisecond, kv.MaxHeartbeatTTL)
+	ttl := min(req.TTL(), kv.MaxHeartbeatTTL)
 	until := t.cfg.Physical.Monotonic() + ttl
 	if req.Identity.Client != 0 {
 		t.heartbeats.extend(txnOf(req.Identity), until)

@@ -24,7 +24,7 @@ func isFinal(l *subrequest, r *kv.Response) bool {
 	case kv.CodeOK:
 		return r.Timestamp != 0 || l.req.Verb == kv.VerbDeleteRange
 	case kv.CodeConflict:
-		return r.Count == kv.RequestEnded || comparesVersions(&l.req, r.Operation)
+		return r.RequestEnded() || comparesVersions(&l.req, r.Operation)
 	default:
 		return false
 	}

@@ -269,7 +269,7 @@ func (c *Core) send(now time.Duration, l *subrequest, n ids.NodeID, ping bool) {
 	if bytes > 0 {
 		timeout += k.window.uploadTime()
 	}
-	if !ping && l.req.Verb == kv.VerbAsk && l.req.Limit != 1 {
+	if !ping && l.req.IsLongQuery() {
 		// A query may have to read a whole revision of any size. At a fixed timeout, its retries
 		// would slow it down, and every attempt could be forgotten before its response arrives.
 		timeout <<= len(l.attempts)

@@ -246,7 +246,7 @@ func (m *commit) noteConflict(ops []kv.Op, r *kv.Response) {
 	at := int(r.Operation) - 1
 	lost := r.Code == kv.CodeConflict || r.Code == kv.CodeLocked
 	switch {
-	case r.Code == kv.CodeLocked && r.Count == kv.WasAborted:
+	case r.WasAborted():
 		m.TimedOut = true
 		return
 	case at < 0 && len(ops) == 1 && lost:
@@ -443,7 +443,7 @@ func (m *commit) queryOutcome(r, refusal *kv.Response) {
 			unknown()
 		case r.Found:
 			m.committed(r.Timestamp)
-		case r.Count < req.Limit:
+		case req.StopsBatches() && !r.StopsBatches():
 			// the node runs an older release that cannot block the batch, so it may still be
 			// applied
 			m.end(&lost)

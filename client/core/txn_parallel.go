@@ -104,7 +104,7 @@ func (m *commit) noteStaging(p *part, r *kv.Response, unanswered bool) {
 	m.staging.expiry = kv.Earlier(m.staging.expiry, r.Expiry)
 	switch {
 	case !p.listed:
-	case r.Code == kv.CodeOK && r.Count == kv.Staged:
+	case r.Code == kv.CodeOK && r.IsStaged():
 		m.staging.missing--
 		if p.from == 0 {
 			m.staging.limit = kv.StagingLimit(r.Timestamp)
@@ -141,7 +141,7 @@ func (c *Core) recoverStaged(a *Abandoned, staged *kv.Response) {
 			return
 		}
 		at, expiry = max(at, r.Timestamp), kv.Earlier(expiry, r.Expiry)
-		found := r.Count == kv.Staged || canary.On(canary.TxnRecoversPartial)
+		found := r.IsStaged() || canary.On(canary.TxnRecoversPartial)
 		aborted = !found || at > limit || kv.Expired(expiry, at)
 		missing--
 		if aborted {

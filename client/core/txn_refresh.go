@@ -60,7 +60,7 @@ func (m *commit) refreshSome(reads []kv.Check) {
 		switch {
 		case r.Code == kv.CodeOK && m.refused == nil:
 			// Without progress, the node probably runs a release that ignores Checks.
-			m.refreshAll(reads[min(int(r.Count)+1, len(reads)):], r.Count > 0)
+			m.refreshAll(reads[min(r.ChecksRefreshed()+1, len(reads)):], r.ChecksRefreshed() > 0)
 		case r.Code == kv.CodeInvalid && len(reads) > 1 && m.refused == nil:
 			m.refreshAll(reads, false) // or one that refuses them
 		case r.Code != kv.CodeOK && m.stalled:

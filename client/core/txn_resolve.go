@@ -64,7 +64,7 @@ func (c *Core) resolveLock(a *Abandoned) {
 	query := decideRequest(a.Identity, [][]byte{a.Anchor}, 0, 0)
 	c.queryFor(a, a.Anchor, query, func(r *kv.Response) {
 		switch {
-		case r.Code == kv.CodeLocked && r.Count == kv.Staged:
+		case r.Code == kv.CodeLocked && r.IsStaged():
 			c.recoverStaged(a, r)
 		case r.Code != kv.CodeOK:
 		case r.Found:

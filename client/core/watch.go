@@ -242,7 +242,7 @@ func (c *Core) findLeader(now time.Duration, p *segment) {
 		// An export works for any key, in any mode, and also if a keyspace is gone.
 		call.Request.Verb = kv.VerbExport
 	case kv.IsKeyspaceHead(p.start):
-		call.Request = kv.Request{Verb: kv.VerbAsk, Key: p.start, Limit: 1}
+		call.Request = kv.Request{Verb: kv.VerbAsk, Key: p.start, Limit: kv.ShortQuery}
 	}
 	call.Done = func(r *kv.Response) {
 		p.call = nil

@@ -60,7 +60,7 @@ const (
 	ExpectUnwritten Expect = 6
 )
 
-// Request flags.
+// Request flags. All eight bits are taken, so give the next flag a field of its own.
 const (
 	FlagDelete   = 1 << 0 // compare-and-swap or op deletes instead of writing Value
 	FlagReverse  = 1 << 1 // scan from End down to Key
@@ -212,7 +212,7 @@ type Response struct {
 	MaybeApplied     bool // with NotLeader, Unavailable: the attempt may still apply
 	Leader           ids.NodeID
 	RetryAfterMillis uint32
-	Count            uint32        // range deletion: keys deleted by this page; also see verb.go
+	Count            uint32        // range deletion: keys deleted by this page; see accessors.go
 	Operation        uint32        // errors: 1-based index of the failed op, or 0
 	Timestamp        hlc.Timestamp // version written, version read, or timestamp of the scan
 	Value            []byte

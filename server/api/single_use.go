@@ -45,7 +45,7 @@ func (c *call) abort(
 	case refused:
 		return 0, false, errorf(apipb.Code_REQUEST_ABORTED, "the request was not applied, and never will be: send it with a new request_id, and a new version as issued")
 	}
-	return 0, resp.Count == kv.FirstAbort, callError{failure}
+	return 0, resp.IsFirstAbort(), callError{failure}
 }
 
 // awaitSingleUse waits briefly for the cluster version with single-use IDs. It only suggests that

@@ -105,7 +105,7 @@ func (s *Session) Handle(r *kv.Request) {
 	case kv.VerbWatchMore:
 		s.mu.Lock()
 		if x := s.watches[r.ID]; x != nil {
-			x.credit += int(r.Limit)
+			x.credit += r.Credit()
 			x.queue()
 		}
 		s.mu.Unlock()
@@ -155,7 +155,7 @@ func (s *Session) enter(r *kv.Request) *watch {
 	repeated, count := r.ID <= s.highest, len(s.watches)
 	s.highest = max(s.highest, r.ID)
 	x := &watch{
-		session: s, id: r.ID, start: r.Key, end: r.End, credit: int(r.Limit),
+		session: s, id: r.ID, start: r.Key, end: r.End, credit: r.Credit(),
 		inParts: r.Flags&kv.FlagParts != 0, backup: r.Flags&kv.FlagBackup != 0,
 	}
 	perStream, perNode := s.limits.get()

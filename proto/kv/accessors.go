@@ -1,0 +1,51 @@
+package kv
+
+import "time"
+
+// Request.Limit and Response.Count mean different things for different verbs and codes. Released
+// nodes fix that encoding, so these methods name the meanings. Give a new one its own field.
+
+// TTL returns how long a keep-alive, a heartbeat or a reservation is to last.
+func (r *Request) TTL() time.Duration { return time.Duration(r.Limit) * time.Millisecond }
+
+// Credit returns the bytes that a watch request allows the node to send.
+func (r *Request) Credit() int { return int(r.Limit) }
+
+// IsLongQuery reports whether the request is a keyspace query that may read many keys.
+func (r *Request) IsLongQuery() bool { return r.Verb == VerbAsk && !r.IsShortQuery() }
+
+// IsShortQuery reports whether the request is a keyspace query that is as cheap as a get.
+func (r *Request) IsShortQuery() bool { return r.Verb == VerbAsk && r.Limit == ShortQuery }
+
+// ShortQuery is the Limit of a request for which IsShortQuery is true.
+const ShortQuery = 1
+
+// StopsBatches reports whether an abort must also block a VerbAtomic request that arrives late.
+func (r *Request) StopsBatches() bool { return r.Limit == StopsBatches }
+
+// StopsBatches reports whether the node guarantees what Request.StopsBatches asks for.
+func (r *Response) StopsBatches() bool { return r.Count >= StopsBatches }
+
+// IsStaged reports whether the response is about a staged lock.
+func (r *Response) IsStaged() bool { return r.Count == Staged }
+
+// WasAborted reports whether the request's transaction already has an abort record.
+func (r *Response) WasAborted() bool { return r.Code == CodeLocked && r.Count == WasAborted }
+
+// RequestEnded reports whether the guard of a single-use request has failed.
+func (r *Response) RequestEnded() bool { return r.Code == CodeConflict && r.Count == RequestEnded }
+
+// IsFirstAbort reports whether the leader remembers no earlier VerbAbortRequest for the request.
+func (r *Response) IsFirstAbort() bool { return r.Count == FirstAbort }
+
+// RefusedByMode reports whether the cluster's mode, and not a full disk, has refused a request.
+func (r *Response) RefusedByMode() bool { return r.Code == CodeReadOnly && r.Count == ByMode }
+
+// RunAgain reports whether the procedure of a VerbRun request is incomplete.
+func (r *Response) RunAgain() bool { return r.Count > 0 }
+
+// SecondsLeft returns the remaining time of the lease that a keep-alive has named.
+func (r *Response) SecondsLeft() int64 { return int64(r.Count) }
+
+// ChecksRefreshed returns how many of a VerbRefresh request's Checks the node has validated.
+func (r *Response) ChecksRefreshed() int { return int(r.Count) }
