@@ -93,6 +93,12 @@ func TestEveryVerbHasARuleForEachMode(t *testing.T) {
 				t.Errorf("%v while %s: %+v", verb, m.Name(), resp)
 			}
 		}
+		done := make(chan *kv.Response, 1)
+		table.Submit(&kv.Request{Verb: kv.VerbGet, Flags: kv.FlagAnyCopy, Key: key, Timestamp: now},
+			func(resp *kv.Response) { done <- resp })
+		if resp := wait.Receive(t, "the response", done); (resp.Code == kv.CodeNotFound) != (m == mode.ReadOnly) {
+			t.Errorf("a follower read while %s: %+v", m.Name(), resp)
+		}
 	}
 }
 

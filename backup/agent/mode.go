@@ -46,8 +46,11 @@ func (t *tenure) followMode(ctx context.Context, checked chan<- struct{}) error 
 func (t *tenure) checkPromotions(ctx context.Context) error {
 	limited, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	all, signed, _ := t.Backup.SignedPromotions(limited) // the uploads report a failing target
-	r, own := t.modes.Record(), all[t.timeline]
+	all, signed, err := t.Backup.SignedPromotions(limited)
+	if err != nil {
+		return nil // the uploads report a failing target
+	}
+	r, own, unsigned := t.modes.Record(), all[t.timeline], ""
 	switch void := hlc.Timestamp(r.GetVoidPromotion()); {
 	case r.GetStandby() != nil:
 	case signed > void:
@@ -58,11 +61,12 @@ func (t *tenure) checkPromotions(ctx context.Context) error {
 			_ = t.Backup.WritePromotion(limited, t.timeline, signed) // the next check repeats it
 		}
 	case own == 0 || r.GetDemoted():
-	case own <= max(void, hlc.Timestamp(r.GetReinstated())):
+	case own <= void:
 		return &brokenError{reason: "the cluster was reopened after its standby had taken over"}
 	default:
-		t.Logger.Error("ignoring a promotion with an invalid MAC: repeat flotilla standby promote if a standby has taken over, and otherwise delete the backup's note-promoted file", "version", uint64(own))
+		unsigned = "its note of a promotion has an invalid MAC: repeat flotilla standby promote if a standby has taken over, and otherwise delete the note-promoted file"
 	}
+	t.update(func() { t.unsigned = unsigned })
 	return nil
 }
 

@@ -55,6 +55,7 @@ type tenure struct {
 	logError, baseError, pruneError string    // failures that are being retried
 	baseFailingSince                time.Time // with baseError
 	problem                         string    // see record.Backup.Problem
+	unsigned                        string    // the problem of a promotion with an invalid MAC
 }
 
 func newTenure(
@@ -105,7 +106,7 @@ func (t *tenure) run(ctx context.Context) error {
 	if err == nil && t.once() { // followClock may not have succeeded yet
 		err = t.noteClock(ctx)
 	}
-	if problem := cmp.Or(t.problem, t.rival); err == nil && problem != "" {
+	if problem := cmp.Or(t.unsigned, t.problem, t.rival); err == nil && problem != "" {
 		err = fmt.Errorf("the backup needs attention: %s", problem)
 	}
 	if errors.Is(err, errTargetLost) && ctx.Err() == nil {
@@ -231,7 +232,7 @@ func (t *tenure) progress() record.Backup {
 	rec := t.stored
 	rec.Checkpoint, rec.Base, rec.Verified = t.checkpoint, t.base, t.verified
 	rec.Error = cmp.Or(t.logError, t.baseError, t.pruneError)
-	rec.Problem = cmp.Or(t.problem, t.rival)
+	rec.Problem = cmp.Or(t.unsigned, t.problem, t.rival)
 	if t.baseError != "" && time.Since(t.baseFailingSince) > maxBaseFailure {
 		rec.Problem = cmp.Or(rec.Problem, t.baseError)
 	}

@@ -90,7 +90,8 @@ func (s *standby) checkSaved(ctx context.Context, b *record.Backup) (err error) 
 	r := s.mode.Record()
 	lacks := b.Base == 0 && r.GetDemoted()
 	stopped := stoppedBy(r, b.Checkpoint)
-	if !lacks && !stopped && !agentRuns(b) && !r.GetPromoted().GetDrill() {
+	drill := r.GetPromoted().GetDrill() && !r.GetDemoted() // whose writes are meant to be undone
+	if !lacks && !stopped && !drill && !agentRuns(b) {
 		lacks, err = s.written(ctx, b.Checkpoint, 0, isClientWrite)
 	}
 	if lacks || errors.Is(err, client.ErrTooOld) {

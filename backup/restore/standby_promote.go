@@ -215,6 +215,9 @@ func (p *promotion) prepare(ctx context.Context) error {
 	if err == nil {
 		err = p.announce(ctx, p.progress())
 	}
+	if err == nil && p.primary != nil { // its agent does this too, but only some seconds later
+		_ = p.primary.mode.Update(ctx, func(a *metapb.ModeRecord) { a.SeenPromotion = r.Applied })
+	}
 	passed := hlc.Timestamp(r.Applied)
 	if p.primary == nil && !p.options.Drill {
 		passed += hlc.New(clockMargin.Milliseconds(), 0)

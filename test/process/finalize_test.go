@@ -64,3 +64,23 @@ func TestOnlyFinalizingOrANewFeatureEndsRollback(t *testing.T) {
 		return r.Code == 0 && !strings.Contains(r.Stdout, "orders")
 	})
 }
+
+func TestAModeEndsRollbackOnlyWithConsent(t *testing.T) {
+	long(t)
+	old := filepath.Join(releasedPrograms(t, fourthRelease), "flotilla-node")
+	c := newCluster(t, 1)
+	c.Nodes[0].Executable = old
+	c.StartAll()
+	c.wantCode(0, "kv", "put", "k", "old")
+	c.restartAs(c.Nodes[0], "")
+	c.wantCode(0, "mode", "read-write")
+	wait.For(t, "the node to report its release, and the command to ask for consent", func() bool {
+		return strings.Contains(c.Flotilla("mode", "read-only").Stderr, "--yes")
+	})
+	c.restartAs(c.Nodes[0], old)
+	c.restartAs(c.Nodes[0], "")
+
+	c.eventually("mode", "read-only", "--yes")
+	wantWords(t, c.wantCode(0, "kv", "get", "k"), "old")
+	c.awaitOutput("status", "go back to release 0.5.0")
+}

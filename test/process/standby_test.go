@@ -22,6 +22,7 @@ import (
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/keyspaces"
 	"github.com/flotilla-kv/flotilla/ops/mode"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/test/wait"
@@ -202,4 +203,30 @@ func TestFailbackKeepsWritesThatOnlyTheOldPrimaryHas(t *testing.T) {
 	a.follow("--replace", "--skip-backup-check")
 	a.follow("--replace")
 	a.follower.AwaitLog("the first copy is complete", wait.Timeout) // although the other process runs
+}
+
+func TestAStandbyCopiesTheBackupsOfEachRelease(t *testing.T) {
+	long(t)
+	forEachBackupFixture(t, func(t *testing.T, fixture string) {
+		r := startRestoreRig(t, fixture, "boss")
+		site := &pairedSite{cluster: r.cluster, t: t, env: r.Wrapper[1:]}
+		site.spawn("standby", "run").AwaitLog("following the backup", wait.Timeout)
+		r.ok("standby verify")
+		r.ok("standby promote --drill")
+		r.holds("app/", "app/empty= app/lock=held app/name=Grace")
+	})
+}
+
+func TestAForgedPromotionFailsHealthButStopsNoClient(t *testing.T) {
+	long(t)
+	a, _ := startSites(t, 1, nil)
+	a.backUp()
+	r, err := ops.Call(t.Context(), a.db, adminpb.BackupsClient.BackupRecords,
+		&adminpb.BackupRecordsRequest{})
+	a.must(err)
+	name := fmt.Sprintf("note-promoted-%s-%016x-%016x", r.Backups[0].Record.Timeline, a.touch(), 0)
+	a.must(os.WriteFile(filepath.Join(a.backup, name), nil, 0o600))
+	a.awaitOutput("status", "invalid MAC")
+	a.wantRefusal("invalid MAC", "health")
+	a.touch()
 }
