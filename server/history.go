@@ -114,7 +114,7 @@ func (h *nodeHistory) describe() *activitypb.MembersReply {
 	for _, a := range h.alarms() {
 		reply.Alarms = append(reply.Alarms, &activitypb.NodeAlarm{
 			Name: a.Name, Text: strings.ToValidUTF8(a.Text, "?"), Problem: a.Severity == alarm.Problem,
-			Late: a.Late,
+			Late: a.Late, Others: a.Others,
 		})
 	}
 	return reply

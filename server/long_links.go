@@ -33,11 +33,13 @@ func (n *node) reportLongLinks(ctx context.Context) error {
 		duration, interval := n.cfg.SupportDuration, n.cfg.SupportInterval
 		peers := n.support.Status()
 		text := longLinkAdvice(peers, duration, interval)
-		if text == "" || n.shortOfCPU() || n.peerShortOfCPU(ctx, farthestPeer(peers).Node) {
+		far := farthestPeer(peers).Node
+		warning := alarm.Alarm{Text: text, Others: []uint64{uint64(far)}}
+		if text == "" || n.shortOfCPU() || n.peerShortOfCPU(ctx, far) {
 			streak = 0
 			n.s.alarms.Clear(finding.LongLinkAlarm)
 		} else if streak++; streak >= longLinkChecks &&
-			n.s.alarms.Raise(finding.LongLinkAlarm, alarm.Alarm{Text: text}) {
+			n.s.alarms.Raise(finding.LongLinkAlarm, warning) {
 			n.cfg.Logger.Warn("this node " + text)
 		}
 	})

@@ -41,6 +41,8 @@ type Alarm struct {
 	ShedLeaders bool
 	// Late means that the node is so short of CPU time that it may seem down or cut off.
 	Late bool
+	// Others lists the other nodes that Text is about.
+	Others []uint64
 }
 
 // Set holds the active alarms of a node. The zero value is empty. It is safe for concurrent use.

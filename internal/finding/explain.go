@@ -66,8 +66,12 @@ func Explain(all []Finding) []Finding {
 
 var farEnd = regexp.MustCompile(` to n(\d+) `)
 
-// linkEnds returns the nodes of a SlowLink finding. An alarm names the far end only in its text.
+// linkEnds returns the nodes of a SlowLink finding. Up to release 0.4.0, an alarm names the far end
+// only in its text.
 func linkEnds(f Finding) []uint64 {
+	if len(f.Others) > 0 {
+		return slices.Concat(f.Nodes, f.Others)
+	}
 	if m := farEnd.FindStringSubmatch(f.Text); m != nil && len(f.Nodes) == 1 {
 		id, _ := strconv.ParseUint(m[1], 10, 64) // an ID that overflows matches no node
 		return []uint64{f.Nodes[0], id}

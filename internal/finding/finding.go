@@ -144,6 +144,8 @@ type Finding struct {
 	Nodes    []uint64 `json:"nodes,omitempty"`
 	// Late means that a shortage of CPU time is so severe that the node may seem down or cut off.
 	Late bool `json:"-"`
+	// Others lists the other nodes that a node's alarm is about.
+	Others []uint64 `json:"-"`
 }
 
 // New returns a finding with the severity and the remedy of its kind. If the text contains that

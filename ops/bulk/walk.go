@@ -24,7 +24,7 @@ func Walk(
 	ctx context.Context, c ops.Conn, start, end []byte,
 	visit func(ctx context.Context, start, end []byte) error,
 ) error {
-	known, _ := c.Ranges(ctx, &adminpb.ListRangesRequest{Start: start, End: end}) // only hints
+	known, _ := c.Ranges(ctx, &adminpb.ListRangesRequest{Start: start, End: end, NoWait: true})
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(rangesInFlight)
 	for _, r := range known {
@@ -41,22 +41,26 @@ func Walk(
 // toAllRanges sends a request for a span to every range. The calls of each do not overlap.
 func toAllRanges(ctx context.Context, c ops.Conn, r kv.Request, each func(*kv.Response)) error {
 	var mu sync.Mutex
-	return Walk(ctx, c, []byte{kv.SystemPrefix}, []byte{kv.EndPrefix},
-		func(ctx context.Context, start, end []byte) error {
-			for bytes.Compare(start, end) < 0 {
-				request := r
-				request.Key, request.End = start, end
-				resp, err := do(ctx, c.Raw(), &request, c.Timeout)
-				if err != nil {
-					return err
-				}
-				start = resp.ResumeKey
-				mu.Lock()
-				each(resp)
-				mu.Unlock()
+	var visit func(ctx context.Context, start, end []byte) error
+	visit = func(ctx context.Context, start, end []byte) error {
+		for visited := 0; bytes.Compare(start, end) < 0; visited++ {
+			if visited == rangesInFlight { // a new driver may know these ranges by now
+				return Walk(ctx, c, start, end, visit)
 			}
-			return nil
-		})
+			request := r
+			request.Key, request.End = start, end
+			resp, err := do(ctx, c.Raw(), &request, c.Timeout)
+			if err != nil {
+				return err
+			}
+			start = resp.ResumeKey
+			mu.Lock()
+			each(resp)
+			mu.Unlock()
+		}
+		return nil
+	}
+	return Walk(ctx, c, []byte{kv.SystemPrefix}, []byte{kv.EndPrefix}, visit)
 }
 
 // ClusterNow is Now for all keys.

@@ -68,7 +68,7 @@ func (s *Report) nodeStep(n *Node) (finding.Kind, string) {
 	name := fmt.Sprintf("n%d", n.ID)
 	who := fmt.Sprintf("%s (%s)", name, n.Address)
 	switch {
-	case listsAsGone(s.unfinishedRecovery(), name): // starting it could cause a split brain
+	case s.isGone(n.ID): // starting it could cause a split brain
 	case n.Decommissioned() && n.Replicas > 0 && s.availability.lost == 0:
 		return finding.Down, "add a new node with --join to take over the replicas of " + name
 	case n.Decommissioned():
@@ -146,11 +146,15 @@ func (s *Report) unfinishedRecovery() string {
 	return ""
 }
 
-// listsAsGone reports whether a recover command has a node in its --gone flag.
-func listsAsGone(command, node string) bool {
-	_, rest, _ := strings.Cut(command, " --gone ")
+// isGone reports whether an unfinished recovery has declared a node gone.
+func (s *Report) isGone(node uint64) bool {
+	if len(s.gone) > 0 {
+		return slices.Contains(s.gone, node)
+	}
+	// Up to release 0.4.0, the alarm has only its text.
+	_, rest, _ := strings.Cut(s.unfinishedRecovery(), " --gone ")
 	list, _, _ := strings.Cut(rest, " ")
-	return slices.Contains(strings.Split(list, ","), node)
+	return slices.Contains(strings.Split(list, ","), fmt.Sprintf("n%d", node))
 }
 
 // recentSeconds is the silence below which a node that is not live may still be sending.

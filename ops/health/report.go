@@ -66,6 +66,7 @@ type Report struct {
 	warnings     []finding.Finding // one for each of Warnings
 	observed     []finding.Finding // see With
 	availability availability
+	gone         []uint64 // according to an unfinished recovery
 	twoClusters  bool     // an endpoint belongs to a second cluster
 	running      []uint64 // nodes that are not live, but answer the caller
 }
@@ -141,6 +142,9 @@ func newReport(r *adminpb.StatusReply, found availability) *Report {
 			if !a.GetProblem() { // other alarms are already in Problems
 				text := fmt.Sprintf("n%d %s", report.ID, a.GetText())
 				s.addWarning(finding.OfAlarm(a.GetName(), false), text, a.GetLate(), report.ID)
+				s.warnings[len(s.warnings)-1].Others = a.GetOthers()
+			} else if finding.Kind(a.GetName()) == finding.Recovering {
+				s.gone = append(s.gone, a.GetOthers()...)
 			}
 		}
 	}

@@ -517,7 +517,8 @@ type NodeAlarm struct {
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Text          string                 `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"` // to be printed after the node's name
 	Problem       bool                   `protobuf:"varint,3,opt,name=problem,proto3" json:"problem,omitempty"`
-	Late          bool                   `protobuf:"varint,4,opt,name=late,proto3" json:"late,omitempty"` // as in flotilla.admin.Alarm
+	Late          bool                   `protobuf:"varint,4,opt,name=late,proto3" json:"late,omitempty"`            // as in flotilla.admin.Alarm
+	Others        []uint64               `protobuf:"varint,5,rep,packed,name=others,proto3" json:"others,omitempty"` // likewise
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -578,6 +579,13 @@ func (x *NodeAlarm) GetLate() bool {
 		return x.Late
 	}
 	return false
+}
+
+func (x *NodeAlarm) GetOthers() []uint64 {
+	if x != nil {
+		return x.Others
+	}
+	return nil
 }
 
 type EventsRequest struct {
@@ -1252,12 +1260,13 @@ const file_proto_activitypb_history_proto_rawDesc = "" +
 	"\x04peer\x18\x01 \x01(\x04R\x04peer\x12\x16\n" +
 	"\x06silent\x18\x02 \x01(\bR\x06silent\x12\x14\n" +
 	"\x05relay\x18\x03 \x01(\x04R\x05relay\x12\x1b\n" +
-	"\tno_stream\x18\x04 \x01(\bR\bnoStream\"a\n" +
+	"\tno_stream\x18\x04 \x01(\bR\bnoStream\"y\n" +
 	"\tNodeAlarm\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x18\n" +
 	"\aproblem\x18\x03 \x01(\bR\aproblem\x12\x12\n" +
-	"\x04late\x18\x04 \x01(\bR\x04late\"\xbd\x02\n" +
+	"\x04late\x18\x04 \x01(\bR\x04late\x12\x16\n" +
+	"\x06others\x18\x05 \x03(\x04R\x06others\"\xbd\x02\n" +
 	"\rEventsRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12*\n" +
 	"\x11since_unix_micros\x18\x02 \x01(\x03R\x0fsinceUnixMicros\x12\x14\n" +

@@ -1170,6 +1170,7 @@ type Alarm struct {
 	Problem       bool                   `protobuf:"varint,3,opt,name=problem,proto3" json:"problem,omitempty"`                               // the cluster is degraded; otherwise this is a warning
 	ShedsLeaders  bool                   `protobuf:"varint,4,opt,name=sheds_leaders,json=shedsLeaders,proto3" json:"sheds_leaders,omitempty"` // placement moves leaders off the node
 	Late          bool                   `protobuf:"varint,5,opt,name=late,proto3" json:"late,omitempty"`                                     // the node is so short of CPU time that it may seem down or cut off
+	Others        []uint64               `protobuf:"varint,6,rep,packed,name=others,proto3" json:"others,omitempty"`                          // the far end of a slow link, or the gone nodes of a recovery
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1237,6 +1238,13 @@ func (x *Alarm) GetLate() bool {
 		return x.Late
 	}
 	return false
+}
+
+func (x *Alarm) GetOthers() []uint64 {
+	if x != nil {
+		return x.Others
+	}
+	return nil
 }
 
 type StatusReply struct {
@@ -1808,6 +1816,7 @@ type ListRangesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Start         []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
 	End           []byte                 `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
+	NoWait        bool                   `protobuf:"varint,3,opt,name=no_wait,json=noWait,proto3" json:"no_wait,omitempty"` // answer even if a new placement driver still lacks some reports
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1854,6 +1863,13 @@ func (x *ListRangesRequest) GetEnd() []byte {
 		return x.End
 	}
 	return nil
+}
+
+func (x *ListRangesRequest) GetNoWait() bool {
+	if x != nil {
+		return x.NoWait
+	}
+	return false
 }
 
 type ListRangesReply struct {
@@ -5534,13 +5550,14 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\rawake_seconds\x18\x16 \x01(\x01R\fawakeSeconds\x12-\n" +
 	"\x06alarms\x18\x17 \x03(\v2\x15.flotilla.admin.AlarmR\x06alarms\x12!\n" +
 	"\frollout_wait\x18\x18 \x01(\tR\vrolloutWait\x12!\n" +
-	"\fsync_seconds\x18\x1e \x01(\x01R\vsyncSeconds\"\x82\x01\n" +
+	"\fsync_seconds\x18\x1e \x01(\x01R\vsyncSeconds\"\x9a\x01\n" +
 	"\x05Alarm\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x18\n" +
 	"\aproblem\x18\x03 \x01(\bR\aproblem\x12#\n" +
 	"\rsheds_leaders\x18\x04 \x01(\bR\fshedsLeaders\x12\x12\n" +
-	"\x04late\x18\x05 \x01(\bR\x04late\"\xfa\x06\n" +
+	"\x04late\x18\x05 \x01(\bR\x04late\x12\x16\n" +
+	"\x06others\x18\x06 \x03(\x04R\x06others\"\xfa\x06\n" +
 	"\vStatusReply\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x06R\tclusterId\x12\x1f\n" +
@@ -5600,10 +5617,11 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x10reads_per_second\x18\a \x01(\x01R\x0ereadsPerSecond\"u\n" +
 	"\vLookupReply\x121\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x19.flotilla.admin.RangeInfoR\x06ranges\x123\n" +
-	"\x05nodes\x18\x02 \x03(\v2\x1d.flotilla.meta.NodeDescriptorR\x05nodes\";\n" +
+	"\x05nodes\x18\x02 \x03(\v2\x1d.flotilla.meta.NodeDescriptorR\x05nodes\"T\n" +
 	"\x11ListRangesRequest\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
-	"\x03end\x18\x02 \x01(\fR\x03end\"D\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\x12\x17\n" +
+	"\ano_wait\x18\x03 \x01(\bR\x06noWait\"D\n" +
 	"\x0fListRangesReply\x121\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x19.flotilla.admin.RangeInfoR\x06ranges\"^\n" +
 	"\x10ShowRangeRequest\x12\x19\n" +

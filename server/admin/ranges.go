@@ -133,8 +133,11 @@ func (a *Service) localLookup(r *adminpb.LookupRequest) *adminpb.LookupReply {
 func (a *Service) ListRanges(
 	ctx context.Context, r *adminpb.ListRangesRequest,
 ) (*adminpb.ListRangesReply, error) {
-	ctx, cancel := a.awaitDriver(ctx)
-	defer cancel()
+	if !r.GetNoWait() {
+		var cancel context.CancelFunc
+		ctx, cancel = a.awaitDriver(ctx)
+		defer cancel()
+	}
 	reply, err := fromDriver(ctx, a, func(
 		d *placement.Driver, _ time.Duration, reply func(*adminpb.ListRangesReply, error),
 	) {

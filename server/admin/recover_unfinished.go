@@ -42,6 +42,7 @@ func (a *Service) enforce(plan *adminpb.RecoveryPlan) {
 	}
 	a.cfg.Alarms.Raise(recoveryAlarm, alarm.Alarm{
 		Severity: alarm.Problem,
+		Others:   plan.GetGoneNodes(),
 		Text:     recovery.Unfinished + meta.OneLine(recovery.FinishCommand(plan)),
 	})
 	if !recovery.Unguarded(plan) { // otherwise an upgrade would stop a backup that has moved on

@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/certs"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/endpoints"
 	"github.com/flotilla-kv/flotilla/internal/netdial"
@@ -153,7 +154,7 @@ func (a *App) openWithin(
 	case err != nil && t.Borrowed && strings.Contains(err.Error(), "not speak TLS"):
 		t.Certs, t.Borrowed = "", false
 		return a.open(ctx, t)
-	case errors.Is(err, client.ErrInvalid) && fromVariable && strings.Contains(err.Error(), "token"):
+	case errors.Is(err, client.ErrInvalid) && fromVariable && !isUserToken(t.Token):
 		return nil, Usagef("%v (from FLOTILLA_TOKEN)", err)
 	case errors.Is(err, client.ErrInvalid):
 		return nil, Usagef("%v (from %s)", err, t.Source)
@@ -163,6 +164,11 @@ func (a *App) openWithin(
 		return nil, fmt.Errorf("%w %s", err, provenance(t))
 	}
 	return c, err
+}
+
+func isUserToken(text string) bool {
+	token, err := certs.ParseToken(text)
+	return err == nil && !token.ForJoin()
 }
 
 // provenance tells the user where the endpoints came from.
