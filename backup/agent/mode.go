@@ -2,6 +2,7 @@ package agent
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
@@ -60,11 +61,15 @@ func (t *tenure) checkPromotions(ctx context.Context) error {
 		if own == 0 { // the standby lacks this timeline too
 			_ = t.Backup.WritePromotion(limited, t.timeline, signed) // the next check repeats it
 		}
-	case own == 0 || r.GetDemoted():
-	case own <= void:
+	case r.GetDemoted():
+	case own != 0 && own <= void:
 		return &brokenError{reason: "the cluster was reopened after its standby had taken over"}
 	default:
-		unsigned = "its note of a promotion has an invalid MAC: repeat flotilla standby promote if a standby has taken over, and otherwise delete the note-promoted file"
+		for timeline, at := range all {
+			if at > void {
+				unsigned = max(unsigned, fmt.Sprintf("note-promoted-%v-%016x-* has an invalid MAC: repeat flotilla standby promote if a standby has taken over, or else delete that file", timeline, uint64(at)))
+			}
+		}
 	}
 	t.update(func() { t.unsigned = unsigned })
 	return nil

@@ -29,6 +29,8 @@ const (
 	groupRows      = 512
 	groupBytes     = 512 << 10
 	groupsInFlight = 16
+
+	batchGrace = 5 * time.Second
 )
 
 // batch writes the newest row of each key in a chunk of the log.
@@ -54,6 +56,11 @@ func (s *standby) applyBatch(ctx context.Context, chunk *history.Chunk) error {
 	if err != nil {
 		return err
 	}
+	if ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+	ctx, cancel := withGrace(ctx)
+	defer cancel()
 	sorted, err := chunk.Iterate(ctx)
 	if err != nil {
 		return err
@@ -81,6 +88,17 @@ func (s *standby) applyBatch(ctx context.Context, chunk *history.Chunk) error {
 		return err
 	}
 	return s.recordApplied(ctx, chunk.End)
+}
+
+// withGrace returns a context that outlasts its parent by batchGrace. A process that is stopped
+// then usually leaves whole transactions, which can be promoted without the backup.
+func withGrace(parent context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(context.WithoutCancel(parent))
+	stop := context.AfterFunc(parent, func() { time.AfterFunc(batchGrace, cancel) })
+	return ctx, func() {
+		stop()
+		cancel()
+	}
 }
 
 // checkRows refuses what it can before the batch begins, so that the standby stays promotable. It

@@ -216,7 +216,10 @@ func (p *promotion) prepare(ctx context.Context) error {
 		err = p.announce(ctx, p.progress())
 	}
 	if err == nil && p.primary != nil { // its agent does this too, but only some seconds later
-		_ = p.primary.mode.Update(ctx, func(a *metapb.ModeRecord) { a.SeenPromotion = r.Applied })
+		seen := func(a *metapb.ModeRecord) { a.SeenPromotion = r.Applied }
+		if err := p.primary.mode.Update(ctx, seen); err != nil {
+			p.warnf("the old primary has not recorded the promotion (%v): if you reopen it, its agent may take it offline once more", err)
+		}
 	}
 	passed := hlc.Timestamp(r.Applied)
 	if p.primary == nil && !p.options.Drill {

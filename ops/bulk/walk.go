@@ -24,7 +24,15 @@ func Walk(
 	ctx context.Context, c ops.Conn, start, end []byte,
 	visit func(ctx context.Context, start, end []byte) error,
 ) error {
-	known, _ := c.Ranges(ctx, &adminpb.ListRangesRequest{Start: start, End: end, NoWait: true})
+	return walk(ctx, c, &adminpb.ListRangesRequest{Start: start, End: end}, visit)
+}
+
+func walk(
+	ctx context.Context, c ops.Conn, span *adminpb.ListRangesRequest,
+	visit func(ctx context.Context, start, end []byte) error,
+) error {
+	start, end := span.Start, span.End
+	known, _ := c.Ranges(ctx, span) // only hints
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(rangesInFlight)
 	for _, r := range known {
@@ -41,15 +49,18 @@ func Walk(
 // toAllRanges sends a request for a span to every range. The calls of each do not overlap.
 func toAllRanges(ctx context.Context, c ops.Conn, r kv.Request, each func(*kv.Response)) error {
 	var mu sync.Mutex
+	slots := make(chan struct{}, rangesInFlight) // shared with the nested walks
 	var visit func(ctx context.Context, start, end []byte) error
 	visit = func(ctx context.Context, start, end []byte) error {
 		for visited := 0; bytes.Compare(start, end) < 0; visited++ {
-			if visited == rangesInFlight { // a new driver may know these ranges by now
+			if visited == rangesInFlight { // so many ranges are worth waiting for a new driver
 				return Walk(ctx, c, start, end, visit)
 			}
 			request := r
 			request.Key, request.End = start, end
+			slots <- struct{}{}
 			resp, err := do(ctx, c.Raw(), &request, c.Timeout)
+			<-slots
 			if err != nil {
 				return err
 			}
@@ -60,7 +71,9 @@ func toAllRanges(ctx context.Context, c ops.Conn, r kv.Request, each func(*kv.Re
 		}
 		return nil
 	}
-	return Walk(ctx, c, []byte{kv.SystemPrefix}, []byte{kv.EndPrefix}, visit)
+	return walk(ctx, c, &adminpb.ListRangesRequest{
+		Start: []byte{kv.SystemPrefix}, End: []byte{kv.EndPrefix}, NoWait: true,
+	}, visit)
 }
 
 // ClusterNow is Now for all keys.

@@ -133,8 +133,9 @@ func (a *Service) localLookup(r *adminpb.LookupRequest) *adminpb.LookupReply {
 func (a *Service) ListRanges(
 	ctx context.Context, r *adminpb.ListRangesRequest,
 ) (*adminpb.ListRangesReply, error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
 	if !r.GetNoWait() {
-		var cancel context.CancelFunc
 		ctx, cancel = a.awaitDriver(ctx)
 		defer cancel()
 	}

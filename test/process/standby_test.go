@@ -230,3 +230,14 @@ func TestAForgedPromotionFailsHealthButStopsNoClient(t *testing.T) {
 	a.wantRefusal("invalid MAC", "health")
 	a.touch()
 }
+
+func TestReopeningAfterAFinishedPromotionLasts(t *testing.T) {
+	long(t)
+	a, b := startSites(t, 1, nil)
+	a.backUp()
+	b.follow()
+	b.promote(b.planned()...)
+	a.wantCode(0, "mode", "read-write", "--force")
+	a.agent.AwaitLog("the cluster was reopened", wait.Timeout)
+	a.touch()
+}

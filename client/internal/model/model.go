@@ -260,6 +260,11 @@ func (c *Cluster) execute(rg *Range, r *kv.Request, at hlc.Timestamp, out *kv.Re
 	case kv.VerbScan:
 		c.scan(r, at, out)
 		out.Count = c.exact(rg, r)
+	case kv.VerbExport: // only as the probe with which a backup watch finds a leader
+		out.Timestamp, out.ResumeKey = at, r.End
+		if r.Flags != kv.FlagKeysOnly || r.Limit != 1 {
+			out.Code, out.Message = kv.CodeUnknownVerb, "the in-memory cluster cannot export rows"
+		}
 	case kv.VerbDeleteRange:
 		c.deleteRange(rg, r, out)
 	case kv.VerbAtomic:
