@@ -109,3 +109,12 @@ func TestPagesWorkWithoutAQuorum(t *testing.T) {
 	b.waitText(".banner", "Not updated since")
 	b.waitText(".stale td", "n3")
 }
+
+func TestTheModeIsShownWithItsReasonAsText(t *testing.T) {
+	c := newCluster(t)
+	b := openTab(t, startConsole(t, c))
+	if r := c.Flotilla("mode", "read-only", "--reason", "<b>moving</b>"); r.Code != 0 {
+		t.Fatal(r.Stderr)
+	}
+	b.waitText(".mode-banner", "read-only (<b>moving</b>)")
+}
