@@ -75,7 +75,7 @@ func (c *Conn) ReceiveFrame(ctx context.Context) (r Frame, err error) {
 		refusal.ID = id
 		return Frame{Refusal: refusal}, discard(in, in.Size-len(start))
 	}
-	data := make([]byte, in.Size)
+	data := allocate(in.Size)
 	claim.BeginTransfer(in.Size)
 	defer claim.EndTransfer()
 	if err := in.ReadFull(data[copy(data, start):]); err != nil {

@@ -81,7 +81,7 @@ func (in Incoming) Receive(ctx context.Context, c *Claim) ([]byte, error) {
 	if err := c.growForUpload(ctx, in.Size, mayWait); err != nil {
 		return nil, err
 	}
-	data := make([]byte, in.Size)
+	data := allocate(in.Size)
 	if in.Size > Small {
 		c.BeginTransfer(in.Size)
 	}
@@ -162,7 +162,7 @@ func (c *Claim) readAll(
 			if err := c.growForUpload(ctx, capacity-len(data), mayWait); err != nil {
 				return nil, err
 			}
-			data = append(make([]byte, 0, capacity), data...)
+			data = append(allocate(capacity)[:0], data...)
 			if capacity > Small {
 				c.BeginTransfer(capacity - len(data))
 			}
