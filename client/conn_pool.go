@@ -7,7 +7,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/flotilla-kv/flotilla/internal/netdial"
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 )
 
 // sharedConn is the connection that the calls and streams to one address share.
@@ -51,7 +51,7 @@ func (d *directory) acquire(addr string, opts []grpc.DialOption) (*sharedConn, e
 func (d *directory) release(c *sharedConn, err error) {
 	d.mu.Lock()
 	c.users--
-	c.retired = c.retired || netdial.WrongNode(err) != ""
+	c.retired = c.retired || refusal.WrongNode(err) != ""
 	i := slices.Index(d.mu.conns[c.addr], c)
 	unused := c.retired && c.users == 0 && i >= 0
 	if unused {

@@ -22,6 +22,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/netdial"
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -132,8 +133,7 @@ func (d *directory) checkCluster(cluster uint64) error {
 		d.mu.cluster = cluster
 	}
 	if cluster != 0 && cluster != d.mu.cluster {
-		return fmt.Errorf("the node belongs to another cluster (%016x, not %016x)",
-			cluster, d.mu.cluster)
+		return fmt.Errorf("%w (%016x, not %016x)", errOtherCluster, cluster, d.mu.cluster)
 	}
 	return nil
 }
@@ -343,7 +343,7 @@ func tryNextEndpoint(err error) bool {
 	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled, codes.ResourceExhausted:
 		return true
 	default:
-		return isForeign(err) || netdial.WrongNode(err) != ""
+		return isForeign(err) || refusal.WrongNode(err) != ""
 	}
 }
 

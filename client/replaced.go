@@ -3,8 +3,9 @@ package client
 import (
 	"cmp"
 	"context"
+	"crypto/x509"
+	"errors"
 	"fmt"
-	"strings"
 	"sync"
 	"time"
 
@@ -12,6 +13,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/certs"
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 )
 
 // A client is bound to the cluster that responded to Open, because its versions, sessions and write
@@ -34,22 +37,15 @@ const (
 // call.
 const clusterKey = "flotilla-cluster"
 
-// isForeign reports whether an error means that the node belongs to another cluster. It matches
-// message text, because released nodes give no other indication and gRPC flattens handshake errors.
+var errOtherCluster = errors.New("the node belongs to another cluster")
+
+// isForeign reports whether an error means that the node belongs to another cluster.
 func isForeign(err error) bool {
-	if err == nil {
-		return false
-	}
-	text := err.Error()
-	for _, sign := range []string{
-		"belongs to another cluster", "this node belongs to cluster", "another cluster than the token",
-		"signed by another", "signed by unknown authority",
-	} {
-		if strings.Contains(text, sign) {
-			return true
-		}
-	}
-	return false
+	why := refusal.Of(err)
+	return why == refusal.OtherCluster || why == refusal.ClientCluster ||
+		errors.Is(err, errOtherCluster) ||
+		certs.HandshakeFailed(err, certs.ErrOtherCluster, certs.ErrOtherCA,
+			x509.UnknownAuthorityError{})
 }
 
 // rejectsClient reports whether an error means that the node will never serve this client.

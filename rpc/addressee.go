@@ -2,10 +2,10 @@ package rpc
 
 import (
 	"context"
+	"fmt"
 	"net"
 	"net/netip"
 	"strconv"
-	"strings"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -14,6 +14,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/netdial"
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 )
 
 // While DNS is stale, a node's name may lead to another node, which a shared certificate does not
@@ -34,8 +35,8 @@ func CheckAddressee(self ids.NodeID) grpc.UnaryServerInterceptor {
 		ctx context.Context, req any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler,
 	) (any, error) {
 		if to := metadata.ValueFromIncomingContext(ctx, addresseeKey); len(to) > 0 && to[0] != id {
-			return nil, status.Errorf(codes.FailedPrecondition,
-				"this is %v, but the call is addressed to n%s, whose address has changed", self, to[0])
+			return nil, refusal.Misaddressed(self,
+				fmt.Sprintf("call is addressed to n%s, whose address has changed", to[0]))
 		}
 		return handle(ctx, req)
 	}
@@ -90,9 +91,9 @@ func (s checkedStream) RecvMsg(m any) error { return s.c.check(s.ClientStream.Re
 // check closes the connection if err comes from the wrong node. It replaces such an error, which
 // callers would otherwise take for the addressee's decision.
 func (c *controlConn) check(err error) error {
-	reached := netdial.WrongNode(err)
+	reached := refusal.WrongNode(err)
 	// A forwarded stream carries the client's cluster ID, so the fault may be the client's.
-	if reached == "" || strings.Contains(err.Error(), "the client expects") {
+	if reached == "" || refusal.Of(err) == refusal.ClientCluster {
 		return err
 	}
 	c.close()

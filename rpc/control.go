@@ -16,6 +16,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
 
@@ -155,8 +156,7 @@ func StampServer(clock *hlc.Hybrid, cluster uint64) grpc.UnaryServerInterceptor 
 	) (any, error) {
 		md, _ := metadata.FromIncomingContext(ctx)
 		if v := md.Get(clusterKey); len(v) > 0 && v[0] != strconv.FormatUint(cluster, 10) {
-			// Clients match "belongs to another cluster" to detect a replaced cluster.
-			return nil, status.Errorf(codes.FailedPrecondition,
+			return nil, refusal.OtherCluster.Errorf(
 				"the caller belongs to another cluster, not to %016x", cluster)
 		}
 		if err := adopt(clock, md); err != nil && !exemptFromClock(info.FullMethod) {

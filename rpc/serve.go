@@ -15,6 +15,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -148,8 +149,8 @@ func (t *Transport) accept(
 	}
 	from = ids.NodeID(h.GetNodeId())
 	if to := ids.NodeID(h.GetToNodeId()); to != t.cfg.Self {
-		return 0, nil, status.Errorf(codes.FailedPrecondition,
-			"this is %v, but the stream is addressed to %v, whose address has changed", t.cfg.Self, to)
+		return 0, nil, refusal.Misaddressed(t.cfg.Self,
+			fmt.Sprintf("stream is addressed to %v, whose address has changed", to))
 	}
 	if from == 0 || from == t.cfg.Self {
 		return 0, nil, status.Errorf(codes.FailedPrecondition,

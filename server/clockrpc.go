@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/server/clocksync"
 )
@@ -48,7 +49,7 @@ func (k *clockKeeper) query(ctx context.Context, addr string) (clocksync.Vote, e
 }
 
 func otherCluster(cluster uint64) error {
-	return status.Errorf(codes.FailedPrecondition, "this node belongs to cluster %016x", cluster)
+	return refusal.OtherCluster.Errorf("this node belongs to cluster %016x", cluster)
 }
 
 // Time returns this node's view of the cluster time.

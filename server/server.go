@@ -13,12 +13,11 @@ import (
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/etcd"
 	"github.com/flotilla-kv/flotilla/internal/alarm"
 	"github.com/flotilla-kv/flotilla/internal/hlc/osclock"
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/server/auth"
 	"github.com/flotilla-kv/flotilla/server/internal/connlimit"
 	"github.com/flotilla-kv/flotilla/server/internal/noderpc"
@@ -270,7 +269,7 @@ func (s *Server) runNode(ctx context.Context) error {
 // it is waiting to join.
 func (s *Server) serveWaiting() (stop func(), err error) {
 	srv := s.auth.NewServer(grpc.UnknownServiceHandler(func(any, grpc.ServerStream) error {
-		return status.Error(codes.NotFound, noderpc.WaitingToJoin)
+		return refusal.NotJoined.Errorf(noderpc.WaitingToJoin)
 	}))
 	return s.serveTemporarily(srv)
 }

@@ -75,7 +75,7 @@ func (s *Server) addAlarms(reply *adminpb.StatusReply) {
 	for _, a := range s.alarms.Active() {
 		self.Alarms = append(self.Alarms, &adminpb.Alarm{
 			Name: a.Name, Text: a.Text, Problem: a.Severity == alarm.Problem,
-			ShedsLeaders: a.ShedLeaders, Late: a.Late, Others: a.Others,
+			ShedsLeaders: a.ShedLeaders, Late: a.Late, Others: a.Others, Command: a.Command,
 		})
 		if a.Severity == alarm.Problem {
 			finding.Add(reply, finding.Entry{Kind: finding.OfAlarm(a.Name, true), Text: a.Text})

@@ -43,6 +43,8 @@ type Alarm struct {
 	Late bool
 	// Others lists the other nodes that Text is about.
 	Others []uint64
+	// Command finishes the recovery that Text is about.
+	Command string
 }
 
 // Set holds the active alarms of a node. The zero value is empty. It is safe for concurrent use.

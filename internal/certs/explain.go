@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"slices"
 	"strings"
 	"time"
 )
@@ -18,6 +19,20 @@ var (
 	ErrUnauthenticated = errors.New("not authenticated: pass --certs DIR with a certificate of this cluster, or set FLOTILLA_TOKEN")
 	errNotANode        = errors.New("the server is not a node")
 )
+
+// Causes of a failed handshake, for HandshakeFailed. The explanations are built from them.
+var (
+	ErrOtherCA   = errors.New("was signed by another CA")
+	ErrPlaintext = errors.New("not speak TLS")
+)
+
+// HandshakeFailed is like errors.Is, for the causes of a TLS handshake that failed in this process.
+// gRPC keeps only the text of such an error, so this looks for the text of each cause.
+func HandshakeFailed(err error, causes ...error) bool {
+	return err != nil && slices.ContainsFunc(causes, func(cause error) bool {
+		return strings.Contains(err.Error(), cause.Error())
+	})
+}
 
 // Refused is a certificate error that names the faulty certificate and the remedy.
 type Refused struct {
@@ -60,17 +75,17 @@ func isRemoteAlert(err error) bool {
 
 func describeError(err error, whose, asked string) string {
 	if _, ok := errors.AsType[tls.RecordHeaderError](err); ok && asked != "" {
-		return asked + " does not speak TLS: omit --certs if its cluster has no certificates"
+		return fmt.Sprintf("%s does %v: omit --certs if its cluster has no certificates", asked, ErrPlaintext)
 	}
 	if errors.Is(err, io.EOF) && asked != "" {
-		return asked + " closed the connection: it may not speak TLS"
+		return fmt.Sprintf("%s closed the connection: it may %v", asked, ErrPlaintext)
 	}
 	if errors.Is(err, errRevoked) {
 		return whose + " was revoked: its key is in " + revokedFile + "; issue a certificate with a new key"
 	}
 	if _, ok := errors.AsType[x509.UnknownAuthorityError](err); ok {
-		return whose + " was signed by another CA than the ones in " + caCertFile +
-			": copy that file from the directory where the certificate was issued"
+		return fmt.Sprintf("%s %v than the ones in %s: copy that file from the directory where the certificate was issued",
+			whose, ErrOtherCA, caCertFile)
 	}
 	if e, ok := errors.AsType[x509.HostnameError](err); ok && len(hostsOf(e.Certificate)) == 0 {
 		return fmt.Sprintf("%s is for %q and lists no hosts: issue a node certificate with \"flotilla cert node\"",
@@ -113,7 +128,7 @@ func describeAlert(text string) string {
 	case tls.AlertError(expired).Error():
 		return "the node rejected the client certificate: it has expired or is not yet valid by the node's clock; check it with \"flotilla cert ls\" and renew it with \"flotilla cert renew\""
 	case tls.AlertError(unknownAuthority).Error():
-		return "the node rejected the client certificate: it was signed by another CA, which the node does not trust; pass a certificate of this cluster with --certs"
+		return fmt.Sprintf("the node rejected the client certificate: it %v, which the node does not trust; pass a certificate of this cluster with --certs", ErrOtherCA)
 	case tls.AlertError(required).Error():
 		return "the node requires a client certificate: pass --certs DIR with a certificate of this cluster"
 	case tls.AlertError(badCertificate).Error():

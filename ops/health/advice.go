@@ -138,6 +138,10 @@ func (s *Report) nodeAdvice() (byKind map[finding.Kind]string, all []string) {
 
 // unfinishedRecovery returns the command that finishes a recovery, or "".
 func (s *Report) unfinishedRecovery() string {
+	if s.finish != "" {
+		return s.finish
+	}
+	// Up to release 0.4.0, the alarm has only its text.
 	for _, p := range s.Problems {
 		if _, command, found := strings.Cut(p, recovery.Unfinished); found {
 			return command

@@ -4,7 +4,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/flotilla-kv/flotilla/internal/finding"
 	"github.com/flotilla-kv/flotilla/internal/recovery"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
 
 func withoutQuorum() *Report {
@@ -29,5 +31,19 @@ func TestAdviceDuringARecoveryStartsNoGoneNode(t *testing.T) {
 	s.Problems = []string{"n1 " + recovery.Unfinished + command}
 	if got := s.Advice(); !strings.HasPrefix(got, "start n2 (); finish") || !strings.HasSuffix(got, command) {
 		t.Errorf("the advice is %q", got)
+	}
+}
+
+func TestAdviceDuringARecoveryDoesNotDependOnTheAlarmsText(t *testing.T) {
+	t.Parallel()
+	s := newReport(&adminpb.StatusReply{Nodes: []*adminpb.NodeStatus{{
+		Live: true,
+		Alarms: []*adminpb.Alarm{{
+			Name: string(finding.Recovering), Problem: true, Text: "reworded",
+			Others: []uint64{3}, Command: "finish it",
+		}},
+	}}}, availability{})
+	if got := s.recoveryAdvice(); !strings.HasSuffix(got, ": finish it") || !s.isGone(3) {
+		t.Errorf("the advice is %q, and the gone nodes are %v", got, s.gone)
 	}
 }

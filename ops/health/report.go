@@ -67,6 +67,7 @@ type Report struct {
 	observed     []finding.Finding // see With
 	availability availability
 	gone         []uint64 // according to an unfinished recovery
+	finish       string   // the command that finishes it
 	twoClusters  bool     // an endpoint belongs to a second cluster
 	running      []uint64 // nodes that are not live, but answer the caller
 }
@@ -145,6 +146,9 @@ func newReport(r *adminpb.StatusReply, found availability) *Report {
 				s.warnings[len(s.warnings)-1].Others = a.GetOthers()
 			} else if finding.Kind(a.GetName()) == finding.Recovering {
 				s.gone = append(s.gone, a.GetOthers()...)
+				if report.Live { // a dead node's alarm may be stale
+					s.finish = cmp.Or(s.finish, a.GetCommand())
+				}
 			}
 		}
 	}

@@ -22,6 +22,7 @@ const (
 	// NoTimeline is the Backup.Timeline of a cluster whose history differs from the backup's.
 	NoTimeline = meta.NoTimeline
 	// FailedVerification begins a Backup.Problem that the next agent solves with a new timeline.
+	// It is stored, and agents of every release look for it, so it must not change.
 	FailedVerification = "flotilla backup verify found the present unrestorable: "
 	// ImportMarker begins the Restore.Name of a bulk import.
 	ImportMarker = meta.ImportMarker

@@ -7,9 +7,9 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"strings"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/placement/meta"
@@ -193,8 +193,7 @@ func (s *Store) call(
 		return nil, s.withOldNodes(ctx, verb, r)
 	case errors.Is(err, ops.ErrRefused):
 		return nil, fmt.Errorf("refused: %w", err)
-	case errors.Is(err, client.ErrNotFound) &&
-		!strings.HasSuffix(err.Error(), meta.ErrRecordRemoved.Error()):
+	case errors.Is(err, client.ErrNotFound) && refusal.Of(err) != refusal.RecordRemoved:
 		err = ops.Errorf(client.ErrUnavailable, "%v", err) // a node that is waiting to join
 	}
 	return nil, fmt.Errorf("%s: %w", verb, err)

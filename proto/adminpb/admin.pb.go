@@ -1171,6 +1171,7 @@ type Alarm struct {
 	ShedsLeaders  bool                   `protobuf:"varint,4,opt,name=sheds_leaders,json=shedsLeaders,proto3" json:"sheds_leaders,omitempty"` // placement moves leaders off the node
 	Late          bool                   `protobuf:"varint,5,opt,name=late,proto3" json:"late,omitempty"`                                     // the node is so short of CPU time that it may seem down or cut off
 	Others        []uint64               `protobuf:"varint,6,rep,packed,name=others,proto3" json:"others,omitempty"`                          // the far end of a slow link, or the gone nodes of a recovery
+	Command       string                 `protobuf:"bytes,7,opt,name=command,proto3" json:"command,omitempty"`                                // finishes a recovery
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1245,6 +1246,13 @@ func (x *Alarm) GetOthers() []uint64 {
 		return x.Others
 	}
 	return nil
+}
+
+func (x *Alarm) GetCommand() string {
+	if x != nil {
+		return x.Command
+	}
+	return ""
 }
 
 type StatusReply struct {
@@ -5550,14 +5558,15 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\rawake_seconds\x18\x16 \x01(\x01R\fawakeSeconds\x12-\n" +
 	"\x06alarms\x18\x17 \x03(\v2\x15.flotilla.admin.AlarmR\x06alarms\x12!\n" +
 	"\frollout_wait\x18\x18 \x01(\tR\vrolloutWait\x12!\n" +
-	"\fsync_seconds\x18\x1e \x01(\x01R\vsyncSeconds\"\x9a\x01\n" +
+	"\fsync_seconds\x18\x1e \x01(\x01R\vsyncSeconds\"\xb4\x01\n" +
 	"\x05Alarm\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x18\n" +
 	"\aproblem\x18\x03 \x01(\bR\aproblem\x12#\n" +
 	"\rsheds_leaders\x18\x04 \x01(\bR\fshedsLeaders\x12\x12\n" +
 	"\x04late\x18\x05 \x01(\bR\x04late\x12\x16\n" +
-	"\x06others\x18\x06 \x03(\x04R\x06others\"\xfa\x06\n" +
+	"\x06others\x18\x06 \x03(\x04R\x06others\x12\x18\n" +
+	"\acommand\x18\a \x01(\tR\acommand\"\xfa\x06\n" +
 	"\vStatusReply\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x06R\tclusterId\x12\x1f\n" +

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/placement"
 	"github.com/flotilla-kv/flotilla/placement/meta"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -59,7 +60,7 @@ func recordsError(err error) error {
 	case errors.Is(err, meta.ErrRecordChanged):
 		return status.Error(codes.Aborted, err.Error())
 	case errors.Is(err, meta.ErrRecordRemoved):
-		return status.Error(codes.NotFound, err.Error())
+		return refusal.RecordRemoved.Errorf("%v", err)
 	case errors.Is(err, meta.ErrRecordsFull), errors.Is(err, meta.ErrOldNodes):
 		return status.Error(codes.FailedPrecondition, err.Error())
 	}

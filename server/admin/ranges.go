@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/placement"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -334,8 +335,7 @@ func (a *Service) SplitRange(
 // isTransient reports whether a split failed only because of an election or a concurrent change to
 // the range.
 func isTransient(err error) bool {
-	return status.Code(err) == codes.Unavailable ||
-		strings.Contains(status.Convert(err).Message(), ranges.ErrBusy.Error())
+	return status.Code(err) == codes.Unavailable || refusal.Of(err) == refusal.RangeBusy
 }
 
 // split makes one attempt. Unavailable means that nothing was done or that the reply was lost.
@@ -383,7 +383,11 @@ func (a *Service) split(
 				}
 			}
 			why := strings.TrimPrefix(s.err.Error(), fmt.Sprintf("split %v: ", id))
-			return nil, status.Errorf(code, "split %v: %s", id, strings.TrimPrefix(why, "split: "))
+			text := fmt.Sprintf("split %v: %s", id, strings.TrimPrefix(why, "split: "))
+			if errors.Is(s.err, ranges.ErrBusy) {
+				return nil, refusal.RangeBusy.Errorf("%s", text)
+			}
+			return nil, status.Error(code, text)
 		}
 		return &adminpb.SplitRangeReply{Left: s.left, Right: s.right}, nil
 	case <-ctx.Done():

@@ -40,10 +40,12 @@ func (a *Service) enforce(plan *adminpb.RecoveryPlan) {
 		a.cfg.Alarms.Clear(recoveryAlarm)
 		return
 	}
+	command := meta.OneLine(recovery.FinishCommand(plan))
 	a.cfg.Alarms.Raise(recoveryAlarm, alarm.Alarm{
 		Severity: alarm.Problem,
 		Others:   plan.GetGoneNodes(),
-		Text:     recovery.Unfinished + meta.OneLine(recovery.FinishCommand(plan)),
+		Text:     recovery.Unfinished + command,
+		Command:  command,
 	})
 	if !recovery.Unguarded(plan) { // otherwise an upgrade would stop a backup that has moved on
 		since := cmp.Or(plan.GetBackup().GetCheckpoint(), plan.GetStarted())

@@ -61,7 +61,7 @@ func Enroll(ctx context.Context, cfg EnrollConfig) error {
 			}
 			why := status.Convert(err).Message()
 			if c := status.Code(err); c == codes.PermissionDenied || c == codes.InvalidArgument ||
-				strings.Contains(why, certs.ErrOtherCluster.Error()) {
+				certs.HandshakeFailed(err, certs.ErrOtherCluster) {
 				return fmt.Errorf("%s refused to issue a certificate: %s", addr, why)
 			}
 			tried = append(tried, addr+" ("+why+")")

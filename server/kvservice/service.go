@@ -25,6 +25,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/internal/reqtrace"
 	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
@@ -265,12 +266,12 @@ func (k *Service) Greet(s grpc.ServerStream) error {
 			"the client supports protocol versions %d to %d, and this node supports %d to %d: upgrade the older one",
 			hello.GetProtocolMin(), hello.GetProtocolMax(), rpc.ProtocolMin, rpc.ProtocolMax)
 	case hello.GetClusterId() != 0 && hello.GetClusterId() != k.cfg.Cluster:
-		return status.Errorf(codes.FailedPrecondition,
+		return refusal.ClientCluster.Errorf(
 			"this node belongs to cluster %016x, but the client expects %016x: check its endpoints",
 			k.cfg.Cluster, hello.GetClusterId())
 	case to != 0 && to != k.cfg.Self:
-		return status.Errorf(codes.FailedPrecondition,
-			"this is %v, but the stream is meant for %v, whose address has changed", k.cfg.Self, to)
+		return refusal.Misaddressed(k.cfg.Self,
+			fmt.Sprintf("stream is meant for %v, whose address has changed", to))
 	}
 	if err := k.Adopt(f.Stamp); err != nil {
 		return status.Error(codes.Unavailable, err.Error())

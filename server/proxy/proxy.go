@@ -28,6 +28,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -132,8 +133,8 @@ func (p *Proxy) Intercept(
 	case to == p.self:
 		return handle(srv, s)
 	case len(md.Get(viaKey)) > 0:
-		return status.Errorf(codes.FailedPrecondition,
-			"this is %v, but the stream is addressed to %v and was already forwarded", p.self, to)
+		return refusal.Misaddressed(p.self,
+			fmt.Sprintf("stream is addressed to %v and was already forwarded", to))
 	}
 	// This header tells the client that it has reached the proxy, so any later error occurred
 	// between the proxy and the target.

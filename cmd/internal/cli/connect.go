@@ -151,7 +151,7 @@ func (a *App) openWithin(
 	c, err := client.Open(ctx, t.Endpoints, opts...)
 	fromVariable := t.Token != "" && t.Token == os.Getenv(endpoints.TokenVariable)
 	switch {
-	case err != nil && t.Borrowed && strings.Contains(err.Error(), "not speak TLS"):
+	case t.Borrowed && certs.HandshakeFailed(err, certs.ErrPlaintext):
 		t.Certs, t.Borrowed = "", false
 		return a.open(ctx, t)
 	case errors.Is(err, client.ErrInvalid) && fromVariable && !isUserToken(t.Token):

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/placement"
 	"github.com/flotilla-kv/flotilla/server/internal/noderpc"
 	"github.com/flotilla-kv/flotilla/server/members"
@@ -150,7 +151,7 @@ func isFinal(err error) bool {
 	case codes.FailedPrecondition, codes.InvalidArgument, codes.Aborted, codes.PermissionDenied:
 		return true
 	case codes.NotFound:
-		return status.Convert(err).Message() != noderpc.WaitingToJoin
+		return refusal.Of(err) != refusal.NotJoined
 	}
 	return false
 }

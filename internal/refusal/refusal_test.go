@@ -1,0 +1,55 @@
+package refusal
+
+import (
+	"errors"
+	"fmt"
+	"testing"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// released holds the errors of release 0.4.0.
+var released = map[Reason]*status.Status{
+	NotJoined:     status.New(codes.NotFound, "waits to join a cluster itself"),
+	OtherNode:     status.New(codes.FailedPrecondition, "this is n2, but the call is addressed to n3, whose address has changed"),
+	OtherCluster:  status.New(codes.FailedPrecondition, "the caller belongs to another cluster, not to 07"),
+	ClientCluster: status.New(codes.FailedPrecondition, "this node belongs to cluster 07, but the client expects 08: check its endpoints"),
+	RangeBusy:     status.New(codes.Aborted, "split r4: another change of this range is in progress: replica change"),
+	RecordRemoved: status.New(codes.NotFound, "the record has been removed"),
+}
+
+func TestAReasonDoesNotDependOnTheMessage(t *testing.T) {
+	t.Parallel()
+	for want, old := range released {
+		for _, other := range released {
+			err := fmt.Errorf("call: %w", want.Errorf("%s", other.Message()))
+			if got := Of(err); got != want || status.Code(err) != old.Code() {
+				t.Errorf("%v: got %q, want %q with %v", err, got, want, old.Code())
+			}
+		}
+	}
+}
+
+func TestTheErrorsOfReleasesAreRecognized(t *testing.T) {
+	t.Parallel()
+	for want, s := range released {
+		if got := Of(fmt.Errorf("call: %w", s.Err())); got != want {
+			t.Errorf("%v: got %q, want %q", s, got, want)
+		}
+		for _, err := range []error{nil, errors.New(s.Message()), status.Error(codes.Internal, s.Message())} {
+			if got := Of(err); got != "" {
+				t.Errorf("%v: got %q, want no reason", err, got)
+			}
+		}
+	}
+}
+
+func TestTheWrongNodeIsNamed(t *testing.T) {
+	t.Parallel()
+	for _, err := range []error{Misaddressed(2, "call is for n3"), released[OtherNode].Err()} {
+		if got := WrongNode(err); got != "n2" {
+			t.Errorf("%v: got %q", err, got)
+		}
+	}
+}
