@@ -18,7 +18,8 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - target: test-long # new simulator seeds, and fuzzing
+          - target: test-long # new simulator seeds
+          - target: fuzz # test-long reaches this only if every seed passes
           - target: drill
           - target: test-etcd-suite
           - target: test-etcd-clients

@@ -2,6 +2,7 @@ package nodecmd
 
 import (
 	"os"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -42,5 +43,14 @@ func TestImageHasWhatBackupsNeed(t *testing.T) {
 		if !strings.Contains(string(text), path) {
 			t.Errorf("the image lacks %s; error %v", path, err)
 		}
+	}
+}
+
+func TestImageHasTheLicenseNotices(t *testing.T) {
+	t.Parallel()
+	text, err := os.ReadFile("../../../deploy/Dockerfile")
+	steps := regexp.MustCompile(`(?s)\nRUN scripts/notices >THIRD-PARTY-NOTICES\n.*FROM scratch.*\nCOPY [^\n]*/src/THIRD-PARTY-NOTICES /usr/share/licenses/`)
+	if !steps.Match(text) {
+		t.Errorf("the image does not generate and install the notices; error %v", err)
 	}
 }
