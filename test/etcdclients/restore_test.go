@@ -184,7 +184,7 @@ func TestKubernetesCarriesOnAfterARestore(t *testing.T) {
 				reflect.DeepEqual(cached, want)
 		})
 		next := a.create(shop+"/configmaps", fmt.Sprint("after-", round))
-		if next <= last+1 || len(fmt.Sprint(next)) != 16 {
+		if next <= last+1 || len(fmt.Sprint(next)) != 14 { // Lua clients would round more digits
 			t.Errorf("round %d: version %d follows version %d", round, next, last)
 		}
 		await(t, "the informer has the new object", func() bool {
