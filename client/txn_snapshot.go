@@ -98,9 +98,9 @@ func (tx *Tx) use(s snapshot) bool {
 // exactSnapshot returns the snapshot that a leader has chosen for the first read.
 func (tx *Tx) exactSnapshot(at hlc.Timestamp, first *kv.Request, r *kv.Response) snapshot {
 	s := snapshot{at: at}
-	if r.Count != 0 {
+	if r.Exactness() != 0 {
 		tx.c.env.WithCore(func(k *core.Core, _ time.Duration) {
-			if span, ok := k.ExactSpan(first, r.Count); ok {
+			if span, ok := k.ExactSpan(first, r.Exactness()); ok {
 				s.spans = []kv.Check{span}
 			}
 		})

@@ -66,7 +66,8 @@ func coarsen(checks []kv.Check) []kv.Check {
 	for spans := all.Footprint(); ; {
 		size, best, shared := 0, 0, -1
 		for i, c := range spans {
-			if size += len(c.Key) + len(c.End); i == 0 {
+			size += len(c.Key) + len(c.End)
+			if i == 0 {
 				continue
 			}
 			if n := commonPrefix(spans[i-1].Key, c.Key); n > shared {

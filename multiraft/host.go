@@ -45,7 +45,8 @@ func NewHost(cfg Config) (*Host, error) {
 	h.ticksNeeded = signal.New()
 	h.jobs.notify = make(signal.Signal, installGoroutines)
 	h.fetches.notify = make(signal.Signal, fetchGoroutines)
-	if h.startFetch = h.cfg.Background; h.startFetch == nil {
+	h.startFetch = h.cfg.Background
+	if h.startFetch == nil {
 		h.cfg.Background, h.startFetch = h.jobs.push, h.fetches.push
 	}
 	for i := range cfg.Workers {

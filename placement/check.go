@@ -303,7 +303,8 @@ func (c *cluster) findTarget(w targetQuery) (best *node, paced bool) {
 		s := score{canWait: w.canWait, avoided: id == w.r.avoid || c.now < n.sched.shunUntil,
 			draining: lends, near: w.r.rule.Adds(w.others, n.labels), distrusted: c.distrusts(n),
 			fresh: w.r.desc.ReplicaOn(uint64(id)) == nil, replicas: n.replicas()}
-		if s.fill = n.fill(); !limited && (best == nil || s.near <= bestScore.near) {
+		s.fill = n.fill()
+		if !limited && (best == nil || s.near <= bestScore.near) {
 			s.fill *= 1 + bytesPercent*c.replacementCost(w.r, w.from, n).price()
 		}
 		switch {

@@ -289,7 +289,7 @@ func (c *cluster) describeProbation(n *node) string {
 	if c.probation(n) > probationFactor*c.suspectAfter {
 		return fmt.Sprintf("it has failed %d times recently and must stay up for %s before it receives leaders (%s left)", n.failures, formatDuration(c.probation(n)), formatDuration(left))
 	}
-	// The CLI matches this text.
+	// The CLI of 0.4.0 matches this text.
 	return fmt.Sprintf("it has just started and can receive leaders in %s", formatDuration(left))
 }
 

@@ -58,7 +58,8 @@ func (c *cluster) assignPeerGraphs() {
 		if graphs[key] == nil {
 			graphs[key] = &peerGraph{c: c, lists: map[*node]*peerList{}}
 		}
-		if u.peers = graphs[key]; !slices.Contains(c.peerGraphs, u.peers) {
+		u.peers = graphs[key]
+		if !slices.Contains(c.peerGraphs, u.peers) {
 			u.peers.rule, c.peerGraphs = u, append(c.peerGraphs, u.peers)
 		}
 	}

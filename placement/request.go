@@ -75,7 +75,11 @@ func (d *Driver) operate(
 func (c *cluster) idle(r *rangeState) error {
 	switch op := c.opByRange[r.id()]; {
 	case op != nil:
-		return fmt.Errorf("%w: %v is busy; try again after this operator finishes: %v", ErrRefused, r.id(), op)
+		refused := ErrRefused
+		if len(op.steps) == 1 && op.steps[0].kind == transferLeader {
+			refused = ErrRefusedBriefly
+		}
+		return fmt.Errorf("%w: %v is busy; try again after this operator finishes: %v", refused, r.id(), op)
 	case c.hasNoLeader(r):
 		return fmt.Errorf("%w: %v has no leader to carry out the request", ErrRefused, r.id())
 	case r.desc.GetMerge() != nil:
@@ -181,8 +185,8 @@ func (c *cluster) relocateTarget(r *rangeState, nodes []uint64) ([]ids.NodeID, e
 		return nil, fmt.Errorf("%w: these nodes would needlessly put replicas of %v in the same failure domain: %s", ErrRefused, r.id(), c.describeClosest(r, target))
 	}
 	if lead := c.nodes[target[0]]; !lead.mayLead() {
-		return nil, fmt.Errorf("%w: the first node becomes the leader, but %v cannot lead right now: %s", ErrRefused,
-			lead.id, c.whyNoLeaders(lead))
+		return nil, fmt.Errorf("%w: the first node becomes the leader, but %v cannot lead right now: %s",
+			c.leadRefusal(lead), lead.id, c.whyNoLeaders(lead))
 	}
 	return target, nil
 }
@@ -209,7 +213,8 @@ func (c *cluster) requestTransfer(
 	case p.GetRole() != roleVoter:
 		return nil, "", fmt.Errorf("%w: the replica of %v on %v is not a voter", ErrRefused, r.id(), to)
 	case !n.mayLead():
-		return nil, "", fmt.Errorf("%w: %v cannot lead right now: %s", ErrRefused, to, c.whyNoLeaders(n))
+		return nil, "", fmt.Errorf("%w: %v cannot lead right now: %s",
+			c.leadRefusal(n), to, c.whyNoLeaders(n))
 	case c.unresponsive(r, p):
 		return nil, "", fmt.Errorf("%w: the replica of %v on %v is not responding to its leader",
 			ErrRefused, r.id(), to)
@@ -246,13 +251,26 @@ func (n *node) whyNoReplicas() string {
 	return ""
 }
 
+// onlyOnProbation reports whether nothing but its probation keeps leaders away from n.
+func (n *node) onlyOnProbation() bool {
+	return n.phase == phaseLive && n.reported && n.full && !n.unfit && !n.sheds() && !n.readOnly
+}
+
+// leadRefusal returns the kind of error for a request to make n a leader while it cannot lead.
+func (c *cluster) leadRefusal(n *node) error {
+	if n.onlyOnProbation() && c.probation(n) <= probationFactor*c.suspectAfter {
+		return ErrRefusedBriefly
+	}
+	return ErrRefused
+}
+
 // whyNoLeaders explains why n cannot receive leaders.
 func (c *cluster) whyNoLeaders(n *node) string {
 	if n.unfit && n.phase >= phaseLive {
 		return "it has an alarm (see flotilla status)"
 	}
-	if why := c.describeProbation(n); why != "" && n.full && !n.sheds() && !n.readOnly {
-		return why
+	if n.onlyOnProbation() {
+		return c.describeProbation(n)
 	}
 	return n.whyNoReplicas()
 }

@@ -2,6 +2,7 @@ package placement
 
 import (
 	"errors"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -232,4 +233,34 @@ func TestABusyRangeIsLeftAlone(t *testing.T) {
 	if _, err := w.operate(mergeOf(2)); !errors.Is(err, ErrRefused) {
 		t.Fatalf("a merge of a busy range: %v", err)
 	}
+}
+
+func TestOnlyALeaderTransferOrAShortProbationIsABriefRefusal(t *testing.T) {
+	t.Parallel()
+	w := grown(t, 90, 6, 6)
+	w.run(5 * time.Minute)
+	expect := func(when string, brief bool, r *adminpb.OperateRequest) {
+		t.Helper()
+		_, err := w.operate(r)
+		if !errors.Is(err, ErrRefused) || errors.Is(err, ErrRefusedBriefly) != brief {
+			t.Errorf("%s: got %v, want a refusal with brief=%v", when, err, brief)
+		}
+	}
+	follower := func(id ids.RangeID) uint64 {
+		r := w.ranges[id]
+		return slices.DeleteFunc(r.voters(), func(n uint64) bool { return n == uint64(r.leader) })[0]
+	}
+	for _, r := range []*adminpb.OperateRequest{relocate(3, 4, 5, 6), transferTo(2, follower(2))} {
+		if _, err := w.operate(r); err != nil {
+			t.Fatal(err)
+		}
+	}
+	expect("during a relocation", false, relocate(3, 1, 2, 3))
+	expect("during a transfer", true, transferTo(2, follower(2)))
+
+	n := w.node(w.driver).d.cluster.nodes[ids.NodeID(follower(4))]
+	n.phase = phaseLive
+	expect("after a start", true, transferTo(4, follower(4)))
+	n.failures = 3
+	expect("after repeated failures", false, transferTo(4, follower(4)))
 }

@@ -144,7 +144,8 @@ func newByteBalancer(p *pass) *byteBalancer {
 		h.n.sched.capacity = h.capacity
 	}
 	l.meanFill, l.meanWeight = weight/count, weight/float64(max(1, replicas))
-	if l.slack = max(bytesPercent*l.meanFill, l.meanWeight); l.incomplete {
+	l.slack = max(bytesPercent*l.meanFill, l.meanWeight)
+	if l.incomplete {
 		l.slack *= awayFactor
 	}
 	hot := hotWrites.limits()

@@ -159,7 +159,8 @@ type failedSearch struct {
 
 func (f *failedSearch) record(c *cluster) {
 	const maxDoublings = 4
-	if f.repeats = min(f.repeats+1, maxDoublings); f.layout != c.layout {
+	f.repeats = min(f.repeats+1, maxDoublings)
+	if f.layout != c.layout {
 		f.repeats = 0
 	}
 	f.at, f.layout = c.now, c.layout
@@ -216,7 +217,8 @@ func (l *byteBalancer) even(h diskNode) bool {
 // the two nodes for whose sake it does.
 func (l *byteBalancer) evenByShift(h diskNode) (best shift, pair replicaMove) {
 	for i := 0; i < min(len(l.nodes), extremeNodes) && best.r == nil; i++ {
-		if pair.from, pair.to = l.nodes[i], h; h.fill() > l.meanFill {
+		pair.from, pair.to = l.nodes[i], h
+		if h.fill() > l.meanFill {
 			pair.from, pair.to = h, l.nodes[len(l.nodes)-1-i]
 		}
 		if !l.helps(pair.from, pair.to) {
@@ -236,8 +238,10 @@ func (l *byteBalancer) evenByShift(h diskNode) (best shift, pair replicaMove) {
 				return
 			}
 			m, work := l.c.bestShift(r, pair.to.n, gain)
-			if l.work += work; m.r != nil {
-				if seen = append(seen, r.home); gain(m) > highest {
+			l.work += work
+			if m.r != nil {
+				seen = append(seen, r.home)
+				if gain(m) > highest {
 					best, highest = m, gain(m)
 				}
 			}
@@ -291,7 +295,8 @@ func removeExcessPeers(p *pass) verdict {
 			if len(g.list(n).shared) <= p.c.maxPeers || len(g.of(n).ranked) <= p.c.maxPeers {
 				continue
 			}
-			if excess = true; l.full(l.left.moves) || l.work > maxPeerWork {
+			excess = true
+			if l.full(l.left.moves) || l.work > maxPeerWork {
 				return acted
 			}
 			if !g.list(n).search.paused(p.c) && !l.awaitsOtherMoves(g, n) {

@@ -224,6 +224,10 @@ func (d *Driver) SetRules(
 	})
 }
 
+// ErrRefusedBriefly is the ErrRefused that a healthy cluster gives for a few seconds: a node has
+// only just started, or a range's leadership is being transferred.
+var ErrRefusedBriefly = fmt.Errorf("%w", ErrRefused)
+
 // ErrChanged means that a request was based on outdated state. It is always wrapped together with
 // ErrRefused.
 var ErrChanged = errors.New("concurrent change")

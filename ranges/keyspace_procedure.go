@@ -479,12 +479,12 @@ func (a *pendingReply) Granted() {
 
 func (a *pendingReply) Aborted() { a.x.w.Aborted() }
 
-// responseOf builds a procedure's response. A Count of 1 means that more work remains. Instant
-// is when the leader began to serve, from which the etcd API derives its term.
+// responseOf builds a procedure's response. Instant is when the leader began to serve, from which
+// the etcd API derives its term.
 func (r *Replica) responseOf(result *procedure.Result, at hlc.Timestamp) kv.Response {
 	resp := kv.Response{Timestamp: at, Value: result.Answer, Instant: r.state.Load().lead.lowWater}
 	if result.Again {
-		resp.Count = 1
+		resp.Count = kv.RunAgain
 	}
 	return resp
 }

@@ -60,12 +60,9 @@ func (rd *read) export(it *mvcc.Iterator) *kv.Response {
 	o := mvcc.ExportOptions{
 		Start: rd.start, End: rd.end, Timestamp: rd.ts,
 		Versions: rd.exportsVersions(), After: req.ExpectedVersion,
-		KeysOnly: req.Flags&kv.FlagKeysOnly != 0, MaxBytes: kv.MaxScanBytes,
+		KeysOnly: req.Flags&kv.FlagKeysOnly != 0, MaxBytes: req.ExportBytes(),
 	}
 	o.StartVersion, _ = kv.ParseExportCursor(req.Expected)
-	if req.Limit != 0 && req.Limit < kv.MaxScanBytes>>10 {
-		o.MaxBytes = int(req.Limit) << 10
-	}
 	o.MaxBytes = rd.r.table.cfg.piece(o.MaxBytes)
 	page, err := it.Export(o)
 	if err != nil {

@@ -71,10 +71,12 @@ func (j *journal) classify(oldest, newest uint32, flushed *[journalSlots]uint64,
 		over := excess > 0
 		excess -= j.cost(n)
 		size += j.log.Load().SizeOf(n)
-		if live += j.use(n).bytes; live == 0 || size < j.minRewriteBytes {
+		live += j.use(n).bytes
+		if live == 0 || size < j.minRewriteBytes {
 			continue
 		}
-		if settled = n + 1; over {
+		settled = n + 1
+		if over {
 			expired = n + 1
 		}
 		// Entries that cannot be truncated may exceed the budget. They move only if that frees as

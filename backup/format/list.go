@@ -56,7 +56,8 @@ func (b *Backup) RecentLogs(
 	if dir, ok := b.target.(*target.Dir); ok {
 		for _, e := range dir.Recent() {
 			if n, ok := ParseName(e.Name); ok && n.Timeline == t && n.To >= after {
-				if continues = continues || n.From <= after; n.To > after {
+				continues = continues || n.From <= after
+				if n.To > after {
 					list = append(list, Object{n, e.Size})
 				}
 			}

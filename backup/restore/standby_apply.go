@@ -231,7 +231,8 @@ func (b *batch) add(row rows.Row) error {
 
 func (b *batch) flush() {
 	requests := b.requests
-	if b.requests, b.bytes = nil, 0; len(requests) == 0 {
+	b.requests, b.bytes = nil, 0
+	if len(requests) == 0 {
 		return
 	}
 	b.group.Go(func() error { return b.DoAll(b.ctx, "apply the log", requests) })

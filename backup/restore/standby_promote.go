@@ -170,7 +170,8 @@ func (p *promotion) checkPrimary(ctx context.Context) error {
 	case a.mode.Record().GetStandby() != nil || a.mode.Record().GetBeforeRestore() != nil:
 		return ops.Errorf(client.ErrConflict, "the primary is itself a standby, or is being restored: see its flotilla mode")
 	}
-	if p.primary = a; a.mode.Record().GetDemoted() {
+	p.primary = a
+	if a.mode.Record().GetDemoted() {
 		return nil // the log may be complete already
 	}
 	if r := p.progress(); r.Committed && !r.Drill {

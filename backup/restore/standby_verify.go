@@ -114,7 +114,8 @@ func (v *verifier) compare(ctx context.Context) error {
 	p := Progress{Step: "comparing", Total: saved.totalBytes()}
 	return eachPair(saved.Rows(ctx, span), v.export(ctx, span, v.snapshot),
 		func(left, right rows.Row) error {
-			if p.Done += int64(len(left.Key) + len(left.Value)); v.result.Rows%progressRows == 0 {
+			p.Done += int64(len(left.Key) + len(left.Value))
+			if v.result.Rows%progressRows == 0 {
 				v.o.report(p)
 			}
 			return v.compareRow(ctx, [2]rows.Row{left, right})
@@ -164,7 +165,8 @@ func (v *verifier) interpret(ctx context.Context, side int, row *rows.Row) (uint
 	case ofSession && len(key) == 0:
 		v.session[side] = id
 	case ofSession:
-		if row.Deleted = true; id != v.session[side] {
+		row.Deleted = true
+		if id != v.session[side] {
 			id = endedSession
 		}
 		return 0, v.attached[side].Add(

@@ -19,7 +19,7 @@ type session struct {
 // keptAliveLocked extends a session's deadline. REQUIRES: mu is held.
 func (s *Server) keptAliveLocked(r *kv.Request) {
 	id, _, _ := kv.CutSessionKey(r.Key)
-	ttl := time.Duration(r.Limit) * time.Millisecond
+	ttl := r.TTL()
 	at := s.mu.sessions[id]
 	if at == nil {
 		if s.mu.sessions == nil {

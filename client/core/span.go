@@ -345,7 +345,8 @@ func (c *Core) looked(now time.Duration, l *subrequest, a attempt, r *kv.Respons
 // and a restore could otherwise undo only a part of one that was interrupted.
 func (c *Core) deletedPage(now time.Duration, l *subrequest, a attempt, r *kv.Response) {
 	op := l.op
-	if op.deleted += uint64(r.Count); op.call.Deleted != nil {
+	op.deleted += uint64(r.Count)
+	if op.call.Deleted != nil {
 		op.call.Deleted(op.deleted)
 	}
 	c.drop(l)

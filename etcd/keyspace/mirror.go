@@ -25,7 +25,8 @@ func Mirror() []byte { return []byte{kindMirror} }
 
 // AppendMirrored adds a relative row to a request from Mirror. Its keys must be distinct.
 func AppendMirrored(request []byte, r procedure.Row) []byte {
-	if request = appendBytes(request, r.Key); r.Delete {
+	request = appendBytes(request, r.Key)
+	if r.Delete {
 		return append(request, 0)
 	}
 	return appendBytes(append(request, 1), r.Value)

@@ -71,12 +71,15 @@ func CreateCA(dir string, days int) (*CA, error) {
 	return a, writeKey(filepath.Join(dir, caKeyFile), key)
 }
 
+// ErrNoCAKey means that a directory has no CA key.
+var ErrNoCAKey = errors.New(caKeyFile + " is missing")
+
 // OpenCA loads the CA in a directory.
 func OpenCA(dir string) (*CA, error) {
 	path := filepath.Join(dir, caKeyFile)
 	data, err := textfile.Read(path)
 	if errors.Is(err, os.ErrNotExist) {
-		return nil, fmt.Errorf("%s is missing: pass the CA's directory with --certs, or create a CA with \"flotilla cert create-ca\"", path)
+		return nil, fmt.Errorf("%w in %s: pass the CA's directory with --certs, or create a CA with \"flotilla cert create-ca\"", ErrNoCAKey, dir)
 	} else if err != nil {
 		return nil, fmt.Errorf("read the CA key: %w", err)
 	}

@@ -23,6 +23,7 @@ const (
 	ClientCluster Reason = "CLIENT_CLUSTER" // so does the client of a stream, which may be forwarded
 	RangeBusy     Reason = "RANGE_BUSY"     // another change of the range is in progress
 	RecordRemoved Reason = "RECORD_REMOVED" // a backup record no longer exists
+	Brief         Reason = "BRIEF"          // placement expects to accept the request in seconds
 )
 
 const domain, nodeKey = "flotilla", "node"
@@ -94,7 +95,8 @@ func decode(err error) (reason Reason, node string) {
 			return Reason(info.GetReason()), info.GetMetadata()[nodeKey]
 		}
 	}
-	if reason, node = fromText(s.Message()); reason.code() != s.Code() {
+	reason, node = fromText(s.Message())
+	if reason.code() != s.Code() {
 		return "", ""
 	}
 	return reason, node

@@ -16,6 +16,7 @@ var released = map[Reason]*status.Status{
 	OtherCluster:  status.New(codes.FailedPrecondition, "the caller belongs to another cluster, not to 07"),
 	ClientCluster: status.New(codes.FailedPrecondition, "this node belongs to cluster 07, but the client expects 08: check its endpoints"),
 	RangeBusy:     status.New(codes.Aborted, "split r4: another change of this range is in progress: replica change"),
+	Brief:         status.New(codes.FailedPrecondition, "refused: n2 cannot lead right now: it has just started and can receive leaders in 2s"),
 	RecordRemoved: status.New(codes.NotFound, "the record has been removed"),
 }
 

@@ -1,6 +1,12 @@
 package refusal
 
-import "strings"
+import (
+	"regexp"
+	"strings"
+)
+
+var briefText = regexp.MustCompile(
+	`has just started and can receive leaders|is busy; .*\(transfer leadership to n\d+\)`)
 
 // fromText recognizes the messages of releases up to 0.4.0, which send no reason.
 func fromText(text string) (reason Reason, node string) {
@@ -16,6 +22,8 @@ func fromText(text string) (reason Reason, node string) {
 		return RangeBusy, ""
 	case strings.HasSuffix(text, "the record has been removed"):
 		return RecordRemoved, ""
+	case briefText.MatchString(text):
+		return Brief, ""
 	case strings.HasPrefix(text, "this is n"):
 		if node, _, ok := strings.Cut(strings.TrimPrefix(text, "this is "), ", but the "); ok {
 			return OtherNode, node

@@ -124,7 +124,8 @@ func (l *level) raised(now Latency, blameless bool) bool {
 		return false
 	}
 	mean := (now.Sum - l.last.Sum) / time.Duration(now.Count-l.last.Count)
-	if l.last = now; l.usual == 0 {
+	l.last = now
+	if l.usual == 0 {
 		l.usual = mean
 	}
 	threshold := delayFactor*l.usual + delayMargin

@@ -31,7 +31,7 @@ func Call(
 			return 0, etcdError{name, rpctypes.ErrGRPCCompacted}
 		case err != nil:
 			return 0, err
-		case r.Count > 0:
+		case r.RunAgain():
 			continue
 		}
 		switch err := keyspace.DecodeResponse(r.Value, into); {

@@ -199,7 +199,8 @@ func (w *World) copyBytes() {
 			t.left = float64(max(t.r.bytes, minSnapshot))
 		}
 		from := w.node(t.from)
-		if t.running = from.sends < from.slots() && t.to.receives < t.to.slots(); t.running {
+		t.running = from.sends < from.slots() && t.to.receives < t.to.slots()
+		if t.running {
 			from.sends++
 			t.to.receives++
 		} else {

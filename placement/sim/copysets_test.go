@@ -48,7 +48,7 @@ func (w *World) imbalance() (bytes, leaders float64) {
 }
 
 // A cluster with randomly placed ranges grows tenfold, loses nodes and a zone, and shrinks. After
-// each change it settles with few peers, balanced. The log has the figures of docs/operate/sizing.md.
+// each change it settles with few peers, balanced. The log has the figures of docs/reference/scale.md.
 func TestGrowth(t *testing.T) {
 	t.Parallel()
 	const zones = 4

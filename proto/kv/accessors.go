@@ -44,6 +44,20 @@ func (r *Response) RefusedByMode() bool { return r.Code == CodeReadOnly && r.Cou
 // RunAgain reports whether the procedure of a VerbRun request is incomplete.
 func (r *Response) RunAgain() bool { return r.Count > 0 }
 
+// RunAgain is the Count of a response for which Response.RunAgain is true.
+const RunAgain = 1
+
+// Exactness returns the ExactIn value of a read whose snapshot the leader has chosen, or 0.
+func (r *Response) Exactness() uint32 { return r.Count }
+
+// ExportBytes returns the size of the page that an export asks for.
+func (r *Request) ExportBytes() int {
+	if r.Limit == 0 {
+		return MaxScanBytes
+	}
+	return int(min(r.Limit, MaxScanBytes>>10)) << 10
+}
+
 // SecondsLeft returns the remaining time of the lease that a keep-alive has named.
 func (r *Response) SecondsLeft() int64 { return int64(r.Count) }
 

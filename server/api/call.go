@@ -138,7 +138,8 @@ func (c *call) isLong() bool { return c.m.path == "delete-range" || c.m.streams(
 
 // limitTimeout records the caller's timeout.
 func (c *call) limitTimeout(d time.Duration) {
-	if c.timeout = max(d, 1); !c.isLong() {
+	c.timeout = max(d, 1)
+	if !c.isLong() {
 		c.timeout = min(c.timeout, maxTimeout)
 	}
 }

@@ -52,7 +52,8 @@ func (c *call) commitIf(
 	t.Floor = max(c.s.cfg.Now(), t.Snapshot, hlc.Timestamp(r.Issued))
 	var rec *record
 	if r.RequestId != "" && len(r.Writes) > 0 {
-		if rec = c.newRecord(r, lists, t.Floor); r.SingleUseId {
+		rec = c.newRecord(r, lists, t.Floor)
+		if r.SingleUseId {
 			t.Request = rec.singleUse(ops[0].Key)
 		} else {
 			t.Record = rec.op(nil)

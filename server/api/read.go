@@ -188,7 +188,8 @@ func (p *page) add(row client.KeyValue) bool {
 	}
 	limit := min(cmp.Or(p.request.Limit, kv.MaxScanLimit), kv.MaxScanLimit)
 	maxBytes := int(min(cmp.Or(p.request.MaxBytes, pageBytes), pageBytes))
-	if p.full = len(p.rows) >= int(limit) || len(p.rows) > 0 && p.bytes+size > maxBytes; p.full {
+	p.full = len(p.rows) >= int(limit) || len(p.rows) > 0 && p.bytes+size > maxBytes
+	if p.full {
 		return false
 	}
 	p.bytes += size

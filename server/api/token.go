@@ -128,7 +128,8 @@ func decodeVerified(b []byte, r *clienthook.Retry) bool {
 	for b = b[n:]; len(b) > 0; {
 		var span kv.Check
 		for _, field := range []*[]byte{&span.Key, &span.End} {
-			if *field, n = protowire.ConsumeBytes(b); n < 0 {
+			*field, n = protowire.ConsumeBytes(b)
+			if n < 0 {
 				return false
 			}
 			b = b[n:]

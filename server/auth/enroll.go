@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -60,9 +59,10 @@ func (m *Manager) CA() (*certs.CA, error) {
 		return nil, errors.New("the node has no certificates: start it with --certs")
 	}
 	ca, err := certs.OpenCA(m.dir)
-	if err != nil {
-		return nil, fmt.Errorf("this node cannot issue certificates, because the CA key is not in its --certs directory: use a node that has the key, or \"flotilla cert node\" (%s)",
-			strings.TrimSpace(err.Error()))
+	if errors.Is(err, certs.ErrNoCAKey) {
+		return nil, fmt.Errorf("this node cannot issue certificates, because the CA key is not in its --certs directory: copy this cluster's ca.key to %s and retry, use a node that has the key, or run \"flotilla cert node\" where the key is", m.dir)
+	} else if err != nil {
+		return nil, fmt.Errorf("this node cannot issue certificates: %w", err)
 	}
 	return ca, nil
 }

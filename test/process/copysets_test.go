@@ -58,7 +58,7 @@ func withFewPeers(nodes, limit int) func([]placed) string {
 }
 
 // Real nodes settle on copysets, and stay strictly serializable while nodes are killed. The log has
-// the figures of docs/operate/sizing.md.
+// the figures of docs/reference/scale.md.
 func TestALargeClusterLimitsItsPeers(t *testing.T) {
 	long(t)
 	c := startCluster(t, *copysetNodes, "--max-peers=8", "--cache-size=8MiB")

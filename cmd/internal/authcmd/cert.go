@@ -72,7 +72,7 @@ func certCreateCommand(a *cli.App) *cobra.Command {
 			if _, err := certs.CreateCA(dir, days); err != nil {
 				return err
 			}
-			a.Logf("OK  created the CA in %s; keep ca.key on a machine that runs no node", dir)
+			a.Logf("OK  created the CA in %s; keep ca.key on a machine that runs no node, once the nodes have joined", dir)
 			return nil
 		},
 	}

@@ -91,7 +91,8 @@ func (f *feed) parse(given func(string) bool) error {
 	if given("after") && f.after == "" {
 		return cli.Usagef("--after is empty: give it a position, or omit the flag")
 	}
-	if f.prefix = []byte{kv.UserPrefix}; given("keyspace") {
+	f.prefix = []byte{kv.UserPrefix}
+	if given("keyspace") {
 		if err := kv.CheckKeyspaceName(f.keyspace); err != nil {
 			return cli.Usagef("%v", err)
 		}

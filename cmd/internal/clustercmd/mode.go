@@ -118,6 +118,8 @@ func showMode(ctx context.Context, a *cli.App, c ops.Conn) error {
 // heldBecause returns why the mode should not be changed by hand, or "".
 func heldBecause(r *metapb.ModeRecord) string {
 	switch {
+	case r.GetStandby() != nil && r.GetStandby().GetApplied() == 0:
+		return "the standby's copy is incomplete: let flotilla standby run finish it, before flotilla standby promote"
 	case r.GetStandby() != nil:
 		return "a standby may hold parts of transactions: open it with flotilla standby promote"
 	case r.GetDemoted():

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -16,6 +15,7 @@ import (
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
@@ -68,19 +68,14 @@ func (o *operation) run(
 	return err
 }
 
-// briefRefusal matches the refusals that a healthy cluster gives for a few seconds: a node has only
-// just started, or the range's leadership is being transferred.
-var briefRefusal = regexp.MustCompile(
-	`has just started and can receive leaders|is busy; .*\(transfer leadership to n\d+\)`)
-
-// send repeats the request during a briefRefusal.
+// send repeats the request during a brief refusal.
 func (o *operation) send(
 	ctx context.Context, c *client.Client, request *adminpb.OperateRequest,
 ) (*adminpb.OperateReply, error) {
 	for end := time.Now().Add(o.app.Timeout * 3 / 4); ; { // the rest is for the change itself
 		reply, err := ops.Call(ctx, c, adminpb.AdminClient.Operate, request)
 		if err == nil || o.noWait || time.Until(end) < o.interval ||
-			!briefRefusal.MatchString(err.Error()) {
+			refusal.Of(err) != refusal.Brief {
 			return reply, err
 		}
 		if ctxtime.Sleep(ctx, o.interval) != nil {

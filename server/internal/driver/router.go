@@ -138,6 +138,9 @@ func StatusError(err error) error {
 	if errors.Is(err, placement.ErrChanged) {
 		return status.Error(codes.Aborted, err.Error())
 	}
+	if errors.Is(err, placement.ErrRefusedBriefly) {
+		return refusal.Brief.Errorf("%v", err)
+	}
 	if errors.Is(err, placement.ErrRefused) {
 		return status.Error(codes.FailedPrecondition, err.Error())
 	}

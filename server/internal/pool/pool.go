@@ -102,7 +102,8 @@ func (p *Pool) take(batch []func()) []func() {
 	n := min(max(1, (len(p.queue)-p.head)/p.workers), p.batch)
 	batch = append(batch, p.queue[p.head:p.head+n]...)
 	clear(p.queue[p.head : p.head+n])
-	if p.head += n; 2*p.head >= len(p.queue) { // the queue may never become empty
+	p.head += n
+	if 2*p.head >= len(p.queue) { // the queue may never become empty
 		p.queue, p.head = slices.Delete(p.queue, 0, p.head), 0
 	}
 	return batch

@@ -84,7 +84,8 @@ func (s *State) Observe(reached bool) {
 func (s *State) SetOffline(offline bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.sound = nil; offline {
+	s.sound = nil
+	if offline {
 		s.sound = ErrOffline
 	}
 }
