@@ -328,7 +328,7 @@ bench-etcd-tool: etcd-binaries ## one keyspace compared with etcd, using etcd's 
 	$(GO) run ./test/bench etcd-tool $(BENCH)
 
 .PHONY: bench-all
-bench-all: etcd-binaries ## the benchmark page and the README's figures; resumable, about an hour
+bench-all: etcd-binaries ## the benchmark page and the README's figures; resumable, about 80 minutes
 	$(GO) run ./test/bench all -write $(BENCH)
 
 .PHONY: etcd-binaries

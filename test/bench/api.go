@@ -27,8 +27,8 @@ func publicAPI(b *bench) {
 		"workload", "compared", "ops/s", "ratio", "server CPU µs/op", "errors")
 	row := func(load, what string, stores [2]*store) {
 		c := b.compareInTurns(stores, load, b.concurrency()...)
-		t.row(load, what, c.medians(throughput), c.ratio(throughput), c.medians(serverCPU),
-			c.failures())
+		t.row(load, what, c.medians(throughput), c.ratioWithInterval(throughput),
+			c.medians(serverCPU), c.failures())
 	}
 	for _, p := range [][3]string{{"gRPC", "api", "etcd"}, {"JSON", "api-json", "etcd-json"}} {
 		flotilla.protocol, etcd.protocol = p[1], p[2]

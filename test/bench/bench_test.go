@@ -51,7 +51,7 @@ func TestComparisonAlternatesAndResistsDriftAndAnOutlier(t *testing.T) {
 	if want := "abbaabbaabbaabbaab"; order != want {
 		t.Errorf("order %s, want %s", order, want)
 	}
-	if got, want := c.ratioWithInterval(throughput), "2.00 (2.00 to 2.00)"; got != want {
+	if got, want := c.ratioWithInterval(throughput), "2.00"; got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}
 }

@@ -38,7 +38,7 @@ func etcdTool(b *bench) {
 		if runs > 0 {
 			c[0][throughput], c[1][throughput] = toolInTurns(stores, command, runs)
 		}
-		rates, ratio := c.medians(throughput), c.ratio(throughput)
+		rates, ratio := c.medians(throughput), c.ratioWithInterval(throughput)
 		if name == "watch-latency" {
 			rates, ratio = "fixed rate", ""
 		}

@@ -17,7 +17,7 @@ func TestFlagsOverrideASectionsDefaults(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for i, want := range []time.Duration{2 * time.Minute, 270 * time.Second, 1500 * time.Millisecond} {
+	for i, want := range []time.Duration{2 * time.Minute, 24 * time.Minute, 1500 * time.Millisecond} {
 		got := o.forSection(o.sections[i])
 		if got.duration != want || got.records != 7 || len(got.beside) > 0 || len(got.clients) != 1 {
 			t.Errorf("%s: %+v", o.sections[i].name, got)

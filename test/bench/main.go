@@ -26,6 +26,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/loadtest"
 	"github.com/flotilla-kv/flotilla/test/testcluster"
 )
@@ -56,13 +57,13 @@ type options struct {
 func (o *options) register(f *flag.FlagSet) {
 	f.DurationVar(&o.duration, "duration", 1500*time.Millisecond, "length of one measurement")
 	f.DurationVar(&o.timeout, "timeout", 0, "limit for the whole command")
-	f.DurationVar(&o.gcWindow, "gc-window", time.Minute, "soak: the nodes' --gc-window")
+	f.DurationVar(&o.gcWindow, "gc-window", defaults.GCWindow, "soak: the nodes' --gc-window")
 	f.IntVar(&o.runs, "runs", 3, "measurements per row; tables show the median")
 	f.IntVar(&o.rate, "rate", 2000, "backup, size: operations per second; failover, rolling: writes; fairness: of all quiet tenants")
 	f.Float64Var(&o.gigabytes, "gb", 10, "size: gigabytes to load")
 	f.IntVar(&o.records, "records", 100_000, "records to load")
 	f.IntVar(&o.valueSize, "value-size", 256, "value size in bytes")
-	f.IntVar(&o.peak, "peak", 0, "soak, tail: the peak in puts per second (default: measured)")
+	f.IntVar(&o.peak, "peak", 0, "tail: the peak in puts per second (default: measured)")
 	f.IntVar(&o.ranges, "ranges", 0, "number of ranges (default depends on the section)")
 	f.Func("loads", "`list` of flotilla-loadtest workloads, bank-hot, or fs-OPERATION", func(list string) error {
 		o.loads = split(list)

@@ -76,7 +76,8 @@ func (b *bench) compareWithFirst(data string, stores []*store) {
 				counts[j] = m.median(metric)
 			}
 			t.row(slices.Concat([]string{
-				load, stores[i].name, m.median(throughput), m.ratio(all[0], throughput),
+				load, stores[i].name, m.median(throughput),
+				comparison{m, all[0]}.ratioWithInterval(throughput),
 				m.median(serverCPU), m.ratio(all[0], serverCPU),
 			}, counts, []string{m.sum(failures)})...)
 		}

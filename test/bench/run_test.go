@@ -139,6 +139,15 @@ const fixedSections = `<!-- bench:range-count -->
 | get | JSON | 1.5 |
 | put | JSON | 1.6 |
 <!-- /bench:api -->
+<!-- bench:soak -->
+| phase | ops/s |
+| sustained puts | 9,000 |
+| gets right afterwards | 70,000 |
+
+| measure | result |
+| highest resident memory, MB per node | 3,500 |
+| highest disk use, MB per node | 2,300 |
+<!-- /bench:soak -->
 `
 
 const allFakes = "steady failover backup"
@@ -150,6 +159,7 @@ func TestARunWritesThePageAndTheHeadline(t *testing.T) {
 		"Gaps. `go run ./test/bench failover`\n", "| 300 | 3.00 (2.90 to 3.10) |", "Recovery point.")
 	r.expectText(readmePath, "client, sustained | 3.00 (2.90 to 3.10) | 6.00 (5.90 to 6.10) |\n",
 		"etcd API, sustained | 1.50", "10,000 ranges | 1.2 |", "JSON | 1.6 | 1.5 |",
+		"sustains 9,000 puts a second, and then serves 70,000", "3,500 MB of memory and 2,300 MB",
 		"reads again in 250 ms, and writes in 320 ms", "2.80 seconds", "Prose.")
 }
 

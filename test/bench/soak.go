@@ -12,10 +12,10 @@ import (
 )
 
 const (
-	soakShare  = 0.7 // of the peak rate
+	soakShare  = 0.7 // of the sustained rate
 	soakWindow = 10 * time.Second
 	// soakRows is the number of periods in the table of a soak.
-	soakRows = 9
+	soakRows = 8
 	// levelGrowth is the highest growth of a quantity that has leveled off.
 	levelGrowth = 1.1
 
@@ -23,27 +23,63 @@ const (
 	versions                = "versions"
 )
 
-// soak overwrites the records at a fixed rate for much longer than the GC window.
+// The rows of a soak that the README shows, besides steadyPuts and steadyGets.
+const (
+	soakPaced  = "puts at 70% of that rate"
+	soakMemory = "highest " + resident + ", MB per node"
+	soakDisk   = "highest " + disk + " use, MB per node"
+)
+
+// soak overwrites the records at full speed, without a pause, for more than two GC windows.
 func soak(b *bench) {
+	// A new store has no garbage to collect, so it starts at a rate that it cannot sustain.
+	b.needDuration(2 * b.gcWindow)
 	s := b.newFlotilla(b.bin, "flotilla", "--gc-window", b.gcWindow.String()).withMemory(b.nodeMemory())
 	s.launch()
 	s.presplit(cmp.Or(b.ranges, defaultRanges))
 	s.prepare("put")
-	peak := float64(b.peak)
-	if peak == 0 {
-		// A new store has no garbage to collect, so it starts at a rate that it cannot sustain. An
-		// open loop near that rate would measure only its own backlog.
-		peak = s.run(series{}, phase{"peak", "put", b.gcWindow * 5 / 4, b.gcWindow},
-			b.concurrency()...).Total.PerSecond
+	before, window := s.counter(elections), min(soakWindow, b.duration/(2*soakRows), b.gcWindow)
+	m := s.saturate(window)
+	late := m.from(len(m[throughput]) - int(b.gcWindow/window))
+	rate := mean(late[throughput])
+
+	rates := b.table(fmt.Sprintf("The sustained puts are those of the last %v, with their median p99. The other phases follow, for %v each.",
+		b.gcWindow, 3*window), "phase", "ops/s", "p99 ms", "errors")
+	row := func(name string, m series) {
+		rates.row(name, number(mean(m[throughput])), m.median(p99), m.sum(failures))
 	}
-	rate, window := int(soakShare*peak), min(soakWindow, b.duration/(2*soakRows))
+	measure := func(name, load string, flags ...string) {
+		m := series{}
+		s.run(m, phase{name, load, 0, 3 * window}, append(b.concurrency(), flags...)...)
+		row(name, m)
+	}
+	row(steadyPuts, late)
+	measure(soakPaced, "put", "--rate", fmt.Sprint(int(soakShare*rate)))
+	measure(steadyGets, "get")
+
+	summary := b.table("Growth divides the mean of the last quarter of the run by that of the quarter before.",
+		"measure", "result")
+	summary.row(soakMemory, number(slices.Max(m[resident])))
+	summary.row(soakDisk, number(slices.Max(m[disk])))
+	for _, name := range []string{garbage, disk, resident} {
+		summary.row("growth of "+name, describeGrowth(lateGrowth(m[name])))
+	}
+	// A GC that misses a fixed share of the garbage can look level, but keeps more than its window.
+	summary.row("minutes of writes that are not collected at the end",
+		number((m[versions][len(m[versions])-1]-float64(b.records))/rate/60))
+	summary.row("elections, including those after splits", count(int(s.counter(elections)-before)))
+}
+
+// saturate runs the puts of a soak, adds their table, and returns one sample per window.
+func (s *store) saturate(window time.Duration) series {
+	b := s.b
 	windows, admin, m := int(b.duration/window), s.Open(), series{}
-	t := b.table(fmt.Sprintf("%s, overwritten at %s puts/s, 70%% of the peak; %v of history, %s MiB per node. Sizes are MB per node; p99 is per window of %v.",
-		b.dataset(), count(rate), b.gcWindow, count(int(b.nodeMemory()>>20)), window),
+	t := b.table(fmt.Sprintf("%s, overwritten by %s clients; %v of history, %s MiB per node. Sizes are MB per node; p99 is per window of %v.",
+		b.dataset(), b.concurrency()[1], b.gcWindow, count(int(b.nodeMemory()>>20)), window),
 		"until", "puts/s", "median p99 ms", "worst p99 ms", garbage, disk, resident, "errors")
-	j := s.start(append(b.concurrency(), "run", "put", "--rate", fmt.Sprint(rate),
+	j := s.start(append(b.concurrency(), "run", "put",
 		"--duration", b.duration.String(), "--report-every", window.String())...)
-	from, before := 0, s.counter(elections)
+	from := 0
 	for row := 1; row <= soakRows; row++ {
 		until := row * windows / soakRows
 		profiled := s.profile(fmt.Sprint("period ", row), 0, time.Duration(until-from)*window/5)
@@ -67,19 +103,8 @@ func soak(b *bench) {
 			m.last(garbage), m.last(disk), m.last(resident), period.sum(failures))
 		from = until
 	}
-	var r loadtest.Result
-	j.finish("result", &r)
-	summary := b.table("Growth divides the mean of the last quarter of the run by that of the quarter before.",
-		"measure", "result")
-	summary.row("p99 of the worst window over the median window", number(slices.Max(m[p99])/median(m[p99])))
-	for _, name := range []string{garbage, disk, resident} {
-		summary.row("growth of "+name, describeGrowth(lateGrowth(m[name])))
-	}
-	// A GC that misses a fixed share of the garbage can look level, but keeps more than its window.
-	summary.row("minutes of writes that are not collected at the end",
-		number((m[versions][len(m[versions])-1]-float64(b.records))/mean(m[throughput])/60))
-	summary.row("puts that failed / never started", count(int(r.Total.Errors))+" / "+count(int(r.NeverStarted)))
-	summary.row("elections", count(int(s.counter(elections)-before)))
+	j.finish("result", new(loadtest.Result))
+	return m
 }
 
 func describeGrowth(growth float64) string {

@@ -65,6 +65,9 @@ func (c comparison) ratio(name string) string { return c[0].ratio(c[1], name) }
 
 func (c comparison) ratioWithInterval(name string) string {
 	low, high, _ := medianInterval(c[0].ratios(c[1], name))
+	if low == high { // a single run, or a store beside itself
+		return c.ratio(name)
+	}
 	return fmt.Sprintf("%s (%s to %s)", c.ratio(name), number(low), number(high))
 }
 
@@ -107,8 +110,8 @@ func (b *bench) versusEtcd(flotilla *store, data string, loads []string, concurr
 			flags := []string{"--clients", fmt.Sprint(clients)}
 			c := b.compareInTurns(stores, load, flags...)
 			b.addLatency(c[:], stores[:], load, flags...)
-			t.row(load, count(clients), c.medians(throughput), c.ratio(throughput), c.medians(p50),
-				c.medians(p99), c.medians(serverCPU), c.failures())
+			t.row(load, count(clients), c.medians(throughput), c.ratioWithInterval(throughput),
+				c.medians(p50), c.medians(p99), c.medians(serverCPU), c.failures())
 		}
 	}
 }
