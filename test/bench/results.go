@@ -118,7 +118,7 @@ func (r *results) publish(page []section) error {
 		return fmt.Errorf("the page is unchanged, because this commit and machine have no result for %s; \"all -write\" measures the rest", strings.Join(missing, " "))
 	}
 	when := slices.Compact([]string{slices.Min(dates), slices.Max(dates)})
-	blocks[originBlock] = fmt.Sprintf("Every table is from commit %s, measured %s on one machine: %s.\n",
+	blocks[originBlock] = fmt.Sprintf("Every generated table is from commit %s, measured %s on one machine: %s.\n",
 		r.commit, strings.Join(when, " to "), r.machine.description)
 	text, err := withBlocks(pagePath, blocks)
 	if err != nil {
