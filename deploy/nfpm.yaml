@@ -61,6 +61,4 @@ contents:
   - { src: "${STAGE}/completions/zsh/*", dst: /usr/share/zsh/site-functions/, packager: rpm, expand: true }
   - { src: "${STAGE}/LICENSE", dst: /usr/share/doc/flotilla/copyright, expand: true }
   - { src: "${STAGE}/THIRD-PARTY-NOTICES", dst: /usr/share/licenses/flotilla/THIRD-PARTY-NOTICES, expand: true }
-  - { src: "${STAGE}/CHANGELOG.md", dst: /usr/share/doc/flotilla/CHANGELOG.md, expand: true }
-  - { src: "${STAGE}/SECURITY.md", dst: /usr/share/doc/flotilla/SECURITY.md, expand: true }
   - { src: "${STAGE}/docs/", dst: /usr/share/doc/flotilla/, type: tree, expand: true }

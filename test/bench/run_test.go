@@ -159,7 +159,7 @@ func TestARunWritesThePageAndTheHeadline(t *testing.T) {
 		"Gaps. `go run ./test/bench failover`\n", "| 300 | 3.00 (2.90 to 3.10) |", "Recovery point.")
 	r.expectText(readmePath, "client, sustained | 3.00 (2.90 to 3.10) | 6.00 (5.90 to 6.10) |\n",
 		"etcd API, sustained | 1.50", "10,000 ranges | 1.2 |", "JSON | 1.6 | 1.5 |",
-		"sustains 9,000 puts a second, and then serves 70,000", "3,500 MB of memory and 2,300 MB",
+		"sustains 9,000 puts a second, and then serves 70,000", "3,500 MB of memory", "2,300 MB of disk",
 		"reads again in 250 ms, and writes in 320 ms", "2.80 seconds", "Prose.")
 }
 
