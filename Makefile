@@ -37,11 +37,13 @@ SEPARATE := /(test/process|sim)$$
 #   placement, test/sim, test/lint   one goroutine runs all of their code
 #   test/process, test/manual,       the code under test runs in other processes
 #     scripts, test/apiclients
-#   STEPPED and NODES                have their own runs, below
+#   STEPPED, NODES and COMMANDS      have their own runs, below
 RACE_EXCEPT = ./placement/... ./test/sim ./test/lint ./test/process ./test/manual ./scripts \
-  ./test/apiclients $(STEPPED) $(NODES)
+  ./test/apiclients $(STEPPED) $(NODES) $(COMMANDS)
 # Packages whose tests run whole nodes in their own process.
 NODES := ./server/... ./ops/keyspaces ./ops/migrate
+# Packages whose tests run commands, with their real timeouts, against servers in the same process.
+COMMANDS := ./cmd/internal/rootcmd
 # Packages whose tests mostly step the code on one goroutine, where the race detector finds nothing.
 # It runs only the tests in their files that start goroutines.
 STEPPED := ./multiraft ./ranges ./store/mvcc ./client/core
@@ -193,6 +195,7 @@ race-packages:
 	  $(RACE) -run '^($(THREADED))$$' $(STEPPED)
 race-nodes:
 	@$(NEED_CC); set -x; $(RACE) -parallel 4 $(NODES)
+	@$(NEED_CC); set -x; $(RACE) -parallel 4 $(COMMANDS)
 
 .PHONY: test-invariants
 test-invariants: ## costly assertions, Pebble's too, in the tests that test-race leaves out
