@@ -6,6 +6,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"time"
 
@@ -13,7 +14,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/client/core"
-	"github.com/flotilla-kv/flotilla/internal/certs"
 	"github.com/flotilla-kv/flotilla/internal/refusal"
 )
 
@@ -41,11 +41,13 @@ var errOtherCluster = errors.New("the node belongs to another cluster")
 
 // isForeign reports whether an error means that the node belongs to another cluster.
 func isForeign(err error) bool {
-	why := refusal.Of(err)
-	return why == refusal.OtherCluster || why == refusal.ClientCluster ||
-		errors.Is(err, errOtherCluster) ||
-		certs.HandshakeFailed(err, certs.ErrOtherCluster, certs.ErrOtherCA,
-			x509.UnknownAuthorityError{})
+	switch refusal.Of(err) {
+	case refusal.OtherCluster, refusal.ClientCluster, refusal.OtherCA, refusal.UnknownToken:
+		return true
+	}
+	// Credentials from WithDialOptions add no reason, so only the text of crypto/x509 is left.
+	return errors.Is(err, errOtherCluster) ||
+		err != nil && strings.Contains(err.Error(), x509.UnknownAuthorityError{}.Error())
 }
 
 // rejectsClient reports whether an error means that the node will never serve this client.

@@ -100,7 +100,7 @@ func (c *Credentials) ClientHandshake(
 			errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) {
 			c.plain.add(ca)
 		}
-		return nil, nil, explain(err, ca)
+		return nil, nil, explainOutgoing(err, ca)
 	}
 	return &explained{Conn: conn}, peerOf(NodeName, credentials.PrivacyAndIntegrity), nil
 }
@@ -281,7 +281,7 @@ type explained struct{ net.Conn }
 func (e *explained) Read(b []byte) (int, error) {
 	n, err := e.Conn.Read(b)
 	if err != nil {
-		err = explain(err, "")
+		err = explainOutgoing(err, "")
 	}
 	return n, err
 }

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"slices"
 	"strings"
 	"time"
 )
@@ -19,20 +18,6 @@ var (
 	ErrUnauthenticated = errors.New("not authenticated: pass --certs DIR with a certificate of this cluster, or set FLOTILLA_TOKEN")
 	errNotANode        = errors.New("the server is not a node")
 )
-
-// Causes of a failed handshake, for HandshakeFailed. The explanations are built from them.
-var (
-	ErrOtherCA   = errors.New("was signed by another CA")
-	ErrPlaintext = errors.New("not speak TLS")
-)
-
-// HandshakeFailed is like errors.Is, for the causes of a TLS handshake that failed in this process.
-// gRPC keeps only the text of such an error, so this looks for the text of each cause.
-func HandshakeFailed(err error, causes ...error) bool {
-	return err != nil && slices.ContainsFunc(causes, func(cause error) bool {
-		return strings.Contains(err.Error(), cause.Error())
-	})
-}
 
 // Refused is a certificate error that names the faulty certificate and the remedy.
 type Refused struct {
@@ -75,17 +60,17 @@ func isRemoteAlert(err error) bool {
 
 func describeError(err error, whose, asked string) string {
 	if _, ok := errors.AsType[tls.RecordHeaderError](err); ok && asked != "" {
-		return fmt.Sprintf("%s does %v: omit --certs if its cluster has no certificates", asked, ErrPlaintext)
+		return asked + " does not speak TLS: omit --certs if its cluster has no certificates"
 	}
 	if errors.Is(err, io.EOF) && asked != "" {
-		return fmt.Sprintf("%s closed the connection: it may %v", asked, ErrPlaintext)
+		return asked + " closed the connection: it may not speak TLS"
 	}
 	if errors.Is(err, errRevoked) {
 		return whose + " was revoked: its key is in " + revokedFile + "; issue a certificate with a new key"
 	}
 	if _, ok := errors.AsType[x509.UnknownAuthorityError](err); ok {
-		return fmt.Sprintf("%s %v than the ones in %s: copy that file from the directory where the certificate was issued",
-			whose, ErrOtherCA, caCertFile)
+		return fmt.Sprintf("%s was signed by another CA than the ones in %s: copy that file from the directory where the certificate was issued",
+			whose, caCertFile)
 	}
 	if e, ok := errors.AsType[x509.HostnameError](err); ok && len(hostsOf(e.Certificate)) == 0 {
 		return fmt.Sprintf("%s is for %q and lists no hosts: issue a node certificate with \"flotilla cert node\"",
@@ -118,20 +103,16 @@ func describeInvalid(e x509.CertificateInvalidError, whose string) string {
 	return ""
 }
 
-// describeAlert explains a TLS alert with which a node rejected this process's certificate. The
-// alert numbers are from RFC 8446, section 6.
+// describeAlert explains a TLS alert with which a node rejected this process's certificate.
 func describeAlert(text string) string {
-	const (
-		badCertificate, expired, unknownAuthority, required = 42, 45, 48, 116
-	)
 	switch text {
-	case tls.AlertError(expired).Error():
+	case alertExpired.Error():
 		return "the node rejected the client certificate: it has expired or is not yet valid by the node's clock; check it with \"flotilla cert ls\" and renew it with \"flotilla cert renew\""
-	case tls.AlertError(unknownAuthority).Error():
-		return fmt.Sprintf("the node rejected the client certificate: it %v, which the node does not trust; pass a certificate of this cluster with --certs", ErrOtherCA)
-	case tls.AlertError(required).Error():
+	case alertUnknownCA.Error():
+		return "the node rejected the client certificate: it was signed by another CA, which the node does not trust; pass a certificate of this cluster with --certs"
+	case alertRequired.Error():
 		return "the node requires a client certificate: pass --certs DIR with a certificate of this cluster"
-	case tls.AlertError(badCertificate).Error():
+	case alertBadCertificate.Error():
 		return "the node rejected the client certificate: it was revoked, has the wrong key usage, or is damaged; issue a new one with \"flotilla cert client\""
 	}
 	return ""

@@ -170,7 +170,7 @@ func (t *Token) Credentials() *Credentials {
 }
 
 // ErrOtherCluster is returned if a node has no certificate from the token's CA and cannot prove
-// that it knows the token. Clients match on part of its text.
+// that it knows the token.
 var ErrOtherCluster = errors.New("the node is in another cluster than the token: check the address, or get a new token if this one was revoked")
 
 // Caller returns credentials that attach the token to every call.

@@ -23,15 +23,22 @@ const (
 	ClientCluster Reason = "CLIENT_CLUSTER" // so does the client of a stream, which may be forwarded
 	RangeBusy     Reason = "RANGE_BUSY"     // another change of the range is in progress
 	RecordRemoved Reason = "RECORD_REMOVED" // a backup record no longer exists
+	NeedsTLS      Reason = "NEEDS_TLS"      // the call came over a plaintext connection
+	Anonymous     Reason = "ANONYMOUS"      // the caller has neither a certificate nor a token
 	Brief         Reason = "BRIEF"          // placement expects to accept the request in seconds
 )
 
 const domain, nodeKey = "flotilla", "node"
 
 func (r Reason) code() codes.Code {
+	if r == Closed || r.IsTLS() {
+		return codes.Unavailable
+	}
 	switch r {
 	case NotJoined, RecordRemoved:
 		return codes.NotFound
+	case NeedsTLS, Anonymous:
+		return codes.Unauthenticated
 	case RangeBusy:
 		return codes.Aborted
 	}

@@ -6,10 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/finding"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/recovery"
@@ -77,13 +77,13 @@ func (r *Cluster) CheckRegistered(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("check the members: %w", err)
 	}
-	return unregisteredError(reply.GetProblems())
+	return unregisteredError(reply)
 }
 
-func unregisteredError(problems []string) error {
-	for _, p := range problems {
-		if node, ok := strings.CutSuffix(p, " is sending reports but is not registered"); ok {
-			return fmt.Errorf("%s, so it may serve the recovered keys too (split brain): stop %s and keep its directory, which may have newer data", humanize.Printable(p), humanize.Printable(node))
+func unregisteredError(reply *adminpb.StatusReply) error {
+	for _, p := range finding.Entries(reply) {
+		if p.Kind == finding.Unregistered {
+			return fmt.Errorf("%s, so it may serve the recovered keys too (split brain): stop %v and keep its directory, which may have newer data", humanize.Printable(p.Text), p.Node)
 		}
 	}
 	return nil

@@ -4,6 +4,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/flotilla-kv/flotilla/internal/finding"
 	"github.com/flotilla-kv/flotilla/internal/recovery"
 	"github.com/flotilla-kv/flotilla/placement/meta"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -34,10 +35,14 @@ func TestRangeOneLearnsOfEveryNode(t *testing.T) {
 func TestAnUnregisteredNodeFailsTheRecovery(t *testing.T) {
 	t.Parallel()
 	problems := []string{"n2 silent for 1m", "n4 is sending reports but is not registered"}
-	if err := unregisteredError(problems); err == nil || !strings.Contains(err.Error(), "stop n4") {
-		t.Errorf("got %v", err)
+	reworded := &adminpb.StatusReply{}
+	finding.Add(reworded, finding.Entry{Kind: finding.Unregistered, Node: 4, Text: "any words"})
+	for _, reply := range []*adminpb.StatusReply{{Problems: problems}, reworded} {
+		if err := unregisteredError(reply); err == nil || !strings.Contains(err.Error(), "stop n4") {
+			t.Errorf("%v: got %v", reply, err)
+		}
 	}
-	if err := unregisteredError(problems[:1]); err != nil {
+	if err := unregisteredError(&adminpb.StatusReply{Problems: problems[:1]}); err != nil {
 		t.Error(err)
 	}
 }

@@ -51,6 +51,7 @@ const (
 const Keep Lifetime = 3
 
 // UnknownLifetime is the message with which a node refuses a kind of lifetime from a later release.
+// Clients recognize it only for release 0.3.0, which refuses Keep with no code of its own.
 const UnknownLifetime = "the TTL is of an unknown kind"
 
 // For returns the lifetime that ends ttl after the write, rounded up to a millisecond. Check

@@ -15,11 +15,11 @@ import (
 	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/activity"
-	"github.com/flotilla-kv/flotilla/internal/certs"
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/internal/muxport"
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/internal/reqtrace"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -86,10 +86,10 @@ func (s *Server) begin(ctx context.Context, m *method, from *peer.Peer) (*call, 
 		return c, errorf(apipb.Code_UNAVAILABLE, "%s", status.Convert(err).Message())
 	}
 	why := status.Convert(err).Message()
-	switch why { // these name the options of the command line
-	case certs.ErrUnauthenticated.Error():
+	switch refusal.Of(err) { // these name the options of the command line
+	case refusal.Anonymous:
 		why = "not authenticated: present a client certificate, or a token as \"Authorization: Bearer TOKEN\""
-	case certs.ErrNoTLS.Error():
+	case refusal.NeedsTLS:
 		why = "the cluster requires TLS: connect with https://, or with TLS credentials for gRPC"
 	}
 	return c, errorf(apipb.Code_UNAUTHENTICATED, "%s", why)

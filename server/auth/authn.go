@@ -13,6 +13,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/certs"
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 )
 
 // Metadata keys in which a forwarding node names the original caller and their token.
@@ -45,7 +46,7 @@ func (m *Manager) Authenticate(ctx context.Context) (c Caller, err error) {
 	case m.Identity == nil || !presented.TLS && m.plaintext:
 		return c, nil
 	case !presented.TLS:
-		return c, status.Error(codes.Unauthenticated, certs.ErrNoTLS.Error())
+		return c, refusal.NeedsTLS.Errorf("%v", certs.ErrNoTLS)
 	case presented.Name == certs.NodeName:
 		c.Name, c.Node = certs.NodeName, true
 		if names := md.Get(callerKey); len(names) > 0 {
@@ -81,7 +82,7 @@ func (m *Manager) authenticateEtcd(ctx context.Context) (Caller, error) {
 func (m *Manager) authenticateToken(c Caller, md metadata.MD) (Caller, error) {
 	token := certs.TokenFromMetadata(md.Get(certs.AuthorizationKey))
 	if token == nil {
-		return c, status.Error(codes.Unauthenticated, certs.ErrUnauthenticated.Error())
+		return c, refusal.Anonymous.Errorf("%v", certs.ErrUnauthenticated)
 	}
 	hash := access.Hash(token.Hash())
 	var ok bool

@@ -13,6 +13,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/certs"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/rpc"
 )
@@ -61,7 +62,7 @@ func Enroll(ctx context.Context, cfg EnrollConfig) error {
 			}
 			why := status.Convert(err).Message()
 			if c := status.Code(err); c == codes.PermissionDenied || c == codes.InvalidArgument ||
-				certs.HandshakeFailed(err, certs.ErrOtherCluster) {
+				refusal.Of(err) == refusal.UnknownToken {
 				return fmt.Errorf("%s refused to issue a certificate: %s", addr, why)
 			}
 			tried = append(tried, addr+" ("+why+")")

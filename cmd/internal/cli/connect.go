@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+	"google.golang.org/grpc"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/certs"
@@ -142,7 +143,9 @@ func (a *App) openIfRunning(ctx context.Context, t endpoints.Target) (*client.Cl
 func (a *App) openWithin(
 	ctx context.Context, t endpoints.Target, limit time.Duration,
 ) (*client.Client, error) {
-	opts := append(ops.OpenOptions(ctx), client.WithOpenTimeout(limit))
+	last := &lastErrors{byEndpoint: map[string]error{}}
+	opts := append(ops.OpenOptions(ctx), client.WithOpenTimeout(limit),
+		client.WithDialOptions(grpc.WithChainUnaryInterceptor(last.record)))
 	if t.Token != "" {
 		opts = append(opts, client.WithToken(t.Token))
 	} else if t.Certs != "" {
@@ -151,7 +154,7 @@ func (a *App) openWithin(
 	c, err := client.Open(ctx, t.Endpoints, opts...)
 	fromVariable := t.Token != "" && t.Token == os.Getenv(endpoints.TokenVariable)
 	switch {
-	case t.Borrowed && certs.HandshakeFailed(err, certs.ErrPlaintext):
+	case err != nil && t.Borrowed && last.contain(mayLackTLS):
 		t.Certs, t.Borrowed = "", false
 		return a.open(ctx, t)
 	case errors.Is(err, client.ErrInvalid) && fromVariable && !isUserToken(t.Token):
@@ -159,7 +162,7 @@ func (a *App) openWithin(
 	case errors.Is(err, client.ErrInvalid):
 		return nil, Usagef("%v (from %s)", err, t.Source)
 	case errors.Is(err, client.ErrUnavailable):
-		return nil, unreachableError{err, t}
+		return nil, unreachableError{err, t, last.contain(isAboutCredentials)}
 	case err != nil && t.Origin != endpoints.FromList:
 		return nil, fmt.Errorf("%w %s", err, provenance(t))
 	}
@@ -184,6 +187,8 @@ func provenance(t endpoints.Target) string {
 type unreachableError struct {
 	err    error
 	target endpoints.Target
+	// refused means that a node is running, and err says how to correct the credentials.
+	refused bool
 }
 
 // Error returns a message that includes the endpoints, the cause and a suggested fix.
@@ -192,7 +197,7 @@ func (u unreachableError) Error() string {
 	if e, ok := errors.AsType[*client.Error](u.err); ok {
 		text = "cannot reach the cluster: " + e.Detail
 	}
-	if strings.Contains(text, "certificate") { // TLS errors already suggest a fix
+	if u.refused {
 		return text + " " + provenance(u.target)
 	}
 	start := "start the nodes"

@@ -145,6 +145,8 @@ func (c *cluster) command(id ids.NodeID, listen ports) *exec.Cmd {
 	return cmd
 }
 
+var errExited = errors.New("exited")
+
 // start starts a node that is down, and waits until it has an identity. A new node gets the next
 // free ID, so new nodes must be started in order.
 func (c *cluster) start(ctx context.Context, id ids.NodeID) error {
@@ -164,7 +166,7 @@ func (c *cluster) start(ctx context.Context, id ids.NodeID) error {
 			return nil
 		}
 		c.kill(id)
-		if attempt == startAttempts || !strings.Contains(p.log.lastLine(), "in use") {
+		if attempt == startAttempts || !errors.Is(err, errExited) {
 			return err
 		}
 	}
@@ -213,7 +215,7 @@ func (c *cluster) awaitIdentity(ctx context.Context, id ids.NodeID, p *process, 
 		c.mu.Unlock()
 		switch {
 		case exited:
-			return fmt.Errorf("%v exited: %s", id, p.log.lastLine())
+			return fmt.Errorf("%v %w: %s", id, errExited, p.log.lastLine())
 		case err == nil && reply.GetNodeId() != uint64(id):
 			return fmt.Errorf("%v joined as n%d: start the demo again", id, reply.GetNodeId())
 		case err == nil:

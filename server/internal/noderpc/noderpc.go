@@ -12,6 +12,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 )
 
 // forwardedKey is the metadata key that marks a forwarded call. Such a call is never forwarded
@@ -51,7 +53,7 @@ func ErrorText(err error) string {
 		return "it speaks HTTP, not gRPC: is this the node's --http address?"
 	}
 	for _, refused := range []string{"handshake failed: ", "server preface: "} {
-		if _, why, ok := strings.Cut(text, refused); ok && strings.Contains(text, "certificate") {
+		if _, why, ok := strings.Cut(text, refused); ok && refusal.Of(err).IsTLS() {
 			return why
 		}
 	}
