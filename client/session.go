@@ -171,7 +171,7 @@ func (s *Session) keepAlive(ctx context.Context) error {
 
 func (c *txnRunner) keepAlive(ctx context.Context, id SessionID, ttl time.Duration) error {
 	r, cause := c.env.Do(ctx, &kv.Request{
-		Verb: kv.VerbKeepAlive, Key: kv.SessionKey(uint64(id)), Limit: uint32(ttl.Milliseconds()),
+		Verb: kv.VerbKeepAlive, Key: kv.SessionKey(uint64(id)), Limit: kv.TTLLimit(ttl),
 	})
 	if r.Code == kv.CodeNotFound {
 		return errSessionGone()

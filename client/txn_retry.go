@@ -291,7 +291,7 @@ func (s *retryState) reserve(
 		r, cause := s.c.env.Do(ctx, &kv.Request{
 			Verb: kv.VerbReserve, Key: rest[0].Key, Checks: rest, Ticket: s.ticket, Flags: flags,
 			Value: s.modes(rest),
-			Limit: uint32(2 * s.ran.Milliseconds()), // how long to keep the reservation
+			Limit: 2 * kv.TTLLimit(s.ran), // how long to keep the reservation
 		})
 		if r.Code != kv.CodeOK {
 			if cause != nil {

@@ -152,7 +152,7 @@ func (s *Server) recheckLease(ctx context.Context, head []byte, id int64) (int64
 	lease := &pb.LeaseTimeToLiveResponse{}
 	_, err := s.callUnchecked(context.WithValue(ctx, urgentKey{}, true), &kv.Request{
 		Verb: kv.VerbAsk, Key: head, Value: keyspace.Encode(&pb.LeaseTimeToLiveRequest{ID: id}),
-		Limit: 1,
+		Limit: kv.ShortQuery,
 	}, lease)
 	if err != nil || lease.GrantedTTL <= 0 {
 		return -1, err
@@ -170,7 +170,7 @@ func (s *Server) leaseTTL(ctx context.Context, id int64, on bool) (granted, left
 	}
 	r := &kv.Request{Verb: kv.VerbKeepAlive, Key: keyspace.LeaseRow(head, id)}
 	if on {
-		r.Limit = 1
+		r.Limit = kv.RenewLease
 	}
 	resp, err := s.send(ctx, head, r)
 	switch {

@@ -123,7 +123,7 @@ type Inspector struct {
 func (in Inspector) query(ctx context.Context, query []byte, into proto.Message, point bool) error {
 	r := &kv.Request{Verb: kv.VerbAsk, Key: in.Head, Value: query}
 	if point {
-		r.Limit = 1
+		r.Limit = kv.ShortQuery
 	}
 	resp, err := in.Do(ctx, r)
 	switch {

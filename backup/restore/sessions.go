@@ -143,7 +143,7 @@ func (r *run) finishSession(ctx context.Context, s *session) error {
 		return err
 	}
 	_, err := r.cluster.do(ctx, &kv.Request{
-		Verb: kv.VerbKeepAlive, Key: kv.SessionKey(s.id), Limit: uint32(s.ttl.Milliseconds()),
+		Verb: kv.VerbKeepAlive, Key: kv.SessionKey(s.id), Limit: kv.TTLLimit(s.ttl),
 	})
 	return err
 }

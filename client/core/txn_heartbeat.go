@@ -64,7 +64,7 @@ func (m *commit) heartbeat(now time.Duration) {
 		c.nextID++
 		r := kv.Request{
 			ID: c.nextID, Verb: kv.VerbHeartbeat, Key: keys[i], Identity: m.id, Ticket: m.Ticket,
-			Limit: uint32(ttl.Milliseconds()),
+			Limit: kv.TTLLimit(ttl),
 		}
 		c.effects.Send(k.node, &r)
 		c.bypass(k, &r)

@@ -282,7 +282,7 @@ func (c *Core) subscribe(now time.Duration, p *segment, n ids.NodeID) {
 	}
 	c.sendWatch(now, p.feed, &kv.Request{
 		ID: p.id, Verb: kv.VerbWatch, Key: p.start, End: p.end, Timestamp: p.at,
-		Limit: uint32(room), Flags: flags, Value: p.watch.PreviousPrefix,
+		Limit: kv.CreditLimit(room), Flags: flags, Value: p.watch.PreviousPrefix,
 	})
 }
 

@@ -247,7 +247,7 @@ func (c *Core) consumed(now time.Duration, p *segment, n int) {
 	p.used, p.window = p.used+size+share-p.window, share
 	if p.id != 0 && p.used >= p.window/2 {
 		c.sendWatch(now, p.feed, &kv.Request{
-			ID: p.id, Verb: kv.VerbWatchMore, Limit: uint32(p.used),
+			ID: p.id, Verb: kv.VerbWatchMore, Limit: kv.CreditLimit(p.used),
 		})
 		p.used = 0
 	}

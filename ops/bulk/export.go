@@ -133,7 +133,7 @@ func (e *Exporter) request() func() (*kv.Response, error) {
 	o, ctx, c := e.o, e.ctx, e.client
 	req := &kv.Request{
 		Verb: kv.VerbExport, Key: o.Start, End: o.End, Expected: e.cursor, Timestamp: o.At,
-		ExpectedVersion: o.After, Limit: uint32(min(o.PageBytes, kv.MaxScanBytes)+1023) >> 10,
+		ExpectedVersion: o.After, Limit: kv.ExportLimit(o.PageBytes),
 	}
 	if o.Versions {
 		req.Flags |= kv.FlagVersions

@@ -91,7 +91,7 @@ func probe(
 func probeRequest(start, end []byte) *kv.Request {
 	return &kv.Request{
 		Verb: kv.VerbExport, Flags: kv.FlagVersions, ExpectedVersion: hlc.MaxTimestamp,
-		Key: start, End: end, Limit: 1,
+		Key: start, End: end, Limit: kv.ExportLimit(1),
 	}
 }
 

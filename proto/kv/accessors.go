@@ -8,6 +8,15 @@ import "time"
 // TTL returns how long a keep-alive, a heartbeat or a reservation is to last.
 func (r *Request) TTL() time.Duration { return time.Duration(r.Limit) * time.Millisecond }
 
+// TTLLimit returns the Limit of a request with this TTL.
+func TTLLimit(ttl time.Duration) uint32 { return uint32(ttl.Milliseconds()) }
+
+// RenewLease is the Limit of a keep-alive that renews an etcd lease. With 0, it only reads the TTL.
+const RenewLease = 1
+
+// CreditLimit returns the Limit of a request with this Credit.
+func CreditLimit(bytes int) uint32 { return uint32(bytes) }
+
 // Credit returns the bytes that a watch request allows the node to send.
 func (r *Request) Credit() int { return int(r.Limit) }
 
@@ -57,6 +66,9 @@ func (r *Request) ExportBytes() int {
 	}
 	return int(min(r.Limit, MaxScanBytes>>10)) << 10
 }
+
+// ExportLimit returns the Limit of a request with these ExportBytes, rounded up to a KiB.
+func ExportLimit(bytes int) uint32 { return uint32(min(bytes, MaxScanBytes)+1023) >> 10 }
 
 // SecondsLeft returns the remaining time of the lease that a keep-alive has named.
 func (r *Response) SecondsLeft() int64 { return int64(r.Count) }

@@ -132,7 +132,7 @@ type Request struct {
 	Identity        Identity      // writes only
 	Timestamp       hlc.Timestamp // reads and range deletions; if 0, the leader picks one
 	ExpectedVersion hlc.Timestamp
-	Limit           uint32 // maximum rows; 0 means MaxScanLimit
+	Limit           uint32 // scans: maximum rows, or 0 for MaxScanLimit; see accessors.go
 	Key             []byte
 	End             []byte
 	Value           []byte
