@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import inspect
 import os
 import random
 import signal
@@ -118,3 +119,16 @@ def test_a_handler_is_not_part_of_the_transaction_that_it_interrupts(flotilla_db
     with pytest.raises(TimeoutError), on_alarm(save_and_stop, 0):
         flotilla_db.transact(work)
     assert flotilla_db.get("saved") == b"1"
+
+
+def test_a_function_that_is_given_its_callers_frame_is_no_handler(flotilla_db: Client) -> None:
+    def traced(_name: str, _frame: object) -> None:
+        flotilla_db.transact(lambda tx: tx.put("inner", "v"))
+
+    def work(_: Transaction) -> None:
+        traced("work", inspect.currentframe())
+        raise LookupError
+
+    with pytest.raises(LookupError):
+        flotilla_db.transact(work)
+    assert flotilla_db.get("inner") is None
