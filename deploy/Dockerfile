@@ -16,6 +16,7 @@ FROM scratch
 COPY --from=build /src/bin/ /usr/bin/
 COPY --from=build /src/LICENSE /src/THIRD-PARTY-NOTICES /usr/share/licenses/flotilla/
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
+COPY --from=build /usr/share/doc/ca-certificates/copyright /usr/share/licenses/ca-certificates/
 COPY --from=build --chown=65532:65532 /image/ /
 USER 65532:65532
 ENV FLOTILLA_DATA=/data FLOTILLA_LISTEN=:7001 FLOTILLA_REFUSE_INSECURE=true

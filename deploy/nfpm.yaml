@@ -5,7 +5,7 @@ platform: linux
 version: ${VERSION}
 section: database
 priority: optional
-maintainer: The Flotilla authors <maintainers@flotilla-kv.example>
+maintainer: The Flotilla authors
 homepage: https://github.com/flotilla-kv/flotilla
 license: Apache-2.0
 description: |

@@ -23,7 +23,7 @@ jobs:
       matrix:
         targets:
           - test test-browser test-datastore test-api-clients
-          - static cross-build
+          - static cross-build test-size
           - test-race
           - sim-rest canary test-invariants
           - process-rest process-alone test-kubernetes

@@ -24,6 +24,8 @@ jobs:
           - target: test-etcd-suite
           - target: test-etcd-clients
             packages: python3-etcd3 patroni python3-etcd postgresql nodejs npm
+          - target: test-control-plane
+            packages: nftables
     steps:
       - uses: actions/checkout@v4
         with:

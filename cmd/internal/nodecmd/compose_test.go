@@ -49,7 +49,7 @@ func TestImageHasWhatBackupsNeed(t *testing.T) {
 func TestImageHasTheLicenseNotices(t *testing.T) {
 	t.Parallel()
 	text, err := os.ReadFile("../../../deploy/Dockerfile")
-	steps := regexp.MustCompile(`(?s)\nRUN scripts/notices >THIRD-PARTY-NOTICES\n.*FROM scratch.*\nCOPY [^\n]*/src/THIRD-PARTY-NOTICES /usr/share/licenses/`)
+	steps := regexp.MustCompile(`(?s)\nRUN scripts/notices >THIRD-PARTY-NOTICES\n.*FROM scratch.*\nCOPY [^\n]*/src/THIRD-PARTY-NOTICES /usr/share/licenses/.*/ca-certificates/copyright /usr/share/licenses/`)
 	if !steps.Match(text) {
 		t.Errorf("the image does not generate and install the notices; error %v", err)
 	}
