@@ -239,7 +239,8 @@ func (r *sizeRun) awaitRest(id int) int64 {
 			since = time.Now()
 		} else if now := r.counter("flotilla_snapshot_sent_bytes_total"); now != copied {
 			since, copied = time.Now(), now
-		} else if r.idle = time.Since(since); r.idle >= quietPeriod {
+		} else if idle := time.Since(since); idle >= quietPeriod {
+			r.idle = idle
 			return int64(report.Nodes[id-1].ReplicaBytes)
 		}
 	}

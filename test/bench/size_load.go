@@ -94,7 +94,8 @@ func (l *verifiedLoad) run(ctx context.Context, rate int) {
 				record := r.IntN(len(l.versions)/loadWorkers)*loadWorkers + w
 				err := l.request(ctx, record, r.IntN(2) == 0)
 				l.mu.Lock()
-				if l.result.latencies = append(l.result.latencies, time.Since(due)); err != nil {
+				l.result.latencies = append(l.result.latencies, time.Since(due))
+				if err != nil {
 					l.result.errors = append(l.result.errors, err)
 				}
 				l.mu.Unlock()

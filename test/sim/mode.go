@@ -55,7 +55,8 @@ func (x *modeChanger) walk(r kv.Request, each func([]byte, *kv.Response), done f
 			done()
 		case kv.CodeOK:
 			each(r.Key, resp)
-			if r.Key = bytes.Clone(resp.ResumeKey); bytes.Equal(r.Key, r.End) {
+			r.Key = bytes.Clone(resp.ResumeKey)
+			if bytes.Equal(r.Key, r.End) {
 				done()
 			} else {
 				x.sim.loop.after(x.mergeAcross(r), func() { x.walk(r, each, done) })
