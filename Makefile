@@ -67,7 +67,7 @@ QUICK_REWINDS := 2
 EXPIRY_SEEDS  := 8
 # The simulator's tests that "make test" runs.
 SIM_QUICK     := ^Test(Seeds|EqualSeedsGiveEqual(Traces|Backups))$$
-SIM            = test -count=1 -timeout $(SIM_TIMEOUT) ./test/sim
+SIM            = test -vet=off -count=1 -timeout $(SIM_TIMEOUT) ./test/sim
 SIM_SEEDS      = $(SIM) -run '^TestSeeds$$'
 # How long "make fuzz" runs each target.
 FUZZTIME ?= 30s
@@ -114,7 +114,7 @@ test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (nee
 	@$(MAKE) sim SEEDS=80 REWINDS=40
 	@$(MAKE) sim FIRST=$$((RANDOM * 10000)) SEEDS=1000 REWINDS=200 SIM_TIMEOUT=3h
 	$(GO) test -count=1 -timeout 30m ./placement ./placement/sim -placement.long
-	seed=$$((RANDOM + 2)); FLOTILLA_SEED=$$seed RAPID_SEED=$$seed $(MAKE) test-unit
+	seed=$$((RANDOM + 2)); FLOTILLA_SEED=$$seed RAPID_SEED=$$seed $(MAKE) test-unit test-exhaustive
 	$(GO) test -count=1 -timeout 60m ./test/process -run APICommitsApplyOnce -api.commits=100000
 	@$(MAKE) fuzz test-kubernetes-faults
 
@@ -123,7 +123,7 @@ test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (nee
 without-processes:
 	@$(MAKE) timed-static timed-cross-build
 	@$(MAKE) timed-canary
-	@$(MAKE) timed-test-invariants
+	@$(MAKE) timed-test-invariants timed-test-exhaustive
 	@$(MAKE) timed-test-size
 with-processes:
 	@$(MAKE) timed-process-rest
@@ -152,10 +152,17 @@ cross-build: ## check that the code and tests for other operating systems compil
 	GOOS=darwin GOARCH=arm64 $(COMPILE) -test ./... >/dev/null
 	GOOS=windows GOARCH=amd64 $(COMPILE) ./client/... ./cmd/flotilla >/dev/null
 
+# Unit tests that try every case, and are too slow for each commit.
+EXHAUSTIVE := ^Test(A?PowerCutAtAnyWrite|SuggestionsAreNever)
+
+.PHONY: test-exhaustive
+test-exhaustive: ## a power cut at every write of a store, and every short misspelling of a command
+	$(GO) test -vet=off -run '$(EXHAUSTIVE)' ./store ./cmd/internal/rootcmd
+
 .PHONY: test-unit
 test-unit: ## unit tests, and tests with nodes in one process
 	@command -v promtool >/dev/null || echo "test-unit: SKIPPED without promtool: alert rules and dashboard queries"
-	$(GO) test -vet=off -p $(PACKAGES) -parallel $(PARALLEL) -timeout 10m \
+	$(GO) test -vet=off -p $(PACKAGES) -parallel $(PARALLEL) -timeout 10m -skip '$(EXHAUSTIVE)' \
 	  $$($(GO) list ./... | grep -Ev '$(SEPARATE)|/test/manual$$')
 
 .PHONY: test-manual
@@ -242,7 +249,7 @@ test-process: ## real processes that are killed, paused and partitioned
 
 .PHONY: process-quick
 process-quick: ## only the quick process tests
-	$(GO) test -count=1 -short -parallel $(PROCESSES) -timeout 10m ./test/process
+	$(GO) test -vet=off -count=1 -short -parallel $(PROCESSES) -timeout 10m ./test/process
 
 # These tests diagnose or cause a shortage of CPU time, so nothing may run beside them.
 ALONE := ^Test(Cause|LargeCalls)

@@ -25,7 +25,7 @@ jobs:
           - test test-browser test-datastore test-api-clients
           - static cross-build test-size
           - test-race
-          - sim-rest canary test-invariants
+          - sim-rest canary test-invariants test-exhaustive
           - process-rest process-alone test-kubernetes
     steps:
       - uses: actions/checkout@v4

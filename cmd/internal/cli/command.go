@@ -84,7 +84,7 @@ const UnlimitedArgs = math.MaxInt
 
 func unknownCommand(cmd *cobra.Command, name string) error {
 	text := fmt.Sprintf("unknown command %q for %q", ShortWord(name), cmd.CommandPath())
-	if intended := suggestCommand(cmd, name); intended != "" {
+	if intended := SuggestCommand(cmd, name); intended != "" {
 		text += fmt.Sprintf("; did you mean %q?", intended)
 	}
 	return Usagef("%s (%s --help lists the commands)", text, cmd.CommandPath())

@@ -82,10 +82,20 @@ func synonymsFor(group string) []synonyms {
 	return nil
 }
 
-// suggestCommand returns the command that an unknown word most likely means, or "". In order of
+// Synonyms returns the synonyms within a command group, by command. Tests that need the whole
+// command tree are in package rootcmd: from here, they would compile every command a second time.
+func Synonyms(group string) map[string]string {
+	all := map[string]string{}
+	for _, s := range synonymsFor(group) {
+		all[s.command] = s.words
+	}
+	return all
+}
+
+// SuggestCommand returns the command that an unknown word most likely means, or "". In order of
 // preference, that is a synonym, an exact match in a subgroup of cmd, a similar name in cmd, or a
 // similar name in a subgroup.
-func suggestCommand(cmd *cobra.Command, name string) string {
+func SuggestCommand(cmd *cobra.Command, name string) string {
 	name = strings.ToLower(name)
 	for _, h := range synonymsFor(cmd.CommandPath()) {
 		if slices.Contains(strings.Fields(h.words), name) {
@@ -145,7 +155,7 @@ func nearest(group *cobra.Command, word string) string {
 		// prefix.
 		plausible := len(name) <= len(word)+maxEdits || len(word) > 1 &&
 			strings.HasPrefix(name, word)
-		if plausible && (!isDestructive(name) || sharesStem(word, name)) {
+		if plausible && (!IsDestructive(name) || sharesStem(word, name)) {
 			return name
 		}
 	}
@@ -159,9 +169,9 @@ func IsTypo(word, name string) bool {
 	return nearest(group, word) == name
 }
 
-// isDestructive reports whether a command removes data or nodes, which makes a wrong suggestion
+// IsDestructive reports whether a command removes data or nodes, which makes a wrong suggestion
 // dangerous.
-func isDestructive(name string) bool {
+func IsDestructive(name string) bool {
 	return slices.Contains([]string{
 		"del", "decommission", "recover", "rm", "remove", "revoke", "end", "compact",
 	}, name)

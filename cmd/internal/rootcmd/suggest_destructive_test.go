@@ -1,4 +1,4 @@
-package cli_test
+package rootcmd
 
 import (
 	"slices"
@@ -8,7 +8,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
-	"github.com/flotilla-kv/flotilla/cmd/internal/rootcmd"
 )
 
 // A destructive command must be suggested only for words that mean deletion. The test tries every
@@ -18,7 +17,7 @@ func TestSuggestionsAreNeverUnexpectedlyDestructive(t *testing.T) {
 		t.Skip("SKIPPED with -short: the race detector finds nothing on one goroutine")
 	}
 	t.Parallel()
-	root := rootcmd.Command(&cli.App{})
+	root := Command(&cli.App{})
 	words := []string{"sett", "sel", "seal", "dec", "decr", "model", "dial", "deal", "tel", "sets"}
 	const letters = "abcdefghijklmnopqrstuvwxyz"
 	for _, a := range letters {
