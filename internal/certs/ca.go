@@ -175,7 +175,7 @@ func CheckUser(name string) error {
 
 func (a *CA) issue(out, file string, of *x509.Certificate, days int) error {
 	if _, err := os.Lstat(filepath.Join(out, file+certSuffix)); !errors.Is(err, os.ErrNotExist) {
-		return fmt.Errorf("%s already exists: extend it with \"flotilla cert renew\", or choose another directory with --out", filepath.Join(out, file+certSuffix))
+		return fmt.Errorf("%s already exists: extend its validity with \"flotilla cert renew\", or choose another directory with --out", filepath.Join(out, file+certSuffix))
 	}
 	key, err := newKey()
 	if err != nil {

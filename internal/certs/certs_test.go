@@ -137,6 +137,9 @@ func TestEveryWrongCertificateIsNamed(t *testing.T) {
 		"node certificate for other hosts": {
 			ann, node(t, a, "db1", "10.0.0.1"), "", "is for db1, 10.0.0.1, not for 127.0.0.1", "",
 		},
+		"the remedy keeps the node's hosts": {
+			ann, node(t, a, "db1"), "", "the names that it must keep", "",
+		},
 		"the node's CA differs":      {ann, node(t, other, "127.0.0.1"), "", "signed by another CA", ""},
 		"a user poses as a node":     {ann, posing("node", user(t, a, "eve")), "", "lists no hosts", ""},
 		"client certificate expired": {user(t, a.at(-20), "bob"), good, "", "has expired", "expired on"},

@@ -60,7 +60,7 @@ func isRemoteAlert(err error) bool {
 
 func describeError(err error, whose, asked string) string {
 	if _, ok := errors.AsType[tls.RecordHeaderError](err); ok && asked != "" {
-		return asked + " does not speak TLS: omit --certs if its cluster has no certificates"
+		return asked + " does not speak TLS: omit --certs and FLOTILLA_TOKEN if its cluster has no certificates"
 	}
 	if errors.Is(err, io.EOF) && asked != "" {
 		return asked + " closed the connection: it may not speak TLS"
@@ -76,7 +76,7 @@ func describeError(err error, whose, asked string) string {
 		return fmt.Sprintf("%s is for %q and lists no hosts: issue a node certificate with \"flotilla cert node\"",
 			whose, e.Certificate.Subject.CommonName)
 	} else if ok {
-		return fmt.Sprintf("%s is for %s, not for %s: use one of those names, or issue a new certificate with \"flotilla cert node %s\"", whose, strings.Join(hostsOf(e.Certificate), ", "), e.Host, e.Host)
+		return fmt.Sprintf("%s is for %s, not for %s: use one of those names, or issue a new certificate with \"flotilla cert node %s --out DIR\", and list the names that it must keep too", whose, strings.Join(hostsOf(e.Certificate), ", "), e.Host, e.Host)
 	}
 	if e, ok := errors.AsType[x509.CertificateInvalidError](err); ok {
 		return describeInvalid(e, whose)

@@ -89,7 +89,7 @@ func refuseMethod(w http.ResponseWriter, r *http.Request, allowed string) {
 func (s *Server) serveHealth(w http.ResponseWriter, r *http.Request) {
 	reply, _ := s.cfg.Health.Check(r.Context(), &grpc_health_v1.HealthCheckRequest{})
 	if reply.GetStatus() != grpc_health_v1.HealthCheckResponse_SERVING {
-		writeError(w, errorf(apipb.Code_UNAVAILABLE, "the node is starting, stopping or cut off: use another node").pb)
+		writeError(w, errorf(apipb.Code_UNAVAILABLE, "the node is starting, stopping or cut off, or the cluster is offline: use another node, or see flotilla mode").pb)
 		return
 	}
 	w.Header().Set("Content-Type", "text/plain")

@@ -16,6 +16,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/rpc"
+	"github.com/flotilla-kv/flotilla/server/internal/noderpc"
 )
 
 const (
@@ -60,7 +61,7 @@ func Enroll(ctx context.Context, cfg EnrollConfig) error {
 			if err == nil {
 				return request.Store(cfg.Certs, reply.GetCertificate(), reply.GetAuthority())
 			}
-			why := status.Convert(err).Message()
+			why := noderpc.ErrorText(err)
 			if c := status.Code(err); c == codes.PermissionDenied || c == codes.InvalidArgument ||
 				refusal.Of(err) == refusal.UnknownToken {
 				return fmt.Errorf("%s refused to issue a certificate: %s", addr, why)
