@@ -173,7 +173,9 @@ func (d *drill) interruptImport() {
 
 func (d *drill) hangAgent() {
 	d.agents[0].Signal(syscall.SIGSTOP)
-	d.addAgent()
+	// An agent logs its first line after it has opened the backup. If the next fault prevented that,
+	// it would exit, and the drill has no systemd to restart it.
+	d.addAgent().AwaitLog("\n", wait.Timeout)
 }
 
 func (d *drill) stopS3() {

@@ -36,6 +36,10 @@ const (
 // The seed determines the faults and their parameters, but not the timing of the processes.
 func TestDisasterDrill(t *testing.T) {
 	long(t)
+	// The compiler has a low priority, so the busy clusters that wait for it would starve it.
+	if _, err := testcluster.Build("interruptible", buildInterruptible); err != nil {
+		t.Fatal(err)
+	}
 	for seed := *firstDrill; seed < *firstDrill+*drillSeeds; seed++ {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
