@@ -154,8 +154,8 @@ func TestProgressWaitsUntilTheNodeHasReachedTheBeginningOfAWatch(t *testing.T) {
 	witness, c := open(t, s), open(t, s)
 	m.slow.Lock()
 	witness.watch(t, &pb.WatchCreateRequest{Key: []byte("other"), StartRevision: put(t, s, "other")})
-	witness.next(t) // the mux has started
-	now := put(t, s, "other")
+	witness.next(t)                     // the mux has started
+	now := put(t, serve(t, m), "other") // progress would wait for a write through this node
 	c.watch(t, &pb.WatchCreateRequest{Key: []byte("k")})
 	for range 100 { // long enough for the watch to join the mux
 		c.requests <- progress

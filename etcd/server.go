@@ -342,7 +342,11 @@ func (s *Server) call(
 		}
 		return timestamp, err
 	}
-	return resp.Timestamp, keyspace.DecodeResponse(resp.Value, into)
+	err = keyspace.DecodeResponse(resp.Value, into)
+	if err == nil && r.Verb == kv.VerbRun {
+		s.muxes.acknowledge(r.Key, into)
+	}
+	return resp.Timestamp, err
 }
 
 // contextError returns the etcd error for a request that was cancelled or timed out.

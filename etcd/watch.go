@@ -51,6 +51,8 @@ type watchSession struct {
 	closed            bool     // no new watches are accepted
 	halfClosed        bool     // the client sends no more requests
 	failed            bool     // a watch was cancelled because of an error
+
+	progressDelayed signal.Signal // wakes delayProgress; set once, before that starts
 }
 
 // watcher is one watch: a key span and a position in its history.

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -31,10 +32,13 @@ type watchMux struct {
 	previous bool
 	// authDigest identifies the users and roles at the start. It is set before began is closed.
 	authDigest int64
+	// acknowledged is the highest revision that this node has returned for a write.
+	acknowledged atomic.Int64
 
 	mu       sync.Mutex
 	began    chan struct{} // closed when revision is known
 	revision int64         // all events up to this revision have been delivered
+	advanced chan struct{} // see pending; may be nil
 	watchers watcherGroup
 	ended    bool        // the range watch was lost; watchers move to the next mux
 	linger   *time.Timer // closes the mux if it still has no watchers
@@ -61,9 +65,12 @@ const muxLinger = 10 * time.Second
 
 // watchMuxes holds a node's muxes by keyspace.
 type watchMuxes struct {
-	s   *Server
-	mu  sync.Mutex
-	all map[string]*watchMux
+	s  *Server
+	mu sync.Mutex
+	// Changes of all hold both mu and lookup. Writes take only lookup, because a holder of mu may
+	// be waiting for a broadcast to many watchers.
+	lookup sync.RWMutex
+	all    map[string]*watchMux
 }
 
 func (h *watchMuxes) init(s *Server) { h.s, h.all = s, map[string]*watchMux{} }
@@ -124,7 +131,9 @@ func (h *watchMuxes) open(head []byte, previous bool) *watchMux {
 		s: h.s, head: bytes.Clone(head), stop: cancel, began: make(chan struct{}),
 		watchers: newWatcherGroup(), previous: previous,
 	}
+	h.lookup.Lock()
 	h.all[string(head)] = b
+	h.lookup.Unlock()
 	h.s.running.Go(func() { b.run(ctx) })
 	return b
 }
@@ -149,9 +158,16 @@ func (h *watchMuxes) closeIfUnused(b *watchMux) {
 	defer b.mu.Unlock()
 	if len(b.watchers.all) == 0 {
 		b.stop()
-		if h.all[string(b.head)] == b {
-			delete(h.all, string(b.head))
-		}
+		h.remove(b)
+	}
+}
+
+// remove forgets a mux, unless another has replaced it. REQUIRES: mu is held.
+func (h *watchMuxes) remove(b *watchMux) {
+	h.lookup.Lock()
+	defer h.lookup.Unlock()
+	if h.all[string(b.head)] == b {
+		delete(h.all, string(b.head))
 	}
 }
 
@@ -204,6 +220,7 @@ func (b *watchMux) begin(ctx context.Context, timestamp hlc.Timestamp) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.revision, b.authDigest = status.Header.Revision, keyspace.AuthDigest(status)
+	b.wakePending()
 	close(b.began)
 	return nil
 }
@@ -212,13 +229,12 @@ func (b *watchMux) begin(ctx context.Context, timestamp hlc.Timestamp) error {
 func (b *watchMux) end() {
 	h := &b.s.muxes
 	h.mu.Lock()
-	if h.all[string(b.head)] == b {
-		delete(h.all, string(b.head))
-	}
+	h.remove(b)
 	h.mu.Unlock()
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.ended = true
+	b.wakePending()
 	select {
 	case <-b.began:
 	default:
@@ -332,6 +348,7 @@ func (b *watchMux) broadcast(g *revisionEvents) {
 		return // the revision predates the start of the mux
 	}
 	b.revision = g.revision
+	b.wakePending()
 	for w := range b.watchers.candidates(g) {
 		w.offer(g)
 	}

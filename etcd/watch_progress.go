@@ -4,15 +4,25 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/flotilla-kv/flotilla/internal/signal"
 )
 
 // progress handles a progress request. The response is sent once every watch on the stream has
-// caught up with its mux.
+// caught up with its mux, and the mux with the writes that this node has acknowledged.
 func (ws *watchSession) progress() error {
 	ws.mu.Lock()
 	defer ws.mu.Unlock()
-	ws.progressRequested = true
-	return ws.sendProgress()
+	if b := ws.s.muxes.of(ws.head); b == nil || b.pending(b.acknowledged.Load()) == nil {
+		ws.progressRequested = true
+		return ws.sendProgress()
+	}
+	if ws.progressDelayed == nil && !ws.closed {
+		ws.progressDelayed = signal.New()
+		ws.running.Go(ws.delayProgress)
+	}
+	ws.progressDelayed.Give()
+	return nil
 }
 
 // sendProgress sends a requested progress notification, unless a watch is behind. REQUIRES: mu is

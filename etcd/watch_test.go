@@ -105,7 +105,7 @@ func TestProgressWaitsForSlowestWatcher(t *testing.T) {
 	c.requests <- progress
 	c.next(t)
 	m.slow.Lock()
-	last := put(t, s, "b")
+	last := put(t, serve(t, m), "b") // progress would wait for a write through this node
 	c.watch(t, &pb.WatchCreateRequest{Key: []byte("b"), StartRevision: 2})
 	if r := c.next(t); len(r.Events) != 1 || r.Header.Revision != last {
 		t.Errorf("the history has %v", r)
