@@ -12,9 +12,10 @@ import (
 // Here the response to a write can overtake its change, so a progress request waits for the mux.
 // That only delays the response: sendProgress alone decides which revision is safe to report.
 
-// maxProgressDelay bounds the wait. A mux never reaches a revision that has no events, or one of a
-// keyspace that has since been removed.
-const maxProgressDelay = time.Second
+// maxProgressDelay bounds each wait; a request that arrives during one waits twice. A mux
+// never reaches a revision that has no events, and Kubernetes' consistent lists need frequent
+// responses even from a mux that lags.
+const maxProgressDelay = 200 * time.Millisecond
 
 // of returns the mux of a keyspace, or nil.
 func (h *watchMuxes) of(head []byte) *watchMux {

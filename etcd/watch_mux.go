@@ -32,7 +32,8 @@ type watchMux struct {
 	previous bool
 	// authDigest identifies the users and roles at the start. It is set before began is closed.
 	authDigest int64
-	// acknowledged is the highest revision that this node has returned for a write.
+	// acknowledged is the highest revision that this port has returned for a write. A wait for it
+	// that times out resets it.
 	acknowledged atomic.Int64
 
 	mu       sync.Mutex
@@ -67,8 +68,8 @@ const muxLinger = 10 * time.Second
 type watchMuxes struct {
 	s  *Server
 	mu sync.Mutex
-	// Changes of all hold both mu and lookup. Writes take only lookup, because a holder of mu may
-	// be waiting for a broadcast to many watchers.
+	// Modifying the map requires both mu and lookup. acknowledge reads it under lookup alone,
+	// because a holder of mu may be waiting for a broadcast to many watchers.
 	lookup sync.RWMutex
 	all    map[string]*watchMux
 }

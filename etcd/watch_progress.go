@@ -9,7 +9,7 @@ import (
 )
 
 // progress handles a progress request. The response is sent once every watch on the stream has
-// caught up with its mux, and the mux with the writes that this node has acknowledged.
+// caught up with its mux, and the mux with the writes that this port has acknowledged.
 func (ws *watchSession) progress() error {
 	ws.mu.Lock()
 	defer ws.mu.Unlock()

@@ -55,6 +55,7 @@ func TestProgressIsNeverBehindAnEvent(t *testing.T) {
 	m := newMemory()
 	s := serve(t, m)
 	c := open(t, s)
+	other := serve(t, m) // progress would wait for writes through s
 	const watches, writes = 5, 200
 	for i := range watches {
 		c.watch(t, &pb.WatchCreateRequest{Key: fmt.Append(nil, i), PrevKv: i%2 == 0})
@@ -63,7 +64,7 @@ func TestProgressIsNeverBehindAnEvent(t *testing.T) {
 	defer writing.Wait()
 	writing.Go(func() {
 		for i := range writes {
-			put(t, s, fmt.Sprint(i%watches))
+			put(t, other, fmt.Sprint(i%watches))
 			if i%50 == 49 {
 				m.lose()
 			}

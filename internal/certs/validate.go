@@ -106,7 +106,7 @@ func (i *Identity) covers(leaf *x509.Certificate, host string) error {
 	if hosts := hostsOf(leaf); len(hosts) > 0 {
 		names = strings.Join(hosts, ", ")
 	}
-	return fmt.Errorf("%s is for %s, but this node is reached at %s: issue a new certificate with \"flotilla cert node %s\"",
+	return fmt.Errorf("%s is for %s, but this node is reached at %s: issue a new certificate with \"flotilla cert node %s --out DIR\", listing its other names too",
 		i.certPath(), names, host, host)
 }
 
