@@ -174,7 +174,7 @@ func TestARefusedOfflineRestoreLeavesTheClusterOpen(t *testing.T) {
 	long(t)
 	a, _ := startSites(t, 1, nil)
 	a.wantCode(0, "kv", "put", "k", "saved")
-	a.wantCode(0, "backup", "run", "--backup", a.backup, "--once")
+	a.wantCode(0, "backup", "run", "--backup", a.backup, "--once", "--every", "1h")
 	a.wantCode(0, "kv", "put", "k", "not saved")
 	a.wantRefusal("lacks the writes", "restore", "--backup", a.backup, "--replace", "--offline")
 	a.wantCode(0, "kv", "put", "k", "later")
