@@ -28,6 +28,9 @@ const (
 	startPoll        = 5 * time.Millisecond
 	// startAttempts allows for another process taking a port between its choice and the start.
 	startAttempts = 3
+	// exitRefused is the exit code of a node whose port is taken. A panic or a signal gives another
+	// code, so a further attempt never hides one. The port may be free again, so it is not probed.
+	exitRefused = 1
 	// maxLogBytes is how much of a node's output is kept, to explain an unexpected exit.
 	maxLogBytes = 4 << 10
 )
@@ -145,8 +148,6 @@ func (c *cluster) command(id ids.NodeID, listen ports) *exec.Cmd {
 	return cmd
 }
 
-var errExited = errors.New("exited")
-
 // start starts a node that is down, and waits until it has an identity. A new node gets the next
 // free ID, so new nodes must be started in order.
 func (c *cluster) start(ctx context.Context, id ids.NodeID) error {
@@ -166,7 +167,7 @@ func (c *cluster) start(ctx context.Context, id ids.NodeID) error {
 			return nil
 		}
 		c.kill(id)
-		if attempt == startAttempts || !errors.Is(err, errExited) {
+		if attempt == startAttempts || p.cmd.ProcessState.ExitCode() != exitRefused {
 			return err
 		}
 	}
@@ -215,7 +216,7 @@ func (c *cluster) awaitIdentity(ctx context.Context, id ids.NodeID, p *process, 
 		c.mu.Unlock()
 		switch {
 		case exited:
-			return fmt.Errorf("%v %w: %s", id, errExited, p.log.lastLine())
+			return fmt.Errorf("%v exited: %s", id, p.log.lastLine())
 		case err == nil && reply.GetNodeId() != uint64(id):
 			return fmt.Errorf("%v joined as n%d: start the demo again", id, reply.GetNodeId())
 		case err == nil:
