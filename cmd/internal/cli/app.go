@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
 
 	"github.com/flotilla-kv/flotilla/client"
 )
@@ -29,6 +30,8 @@ type App struct {
 	envCerts string   // FLOTILLA_CERTS, if it was copied to Certs
 	running  bool     // the command line was parsed successfully
 	session  *Session // nil outside flotilla shell
+
+	dialOptions []grpc.DialOption // tests replace the network
 }
 
 // Bind adds the global flags to the root command. Before any subcommand runs, unset flags are read

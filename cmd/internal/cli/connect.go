@@ -145,6 +145,7 @@ func (a *App) openWithin(
 ) (*client.Client, error) {
 	last := &lastErrors{byEndpoint: map[string]error{}}
 	opts := append(ops.OpenOptions(ctx), client.WithOpenTimeout(limit),
+		client.WithDialOptions(a.dialOptions...),
 		client.WithDialOptions(grpc.WithChainUnaryInterceptor(last.record)))
 	if t.Token != "" {
 		opts = append(opts, client.WithToken(t.Token))

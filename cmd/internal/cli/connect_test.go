@@ -2,13 +2,14 @@ package cli
 
 import (
 	"context"
-	"errors"
 	"net"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/flotilla-kv/flotilla/internal/certs"
 	"github.com/flotilla-kv/flotilla/internal/endpoints"
@@ -23,43 +24,52 @@ func (plaintextNode) Status(context.Context, *adminpb.StatusRequest) (*adminpb.S
 	return &adminpb.StatusReply{ClusterId: 1, AnsweredBy: 1}, nil
 }
 
-// mismatchedTarget returns a certificate, and the address of a node without TLS.
-func mismatchedTarget(t *testing.T) endpoints.Target {
+// mismatchedTarget returns a certificate, and the address of a node without TLS. The App reaches
+// it in memory, so that a fake clock can run the timeout, and a slow handshake cannot miss it.
+func mismatchedTarget(t *testing.T) (*App, endpoints.Target) {
 	ca, err := certs.CreateCA(t.TempDir(), certs.CADays)
 	if err != nil {
 		t.Fatal(err)
 	}
 	dir := t.TempDir()
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err := errors.Join(err, ca.IssueClient(dir, "ann", 1)); err != nil {
+	listener := bufconn.Listen(1 << 16)
+	if err := ca.IssueClient(dir, "ann", 1); err != nil {
 		t.Fatal(err)
 	}
 	server := grpc.NewServer()
 	adminpb.RegisterAdminServer(server, plaintextNode{})
 	go func() { _ = server.Serve(listener) }()
 	t.Cleanup(server.Stop)
-	return endpoints.Target{Endpoints: []string{listener.Addr().String()}, Certs: dir}
+	dial := grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+		return listener.DialContext(ctx)
+	})
+	a := &App{Timeout: 3 * time.Second, timeoutSet: true, dialOptions: []grpc.DialOption{dial}}
+	return a, endpoints.Target{Endpoints: []string{"127.0.0.1:1"}, Certs: dir}
 }
 
 func TestAGuessedCertificateIsDroppedForANodeWithoutTLS(t *testing.T) {
 	t.Parallel()
-	a, target := &App{Timeout: 3 * time.Second, timeoutSet: true}, mismatchedTarget(t)
-	target.Borrowed = true
-	c, err := a.open(t.Context(), target)
-	if err != nil {
-		t.Fatal(err)
-	}
-	_ = c.Close()
+	synctest.Test(t, func(t *testing.T) {
+		a, target := mismatchedTarget(t)
+		target.Borrowed = true
+		c, err := a.open(t.Context(), target)
+		if err != nil {
+			t.Fatal(err)
+		}
+		_ = c.Close()
+	})
 }
 
 func TestAChosenCertificateIsNotDropped(t *testing.T) {
 	t.Parallel()
-	a := &App{Timeout: 3 * time.Second, timeoutSet: true}
-	_, err := a.open(t.Context(), mismatchedTarget(t))
-	if err == nil || !strings.Contains(err.Error(), "omit --certs") ||
-		strings.Contains(err.Error(), "start the nodes") {
-		t.Errorf("got %v, want only the advice to omit --certs", err)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		a, target := mismatchedTarget(t)
+		_, err := a.open(t.Context(), target)
+		if err == nil || !strings.Contains(err.Error(), "omit --certs") ||
+			strings.Contains(err.Error(), "start the nodes") {
+			t.Errorf("got %v, want only the advice to omit --certs", err)
+		}
+	})
 }
 
 func TestTheAdviceDoesNotDependOnWordsInTheAddress(t *testing.T) {
