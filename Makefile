@@ -32,7 +32,7 @@ PROCESSES ?= 6
 # How many packages are tested at once: one more than the cores, because some mostly wait.
 PACKAGES  ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 1)))
 # Packages with a target of their own.
-SEPARATE := /(test/process|sim)$$
+SEPARATE := /(test/(process|manual|apiclients|bench)|sim)$$
 # The race detector covers every package, with these exceptions:
 #   placement, test/sim, test/lint   one goroutine runs all of their code
 #   test/process, test/manual,       the code under test runs in other processes
@@ -159,11 +159,12 @@ EXHAUSTIVE := ^Test(A?PowerCutAtAnyWrite|SuggestionsAreNever)
 test-exhaustive: ## a power cut at every write of a store, and every short misspelling of a command
 	$(GO) test -vet=off -run '$(EXHAUSTIVE)' ./store ./cmd/internal/rootcmd
 
+# The tests' heaps are small, so the default GOGC would collect garbage almost continuously.
 .PHONY: test-unit
 test-unit: ## unit tests, and tests with nodes in one process
 	@command -v promtool >/dev/null || echo "test-unit: SKIPPED without promtool: alert rules and dashboard queries"
-	$(GO) test -vet=off -p $(PACKAGES) -parallel $(PARALLEL) -timeout 10m -skip '$(EXHAUSTIVE)' \
-	  $$($(GO) list ./... | grep -Ev '$(SEPARATE)|/test/manual$$')
+	GOGC=300 $(GO) test -vet=off -p $(PACKAGES) -parallel $(PARALLEL) -timeout 10m -skip '$(EXHAUSTIVE)' \
+	  $$($(GO) list ./... | grep -Ev '$(SEPARATE)')
 
 .PHONY: test-manual
 test-manual: ## the commands of the README and the tutorial
@@ -175,13 +176,14 @@ test-datastore: ## go-datastore's test suite, on the adapter in examples/datasto
 	cd examples/datastore && $(GO) vet ./... && $(GO) test -count=1 -timeout 25m
 
 .PHONY: test-size
-test-size: ## the size benchmark with 100 MB; it checks the bytes copied and every value
-	$(GO) test -count=1 ./test/bench -run TestSize -size
+test-size: ## the benchmark tool's tests, including the size benchmark with 100 MB
+	$(GO) test -count=1 ./test/bench -size
 
 .PHONY: test-api-clients
 test-api-clients: ## the public API from Python, Node.js and grpcurl (test/apiclients/run lists the tools)
 	@if command -v ruff >/dev/null; then GO=$(GO) test/apiclients/run $(BIN)/api-clients; \
-	else echo "test-api-clients: SKIPPED without ruff and the other tools of test/apiclients/run"; fi
+	else echo "test-api-clients: SKIPPED, except for Go, without the tools of test/apiclients/run"; \
+	  $(GO) test -count=1 ./test/apiclients; fi
 
 .PHONY: test-browser
 test-browser: ## the console in headless Chromium; SCREENSHOTS=DIR also saves screenshots
