@@ -28,11 +28,11 @@ const (
 	startPoll        = 5 * time.Millisecond
 	// startAttempts allows for another process taking a port between its choice and the start.
 	startAttempts = 3
-	// exitRefused is the exit code of a node whose port is taken. A panic or a signal gives another
-	// code, so a further attempt never hides one. The port may be free again, so it is not probed.
+	// exitRefused is the exit code for an ordinary error, such as a taken port. A panic or a signal
+	// gives another, so a retry never hides one. The port may be free again, so it is not probed.
 	exitRefused = 1
 	// maxLogBytes is how much of a node's output is kept, to explain an unexpected exit.
-	maxLogBytes = 4 << 10
+	maxLogBytes = 256 << 10
 )
 
 // The states of a node's process.
@@ -320,9 +320,15 @@ func (t *logTail) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
+// lastLine returns the last line that is not part of the Go runtime's stack dump.
 func (t *logTail) lastLine() string {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	text := strings.TrimSpace(string(t.text))
+	for line := range strings.Lines(text) {
+		if strings.HasPrefix(line, "panic: ") || strings.HasPrefix(line, "fatal error: ") {
+			return strings.TrimSpace(line)
+		}
+	}
 	return text[strings.LastIndexByte(text, '\n')+1:]
 }

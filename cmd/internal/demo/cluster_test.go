@@ -3,8 +3,10 @@
 package demo
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 )
 
@@ -24,5 +26,18 @@ func TestANodeThatCrashesIsNotStartedAgain(t *testing.T) {
 				t.Errorf("got %v after %d starts, want an error after %d", err, starts, want)
 			}
 		})
+	}
+}
+
+func TestAnExitIsExplainedByItsMessage(t *testing.T) {
+	stack := strings.Repeat("\ngoroutine 1 [running]:\nmain.main()\n\tmain.go:3 +0x1c\n", 500)
+	for want, rest := range map[string]string{
+		"panic: bad index": stack, "fatal error: out of memory": stack, "the disk is full": "",
+	} {
+		var log logTail
+		fmt.Fprintf(&log, "a warning\n%s\n%s", want, rest)
+		if got := log.lastLine(); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
 	}
 }
