@@ -127,6 +127,7 @@ func RestoreCommand(a *cli.App) *cobra.Command {
 	f.StringVar(&o.TempDir, "temp-dir", "", "directory in which to sort the backup's log (default $TMPDIR, or /tmp)")
 	f.StringVar(&r.out, "out", "", "write this file instead of a cluster; - is stdout")
 	f.StringVar(&r.format, "format", "", "with --out: tsv or jsonl (default tsv, or jsonl for a .jsonl file)")
+	cli.SetChoices(f, "format", "tsv", "jsonl")
 	f.BoolVar(&r.checksum, "checksum", false, "with --out: add a header line and a checksum line, which kv import verifies")
 	return cmd
 }

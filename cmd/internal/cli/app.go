@@ -52,6 +52,7 @@ func (a *App) Bind(root *cobra.Command) {
 	flags.DurationVar(&a.Timeout, "timeout", timeout,
 		"time limit for one request, including retries")
 	flags.StringVarP(&a.output, "output", "o", output, "output format: table or json")
+	SetChoices(flags, "output", "table", "json")
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		if a.session == nil {
 			WarnAboutVariables(cmd)

@@ -1,13 +1,12 @@
 // Package complete completes arguments and flag values, for bash, zsh, fish and flotilla shell.
 //
 // Commands need no completion code of their own. An argument's kind follows from its placeholder in
-// the usage line, such as KEY or NODE, and a flag's from its name. A flag whose help lists its
-// values, as in "output format: table or json", completes to those values.
+// the usage line, such as KEY or NODE, and a flag's from its name. A flag with a fixed set of
+// values declares them with [cli.SetChoices].
 package complete
 
 import (
 	"context"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -135,12 +134,6 @@ func flagKind(cmd *cobra.Command, f *pflag.Flag) string {
 	return ""
 }
 
-var (
-	// enumeration matches a list such as "tsv, csv or jsonl" that ends a clause of a flag's help.
-	enumeration = regexp.MustCompile(`(?:^|: )([a-z][\w-]*(?:, [a-z][\w-]*)* or [a-z][\w-]*)(?:$|;| \()`)
-	separator   = regexp.MustCompile(`, | or `)
-)
-
 // fixedValues returns the candidates that need no cluster.
 func fixedValues(r Request, kind string) (all []Candidate) {
 	var words []string
@@ -156,9 +149,7 @@ func fixedValues(r Request, kind string) (all []Candidate) {
 	case r.Flag.Value.Type() == "bool":
 		words = []string{"true", "false"}
 	default:
-		if m := enumeration.FindStringSubmatch(r.Flag.Usage); m != nil {
-			words = separator.Split(m[1], -1)
-		}
+		words = cli.Choices(r.Flag)
 	}
 	for _, word := range words {
 		all = append(all, Candidate{Value: word})

@@ -47,6 +47,7 @@ directory, and also work if it is read-only or damaged.`,
 	})
 	cmd.PersistentFlags().StringVar(&s.data, "data", "", "data directory (default: FLOTILLA_DATA)")
 	cmd.PersistentFlags().StringVarP(&s.output, "output", "o", "table", "output format: table or json")
+	cli.SetChoices(cmd.PersistentFlags(), "output", "table", "json")
 	cmd.AddCommand(rangesCommand(s), logCommand(s), keysCommand(s), checkCommand(s),
 		exportCommand(s))
 	return cmd

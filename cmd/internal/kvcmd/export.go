@@ -91,6 +91,7 @@ func exportCommand(a *cli.App) *cobra.Command {
 	as.Register(cmd)
 	flags := cmd.Flags()
 	flags.StringVar(&e.format, "format", "tsv", "output format: tsv or jsonl")
+	cli.SetChoices(flags, "format", "tsv", "jsonl")
 	flags.StringVar(&e.path, "out", "-", "output file; - is stdout")
 	flags.BoolVar(&e.checksum, "checksum", false, "add a header line and a checksum line, which kv import verifies")
 	flags.BoolVar(&e.sessionKeys, "session-keys", false, "also export keys that are attached to a session; an import makes them permanent")

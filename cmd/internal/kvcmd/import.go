@@ -157,6 +157,7 @@ func importCommand(a *cli.App) *cobra.Command {
 func (im *importer) addFlags(cmd *cobra.Command) {
 	flags := cmd.Flags()
 	flags.StringVar(&im.options.Format, "format", "", "input format: tsv, csv or jsonl (default: detected)")
+	cli.SetChoices(flags, "format", "tsv", "csv", "jsonl")
 	flags.StringVar(&im.options.Separator, "separator", "", "csv field separator, such as ; or tab")
 	flags.StringVar(&im.options.Encoding, "encoding", "", "character encoding, such as windows-1252, if the file is not UTF-8 and has no byte-order mark")
 	flags.IntSliceVar(&im.options.Columns, "columns", nil, "key and value columns in a file with more than two, such as 1,3")

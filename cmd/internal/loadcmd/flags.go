@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/endpoints"
 	"github.com/flotilla-kv/flotilla/loadtest"
 )
@@ -80,6 +81,7 @@ func (f *flags) register(s *pflag.FlagSet) {
 		"order keys by record number (default: hashed)")
 	s.StringVar(&f.distribution, "distribution", "",
 		"zipfian, uniform or latest (default: the workload's)")
+	cli.SetChoices(s, "distribution", "uniform", "zipfian", "latest")
 	s.Uint64Var(&f.seed, "seed", 0, "random seed (default: chosen at random and printed)")
 	s.DurationVar(&f.timeout, "timeout", 10*time.Second, "the timeout of one operation")
 	s.DurationVar(&f.reportEvery, "report-every", time.Second,
@@ -87,6 +89,7 @@ func (f *flags) register(s *pflag.FlagSet) {
 	s.IntSliceVar(&f.serverPIDs, "server-pids", nil,
 		"PIDs of local servers, to report their CPU time per operation")
 	s.StringVarP(&f.output, "output", "o", "table", "table or json (one object per line)")
+	cli.SetChoices(s, "output", "table", "json")
 	s.SetNormalizeFunc(func(_ *pflag.FlagSet, name string) pflag.NormalizedName {
 		if name == "read-your-key-prefix" { // an alias that scripts use
 			name = "key-prefix"

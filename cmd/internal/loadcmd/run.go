@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/loadtest"
 )
 
@@ -46,6 +47,7 @@ func (t *runFlags) register(s *pflag.FlagSet) {
 	s.IntVar(&t.ranges, "ranges", defaultRanges,
 		"bank, fs: number of ranges to split the keys into on Flotilla (0: do not split)")
 	s.StringVar(&t.only, "only", "", "fs: run only this `operation`: create, lookup, list or rename")
+	cli.SetChoices(s, "only", "create", "lookup", "list", "rename")
 	s.Float64Var(&t.Share, "share", 0.1, "txn: fraction of operations that are transactions, from 0 to 1")
 	s.IntVar(&t.Keys, "keys", 4, "txn: the number of records that a transaction reads and writes")
 	s.IntVar(&t.watch.Watchers, "watchers", 100,

@@ -71,6 +71,7 @@ merged to fit --limit.`,
 	cmd.Flags().StringVar(&window, "window", "", "period that --ranges shows, up to 1h (default 10m)")
 	cmd.Flags().StringVar(&metric, "by", "",
 		"what --ranges measures: requests, reads, writes, bytes or cpu")
+	cli.SetChoices(cmd.Flags(), "by", "requests", "reads", "writes", "bytes", "cpu")
 	return cmd
 }
 
