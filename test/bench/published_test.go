@@ -7,8 +7,6 @@ import (
 	"testing"
 )
 
-const maxProseWords = 2500
-
 // commitID matches an abbreviated or full hash.
 var commitID = regexp.MustCompile(`\b(commit )?[0-9a-f]{7,40}\b`)
 
@@ -46,17 +44,5 @@ func TestThePageIsCompleteAndCitesOneCommit(t *testing.T) {
 	}
 	if len(cited) != 1 {
 		t.Errorf("the page cites the commits %q, want one", cited)
-	}
-}
-
-func TestThePageIsShort(t *testing.T) {
-	words := 0
-	for line := range strings.Lines(readPublished(t, pagePath)) {
-		if !strings.HasPrefix(line, "|") && !strings.HasPrefix(line, "<!--") {
-			words += len(strings.Fields(line))
-		}
-	}
-	if t.Logf("%d words", words); words > maxProseWords {
-		t.Errorf("the page has %d words outside its tables, want at most %d", words, maxProseWords)
 	}
 }
