@@ -320,7 +320,7 @@ func (t *logTail) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// lastLine returns the last line that is not part of the Go runtime's stack dump.
+// lastLine returns the last line, or the message before the stack dump of a panic or fatal error.
 func (t *logTail) lastLine() string {
 	t.mu.Lock()
 	defer t.mu.Unlock()
