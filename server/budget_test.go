@@ -19,8 +19,9 @@ import (
 	"github.com/flotilla-kv/flotilla/test/testport"
 )
 
-// allocations returns how often this process allocates during a call of f. It is a low quantile of
-// many calls, which leaves out the timers and other background work that overlap some of them.
+// allocations returns how often this process allocates during a call of f. Timers and other
+// background work add to a count, and on a busy machine they overlap most calls. The result is
+// therefore the first percentile. The minimum would miss work that ended after its call.
 func allocations(t *testing.T, f func(i int) error) uint64 {
 	t.Helper()
 	const calls = 300
@@ -34,7 +35,7 @@ func allocations(t *testing.T, f func(i int) error) uint64 {
 		counts[i] = after.Mallocs - before.Mallocs
 	}
 	slices.Sort(counts)
-	return counts[calls/5]
+	return counts[calls/100]
 }
 
 // The budgets cover the client and all three nodes, for one request at a time, so nothing is
@@ -70,11 +71,11 @@ func TestRequestsStayWithinTheirAllocationBudgets(t *testing.T) { // not paralle
 		budget uint64
 		call   func(i int) error
 	}{
-		{"put", 320, func(i int) error { return errorOf(c.Put(ctx, key("a", i), value)) }},
+		{"put", 305, func(i int) error { return errorOf(c.Put(ctx, key("a", i), value)) }},
 		{"get", 43, func(i int) error { return errorOf(c.Get(ctx, key("a", i))) }},
-		{"commit in one range", 355, commit("b", "c")},
-		{"commit across ranges", 790, commit("d", "x")},
-		{"etcd put", 520, func(i int) error {
+		{"commit in one range", 345, commit("b", "c")},
+		{"commit across ranges", 790, commit("d", "x")}, // the longest, so it varies most
+		{"etcd put", 500, func(i int) error {
 			return errorOf(etcd[i%3].Put(ctx, &pb.PutRequest{Key: key("a", i), Value: value}))
 		}},
 		{"etcd range", 215, func(i int) error {
