@@ -6,6 +6,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
@@ -189,20 +190,23 @@ func BenchmarkHit(b *testing.B) {
 
 func TestFullCacheAdmitsAndRefreshesHotRows(t *testing.T) {
 	t.Parallel()
-	c := newCache(t, MinBytes)
-	for i := 0; !c.full.Load(); i++ {
-		c.put(fmt.Sprint("cold ", i), 1, 5, "value")
-	}
-	for i := range 50 {
-		key := fmt.Sprint("hot ", i)
-		for reads := 0; c.get(key, 1, 9) != "old@5"; reads++ {
-			if reads > 1000 {
-				t.Fatalf("%s was not admitted", key)
+	synctest.Test(t, func(t *testing.T) {
+		c := newCache(t, MinBytes)
+		for i := 0; !c.full.Load(); i++ {
+			c.put(fmt.Sprint("cold ", i), 1, 5, "value")
+		}
+		for i := range 50 {
+			key := fmt.Sprint("hot ", i)
+			for reads := 0; c.get(key, 1, 9) != "old@5"; reads++ {
+				if reads > 1000 {
+					t.Fatalf("%s was not admitted", key)
+				}
+				c.put(key, 1, 5, "old")
+				synctest.Wait() // see serve
 			}
-			c.put(key, 1, 5, "old")
+			if c.put(key, 2, 6, "new"); c.get(key, 2, 9) != "new@6" {
+				t.Fatalf("%s was not replaced on the first attempt", key)
+			}
 		}
-		if c.put(key, 2, 6, "new"); c.get(key, 2, 9) != "new@6" {
-			t.Fatalf("%s was not replaced on the first attempt", key)
-		}
-	}
+	})
 }
