@@ -20,7 +20,7 @@ import (
 //
 // The threshold is held back by the GC window, by protected timestamps (package protect) and by the
 // lowest transaction lock; see Replica.collect. A keyspace ignores these and is collected up to its
-// last compaction. Backups hold back both kinds of range (gc_backup.go).
+// last compaction, unless it is offline. Backups hold back both kinds of range (gc_backup.go).
 
 // Threshold advances per GC window. More steps would add scans for little gain.
 const (
@@ -56,10 +56,7 @@ func (r *Replica) collect(s *state) {
 		return
 	}
 	window := r.gcWindow(s).Milliseconds()
-	horizon := r.table.cfg.Physical.Wall() - window
-	if protected := r.table.Protected(); protected != 0 && !r.diskNearlyFull(s) {
-		horizon = min(horizon, protected.Wall()-1)
-	}
+	horizon := r.readHorizon(s)
 	if hold := r.backupHold(s); hold != 0 {
 		horizon = min(horizon, hold.Wall()-1)
 	}
@@ -81,6 +78,15 @@ func (r *Replica) collect(s *state) {
 		threshold = s.threshold // an earlier leader did not finish collecting up to this threshold
 	}
 	r.collectUpTo(s, threshold)
+}
+
+// readHorizon returns the wall time after which the GC window or a running scan needs the history.
+func (r *Replica) readHorizon(s *state) int64 {
+	horizon := r.table.cfg.Physical.Wall() - r.gcWindow(s).Milliseconds()
+	if protected := r.table.Protected(); protected != 0 && !r.diskNearlyFull(s) {
+		horizon = min(horizon, protected.Wall()-1)
+	}
+	return horizon
 }
 
 // gcStepsFor returns how often per GC window the range's threshold may advance. Coarse steps keep

@@ -63,6 +63,9 @@ func (s *state) exceedsHeldGarbage() bool {
 // takes effect within a second.
 func (r *Replica) keyspaceThreshold(s *state, compacted hlc.Timestamp) hlc.Timestamp {
 	hold := r.backupHold(s)
+	if offline := r.offlineHold(s); offline != 0 && (hold == 0 || offline < hold) {
+		hold = offline
+	}
 	if hold == 0 || compacted < hold || r.nearQuota(s) || canary.On(canary.CompactionCutsBackup) {
 		r.maint.heldUntil = 0
 		return compacted
@@ -76,6 +79,16 @@ func (r *Replica) keyspaceThreshold(s *state, compacted hlc.Timestamp) hlc.Times
 	}
 	r.maint.heldUntil = 0
 	return hold - 1
+}
+
+// offlineHold returns the oldest timestamp that an offline keyspace keeps readable, or 0. A standby
+// compacts its keyspaces every few seconds, but its verification exports all ranges at one
+// timestamp. They therefore keep the history that other ranges do, within the limits for backups.
+func (r *Replica) offlineHold(s *state) hlc.Timestamp {
+	if !s.offline() || s.exceedsHeldGarbage() || r.diskNearlyFull(s) {
+		return 0
+	}
+	return hlc.New(max(r.readHorizon(s), 1), 0)
 }
 
 // nearQuota reports whether a keyspace has too little of its quota left to hold history.

@@ -8,6 +8,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/defaults"
@@ -15,6 +16,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/version"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
@@ -170,4 +172,37 @@ func TestKeyspaceNearItsQuotaIgnoresBackups(t *testing.T) {
 	s.overwrite(3)
 	s.maintain(2)
 	s.overwrite(10) // would exceed the quota if the compacted history were still there
+}
+
+func TestAnOfflineKeyspaceKeepsHistoryForExports(t *testing.T) {
+	t.Parallel()
+	s := newSpace(t, func(c *Config) { c.GCWindow = time.Minute })
+	for _, n := range s.nodes[1:] {
+		must(t, n.store.Identity().Raise(version.Modes))
+		n.table.ProtectBackups(0)
+	}
+	snapshot, _ := s.overwrite(3)
+	end, last := s.overwrite(3)
+	offline, err := proto.Marshal(&metapb.RangeMode{Mode: metapb.Mode_MODE_OFFLINE, Epoch: 1})
+	must(t, err)
+	wantCode(t, s.leader(s.id).do(&kv.Request{
+		Verb: kv.VerbMode, Key: s.head, End: kv.KeyspaceEnd(s.head), Value: offline,
+	}), kv.CodeOK)
+	compaction := s.request(&pb.CompactionRequest{Revision: last})
+	compaction.Epoch = 1
+	wantCode(t, s.leader(s.id).do(compaction), kv.CodeOK)
+
+	// The window protects the snapshot at first, and then the export's pages do.
+	for page := range 4 {
+		s.maintain(40)
+		if got := s.gcThreshold(s.id); got >= snapshot {
+			t.Fatalf("before page %d, the GC threshold %d has passed the snapshot %d", page, got, snapshot)
+		}
+		s.leader(s.id).table.protected.RecordScan(snapshot)
+	}
+	s.maintain(90)
+	if got := s.gcThreshold(s.id); got != end-1 {
+		t.Errorf("the GC threshold is %d, want just below the compaction at %d", got, end)
+	}
+	s.check()
 }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 
 	"golang.org/x/sync/errgroup"
@@ -70,6 +71,9 @@ func VerifyStandby(
 		return nil
 	})
 	err := group.Wait()
+	if errors.Is(err, client.ErrTooOld) {
+		err = ops.Errorf(client.ErrTooOld, "the standby could not keep its history during the comparison: stop flotilla standby run and its spares, verify, and then start them again")
+	}
 	return v.result, err
 }
 

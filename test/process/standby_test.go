@@ -20,6 +20,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/ops"
+	"github.com/flotilla-kv/flotilla/ops/bulk"
 	"github.com/flotilla-kv/flotilla/ops/keyspaces"
 	"github.com/flotilla-kv/flotilla/ops/mode"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -118,6 +119,32 @@ func TestStandbyVerificationAndDrills(t *testing.T) {
 	if notes, _ := filepath.Glob(a.backup + "/note-promoted-*"); len(notes) > 0 || a.mode().SetBy != "" {
 		t.Errorf("the drill has left %v, and the primary is %s", notes, a.mode().Summary)
 	}
+}
+
+func TestAStandbysSnapshotOutlastsCompactions(t *testing.T) {
+	long(t)
+	a, b := startSites(t, 1, nil)
+	a.backUp()
+	b.follow()
+	ctx, etcd, conn := t.Context(), pb.NewKVClient(a.etcd), ops.Conn{Client: b.db}
+	compact := func() {
+		put, err := etcd.Put(ctx, &pb.PutRequest{Key: []byte("k")})
+		a.must(err)
+		_, err = etcd.Compact(ctx, &pb.CompactionRequest{Revision: put.Header.Revision})
+		a.must(err)
+		b.awaitVersion(a.touch())
+	}
+	compact()
+	snapshot, err := bulk.ClusterNow(ctx, conn)
+	b.must(err)
+	for range 5 { // each takes about one maintenance step
+		compact()
+	}
+	head := kv.KeyspaceHead("default")
+	export := bulk.Export(ctx, conn.Raw(),
+		bulk.ExportOptions{Start: head, End: kv.KeyspaceEnd(head), At: snapshot})
+	_, err = export.Next()
+	b.must(errors.Join(err, export.Close()))
 }
 
 func TestAnOfflineRestoreIsAtomicForClients(t *testing.T) {
