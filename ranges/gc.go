@@ -20,7 +20,7 @@ import (
 //
 // The threshold is held back by the GC window, by protected timestamps (package protect) and by the
 // lowest transaction lock; see Replica.collect. A keyspace ignores these and is collected up to its
-// last compaction, unless it is offline. Backups hold back both kinds of range (gc_backup.go).
+// last compaction, but see offlineHold. Backups hold back both kinds of range (gc_backup.go).
 
 // Threshold advances per GC window. More steps would add scans for little gain.
 const (
@@ -168,7 +168,7 @@ func (c *gcPass) end(complete bool) {
 	if complete {
 		c.r.maint.collected = c.threshold
 		if c.r.isKeyspace() {
-			// The pass may have stopped short of the last compaction, for the sake of a backup.
+			// The pass may have stopped short of the last compaction, because of a hold.
 			c.r.maint.gcEligible = true
 			c.r.revisit()
 			return

@@ -88,7 +88,8 @@ func (r *Replica) offlineHold(s *state) hlc.Timestamp {
 	if !s.offline() || s.exceedsHeldGarbage() || r.diskNearlyFull(s) {
 		return 0
 	}
-	return hlc.New(max(r.readHorizon(s), 1), 0)
+	step := max(r.gcWindow(s).Milliseconds()/gcSteps, 1) // each advance costs a pass
+	return hlc.New(max(r.readHorizon(s)/step*step, 1), 0)
 }
 
 // nearQuota reports whether a keyspace has too little of its quota left to hold history.

@@ -90,7 +90,7 @@ type maintenanceState struct {
 	gcQueued     [gcKinds]bool // in each list of the table's gcQueue
 	gcEligible   bool          // collect the range's old garbage now, even if there is very little
 	uncompacted  bool          // a keyspace that has not been compacted since the last GC pass
-	heldUntil    time.Duration // when a keyspace stops waiting for a backup's checkpoint, or 0
+	heldUntil    time.Duration // when a keyspace stops waiting for a hold to advance, or 0
 	writes       uint64        // the write counter at the last idle check
 	since        time.Duration // when this leadership began
 	silentChecks int           // remaining checks for unresponsive replicas; see report.go

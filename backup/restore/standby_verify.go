@@ -72,7 +72,7 @@ func VerifyStandby(
 	})
 	err := group.Wait()
 	if errors.Is(err, client.ErrTooOld) {
-		err = ops.Errorf(client.ErrTooOld, "the standby could not keep its history during the comparison: stop flotilla standby run and its spares, verify, and then start them again")
+		err = ops.Errorf(client.ErrTooOld, "the standby could not keep its history during the comparison: once it has caught up, stop flotilla standby run and its spares, verify, and start them again")
 	}
 	return v.result, err
 }

@@ -17,7 +17,7 @@ import (
 // A standby copies a keyspace's rows as they are, including the derived ones, the users and an
 // unfinished load. The cluster is offline meanwhile, so no client sees them half written.
 
-// mirrorCompactEvery is how often a mirror discards its history, in which no revision is readable.
+// mirrorCompactEvery is how often a mirror compacts its history, in which no revision is readable.
 const mirrorCompactEvery = 10 * time.Second
 
 // Mirror returns a request without rows; see AppendMirrored.

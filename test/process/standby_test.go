@@ -137,7 +137,7 @@ func TestAStandbysSnapshotOutlastsCompactions(t *testing.T) {
 	compact()
 	snapshot, err := bulk.ClusterNow(ctx, conn)
 	b.must(err)
-	for range 5 { // each takes about one maintenance step
+	for range 3 { // each takes several maintenance steps
 		compact()
 	}
 	head := kv.KeyspaceHead("default")
