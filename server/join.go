@@ -30,6 +30,8 @@ const (
 	noticeEvery = 5 * time.Second
 	// seedCheckTimeout limits how long a restart waits for the --join addresses.
 	seedCheckTimeout = 500 * time.Millisecond
+	// busyOriginalTimeout limits how long a node waits for a process at its former address.
+	busyOriginalTimeout = 10 * time.Second
 	// resolveTimeout limits how long a restart waits for DNS.
 	resolveTimeout = 20 * time.Second
 	// maxRedirects limits the redirects that one round follows.
@@ -146,14 +148,23 @@ func (s *Server) checkDuplicate(ctx context.Context, m *bootInfo) error {
 			addrs = append(addrs, n.GetAddress())
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, seedCheckTimeout)
-	defer cancel()
+	query := func(addr string, timeout time.Duration) (*adminpb.TimeReply, error) {
+		ctx, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		return s.checkCluster(ctx, addr, m.cluster)
+	}
 	self := s.store.Identity().Record()
 	twins := make([]bool, len(addrs))
 	var wg sync.WaitGroup
 	for i, addr := range addrs {
 		wg.Go(func() {
-			r, err := s.checkCluster(ctx, addr, m.cluster)
+			r, err := query(addr, seedCheckTimeout)
+			// A former address that accepts connections may have a busy original. The new address
+			// proves nothing that way, because a proxy in front of this node would accept them too.
+			if status.Code(err) == codes.DeadlineExceeded && addr != s.advertise &&
+				probePort(ctx, addr, seedCheckTimeout) == nil {
+				r, err = query(addr, busyOriginalTimeout)
+			}
 			// An older release sends no nonce, so its reply always counts as another process.
 			twins[i] = err == nil && r.GetClusterId() == m.cluster &&
 				r.GetNodeId() == uint64(self.Node) && r.GetNonce() != self.Nonce
@@ -234,14 +245,18 @@ func (s *Server) isOwn(cluster uint64) bool {
 
 // connectionRefused reports whether the host at addr is up, but nothing listens on the port.
 func connectionRefused(ctx context.Context, addr string) bool {
-	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
+	return errors.Is(probePort(ctx, addr, joinTimeout), syscall.ECONNREFUSED)
+}
+
+// probePort returns nil if addr accepts a TCP connection in time.
+func probePort(ctx context.Context, addr string, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	conn, err := netdial.Dial(ctx, addr)
 	if err == nil {
 		_ = conn.Close()
-		return false
 	}
-	return errors.Is(err, syscall.ECONNREFUSED)
+	return err
 }
 
 func (s *Server) requestJoin(ctx context.Context, addr string) (*adminpb.JoinReply, error) {

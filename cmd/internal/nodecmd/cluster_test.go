@@ -8,6 +8,7 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -159,7 +160,9 @@ var lowDiskWarning = regexp.MustCompile(`(?m)^.*level=WARN msg="disk space is ru
 // refused runs a node that must exit with code 1 and one line of output, and returns the line.
 func refused(t *testing.T, args ...string) string {
 	t.Helper()
-	cmd := exec.Command(testBinary(), args...)
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute) // in case the node starts
+	defer cancel()
+	cmd := exec.CommandContext(ctx, testBinary(), args...)
 	cmd.Env = append(cmd.Environ(), asNode+"=1")
 	out, err := cmd.CombinedOutput()
 	if err == nil || cmd.ProcessState.ExitCode() != exitError {

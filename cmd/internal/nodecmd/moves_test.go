@@ -8,7 +8,9 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -133,7 +135,13 @@ func TestACopyOfARunningNodesDirectoryIsRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.start(3)
-	c.healthy(1, 3)
+	c.healthy(3, 3) // the others may count n3 as live before it listens again
+	// The original is slow to answer the first copy.
+	original := c.nodes[2].cmd.Process
+	if err := original.Signal(syscall.SIGSTOP); err != nil {
+		t.Fatal(err)
+	}
+	time.AfterFunc(2*time.Second, func() { _ = original.Signal(syscall.SIGCONT) })
 	for range 3 { // restart as a supervisor would; each start increments the copy's incarnation
 		out := refused(t, "start", "--data", dir+"-copy", "--listen", freePort(t), "--http", freePort(t),
 			"--log-level", "error")
