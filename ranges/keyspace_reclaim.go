@@ -52,7 +52,7 @@ func (r *Replica) removedAt(s *state) hlc.Timestamp {
 
 // reclaimable reports whether the range of a keyspace that was removed at the given time (or 0) may
 // be merged. It waits like garbage collection on a full disk: long enough for watches to deliver
-// the deletions and for retried writes to find their IDs, and then for scans and backups.
+// the deletions and for retried writes to find their IDs, and then for all holds.
 func (r *Replica) reclaimable(s *state, removed hlc.Timestamp) bool {
 	t := r.table
 	window := min(t.cfg.GCWindow, fullGCWindow).Milliseconds()

@@ -30,8 +30,10 @@ const (
 	noticeEvery = 5 * time.Second
 	// seedCheckTimeout limits how long a restart waits for the --join addresses.
 	seedCheckTimeout = 500 * time.Millisecond
-	// busyOriginalTimeout limits how long a node waits for a process at its former address.
-	busyOriginalTimeout = 10 * time.Second
+	// These limit how long a node waits for a process at its former address. An attempt must end
+	// before the connect timeout of rpc.Dial, whose error does not tell silence from a refusal.
+	busyOriginalAttempts = 6
+	busyOriginalTimeout  = 1500 * time.Millisecond
 	// resolveTimeout limits how long a restart waits for DNS.
 	resolveTimeout = 20 * time.Second
 	// maxRedirects limits the redirects that one round follows.
@@ -161,8 +163,12 @@ func (s *Server) checkDuplicate(ctx context.Context, m *bootInfo) error {
 			r, err := query(addr, seedCheckTimeout)
 			// A former address that accepts connections may have a busy original. The new address
 			// proves nothing that way, because a proxy in front of this node would accept them too.
-			if status.Code(err) == codes.DeadlineExceeded && addr != s.advertise &&
-				probePort(ctx, addr, seedCheckTimeout) == nil {
+			for range busyOriginalAttempts {
+				if status.Code(err) != codes.DeadlineExceeded || addr == s.advertise ||
+					probePort(ctx, addr, seedCheckTimeout) != nil {
+					break
+				}
+				s.cfg.Logger.Info("waiting for the process at this node's former address", "address", addr)
 				r, err = query(addr, busyOriginalTimeout)
 			}
 			// An older release sends no nonce, so its reply always counts as another process.

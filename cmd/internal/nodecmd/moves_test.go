@@ -136,12 +136,12 @@ func TestACopyOfARunningNodesDirectoryIsRefused(t *testing.T) {
 	}
 	c.start(3)
 	c.healthy(3, 3) // the others may count n3 as live before it listens again
-	// The original is slow to answer the first copy.
+	// The original is silent at first, for longer than gRPC's connect timeout.
 	original := c.nodes[2].cmd.Process
 	if err := original.Signal(syscall.SIGSTOP); err != nil {
 		t.Fatal(err)
 	}
-	time.AfterFunc(2*time.Second, func() { _ = original.Signal(syscall.SIGCONT) })
+	time.AfterFunc(5*time.Second, func() { _ = original.Signal(syscall.SIGCONT) })
 	for range 3 { // restart as a supervisor would; each start increments the copy's incarnation
 		out := refused(t, "start", "--data", dir+"-copy", "--listen", freePort(t), "--http", freePort(t),
 			"--log-level", "error")
