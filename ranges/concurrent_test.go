@@ -122,8 +122,10 @@ func hammer(t *testing.T, table *Table, clock *hlc.Hybrid, id uint64) {
 			})
 		}
 		wait.Wait()
+		if id == 1 && i%4 == 0 {
+			table.Maintain() // not safe for concurrent use
+		}
 		if i%30 == 0 {
-			table.Maintain()
 			table.Reports()
 		}
 	}

@@ -187,7 +187,7 @@ func (m *merge) Granted() {
 		m.end(ErrNotLeader)
 		return
 	}
-	f := m.freezing
+	f := &m.freezing // a copy would read f.hold while the right half's Raft worker changes it
 	body, err := logentry.EncodeAbsorb(absorbed(s.desc, f.desc, f.removed), f.desc, f.at)
 	if err != nil {
 		m.end(err)
