@@ -174,20 +174,26 @@ func TestKeyspaceNearItsQuotaIgnoresBackups(t *testing.T) {
 	s.overwrite(10) // would exceed the quota if the compacted history were still there
 }
 
+// setOffline takes the keyspace offline in epoch 1, in a cluster without backups.
+func (s *space) setOffline() {
+	s.t.Helper()
+	for _, n := range s.nodes[1:] {
+		must(s.t, n.store.Identity().Raise(version.Modes))
+		n.table.ProtectBackups(0)
+	}
+	offline, err := proto.Marshal(&metapb.RangeMode{Mode: metapb.Mode_MODE_OFFLINE, Epoch: 1})
+	must(s.t, err)
+	wantCode(s.t, s.leader(s.id).do(&kv.Request{
+		Verb: kv.VerbMode, Key: s.head, End: kv.KeyspaceEnd(s.head), Value: offline,
+	}), kv.CodeOK)
+}
+
 func TestAnOfflineKeyspaceKeepsHistoryForExports(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t, func(c *Config) { c.GCWindow = time.Minute })
-	for _, n := range s.nodes[1:] {
-		must(t, n.store.Identity().Raise(version.Modes))
-		n.table.ProtectBackups(0)
-	}
 	snapshot, _ := s.overwrite(3)
 	end, last := s.overwrite(3)
-	offline, err := proto.Marshal(&metapb.RangeMode{Mode: metapb.Mode_MODE_OFFLINE, Epoch: 1})
-	must(t, err)
-	wantCode(t, s.leader(s.id).do(&kv.Request{
-		Verb: kv.VerbMode, Key: s.head, End: kv.KeyspaceEnd(s.head), Value: offline,
-	}), kv.CodeOK)
+	s.setOffline()
 	compaction := s.request(&pb.CompactionRequest{Revision: last})
 	compaction.Epoch = 1
 	wantCode(t, s.leader(s.id).do(compaction), kv.CodeOK)

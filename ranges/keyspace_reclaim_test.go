@@ -144,6 +144,20 @@ func TestAReclaimedKeyspaceLeavesItsNeighborUnchanged(t *testing.T) {
 	wantCode(t, since(again, removed-1), kv.CodeBelowThreshold)
 }
 
+func TestAnOfflineKeyspaceIsReclaimedAfterTheWholeGCWindow(t *testing.T) {
+	t.Parallel()
+	const onlineWait = int(fullGCWindow / time.Second)
+	s := newSpace(t, func(c *Config) { c.GCWindow = 2 * fullGCWindow })
+	s.allowReclaims()
+	s.write("k")
+	s.remove()
+	s.setOffline()
+	s.maintain(onlineWait + 10)
+	s.wantReclaimable(1, false)
+	s.maintain(2 * onlineWait)
+	s.wantReclaimable(1, true)
+}
+
 func TestAKeyspaceIsReclaimedOnlyWhenNothingNeedsIt(t *testing.T) {
 	t.Parallel()
 	var needed, wanted version.Cluster
