@@ -1,9 +1,13 @@
 package etcd
 
 import (
+	"bytes"
+	"compress/gzip"
 	"context"
+	"errors"
 	"io"
 	"net"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -18,12 +22,38 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/muxport"
 )
 
+// chunkedGzip writes a gzip member for each chunk, and compresses a run of equal chunks only once.
+// Under the race detector, compressing the largest message would take seconds of CPU time.
+type chunkedGzip struct{}
+
+func (chunkedGzip) Type() string { return "gzip" }
+
+func (chunkedGzip) Do(w io.Writer, message []byte) error {
+	var previous []byte
+	var member bytes.Buffer
+	for chunk := range slices.Chunk(message, 64<<10) {
+		if !bytes.Equal(chunk, previous) {
+			previous = chunk
+			member.Reset()
+			z := gzip.NewWriter(&member)
+			_, err := z.Write(chunk)
+			if err := errors.Join(err, z.Close()); err != nil {
+				return err
+			}
+		}
+		if _, err := w.Write(member.Bytes()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 func TestCompressedRequestsAreBoundedAfterDecompression(t *testing.T) {
 	t.Parallel()
 	p := newTestPort(t)
 	conn, err := grpc.NewClient("passthrough:///"+p.address,
 		//lint:ignore SA1019 the replacement would also enable gzip in the server under test
-		grpc.WithCompressor(grpc.NewGZIPCompressor()),
+		grpc.WithCompressor(chunkedGzip{}),
 		grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
 		t.Fatal(err)
