@@ -371,7 +371,7 @@ func (rd *read) checkAgain(now, before *state) *kv.Response {
 	if rd.isExport() { // no other read returns rows of a vacant span
 		threshold = now.thresholdBefore(rd.end)
 	}
-	if rd.ts <= threshold || rd.exportsVersions() && rd.req.ExpectedVersion < threshold {
+	if rd.ts <= threshold || rd.exportsVersions() && rd.req.ExportAfter() < threshold {
 		return belowThreshold()
 	}
 	if canary.On(canary.SkipBoundsRecheck) {

@@ -24,7 +24,7 @@ func checkExport(_ *Table, req *kv.Request) *kv.Response {
 	switch {
 	case req.Flags&^(kv.FlagVersions|kv.FlagKeysOnly) != 0:
 		return invalid("the export has unknown flags")
-	case req.Flags&kv.FlagVersions == 0 && req.ExpectedVersion != 0:
+	case req.Flags&kv.FlagVersions == 0 && req.ExportAfter() != 0:
 		return invalid("only an export of versions can start at a timestamp")
 	}
 	return validateBulkSpan(req)
@@ -59,7 +59,7 @@ func (rd *read) export(it *mvcc.Iterator) *kv.Response {
 	req := rd.req
 	o := mvcc.ExportOptions{
 		Start: rd.start, End: rd.end, Timestamp: rd.ts,
-		Versions: rd.exportsVersions(), After: req.ExpectedVersion,
+		Versions: rd.exportsVersions(), After: req.ExportAfter(),
 		KeysOnly: req.Flags&kv.FlagKeysOnly != 0, MaxBytes: req.ExportBytes(),
 	}
 	o.StartVersion, _ = kv.ParseExportCursor(req.Expected)

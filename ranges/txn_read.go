@@ -80,7 +80,7 @@ func (rd *read) newestWanted() bool {
 }
 
 // refresh validates a transaction's reads of keys and spans: there must be no version above the
-// read timestamp (ExpectedVersion) and no lock of another transaction. The client sends it once it
+// read timestamp (TxnReadTimestamp) and no lock of another transaction. The client sends it once it
 // holds all locks. The refresh first advances the clock to the commit timestamp. It counts as a
 // read at that timestamp, so later writes are above it, even under later leaders (R9).
 //
@@ -99,7 +99,7 @@ type refresh struct {
 }
 
 func checkRefresh(_ *Table, req *kv.Request) *kv.Response {
-	if req.ExpectedVersion == 0 {
+	if req.TxnReadTimestamp() == 0 {
 		return invalid("a refresh requires the read timestamp")
 	}
 	if len(req.Checks) > kv.MaxRefreshChecks {
@@ -134,7 +134,7 @@ func (f *refresh) answer(resp *kv.Response) {
 }
 
 // at returns the timestamp at which the response must remain valid.
-func (f *refresh) at() hlc.Timestamp { return max(f.req.Timestamp, f.req.ExpectedVersion) }
+func (f *refresh) at() hlc.Timestamp { return max(f.req.Timestamp, f.req.TxnReadTimestamp()) }
 
 // Run confirms leadership.
 func (f *refresh) Run() {
@@ -173,7 +173,7 @@ func (f *refresh) Granted() {
 	case !holdsCheck(s.desc, f.reads[0]):
 		f.answer(r.table.wrongRange(f.req.Key, f.req.End))
 		return
-	case f.req.ExpectedVersion < s.threshold:
+	case f.req.TxnReadTimestamp() < s.threshold:
 		// assume a conflict: a deletion after the read may have been garbage collected
 		f.answer(changed())
 		return
@@ -216,7 +216,7 @@ func (f *refresh) Aborted() { f.answer(f.r.notLeader(false)) }
 func (f *refresh) firstChanged() (stale int, failure *kv.Response) {
 	first, expiry := -1, int64(0)
 	for i, c := range f.reads {
-		newer, next, err := f.r.changesSince(c.Key, endOf(&c), f.req.ExpectedVersion)
+		newer, next, err := f.r.changesSince(c.Key, endOf(&c), f.req.TxnReadTimestamp())
 		if err != nil {
 			return -1, internalError(err)
 		}
@@ -260,7 +260,7 @@ func (f *refresh) validate(before *state) {
 		f.answer(r.table.wrongRange(req.Key, req.End))
 	case stale >= 0:
 		f.answer(about(stale, changed()))
-	case req.ExpectedVersion < now.threshold:
+	case req.TxnReadTimestamp() < now.threshold:
 		f.answer(changed())
 	default:
 		if w := r.table.cfg.Witness; w != nil {

@@ -158,7 +158,7 @@ func (g *ingest) Granted() {
 		Start: req.Key, End: []byte(g.hold.End), Rows: req.Value,
 		Replace: req.Flags&kv.FlagReplace != 0, MaxDeleteBytes: r.table.cfg.piece(maxPayloadBytes),
 		Timestamp: req.Timestamp,
-		KeepAfter: min(req.Timestamp, cmp.Or(req.ExpectedVersion, hlc.MaxTimestamp)),
+		KeepAfter: min(req.Timestamp, cmp.Or(req.KeepAfter(), hlc.MaxTimestamp)),
 	}
 	r.offWorker(func() func() {
 		plan, err := mvcc.PlanIngest(r.table.cfg.Store.State().DB(), o)

@@ -1,9 +1,23 @@
 package kv
 
-import "time"
+import (
+	"time"
 
-// Request.Limit and Response.Count mean different things for different verbs and codes. Released
-// nodes fix that encoding, so these methods name the meanings. Give a new one its own field.
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+)
+
+// Request.ExpectedVersion, Request.Limit and Response.Count mean different things for different
+// verbs and codes. Released nodes fix that encoding, so these methods name the meanings. Give a new
+// one its own field.
+
+// TxnReadTimestamp returns the snapshot that the request's transaction has read.
+func (r *Request) TxnReadTimestamp() hlc.Timestamp { return r.ExpectedVersion }
+
+// ExportAfter returns the exclusive start of the interval of an export with FlagVersions.
+func (r *Request) ExportAfter() hlc.Timestamp { return r.ExpectedVersion }
+
+// KeepAfter returns the version above which an ingest leaves existing keys alone, or 0.
+func (r *Request) KeepAfter() hlc.Timestamp { return r.ExpectedVersion }
 
 // TTL returns how long a keep-alive, a heartbeat or a reservation is to last.
 func (r *Request) TTL() time.Duration { return time.Duration(r.Limit) * time.Millisecond }

@@ -131,8 +131,8 @@ type Request struct {
 	Expect          Expect
 	Identity        Identity      // writes only
 	Timestamp       hlc.Timestamp // reads and range deletions; if 0, the leader picks one
-	ExpectedVersion hlc.Timestamp
-	Limit           uint32 // scans: maximum rows, or 0 for MaxScanLimit; see accessors.go
+	ExpectedVersion hlc.Timestamp // compare-and-swap; see also PageBytes and accessors.go
+	Limit           uint32        // scans: maximum rows, or 0 for MaxScanLimit; see accessors.go
 	Key             []byte
 	End             []byte
 	Value           []byte
