@@ -25,7 +25,10 @@ import (
 // write must still be applied once, and each watcher must get every change in order.
 func TestScarceMemoryLosesAndRepeatsNothing(t *testing.T) {
 	t.Parallel()
-	const clients, rounds = 6, 4
+	clients, rounds := 6, 4
+	if testing.Short() {
+		clients = 4 // the watched bytes grow with the square, and the race detector checks each
+	}
 	r, api := apiNode(t, func(cfg *Config) { cfg.ClientBytes, cfg.Etcd = 2<<20, "127.0.0.1:0" })
 	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	defer cancel()
@@ -79,7 +82,7 @@ func TestScarceMemoryLosesAndRepeatsNothing(t *testing.T) {
 			return err
 		})
 		group.Go(func() error {
-			return watchRevisions(ctx, conn, key, first.Header.Revision+1, clients*rounds)
+			return watchRevisions(ctx, conn, key, first.Header.Revision+1, int64(clients*rounds))
 		})
 	}
 	noErrors(t, group.Wait())
@@ -91,7 +94,7 @@ func TestScarceMemoryLosesAndRepeatsNothing(t *testing.T) {
 	}
 	last, err := etcd.Range(ctx, &pb.RangeRequest{Key: key})
 	noErrors(t, err)
-	if got := last.Kvs[0].Version; got != 1+clients*rounds || r.n.memory.Stats().Refused == 0 {
+	if got := last.Kvs[0].Version; int(got) != 1+clients*rounds || r.n.memory.Stats().Refused == 0 {
 		t.Errorf("the etcd key was written %d times; the budget is %+v", got, r.n.memory.Stats())
 	}
 	wait.For(t, "idle watches to hold next to nothing", func() bool {
