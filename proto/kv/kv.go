@@ -136,7 +136,7 @@ type Request struct {
 	Key             []byte
 	End             []byte
 	Value           []byte
-	Expected        []byte
+	Expected        []byte // compare-and-swap; see also User and ExportCursor
 	Ops             []Op
 	Anchor          []byte   // lock: the key at which the transaction's commit record is stored
 	Checks          []Check  // atomic: must have no version above ExpectedVersion
