@@ -35,7 +35,7 @@ func headline(page string) (text string, err error) {
 		median, _, _ := strings.Cut(cell("failover", column, "SIGKILL"), " / ")
 		return median
 	}
-	continuous := fmt.Sprintf("In a continuous run with default flags and 30%% of the machine's memory for each node, the cluster sustains %s puts a second, and then serves %s gets a second in a short read phase.\nEach node uses up to %s MB of memory, mostly caches and garbage, and %s MB of disk, mostly for ten minutes of overwritten values.\n",
+	continuous := fmt.Sprintf("In a continuous run with default flags and 30%% of the machine's memory for each node, the cluster sustains %s puts a second, and then serves %s gets a second in a short read phase.\nEach node uses up to %s MB of memory, mostly caches and garbage, and %s MB of disk, which includes ten minutes of overwritten values.\n",
 		cell("soak", "ops/s", steadyPuts), cell("soak", "ops/s", steadyGets),
 		cell("soak", "result", soakMemory), cell("soak", "result", soakDisk))
 	text = fmt.Sprintf("%s\n%sWith 1,000 ranges and a light load, the ranges in use on a killed node serve reads again in %s ms, and writes in %s ms.\nUnder full load, a continuous backup is %s seconds behind at p99.\n",
