@@ -400,7 +400,7 @@ func (w *watcher) catchUp(ctx context.Context) error {
 			return &compactedError{resp.CompactRevision}
 		}
 		events := slices.DeleteFunc(resp.Events, w.skips)
-		if err := w.send(ctx, resp.Header.Revision, events); err != nil {
+		if err := w.sendHistory(ctx, resp.Header.Revision, events); err != nil {
 			return err
 		}
 		w.from = resp.Header.Revision + 1

@@ -82,7 +82,7 @@ func (w *watcher) sendRevisions(ctx context.Context, queue []*revisionEvents) er
 		if batch && i+1 < len(queue) {
 			continue
 		}
-		if err := w.send(ctx, g.revision, events); err != nil {
+		if err := w.send(ctx, g.revision, events, wholeRevisions); err != nil {
 			return err
 		}
 		events, w.from = nil, g.revision+1
@@ -90,8 +90,25 @@ func (w *watcher) sendRevisions(ctx context.Context, queue []*revisionEvents) er
 	return nil
 }
 
-// send sends all of the watcher's events up to a revision.
-func (w *watcher) send(ctx context.Context, revision int64, events []*mvccpb.Event) error {
+// sendHistory sends a page of history that ends at a revision. A watcher that keeps up reads
+// history too, while its mux starts or is replaced. Revisions after its creation therefore follow
+// the same rule as queued ones.
+func (w *watcher) sendHistory(ctx context.Context, revision int64, events []*mvccpb.Event) error {
+	revisions := 0
+	for rest := events; len(rest) > 0; rest = rest[firstRevision(rest):] {
+		revisions++
+	}
+	if revisions == 0 || w.from <= w.created || w.rate.add(revisions, time.Now()) {
+		return w.send(ctx, revision, events, wholeRevisions)
+	}
+	return w.send(ctx, events[len(events)-1].Kv.ModRevision, events, firstRevision)
+}
+
+// send sends all of the watcher's events up to a revision. split returns how many of the remaining
+// events form the next response.
+func (w *watcher) send(
+	ctx context.Context, revision int64, events []*mvccpb.Event, split func([]*mvccpb.Event) int,
+) error {
 	defer memoryOf(ctx).keep(0)
 	for len(events) > 0 {
 		ready := events
@@ -102,7 +119,7 @@ func (w *watcher) send(ctx context.Context, revision int64, events []*mvccpb.Eve
 			}
 		}
 		for len(ready) > 0 {
-			n := wholeRevisions(ready)
+			n := split(ready)
 			upto := ready[n-1].Kv.ModRevision
 			if n == len(events) {
 				upto = revision
@@ -130,6 +147,15 @@ func fitting(events []*mvccpb.Event) int {
 	return len(events)
 }
 
+// firstRevision returns how many of the events have the same revision as the first.
+func firstRevision(events []*mvccpb.Event) int {
+	n := 1
+	for n < len(events) && events[n].Kv.ModRevision == events[0].Kv.ModRevision {
+		n++
+	}
+	return n
+}
+
 // wholeRevisions is like fitting, but counts whole revisions. A client resumes after the revision
 // of the last event that it received, so a response must never end within a revision.
 func wholeRevisions(events []*mvccpb.Event) int {
@@ -139,10 +165,7 @@ func wholeRevisions(events []*mvccpb.Event) int {
 	}
 	split := events[n].Kv.ModRevision
 	if split == events[0].Kv.ModRevision {
-		for n < len(events) && events[n].Kv.ModRevision == split {
-			n++
-		}
-		return n
+		return firstRevision(events)
 	}
 	for events[n-1].Kv.ModRevision == split {
 		n--

@@ -1,12 +1,16 @@
 package etcd
 
 import (
+	"context"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
 
 // countingStream counts the responses and events that are sent on a watch stream.
@@ -46,6 +50,68 @@ func TestOnlyBusyWatchersGetBatches(t *testing.T) {
 			if stream.responses != want || stream.events != queues*revisions {
 				t.Errorf("with a queue every %v: %d events in %d responses, want %d in %d",
 					every, stream.events, stream.responses, queues*revisions, want)
+			}
+		})
+	}
+}
+
+// slowLeader begins a range watch only when release is closed.
+type slowLeader struct {
+	*memory
+	release chan struct{}
+}
+
+func (l slowLeader) Watch(
+	ctx context.Context, start, end, previous []byte, changed func([]Change, hlc.Timestamp) error,
+) error {
+	select {
+	case <-l.release:
+	case <-ctx.Done():
+	}
+	return l.memory.Watch(ctx, start, end, previous, changed)
+}
+
+func TestWritesWhileTheMuxStartsAreBatchedLikeLaterOnes(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		from   int64
+		prev   bool
+		puts   int
+		events []int // in each response; the last revision deletes two keys
+	}{
+		"from now":               {0, false, 2, []int{1, 1, 2}},
+		"from the next revision": {3, false, 2, []int{1, 1, 2}},
+		"from a future revision": {4, false, 2, []int{1, 2}},
+		"with previous values":   {0, true, 2, []int{1, 1, 2}},
+		"from an old revision":   {2, false, 2, []int{5}},
+		"busy":                   {0, false, maxUnbatched, []int{maxUnbatched + 2}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			leader := slowLeader{newMemory(), make(chan struct{})}
+			s := serve(t, leader.memory)
+			s.cfg.Backend = leader
+			put(t, s, "a")
+			w, key, end := open(t, s), []byte("a"), []byte("c")
+			w.watch(t, &pb.WatchCreateRequest{
+				Key: key, RangeEnd: end, StartRevision: c.from, PrevKv: c.prev,
+			})
+			for range c.puts {
+				put(t, s, "b")
+			}
+			do(t, s.DeleteRange, &pb.DeleteRangeRequest{Key: key, RangeEnd: end})
+			put(t, s, "unwatched")
+			close(leader.release)
+			var events []int
+			for deleted := false; !deleted; {
+				r := w.next(t)
+				last := r.Events[len(r.Events)-1]
+				if len(c.events) > 1 && r.Header.Revision != last.Kv.ModRevision {
+					t.Errorf("revision %d has the header of %d", last.Kv.ModRevision, r.Header.Revision)
+				}
+				events, deleted = append(events, len(r.Events)), last.Type == mvccpb.Event_DELETE
+			}
+			if !slices.Equal(events, c.events) {
+				t.Errorf("the responses have %v events, want %v", events, c.events)
 			}
 		})
 	}
