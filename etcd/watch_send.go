@@ -62,12 +62,12 @@ func (w *watcher) drain(ctx context.Context) error {
 // queue of a busy watcher is sent as one batch. Once an event lacks its previous value, the
 // remaining revisions are also batched, to reduce round trips to the leader.
 func (w *watcher) sendRevisions(ctx context.Context, queue []*revisionEvents) error {
+	for len(queue) > 0 && queue[0].revision < w.from { // sent from history, or before the start
+		queue = queue[1:]
+	}
 	var events []*mvccpb.Event
 	batch := w.rate.add(len(queue), time.Now())
 	for i, g := range queue {
-		if g.revision < w.from {
-			continue
-		}
 		for _, e := range g.inOrder(w.part(g)) {
 			if !w.wants(e) {
 				continue
@@ -91,8 +91,8 @@ func (w *watcher) sendRevisions(ctx context.Context, queue []*revisionEvents) er
 }
 
 // sendHistory sends a page of history that ends at a revision. A watcher that keeps up reads
-// history too, while its mux starts or is replaced. Revisions after its creation therefore follow
-// the same rule as queued ones.
+// history too, while its mux starts or is replaced. A page that begins after the watcher's creation
+// is therefore batched only if the watcher is busy.
 func (w *watcher) sendHistory(ctx context.Context, revision int64, events []*mvccpb.Event) error {
 	revisions := 0
 	for rest := events; len(rest) > 0; rest = rest[firstRevision(rest):] {

@@ -55,6 +55,24 @@ func TestOnlyBusyWatchersGetBatches(t *testing.T) {
 	}
 }
 
+func TestQueuedRevisionsThatCameFromHistoryDoNotMakeAWatcherBusy(t *testing.T) {
+	t.Parallel()
+	const unsent = 2
+	stream, w := &countingStream{}, &watcher{key: []byte("k"), from: maxUnbatched}
+	w.session = &watchSession{s: &Server{}, stream: stream, all: map[int64]*watcher{0: w}}
+	var queue []*revisionEvents
+	for revision := range w.from + unsent {
+		e := &mvccpb.Event{Kv: &mvccpb.KeyValue{Key: w.key, ModRevision: revision}}
+		queue = append(queue, &revisionEvents{revision: revision, events: []*mvccpb.Event{e}})
+	}
+	if err := w.sendRevisions(t.Context(), queue); err != nil {
+		t.Fatal(err)
+	}
+	if stream.responses != unsent || stream.events != unsent {
+		t.Errorf("%d events in %d responses, want %d of each", stream.events, stream.responses, unsent)
+	}
+}
+
 // slowLeader begins a range watch only when release is closed.
 type slowLeader struct {
 	*memory
