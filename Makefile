@@ -54,8 +54,9 @@ PLANTED = $(sort $(dir $(shell grep -rl --include='*.go' '^//go:build canary' .)
 # The race detector makes nodes about ten times slower. Tests with real nodes therefore run alone and
 # few at a time; otherwise they starve each other past the nodes' own timeouts.
 # By default, it also remaps the shadow memory of each large allocation, and the resulting page faults
-# take up to half of the CPU time of tests with large values.
-RACE = CGO_ENABLED=1 GORACE="clear_shadow_mmap_threshold=$$((64 << 20)) $(GORACE)" \
+# take up to half of the CPU time of tests with large values. The threshold must stay below the blocks
+# of hugepages.Reserve, or each node touches 2 GiB of shadow memory at startup.
+RACE = CGO_ENABLED=1 GORACE="clear_shadow_mmap_threshold=$$((2 << 20)) $(GORACE)" \
   $(GO) test -vet=off -race -gcflags=all=-dwarf=false -short -timeout 30m
 
 # The simulation: the first seed, the number of seeds, and the number of additional runs with a
