@@ -65,8 +65,10 @@ func TestQueuedRevisionsThatCameFromHistoryDoNotMakeAWatcherBusy(t *testing.T) {
 		e := &mvccpb.Event{Kv: &mvccpb.KeyValue{Key: w.key, ModRevision: revision}}
 		queue = append(queue, &revisionEvents{revision: revision, events: []*mvccpb.Event{e}})
 	}
-	if err := w.sendRevisions(t.Context(), queue); err != nil {
-		t.Fatal(err)
+	for range 2 { // the second time, the whole queue has been sent
+		if err := w.sendRevisions(t.Context(), queue); err != nil {
+			t.Fatal(err)
+		}
 	}
 	if stream.responses != unsent || stream.events != unsent {
 		t.Errorf("%d events in %d responses, want %d of each", stream.events, stream.responses, unsent)
