@@ -254,6 +254,7 @@ func (c *Core) revived(now time.Duration, n ids.NodeID) {
 		next := g.next
 		if g.blamed == n {
 			g.blamed, g.since, g.pause = 0, now, 0
+			g.entry.outage = nil // the leader was only slow
 			if g.entry.leader == 0 && !c.link(n).leaving && g.entry.holds(n) {
 				g.entry.leader = n
 			}
@@ -278,7 +279,7 @@ func (c *Core) leaderFound(now time.Duration, l *subrequest, by ids.NodeID) {
 	if e == nil {
 		return
 	}
-	e.leader, e.failingSince = by, 0
+	e.leader = by
 	g := e.gate
 	if g == nil {
 		return

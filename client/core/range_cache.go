@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"slices"
-	"time"
 
 	"github.com/tidwall/btree"
 
@@ -30,8 +29,7 @@ type entry struct {
 	gate      *gate      // non-nil while requests wait for a leader
 	suspect   bool       // a response showed the entry to be stale: look it up before the next use
 	emptyFrom []byte     // the last scan found no keys from here to the end; nil if unknown
-	// failingSince is the end of the first backoff since the leader last answered; see shedLost.
-	failingSince time.Duration
+	outage    *outage    // set while the range seems to have no leader; see shedLost
 }
 
 // newEntry copies what routing needs, so that the entry keeps no reply alive.

@@ -44,6 +44,9 @@ func (c *Core) rangeAnswered(
 	if r.MaybeApplied {
 		l.open = true
 	}
+	if e := l.entry; e != nil && e.outage != nil && c.showsLeader(now, r) {
+		e.outage = nil
+	}
 	switch r.Code {
 	case kv.CodeOK, kv.CodeNotFound, kv.CodeConflict:
 		if current || l.req.Flags&kv.FlagAnyCopy == 0 { // or a follower may have served it

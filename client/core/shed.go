@@ -15,16 +15,38 @@ const lostAfter = 2 * time.Second
 // scarce must not block or call the core.
 func (c *Core) ShedWhen(scarce func() bool) { c.scarce = scarce }
 
+// outage is an unbroken series of backoffs during which nothing showed that a range has a leader.
+// It outlasts the range's gate, so that each further call does not hold memory for lostAfter.
+type outage struct {
+	first, last time.Duration // when those backoffs ended
+}
+
+// showsLeader reports whether a response ends an outage. A node that is short of memory is often
+// slow enough to be suspect, but replicas name a leader only while it is live. A hint to a healthy
+// node does not count, because that node's own response shows whether it serves the range.
+func (c *Core) showsLeader(now time.Duration, r *kv.Response) bool {
+	if r.Code == kv.CodeNotLeader {
+		return r.Leader != 0 && !c.healthy(now, r.Leader)
+	}
+	return r.Code != kv.CodeUnavailable && r.Code != kv.CodeWrongRange
+}
+
 // shedLost is called after l's backoff. It may end l's call, and those that wait behind it.
 func (c *Core) shedLost(now time.Duration, l *subrequest) {
 	e := l.entry
 	if c.scarce == nil || e == nil {
 		return
 	}
-	if e.failingSince == 0 {
-		e.failingSince = now
+	if l.gate == nil && e.leader != 0 {
+		return // the leader is only busy
 	}
-	if now-e.failingSince < lostAfter || !c.scarce() {
+	// Probes back off for much less than lostAfter. During a longer gap no call was searching for
+	// the leader, so the range may have had one.
+	if e.outage == nil || now-e.outage.last >= lostAfter {
+		e.outage = &outage{first: now}
+	}
+	e.outage.last = now
+	if now-e.outage.first < lostAfter || !c.scarce() {
 		return
 	}
 	var waiting []*subrequest
