@@ -332,9 +332,13 @@ func TestLargeWritesToALostRangeYieldTheirMemory(t *testing.T) {
 			wait.For(t, name+" to hold memory", func() bool {
 				return len(ended) > 0 || o.nodes[0].n.memory.Stats().Reserved >= len(value)
 			})
-			if _, err := o.etcd.Put(t.Context(), put); err != nil {
-				t.Fatalf("a healthy keyspace, beside a stalled %s: %v", name, err)
-			}
+			// A put that overtakes the write does not wait for its memory, and so does not end it.
+			wait.For(t, name+" to yield to a put", func() bool {
+				if _, err := o.etcd.Put(t.Context(), put); err != nil {
+					t.Fatalf("a healthy keyspace, beside a stalled %s: %v", name, err)
+				}
+				return len(ended) > 0
+			})
 			if <-ended == nil {
 				t.Errorf("%s succeeded on a lost range", name)
 			}

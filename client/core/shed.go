@@ -15,8 +15,8 @@ const lostAfter = 2 * time.Second
 // scarce must not block or call the core.
 func (c *Core) ShedWhen(scarce func() bool) { c.scarce = scarce }
 
-// outage is an unbroken series of backoffs during which nothing showed that a range has a leader.
-// It outlasts the range's gate, so that each further call does not hold memory for lostAfter.
+// outage is an unbroken series of backoffs in the search for a range's leader. It outlasts the
+// range's gate, so that each further call does not hold memory for lostAfter.
 type outage struct {
 	first, last time.Duration // when those backoffs ended
 }
@@ -37,7 +37,7 @@ func (c *Core) shedLost(now time.Duration, l *subrequest) {
 	if c.scarce == nil || e == nil {
 		return
 	}
-	if l.gate == nil && e.leader != 0 {
+	if l.gate == nil && e.leader != 0 && !e.suspect {
 		return // the leader is only busy
 	}
 	// Probes back off for much less than lostAfter. During a longer gap no call was searching for
@@ -46,6 +46,9 @@ func (c *Core) shedLost(now time.Duration, l *subrequest) {
 		e.outage = &outage{first: now}
 	}
 	e.outage.last = now
+	if g := l.gate; g != nil && g.blamed != 0 && g.pauses == 1 {
+		return // the leader has just become suspect, and the probe has yet to query the followers
+	}
 	if now-e.outage.first < lostAfter || !c.scarce() {
 		return
 	}

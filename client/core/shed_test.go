@@ -63,6 +63,13 @@ func TestCallsToARangeWithALeaderAreNotShed(t *testing.T) {
 			w.run(time.Minute, nil)
 			w.stall(brief, 1, 2, 3)
 		},
+		"the leader stalls just after an outage": func(w *world, u *user, r *model.Range) {
+			r.Leader = 0
+			u.wait(get("k"), 0)
+			r.Leader = 1
+			u.core.cache.find(key("k"), false).leader = 1 // as a lookup does
+			w.stall(brief, 1)
+		},
 		"an overloaded leader delayed a retry": func(w *world, u *user, r *model.Range) {
 			r.Frozen = &kv.Response{Code: kv.CodeOverloaded, RetryAfterMillis: 50}
 			w.after(10*time.Millisecond, func() { r.Frozen, w.delay[1] = nil, DefaultPingAfter })
@@ -107,12 +114,16 @@ func TestCallsToARangeWithALeaderAreNotShed(t *testing.T) {
 
 func TestCallsAreShedHoweverTheRangeIsLost(t *testing.T) {
 	t.Parallel()
+	reject := func(code kv.Code) func(*world, *model.Range) {
+		return func(_ *world, r *model.Range) { r.Frozen = &kv.Response{Code: code} }
+	}
 	for name, lose := range map[string]func(*world, *model.Range){
 		"no quorum":      func(w *world, r *model.Range) { w.kill(1); w.kill(2); r.Leader = 0 },
 		"all crashed":    func(w *world, _ *model.Range) { w.kill(1); w.kill(2); w.kill(3) },
 		"all silent":     func(w *world, _ *model.Range) { w.stall(time.Hour, 1, 2, 3) },
-		"unready leader": func(_ *world, r *model.Range) { r.Frozen = &kv.Response{Code: kv.CodeNotLeader} },
-		"unavailable":    func(_ *world, r *model.Range) { r.Frozen = &kv.Response{Code: kv.CodeUnavailable} },
+		"unready leader": reject(kv.CodeNotLeader),
+		"unavailable":    reject(kv.CodeUnavailable),
+		"stale lookups":  reject(kv.CodeWrongRange),
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
