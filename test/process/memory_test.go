@@ -152,7 +152,9 @@ func (r *memoryRig) total(t *testing.T, metric string) (sum float64) {
 
 // flood makes a call from all callers at once.
 func (r *memoryRig) flood(t *testing.T, call largeCaller, slow bool) {
-	ctx, cancel := context.WithCancel(t.Context())
+	// The callers queue more work than a small machine does within the nodes' default timeouts. So
+	// they send a deadline that outlasts the waits below.
+	ctx, cancel := context.WithTimeout(t.Context(), 2*wait.Timeout+*memoryTime)
 	var callers sync.WaitGroup
 	defer callers.Wait()
 	defer cancel()

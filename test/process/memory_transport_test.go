@@ -9,6 +9,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -85,6 +86,16 @@ func overGRPC(address, method string, request []byte, want wanted) largeCaller {
 	}
 }
 
+// requestStart returns the first lines of an HTTP request, which pass on ctx's deadline.
+func requestStart(ctx context.Context, method, path string) string {
+	deadline, _ := ctx.Deadline()
+	millis := time.Until(deadline).Milliseconds()
+	if strings.HasPrefix(path, "/v3/") { // the etcd gateway
+		return fmt.Sprintf("%s %s HTTP/1.1\r\nGrpc-Timeout: %dm\r\n", method, path, millis)
+	}
+	return fmt.Sprintf("%s %s?timeout=%dms HTTP/1.1\r\n", method, path, millis)
+}
+
 func overHTTP(address, method, path string, body []byte, want wanted) largeCaller {
 	return func(ctx context.Context, _ int, pause func()) error {
 		conn, err := net.Dial("tcp", address)
@@ -95,7 +106,7 @@ func overHTTP(address, method, path string, body []byte, want wanted) largeCalle
 		defer cancel()
 		context.AfterFunc(ctx, func() { _ = conn.Close() })
 		_ = conn.(*net.TCPConn).SetLinger(0) // or the node would still receive what is buffered
-		header := fmt.Appendf(nil, "%s %s HTTP/1.1\r\nHost: %s\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n", method, path, address, len(body))
+		header := fmt.Appendf(nil, "%sHost: %s\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n", requestStart(ctx, method, path), address, len(body))
 		if _, err := (&net.Buffers{header, body}).WriteTo(conn); err != nil {
 			return err
 		}
