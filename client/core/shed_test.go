@@ -132,7 +132,8 @@ func TestCallsAreShedHoweverTheRangeIsLost(t *testing.T) {
 			began := w.now
 			for i := range 4 { // only the first call waits for lostAfter
 				r := u.wait(get("k"), time.Minute)
-				if took := w.now - began; r.Code != kv.CodeUnavailable || took < lostAfter || took > 2*lostAfter {
+				took := w.now - began
+				if r.Code != kv.CodeUnavailable || took < lostAfter || took > 2*lostAfter {
 					t.Fatalf("call %d ended with %v, %v into the outage", i, r.Code, took)
 				}
 			}
