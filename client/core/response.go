@@ -171,6 +171,7 @@ func (c *Core) hinted(now time.Duration, l *subrequest, from, leader ids.NodeID,
 // route, and otherwise looks the range up.
 func (c *Core) wrongRange(now time.Duration, l *subrequest, from ids.NodeID, current bool) {
 	l.note(from, "has no replica of the key's range")
+	l.misrouted = true
 	if l.followerRead() {
 		c.refusedBy(now, l, from, 0, current)
 		return

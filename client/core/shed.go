@@ -33,11 +33,12 @@ func (c *Core) showsLeader(now time.Duration, r *kv.Response) bool {
 
 // shedLost is called after l's backoff. It may end l's call, and those that wait behind it.
 func (c *Core) shedLost(now time.Duration, l *subrequest) {
-	e := l.entry
+	e, misrouted := l.entry, l.misrouted
+	l.misrouted = false
 	if c.scarce == nil || e == nil {
 		return
 	}
-	if l.gate == nil && e.leader != 0 && !e.suspect {
+	if l.gate == nil && e.leader != 0 && !misrouted {
 		return // the leader is only busy
 	}
 	// Probes back off for much less than lostAfter. During a longer gap no call was searching for

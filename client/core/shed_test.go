@@ -124,6 +124,11 @@ func TestCallsAreShedHoweverTheRangeIsLost(t *testing.T) {
 		"unready leader": reject(kv.CodeNotLeader),
 		"unavailable":    reject(kv.CodeUnavailable),
 		"stale lookups":  reject(kv.CodeWrongRange),
+		"moved away": func(w *world, _ *model.Range) {
+			w.handle = func(_ ids.NodeID, r *kv.Request) *kv.Response {
+				return &kv.Response{ID: r.ID, Code: kv.CodeWrongRange}
+			}
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -47,6 +47,7 @@ type subrequest struct {
 	held *kv.Response
 
 	lookupFailed bool // its last lookup ended with an error
+	misrouted    bool // it has received WrongRange since its last backoff; see shedLost
 
 	hops   int        // sends and lookups since the last backoff
 	pauses int        // backoffs since the last success
