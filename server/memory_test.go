@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"slices"
 	"strings"
 	"sync"
@@ -142,5 +143,29 @@ func TestConditionsOnLargeValuesNeedMemoryForOne(t *testing.T) {
 		if err != nil || got.Code != want || want == kv.CodeConflict && string(got.Value) != value {
 			t.Errorf("condition %d: got %+v, %v", expect, got, err)
 		}
+	}
+}
+
+func TestCallThatGetsNoMemoryInTimeIsRefusedAsOverloaded(t *testing.T) {
+	t.Parallel()
+	r, _ := apiNode(t)
+	put := func(timeout string) int {
+		request, err := http.NewRequestWithContext(t.Context(), http.MethodPut,
+			"http://"+r.n.s.APIAddr()+"/v1/keys/k?timeout="+timeout,
+			strings.NewReader(strings.Repeat("v", 2*membudget.Small)))
+		noErrors(t, err)
+		response, err := http.DefaultClient.Do(request)
+		noErrors(t, err)
+		noErrors(t, response.Body.Close())
+		return response.StatusCode
+	}
+	all := r.n.memory.ConnOf(t.Context()).Claim(membudget.Call)
+	all.Add(r.n.memory.Stats().Limit)
+	if code := put("50ms"); code != http.StatusTooManyRequests {
+		t.Errorf("without memory, the status is %d", code)
+	}
+	all.Release()
+	if code := put("1m"); code != http.StatusNoContent {
+		t.Errorf("with memory, the status is %d", code)
 	}
 }
