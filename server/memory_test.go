@@ -149,12 +149,14 @@ func TestConditionsOnLargeValuesNeedMemoryForOne(t *testing.T) {
 func TestCallThatGetsNoMemoryInTimeIsRefusedAsOverloaded(t *testing.T) {
 	t.Parallel()
 	r, _ := apiNode(t)
+	web := &http.Client{Transport: &http.Transport{}} // other tests close the default connections
+	defer web.CloseIdleConnections()
 	put := func(timeout string) int {
 		request, err := http.NewRequestWithContext(t.Context(), http.MethodPut,
 			"http://"+r.n.s.APIAddr()+"/v1/keys/k?timeout="+timeout,
 			strings.NewReader(strings.Repeat("v", 2*membudget.Small)))
 		noErrors(t, err)
-		response, err := http.DefaultClient.Do(request)
+		response, err := web.Do(request)
 		noErrors(t, err)
 		noErrors(t, response.Body.Close())
 		return response.StatusCode

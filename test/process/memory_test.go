@@ -153,7 +153,7 @@ func (r *memoryRig) total(t *testing.T, metric string) (sum float64) {
 // flood makes a call from all callers at once.
 func (r *memoryRig) flood(t *testing.T, call largeCaller, slow bool) {
 	// The callers queue more work than a small machine does within the nodes' default timeouts. So
-	// they send a deadline, which replaces those of the public API and of etcd scans.
+	// they send a deadline, which overrides the defaults of the public API and of etcd scans.
 	ctx, cancel := context.WithTimeout(t.Context(), 2*wait.Timeout+*memoryTime)
 	var callers sync.WaitGroup
 	defer callers.Wait()
