@@ -88,11 +88,26 @@ func (c *cluster) addNode(id ids.NodeID, tune func(*Config)) *node {
 	return n
 }
 
+const reserveBytes = 64 << 20
+
+// lowDisk is short of space, but accepts new data. A store notices that only in CheckDisk.
+type lowDisk struct{ vfs.FS }
+
+func (lowDisk) GetDiskUsage(string) (vfs.DiskUsage, error) {
+	return vfs.DiskUsage{TotalBytes: 8 * reserveBytes, AvailBytes: reserveBytes * 7 / 4}, nil
+}
+
+func (n *node) runShortOfSpace() {
+	if _, _, err := n.store.CheckDisk(); err != nil || !n.store.ShortOfSpace() {
+		n.c.t.Fatalf("node %d is not short of space: %v", n.id, err)
+	}
+}
+
 func (n *node) open(create bool) {
 	n.c.t.Helper()
 	draws := uint64(n.id) << 32
 	s, err := store.Open(store.Options{
-		Dir: "data", FS: n.fs, Create: create, Simulated: true, ReserveBytes: 1,
+		Dir: "data", FS: lowDisk{n.fs}, Create: create, Simulated: true, ReserveBytes: reserveBytes,
 		CacheBytes: 1 << 20, MemTableBytes: 1 << 20,
 		Logger: slog.New(slog.DiscardHandler),
 		Fatal:  func(msg string) { panic("fatal store error: " + msg) },

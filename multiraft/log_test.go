@@ -388,6 +388,78 @@ func TestALogIsKeptForASnapshotInFlight(t *testing.T) {
 	}
 }
 
+// sendingFromLowDisk returns the leader of a large group, whose snapshot node 2 has yet to install.
+func sendingFromLowDisk(t *testing.T) (*cluster, *machine) {
+	t.Helper()
+	c := newCluster(t, 2, func(cfg *Config) { cfg.TruncateEntries, cfg.MaxLogBytes = 4, 1<<10 })
+	c.bootstrap(7, 1)
+	m := c.elect(7, 1)
+	m.g.cfg.Size = func() int64 { return 64 << 20 }
+	m.n.runShortOfSpace()
+	c.nodes[2].holdJobs = true
+	if err := m.change(simple, "l2"); err != nil {
+		t.Fatal(err)
+	}
+	if c.tick(4); len(m.g.sending) != 1 {
+		t.Fatalf("%d snapshots in flight", len(m.g.sending))
+	}
+	return c, m
+}
+
+// The writes go on after the transfer, before the leader has heard from the receiver.
+func TestALowDiskDoesNotRepeatASnapshot(t *testing.T) {
+	t.Parallel()
+	for _, silentTicks := range []int{0, 2 * activeElections * electionTicks} {
+		c, m := sendingFromLowDisk(t)
+		c.drop = func(from, _ ids.NodeID, _ *Message) bool { return from == 2 }
+		c.tick(silentTicks)
+		for _, installing := range []bool{true, false} {
+			c.nodes[2].holdJobs = installing
+			for i := range 20 {
+				m.put(fmt.Sprintf("%0200d", i))
+			}
+		}
+		c.drop = nil
+		c.tick(10)
+		c.agree(7, 1, 2)
+		if sent := m.n.host.Metrics().SnapshotsSent; sent != 1 {
+			t.Errorf("the receiver was silent for %d ticks: %d snapshots", silentTicks, sent)
+		}
+	}
+}
+
+func TestAStuckSnapshotDoesNotFillALowDisk(t *testing.T) {
+	t.Parallel()
+	const budget, entry = 4 << 20, 100 << 10 // the journal's budget in a simulated store
+	c, m := sendingFromLowDisk(t)
+	for range budget * 3 / 2 / entry {
+		m.put(strings.Repeat("x", entry))
+		if err := errors.Join(m.n.store.Flush(), m.n.store.DeleteObsoleteSegments()); err != nil {
+			t.Fatal(err)
+		}
+		m.n.host.RewriteOldEntries()
+	}
+	if c.runUntilIdle(); m.g.log.Bytes() > budget*9/8 {
+		t.Errorf("the log has %d bytes", m.g.log.Bytes())
+	}
+	c.nodes[2].holdJobs = false
+	c.tick(10)
+	c.agree(7, 1, 2)
+}
+
+func TestALowDiskKeepsNoLongLogForAnAbsentNode(t *testing.T) {
+	t.Parallel()
+	for _, id := range []ids.NodeID{1, 2} { // the leader, and a follower
+		l, leaders := withAbsentNode(t, 1, time.Hour)
+		m := l.nodes[id].machines[7]
+		m.n.host.cfg.MaxLogBytes, m.g.cfg.Size = 4<<10, func() int64 { return 64 << 20 }
+		m.n.runShortOfSpace()
+		if writeKiB(l, leaders[0], 30, 1); m.g.log.Bytes() > 10<<10 {
+			t.Errorf("node %d keeps %d bytes of log", id, m.g.log.Bytes())
+		}
+	}
+}
+
 // A large group keeps a longer log, since the writes made while a follower restarts or receives a
 // snapshot are small compared with its state.
 func TestALargeGroupKeepsALongerLog(t *testing.T) {

@@ -158,6 +158,8 @@ func (g *Group) snapshotDone(to uint64, index ids.Index, err error) {
 		g.worker.metrics.snapshotsFailed.Add(1)
 		g.host.cfg.Logger.Warn("snapshot failed; raft will retry",
 			"range", g.cfg.Range, "replica", to, "index", index, "error", err)
+	} else if p := g.peer(ids.ReplicaID(to)); p != nil {
+		p.seen = g.worker.now // retains the log until its acknowledgement arrives
 	}
 	g.rn.ReportSnapshot(to, status)
 	g.wake()

@@ -128,11 +128,15 @@ func (g *Group) announceSafeIndex() {
 
 // truncatableIndex returns the index up to which the log may be truncated.
 func (g *Group) truncatableIndex(applied ids.Index) ids.Index {
-	to := min(g.truncation.safe, applied)
+	return g.capAtSnapshots(min(g.truncation.safe, applied))
+}
+
+// capAtSnapshots lowers an index to that of the oldest outgoing snapshot.
+func (g *Group) capAtSnapshots(index ids.Index) ids.Index {
 	for _, sn := range g.sending {
-		to = min(to, sn.index)
+		index = min(index, sn.index)
 	}
-	return to
+	return index
 }
 
 func (g *Group) hasAbsentMember() bool {
@@ -221,9 +225,10 @@ func (g *Group) stateBytes() int64 {
 
 // logLimit returns how large the log may grow for the sake of lagging followers: until a snapshot
 // is cheaper. The log must also retain the writes made while a snapshot is sent, or the follower
-// would need one after another.
+// would need one after another. That holds on a low disk too, which the journal's budget protects.
+// Only a follower gives way there, because its log merely stands by for a change of leader.
 func (g *Group) logLimit() int64 {
-	if g.host.cfg.Store.ShortOfSpace() {
+	if !g.status.IsLeader && g.host.cfg.Store.ShortOfSpace() {
 		return g.host.cfg.MaxLogBytes
 	}
 	return max(g.host.cfg.MaxLogBytes, g.stateBytes())
@@ -231,7 +236,7 @@ func (g *Group) logLimit() int64 {
 
 // safeIndex returns the lowest match index among the replicas that the leader waits for.
 func (g *Group) safeIndex() ids.Index {
-	safe := g.applied
+	safe := g.capAtSnapshots(g.applied) // a receiver may be silent, and the safe index never falls
 	g.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
 		// A replica that is not in the descriptor yet counts as active.
 		if p := g.peer(ids.ReplicaID(id)); p == nil || g.retainsFor(p, pr.Match) {
