@@ -21,6 +21,7 @@ type bench struct {
 	ctx      context.Context
 	cleanups []func()
 	failed   bool
+	missed   error // the targets that a complete result does not meet
 	tables   []*table
 	profiled int // number of measurements that were profiled
 }

@@ -129,6 +129,7 @@ func TestParse(t *testing.T) {
 	for _, bad := range []string{
 		"", "nope", "-write all", "all -runs 0", "all -duration 0s", "all -loads nope", "all -clients 0",
 		"large -beside nope", "scale -nodes 6,3", "scale -nodes 2", "scale -cpu 0.01", "memory -memory -1",
+		"overload -links nope", "overload -multiples 0", "overload -multiples NaN",
 		"soak -gc-window 0s", "expiry -write", "all -write -bin x", "all -write -data x", "all -write -profile x",
 	} {
 		if _, err := parse(strings.Fields(bad), io.Discard); err == nil {

@@ -43,6 +43,8 @@ type options struct {
 	cpu                        float64
 	loads, beside, nodeFlags   []string
 	parts, protocols           []string
+	links, releases            []string
+	multiples                  []float64
 	clients, nodes             []int
 	bin, other, etcd, etcdTool string
 	data, profiles             string
@@ -75,7 +77,7 @@ func (o *options) register(f *flag.FlagSet) {
 		return nil
 	})
 	f.Func("parts", "backup: `list` of its measurements: base, throughput, recovery, idle", o.setParts)
-	f.Func("protocols", "against, fairness: `list` of protocols: etcd, flotilla; against: also api, api-json", func(list string) error {
+	f.Func("protocols", "against, fairness, overload: `list` of protocols: etcd, flotilla; against, overload: also api; against: also api-json", func(list string) error {
 		o.protocols = split(list)
 		for _, name := range o.protocols {
 			if name != "etcd" && name != "flotilla" && !isPublicAPI(name) {
@@ -84,10 +86,16 @@ func (o *options) register(f *flag.FlagSet) {
 		}
 		return nil
 	})
+	f.Func("links", "overload: `list` of links (default fast,slow)", o.setLinks)
+	f.Func("multiples", "overload: `list` of multiples of the capacity (default 0.5,1,2,4)", o.setMultiples)
+	f.Func("releases", "overload: `list` of commits or directories of binaries to compare with; may be empty", func(list string) error {
+		o.releases = split(list)
+		return nil
+	})
 	f.Func("clients", "`list` of concurrency levels, such as 1,64,512", numbers(&o.clients))
 	f.Func("nodes", "scale, spread, fairness: ascending `list` of cluster sizes (default 3,6,9; 3,9; 1,3)", numbers(&o.nodes))
 	f.Float64Var(&o.cpu, "cpu", 0.15, "scale: each node's CPU quota in cores")
-	f.IntVar(&o.memory, "memory", 0, "each node's limit in MiB: its cgroup's for memory (default: a quarter of the data), and GOMEMLIMIT for size, steady and soak (0: 30% of the machine's)")
+	f.IntVar(&o.memory, "memory", 0, "each node's limit in MiB: its cgroup's for overload and memory (default: a quarter of the data), and GOMEMLIMIT for size, steady and soak (0: 30% of the machine's)")
 	f.Func("beside", "large, large-etcd, steady, tail: `list` of stores to compare with: small, pebble, etcd, other", func(list string) error {
 		o.beside = split(list)
 		known := []string{besideSmall, besidePebble, besideEtcd, besideOther}
@@ -233,6 +241,10 @@ func sizeFlags(f *flag.FlagSet, o *options) (words []string) {
 			words = append(words, "-parts", strings.Join(o.parts, ","))
 		case "protocols":
 			words = append(words, "-protocols", strings.Join(o.protocols, ","))
+		case "links":
+			words = append(words, "-links", strings.Join(o.links, ","))
+		case "multiples":
+			words = append(words, "-multiples", join(o.multiples, ","))
 		case "beside":
 			words = append(words, "-beside="+strings.Join(o.beside, ","))
 		case "node-flags":
@@ -246,7 +258,7 @@ func sizeFlags(f *flag.FlagSet, o *options) (words []string) {
 	return words
 }
 
-func join(numbers []int, sep string) string {
+func join[T int | float64](numbers []T, sep string) string {
 	return strings.ReplaceAll(strings.Trim(fmt.Sprint(numbers), "[]"), " ", sep)
 }
 

@@ -147,7 +147,7 @@ func measureSection(
 	if failed || text == "" {
 		return "", errors.New("no complete result")
 	}
-	return text, nil
+	return text, b.missed
 }
 
 func logf(format string, args ...any) { fmt.Fprintf(os.Stderr, "bench "+format+"\n", args...) }

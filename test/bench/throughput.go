@@ -117,27 +117,31 @@ func (b *bench) versusEtcd(flotilla *store, data string, loads []string, concurr
 }
 
 // The previous release, which is the default of -other.
-const previousCommit, previousName = "a8b6820c", "v0.4.0"
+const previousCommit, previousName = "83a8e9ee", "v0.5.0"
 
-// otherBuild returns the directory and the name of the binaries that -other selects. It builds a
-// commit only once.
+// otherBuild returns the directory and the name of the binaries that -other selects.
 func (b *bench) otherBuild() (other, name string) {
 	if name = filepath.Base(b.other); b.other == previousCommit {
 		name = previousName
 	}
-	if _, err := os.Stat(b.other); err == nil {
-		return b.other, name
+	return b.binariesOf(b.other), name
+}
+
+// binariesOf returns source if it is a directory. Otherwise it builds that commit, only once.
+func (b *bench) binariesOf(source string) string {
+	if _, err := os.Stat(source); err == nil {
+		return source
 	}
-	other, err := testcluster.Build(b.other, func(dir string) error {
-		b.Logf("building %s", name)
-		out, err := exec.CommandContext(b.ctx, "scripts/released/build", b.other, dir).CombinedOutput()
+	bin, err := testcluster.Build(source, func(dir string) error {
+		b.Logf("building %s", source)
+		out, err := exec.CommandContext(b.ctx, "scripts/released/build", source, dir).CombinedOutput()
 		if err != nil {
-			return fmt.Errorf("-other %s is not a directory, and building it failed: %w\n%s", b.other, err, out)
+			return fmt.Errorf("%s is not a directory, and building it failed: %w\n%s", source, err, out)
 		}
 		return nil
 	})
 	b.must(err)
-	return other, name
+	return bin
 }
 
 func against(b *bench) {
