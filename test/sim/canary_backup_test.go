@@ -8,6 +8,8 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/canary"
 )
 
+func backupRun(seed uint64) Options { return withBackups(baseOptions(seed)) }
+
 // TestPlantedBackupBugsAreCaught requires random runs to find each backup bug within a bounded
 // number of seeds. Restores and recoveries are not simulated, so their bugs have scenario tests in
 // packages ranges and recovery.

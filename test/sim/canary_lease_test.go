@@ -50,6 +50,7 @@ func TestPlantedLeaseBugsAreCaughtByScenarios(t *testing.T) {
 		{canary.LeaseHoldsForced, transferOutOfReach},
 	} {
 		t.Run(string(c.bug), func(t *testing.T) {
+			skipIfShort(t, c.bug)
 			if err := runIdleScenario(t, 301, c.scenario); err != nil {
 				t.Fatalf("the scenario fails without the bug: %v", err)
 			}

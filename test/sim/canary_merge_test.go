@@ -8,10 +8,10 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/canary"
 )
 
-// merging returns the options of storm, changed so that half of the faults are a split followed by
-// a merge. The cluster is so small that all ranges are on the same nodes.
+// merging returns a storm in which half of the faults are a split followed by a merge. The
+// cluster is so small that all ranges are on the same nodes.
 func merging(seed uint64) Options {
-	o := storm(seed)
+	o := withStorm(baseOptions(seed))
 	o.Nodes = 3 + int(seed%2)
 	o.Placement = PlacementOptions{
 		Replicas: 3, DeadAfter: o.Placement.DeadAfter, LoadSplitOps: -1, Merges: 0.5, FreezeFaults: 0.3,

@@ -13,6 +13,7 @@ import (
 // locks it out of the cluster. TestARestartedNodeAdoptsTheMajoritysTime runs the same scenario
 // without the bug.
 func TestPlantedClockAgreementBugIsCaught(t *testing.T) {
+	skipIfShort(t, canary.ClockSkipsQuorum)
 	canary.Plant(canary.ClockSkipsQuorum)
 	defer canary.Plant("")
 	err := restartsWithWrongClock(t, 401, 10*time.Minute).Err
@@ -24,7 +25,7 @@ func TestPlantedClockAgreementBugIsCaught(t *testing.T) {
 
 func TestPlantedHandshakeBugIsCaught(t *testing.T) {
 	catch(t, canary.HandshakeIgnoresRollback, func(seed uint64) Options {
-		o := Derive(seed)
+		o := baseOptions(seed)
 		o.Rollbacks = true
 		return o
 	})

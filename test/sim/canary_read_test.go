@@ -11,5 +11,5 @@ import (
 // A get that wrongly skips the memtables misses an acknowledged write. Package store tests the
 // filter's other planted bugs.
 func TestPlantedFilterBugIsCaught(t *testing.T) {
-	catch(t, canary.FilterCleansEarly, Derive, storm)
+	catch(t, canary.FilterCleansEarly, baseOptions, storm)
 }

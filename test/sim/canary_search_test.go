@@ -27,10 +27,34 @@ type canaryRun struct {
 	Variant int    `json:"variant,omitempty"`
 }
 
+// shortBugs are the bugs that -short plants: one for each checker.
+var shortBugs = map[canary.Bug]string{
+	canary.BlindUnmarked:            "checker.go",
+	canary.LeaseExpiryCached:        "leasecheck.go",
+	canary.FrozenServes:             "tiles.go",
+	canary.StaleRow:                 "ackcheck.go",
+	canary.WatchResumesHigh:         "watcher.go",
+	canary.TxnLostUpdate:            "serializability.go",
+	canary.TxnWaitsForLocks:         "lockcheck.go",
+	canary.SessionUnclaimed:         "session.go",
+	canary.SingleUseForgetsAborts:   "single_use.go",
+	canary.ModeAcceptsOldHolder:     "mode.go",
+	canary.BackupAcceptsHole:        "backup_check.go",
+	canary.HandshakeIgnoresRollback: "rollback.go",
+}
+
+func skipIfShort(t *testing.T, bug canary.Bug) {
+	t.Helper()
+	if testing.Short() && shortBugs[bug] == "" {
+		t.Skip("-short plants one bug for each checker")
+	}
+}
+
 // catch plants a bug and requires some run to fail. It tries the recorded run first, and then every
 // variant of each seed in turn.
 func catch(t *testing.T, bug canary.Bug, variants ...func(seed uint64) Options) {
 	t.Helper()
+	skipIfShort(t, bug)
 	canary.Plant(bug)
 	defer canary.Plant("")
 	catches := func(r canaryRun) bool {

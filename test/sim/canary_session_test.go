@@ -11,7 +11,7 @@ import (
 
 // manySessions returns a run with many sessions, frequent leader changes and little other load.
 func manySessions(seed uint64) Options {
-	o := Derive(seed)
+	o := baseOptions(seed)
 	o.Clients, o.Think, o.Txns.Clients = 1, time.Second, 0
 	o.Sessions, o.FaultInterval, o.MaxSplits = 12, 500*time.Millisecond, 4
 	return o

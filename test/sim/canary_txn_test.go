@@ -13,7 +13,7 @@ import (
 // synchronizes hybrid clocks, so it uses many machines and few frames to maximize the skew between
 // leaders.
 func transacting(seed uint64) Options {
-	o := Derive(seed)
+	o := baseOptions(seed)
 	o.Duration, o.Nodes, o.Clients, o.Think = 40*time.Second, maxMachines, 1, time.Second
 	o.Promise, o.SupportInterval, o.MaxSplits = 5*time.Second, 1500*time.Millisecond, 16
 	o.Txns = Transacting{Clients: 5, Think: 10 * time.Millisecond, Deaths: 0.05}

@@ -11,8 +11,11 @@
 // (network, disk, clocks, workload, nemesis) has its own random stream, so that changing one does
 // not affect the others.
 //
-// A crash keeps only synced data. Stores are opened with Simulated, so a sync is an event that
-// takes the disk's latency.
+// Stores are opened with Simulated, so a sync is an event that takes the disk's latency. A crash
+// keeps the synced data. Some crashes also keep a torn part of the journal's next write (crash.go).
+//
+// The seed chooses any combination of these features (Derive): a shared keyspace, removals of
+// keyspaces, short TTLs, changes of mode, single-use IDs and a continuous backup.
 //
 // The production placement driver runs on every node, and its commands interleave with the
 // nemesis's. The seed decides whether machines are in zones, ranges have five replicas, nodes are
@@ -56,6 +59,7 @@
 //   - Backups (Options.Backups): no recorded checkpoint is ahead of the log in the target, and no
 //     GC threshold is ahead of the checkpoint. The log holds exactly the committed versions, the
 //     state at random moments equals theirs, and a hole in the log is refused (backup_check.go).
+//   - Modes: a stopped range writes nothing but the deletions of expired keys (mode.go).
 //   - Liveness: after healing, every call completes and every range has a leader within a bounded
 //     time.
 //   - Placement: a few minutes after healing no operator is running; every range has the voters

@@ -23,8 +23,9 @@ type expiringKey struct {
 }
 
 const (
-	expiringKeys  = 3
-	expiryTimeout = 3 * time.Second
+	expiringPrefix = "e/short/"
+	expiringKeys   = 3
+	expiryTimeout  = 3 * time.Second
 )
 
 // beginExpiry starts the clients of the expiring keys.
@@ -34,7 +35,7 @@ func (s *Sim) beginExpiry() {
 	}
 	r := stream(s.options.Seed, concernExpiry)
 	for i := range expiringKeys {
-		k := &expiringKey{sim: s, rand: r, key: userKey("e/%d", i)}
+		k := &expiringKey{sim: s, rand: r, key: fmt.Append(userKey(expiringPrefix), i)}
 		for _, step := range []func(*client){k.write, k.read, k.read} {
 			c := newClient(s, len(s.clients))
 			s.clients = append(s.clients, c)

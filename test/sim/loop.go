@@ -103,6 +103,8 @@ const (
 	concernCorrection
 	concernGateway
 	concernMode
+	concernFeatures
+	concernTornWrite
 )
 
 func stream(seed uint64, concern uint64) *rand.Rand {

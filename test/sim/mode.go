@@ -56,6 +56,9 @@ func (x *modeChanger) walk(r kv.Request, each func([]byte, *kv.Response), done f
 		case kv.CodeOK:
 			each(r.Key, resp)
 			r.Key = bytes.Clone(resp.ResumeKey)
+			if r.Verb == kv.VerbExport {
+				r.Expected = kv.ExportCursor(resp.Instant) // a page may end within a key's versions
+			}
 			if bytes.Equal(r.Key, r.End) {
 				done()
 			} else {
@@ -125,7 +128,12 @@ func (x *modeChanger) check(later []kv.Request) {
 		return
 	}
 	x.walk(later[0], func(_ []byte, resp *kv.Response) {
-		if row, _, err := rows.Cut(resp.Value); err == nil {
+		for row, rest, err := rows.Cut(resp.Value); err == nil; row, rest, err = rows.Cut(rest) {
+			// Keys expire in every mode, and no client deletes these.
+			if row.Deleted && bytes.HasPrefix(row.Key, userKey(expiringPrefix)) {
+				x.sim.count("keys_expired_while_stopped")
+				continue
+			}
 			x.sim.fail("%q was written at %d, after its range had stopped at %d",
 				row.Key, row.Timestamp, later[0].ExpectedVersion)
 		}

@@ -25,6 +25,7 @@ type Options struct {
 	SupportInterval       time.Duration // interval between support requests
 	Drift                 float64       // maximum lease clock drift
 	ReadPauses            float64       // probability that a read is suspended before a step
+	TornWrites            float64       // probability that a crash tears a journal write
 	Freezes               bool          // machines freeze together with their clocks
 	// All wall clocks are set together; needs ClockPolls. Without it, nodes vote like release
 	// 0.3.0.
@@ -38,7 +39,7 @@ type Options struct {
 	Sessions   int       // number of clients with sessions
 	Gateways   int       // number of clients that deliver requests with single-use IDs
 	Creators   int       // number of clients that share an etcd keyspace
-	Modes      bool      // an administrator keeps changing the mode; needs Expiry to be false
+	Modes      bool      // an administrator keeps changing the mode
 	Removals   bool      // etcd keyspaces are removed and used again
 	Expiry     bool      // clients create, renew and read keys with short TTLs
 	Backups    bool      // a continuous backup runs; needs Txns.Late to be false
@@ -50,6 +51,38 @@ type Options struct {
 
 // Derive computes a run's options from its seed.
 func Derive(seed uint64) Options {
+	o, r := baseOptions(seed), stream(seed, concernFeatures)
+	o.TornWrites = r.Float64()
+	o.Expiry, o.Modes = chance(r, 0.4), chance(r, 0.25)
+	if o.Txns.Late {
+		return o // the other features need their cluster version from the start
+	}
+	if chance(r, 0.4) {
+		o.Gateways = 3
+	}
+	if chance(r, 0.5) {
+		o.Creators = 1 + r.IntN(4)
+	}
+	if o.Removals = chance(r, 0.35); o.Removals && chance(r, 0.5) {
+		o.FaultInterval *= 3 // reclaiming a keyspace is a merge, which needs every replica
+	}
+	if chance(r, 0.35) {
+		o = withBackups(o)
+	}
+	return o
+}
+
+// withBackups adds a backup and a keyspace to a run. It has fewer clients and is shorter, because
+// reading all stores for the comparison takes time.
+func withBackups(o Options) Options {
+	o.Backups, o.Creators, o.Txns.Late = true, max(o.Creators, 1), false
+	o.Duration, o.Clients, o.Txns.Clients = 30*time.Second, 2, 2
+	return o
+}
+
+// baseOptions draws the cluster, its faults and the basic workload. Runs that concentrate on one
+// mechanism start from it.
+func baseOptions(seed uint64) Options {
 	r := stream(seed, concernNode+1)
 	o := Options{
 		Seed: seed, Nodes: 3 + r.IntN(3), Clients: 3 + r.IntN(4),

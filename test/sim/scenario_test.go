@@ -11,7 +11,7 @@ import (
 
 // calm returns a run without random faults, for scenarios that inject their own.
 func calm(seed uint64) Options {
-	o := Derive(seed)
+	o := baseOptions(seed)
 	o.Nodes, o.Clients = 5, 4
 	o.Think = 20 * time.Millisecond
 	o.FaultInterval, o.Txns.Mishaps = 24*time.Hour, 0

@@ -74,6 +74,7 @@ type Sim struct {
 	clockRand   *rand.Rand
 	clientRand  *rand.Rand
 	readRand    *rand.Rand
+	tearRand    *rand.Rand
 	workload    *rand.Rand
 }
 
@@ -99,7 +100,7 @@ func newSim(o Options) *Sim {
 		history: newHistory(), counters: map[string]int{},
 		nemesisRand: stream(o.Seed, concernNemesis), clockRand: stream(o.Seed, concernClock),
 		clientRand: stream(o.Seed, concernClient), workload: stream(o.Seed, concernWorkload),
-		readRand: stream(o.Seed, concernRead),
+		readRand: stream(o.Seed, concernRead), tearRand: stream(o.Seed, concernTornWrite),
 	}
 	s.checker = newChecker(s)
 	s.txnHistory = newTxnHistory(s)

@@ -19,7 +19,6 @@ var (
 	stormFlag  = flag.Bool("sim.storm", false, "run TestSeeds and TestReplay with more faults and calls")
 	rewindFlag = flag.Bool("sim.rewind", false, "roll back one disk in each run")
 	backupFlag = flag.Bool("sim.backups", false, "run a backup in each run without a disk rollback")
-	expiryFlag = flag.Bool("sim.expiry", false, "add clients of keys with a TTL to each run")
 	logsFlag   = flag.Bool("sim.logs", false, "TestReplay shows the nodes' logs, too")
 )
 
@@ -47,7 +46,18 @@ var sometimes = []string{
 	"outages", "rules_changed", "pauses_of_placement",
 	"transactions_ok", "transactions_conflict", "transactions_locked", "transactions_abandoned",
 	"scans_beside_transactions", "coordinators_died", "turns_ok", "locks_of_commits_seen",
-	"snapshots_exact", "snapshots_verified",
+	"snapshots_exact", "snapshots_verified", "writes_torn", "sectors_lost",
+	"names_created", "names_taken", "keyspaces_read", "procedures_unknown-outcome",
+	"keyspaces_reclaimed", "keyspaces_revived", "modes_checked",
+	"requests_applied", "requests_found", "requests_aborted",
+}
+
+// sometimesWithoutRollbacks is like sometimes, for the features that -sim.rewind disables.
+var sometimesWithoutRollbacks = []string{
+	"expiring_writes", "expired_reads", "keys_expired_while_stopped", "keyspaces_compacted",
+	"backup_agents_killed", "backup_records_lost", "backup_logs_overlapped", "backup_catch_ups",
+	"backup_outages", "backup_requests_lost", "backup_responses_lost",
+	"backup_bases", "backup_parts_reused", "backup_moments_restored", "backup_holes_refused",
 }
 
 // sometimesWithCorrections is like sometimes, for seeds that include Options.Corrections.
@@ -57,13 +67,12 @@ var sometimesWithCorrections = []string{
 }
 
 func replayCommand(seed uint64) string {
-	return fmt.Sprintf("go test ./test/sim -run TestReplay -sim.seed=%d -sim.storm=%v -sim.rewind=%v -sim.backups=%v -sim.expiry=%v -v",
-		seed, *stormFlag, *rewindFlag, *backupFlag, *expiryFlag)
+	return fmt.Sprintf("go test ./test/sim -run TestReplay -sim.seed=%d -sim.storm=%v -sim.rewind=%v -sim.backups=%v -v",
+		seed, *stormFlag, *rewindFlag, *backupFlag)
 }
 
-// storm returns a run with more faults and calls than Derive, so that leases change often.
-func storm(seed uint64) Options {
-	o := Derive(seed)
+// withStorm adds faults and calls to a run, so that leases change often.
+func withStorm(o Options) Options {
 	o.FaultInterval, o.Think = o.FaultInterval/3, max(o.Think/4, time.Millisecond)
 	return o
 }
@@ -72,11 +81,11 @@ func storm(seed uint64) Options {
 func options(seed uint64) Options {
 	o := Derive(seed)
 	if *stormFlag {
-		o = storm(seed)
+		o = withStorm(o)
 	}
-	o.Rollbacks = o.Rollbacks || *rewindFlag
-	o.Expiry = *expiryFlag && !o.Rollbacks
-	if *backupFlag && !o.Rollbacks {
+	if *rewindFlag {
+		o.Rollbacks, o.Expiry, o.Backups = true, false, false
+	} else if *backupFlag {
 		o = withBackups(o)
 	}
 	// Freezes can leave every node on a different time, which polls do not resolve.
@@ -116,6 +125,9 @@ func TestSeeds(t *testing.T) {
 		return
 	}
 	wanted := sometimes
+	if !*rewindFlag {
+		wanted = slices.Concat(wanted, sometimesWithoutRollbacks)
+	}
 	if !*rewindFlag && !*backupFlag {
 		wanted = slices.Concat(wanted, sometimesWithCorrections)
 	}
@@ -140,29 +152,34 @@ func TestReplay(t *testing.T) {
 	}
 }
 
-// Failures can be replayed only if a seed always yields the same trace.
+// Failures can be replayed only if a seed always yields the same trace. One of the runs has every
+// feature, including the backup agents' coroutines, and both tear writes.
 func TestEqualSeedsGiveEqualTraces(t *testing.T) {
-	for _, seed := range []uint64{3, 4} {
+	all := withBackups(baseOptions(3))
+	all.Expiry, all.Modes, all.Removals, all.Gateways = true, true, true, 3
+	for _, o := range []Options{all, baseOptions(4)} {
+		o.Duration, o.FaultInterval, o.TornWrites = 20*time.Second, 500*time.Millisecond, 1
 		var hashes []uint64
 		for range 2 {
-			t.Run(fmt.Sprint(seed), func(t *testing.T) {
-				o := Derive(seed)
-				o.Duration = 20 * time.Second
+			t.Run(fmt.Sprint(o.Seed), func(t *testing.T) {
 				r := runSeed(t, o)
 				if r.Err != nil {
 					t.Fatal(r.Err)
+				}
+				if r.Counters["writes_torn"] == 0 {
+					t.Error("no write was torn: choose another seed")
 				}
 				hashes = append(hashes, r.Hash)
 			})
 		}
 		if len(hashes) == 2 && hashes[0] != hashes[1] {
-			t.Errorf("seed %d: traces differ: %x and %x", seed, hashes[0], hashes[1])
+			t.Errorf("seed %d: traces differ: %x and %x", o.Seed, hashes[0], hashes[1])
 		}
 	}
 }
 
 func TestSometimesHasNoDuplicates(t *testing.T) {
-	names := append([]string(nil), sometimes...)
+	names := slices.Concat(sometimes, sometimesWithoutRollbacks, sometimesWithCorrections)
 	sort.Strings(names)
 	for i := 1; i < len(names); i++ {
 		if names[i] == names[i-1] {

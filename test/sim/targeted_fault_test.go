@@ -9,7 +9,7 @@ import (
 // unlucky returns the options for a short run with many transactions, frequent targeted faults and
 // little other activity.
 func unlucky(seed uint64, kinds TargetedFaults) Options {
-	o := Derive(seed)
+	o := baseOptions(seed)
 	o.Duration, o.Nodes, o.Clients, o.Think = 30*time.Second, maxMachines, 1, time.Second
 	o.Promise, o.SupportInterval, o.MaxSplits = 250*time.Millisecond, 80*time.Millisecond, 16
 	o.FaultInterval, o.Sessions = 5*time.Second, 0
