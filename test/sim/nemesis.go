@@ -368,7 +368,7 @@ func (s *Sim) heal() {
 	}
 	p := &s.net.profile
 	p.loss, p.duplicate, p.reorder, p.late = 0, 0, false, 0
-	s.clientLoss = 0
+	s.clientLoss, s.options.ReadPauses = 0, 0
 	for _, n := range s.machines {
 		n.stalled, n.disk, n.isolated, n.crashIn = false, s.options.Disk, false, 0
 		n.physical.thaw()
