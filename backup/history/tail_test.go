@@ -1,6 +1,7 @@
 package history
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"strings"
@@ -13,6 +14,18 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
+
+// baseAt returns a function that adds an empty base backup to a tail's timeline.
+func baseAt(at hlc.Timestamp) func(*Tail) error {
+	return func(t *Tail) error {
+		ctx := context.Background()
+		parts, err := t.Backup.WriteParts(ctx, t.Timeline, format.AllKeys(), at, rows.FromSlice(nil))
+		if err == nil {
+			_, err = t.Backup.WriteBase(ctx, t.Timeline, parts)
+		}
+		return err
+	}
+}
 
 func TestTailNeverSkipsOrRepeats(t *testing.T) {
 	t.Parallel()
@@ -45,6 +58,8 @@ func TestTailNeverSkipsOrRepeats(t *testing.T) {
 			}},
 		"hole before a promotion": {files: []file{{10, 20}}, end: 20, err: "log",
 			prepare: func(t *Tail) error { return t.Backup.WritePromotion(ctx, 1, 25) }},
+		"base backup at the log's end":    {files: []file{{10, 20}}, prepare: baseAt(20), end: 20},
+		"base backup after the log's end": {files: []file{{10, 20}}, prepare: baseAt(21), end: 20, err: "log"},
 		"lost writes in a newer timeline": {files: []file{{10, 20}}, end: 20, err: "--after 50",
 			prepare: func(t *Tail) error {
 				t.PastPromotion = true

@@ -2,6 +2,7 @@ package throttle
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -64,4 +65,31 @@ func TestADelayDuringLongWorkLowersTheRate(t *testing.T) {
 	if err != nil || throttle.Rate() != ReclaimFloor {
 		t.Errorf("the rate is %v, with error %v", throttle.Rate(), err)
 	}
+}
+
+func TestAStreamSpeedsUpAndThenYieldsToRequests(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		throttle, total := New(RepairFloor, 0), Latency{}
+		// stream returns the bytes per second that it achieves in the end.
+		stream := func(latency time.Duration) (rate float64) {
+			const bytes = 64 * burst
+			for range 8 {
+				began := time.Now()
+				if err := throttle.Wait(t.Context(), bytes); err != nil {
+					t.Fatal(err)
+				}
+				total = Latency{total.Count + 100, total.Sum + 100*latency}
+				throttle.Adjust(time.Since(began), total, Latency{})
+				rate = bytes / time.Since(began).Seconds()
+			}
+			return rate
+		}
+		if rate := stream(time.Millisecond); rate < 4*initial {
+			t.Errorf("beside fast requests: %.0f bytes a second", rate)
+		}
+		if rate := stream(time.Second); rate > 1.1*RepairFloor {
+			t.Errorf("beside slow requests: %.0f bytes a second", rate)
+		}
+	})
 }
