@@ -95,7 +95,8 @@ func printStatus(a *cli.App, s *health.Report, load *traffic) error {
 		fmt.Fprintf(a.Stdout, "          %s\n", works)
 	}
 	if s.OldestRelease != "" {
-		fmt.Fprintf(a.Stdout, "rollback  %s\n", rollbackText(s.OldestRelease, s.ClusterVersion))
+		fmt.Fprintf(a.Stdout, "rollback  %s\n",
+			rollbackText(s.Nodes, s.OldestRelease, s.ClusterVersion))
 	}
 	// These sources are not visible on the command line or in the working directory.
 	if t, err := a.Target(); err == nil && (t.Context != "" || t.Origin == endpoints.FromLocalNode) {

@@ -3,6 +3,7 @@ package clustercmd
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -58,7 +59,7 @@ func finalizeUpgrade(ctx context.Context, a *cli.App, c *client.Client) error {
 		})
 	}
 	a.Logf("OK  the upgrade is finalized: %s",
-		rollbackText(reply.GetOldestRelease(), reply.GetClusterVersion()))
+		rollbackText(s.Nodes, reply.GetOldestRelease(), reply.GetClusterVersion()))
 	return nil
 }
 
@@ -81,7 +82,13 @@ func checkUpgraded(nodes []health.Node) error {
 	return nil
 }
 
-func rollbackText(oldestRelease string, clusterVersion uint64) string {
-	return fmt.Sprintf("nodes can go back to release %s (cluster version %d)",
-		strings.TrimPrefix(oldestRelease, "v"), clusterVersion)
+// rollbackText offers the oldest possible release only if some node runs another one.
+func rollbackText(nodes []health.Node, oldestRelease string, clusterVersion uint64) string {
+	format := "nodes cannot go back to a release before %s (cluster version %d)"
+	if slices.ContainsFunc(nodes, func(n health.Node) bool {
+		return !n.Decommissioned() && n.Version != "" && n.Version != oldestRelease
+	}) {
+		format = "nodes can go back to release %s (cluster version %d)"
+	}
+	return fmt.Sprintf(format, strings.TrimPrefix(oldestRelease, "v"), clusterVersion)
 }
