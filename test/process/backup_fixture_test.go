@@ -31,7 +31,7 @@ func forEachBackupFixture(t *testing.T, test func(t *testing.T, dir string)) {
 		name := fmt.Sprint("format-", version)
 		t.Run(name, func(t *testing.T) { test(t, filepath.Join(backupFixtures, name)) })
 	}
-	for _, release := range []string{thirdRelease, fourthRelease} {
+	for _, release := range releasesSince(thirdRelease) {
 		t.Run(release, func(t *testing.T) { test(t, filepath.Join(backupFixtures, release)) })
 	}
 }

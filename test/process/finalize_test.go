@@ -21,7 +21,7 @@ func (c *cluster) restartAs(p *process, executable string) {
 }
 
 // Refused requests, and work that the old release could do too, leave a rollback possible.
-func TestOnlyFinalizingOrANewFeatureEndsRollback(t *testing.T) {
+func TestOnlyFinalizingOrANewFeatureLocksOutARelease(t *testing.T) {
 	long(t)
 	old := filepath.Join(releasedPrograms(t, secondRelease), "flotilla-node")
 	c := newCluster(t, 3, "--gc-window", "5s")
@@ -65,7 +65,7 @@ func TestOnlyFinalizingOrANewFeatureEndsRollback(t *testing.T) {
 	})
 }
 
-func TestAModeEndsRollbackOnlyWithConsent(t *testing.T) {
+func TestAModeLocksOutAReleaseOnlyWithConsent(t *testing.T) {
 	long(t)
 	old := filepath.Join(releasedPrograms(t, fourthRelease), "flotilla-node")
 	c := newCluster(t, 1)
@@ -83,4 +83,18 @@ func TestAModeEndsRollbackOnlyWithConsent(t *testing.T) {
 	c.eventually("mode", "read-only", "--yes")
 	wantWords(t, c.wantCode(0, "kv", "get", "k"), "old")
 	c.awaitOutput("status", "go back to release 0.5.0")
+}
+
+// The current release has the formats of 0.5.0, so even a cluster that it created can go back.
+func TestStatusOffersNoRollbackToTheRunningRelease(t *testing.T) {
+	long(t)
+	old := filepath.Join(releasedPrograms(t, fifthRelease), "flotilla-node")
+	c := startCluster(t, 1)
+	c.wantCode(0, "kv", "put", "k", "new")
+	c.eventually("upgrade", "finalize")
+	c.awaitOutput("status", "can go back to release 0.5.0")
+
+	c.restartAs(c.Nodes[0], old)
+	wantWords(t, c.wantCode(0, "kv", "get", "k"), "new")
+	c.awaitOutput("status", "cannot go back to a release before 0.5.0")
 }

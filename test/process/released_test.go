@@ -35,11 +35,20 @@ const (
 	secondRelease = "f4a15d1"  // format 2: the journal, transactions, sessions and keyspaces
 	thirdRelease  = "1f99e95e" // backups, keys with a TTL, and users of keyspaces
 	fourthRelease = "a8b6820c" // parallel commits, and the public API with its request IDs
+	fifthRelease  = "83a8e9ee" // modes, standby clusters and single-use IDs
+
+	previousRelease = fifthRelease
 )
+
+// releasesSince returns a release and all later ones.
+func releasesSince(oldest string) []string {
+	all := []string{firstRelease, secondRelease, thirdRelease, fourthRelease, fifthRelease}
+	return all[slices.Index(all, oldest):]
+}
 
 // forEachRelease runs a subtest for each release.
 func forEachRelease(t *testing.T, test func(t *testing.T, release string)) {
-	for _, release := range []string{firstRelease, secondRelease, thirdRelease, fourthRelease} {
+	for _, release := range releasesSince(firstRelease) {
 		t.Run(release, func(t *testing.T) {
 			t.Parallel()
 			test(t, release)
@@ -152,6 +161,7 @@ func releasedCluster(t *testing.T, name string) *cluster {
 		secondRelease + "/stopped": "127.77.3", secondRelease + "/killed": "127.77.4",
 		thirdRelease + "/stopped": "127.77.5", thirdRelease + "/killed": "127.77.6",
 		fourthRelease + "/stopped": "127.77.7", fourthRelease + "/killed": "127.77.8",
+		fifthRelease + "/stopped": "127.77.9", fifthRelease + "/killed": "127.77.10",
 	}[name]
 	lockSubnet(t, subnet)
 	dir := t.TempDir()
@@ -361,10 +371,6 @@ func inEmptyList(shapes map[string]string, path string) bool {
 // Every command and flag of each release exists, and each flag accepts the same type.
 func TestVerbsAndFlagsOfEachReleaseExist(t *testing.T) {
 	long(t)
-	forEachRelease(t, verbsAndFlagsExist)
-}
-
-func verbsAndFlagsExist(t *testing.T, release string) {
 	out, err := exec.Command("../../scripts/released/surface", testcluster.Binary(t, "flotilla"),
 		testcluster.Binary(t, "flotilla-loadtest"), testcluster.Binary(t, "flotilla-node")).Output()
 	if err != nil {
@@ -374,6 +380,10 @@ func verbsAndFlagsExist(t *testing.T, release string) {
 	for line := range strings.Lines(string(out)) {
 		today[line] = true
 	}
+	forEachRelease(t, func(t *testing.T, release string) { verbsAndFlagsExist(t, release, today) })
+}
+
+func verbsAndFlagsExist(t *testing.T, release string, today map[string]bool) {
 	count := 0
 	for line := range strings.Lines(string(releasedFile(t, release, "surface.txt"))) {
 		// A uint flag may become a string flag, which still accepts numbers. The kv tests cover the
