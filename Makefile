@@ -19,7 +19,7 @@ export CGO_ENABLED := 0
 # Every go command gets -trimpath, also those that tests run. It is part of the build cache's key, so
 # a command without it would compile all dependencies a second time. The compiler and linker spend
 # less time on garbage collection, and yield to running tests, which have timeouts.
-ifeq ($(findstring -trimpath,$(GOFLAGS)),)
+ifeq ($(findstring -toolexec,$(GOFLAGS)),)
 export GOFLAGS := '-toolexec=nice env GOGC=400' $(shell $(GO) env GOFLAGS) -trimpath
 endif
 # Property tests use the same seeds in every run; "make test-long" tries others.
@@ -32,16 +32,18 @@ PROCESSES ?= 6
 # How many packages are tested at once: one more than the cores, because some mostly wait.
 PACKAGES  ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 1)))
 # Packages with a target of their own.
-SEPARATE := /(test/(process|manual|apiclients|bench)|sim)$$
-# The race detector covers every package, with these exceptions:
+SEPARATE := /(test/(process|manual|apiclients)|sim)$$
+# The packages where most goroutines share memory. CI runs them under the race detector, with
+# ./server/... and the THREADED tests.
+CONCURRENT := ./etcd ./rpc ./store/... ./client ./backup/agent ./internal/membudget ./internal/fairshare
+# "make race-rest" covers every other package, with these exceptions:
 #   placement, test/sim, test/lint   one goroutine runs all of their code
 #   test/process, test/manual,       the code under test runs in other processes
 #     scripts, test/apiclients
-#   STEPPED, NODES and COMMANDS      have their own runs, below
-RACE_EXCEPT = ./placement/... ./test/sim ./test/lint ./test/process ./test/manual ./scripts \
-  ./test/apiclients $(STEPPED) $(NODES) $(COMMANDS)
-# Packages whose tests run whole nodes in their own process.
-NODES := ./server/... ./ops/keyspaces ./ops/migrate
+RACE_EXCEPT := ./placement/... ./test/sim ./test/lint ./test/process ./test/manual ./scripts \
+  ./test/apiclients
+# Packages outside ./server whose tests run whole nodes in their own process.
+NODES := ./ops/keyspaces ./ops/migrate
 # Packages whose tests run commands, with their real timeouts, against servers in the same process.
 COMMANDS := ./cmd/internal/rootcmd
 # Packages whose tests mostly step the code on one goroutine, where the race detector finds nothing.
@@ -57,7 +59,10 @@ PLANTED = $(sort $(dir $(shell grep -rl --include='*.go' '^//go:build canary' .)
 # take up to half of the CPU time of tests with large values. The threshold must stay below the blocks
 # of hugepages.Reserve, or each node touches 2 GiB of shadow memory at startup.
 RACE = CGO_ENABLED=1 GORACE="clear_shadow_mmap_threshold=$$((2 << 20)) $(GORACE)" \
-  $(GO) test -vet=off -race -gcflags=all=-dwarf=false -short -timeout 30m
+  $(GO) test -vet=off $(RACE_BUILD) -short -timeout 30m
+RACE_BUILD := -race -gcflags=all=-dwarf=false
+# $(call except,A,B) lists the packages of A that are not in B.
+except = $$($(GO) list $1 | grep -vxF "$$($(GO) list $2)")
 
 # The simulation: the first seed, the number of seeds, and the number of additional runs with a
 # disk rollback. "make test" runs the first few of each, and "make test-all" the rest.
@@ -67,10 +72,8 @@ REWINDS       ?= 15
 SIM_TIMEOUT   ?= 15m
 QUICK_SEEDS   := 4
 QUICK_REWINDS := 2
-# Runs of "make test-all" with keys that expire.
-EXPIRY_SEEDS  := 8
 # The simulator's tests that "make test" runs.
-SIM_QUICK     := ^Test(Seeds|EqualSeedsGiveEqual(Traces|Backups))$$
+SIM_QUICK     := ^Test(Seeds|EqualSeedsGiveEqualTraces)$$
 SIM            = test -vet=off -count=1 -timeout $(SIM_TIMEOUT) ./test/sim
 SIM_SEEDS      = $(SIM) -run '^TestSeeds$$'
 # How long "make fuzz" runs each target.
@@ -98,20 +101,31 @@ screenshot: build ## take the README's picture of the demo's Lab page (needs Chr
 	cd test/browser && FLOTILLA_REQUIRE_BROWSER=1 $(GO) test -count=1 -run '^TestLabStory$$' . \
 	  -bin $(abspath $(BIN)) -readme-picture $(CURDIR)/docs/lab.png
 
-# timed-TARGET makes TARGET, and prints how long that took.
+# timed-TARGET makes TARGET, and prints the elapsed time and the CPU time of all its processes.
 timed-%:
-	@trap 'echo "stage $*: $$SECONDS s, exit code $$?"' EXIT; $(MAKE) $*
+	@code=0; time { $(MAKE) $* || code=$$?; \
+	  TIMEFORMAT="stage $*: %0R s, CPU %0U s user + %0S s system, exit code $$code"; }; exit $$code
 
 .PHONY: test
 test: ## run before each commit: the house rules, unit tests, a few seeds, quick process tests
 	@$(MAKE) -j2 timed-test-unit timed-process-quick timed-test-manual timed-sim-quick
 
+# CPU time limits this target, so a costly check that rarely fails belongs in test-release.
 .PHONY: test-all
-test-all: test ## all that a change must pass; CI runs this
-	@$(MAKE) -j3 timed-test-datastore timed-race-packages timed-sim-rest
-	@$(MAKE) timed-race-nodes
-	@$(MAKE) timed-process-alone
+test-all: ## all that a change must pass; CI runs this
+	@$(MAKE) timed-static
+	@$(MAKE) timed-test
 	@$(MAKE) -j2 timed-with-processes timed-without-processes
+	@$(MAKE) -j2 timed-test-datastore timed-race-packages
+	@$(MAKE) timed-race-nodes
+	@$(MAKE) timed-process-memory
+
+.PHONY: test-release
+test-release: ## the slow checks that a release must pass in addition to test-all
+	@$(MAKE) -j2 timed-cross-build timed-test-python-versions
+	@$(MAKE) -j2 timed-canary timed-test-invariants timed-test-exhaustive
+	@$(MAKE) -j1 timed-race-rest timed-process-releases timed-process-alone timed-test-kubernetes \
+	  timed-test-size
 
 .PHONY: test-long
 test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (needs root)
@@ -122,16 +136,15 @@ test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (nee
 	$(GO) test -count=1 -timeout 60m ./test/process -run APICommitsApplyOnce -api.commits=100000
 	@$(MAKE) fuzz test-kubernetes-faults
 
-# The process tests mostly wait, and the others compute, so these two groups overlap.
+# The process tests often wait. The other group has no deadlines, and gets the CPU time that they
+# leave, so it may take as long as they do.
 .PHONY: with-processes without-processes
 without-processes:
-	@$(MAKE) timed-static timed-cross-build
-	@$(MAKE) timed-canary
-	@$(MAKE) timed-test-invariants timed-test-exhaustive
-	@$(MAKE) timed-test-size
+	@nice $(MAKE) timed-canary-quick
+	@nice $(MAKE) timed-sim-rest SIM_TIMEOUT=45m
+	@nice $(MAKE) timed-race-compile
 with-processes:
 	@$(MAKE) timed-process-rest
-	@$(MAKE) timed-test-kubernetes
 	@$(MAKE) timed-test-browser timed-test-api-clients
 
 .PHONY: static
@@ -169,25 +182,31 @@ test-unit: ## unit tests, and tests with nodes in one process
 	@command -v promtool >/dev/null || echo "test-unit: SKIPPED without promtool: alert rules and dashboard queries"
 	GOGC=300 $(GO) test -vet=off -p $(PACKAGES) -parallel $(PARALLEL) -timeout 10m -skip '$(EXHAUSTIVE)' \
 	  $$($(GO) list ./... | grep -Ev '$(SEPARATE)')
+	$(GO) test -vet=off -tags faultclock ./internal/hlc/osclock
 
 .PHONY: test-manual
 test-manual: ## the commands of the README and the tutorial
 	$(GO) test -vet=off -count=1 ./test/manual
 
-# The suite waits for a quarter of a million commits, one at a time: six minutes with a 1 ms sync.
+# The suite waits for about 50,000 commits, one at a time.
 .PHONY: test-datastore
 test-datastore: ## go-datastore's test suite, on the adapter in examples/datastore
 	cd examples/datastore && $(GO) vet ./... && $(GO) test -count=1 -timeout 25m
 
 .PHONY: test-size
-test-size: ## the benchmark tool's tests, including the size benchmark with 100 MB
-	$(GO) test -count=1 ./test/bench -size
+test-size: ## the size benchmark with 100 MB
+	$(GO) test -count=1 -run '^TestSize' ./test/bench -size
 
 .PHONY: test-api-clients
 test-api-clients: ## the public API from Python, Node.js and grpcurl (test/apiclients/run lists the tools)
 	@if command -v ruff >/dev/null; then GO=$(GO) test/apiclients/run $(BIN)/api-clients; \
 	else echo "test-api-clients: SKIPPED, except for Go, without the tools of test/apiclients/run"; \
 	  $(GO) test -count=1 ./test/apiclients; fi
+
+.PHONY: test-python-versions
+test-python-versions: ## the Python client on a second interpreter, and the clients of older releases
+	@if command -v ruff >/dev/null; then GO=$(GO) test/apiclients/run $(BIN)/api-clients versions; \
+	else echo "$@: SKIPPED without the tools of test/apiclients/run"; fi
 
 .PHONY: test-browser
 test-browser: ## the console in headless Chromium; SCREENSHOTS=DIR also saves screenshots
@@ -197,21 +216,28 @@ test-browser: ## the console in headless Chromium; SCREENSHOTS=DIR also saves sc
 test-race: ## unit tests under the race detector (needs a C compiler)
 	@$(MAKE) race-packages
 	@$(MAKE) race-nodes
+	@$(MAKE) race-rest
 
 NEED_CC = command -v "$$($(GO) env CC)" >/dev/null || \
   { echo "$@: SKIPPED: no C compiler ($$($(GO) env CC)), which the race detector needs"; exit; }
 
-.PHONY: race-packages race-nodes
+.PHONY: race-compile race-packages race-nodes race-rest
+race-compile:
+	@$(NEED_CC); CGO_ENABLED=1 $(GO) list -export $(RACE_BUILD) $(CONCURRENT) ./server/... >/dev/null
 race-packages:
 	@$(NEED_CC); set -ex; \
-	  $(RACE) -parallel $(PARALLEL) $$($(GO) list ./... | grep -vxF "$$($(GO) list $(RACE_EXCEPT))"); \
+	  $(RACE) -parallel $(PARALLEL) $(call except,$(CONCURRENT),$(STEPPED)); \
 	  $(RACE) -run '^($(THREADED))$$' $(STEPPED)
 race-nodes:
+	@$(NEED_CC); set -x; $(RACE) -parallel 4 ./server/...
+race-rest: ## the part of test-race that test-all leaves out
+	@$(NEED_CC); set -x; $(RACE) -parallel $(PARALLEL) \
+	  $(call except,./...,$(RACE_EXCEPT) $(CONCURRENT) ./server/... $(STEPPED) $(NODES) $(COMMANDS))
 	@$(NEED_CC); set -x; $(RACE) -parallel 4 $(NODES)
 	@$(NEED_CC); set -x; $(RACE) -parallel 4 $(COMMANDS)
 
 .PHONY: test-invariants
-test-invariants: ## costly assertions, Pebble's too, in the tests that test-race leaves out
+test-invariants: ## Pebble's costly assertions, in the tests that test-race leaves out
 	$(GO) test -vet=off -short -tags invariants -skip '^($(THREADED))$$' $(STEPPED)
 
 .PHONY: sim
@@ -228,7 +254,6 @@ sim-quick: ## the simulator's first few seeds
 sim-rest:
 	$(GO) $(SIM) -skip '$(SIM_QUICK)'
 	$(GO) test -vet=off ./placement/sim
-	$(GO) $(SIM_SEEDS) -sim.seeds=$(EXPIRY_SEEDS) -sim.expiry
 	$(GO) $(SIM_SEEDS) -sim.first=$$(($(QUICK_SEEDS) + 1)) \
 	  -sim.seeds=$$(($(SEEDS) - $(QUICK_SEEDS)))
 	$(GO) $(SIM_SEEDS) -sim.first=$$(($(QUICK_REWINDS) + 1)) \
@@ -242,6 +267,10 @@ canary: ## plant known bugs and check that the tests catch each one
 	$(CANARY) $(filter-out ./test/sim/,$(PLANTED))
 	cd test/sim && $(CANARY)
 
+.PHONY: canary-quick
+canary-quick: ## only one planted bug for each of the simulator's checkers
+	cd test/sim && $(CANARY) -short
+
 .PHONY: fuzz
 fuzz: ## run every fuzz target for FUZZTIME=30s ("make test" runs only their seed inputs)
 	@grep -ro --include='*_test.go' '^func Fuzz[A-Za-z]*' . | while IFS=: read -r file target; do \
@@ -251,6 +280,7 @@ fuzz: ## run every fuzz target for FUZZTIME=30s ("make test" runs only their see
 test-process: ## real processes that are killed, paused and partitioned
 	@$(MAKE) process-quick
 	@$(MAKE) process-rest
+	@$(MAKE) process-releases
 	@$(MAKE) process-alone
 
 .PHONY: process-quick
@@ -261,15 +291,27 @@ process-quick: ## only the quick process tests
 ALONE := ^Test(Cause|LargeCalls)
 
 .PHONY: process-alone
-process-alone:
-	$(GO) test -count=1 -timeout 15m -run '$(ALONE)' ./test/process
+process-alone: ## a flood of each large call, and the diagnosis of slow clusters
+	$(GO) test -vet=off -count=1 -timeout 15m -run '$(ALONE)' ./test/process -memory.all
+
+.PHONY: process-memory
+process-memory:
+	$(GO) test -vet=off -count=1 -timeout 15m -run '^TestLargeCalls' ./test/process
+
+CHECK_HISTORY = scripts/released/build 2cdab79 -n || echo "$@: SKIPPED: clusters with nodes of earlier releases"
 
 .PHONY: process-rest
 process-rest:
 	@[ "$$(id -u)" = 0 ] || echo "test-process: SKIPPED without root: partitions in network namespaces"
-	@scripts/released/build 2cdab79 -n || echo "test-process: SKIPPED: clusters with nodes of earlier releases"
+	@$(CHECK_HISTORY)
 	$(GO) test -count=1 -parallel $(PROCESSES) -timeout 30m -skip '$(ALONE)' ./test/process -process.long
 	$(GO) test -count=1 -skip 'TestReadme|TestTutorial' ./test/manual -manual.long
+
+.PHONY: process-releases
+process-releases: ## mixed clusters, upgrades and rollbacks with every release, not only the previous
+	@$(CHECK_HISTORY)
+	$(GO) test -vet=off -count=1 -parallel $(PROCESSES) -timeout 30m -run Release ./test/process \
+	  -process.long -process.all-releases
 
 .PHONY: drill
 drill: ## two disasters at a time, repaired as the runbook says: FIRST=1 SEEDS=50

@@ -5,7 +5,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/flotilla-kv/flotilla/internal/invariant"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -43,7 +42,7 @@ func TestBudgetsOfPutsOnManyRanges(t *testing.T) {
 	lookups := 1 - float64(blind-before)/(steps*busyWrites)
 	reported := float64(reports) / (steps * busyWrites)
 	t.Logf("per put: %.0f allocations, %.3f lookups, %.3f reports", allocations, lookups, reported)
-	if allocations > 200 && !invariant.Enabled || lookups > 0.04 || reported > 0.02 {
+	if allocations > 200 && !instrumented || lookups > 0.04 || reported > 0.02 {
 		t.Error("want at most 200 allocations, 0.04 lookups and 0.02 reports")
 	}
 	if w.maintain(3); n.table.recentBytes.Load() != 0 {

@@ -23,10 +23,10 @@ jobs:
       matrix:
         targets:
           - test test-browser test-datastore test-api-clients
-          - static cross-build test-size
-          - test-race
-          - sim-rest canary test-invariants test-exhaustive
-          - process-rest process-alone test-kubernetes
+          - static
+          - race-packages race-nodes
+          - sim-rest canary-quick
+          - process-rest process-memory
     steps:
       - uses: actions/checkout@v4
         with:

@@ -18,6 +18,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
+          - target: test-release
           - target: test-long # new simulator seeds
           - target: fuzz # test-long reaches this only if every seed passes
           - target: drill

@@ -51,6 +51,7 @@ func open(t *testing.T) *Datastore {
 
 func TestDatastore(t *testing.T) {
 	d := open(t)
+	dstest.ElemCount = 20 // the suite's minimum: every case runs, with a fifth of the commits
 	dstest.SubtestAll(t, d)
 	t.Run("transactions", func(t *testing.T) { transactions(t, d) })
 }

@@ -16,7 +16,7 @@ import (
 
 // A node of the previous release bootstraps the cluster, and so runs the placement driver. Once it
 // is upgraded, a backup's record holds history without any agent, through a crash of all nodes.
-func TestABackupRecordNeedsUpgradedNodesAndSurvivesTheirCrash(t *testing.T) {
+func TestABackupRecordNeedsANewerReleaseAndSurvivesACrash(t *testing.T) {
 	long(t)
 	const window = time.Second
 	ctx, old := t.Context(), releasedPrograms(t, secondRelease)

@@ -22,9 +22,8 @@ var clockTime = flag.Duration("process.clockjumps", 20*time.Second,
 // faultClockFile is osclock.FaultFile, which exists only with the faultclock build tag.
 const faultClockFile = "FLOTILLA_FAULTCLOCK_FILE"
 
-// useFaultClock gives every node a wall clock that skewClock controls. Call it before the cluster
-// starts.
-func useFaultClock(t *testing.T, c *cluster) {
+// faultClockNode builds a node that reads faultClockFile.
+func faultClockNode(t *testing.T) string {
 	t.Helper()
 	dir, err := testcluster.Build("faultclock", func(dir string) error {
 		return testcluster.GoBuild(dir, "faultclock", "flotilla-node")
@@ -32,8 +31,15 @@ func useFaultClock(t *testing.T, c *cluster) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	return filepath.Join(dir, "flotilla-node")
+}
+
+// useFaultClock gives every node a wall clock that skewClock controls. Call it before the cluster
+// starts.
+func useFaultClock(t *testing.T, c *cluster) {
+	t.Helper()
 	for _, p := range c.Nodes {
-		p.Executable = filepath.Join(dir, "flotilla-node")
+		p.Executable = faultClockNode(t)
 		p.Env = []string{faultClockFile + "=" + clockFile(p)}
 	}
 }

@@ -12,7 +12,7 @@ import (
 
 // A node goes back to the previous release after blind puts. The range stops making them, and its
 // key count becomes exact.
-func TestRollbackAfterBlindPuts(t *testing.T) {
+func TestRollbackToAReleaseWithoutBlindPuts(t *testing.T) {
 	long(t)
 	old := filepath.Join(releasedPrograms(t, secondRelease), "flotilla-node")
 	c := startCluster(t, 3, "--gc-window", "20s", "--check-every", "1s", "--load-split-ops", "-1")

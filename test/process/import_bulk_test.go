@@ -67,7 +67,7 @@ func TestBulkImport(t *testing.T) {
 }
 
 // A follower of the previous release applies an ingest. As a leader, it refuses one clearly.
-func TestBulkLoadBesideAnOldNode(t *testing.T) {
+func TestBulkLoadBesideAnOldRelease(t *testing.T) {
 	long(t)
 	c := newCluster(t, 3)
 	old := c.Nodes[2]

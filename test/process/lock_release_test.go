@@ -11,7 +11,7 @@ import (
 
 func TestLocksAreSharedWithAReleasedCLI(t *testing.T) {
 	long(t)
-	released := filepath.Join(releasedPrograms(t, "1f99e95e"), "flotilla")
+	released := filepath.Join(releasedPrograms(t, thirdRelease), "flotilla")
 	c := startCluster(t, 1)
 	current, endpoints := c.Binary("flotilla"), "--endpoints="+c.Nodes[0].Listen
 	var last int64

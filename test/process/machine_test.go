@@ -36,18 +36,23 @@ type machine struct {
 	ended   bool
 }
 
-// debianPackage builds this tree's Debian package for the host architecture.
+// debianPackage builds this tree's Debian package for the host architecture, once per test process.
 func debianPackage(t *testing.T) string {
 	t.Helper()
 	if _, err := exec.LookPath("dpkg"); err != nil {
 		t.Skip("SKIPPED: the package cannot be installed here: there is no dpkg")
 	}
-	dir := t.TempDir()
-	cmd := exec.Command("../../scripts/dist", dir)
-	cmd.Env = append(cmd.Environ(), "FORMATS=deb", "ARCHS="+runtime.GOARCH,
-		"PROGRAMS="+filepath.Dir(testcluster.Binary(t, "flotilla")))
-	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("scripts/dist: %v\n%s", err, out)
+	programs := filepath.Dir(testcluster.Binary(t, "flotilla"))
+	dir, err := testcluster.Build("deb", func(dir string) error {
+		cmd := exec.Command("../../scripts/dist", dir)
+		cmd.Env = append(cmd.Environ(), "FORMATS=deb", "ARCHS="+runtime.GOARCH, "PROGRAMS="+programs)
+		if out, err := cmd.CombinedOutput(); err != nil {
+			return fmt.Errorf("scripts/dist: %w\n%s", err, out)
+		}
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
 	}
 	files, err := filepath.Glob(filepath.Join(dir, "*.deb"))
 	if err != nil || len(files) != 1 {

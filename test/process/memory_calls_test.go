@@ -170,7 +170,8 @@ func (r *memoryRig) apiCalls() (all []largeCall) {
 	add("commit 24 MB", "Commit", wantSuccess, writes(3, 8_000_000))
 	add("commit many keys", "Commit", wantAnswer, writes(client.MaxTxnWrites, 1))
 	all = append(all,
-		bothWays("api/commit 32 MB", address, apipb.KV_Commit_FullMethodName, "", wantSuccess, writes(4, 8_380_000))[0],
+		bothWays(largestCommit, address, apipb.KV_Commit_FullMethodName, "", wantSuccess,
+			writes(4, 8_380_000))[0],
 		largeCall{"api/GET", func() largeCaller {
 			return overHTTP(address, "GET", "/v1/keys/large/00", nil, wantData)
 		}, true},

@@ -22,6 +22,8 @@ import (
 )
 
 var (
+	memoryAll = flag.Bool("memory.all", false,
+		"TestLargeCalls floods the nodes with each call in turn, not only with the largest commit")
 	memoryTime = flag.Duration("memory.time", 200*time.Millisecond,
 		"the shortest time for which TestLargeCalls keeps up each load")
 	memorySupport = flag.String("memory.support", "3s",
@@ -33,6 +35,7 @@ const (
 	memoryCallers = 256
 	// memoryAnswers is how many of the callers must get their answer before the rest give up.
 	memoryAnswers = 4
+	largestCommit = "api/commit 32 MB"
 )
 
 // memoryRig is a cluster whose nodes have a cgroup each.
@@ -68,8 +71,12 @@ func TestLargeCalls(t *testing.T) {
 	}
 	r := newMemoryRig(t)
 	calls := slices.Concat(r.nativeCalls(), r.apiCalls(), r.etcdCalls())
-	for _, call := range append(calls, together(calls)) {
+	all := together(calls)
+	for _, call := range append(calls, all) {
 		ok := t.Run(call.name, func(t *testing.T) {
+			if !*memoryAll && call.name != largestCommit && call.name != all.name {
+				t.Skip("SKIPPED without -memory.all: make process-alone runs this flood")
+			}
 			elections, caller := r.total(t, "flotilla_elections_started_total"), call.prepare()
 			r.flood(t, caller, false)
 			if call.slow {

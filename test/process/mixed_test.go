@@ -3,6 +3,7 @@ package process
 import (
 	"encoding/json"
 	"errors"
+	"flag"
 	"fmt"
 	"os/exec"
 	"path/filepath"
@@ -13,9 +14,18 @@ import (
 	"github.com/flotilla-kv/flotilla/test/testcluster"
 )
 
+var allReleases = flag.Bool("process.all-releases", false,
+	"also run the binaries of the releases before the previous one")
+
 // releasedPrograms builds a release's binaries from git history, once per test process.
 func releasedPrograms(t *testing.T, release string) string {
 	t.Helper()
+	if !strings.Contains(t.Name(), "Release") {
+		t.Fatal(`make process-releases would miss this test: put "Release" in its name`)
+	}
+	if release != previousRelease && !*allReleases {
+		t.Skip("SKIPPED without -process.all-releases: make process-releases runs this test")
+	}
 	dir, err := testcluster.Build(release, func(dir string) error {
 		out, err := exec.Command("../../scripts/released/build", release, dir).CombinedOutput()
 		if err != nil {
