@@ -108,6 +108,9 @@ func (i *Identity) Require(host string) error {
 	return nil
 }
 
+// Covers reports whether the certificate is valid for a host name or IP address.
+func (i *Identity) Covers(host string) bool { return i.covers(i.state().pair.Leaf, host) == nil }
+
 // Server returns a TLS configuration that requires client certificates. Use it with Accept.
 func (i *Identity) Server() *tls.Config {
 	return i.serverConfig(tls.RequireAndVerifyClientCert, Protocol{})

@@ -47,6 +47,9 @@ type peerCert struct {
 	node  bool
 	trust uint64    // the state.trust that it was verified against
 	until time.Time // when its chain expires
+
+	since time.Time         // of the handshake
+	own   *x509.Certificate // what this side presented
 }
 
 func (p *peerCert) name() string { return nameOf(p.chain[0]) }
@@ -136,7 +139,7 @@ func (i *Identity) admit(
 	}
 	p := peerCert{
 		chain: c.PeerCertificates, usage: usage, node: s.isNode(c.VerifiedChains), trust: s.trust,
-		until: firstToExpire(chains).NotAfter,
+		until: firstToExpire(chains).NotAfter, since: time.Now(), own: s.pair.Leaf,
 	}
 	tracked.mu.Lock()
 	defer tracked.mu.Unlock()
@@ -197,6 +200,7 @@ func (i *Identity) Recheck(now time.Time) {
 	nodes, hooks := maps.Clone(o.nodes), o.hooks
 	o.mu.Unlock()
 
+	i.closeRenewed(s, now)
 	var count int
 	var name string
 	var why error

@@ -35,6 +35,10 @@ func (s *state) verify(
 	return s.revoked.filter(chains)
 }
 
+func expiresSoon(c *x509.Certificate, now time.Time) bool {
+	return c.NotAfter.Sub(now) < renewWithin
+}
+
 func byExpiry(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }
 
 // firstToExpire picks the chain that stays valid longest, and returns the certificate in it that
@@ -194,7 +198,7 @@ func (i *Identity) Condition(now time.Time) (c Condition) {
 	s := i.now
 	if err := i.validate(s, now); err != nil {
 		c.Invalid = err.Error()
-	} else if cert := s.nextToExpire(now); cert.NotAfter.Sub(now) < renewWithin {
+	} else if cert := s.nextToExpire(now); expiresSoon(cert, now) {
 		name, remedy := i.describe(s, cert)
 		c.Expiring = fmt.Sprintf("%s expires on %s: %s", name, formatTime(cert.NotAfter), remedy)
 	}

@@ -93,5 +93,18 @@ func (m *Manager) checkCertificates(now time.Time, exposed []string) []alarm.Ala
 			Text: text("keeps its previous certificates, and would not restart with the new ones: ", reload),
 		},
 		{Name: "no_tls", Text: noTLS},
+		{Name: "client_certificate_expiring", Text: m.expiringUsers(now)},
 	}
+}
+
+func (m *Manager) expiringUsers(now time.Time) string {
+	if m.Identity == nil {
+		return ""
+	}
+	users := m.Identity.ExpiringUsers(now)
+	if len(users) == 0 {
+		return ""
+	}
+	return "serves a client whose certificate expires " + strings.Join(users, ", ") +
+		": renew it with \"flotilla cert renew DIR\" on the machine that has ca.key, and replace the client's file"
 }
