@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/atomicfile"
+	"github.com/flotilla-kv/flotilla/internal/readonly"
 )
 
 const (
@@ -78,7 +79,8 @@ func (d *Dir) String() string { return d.root }
 func (d *Dir) path(name string) string { return filepath.Join(d.root, filepath.FromSlash(name)) }
 
 // Put implements Target. It syncs a temporary file, renames it, and syncs the new parent.
-func (d *Dir) Put(ctx context.Context, name string, data []byte) error {
+func (d *Dir) Put(ctx context.Context, name string, data []byte) (err error) {
+	defer func() { err = readonly.Explain(err) }()
 	if err := errors.Join(ctx.Err(), CheckName(name)); err != nil {
 		return err
 	}

@@ -12,6 +12,8 @@ import (
 	"io"
 	"os"
 	"slices"
+
+	"github.com/flotilla-kv/flotilla/internal/readonly"
 )
 
 const (
@@ -56,7 +58,7 @@ func newSpillFile(dir string) (*spillFile, error) {
 		f.file, err = os.CreateTemp(f.dir, "flotilla-sort-")
 	}
 	if err != nil {
-		return nil, f.writeError(err)
+		return nil, readonly.Explain(f.writeError(err))
 	}
 	f.linked = os.Remove(f.file.Name()) != nil
 	return f, nil

@@ -13,6 +13,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/certs"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
+	"github.com/flotilla-kv/flotilla/internal/readonly"
 	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/rpc"
@@ -59,7 +60,8 @@ func Enroll(ctx context.Context, cfg EnrollConfig) error {
 		for _, addr := range cfg.Join {
 			reply, err := certifyAt(ctx, addr, token, request)
 			if err == nil {
-				return request.Store(cfg.Certs, reply.GetCertificate(), reply.GetAuthority())
+				err = request.Store(cfg.Certs, reply.GetCertificate(), reply.GetAuthority())
+				return readonly.Explain(err)
 			}
 			why := noderpc.ErrorText(err)
 			if c := status.Code(err); c == codes.PermissionDenied || c == codes.InvalidArgument ||
