@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/readonly"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -32,7 +33,7 @@ const (
 // audit logs denied calls and administrative commands.
 type audit struct {
 	logger *slog.Logger
-	file   *os.File // nil if entries go to the node's log
+	file   *auditFile // nil if entries go to the node's log
 
 	listener atomic.Pointer[Listener]
 
@@ -67,9 +68,8 @@ func newAudit(cfg *Config) (*audit, error) {
 	if cfg.AuditLog == "" {
 		return a, nil
 	}
-	// Append, because other processes may truncate, rotate or write to the file.
-	f, err := os.OpenFile(cfg.AuditLog, os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o600)
-	if err != nil {
+	f := &auditFile{path: cfg.AuditLog, fallback: cfg.Logger}
+	if err := f.open(); err != nil {
 		return nil, fmt.Errorf("--audit-log: %w", err)
 	}
 	a.file, a.logger = f, slog.New(slog.NewJSONHandler(f, nil))
@@ -81,7 +81,59 @@ func (a *audit) close() error {
 	if a.file == nil {
 		return nil
 	}
-	return a.file.Close()
+	return a.file.close()
+}
+
+// auditFile appends each record to the file that has the path at that time, so a rotation needs
+// no signal.
+type auditFile struct {
+	path     string
+	fallback *slog.Logger // receives the records that cannot be written
+
+	mu     sync.Mutex
+	file   *os.File
+	info   os.FileInfo // of file
+	closed bool
+}
+
+// open opens the file at the path, unless it is open already.
+func (f *auditFile) open() error {
+	if info, err := os.Stat(f.path); f.closed || err == nil && os.SameFile(info, f.info) {
+		return nil
+	}
+	// Append, because other processes may truncate or write to the file.
+	file, err := os.OpenFile(f.path, os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o600)
+	if err != nil {
+		return readonly.Explain(err)
+	}
+	if f.file != nil {
+		_ = f.file.Close() // writes are not buffered
+	}
+	f.file = file
+	f.info, err = file.Stat()
+	return err
+}
+
+// Write never fails, because slog would discard the error along with the record.
+func (f *auditFile) Write(record []byte) (int, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	err := f.open()
+	if err == nil {
+		_, err = f.file.Write(record)
+	}
+	if err != nil {
+		f.fallback.Error("cannot write to --audit-log: check the file's owner and the free space",
+			"error", err, "record", strings.TrimSpace(string(record)))
+	}
+	return len(record), nil
+}
+
+func (f *auditFile) close() error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.closed = true
+	return f.file.Close()
 }
 
 // refused logs a denied call. what and why must contain only data that the caller supplied.

@@ -1,7 +1,10 @@
 package auth
 
 import (
+	"errors"
 	"log/slog"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -31,4 +34,32 @@ func TestTheAuditLogLosesNoCount(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestRotationLosesNoAuditRecord(t *testing.T) {
+	t.Parallel()
+	var nodeLog strings.Builder
+	path := filepath.Join(t.TempDir(), "audit.log")
+	a, err := newAudit(&Config{AuditLog: path, Logger: slog.New(slog.NewTextHandler(&nodeLog, nil))})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = a.close() }()
+	after := func(rotation string, inFile bool, errs ...error) {
+		t.Helper()
+		if err := errors.Join(errs...); err != nil {
+			t.Fatal(err)
+		}
+		a.refused(&Caller{Name: rotation}, "get", "no permission")
+		file, _ := os.ReadFile(path)
+		if strings.Contains(string(file), rotation) != inFile ||
+			strings.Contains(nodeLog.String(), rotation) == inFile {
+			t.Fatalf("%s: the file has %q, and the node's log %q", rotation, file, nodeLog.String())
+		}
+	}
+	after("truncated", true, os.Truncate(path, 0))
+	after("replaced", true, os.Rename(path, path+".1"), os.WriteFile(path, nil, 0o600))
+	after("renamed", true, os.Rename(path, path+".2"))
+	after("unwritable", false, os.Remove(path), os.Mkdir(path, 0o700))
+	after("repaired", true, os.Remove(path))
 }
