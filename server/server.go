@@ -17,6 +17,7 @@ import (
 	"github.com/flotilla-kv/flotilla/etcd"
 	"github.com/flotilla-kv/flotilla/internal/alarm"
 	"github.com/flotilla-kv/flotilla/internal/hlc/osclock"
+	"github.com/flotilla-kv/flotilla/internal/readonly"
 	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/server/auth"
 	"github.com/flotilla-kv/flotilla/server/internal/connlimit"
@@ -67,7 +68,12 @@ func New(cfg Config) (*Server, error) {
 	}
 	if err != nil {
 		s.closePorts()
-		return nil, errors.Join(store.Explain(err), s.auth.Close())
+		if readonly.Is(err) { // the store would blame the disk
+			err = fmt.Errorf("--data %s: %w", s.cfg.Data, readonly.Explain(syscall.EROFS))
+		} else {
+			err = store.Explain(err)
+		}
+		return nil, errors.Join(err, s.auth.Close())
 	}
 	if err := s.checkTLS(); err != nil {
 		return nil, errors.Join(err, s.Close())
@@ -107,9 +113,20 @@ func openPorts(cfg Config) (*Server, error) {
 		return nil, err
 	}
 	if s.advertise = s.cfg.Advertise; s.advertise == "" {
-		s.advertise = s.grpcLn.Addr().String() // resolves port 0
+		s.advertise = s.defaultAdvertise()
 	}
 	return s, nil
+}
+
+// defaultAdvertise returns the address of a node without --advertise. It prefers the bound IP
+// address to a name in --listen, which other machines may be unable to resolve. But they verify
+// the certificate against the host that they dial, so it must be one that the certificate covers.
+func (s *Server) defaultAdvertise() string {
+	host, port, _ := net.SplitHostPort(s.Addr()) // resolves port 0
+	if id := s.auth.Identity; id != nil && !id.Covers(host) {
+		host = addressHost(s.cfg.Listen)
+	}
+	return net.JoinHostPort(host, port)
 }
 
 // listen opens a TCP port. Its errors name the flag and the remedy.
