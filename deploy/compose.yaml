@@ -22,7 +22,7 @@ name: flotilla
 x-node: &node
   image: flotilla
   pull_policy: never
-  restart: on-failure
+  restart: unless-stopped # on-failure would not start it after a reboot
   stop_grace_period: 90s # longer than --drain-timeout
   mem_limit: 1g # without a limit, each node sizes its caches for the whole machine
   ulimits:
@@ -78,12 +78,13 @@ services:
       FLOTILLA_ENDPOINTS: node1:7001,node2:7001,node3:7001
       FLOTILLA_BACKUP: /backup/cluster
 
-  # The backup agent. It starts only if it is named.
+  # The backup agent. It starts only if it is named. Stop it before "flotilla backup stop", or Docker
+  # restarts it, and it resumes the backup.
   backup:
     <<: *client
     profiles: [backup]
     command: [backup, run]
-    restart: on-failure
+    restart: unless-stopped
     stop_grace_period: 45s # to flush its log
 
 volumes:

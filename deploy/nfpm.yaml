@@ -30,10 +30,15 @@ contents:
   - src: ${STAGE}/flotilla-node.service
     dst: /usr/lib/systemd/system/flotilla-node.service
     expand: true
+  # rpm keeps edited settings silently. dpkg stops to ask whenever the packaged file has changed too,
+  # so the deb has only templates, from which scripts/postinstall creates the missing files.
+  - { src: "${STAGE}/*.env", dst: /usr/share/flotilla/, expand: true }
+  - { dst: /etc/flotilla, type: dir, file_info: { mode: 0755 } }
   # Readable only by root, because it may contain a join token.
   - src: ${STAGE}/node.env
     dst: /etc/flotilla/node.env
     type: config|noreplace
+    packager: rpm
     expand: true
     file_info: { mode: 0600 }
   - src: ${STAGE}/flotilla-backup.service
@@ -43,6 +48,7 @@ contents:
   - src: ${STAGE}/backup.env
     dst: /etc/flotilla/backup.env
     type: config|noreplace
+    packager: rpm
     expand: true
     file_info: { mode: 0600 }
   - src: ${STAGE}/flotilla-standby.service
@@ -51,6 +57,7 @@ contents:
   - src: ${STAGE}/standby.env
     dst: /etc/flotilla/standby.env
     type: config|noreplace
+    packager: rpm
     expand: true
     file_info: { mode: 0600 }
   # Globs rather than trees, so that the package does not own these shared directories.

@@ -162,7 +162,9 @@ fi
 dpkg --install flotilla-*.deb
 kill -0 $node
 grep FLOTILLA_LISTEN /etc/flotilla/node.env
+test "$(stat -c %a /etc/flotilla/*.env | xargs)" = "600 600 600"
 dpkg --purge flotilla
+test ! -e /etc/flotilla
 if kill -0 $node; then exit 1; fi
 ls /var/lib/flotilla/certs/node.key /var/lib/flotilla/data/journal
 id flotilla`

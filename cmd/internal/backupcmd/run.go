@@ -3,6 +3,7 @@ package backupcmd
 import (
 	"context"
 	"errors"
+	"io"
 	"log/slog"
 	"os"
 	"runtime/debug"
@@ -72,6 +73,7 @@ func runCommand(a *cli.App) *cobra.Command {
   flotilla backup run --once --every 1h      # from cron, each hour`,
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			a.Unattended()
 			cfg, err := f.config(cmd.Flags().Changed)
 			if err != nil {
 				return err
@@ -140,10 +142,7 @@ func runAgent(ctx context.Context, a *cli.App, where *TargetFlags, cfg agent.Con
 		defer debug.SetGCPercent(debug.SetGCPercent(agentGCPercent))
 		defer debug.SetMemoryLimit(debug.SetMemoryLimit(agentMemoryLimit))
 	}
-	cfg.Logger = slog.New(slog.NewTextHandler(a.Stderr, nil))
-	if a.IsJSON() {
-		cfg.Logger = slog.New(slog.NewJSONHandler(a.Stderr, nil))
-	}
+	cfg.Logger = startLog(a, a.Stderr)
 	result, err := agent.Run(ctx, c, cfg)
 	switch {
 	case errors.Is(err, agent.ErrStopped) && cfg.Every == 0:
@@ -158,6 +157,19 @@ func runAgent(ctx context.Context, a *cli.App, where *TargetFlags, cfg agent.Con
 		cfg.Logger.Info("flotilla health fails in five minutes, unless a continuous agent starts; for scheduled runs, pass --every")
 	}
 	return printRunResult(a, result)
+}
+
+// startLog returns the logger of an agent or a standby. It first warns of an expiring certificate,
+// because a run from cron is not connected long enough for the nodes to report that.
+func startLog(a *cli.App, w io.Writer) *slog.Logger {
+	logger := slog.New(slog.NewTextHandler(w, nil))
+	if a.IsJSON() {
+		logger = slog.New(slog.NewJSONHandler(w, nil))
+	}
+	if warning := a.ExpiringCertificate(); warning != "" {
+		logger.Warn(warning)
+	}
+	return logger
 }
 
 // checkCluster returns an error unless the cluster owns the backup and all its nodes support it.

@@ -3,7 +3,6 @@ package backupcmd
 import (
 	"context"
 	"fmt"
-	"log/slog"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -88,16 +87,13 @@ func standbyRunCommand(a *cli.App) *cobra.Command {
   flotilla standby run --context site-a --backup s3://acme/b --replace`,
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			a.Unattended()
 			b, err := s.target.Open(cmd.Context())
 			if err != nil {
 				return err
 			}
-			handler := slog.Handler(slog.NewTextHandler(logWriter{s}, nil))
-			if a.IsJSON() {
-				handler = slog.NewJSONHandler(logWriter{s}, nil)
-			}
 			return s.withClient(cmd.Context(), func(c *client.Client) error {
-				return restore.RunStandby(cmd.Context(), c, b, s.o, slog.New(handler))
+				return restore.RunStandby(cmd.Context(), c, b, s.o, startLog(a, logWriter{s}))
 			})
 		},
 	}

@@ -40,6 +40,7 @@ func Command(a *cli.App) *cobra.Command {
   ssh -t -L 7080:127.0.0.1:7080 db1 flotilla console --port 7080`,
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
+			a.Unattended()
 			ln, err := flags.Listen()
 			if err != nil {
 				return err

@@ -60,6 +60,7 @@ func migrateCommand(a *cli.App) *cobra.Command {
   flotilla etcd migrate orders --abort`,
 		Args: cli.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			a.Unattended()
 			if err := kv.CheckKeyspaceName(args[0]); err != nil {
 				return cli.Usagef("%v", err)
 			}

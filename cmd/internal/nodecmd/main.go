@@ -43,7 +43,8 @@ const (
 func Main() { os.Exit(run(os.Args[1:])) }
 
 func run(args []string) int {
-	ignoreHangups()
+	// A node outlives its terminal and the reader of its output (see cli.Log).
+	signal.Ignore(syscall.SIGPIPE, syscall.SIGHUP)
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	// The first signal starts a graceful stop and restores the default handler, so a second signal
@@ -57,7 +58,7 @@ func run(args []string) int {
 		err = usageError{misuse}
 	}
 	var usage usageError
-	stderr := newLossyWriter(os.Stderr)
+	stderr := cli.NewLog(os.Stderr)
 	switch {
 	case err == nil:
 		return 0

@@ -1,0 +1,67 @@
+package nodecmd
+
+import (
+	"os"
+	"strings"
+	"testing"
+
+	"go.yaml.in/yaml/v3"
+)
+
+func deployFile(t *testing.T, name string) []byte {
+	t.Helper()
+	text, err := os.ReadFile("../../../deploy/" + name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return text
+}
+
+func TestUnitsKeepRestartingAndLogCrashesAsErrors(t *testing.T) {
+	t.Parallel()
+	for _, unit := range []string{"flotilla-node", "flotilla-backup", "flotilla-standby"} {
+		for _, setting := range []string{"StartLimitIntervalSec=0", "Restart=on-failure", "SyslogLevel=err"} {
+			if !strings.Contains(string(deployFile(t, unit+".service")), "\n"+setting+"\n") {
+				t.Errorf("%s lacks %s", unit, setting)
+			}
+		}
+	}
+}
+
+func TestComposeServicesReturnAfterAReboot(t *testing.T) {
+	t.Parallel()
+	var file struct {
+		Services map[string]struct{ Restart string }
+	}
+	if err := yaml.Unmarshal(deployFile(t, "compose.yaml"), &file); err != nil {
+		t.Fatal(err)
+	}
+	for name, s := range file.Services {
+		if name != "flotilla" && s.Restart != "unless-stopped" {
+			t.Errorf("%s has the restart policy %q", name, s.Restart)
+		}
+	}
+}
+
+func TestNoPackageReplacesSettingsOrOffersTo(t *testing.T) {
+	t.Parallel()
+	var file struct {
+		Contents []struct{ Dst, Type, Packager string }
+	}
+	if err := yaml.Unmarshal(deployFile(t, "nfpm.yaml"), &file); err != nil {
+		t.Fatal(err)
+	}
+	for _, c := range file.Contents {
+		if strings.HasPrefix(c.Dst, "/etc/flotilla/") && (c.Packager != "rpm" || c.Type != "config|noreplace") {
+			t.Errorf("an upgrade may replace %+v", c)
+		}
+	}
+}
+
+func TestInstallationChecksCountTheNodes(t *testing.T) {
+	t.Parallel()
+	const check = "flotilla health --wait 60s --endpoints 10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001\nsed"
+	if !strings.Contains(string(deployFile(t, "../docs/operate/operations.md")), check) {
+		t.Error("the manual's final check does not list all three nodes")
+	}
+}
