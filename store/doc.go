@@ -41,7 +41,7 @@
 //	directory.go            the files of a closed store, and setting them aside
 //	inspect*.go             reading a stopped store, even a damaged one
 //	disk_*.go               disk faults, verification, free space, stalled syncs
-//	engine*.go              Pebble: backpressure, pacing, space reclamation, memtable filter
+//	engine*.go              Pebble: backpressure, pacing, block loads, reclaiming, memtable filter
 //	open.go, migrate.go     opening, creating and migrating a store
 //
 // Subpackages define the key layout (keys), versioned values (mvcc), segment files (wal), the

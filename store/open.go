@@ -47,7 +47,7 @@ func Open(o Options) (*Store, error) {
 
 // newStore returns a store that is not open yet.
 func newStore(o Options) *Store {
-	s := &Store{o: o.withDefaults(), fs: o.FS}
+	s := &Store{o: o.withDefaults(), fs: o.FS, loads: newBlockLoads(o.BlockLoads)}
 	s.metrics.syncs = histogram.New(syncBucket, syncBuckets)
 	if s.fs == nil {
 		s.fs, s.fsCloser = vfs.WithDiskHealthChecks(vfs.Default, diskSlowAfter, nil, s.onDiskSlow)

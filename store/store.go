@@ -42,7 +42,8 @@ type Store struct {
 	simMemTable simMemTable
 	reclaim     reclaim
 	pacer       pacer
-	batches     sync.Pool // *Batch
+	loads       *blockLoads // nil if there is no limit
+	batches     sync.Pool   // *Batch
 
 	nextStallCheck atomic.Uint64 // no stall is possible until this many bytes are committed
 	stalled        atomic.Bool   // Pebble is stalling writes
