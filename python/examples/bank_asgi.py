@@ -14,7 +14,7 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
 logging.basicConfig()
-db = flotilla.AsyncClient()  # $FLOTILLA_API_ENDPOINTS
+db = flotilla.AsyncClient(tasks_join=False)  # $FLOTILLA_API_ENDPOINTS
 
 
 @db.transactional
@@ -24,9 +24,9 @@ async def credit(tx: flotilla.AsyncTransaction, account: str, amount: int) -> No
 
 
 @db.transactional
-async def transfer(_: flotilla.AsyncTransaction, source: str, target: str, amount: int) -> None:
-    await credit(source, -amount)
-    await credit(target, amount)
+async def transfer(tx: flotilla.AsyncTransaction, source: str, target: str, amount: int) -> None:
+    await credit(tx, source, -amount)
+    await credit(tx, target, amount)
 
 
 @db.transactional

@@ -7,6 +7,7 @@ The workers of all servers elect an auditor, which keeps recording the sum of th
 """
 
 import atexit
+import contextlib
 import logging
 import os
 import threading
@@ -18,7 +19,7 @@ from urllib.parse import parse_qsl
 import flotilla
 
 logging.basicConfig()
-db = flotilla.Client()  # $FLOTILLA_API_ENDPOINTS
+db = flotilla.Client(tasks_join=False)  # $FLOTILLA_API_ENDPOINTS
 
 
 @db.transactional
@@ -28,9 +29,9 @@ def credit(tx: flotilla.Transaction, account: str, amount: int) -> None:
 
 
 @db.transactional
-def transfer(_: flotilla.Transaction, source: str, target: str, amount: int) -> None:
-    credit(source, -amount)
-    credit(target, amount)
+def transfer(tx: flotilla.Transaction, source: str, target: str, amount: int) -> None:
+    credit(tx, source, -amount)
+    credit(tx, target, amount)
 
 
 @db.transactional
@@ -41,10 +42,12 @@ def audit(tx: flotilla.Transaction, leadership: flotilla.Leadership) -> None:
 
 
 def keep_auditing() -> None:
+    cleanup = contextlib.ExitStack()
+    atexit.register(cleanup.close)  # or the next auditor would wait for the TTL
     while True:
         try:
-            with db.session(ttl=5) as session:
-                atexit.register(session.close)  # or the next auditor would wait for the TTL
+            with cleanup:
+                session = cleanup.enter_context(db.session(ttl=5))
                 leadership = db.election("auditor").campaign(str(os.getpid()), session=session)
                 while True:  # until check finds that another process leads
                     audit(leadership)

@@ -26,7 +26,7 @@ from ._errors import (
 )
 from ._lock import AsyncElection, AsyncLeadership, AsyncLock
 from ._session import AsyncSession
-from ._transaction import AsyncReader, AsyncTransaction
+from ._transaction import AsyncReader, AsyncTransaction, outside_transaction
 from ._types import Batch, Event, Leader, Row
 from ._watch import AsyncWatch
 
@@ -64,4 +64,5 @@ __all__ = [
     "Unavailable",
     "VersionTooOld",
     "Watch",
+    "outside_transaction",
 ]

@@ -8,12 +8,16 @@ from collections.abc import Sequence
 
 from ._connection import Connection, NetworkError
 from ._endpoints import MAX_CONNECTIONS
-from ._runtime import Flag, Work, deadlock, select_blocking
+from ._runtime import Flag, Release, Work, deadlock, select_blocking
 
 try:
     import h11
 except ImportError as error:
     raise ImportError("AsyncClient needs h11: install flotilla-kv[asyncio]") from error
+
+# Per event loop. A transaction that has reserved a key must be able to commit while the others
+# wait for it at the node, so there are fewer retrying transactions than slots in their lane.
+_LIMITS = {"call": MAX_CONNECTIONS, "keep-alive": 64, "retry": 64, "retrying": 48}
 
 
 def _resolve(future: "asyncio.Future[bool]", result: bool) -> None:
@@ -31,6 +35,20 @@ async def _result(future: "asyncio.Future[bool]", timeout: float | None) -> bool
         timer.cancel()
 
 
+async def _acquire(lock: asyncio.Lock | asyncio.Semaphore, timeout: float | None) -> bool:
+    """Avoids asyncio.wait_for, which can swallow a cancellation before Python 3.12."""
+    if timeout is None or not lock.locked():
+        return await lock.acquire()
+    task = asyncio.create_task(lock.acquire())
+    try:
+        await asyncio.wait([task], timeout=timeout)
+    except BaseException:
+        if not task.cancel() and not task.cancelled():
+            lock.release()
+        raise
+    return not task.cancel() and task.result()
+
+
 class _Mutex(asyncio.Lock):
     def __init__(self, timeout: float | None) -> None:
         super().__init__()
@@ -38,14 +56,11 @@ class _Mutex(asyncio.Lock):
         self._turns = 0
 
     async def __aenter__(self) -> None:
-        while True:
+        turns = self._turns
+        while not await _acquire(self, self._timeout):
+            if self._turns == turns:
+                raise deadlock()
             turns = self._turns
-            try:
-                await asyncio.wait_for(self.acquire(), self._timeout if self.locked() else None)
-                break
-            except asyncio.TimeoutError:
-                if self._turns == turns:
-                    raise deadlock() from None
         self._turns += 1
 
 
@@ -107,12 +122,20 @@ class AsyncioRuntime:
     def mutex(self, timeout: float | None = None) -> _Mutex:
         return _Mutex(timeout)
 
-    def slot(self) -> asyncio.Semaphore:
+    def slot(self, lane: str) -> asyncio.Semaphore:
         loop = asyncio.get_running_loop()
         if getattr(self._thread, "loop", None) is not loop:
-            self._thread.loop, self._thread.slots = loop, asyncio.Semaphore(MAX_CONNECTIONS)
-        slots: asyncio.Semaphore = self._thread.slots
+            self._thread.loop = loop
+            self._thread.slots = {name: asyncio.Semaphore(n) for name, n in _LIMITS.items()}
+        slots: asyncio.Semaphore = self._thread.slots[lane]
         return slots
+
+    async def admit_retry(self, timeout: float) -> Release | None:
+        slots = self.slot("retrying")
+        return slots.release if await _acquire(slots, timeout) else None
+
+    def caller(self) -> object:
+        return asyncio.current_task()
 
 
 # Only a request's method matters for reading the response.

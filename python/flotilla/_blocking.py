@@ -7,7 +7,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
 
 from ._client import AsyncClient
 from ._connection import BlockingResponse, Connection, Response
-from ._decorator import Decorated, check_finished
+from ._decorator import Decorated, Transactional, check_finished, named
 from ._lock import AsyncElection, AsyncLeadership, AsyncLock, Holder
 from ._runtime import BlockingRuntime, Runtime, run
 from ._session import AsyncSession
@@ -19,6 +19,7 @@ from ._watch import AsyncWatch
 C = TypeVar("C")
 H = TypeVar("H", bound=Holder)
 P = ParamSpec("P")
+R = TypeVar("R", bound="_Resource")
 S = TypeVar("S")
 T = TypeVar("T")
 
@@ -75,7 +76,8 @@ def _buffering(method: Callable[Concatenate[C, P], None]) -> Callable[Concatenat
 class _Resource:
     _core: Any
 
-    def __enter__(self: S) -> S:
+    def __enter__(self: R) -> R:
+        run(self._core.__aenter__())
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -243,7 +245,7 @@ def _run_function(
         return result
 
     try:
-        return run(start(call))
+        return run(start(named(call, function)))
     except _Stopped as stopped:
         raise stopped.args[0] from None
 
@@ -263,6 +265,9 @@ class Client(_Resource):
         key_file: The key of that certificate.
         ssl_context: A TLS configuration, instead of the files.
         timeout: How many seconds a call keeps trying.
+        tasks_join: Whether a task that was started inside a transaction, or a thread with a copy
+            of its context, joins it without being given tx. That logs a warning. Prefer False,
+            with which their transactions are independent.
     """
 
     def __init__(
@@ -275,6 +280,7 @@ class Client(_Resource):
         key_file: Path | None = None,
         ssl_context: ssl.SSLContext | None = None,
         timeout: float = 30.0,
+        tasks_join: bool = True,
     ) -> None:
         self._core: AsyncClient = _Core(
             endpoints,
@@ -284,6 +290,7 @@ class Client(_Resource):
             key_file=key_file,
             ssl_context=ssl_context,
             timeout=timeout,
+            tasks_join=tasks_join,
         )
         self._transport = self._core._transport  # the tests of release 0.4.0 use it
 
@@ -312,7 +319,7 @@ class Client(_Resource):
     @overload
     def transactional(
         self, function: Callable[Concatenate[Transaction, P], T]
-    ) -> Callable[P, T]: ...
+    ) -> Transactional[Transaction, P, T]: ...
     @overload
     def transactional(
         self, function: Callable[Concatenate[S, Transaction, P], T]
@@ -321,7 +328,7 @@ class Client(_Resource):
         """Decorate a function so that each call runs as a transaction, like transact.
 
         The transaction is its first argument, or follows self or cls. Callers omit it, unless they
-        run in another thread than the transaction that they want to join.
+        want to join the transaction of another thread, task or client.
         """
         decorated = Decorated(function)
 
@@ -367,6 +374,8 @@ class Client(_Resource):
 
         It excludes recipes.Mutex in Go and "flotilla lock". A paused process may lose it without
         noticing, so guard writes with Lock.check or Lock.token.
+
+        A with block releases it. Each further block acquires it again, with the same options.
 
         Args:
             timeout: How long to wait for other holders before LockBusy; by default, forever.

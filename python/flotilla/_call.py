@@ -26,7 +26,7 @@ from ._errors import (
     Unavailable,
     from_json,
 )
-from ._runtime import Flag, Runtime, log
+from ._runtime import Flag, Runtime, idle, log
 from ._tls import TLS
 from ._types import Json
 
@@ -37,19 +37,23 @@ MAX_PAUSE_SECONDS = 0.5
 _MAX_REQUEST_BYTES = 32 << 20
 # A node is expected to process a request at least this fast.
 _NODE_BYTES_PER_SECOND = 2 << 20
-# A load balancer may have a node with a better certificate, so one refusal is not enough.
-_MIN_REFUSALS = 5
+# A load balancer may have just one backend that is not a node.
+_WRONG_SERVER_TRIES = 3
 
 _TRANSIENT = {"UNAVAILABLE", "OVERLOADED", "OUTCOME_UNKNOWN"}
 # The answers that hold for every attempt with a request ID.
 _FINAL = (Conflict, ConditionFailed, SessionEnded, RequestAborted, OutcomeUnknown)
+# These invite a retry, or belong to a node's answer whose body was lost.
+_RETRIED_STATUSES = {408, 409, 410, 412, 421, 425, 429}
 # The statuses with which a proxy, or some other server, refuses a request.
 _REFUSALS: dict[int, type[Error]] = {
-    **dict.fromkeys((301, 302, 307, 308, 400, 404, 405, 415), Unavailable),
+    **dict.fromkeys({*range(300, 452), 501, 505} - _RETRIED_STATUSES, Unavailable),
     401: Unauthenticated,
     403: PermissionDenied,
     407: Unauthenticated,
     413: TooLarge,
+    414: TooLarge,
+    431: TooLarge,
 }
 
 _to_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
@@ -94,9 +98,12 @@ def decode(data: bytes, status: int = 200) -> Json:
     if status not in _REFUSALS and status != 200:
         raise NetworkError(message)
     if (kind := _REFUSALS.get(status, Unavailable)) is not Unavailable:
-        raise Refusal(kind, f"{message}; a proxy has refused the request: check its settings")
+        message += "; a proxy has refused the request: check its settings"
+        raise Refusal(kind, message, of_client=True, tries=1)
     message += "; is this a node's --api port?"
-    raise NetworkError(message) if status == 200 else Refusal(kind, message)
+    if status == 200:
+        raise NetworkError(message)
+    raise Refusal(kind, message, tries=_WRONG_SERVER_TRIES)
 
 
 class Call:
@@ -130,7 +137,7 @@ class Call:
         self._timeout, self._deadline = timeout, time.monotonic() + timeout
         self._overdue = overdue or min(_OVERDUE_SECONDS, max(timeout / 5, min(timeout / 2, 0.1)))
         self._open: dict[Connection, Target] = {}  # oldest first
-        self._in_doubt: set[Connection] = set()  # the attempts that may be applied
+        self._in_doubt: set[object] = set()  # the attempts that may be applied
         self._tried: set[Target] = set()  # in this round
         self._refusals: dict[Target, Refusal] = {}  # in this round
         self._reached = False  # in this round, a target was reached, and did not refuse
@@ -141,6 +148,7 @@ class Call:
         try:
             while True:
                 if self._route.closed.is_set or (self._stream and self._stream.is_set):
+                    await idle(self._route.runtime)
                     raise InvalidArgument("the client is closed")
                 if time.monotonic() >= self._deadline:
                     break
@@ -246,11 +254,18 @@ class Call:
     async def _receive(self, connection: Connection) -> Answer | None:
         route, target = self._route, self._open[connection]
         response = route.response(connection)
-        streams = False
+        streams = throttled = False
         try:
             status = await response.status()
             streams = self._stream is not None and status == 200
-            fields = decode(await (response.readline() if streams else response.read()), status)
+            try:
+                body = await (response.readline() if streams else response.read())
+            except NetworkError:
+                if status != 413:  # a proxy resets the connection if it leaves an upload unread
+                    raise
+                body = b""
+            throttled = status == 429
+            fields = decode(body, status)
         except NetworkError as error:
             if isinstance(error, Refusal):
                 self._in_doubt.discard(connection)
@@ -269,8 +284,15 @@ class Call:
             else:
                 self._release(connection, True, response)
             return Answer(fields, response, target, connection)
-        self._close(connection)
-        self._fail(target, cause)
+        # After other errors, and at a node's limit of watches, a new connection lets a load
+        # balancer choose another node.
+        if throttled and self._stream is None:
+            if connection in self._in_doubt:
+                self._in_doubt.add(object())  # the connection's next answer must not clear this
+            self._release(connection, True, response)
+        else:
+            self._close(connection)
+        self._fail(target, cause, broken=not throttled)
         return None
 
     def _renewed(self, connection: Connection) -> bool:
@@ -290,12 +312,14 @@ class Call:
         connection.close()
         del self._open[connection]
 
-    def _fail(self, target: Target, cause: Exception, reached: bool = True) -> None:
+    def _fail(
+        self, target: Target, cause: Exception, reached: bool = True, broken: bool = True
+    ) -> None:
         level = logging.INFO if self._failures else logging.WARNING
         log.log(
             level, "%s failed at %s, and is retried if time is left: %s", self._path, target, cause
         )
-        self._route.pool.avoid(target)
+        self._route.pool.avoid(target, broken)
         self._tried.add(target)
         self._failures += 1
         if isinstance(cause, Refusal):
@@ -320,7 +344,8 @@ class Call:
         )
         if definite and not self._open and not self._reached:
             self._refused += len(self._refusals)
-            if self._refused >= _MIN_REFUSALS or self._slow or until == self._deadline:
+            tries = min(r.tries for r in self._refusals.values())
+            if self._refused >= tries or self._slow or until == self._deadline:
                 target, refusal = self._refusals.popitem()
                 raise refusal.kind(f"{target}: {refusal}")
         else:

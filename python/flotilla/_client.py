@@ -9,18 +9,27 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, overload
 
 from ._call import Route
 from ._connection import Connection, Response
-from ._decorator import Decorated, check_finished
+from ._decorator import Decorated, Transactional, check_finished, named
 from ._delete_range import delete_range
 from ._endpoints import Endpoint, Pool
 from ._errors import InvalidArgument
-from ._lock import AsyncElection, AsyncLock
+from ._lock import Acquiring, AsyncElection, AsyncLock
 from ._opening import Opening
 from ._runtime import Flag, Runtime
 from ._scan import Scan, check_limit
 from ._session import AsyncSession
 from ._snapshot import Keeper, Snapshot
 from ._tls import TLS, Path
-from ._transaction import AsyncReader, AsyncTransaction, Function, enclosing, transact, view
+from ._transaction import (
+    AsyncReader,
+    AsyncTransaction,
+    Function,
+    enclosing,
+    innermost,
+    transact,
+    view,
+    warn_of_other_clients,
+)
 from ._transport import Transport
 from ._types import (
     AnySession,
@@ -34,7 +43,7 @@ from ._types import (
     lifetime,
     to_bytes,
 )
-from ._wait_queue import WaitQueue
+from ._wait_queue import Waiting, WaitQueue
 from ._watch import AsyncWatch
 
 P = ParamSpec("P")
@@ -52,7 +61,7 @@ def _awaited(function: Callable[[AsyncTransaction], Any]) -> Function[Any]:
         check_finished(result)
         return result
 
-    return call
+    return named(call, function)
 
 
 class AsyncClient:
@@ -71,6 +80,7 @@ class AsyncClient:
         key_file: Path | None = None,
         ssl_context: ssl.SSLContext | None = None,
         timeout: float = 30.0,
+        tasks_join: bool = True,
     ) -> None:
         if endpoints is None:
             endpoints = os.environ.get("FLOTILLA_API_ENDPOINTS") or _DEFAULT_ENDPOINT
@@ -92,6 +102,8 @@ class AsyncClient:
         tls = TLS(ssl_context, ca_file, cert_file, key_file) if any(e.tls for e in parsed) else None
         self._transport = Transport(Route(*self._io(), Pool(parsed), tls, headers, Flag()), timeout)
         self._keeper = Keeper(self._transport)
+        self._tasks_join = tasks_join
+        self._waiting: Waiting = {}
 
     def _io(self) -> tuple[Runtime, Callable[[Connection], Response]]:
         from ._asyncio import AsyncioResponse, AsyncioRuntime
@@ -141,11 +153,13 @@ class AsyncClient:
     ) -> AsyncIterator[Row]:
         """Iterate in order over the keys in [start, end) that have a prefix, from one snapshot.
 
+        The bounds are full keys, which include the prefix.
+
         Pages are fetched as the loop needs them. The loop may be slow: the cluster keeps the
         snapshot while the iterator exists, for up to a day or until a disk is nearly full.
         """
-        at, span = Snapshot(self._keeper, snapshot), Span.of(prefix, start, end)
-        return Scan(at, span, check_limit(limit), reverse, keys_only)
+        span = Span.of(prefix, start, end, self._transport.warn, "scan")
+        return Scan(Snapshot(self._keeper, snapshot), span, check_limit(limit), reverse, keys_only)
 
     async def put(
         self,
@@ -193,12 +207,13 @@ class AsyncClient:
     async def delete_range(
         self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", all_keys: bool = False
     ) -> int:
-        """Delete the keys that scan would return. This is not atomic.
+        """Delete the keys that scan would return, so the bounds are full keys. It is not atomic.
 
         Without a prefix, start or end, all_keys must be true. The result is the number of keys
         that the last attempt deleted. The call outlasts the timeout while it makes progress.
         """
-        return await delete_range(self._transport, Span.of(prefix, start, end), all_keys)
+        span = Span.of(prefix, start, end, self._transport.warn, "delete_range")
+        return await delete_range(self._transport, span, all_keys)
 
     @overload
     async def transact(self, function: Callable[[AsyncTransaction], Awaitable[T]]) -> T: ...
@@ -207,14 +222,14 @@ class AsyncClient:
     async def transact(self, function: Callable[[AsyncTransaction], Any]) -> Any:
         """Run a function as a strictly serializable transaction; see Client.transact.
 
-        The transactions of the tasks that it creates join it, so it must wait for them.
+        It must wait for the tasks that join it; see tasks_join in Client.
         """
         return await self._transact(_awaited(function))
 
     @overload
     def transactional(
         self, function: Callable[Concatenate[AsyncTransaction, P], Awaitable[T]]
-    ) -> Callable[P, Coroutine[Any, Any, T]]: ...
+    ) -> Transactional[AsyncTransaction, P, Coroutine[Any, Any, T]]: ...
     @overload
     def transactional(
         self, function: Callable[Concatenate[S, AsyncTransaction, P], Awaitable[T]]
@@ -240,7 +255,8 @@ class AsyncClient:
         self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", after: int = 0
     ) -> Opening[AsyncWatch]:
         """Follow every change to the keys that scan would return; see Client.watch."""
-        return Opening(AsyncWatch._start(self._transport, Span.of(prefix, start, end), after))
+        span = Span.of(prefix, start, end, self._transport.warn, "watch")
+        return Opening(AsyncWatch._start(self._transport, span, after))
 
     def session(self, ttl: Duration = 10.0, *, name: str = "") -> Opening[AsyncSession]:
         """Start a session that a task keeps alive. It outlives its last keep-alive by ttl."""
@@ -255,24 +271,24 @@ class AsyncClient:
         session: AsyncSession | None = None,
     ) -> Opening[AsyncLock]:
         """Wait for a lock, and return it; see Client.lock. A cancelled wait leaves the queue."""
-        queue = WaitQueue(self._keeper, to_bytes(name), is_lock=True)
-        return Opening(AsyncLock._acquire(queue, b"", timeout, ttl, session))
+        queue = WaitQueue(self._keeper, self._waiting, to_bytes(name), is_lock=True)
+        return Acquiring(AsyncLock(queue, b"", timeout, ttl, session))
 
     def election(self, name: Data) -> AsyncElection:
         """Return the election with a name, which no lock may have."""
-        return AsyncElection(WaitQueue(self._keeper, to_bytes(name), is_lock=False))
+        return AsyncElection(WaitQueue(self._keeper, self._waiting, to_bytes(name), is_lock=False))
 
     async def _transact(self, function: Function[T], given: AsyncTransaction | None = None) -> T:
-        outer = enclosing(self._keeper)
-        if given and (outer is None or outer._attempt is not given._attempt):
-            outer = given
-        if outer is not None:
-            return await outer._join(function, writable=True)
-        return await transact(self._keeper, function)
+        keeper, name = self._keeper, function.__qualname__
+        if outer := innermost(given) if given else enclosing(keeper, self._tasks_join, name):
+            return await outer._join(function, keeper, writable=True)
+        warn_of_other_clients(keeper, name)
+        return await transact(keeper, function)
 
     async def _view(self, function: Function[T], snapshot: int) -> T:
-        if not snapshot and (outer := enclosing(self._keeper)):
-            return await outer._join(function, writable=False)
+        name = function.__qualname__
+        if not snapshot and (outer := enclosing(self._keeper, self._tasks_join, name)):
+            return await outer._join(function, self._keeper, writable=False)
         return await view(self._keeper, function, snapshot)
 
     async def _write(

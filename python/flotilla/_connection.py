@@ -22,6 +22,8 @@ Address = tuple[int, tuple[Any, ...]]
 _CHUNK_BYTES = 64 << 10
 # A transfer that is at least this fast may outlast its call's timeout.
 _MIN_BYTES_PER_SECOND = 16 << 10
+# A load balancer may have a node with a better certificate, so one refusal is not enough.
+_TLS_TRIES = 5
 
 
 class NetworkError(Exception):
@@ -31,10 +33,13 @@ class NetworkError(Exception):
 class Refusal(NetworkError):
     """A server has turned a request away, and would do so again. Another server may accept it."""
 
-    def __init__(self, kind: type[Error], message: str, of_client: bool = False) -> None:
+    def __init__(
+        self, kind: type[Error], message: str, of_client: bool = False, tries: int = _TLS_TRIES
+    ) -> None:
         super().__init__(message)
         self.kind = kind
         self.of_client = of_client  # the other nodes would probably refuse too
+        self.tries = tries  # how many refusals end a call
 
 
 def _explain(error: OSError, opening: bool = False) -> Exception:
@@ -110,6 +115,8 @@ class Connection:
         try:
             while rest:
                 sent = await self._retry(self.socket.send, rest[:_CHUNK_BYTES])
+                if not sent:  # gevent's TLS sockets report a full buffer this way
+                    await self._wait(write=True)
                 rest = rest[sent:]
                 self.deadline += sent / _MIN_BYTES_PER_SECOND
             self.intact = True

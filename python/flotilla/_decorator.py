@@ -3,9 +3,24 @@
 import functools
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, ParamSpec, Protocol, TypeVar, overload
 
+P = ParamSpec("P")
 R = TypeVar("R")
+T_co = TypeVar("T_co", covariant=True)
+X_contra = TypeVar("X_contra", contravariant=True)
+
+
+class Transactional(Protocol[X_contra, P, T_co]):
+    """The type of a decorated function, which can be called with or without a transaction."""
+
+    __name__: str
+    __qualname__: str
+
+    @overload
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T_co: ...
+    @overload
+    def __call__(self, tx: X_contra, /, *args: P.args, **kwargs: P.kwargs) -> T_co: ...
 
 
 class Decorated:
@@ -38,7 +53,11 @@ class Decorated:
             given, after = after[0], after[1:]
         elif isinstance(kwargs.get(self._name), kind):
             given = kwargs.pop(self._name)
-        return given, lambda tx: self._function(*before, tx, *after, **kwargs)
+
+        def bound(tx: R) -> Any:
+            return self._function(*before, tx, *after, **kwargs)
+
+        return given, named(bound, self._function)
 
     def describe(self, wrapper: Any) -> Any:
         """Give a wrapper the function's name, and a signature from which frameworks can call it."""
@@ -50,6 +69,12 @@ class Decorated:
         functools.update_wrapper(wrapper, self._function)
         wrapper.__signature__ = self._signature.replace(parameters=kept)
         return wrapper
+
+
+def named(wrapper: Callable[P, R], function: object) -> Callable[P, R]:
+    """Give a wrapper the name by which warnings refer to a function."""
+    wrapper.__qualname__ = getattr(function, "__qualname__", "a function")
+    return wrapper
 
 
 def check_finished(result: object) -> None:

@@ -1,4 +1,4 @@
-"""The endpoints, their addresses, and the idle connections to the one in use."""
+"""The endpoints, their addresses, and the idle connections to them."""
 
 import ipaddress
 import math
@@ -91,13 +91,29 @@ class Endpoint:
             done.set()
 
 
+# A connection, and when it expires.
+_Idle = tuple[Connection, float]
+
+
+def _pop(connections: list[_Idle]) -> _Idle | None:
+    try:
+        return connections.pop()
+    except IndexError:
+        return None
+
+
+def _close_all(connections: list[_Idle]) -> None:
+    while idle := _pop(connections):
+        idle[0].close()
+
+
 class Pool:
     """All calls use one target until it fails, and then the one that failed least recently."""
 
     def __init__(self, endpoints: Sequence[Endpoint]) -> None:
         self._endpoints = endpoints
         self._current: Target | None = None
-        self._idle: list[tuple[Target, Connection, float]] = []
+        self._idle: dict[Target, list[_Idle]] = {}  # oldest first
         self._pid = os.getpid()
 
     def targets(self) -> list[Target]:
@@ -115,17 +131,18 @@ class Pool:
             return current
         return min(self.targets(), key=lambda target: (target in tried, target.failed))
 
-    def avoid(self, target: Target) -> None:
+    def avoid(self, target: Target, broken: bool = True) -> None:
         """Note a failure. What has broken one connection has probably broken the idle ones too."""
         target.failed = time.monotonic()
         if self._current is target:
             self._current = None
-            self.clear()
+        if broken:
+            _close_all(self._idle.pop(target, []))
 
     def take(self, target: Target) -> Connection | None:
-        while target is self._current and (idle := self._pop()):
-            to, connection, expires = idle
-            if to is target and time.monotonic() < expires and not connection.readable():
+        while idle := _pop(self._idle.get(target, [])):
+            connection, expires = idle
+            if time.monotonic() < expires and not connection.readable():
                 return connection
             connection.close()
         return None
@@ -134,18 +151,18 @@ class Pool:
         """Note an answer, and keep or close its connection."""
         current = self._current
         if current is None or current not in current.endpoint.targets:
-            self._current = current = target
-        if reusable and target is current and len(self._idle) < MAX_CONNECTIONS:
-            self._idle.append((target, connection, time.monotonic() + _MAX_IDLE_SECONDS))
+            self._current = target
+        now, kept = time.monotonic(), self._idle.setdefault(target, [])
+        if reusable and len(kept) < MAX_CONNECTIONS:
+            kept.append((connection, now + _MAX_IDLE_SECONDS))
         else:
             connection.close()
+        if self._idle.get(target) is not kept:  # another thread has just dropped the list
+            _close_all(kept)
+        for other, idle in self._idle.copy().items():
+            if other is not target and all(expires < now for _, expires in idle[-1:]):
+                _close_all(self._idle.pop(other, []))
 
     def clear(self) -> None:
-        while idle := self._pop():
-            idle[1].close()
-
-    def _pop(self) -> tuple[Target, Connection, float] | None:
-        try:
-            return self._idle.pop()
-        except IndexError:
-            return None
+        for target in self._idle.copy():
+            _close_all(self._idle.pop(target, []))

@@ -6,11 +6,13 @@ import math
 import os
 import time
 from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
 from typing import TypeVar
 
 from ._errors import Conflict, Error, InvalidArgument, LockBusy, SessionEnded, Unavailable
+from ._exit import finish
 from ._opening import Opening
-from ._runtime import Flag, log
+from ._runtime import Flag, idle
 from ._session import AsyncSession
 from ._snapshot import Snapshot
 from ._transaction import AsyncTransaction, transact
@@ -21,77 +23,50 @@ H = TypeVar("H", bound="Holder")
 
 # How often a waiter looks at the queue, in case its watch is on a frozen node.
 _RECHECK_SECONDS = 5.0
-# How long a cancelled or interrupted caller waits until it has left the queue.
-_LEAVE_SECONDS = 1.0
 _RETRY_SECONDS = 0.2
 # Keys with higher tickets may belong to an election with a longer name.
 _END_OF_TERMS = 10**13
 
 
-class Holder:
-    """An entry in a wait queue. Callers get it once it is the first."""
+class _Entry:
+    """An entry in a wait queue, from one acquisition to its release."""
 
     def __init__(self, queue: WaitQueue, session: AsyncSession, owns_session: bool) -> None:
         self._queue, self._runtime = queue, queue.transport.runtime
         self._session, self._owns_session = session, owns_session
         self._key = b""  # set once a commit may write it
-        self._ticket = self._floor = 0
-        self._joined = False
-        self._released, self._left = Flag(), Flag()
-
-    @classmethod
-    async def _acquire(
-        cls: type[H],
-        queue: WaitQueue,
-        value: bytes,
-        timeout: Duration | None,
-        ttl: Duration,
-        session: AsyncSession | None,
-    ) -> H:
-        seconds = to_timeout(timeout)
-        deadline = math.inf if seconds is None else time.monotonic() + seconds
-        name = (
-            f"{'lock' if queue.is_lock else 'election'} {queue.name[:40].decode(errors='replace')}"
-        )
-        holder = cls(
-            queue, session or await AsyncSession._start(queue.transport, ttl, name), not session
-        )
-        try:
-            await holder._join(value, deadline)
-            await holder._await_turn(deadline)
-        except GeneratorExit:
-            raise
-        except BaseException as error:
-            holder._leave_in_background()
-            wait = queue.transport.timeout if isinstance(error, LockBusy) else _LEAVE_SECONDS
-            await holder._runtime.wait(wait, holder._left)
-            raise
-        return holder
+        self.ticket = self._floor = 0
+        self._joined = self._left = False
+        self._released = Flag()
 
     @property
     def alive(self) -> bool:
-        """False once it was given up, or may have been lost. It is false in a forked child."""
         return self._session.alive and not self._released.is_set
 
-    async def wait(self, timeout: Duration | None = None) -> bool:
-        """Wait until it was given up or may have been lost, and return whether that is so."""
-        flags = (self._session._ended, self._released)
-        return not self.alive or await self._runtime.wait(to_timeout(timeout), *flags)
+    async def acquire(self, value: bytes, deadline: float) -> None:
+        try:
+            await self._join(value, deadline)
+            with self._queue.waiting(self.ticket):
+                await self._await_turn(deadline)
+        except GeneratorExit:
+            raise
+        except BaseException:
+            await self._exit()
+            raise
+
+    async def wait(self, timeout: float | None) -> bool:
+        if self.alive:
+            return await self._runtime.wait(timeout, self._session._ended, self._released)
+        await idle(self._runtime)
+        return True
 
     async def check(self, tx: AsyncTransaction) -> None:
-        """Make a transaction commit only while this is held. Otherwise raise SessionEnded."""
         if not tx._checked:
             raise InvalidArgument("check needs a transaction: a view or no_conflict checks nothing")
         if await tx.get(self._key) is None:
-            if self.alive and self._queue.time_of(tx.snapshot) <= self._ticket:
+            if self.alive and self._queue.time_of(tx.snapshot) <= self.ticket:
                 raise SessionEnded("the transaction is older than the lock: take the lock first")
             raise self._lost()
-
-    async def __aenter__(self: H) -> H:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self._release()
 
     def _lost(self) -> SessionEnded:
         return SessionEnded(
@@ -114,9 +89,9 @@ class Holder:
             lowest = await queue.lowest(tickets)
             if lowest is not None and time.monotonic() >= deadline:
                 raise self._busy()
-            self._ticket = tickets.last = max(tickets.last + 1, queue.time_of(tx.snapshot))
-            self._floor = tickets.floor = self._ticket if lowest is None else lowest
-            self._key = queue.key_of(self._ticket) + suffix
+            self.ticket = tickets.last = max(tickets.last + 1, queue.time_of(tx.snapshot))
+            self._floor = tickets.floor = self.ticket if lowest is None else lowest
+            self._key = queue.key_of(self.ticket) + suffix
             tx.put(queue.key, tickets.encode())
             tx.put(self._key, value, session=self._session)
 
@@ -133,7 +108,7 @@ class Holder:
     async def _await_turn(self, deadline: float) -> None:
         queue = self._queue
         span = Span(queue.key_of(self._floor), self._key + b"\0")
-        while self._floor != self._ticket and self._session.alive:
+        while self._floor != self.ticket and self._session.alive:
             try:
                 rows, version = await queue.waiters(span, 2, reverse=True)
                 if not rows or rows[0].key != self._key:
@@ -142,8 +117,12 @@ class Holder:
                     break
                 if (seconds := min(deadline - time.monotonic(), _RECHECK_SECONDS)) <= 0:
                     raise self._busy()
-                predecessor = Span(rows[1].key, rows[1].key + b"\0")
-                await queue.await_change(predecessor, version, seconds, self._session._ended)
+                if ahead := queue.ahead_of(self.ticket):
+                    # A watch takes a connection, so only the client's first waiter has one.
+                    await self._runtime.wait(seconds, ahead, self._session._ended)
+                else:
+                    predecessor = Span(rows[1].key, rows[1].key + b"\0")
+                    await queue.await_change(predecessor, version, seconds, self._session._ended)
             except Unavailable:  # the session decides how long an outage may last
                 if time.monotonic() >= deadline:
                     raise
@@ -151,29 +130,23 @@ class Holder:
         if not self._session.alive:
             raise self._lost()
 
-    async def _release(self) -> None:
-        """Leave the queue. After a failure, that continues in the background."""
-        if self._session._pid != os.getpid() or self._left.is_set:
+    async def release(self) -> None:
+        if self._session._pid != os.getpid() or self._left:
             return
+        if not self.alive and self._session._lost:
+            self._queue.transport.warn(
+                f"session {self._session.id:016x} has ended before the release of its lock or "
+                "leadership, so another holder may have run: guard writes with check"
+            )
+        await self._exit()
+
+    async def _exit(self) -> None:
         self._released.set()
-        try:
-            await self._leave()
-        except Error as error:  # the work under the lock is done, so this must not fail it
-            log.warning("%r is still being released: %s", self._queue.name, error)
-        finally:
-            if not self._left.is_set:
-                self._leave_in_background()
-
-    def _leave_in_background(self) -> None:
-        async def leave() -> None:
-            while not self._left.is_set:
-                with contextlib.suppress(Error):
-                    await self._leave()
-                if not self._left.is_set and await self._session.wait(_RETRY_SECONDS):
-                    self._left.set()  # the key is deleted with the session
-
-        with contextlib.suppress(RuntimeError):  # the interpreter is shutting down
-            self._runtime.spawn(leave, "unlock")
+        if self._owns_session:
+            self._session._stop()  # from here on, the TTL covers an interruption
+        what = f"the release of a lock or leadership of session {self._session.id:016x}"
+        tidy = self._queue.clean_up if self._key else None  # or the lock's next user does it
+        await finish(self._queue.transport, self._leave, what, tidy)
 
     async def _leave(self) -> None:
         queue = self._queue
@@ -185,14 +158,133 @@ class Holder:
             tx.delete(self._key, session=self._session)
 
         if self._owns_session:
-            await self._session.close()
-        elif self._key:
-            with contextlib.suppress(SessionEnded):
-                await transact(queue.keeper, remove)
-        if self._key:
-            with contextlib.suppress(Error):  # the lock's next user does it
-                await queue.clean_up()
-        self._left.set()
+            await self._session._delete()
+        while self._key and not self._owns_session:
+            try:
+                with contextlib.suppress(SessionEnded):
+                    await transact(queue.keeper, remove)
+                break
+            except Error:
+                if await self._session.wait(_RETRY_SECONDS):
+                    raise  # the key is deleted with the session
+        self._left = True
+
+
+@dataclass
+class _Block:
+    """A with block that is running."""
+
+    caller: object
+    ended: Flag = field(default_factory=Flag)
+
+
+class Holder:
+    """A lock or leadership. Each with block has an entry of its own in the wait queue."""
+
+    _entry: _Entry  # that of the running block, or else the last
+
+    def __init__(
+        self,
+        queue: WaitQueue,
+        value: bytes,
+        timeout: Duration | None,
+        ttl: Duration,
+        session: AsyncSession | None,
+    ) -> None:
+        self._queue, self._runtime = queue, queue.transport.runtime
+        self._value, self._timeout, self._ttl, self._session = value, timeout, ttl, session
+        # Both are by process. Their pop and setdefault are atomic, so threads need no mutex.
+        self._unused: dict[int, _Entry] = {}  # what the first block takes over
+        self._blocks: dict[int, _Block] = {}
+
+    @property
+    def alive(self) -> bool:
+        """False once it was given up, or may have been lost. It is false in a forked child."""
+        return self._entry.alive
+
+    async def wait(self, timeout: Duration | None = None) -> bool:
+        """Wait until it was given up or may have been lost, and return whether that is so."""
+        return await self._entry.wait(to_timeout(timeout))
+
+    async def check(self, tx: AsyncTransaction) -> None:
+        """Make a transaction commit only while this is held. Otherwise raise SessionEnded."""
+        await self._entry.check(tx)
+
+    async def __aenter__(self: H) -> H:
+        pid, block, deadline = os.getpid(), _Block(self._runtime.caller()), self._deadline()
+        if within := [p for p, b in self._blocks.copy().items() if b.caller == block.caller]:
+            if pid in within:
+                raise InvalidArgument("a lock or leadership is not reentrant: leave it first")
+            self._queue.transport.warn(
+                "this process was forked inside a with block of a lock or leadership, which "
+                "stays with the parent: call lock or campaign again to acquire it"
+            )
+            return self
+        entry = self._unused.pop(pid, None)
+        try:
+            if entry is None or not entry.alive:
+                if entry is not None:
+                    await entry.release()
+                entry = await self._acquire(deadline)
+            # A block that has lost the lock must not pass check with this entry, or release it.
+            while (running := self._blocks.setdefault(pid, block)) is not block:
+                seconds = to_timeout(deadline - time.monotonic())
+                if not await self._runtime.wait(seconds, running.ended, entry._session._ended):
+                    raise entry._busy()
+                if not entry.alive:
+                    raise entry._lost()
+            self._entry = entry
+            return self
+        except GeneratorExit:
+            raise
+        except BaseException:
+            if self._blocks.get(pid) is block:
+                self._end_block()
+            if entry is not None:
+                await entry.release()
+            raise
+
+    async def __aexit__(self, *_: object) -> None:
+        entry = self._entry
+        try:
+            self._end_block()
+        finally:
+            await entry.release()
+
+    def _end_block(self) -> None:
+        # In a forked child, this also ends the block that it has inherited.
+        for pid in self._blocks.copy():
+            if block := self._blocks.pop(pid, None):
+                block.ended.set()
+
+    def _deadline(self) -> float:
+        seconds = to_timeout(self._timeout)
+        return math.inf if seconds is None else time.monotonic() + seconds
+
+    async def _open(self: H) -> H:
+        self._entry = self._unused[os.getpid()] = await self._acquire(self._deadline())
+        return self
+
+    async def _acquire(self, deadline: float) -> _Entry:
+        queue = self._queue
+        kind = "lock" if queue.is_lock else "election"
+        name = f"{kind} {queue.name[:40].decode(errors='replace')}"
+        session = self._session or await AsyncSession._start(queue.transport, self._ttl, name)
+        entry = _Entry(queue, session, owns_session=not self._session)
+        await entry.acquire(self._value, deadline)
+        return entry
+
+
+class Acquiring(Opening[H]):
+    """Like its holder, it can be entered repeatedly, and by several tasks."""
+
+    def __init__(self, holder: H) -> None:
+        super().__init__(holder._open())
+        self._resource = holder
+
+    async def __aenter__(self) -> H:
+        self.close()
+        return await self._resource.__aenter__()
 
 
 class AsyncLock(Holder):
@@ -201,11 +293,11 @@ class AsyncLock(Holder):
     @property
     def token(self) -> int:
         """The fencing token, which is higher than that of every earlier holder."""
-        return self._ticket
+        return self._entry.ticket
 
     async def release(self) -> None:
         """Release the lock. If the cluster is unavailable, that continues in the background."""
-        await self._release()
+        await self._entry.release()
 
 
 class AsyncLeadership(Holder):
@@ -214,11 +306,11 @@ class AsyncLeadership(Holder):
     @property
     def term(self) -> int:
         """The fencing token, which is higher than that of every earlier leader."""
-        return self._ticket
+        return self._entry.ticket
 
     async def resign(self) -> None:
         """End the term. If the cluster is unavailable, that continues in the background."""
-        await self._release()
+        await self._entry.release()
 
 
 class AsyncElection:
@@ -236,9 +328,7 @@ class AsyncElection:
         session: AsyncSession | None = None,
     ) -> Opening[AsyncLeadership]:
         """Wait to become the leader, and publish a value. The options are those of Client.lock."""
-        return Opening(
-            AsyncLeadership._acquire(self._queue, to_bytes(value), timeout, ttl, session)
-        )
+        return Acquiring(AsyncLeadership(self._queue, to_bytes(value), timeout, ttl, session))
 
     async def leader(self) -> Leader | None:
         """Return the current leader, or None."""
@@ -270,10 +360,15 @@ class _Observer:
         return self
 
     async def __anext__(self) -> Leader:
-        while not self._queue.transport.closed.is_set:
-            leader, span, version = await _find_leader(self._queue)
-            if leader is not None and leader.term > self._term:
-                self._term = leader.term
-                return leader
-            await self._queue.await_change(span, version, _RECHECK_SECONDS)
-        raise StopAsyncIteration
+        transport = self._queue.transport
+        try:
+            while True:
+                leader, span, version = await _find_leader(self._queue)
+                if leader is not None and leader.term > self._term:
+                    self._term = leader.term
+                    return leader
+                await self._queue.await_change(span, version, _RECHECK_SECONDS)
+        except Error:
+            if transport.closed.is_set:
+                raise StopAsyncIteration from None
+            raise

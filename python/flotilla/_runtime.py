@@ -9,15 +9,21 @@ State that calls share has no locks: a fork or a signal handler could find one h
 import logging
 import select
 import socket
+import sys
 import threading
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import Any, Protocol, TypeVar
+from typing import Any, Literal, Protocol, TypeVar
 
 from ._errors import InvalidArgument
 
 T = TypeVar("T")
 Work = Callable[[], Coroutine[Any, Any, None]]
+# Calls wait only for others of their own lane.
+Lane = Literal["call", "retry", "keep-alive"]
+Release = Callable[[], None]
+
+_IDLE_SECONDS = 0.005
 
 log = logging.getLogger("flotilla")
 log.addHandler(logging.NullHandler())
@@ -52,8 +58,19 @@ class Runtime(Protocol):
     def mutex(self, timeout: float | None = None) -> AbstractAsyncContextManager[Any]:
         """Return a new mutex that may be held while waiting. One turn may last for timeout."""
 
-    def slot(self) -> AbstractAsyncContextManager[Any]:
+    def slot(self, lane: Lane) -> AbstractAsyncContextManager[Any]:
         """Return what limits the number of calls in progress."""
+
+    async def admit_retry(self, timeout: float) -> Release | None:
+        """Wait until one more transaction may queue at a node. Return None after the timeout."""
+
+    def caller(self) -> object:
+        """Return what identifies the current thread or task."""
+
+
+async def idle(runtime: Runtime) -> None:
+    """Pause a call on something closed. A loop of such calls would starve all other tasks."""
+    await runtime.wait(_IDLE_SECONDS)
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -103,6 +120,8 @@ class _Mutex:
 
 
 class BlockingRuntime:
+    _thread = threading.local()  # shared, because a transaction can pass between clients
+
     async def wait(self, timeout: float | None, *flags: Flag) -> bool:
         woken, once = threading.Lock(), threading.Lock()
         woken.acquire()
@@ -124,6 +143,8 @@ class BlockingRuntime:
         return select_blocking(sockets, write, timeout)
 
     def spawn(self, work: Work, name: str) -> None:
+        if sys.is_finalizing():  # before Python 3.12, start would hang
+            raise RuntimeError("the interpreter is shutting down")
         threading.Thread(target=lambda: run(work()), name=f"flotilla {name}", daemon=True).start()
 
     async def stop(self) -> None:
@@ -132,5 +153,12 @@ class BlockingRuntime:
     def mutex(self, timeout: float | None = None) -> AbstractAsyncContextManager[Any]:
         return _Mutex(timeout)
 
-    def slot(self) -> AbstractAsyncContextManager[Any]:
+    def slot(self, lane: Lane) -> AbstractAsyncContextManager[Any]:
         return nullcontext()  # each call needs a thread
+
+    async def admit_retry(self, timeout: float) -> Release | None:
+        return lambda: None
+
+    def caller(self) -> object:
+        # Idents are reused, and greenlets share a local that predates gevent's patches.
+        return threading.get_ident(), self._thread.__dict__.setdefault("token", object())

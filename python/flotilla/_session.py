@@ -6,7 +6,8 @@ import sys
 import time
 
 from ._errors import Error, SessionEnded
-from ._runtime import Flag, log
+from ._exit import finish, interrupted
+from ._runtime import Flag, idle, log
 from ._transport import Transport
 from ._types import Duration, to_millis, to_timeout
 
@@ -42,6 +43,8 @@ class AsyncSession:
         self._pid = os.getpid()
         self._until = 0.0
         self._ended = Flag()
+        self._lost = False  # it has ended without being closed
+        self._exited = False
         self._failure = "the process or its event loop was paused"
 
     @classmethod
@@ -61,6 +64,8 @@ class AsyncSession:
                     raise
         try:
             transport.on_close.add(session._abandon)
+            if transport.closed.is_set:
+                session._abandon()
             transport.runtime.spawn(session._run, f"session {session.id}")
         except BaseException:
             session._end("its start was interrupted", logging.INFO)
@@ -76,21 +81,41 @@ class AsyncSession:
 
     async def wait(self, timeout: Duration | None = None) -> bool:
         """Wait until the session has ended or may have, and return whether that is so."""
-        return not self.alive or await self._transport.runtime.wait(
-            to_timeout(timeout), self._ended
-        )
+        if self.alive:
+            return await self._transport.runtime.wait(to_timeout(timeout), self._ended)
+        await idle(self._transport.runtime)
+        return True
 
     async def close(self) -> None:
-        """End the session, and delete its keys. If that fails, it ends after its TTL."""
-        self._end("it was closed", logging.DEBUG)
-        if self._pid == os.getpid() and not self._transport.closed.is_set:
-            await self._transport.call("end-session", {"session": str(self.id)}, writes=True)
+        """End the session, and delete its keys. If that fails, it ends after its TTL.
+
+        Unlike the end of a with block, this waits for the client's timeout and raises a failure,
+        unless the caller is being cancelled or interrupted.
+        """
+        await (self._exit() if interrupted() else self._delete())
 
     async def __aenter__(self) -> "AsyncSession":
+        if self._exited:
+            await idle(self._transport.runtime)
+            raise SessionEnded("an earlier with block has closed the session: start another")
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self.close()
+        self._exited = True
+        await self._exit()
+
+    async def _exit(self) -> None:
+        if self._stop():
+            await finish(self._transport, self._delete, f"the end of session {self.id:016x}")
+
+    async def _delete(self) -> None:
+        if self._stop():
+            await self._transport.call("end-session", {"session": str(self.id)}, writes=True)
+
+    def _stop(self) -> bool:
+        """Stop the keep-alives, and return whether this process can end the session."""
+        self._end("it was closed", logging.DEBUG)
+        return self._pid == os.getpid() and not self._transport.closed.is_set
 
     def _abandon(self) -> None:
         self._end("its client or event loop was closed", logging.INFO)
@@ -98,6 +123,7 @@ class AsyncSession:
     def _end(self, reason: str, level: int = logging.WARNING) -> None:
         if self._pid == os.getpid() and not self._ended.is_set:
             log.log(level, "session %016x has ended: %s", self.id, reason)
+            self._lost = level >= logging.WARNING
             self._ended.set()
             self._transport.on_close.discard(self._abandon)
 
@@ -105,7 +131,9 @@ class AsyncSession:
         asked = _now()
         overdue = min(self._ttl / 10, _MAX_OVERDUE_SECONDS)  # leaves time for the other nodes
         request = {"session": str(self.id)}
-        await self._transport.call("keep-alive", request, timeout=timeout, overdue=overdue)
+        await self._transport.call(
+            "keep-alive", request, timeout=timeout, overdue=overdue, lane="keep-alive"
+        )
         self._until = asked + self._ttl * _TRUSTED_SHARE
 
     async def _run(self) -> None:

@@ -3,7 +3,7 @@
 import contextlib
 import os
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from typing import TypeVar
 
@@ -13,6 +13,7 @@ from ._runtime import log
 from ._scan import check_limit
 from ._signals import from_handler, in_handler
 from ._snapshot import Keeper
+from ._transport import read_lane
 from ._types import (
     AnySession,
     Data,
@@ -73,7 +74,7 @@ class AsyncReader:
         keys_only: bool = False,
     ) -> AsyncIterator[Row]:
         """Iterate like Client.scan. Only the part that the loop consumes can cause a conflict."""
-        span = Span.of(prefix, start, end)
+        span = Span.of(prefix, start, end, self._attempt.keeper.transport.warn, "scan")
         return MergedScan(
             self._attempt, span, check_limit(limit), reverse, keys_only, self._checked
         )
@@ -82,11 +83,18 @@ class AsyncReader:
 class AsyncTransaction(AsyncReader):
     """One attempt of a transaction. Its writes are buffered, so they need no await."""
 
-    def __init__(self, attempt: Attempt, checked: bool, writable: bool, nested: bool) -> None:
+    def __init__(
+        self,
+        attempt: Attempt,
+        checked: bool,
+        writable: bool,
+        outer: "AsyncTransaction | None" = None,
+    ) -> None:
         super().__init__(attempt, checked)
-        self._writable = writable
+        self._writable, self._outer = writable, outer
+        self._caller = attempt.keeper.transport.runtime.caller()
         # What to undo if this is a nested call, and it fails.
-        self._undo: list[tuple[bytes, Json]] | None = [] if nested else None
+        self._undo: list[tuple[bytes, Json]] | None = [] if outer else None
         self._returned = self._failed = False
         # Concurrent nested calls would overwrite each other's updates, or read unfinished ones.
         self._nested_call = attempt.keeper.transport.runtime.mutex(attempt.keeper.transport.timeout)
@@ -126,7 +134,8 @@ class AsyncTransaction(AsyncReader):
         """
         if all_keys == bool(prefix or start or end):
             raise InvalidArgument("give either a prefix, a start or an end, or all_keys=True")
-        rows = self.scan(prefix, start=start, end=end, limit=_MAX_WRITES + 1, keys_only=True)
+        span = Span.of(prefix, start, end, self._attempt.keeper.transport.warn, "delete_range")
+        rows = self.scan(start=span.start, end=span.end, limit=_MAX_WRITES + 1, keys_only=True)
         keys = [row.key async for row in rows]
         if len(keys) > _MAX_WRITES:
             raise TooLarge(
@@ -162,9 +171,18 @@ class AsyncTransaction(AsyncReader):
         elif replaces(write):
             self._attempt.writes[key] = compact(self._attempt.writes[key])
 
-    async def _call(self, function: "Function[T]") -> T:
-        """Call a function, within which the client's other transactions join this one."""
-        previous = _current.set({**_current.get({}), self._attempt.keeper: self})
+    def _undone(self) -> bool:
+        return self._failed or (self._outer is not None and self._outer._undone())
+
+    async def _call(self, function: "Function[T]", keeper: Keeper) -> T:
+        """Call a function, within which the transactions of keeper's client join this one.
+
+        So do those of every client through which the attempt has been passed to get here.
+        """
+        current = _current.get({})
+        joined = [each for each, tx in current.items() if tx._attempt is self._attempt]
+        joined += keeper, self._attempt.keeper
+        previous = _current.set({**current, **dict.fromkeys(joined, self)})
         try:
             return await function(self)
         except BaseException:
@@ -174,17 +192,17 @@ class AsyncTransaction(AsyncReader):
             self._returned = True
             _current.reset(previous)
 
-    async def _join(self, function: "Function[T]", writable: bool) -> T:
+    async def _join(self, function: "Function[T]", keeper: Keeper, writable: bool) -> T:
         attempt = self._attempt
         self._check_open()
-        inner = AsyncTransaction(attempt, self._checked, writable and self._writable, nested=True)
+        inner = AsyncTransaction(attempt, self._checked, writable and self._writable, outer=self)
         with attempt.lock:
             attempt.nested += 1
         try:
             async with self._nested_call if self._writable else contextlib.nullcontext():
                 self._check_open()
                 try:
-                    return await inner._call(function)
+                    return await inner._call(function, keeper)
                 finally:
                     self._conclude(inner)
         finally:
@@ -212,23 +230,80 @@ Function = Callable[[AsyncTransaction], Awaitable[T]]
 _current: ContextVar[Mapping[Keeper, AsyncTransaction]] = ContextVar("flotilla.transaction")
 
 
-def enclosing(keeper: Keeper) -> AsyncTransaction | None:
-    """Return the transaction that a new one must join.
+@contextlib.contextmanager
+def outside_transaction() -> Iterator[None]:
+    """Keep the calls in a with block, and the tasks that it creates, out of any open transaction.
 
-    A task that outlives a successful transaction is on its own. One that outlives a failed attempt
-    must fail too, or a part of that attempt would commit.
+    Their transactions commit alone, even if the enclosing one fails or runs again.
     """
+    previous = _current.set({})
+    try:
+        yield
+    finally:
+        _current.reset(previous)
+
+
+def _inherited(keeper: Keeper) -> AsyncTransaction | None:
     tx = _current.get({}).get(keeper)
-    if tx is None or tx._attempt.pid != os.getpid() or (tx._attempt.succeeded and not tx._failed):
+    if tx is None or tx._attempt.pid != os.getpid():
         return None
     return None if in_handler(since=AsyncTransaction._call.__code__) else tx
 
 
+def innermost(given: AsyncTransaction) -> AsyncTransaction:
+    """Return the nested call of a given transaction in which the caller runs, or else that one."""
+    tx = _inherited(given._attempt.keeper)
+    return tx if tx and tx._attempt is given._attempt else given
+
+
+def enclosing(keeper: Keeper, tasks_join: bool, name: str) -> AsyncTransaction | None:
+    """Return the transaction that a function must join if it is given none.
+
+    A task that outlives a successful transaction is on its own. One that has joined a failed
+    attempt must fail too, or a part of that attempt would commit.
+    """
+    if (tx := _inherited(keeper)) is None:
+        return None
+    transport = keeper.transport
+    foreign = tx._caller != transport.runtime.caller()
+    if foreign and not tasks_join:
+        return None
+    remedy = "start the task under flotilla.outside_transaction(), or set tasks_join=False"
+    if tx._attempt.succeeded and not tx._undone():
+        if tx._writable:
+            transport.warn(
+                f"{name} runs alone, because the transaction that started its task has "
+                f"committed: wait for the task, {remedy}"
+            )
+        return None
+    if tx._returned:
+        raise InvalidArgument(
+            f"the transaction that started this task has ended: wait for the task, {remedy}"
+        )
+    if foreign:
+        transport.warn(
+            f"{name} joins the transaction of another task or thread, and is undone if that "
+            f"fails: pass it tx, {remedy}"
+        )
+    return tx
+
+
+def warn_of_other_clients(keeper: Keeper, name: str) -> None:
+    """Warn of a transaction within that of another client, which may use another cluster."""
+    for other, tx in _current.get({}).items():
+        running = not tx._returned and tx._caller == other.transport.runtime.caller()
+        if running and tx._writable and _inherited(other):
+            keeper.transport.warn(
+                f"{name} commits alone, inside a transaction of another client: "
+                "pass it tx, or call it under flotilla.outside_transaction()"
+            )
+
+
 async def view(keeper: Keeper, function: Function[T], version: int) -> T:
     attempt = Attempt(keeper, version)
-    tx = AsyncTransaction(attempt, checked=False, writable=False, nested=False)
+    tx = AsyncTransaction(attempt, checked=False, writable=False)
     try:
-        return await tx._call(function)
+        return await tx._call(function, keeper)
     finally:
         attempt.succeeded, tx._failed = True, False  # its tasks cannot complete any write of it
         attempt.end()
@@ -236,15 +311,21 @@ async def view(keeper: Keeper, function: Function[T], version: int) -> T:
 
 async def transact(keeper: Keeper, function: Function[T]) -> T:
     """Run a transaction of its own, even within another."""
+    with contextlib.ExitStack() as at_end:
+        return await _retry(keeper, function, at_end)
+
+
+async def _retry(keeper: Keeper, function: Function[T], at_end: contextlib.ExitStack) -> T:
     deadline = time.monotonic() + keeper.transport.timeout
     token, version, attempts = "", 0, 0
+    admitted = False
     while True:
         attempt, attempts = Attempt(keeper, version), attempts + 1
-        tx = AsyncTransaction(attempt, checked=True, writable=True, nested=False)
+        tx = AsyncTransaction(attempt, checked=True, writable=True)
         committing = False  # a Conflict that the function raises is its own
         try:
             try:
-                result = await tx._call(function)
+                result = await tx._call(function, keeper)
             except Exception as error:
                 # The function may have failed because its snapshot was outdated.
                 own = error is not attempt.read_error or isinstance(error, _DEPENDS_ON_KEYS)
@@ -265,5 +346,30 @@ async def transact(keeper: Keeper, function: Function[T]) -> T:
             log.debug("attempt %d of a transaction has conflicted: %s", attempts, conflict)
             token = conflict.retry_token or token  # a repeated request gets none
             version = conflict.snapshot
+            if not version and not admitted:
+                attempt.end()
+                admitted = await _admit(attempt, attempts == 1, deadline, at_end)
+                token = token if admitted else ""
         finally:
             attempt.end()
+
+
+async def _admit(
+    failed: Attempt, first: bool, deadline: float, at_end: contextlib.ExitStack
+) -> bool:
+    """Wait until a transaction may use its retry token, and return whether it may.
+
+    With a token, a commit may queue at the node, where it occupies a connection.
+    """
+    transport = failed.keeper.transport
+    reads = {*failed.keys, *(span.start for span in failed.spans)}
+    # A single conflict is no reason to wait behind the transactions of an unrelated hot key.
+    unrelated = first and all(map(reads.isdisjoint, transport.retrying.copy().values()))
+    release = await transport.runtime.admit_retry(0 if unrelated else deadline - time.monotonic())
+    if release is None:
+        return False
+    at_end.callback(release)
+    at_end.callback(read_lane.reset, read_lane.set("retry"))
+    at_end.callback(transport.retrying.pop, at_end, None)
+    transport.retrying[at_end] = reads
+    return True

@@ -4,12 +4,13 @@ import math
 import os
 import time
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextvars import ContextVar
 
 from ._call import MAX_PAUSE_SECONDS, Call, Route
 from ._errors import RequestAborted, Unavailable
-from ._runtime import log
+from ._runtime import Lane, log
 from ._types import Json
+from ._warnings import Warner
 
 # How old the version that dates a request ID may be.
 _VERSION_SECONDS = 5.0
@@ -18,6 +19,9 @@ _SINGLE_USE_VERSION_SECONDS = 1.0
 # With less time than this, a new attempt would probably have an unknown outcome.
 _MIN_RETRY_SECONDS = 0.1
 
+# A retrying transaction may have reserved a key, and the calls that wait for it can fill a lane.
+read_lane: ContextVar[Lane] = ContextVar("flotilla.read_lane", default="call")
+
 
 class Transport:
     """Sends the calls of a client. It is safe for concurrent use."""
@@ -25,6 +29,8 @@ class Transport:
     def __init__(self, route: Route, timeout: float) -> None:
         self.route, self.runtime, self.closed = route, route.runtime, route.closed
         self.timeout = timeout
+        self.warn = Warner()
+        self.retrying: dict[object, set[bytes]] = {}  # what each retrying transaction has read
         self.on_close: set[Callable[[], object]] = self.closed.waiters
         self._version = ("0", -math.inf)  # a recent one, and when it was requested
         self._answered = -math.inf
@@ -44,12 +50,12 @@ class Transport:
         overdue: float | None = None,
         serial: bool = False,
         headers: str = "",
+        lane: Lane = "call",
     ) -> Json:
         """Send a request, and return the response. The options are those of Call."""
         seconds = self.timeout if timeout is None else max(timeout, 0.01)
         queued = time.monotonic()
-        # A serial call waits at the node, perhaps for a transaction that needs a slot to finish.
-        async with nullcontext() if serial or path == "keep-alive" else self.runtime.slot():
+        async with self.runtime.slot(lane):
             # The wait for a slot counts only while no other call is answered.
             left = seconds - (time.monotonic() - max(queued, self._answered))
             if left < min(seconds / 2, _MIN_RETRY_SECONDS):
@@ -72,7 +78,9 @@ class Transport:
         asked = time.monotonic()
         # Nodes of release 0.4.0 would refuse the field, but they ignore the header.
         headers = f"Flotilla-Max-Bytes: {max_bytes}\r\n" if max_bytes else ""
-        response = await self.call("read", request, timeout=timeout, headers=headers)
+        response = await self.call(
+            "read", request, timeout=timeout, headers=headers, lane=read_lane.get()
+        )
         if not request.get("snapshot") and not request.get("cursor"):
             self._version = (response["snapshot"], asked)
         return response
@@ -81,8 +89,9 @@ class Transport:
         """Commit under a new request ID, and return the version."""
         # The node queues such a commit after a conflict, and a second attempt would not wait.
         serial = bool(request.get("retry_token"))
+        lane: Lane = "retry" if serial else "call"
         if not request.get("writes"):
-            return int((await self.call("commit", request, serial=serial))["version"])
+            return int((await self.call("commit", request, serial=serial, lane=lane))["version"])
         (issued, asked), pause = self._version, 0.0
         max_age = _SINGLE_USE_VERSION_SECONDS if self._single_use else _VERSION_SECONDS
         if time.monotonic() - asked >= max_age:
@@ -95,7 +104,12 @@ class Transport:
                 attempt["single_use_id"] = True
             try:
                 response = await self.call(
-                    "commit", attempt, timeout=deadline - asked, writes=True, serial=serial
+                    "commit",
+                    attempt,
+                    timeout=deadline - asked,
+                    writes=True,
+                    serial=serial,
+                    lane=lane,
                 )
             except RequestAborted as error:
                 if time.monotonic() + pause + _MIN_RETRY_SECONDS >= deadline:

@@ -8,6 +8,7 @@ from datetime import datetime, timedelta, timezone
 from typing import Any, Protocol
 
 from ._errors import InvalidArgument
+from ._warnings import Warner
 
 # A key or value. Text is stored as UTF-8.
 Data = str | bytes | bytearray | memoryview
@@ -110,11 +111,18 @@ class Span:
     end: bytes
 
     @classmethod
-    def of(cls, prefix: Data, start: Data, end: Data) -> "Span":
-        first = to_bytes(prefix)
-        stem = first.rstrip(b"\xff")
-        ends = [to_bytes(end), stem[:-1] + bytes([stem[-1] + 1]) if stem else b""]
-        return cls(max(first, to_bytes(start)), min(filter(None, ends), default=b""))
+    def of(cls, prefix: Data, start: Data, end: Data, warn: Warner, call: str) -> "Span":
+        prefix, start, end = to_bytes(prefix), to_bytes(start), to_bytes(end)
+        stem = prefix.rstrip(b"\xff")
+        after = stem[:-1] + bytes([stem[-1] + 1]) if stem else b""
+        for name, bound in ("start", start), ("end", end):
+            if bound not in (b"", after) and not bound.startswith(prefix):
+                warn(
+                    f"the {name} of a {call} is outside its prefix, so it selects all of the "
+                    "prefix or nothing: a bound is a full key, so begin it with the prefix",
+                    (prefix, bound),
+                )
+        return cls(max(prefix, start), min(filter(None, (end, after)), default=b""))
 
     def __contains__(self, key: bytes) -> bool:
         return self.start <= key and (not self.end or key < self.end)

@@ -8,7 +8,9 @@ have the safety arguments:
 """
 
 import contextlib
+import os
 import re
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from ._errors import InvalidArgument, VersionTooOld
@@ -17,11 +19,14 @@ from ._scan import Scan
 from ._snapshot import Keeper, Snapshot
 from ._transaction import AsyncTransaction, transact
 from ._types import Row, Span
-from ._watch import AsyncWatch
+from ._watch import Feed
 
 # The bits of a version that follow its milliseconds.
 _LOGICAL_BITS = 18
 _TEMPORARY = b" temporary"
+
+# A client's waiters by process, name and ticket. Each sets its flag when it stops waiting.
+Waiting = dict[tuple[int, bytes, int], Flag]
 
 
 @dataclass
@@ -43,10 +48,11 @@ def _foreign(key: bytes) -> InvalidArgument:
 
 
 class WaitQueue:
-    def __init__(self, keeper: Keeper, name: bytes, is_lock: bool) -> None:
+    def __init__(self, keeper: Keeper, waiting: Waiting, name: bytes, is_lock: bool) -> None:
         self.keeper, self.transport = keeper, keeper.transport
         self.name, self.key = name, name + b"/line"
         self.is_lock = is_lock
+        self._waiting = waiting
 
     def key_of(self, ticket: int) -> bytes:
         """Return the lowest key that a waiter with this ticket can have."""
@@ -93,8 +99,26 @@ class WaitQueue:
         self, span: Span, after: int, timeout: float | None, *stop: Flag
     ) -> None:
         with contextlib.suppress(VersionTooOld):  # the caller looks again
-            async with await AsyncWatch._start(self.transport, span, after) as watch:
-                await watch._next(timeout, *stop)
+            feed = await Feed.start(self.transport, span, after)
+            with contextlib.closing(feed):
+                await feed.next(timeout, *stop)
+
+    @contextlib.contextmanager
+    def waiting(self, ticket: int) -> Iterator[None]:
+        """Make a waiter known to the client's other waiters."""
+        key, done = (os.getpid(), self.name, ticket), Flag()
+        try:
+            self._waiting[key] = done
+            yield
+        finally:
+            self._waiting.pop(key, None)
+            done.set()
+
+    def ahead_of(self, ticket: int) -> Flag | None:
+        """Return the flag of the client's nearest waiter with a lower ticket."""
+        waiting, queue = self._waiting.copy(), (os.getpid(), self.name)
+        ahead = [key for key in waiting if key[:2] == queue and key[2] < ticket]
+        return waiting[max(ahead)] if ahead else None
 
     async def clean_up(self) -> None:
         """Delete the ticket key of a free lock."""

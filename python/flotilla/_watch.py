@@ -4,11 +4,13 @@ import functools
 import math
 import os
 import threading
+import weakref
+from typing import Any
 
 from ._call import MAX_PAUSE_SECONDS, Answer, Call, decode
 from ._connection import NetworkError
-from ._errors import Unavailable
-from ._runtime import Flag, log
+from ._errors import InvalidArgument, Unavailable
+from ._runtime import Flag, idle, log
 from ._transport import Transport
 from ._types import Batch, Duration, Event, Span, event_of, to_timeout
 
@@ -29,12 +31,65 @@ class AsyncWatch:
     """An iterator over batches of changes; see Client.watch.
 
     One thread or task may iterate, and any may close it, which ends the iteration. A wait that
-    times out, is cancelled or is interrupted loses no change. After a fork, each process gets
-    every change.
+    times out or is cancelled loses no change. After a fork, each process gets every change. A
+    watch to which nothing refers is closed.
     """
 
+    def __init__(self, feed: "Feed") -> None:
+        self._feed = feed
+        self._exited = False
+        finalizer: Any = weakref.finalize(self, feed.close)
+        finalizer.atexit = False  # the application's exit handlers may still use the watch
+
+    @classmethod
+    async def _start(cls, transport: Transport, span: Span, after: int) -> "AsyncWatch":
+        return cls(await Feed.start(transport, span, after))
+
+    @property
+    def version(self) -> int:
+        """All changes up to this version have been returned. A new watch can resume after it."""
+        return self._feed.version
+
+    @version.setter
+    def version(self, version: int) -> None:
+        self._feed.version = version
+
+    @property
+    def closed(self) -> bool:
+        """True once the watch or its client has been closed."""
+        return self._feed.closed
+
+    async def next(self, timeout: Duration | None = None) -> Batch | None:
+        """Return the next batch, or None if the timeout passes or the watch is closed."""
+        return await self._feed.next(to_timeout(timeout))
+
+    async def close(self) -> None:
+        """End the watch."""
+        self._feed.close()
+
+    def __aiter__(self) -> "AsyncWatch":
+        return self
+
+    async def __anext__(self) -> Batch:
+        if (batch := await self._feed.next(None)) is None:
+            raise StopAsyncIteration
+        return batch
+
+    async def __aenter__(self) -> "AsyncWatch":
+        if self._exited:
+            await idle(self._feed._transport.runtime)
+            raise InvalidArgument("an earlier with block has closed the watch: start another")
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._exited = True
+        self._feed.close()
+
+
+class Feed:
+    """A watch's state. The client and the reader refer only to this, so a watch can be freed."""
+
     def __init__(self, transport: Transport, span: Span, after: int) -> None:
-        #: All changes up to this version have been returned. A new watch can resume after it.
         self.version = after
         self._transport, self._span = transport, span
         self._pid = os.getpid()
@@ -44,43 +99,24 @@ class AsyncWatch:
         self._fetch: _Fetch | None = None
 
     @classmethod
-    async def _start(cls, transport: Transport, span: Span, after: int) -> "AsyncWatch":
-        watch = cls(transport, span, after)
-        stream = await watch._connect()
-        watch.version = after or int(stream.fields["version"])
-        transport.on_close.add(watch._close)
-        return watch
+    async def start(cls, transport: Transport, span: Span, after: int) -> "Feed":
+        feed = cls(transport, span, after)
+        stream = await feed._connect()
+        feed.version = after or int(stream.fields["version"])
+        transport.on_close.add(feed.close)
+        if transport.closed.is_set:
+            feed.close()
+        return feed
 
     @property
     def closed(self) -> bool:
-        """True once the watch or its client has been closed."""
         return self._closed.is_set
 
-    async def next(self, timeout: Duration | None = None) -> Batch | None:
-        """Return the next batch, or None if the timeout passes or the watch is closed."""
-        return await self._next(to_timeout(timeout))
-
-    async def close(self) -> None:
-        """End the watch."""
-        self._close()
-
-    def __aiter__(self) -> "AsyncWatch":
-        return self
-
-    async def __anext__(self) -> Batch:
-        if (batch := await self._next(None)) is None:
-            raise StopAsyncIteration
-        return batch
-
-    async def __aenter__(self) -> "AsyncWatch":
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        self._close()
-
-    async def _next(self, timeout: float | None, *stop: Flag) -> Batch | None:
+    async def next(self, timeout: float | None, *stop: Flag) -> Batch | None:
         self._check_fork()
         runtime = self._transport.runtime
+        if self.closed:
+            await idle(runtime)
         while not self.closed:
             fetch = self._fetch = self._fetch or _Fetch()
             if not fetch.claimed.locked():
@@ -112,7 +148,7 @@ class AsyncWatch:
                         self._disconnect()  # the next fetch resumes after self.version
         finally:
             if self.closed:
-                self._close()
+                self.close()
             fetch.done.set()
 
     async def _read_batch(self) -> Batch | None:
@@ -159,10 +195,10 @@ class AsyncWatch:
             self._closed.waiters.clear()
             self._pid, self._reading, self._fetch = os.getpid(), threading.Lock(), None
 
-    def _close(self) -> None:
+    def close(self) -> None:
         self._check_fork()
         self._closed.set()
-        self._transport.on_close.discard(self._close)
+        self._transport.on_close.discard(self.close)
         if self._reading.acquire(blocking=False):
             try:
                 self._disconnect()

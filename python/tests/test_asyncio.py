@@ -1,14 +1,19 @@
 """Cancellation and tasks."""
 
 import asyncio
+import contextlib
 import functools
 import random
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import pytest
+from helpers import WAIT_SECONDS
 
+import flotilla
 from flotilla import AsyncClient, AsyncTransaction, Client, InvalidArgument
+from flotilla._asyncio import _LIMITS
+from flotilla._connection import Connection
 from flotilla.testing import Node
 
 T = TypeVar("T")
@@ -99,3 +104,104 @@ async def test_a_nested_view_misses_the_writes_of_a_failing_sibling(db: AsyncCli
         return (await asyncio.gather(db.transact(fail), view, return_exceptions=True))[1]
 
     assert await db.transact(both) is None
+
+
+@pytest.mark.parametrize("how", ["default", "option", "outside"])
+def test_a_task_joins_without_tx_only_with_a_warning(
+    flotilla_node: Node, flotilla_db: Client, caplog: pytest.LogCaptureFixture, how: str
+) -> None:
+    db = AsyncClient(flotilla_node.endpoint, tasks_join=how != "option")
+
+    @db.transactional
+    async def pay(tx: AsyncTransaction, name: str) -> None:
+        tx.put(name, "")
+
+    async def order(tx: AsyncTransaction) -> None:
+        await pay("same task")
+        await asyncio.gather(pay(tx, "given"))
+        assert "joins" not in caplog.text
+        with flotilla.outside_transaction() if how == "outside" else contextlib.nullcontext():
+            worker = asyncio.create_task(pay("worker"))
+        await worker
+        raise LookupError(asyncio.create_task(pay(tx, "straggler")))
+
+    async def main() -> None:
+        async with db:
+            with pytest.raises(LookupError) as failure:
+                await db.transact(order)
+            with pytest.raises(InvalidArgument, match="ended"):
+                await failure.value.args[0]
+
+    asyncio.run(main())
+    assert [row.key for row in flotilla_db.scan()] == ([] if how == "default" else [b"worker"])
+    assert ("pay joins" in caplog.text) == (how == "default")
+
+
+@with_client
+async def test_a_task_of_an_undone_nested_call_commits_nothing(db: AsyncClient) -> None:
+    tasks, committed = list[asyncio.Task[None]](), asyncio.Event()
+
+    async def straggle() -> None:
+        await committed.wait()
+        await db.transact(lambda tx: tx.put("charged", ""))
+
+    async def middle(_: AsyncTransaction) -> None:
+        await db.transact(lambda _: tasks.append(asyncio.create_task(straggle())))
+        raise LookupError
+
+    await db.transact(lambda _: asyncio.gather(db.transact(middle), return_exceptions=True))
+    committed.set()
+    with pytest.raises(InvalidArgument, match="ended"):
+        await tasks[0]
+
+
+@pytest.mark.parametrize("locking", [False, True])
+def test_contending_tasks_share_connections(
+    flotilla_node: Node, flotilla_db: Client, monkeypatch: pytest.MonkeyPatch, locking: bool
+) -> None:
+    for lane in _LIMITS:
+        monkeypatch.setitem(_LIMITS, lane, 2)
+    tasks, opened, counts, connect = 24, list[Connection](), [0], Connection.open
+
+    async def count(self: Connection, *args: Any) -> None:
+        await connect(self, *args)
+        opened.append(self)
+        counts.append(sum(each.socket.fileno() >= 0 for each in opened))
+
+    async def increment(tx: AsyncTransaction) -> None:
+        tx.put("n", str(int(await tx.get("n") or 0) + 1))
+
+    async def main(db: AsyncClient) -> None:
+        lock = db.lock("lock", ttl=600) if locking else contextlib.nullcontext()
+
+        async def work() -> None:
+            async with lock:
+                await db.transact(increment)
+
+        async with lock:
+            done = asyncio.gather(*(work() for _ in range(tasks)))
+            while locking and len([row async for row in db.scan("lock/line/")]) <= tasks:
+                await asyncio.sleep(0.02)
+        await done
+
+    monkeypatch.setattr(Connection, "open", count)
+    with_client(main)(flotilla_node, flotilla_db)
+    assert flotilla_db.get("n") == b"%d" % tasks
+    assert max(counts) <= tasks / 2
+
+
+@with_client
+async def test_a_retry_does_not_wait_for_the_calls_that_may_wait_for_it(db: AsyncClient) -> None:
+    attempts: list[AsyncTransaction] = []
+
+    async def work(tx: AsyncTransaction) -> None:
+        attempts.append(tx)
+        if len(attempts) == 2:
+            for _ in range(_LIMITS["call"]):
+                await busy.enter_async_context(db._transport.runtime.slot("call"))
+        if await tx.get("k") is None:
+            await db.put("k", "conflict")
+        tx.put("k", "done")
+
+    async with contextlib.AsyncExitStack() as busy:
+        await asyncio.wait_for(db.transact(work), WAIT_SECONDS)

@@ -9,6 +9,7 @@ import pytest
 from helpers import WAIT_SECONDS, Connect, Relay, eventually
 
 import flotilla
+from flotilla._runtime import select_blocking
 from flotilla.testing import Node
 
 
@@ -109,3 +110,52 @@ def test_the_reason_for_the_end_of_a_session_is_logged(
     relay.freeze()
     assert session.wait(WAIT_SECONDS)
     assert f"session {session.id:016x} has ended: no keep-alive" in caplog.text
+
+
+@pytest.mark.parametrize(("status", "tries"), [(413, 1), (403, 1), (431, 1), (422, 3), (501, 3)])
+def test_a_refused_request_is_hardly_repeated(
+    connect: Connect, relay: Relay, status: int, tries: int
+) -> None:
+    relay.reply = b"HTTP/1.1 %d No\r\nContent-Length: 0\r\n\r\n" % status
+    with pytest.raises(flotilla.Error, match=str(status)):
+        connect(relay.address).get("k")
+    assert relay.connections == tries
+
+
+def node_error(status: int, code: bytes) -> bytes:
+    body = b'{"error":{"code":"%s","maybe_applied":false}}' % code
+    return b"HTTP/1.1 %d No\r\nContent-Length: %d\r\n\r\n%s" % (status, len(body), body)
+
+
+def test_a_rate_limit_keeps_the_connections(connect: Connect, relay: Relay) -> None:
+    replies = [node_error(429, b"OVERLOADED")] * 6
+    relay.on_request = lambda _: setattr(relay, "reply", replies.pop() if replies else b"")
+    assert connect([relay.address] * 2).get("k") is None
+    assert relay.connections == 2
+
+
+def test_a_kept_connection_does_not_hide_an_earlier_attempt(connect: Connect, relay: Relay) -> None:
+    replies = [node_error(403, b"PERMISSION_DENIED"), node_error(429, b"OVERLOADED")]
+    relay.on_request = lambda r: setattr(relay, "reply", replies.pop() if b"/commit" in r else b"")
+    with pytest.raises(flotilla.OutcomeUnknown):
+        connect(relay.address).put("k", "")
+
+
+def test_an_upload_waits_if_the_socket_takes_nothing(
+    relay: Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send, steps = socket.socket.send, list[str]()
+
+    def like_gevent(self: socket.socket, data: bytes) -> int:
+        steps.append("send")
+        return send(self, data) if steps.count("send") > 1 else 0
+
+    def wait(*args: Any) -> bool:
+        steps.append("wait")
+        return select_blocking(*args)
+
+    monkeypatch.setattr(socket.socket, "send", like_gevent)
+    monkeypatch.setattr("flotilla._runtime.select_blocking", wait)
+    with flotilla.Client(relay.address) as db:
+        assert db.get("k") is None
+    assert steps[steps.index("send") + 1] == "wait"

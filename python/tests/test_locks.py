@@ -59,3 +59,47 @@ def test_a_foreign_key_is_left_alone(db: Client) -> None:
     with pytest.raises(flotilla.InvalidArgument, match="another name"):
         db.lock("lock")
     assert db.get("lock/line") == b"mine"
+
+
+@pytest.mark.parametrize("elect", [False, True])
+def test_each_with_block_acquires_again(db: Client, elect: bool) -> None:
+    def acquire() -> flotilla.Lock | flotilla.Leadership:
+        return db.election("x").campaign(timeout=0) if elect else db.lock("x", timeout=0)
+
+    holder = acquire()
+    for _ in range(2):
+        with holder:
+            assert holder.alive
+            with pytest.raises(flotilla.LockBusy):
+                acquire()
+        with acquire(), pytest.raises(flotilla.LockBusy), holder:
+            pass
+
+
+def test_threads_can_share_a_lock(db: Client) -> None:
+    lock = db.lock("lock")
+
+    def work(_: int) -> int:
+        with lock:
+            db.put("n", str(int(db.get("n") or 0) + 1))
+            return lock.token
+
+    with ThreadPoolExecutor(4) as pool:
+        assert len(set(pool.map(work, range(8)))) == 8
+    assert db.get("n") == b"8"
+
+
+def test_a_nested_block_is_refused(flotilla_db: Client) -> None:
+    with flotilla_db.lock("lock") as lock:
+        with pytest.raises(flotilla.InvalidArgument, match="reentrant"), lock:
+            pass
+        assert lock.alive
+
+
+def test_a_block_that_has_lost_a_shared_lock_does_not_get_the_next_turn(db: Client) -> None:
+    with db.lock("lock", timeout=0) as lock, ThreadPoolExecutor(1) as pool:
+        db.delete_range("lock/line/")
+        with pytest.raises(flotilla.LockBusy):
+            pool.submit(lock.__enter__).result()
+        with pytest.raises(flotilla.SessionEnded):
+            db.transact(lambda tx: lock.check(tx))

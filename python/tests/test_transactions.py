@@ -2,10 +2,11 @@ import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from helpers import Connect
+from helpers import Connect, Relay
 
 import flotilla
 from flotilla import Client, Reader, Transaction
+from flotilla.testing import Node
 
 
 def test_a_nested_call_commits_only_with_the_outer_one(db: Client) -> None:
@@ -18,7 +19,7 @@ def test_a_nested_call_commits_only_with_the_outer_one(db: Client) -> None:
         charge()
         db.transact(lambda _: charge())
         with ThreadPoolExecutor(1) as pool:
-            pool.submit(charge, tx).result()  # type: ignore[call-arg]
+            pool.submit(charge, tx).result()
         assert db.view(lambda view: view.get("charged")) == b"3"
         if not in_stock:
             raise LookupError
@@ -122,7 +123,41 @@ def test_nested_calls_that_wait_for_each_other_fail(connect: Connect) -> None:
 
     def outer(tx: Transaction) -> None:
         with ThreadPoolExecutor(1) as pool:
-            db.transact(lambda _: pool.submit(sibling, tx).result())  # type: ignore[call-arg]
+            db.transact(lambda _: pool.submit(sibling, tx).result())
 
     with pytest.raises(flotilla.InvalidArgument, match="one at a time"):
         db.transact(outer)
+
+
+def test_nested_calls_join_a_given_transaction_of_another_client(
+    db: Client, connect: Connect
+) -> None:
+    app = connect("127.0.0.1:1", timeout=1)  # no call reaches the network
+
+    @app.transactional
+    def order(_: Transaction, in_stock: bool) -> None:
+        db.transact(lambda _: app.transact(lambda tx: tx.add("charged", 1)))
+        assert app.view(lambda view: view.get("charged")) == b"1"
+        if not in_stock:
+            raise LookupError
+
+    with pytest.raises(LookupError):
+        db.transact(lambda tx: order(tx, False))
+    db.transact(lambda tx: order(tx, True))
+    assert db.get("charged") == b"1"
+
+
+def test_a_transaction_inside_another_clients_is_reported(
+    flotilla_db: Client, flotilla_node: Node, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Client(flotilla_node.endpoint) as other:
+        other.transact(lambda _: flotilla_db.transact(lambda tx: tx.put("k", "")))
+    assert "commits alone" in caplog.text
+
+
+def test_another_clients_call_in_the_same_thread_is_no_other_task(
+    flotilla_db: Client, relay: Relay
+) -> None:
+    with Client(relay.address, tasks_join=False) as app:
+        flotilla_db.transact(app.transactional(lambda _: app.transact(lambda tx: tx.put("k", ""))))
+    assert flotilla_db.get("k") == b"" and not relay.connections

@@ -1,0 +1,50 @@
+"""The exit path of sessions, locks and leaderships."""
+
+import sys
+
+from ._errors import Error
+from ._runtime import Flag, Work, idle
+from ._signals import from_handler
+from ._transport import Transport
+
+# How long a caller waits for the cluster. This is enough to fail over from a silent node.
+_EXIT_SECONDS = 4.0
+_INTERRUPTED_EXIT_SECONDS = 1.0
+
+
+def interrupted() -> bool:
+    """Return whether the caller is handling a cancellation, an exit or a signal's exception."""
+    error = sys.exc_info()[1]
+    return error is not None and (not isinstance(error, Exception) or from_handler(error))
+
+
+async def finish(transport: Transport, work: Work, what: str, tidy: Work | None = None) -> None:
+    """Run work in the background, where it survives a cancellation, and wait for it briefly.
+
+    A failure is only a warning. It must neither replace the caller's exception, nor fail a block
+    that has done its job. tidy follows the work, and may fail or be late without a warning.
+    """
+    if transport.closed.is_set:
+        return await idle(transport.runtime)
+    confirmed, done = Flag(), Flag()
+    seconds = _INTERRUPTED_EXIT_SECONDS if interrupted() else _EXIT_SECONDS
+
+    async def run() -> None:
+        try:
+            await work()
+            confirmed.set()
+            if tidy:
+                await tidy()
+        except Error as error:
+            if not confirmed.is_set and not transport.closed.is_set:
+                transport.warn(f"{what} has failed, and takes effect after the TTL: {error}")
+        finally:
+            done.set()
+
+    try:
+        transport.runtime.spawn(run, "exit")
+    except RuntimeError:  # the interpreter is shutting down
+        await run()
+    ended = await transport.runtime.wait(min(seconds, transport.timeout), done, transport.closed)
+    if not ended and not confirmed.is_set:
+        transport.warn(f"{what} is not confirmed yet, and continues in the background")
