@@ -62,78 +62,65 @@ func (c *Client) Watch(
 	ctx context.Context, start, end []byte, opts ...WatchOption,
 ) iter.Seq2[Batch, error] {
 	return func(yield func(Batch, error) bool) {
-		lo, hi, err := internalSpan("watch", start, end)
+		w, changed, err := c.startWatch(ctx, start, end, opts)
 		if err != nil {
 			yield(Batch{}, err)
 			return
 		}
-		changed := make(chan struct{}, oneWake)
-		w := &core.Watch{Start: lo, End: hi, Changed: func() {
-			select {
-			case changed <- struct{}{}:
-			default:
-			}
-		}}
-		for _, o := range opts {
-			o(w)
-		}
-		now := c.present()
-		ahead := time.Duration(w.After.Wall()-now.Wall()) * time.Millisecond
-		if now != 0 && ahead > maxLead {
-			yield(Batch{}, readTimeError("watch", start, inFuture(ahead)))
-			return
-		}
-		cause := c.start(ctx, func(k *core.Core, now time.Duration) { k.StartWatch(now, w) })
-		if cause != nil {
-			r := nothingSent()
-			yield(Batch{}, failure("watch", start, &r, cause))
-			return
-		}
 		defer c.step(func(k *core.Core, now time.Duration) { k.StopWatch(now, w) })
 		for {
-			b, r, cause := c.nextBatch(ctx, w, changed)
+			got, r, cause := c.nextRows(ctx, w, changed)
 			if r != nil {
 				yield(Batch{}, failure("watch", start, r, cause))
 				return
 			}
-			if !yield(b, nil) {
+			if !yield(batchOf(got), nil) {
 				return
 			}
 		}
 	}
 }
 
-// nextBatch waits for the next batch. r is non-nil if the watch has ended.
-func (c *Client) nextBatch(
-	ctx context.Context, w *core.Watch, changed <-chan struct{},
-) (b Batch, r *kv.Response, cause error) {
-	got, r, cause := c.nextRows(ctx, w, changed)
-	if r != nil {
-		return b, r, cause
+// startWatch is separate from Watch to keep its variables off the stack of an idle watch.
+func (c *Client) startWatch(
+	ctx context.Context, start, end []byte, opts []WatchOption,
+) (*core.Watch, <-chan struct{}, error) {
+	lo, hi, err := internalSpan("watch", start, end)
+	if err != nil {
+		return nil, nil, err
 	}
-	return batchOf(got), nil, nil
+	changed := make(chan struct{}, oneWake)
+	w := &core.Watch{Start: lo, End: hi, Changed: func() {
+		select {
+		case changed <- struct{}{}:
+		default:
+		}
+	}}
+	for _, o := range opts {
+		o(w)
+	}
+	now := c.present()
+	ahead := time.Duration(w.After.Wall()-now.Wall()) * time.Millisecond
+	if now != 0 && ahead > maxLead {
+		return nil, nil, readTimeError("watch", start, inFuture(ahead))
+	}
+	cause := c.start(ctx, func(k *core.Core, now time.Duration) { k.StartWatch(now, w) })
+	if cause != nil {
+		r := nothingSent()
+		return nil, nil, failure("watch", start, &r, cause)
+	}
+	return w, changed, nil
 }
 
+// nextRows waits for the next batch. r is non-nil if the watch has ended.
 func (c *Client) nextRows(
 	ctx context.Context, w *core.Watch, changed <-chan struct{},
 ) (b core.Batch, r *kv.Response, cause error) {
 	interrupted := c.interruption()
 	for {
-		select {
-		case <-ctx.Done():
-			return b, &kv.Response{Code: kv.CodeUnavailable}, ctx.Err()
-		case <-c.ctx.Done():
-			return b, &kv.Response{Code: kv.CodeUnavailable}, ErrClosed
-		default:
-		}
-		var got core.Batch
 		var ok bool
-		c.step(func(k *core.Core, now time.Duration) { got, ok, r = k.TakeWatch(now, w) })
-		switch {
-		case r != nil:
-			return b, r, nil
-		case ok:
-			return got, nil, nil
+		if ok, r, cause = c.takeRows(ctx, w, &b); ok || r != nil {
+			return b, r, cause
 		}
 		select {
 		case <-ctx.Done():
@@ -143,6 +130,20 @@ func (c *Client) nextRows(
 			return b, &kv.Response{Code: kv.CodeUnavailable}, context.Cause(interrupted)
 		}
 	}
+}
+
+// takeRows is the part of nextRows that does not wait, and is separate like startWatch.
+func (c *Client) takeRows(
+	ctx context.Context, w *core.Watch, into *core.Batch,
+) (ok bool, r *kv.Response, cause error) {
+	switch {
+	case ctx.Err() != nil:
+		return false, &kv.Response{Code: kv.CodeUnavailable}, ctx.Err()
+	case c.ctx.Err() != nil:
+		return false, &kv.Response{Code: kv.CodeUnavailable}, ErrClosed
+	}
+	c.step(func(k *core.Core, now time.Duration) { *into, ok, r = k.TakeWatch(now, w) })
+	return ok, r, nil
 }
 
 func batchOf(got core.Batch) Batch {
