@@ -10,12 +10,21 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 )
 
 // maxStreams bounds the watch and keep-alive streams of a port. Further streams get an error.
 // HTTP/2's per-connection limit is not used, because it would silently block all of the client's
 // calls.
 const maxStreams = 1 << 17
+
+// What idle streams and watchers take, apart from their connection; see membudget.WatchCost.
+const (
+	streamBytes  = 22 << 10
+	gatewayBytes = 23 << 10 // more for a stream of the JSON gateway
+	watcherBytes = 7 << 10
+)
 
 // firstError is the capacity of monitoredStream.ended. Later errors are dropped.
 const firstError = 1
@@ -38,7 +47,16 @@ func (m *monitoredStream) interrupt(err error) {
 
 // openStream admits a watch or keep-alive stream, and starts monitoring it.
 func (s *Server) openStream(ctx context.Context, head []byte) (*monitoredStream, error) {
+	n := streamBytes
+	if m := memoryOf(ctx); m != nil && m.http != nil {
+		n += gatewayBytes
+	}
+	idle, err := s.admitIdle(ctx, n)
+	if err != nil {
+		return nil, err
+	}
 	if s.streams.Add(1) > maxStreams {
+		idle.Release()
 		s.streams.Add(-1)
 		return nil, status.Errorf(codes.ResourceExhausted, "etcdserver: this node has reached its limit of %d streams: put several watches on one stream, or use another node", maxStreams)
 	}
@@ -48,6 +66,7 @@ func (s *Server) openStream(ctx context.Context, head []byte) (*monitoredStream,
 	var state *leaderState
 	m.close = func() {
 		release()
+		idle.Release()
 		s.streams.Add(-1)
 		if state != nil {
 			s.leaders.removeStream(state, m)
@@ -61,6 +80,23 @@ func (s *Server) openStream(ctx context.Context, head []byte) (*monitoredStream,
 		state = s.leaders.addStream(head, m)
 	}
 	return m, nil
+}
+
+// admitIdle counts the n bytes that a stream or a watcher takes while it is idle.
+func (s *Server) admitIdle(ctx context.Context, n int) (*membudget.Watch, error) {
+	method, _ := grpc.Method(ctx)
+	conn, cost := s.cfg.Memory.ConnOf(ctx), membudget.WatchCost{
+		Bytes: n, ReadBuffer: membudget.ReadBuffer,
+		Essential: method != pb.Watch_Watch_FullMethodName,
+	}
+	if m := memoryOf(ctx); m != nil && m.http != nil {
+		conn, cost.ReadBuffer = m.claim.Conn(), 0
+	}
+	idle, err := conn.AdmitWatch(cost)
+	if err != nil {
+		return nil, status.Errorf(codes.ResourceExhausted, "etcdserver: %v", err)
+	}
+	return idle, nil
 }
 
 // admitStream rejects or redirects a new stream if the keyspace has no leader.

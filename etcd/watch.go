@@ -178,6 +178,12 @@ func newWatcher(ws *watchSession, r *pb.WatchCreateRequest) *watcher {
 	return w
 }
 
+// idleBytes estimates the watcher's memory. Its watcherGroup has a copy of the key.
+func (w *watcher) idleBytes() int {
+	const filterBytes = 4
+	return watcherBytes + 2*len(w.key) + len(w.end) + filterBytes*cap(w.filters)
+}
+
 // shortBound cuts a bound that is longer than any key, which does not change the keys in its span.
 func shortBound(bound []byte) []byte {
 	if len(bound) > maxKeyBytes {
@@ -191,6 +197,7 @@ func (ws *watchSession) create(r *pb.WatchCreateRequest) error {
 	w := newWatcher(ws, r)
 	w.cancel = cancel
 	now, denied := w.authorize(ctx)
+	memoryOf(ctx).keep(0) // an idle stream holds none of the budget for messages
 	if denied != nil && !isDenial(denied) {
 		cancel()
 		return denied
@@ -206,8 +213,14 @@ func (ws *watchSession) create(r *pb.WatchCreateRequest) error {
 		cancel()
 		return nil
 	}
+	idle, full := ws.s.admitIdle(ctx, w.idleBytes())
 	refused := ""
 	switch {
+	case full != nil && len(ws.all) == 0: // free the stream too
+		cancel()
+		return full
+	case full != nil:
+		refused = status.Convert(full).Message()
 	case w.first < 0:
 		refused = rpctypes.ErrCompacted.Error()
 	case denied != nil:
@@ -224,6 +237,7 @@ func (ws *watchSession) create(r *pb.WatchCreateRequest) error {
 		refused = "mvcc: duplicate watch ID provided on the WatchStream"
 	}
 	if refused != "" {
+		idle.Release()
 		cancel()
 		return ws.stream.Send(&pb.WatchResponse{
 			Header: header, WatchId: noWatch, Created: true, Canceled: true, CancelReason: refused,
@@ -233,6 +247,7 @@ func (ws *watchSession) create(r *pb.WatchCreateRequest) error {
 	ws.client.AddWatches(1)
 	w.claim = ws.s.newClaim(ctx)
 	ws.running.Go(func() {
+		defer idle.Release()
 		defer w.claim.Release()
 		defer ws.client.AddWatches(-1)
 		w.run(&callMemory{Context: context.WithValue(ctx, openWatchKey{}, true), claim: w.claim})
@@ -340,9 +355,12 @@ func (w *watcher) contains(key []byte) bool {
 
 // run sends changes until the watch or its stream ends.
 func (w *watcher) run(ctx context.Context) {
-	ws := w.session
-	ticker := time.NewTicker(ws.s.cfg.ProgressEvery)
-	defer ticker.Stop()
+	var progress <-chan time.Time
+	if w.notify {
+		ticker := time.NewTicker(w.session.s.cfg.ProgressEvery)
+		defer ticker.Stop()
+		progress = ticker.C
+	}
 	defer w.leave()
 	for ctx.Err() == nil {
 		if err := w.catchUp(ctx); err != nil {
@@ -358,7 +376,7 @@ func (w *watcher) run(ctx context.Context) {
 			case <-ctx.Done():
 				return
 			case <-w.wake:
-			case <-ticker.C:
+			case <-progress:
 				w.notifyProgress()
 			}
 		}

@@ -82,7 +82,7 @@ func (w *watcher) notifyProgress() {
 	ws.mu.Lock()
 	defer ws.mu.Unlock()
 	at := w.complete()
-	if !w.notify || at == 0 || at < w.sent || time.Since(w.lastResponse) < ws.s.cfg.ProgressEvery {
+	if at == 0 || at < w.sent || time.Since(w.lastResponse) < ws.s.cfg.ProgressEvery {
 		return
 	}
 	h := ws.s.header(ws.ctx, nil)

@@ -78,6 +78,9 @@ type Watch struct {
 	next    hlc.Timestamp // lowest buffered version, or hlc.MaxTimestamp
 }
 
+// Segments returns the number of ranges that the watch follows. Changed may call it.
+func (w *Watch) Segments() int { return len(w.segments) }
+
 // Change is a write to or deletion of one key.
 type Change struct {
 	kv.KeyValue

@@ -51,6 +51,7 @@ type Budget struct {
 	limit   int
 	began   time.Time
 	uploads atomic.Int64 // requests that wait to be received
+	watches watchCount
 
 	mu      sync.Mutex
 	stages  [stages]stage

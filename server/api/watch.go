@@ -2,6 +2,11 @@ package api
 
 import (
 	"context"
+	"iter"
+	"net/http"
+	"sync/atomic"
+
+	"google.golang.org/grpc/credentials"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/core"
@@ -11,14 +16,54 @@ import (
 )
 
 const (
-	maxWatches = 8192 // on a node
+	// maxWatches is what a leader accepts from one client, such as this node's embedded one.
+	maxWatches = 1 << 16
 	// watchWindow is what a watch buffers while its caller does not read. The leaders keep the
 	// rest.
 	watchWindow = 128 << 10
+
+	// What an idle watch takes, apart from its connection; see membudget.WatchCost.
+	grpcWatchBytes  = 15 << 10
+	http1WatchBytes = 13 << 10 // it runs in its connection's goroutine
+	http2WatchBytes = 21 << 10
+	segmentBytes    = 512 // for each range in its span
+	boundCopies     = 3
 )
 
+// openWatch is a watch that has been admitted.
+type openWatch struct {
+	call      *call
+	request   *apipb.WatchRequest // After advances with each batch
+	ctx       context.Context
+	authorize func() error
+	close     func()
+	buffered  watchMemory
+	idle      *membudget.Watch
+	segments  atomic.Int64
+}
+
 // watch sends changes until it fails. It never returns a response.
+//
+// The runtime halves a stack only if less than a quarter of it is in use. The functions in which an
+// idle watch waits therefore leave all other work to functions that return.
 func (c *call) watch(r *apipb.WatchRequest) (*apipb.WatchResponse, error) {
+	w, err := c.admitWatch(r)
+	if err != nil {
+		return nil, err
+	}
+	defer w.close()
+	for {
+		err := w.buffered.attempt(w.ctx, w.follow)
+		if cause, ok := context.Cause(w.ctx).(callError); ok {
+			return nil, cause
+		} else if err != nil {
+			return nil, err
+		}
+	}
+}
+
+// admitWatch checks and counts a watch. The caller must close it.
+func (c *call) admitWatch(r *apipb.WatchRequest) (*openWatch, error) {
 	span, err := internalSpan(r.Span)
 	if err != nil {
 		return nil, err
@@ -35,59 +80,94 @@ func (c *call) watch(r *apipb.WatchRequest) (*apipb.WatchResponse, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer c.s.watches.Add(-1)
+	idle, err := c.conn.memory.AdmitWatch(c.watchCost(len(span.Key) + len(span.End)))
+	if err != nil {
+		return nil, errorf(apipb.Code_OVERLOADED, "%v", err)
+	}
 	if c.s.watches.Add(1) > maxWatches {
+		c.s.watches.Add(-1)
+		idle.Release()
 		return nil, errorf(apipb.Code_OVERLOADED, "the node has reached its limit of %d watches: watch a wider span, or use another node", maxWatches)
 	}
+	c.claim.Set(0) // idle now covers the request
 	c.client.AddWatches(1)
-	defer c.client.AddWatches(-1)
 	ctx, stop := context.WithCancelCause(c.ctx)
-	defer stop(nil)
-	defer context.AfterFunc(c.s.streams, func() {
+	ignoreDrain := context.AfterFunc(c.s.streams, func() {
 		stop(errorf(apipb.Code_UNAVAILABLE, "the node is stopping: resume the watch on another"))
-	})()
-	defer c.caller.Watch(func() {
+	})
+	ignorePermissions := c.caller.Watch(func() {
 		if err := authorize(); err != nil {
 			stop(err)
 		}
-	})()
-	m := &watchMemory{claim: c.claim, timeout: membudget.TransferTimeout}
-	for {
-		err := m.attempt(ctx, func(ctx context.Context) error {
-			return c.follow(ctx, r, m, authorize)
-		})
-		if cause, ok := context.Cause(ctx).(callError); ok {
-			return nil, cause
-		} else if err != nil {
-			return nil, err
-		}
-	}
+	})
+	return &openWatch{
+		call: c, request: r, ctx: ctx, authorize: authorize, idle: idle,
+		buffered: watchMemory{claim: c.claim, timeout: membudget.TransferTimeout},
+		close: func() {
+			ignorePermissions()
+			ignoreDrain()
+			stop(nil)
+			c.client.AddWatches(-1)
+			c.s.watches.Add(-1)
+			idle.Release()
+		},
+	}, nil
 }
 
-// follow sends changes, and advances r.After, until the embedded client's watch fails.
-func (c *call) follow(
-	ctx context.Context, r *apipb.WatchRequest, m *watchMemory, authorize func() error,
-) error {
-	start, end := boundsOf(r.Span)
-	small := func(w *core.Watch) {
-		w.Window, w.Reserve = watchWindow, m.reserve
-		w.MaxBytes = c.s.cfg.Memory.Largest() / 4 * 3 // and one more response
+// watchCost takes the size of the span's bounds.
+func (c *call) watchCost(bounds int) membudget.WatchCost {
+	n := boundCopies * bounds
+	secure, _ := c.from.AuthInfo.(credentials.TLSInfo)
+	switch {
+	case c.ctx.Value(http.ServerContextKey) == nil:
+		return membudget.WatchCost{Bytes: n + grpcWatchBytes, ReadBuffer: membudget.ReadBuffer}
+	case secure.State.NegotiatedProtocol == "h2":
+		return membudget.WatchCost{Bytes: n + http2WatchBytes}
 	}
-	for b, err := range c.s.client.Watch(ctx, start, end, client.After(client.Version(r.After)),
-		small) {
+	return membudget.WatchCost{Bytes: n + http1WatchBytes}
+}
+
+// follow sends changes until the embedded client's watch fails.
+func (w *openWatch) follow(ctx context.Context) error {
+	for b, err := range w.batches(ctx) {
 		if err == nil {
-			err = authorize() // a token expires without notice
-		}
-		if err == nil {
-			err = c.sendBatch(b)
+			err = w.deliver(b)
 		}
 		if err != nil {
 			return err
 		}
-		r.After = uint64(b.Version)
-		m.sent(len(b.Events))
 	}
 	return errorf(apipb.Code_INTERNAL, "the watch ended without a reason")
+}
+
+func (w *openWatch) batches(ctx context.Context) iter.Seq2[client.Batch, error] {
+	start, end := boundsOf(w.request.Span)
+	return w.call.s.client.Watch(ctx, start, end, w.configure)
+}
+
+// configure is a client.WatchOption.
+func (w *openWatch) configure(inner *core.Watch) {
+	client.After(client.Version(w.request.After))(inner)
+	inner.Window, inner.Reserve = watchWindow, w.buffered.reserve
+	inner.MaxBytes = w.call.s.cfg.Memory.Largest() / 4 * 3 // and one more response
+	wake := inner.Changed
+	inner.Changed = func() {
+		w.segments.Store(int64(inner.Segments()))
+		wake()
+	}
+}
+
+func (w *openWatch) deliver(b client.Batch) error {
+	if err := w.authorize(); err != nil { // a token expires without notice
+		return err
+	}
+	w.idle.SetExtra(int(w.segments.Load()) * segmentBytes)
+	if err := w.call.sendBatch(b); err != nil {
+		return err
+	}
+	w.request.After = uint64(b.Version)
+	w.buffered.sent(len(b.Events))
+	return nil
 }
 
 // sendBatch sends a batch in messages that any gRPC client accepts, if it accepts the values.

@@ -1,0 +1,127 @@
+package membudget
+
+import (
+	"errors"
+	"math"
+	"runtime/debug"
+	"sync"
+)
+
+// An idle watch holds goroutines, a stream and often a connection, for as long as its client likes.
+// No call could wait for that memory, so it is counted apart from messages, and a watch that does
+// not fit is refused at once. The sizes are estimates: the growth of the live heap and the stacks
+// for each of some thousand idle watches over TLS.
+
+const (
+	// connBytes is what a connection takes, apart from gRPC's read buffer.
+	connBytes = 28 << 10
+	// essentialShare divides the limit, to give the extra room for WatchCost.Essential.
+	essentialShare = 8
+)
+
+// ErrTooManyWatches means that a further watch would exhaust the node.
+var ErrTooManyWatches = errors.New("the node has no memory left for more watches and streams: close unused ones, put several on one connection, use another node, or give this one more memory")
+
+// WatchCost describes a watch, or another stream that stays open while it is idle.
+type WatchCost struct {
+	Bytes int
+	// ReadBuffer is that of its gRPC connection. A connection counts once, while it has watches.
+	ReadBuffer int
+	// Essential admits it somewhat beyond the limit, so that leaked watches end no lease or lock.
+	Essential bool
+}
+
+// WatchStats describes the memory for watches.
+type WatchStats struct {
+	Limit, Reserved int // in bytes
+	Refused         uint64
+}
+
+type watchCount struct {
+	mu       sync.Mutex
+	reserved int
+	refused  uint64
+	conns    map[*Conn]watchConn
+}
+
+type watchConn struct{ watches, bytes int }
+
+// watchLimit returns half of the node's memory, of which the runtime's limit is seven eighths. The
+// budget for messages is one eighth, but only up to a size, so it is the second choice.
+func watchLimit(runtimeLimit int64, messages int) int {
+	if runtimeLimit == math.MaxInt64 {
+		return 4 * max(messages, minLargest)
+	}
+	return int(runtimeLimit / 7 * 4)
+}
+
+func (b *Budget) watchLimit() int { return watchLimit(debug.SetMemoryLimit(-1), b.limit) }
+
+// WatchStats returns the current statistics.
+func (b *Budget) WatchStats() WatchStats {
+	b.watches.mu.Lock()
+	defer b.watches.mu.Unlock()
+	return WatchStats{b.watchLimit(), b.watches.reserved, b.watches.refused}
+}
+
+// Watch is the memory of an idle watch. It is not safe for concurrent use.
+type Watch struct {
+	conn         *Conn
+	bytes, extra int
+}
+
+// AdmitWatch counts a watch, which the caller must release once, or returns ErrTooManyWatches.
+func (c *Conn) AdmitWatch(cost WatchCost) (*Watch, error) {
+	all, limit := &c.budget.watches, c.budget.watchLimit()
+	if cost.Essential {
+		limit += limit / essentialShare
+	}
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	conn, n := all.conns[c], cost.Bytes
+	if conn.watches++; conn.watches == 1 {
+		conn.bytes = connBytes + cost.ReadBuffer
+		n += conn.bytes
+	}
+	if all.reserved+n > limit {
+		all.refused++
+		return nil, ErrTooManyWatches
+	}
+	if all.conns == nil {
+		all.conns = map[*Conn]watchConn{}
+	}
+	all.conns[c] = conn
+	all.reserved += n
+	return &Watch{conn: c, bytes: cost.Bytes}, nil
+}
+
+// SetExtra records that the watch takes n bytes more than it was admitted with. That is never
+// refused, but leaves less for new watches.
+func (w *Watch) SetExtra(n int) {
+	if n == w.extra {
+		return
+	}
+	all := &w.conn.budget.watches
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	all.reserved += n - w.extra
+	w.extra = n
+}
+
+// Release ends the watch. It accepts nil.
+func (w *Watch) Release() {
+	if w == nil {
+		return
+	}
+	all := &w.conn.budget.watches
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	all.reserved -= w.bytes + w.extra
+	conn := all.conns[w.conn]
+	if conn.watches--; conn.watches > 0 {
+		all.conns[w.conn] = conn
+		return
+	}
+	all.reserved -= conn.bytes
+	delete(all.conns, w.conn)
+}

@@ -1,0 +1,112 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"strings"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/flotilla-kv/flotilla/internal/membudget"
+	"github.com/flotilla-kv/flotilla/proto/apipb"
+	"github.com/flotilla-kv/flotilla/rpc"
+	"github.com/flotilla-kv/flotilla/test/wait"
+)
+
+// leaveForWatches takes all but n bytes of the node's memory for watches.
+func (r *testNode) leaveForWatches(t *testing.T, n int) *membudget.Watch {
+	t.Helper()
+	w, err := r.n.memory.ConnAt(nil).AdmitWatch(membudget.WatchCost{})
+	noErrors(t, err)
+	s := r.n.memory.WatchStats()
+	w.SetExtra(s.Limit - s.Reserved - n)
+	return w
+}
+
+// watchOpeners returns a function for each way to open an idle watch, which lasts until ctx ends.
+func watchOpeners(
+	api *apiClient, etcd pb.WatchClient, gateway string,
+) map[string]func(context.Context) error {
+	key := make([]byte, 4<<10)
+	post := func(url, body string) func(context.Context) error {
+		return func(ctx context.Context) error {
+			request, _ := http.NewRequestWithContext(ctx, http.MethodPost, url, strings.NewReader(body))
+			resp, err := api.web.Do(request)
+			if err != nil || resp.StatusCode == http.StatusOK {
+				return err
+			}
+			text, _ := io.ReadAll(resp.Body)
+			return errors.Join(errors.New(string(text)), resp.Body.Close())
+		}
+	}
+	create := func(stream pb.Watch_WatchClient, err error) error {
+		if err != nil {
+			return err
+		}
+		_ = stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
+			CreateRequest: &pb.WatchCreateRequest{Key: key},
+		}}) // Recv returns the error
+		resp, err := stream.Recv()
+		if resp.GetCanceled() {
+			return errors.New(resp.CancelReason)
+		}
+		return err
+	}
+	var shared pb.Watch_WatchClient
+	return map[string]func(context.Context) error{
+		"gRPC": func(ctx context.Context) error {
+			w, err := api.Watch(ctx, &apipb.WatchRequest{Span: &apipb.Span{Prefix: key}})
+			if err == nil {
+				_, err = w.Recv()
+			}
+			return err
+		},
+		"HTTP":         post(api.url+"/v1/watch?encoding=text", `{"span":{"prefix":"w"}}`),
+		"etcd gateway": post("http://"+gateway+"/v3/watch", `{"create_request":{"key":"dw=="}}`),
+		"etcd streams": func(ctx context.Context) error { return create(etcd.Watch(ctx)) },
+		"etcd watchers": func(ctx context.Context) (err error) {
+			if shared == nil {
+				shared, err = etcd.Watch(ctx)
+			}
+			return create(shared, err)
+		},
+	}
+}
+
+func TestIdleWatchesCannotExhaustTheNode(t *testing.T) {
+	t.Parallel()
+	const room, tooMany = 1 << 20, 200
+	r, api := apiNode(t, func(cfg *Config) { cfg.Etcd = "127.0.0.1:0" })
+	conn, err := rpc.Dial(r.n.s.etcdAddr())
+	noErrors(t, err)
+	defer func() { _ = conn.Close() }()
+	for name, open := range watchOpeners(api, pb.NewWatchClient(conn), r.n.s.etcdAddr()) {
+		ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
+		others := r.leaveForWatches(t, room)
+		opened := 0
+		for err = open(ctx); err == nil && opened < tooMany; err = open(ctx) {
+			opened++
+		}
+		if opened < 2 || !strings.Contains(fmt.Sprint(err), membudget.ErrTooManyWatches.Error()) {
+			t.Errorf("%s: after %d watches: %v", name, opened, err)
+		}
+		wait.For(t, name+" to leave the budget for messages", func() bool {
+			return r.n.memory.Stats().Reserved < membudget.Small
+		})
+		api.get("k")
+		keepAlive, err := pb.NewLeaseClient(conn).LeaseKeepAlive(ctx)
+		noErrors(t, err)
+		noErrors(t, keepAlive.Send(&pb.LeaseKeepAliveRequest{ID: 1}))
+		_, err = keepAlive.Recv()
+		noErrors(t, err)
+		cancel()
+		others.Release()
+		wait.For(t, name+" to release the memory", func() bool {
+			return r.n.memory.WatchStats().Reserved == 0
+		})
+	}
+}
