@@ -27,20 +27,28 @@ type canaryRun struct {
 	Variant int    `json:"variant,omitempty"`
 }
 
-// shortBugs are the bugs that -short plants: one for each checker.
+// shortBugs maps the bugs that -short plants to the checkers that catch them, one for each.
 var shortBugs = map[canary.Bug]string{
-	canary.BlindUnmarked:            "checker.go",
-	canary.LeaseExpiryCached:        "leasecheck.go",
-	canary.FrozenServes:             "tiles.go",
-	canary.StaleRow:                 "ackcheck.go",
-	canary.WatchResumesHigh:         "watcher.go",
-	canary.TxnLostUpdate:            "serializability.go",
-	canary.TxnWaitsForLocks:         "lockcheck.go",
-	canary.SessionUnclaimed:         "session.go",
-	canary.SingleUseForgetsAborts:   "single_use.go",
-	canary.ModeAcceptsOldHolder:     "mode.go",
-	canary.BackupAcceptsHole:        "backup_check.go",
-	canary.HandshakeIgnoresRollback: "rollback.go",
+	canary.ForeignTerm:              "replica states",
+	canary.BlindUnmarked:            "consistency checks",
+	canary.LeaseRevives:             "leases",
+	canary.WriteBelowClock:          "order of reads and writes",
+	canary.FrozenServes:             "range bounds and merges",
+	canary.StaleRow:                 "acknowledged writes",
+	canary.NoLatchWait:              "linearizability",
+	canary.CopyAnswersEarly:         "follower reads",
+	canary.TailForgetsFlight:        "watches",
+	canary.RetryTwice:               "reported outcomes",
+	canary.TxnRefreshMissesVersions: "serializability",
+	canary.TxnRecordGoesEarly:       "locks and commit records",
+	canary.TxnWaitsForLocks:         "the product's assertions",
+	canary.MergeUnsealed:            "convergence",
+	canary.SessionNotesKept:         "sessions",
+	canary.SingleUseForgetsAborts:   "single-use IDs",
+	canary.ModeCheckedAtAdmission:   "modes",
+	canary.BackupRecordsEarly:       "backup checkpoints",
+	canary.BackupEndsUnresolved:     "backup contents",
+	canary.HandshakeIgnoresRollback: "disk rollbacks",
 }
 
 func skipIfShort(t *testing.T, bug canary.Bug) {
