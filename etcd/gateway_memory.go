@@ -57,14 +57,15 @@ func (w *meteredWriter) readBody(r *http.Request) error {
 }
 
 func (w *meteredWriter) Write(data []byte) (int, error) {
-	w.claim.BeginTransfer(len(data))
+	w.claim.EndExecution()
+	w.claim.BeginTransfer()
 	defer w.claim.EndTransfer()
 	return w.ResponseWriter.Write(data)
 }
 
 // FlushError is called after each message of a stream, through http.ResponseController.
 func (w *meteredWriter) FlushError() error {
-	w.claim.BeginTransfer(0)
+	w.claim.BeginTransfer()
 	err := http.NewResponseController(w.ResponseWriter).Flush()
 	w.claim.EndTransfer()
 	w.unflushed.Add(-1)

@@ -170,6 +170,8 @@ func (s *Server) collect(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResp
 	all, chosen, wanted := &pb.RangeResponse{}, keyspace.Selection{Range: r}, true
 	size, memory := 0, memoryOf(ctx)
 	memory.keep(0)
+	memory.setPaging(true)
+	defer memory.setPaging(false)
 	limit := min(s.maxResponseBytes, (s.cfg.Memory.Largest()-2*keyspace.PageBytes)/memory.copies())
 	err := s.pages(ctx, r, func(part *pb.RangeResponse, _ bool) error {
 		all.Header, all.Count = part.Header, part.Count

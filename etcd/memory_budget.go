@@ -78,6 +78,12 @@ func (m *callMemory) keep(n int) {
 	}
 }
 
+func (m *callMemory) setPaging(paging bool) {
+	if m != nil {
+		m.claim.SetPaging(paging)
+	}
+}
+
 // expect reserves n bytes in place of the last response.
 func (m *callMemory) expect(ctx context.Context, n int) error {
 	if m == nil {
@@ -220,6 +226,9 @@ func (s *meteredStream) RecvMsg(into any) error {
 
 func (s *meteredStream) SendMsg(message any) error {
 	m, conn := s.memory, s.memory.claim.Conn()
+	if !s.clientStream {
+		m.claim.EndExecution()
+	}
 	size := proto.Size(message.(proto.Message))
 	var claim *membudget.Claim
 	if size > membudget.Small {
@@ -239,7 +248,7 @@ func (s *meteredStream) SendMsg(message any) error {
 	}
 	conn.Hold(membudget.Reply, out)
 	claim.Release()
-	m.claim.BeginTransfer(size)
+	m.claim.BeginTransfer()
 	defer m.claim.EndTransfer()
 	return s.ServerStream.SendMsg(out)
 }

@@ -165,6 +165,8 @@ type memoryRows struct {
 func (r *memoryRows) Size() int64              { return r.m.size }
 func (r *memoryRows) Past() procedure.Past     { return r }
 func (r *memoryRows) Collected() hlc.Timestamp { return 0 }
+func (r *memoryRows) ResponseLimit() int       { return 0 }
+func (r *memoryRows) NeedBytes(int)            {}
 func (r *memoryRows) Now() hlc.Timestamp       { return r.at }
 func (r *memoryRows) At(timestamp hlc.Timestamp) procedure.Rows {
 	return &memoryRows{r.m, min(timestamp, r.at)}

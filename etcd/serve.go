@@ -80,7 +80,7 @@ func (s *Server) newGateway() (*gateway, error) {
 	var err error
 	w.conn, err = grpc.NewClient("passthrough:///gateway",
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithStaticStreamWindowSize(membudget.StreamWindow),
+		grpc.WithStaticStreamWindowSize(membudget.MinWindow),
 		// same limit as for gRPC
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)),
 		grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) {

@@ -24,10 +24,10 @@ const (
 )
 
 // transportOptions returns the settings in which an etcd port differs from a node's other ports.
-func transportOptions() []grpc.ServerOption {
+func transportOptions(memory *membudget.Budget) []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.ForceServerCodecV2(framecodec.Codec{}),
-		grpc.StaticStreamWindowSize(membudget.StreamWindow),
+		grpc.StaticStreamWindowSize(memory.CallWindow()),
 		grpc.ReadBufferSize(membudget.ReadBuffer),
 		grpc.MaxRecvMsgSize(maxMessageBytes),
 		grpc.MaxSendMsgSize(math.MaxInt32), // see MaxResponseBytes

@@ -28,7 +28,7 @@ func (rd *read) query(it *mvcc.Iterator) *kv.Response {
 	s := rd.r.state.Load()    // after the iterator was opened, so the threshold covers its view
 	p := &history{
 		r: rd.r, it: it, db: t.cfg.Store.State().DB(), now: rd.ts, collected: s.threshold,
-		size: s.size(),
+		size: s.size(), responseLimit: int(rd.req.ResponseLimit),
 	}
 	if rd.req.Timestamp == 0 && !rd.follower {
 		p.hot = rd.r.hotRows(s, rd.term)
@@ -50,6 +50,8 @@ func (rd *read) query(it *mvcc.Iterator) *kv.Response {
 		return internalError(p.err)
 	case err != nil:
 		return invalid(err.Error())
+	case p.needed > p.responseLimit:
+		return rd.req.ReserveResponse(p.needed)
 	}
 	resp := &kv.Response{Found: true, Timestamp: rd.ts, Value: answer}
 	if !rd.follower {
@@ -88,6 +90,8 @@ type history struct {
 
 	collected     hlc.Timestamp // 0 in a procedure's first run, which sees every compaction
 	usedCollected bool
+
+	responseLimit, needed int // in bytes
 
 	leader *Replica // the leader (in term) that serves the query, or nil
 	term   ids.Term
@@ -206,3 +210,9 @@ func (r *pastRows) Count(start, end []byte) int64 {
 		return n, true
 	})
 }
+
+// ResponseLimit implements procedure.Past.
+func (p *history) ResponseLimit() int { return p.responseLimit }
+
+// NeedBytes implements procedure.Past.
+func (p *history) NeedBytes(n int) { p.needed = n }

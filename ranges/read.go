@@ -445,6 +445,20 @@ func (rd *read) snapshotTimestamp() hlc.Timestamp {
 	return rd.ts
 }
 
+// samplePageBytes is how much a scan reads of a page that exceeds its caller's memory, to estimate
+// the size. An overloaded node would otherwise spend its time on pages that it never sends.
+const samplePageBytes = 256 << 10
+
+// estimatePage returns the memory for a full page whose first rows take size bytes.
+func estimatePage(first []kv.KeyValue, size, maxRows, maxBytes int) int {
+	data := 0
+	for i := range first {
+		data += len(first[i].Key) + len(first[i].Value)
+	}
+	rows := min(len(first)*maxBytes/data+1, maxRows)
+	return max(size*rows/len(first), size)
+}
+
 // scan reads a page. If the page stops at the range's boundary, the response includes the resume
 // key.
 func (rd *read) scan(it *mvcc.Iterator) *kv.Response {
@@ -454,12 +468,16 @@ func (rd *read) scan(it *mvcc.Iterator) *kv.Response {
 		limit = kv.MaxScanLimit
 	}
 	reverse := req.Flags&kv.FlagReverse != 0
+	maxBytes := req.PageBytes()
+	if req.ResponseLimit != 0 {
+		maxBytes = min(maxBytes, max(int(req.ResponseLimit), samplePageBytes))
+	}
 	rows, resume, err := it.Scan(mvcc.ScanOptions{
 		Start:     rd.start,
 		End:       rd.end,
 		Timestamp: rd.ts,
 		Limit:     limit,
-		MaxBytes:  req.PageBytes(),
+		MaxBytes:  maxBytes,
 		Reverse:   reverse,
 		KeysOnly:  req.Flags&kv.FlagKeysOnly != 0,
 	})
@@ -468,6 +486,11 @@ func (rd *read) scan(it *mvcc.Iterator) *kv.Response {
 	}
 	rd.countScan(rows, resume, reverse)
 	rd.r.table.protected.RecordScan(rd.ts)
+	if resume != nil && maxBytes < req.PageBytes() {
+		if size := (&kv.Response{Rows: rows}).DataBytes(); size > int(req.ResponseLimit) {
+			return req.ReserveResponse(estimatePage(rows, size, limit, req.PageBytes()))
+		}
+	}
 	if resume == nil && !reverse && !bytes.Equal(rd.end, req.End) {
 		resume = rd.end
 	}

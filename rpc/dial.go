@@ -47,6 +47,19 @@ const (
 	reconnectMax = time.Second
 )
 
+// NodeWindow is the flow-control window of streams between nodes, which need a large one on a long
+// link. gRPC must choose a connection's window before its first call, so the odd size identifies
+// the caller as a node.
+const NodeWindow = streamWindowBytes + 1
+
+// AsNode makes a connection offer NodeWindow, and so get it in return.
+func AsNode() grpc.DialOption { return grpc.WithInitialWindowSize(NodeWindow) }
+
+// dialPeer connects to a peer, for Raft messages or a snapshot.
+func (t *Transport) dialPeer(addr string) (*grpc.ClientConn, error) {
+	return Dial(addr, append([]grpc.DialOption{AsNode()}, t.cfg.Dial...)...)
+}
+
 // NewServer returns a gRPC server with explicit limits that handles both raw frames and protobuf
 // (see framecodec). It keeps idle connections open, because batch and Raft streams may be quiet for
 // hours.

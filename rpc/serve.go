@@ -54,7 +54,7 @@ type peerService interface {
 }
 
 // Register adds the raft and snapshot stream services to a server.
-func (t *Transport) Register(s *grpc.Server) {
+func (t *Transport) Register(s grpc.ServiceRegistrar) {
 	s.RegisterService(&grpc.ServiceDesc{
 		ServiceName: PeerService,
 		HandlerType: (*peerService)(nil),

@@ -88,7 +88,7 @@ func (t *Transport) sendSnapshot(ctx context.Context, o *outgoing) error {
 	if !ok {
 		return fail(ErrUnknownNode)
 	}
-	conn, err := Dial(addr, t.cfg.Dial...)
+	conn, err := t.dialPeer(addr)
 	if err != nil {
 		return fail(err)
 	}

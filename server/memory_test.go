@@ -161,7 +161,7 @@ func TestCallThatGetsNoMemoryInTimeIsRefusedAsOverloaded(t *testing.T) {
 		noErrors(t, response.Body.Close())
 		return response.StatusCode
 	}
-	all := r.n.memory.ConnOf(t.Context()).Claim(membudget.Call)
+	all := r.n.memory.ConnOf(t.Context()).BatchClaim(membudget.Call)
 	all.Add(r.n.memory.Stats().Limit)
 	if code := put("50ms"); code != http.StatusTooManyRequests {
 		t.Errorf("without memory, the status is %d", code)

@@ -37,6 +37,7 @@ import (
 	"github.com/flotilla-kv/flotilla/server/internal/connlimit"
 	"github.com/flotilla-kv/flotilla/server/internal/driver"
 	"github.com/flotilla-kv/flotilla/server/internal/idalloc"
+	"github.com/flotilla-kv/flotilla/server/internal/nativeport"
 	"github.com/flotilla-kv/flotilla/server/internal/serving"
 	"github.com/flotilla-kv/flotilla/server/kvservice"
 	"github.com/flotilla-kv/flotilla/server/members"
@@ -103,7 +104,7 @@ type node struct {
 	api       *api.Server // nil if the public API is off
 	proxy     *proxy.Proxy
 	verifier  *repair.Verifier
-	grpc      *grpc.Server
+	grpc      *nativeport.Server
 	listener  *connlimit.Listener // gRPC port
 	health    *serving.State
 
@@ -281,11 +282,10 @@ func (n *node) wireServices() {
 	n.proxy = proxy.New(n.self, n.transport.ConnForClients, n.draining.Load, n.s.auth.OnBehalf,
 		n.memory)
 	n.listener = n.s.limitedGRPC(n.s.grpcLn)
-	n.grpc = n.s.auth.NewServer(
+	n.grpc = nativeport.New(n.memory, n.s.auth.ServerCredentials(), n.s.auth.NewServer,
 		grpc.ChainUnaryInterceptor(n.listener.Unary, rpc.StampServer(n.clock, n.cluster),
 			rpc.CheckAddressee(n.self), n.forwardActivity),
 		grpc.StreamInterceptor(n.listener.Stream), grpc.ChainStreamInterceptor(n.proxy.Intercept),
-		grpc.StaticStreamWindowSize(n.memory.NativeWindow()),
 		// The store closes after the server, so no handler may outlive it.
 		grpc.WaitForHandlers(true))
 	n.transport.Register(n.grpc)

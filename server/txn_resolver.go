@@ -13,6 +13,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/ranges"
+	"github.com/flotilla-kv/flotilla/rpc"
 	"github.com/flotilla-kv/flotilla/server/kvservice"
 )
 
@@ -122,7 +123,7 @@ func (n *node) scanTransactions(ctx context.Context) error {
 
 // openClient opens a cluster client for the node's internal use.
 func (n *node) openClient(ctx context.Context) (*client.Client, error) {
-	dial := append([]grpc.DialOption{grpc.WithUserAgent(kvservice.NodeAgent)},
+	dial := append([]grpc.DialOption{grpc.WithUserAgent(kvservice.NodeAgent), rpc.AsNode()},
 		n.s.auth.DialOptions()...)
 	return client.Open(ctx, n.endpoints(), client.WithDialOptions(dial...))
 }

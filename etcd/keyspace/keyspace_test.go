@@ -25,6 +25,8 @@ type memRows struct {
 }
 
 func (m memRows) Past() procedure.Past               { return m }
+func (m memRows) ResponseLimit() int                 { return 0 }
+func (m memRows) NeedBytes(int)                      {}
 func (m memRows) Collected() hlc.Timestamp           { return 0 }
 func (m memRows) Now() hlc.Timestamp                 { return m.at }
 func (m memRows) At(ts hlc.Timestamp) procedure.Rows { return memRows{m.log, min(ts, m.at)} }

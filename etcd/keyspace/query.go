@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"hash/crc32"
+	"math"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -153,6 +154,8 @@ func (q *query) page(r *pb.RangeRequest) *pb.RangeResponse {
 		return resp
 	}
 	limit, size, read := max(r.Limit, -r.Limit), 0, 0
+	n, pageSize, sampled := int64(0), 0, 0
+	reserved := cmp.Or(q.past.ResponseLimit(), math.MaxInt)
 	q.each(rows, r.Key, r.RangeEnd, func(key, value []byte) bool {
 		kv, err := Decode(key, value)
 		if err != nil {
@@ -163,10 +166,13 @@ func (q *query) page(r *pb.RangeRequest) *pb.RangeResponse {
 		if r.KeysOnly {
 			size, kv.Value = size-len(kv.Value), nil
 		}
-		n := int64(len(resp.Kvs))
 		if n > 0 && (n == limit || size > PageBytes || read > pageReadBytes) {
 			resp.More = true
 			return false
+		}
+		if n, pageSize = n+1, size; size > reserved { // only the size is of use now
+			sampled++
+			return sampled < sampleRows
 		}
 		if len(r.RangeEnd) > 0 {
 			detach(kv)
@@ -174,10 +180,28 @@ func (q *query) page(r *pb.RangeRequest) *pb.RangeResponse {
 		resp.Kvs = append(resp.Kvs, kv)
 		return true
 	})
+	if sampled > 0 {
+		q.past.NeedBytes(estimatePage(n, pageSize, limit, sampled < sampleRows))
+		return &pb.RangeResponse{}
+	}
 	if r.Limit >= 0 {
 		q.countPage(rows, r, resp)
 	}
 	return resp
+}
+
+// sampleRows is how many rows a page reads beyond the caller's memory, to estimate its size. An
+// overloaded node would otherwise spend its time on pages that it never sends.
+const sampleRows = 512
+
+// estimatePage returns the encoded size of a page that begins with some rows of a total size.
+func estimatePage(rows int64, size int, limit int64, complete bool) int {
+	const rowOverhead = 16 // protobuf's tags and lengths
+	all := rows
+	if !complete {
+		all = max(min(rows*PageBytes/int64(size), cmp.Or(limit, math.MaxInt64)), rows)
+	}
+	return int(int64(size)*all/rows + all*rowOverhead)
 }
 
 func (q *query) countPage(rows procedure.Rows, r *pb.RangeRequest, resp *pb.RangeResponse) {

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"io"
 	"math/rand/v2"
-	"net"
 	"net/http"
 	"runtime"
 	"sync"
@@ -22,29 +21,10 @@ import (
 
 const mib = 1 << 20
 
-// pipeListener accepts connections whose other ends do nothing.
-type pipeListener struct{ net.Listener }
-
-func (pipeListener) Accept() (net.Conn, error) {
-	near, _ := net.Pipe()
-	return near, nil
-}
-
-// connect returns the account of a connection that is closed, as by a server, when its read fails.
-func connect(t *testing.T, b *Budget) *Conn {
-	socket, _ := b.Listen(pipeListener{}).Accept()
-	go func() {
-		_, _ = socket.Read(make([]byte, 1))
-		_ = socket.Close()
-	}()
-	t.Cleanup(func() { _ = socket.Close() })
-	return b.ConnAt(socket.LocalAddr())
-}
-
 // Calls that hold memory and need more, also from a later stage, all finish within the bound.
 func TestGrowingClaimsNeitherDeadlockNorExceedTheBound(t *testing.T) {
 	const limit, steps, step = 64 * mib, 6, 8 * mib
-	const bound = limit + steps*step
+	const bound = limit + limit/2 + steps*step
 	synctest.Test(t, func(t *testing.T) {
 		b := New(limit)
 		conns := []*Conn{b.ConnAt(nil), b.ConnAt(nil), b.ConnAt(nil), b.ConnAt(nil)}
@@ -59,7 +39,7 @@ func TestGrowingClaimsNeitherDeadlockNorExceedTheBound(t *testing.T) {
 					err := errors.Join(c.Wait(t.Context(), r.IntN(step)),
 						later.Wait(t.Context(), r.IntN(step)))
 					b.mu.Lock()
-					if held := b.stages[Call].held; err != nil || held > bound {
+					if held := b.held[Call]; err != nil || held > bound {
 						t.Errorf("%d MiB are held: %v", held/mib, err)
 					}
 					b.mu.Unlock()
@@ -75,55 +55,85 @@ func TestGrowingClaimsNeitherDeadlockNorExceedTheBound(t *testing.T) {
 	})
 }
 
-func TestAFullBudgetRefusesOnlyLargeClaims(t *testing.T) {
+// fill takes claims of a size, each on a new connection, until one is refused. It returns their sum.
+func fill(b *Budget, s Stage, size int) (sum int) {
+	for sum <= 4*b.Stats().Limit && b.ConnAt(nil).Claim(s).TryGrow(size) == nil {
+		sum += size
+	}
+	return sum
+}
+
+func TestEveryPortMayUseTheWholeBudget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := New(64 * mib)
-		b.ConnAt(nil).Claim(Call).Add(64 * mib)
-		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		defer cancel()
-		for n, want := range map[int]error{Small: nil, Small + 1: ErrOverloaded, 65 * mib: ErrTooLarge} {
-			if err := b.ConnAt(nil).Claim(Call).Grow(ctx, n); !errors.Is(err, want) || ctx.Err() != nil {
-				t.Errorf("%d bytes: got %v, want %v before the deadline", n, err, want)
+		for _, stage := range []Stage{Call, Reply, Native} {
+			for size := 2 * Small; size <= 64*mib; size *= 2 {
+				if got := fill(New(64*mib), stage, size); got != 64*mib {
+					t.Errorf("stage %d, claims of %d bytes: %d bytes were granted", stage, size, got)
+				}
 			}
 		}
 	})
 }
 
-func TestStalledReadersLoseTheirConnectionsOnlyIfOthersNeedMemory(t *testing.T) {
+func TestThePortsShareOneLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(64 * mib)
-		stall := func() *Conn {
-			conn := connect(t, b)
-			m := conn.Hold(Call, &framecodec.Raw{Data: make([]byte, 8*mib)})
-			t.Cleanup(func() { runtime.KeepAlive(m) })
-			return conn
-		}
-		connect(t, b).Claim(Call).BeginTransfer(0) // a paused client that holds nothing
-		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
-		defer cancel()
-		if err := stall().Claim(Call).Wait(ctx, mib); !errors.Is(err, ErrOverloaded) {
-			t.Errorf("a connection exceeded its share: %v", err)
-		}
-		if err := b.ConnAt(nil).Claim(Call).TryGrow(mib); err != nil || b.Stats().Evicted != 0 {
-			t.Errorf("with one stalled reader: %v, %+v", err, b.Stats())
-		}
-		stall() // not for long enough yet
-		if err := b.ConnAt(nil).Claim(Call).Grow(t.Context(), mib); err != nil || b.Stats().Evicted != 1 {
-			t.Errorf("with two: %v, %+v", err, b.Stats())
+		fill(b, Call, mib)
+		if got := fill(b, Native, mib); got != 4*mib {
+			t.Errorf("a full budget granted %d MiB, want the guaranteed 4", got/mib)
 		}
 	})
 }
 
-func TestAStalledStreamDoesNotBlockItsConnectionForEver(t *testing.T) {
+func TestAFullBudgetStillServesOtherSizes(t *testing.T) {
+	sizes := []int{100 << 10, mib, 8 * mib, 64 * mib}
+	synctest.Test(t, func(t *testing.T) {
+		for _, flood := range sizes {
+			b := New(64 * mib)
+			fill(b, Call, flood)
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			for _, n := range append(sizes, Small, 65*mib) {
+				want := map[int]error{flood: ErrOverloaded, 65 * mib: ErrTooLarge}[n]
+				if err := b.ConnAt(nil).Claim(Call).Grow(ctx, n); !errors.Is(err, want) || ctx.Err() != nil {
+					t.Errorf("%d bytes among %d: got %v, want %v before the deadline", n, flood, err, want)
+				}
+			}
+			cancel()
+		}
+	})
+}
+
+func TestOneConnectionGetsAllButAShareForOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(64 * mib)
-		conn := connect(t, b)
-		defer runtime.KeepAlive(conn.Hold(Call, &framecodec.Raw{Data: make([]byte, 16*mib)}))
-		if err := conn.Claim(Call).TryGrow(100 << 10); err != nil {
-			t.Errorf("a modest call: %v", err)
+		for conn := b.ConnAt(nil); conn.Claim(Call).TryGrow(mib) == nil; {
 		}
-		if err := conn.Claim(Call).Grow(t.Context(), mib); err != nil || b.Stats().Evicted != 1 {
-			t.Errorf("a large call: %v, %+v", err, b.Stats())
+		if own, others := b.Stats().Reserved, fill(b, Call, mib); own != 56*mib || others != 8*mib {
+			t.Errorf("the connection got %d MiB, and others %d", own/mib, others/mib)
+		}
+	})
+}
+
+// Uploads may fill the budget, but only a quarter of it may be copied at a time.
+func TestReceivedRequestsTakeTurnsAtRunning(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const size, calls = 60 << 10, 16
+		b, running := New(mib), make(chan *Claim, calls)
+		for range calls {
+			go func() {
+				c, body := b.ConnAt(nil).Claim(Call), io.NopCloser(bytes.NewReader(make([]byte, size)))
+				r := &http.Request{ProtoMajor: 1, ContentLength: size, Body: body}
+				if _, err := c.ReadBody(t.Context(), r, size); err != nil {
+					t.Error(err)
+				}
+				running <- c
+			}()
+		}
+		for left := calls; left > 0; left-- {
+			if synctest.Wait(); len(running) != min(left, 4) || b.Stats().Reserved < calls*size {
+				t.Fatalf("%d of %d requests run: %+v", len(running), left, b.Stats())
+			}
+			(<-running).EndExecution() // and its client does not read the response
 		}
 	})
 }
@@ -170,9 +180,9 @@ func TestAReleasedClaimIsGrantedNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(64 * mib)
 		holder, late := b.ConnAt(nil).Claim(Call), b.ConnAt(nil).Claim(Call)
-		holder.Add(32 * mib)
+		holder.Add(64 * mib)
 		waited := make(chan error)
-		go func() { waited <- late.Wait(t.Context(), 8*mib) }()
+		go func() { waited <- late.Wait(t.Context(), 32*mib) }()
 		synctest.Wait()
 		late.Release()
 		holder.Release()

@@ -3,27 +3,26 @@ package membudget
 import (
 	"context"
 	"net"
-	"time"
+	"slices"
+	"sync/atomic"
 
 	"google.golang.org/grpc/peer"
 )
 
-const (
-	// A transfer has stalled after stallTimeout, plus the time for its bytes at minTransferRate.
-	stallTimeout    = 5 * time.Second
-	minTransferRate = 1 << 20 // bytes per second
-	sweepEvery      = time.Second
-)
+// maxWrite is the most that a socket writes at once, so that a large response shows progress.
+const maxWrite = 128 << 10
 
 // Conn is the account of a client's connection.
 type Conn struct {
 	budget *Budget
-	socket net.Conn // nil if the connection is not from Listen
+	socket net.Conn     // nil if the connection is not from Listen
+	moved  atomic.Int64 // bytes that the socket has read and written
 
 	// Guarded by Budget.mu.
-	running [stages]int
-	shared  bool
-	closed  bool
+	running  [stages][classes]int
+	progress progress
+	shared   bool
+	closed   bool
 	// watched has the claims that have begun a transfer. The value is true if the transport owns
 	// the claim, and may never release it once the connection is closed.
 	watched map[*Claim]bool
@@ -57,6 +56,25 @@ type localAddr struct {
 }
 
 func (s *socket) LocalAddr() net.Addr { return &s.local }
+
+func (s *socket) Read(b []byte) (int, error) {
+	n, err := s.Conn.Read(b)
+	s.local.conn.moved.Add(int64(n))
+	return n, err
+}
+
+// Write counts what the kernel accepts. That follows what the client reads, because package
+// connlimit limits the unsent bytes of a socket.
+func (s *socket) Write(b []byte) (written int, _ error) {
+	for part := range slices.Chunk(b, maxWrite) {
+		n, err := s.Conn.Write(part)
+		s.local.conn.moved.Add(int64(n))
+		if written += n; err != nil {
+			return written, err
+		}
+	}
+	return written, nil
+}
 
 func (s *socket) Close() error {
 	c := s.local.conn
@@ -101,19 +119,16 @@ func (c *Conn) SetShared() {
 	c.shared = true
 }
 
-// TransferTimeout returns the time after which a transfer of n bytes counts as stalled.
-func TransferTimeout(n int) time.Duration { return stallTimeout + timeFor(n, minTransferRate) }
-
-// BeginTransfer records that the claim's owner waits for the client to send or accept n bytes.
-func (c *Claim) BeginTransfer(n int) {
-	c.due.Store(int64(c.conn.budget.now() + TransferTimeout(n)))
+// BeginTransfer records that the claim's owner waits for the client to send or accept data.
+func (c *Claim) BeginTransfer() {
+	c.transferring.Store(max(int64(c.conn.budget.now()), 1))
 	if !c.watched.Load() {
 		c.watch(false)
 	}
 }
 
 // EndTransfer records the end of that wait.
-func (c *Claim) EndTransfer() { c.due.Store(0) }
+func (c *Claim) EndTransfer() { c.transferring.Store(0) }
 
 func (c *Claim) watch(ofTransport bool) {
 	conn, b := c.conn, c.conn.budget
@@ -136,39 +151,6 @@ func (c *Conn) unwatch(claim *Claim) {
 	delete(c.watched, claim)
 	if len(c.watched) == 0 {
 		delete(c.budget.holders, c)
-	}
-}
-
-// stalled reports whether the connection holds memory that is worth having, and a transfer is
-// overdue. A paused client with little to read therefore keeps its watches.
-func (c *Conn) stalled(now time.Duration) bool {
-	if c.socket == nil || c.closed || c.running[Call]+c.running[Reply]+c.running[Native] <= Small {
-		return false
-	}
-	for claim := range c.watched {
-		if due := time.Duration(claim.due.Load()); due != 0 && due < now {
-			return true
-		}
-	}
-	return false
-}
-
-// evictStalled ends the stalled connections. It is called only while others lack memory. A stream
-// cannot be ended alone, because gRPC queues its status behind its data.
-func (b *Budget) evictStalled() {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	now := b.now()
-	if now-b.swept < sweepEvery {
-		return
-	}
-	b.swept = now
-	for c := range b.holders {
-		if c.stalled(now) {
-			// This fails all reads and writes, after which the server closes the connection. Close
-			// would wait for them, and the caller may be a Raft worker.
-			_ = c.socket.SetDeadline(b.began)
-			b.stats.Evicted++
-		}
+		c.progress.sweeps = 0
 	}
 }

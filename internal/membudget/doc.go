@@ -8,25 +8,39 @@
 //     response is larger, the leader returns only its size (fetch.go).
 //   - A response stays reserved until the transport has written it (send.go).
 //
-// The budget counts each message once, although decoding and replication copy it. The limit must
-// leave room for those copies.
+// # Admission
+//
+// Any port may use the whole budget, and one connection all but an eighth (admit.go). A message
+// counts once, which is accurate while it waits for the network. Decoding and replication copy a
+// request many times, so those that run are limited to a quarter of the budget on their own.
+//
+// Claims wait in one queue per Stage and size class. A queue whose claims hold little, not counting
+// those that wait in it, may always grant one more, even if the budget is full. So a few huge
+// responses do not block ordinary calls, and many ordinary calls do not starve a huge one. Small
+// messages never wait.
 //
 // # Progress
 //
-// A call that holds memory may need more, in its own Stage or in a later one, and on any node. A
-// stage whose claims hold little, not counting those that wait, may therefore always grant one
-// more, whatever its size. The last stage thus makes progress, and by induction so does each one
-// before it. The largest waiting claim goes first, so only one claim at a time grows beyond the
-// limit, and each stage exceeds it by at most a sixteenth plus that claim.
+// A call that holds memory may need more, on any node, but only from its own queue, a higher class
+// or a later stage. By the rule above the last queue makes progress, and by induction so does each
+// one before it. The largest waiting claim goes first, so only one claim of a queue at a time grows
+// beyond the limit. Each queue exceeds the limit by at most a sixteenth plus that claim.
 //
-// Small messages never wait, and a claim that takes only a sliver of the free memory passes those
-// that do. A client that stops sending or reading holds only a share of the budget, and loses its
-// connection if others need the memory (conn.go).
+// A client that stops sending or reading loses its connection if others need the memory, and so
+// does one that trickles, if another call would otherwise fail (evict.go).
+//
+// # Overload
+//
+// Waiters are served in order while they have enough time left. Under overload, strict order would
+// admit each call just before its deadline, and none would finish. A waiter that has become late
+// therefore yields to newer ones, and gets only memory that they do not need (queue.go).
 //
 // # Rejected alternatives
 //
 //   - Reserving the largest possible response. A node of 512 MiB would run four gets at a time.
 //   - Admission by the size of the heap. It lags behind a burst, and includes caches and garbage.
 //   - Waiting on native streams. Keep-alives would wait behind a large request, and gRPC would
-//     meanwhile fill the stream's window, which is sized for Raft.
+//     meanwhile fill the stream's window.
+//   - Serving the newest waiter first whenever there is a queue. With a fixed number of callers,
+//     some would starve although all could be served in time.
 package membudget

@@ -15,12 +15,12 @@ func (c *Claim) Allowance() (allowed, added int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.stats.Waiting == 0 && b.stats.Reserved < b.limit {
-		added = (b.limit/guaranteedShare - b.stages[c.stage].held) / part
+		added = (b.limit/guaranteedShare - b.held[c.stage]) / part
 	}
 	if added <= Small {
 		return Small, 0
 	}
-	c.change(added, 0)
+	c.add(added)
 	return added, added
 }
 
@@ -54,4 +54,14 @@ func (c *Claim) Fetch(
 			return size, nil
 		}
 	}
+}
+
+// SetPaging records whether the call is collecting the pages of a response whose size is unknown.
+// It must not wait for its client meanwhile.
+func (c *Claim) SetPaging(paging bool) {
+	b := c.conn.budget
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	c.update(func() { c.paging = paging })
+	b.grant()
 }

@@ -3,6 +3,7 @@ package membudget
 import (
 	"context"
 	"errors"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -16,19 +17,22 @@ const (
 	maxBatchFrame = 256<<10 + kv.FrameOverhead
 	// discardBytes is the buffer through which a refused request is skipped.
 	discardBytes = 32 << 10
+	// maxWriteWait is the longest that a received request keeps its stream from being read.
+	maxWriteWait = time.Second
 )
 
-// NativeWindow returns the flow-control window of the native port. Its streams are always read, but
+// NativeWindow returns the flow-control window of a native client. Its streams are always read, but
 // gRPC fills their windows while the readers wait for a core. Those of 256 clients fit the limit.
-// Raft shares the port, and needs a large window on a long link.
 func (b *Budget) NativeWindow() int32 {
 	const clients, minWindow, maxWindow = 256, 256 << 10, 4 << 20
 	return int32(min(max(b.limit/clients, minWindow), maxWindow))
 }
 
 // GrowOrRefuse is like TryGrow, but returns a refusal for the native protocol.
-func (c *Claim) GrowOrRefuse(n int) *kv.Response {
-	switch err := c.TryGrow(n); {
+func (c *Claim) GrowOrRefuse(n int) *kv.Response { return c.refusalOf(c.TryGrow(n), n) }
+
+func (c *Claim) refusalOf(err error, n int) *kv.Response {
+	switch {
 	case err == nil:
 		return nil
 	case errors.Is(err, ErrTooLarge):
@@ -50,6 +54,17 @@ type Frame struct {
 	Data    []byte
 	Claim   *Claim // for Data, if that is large; the caller must release it
 	Refusal *kv.Response
+	upload  time.Duration // how long Data took to arrive
+}
+
+// ReserveWrite adds n bytes for one of the frame's requests to a claim, or returns a refusal. The
+// client would have to upload a refused request again, so it waits for as long as that would take.
+func (f Frame) ReserveWrite(ctx context.Context, c *Claim, n int) *kv.Response {
+	if f.Claim == nil {
+		return c.GrowOrRefuse(n)
+	}
+	defer f.Claim.Add(-n)
+	return c.refusalOf(c.request(ctx, demand{claim: c, bytes: n}, min(f.upload, maxWriteWait)), n)
 }
 
 // ReceiveFrame receives a frame on the stream that ctx belongs to.
@@ -75,14 +90,14 @@ func (c *Conn) ReceiveFrame(ctx context.Context) (r Frame, err error) {
 		refusal.ID = id
 		return Frame{Refusal: refusal}, discard(in, in.Size-len(start))
 	}
-	data := allocate(in.Size)
-	claim.BeginTransfer(in.Size)
+	data, began := allocate(in.Size), c.budget.now()
+	claim.BeginTransfer()
 	defer claim.EndTransfer()
 	if err := in.ReadFull(data[copy(data, start):]); err != nil {
 		claim.Release()
 		return r, err
 	}
-	return Frame{Data: data, Claim: claim}, nil
+	return Frame{Data: data, Claim: claim, upload: max(c.budget.now()-began, 1)}, nil
 }
 
 func discard(in Incoming, n int) (err error) {

@@ -15,9 +15,15 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// StreamWindow is the flow-control window for a port whose requests wait. gRPC buffers that much of
-// each, and widens the window once the rest of a message is read.
-const StreamWindow = 64 << 10
+// MinWindow is the smallest flow-control window that gRPC supports.
+const MinWindow = 64 << 10
+
+// CallWindow returns the flow-control window for a port whose requests wait. gRPC buffers that much
+// of each, and widens the window once the rest is read, which costs a larger request a round trip.
+func (b *Budget) CallWindow() int32 {
+	const uploads, minWindow, maxWindow = 512, 128 << 10, 2 << 20
+	return int32(min(max(b.limit/uploads, minWindow), maxWindow))
+}
 
 // ReadBuffer is the size of the read buffer that each connection to such a port keeps.
 const ReadBuffer = 32 << 10
@@ -76,14 +82,22 @@ func (in Incoming) ReadFull(into []byte) error {
 
 // Receive adds the message to a claim, and then reads it.
 func (in Incoming) Receive(ctx context.Context, c *Claim) ([]byte, error) {
+	data, err := in.receive(ctx, c)
+	if err != nil {
+		return nil, err
+	}
+	return data, c.beginExecution(ctx, len(data))
+}
+
+func (in Incoming) receive(ctx context.Context, c *Claim) ([]byte, error) {
 	// net/http buffers a gRPC request whether or not it is read, so that one cannot wait.
-	mayWait := in.Size <= StreamWindow || ctx.Value(http.ServerContextKey) == nil
+	mayWait := in.Size <= MinWindow || ctx.Value(http.ServerContextKey) == nil
 	if err := c.growForUpload(ctx, in.Size, mayWait); err != nil {
 		return nil, err
 	}
 	data := allocate(in.Size)
 	if in.Size > Small {
-		c.BeginTransfer(in.Size)
+		c.BeginTransfer()
 	}
 	err := in.ReadFull(data)
 	c.EndTransfer()
@@ -103,28 +117,50 @@ func (in Incoming) Receive(ctx context.Context, c *Claim) ([]byte, error) {
 
 // ReceiveOnly is like Receive, for a call that must have no further message.
 func (in Incoming) ReceiveOnly(ctx context.Context, c *Claim) ([]byte, error) {
-	data, err := in.Receive(ctx, c)
+	data, err := in.receive(ctx, c)
 	if err != nil {
 		return nil, err
 	}
 	if len(data) > Small {
-		c.BeginTransfer(0)
-		defer c.EndTransfer()
+		c.BeginTransfer()
 	}
-	switch _, err = Next(ctx, in.limit); {
+	_, err = Next(ctx, in.limit)
+	c.EndTransfer()
+	switch {
 	case err == nil:
 		return nil, status.Error(codes.Internal, "cardinality violation: received multiple request messages for non-client-streaming RPC")
 	case errors.Is(err, io.EOF):
-		return data, nil
+		return data, c.beginExecution(ctx, len(data))
 	}
 	return nil, err
+}
+
+// beginExecution waits until the node has memory for the copies of a request of n bytes.
+func (c *Claim) beginExecution(ctx context.Context, n int) error {
+	if n <= Small {
+		return nil
+	}
+	return c.request(ctx, demand{claim: c, next: execute}, timeToWait(ctx))
+}
+
+// EndExecution must be called before a claim that has received a request holds a response for its
+// client. A slow client then delays no other request.
+func (c *Claim) EndExecution() {
+	b := c.conn.budget
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if c.stage == execute {
+		c.update(func() { c.stage = Call })
+		b.grant()
+	}
 }
 
 // growForUpload adds n bytes for a request. It limits how many wait, since each fills its window.
 func (c *Claim) growForUpload(ctx context.Context, n int, mayWait bool) error {
 	if b := c.conn.budget; n > Small {
-		mayWait = b.uploads.Add(1) <= int64(b.limit/2/StreamWindow) && mayWait
-		defer b.uploads.Add(-1)
+		buffered := min(int64(n), int64(b.CallWindow()))
+		mayWait = b.uploads.Add(buffered) <= int64(b.limit) && mayWait
+		defer b.uploads.Add(-buffered)
 	}
 	if !mayWait {
 		return c.TryGrow(n)
@@ -139,6 +175,9 @@ func (c *Claim) ReadBody(ctx context.Context, r *http.Request, limit int) ([]byt
 	}
 	// The requests of an HTTP/2 connection share a window, so one that waits would block the rest.
 	body, err := c.readAll(ctx, r.Body, int(r.ContentLength), limit, r.ProtoMajor == 1)
+	if err == nil {
+		return body, c.beginExecution(ctx, len(body))
+	}
 	if errors.Is(err, ErrOverloaded) && r.ProtoMajor == 1 && r.Header.Get("Expect") == "" {
 		c.Set(0)
 		// Many clients do not look for a response until they have sent the whole body.
@@ -164,7 +203,7 @@ func (c *Claim) readAll(
 			}
 			data = append(allocate(capacity)[:0], data...)
 			if capacity > Small {
-				c.BeginTransfer(capacity - len(data))
+				c.BeginTransfer()
 			}
 		}
 		var n int

@@ -18,7 +18,7 @@ func (c *Conn) Hold(s Stage, m *framecodec.Raw) *framecodec.Raw {
 	claim := c.Claim(s)
 	claim.Add(cap(m.Data))
 	claim.watch(true)
-	claim.BeginTransfer(len(m.Data))
+	claim.BeginTransfer()
 	r := &releaser{BufferPool: m.Pool, claim: claim}
 	// gRPC does not free a message whose stream is cancelled just as it is queued.
 	r.cleanup = runtime.AddCleanup(r, (*Claim).Release, claim)

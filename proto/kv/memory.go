@@ -33,7 +33,8 @@ func (r *Request) ReserveResponse(n int) *Response {
 	return r.Memory.Reserve(n)
 }
 
-// NeededBytes returns the size of a response that exceeded Request.ResponseLimit, or else 0.
+// NeededBytes returns the size of a response that exceeded Request.ResponseLimit, or else 0. The
+// size of a page may be an estimate.
 func (r *Response) NeededBytes() int {
 	if r.Code == CodeTooLarge && r.More && !r.MaybeApplied {
 		return int(r.Count)

@@ -104,6 +104,11 @@ type Past interface {
 	// chooses reached so that they total at most about maxBytes.
 	Changes(start, end []byte, after hlc.Timestamp, maxBytes int) (
 		list []Change, reached hlc.Timestamp)
+	// ResponseLimit returns the memory that the caller has reserved, or 0 if there is no limit.
+	ResponseLimit() int
+	// NeedBytes discards the response. The caller reserves n bytes, which must be more than
+	// ResponseLimit, and repeats the query.
+	NeedBytes(n int)
 }
 
 // Interpreter defines the meaning of keyspace requests. All nodes of a cluster must use the same

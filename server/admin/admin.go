@@ -108,7 +108,7 @@ func New(cfg Config) *Service {
 }
 
 // Register adds the services to a gRPC server.
-func (a *Service) Register(g *grpc.Server) {
+func (a *Service) Register(g grpc.ServiceRegistrar) {
 	adminpb.RegisterAdminServer(g, a)
 	adminpb.RegisterRecoveryServer(g, newRecoveryService(a))
 	adminpb.RegisterAccessServer(g, a)

@@ -99,6 +99,9 @@ func (s *Server) begin(ctx context.Context, m *method, from *peer.Peer) (*call, 
 // requests. Keep-alives pass 0, because a limit must not end a session.
 func (c *call) start(n int) error {
 	s := c.s
+	if c.m.streams() {
+		c.claim.EndExecution()
+	}
 	switch {
 	case c.timeout == 0 && c.isLong():
 		c.ctx, c.cancel = context.WithCancel(c.ctx)

@@ -29,9 +29,9 @@ const workers = 512
 func (s *Server) newGRPC(opts ...grpc.ServerOption) *grpc.Server {
 	g := rpc.NewServer(slices.Concat(opts, s.cfg.Options, []grpc.ServerOption{
 		grpc.WaitForHandlers(true), grpc.MaxConcurrentStreams(maxStreams),
-		grpc.StaticStreamWindowSize(membudget.StreamWindow),
+		grpc.StaticStreamWindowSize(s.cfg.Memory.CallWindow()),
 		grpc.ReadBufferSize(membudget.ReadBuffer),
-		grpc.MaxRecvMsgSize(membudget.StreamWindow), // for health checks and reflection
+		grpc.MaxRecvMsgSize(membudget.MinWindow), // for health checks and reflection
 	})...)
 	desc := grpc.ServiceDesc{
 		ServiceName: apipb.KV_ServiceDesc.ServiceName, Metadata: apipb.KV_ServiceDesc.Metadata,
@@ -123,7 +123,7 @@ func (c *call) sendGRPC(stream grpc.ServerStream, m proto.Message) error {
 	}
 	out := c.conn.memory.Hold(membudget.Call, &framecodec.Raw{Data: data})
 	if c.send != nil { // only a stream's later messages can block
-		c.claim.BeginTransfer(len(data))
+		c.claim.BeginTransfer()
 		defer c.claim.EndTransfer()
 	}
 	if err := stream.SendMsg(out); err != nil {

@@ -311,8 +311,9 @@ func (h *httpCall) write(contentType string, data []byte) error {
 	if len(data) > membudget.Small || h.send != nil {
 		if h.send == nil {
 			h.claim.Set(len(data)) // the call holds nothing else
+			h.claim.EndExecution()
 		}
-		h.claim.BeginTransfer(len(data))
+		h.claim.BeginTransfer()
 		defer h.claim.EndTransfer()
 	}
 	if !h.sent {

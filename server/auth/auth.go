@@ -28,6 +28,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/certs"
@@ -137,6 +139,14 @@ func (m *Manager) NewServer(opts ...grpc.ServerOption) *grpc.Server {
 		first = append(first, grpc.Creds(m.Creds))
 	}
 	return rpc.NewServer(append(first, opts...)...)
+}
+
+// ServerCredentials returns the credentials that NewServer uses.
+func (m *Manager) ServerCredentials() credentials.TransportCredentials {
+	if m.Identity == nil {
+		return insecure.NewCredentials()
+	}
+	return m.Creds
 }
 
 // DialOptions returns the options for connections to other nodes.

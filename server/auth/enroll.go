@@ -68,6 +68,6 @@ func (m *Manager) CA() (*certs.CA, error) {
 }
 
 // RegisterEnrollment adds the service that issues certificates to new nodes.
-func (m *Manager) RegisterEnrollment(g *grpc.Server) {
+func (m *Manager) RegisterEnrollment(g grpc.ServiceRegistrar) {
 	adminpb.RegisterEntranceServer(g, &enrollment{m: m})
 }

@@ -46,7 +46,7 @@ func New(cfg Config) *Recorder {
 }
 
 // Register adds the History service to a gRPC server.
-func (r *Recorder) Register(g *grpc.Server) { activitypb.RegisterHistoryServer(g, r) }
+func (r *Recorder) Register(g grpc.ServiceRegistrar) { activitypb.RegisterHistoryServer(g, r) }
 
 // Members implements activitypb.HistoryServer.
 func (r *Recorder) Members(

@@ -21,23 +21,19 @@ func weight(r *kv.Request) int {
 	return r.Size() + membudget.ElementBytes*(2+len(r.Ops)+len(r.Checks))
 }
 
-// reserveRequest gives a large request its own claim, or returns a refusal. frame, if not nil, has
-// the memory for the request already.
-func (p *pending) reserveRequest(frame *membudget.Claim) *kv.Response {
+// reserveRequest gives a large request its own claim, or returns a refusal.
+func (p *pending) reserveRequest(in membudget.Frame) *kv.Response {
 	n := weight(p.request)
 	if n <= membudget.Small {
 		p.weight = n
 		return nil
 	}
-	p.claim = p.stream.conn.Claim(membudget.Native)
-	if frame == nil && !p.request.Urgent() {
-		return p.claim.GrowOrRefuse(n)
+	p.write = p.stream.conn.Claim(membudget.Write)
+	if p.request.Urgent() {
+		p.write.Add(n)
+		return nil
 	}
-	p.claim.Add(n)
-	if frame != nil {
-		frame.Add(-n)
-	}
-	return nil
+	return in.ReserveWrite(p.stream.ctx, p.write, n)
 }
 
 // Reserve implements kv.Reserver. It leaves small responses to pending.done.
@@ -62,7 +58,7 @@ func (c *stream) charge(n int, force bool) bool {
 	case more == 0:
 	case force || c.node:
 		c.claim.Add(more)
-	case c.bytes+n > c.k.maxStreamBytes || c.claim.TryGrow(more) != nil:
+	case c.claim.TryGrow(more) != nil:
 		return false
 	}
 	c.bytes += n
@@ -75,13 +71,11 @@ func (c *stream) enter(p *pending) bool {
 	urgent := p.weight == 0 || p.request.Verb == verbPing || p.request.Urgent()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.requests >= maxStreamRequests {
+	full := c.bytes+p.weight > max(c.k.maxStreamBytes, borrowedUnit)
+	if c.requests >= maxStreamRequests || full && !urgent && !c.node {
 		return false
 	}
 	if !c.charge(p.weight, urgent) {
-		if c.bytes+p.weight > c.k.maxStreamBytes {
-			return false
-		}
 		p.refusal, p.weight = c.k.cfg.Memory.Refusal(p.weight), 0
 	}
 	c.requests++

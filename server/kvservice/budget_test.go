@@ -14,7 +14,7 @@ func testStream(k *Service) *stream {
 	conn := k.cfg.Memory.ConnAt(nil)
 	return &stream{
 		k: k, ctx: context.Background(), ready: signal.New(), sent: signal.New(),
-		conn: conn, claim: conn.Claim(membudget.Native),
+		conn: conn, claim: conn.BatchClaim(membudget.Native),
 	}
 }
 
@@ -22,7 +22,7 @@ func testStream(k *Service) *stream {
 func startGets(s *stream, n int) (calls []*pending) {
 	for range n {
 		p := &pending{stream: s, request: &kv.Request{Verb: kv.VerbGet}}
-		if p.reserveRequest(nil) == nil && s.enter(p) {
+		if p.reserveRequest(membudget.Frame{}) == nil && s.enter(p) {
 			calls = append(calls, p)
 		}
 	}
@@ -77,5 +77,26 @@ func TestRequestMemoryIsReleased(t *testing.T) {
 				t.Errorf("size %d, closed first %v: %d bytes and %d requests remain", size, closedFirst, n, s.requests)
 			}
 		}
+	}
+}
+
+func TestSmallReadsAreRefusedOnlyForLackOfMemoryAndThenCounted(t *testing.T) {
+	t.Parallel()
+	const limit, gets = 64 << 20, 800
+	k, value, refused := New(Config{Memory: membudget.New(limit)}), make([]byte, 12_000), 0
+	for i := range 10 {
+		s := testStream(k)
+		answerGets(startGets(s, gets), value)
+		for _, q := range s.out {
+			if q.response.Code != kv.CodeOK {
+				refused++
+			}
+		}
+		if held := (i + 1) * gets * len(value); refused > 0 && held < limit*3/4 {
+			t.Fatalf("%d gets were refused with %d MiB in flight", refused, held>>20)
+		}
+	}
+	if counted := k.cfg.Memory.Stats().Refused; refused == 0 || counted != uint64(refused) {
+		t.Errorf("%d gets were refused, and %d counted", refused, counted)
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/fairshare"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
@@ -28,7 +29,7 @@ func scheduledStream(t *testing.T) (*stream, *fakeTable, context.CancelFunc) {
 
 func submitFrame(t *testing.T, c *stream, requests ...kv.Request) {
 	t.Helper()
-	if err := c.submit(&kv.Frame{Requests: requests}, nil, nil); err != nil {
+	if err := c.submit(&kv.Frame{Requests: requests}, membudget.Frame{}, nil); err != nil {
 		t.Fatal(err)
 	}
 }

@@ -74,7 +74,11 @@ func (c *stream) send(out []queuedResponse) error {
 		}
 		c.client.Sent(len(buf))
 		frame := c.conn.Hold(membudget.Native, &framecodec.Raw{Data: buf, Pool: pool})
-		c.claim.BeginTransfer(size)
+		for i := range out[:n] { // the frame holds their data now
+			out[i].claim.Release()
+			out[i].response, out[i].claim = nil, nil
+		}
+		c.claim.BeginTransfer()
 		err := c.s.SendMsg(frame)
 		c.claim.EndTransfer()
 		c.leave(out[:n]...)

@@ -94,7 +94,7 @@ type Service struct {
 	metrics *metrics
 	rates   rateLimits
 
-	maxStreamBytes int // of small messages, so that a client that does not read leaves some
+	maxStreamBytes int // of small messages, above which a stream is not read
 
 	anonymous atomic.Uint64 // numbers the streams that have no user
 }
@@ -129,7 +129,7 @@ type handler interface {
 }
 
 // Register adds the service to a gRPC server.
-func (k *Service) Register(s *grpc.Server) {
+func (k *Service) Register(s grpc.ServiceRegistrar) {
 	s.RegisterService(&grpc.ServiceDesc{
 		ServiceName: "flotilla.KV",
 		HandlerType: (*handler)(nil),
@@ -180,9 +180,10 @@ type pending struct {
 	stream   *stream
 	request  *kv.Request
 	weight   int              // its part of stream.bytes
-	claim    *membudget.Claim // nil while the request and its response are small
+	write    *membudget.Claim // for the request, if it is large
+	claim    *membudget.Claim // for the response, if it is large
 	refusal  *kv.Response     // for lack of memory
-	reserved int              // the part of claim that is for the response
+	reserved int              // the size of claim
 	began    time.Duration    // on the clock of Config.Activity
 	trace    reqtrace.Trace
 	perms    *access.Set // as of the request's arrival; nil means unrestricted
@@ -211,7 +212,7 @@ func (k *Service) serve(s grpc.ServerStream) error {
 		ready: signal.New(), sent: signal.New(), observer: activity.IsObserver(userAgent(ctx)),
 	}
 	c.conn = k.cfg.Memory.ConnOf(ctx)
-	c.claim = c.conn.Claim(membudget.Native)
+	c.claim = c.conn.BatchClaim(membudget.Native)
 	defer c.claim.Release()
 	c.client = k.Connect(ctx)
 	defer c.client.Close()
@@ -332,14 +333,14 @@ func (c *stream) handle(in membudget.Frame) error {
 	case kv.FrameStamp:
 		return nil
 	case kv.FrameRequests:
-		return c.submit(&f, in.Claim, refusal)
+		return c.submit(&f, in, refusal)
 	}
 	return status.Errorf(codes.InvalidArgument, "unexpected frame of kind %d from a client", f.Kind)
 }
 
 // submit submits the requests of a frame as one batch, so that its gets share a clock reading and
 // an iterator.
-func (c *stream) submit(f *kv.Frame, claim *membudget.Claim, refusal error) error {
+func (c *stream) submit(f *kv.Frame, in membudget.Frame, refusal error) error {
 	calls := make([]pending, len(f.Requests))
 	began, perms := c.k.cfg.Activity.Now(), c.caller.Permissions()
 	arrived, resumed := c.k.cfg.Activity.Time(began), time.Duration(0)
@@ -350,14 +351,14 @@ func (c *stream) submit(f *kv.Frame, claim *membudget.Claim, refusal error) erro
 		p := &calls[i]
 		p.stream, p.request, p.began, p.perms = c, req, began, perms
 		req.Trace, req.Memory = &p.trace, p
-		p.refusal = p.reserveRequest(claim)
+		p.refusal = p.reserveRequest(in)
 		if !c.enter(p) {
 			// Submit the batch so far before blocking, because admit may be waiting for memory that
 			// the batch holds.
 			c.start(batch)
 			batch = batch[:0]
 			if err := c.admit(p); err != nil {
-				p.claim.Release()
+				p.write.Release()
 				c.client.End(len(calls) - i)
 				return err
 			}
@@ -397,6 +398,7 @@ func (p *pending) done(r *kv.Response) {
 		r = &copied
 	}
 	r = p.record(redact(r, p.request, p.perms))
+	p.write.Release()
 	unreserved := max(r.DataBytes()-p.reserved, 0)
 	p.stream.queue(queuedResponse{r, p.weight, p.claim}, unreserved, !p.request.Verb.Reads())
 }

@@ -240,7 +240,7 @@ type client struct {
 func (c *client) send(frame *framecodec.Raw) error {
 	if len(frame.Data) > maxFrameBuffer {
 		claim := c.conn.Claim(membudget.Reply)
-		// The frame has arrived already, so any part of the budget may hold it.
+		// The frame has arrived already, so it may exceed its connection's share.
 		n, budget := len(frame.Data), c.conn.Budget().Stats()
 		if budget.Reserved+n > budget.Limit && claim.TryGrow(n) != nil {
 			return status.Error(codes.ResourceExhausted, membudget.ErrOverloaded.Error())

@@ -79,7 +79,7 @@ type handler interface {
 }
 
 // Register adds the service to a gRPC server.
-func (k *Service) Register(s *grpc.Server) {
+func (k *Service) Register(s grpc.ServiceRegistrar) {
 	s.RegisterService(&grpc.ServiceDesc{
 		ServiceName: "flotilla.Watch",
 		HandlerType: (*handler)(nil),
@@ -196,7 +196,7 @@ func (k *Service) send(s grpc.ServerStream, session *Session, f *kv.Frame) error
 	data := f.AppendTo((*buf)[:0])
 	session.client.Sent(len(data))
 	frame := session.claim.Conn().Hold(membudget.Native, &framecodec.Raw{Data: data, Pool: pool})
-	session.claim.BeginTransfer(len(data))
+	session.claim.BeginTransfer()
 	defer session.claim.EndTransfer()
 	return s.SendMsg(frame)
 }
