@@ -219,6 +219,11 @@ func (c *cluster) mergeSteps(left, right *rangeState) []step {
 		return nil
 	}
 	steps := c.relocation(moves, target, stays.leader)
+	for _, s := range steps {
+		if s.kind == transferLeader && !c.nodes[s.node].mayLead() {
+			return nil
+		}
+	}
 	if moves == right {
 		for i := range steps {
 			steps[i].of = right.id()
@@ -310,16 +315,17 @@ func (m *mover) next() {
 }
 
 // handOver adds a step that transfers leadership to a voter that will remain, so that the leader's
-// replica can move. It returns false if there is no such voter.
+// replica can move. It prefers one that may lead, and returns false if no voter remains.
 func (m *mover) handOver(to ids.NodeID) bool {
-	for _, n := range append([]ids.NodeID{m.lead}, m.target...) {
-		if n != 0 && n != to && slices.Contains(m.voters, n) {
-			m.do(transferLeader, n)
-			m.leader = n
-			return true
-		}
+	remaining := slices.DeleteFunc(append([]ids.NodeID{m.lead}, m.target...),
+		func(n ids.NodeID) bool { return n == to || !slices.Contains(m.voters, n) })
+	if len(remaining) == 0 {
+		return false
 	}
-	return false
+	i := slices.IndexFunc(remaining, func(n ids.NodeID) bool { return m.c.nodes[n].mayLead() })
+	m.leader = remaining[max(i, 0)]
+	m.do(transferLeader, m.leader)
+	return true
 }
 
 // pair chooses the next target and source; either may be 0. The leader's replica moves last.

@@ -53,3 +53,23 @@ func TestARemovedKeyspaceMovesToItsNeighbor(t *testing.T) {
 		t.Errorf("the merge of a recreated keyspace fails with %q", why)
 	}
 }
+
+// Such a transfer fails, so each attempt at the merge would send a snapshot and leave a learner.
+func TestAMergeNeverTransfersLeadershipToADrainingNode(t *testing.T) {
+	t.Parallel()
+	l := newLab(t, 1, 4)
+	l.add(load{}, 3, 4, 2)
+	l.add(load{}, 1, 4, 2)
+	right := l.c.dir.last()
+	left := l.c.dir.previous(right)
+	l.c.setMembership(l.c.nodes[4], memberDraining, 1)
+	steps := l.c.mergeSteps(left, right)
+	toDraining := func(s step) bool { return s.kind == transferLeader && s.node == 4 }
+	if steps == nil || slices.ContainsFunc(steps, toDraining) {
+		t.Errorf("the steps are %v, want a transfer to n2", steps)
+	}
+	l.c.setMembership(l.c.nodes[2], memberDraining, 1)
+	if steps := l.c.mergeSteps(left, right); steps != nil {
+		t.Errorf("no other voter can lead, but the steps are %v", steps)
+	}
+}
