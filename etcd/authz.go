@@ -248,7 +248,7 @@ func withToken(ctx context.Context, token string) context.Context {
 // Options returns the options for a gRPC server that serves s. They enforce authorization and rate
 // limits on every call, and record it.
 func (s *Server) Options() []grpc.ServerOption {
-	return append(transportOptions(s.cfg.Memory),
+	return append(transportOptions(s.cfg.Memory, s.cfg.TLS != nil),
 		grpc.ChainUnaryInterceptor(s.unary),
 		grpc.ChainStreamInterceptor(s.meterStream, s.stream, s.countStream))
 }

@@ -86,7 +86,7 @@ func (s *Server) openStream(ctx context.Context, head []byte) (*monitoredStream,
 func (s *Server) admitIdle(ctx context.Context, n int) (*membudget.Watch, error) {
 	method, _ := grpc.Method(ctx)
 	conn, cost := s.cfg.Memory.ConnOf(ctx), membudget.WatchCost{
-		Bytes: n, ReadBuffer: membudget.ReadBuffer,
+		Bytes: n, ReadBuffer: membudget.ReadBuffer(s.cfg.TLS != nil),
 		Essential: method != pb.Watch_Watch_FullMethodName,
 	}
 	if m := memoryOf(ctx); m != nil && m.http != nil {

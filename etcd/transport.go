@@ -24,11 +24,12 @@ const (
 )
 
 // transportOptions returns the settings in which an etcd port differs from a node's other ports.
-func transportOptions(memory *membudget.Budget) []grpc.ServerOption {
+func transportOptions(memory *membudget.Budget, secure bool) []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.ForceServerCodecV2(framecodec.Codec{}),
 		grpc.StaticStreamWindowSize(memory.CallWindow()),
-		grpc.ReadBufferSize(membudget.ReadBuffer),
+		grpc.WriteBufferSize(membudget.WriteBuffer),
+		grpc.ReadBufferSize(membudget.ReadBuffer(secure)),
 		grpc.MaxRecvMsgSize(maxMessageBytes),
 		grpc.MaxSendMsgSize(math.MaxInt32), // see MaxResponseBytes
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: pingInterval, Timeout: pingTimeout}),

@@ -42,11 +42,13 @@ func (n *node) yieldBlockCache(ctx context.Context) error {
 	y, restore := cacheYield{cache: n.cfg.CacheBytes}, func() {}
 	s := []metrics.Sample{
 		{Name: "/gc/gomemlimit:bytes"}, {Name: "/gc/cycles/total:gc-cycles"}, {Name: "/gc/heap/live:bytes"},
+		{Name: "/memory/classes/heap/stacks:bytes"}, // up to 2/3 of an idle watch
 	}
 	return ctxtime.Every(ctx, heapCheckEvery, func() {
 		metrics.Read(s)
 		before := y.bytes
-		y.update(int64(s[0].Value.Uint64()), s[1].Value.Uint64(), int64(s[2].Value.Uint64()))
+		live := int64(s[2].Value.Uint64() + s[3].Value.Uint64())
+		y.update(int64(s[0].Value.Uint64()), s[1].Value.Uint64(), live)
 		if y.bytes != before {
 			restore()
 			restore = n.store.ShrinkBlockCache(y.bytes)

@@ -55,6 +55,7 @@ func (n *node) emitMetrics(e metrics.Emitter) {
 	e.RowCache(n.table.RowCache())
 	e.Requests(n.kv)
 	e.ClientMemory(n.memory.Stats())
+	e.WatchMemory(n.memory.WatchStats())
 	if n.api != nil {
 		e.API(n.api.Stats())
 	}

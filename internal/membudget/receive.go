@@ -25,8 +25,18 @@ func (b *Budget) CallWindow() int32 {
 	return int32(min(max(b.limit/uploads, minWindow), maxWindow))
 }
 
-// ReadBuffer is the size of the read buffer that each connection to such a port keeps.
-const ReadBuffer = 32 << 10
+// ReadBuffer returns the size of the read buffer that each connection to such a port keeps. TLS has
+// a buffer of its own, so a large one above it would save no system calls.
+func ReadBuffer(secure bool) int {
+	if secure {
+		return 2 << 10
+	}
+	return 32 << 10
+}
+
+// WriteBuffer is the size of the buffer that such a connection borrows while it writes, which is
+// gRPC's default. All connections with watches may do so at once, to report progress.
+const WriteBuffer = 32 << 10
 
 // ErrBodyTooLarge means that a request exceeds the limit of its protocol.
 var ErrBodyTooLarge = errors.New("the request is too large")

@@ -30,7 +30,8 @@ func (s *Server) newGRPC(opts ...grpc.ServerOption) *grpc.Server {
 	g := rpc.NewServer(slices.Concat(opts, s.cfg.Options, []grpc.ServerOption{
 		grpc.WaitForHandlers(true), grpc.MaxConcurrentStreams(maxStreams),
 		grpc.StaticStreamWindowSize(s.cfg.Memory.CallWindow()),
-		grpc.ReadBufferSize(membudget.ReadBuffer),
+		grpc.WriteBufferSize(membudget.WriteBuffer),
+		grpc.ReadBufferSize(membudget.ReadBuffer(s.cfg.TLS != nil)),
 		grpc.MaxRecvMsgSize(membudget.MinWindow), // for health checks and reflection
 	})...)
 	desc := grpc.ServiceDesc{

@@ -110,6 +110,9 @@ func (s *Server) runHTTP(
 		err = run(h)
 	}
 	if e := c.end(err); e != nil && !h.sent {
+		if m.streams() && e.Code == apipb.Code_OVERLOADED && r.ProtoMajor == 1 {
+			w.Header().Set("Connection", "close") // which is most of a watch's memory
+		}
 		writeError(w, e)
 	} else if e != nil && c.send != nil {
 		_, _ = w.Write(errorLine(e))

@@ -120,7 +120,8 @@ func (c *call) watchCost(bounds int) membudget.WatchCost {
 	secure, _ := c.from.AuthInfo.(credentials.TLSInfo)
 	switch {
 	case c.ctx.Value(http.ServerContextKey) == nil:
-		return membudget.WatchCost{Bytes: n + grpcWatchBytes, ReadBuffer: membudget.ReadBuffer}
+		buffer := membudget.ReadBuffer(c.s.cfg.TLS != nil)
+		return membudget.WatchCost{Bytes: n + grpcWatchBytes, ReadBuffer: buffer}
 	case secure.State.NegotiatedProtocol == "h2":
 		return membudget.WatchCost{Bytes: n + http2WatchBytes}
 	}

@@ -10,3 +10,10 @@ func (e Emitter) ClientMemory(s membudget.Stats) {
 	e.Counter("client_memory_refusals", "Times that the memory budget refused a message.", s.Refused)
 	e.Counter("client_memory_evictions", "Stalled connections that were closed because others needed their memory.", s.Evicted)
 }
+
+// WatchMemory emits the state of the memory for idle watches.
+func (e Emitter) WatchMemory(s membudget.WatchStats) {
+	e.Gauge("client_memory_watch_limit_bytes", "The memory that idle watches and streams may take.", float64(s.Limit))
+	e.Gauge("client_memory_watch_bytes", "The estimated memory of open watches and streams.", float64(s.Reserved))
+	e.Counter("client_memory_watch_refusals", "Watches and streams that were refused for lack of memory.", s.Refused)
+}

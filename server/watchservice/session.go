@@ -55,6 +55,7 @@ type Session struct {
 
 	claim    *membudget.Claim // for the result of Fill; nil means unlimited
 	reserved bool             // claim is not empty
+	idle     *membudget.Watch // for the stream; nil before its first watch
 
 	// Set by Fill; see Interval.
 	backup, urgent bool
@@ -77,6 +78,7 @@ type Session struct {
 type watch struct {
 	session *Session
 	id      uint64
+	idle    *membudget.Watch
 
 	start, end []byte
 	inParts    bool // see kv.FlagParts
@@ -177,6 +179,12 @@ func (s *Session) enter(r *kv.Request) *watch {
 			"the node has reached its limit of %d watches", perNode))
 		return nil
 	}
+	var err error
+	if x.idle, err = s.admit(r); err != nil {
+		s.limits.watches.Add(-1)
+		s.refuseLocked(r.ID, kv.CodeTooLarge, err.Error())
+		return nil
+	}
 	s.client.AddWatches(1)
 	s.watches[x.id] = x
 	s.order = append(s.order, x)
@@ -268,6 +276,7 @@ func (s *Session) end(id uint64) {
 	s.mu.Unlock()
 	if x != nil {
 		x.source.Stop()
+		x.idle.Release()
 		s.limits.watches.Add(-1)
 		s.client.AddWatches(-1)
 	}
@@ -288,6 +297,8 @@ func (s *Session) compact() {
 func (s *Session) Close() {
 	s.mu.Lock()
 	s.closed = true
+	s.idle.Release()
+	s.idle = nil
 	all := slices.Clone(s.order)
 	s.mu.Unlock()
 	for _, x := range all {
