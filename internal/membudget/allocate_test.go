@@ -1,7 +1,12 @@
 package membudget
 
 import (
+	"bytes"
+	"io"
 	"math"
+	"net/http"
+	"runtime"
+	"runtime/debug"
 	"testing"
 )
 
@@ -20,6 +25,21 @@ func TestOnlyALargeMessageOnASmallFullHeapWaitsForACollection(t *testing.T) {
 	} {
 		if got := needsCollection(c.message, c.limit, c.heap); got != c.want {
 			t.Errorf("%s: got %v", name, got)
+		}
+	}
+}
+
+// This test is not parallel, because it changes the runtime's limit.
+func TestReceivingALargeRequestOnAFullHeapForcesACollection(t *testing.T) {
+	defer debug.SetMemoryLimit(debug.SetMemoryLimit(64 * mib))
+	for size, want := range map[int]uint32{mib / 2: 0, 8 * mib: 1} {
+		r := &http.Request{ContentLength: int64(size), Body: io.NopCloser(bytes.NewReader(zeros[:size]))}
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		_, err := New(64*mib).ConnAt(nil).Claim(Call).ReadBody(t.Context(), r, size)
+		runtime.ReadMemStats(&after)
+		if got := after.NumForcedGC - before.NumForcedGC; err != nil || got != want {
+			t.Errorf("%d bytes: %d collections, want %d: %v", size, got, want, err)
 		}
 	}
 }

@@ -86,7 +86,7 @@ func (c *Conn) ReceiveFrame(ctx context.Context) (r Frame, err error) {
 		if err := claim.Grow(ctx, in.Size); err != nil {
 			return r, status.Error(codes.ResourceExhausted, err.Error())
 		}
-	} else if refusal := claim.GrowOrRefuse(in.Size); refusal != nil {
+	} else if refusal := claim.reserveUpload(in.Size); refusal != nil {
 		refusal.ID = id
 		return Frame{Refusal: refusal}, discard(in, in.Size-len(start))
 	}
@@ -98,6 +98,17 @@ func (c *Conn) ReceiveFrame(ctx context.Context) (r Frame, err error) {
 		return r, err
 	}
 	return Frame{Data: data, Claim: claim, upload: max(c.budget.now()-began, 1)}, nil
+}
+
+// reserveUpload is like GrowOrRefuse, but also refuses a request that could not run at present.
+// Receiving it would only make garbage.
+func (c *Claim) reserveUpload(n int) *kv.Response {
+	write := c.conn.Claim(Write)
+	refusal := write.GrowOrRefuse(n)
+	if write.Release(); refusal != nil {
+		return refusal
+	}
+	return c.GrowOrRefuse(n)
 }
 
 func discard(in Incoming, n int) (err error) {
