@@ -186,11 +186,14 @@ func (s *Server) meterUnary(handle grpc.MethodHandler) grpc.MethodHandler {
 		if err != nil {
 			return nil, err
 		}
+		if m.http != nil && m.claim.BeginEncoding(ctx) != nil {
+			return nil, status.FromContextError(ctx.Err()).Err()
+		}
 		data, err := proto.Marshal(resp.(proto.Message))
 		if m.http != nil || err != nil {
 			return &framecodec.Raw{Data: data}, err
 		}
-		return m.claim.Conn().Hold(membudget.Call, &framecodec.Raw{Data: data}), nil
+		return m.claim.Hold(&framecodec.Raw{Data: data}), nil
 	}
 }
 
@@ -246,8 +249,10 @@ func (s *meteredStream) SendMsg(message any) error {
 	if m.http != nil {
 		return m.http.sendThrough(s.ServerStream, out)
 	}
-	conn.Hold(membudget.Reply, out)
-	claim.Release()
+	if claim != nil {
+		claim.Hold(out)
+		claim.Release()
+	}
 	m.claim.BeginTransfer()
 	defer m.claim.EndTransfer()
 	return s.ServerStream.SendMsg(out)

@@ -64,7 +64,7 @@ func (t *Transport) Control(n ids.NodeID) (adminpb.ControlClient, adminpb.AdminC
 // Conn returns the control connection to a node, and redials if the node's address has changed.
 // Calls on it carry this node's clock and adopt the peer's. Safe for concurrent use.
 func (t *Transport) Conn(n ids.NodeID) (grpc.ClientConnInterface, error) {
-	return t.conn(connKey{n, forControl}, grpc.WithUnaryInterceptor(t.stampCalls))
+	return t.conn(connKey{n, forControl}, grpc.WithUnaryInterceptor(t.stampCalls), AsNode())
 }
 
 const (

@@ -32,39 +32,40 @@ func (r rank) before(o rank) bool {
 
 func (b *Budget) queue(r rank) *queue { return &b.queues[r.stage][r.class] }
 
-// rankAt returns the rank that the claim would have in a stage, with a size.
-func (c *Claim) rankAt(s Stage, size int) rank {
-	r, highest := rank{stage: s}, classes-1
+func (c *Claim) classOf(size int) (class int) {
+	highest := classes - 1
 	if c.batch {
 		highest = 0
-	} else if s.copies() { // no slow client holds memory there, and each class adds to the bound
+	} else if c.stage.copies() { // no slow client holds memory there, and each class adds to the bound
 		highest = 1
 	}
-	for end := firstClassBytes; size > end && r.class < highest; end *= classFactor {
-		r.class++
+	for end := firstClassBytes; size > end && class < highest; end *= classFactor {
+		class++
+	}
+	return class
+}
+
+// demand is a claim's request for more memory.
+type demand struct {
+	claim *Claim
+	bytes int
+}
+
+func (d demand) rank() rank {
+	c := d.claim
+	r := rank{c.stage, c.classOf(c.held + d.bytes)}
+	if d.grows() {
+		r.class = max(r.class, c.class)
 	}
 	return r
 }
 
-// demand is a claim's request for more memory, or for a move to a later stage.
-type demand struct {
-	claim *Claim
-	bytes int
-	next  Stage // ignored unless it is later than the claim's
-}
+// grows reports whether the claim already holds memory.
+func (d demand) grows() bool { return d.claim.held > Small }
 
-func (d demand) rank() rank {
-	return d.claim.rankAt(max(d.claim.stage, d.next), d.claim.held+d.bytes)
-}
-
-func (d demand) moves() bool { return d.next > d.claim.stage }
-
-// grows reports whether the claim already holds memory in the stage where it needs more.
-func (d demand) grows() bool { return d.claim.held > Small && !d.moves() }
-
-// own returns the claim's part of the running bytes at the demand's rank.
+// own returns the running bytes at the demand's rank that belong to the same call.
 func (d demand) own() int {
-	if r, n := d.claim.running(); r == d.rank() {
+	if r, n := d.claim.running(); r == d.rank() && !d.claim.batch {
 		return n
 	}
 	return 0
@@ -72,14 +73,10 @@ func (d demand) own() int {
 
 // usage returns how much of its capacity a stage would use after a grant.
 func (b *Budget) usage(d demand) (used, capacity int) {
-	stage := d.rank().stage
-	if !stage.copies() {
-		return b.stats.Reserved + d.bytes, b.limit
+	if stage := d.claim.stage; stage.copies() {
+		return b.held[stage] + d.bytes, b.limit / copiesShare
 	}
-	if used = b.held[stage] + d.bytes; d.moves() {
-		used += d.claim.held
-	}
-	return used, b.limit / copiesShare
+	return b.stats.Reserved + d.bytes, b.limit
 }
 
 // withinShare reports whether a grant would leave enough for other connections.
@@ -93,7 +90,7 @@ func (b *Budget) withinShare(d demand) bool {
 // fits reports whether the node can spare the memory.
 func (b *Budget) fits(d demand) bool {
 	r := d.rank()
-	if b.queue(r).running-d.own() < b.limit/guaranteedShare {
+	if b.queue(r).running-d.own()-b.leaving(r) < b.limit/guaranteedShare {
 		return true
 	}
 	used, capacity := b.usage(d)
@@ -102,6 +99,20 @@ func (b *Budget) fits(d demand) bool {
 	}
 	// Calls that have begun come first, or the budget would fill with partial responses.
 	return !b.growerWaits(r.stage) && !(d.claim.paging && b.paging >= b.limit/pagingShare)
+}
+
+// leaving returns what a call still holds at a rank, if it is next in line for a higher class. One
+// huge call that waits for another must not block smaller ones. Those behind it do count, or there
+// would be no bound.
+func (b *Budget) leaving(r rank) int {
+	for class := r.class + 1; class < classes; class++ {
+		if e := b.queues[r.stage][class].growers.Front(); e != nil {
+			if at, n := e.Value.(*waiter).claim.running(); at == r {
+				return n
+			}
+		}
+	}
+	return 0
 }
 
 // growerWaits reports whether a call of a stage waits for the rest of its memory.
@@ -115,15 +126,15 @@ func (b *Budget) growerWaits(s Stage) bool {
 }
 
 func (b *Budget) admit(d demand) {
-	c := d.claim
-	b.queue(d.rank()).countGrant(b.now(), c.held+d.bytes-d.own())
-	c.update(func() { c.held, c.stage = c.held+d.bytes, max(c.stage, d.next) })
+	c, r := d.claim, d.rank()
+	b.queue(r).countGrant(b.now(), c.held+d.bytes-d.own())
+	c.update(func() { c.class, c.held = r.class, c.held+d.bytes })
 }
 
 // take grants a demand, unless it must wait.
 func (b *Budget) take(d demand) error {
 	switch c := d.claim; {
-	case d.bytes <= 0 && !d.moves() || c.held+d.bytes <= Small:
+	case d.bytes <= 0 || c.held+d.bytes <= Small:
 		c.add(max(d.bytes, 0))
 		return nil
 	case c.released: // the memory would not be counted
@@ -179,6 +190,9 @@ func (b *Budget) serve(q *queue) {
 		switch {
 		case w.claim.released:
 			w.finish(ErrOverloaded)
+		case w.list == &q.growers && q.isLate(w, b.now()) && b.blocksOthers(w.claim):
+			b.stats.Refused++
+			w.finish(ErrOverloaded)
 		case b.fits(w.demand):
 			w.finish(nil)
 			b.admit(w.demand)
@@ -186,4 +200,19 @@ func (b *Budget) serve(q *queue) {
 			return
 		}
 	}
+}
+
+// blocksOthers reports whether a call that still has time waits for the memory of a partial
+// response. A late call can yield that memory only by failing.
+func (b *Budget) blocksOthers(c *Claim) bool {
+	if !c.paging {
+		return false
+	}
+	for class := range c.class + 1 {
+		q := &b.queues[c.stage][class]
+		if e := q.timely.Back(); e != nil && !q.isLate(e.Value.(*waiter), b.now()) {
+			return true
+		}
+	}
+	return false
 }

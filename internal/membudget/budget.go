@@ -34,7 +34,7 @@ type Stage int
 // The stages.
 const (
 	Call    Stage = iota // calls of the public API and the etcd API, and what they fetch
-	execute              // such calls, from the arrival of a large request until they respond
+	execute              // the turns of such calls at running a large request; see execute.go
 	Reply                // messages of their response streams
 	Native               // native frames and responses, on which those calls also depend
 	Write                // large native requests, while they run

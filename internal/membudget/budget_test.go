@@ -138,9 +138,70 @@ func TestReceivedRequestsTakeTurnsAtRunning(t *testing.T) {
 	})
 }
 
+// A response is seldom the size that was reserved for it.
+func TestUnreadResponsesOfAnySizeStayWithinTheBound(t *testing.T) {
+	const limit = 64 * mib
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+	for _, request := range []int{50, 20_000, 250_000} {
+		for _, size := range []int{200_000, 250_000, 1_700_000, 2_000_000, 4_000_000, 16_000_000} {
+			for _, encoded := range []int{size / 2, size, size / 3 * 4} {
+				synctest.Test(t, func(t *testing.T) {
+					b := New(limit)
+					var unread []*framecodec.Raw
+					for err := error(nil); err == nil; {
+						c, body := b.ConnAt(nil).Claim(Call), io.NopCloser(bytes.NewReader(zeros[:request]))
+						_, err = c.ReadBody(ended, &http.Request{ContentLength: int64(request), Body: body}, request)
+						if err == nil {
+							_, err = c.Fetch(ended, size, func(uint32) (*kv.Response, error) {
+								return &kv.Response{Value: zeros[:size]}, nil
+							})
+						}
+						if err == nil {
+							unread = append(unread, c.Hold(&framecodec.Raw{Data: zeros[:encoded:encoded]}))
+						}
+						if c.Release(); b.Stats().Reserved > limit+limit/8+2*encoded {
+							t.Fatalf("request %d, response %d, encoded %d: %+v", request, size, encoded, b.Stats())
+						}
+					}
+					for _, m := range unread {
+						m.Pool.Put(nil)
+					}
+				})
+			}
+		}
+	}
+}
+
+func TestOneStreamOfSmallMessagesLeavesAShareForOthers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := New(64 * mib).ConnAt(nil).BatchClaim(Native)
+		for c.TryGrow(mib/4) == nil {
+		}
+		if c.Held() != 56*mib {
+			t.Errorf("the stream got %d MiB", c.Held()/mib)
+		}
+	})
+}
+
+func TestAHugeListThatWaitsDoesNotBlockSmallerOnes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := New(64 * mib)
+		b.ConnAt(nil).Claim(Call).Add(50 * mib)
+		go func() {
+			for c := b.ConnAt(nil).Claim(Call); c.Wait(t.Context(), 4*mib+mib/4) == nil; {
+			}
+		}()
+		synctest.Wait()
+		if err := b.ConnAt(nil).Claim(Call).TryGrow(3 * mib); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
 func TestAMessageThatGRPCDropsIsReleased(t *testing.T) {
 	b := New(64 * mib)
-	b.ConnAt(nil).Hold(Call, &framecodec.Raw{Data: make([]byte, mib)})
+	b.ConnAt(nil).Claim(Call).Hold(&framecodec.Raw{Data: make([]byte, mib)})
 	wait.For(t, "the claim to be released", func() bool {
 		runtime.GC()
 		return b.Stats().Reserved == 0

@@ -9,15 +9,19 @@ import (
 
 // Claim is the memory of one call or message. It is safe for concurrent use.
 type Claim struct {
-	conn *Conn
+	conn  *Conn
+	stage Stage
 	// batch means that the claim holds many small messages, and so stays in the lowest size class.
 	batch bool
 	// transferring is when the transfer in progress began, or 0 if there is none.
 	transferring atomic.Int64
-	watched      atomic.Bool // it is in conn.watched
+	watched      atomic.Bool           // it is in conn.watched
+	turn         atomic.Pointer[Claim] // see execute.go
 
 	// Guarded by Budget.mu, and changed only through update.
-	stage    Stage
+	// class is where the claim was last admitted. It stays there whatever its size becomes, or that
+	// queue would seem empty, and admit further claims without a limit.
+	class    int
 	held     int
 	waits    int  // goroutines that wait for a grant
 	waitsIn  rank // the queue of the last of them
@@ -44,7 +48,7 @@ func (c *Claim) Held() int {
 // running returns the claim's rank, and the bytes that it will free there without any further
 // grant at that rank or below.
 func (c *Claim) running() (rank, int) {
-	r := c.rankAt(c.stage, c.held)
+	r := rank{c.stage, c.class}
 	if c.held <= Small || c.waits > 0 && !r.before(c.waitsIn) {
 		return r, 0
 	}
@@ -61,7 +65,9 @@ func (c *Claim) update(change func()) {
 
 func (c *Claim) count(sign int) {
 	b := c.conn.budget
-	b.stats.Reserved += sign * c.held
+	if c.stage != execute { // whose bytes another claim holds
+		b.stats.Reserved += sign * c.held
+	}
 	b.stats.Waiting += sign * c.waits
 	b.held[c.stage] += sign * c.held
 	if c.paging {
@@ -74,7 +80,12 @@ func (c *Claim) count(sign int) {
 
 func (c *Claim) add(n int) {
 	if !c.released {
-		c.update(func() { c.held = max(c.held+n, 0) })
+		c.update(func() {
+			if c.held <= Small {
+				c.class = c.classOf(c.held + n)
+			}
+			c.held = max(c.held+n, 0)
+		})
 	}
 }
 
@@ -118,9 +129,19 @@ func (c *Claim) request(ctx context.Context, d demand, timeout time.Duration) er
 	if w == nil {
 		return err
 	}
+	// The calls that hold the memory may be waiting for this one's turn.
+	hadTurn := c.turn.Load() != nil
+	c.EndExecution()
+	if err := b.await(ctx, w); err != nil || !hadTurn {
+		return err
+	}
+	return c.beginExecution(ctx)
+}
+
+func (b *Budget) await(ctx context.Context, w *waiter) error {
 	var expired <-chan time.Time
-	if timeout > 0 {
-		expired = time.After(timeout)
+	if w.timeout > 0 {
+		expired = time.After(w.timeout)
 	}
 	select {
 	case err := <-w.result:
@@ -139,7 +160,9 @@ func (c *Claim) Add(n int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	c.add(n)
-	b.grant() // also after growth, which can take the claim out of its size class
+	if n < 0 {
+		b.grant()
+	}
 }
 
 // Set is like Add, but takes the new size.
@@ -159,6 +182,9 @@ func (c *Claim) Release() {
 
 func (c *Claim) release() {
 	c.update(func() { c.held, c.released = 0, true })
+	if turn := c.turn.Swap(nil); turn != nil {
+		turn.release()
+	}
 	if c.watched.Load() {
 		c.conn.unwatch(c)
 	}

@@ -24,7 +24,7 @@
 // A call that holds memory may need more, on any node, but only from its own queue, a higher class
 // or a later stage. By the rule above the last queue makes progress, and by induction so does each
 // one before it. The largest waiting claim goes first, so only one claim of a queue at a time grows
-// beyond the limit. Each queue exceeds the limit by at most a sixteenth plus that claim.
+// beyond the limit. Each queue exceeds the limit by at most a sixteenth plus two claims.
 //
 // A client that stops sending or reading loses its connection if others need the memory, and so
 // does one that trickles, if another call would otherwise fail (evict.go).
@@ -40,7 +40,7 @@
 //   - Reserving the largest possible response. A node of 512 MiB would run four gets at a time.
 //   - Admission by the size of the heap. It lags behind a burst, and includes caches and garbage.
 //   - Waiting on native streams. Keep-alives would wait behind a large request, and gRPC would
-//     meanwhile fill the stream's window.
+//     meanwhile fill the stream's window. Only a received request waits, and briefly (native.go).
 //   - Serving the newest waiter first whenever there is a queue. With a fixed number of callers,
 //     some would starve although all could be served in time.
 package membudget

@@ -67,7 +67,7 @@ func (r reader) get(ctx context.Context, size int, timeout time.Duration) error 
 	if err != nil {
 		return err
 	}
-	m := r.Hold(Call, &framecodec.Raw{Data: zeros[:size:size]})
+	m := c.Hold(&framecodec.Raw{Data: zeros[:size:size]})
 	defer m.Pool.Put(nil)
 	for c.Release(); size > 0 && err == nil; size -= frame {
 		r.turn <- struct{}{}
@@ -150,7 +150,7 @@ func TestPausedClientsLoseTheirConnectionsOnlyIfCallsNeedTheirMemory(t *testing.
 			b := New(64 * mib)
 			connect(t.Context(), b, 1).Claim(Call).BeginTransfer() // holds nothing
 			paused := connect(t.Context(), b, 1)
-			defer runtime.KeepAlive(paused.Hold(Call, &framecodec.Raw{Data: zeros[:]}))
+			defer runtime.KeepAlive(paused.Claim(Call).Hold(&framecodec.Raw{Data: zeros[:]}))
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
 			if err := paused.Claim(Call).Wait(ctx, 32*mib); err == nil || b.Stats().Evicted != 0 {
@@ -168,7 +168,7 @@ func TestOtherTrafficDoesNotExcuseAStreamThatIsNeverRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(64 * mib)
 		busy := connect(t.Context(), b, 4*mib)
-		defer runtime.KeepAlive(busy.Hold(Call, &framecodec.Raw{Data: zeros[:]}))
+		defer runtime.KeepAlive(busy.Claim(Call).Hold(&framecodec.Raw{Data: zeros[:]}))
 		go func() {
 			for busy.get(t.Context(), mib, time.Minute) == nil {
 			}

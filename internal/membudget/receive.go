@@ -96,7 +96,7 @@ func (in Incoming) Receive(ctx context.Context, c *Claim) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return data, c.beginExecution(ctx, len(data))
+	return data, c.beginExecution(ctx)
 }
 
 func (in Incoming) receive(ctx context.Context, c *Claim) ([]byte, error) {
@@ -140,29 +140,9 @@ func (in Incoming) ReceiveOnly(ctx context.Context, c *Claim) ([]byte, error) {
 	case err == nil:
 		return nil, status.Error(codes.Internal, "cardinality violation: received multiple request messages for non-client-streaming RPC")
 	case errors.Is(err, io.EOF):
-		return data, c.beginExecution(ctx, len(data))
+		return data, c.beginExecution(ctx)
 	}
 	return nil, err
-}
-
-// beginExecution waits until the node has memory for the copies of a request of n bytes.
-func (c *Claim) beginExecution(ctx context.Context, n int) error {
-	if n <= Small {
-		return nil
-	}
-	return c.request(ctx, demand{claim: c, next: execute}, timeToWait(ctx))
-}
-
-// EndExecution must be called before a claim that has received a request holds a response for its
-// client. A slow client then delays no other request.
-func (c *Claim) EndExecution() {
-	b := c.conn.budget
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if c.stage == execute {
-		c.update(func() { c.stage = Call })
-		b.grant()
-	}
 }
 
 // growForUpload adds n bytes for a request. It limits how many wait, since each fills its window.
@@ -186,7 +166,7 @@ func (c *Claim) ReadBody(ctx context.Context, r *http.Request, limit int) ([]byt
 	// The requests of an HTTP/2 connection share a window, so one that waits would block the rest.
 	body, err := c.readAll(ctx, r.Body, int(r.ContentLength), limit, r.ProtoMajor == 1)
 	if err == nil {
-		return body, c.beginExecution(ctx, len(body))
+		return body, c.beginExecution(ctx)
 	}
 	if errors.Is(err, ErrOverloaded) && r.ProtoMajor == 1 && r.Header.Get("Expect") == "" {
 		c.Set(0)
@@ -246,5 +226,9 @@ func (c *Claim) GrowForElements(ctx context.Context, n int) error {
 	if n*ElementBytes <= Small {
 		return nil
 	}
-	return c.Grow(ctx, n*ElementBytes)
+	c.EndExecution()
+	if err := c.Grow(ctx, n*ElementBytes); err != nil {
+		return err
+	}
+	return c.beginExecution(ctx)
 }

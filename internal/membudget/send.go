@@ -9,14 +9,19 @@ import (
 )
 
 // Hold keeps an encoded message reserved until gRPC has written or dropped it, which is long after
-// SendMsg returns if the client is slow. The caller must pass m to SendMsg, and should release the
-// claim under which it built m.
-func (c *Conn) Hold(s Stage, m *framecodec.Raw) *framecodec.Raw {
+// SendMsg returns if the client is slow. The caller must pass m to SendMsg, and should release c, the
+// claim under which it built m. The message counts in the queue that admitted c.
+func (c *Claim) Hold(m *framecodec.Raw) *framecodec.Raw {
 	if len(m.Data) <= Small {
 		return m
 	}
-	claim := c.Claim(s)
-	claim.Add(cap(m.Data))
+	b, claim := c.conn.budget, c.conn.Claim(c.stage)
+	b.mu.Lock()
+	claim.add(cap(m.Data))
+	if c.held > Small || c.batch {
+		claim.update(func() { claim.class = c.class })
+	}
+	b.mu.Unlock()
 	claim.watch(true)
 	claim.BeginTransfer()
 	r := &releaser{BufferPool: m.Pool, claim: claim}

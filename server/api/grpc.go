@@ -122,7 +122,7 @@ func (c *call) sendGRPC(stream grpc.ServerStream, m proto.Message) error {
 	if err != nil {
 		return err
 	}
-	out := c.conn.memory.Hold(membudget.Call, &framecodec.Raw{Data: data})
+	out := c.claim.Hold(&framecodec.Raw{Data: data})
 	if c.send != nil { // only a stream's later messages can block
 		c.claim.BeginTransfer()
 		defer c.claim.EndTransfer()

@@ -297,6 +297,9 @@ func jsonLine(prefix string, m proto.Message, suffix string) ([]byte, error) {
 }
 
 func (h *httpCall) sendJSON(contentType string, m proto.Message) (err error) {
+	if h.send == nil && h.claim.BeginEncoding(h.r.Context()) != nil {
+		return errCallerGone()
+	}
 	if h.text {
 		if m, err = h.s.text.convert(m); err != nil {
 			return err

@@ -8,7 +8,8 @@ import (
 )
 
 // A large request or response has its own claim on the node's budget. Without memory it is refused,
-// and the client retries it, so nothing waits behind it. Small ones share their stream's claim.
+// and the client retries it, so nothing waits behind it for longer than twice its upload.
+// Small ones share their stream's claim.
 
 const (
 	// borrowedUnit is the memory that a stream has for small messages without any claim, and the

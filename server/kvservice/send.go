@@ -4,7 +4,6 @@ import (
 	"runtime"
 	"time"
 
-	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -69,11 +68,15 @@ func (c *stream) send(out []queuedResponse) error {
 		// version in them. The stamp is safe to send, because the clock never exceeds its durable
 		// bound.
 		buf = kv.AppendFrameHeader(buf[:0], kv.FrameResponses, c.k.cfg.Clock.Peek(), n)
-		for i := range out[:n] {
-			buf = kv.AppendResponse(buf, out[i].response)
+		largest, largestSize := c.claim, 0
+		for _, q := range out[:n] {
+			before := len(buf)
+			if buf = kv.AppendResponse(buf, q.response); q.claim != nil && len(buf)-before > largestSize {
+				largest, largestSize = q.claim, len(buf)-before
+			}
 		}
 		c.client.Sent(len(buf))
-		frame := c.conn.Hold(membudget.Native, &framecodec.Raw{Data: buf, Pool: pool})
+		frame := largest.Hold(&framecodec.Raw{Data: buf, Pool: pool})
 		for i := range out[:n] { // the frame holds their data now
 			out[i].claim.Release()
 			out[i].response, out[i].claim = nil, nil

@@ -245,7 +245,7 @@ func (c *client) send(frame *framecodec.Raw) error {
 		if budget.Reserved+n > budget.Limit && claim.TryGrow(n) != nil {
 			return status.Error(codes.ResourceExhausted, membudget.ErrOverloaded.Error())
 		}
-		c.conn.Hold(membudget.Reply, frame)
+		claim.Hold(frame)
 		claim.Release()
 	}
 	c.sending.Lock()
@@ -266,7 +266,7 @@ func (p *Proxy) pumpRequests(c *client, out grpc.ClientStream) error {
 			p.frames.Add(1)
 			frame := &framecodec.Raw{Data: in.Data}
 			if in.Claim != nil {
-				c.conn.Hold(membudget.Native, frame)
+				in.Claim.Hold(frame)
 				in.Claim.Release()
 			}
 			err = out.SendMsg(frame)

@@ -195,7 +195,7 @@ func (k *Service) send(s grpc.ServerStream, session *Session, f *kv.Frame) error
 	buf := pool.Get(f.Size())
 	data := f.AppendTo((*buf)[:0])
 	session.client.Sent(len(data))
-	frame := session.claim.Conn().Hold(membudget.Native, &framecodec.Raw{Data: data, Pool: pool})
+	frame := session.claim.Hold(&framecodec.Raw{Data: data, Pool: pool})
 	session.claim.BeginTransfer()
 	defer session.claim.EndTransfer()
 	return s.SendMsg(frame)
