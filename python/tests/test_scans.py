@@ -71,3 +71,11 @@ def test_warnings_need_no_logging_configuration() -> None:
     program = "import flotilla; flotilla.Client().scan('o/', start='2')"  # sends nothing
     ran = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
     assert b"outside its prefix" in ran.stderr
+
+
+def test_one_mistake_with_many_keys_does_not_flood_the_log(
+    db: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    for user in range(100):
+        db.scan(f"user/{user}/", end=b"\xff")
+    assert 1 <= caplog.text.count("outside its prefix") <= 10
