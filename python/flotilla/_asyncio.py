@@ -135,7 +135,10 @@ class AsyncioRuntime:
         return slots.release if await _acquire(slots, timeout) else None
 
     def caller(self) -> object:
-        return asyncio.current_task()
+        try:
+            return asyncio.current_task()
+        except RuntimeError:  # a thread without a loop has a copy of a task's context
+            return None
 
 
 # Only a request's method matters for reading the response.

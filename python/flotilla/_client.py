@@ -282,7 +282,7 @@ class AsyncClient:
         keeper, name = self._keeper, function.__qualname__
         if outer := innermost(given) if given else enclosing(keeper, self._tasks_join, name):
             return await outer._join(function, keeper, writable=True)
-        warn_of_other_clients(keeper, name)
+        warn_of_other_clients(keeper, self._tasks_join, name)
         return await transact(keeper, function)
 
     async def _view(self, function: Function[T], snapshot: int) -> T:

@@ -288,11 +288,12 @@ def enclosing(keeper: Keeper, tasks_join: bool, name: str) -> AsyncTransaction |
     return tx
 
 
-def warn_of_other_clients(keeper: Keeper, name: str) -> None:
+def warn_of_other_clients(keeper: Keeper, tasks_join: bool, name: str) -> None:
     """Warn of a transaction within that of another client, which may use another cluster."""
     for other, tx in _current.get({}).items():
-        running = not tx._returned and tx._caller == other.transport.runtime.caller()
-        if running and tx._writable and _inherited(other):
+        within = tasks_join or tx._caller == other.transport.runtime.caller()
+        committed = tx._attempt.succeeded and not tx._undone()
+        if within and not committed and tx._writable and _inherited(other):
             keeper.transport.warn(
                 f"{name} commits alone, inside a transaction of another client: "
                 "pass it tx, or call it under flotilla.outside_transaction()"

@@ -205,3 +205,42 @@ async def test_a_retry_does_not_wait_for_the_calls_that_may_wait_for_it(db: Asyn
 
     async with contextlib.AsyncExitStack() as busy:
         await asyncio.wait_for(db.transact(work), WAIT_SECONDS)
+
+
+@pytest.mark.parametrize("tasks_join", [False, True])
+@pytest.mark.parametrize("where", ["task", "thread", "straggler"])
+def test_another_clients_transaction_in_a_task_or_thread_is_reported(
+    flotilla_node: Node,
+    flotilla_db: Client,
+    caplog: pytest.LogCaptureFixture,
+    where: str,
+    tasks_join: bool,
+) -> None:
+    other = AsyncClient(flotilla_node.endpoint, tasks_join=tasks_join)
+    failed = asyncio.Event()
+
+    async def pay() -> None:
+        if where == "straggler":
+            await failed.wait()
+        if where == "thread":
+            with Client(flotilla_node.endpoint, tasks_join=tasks_join) as blocking:
+                await asyncio.to_thread(blocking.transact, lambda tx: tx.put("paid", ""))
+        else:
+            await other.transact(lambda tx: tx.put("paid", ""))
+
+    async def order(_: AsyncTransaction) -> None:
+        task = asyncio.create_task(pay())
+        if where != "straggler":
+            await task
+        raise LookupError(task)
+
+    async def main(db: AsyncClient) -> None:
+        async with other:
+            with pytest.raises(LookupError) as failure:
+                await db.transact(order)
+            failed.set()
+            await failure.value.args[0]
+
+    with_client(main)(flotilla_node, flotilla_db)
+    assert flotilla_db.get("paid") == b""
+    assert ("commits alone" in caplog.text) == tasks_join
