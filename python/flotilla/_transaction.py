@@ -228,6 +228,8 @@ Function = Callable[[AsyncTransaction], Awaitable[T]]
 
 # The innermost transaction of each client. Tasks inherit it from their creators.
 _current: ContextVar[Mapping[Keeper, AsyncTransaction]] = ContextVar("flotilla.transaction")
+# The key in Transport.retrying of the innermost transaction that was admitted to retry.
+_admitted: ContextVar[object] = ContextVar("flotilla.admitted", default=None)
 
 
 @contextlib.contextmanager
@@ -363,6 +365,8 @@ async def _admit(
     With a token, a commit may queue at the node, where it occupies a connection.
     """
     transport = failed.keeper.transport
+    if _admitted.get() in transport.retrying:
+        return True  # it shares the slot of a transaction that may be waiting for it
     reads = {*failed.keys, *(span.start for span in failed.spans)}
     # A single conflict is no reason to wait behind the transactions of an unrelated hot key.
     unrelated = first and all(map(reads.isdisjoint, transport.retrying.copy().values()))
@@ -370,6 +374,7 @@ async def _admit(
     if release is None:
         return False
     at_end.callback(release)
+    at_end.callback(_admitted.reset, _admitted.set(at_end))
     at_end.callback(read_lane.reset, read_lane.set("retry"))
     at_end.callback(transport.retrying.pop, at_end, None)
     transport.retrying[at_end] = reads

@@ -244,3 +244,28 @@ def test_another_clients_transaction_in_a_task_or_thread_is_reported(
     with_client(main)(flotilla_node, flotilla_db)
     assert flotilla_db.get("paid") == b""
     assert ("commits alone" in caplog.text) == tasks_join
+
+
+def test_a_retry_inside_a_retry_does_not_wait_for_its_slot(
+    flotilla_node: Node, flotilla_db: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(_LIMITS, "retrying", 1)
+    db = AsyncClient(flotilla_node.endpoint, timeout=10 * WAIT_SECONDS)
+
+    @db.transactional
+    async def conflict_twice(tx: AsyncTransaction, key: str) -> None:
+        if await tx.get(key) is None:
+            await db.put(key, "conflict")
+        elif await tx.get(key + "/2") is None:
+            await db.put(key + "/2", "conflict")
+        elif key == "outer":
+            with flotilla.outside_transaction():
+                await conflict_twice("inner")
+        tx.put(key, "done")
+
+    async def main() -> None:
+        async with db:
+            await asyncio.wait_for(conflict_twice("outer"), WAIT_SECONDS)
+
+    asyncio.run(main())
+    assert flotilla_db.get_many(["outer", "inner"]) == [b"done", b"done"]
