@@ -18,7 +18,7 @@ func (l *lockService) watchWhile(
 	ctx context.Context, visit func(*mvccpb.Event) (more bool, err error),
 	watches ...*pb.WatchCreateRequest,
 ) error {
-	memoryOf(ctx).keep(0) // the wait may be long
+	memoryOf(ctx).idle() // the wait may be long
 	w := &localWatch{pending: watches, visit: visit}
 	w.ctx, w.cancel = context.WithCancel(ctx)
 	defer w.cancel()

@@ -78,6 +78,13 @@ func (m *callMemory) keep(n int) {
 	}
 }
 
+// idle releases all but the request, before the call waits for another client.
+func (m *callMemory) idle() {
+	if m.keep(0); m != nil {
+		m.claim.EndExecution()
+	}
+}
+
 func (m *callMemory) setPaging(paging bool) {
 	if m != nil {
 		m.claim.SetPaging(paging)

@@ -83,14 +83,20 @@ func (b *Budget) usage(d demand) (used, capacity int) {
 func (b *Budget) withinShare(d demand) bool {
 	conn, r := d.claim.conn, d.rank()
 	used, capacity := b.usage(d)
-	return conn.shared || used <= capacity-capacity/connShare ||
-		conn.running[r.stage][r.class]-d.own() < b.limit/connShare
+	if conn.shared || used <= capacity-capacity/connShare {
+		return true
+	}
+	others := conn.running[r.stage][r.class] - d.own()
+	if owner, n := b.leaving(r); owner == conn {
+		others -= n
+	}
+	return others < b.limit/connShare
 }
 
 // fits reports whether the node can spare the memory.
 func (b *Budget) fits(d demand) bool {
 	r := d.rank()
-	if b.queue(r).running-d.own()-b.leaving(r) < b.limit/guaranteedShare {
+	if _, leaving := b.leaving(r); b.queue(r).running-d.own()-leaving < b.limit/guaranteedShare {
 		return true
 	}
 	used, capacity := b.usage(d)
@@ -104,15 +110,16 @@ func (b *Budget) fits(d demand) bool {
 // leaving returns what a call still holds at a rank, if it is next in line for a higher class. One
 // huge call that waits for another must not block smaller ones. Those behind it do count, or there
 // would be no bound.
-func (b *Budget) leaving(r rank) int {
+func (b *Budget) leaving(r rank) (owner *Conn, bytes int) {
 	for class := r.class + 1; class < classes; class++ {
 		if e := b.queues[r.stage][class].growers.Front(); e != nil {
-			if at, n := e.Value.(*waiter).claim.running(); at == r {
-				return n
+			c := e.Value.(*waiter).claim
+			if at, n := c.running(); at == r {
+				return c.conn, n
 			}
 		}
 	}
-	return 0
+	return nil, 0
 }
 
 // growerWaits reports whether a call of a stage waits for the rest of its memory.

@@ -35,14 +35,18 @@ type Stage int
 const (
 	Call    Stage = iota // calls of the public API and the etcd API, and what they fetch
 	execute              // the turns of such calls at running a large request; see execute.go
+	encode               // their turns at converting a large response to JSON
 	Reply                // messages of their response streams
 	Native               // native frames and responses, on which those calls also depend
 	Write                // large native requests, while they run
 	stages
 )
 
-// copies reports whether a stage holds requests that are being decoded and replicated.
-func (s Stage) copies() bool { return s == execute || s == Write }
+// copies reports whether a stage holds messages that are being converted or replicated.
+func (s Stage) copies() bool { return s.isTurn() || s == Write }
+
+// isTurn reports whether a stage counts bytes that other claims hold already.
+func (s Stage) isTurn() bool { return s == execute || s == encode }
 
 // Budget is a node's memory for its clients. It is safe for concurrent use.
 type Budget struct {

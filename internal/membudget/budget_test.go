@@ -188,13 +188,34 @@ func TestAHugeListThatWaitsDoesNotBlockSmallerOnes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(64 * mib)
 		b.ConnAt(nil).Claim(Call).Add(50 * mib)
+		conn := b.ConnAt(nil)
 		go func() {
-			for c := b.ConnAt(nil).Claim(Call); c.Wait(t.Context(), 4*mib+mib/4) == nil; {
+			for c := conn.Claim(Call); c.Wait(t.Context(), 4*mib+mib/4) == nil; {
 			}
 		}()
 		synctest.Wait()
-		if err := b.ConnAt(nil).Claim(Call).TryGrow(3 * mib); err != nil {
+		if err := conn.Claim(Call).TryGrow(3 * mib); err != nil {
 			t.Error(err)
+		}
+	})
+}
+
+func TestEncodingTakesTurnsButNotBehindStuckWrites(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := New(64 * mib)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		body := io.NopCloser(bytes.NewReader(zeros[:16*mib]))
+		r := &http.Request{ContentLength: 16 * mib, Body: body}
+		if _, err := b.ConnAt(nil).Claim(Call).ReadBody(ctx, r, 16*mib); err != nil {
+			t.Fatal(err)
+		}
+		for i := range 5 {
+			c := b.ConnAt(nil).Claim(Call)
+			c.Add(4 * mib)
+			if err := c.BeginEncoding(ctx); (err == nil) != (i < 4) {
+				t.Errorf("response %d: %v", i, err)
+			}
 		}
 	})
 }

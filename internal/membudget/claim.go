@@ -65,7 +65,7 @@ func (c *Claim) update(change func()) {
 
 func (c *Claim) count(sign int) {
 	b := c.conn.budget
-	if c.stage != execute { // whose bytes another claim holds
+	if !c.stage.isTurn() {
 		b.stats.Reserved += sign * c.held
 	}
 	b.stats.Waiting += sign * c.waits
@@ -135,7 +135,10 @@ func (c *Claim) request(ctx context.Context, d demand, timeout time.Duration) er
 	if err := b.await(ctx, w); err != nil || !hadTurn {
 		return err
 	}
-	return c.beginExecution(ctx)
+	if err = c.beginExecution(ctx); err != nil {
+		c.Add(-d.bytes)
+	}
+	return err
 }
 
 func (b *Budget) await(ctx context.Context, w *waiter) error {

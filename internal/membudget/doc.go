@@ -15,8 +15,8 @@
 // request many times, so those that run are limited to a quarter of the budget on their own.
 //
 // Claims wait in one queue per Stage and size class. A queue whose claims hold little, not counting
-// those that wait in it, may always grant one more, even if the budget is full. So a few huge
-// responses do not block ordinary calls, and many ordinary calls do not starve a huge one. Small
+// those that wait in it, may always grant one more, even if the budget is full. So a huge
+// response does not block ordinary calls, and many ordinary calls do not starve a huge one. Small
 // messages never wait.
 //
 // # Progress

@@ -1,30 +1,31 @@
 package membudget
 
-import "context"
+import (
+	"context"
+	"time"
+)
 
 // Uploads may fill the budget, but a request is copied many times once it runs. A call with a large
 // request therefore also needs a turn, which is a second claim of the same size in stage execute.
 
 // beginExecution waits for the turn of a call that has received its request.
-func (c *Claim) beginExecution(ctx context.Context) error { return c.takeTurn(ctx, (*Claim).Grow) }
-
-// BeginEncoding waits for a turn at converting a large response to JSON, which also copies it.
-// It fails only when ctx ends, because the call may have had its effect.
-func (c *Claim) BeginEncoding(ctx context.Context) error {
-	if c.turn.Load() != nil {
-		return nil
-	}
-	return c.takeTurn(ctx, (*Claim).Wait)
+func (c *Claim) beginExecution(ctx context.Context) error {
+	return c.takeTurn(ctx, execute, timeToWait(ctx))
 }
 
-func (c *Claim) takeTurn(ctx context.Context, grow func(*Claim, context.Context, int) error) error {
+// BeginEncoding waits for a turn at converting a large response to JSON, which also copies it. The
+// holders of those turns wait only for CPU time. It fails only when ctx ends, because the call may
+// have had its effect.
+func (c *Claim) BeginEncoding(ctx context.Context) error { return c.takeTurn(ctx, encode, 0) }
+
+func (c *Claim) takeTurn(ctx context.Context, s Stage, timeout time.Duration) error {
 	n := min(c.Held(), c.conn.budget.Largest())
 	if n <= Small {
 		return nil
 	}
-	turn := c.conn.Claim(execute)
+	turn := c.conn.Claim(s)
 	c.turn.Swap(turn).Release()
-	return grow(turn, ctx, n)
+	return turn.request(ctx, demand{claim: turn, bytes: n}, timeout)
 }
 
 // EndExecution ends a call's turn, if any. It must do so before it waits for its client.

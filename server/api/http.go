@@ -314,11 +314,11 @@ func (h *httpCall) sendJSON(contentType string, m proto.Message) (err error) {
 
 // write sends a response, or one message of a watch.
 func (h *httpCall) write(contentType string, data []byte) error {
+	if h.send == nil {
+		h.claim.Set(len(data)) // the call holds nothing else
+		h.claim.EndExecution()
+	}
 	if len(data) > membudget.Small || h.send != nil {
-		if h.send == nil {
-			h.claim.Set(len(data)) // the call holds nothing else
-			h.claim.EndExecution()
-		}
 		h.claim.BeginTransfer()
 		defer h.claim.EndTransfer()
 	}
