@@ -251,6 +251,16 @@ class Holder:
         finally:
             await entry.release()
 
+    async def _give_up(self) -> None:
+        # This cannot be refused, because another thread may make a leader resign on purpose.
+        block = self._blocks.get(os.getpid())
+        if block is not None and block.caller != self._runtime.caller():
+            self._queue.transport.warn(
+                "a lock or leadership was given up while another task or thread is in its with "
+                "block, which continues without it: let each block release it"
+            )
+        await self._entry.release()
+
     def _end_block(self) -> None:
         # In a forked child, this also ends the block that it has inherited.
         for pid in self._blocks.copy():
@@ -297,7 +307,7 @@ class AsyncLock(Holder):
 
     async def release(self) -> None:
         """Release the lock. If the cluster is unavailable, that continues in the background."""
-        await self._entry.release()
+        await self._give_up()
 
 
 class AsyncLeadership(Holder):
@@ -310,7 +320,7 @@ class AsyncLeadership(Holder):
 
     async def resign(self) -> None:
         """End the term. If the cluster is unavailable, that continues in the background."""
-        await self._entry.release()
+        await self._give_up()
 
 
 class AsyncElection:

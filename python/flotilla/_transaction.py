@@ -282,7 +282,7 @@ def enclosing(keeper: Keeper, tasks_join: bool, name: str) -> AsyncTransaction |
         raise InvalidArgument(
             f"the transaction that started this task has ended: wait for the task, {remedy}"
         )
-    if foreign:
+    if foreign and tx._writable:
         transport.warn(
             f"{name} joins the transaction of another task or thread, and is undone if that "
             f"fails: pass it tx, {remedy}"

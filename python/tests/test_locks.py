@@ -89,6 +89,14 @@ def test_threads_can_share_a_lock(db: Client) -> None:
     assert db.get("n") == b"8"
 
 
+def test_releasing_the_lock_of_another_threads_block_warns(
+    db: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    with db.lock("lock") as lock, ThreadPoolExecutor(1) as pool:
+        pool.submit(lock.release).result()
+    assert "another task or thread is in its with block" in caplog.text
+
+
 def test_a_nested_block_is_refused(flotilla_db: Client) -> None:
     with flotilla_db.lock("lock") as lock:
         with pytest.raises(flotilla.InvalidArgument, match="reentrant"), lock:
