@@ -78,13 +78,12 @@ services:
       FLOTILLA_ENDPOINTS: node1:7001,node2:7001,node3:7001
       FLOTILLA_BACKUP: /backup/cluster
 
-  # The backup agent. It starts only if it is named. Stop it before "flotilla backup stop", or Docker
-  # restarts it, and it resumes the backup.
+  # The backup agent. It starts only if it is named, also after a reboot.
   backup:
     <<: *client
     profiles: [backup]
     command: [backup, run]
-    restart: unless-stopped
+    restart: on-failure # any other policy would undo "flotilla backup stop"
     stop_grace_period: 45s # to flush its log
 
 volumes:

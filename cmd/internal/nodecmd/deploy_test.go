@@ -28,7 +28,7 @@ func TestUnitsKeepRestartingAndLogCrashesAsErrors(t *testing.T) {
 	}
 }
 
-func TestComposeServicesReturnAfterAReboot(t *testing.T) {
+func TestComposeNodesReturnAfterAReboot(t *testing.T) {
 	t.Parallel()
 	var file struct {
 		Services map[string]struct{ Restart string }
@@ -37,7 +37,7 @@ func TestComposeServicesReturnAfterAReboot(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, s := range file.Services {
-		if name != "flotilla" && s.Restart != "unless-stopped" {
+		if strings.HasPrefix(name, "node") != (s.Restart == "unless-stopped") {
 			t.Errorf("%s has the restart policy %q", name, s.Restart)
 		}
 	}
