@@ -50,10 +50,7 @@ import (
 const (
 	maintainEvery = time.Second
 	reclaimEvery  = time.Second
-	// reclaimRest is the pause after a reclamation step, as a multiple of the step's duration.
-	reclaimRest    = 3
-	maxReclaimRest = 30 * time.Second
-	diskEvery      = 2 * time.Second
+	diskEvery     = 2 * time.Second
 
 	// maxReadBatch is the maximum number of point reads that a worker takes at a time.
 	maxReadBatch = 64
@@ -417,8 +414,7 @@ func (n *node) maintain(ctx context.Context) error {
 	return ctxtime.Every(ctx, maintainEvery, n.table.Maintain)
 }
 
-// reclaimSpace reclaims the disk space of deleted data. It pauses after each step, so that spans
-// that are emptied again and again use only a small share of the disk's time.
+// reclaimSpace reclaims the disk space of deleted data.
 func (n *node) reclaimSpace(ctx context.Context) error {
 	n.store.ThrottleReclaim(n.reclaiming)
 	if err := n.table.FindEmptied(ctx); err != nil {
@@ -426,11 +422,10 @@ func (n *node) reclaimSpace(ctx context.Context) error {
 	}
 	for ctx.Err() == nil {
 		n.yieldToSnapshots(ctx)
-		began := time.Now()
 		if err := n.store.Reclaim(ctx); err != nil && ctx.Err() == nil {
 			n.cfg.Logger.Warn("cannot reclaim the space of deleted data", "error", err)
 		}
-		ctxtime.Sleep(ctx, min(max(reclaimEvery, reclaimRest*time.Since(began)), maxReclaimRest))
+		ctxtime.Sleep(ctx, reclaimEvery)
 	}
 	return nil
 }

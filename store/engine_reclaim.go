@@ -147,7 +147,7 @@ type Throttle interface {
 func (s *Store) ThrottleReclaim(t Throttle) { s.reclaim.throttle = t }
 
 // Reclaim performs one step of space reclamation. The server calls it from one goroutine about once
-// a second. It blocks while compacting, until ctx ends; the caller should pause after a long step.
+// a second. It blocks while compacting, until ctx ends.
 func (s *Store) Reclaim(ctx context.Context) error {
 	for _, e := range s.reclaim.due() {
 		pieces, err := s.divide(keys.SpanIn(keys.PrefixData, e.start, e.end), pieceBytes)
