@@ -36,7 +36,7 @@ func (c *Claim) classOf(size int) (class int) {
 	highest := classes - 1
 	if c.batch {
 		highest = 0
-	} else if c.stage.copies() { // no slow client holds memory there, and each class adds to the bound
+	} else if c.stage.copies() { // it has no slow clients, and each class adds to the bound
 		highest = 1
 	}
 	for end := firstClassBytes; size > end && class < highest; end *= classFactor {

@@ -151,7 +151,8 @@ func TestUnreadResponsesOfAnySizeStayWithinTheBound(t *testing.T) {
 					var unread []*framecodec.Raw
 					for err := error(nil); err == nil; {
 						c, body := b.ConnAt(nil).Claim(Call), io.NopCloser(bytes.NewReader(zeros[:request]))
-						_, err = c.ReadBody(ended, &http.Request{ContentLength: int64(request), Body: body}, request)
+						r := &http.Request{ContentLength: int64(request), Body: body}
+						_, err = c.ReadBody(ended, r, request)
 						if err == nil {
 							_, err = c.Fetch(ended, size, func(uint32) (*kv.Response, error) {
 								return &kv.Response{Value: zeros[:size]}, nil

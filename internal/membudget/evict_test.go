@@ -115,7 +115,8 @@ func TestClientsThatTrickleDoNotStarveOthers(t *testing.T) {
 				}
 				time.Sleep(3 * time.Second)
 				for i := range 5 {
-					if err := connect(t.Context(), b, 100*mib).get(t.Context(), 4*mib, 7*time.Second); err != nil {
+					err := connect(t.Context(), b, 100*mib).get(t.Context(), 4*mib, 7*time.Second)
+					if err != nil {
 						t.Errorf("call %d, beside %d clients at %d B/s: %v", i, clients, rate, err)
 					}
 				}

@@ -9,8 +9,8 @@ import (
 )
 
 // Hold keeps an encoded message reserved until gRPC has written or dropped it, which is long after
-// SendMsg returns if the client is slow. The caller must pass m to SendMsg, and should release c, the
-// claim under which it built m. The message counts in the queue that admitted c.
+// SendMsg returns if the client is slow. The caller must pass m to SendMsg, and should release c,
+// the claim under which it built m. The message counts in the queue that admitted c.
 func (c *Claim) Hold(m *framecodec.Raw) *framecodec.Raw {
 	if len(m.Data) <= Small {
 		return m

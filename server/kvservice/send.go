@@ -71,7 +71,8 @@ func (c *stream) send(out []queuedResponse) error {
 		largest, largestSize := c.claim, 0
 		for _, q := range out[:n] {
 			before := len(buf)
-			if buf = kv.AppendResponse(buf, q.response); q.claim != nil && len(buf)-before > largestSize {
+			buf = kv.AppendResponse(buf, q.response)
+			if q.claim != nil && len(buf)-before > largestSize {
 				largest, largestSize = q.claim, len(buf)-before
 			}
 		}
