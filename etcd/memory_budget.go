@@ -115,8 +115,14 @@ func (s *Server) fetch(ctx context.Context, r *kv.Request) (resp *kv.Response, e
 	if r.Timestamp != 0 { // a further page, which the leader should not have to read twice
 		likely = int(m.last.Load())
 	}
+	// A write's response takes the place of its request, and the call's turn covers both meanwhile.
+	// To wait for that memory, a put with prev_kv would yield its turn while it holds its copies.
+	replaced := 0
+	if r.Verb == kv.VerbRun {
+		replaced = len(r.Value) + len(r.Value)/16
+	}
 	size, err := m.claim.Fetch(ctx, likely, func(limit uint32) (*kv.Response, error) {
-		r.ResponseLimit = limit
+		r.ResponseLimit = max(limit, uint32(replaced))
 		resp, err = s.send(ctx, r.Key, r)
 		return resp, err
 	})

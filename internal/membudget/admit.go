@@ -12,14 +12,11 @@ const (
 	// The lowest size class ends at firstClassBytes, and each further one at classFactor times the
 	// one before. The highest has no end.
 	classes, firstClassBytes, classFactor = 4, 256 << 10, 8
-	// largeUploadClass begins above 2 MiB.
-	largeUploadClass = 2
 
 	// These divide the limit.
 	guaranteedShare = 16 // what a queue may hold although the budget is full
 	connShare       = 8  // what a connection may hold in a queue although the budget is nearly full
 	pagingShare     = 6  // partial responses, above which no further one is begun
-	uploadShare     = 2  // the most that a queue may hold after admitting a large upload
 	copiesShare     = 4  // the most for a stage whose requests are being copied
 )
 
@@ -50,9 +47,8 @@ func (c *Claim) classOf(size int) (class int) {
 
 // demand is a claim's request for more memory.
 type demand struct {
-	claim  *Claim
-	bytes  int
-	upload bool
+	claim *Claim
+	bytes int
 }
 
 func (d demand) rank() rank {
@@ -102,10 +98,6 @@ func (b *Budget) fits(d demand) bool {
 	r := d.rank()
 	if _, leaving := b.leaving(r); b.queue(r).running-d.own()-leaving < b.limit/guaranteedShare {
 		return true
-	}
-	// A decoded request that must wait for its response's memory keeps several uncounted copies.
-	if d.upload && r.class >= largeUploadClass && b.queue(r).running+d.bytes > b.limit/uploadShare {
-		return false
 	}
 	used, capacity := b.usage(d)
 	if used > capacity || d.grows() {

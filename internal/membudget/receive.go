@@ -155,7 +155,7 @@ func (c *Claim) growForUpload(ctx context.Context, n int, mayWait bool) error {
 	if !mayWait {
 		return c.TryGrow(n)
 	}
-	return c.request(ctx, demand{claim: c, bytes: n, upload: true}, timeToWait(ctx))
+	return c.Grow(ctx, n)
 }
 
 // ReadBody adds the body of a request to the claim, and then reads it.

@@ -208,6 +208,11 @@ func (r *memoryRig) etcdCalls() (all []largeCall) {
 	only("range stream", "KV/RangeStream", wantData, &pb.RangeRequest{Key: start, RangeEnd: end})
 	add("txn", "KV/Txn", "kv/txn", wantData, gets(12))
 	only("txn in parts", "KV/Txn", wantData, gets(21))
+	readsMore := gets(3)
+	readsMore.Success = append(readsMore.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{
+		RequestPut: &pb.PutRequest{Key: []byte("w"), Value: noise(3 << 20)},
+	}})
+	only("txn that reads more than it writes", "KV/Txn", wantSuccess, readsMore)
 	add("watch", "Watch/Watch", "watch", wantData,
 		watch(&pb.WatchCreateRequest{Key: start, RangeEnd: end, StartRevision: r.revision, PrevKv: true}))
 	only("padded Watch", "Watch/Watch", wantSuccess, watch(&pb.WatchCreateRequest{Key: noise(20<<20 - 64)}))
