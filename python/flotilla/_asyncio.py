@@ -4,7 +4,8 @@ import asyncio
 import contextlib
 import socket
 import threading
-from collections.abc import Sequence
+import time
+from collections.abc import Iterator, Sequence
 
 from ._connection import Connection, NetworkError
 from ._endpoints import MAX_CONNECTIONS
@@ -18,6 +19,8 @@ except ImportError as error:
 # Per event loop. A transaction that has reserved a key must be able to commit while the others
 # wait for it at the node, so there are fewer retrying transactions than slots in their lane.
 _LIMITS = {"call": MAX_CONNECTIONS, "keep-alive": 64, "retry": 64, "retrying": 48}
+# Transactions of one key commit one at a time, so a few are enough to keep the key busy.
+_MAX_RETRYING_PER_KEY = 4
 
 
 def _resolve(future: "asyncio.Future[bool]", result: bool) -> None:
@@ -62,6 +65,27 @@ class _Mutex(asyncio.Lock):
                 raise deadlock()
             turns = self._turns
         self._turns += 1
+
+
+class _ContendedKey:
+    def __init__(self) -> None:
+        self.transactions = 0  # that retry, or wait to
+        self.slots = asyncio.Semaphore(_MAX_RETRYING_PER_KEY)
+
+
+@contextlib.contextmanager
+def _hottest(contended: dict[bytes, _ContendedKey], keys: set[bytes]) -> Iterator[_ContendedKey]:
+    """Count a transaction for each of its keys, and yield the key with the most transactions."""
+    for key in keys:
+        contended.setdefault(key, _ContendedKey()).transactions += 1
+    try:
+        own = (contended[key] for key in sorted(keys))
+        yield max(own, key=lambda each: each.transactions, default=_ContendedKey())
+    finally:
+        for key in keys:
+            contended[key].transactions -= 1
+            if not contended[key].transactions:
+                del contended[key]
 
 
 class AsyncioRuntime:
@@ -125,14 +149,23 @@ class AsyncioRuntime:
     def slot(self, lane: str) -> asyncio.Semaphore:
         loop = asyncio.get_running_loop()
         if getattr(self._thread, "loop", None) is not loop:
-            self._thread.loop = loop
+            self._thread.loop, self._thread.contended = loop, {}
             self._thread.slots = {name: asyncio.Semaphore(n) for name, n in _LIMITS.items()}
         slots: asyncio.Semaphore = self._thread.slots[lane]
         return slots
 
-    async def admit_retry(self, timeout: float) -> Release | None:
-        slots = self.slot("retrying")
-        return slots.release if await _acquire(slots, timeout) else None
+    async def admit_retry(self, keys: set[bytes], timeout: float, first: bool) -> Release | None:
+        shared = self.slot("retrying")
+        with contextlib.ExitStack() as held:
+            key = held.enter_context(_hottest(self._thread.contended, keys))
+            # After an isolated conflict, the next attempt will probably succeed without a slot.
+            deadline = time.monotonic() + (0 if first and key.transactions <= 1 else timeout)
+            # A hot key's backlog waits for that key's slots, so keys take turns at the shared ones.
+            for slots in key.slots, shared:
+                if not await _acquire(slots, deadline - time.monotonic()):
+                    return None
+                held.callback(slots.release)
+            return held.pop_all().close
 
     def caller(self) -> object:
         try:

@@ -1,11 +1,12 @@
 """The exit path of sessions, locks and leaderships."""
 
 import sys
+import time
 
 from ._errors import Error
 from ._runtime import Flag, Work, idle
 from ._signals import from_handler
-from ._transport import Transport
+from ._transport import ExitTimeout, Transport, exit_deadline
 
 # How long a caller waits for the cluster. This is enough to fail over from a silent node.
 _EXIT_SECONDS = 4.0
@@ -27,7 +28,7 @@ async def finish(transport: Transport, work: Work, what: str, tidy: Work | None 
     if transport.closed.is_set:
         return await idle(transport.runtime)
     confirmed, done = Flag(), Flag()
-    seconds = _INTERRUPTED_EXIT_SECONDS if interrupted() else _EXIT_SECONDS
+    seconds = min(_INTERRUPTED_EXIT_SECONDS if interrupted() else _EXIT_SECONDS, transport.timeout)
 
     async def run() -> None:
         try:
@@ -35,7 +36,7 @@ async def finish(transport: Transport, work: Work, what: str, tidy: Work | None 
             confirmed.set()
             if tidy:
                 await tidy()
-        except Error as error:
+        except (Error, ExitTimeout) as error:
             if not confirmed.is_set and not transport.closed.is_set:
                 transport.warn(f"{what} has failed, and takes effect after the TTL: {error}")
         finally:
@@ -44,7 +45,11 @@ async def finish(transport: Transport, work: Work, what: str, tidy: Work | None 
     try:
         transport.runtime.spawn(run, "exit")
     except RuntimeError:  # the interpreter is shutting down
-        await run()
-    ended = await transport.runtime.wait(min(seconds, transport.timeout), done, transport.closed)
+        previous = exit_deadline.set(time.monotonic() + seconds)
+        try:
+            await run()
+        finally:
+            exit_deadline.reset(previous)
+    ended = await transport.runtime.wait(seconds, done, transport.closed)
     if not ended and not confirmed.is_set:
         transport.warn(f"{what} is not confirmed yet, and continues in the background")

@@ -97,7 +97,7 @@ class _Entry:
 
         while not self._joined:
             try:
-                await transact(queue.keeper, take_ticket)
+                await transact(queue.keeper, take_ticket, admit_by=deadline)
                 self._joined = True
             except Error as error:
                 if not error.maybe_applied:
@@ -214,7 +214,11 @@ class Holder:
         pid, block, deadline = os.getpid(), _Block(self._runtime.caller()), self._deadline()
         if within := [p for p, b in self._blocks.copy().items() if b.caller == block.caller]:
             if pid in within:
-                raise InvalidArgument("a lock or leadership is not reentrant: leave it first")
+                # A pool thread's next job looks the same as a nested block, which would deadlock.
+                raise InvalidArgument(
+                    "a lock or leadership is not reentrant, and this thread or task has entered "
+                    "it: leave it first, or in a thread pool, call lock or campaign in each job"
+                )
             self._queue.transport.warn(
                 "this process was forked inside a with block of a lock or leadership, which "
                 "stays with the parent: call lock or campaign again to acquire it"

@@ -61,8 +61,11 @@ class Runtime(Protocol):
     def slot(self, lane: Lane) -> AbstractAsyncContextManager[Any]:
         """Return what limits the number of calls in progress."""
 
-    async def admit_retry(self, timeout: float) -> Release | None:
-        """Wait until one more transaction may queue at a node. Return None after the timeout."""
+    async def admit_retry(self, keys: set[bytes], timeout: float, first: bool) -> Release | None:
+        """Wait until one more transaction may queue at a node. Return None after the timeout.
+
+        It may have conflicted on any of the keys. first says that it has conflicted only once.
+        """
 
     def caller(self) -> object:
         """Return what identifies the current thread or task."""
@@ -156,7 +159,7 @@ class BlockingRuntime:
     def slot(self, lane: Lane) -> AbstractAsyncContextManager[Any]:
         return nullcontext()  # each call needs a thread
 
-    async def admit_retry(self, timeout: float) -> Release | None:
+    async def admit_retry(self, keys: set[bytes], timeout: float, first: bool) -> Release | None:
         return lambda: None
 
     def caller(self) -> object:

@@ -1,6 +1,7 @@
 """Transactions and views: what their functions get, the retry loop, and nesting."""
 
 import contextlib
+import math
 import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
@@ -228,7 +229,7 @@ Function = Callable[[AsyncTransaction], Awaitable[T]]
 
 # The innermost transaction of each client. Tasks inherit it from their creators.
 _current: ContextVar[Mapping[Keeper, AsyncTransaction]] = ContextVar("flotilla.transaction")
-# The key in Transport.retrying of the innermost transaction that was admitted to retry.
+# The entry in Transport.retrying of the innermost transaction that was admitted to retry.
 _admitted: ContextVar[object] = ContextVar("flotilla.admitted", default=None)
 
 
@@ -312,13 +313,18 @@ async def view(keeper: Keeper, function: Function[T], version: int) -> T:
         attempt.end()
 
 
-async def transact(keeper: Keeper, function: Function[T]) -> T:
-    """Run a transaction of its own, even within another."""
+async def transact(keeper: Keeper, function: Function[T], admit_by: float = math.inf) -> T:
+    """Run a transaction of its own, even within another.
+
+    After the time admit_by, it retries without waiting for the client's other transactions.
+    """
     with contextlib.ExitStack() as at_end:
-        return await _retry(keeper, function, at_end)
+        return await _retry(keeper, function, admit_by, at_end)
 
 
-async def _retry(keeper: Keeper, function: Function[T], at_end: contextlib.ExitStack) -> T:
+async def _retry(
+    keeper: Keeper, function: Function[T], admit_by: float, at_end: contextlib.ExitStack
+) -> T:
     deadline = time.monotonic() + keeper.transport.timeout
     token, version, attempts = "", 0, 0
     admitted = False
@@ -351,7 +357,7 @@ async def _retry(keeper: Keeper, function: Function[T], at_end: contextlib.ExitS
             version = conflict.snapshot
             if not version and not admitted:
                 attempt.end()
-                admitted = await _admit(attempt, attempts == 1, deadline, at_end)
+                admitted = await _admit(attempt, attempts == 1, min(deadline, admit_by), at_end)
                 token = token if admitted else ""
         finally:
             attempt.end()
@@ -368,14 +374,14 @@ async def _admit(
     if _admitted.get() in transport.retrying:
         return True  # it shares the slot of a transaction that may be waiting for it
     reads = {*failed.keys, *(span.start for span in failed.spans)}
-    # A single conflict is no reason to wait behind the transactions of an unrelated hot key.
-    unrelated = first and all(map(reads.isdisjoint, transport.retrying.copy().values()))
-    release = await transport.runtime.admit_retry(0 if unrelated else deadline - time.monotonic())
+    # A conflict does not name its key. One that is only read, such as a setting, is less likely.
+    keys = reads.intersection(failed.writes) or reads
+    release = await transport.runtime.admit_retry(keys, deadline - time.monotonic(), first)
     if release is None:
         return False
     at_end.callback(release)
     at_end.callback(_admitted.reset, _admitted.set(at_end))
     at_end.callback(read_lane.reset, read_lane.set("retry"))
-    at_end.callback(transport.retrying.pop, at_end, None)
-    transport.retrying[at_end] = reads
+    at_end.callback(transport.retrying.discard, at_end)
+    transport.retrying.add(at_end)
     return True

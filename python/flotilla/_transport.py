@@ -21,6 +21,12 @@ _MIN_RETRY_SECONDS = 0.1
 
 # A retrying transaction may have reserved a key, and the calls that wait for it can fill a lane.
 read_lane: ContextVar[Lane] = ContextVar("flotilla.read_lane", default="call")
+# Ends all calls of an exit path that cannot run in the background.
+exit_deadline: ContextVar[float] = ContextVar("flotilla.exit_deadline", default=math.inf)
+
+
+class ExitTimeout(Exception):
+    """exit_deadline has passed. This is not an Error, so that no loop retries it."""
 
 
 class Transport:
@@ -30,7 +36,7 @@ class Transport:
         self.route, self.runtime, self.closed = route, route.runtime, route.closed
         self.timeout = timeout
         self.warn = Warner()
-        self.retrying: dict[object, set[bytes]] = {}  # what each retrying transaction has read
+        self.retrying: set[object] = set()  # the transactions that are admitted to retry
         self.on_close: set[Callable[[], object]] = self.closed.waiters
         self._version = ("0", -math.inf)  # a recent one, and when it was requested
         self._answered = -math.inf
@@ -55,6 +61,9 @@ class Transport:
         """Send a request, and return the response. The options are those of Call."""
         seconds = self.timeout if timeout is None else max(timeout, 0.01)
         queued = time.monotonic()
+        if queued >= exit_deadline.get():
+            raise ExitTimeout("the cluster has not answered, and the process is exiting")
+        seconds = min(seconds, exit_deadline.get() - queued)
         async with self.runtime.slot(lane):
             # The wait for a slot counts only while no other call is answered.
             left = seconds - (time.monotonic() - max(queued, self._answered))

@@ -4,15 +4,16 @@ import asyncio
 import contextlib
 import functools
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, TypeVar
+from unittest import mock
 
 import pytest
-from helpers import WAIT_SECONDS
+from helpers import WAIT_SECONDS, eventually
 
 import flotilla
 from flotilla import AsyncClient, AsyncTransaction, Client, InvalidArgument
-from flotilla._asyncio import _LIMITS
+from flotilla._asyncio import _LIMITS, AsyncioRuntime
 from flotilla._connection import Connection
 from flotilla.testing import Node
 
@@ -269,3 +270,70 @@ def test_a_retry_inside_a_retry_does_not_wait_for_its_slot(
 
     asyncio.run(main())
     assert flotilla_db.get_many(["outer", "inner"]) == [b"done", b"done"]
+
+
+@contextlib.asynccontextmanager
+async def stalled_retries(db: AsyncClient, keys: list[str]) -> AsyncIterator[None]:
+    """Start a transaction for each key, whose retry hangs."""
+    runtime = db._transport.runtime
+
+    async def stall(tx: AsyncTransaction, key: str, own: str) -> None:
+        if (await tx.get_many([own, key, "config"]))[0]:
+            await asyncio.Event().wait()
+        await db.put(own, "conflict")
+        tx.put(own, "")
+        tx.put(key, "")
+
+    with mock.patch.object(runtime, "admit_retry", wraps=runtime.admit_retry) as admit:
+        run = db.transactional(stall)
+        tasks = [asyncio.ensure_future(run(key, f"own/{i}")) for i, key in enumerate(keys)]
+        try:
+            await asyncio.to_thread(eventually, lambda: admit.await_count == len(keys))
+            yield
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+
+@with_client
+async def test_hot_keys_do_not_delay_the_retries_of_another_key(db: AsyncClient) -> None:
+    db._transport.timeout = 10 * WAIT_SECONDS
+
+    async def conflict_twice(tx: AsyncTransaction) -> None:
+        await tx.get("config")
+        if len(value := await tx.get("cold") or b"") < 2:
+            await db.put("cold", value + b"x")
+        tx.put("cold", "done")
+
+    async with stalled_retries(db, ["hot/1", "hot/2"] * 30):
+        await asyncio.wait_for(db.transact(conflict_twice), WAIT_SECONDS)
+
+
+@with_client
+async def test_a_lock_waits_for_a_retry_slot_only_until_its_timeout(db: AsyncClient) -> None:
+    db._transport.timeout = 10 * WAIT_SECONDS
+    async with stalled_retries(db, [f"hot/{i}" for i in range(_LIMITS["retrying"])]):
+        commit, conflicts = db._transport.commit, [flotilla.Conflict("")] * 2
+
+        async def conflict_twice(request: dict[str, Any]) -> int:
+            if conflicts:
+                raise conflicts.pop()
+            return await commit(request)
+
+        with mock.patch.object(db._transport, "commit", conflict_twice):
+            assert (await asyncio.wait_for(db.lock("lock", timeout=0.01), WAIT_SECONDS)).alive
+
+
+def test_many_hot_keys_share_the_limit_of_retries() -> None:
+    async def main() -> None:
+        runtime = AsyncioRuntime()
+        for _ in range(2):  # the first round must return its slots
+            waits = [runtime.admit_retry({b"%d" % (i % 30)}, 0, False) for i in range(300)]
+            releases = [release for release in await asyncio.gather(*waits) if release]
+            assert len(releases) == _LIMITS["retrying"]
+            for release in releases:
+                release()
+            assert not runtime._thread.contended
+
+    asyncio.run(main())

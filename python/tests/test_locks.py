@@ -111,3 +111,14 @@ def test_a_block_that_has_lost_a_shared_lock_does_not_get_the_next_turn(db: Clie
             pool.submit(lock.__enter__).result()
         with pytest.raises(flotilla.SessionEnded):
             db.transact(lambda tx: lock.check(tx))
+
+
+def test_jobs_that_share_a_thread_are_told_to_take_their_own_locks(flotilla_db: Client) -> None:
+    lock = flotilla_db.lock("lock")
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(lock.__enter__).result()
+        with pytest.raises(flotilla.InvalidArgument, match="in each job"):
+            pool.submit(lock.__enter__).result()
+        second = pool.submit(flotilla_db.lock, "lock", timeout=WAIT_SECONDS)
+        lock.__exit__(None, None, None)
+        second.result().release()

@@ -114,3 +114,21 @@ def test_a_session_or_watch_has_only_one_with_block(db: Client) -> None:
             pass
         with pytest.raises(Error, match="start another"), resource:
             pass
+
+
+@pytest.mark.parametrize("shared_session", [False, True])
+def test_an_exit_without_threads_does_not_wait_for_a_frozen_node(
+    relay: Relay,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    shared_session: bool,
+) -> None:
+    monkeypatch.setattr("flotilla._exit._EXIT_SECONDS", 0.05)
+    with Client(relay.address, timeout=10 * WAIT_SECONDS) as db:
+        lock = db.lock("lock", session=db.session(600) if shared_session else None)
+        relay.freeze()
+        monkeypatch.setattr(sys, "is_finalizing", lambda: True)
+        (thread := threading.Thread(target=lock.release, daemon=True)).start()
+        thread.join(WAIT_SECONDS)
+        assert not thread.is_alive()
+    assert "takes effect after the TTL" in caplog.text
