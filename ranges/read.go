@@ -445,10 +445,6 @@ func (rd *read) snapshotTimestamp() hlc.Timestamp {
 	return rd.ts
 }
 
-// samplePageBytes is how much a scan reads of a page that exceeds its caller's memory, to estimate
-// the size. An overloaded node would otherwise spend its time on pages that it never sends.
-const samplePageBytes = 256 << 10
-
 // estimatePage returns the memory for a full page whose first rows take size bytes.
 func estimatePage(first []kv.KeyValue, size, maxRows, maxBytes int) int {
 	data := 0
@@ -470,7 +466,7 @@ func (rd *read) scan(it *mvcc.Iterator) *kv.Response {
 	reverse := req.Flags&kv.FlagReverse != 0
 	maxBytes := req.PageBytes()
 	if req.ResponseLimit != 0 {
-		maxBytes = min(maxBytes, max(int(req.ResponseLimit), samplePageBytes))
+		maxBytes = min(maxBytes, kv.SampleBytes(int(req.ResponseLimit)))
 	}
 	rows, resume, err := it.Scan(mvcc.ScanOptions{
 		Start:     rd.start,

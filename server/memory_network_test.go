@@ -67,10 +67,10 @@ func TestWindowsSuitLongLinksWithoutExhaustingASmallNode(t *testing.T) {
 	})
 }
 
-// The leader reads only the start of such a page, and must still name about the right size.
+// A page must queue for memory once, and with calls of its own size.
 func TestAPageThatExceedsItsReservationIsEstimated(t *testing.T) {
 	t.Parallel()
-	const batches, batchRows = 12, 100
+	const batches, batchRows = 50, 100
 	r, api := apiNode(t, smallBudget)
 	conn, err := rpc.Dial(r.n.s.etcdAddr())
 	noErrors(t, err)
@@ -88,25 +88,28 @@ func TestAPageThatExceedsItsReservationIsEstimated(t *testing.T) {
 		_, err := pb.NewKVClient(conn).Txn(t.Context(), txn)
 		noErrors(t, err)
 	}
-	start, end := []byte("k"), []byte("l")
-	for _, rows := range []int{100, batches * batchRows, 2 * batches * batchRows} {
-		list := keyspace.Encode(&pb.RangeRequest{Key: start, RangeEnd: end, Limit: int64(rows)})
+	for _, c := range []struct{ rows, limit, maxPerRow int }{
+		{100, 0, 600}, {600, 0, 600}, {3000, 0, 600}, {1200, 2400, 600},
+		{5000, 5000, 600}, {5000, 0, 1200}, // the leader reads only the start of these
+	} {
+		start, end := []byte("k"), fmt.Appendf(nil, "k%04d", c.rows)
+		list := keyspace.Encode(&pb.RangeRequest{Key: start, RangeEnd: end, Limit: int64(c.limit)})
 		for _, request := range []kv.Request{
 			{Verb: kv.VerbAsk, Key: kv.KeyspaceHead("default"), Value: list},
-			{Verb: kv.VerbScan, Key: kv.UserKey(nil, start), End: kv.UserKey(nil, end), Limit: uint32(rows)},
+			{Verb: kv.VerbScan, Key: kv.UserKey(nil, start), End: kv.UserKey(nil, end), Limit: uint32(c.limit)},
 		} {
 			request.ResponseLimit = membudget.Small
 			refusal, err := r.n.submit(t.Context(), &request)
 			noErrors(t, err)
 			needed := refusal.NeededBytes()
-			if perRow := needed / rows; perRow < len(value) || perRow > len(value)+100 {
-				t.Errorf("%v of %d rows: the estimate is %d bytes", request.Verb, rows, needed)
+			if perRow := needed / c.rows; perRow < len(value) || perRow > c.maxPerRow {
+				t.Errorf("%v of %+v: the estimate is %d bytes", request.Verb, c, needed)
 			}
 			request.ResponseLimit = uint32(needed)
 			page, err := r.n.submit(t.Context(), &request)
 			noErrors(t, err)
-			if page.DataBytes() < min(rows, batches*batchRows)*len(value) {
-				t.Errorf("%v of %d rows: got %d bytes, %v", request.Verb, rows, page.DataBytes(), page.Code)
+			if page.DataBytes() < c.rows*len(value) {
+				t.Errorf("%v of %+v: got %d bytes, %v", request.Verb, c, page.DataBytes(), page.Code)
 			}
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges/procedure"
 )
 
@@ -154,7 +155,7 @@ func (q *query) page(r *pb.RangeRequest) *pb.RangeResponse {
 		return resp
 	}
 	limit, size, read := max(r.Limit, -r.Limit), 0, 0
-	n, pageSize, sampled := int64(0), 0, 0
+	n, pageSize, sample := int64(0), 0, kv.SampleBytes(q.past.ResponseLimit())
 	reserved := cmp.Or(q.past.ResponseLimit(), math.MaxInt)
 	q.each(rows, r.Key, r.RangeEnd, func(key, value []byte) bool {
 		kv, err := Decode(key, value)
@@ -171,8 +172,7 @@ func (q *query) page(r *pb.RangeRequest) *pb.RangeResponse {
 			return false
 		}
 		if n, pageSize = n+1, size; size > reserved { // only the size is of use now
-			sampled++
-			return sampled < sampleRows
+			return size <= sample
 		}
 		if len(r.RangeEnd) > 0 {
 			detach(kv)
@@ -180,8 +180,8 @@ func (q *query) page(r *pb.RangeRequest) *pb.RangeResponse {
 		resp.Kvs = append(resp.Kvs, kv)
 		return true
 	})
-	if sampled > 0 {
-		q.past.NeedBytes(estimatePage(n, pageSize, limit, sampled < sampleRows))
+	if pageSize > reserved {
+		q.past.NeedBytes(estimatePage(n, pageSize, limit, pageSize <= sample))
 		return &pb.RangeResponse{}
 	}
 	if r.Limit >= 0 {
@@ -189,10 +189,6 @@ func (q *query) page(r *pb.RangeRequest) *pb.RangeResponse {
 	}
 	return resp
 }
-
-// sampleRows is how many rows a page reads beyond the caller's memory, to estimate its size. An
-// overloaded node would otherwise spend its time on pages that it never sends.
-const sampleRows = 512
 
 // estimatePage returns the encoded size of a page that begins with some rows of a total size.
 func estimatePage(rows int64, size int, limit int64, complete bool) int {

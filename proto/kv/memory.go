@@ -33,6 +33,18 @@ func (r *Request) ReserveResponse(n int) *Response {
 	return r.Memory.Reserve(n)
 }
 
+// SampleBytes returns how much of a page a leader reads to learn its size, if the page exceeds a
+// ResponseLimit. An overloaded node should spend little time on pages that it never sends, but a
+// page must not queue for memory with larger calls. Half of a full page is where the size class of
+// full pages begins (package membudget), and keeps the estimate within about twice the real size.
+// A request that returns with that estimate is measured in full, so it is not misjudged again.
+func SampleBytes(responseLimit int) int {
+	if responseLimit > MaxScanBytes/2 {
+		return MaxScanBytes
+	}
+	return MaxScanBytes / 2
+}
+
 // NeededBytes returns the size of a response that exceeded Request.ResponseLimit, or else 0. The
 // size of a page may be an estimate.
 func (r *Response) NeededBytes() int {
