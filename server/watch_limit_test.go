@@ -5,13 +5,17 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"iter"
 	"net/http"
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/rpc"
@@ -96,6 +100,58 @@ func TestNativeWatchesAreCounted(t *testing.T) {
 	others.Release()
 	noErrors(t, watch(), db.Close())
 	wait.For(t, "the memory to be released", func() bool { return r.n.memory.WatchStats().Reserved == 0 })
+}
+
+// A split makes a watch subscribe again, as a new leader does.
+func TestAnOpenWatchWaitsForAFullNode(t *testing.T) {
+	t.Parallel()
+	r, _ := apiNode(t)
+	db := openClient(t, r)
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
+	defer cancel()
+	next, stop := iter.Pull2(db.Watch(ctx, nil, nil))
+	defer stop()
+	batch, err, _ := next()
+	noErrors(t, err)
+	others := r.leaveForWatches(t, -r.n.memory.WatchStats().Limit)
+	r.split(t, 2)
+	wait.For(t, "a refusal", func() bool { return r.n.memory.WatchStats().Refused > 0 })
+	_, err = db.Put(ctx, []byte("k"), []byte("v"))
+	noErrors(t, err)
+	others.Release()
+	for len(batch.Events) == 0 {
+		batch, err, _ = next()
+		noErrors(t, err)
+	}
+}
+
+// Otherwise a watch would keep waiting at a full node after the leader has moved on.
+func TestAFullNodeRedirectsWatchesOfRangesThatItDoesNotLead(t *testing.T) {
+	t.Parallel()
+	nodes := startCluster(t, 3)
+	db := openClient(t, nodes...)
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
+	defer cancel()
+	nodes[0].healthy(t, 3, 0)
+	version, err := db.Put(ctx, []byte("k"), []byte("v"))
+	noErrors(t, err)
+	desc, _, _ := nodes[0].n.table.Route(userKey("k"))
+	leads := func(r *testNode) bool { return r.n.table.Leads(ids.RangeID(desc.GetRangeId())) }
+	var full *testNode
+	wait.For(t, "a leader", func() bool {
+		full = nodes[max(slices.IndexFunc(nodes, leads), 0)]
+		return leads(full)
+	})
+	full.leaveForWatches(t, -full.n.memory.WatchStats().Limit)
+	handover, began := full.n.table.NewHandover(), time.Now()
+	wait.For(t, "the leader to move", func() bool {
+		handover.Step(time.Since(began))
+		return !leads(full)
+	})
+	for _, err := range db.WatchKey(ctx, []byte("k"), client.After(version)) {
+		noErrors(t, err)
+		break
+	}
 }
 
 func TestIdleWatchesCannotExhaustTheNode(t *testing.T) {

@@ -280,6 +280,9 @@ func (c *Core) subscribe(now time.Duration, p *segment, n ids.NodeID) {
 	}
 	room := max(p.window-p.bytes, 1) // buffered changes count against the window
 	flags := uint8(kv.FlagParts)
+	if p.watch.After == 0 && p.watch.takenAt == 0 {
+		flags |= kv.FlagNewWatch
+	}
 	if p.watch.Backup {
 		flags, p.feed.backup = flags|kv.FlagBackup, p.watch
 	}

@@ -48,6 +48,10 @@ const (
 // by some tens of milliseconds, to send them in fewer frames.
 const FlagBackup = FlagDone
 
+// FlagNewWatch marks a watch that resumes no earlier one. A node without room for it responds with
+// CodeTooLarge, and to other watches with a code that clients retry. Releases up to 0.5.0 ignore it.
+const FlagNewWatch = FlagCommit
+
 // FlagPing is a flag of VerbWatchAsk. Earlier releases ignore it.
 const FlagPing = FlagBrief
 

@@ -10,6 +10,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/activity"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges"
@@ -175,20 +176,34 @@ func (s *Session) enter(r *kv.Request) *watch {
 		return nil
 	case s.limits.watches.Add(1) > perNode:
 		s.limits.watches.Add(-1)
-		s.refuseLocked(r.ID, kv.CodeTooLarge, fmt.Sprintf(
-			"the node has reached its limit of %d watches", perNode))
+		s.refuseForRoom(r, fmt.Sprintf("the node has reached its limit of %d watches", perNode))
 		return nil
 	}
 	var err error
 	if x.idle, err = s.admit(r); err != nil {
 		s.limits.watches.Add(-1)
-		s.refuseLocked(r.ID, kv.CodeTooLarge, err.Error())
+		s.refuseForRoom(r, err.Error())
 		return nil
 	}
 	s.client.AddWatches(1)
 	s.watches[x.id] = x
 	s.order = append(s.order, x)
 	return x
+}
+
+// refuseForRoom refuses a watch because the node is full. Only a new watch fails: an open one tries
+// again, and must learn if the leader has moved to another node. The caller holds s.mu.
+func (s *Session) refuseForRoom(r *kv.Request, message string) {
+	const retryMillis = 250
+	resp := kv.Response{ID: r.ID, Message: message}
+	if r.Flags&kv.FlagNewWatch != 0 {
+		resp.Code = kv.CodeTooLarge
+	} else if d, leader, ok := s.table.Route(r.Key); ok && s.table.Leads(ids.RangeID(d.GetRangeId())) {
+		resp.Code, resp.RetryAfterMillis = kv.CodeOverloaded, retryMillis
+	} else {
+		resp.Code, resp.Leader = kv.CodeNotLeader, leader
+	}
+	s.refused = append(s.refused, resp)
 }
 
 // authorize returns an error response unless the caller may have the watch.

@@ -16,7 +16,7 @@ func TestWatchChecksKeysAndLimits(t *testing.T) {
 	s := NewSession(nil, &Limits{}, func() {})
 	refuse := func(id uint64, start, end []byte, code kv.Code) {
 		t.Helper()
-		s.Handle(&kv.Request{Verb: kv.VerbWatch, ID: id, Key: start, End: end, Limit: 1})
+		s.Handle(&kv.Request{Verb: kv.VerbWatch, ID: id, Key: start, End: end, Flags: kv.FlagNewWatch})
 		list := s.Fill()
 		if len(list) != 1 || list[0].ID != id || list[0].Code != code || list[0].Message == "" {
 			t.Errorf("[%x, %x): %+v", start, end, list)
@@ -85,7 +85,7 @@ func TestOnlyAdministratorsMayWatchForABackup(t *testing.T) {
 		s.caller = guard.Caller(user, nil, func() int64 { return 0 })
 		for i, start := range []byte{kv.SystemPrefix, kv.KeyspacePrefix, kv.UserPrefix} {
 			s.Handle(&kv.Request{
-				Verb: kv.VerbWatch, ID: uint64(i + 1), Flags: kv.FlagBackup,
+				Verb: kv.VerbWatch, ID: uint64(i + 1), Flags: kv.FlagBackup | kv.FlagNewWatch,
 				Key: []byte{start}, End: []byte{kv.EndPrefix},
 			})
 			if got := s.Fill(); len(got) != 1 || got[0].Code != want {
