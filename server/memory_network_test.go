@@ -96,7 +96,10 @@ func TestAPageThatExceedsItsReservationIsEstimated(t *testing.T) {
 		list := keyspace.Encode(&pb.RangeRequest{Key: start, RangeEnd: end, Limit: int64(c.limit)})
 		for _, request := range []kv.Request{
 			{Verb: kv.VerbAsk, Key: kv.KeyspaceHead("default"), Value: list},
-			{Verb: kv.VerbScan, Key: kv.UserKey(nil, start), End: kv.UserKey(nil, end), Limit: uint32(c.limit)},
+			{
+				Verb: kv.VerbScan, Key: kv.UserKey(nil, start), End: kv.UserKey(nil, end),
+				Limit: uint32(c.limit),
+			},
 		} {
 			request.ResponseLimit = membudget.Small
 			refusal, err := r.n.submit(t.Context(), &request)

@@ -49,7 +49,7 @@ const (
 const FlagBackup = FlagDone
 
 // FlagNewWatch marks a watch that resumes no earlier one. A node without room for it responds with
-// CodeTooLarge, and to other watches with a code that clients retry. Releases up to 0.5.0 ignore it.
+// CodeTooLarge, and to other watches with a code that clients retry. Earlier releases ignore it.
 const FlagNewWatch = FlagCommit
 
 // FlagPing is a flag of VerbWatchAsk. Earlier releases ignore it.

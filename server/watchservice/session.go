@@ -198,7 +198,8 @@ func (s *Session) refuseForRoom(r *kv.Request, message string) {
 	resp := kv.Response{ID: r.ID, Message: message}
 	if r.Flags&kv.FlagNewWatch != 0 {
 		resp.Code = kv.CodeTooLarge
-	} else if d, leader, ok := s.table.Route(r.Key); ok && s.table.Leads(ids.RangeID(d.GetRangeId())) {
+	} else if d, leader, ok := s.table.Route(r.Key); ok &&
+		s.table.Leads(ids.RangeID(d.GetRangeId())) {
 		resp.Code, resp.RetryAfterMillis = kv.CodeOverloaded, retryMillis
 	} else {
 		resp.Code, resp.Leader = kv.CodeNotLeader, leader
