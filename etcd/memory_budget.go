@@ -26,6 +26,7 @@ type callMemory struct {
 	claim         *membudget.Claim
 	fetched, kept atomic.Int64
 	last          atomic.Int64   // the size of the last response
+	expected      atomic.Int64   // what runWrite has reserved
 	http          *meteredWriter // set for a call of the JSON gateway, which shares the claim
 }
 
@@ -115,20 +116,57 @@ func (s *Server) fetch(ctx context.Context, r *kv.Request) (resp *kv.Response, e
 	if r.Timestamp != 0 { // a further page, which the leader should not have to read twice
 		likely = int(m.last.Load())
 	}
-	// A write's response takes the place of its request, and the call's turn covers both meanwhile.
-	// To wait for that memory, a put with prev_kv would yield its turn while it holds its copies.
-	replaced := 0
-	if r.Verb == kv.VerbRun {
-		replaced = len(r.Value) + len(r.Value)/16
-	}
 	size, err := m.claim.Fetch(ctx, likely, func(limit uint32) (*kv.Response, error) {
-		r.ResponseLimit = max(limit, uint32(replaced))
+		r.ResponseLimit = limit
+		if r.Verb == kv.VerbRun && len(r.Value) > membudget.Small {
+			resp, err = s.sendLargeWrite(ctx, r, m)
+			return resp, err
+		}
 		resp, err = s.send(ctx, r.Key, r)
 		return resp, err
 	})
 	m.fetched.Add(int64(size))
 	m.last.Store(int64(size))
 	return resp, memoryError(err)
+}
+
+// needsMemory refuses a large write, without effect, because its response needs so many bytes.
+type needsMemory int
+
+func (needsMemory) Error() string { return membudget.ErrOverloaded.Error() }
+
+// sendLargeWrite fails instead of waiting for the memory of the response; see runWrite. A response
+// up to the request's size needs none, because it takes the request's place, and the call's turn
+// covers both meanwhile.
+func (s *Server) sendLargeWrite(
+	ctx context.Context, r *kv.Request, m *callMemory,
+) (*kv.Response, error) {
+	size := max(len(r.Value), int(m.expected.Load()))
+	r.ResponseLimit = max(r.ResponseLimit, uint32(size+size/16)) // the response may have grown
+	resp, err := s.send(ctx, r.Key, r)
+	if err == nil && resp.NeededBytes() > 0 {
+		return nil, needsMemory(resp.NeededBytes())
+	}
+	return resp, err
+}
+
+// runWrite calls write, which encodes and sends a request, until the response fits. It waits for
+// memory only between those calls, so a waiting request has just the one copy that is counted.
+func (m *callMemory) runWrite(ctx context.Context, write func() error) error {
+	for {
+		err := write()
+		if m != nil && m.expected.Load() > 0 {
+			m.claim.Add(-int(m.expected.Swap(0)))
+		}
+		needed, refused := errors.AsType[needsMemory](err)
+		if !refused {
+			return err
+		}
+		if err := m.claim.Grow(ctx, int(needed)); err != nil {
+			return memoryError(err)
+		}
+		m.expected.Store(int64(needed))
+	}
 }
 
 // memoryError converts the errors of package membudget.

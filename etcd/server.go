@@ -233,10 +233,12 @@ func (s *Server) execute(ctx context.Context, m, into proto.Message, flags uint8
 	if err != nil {
 		return err
 	}
-	_, err = s.callAuthorized(ctx, &kv.Request{
-		Verb: kv.VerbRun, Key: head, Value: keyspace.Encode(m), Flags: flags | kv.FlagCreate,
-	}, m, into)
-	return err
+	return memoryOf(ctx).runWrite(ctx, func() error {
+		_, err := s.callAuthorized(ctx, &kv.Request{
+			Verb: kv.VerbRun, Key: head, Value: keyspace.Encode(m), Flags: flags | kv.FlagCreate,
+		}, m, into)
+		return err
+	})
 }
 
 // query runs a read-only request in the client's keyspace. Set one to true for a single-key read.

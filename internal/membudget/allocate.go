@@ -18,17 +18,23 @@ const (
 	writeCopies = 12
 )
 
-// allocate returns the buffer for a message. If its copies would not fit into the heap, it first
-// waits for a collection, so that messages do not arrive faster than their garbage is freed.
+// allocate returns the buffer for a message.
 func allocate(n int) []byte {
-	if n >= minPaced {
-		s := []metrics.Sample{{Name: "/gc/gomemlimit:bytes"}, {Name: "/memory/classes/heap/objects:bytes"}}
-		metrics.Read(s)
-		if needsCollection(uint64(n), s[0].Value.Uint64(), s[1].Value.Uint64()) {
-			runtime.GC()
-		}
-	}
+	makeRoom(n)
 	return make([]byte, n)
+}
+
+// makeRoom waits for a collection if the copies of a message would not fit into the heap, so that
+// messages are not received or run faster than their garbage is freed.
+func makeRoom(n int) {
+	if n < minPaced {
+		return
+	}
+	s := []metrics.Sample{{Name: "/gc/gomemlimit:bytes"}, {Name: "/memory/classes/heap/objects:bytes"}}
+	metrics.Read(s)
+	if needsCollection(uint64(n), s[0].Value.Uint64(), s[1].Value.Uint64()) {
+		runtime.GC()
+	}
 }
 
 func needsCollection(message, limit, heap uint64) bool {

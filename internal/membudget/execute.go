@@ -25,7 +25,11 @@ func (c *Claim) takeTurn(ctx context.Context, s Stage, timeout time.Duration) er
 	}
 	turn := c.conn.Claim(s)
 	c.turn.Swap(turn).Release()
-	return turn.request(ctx, demand{claim: turn, bytes: n}, timeout)
+	err := turn.request(ctx, demand{claim: turn, bytes: n}, timeout)
+	if err == nil {
+		makeRoom(n) // the message may have arrived long ago
+	}
+	return err
 }
 
 // EndExecution ends a call's turn, if any. It must do so before it waits for its client.
