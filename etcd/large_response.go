@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
@@ -19,6 +20,16 @@ func LargeResponseBytes(memory *membudget.Budget) int {
 	return min(keyspace.MaxLargeResponseBytes, memory.Largest()/2)
 }
 
+// outlast returns a context that ignores its parent's cancellation, and has a later deadline.
+func outlast(parent context.Context) (context.Context, context.CancelFunc) {
+	const grace = 2 * time.Second
+	ctx := context.WithoutCancel(parent)
+	if deadline, ok := parent.Deadline(); ok {
+		return context.WithDeadline(ctx, deadline.Add(grace))
+	}
+	return context.WithCancel(ctx)
+}
+
 // sendLarge repeats a request that was refused, without effect, because its response does not fit
 // into a frame. It fetches the response in parts.
 func (s *Server) sendLarge(ctx context.Context, r *kv.Request) (*kv.Response, error) {
@@ -26,6 +37,10 @@ func (s *Server) sendLarge(ctx context.Context, r *kv.Request) (*kv.Response, er
 	if err := memoryOf(ctx).expect(ctx, LargeResponseBytes(s.cfg.Memory)); err != nil {
 		return nil, err
 	}
+	// Only this call's claim accounts for the response that the leader holds. So the call fetches it
+	// even if its client has gone, which releases it.
+	ctx, cancel := outlast(ctx)
+	defer cancel()
 	resp, err := s.send(ctx, r.Key, &kv.Request{
 		Verb: r.Verb, Flags: r.Flags, Key: r.Key, Timestamp: r.Timestamp,
 		Value: keyspace.AllowLarge(r.Value, rand.Uint64()),

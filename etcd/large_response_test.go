@@ -56,3 +56,24 @@ func TestAWriteWhoseLargeResponseIsLostSaysThatItWasApplied(t *testing.T) {
 		t.Errorf("%d keys are left: %v", left.GetCount(), err)
 	}
 }
+
+func TestACancelledCallDoesNotLeaveItsResponseWithTheLeader(t *testing.T) {
+	t.Parallel()
+	m := newMemory()
+	m.interp = keyspace.NewInterpreter(0, keyspace.MaxResponseBytes+4<<20) // it holds two responses
+	s := serve(t, m)
+	fill(t, s, keysBeyondAFrame)
+	put := &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("w")}}
+	txn := &pb.TxnRequest{Success: []*pb.RequestOp{rangeOp(everyKey()), {Request: put}}}
+	for range 2 {
+		ctx, cancel := context.WithCancel(t.Context())
+		m.beforeQuery(func(query context.Context, _ []byte) error {
+			cancel()
+			return query.Err()
+		})
+		_, _ = s.Txn(ctx, txn) // its client has gone
+	}
+	if _, err := s.Txn(t.Context(), txn); err != nil {
+		t.Error(err)
+	}
+}

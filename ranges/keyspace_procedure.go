@@ -301,6 +301,9 @@ func (r *Replica) afterMaintenance(f func()) bool {
 func (x *procedureRun) finish(v *procedureView, result procedure.Result) {
 	w, r := x.w, x.w.r
 	defer v.close()
+	// The answer frees the memory that is reserved for these rows, but the worker's batch still
+	// refers to the write.
+	defer func() { x.ahead = procedure.RowMap[mvccRow]{} }()
 	if v.err != nil {
 		w.end(internalError(v.err))
 		return
