@@ -72,7 +72,7 @@ func (r *run) loadKeyspaces(ctx context.Context) error {
 			// A resumed restore finds the keyspaces that it has loaded already.
 			Name: r.o.As, Replace: r.o.Replace || r.result.Resumed, DryRun: r.o.DryRun,
 			Revision: r.o.Revision, SameCluster: r.sameCluster, Timeout: r.cluster.Timeout,
-			Progress: func(k keyspaces.Result) { r.progress(k.Bytes) },
+			NewLeaseIDs: true, Progress: func(k keyspaces.Result) { r.progress(k.Bytes) },
 		})
 		r.loaded += loaded.Bytes
 		r.result.Keyspaces = append(r.result.Keyspaces, KeyspaceResult{

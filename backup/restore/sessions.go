@@ -100,13 +100,13 @@ func (r *run) writeSessions(parent context.Context) error {
 
 // beginSession prepares a session's row.
 //
-// In the cluster that was backed up, the session gets a new ID. Its owner may still be running, and
-// has acquired and released locks since. With the old ID, the owner would keep alive locks that it
-// does not know it holds, for ever, and would not notice that it has lost others. No owner can
-// reach another cluster, because a client is bound to the one that it opened.
+// The session gets a new ID, because its owner may still be running, and may reach this cluster by
+// the same name. It has acquired and released locks since. With the old ID, it would keep alive
+// locks that it does not know it holds, for ever, and would not notice that it has lost others.
+// Only a standby keeps the ID, which the log continues to use.
 func (r *run) beginSession(id uint64, row rows.Row) *session {
 	s := &session{saved: id, id: id, ttl: kv.MaxSessionTTL}
-	if r.sameCluster || id == 0 {
+	if r.standby == nil || id == 0 {
 		s.id = rand.Uint64() | 1
 	}
 	var saved metapb.Session
@@ -125,7 +125,7 @@ func (r *run) beginSession(id uint64, row rows.Row) *session {
 // If a large session expires between two transactions, its leader still finds the later
 // attachments, and has their keys deleted.
 func (r *run) attach(ctx context.Context, s *session, key, value []byte) error {
-	if s.bytes >= sessionTxnBytes || len(s.ops)+2 > client.MaxTxnKeys {
+	if s.bytes >= sessionTxnBytes || len(s.ops)+2 >= client.MaxTxnKeys {
 		if err := r.commitSession(ctx, s); err != nil {
 			return err
 		}

@@ -211,6 +211,9 @@ func (p *promotion) prepare(ctx context.Context) error {
 	}
 	// The version is recorded before the note names it, and cannot change afterwards.
 	err := p.update(ctx, func(r *metapb.StandbyRecord) {
+		if !r.Committed || r.Drill {
+			r.Planned = p.primary != nil
+		}
 		r.Committed, r.Drill = true, p.options.Drill
 	})
 	if err == nil {
@@ -229,6 +232,9 @@ func (p *promotion) prepare(ctx context.Context) error {
 	p.o.report(Progress{Step: "waiting until the cluster's clock is past the primary's"})
 	if err == nil {
 		err = p.awaitVersion(ctx, passed)
+	}
+	if err == nil && p.losesWrites() {
+		err = p.changeSessionIDs(ctx)
 	}
 	if err == nil {
 		err = p.openKeyspaces(ctx)
@@ -355,6 +361,11 @@ func (p *promotion) openKeyspace(
 	}
 	if head.Loading != 0 {
 		p.warnf("keyspace %s was being imported or restored, and rejects its clients until you repeat that", key[1:len(key)-1])
+	}
+	if p.losesWrites() {
+		if err := keyspaces.ChangeLeaseIDs(ctx, p.Conn, key); err != nil {
+			return err
+		}
 	}
 	return mirror.Add(rows.Row{Key: key, Value: head.Promoted(now)})
 }

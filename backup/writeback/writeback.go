@@ -168,7 +168,7 @@ func (w *writeBack) reload(ctx context.Context, name string, source rows.Iterato
 	if err != nil || !now.Loading {
 		return err
 	}
-	o := keyspaces.Options{Name: name, Replace: true}
+	o := keyspaces.Options{Name: name, Replace: true, NewLeaseIDs: true}
 	if head.Removed {
 		_, err = keyspaces.Clear(ctx, w.conn.Client, o)
 	} else {

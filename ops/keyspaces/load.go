@@ -44,6 +44,8 @@ type Options struct {
 	// SameCluster says that the source was saved from this cluster, which therefore knows how far
 	// its revision has got since. That allows a shorter revision (model.Head.RevisionAfter).
 	SameCluster bool
+	// NewLeaseIDs says that the source may lack its last writes; see model.LeaseMask.
+	NewLeaseIDs bool
 	// Revision, if not 0, is used instead of one derived from the cluster's clock. It must not be
 	// below the source's revision. It is raised if the destination has already reached it.
 	Revision int64
@@ -99,6 +101,9 @@ func Load(ctx context.Context, c *client.Client, source rows.Iterator, o Options
 		return Result{}, err
 	}
 	o.Name = cmp.Or(o.Name, r.info.Name)
+	if o.NewLeaseIDs {
+		r.source = &maskedSource{Iterator: source, leaseIDs: leaseIDs{r.head, model.NewLeaseMask()}}
+	}
 	return load(ctx, c, r, o)
 }
 

@@ -34,19 +34,22 @@ func NewMirror(ctx context.Context, c ops.Conn) *Mirror {
 	return m
 }
 
-// Add writes or deletes a row in the background.
-func (m *Mirror) Add(row rows.Row) error {
-	head, key, ok := kv.CutKeyspaceKey(row.Key)
-	if !ok {
-		return ErrMalformed
+// Add writes or deletes rows of one keyspace, atomically and in the background.
+func (m *Mirror) Add(together ...rows.Row) error {
+	for i, row := range together {
+		head, key, ok := kv.CutKeyspaceKey(row.Key)
+		if !ok {
+			return ErrMalformed
+		}
+		full := m.rows >= pageRows || len(m.request) >= pageBytes
+		if !bytes.Equal(head, m.head) || full && i == 0 {
+			m.send()
+			m.head, m.request, m.rows = bytes.Clone(head), model.Mirror(), 0
+		}
+		m.rows++
+		m.request = model.AppendMirrored(m.request,
+			procedure.Row{Key: key, Value: row.Value, Delete: row.Deleted})
 	}
-	if !bytes.Equal(head, m.head) || m.rows == pageRows || len(m.request) >= pageBytes {
-		m.send()
-		m.head, m.request, m.rows = bytes.Clone(head), model.Mirror(), 0
-	}
-	m.rows++
-	m.request = model.AppendMirrored(m.request,
-		procedure.Row{Key: key, Value: row.Value, Delete: row.Deleted})
 	return context.Cause(m.ctx)
 }
 

@@ -540,6 +540,7 @@ type StandbyRecord struct {
 	SkipAccess    bool   `protobuf:"varint,9,opt,name=skip_access,json=skipAccess,proto3" json:"skip_access,omitempty"`
 	Drill         bool   `protobuf:"varint,10,opt,name=drill,proto3" json:"drill,omitempty"`         // the promotion leaves the primary alone
 	Committed     bool   `protobuf:"varint,11,opt,name=committed,proto3" json:"committed,omitempty"` // a promotion has chosen applied as its version, and must be finished
+	Planned       bool   `protobuf:"varint,12,opt,name=planned,proto3" json:"planned,omitempty"`     // the primary had stopped by that version, so no write is lost
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -651,6 +652,13 @@ func (x *StandbyRecord) GetCommitted() bool {
 	return false
 }
 
+func (x *StandbyRecord) GetPlanned() bool {
+	if x != nil {
+		return x.Planned
+	}
+	return false
+}
+
 var File_proto_metapb_backups_proto protoreflect.FileDescriptor
 
 const file_proto_metapb_backups_proto_rawDesc = "" +
@@ -710,7 +718,7 @@ const file_proto_metapb_backups_proto_rawDesc = "" +
 	" \x01(\x06R\n" +
 	"reinstated\x12%\n" +
 	"\x0eseen_promotion\x18\v \x01(\x06R\rseenPromotion\x12%\n" +
-	"\x0evoid_promotion\x18\f \x01(\x06R\rvoidPromotion\"\xb2\x02\n" +
+	"\x0evoid_promotion\x18\f \x01(\x06R\rvoidPromotion\"\xcc\x02\n" +
 	"\rStandbyRecord\x12\x16\n" +
 	"\x06backup\x18\x01 \x01(\tR\x06backup\x12\x1a\n" +
 	"\blocation\x18\x02 \x01(\tR\blocation\x12\x1a\n" +
@@ -724,7 +732,8 @@ const file_proto_metapb_backups_proto_rawDesc = "" +
 	"skipAccess\x12\x14\n" +
 	"\x05drill\x18\n" +
 	" \x01(\bR\x05drill\x12\x1c\n" +
-	"\tcommitted\x18\v \x01(\bR\tcommittedB.Z,github.com/flotilla-kv/flotilla/proto/metapbb\x06proto3"
+	"\tcommitted\x18\v \x01(\bR\tcommitted\x12\x18\n" +
+	"\aplanned\x18\f \x01(\bR\aplannedB.Z,github.com/flotilla-kv/flotilla/proto/metapbb\x06proto3"
 
 var (
 	file_proto_metapb_backups_proto_rawDescOnce sync.Once

@@ -113,7 +113,7 @@ func TestBackupsOfEachFormatRestore(t *testing.T) {
 		r.ok("etcd ls", "2.0 GiB")
 		all := &pb.RangeResponse{}
 		r.etcd("orders", kv.VerbAsk, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}, all)
-		if len(all.Kvs) != 2 || all.Kvs[0].Lease != 7 || string(all.Kvs[1].Value) != "cocoa" {
+		if len(all.Kvs) != 2 || !isNewLease(all.Kvs[0].Lease) || string(all.Kvs[1].Value) != "cocoa" {
 			t.Errorf("the keyspace holds %v", all.Kvs)
 		}
 		sessions := r.sessions()

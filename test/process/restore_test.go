@@ -108,14 +108,15 @@ func TestFullRestoreIntoANewSecureCluster(t *testing.T) {
 	next.ok("etcd ls", "2.0 GiB")
 	order := &pb.RangeResponse{}
 	next.etcd("orders", kv.VerbAsk, &pb.RangeRequest{Key: []byte("o")}, order)
-	if len(order.Kvs) != 1 || order.Kvs[0].Lease != 7 || order.Header.Revision < lost.Time().UnixMicro() {
+	if len(order.Kvs) != 1 || !isNewLease(order.Kvs[0].Lease) ||
+		order.Header.Revision < lost.Time().UnixMicro() {
 		t.Errorf("the keyspace has %v", order)
 	}
-	if all := next.sessions(); len(all) != 1 || all[0].ID != session.ID() || all[0].Name != "worker" ||
+	if all := next.sessions(); len(all) != 1 || all[0].ID == session.ID() || all[0].Name != "worker" ||
 		all[0].TTL != time.Hour || all[0].Keys != 3 {
 		t.Errorf("the sessions are %+v", all)
 	}
-	_, err = next.admin.EndSession(ctx, session.ID())
+	_, err = next.admin.EndSession(ctx, next.sessions()[0].ID)
 	next.check(err)
 	next.holds("", "app/overwritten=permanent secret=s")
 	if got := next.ok("kv count").Stdout; got != "2\n" {
@@ -128,6 +129,9 @@ func TestFullRestoreIntoANewSecureCluster(t *testing.T) {
 	next.ok("backup run --once --every 1h --backup " + own)
 	next.ok("restore --prefix secret --replace", "--certs "+next.certs+" --user boss --backup "+own+" ")
 }
+
+// isNewLease reports whether a key that was saved with lease 7 now has another one.
+func isNewLease(id int64) bool { return id != 0 && id != 7 }
 
 func TestRollingBackAPrefixInPlace(t *testing.T) {
 	long(t)
