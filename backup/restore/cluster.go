@@ -7,6 +7,8 @@ import (
 	"io"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
@@ -31,11 +33,12 @@ type cluster struct {
 	ops.Conn
 	records *record.Store
 	mode    *mode.Switch
+	writing *semaphore.Weighted // held during a standby's batch
 }
 
 func newCluster(c *client.Client, timeout time.Duration) *cluster {
 	conn := ops.Conn{Client: c, Timeout: cmp.Or(timeout, defaultTimeout)}
-	return &cluster{conn, record.New(c), mode.New(conn)}
+	return &cluster{conn, record.New(c), mode.New(conn), semaphore.NewWeighted(1)}
 }
 
 // retry repeats an idempotent call while the cluster is unavailable, until the timeout.

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
-	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -55,8 +54,7 @@ type standby struct {
 	tail          history.Tail
 	scale         timeScale
 	scaleRead     time.Time
-	acceptedValue int        // a size that is within the nodes' limit
-	writing       sync.Mutex // held during a batch
+	acceptedValue int // a size that is within the nodes' limit
 }
 
 // RunStandby makes the cluster of c follow a backup, until ctx ends or the cluster is promoted.
@@ -206,8 +204,8 @@ func (s *standby) renewing(ctx context.Context, work func(context.Context) error
 
 func (s *standby) renew(ctx context.Context) error {
 	var now hlc.Timestamp
-	if s.writing.TryLock() { // keeps the snapshot of an idle standby readable
-		defer s.writing.Unlock()
+	if s.writing.TryAcquire(1) { // keeps the snapshot of an idle standby readable
+		defer s.writing.Release(1)
 		now, _ = s.now(ctx)
 	}
 	return s.update(ctx, func(r *metapb.StandbyRecord) {

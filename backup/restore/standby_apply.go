@@ -65,8 +65,10 @@ func (s *standby) applyBatch(ctx context.Context, chunk *history.Chunk) error {
 	if err != nil {
 		return err
 	}
-	s.writing.Lock()
-	defer s.writing.Unlock()
+	if err := s.writing.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer s.writing.Release(1)
 	err = s.update(ctx, func(r *metapb.StandbyRecord) { r.Target = uint64(chunk.End) })
 	if err == nil && access != nil { // at once, because no epoch fences this write
 		err = access.apply(ctx, s.cluster)

@@ -97,8 +97,10 @@ func (m *migrator) open(ctx context.Context, source *member, b *baseline) error 
 	if err := m.catchUp(ctx, source); err != nil {
 		return err
 	}
-	m.applying.Lock()
-	defer m.applying.Unlock()
+	if err := m.applying.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer m.applying.Release(1)
 	revision := m.applied.Load()
 	if err := m.finishCopy(ctx, source); err != nil || m.record.Verified != revision {
 		return err

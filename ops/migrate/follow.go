@@ -94,8 +94,10 @@ func (b *batch) add(ctx context.Context, e *mvccpb.Event) error {
 
 // flush applies the events. REQUIRES: the last revision is complete.
 func (b *batch) flush(ctx context.Context) error {
-	b.m.applying.Lock()
-	defer b.m.applying.Unlock()
+	if err := b.m.applying.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer b.m.applying.Release(1)
 	for len(b.events) > 0 {
 		next := b.events[0].Kv.GetModRevision()
 		s, err := b.m.run(ctx, b.m.id.Apply(b.events))

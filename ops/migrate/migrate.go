@@ -7,12 +7,12 @@ import (
 	"fmt"
 	"math"
 	"math/rand/v2"
-	"sync"
 	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/client"
@@ -103,15 +103,17 @@ type migrator struct {
 	copied      sourceLeases // those whose TTL this process has copied
 	authChecked time.Time
 
-	applied  atomic.Int64 // the keyspace's revision
-	applying sync.Mutex   // held to apply revisions, or to keep the keyspace at its revision
+	applied  atomic.Int64        // the keyspace's revision
+	applying *semaphore.Weighted // held to apply revisions, or to keep the keyspace at its revision
 }
 
 func newMigrator(c *client.Client, o Options) *migrator {
 	o.Interval = cmp.Or(o.Interval, DefaultInterval)
 	o.Timeout = cmp.Or(o.Timeout, keyspaces.DefaultTimeout)
 	id := keyspace.Migration(rand.Int64N(math.MaxInt64) + 1)
-	return &migrator{Options: o, c: c, id: id, head: kv.KeyspaceHead(o.Name)}
+	return &migrator{
+		Options: o, c: c, id: id, head: kv.KeyspaceHead(o.Name), applying: semaphore.NewWeighted(1),
+	}
 }
 
 // Run starts or resumes a migration, and fences any other process that runs it. It returns nil only

@@ -16,10 +16,10 @@ import (
 	"fmt"
 	"os"
 	"os/user"
-	"sync"
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/client"
@@ -54,21 +54,26 @@ type Switch struct {
 	records *record.Store
 	owner   string
 
-	mu     sync.Mutex // held while the record is written
+	busy   *semaphore.Weighted // held while the record is read or written
 	record atomic.Pointer[metapb.ModeRecord]
 }
 
 // New returns a Switch. Its changes succeed only if nobody has made one since its last Read.
 func New(c ops.Conn) *Switch {
-	return &Switch{conn: c, records: record.New(c.Client), owner: record.NewOwner()}
+	return &Switch{
+		conn: c, records: record.New(c.Client), owner: record.NewOwner(),
+		busy: semaphore.NewWeighted(1),
+	}
 }
 
 // Read reads the mode, which is nil if it has never been changed.
 func (s *Switch) Read(ctx context.Context) (*adminpb.ModeStatus, error) {
 	ctx, cancel := s.conn.Limit(ctx)
 	defer cancel()
-	s.mu.Lock()
-	defer s.mu.Unlock()
+	if err := s.busy.Acquire(ctx, 1); err != nil {
+		return nil, errBusy(err)
+	}
+	defer s.busy.Release(1)
 	for {
 		status, err := s.records.Mode(ctx)
 		if err == nil {
@@ -78,6 +83,10 @@ func (s *Switch) Read(ctx context.Context) (*adminpb.ModeStatus, error) {
 			return status, err
 		}
 	}
+}
+
+func errBusy(cause error) error {
+	return &client.Error{Verb: "access the mode", Kind: client.ErrUnavailable, Cause: cause}
 }
 
 // Record returns the record as last read or written. It may be nil, and must not be modified.
@@ -180,8 +189,10 @@ func (s *Switch) Release(ctx context.Context, edit func(*metapb.ModeRecord)) err
 func (s *Switch) write(ctx context.Context, owner string, edit func(*metapb.ModeRecord)) error {
 	ctx, cancel := s.conn.Limit(ctx)
 	defer cancel()
-	s.mu.Lock()
-	defer s.mu.Unlock()
+	if err := s.busy.Acquire(ctx, 1); err != nil {
+		return errBusy(err)
+	}
+	defer s.busy.Release(1)
 	for base := s.Record(); ; {
 		next := cmp.Or(proto.CloneOf(base), &metapb.ModeRecord{})
 		edit(next)
