@@ -106,8 +106,11 @@ func (r *run) writeSessions(parent context.Context) error {
 // Only a standby keeps the ID, which the log continues to use.
 func (r *run) beginSession(id uint64, row rows.Row) *session {
 	s := &session{saved: id, id: id, ttl: kv.MaxSessionTTL}
-	if r.standby == nil || id == 0 {
+	switch {
+	case r.marker == nil || id == 0:
 		s.id = rand.Uint64() | 1
+	case r.standby == nil:
+		s.id ^= uint64(r.marker.At) // a resumed restore overwrites the sessions that it wrote
 	}
 	var saved metapb.Session
 	if proto.Unmarshal(row.Value, &saved) == nil {

@@ -211,9 +211,9 @@ func (p *promotion) prepare(ctx context.Context) error {
 	}
 	// The version is recorded before the note names it, and cannot change afterwards.
 	err := p.update(ctx, func(r *metapb.StandbyRecord) {
-		if !r.Committed || r.Drill {
-			r.Planned = p.primary != nil
-		}
+		// The primary may have been reopened since an earlier attempt, and one without a plan may
+		// have begun to change the IDs of sessions.
+		r.Planned = p.primary != nil && (r.Planned || !r.Committed || r.Drill)
 		r.Committed, r.Drill = true, p.options.Drill
 	})
 	if err == nil {

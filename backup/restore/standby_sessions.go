@@ -15,7 +15,7 @@ import (
 
 // losesWrites reports whether the primary may have accepted writes that the cluster lacks. Its
 // sessions and leases then get new IDs; see beginSession. A drill keeps the IDs, because it may be
-// interrupted, and the standby then continues with the log.
+// interrupted, and a later promotion then continues with the log.
 func (p *promotion) losesWrites() bool {
 	r := p.progress()
 	return !r.Planned && !r.Drill && !canary.On(canary.PromotionKeepsSessions)

@@ -49,7 +49,7 @@ func TestBothBuildsDeclareOn(t *testing.T) {
 func TestEveryBugIsListedOnce(t *testing.T) {
 	t.Parallel()
 	var names []string
-	for _, file := range []string{"bugs.go", "backup.go", "expiry.go", "api.go", "mode.go"} {
+	for _, file := range []string{"bugs.go", "backup.go", "expiry.go", "api.go", "mode.go", "site.go"} {
 		_, more := declared(t, file)
 		names = append(names, more...)
 	}

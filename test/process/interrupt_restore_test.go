@@ -56,6 +56,9 @@ func (r *restoreRig) everything() string {
 		all := keyspace.Encode(&pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
 		_, err = keyspaces.Call(r.t.Context(), r.admin, ask(all), keys)
 	}
+	for _, key := range keys.GetKvs() {
+		key.Lease = min(key.Lease, 1) // a restore changes the ID
+	}
 	return fmt.Sprintln(r.ok("kv scan").Stdout, "not attached:", r.ok("kv export").Stdout,
 		keys.GetKvs(), settings.GetQuotaBytes(), err,
 		"rule:", strings.Contains(r.ok("placement rules get").Stdout, "region=eu"),
