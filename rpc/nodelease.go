@@ -66,10 +66,18 @@ type supportTable interface {
 	Requested() <-chan struct{}
 }
 
+// DatagramConn is the part of net.UDPConn that a node uses.
+type DatagramConn interface {
+	ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error)
+	WriteToUDPAddrPort([]byte, netip.AddrPort) (int, error)
+	LocalAddr() net.Addr
+	Close() error
+}
+
 // supporter sends and receives lease support datagrams.
 type supporter struct {
 	t           *Transport
-	conn        *net.UDPConn
+	conn        DatagramConn
 	cluster     uint64
 	incarnation uint64
 	nonce       uint64

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"net"
 	"net/netip"
 	"sync"
 	"sync/atomic"
@@ -90,7 +89,7 @@ type Config struct {
 	Support *nodelease.Table
 	// SupportConn is the UDP socket for support datagrams, on the same port number as the node's
 	// address. It is required with Support, and Run closes it.
-	SupportConn *net.UDPConn
+	SupportConn DatagramConn
 	// SupportInterval is the time between support requests to a node. Defaults to 75 ms.
 	SupportInterval time.Duration
 	// Fullness returns how full this node's disk is. If nil, the disk is assumed to have room.

@@ -19,7 +19,7 @@ func (s *Server) listenAPI() error {
 	if s.cfg.API == "" {
 		return nil
 	}
-	ln, err := listen("--api", s.cfg.API)
+	ln, err := s.cfg.Machine.listen("--api", s.cfg.API)
 	if err == nil {
 		s.apiPort = new(newClientPort(s.cfg.API, ln))
 	}

@@ -49,6 +49,7 @@ const (
 func openStore(cfg Config, monotonic func() time.Duration) (*store.Store, error) {
 	st, err := store.Open(store.Options{
 		Dir:             cfg.Data,
+		FS:              cfg.Machine.Disk,
 		Create:          cfg.Init || len(cfg.Join) > 0,
 		CacheBytes:      cfg.CacheBytes,
 		BlockLoads:      cfg.blockLoads(),

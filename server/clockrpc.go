@@ -3,7 +3,6 @@ package server
 import (
 	"context"
 	"fmt"
-	"net"
 	"sync"
 
 	"google.golang.org/grpc"
@@ -110,12 +109,7 @@ func (s *Server) serveStarting() error {
 // serveTemporarily serves on a duplicate of the listener until stop is called. gRPC closes the
 // listener that it serves, and the port must stay bound.
 func (s *Server) serveTemporarily(srv *grpc.Server) (stop func(), err error) {
-	file, err := s.grpcLn.(*net.TCPListener).File()
-	if err != nil {
-		return nil, fmt.Errorf("duplicate the listener: %w", err)
-	}
-	defer file.Close()
-	ln, err := net.FileListener(file)
+	ln, err := s.cfg.Machine.Duplicate(s.grpcLn)
 	if err != nil {
 		return nil, fmt.Errorf("duplicate the listener: %w", err)
 	}

@@ -3,7 +3,6 @@ package server
 import (
 	"errors"
 	"fmt"
-	"io/fs"
 	"log/slog"
 	"net"
 	"runtime"
@@ -166,12 +165,12 @@ type Config struct {
 	// SupportDuration, and defaults to nodelease.DefaultInterval.
 	SupportInterval time.Duration
 
+	// Machine replaces the network, the clock and the disk. Only tests set it.
+	Machine Machine
 	// suspectAfter overrides placement.Config.SuspectAfter. Only tests set it.
 	suspectAfter time.Duration
 	// adminClock times admin retries, and handshakeClock times handshakeWait. Only tests set them.
 	adminClock, handshakeClock func() time.Time
-	// cpuFiles replaces the root of the file system for package cpustat. Only tests set it.
-	cpuFiles fs.FS
 	// newest overrides version.Newest, the highest supported cluster version. Only tests set it.
 	newest version.Cluster
 
@@ -230,6 +229,7 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.SupportInterval, nodelease.DefaultInterval)
 	setDefault(&c.Version, "unreleased")
 	setDefault(&c.newest, version.Newest)
+	c.Machine = c.Machine.withDefaults()
 	if c.handshakeClock == nil {
 		c.handshakeClock = time.Now
 	}

@@ -11,10 +11,10 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"sync"
 	"sync/atomic"
 
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
 
 	"github.com/flotilla-kv/flotilla/client"
@@ -37,7 +37,7 @@ type etcdPort struct {
 
 func (s *Server) listenEtcd() error {
 	if s.cfg.Etcd != "" {
-		ln, err := listen("--etcd", s.cfg.Etcd)
+		ln, err := s.cfg.Machine.listen("--etcd", s.cfg.Etcd)
 		if err != nil {
 			return err
 		}
@@ -45,7 +45,7 @@ func (s *Server) listenEtcd() error {
 	}
 	for _, k := range s.cfg.EtcdKeyspaces {
 		name, addr, _ := strings.Cut(k, "=")
-		ln, err := listen("--etcd-keyspace", addr)
+		ln, err := s.cfg.Machine.listen("--etcd-keyspace", addr)
 		if err != nil {
 			return err
 		}
@@ -97,8 +97,7 @@ func (n *node) serveEtcd(ctx context.Context) error {
 	if len(n.s.etcdPorts) == 0 {
 		return nil
 	}
-	b := &etcdBackend{n: n, id: rand.Uint64() | 1} // 0 is not a valid ID
-	b.passwords = etcd.NewPasswords()
+	b := newEtcdBackend(n)
 	defer b.close()
 	group, ctx := errgroup.WithContext(ctx)
 	for _, p := range n.s.etcdPorts {
@@ -175,29 +174,41 @@ type etcdBackend struct {
 	id       uint64
 	sequence atomic.Uint64
 
-	mu     sync.Mutex
-	client *client.Client // nil until first needed
+	connecting *semaphore.Weighted           // not a mutex, whose waiters would miss deadlines
+	client     atomic.Pointer[client.Client] // nil until first needed
+}
+
+func newEtcdBackend(n *node) *etcdBackend {
+	return &etcdBackend{
+		n: n, passwords: etcd.NewPasswords(), connecting: semaphore.NewWeighted(1),
+		id: rand.Uint64() | 1, // 0 is not a valid ID
+	}
 }
 
 func (b *etcdBackend) close() {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.client != nil {
-		_ = b.client.Close()
+	_ = b.connecting.Acquire(context.Background(), 1) // fails only if its context ends
+	defer b.connecting.Release(1)
+	if c := b.client.Load(); c != nil {
+		_ = c.Close()
 	}
 }
 
 func (b *etcdBackend) connect(ctx context.Context) (*client.Client, error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.client == nil {
+	if c := b.client.Load(); c != nil {
+		return c, nil
+	}
+	if err := b.connecting.Acquire(ctx, 1); err != nil {
+		return nil, err
+	}
+	defer b.connecting.Release(1)
+	if b.client.Load() == nil {
 		c, err := b.n.openForCallers(ctx)
 		if err != nil {
 			return nil, err
 		}
-		b.client = c
+		b.client.Store(c)
 	}
-	return b.client, nil
+	return b.client.Load(), nil
 }
 
 var errOutcomeUnknown = errors.New("leadership was lost before the request was answered")

@@ -3,7 +3,6 @@ package server
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -142,7 +141,7 @@ func TestAnEtcdWriteSurvivesTheLossOfItsLeader(t *testing.T) {
 	defer cancel()
 	head := kv.KeyspaceHead(etcd.DefaultKeyspace)
 	put := func(r *testNode) (revision int64, err error) {
-		b, put := &etcdBackend{n: r.n, id: rand.Uint64() | 1}, &pb.PutResponse{}
+		b, put := newEtcdBackend(r.n), &pb.PutResponse{}
 		defer b.close()
 		resp, err := b.Do(ctx, &kv.Request{
 			Verb: kv.VerbRun, Key: head, Flags: kv.FlagCreate,

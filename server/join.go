@@ -165,7 +165,7 @@ func (s *Server) checkDuplicate(ctx context.Context, m *bootInfo) error {
 			// proves nothing that way, because a proxy in front of this node would accept them too.
 			for range busyOriginalAttempts {
 				if status.Code(err) != codes.DeadlineExceeded || addr == s.advertise ||
-					probePort(ctx, addr, seedCheckTimeout) != nil {
+					s.cfg.Machine.probePort(ctx, addr, seedCheckTimeout) != nil {
 					break
 				}
 				s.cfg.Logger.Info("waiting for the process at this node's former address", "address", addr)
@@ -233,7 +233,7 @@ func (s *Server) tryJoin(ctx context.Context, addrs []string) (joinRound, error)
 		default:
 			switch {
 			case status.Code(err) == codes.NotFound: // that node is also waiting to join
-			case connectionRefused(ctx, addrs[i]):
+			case s.cfg.Machine.connectionRefused(ctx, addrs[i]):
 				r.refused = true
 			default:
 				r.unsure = true
@@ -250,15 +250,19 @@ func (s *Server) isOwn(cluster uint64) bool {
 }
 
 // connectionRefused reports whether the host at addr is up, but nothing listens on the port.
-func connectionRefused(ctx context.Context, addr string) bool {
-	return errors.Is(probePort(ctx, addr, joinTimeout), syscall.ECONNREFUSED)
+func (m Machine) connectionRefused(ctx context.Context, addr string) bool {
+	return errors.Is(m.probePort(ctx, addr, joinTimeout), syscall.ECONNREFUSED)
 }
 
 // probePort returns nil if addr accepts a TCP connection in time.
-func probePort(ctx context.Context, addr string, timeout time.Duration) error {
+func (m Machine) probePort(ctx context.Context, addr string, timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	conn, err := netdial.Dial(ctx, addr)
+	dial := m.Dial
+	if dial == nil {
+		dial = netdial.Dial
+	}
+	conn, err := dial(ctx, addr)
 	if err == nil {
 		_ = conn.Close()
 	}

@@ -157,7 +157,7 @@ func newNode(s *Server, m *bootInfo) (*node, error) {
 		return nil, err
 	}
 	n.reporter, n.activity = newReporter(n), newActivity(n)
-	n.history, n.cpu = newHistory(n), newCPUMonitor(s.cfg.cpuFiles)
+	n.history, n.cpu = newHistory(n), newCPUMonitor(s.cfg.Machine.CPUFiles)
 	n.ids = idalloc.New(n.allocateIDs, n.registry.Recoveries)
 	n.pools = newPools(n.cfg.ReadWorkers)
 	n.comparer, n.resolver = newComparer(n), newTxnResolver(n)

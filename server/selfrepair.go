@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -85,7 +86,7 @@ func damageBehind(cfg Config, s *Server, err error) (cause string) {
 }
 
 func (c Config) directory() store.Directory {
-	return store.Directory{FS: vfs.Default, Path: c.Data}
+	return store.Directory{FS: cmp.Or(c.Machine.Disk, vfs.Default), Path: c.Data}
 }
 
 // StoredBytes returns the size of the store in the data directory, or 0 if there is none.

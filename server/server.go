@@ -19,6 +19,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc/osclock"
 	"github.com/flotilla-kv/flotilla/internal/readonly"
 	"github.com/flotilla-kv/flotilla/internal/refusal"
+	"github.com/flotilla-kv/flotilla/rpc"
 	"github.com/flotilla-kv/flotilla/server/auth"
 	"github.com/flotilla-kv/flotilla/server/internal/connlimit"
 	"github.com/flotilla-kv/flotilla/server/internal/noderpc"
@@ -33,7 +34,7 @@ type Server struct {
 	store       *store.Store
 	connections int // connection limit of the gRPC port
 	grpcLn      net.Listener
-	supportConn *net.UDPConn // same port as grpcLn
+	supportConn rpc.DatagramConn // same port as grpcLn
 	httpLn      net.Listener
 	etcdPorts   []etcdPort
 	apiPort     *clientPort // nil if the public API is off
@@ -87,13 +88,15 @@ func openPorts(cfg Config) (*Server, error) {
 	if err := s.cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("invalid configuration: %w", err)
 	}
-	s.clock = osclock.New()
+	m := s.cfg.Machine
+	s.clock = m.Clock()
 	s.clocks = newClockKeeper(s, s.clock)
 	s.notice = &notices{out: s.cfg.Notice}
 	var err error
 	s.auth, err = auth.New(auth.Config{
 		Certs: s.cfg.Certs, Plaintext: s.cfg.Plaintext, OpenHTTP: s.cfg.OpenHTTP,
 		AuditLog: s.cfg.AuditLog, Logger: s.cfg.Logger, EtcdTLS: s.cfg.EtcdTLS.External,
+		Dialer: m.Dial,
 	})
 	if err != nil {
 		return nil, err
@@ -101,10 +104,10 @@ func openPorts(cfg Config) (*Server, error) {
 	if s.connections, err = connlimit.Max(); err != nil {
 		return nil, err
 	}
-	if s.grpcLn, s.supportConn, err = listenBoth(s.cfg.Listen, listenSupport); err != nil {
+	if s.grpcLn, s.supportConn, err = m.listenBoth(s.cfg.Listen, m.listenSupport); err != nil {
 		return nil, err
 	}
-	if s.httpLn, err = listen("--http", s.cfg.HTTP); err != nil {
+	if s.httpLn, err = m.listen("--http", s.cfg.HTTP); err != nil {
 		s.closePorts()
 		return nil, err
 	}
@@ -130,8 +133,8 @@ func (s *Server) defaultAdvertise() string {
 }
 
 // listen opens a TCP port. Its errors name the flag and the remedy.
-func listen(flag, addr string) (net.Listener, error) {
-	ln, err := net.Listen("tcp", addr)
+func (m Machine) listen(flag, addr string) (net.Listener, error) {
+	ln, err := m.Listen("tcp", addr)
 	switch {
 	case errors.Is(err, syscall.EADDRINUSE):
 		return nil, fmt.Errorf("%s %s: the port is in use: stop the process that uses it, or choose another with %s", flag, addr, flag)
@@ -146,12 +149,12 @@ const portAttempts = 16
 
 // listenBoth opens the same port for TCP and UDP. For port 0, the system picks a free TCP port that
 // may be in use for UDP, so it retries.
-func listenBoth(
-	addr string, udp func(net.Addr) (*net.UDPConn, error),
-) (net.Listener, *net.UDPConn, error) {
+func (m Machine) listenBoth(
+	addr string, udp func(net.Addr) (rpc.DatagramConn, error),
+) (net.Listener, rpc.DatagramConn, error) {
 	_, port, _ := net.SplitHostPort(addr)
 	for draw := 1; ; draw++ {
-		ln, err := listen("--listen", addr)
+		ln, err := m.listen("--listen", addr)
 		if err != nil {
 			return nil, nil, err
 		}
@@ -167,9 +170,9 @@ func listenBoth(
 }
 
 // listenSupport opens the UDP port with the same address as a TCP listener.
-func listenSupport(addr net.Addr) (*net.UDPConn, error) {
+func (m Machine) listenSupport(addr net.Addr) (rpc.DatagramConn, error) {
 	tcp := addr.(*net.TCPAddr)
-	conn, err := net.ListenUDP("udp", &net.UDPAddr{IP: tcp.IP, Port: tcp.Port, Zone: tcp.Zone})
+	conn, err := m.ListenUDP(&net.UDPAddr{IP: tcp.IP, Port: tcp.Port, Zone: tcp.Zone})
 	if err != nil {
 		return nil, fmt.Errorf("--listen %s: cannot open the port for UDP, which node support needs: %w", addr, err)
 	}

@@ -6,27 +6,30 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/flotilla-kv/flotilla/rpc"
 )
 
 func TestAPortThatTheSystemPicksIsFreeForUDPToo(t *testing.T) {
 	t.Parallel()
 	draws := 0
-	taken := func(at net.Addr) (*net.UDPConn, error) {
+	m := Machine{}.withDefaults()
+	taken := func(at net.Addr) (rpc.DatagramConn, error) {
 		if draws++; draws < 3 {
-			other, err := listenSupport(at)
+			other, err := m.listenSupport(at)
 			if err == nil {
 				defer func() { _ = other.Close() }()
 			}
 		}
-		return listenSupport(at)
+		return m.listenSupport(at)
 	}
-	ln, conn, err := listenBoth("127.0.0.1:0", taken)
+	ln, conn, err := m.listenBoth("127.0.0.1:0", taken)
 	if err != nil || draws < 3 || ln.Addr().String() != conn.LocalAddr().String() {
 		t.Fatalf("after %d attempts: %v", draws, err)
 	}
 	defer func() { _ = conn.Close() }()
 	_ = ln.Close()
-	if _, _, err := listenBoth(ln.Addr().String(), listenSupport); !errors.Is(err, syscall.EADDRINUSE) {
+	if _, _, err := m.listenBoth(ln.Addr().String(), m.listenSupport); !errors.Is(err, syscall.EADDRINUSE) {
 		t.Errorf("an explicit port that is in use: %v", err)
 	}
 }

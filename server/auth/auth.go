@@ -17,6 +17,7 @@
 package auth
 
 import (
+	"context"
 	"crypto/rand"
 	"crypto/sha256"
 	"errors"
@@ -44,6 +45,7 @@ type Config struct {
 	AuditLog  string
 	Logger    *slog.Logger
 	EtcdTLS   certs.External
+	Dialer    func(context.Context, string) (net.Conn, error) // server.Machine.Dial
 }
 
 // logEvery limits how often refused connections are logged.
@@ -64,13 +66,14 @@ type Manager struct {
 	openHTTP  bool
 	plaintext bool
 	logger    *slog.Logger
+	dialer    func(context.Context, string) (net.Conn, error)
 }
 
 // New loads the certificates and opens the audit log.
 func New(cfg Config) (*Manager, error) {
 	m := &Manager{
 		openHTTP: cfg.OpenHTTP, plaintext: cfg.Plaintext, logger: cfg.Logger, dir: cfg.Certs,
-		Guard: &access.Guard{},
+		Guard: &access.Guard{}, dialer: cfg.Dialer,
 	}
 	var err error
 	if cfg.EtcdTLS.CertFile != "" {
@@ -150,11 +153,14 @@ func (m *Manager) ServerCredentials() credentials.TransportCredentials {
 }
 
 // DialOptions returns the options for connections to other nodes.
-func (m *Manager) DialOptions() []grpc.DialOption {
-	if m.Identity == nil {
-		return nil
+func (m *Manager) DialOptions() (opts []grpc.DialOption) {
+	if m.Identity != nil {
+		opts = append(opts, grpc.WithTransportCredentials(m.Creds))
 	}
-	return []grpc.DialOption{grpc.WithTransportCredentials(m.Creds)}
+	if m.dialer != nil {
+		opts = append(opts, grpc.WithContextDialer(m.dialer))
+	}
+	return opts
 }
 
 // Dial connects to another node.

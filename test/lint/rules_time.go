@@ -14,8 +14,8 @@ func readsTime(dir string) bool {
 		slices.Contains(strings.Fields(`server server/admin server/api server/auth server/kvservice
 			server/members server/metrics server/proxy server/repair client client/clienttest
 			backup/agent backup/restore internal/activity internal/certs internal/ctxtime
-			internal/membudget
-			internal/muxport internal/netdial test/bench test/testcluster test/wait`), dir)
+			internal/membudget internal/muxport internal/netdial
+			test/bench test/bubble test/testcluster test/wait`), dir)
 }
 
 // hasHostRun reports whether s declares Host.Run, which starts the ticker. It is the only file in
@@ -64,7 +64,8 @@ func checkRandom(s *source) {
 
 // checkSleep forbids time.Sleep in tests, except in files with real processes or a fake clock.
 func checkSleep(s *source) {
-	if !s.test || s.dir == "test/process" || s.importName("testing/synctest") != "" {
+	if !s.test || within(s.dir, "test/process test/bubble") ||
+		s.importName("testing/synctest") != "" {
 		return
 	}
 	s.eachUse("time", func(name string, line int) {

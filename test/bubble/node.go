@@ -1,0 +1,102 @@
+package bubble
+
+import (
+	"context"
+	"net/netip"
+	"testing/fstest"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc/osclock"
+	"github.com/flotilla-kv/flotilla/server"
+	"github.com/flotilla-kv/flotilla/test/wait"
+)
+
+const dataDir = "/data"
+
+// Node is a node's address and disk, and its latest process.
+type Node struct {
+	*Process
+
+	site  *Site
+	name  string
+	ip    netip.Addr
+	disk  vfs.FS
+	ready chan server.Info
+}
+
+// Start starts a stopped node, and waits until it serves.
+func (n *Node) Start() {
+	n.site.w.t.Helper()
+	n.Launch()
+	n.awaitReady()
+}
+
+// Launch starts a stopped node, and does not wait.
+func (n *Node) Launch() {
+	s, ready, began := n.site, make(chan server.Info, 1), time.Now().Add(-time.Millisecond)
+	ip, disk, first := n.ip.String(), n.disk, s.cluster == 0
+	cfg := server.Config{
+		Data: dataDir, Listen: ip + NativePort, HTTP: ip + HTTPPort, API: ip + APIPort,
+		Etcd: ip + EtcdPort, CacheBytes: 8 << 20, MemTableBytes: 4 << 20, Init: first,
+		Ready: func(i server.Info) { ready <- i },
+	}
+	for _, other := range s.Nodes {
+		if other != n && !first {
+			cfg.Join = append(cfg.Join, other.ip.String()+NativePort)
+		}
+	}
+	n.ready = ready
+	n.Process = s.w.start(n.name, n.ip, func(ctx context.Context, p *Process) error {
+		cfg.Logger, cfg.Machine = p.Logger, server.Machine{
+			Listen: p.Listen, Duplicate: duplicate, ListenUDP: p.listenUDP, Dial: p.Dial,
+			Disk: disk, CPUFiles: fstest.MapFS{},
+			Clock: func() *osclock.Clock {
+				return osclock.NewDriven(func() (wall, monotonic time.Duration) {
+					return time.Duration(time.Now().UnixNano()), time.Since(began)
+				})
+			},
+		}
+		for _, edit := range s.edits {
+			edit(&cfg)
+		}
+		node, err := server.New(cfg)
+		if err != nil {
+			return err
+		}
+		return node.Run(ctx)
+	})
+}
+
+func (n *Node) awaitReady() {
+	t := n.site.w.t
+	t.Helper()
+	select {
+	case info := <-n.ready:
+		n.site.cluster = info.Cluster
+	case <-n.done:
+		t.Fatalf("node %s did not start: %v", n.name, n.err)
+	case <-time.After(wait.Timeout):
+		t.Fatalf("node %s did not start:\n%s", n.name, n.Log())
+	}
+}
+
+// Wipe kills the node and empties its disk. It joins as a new node when it starts again.
+func (n *Node) Wipe() {
+	n.Kill()
+	n.disk = vfs.NewMem()
+}
+
+// Snapshot kills the node and copies its disk. The result kills it again and puts the copy back.
+func (n *Node) Snapshot() (rollBack func()) {
+	clone := func(from vfs.FS) vfs.FS {
+		n.Kill()
+		to := vfs.NewMem()
+		_, err := vfs.Clone(from, to, dataDir, dataDir)
+		n.site.w.check(err)
+		return to
+	}
+	saved := clone(n.disk)
+	return func() { n.disk = clone(saved) }
+}
