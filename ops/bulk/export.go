@@ -109,6 +109,7 @@ func (e *Exporter) fetch() (err error) {
 	if e.ahead == nil {
 		e.ahead = e.request()
 	}
+	e.reading.Wait() // waiting for the mutex in e.ahead would stop a fake clock
 	resp, err := e.ahead()
 	e.ahead = nil
 	if err != nil {
