@@ -41,7 +41,8 @@ type Config struct {
 	Retention history.Retention
 	// Rate limits the bytes per second that a base backup reads; 0 means no limit.
 	Rate int64
-	// ScaleRate raises Rate to what a base backup needs to finish in a quarter of BaseInterval.
+	// ScaleRate raises Rate to what a base backup needs to finish in a quarter of BaseInterval,
+	// and lifts it for a timeline's first.
 	ScaleRate bool
 	// BaseInterval is the longest time between base backups; 0 means DefaultBaseInterval.
 	BaseInterval time.Duration

@@ -26,9 +26,16 @@ const (
 )
 
 // baseRate returns the bytes per second at which to read a base backup, or 0 for no limit.
-func (a *agent) baseRate(ctx context.Context) int64 {
-	if !a.ScaleRate || a.Rate == 0 {
+//
+// A timeline restores nothing until its first base backup is complete, so only a rate that the user
+// gave limits that one. It cannot crowd out requests: it has one page in flight in the whole
+// cluster, which queues with the scans, apart from point reads and writes.
+func (a *agent) baseRate(ctx context.Context, first bool) int64 {
+	switch {
+	case !a.ScaleRate || a.Rate == 0:
 		return a.Rate
+	case first:
+		return 0
 	}
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
@@ -53,7 +60,7 @@ func (m *maintainer) takeBase(ctx context.Context, previous []format.Part) (form
 	if err != nil {
 		return format.Object{}, err
 	}
-	rate := m.baseRate(ctx)
+	rate := m.baseRate(ctx, m.newest.To == 0)
 	if len(drafted) == 0 {
 		m.Logger.Info("starting a base backup", "bytes_per_second", rate)
 	} else {

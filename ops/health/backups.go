@@ -126,7 +126,7 @@ func (s *Report) backupAdvice() (backups, restores string) {
 		case b.Behind:
 			steps = append(steps, fmt.Sprintf("check the log of the backup agent %s", b.Agent))
 		case b.Base.IsZero():
-			steps = append(steps, fmt.Sprintf("wait for the base backup to %s, or restart its agent with a higher --rate", b.Target))
+			steps = append(steps, fmt.Sprintf("wait for the base backup to %s, which is fastest if its agent has no --rate", b.Target))
 		case b.Problem != "":
 			steps = append(steps, fmt.Sprintf("check %s with flotilla backup verify", b.Target))
 		}

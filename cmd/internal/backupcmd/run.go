@@ -89,7 +89,7 @@ func runCommand(a *cli.App) *cobra.Command {
 	flags.DurationVar(&f.baseInterval, "base-interval", agent.DefaultBaseInterval,
 		"longest time between two base backups")
 	flags.Var(&f.rate, "rate",
-		"bytes per second that a base backup reads (0: no limit); the default grows with the data")
+		"bytes per second that a base backup reads (0: no limit); the default grows with the data, and does not limit a timeline's first")
 	flags.BoolVar(&f.once, "once", false, "exit as soon as the present is restorable")
 	flags.DurationVar(&f.every, "every", humanize.Day, "with --once: the time until the next run")
 	flags.DurationVar(&f.logInterval, "log-interval", agent.DefaultLogInterval,
