@@ -19,6 +19,7 @@ const (
 // followMode reacts to the cluster's mode and to promotions. It closes checked after its first
 // attempt, and returns only with an error.
 func (t *tenure) followMode(ctx context.Context, checked chan<- struct{}) error {
+	notes := siteNotes{tenure: t}
 	for poll := 0; ; poll++ {
 		before := t.modes.Record().GetReinstated()
 		_, err := t.modes.Read(ctx) // the renewal of the record reports a failure
@@ -33,6 +34,7 @@ func (t *tenure) followMode(ctx context.Context, checked chan<- struct{}) error 
 			t.update(func() { t.wanted = max(t.wanted, hlc.Timestamp(r.GetVersion())) })
 			t.wakeLog.Give()
 		}
+		notes.refresh(ctx)
 		if poll == 0 {
 			close(checked)
 		}

@@ -66,7 +66,7 @@ func (b *Backup) LastLoad(ctx context.Context) (last Load, err error) {
 	return last, err
 }
 
-// WriteNote stores a Fork, a Retention, a Step or a Load.
+// WriteNote stores a Fork, a Retention, a Step, a Load or a Demotion.
 func (b *Backup) WriteNote(ctx context.Context, note fmt.Stringer) error {
 	return b.put(ctx, note.String(), fmt.Appendf(nil, "%v %s\n", note, b.ID()))
 }
@@ -101,7 +101,8 @@ func IsNote(name string) bool {
 	_, load := parseNote(loadPrefix, name)
 	_, doubt := parseNote(doubtPrefix, name)
 	_, promotion := parseNote(promotionPrefix, name)
-	return promotion || fork || retention || clock || doubt || step || load
+	_, demotion := parseNote(demotionPrefix, name)
+	return promotion || demotion || fork || retention || clock || doubt || step || load
 }
 
 type noteFields [3]uint64

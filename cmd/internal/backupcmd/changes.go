@@ -34,7 +34,8 @@ each change then takes effect exactly once. Discard the changes after the last p
 output begins where the log does. If any change is missing, the command fails and says why.
 
 After a standby was promoted, the output ends at the promotion's version. Pass that version to
---after to list the writes that the promotion lost. See docs/guide/changes.md.`
+--after to list the writes that the promotion lost. The standard error then names the lost changes
+of users, and says whether the list is complete. See docs/guide/changes.md.`
 
 const timestampBytes = 8
 
@@ -116,10 +117,20 @@ func (f *feed) run(ctx context.Context) (err error) {
 	}
 	if err == nil && f.firstCopy {
 		err = f.printCopy(ctx)
+	} else if err == nil {
+		err = cmp.Or(f.checkStart(ctx), f.checkKeyspace(ctx))
 	}
 	if err != nil {
 		return err
 	}
+	since := f.tail.At
+	if err := f.printLog(ctx); err != nil || !f.tail.PastPromotion {
+		return err
+	}
+	return f.finishLosses(ctx, since)
+}
+
+func (f *feed) printLog(ctx context.Context) (err error) {
 	var key []byte
 	byVersion := func(r *rows.Row) {
 		key = append(binary.BigEndian.AppendUint64(key[:0], uint64(r.Timestamp)), r.Key...)
@@ -163,11 +174,14 @@ func (f *feed) printCopy(ctx context.Context) error {
 	if snapshot.Doubt != "" {
 		f.app.Logf("warning: %s", snapshot.Doubt)
 	}
+	t.Timeline, t.At = snapshot.Timeline, snapshot.At
+	if err := f.checkKeyspace(ctx); err != nil {
+		return err
+	}
 	state, err := snapshot.Open(ctx, t.Options)
 	if err != nil {
 		return err
 	}
-	t.Timeline = state.Timeline
 	fmt.Fprintln(f.out, `{"reset":true}`)
 	if err = rows.Each(state.Rows(ctx, t.Options.Spans[0]), f.printRow); err == nil {
 		f.printPosition(state.At)

@@ -53,7 +53,7 @@ func (f *feed) seek(ctx context.Context) (err error) {
 	at := promotions[t.Timeline]
 	t.PastPromotion = at != 0 && t.At >= at && !f.follow
 	if t.PastPromotion {
-		f.app.Logf("a standby took over at version %d, and lacks these changes; the list is complete once the old primary is offline and its backup has caught up", uint64(at))
+		f.app.Logf("a standby took over at version %d, and lacks these changes", uint64(at))
 	}
 	return err
 }
