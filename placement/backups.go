@@ -208,7 +208,10 @@ func (d *Driver) addBackupStatus(reply *adminpb.StatusReply) {
 	if reply.Mode.GetRecord().GetStandby() != nil {
 		return // its own backups wait, and its restore lasts until the promotion
 	}
-	reply.Backups, reply.Restores = d.backups(), d.restores()
+	reply.Restores = d.restores()
+	if !meta.InDrill(reply.Mode) { // a drill is not backed up
+		reply.Backups = d.backups()
+	}
 	for _, s := range reply.Backups {
 		name := meta.BackupTarget(s.GetRecord())
 		if s.GetBehind() {

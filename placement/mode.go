@@ -34,6 +34,9 @@ func modeProblems(s *adminpb.ModeStatus) []finding.Entry {
 		return []finding.Entry{problem(finding.ModeUnfinished, 0, "a restore holds the cluster offline: if it is not running, run it again")}
 	case r.Unfinished():
 		return []finding.Entry{problem(finding.ModeUnfinished, 0, "not all ranges are %s yet: finish the change with flotilla mode %[1]s", name)}
+	case r.GetDemoted() && r.GetSeenPromotion() <= r.GetVoidPromotion():
+		// The standby fails its own check from the moment at which it commits to the promotion.
+		return []finding.Entry{problem(finding.ModeUnfinished, 0, "a switch has taken the cluster offline, but its standby has not reported taking over, so both sites may be offline: if flotilla standby promote is not running, run it again, and check that this cluster's backup agent runs")}
 	}
 	return nil
 }

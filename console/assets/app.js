@@ -222,8 +222,10 @@ function watchHealth() {
   show(null, 'Connecting');
   poll('/api/status', {
     every: 3000,
-    onData({ health, mode, cluster_id: id }) {
-      render(modeBanner, mode && ui.notice('warn', `The cluster is ${mode.summary}.`));
+    onData({ health, mode, findings, cluster_id: id }) {
+      const drill = findings?.some((f) => f.kind === 'drill');
+      const state = mode?.summary ?? (drill && 'a standby in a drill, whose writes will be undone');
+      render(modeBanner, state && ui.notice('warn', `The cluster is ${state}.`));
       ui.cluster.id = id || ui.cluster.id;
       render(clusterSlot, ui.clusterLabel());
       show({ healthy: 'ok', degraded: 'warn' }[health] ?? 'bad', health[0].toUpperCase() + health.slice(1));

@@ -102,6 +102,24 @@ groups:
           summary: "The standby {{ $labels.job }} is behind, has stopped, or lacks its first copy."
           runbook: "Run `flotilla health` there, which names the cause."
           runbook_url: https://github.com/flotilla-kv/flotilla/blob/main/docs/operate/monitoring.md#runbook
+      - alert: FlotillaDrillNotEnded
+        expr: max by (job) (flotilla_standby_drill) > 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "The standby {{ $labels.job }} is still in a drill, and does not follow the primary."
+          runbook: "End the drill with `flotilla standby run --replace`."
+          runbook_url: https://github.com/flotilla-kv/flotilla/blob/main/docs/operate/monitoring.md#runbook
+      - alert: FlotillaPromotedWithoutBackup
+        expr: max by (job) (flotilla_promoted_without_backup) > 0
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }} has been promoted, and has no backup."
+          runbook: "Run `flotilla backup init` and `flotilla backup run` for it."
+          runbook_url: https://github.com/flotilla-kv/flotilla/blob/main/docs/operate/monitoring.md#runbook
       - alert: FlotillaMetricsMissing
         expr: absent(up{job=~".*flotilla.*"})
         for: 5m

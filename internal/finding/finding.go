@@ -50,6 +50,8 @@ const (
 	StuckLock       Kind = "stuck_lock"
 	Saturated       Kind = "cpu" // a node uses all its cores itself
 	BackupFailing   Kind = "backup_failing"
+	NoBackup        Kind = "no_backup"
+	Drill           Kind = "drill"
 	Mode            Kind = "mode"
 	NodeWarning     Kind = "node_warning"
 	BusyClient      Kind = "busy_client"
@@ -116,6 +118,8 @@ var definitions = []definition{
 	{StuckLock, Warning, ""},
 	{Saturated, Warning, `add cores or nodes; "flotilla hot --ranges" shows which ranges cause the load`},
 	{BackupFailing, Warning, "fix the error, and the backup's agent will continue"},
+	{NoBackup, Warning, "run flotilla backup init and flotilla backup run for this cluster"},
+	{Drill, Warning, "end the drill with flotilla standby run --replace, which undoes its writes"},
 	{Mode, Warning, "flotilla mode shows who set it, and how to reopen the cluster"},
 	{NodeWarning, Warning, ""},
 	{BusyClient, Note, "if that is not intended, stop it, or limit each user with the nodes' --user-rate"},

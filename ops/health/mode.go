@@ -9,6 +9,9 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
 
+// DrillWarning describes a standby that a drill has opened.
+const DrillWarning = "a drill has opened this standby, so it does not follow or protect the primary"
+
 // Mode is the cluster's mode, and its JSON form.
 type Mode struct {
 	Mode   string    `json:"mode"`
@@ -19,6 +22,7 @@ type Mode struct {
 	Finished bool     `json:"finished"`
 	Version  uint64   `json:"version,omitempty,string"`
 	Demoted  bool     `json:"demoted,omitempty"`
+	Drill    bool     `json:"drill,omitempty"`
 	Standby  *Standby `json:"standby,omitempty"`
 	Summary  string   `json:"summary"`
 }
@@ -39,7 +43,7 @@ func DescribeMode(status *adminpb.ModeStatus) *Mode {
 	m := &Mode{
 		Mode: r.GetWanted().GetMode().Name(), Reason: r.GetWanted().GetReason(),
 		SetBy: r.GetSetBy(), Finished: !r.Unfinished(), Version: r.GetVersion(),
-		Demoted: r.GetDemoted(), Summary: r.GetWanted().Summary(),
+		Demoted: r.GetDemoted(), Drill: meta.InDrill(status), Summary: r.GetWanted().Summary(),
 	}
 	if r.GetSetMillis() != 0 {
 		m.SetAt = time.UnixMilli(r.GetSetMillis()).UTC()
@@ -76,7 +80,16 @@ func (s *Standby) summary() string {
 	return text
 }
 
-func (s *Report) addMode(status *adminpb.ModeStatus) {
+// addMode adds only warnings: scripts wait for the health check to pass after any promotion, before
+// they use the cluster or start its backup.
+func (s *Report) addMode(reply *adminpb.StatusReply) {
+	status := reply.GetMode()
+	if meta.InDrill(status) {
+		s.addWarning(finding.Drill, DrillWarning, false)
+	}
+	if meta.PromotedWithoutBackup(reply) {
+		s.addWarning(finding.NoBackup, "the cluster has been promoted and has no backup, so its data is unprotected", false)
+	}
 	if status.GetRecord().Restricted() {
 		s.Mode = DescribeMode(status)
 		s.addWarning(finding.Mode, "the cluster is "+s.Mode.Summary, false)

@@ -155,7 +155,7 @@ func newReport(r *adminpb.StatusReply, found availability) *Report {
 	s.addSupport(r.GetNodes())
 	s.addMovements(r)
 	s.addBackups(r)
-	s.addMode(r.GetMode())
+	s.addMode(r)
 	s.addAvailability(found)
 	s.classify(r.GetReady())
 	s.diagnose()

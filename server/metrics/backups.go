@@ -8,6 +8,8 @@ import (
 // backups emits the driver's view of backups and restores.
 func (e Emitter) backups(s *adminpb.StatusReply) {
 	e.mode(s.GetMode())
+	e.Flag("promoted_without_backup", "Whether the cluster has taken over from a primary, and has no backup of its own.",
+		meta.PromotedWithoutBackup(s))
 	e.Gauge("restores_unfinished", "Restores that are running or were interrupted.",
 		float64(len(s.GetRestores())))
 	for _, b := range s.GetBackups() {
@@ -29,6 +31,8 @@ func (e Emitter) mode(s *adminpb.ModeStatus) {
 		float64(r.GetWanted().GetMode()))
 	e.Flag("cluster_mode_unfinished", "Whether a change of mode is running or was interrupted.",
 		r.Unfinished())
+	e.Flag("standby_drill", "Whether a drill has opened this standby, so that it does not follow the primary.",
+		meta.InDrill(s))
 	if r.GetStandby() != nil {
 		e.Gauge("standby_lag_seconds", "Age of a standby's data, or of its unfinished first copy. It keeps growing while no process runs.",
 			float64(s.GetLagMillis())/1000)

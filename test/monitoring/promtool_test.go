@@ -131,6 +131,8 @@ func scenarios() []scenario {
 		{"stopped standby", 16, series{
 			"flotilla_cluster_mode": "2", "flotilla_cluster_mode_unfinished": "0", "flotilla_standby_healthy": "0",
 		}, "StandbyUnhealthy"},
+		{"forgotten drill", 61, series{"flotilla_standby_drill": "1"}, "DrillNotEnded"},
+		{"unprotected primary", 11, series{"flotilla_promoted_without_backup": "1"}, "PromotedWithoutBackup"},
 		{"interrupted restore", 61, series{"flotilla_restores_unfinished": "1"}, "RestoreUnfinished"},
 		{"disk filling", 11, series{"flotilla_disk_free_bytes": "10"}, "DiskFilling"},
 		{"disk full", 2, series{"flotilla_store_read_only": "1"}, "DiskFull"},

@@ -11,6 +11,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/finding"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/health"
 	"github.com/flotilla-kv/flotilla/ops/mode"
@@ -105,6 +106,9 @@ func showMode(ctx context.Context, a *cli.App, c ops.Conn) error {
 	fmt.Fprintln(a.Stdout, m.Summary)
 	if m.SetBy != "" {
 		fmt.Fprintf(a.Stdout, "set by %s at %s UTC\n", m.SetBy, m.SetAt.Format(time.DateTime))
+	}
+	if m.Drill {
+		fmt.Fprintf(a.Stdout, "%s: %s\n", health.DrillWarning, finding.Drill.Remedy())
 	}
 	if r := status.GetMode().GetRecord(); r.Restricted() {
 		if m.Finished {
