@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/backup/target"
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 )
@@ -24,6 +26,8 @@ const (
 	chunkBytes = 16 << 20
 	// PollInterval is the pause after Tail.Next has found nothing new.
 	PollInterval = 250 * time.Millisecond
+	// ListInterval is the least time between polls of a bucket, where each listing costs money.
+	ListInterval = time.Second
 	// A polling Tail looks for the timeline's end after this many empty polls, and distrusts the
 	// target's hints after that many.
 	pollsPerCheck   = 20
@@ -39,6 +43,7 @@ type Tail struct {
 	// AtLeast is a position that the next chunk must reach.
 	AtLeast hlc.Timestamp
 	// Polls allows Next to overlook new files and errors for a while, which makes it cheaper.
+	// Next then also waits until a bucket may be listed again.
 	Polls bool
 	// PastPromotion also reads the versions that a promoted standby lacks.
 	PastPromotion bool
@@ -46,6 +51,7 @@ type Tail struct {
 
 	files      []format.Object // listed, and ordered by To
 	emptyPolls int
+	polled     time.Time
 }
 
 // Chunk holds all versions from a position up to End. It never divides a transaction.
@@ -133,6 +139,13 @@ func (t *Tail) read(
 
 // list leaves files that continue the position, or none. It fails if there never will be any.
 func (t *Tail) list(ctx context.Context) (err error) {
+	if _, free := t.Backup.Target().(*target.Dir); t.Polls && !free {
+		//lint:allow clock paces real network requests
+		if err := ctxtime.Sleep(ctx, ListInterval-time.Since(t.polled)); err != nil {
+			return err
+		}
+		t.polled = time.Now() //lint:allow clock as above
+	}
 	logs := t.Backup.Logs
 	if t.emptyPolls++; t.Polls && t.emptyPolls%pollsPerListing != 0 {
 		logs = t.Backup.RecentLogs

@@ -72,7 +72,7 @@ func (r *run) awaitDeletions(ctx context.Context, b *format.Backup, at hlc.Times
 			return err
 		}
 		r.o.report(Progress{Step: "waiting for the running backup"})
-		if err := ctxtime.Sleep(ctx, pollInterval); err != nil {
+		if err := ctxtime.Sleep(ctx, history.ListInterval); err != nil {
 			return err
 		}
 	}

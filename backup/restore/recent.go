@@ -62,7 +62,7 @@ func (r *run) resolveRecent(
 			break
 		}
 		r.o.report(Progress{Step: "waiting for the running backup"})
-		if err := ctxtime.Sleep(ctx, pollInterval); err != nil {
+		if err := ctxtime.Sleep(ctx, history.ListInterval); err != nil {
 			return 0, err
 		}
 	}
