@@ -7,5 +7,6 @@
 // derive their exit codes and the console its HTTP statuses.
 //
 // A Conn does not repeat a call that failed. Only the caller knows whether that is safe, and how
-// long to keep trying.
+// long to keep trying. Retry repeats an idempotent call, and Final lists the errors on which every
+// tool gives up (retry.go).
 package ops

@@ -35,12 +35,6 @@ func Errorf(kind error, format string, args ...any) error {
 	return &kindError{fmt.Sprintf(format, args...), []error{kind}}
 }
 
-// Transient reports whether repeating an idempotent call may cure err.
-func Transient(err error) bool {
-	return errors.Is(err, client.ErrUnavailable) ||
-		errors.Is(err, client.ErrUnknownOutcome) && !errors.Is(err, client.ErrInternal)
-}
-
 // StatusError converts the error of an RPC, whose code status.Code still returns afterwards. Other
 // errors, and those that are already converted, are returned unchanged.
 func StatusError(err error) error {

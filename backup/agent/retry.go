@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/ops"
@@ -49,17 +48,9 @@ func (e gaveUpError) Unwrap() error { return e.error }
 
 // final reports whether an error calls for something other than a retry.
 func final(err error) bool {
-	for _, kind := range []error{
-		errConflict, ErrStopped, ErrBusy, ErrPaused, ops.ErrRefused, ops.ErrUnsupported,
-		client.ErrDenied, client.ErrInvalid, client.ErrClosed, client.ErrClusterReplaced,
-	} {
-		if errors.Is(err, kind) {
-			return true
-		}
-	}
 	_, broken := errors.AsType[*brokenError](err)
 	_, gaveUp := errors.AsType[gaveUpError](err)
-	return broken || gaveUp
+	return broken || gaveUp || ops.Final(err, errConflict, ErrStopped, ErrBusy, ErrPaused)
 }
 
 // retry calls try until it succeeds, its error is final or ctx ends. what completes "cannot".

@@ -11,7 +11,6 @@ import (
 
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/client"
-	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/ops"
@@ -22,8 +21,7 @@ import (
 )
 
 const (
-	// retryDelay is the pause before a request is repeated.
-	retryDelay = 100 * time.Millisecond
+	retryDelay = ops.RetryDelay
 	// pollInterval is the pause between reads while waiting for another process.
 	pollInterval = 250 * time.Millisecond
 )
@@ -41,18 +39,11 @@ func newCluster(c *client.Client, timeout time.Duration) *cluster {
 	return &cluster{conn, record.New(c), mode.New(conn), semaphore.NewWeighted(1)}
 }
 
-// retry repeats an idempotent call while the cluster is unavailable, until the timeout.
+// retry is ops.Retry for a cluster.
 func retry[T any](
 	ctx context.Context, c *cluster, call func(context.Context) (T, error),
 ) (T, error) {
-	ctx, cancel := c.Limit(ctx)
-	defer cancel()
-	for {
-		result, err := call(ctx)
-		if !ops.Transient(err) || ctxtime.Sleep(ctx, retryDelay) != nil {
-			return result, err
-		}
-	}
+	return ops.Retry(ctx, c.Conn, call)
 }
 
 // callAdmin is ops.Call with retries.

@@ -20,8 +20,6 @@ import (
 const (
 	// ownerGone is how long a marker must go without a renewal before its restore counts as killed.
 	ownerGone = 2*record.RenewEvery + time.Second
-	// stopTimeout limits the last write of a restore that fails.
-	stopTimeout = 2 * time.Second
 	// maxMarkedPrefix is the length to which a marker shortens its destination. Destinations that
 	// differ only after it count as overlapping.
 	maxMarkedPrefix = 4 << 10
@@ -117,7 +115,7 @@ func (c *cluster) interrupted(ctx context.Context, m *marker, o *Options) ([]*ma
 				continue
 			}
 			if first, seen := revisions[other.Name]; seen && first != other.Revision {
-				return nil, other.stillRunning()
+				return nil, other.StillRunning()
 			}
 			revisions[other.Name], waiting = other.Revision, true
 		}
@@ -129,10 +127,6 @@ func (c *cluster) interrupted(ctx context.Context, m *marker, o *Options) ([]*ma
 			return nil, err
 		}
 	}
-}
-
-func (m *marker) stillRunning() error {
-	return ops.Errorf(client.ErrConflict, "%s is still running (%s): wait for it to end, or stop it", m.Subject(), m.Owner)
 }
 
 // findEarlier decides how the restore relates to interrupted ones. It resumes one with the same
@@ -177,7 +171,8 @@ func (r *run) findEarlier(ctx context.Context) error {
 func (r *run) claim(ctx context.Context) error {
 	c, m := r.cluster, r.marker
 	inherited := m.Revision != 0
-	if err := c.store(ctx, m); err != nil {
+	r.holder = record.NewHolder(c.Conn, m.Header)
+	if err := r.holder.Put(ctx, m.encode()); err != nil {
 		return err
 	}
 	for _, other := range r.superseded {
@@ -192,70 +187,28 @@ func (r *run) claim(ctx context.Context) error {
 			continue
 		}
 		if !inherited { // otherwise the marker still stands for incomplete data
-			err = c.remove(ctx, m)
+			err = r.holder.Remove(ctx)
 		}
-		return errors.Join(other.stillRunning(), err)
+		return errors.Join(other.StillRunning(), err)
 	}
 	return err
 }
 
-// store writes the marker, unless another process has changed it.
-func (c *cluster) store(ctx context.Context, m *marker) error {
+// encode returns the marker as it is stored.
+func (m *marker) encode() record.Restore {
 	m.State, _ = json.Marshal(m.state) // cannot fail for these types
-	return c.change(ctx, m, func(ctx context.Context) error {
-		stored, err := c.records.PutRestore(ctx, m.Restore)
-		if err == nil {
-			m.Revision = stored.Revision
-		}
-		return err
-	})
+	return m.Restore
 }
 
-// remove deletes the marker, unless another process has changed it.
-func (c *cluster) remove(ctx context.Context, m *marker) error {
-	return c.change(ctx, m, func(ctx context.Context) error {
-		return c.records.RemoveRestore(ctx, m.Name, m.Revision)
-	})
-}
-
-// change retries a compare-and-swap, which may conflict with an attempt whose reply was lost.
-func (c *cluster) change(ctx context.Context, m *marker, swap func(context.Context) error) error {
-	_, err := retry(ctx, c, func(ctx context.Context) (struct{}, error) {
-		err := swap(ctx)
-		if errors.Is(err, client.ErrConflict) {
-			var stored record.Restore
-			if stored, err = c.records.Restore(ctx, m.Name); err == nil {
-				if stored.Owner != m.Owner {
-					return struct{}{}, (&marker{Restore: stored}).stillRunning()
-				}
-				m.Revision = stored.Revision
-				err = swap(ctx)
-			}
-		}
-		if errors.Is(err, client.ErrNotFound) {
-			err = ops.Errorf(client.ErrConflict, "another command has abandoned or superseded this restore")
-		}
-		return struct{}{}, err
-	})
-	return err
-}
-
-// renew keeps the marker fresh until ctx ends. It fails if another process has taken the marker.
-func (c *cluster) renew(ctx context.Context, m *marker) error {
-	for ctxtime.Sleep(ctx, record.RenewEvery) == nil {
-		if err := c.store(ctx, m); errors.Is(err, client.ErrConflict) {
-			return err
-		}
-	}
-	return nil
-}
-
-// stop notes in the marker that its restore has ended without finishing.
-func (c *cluster) stop(ctx context.Context, m *marker) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), stopTimeout)
-	defer cancel()
+// stopped is the change for record.Holder.Stop: the restore has ended without finishing.
+func (m *marker) stopped(last *record.Restore) {
 	m.state.Stopped = true
-	_ = c.store(ctx, m) // without it, the next run only waits longer
+	*last = m.encode()
+}
+
+// remove deletes the marker of another run, unless a third has taken it over.
+func (c *cluster) remove(ctx context.Context, m *marker) error {
+	return record.NewHolder(c.Conn, m.Header).Remove(ctx)
 }
 
 // Abandon removes the marker of the interrupted or incomplete restore to a destination, so that the

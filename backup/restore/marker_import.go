@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
@@ -52,8 +51,9 @@ func MarkImport(
 	} else if len(all) >= maxImportMarkers {
 		err = fmt.Errorf("%w: %d other imports or restores are unfinished", ops.ErrRefused, len(all))
 	}
+	holder := record.NewHolder(to.Conn, m.Header)
 	if err == nil {
-		err = to.store(ctx, m)
+		err = holder.Put(ctx, m.encode())
 	}
 	if errors.Is(err, ops.ErrRefused) || errors.Is(err, client.ErrConflict) {
 		im.Note(fmt.Sprintf("flotilla health will not report an interruption of this import: %v", err))
@@ -61,31 +61,19 @@ func MarkImport(
 	} else if err != nil {
 		return err
 	}
-	renewing, done := context.WithCancel(ctx)
-	var group sync.WaitGroup
-	group.Go(func() { _ = to.renew(renewing, m) }) // fails only if the marker was taken over
-	err = load(ctx)
-	done()
-	group.Wait()
-	if err != nil {
-		to.release(ctx, m)
+	renew := func(ctx context.Context) error {
+		_ = holder.Renew(ctx) // the import continues if its marker is taken over
+		return nil
+	}
+	if err := record.RenewDuring(ctx, record.RenewEvery, renew, load); err != nil {
+		m.Owner = "" // so that the health check fails at once
+		holder.Stop(ctx, m.stopped)
 		return err
 	}
-	if err := to.remove(ctx, m); !errors.Is(err, client.ErrConflict) {
+	if err := holder.Remove(ctx); !errors.Is(err, client.ErrConflict) {
 		return err
 	}
 	return nil
-}
-
-// release is like stop, but also gives up the ownership, so that the health check fails at once.
-func (c *cluster) release(ctx context.Context, m *marker) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), stopTimeout)
-	defer cancel()
-	m.state.Stopped = true
-	if c.store(ctx, m) == nil { // which also learns the revision of a cancelled renewal
-		m.Owner = ""
-		_ = c.store(ctx, m) // without it, the health check fails half a minute later
-	}
 }
 
 // AbandonImports removes the markers of all bulk imports that are not running, and names them.

@@ -17,13 +17,9 @@ func (r *Result) Complete() bool { return len(r.Missing) == 0 && !r.Incomplete }
 // until an administrator accepts the data or replaces it.
 func (r *run) finish(ctx context.Context) error {
 	if r.result.Complete() {
-		return r.cluster.remove(ctx, r.marker)
+		return r.holder.Remove(ctx)
 	}
-	// This learns the revision of a cancelled renewal, which only the owner can.
-	if err := r.cluster.store(ctx, r.marker); err != nil {
-		return err
-	}
-	return r.cluster.store(ctx, r.marker.asIncomplete(r.o.IncompleteAdvice()))
+	return r.holder.Put(ctx, r.marker.asIncomplete(r.o.IncompleteAdvice()).encode())
 }
 
 // asIncomplete returns the marker that outlives the restore.

@@ -6,12 +6,11 @@ import (
 	"errors"
 	"fmt"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/backup/history"
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/ops"
+	"github.com/flotilla-kv/flotilla/ops/record"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -23,6 +22,7 @@ type run struct {
 	sameCluster bool // the backup is of the destination
 	sourceID    string
 	marker      *marker
+	holder      *record.Holder // of the marker, once it is claimed
 	superseded  []*marker
 	standby     *standby // set if this is its first copy
 
@@ -203,19 +203,15 @@ func (r *run) write(ctx context.Context) error {
 	if r.o.Began != nil {
 		r.o.Began(r.result)
 	}
-	group, running := errgroup.WithContext(ctx)
-	renewing, done := context.WithCancel(running)
-	group.Go(func() error { return r.cluster.renew(renewing, r.marker) })
-	group.Go(func() error {
-		defer done()
-		if err := r.prepare(running); err != nil {
+	work := func(ctx context.Context) error {
+		if err := r.prepare(ctx); err != nil {
 			return err
 		}
-		return r.load(running)
-	})
-	err := group.Wait()
+		return r.load(ctx)
+	}
+	err := record.RenewDuring(ctx, record.RenewEvery, r.holder.Renew, work)
 	if err == nil && r.standby != nil {
-		r.cluster.stop(ctx, r.marker) // it stays until the promotion
+		r.holder.Stop(ctx, r.marker.stopped) // it stays until the promotion
 		return nil
 	}
 	if err == nil {
@@ -224,7 +220,7 @@ func (r *run) write(ctx context.Context) error {
 	if err == nil {
 		return r.reopen(ctx, "restored")
 	}
-	r.cluster.stop(ctx, r.marker)
+	r.holder.Stop(ctx, r.marker.stopped)
 	switch {
 	case ctx.Err() != nil:
 		err = ops.Errorf(context.Cause(ctx), "interrupted")

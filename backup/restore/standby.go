@@ -6,10 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"slices"
 	"time"
-
-	"golang.org/x/sync/errgroup"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/backup/history"
@@ -18,6 +15,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/mode"
+	"github.com/flotilla-kv/flotilla/ops/record"
 	"github.com/flotilla-kv/flotilla/placement/meta"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -76,7 +74,9 @@ func RunStandby(
 			return err
 		case s.superseded(ctx):
 			continue
-		case needsAdministrator(err):
+		case errors.Is(err, client.ErrClusterReplaced):
+			return fmt.Errorf("%w; to make the new cluster a standby, start this command again", err)
+		case history.Ended(err), ops.Final(err, client.ErrTooLarge, client.ErrConflict):
 			if history.Ended(err) {
 				err = fmt.Errorf("%w; bring back any missing files, continue with flotilla standby run --replace, or open the cluster with flotilla standby promote --as-is", err)
 			}
@@ -87,12 +87,6 @@ func RunStandby(
 		_ = s.update(ctx, func(r *metapb.StandbyRecord) { r.Error = meta.OneLine(err.Error()) })
 		_ = ctxtime.Sleep(ctx, time.Second) // serve notices the end of ctx
 	}
-}
-
-func needsAdministrator(err error) bool {
-	return history.Ended(err) || slices.ContainsFunc([]error{
-		client.ErrInvalid, client.ErrTooLarge, client.ErrDenied, client.ErrConflict, ops.ErrRefused,
-	}, func(kind error) bool { return errors.Is(err, kind) })
 }
 
 // superseded reports whether another process has changed the mode since this one last saw it.
@@ -113,7 +107,7 @@ func (s *standby) update(ctx context.Context, edit func(*metapb.StandbyRecord)) 
 
 // release gives up the record, so that the next process need not wait, and stores why.
 func (s *standby) release(ctx context.Context, failure error) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), stopTimeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), record.StopTimeout)
 	defer cancel()
 	if s.mode.Owns() && s.progress() != nil {
 		_ = s.mode.Release(ctx, func(r *metapb.ModeRecord) {
@@ -183,36 +177,28 @@ func (s *standby) checkBackup() error {
 
 // renewing runs work, and meanwhile shows that this process is alive, once it owns the record.
 func (s *standby) renewing(ctx context.Context, work func(context.Context) error) error {
-	group, ctx := errgroup.WithContext(ctx)
-	working, done := context.WithCancel(ctx)
-	group.Go(func() error {
-		defer done()
-		return work(ctx)
-	})
-	group.Go(func() error {
-		for ctxtime.Sleep(working, standbyRenewEvery) == nil {
-			if s.mode.Owns() && s.progress() != nil && !s.mode.Record().Unfinished() {
-				if err := s.renew(ctx); errors.Is(err, mode.ErrSuperseded) {
-					return err
-				}
-			}
-		}
-		return nil
-	})
-	return group.Wait()
+	return record.RenewDuring(ctx, standbyRenewEvery, s.renew, work)
 }
 
+// renew fails only if no later renewal can succeed. An idle standby sends no other requests.
 func (s *standby) renew(ctx context.Context) error {
+	if !s.mode.Owns() || s.progress() == nil || s.mode.Record().Unfinished() {
+		return nil
+	}
 	var now hlc.Timestamp
 	if s.writing.TryAcquire(1) { // keeps the snapshot of an idle standby readable
 		defer s.writing.Release(1)
 		now, _ = s.now(ctx)
 	}
-	return s.update(ctx, func(r *metapb.StandbyRecord) {
+	err := s.update(ctx, func(r *metapb.StandbyRecord) {
 		if r.Applied == r.Target {
 			r.Snapshot = max(r.Snapshot, uint64(now))
 		}
 	})
+	if ops.Final(err, mode.ErrSuperseded) {
+		return err
+	}
+	return nil
 }
 
 // takeOver fences all earlier writers. If fresh is not nil, it replaces the standby's progress.

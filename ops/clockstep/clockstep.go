@@ -39,7 +39,8 @@ type step struct {
 	owner   string
 	by      time.Duration
 	timeout time.Duration
-	marker  record.Restore // as last read or written
+	holder  *record.Holder // nil until the marker has been read
+	marked  bool           // a marker exists
 	earlier *progress
 
 	passed bool           // the step is for time that has passed
@@ -78,13 +79,14 @@ func (s *step) run(ctx context.Context, last adminpb.SyncPhase) (keys int, err e
 	}
 	// Never cancel from here on: one node may have stepped, and the others must wait until they do.
 	_, err = s.phase(ctx, last)
-	if err != nil || s.marker.Revision == 0 {
+	if err != nil || !s.marked {
 		return keys, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, s.timeout)
-	defer cancel()
-	return keys, record.New(s.c).RemoveRestore(ctx, markerName, 0)
+	// The step has used up the progress of every run, whichever owns the marker.
+	return keys, record.NewHolder(s.conn(), record.Header{Name: markerName}).Remove(ctx)
 }
+
+func (s *step) conn() ops.Conn { return ops.Conn{Client: s.c, Timeout: s.timeout} }
 
 // stop gives up the marker's ownership. If there is a checkpoint, the pause is left to time out:
 // every node's clock has then passed the checkpoint's version before the next write with a TTL.
@@ -94,15 +96,13 @@ func (s *step) stop(ctx context.Context) {
 	if _, err := record.New(s.c).Restore(ctx, markerName); errors.Is(err, client.ErrNotFound) {
 		_, _ = s.phase(ctx, adminpb.SyncPhase_SYNC_PHASE_CANCEL)
 	}
-	if m := s.marker; m.Owner == s.owner {
-		m.Owner = ""
-		_ = s.store(ctx, m)
+	if s.holder != nil {
+		s.holder.Stop(ctx, func(last *record.Restore) { last.Owner = "" })
 	}
 }
 
 func (s *step) phase(ctx context.Context, p adminpb.SyncPhase) (now client.Version, err error) {
-	reply, err := ops.Call(ctx, ops.Conn{Client: s.c, Timeout: s.timeout},
-		adminpb.ClockClient.SyncClock,
+	reply, err := ops.Call(ctx, s.conn(), adminpb.ClockClient.SyncClock,
 		&adminpb.SyncClockRequest{Id: s.id, Phase: p, StepMillis: s.by.Milliseconds()})
 	return client.Version(reply.GetNow()), err
 }
@@ -131,27 +131,19 @@ func (s *step) prepare(ctx context.Context) (keys int, err error) {
 	if err := s.load(ctx, paused, r.GetCorrectedMillis()); err != nil {
 		return 0, err
 	}
-	g, ctx := errgroup.WithContext(ctx)
-	done := make(chan struct{})
-	g.Go(func() (err error) {
-		defer close(done)
+	err = record.RenewDuring(ctx, renewEvery, s.renew, func(ctx context.Context) (err error) {
 		keys, err = s.extendAll(ctx, paused)
 		return err
 	})
-	g.Go(func() error {
-		for {
-			select {
-			case <-done:
-				return nil
-			case <-time.After(renewEvery):
-			}
-			if _, err := s.phase(ctx, adminpb.SyncPhase_SYNC_PHASE_RENEW); err != nil {
-				return err
-			}
-		}
-	})
-	err = g.Wait()
 	return keys, err
+}
+
+// renew extends the pause first, so that a replaced run leaves the marker to its successor.
+func (s *step) renew(ctx context.Context) error {
+	if _, err := s.phase(ctx, adminpb.SyncPhase_SYNC_PHASE_RENEW); err != nil {
+		return err
+	}
+	return s.holder.Renew(ctx)
 }
 
 func (s *step) extendAll(ctx context.Context, paused client.Version) (keys int, err error) {

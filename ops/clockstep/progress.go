@@ -67,14 +67,16 @@ func (c checkpoint) announces(key []byte, expires time.Time) bool {
 }
 
 // load reads the checkpoints of earlier runs. corrected is the time of the last correction.
-func (s *step) load(ctx context.Context, paused client.Version, corrected int64) (err error) {
+func (s *step) load(ctx context.Context, paused client.Version, corrected int64) error {
 	ctx, cancel := context.WithTimeout(ctx, s.timeout)
 	defer cancel()
-	s.marker, err = record.New(s.c).Restore(ctx, markerName)
+	m, err := record.New(s.c).Restore(ctx, markerName)
 	if err != nil && !errors.Is(err, client.ErrNotFound) {
 		return err
 	}
-	if s.earlier = unfinished(s.marker, corrected); s.earlier == nil {
+	m.Name, m.Owner = markerName, s.owner
+	s.holder, s.marked = record.NewHolder(s.conn(), m.Header), err == nil
+	if s.earlier = unfinished(m, corrected); s.earlier == nil {
 		s.earlier = &progress{Destination: []byte("\xff" + markerName), Since: paused}
 	}
 	for _, c := range s.earlier.Runs {
@@ -142,7 +144,7 @@ func (s *step) announce(ctx context.Context, batch []move, at client.Version) er
 	overtaken := func(c checkpoint) bool {
 		return c.By <= next.By && bytes.Compare(c.Last, next.First) < 0
 	}
-	p, m := *s.earlier, s.marker
+	p, m := *s.earlier, record.Restore{}
 	p.Runs = append(slices.DeleteFunc(slices.Clone(p.Runs), overtaken), next)
 	for {
 		m.State, _ = json.Marshal(p) // cannot fail for these types
@@ -158,16 +160,8 @@ func (s *step) announce(ctx context.Context, batch []move, at client.Version) er
 	if s.passed {
 		m.Advice = "check the system clocks, and run flotilla clock advance again"
 	}
-	return s.store(ctx, m)
-}
-
-func (s *step) store(ctx context.Context, m record.Restore) (err error) {
-	ctx, cancel := context.WithTimeout(ctx, s.timeout)
-	defer cancel()
-	if m, err = record.New(s.c).PutRestore(ctx, m); err == nil {
-		s.marker = m
-	}
-	return err
+	s.marked = true
+	return s.holder.Put(ctx, m)
 }
 
 // Forget removes the marker of an interrupted run once the cluster time is not behind. If the

@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/ops"
 )
@@ -103,7 +104,8 @@ func (b *batch) flush(ctx context.Context) error {
 		s, err := b.m.run(ctx, b.m.id.Apply(b.events))
 		switch {
 		case ops.Transient(err), errors.Is(err, keyspace.ErrFenced),
-			errors.Is(err, keyspace.ErrQuota):
+			errors.Is(err, keyspace.ErrQuota), errors.Is(err, client.ErrClusterReplaced),
+			errors.Is(err, client.ErrDenied): // a new snapshot would not help
 			return err
 		case err != nil:
 			if s, statusErr := b.m.status(ctx); statusErr == nil {

@@ -25,7 +25,6 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
-	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
@@ -74,15 +73,11 @@ func (s *Switch) Read(ctx context.Context) (*adminpb.ModeStatus, error) {
 		return nil, errBusy(err)
 	}
 	defer s.busy.Release(1)
-	for {
-		status, err := s.records.Mode(ctx)
-		if err == nil {
-			s.record.Store(status.GetRecord())
-		}
-		if !ops.Transient(err) || ctxtime.Sleep(ctx, 100*time.Millisecond) != nil {
-			return status, err
-		}
+	status, err := ops.Retry(ctx, s.conn, s.records.Mode)
+	if err == nil {
+		s.record.Store(status.GetRecord())
 	}
+	return status, err
 }
 
 func errBusy(cause error) error {
@@ -205,7 +200,7 @@ func (s *Switch) write(ctx context.Context, owner string, edit func(*metapb.Mode
 		}
 		// Within one epoch, the record changes only by its holder's progress, or by a write of
 		// this process whose reply was lost.
-		status, err := s.records.Mode(ctx)
+		status, err := ops.Retry(ctx, s.conn, s.records.Mode)
 		if err != nil {
 			return err
 		}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/browse"
 	"github.com/flotilla-kv/flotilla/proto/activitypb"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -34,8 +35,10 @@ const (
 // is safe for concurrent use.
 //
 // Its methods return gRPC status errors: Unavailable if no node answers, Unimplemented if all nodes
-// are too old, and PermissionDenied or InvalidArgument.
+// are too old, and PermissionDenied or InvalidArgument. If another cluster has taken over the
+// addresses, the error matches client.ErrClusterReplaced.
 type Observer struct {
+	admin     ops.Caller // may be nil
 	conns     clienthook.Connections
 	listLocks func(context.Context) (*Locks, error)
 
@@ -49,6 +52,7 @@ type Observer struct {
 func New(c *client.Client) *Observer {
 	b := browse.New(c)
 	return &Observer{
+		admin:     c,
 		conns:     clienthook.ConnectionsOf(c),
 		listLocks: func(ctx context.Context) (*Locks, error) { return ListLocks(ctx, c, b, nil) },
 	}
@@ -92,6 +96,13 @@ func (o *Observer) members(ctx context.Context) (membership, error) {
 	addrs := slices.Concat([]string{o.last.entry}, o.conns.Addresses(), o.last.addresses())
 	o.mu.Unlock()
 	m, addr, err := race(ctx, o.conns, addrs, listMembers)
+	if err != nil && rank(err) == 0 && o.admin != nil {
+		// Only the client can tell a replaced cluster from one that is down.
+		_, why := ops.Call(ctx, o.admin, adminpb.AdminClient.Status, &adminpb.StatusRequest{})
+		if errors.Is(why, client.ErrClusterReplaced) {
+			return m, why
+		}
+	}
 	if err != nil {
 		return m, clusterError(err)
 	}

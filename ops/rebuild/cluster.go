@@ -71,7 +71,5 @@ func (r *Cluster) Finish(
 	if plan.GetAbandoned() && !SystemServes(s) {
 		return nil // if there is a marker, the status shows it once range 1 serves
 	}
-	ctx, cancel := r.Limit(ctx)
-	defer cancel()
-	return record.New(r.Client).RemoveRestore(ctx, markerName(plan), 0)
+	return record.NewHolder(r.Conn, record.Header{Name: markerName(plan)}).Remove(ctx)
 }

@@ -2,17 +2,12 @@ package rebuild
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/flotilla-kv/flotilla/client"
-	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/recovery"
@@ -36,27 +31,23 @@ func markerName(plan *adminpb.RecoveryPlan) string {
 
 // Marker writes the restore marker of one plan. It does nothing for a plan without a backup.
 type Marker struct {
-	r     *Cluster
-	plan  *adminpb.RecoveryPlan
-	owner string
+	plan   *adminpb.RecoveryPlan
+	header record.Header
+	holder *record.Holder
 }
 
 // NewMarker returns a plan's marker, which it does not store.
 func (r *Cluster) NewMarker(plan *adminpb.RecoveryPlan) *Marker {
-	return &Marker{r: r, plan: plan, owner: record.NewOwner()}
+	header := record.Header{Name: markerName(plan), Owner: record.NewOwner()}
+	holder := record.NewHolder(r.Conn, header)
+	holder.Shared = true // runs of one plan can overlap safely
+	return &Marker{plan, header, holder}
 }
 
-// put updates the marker. Any run may take it over, because runs of one plan can overlap safely.
-func (m *Marker) put(ctx context.Context, owner string, create bool) error {
+// Create stores the marker. It fails with ops.ErrRefused if the cluster cannot have another one.
+func (m *Marker) Create(ctx context.Context) error {
 	if m.plan.GetBackup() == nil {
 		return nil
-	}
-	ctx, cancel := m.r.Limit(ctx)
-	defer cancel()
-	records, name := record.New(m.r.Client), markerName(m.plan)
-	old, err := records.Restore(ctx, name)
-	if err != nil && (!create || !errors.Is(err, client.ErrNotFound)) {
-		return err
 	}
 	stored := proto.CloneOf(m.plan)
 	if proto.Size(stored) > record.MaxState {
@@ -66,38 +57,22 @@ func (m *Marker) put(ctx context.Context, owner string, create bool) error {
 	if err != nil {
 		return err
 	}
-	_, err = records.PutRestore(ctx, record.Restore{
-		Header:      record.Header{Name: name, Owner: owner, Revision: old.Revision},
+	return m.holder.Put(ctx, record.Restore{
+		Header:      m.header,
 		Description: "the spans of recovery plan " + m.plan.GetId(),
 		Advice:      "finish the recovery: " + m.plan.GetCommand(),
 		At:          hlc.Timestamp(m.plan.GetBackup().GetCheckpoint()), State: state,
 	})
-	return err
 }
-
-// Create stores the marker. It fails with ops.ErrRefused if the cluster cannot have another one.
-func (m *Marker) Create(ctx context.Context) error { return m.put(ctx, m.owner, true) }
-
-// releaseTimeout limits the last write of a run that fails.
-const releaseTimeout = 2 * time.Second
 
 // RenewDuring renews the marker while work runs. Failed renewals are ignored, because they decide
 // only whether the status says "in progress" or "interrupted".
 func (m *Marker) RenewDuring(ctx context.Context, work func() error) error {
-	renewing, stop := context.WithCancel(ctx)
-	var renewer sync.WaitGroup
-	renewer.Go(func() {
-		for ctxtime.Sleep(renewing, record.RenewEvery) == nil {
-			_ = m.put(renewing, m.owner, false)
-		}
-	})
-	err := work()
-	stop()
-	renewer.Wait()
+	err := record.RenewDuring(ctx, record.RenewEvery,
+		func(ctx context.Context) error { _ = m.holder.Renew(ctx); return nil },
+		func(context.Context) error { return work() })
 	if err != nil {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseTimeout)
-		defer cancel()
-		_ = m.put(ctx, "", false)
+		m.holder.Stop(ctx, func(last *record.Restore) { last.Owner = "" })
 	}
 	return err
 }

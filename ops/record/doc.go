@@ -21,6 +21,9 @@
 //     conflicts, and the record names the caller as its owner.
 //   - client.ErrDenied, client.ErrInvalid and ops.ErrRefused: retrying does not help.
 //
+// A Holder does all this for a marker: it claims it, renews it, recovers from lost replies, and
+// releases it. The backup agent has its own rules, because its record also detects a rollback.
+//
 // Owning a record is not a lock. It keeps a second process from doing the same work, but a process
 // that has lost its record learns so only at its next write.
 //

@@ -2,11 +2,9 @@ package record
 
 import (
 	"context"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/placement/meta"
@@ -30,12 +28,10 @@ func (s *Store) PutMode(
 		Change: &adminpb.BackupRecordsRequest_PutMode{PutMode: next},
 		Expect: r.GetHeader().GetRevision(),
 	}
-	for {
-		_, err := s.call(ctx, "write the cluster's mode", request)
-		if !ops.Transient(err) || ctxtime.Sleep(ctx, 100*time.Millisecond) != nil {
-			return next, err
-		}
-	}
+	_, err := ops.Retry(ctx, ops.Conn{}, func(ctx context.Context) (any, error) {
+		return s.call(ctx, "write the cluster's mode", request)
+	})
+	return next, err
 }
 
 // CheckModes returns an ops.ErrRefused if any node lacks support for modes. Otherwise it reports

@@ -2,11 +2,11 @@ package clustercmd
 
 import (
 	"context"
-	"errors"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
+	"github.com/flotilla-kv/flotilla/ops"
 )
 
 // poll passes the placement driver's replies to check, until that is done or fails. While the
@@ -21,7 +21,7 @@ func poll[Reply any](
 			if done, err := check(reply); done || err != nil {
 				return err
 			}
-		} else if ctx.Err() != nil || !errors.Is(err, client.ErrUnavailable) {
+		} else if ctx.Err() != nil || !ops.Transient(err) {
 			return err
 		}
 		if ctxtime.Sleep(ctx, interval) != nil {

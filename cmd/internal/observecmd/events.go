@@ -2,7 +2,6 @@ package observecmd
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -10,10 +9,10 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/eventkind"
+	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/observe"
 )
 
@@ -128,7 +127,7 @@ func followEvents(
 		switch {
 		case ctx.Err() != nil:
 			return nil
-		case errors.Is(err, client.ErrUnavailable):
+		case ops.Transient(err):
 			all = &observe.Events{}
 			all.Missing = []observe.MissingNode{{Text: observe.Escape(err.Error())}}
 		case err != nil:

@@ -2,7 +2,6 @@ package observecmd
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -17,6 +16,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/finding"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/health"
 	"github.com/flotilla-kv/flotilla/ops/observe"
 )
@@ -131,7 +131,7 @@ func refreshTop(
 		switch {
 		case ctx.Err() != nil:
 			return nil
-		case errors.Is(err, client.ErrUnavailable):
+		case ops.Transient(err):
 			fmt.Fprintf(&page, "%s  %s\n", time.Now().Format(time.TimeOnly), observe.Escape(err.Error()))
 		case err != nil:
 			return err
