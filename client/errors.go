@@ -48,9 +48,9 @@ var (
 	// also matches ErrUnknownOutcome.
 	ErrInternal = errors.New("internal error")
 	// ErrClusterReplaced means that a different cluster now responds at the client's addresses, and
-	// no node of the original one does. It appears as the cause of an ErrUnavailable or
-	// ErrUnknownOutcome, and it ends watches and sessions. Open a new client, and discard all
-	// versions obtained from this one.
+	// no node of the original one does, or that the cluster is a demoted primary or a standby. It
+	// appears as the cause of an ErrUnavailable or ErrUnknownOutcome, and it ends watches and
+	// sessions. Open a new client, and discard all versions obtained from this one.
 	ErrClusterReplaced = errors.New("the cluster was replaced")
 	// ErrClosed means that the client was closed.
 	ErrClosed = errors.New("client closed")
@@ -198,6 +198,8 @@ func failure(verb string, key []byte, r *kv.Response, cause error) error {
 	}
 	if cause != nil {
 		detail = strings.TrimSuffix(causeText(cause)+"; last error: "+detail, "; last error: ")
+	} else if r.Demoted() {
+		cause = ErrClusterReplaced
 	}
 	return &Error{Verb: verb, Key: key, Kind: kindOf(r.Code), Detail: detail, Cause: cause}
 }

@@ -34,7 +34,7 @@ func (w *watcher) request() *pb.WatchCreateRequest {
 }
 
 // authorize checks the watch against the current users and roles, and returns the keyspace's
-// status. It waits for a leader. The error is either a denial or the end of the stream.
+// status. It waits for a leader. The error is a denial, errDemoted or the end of the stream.
 func (w *watcher) authorize(ctx context.Context) (*pb.StatusResponse, error) {
 	s, now := w.session.s, &pb.StatusResponse{}
 	err := s.retryQuery(ctx, func() error {

@@ -277,6 +277,7 @@ func retryIdempotent[Req, Resp any](
 		case err != nil && ctx.Err() != nil:
 			return resp, endedError(ctx)
 		case errors.Is(err, rpctypes.ErrGRPCNoLeader) && requiresLeader(ctx),
+			errors.Is(err, errDemoted),
 			code != codes.Unavailable && code != codes.DeadlineExceeded &&
 				!errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests):
 			return resp, err

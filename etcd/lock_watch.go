@@ -71,7 +71,9 @@ func (w *localWatch) Send(r *pb.WatchResponse) error {
 		}
 	}
 	if r.Canceled && !w.done {
-		if w.done = true; r.CompactRevision == 0 {
+		if w.done = true; r.CancelReason == errDemoted.Error() {
+			w.err = errDemoted
+		} else if r.CompactRevision == 0 {
 			w.err = status.Error(codes.Unknown, r.CancelReason)
 		}
 	}

@@ -184,6 +184,9 @@ func (s *Server) attempt(
 		return nil, interrupted(ctx, err)
 	}
 	s.terms.observe(head, resp)
+	if resp.Demoted() {
+		s.dismiss(ctx)
+	}
 	return resp, nil
 }
 

@@ -369,7 +369,9 @@ func toEtcdError(r *kv.Response) error {
 	case kv.CodeOverloaded:
 		return rpctypes.ErrGRPCRequestTooManyRequests
 	case kv.CodeReadOnly:
-		if r.RefusedByMode() {
+		if r.Demoted() {
+			return errDemoted
+		} else if r.RefusedByMode() {
 			return status.Error(codes.Unavailable, "flotilla: "+r.Message)
 		}
 		return rpctypes.ErrGRPCNoSpace

@@ -198,7 +198,8 @@ func (ws *watchSession) create(r *pb.WatchCreateRequest) error {
 	w.cancel = cancel
 	now, denied := w.authorize(ctx)
 	memoryOf(ctx).keep(0) // an idle stream holds none of the budget for messages
-	if denied != nil && !isDenial(denied) {
+	demoted := errors.Is(denied, errDemoted)
+	if denied != nil && !isDenial(denied) && !demoted {
 		cancel()
 		return denied
 	}
@@ -239,6 +240,8 @@ func (ws *watchSession) create(r *pb.WatchCreateRequest) error {
 	if refused != "" {
 		idle.Release()
 		cancel()
+		ws.failed = ws.failed || demoted
+		defer ws.endIfUseless()
 		return ws.stream.Send(&pb.WatchResponse{
 			Header: header, WatchId: noWatch, Created: true, Canceled: true, CancelReason: refused,
 		})
@@ -439,6 +442,9 @@ func (s *Server) queryWithRetry(ctx context.Context, head []byte, m, into proto.
 func (s *Server) retryQuery(ctx context.Context, query func() error) error {
 	for {
 		err := query()
+		if errors.Is(err, errDemoted) {
+			return err
+		}
 		switch status.Code(err) {
 		case codes.Unavailable, codes.ResourceExhausted, codes.DeadlineExceeded, codes.Canceled:
 		default:

@@ -32,6 +32,8 @@ type watchMux struct {
 	previous bool
 	// authDigest identifies the users and roles at the start. It is set before began is closed.
 	authDigest int64
+	// demoted means that no other mux would work either. It is set before ended.
+	demoted bool
 	// acknowledged is the highest revision that this port has returned for a write. A wait for it
 	// that times out resets it.
 	acknowledged atomic.Int64
@@ -112,6 +114,10 @@ func (h *watchMuxes) join(ctx context.Context, w *watcher) (revision int64, err 
 			return revision, nil
 		}
 		h.leave(b, w)
+		if b.demoted {
+			h.s.dismiss(ctx)
+			return 0, errDemoted
+		}
 	}
 }
 
@@ -193,9 +199,12 @@ func (b *watchMux) run(ctx context.Context) {
 	err := b.s.cfg.Backend.Watch(ctx, b.head, kv.KeyspaceEnd(b.head), previous, changed)
 	if err != nil && ctx.Err() == nil && !errors.Is(err, errAuthChanged) {
 		if !errors.Is(err, errLoaded) { // which recurs for as long as a restore runs
-			b.s.cfg.Logger.Warn("restarting the watch on a keyspace", "error", err)
 			// If the keyspace was removed and its range is gone, this creates it again.
-			_, _ = b.s.queryStatus(ctx, b.head)
+			_, refusal := b.s.queryStatus(ctx, b.head)
+			if b.demoted = errors.Is(refusal, errDemoted); b.demoted {
+				return
+			}
+			b.s.cfg.Logger.Warn("restarting the watch on a keyspace", "error", err)
 		}
 		pause := time.NewTimer(retryDelay)
 		defer pause.Stop()

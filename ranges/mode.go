@@ -193,7 +193,14 @@ func (s *state) refuseByMode(req *kv.Request, key []byte) *kv.Response {
 }
 
 // modeError returns a refusal. While the cluster is offline, clients retry it unless it is final.
+// It always is if another cluster is the primary.
 func (s *state) modeError(final bool) *kv.Response {
+	if s.mode.Demoted() {
+		return &kv.Response{
+			Code: kv.CodeReadOnly, Count: kv.ByMode, RetryAfterMillis: kv.RetryNever,
+			Message: fmt.Sprintf("the cluster is %s: connect to the primary, or see flotilla mode", s.mode.Summary()),
+		}
+	}
 	resp := unavailable("the cluster is " + s.mode.Summary() + ": see flotilla mode")
 	if final || !s.offline() {
 		resp.Code, resp.Count = kv.CodeReadOnly, kv.ByMode

@@ -119,7 +119,7 @@ func (d *connMux) register(raw net.Conn, c *sniffedConn, http bool) {
 	if http {
 		origin.Protocol = d.HTTPProtocol
 	}
-	c.local = Addr{Addr: raw.LocalAddr(), Client: d.Activity.Connect(origin)}
+	c.local = Addr{Addr: raw.LocalAddr(), Client: d.Activity.Connect(origin), conn: raw}
 	if d.Connect != nil {
 		c.local.State, c.release = d.Connect(raw)
 	}

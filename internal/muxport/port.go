@@ -24,6 +24,8 @@ const (
 	idleTimeout = 2 * time.Minute
 	// drainGrace lets in-flight messages arrive between the steps of a drain.
 	drainGrace = 100 * time.Millisecond
+	// dismissGrace lets the calls of a dismissed connection send their errors.
+	dismissGrace = 500 * time.Millisecond
 )
 
 // Port describes what a port serves.
@@ -155,12 +157,27 @@ type Addr struct {
 	net.Addr
 	tls *tls.ConnectionState // set if the HTTP server cannot see the encryption
 
+	conn      net.Conn
+	dismissed atomic.Bool
+
 	Client *activity.Client
 	State  any // see Port.Connect
 }
 
 // Unwrap returns the address that the listener gave to the connection.
 func (a *Addr) Unwrap() net.Addr { return a.Addr }
+
+// Dismiss closes a client's connection shortly, so that the client looks up the cluster's name
+// again. gRPC clients keep a connection whatever its calls return, and the gRPC server cannot send
+// GOAWAY on just one. Dismiss ignores a peer that is nil, or not from a Port.
+func Dismiss(p *peer.Peer) {
+	if p == nil {
+		return
+	}
+	if a, ok := p.LocalAddr.(*Addr); ok && !a.dismissed.Swap(true) {
+		time.AfterFunc(dismissGrace, func() { _ = a.conn.Close() })
+	}
+}
 
 // PeerOf describes the client of an HTTP request as gRPC would.
 func PeerOf(r *http.Request) *peer.Peer {

@@ -64,6 +64,11 @@ func (r *Response) IsFirstAbort() bool { return r.Count == FirstAbort }
 // RefusedByMode reports whether the cluster's mode, and not a full disk, has refused a request.
 func (r *Response) RefusedByMode() bool { return r.Code == CodeReadOnly && r.Count == ByMode }
 
+// Demoted reports whether a demoted primary or a standby has refused a request.
+func (r *Response) Demoted() bool {
+	return r.Code == CodeReadOnly && r.RetryAfterMillis == RetryNever
+}
+
 // RunAgain reports whether the procedure of a VerbRun request is incomplete.
 func (r *Response) RunAgain() bool { return r.Count > 0 }
 

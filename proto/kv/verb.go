@@ -145,6 +145,10 @@ const ReserveBlind = 2
 // ByMode, as the Count of a CodeReadOnly response, means that the cause is the cluster's mode.
 const ByMode = 1
 
+// RetryNever, as the RetryAfterMillis of such a response, means that another cluster is the
+// primary. Clients that do not know this fail the call too, because CodeReadOnly is final.
+const RetryNever = 1<<32 - 1
+
 // WasAborted is a value for the Count of a CodeLocked response. It means that the transaction
 // already has an abort record.
 const WasAborted = 1

@@ -22,3 +22,16 @@ func (r *ModeRecord) Unfinished() bool { return r.GetWanted() != nil && r.GetVer
 func (r *ModeRecord) Restricted() bool {
 	return r.Unfinished() || r.GetWanted().GetMode() != Mode_MODE_READ_WRITE
 }
+
+// The reasons for which a cluster is offline while another one serves its clients. They are stored,
+// and are all that a range knows of this, so they must never be reworded.
+const (
+	ReasonDemoted = "its standby has taken over"
+	ReasonStandby = "it is a standby"
+)
+
+// Demoted reports whether another cluster is the primary, so that clients should not wait.
+func (m *RangeMode) Demoted() bool {
+	return m.GetMode() == Mode_MODE_OFFLINE &&
+		(m.Reason == ReasonDemoted || m.Reason == ReasonStandby)
+}

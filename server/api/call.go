@@ -1,7 +1,9 @@
 package api
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -59,6 +61,11 @@ type call struct {
 	cancel  context.CancelFunc // set by start
 	key     []byte             // the first key, for the slow-request log
 	keys    int
+
+	foreign   bool       // another cluster has issued the request's versions; see cluster.go
+	ifDemoted apipb.Code // replaces UNAVAILABLE if the cluster is demoted
+	demoted   bool       // set by end: the caller should connect again
+	sent      bool       // the response's header has been sent
 }
 
 // begin authenticates a call. The caller must call end, even after an error.
@@ -157,6 +164,10 @@ func (c *call) end(err error) (e *apipb.Error) {
 	c.client.End(1)
 	if err != nil {
 		e = errorOf(err)
+	}
+	if c.demoted = errors.Is(err, client.ErrClusterReplaced); c.demoted && !e.GetMaybeApplied() {
+		// Clients repeat an unavailable call on a new connection, which may reach the primary.
+		e = errorf(cmp.Or(c.ifDemoted, apipb.Code_UNAVAILABLE), "%v", err).pb
 	}
 	code, rec := e.GetCode(), c.s.cfg.Activity
 	c.m.codes[code].Add(1)

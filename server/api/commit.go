@@ -3,6 +3,7 @@ package api
 import (
 	"bytes"
 	"cmp"
+	"errors"
 	"slices"
 	"time"
 
@@ -61,12 +62,12 @@ func (c *call) commitIf(
 	}
 	version, queue, err := c.runner.CommitRemote(c.ctx, t, func(tx *client.Tx) error {
 		c.env.forget()
-		if err := checkLists(tx, lists); err != nil {
+		if err := c.checkLists(tx, lists); err != nil {
 			return err
 		}
 		return c.buffer(tx, r)
 	})
-	if err != nil && rec != nil {
+	if err != nil && rec != nil && !errors.Is(err, client.ErrClusterReplaced) {
 		var recorded bool
 		if failure := errorOf(err); r.SingleUseId {
 			refused := failure.Code == apipb.Code_CONFLICT && queue == nil
@@ -115,6 +116,9 @@ func (c *call) checkCommit(r *apipb.CommitRequest) (*clienthook.RemoteTxn, []kv.
 	t := &clienthook.RemoteTxn{Snapshot: hlc.Timestamp(r.Snapshot)}
 	var err error
 	if t.Reads, err = checksOf(r.ReadKeys, r.ReadSpans); err != nil {
+		return nil, nil, err
+	}
+	if err := c.checkCommitOrigin(r); err != nil {
 		return nil, nil, err
 	}
 	if t.Retry, err = c.s.decodeRetry(r.RetryToken); err != nil {
@@ -241,7 +245,7 @@ func (c *call) checkConditions(tx *client.Tx, all []*apipb.Condition) error {
 			return err
 		}
 		for i, r := range results {
-			if !holds(group[i], r) {
+			if !holds(group[i], r) || c.foreign && group[i].GetVersion() != 0 {
 				return conditionFailed(index, keys[i], r.Version)
 			}
 			index, size = index+1, size+len(r.Value)

@@ -19,7 +19,7 @@ func (c *call) deleteRange(r *apipb.DeleteRangeRequest) (*apipb.DeleteRangeRespo
 		err = c.start(1)
 	}
 	if err == nil {
-		err = c.checkVersion("the snapshot", r.Snapshot)
+		err = c.checkSnapshot("the snapshot", r.Snapshot)
 	}
 	if err != nil {
 		return nil, err
@@ -33,10 +33,12 @@ func (c *call) deleteRange(r *apipb.DeleteRangeRequest) (*apipb.DeleteRangeRespo
 		c.s.cfg.OnRangeDeleted(c.caller.Name(), c.from.Addr.String(), span.Key, span.End,
 			int(resp.Count))
 	}
-	if err != nil {
+	if err != nil && resp.Count > 0 {
 		e := errorOf(err)
-		e.MaybeApplied = e.MaybeApplied || resp.Count > 0
+		e.MaybeApplied = true
 		return nil, callError{e}
+	} else if err != nil {
+		return nil, err
 	}
 	return &apipb.DeleteRangeResponse{
 		Deleted:  uint64(resp.Count),

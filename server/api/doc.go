@@ -11,6 +11,7 @@
 //
 //   - read.go, commit.go, watch.go, delete_range.go, session.go: the calls
 //   - grpc.go, http.go, http_keys.go, http_text.go: the transports
+//   - cluster.go: versions that another cluster has issued
 //   - browser.go: the guards against web pages
 //   - memory.go: what a call reserves from the node's budget
 //

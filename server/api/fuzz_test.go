@@ -21,14 +21,15 @@ func FuzzToken(f *testing.F) {
 		s, purpose := &Server{}, []byte("purpose")
 		want := token{numbers: [3]uint64{n, n / 3, 1}, keys: [][]byte{append(key, 0)}}
 		text := s.encodeToken(purpose, want)
-		if got, ok := s.decodeToken(purpose, text); !ok || !reflect.DeepEqual(got, want) {
+		if got, ok := decodeToken(s.cfg.Cluster, purpose, text); !ok || !reflect.DeepEqual(got, want) {
 			t.Errorf("%v decodes to %v, %v", want, got, ok)
 		}
-		if _, ok := s.decodeToken(nil, text); ok {
+		if _, ok := decodeToken(s.cfg.Cluster, nil, text); ok {
 			t.Error("the token serves another purpose")
 		}
-		s.decodeToken(purpose,
-			base64.RawURLEncoding.EncodeToString(append(payload, s.checksum(purpose, payload)...)))
+		decodeToken(s.cfg.Cluster, purpose,
+			base64.RawURLEncoding.EncodeToString(
+				append(payload, checksum(s.cfg.Cluster, purpose, payload)...)))
 	})
 }
 

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/flotilla-kv/flotilla/internal/membudget"
+	"github.com/flotilla-kv/flotilla/internal/muxport"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
 	"github.com/flotilla-kv/flotilla/rpc"
@@ -63,6 +64,10 @@ func (s *Server) serveGRPC(m *method, stream grpc.ServerStream) error {
 	if e == nil {
 		return nil
 	}
+	if c.demoted {
+		muxport.Dismiss(from)
+	}
+	stream.SetTrailer(s.cluster) // after a header, gRPC's retry policies would not apply
 	trailers := metadata.Pairs("flotilla-code", e.Code.String(),
 		"flotilla-maybe-applied", strconv.FormatBool(e.MaybeApplied))
 	if e.Code == apipb.Code_CONDITION_FAILED {
@@ -82,6 +87,9 @@ func (s *Server) serveGRPC(m *method, stream grpc.ServerStream) error {
 
 func (c *call) runGRPC(stream grpc.ServerStream) error {
 	request, err := c.receive()
+	if err == nil {
+		err = c.noteOrigin(metadata.ValueFromIncomingContext(c.ctx, clusterKey))
+	}
 	if err != nil {
 		return err
 	}
@@ -121,6 +129,10 @@ func (c *call) sendGRPC(stream grpc.ServerStream, m proto.Message) error {
 	data, err := proto.Marshal(m)
 	if err != nil {
 		return err
+	}
+	if !c.sent {
+		c.sent = true
+		_ = stream.SetHeader(c.s.cluster) // if it fails, so does SendMsg
 	}
 	out := c.claim.Hold(&framecodec.Raw{Data: data})
 	if c.send != nil { // only a stream's later messages can block

@@ -41,12 +41,12 @@ type httpCall struct {
 	r     *http.Request
 	query url.Values
 	text  bool // JSON has keys and values as text instead of base64
-	sent  bool // the header has been sent
 }
 
 // serveHTTP routes a request. It does not use http.ServeMux, which redirects paths with "..".
 func (s *Server) serveHTTP(w http.ResponseWriter, r *http.Request) {
 	protectResponse(w.Header())
+	w.Header()[clusterHeader] = s.cluster[clusterKey]
 	path, versioned := strings.CutPrefix(r.URL.Path, "/v1/")
 	reads := r.Method == http.MethodGet || r.Method == http.MethodHead
 	m, err := s.method(path), s.refuseWebPage(r)
@@ -107,11 +107,15 @@ func (s *Server) runHTTP(
 	c, err := s.begin(ctx, m, from)
 	h := &httpCall{call: c, w: w, r: r}
 	if err == nil {
+		err = c.noteOrigin(r.Header[clusterHeader])
+	}
+	if err == nil {
 		err = run(h)
 	}
 	if e := c.end(err); e != nil && !h.sent {
-		if m.streams() && e.Code == apipb.Code_OVERLOADED && r.ProtoMajor == 1 {
-			w.Header().Set("Connection", "close") // which is most of a watch's memory
+		// The connection is most of a watch's memory.
+		if c.demoted || m.streams() && e.Code == apipb.Code_OVERLOADED && r.ProtoMajor == 1 {
+			w.Header().Set("Connection", "close")
 		}
 		writeError(w, e)
 	} else if e != nil && c.send != nil {

@@ -51,9 +51,9 @@ func parseTags(header []string, weak bool) (l tagList) {
 	return l
 }
 
-// matches reports whether the list includes a key's version, which is 0 for a missing key.
-func (l tagList) matches(version uint64) bool {
-	return version != 0 && (l.any || slices.Contains(l.versions, version))
+// matches reports whether a list includes a key's version, which is 0 for a missing key.
+func (c *call) matches(l tagList, version uint64) bool {
+	return version != 0 && (l.any || !c.foreign && slices.Contains(l.versions, version))
 }
 
 // listCondition is a condition of a write that apipb.Condition cannot express.
@@ -87,13 +87,13 @@ func (h *httpCall) conditions(key []byte) (all []*apipb.Condition, lists []listC
 }
 
 // checkLists reads the keys of the conditions in the write's transaction, as the caller.
-func checkLists(tx *client.Tx, lists []listCondition) error {
+func (c *call) checkLists(tx *client.Tx, lists []listCondition) error {
 	for _, l := range lists {
 		got, err := tx.GetAll(l.key)
 		if err != nil {
 			return err
 		}
-		if l.tags.matches(uint64(got[0].Version)) != l.match {
+		if c.matches(l.tags, uint64(got[0].Version)) != l.match {
 			return conditionFailed(0, l.key, got[0].Version)
 		}
 	}

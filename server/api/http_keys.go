@@ -45,14 +45,15 @@ func (h *httpCall) getKeys() error {
 		return errorf(apipb.Code_NOT_FOUND, "the key %.80q does not exist", key)
 	}
 	row, header := got.Rows[0], h.w.Header()
-	if tags := h.r.Header["If-Match"]; tags != nil && !parseTags(tags, false).matches(row.Version) {
+	tags := h.r.Header["If-Match"]
+	if tags != nil && !h.matches(parseTags(tags, false), row.Version) {
 		return errorf(apipb.Code_CONDITION_FAILED, "If-Match does not hold: the key is at version %d", row.Version)
 	}
 	header.Set("ETag", etag(row.Version))
 	if row.ExpiresMs != 0 {
 		header.Set("Flotilla-Expires-Ms", strconv.FormatUint(row.ExpiresMs, 10))
 	}
-	if parseTags(h.r.Header["If-None-Match"], true).matches(row.Version) {
+	if h.matches(parseTags(h.r.Header["If-None-Match"], true), row.Version) {
 		h.w.WriteHeader(http.StatusNotModified)
 		return nil
 	}

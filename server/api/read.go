@@ -43,7 +43,7 @@ func (c *call) read(r *apipb.ReadRequest) (*apipb.ReadResponse, error) {
 	if parts > maxReadParts {
 		return nil, tooLargef("the read has %d keys and spans, the limit is %d: split it, and pass the first response's snapshot", parts, maxReadParts)
 	}
-	from, err := c.s.startOf(r)
+	from, err := c.startOf(r)
 	if err == nil {
 		err = c.checkRead(r)
 	}
@@ -51,7 +51,7 @@ func (c *call) read(r *apipb.ReadRequest) (*apipb.ReadResponse, error) {
 		err = c.start(max(parts-from.index, 1))
 	}
 	if err == nil {
-		err = c.checkVersion("the snapshot", from.snapshot)
+		err = c.checkSnapshot("the snapshot", from.snapshot)
 	}
 	if err != nil {
 		return nil, err

@@ -13,6 +13,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/client"
@@ -90,6 +91,7 @@ type Server struct {
 	cfg     Config
 	methods []*method
 	text    textEncoding
+	cluster metadata.MD // names the cluster in responses; never modified
 
 	opened chan struct{} // closed when client and env are set
 	client *client.Client
@@ -132,7 +134,8 @@ func newMethod[Request, Response proto.Message](
 func New(cfg Config) *Server {
 	s := &Server{
 		cfg: cfg, text: newTextEncoding(), opened: make(chan struct{}),
-		gates: map[string]*kvservice.Gate{},
+		gates:   map[string]*kvservice.Gate{},
+		cluster: metadata.Pairs(clusterKey, formatCluster(cfg.Cluster)),
 	}
 	s.streams, s.stopStreams = context.WithCancel(context.Background())
 	newMethod(s, "Read", "read", false, (*call).read)

@@ -33,8 +33,8 @@ type token struct {
 	keys    [][]byte
 }
 
-func (s *Server) checksum(purpose, payload []byte) []byte {
-	text := protowire.AppendBytes(binary.BigEndian.AppendUint64(nil, s.cfg.Cluster), purpose)
+func checksum(cluster uint64, purpose, payload []byte) []byte {
+	text := protowire.AppendBytes(binary.BigEndian.AppendUint64(nil, cluster), purpose)
 	sum := sha256.Sum256(append(text, payload...))
 	return sum[:checksumBytes]
 }
@@ -47,16 +47,17 @@ func (s *Server) encodeToken(purpose []byte, t token) string {
 	for _, key := range t.keys {
 		b = protowire.AppendBytes(b, key)
 	}
-	return base64.RawURLEncoding.EncodeToString(append(b, s.checksum(purpose, b)...))
+	return base64.RawURLEncoding.EncodeToString(append(b, checksum(s.cfg.Cluster, purpose, b)...))
 }
 
-func (s *Server) decodeToken(purpose []byte, text string) (t token, ok bool) {
+// decodeToken returns what it could parse, even if the token is not valid in the cluster.
+func decodeToken(cluster uint64, purpose []byte, text string) (t token, ok bool) {
 	b, err := base64.RawURLEncoding.Strict().DecodeString(text)
 	end := len(b) - checksumBytes
-	if err != nil || end < 0 || !bytes.Equal(b[end:], s.checksum(purpose, b[:end])) {
+	if err != nil || end < 0 {
 		return t, false
 	}
-	b = b[:end]
+	b, ok = b[:end], bytes.Equal(b[end:], checksum(cluster, purpose, b[:end]))
 	var n int
 	for i := range t.numbers {
 		if t.numbers[i], n = protowire.ConsumeVarint(b); n < 0 {
@@ -71,7 +72,7 @@ func (s *Server) decodeToken(purpose []byte, text string) (t token, ok bool) {
 		}
 		t.keys = append(t.keys, key)
 	}
-	return t, true
+	return t, ok
 }
 
 const retryPurpose = "retry"
@@ -94,7 +95,7 @@ func (s *Server) decodeRetry(text string) (r clienthook.Retry, err error) {
 	if text == "" {
 		return r, nil
 	}
-	t, ok := s.decodeToken([]byte(retryPurpose), text)
+	t, ok := decodeToken(s.cfg.Cluster, []byte(retryPurpose), text)
 	for _, key := range t.keys {
 		ok = ok && kv.OfUsers(key) && !kv.IsRequestRecord(key)
 	}
@@ -152,7 +153,7 @@ func cursorPurpose(r *apipb.ReadRequest) []byte {
 }
 
 func (s *Server) encodeCursor(r *apipb.ReadRequest, p position) string {
-	t := token{numbers: [3]uint64{p.snapshot, uint64(p.index)}}
+	t := token{numbers: [3]uint64{p.snapshot, uint64(p.index), s.cfg.Cluster}}
 	if p.last != nil {
 		t.keys = [][]byte{p.last}
 	}
@@ -160,11 +161,16 @@ func (s *Server) encodeCursor(r *apipb.ReadRequest, p position) string {
 }
 
 // startOf returns the position at which a request starts.
-func (s *Server) startOf(r *apipb.ReadRequest) (position, error) {
+func (c *call) startOf(r *apipb.ReadRequest) (position, error) {
 	if r.Cursor == "" {
 		return position{snapshot: r.Snapshot}, nil
 	}
-	t, ok := s.decodeToken(cursorPurpose(r), r.Cursor)
+	t, ok := decodeToken(c.s.cfg.Cluster, cursorPurpose(r), r.Cursor)
+	if !ok {
+		if _, intact := decodeToken(t.numbers[2], cursorPurpose(r), r.Cursor); intact || c.foreign {
+			return position{}, errForeign(apipb.Code_VERSION_TOO_OLD)
+		}
+	}
 	p := position{snapshot: t.numbers[0], index: int(min(t.numbers[1], maxElements))}
 	if len(t.keys) > 0 {
 		p.last = t.keys[0]

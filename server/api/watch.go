@@ -75,7 +75,7 @@ func (c *call) admitWatch(r *apipb.WatchRequest) (*openWatch, error) {
 		err = c.start(1)
 	}
 	if err == nil {
-		err = c.checkVersion("after", r.After)
+		err = c.checkSnapshot("after", r.After)
 	}
 	if err != nil {
 		return nil, err
@@ -166,7 +166,7 @@ func (w *openWatch) deliver(b client.Batch) error {
 	if err := w.call.sendBatch(b); err != nil {
 		return err
 	}
-	w.request.After = uint64(b.Version)
+	w.request.After, w.call.ifDemoted = uint64(b.Version), apipb.Code_VERSION_TOO_OLD
 	w.buffered.sent(len(b.Events))
 	return nil
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -18,6 +19,7 @@ func watchCommand(a *cli.App) *cobra.Command {
 	var s cli.SpanFlags
 	var after uint64
 	var progress bool
+	var cluster string
 	cmd := &cobra.Command{
 		Use:   "watch [KEY]",
 		Short: "Stream the changes to a key or span",
@@ -30,7 +32,10 @@ By default the watch starts at the current time. To resume an earlier watch, pas
 "after" field of its last JSON line or, without JSON, the version that it printed when it was
 interrupted. If it stopped partway through a transaction's writes, they are all printed again.
 Nodes retain changes for --gc-window (10 minutes). If the requested changes have been garbage
-collected, the command fails and you must read the keys again.`,
+collected, the command fails and you must read the keys again.
+
+A version is valid only in its own cluster. If a standby may take over, store the cluster's ID from
+flotilla status with the version, and pass it as --cluster.`,
 		Example: `  flotilla kv watch config/main
   flotilla kv watch --prefix job/ -o json
   flotilla kv watch --prefix job/ -o json --after 29413071879176192`,
@@ -55,12 +60,8 @@ collected, the command fails and you must read the keys again.`,
 			if progress && !a.IsJSON() {
 				return cli.Usagef("--progress requires -o json")
 			}
-			var opts []client.WatchOption
-			if after != 0 {
-				opts = append(opts, client.After(client.Version(after)))
-			}
 			last, err := runWatch(cmd.Context(), a, start, end, newEventWriter(a, s.Hex), progress,
-				opts)
+				cluster, client.Version(after))
 			if cmd.Context().Err() != nil { // an interrupt is the normal way to stop
 				if last != 0 && !a.IsJSON() {
 					a.Logf("to resume this watch, use --after %d", last)
@@ -76,6 +77,7 @@ collected, the command fails and you must read the keys again.`,
 	s.Register(cmd, "watch")
 	cmd.Flags().Uint64Var(&after, "after", 0,
 		"start with the first change after this version (0: start now)")
+	cmd.Flags().StringVar(&cluster, "cluster", "", "fail unless the cluster has this ID")
 	cmd.Flags().BoolVar(&progress, "progress", false,
 		"with -o json, print keyless records with the latest --after version while idle")
 	return cmd
@@ -90,19 +92,22 @@ type eventWriter func(w *bufio.Writer, e client.Event, resume client.Version) er
 // outages.
 func runWatch(
 	ctx context.Context, a *cli.App, start, end []byte, write eventWriter, progress bool,
-	opts []client.WatchOption,
+	cluster string, after client.Version,
 ) (last client.Version, err error) {
 	c, release, err := a.Acquire(ctx)
 	if err != nil {
 		return 0, err
 	}
 	defer func() { err = errors.Join(err, release()) }()
+	if cluster != "" && !strings.EqualFold(cluster, c.ClusterID()) {
+		return 0, fmt.Errorf("the cluster's ID is %s, not %s, so it may lack changes that you have seen: read the keys again, or check --endpoints", c.ClusterID(), cluster)
+	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	timeout := time.AfterFunc(a.Timeout, func() { cancel(context.DeadlineExceeded) })
 	defer timeout.Stop()
 	w, clock := bufio.NewWriter(a.Stdout), a.ClusterClock(c)
-	for batch, err := range c.Watch(ctx, start, end, opts...) {
+	for batch, err := range c.Watch(ctx, start, end, client.After(after)) {
 		timeout.Stop()
 		if err != nil {
 			return last, err
