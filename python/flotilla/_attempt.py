@@ -6,6 +6,7 @@ import threading
 from binascii import a2b_base64
 from dataclasses import replace
 
+from ._clusters import differ
 from ._errors import Conflict, InvalidArgument, VersionTooOld
 from ._scan import Scan
 from ._snapshot import Keeper, Snapshot
@@ -15,8 +16,8 @@ from ._types import Json, Row, Span, encode
 class Attempt(Snapshot):
     """The state that a transaction's function shares with the nested ones. A view has one too."""
 
-    def __init__(self, keeper: Keeper, version: int = 0) -> None:
-        super().__init__(keeper, version)
+    def __init__(self, keeper: Keeper, version: int = 0, cluster: str = "") -> None:
+        super().__init__(keeper, version, cluster)
         self.pid = os.getpid()
         self.lock = threading.RLock()  # never held while waiting
         self.ended = self.succeeded = False
@@ -77,7 +78,7 @@ class Attempt(Snapshot):
         self.ended = True
         self.keeper.release(self)
 
-    async def commit(self, retry_token: str, failed: bool) -> None:
+    async def commit(self, retry_token: str, token_cluster: str, failed: bool) -> None:
         """Commit the attempt, or if its function has failed, only validate its reads."""
         self.check_open()
         with self.lock:
@@ -86,6 +87,8 @@ class Attempt(Snapshot):
             raise InvalidArgument("a nested transaction is still running: wait for it to return")
         if self._too_old is not None:
             raise Conflict(f"the transaction took too long: {self._too_old}")
+        if differ(token_cluster, self.cluster):
+            retry_token = ""
         writes = [] if failed else [w for each in self.writes.values() for w in compact(each)]
         if writes or retry_token or (self._needs_validation and (self.keys or self.spans)):
             await self.keeper.transport.commit(
@@ -95,6 +98,7 @@ class Attempt(Snapshot):
                     "read_spans": [span.to_json() for span in self.spans],
                     "writes": writes,
                     "retry_token": retry_token,
+                    "cluster": self.cluster,
                 }
             )
 

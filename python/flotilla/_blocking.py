@@ -148,6 +148,11 @@ class Watch(_Resource):
         return self._core.version
 
     @property
+    def cluster(self) -> str:
+        """The ID of the cluster that has issued version. Store the two together."""
+        return self._core.cluster
+
+    @property
     def closed(self) -> bool:
         """True once the watch or its client has been closed."""
         return self._core.closed
@@ -349,14 +354,23 @@ class Client(_Resource):
         return _run_function(lambda f: self._core._view(f, snapshot), function)
 
     def watch(
-        self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", after: int = 0
+        self,
+        prefix: Data = b"",
+        *,
+        start: Data = b"",
+        end: Data = b"",
+        after: int = 0,
+        cluster: str = "",
     ) -> Watch:
         """Follow every change to the keys that scan would return, once and in version order.
 
         The watch starts before this call returns, or after the given version. To mirror the keys,
-        scan them with snapshot=watch.version first.
+        scan them with snapshot=watch.version first. With a stored version, pass the watch.cluster
+        that was stored with it: any other cluster then raises VersionTooOld.
         """
-        return Watch(run(self._core.watch(prefix, start=start, end=end, after=after)))
+        return Watch(
+            run(self._core.watch(prefix, start=start, end=end, after=after, cluster=cluster))
+        )
 
     def session(self, ttl: Duration = 10.0, *, name: str = "") -> Session:
         """Start a session that a thread keeps alive. It outlives its last keep-alive by ttl."""

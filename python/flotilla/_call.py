@@ -8,8 +8,9 @@ import json
 import logging
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from ._clusters import Clusters
 from ._connection import Connection, NetworkError, Refusal, Response
 from ._endpoints import Pool, Target, jitter
 from ._errors import (
@@ -69,6 +70,7 @@ class Route:
     tls: TLS | None
     headers: str
     closed: Flag
+    clusters: Clusters = field(default_factory=Clusters)
 
 
 @dataclass
@@ -79,6 +81,7 @@ class Answer:
     response: Response
     target: Target
     connection: Connection
+    cluster: str
 
 
 def decode(data: bytes, status: int = 200) -> Json:
@@ -114,6 +117,7 @@ class Call:
         overdue: Replaces the time after which the second attempt starts.
         serial: Nodes end each attempt before the next one starts.
         stream: Makes the call a stream, and ends it.
+        cluster: The cluster that has issued the request's versions.
     """
 
     def __init__(
@@ -128,10 +132,13 @@ class Call:
         serial: bool = False,
         stream: Flag | None = None,
         headers: str = "",
+        cluster: str = "",
     ) -> None:
         self._body = _to_json(request).encode()
         if len(self._body) > _MAX_REQUEST_BYTES:
             raise TooLarge(f"the request has {len(self._body)} bytes in JSON, the limit is 32 MiB")
+        if cluster:
+            headers += f"Flotilla-Cluster: {cluster}\r\n"
         self._route, self._path, self._headers = route, path, headers
         self._writes, self._serial, self._stream = writes, serial, stream
         self._timeout, self._deadline = timeout, time.monotonic() + timeout
@@ -273,17 +280,19 @@ class Call:
         except Error as error:
             # A transient error leaves a doubt, because a proxy may have tried another node first.
             if error.code not in _TRANSIENT:
+                self._note_cluster(response)
                 self._in_doubt.discard(connection)
                 if not isinstance(error, Unauthenticated) or not self._renewed(connection):
                     self._release(connection, not streams, response)
                     raise
             cause = error
         else:
+            cluster = self._note_cluster(response)
             if streams:
                 del self._open[connection]
             else:
                 self._release(connection, True, response)
-            return Answer(fields, response, target, connection)
+            return Answer(fields, response, target, connection, cluster)
         # After other errors, and at a node's limit of watches, a new connection lets a load
         # balancer choose another node.
         if throttled and self._stream is None:
@@ -294,6 +303,13 @@ class Call:
             self._close(connection)
         self._fail(target, cause, broken=not throttled)
         return None
+
+    def _note_cluster(self, response: Response) -> str:
+        cluster = response.header("flotilla-cluster")
+        if self._route.clusters.differs(cluster):
+            self._route.pool.clear()  # the old cluster may still answer on those connections
+        self._route.clusters.note_answer(cluster)
+        return cluster
 
     def _renewed(self, connection: Connection) -> bool:
         """Return whether the certificate has been replaced since a connection was opened."""

@@ -252,11 +252,17 @@ class AsyncClient:
         return result
 
     def watch(
-        self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", after: int = 0
+        self,
+        prefix: Data = b"",
+        *,
+        start: Data = b"",
+        end: Data = b"",
+        after: int = 0,
+        cluster: str = "",
     ) -> Opening[AsyncWatch]:
         """Follow every change to the keys that scan would return; see Client.watch."""
         span = Span.of(prefix, start, end, self._transport.warn, "watch")
-        return Opening(AsyncWatch._start(self._transport, span, after))
+        return Opening(AsyncWatch._start(self._transport, span, after, cluster))
 
     def session(self, ttl: Duration = 10.0, *, name: str = "") -> Opening[AsyncSession]:
         """Start a session that a task keeps alive. It outlives its last keep-alive by ttl."""

@@ -14,14 +14,19 @@ async def delete_range(transport: Transport, span: Span, all_keys: bool) -> int:
     read = {"spans": [span.to_json()], "keys_only": True}
     page = await transport.read(read, FIRST_PAGE_BYTES)
     # With a snapshot, a repeated request spares the keys that are written in the meantime.
-    snapshot = page["snapshot"]
+    snapshot, cluster = page["snapshot"], page["cluster"]
     request = {"span": span.to_json(), "all": all_keys, "snapshot": snapshot}
     started = False
     try:
         while True:
             try:
                 response = await transport.call(
-                    "delete-range", request, writes=True, serial=True, overdue=transport.timeout / 2
+                    "delete-range",
+                    request,
+                    writes=True,
+                    serial=True,
+                    overdue=transport.timeout / 2,
+                    cluster=cluster,
                 )
                 return int(response["deleted"])
             except OutcomeUnknown:

@@ -55,7 +55,7 @@ class LockBusy(Error):
 
 
 class VersionTooOld(Error):
-    """The snapshot or version is older than the nodes' --gc-window."""
+    """The snapshot or version is older than the nodes' --gc-window, or from another cluster."""
 
     code = "VERSION_TOO_OLD"
 

@@ -378,7 +378,8 @@ class _Observer:
         try:
             while True:
                 leader, span, version = await _find_leader(self._queue)
-                if leader is not None and leader.term > self._term:
+                # The term falls if the cluster that takes over has lost the last election.
+                if leader is not None and leader.term != self._term:
                     self._term = leader.term
                     return leader
                 await self._queue.await_change(span, version, _RECHECK_SECONDS)

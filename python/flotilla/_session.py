@@ -43,6 +43,7 @@ class AsyncSession:
         self._pid = os.getpid()
         self._until = 0.0
         self._ended = Flag()
+        self._next = (Flag(), Flag())  # the next keep-alive is due, and is done
         self._lost = False  # it has ended without being closed
         self._exited = False
         self._failure = "the process or its event loop was paused"
@@ -64,6 +65,7 @@ class AsyncSession:
                     raise
         try:
             transport.on_close.add(session._abandon)
+            transport.clusters.sessions.add(session._renew)
             if transport.closed.is_set:
                 session._abandon()
             transport.runtime.spawn(session._run, f"session {session.id}")
@@ -126,6 +128,14 @@ class AsyncSession:
             self._lost = level >= logging.WARNING
             self._ended.set()
             self._transport.on_close.discard(self._abandon)
+            self._transport.clusters.sessions.discard(self._renew)
+            self._next[1].set()
+
+    def _renew(self) -> Flag:
+        """Send the next keep-alive now, and return a flag for its end."""
+        due, done = self._next
+        (due if self.alive else done).set()
+        return done
 
     async def _keep_alive(self, timeout: float) -> None:
         asked = _now()
@@ -139,7 +149,12 @@ class AsyncSession:
     async def _run(self) -> None:
         pause, paused = self._pause(), self._failure
         try:
-            while not await self.wait(pause) and self.alive:
+            while self.alive:
+                due, done = self._next
+                await self._transport.runtime.wait(pause, self._ended, due)
+                if not self.alive:
+                    break
+                self._next = (Flag(), Flag())
                 try:
                     self._failure = "no node has answered"
                     await self._keep_alive(self._until - _now())
@@ -148,6 +163,7 @@ class AsyncSession:
                     self._end(str(error))
                 except Error as error:  # even a refused certificate may be replaced in time
                     pause, self._failure = min(0.5, self._until - _now()), str(error)
+                done.set()
         finally:
             self._abandon()
 

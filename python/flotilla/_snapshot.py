@@ -69,13 +69,15 @@ class Keeper:
 class Snapshot:
     """Reads at one version. If that is 0, the first read chooses it."""
 
-    def __init__(self, keeper: Keeper, version: int = 0) -> None:
+    def __init__(self, keeper: Keeper, version: int = 0, cluster: str = "") -> None:
         self.keeper, self.version = keeper, int(version or 0)
+        self.cluster = cluster or keeper.transport.clusters.origin(self.version)
 
     async def read(self, request: Json, max_bytes: int = 0) -> Json:
         if self.version:
             request = {**request, "snapshot": str(self.version)}
-        page = await self.keeper.transport.read(request, max_bytes)
+        page = await self.keeper.transport.read(request, max_bytes, cluster=self.cluster)
+        self.cluster = self.cluster or page["cluster"]
         self.version = int(page["snapshot"])
         return page
 

@@ -327,9 +327,10 @@ async def _retry(
 ) -> T:
     deadline = time.monotonic() + keeper.transport.timeout
     token, version, attempts = "", 0, 0
+    cluster = ""  # of the token and the version
     admitted = False
     while True:
-        attempt, attempts = Attempt(keeper, version), attempts + 1
+        attempt, attempts = Attempt(keeper, version, cluster if version else ""), attempts + 1
         tx = AsyncTransaction(attempt, checked=True, writable=True)
         committing = False  # a Conflict that the function raises is its own
         try:
@@ -340,11 +341,11 @@ async def _retry(
                 own = error is not attempt.read_error or isinstance(error, _DEPENDS_ON_KEYS)
                 if own and not from_handler(error):
                     committing = True
-                    await attempt.commit(token, failed=True)
+                    await attempt.commit(token, cluster, failed=True)
                     committing = False
                 raise
             committing = True
-            await attempt.commit(token, failed=False)
+            await attempt.commit(token, cluster, failed=False)
             attempt.succeeded = True
             return result
         except Conflict as conflict:
@@ -353,7 +354,8 @@ async def _retry(
             if not committing or (time.monotonic() >= deadline and not verified):
                 raise
             log.debug("attempt %d of a transaction has conflicted: %s", attempts, conflict)
-            token = conflict.retry_token or token  # a repeated request gets none
+            if conflict.retry_token:  # a repeated request gets none
+                token, cluster = conflict.retry_token, attempt.cluster
             version = conflict.snapshot
             if not version and not admitted:
                 attempt.end()

@@ -42,8 +42,13 @@ class AsyncWatch:
         finalizer.atexit = False  # the application's exit handlers may still use the watch
 
     @classmethod
-    async def _start(cls, transport: Transport, span: Span, after: int) -> "AsyncWatch":
-        return cls(await Feed.start(transport, span, after))
+    async def _start(
+        cls, transport: Transport, span: Span, after: int, cluster: str
+    ) -> "AsyncWatch":
+        if cluster and not (cluster.isascii() and cluster.isalnum()):
+            raise InvalidArgument(f"the cluster is {cluster!r}: pass that of an earlier watch")
+        cluster = (cluster or transport.clusters.origin(int(after))) if after else ""
+        return cls(await Feed.start(transport, span, after, cluster))
 
     @property
     def version(self) -> int:
@@ -53,6 +58,12 @@ class AsyncWatch:
     @version.setter
     def version(self, version: int) -> None:
         self._feed.version = version
+        self._feed.cluster = self._feed._transport.clusters.origin(version)
+
+    @property
+    def cluster(self) -> str:
+        """The ID of the cluster that has issued version. Store the two together."""
+        return self._feed.cluster
 
     @property
     def closed(self) -> bool:
@@ -89,8 +100,8 @@ class AsyncWatch:
 class Feed:
     """A watch's state. The client and the reader refer only to this, so a watch can be freed."""
 
-    def __init__(self, transport: Transport, span: Span, after: int) -> None:
-        self.version = after
+    def __init__(self, transport: Transport, span: Span, after: int, cluster: str) -> None:
+        self.version, self.cluster = after, cluster
         self._transport, self._span = transport, span
         self._pid = os.getpid()
         self._closed = Flag()
@@ -99,8 +110,8 @@ class Feed:
         self._fetch: _Fetch | None = None
 
     @classmethod
-    async def start(cls, transport: Transport, span: Span, after: int) -> "Feed":
-        feed = cls(transport, span, after)
+    async def start(cls, transport: Transport, span: Span, after: int, cluster: str = "") -> "Feed":
+        feed = cls(transport, span, after, cluster)
         stream = await feed._connect()
         feed.version = after or int(stream.fields["version"])
         transport.on_close.add(feed.close)
@@ -171,6 +182,7 @@ class Feed:
                 continue
             events += map(event_of, message["events"])
             if version := int(message["version"]):  # otherwise the batch continues
+                self._transport.clusters.note_version(self.cluster, version)
                 if events:
                     return Batch(events, version)
                 self.version = version
@@ -179,8 +191,17 @@ class Feed:
     async def _connect(self) -> Answer:
         transport = self._transport
         request = {"span": self._span.to_json(), "after": str(self.version)}
-        call = Call(transport.route, "watch", request, transport.timeout, stream=self._closed)
+        call = Call(
+            transport.route,
+            "watch",
+            request,
+            transport.timeout,
+            stream=self._closed,
+            cluster=self.cluster,
+        )
         stream = self._stream = await call.run()
+        self.cluster = self.cluster or stream.cluster
+        transport.clusters.note_version(self.cluster, int(stream.fields["version"]))
         stream.connection.stall, stream.connection.deadline = _SILENCE_SECONDS, math.inf
         return stream
 

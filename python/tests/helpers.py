@@ -119,7 +119,7 @@ class Relay:
         self.on_request: Callable[[bytes], object] = len
         self.on_response: Callable[[bytes], object] = len
         self.reply = b""  # replaces the node
-        self._node = node
+        self._node = node  # for new connections
         self._listener = socket.create_server(("127.0.0.1", 0), backlog=512)
         self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
         self._sockets = [self._listener]
@@ -131,6 +131,13 @@ class Relay:
     def freeze(self) -> None:
         self.forgotten = 1 << 30
 
+    def move(self, node: str) -> None:
+        """Break the connections, and forward new ones to another node."""
+        self._node = node
+        for each in self._sockets[1:]:
+            with contextlib.suppress(OSError):
+                each.shutdown(socket.SHUT_RDWR)
+
     def close(self) -> None:
         for each in self._sockets:
             with contextlib.suppress(OSError):
@@ -139,10 +146,10 @@ class Relay:
             self._acceptor.join()
 
     def _accept(self) -> None:
-        host, port = self._node.split(":")
         with contextlib.suppress(OSError):
             while True:
                 self._sockets.append(client := self._listener.accept()[0])
+                host, port = self._node.split(":")
                 self._sockets.append(node := socket.create_connection((host, int(port))))
                 self.connections += 1
                 for ends in (client, node, True), (node, client, False):
