@@ -49,6 +49,7 @@ func newCrossing(t *testing.T, w *World) *crossing {
 func (x *crossing) send(method, url, body string, header ...string) func() string {
 	r, err := http.NewRequestWithContext(x.ctx, method, "http://"+url, strings.NewReader(body))
 	x.w.check(err)
+	r.Host = "localhost" // as a proxy would, for a port without TLS
 	for i := 0; i < len(header); i += 2 {
 		r.Header.Set(header[i], header[i+1])
 	}

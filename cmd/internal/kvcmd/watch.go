@@ -35,7 +35,7 @@ Nodes retain changes for --gc-window (10 minutes). If the requested changes have
 collected, the command fails and you must read the keys again.
 
 A version is valid only in its own cluster. If a standby may take over, store the cluster's ID from
-flotilla status with the version, and pass it as --cluster.`,
+flotilla status -o json with the version, and pass it as --cluster.`,
 		Example: `  flotilla kv watch config/main
   flotilla kv watch --prefix job/ -o json
   flotilla kv watch --prefix job/ -o json --after 29413071879176192`,
