@@ -17,6 +17,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -179,8 +180,8 @@ type Tx struct {
 	borrows  bool // the values that are put never change, so they need no copy
 	certify  bool // the leader that serves the first read chooses the snapshot
 
-	first      sync.Mutex // held by the read that chooses the snapshot
-	sequenceMu sync.Mutex // held during a read-modify-write of a counter
+	first      signal.Mutex // held by the read that chooses the snapshot
+	sequenceMu signal.Mutex // held during a read-modify-write of a counter
 
 	version   atomic.Uint64 // 0 until committed
 	collected atomic.Bool   // a read failed because the snapshot was garbage collected

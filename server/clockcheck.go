@@ -48,7 +48,7 @@ type clockKeeper struct {
 	cluster      uint64
 	self         ids.NodeID
 	kick         signal.Signal // a poll may be due
-	polling      sync.Mutex    // held during a poll, whose votes a step would invalidate
+	polling      signal.Mutex  // held during a poll, whose votes a step would invalidate
 	lastFastSlew time.Duration // on the monotonic clock; owned by run
 }
 

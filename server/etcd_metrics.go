@@ -6,11 +6,11 @@ import (
 	"errors"
 	"net/http"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/etcd"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges"
 	"github.com/flotilla-kv/flotilla/server/metrics"
@@ -23,7 +23,7 @@ const keyspaceScrapeTimeout = time.Second
 // keyspaceStates caches the metrics of the keyspaces that this node leads, so that a scrape queries
 // only those that have changed.
 type keyspaceStates struct {
-	mu       sync.Mutex // held during a scrape
+	mu       signal.Mutex // held during a scrape
 	led      map[ids.RangeID]*keyspaceState
 	attempts uint64 // attempts to count keys and leases
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/signal"
 )
 
 const (
@@ -46,7 +47,7 @@ type sessionCleaner struct {
 	pending        map[client.SessionID]struct{} // queued or in progress
 	fresh, retries sessionQueue
 
-	clientMu sync.Mutex
+	clientMu signal.Mutex
 	client   sessionClient // nil until the first session expires
 }
 

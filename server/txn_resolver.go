@@ -2,7 +2,6 @@ package server
 
 import (
 	"context"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -12,6 +11,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/alarm"
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
+	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/ranges"
 	"github.com/flotilla-kv/flotilla/rpc"
 	"github.com/flotilla-kv/flotilla/server/kvservice"
@@ -40,7 +40,7 @@ type txnResolver struct {
 
 	open func(context.Context) (resolverClient, error)
 
-	mu     sync.Mutex
+	mu     signal.Mutex
 	client resolverClient // nil until the first abandoned transaction
 }
 

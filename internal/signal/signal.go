@@ -1,5 +1,5 @@
 // Package signal provides a wake-up for one waiting goroutine. Signals that arrive before it wakes
-// are coalesced.
+// are coalesced. It also has a mutex for long waits.
 package signal
 
 // Signal wakes the goroutine that receives from it. It is safe for concurrent use.

@@ -7,13 +7,13 @@ import (
 	"errors"
 	"io"
 	"slices"
-	"sync"
 
 	"golang.org/x/sync/errgroup"
 
 	model "github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
 	"github.com/flotilla-kv/flotilla/ranges/procedure"
@@ -120,7 +120,7 @@ func (l *leaseChange) writeLeases(
 }
 
 func (l *leaseChange) moveKeys(parent context.Context) error {
-	var mu sync.Mutex // guards mirror
+	var mu signal.Mutex // guards mirror
 	mirror := NewMirror(parent, l.conn)
 	group, ctx := errgroup.WithContext(parent)
 	group.SetLimit(leasedKeysInFlight)

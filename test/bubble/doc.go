@@ -22,7 +22,7 @@
 // Site.Go runs any other tool. The flag -bubble.log prints the logs of all nodes and tools.
 //
 // The clock advances only while every goroutine waits for a channel, a timer or a sync.Cond. A test
-// therefore hangs if one goroutine waits for a mutex that another holds across a network call.
+// therefore fails if one goroutine waits for a mutex that another holds across a network call.
 // Goroutines are scheduled as usual, so a run cannot be replayed exactly. A bubble forbids t.Run,
 // so call Run in each subtest. Memory limits, signals and real sockets need test/process.
 package bubble

@@ -32,6 +32,11 @@ func Run(t *testing.T, f func(*testing.T, *World)) {
 	t.Helper()
 	emptyPools()
 	defer emptyPools()
+	done := make(chan struct{})
+	var watchdog sync.WaitGroup
+	watchdog.Go(func() { watchClock(done) })
+	defer watchdog.Wait()
+	defer close(done)
 	synctest.Test(t, func(t *testing.T) {
 		// The fake clock starts in 2000, which nodes take for a clock that was never set.
 		time.Sleep(time.Until(time.Date(2027, 1, 1, 0, 0, 0, 0, time.UTC)))
