@@ -17,9 +17,17 @@ type Host struct {
 	net  *network
 	ip   netip.Addr
 	dead bool // the process was killed, so nothing that it still does has an effect
+
+	// These implement Process.AbortAfter.
+	sendsLeft int
+	lastSend  time.Time
+	abort     func()
 }
 
 func (w *World) host(ip netip.Addr) *Host { return &Host{w: w, net: w.net, ip: ip} }
+
+// Sibling returns another process at the same address. It shares the cuts, but no connections.
+func (h *Host) Sibling() *Host { return h.w.host(h.ip) }
 
 func (h *Host) addresses() []netip.Addr { return []netip.Addr{h.ip} }
 
@@ -42,6 +50,16 @@ func (h *Host) kill() {
 	h.dead = true
 	h.net.mu.Unlock()
 	h.Disconnect()
+}
+
+// countSend counts a write. Those of one instant count as one.
+func (h *Host) countSend() {
+	if now := time.Now(); h.sendsLeft > 0 && now.After(h.lastSend) {
+		h.lastSend = now
+		if h.sendsLeft--; h.sendsLeft == 0 {
+			time.AfterFunc(latency*3/2, h.abort)
+		}
+	}
 }
 
 func (h *Host) reaches(ip netip.Addr) bool {

@@ -66,6 +66,14 @@ func (p *Process) Abort() {
 	p.cancel()
 }
 
+// AbortAfter calls Abort when the process has sent data so many more times. The last request
+// arrives, and its response does not.
+func (p *Process) AbortAfter(sends int) {
+	p.net.mu.Lock()
+	defer p.net.mu.Unlock()
+	p.sendsLeft, p.abort = sends, p.Abort
+}
+
 // Kill calls Abort, and waits for the process's goroutines.
 func (p *Process) Kill() {
 	p.Abort()

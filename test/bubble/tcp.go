@@ -144,6 +144,7 @@ func (c *conn) Write(p []byte) (int, error) {
 		return 0, net.ErrClosed
 	}
 	if len(p) > 0 {
+		c.host.countSend()
 		c.send(bytes.Clone(p))
 	}
 	return len(p), nil
