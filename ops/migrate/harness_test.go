@@ -7,8 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"log/slog"
-	"net"
 	"os"
 	"path"
 	"path/filepath"
@@ -22,7 +20,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
@@ -30,7 +27,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/server"
-	"github.com/flotilla-kv/flotilla/test/testport"
+	"github.com/flotilla-kv/flotilla/test/bubble"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
@@ -50,32 +47,15 @@ func wantError(t *testing.T, err error, text string) {
 
 // node is a cluster of one node. One keyspace stands in for the source, behind a proxy.
 type node struct {
-	c      *client.Client
-	etcd   string
-	saving sync.Mutex // a node writes one snapshot at a time
+	c       *client.Client
+	site    *bubble.Site
+	proxies int
 }
 
-func startNode(t *testing.T) *node {
-	t.Helper()
-	addresses, ready := testport.Draw(t, 3), make(chan struct{})
-	s, err := server.New(server.Config{
-		Data: t.TempDir() + "/d", Listen: addresses[0], HTTP: addresses[1], Etcd: addresses[2],
-		CacheBytes: 8 << 20, Init: true, DrainTimeout: time.Millisecond,
-		Logger: slog.New(slog.DiscardHandler), Ready: func(server.Info) { close(ready) },
-	})
-	must(t, err)
-	var running sync.WaitGroup
-	running.Go(func() {
-		if err := s.Run(t.Context()); err != nil {
-			t.Errorf("the node failed: %v", err)
-		}
-	})
-	t.Cleanup(running.Wait)
-	wait.Receive(t, "the node to start", ready)
-	c, err := client.Open(t.Context(), addresses[:1])
-	must(t, err)
-	t.Cleanup(func() { _ = c.Close() })
-	return &node{c: c, etcd: addresses[2]}
+func startNode(t *testing.T, w *bubble.World) *node {
+	dir := t.TempDir() // a node needs a real disk to write a snapshot
+	site := w.Site("a", 1, func(c *server.Config) { c.Data, c.Machine.Disk = dir+"/d", nil })
+	return &node{c: site.Client(), site: site}
 }
 
 // side is an etcd client of a keyspace.
@@ -93,11 +73,8 @@ type side struct {
 
 func (n *node) use(t *testing.T, name string) *side {
 	t.Helper()
-	conn, err := grpc.NewClient("passthrough:///"+n.etcd, grpc.WithAuthority(name+".keyspace:1"),
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithDefaultCallOptions(grpc.WaitForReady(true), grpc.MaxCallRecvMsgSize(64<<20)))
-	must(t, err)
-	t.Cleanup(func() { _ = conn.Close() })
+	conn := n.site.Tools.Etcd(n.site.IPs()[0], name,
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(64<<20))).Conn
 	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	t.Cleanup(cancel)
 	return &side{
@@ -196,10 +173,10 @@ func sameEvents(t *testing.T, got, want []*mvccpb.Event) {
 
 // proxy is a member of the source. It forwards the calls that a migration may make to a keyspace.
 type proxy struct {
-	t       *testing.T
-	address string
-	to      *side
-	server  *grpc.Server
+	t        *testing.T
+	endpoint Endpoint
+	to       *side
+	server   *grpc.Server
 	// edit, if set, may change the response to a method or delay it.
 	edit     atomic.Pointer[func(method string, response []byte) []byte]
 	snapshot []byte // replaces the keyspace's, which has no history
@@ -207,9 +184,13 @@ type proxy struct {
 
 func startProxy(t *testing.T, to *side, snapshot []byte) *proxy {
 	t.Helper()
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	to.n.proxies++
+	host := to.n.site.Tools
+	listener, err := host.Listen("tcp", fmt.Sprint(host.IP(), ":", 2379+to.n.proxies))
 	must(t, err)
-	p := &proxy{t: t, address: listener.Addr().String(), snapshot: snapshot, to: to}
+	p := &proxy{t: t, snapshot: snapshot, to: to, endpoint: Endpoint{
+		Address: listener.Addr().String(), dial: []grpc.DialOption{grpc.WithContextDialer(host.Dial)},
+	}}
 	p.server = grpc.NewServer(grpc.UnknownServiceHandler(p.forward), grpc.WaitForHandlers(true))
 	go func() { _ = p.server.Serve(listener) }()
 	t.Cleanup(p.server.Stop)
@@ -238,8 +219,6 @@ func (p *proxy) forward(_ any, in grpc.ServerStream) error {
 		if p.snapshot != nil {
 			return in.SendMsg(&pb.SnapshotResponse{Blob: p.snapshot})
 		}
-		p.to.n.saving.Lock()
-		defer p.to.n.saving.Unlock()
 	default:
 		p.t.Errorf("the migration called %s at the source", method)
 	}
@@ -340,7 +319,7 @@ func (s *scenario) start(change ...func(*Options)) *process {
 	p := &process{stop: stop, done: make(chan error, 1)}
 	p.progress.Store(&Progress{})
 	o := Options{
-		Name: s.name, Endpoints: []Endpoint{{Address: s.member.address}}, History: AllHistory,
+		Name: s.name, Endpoints: []Endpoint{s.member.endpoint}, History: AllHistory,
 		Interval: 20 * time.Millisecond,
 		Progress: func(now Progress) { p.progress.Store(&now) },
 		Logf:     s.t.Logf,

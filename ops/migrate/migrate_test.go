@@ -21,12 +21,11 @@ import (
 	"github.com/flotilla-kv/flotilla/ops/keyspaces"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/test/bubble"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
 func TestMigration(t *testing.T) {
-	t.Parallel()
-	n := startNode(t)
 	for name, test := range map[string]func(*testing.T, *scenario){
 		"follows": testFollows, "history": testHistory, "leases": testLeases, "resumes": testResumes,
 		"compacted": testCompacted, "other-source": testOtherSource, "differences": testDifferences,
@@ -36,8 +35,7 @@ func TestMigration(t *testing.T) {
 		"expiry": testExpiryDoesNotDelayTheCutover, "last-deletion": testLastDeletionIsNotSkipped,
 	} {
 		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			test(t, n.scenario(t, name))
+			bubble.Run(t, func(t *testing.T, w *bubble.World) { test(t, startNode(t, w).scenario(t, name)) })
 		})
 	}
 }
@@ -195,9 +193,9 @@ func testResumes(t *testing.T, s *scenario) {
 	dead, second := startProxy(t, s.source, nil), startProxy(t, s.source, nil)
 	dead.server.Stop()
 	all := func(o *Options) {
-		o.Endpoints = []Endpoint{{Address: dead.address}, o.Endpoints[0], {Address: second.address}}
+		o.Endpoints = []Endpoint{dead.endpoint, o.Endpoints[0], second.endpoint}
 	}
-	wantError(t, s.ended(s.start(func(o *Options) { o.Endpoints[0].Address = dead.address })), dead.address)
+	wantError(t, s.ended(s.start(func(o *Options) { o.Endpoints[0] = dead.endpoint })), dead.endpoint.Address)
 	first := s.source.put("first", "", 0)
 	p := s.start(all)
 	s.verified(p, first)
@@ -241,7 +239,7 @@ func testOtherSource(t *testing.T, s *scenario) {
 
 	other := s.n.use(t, "other")
 	member := startProxy(t, other, nil)
-	from := func(o *Options) { o.Endpoints[0].Address = member.address }
+	from := func(o *Options) { o.Endpoints[0] = member.endpoint }
 	wantError(t, s.ended(s.start(from)), "restored or replaced")
 	other.put("a", "1", 0)
 	other.put("a", "3", 0)

@@ -32,6 +32,8 @@ const (
 type Endpoint struct {
 	Address string      // host:port
 	TLS     *tls.Config // nil for plaintext
+
+	dial []grpc.DialOption // only tests set it
 }
 
 // ParseEndpoint parses host:port, with an optional scheme. Without one, TLS is used if config is
@@ -51,7 +53,7 @@ func ParseEndpoint(text string, config *tls.Config) (Endpoint, error) {
 	case scheme == "https" && config == nil:
 		config = &tls.Config{MinVersion: tls.VersionTLS12}
 	}
-	return Endpoint{address, config}, nil
+	return Endpoint{Address: address, TLS: config}, nil
 }
 
 // member is a connection to one member of the source. None of its methods changes the source.
@@ -100,9 +102,10 @@ func connect(ctx context.Context, e Endpoint, user, password string) (_ *member,
 		transport = credentials.NewTLS(e.TLS)
 	}
 	s := &member{address: e.Address}
-	s.conn, err = grpc.NewClient("passthrough:///"+e.Address,
+	s.conn, err = grpc.NewClient("passthrough:///"+e.Address, append([]grpc.DialOption{
 		grpc.WithTransportCredentials(transport),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)),
+	}, e.dial...)...)
 	if err != nil {
 		return nil, s.failed("connect", err)
 	}
