@@ -133,3 +133,11 @@ func TestWatchNeedsAKeyOrASpan(t *testing.T) {
 		t.Errorf("no cluster: exit %d: %s", code, errOut.String())
 	}
 }
+
+func TestWatchChecksTheClusterBeforeTheVersion(t *testing.T) {
+	t.Parallel()
+	s, _ := newShell(t)
+	const future = "--after=18000000000000000000"
+	s.want(cli.ExitError, "", "watch", "k", future, "--cluster", "0000000000000001")
+	s.want(cli.ExitUsage, "", "watch", "k", future, "--cluster", "00000000c1e47e57")
+}
