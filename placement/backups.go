@@ -148,7 +148,7 @@ func (d *Driver) age(wall int64) int64 { return max(d.cluster.wallNow()-wall, 0)
 // holds reports whether a backup's checkpoint is recent enough to hold back garbage collection. An
 // older one is ignored altogether: keeping only the latest part of its history would not help it.
 func (d *Driver) holds(b *metapb.BackupRecord) bool {
-	if d.records.all.GetMode().GetStandby().GetApplied() != 0 {
+	if r := d.records.all.GetMode(); r.GetStandby().GetApplied() != 0 || r.InDrill() {
 		return false // the backup waits for the promotion, which discards the history
 	}
 	limit := cmp.Or(b.GetHoldMillis(), meta.MaxHold.Milliseconds())

@@ -35,9 +35,17 @@ var errTargetLost = errors.New("the target has lost " + format.ConfigName)
 // record. The decision must come first, because the claim overwrites the evidence of a rollback.
 func (a *agent) acquire(ctx context.Context) (t *tenure, err error) {
 	var standby standby
-	var logged time.Time
+	var logged, checked time.Time
 	for t == nil {
 		err := a.retry(ctx, "start the backup", shortPause, nil, func() error {
+			// First, because an old primary must stop even if its backup cannot continue.
+			if a.modes != nil && time.Since(checked) >= promotionPolls*modePollInterval {
+				if _, err := a.modes.Read(ctx); err != nil {
+					return err
+				}
+				_, _, _ = a.obeyPromotions(ctx) // claim reports a failing target
+				checked = time.Now()
+			}
 			rec, err := a.readRecord(ctx)
 			if err != nil {
 				return err
@@ -123,7 +131,7 @@ func (a *agent) checkStopped(ctx context.Context, seen record.Backup) error {
 // claim makes this agent the record's owner, in the recorded timeline if it can continue.
 func (a *agent) claim(ctx context.Context, found record.Backup) (*tenure, error) {
 	recovery, err := a.checkComplete(ctx)
-	if err != nil {
+	if err = cmp.Or(a.checkOverwrite(ctx, found), err); err != nil {
 		return nil, err
 	}
 	if found.Timeline == record.NoTimeline && a.forkNoted {

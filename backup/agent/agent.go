@@ -89,6 +89,7 @@ type rangeClient interface {
 type recordStore interface {
 	Backup(ctx context.Context, name string) (record.Backup, error)
 	All(ctx context.Context) ([]record.Backup, []record.Restore, error)
+	Mode(ctx context.Context) (*adminpb.ModeStatus, error)
 	DataBytes(ctx context.Context) (int64, error)
 	EndsRollback(ctx context.Context) (bool, error)
 	LastRecovery(ctx context.Context) (record.Recovery, error)
@@ -117,6 +118,8 @@ type agent struct {
 	shortenedAt time.Time
 	// forkNoted is set once the target has a note of the fork that the record shows.
 	forkNoted bool
+	// overwriteNoted is the last such note that this process has stored.
+	overwriteNoted format.Overwrite
 	// evictions counts the recent takeovers from running agents, the last at evictedAt.
 	evictions int
 	evictedAt time.Time

@@ -160,6 +160,8 @@ func (c *fakeCluster) All(context.Context) (all []record.Backup, markers []recor
 	return all, markers, nil
 }
 
+func (c *fakeCluster) Mode(context.Context) (*adminpb.ModeStatus, error) { return nil, nil }
+
 func (c *fakeCluster) DataBytes(context.Context) (int64, error) { return 1 << 40, nil }
 
 func (c *fakeCluster) EndsRollback(context.Context) (ends bool, _ error) {

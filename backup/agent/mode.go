@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -47,9 +48,7 @@ func (t *tenure) followMode(ctx context.Context, checked chan<- struct{}) error 
 // checkPromotions takes the cluster offline if its standby has taken over. If the cluster has been
 // reopened since, it ends the timeline, whose readers stop at the promotion.
 func (t *tenure) checkPromotions(ctx context.Context) error {
-	limited, cancel := context.WithTimeout(ctx, requestTimeout)
-	defer cancel()
-	all, signed, err := t.Backup.SignedPromotions(limited)
+	all, signed, err := t.obeyPromotions(ctx)
 	if err != nil {
 		return nil // the uploads report a failing target
 	}
@@ -57,9 +56,8 @@ func (t *tenure) checkPromotions(ctx context.Context) error {
 	switch void := hlc.Timestamp(r.GetVoidPromotion()); {
 	case r.GetStandby() != nil:
 	case signed > void:
-		if err := t.demote(ctx, signed); err != nil && ctx.Err() == nil {
-			t.Logger.Error("cannot take the cluster offline, so keep its clients away", "error", err)
-		}
+		limited, cancel := context.WithTimeout(ctx, requestTimeout)
+		defer cancel()
 		if own == 0 { // the standby lacks this timeline too
 			_ = t.Backup.WritePromotion(limited, t.timeline, signed) // the next check repeats it
 		}
@@ -77,13 +75,29 @@ func (t *tenure) checkPromotions(ctx context.Context) error {
 	return nil
 }
 
-// demote takes the cluster offline, and records the promotion that is the cause.
-func (t *tenure) demote(ctx context.Context, at hlc.Timestamp) error {
-	if !t.modes.Record().GetDemoted() {
-		t.Logger.Warn("a standby has taken over; taking this cluster offline", "version", uint64(at))
+// obeyPromotions takes the cluster offline if its standby has taken over. It needs no tenure, but a
+// recent read of the mode. It returns the results of format.Backup.SignedPromotions.
+func (a *agent) obeyPromotions(
+	ctx context.Context,
+) (all map[format.Timeline]hlc.Timestamp, signed hlc.Timestamp, err error) {
+	limited, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	all, signed, err = a.Backup.SignedPromotions(limited)
+	if r := a.modes.Record(); r.GetStandby() == nil && uint64(signed) > r.GetVoidPromotion() {
+		if err := a.demote(ctx, signed); err != nil && ctx.Err() == nil {
+			a.Logger.Error("cannot take the cluster offline, so keep its clients away", "error", err)
+		}
 	}
-	if err := t.modes.Demote(ctx); err != nil || t.modes.Record().GetSeenPromotion() >= uint64(at) {
+	return all, signed, err
+}
+
+// demote takes the cluster offline, and records the promotion that is the cause.
+func (a *agent) demote(ctx context.Context, at hlc.Timestamp) error {
+	if !a.modes.Record().GetDemoted() {
+		a.Logger.Warn("a standby has taken over; taking this cluster offline", "version", uint64(at))
+	}
+	if err := a.modes.Demote(ctx); err != nil || a.modes.Record().GetSeenPromotion() >= uint64(at) {
 		return err
 	}
-	return t.modes.Update(ctx, func(r *metapb.ModeRecord) { r.SeenPromotion = uint64(at) })
+	return a.modes.Update(ctx, func(r *metapb.ModeRecord) { r.SeenPromotion = uint64(at) })
 }

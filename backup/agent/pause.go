@@ -41,7 +41,7 @@ func blocking(markers []record.Restore) (found *record.Restore) {
 
 var (
 	errRecovering = fmt.Errorf("%w, because a recovery is unfinished and the data is incomplete: finish flotilla recover", ErrPaused)
-	errRestoring  = fmt.Errorf("%w, because a full restore is unfinished and the data is incomplete: finish or abandon flotilla restore (a standby has no backup until its promotion)", ErrPaused)
+	errRestoring  = fmt.Errorf("%w, because a full restore is unfinished and the data is incomplete: finish or abandon flotilla restore", ErrPaused)
 )
 
 // pausedBy returns the ErrPaused for a result of blocking.
@@ -72,7 +72,8 @@ func (a *agent) checkComplete(ctx context.Context) (record.Recovery, error) {
 }
 
 // checkOwner returns errConflict if the record was taken over or rolled back, and otherwise the
-// markers. A removed record is no error, because the last writes are still stored.
+// markers and the result of checkOwnData. A removed record is no error, because the last writes are
+// still stored.
 func (t *tenure) checkOwner(ctx context.Context) ([]record.Restore, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
@@ -82,6 +83,9 @@ func (t *tenure) checkOwner(ctx context.Context) ([]record.Restore, error) {
 		if b.Name == stored.Name && (b.Owner != t.owner || b.Checkpoint < stored.Checkpoint) {
 			return nil, errConflict
 		}
+	}
+	if err == nil {
+		err = t.checkOwnData(ctx)
 	}
 	return markers, err
 }

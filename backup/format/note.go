@@ -66,7 +66,7 @@ func (b *Backup) LastLoad(ctx context.Context) (last Load, err error) {
 	return last, err
 }
 
-// WriteNote stores a Fork, a Retention, a Step, a Load or a Demotion.
+// WriteNote stores a note, such as a Fork.
 func (b *Backup) WriteNote(ctx context.Context, note fmt.Stringer) error {
 	return b.put(ctx, note.String(), fmt.Appendf(nil, "%v %s\n", note, b.ID()))
 }
@@ -94,6 +94,9 @@ func (b *Backup) Retention(ctx context.Context) (last Retention, err error) {
 
 // IsNote reports whether a name is that of a note.
 func IsNote(name string) bool {
+	if _, overwrite := parseNote(overwritePrefix, name); overwrite || name == promotionProbe {
+		return true
+	}
 	_, fork := parseNote(forkPrefix, name)
 	_, retention := parseNote(retentionPrefix, name)
 	_, clock := parseNote(clockPrefix, name)

@@ -11,7 +11,20 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
 
-const promotionPrefix = "note-promoted-"
+const (
+	promotionPrefix = "note-promoted-"
+	// promotionProbe shares the prefix, to which a standby's credentials may be limited.
+	promotionProbe = promotionPrefix + "probe"
+)
+
+// ProbePromotion returns an error unless the target would accept the note of a promotion.
+func (b *Backup) ProbePromotion(ctx context.Context) error {
+	err := b.put(ctx, promotionProbe, []byte(b.ID()))
+	if err == nil {
+		_ = b.target.Delete(ctx, promotionProbe) // if it stays, it is ignored
+	}
+	return err
+}
 
 // promotionNote names the note that a standby has taken over. The note takes a cluster offline, so
 // it has a MAC: unless the backup is unencrypted, access to the target is not enough to write one.

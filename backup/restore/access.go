@@ -30,7 +30,9 @@ const (
 type accessPlan struct {
 	// caller stays an administrator, and keeps their tokens, one of which may be in use.
 	caller string
-	now    time.Time
+	// service, the user of a standby's service, is not removed.
+	service string
+	now     time.Time
 
 	changes                       []*adminpb.AccessChange
 	users, roles, tokens, removed int64
@@ -60,6 +62,7 @@ func (r *run) planAccess(ctx context.Context) error {
 	if p.caller == certs.NodeName {                              // nodes need no permissions
 		p.caller = ""
 	}
+	p.service = r.cluster.serviceUser()
 	p.compare(shown.GetList(), r.contents.access, r.o.Replace)
 	if err := p.check(shown.GetList()); err != nil {
 		return fmt.Errorf("cannot restore the backup's users: %w; --skip-access restores everything else", err)
@@ -88,7 +91,7 @@ func (p *accessPlan) compare(current, saved *metapb.AccessList, replace bool) {
 		switch {
 		case wanted[e.GetName()] || isCaller && replace:
 			p.empty(e)
-		case replace:
+		case replace && e.GetName() != p.service:
 			extra = append(extra, e.GetName())
 		}
 	}
@@ -107,6 +110,11 @@ func (p *accessPlan) compare(current, saved *metapb.AccessList, replace bool) {
 		all := &metapb.AccessGrant{Rights: uint32(access.Admin)}
 		p.add(p.caller, &adminpb.AccessChange{What: &adminpb.AccessChange_Grant{Grant: all}})
 	}
+}
+
+func hasUser(l *metapb.AccessList, name string) bool {
+	return slices.ContainsFunc(l.GetEntries(),
+		func(e *metapb.AccessEntry) bool { return e.GetName() == name })
 }
 
 func (p *accessPlan) add(name string, c *adminpb.AccessChange) {

@@ -55,7 +55,8 @@ type contents struct {
 	// bySession has each session's row, followed by its attachments with their keys' values.
 	bySession *rows.Sorter
 
-	scale timeScale
+	scale    timeScale
+	outdated bool // see format.Overwrite
 
 	keyBytes  int64    // of the native keys and their values; an upper bound in a full restore
 	splitKeys [][]byte // in the destination
@@ -113,7 +114,10 @@ func readContents(
 	}
 	c.reportDamage(result)
 	o.report(Progress{Step: "reading the backup"})
-	if err = c.read(ctx, result); err == nil && o.At != 0 {
+	if err = c.checkDrill(ctx, b, result); err == nil {
+		err = c.read(ctx, result)
+	}
+	if err == nil && o.At != 0 {
 		err = c.checkDeletions(ctx, result)
 	}
 	if err == nil && o.Keyspace == "" && !o.Undelete {

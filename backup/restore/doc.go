@@ -8,6 +8,7 @@
 //	changes.go       the plan: what changes besides keys
 //	destination.go   checks of the cluster: emptiness, room, value size, clock
 //	backups.go       the cluster's own backups, and the moment that undoes a restore
+//	lineage.go       keeps drills and other outdated states from replacing real data
 //	recent.go        moments after the end of the cluster's own backup
 //	marker.go        the record of an unfinished restore, and resuming
 //	load.go          native keys and keyspaces

@@ -132,6 +132,9 @@ func (s *standby) checkRows(ctx context.Context, chunk *history.Chunk) (*accessP
 			s.acceptedValue = largest
 		}
 	}
+	if err == nil && hasUser(list, s.serviceUser()) { // see chooseServiceUser
+		err = s.update(ctx, func(r *metapb.StandbyRecord) { r.ServiceUser = "" })
+	}
 	if err != nil || list == nil {
 		return nil, err
 	}

@@ -68,6 +68,13 @@ func (s *standby) beginCopy(ctx context.Context, c *contents) error {
 		last.GetTimeline() == uint64(c.Timeline) {
 		return ops.Errorf(client.ErrConflict, "the latest state in %v is outdated, because a standby has taken over from its cluster: follow the new primary's backup, or after a failback wait until flotilla health passes there", s.backup.Target())
 	}
+	if err := s.checkLineage(ctx, c); err != nil {
+		return err
+	}
+	service, err := s.chooseServiceUser(ctx, c.access)
+	if err != nil {
+		return err
+	}
 	if c.Doubt != "" {
 		s.log.Warn(c.Doubt)
 	}
@@ -80,8 +87,29 @@ func (s *standby) beginCopy(ctx context.Context, c *contents) error {
 	return s.takeOver(ctx, &metapb.StandbyRecord{
 		Backup: s.backup.ID(), Location: meta.OneLine(s.backup.Target().String()),
 		Timeline: uint64(c.Timeline), SkipAccess: s.o.SkipAccess,
-		Snapshot: s.progress().GetSnapshot(),
+		Snapshot: s.progress().GetSnapshot(), ServiceUser: service,
 	})
+}
+
+// chooseServiceUser returns the user whom the standby must keep besides the primary's, or "". A
+// user whom the primary has is never chosen, so that a removal there takes effect here.
+func (s *standby) chooseServiceUser(ctx context.Context, saved *metapb.AccessList) (string, error) {
+	shown, err := callAdmin(ctx, s.cluster, adminpb.AccessClient.ShowAccess,
+		&adminpb.ShowAccessRequest{})
+	name := cmp.Or(s.serviceUser(), shown.GetCaller())
+	if hasUser(saved, name) {
+		return "", err
+	}
+	return name, err
+}
+
+// serviceUser returns the recorded result of chooseServiceUser, which outlasts a drill.
+func (c *cluster) serviceUser() string {
+	r := c.mode.Record()
+	if r.InDrill() {
+		return r.Promoted.ServiceUser
+	}
+	return r.GetStandby().GetServiceUser()
 }
 
 // checkSaved returns an error unless one of the cluster's own backups has all its writes, or is

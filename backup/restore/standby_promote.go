@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/backup/history"
 	"github.com/flotilla-kv/flotilla/client"
 	model "github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
@@ -44,7 +45,9 @@ type Promotion struct {
 	// Repeated is set if an earlier command has promoted the cluster.
 	Repeated bool
 	Drill    bool
-	Warnings []string
+	// Unannounced is set if the backup lacks the note that stops the old primary.
+	Unannounced bool
+	Warnings    []string
 }
 
 // promotion is one run of Promote.
@@ -114,6 +117,7 @@ func (p *promotion) check(ctx context.Context) error {
 		return ops.Errorf(client.ErrConflict, "a real promotion has begun: finish it without --drill")
 	case p.options.AsIs:
 		p.warnf("the rest of the log is not read, so writes that the backup has may be lost too")
+		p.warnOfRival(ctx)
 		return p.awaitBatch(ctx)
 	case p.options.Primary != nil:
 		if err := p.checkPrimary(ctx); err != nil {
@@ -123,11 +127,16 @@ func (p *promotion) check(ctx context.Context) error {
 	if r.Committed && !r.Drill {
 		return nil
 	}
+	if err := p.checkWritable(ctx); err != nil {
+		return err
+	}
 	p.o.report(Progress{Step: "checking the rest of the log"})
 	p.resume(false)
 	for began := time.Now(); p.tail.At.Wall() < began.UnixMilli(); {
 		chunk, err := p.tail.Next(ctx, func(row *rows.Row) { row.Value = nil })
-		if err != nil {
+		if errors.Is(err, history.ErrPromoted) {
+			return explainRival(err)
+		} else if err != nil {
 			return fmt.Errorf("%w; nothing was changed: make the backup readable, let flotilla standby run --replace copy its latest state, or add --as-is to open the cluster as of %s", err, FormatTime(hlc.Timestamp(r.Applied)))
 		}
 		if chunk == nil {
@@ -137,6 +146,39 @@ func (p *promotion) check(ctx context.Context) error {
 		_ = chunk.Close() // only a temporary file is released
 	}
 	return nil
+}
+
+// checkWritable fails if announce would in an emergency, so that drills and dry runs reveal it. A
+// planned promotion does not depend on the note.
+func (p *promotion) checkWritable(ctx context.Context) error {
+	if p.primary != nil {
+		return nil
+	}
+	ctx, cancel := p.Limit(ctx)
+	defer cancel()
+	if err := p.backup.ProbePromotion(ctx); err != nil {
+		return fmt.Errorf("a promotion could not store the note that stops the old primary: %w; nothing was changed: use credentials that can write to the backup (--as-is goes on without the note)", err)
+	}
+	return nil
+}
+
+// explainRival adds the remedy to a history.ErrPromoted.
+func explainRival(err error) error {
+	return fmt.Errorf("%w, so this one must stay offline: make it follow the new primary's backup with flotilla standby run --replace", err)
+}
+
+// warnOfRival warns if another standby has taken over. It does not refuse, because that site may be
+// lost too.
+func (p *promotion) warnOfRival(ctx context.Context) {
+	r := p.progress()
+	if p.backup == nil || r.Committed && !r.Drill {
+		return
+	}
+	ctx, cancel := p.Limit(ctx)
+	defer cancel()
+	if all, _ := p.backup.Promotions(ctx); all[format.Timeline(r.Timeline)] != 0 {
+		p.warnf("another standby has already taken over, and nothing stops it: unless it is lost too, run flotilla mode offline there")
+	}
 }
 
 func errInsideBatch() error {
@@ -325,6 +367,7 @@ func (p *promotion) announce(ctx context.Context, r *metapb.StandbyRecord) error
 	switch {
 	case r.Drill || err == nil:
 	case p.options.AsIs || p.primary != nil:
+		p.result.Unannounced = true
 		p.warnf("the backup has no note of the promotion, which stops the old primary and its feeds (%v): repeat this command once it can be written", err)
 	default:
 		return fmt.Errorf("store the note that stops the old primary (--as-is goes on without it): %w", err)

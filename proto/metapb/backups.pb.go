@@ -532,15 +532,17 @@ type StandbyRecord struct {
 	Timeline uint64                 `protobuf:"fixed64,3,opt,name=timeline,proto3" json:"timeline,omitempty"`
 	// The standby has all versions up to applied, and none above target. Until the first copy is
 	// complete, both are 0.
-	Applied       uint64 `protobuf:"fixed64,4,opt,name=applied,proto3" json:"applied,omitempty"`
-	Target        uint64 `protobuf:"fixed64,5,opt,name=target,proto3" json:"target,omitempty"`
-	Snapshot      uint64 `protobuf:"fixed64,6,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // the standby's own timestamp at which it equals the backup at applied
-	Error         string `protobuf:"bytes,7,opt,name=error,proto3" json:"error,omitempty"`         // the last failure
-	Stopped       bool   `protobuf:"varint,8,opt,name=stopped,proto3" json:"stopped,omitempty"`    // that failure needs an administrator
-	SkipAccess    bool   `protobuf:"varint,9,opt,name=skip_access,json=skipAccess,proto3" json:"skip_access,omitempty"`
-	Drill         bool   `protobuf:"varint,10,opt,name=drill,proto3" json:"drill,omitempty"`         // the promotion leaves the primary alone
-	Committed     bool   `protobuf:"varint,11,opt,name=committed,proto3" json:"committed,omitempty"` // a promotion has chosen applied as its version, and must be finished
-	Planned       bool   `protobuf:"varint,12,opt,name=planned,proto3" json:"planned,omitempty"`     // the primary had stopped by that version, so no write is lost
+	Applied    uint64 `protobuf:"fixed64,4,opt,name=applied,proto3" json:"applied,omitempty"`
+	Target     uint64 `protobuf:"fixed64,5,opt,name=target,proto3" json:"target,omitempty"`
+	Snapshot   uint64 `protobuf:"fixed64,6,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // the standby's own timestamp at which it equals the backup at applied
+	Error      string `protobuf:"bytes,7,opt,name=error,proto3" json:"error,omitempty"`         // the last failure
+	Stopped    bool   `protobuf:"varint,8,opt,name=stopped,proto3" json:"stopped,omitempty"`    // that failure needs an administrator
+	SkipAccess bool   `protobuf:"varint,9,opt,name=skip_access,json=skipAccess,proto3" json:"skip_access,omitempty"`
+	Drill      bool   `protobuf:"varint,10,opt,name=drill,proto3" json:"drill,omitempty"`         // the promotion leaves the primary alone
+	Committed  bool   `protobuf:"varint,11,opt,name=committed,proto3" json:"committed,omitempty"` // a promotion has chosen applied as its version, and must be finished
+	Planned    bool   `protobuf:"varint,12,opt,name=planned,proto3" json:"planned,omitempty"`     // the primary had stopped by that version, so no write is lost
+	// The user of the standby's service, whom other users' commands keep if the primary lacks it.
+	ServiceUser   string `protobuf:"bytes,13,opt,name=service_user,json=serviceUser,proto3" json:"service_user,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -659,6 +661,13 @@ func (x *StandbyRecord) GetPlanned() bool {
 	return false
 }
 
+func (x *StandbyRecord) GetServiceUser() string {
+	if x != nil {
+		return x.ServiceUser
+	}
+	return ""
+}
+
 var File_proto_metapb_backups_proto protoreflect.FileDescriptor
 
 const file_proto_metapb_backups_proto_rawDesc = "" +
@@ -718,7 +727,7 @@ const file_proto_metapb_backups_proto_rawDesc = "" +
 	" \x01(\x06R\n" +
 	"reinstated\x12%\n" +
 	"\x0eseen_promotion\x18\v \x01(\x06R\rseenPromotion\x12%\n" +
-	"\x0evoid_promotion\x18\f \x01(\x06R\rvoidPromotion\"\xcc\x02\n" +
+	"\x0evoid_promotion\x18\f \x01(\x06R\rvoidPromotion\"\xef\x02\n" +
 	"\rStandbyRecord\x12\x16\n" +
 	"\x06backup\x18\x01 \x01(\tR\x06backup\x12\x1a\n" +
 	"\blocation\x18\x02 \x01(\tR\blocation\x12\x1a\n" +
@@ -733,7 +742,8 @@ const file_proto_metapb_backups_proto_rawDesc = "" +
 	"\x05drill\x18\n" +
 	" \x01(\bR\x05drill\x12\x1c\n" +
 	"\tcommitted\x18\v \x01(\bR\tcommitted\x12\x18\n" +
-	"\aplanned\x18\f \x01(\bR\aplannedB.Z,github.com/flotilla-kv/flotilla/proto/metapbb\x06proto3"
+	"\aplanned\x18\f \x01(\bR\aplanned\x12!\n" +
+	"\fservice_user\x18\r \x01(\tR\vserviceUserB.Z,github.com/flotilla-kv/flotilla/proto/metapbb\x06proto3"
 
 var (
 	file_proto_metapb_backups_proto_rawDescOnce sync.Once

@@ -15,6 +15,11 @@ func (m *RangeMode) Summary() string {
 	return m.GetMode().Name() + " (" + m.GetReason() + ")"
 }
 
+// InDrill reports whether a drill has opened the cluster, so that its writes will be discarded.
+func (r *ModeRecord) InDrill() bool {
+	return r.GetPromoted().GetDrill() && r.GetStandby() == nil && !r.GetDemoted()
+}
+
 // Unfinished reports whether some ranges may lack the wanted mode.
 func (r *ModeRecord) Unfinished() bool { return r.GetWanted() != nil && r.GetVersion() == 0 }
 

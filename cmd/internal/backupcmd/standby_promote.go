@@ -26,6 +26,7 @@ log are lost. Keep clients away from the old primary. If it returns, its backup 
 offline, and flotilla backup changes --after VERSION lists the lost writes.
 
 --drill opens the standby and leaves the primary alone. flotilla standby run --replace ends a drill.
+A drill is not backed up. Like the plan, it fails unless the credentials can write to the backup.
 
 After an interruption, run the same command again. See docs/operate/standby.md.`
 
@@ -125,6 +126,12 @@ func (p *promoter) print(r *restore.Promotion) error {
 	default:
 		say("OK  promoted at version %d; the primary's later writes are lost", version)
 		say("next  if the old primary returns, list them with flotilla backup changes --after %d", version)
+	}
+	if r.Unannounced && p.from == "" {
+		say("WARNING  the old primary still serves if it runs or returns, because its backup has no note of this promotion")
+		say("next  run flotilla mode offline on the old primary, and repeat this command once its backup can be written")
+	} else if p.asIs {
+		say("WARNING  the old primary still serves until its backup agent reads the note of this promotion: keep clients away from it")
 	}
 	say("next  point the clients at this cluster, and back it up: it is unprotected until its own backup is complete")
 	return nil

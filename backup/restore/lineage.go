@@ -1,0 +1,108 @@
+package restore
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/ops"
+	"github.com/flotilla-kv/flotilla/ops/mode"
+	"github.com/flotilla-kv/flotilla/ops/record"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// With two sites, a backup's latest state need not be current. Until a promoted cluster has a base
+// backup, it is from that cluster's last time as the primary, or from a drill that release 0.5.0
+// has stored. Such a state must not replace real data.
+//
+// An agent notes that in its backup (format.Overwrite). The other checks here serve backups without
+// a note. A promotion waits until its cluster's clock has passed its version, and then causes a new
+// timeline, so only a timeline above that version can descend from it.
+
+// checkDrill refuses a drill's state, unless the user has chosen its moment.
+func (c *contents) checkDrill(ctx context.Context, b *format.Backup, result *Result) error {
+	outdated, drill, err := b.Overwritten(ctx, c.Timeline, c.At)
+	switch c.outdated = outdated; {
+	case drill && c.o.At == 0:
+		return ops.Errorf(client.ErrConflict, "the latest state in %v is that of a drill: use the primary's backup, or after a promotion wait until flotilla health passes there; only flotilla restore --at %d reads the drill's data", b.Target(), uint64(c.At))
+	case drill:
+		result.warnf("the cluster was open for a drill at that moment, so this is not the primary's data")
+	case outdated && c.o.At == 0:
+		result.warnf("the backup's cluster has become a standby since that moment, so the other site's backup has newer data")
+	}
+	return err
+}
+
+// checkLineage returns an error unless the backup's latest state may replace the cluster's data.
+func (s *standby) checkLineage(ctx context.Context, c *contents) error {
+	if s.needsEmpty || s.progress() != nil || s.mode.Record().InDrill() {
+		return nil // the cluster has no data of its own
+	}
+	early, err := s.precedesDemotion(ctx, c)
+	if err != nil {
+		return err
+	}
+	if early || c.outdated || c.Checkpoint > c.At {
+		return ops.Errorf(client.ErrConflict, "the latest state in %v, of %s, is outdated, and must not replace this cluster's data: check --context and --backup; after a promotion, start the new primary's backup, and wait until flotilla health passes there", s.backup.Target(), FormatTime(c.At))
+	}
+	serves, err := s.servesAsPrimaryOf(ctx, c)
+	if serves {
+		return ops.Errorf(client.ErrConflict, "this cluster is a serving primary, and %v seems to be the backup of its standby: check --context and --backup; to overwrite this cluster anyway, first run flotilla mode offline", s.backup.Target())
+	}
+	return err
+}
+
+// precedesDemotion reports whether the cluster is an old primary, and a state is from before its
+// standby took over. The current state of an unrelated cluster is not.
+func (c *cluster) precedesDemotion(ctx context.Context, state *contents) (bool, error) {
+	r := c.mode.Record()
+	version := r.GetSeenPromotion()
+	if version <= r.GetVoidPromotion() { // a planned promotion, which has not recorded its version
+		version = r.GetWanted().GetEpoch()
+	}
+	switch {
+	case !r.GetDemoted() || uint64(state.Timeline) > version:
+		return false, nil
+	case uint64(state.At) <= version:
+		return true, nil
+	}
+	return c.beganAsCopy(ctx, state)
+}
+
+// servesAsPrimaryOf reports whether the cluster serves clients, and a state seems to be that of its
+// standby. A running agent would have taken the cluster offline after a real promotion.
+func (c *cluster) servesAsPrimaryOf(ctx context.Context, state *contents) (bool, error) {
+	if c.mode.Record().GetWanted().GetMode() == mode.Offline {
+		return false, nil
+	}
+	all, err := retry(ctx, c, c.records.Backups)
+	if !slices.ContainsFunc(all, func(b record.Backup) bool {
+		return agentRuns(&b) && b.Timeline < state.Timeline.String()
+	}) {
+		return false, err
+	}
+	return c.beganAsCopy(ctx, state)
+}
+
+// beganAsCopy reports whether a state's timeline began with a key that the cluster has too. That is
+// only an indication, but a backup does not record which cluster its own has followed.
+func (c *cluster) beganAsCopy(ctx context.Context, state *contents) (bool, error) {
+	span := state.o.span().Intersect(
+		format.Span{Start: []byte{kv.KeyspacePrefix}, End: []byte{kv.EndPrefix}})
+	found := errors.New("found")
+	err := eachPair(state.Rows(ctx, span), c.export(ctx, span, 0), func(saved, own rows.Row) error {
+		if !saved.Deleted && !own.Deleted && !kv.IsKeyspaceHead(saved.Key) &&
+			saved.Timestamp < hlc.Timestamp(state.Timeline) {
+			return found
+		}
+		return nil
+	})
+	if errors.Is(err, found) {
+		return true, nil
+	}
+	return false, err
+}
