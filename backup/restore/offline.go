@@ -59,7 +59,7 @@ func (r *run) goOffline(ctx context.Context) error {
 	m := r.cluster.mode
 	before := cmp.Or(m.Record().GetBeforeRestore(), m.Record().GetWanted(), &metapb.RangeMode{})
 	if m.Record().GetDemoted() { // perhaps since an interrupted run, which found it read-write
-		before = &metapb.RangeMode{Mode: mode.Offline, Reason: "its standby has taken over"}
+		before = &metapb.RangeMode{Mode: mode.Offline, Reason: metapb.ReasonDemoted}
 	}
 	err := m.Set(ctx, mode.Offline, "it is being restored",
 		func(record *metapb.ModeRecord) { record.BeforeRestore = before })

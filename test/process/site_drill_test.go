@@ -103,6 +103,9 @@ func drillSites(t *testing.T, random *rand.Rand) {
 	a.awaitOutput("mode", "its standby may be serving")
 	a.poll("the lost writes to be listed", func() error {
 		args := []string{"backup", "changes", "--backup", a.backup, "--after", fmt.Sprint(uint64(version))}
+		if r := a.Flotilla(args...); !strings.Contains(r.Stderr, "is complete") {
+			return errors.New(r.Stderr)
+		}
 		listed := a.wantCode(0, args...) + a.wantCode(0, append(args, "--keyspace", "default")...)
 		keys := slices.Clone(lostEtcd)
 		for _, n := range lost {

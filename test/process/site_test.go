@@ -87,6 +87,13 @@ func (s *pairedSite) must(err error) {
 	}
 }
 
+// user returns a directory with a new certificate, which both sites accept.
+func (s *pairedSite) user(name string) string {
+	dir := filepath.Dir(strings.TrimPrefix(s.env[0], "FLOTILLA_CERTS="))
+	s.wantCode(0, "cert", "client", name, "--out", filepath.Join(dir, name), "--certs", dir+"/certs")
+	return filepath.Join(dir, name)
+}
+
 // spawn runs flotilla in the background.
 func (s *pairedSite) spawn(args ...string) *process {
 	p := &process{

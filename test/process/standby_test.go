@@ -278,3 +278,40 @@ func TestReopeningAfterAFinishedPromotionLasts(t *testing.T) {
 	a.agent.AwaitLog("the cluster was reopened", wait.Timeout)
 	a.touch()
 }
+
+func TestTheServicesUserOutlastsADrill(t *testing.T) {
+	long(t)
+	a, b := startSites(t, 1, nil)
+	service := b.user("service")
+	a.wantCode(0, "access", "grant", "ann", "admin", "--all")
+	a.backUp()
+	b.follow("--certs", service)
+	b.wantCode(0, b.standby("verify")...)
+	b.promote("--drill")
+	b.wantCode(0, "access", "grant", "tester", "admin", "--all")
+	b.follow("--replace")
+	if users := b.wantCode(0, "access", "ls", "--certs", service); strings.Contains(users, "tester") {
+		t.Errorf("a user of the drill remains:\n%s", users)
+	}
+
+	a.wantCode(0, "access", "grant", "service", "admin", "--all")
+	b.awaitVersion(a.touch())
+	a.wantCode(0, "access", "remove", "service")
+	b.awaitVersion(a.touch())
+	if users := b.wantCode(0, "access", "ls"); strings.Contains(users, "service") {
+		t.Errorf("a user whom the primary has removed remains:\n%s", users)
+	}
+}
+
+func TestAPromotionWithoutTheBackupSaysThatThePrimaryServes(t *testing.T) {
+	long(t)
+	a, b := startSites(t, 1, nil)
+	a.backUp()
+	b.follow()
+	for range 2 {
+		r := b.Flotilla("standby", "promote", "--apply", "--as-is", "--backup", t.TempDir())
+		if r.Code != 0 || !strings.Contains(r.Stdout, "still serves if it runs") {
+			t.Errorf("got %+v", r)
+		}
+	}
+}

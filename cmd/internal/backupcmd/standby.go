@@ -25,7 +25,8 @@ Keys, keyspaces, sessions and users follow the primary's. You stay an administra
 keeps its placement rules.
 
 --replace first makes a cluster with data equal to the backup, and writes only the difference. Use
-it for the old primary after a promotion, after a drill, and after a gap in the backup.`
+it for the old primary after a promotion, after a drill, and after a gap in the backup. It refuses
+to overwrite a serving primary from its standby, or an old primary with an outdated state.`
 
 // StandbyCommand returns the standby command group.
 func StandbyCommand(a *cli.App) *cobra.Command {

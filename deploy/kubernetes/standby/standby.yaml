@@ -1,5 +1,6 @@
 # Makes this cluster a standby; see docs/operate/standby.md. The second pod is a spare. The Secrets are
 # like the backup agent's, but for the primary's backup. Delete the Deployment after a promotion.
+# The certificate's user should be an administrator of both clusters.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
