@@ -229,3 +229,32 @@ func TestRunsOfARecoveryShareItsMarker(t *testing.T) {
 		}
 	})
 }
+
+// A demoted cluster refuses its clients with a final error, which must not end these tools.
+func TestToolsKeepWorkingOnADemotedCluster(t *testing.T) {
+	Run(t, func(t *testing.T, w *World) {
+		a, b := w.Site("a", 1), w.Site("b", 1)
+		follow := func(s, primary *Site) *Process {
+			p := s.StartStandby(primary, restore.Options{Replace: true})
+			_, err := primary.Client().Put(t.Context(), []byte("k"), nil)
+			w.check(err)
+			s.AwaitCopy(primary)
+			return p
+		}
+		first := a.StartAgent()
+		a.AwaitBackup()
+		follow(b, a)
+		_, err := b.Promote(a, restore.PromoteOptions{Primary: a.Client()})
+		w.check(err)
+		w.check(first.Stop())
+		tools := []*Process{a.StartAgent(), b.StartAgent()}
+		b.AwaitBackup()
+		tools = append(tools, follow(a, b), follow(a, b)) // the second fences the first
+		time.Sleep(15 * time.Second)
+		for _, p := range tools {
+			if !p.Running() {
+				t.Errorf("a tool has ended:\n%s", p.Log())
+			}
+		}
+	})
+}
