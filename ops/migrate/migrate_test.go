@@ -465,3 +465,15 @@ func TestParseEndpoint(t *testing.T) {
 		}
 	}
 }
+
+func TestMigrationEndsWhenItsClusterIsReplaced(t *testing.T) {
+	bubble.Run(t, func(t *testing.T, w *bubble.World) {
+		s, destination := startNode(t, w).scenario(t, "app"), w.Site("b", 1)
+		s.n.c = w.Clients.Open(destination.IPs()...)
+		p := s.start()
+		s.verified(p, s.source.put("k", "1", 0))
+		destination.Rebuild()
+		s.source.put("k", "2", 0)
+		wantError(t, s.ended(p), "the cluster was replaced")
+	})
+}
