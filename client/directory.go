@@ -3,6 +3,7 @@ package client
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"slices"
@@ -278,7 +279,9 @@ func (c *Client) Admin(
 	failed := &Error{
 		Verb: "contact the cluster", Kind: ErrUnavailable, Detail: "tried " + strings.Join(tried, ", "),
 	}
-	if foreign == len(candidates) {
+	// The new cluster may have fewer nodes. A check that was cut short proves nothing.
+	if foreign == len(candidates) ||
+		foreign > 0 && errors.Is(c.checkCluster(ctx), ErrClusterReplaced) && ctx.Err() == nil {
 		failed.Cause = ErrClusterReplaced
 	}
 	return failed

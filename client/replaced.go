@@ -76,7 +76,7 @@ func (c *Client) noteError(err error) {
 	c.mu.checking = true
 	c.running.Go(func() {
 		pause := recheckAlive
-		if cause := c.checkCluster(); cause != nil {
+		if cause := c.checkCluster(c.ctx); cause != nil {
 			c.interrupt(cause)
 			pause = recheckReplaced
 		}
@@ -91,8 +91,8 @@ func (c *Client) noteError(err error) {
 }
 
 // checkCluster returns an error if a node rejects the client and no node of its cluster answers.
-func (c *Client) checkCluster() (cause error) {
-	ctx, cancel := context.WithCancel(c.ctx)
+func (c *Client) checkCluster(ctx context.Context) (cause error) {
+	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	addrs := c.directory.candidates()
 	answers := make([]greeted, len(addrs))

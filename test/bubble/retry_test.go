@@ -258,3 +258,17 @@ func TestToolsKeepWorkingOnADemotedCluster(t *testing.T) {
 		}
 	})
 }
+
+func TestRetryEndsWhenASmallerClusterTakesOver(t *testing.T) {
+	Run(t, func(t *testing.T, w *World) {
+		a := w.Site("a", 2)
+		c := w.Clients.Open(a.IPs()...)
+		a.Kill()
+		a.Nodes = a.Nodes[:1]
+		a.Rebuild()
+		_, err := ops.Retry(t.Context(), ops.Conn{Client: c, Timeout: time.Minute}, record.New(c).Mode)
+		if !errors.Is(err, client.ErrClusterReplaced) {
+			t.Errorf("got %v", err)
+		}
+	})
+}
