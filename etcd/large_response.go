@@ -37,8 +37,8 @@ func (s *Server) sendLarge(ctx context.Context, r *kv.Request) (*kv.Response, er
 	if err := memoryOf(ctx).expect(ctx, LargeResponseBytes(s.cfg.Memory)); err != nil {
 		return nil, err
 	}
-	// Only this call's claim accounts for the response that the leader holds. So the call fetches it
-	// even if its client has gone, which releases it.
+	// Only this call's claim accounts for the response that the leader holds. So the call fetches
+	// it even if its client has gone, which releases it.
 	ctx, cancel := outlast(ctx)
 	defer cancel()
 	resp, err := s.send(ctx, r.Key, &kv.Request{

@@ -203,7 +203,7 @@ func (s *standby) renew(ctx context.Context) error {
 
 // takeOver fences all earlier writers. If fresh is not nil, it replaces the standby's progress.
 func (s *standby) takeOver(ctx context.Context, fresh *metapb.StandbyRecord) error {
-	err := s.mode.Set(ctx, mode.Offline, "it is a standby", func(r *metapb.ModeRecord) {
+	err := s.mode.Set(ctx, mode.Offline, metapb.ReasonStandby, func(r *metapb.ModeRecord) {
 		r.Standby, r.BeforeRestore, r.Demoted = cmp.Or(fresh, r.Standby), nil, false
 		r.Standby.SkipAccess = r.Standby.SkipAccess || s.o.SkipAccess
 	})

@@ -222,7 +222,7 @@ func (p *promotion) checkPrimary(ctx context.Context) error {
 	own, err := retry(ctx, a, func(ctx context.Context) (record.Backup, error) {
 		return a.records.Backup(ctx, p.backup.ID())
 	})
-	if ops.Transient(err) {
+	if err != nil && !errors.Is(err, client.ErrNotFound) {
 		return err
 	}
 	if !agentRuns(&own) || own.Error != "" || own.Lag > record.DefaultMaxLag ||

@@ -2,7 +2,6 @@ package keyspace
 
 import (
 	"encoding/binary"
-	"math/rand/v2"
 	"slices"
 
 	"github.com/flotilla-kv/flotilla/ranges/procedure"
@@ -16,8 +15,8 @@ import (
 // new ID, the keys last for one TTL, and the owner's next renewal fails.
 type LeaseMask int64
 
-// NewLeaseMask returns a random mask. The same one twice would bring back the first IDs.
-func NewLeaseMask() LeaseMask { return LeaseMask(rand.Int64() | 1) }
+// NewLeaseMask needs a new random number each time: one mask twice would restore the first IDs.
+func NewLeaseMask(random int64) LeaseMask { return LeaseMask(random | 1) }
 
 // LeaseSpan returns the relative span of the lease rows.
 func LeaseSpan() (start, end []byte) { return []byte{tagLease}, []byte{tagLease + 1} }

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"math/rand/v2"
 	"slices"
 
 	"golang.org/x/sync/errgroup"
@@ -27,6 +28,8 @@ type leaseIDs struct {
 	head []byte
 	mask model.LeaseMask
 }
+
+func newLeaseIDs(head []byte) leaseIDs { return leaseIDs{head, model.NewLeaseMask(rand.Int64())} }
 
 func (l leaseIDs) apply(row rows.Row) rows.Row {
 	if key, own := bytes.CutPrefix(row.Key, l.head); own {
@@ -78,7 +81,7 @@ func ChangeLeaseIDs(ctx context.Context, c ops.Conn, head []byte) error {
 	if err != nil {
 		return err
 	}
-	l := &leaseChange{leaseIDs{head, model.NewLeaseMask()}, c, at}
+	l := &leaseChange{newLeaseIDs(head), c, at}
 	if n, err := l.writeLeases(ctx, l.apply); err != nil || n == 0 {
 		return err
 	}

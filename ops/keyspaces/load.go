@@ -102,7 +102,7 @@ func Load(ctx context.Context, c *client.Client, source rows.Iterator, o Options
 	}
 	o.Name = cmp.Or(o.Name, r.info.Name)
 	if o.NewLeaseIDs {
-		r.source = &maskedSource{Iterator: source, leaseIDs: leaseIDs{r.head, model.NewLeaseMask()}}
+		r.source = &maskedSource{Iterator: source, leaseIDs: newLeaseIDs(r.head)}
 	}
 	return load(ctx, c, r, o)
 }

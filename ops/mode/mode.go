@@ -216,7 +216,7 @@ func (s *Switch) Demote(ctx context.Context) error {
 	if r := s.Record(); r.GetDemoted() && !r.Unfinished() {
 		return nil
 	}
-	return s.Set(ctx, Offline, "its standby has taken over",
+	return s.Set(ctx, Offline, metapb.ReasonDemoted,
 		func(r *metapb.ModeRecord) { r.Demoted = true })
 }
 
