@@ -209,7 +209,7 @@ func (d *Driver) addBackupStatus(reply *adminpb.StatusReply) {
 		return // its own backups wait, and its restore lasts until the promotion
 	}
 	reply.Restores = d.restores()
-	if !meta.InDrill(reply.Mode) { // a drill is not backed up
+	if !reply.Mode.GetRecord().InDrill() { // a drill is not backed up
 		reply.Backups = d.backups()
 	}
 	for _, s := range reply.Backups {

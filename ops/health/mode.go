@@ -43,7 +43,7 @@ func DescribeMode(status *adminpb.ModeStatus) *Mode {
 	m := &Mode{
 		Mode: r.GetWanted().GetMode().Name(), Reason: r.GetWanted().GetReason(),
 		SetBy: r.GetSetBy(), Finished: !r.Unfinished(), Version: r.GetVersion(),
-		Demoted: r.GetDemoted(), Drill: meta.InDrill(status), Summary: r.GetWanted().Summary(),
+		Demoted: r.GetDemoted(), Drill: r.InDrill(), Summary: r.GetWanted().Summary(),
 	}
 	if r.GetSetMillis() != 0 {
 		m.SetAt = time.UnixMilli(r.GetSetMillis()).UTC()
@@ -84,7 +84,7 @@ func (s *Standby) summary() string {
 // they use the cluster or start its backup.
 func (s *Report) addMode(reply *adminpb.StatusReply) {
 	status := reply.GetMode()
-	if meta.InDrill(status) {
+	if status.GetRecord().InDrill() {
 		s.addWarning(finding.Drill, DrillWarning, false)
 	}
 	if meta.PromotedWithoutBackup(reply) {

@@ -28,15 +28,10 @@ func StandbyProblem(s *adminpb.ModeStatus) string {
 	return ""
 }
 
-// InDrill reports whether a drill has opened a standby, and has not been ended.
-func InDrill(s *adminpb.ModeStatus) bool {
-	return s.GetRecord().GetStandby() == nil && s.GetRecord().GetPromoted().GetDrill()
-}
-
 // PromotedWithoutBackup reports whether the cluster has taken over from a primary, and no agent has
 // begun to back it up.
 func PromotedWithoutBackup(s *adminpb.StatusReply) bool {
 	r := s.GetMode().GetRecord()
 	return r.GetPromoted() != nil && r.GetStandby() == nil && !r.GetDemoted() &&
-		!InDrill(s.GetMode()) && len(s.GetBackups()) == 0
+		!r.InDrill() && len(s.GetBackups()) == 0
 }

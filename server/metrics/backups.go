@@ -32,7 +32,7 @@ func (e Emitter) mode(s *adminpb.ModeStatus) {
 	e.Flag("cluster_mode_unfinished", "Whether a change of mode is running or was interrupted.",
 		r.Unfinished())
 	e.Flag("standby_drill", "Whether a drill has opened this standby, so that it does not follow the primary.",
-		meta.InDrill(s))
+		r.InDrill())
 	if r.GetStandby() != nil {
 		e.Gauge("standby_lag_seconds", "Age of a standby's data, or of its unfinished first copy. It keeps growing while no process runs.",
 			float64(s.GetLagMillis())/1000)
