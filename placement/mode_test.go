@@ -16,7 +16,8 @@ func TestAnInterruptedSwitchIsAProblem(t *testing.T) {
 		seen, void uint64
 		problem    bool
 	}{
-		{false, 0, 0, false}, {true, 0, 0, true}, {true, 5, 0, false}, {true, 5, 7, true}, {true, 9, 7, false},
+		{false, 0, 0, false}, {true, 0, 0, true}, {true, 5, 0, false},
+		{true, 5, 7, true}, {true, 9, 7, false},
 	} {
 		got := modeProblems(&adminpb.ModeStatus{Record: &metapb.ModeRecord{
 			Wanted: &metapb.RangeMode{Mode: metapb.Mode_MODE_OFFLINE}, Version: 1,
