@@ -56,6 +56,28 @@ func (s *standby) checkLineage(ctx context.Context, c *contents) error {
 	return err
 }
 
+// checkLineage is the same for a restore, unless the user has chosen its moment. It may replace a
+// serving primary's data with a copy's, which is how a repair returns, and can be undone.
+func (r *run) checkLineage(ctx context.Context) (err error) {
+	if r.standby != nil || !r.o.Replace || r.o.At != 0 || r.result.Resumed {
+		return nil
+	}
+	var early, serves bool
+	if r.sameCluster {
+		p := r.cluster.mode.Record().GetPromoted()
+		early = !p.GetDrill() && uint64(r.contents.At) < p.GetSnapshot()
+	} else if early, err = r.cluster.precedesDemotion(ctx, r.contents); err == nil {
+		serves, err = r.cluster.servesAsPrimaryOf(ctx, r.contents)
+	}
+	if early {
+		return ops.Errorf(client.ErrConflict, "the backup's latest state, of %s, precedes the last promotion, and may be a drill's: wait for the new primary's base backup, or choose that state with --at %d", FormatTime(r.contents.At), uint64(r.contents.At))
+	}
+	if serves {
+		r.result.warnf("the backup seems to be of a copy of this cluster: if that is a standby, this is a drill's data")
+	}
+	return err
+}
+
 // precedesDemotion reports whether the cluster is an old primary, and a state is from before its
 // standby took over. The current state of an unrelated cluster is not.
 func (c *cluster) precedesDemotion(ctx context.Context, state *contents) (bool, error) {

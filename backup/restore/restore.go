@@ -151,6 +151,9 @@ func (r *run) plan(ctx context.Context) error {
 	if _, err := r.clockWait(ctx); err != nil {
 		return err
 	}
+	if err := r.checkLineage(ctx); err != nil {
+		return err
+	}
 	if err := r.planExpiries(ctx); err != nil {
 		return err
 	}

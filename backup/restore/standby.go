@@ -77,7 +77,9 @@ func RunStandby(
 		case errors.Is(err, client.ErrClusterReplaced):
 			return fmt.Errorf("%w; to make the new cluster a standby, start this command again", err)
 		case history.Ended(err), ops.Final(err, client.ErrTooLarge, client.ErrConflict):
-			if history.Ended(err) {
+			if errors.Is(err, history.ErrPromoted) {
+				err = explainRival(err)
+			} else if history.Ended(err) {
 				err = fmt.Errorf("%w; bring back any missing files, continue with flotilla standby run --replace, or open the cluster with flotilla standby promote --as-is", err)
 			}
 			s.release(ctx, err)

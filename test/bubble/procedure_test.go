@@ -121,6 +121,9 @@ func TestAStoredDrillNeverReplacesThePrimary(t *testing.T) {
 		p.follow(p.b, p.a)
 		p.promote(restore.PromoteOptions{Primary: p.a.Client()})
 		p.wantRefusedFailback("outdated")
+		for _, s := range []*Site{p.a, p.b} {
+			p.wantFailure(p.restoreB(s, restore.Options{Replace: true, Offline: true}), "precedes")
+		}
 		p.b.StartAgent()
 		p.b.AwaitBackup()
 		p.follow(p.a, p.b)
@@ -192,8 +195,9 @@ func TestReadOnlyCredentialsFailBeforeAnyPromotion(t *testing.T) {
 func TestASecondStandbyIsToldToFollowTheFirst(t *testing.T) {
 	runProcedure(t, func(t *testing.T, p procedure) {
 		c := p.Site("c", 1)
-		p.follow(c, p.a)
+		second := p.follow(c, p.a)
 		p.promote(restore.PromoteOptions{})
+		p.wantFailure(second, "must stay offline")
 		_, err := c.Promote(p.a, restore.PromoteOptions{})
 		if !errors.Is(err, history.ErrPromoted) || strings.Contains(err.Error(), "--as-is") {
 			t.Errorf("the promotion returned %v", err)

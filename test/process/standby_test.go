@@ -315,3 +315,15 @@ func TestAPromotionWithoutTheBackupSaysThatThePrimaryServes(t *testing.T) {
 		}
 	}
 }
+
+func TestADrillIsBackedUpOnlyOnceItIsKept(t *testing.T) {
+	long(t)
+	a, b := startSites(t, 1, nil)
+	a.backUp()
+	b.follow()
+	b.promote("--drill")
+	b.wantCode(0, "mode", "read-write")
+	b.wantRefusal("drill", "backup", "run", "--once", "--backup", b.backup)
+	b.wantCode(0, "mode", "read-write", "--force")
+	b.backUp()
+}

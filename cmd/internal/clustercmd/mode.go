@@ -176,5 +176,8 @@ func (m *modeChange) apply(ctx context.Context, s *mode.Switch) error {
 	}
 	return s.Set(ctx, m.to, m.reason, func(r *metapb.ModeRecord) {
 		r.Standby, r.BeforeRestore, r.Demoted = nil, nil, false
+		if m.force && r.GetPromoted().GetDrill() { // the data now counts, and must be backed up
+			r.Promoted = nil
+		}
 	})
 }
