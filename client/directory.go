@@ -320,7 +320,7 @@ func (c *Client) adminAt(
 		adminpb.NewAdminClient(conn), adminpb.NewCopiesClient(conn), adminpb.NewAccessClient(conn),
 		adminpb.NewBackupsClient(conn), adminpb.NewRecoveryClient(conn),
 		adminpb.NewUpgradeClient(conn),
-		adminpb.NewClockClient(conn),
+		adminpb.NewClockClient(conn), adminpb.NewRevocationsClient(conn),
 	})
 	c.directory.release(conn, err)
 	c.noteError(err)
@@ -338,6 +338,7 @@ type adminClient struct {
 	adminpb.RecoveryClient
 	adminpb.UpgradeClient
 	adminpb.ClockClient
+	adminpb.RevocationsClient
 }
 
 // tryNextEndpoint reports whether another endpoint might succeed after this error.

@@ -107,6 +107,7 @@ type agent struct {
 	// showClock is clockstep.Show.
 	showClock func(context.Context) (*adminpb.ShowClockReply, error)
 	modes     *mode.Switch // nil in tests without a cluster
+	admin     ops.Caller   // likewise
 
 	// last is the record as this process last read or wrote it. Its revision is 0 before that.
 	last record.Backup
@@ -145,6 +146,7 @@ func Run(ctx context.Context, c *client.Client, cfg Config) (Result, error) {
 		return clockstep.Show(ctx, c, requestTimeout)
 	}
 	a.modes = mode.New(ops.Conn{Client: c, Timeout: requestTimeout})
+	a.admin = c
 	return a.run(ctx)
 }
 

@@ -31,6 +31,7 @@
 //	pause.go      keeps the log from ending inside a full restore or a recovery
 //	drill.go      keeps a standby's copy and its drills out of the backup
 //	mode.go       flushes when writes have stopped; takes the cluster offline after a promotion
+//	notes.go      notes where a demoted cluster's writes end, and its revoked certificates
 //	maintain.go   schedules base backups, verifies each, prunes, and looks for missing objects
 //	scrub.go      looks for damaged objects between verifications
 //	reclaim.go    frees space in a full target

@@ -20,7 +20,7 @@ const (
 // followMode reacts to the cluster's mode and to promotions. It closes checked after its first
 // attempt, and returns only with an error.
 func (t *tenure) followMode(ctx context.Context, checked chan<- struct{}) error {
-	notes := siteNotes{tenure: t}
+	notes := siteNotes{tenure: t, revoked: map[string]bool{}}
 	for poll := 0; ; poll++ {
 		before := t.modes.Record().GetReinstated()
 		_, err := t.modes.Read(ctx) // the renewal of the record reports a failure

@@ -2,15 +2,24 @@ package agent
 
 import (
 	"context"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/ops"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
+
+// revocationsEvery lets a revocation reach the target about as soon as a write does.
+const revocationsEvery = 2 * time.Second
 
 // siteNotes keeps in the target what another site needs to know about this cluster.
 type siteNotes struct {
 	*tenure
 	demotion format.Demotion // as last stored
+
+	revoked   map[string]bool // the keys that this tenure has stored
+	revokedAt time.Time       // when the nodes were last queried
 }
 
 // refresh follows each read of the mode. The next call repeats what has failed.
@@ -20,6 +29,27 @@ func (n *siteNotes) refresh(ctx context.Context) {
 	if err := n.noteDemotion(ctx); err != nil {
 		n.Logger.Debug("cannot note that the cluster is offline", "error", err)
 	}
+	if err := n.noteRevocations(ctx); err != nil {
+		n.Logger.Debug("cannot note the revoked certificates", "error", err)
+	}
+}
+
+// noteRevocations stores the keys that any node has revoked. Notes are never removed, because a
+// node that lacks a key may merely lack the file.
+func (n *siteNotes) noteRevocations(ctx context.Context) error {
+	if time.Since(n.revokedAt) < revocationsEvery {
+		return nil
+	}
+	n.revokedAt = time.Now()
+	reply, err := ops.Call(ctx, n.admin, adminpb.RevocationsClient.RevokedKeys,
+		&adminpb.RevokedKeysRequest{})
+	for _, key := range reply.GetKeys() {
+		if err == nil && !n.revoked[string(key)] {
+			err = n.Backup.WriteRevokedKey(ctx, key)
+			n.revoked[string(key)] = err == nil
+		}
+	}
+	return err
 }
 
 // noteDemotion stores where the lost writes end. Readers check that the log reaches that version.

@@ -105,7 +105,8 @@ func IsNote(name string) bool {
 	_, doubt := parseNote(doubtPrefix, name)
 	_, promotion := parseNote(promotionPrefix, name)
 	_, demotion := parseNote(demotionPrefix, name)
-	return promotion || demotion || fork || retention || clock || doubt || step || load
+	_, revoked := parseNote(revokedPrefix, name)
+	return revoked || promotion || demotion || fork || retention || clock || doubt || step || load
 }
 
 type noteFields [3]uint64

@@ -70,6 +70,7 @@ func (r *run) restore(ctx context.Context, b *format.Backup) (Result, error) {
 			err = r.load(ctx)
 		}
 	} else {
+		r.copyRevocations(ctx, b)
 		err = r.write(ctx)
 	}
 	return r.result, err

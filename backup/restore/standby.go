@@ -51,6 +51,7 @@ type standby struct {
 	held          bool // this process has held the cluster
 	tail          history.Tail
 	scale         timeScale
+	revoked       revocations
 	scaleRead     time.Time
 	acceptedValue int // a size that is within the nodes' limit
 }

@@ -46,6 +46,7 @@ type batch struct {
 }
 
 func (s *standby) applyBatch(ctx context.Context, chunk *history.Chunk) error {
+	s.followRevocations(ctx)
 	if err := s.readScale(ctx); err != nil {
 		return err
 	}

@@ -415,6 +415,7 @@ func (p *promotion) openKeyspace(
 
 func (p *promotion) open(ctx context.Context) error {
 	p.o.report(Progress{Step: "opening the cluster"})
+	p.copyRevocations(ctx)
 	if err := p.remove(ctx, newMarker(&Options{}, 0)); err != nil {
 		return err
 	}

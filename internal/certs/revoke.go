@@ -117,6 +117,36 @@ func Revoke(dir string, files []string) (string, error) {
 	return filepath.Join(dir, revokedFile), addRevoked(dir, keys)
 }
 
+// RevokedKeys returns the DER-encoded public keys that a node refuses.
+func (i *Identity) RevokedKeys() (keys [][]byte) {
+	for key := range i.state().revoked {
+		keys = append(keys, []byte(key))
+	}
+	return keys
+}
+
+// RevokeKeys adds DER-encoded public keys to a node's revoked.pem, with immediate effect. It leaves
+// out, and reports, those of the node itself and of its CAs, without which it could not serve.
+func (i *Identity) RevokeKeys(keys [][]byte) (err error) {
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	i.refresh()
+	missing := revokedKeys{}
+	for _, key := range keys {
+		if !i.now.revoked[string(key)] {
+			missing[string(key)] = true
+		}
+	}
+	for _, own := range slices.Concat(i.now.chain, i.now.cas) {
+		if missing.has(own) {
+			delete(missing, string(own.RawSubjectPublicKeyInfo))
+			err = errors.New("its own certificate depends on a revoked key: issue a new one with \"flotilla cert node\"")
+		}
+	}
+	defer i.refresh()
+	return errors.Join(err, addRevoked(i.dir, missing))
+}
+
 func isLeafFile(name string) bool {
 	return name == nodeFile+certSuffix ||
 		strings.HasPrefix(name, clientPrefix) && strings.HasSuffix(name, certSuffix)

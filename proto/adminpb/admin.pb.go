@@ -5452,6 +5452,102 @@ func (x *SettleReply) GetRanges() []uint64 {
 	return nil
 }
 
+type RevokedKeysRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Add           [][]byte               `protobuf:"bytes,1,rep,name=add,proto3" json:"add,omitempty"` // DER-encoded public keys
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RevokedKeysRequest) Reset() {
+	*x = RevokedKeysRequest{}
+	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RevokedKeysRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RevokedKeysRequest) ProtoMessage() {}
+
+func (x *RevokedKeysRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RevokedKeysRequest.ProtoReflect.Descriptor instead.
+func (*RevokedKeysRequest) Descriptor() ([]byte, []int) {
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{73}
+}
+
+func (x *RevokedKeysRequest) GetAdd() [][]byte {
+	if x != nil {
+		return x.Add
+	}
+	return nil
+}
+
+type RevokedKeysReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Keys          [][]byte               `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`         // those that any node has revoked
+	Failures      []string               `protobuf:"bytes,2,rep,name=failures,proto3" json:"failures,omitempty"` // one for each node that did not respond, or could not add a key
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RevokedKeysReply) Reset() {
+	*x = RevokedKeysReply{}
+	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RevokedKeysReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RevokedKeysReply) ProtoMessage() {}
+
+func (x *RevokedKeysReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RevokedKeysReply.ProtoReflect.Descriptor instead.
+func (*RevokedKeysReply) Descriptor() ([]byte, []int) {
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{74}
+}
+
+func (x *RevokedKeysReply) GetKeys() [][]byte {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *RevokedKeysReply) GetFailures() []string {
+	if x != nil {
+		return x.Failures
+	}
+	return nil
+}
+
 var File_proto_adminpb_admin_proto protoreflect.FileDescriptor
 
 const file_proto_adminpb_admin_proto_rawDesc = "" +
@@ -5924,7 +6020,12 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\"+\n" +
 	"\vSettleReply\x12\x16\n" +
-	"\x06ranges\x18\x02 \x03(\x04R\x06rangesJ\x04\b\x01\x10\x022\xb8\b\n" +
+	"\x06ranges\x18\x02 \x03(\x04R\x06rangesJ\x04\b\x01\x10\x02\"&\n" +
+	"\x12RevokedKeysRequest\x12\x10\n" +
+	"\x03add\x18\x01 \x03(\fR\x03add\"B\n" +
+	"\x10RevokedKeysReply\x12\x12\n" +
+	"\x04keys\x18\x01 \x03(\fR\x04keys\x12\x1a\n" +
+	"\bfailures\x18\x02 \x03(\tR\bfailures2\xb8\b\n" +
 	"\x05Admin\x12D\n" +
 	"\x06Status\x12\x1d.flotilla.admin.StatusRequest\x1a\x1b.flotilla.admin.StatusReply\x12D\n" +
 	"\x06Lookup\x12\x1d.flotilla.admin.LookupRequest\x1a\x1b.flotilla.admin.LookupReply\x12P\n" +
@@ -5959,7 +6060,9 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\n" +
 	"ShowAccess\x12!.flotilla.admin.ShowAccessRequest\x1a\x1f.flotilla.admin.ShowAccessReply\x12T\n" +
 	"\fChangeAccess\x12#.flotilla.admin.ChangeAccessRequest\x1a\x1f.flotilla.admin.ShowAccessReply\x12D\n" +
-	"\x06Invite\x12\x1d.flotilla.admin.InviteRequest\x1a\x1b.flotilla.admin.InviteReply2S\n" +
+	"\x06Invite\x12\x1d.flotilla.admin.InviteRequest\x1a\x1b.flotilla.admin.InviteReply2b\n" +
+	"\vRevocations\x12S\n" +
+	"\vRevokedKeys\x12\".flotilla.admin.RevokedKeysRequest\x1a .flotilla.admin.RevokedKeysReply2S\n" +
 	"\bEntrance\x12G\n" +
 	"\aCertify\x12\x1e.flotilla.admin.CertifyRequest\x1a\x1c.flotilla.admin.CertifyReplyB/Z-github.com/flotilla-kv/flotilla/proto/adminpbb\x06proto3"
 
@@ -5975,7 +6078,7 @@ func file_proto_adminpb_admin_proto_rawDescGZIP() []byte {
 	return file_proto_adminpb_admin_proto_rawDescData
 }
 
-var file_proto_adminpb_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 73)
+var file_proto_adminpb_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
 var file_proto_adminpb_admin_proto_goTypes = []any{
 	(*ShowAccessRequest)(nil),        // 0: flotilla.admin.ShowAccessRequest
 	(*ShowAccessReply)(nil),          // 1: flotilla.admin.ShowAccessReply
@@ -6050,60 +6153,62 @@ var file_proto_adminpb_admin_proto_goTypes = []any{
 	(*SettleAbove)(nil),              // 70: flotilla.admin.SettleAbove
 	(*CopyName)(nil),                 // 71: flotilla.admin.CopyName
 	(*SettleReply)(nil),              // 72: flotilla.admin.SettleReply
-	(*metapb.AccessList)(nil),        // 73: flotilla.meta.AccessList
-	(*metapb.AccessGrant)(nil),       // 74: flotilla.meta.AccessGrant
-	(*metapb.AccessToken)(nil),       // 75: flotilla.meta.AccessToken
-	(*metapb.KeyspaceGrant)(nil),     // 76: flotilla.meta.KeyspaceGrant
-	(*metapb.NodeDescriptor)(nil),    // 77: flotilla.meta.NodeDescriptor
-	(metapb.NodeStanding)(0),         // 78: flotilla.meta.NodeStanding
-	(*metapb.Contest)(nil),           // 79: flotilla.meta.Contest
-	(*BackupStatus)(nil),             // 80: flotilla.admin.BackupStatus
-	(*RestoreStatus)(nil),            // 81: flotilla.admin.RestoreStatus
-	(*ModeStatus)(nil),               // 82: flotilla.admin.ModeStatus
-	(*metapb.RangeDescriptor)(nil),   // 83: flotilla.meta.RangeDescriptor
-	(*metapb.RangeStats)(nil),        // 84: flotilla.meta.RangeStats
-	(*metapb.Beginning)(nil),         // 85: flotilla.meta.Beginning
-	(*metapb.PlacementSettings)(nil), // 86: flotilla.meta.PlacementSettings
-	(*metapb.RuleSet)(nil),           // 87: flotilla.meta.RuleSet
-	(*metapb.RangeMode)(nil),         // 88: flotilla.meta.RangeMode
-	(*metapb.NodeReport)(nil),        // 89: flotilla.meta.NodeReport
-	(*metapb.NodeReportReply)(nil),   // 90: flotilla.meta.NodeReportReply
+	(*RevokedKeysRequest)(nil),       // 73: flotilla.admin.RevokedKeysRequest
+	(*RevokedKeysReply)(nil),         // 74: flotilla.admin.RevokedKeysReply
+	(*metapb.AccessList)(nil),        // 75: flotilla.meta.AccessList
+	(*metapb.AccessGrant)(nil),       // 76: flotilla.meta.AccessGrant
+	(*metapb.AccessToken)(nil),       // 77: flotilla.meta.AccessToken
+	(*metapb.KeyspaceGrant)(nil),     // 78: flotilla.meta.KeyspaceGrant
+	(*metapb.NodeDescriptor)(nil),    // 79: flotilla.meta.NodeDescriptor
+	(metapb.NodeStanding)(0),         // 80: flotilla.meta.NodeStanding
+	(*metapb.Contest)(nil),           // 81: flotilla.meta.Contest
+	(*BackupStatus)(nil),             // 82: flotilla.admin.BackupStatus
+	(*RestoreStatus)(nil),            // 83: flotilla.admin.RestoreStatus
+	(*ModeStatus)(nil),               // 84: flotilla.admin.ModeStatus
+	(*metapb.RangeDescriptor)(nil),   // 85: flotilla.meta.RangeDescriptor
+	(*metapb.RangeStats)(nil),        // 86: flotilla.meta.RangeStats
+	(*metapb.Beginning)(nil),         // 87: flotilla.meta.Beginning
+	(*metapb.PlacementSettings)(nil), // 88: flotilla.meta.PlacementSettings
+	(*metapb.RuleSet)(nil),           // 89: flotilla.meta.RuleSet
+	(*metapb.RangeMode)(nil),         // 90: flotilla.meta.RangeMode
+	(*metapb.NodeReport)(nil),        // 91: flotilla.meta.NodeReport
+	(*metapb.NodeReportReply)(nil),   // 92: flotilla.meta.NodeReportReply
 }
 var file_proto_adminpb_admin_proto_depIdxs = []int32{
-	73, // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
+	75, // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
 	3,  // 1: flotilla.admin.ChangeAccessRequest.changes:type_name -> flotilla.admin.AccessChange
-	74, // 2: flotilla.admin.AccessChange.grant:type_name -> flotilla.meta.AccessGrant
-	74, // 3: flotilla.admin.AccessChange.revoke:type_name -> flotilla.meta.AccessGrant
-	75, // 4: flotilla.admin.AccessChange.add_token:type_name -> flotilla.meta.AccessToken
-	76, // 5: flotilla.admin.AccessChange.grant_keyspace:type_name -> flotilla.meta.KeyspaceGrant
-	76, // 6: flotilla.admin.AccessChange.revoke_keyspace:type_name -> flotilla.meta.KeyspaceGrant
+	76, // 2: flotilla.admin.AccessChange.grant:type_name -> flotilla.meta.AccessGrant
+	76, // 3: flotilla.admin.AccessChange.revoke:type_name -> flotilla.meta.AccessGrant
+	77, // 4: flotilla.admin.AccessChange.add_token:type_name -> flotilla.meta.AccessToken
+	78, // 5: flotilla.admin.AccessChange.grant_keyspace:type_name -> flotilla.meta.KeyspaceGrant
+	78, // 6: flotilla.admin.AccessChange.revoke_keyspace:type_name -> flotilla.meta.KeyspaceGrant
 	9,  // 7: flotilla.admin.NodeSupport.pairs:type_name -> flotilla.admin.SupportPair
-	77, // 8: flotilla.admin.NodeStatus.node:type_name -> flotilla.meta.NodeDescriptor
+	79, // 8: flotilla.admin.NodeStatus.node:type_name -> flotilla.meta.NodeDescriptor
 	10, // 9: flotilla.admin.NodeStatus.support:type_name -> flotilla.admin.NodeSupport
-	78, // 10: flotilla.admin.NodeStatus.standing:type_name -> flotilla.meta.NodeStanding
+	80, // 10: flotilla.admin.NodeStatus.standing:type_name -> flotilla.meta.NodeStanding
 	12, // 11: flotilla.admin.NodeStatus.alarms:type_name -> flotilla.admin.Alarm
 	11, // 12: flotilla.admin.StatusReply.nodes:type_name -> flotilla.admin.NodeStatus
-	79, // 13: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
-	80, // 14: flotilla.admin.StatusReply.backups:type_name -> flotilla.admin.BackupStatus
-	81, // 15: flotilla.admin.StatusReply.restores:type_name -> flotilla.admin.RestoreStatus
-	82, // 16: flotilla.admin.StatusReply.mode:type_name -> flotilla.admin.ModeStatus
+	81, // 13: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
+	82, // 14: flotilla.admin.StatusReply.backups:type_name -> flotilla.admin.BackupStatus
+	83, // 15: flotilla.admin.StatusReply.restores:type_name -> flotilla.admin.RestoreStatus
+	84, // 16: flotilla.admin.StatusReply.mode:type_name -> flotilla.admin.ModeStatus
 	15, // 17: flotilla.admin.StatusReply.problem_kinds:type_name -> flotilla.admin.ProblemKind
 	14, // 18: flotilla.admin.StatusReply.movements:type_name -> flotilla.admin.Movement
-	83, // 19: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	84, // 20: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
+	85, // 19: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	86, // 20: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
 	17, // 21: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
-	77, // 22: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	79, // 22: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
 	17, // 23: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
 	17, // 24: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
 	22, // 25: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
-	83, // 26: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
-	83, // 27: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
-	77, // 28: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
-	85, // 29: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
-	77, // 30: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	83, // 31: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
-	85, // 32: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
-	78, // 33: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
+	85, // 26: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
+	85, // 27: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
+	79, // 28: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
+	87, // 29: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
+	79, // 30: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	85, // 31: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
+	87, // 32: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
+	80, // 33: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
 	37, // 34: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
 	37, // 35: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
 	11, // 36: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
@@ -6117,22 +6222,22 @@ var file_proto_adminpb_admin_proto_depIdxs = []int32{
 	46, // 44: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
 	45, // 45: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
 	17, // 46: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
-	86, // 47: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
-	87, // 48: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	87, // 49: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
-	87, // 50: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	84, // 51: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
-	83, // 52: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
+	88, // 47: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
+	89, // 48: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	89, // 49: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
+	89, // 50: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	86, // 51: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
+	85, // 52: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
 	17, // 53: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
 	22, // 54: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
-	79, // 55: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
-	88, // 56: flotilla.admin.RangeCopy.mode:type_name -> flotilla.meta.RangeMode
+	81, // 55: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
+	90, // 56: flotilla.admin.RangeCopy.mode:type_name -> flotilla.meta.RangeMode
 	62, // 57: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
 	67, // 58: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
 	66, // 59: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
 	71, // 60: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
 	70, // 61: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
-	88, // 62: flotilla.admin.SettleAbove.mode:type_name -> flotilla.meta.RangeMode
+	90, // 62: flotilla.admin.SettleAbove.mode:type_name -> flotilla.meta.RangeMode
 	8,  // 63: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
 	16, // 64: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
 	19, // 65: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
@@ -6151,46 +6256,48 @@ var file_proto_adminpb_admin_proto_depIdxs = []int32{
 	65, // 78: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
 	69, // 79: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
 	28, // 80: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
-	89, // 81: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
+	91, // 81: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
 	32, // 82: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
 	30, // 83: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
 	57, // 84: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
-	79, // 85: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
+	81, // 85: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
 	60, // 86: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
 	0,  // 87: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
 	2,  // 88: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
 	4,  // 89: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
-	6,  // 90: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
-	13, // 91: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
-	18, // 92: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
-	20, // 93: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
-	23, // 94: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
-	25, // 95: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
-	27, // 96: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
-	35, // 97: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
-	38, // 98: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
-	44, // 99: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
-	48, // 100: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
-	50, // 101: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
-	52, // 102: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
-	54, // 103: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
-	56, // 104: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
-	64, // 105: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
-	68, // 106: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
-	72, // 107: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
-	29, // 108: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
-	90, // 109: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
-	33, // 110: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
-	31, // 111: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
-	58, // 112: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
-	59, // 113: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
-	61, // 114: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
-	1,  // 115: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
-	1,  // 116: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
-	5,  // 117: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
-	7,  // 118: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
-	91, // [91:119] is the sub-list for method output_type
-	63, // [63:91] is the sub-list for method input_type
+	73, // 90: flotilla.admin.Revocations.RevokedKeys:input_type -> flotilla.admin.RevokedKeysRequest
+	6,  // 91: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
+	13, // 92: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
+	18, // 93: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
+	20, // 94: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
+	23, // 95: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
+	25, // 96: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
+	27, // 97: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
+	35, // 98: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
+	38, // 99: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
+	44, // 100: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
+	48, // 101: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
+	50, // 102: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
+	52, // 103: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
+	54, // 104: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
+	56, // 105: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
+	64, // 106: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
+	68, // 107: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
+	72, // 108: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
+	29, // 109: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
+	92, // 110: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
+	33, // 111: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
+	31, // 112: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
+	58, // 113: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
+	59, // 114: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
+	61, // 115: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
+	1,  // 116: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
+	1,  // 117: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
+	5,  // 118: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
+	74, // 119: flotilla.admin.Revocations.RevokedKeys:output_type -> flotilla.admin.RevokedKeysReply
+	7,  // 120: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
+	92, // [92:121] is the sub-list for method output_type
+	63, // [63:92] is the sub-list for method input_type
 	63, // [63:63] is the sub-list for extension type_name
 	63, // [63:63] is the sub-list for extension extendee
 	0,  // [0:63] is the sub-list for field type_name
@@ -6226,9 +6333,9 @@ func file_proto_adminpb_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_adminpb_admin_proto_rawDesc), len(file_proto_adminpb_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   73,
+			NumMessages:   75,
 			NumExtensions: 0,
-			NumServices:   6,
+			NumServices:   7,
 		},
 		GoTypes:           file_proto_adminpb_admin_proto_goTypes,
 		DependencyIndexes: file_proto_adminpb_admin_proto_depIdxs,

@@ -1426,6 +1426,114 @@ var Access_ServiceDesc = grpc.ServiceDesc{
 }
 
 const (
+	Revocations_RevokedKeys_FullMethodName = "/flotilla.admin.Revocations/RevokedKeys"
+)
+
+// RevocationsClient is the client API for Revocations service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// Revocations carries revoked certificates from a cluster to its backup, and on to other clusters.
+type RevocationsClient interface {
+	// RevokedKeys reads the revoked.pem of every node, after adding the request's keys to it.
+	RevokedKeys(ctx context.Context, in *RevokedKeysRequest, opts ...grpc.CallOption) (*RevokedKeysReply, error)
+}
+
+type revocationsClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewRevocationsClient(cc grpc.ClientConnInterface) RevocationsClient {
+	return &revocationsClient{cc}
+}
+
+func (c *revocationsClient) RevokedKeys(ctx context.Context, in *RevokedKeysRequest, opts ...grpc.CallOption) (*RevokedKeysReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RevokedKeysReply)
+	err := c.cc.Invoke(ctx, Revocations_RevokedKeys_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// RevocationsServer is the server API for Revocations service.
+// All implementations must embed UnimplementedRevocationsServer
+// for forward compatibility.
+//
+// Revocations carries revoked certificates from a cluster to its backup, and on to other clusters.
+type RevocationsServer interface {
+	// RevokedKeys reads the revoked.pem of every node, after adding the request's keys to it.
+	RevokedKeys(context.Context, *RevokedKeysRequest) (*RevokedKeysReply, error)
+	mustEmbedUnimplementedRevocationsServer()
+}
+
+// UnimplementedRevocationsServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedRevocationsServer struct{}
+
+func (UnimplementedRevocationsServer) RevokedKeys(context.Context, *RevokedKeysRequest) (*RevokedKeysReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method RevokedKeys not implemented")
+}
+func (UnimplementedRevocationsServer) mustEmbedUnimplementedRevocationsServer() {}
+func (UnimplementedRevocationsServer) testEmbeddedByValue()                     {}
+
+// UnsafeRevocationsServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to RevocationsServer will
+// result in compilation errors.
+type UnsafeRevocationsServer interface {
+	mustEmbedUnimplementedRevocationsServer()
+}
+
+func RegisterRevocationsServer(s grpc.ServiceRegistrar, srv RevocationsServer) {
+	// If the following call panics, it indicates UnimplementedRevocationsServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&Revocations_ServiceDesc, srv)
+}
+
+func _Revocations_RevokedKeys_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RevokedKeysRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RevocationsServer).RevokedKeys(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Revocations_RevokedKeys_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RevocationsServer).RevokedKeys(ctx, req.(*RevokedKeysRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+// Revocations_ServiceDesc is the grpc.ServiceDesc for Revocations service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var Revocations_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "flotilla.admin.Revocations",
+	HandlerType: (*RevocationsServer)(nil),
+	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "RevokedKeys",
+			Handler:    _Revocations_RevokedKeys_Handler,
+		},
+	},
+	Streams:  []grpc.StreamDesc{},
+	Metadata: "proto/adminpb/admin.proto",
+}
+
+const (
 	Entrance_Certify_FullMethodName = "/flotilla.admin.Entrance/Certify"
 )
 

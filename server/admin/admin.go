@@ -87,6 +87,7 @@ type Service struct {
 	adminpb.UnimplementedCopiesServer
 	adminpb.UnimplementedBackupsServer
 	adminpb.UnimplementedUpgradeServer
+	adminpb.UnimplementedRevocationsServer
 
 	cfg      Config
 	self     ids.NodeID
@@ -115,6 +116,7 @@ func (a *Service) Register(g grpc.ServiceRegistrar) {
 	adminpb.RegisterCopiesServer(g, a)
 	adminpb.RegisterBackupsServer(g, a)
 	adminpb.RegisterUpgradeServer(g, a)
+	adminpb.RegisterRevocationsServer(g, a)
 }
 
 // oneReply is the capacity of a channel for a single reply, so that the sender never blocks.

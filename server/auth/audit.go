@@ -228,6 +228,11 @@ func (a *audit) command(c *Caller, req any, err error) {
 		if order = auditedRecordChange(r); order == nil {
 			return
 		}
+	case *adminpb.RevokedKeysRequest:
+		if len(r.GetAdd()) == 0 {
+			return
+		}
+		order = r
 	case *adminpb.CertifyRequest:
 		order = &adminpb.CertifyRequest{}
 	default:
