@@ -363,6 +363,10 @@ func (p *promotion) announce(ctx context.Context, r *metapb.StandbyRecord) error
 		if !r.Drill {
 			err = p.backup.AnnouncePromotion(ctx, format.Timeline(r.Timeline), p.result.Version)
 		}
+		if at := p.result.Version; err == nil && r.Planned { // the agent may be old, or stop first
+			err = p.backup.WriteNote(ctx,
+				format.Demotion{Timeline: format.Timeline(r.Timeline), Promotion: at, Last: at})
+		}
 	}
 	switch {
 	case r.Drill || err == nil:

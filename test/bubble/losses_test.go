@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/agent"
+	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/backup/history"
 	"github.com/flotilla-kv/flotilla/backup/restore"
 	"github.com/flotilla-kv/flotilla/internal/rows"
@@ -39,5 +40,23 @@ func TestASingleBackupRunCompletesTheListOfLostWrites(t *testing.T) {
 		if err := tail.CheckLosses(ctx); err != nil || !listed {
 			t.Errorf("after the run: listed %t, %v", listed, err)
 		}
+	})
+}
+
+func TestAPlannedSwitchConfirmsThatNothingIsLost(t *testing.T) {
+	Run(t, func(t *testing.T, w *World) {
+		a, b := w.Site("a", 1), w.Site("b", 1)
+		backingUp := a.StartAgent()
+		a.AwaitBackup()
+		b.StartStandby(a, restore.Options{})
+		_, err := a.Client().Put(t.Context(), []byte("k"), nil) // an idle log advances once a minute
+		w.check(err)
+		b.AwaitCopy(a)
+		promotion, err := b.Promote(a, restore.PromoteOptions{Primary: a.Client()})
+		w.check(err)
+		backingUp.Kill()
+		timeline := format.Timeline(b.Mode().GetPromoted().GetTimeline())
+		tail := history.Tail{Backup: a.Bucket().Backup, Timeline: timeline, At: promotion.Version}
+		w.check(tail.CheckLosses(t.Context()))
 	})
 }
