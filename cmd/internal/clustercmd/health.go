@@ -4,7 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
+	"os/signal"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -48,12 +51,19 @@ exits with code 0, unless you pass --rollout.`,
   flotilla health --wait 10m --rollout`,
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			// The exit code is the result, even if a reader such as grep -q has already left.
+			brokenPipe := make(chan os.Signal, 1)
+			signal.Notify(brokenPipe, syscall.SIGPIPE)
+			defer signal.Stop(brokenPipe)
 			s, err := awaitHealth(cmd.Context(), a, wait, rollout)
 			switch {
 			case err != nil:
 				return err
 			case a.IsJSON():
-				return a.PrintJSON(s)
+				if err := a.PrintJSON(s); !errors.Is(err, syscall.EPIPE) {
+					return err
+				}
+				return nil
 			}
 			fmt.Fprintln(a.Stdout, s.Headline())
 			printWarnings(a, s)
