@@ -209,12 +209,19 @@ func (d *Driver) addBackupStatus(reply *adminpb.StatusReply) {
 		return // its own backups wait, and its restore lasts until the promotion
 	}
 	reply.Restores = d.restores()
-	if !reply.Mode.GetRecord().InDrill() { // a drill is not backed up
-		reply.Backups = d.backups()
-	}
-	for _, s := range reply.Backups {
+	r := reply.Mode.GetRecord()
+	opened := fmt.Sprintf("%016x", r.GetPromoted().GetSnapshot())
+	for _, s := range d.backups() {
+		// A drill is not backed up. But agents of release 0.5.0 do that, so a cluster with such a
+		// timeline may be in service, and its backup must not stop unnoticed.
+		if t := s.GetRecord().GetTimeline(); r.InDrill() && (t <= opened || t == meta.NoTimeline) {
+			continue
+		}
+		reply.Backups = append(reply.Backups, s)
 		name := meta.BackupTarget(s.GetRecord())
-		if s.GetBehind() {
+		if s.GetBehind() && r.InDrill() {
+			finding.Add(reply, problem(finding.Backup, 0, "the backup to %s has stopped, because a drill is not backed up: end the drill, or keep its data with flotilla mode read-write --force", name))
+		} else if s.GetBehind() {
 			finding.Add(reply, problem(finding.Backup, 0, "the backup to %s is %s behind: %s",
 				name, millisText(s.GetLagMillis()), lagCause(s)))
 		}

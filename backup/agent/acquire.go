@@ -230,6 +230,11 @@ func (a *agent) resume(
 	if a.NewTimeline {
 		return 0, &brokenError{reason: "--new-timeline was given"}
 	}
+	if ended, err := a.Backup.EndsInOverwrite(ctx, timeline); err != nil {
+		return 0, err
+	} else if ended { // readers distrust that timeline
+		return 0, &brokenError{reason: "the cluster has been a standby, or open for a drill"}
+	}
 	end, err := logEnd(rec, timeline, logs)
 	if err == nil && end > rec.Checkpoint && rec.Owner != a.owner {
 		err = a.checkTail(ctx, rec, logs, end)

@@ -27,6 +27,13 @@ func (o Overwrite) String() string {
 	return noteName(overwritePrefix, n)
 }
 
+// EndsInOverwrite reports whether an Overwrite names a timeline as its cluster's last.
+func (b *Backup) EndsInOverwrite(ctx context.Context, t Timeline) (found bool, err error) {
+	err = b.listNotes(ctx, overwritePrefix,
+		func(n noteFields) { found = found || t == Timeline(n[0]) })
+	return found, err
+}
+
 // Overwritten reports whether an Overwrite covers a state, and whether that state is a drill's.
 func (b *Backup) Overwritten(
 	ctx context.Context, t Timeline, at hlc.Timestamp,

@@ -39,21 +39,36 @@ func (c *contents) checkDrill(ctx context.Context, b *format.Backup, result *Res
 
 // checkLineage returns an error unless the backup's latest state may replace the cluster's data.
 func (s *standby) checkLineage(ctx context.Context, c *contents) error {
-	if s.needsEmpty || s.progress() != nil || s.mode.Record().InDrill() {
-		return nil // the cluster has no data of its own
+	r, followed := s.mode.Record(), s.progress()
+	if r.InDrill() {
+		followed = r.Promoted
 	}
-	early, err := s.precedesDemotion(ctx, c)
-	if err != nil {
+	if s.needsEmpty || followed.GetBackup() == s.backup.ID() {
+		return nil // the cluster has no data from any other source
+	}
+	var early, primary bool
+	var err error
+	switch {
+	case followed != nil:
+		early = uint64(c.At) < followed.Applied
+	case r.GetDemoted():
+		early, err = s.precedesDemotion(ctx, c)
+	default:
+		primary, err = s.seemsPrimaryOf(ctx, c)
+	}
+	offline := r.GetWanted().GetMode() == mode.Offline
+	if primary && offline {
+		early, err = s.writtenSince(ctx, c)
+	}
+	switch {
+	case err != nil:
 		return err
-	}
-	if early || c.outdated || c.Checkpoint > c.At {
-		return ops.Errorf(client.ErrConflict, "the latest state in %v, of %s, is outdated, and must not replace this cluster's data: check --context and --backup; after a promotion, start the new primary's backup, and wait until flotilla health passes there", s.backup.Target(), FormatTime(c.At))
-	}
-	serves, err := s.servesAsPrimaryOf(ctx, c)
-	if serves {
+	case early || c.outdated || c.Checkpoint > c.At:
+		return ops.Errorf(client.ErrConflict, "the latest state in %v, of %s, is outdated, and must not replace this cluster's data: check --context and --backup; after a promotion, start the new primary's backup, and wait until flotilla health passes there and the backup has a later state", s.backup.Target(), FormatTime(c.At))
+	case primary && !offline:
 		return ops.Errorf(client.ErrConflict, "this cluster is a serving primary, and %v seems to be the backup of its standby: check --context and --backup; to overwrite this cluster anyway, first run flotilla mode offline", s.backup.Target())
 	}
-	return err
+	return nil
 }
 
 // checkLineage is the same for a restore, unless the user has chosen its moment. It may replace a
@@ -62,17 +77,17 @@ func (r *run) checkLineage(ctx context.Context) (err error) {
 	if r.standby != nil || !r.o.Replace || r.o.At != 0 || r.result.Resumed {
 		return nil
 	}
-	var early, serves bool
+	var early, primary bool
 	if r.sameCluster {
 		p := r.cluster.mode.Record().GetPromoted()
 		early = !p.GetDrill() && uint64(r.contents.At) < p.GetSnapshot()
 	} else if early, err = r.cluster.precedesDemotion(ctx, r.contents); err == nil {
-		serves, err = r.cluster.servesAsPrimaryOf(ctx, r.contents)
+		primary, err = r.cluster.seemsPrimaryOf(ctx, r.contents)
 	}
 	if early {
 		return ops.Errorf(client.ErrConflict, "the backup's latest state, of %s, precedes the last promotion, and may be a drill's: wait for the new primary's base backup, or choose that state with --at %d", FormatTime(r.contents.At), uint64(r.contents.At))
 	}
-	if serves {
+	if primary {
 		r.result.warnf("the backup seems to be of a copy of this cluster: if that is a standby, this is a drill's data")
 	}
 	return err
@@ -82,12 +97,13 @@ func (r *run) checkLineage(ctx context.Context) (err error) {
 // standby took over. The current state of an unrelated cluster is not.
 func (c *cluster) precedesDemotion(ctx context.Context, state *contents) (bool, error) {
 	r := c.mode.Record()
-	version := r.GetSeenPromotion()
-	if version <= r.GetVoidPromotion() { // a planned promotion, which has not recorded its version
-		version = r.GetWanted().GetEpoch()
-	}
-	switch {
-	case !r.GetDemoted() || uint64(state.Timeline) > version:
+	switch version := r.GetSeenPromotion(); {
+	case !r.GetDemoted():
+		return false, nil
+	case version <= r.GetVoidPromotion():
+		// The promotion's version is unknown, and may be long before a demotion by hand.
+		return c.writtenSince(ctx, state)
+	case uint64(state.Timeline) > version:
 		return false, nil
 	case uint64(state.At) <= version:
 		return true, nil
@@ -95,15 +111,27 @@ func (c *cluster) precedesDemotion(ctx context.Context, state *contents) (bool, 
 	return c.beganAsCopy(ctx, state)
 }
 
-// servesAsPrimaryOf reports whether the cluster serves clients, and a state seems to be that of its
-// standby. A running agent would have taken the cluster offline after a real promotion.
-func (c *cluster) servesAsPrimaryOf(ctx context.Context, state *contents) (bool, error) {
-	if c.mode.Record().GetWanted().GetMode() == mode.Offline {
+// writtenSince reports whether an offline cluster may have writes that are newer than a state.
+func (c *cluster) writtenSince(ctx context.Context, state *contents) (bool, error) {
+	if stopped := c.mode.Record().GetVersion(); stopped != 0 && uint64(state.At) >= stopped {
+		return false, nil
+	}
+	written, err := c.written(ctx, state.At, 0, isClientWrite)
+	if errors.Is(err, client.ErrTooOld) {
+		return true, nil
+	}
+	return written, err
+}
+
+// seemsPrimaryOf reports whether the cluster knows of no promotion, and a state seems to be that of
+// its standby. A stopped agent may have missed one, so Options.SkipBackupCheck ignores its backup.
+func (c *cluster) seemsPrimaryOf(ctx context.Context, state *contents) (bool, error) {
+	if c.mode.Record().GetDemoted() {
 		return false, nil
 	}
 	all, err := retry(ctx, c, c.records.Backups)
 	if !slices.ContainsFunc(all, func(b record.Backup) bool {
-		return agentRuns(&b) && b.Timeline < state.Timeline.String()
+		return (agentRuns(&b) || !state.o.SkipBackupCheck) && b.Timeline < state.Timeline.String()
 	}) {
 		return false, err
 	}

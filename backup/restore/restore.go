@@ -10,6 +10,7 @@ import (
 	"github.com/flotilla-kv/flotilla/backup/history"
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/ops"
+	"github.com/flotilla-kv/flotilla/ops/mode"
 	"github.com/flotilla-kv/flotilla/ops/record"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -217,6 +218,9 @@ func (r *run) write(ctx context.Context) error {
 	if err == nil && r.standby != nil {
 		r.holder.Stop(ctx, r.marker.stopped) // it stays until the promotion
 		return nil
+	}
+	if m := r.cluster.mode; err == nil && r.o.Everything() && m.Record().InDrill() {
+		err = m.Update(ctx, mode.ForgetDrill) // under the marker, so that a resumed run repeats it
 	}
 	if err == nil {
 		err = r.finish(ctx)

@@ -177,7 +177,7 @@ func (p *promotion) warnOfRival(ctx context.Context) {
 	ctx, cancel := p.Limit(ctx)
 	defer cancel()
 	if all, _ := p.backup.Promotions(ctx); all[format.Timeline(r.Timeline)] != 0 {
-		p.warnf("another standby has already taken over, and nothing stops it: unless it is lost too, run flotilla mode offline there")
+		p.warnf("another standby has already taken over, and nothing stops it: unless it is lost too, run %s there", mode.DemoteCommand)
 	}
 }
 
@@ -432,6 +432,9 @@ func (p *promotion) repeat(ctx context.Context) error {
 	r := p.mode.Record()
 	if r.Promoted.Drill && !p.options.Drill {
 		return ops.Errorf(client.ErrConflict, "a drill has opened the cluster, so it lacks the primary's later writes: run flotilla standby run --replace first")
+	}
+	if !r.Promoted.Drill && p.options.Drill {
+		return ops.Errorf(client.ErrConflict, "the cluster is a promoted primary, so its writes are real: run the drill on its standby, with --context or --endpoints")
 	}
 	p.result.Repeated, p.result.Version = true, hlc.Timestamp(r.Promoted.Applied)
 	if r.Unfinished() && !p.o.DryRun {

@@ -220,6 +220,38 @@ func (s *Switch) Demote(ctx context.Context) error {
 		func(r *metapb.ModeRecord) { r.Demoted = true })
 }
 
+// DemoteCommand does by hand what Demote does.
+const DemoteCommand = `flotilla mode offline --reason "` + metapb.ReasonDemoted + `"`
+
+// Override sets the mode that an administrator has chosen, and ends the hold of a standby, a
+// demotion or a restore. With keepDrill, opening the cluster also makes a drill's data its own.
+func (s *Switch) Override(
+	ctx context.Context, to metapb.Mode, reason string, keepDrill bool,
+) error {
+	old := s.Record()
+	if old.GetStandby() != nil || old.GetBeforeRestore() != nil {
+		// Its process must be fenced in all ranges before clients can see any.
+		if err := s.Set(ctx, Offline, old.GetWanted().GetReason(), nil); err != nil {
+			return err
+		}
+	}
+	return s.Set(ctx, to, reason, func(r *metapb.ModeRecord) {
+		if !r.InDrill() || keepDrill && to == ReadWrite { // an ended drill must not come back
+			ForgetDrill(r)
+		}
+		r.Standby, r.BeforeRestore = nil, nil
+		// The ranges know a demotion only by its reason, and the record must agree with them.
+		r.Demoted = to == Offline && r.Wanted.Reason == metapb.ReasonDemoted
+	})
+}
+
+// ForgetDrill edits the record of a cluster whose data now counts, so that its backups resume.
+func ForgetDrill(r *metapb.ModeRecord) {
+	if r.GetPromoted().GetDrill() {
+		r.Promoted = nil
+	}
+}
+
 // Recover gives all ranges one mode again after a recovery, and holds it. That is the newest that
 // the record or any range has. A standby may have lost writes, so it needs a new copy.
 func (s *Switch) Recover(ctx context.Context) error {

@@ -71,7 +71,7 @@ func (f *feed) finishLosses(ctx context.Context, since hlc.Timestamp) error {
 		f.app.Logf("warning: %v", err)
 		return nil
 	case err == nil:
-		f.app.Logf("the list is complete: the old primary has stopped, and the backup has its last writes")
+		f.app.Logf("the list is complete: the old primary has stopped, and the backup has its last writes, unless it was reopened with --force while its agent was stopped")
 	}
 	return err
 }

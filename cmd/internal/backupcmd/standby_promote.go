@@ -14,6 +14,7 @@ import (
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/ops"
+	"github.com/flotilla-kv/flotilla/ops/mode"
 )
 
 const promoteHelp = `Open a standby for clients. It then holds what a restore of the printed version would.
@@ -129,7 +130,7 @@ func (p *promoter) print(r *restore.Promotion) error {
 	}
 	if r.Unannounced && p.from == "" {
 		say("WARNING  the old primary still serves if it runs or returns, because its backup has no note of this promotion")
-		say("next  run flotilla mode offline on the old primary, and repeat this command once its backup can be written")
+		say("next  run %s on the old primary, and repeat this command once its backup can be written", mode.DemoteCommand)
 	} else if p.asIs {
 		say("WARNING  the old primary still serves until its backup agent reads the note of this promotion: keep clients away from it")
 	}

@@ -168,16 +168,5 @@ func (m *modeChange) apply(ctx context.Context, s *mode.Switch) error {
 	if err := s.CheckSupport(ctx, m.yes); err != nil {
 		return err
 	}
-	if old.GetStandby() != nil || old.GetBeforeRestore() != nil {
-		// Its process must be fenced in all ranges before clients can see any.
-		if err := s.Set(ctx, mode.Offline, old.GetWanted().GetReason(), nil); err != nil {
-			return err
-		}
-	}
-	return s.Set(ctx, m.to, m.reason, func(r *metapb.ModeRecord) {
-		r.Standby, r.BeforeRestore, r.Demoted = nil, nil, false
-		if m.force && r.GetPromoted().GetDrill() { // the data now counts, and must be backed up
-			r.Promoted = nil
-		}
-	})
+	return s.Override(ctx, m.to, m.reason, m.force)
 }
