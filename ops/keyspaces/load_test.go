@@ -1,4 +1,4 @@
-package keyspaces
+package keyspaces_test
 
 import (
 	"bytes"
@@ -6,16 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"log/slog"
 	"slices"
 	"sync"
 	"testing"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/client"
@@ -23,61 +20,29 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
+	"github.com/flotilla-kv/flotilla/ops/keyspaces"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges/procedure"
-	"github.com/flotilla-kv/flotilla/server"
-	"github.com/flotilla-kv/flotilla/test/testport"
+	"github.com/flotilla-kv/flotilla/test/bubble"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
 // node is a cluster of one node, with an etcd client for one of its keyspaces.
 type node struct {
-	pb.KVClient
-	pb.LeaseClient
-	pb.WatchClient
-	t          *testing.T
-	ctx        context.Context
-	c          *client.Client
-	etcd, name string
-}
-
-func startNode(t *testing.T) *node {
-	t.Helper()
-	addresses, ready := testport.Draw(t, 3), make(chan struct{})
-	s, err := server.New(server.Config{
-		Data: t.TempDir() + "/d", Listen: addresses[0], HTTP: addresses[1], Etcd: addresses[2],
-		CacheBytes: 8 << 20, Init: true, DrainTimeout: time.Millisecond,
-		Logger: slog.New(slog.DiscardHandler), Ready: func(server.Info) { close(ready) },
-	})
-	must(t, err)
-	var running sync.WaitGroup
-	running.Go(func() {
-		if err := s.Run(t.Context()); err != nil {
-			t.Errorf("the node failed: %v", err)
-		}
-	})
-	t.Cleanup(running.Wait)
-	wait.Receive(t, "the node to start", ready)
-	c, err := client.Open(t.Context(), addresses[:1])
-	must(t, err)
-	t.Cleanup(func() { _ = c.Close() })
-	return &node{t: t, c: c, etcd: addresses[2]}
+	bubble.Etcd
+	t    *testing.T
+	ctx  context.Context
+	c    *client.Client
+	site *bubble.Site
+	name string
 }
 
 // use returns clients for a keyspace.
-func (n *node) use(t *testing.T, name string) *node {
-	t.Helper()
-	conn, err := grpc.NewClient("passthrough:///"+n.etcd, grpc.WithAuthority(name+".keyspace:1"),
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
-	must(t, err)
-	t.Cleanup(func() { _ = conn.Close() })
+func use(t *testing.T, site *bubble.Site, name string) *node {
 	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
 	t.Cleanup(cancel)
-	return &node{
-		pb.NewKVClient(conn), pb.NewLeaseClient(conn), pb.NewWatchClient(conn), t, ctx, n.c, n.etcd, name,
-	}
+	return &node{site.Tools.Etcd(site.IPs()[0], name), t, ctx, site.Client(), site, name}
 }
 
 func (n *node) put(key string, lease int64) int64 {
@@ -129,16 +94,16 @@ func (n *node) watch(from int64) pb.Watch_WatchClient {
 
 func (n *node) export() []rows.Row {
 	n.t.Helper()
-	start, end := Span(n.name)
+	start, end := keyspaces.Span(n.name)
 	span := bulk.ExportOptions{Start: start, End: end}
 	list, err := rows.Collect(bulk.Export(n.ctx, clienthook.Raw(n.c), span))
 	must(n.t, err)
 	return list
 }
 
-func (n *node) load(list []rows.Row, o Options) Result {
+func (n *node) load(list []rows.Row, o keyspaces.Options) keyspaces.Result {
 	n.t.Helper()
-	r, err := Load(n.ctx, n.c, rows.FromSlice(list), o)
+	r, err := keyspaces.Load(n.ctx, n.c, rows.FromSlice(list), o)
 	must(n.t, err)
 	return r
 }
@@ -147,7 +112,10 @@ func (n *node) load(list []rows.Row, o Options) Result {
 func (n *node) settings(change *metapb.KeyspaceSettings) *metapb.KeyspaceSettings {
 	n.t.Helper()
 	now := &metapb.KeyspaceSettings{}
-	must(n.t, (&loader{c: n.c, head: kv.KeyspaceHead(n.name)}).run(n.ctx, change, now))
+	_, err := keyspaces.Call(n.ctx, n.c, &kv.Request{
+		Verb: kv.VerbRun, Flags: kv.FlagCreate, Key: kv.KeyspaceHead(n.name), Value: model.Encode(change),
+	}, now)
+	must(n.t, err)
 	return now
 }
 
@@ -170,15 +138,12 @@ func (i interrupted) Next() (rows.Row, error) {
 }
 
 func TestLoad(t *testing.T) {
-	t.Parallel()
-	n := startNode(t)
 	for name, test := range map[string]func(*testing.T, *node){
 		"in-place": loadsInPlace, "clone": clones, "resume": resumes, "clear": clears,
 		"compactor": keepsTheCompactorKey, "short": keepsRevisionsShortAndRising,
 	} {
 		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			test(t, n.use(t, name))
+			bubble.Run(t, func(t *testing.T, w *bubble.World) { test(t, use(t, w.Site("a", 1), name)) })
 		})
 	}
 }
@@ -197,16 +162,17 @@ func loadsInPlace(t *testing.T, n *node) {
 	last := n.put("newer", 0)
 	later := n.list()
 
-	if _, err := Load(n.ctx, n.c, rows.FromSlice(backup), Options{}); !errors.Is(err, ErrNotEmpty) {
+	_, err = keyspaces.Load(n.ctx, n.c, rows.FromSlice(backup), keyspaces.Options{})
+	if !errors.Is(err, keyspaces.ErrNotEmpty) {
 		t.Errorf("without Replace: %v", err)
 	}
-	dry := n.load(backup, Options{Replace: true, DryRun: true})
+	dry := n.load(backup, keyspaces.Options{Replace: true, DryRun: true})
 	if dry.Written != 2 || dry.Deleted != 2 || dry.Unchanged != 1 || dry.Leases != 1 || n.list() != later {
 		t.Errorf("dry run: %+v, and then %s", dry, n.list())
 	}
 	for round := range 2 {
 		open, clock := n.watch(0), time.Now().UnixMicro()
-		r := n.load(backup, Options{Replace: true})
+		r := n.load(backup, keyspaces.Options{Replace: true})
 		if r.Revision <= last+1 || r.Revision < clock-time.Minute.Microseconds() || n.list() != want {
 			t.Fatalf("revision %d after %d, with %s, want %s", r.Revision, last, n.list(), want)
 		}
@@ -240,18 +206,18 @@ func clones(t *testing.T, n *node) {
 	n.settings(&metapb.KeyspaceSettings{QuotaBytes: new(int64(1 << 30)), KeepSeconds: new(int64(90))})
 	n.grant(7)
 	last := n.put("changed", 7)
-	backup, clone := n.export(), n.use(t, "clone-2")
-	if r := n.load(backup, Options{Name: clone.name, DryRun: true}); r.Written != 1 {
+	backup, clone := n.export(), use(t, n.site, "clone-2")
+	if r := n.load(backup, keyspaces.Options{Name: clone.name, DryRun: true}); r.Written != 1 {
 		t.Errorf("dry run: %+v", r)
 	}
-	low := Options{Name: clone.name, Revision: last - 1}
-	if _, err := Load(n.ctx, n.c, rows.FromSlice(backup), low); err == nil {
+	low := keyspaces.Options{Name: clone.name, Revision: last - 1}
+	if _, err := keyspaces.Load(n.ctx, n.c, rows.FromSlice(backup), low); err == nil {
 		t.Error("a revision below the data's was accepted")
 	}
-	if s, err := Stat(n.ctx, n.c, clone.name); err != nil || s.Exists {
+	if s, err := keyspaces.Stat(n.ctx, n.c, clone.name); err != nil || s.Exists {
 		t.Errorf("before the load: %+v, %v", s, err)
 	}
-	if r := n.load(backup, Options{Name: clone.name, Revision: 500}); r.Revision != 500 {
+	if r := n.load(backup, keyspaces.Options{Name: clone.name, Revision: 500}); r.Revision != 500 {
 		t.Errorf("got %+v", r)
 	}
 	s := clone.settings(&metapb.KeyspaceSettings{})
@@ -264,14 +230,15 @@ func resumes(t *testing.T, n *node) {
 	n.grant(8)
 	n.put("old", 8)
 	contents := []procedure.Row{model.HeadContent(9)}
-	for i := range pageRows + 2 {
+	for i := range keyspaces.PageRows + 2 {
 		contents = append(contents, key(fmt.Sprintf("%04d", i), 5, 7))
 	}
 	backup, applied := stored(n.name, append(contents, model.LeaseContent(7, 600))...), make(chan struct{})
-	source := interrupted{rows.FromSlice(backup), backup[pageRows+2].Key, applied}
+	source := interrupted{rows.FromSlice(backup), backup[keyspaces.PageRows+2].Key, applied}
 	done := sync.OnceFunc(func() { close(applied) })
 	defer context.AfterFunc(n.ctx, done)()
-	_, err := Load(n.ctx, n.c, source, Options{Replace: true, Progress: func(Result) { done() }})
+	_, err := keyspaces.Load(n.ctx, n.c, source,
+		keyspaces.Options{Replace: true, Progress: func(keyspaces.Result) { done() }})
 	if !errors.Is(err, errInterrupted) {
 		t.Fatal(err)
 	}
@@ -285,16 +252,17 @@ func resumes(t *testing.T, n *node) {
 		}
 	}
 	half := rows.FromSlice(n.export())
-	if _, err := Load(n.ctx, n.c, half, Options{Name: "other"}); !errors.Is(err, ErrIncomplete) {
+	_, err = keyspaces.Load(n.ctx, n.c, half, keyspaces.Options{Name: "other"})
+	if !errors.Is(err, keyspaces.ErrIncomplete) {
 		t.Errorf("a backup of a half restored keyspace: %v", err)
 	}
 
-	r := n.load(backup, Options{Replace: true})
-	if r.Unchanged != pageRows || r.Written != 2 || r.Deleted != 1 {
+	r := n.load(backup, keyspaces.Options{Replace: true})
+	if r.Unchanged != keyspaces.PageRows || r.Written != 2 || r.Deleted != 1 {
 		t.Errorf("the resumed load: %+v", r)
 	}
 	// Besides the head, each key has three rows, and the lease has one.
-	if now := n.export(); len(now) != 2+3*(pageRows+2) ||
+	if now := n.export(); len(now) != 2+3*(keyspaces.PageRows+2) ||
 		slices.ContainsFunc(now, func(r rows.Row) bool { return bytes.HasSuffix(r.Key, []byte("old")) }) {
 		t.Errorf("the keyspace has %d rows", len(now))
 	}
@@ -304,31 +272,34 @@ func resumes(t *testing.T, n *node) {
 // restored and cleared like any other.
 func keepsTheCompactorKey(t *testing.T, n *node) {
 	n.put("first", 0)
-	for _, keys := range [][]string{nil, {"/a"}, {compactorKey + "\x00"}, {"/a", "z"}} {
+	for _, keys := range [][]string{nil, {"/a"}, {keyspaces.CompactorKey + "\x00"}, {"/a", "z"}} {
 		contents := []procedure.Row{model.HeadContent(9)}
 		for _, k := range keys {
 			contents = append(contents, key(k, 5, 0))
 		}
-		for _, k := range []string{"/b", compactorKey, compactorKey + "\x00", "y"} {
+		for _, k := range []string{"/b", keyspaces.CompactorKey, keyspaces.CompactorKey + "\x00", "y"} {
 			n.put(k, 0)
 		}
-		n.load(stored(n.name, append(contents, model.LeaseContent(7, 600))...), Options{Replace: true})
+		n.load(stored(n.name, append(contents, model.LeaseContent(7, 600))...),
+			keyspaces.Options{Replace: true})
 		all, err := n.Range(n.ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
 		must(t, err)
 		var got []string
 		for _, kv := range all.Kvs {
 			got = append(got, string(kv.Key))
 		}
-		if want := slices.Sorted(slices.Values(append(keys, compactorKey))); !slices.Equal(got, want) {
+		want := slices.Sorted(slices.Values(append(keys, keyspaces.CompactorKey)))
+		if !slices.Equal(got, want) {
 			t.Errorf("the keyspace has %q, want %q", got, want)
 		}
 	}
 	backup, want := n.export(), n.list()
-	n.put(compactorKey, 0)
-	if n.load(backup, Options{Replace: true}); n.list() != want {
+	n.put(keyspaces.CompactorKey, 0)
+	if n.load(backup, keyspaces.Options{Replace: true}); n.list() != want {
 		t.Errorf("the keyspace has %s, want %s", n.list(), want)
 	}
-	if r, err := Clear(n.ctx, n.c, Options{Name: n.name, Replace: true}); err != nil || r.Deleted != 3 {
+	r, err := keyspaces.Clear(n.ctx, n.c, keyspaces.Options{Name: n.name, Replace: true})
+	if err != nil || r.Deleted != 3 {
 		t.Errorf("clearing returned %+v, %v", r, err)
 	}
 }
@@ -336,14 +307,15 @@ func keepsTheCompactorKey(t *testing.T, n *node) {
 func clears(t *testing.T, n *node) {
 	n.grant(7)
 	last := n.put("k", 7)
-	r, err := Clear(n.ctx, n.c, Options{Name: n.name, Replace: true})
+	r, err := keyspaces.Clear(n.ctx, n.c, keyspaces.Options{Name: n.name, Replace: true})
 	if err != nil || r.Deleted != 1 || r.Revision <= last {
 		t.Fatalf("%+v, %v", r, err)
 	}
-	if s, err := Stat(n.ctx, n.c, n.name); err != nil || s.Exists || s.Used || s.Loading {
+	if s, err := keyspaces.Stat(n.ctx, n.c, n.name); err != nil || s.Exists || s.Used || s.Loading {
 		t.Errorf("%+v, %v", s, err)
 	}
-	if _, err := Load(n.ctx, n.c, rows.FromSlice(n.export()), Options{}); !errors.Is(err, ErrNotFound) {
+	_, err = keyspaces.Load(n.ctx, n.c, rows.FromSlice(n.export()), keyspaces.Options{})
+	if !errors.Is(err, keyspaces.ErrNotFound) {
 		t.Errorf("a backup of a deleted keyspace: %v", err)
 	}
 }
@@ -353,17 +325,17 @@ func keepsRevisionsShortAndRising(t *testing.T, n *node) {
 	last := n.put("k", 0)
 	backup := n.export()
 	for i, step := range []struct {
-		Options
+		keyspaces.Options
 		short bool
 	}{
-		{Options{SameCluster: true}, true},
-		{Options{SameCluster: true}, true},
-		{Options{Revision: 9e13}, true},
-		{Options{SameCluster: true}, true},
-		{Options{SameCluster: true, Name: "short-copy"}, true},
-		{Options{}, false}, // also what earlier releases do
-		{Options{SameCluster: true}, false},
-		{Options{SameCluster: true, Name: "long-copy"}, false},
+		{keyspaces.Options{SameCluster: true}, true},
+		{keyspaces.Options{SameCluster: true}, true},
+		{keyspaces.Options{Revision: 9e13}, true},
+		{keyspaces.Options{SameCluster: true}, true},
+		{keyspaces.Options{SameCluster: true, Name: "short-copy"}, true},
+		{keyspaces.Options{}, false}, // also what earlier releases do
+		{keyspaces.Options{SameCluster: true}, false},
+		{keyspaces.Options{SameCluster: true, Name: "long-copy"}, false},
 	} {
 		step.Replace = true
 		got := n.load(backup, step.Options).Revision
@@ -372,7 +344,8 @@ func keepsRevisionsShortAndRising(t *testing.T, n *node) {
 		}
 		last = n.put("k", 0)
 	}
-	got := n.load(stored("gone", model.HeadContent(5)), Options{SameCluster: true, Name: "copy-of-gone"}).Revision
+	got := n.load(stored("gone", model.HeadContent(5)),
+		keyspaces.Options{SameCluster: true, Name: "copy-of-gone"}).Revision
 	if got <= last {
 		t.Errorf("the copy of a lost keyspace is at revision %d, want more than %d", got, last)
 	}
