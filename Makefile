@@ -32,7 +32,7 @@ PROCESSES ?= 6
 # How many packages are tested at once: one more than the cores, because some mostly wait.
 PACKAGES  ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 1)))
 # Packages with a target of their own.
-SEPARATE := /(test/(process|manual|apiclients)|sim)$$
+SEPARATE := /(test/(process|manual|apiclients|bubble/sites)|sim)$$
 # The packages where most goroutines share memory. CI runs them under the race detector, with
 # ./server/... and the THREADED tests.
 CONCURRENT := ./etcd ./rpc ./store/... ./client ./backup/agent ./internal/membudget ./internal/fairshare
@@ -43,7 +43,7 @@ CONCURRENT := ./etcd ./rpc ./store/... ./client ./backup/agent ./internal/membud
 RACE_EXCEPT := ./placement/... ./test/sim ./test/lint ./test/process ./test/manual ./scripts \
   ./test/apiclients
 # Packages outside ./server whose tests run whole nodes in their own process.
-NODES := ./ops/keyspaces ./ops/migrate
+NODES := ./ops/keyspaces ./ops/migrate ./test/bubble/...
 # Packages whose tests run commands, with their real timeouts, against servers in the same process.
 COMMANDS := ./cmd/internal/rootcmd
 # Packages whose tests mostly step the code on one goroutine, where the race detector finds nothing.
@@ -123,7 +123,7 @@ test-all: ## all that a change must pass; CI runs this
 .PHONY: test-release
 test-release: ## the slow checks that a release must pass in addition to test-all
 	@$(MAKE) -j2 timed-cross-build timed-test-python-versions
-	@$(MAKE) -j2 timed-canary timed-test-invariants timed-test-exhaustive
+	@$(MAKE) -j2 timed-canary timed-test-invariants timed-test-exhaustive timed-sites
 	@$(MAKE) -j1 timed-race-rest timed-process-releases timed-process-alone timed-test-kubernetes \
 	  timed-test-size
 
@@ -134,6 +134,7 @@ test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (nee
 	$(GO) test -count=1 -timeout 30m ./placement ./placement/sim -placement.long
 	seed=$$((RANDOM + 2)); FLOTILLA_SEED=$$seed RAPID_SEED=$$seed $(MAKE) test-unit test-exhaustive
 	$(GO) test -count=1 -timeout 60m ./test/process -run APICommitsApplyOnce -api.commits=100000
+	@$(MAKE) sites FIRST=$$((RANDOM * 10000)) SEEDS=300
 	@$(MAKE) fuzz test-kubernetes-faults
 
 # The process tests often wait. The other group has no deadlines, and gets the CPU time that they
@@ -142,6 +143,7 @@ test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (nee
 without-processes:
 	@nice $(MAKE) timed-canary-quick
 	@nice $(MAKE) timed-sim-rest SIM_TIMEOUT=45m
+	@nice $(MAKE) timed-sites SEEDS=6
 	@nice $(MAKE) timed-race-compile
 with-processes:
 	@$(MAKE) timed-process-rest
@@ -259,6 +261,11 @@ sim-rest:
 	$(GO) $(SIM_SEEDS) -sim.first=$$(($(QUICK_REWINDS) + 1)) \
 	  -sim.seeds=$$(($(REWINDS) - $(QUICK_REWINDS))) -sim.rewind
 
+.PHONY: sites
+sites: ## drills and switches between two sites, on a fake clock: FIRST=1 SEEDS=50
+	GOGC=300 $(GO) test -vet=off -count=1 -timeout 3h ./test/bubble/sites \
+	  -sites.first=$(FIRST) -sites.seeds=$(SEEDS)
+
 CANARY = $(GO) test -vet=off -count=1 -timeout 60m -tags canary -run 'Canary|Planted|Misspelled|SwitchedOff'
 
 # Only without a package argument does go test show the simulator's count of stale seeds.
@@ -268,8 +275,9 @@ canary: ## plant known bugs and check that the tests catch each one
 	cd test/sim && $(CANARY)
 
 .PHONY: canary-quick
-canary-quick: ## only one planted bug for each of the simulator's checkers
+canary-quick: ## only one planted bug for each checker of the simulator and of "make sites"
 	cd test/sim && $(CANARY) -short
+	$(CANARY) ./test/bubble/sites
 
 .PHONY: fuzz
 fuzz: ## run every fuzz target for FUZZTIME=30s ("make test" runs only their seed inputs)

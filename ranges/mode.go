@@ -195,7 +195,7 @@ func (s *state) refuseByMode(req *kv.Request, key []byte) *kv.Response {
 // modeError returns a refusal. While the cluster is offline, clients retry it unless it is final.
 // It always is if another cluster is the primary.
 func (s *state) modeError(final bool) *kv.Response {
-	if s.mode.Demoted() {
+	if s.mode.Demoted() && !canary.On(canary.DemotionSeemsTemporary) {
 		return &kv.Response{
 			Code: kv.CodeReadOnly, Count: kv.ByMode, RetryAfterMillis: kv.RetryNever,
 			Message: fmt.Sprintf("the cluster is %s: connect to the primary, or see flotilla mode", s.mode.Summary()),

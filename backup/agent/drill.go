@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/ops/record"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -23,7 +24,7 @@ var (
 // copy begins, an old primary's last writes must still be stored.
 func pausedByMode(r *metapb.ModeRecord) error {
 	switch {
-	case r.InDrill():
+	case r.InDrill() && !canary.On(canary.AgentStoresDrill):
 		return errDrill
 	case r.GetStandby().GetSnapshot() != 0, r.GetStandby() != nil && r.GetPromoted().GetDrill():
 		return errStandby

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -83,7 +84,8 @@ func (a *agent) obeyPromotions(
 	limited, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	all, signed, err = a.Backup.SignedPromotions(limited)
-	if r := a.modes.Record(); r.GetStandby() == nil && uint64(signed) > r.GetVoidPromotion() {
+	if r := a.modes.Record(); r.GetStandby() == nil && uint64(signed) > r.GetVoidPromotion() &&
+		!canary.On(canary.AgentIgnoresPromotion) {
 		if err := a.demote(ctx, signed); err != nil && ctx.Err() == nil {
 			a.Logger.Error("cannot take the cluster offline, so keep its clients away", "error", err)
 		}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/ops"
@@ -139,7 +140,7 @@ func (r *run) mirrorKeyspaces(ctx context.Context) error {
 	mirror := keyspaces.NewMirror(ctx, c.Conn)
 	err := eachPair(r.contents.Rows(ctx, span), c.export(ctx, span, 0),
 		func(saved, own rows.Row) error {
-			if sameKeyspaceRow(saved, own) {
+			if sameKeyspaceRow(saved, own) || saved.Deleted && canary.On(canary.CopyKeepsLostKeys) {
 				return nil
 			}
 			return mirror.Add(saved)

@@ -13,6 +13,7 @@ import (
 	"github.com/flotilla-kv/flotilla/backup/history"
 	"github.com/flotilla-kv/flotilla/client"
 	model "github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
@@ -338,7 +339,7 @@ func (p *promotion) applyRest(ctx context.Context) error {
 			return fmt.Errorf("the primary: %w", err)
 		case !stoppedBy(status.GetRecord(), last):
 			return ops.Errorf(client.ErrConflict, "another command has changed the primary's mode, so it may have accepted more writes")
-		case p.tail.At >= last:
+		case p.tail.At >= last || canary.On(canary.SwitchSkipsLastWrites):
 			return nil
 		}
 		if time.Since(began) > maxBackupWait {

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"strconv"
 
+	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 )
 
@@ -39,7 +40,7 @@ func (c *call) noteOrigin(values []string) error {
 // that. If this cluster turns out to be demoted, the call fails with the same code.
 func (c *call) dependOnHistory(code apipb.Code) error {
 	c.ifDemoted = code
-	if c.foreign {
+	if c.foreign && !canary.On(canary.APIIgnoresCluster) {
 		return errForeign(code)
 	}
 	return nil

@@ -1,5 +1,5 @@
 // Package bubble runs whole clusters, their tools and their clients in one process, on the fake
-// clock of testing/synctest. The network, the disks and the backups are in memory, and all settings
+// clock of testing/synctest. The network, the disks and the backups are in memory, and all timeouts
 // have their defaults. Waiting takes no real time, but the nodes' timers cost CPU time, so prefer
 // sites of one node.
 //

@@ -1,0 +1,42 @@
+//go:build canary
+
+package sites
+
+import (
+	"testing"
+
+	"github.com/flotilla-kv/flotilla/internal/canary"
+)
+
+// maxPlantedSeeds limits the search for a run in which a bug has an effect. It usually takes a few.
+const maxPlantedSeeds = 60
+
+func TestEachCheckerCatchesAPlantedBug(t *testing.T) {
+	defer canary.Plant("")
+	type steps = []func(*run)
+	cases := map[canary.Bug]struct {
+		checker checker
+		steps   steps
+	}{
+		canary.SwitchSkipsLastWrites:  {checkWrites, steps{(*run).plannedSwitch}},
+		canary.CopyKeepsLostKeys:      {checkChain, steps{(*run).partition, (*run).plannedSwitch}},
+		canary.APIIgnoresCluster:      {checkWatches, steps{(*run).partition}},
+		canary.PromotionKeepsSessions: {checkLocks, steps{(*run).partition}},
+		canary.AgentStoresDrill:       {checkDrills, steps{(*run).drill}},
+		canary.AgentIgnoresPromotion:  {checkModes, steps{(*run).partition}},
+		canary.DemotionSeemsTemporary: {checkProgress, steps{(*run).plannedSwitch}},
+	}
+	for _, bug := range canary.SiteBugs() {
+		t.Run(string(bug), func(t *testing.T) {
+			canary.Plant(bug)
+			c := cases[bug]
+			for seed := range uint64(maxPlantedSeeds) {
+				if text := play(t, seed, c.steps...).violations[c.checker]; text != "" {
+					t.Logf("caught with seed %d: %s", seed, text)
+					return
+				}
+			}
+			t.Errorf("the checker of %s missed the bug", c.checker)
+		})
+	}
+}
