@@ -51,7 +51,10 @@ func (r *run) rebuild() {
 // switchSites promotes the standby, and points the name at it. It returns the reader of the old
 // primary's later writes.
 func (r *run) switchSites(p promotion) *history.Tail {
-	if r.sometimes(3, "the standby's agent is stopped") && r.standby.hasAgent() {
+	// An earlier attempt may have opened the cluster. Its agent then keeps running, so that a new
+	// primary without an agent has no backup.
+	if r.sometimes(3, "the standby's agent is stopped") && r.standby.hasAgent() &&
+		r.standby.Mode().GetStandby() != nil {
 		r.standby.agent.Kill()
 	}
 	version := r.promote(p)
