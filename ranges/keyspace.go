@@ -8,6 +8,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges/procedure"
@@ -54,7 +55,11 @@ func (r *Replica) withoutKeyspace(w *write) {
 	}
 	if s := r.state.Load(); s.leads() {
 		if resp := s.refuseByMode(w.req, w.req.Key); resp != nil {
-			w.answer(resp)
+			refusal := &confirmedAnswer{w: &w.pendingWrite, resp: resp} // see endByMode
+			confirm := multiraft.TaskFunc(func() { r.confirm(0, refusal) })
+			if err := r.enqueue(confirm, 0); err != nil {
+				w.answer(r.enqueueError(err))
+			}
 			return
 		}
 	}

@@ -178,6 +178,13 @@ func (w *write) checkMode(s *state) bool {
 	return resp == nil
 }
 
+// endByMode releases the latches and sends a refusal of the mode. Clients may take that as final,
+// and a deposed leader may have missed the reopening, so it first confirms the leadership.
+func (w *pendingWrite) endByMode(resp *kv.Response) {
+	w.r.latches.Release(&w.hold)
+	w.r.confirm(0, &confirmedAnswer{w: w, resp: resp})
+}
+
 // refuseByMode returns nil if the mode allows a write. System keys stay writable, for repairs.
 func (s *state) refuseByMode(req *kv.Request, key []byte) *kv.Response {
 	switch {

@@ -74,6 +74,21 @@ func (w *Watch) refuse(resp *kv.Response) {
 	w.wake()
 }
 
+// confirmedRefusal delays a refusal by the mode, since a deposed leader may have missed a change.
+type confirmedRefusal struct {
+	r    *Replica
+	w    *Watch
+	resp *kv.Response
+}
+
+// ReadReady refuses the watch if leadership is confirmed, and redirects it otherwise.
+func (c *confirmedRefusal) ReadReady(err error) {
+	if err != nil {
+		c.resp = c.r.readError(err)
+	}
+	c.w.refuse(c.resp)
+}
+
 // attach adds a watch to the range's change buffer, creating the buffer if necessary. It runs on
 // the Raft worker.
 func (r *Replica) attach(w *Watch) {
@@ -83,7 +98,7 @@ func (r *Replica) attach(w *Watch) {
 		return
 	}
 	if resp := w.refuseByMode(s); resp != nil {
-		w.refuse(resp)
+		r.confirm(0, &confirmedRefusal{r: r, w: w, resp: resp})
 		return
 	}
 	if r.changes == nil {

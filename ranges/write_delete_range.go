@@ -2,7 +2,6 @@ package ranges
 
 import (
 	"bytes"
-	"cmp"
 	"fmt"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -94,10 +93,14 @@ func (d *deleteRange) Granted() {
 	s := r.state.Load()
 	resp := d.refuse()
 	if resp == nil {
-		resp = cmp.Or(r.refuseFrozen(true), s.refuseByMode(d.req, d.req.Key))
+		resp = r.refuseFrozen(true)
 	}
 	if resp != nil {
 		d.end(resp)
+		return
+	}
+	if resp := s.refuseByMode(d.req, d.req.Key); resp != nil {
+		d.endByMode(resp)
 		return
 	}
 	if e := s.desc.GetEnd(); d.hold.End > string(e) {

@@ -131,10 +131,7 @@ func (g *ingest) refuse(latched bool) *kv.Response {
 	case req.Timestamp < s.threshold && req.Flags&kv.FlagRaiseThreshold == 0:
 		return belowThreshold()
 	}
-	if req.Flags&kv.FlagDryRun != 0 {
-		return r.refuseFrozen(latched)
-	}
-	return cmp.Or(r.refuseFrozen(latched), s.refuseByMode(req, req.Key))
+	return r.refuseFrozen(latched)
 }
 
 // Aborted is called if leadership is lost before evaluation, or the wait for a lock times out.
@@ -149,6 +146,10 @@ func (g *ingest) Granted() {
 		return
 	}
 	s := r.state.Load()
+	if resp := s.refuseByMode(req, req.Key); resp != nil && req.Flags&kv.FlagDryRun == 0 {
+		g.endByMode(resp)
+		return
+	}
 	g.hold.End, g.term = min(g.hold.End, string(s.desc.GetEnd())), s.lead.term
 	if req.Flags&kv.FlagRaiseThreshold != 0 {
 		g.raiseThreshold(s)
