@@ -10,10 +10,12 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/muxport"
 )
 
-// A demoted primary or a standby sends its clients away. Calls and keep-alive streams fail as
-// unavailable, and their connection is closed. A client that finds the primary by the same name
-// thus keeps its leases. Watches are cancelled: the primary has compacted their revisions anyway,
-// and clientv3 would reopen a failed stream here for ever, without telling the application.
+// A demoted primary or a standby sends its clients away. Calls and streams fail as unavailable, and
+// their connection is closed. A client that finds the primary by the same name thus keeps its
+// leases, and learns that the revisions of its watches are compacted.
+//
+// Only a new watch is cancelled instead, or clientv3 would reopen its stream here for ever.
+// clientv3 reports the reason for that, but would close an open watch's channel without an error.
 
 //lint:allow package-var an immutable error value
 var errDemoted = status.Error(codes.Unavailable, "flotilla: the cluster is offline, because it is a standby or its standby has taken over: connect to the primary, or see flotilla mode")

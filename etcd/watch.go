@@ -479,6 +479,10 @@ func (w *watcher) fail(ctx context.Context, err error) {
 		ws.abort(errLogInAgain)
 		return
 	}
+	if errors.Is(err, errDemoted) {
+		ws.abort(errDemoted)
+		return
+	}
 	ws.mu.Lock()
 	defer ws.mu.Unlock()
 	delete(ws.all, w.id)

@@ -147,6 +147,40 @@ func TestDemotedPrimarySendsItsClientsAway(t *testing.T) {
 	})
 }
 
+// clientv3 hides the cancellation of an open watch, but resumes the watches of a failed stream.
+func TestEtcdWatchResumesAfterADemotionAndLearnsWhyItEnds(t *testing.T) {
+	Run(t, func(t *testing.T, w *World) {
+		x := newCrossing(t, w)
+		etcd := w.Clients.Etcd(Name, "app")
+		put, err := etcd.Put(x.ctx, &pb.PutRequest{Key: []byte("k")})
+		w.check(err)
+		watch := func() (pb.Watch_WatchClient, *pb.WatchResponse) {
+			time.Sleep(time.Second) // a dismissed connection closes
+			stream, err := etcd.Watch(x.ctx, grpc.WaitForReady(true))
+			w.check(err)
+			w.check(stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
+				CreateRequest: &pb.WatchCreateRequest{Key: []byte("l"), StartRevision: put.Header.Revision},
+			}}))
+			created, err := stream.Recv()
+			w.check(err)
+			return stream, created
+		}
+		stream, _ := watch()
+		x.b.AwaitCopy(x.a)
+		_, err = x.b.Promote(x.a, restore.PromoteOptions{Primary: x.a.Client()})
+		w.check(err)
+		_, err = stream.Recv()
+		x.want("the open watch", status.Code(err).String(), "Unavailable")
+		_, refusal := watch()
+		x.want("at the old primary", refusal.CancelReason, "connect to the primary")
+		w.Point(x.b)
+		stream, _ = watch()
+		if resp, err := stream.Recv(); resp.GetCompactRevision() == 0 {
+			t.Errorf("at the new primary: got %v, %v", resp, err)
+		}
+	})
+}
+
 func TestNewPrimaryRefusesVersionsOfTheLostHistory(t *testing.T) {
 	Run(t, func(t *testing.T, w *World) {
 		x := newCrossing(t, w)
