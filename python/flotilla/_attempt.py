@@ -87,7 +87,7 @@ class Attempt(Snapshot):
             raise InvalidArgument("a nested transaction is still running: wait for it to return")
         if self._too_old is not None:
             raise Conflict(f"the transaction took too long: {self._too_old}")
-        if differ(token_cluster, self.cluster):
+        if differ(token_cluster, self.cluster or self.keeper.transport.clusters.current):
             retry_token = ""
         writes = [] if failed else [w for each in self.writes.values() for w in compact(each)]
         if writes or retry_token or (self._needs_validation and (self.keys or self.spans)):
@@ -98,7 +98,7 @@ class Attempt(Snapshot):
                     "read_spans": [span.to_json() for span in self.spans],
                     "writes": writes,
                     "retry_token": retry_token,
-                    "cluster": self.cluster,
+                    "cluster": self.cluster or (token_cluster if retry_token else ""),
                 }
             )
 

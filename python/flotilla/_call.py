@@ -144,6 +144,7 @@ class Call:
         self._timeout, self._deadline = timeout, time.monotonic() + timeout
         self._overdue = overdue or min(_OVERDUE_SECONDS, max(timeout / 5, min(timeout / 2, 0.1)))
         self._open: dict[Connection, Target] = {}  # oldest first
+        self._expected: dict[Connection, str] = {}  # the client's cluster when each attempt began
         self._in_doubt: set[object] = set()  # the attempts that may be applied
         self._tried: set[Target] = set()  # in this round
         self._refusals: dict[Target, Refusal] = {}  # in this round
@@ -179,11 +180,11 @@ class Call:
 
     async def _attempt(self) -> Answer | None:
         began, pool = time.monotonic(), self._route.pool
-        target = pool.choose(self._tried)
+        target, cluster = pool.choose(self._tried), self._route.clusters.current
         if len(self._open) == _MAX_OPEN_ATTEMPTS:
             self._close(next(iter(self._open)))
         if connection := pool.take(target) or await self._connect(target):
-            self._open[connection] = target
+            self._open[connection], self._expected[connection] = target, cluster
             due = await self._send(target, connection)
             if answer := await self._await_answer(due, connection):
                 return answer
@@ -280,14 +281,16 @@ class Call:
         except Error as error:
             # A transient error leaves a doubt, because a proxy may have tried another node first.
             if error.code not in _TRANSIENT:
-                self._note_cluster(response)
+                cluster = self._note_cluster(connection, response)
+                if isinstance(error, Conflict):
+                    error._cluster = cluster
                 self._in_doubt.discard(connection)
                 if not isinstance(error, Unauthenticated) or not self._renewed(connection):
                     self._release(connection, not streams, response)
                     raise
             cause = error
         else:
-            cluster = self._note_cluster(response)
+            cluster = self._note_cluster(connection, response)
             if streams:
                 del self._open[connection]
             else:
@@ -304,9 +307,12 @@ class Call:
         self._fail(target, cause, broken=not throttled)
         return None
 
-    def _note_cluster(self, response: Response) -> str:
+    def _note_cluster(self, connection: Connection, response: Response) -> str:
         cluster = response.header("flotilla-cluster")
         if self._route.clusters.differs(cluster):
+            if self._expected[connection] == cluster:
+                connection.intact = False  # a late answer must not take the client back
+                return cluster
             self._route.pool.clear()  # the old cluster may still answer on those connections
         self._route.clusters.note_answer(cluster)
         return cluster
@@ -327,6 +333,7 @@ class Call:
     def _close(self, connection: Connection) -> None:
         connection.close()
         del self._open[connection]
+        self._expected.pop(connection, None)
 
     def _fail(
         self, target: Target, cause: Exception, reached: bool = True, broken: bool = True

@@ -7,14 +7,17 @@ from collections.abc import Callable
 
 from ._runtime import Flag, log
 
+# No cluster has this ID, so each refuses the versions that come with it.
+_AMBIGUOUS = "0" * 16
+
 
 class Clusters:
     """An empty ID is unknown: nodes up to release 0.5.0 send none."""
 
     def __init__(self) -> None:
         self.current = ""  # the last to answer
-        # Each starts a keep-alive, and returns a flag for its end.
-        self.sessions: set[Callable[[], Flag]] = set()
+        # Each starts a keep-alive, and sets the flag at its end.
+        self.sessions: set[Callable[[Flag], None]] = set()
         self.renewals: list[Flag] = []
         self._newest: dict[str, int] = {}
 
@@ -22,21 +25,28 @@ class Clusters:
         return differ(cluster, self.current)
 
     def note_answer(self, cluster: str) -> None:
-        if self.differs(cluster):
-            log.warning("cluster %s has replaced cluster %s", cluster, self.current)
-            self.renewals = [renew() for renew in self.sessions.copy()]
-        self.current = cluster or self.current
+        if not self.differs(cluster):
+            self.current = cluster or self.current
+            return
+        log.warning("cluster %s has replaced cluster %s", cluster, self.current)
+        renewals = {renew: Flag() for renew in self.sessions.copy()}
+        # This comes first, or the answer to each keep-alive could start them all again.
+        self.renewals, self.current = list(renewals.values()), cluster
+        for renew, done in renewals.items():
+            renew(done)
 
     def note_version(self, cluster: str, version: int) -> None:
         if cluster and version > self._newest.get(cluster, 0):
             self._newest[cluster] = version
 
     def origin(self, version: int) -> str:
-        """Return the cluster of an application's version: the first that was seen to reach it."""
+        """Return the cluster of an application's version: the only one seen to reach it."""
         if not version:
             return ""
-        reached = [(v, cluster) for cluster, v in self._newest.copy().items() if v >= version]
-        return min(reached)[1] if reached else ""
+        reached = [cluster for cluster, v in self._newest.copy().items() if v >= version]
+        if len(reached) > 1:
+            return _AMBIGUOUS
+        return reached[0] if reached else ""
 
 
 def differ(one: str, other: str) -> bool:

@@ -46,6 +46,7 @@ class Conflict(Error):
     code = "CONFLICT"
     retry_token: str = ""
     snapshot: int = 0  # at which the same reads will not conflict again
+    _cluster: str = ""  # has issued both
 
 
 class LockBusy(Error):

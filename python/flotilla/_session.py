@@ -8,7 +8,7 @@ import time
 from ._errors import Error, SessionEnded
 from ._exit import finish, interrupted
 from ._runtime import Flag, idle, log
-from ._transport import Transport
+from ._transport import ExitTimeout, Transport
 from ._types import Duration, to_millis, to_timeout
 
 # The clocks of the client and of a node may each run 2.5% fast or slow.
@@ -43,7 +43,6 @@ class AsyncSession:
         self._pid = os.getpid()
         self._until = 0.0
         self._ended = Flag()
-        self._next = (Flag(), Flag())  # the next keep-alive is due, and is done
         self._lost = False  # it has ended without being closed
         self._exited = False
         self._failure = "the process or its event loop was paused"
@@ -129,13 +128,26 @@ class AsyncSession:
             self._ended.set()
             self._transport.on_close.discard(self._abandon)
             self._transport.clusters.sessions.discard(self._renew)
-            self._next[1].set()
 
-    def _renew(self) -> Flag:
-        """Send the next keep-alive now, and return a flag for its end."""
-        due, done = self._next
-        (due if self.alive else done).set()
-        return done
+    def _renew(self, done: Flag) -> None:
+        """Send an extra keep-alive, because the regular one may be stuck at the old cluster."""
+
+        async def renew() -> None:
+            try:
+                if self.alive:
+                    await self._keep_alive(self._until - _now())
+            except SessionEnded as error:
+                self._end(str(error))
+            except (Error, ExitTimeout) as error:
+                log.info("an extra keep-alive of session %016x has failed: %s", self.id, error)
+            finally:
+                done.set()
+
+        try:
+            self._transport.runtime.spawn(renew, f"renewal of session {self.id}")
+        except RuntimeError as error:  # this must not fail the call that was just answered
+            self._end(f"no keep-alive could be sent to the new cluster: {error}")
+            done.set()
 
     async def _keep_alive(self, timeout: float) -> None:
         asked = _now()
@@ -144,17 +156,15 @@ class AsyncSession:
         await self._transport.call(
             "keep-alive", request, timeout=timeout, overdue=overdue, lane="keep-alive"
         )
-        self._until = asked + self._ttl * _TRUSTED_SHARE
+        self._until = max(self._until, asked + self._ttl * _TRUSTED_SHARE)
 
     async def _run(self) -> None:
         pause, paused = self._pause(), self._failure
         try:
             while self.alive:
-                due, done = self._next
-                await self._transport.runtime.wait(pause, self._ended, due)
+                await self._transport.runtime.wait(pause, self._ended)
                 if not self.alive:
                     break
-                self._next = (Flag(), Flag())
                 try:
                     self._failure = "no node has answered"
                     await self._keep_alive(self._until - _now())
@@ -163,7 +173,6 @@ class AsyncSession:
                     self._end(str(error))
                 except Error as error:  # even a refused certificate may be replaced in time
                     pause, self._failure = min(0.5, self._until - _now()), str(error)
-                done.set()
         finally:
             self._abandon()
 

@@ -355,7 +355,7 @@ async def _retry(
                 raise
             log.debug("attempt %d of a transaction has conflicted: %s", attempts, conflict)
             if conflict.retry_token:  # a repeated request gets none
-                token, cluster = conflict.retry_token, attempt.cluster
+                token, cluster = conflict.retry_token, conflict._cluster or attempt.cluster
             version = conflict.snapshot
             if not version and not admitted:
                 attempt.end()

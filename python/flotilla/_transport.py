@@ -120,7 +120,10 @@ class Transport:
         return response
 
     async def commit(self, request: Json) -> int:
-        """Commit under a new request ID, and return the version. "cluster" is the snapshot's."""
+        """Commit under a new request ID, and return the version.
+
+        "cluster" has issued the request's snapshot and retry token.
+        """
         cluster = request.pop("cluster", "")
         # The node queues such a commit after a conflict, and a second attempt would not wait.
         serial = bool(request.get("retry_token"))

@@ -180,6 +180,10 @@ class Feed:
                 await self._transport.runtime.wait(pause, self._closed)
                 events, pause = [], min(2 * pause, MAX_PAUSE_SECONDS)
                 continue
+            if self._transport.clusters.differs(stream.cluster):
+                self._disconnect()  # a primary that is cut off would never end the stream
+                events = []
+                continue
             events += map(event_of, message["events"])
             if version := int(message["version"]):  # otherwise the batch continues
                 self._transport.clusters.note_version(self.cluster, version)

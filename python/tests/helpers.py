@@ -131,9 +131,13 @@ class Relay:
     def freeze(self) -> None:
         self.forgotten = 1 << 30
 
+    def point(self, node: str) -> None:
+        """Forward new connections to another node."""
+        self._node = node
+
     def move(self, node: str) -> None:
         """Break the connections, and forward new ones to another node."""
-        self._node = node
+        self.point(node)
         for each in self._sockets[1:]:
             with contextlib.suppress(OSError):
                 each.shutdown(socket.SHUT_RDWR)

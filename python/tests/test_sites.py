@@ -1,6 +1,9 @@
 """The endpoint moves to another cluster, whose clock has passed the first one's versions."""
 
+import json
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from helpers import BIN, WAIT_SECONDS, Connect, Relay
@@ -87,6 +90,100 @@ def test_lost_lock_ends_with_the_first_answer(
     relay.move(other)
     assert db.get("site") == b"b"
     assert not lock.alive
+
+
+def hold(relay: Relay, path: bytes) -> tuple[threading.Event, threading.Event]:
+    """Delay the next request for a path. Return the events of its arrival and of its release."""
+    arrived, released = threading.Event(), threading.Event()
+
+    def delay(data: bytes) -> None:
+        if path in data:
+            relay.on_request = len
+            arrived.set()
+            released.wait()
+
+    relay.on_request = delay
+    return arrived, released
+
+
+def test_stuck_keep_alive_does_not_keep_a_lost_lock(
+    connect: Connect, relay: Relay, other: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("flotilla._session._MAX_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr("flotilla._session._MAX_OVERDUE_SECONDS", 3600)
+    monkeypatch.setattr("flotilla._transport._RENEWAL_SECONDS", WAIT_SECONDS)
+    db = connect(relay.address)
+    lock = db.lock("lock", ttl=3600)
+    arrived, released = hold(relay, b"/v1/keep-alive")
+    assert arrived.wait(WAIT_SECONDS)
+    relay.point(other)
+    relay.forgotten = relay.connections
+    assert db.get("site") == b"b"
+    assert not lock.alive
+    released.set()
+
+
+def test_watch_leaves_a_cluster_that_still_serves(
+    connect: Connect, relay: Relay, other: str, flotilla_db: flotilla.Client
+) -> None:
+    db = connect(relay.address)
+    with db.watch("k") as watch:
+        relay.point(other)
+        assert db.get("site") == b"b"
+        flotilla_db.put("k", "lost")
+        with pytest.raises(flotilla.VersionTooOld):
+            watch.next(WAIT_SECONDS)
+
+
+def test_late_answer_of_the_old_cluster(
+    connect: Connect, relay: Relay, other: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("flotilla._call._OVERDUE_SECONDS", 3600)
+    db = connect(relay.address, timeout=5 * WAIT_SECONDS)
+    lost = db.put("site", "a")
+    arrived, released = hold(relay, b"/v1/read")
+    with ThreadPoolExecutor() as pool:
+        late = pool.submit(db.get, "site")
+        try:
+            assert arrived.wait(WAIT_SECONDS)
+            relay.point(other)
+            assert db.get("site") == b"b"
+        finally:
+            released.set()
+        assert late.result() == b"a"
+    with pytest.raises(flotilla.VersionTooOld):
+        db.watch("k", after=lost)
+    assert db.get("site") == b"b"
+
+
+@pytest.mark.parametrize("noticed", [False, True])
+def test_retry_token_stays_in_its_cluster(
+    connect: Connect, relay: Relay, other: str, noticed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("flotilla._transport._VERSION_SECONDS", 0)
+    monkeypatch.setattr("flotilla._transport._SINGLE_USE_VERSION_SECONDS", 0)
+    db = connect(relay.address)
+    error = {"code": "CONFLICT", "message": "", "maybe_applied": False, "retry_token": "old"}
+    body = json.dumps({"error": error})
+    with db.watch("k") as watch:
+        head = f"HTTP/1.1 409 Conflict\r\nFlotilla-Cluster: {watch.cluster}\r\n"
+
+    def conflict(data: bytes) -> None:
+        if b"/v1/commit" in data:
+            relay.on_request = len
+            relay.reply = f"{head}Content-Length: {len(body)}\r\n\r\n{body}".encode()
+
+    def write(tx: flotilla.Transaction) -> None:
+        if relay.reply:
+            relay.reply = b""
+            relay.move(other)
+            if noticed:
+                db.get("site")
+        tx.put("blind", relay.address)
+
+    relay.on_request = conflict
+    db.transact(write)
+    assert connect(other).get("blind") == relay.address.encode()
 
 
 def test_observer_reports_an_earlier_term(connect: Connect, relay: Relay, other: str) -> None:
