@@ -125,6 +125,15 @@ func (i *Identity) RevokedKeys() (keys [][]byte) {
 	return keys
 }
 
+// OwnKeys returns the DER-encoded public keys of a node and of its CAs.
+func (i *Identity) OwnKeys() (keys [][]byte) {
+	now := i.state()
+	for _, own := range slices.Concat(now.chain, now.cas) {
+		keys = append(keys, own.RawSubjectPublicKeyInfo)
+	}
+	return keys
+}
+
 // RevokeKeys adds DER-encoded public keys to a node's revoked.pem, with immediate effect. It leaves
 // out, and reports, those of the node itself and of its CAs, without which it could not serve.
 func (i *Identity) RevokeKeys(keys [][]byte) (err error) {

@@ -5498,8 +5498,9 @@ func (x *RevokedKeysRequest) GetAdd() [][]byte {
 
 type RevokedKeysReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Keys          [][]byte               `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`         // those that any node has revoked
-	Failures      []string               `protobuf:"bytes,2,rep,name=failures,proto3" json:"failures,omitempty"` // one for each node that did not respond, or could not add a key
+	Keys          [][]byte               `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`                      // those that any node has revoked
+	Failures      []string               `protobuf:"bytes,2,rep,name=failures,proto3" json:"failures,omitempty"`              // one for each node that did not respond, or could not add a key
+	OwnKeys       [][]byte               `protobuf:"bytes,3,rep,name=own_keys,json=ownKeys,proto3" json:"own_keys,omitempty"` // between nodes: the keys that the responding node depends on
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5544,6 +5545,13 @@ func (x *RevokedKeysReply) GetKeys() [][]byte {
 func (x *RevokedKeysReply) GetFailures() []string {
 	if x != nil {
 		return x.Failures
+	}
+	return nil
+}
+
+func (x *RevokedKeysReply) GetOwnKeys() [][]byte {
+	if x != nil {
+		return x.OwnKeys
 	}
 	return nil
 }
@@ -6022,10 +6030,11 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\vSettleReply\x12\x16\n" +
 	"\x06ranges\x18\x02 \x03(\x04R\x06rangesJ\x04\b\x01\x10\x02\"&\n" +
 	"\x12RevokedKeysRequest\x12\x10\n" +
-	"\x03add\x18\x01 \x03(\fR\x03add\"B\n" +
+	"\x03add\x18\x01 \x03(\fR\x03add\"]\n" +
 	"\x10RevokedKeysReply\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\fR\x04keys\x12\x1a\n" +
-	"\bfailures\x18\x02 \x03(\tR\bfailures2\xb8\b\n" +
+	"\bfailures\x18\x02 \x03(\tR\bfailures\x12\x19\n" +
+	"\bown_keys\x18\x03 \x03(\fR\aownKeys2\xb8\b\n" +
 	"\x05Admin\x12D\n" +
 	"\x06Status\x12\x1d.flotilla.admin.StatusRequest\x1a\x1b.flotilla.admin.StatusReply\x12D\n" +
 	"\x06Lookup\x12\x1d.flotilla.admin.LookupRequest\x1a\x1b.flotilla.admin.LookupReply\x12P\n" +

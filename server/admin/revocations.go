@@ -18,8 +18,8 @@ import (
 func (a *Service) RevokedKeys(
 	ctx context.Context, r *adminpb.RevokedKeysRequest,
 ) (*adminpb.RevokedKeysReply, error) {
-	identity, reply := a.cfg.Auth.Identity, &adminpb.RevokedKeysReply{}
-	if identity == nil {
+	reply := &adminpb.RevokedKeysReply{}
+	if a.cfg.Auth.Identity == nil {
 		return reply, nil
 	}
 	for _, key := range r.GetAdd() {
@@ -27,23 +27,18 @@ func (a *Service) RevokedKeys(
 			return nil, invalid("a key to revoke is not a DER-encoded public key: %v", err)
 		}
 	}
-	if err := identity.RevokeKeys(r.GetAdd()); err != nil {
-		reply.Failures = []string{fmt.Sprintf("%v: %v", a.self, err)}
+	if noderpc.IsForwarded(ctx) {
+		return a.revokedKeysAt(ctx, a.self, r), nil
 	}
-	if reply.Keys = identity.RevokedKeys(); noderpc.IsForwarded(ctx) {
-		return reply, nil
+	nodes := []ids.NodeID{a.self}
+	for _, peer := range a.registry.Peers() {
+		nodes = append(nodes, ids.NodeID(peer.GetNodeId()))
 	}
-	peers := a.registry.Peers()
-	replies := make([]*adminpb.RevokedKeysReply, len(peers))
-	var group errgroup.Group
-	group.SetLimit(maxProbes)
-	for i, peer := range peers {
-		group.Go(func() error {
-			replies[i] = a.revokedKeysAt(ctx, ids.NodeID(peer.GetNodeId()), r)
-			return nil
-		})
+	replies := a.revokedKeysAtAll(ctx, nodes, nil)
+	var add [][]byte
+	if add, reply.Failures = withoutNodeKeys(r.GetAdd(), nodes, replies); len(add) > 0 {
+		replies = a.revokedKeysAtAll(ctx, nodes, add)
 	}
-	_ = group.Wait() // the replies hold the failures
 	for _, other := range replies {
 		reply.Keys = append(reply.Keys, other.Keys...)
 		reply.Failures = append(reply.Failures, other.Failures...)
@@ -53,9 +48,60 @@ func (a *Service) RevokedKeys(
 	return reply, nil
 }
 
+// withoutNodeKeys drops and reports the keys that nodes depend on, which would make them refuse
+// each other. The other site may well have revoked those while this one was lost.
+//
+// The key of a node that has not responded is unknown. If another node's key is revoked, it
+// probably is too, so no key is safe to add. Otherwise the responding nodes stay connected, and one
+// that is down must not keep a leaked key valid.
+func withoutNodeKeys(
+	keys [][]byte, nodes []ids.NodeID, replies []*adminpb.RevokedKeysReply,
+) (rest [][]byte, failures []string) {
+	rest, unknown := slices.Clone(keys), false
+	for i, reply := range replies {
+		unknown = unknown || len(reply.Failures) > 0
+		needed := func(key []byte) bool {
+			return slices.ContainsFunc(reply.OwnKeys,
+				func(own []byte) bool { return bytes.Equal(own, key) })
+		}
+		if slices.ContainsFunc(keys, needed) {
+			rest = slices.DeleteFunc(rest, needed)
+			failures = append(failures, fmt.Sprintf("%v depends on a revoked key, which stays valid here: first give it a new certificate with flotilla cert node", nodes[i]))
+		}
+	}
+	if unknown && len(failures) > 0 {
+		return nil, append(failures, "no key is added until all nodes respond")
+	}
+	return rest, failures
+}
+
+func (a *Service) revokedKeysAtAll(
+	ctx context.Context, nodes []ids.NodeID, add [][]byte,
+) []*adminpb.RevokedKeysReply {
+	replies := make([]*adminpb.RevokedKeysReply, len(nodes))
+	var group errgroup.Group
+	group.SetLimit(maxProbes)
+	for i, node := range nodes {
+		group.Go(func() error {
+			replies[i] = a.revokedKeysAt(ctx, node, &adminpb.RevokedKeysRequest{Add: add})
+			return nil
+		})
+	}
+	_ = group.Wait() // the replies hold the failures
+	return replies
+}
+
 func (a *Service) revokedKeysAt(
 	ctx context.Context, at ids.NodeID, r *adminpb.RevokedKeysRequest,
 ) (reply *adminpb.RevokedKeysReply) {
+	if identity := a.cfg.Auth.Identity; at == a.self {
+		reply = &adminpb.RevokedKeysReply{}
+		if err := identity.RevokeKeys(r.GetAdd()); err != nil {
+			reply.Failures = []string{fmt.Sprintf("%v: %v", at, err)}
+		}
+		reply.Keys, reply.OwnKeys = identity.RevokedKeys(), identity.OwnKeys()
+		return reply
+	}
 	ctx, cancel := context.WithTimeout(noderpc.Forward(ctx), probeTimeout)
 	defer cancel()
 	conn, err := a.cfg.Router.Conn(at)
