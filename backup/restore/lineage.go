@@ -1,6 +1,7 @@
 package restore
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -58,15 +59,17 @@ func (s *standby) checkLineage(ctx context.Context, c *contents) error {
 	}
 	offline := r.GetWanted().GetMode() == mode.Offline
 	if primary && offline {
-		early, err = s.writtenSince(ctx, c)
+		early = s.servedAfter(c)
 	}
-	switch {
+	switch outdated := early || c.outdated || c.Checkpoint > c.At; {
 	case err != nil:
 		return err
-	case early || c.outdated || c.Checkpoint > c.At:
-		return ops.Errorf(client.ErrConflict, "the latest state in %v, of %s, is outdated, and must not replace this cluster's data: check --context and --backup; after a promotion, start the new primary's backup, and wait until flotilla health passes there and the backup has a later state", s.backup.Target(), FormatTime(c.At))
+	case outdated && !s.o.AllowOutdated:
+		return ops.Errorf(client.ErrConflict, "the latest state in %v, of %s, is outdated, and must not replace this cluster's data: check --context and --backup; after a promotion, start the new primary's backup, and wait until flotilla health passes there and the backup has a later state, which takes a minute if it is idle; if it cannot advance, and that moment is not a drill's, --allow-outdated discards this cluster's newer data", s.backup.Target(), FormatTime(c.At))
 	case primary && !offline:
-		return ops.Errorf(client.ErrConflict, "this cluster is a serving primary, and %v seems to be the backup of its standby: check --context and --backup; to overwrite this cluster anyway, first run flotilla mode offline", s.backup.Target())
+		return ops.Errorf(client.ErrConflict, "this cluster is a serving primary, and %v seems to be the backup of its standby: check --context and --backup; to overwrite this cluster anyway, first run flotilla mode offline, and then wait until the backup has a later state, or add --allow-outdated", s.backup.Target())
+	case outdated:
+		s.log.Warn("copying an outdated state, which discards any newer data", "as_of", FormatTime(c.At))
 	}
 	return nil
 }
@@ -102,7 +105,7 @@ func (c *cluster) precedesDemotion(ctx context.Context, state *contents) (bool, 
 		return false, nil
 	case version <= r.GetVoidPromotion():
 		// The promotion's version is unknown, and may be long before a demotion by hand.
-		return c.writtenSince(ctx, state)
+		return c.servedAfter(state), nil
 	case uint64(state.Timeline) > version:
 		return false, nil
 	case uint64(state.At) <= version:
@@ -111,16 +114,12 @@ func (c *cluster) precedesDemotion(ctx context.Context, state *contents) (bool, 
 	return c.beganAsCopy(ctx, state)
 }
 
-// writtenSince reports whether an offline cluster may have writes that are newer than a state.
-func (c *cluster) writtenSince(ctx context.Context, state *contents) (bool, error) {
-	if stopped := c.mode.Record().GetVersion(); stopped != 0 && uint64(state.At) >= stopped {
-		return false, nil
-	}
-	written, err := c.written(ctx, state.At, 0, isClientWrite)
-	if errors.Is(err, client.ErrTooOld) {
-		return true, nil
-	}
-	return written, err
+// servedAfter reports whether an offline cluster stopped later than a state. That it has no newer
+// write proves nothing, because a drill also lacks the primary's writes from during the drill.
+func (c *cluster) servedAfter(state *contents) bool {
+	r := c.mode.Record()
+	// An unfinished change has no version, but its epoch is the time at which it began.
+	return uint64(state.At) < cmp.Or(r.GetVersion(), r.GetWanted().GetEpoch())
 }
 
 // seemsPrimaryOf reports whether the cluster knows of no promotion, and a state seems to be that of

@@ -137,6 +137,8 @@ type Options struct {
 	SkipSpaceCheck bool
 	// SkipBackupCheck lets a full restore discard writes that a stopped backup has not stored.
 	SkipBackupCheck bool
+	// AllowOutdated lets a standby copy a state that may be older than the cluster's data.
+	AllowOutdated bool
 	// Revision, if not 0, is the revision at which a single keyspace continues.
 	Revision int64
 

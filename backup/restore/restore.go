@@ -71,8 +71,7 @@ func (r *run) restore(ctx context.Context, b *format.Backup) (Result, error) {
 			err = r.load(ctx)
 		}
 	} else {
-		r.copyRevocations(ctx, b)
-		err = r.write(ctx)
+		err = r.write(ctx, b)
 	}
 	return r.result, err
 }
@@ -178,6 +177,9 @@ func (r *run) plan(ctx context.Context) error {
 	if r.o.Everything() && (r.o.Replace || r.sameCluster) {
 		r.result.changef("discard the history, so that reads of the past and watches from earlier versions fail")
 	}
+	if r.endsDrill() {
+		r.result.warnf("%s", mode.DrillEnds)
+	}
 	if err := r.checkRoom(ctx, rules); err != nil {
 		return err
 	}
@@ -187,8 +189,12 @@ func (r *run) plan(ctx context.Context) error {
 	return r.checkEmpty(ctx) // again, because reading the backup may have taken long
 }
 
+func (r *run) endsDrill() bool {
+	return r.standby == nil && r.o.Everything() && r.cluster.mode.Record().InDrill()
+}
+
 // write makes all changes, under the marker.
-func (r *run) write(ctx context.Context) error {
+func (r *run) write(ctx context.Context, b *format.Backup) error {
 	if err := r.awaitClock(ctx); err != nil {
 		return err
 	}
@@ -205,6 +211,7 @@ func (r *run) write(ctx context.Context) error {
 	if err := r.claim(ctx); err != nil {
 		return err
 	}
+	r.copyRevocations(ctx, b) // after the last refusal, and before the warnings are shown
 	if r.o.Began != nil {
 		r.o.Began(r.result)
 	}
@@ -219,8 +226,8 @@ func (r *run) write(ctx context.Context) error {
 		r.holder.Stop(ctx, r.marker.stopped) // it stays until the promotion
 		return nil
 	}
-	if m := r.cluster.mode; err == nil && r.o.Everything() && m.Record().InDrill() {
-		err = m.Update(ctx, mode.ForgetDrill) // under the marker, so that a resumed run repeats it
+	if err == nil && r.endsDrill() { // under the marker, so that a resumed run repeats it
+		err = r.cluster.mode.Update(ctx, mode.ForgetDrill)
 	}
 	if err == nil {
 		err = r.finish(ctx)

@@ -68,7 +68,7 @@ func Promote(
 		log: slog.New(slog.DiscardHandler),
 	}}
 	status, err := p.mode.Read(ctx)
-	if r := status.GetRecord(); r.GetStandby() == nil && r.GetPromoted() != nil &&
+	if r := status.GetRecord(); r.GetStandby() == nil && r.GetPromoted().GetBackup() != "" &&
 		r.GetWanted().GetMode() == mode.ReadWrite {
 		err := p.repeat(ctx)
 		return p.result, err
@@ -365,8 +365,10 @@ func (p *promotion) announce(ctx context.Context, r *metapb.StandbyRecord) error
 			err = p.backup.AnnouncePromotion(ctx, format.Timeline(r.Timeline), p.result.Version)
 		}
 		if at := p.result.Version; err == nil && r.Planned { // the agent may be old, or stop first
-			err = p.backup.WriteNote(ctx,
-				format.Demotion{Timeline: format.Timeline(r.Timeline), Promotion: at, Last: at})
+			note := format.Demotion{Timeline: format.Timeline(r.Timeline), Promotion: at, Last: at}
+			if err := p.backup.WriteNote(ctx, note); err != nil {
+				p.warnf("no write is lost, but flotilla backup changes cannot confirm that without note-demoted-* in the backup (%v): let the old primary's agent store it, or repeat this command once it can be written", err)
+			}
 		}
 	}
 	switch {

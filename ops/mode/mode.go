@@ -229,6 +229,11 @@ func (s *Switch) Override(
 	ctx context.Context, to metapb.Mode, reason string, keepDrill bool,
 ) error {
 	old := s.Record()
+	// The ranges know a demotion only by its reason, and the record must agree with them.
+	demoted := to == Offline && meta.OneLine(reason) == metapb.ReasonDemoted
+	if demoted && old.InDrill() { // its agent would store the drill as a primary's last writes
+		return ops.Errorf(client.ErrConflict, "the cluster is a standby in a drill, and only a primary can be demoted: check --context, give another --reason, or end the drill with flotilla standby run --replace")
+	}
 	if old.GetStandby() != nil || old.GetBeforeRestore() != nil {
 		// Its process must be fenced in all ranges before clients can see any.
 		if err := s.Set(ctx, Offline, old.GetWanted().GetReason(), nil); err != nil {
@@ -239,16 +244,18 @@ func (s *Switch) Override(
 		if !r.InDrill() || keepDrill && to == ReadWrite { // an ended drill must not come back
 			ForgetDrill(r)
 		}
-		r.Standby, r.BeforeRestore = nil, nil
-		// The ranges know a demotion only by its reason, and the record must agree with them.
-		r.Demoted = to == Offline && r.Wanted.Reason == metapb.ReasonDemoted
+		r.Standby, r.BeforeRestore, r.Demoted = nil, nil, demoted
 	})
 }
 
-// ForgetDrill edits the record of a cluster whose data now counts, so that its backups resume.
+// DrillEnds is the warning of a command that makes a cluster in a drill an independent one.
+const DrillEnds = "this ends the drill, and makes the cluster independent of its primary, which keeps serving without this standby: protect its data with flotilla backup init and flotilla backup run, unless its agent is running"
+
+// ForgetDrill edits the record of a cluster whose data now counts, so that its backups resume. The
+// empty promotion names no primary, but makes meta.PromotedWithoutBackup apply.
 func ForgetDrill(r *metapb.ModeRecord) {
 	if r.GetPromoted().GetDrill() {
-		r.Promoted = nil
+		r.Promoted = &metapb.StandbyRecord{}
 	}
 }
 

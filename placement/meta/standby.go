@@ -28,8 +28,8 @@ func StandbyProblem(s *adminpb.ModeStatus) string {
 	return ""
 }
 
-// PromotedWithoutBackup reports whether the cluster has taken over from a primary, and no agent has
-// begun to back it up.
+// PromotedWithoutBackup reports whether the cluster has taken over from a primary or kept a drill,
+// and no agent has begun to back it up.
 func PromotedWithoutBackup(s *adminpb.StatusReply) bool {
 	r := s.GetMode().GetRecord()
 	return r.GetPromoted() != nil && r.GetStandby() == nil && !r.GetDemoted() &&

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -11,11 +12,13 @@ import (
 	"github.com/flotilla-kv/flotilla/backup/agent"
 	"github.com/flotilla-kv/flotilla/backup/history"
 	"github.com/flotilla-kv/flotilla/backup/restore"
+	"github.com/flotilla-kv/flotilla/backup/target"
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/mode"
 	"github.com/flotilla-kv/flotilla/ops/record"
+	"github.com/flotilla-kv/flotilla/placement/meta"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -70,12 +73,23 @@ func TestAnEndedDrillDoesNotComeBack(t *testing.T) {
 }
 
 func TestAFullRestoreEndsADrill(t *testing.T) {
-	runProcedure(t, func(_ *testing.T, p procedure) {
+	runProcedure(t, func(t *testing.T, p procedure) {
 		p.promote(restore.PromoteOptions{Drill: true})
-		p.check(p.b.Go("restore", p.a.Bucket(), func(ctx context.Context, t Tool) error {
-			_, err := restore.Run(ctx, t.Client, t.Backup, restore.Options{Replace: true})
+		p.check(p.b.Go("restore", p.a.Bucket(), func(ctx context.Context, tool Tool) error {
+			r, err := restore.Run(ctx, tool.Client, tool.Backup, restore.Options{Replace: true})
+			if !slices.Contains(r.Warnings, mode.DrillEnds) {
+				t.Errorf("the warnings are %q", r.Warnings)
+			}
 			return err
 		}).Wait())
+		status, err := ops.Call(t.Context(), ops.Conn{Client: p.b.Client()},
+			adminpb.AdminClient.Status, &adminpb.StatusRequest{})
+		if !meta.PromotedWithoutBackup(status) {
+			t.Errorf("the missing backup is not reported: %v, %v", status.GetMode(), err)
+		}
+		if _, err := p.b.Promote(p.a, restore.PromoteOptions{}); !errors.Is(err, client.ErrConflict) {
+			t.Errorf("a promotion returned %v", err)
+		}
 		p.check(p.backUpOnce(p.b))
 	})
 }
@@ -97,6 +111,8 @@ func TestAStoredDrillReplacesNothingAfterAnUnannouncedPromotion(t *testing.T) {
 		if p.forceMode(p.a, mode.Offline, metapb.ReasonDemoted); !p.a.Mode().GetDemoted() {
 			t.Error("the reason has not demoted the old primary")
 		}
+		p.put(p.b, "later")
+		p.b.AwaitBackup()
 		p.follow(p.a, p.b)
 		p.follow(c, p.b)
 	})
@@ -135,6 +151,58 @@ func TestReopeningTheOldPrimaryLeavesItsLossesUnconfirmed(t *testing.T) {
 		p.check(p.backUpOnce(p.a))
 		if err := tail.CheckLosses(t.Context()); !errors.Is(err, history.ErrLossesUnconfirmed) {
 			t.Errorf("got %v", err)
+		}
+	})
+}
+
+func TestADrillCannotBeDemoted(t *testing.T) {
+	runProcedure(t, func(t *testing.T, p procedure) {
+		p.promote(restore.PromoteOptions{Drill: true})
+		m := mode.New(ops.Conn{Client: p.b.Client()})
+		_, err := m.Read(t.Context())
+		p.check(err)
+		err = m.Override(t.Context(), mode.Offline, metapb.ReasonDemoted, true)
+		if !errors.Is(err, client.ErrConflict) || !p.b.Mode().InDrill() {
+			t.Errorf("got %v, and the mode %v", err, p.b.Mode())
+		}
+		p.forceMode(p.b, mode.Offline, "another reason")
+	})
+}
+
+func TestADrillThatOutlastsThePrimarysWritesNeedsAnOverride(t *testing.T) {
+	runProcedure(t, func(_ *testing.T, p procedure) {
+		p.promote(restore.PromoteOptions{Drill: true})
+		p.put(p.a, "during the drill")
+		p.a.AwaitBackup()
+		p.storeDrill()
+		allow := restore.Options{Replace: true, AllowOutdated: true}
+		p.wantFailure(p.a.StartStandby(p.b, allow), "serving primary")
+		for _, reason := range []string{"", metapb.ReasonDemoted} {
+			p.forceMode(p.a, mode.Offline, reason)
+			skip := restore.Options{Replace: true, SkipBackupCheck: true}
+			p.wantFailure(p.a.StartStandby(p.b, skip), "is outdated")
+		}
+		p.a.StartStandby(p.b, allow)
+		p.a.await("the copy", func(context.Context) error {
+			if r := p.a.Mode(); r.GetStandby().GetApplied() == 0 {
+				return fmt.Errorf("the mode is %v", r)
+			}
+			return nil
+		})
+	})
+}
+
+func TestAPlannedSwitchOnlyWarnsWithoutTheNoteOfTheDemotion(t *testing.T) {
+	runProcedure(t, func(t *testing.T, p procedure) {
+		p.a.Bucket().SetFaults(func(op target.Op, name string) target.Fault {
+			if op == target.OpPut && strings.HasPrefix(name, "note-demoted-") {
+				return target.LoseRequest
+			}
+			return target.NoFault
+		})
+		r, err := p.b.Promote(p.a, restore.PromoteOptions{Primary: p.a.Client()})
+		if err != nil || r.Unannounced || !strings.Contains(fmt.Sprint(r.Warnings), "no write is lost") {
+			t.Errorf("got %+v, %v", r, err)
 		}
 	})
 }

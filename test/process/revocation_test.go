@@ -54,7 +54,17 @@ func TestARevocationReachesAStandbyAndARestoredCluster(t *testing.T) {
 	b.must(follower.Stop())
 	b.wantCode(0, "mode", "--certs", in("eve"))
 	backUp("eve")
-	b.wantCode(0, "standby", "promote", "--drill", "--as-is")
+	for _, node := range []string{"b1", "b2", "b3"} { // which must not revoke each other
+		a.wantCode(0, "cert", "revoke", in(node+"/node.crt"), "--certs", in("a"))
+	}
+	a.wantCode(0, "backup", "run", "--once", "--every", "1h")
+	b.spawn("standby", "promote", "--drill", "--as-is").AwaitLog("n3 depends on a revoked key", wait.Timeout)
+	c.wantCode(0, "mode", "offline", "--reason", "its standby has taken over")
+	c.wantRefusal("--allow-outdated", "standby", "run", "--replace")
+	if _, err := os.Stat(in("c/revoked.pem")); err == nil {
+		t.Error("a refused command has revoked keys")
+	}
+	c.wantCode(0, "mode", "read-write", "--force")
 	c.wantCode(0, "restore")
 	for _, s := range []*pairedSite{b, c} {
 		s.wantCode(0, "kv", "put", "k", "v")

@@ -324,6 +324,7 @@ func TestADrillIsBackedUpOnlyOnceItIsKept(t *testing.T) {
 	b.promote("--drill")
 	b.wantCode(0, "mode", "read-write")
 	b.wantRefusal("drill", "backup", "run", "--once", "--backup", b.backup)
-	b.wantCode(0, "mode", "read-write", "--force")
+	keep := b.spawn("mode", "read-write", "--force")
+	keep.AwaitLog("ends the drill", wait.Timeout)
 	b.backUp()
 }

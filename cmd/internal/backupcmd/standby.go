@@ -101,6 +101,7 @@ func standbyRunCommand(a *cli.App) *cobra.Command {
 	s.register(cmd)
 	f := cmd.Flags()
 	f.BoolVar(&s.o.Replace, "replace", false, "first overwrite the cluster's data with the backup's")
+	f.BoolVar(&s.o.AllowOutdated, "allow-outdated", false, "with --replace, copy the backup's latest state even if the cluster's data may be newer")
 	f.BoolVar(&s.o.SkipAccess, "skip-access", false, "keep the cluster's users, roles and tokens")
 	f.BoolVar(&s.o.SkipSpaceCheck, "skip-space-check", false, "copy even if the nodes' disks seem too small")
 	f.BoolVar(&s.o.SkipBackupCheck, "skip-backup-check", false, "overwrite the data even if the cluster's own backup lacks its last writes")

@@ -71,7 +71,7 @@ func ModeCommand(a *cli.App) *cobra.Command {
 	f := cmd.Flags()
 	f.StringVar(&change.reason, "reason", "", "what refused clients are told")
 	f.BoolVar(&change.yes, "yes", false, "accept that the first change ends the rollback to earlier releases")
-	f.BoolVar(&change.force, "force", false, "reopen a standby, a primary whose standby has taken over, or a half-restored cluster")
+	f.BoolVar(&change.force, "force", false, "reopen a standby, a primary whose standby has taken over, or a half-restored cluster; with read-write, keep a drill's data")
 	return cmd
 }
 
@@ -139,7 +139,12 @@ func (m *modeChange) run(ctx context.Context, a *cli.App, c ops.Conn) error {
 	if _, err := s.Read(ctx); err != nil {
 		return err
 	}
-	if err := m.apply(ctx, s); err != nil {
+	drill := s.Record().InDrill()
+	err := m.apply(ctx, s)
+	if drill && !s.Record().InDrill() { // even after a failure, since a second run finds no drill
+		a.Logf("warning: %s", mode.DrillEnds)
+	}
+	if err != nil {
 		return err
 	}
 	switch {
