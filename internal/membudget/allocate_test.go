@@ -32,7 +32,7 @@ func TestOnlyALargeMessageOnASmallFullHeapWaitsForACollection(t *testing.T) {
 // This test is not parallel, because it changes the runtime's limit.
 func TestReceivingALargeRequestOnAFullHeapForcesACollection(t *testing.T) {
 	defer debug.SetMemoryLimit(debug.SetMemoryLimit(64 * mib))
-	for size, want := range map[int]uint32{mib / 2: 0, 8 * mib: 1} {
+	for size, want := range map[int]uint32{mib / 2: 0, 8 * mib: 2} { // on arrival, and at its turn
 		r := &http.Request{ContentLength: int64(size), Body: io.NopCloser(bytes.NewReader(zeros[:size]))}
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
