@@ -4,6 +4,7 @@ import (
 	"context"
 	"flag"
 	"fmt"
+	"hash/crc32"
 	"math/rand/v2"
 	"os/exec"
 	"path/filepath"
@@ -71,6 +72,22 @@ func hashOfKeyspace(t testing.TB, conn *grpc.ClientConn, name string) (hash uint
 	return r.Hash, r.Header.Revision
 }
 
+// hashWithoutLeaseIDs covers whether each key has a lease, but not its ID, which a restore changes.
+func hashWithoutLeaseIDs(t testing.TB, conn *grpc.ClientConn, name string) uint32 {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
+	defer cancel()
+	r, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}},
+		grpc.CallAuthority(name+".keyspace"), grpc.WaitForReady(true))
+	if err != nil {
+		t.Fatalf("keyspace %s: %v", name, err)
+	}
+	for _, e := range r.Kvs {
+		e.Lease = min(e.Lease, 1)
+	}
+	return crc32.ChecksumIEEE(fmt.Append(nil, r.Kvs))
+}
+
 // An import needs no upgrade, so it works whichever release leads the keyspace.
 func TestEtcdImportWorksWithThePreviousRelease(t *testing.T) {
 	long(t)
@@ -111,7 +128,7 @@ func TestBackupCapturesAKeyspaceRestore(t *testing.T) {
 	defer func() { _, _ = agent.Process.Kill(), agent.Wait() }()
 	// mark returns the keyspace's hash, and a moment at which it had that hash.
 	mark := func() (hash uint32, at string) {
-		hash, _ = hashOfKeyspace(t, conn, "default")
+		hash = hashWithoutLeaseIDs(t, conn, "default")
 		second := time.Now().Truncate(time.Second).Add(2 * time.Second)
 		time.Sleep(time.Until(second) + time.Second)
 		c.wantCode(0, "kv", "put", "mark", "1") // the backup of an idle cluster advances only rarely
@@ -133,8 +150,8 @@ func TestBackupCapturesAKeyspaceRestore(t *testing.T) {
 	restored, afterRestore := mark()
 	restore(afterRestore, "--as", "clone")
 	restore(beforeRestore, "--replace")
-	clone, _ := hashOfKeyspace(t, conn, "clone")
-	undone, _ := hashOfKeyspace(t, conn, "default")
+	clone := hashWithoutLeaseIDs(t, conn, "clone")
+	undone := hashWithoutLeaseIDs(t, conn, "default")
 	if whole == rest || restored != whole || clone != whole || undone != rest {
 		t.Errorf("hashes: whole %x, restored %x, clone %x; rest %x, undone %x", whole, restored, clone, rest,
 			undone)

@@ -141,7 +141,8 @@ func TestPlannedPromotionsLoseNothing(t *testing.T) {
 		standby.must(standby.follower.Cmd.Wait())
 		primary.wantRefusal("taken over", "kv", "get", "count", "--timeout", "2s")
 		primary.wantRefusal("--force", "mode", "read-write")
-		standby.wantRefusal("outdated", standby.standby("run", "--replace")...)
+		// Until its agent has resumed, the check of the cluster's own backup would refuse first.
+		standby.wantRefusal("outdated", standby.standby("run", "--replace", "--skip-backup-check")...)
 		if lost, lostEtcd := log.check(standby, version); len(lost)+len(lostEtcd) > 0 {
 			t.Fatalf("lost %v and %v", lost, lostEtcd)
 		}
