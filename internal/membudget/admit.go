@@ -12,6 +12,8 @@ const (
 	// The lowest size class ends at firstClassBytes, and each further one at classFactor times the
 	// one before. The highest has no end.
 	classes, firstClassBytes, classFactor = 4, 256 << 10, 8
+	// A stage that copies has fewer classes: it has no slow clients, and each adds to the bound.
+	highestCopiedClass = 1
 
 	// These divide the limit.
 	guaranteedShare = 16 // what a queue may hold although the budget is full
@@ -36,8 +38,8 @@ func (c *Claim) classOf(size int) (class int) {
 	highest := classes - 1
 	if c.batch {
 		highest = 0
-	} else if c.stage.copies() { // it has no slow clients, and each class adds to the bound
-		highest = 1
+	} else if c.stage.copies() {
+		highest = highestCopiedClass
 	}
 	for end := firstClassBytes; size > end && class < highest; end *= classFactor {
 		class++

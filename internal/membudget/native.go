@@ -54,7 +54,7 @@ type Frame struct {
 	Data    []byte
 	Claim   *Claim // for Data, if that is large; the caller must release it
 	Refusal *kv.Response
-	upload  time.Duration // how long Data took to arrive
+	wait    time.Duration // how long its requests may wait to run
 }
 
 // ReserveWrite adds n bytes for one of the frame's requests to a claim, or returns a refusal. The
@@ -64,7 +64,7 @@ func (f Frame) ReserveWrite(ctx context.Context, c *Claim, n int) *kv.Response {
 		return c.GrowOrRefuse(n)
 	}
 	defer f.Claim.Add(-n)
-	return c.refusalOf(c.request(ctx, demand{claim: c, bytes: n}, min(f.upload, maxWriteWait)), n)
+	return c.refusalOf(c.request(ctx, demand{claim: c, bytes: n}, f.wait), n)
 }
 
 // ReceiveFrame receives a frame on the stream that ctx belongs to.
@@ -81,14 +81,14 @@ func (c *Conn) ReceiveFrame(ctx context.Context) (r Frame, err error) {
 	if err := in.ReadFull(start); err != nil {
 		return r, err
 	}
-	claim := c.Claim(Native)
-	if id, lone := kv.LoneRequestID(start); !lone {
-		if err := claim.Grow(ctx, in.Size); err != nil {
-			return r, status.Error(codes.ResourceExhausted, err.Error())
+	claim, favoured := c.Claim(Native), false
+	if id, lone := kv.LoneRequestID(start); lone {
+		if favoured, r.Refusal = claim.reserveUpload(in.Size); r.Refusal != nil {
+			r.Refusal.ID = id
+			return r, discard(in, in.Size-len(start))
 		}
-	} else if refusal := claim.reserveUpload(in.Size); refusal != nil {
-		refusal.ID = id
-		return Frame{Refusal: refusal}, discard(in, in.Size-len(start))
+	} else if err := claim.Grow(ctx, in.Size); err != nil {
+		return r, status.Error(codes.ResourceExhausted, err.Error())
 	}
 	data, began := allocate(in.Size), c.budget.now()
 	claim.BeginTransfer()
@@ -97,18 +97,36 @@ func (c *Conn) ReceiveFrame(ctx context.Context) (r Frame, err error) {
 		claim.Release()
 		return r, err
 	}
-	return Frame{Data: data, Claim: claim, upload: max(c.budget.now()-began, 1)}, nil
+	r = Frame{Data: data, Claim: claim, wait: maxWriteWait}
+	if !favoured {
+		r.wait = min(max(c.budget.now()-began, 1), maxWriteWait)
+	}
+	return r, nil
 }
 
 // reserveUpload is like GrowOrRefuse, but also refuses a request that could not run at present.
 // Receiving it would only make garbage.
-func (c *Claim) reserveUpload(n int) *kv.Response {
-	write := c.conn.Claim(Write)
-	refusal := write.GrowOrRefuse(n)
-	if write.Release(); refusal != nil {
-		return refusal
+//
+// A refusal keeps no place in a queue, so a stream of smaller writes would starve a huge one. One
+// huge request at a time is therefore favoured: it is received regardless, and waits for its turn.
+func (c *Claim) reserveUpload(n int) (favoured bool, refusal *kv.Response) {
+	if favoured = c.isOnlyHuge(n); !favoured {
+		write := c.conn.Claim(Write)
+		refusal = write.GrowOrRefuse(n)
+		if write.Release(); refusal != nil {
+			return false, refusal
+		}
 	}
-	return c.GrowOrRefuse(n)
+	return favoured, c.GrowOrRefuse(n)
+}
+
+// isOnlyHuge reports whether n bytes are beyond the size classes of running writes, and the claim's
+// stage holds no other message of that class.
+func (c *Claim) isOnlyHuge(n int) bool {
+	b, class := c.conn.budget, c.classOf(n)
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return class > highestCopiedClass && b.queue(rank{c.stage, class}).running == 0
 }
 
 func discard(in Incoming, n int) (err error) {

@@ -8,7 +8,7 @@ import (
 )
 
 // A large request or response has its own claim on the node's budget. Without memory it is refused,
-// and the client retries it, so nothing waits behind it for longer than twice its upload.
+// and the client retries it, so nothing waits behind it for longer than its upload and a second.
 // Small ones share their stream's claim.
 
 const (
