@@ -81,8 +81,8 @@ func (a *apiClient) watch(ctx context.Context, at *position, added func(link, pr
 	return a.translate(err)
 }
 
-func (a *apiClient) openSession(ctx context.Context) error {
-	s, err := a.kv.CreateSession(ctx, &apipb.CreateSessionRequest{TtlMs: uint64(sessionTTL.Milliseconds())})
+func (a *apiClient) openSession(ctx context.Context, ttl time.Duration) error {
+	s, err := a.kv.CreateSession(ctx, &apipb.CreateSessionRequest{TtlMs: uint64(ttl.Milliseconds())})
 	a.session = s.GetSession()
 	return a.translate(err)
 }

@@ -88,6 +88,9 @@ func (e *etcdClient) watch(ctx context.Context, at *position, added func(link, p
 	for err == nil {
 		var r *pb.WatchResponse
 		if r, err = stream.Recv(); r.GetCanceled() {
+			if !r.Created && r.CompactRevision == 0 {
+				e.ledger.violate(checkWatches, "clientv3 would close a watch without an error: %v", r)
+			}
 			return errStartOver
 		}
 		for _, event := range r.GetEvents() {
@@ -98,8 +101,8 @@ func (e *etcdClient) watch(ctx context.Context, at *position, added func(link, p
 	return err
 }
 
-func (e *etcdClient) openSession(ctx context.Context) error {
-	r, err := e.LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: int64(sessionTTL.Seconds())})
+func (e *etcdClient) openSession(ctx context.Context, ttl time.Duration) error {
+	r, err := e.LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: int64(ttl.Seconds())})
 	e.lease = r.GetID()
 	return err
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync/atomic"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/test/bubble"
@@ -91,9 +92,9 @@ func (g *goClient) watch(ctx context.Context, at *position, added func(link, pre
 	})
 }
 
-func (g *goClient) openSession(ctx context.Context) error {
+func (g *goClient) openSession(ctx context.Context, ttl time.Duration) error {
 	return g.use(ctx, func(c *client.Client) (err error) {
-		g.session, err = c.NewSession(ctx, sessionTTL)
+		g.session, err = c.NewSession(ctx, ttl)
 		g.owner, g.epoch = c, g.ledger.epochOf(c.ClusterID())
 		return err
 	})

@@ -110,15 +110,22 @@ func (r *run) follow(replace bool) {
 
 func (s *site) hasAgent() bool { return s.agent != nil && s.agent.Running() }
 
-func (s *site) startAgent() {
-	if !s.hasAgent() {
-		s.agent = s.StartAgent()
+// startAgent runs flotilla backup run, unless that is running. Its first attempts may be killed.
+func (r *run) startAgent(s *site) {
+	rng := r.fork()
+	for !s.hasAgent() {
+		if s.agent = s.StartAgent(); rng.IntN(2) == 0 {
+			return
+		}
+		s.agent.AbortAfter(1 + rng.IntN(60))
+		_ = r.ended(s.agent)
+		r.did("an agent is killed while starting")
 	}
 }
 
 // protect waits until the primary has a backup.
 func (r *run) protect() {
-	r.primary.startAgent()
+	r.startAgent(r.primary)
 	r.primary.AwaitBackup()
 }
 

@@ -10,10 +10,12 @@
 // also watch the chain, and compete for locks. The checkers are:
 //
 //   - writes: each acknowledged link is either present or listed as lost, and a planned switch
-//     loses none. If a destroyed site cannot list its last writes, the list says so.
+//     loses none, and confirms that. If a destroyed site cannot list its last writes, the list
+//     says so.
 //   - chain: the links form one chain, so each transaction was atomic and read current data.
 //   - watches: until it gets an error, a watch sees each link directly after its predecessor.
-//   - locks: two clients never hold one lock, unless one has yet to reach the new primary.
+//   - locks: two clients never hold one lock, unless one has yet to reach the new primary. A
+//     planned switch keeps the locks, and their owners can renew them.
 //   - drills: a drill's writes reach neither the primary nor a backup.
 //   - modes: a command at the wrong site changes nothing, and an old primary goes offline.
 //   - progress: the manual's commands succeed, and afterwards every client and watch works again.

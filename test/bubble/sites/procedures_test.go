@@ -21,7 +21,7 @@ func (r *run) drill() {
 	p.drill = true
 	r.promote(p)
 	if r.sometimes(2, "an agent runs during a drill") {
-		r.standby.startAgent()
+		r.startAgent(r.standby)
 	}
 	r.put(r.standby, drillKey, "passed")
 	r.pause(15 * time.Second)
@@ -76,12 +76,14 @@ func (r *run) plannedSwitch() {
 	r.did("a planned switch")
 	p := r.promotion()
 	p.from = r.primary
+	held := r.takeLocks()
 	losses := r.switchSites(p)
+	r.verifyKept(held)
 	if err := r.checkDemoted(); err != nil {
 		r.fatalf(checkModes, "after a planned switch: %v", err)
 	}
-	if n, _ := r.listLosses(losses); n > 0 {
-		r.fatalf(checkWrites, "a planned switch lost %d links", n)
+	if n, incomplete := r.listLosses(losses); n > 0 || incomplete != nil {
+		r.fatalf(checkWrites, "a planned switch lost %d links; the list's state is %v", n, incomplete)
 	}
 	r.demoteToStandby()
 }
@@ -100,7 +102,7 @@ func (r *run) crash() {
 	losses := r.switchSites(p)
 	r.pause(5 * time.Second)
 	old.Start()
-	old.startAgent()
+	r.startAgent(old)
 	r.takeBack(losses)
 }
 

@@ -48,7 +48,7 @@ var expected = map[uint64][]string{
 		"a finished promotion is repeated", "a site is told to follow itself", "the primary is promoted",
 		"a site is promoted with its own backup", "a failback begins before the new primary has a backup",
 		"a standby is killed before its copy", "a standby is killed during its copy",
-		"a standby is killed after its copy",
+		"a standby is killed after its copy", "an agent is killed while starting",
 		"a promotion is killed while starting",
 		"a promotion is killed while checking the rest of the log",
 		"a promotion is killed while applying the rest of the log",

@@ -43,7 +43,7 @@ type protocol interface {
 	// watch reports the links after a position, and advances that, until it fails.
 	watch(ctx context.Context, at *position, added func(link, previous string)) error
 
-	openSession(ctx context.Context) error
+	openSession(ctx context.Context, ttl time.Duration) error
 	// renew returns what the session's locks are good for, or errSessionEnded.
 	renew(ctx context.Context) (claim, error)
 	// acquire attaches an absent key to the session, and release deletes it if it has that value.
@@ -123,7 +123,7 @@ func (a *application) lock(ctx context.Context, rng *rand.Rand) {
 	var own []lockState // nil without a session
 	repeat(ctx, rng, func(ctx context.Context) {
 		if own == nil {
-			if a.openSession(ctx) != nil {
+			if a.openSession(ctx, sessionTTL) != nil {
 				return
 			}
 			own = make([]lockState, locks)
