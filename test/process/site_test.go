@@ -96,8 +96,12 @@ func (s *pairedSite) user(name string) string {
 
 // spawn runs flotilla in the background.
 func (s *pairedSite) spawn(args ...string) *process {
+	return s.spawnBinary(s.Binary("flotilla"), args...)
+}
+
+func (s *pairedSite) spawnBinary(executable string, args ...string) *process {
 	p := &process{
-		T: s.t, Executable: s.Binary("flotilla"), Env: s.env, LogPath: filepath.Join(s.t.TempDir(), "log"),
+		T: s.t, Executable: executable, Env: s.env, LogPath: filepath.Join(s.t.TempDir(), "log"),
 		Flags: append(args, "--endpoints", strings.Join(s.Endpoints(), ",")),
 	}
 	p.Start()
