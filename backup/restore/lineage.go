@@ -65,7 +65,7 @@ func (s *standby) checkLineage(ctx context.Context, c *contents) error {
 	case err != nil:
 		return err
 	case outdated && !s.o.AllowOutdated:
-		return ops.Errorf(client.ErrConflict, "the latest state in %v, of %s, is outdated, and must not replace this cluster's data: check --context and --backup; after a promotion, start the new primary's backup, and wait until flotilla health passes there and the backup has a later state, which takes a minute if it is idle; if it cannot advance, and that moment is not a drill's, --allow-outdated discards this cluster's newer data", s.backup.Target(), FormatTime(c.At))
+		return ops.Errorf(client.ErrConflict, "the latest state in %v, of %s, is outdated, and must not replace this cluster's data: check --context and --backup; after a promotion, start the new primary's backup, and wait until flotilla health passes there and the backup has a later state, which takes a minute if it is idle; if the backup cannot advance, check that no drill was running at the time above, and then add --allow-outdated, which discards this cluster's newer data", s.backup.Target(), FormatTime(c.At))
 	case primary && !offline:
 		return ops.Errorf(client.ErrConflict, "this cluster is a serving primary, and %v seems to be the backup of its standby: check --context and --backup; to overwrite this cluster anyway, first run flotilla mode offline, and then wait until the backup has a later state, or add --allow-outdated", s.backup.Target())
 	case outdated:
