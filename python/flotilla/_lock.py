@@ -133,7 +133,7 @@ class _Entry:
     async def release(self) -> None:
         if self._session._pid != os.getpid() or self._left:
             return
-        if not self.alive and self._session._lost:
+        if self._session._was_lost():
             self._queue.transport.warn(
                 f"session {self._session.id:016x} has ended before the release of its lock or "
                 "leadership, so another holder may have run: guard writes with check"

@@ -44,6 +44,7 @@ class AsyncSession:
         self._until = 0.0
         self._ended = Flag()
         self._lost = False  # it has ended without being closed
+        self._abandoned = False  # its keep-alives have stopped with its client or event loop
         self._exited = False
         self._failure = "the process or its event loop was paused"
 
@@ -118,7 +119,12 @@ class AsyncSession:
         self._end("it was closed", logging.DEBUG)
         return self._pid == os.getpid() and not self._transport.closed.is_set
 
+    def _was_lost(self) -> bool:
+        """Return whether the cluster may have ended the session, although it was not closed."""
+        return not self.alive and (self._lost or (self._abandoned and _now() >= self._until))
+
     def _abandon(self) -> None:
+        self._abandoned = self._abandoned or not self._ended.is_set
         self._end("its client or event loop was closed", logging.INFO)
 
     def _end(self, reason: str, level: int = logging.WARNING) -> None:

@@ -3,6 +3,7 @@
 import contextlib
 import math
 import os
+import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
@@ -339,7 +340,7 @@ async def _retry(
             except Exception as error:
                 # The function may have failed because its snapshot was outdated.
                 own = error is not attempt.read_error or isinstance(error, _DEPENDS_ON_KEYS)
-                if own and not from_handler(error):
+                if own and not from_handler(error) and not _is_timeout(error):
                     committing = True
                     await attempt.commit(token, cluster, failed=True)
                     committing = False
@@ -365,6 +366,13 @@ async def _retry(
             attempt.end()
 
 
+def _is_timeout(error: Exception) -> bool:
+    """Return whether the function has stopped waiting, so that no further call may delay it."""
+    # Before Python 3.11, asyncio has its own class. A blocking client does not import asyncio.
+    of_asyncio = getattr(sys.modules.get("asyncio"), "TimeoutError", TimeoutError)
+    return isinstance(error, (TimeoutError, of_asyncio))
+
+
 async def _admit(
     failed: Attempt, first: bool, deadline: float, at_end: contextlib.ExitStack
 ) -> bool:
@@ -376,8 +384,8 @@ async def _admit(
     if _admitted.get() in transport.retrying:
         return True  # it shares the slot of a transaction that may be waiting for it
     reads = {*failed.keys, *(span.start for span in failed.spans)}
-    # A conflict does not name its key. One that is only read, such as a setting, is less likely.
-    keys = reads.intersection(failed.writes) or reads
+    # Transactions that share a key only for reading, such as a setting, can commit together.
+    keys = reads.intersection(failed.writes)
     release = await transport.runtime.admit_retry(keys, deadline - time.monotonic(), first)
     if release is None:
         return False

@@ -325,6 +325,28 @@ async def test_a_lock_waits_for_a_retry_slot_only_until_its_timeout(db: AsyncCli
             assert (await asyncio.wait_for(db.lock("lock", timeout=0.01), WAIT_SECONDS)).alive
 
 
+@with_client
+async def test_transactions_that_only_read_a_shared_key_retry_together(db: AsyncClient) -> None:
+    count, runs, all_retry = 20, 0, asyncio.Event()
+    changed = asyncio.Event()
+
+    async def order(tx: AsyncTransaction) -> None:
+        nonlocal runs
+        price = await tx.get("price")
+        tx.put(f"order/{id(tx)}", "")
+        runs += 1
+        if runs == count:
+            await db.put("price", "2")
+            changed.set()
+        elif runs == 2 * count:
+            all_retry.set()
+        await (all_retry if price else changed).wait()
+
+    await asyncio.wait_for(
+        asyncio.gather(*(db.transact(order) for _ in range(count))), WAIT_SECONDS
+    )
+
+
 def test_many_hot_keys_share_the_limit_of_retries() -> None:
     async def main() -> None:
         runtime = AsyncioRuntime()

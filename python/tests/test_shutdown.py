@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from helpers import WAIT_SECONDS, Connect, Relay, eventually
 
-from flotilla import AsyncClient, Client, Error
+from flotilla import AsyncClient, AsyncTransaction, Client, Error
 from flotilla._connection import Connection
 from flotilla.testing import Node
 
@@ -66,6 +66,37 @@ def test_a_lost_lock_is_reported(relay: Relay, caplog: pytest.LogCaptureFixture)
         relay.reply = b"HTTP/1.1 403 No\r\nContent-Length: 0\r\n\r\n"
         assert lock.wait(WAIT_SECONDS)
     assert "another holder may have run" in caplog.text
+
+
+@pytest.mark.parametrize("expired", [False, True])
+def test_a_lock_that_outlasts_its_client_warns_after_its_ttl(
+    flotilla_node: Node,
+    flotilla_db: Client,
+    caplog: pytest.LogCaptureFixture,
+    expired: bool,
+) -> None:
+    db = Client(flotilla_node.endpoint)
+    with db.lock("lock", ttl=3 if expired else 600):
+        db.close()
+        if expired:
+            flotilla_db.lock("lock", timeout=WAIT_SECONDS).release()
+    assert ("another holder may have run" in caplog.text) == expired
+
+
+def test_a_timeout_within_a_transaction_does_not_wait_for_a_frozen_node(relay: Relay) -> None:
+    async def read(tx: AsyncTransaction) -> None:
+        await tx.get("first")
+        await tx.get("second")
+        relay.freeze()
+        await asyncio.wait_for(tx.get("third"), 0.01)
+
+    async def main() -> None:
+        async with AsyncClient(relay.address, timeout=10 * WAIT_SECONDS) as db:
+            task = asyncio.ensure_future(db.transact(read))
+            await asyncio.wait([task], timeout=WAIT_SECONDS)
+            assert isinstance(task.exception(), asyncio.TimeoutError)
+
+    asyncio.run(main())
 
 
 def test_an_exit_handler_can_release_a_lock(flotilla_node: Node, flotilla_db: Client) -> None:
