@@ -183,7 +183,7 @@ class Call:
         target, cluster = pool.choose(self._tried), self._route.clusters.current
         if len(self._open) == _MAX_OPEN_ATTEMPTS:
             self._close(next(iter(self._open)))
-        if connection := pool.take(target) or await self._connect(target):
+        if connection := pool.take(target, cluster) or await self._connect(target):
             self._open[connection], self._expected[connection] = target, cluster
             due = await self._send(target, connection)
             if answer := await self._await_answer(due, connection):
@@ -308,13 +308,10 @@ class Call:
         return None
 
     def _note_cluster(self, connection: Connection, response: Response) -> str:
-        cluster = response.header("flotilla-cluster")
-        if self._route.clusters.differs(cluster):
-            if self._expected[connection] == cluster:
-                connection.intact = False  # a late answer must not take the client back
-                return cluster
-            self._route.pool.clear()  # the old cluster may still answer on those connections
-        self._route.clusters.note_answer(cluster)
+        connection.cluster = cluster = response.header("flotilla-cluster")
+        # An expected answer is no news. If it is late, it must not take the client back.
+        if cluster != self._expected[connection]:
+            self._route.clusters.note_answer(cluster)
         return cluster
 
     def _renewed(self, connection: Connection) -> bool:

@@ -73,7 +73,8 @@ class Connection:
         self._runtime = runtime
         self._received: bytes | NetworkError | None = None
         self.tls = tls
-        self.intact = True  # no request was sent only in part, and no replaced cluster answered
+        self.intact = True  # no request was sent only in part
+        self.cluster = ""  # the last to answer
         self.stall = 0.0  # how long a transfer may make no progress
         self.deadline = 0.0  # progress extends it
 

@@ -11,6 +11,7 @@ from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
+from ._clusters import differ
 from ._connection import Address, Connection
 from ._errors import InvalidArgument
 from ._runtime import Flag
@@ -139,10 +140,12 @@ class Pool:
         if broken:
             _close_all(self._idle.pop(target, []))
 
-    def take(self, target: Target) -> Connection | None:
+    def take(self, target: Target, cluster: str) -> Connection | None:
+        """Return an idle connection, but none on which a replaced cluster may still answer."""
         while idle := _pop(self._idle.get(target, [])):
             connection, expires = idle
-            if time.monotonic() < expires and not connection.readable():
+            current = time.monotonic() < expires and not differ(connection.cluster, cluster)
+            if current and not connection.readable():
                 return connection
             connection.close()
         return None

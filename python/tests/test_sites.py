@@ -9,6 +9,8 @@ import pytest
 from helpers import BIN, WAIT_SECONDS, Connect, Relay
 
 import flotilla
+from flotilla._connection import Connection
+from flotilla._endpoints import Pool, Target
 from flotilla.testing import Node
 
 
@@ -154,6 +156,25 @@ def test_late_answer_of_the_old_cluster(
     with pytest.raises(flotilla.VersionTooOld):
         db.watch("k", after=lost)
     assert db.get("site") == b"b"
+
+
+def test_connection_that_is_pooled_after_the_switch(
+    relay: Relay, other: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put = Pool.put
+
+    def switch_first(pool: Pool, target: Target, connection: Connection, reusable: bool) -> None:
+        monkeypatch.setattr(Pool, "put", put)
+        relay.point(other)
+        with ThreadPoolExecutor() as thread:
+            assert thread.submit(db.get, "site").result() == b"b"
+        put(pool, target, connection, reusable)
+
+    with flotilla.Client(relay.address) as db:
+        db.put("site", "a")
+        monkeypatch.setattr(Pool, "put", switch_first)
+        assert db.get("site") == b"a"
+        assert db.get("site") == b"b"
 
 
 @pytest.mark.parametrize("noticed", [False, True])
