@@ -265,6 +265,8 @@ class Call:
         streams = throttled = False
         try:
             status = await response.status()
+            # Even a refusal may return the connection to the pool, which must know its cluster.
+            connection.cluster = response.header("flotilla-cluster") or connection.cluster
             streams = self._stream is not None and status == 200
             try:
                 body = await (response.readline() if streams else response.read())

@@ -385,7 +385,9 @@ async def _admit(
         return True  # it shares the slot of a transaction that may be waiting for it
     reads = {*failed.keys, *(span.start for span in failed.spans)}
     # Transactions that share a key only for reading, such as a setting, can commit together.
-    keys = reads.intersection(failed.writes)
+    keys = reads.intersection(failed.writes) or {
+        span.start for span in failed.spans if any(key in span for key in failed.writes)
+    }
     release = await transport.runtime.admit_retry(keys, deadline - time.monotonic(), first)
     if release is None:
         return False

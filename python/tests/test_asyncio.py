@@ -326,6 +326,30 @@ async def test_a_lock_waits_for_a_retry_slot_only_until_its_timeout(db: AsyncCli
 
 
 @with_client
+async def test_transactions_that_append_to_one_span_take_turns(db: AsyncClient) -> None:
+    count, runs, retrying, most = 60, 0, 0, 0
+    all_read = asyncio.Event()
+
+    async def append(tx: AsyncTransaction) -> None:
+        nonlocal runs, retrying, most
+        entries = [entry async for entry in tx.scan("log/")]
+        tx.put(f"log/{len(entries):03}", "")
+        runs += 1
+        if runs == count:
+            all_read.set()
+        if runs <= count:
+            await all_read.wait()
+        else:
+            retrying += 1
+            most = max(most, retrying)
+            await asyncio.sleep(0.01)
+            retrying -= 1
+
+    await asyncio.gather(*(db.transact(append) for _ in range(count)))
+    assert 0 < most <= 4
+
+
+@with_client
 async def test_transactions_that_only_read_a_shared_key_retry_together(db: AsyncClient) -> None:
     count, runs, all_retry = 20, 0, asyncio.Event()
     changed = asyncio.Event()

@@ -177,6 +177,30 @@ def test_connection_that_is_pooled_after_the_switch(
         assert db.get("site") == b"b"
 
 
+def test_connection_that_has_only_been_rate_limited(
+    relay: Relay, other: str, flotilla_db: flotilla.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    flotilla_db.put("site", "a")
+    body = b'{"error":{"code":"OVERLOADED","maybe_applied":false}}'
+    replies = [
+        b"HTTP/1.1 429 No\r\nFlotilla-Cluster: a\r\nContent-Length: %d\r\n\r\n%s"
+        % (len(body), body)
+    ]
+    relay.on_request = lambda _: setattr(relay, "reply", replies.pop() if replies else b"")
+    put = Pool.put
+
+    def switch_first(pool: Pool, target: Target, connection: Connection, reusable: bool) -> None:
+        monkeypatch.setattr(Pool, "put", put)
+        relay.point(other)
+        with ThreadPoolExecutor() as thread:
+            assert thread.submit(db.get, "site").result() == b"b"
+        put(pool, target, connection, reusable)
+
+    with flotilla.Client(relay.address) as db:
+        monkeypatch.setattr(Pool, "put", switch_first)
+        assert db.get("site") == b"b"
+
+
 @pytest.mark.parametrize("noticed", [False, True])
 def test_retry_token_stays_in_its_cluster(
     connect: Connect, relay: Relay, other: str, noticed: bool, monkeypatch: pytest.MonkeyPatch
