@@ -63,6 +63,7 @@ type Budget struct {
 	sweeping bool               // a sweep is scheduled
 	scarceTo time.Duration      // until when the last refusal counts as recent
 	retryAt  time.Duration      // when the last refused request is due to return
+	favoured *Claim             // see reserveUpload
 	stats    Stats
 }
 

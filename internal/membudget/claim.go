@@ -185,6 +185,9 @@ func (c *Claim) Release() {
 
 func (c *Claim) release() {
 	c.update(func() { c.held, c.released = 0, true })
+	if b := c.conn.budget; b.favoured == c {
+		b.favoured = nil
+	}
 	if turn := c.turn.Swap(nil); turn != nil {
 		turn.release()
 	}

@@ -110,23 +110,29 @@ func (c *Conn) ReceiveFrame(ctx context.Context) (r Frame, err error) {
 // A refusal keeps no place in a queue, so a stream of smaller writes would starve a huge one. One
 // huge request at a time is therefore favoured: it is received regardless, and waits for its turn.
 func (c *Claim) reserveUpload(n int) (favoured bool, refusal *kv.Response) {
-	if favoured = c.isOnlyHuge(n); !favoured {
+	if favoured = c.takeFavour(n); !favoured {
 		write := c.conn.Claim(Write)
 		refusal = write.GrowOrRefuse(n)
 		if write.Release(); refusal != nil {
 			return false, refusal
 		}
 	}
-	return favoured, c.GrowOrRefuse(n)
+	if refusal = c.GrowOrRefuse(n); refusal != nil {
+		c.Release()
+	}
+	return favoured, refusal
 }
 
-// isOnlyHuge reports whether n bytes are beyond the size classes of running writes, and the claim's
-// stage holds no other message of that class.
-func (c *Claim) isOnlyHuge(n int) bool {
-	b, class := c.conn.budget, c.classOf(n)
+// takeFavour makes the claim the favoured one until it is released, if there is none and n bytes
+// are beyond the size classes of running writes.
+func (c *Claim) takeFavour(n int) bool {
+	b := c.conn.budget
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return class > highestCopiedClass && b.queue(rank{c.stage, class}).running == 0
+	if b.favoured == nil && c.classOf(n) > highestCopiedClass {
+		b.favoured = c
+	}
+	return b.favoured == c
 }
 
 func discard(in Incoming, n int) (err error) {

@@ -18,6 +18,9 @@ func TestSmallerNativeWritesDoNotStarveAHugeOne(t *testing.T) {
 		}
 		for start() {
 		}
+		if refusal := b.ConnAt(nil).Claim(Native).GrowOrRefuse(huge / 2); refusal != nil {
+			t.Fatalf("a response of the same size class: %v", refusal)
+		}
 		upload := b.ConnAt(nil).Claim(Native)
 		if favoured, refusal := upload.reserveUpload(huge); !favoured || refusal != nil {
 			t.Fatalf("favoured: %v, refusal: %v", favoured, refusal)
@@ -36,6 +39,10 @@ func TestSmallerNativeWritesDoNotStarveAHugeOne(t *testing.T) {
 		}
 		if synctest.Wait(); write.Held() != huge {
 			t.Errorf("the huge write holds %d bytes after all earlier ones have ended", write.Held())
+		}
+		upload.Release()
+		if favoured, _ := b.ConnAt(nil).Claim(Native).reserveUpload(huge); !favoured {
+			t.Error("the next huge upload is not favoured")
 		}
 	})
 }
