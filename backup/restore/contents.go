@@ -44,7 +44,8 @@ func FormatTime(ts hlc.Timestamp) string {
 // contents is what a backup holds in a scope at one timestamp. All its objects have been checked.
 type contents struct {
 	*history.State
-	o *Options
+	o        *Options
+	backupID string
 
 	rules     *metapb.RuleSet            // nil if none had been set
 	access    *metapb.AccessList         // nil if access control was off
@@ -96,7 +97,7 @@ func readContents(
 	}
 	sorting := rows.SorterConfig{Dir: o.TempDir, MemoryBytes: sessionSortMemory}
 	c := &contents{
-		State: state, o: o, scale: scale,
+		State: state, o: o, backupID: b.ID(), scale: scale,
 		attached:  sessions.NewIndex(o.TempDir, o.userSpan().Start, o.userSpan().End),
 		bySession: rows.NewSorter(sorting),
 	}
@@ -115,6 +116,9 @@ func readContents(
 	c.reportDamage(result)
 	o.report(Progress{Step: "reading the backup"})
 	if err = c.checkDrill(ctx, b, result); err == nil {
+		err = c.warnOfPromotion(ctx, b, result)
+	}
+	if err == nil {
 		err = c.read(ctx, result)
 	}
 	if err == nil && o.At != 0 {

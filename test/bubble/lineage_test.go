@@ -94,6 +94,26 @@ func TestAFullRestoreEndsADrill(t *testing.T) {
 	})
 }
 
+func TestARestoreFromTheOldPrimarysBackupIsNotSilent(t *testing.T) {
+	runProcedure(t, func(t *testing.T, p procedure) {
+		p.promote(restore.PromoteOptions{})
+		p.put(p.b, "since the promotion")
+		var result restore.Result
+		restoreA := func(into *Site, o restore.Options) *Process {
+			return into.Go("restore", p.a.Bucket(), func(ctx context.Context, tool Tool) (err error) {
+				result, err = restore.Run(ctx, tool.Client, tool.Backup, o)
+				return err
+			})
+		}
+		p.wantFailure(restoreA(p.b, restore.Options{Replace: true}), "has taken over")
+		p.check(restoreA(p.Site("c", 1), restore.Options{}).Wait())
+		if !strings.Contains(fmt.Sprint(result.Warnings), "a standby took over") {
+			t.Errorf("the warnings are %q", result.Warnings)
+		}
+		p.check(restoreA(p.b, restore.Options{Replace: true, At: result.At}).Wait())
+	})
+}
+
 func TestAStoredDrillReplacesNothingAfterAnUnannouncedPromotion(t *testing.T) {
 	runProcedure(t, func(t *testing.T, p procedure) {
 		p.storeDrill()

@@ -310,7 +310,8 @@ func TestAPromotionWithoutTheBackupSaysThatThePrimaryServes(t *testing.T) {
 	b.follow()
 	for range 2 {
 		r := b.Flotilla("standby", "promote", "--apply", "--as-is", "--backup", t.TempDir())
-		if r.Code != 0 || !strings.Contains(r.Stdout, "still serves if it runs") {
+		if r.Code != 0 || !strings.Contains(r.Stdout, "still serves if it runs") ||
+			!strings.Contains(r.Stdout, "list the lost writes only after that") {
 			t.Errorf("got %+v", r)
 		}
 	}

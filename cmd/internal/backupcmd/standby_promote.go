@@ -131,6 +131,7 @@ func (p *promoter) print(r *restore.Promotion) error {
 	if r.Unannounced && p.from == "" {
 		say("WARNING  the old primary still serves if it runs or returns, because its backup has no note of this promotion")
 		say("next  run %s on the old primary, and repeat this command once its backup can be written", mode.DemoteCommand)
+		say("next  list the lost writes only after that: the list is final once it ends with \"the list is complete\"")
 	} else if p.asIs {
 		say("WARNING  the old primary still serves until its backup agent reads the note of this promotion: keep clients away from it")
 	}
