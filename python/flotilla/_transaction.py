@@ -385,7 +385,7 @@ async def _admit(
         return True  # it shares the slot of a transaction that may be waiting for it
     reads = {*failed.keys, *(span.start for span in failed.spans)}
     # Transactions that share a key only for reading, such as a setting, can commit together.
-    keys = reads.intersection(failed.writes) or {
+    keys = reads.intersection(failed.writes) | {
         span.start for span in failed.spans if any(key in span for key in failed.writes)
     }
     release = await transport.runtime.admit_retry(keys, deadline - time.monotonic(), first)

@@ -334,6 +334,8 @@ async def test_transactions_that_append_to_one_span_take_turns(db: AsyncClient) 
         nonlocal runs, retrying, most
         entries = [entry async for entry in tx.scan("log/")]
         tx.put(f"log/{len(entries):03}", "")
+        await tx.get(f"own/{len(entries)}/{id(tx)}")
+        tx.put(f"own/{len(entries)}/{id(tx)}", "")
         runs += 1
         if runs == count:
             all_read.set()
