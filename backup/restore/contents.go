@@ -57,7 +57,8 @@ type contents struct {
 	bySession *rows.Sorter
 
 	scale    timeScale
-	outdated bool // see format.Overwrite
+	outdated bool          // see format.Overwrite
+	promoted hlc.Timestamp // when a standby took over from the latest state's timeline, or 0
 
 	keyBytes  int64    // of the native keys and their values; an upper bound in a full restore
 	splitKeys [][]byte // in the destination

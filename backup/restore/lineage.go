@@ -40,20 +40,22 @@ func (c *contents) checkDrill(ctx context.Context, b *format.Backup, result *Res
 
 // warnOfPromotion warns if the latest state is that of a primary whose standby has taken over.
 func (c *contents) warnOfPromotion(ctx context.Context, b *format.Backup, result *Result) error {
-	if c.o.At != 0 || c.outdated {
+	if c.o.At != 0 {
 		return nil
 	}
 	promotions, err := b.Promotions(ctx)
-	if at := promotions[c.Timeline]; at != 0 {
-		result.warnf("a standby took over from the backup's cluster at %s, so its own backup may have newer data", FormatTime(at))
+	if c.promoted = promotions[c.Timeline]; c.promoted != 0 && !c.outdated {
+		result.warnf("a standby took over from the backup's cluster at %s, so its own backup may have newer data", FormatTime(c.promoted))
 	}
 	return err
 }
 
-// tookOverFrom reports whether the cluster was last promoted from that timeline of a backup.
-func (c *cluster) tookOverFrom(backupID string, t format.Timeline) bool {
+// tookOverFrom reports whether the cluster was last promoted from the primary that wrote a state.
+// That primary may have begun a later timeline, which the promotion's notes then cover too.
+func (c *cluster) tookOverFrom(state *contents) bool {
 	p := c.mode.Record().GetPromoted()
-	return !p.GetDrill() && p.GetBackup() == backupID && p.GetTimeline() == uint64(t)
+	return !p.GetDrill() && p.GetBackup() == state.backupID &&
+		(p.GetTimeline() == uint64(state.Timeline) || state.promoted != 0)
 }
 
 // checkLineage returns an error unless the backup's latest state may replace the cluster's data.
@@ -98,7 +100,7 @@ func (r *run) checkLineage(ctx context.Context) (err error) {
 	if r.standby != nil || !r.o.Replace || r.o.At != 0 || r.result.Resumed {
 		return nil
 	}
-	if r.cluster.tookOverFrom(r.contents.backupID, r.contents.Timeline) {
+	if r.cluster.tookOverFrom(r.contents) {
 		return ops.Errorf(client.ErrConflict, "this cluster has taken over from the backup's, so the backup lacks its writes since then: use this cluster's own backup, or choose that state with --at %d", uint64(r.contents.At))
 	}
 	var early, primary bool

@@ -64,7 +64,7 @@ func (s *standby) beginCopy(ctx context.Context, c *contents) error {
 	if err != nil {
 		return err
 	}
-	if promotions[c.Timeline] != 0 || s.tookOverFrom(s.backup.ID(), c.Timeline) {
+	if promotions[c.Timeline] != 0 || s.tookOverFrom(c) {
 		return ops.Errorf(client.ErrConflict, "the latest state in %v is outdated, because a standby has taken over from its cluster: follow the new primary's backup, or after a failback wait until flotilla health passes there", s.backup.Target())
 	}
 	if err := s.checkLineage(ctx, c); err != nil {

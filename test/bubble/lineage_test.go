@@ -114,6 +114,18 @@ func TestARestoreFromTheOldPrimarysBackupIsNotSilent(t *testing.T) {
 	})
 }
 
+func TestARestoreDoesNotOverwriteAPromotedClusterWithALaterTimeline(t *testing.T) {
+	runProcedure(t, func(_ *testing.T, p procedure) {
+		p.check(p.agentA.Stop())
+		p.check(p.a.StartAgent(func(c *agent.Config) { c.Every, c.NewTimeline = time.Hour, true }).Wait())
+		p.promote(restore.PromoteOptions{AsIs: true})
+		p.wantFailure(p.b.Go("restore", p.a.Bucket(), func(ctx context.Context, tool Tool) error {
+			_, err := restore.Run(ctx, tool.Client, tool.Backup, restore.Options{Replace: true})
+			return err
+		}), "has taken over")
+	})
+}
+
 func TestAStoredDrillReplacesNothingAfterAnUnannouncedPromotion(t *testing.T) {
 	runProcedure(t, func(t *testing.T, p procedure) {
 		p.storeDrill()
