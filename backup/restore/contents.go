@@ -117,9 +117,6 @@ func readContents(
 	c.reportDamage(result)
 	o.report(Progress{Step: "reading the backup"})
 	if err = c.checkDrill(ctx, b, result); err == nil {
-		err = c.warnOfPromotion(ctx, b, result)
-	}
-	if err == nil {
 		err = c.read(ctx, result)
 	}
 	if err == nil && o.At != 0 {

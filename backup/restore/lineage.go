@@ -24,7 +24,8 @@ import (
 // a note. A promotion waits until its cluster's clock has passed its version, and then causes a new
 // timeline, so only a timeline above that version can descend from it.
 
-// checkDrill refuses a drill's state, unless the user has chosen its moment.
+// checkDrill refuses a drill's state and warns of an outdated one, unless the user has chosen its
+// moment.
 func (c *contents) checkDrill(ctx context.Context, b *format.Backup, result *Result) error {
 	outdated, drill, err := b.Overwritten(ctx, c.Timeline, c.At)
 	switch c.outdated = outdated; {
@@ -35,14 +36,14 @@ func (c *contents) checkDrill(ctx context.Context, b *format.Backup, result *Res
 	case outdated && c.o.At == 0:
 		result.warnf("the backup's cluster has become a standby since that moment, so the other site's backup has newer data")
 	}
-	return err
+	if err != nil || c.o.At != 0 {
+		return err
+	}
+	return c.warnOfPromotion(ctx, b, result)
 }
 
 // warnOfPromotion warns if the latest state is that of a primary whose standby has taken over.
 func (c *contents) warnOfPromotion(ctx context.Context, b *format.Backup, result *Result) error {
-	if c.o.At != 0 {
-		return nil
-	}
 	promotions, err := b.Promotions(ctx)
 	if c.promoted = promotions[c.Timeline]; c.promoted != 0 && !c.outdated {
 		result.warnf("a standby took over from the backup's cluster at %s, so its own backup may have newer data", FormatTime(c.promoted))
