@@ -235,6 +235,20 @@ func lockHidesExpiry(t *testing.T) bool {
 	}).Code != kv.CodeConflict
 }
 
+func TestALockOnAnExpiredKeyIsNotAnsweredAboveTheClock(t *testing.T) {
+	t.Parallel()
+	w := oneNode(t, nil)
+	n := w.allowExpiry()
+	n.putTTL("x", "v", time.Millisecond)
+	w.wall += 2
+	lock := n.do(&kv.Request{
+		Verb: kv.VerbLock, Identity: n.identity(), Anchor: key("b"), Ops: []kv.Op{{Key: key("x")}},
+	})
+	if wantCode(t, lock, kv.CodeOK); lock.Timestamp > n.table.cfg.Clock.Peek() {
+		t.Errorf("the lock is at %d, and the clock at %d", lock.Timestamp, n.table.cfg.Clock.Peek())
+	}
+}
+
 func sweepDeletesRenewed(t *testing.T) bool {
 	w := oneNode(t, nil)
 	n := w.allowExpiry()

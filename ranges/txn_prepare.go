@@ -202,7 +202,10 @@ func (r *Replica) stageLocks(w *write, ts hlc.Timestamp) error {
 		l.list = append(l.list, lock)
 	}
 	w.hold.Timestamp = ts
-	w.resp = l.response()
+	if w.resp = l.response(); w.resp.Timestamp > ts {
+		// The response's stamp must cover it, or the client's next write could get the same one.
+		r.table.cfg.Clock.NowOrLast()
+	}
 	r.txns.add(l)
 	if invariant.Enabled {
 		r.assertLocks()
