@@ -178,7 +178,7 @@ func newWatcher(ws *watchSession, r *pb.WatchCreateRequest) *watcher {
 	return w
 }
 
-// idleBytes estimates the watcher's memory. Its watcherGroup has a copy of the key.
+// idleBytes estimates the watcher's memory. Its watcherGroup may have a copy of the key.
 func (w *watcher) idleBytes() int {
 	const filterBytes = 4
 	return watcherBytes + 2*len(w.key) + len(w.end) + filterBytes*cap(w.filters)

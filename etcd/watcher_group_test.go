@@ -10,9 +10,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
-// The candidates for an event include every watcher that matches it. The only false positives are
-// watchers of arbitrary spans, and each watcher once when its start revision is about to be
-// reached.
+// The candidates for an event are the watchers that match it, and each watcher once when its start
+// revision is about to be reached.
 func TestAChangeFindsItsWatchersAndNoOthers(t *testing.T) {
 	t.Parallel()
 	random := rand.New(rand.NewPCG(5, 6))
@@ -22,7 +21,7 @@ func TestAChangeFindsItsWatchersAndNoOthers(t *testing.T) {
 		}
 		return key
 	}
-	a, there, odd := newWatcherGroup(), []*watcher{}, watcherSet{}
+	a, there := newWatcherGroup(), []*watcher{}
 	for revision := int64(2); revision < 3000; revision++ {
 		r := &pb.WatchCreateRequest{Key: draw()}
 		kind := random.IntN(4)
@@ -34,9 +33,6 @@ func TestAChangeFindsItsWatchersAndNoOthers(t *testing.T) {
 		}
 		w := newWatcher(&watchSession{}, r)
 		w.first = revision + 1 + random.Int64N(5)
-		if kind == 2 {
-			odd[w] = struct{}{}
-		}
 		a.add(w)
 		if there = append(there, w); len(there) > 100 {
 			i := random.IntN(len(there))
@@ -52,9 +48,7 @@ func TestAChangeFindsItsWatchersAndNoOthers(t *testing.T) {
 		found := a.candidates(g)
 		for _, w := range there {
 			_, got := found[w]
-			_, isOdd := odd[w]
-			if want := slices.ContainsFunc(g.events, w.wants) || revision+1 == w.first; got != want &&
-				(want || !isOdd) {
+			if want := slices.ContainsFunc(g.events, w.wants) || revision+1 == w.first; got != want {
 				t.Fatalf("%q: the watcher of [%q, %q) is found: %v", keys, w.key, w.end, got)
 			}
 		}
@@ -62,7 +56,7 @@ func TestAChangeFindsItsWatchersAndNoOthers(t *testing.T) {
 	for _, w := range there {
 		a.remove(w)
 	}
-	if n := len(a.all) + len(a.keys) + len(a.prefixes) + len(a.lengths) + len(a.spans) + len(a.early); n > 0 {
+	if n := len(a.all) + a.spans.Len() + a.early.Len(); n > 0 {
 		t.Errorf("%d entries are left", n)
 	}
 }
