@@ -162,10 +162,14 @@ func WithPageTimeout(d time.Duration) ScanOption {
 }
 
 // ReportSnapshot stores the version of the scan's snapshot in *v before the first row is yielded.
-// Pass it to AtVersion to read other keys from the same snapshot.
+// Pass it to AtVersion to read other keys from the same snapshot. A slow scan therefore holds back
+// garbage collection for all keys, unless it has [HoldOnlySpan].
 func ReportSnapshot(v *Version) ScanOption {
 	return scanOption(func(s *scan) { s.snapshot = v })
 }
+
+// HoldOnlySpan declares that a scan with [ReportSnapshot] needs no keys outside its span.
+func HoldOnlySpan() ScanOption { return scanOption(func(s *scan) { s.spanOnly = true }) }
 
 // CompareOption sets the condition of a conditional write, or turns the write into a deletion.
 type CompareOption func(*kv.Op)

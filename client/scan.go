@@ -29,6 +29,10 @@ type scan struct {
 	count    int           // rows so far
 	pages    int           // pages so far
 	readTime readTime      // the requested snapshot
+	// held is the span whose history the cluster must keep. It is empty in a transaction or a view,
+	// which may still read any key.
+	held     kv.Check
+	spanOnly bool // see HoldOnlySpan
 
 	pageTimeout time.Duration // 0 if only the context's deadline applies
 	snapshot    *Version      // if not nil, receives the snapshot's version
@@ -77,8 +81,9 @@ const touchEvery = 2 * time.Second
 // An error ends the sequence. Rows are fetched in pages as the loop consumes them, and it is safe
 // to break out early. Each use of the sequence starts a new scan.
 //
-// The loop body may be slow: the cluster keeps the snapshot while the scan runs, for up to a day or
-// until a disk is nearly full. After that the scan fails with [ErrTooOld].
+// The loop body may be slow: the cluster keeps the snapshot of [start, end) while the scan runs,
+// for up to a day or until a disk is nearly full. After that the scan fails with [ErrTooOld]. Other
+// keys keep their old versions only for the GC window, unless the scan has [ReportSnapshot].
 func (c *Client) Scan(
 	ctx context.Context, start, end []byte, opts ...ScanOption,
 ) iter.Seq2[KeyValue, error] {
@@ -88,9 +93,12 @@ func (c *Client) Scan(
 			yield(KeyValue{}, err)
 			return
 		}
-		s := scan{lo: lo, hi: hi}
+		s := scan{lo: lo, hi: hi, held: kv.Check{Key: lo, End: hi}}
 		for _, o := range opts {
 			o.applyScan(&s)
+		}
+		if s.snapshot != nil && !s.spanOnly {
+			s.held = kv.Check{}
 		}
 		at, flags, err := c.readTimestamp(ctx, s.readTime)
 		if err != nil {
@@ -138,6 +146,7 @@ func (c *Client) consume(
 			Verb: kv.VerbScan, Flags: kv.FlagKeysOnly, Limit: 1, Timestamp: r.Timestamp,
 			Key: s.lo, End: append(bytes.Clone(s.lo), 0),
 		}
+		touch.SetHeldSpan(s.held.Key, s.held.End)
 		timer := time.AfterFunc(touchEvery, func() {
 			defer close(ended)
 			c.touch(ctx, touch)
@@ -174,6 +183,9 @@ func (s *scan) request() *kv.Request {
 		r.Limit = uint32(left)
 	} else if s.pages < growingPages {
 		r.SetPageBytes(firstPageBytes << (2 * s.pages))
+	}
+	if s.at != 0 && s.held.End != nil {
+		r.SetHeldSpan(s.held.Key, s.held.End)
 	}
 	return r
 }

@@ -62,3 +62,35 @@ func TestScanLoopMayPause(t *testing.T) {
 		}
 	})
 }
+
+func TestAScanHoldsAllKeysOnlyIfItsCallerMayReadThem(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := startFake(t, 1)
+		c, err := client.Open(t.Context(), s.Endpoints(), s.dialer())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer func() { _ = c.Close() }()
+		at, err := c.Put(t.Context(), []byte("k"), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		holdsAll := make(chan bool, 1)
+		s.Fates(func(_ int, r *kv.Request) clienttest.Fate {
+			if _, end := r.HeldSpan(); r.Verb == kv.VerbScan {
+				holdsAll <- end == nil
+			}
+			return clienttest.Serve
+		})
+		var v client.Version
+		options := []client.ScanOption{client.AtVersion(at), client.ReportSnapshot(&v), client.HoldOnlySpan()}
+		for n, want := range []bool{false, true, false} {
+			for _, err := range c.ScanPrefix(t.Context(), []byte("k"), options[:n+1]...) {
+				if got := <-holdsAll; err != nil || got != want {
+					t.Errorf("with %d options: holds all keys: %v, %v", n+1, got, err)
+				}
+			}
+		}
+	})
+}

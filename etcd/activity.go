@@ -161,7 +161,8 @@ func (c *observedCall) end(resp any, err error) {
 	slow := activity.SlowRequest{
 		Operation: operation, Client: c.client, User: c.user, Keyspace: c.keyspace,
 		Range: c.trace.Range, Result: result, Failed: err != nil,
-		Times: c.trace.Times(c.began, now, operation == c.s.operations.get && err == nil),
+		DeletedKeys: c.trace.DeletedKeys(),
+		Times:       c.trace.Times(c.began, now, operation == c.s.operations.get && err == nil),
 	}
 	if c.keyspace != "" {
 		seen := map[string]bool{}

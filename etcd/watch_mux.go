@@ -61,9 +61,8 @@ type revisionEvents struct {
 // retryDelay is the pause before a failed watch or query is retried.
 const retryDelay = 200 * time.Millisecond
 
-// muxLinger is how long a mux outlives its last watcher. The leader buffers and indexes recent
-// changes only while the keyspace is watched, so without this delay every short-lived watch would
-// make the leader rescan the watched span.
+// muxLinger is how long a mux outlives its last watcher. A short-lived watch, such as that of a
+// lock's waiter, then does not have to wait for the leader before it starts.
 const muxLinger = 10 * time.Second
 
 // watchMuxes holds a node's muxes by keyspace.

@@ -29,12 +29,12 @@ type cluster struct {
 	now          time.Duration
 
 	nodes           map[ids.NodeID]*node
-	order           []ids.NodeID  // sorted node IDs, for deterministic iteration
-	registered      int           // excludes decommissioned nodes
-	registryVersion hlc.Timestamp // highest version of any node record
-	nextPhase       time.Duration // no node changes phase before this time
-	leaving         []ids.NodeID  // draining or decommissioning nodes, sorted
-	held            hlc.Timestamp // cached result of heldTimestamp
+	order           []ids.NodeID       // sorted node IDs, for deterministic iteration
+	registered      int                // excludes decommissioned nodes
+	registryVersion hlc.Timestamp      // highest version of any node record
+	nextPhase       time.Duration      // no node changes phase before this time
+	leaving         []ids.NodeID       // draining or decommissioning nodes, sorted
+	held            []*metapb.ScanHold // cached result of scanHolds
 	heldAt          time.Duration
 	fullRequests    []fullRequest
 

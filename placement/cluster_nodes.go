@@ -36,7 +36,6 @@ const (
 	// restartSlack is the tolerance for report delays when detecting a restart from a node's
 	// uptime.
 	restartSlack = 2 * time.Second
-	heldEvery    = 100 * time.Millisecond
 )
 
 // node is the driver's view of one node. An entry exists for every node named by a descriptor, a
@@ -62,7 +61,7 @@ type node struct {
 	address   string // from its last report
 	displaced bool   // another node has reported from its address since then; see claimAddress
 
-	held hlc.Timestamp // oldest read timestamp of a long scan on the node, or 0
+	held []*metapb.ScanHold // by the long scans on the node
 
 	readOnly      bool
 	stopping      bool
@@ -205,7 +204,7 @@ func (c *cluster) recordReport(n *node, r *metapb.NodeReport) {
 		c.nodesChanged()
 	}
 	n.window.adapts = r.GetQueuesSnapshots()
-	n.held = hlc.Timestamp(r.GetHeldInstant())
+	n.held = metapb.ScanHolds(r.GetHolds(), r.GetHeldInstant())
 	n.disk, n.diskFree, n.binaryVersion = r.GetDiskBytes(), r.GetDiskFreeBytes(), r.GetVersion()
 	c.restarted(n, r.GetUptimeSeconds())
 	c.updatePhase(n)
@@ -227,22 +226,6 @@ func (c *cluster) claimAddress(n *node, address string) {
 			c.updatePhase(o)
 		}
 	}
-}
-
-// heldTimestamp returns the oldest read timestamp of any scan in the cluster. A node's last report
-// stays valid until the node is declared dead; by then its clients have moved to other nodes, which
-// report the timestamp. The result goes into every reply, so it is cached for heldEvery.
-func (c *cluster) heldTimestamp() (oldest hlc.Timestamp) {
-	if c.heldAt != 0 && c.now-c.heldAt < heldEvery {
-		return c.held
-	}
-	for _, n := range c.nodes {
-		if n.phase > phaseDead && n.held != 0 && (oldest == 0 || n.held < oldest) {
-			oldest = n.held
-		}
-	}
-	c.held, c.heldAt = oldest, c.now
-	return oldest
 }
 
 // restarted uses n's uptime to detect whether it has restarted. If so, its probation starts over,

@@ -274,7 +274,7 @@ func TestOldestReadTimestampIsHeld(t *testing.T) {
 		for _, n := range l.c.nodes {
 			l.c.updatePhase(n)
 		}
-		if got := l.c.heldTimestamp(); got != held {
+		if got := hlc.Timestamp(metapb.OldestScanHold(l.c.scanHolds())); got != held {
 			t.Errorf("held timestamp is %d, want %d", got, held)
 		}
 	}

@@ -370,7 +370,8 @@ func (d *Driver) fillReply(n *node, r *metapb.NodeReport, reply *metapb.NodeRepo
 		n.sends, n.sentAt = n.sends+1, c.now
 	}
 	reply.SystemRange = d.systemRange()
-	reply.HeldInstant = uint64(c.heldTimestamp())
+	reply.Holds = c.scanHolds()
+	reply.HeldInstant = metapb.OldestScanHold(reply.Holds)
 	d.attachCheckpoint(reply)
 	if d.loaded {
 		reply.Standing = n.membership.Enum()

@@ -174,6 +174,7 @@ func (r *Replica) applyKind(
 		if err := b.ApplyEntry(e, body); err != nil {
 			return false, fmt.Errorf("apply write batch: %w", err)
 		}
+		r.gaps.Stage(&r.table.gaps, body)
 		if r.changes != nil {
 			r.staged.batches = append(r.staged.batches, body)
 		}
@@ -265,6 +266,7 @@ func (r *Replica) Applied() {
 	if s.next == nil {
 		return
 	}
+	r.gaps.Committed()
 	old := r.state.Load()
 	s.next.lead = old.lead
 	switch {

@@ -14,6 +14,7 @@
 //	read*                    lease reads, ReadIndex reads, the row cache
 //	read_follower.go         follower reads, based on closed_timestamp.go
 //	read_view.go             the iterators of a batch of reads; gets that skip the memtables
+//	gaps.go                  scans that seek past runs of deleted keys
 //	txn*                     two-phase commit: txn_prepare.go, txn_decide.go, txn_staged.go
 //	keyspace*                etcd keyspaces and their procedures
 //	session*                 expiry of sessions and etcd leases
@@ -150,8 +151,8 @@
 //
 // An etcd keyspace is a single range that only procedures write (package procedure). Procedures run
 // on the Raft worker in log order and see the uncommitted rows of their predecessors, so a
-// procedure is answered only after those are applied. A procedure that scans runs exclusively, off
-// the worker, once no write is in flight.
+// procedure is answered only after those are applied. A procedure that scans much runs exclusively,
+// off the worker, once no write is in flight (keyspace_scan.go).
 //
 // # Sessions and etcd leases
 //
@@ -168,7 +169,8 @@
 // The leader of a watched range keeps its recent changes in a change buffer, sorted by version. All
 // watches share the buffer and read older changes from the store. In a range without watches, a
 // write pays one nil check. A change is delivered once its timestamp is closed. A change of leader
-// or bounds ends the watches, and clients resume from the version that they reached.
+// or bounds ends the watches, and clients resume from the version that they reached. The buffer
+// outlives its last watch by bufferLinger.
 //
 // # Divergence
 //

@@ -1,6 +1,7 @@
 package ranges
 
 import (
+	"errors"
 	"slices"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
@@ -271,13 +272,21 @@ func (l *locks) response() kv.Response {
 func (r *Replica) changesSince(
 	start, end []byte, since hlc.Timestamp,
 ) (newer bool, expiry int64, err error) {
-	db := r.table.cfg.Store.State().DB()
 	// Look for expiries first. If a tombstone hides one, the search for versions finds it.
 	if r.state.Load().mayExpire() {
-		if expiry, err = mvcc.NextExpiry(db, start, end, since); err != nil {
+		it, err := r.openSpan(start, end)
+		if err != nil {
+			return false, 0, err
+		}
+		expiry, err = it.NextExpiry(start, end, since)
+		if err = errors.Join(err, it.Close()); err != nil {
 			return false, 0, err
 		}
 	}
-	newer, err = mvcc.Newer(db, start, end, since)
+	g := r.openGaps(start, end)
+	if g != nil {
+		defer g.Close()
+	}
+	newer, err = mvcc.Newer(r.table.cfg.Store.State().DB(), start, end, since, g)
 	return newer, expiry, err
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges/latch"
 	"github.com/flotilla-kv/flotilla/ranges/logentry"
+	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
 
 // Garbage collection (GC) first replicates a new threshold, at or below which reads are refused.
@@ -36,7 +37,7 @@ type gcPass struct {
 	r              *Replica
 	term           ids.Term
 	old, threshold hlc.Timestamp
-	cursor         []byte
+	cursor         mvcc.GCCursor
 	latched        bool          // the next page is read under a latch
 	worked         time.Duration // spent on reading since the last pause
 	garbage        int64         // bytes when the pass began
@@ -83,7 +84,7 @@ func (r *Replica) collect(s *state) {
 // readHorizon returns the wall time after which the GC window or a running scan needs the history.
 func (r *Replica) readHorizon(s *state) int64 {
 	horizon := r.table.cfg.Physical.Wall() - r.gcWindow(s).Milliseconds()
-	if protected := r.table.Protected(); protected != 0 && !r.diskNearlyFull(s) {
+	if protected := r.protected(s); protected != 0 && !r.diskNearlyFull(s) {
 		horizon = min(horizon, protected.Wall()-1)
 	}
 	return horizon
@@ -131,7 +132,7 @@ func (r *Replica) collectKeyspace(s *state) {
 func (r *Replica) collectUpTo(s *state, threshold hlc.Timestamp) {
 	c := &gcPass{
 		r: r, term: s.lead.term, old: r.maint.collected, garbage: s.data.Stats.GarbageBytes,
-		threshold: max(threshold, s.threshold), cursor: s.desc.GetStart(),
+		threshold: max(threshold, s.threshold), cursor: mvcc.GCCursor{Key: s.desc.GetStart()},
 	}
 	r.maint.gc = c
 	if c.threshold == s.threshold {
@@ -367,13 +368,22 @@ func (r *Replica) diskNearlyFull(s *state) bool {
 		})
 }
 
-// ScanningSince returns the oldest timestamp at which long-running scans have read on this node
-// within the last GC window, or 0.
-func (t *Table) ScanningSince() hlc.Timestamp { return t.protected.OldestLocal() }
+// ScanHolds returns the history that long scans have read on this node within the last GC window.
+func (t *Table) ScanHolds() []*metapb.ScanHold { return t.protected.Local() }
 
-// Protect holds back garbage collection at ts, the minimum of ScanningSince over all nodes. It
-// ignores 0.
-func (t *Table) Protect(ts hlc.Timestamp) { t.protected.RecordRemote(ts) }
+// Protect holds back garbage collection for the ScanHolds of all nodes.
+func (t *Table) Protect(holds []*metapb.ScanHold) { t.protected.RecordRemote(holds) }
 
-// Protected returns the timestamp that garbage collection must not pass because of scans, or 0.
-func (t *Table) Protected() hlc.Timestamp { return t.protected.Oldest() }
+// protected returns the timestamp that the range's garbage collection must not pass because of
+// scans, or 0.
+func (r *Replica) protected(s *state) hlc.Timestamp {
+	return r.table.protected.Oldest(s.desc.GetStart(), s.desc.GetEnd())
+}
+
+// cutsScanOf reports whether a merge with another range would end a scan that only that range keeps
+// history for. The merged range has the higher of the two thresholds.
+func (r *Replica) cutsScanOf(other *Replica) bool {
+	s := other.state.Load()
+	hold := other.protected(s)
+	return s.threshold < hold && hold <= r.state.Load().threshold && !other.diskNearlyFull(s)
+}

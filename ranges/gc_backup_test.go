@@ -204,7 +204,7 @@ func TestAnOfflineKeyspaceKeepsHistoryForExports(t *testing.T) {
 		if got := s.gcThreshold(s.id); got >= snapshot {
 			t.Fatalf("before page %d, the GC threshold %d has passed the snapshot %d", page, got, snapshot)
 		}
-		s.leader(s.id).table.protected.RecordScan(snapshot)
+		s.leader(s.id).table.protected.RecordScan(nil, nil, snapshot)
 	}
 	s.maintain(90)
 	if got := s.gcThreshold(s.id); got != end-1 {

@@ -13,14 +13,15 @@ import (
 
 // A page of garbage collection is first read without latches, so that writes do not wait for it.
 //
-// If it deletes no tombstone, it deletes only shadowed values, each by its own engine key. No write
+// If it deletes no tombstone, it deletes only shadowed values. No write
 // depends on those: they are not the newest version of any key, and a request that needs older
 // versions checks the threshold after it has read. Only splits and merges must not overlap with the
 // page, because they divide and add up the statistics. They latch the whole range, so the page
 // holds one key from its proposal until it is applied, and is read again if a split came first.
 //
 // A page that deletes tombstones may remove a key's newest version, which recentWrites may hold. It
-// may also use a range tombstone, which would cover concurrent writes. Such a page is read again
+// may also use a range tombstone over several keys, which would cover concurrent writes.
+// Such a page is read again
 // under an exclusive latch that lasts until it is applied, and recentWrites is then cleared. The
 // following page is likely to be similar, so it starts with the latch. The latch ends before the
 // first locked key, which gets a page of its own, so that no other key waits for the transaction.
@@ -34,19 +35,19 @@ type gcPage struct {
 	split  ids.Index // state.split before the page was read
 	batch  *store.Batch
 	delta  mvcc.Delta
-	resume []byte // start of the next page
+	resume mvcc.GCCursor // start of the next page
 }
 
 // page starts the next page.
 func (c *gcPass) page() {
 	d := c.r.descriptor()
-	if !c.latched || string(c.cursor) >= string(d.GetEnd()) {
+	if !c.latched || string(c.cursor.Key) >= string(d.GetEnd()) {
 		c.read(d.GetEnd(), func(job func() func()) {
 			c.r.table.cfg.Collect(func() { c.r.onWorker(job()) })
 		})
 		return
 	}
-	start := c.cursor
+	start := c.cursor.Key
 	if c.r.isKeyspace() {
 		// include the head key, which is the only key that procedures latch
 		start = d.GetStart()
@@ -75,7 +76,7 @@ func (c *gcPass) active() bool {
 
 // read reads a page that ends at or before end, off the Raft worker.
 func (c *gcPass) read(end []byte, offWorker func(job func() (then func()))) {
-	if active := c.active(); !active || string(c.cursor) >= string(end) {
+	if active := c.active(); !active || string(c.cursor.Key) >= string(end) {
 		c.end(active)
 		return
 	}
@@ -88,8 +89,8 @@ func (c *gcPass) read(end []byte, offWorker func(job func() (then func()))) {
 		p.batch = cfg.Store.NewBatch()
 		p.delta, p.resume, err = mvcc.GCPage(cfg.Store.State().DB(), p.batch.Pebble(), start, end,
 			old, c.threshold, cfg.piece(gcPageBytes))
-		if p.resume == nil {
-			p.resume = end
+		if p.resume.Key == nil {
+			p.resume.Key = end
 		}
 		took := cfg.Physical.Monotonic() - began
 		return func() {
@@ -162,7 +163,7 @@ func (p *gcPage) Granted() {
 func (p *gcPage) next() {
 	c := p.pass
 	c.r.latches.Release(&c.hold)
-	narrowed := c.latched && string(p.resume) == c.hold.End // the tombstones may be further on
+	narrowed := c.latched && string(p.resume.Key) == c.hold.End // the tombstones may be further on
 	c.cursor, c.latched = p.resume, narrowed || p.delta.Stats.Tombstones != 0
 	if !c.yields() {
 		c.page()

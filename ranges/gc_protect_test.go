@@ -1,13 +1,14 @@
 package ranges
 
 import (
+	"errors"
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/fullness"
-	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
 // holdWorld advances time in tenths of a GC window. Each step overwrites all keys, collects garbage
@@ -16,11 +17,9 @@ func (w *world) holdWorld(tenths int, then func()) {
 	w.t.Helper()
 	for range tenths {
 		w.wall += defaults.GCWindow.Milliseconds() / 10
-		var held hlc.Timestamp
+		var held []*metapb.ScanHold
 		for _, n := range w.nodes[1:] {
-			if ts := n.table.ScanningSince(); ts != 0 && (held == 0 || ts < held) {
-				held = ts
-			}
+			held = append(held, n.table.ScanHolds()...)
 		}
 		for _, n := range w.nodes[1:] {
 			n.table.gcTrigger = 0
@@ -96,8 +95,8 @@ func TestShortScansProtectNothing(t *testing.T) {
 	n.put("a", "1")
 	w.holdWorld(15, func() {
 		wantCode(t, n.do(&kv.Request{Verb: kv.VerbScan, Key: key("a"), End: key("b")}), kv.CodeOK)
-		if ts := n.table.Protected(); ts != 0 {
-			t.Fatalf("timestamp %d is protected", ts)
+		if holds := n.table.ScanHolds(); len(holds) > 0 {
+			t.Fatalf("history is held: %v", holds)
 		}
 	})
 }
@@ -117,4 +116,27 @@ func TestNearlyFullDiskIgnoresScanProtection(t *testing.T) {
 	w.fill(fullness.Nearly, 3)
 	w.maintain(3)
 	scan(kv.CodeBelowThreshold)
+}
+
+// A slow export of one prefix must not stop garbage collection elsewhere, and a merge must not give
+// its range the higher threshold of a neighbor.
+func TestAScanHoldsOnlyTheSpanThatItNames(t *testing.T) {
+	t.Parallel()
+	w, l, right := halves(t, nil)
+	at := l.put("a", "old")
+	scan := func(k string, code kv.Code) {
+		t.Helper()
+		req := &kv.Request{Verb: kv.VerbScan, Key: key(k), End: key(k + "z"), Timestamp: at, Limit: 1}
+		req.SetHeldSpan(key("a"), key("c"))
+		wantCode(t, w.holder(k).do(req), code)
+	}
+	w.holdWorld(30, func() { scan("a", kv.CodeOK) })
+	scan("z", kv.CodeBelowThreshold)
+	o := l.startMerge(2, right)
+	if w.runUntilIdle(); !errors.Is(o.err, ErrRefused) {
+		t.Fatalf("the merge returned %v", o.err)
+	}
+	scan("b", kv.CodeOK)
+	w.holdWorld(25, func() {})
+	w.merge(2, right)
 }

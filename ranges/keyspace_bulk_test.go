@@ -17,10 +17,7 @@ func TestALargeProcedureWaitsForMaintenanceEntries(t *testing.T) {
 	r := l.table.replica(s.id)
 	must(t, r.enqueue(multiraft.TaskFunc(r.closePresent), 0))
 	large := &pb.PutRequest{Key: []byte("k"), Value: make([]byte, 9<<20)}
-	wantCode(t, l.do(s.request(&pb.TxnRequest{
-		Compare: []*pb.Compare{{Key: []byte("a"), RangeEnd: []byte("b")}}, // makes it exclusive
-		Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: large}}},
-	})), kv.CodeOK)
+	wantCode(t, l.do(s.request(exclusiveTxn(large))), kv.CodeOK)
 }
 
 // The deletion bypasses recentWrites, which holds the keys, and the put prefetches before it.

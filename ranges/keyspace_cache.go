@@ -100,6 +100,7 @@ type lookup struct {
 	head    []byte
 	hot     hotRows
 	tables  store.Tables
+	scans   bool           // all skips the replica's gaps
 	all     *mvcc.Iterator // opened on demand
 	flushed *mvcc.Iterator // opened on demand; reads only the flushed tables
 }
@@ -114,7 +115,11 @@ func (r *Replica) lookup(head []byte) lookup {
 
 // iterator returns an iterator over both memtables and flushed tables.
 func (l *lookup) iterator() (it *mvcc.Iterator, err error) {
-	if l.all == nil {
+	switch {
+	case l.all != nil:
+	case l.scans:
+		l.all, err = l.r.openSpan(l.head, kv.KeyspaceEnd(l.head))
+	default:
 		l.all, err = l.r.openKeyspace(l.head)
 	}
 	return l.all, err

@@ -10,8 +10,8 @@ import (
 const leaseBatch = 256
 
 // leaseExpiry is a write that expires a batch of leases. Each lease is revoked by its own
-// procedure, with its own timestamp and revision, as in etcd. These procedures scan, so each would
-// normally wait for the previous one to commit. Here they share one exclusive latch and one entry.
+// procedure, with its own timestamp and revision, as in etcd. A lease may have many keys, so they
+// run off the Raft worker. They share one exclusive latch and one entry.
 type leaseExpiry struct {
 	x      *procedureRun
 	all    *sessions

@@ -30,8 +30,8 @@ import (
 // and nothing else writes to the keyspace. Rows on disk are prefetched before the procedure reaches
 // the worker.
 //
-// A procedure that scans runs exclusively: it waits for all earlier ones to finish and then reads
-// from disk.
+// A procedure that scans much runs exclusively: it waits for all earlier ones to finish and then
+// reads from disk. Short scans are pipelined (keyspace_scan.go).
 //
 // A procedure that writes nothing may have read rows that are never applied. It therefore waits for
 // them before responding, and runs again if any of them failed.
@@ -60,10 +60,11 @@ type procedureRun struct {
 	proc     procedure.Procedure
 	ahead    procedure.RowMap[mvccRow] // prefetched rows; see write.hint
 	failed   uint64                    // value of proposals.failures when the procedure ran
-	deadline time.Duration             // latest start time for a scanning procedure, or 0
+	deadline time.Duration             // latest start time for an exclusive procedure, or 0
 	leases   *leaseWrites              // nil unless it staged a lease row
 	counted  []countChange             // staged creations and deletions of counted rows
 	expiry   *leaseExpiry              // nil for a client request
+	scans    bool                      // proc.Scans()
 	bulk     bool                      // only its head row is in recentWrites
 }
 
@@ -112,11 +113,16 @@ func (r *Replica) submitRun(req *kv.Request, done func(*kv.Response)) {
 		w.answer(invalid(err.Error()))
 		return
 	}
-	w.run.proc = p
-	if w.hold.Exclusive = p.Scans(); w.hold.Exclusive {
-		w.run.deadline = r.table.cfg.Physical.Monotonic() + maxScanWait
+	w.run.proc, w.run.scans = p, p.Scans()
+	if p.Exclusive() {
+		w.run.makeExclusive()
+	} else if w.run.scans {
+		err = w.run.try()
 	}
-	if err := w.run.readAhead(); err != nil {
+	if err == nil {
+		err = w.run.readAhead()
+	}
+	if err != nil {
 		w.answer(internalError(err))
 		return
 	}
@@ -219,7 +225,7 @@ func (x *procedureRun) begin(s *state) {
 	if _, batch := x.proc.(procedure.Batch); (batch || s.offline()) && !w.checkMode(s) {
 		return
 	}
-	if x.proc.Scans() {
+	if w.hold.Exclusive {
 		x.runExclusive(s.lead.term, func(v *procedureView) func() {
 			if b, ok := x.proc.(procedure.Batch); ok {
 				return x.runBatch(v, b)
@@ -230,8 +236,14 @@ func (x *procedureRun) begin(s *state) {
 		})
 		return
 	}
-	v := x.newView(false)
-	x.finish(v, x.runOn(v))
+	v := x.newView(pipelined)
+	result := x.runOn(v)
+	if errors.Is(v.err, errLongScan) {
+		v.close()
+		x.retryExclusively()
+		return
+	}
+	x.finish(v, result)
 }
 
 // runOn runs the procedure. A panic fails only the request, so that a retrying client cannot crash
@@ -261,7 +273,7 @@ func (t *Table) onPanic(err *error) func(runtime.Error) {
 func (x *procedureRun) runExclusive(term ids.Term, run func(*procedureView) (finish func())) {
 	w, r := x.w, x.w.r
 	r.offWorker(func() func() {
-		v := x.newView(true)
+		v := x.newView(exclusive)
 		finish := run(v)
 		v.close() // a host that stops never runs the continuation; finish reopens what it needs
 		var resume func()
@@ -374,7 +386,7 @@ func (x *procedureRun) announceLeases(rows []procedure.Row) {
 // stage adds the procedure's writes to the open entry. On error, it adds none.
 func (x *procedureRun) stage(v *procedureView, result procedure.Result, ts hlc.Timestamp) error {
 	w, r := x.w, x.w.r
-	x.bulk = v.exclusive && len(result.Rows) > r.table.cfg.piece(maxRecordedRows)
+	x.bulk = v.mode == exclusive && len(result.Rows) > r.table.cfg.piece(maxRecordedRows)
 	if err := x.stageRows(v, result, ts); err != nil {
 		return err
 	}
@@ -423,6 +435,7 @@ func (x *procedureRun) stageRows(
 		}
 		rec = nil
 		r.recent.key(name).stored = cachedValue{known: true, value: valueOf(row)}
+		r.recent.noteUnapplied(name)
 	}
 	return nil
 }
@@ -496,22 +509,29 @@ func (r *Replica) responseOf(result *procedure.Result, at hlc.Timestamp) kv.Resp
 // before it.
 type procedureView struct {
 	x           *procedureRun
-	exclusive   bool // no write is in flight, so the disk is current
+	mode        runMode
 	disk        lookup
 	read        procedure.RowMap[mvccRow] // rows read so far
 	cached      int                       // bytes of their values
 	uncommitted bool                      // some rows that were read are not applied yet
 	past        *history                  // nil until Past is called
 	written     int                       // bytes of the rows that procedures have returned
+	readKeys    int                       // see charge
+	readBytes   int
 	err         error
 }
 
-func (x *procedureRun) newView(alone bool) *procedureView {
-	return &procedureView{x: x, exclusive: alone, disk: x.w.r.lookup(x.w.req.Key)}
+func (x *procedureRun) newView(mode runMode) *procedureView {
+	v := &procedureView{x: x, mode: mode, disk: x.w.r.lookup(x.w.req.Key)}
+	v.disk.scans = x.scans || mode == exclusive
+	return v
 }
 
 func (v *procedureView) Get(key []byte) ([]byte, bool) {
 	value := v.row(key).value
+	if v.x.scans && v.mode != exclusive {
+		v.charge(0, len(value))
+	}
 	if value == nil && v.err == nil {
 		value, v.err = v.x.w.r.unwrittenRow(key)
 	}
@@ -551,7 +571,7 @@ func (v *procedureView) overlay(row *procedure.Row) {
 func (v *procedureView) Size() int64 { return v.x.w.r.state.Load().size() }
 
 func (v *procedureView) look(key []byte) mvccRow {
-	if v.exclusive {
+	if v.mode != pipelined {
 		return v.fromDisk(key)
 	}
 	w, r := v.x.w, v.x.w.r
@@ -585,30 +605,38 @@ func (v *procedureView) opened() bool {
 	return v.err == nil
 }
 
-// mayScan prepares a scan, and fails a procedure that does not run exclusively.
+// mayScan prepares a scan, and fails a procedure that has not declared any.
 func (v *procedureView) mayScan() bool {
-	if !v.exclusive {
+	if !v.disk.scans {
 		v.err = errors.New("procedure called Scan although its Scans method returned false")
 	}
 	return v.opened()
 }
 
-// Visit implements procedure.Rows. Only procedures that run exclusively may call it.
+// Visit implements procedure.Rows.
 func (v *procedureView) Visit(start, end []byte, visit func(key, value []byte) bool) {
-	if v.mayScan() {
+	switch {
+	case !v.mayScan():
+	case v.mode == exclusive:
 		v.err = v.disk.all.Visit(start, end, hlc.MaxTimestamp, visit)
+	default:
+		v.visitShort(start, end, visit)
 	}
 }
 
-// Scan implements procedure.Rows. Only procedures that run exclusively may call it.
+// Scan implements procedure.Rows.
 func (v *procedureView) Scan(start, end []byte, expect int, visit func(key, value []byte) bool) {
-	if v.mayScan() {
+	switch {
+	case !v.mayScan():
+	case v.mode == exclusive:
 		err := scanRows(v.disk.all, start, end, hlc.MaxTimestamp, expect, visit)
 		v.err = cmp.Or(v.err, err) // a read within visit may have failed
+	default:
+		v.scanShort(start, end, visit)
 	}
 }
 
-// Count implements procedure.Rows. Only procedures that run exclusively may call it.
+// Count implements procedure.Rows.
 func (v *procedureView) Count(start, end []byte) int64 { return countRows(v, start, end) }
 
 func countRows(rows procedure.Rows, start, end []byte) (n int64) {
@@ -621,7 +649,7 @@ func countRows(rows procedure.Rows, start, end []byte) (n int64) {
 
 // Past implements procedure.Rows.
 func (v *procedureView) Past() procedure.Past {
-	if !v.exclusive || !v.opened() {
+	if v.mode != exclusive || !v.opened() {
 		return nil
 	}
 	t := v.x.w.r.table
@@ -641,7 +669,12 @@ func (v *procedureView) notePastError() {
 	}
 }
 
-func (v *procedureView) close() { v.err = errors.Join(v.err, v.disk.close()) }
+func (v *procedureView) close() {
+	if v.disk.all != nil {
+		v.x.w.req.Trace.AddDeletedKeys(v.disk.all.Deleted())
+	}
+	v.err = errors.Join(v.err, v.disk.close())
+}
 
 // firstRows is the size of scanRows's first page if the caller gives no estimate. Most callers need
 // few rows, and later pages double in size.

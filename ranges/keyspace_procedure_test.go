@@ -411,10 +411,8 @@ func TestExclusiveProcedureHoldsNoIteratorAfterItsJob(t *testing.T) {
 			}
 		})
 	}
-	resp := &pb.DeleteRangeResponse{}
-	must(t, s.run(&pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte("l")}, resp))
-	if resp.Deleted != 1 || jobs == 0 {
-		t.Errorf("%d keys deleted, by %d jobs", resp.Deleted, jobs)
+	if must(t, s.run(exclusiveTxn(put("k", "2")), &pb.TxnResponse{})); jobs == 0 {
+		t.Error("the procedure ran without a job")
 	}
 }
 

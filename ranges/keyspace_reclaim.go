@@ -59,7 +59,7 @@ func (r *Replica) reclaimable(s *state, removed hlc.Timestamp) bool {
 	if removed == 0 || removed.Wall()+window >= t.cfg.Physical.Wall() {
 		return false
 	}
-	for _, hold := range [...]hlc.Timestamp{t.Protected(), r.backupHold(s), r.offlineHold(s)} {
+	for _, hold := range [...]hlc.Timestamp{r.protected(s), r.backupHold(s), r.offlineHold(s)} {
 		if hold != 0 && hold <= removed {
 			return false
 		}

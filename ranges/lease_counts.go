@@ -22,6 +22,9 @@ type leaseCounts struct {
 // can see the replica.
 func (r *Replica) publish(s *state) {
 	old := r.state.Load()
+	if old != nil && !s.keepsData(old) {
+		r.gaps.Reset(&r.table.gaps)
+	}
 	r.state.Store(s)
 	r.table.leaseCounts.move(old, s)
 }

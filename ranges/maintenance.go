@@ -41,6 +41,7 @@ func (t *Table) Maintain() {
 	t.checkNext()
 	t.markGCEligible()
 	t.startRecounts()
+	t.gaps.Expire(t.cfg.Physical.Monotonic())
 	t.splitBudget.refill(splitBytes * t.cfg.scanScale())
 	t.dirty.mu.Lock()
 	set := t.dirty.set
@@ -182,6 +183,9 @@ func (r *Replica) maintain() {
 		r.sendReport()
 	}
 	r.reportSilence()
+	if r.changes != nil {
+		r.closeUnwatched()
+	}
 	r.maintainRemoved(s)
 	if r.wantsSplit(s) && r.change == nil {
 		r.splitBySize(s)

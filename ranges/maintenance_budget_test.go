@@ -37,3 +37,17 @@ func TestBackgroundScansScaleWithCores(t *testing.T) {
 		}
 	}
 }
+
+func TestABusyNodeRecountsInProportionToItsWrites(t *testing.T) {
+	t.Parallel()
+	table := oneNode(t, nil).nodes[1].table
+	for writes, want := range map[int64]int64{
+		10: recountBytes, 300: 300 * recountBytesPerWrite, 50_000: recountBytes,
+	} {
+		table.activity.writes.Store(writes)
+		table.Maintain()
+		if got := table.recounts.budget.left.Load(); got != want {
+			t.Errorf("%d writes allow %d bytes of recounts, want %d", writes, got, want)
+		}
+	}
+}

@@ -32,10 +32,13 @@ func (r *Replica) queueIdleCheck() {
 	}
 }
 
+// isBusy reports whether so many writes in one maintenance step make the node busy.
+func (t *Table) isBusy(writes int64) bool { return writes >= int64(t.cfg.piece(busyWrites)) }
+
 // checkIdleRanges decides whether the node is busy, and checks the ranges that are due.
 func (t *Table) checkIdleRanges() {
 	a := &t.activity
-	busy := a.writes.Swap(0) >= int64(t.cfg.piece(busyWrites))
+	busy := t.isBusy(a.writes.Swap(0))
 	a.busy.Store(busy)
 	a.step = (a.step + 1) % busyIdleSteps
 	for i := range a.written {

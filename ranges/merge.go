@@ -97,6 +97,8 @@ func (m *merge) checkLeft(o *metapb.Order) error {
 		return m.l.latchAllFailed()
 	case !d.Aligned(m.r.descriptor()):
 		return fmt.Errorf("%w: the replicas of %v are not on the same nodes as those of its left neighbor", ErrRefused, other)
+	case !m.r.isKeyspace() && (m.l.cutsScanOf(m.r) || m.r.cutsScanOf(m.l)):
+		return fmt.Errorf("%w: a long scan needs old versions that only one of the ranges has kept: merge them after it has ended", ErrRefused)
 	case !m.l.allCaughtUp():
 		return fmt.Errorf("%w: some replicas of the left half are lagging", ErrLagging)
 	}

@@ -314,7 +314,14 @@ func (r *Replica) serveReads(list []*read) {
 	}
 	var view readView
 	defer r.table.closeView(&view)
-	if err := view.open(r.table.cfg.Store.State(), list, lower, upper); err != nil {
+	var err error
+	if len(list) > 0 && list[0].long() { // a job has only long reads, or none
+		view.all, err = r.openSpan(lower, upper)
+	}
+	if err == nil {
+		err = view.open(r.table.cfg.Store.State(), list, lower, upper)
+	}
+	if err != nil {
 		for _, rd := range list {
 			rd.answer(internalError(err))
 		}
@@ -396,7 +403,10 @@ func (rd *read) checkAgain(now, before *state) *kv.Response {
 
 func (rd *read) serve() *kv.Response {
 	rd.witness()
-	return rd.verb().read(rd, rd.it)
+	before := rd.it.Deleted()
+	resp := rd.verb().read(rd, rd.it)
+	rd.req.Trace.AddDeletedKeys(rd.it.Deleted() - before)
+	return resp
 }
 
 func (rd *read) verb() *verb { return &rd.r.table.verbs[rd.req.Verb] }
@@ -481,7 +491,8 @@ func (rd *read) scan(it *mvcc.Iterator) *kv.Response {
 		return internalError(err)
 	}
 	rd.countScan(rows, resume, reverse)
-	rd.r.table.protected.RecordScan(rd.ts)
+	start, end := req.HeldSpan()
+	rd.r.table.protected.RecordScan(start, end, rd.ts)
 	if resume != nil && maxBytes < req.PageBytes() {
 		if size := (&kv.Response{Rows: rows}).DataBytes(); size > int(req.ResponseLimit) {
 			return req.ReserveResponse(estimatePage(rows, size, limit, req.PageBytes()))

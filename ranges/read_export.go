@@ -72,7 +72,7 @@ func (rd *read) export(it *mvcc.Iterator) *kv.Response {
 		// Protect the timestamp like that of a long scan. The start of an interval is not
 		// protected: asking whether one idle range has changed since yesterday would otherwise
 		// hold back garbage collection in all ranges.
-		rd.r.table.protected.RecordScan(rd.ts)
+		rd.r.table.protected.RecordScan(nil, nil, rd.ts)
 	}
 	resp := &kv.Response{Timestamp: rd.ts, Value: page.Rows, ResumeKey: rd.end}
 	if page.Resume != nil {

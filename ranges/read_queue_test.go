@@ -48,7 +48,7 @@ func TestScansThatHaveWaitedTooLongAreRefused(t *testing.T) {
 	}{
 		"questions": {func(s *space) *kv.Request { return s.query(everything) }, maxScansPerJob},
 		"programs": {func(s *space) *kv.Request {
-			return s.request(&pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte("b")})
+			return s.request(exclusiveTxn(put("k", "v")))
 		}, 1},
 	} {
 		s := newSpace(t, nil)

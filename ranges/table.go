@@ -22,6 +22,7 @@ import (
 	"github.com/flotilla-kv/flotilla/ranges/protect"
 	"github.com/flotilla-kv/flotilla/store"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
+	"github.com/flotilla-kv/flotilla/store/mvcc/gaps"
 	"github.com/flotilla-kv/flotilla/store/rowcache"
 )
 
@@ -56,6 +57,7 @@ type Table struct {
 	rows        *rowcache.Cache // may be nil
 	staged      *stagedAt       // nil if rows is nil
 	buffers     changeBuffers
+	gaps        gaps.Cache
 	// lease is groupLease; tests replace it.
 	lease func(r *Replica, term ids.Term, ts hlc.Timestamp) multiraft.LeaseState
 	// gcTrigger is the amount of garbage in bytes at which a range is collected.
@@ -139,6 +141,7 @@ func New(cfg Config) (*Table, error) {
 		protected: protect.New(cfg.Physical, cfg.GCWindow, cfg.ProtectScans),
 	}
 	t.dirty.freezes = newFreezes()
+	t.configureGaps()
 	t.buffers.limit = cfg.ChangeBufferBytes
 	t.buffers.loadSlots = make(chan struct{}, max(cfg.ChangeBufferBytes/kv.MaxFrameBytes, 2))
 	t.buffers.scanSlots = make(chan struct{}, maxCatchUps)
@@ -529,6 +532,7 @@ type Counters struct {
 	ExpiredKeys   uint64 // expired keys that it has deleted
 	Resolved      uint64 // attempts to resolve abandoned transactions
 	FollowerReads uint64 // follower reads served
+	DeletedKeys   uint64 // deleted keys that scans have stepped over
 }
 
 // Counters returns the current metrics. It is safe for concurrent use.
@@ -536,6 +540,6 @@ func (t *Table) Counters() Counters {
 	return Counters{
 		Sessions: t.metrics.sessions.Load(), Expired: t.metrics.expired.Load(),
 		Resolved: t.metrics.resolved.Load(), FollowerReads: t.metrics.followerReads.Load(),
-		ExpiredKeys: t.metrics.expiredKeys.Load(),
+		ExpiredKeys: t.metrics.expiredKeys.Load(), DeletedKeys: t.gaps.Stepped(),
 	}
 }

@@ -3,12 +3,14 @@ package ranges
 import (
 	"bytes"
 	"errors"
+	"slices"
 	"sort"
 	"sync/atomic"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/interval"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
@@ -33,7 +35,7 @@ type Watch struct {
 	limit     hlc.Timestamp // see watch_locks.go
 	idle      bool
 	confirmed bool
-	number    uint64 // attachment order within the buffer
+	entry     *interval.Entry[*Watch]
 }
 
 // Watch starts watching [req.Key, req.End) for changes after req.Timestamp. wake is called whenever
@@ -110,14 +112,8 @@ func (r *Replica) attach(w *Watch) {
 		return
 	}
 	t.mu.Lock()
-	t.count++
-	w.number = t.count
 	t.setLimit(w)
-	if w.single() {
-		t.points[string(w.start)] = append(t.points[string(w.start)], w)
-	} else {
-		t.spans = append(t.spans, w)
-	}
+	w.entry = t.watches.Add(w.start, w.end, w)
 	t.mu.Unlock()
 	w.buffer.Store(t)
 	if w.stopped.Load() {
@@ -135,12 +131,6 @@ func (r *Replica) redirectWatch(w *Watch) *kv.Response {
 	return r.table.wrongRange(w.start, w.end)
 }
 
-// single reports whether the watch covers exactly one key.
-func (w *Watch) single() bool {
-	n := len(w.start)
-	return len(w.end) == n+1 && w.end[n] == 0 && bytes.Equal(w.start, w.end[:n])
-}
-
 func (w *Watch) holds(key []byte) bool {
 	return bytes.Compare(w.start, key) <= 0 && bytes.Compare(key, w.end) < 0
 }
@@ -154,36 +144,23 @@ func (w *Watch) Stop() {
 	}
 }
 
-// detach removes a watch. A buffer without watches frees its memory, and the next write closes it.
+// detach removes a watch. After the last one, maintenance closes the buffer (closeUnwatched).
 func (t *changeBuffer) detach(w *Watch) {
 	t.mu.Lock()
-	defer t.mu.Unlock()
 	if t.ended {
+		t.mu.Unlock()
 		return
 	}
-	if w.single() {
-		k := string(w.start)
-		if t.points[k] = without(t.points[k], w); len(t.points[k]) == 0 {
-			delete(t.points, k)
-		}
-	} else {
-		t.spans = without(t.spans, w)
+	t.watches.Remove(w.entry)
+	t.early = slices.DeleteFunc(t.early, func(o *Watch) bool { return o == w })
+	last := t.watches.Len() == 0
+	if last {
+		t.unwatched = w.table.cfg.Physical.Monotonic()
 	}
-	t.early = without(t.early, w)
-	if len(t.points)+len(t.spans) == 0 {
-		t.free()
+	t.mu.Unlock()
+	if last {
+		w.table.revisit(t.r.id)
 	}
-}
-
-func without(list []*Watch, w *Watch) []*Watch {
-	for i := range list {
-		if list[i] == w {
-			last := len(list) - 1
-			list[i], list[last] = list[last], nil
-			return list[:last]
-		}
-	}
-	return list
 }
 
 func wake(list []*Watch) {
@@ -372,12 +349,12 @@ func (t *Table) Watches() WatchStats {
 	wall := t.cfg.Physical.Wall()
 	for _, l := range all {
 		l.mu.Lock()
-		for _, w := range l.all() {
+		l.watches.All(func(w *Watch) {
 			if !w.idle {
 				late := time.Duration(wall-w.at.Wall()) * time.Millisecond
 				s.Behind = max(s.Behind, late)
 			}
-		}
+		})
 		l.mu.Unlock()
 	}
 	return s

@@ -6,10 +6,12 @@ import (
 	"sort"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/interval"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
@@ -17,8 +19,8 @@ import (
 // changeBuffer holds the recent changes of a watched range. The leader feeds it applied batches.
 // The buffer sorts the changes by version and releases those at or below the closed timestamp,
 // where no more can appear (closed_timestamp.go). All watches of the range read from one ring of
-// released changes, so a write's cost does not depend on their number and a slow watcher uses no
-// memory. A watch that falls behind the ring reads from the store (watch_catchup.go).
+// released changes, so a slow watcher uses no memory, and a write visits only those that cover its
+// key. A watch that falls behind the ring reads from the store (watch_catchup.go).
 //
 // A buffer starts at a clock reading. Changes above it are applied later and reach the ring.
 // Changes at or below it are all in the store once the buffer has closed its start. Versions may be
@@ -57,28 +59,31 @@ type changeBuffer struct {
 	logClosed hlc.Timestamp
 	open      []mvcc.Change // changes above closed, unsorted
 
-	points map[string][]*Watch // single-key watches
-	spans  []*Watch
-	early  []*Watch // watches waiting for closed to reach start
-	count  uint64   // number of watches attached so far
-	ended  bool
-	used   uint64 // changeBuffers.clock at the last read, for LRU eviction
-	tried  hlc.Timestamp
+	watches   interval.Index[*Watch]
+	unwatched time.Duration // when the last watch ended, or the buffer began
+	early     []*Watch      // watches waiting for closed to reach start
+	ended     bool
+	used      uint64 // changeBuffers.clock at the last read, for LRU eviction
+	tried     hlc.Timestamp
 }
 
 const (
 	// maxRingBytes limits one range's ring, and maxRingsBytes all rings and indexes on a node.
 	maxRingBytes  = 4 << 20
 	maxRingsBytes = 256 << 20
+	// bufferLinger is how long a buffer outlives its last watch. A consumer that polls then resumes
+	// from the ring, instead of scanning its span each time.
+	bufferLinger = 30 * time.Second
 )
 
 func newChangeBuffer(r *Replica, s *state) *changeBuffer {
 	t := &changeBuffer{
 		r: r, term: s.lead.term, start: r.table.cfg.Clock.Peek(), closed: s.closed,
-		points: make(map[string][]*Watch),
+		unwatched: r.table.cfg.Physical.Monotonic(),
 	}
 	t.logClosed = t.closed
 	r.table.buffers.add(t)
+	r.revisit() // in case its first watch is refused
 	return t
 }
 
@@ -89,10 +94,22 @@ func (r *Replica) feedChanges(batches [][]byte, closed hlc.Timestamp) {
 	t.mu.Lock()
 	t.applied = append(t.applied, batches...)
 	t.logClosed = max(t.logClosed, closed)
-	watched := len(t.points)+len(t.spans) > 0
 	t.mu.Unlock()
-	if !watched {
+}
+
+// closeUnwatched closes a buffer that has had no watch for bufferLinger. It must run on the Raft
+// worker.
+func (r *Replica) closeUnwatched() {
+	t := r.changes
+	t.mu.Lock()
+	watched, since := t.watches.Len() > 0, t.unwatched
+	t.mu.Unlock()
+	switch {
+	case watched:
+	case r.table.cfg.Physical.Monotonic()-since >= bufferLinger:
 		r.closeChanges()
+	default:
+		r.revisit()
 	}
 }
 
@@ -125,27 +142,17 @@ func (r *Replica) closeChanges() {
 	t.mu.Lock()
 	woken := t.early
 	t.ended, t.early = true, nil
-	for _, w := range t.all() {
-		if w.idle {
+	t.watches.All(func(w *Watch) {
+		if w.entry = nil; w.idle {
 			w.idle, w.at = false, max(w.at, t.closedFor(w))
 			woken = append(woken, w)
 		}
-	}
-	t.points, t.spans, t.applied, t.open = nil, nil, nil, nil
+	})
+	t.watches, t.applied, t.open = interval.Index[*Watch]{}, nil, nil
 	t.free()
 	t.mu.Unlock()
 	r.table.buffers.remove(t)
 	wake(woken)
-}
-
-// all returns the watches in the order in which they attached.
-func (t *changeBuffer) all() (list []*Watch) {
-	list = append(list, t.spans...)
-	for _, at := range t.points {
-		list = append(list, at...)
-	}
-	slices.SortFunc(list, func(a, b *Watch) int { return cmp.Compare(a.number, b.number) })
-	return list
 }
 
 // advance releases the applied changes up to the log's closed timestamp or now, whichever is
@@ -213,14 +220,12 @@ func (t *changeBuffer) release(now hlc.Timestamp) (woken []*Watch) {
 
 // match appends the idle watches that cover c to woken.
 func (t *changeBuffer) match(c *mvcc.Change, before hlc.Timestamp, woken []*Watch) []*Watch {
-	for _, list := range [...][]*Watch{t.points[string(c.Key)], t.spans} {
-		for _, w := range list {
-			if w.idle && c.Timestamp > w.at && c.Timestamp <= w.limit && w.holds(c.Key) {
-				w.idle, w.at = false, max(w.at, before)
-				woken = append(woken, w)
-			}
+	t.watches.Containing([][]byte{c.Key}, func(w *Watch) {
+		if w.idle && c.Timestamp > w.at && c.Timestamp <= w.limit {
+			w.idle, w.at = false, max(w.at, before)
+			woken = append(woken, w)
 		}
-	}
+	})
 	return woken
 }
 

@@ -1,6 +1,7 @@
 package ranges
 
 import (
+	"bytes"
 	"slices"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -16,14 +17,14 @@ import (
 
 // passedLock is a set of locks that does not hold back the buffer's closed timestamp.
 type passedLock struct {
-	keys  []string // sorted
+	keys  [][]byte // sorted
 	limit hlc.Timestamp
 }
 
 // restrict lowers the limit of a watch that covers one of the keys.
 func (p passedLock) restrict(w *Watch) {
-	i, _ := slices.BinarySearch(p.keys, string(w.start))
-	if i < len(p.keys) && p.keys[i] < string(w.end) {
+	i, _ := slices.BinarySearchFunc(p.keys, w.start, bytes.Compare)
+	if i < len(p.keys) && w.holds(p.keys[i]) {
 		w.limit = min(w.limit, p.limit)
 	}
 }
@@ -44,15 +45,16 @@ func (t *changeBuffer) passLocks(l *locks) {
 	if _, passed := t.passed[l]; passed {
 		return
 	}
-	p := passedLock{keys: slices.Sorted(slices.Values(l.w.hold.Keys)), limit: l.at() - 1}
+	p := passedLock{limit: l.at() - 1}
+	for _, key := range slices.Sorted(slices.Values(l.w.hold.Keys)) {
+		p.keys = append(p.keys, []byte(key))
+	}
 	t.mu.Lock()
 	if t.passed == nil {
 		t.passed = make(map[*locks]passedLock)
 	}
 	t.passed[l] = p
-	for _, w := range t.all() {
-		p.restrict(w)
-	}
+	t.watches.Containing(p.keys, p.restrict)
 	t.mu.Unlock()
 	t.passing.Store(true)
 	t.closePastLocks()
@@ -68,16 +70,16 @@ func (t *changeBuffer) locksEnded(l *locks) {
 	t.mu.Lock()
 	woken := t.release(0)
 	delete(t.passed, l)
-	for _, w := range t.all() {
+	t.watches.Containing(p.keys, func(w *Watch) {
 		if w.limit != p.limit {
-			continue
+			return
 		}
 		if w.idle {
 			w.idle, w.at = false, max(w.at, t.closedFor(w))
 			woken = append(woken, w)
 		}
 		t.setLimit(w)
-	}
+	})
 	t.mu.Unlock()
 	t.passing.Store(len(t.passed) > 0)
 	wake(woken)

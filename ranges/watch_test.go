@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"testing"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
@@ -335,6 +336,7 @@ func TestASlowWatcherCostsNoMemoryAndMissesNothing(t *testing.T) {
 		x.pieces[0].watch.Stop()
 	}
 	n.put("a", "end")
+	w.maintain(int(bufferLinger/time.Second) + 2)
 	if s := n.table.Watches(); s.Bytes != 0 || s.Tails != 0 || s.Watches != 0 {
 		t.Fatalf("left behind: %+v", s)
 	}

@@ -4,8 +4,6 @@ import (
 	"bytes"
 	"fmt"
 
-	"github.com/cockroachdb/pebble/v2"
-
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -118,15 +116,12 @@ func (d *deleteRange) Aborted() { d.answer(d.r.lockWaitFailed()) }
 // readPage reads the next page of keys to delete. It runs off the Raft worker.
 func (d *deleteRange) readPage() (p deletePage, err error) {
 	start, end := []byte(d.hold.Start), []byte(d.hold.End)
-	it, err := d.r.table.cfg.Store.State().DB().NewIter(&pebble.IterOptions{
-		LowerBound: mvcc.AppendKey(nil, start, 0),
-		UpperBound: mvcc.AppendKey(nil, end, 0),
-		KeyTypes:   pebble.IterKeyTypePointsOnly,
-	})
+	it, err := d.r.openSpan(start, end)
 	if err != nil {
 		return p, fmt.Errorf("read span: %w", err)
 	}
 	err = p.fill(it, d.req)
+	d.req.Trace.AddDeletedKeys(it.Deleted())
 	if closeErr := it.Close(); err == nil {
 		err = closeErr
 	}
@@ -139,46 +134,32 @@ func (d *deleteRange) readPage() (p deletePage, err error) {
 	return p, nil
 }
 
-// fill visits the newest version of each key until the page is full.
-func (p *deletePage) fill(it *pebble.Iterator, req *kv.Request) error {
+// fill visits the newest version of each key until the page is full. It skips only tombstones at or
+// below the snapshot, and those of an earlier attempt are above it.
+func (p *deletePage) fill(it *mvcc.Iterator, req *kv.Request) error {
 	limit := int(req.Limit)
 	if limit <= 0 || limit > deleteRangeKeys {
 		limit = deleteRangeKeys
 	}
-	size := 0
-	for visits, ok := 0, it.First(); ok; visits, ok = visits+1, it.NextPrefix() {
-		key, ts, isVersion := mvcc.DecodeKey(it.Key())
-		if !isVersion {
-			return mvcc.ErrCorrupt
-		}
+	size, visits := 0, 0
+	return it.EachNewest(nil, nil, req.Timestamp, func(key, _ []byte, n mvcc.Newest) bool {
 		if len(p.keys) >= limit || visits >= deleteRangeVisits || size >= maxPayloadBytes {
 			p.resume = bytes.Clone(key)
-			return nil
+			return false
 		}
-		raw, err := it.ValueAndErr()
-		if err != nil {
-			return err
-		}
-		v, err := mvcc.DecodeValue(raw)
-		if err != nil {
-			return err
-		}
+		visits++
 		switch {
-		case v.LiveAt(req.Timestamp) && ts <= req.Timestamp:
-			p.keys = append(p.keys, newestKey{key: bytes.Clone(key), newest: mvcc.Newest{
-				Found:      true,
-				Timestamp:  ts,
-				Identity:   v.Identity,
-				KeyBytes:   int64(len(it.Key())),
-				ValueBytes: int64(len(raw)),
-			}})
+		case n.Tombstone:
+			if n.Identity.Client == req.Identity.Client &&
+				n.Identity.Sequence == req.Identity.Sequence {
+				p.already++
+			}
+		case n.Timestamp <= req.Timestamp && !kv.Expired(n.Expiry, req.Timestamp):
+			p.keys = append(p.keys, newestKey{key: bytes.Clone(key), newest: n})
 			size += len(key) + 32
-		case v.Tombstone && v.Identity.Client == req.Identity.Client &&
-			v.Identity.Sequence == req.Identity.Sequence:
-			p.already++
 		}
-	}
-	return it.Error()
+		return true
+	})
 }
 
 // write adds the page's tombstones to the open entry.

@@ -34,9 +34,10 @@ type recentWrites struct {
 	memFloor   hlc.Timestamp
 	floorIndex ids.Index
 	aborted    abortedRequests
-	filter     keyFilter     // safe for concurrent use
-	epoch      uint32        // counts invalidations
-	nodeBytes  *atomic.Int64 // total size of the generations of all ranges on the node
+	unapplied  *unappliedRows // nil unless a procedure has scanned lately
+	filter     keyFilter      // safe for concurrent use
+	epoch      uint32         // counts invalidations
+	nodeBytes  *atomic.Int64  // total size of the generations of all ranges on the node
 }
 
 const (
@@ -147,6 +148,7 @@ func (m *recentWrites) clear() {
 	m.release(m.young)
 	m.release(m.old)
 	m.young, m.old, m.memFloor, m.floorIndex = nil, nil, 0, 0
+	m.unapplied = nil
 	m.aborted.abortAll(0)
 	m.filter.clear()
 }
@@ -327,6 +329,7 @@ func (m *recentWrites) invalidate(now hlc.Timestamp, applied ids.Index) {
 // collection, which may delete tombstones that are still cached in memory.
 func (m *recentWrites) forget(now hlc.Timestamp, applied ids.Index) {
 	m.young, m.old = m.onlyInFlight(m.young), m.onlyInFlight(m.old)
+	m.unapplied = nil
 	m.memFloor = max(m.memFloor, now)
 	m.floorIndex = max(m.floorIndex, applied)
 	m.aborted.trim(now)

@@ -27,6 +27,9 @@ const (
 	// recountBytes is the average size of the ranges that a node recounts per maintenance step.
 	// Scanning that much takes about 1% of a core.
 	recountBytes = 8 << 20
+	// recountBytesPerWrite lowers that on a busy node. Its puts soon make the statistics estimates
+	// again, so a recount must cost less than the lookups that those puts save.
+	recountBytesPerWrite = 2 << 10
 	// minRecountBytes is the minimum charge for a range, which limits the pinned iterators.
 	minRecountBytes = 256 << 10
 )
@@ -79,7 +82,11 @@ func (r *Replica) queueRecount(s *state) {
 // startRecounts starts the recounts that are due, within the budget of one maintenance step.
 func (t *Table) startRecounts() {
 	q, now := &t.recounts, t.cfg.Physical.Monotonic()
-	q.budget.refill(recountBytes * t.cfg.scanScale())
+	bytes := recountBytes * t.cfg.scanScale()
+	if writes := t.activity.writes.Load(); writes > 0 && t.isBusy(writes) {
+		bytes = min(bytes, writes*recountBytesPerWrite)
+	}
+	q.budget.refill(bytes)
 	if q.running.Load() > 0 {
 		return
 	}

@@ -62,7 +62,7 @@ type reporter struct {
 	draining  bool // as last reported
 	usage     cpuUsage
 	lastSent  time.Time
-	protected hlc.Timestamp // oldest protected timestamp, from the driver
+	protected []*metapb.ScanHold // from the driver
 	search    search
 
 	holdsHistory bool // for a backup, as last logged
@@ -73,7 +73,7 @@ func newReporter(n *node) *reporter {
 		n: n, wake: signal.New(),
 		dirty: map[ids.RangeID]*metapb.RangeFact{}, full: true,
 		search:    search{lastReply: time.Now()},
-		protected: protectAll,
+		protected: metapb.ScanHolds(nil, uint64(protectAll)),
 	}
 }
 
@@ -251,7 +251,7 @@ func (r *reporter) round(ctx context.Context) error {
 	r.parts.sent(report, true)
 	// A driver that missed part of a full report asks for another.
 	r.full, r.asked = report.More || reply.GetWantFull(), reply.GetWantFull() && !report.Full
-	r.protected = hlc.Timestamp(reply.GetHeldInstant())
+	r.protected = metapb.ScanHolds(reply.GetHolds(), reply.GetHeldInstant())
 	r.n.table.Protect(r.protected)
 	if reply.BackupCheckpoint != nil {
 		r.n.health.SetOffline(reply.GetOffline())
@@ -286,11 +286,12 @@ func (r *reporter) compose() *metapb.NodeReport {
 		ReadOnly: n.store.ReadOnly(), Draining: n.draining.Load(),
 		Version: n.cfg.Version, UptimeSeconds: time.Since(n.s.began).Seconds(),
 		UsedBytes:   n.diskUsed.Load(),
-		HeldInstant: uint64(n.table.ScanningSince()),
+		Holds:       n.table.ScanHolds(),
 		CpuLoad:     r.usage.sample(time.Since(n.s.began), cpuTime()),
 		Beginnings:  n.s.startPositions(),
 		UnfitToLead: n.s.alarms.ShedsLeaders(), QueuesSnapshots: true,
 	}
+	report.HeldInstant = metapb.OldestScanHold(report.Holds)
 	r.takeVersionRequests(report)
 	if v, known := n.s.auth.Guard.Version(); known {
 		report.AccessVersion = &v

@@ -31,7 +31,8 @@ import (
 //
 //   - Commits and journal replay call note. The engine has no log of its own, so its memtables are
 //     empty before the replay.
-//   - A range deletion marks all rows. It is rare, and Pebble flushes it within rangeDeleteDelay.
+//   - A range deletion marks all rows, unless it covers only versions of one. It is rare, and
+//     Pebble flushes it within rangeDeleteDelay.
 //   - An ingested snapshot needs no mark, because it goes directly to the tables. Pebble first
 //     flushes the memtables that overlap it, since flushable ingests are disabled.
 type unflushed struct {
@@ -78,7 +79,7 @@ func (u *unflushed) note(b *pebble.Batch) error {
 		switch {
 		case err != nil:
 			return err
-		case kind == pebble.InternalKeyKindRangeDelete:
+		case kind == pebble.InternalKeyKindRangeDelete && !sameRow(key, value):
 			if bytes.Compare(value, []byte{firstRowPrefix}) > 0 &&
 				!canary.On(canary.FilterIgnoresSpans) {
 				raise(&u.spans, epoch)
@@ -91,6 +92,13 @@ func (u *unflushed) note(b *pebble.Batch) error {
 }
 
 func isRow(key []byte) bool { return len(key) > 0 && key[0] >= firstRowPrefix }
+
+// sameRow reports whether two engine keys are versions of one row.
+func sameRow(a, b []byte) bool {
+	first, _, ok := mvcc.DecodeKey(a)
+	second, _, _ := mvcc.DecodeKey(b)
+	return ok && isRow(first) && bytes.Equal(first, second)
+}
 
 func (u *unflushed) cell(engineKey []byte) *atomic.Uint32 {
 	row, _, ok := mvcc.DecodeKey(engineKey)

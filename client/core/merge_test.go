@@ -246,6 +246,7 @@ func TestEmptyRangesAreSkippedConcurrently(t *testing.T) {
 		}
 		look := scanAll()
 		look.Limit = 1
+		look.SetHeldSpan(look.Key, look.End)
 		u.wait(look, 0) // warm the range cache
 		began, rows := w.now, 0
 		for more := true; more; {
@@ -258,6 +259,9 @@ func TestEmptyRangesAreSkippedConcurrently(t *testing.T) {
 		}
 		if behind != (rows == 1) {
 			t.Errorf("seed %d: %d rows, behind %v", seed, rows, behind)
+		}
+		if u.wide > 0 {
+			t.Errorf("seed %d: %d requests hold the history of all keys", seed, u.wide)
 		}
 		// A message takes up to one simulated millisecond.
 		if took := w.now - began; took > 20*time.Millisecond {

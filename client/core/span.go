@@ -284,6 +284,7 @@ func (c *Core) lookAhead(now time.Duration, op *operation, window int) {
 		c.initSub(l, op, &kv.Request{
 			Verb: kv.VerbScan, Flags: kv.FlagKeysOnly | op.call.Request.Flags&kv.FlagAnyCopy,
 			Limit: 1, Timestamp: op.fixed, Key: cursor,
+			Value: op.call.Request.Value, // the held span
 		})
 		l.want = minKey(op.end, e.end())
 		cursor = l.want

@@ -123,6 +123,7 @@ type user struct {
 	sends int
 	to    map[ids.NodeID]int // requests sent to each node, excluding pings
 	pings int
+	wide  int                // scans at a timestamp that name no held span
 	calls []*Call            // unfinished calls that began while faults were enabled
 	epoch map[ids.NodeID]int // stream generation; responses on older streams are lost
 }
@@ -159,6 +160,9 @@ func (w *world) latency() time.Duration {
 func (u *user) Send(n ids.NodeID, r *kv.Request) {
 	w, request := u.w, *r
 	u.sends++
+	if _, end := r.HeldSpan(); r.Verb == kv.VerbScan && r.Timestamp != 0 && end == nil {
+		u.wide++
+	}
 	w.trace = append(w.trace, fmt.Sprintf("%v %v %v %d", w.now, n, r.Verb, r.ID))
 	if r.Verb == verbPing {
 		u.pings++

@@ -281,10 +281,21 @@ func (t *statement) Reads() [][]byte {
 	return t.reads()
 }
 
-// Scans implements procedure.Procedure. A large response also makes a request exclusive, so that it
-// is not built on a Raft worker.
+// Scans implements procedure.Procedure.
 func (t *statement) Scans() bool {
 	return t.scans != nil && t.scans() || t.guard.scans() || t.held != nil
+}
+
+// Exclusive implements procedure.Procedure. Only the requests of clients are pipelined if they
+// scan, and not those that may hold a large response.
+func (t *statement) Exclusive() bool {
+	switch t.kind {
+	case kindPut, kindDelete, kindGrant, kindRevoke:
+		return t.held != nil
+	case kindTxn:
+		return t.held != nil || readsPast(t.message.(*pb.TxnRequest))
+	}
+	return t.Scans()
 }
 
 // Run implements procedure.Procedure.
@@ -381,6 +392,19 @@ func Scans(r *pb.TxnRequest) bool {
 			read, t := op.GetRequestRange(), op.GetRequestTxn()
 			if len(read.GetRangeEnd()) > 0 || read.GetRevision() > 0 || t != nil && Scans(t) ||
 				len(op.GetRequestDeleteRange().GetRangeEnd()) > 0 {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// readsPast reports whether a transaction may read an old revision.
+func readsPast(r *pb.TxnRequest) bool {
+	for _, list := range [...][]*pb.RequestOp{r.Success, r.Failure} {
+		for _, op := range list {
+			t := op.GetRequestTxn()
+			if op.GetRequestRange().GetRevision() > 0 || t != nil && readsPast(t) {
 				return true
 			}
 		}

@@ -124,7 +124,7 @@ func (e *slowEntry) shownTo(perms *access.Set) *activitypb.SlowRequest {
 	p := &activitypb.SlowRequest{
 		Id: e.id, EndUnixMicros: e.endMicros, Operation: e.operation.name, Keys: uint32(e.keys),
 		RangeId: uint64(e.rangeID), Result: e.result, Failed: e.failed,
-		KeyHidden: e.key != nil && !readable,
+		KeyHidden: e.key != nil && !readable, DeletedKeys: uint32(e.deletedKeys),
 	}
 	micros := func(s reqtrace.Stage) uint64 {
 		n := uint64(e.times[s].Microseconds())

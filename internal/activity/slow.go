@@ -30,6 +30,8 @@ type SlowRequest struct {
 	Result    string // a fixed phrase: an error's text could contain keys
 	Failed    bool
 	Times     reqtrace.Times
+	// DeletedKeys is how many the request has stepped over.
+	DeletedKeys int
 }
 
 // slowEntry is a logged request. It is immutable.
@@ -39,7 +41,7 @@ type slowEntry struct {
 	operation             *Operation
 	user, address, result string
 	key                   *key // may be nil
-	keys                  int
+	keys, deletedKeys     int
 	rangeID               ids.RangeID
 	failed                bool
 	times                 reqtrace.Times
@@ -88,7 +90,7 @@ func (l *slowLog) admit(now, took time.Duration) bool {
 func (r *Recorder) LogSlow(s *SlowRequest) {
 	e := &slowEntry{
 		operation: s.Operation, user: clip(s.User), result: s.Result, keys: s.Keys,
-		rangeID: s.Range, failed: s.Failed, times: s.Times,
+		rangeID: s.Range, failed: s.Failed, times: s.Times, deletedKeys: s.DeletedKeys,
 	}
 	if s.Client != nil {
 		e.address = s.Client.Address

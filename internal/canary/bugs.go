@@ -305,5 +305,5 @@ func Bugs() []Bug {
 		TxnBatchPassesAbort, TxnLostUpdate, TxnAbortsStaged, TxnRecoversPartial, TxnStagedLate,
 		TxnStagedReleased, TxnStagesPieces, TxnResolvesListed, TxnAddsToStale,
 		SessionReadEarly, SessionNotesKept, SessionUnclaimed,
-	}, slices.Concat(backupBugs(), expiryBugs(), apiBugs(), ModeBugs(), SiteBugs())...)
+	}, slices.Concat(backupBugs(), expiryBugs(), apiBugs(), scanBugs(), ModeBugs(), SiteBugs())...)
 }

@@ -49,7 +49,8 @@ func TestBothBuildsDeclareOn(t *testing.T) {
 func TestEveryBugIsListedOnce(t *testing.T) {
 	t.Parallel()
 	var names []string
-	for _, file := range []string{"bugs.go", "backup.go", "expiry.go", "api.go", "mode.go", "site.go"} {
+	files := []string{"bugs.go", "backup.go", "expiry.go", "api.go", "mode.go", "site.go", "scan.go"}
+	for _, file := range files {
 		_, more := declared(t, file)
 		names = append(names, more...)
 	}

@@ -123,7 +123,7 @@ func (c *Claim) reserveUpload(n int) (favoured bool, refusal *kv.Response) {
 	return favoured, refusal
 }
 
-// takeFavour makes the claim the favoured one until it is released, if there is none and n bytes
+// takeFavour makes the claim the favoured one until it is released, if no other is and n bytes
 // are beyond the size classes of running writes.
 func (c *Claim) takeFavour(n int) bool {
 	b := c.conn.budget

@@ -36,6 +36,7 @@ type Trace struct {
 	// current holds the time of the last Enter above stageBits, and its stage plus 1 in those bits.
 	current atomic.Int64
 	micros  [stages]atomic.Uint32 // of ended stages, except Queue
+	deleted atomic.Uint32
 	// Range is the range that the request was routed to. It belongs to the submitting goroutine.
 	Range ids.RangeID
 }
@@ -53,6 +54,16 @@ func (t *Trace) Enter(s Stage, now time.Duration) {
 	}
 	t.current.Store(int64(now)<<stageBits | int64(s+1))
 }
+
+// AddDeletedKeys counts deleted keys that the request has stepped over. A nil Trace ignores them.
+func (t *Trace) AddDeletedKeys(n int) {
+	if t != nil && n > 0 {
+		t.deleted.Add(uint32(n))
+	}
+}
+
+// DeletedKeys returns the sum of AddDeletedKeys.
+func (t *Trace) DeletedKeys() int { return int(t.deleted.Load()) }
 
 func (t *Trace) load() (s Stage, since time.Duration, ok bool) {
 	word := t.current.Load()
@@ -88,19 +99,22 @@ func (t *Trace) Times(began, now time.Duration, read bool) (times Times) {
 // written and read without package fmt.
 const reportPrefix = "stages "
 
-// Report returns the text for Trace.Return.
-func (times Times) Report(r ids.RangeID) string {
-	text := strconv.AppendUint(append(make([]byte, 0, 64), reportPrefix...), uint64(r), 10)
+// Report returns the text for Trace.Return. It ends with any deleted keys, which 0.5.0 ignores.
+func (t *Trace) Report(times Times) string {
+	text := strconv.AppendUint(append(make([]byte, 0, 64), reportPrefix...), uint64(t.Range), 10)
 	for _, d := range times[:Forward] {
 		text = strconv.AppendInt(append(text, ' '), d.Microseconds(), 10)
+	}
+	if n := t.deleted.Load(); n > 0 {
+		text = strconv.AppendUint(append(text, ' '), uint64(n), 10)
 	}
 	return string(text)
 }
 
-// parseReport is the inverse of Times.Report.
-func parseReport(text string) (r ids.RangeID, micros [Forward]uint32, ok bool) {
+// parseReport is the inverse of Trace.Report.
+func parseReport(text string) (r ids.RangeID, micros [Forward]uint32, deleted uint32, ok bool) {
 	if text, ok = strings.CutPrefix(text, reportPrefix); !ok {
-		return 0, micros, false
+		return 0, micros, 0, false
 	}
 	next := func(bits int) uint64 {
 		var word string
@@ -113,7 +127,10 @@ func parseReport(text string) (r ids.RangeID, micros [Forward]uint32, ok bool) {
 	for s := range micros {
 		micros[s] = uint32(next(32))
 	}
-	return r, micros, ok
+	if text != "" {
+		deleted = uint32(next(32))
+	}
+	return r, micros, deleted, ok
 }
 
 // Return ends the Forward stage, and moves the time that the leader has reported from it to the
@@ -123,11 +140,12 @@ func (t *Trace) Return(report string, now time.Duration) {
 		return
 	}
 	t.Enter(Queue, now)
-	r, m, ok := parseReport(report)
+	r, m, deleted, ok := parseReport(report)
 	if !ok {
 		return
 	}
 	t.Range = r
+	t.deleted.Add(deleted)
 	left := t.micros[Forward].Load()
 	for s, micros := range m {
 		micros = min(micros, left)

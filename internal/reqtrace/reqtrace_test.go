@@ -21,7 +21,11 @@ func TestStagesSurviveForwarding(t *testing.T) {
 		t.Fatalf("on the leader: got %v, want %v", times, want)
 	}
 	entry.Enter(Forward, 1*ms)
-	entry.Return(times.Report(7), 51*ms)
+	leader.Range = 7
+	leader.AddDeletedKeys(9)
+	if entry.Return(leader.Report(times), 51*ms); entry.DeletedKeys() != 9 {
+		t.Errorf("got %d deleted keys, want 9", entry.DeletedKeys())
+	}
 	want[Queue], want[Forward] = 3*ms, 7*ms
 	if got := entry.Times(0, 51*ms, false); got != want || entry.Range != 7 {
 		t.Errorf("got %v in %v, want %v in r7", got, entry.Range, want)

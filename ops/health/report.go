@@ -59,6 +59,8 @@ type Report struct {
 	// Backups lists the cluster's backups, and Restores its unfinished restores.
 	Backups  []Backup  `json:"backups,omitempty"`
 	Restores []Restore `json:"restores,omitempty"`
+	// HeldHistory lists what holds back garbage collection.
+	HeldHistory []HeldHistory `json:"held_history,omitempty"`
 	// Mode is nil while the cluster is read-write.
 	Mode *Mode `json:"mode,omitempty"`
 
@@ -155,6 +157,7 @@ func newReport(r *adminpb.StatusReply, found availability) *Report {
 	s.addSupport(r.GetNodes())
 	s.addMovements(r)
 	s.addBackups(r)
+	s.addHeldHistory(r)
 	s.addMode(r)
 	s.addAvailability(found)
 	s.classify(r.GetReady())

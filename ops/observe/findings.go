@@ -229,7 +229,7 @@ func findSlowStage(s *Slow) []Finding {
 	if s == nil || s.Matched < minSlow {
 		return nil
 	}
-	stage, share := s.Stages.Dominant()
+	stage, share := dominantOf(s.Stages, s.Requests)
 	var nodes []uint64
 	count := uint64(0)
 	for _, r := range s.Requests {

@@ -23,7 +23,12 @@ const (
 	StageFsync    = "fsync"
 	StageApply    = "apply"
 	StageForward  = "forward"
+	// StageDeletedKeys replaces StageApply if the request stepped over at least manyDeletedKeys.
+	StageDeletedKeys = "deleted keys"
 )
+
+// manyDeletedKeys take about a millisecond to step over.
+const manyDeletedKeys = 2000
 
 // SlowOptions configures Slow.
 type SlowOptions struct {
@@ -44,6 +49,27 @@ type Slow struct {
 	Dominant string `json:"dominant,omitempty"`
 	// Threshold is the lowest --slow-request of the nodes, or 0 if all have the log turned off.
 	Threshold float64 `json:"threshold_seconds"`
+
+	share float64
+}
+
+// DominantShare returns the share of the time that the requests spent in the dominant stage.
+func (s *Slow) DominantShare() float64 { return s.share }
+
+// dominantOf is like Stages.Dominant for the sum of some requests. It names the deleted keys if
+// they explain most of the time in StageApply.
+func dominantOf(sum Stages, requests []SlowRequest) (name string, share float64) {
+	name, share = sum.Dominant()
+	explained := 0.0
+	for _, r := range requests {
+		if r.DeletedKeys >= manyDeletedKeys {
+			explained += r.Stages.Apply
+		}
+	}
+	if name == StageApply && explained > sum.Apply/2 {
+		return StageDeletedKeys, share * explained / sum.Apply
+	}
+	return name, share
 }
 
 // SlowRequest is a request that took longer than its node's threshold.
@@ -65,6 +91,8 @@ type SlowRequest struct {
 	Dominant  string    `json:"dominant"` // the stage that took longest
 	// Skipped counts the slow requests just before this one that the node did not keep.
 	Skipped uint64 `json:"skipped,omitempty"`
+	// DeletedKeys counts those that the request stepped over.
+	DeletedKeys int `json:"deleted_keys,omitempty"`
 }
 
 // Stages divides the time of a request.
@@ -109,6 +137,8 @@ func ExplainStage(name string) string {
 		return "the leader waits for its own disk: compare the nodes' fsync times with \"flotilla top\""
 	case StageApply:
 		return "reading or applying the data takes long: look for large scans, large values or a busy CPU"
+	case StageDeletedKeys:
+		return "scans step over deleted keys, which they do once for each run unless they read the past: start them after the last key that was processed"
 	case StageForward:
 		return "the node waits for the leader on another node: check that node and the links with \"flotilla top\""
 	}
@@ -163,7 +193,7 @@ func mergeSlow(replies []*activitypb.SlowRequestsReply, opts SlowOptions) *Slow 
 		}
 		return b.Time.Compare(a.Time)
 	})
-	s.Dominant, _ = s.Stages.Dominant()
+	s.Dominant, s.share = dominantOf(s.Stages, s.Requests)
 	s.Matched, s.Requests = len(s.Requests), first(s.Requests, opts.Limit)
 	return s
 }
@@ -175,7 +205,7 @@ func newSlowRequest(node uint64, q *activitypb.SlowRequest) SlowRequest {
 		Seconds: seconds(q.GetMicros()), Operation: q.GetOperation(),
 		KeyHidden: q.GetKeyHidden(), Keys: int(q.GetKeys()), Range: q.GetRangeId(),
 		User: q.GetUser(), Address: q.GetAddress(), Result: q.GetResult(), Failed: q.GetFailed(),
-		Skipped: q.GetSkipped(),
+		Skipped: q.GetSkipped(), DeletedKeys: int(q.GetDeletedKeys()),
 		Stages: Stages{
 			Queue: seconds(st.GetQueueMicros()), LockWait: seconds(st.GetLockWaitMicros()),
 			Raft: seconds(st.GetRaftMicros()), Fsync: seconds(st.GetFsyncMicros()),
@@ -185,6 +215,6 @@ func newSlowRequest(node uint64, q *activitypb.SlowRequest) SlowRequest {
 	if q.GetKey() != nil {
 		r.Key = new(keyOf(q.GetKey()))
 	}
-	r.Dominant, _ = r.Stages.Dominant()
+	r.Dominant, _ = dominantOf(r.Stages, []SlowRequest{r})
 	return r
 }

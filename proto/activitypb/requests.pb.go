@@ -867,8 +867,9 @@ type SlowRequest struct {
 	Stages        *Stages                `protobuf:"bytes,11,opt,name=stages,proto3" json:"stages,omitempty"`
 	// Slow requests that ended just before this one and were not kept, because there were too many.
 	Skipped       uint64 `protobuf:"varint,12,opt,name=skipped,proto3" json:"skipped,omitempty"`
-	Failed        bool   `protobuf:"varint,13,opt,name=failed,proto3" json:"failed,omitempty"`                        // the result counts as an error
-	KeyHidden     bool   `protobuf:"varint,14,opt,name=key_hidden,json=keyHidden,proto3" json:"key_hidden,omitempty"` // there is a key, but the caller may not read it
+	Failed        bool   `protobuf:"varint,13,opt,name=failed,proto3" json:"failed,omitempty"`                              // the result counts as an error
+	KeyHidden     bool   `protobuf:"varint,14,opt,name=key_hidden,json=keyHidden,proto3" json:"key_hidden,omitempty"`       // there is a key, but the caller may not read it
+	DeletedKeys   uint32 `protobuf:"varint,15,opt,name=deleted_keys,json=deletedKeys,proto3" json:"deleted_keys,omitempty"` // that the request stepped over
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -999,6 +1000,13 @@ func (x *SlowRequest) GetKeyHidden() bool {
 		return x.KeyHidden
 	}
 	return false
+}
+
+func (x *SlowRequest) GetDeletedKeys() uint32 {
+	if x != nil {
+		return x.DeletedKeys
+	}
+	return 0
 }
 
 // Stages divides a request's time. The fields add up to SlowRequest.micros.
@@ -1462,7 +1470,7 @@ const file_proto_activitypb_requests_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12:\n" +
 	"\brequests\x18\x02 \x03(\v2\x1e.flotilla.activity.SlowRequestR\brequests\x12)\n" +
 	"\x10threshold_micros\x18\x03 \x01(\x04R\x0fthresholdMicros\x12\x14\n" +
-	"\x05total\x18\x04 \x01(\x04R\x05total\"\x9e\x03\n" +
+	"\x05total\x18\x04 \x01(\x04R\x05total\"\xc1\x03\n" +
 	"\vSlowRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12&\n" +
 	"\x0fend_unix_micros\x18\x02 \x01(\x03R\rendUnixMicros\x12\x16\n" +
@@ -1479,7 +1487,8 @@ const file_proto_activitypb_requests_proto_rawDesc = "" +
 	"\askipped\x18\f \x01(\x04R\askipped\x12\x16\n" +
 	"\x06failed\x18\r \x01(\bR\x06failed\x12\x1d\n" +
 	"\n" +
-	"key_hidden\x18\x0e \x01(\bR\tkeyHidden\"\xe3\x01\n" +
+	"key_hidden\x18\x0e \x01(\bR\tkeyHidden\x12!\n" +
+	"\fdeleted_keys\x18\x0f \x01(\rR\vdeletedKeys\"\xe3\x01\n" +
 	"\x06Stages\x12!\n" +
 	"\fqueue_micros\x18\x01 \x01(\x04R\vqueueMicros\x12(\n" +
 	"\x10lock_wait_micros\x18\x02 \x01(\x04R\x0elockWaitMicros\x12\x1f\n" +

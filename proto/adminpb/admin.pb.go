@@ -1280,6 +1280,7 @@ type StatusReply struct {
 	OldestRelease  string            `protobuf:"bytes,30,opt,name=oldest_release,json=oldestRelease,proto3" json:"oldest_release,omitempty"` // that nodes can go back to, such as "v0.3.0"; empty: not known
 	ProblemKinds   []*ProblemKind    `protobuf:"bytes,31,rep,name=problem_kinds,json=problemKinds,proto3" json:"problem_kinds,omitempty"`    // lacks the problems that older nodes have added
 	Movements      []*Movement       `protobuf:"bytes,32,rep,name=movements,proto3" json:"movements,omitempty"`                              // those in progress
+	HeldHistory    []*HeldHistory    `protobuf:"bytes,33,rep,name=held_history,json=heldHistory,proto3" json:"held_history,omitempty"`       // by long scans
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1468,6 +1469,74 @@ func (x *StatusReply) GetMovements() []*Movement {
 	return nil
 }
 
+func (x *StatusReply) GetHeldHistory() []*HeldHistory {
+	if x != nil {
+		return x.HeldHistory
+	}
+	return nil
+}
+
+// HeldHistory describes a flotilla.meta.ScanHold.
+type HeldHistory struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	AgeMillis     int64                  `protobuf:"varint,1,opt,name=age_millis,json=ageMillis,proto3" json:"age_millis,omitempty"`
+	FirstRange    uint64                 `protobuf:"varint,2,opt,name=first_range,json=firstRange,proto3" json:"first_range,omitempty"` // in key order; both are 0 if it holds all ranges
+	LastRange     uint64                 `protobuf:"varint,3,opt,name=last_range,json=lastRange,proto3" json:"last_range,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HeldHistory) Reset() {
+	*x = HeldHistory{}
+	mi := &file_proto_adminpb_admin_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HeldHistory) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HeldHistory) ProtoMessage() {}
+
+func (x *HeldHistory) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_adminpb_admin_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HeldHistory.ProtoReflect.Descriptor instead.
+func (*HeldHistory) Descriptor() ([]byte, []int) {
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *HeldHistory) GetAgeMillis() int64 {
+	if x != nil {
+		return x.AgeMillis
+	}
+	return 0
+}
+
+func (x *HeldHistory) GetFirstRange() uint64 {
+	if x != nil {
+		return x.FirstRange
+	}
+	return 0
+}
+
+func (x *HeldHistory) GetLastRange() uint64 {
+	if x != nil {
+		return x.LastRange
+	}
+	return 0
+}
+
 // Movement estimates the progress of one kind of data movement.
 type Movement struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
@@ -1481,7 +1550,7 @@ type Movement struct {
 
 func (x *Movement) Reset() {
 	*x = Movement{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[14]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1493,7 +1562,7 @@ func (x *Movement) String() string {
 func (*Movement) ProtoMessage() {}
 
 func (x *Movement) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[14]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1506,7 +1575,7 @@ func (x *Movement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Movement.ProtoReflect.Descriptor instead.
 func (*Movement) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{14}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Movement) GetKind() string {
@@ -1549,7 +1618,7 @@ type ProblemKind struct {
 
 func (x *ProblemKind) Reset() {
 	*x = ProblemKind{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[15]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1561,7 +1630,7 @@ func (x *ProblemKind) String() string {
 func (*ProblemKind) ProtoMessage() {}
 
 func (x *ProblemKind) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[15]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1574,7 +1643,7 @@ func (x *ProblemKind) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProblemKind.ProtoReflect.Descriptor instead.
 func (*ProblemKind) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{15}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ProblemKind) GetText() string {
@@ -1613,7 +1682,7 @@ type LookupRequest struct {
 
 func (x *LookupRequest) Reset() {
 	*x = LookupRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[16]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1625,7 +1694,7 @@ func (x *LookupRequest) String() string {
 func (*LookupRequest) ProtoMessage() {}
 
 func (x *LookupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[16]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1638,7 +1707,7 @@ func (x *LookupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupRequest.ProtoReflect.Descriptor instead.
 func (*LookupRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{16}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *LookupRequest) GetStart() []byte {
@@ -1691,7 +1760,7 @@ type RangeInfo struct {
 
 func (x *RangeInfo) Reset() {
 	*x = RangeInfo{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[17]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1703,7 +1772,7 @@ func (x *RangeInfo) String() string {
 func (*RangeInfo) ProtoMessage() {}
 
 func (x *RangeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[17]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1716,7 +1785,7 @@ func (x *RangeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeInfo.ProtoReflect.Descriptor instead.
 func (*RangeInfo) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{17}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RangeInfo) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1778,7 +1847,7 @@ type LookupReply struct {
 
 func (x *LookupReply) Reset() {
 	*x = LookupReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[18]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1790,7 +1859,7 @@ func (x *LookupReply) String() string {
 func (*LookupReply) ProtoMessage() {}
 
 func (x *LookupReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[18]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1803,7 +1872,7 @@ func (x *LookupReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupReply.ProtoReflect.Descriptor instead.
 func (*LookupReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{18}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *LookupReply) GetRanges() []*RangeInfo {
@@ -1831,7 +1900,7 @@ type ListRangesRequest struct {
 
 func (x *ListRangesRequest) Reset() {
 	*x = ListRangesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[19]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1843,7 +1912,7 @@ func (x *ListRangesRequest) String() string {
 func (*ListRangesRequest) ProtoMessage() {}
 
 func (x *ListRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[19]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1856,7 +1925,7 @@ func (x *ListRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRangesRequest.ProtoReflect.Descriptor instead.
 func (*ListRangesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{19}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListRangesRequest) GetStart() []byte {
@@ -1889,7 +1958,7 @@ type ListRangesReply struct {
 
 func (x *ListRangesReply) Reset() {
 	*x = ListRangesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[20]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1901,7 +1970,7 @@ func (x *ListRangesReply) String() string {
 func (*ListRangesReply) ProtoMessage() {}
 
 func (x *ListRangesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[20]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1914,7 +1983,7 @@ func (x *ListRangesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRangesReply.ProtoReflect.Descriptor instead.
 func (*ListRangesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{20}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ListRangesReply) GetRanges() []*RangeInfo {
@@ -1935,7 +2004,7 @@ type ShowRangeRequest struct {
 
 func (x *ShowRangeRequest) Reset() {
 	*x = ShowRangeRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[21]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1947,7 +2016,7 @@ func (x *ShowRangeRequest) String() string {
 func (*ShowRangeRequest) ProtoMessage() {}
 
 func (x *ShowRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[21]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1960,7 +2029,7 @@ func (x *ShowRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShowRangeRequest.ProtoReflect.Descriptor instead.
 func (*ShowRangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{21}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ShowRangeRequest) GetRangeId() uint64 {
@@ -2004,7 +2073,7 @@ type ReplicaInfo struct {
 
 func (x *ReplicaInfo) Reset() {
 	*x = ReplicaInfo{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2016,7 +2085,7 @@ func (x *ReplicaInfo) String() string {
 func (*ReplicaInfo) ProtoMessage() {}
 
 func (x *ReplicaInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2029,7 +2098,7 @@ func (x *ReplicaInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaInfo.ProtoReflect.Descriptor instead.
 func (*ReplicaInfo) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{22}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ReplicaInfo) GetNodeId() uint64 {
@@ -2126,7 +2195,7 @@ type ShowRangeReply struct {
 
 func (x *ShowRangeReply) Reset() {
 	*x = ShowRangeReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2138,7 +2207,7 @@ func (x *ShowRangeReply) String() string {
 func (*ShowRangeReply) ProtoMessage() {}
 
 func (x *ShowRangeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2151,7 +2220,7 @@ func (x *ShowRangeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShowRangeReply.ProtoReflect.Descriptor instead.
 func (*ShowRangeReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{23}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ShowRangeReply) GetRange() *RangeInfo {
@@ -2181,7 +2250,7 @@ type SplitRangeRequest struct {
 
 func (x *SplitRangeRequest) Reset() {
 	*x = SplitRangeRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2193,7 +2262,7 @@ func (x *SplitRangeRequest) String() string {
 func (*SplitRangeRequest) ProtoMessage() {}
 
 func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2206,7 +2275,7 @@ func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeRequest.ProtoReflect.Descriptor instead.
 func (*SplitRangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{24}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SplitRangeRequest) GetRangeId() uint64 {
@@ -2240,7 +2309,7 @@ type SplitRangeReply struct {
 
 func (x *SplitRangeReply) Reset() {
 	*x = SplitRangeReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2252,7 +2321,7 @@ func (x *SplitRangeReply) String() string {
 func (*SplitRangeReply) ProtoMessage() {}
 
 func (x *SplitRangeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2265,7 +2334,7 @@ func (x *SplitRangeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeReply.ProtoReflect.Descriptor instead.
 func (*SplitRangeReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{25}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SplitRangeReply) GetLeft() *metapb.RangeDescriptor {
@@ -2292,7 +2361,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2304,7 +2373,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2317,7 +2386,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{26}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *TransferLeaderRequest) GetRangeId() uint64 {
@@ -2343,7 +2412,7 @@ type TransferLeaderReply struct {
 
 func (x *TransferLeaderReply) Reset() {
 	*x = TransferLeaderReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2355,7 +2424,7 @@ func (x *TransferLeaderReply) String() string {
 func (*TransferLeaderReply) ProtoMessage() {}
 
 func (x *TransferLeaderReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2368,7 +2437,7 @@ func (x *TransferLeaderReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderReply.ProtoReflect.Descriptor instead.
 func (*TransferLeaderReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{27}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *TransferLeaderReply) GetLeaderNode() uint64 {
@@ -2389,7 +2458,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2401,7 +2470,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2414,7 +2483,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{28}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *JoinRequest) GetNode() *metapb.NodeDescriptor {
@@ -2458,7 +2527,7 @@ type JoinReply struct {
 
 func (x *JoinReply) Reset() {
 	*x = JoinReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2470,7 +2539,7 @@ func (x *JoinReply) String() string {
 func (*JoinReply) ProtoMessage() {}
 
 func (x *JoinReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2483,7 +2552,7 @@ func (x *JoinReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinReply.ProtoReflect.Descriptor instead.
 func (*JoinReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{29}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *JoinReply) GetClusterId() uint64 {
@@ -2560,7 +2629,7 @@ type TimeRequest struct {
 
 func (x *TimeRequest) Reset() {
 	*x = TimeRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2572,7 +2641,7 @@ func (x *TimeRequest) String() string {
 func (*TimeRequest) ProtoMessage() {}
 
 func (x *TimeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2585,7 +2654,7 @@ func (x *TimeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeRequest.ProtoReflect.Descriptor instead.
 func (*TimeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{30}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *TimeRequest) GetClusterId() uint64 {
@@ -2629,7 +2698,7 @@ type TimeReply struct {
 
 func (x *TimeReply) Reset() {
 	*x = TimeReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2641,7 +2710,7 @@ func (x *TimeReply) String() string {
 func (*TimeReply) ProtoMessage() {}
 
 func (x *TimeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2654,7 +2723,7 @@ func (x *TimeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeReply.ProtoReflect.Descriptor instead.
 func (*TimeReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{31}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *TimeReply) GetClusterId() uint64 {
@@ -2751,7 +2820,7 @@ type AllocateRangeIDsRequest struct {
 
 func (x *AllocateRangeIDsRequest) Reset() {
 	*x = AllocateRangeIDsRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2763,7 +2832,7 @@ func (x *AllocateRangeIDsRequest) String() string {
 func (*AllocateRangeIDsRequest) ProtoMessage() {}
 
 func (x *AllocateRangeIDsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2776,7 +2845,7 @@ func (x *AllocateRangeIDsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllocateRangeIDsRequest.ProtoReflect.Descriptor instead.
 func (*AllocateRangeIDsRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{32}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *AllocateRangeIDsRequest) GetNodeId() uint64 {
@@ -2804,7 +2873,7 @@ type AllocateRangeIDsReply struct {
 
 func (x *AllocateRangeIDsReply) Reset() {
 	*x = AllocateRangeIDsReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2816,7 +2885,7 @@ func (x *AllocateRangeIDsReply) String() string {
 func (*AllocateRangeIDsReply) ProtoMessage() {}
 
 func (x *AllocateRangeIDsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2829,7 +2898,7 @@ func (x *AllocateRangeIDsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllocateRangeIDsReply.ProtoReflect.Descriptor instead.
 func (*AllocateRangeIDsReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{33}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *AllocateRangeIDsReply) GetFirst() uint64 {
@@ -2868,7 +2937,7 @@ type SetStandingRequest struct {
 
 func (x *SetStandingRequest) Reset() {
 	*x = SetStandingRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2880,7 +2949,7 @@ func (x *SetStandingRequest) String() string {
 func (*SetStandingRequest) ProtoMessage() {}
 
 func (x *SetStandingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2893,7 +2962,7 @@ func (x *SetStandingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetStandingRequest.ProtoReflect.Descriptor instead.
 func (*SetStandingRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{34}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *SetStandingRequest) GetNodeId() uint64 {
@@ -2934,7 +3003,7 @@ type SetStandingReply struct {
 
 func (x *SetStandingReply) Reset() {
 	*x = SetStandingReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2946,7 +3015,7 @@ func (x *SetStandingReply) String() string {
 func (*SetStandingReply) ProtoMessage() {}
 
 func (x *SetStandingReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2959,7 +3028,7 @@ func (x *SetStandingReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetStandingReply.ProtoReflect.Descriptor instead.
 func (*SetStandingReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{35}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *SetStandingReply) GetNode() *NodeProgress {
@@ -2984,7 +3053,7 @@ type NodesRequest struct {
 
 func (x *NodesRequest) Reset() {
 	*x = NodesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2996,7 +3065,7 @@ func (x *NodesRequest) String() string {
 func (*NodesRequest) ProtoMessage() {}
 
 func (x *NodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3009,7 +3078,7 @@ func (x *NodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodesRequest.ProtoReflect.Descriptor instead.
 func (*NodesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{36}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{37}
 }
 
 // NodeProgress is the placement driver's view of a node, and what must still move off it.
@@ -3034,7 +3103,7 @@ type NodeProgress struct {
 
 func (x *NodeProgress) Reset() {
 	*x = NodeProgress{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3046,7 +3115,7 @@ func (x *NodeProgress) String() string {
 func (*NodeProgress) ProtoMessage() {}
 
 func (x *NodeProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3059,7 +3128,7 @@ func (x *NodeProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeProgress.ProtoReflect.Descriptor instead.
 func (*NodeProgress) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{37}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *NodeProgress) GetStatus() *NodeStatus {
@@ -3141,7 +3210,7 @@ type NodesReply struct {
 
 func (x *NodesReply) Reset() {
 	*x = NodesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3153,7 +3222,7 @@ func (x *NodesReply) String() string {
 func (*NodesReply) ProtoMessage() {}
 
 func (x *NodesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3166,7 +3235,7 @@ func (x *NodesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodesReply.ProtoReflect.Descriptor instead.
 func (*NodesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{38}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *NodesReply) GetNodes() []*NodeProgress {
@@ -3192,7 +3261,7 @@ type OperateRequest struct {
 
 func (x *OperateRequest) Reset() {
 	*x = OperateRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3204,7 +3273,7 @@ func (x *OperateRequest) String() string {
 func (*OperateRequest) ProtoMessage() {}
 
 func (x *OperateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3217,7 +3286,7 @@ func (x *OperateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperateRequest.ProtoReflect.Descriptor instead.
 func (*OperateRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{39}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *OperateRequest) GetRangeId() uint64 {
@@ -3308,7 +3377,7 @@ type MergeWith struct {
 
 func (x *MergeWith) Reset() {
 	*x = MergeWith{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3320,7 +3389,7 @@ func (x *MergeWith) String() string {
 func (*MergeWith) ProtoMessage() {}
 
 func (x *MergeWith) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3333,7 +3402,7 @@ func (x *MergeWith) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeWith.ProtoReflect.Descriptor instead.
 func (*MergeWith) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{40}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *MergeWith) GetRightId() uint64 {
@@ -3353,7 +3422,7 @@ type Relocate struct {
 
 func (x *Relocate) Reset() {
 	*x = Relocate{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3365,7 +3434,7 @@ func (x *Relocate) String() string {
 func (*Relocate) ProtoMessage() {}
 
 func (x *Relocate) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3378,7 +3447,7 @@ func (x *Relocate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Relocate.ProtoReflect.Descriptor instead.
 func (*Relocate) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{41}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Relocate) GetNodes() []uint64 {
@@ -3399,7 +3468,7 @@ type Scatter struct {
 
 func (x *Scatter) Reset() {
 	*x = Scatter{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3411,7 +3480,7 @@ func (x *Scatter) String() string {
 func (*Scatter) ProtoMessage() {}
 
 func (x *Scatter) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3424,7 +3493,7 @@ func (x *Scatter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scatter.ProtoReflect.Descriptor instead.
 func (*Scatter) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{42}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Scatter) GetStart() []byte {
@@ -3450,7 +3519,7 @@ type TransferTo struct {
 
 func (x *TransferTo) Reset() {
 	*x = TransferTo{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3462,7 +3531,7 @@ func (x *TransferTo) String() string {
 func (*TransferTo) ProtoMessage() {}
 
 func (x *TransferTo) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3475,7 +3544,7 @@ func (x *TransferTo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferTo.ProtoReflect.Descriptor instead.
 func (*TransferTo) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{43}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *TransferTo) GetNodeId() uint64 {
@@ -3499,7 +3568,7 @@ type OperateReply struct {
 
 func (x *OperateReply) Reset() {
 	*x = OperateReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3511,7 +3580,7 @@ func (x *OperateReply) String() string {
 func (*OperateReply) ProtoMessage() {}
 
 func (x *OperateReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3524,7 +3593,7 @@ func (x *OperateReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperateReply.ProtoReflect.Descriptor instead.
 func (*OperateReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{44}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *OperateReply) GetOperators() []*Operator {
@@ -3574,7 +3643,7 @@ type ScatterProgress struct {
 
 func (x *ScatterProgress) Reset() {
 	*x = ScatterProgress{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3586,7 +3655,7 @@ func (x *ScatterProgress) String() string {
 func (*ScatterProgress) ProtoMessage() {}
 
 func (x *ScatterProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3599,7 +3668,7 @@ func (x *ScatterProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScatterProgress.ProtoReflect.Descriptor instead.
 func (*ScatterProgress) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{45}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ScatterProgress) GetId() uint64 {
@@ -3691,7 +3760,7 @@ type Operator struct {
 
 func (x *Operator) Reset() {
 	*x = Operator{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3703,7 +3772,7 @@ func (x *Operator) String() string {
 func (*Operator) ProtoMessage() {}
 
 func (x *Operator) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3716,7 +3785,7 @@ func (x *Operator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operator.ProtoReflect.Descriptor instead.
 func (*Operator) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{46}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Operator) GetId() uint64 {
@@ -3801,7 +3870,7 @@ type OperatorsRequest struct {
 
 func (x *OperatorsRequest) Reset() {
 	*x = OperatorsRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3813,7 +3882,7 @@ func (x *OperatorsRequest) String() string {
 func (*OperatorsRequest) ProtoMessage() {}
 
 func (x *OperatorsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3826,7 +3895,7 @@ func (x *OperatorsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperatorsRequest.ProtoReflect.Descriptor instead.
 func (*OperatorsRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{47}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *OperatorsRequest) GetHistory() bool {
@@ -3869,7 +3938,7 @@ type OperatorsReply struct {
 
 func (x *OperatorsReply) Reset() {
 	*x = OperatorsReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3881,7 +3950,7 @@ func (x *OperatorsReply) String() string {
 func (*OperatorsReply) ProtoMessage() {}
 
 func (x *OperatorsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3894,7 +3963,7 @@ func (x *OperatorsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperatorsReply.ProtoReflect.Descriptor instead.
 func (*OperatorsReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{48}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *OperatorsReply) GetOperators() []*Operator {
@@ -3935,7 +4004,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3947,7 +4016,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3960,7 +4029,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{49}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ExplainRequest) GetRangeId() uint64 {
@@ -3987,7 +4056,7 @@ type ExplainReply struct {
 
 func (x *ExplainReply) Reset() {
 	*x = ExplainReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3999,7 +4068,7 @@ func (x *ExplainReply) String() string {
 func (*ExplainReply) ProtoMessage() {}
 
 func (x *ExplainReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4012,7 +4081,7 @@ func (x *ExplainReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainReply.ProtoReflect.Descriptor instead.
 func (*ExplainReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{50}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ExplainReply) GetRange() *RangeInfo {
@@ -4039,7 +4108,7 @@ type PauseRequest struct {
 
 func (x *PauseRequest) Reset() {
 	*x = PauseRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4051,7 +4120,7 @@ func (x *PauseRequest) String() string {
 func (*PauseRequest) ProtoMessage() {}
 
 func (x *PauseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4064,7 +4133,7 @@ func (x *PauseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseRequest.ProtoReflect.Descriptor instead.
 func (*PauseRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{51}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *PauseRequest) GetPaused() bool {
@@ -4090,7 +4159,7 @@ type PauseReply struct {
 
 func (x *PauseReply) Reset() {
 	*x = PauseReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4102,7 +4171,7 @@ func (x *PauseReply) String() string {
 func (*PauseReply) ProtoMessage() {}
 
 func (x *PauseReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4115,7 +4184,7 @@ func (x *PauseReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseReply.ProtoReflect.Descriptor instead.
 func (*PauseReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{52}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *PauseReply) GetSettings() *metapb.PlacementSettings {
@@ -4133,7 +4202,7 @@ type GetRulesRequest struct {
 
 func (x *GetRulesRequest) Reset() {
 	*x = GetRulesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4145,7 +4214,7 @@ func (x *GetRulesRequest) String() string {
 func (*GetRulesRequest) ProtoMessage() {}
 
 func (x *GetRulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4158,7 +4227,7 @@ func (x *GetRulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRulesRequest.ProtoReflect.Descriptor instead.
 func (*GetRulesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{53}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{54}
 }
 
 type GetRulesReply struct {
@@ -4170,7 +4239,7 @@ type GetRulesReply struct {
 
 func (x *GetRulesReply) Reset() {
 	*x = GetRulesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4182,7 +4251,7 @@ func (x *GetRulesReply) String() string {
 func (*GetRulesReply) ProtoMessage() {}
 
 func (x *GetRulesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4195,7 +4264,7 @@ func (x *GetRulesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRulesReply.ProtoReflect.Descriptor instead.
 func (*GetRulesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{54}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *GetRulesReply) GetRules() *metapb.RuleSet {
@@ -4215,7 +4284,7 @@ type SetRulesRequest struct {
 
 func (x *SetRulesRequest) Reset() {
 	*x = SetRulesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4227,7 +4296,7 @@ func (x *SetRulesRequest) String() string {
 func (*SetRulesRequest) ProtoMessage() {}
 
 func (x *SetRulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4240,7 +4309,7 @@ func (x *SetRulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRulesRequest.ProtoReflect.Descriptor instead.
 func (*SetRulesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{55}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *SetRulesRequest) GetRules() *metapb.RuleSet {
@@ -4276,7 +4345,7 @@ type SetRulesReply struct {
 
 func (x *SetRulesReply) Reset() {
 	*x = SetRulesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4288,7 +4357,7 @@ func (x *SetRulesReply) String() string {
 func (*SetRulesReply) ProtoMessage() {}
 
 func (x *SetRulesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4301,7 +4370,7 @@ func (x *SetRulesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRulesReply.ProtoReflect.Descriptor instead.
 func (*SetRulesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{56}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *SetRulesReply) GetRules() *metapb.RuleSet {
@@ -4394,7 +4463,7 @@ type HeldRequest struct {
 
 func (x *HeldRequest) Reset() {
 	*x = HeldRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4406,7 +4475,7 @@ func (x *HeldRequest) String() string {
 func (*HeldRequest) ProtoMessage() {}
 
 func (x *HeldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4419,7 +4488,7 @@ func (x *HeldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldRequest.ProtoReflect.Descriptor instead.
 func (*HeldRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{57}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *HeldRequest) GetRangeId() uint64 {
@@ -4454,7 +4523,7 @@ type HeldReply struct {
 
 func (x *HeldReply) Reset() {
 	*x = HeldReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4466,7 +4535,7 @@ func (x *HeldReply) String() string {
 func (*HeldReply) ProtoMessage() {}
 
 func (x *HeldReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4479,7 +4548,7 @@ func (x *HeldReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldReply.ProtoReflect.Descriptor instead.
 func (*HeldReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{58}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *HeldReply) GetKnown() bool {
@@ -4514,7 +4583,7 @@ type ContestReply struct {
 
 func (x *ContestReply) Reset() {
 	*x = ContestReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4526,7 +4595,7 @@ func (x *ContestReply) String() string {
 func (*ContestReply) ProtoMessage() {}
 
 func (x *ContestReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4539,7 +4608,7 @@ func (x *ContestReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ContestReply.ProtoReflect.Descriptor instead.
 func (*ContestReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{59}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ContestReply) GetSettled() uint64 {
@@ -4559,7 +4628,7 @@ type ClaimRequest struct {
 
 func (x *ClaimRequest) Reset() {
 	*x = ClaimRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4571,7 +4640,7 @@ func (x *ClaimRequest) String() string {
 func (*ClaimRequest) ProtoMessage() {}
 
 func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4584,7 +4653,7 @@ func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRequest.ProtoReflect.Descriptor instead.
 func (*ClaimRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{60}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ClaimRequest) GetNodeId() uint64 {
@@ -4609,7 +4678,7 @@ type ClaimReply struct {
 
 func (x *ClaimReply) Reset() {
 	*x = ClaimReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4621,7 +4690,7 @@ func (x *ClaimReply) String() string {
 func (*ClaimReply) ProtoMessage() {}
 
 func (x *ClaimReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4634,7 +4703,7 @@ func (x *ClaimReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimReply.ProtoReflect.Descriptor instead.
 func (*ClaimReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{61}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{62}
 }
 
 // RangeCopy is the state of one node's replica of a range.
@@ -4655,7 +4724,7 @@ type RangeCopy struct {
 
 func (x *RangeCopy) Reset() {
 	*x = RangeCopy{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4667,7 +4736,7 @@ func (x *RangeCopy) String() string {
 func (*RangeCopy) ProtoMessage() {}
 
 func (x *RangeCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4680,7 +4749,7 @@ func (x *RangeCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeCopy.ProtoReflect.Descriptor instead.
 func (*RangeCopy) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{62}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *RangeCopy) GetNodeId() uint64 {
@@ -4761,7 +4830,7 @@ type CopiesRequest struct {
 
 func (x *CopiesRequest) Reset() {
 	*x = CopiesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4773,7 +4842,7 @@ func (x *CopiesRequest) String() string {
 func (*CopiesRequest) ProtoMessage() {}
 
 func (x *CopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4786,7 +4855,7 @@ func (x *CopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiesRequest.ProtoReflect.Descriptor instead.
 func (*CopiesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{63}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *CopiesRequest) GetRangeId() uint64 {
@@ -4833,7 +4902,7 @@ type CopiesReply struct {
 
 func (x *CopiesReply) Reset() {
 	*x = CopiesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4845,7 +4914,7 @@ func (x *CopiesReply) String() string {
 func (*CopiesReply) ProtoMessage() {}
 
 func (x *CopiesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4858,7 +4927,7 @@ func (x *CopiesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiesReply.ProtoReflect.Descriptor instead.
 func (*CopiesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{64}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *CopiesReply) GetCopies() []*RangeCopy {
@@ -4880,7 +4949,7 @@ type ReadCopyRequest struct {
 
 func (x *ReadCopyRequest) Reset() {
 	*x = ReadCopyRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4892,7 +4961,7 @@ func (x *ReadCopyRequest) String() string {
 func (*ReadCopyRequest) ProtoMessage() {}
 
 func (x *ReadCopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4905,7 +4974,7 @@ func (x *ReadCopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopyRequest.ProtoReflect.Descriptor instead.
 func (*ReadCopyRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{65}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ReadCopyRequest) GetRangeId() uint64 {
@@ -4953,7 +5022,7 @@ type CopyIntent struct {
 
 func (x *CopyIntent) Reset() {
 	*x = CopyIntent{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4965,7 +5034,7 @@ func (x *CopyIntent) String() string {
 func (*CopyIntent) ProtoMessage() {}
 
 func (x *CopyIntent) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4978,7 +5047,7 @@ func (x *CopyIntent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyIntent.ProtoReflect.Descriptor instead.
 func (*CopyIntent) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{66}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *CopyIntent) GetKey() []byte {
@@ -5051,7 +5120,7 @@ type CopyRow struct {
 
 func (x *CopyRow) Reset() {
 	*x = CopyRow{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5063,7 +5132,7 @@ func (x *CopyRow) String() string {
 func (*CopyRow) ProtoMessage() {}
 
 func (x *CopyRow) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5076,7 +5145,7 @@ func (x *CopyRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRow.ProtoReflect.Descriptor instead.
 func (*CopyRow) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{67}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *CopyRow) GetKey() []byte {
@@ -5128,7 +5197,7 @@ type ReadCopyReply struct {
 
 func (x *ReadCopyReply) Reset() {
 	*x = ReadCopyReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5140,7 +5209,7 @@ func (x *ReadCopyReply) String() string {
 func (*ReadCopyReply) ProtoMessage() {}
 
 func (x *ReadCopyReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5153,7 +5222,7 @@ func (x *ReadCopyReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopyReply.ProtoReflect.Descriptor instead.
 func (*ReadCopyReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{68}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *ReadCopyReply) GetRows() []*CopyRow {
@@ -5201,7 +5270,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5213,7 +5282,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5226,7 +5295,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{69}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *SettleRequest) GetRangeId() uint64 {
@@ -5286,7 +5355,7 @@ type SettleAbove struct {
 
 func (x *SettleAbove) Reset() {
 	*x = SettleAbove{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5298,7 +5367,7 @@ func (x *SettleAbove) String() string {
 func (*SettleAbove) ProtoMessage() {}
 
 func (x *SettleAbove) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5311,7 +5380,7 @@ func (x *SettleAbove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleAbove.ProtoReflect.Descriptor instead.
 func (*SettleAbove) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{70}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *SettleAbove) GetGeneration() uint64 {
@@ -5366,7 +5435,7 @@ type CopyName struct {
 
 func (x *CopyName) Reset() {
 	*x = CopyName{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5378,7 +5447,7 @@ func (x *CopyName) String() string {
 func (*CopyName) ProtoMessage() {}
 
 func (x *CopyName) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5391,7 +5460,7 @@ func (x *CopyName) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyName.ProtoReflect.Descriptor instead.
 func (*CopyName) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{71}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *CopyName) GetRangeId() uint64 {
@@ -5417,7 +5486,7 @@ type SettleReply struct {
 
 func (x *SettleReply) Reset() {
 	*x = SettleReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5429,7 +5498,7 @@ func (x *SettleReply) String() string {
 func (*SettleReply) ProtoMessage() {}
 
 func (x *SettleReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5442,7 +5511,7 @@ func (x *SettleReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleReply.ProtoReflect.Descriptor instead.
 func (*SettleReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{72}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *SettleReply) GetRanges() []uint64 {
@@ -5461,7 +5530,7 @@ type RevokedKeysRequest struct {
 
 func (x *RevokedKeysRequest) Reset() {
 	*x = RevokedKeysRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5473,7 +5542,7 @@ func (x *RevokedKeysRequest) String() string {
 func (*RevokedKeysRequest) ProtoMessage() {}
 
 func (x *RevokedKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5486,7 +5555,7 @@ func (x *RevokedKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokedKeysRequest.ProtoReflect.Descriptor instead.
 func (*RevokedKeysRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{73}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *RevokedKeysRequest) GetAdd() [][]byte {
@@ -5507,7 +5576,7 @@ type RevokedKeysReply struct {
 
 func (x *RevokedKeysReply) Reset() {
 	*x = RevokedKeysReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5519,7 +5588,7 @@ func (x *RevokedKeysReply) String() string {
 func (*RevokedKeysReply) ProtoMessage() {}
 
 func (x *RevokedKeysReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5532,7 +5601,7 @@ func (x *RevokedKeysReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokedKeysReply.ProtoReflect.Descriptor instead.
 func (*RevokedKeysReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{74}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *RevokedKeysReply) GetKeys() [][]byte {
@@ -5670,7 +5739,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\rsheds_leaders\x18\x04 \x01(\bR\fshedsLeaders\x12\x12\n" +
 	"\x04late\x18\x05 \x01(\bR\x04late\x12\x16\n" +
 	"\x06others\x18\x06 \x03(\x04R\x06others\x12\x18\n" +
-	"\acommand\x18\a \x01(\tR\acommand\"\xfa\x06\n" +
+	"\acommand\x18\a \x01(\tR\acommand\"\xba\a\n" +
 	"\vStatusReply\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x06R\tclusterId\x12\x1f\n" +
@@ -5700,7 +5769,15 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x04mode\x18\x13 \x01(\v2\x1a.flotilla.admin.ModeStatusR\x04mode\x12%\n" +
 	"\x0eoldest_release\x18\x1e \x01(\tR\roldestRelease\x12@\n" +
 	"\rproblem_kinds\x18\x1f \x03(\v2\x1b.flotilla.admin.ProblemKindR\fproblemKinds\x126\n" +
-	"\tmovements\x18  \x03(\v2\x18.flotilla.admin.MovementR\tmovements\"}\n" +
+	"\tmovements\x18  \x03(\v2\x18.flotilla.admin.MovementR\tmovements\x12>\n" +
+	"\fheld_history\x18! \x03(\v2\x1b.flotilla.admin.HeldHistoryR\vheldHistory\"l\n" +
+	"\vHeldHistory\x12\x1d\n" +
+	"\n" +
+	"age_millis\x18\x01 \x01(\x03R\tageMillis\x12\x1f\n" +
+	"\vfirst_range\x18\x02 \x01(\x04R\n" +
+	"firstRange\x12\x1d\n" +
+	"\n" +
+	"last_range\x18\x03 \x01(\x04R\tlastRange\"}\n" +
 	"\bMovement\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x1d\n" +
 	"\n" +
@@ -6087,7 +6164,7 @@ func file_proto_adminpb_admin_proto_rawDescGZIP() []byte {
 	return file_proto_adminpb_admin_proto_rawDescData
 }
 
-var file_proto_adminpb_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
+var file_proto_adminpb_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 76)
 var file_proto_adminpb_admin_proto_goTypes = []any{
 	(*ShowAccessRequest)(nil),        // 0: flotilla.admin.ShowAccessRequest
 	(*ShowAccessReply)(nil),          // 1: flotilla.admin.ShowAccessReply
@@ -6103,213 +6180,215 @@ var file_proto_adminpb_admin_proto_goTypes = []any{
 	(*NodeStatus)(nil),               // 11: flotilla.admin.NodeStatus
 	(*Alarm)(nil),                    // 12: flotilla.admin.Alarm
 	(*StatusReply)(nil),              // 13: flotilla.admin.StatusReply
-	(*Movement)(nil),                 // 14: flotilla.admin.Movement
-	(*ProblemKind)(nil),              // 15: flotilla.admin.ProblemKind
-	(*LookupRequest)(nil),            // 16: flotilla.admin.LookupRequest
-	(*RangeInfo)(nil),                // 17: flotilla.admin.RangeInfo
-	(*LookupReply)(nil),              // 18: flotilla.admin.LookupReply
-	(*ListRangesRequest)(nil),        // 19: flotilla.admin.ListRangesRequest
-	(*ListRangesReply)(nil),          // 20: flotilla.admin.ListRangesReply
-	(*ShowRangeRequest)(nil),         // 21: flotilla.admin.ShowRangeRequest
-	(*ReplicaInfo)(nil),              // 22: flotilla.admin.ReplicaInfo
-	(*ShowRangeReply)(nil),           // 23: flotilla.admin.ShowRangeReply
-	(*SplitRangeRequest)(nil),        // 24: flotilla.admin.SplitRangeRequest
-	(*SplitRangeReply)(nil),          // 25: flotilla.admin.SplitRangeReply
-	(*TransferLeaderRequest)(nil),    // 26: flotilla.admin.TransferLeaderRequest
-	(*TransferLeaderReply)(nil),      // 27: flotilla.admin.TransferLeaderReply
-	(*JoinRequest)(nil),              // 28: flotilla.admin.JoinRequest
-	(*JoinReply)(nil),                // 29: flotilla.admin.JoinReply
-	(*TimeRequest)(nil),              // 30: flotilla.admin.TimeRequest
-	(*TimeReply)(nil),                // 31: flotilla.admin.TimeReply
-	(*AllocateRangeIDsRequest)(nil),  // 32: flotilla.admin.AllocateRangeIDsRequest
-	(*AllocateRangeIDsReply)(nil),    // 33: flotilla.admin.AllocateRangeIDsReply
-	(*SetStandingRequest)(nil),       // 34: flotilla.admin.SetStandingRequest
-	(*SetStandingReply)(nil),         // 35: flotilla.admin.SetStandingReply
-	(*NodesRequest)(nil),             // 36: flotilla.admin.NodesRequest
-	(*NodeProgress)(nil),             // 37: flotilla.admin.NodeProgress
-	(*NodesReply)(nil),               // 38: flotilla.admin.NodesReply
-	(*OperateRequest)(nil),           // 39: flotilla.admin.OperateRequest
-	(*MergeWith)(nil),                // 40: flotilla.admin.MergeWith
-	(*Relocate)(nil),                 // 41: flotilla.admin.Relocate
-	(*Scatter)(nil),                  // 42: flotilla.admin.Scatter
-	(*TransferTo)(nil),               // 43: flotilla.admin.TransferTo
-	(*OperateReply)(nil),             // 44: flotilla.admin.OperateReply
-	(*ScatterProgress)(nil),          // 45: flotilla.admin.ScatterProgress
-	(*Operator)(nil),                 // 46: flotilla.admin.Operator
-	(*OperatorsRequest)(nil),         // 47: flotilla.admin.OperatorsRequest
-	(*OperatorsReply)(nil),           // 48: flotilla.admin.OperatorsReply
-	(*ExplainRequest)(nil),           // 49: flotilla.admin.ExplainRequest
-	(*ExplainReply)(nil),             // 50: flotilla.admin.ExplainReply
-	(*PauseRequest)(nil),             // 51: flotilla.admin.PauseRequest
-	(*PauseReply)(nil),               // 52: flotilla.admin.PauseReply
-	(*GetRulesRequest)(nil),          // 53: flotilla.admin.GetRulesRequest
-	(*GetRulesReply)(nil),            // 54: flotilla.admin.GetRulesReply
-	(*SetRulesRequest)(nil),          // 55: flotilla.admin.SetRulesRequest
-	(*SetRulesReply)(nil),            // 56: flotilla.admin.SetRulesReply
-	(*HeldRequest)(nil),              // 57: flotilla.admin.HeldRequest
-	(*HeldReply)(nil),                // 58: flotilla.admin.HeldReply
-	(*ContestReply)(nil),             // 59: flotilla.admin.ContestReply
-	(*ClaimRequest)(nil),             // 60: flotilla.admin.ClaimRequest
-	(*ClaimReply)(nil),               // 61: flotilla.admin.ClaimReply
-	(*RangeCopy)(nil),                // 62: flotilla.admin.RangeCopy
-	(*CopiesRequest)(nil),            // 63: flotilla.admin.CopiesRequest
-	(*CopiesReply)(nil),              // 64: flotilla.admin.CopiesReply
-	(*ReadCopyRequest)(nil),          // 65: flotilla.admin.ReadCopyRequest
-	(*CopyIntent)(nil),               // 66: flotilla.admin.CopyIntent
-	(*CopyRow)(nil),                  // 67: flotilla.admin.CopyRow
-	(*ReadCopyReply)(nil),            // 68: flotilla.admin.ReadCopyReply
-	(*SettleRequest)(nil),            // 69: flotilla.admin.SettleRequest
-	(*SettleAbove)(nil),              // 70: flotilla.admin.SettleAbove
-	(*CopyName)(nil),                 // 71: flotilla.admin.CopyName
-	(*SettleReply)(nil),              // 72: flotilla.admin.SettleReply
-	(*RevokedKeysRequest)(nil),       // 73: flotilla.admin.RevokedKeysRequest
-	(*RevokedKeysReply)(nil),         // 74: flotilla.admin.RevokedKeysReply
-	(*metapb.AccessList)(nil),        // 75: flotilla.meta.AccessList
-	(*metapb.AccessGrant)(nil),       // 76: flotilla.meta.AccessGrant
-	(*metapb.AccessToken)(nil),       // 77: flotilla.meta.AccessToken
-	(*metapb.KeyspaceGrant)(nil),     // 78: flotilla.meta.KeyspaceGrant
-	(*metapb.NodeDescriptor)(nil),    // 79: flotilla.meta.NodeDescriptor
-	(metapb.NodeStanding)(0),         // 80: flotilla.meta.NodeStanding
-	(*metapb.Contest)(nil),           // 81: flotilla.meta.Contest
-	(*BackupStatus)(nil),             // 82: flotilla.admin.BackupStatus
-	(*RestoreStatus)(nil),            // 83: flotilla.admin.RestoreStatus
-	(*ModeStatus)(nil),               // 84: flotilla.admin.ModeStatus
-	(*metapb.RangeDescriptor)(nil),   // 85: flotilla.meta.RangeDescriptor
-	(*metapb.RangeStats)(nil),        // 86: flotilla.meta.RangeStats
-	(*metapb.Beginning)(nil),         // 87: flotilla.meta.Beginning
-	(*metapb.PlacementSettings)(nil), // 88: flotilla.meta.PlacementSettings
-	(*metapb.RuleSet)(nil),           // 89: flotilla.meta.RuleSet
-	(*metapb.RangeMode)(nil),         // 90: flotilla.meta.RangeMode
-	(*metapb.NodeReport)(nil),        // 91: flotilla.meta.NodeReport
-	(*metapb.NodeReportReply)(nil),   // 92: flotilla.meta.NodeReportReply
+	(*HeldHistory)(nil),              // 14: flotilla.admin.HeldHistory
+	(*Movement)(nil),                 // 15: flotilla.admin.Movement
+	(*ProblemKind)(nil),              // 16: flotilla.admin.ProblemKind
+	(*LookupRequest)(nil),            // 17: flotilla.admin.LookupRequest
+	(*RangeInfo)(nil),                // 18: flotilla.admin.RangeInfo
+	(*LookupReply)(nil),              // 19: flotilla.admin.LookupReply
+	(*ListRangesRequest)(nil),        // 20: flotilla.admin.ListRangesRequest
+	(*ListRangesReply)(nil),          // 21: flotilla.admin.ListRangesReply
+	(*ShowRangeRequest)(nil),         // 22: flotilla.admin.ShowRangeRequest
+	(*ReplicaInfo)(nil),              // 23: flotilla.admin.ReplicaInfo
+	(*ShowRangeReply)(nil),           // 24: flotilla.admin.ShowRangeReply
+	(*SplitRangeRequest)(nil),        // 25: flotilla.admin.SplitRangeRequest
+	(*SplitRangeReply)(nil),          // 26: flotilla.admin.SplitRangeReply
+	(*TransferLeaderRequest)(nil),    // 27: flotilla.admin.TransferLeaderRequest
+	(*TransferLeaderReply)(nil),      // 28: flotilla.admin.TransferLeaderReply
+	(*JoinRequest)(nil),              // 29: flotilla.admin.JoinRequest
+	(*JoinReply)(nil),                // 30: flotilla.admin.JoinReply
+	(*TimeRequest)(nil),              // 31: flotilla.admin.TimeRequest
+	(*TimeReply)(nil),                // 32: flotilla.admin.TimeReply
+	(*AllocateRangeIDsRequest)(nil),  // 33: flotilla.admin.AllocateRangeIDsRequest
+	(*AllocateRangeIDsReply)(nil),    // 34: flotilla.admin.AllocateRangeIDsReply
+	(*SetStandingRequest)(nil),       // 35: flotilla.admin.SetStandingRequest
+	(*SetStandingReply)(nil),         // 36: flotilla.admin.SetStandingReply
+	(*NodesRequest)(nil),             // 37: flotilla.admin.NodesRequest
+	(*NodeProgress)(nil),             // 38: flotilla.admin.NodeProgress
+	(*NodesReply)(nil),               // 39: flotilla.admin.NodesReply
+	(*OperateRequest)(nil),           // 40: flotilla.admin.OperateRequest
+	(*MergeWith)(nil),                // 41: flotilla.admin.MergeWith
+	(*Relocate)(nil),                 // 42: flotilla.admin.Relocate
+	(*Scatter)(nil),                  // 43: flotilla.admin.Scatter
+	(*TransferTo)(nil),               // 44: flotilla.admin.TransferTo
+	(*OperateReply)(nil),             // 45: flotilla.admin.OperateReply
+	(*ScatterProgress)(nil),          // 46: flotilla.admin.ScatterProgress
+	(*Operator)(nil),                 // 47: flotilla.admin.Operator
+	(*OperatorsRequest)(nil),         // 48: flotilla.admin.OperatorsRequest
+	(*OperatorsReply)(nil),           // 49: flotilla.admin.OperatorsReply
+	(*ExplainRequest)(nil),           // 50: flotilla.admin.ExplainRequest
+	(*ExplainReply)(nil),             // 51: flotilla.admin.ExplainReply
+	(*PauseRequest)(nil),             // 52: flotilla.admin.PauseRequest
+	(*PauseReply)(nil),               // 53: flotilla.admin.PauseReply
+	(*GetRulesRequest)(nil),          // 54: flotilla.admin.GetRulesRequest
+	(*GetRulesReply)(nil),            // 55: flotilla.admin.GetRulesReply
+	(*SetRulesRequest)(nil),          // 56: flotilla.admin.SetRulesRequest
+	(*SetRulesReply)(nil),            // 57: flotilla.admin.SetRulesReply
+	(*HeldRequest)(nil),              // 58: flotilla.admin.HeldRequest
+	(*HeldReply)(nil),                // 59: flotilla.admin.HeldReply
+	(*ContestReply)(nil),             // 60: flotilla.admin.ContestReply
+	(*ClaimRequest)(nil),             // 61: flotilla.admin.ClaimRequest
+	(*ClaimReply)(nil),               // 62: flotilla.admin.ClaimReply
+	(*RangeCopy)(nil),                // 63: flotilla.admin.RangeCopy
+	(*CopiesRequest)(nil),            // 64: flotilla.admin.CopiesRequest
+	(*CopiesReply)(nil),              // 65: flotilla.admin.CopiesReply
+	(*ReadCopyRequest)(nil),          // 66: flotilla.admin.ReadCopyRequest
+	(*CopyIntent)(nil),               // 67: flotilla.admin.CopyIntent
+	(*CopyRow)(nil),                  // 68: flotilla.admin.CopyRow
+	(*ReadCopyReply)(nil),            // 69: flotilla.admin.ReadCopyReply
+	(*SettleRequest)(nil),            // 70: flotilla.admin.SettleRequest
+	(*SettleAbove)(nil),              // 71: flotilla.admin.SettleAbove
+	(*CopyName)(nil),                 // 72: flotilla.admin.CopyName
+	(*SettleReply)(nil),              // 73: flotilla.admin.SettleReply
+	(*RevokedKeysRequest)(nil),       // 74: flotilla.admin.RevokedKeysRequest
+	(*RevokedKeysReply)(nil),         // 75: flotilla.admin.RevokedKeysReply
+	(*metapb.AccessList)(nil),        // 76: flotilla.meta.AccessList
+	(*metapb.AccessGrant)(nil),       // 77: flotilla.meta.AccessGrant
+	(*metapb.AccessToken)(nil),       // 78: flotilla.meta.AccessToken
+	(*metapb.KeyspaceGrant)(nil),     // 79: flotilla.meta.KeyspaceGrant
+	(*metapb.NodeDescriptor)(nil),    // 80: flotilla.meta.NodeDescriptor
+	(metapb.NodeStanding)(0),         // 81: flotilla.meta.NodeStanding
+	(*metapb.Contest)(nil),           // 82: flotilla.meta.Contest
+	(*BackupStatus)(nil),             // 83: flotilla.admin.BackupStatus
+	(*RestoreStatus)(nil),            // 84: flotilla.admin.RestoreStatus
+	(*ModeStatus)(nil),               // 85: flotilla.admin.ModeStatus
+	(*metapb.RangeDescriptor)(nil),   // 86: flotilla.meta.RangeDescriptor
+	(*metapb.RangeStats)(nil),        // 87: flotilla.meta.RangeStats
+	(*metapb.Beginning)(nil),         // 88: flotilla.meta.Beginning
+	(*metapb.PlacementSettings)(nil), // 89: flotilla.meta.PlacementSettings
+	(*metapb.RuleSet)(nil),           // 90: flotilla.meta.RuleSet
+	(*metapb.RangeMode)(nil),         // 91: flotilla.meta.RangeMode
+	(*metapb.NodeReport)(nil),        // 92: flotilla.meta.NodeReport
+	(*metapb.NodeReportReply)(nil),   // 93: flotilla.meta.NodeReportReply
 }
 var file_proto_adminpb_admin_proto_depIdxs = []int32{
-	75, // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
+	76, // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
 	3,  // 1: flotilla.admin.ChangeAccessRequest.changes:type_name -> flotilla.admin.AccessChange
-	76, // 2: flotilla.admin.AccessChange.grant:type_name -> flotilla.meta.AccessGrant
-	76, // 3: flotilla.admin.AccessChange.revoke:type_name -> flotilla.meta.AccessGrant
-	77, // 4: flotilla.admin.AccessChange.add_token:type_name -> flotilla.meta.AccessToken
-	78, // 5: flotilla.admin.AccessChange.grant_keyspace:type_name -> flotilla.meta.KeyspaceGrant
-	78, // 6: flotilla.admin.AccessChange.revoke_keyspace:type_name -> flotilla.meta.KeyspaceGrant
+	77, // 2: flotilla.admin.AccessChange.grant:type_name -> flotilla.meta.AccessGrant
+	77, // 3: flotilla.admin.AccessChange.revoke:type_name -> flotilla.meta.AccessGrant
+	78, // 4: flotilla.admin.AccessChange.add_token:type_name -> flotilla.meta.AccessToken
+	79, // 5: flotilla.admin.AccessChange.grant_keyspace:type_name -> flotilla.meta.KeyspaceGrant
+	79, // 6: flotilla.admin.AccessChange.revoke_keyspace:type_name -> flotilla.meta.KeyspaceGrant
 	9,  // 7: flotilla.admin.NodeSupport.pairs:type_name -> flotilla.admin.SupportPair
-	79, // 8: flotilla.admin.NodeStatus.node:type_name -> flotilla.meta.NodeDescriptor
+	80, // 8: flotilla.admin.NodeStatus.node:type_name -> flotilla.meta.NodeDescriptor
 	10, // 9: flotilla.admin.NodeStatus.support:type_name -> flotilla.admin.NodeSupport
-	80, // 10: flotilla.admin.NodeStatus.standing:type_name -> flotilla.meta.NodeStanding
+	81, // 10: flotilla.admin.NodeStatus.standing:type_name -> flotilla.meta.NodeStanding
 	12, // 11: flotilla.admin.NodeStatus.alarms:type_name -> flotilla.admin.Alarm
 	11, // 12: flotilla.admin.StatusReply.nodes:type_name -> flotilla.admin.NodeStatus
-	81, // 13: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
-	82, // 14: flotilla.admin.StatusReply.backups:type_name -> flotilla.admin.BackupStatus
-	83, // 15: flotilla.admin.StatusReply.restores:type_name -> flotilla.admin.RestoreStatus
-	84, // 16: flotilla.admin.StatusReply.mode:type_name -> flotilla.admin.ModeStatus
-	15, // 17: flotilla.admin.StatusReply.problem_kinds:type_name -> flotilla.admin.ProblemKind
-	14, // 18: flotilla.admin.StatusReply.movements:type_name -> flotilla.admin.Movement
-	85, // 19: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	86, // 20: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
-	17, // 21: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
-	79, // 22: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	17, // 23: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
-	17, // 24: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
-	22, // 25: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
-	85, // 26: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
-	85, // 27: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
-	79, // 28: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
-	87, // 29: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
-	79, // 30: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	85, // 31: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
-	87, // 32: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
-	80, // 33: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
-	37, // 34: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
-	37, // 35: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
-	11, // 36: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
-	37, // 37: flotilla.admin.NodesReply.nodes:type_name -> flotilla.admin.NodeProgress
-	40, // 38: flotilla.admin.OperateRequest.merge:type_name -> flotilla.admin.MergeWith
-	41, // 39: flotilla.admin.OperateRequest.relocate:type_name -> flotilla.admin.Relocate
-	42, // 40: flotilla.admin.OperateRequest.scatter:type_name -> flotilla.admin.Scatter
-	43, // 41: flotilla.admin.OperateRequest.transfer:type_name -> flotilla.admin.TransferTo
-	46, // 42: flotilla.admin.OperateReply.operators:type_name -> flotilla.admin.Operator
-	45, // 43: flotilla.admin.OperateReply.scatter:type_name -> flotilla.admin.ScatterProgress
-	46, // 44: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
-	45, // 45: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
-	17, // 46: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
-	88, // 47: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
-	89, // 48: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	89, // 49: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
-	89, // 50: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	86, // 51: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
-	85, // 52: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
-	17, // 53: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
-	22, // 54: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
-	81, // 55: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
-	90, // 56: flotilla.admin.RangeCopy.mode:type_name -> flotilla.meta.RangeMode
-	62, // 57: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
-	67, // 58: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
-	66, // 59: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
-	71, // 60: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
-	70, // 61: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
-	90, // 62: flotilla.admin.SettleAbove.mode:type_name -> flotilla.meta.RangeMode
-	8,  // 63: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
-	16, // 64: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
-	19, // 65: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
-	21, // 66: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
-	24, // 67: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
-	26, // 68: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
-	34, // 69: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
-	36, // 70: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
-	39, // 71: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
-	47, // 72: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
-	49, // 73: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
-	51, // 74: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
-	53, // 75: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
-	55, // 76: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
-	63, // 77: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
-	65, // 78: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
-	69, // 79: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
-	28, // 80: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
-	91, // 81: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
-	32, // 82: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
-	30, // 83: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
-	57, // 84: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
-	81, // 85: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
-	60, // 86: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
-	0,  // 87: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
-	2,  // 88: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
-	4,  // 89: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
-	73, // 90: flotilla.admin.Revocations.RevokedKeys:input_type -> flotilla.admin.RevokedKeysRequest
-	6,  // 91: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
-	13, // 92: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
-	18, // 93: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
-	20, // 94: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
-	23, // 95: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
-	25, // 96: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
-	27, // 97: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
-	35, // 98: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
-	38, // 99: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
-	44, // 100: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
-	48, // 101: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
-	50, // 102: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
-	52, // 103: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
-	54, // 104: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
-	56, // 105: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
-	64, // 106: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
-	68, // 107: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
-	72, // 108: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
-	29, // 109: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
-	92, // 110: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
-	33, // 111: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
-	31, // 112: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
-	58, // 113: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
-	59, // 114: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
-	61, // 115: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
-	1,  // 116: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
-	1,  // 117: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
-	5,  // 118: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
-	74, // 119: flotilla.admin.Revocations.RevokedKeys:output_type -> flotilla.admin.RevokedKeysReply
-	7,  // 120: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
-	92, // [92:121] is the sub-list for method output_type
-	63, // [63:92] is the sub-list for method input_type
-	63, // [63:63] is the sub-list for extension type_name
-	63, // [63:63] is the sub-list for extension extendee
-	0,  // [0:63] is the sub-list for field type_name
+	82, // 13: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
+	83, // 14: flotilla.admin.StatusReply.backups:type_name -> flotilla.admin.BackupStatus
+	84, // 15: flotilla.admin.StatusReply.restores:type_name -> flotilla.admin.RestoreStatus
+	85, // 16: flotilla.admin.StatusReply.mode:type_name -> flotilla.admin.ModeStatus
+	16, // 17: flotilla.admin.StatusReply.problem_kinds:type_name -> flotilla.admin.ProblemKind
+	15, // 18: flotilla.admin.StatusReply.movements:type_name -> flotilla.admin.Movement
+	14, // 19: flotilla.admin.StatusReply.held_history:type_name -> flotilla.admin.HeldHistory
+	86, // 20: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	87, // 21: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
+	18, // 22: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
+	80, // 23: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	18, // 24: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
+	18, // 25: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
+	23, // 26: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
+	86, // 27: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
+	86, // 28: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
+	80, // 29: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
+	88, // 30: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
+	80, // 31: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	86, // 32: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
+	88, // 33: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
+	81, // 34: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
+	38, // 35: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
+	38, // 36: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
+	11, // 37: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
+	38, // 38: flotilla.admin.NodesReply.nodes:type_name -> flotilla.admin.NodeProgress
+	41, // 39: flotilla.admin.OperateRequest.merge:type_name -> flotilla.admin.MergeWith
+	42, // 40: flotilla.admin.OperateRequest.relocate:type_name -> flotilla.admin.Relocate
+	43, // 41: flotilla.admin.OperateRequest.scatter:type_name -> flotilla.admin.Scatter
+	44, // 42: flotilla.admin.OperateRequest.transfer:type_name -> flotilla.admin.TransferTo
+	47, // 43: flotilla.admin.OperateReply.operators:type_name -> flotilla.admin.Operator
+	46, // 44: flotilla.admin.OperateReply.scatter:type_name -> flotilla.admin.ScatterProgress
+	47, // 45: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
+	46, // 46: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
+	18, // 47: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
+	89, // 48: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
+	90, // 49: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	90, // 50: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
+	90, // 51: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	87, // 52: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
+	86, // 53: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
+	18, // 54: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
+	23, // 55: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
+	82, // 56: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
+	91, // 57: flotilla.admin.RangeCopy.mode:type_name -> flotilla.meta.RangeMode
+	63, // 58: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
+	68, // 59: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
+	67, // 60: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
+	72, // 61: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
+	71, // 62: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
+	91, // 63: flotilla.admin.SettleAbove.mode:type_name -> flotilla.meta.RangeMode
+	8,  // 64: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
+	17, // 65: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
+	20, // 66: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
+	22, // 67: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
+	25, // 68: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
+	27, // 69: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
+	35, // 70: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
+	37, // 71: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
+	40, // 72: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
+	48, // 73: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
+	50, // 74: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
+	52, // 75: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
+	54, // 76: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
+	56, // 77: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
+	64, // 78: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
+	66, // 79: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
+	70, // 80: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
+	29, // 81: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
+	92, // 82: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
+	33, // 83: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
+	31, // 84: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
+	58, // 85: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
+	82, // 86: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
+	61, // 87: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
+	0,  // 88: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
+	2,  // 89: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
+	4,  // 90: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
+	74, // 91: flotilla.admin.Revocations.RevokedKeys:input_type -> flotilla.admin.RevokedKeysRequest
+	6,  // 92: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
+	13, // 93: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
+	19, // 94: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
+	21, // 95: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
+	24, // 96: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
+	26, // 97: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
+	28, // 98: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
+	36, // 99: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
+	39, // 100: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
+	45, // 101: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
+	49, // 102: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
+	51, // 103: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
+	53, // 104: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
+	55, // 105: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
+	57, // 106: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
+	65, // 107: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
+	69, // 108: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
+	73, // 109: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
+	30, // 110: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
+	93, // 111: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
+	34, // 112: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
+	32, // 113: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
+	59, // 114: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
+	60, // 115: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
+	62, // 116: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
+	1,  // 117: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
+	1,  // 118: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
+	5,  // 119: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
+	75, // 120: flotilla.admin.Revocations.RevokedKeys:output_type -> flotilla.admin.RevokedKeysReply
+	7,  // 121: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
+	93, // [93:122] is the sub-list for method output_type
+	64, // [64:93] is the sub-list for method input_type
+	64, // [64:64] is the sub-list for extension type_name
+	64, // [64:64] is the sub-list for extension extendee
+	0,  // [0:64] is the sub-list for field type_name
 }
 
 func init() { file_proto_adminpb_admin_proto_init() }
@@ -6329,8 +6408,8 @@ func file_proto_adminpb_admin_proto_init() {
 		(*AccessChange_GrantKeyspace)(nil),
 		(*AccessChange_RevokeKeyspace)(nil),
 	}
-	file_proto_adminpb_admin_proto_msgTypes[24].OneofWrappers = []any{}
-	file_proto_adminpb_admin_proto_msgTypes[39].OneofWrappers = []any{
+	file_proto_adminpb_admin_proto_msgTypes[25].OneofWrappers = []any{}
+	file_proto_adminpb_admin_proto_msgTypes[40].OneofWrappers = []any{
 		(*OperateRequest_Merge)(nil),
 		(*OperateRequest_Relocate)(nil),
 		(*OperateRequest_Scatter)(nil),
@@ -6342,7 +6421,7 @@ func file_proto_adminpb_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_adminpb_admin_proto_rawDesc), len(file_proto_adminpb_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   75,
+			NumMessages:   76,
 			NumExtensions: 0,
 			NumServices:   7,
 		},

@@ -1593,6 +1593,7 @@ type NodeReport struct {
 	UnfitToLead     bool         `protobuf:"varint,22,opt,name=unfit_to_lead,json=unfitToLead,proto3" json:"unfit_to_lead,omitempty"`           // an alarm requires that its leaders move to other nodes
 	WantsVersion    uint64       `protobuf:"varint,30,opt,name=wants_version,json=wantsVersion,proto3" json:"wants_version,omitempty"`          // like needs_version, but for work that must not end a rollback
 	QueuesSnapshots bool         `protobuf:"varint,31,opt,name=queues_snapshots,json=queuesSnapshots,proto3" json:"queues_snapshots,omitempty"` // senders wait for a free slot, instead of being refused
+	Holds           []*ScanHold  `protobuf:"bytes,32,rep,name=holds,proto3" json:"holds,omitempty"`                                             // held_instant is their minimum
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1781,6 +1782,74 @@ func (x *NodeReport) GetQueuesSnapshots() bool {
 	return false
 }
 
+func (x *NodeReport) GetHolds() []*ScanHold {
+	if x != nil {
+		return x.Holds
+	}
+	return nil
+}
+
+// ScanHold is the history that a long scan needs: the versions of a span from a timestamp on.
+type ScanHold struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Start         []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"` // internal keys
+	End           []byte                 `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`     // exclusive; empty: no upper bound
+	Timestamp     uint64                 `protobuf:"varint,3,opt,name=timestamp,proto3" json:"timestamp,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ScanHold) Reset() {
+	*x = ScanHold{}
+	mi := &file_proto_metapb_meta_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScanHold) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScanHold) ProtoMessage() {}
+
+func (x *ScanHold) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_metapb_meta_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScanHold.ProtoReflect.Descriptor instead.
+func (*ScanHold) Descriptor() ([]byte, []int) {
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *ScanHold) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *ScanHold) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *ScanHold) GetTimestamp() uint64 {
+	if x != nil {
+		return x.Timestamp
+	}
+	return 0
+}
+
 // Session is the record that a client stores for its session.
 type Session struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1793,7 +1862,7 @@ type Session struct {
 
 func (x *Session) Reset() {
 	*x = Session{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[15]
+	mi := &file_proto_metapb_meta_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1805,7 +1874,7 @@ func (x *Session) String() string {
 func (*Session) ProtoMessage() {}
 
 func (x *Session) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[15]
+	mi := &file_proto_metapb_meta_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1818,7 +1887,7 @@ func (x *Session) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Session.ProtoReflect.Descriptor instead.
 func (*Session) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{15}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Session) GetTtlMillis() uint64 {
@@ -1860,15 +1929,16 @@ type NodeReportReply struct {
 	Access      *AccessList `protobuf:"bytes,11,opt,name=access,proto3" json:"access,omitempty"` // absent if the node's list is current
 	// The oldest backup checkpoint that holds back garbage collection, or 0. Absent if the driver
 	// has not read the backup records yet.
-	BackupCheckpoint *uint64 `protobuf:"varint,12,opt,name=backup_checkpoint,json=backupCheckpoint,proto3,oneof" json:"backup_checkpoint,omitempty"`
-	Offline          bool    `protobuf:"varint,13,opt,name=offline,proto3" json:"offline,omitempty"` // the cluster's mode; valid only together with backup_checkpoint
+	BackupCheckpoint *uint64     `protobuf:"varint,12,opt,name=backup_checkpoint,json=backupCheckpoint,proto3,oneof" json:"backup_checkpoint,omitempty"`
+	Offline          bool        `protobuf:"varint,13,opt,name=offline,proto3" json:"offline,omitempty"` // the cluster's mode; valid only together with backup_checkpoint
+	Holds            []*ScanHold `protobuf:"bytes,14,rep,name=holds,proto3" json:"holds,omitempty"`      // of all nodes; held_instant is their minimum
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
 
 func (x *NodeReportReply) Reset() {
 	*x = NodeReportReply{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[16]
+	mi := &file_proto_metapb_meta_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1880,7 +1950,7 @@ func (x *NodeReportReply) String() string {
 func (*NodeReportReply) ProtoMessage() {}
 
 func (x *NodeReportReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[16]
+	mi := &file_proto_metapb_meta_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1893,7 +1963,7 @@ func (x *NodeReportReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeReportReply.ProtoReflect.Descriptor instead.
 func (*NodeReportReply) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{16}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *NodeReportReply) GetWantFull() bool {
@@ -1980,6 +2050,13 @@ func (x *NodeReportReply) GetOffline() bool {
 	return false
 }
 
+func (x *NodeReportReply) GetHolds() []*ScanHold {
+	if x != nil {
+		return x.Holds
+	}
+	return nil
+}
+
 // AccessList holds the permissions of all users. It is stored in the system range and on every
 // node.
 type AccessList struct {
@@ -1992,7 +2069,7 @@ type AccessList struct {
 
 func (x *AccessList) Reset() {
 	*x = AccessList{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[17]
+	mi := &file_proto_metapb_meta_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2004,7 +2081,7 @@ func (x *AccessList) String() string {
 func (*AccessList) ProtoMessage() {}
 
 func (x *AccessList) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[17]
+	mi := &file_proto_metapb_meta_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2017,7 +2094,7 @@ func (x *AccessList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessList.ProtoReflect.Descriptor instead.
 func (*AccessList) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{17}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *AccessList) GetVersion() uint64 {
@@ -2048,7 +2125,7 @@ type AccessEntry struct {
 
 func (x *AccessEntry) Reset() {
 	*x = AccessEntry{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[18]
+	mi := &file_proto_metapb_meta_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2060,7 +2137,7 @@ func (x *AccessEntry) String() string {
 func (*AccessEntry) ProtoMessage() {}
 
 func (x *AccessEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[18]
+	mi := &file_proto_metapb_meta_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2073,7 +2150,7 @@ func (x *AccessEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessEntry.ProtoReflect.Descriptor instead.
 func (*AccessEntry) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{18}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *AccessEntry) GetName() string {
@@ -2121,7 +2198,7 @@ type AccessGrant struct {
 
 func (x *AccessGrant) Reset() {
 	*x = AccessGrant{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[19]
+	mi := &file_proto_metapb_meta_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2133,7 +2210,7 @@ func (x *AccessGrant) String() string {
 func (*AccessGrant) ProtoMessage() {}
 
 func (x *AccessGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[19]
+	mi := &file_proto_metapb_meta_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2146,7 +2223,7 @@ func (x *AccessGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessGrant.ProtoReflect.Descriptor instead.
 func (*AccessGrant) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{19}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *AccessGrant) GetPrefix() []byte {
@@ -2173,7 +2250,7 @@ type KeyspaceGrant struct {
 
 func (x *KeyspaceGrant) Reset() {
 	*x = KeyspaceGrant{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[20]
+	mi := &file_proto_metapb_meta_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2185,7 +2262,7 @@ func (x *KeyspaceGrant) String() string {
 func (*KeyspaceGrant) ProtoMessage() {}
 
 func (x *KeyspaceGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[20]
+	mi := &file_proto_metapb_meta_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2198,7 +2275,7 @@ func (x *KeyspaceGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceGrant.ProtoReflect.Descriptor instead.
 func (*KeyspaceGrant) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{20}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *KeyspaceGrant) GetKeyspace() string {
@@ -2225,7 +2302,7 @@ type AccessToken struct {
 
 func (x *AccessToken) Reset() {
 	*x = AccessToken{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[21]
+	mi := &file_proto_metapb_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2237,7 +2314,7 @@ func (x *AccessToken) String() string {
 func (*AccessToken) ProtoMessage() {}
 
 func (x *AccessToken) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[21]
+	mi := &file_proto_metapb_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2250,7 +2327,7 @@ func (x *AccessToken) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessToken.ProtoReflect.Descriptor instead.
 func (*AccessToken) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{21}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *AccessToken) GetHash() []byte {
@@ -2288,7 +2365,7 @@ type Order struct {
 
 func (x *Order) Reset() {
 	*x = Order{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[22]
+	mi := &file_proto_metapb_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2300,7 +2377,7 @@ func (x *Order) String() string {
 func (*Order) ProtoMessage() {}
 
 func (x *Order) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[22]
+	mi := &file_proto_metapb_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2313,7 +2390,7 @@ func (x *Order) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Order.ProtoReflect.Descriptor instead.
 func (*Order) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{22}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Order) GetRangeId() uint64 {
@@ -2406,7 +2483,7 @@ type Rule struct {
 
 func (x *Rule) Reset() {
 	*x = Rule{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[23]
+	mi := &file_proto_metapb_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2418,7 +2495,7 @@ func (x *Rule) String() string {
 func (*Rule) ProtoMessage() {}
 
 func (x *Rule) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[23]
+	mi := &file_proto_metapb_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2431,7 +2508,7 @@ func (x *Rule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rule.ProtoReflect.Descriptor instead.
 func (*Rule) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{23}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Rule) GetName() string {
@@ -2518,7 +2595,7 @@ type KeyspaceSettings struct {
 
 func (x *KeyspaceSettings) Reset() {
 	*x = KeyspaceSettings{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[24]
+	mi := &file_proto_metapb_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2530,7 +2607,7 @@ func (x *KeyspaceSettings) String() string {
 func (*KeyspaceSettings) ProtoMessage() {}
 
 func (x *KeyspaceSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[24]
+	mi := &file_proto_metapb_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2543,7 +2620,7 @@ func (x *KeyspaceSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceSettings.ProtoReflect.Descriptor instead.
 func (*KeyspaceSettings) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{24}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *KeyspaceSettings) GetQuotaBytes() int64 {
@@ -2621,7 +2698,7 @@ type RuleSet struct {
 
 func (x *RuleSet) Reset() {
 	*x = RuleSet{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[25]
+	mi := &file_proto_metapb_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2633,7 +2710,7 @@ func (x *RuleSet) String() string {
 func (*RuleSet) ProtoMessage() {}
 
 func (x *RuleSet) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[25]
+	mi := &file_proto_metapb_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2646,7 +2723,7 @@ func (x *RuleSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RuleSet.ProtoReflect.Descriptor instead.
 func (*RuleSet) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{25}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RuleSet) GetVersion() uint64 {
@@ -2674,7 +2751,7 @@ type PlacementSettings struct {
 
 func (x *PlacementSettings) Reset() {
 	*x = PlacementSettings{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[26]
+	mi := &file_proto_metapb_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2686,7 +2763,7 @@ func (x *PlacementSettings) String() string {
 func (*PlacementSettings) ProtoMessage() {}
 
 func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[26]
+	mi := &file_proto_metapb_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2699,7 +2776,7 @@ func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementSettings.ProtoReflect.Descriptor instead.
 func (*PlacementSettings) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{26}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PlacementSettings) GetPaused() bool {
@@ -2743,7 +2820,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[27]
+	mi := &file_proto_metapb_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2755,7 +2832,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[27]
+	mi := &file_proto_metapb_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2768,7 +2845,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{27}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Hello) GetProtocolMin() uint32 {
@@ -2867,7 +2944,7 @@ type Beginning struct {
 
 func (x *Beginning) Reset() {
 	*x = Beginning{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[28]
+	mi := &file_proto_metapb_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2879,7 +2956,7 @@ func (x *Beginning) String() string {
 func (*Beginning) ProtoMessage() {}
 
 func (x *Beginning) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[28]
+	mi := &file_proto_metapb_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2892,7 +2969,7 @@ func (x *Beginning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Beginning.ProtoReflect.Descriptor instead.
 func (*Beginning) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{28}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Beginning) GetLife() uint64 {
@@ -2939,7 +3016,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[29]
+	mi := &file_proto_metapb_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2951,7 +3028,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[29]
+	mi := &file_proto_metapb_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2964,7 +3041,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{29}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SnapshotHeader) GetRangeId() uint64 {
@@ -3178,7 +3255,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"ReplicaLag\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\"\x91\x06\n" +
+	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\"\xc0\x06\n" +
 	"\n" +
 	"NodeReport\x121\n" +
 	"\x04node\x18\x01 \x01(\v2\x1d.flotilla.meta.NodeDescriptorR\x04node\x12\x12\n" +
@@ -3207,13 +3284,18 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x0eaccess_version\x18\x15 \x01(\x04H\x00R\raccessVersion\x88\x01\x01\x12\"\n" +
 	"\runfit_to_lead\x18\x16 \x01(\bR\vunfitToLead\x12#\n" +
 	"\rwants_version\x18\x1e \x01(\x04R\fwantsVersion\x12)\n" +
-	"\x10queues_snapshots\x18\x1f \x01(\bR\x0fqueuesSnapshotsB\x11\n" +
-	"\x0f_access_version\"V\n" +
+	"\x10queues_snapshots\x18\x1f \x01(\bR\x0fqueuesSnapshots\x12-\n" +
+	"\x05holds\x18  \x03(\v2\x17.flotilla.meta.ScanHoldR\x05holdsB\x11\n" +
+	"\x0f_access_version\"P\n" +
+	"\bScanHold\x12\x14\n" +
+	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\x12\x1c\n" +
+	"\ttimestamp\x18\x03 \x01(\x04R\ttimestamp\"V\n" +
 	"\aSession\x12\x1d\n" +
 	"\n" +
 	"ttl_millis\x18\x01 \x01(\x04R\tttlMillis\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
-	"\aprocess\x18\x03 \x01(\tR\aprocess\"\xd0\x04\n" +
+	"\aprocess\x18\x03 \x01(\tR\aprocess\"\xff\x04\n" +
 	"\x0fNodeReportReply\x12\x1b\n" +
 	"\twant_full\x18\x01 \x01(\bR\bwantFull\x12,\n" +
 	"\x06orders\x18\x02 \x03(\v2\x14.flotilla.meta.OrderR\x06orders\x123\n" +
@@ -3227,7 +3309,8 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	" \x01(\x04R\vheldInstant\x121\n" +
 	"\x06access\x18\v \x01(\v2\x19.flotilla.meta.AccessListR\x06access\x120\n" +
 	"\x11backup_checkpoint\x18\f \x01(\x04H\x01R\x10backupCheckpoint\x88\x01\x01\x12\x18\n" +
-	"\aoffline\x18\r \x01(\bR\aofflineB\v\n" +
+	"\aoffline\x18\r \x01(\bR\aoffline\x12-\n" +
+	"\x05holds\x18\x0e \x03(\v2\x17.flotilla.meta.ScanHoldR\x05holdsB\v\n" +
 	"\t_standingB\x14\n" +
 	"\x12_backup_checkpoint\"\\\n" +
 	"\n" +
@@ -3378,7 +3461,7 @@ func file_proto_metapb_meta_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_proto_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_proto_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_proto_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),          // 0: flotilla.meta.ReplicaRole
 	(MergePhase)(0),           // 1: flotilla.meta.MergePhase
@@ -3400,21 +3483,22 @@ var file_proto_metapb_meta_proto_goTypes = []any{
 	(*RangeFact)(nil),         // 17: flotilla.meta.RangeFact
 	(*ReplicaLag)(nil),        // 18: flotilla.meta.ReplicaLag
 	(*NodeReport)(nil),        // 19: flotilla.meta.NodeReport
-	(*Session)(nil),           // 20: flotilla.meta.Session
-	(*NodeReportReply)(nil),   // 21: flotilla.meta.NodeReportReply
-	(*AccessList)(nil),        // 22: flotilla.meta.AccessList
-	(*AccessEntry)(nil),       // 23: flotilla.meta.AccessEntry
-	(*AccessGrant)(nil),       // 24: flotilla.meta.AccessGrant
-	(*KeyspaceGrant)(nil),     // 25: flotilla.meta.KeyspaceGrant
-	(*AccessToken)(nil),       // 26: flotilla.meta.AccessToken
-	(*Order)(nil),             // 27: flotilla.meta.Order
-	(*Rule)(nil),              // 28: flotilla.meta.Rule
-	(*KeyspaceSettings)(nil),  // 29: flotilla.meta.KeyspaceSettings
-	(*RuleSet)(nil),           // 30: flotilla.meta.RuleSet
-	(*PlacementSettings)(nil), // 31: flotilla.meta.PlacementSettings
-	(*Hello)(nil),             // 32: flotilla.meta.Hello
-	(*Beginning)(nil),         // 33: flotilla.meta.Beginning
-	(*SnapshotHeader)(nil),    // 34: flotilla.meta.SnapshotHeader
+	(*ScanHold)(nil),          // 20: flotilla.meta.ScanHold
+	(*Session)(nil),           // 21: flotilla.meta.Session
+	(*NodeReportReply)(nil),   // 22: flotilla.meta.NodeReportReply
+	(*AccessList)(nil),        // 23: flotilla.meta.AccessList
+	(*AccessEntry)(nil),       // 24: flotilla.meta.AccessEntry
+	(*AccessGrant)(nil),       // 25: flotilla.meta.AccessGrant
+	(*KeyspaceGrant)(nil),     // 26: flotilla.meta.KeyspaceGrant
+	(*AccessToken)(nil),       // 27: flotilla.meta.AccessToken
+	(*Order)(nil),             // 28: flotilla.meta.Order
+	(*Rule)(nil),              // 29: flotilla.meta.Rule
+	(*KeyspaceSettings)(nil),  // 30: flotilla.meta.KeyspaceSettings
+	(*RuleSet)(nil),           // 31: flotilla.meta.RuleSet
+	(*PlacementSettings)(nil), // 32: flotilla.meta.PlacementSettings
+	(*Hello)(nil),             // 33: flotilla.meta.Hello
+	(*Beginning)(nil),         // 34: flotilla.meta.Beginning
+	(*SnapshotHeader)(nil),    // 35: flotilla.meta.SnapshotHeader
 }
 var file_proto_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: flotilla.meta.Replica.role:type_name -> flotilla.meta.ReplicaRole
@@ -3434,27 +3518,29 @@ var file_proto_metapb_meta_proto_depIdxs = []int32{
 	18, // 14: flotilla.meta.RangeFact.behind:type_name -> flotilla.meta.ReplicaLag
 	16, // 15: flotilla.meta.NodeReport.node:type_name -> flotilla.meta.NodeDescriptor
 	17, // 16: flotilla.meta.NodeReport.facts:type_name -> flotilla.meta.RangeFact
-	33, // 17: flotilla.meta.NodeReport.beginnings:type_name -> flotilla.meta.Beginning
-	27, // 18: flotilla.meta.NodeReportReply.orders:type_name -> flotilla.meta.Order
-	16, // 19: flotilla.meta.NodeReportReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	6,  // 20: flotilla.meta.NodeReportReply.system_range:type_name -> flotilla.meta.RangeDescriptor
-	4,  // 21: flotilla.meta.NodeReportReply.standing:type_name -> flotilla.meta.NodeStanding
-	22, // 22: flotilla.meta.NodeReportReply.access:type_name -> flotilla.meta.AccessList
-	23, // 23: flotilla.meta.AccessList.entries:type_name -> flotilla.meta.AccessEntry
-	24, // 24: flotilla.meta.AccessEntry.grants:type_name -> flotilla.meta.AccessGrant
-	26, // 25: flotilla.meta.AccessEntry.tokens:type_name -> flotilla.meta.AccessToken
-	25, // 26: flotilla.meta.AccessEntry.keyspaces:type_name -> flotilla.meta.KeyspaceGrant
-	3,  // 27: flotilla.meta.Order.kind:type_name -> flotilla.meta.OrderKind
-	28, // 28: flotilla.meta.RuleSet.rules:type_name -> flotilla.meta.Rule
-	33, // 29: flotilla.meta.Hello.beginnings:type_name -> flotilla.meta.Beginning
-	6,  // 30: flotilla.meta.SnapshotHeader.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	13, // 31: flotilla.meta.SnapshotHeader.applied:type_name -> flotilla.meta.AppliedState
-	8,  // 32: flotilla.meta.SnapshotHeader.terms:type_name -> flotilla.meta.TermStart
-	33, // [33:33] is the sub-list for method output_type
-	33, // [33:33] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	34, // 17: flotilla.meta.NodeReport.beginnings:type_name -> flotilla.meta.Beginning
+	20, // 18: flotilla.meta.NodeReport.holds:type_name -> flotilla.meta.ScanHold
+	28, // 19: flotilla.meta.NodeReportReply.orders:type_name -> flotilla.meta.Order
+	16, // 20: flotilla.meta.NodeReportReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	6,  // 21: flotilla.meta.NodeReportReply.system_range:type_name -> flotilla.meta.RangeDescriptor
+	4,  // 22: flotilla.meta.NodeReportReply.standing:type_name -> flotilla.meta.NodeStanding
+	23, // 23: flotilla.meta.NodeReportReply.access:type_name -> flotilla.meta.AccessList
+	20, // 24: flotilla.meta.NodeReportReply.holds:type_name -> flotilla.meta.ScanHold
+	24, // 25: flotilla.meta.AccessList.entries:type_name -> flotilla.meta.AccessEntry
+	25, // 26: flotilla.meta.AccessEntry.grants:type_name -> flotilla.meta.AccessGrant
+	27, // 27: flotilla.meta.AccessEntry.tokens:type_name -> flotilla.meta.AccessToken
+	26, // 28: flotilla.meta.AccessEntry.keyspaces:type_name -> flotilla.meta.KeyspaceGrant
+	3,  // 29: flotilla.meta.Order.kind:type_name -> flotilla.meta.OrderKind
+	29, // 30: flotilla.meta.RuleSet.rules:type_name -> flotilla.meta.Rule
+	34, // 31: flotilla.meta.Hello.beginnings:type_name -> flotilla.meta.Beginning
+	6,  // 32: flotilla.meta.SnapshotHeader.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	13, // 33: flotilla.meta.SnapshotHeader.applied:type_name -> flotilla.meta.AppliedState
+	8,  // 34: flotilla.meta.SnapshotHeader.terms:type_name -> flotilla.meta.TermStart
+	35, // [35:35] is the sub-list for method output_type
+	35, // [35:35] is the sub-list for method input_type
+	35, // [35:35] is the sub-list for extension type_name
+	35, // [35:35] is the sub-list for extension extendee
+	0,  // [0:35] is the sub-list for field type_name
 }
 
 func init() { file_proto_metapb_meta_proto_init() }
@@ -3463,15 +3549,15 @@ func file_proto_metapb_meta_proto_init() {
 		return
 	}
 	file_proto_metapb_meta_proto_msgTypes[14].OneofWrappers = []any{}
-	file_proto_metapb_meta_proto_msgTypes[16].OneofWrappers = []any{}
-	file_proto_metapb_meta_proto_msgTypes[24].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[17].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[25].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_metapb_meta_proto_rawDesc), len(file_proto_metapb_meta_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   30,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

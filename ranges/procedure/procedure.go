@@ -75,9 +75,12 @@ type Result struct {
 type Procedure interface {
 	// Reads returns the keys that Run is known to read, so that they can be prefetched.
 	Reads() [][]byte
-	// Scans reports whether Run may scan. If so, it runs exclusively, after all earlier procedures
-	// have finished.
+	// Scans reports whether Run may scan. If it then reads much, its result is discarded, and it
+	// runs again exclusively: after all earlier procedures have finished.
 	Scans() bool
+	// Exclusive reports whether it always runs exclusively. It must if Run uses Rows.Past, or has
+	// any effect besides its result.
+	Exclusive() bool
 	// Requires returns the cluster version that the procedure needs beyond keyspaces, or 0.
 	Requires() version.Cluster
 	Run(Rows) Result

@@ -1,14 +1,14 @@
 // Package protect implements protected timestamps, which hold back garbage collection (GC) for
-// scans that run longer than the GC window, and for backups (backup.go). A protected timestamp
-// applies to every range, including ranges that a scan has not reached yet, whichever node leads
-// them.
+// scans that run longer than the GC window, and for backups (backup.go). A scan protects every
+// range that overlaps its span, including ranges that it has not reached yet, whichever node leads
+// them. A read that names no span (kv.Request.HeldSpan) protects all ranges.
 //
-// Protection is implicit and has no owner. Each node tracks the oldest timestamp at which it served
-// a scan page within the last window, reports it to the placement driver, and receives the
-// cluster-wide minimum in return. Leaders collect only below that minimum. A scan's window
-// therefore counts from its latest page, and protection lapses when the scan stops reading. This
-// works for clients of any version; newer clients also read a key periodically while their caller
-// pauses.
+// Protection is implicit and has no owner. Each node tracks the spans and timestamps of the scan
+// pages that it served within the last window, reports them to the placement driver, and receives
+// those of all nodes in return. Leaders collect only below the ones that overlap their range. A
+// scan's window therefore counts from its latest page, and protection lapses when the scan stops
+// reading. This works for clients of any version; newer clients also read a key periodically while
+// their caller pauses.
 //
 // Protection is best effort. Reads do not depend on it for correctness, because every read is
 // checked against the GC threshold. If protection fails (a leader runs the first release, or a node
@@ -26,6 +26,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
 const (
@@ -34,42 +35,43 @@ const (
 	// A scan is recorded only once it is older than 1/minAgeDivisor of a window, so that short
 	// scans cost nothing.
 	minAgeDivisor = 4
-	// remoteSteps is how many steps a cluster-wide minimum stays valid. After the placement driver
+	// remoteSteps is how many steps the holds of other nodes stay valid. After the placement driver
 	// moves to another node, it needs that long to collect reports from all nodes.
 	remoteSteps = 2
+	// maxHolds limits the spans of one step, and of one report. Further ones share a wider span.
+	maxHolds = 64
 )
 
-// oldestByStep records the oldest timestamp seen in each recent time step.
-type oldestByStep struct {
+// holdsByStep records the holds seen in each recent time step.
+type holdsByStep struct {
 	mu   sync.Mutex
 	list [stepsPerWindow + 2]stepEntry // ring buffer indexed by step number
 }
 
 type stepEntry struct {
-	step   int64
-	oldest hlc.Timestamp
+	step  int64
+	holds []*metapb.ScanHold
 }
 
-func (i *oldestByStep) note(ts hlc.Timestamp, step int64) {
+func (i *holdsByStep) note(h *metapb.ScanHold, step int64) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	e := &i.list[step%int64(len(i.list))]
-	if e.step != step || e.oldest == 0 {
-		*e = stepEntry{step, ts}
+	if e.step != step {
+		*e = stepEntry{step: step}
 	}
-	e.oldest = min(e.oldest, ts)
+	e.holds = metapb.AddScanHold(e.holds, h, maxHolds)
 }
 
-// since returns the oldest timestamp recorded in step or later, or 0.
-func (i *oldestByStep) since(step int64) (oldest hlc.Timestamp) {
+// since visits the holds that were recorded in step or later.
+func (i *holdsByStep) since(step int64, visit func(*metapb.ScanHold)) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	for _, e := range i.list {
-		if e.oldest != 0 && e.step >= step && (oldest == 0 || e.oldest < oldest) {
-			oldest = e.oldest
+		for j := 0; e.step >= step && j < len(e.holds); j++ {
+			visit(e.holds[j])
 		}
 	}
-	return oldest
 }
 
 // Tracker records the read timestamps of long-running scans, both on this node and across the
@@ -77,7 +79,7 @@ func (i *oldestByStep) since(step int64) (oldest hlc.Timestamp) {
 type Tracker struct {
 	clock         hlc.Clock
 	window, limit int64 // milliseconds
-	local, remote oldestByStep
+	local, remote holdsByStep
 	backup        backupCheckpoint
 }
 
@@ -92,36 +94,45 @@ func (t *Tracker) now() (wall, step int64) {
 	return wall, wall / max(t.window/stepsPerWindow, 1)
 }
 
-// RecordScan records that this node served a scan page at ts.
-func (t *Tracker) RecordScan(ts hlc.Timestamp) {
+// RecordScan records that this node served a page at ts, for a scan that needs [start, end).
+// Empty bounds stand for all keys.
+func (t *Tracker) RecordScan(start, end []byte, ts hlc.Timestamp) {
 	wall, step := t.now()
 	if age := wall - ts.Wall(); age >= t.window/minAgeDivisor && age <= t.limit {
-		t.local.note(ts, step)
+		t.local.note(metapb.NewScanHold(start, end, uint64(ts)), step)
 	}
 }
 
-// RecordRemote records the minimum of OldestLocal over all nodes. It ignores 0.
-func (t *Tracker) RecordRemote(ts hlc.Timestamp) {
-	if ts != 0 {
-		_, step := t.now()
-		t.remote.note(ts, step)
-	}
-}
-
-// OldestLocal returns the oldest scan timestamp recorded on this node in the last window, or 0.
-func (t *Tracker) OldestLocal() hlc.Timestamp {
+// RecordRemote records the results of Local on all nodes.
+func (t *Tracker) RecordRemote(holds []*metapb.ScanHold) {
 	_, step := t.now()
-	return t.local.since(step - stepsPerWindow)
+	for _, h := range holds {
+		t.remote.note(h, step)
+	}
 }
 
-// Oldest returns the timestamp that garbage collection must not pass for the sake of scans, or 0.
-func (t *Tracker) Oldest() hlc.Timestamp {
+// Local returns the holds that were recorded on this node in the last window.
+func (t *Tracker) Local() (holds []*metapb.ScanHold) {
+	_, step := t.now()
+	t.local.since(step-stepsPerWindow, func(h *metapb.ScanHold) {
+		holds = metapb.AddScanHold(holds, h, maxHolds)
+	})
+	return holds
+}
+
+// Oldest returns the timestamp that the garbage collection of [start, end) must not pass for the
+// sake of scans, or 0.
+func (t *Tracker) Oldest(start, end []byte) hlc.Timestamp {
 	wall, step := t.now()
-	oldest := t.local.since(step - stepsPerWindow)
-	if remote := t.remote.since(step - remoteSteps); oldest == 0 || remote != 0 && remote < oldest {
-		oldest = remote
+	oldest := hlc.MaxTimestamp
+	lower := func(h *metapb.ScanHold) {
+		if h.Overlaps(start, end) {
+			oldest = min(oldest, hlc.Timestamp(h.Timestamp))
+		}
 	}
-	if oldest == 0 {
+	t.local.since(step-stepsPerWindow, lower)
+	t.remote.since(step-remoteSteps, lower)
+	if oldest == hlc.MaxTimestamp {
 		return 0
 	}
 	return max(oldest, hlc.New(max(wall-t.limit, 0), 0))

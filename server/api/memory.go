@@ -25,11 +25,16 @@ type meteredEnv struct {
 	fetched int
 	// grouping makes DoAll refuse several values that exceed maxGroupBytes together.
 	grouping bool
+	// held, if set, limits the history that scans hold; see call.holdOwnSpan.
+	held kv.Check
 }
 
 func (e *meteredEnv) Do(ctx context.Context, r *kv.Request) (resp kv.Response, cause error) {
 	if r.Verb != kv.VerbGet && r.Verb != kv.VerbScan {
 		return e.Env.Do(ctx, r)
+	}
+	if r.Verb == kv.VerbScan && e.held.End != nil {
+		r.SetHeldSpan(e.held.Key, e.held.End)
 	}
 	size, err := e.claim.Fetch(ctx, 0, func(limit uint32) (*kv.Response, error) {
 		r.ResponseLimit = limit

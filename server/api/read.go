@@ -59,6 +59,9 @@ func (c *call) read(r *apipb.ReadRequest) (*apipb.ReadResponse, error) {
 	if len(r.Keys) == 1 && parts == 1 {
 		return c.get(r, from.snapshot)
 	}
+	if r.Cursor != "" {
+		c.holdOwnSpan(r)
+	}
 	var p page
 	group := 1
 	if len(r.Keys) > 1 && from.index == 0 {
@@ -119,6 +122,24 @@ func (c *call) checkRead(r *apipb.ReadRequest) error {
 		c.noteKey(checks[i].Key[1:], false)
 	}
 	return err
+}
+
+// holdOwnSpan makes a page of a read hold only the history from its lowest key to its highest. A
+// read without a cursor holds all keys, which is how clients keep a snapshot for later reads.
+func (c *call) holdOwnSpan(r *apipb.ReadRequest) {
+	checks, _ := checksOf(r.Keys, r.Spans) // checkRead has accepted them
+	held := &c.env.held
+	for _, check := range checks {
+		if len(check.End) == 0 {
+			check.End = slices.Concat(check.Key, []byte{0})
+		}
+		if held.End == nil || bytes.Compare(check.Key, held.Key) < 0 {
+			held.Key = check.Key
+		}
+		if bytes.Compare(check.End, held.End) > 0 {
+			held.End = check.End
+		}
+	}
 }
 
 func (p *page) fill(env *meteredEnv, rd reader, group int) error {

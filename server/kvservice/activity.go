@@ -95,7 +95,7 @@ func (p *pending) withStages(r *kv.Response, now time.Duration) *kv.Response {
 		return r
 	}
 	out := *r // the response may be shared with other requests
-	out.Message = p.trace.Times(p.began, now, p.request.Verb.Reads()).Report(p.trace.Range)
+	out.Message = p.trace.Report(p.trace.Times(p.began, now, p.request.Verb.Reads()))
 	return &out
 }
 
@@ -135,7 +135,7 @@ func (p *pending) logSlow(r *kv.Response, o *activity.Operation, now time.Durati
 	s := activity.SlowRequest{
 		Operation: o, Client: c.client, User: c.caller.Name(), Range: p.trace.Range,
 		Result: r.Code.String(), Failed: failed(r.Code),
-		Times: p.trace.Times(p.began, now, req.Verb.Reads()),
+		Times: p.trace.Times(p.began, now, req.Verb.Reads()), DeletedKeys: p.trace.DeletedKeys(),
 	}
 	if c.ctx.Err() != nil && !s.Failed {
 		s.Result, s.Failed = "client gone", true

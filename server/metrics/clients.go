@@ -27,6 +27,7 @@ func (e Emitter) Ranges(t ranges.Counters) {
 	e.Counter("keys_expired", "Keys that this node deleted after their TTL, as the leader of their range.", t.ExpiredKeys)
 	e.Counter("transactions_settled", "Attempts by this node to resolve a transaction that its client abandoned.", t.Resolved)
 	e.Counter("copy_reads", "Follower reads served by this node, at a past timestamp or with bounded staleness.", t.FollowerReads)
+	e.Counter("scan_deleted_keys", "Deleted keys that scans on this node stepped over. A run of them counts once, because later scans skip it.", t.DeletedKeys)
 }
 
 // Watches emits the watch metrics.

@@ -134,7 +134,7 @@ func BenchmarkGCOfOverwrites(b *testing.B) {
 		}
 	}
 	pass := func(old, threshold hlc.Timestamp, apply bool) {
-		for start := []byte{0}; start != nil; {
+		for start := (GCCursor{Key: []byte{0}}); start.Key != nil; {
 			batch := db.NewBatch()
 			_, resume, err := GCPage(db, batch, start, nil, old, threshold, 1<<20)
 			must(err)
@@ -206,7 +206,7 @@ func BenchmarkRangeScans(b *testing.B) {
 	run("recount", func() error { _, err := Recount(db, nil, nil, all.Stats); return err })
 	run("sparse-garbage", func() (err error) {
 		batch := db.NewBatch()
-		for start := []byte{0}; start != nil && err == nil; {
+		for start := (GCCursor{Key: []byte{0}}); start.Key != nil && err == nil; {
 			_, start, err = GCPage(db, batch, start, nil, 0, benchKeys+100, 1<<20)
 		}
 		return errors.Join(err, batch.Close())

@@ -72,6 +72,20 @@ func AppendChanges(dst []Change, batch []byte) ([]Change, error) {
 	}
 }
 
+// WrittenKeys visits the keys to which an encoded engine batch adds a version. They alias the
+// batch. It stops at a malformed record, since the engine would refuse such a batch.
+func WrittenKeys(batch []byte, visit func(key []byte)) {
+	for r := batchrepr.Read(batch); ; {
+		kind, engineKey, _, ok, _ := r.Next()
+		if !ok {
+			return
+		}
+		if key, _, ok := DecodeKey(engineKey); ok && kind == pebble.InternalKeyKindSet {
+			visit(key)
+		}
+	}
+}
+
 // ChangeIndex lists a span's changes in version order. The engine is ordered by key, so each page
 // of changes would cost a scan of the span. The index omits all but small values, which lets one
 // scan serve many pages.

@@ -51,6 +51,10 @@
 // filtered iterator may show deleted versions. A second, unfiltered iterator therefore decides what
 // to delete for each key.
 //
+// Many versions of one key are deleted by a range tombstone, and a page that ends within a key
+// resumes below the last version that it deleted. Either keeps later pages from stepping over the
+// engine's tombstones of earlier ones.
+//
 // # Concurrency
 //
 // An Iterator belongs to one goroutine; everything else is stateless. Reads may run concurrently

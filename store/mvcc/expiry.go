@@ -2,8 +2,6 @@ package mvcc
 
 import (
 	"bytes"
-	"errors"
-	"fmt"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -14,24 +12,14 @@ func (v *Version) LiveAt(ts hlc.Timestamp) bool { return !v.Tombstone && !kv.Exp
 
 // NextExpiry returns the earliest expiry after ts among the newest versions of the keys in [start,
 // end), or 0.
-func NextExpiry(r Reader, start, end []byte, ts hlc.Timestamp) (next int64, err error) {
-	it, err := newPebbleIterator(r, start, end, nil)
-	if err != nil {
-		return 0, err
-	}
-	for ok := it.First(); ok; ok = it.NextPrefix() {
-		var e entry
-		if e, err = currentEntry(it); err != nil {
-			break
+func (it *Iterator) NextExpiry(start, end []byte, ts hlc.Timestamp) (next int64, err error) {
+	err = it.EachNewest(start, end, ts, func(_, _ []byte, n Newest) bool {
+		if !n.Tombstone && !kv.Expired(n.Expiry, ts) {
+			next = kv.Earlier(next, n.Expiry)
 		}
-		if e.version.LiveAt(ts) {
-			next = kv.Earlier(next, e.version.Expiry)
-		}
-	}
-	if err = errors.Join(err, it.Close()); err != nil {
-		return 0, fmt.Errorf("find the next expiry: %w", err)
-	}
-	return next, nil
+		return true
+	})
+	return next, err
 }
 
 // Segment is a short run of adjacent keys, which ends where the next segment starts.

@@ -2,11 +2,9 @@ package mvcc
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"slices"
 
-	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/cockroachkvs"
 	"github.com/cockroachdb/pebble/v2/sstable"
 
@@ -53,21 +51,12 @@ func (it *Iterator) Export(o ExportOptions) (p ExportPage, err error) {
 	if o.After >= o.Timestamp {
 		return p, nil
 	}
-	options := &pebble.IterOptions{
-		KeyTypes:   pebble.IterKeyTypePointsOnly,
-		LowerBound: AppendKey(nil, o.Start, 0),
-		UpperBound: AppendKey(nil, o.End, 0),
-	}
+	var filter sstable.BlockPropertyFilter
 	if o.Versions {
-		options.PointKeyFilters = []sstable.BlockPropertyFilter{
-			cockroachkvs.NewMVCCTimeIntervalFilter(uint64(o.After)+1, uint64(o.Timestamp)),
-		}
+		filter = cockroachkvs.NewMVCCTimeIntervalFilter(uint64(o.After)+1, uint64(o.Timestamp))
 	}
 	// A clone has the same view, so the checks that the caller made after opening it still hold.
-	clone, err := it.it.Clone(pebble.CloneOptions{IterOptions: options})
-	if err == nil {
-		err = errors.Join(p.fill(&Iterator{it: clone}, &o), clone.Close())
-	}
+	err = it.withClone(o.Start, o.End, filter, func(c *Iterator) error { return p.fill(c, &o) })
 	if err != nil {
 		return ExportPage{}, fmt.Errorf("export: %w", err)
 	}
@@ -76,7 +65,18 @@ func (it *Iterator) Export(o ExportOptions) (p ExportPage, err error) {
 
 func (p *ExportPage) fill(it *Iterator, o *ExportOptions) error {
 	read := 0
-	for it.it.SeekGE(AppendKey(nil, o.Start, o.StartVersion)); it.it.Valid(); p.Visited++ {
+	skipsUpto := o.Timestamp
+	if o.Versions {
+		skipsUpto = o.After
+	}
+	// newest is set while the iterator is at a key's newest version, and hides no key.
+	newest := !o.Versions
+	if it.first(skipsUpto) && o.StartVersion != 0 {
+		if key, ts, _ := DecodeKey(it.it.Key()); bytes.Equal(key, o.Start) && ts > o.StartVersion {
+			newest = !it.descend(key, o.StartVersion) && newest
+		}
+	}
+	for ; it.it.Valid(); p.Visited++ {
 		key, ts, ok := DecodeKey(it.it.Key())
 		switch {
 		case !ok:
@@ -85,10 +85,10 @@ func (p *ExportPage) fill(it *Iterator, o *ExportOptions) error {
 			p.Resume, p.ResumeVersion = bytes.Clone(key), ts
 			return nil
 		case ts > o.Timestamp:
-			it.descend(key, o.Timestamp)
+			newest = !it.descend(key, o.Timestamp) && !o.Versions
 			continue
 		case ts <= o.After:
-			it.it.NextPrefix()
+			it.next(key, 0)
 			continue
 		}
 		e, err := currentEntry(it.it)
@@ -99,10 +99,14 @@ func (p *ExportPage) fill(it *Iterator, o *ExportOptions) error {
 		if o.Versions || !e.version.Tombstone {
 			p.add(&e, o)
 		}
-		if o.Versions {
+		switch {
+		case o.Versions:
 			it.it.Next()
-		} else {
-			it.it.NextPrefix()
+		case newest:
+			it.next(key, deletedAt(&e.version))
+		default:
+			it.next(key, 0)
+			newest = true
 		}
 	}
 	return nil // Close reports an iteration error

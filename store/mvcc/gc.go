@@ -21,44 +21,54 @@ const maxGCVersions = 20_000
 // may have to read from disk.
 const maxGCRead = 8 << 20
 
-// minRun is the minimum number of versions that a run of adjacent, fully deleted keys must have for
-// one range tombstone to replace its point deletions. A range tombstone costs about as much as a
-// few hundred deletions: it adds a block to every table that it covers, and makes the engine flush
-// within seconds.
+// minRun is the minimum number of versions that one key, or a run of adjacent, fully deleted keys,
+// must have for one range tombstone to replace its point deletions. A range tombstone costs about
+// as much as a few hundred deletions: it adds a block to every table that it covers, and makes the
+// engine flush within seconds.
 const minRun = 1000
+
+// GCCursor is the position at which a page of garbage collection starts.
+type GCCursor struct {
+	Key []byte
+	// Version, if not 0, is the newest of the key's garbage that earlier pages have left.
+	Version hlc.Timestamp
+}
 
 // GCPage runs one page of garbage collection. It deletes versions that are shadowed by a newer
 // version at or below threshold, and tombstones at or below threshold with no versions left below
 // them. It visits only keys with a version in (old, threshold], and writes up to maxBytes of
-// deletions to b, but always at least one. It returns the delta and the key to resume from, which
-// is nil when the span is done.
+// deletions to b, but always at least one. It returns the delta and the cursor of the next page,
+// whose key is nil when the span is done.
 //
 // old is the threshold of the last completed pass over the span, or 0. REQUIRES: before the first
 // page, the threshold is durable and enforced on reads; each page's batch is applied before the
 // next page is read. A key with several versions below old may keep all but the newest of them,
 // until a pass with a lower old or a tombstone collects them.
 func GCPage(
-	r Reader, b *pebble.Batch, start, end []byte, old, threshold hlc.Timestamp, maxBytes int,
-) (d Delta, resume []byte, err error) {
+	r Reader, b *pebble.Batch, start GCCursor, end []byte, old, threshold hlc.Timestamp,
+	maxBytes int,
+) (d Delta, resume GCCursor, err error) {
 	return gcPage(r, b, start, end, old, threshold, maxBytes, minRun)
 }
 
 func gcPage(
-	r Reader, b *pebble.Batch, start, end []byte, old, threshold hlc.Timestamp, maxBytes, run int,
-) (d Delta, resume []byte, err error) {
+	r Reader, b *pebble.Batch, from GCCursor, end []byte, old, threshold hlc.Timestamp,
+	maxBytes, run int,
+) (d Delta, resume GCCursor, err error) {
+	start := from.Key
 	threshold = min(threshold, hlc.MaxTimestamp-1) // the filter's bound is exclusive
 	if threshold <= old {
-		return Delta{}, nil, nil
+		return Delta{}, GCCursor{}, nil
 	}
 	filter := cockroachkvs.NewMVCCTimeIntervalFilter(uint64(old)+1, uint64(threshold))
 	candidates, err := newPebbleIterator(r, start, end, []sstable.BlockPropertyFilter{filter})
 	if err != nil {
-		return Delta{}, nil, fmt.Errorf("collect garbage: %w", err)
+		return Delta{}, GCCursor{}, fmt.Errorf("collect garbage: %w", err)
 	}
 	versions, err := newPebbleIterator(r, start, end, nil)
 	if err != nil {
 		_ = candidates.Close()
-		return Delta{}, nil, fmt.Errorf("collect garbage: %w", err)
+		return Delta{}, GCCursor{}, fmt.Errorf("collect garbage: %w", err)
 	}
 	c := collector{
 		batch:      b,
@@ -68,15 +78,17 @@ func gcPage(
 		threshold:  threshold,
 		full:       b.Len() + max(maxBytes, 1),
 		minRun:     run,
+		from:       from,
 	}
-	resume, err = c.run()
+	resume.Key, err = c.run()
+	resume.Version = c.stoppedAt
 	for _, it := range []*pebble.Iterator{candidates, versions} {
 		if closeErr := it.Close(); err == nil {
 			err = closeErr
 		}
 	}
 	if err != nil {
-		return Delta{}, nil, fmt.Errorf("collect garbage: %w", err)
+		return Delta{}, GCCursor{}, fmt.Errorf("collect garbage: %w", err)
 	}
 	return c.delta, resume, nil
 }
@@ -90,6 +102,8 @@ type collector struct {
 	old, threshold       hlc.Timestamp
 	full                 int // batch size at which the page ends
 	minRun               int
+	from                 GCCursor
+	stoppedAt            hlc.Timestamp // the next version, if the page has ended within a key
 	seen                 int
 	read                 int // value bytes visited
 	delta                Delta
@@ -122,6 +136,9 @@ const deletionBytes = 12
 // by a range tombstone do not count toward the batch size.
 func (c *collector) exhausted() bool {
 	points, bytes := len(c.pending.deletions), len(c.pending.keys)
+	if points-c.pending.whole >= c.minRun {
+		points, bytes = c.pending.whole, c.pending.wholeBytes
+	}
 	if c.pending.whole >= c.minRun {
 		points, bytes = points-c.pending.whole, bytes-c.pending.wholeBytes
 	}
@@ -257,8 +274,16 @@ func (c *collector) collect() (done bool, err error) {
 	}
 	c.anchor = append(c.anchor[:0], anchor.engineKey...)
 	hash := anchor.fingerprint()
-	for it.Next(); c.atKey(); it.Next() {
+	if v := c.from.Version; v != 0 && v < anchor.version.Timestamp &&
+		bytes.Equal(c.key, c.from.Key) {
+		c.seek = AppendKey(c.seek[:0], c.key, v)
+		it.SeekGE(c.seek)
+	} else {
+		it.Next()
+	}
+	for ; c.atKey(); it.Next() {
 		if c.exhausted() {
+			_, c.stoppedAt, _ = DecodeKey(it.Key())
 			return false, nil
 		}
 		e, err := currentEntry(it)
@@ -307,22 +332,41 @@ func (c *collector) take(e entry, engineKey []byte, hash uint64) {
 
 // flush stages the pending deletions and starts a new run.
 func (c *collector) flush() error {
-	r, at := &c.pending, 0
-	points := r.deletions
-	if r.whole >= c.minRun {
+	r, at := &c.pending, c.pending.wholeBytes
+	whole, rest := r.deletions[:r.whole], r.deletions[r.whole:]
+	if len(whole) >= c.minRun {
 		lo, hi := AppendKey(nil, r.first, 0), AppendKey(nil, append(r.last, 0), 0)
 		if err := c.batch.DeleteRange(lo, hi, nil); err != nil {
 			return err
 		}
-		points, at = points[r.whole:], r.wholeBytes
+	} else if err := c.deleteEach(whole, 0); err != nil {
+		return err
 	}
-	for _, g := range points {
+	// The rest are consecutive versions of one key, except that the last may be its anchor. The
+	// range tombstone ends before the last two, so it covers only versions that were counted. It
+	// needs no latch, because nothing is written at or below the threshold.
+	if n := len(rest) - 2; n > 0 && len(rest) >= c.minRun {
+		lo, hi := r.keys[at:rest[0].end], r.keys[rest[n-1].end:rest[n].end]
+		if err := c.batch.DeleteRange(lo, hi, nil); err != nil {
+			return err
+		}
+		rest, at = rest[n:], rest[n-1].end
+	}
+	if err := c.deleteEach(rest, at); err != nil {
+		return err
+	}
+	r.keys, r.deletions, r.whole, r.wholeBytes = r.keys[:0], r.deletions[:0], 0, 0
+	return nil
+}
+
+// deleteEach stages point deletions, whose keys begin at an offset in deletionRun.keys.
+func (c *collector) deleteEach(list []deletion, at int) error {
+	for _, g := range list {
 		// The size helps the engine prioritize compactions.
-		if err := c.batch.DeleteSized(r.keys[at:g.end], g.size, nil); err != nil {
+		if err := c.batch.DeleteSized(c.pending.keys[at:g.end], g.size, nil); err != nil {
 			return err
 		}
 		at = g.end
 	}
-	r.keys, r.deletions, r.whole, r.wholeBytes = r.keys[:0], r.deletions[:0], 0, 0
 	return nil
 }

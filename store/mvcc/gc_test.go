@@ -14,7 +14,7 @@ import (
 
 func TestGCResumesInTheMiddleOfAKey(t *testing.T) {
 	t.Parallel()
-	w := &writer{t: t, db: openDB(t, 256)}
+	w := &writer{t: t, db: openDB(t, 256), minRun: minRun}
 	for ts := hlc.Timestamp(1); ts <= 200; ts++ {
 		w.put([]byte("hot"), Version{Timestamp: ts, Value: []byte("v"), Tombstone: ts == 200})
 	}
@@ -92,11 +92,11 @@ func TestGarbageCollectionSkipsBlocksWithoutGarbage(t *testing.T) {
 	w.check(w.db.Flush())
 	batch := w.db.NewBatch()
 	before := w.db.Metrics().BlockCache.Hits + w.db.Metrics().BlockCache.Misses
-	d, resume, err := GCPage(w.db, batch, nil, nil, old, ts+1, 1<<20)
+	d, resume, err := GCPage(w.db, batch, GCCursor{}, nil, old, ts+1, 1<<20)
 	w.check(err)
 	after := w.db.Metrics().BlockCache.Hits + w.db.Metrics().BlockCache.Misses
-	if resume != nil || d.Stats.Versions != -1 {
-		t.Errorf("collected %+v, resume %q", d.Stats, resume)
+	if resume.Key != nil || d.Stats.Versions != -1 {
+		t.Errorf("collected %+v, resume %q", d.Stats, resume.Key)
 	}
 	if blocks := after - before; blocks > 100 {
 		t.Errorf("%d blocks were read to find one version of 20,000", blocks)
@@ -206,7 +206,7 @@ func TestEmptiedSpanNeedsFewDeletions(t *testing.T) {
 		w.total.Add(d)
 	}
 	w.check(b.Commit(pebble.NoSync))
-	deletions, start := 0, []byte(nil)
+	deletions, start := 0, GCCursor{}
 	for {
 		b := w.db.NewBatch()
 		d, resume, err := GCPage(w.db, b, start, nil, 0, 7, 256<<10)
@@ -214,7 +214,7 @@ func TestEmptiedSpanNeedsFewDeletions(t *testing.T) {
 		deletions += int(b.Count())
 		w.check(b.Commit(pebble.NoSync))
 		w.total.Add(d)
-		if resume == nil {
+		if resume.Key == nil {
 			break
 		}
 		start = resume
@@ -253,7 +253,7 @@ func TestGCPassesLeaveExactlyTheVisibleVersions(t *testing.T) {
 			threshold := upToNow(old)
 			if rng.IntN(3) == 0 {
 				b := w.db.NewBatch()
-				d, _, err := gcPage(w.db, b, nil, nil, old, threshold, 1+rng.IntN(300), w.minRun)
+				d, _, err := gcPage(w.db, b, GCCursor{}, nil, old, threshold, 1+rng.IntN(300), w.minRun)
 				w.check(errors.Join(err, b.Commit(pebble.NoSync)))
 				w.total.Add(d)
 				threshold = upToNow(threshold)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/store/mvcc/gaps"
 )
 
 // Reader is the source of versions: *pebble.DB or *pebble.Snapshot.
@@ -55,6 +56,8 @@ type Iterator struct {
 	saved    []byte // scratch: a scan's current key
 	value    []byte // scratch: a value copied before the iterator moved on
 	keyBuf   [inlineKey]byte
+	gaps     *gaps.Reader // may be nil
+	walk     walk
 }
 
 // NewIterator returns an iterator over the versions of the internal keys in [lower, upper). It
@@ -82,6 +85,7 @@ func (it *Iterator) narrow(start, end []byte) bool {
 		end = it.upper
 	}
 	it.narrowed = !bytes.Equal(start, it.lower) || !bytes.Equal(end, it.upper)
+	it.walk.start, it.walk.end = start, end
 	it.setBounds(start, end)
 	return len(end) == 0 || bytes.Compare(start, end) < 0
 }
@@ -119,7 +123,12 @@ func newPebbleIterator(
 }
 
 // Close releases the iterator, which must not be used afterwards.
-func (it *Iterator) Close() error { return it.it.Close() }
+func (it *Iterator) Close() error {
+	if it.gaps != nil {
+		it.gaps.Close()
+	}
+	return it.it.Close()
+}
 
 // entry is the version at the position of a Pebble iterator. Its bytes are valid until the
 // iterator moves.

@@ -112,18 +112,18 @@ func (w *writer) collect(
 	start, end []byte, old, threshold hlc.Timestamp, maxBytes int,
 ) (pages int) {
 	w.t.Helper()
-	for {
+	for from := (GCCursor{Key: start}); ; {
 		b := w.db.NewBatch()
 		run := max(w.minRun, 1)
-		d, resume, err := gcPage(w.db, b, start, end, old, threshold, maxBytes, run)
+		d, resume, err := gcPage(w.db, b, from, end, old, threshold, maxBytes, run)
 		w.check(err)
 		w.check(b.Commit(pebble.NoSync))
 		w.total.Add(d)
 		pages++
-		if resume == nil {
+		if resume.Key == nil {
 			return pages
 		}
-		start = resume
+		from = resume
 		if pages > 100_000 {
 			w.t.Fatal("garbage collection makes no progress")
 		}

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/cockroachdb/pebble/v2"
+
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -107,8 +109,7 @@ func (p *page) add(key []byte, v *Version) bool {
 }
 
 func (it *Iterator) scanForward(p *page) error {
-	it.it.First()
-	for it.it.Valid() {
+	for it.first(p.o.Timestamp); it.it.Valid(); {
 		key, ts, ok := DecodeKey(it.it.Key())
 		if !ok {
 			return fmt.Errorf("%w: span contains an unversioned key", ErrCorrupt)
@@ -118,18 +119,17 @@ func (it *Iterator) scanForward(p *page) error {
 			return nil
 		}
 		p.seen++
-		if ts > p.o.Timestamp && !it.descend(key, p.o.Timestamp) {
-			continue // no version is old enough; the iterator is at the next key
-		}
-		e, err := currentEntry(it.it)
+		e, deleted, found, err := it.visible(key, ts, p.o.Timestamp)
 		if err != nil {
 			return err
+		} else if !found {
+			continue
 		}
 		if e.version.LiveAt(p.o.Timestamp) && !p.add(e.key, &e.version) {
 			p.resume = bytes.Clone(e.key)
 			return nil
 		}
-		it.it.NextPrefix()
+		it.next(e.key, deleted)
 	}
 	return nil
 }
@@ -137,6 +137,9 @@ func (it *Iterator) scanForward(p *page) error {
 // descend moves from a version of key above ts to the newest one at or below ts. If none
 // exists, it returns false, and the iterator is at the next key.
 func (it *Iterator) descend(key []byte, ts hlc.Timestamp) bool {
+	if it.gaps != nil {
+		it.gaps.Interrupt()
+	}
 	it.saved = append(it.saved[:0], key...)
 	for range maxSteps {
 		if !it.it.Next() {
@@ -158,67 +161,88 @@ func (it *Iterator) descend(key []byte, ts hlc.Timestamp) bool {
 	return ok && at <= ts && bytes.Equal(k, it.saved)
 }
 
+// scanReverse enters each key at its oldest version, where it must step over the engine's
+// tombstones of all collected ones. It therefore does not look at the key after a full page.
 func (it *Iterator) scanReverse(p *page) error {
-	it.it.Last()
-	for it.it.Valid() {
+	for it.last(p.o.Timestamp); it.it.Valid(); {
 		key, _, ok := DecodeKey(it.it.Key())
 		if !ok {
 			return fmt.Errorf("%w: span contains an unversioned key", ErrCorrupt)
 		}
-		if p.enough() {
-			// the end bound is exclusive, so the next page starts at key
-			p.resume = append(bytes.Clone(key), 0)
-			return nil
-		}
 		p.seen++
 		it.saved = append(it.saved[:0], key...)
-		v, found, err := it.ascend(p.o.Timestamp)
+		a, err := it.ascend(p.o.Timestamp)
 		if err != nil {
 			return err
 		}
-		if found && v.LiveAt(p.o.Timestamp) && !p.add(it.saved, &v) {
-			p.resume = append(bytes.Clone(it.saved), 0)
+		if a.found && a.LiveAt(p.o.Timestamp) && !p.add(it.saved, &a.Version) {
+			p.resume = append(bytes.Clone(it.saved), 0) // the end bound is exclusive
 			return nil
+		}
+		if a.left && a.state == pebble.IterExhausted || bytes.Equal(it.saved, it.walk.start) {
+			return nil
+		}
+		if p.enough() {
+			p.resume = bytes.Clone(it.saved)
+			return nil
+		}
+		switch {
+		case it.skipsAfter(it.saved, a.deleted):
+		case !a.left:
+			it.before()
+		case a.state == pebble.IterAtLimit:
+			it.it.Prev()
 		}
 	}
 	return nil
 }
 
-// ascend starts at the oldest version of the saved key and finds the newest one at or below
-// ts. Afterwards the iterator is before the key, at the oldest version of its predecessor.
-// The version's value is a copy in it.value.
-func (it *Iterator) ascend(ts hlc.Timestamp) (v Version, found bool, err error) {
+// ascent is the result of ascend.
+type ascent struct {
+	Version // its value is a copy in Iterator.value
+	found   bool
+	deleted hlc.Timestamp // see Iterator.next
+	// left is set if the iterator has moved beyond the key, into this state.
+	left  bool
+	state pebble.IterValidityState
+}
+
+// ascend starts at the oldest version of the saved key and finds the newest one at or below ts.
+func (it *Iterator) ascend(ts hlc.Timestamp) (a ascent, err error) {
+	it.key = AppendKey(it.key[:0], it.saved, 0)
 	for range maxSteps {
 		e, err := currentEntry(it.it)
-		if err != nil {
-			return v, false, err
+		if err != nil || e.version.Timestamp > ts {
+			return a, err
 		}
-		if e.version.Timestamp > ts {
-			it.before()
-			return v, found, nil
+		a.Version, a.found = it.keep(e), true
+		if a.state = it.it.PrevWithLimit(it.key); a.state == pebble.IterValid {
+			// The limit is best effort. The caller reports unversioned keys.
+			if k, _, ok := DecodeKey(it.it.Key()); ok && bytes.Equal(k, it.saved) {
+				continue
+			}
 		}
-		v, found = it.keep(e), true
-		if !it.it.Prev() {
-			return v, true, it.it.Error()
-		}
-		k, _, ok := DecodeKey(it.it.Key())
-		if !ok || !bytes.Equal(k, it.saved) {
-			return v, true, nil // the caller reports unversioned keys
-		}
+		a.left, a.deleted = true, deletedAt(&a.Version)
+		return a, it.it.Error()
 	}
 	// The key has many versions, so seek instead of stepping. Its oldest version is at or below ts,
-	// so the seek always finds a version.
-	it.key = AppendKey(it.key[:0], it.saved, ts)
-	if !it.it.SeekGE(it.key) {
-		return v, false, it.it.Error()
+	// so the seeks always find a version.
+	for _, at := range [...]hlc.Timestamp{0, ts} {
+		if it.key = AppendKey(it.key[:0], it.saved, at); !it.it.SeekGE(it.key) {
+			break
+		}
+		e, err := currentEntry(it.it)
+		if err != nil {
+			return ascent{}, err
+		}
+		if e.version.Timestamp <= ts {
+			if a.Version = it.keep(e); at == 0 {
+				a.deleted = deletedAt(&a.Version)
+			}
+			return a, nil
+		}
 	}
-	e, err := currentEntry(it.it)
-	if err != nil {
-		return v, false, err
-	}
-	v = it.keep(e)
-	it.before()
-	return v, true, nil
+	return ascent{}, it.it.Error()
 }
 
 // keep copies the entry's value, which becomes invalid when the iterator moves.

@@ -12,6 +12,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/store/mvcc/gaps"
 )
 
 // A multi-range transaction uses two-phase commit, and stores two kinds of records until it is
@@ -300,27 +301,24 @@ func computeTxns(r Reader, start, end []byte) (d Delta, err error) {
 }
 
 // Newer reports whether any key in [start, end) has a version above ts. It may return a false
-// positive for a version that has since been deleted.
-func Newer(r Reader, start, end []byte, ts hlc.Timestamp) (bool, error) {
+// positive for a version that has since been deleted. It skips the gaps of g, which may be nil.
+func Newer(r Reader, start, end []byte, ts hlc.Timestamp, g *gaps.Reader) (bool, error) {
 	filter := cockroachkvs.NewMVCCTimeIntervalFilter(uint64(ts)+1, uint64(hlc.MaxTimestamp)-1)
-	it, err := newPebbleIterator(r, start, end, []sstable.BlockPropertyFilter{filter})
+	p, err := newPebbleIterator(r, start, end, []sstable.BlockPropertyFilter{filter})
 	if err != nil {
 		return false, err
 	}
-	found := false
+	it, found := Iterator{it: p, gaps: g, walk: walk{start: start, end: end}}, false
 	// Versions are sorted newest first, so only the first one of each key matters.
-	for ok := it.First(); ok && !found; ok = it.NextPrefix() {
-		_, at, isVersion := DecodeKey(it.Key())
+	for ok := it.first(ts); ok; {
+		key, at, isVersion := DecodeKey(p.Key())
 		if !isVersion {
-			return false, errors.Join(ErrCorrupt, it.Close())
+			return false, errors.Join(ErrCorrupt, p.Close())
 		}
 		found = at > ts
+		ok = !found && it.next(key, 0) // the filter hides keys, so this walk cannot find a gap
 	}
-	err = it.Error()
-	if closeErr := it.Close(); err == nil {
-		err = closeErr
-	}
-	return found, err
+	return found, p.Close() // includes any iteration error
 }
 
 // DeleteSpan deletes all keys in [start, end), with their locks and records.

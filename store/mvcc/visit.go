@@ -15,19 +15,18 @@ func (it *Iterator) Visit(
 	if !it.narrow(start, end) {
 		return nil
 	}
-	for it.it.First(); it.it.Valid(); {
-		// currentEntry reports a key that cannot be decoded.
-		if key, at, ok := DecodeKey(it.it.Key()); ok && at > ts && !it.descend(key, ts) {
-			continue // no version is old enough; the iterator is at the next key
-		}
-		e, err := currentEntry(it.it)
+	for it.first(ts); it.it.Valid(); {
+		key, newest, _ := DecodeKey(it.it.Key()) // visible reports a key that cannot be decoded
+		e, deleted, found, err := it.visible(key, newest, ts)
 		if err != nil {
 			return fmt.Errorf("scan: %w", err)
+		} else if !found {
+			continue
 		}
 		if e.version.LiveAt(ts) && !visit(e.key, e.version.Value) {
 			return nil
 		}
-		it.it.NextPrefix()
+		it.next(e.key, deleted)
 	}
 	if err := it.it.Error(); err != nil {
 		return fmt.Errorf("scan: %w", err)

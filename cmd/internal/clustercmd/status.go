@@ -66,6 +66,8 @@ func fetchReport(
 	return s, endpoints, nil
 }
 
+const maxHistoryLines = 3
+
 func printStatus(a *cli.App, s *health.Report, load *traffic) error {
 	fmt.Fprintln(a.Stdout, s.Headline())
 	for _, f := range s.Findings {
@@ -83,6 +85,13 @@ func printStatus(a *cli.App, s *health.Report, load *traffic) error {
 	load.print(a)
 	for _, b := range s.Backups {
 		fmt.Fprintf(a.Stdout, "backup    %s\n", b.Summary())
+	}
+	for i, h := range s.HeldHistory {
+		if i == maxHistoryLines {
+			fmt.Fprintf(a.Stdout, "          and %d more (flotilla status -o json)\n", len(s.HeldHistory)-i)
+			break
+		}
+		fmt.Fprintf(a.Stdout, "history   %s\n", h.Summary())
 	}
 	if s.PausedBy != "" {
 		fmt.Fprintf(a.Stdout, "paused    automatic repairs and moves were paused by %s; flotilla placement resume restarts them\n", s.PausedBy)

@@ -135,7 +135,8 @@ func (e *exporter) scan(
 	ctx context.Context, c *client.Client, each func(client.KeyValue) error,
 ) error {
 	var snapshot client.Version
-	opts := append(e.opts, client.WithPageTimeout(e.app.Timeout), client.ReportSnapshot(&snapshot))
+	opts := append(e.opts, client.WithPageTimeout(e.app.Timeout), client.ReportSnapshot(&snapshot),
+		client.HoldOnlySpan())
 	end := []byte{kv.EndPrefix}
 	if len(e.end) > 0 {
 		end = kv.UserKey(nil, e.end)

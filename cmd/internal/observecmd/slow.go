@@ -24,7 +24,9 @@ is divided into stages, and MOSTLY names the longest:
   raft       waiting for a quorum or a leader
   fsync      waiting for the leader's own disk
   apply      applying the write, or reading the data
-  forward    etcd only: reaching the leader on another node`,
+  forward    etcd only: reaching the leader on another node
+
+If a request stepped over many deleted keys, MOSTLY shows their number in place of apply.`,
 		Example: `  flotilla slow
   flotilla slow --since 5m --slowest -n 5
   flotilla slow --node n2 --min 500ms`,
@@ -63,17 +65,24 @@ func printSlow(a *cli.App, s *observe.Slow) error {
 		for _, r := range s.Requests {
 			st := r.Stages
 			add("%s\tn%d\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s", clock(r.Time), r.Node,
-				duration(r.Seconds), cell(r.Dominant), duration(st.Queue), duration(st.LockWait),
+				duration(r.Seconds), dominantCell(r), duration(st.Queue), duration(st.LockWait),
 				duration(st.Raft), duration(st.Fsync), duration(st.Apply), duration(st.Forward),
 				cell(r.Operation), cell(r.Result), cell(clientName(r.User, r.Address)), keyCell(r))
 		}
 	})
-	if stage, share := s.Stages.Dominant(); err == nil && stage != "" {
+	if stage, share := s.Dominant, s.DominantShare(); err == nil && stage != "" {
 		_, err = fmt.Fprintf(a.Stdout, "\n%s (%d shown), with %s of the time in %s:\n%s\n",
 			humanize.Plural(s.Matched, "slow request"), len(s.Requests), observe.FormatShare(share),
 			stage, observe.ExplainStage(stage))
 	}
 	return err
+}
+
+func dominantCell(r observe.SlowRequest) string {
+	if r.Dominant == observe.StageDeletedKeys {
+		return humanize.Plural(r.DeletedKeys, "deleted key")
+	}
+	return cell(r.Dominant)
 }
 
 func clientName(user, address string) string {
