@@ -59,6 +59,9 @@ class Attempt(Snapshot):
             self.keeper.hold(self, a2b_base64(key))
         return page
 
+    def belongs_to(self, request: Json) -> None:
+        """Do nothing, since the function may still read any key."""
+
     def scan_ended(self) -> None:
         """Keep the snapshot, for the other reads."""
 

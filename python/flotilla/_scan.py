@@ -37,6 +37,7 @@ class Scan:
     ) -> None:
         self._snapshot = snapshot
         self._request = {"spans": [span.to_json()], "reverse": reverse, "keys_only": keys_only}
+        snapshot.belongs_to(self._request)
         self._left = limit  # rows to fetch
         self._scale = 1
         self._page: deque[Json] = deque()

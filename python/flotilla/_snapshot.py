@@ -12,12 +12,15 @@ from ._transport import Transport
 from ._types import Json, Row, Span, encode, row_of
 
 MAX_ROWS = 10_000  # in one request or response
-# Any read protects its snapshot, and all later ones, for one GC window in the whole cluster.
+# A read protects its snapshot, and all later ones, for one GC window: in its own span if it has a
+# cursor, and otherwise in the whole cluster.
 _TOUCH_SECONDS = 2.0
+# More scans than this share one read for the whole cluster.
+_MAX_SEPARATE_SCANS = 8
 
 
 class Keeper:
-    """Keeps reading at the oldest snapshot in use. An abandoned scan's snapshot is not in use."""
+    """Keeps reading at the snapshots in use. An abandoned scan's snapshot is not in use."""
 
     def __init__(self, transport: Transport) -> None:
         self.transport = transport
@@ -40,7 +43,16 @@ class Keeper:
 
     async def touch(self) -> None:
         self._touched = time.monotonic()
-        for version, key in sorted(self._held.copy().values())[:3]:  # the oldest may be lost
+        held = self._held.copy()
+        pages = {
+            ref: snapshot.next_page for ref in held if (snapshot := ref()) and snapshot.next_page
+        }
+        for ref, page in pages.items() if len(pages) <= _MAX_SEPARATE_SCANS else ():
+            del held[ref]
+            with contextlib.suppress(Error):  # the next page reports it
+                request = {**page, "limit": 1, "keys_only": True}
+                await self.transport.read(request, timeout=_TOUCH_SECONDS)
+        for version, key in sorted(held.values())[:3]:  # the oldest may be lost
             span = Span(key, key + b"\0").to_json()
             with contextlib.suppress(Error):  # the next page reports it
                 request = {"spans": [span], "keys_only": True, "snapshot": str(version)}
@@ -72,6 +84,8 @@ class Snapshot:
     def __init__(self, keeper: Keeper, version: int = 0, cluster: str = "") -> None:
         self.keeper, self.version = keeper, int(version or 0)
         self.cluster = cluster or keeper.transport.clusters.origin(self.version)
+        # The request of the only scan that reads this snapshot, if there is one.
+        self.next_page: Json | None = None
 
     async def read(self, request: Json, max_bytes: int = 0) -> Json:
         if self.version:
@@ -92,6 +106,11 @@ class Snapshot:
                     rows[row.key] = row
                 request["cursor"] = page["cursor"]
         return rows
+
+    def belongs_to(self, request: Json) -> None:
+        """Note the request of a scan, whose cursor changes with each page."""
+        if not self.version:
+            self.next_page = request
 
     def scan_ended(self) -> None:
         self.keeper.release(self)
