@@ -48,6 +48,8 @@ var shortBugs = map[canary.Bug]string{
 	canary.ModeCheckedAtAdmission:   "modes",
 	canary.BackupRecordsEarly:       "backup checkpoints",
 	canary.BackupEndsUnresolved:     "backup contents",
+	canary.GapOutlivesWrite:         "queues",
+	canary.ScanMissesUnapplied:      "etcd transactions that scan",
 	canary.HandshakeIgnoresRollback: "disk rollbacks",
 }
 

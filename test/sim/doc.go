@@ -15,7 +15,7 @@
 // keeps the synced data. Some crashes also keep a torn part of the journal's next write (crash.go).
 //
 // The seed chooses any combination of these features (Derive): a shared keyspace, removals of
-// keyspaces, short TTLs, changes of mode, single-use IDs and a continuous backup.
+// keyspaces, short TTLs, changes of mode, single-use IDs, a continuous backup and a queue.
 //
 // The production placement driver runs on every node, and its commands interleave with the
 // nemesis's. The seed decides whether machines are in zones, ranges have five replicas, nodes are
@@ -59,6 +59,9 @@
 //   - Backups (Options.Backups): no recorded checkpoint is ahead of the log in the target, and no
 //     GC threshold is ahead of the checkpoint. The log holds exactly the committed versions, the
 //     state at random moments equals theirs, and a hole in the log is refused (backup_check.go).
+//   - Queues (Options.Queues): a scan behind deleted keys misses no item, and gives the same result
+//     when it is repeated (queue.go). An etcd transaction's scan sees all earlier ones
+//     (etcd_scan.go).
 //   - Modes: a stopped range writes nothing but the deletions of expired keys (mode.go).
 //   - Liveness: after healing, every call completes and every range has a leader within a bounded
 //     time.

@@ -23,7 +23,7 @@ func (s *Sim) idle() bool {
 			return false
 		}
 	}
-	return s.converged()
+	return (s.queue == nil || s.queue.open == 0) && s.converged()
 }
 
 func (s *Sim) converged() bool {

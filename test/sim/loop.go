@@ -105,6 +105,7 @@ const (
 	concernMode
 	concernFeatures
 	concernTornWrite
+	concernQueue
 )
 
 func stream(seed uint64, concern uint64) *rand.Rand {

@@ -224,10 +224,8 @@ func (s *Sim) stepClock() {
 	s.loop.tracef("clock of %s is off by %s", n.id, n.physical.set)
 }
 
-// randomLeader returns the live leader of a random range, and that range's report.
-func (s *Sim) randomLeader() (*node, *metapb.RangeFact) {
-	var nodes []*node
-	var reports []*metapb.RangeFact
+// leaderReports returns the live leaders of all ranges, each with that range's report.
+func (s *Sim) leaderReports() (nodes []*node, reports []*metapb.RangeFact) {
 	for _, n := range s.machines {
 		if n.alive && !n.paused && n.table != nil {
 			for _, f := range n.table.Reports() {
@@ -235,6 +233,12 @@ func (s *Sim) randomLeader() (*node, *metapb.RangeFact) {
 			}
 		}
 	}
+	return nodes, reports
+}
+
+// randomLeader returns the live leader of a random range, and that range's report.
+func (s *Sim) randomLeader() (*node, *metapb.RangeFact) {
+	nodes, reports := s.leaderReports()
 	if len(reports) == 0 {
 		return nil, nil
 	}
@@ -257,6 +261,24 @@ func (s *Sim) splitOne() {
 	if m := s.machine(); m.alive && s.mayBreakOneMore() && chance(s.nemesisRand, 0.3) {
 		m.crashIn = 1 + s.nemesisRand.IntN(8) // the crash may fall between two writes of this split
 	}
+	s.split(n, f, key)
+}
+
+// splitAt splits the range that contains key, if it has a leader.
+func (s *Sim) splitAt(key []byte) {
+	if s.splits-s.counters["merges"] >= s.options.MaxSplits {
+		return
+	}
+	nodes, reports := s.leaderReports()
+	for i, f := range reports {
+		if f.Descriptor_.Holds(key) {
+			s.split(nodes[i], f, key)
+			return
+		}
+	}
+}
+
+func (s *Sim) split(n *node, f *metapb.RangeFact, key []byte) {
 	sticky := int64(0)
 	if f.Descriptor_.Generation%stickyShare == 0 {
 		sticky = math.MaxInt64

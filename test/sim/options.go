@@ -42,6 +42,7 @@ type Options struct {
 	Modes      bool      // an administrator keeps changing the mode
 	Removals   bool      // etcd keyspaces are removed and used again
 	Expiry     bool      // clients create, renew and read keys with short TTLs
+	Queues     bool      // clients share a queue, and send etcd transactions that scan
 	Backups    bool      // a continuous backup runs; needs Txns.Late to be false
 	Trace      io.Writer // receives the trace; may be nil
 	Logs       bool      // the trace includes the nodes' logs
@@ -69,6 +70,7 @@ func Derive(seed uint64) Options {
 	if chance(r, 0.35) {
 		o = withBackups(o)
 	}
+	o.Queues = chance(r, 0.4)
 	return o
 }
 

@@ -45,6 +45,7 @@ type Sim struct {
 	sessions *sessionClients
 	creators *creators
 	backups  *backups
+	queue    *queue // nil without Options.Queues
 	// transactors run transactions, and txnHistory records them.
 	transactors []*transactor
 	txnHistory  *txnHistory
@@ -180,6 +181,7 @@ func (s *Sim) run() {
 	s.beginRemovals()
 	s.beginGateways()
 	s.beginModes()
+	s.beginQueue()
 	s.rollback.begin()
 	s.watch()
 	end := s.loop.now + s.options.Duration

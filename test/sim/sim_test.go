@@ -50,6 +50,8 @@ var sometimes = []string{
 	"names_created", "names_taken", "keyspaces_read", "procedures_unknown-outcome",
 	"keyspaces_reclaimed", "keyspaces_revived", "modes_checked",
 	"requests_applied", "requests_found", "requests_aborted",
+	"queue_puts", "queue_commits", "queue_loads", "queue_takes", "queue_range_deletions",
+	"queue_reads", "queue_reads_repeated", "etcd_scans",
 }
 
 // sometimesWithoutRollbacks is like sometimes, for the features that -sim.rewind disables.
@@ -156,7 +158,7 @@ func TestReplay(t *testing.T) {
 // feature, including the backup agents' coroutines, and both tear writes.
 func TestEqualSeedsGiveEqualTraces(t *testing.T) {
 	all := withBackups(baseOptions(3))
-	all.Expiry, all.Modes, all.Removals, all.Gateways = true, true, true, 3
+	all.Expiry, all.Modes, all.Removals, all.Queues, all.Gateways = true, true, true, true, 3
 	for _, o := range []Options{all, baseOptions(4)} {
 		o.Duration, o.FaultInterval, o.TornWrites = 20*time.Second, 500*time.Millisecond, 1
 		var hashes []uint64

@@ -73,6 +73,11 @@ func (s *Sim) stopTransactors() {
 	for _, t := range s.transactors {
 		t.env.stop()
 	}
+	if s.queue != nil {
+		for _, e := range s.queue.envs {
+			e.stop()
+		}
+	}
 }
 
 // txnContext is a context with a deadline in simulated time. The transaction code only calls Err.
