@@ -80,11 +80,13 @@ func (sizeCodec) Unmarshal(data mem.BufferSlice, into any) error {
 	return nil
 }
 
-func (s *store) dial(l link) *grpc.ClientConn {
-	conn, err := grpc.NewClient("passthrough:///"+s.endpoints[0], l.dialer(),
+func (s *store) dial(l link) *grpc.ClientConn { return s.b.dial(s.endpoints[0], l) }
+
+func (b *bench) dial(address string, l link) *grpc.ClientConn {
+	conn, err := grpc.NewClient("passthrough:///"+address, l.dialer(),
 		grpc.WithTransportCredentials(insecure.NewCredentials()))
-	s.b.must(err)
-	s.b.Cleanup(func() { _ = conn.Close() })
+	b.must(err)
+	b.Cleanup(func() { _ = conn.Close() })
 	return conn
 }
 

@@ -86,6 +86,8 @@ func otherSections() []section {
 			run: expirySection, defaults: "-records 1000000 -duration 15s"},
 		{name: "fairness", help: "one busy tenant among 100, on both protocols", run: fairness,
 			defaults: "-records 10000 -duration 5s -rate 100"},
+		{name: "shapes", help: "the cost of operations beside N and 10 N dead keys, watches or clients",
+			run: shapesSection, defaults: "-duration 2s -beside other,etcd"},
 		{name: "overload", help: "large reads beyond a small node's capacity, compared with two releases",
 			run: overload, needs: needsForOverload,
 			defaults: "-duration 4s -memory 512 -releases " + previousCommit + "," + unbudgetedCommit},

@@ -161,7 +161,7 @@ func (b *bench) newEtcd() *store {
 		dir, clients := b.TempDir(), "http://"+s.endpoints[i]
 		s.Nodes = append(s.Nodes, &testcluster.Node{
 			T: b, ID: i + 1, Executable: b.etcd, LogPath: filepath.Join(dir, "log"),
-			Data: filepath.Join(dir, "data"),
+			Data: filepath.Join(dir, "data"), HTTP: s.endpoints[i],
 			Flags: []string{
 				"--name", fmt.Sprint("n", i), "--data-dir", filepath.Join(dir, "data"),
 				"--listen-client-urls", clients, "--advertise-client-urls", clients,
