@@ -103,6 +103,12 @@ func (r *Replica) attach(w *Watch) {
 		r.confirm(0, &confirmedRefusal{r: r, w: w, resp: resp})
 		return
 	}
+	// Whether a position is too old must not depend on a watch that has already ended.
+	if t := r.changes; t != nil && w.at < s.thresholdBefore(w.end) {
+		if watched, _ := t.isWatched(); !watched {
+			r.closeChanges()
+		}
+	}
 	if r.changes == nil {
 		r.changes = newChangeBuffer(r, s)
 	}

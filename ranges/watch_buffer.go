@@ -97,14 +97,17 @@ func (r *Replica) feedChanges(batches [][]byte, closed hlc.Timestamp) {
 	t.mu.Unlock()
 }
 
+// isWatched reports whether the buffer has a watch, and otherwise since when it has had none.
+func (t *changeBuffer) isWatched() (watched bool, since time.Duration) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.watches.Len() > 0, t.unwatched
+}
+
 // closeUnwatched closes a buffer that has had no watch for bufferLinger. It must run on the Raft
 // worker.
 func (r *Replica) closeUnwatched() {
-	t := r.changes
-	t.mu.Lock()
-	watched, since := t.watches.Len() > 0, t.unwatched
-	t.mu.Unlock()
-	switch {
+	switch watched, since := r.changes.isWatched(); {
 	case watched:
 	case r.table.cfg.Physical.Monotonic()-since >= bufferLinger:
 		r.closeChanges()

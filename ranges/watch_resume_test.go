@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"testing"
 	"time"
+
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 func TestAWatchThatResumesSoonReadsNothingFromTheStore(t *testing.T) {
@@ -30,4 +32,25 @@ func TestAWatchThatResumesSoonReadsNothingFromTheStore(t *testing.T) {
 	if s := l.table.Watches(); s.Tails != 0 || s.Bytes != 0 {
 		t.Errorf("an idle range has kept its buffer: %+v", s)
 	}
+}
+
+func TestAnEndedWatchDoesNotExtendTheHistory(t *testing.T) {
+	t.Parallel()
+	w := oneNode(t, nil)
+	w.lease = leased
+	n := w.nodes[1]
+	ended := w.watch("a", "z", n.put("a", "1"))
+	old := n.put("a", "2")
+	n.put("a", "3")
+	ended.check()
+	w.collectGarbage(2)
+	ended.pieces[0].watch.Stop()
+	x := n.table.Watch(&kv.Request{Key: key("a"), End: key("z"), Timestamp: old}, func() {})
+	w.runUntilIdle()
+	resp := x.Next(1 << 20)
+	for resp == nil || resp.Code == kv.CodeOK && len(resp.Rows) == 0 {
+		w.runUntilIdle()
+		resp = x.Next(1 << 20)
+	}
+	wantCode(t, resp, kv.CodeBelowThreshold)
 }
