@@ -64,3 +64,25 @@ func (e laggingEnv) WithCore(f func(*core.Core, time.Duration)) {
 
 // Lag makes the transaction underestimate the cluster time, as a distant client does.
 func (tx *Tx) Lag() { tx.c = &txnRunner{env: laggingEnv{tx.c.env}, clientID: tx.c.clientID} }
+
+// The key that a consumer has lost is gone, so a reservation of that key would not keep its turn.
+func TestAConsumerReservesItsScanAfterOneConflict(t *testing.T) {
+	t.Parallel()
+	k := func(s string) []byte { return kv.UserKey(nil, []byte(s)) }
+	for name, test := range map[string]struct {
+		op       kv.Op
+		consumes bool
+	}{
+		"deletes a scanned key": {kv.Op{Key: k("b"), Delete: true}, true},
+		"updates a scanned key": {kv.Op{Key: k("b")}, false},
+		"deletes another key":   {kv.Op{Key: k("x"), Delete: true}, false},
+	} {
+		var s retryState
+		s.noteConflict(&core.Commit{
+			Reads: []kv.Check{{Key: k("a"), End: k("c")}}, Writes: []kv.Op{test.op},
+		}, 0, 0)
+		if s.wantsAll() != test.consumes {
+			t.Errorf("%s: reserves its scan: %v", name, s.wantsAll())
+		}
+	}
+}

@@ -70,7 +70,17 @@ const (
 func (s *retryState) wantsAll() bool {
 	few := len(s.footprint) <= fewKeys &&
 		!slices.ContainsFunc(s.footprint, func(c kv.Check) bool { return len(c.End) > 0 })
-	return len(s.footprint) > 0 && (few || s.readOnly || s.conflicts > conflictsAtOneKey)
+	return len(s.footprint) > 0 &&
+		(few || s.readOnly || s.consumes() || s.conflicts > conflictsAtOneKey)
+}
+
+// consumes reports whether the transaction deletes a key that it has found with a scan, like the
+// consumer of a queue. The winner has probably deleted the same key, so the next attempt will
+// contend for another one, and only a reservation of the span keeps its turn.
+func (s *retryState) consumes() bool {
+	return len(s.footprint) <= fewKeys && slices.ContainsFunc(s.writes, func(op kv.Op) bool {
+		return op.Delete && core.Covers(s.reads, []kv.Check{{Key: op.Key}})
+	})
 }
 
 // hopeless returns an error if further retries are unlikely to succeed.

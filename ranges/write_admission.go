@@ -99,11 +99,14 @@ func (r *Replica) admissionQueueFor(w *pendingWrite) *admissionQueue {
 func (w *write) Run() {
 	defer w.r.stopTimer(w.r.startTimer())
 	w.weight = max(w.bytes(), minWriteWeight)
-	w.r.admit(w)
+	queued := w.r.admit(w)
+	if queued || w.hold.Waiting() {
+		w.startWaiting()
+	}
 }
 
 // admit admits, queues or refuses a request whose weight is set.
-func (r *Replica) admit(request admissible) {
+func (r *Replica) admit(request admissible) (queued bool) {
 	w := request.base()
 	l, all := r.admissionQueueFor(w), &r.table.waiting
 	switch {
@@ -114,7 +117,9 @@ func (r *Replica) admit(request admissible) {
 		w.answer(overLimit(fmt.Sprintf("%d MiB of writes are already queued on this node", maxWaitingBytes>>20)))
 	default:
 		l.waiting = append(l.waiting, request)
+		return true
 	}
+	return false
 }
 
 // advance resumes all unblocked requests: first the latch waiters, then the writes queued for

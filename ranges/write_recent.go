@@ -34,10 +34,11 @@ type recentWrites struct {
 	memFloor   hlc.Timestamp
 	floorIndex ids.Index
 	aborted    abortedRequests
-	unapplied  *unappliedRows // nil unless a procedure has scanned lately
-	filter     keyFilter      // safe for concurrent use
-	epoch      uint32         // counts invalidations
-	nodeBytes  *atomic.Int64  // total size of the generations of all ranges on the node
+	waiting    map[writeID]struct{} // see write_waiting.go
+	unapplied  *unappliedRows       // nil unless a procedure has scanned lately
+	filter     keyFilter            // safe for concurrent use
+	epoch      uint32               // counts invalidations
+	nodeBytes  *atomic.Int64        // total size of the generations of all ranges on the node
 }
 
 const (
@@ -148,7 +149,7 @@ func (m *recentWrites) clear() {
 	m.release(m.young)
 	m.release(m.old)
 	m.young, m.old, m.memFloor, m.floorIndex = nil, nil, 0, 0
-	m.unapplied = nil
+	m.unapplied, m.waiting = nil, nil
 	m.aborted.abortAll(0)
 	m.filter.clear()
 }
@@ -206,6 +207,7 @@ func (m *recentWrites) record(k string, newest mvcc.Newest, id writeID, rec *wri
 	if m.rotationDue(newest.Timestamp) {
 		m.rotate()
 	}
+	delete(m.waiting, id)
 	size := int64(0)
 	if m.young == nil {
 		m.young, size = newGeneration(m.old), generationBytes
@@ -322,6 +324,7 @@ func (m *recentWrites) rotate() {
 // rejected, or after a merge.
 func (m *recentWrites) invalidate(now hlc.Timestamp, applied ids.Index) {
 	m.epoch++
+	m.waiting = nil
 	m.forget(now, applied)
 }
 

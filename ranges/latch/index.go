@@ -1,7 +1,9 @@
 package latch
 
 import (
+	"math"
 	"slices"
+	"sort"
 
 	"github.com/tidwall/btree"
 )
@@ -65,13 +67,46 @@ func without(held []*Hold, h *Hold) []*Hold {
 	return held
 }
 
+// arrivals is the half-open interval [from, before) of Hold.arrival.
+type arrivals struct{ from, before uint64 }
+
+func anyArrival() arrivals { return arrivals{0, math.MaxUint64} }
+
+// of returns the part of a key's holds that lies in the interval.
+func (a arrivals) of(held []*Hold) []*Hold {
+	if a == anyArrival() {
+		return held
+	}
+	position := func(arrival uint64) int {
+		return sort.Search(len(held), func(i int) bool { return held[i].arrival >= arrival })
+	}
+	return held[position(a.from):position(a.before)]
+}
+
+// lastBarrier returns the arrival of the key's last barrier before a position, or 0.
+func (x *index) lastBarrier(key string, before uint64) uint64 {
+	if x.points == nil {
+		return 0
+	}
+	held, _ := x.points.Get(key)
+	for _, o := range slices.Backward(arrivals{0, before}.of(held)) {
+		if o.barrier && o.Excludes(key) {
+			return o.arrival
+		}
+	}
+	return 0
+}
+
 // over visits the holds that overlap s, once for each of their keys and spans that does.
-func (x *index) over(s Span, visit func(*Hold)) {
+func (x *index) over(s Span, visit func(*Hold)) { x.overIn(anyArrival(), s, visit) }
+
+// overIn is like over, for the holds that arrived in an interval.
+func (x *index) overIn(a arrivals, s Span, visit func(*Hold)) {
 	switch {
 	case x.points == nil:
 	case s.End == "":
 		held, _ := x.points.Get(s.Start)
-		for _, o := range held {
+		for _, o := range a.of(held) {
 			visit(o)
 		}
 	default:
@@ -79,14 +114,15 @@ func (x *index) over(s Span, visit func(*Hold)) {
 			if k >= s.End {
 				return false
 			}
-			for _, o := range held {
+			for _, o := range a.of(held) {
 				visit(o)
 			}
 			return true
 		})
 	}
 	for _, o := range x.spans {
-		if s.Start < o.End && (o.Start <= s.Start || o.Start < s.End) {
+		if s.Start < o.End && (o.Start <= s.Start || o.Start < s.End) &&
+			a.from <= o.hold.arrival && o.hold.arrival < a.before {
 			visit(o.hold)
 		}
 	}

@@ -2,6 +2,7 @@
 package latch
 
 import (
+	"math"
 	"slices"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
@@ -17,6 +18,9 @@ import (
 // collecting tombstones) acquire an exclusive hold, which conflicts with all others. A request
 // waits only for conflicting holds that arrived before it, so there is no starvation or deadlock.
 //
+// A hot key may have thousands of waiting requests. An exclusive hold among them is granted only
+// after all earlier ones have ended, so a later request waits for it and skips those (Hold.barrier).
+//
 // A transaction that validates its reads also latches them, in shared mode (Hold.Reads). Those
 // conflict with every write, but not with each other. A writer that is waiting holds back later
 // readers, so a stream of readers cannot starve it.
@@ -31,6 +35,7 @@ import (
 // evaluated yet will get a higher timestamp.
 type Latches struct {
 	writes, reads index
+	arrivals      uint64 // holds entered so far
 	runnable      []Waiter
 	resuming      bool
 }
@@ -107,9 +112,13 @@ type Hold struct {
 	users      int     // for a reservation, the unfinished requests that use it
 	contended  bool    // a request was refused because of this hold
 	urgent     bool    // acquired with Lock, so its transaction may have locks elsewhere
-	waiters    []*wait
-	done       bool
-	inline     [1]*Hold // avoids an allocation for a key with no other hold
+	arrival    uint64  // its position among the range's holds
+	// barrier marks a hold that has queued behind all earlier holds on its exclusive keys. If it
+	// ends before it is granted, its waiters must wait for those; see requeueWaiters.
+	barrier bool
+	waiters []*wait
+	done    bool
+	inline  [1]*Hold // avoids an allocation for a key with no other hold
 }
 
 // Excludes reports whether the hold has a key in exclusive mode.
@@ -125,6 +134,9 @@ func (h *Hold) excludes(s Span) bool {
 
 // Released reports whether Release or Reset has ended the hold.
 func (h *Hold) Released() bool { return h.done }
+
+// Waiting reports whether the hold has been entered, but neither granted nor ended.
+func (h *Hold) Waiting() bool { return h.blockers > 0 && !h.done }
 
 // EveryRead is the Timestamp of a hold that blocks all reads.
 const EveryRead = hlc.Timestamp(1)
@@ -144,14 +156,40 @@ func (h *Hold) each(visit func(s Span, read bool)) {
 
 // conflicts visits the holds that conflict with one of h's keys or spans.
 func (l *Latches) conflicts(h *Hold, s Span, read bool, visit func(*Hold)) {
+	l.conflictsIn(anyArrival(), h, s, read, visit)
+}
+
+func (l *Latches) conflictsIn(a arrivals, h *Hold, s Span, read bool, visit func(*Hold)) {
 	all := read || h.excludes(s)
-	l.writes.over(s, func(o *Hold) {
+	l.writes.overIn(a, s, func(o *Hold) {
 		if all || o.excludes(s) {
 			visit(o)
 		}
 	})
 	if !read {
-		l.reads.over(s, visit)
+		l.reads.overIn(a, s, visit)
+	}
+}
+
+// queueBehind makes h wait for the conflicting holds that arrived before a position, except for
+// those that a barrier among them waits for. Background holds skip nothing, so that AbortBackground
+// finds them among a lock's waiters.
+func (l *Latches) queueBehind(h *Hold, before uint64) {
+	h.each(func(s Span, read bool) {
+		from := uint64(0)
+		if s.End == "" && !h.Background {
+			from = l.writes.lastBarrier(s.Start, before)
+		}
+		l.conflictsIn(arrivals{from, before}, h, s, read, h.waitFor)
+	})
+}
+
+// requeueWaiters makes the waiters of a barrier that was never granted wait for the holds they skipped.
+func (l *Latches) requeueWaiters(barrier *Hold) {
+	for _, w := range barrier.waiters {
+		if h := w.hold; h != nil && h.barrier && !h.done {
+			l.queueBehind(h, barrier.arrival)
+		}
 	}
 }
 
@@ -163,7 +201,8 @@ func (w *wait) waitFor(o *Hold) {
 
 // enter makes h visible to later requests, and grants it unless it has to wait.
 func (l *Latches) enter(h *Hold, op Waiter) {
-	h.op, h.hold = op, h
+	l.arrivals++
+	h.op, h.hold, h.arrival = op, h, l.arrivals
 	first := h.inline[:0:1] // capacity 1, so a second append reallocates
 	h.each(func(s Span, read bool) {
 		if read {
@@ -179,7 +218,8 @@ func (l *Latches) enter(h *Hold, op Waiter) {
 // Acquire registers h and calls op.Granted once no conflicting hold remains, possibly before
 // returning.
 func (l *Latches) Acquire(h *Hold, op Waiter) {
-	h.each(func(s Span, read bool) { l.conflicts(h, s, read, h.waitFor) })
+	h.barrier = true
+	l.queueBehind(h, math.MaxUint64)
 	l.enter(h, op)
 }
 
@@ -190,13 +230,23 @@ func (l *Latches) Acquire(h *Hold, op Waiter) {
 //
 // Where the request has a reservation, it goes ahead of the waiting requests instead, since they
 // may be waiting for that reservation. It thus waits only for granted requests that are certain to
-// end, which rules out a deadlock.
+// end, which rules out a deadlock. On its other keys, it goes ahead of those that arrived after the
+// reservation, because a transaction may use other keys than in its last attempt.
 func (l *Latches) Lock(h *Hold, op Waiter) (taken int) {
+	position := uint64(math.MaxUint64)
+	h.each(func(s Span, _ bool) {
+		for _, o := range l.reservations(h, s) {
+			position = min(position, o.arrival)
+		}
+	})
+	overtakes := func(o *Hold, reserved bool) bool {
+		return (reserved || o.arrival > position) && h.overtakes(o)
+	}
 	taken, i := -1, 0
 	h.each(func(s Span, read bool) {
 		reserved := len(l.reservations(h, s)) > 0
 		l.conflicts(h, s, read, func(o *Hold) {
-			if h.reservedBy(o) || reserved && h.overtakes(o) {
+			if h.reservedBy(o) || overtakes(o, reserved) {
 				return
 			}
 			o.contended = true
@@ -219,7 +269,7 @@ func (l *Latches) Lock(h *Hold, op Waiter) (taken int) {
 		l.conflicts(h, s, read, func(o *Hold) {
 			switch {
 			case h.reservedBy(o):
-			case len(own) > 0 && h.overtakes(o):
+			case overtakes(o, len(own) > 0):
 				o.waitFor(h)
 			case invariant.Enabled && o.Owner != nil:
 				invariant.Failf("a request that others may wait for waits for a lock of %v", o.Owner)
@@ -311,22 +361,25 @@ func (l *Latches) AbortBackground(h *Hold) {
 
 // abort aborts the waiters of h whose own hold matches. That hold is nil for a read.
 func (l *Latches) abort(h *Hold, match func(*Hold) bool) {
-	waiters := h.waiters
-	h.waiters = nil
-	for _, w := range waiters {
-		op := w.op
-		if op == nil {
-			continue
+	// The requests behind an aborted barrier become waiters of h, so repeat until none is aborted.
+	for again := true; again; {
+		waiters := h.waiters
+		h.waiters, again = nil, false
+		for _, w := range waiters {
+			op := w.op
+			if op == nil {
+				continue
+			}
+			if !match(w.hold) {
+				h.waiters = append(h.waiters, w)
+				continue
+			}
+			w.op, again = nil, true
+			if w.hold != nil {
+				l.Release(w.hold)
+			}
+			op.Aborted()
 		}
-		if !match(w.hold) {
-			h.waiters = append(h.waiters, w)
-			continue
-		}
-		w.op = nil
-		if w.hold != nil {
-			l.Release(w.hold)
-		}
-		op.Aborted()
 	}
 }
 
@@ -403,6 +456,9 @@ func (l *Latches) Release(h *Hold) {
 	if readSpans {
 		l.reads.removeSpans(h)
 	}
+	if h.barrier && h.blockers > 0 {
+		l.requeueWaiters(h)
+	}
 	for _, w := range h.waiters {
 		if w.blockers--; w.blockers == 0 && w.op != nil {
 			l.runnable = append(l.runnable, w.op)
@@ -434,7 +490,7 @@ func (l *Latches) Resuming() bool { return l.resuming }
 func (l *Latches) Reset() {
 	dropped := l.reads.all(l.writes.all(nil))
 	waiting := l.runnable
-	*l = Latches{resuming: l.resuming}
+	*l = Latches{resuming: l.resuming, arrivals: l.arrivals}
 	for _, h := range dropped {
 		h.done = true
 		for _, w := range h.waiters {

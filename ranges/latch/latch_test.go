@@ -1,6 +1,7 @@
 package latch
 
 import (
+	"fmt"
 	"math/rand/v2"
 	"slices"
 	"testing"
@@ -37,7 +38,8 @@ func conflict(a, b *Hold) bool {
 	return false
 }
 
-// Reference model: a request runs when it conflicts with no earlier unfinished request.
+// Reference model: a request runs when it conflicts with no earlier unfinished request. Some
+// requests are cancelled while they wait.
 func TestLatchesAgreeWithAListOfRequests(t *testing.T) {
 	t.Parallel()
 	for seed := range uint64(200) {
@@ -74,6 +76,9 @@ func TestLatchesAgreeWithAListOfRequests(t *testing.T) {
 					}
 				}
 				i := running[rng.IntN(len(running))]
+				if rng.IntN(3) == 0 {
+					i = rng.IntN(len(live))
+				}
 				l.Release(&live[i].h)
 				live = append(live[:i:i], live[i+1:]...)
 				l.Resume()
@@ -99,6 +104,52 @@ func TestLatchesAgreeWithAListOfRequests(t *testing.T) {
 		if !l.Idle() {
 			t.Fatal("reset left latches behind")
 		}
+	}
+}
+
+// hotKey queues requests for one key behind a lock. Each third only reads the key.
+func hotKey(l *Latches, n int) (lock *fake, queue []*fake) {
+	lock = &fake{h: Hold{Keys: []string{"k"}, Exclusive: true, Owner: "txn"}}
+	l.Lock(&lock.h, fakeOp{lock})
+	for i := range n {
+		f := &fake{h: Hold{Keys: []string{"k"}, Exclusive: true}}
+		if i%3 == 1 {
+			f.h = Hold{Keys: []string{fmt.Sprint(i)}, Reads: []Span{{Start: "k"}}}
+		}
+		l.Acquire(&f.h, fakeOp{f})
+		queue = append(queue, f)
+	}
+	return lock, queue
+}
+
+func TestAQueueOnOneKeyIsLinear(t *testing.T) {
+	t.Parallel()
+	_, queue := hotKey(new(Latches), 3000)
+	for i, f := range queue {
+		if f.h.blockers < 1 || f.h.blockers > 2 {
+			t.Fatalf("request %d waits for %d holds", i, f.h.blockers)
+		}
+	}
+}
+
+func TestALockTimeoutReachesTheWholeQueue(t *testing.T) {
+	t.Parallel()
+	var l Latches
+	lock, queue := hotKey(&l, 30)
+	background := &fake{h: Hold{Keys: []string{"k"}, Exclusive: true, Background: true}}
+	l.Acquire(&background.h, fakeOp{background})
+	if l.AbortBackground(&lock.h); !background.aborted || queue[0].aborted {
+		t.Errorf("aborted: the background work %v, a request %v", background.aborted, queue[0].aborted)
+	}
+	l.AbortWaiters(&lock.h)
+	l.Resume()
+	for i, f := range queue {
+		if f.running || !f.aborted {
+			t.Errorf("request %d: running %v, aborted %v", i, f.running, f.aborted)
+		}
+	}
+	if l.Release(&lock.h); !l.Idle() {
+		t.Error("latches are left")
 	}
 }
 

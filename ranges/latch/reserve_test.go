@@ -33,23 +33,30 @@ func TestReservationOutlastsItsWrite(t *testing.T) {
 	}
 }
 
-// The write uses its reservation to bypass the queue at one key. At another key it conflicts with a
-// request that is waiting for that reservation, so waiting for that request would deadlock.
-func TestReservedWriteSkipsItsWaiters(t *testing.T) {
+// A write also needs a key that it has not reserved. It keeps its reservation's position there: it
+// goes ahead of a later request, and is refused because of an earlier one that is still waiting.
+func TestReservedWriteKeepsItsPositionOnOtherKeys(t *testing.T) {
 	t.Parallel()
-	var l Latches
-	var place, first, second grantRecorder
-	reservation := Hold{Keys: []string{"k"}, Exclusive: true, Ticket: 7, Reserves: true}
-	l.Acquire(&reservation, &place)
-	both := Hold{Keys: []string{"j", "k"}, Exclusive: true}
-	l.Acquire(&both, &first)
-	passes := Hold{Keys: []string{"j", "k"}, Exclusive: true, Ticket: 7}
-	if taken := l.Lock(&passes, &second); taken != 0 {
-		t.Fatalf("refused at key %d, want 0", taken)
-	}
-	l.Release(&reservation)
-	l.Resume()
-	if !first.granted || second.granted {
-		t.Fatalf("granted: %v, %v", first, second)
+	for _, earlier := range []bool{false, true} {
+		var l Latches
+		var other, write grantRecorder
+		blocker := Hold{Keys: []string{"i"}, Exclusive: true}
+		l.Acquire(&blocker, new(grantRecorder))
+		reservation := Hold{Keys: []string{"k"}, Exclusive: true, Ticket: 7, Reserves: true}
+		waiting := Hold{Keys: []string{"i", "j"}, Exclusive: true}
+		if earlier {
+			l.Acquire(&waiting, &other)
+		}
+		if l.Acquire(&reservation, new(grantRecorder)); !earlier {
+			l.Acquire(&waiting, &other)
+		}
+		passes := Hold{Keys: []string{"j", "k"}, Exclusive: true, Ticket: 7}
+		if taken := l.Lock(&passes, &write); (taken == 0) != earlier || write.granted == earlier {
+			t.Fatalf("earlier %v: refused at key %d, granted %v", earlier, taken, write)
+		}
+		l.Release(&blocker)
+		if l.Resume(); other.granted != earlier {
+			t.Errorf("earlier %v: the other request is granted: %v", earlier, other)
+		}
 	}
 }
