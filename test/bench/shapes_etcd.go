@@ -24,6 +24,8 @@ func etcdShapes() []shape {
 			isEtcd: true, prepare: takeOldLock},
 		{name: "etcd-watches", operation: "put beside N watches of other spans", n: 500,
 			isEtcd: true, prepare: putBesideEtcdWatches},
+		{name: "etcd-collect", operation: "put, and collect one of the head row's N versions",
+			n: 10_000, nodeFlags: []string{"--gc-window=2s"}, prepare: collectHeadRow},
 	}
 }
 
@@ -109,5 +111,26 @@ func putBesideEtcdWatches(f *fixture) step {
 	return func(int) (int, error) {
 		next++
 		return 1, f.etcdPut(f.key("%06d/name", next%f.n))
+	}
+}
+
+// collectHeadRow exercises a keyspace's head row, which gets a version for every write.
+func collectHeadRow(f *fixture) step {
+	const keys = 100
+	return func(int) (int, error) {
+		err := inParallel(f.n, etcdPreparers, func(i int) error { return f.etcdPut(f.item(i % keys)) })
+		if err != nil {
+			return 0, err
+		}
+		kv := pb.NewKVClient(f.etcd)
+		last, err := kv.Put(f.ctx, &pb.PutRequest{Key: f.item(0)})
+		if err != nil {
+			return 0, err
+		}
+		_, err = kv.Compact(f.ctx, &pb.CompactionRequest{Revision: last.Header.Revision})
+		if err != nil {
+			return 0, err
+		}
+		return f.n, f.awaitCollection()
 	}
 }

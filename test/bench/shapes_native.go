@@ -147,10 +147,14 @@ func lockInOldSession(f *fixture) step {
 
 // overwriteAndCollect writes N versions of a key, and waits until they are collected.
 func (f *fixture) overwriteAndCollect(key []byte) error {
-	const remainder, timeout = 1000, 2 * time.Minute
 	if err := f.write(f.n, func(int) client.Op { return client.PutOp(key, nil) }); err != nil {
 		return err
 	}
+	return f.awaitCollection()
+}
+
+func (f *fixture) awaitCollection() error {
+	const remainder, timeout = 1000, 2 * time.Minute
 	for began := time.Now(); time.Since(began) < timeout; time.Sleep(time.Second) {
 		if versions, err := f.versions(); err != nil || 0 < versions && versions < remainder {
 			return err

@@ -79,19 +79,25 @@ func (r loadResult) quantile(q float64) float64 {
 	return 1000 * r.latencies[int(q*float64(len(r.latencies)-1))].Seconds()
 }
 
-const loadWorkers, loadTimeout = 64, 10 * time.Second
+const (
+	loadTimeout = 10 * time.Second
+	// workerInterval is the time between the requests of one worker. Once they take longer, the
+	// workers fall behind, and the latencies show their backlog and not the cluster's.
+	workerInterval = 250 * time.Millisecond
+)
 
 // run returns when ctx has ended.
 func (l *verifiedLoad) run(ctx context.Context, rate int) {
 	var workers sync.WaitGroup
 	gap := time.Second / time.Duration(rate)
-	for w := range loadWorkers {
+	n := max(1, min(int(workerInterval/gap), len(l.versions)))
+	for w := range n {
 		workers.Go(func() {
 			r := rand.New(rand.NewPCG(1, uint64(w)))
 			due := time.Now().Add(time.Duration(w) * gap)
-			for ; ctx.Err() == nil; due = due.Add(loadWorkers * gap) {
+			for ; ctx.Err() == nil; due = due.Add(time.Duration(n) * gap) {
 				time.Sleep(time.Until(due))
-				record := r.IntN(len(l.versions)/loadWorkers)*loadWorkers + w
+				record := r.IntN(len(l.versions)/n)*n + w
 				err := l.request(ctx, record, r.IntN(2) == 0)
 				l.mu.Lock()
 				l.result.latencies = append(l.result.latencies, time.Since(due))

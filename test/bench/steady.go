@@ -34,7 +34,7 @@ func steady(b *bench) {
 			compactions = append(compactions, s.keepHistory(window))
 		}
 	}
-	t := b.table(fmt.Sprintf("%s in %d ranges or one keyspace, %s clients, %v of history, %s MiB per Flotilla node. Rates are measured in turns, and latency with each store alone. The last two phases are the mean of three periods, with the lowest and highest ratio.",
+	t := b.table(fmt.Sprintf("%s in %d ranges or one keyspace, %s clients, %v of history, %s MiB per Flotilla node. Rates are measured in turns, and latency with each store alone. The sustained puts are the mean of three periods and the gets of nine, with the lowest and highest ratio.",
 		b.dataset(), cmp.Or(b.ranges, defaultRanges), b.concurrency()[1], window,
 		count(int(b.nodeMemory()>>20))),
 		"phase", "store", "ops/s", "times etcd", "server CPU µs/op", "p99 ms", "errors")
@@ -60,7 +60,7 @@ func steady(b *bench) {
 	// A GC that falls behind would inflate the rate. The store ran for its share of the window.
 	perWindow := mean(puts[1][throughput]) * window.Seconds() / float64(len(stores))
 	kept := stores[1].oldVersions() / perWindow
-	gets := measure("get", 0.36, 3)
+	gets := measure("get", 0.36, 9) // short periods, so that the lowest ratio shows the first seconds
 	for _, done := range compactions {
 		if n := done(); n < compactionsPerWindow {
 			b.Fatalf("etcd or the keyspace was compacted only %d times", n)
