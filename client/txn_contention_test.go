@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"reflect"
 	"testing"
 	"time"
 
@@ -65,8 +66,9 @@ func (e laggingEnv) WithCore(f func(*core.Core, time.Duration)) {
 // Lag makes the transaction underestimate the cluster time, as a distant client does.
 func (tx *Tx) Lag() { tx.c = &txnRunner{env: laggingEnv{tx.c.env}, clientID: tx.c.clientID} }
 
-// The key that a consumer has lost is gone, so a reservation of that key would not keep its turn.
-func TestAConsumerReservesItsScanAfterOneConflict(t *testing.T) {
+// The key that a consumer has lost is gone, so a reservation of that key would not keep its turn. One
+// of the whole span would block producers.
+func TestAConsumerReservesTheStartOfItsScan(t *testing.T) {
 	t.Parallel()
 	k := func(s string) []byte { return kv.UserKey(nil, []byte(s)) }
 	for name, test := range map[string]struct {
@@ -81,8 +83,10 @@ func TestAConsumerReservesItsScanAfterOneConflict(t *testing.T) {
 		s.noteConflict(&core.Commit{
 			Reads: []kv.Check{{Key: k("a"), End: k("c")}}, Writes: []kv.Op{test.op},
 		}, 0, 0)
-		if s.wantsAll() != test.consumes {
-			t.Errorf("%s: reserves its scan: %v", name, s.wantsAll())
+		choices := s.choices()
+		if (len(choices) > 0) != test.consumes || test.consumes &&
+			(!reflect.DeepEqual(choices[0], []kv.Check{{Key: k("a")}}) || s.modes(choices[0])[0] != 0) {
+			t.Errorf("%s: reserves %v", name, choices)
 		}
 	}
 }

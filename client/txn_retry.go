@@ -70,17 +70,43 @@ const (
 func (s *retryState) wantsAll() bool {
 	few := len(s.footprint) <= fewKeys &&
 		!slices.ContainsFunc(s.footprint, func(c kv.Check) bool { return len(c.End) > 0 })
-	return len(s.footprint) > 0 &&
-		(few || s.readOnly || s.consumes() || s.conflicts > conflictsAtOneKey)
+	return len(s.footprint) > 0 && (few || s.readOnly || s.conflicts > conflictsAtOneKey)
 }
 
-// consumes reports whether the transaction deletes a key that it has found with a scan, like the
-// consumer of a queue. The winner has probably deleted the same key, so the next attempt will
-// contend for another one, and only a reservation of the span keeps its turn.
-func (s *retryState) consumes() bool {
-	return len(s.footprint) <= fewKeys && slices.ContainsFunc(s.writes, func(op kv.Op) bool {
-		return op.Delete && core.Covers(s.reads, []kv.Check{{Key: op.Key}})
-	})
+// queueHead returns the start of a scanned span in which the transaction deletes a key, like the
+// consumer of a queue, or nil. The winner has probably deleted the same key, so reserving that would
+// not keep the transaction's turn. All consumers validate the start, and no producer writes it.
+func (s *retryState) queueHead() []byte {
+	if len(s.footprint) > fewKeys {
+		return nil
+	}
+	for _, span := range s.reads {
+		if at, _ := findOp(s.writes, span.Key); at < len(s.writes) && s.writes[at].Delete &&
+			bytes.Compare(s.writes[at].Key, span.End) < 0 {
+			return span.Key
+		}
+	}
+	return nil
+}
+
+// choices returns what to reserve for the next attempt. Each entry is the fallback if the one before
+// is refused, for example because the user may only read some of its keys.
+func (s *retryState) choices() (choices [][]kv.Check) {
+	if s.wantsAll() {
+		choices = append(choices, s.footprint)
+	}
+	var contended []kv.Check
+	if s.key != nil {
+		contended = []kv.Check{{Key: s.key}}
+	}
+	if head := s.queueHead(); head != nil {
+		both := core.Commit{Reads: append([]kv.Check{{Key: head}}, contended...)}
+		choices = append(choices, both.Footprint())
+	}
+	if contended != nil {
+		choices = append(choices, contended)
+	}
+	return choices
 }
 
 // hopeless returns an error if further retries are unlikely to succeed.
@@ -262,16 +288,7 @@ func (s *retryState) wait(ctx context.Context) error {
 		}
 		s.unverified++
 	}
-	var choices [][]kv.Check
-	if s.wantsAll() {
-		choices = append(choices, s.footprint)
-	}
-	if s.key != nil {
-		// reserve only the contended key; also the fallback if the user may not reserve keys for
-		// which they have only read permission
-		choices = append(choices, []kv.Check{{Key: s.key}})
-	}
-	for _, spans := range choices {
+	for _, spans := range s.choices() {
 		if granted, err := s.reserve(ctx, spans, 0); granted || err != nil {
 			return err
 		}
@@ -332,9 +349,10 @@ func (s *retryState) noteWait(requested []kv.Check, r *kv.Response, wait time.Du
 
 // modes chooses for each key and span the weakest reservation that suffices for the last attempt.
 func (s *retryState) modes(checks []kv.Check) []byte {
-	modes := make([]byte, len(checks))
+	modes, head := make([]byte, len(checks)), s.queueHead()
 	for i, c := range checks {
 		switch at, found := findOp(s.writes, c.Key); {
+		case len(c.End) == 0 && bytes.Equal(c.Key, head): // exclusive
 		case len(c.End) == 0 && writesBlindly(s.unlocked, s.reads, c.Key):
 			modes[i] = kv.ReserveBlind
 		case !found && (at == len(s.writes) || bytes.Compare(s.writes[at].Key, c.End) >= 0):

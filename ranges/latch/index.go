@@ -83,18 +83,32 @@ func (a arrivals) of(held []*Hold) []*Hold {
 	return held[position(a.from):position(a.before)]
 }
 
+// holdsOf returns the holds that list a key, without the spans that cover it.
+func (x *index) holdsOf(key string) (held []*Hold) {
+	if x.points != nil {
+		held, _ = x.points.Get(key)
+	}
+	return held
+}
+
 // lastBarrier returns the arrival of the key's last barrier before a position, or 0.
 func (x *index) lastBarrier(key string, before uint64) uint64 {
-	if x.points == nil {
-		return 0
-	}
-	held, _ := x.points.Get(key)
-	for _, o := range slices.Backward(arrivals{0, before}.of(held)) {
-		if o.barrier && o.Excludes(key) {
+	for _, o := range slices.Backward(arrivals{0, before}.of(x.holdsOf(key))) {
+		if o.isBarrier(key) {
 			return o.arrival
 		}
 	}
 	return 0
+}
+
+// afterNextBarrier returns the position that follows the key's first barrier after a position.
+func (x *index) afterNextBarrier(key string, after uint64) uint64 {
+	for _, o := range (arrivals{after + 1, math.MaxUint64}).of(x.holdsOf(key)) {
+		if o.isBarrier(key) {
+			return o.arrival + 1
+		}
+	}
+	return math.MaxUint64
 }
 
 // over visits the holds that overlap s, once for each of their keys and spans that does.
@@ -105,8 +119,7 @@ func (x *index) overIn(a arrivals, s Span, visit func(*Hold)) {
 	switch {
 	case x.points == nil:
 	case s.End == "":
-		held, _ := x.points.Get(s.Start)
-		for _, o := range a.of(held) {
+		for _, o := range a.of(x.holdsOf(s.Start)) {
 			visit(o)
 		}
 	default:

@@ -19,7 +19,8 @@ import (
 // waits only for conflicting holds that arrived before it, so there is no starvation or deadlock.
 //
 // A hot key may have thousands of waiting requests. An exclusive hold among them is granted only
-// after all earlier ones have ended, so a later request waits for it and skips those (Hold.barrier).
+// after all earlier ones have ended, so a later request waits for it and skips those.
+// Such a hold is a barrier.
 //
 // A transaction that validates its reads also latches them, in shared mode (Hold.Reads). Those
 // conflict with every write, but not with each other. A writer that is waiting holds back later
@@ -113,12 +114,10 @@ type Hold struct {
 	contended  bool    // a request was refused because of this hold
 	urgent     bool    // acquired with Lock, so its transaction may have locks elsewhere
 	arrival    uint64  // its position among the range's holds
-	// barrier marks a hold that has queued behind all earlier holds on its exclusive keys. If it
-	// ends before it is granted, its waiters must wait for those; see requeueWaiters.
-	barrier bool
-	waiters []*wait
-	done    bool
-	inline  [1]*Hold // avoids an allocation for a key with no other hold
+	queued     bool    // entered by Acquire, so it has overtaken no other hold
+	waiters    []*wait
+	done       bool
+	inline     [1]*Hold // avoids an allocation for a key with no other hold
 }
 
 // Excludes reports whether the hold has a key in exclusive mode.
@@ -171,24 +170,38 @@ func (l *Latches) conflictsIn(a arrivals, h *Hold, s Span, read bool, visit func
 	}
 }
 
-// queueBehind makes h wait for the conflicting holds that arrived before a position, except for
-// those that a barrier among them waits for. Background holds skip nothing, so that AbortBackground
-// finds them among a lock's waiters.
-func (l *Latches) queueBehind(h *Hold, before uint64) {
-	h.each(func(s Span, read bool) {
-		from := uint64(0)
-		if s.End == "" && !h.Background {
-			from = l.writes.lastBarrier(s.Start, before)
-		}
-		l.conflictsIn(arrivals{from, before}, h, s, read, h.waitFor)
-	})
+// queueBehind makes h wait for the conflicting holds on one of its keys or spans that arrived
+// before a position, except for those that a barrier among them waits for.
+func (l *Latches) queueBehind(h *Hold, s Span, read bool, before uint64) {
+	from := uint64(0)
+	if s.End == "" && h.skips() {
+		from = l.writes.lastBarrier(s.Start, before)
+	}
+	l.conflictsIn(arrivals{from, before}, h, s, read, h.waitFor)
 }
 
-// requeueWaiters makes the waiters of a barrier that was never granted wait for the holds they skipped.
-func (l *Latches) requeueWaiters(barrier *Hold) {
-	for _, w := range barrier.waiters {
-		if h := w.hold; h != nil && h.barrier && !h.done {
-			l.queueBehind(h, barrier.arrival)
+// skips reports whether the hold relies on barriers. A Background hold does not, so that
+// AbortBackground finds it among a lock's waiters.
+func (h *Hold) skips() bool { return h.queued && !h.Background }
+
+// isBarrier reports whether the hold is granted only after all earlier holds on one of its keys.
+func (h *Hold) isBarrier(key string) bool { return h.queued && h.Excludes(key) }
+
+// requeueFollowers handles a barrier that has ended without being granted: on each of its keys, the
+// holds up to the next barrier must wait for those that they have skipped. They have not waited for
+// any of those on that key, so there are never more waits than without barriers.
+func (l *Latches) requeueFollowers(ended *Hold) {
+	for _, key := range ended.Keys {
+		if !ended.isBarrier(key) {
+			continue
+		}
+		followers := arrivals{ended.arrival + 1, l.writes.afterNextBarrier(key, ended.arrival)}
+		for i, x := range [...]*index{&l.writes, &l.reads} {
+			for _, h := range followers.of(x.holdsOf(key)) {
+				if h.skips() {
+					l.queueBehind(h, Span{Start: key}, i == 1, ended.arrival)
+				}
+			}
 		}
 	}
 }
@@ -218,8 +231,8 @@ func (l *Latches) enter(h *Hold, op Waiter) {
 // Acquire registers h and calls op.Granted once no conflicting hold remains, possibly before
 // returning.
 func (l *Latches) Acquire(h *Hold, op Waiter) {
-	h.barrier = true
-	l.queueBehind(h, math.MaxUint64)
+	h.queued = true
+	h.each(func(s Span, read bool) { l.queueBehind(h, s, read, math.MaxUint64) })
 	l.enter(h, op)
 }
 
@@ -456,8 +469,8 @@ func (l *Latches) Release(h *Hold) {
 	if readSpans {
 		l.reads.removeSpans(h)
 	}
-	if h.barrier && h.blockers > 0 {
-		l.requeueWaiters(h)
+	if h.blockers > 0 {
+		l.requeueFollowers(h)
 	}
 	for _, w := range h.waiters {
 		if w.blockers--; w.blockers == 0 && w.op != nil {

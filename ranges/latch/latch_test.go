@@ -132,6 +132,33 @@ func TestAQueueOnOneKeyIsLinear(t *testing.T) {
 	}
 }
 
+// However requests are cancelled, one waits for another at most once per key or span.
+func TestCancellationsDoNotMultiplyWaits(t *testing.T) {
+	t.Parallel()
+	kinds := []Hold{
+		{Keys: []string{"k"}, Exclusive: true}, {Keys: []string{"j", "k", "l"}, Exclusive: true},
+		{Start: "a", End: "z", Exclusive: true}, {Keys: []string{"k"}},
+		{Reads: []Span{{Start: "k"}}}, {Keys: []string{"k"}, Reads: []Span{{"a", "z"}}, Exclusive: true},
+	}
+	for seed := range uint64(100) {
+		rng, l := rand.New(rand.NewPCG(seed, 4)), new(Latches)
+		queue := make([]*fake, 40)
+		for i := range queue {
+			queue[i] = &fake{h: kinds[(int(seed)+rng.IntN(2+int(seed)%5))%len(kinds)]}
+			l.Acquire(&queue[i].h, fakeOp{queue[i]})
+		}
+		for _, i := range rng.Perm(len(queue) - 1) {
+			l.Release(&queue[i+1].h)
+			for _, f := range queue {
+				const maxPairs = 9 // of the keys and spans of two holds
+				if len(f.h.waiters) > maxPairs*len(queue) {
+					t.Fatalf("seed %d: a hold has %d waiters", seed, len(f.h.waiters))
+				}
+			}
+		}
+	}
+}
+
 func TestALockTimeoutReachesTheWholeQueue(t *testing.T) {
 	t.Parallel()
 	var l Latches
