@@ -74,8 +74,9 @@ func (s *retryState) wantsAll() bool {
 }
 
 // queueHead returns the start of a scanned span in which the transaction deletes a key, like the
-// consumer of a queue, or nil. The winner has probably deleted the same key, so reserving that would
-// not keep the transaction's turn. All consumers validate the start, and no producer writes it.
+// consumer of a queue, or nil. The winner has probably deleted the same key, so reserving that
+// would not keep the transaction's turn. All consumers validate the start, and no producer writes
+// it.
 func (s *retryState) queueHead() []byte {
 	if len(s.footprint) > fewKeys {
 		return nil
@@ -89,8 +90,8 @@ func (s *retryState) queueHead() []byte {
 	return nil
 }
 
-// choices returns what to reserve for the next attempt. Each entry is the fallback if the one before
-// is refused, for example because the user may only read some of its keys.
+// choices returns what to reserve for the next attempt. Each entry is the fallback if the one
+// before is refused, for example because the user may only read some of its keys.
 func (s *retryState) choices() (choices [][]kv.Check) {
 	if s.wantsAll() {
 		choices = append(choices, s.footprint)
