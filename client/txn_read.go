@@ -3,6 +3,7 @@ package client
 import (
 	"bytes"
 	"iter"
+	"slices"
 
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -100,10 +101,11 @@ func (r Reader) getStored(key, k []byte) (Result, error) {
 // GetAll is like [Tx.GetAll].
 func (r Reader) GetAll(keys ...[]byte) ([]Result, error) {
 	tx := r.tx
-	// For a few keys, choose the snapshot locally so that all reads run in parallel. For many keys,
-	// let the first read choose it: the extra round trip may yield a snapshot that needs no
+	// Choose the snapshot locally, so that all reads run in parallel. For many keys in one range,
+	// let the first read choose it: the extra round trip yields a snapshot that needs no
 	// validation. A local snapshot may miss a finished write, which only validation would notice.
-	if len(keys) > 1 && len(keys) <= fewKeys && !tx.certify && r.checked {
+	if len(keys) > 1 && !tx.certify && r.checked &&
+		(len(keys) <= fewKeys || tx.c.spanRanges(keys)) {
 		r.prepare(kv.UserKey(nil, keys[0]))
 		tx.fixPresent()
 	}
@@ -141,6 +143,14 @@ func (r Reader) GetAll(keys ...[]byte) ([]Result, error) {
 		}
 	}
 	return all, nil
+}
+
+// spanRanges reports whether keys are in several ranges, or in ranges that are not known yet.
+func (c *txnRunner) spanRanges(keys [][]byte) bool {
+	return !c.inOneRange([]kv.Check{
+		{Key: kv.UserKey(nil, slices.MinFunc(keys, bytes.Compare))},
+		{Key: kv.UserKey(nil, slices.MaxFunc(keys, bytes.Compare))},
+	})
 }
 
 // txRead is the cached result of reading a key.

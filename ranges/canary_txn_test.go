@@ -26,6 +26,9 @@ func plantedTxns() []plantedCase {
 		{canary.TxnRefreshSkipsChecks, func(t *testing.T) bool {
 			return newPair(t, nil).refreshOverwritten().Code == kv.CodeOK
 		}},
+		{canary.TxnRefreshTrustsMemory, func(t *testing.T) bool {
+			return newPair(t, nil).refreshForgotten().Code == kv.CodeOK
+		}},
 		{canary.TxnAbortUnwritten, func(t *testing.T) bool {
 			return newPair(t, nil).lockAfterAbort().Code == kv.CodeOK
 		}},

@@ -189,7 +189,34 @@ func (f *refresh) Granted() {
 			return
 		}
 	}
-	r.table.cfg.Execute(func() { f.validate(s) })
+	if !f.unchangedInMemory(s) {
+		r.table.cfg.Execute(func() { f.validate(s) })
+		return
+	}
+	if invariant.Enabled {
+		if stale, _ := f.firstChanged(); stale >= 0 {
+			invariant.Failf("%v: recentWrites lacks a version of %q", r.id, f.reads[stale].Key)
+		}
+	}
+	f.succeed()
+}
+
+// unchangedInMemory reports whether recentWrites proves that no key has changed. It has the newest
+// version of every key that was written above memFloor, but knows nothing of spans and expiries.
+func (f *refresh) unchangedInMemory(s *state) bool {
+	since, recent := f.req.TxnReadTimestamp(), &f.r.recent
+	complete := since >= recent.memFloor || canary.On(canary.TxnRefreshTrustsMemory)
+	return complete && !s.mayExpire() && !slices.ContainsFunc(f.reads, func(c kv.Check) bool {
+		newest, _ := recent.newest(string(c.Key))
+		return len(c.End) > 0 || newest.Timestamp > since || !holdsCheck(s.desc, c)
+	})
+}
+
+func (f *refresh) succeed() {
+	if w := f.r.table.cfg.Witness; w != nil {
+		w.Read(f.r.id, f.term, f.at(), false)
+	}
+	f.answer(&kv.Response{Timestamp: f.at(), Count: uint32(len(f.reads) - 1)})
 }
 
 func holdsCheck(d *metapb.RangeDescriptor, c kv.Check) bool {
@@ -263,12 +290,9 @@ func (f *refresh) validate(before *state) {
 	case req.TxnReadTimestamp() < now.threshold:
 		f.answer(changed())
 	default:
-		if w := r.table.cfg.Witness; w != nil {
-			w.Read(r.id, f.term, f.at(), false)
-		}
 		if invariant.Enabled && f.validated != len(f.reads) {
 			invariant.Failf("%v: a refresh validated %d of %d reads", r.id, f.validated, len(f.reads))
 		}
-		f.answer(&kv.Response{Timestamp: f.at(), Count: uint32(len(f.reads) - 1)})
+		f.succeed()
 	}
 }

@@ -98,6 +98,26 @@ func (p *pair) refreshOverwritten() *kv.Response {
 	return p.refreshMany(since)
 }
 
+// refreshForgotten validates a key whose newer version is no longer in recentWrites.
+func (p *pair) refreshForgotten() *kv.Response {
+	since, l := p.snapshot(), p.leader(p.left)
+	l.put("d", "new")
+	r := l.table.replica(p.left)
+	r.recent.forget(l.clock.Peek(), r.state.Load().applied)
+	return l.do(&kv.Request{Verb: kv.VerbRefresh, Key: key("d"), ExpectedVersion: since, Identity: p.id})
+}
+
+func TestARefreshUsesTheDiskOnlyIfMemoryIsIncomplete(t *testing.T) {
+	t.Parallel()
+	p := newPair(t, nil)
+	wantCode(t, p.refreshForgotten(), kv.CodeConflict)
+	l := p.leader(p.left)
+	l.put("d", "newer")
+	req := &kv.Request{Verb: kv.VerbRefresh, Key: key("d"), ExpectedVersion: p.snapshot(), Identity: p.id}
+	l.holdJobs = true
+	wantCode(t, l.do(req), kv.CodeOK)
+}
+
 func TestARefreshValidatesTheChecksInItsRange(t *testing.T) {
 	t.Parallel()
 	p := newPair(t, nil)

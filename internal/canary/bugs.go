@@ -219,6 +219,8 @@ const (
 	TxnRefreshMissesVersions Bug = "txn-refresh-misses-versions"
 	// a refresh reports reads as validated that it has not checked
 	TxnRefreshSkipsChecks Bug = "txn-refresh-skips-checks"
+	// a refresh validates from memory although that has dropped writes since the read
+	TxnRefreshTrustsMemory Bug = "txn-refresh-trusts-memory"
 	// a commit does not latch the keys and spans that it only compares
 	TxnReadsUnlatched Bug = "txn-reads-unlatched"
 	// a refresh does not see other transactions' locks
@@ -299,6 +301,7 @@ func Bugs() []Bug {
 		TailForgetsFlight, WatchResumesHigh,
 		TxnReadPassesLock, TxnReadNotRaised, TxnRefreshEarly, TxnRefreshClockStays,
 		TxnRefreshMissesVersions, TxnRefreshMissesLocks, TxnRefreshSkipsChecks, TxnReadsUnlatched,
+		TxnRefreshTrustsMemory,
 		TxnResolveClockStays, TxnRecordGoesEarly, TxnAbortUnwritten, TxnWaitsForLocks,
 		TxnWritesBelowReads, TxnCommitsBelowLocks, TxnReadsUnchecked, TxnLocksNotLoaded,
 		TxnReadsBeforeLocks, TxnCommitsAborted, TxnAbortUnasked, TxnResolvedUnconfirmed,

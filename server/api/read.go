@@ -65,8 +65,8 @@ func (c *call) read(r *apipb.ReadRequest) (*apipb.ReadResponse, error) {
 	var p page
 	group := 1
 	if len(r.Keys) > 1 && from.index == 0 {
-		group = c.s.groups.begin()
-		defer func() { c.s.groups.end(&p) }()
+		group = c.s.groups.begin(len(r.Keys))
+		defer c.s.groups.end(group, &p)
 	}
 	fill := func(rd reader) error {
 		p = page{request: r, next: from}

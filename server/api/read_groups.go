@@ -8,34 +8,43 @@ import "sync"
 const (
 	firstKeyGroup, maxKeyGroup = 16, 64
 	// The bounds of firstGroups' credit.
-	initialCredit, maxCredit = 4, 128
+	initialCredit, maxCredit = 4, 256
+	// A read may spend up to maxSpent credits on its first group, as long as it leaves spareCredit.
+	maxSpent, spareCredit = 16, 64
 )
 
-// firstGroups chooses the size of a read's first group, before it has seen a value. A whole group
-// costs a credit, and only reads of small values earn any. Without one, a read begins with one key.
+// firstGroups chooses the size of a read's first group, before it has seen a value. Each
+// firstKeyGroup keys cost a credit, and only reads of small values earn any. Without one, a read
+// begins with one key.
 type firstGroups struct {
 	mu     sync.Mutex
 	earned int // the credit, less initialCredit
 }
 
-func (g *firstGroups) begin() (keys int) {
+func (g *firstGroups) begin(keys int) (group int) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.earned == -initialCredit {
+	credit := g.earned + initialCredit
+	if credit == 0 {
 		return 1
 	}
-	g.earned--
-	return firstKeyGroup
+	wanted := (keys + firstKeyGroup - 1) / firstKeyGroup
+	spent := max(1, min(wanted, maxSpent, credit-spareCredit))
+	g.earned -= spent
+	return spent * firstKeyGroup
 }
 
-func (g *firstGroups) end(p *page) {
+// end takes the result of begin, and the page that it has led to.
+func (g *firstGroups) end(group int, p *page) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	switch {
 	case p.bytes*firstKeyGroup > len(p.rows)*maxGroupBytes:
 		g.earned = -initialCredit
+	case p.bytes*group > len(p.rows)*pageBytes && group > firstKeyGroup:
+		g.earned = min(g.earned, spareCredit-initialCredit) // the group exceeded the page
 	case p.next.index > 0:
-		g.earned = min(g.earned+2, maxCredit-initialCredit)
+		g.earned = min(g.earned+max(group/firstKeyGroup, 1)+1, maxCredit-initialCredit)
 	}
 }
 

@@ -45,10 +45,37 @@ func TestReadsFetchFewKeysBeyondTheirPage(t *testing.T) {
 	} {
 		rd := &countingReader{value: make([]byte, step.size), onlyFirst: step.onlyFirst}
 		p := page{request: &apipb.ReadRequest{Keys: make([][]byte, 16)}}
-		err := p.fill(&meteredEnv{}, rd, groups.begin())
-		groups.end(&p)
+		group := groups.begin(16)
+		err := p.fill(&meteredEnv{}, rd, group)
+		groups.end(group, &p)
 		if err != nil || rd.keys != step.keys || rd.trips != step.trips {
 			t.Errorf("read %d fetched %d keys in %d trips (%v), want %+v", i, rd.keys, rd.trips, err, step)
+		}
+	}
+}
+
+func TestManySmallValuesTakeOneRoundUntilOneIsLarge(t *testing.T) {
+	t.Parallel()
+	var groups firstGroups
+	read := func(size int) *countingReader {
+		rd := &countingReader{value: make([]byte, size)}
+		p, group := page{request: &apipb.ReadRequest{Keys: make([][]byte, 100)}}, groups.begin(100)
+		if err := p.fill(&meteredEnv{}, rd, group); err != nil {
+			t.Fatal(err)
+		}
+		groups.end(group, &p)
+		return rd
+	}
+	for range 100 {
+		read(100)
+	}
+	if rd := read(100); rd.trips != 1 {
+		t.Errorf("small values took %d trips", rd.trips)
+	}
+	for _, size := range []int{64 << 10, 8 << 20} {
+		read(size)
+		if rd := read(size); rd.keys > pageBytes/size+firstKeyGroup {
+			t.Errorf("the second read of %d bytes per key fetched %d keys", size, rd.keys)
 		}
 	}
 }

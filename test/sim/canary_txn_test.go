@@ -28,7 +28,7 @@ func TestPlantedTransactionBugsAreCaughtByChance(t *testing.T) {
 		canary.TxnReadPassesLock, canary.TxnRefreshEarly, canary.TxnRefreshMissesVersions,
 		canary.TxnRefreshMissesLocks, canary.TxnCommitsBelowLocks, canary.TxnReadsUnchecked,
 		canary.TxnLocksNotLoaded, canary.TxnAbortUnasked, canary.TxnRefreshClockStays,
-		canary.TxnAbortUnwritten, canary.TxnLostUpdate,
+		canary.TxnAbortUnwritten, canary.TxnLostUpdate, canary.TxnRefreshTrustsMemory,
 	} {
 		t.Run(string(bug), func(t *testing.T) { catch(t, bug, transacting) })
 	}
