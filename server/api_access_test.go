@@ -11,7 +11,9 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/access"
@@ -112,6 +114,19 @@ func spanUses(bounds func(key []byte) (s *apipb.Span, start, end []byte)) map[st
 	}
 }
 
+// batchError returns the error of a call beside a permitted one, as it would be for a call of its own.
+func batchError(c *apiClient, call *apipb.BatchCall) error {
+	results := c.batchOverGRPC(call, readCall("rw/own"))
+	if results[1].GetRead() == nil {
+		c.t.Errorf("the permitted call got %v", results[1])
+	}
+	if e := results[0].GetError(); e != nil {
+		detailed, _ := status.New(codes.Unknown, e.Message).WithDetails(e)
+		return detailed.Err()
+	}
+	return nil
+}
+
 func keyUses() map[string]keyUse {
 	get := func(tx *client.Tx, key []byte) error { return errOf(tx.GetAll(key)) }
 	return map[string]keyUse{
@@ -120,6 +135,14 @@ func keyUses() map[string]keyUse {
 		}, func(ctx context.Context, c *client.Client, key []byte) error { return errOf(c.Get(ctx, key)) }},
 		"Commit of one put": {func(ctx context.Context, c *apiClient, key []byte) error {
 			return errOf(c.Commit(ctx, &apipb.CommitRequest{Writes: []*apipb.Write{putOf(string(key), "1")}}))
+		}, func(ctx context.Context, c *client.Client, key []byte) error {
+			return errOf(c.Put(ctx, key, []byte("1")))
+		}},
+		"Batch.read": {func(_ context.Context, c *apiClient, key []byte) error {
+			return batchError(c, readCall(string(key)))
+		}, func(ctx context.Context, c *client.Client, key []byte) error { return errOf(c.Get(ctx, key)) }},
+		"Batch.commit": {func(_ context.Context, c *apiClient, key []byte) error {
+			return batchError(c, commitCall(putOf(string(key), "1")))
 		}, func(ctx context.Context, c *client.Client, key []byte) error {
 			return errOf(c.Put(ctx, key, []byte("1")))
 		}},
@@ -249,6 +272,7 @@ func TestAPITokensAndRevocation(t *testing.T) {
 	nobody.expect(204, "PUT", "/v1/keys/a/k", "1", "Authorization", bearer)
 	nobody.expect(403, "PUT", "/v1/keys/b", "1", "Authorization", bearer)
 	nobody.expect(401, "GET", "/v1/keys/a/k", "")
+	nobody.expect(401, "POST", "/v1/batch", `{"calls": [{"read": {}}]}`)
 	plain.expect(401, "GET", "/v1/keys/a/k", "")
 	if codeOf(nobody.Read(t.Context(), &apipb.ReadRequest{})) != apipb.Code_UNAUTHENTICATED ||
 		errOf(plain.Read(t.Context(), &apipb.ReadRequest{})) == nil {

@@ -154,7 +154,7 @@ func TestOpenAPIDescribesTheRoutes(t *testing.T) {
 			operations++
 		}
 	}
-	if operations != 11 {
+	if operations != 12 {
 		t.Errorf("%d operations are described", operations)
 	}
 }

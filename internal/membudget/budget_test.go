@@ -281,3 +281,23 @@ func TestAReleasedClaimIsGrantedNothing(t *testing.T) {
 		}
 	})
 }
+
+// If the parts left their queue, it would seem empty and admit the next request beyond the limit.
+func TestInheritedMemoryStaysInItsQueue(t *testing.T) {
+	t.Parallel()
+	const limit, request, parts = 64 << 20, 8 << 20, 64
+	b := New(limit)
+	conn := b.ConnAt(nil)
+	for admitted := 0; ; admitted += request {
+		whole := conn.Claim(Call)
+		if whole.TryGrow(request) != nil {
+			return
+		} else if admitted > limit {
+			t.Fatalf("%d bytes were admitted", admitted)
+		}
+		for range parts {
+			conn.Claim(Call).Inherit(whole, request/parts)
+		}
+		whole.Release()
+	}
+}

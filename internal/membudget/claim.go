@@ -135,7 +135,7 @@ func (c *Claim) request(ctx context.Context, d demand, timeout time.Duration) er
 	if err := b.await(ctx, w); err != nil || !hadTurn {
 		return err
 	}
-	if err = c.beginExecution(ctx); err != nil {
+	if err = c.BeginExecution(ctx); err != nil {
 		c.Add(-d.bytes)
 	}
 	return err
@@ -166,6 +166,16 @@ func (c *Claim) Add(n int) {
 	if n < 0 {
 		b.grant()
 	}
+}
+
+// Inherit adds n bytes that were admitted as part of another claim, whose owner will subtract them.
+// They stay in the queue that admitted them; see Claim.class.
+func (c *Claim) Inherit(from *Claim, n int) {
+	b := c.conn.budget
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	c.add(n)
+	c.update(func() { c.class = max(c.class, from.class) })
 }
 
 // Set is like Add, but takes the new size.

@@ -8,8 +8,8 @@ import (
 // Uploads may fill the budget, but a request is copied many times once it runs. A call with a large
 // request therefore also needs a turn, which is a second claim of the same size in stage execute.
 
-// beginExecution waits for the turn of a call that has received its request.
-func (c *Claim) beginExecution(ctx context.Context) error {
+// BeginExecution waits for the turn of a call that has received its request.
+func (c *Claim) BeginExecution(ctx context.Context) error {
 	return c.takeTurn(ctx, execute, timeToWait(ctx))
 }
 

@@ -96,7 +96,7 @@ func (in Incoming) Receive(ctx context.Context, c *Claim) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return data, c.beginExecution(ctx)
+	return data, c.BeginExecution(ctx)
 }
 
 func (in Incoming) receive(ctx context.Context, c *Claim) ([]byte, error) {
@@ -140,7 +140,7 @@ func (in Incoming) ReceiveOnly(ctx context.Context, c *Claim) ([]byte, error) {
 	case err == nil:
 		return nil, status.Error(codes.Internal, "cardinality violation: received multiple request messages for non-client-streaming RPC")
 	case errors.Is(err, io.EOF):
-		return data, c.beginExecution(ctx)
+		return data, c.BeginExecution(ctx)
 	}
 	return nil, err
 }
@@ -166,7 +166,7 @@ func (c *Claim) ReadBody(ctx context.Context, r *http.Request, limit int) ([]byt
 	// The requests of an HTTP/2 connection share a window, so one that waits would block the rest.
 	body, err := c.readAll(ctx, r.Body, int(r.ContentLength), limit, r.ProtoMajor == 1)
 	if err == nil {
-		return body, c.beginExecution(ctx)
+		return body, c.BeginExecution(ctx)
 	}
 	if errors.Is(err, ErrOverloaded) && r.ProtoMajor == 1 && r.Header.Get("Expect") == "" {
 		c.Set(0)
@@ -230,5 +230,5 @@ func (c *Claim) GrowForElements(ctx context.Context, n int) error {
 	if err := c.Grow(ctx, n*ElementBytes); err != nil {
 		return err
 	}
-	return c.beginExecution(ctx)
+	return c.BeginExecution(ctx)
 }

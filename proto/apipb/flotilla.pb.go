@@ -932,6 +932,324 @@ func (x *CommitResponse) GetVersion() uint64 {
 	return 0
 }
 
+// BatchRequest has at most 1,024 calls. The limits on the size of a request apply to the whole batch.
+type BatchRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Calls         []*BatchCall           `protobuf:"bytes,1,rep,name=calls,proto3" json:"calls,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BatchRequest) Reset() {
+	*x = BatchRequest{}
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BatchRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BatchRequest) ProtoMessage() {}
+
+func (x *BatchRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BatchRequest.ProtoReflect.Descriptor instead.
+func (*BatchRequest) Descriptor() ([]byte, []int) {
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *BatchRequest) GetCalls() []*BatchCall {
+	if x != nil {
+		return x.Calls
+	}
+	return nil
+}
+
+// BatchCall is checked, limited and counted like a call of its own, and fails alone.
+type BatchCall struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Types that are valid to be assigned to Request:
+	//
+	//	*BatchCall_Read
+	//	*BatchCall_Commit
+	Request isBatchCall_Request `protobuf_oneof:"request"`
+	// The call's timeout. That of the batch applies if it is shorter, or if this is 0.
+	TimeoutMs uint32 `protobuf:"varint,3,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	// If not 0, a read whose keys and values exceed this many bytes gets the result oversized, so that
+	// it does not delay the other results. It does not apply with keys_only.
+	MaxReadBytes  uint32 `protobuf:"varint,4,opt,name=max_read_bytes,json=maxReadBytes,proto3" json:"max_read_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BatchCall) Reset() {
+	*x = BatchCall{}
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BatchCall) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BatchCall) ProtoMessage() {}
+
+func (x *BatchCall) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BatchCall.ProtoReflect.Descriptor instead.
+func (*BatchCall) Descriptor() ([]byte, []int) {
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *BatchCall) GetRequest() isBatchCall_Request {
+	if x != nil {
+		return x.Request
+	}
+	return nil
+}
+
+func (x *BatchCall) GetRead() *ReadRequest {
+	if x != nil {
+		if x, ok := x.Request.(*BatchCall_Read); ok {
+			return x.Read
+		}
+	}
+	return nil
+}
+
+func (x *BatchCall) GetCommit() *CommitRequest {
+	if x != nil {
+		if x, ok := x.Request.(*BatchCall_Commit); ok {
+			return x.Commit
+		}
+	}
+	return nil
+}
+
+func (x *BatchCall) GetTimeoutMs() uint32 {
+	if x != nil {
+		return x.TimeoutMs
+	}
+	return 0
+}
+
+func (x *BatchCall) GetMaxReadBytes() uint32 {
+	if x != nil {
+		return x.MaxReadBytes
+	}
+	return 0
+}
+
+type isBatchCall_Request interface {
+	isBatchCall_Request()
+}
+
+type BatchCall_Read struct {
+	Read *ReadRequest `protobuf:"bytes,1,opt,name=read,proto3,oneof"`
+}
+
+type BatchCall_Commit struct {
+	Commit *CommitRequest `protobuf:"bytes,2,opt,name=commit,proto3,oneof"`
+}
+
+func (*BatchCall_Read) isBatchCall_Request() {}
+
+func (*BatchCall_Commit) isBatchCall_Request() {}
+
+// BatchResponse has the results that have become ready, in any order. Each call gets exactly one.
+// A message with several results has at most 256 KiB. If no result is ready after 50 ms, an empty
+// message confirms that the batch has arrived.
+type BatchResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Results       []*BatchResult         `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BatchResponse) Reset() {
+	*x = BatchResponse{}
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BatchResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BatchResponse) ProtoMessage() {}
+
+func (x *BatchResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BatchResponse.ProtoReflect.Descriptor instead.
+func (*BatchResponse) Descriptor() ([]byte, []int) {
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *BatchResponse) GetResults() []*BatchResult {
+	if x != nil {
+		return x.Results
+	}
+	return nil
+}
+
+type BatchResult struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The position of the call in the request, from 0.
+	Index uint32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
+	// Types that are valid to be assigned to Result:
+	//
+	//	*BatchResult_Read
+	//	*BatchResult_Commit
+	//	*BatchResult_Error
+	//	*BatchResult_Oversized
+	Result        isBatchResult_Result `protobuf_oneof:"result"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BatchResult) Reset() {
+	*x = BatchResult{}
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BatchResult) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BatchResult) ProtoMessage() {}
+
+func (x *BatchResult) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BatchResult.ProtoReflect.Descriptor instead.
+func (*BatchResult) Descriptor() ([]byte, []int) {
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *BatchResult) GetIndex() uint32 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *BatchResult) GetResult() isBatchResult_Result {
+	if x != nil {
+		return x.Result
+	}
+	return nil
+}
+
+func (x *BatchResult) GetRead() *ReadResponse {
+	if x != nil {
+		if x, ok := x.Result.(*BatchResult_Read); ok {
+			return x.Read
+		}
+	}
+	return nil
+}
+
+func (x *BatchResult) GetCommit() *CommitResponse {
+	if x != nil {
+		if x, ok := x.Result.(*BatchResult_Commit); ok {
+			return x.Commit
+		}
+	}
+	return nil
+}
+
+func (x *BatchResult) GetError() *Error {
+	if x != nil {
+		if x, ok := x.Result.(*BatchResult_Error); ok {
+			return x.Error
+		}
+	}
+	return nil
+}
+
+func (x *BatchResult) GetOversized() bool {
+	if x != nil {
+		if x, ok := x.Result.(*BatchResult_Oversized); ok {
+			return x.Oversized
+		}
+	}
+	return false
+}
+
+type isBatchResult_Result interface {
+	isBatchResult_Result()
+}
+
+type BatchResult_Read struct {
+	Read *ReadResponse `protobuf:"bytes,2,opt,name=read,proto3,oneof"`
+}
+
+type BatchResult_Commit struct {
+	Commit *CommitResponse `protobuf:"bytes,3,opt,name=commit,proto3,oneof"`
+}
+
+type BatchResult_Error struct {
+	Error *Error `protobuf:"bytes,4,opt,name=error,proto3,oneof"`
+}
+
+type BatchResult_Oversized struct {
+	// The read exceeds its max_read_bytes. Send it on its own.
+	Oversized bool `protobuf:"varint,5,opt,name=oversized,proto3,oneof"`
+}
+
+func (*BatchResult_Read) isBatchResult_Result() {}
+
+func (*BatchResult_Commit) isBatchResult_Result() {}
+
+func (*BatchResult_Error) isBatchResult_Result() {}
+
+func (*BatchResult_Oversized) isBatchResult_Result() {}
+
 type WatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Span  *Span                  `protobuf:"bytes,1,opt,name=span,proto3" json:"span,omitempty"`
@@ -944,7 +1262,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[8]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -956,7 +1274,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[8]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -969,7 +1287,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{8}
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *WatchRequest) GetSpan() *Span {
@@ -1000,7 +1318,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[9]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1012,7 +1330,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[9]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1025,7 +1343,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{9}
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *WatchResponse) GetEvents() []*Event {
@@ -1057,7 +1375,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[10]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1069,7 +1387,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[10]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1082,7 +1400,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{10}
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Event) GetKey() []byte {
@@ -1134,7 +1452,7 @@ type DeleteRangeRequest struct {
 
 func (x *DeleteRangeRequest) Reset() {
 	*x = DeleteRangeRequest{}
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[11]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1146,7 +1464,7 @@ func (x *DeleteRangeRequest) String() string {
 func (*DeleteRangeRequest) ProtoMessage() {}
 
 func (x *DeleteRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[11]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1159,7 +1477,7 @@ func (x *DeleteRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{11}
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DeleteRangeRequest) GetSpan() *Span {
@@ -1195,7 +1513,7 @@ type DeleteRangeResponse struct {
 
 func (x *DeleteRangeResponse) Reset() {
 	*x = DeleteRangeResponse{}
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[12]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1207,7 +1525,7 @@ func (x *DeleteRangeResponse) String() string {
 func (*DeleteRangeResponse) ProtoMessage() {}
 
 func (x *DeleteRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[12]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1220,7 +1538,7 @@ func (x *DeleteRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRangeResponse) Descriptor() ([]byte, []int) {
-	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{12}
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DeleteRangeResponse) GetDeleted() uint64 {
@@ -1249,7 +1567,7 @@ type CreateSessionRequest struct {
 
 func (x *CreateSessionRequest) Reset() {
 	*x = CreateSessionRequest{}
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[13]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1261,7 +1579,7 @@ func (x *CreateSessionRequest) String() string {
 func (*CreateSessionRequest) ProtoMessage() {}
 
 func (x *CreateSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[13]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1274,7 +1592,7 @@ func (x *CreateSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateSessionRequest.ProtoReflect.Descriptor instead.
 func (*CreateSessionRequest) Descriptor() ([]byte, []int) {
-	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{13}
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CreateSessionRequest) GetTtlMs() uint64 {
@@ -1300,7 +1618,7 @@ type SessionRequest struct {
 
 func (x *SessionRequest) Reset() {
 	*x = SessionRequest{}
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[14]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1312,7 +1630,7 @@ func (x *SessionRequest) String() string {
 func (*SessionRequest) ProtoMessage() {}
 
 func (x *SessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[14]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1325,7 +1643,7 @@ func (x *SessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionRequest.ProtoReflect.Descriptor instead.
 func (*SessionRequest) Descriptor() ([]byte, []int) {
-	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{14}
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SessionRequest) GetSession() uint64 {
@@ -1347,7 +1665,7 @@ type Session struct {
 
 func (x *Session) Reset() {
 	*x = Session{}
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[15]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1359,7 +1677,7 @@ func (x *Session) String() string {
 func (*Session) ProtoMessage() {}
 
 func (x *Session) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[15]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1372,7 +1690,7 @@ func (x *Session) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Session.ProtoReflect.Descriptor instead.
 func (*Session) Descriptor() ([]byte, []int) {
-	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{15}
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Session) GetSession() uint64 {
@@ -1399,7 +1717,7 @@ type EndSessionResponse struct {
 
 func (x *EndSessionResponse) Reset() {
 	*x = EndSessionResponse{}
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[16]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1411,7 +1729,7 @@ func (x *EndSessionResponse) String() string {
 func (*EndSessionResponse) ProtoMessage() {}
 
 func (x *EndSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[16]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1424,7 +1742,7 @@ func (x *EndSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSessionResponse.ProtoReflect.Descriptor instead.
 func (*EndSessionResponse) Descriptor() ([]byte, []int) {
-	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{16}
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *EndSessionResponse) GetFound() bool {
@@ -1460,7 +1778,7 @@ type Error struct {
 
 func (x *Error) Reset() {
 	*x = Error{}
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[17]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1472,7 +1790,7 @@ func (x *Error) String() string {
 func (*Error) ProtoMessage() {}
 
 func (x *Error) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[17]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1485,7 +1803,7 @@ func (x *Error) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Error.ProtoReflect.Descriptor instead.
 func (*Error) Descriptor() ([]byte, []int) {
-	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{17}
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Error) GetCode() Code {
@@ -1593,7 +1911,25 @@ const file_proto_apipb_flotilla_proto_rawDesc = "" +
 	"\n" +
 	"\blifetime\"*\n" +
 	"\x0eCommitResponse\x12\x18\n" +
-	"\aversion\x18\x01 \x01(\x04R\aversion\"K\n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\"<\n" +
+	"\fBatchRequest\x12,\n" +
+	"\x05calls\x18\x01 \x03(\v2\x16.flotilla.v1.BatchCallR\x05calls\"\xc1\x01\n" +
+	"\tBatchCall\x12.\n" +
+	"\x04read\x18\x01 \x01(\v2\x18.flotilla.v1.ReadRequestH\x00R\x04read\x124\n" +
+	"\x06commit\x18\x02 \x01(\v2\x1a.flotilla.v1.CommitRequestH\x00R\x06commit\x12\x1d\n" +
+	"\n" +
+	"timeout_ms\x18\x03 \x01(\rR\ttimeoutMs\x12$\n" +
+	"\x0emax_read_bytes\x18\x04 \x01(\rR\fmaxReadBytesB\t\n" +
+	"\arequest\"C\n" +
+	"\rBatchResponse\x122\n" +
+	"\aresults\x18\x01 \x03(\v2\x18.flotilla.v1.BatchResultR\aresults\"\xe1\x01\n" +
+	"\vBatchResult\x12\x14\n" +
+	"\x05index\x18\x01 \x01(\rR\x05index\x12/\n" +
+	"\x04read\x18\x02 \x01(\v2\x19.flotilla.v1.ReadResponseH\x00R\x04read\x125\n" +
+	"\x06commit\x18\x03 \x01(\v2\x1b.flotilla.v1.CommitResponseH\x00R\x06commit\x12*\n" +
+	"\x05error\x18\x04 \x01(\v2\x12.flotilla.v1.ErrorH\x00R\x05error\x12\x1e\n" +
+	"\toversized\x18\x05 \x01(\bH\x00R\toversizedB\b\n" +
+	"\x06result\"K\n" +
 	"\fWatchRequest\x12%\n" +
 	"\x04span\x18\x01 \x01(\v2\x11.flotilla.v1.SpanR\x04span\x12\x14\n" +
 	"\x05after\x18\x02 \x01(\x04R\x05after\"U\n" +
@@ -1652,10 +1988,11 @@ const file_proto_apipb_flotilla_proto_rawDesc = "" +
 	"\x0fOUTCOME_UNKNOWN\x10\x0e\x12\r\n" +
 	"\tREAD_ONLY\x10\x0f\x12\f\n" +
 	"\bINTERNAL\x10\x10\x12\x13\n" +
-	"\x0fREQUEST_ABORTED\x10\x112\xee\x03\n" +
+	"\x0fREQUEST_ABORTED\x10\x112\xb0\x04\n" +
 	"\x02KV\x12;\n" +
 	"\x04Read\x12\x18.flotilla.v1.ReadRequest\x1a\x19.flotilla.v1.ReadResponse\x12A\n" +
 	"\x06Commit\x12\x1a.flotilla.v1.CommitRequest\x1a\x1b.flotilla.v1.CommitResponse\x12@\n" +
+	"\x05Batch\x12\x19.flotilla.v1.BatchRequest\x1a\x1a.flotilla.v1.BatchResponse0\x01\x12@\n" +
 	"\x05Watch\x12\x19.flotilla.v1.WatchRequest\x1a\x1a.flotilla.v1.WatchResponse0\x01\x12P\n" +
 	"\vDeleteRange\x12\x1f.flotilla.v1.DeleteRangeRequest\x1a .flotilla.v1.DeleteRangeResponse\x12H\n" +
 	"\rCreateSession\x12!.flotilla.v1.CreateSessionRequest\x1a\x14.flotilla.v1.Session\x12>\n" +
@@ -1676,7 +2013,7 @@ func file_proto_apipb_flotilla_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_apipb_flotilla_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_proto_apipb_flotilla_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_proto_apipb_flotilla_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_proto_apipb_flotilla_proto_goTypes = []any{
 	(Code)(0),                    // 0: flotilla.v1.Code
 	(*Span)(nil),                 // 1: flotilla.v1.Span
@@ -1687,16 +2024,20 @@ var file_proto_apipb_flotilla_proto_goTypes = []any{
 	(*Condition)(nil),            // 6: flotilla.v1.Condition
 	(*Write)(nil),                // 7: flotilla.v1.Write
 	(*CommitResponse)(nil),       // 8: flotilla.v1.CommitResponse
-	(*WatchRequest)(nil),         // 9: flotilla.v1.WatchRequest
-	(*WatchResponse)(nil),        // 10: flotilla.v1.WatchResponse
-	(*Event)(nil),                // 11: flotilla.v1.Event
-	(*DeleteRangeRequest)(nil),   // 12: flotilla.v1.DeleteRangeRequest
-	(*DeleteRangeResponse)(nil),  // 13: flotilla.v1.DeleteRangeResponse
-	(*CreateSessionRequest)(nil), // 14: flotilla.v1.CreateSessionRequest
-	(*SessionRequest)(nil),       // 15: flotilla.v1.SessionRequest
-	(*Session)(nil),              // 16: flotilla.v1.Session
-	(*EndSessionResponse)(nil),   // 17: flotilla.v1.EndSessionResponse
-	(*Error)(nil),                // 18: flotilla.v1.Error
+	(*BatchRequest)(nil),         // 9: flotilla.v1.BatchRequest
+	(*BatchCall)(nil),            // 10: flotilla.v1.BatchCall
+	(*BatchResponse)(nil),        // 11: flotilla.v1.BatchResponse
+	(*BatchResult)(nil),          // 12: flotilla.v1.BatchResult
+	(*WatchRequest)(nil),         // 13: flotilla.v1.WatchRequest
+	(*WatchResponse)(nil),        // 14: flotilla.v1.WatchResponse
+	(*Event)(nil),                // 15: flotilla.v1.Event
+	(*DeleteRangeRequest)(nil),   // 16: flotilla.v1.DeleteRangeRequest
+	(*DeleteRangeResponse)(nil),  // 17: flotilla.v1.DeleteRangeResponse
+	(*CreateSessionRequest)(nil), // 18: flotilla.v1.CreateSessionRequest
+	(*SessionRequest)(nil),       // 19: flotilla.v1.SessionRequest
+	(*Session)(nil),              // 20: flotilla.v1.Session
+	(*EndSessionResponse)(nil),   // 21: flotilla.v1.EndSessionResponse
+	(*Error)(nil),                // 22: flotilla.v1.Error
 }
 var file_proto_apipb_flotilla_proto_depIdxs = []int32{
 	1,  // 0: flotilla.v1.ReadRequest.spans:type_name -> flotilla.v1.Span
@@ -1704,29 +2045,38 @@ var file_proto_apipb_flotilla_proto_depIdxs = []int32{
 	1,  // 2: flotilla.v1.CommitRequest.read_spans:type_name -> flotilla.v1.Span
 	6,  // 3: flotilla.v1.CommitRequest.conditions:type_name -> flotilla.v1.Condition
 	7,  // 4: flotilla.v1.CommitRequest.writes:type_name -> flotilla.v1.Write
-	1,  // 5: flotilla.v1.WatchRequest.span:type_name -> flotilla.v1.Span
-	11, // 6: flotilla.v1.WatchResponse.events:type_name -> flotilla.v1.Event
-	1,  // 7: flotilla.v1.DeleteRangeRequest.span:type_name -> flotilla.v1.Span
-	0,  // 8: flotilla.v1.Error.code:type_name -> flotilla.v1.Code
-	3,  // 9: flotilla.v1.KV.Read:input_type -> flotilla.v1.ReadRequest
-	5,  // 10: flotilla.v1.KV.Commit:input_type -> flotilla.v1.CommitRequest
-	9,  // 11: flotilla.v1.KV.Watch:input_type -> flotilla.v1.WatchRequest
-	12, // 12: flotilla.v1.KV.DeleteRange:input_type -> flotilla.v1.DeleteRangeRequest
-	14, // 13: flotilla.v1.KV.CreateSession:input_type -> flotilla.v1.CreateSessionRequest
-	15, // 14: flotilla.v1.KV.KeepAlive:input_type -> flotilla.v1.SessionRequest
-	15, // 15: flotilla.v1.KV.EndSession:input_type -> flotilla.v1.SessionRequest
-	4,  // 16: flotilla.v1.KV.Read:output_type -> flotilla.v1.ReadResponse
-	8,  // 17: flotilla.v1.KV.Commit:output_type -> flotilla.v1.CommitResponse
-	10, // 18: flotilla.v1.KV.Watch:output_type -> flotilla.v1.WatchResponse
-	13, // 19: flotilla.v1.KV.DeleteRange:output_type -> flotilla.v1.DeleteRangeResponse
-	16, // 20: flotilla.v1.KV.CreateSession:output_type -> flotilla.v1.Session
-	16, // 21: flotilla.v1.KV.KeepAlive:output_type -> flotilla.v1.Session
-	17, // 22: flotilla.v1.KV.EndSession:output_type -> flotilla.v1.EndSessionResponse
-	16, // [16:23] is the sub-list for method output_type
-	9,  // [9:16] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	10, // 5: flotilla.v1.BatchRequest.calls:type_name -> flotilla.v1.BatchCall
+	3,  // 6: flotilla.v1.BatchCall.read:type_name -> flotilla.v1.ReadRequest
+	5,  // 7: flotilla.v1.BatchCall.commit:type_name -> flotilla.v1.CommitRequest
+	12, // 8: flotilla.v1.BatchResponse.results:type_name -> flotilla.v1.BatchResult
+	4,  // 9: flotilla.v1.BatchResult.read:type_name -> flotilla.v1.ReadResponse
+	8,  // 10: flotilla.v1.BatchResult.commit:type_name -> flotilla.v1.CommitResponse
+	22, // 11: flotilla.v1.BatchResult.error:type_name -> flotilla.v1.Error
+	1,  // 12: flotilla.v1.WatchRequest.span:type_name -> flotilla.v1.Span
+	15, // 13: flotilla.v1.WatchResponse.events:type_name -> flotilla.v1.Event
+	1,  // 14: flotilla.v1.DeleteRangeRequest.span:type_name -> flotilla.v1.Span
+	0,  // 15: flotilla.v1.Error.code:type_name -> flotilla.v1.Code
+	3,  // 16: flotilla.v1.KV.Read:input_type -> flotilla.v1.ReadRequest
+	5,  // 17: flotilla.v1.KV.Commit:input_type -> flotilla.v1.CommitRequest
+	9,  // 18: flotilla.v1.KV.Batch:input_type -> flotilla.v1.BatchRequest
+	13, // 19: flotilla.v1.KV.Watch:input_type -> flotilla.v1.WatchRequest
+	16, // 20: flotilla.v1.KV.DeleteRange:input_type -> flotilla.v1.DeleteRangeRequest
+	18, // 21: flotilla.v1.KV.CreateSession:input_type -> flotilla.v1.CreateSessionRequest
+	19, // 22: flotilla.v1.KV.KeepAlive:input_type -> flotilla.v1.SessionRequest
+	19, // 23: flotilla.v1.KV.EndSession:input_type -> flotilla.v1.SessionRequest
+	4,  // 24: flotilla.v1.KV.Read:output_type -> flotilla.v1.ReadResponse
+	8,  // 25: flotilla.v1.KV.Commit:output_type -> flotilla.v1.CommitResponse
+	11, // 26: flotilla.v1.KV.Batch:output_type -> flotilla.v1.BatchResponse
+	14, // 27: flotilla.v1.KV.Watch:output_type -> flotilla.v1.WatchResponse
+	17, // 28: flotilla.v1.KV.DeleteRange:output_type -> flotilla.v1.DeleteRangeResponse
+	20, // 29: flotilla.v1.KV.CreateSession:output_type -> flotilla.v1.Session
+	20, // 30: flotilla.v1.KV.KeepAlive:output_type -> flotilla.v1.Session
+	21, // 31: flotilla.v1.KV.EndSession:output_type -> flotilla.v1.EndSessionResponse
+	24, // [24:32] is the sub-list for method output_type
+	16, // [16:24] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_proto_apipb_flotilla_proto_init() }
@@ -1748,13 +2098,23 @@ func file_proto_apipb_flotilla_proto_init() {
 		(*Write_KeepTtl)(nil),
 		(*Write_Session)(nil),
 	}
+	file_proto_apipb_flotilla_proto_msgTypes[9].OneofWrappers = []any{
+		(*BatchCall_Read)(nil),
+		(*BatchCall_Commit)(nil),
+	}
+	file_proto_apipb_flotilla_proto_msgTypes[11].OneofWrappers = []any{
+		(*BatchResult_Read)(nil),
+		(*BatchResult_Commit)(nil),
+		(*BatchResult_Error)(nil),
+		(*BatchResult_Oversized)(nil),
+	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_apipb_flotilla_proto_rawDesc), len(file_proto_apipb_flotilla_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   18,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

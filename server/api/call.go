@@ -42,6 +42,24 @@ type runner interface {
 	Session(*client.Tx, client.SessionID) (*client.Session, error)
 }
 
+// transport sends the messages of a response stream.
+type transport interface {
+	encode(proto.Message) ([]byte, error)
+	// join appends an encoded BatchResponse to another, and returns one with the results of both.
+	join(first, second []byte) []byte
+	// transmit sends an encoded message. If it is the last, it may be sent with the stream's end.
+	transmit(data []byte, last bool) error
+}
+
+// send sends a message of a watch.
+func (c *call) send(m proto.Message) error {
+	data, err := c.stream.encode(m)
+	if err != nil {
+		return err
+	}
+	return c.stream.transmit(data, false)
+}
+
 // call is a call in progress, on either transport.
 type call struct {
 	s      *Server
@@ -53,8 +71,8 @@ type call struct {
 	caller *access.Caller // nil is unrestricted
 	began  time.Duration
 
-	timeout time.Duration             // that the caller has chosen; 0 if none
-	send    func(proto.Message) error // sends a message of a watch
+	timeout time.Duration // that the caller has chosen; 0 if none
+	stream  transport     // set if the response is a stream
 	claim   *membudget.Claim
 	env     meteredEnv         // set by start
 	runner  runner             // set by start
@@ -62,14 +80,21 @@ type call struct {
 	key     []byte             // the first key, for the slow-request log
 	keys    int
 
+	// malformed has the errors of the calls of a batch that could not be decoded, by index.
+	malformed map[int]error
+	// maxReadBytes, if not 0, makes a larger read fail with errOversized.
+	maxReadBytes int
+	needsTurn    bool // it is a large call of a batch; see membudget.Claim.BeginExecution
+
 	foreign   bool       // another cluster has issued the request's versions; see cluster.go
 	ifDemoted apipb.Code // replaces UNAVAILABLE if the cluster is demoted
 	demoted   bool       // set by end: the caller should connect again
 	sent      bool       // the response's header has been sent
 }
 
-// begin authenticates a call. The caller must call end, even after an error.
-func (s *Server) begin(ctx context.Context, m *method, from *peer.Peer) (*call, error) {
+// admit counts a call, and refuses it if the node has too many. The caller must call end, even
+// after an error.
+func (s *Server) admit(ctx context.Context, m *method, from *peer.Peer) (*call, error) {
 	local := from.LocalAddr.(*muxport.Addr)
 	c := &call{
 		s: s, m: m, ctx: ctx, from: from, client: local.Client, conn: local.State.(*connection),
@@ -81,10 +106,15 @@ func (s *Server) begin(ctx context.Context, m *method, from *peer.Peer) (*call, 
 	if calls > int64(limit) && m.path != "keep-alive" {
 		return c, errorf(apipb.Code_OVERLOADED, "the node has %d calls in progress: send fewer at a time", limit)
 	}
-	if s.cfg.Auth == nil {
-		return c, nil
+	return c, nil
+}
+
+// begin is like admit, and also authenticates the call.
+func (s *Server) begin(ctx context.Context, m *method, from *peer.Peer) (*call, error) {
+	c, err := s.admit(ctx, m, from)
+	if err != nil || s.cfg.Auth == nil {
+		return c, err
 	}
-	var err error
 	switch c.caller, err = s.cfg.Auth.Caller(ctx); {
 	case err == nil:
 		c.client.Identify(c.caller.Name(), "")
@@ -132,7 +162,7 @@ func (c *call) start(n int) error {
 			return errorf(apipb.Code_UNAVAILABLE, "the node is still starting: try another")
 		}
 	}
-	c.env = meteredEnv{Env: s.env, claim: c.claim}
+	c.env = meteredEnv{Env: s.env, claim: c.claim, maxBytes: c.maxReadBytes}
 	env := clienthook.Env(&c.env)
 	if c.caller != nil {
 		env = callerEnv{env, c.caller}
@@ -144,7 +174,7 @@ func (c *call) start(n int) error {
 }
 
 // isLong reports whether the call may last as long as its caller waits.
-func (c *call) isLong() bool { return c.m.path == "delete-range" || c.m.streams() }
+func (c *call) isLong() bool { return c.m.path == "delete-range" || c.m.path == "watch" }
 
 // limitTimeout records the caller's timeout.
 func (c *call) limitTimeout(d time.Duration) {
@@ -154,18 +184,29 @@ func (c *call) limitTimeout(d time.Duration) {
 	}
 }
 
-// end records the call's outcome, and returns its error, if any.
-func (c *call) end(err error) (e *apipb.Error) {
+// end releases a call, records its outcome, and returns its error, if any.
+func (c *call) end(err error) *apipb.Error {
+	c.release()
+	return c.conclude(err)
+}
+
+// release frees what the call holds.
+func (c *call) release() {
 	if c.cancel != nil {
 		c.cancel()
 	}
 	c.s.calls.Add(-1)
 	c.claim.Release()
 	c.client.End(1)
+}
+
+// conclude records the call's outcome, and returns its error, if any.
+func (c *call) conclude(err error) (e *apipb.Error) {
 	if err != nil {
 		e = errorOf(err)
 	}
-	if c.demoted = errors.Is(err, client.ErrClusterReplaced); c.demoted && !e.GetMaybeApplied() {
+	demoted := errors.Is(err, client.ErrClusterReplaced)
+	if c.demoted = c.demoted || demoted; demoted && !e.GetMaybeApplied() {
 		// Clients repeat an unavailable call on a new connection, which may reach the primary.
 		e = errorf(cmp.Or(c.ifDemoted, apipb.Code_UNAVAILABLE), "%v", err).pb
 	}
@@ -175,7 +216,7 @@ func (c *call) end(err error) (e *apipb.Error) {
 	if denied && c.s.cfg.Auth != nil {
 		c.s.cfg.Auth.Refused(c.ctx, c.caller.Name(), c.m.name, e.GetMessage())
 	}
-	if c.send != nil { // a watch lasts as long as its caller wants
+	if c.stream != nil { // a watch lasts as long as its caller wants, and a batch's calls are timed
 		c.m.operation.Count(c.client, 0, isFailure(code) && code != apipb.Code_UNAVAILABLE)
 		return e
 	}

@@ -10,7 +10,8 @@
 // single-use ID in the written versions (single_use.go).
 //
 //   - read.go, commit.go, watch.go, delete_range.go, session.go: the calls
-//   - grpc.go, http.go, http_keys.go, http_text.go: the transports
+//   - batch.go, batch_decode.go: many reads and commits in one request
+//   - grpc.go, http.go, http_keys.go, http_text.go, json.go: the transports
 //   - cluster.go: versions that another cluster has issued
 //   - browser.go: the guards against web pages
 //   - memory.go: what a call reserves from the node's budget
@@ -20,6 +21,8 @@
 //   - The request ID as the write ID. Two nodes would then coordinate one transaction, and one of
 //     them could release the locks that the other commits. A single-use ID is only one half of
 //     the write ID, so each delivery remains a transaction of its own.
+//   - A unary Batch, whose results would all wait for a lost range, or a bidirectional stream,
+//     which does not fit HTTP/1.1 and would pin a client to one node.
 //   - grpc-gateway, which the etcd API uses. It needs annotations that a stock gRPC package cannot
 //     load from one file, and its router unescapes and splits paths, which would change keys.
 package api

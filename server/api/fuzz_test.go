@@ -38,12 +38,16 @@ func FuzzRequest(f *testing.F) {
 	f.Add([]byte(`{"writes":[{"key":"a","put":"b\\\"{"}],"snapshot":"1"}`))
 	f.Add([]byte("\x3a\x06\x0a\x01a\x12\x01b"))
 	f.Add([]byte("\x3a\x02\x78\x01"))
+	f.Add([]byte(`{"calls":[{"read":{"keys":["YQ=="]}},{"read":1},null]}`))
+	f.Add([]byte("\x0a\x05\x0a\x03\x0a\x01a\x0a\x02\x78\x01"))
 	s := &Server{text: newTextEncoding()}
 	f.Fuzz(func(t *testing.T, data []byte) {
 		for _, err := range []error{
 			decode(data, &apipb.CommitRequest{}),
 			(&httpCall{call: &call{s: s}}).decodeJSON(data, &apipb.CommitRequest{}),
 			(&httpCall{call: &call{s: s}, text: true}).decodeJSON(data, &apipb.CommitRequest{}),
+			(&httpCall{call: &call{s: s}}).decodeJSON(data, &apipb.BatchRequest{}),
+			(&call{s: s}).decodeEach(&apipb.BatchRequest{}, splitProtobuf(data), decode, nil),
 		} {
 			if err != nil && errorOf(err).Code == apipb.Code_INTERNAL {
 				t.Errorf("%q: %v", data, err)

@@ -50,7 +50,7 @@ func (s *Server) newGRPC(opts ...grpc.ServerOption) *grpc.Server {
 	return g
 }
 
-func (m *method) streams() bool { return m.path == "watch" }
+func (m *method) streams() bool { return m.path == "watch" || m.path == "batch" }
 
 func (m *method) newRequest() proto.Message { return m.request.ProtoReflect().New().Interface() }
 
@@ -61,11 +61,11 @@ func (s *Server) serveGRPC(m *method, stream grpc.ServerStream) error {
 		err = c.runGRPC(stream)
 	}
 	e := c.end(err)
-	if e == nil {
-		return nil
-	}
 	if c.demoted {
 		muxport.Dismiss(from)
+	}
+	if e == nil {
+		return nil
 	}
 	stream.SetTrailer(s.cluster) // after a header, gRPC's retry policies would not apply
 	trailers := metadata.Pairs("flotilla-code", e.Code.String(),
@@ -96,14 +96,19 @@ func (c *call) runGRPC(stream grpc.ServerStream) error {
 	if deadline, ok := c.ctx.Deadline(); ok {
 		c.limitTimeout(time.Until(deadline))
 	}
+	out := grpcTransport{c, stream}
 	if c.m.streams() {
-		c.send = func(m proto.Message) error { return c.sendGRPC(stream, m) }
+		c.stream = out
 	}
 	response, err := c.m.run(c, request)
+	if err != nil || c.m.streams() {
+		return err
+	}
+	data, err := out.encode(response)
 	if err != nil {
 		return err
 	}
-	return c.sendGRPC(stream, response)
+	return out.transmit(data, true)
 }
 
 // receive reserves, receives and decodes the request.
@@ -118,24 +123,38 @@ func (c *call) receive() (proto.Message, error) {
 	if err != nil {
 		return nil, receiveError(err)
 	}
-	if err := c.holdElements(membudget.CountFields(data) - 1); err != nil {
+	request, elements := c.m.newRequest(), membudget.CountFields(data)-1
+	batch, isBatch := request.(*apipb.BatchRequest)
+	if isBatch {
+		elements = countBatchFields(data)
+	}
+	if err := c.holdElements(elements); err != nil {
 		return nil, err
 	}
-	request := c.m.newRequest()
-	return request, decode(data, request)
+	if err = decode(data, request); err != nil && isBatch {
+		err = c.decodeEach(batch, splitProtobuf(data), decode, err)
+	}
+	return request, err
 }
 
-func (c *call) sendGRPC(stream grpc.ServerStream, m proto.Message) error {
-	data, err := proto.Marshal(m)
-	if err != nil {
-		return err
-	}
+// grpcTransport implements transport.
+type grpcTransport struct {
+	c      *call
+	stream grpc.ServerStream
+}
+
+func (grpcTransport) encode(m proto.Message) ([]byte, error) { return proto.Marshal(m) }
+
+func (grpcTransport) join(first, second []byte) []byte { return append(first, second...) }
+
+func (t grpcTransport) transmit(data []byte, _ bool) error {
+	c, stream := t.c, t.stream
 	if !c.sent {
 		c.sent = true
 		_ = stream.SetHeader(c.s.cluster) // if it fails, so does SendMsg
 	}
 	out := c.claim.Hold(&framecodec.Raw{Data: data})
-	if c.send != nil { // only a stream's later messages can block
+	if c.stream != nil { // only a stream's later messages can block
 		c.claim.BeginTransfer()
 		defer c.claim.EndTransfer()
 	}

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"encoding/json"
 	"io"
 	"net/http"
 	"net/url"
@@ -114,11 +113,11 @@ func (s *Server) runHTTP(
 	}
 	if e := c.end(err); e != nil && !h.sent {
 		// The connection is most of a watch's memory.
-		if c.demoted || m.streams() && e.Code == apipb.Code_OVERLOADED && r.ProtoMajor == 1 {
+		if c.demoted || m.path == "watch" && e.Code == apipb.Code_OVERLOADED && r.ProtoMajor == 1 {
 			w.Header().Set("Connection", "close")
 		}
 		writeError(w, e)
-	} else if e != nil && c.send != nil {
+	} else if e != nil && c.stream != nil {
 		_, _ = w.Write(errorLine(e))
 	}
 }
@@ -200,16 +199,27 @@ func (h *httpCall) runJSON() error {
 		return err
 	}
 	if h.m.streams() {
-		h.send = func(m proto.Message) error { return h.sendJSON("application/x-ndjson", m) }
+		h.stream = h
 	}
 	response, err := h.m.run(h.call, request)
+	if err != nil || h.m.streams() {
+		return err
+	}
+	if h.claim.BeginEncoding(h.r.Context()) != nil {
+		return errCallerGone()
+	}
+	line, err := h.encode(response)
 	if err != nil {
 		return err
 	}
+	h.offerSingleUse()
+	return h.write(jsonType, line)
+}
+
+func (h *httpCall) offerSingleUse() {
 	if h.s.cfg.Allows(version.SingleUseIDs) {
 		h.w.Header().Set(singleUseHeader, "true")
 	}
-	return h.sendJSON(jsonType, response)
 }
 
 // applyHeaders sets the fields that have a header, and refuses the conditions of plain HTTP.
@@ -230,6 +240,8 @@ func (h *httpCall) applyHeaders(request proto.Message) error {
 	case id == "":
 	case h.m.path == "delete-range" || h.m.path == "create-session":
 		return invalidf("Idempotency-Key applies only to commits: a range deletion is safe to send again with a snapshot, and an unused session ends after its TTL")
+	case h.m.path == "batch":
+		return invalidf("Idempotency-Key does not apply to a batch: give each commit a request_id")
 	case !ok: // the other calls are idempotent
 	case commit.RequestId != "" && commit.RequestId != id:
 		return invalidf("Idempotency-Key and request_id differ: give only one")
@@ -247,6 +259,14 @@ func (h *httpCall) decodeJSON(body []byte, request proto.Message) error {
 	if err := h.holdElements(countElements(body)); err != nil {
 		return err
 	}
+	err := h.unmarshal(body, request)
+	if batch, ok := request.(*apipb.BatchRequest); ok && err != nil {
+		return h.decodeEach(batch, splitJSON(body), h.unmarshal, err)
+	}
+	return err
+}
+
+func (h *httpCall) unmarshal(body []byte, request proto.Message) error {
 	if h.text {
 		return h.s.text.decode(body, request)
 	}
@@ -287,56 +307,31 @@ func countElements(text []byte) int {
 	return max(objects, (values+fieldsPerElement-1)/fieldsPerElement)
 }
 
-// jsonLine encodes a message on one line. protojson varies its spacing between builds.
-func jsonLine(prefix string, m proto.Message, suffix string) ([]byte, error) {
-	data, err := protojson.MarshalOptions{UseProtoNames: true, EmitDefaultValues: true}.Marshal(m)
-	if err != nil {
-		return nil, err
-	}
-	line := bytes.NewBuffer(make([]byte, 0, len(prefix)+len(data)+len(suffix)))
-	line.WriteString(prefix)
-	err = json.Compact(line, data)
-	line.WriteString(suffix)
-	return line.Bytes(), err
+func (h *httpCall) encode(m proto.Message) ([]byte, error) {
+	return jsonLine("", m, "\n", h.text)
 }
 
-func (h *httpCall) sendJSON(contentType string, m proto.Message) (err error) {
-	if h.send == nil && h.claim.BeginEncoding(h.r.Context()) != nil {
-		return errCallerGone()
-	}
-	if h.text {
-		if m, err = h.s.text.convert(m); err != nil {
-			return err
-		}
-	}
-	line, err := jsonLine("", m, "\n")
-	if err != nil {
-		return err
-	}
-	return h.write(contentType, line)
+func (h *httpCall) join(first, second []byte) []byte {
+	const opening, closing = `{"results":[`, "]}\n"
+	return append(append(first[:len(first)-len(closing)], ','), second[len(opening):]...)
 }
 
-// write sends a response, or one message of a watch.
-func (h *httpCall) write(contentType string, data []byte) error {
-	if h.send == nil {
-		h.claim.Set(len(data)) // the call holds nothing else
-		h.claim.EndExecution()
-	}
-	if len(data) > membudget.Small || h.send != nil {
-		h.claim.BeginTransfer()
-		defer h.claim.EndTransfer()
-	}
+func (h *httpCall) transmit(line []byte, last bool) error {
+	h.claim.BeginTransfer()
+	defer h.claim.EndTransfer()
 	if !h.sent {
 		h.sent = true
-		h.w.Header().Set("Content-Type", contentType)
-		if h.send == nil {
-			h.w.Header().Set("Content-Length", strconv.Itoa(len(data)))
-		} else {
-			h.w.Header().Set("X-Accel-Buffering", "no") // or nginx holds the changes back
+		h.w.Header().Set("Content-Type", "application/x-ndjson")
+		h.w.Header().Set("X-Accel-Buffering", "no") // or nginx holds the messages back
+		if h.m.path == "batch" {
+			h.offerSingleUse()
+		}
+		if h.demoted {
+			h.w.Header().Set("Connection", "close")
 		}
 	}
-	_, err := h.w.Write(data)
-	if err == nil && h.send != nil {
+	_, err := h.w.Write(line)
+	if err == nil && !last {
 		err = http.NewResponseController(h.w).Flush()
 	}
 	if err != nil {
@@ -345,8 +340,25 @@ func (h *httpCall) write(contentType string, data []byte) error {
 	return nil
 }
 
+// write sends a response that is not a stream.
+func (h *httpCall) write(contentType string, data []byte) error {
+	h.claim.Set(len(data)) // the call holds nothing else
+	h.claim.EndExecution()
+	if len(data) > membudget.Small {
+		h.claim.BeginTransfer()
+		defer h.claim.EndTransfer()
+	}
+	h.sent = true
+	h.w.Header().Set("Content-Type", contentType)
+	h.w.Header().Set("Content-Length", strconv.Itoa(len(data)))
+	if _, err := h.w.Write(data); err != nil {
+		return errCallerGone()
+	}
+	return nil
+}
+
 func errorLine(e *apipb.Error) []byte {
-	line, _ := jsonLine(`{"error":`, e, "}\n") // errorf has made the message valid UTF-8
+	line, _ := jsonLine(`{"error":`, e, "}\n", false) // errorf has made the message valid UTF-8
 	return line
 }
 

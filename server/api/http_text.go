@@ -12,7 +12,7 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 )
 
-// textEncoding implements ?encoding=text. It has a twin of each message in which bytes are strings.
+// textEncoding decodes ?encoding=text. It has a twin of each message in which bytes are strings.
 // Twins have the same binary encoding, so a message converts through that.
 type textEncoding struct {
 	twins protoreflect.MessageDescriptors
@@ -50,13 +50,4 @@ func (t textEncoding) decode(body []byte, request proto.Message) error {
 		return invalidJSON(request, err, "")
 	}
 	return copyMessage(twin, request)
-}
-
-// convert returns the twin of a response.
-func (t textEncoding) convert(response proto.Message) (proto.Message, error) {
-	twin := t.twinOf(response)
-	if copyMessage(response, twin) != nil {
-		return nil, invalidf("a key or value in the response is not UTF-8 text: call without encoding=text")
-	}
-	return twin, nil
 }

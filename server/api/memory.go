@@ -27,6 +27,9 @@ type meteredEnv struct {
 	grouping bool
 	// held, if set, limits the history that scans hold; see call.holdOwnSpan.
 	held kv.Check
+	// maxBytes, if not 0, makes Do fail and set oversized instead of fetching a larger value.
+	maxBytes  int
+	oversized bool
 }
 
 func (e *meteredEnv) Do(ctx context.Context, r *kv.Request) (resp kv.Response, cause error) {
@@ -37,8 +40,15 @@ func (e *meteredEnv) Do(ctx context.Context, r *kv.Request) (resp kv.Response, c
 		r.SetHeldSpan(e.held.Key, e.held.End)
 	}
 	size, err := e.claim.Fetch(ctx, 0, func(limit uint32) (*kv.Response, error) {
-		r.ResponseLimit = limit
+		bounded := e.maxBytes > 0 && r.Verb == kv.VerbGet
+		if r.ResponseLimit = limit; bounded {
+			r.ResponseLimit = min(limit, uint32(e.maxBytes))
+		}
 		resp, cause = e.Env.Do(ctx, r)
+		if bounded && resp.NeededBytes() > e.maxBytes {
+			e.oversized = true
+			return nil, errOversized
+		}
 		return &resp, nil
 	})
 	if err == nil {
@@ -123,7 +133,7 @@ func fillWith(responses []kv.Response, err error) ([]kv.Response, error) {
 }
 
 func refusalOf(err error) kv.Response {
-	if errors.Is(err, membudget.ErrTooLarge) {
+	if errors.Is(err, membudget.ErrTooLarge) || errors.Is(err, errOversized) {
 		return kv.Response{Code: kv.CodeTooLarge, Message: err.Error()}
 	}
 	return kv.Response{Code: kv.CodeUnavailable}

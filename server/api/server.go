@@ -26,6 +26,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/muxport"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
+	"github.com/flotilla-kv/flotilla/server/internal/pool"
 	"github.com/flotilla-kv/flotilla/server/kvservice"
 )
 
@@ -102,6 +103,7 @@ type Server struct {
 
 	calls, watches atomic.Int64
 	groups         firstGroups
+	batchWorkers   *pool.Pool
 
 	mu    sync.Mutex
 	gates map[string]*kvservice.Gate // by user; kept, so that a new connection gets no new burst
@@ -134,12 +136,14 @@ func newMethod[Request, Response proto.Message](
 func New(cfg Config) *Server {
 	s := &Server{
 		cfg: cfg, text: newTextEncoding(), opened: make(chan struct{}),
-		gates:   map[string]*kvservice.Gate{},
-		cluster: metadata.Pairs(clusterKey, formatCluster(cfg.Cluster)),
+		batchWorkers: pool.New(workers, 1),
+		gates:        map[string]*kvservice.Gate{},
+		cluster:      metadata.Pairs(clusterKey, formatCluster(cfg.Cluster)),
 	}
 	s.streams, s.stopStreams = context.WithCancel(context.Background())
 	newMethod(s, "Read", "read", false, (*call).read)
 	newMethod(s, "Commit", "commit", true, (*call).commit)
+	newMethod(s, "Batch", "batch", false, (*call).batch)
 	newMethod(s, "Watch", "watch", false, (*call).watch)
 	newMethod(s, "DeleteRange", "delete-range", true, (*call).deleteRange)
 	newMethod(s, "CreateSession", "create-session", true, (*call).createSession)
@@ -165,6 +169,7 @@ func (s *Server) Serve(ctx context.Context, ln net.Listener, drain <-chan struct
 	defer embedded.Wait()
 	defer cancel()
 	embedded.Go(func() { s.runClient(ctx) })
+	embedded.Go(func() { _ = s.batchWorkers.Run(ctx) })
 	port := muxport.Port{
 		GRPC: s.newGRPC(grpc.NumStreamWorkers(workers)), OverHTTP: s.newGRPC(),
 		HTTP: http.HandlerFunc(s.serveHTTP), MaxStreams: maxStreams,

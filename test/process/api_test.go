@@ -2,6 +2,7 @@ package process
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"flag"
 	"fmt"
@@ -24,7 +25,10 @@ import (
 	"github.com/flotilla-kv/flotilla/test/testport"
 )
 
-var apiCommits = flag.Int64("api.commits", 4000, "commits of TestAPICommitsApplyOnceThroughFaults")
+var (
+	apiCommits = flag.Int64("api.commits", 4000, "commits of TestAPICommitsApplyOnceThroughFaults")
+	apiBatched = flag.Int("api.batched", apiWorkers/2, "how many of its workers share batches")
+)
 
 const (
 	apiWorkers   = 48
@@ -86,6 +90,7 @@ type apiWorker struct {
 	ctx       context.Context
 	url       string
 	web       *http.Client
+	batcher   *apiBatcher // nil if it sends its calls on their own
 	name      string
 	attempts  int
 	committed []*observedTxn
@@ -93,30 +98,113 @@ type apiWorker struct {
 
 // call sends a request until it has an answer. It returns false for a conflict, with its token.
 func (w *apiWorker) call(path string, request, response proto.Message) (ok bool, token string) {
-	body, _ := protojson.Marshal(request)
 	for w.ctx.Err() == nil {
-		r, err := w.web.Post(w.url+path, "application/json", bytes.NewReader(body))
-		if err != nil {
-			continue
+		var e *apipb.Error
+		if w.batcher != nil {
+			e = w.batcher.send(request, response)
+		} else {
+			e = w.send(path, request, response)
 		}
-		answer, _ := io.ReadAll(r.Body)
-		_ = r.Body.Close()
-		if r.StatusCode == http.StatusOK && protojson.Unmarshal(answer, response) == nil {
+		if e == nil {
 			return true, ""
 		}
-		var e apipb.Error
-		answer = bytes.TrimSuffix(bytes.TrimPrefix(answer, []byte(`{"error":`)), []byte("}\n"))
-		switch _ = protojson.Unmarshal(answer, &e); e.Code {
+		switch e.Code {
 		case apipb.Code_CONFLICT, apipb.Code_REQUEST_ABORTED:
 			return false, e.RetryToken
 		case 0, apipb.Code_UNAVAILABLE, apipb.Code_OUTCOME_UNKNOWN, apipb.Code_OVERLOADED:
 			time.Sleep(time.Millisecond)
 		default:
-			w.t.Errorf("%s: %s", body, answer)
+			w.t.Errorf("%v: %v", request, e)
 			return false, ""
 		}
 	}
 	return false, ""
+}
+
+// send makes one attempt. Without an answer, the error has no code.
+func (w *apiWorker) send(path string, request, response proto.Message) *apipb.Error {
+	answer, e := postJSON(w.web, w.url+path, request)
+	if e == nil && protojson.Unmarshal(answer, response) != nil {
+		return &apipb.Error{}
+	}
+	return e
+}
+
+func postJSON(web *http.Client, url string, request proto.Message) (answer []byte, e *apipb.Error) {
+	body, _ := protojson.Marshal(request)
+	r, err := web.Post(url, "application/json", bytes.NewReader(body))
+	if err != nil {
+		return nil, &apipb.Error{}
+	}
+	answer, _ = io.ReadAll(r.Body)
+	if _ = r.Body.Close(); r.StatusCode == http.StatusOK {
+		return answer, nil
+	}
+	e = &apipb.Error{}
+	_ = protojson.Unmarshal(bytes.TrimSuffix(bytes.TrimPrefix(answer, []byte(`{"error":`)), []byte("}\n")), e)
+	return nil, e
+}
+
+// apiBatcher sends the calls that its workers make within a few milliseconds as one batch.
+type apiBatcher struct {
+	url     string
+	web     *http.Client
+	mu      sync.Mutex
+	open    *sharedBatch
+	largest atomic.Int64 // calls in a batch
+}
+
+type sharedBatch struct {
+	calls   []*apipb.BatchCall
+	results map[uint32]*apipb.BatchResult
+	done    chan struct{}
+}
+
+// send is like apiWorker.send. The first caller of a batch sends it.
+func (b *apiBatcher) send(request, response proto.Message) *apipb.Error {
+	call := &apipb.BatchCall{}
+	if read, ok := request.(*apipb.ReadRequest); ok {
+		call.Request = &apipb.BatchCall_Read{Read: read}
+	} else {
+		call.Request = &apipb.BatchCall_Commit{Commit: request.(*apipb.CommitRequest)}
+	}
+	b.mu.Lock()
+	if b.open == nil {
+		b.open = &sharedBatch{results: map[uint32]*apipb.BatchResult{}, done: make(chan struct{})}
+	}
+	batch, index := b.open, len(b.open.calls)
+	batch.calls = append(batch.calls, call)
+	b.largest.Store(max(b.largest.Load(), int64(index+1)))
+	b.mu.Unlock()
+	if index == 0 {
+		b.run(batch)
+	}
+	<-batch.done
+	switch r := batch.results[uint32(index)]; {
+	case r.GetRead() != nil:
+		proto.Merge(response, r.GetRead())
+	case r.GetCommit() != nil:
+		proto.Merge(response, r.GetCommit())
+	default:
+		return cmp.Or(r.GetError(), &apipb.Error{})
+	}
+	return nil
+}
+
+func (b *apiBatcher) run(batch *sharedBatch) {
+	defer close(batch.done)
+	time.Sleep(3 * time.Millisecond)
+	b.mu.Lock()
+	b.open = nil
+	b.mu.Unlock()
+	answer, _ := postJSON(b.web, b.url+"/v1/batch", &apipb.BatchRequest{Calls: batch.calls})
+	for line := range bytes.Lines(answer) {
+		var m apipb.BatchResponse
+		_ = protojson.Unmarshal(line, &m) // a line that was cut short has no results
+		for _, r := range m.Results {
+			batch.results[r.Index] = r
+		}
+	}
 }
 
 func anyRegister() []byte { return fmt.Appendf(nil, "r/%03d", rand.IntN(1+rand.IntN(apiRegisters))) }
@@ -197,8 +285,17 @@ func TestAPICommitsApplyOnceThroughFaults(t *testing.T) {
 	var started, finished atomic.Int64
 	var enough atomic.Bool
 	workers := make([]*apiWorker, apiWorkers)
+	batcher := &apiBatcher{url: front.URL, web: web}
+	defer func() {
+		if *apiBatched > 1 && batcher.largest.Load() < 2 {
+			t.Error("no calls have shared a batch")
+		}
+	}()
 	for i := range workers {
 		workers[i] = &apiWorker{t: t, ctx: ctx, url: front.URL, web: web, name: fmt.Sprint(i)}
+		if i < *apiBatched {
+			workers[i].batcher = batcher
+		}
 		running.Go(func() {
 			for (started.Add(1) <= *apiCommits || !enough.Load()) && ctx.Err() == nil && !t.Failed() {
 				workers[i].transact()

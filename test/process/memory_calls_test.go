@@ -169,6 +169,18 @@ func (r *memoryRig) apiCalls() (all []largeCall) {
 	add("conditions", "Commit", wantSuccess, conditions)
 	add("commit 24 MB", "Commit", wantSuccess, writes(3, 8_000_000))
 	add("commit many keys", "Commit", wantAnswer, writes(client.MaxTxnWrites, 1))
+	var gets, puts, counted apipb.BatchRequest
+	for _, key := range read.Keys {
+		gets.Calls = append(gets.Calls,
+			&apipb.BatchCall{Request: &apipb.BatchCall_Read{Read: &apipb.ReadRequest{Keys: [][]byte{key}}}})
+	}
+	commit := func(c *apipb.CommitRequest, n int) []*apipb.BatchCall {
+		return slices.Repeat([]*apipb.BatchCall{{Request: &apipb.BatchCall_Commit{Commit: c}}}, n)
+	}
+	puts.Calls, counted.Calls = commit(writes(1, 8_000_000), 3), commit(writes(1, 16_000), 1024)
+	add("batch of gets", "Batch", wantData, &gets)
+	add("batch of 24 MB", "Batch", wantSuccess, &puts)
+	add("batch of many calls", "Batch", wantSuccess, &counted)
 	all = append(all,
 		bothWays(largestCommit, address, apipb.KV_Commit_FullMethodName, "", wantSuccess,
 			writes(4, 8_380_000))[0],
