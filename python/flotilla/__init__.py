@@ -8,8 +8,10 @@ with flotilla.Client("127.0.0.1:7241") as db:
 """
 
 from ._blocking import Client, Election, Leadership, Lock, Reader, Session, Transaction, Watch
+from ._call_batch import AsyncCallBatch, CallBatch, Result
 from ._client import AsyncClient
 from ._errors import (
+    BatchFailed,
     ConditionFailed,
     Conflict,
     Error,
@@ -31,6 +33,7 @@ from ._types import Batch, Event, Leader, Row
 from ._watch import AsyncWatch
 
 __all__ = [
+    "AsyncCallBatch",
     "AsyncClient",
     "AsyncElection",
     "AsyncLeadership",
@@ -40,6 +43,8 @@ __all__ = [
     "AsyncTransaction",
     "AsyncWatch",
     "Batch",
+    "BatchFailed",
+    "CallBatch",
     "Client",
     "ConditionFailed",
     "Conflict",
@@ -55,6 +60,7 @@ __all__ = [
     "PermissionDenied",
     "ReadOnly",
     "Reader",
+    "Result",
     "Row",
     "Session",
     "SessionEnded",

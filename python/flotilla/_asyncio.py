@@ -1,4 +1,4 @@
-"""The runtime and the HTTP responses of AsyncClient. Only this module needs the asyncio extra."""
+"""The runtime and the HTTP responses of AsyncClient. They need the asyncio extra."""
 
 import asyncio
 import contextlib

@@ -5,6 +5,8 @@ import ssl
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
 
+from ._call import Route
+from ._call_batch import CallBatch
 from ._client import AsyncClient
 from ._connection import BlockingResponse, Connection, Response
 from ._decorator import Decorated, Transactional, check_finished, named
@@ -233,6 +235,9 @@ class _Core(AsyncClient):
     def _io(self) -> tuple[Runtime, Callable[[Connection], Response]]:
         return BlockingRuntime(), BlockingResponse
 
+    def _batcher(self, route: Route) -> None:
+        return None
+
 
 class _Stopped(Exception):
     """Carries a function's StopIteration, which a coroutine would turn into a RuntimeError."""
@@ -311,6 +316,15 @@ class Client(_Resource):
 
     def __exit__(self, *_: object) -> None:
         self.close()  # which a subclass may override
+
+    def batch(self) -> CallBatch:
+        """Collect independent calls in a with block, and send them together at its end.
+
+        A batch is neither atomic nor ordered. Each call returns a Result, and succeeds or fails
+        alone. If any has failed, the end of the block raises BatchFailed. If the block itself
+        raises an exception, nothing is sent.
+        """
+        return CallBatch(self._core._keeper)
 
     def transact(self, function: Callable[[Transaction], T]) -> T:
         """Run a function as a strictly serializable transaction, and return its result.

@@ -6,9 +6,12 @@ the next one starts, and the first answer counts. Every request must be safe to 
 
 import json
 import logging
+import math
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, field
+from typing import Any
 
 from ._clusters import Clusters
 from ._connection import Connection, NetworkError, Refusal, Response
@@ -27,7 +30,7 @@ from ._errors import (
     Unavailable,
     from_json,
 )
-from ._runtime import Flag, Runtime, idle, log
+from ._runtime import Flag, Lane, Runtime, idle, log
 from ._tls import TLS
 from ._types import Json
 
@@ -35,13 +38,15 @@ from ._types import Json
 _OVERDUE_SECONDS = 3.0
 _MAX_OPEN_ATTEMPTS = 4
 MAX_PAUSE_SECONDS = 0.5
+# With less time than this, a new attempt would probably have an unknown outcome.
+MIN_RETRY_SECONDS = 0.1
 _MAX_REQUEST_BYTES = 32 << 20
 # A node is expected to process a request at least this fast.
 _NODE_BYTES_PER_SECOND = 2 << 20
 # A load balancer may have just one backend that is not a node.
 _WRONG_SERVER_TRIES = 3
 
-_TRANSIENT = {"UNAVAILABLE", "OVERLOADED", "OUTCOME_UNKNOWN"}
+TRANSIENT = {"UNAVAILABLE", "OVERLOADED", "OUTCOME_UNKNOWN"}
 # The answers that hold for every attempt with a request ID.
 _FINAL = (Conflict, ConditionFailed, SessionEnded, RequestAborted, OutcomeUnknown)
 # These invite a retry, or belong to a node's answer whose body was lost.
@@ -57,7 +62,8 @@ _REFUSALS: dict[int, type[Error]] = {
     431: TooLarge,
 }
 
-_to_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
+_NO_SLOT = nullcontext()
+to_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 
 
 @dataclass
@@ -71,6 +77,16 @@ class Route:
     headers: str
     closed: Flag
     clusters: Clusters = field(default_factory=Clusters)
+    answered: float = -math.inf  # when a call last succeeded
+    single_use: bool = False  # the cluster supports single-use request IDs
+
+    def note_success(self, response: Response) -> None:
+        self.answered = time.monotonic()
+        self.single_use = response.header("flotilla-single-use-ids") == "true"
+
+    def deadline(self, timeout: float, queued: float) -> float:
+        """Return a queued call's deadline. Its wait counts only while no other call is answered."""
+        return max(queued, self.answered) + timeout
 
 
 @dataclass
@@ -109,22 +125,75 @@ def decode(data: bytes, status: int = 200) -> Json:
     raise Refusal(kind, message, tries=_WRONG_SERVER_TRIES)
 
 
+async def read_body(response: Response, status: int) -> bytes:
+    try:
+        return await response.read()
+    except NetworkError:
+        if status != 413:  # a proxy resets the connection if it leaves an upload unread
+            raise
+        return b""
+
+
+def _overdue_after(timeout: float) -> float:
+    return min(_OVERDUE_SECONDS, max(timeout / 5, min(timeout / 2, 0.1)))
+
+
+def pause_after(failures: int) -> float:
+    return min(0.01 * failures, MAX_PAUSE_SECONDS) * (1 - jitter() / 2)
+
+
+def check_doubt(error: Error, in_doubt: set[object]) -> None:
+    """Raise OutcomeUnknown if an attempt may be applied in spite of the error."""
+    if in_doubt and not isinstance(error, _FINAL):
+        raise OutcomeUnknown(f"an attempt got no answer, then: {error}") from error
+
+
+def timed_out(timeout: float, in_doubt: set[object], source: object, cause: Exception) -> Error:
+    kind = OutcomeUnknown if in_doubt else Unavailable
+    return kind(f"no answer within {timeout:.3g} s; last error, from {source}: {cause}")
+
+
+async def send_plain(
+    route: Route,
+    path: str,
+    request: Json | str,
+    timeout: float,
+    queued: float,
+    lane: Lane | None,
+    **options: Any,
+) -> Json:
+    """Run a Call with the options, and return the response with its "cluster".
+
+    Without a lane, it needs no slot: a Batcher limits the number of such calls.
+    """
+    async with route.runtime.slot(lane) if lane else _NO_SLOT:
+        left = route.deadline(timeout, queued) - time.monotonic()
+        if left < min(timeout / 2, MIN_RETRY_SECONDS):
+            raise Unavailable(f"no earlier call was answered within {timeout:.3g} s")
+        answer = await Call(route, path, request, left, **options).run()
+        route.note_success(answer.response)
+    answer.fields["cluster"] = answer.cluster
+    return answer.fields
+
+
 class Call:
     """The attempts of one call.
 
     Args:
+        request: The message, or its JSON.
         writes: An attempt without an answer makes the outcome unknown.
         overdue: Replaces the time after which the second attempt starts.
         serial: Nodes end each attempt before the next one starts.
         stream: Makes the call a stream, and ends it.
         cluster: The cluster that has issued the request's versions.
+        in_doubt: The call's attempts in batches that may be applied. This adds its own.
     """
 
     def __init__(
         self,
         route: Route,
         path: str,
-        request: Json,
+        request: Json | str,
         timeout: float,
         *,
         writes: bool = False,
@@ -133,8 +202,9 @@ class Call:
         stream: Flag | None = None,
         headers: str = "",
         cluster: str = "",
+        in_doubt: set[object] | None = None,
     ) -> None:
-        self._body = _to_json(request).encode()
+        self._body = (request if isinstance(request, str) else to_json(request)).encode()
         if len(self._body) > _MAX_REQUEST_BYTES:
             raise TooLarge(f"the request has {len(self._body)} bytes in JSON, the limit is 32 MiB")
         if cluster:
@@ -142,10 +212,10 @@ class Call:
         self._route, self._path, self._headers = route, path, headers
         self._writes, self._serial, self._stream = writes, serial, stream
         self._timeout, self._deadline = timeout, time.monotonic() + timeout
-        self._overdue = overdue or min(_OVERDUE_SECONDS, max(timeout / 5, min(timeout / 2, 0.1)))
+        self._overdue = overdue or _overdue_after(timeout)
         self._open: dict[Connection, Target] = {}  # oldest first
         self._expected: dict[Connection, str] = {}  # the client's cluster when each attempt began
-        self._in_doubt: set[object] = set()  # the attempts that may be applied
+        self._in_doubt = set() if in_doubt is None else in_doubt  # the attempts that may be applied
         self._tried: set[Target] = set()  # in this round
         self._refusals: dict[Target, Refusal] = {}  # in this round
         self._reached = False  # in this round, a target was reached, and did not refuse
@@ -165,18 +235,14 @@ class Call:
             if answer := await self._await_answer(0):
                 return answer
         except Error as error:
-            if self._in_doubt and not isinstance(error, _FINAL):
-                raise OutcomeUnknown(f"an attempt got no answer, then: {error}") from error
+            check_doubt(error, self._in_doubt)
             raise
         finally:
             # An interrupted call thus never leaves its response for another call to read.
             for connection in self._open:
                 connection.close()
         source, cause = self._last or ("the client", Exception("the lookup timed out"))
-        kind = OutcomeUnknown if self._in_doubt else Unavailable
-        raise kind(
-            f"no answer within {self._timeout:.3g} s; last error, from {source}: {cause}"
-        ) from cause
+        raise timed_out(self._timeout, self._in_doubt, source, cause) from cause
 
     async def _attempt(self) -> Answer | None:
         began, pool = time.monotonic(), self._route.pool
@@ -268,12 +334,7 @@ class Call:
             # Even a refusal may return the connection to the pool, which must know its cluster.
             connection.cluster = response.header("flotilla-cluster") or connection.cluster
             streams = self._stream is not None and status == 200
-            try:
-                body = await (response.readline() if streams else response.read())
-            except NetworkError:
-                if status != 413:  # a proxy resets the connection if it leaves an upload unread
-                    raise
-                body = b""
+            body = await (response.readline() if streams else read_body(response, status))
             throttled = status == 429
             fields = decode(body, status)
         except NetworkError as error:
@@ -282,7 +343,7 @@ class Call:
             cause: Exception = error
         except Error as error:
             # A transient error leaves a doubt, because a proxy may have tried another node first.
-            if error.code not in _TRANSIENT:
+            if error.code not in TRANSIENT:
                 cluster = self._note_cluster(connection, response)
                 if isinstance(error, Conflict):
                     error._cluster = cluster
@@ -358,8 +419,7 @@ class Call:
         targets = self._route.pool.targets()
         if not self._tried.issuperset(targets):
             return None
-        pause = min(0.01 * self._failures, MAX_PAUSE_SECONDS) * (1 - jitter() / 2)
-        until = min(time.monotonic() + pause, self._deadline)
+        until = min(time.monotonic() + pause_after(self._failures), self._deadline)
         # A few bad certificates must not end a call while most nodes are restarting.
         definite = 2 * len(self._refusals) >= len(targets) or any(
             r.of_client for r in self._refusals.values()

@@ -7,7 +7,9 @@ import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from typing import Any, Concatenate, ParamSpec, TypeVar, overload
 
+from ._batch import Batcher
 from ._call import Route
+from ._call_batch import AsyncCallBatch
 from ._connection import Connection, Response
 from ._decorator import Decorated, Transactional, check_finished, named
 from ._delete_range import delete_range
@@ -35,12 +37,12 @@ from ._types import (
     AnySession,
     Data,
     Duration,
-    Json,
     Row,
     Span,
     encode,
     key_list,
     lifetime,
+    single_write,
     to_bytes,
 )
 from ._wait_queue import Waiting, WaitQueue
@@ -67,7 +69,8 @@ def _awaited(function: Callable[[AsyncTransaction], Any]) -> Function[Any]:
 class AsyncClient:
     """Client for asyncio, with the same arguments and calls. It needs the asyncio extra.
 
-    It can be created before the event loop. A cancelled write may still be applied, once.
+    It can be created before the event loop. It sends concurrent reads and writes in batches. A
+    cancelled write may still be applied, once.
     """
 
     def __init__(
@@ -100,7 +103,8 @@ class AsyncClient:
         secure = bool(token) or any(x is not None for x in (ca_file, cert_file, ssl_context))
         parsed = [Endpoint(address, secure) for address in addresses]
         tls = TLS(ssl_context, ca_file, cert_file, key_file) if any(e.tls for e in parsed) else None
-        self._transport = Transport(Route(*self._io(), Pool(parsed), tls, headers, Flag()), timeout)
+        route = Route(*self._io(), Pool(parsed), tls, headers, Flag())
+        self._transport = Transport(route, timeout, self._batcher(route))
         self._keeper = Keeper(self._transport)
         self._tasks_join = tasks_join
         self._waiting: Waiting = {}
@@ -110,10 +114,17 @@ class AsyncClient:
 
         return AsyncioRuntime(), AsyncioResponse
 
+    def _batcher(self, route: Route) -> Callable[[], Batcher] | None:
+        from ._asyncio_batch import per_loop
+
+        return per_loop(route)
+
     async def close(self) -> None:
         """Close the connections and watches. Open sessions and their locks end after their TTL."""
         self._transport.close()
         await self._transport.runtime.stop()
+        if self._transport.batcher:
+            await self._transport.batcher().stop()
 
     async def __aenter__(self) -> "AsyncClient":
         return self
@@ -179,7 +190,9 @@ class AsyncClient:
         session ends. If a condition does not hold, the call raises ConditionFailed.
         """
         write = {"put": encode(value), **lifetime(ttl, keep_ttl, session)}
-        return await self._write(key, write, if_exists, if_version, if_value)
+        return await self._transport.commit(
+            single_write(key, write, if_exists, if_version, if_value)
+        )
 
     async def delete(
         self,
@@ -195,14 +208,20 @@ class AsyncClient:
         Pass the session of an attached key, or it still counts towards the session's 2,047 keys.
         """
         write = {"delete": True, **lifetime(None, session=session)}
-        return await self._write(key, write, if_exists, if_version, if_value)
+        return await self._transport.commit(
+            single_write(key, write, if_exists, if_version, if_value)
+        )
 
     async def add(self, key: Data, delta: int, *, ttl: Duration | None = None) -> int:
         """Add to a decimal integer, and return the version, at which get finds the sum.
 
         A missing key counts as 0. ttl applies only if the key has no expiry yet.
         """
-        return await self._write(key, {"add": str(delta), **lifetime(ttl)}, None, None, None)
+        return await self._transport.commit(single_write(key, {"add": str(delta), **lifetime(ttl)}))
+
+    def batch(self) -> AsyncCallBatch:
+        """Collect calls in an async with block, and run them at its end; see Client.batch."""
+        return AsyncCallBatch(self._keeper)
 
     async def delete_range(
         self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", all_keys: bool = False
@@ -296,18 +315,3 @@ class AsyncClient:
         if not snapshot and (outer := enclosing(self._keeper, self._tasks_join, name)):
             return await outer._join(function, self._keeper, writable=False)
         return await view(self._keeper, function, snapshot)
-
-    async def _write(
-        self, key: Data, write: Json, exists: bool | None, version: int | None, value: Data | None
-    ) -> int:
-        k = encode(key)
-        conditions: list[Json] = []
-        if exists is not None:
-            conditions.append({"key": k, "exists": exists})
-        if version is not None:
-            conditions.append({"key": k, "version": str(version)})
-        if value is not None:
-            conditions.append({"key": k, "value": encode(value)})
-        return await self._transport.commit(
-            {"conditions": conditions, "writes": [{"key": k, **write}]}
-        )

@@ -30,6 +30,10 @@ class NetworkError(Exception):
     """A request got no answer from a node."""
 
 
+class Stalled(NetworkError):
+    """A transfer has made no progress in time. The connection is still intact."""
+
+
 class Refusal(NetworkError):
     """A server has turned a request away, and would do so again. Another server may accept it."""
 
@@ -159,7 +163,7 @@ class Connection:
     async def _wait(self, write: bool) -> None:
         seconds = min(self.stall, self.deadline - time.monotonic())
         if not await self._runtime.select([self.socket], write, seconds):
-            raise NetworkError("the connection timed out")
+            raise Stalled("the connection timed out")
 
 
 class Response(Protocol):

@@ -33,6 +33,8 @@ class Target:
     address: Address | None
     # When it last failed. The random start spreads clients over the targets.
     failed: float = field(default_factory=lambda: -jitter())
+    # When it last refused a batch.
+    refused_batch: float = -math.inf
 
     def __str__(self) -> str:
         if self.address is None or self.address[1][0] == self.endpoint.host:

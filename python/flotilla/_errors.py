@@ -92,6 +92,16 @@ class OutcomeUnknown(Error):
     maybe_applied = True
 
 
+class BatchFailed(Error):
+    """Some calls of a batch have failed. Each call's Result has its own value or error.
+
+    maybe_applied is true if any write of the batch was applied, or may have been.
+    """
+
+    code = "BATCH_FAILED"
+    errors: tuple[Error, ...] = ()  # of the failed calls, in their order
+
+
 _CLASSES: dict[str, type[Error]] = {
     **{
         c.code: c

@@ -7,6 +7,7 @@ import time
 import weakref
 from collections.abc import Sequence
 
+from ._batch import Batcher
 from ._errors import Error
 from ._transport import Transport
 from ._types import Json, Row, Span, encode, row_of
@@ -81,8 +82,10 @@ class Keeper:
 class Snapshot:
     """Reads at one version. If that is 0, the first read chooses it."""
 
-    def __init__(self, keeper: Keeper, version: int = 0, cluster: str = "") -> None:
-        self.keeper, self.version = keeper, int(version or 0)
+    def __init__(
+        self, keeper: Keeper, version: int = 0, cluster: str = "", batcher: Batcher | None = None
+    ) -> None:
+        self.keeper, self.version, self._batcher = keeper, int(version or 0), batcher
         self.cluster = cluster or keeper.transport.clusters.origin(self.version)
         # The request of the only scan that reads this snapshot, if there is one.
         self.next_page: Json | None = None
@@ -90,7 +93,9 @@ class Snapshot:
     async def read(self, request: Json, max_bytes: int = 0) -> Json:
         if self.version:
             request = {**request, "snapshot": str(self.version)}
-        page = await self.keeper.transport.read(request, max_bytes, cluster=self.cluster)
+        page = await self.keeper.transport.read(
+            request, max_bytes, cluster=self.cluster, batcher=self._batcher
+        )
         self.cluster = self.cluster or page["cluster"]
         self.version = int(page["snapshot"])
         return page

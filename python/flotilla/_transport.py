@@ -6,9 +6,10 @@ import time
 from collections.abc import Callable
 from contextvars import ContextVar
 
-from ._call import MAX_PAUSE_SECONDS, Call, Route
+from ._batch import Batcher, Part
+from ._call import MAX_PAUSE_SECONDS, MIN_RETRY_SECONDS, Route, send_plain
 from ._clusters import differ
-from ._errors import Conflict, RequestAborted, Unavailable
+from ._errors import Conflict, RequestAborted
 from ._runtime import Lane, log
 from ._types import Json
 from ._warnings import Warner
@@ -17,8 +18,8 @@ from ._warnings import Warner
 _VERSION_SECONDS = 5.0
 # A leader recognizes a single-use ID from memory for this long, and later only from disk.
 _SINGLE_USE_VERSION_SECONDS = 1.0
-# With less time than this, a new attempt would probably have an unknown outcome.
-_MIN_RETRY_SECONDS = 0.1
+# The calls of a batch are overdue together, so each needs this share of the client's timeout.
+_MIN_BATCHED_TIMEOUT = 0.9
 # How long answers from a new cluster wait for the sessions to learn whether they exist there.
 _RENEWAL_SECONDS = 1.0
 
@@ -33,17 +34,22 @@ class ExitTimeout(Exception):
 
 
 class Transport:
-    """Sends the calls of a client. It is safe for concurrent use."""
+    """Sends the calls of a client. It is safe for concurrent use.
 
-    def __init__(self, route: Route, timeout: float) -> None:
+    Args:
+        batcher: Returns what batches the caller's reads and commits with concurrent ones.
+    """
+
+    def __init__(
+        self, route: Route, timeout: float, batcher: Callable[[], Batcher] | None = None
+    ) -> None:
+        self.batcher = batcher
         self.route, self.runtime, self.closed = route, route.runtime, route.closed
         self.timeout, self.clusters = timeout, route.clusters
         self.warn = Warner()
         self.retrying: set[object] = set()  # the transactions that are admitted to retry
         self.on_close: set[Callable[[], object]] = self.closed.waiters
         self._version = ("0", "", -math.inf)  # a recent one, its cluster, and when it was requested
-        self._answered = -math.inf
-        self._single_use = False  # the cluster supports single-use request IDs
 
     def close(self) -> None:
         self.closed.set()
@@ -61,6 +67,7 @@ class Transport:
         headers: str = "",
         cluster: str = "",
         lane: Lane = "call",
+        batcher: Batcher | None = None,
     ) -> Json:
         """Send a request, and return the response with its "cluster". See Call for the options."""
         seconds = self.timeout if timeout is None else max(timeout, 0.01)
@@ -68,28 +75,40 @@ class Transport:
         if queued >= exit_deadline.get():
             raise ExitTimeout("the cluster has not answered, and the process is exiting")
         seconds = min(seconds, exit_deadline.get() - queued)
-        async with self.runtime.slot(lane):
-            # The wait for a slot counts only while no other call is answered.
-            left = seconds - (time.monotonic() - max(queued, self._answered))
-            if left < min(seconds / 2, _MIN_RETRY_SECONDS):
-                raise Unavailable(f"no earlier call was answered within {seconds:.3g} s")
-            answer = await Call(
-                self.route,
-                path,
-                request,
-                left,
-                writes=writes,
-                overdue=overdue,
-                serial=serial,
-                headers=headers,
-                cluster=cluster,
-            ).run()
-            self._answered = time.monotonic()
-        self._single_use = answer.response.header("flotilla-single-use-ids") == "true"
+        lone: Batcher | None = None
+        if (
+            self.batcher
+            and lane == "call"
+            and (path == "commit" or (path == "read" and "spans" not in request))
+            and seconds >= _MIN_BATCHED_TIMEOUT * self.timeout
+        ):
+            batcher = self.batcher()
+            if not batcher.calls:  # the only call does not even wait for the end of the loop's turn
+                lone, batcher = batcher, None
+                lone.calls += 1
+        if batcher:
+            response = await batcher.call(Part(path, request, seconds, queued, writes, cluster))
+        else:
+            try:
+                response = await send_plain(
+                    self.route,
+                    path,
+                    request,
+                    seconds,
+                    queued,
+                    None if lone else lane,
+                    writes=writes,
+                    overdue=overdue,
+                    serial=serial,
+                    headers=headers,
+                    cluster=cluster,
+                )
+            finally:
+                if lone:
+                    lone.calls -= 1
         if self.clusters.renewals and lane != "keep-alive":
             await self._await_renewals()
-        answer.fields["cluster"] = answer.cluster
-        return answer.fields
+        return response
 
     async def _await_renewals(self) -> None:
         """Keep the application from using a new cluster's data under a lock that it has lost."""
@@ -102,24 +121,45 @@ class Transport:
         self._version = (version, cluster, asked)
         self.clusters.note_version(cluster, int(version))
 
-    async def _new_version(self, timeout: float | None = None) -> tuple[str, str]:
-        response = await self.read({}, timeout=timeout)
+    def recent_version(self) -> tuple[str, str] | None:
+        """Return a version that can date a request ID, and its cluster."""
+        version, cluster, asked = self._version
+        max_age = _SINGLE_USE_VERSION_SECONDS if self.route.single_use else _VERSION_SECONDS
+        if time.monotonic() - asked >= max_age or self.clusters.differs(cluster):
+            return None
+        return version, cluster
+
+    async def new_version(
+        self, timeout: float | None = None, batcher: Batcher | None = None
+    ) -> tuple[str, str]:
+        response = await self.read({}, timeout=timeout, batcher=batcher)
         return response["snapshot"], response["cluster"]
 
     async def read(
-        self, request: Json, max_bytes: int = 0, timeout: float | None = None, cluster: str = ""
+        self,
+        request: Json,
+        max_bytes: int = 0,
+        timeout: float | None = None,
+        cluster: str = "",
+        batcher: Batcher | None = None,
     ) -> Json:
         asked = time.monotonic()
         # Nodes of release 0.4.0 would refuse the field, but they ignore the header.
         headers = f"Flotilla-Max-Bytes: {max_bytes}\r\n" if max_bytes else ""
         response = await self.call(
-            "read", request, timeout=timeout, headers=headers, cluster=cluster, lane=read_lane.get()
+            "read",
+            request,
+            timeout=timeout,
+            headers=headers,
+            cluster=cluster,
+            lane=read_lane.get(),
+            batcher=batcher,
         )
         if not request.get("snapshot") and not request.get("cursor"):
             self._note_version(response["snapshot"], response["cluster"], asked)
         return response
 
-    async def commit(self, request: Json) -> int:
+    async def commit(self, request: Json, batcher: Batcher | None = None) -> int:
         """Commit under a new request ID, and return the version.
 
         "cluster" has issued the request's snapshot and retry token.
@@ -131,17 +171,14 @@ class Transport:
         if not request.get("writes"):
             response = await self.call("commit", request, serial=serial, cluster=cluster, lane=lane)
             return int(response["version"])
-        (issued, issuer, asked), pause = self._version, 0.0
-        max_age = _SINGLE_USE_VERSION_SECONDS if self._single_use else _VERSION_SECONDS
-        if time.monotonic() - asked >= max_age or self.clusters.differs(issuer):
-            issued, issuer = await self._new_version()
-        deadline = time.monotonic() + self.timeout
+        issued, issuer = self.recent_version() or await self.new_version(batcher=batcher)
+        deadline, pause = time.monotonic() + self.timeout, 0.0
         while True:
             if differ(cluster, issuer):
                 raise Conflict("another cluster has taken over since the transaction's reads")
             asked = time.monotonic()
             attempt = {**request, "request_id": os.urandom(16).hex(), "issued": issued}
-            if self._single_use:
+            if self.route.single_use:
                 attempt["single_use_id"] = True
             try:
                 response = await self.call(
@@ -152,9 +189,10 @@ class Transport:
                     serial=serial,
                     cluster=cluster or issuer,
                     lane=lane,
+                    batcher=batcher,
                 )
             except RequestAborted as error:
-                if time.monotonic() + pause + _MIN_RETRY_SECONDS >= deadline:
+                if time.monotonic() + pause + MIN_RETRY_SECONDS >= deadline:
                     raise
                 log.info("commit is retried with a new request ID: %s", error)
             else:
@@ -162,4 +200,4 @@ class Transport:
                 return int(response["version"])
             await self.runtime.wait(pause)  # the node's clock may be behind that of a new leader
             pause = min(2 * pause + 0.005, MAX_PAUSE_SECONDS)
-            issued, issuer = await self._new_version(deadline - time.monotonic())
+            issued, issuer = await self.new_version(deadline - time.monotonic(), batcher)

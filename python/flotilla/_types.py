@@ -151,3 +151,22 @@ def lifetime(
     if len(fields) > 1:
         raise InvalidArgument("give only one of ttl, keep_ttl and session")
     return fields
+
+
+def single_write(
+    key: Data,
+    write: Json,
+    exists: bool | None = None,
+    version: int | None = None,
+    value: Data | None = None,
+) -> Json:
+    """Return the commit of one Write, with conditions on its key."""
+    k = encode(key)
+    conditions: list[Json] = []
+    if exists is not None:
+        conditions.append({"key": k, "exists": exists})
+    if version is not None:
+        conditions.append({"key": k, "version": str(version)})
+    if value is not None:
+        conditions.append({"key": k, "value": encode(value)})
+    return {"conditions": conditions, "writes": [{"key": k, **write}]}

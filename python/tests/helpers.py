@@ -4,11 +4,13 @@ import contextlib
 import http.client
 import http.server
 import os
+import signal
 import socket
 import subprocess
 import tempfile
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from pathlib import Path
 
@@ -37,7 +39,10 @@ class Cluster:
         self.processes = [self.spawn(i) for i in range(nodes)]
         self.run("health", "--wait", "60s", "--endpoints", self.native[0])
         while f"{nodes} of {nodes}" not in self.run("status", "--endpoints", self.native[0]):
-            pass
+            if any(process.poll() is not None for process in self.processes):
+                self.close()
+                raise RuntimeError(f"a node has exited: are the ports from {first} on free?")
+            time.sleep(0.05)
         self.await_health()
 
     def run(self, *args: str) -> str:
@@ -108,6 +113,18 @@ def eventually(condition: Callable[[], object]) -> None:
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.01)
+
+
+def in_child(function: Callable[[], object]) -> None:
+    if (child := os.fork()) == 0:
+        signal.alarm(WAIT_SECONDS)
+        try:
+            function()
+        except BaseException:
+            traceback.print_exc()
+            os._exit(1)
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
 
 
 class Relay:

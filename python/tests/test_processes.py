@@ -3,31 +3,17 @@
 import asyncio
 import contextlib
 import inspect
-import os
 import random
 import signal
 import threading
-import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from helpers import WAIT_SECONDS, Relay
+from helpers import Relay, in_child
 
 from flotilla import AsyncClient, Client, Transaction
 from flotilla.testing import Node
-
-
-def in_child(function: Callable[[], object]) -> None:
-    if (child := os.fork()) == 0:
-        signal.alarm(WAIT_SECONDS)
-        try:
-            function()
-        except BaseException:
-            traceback.print_exc()
-            os._exit(1)
-        os._exit(0)
-    assert os.waitpid(child, 0)[1] == 0
 
 
 def test_a_child_leaves_what_its_parent_has_opened_intact(flotilla_db: Client) -> None:
