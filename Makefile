@@ -160,6 +160,7 @@ lint: ## the house rules, go vet, staticcheck and actionlint
 	$(GO) test -count=1 ./test/lint
 	$(GO) vet ./...
 	$(GO) vet -tags canary $(PLANTED)
+	cd cmd/flotilla-loadtest/postgres && $(GO) vet .
 	$(GO) tool $(TOOLS) staticcheck ./...
 	$(GO) tool $(TOOLS) actionlint -shellcheck= -pyflakes= .github/workflows/*.yml
 

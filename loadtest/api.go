@@ -30,6 +30,9 @@ func OpenAPI(ctx context.Context, endpoints []string, count int, requestIDs bool
 // UseSingleUseIDs gives each put a single-use request ID.
 func (a *API) UseSingleUseIDs() { a.singleUse = true }
 
+// UseBatches sends all calls with Batch, until Close. Call it before the first operation.
+func (a *API) UseBatches() { a.batcher = startBatcher(a.conns) }
+
 // Get performs a linearizable read of a key.
 func (a *API) Get(ctx context.Context, key []byte) (bool, error) {
 	rows, err := a.read(ctx, &apipb.ReadRequest{Keys: [][]byte{key}})

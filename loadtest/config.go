@@ -82,6 +82,9 @@ func (c *Config) Validate() error {
 		reject(t.Accounts < 2 || t.Accounts > maxAccounts, "--accounts %d: must be from 2 to %d", t.Accounts,
 			maxAccounts)
 		reject(t.Hot < 0 || t.Hot > t.Accounts, "--hot %d: must be from 0 to the number of accounts", t.Hot)
+	case MultiGetWorkload, ScanWorkload:
+		reject(c.Records < minRowRecords, "--records %d: must be at least %d", c.Records, minRowRecords)
+		reject(c.OrderedKeys && c.Workload.Name == ScanWorkload, "--ordered-keys: this workload needs hashed keys")
 	case TxnWorkload:
 		reject(!(t.Share >= 0 && t.Share <= 1), "--share %v: must be from 0 to 1", t.Share)
 		reject(t.Keys < 1 || t.Keys > maxTxnKeys, "--keys %d: must be from 1 to %d", t.Keys, maxTxnKeys)

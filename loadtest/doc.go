@@ -49,7 +49,8 @@
 // Run starts one goroutine per client (on demand in the open loop), one that waits for them, one
 // per watcher, and one that audits the bank or compacts the history. It reports on the caller's
 // goroutine. Clients share a few mutex-protected recorders, which each report drains. Probe starts
-// one goroutine per range and operation kind. All have exited when Run or Probe returns.
+// one goroutine per range and operation kind. All have exited when Run or Probe returns. An API
+// that uses batches has two per connection and one per open batch, until it is closed.
 //
 // # Rejected alternatives
 //

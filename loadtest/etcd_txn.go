@@ -171,7 +171,7 @@ func fields(
 	for len(message) > 0 {
 		number, kind, n := protowire.ConsumeTag(message)
 		if n < 0 {
-			return fmt.Errorf("decode etcd response: %w", protowire.ParseError(n))
+			return fmt.Errorf("decode the response: %w", protowire.ParseError(n))
 		}
 		message = message[n:]
 		var x uint64
@@ -185,7 +185,7 @@ func fields(
 			n = protowire.ConsumeFieldValue(number, kind, message)
 		}
 		if n < 0 {
-			return fmt.Errorf("decode etcd response: %w", protowire.ParseError(n))
+			return fmt.Errorf("decode the response: %w", protowire.ParseError(n))
 		}
 		message = message[n:]
 		if err := see(number, x, b); err != nil {

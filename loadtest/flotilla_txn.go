@@ -29,6 +29,20 @@ func (f *Flotilla) Transact(
 	})
 }
 
+// GetAll reads the keys in a transaction.
+func (f *Flotilla) GetAll(ctx context.Context, keys [][]byte) (found int, err error) {
+	err = f.Transact(ctx, keys, func(values [][]byte) ([][]byte, error) {
+		found = 0
+		for _, v := range values {
+			if v != nil {
+				found++
+			}
+		}
+		return nil, nil
+	})
+	return found, err
+}
+
 // Snapshot scans the span at a single timestamp.
 func (f *Flotilla) Snapshot(
 	ctx context.Context, start, end []byte, see func(key, value []byte),

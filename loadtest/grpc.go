@@ -17,8 +17,9 @@ import (
 
 // grpcPool sends encoded gRPC requests over several connections in turn.
 type grpcPool struct {
-	conns []*grpc.ClientConn // immutable
-	next  atomic.Uint64
+	conns   []*grpc.ClientConn // immutable
+	next    atomic.Uint64
+	batcher *batcher // nil unless calls are batched
 }
 
 const maxMessage = 64 << 20
@@ -50,6 +51,9 @@ func (p *grpcPool) open(
 }
 
 func (p *grpcPool) call(ctx context.Context, method string, request []byte) ([]byte, error) {
+	if p.batcher != nil {
+		return p.batcher.call(ctx, method, request)
+	}
 	var response []byte
 	err := p.conn().Invoke(ctx, method, &request, &response)
 	return response, err
@@ -93,6 +97,9 @@ func (p *grpcPool) ErrorKind(err error) string {
 
 // Close closes the connections.
 func (p *grpcPool) Close() error {
+	if p.batcher != nil {
+		p.batcher.close()
+	}
 	var errs []error
 	for _, c := range p.conns {
 		errs = append(errs, c.Close())

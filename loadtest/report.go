@@ -22,10 +22,17 @@ type Reporter interface {
 }
 
 // JSONReporter writes one JSON object per line: the per-second reports, then the result.
-type JSONReporter struct{ Encoder *json.Encoder }
+type JSONReporter struct {
+	Encoder  *json.Encoder
+	Announce bool
+}
 
-// Begin writes nothing.
-func (j JSONReporter) Begin(*Config) {}
+// Begin writes a line of type "begin" if Announce is set.
+func (j JSONReporter) Begin(*Config) {
+	if j.Announce {
+		_ = j.Encoder.Encode(map[string]string{"type": "begin"})
+	}
+}
 
 // Second writes a line. A closed pipe does not stop the run.
 func (j JSONReporter) Second(s Second) { _ = j.Encoder.Encode(s) }

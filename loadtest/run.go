@@ -338,10 +338,21 @@ func (w *worker) draw() Operation {
 func (w *worker) attempt(ctx context.Context, now time.Duration, o *outcome) (err error) {
 	ctx = w.deadlines.next(ctx, now, w.config.Timeout)
 	found := true
-	if w.config.Workload.Name == APIServerWorkload {
+	switch w.config.Workload.Name {
+	case APIServerWorkload:
 		found, err = w.asAPIServer(ctx, w.store.(*Etcd), o)
 		o.missing = err == nil && !found
 		return err
+	case MultiGetWorkload:
+		o.rows, err = w.getMany(ctx)
+		o.missing = err == nil && o.rows != multiGetRows
+		return err
+	case ScanWorkload:
+		o.rows, err = w.scanMany(ctx)
+		o.missing = err == nil && o.rows != scanRows
+		return err
+	case InsertWorkload:
+		return w.insertMany(ctx)
 	}
 	switch o.operation {
 	case Read:

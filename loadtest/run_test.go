@@ -273,7 +273,7 @@ func TestTableAndJSONOutput(t *testing.T) {
 			t.Errorf("%d headers in\n%s", n, text)
 		}
 		f.start = time.Now()
-		out := JSONReporter{json.NewEncoder(&lines)}
+		out := JSONReporter{Encoder: json.NewEncoder(&lines)}
 		if _, err := Run(t.Context(), c, f, out); err != nil {
 			t.Fatal(err)
 		}

@@ -112,6 +112,9 @@ func Workloads() []Workload {
 		{"ycsb-f", mix(Share{Read, 50}, Share{ReadModifyWrite, 50}), Zipfian},
 		{"put", mix(Share{Update, 100}), Uniform},
 		{"get", mix(Share{Read, 100}), Uniform},
+		{MultiGetWorkload, mix(Share{Read, 100}), Uniform},
+		{ScanWorkload, mix(Share{Scan, 100}), Uniform},
+		{InsertWorkload, mix(Share{Insert, 100}), Uniform},
 		{BankWorkload, mix(Share{Transfer, 100}), Uniform},
 		{FSWorkload, mix(
 			Share{Create, 25}, Share{Lookup, 55}, Share{List, 10}, Share{Rename, 10},

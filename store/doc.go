@@ -75,8 +75,12 @@
 //   - Pebble snapshots for outgoing snapshots: they see excised spans as empty and hold back
 //     compaction everywhere. An iterator does neither.
 //   - MinLZ instead of Snappy: it loads large values no faster.
-//   - Blob files for values of 1 KB and more: 16 KB values load 20% faster, but compaction would
-//     not free the space of deleted values, which recovery from a full disk relies on.
+//   - Blob files for large values: Pebble alone writes 64 KiB values 2.3 to 3.6 times as fast, but
+//     a cluster gains at most 1.45 times, and scans of 4 KiB values cost twice as much. Compaction
+//     leaves up to 30% of the deleted bytes on disk, and recovery from a full disk needs them.
+//     Eager rewrites of blob files free them, but their age limit is read only when the store
+//     opens, and Pebble 2.1.7 can rewrite without end after an excise, which installing a snapshot
+//     uses: in one run, an idle store of 75 MiB wrote 11.7 GB in ten minutes.
 //   - 4 KiB blocks: a get that misses the cache is 8% cheaper, but a scan costs 40% more.
 //   - Creating the reserve file up front: while space is plentiful, the free-space limits have the
 //     same effect without it.

@@ -48,6 +48,7 @@ type options struct {
 	clients, nodes             []int
 	bin, other, etcd, etcdTool string
 	data, profiles             string
+	postgres, nodeModules      string
 	write                      bool
 
 	sections []section
@@ -96,7 +97,7 @@ func (o *options) register(f *flag.FlagSet) {
 	f.Func("clients", "`list` of concurrency levels, such as 1,64,512", numbers(&o.clients))
 	f.Func("nodes", "scale, spread, fairness: ascending `list` of cluster sizes (default 3,6,9; 3,9; 1,3)", numbers(&o.nodes))
 	f.Float64Var(&o.cpu, "cpu", 0.15, "scale: each node's CPU quota in cores")
-	f.IntVar(&o.memory, "memory", 0, "each node's limit in MiB: its cgroup's for overload and memory (default: a quarter of the data), and GOMEMLIMIT for size, steady and soak (0: 30% of the machine's)")
+	f.IntVar(&o.memory, "memory", 0, "each node's limit in MiB: its cgroup's for overload and memory (default: a quarter of the data), and GOMEMLIMIT for interfaces, postgres, size, steady and soak (0: 30% of the machine's)")
 	f.Func("beside", "large, large-etcd, shapes, steady, tail: `list` of stores to compare with: small, pebble, etcd, other", func(list string) error {
 		o.beside = split(list)
 		known := []string{besideSmall, besidePebble, besideEtcd, besideOther}
@@ -114,9 +115,11 @@ func (o *options) register(f *flag.FlagSet) {
 	f.StringVar(&o.data, "data", "", "large, large-etcd, tail, memory: `directory` in which to keep loaded data for later runs")
 	f.StringVar(&o.profiles, "profile", "", "`directory` in which to save the nodes' CPU profiles of each measurement")
 	f.StringVar(&o.bin, "bin", "", "directory of the binaries to measure (default: build this tree)")
-	f.StringVar(&o.other, "other", previousCommit, "against, -beside other: a commit to build, or a directory of binaries named after their commit")
+	f.StringVar(&o.other, "other", previousCommit, "against, interfaces, -beside other: a commit to build, or a directory of binaries named after their commit")
 	f.StringVar(&o.etcd, "etcd", "bin/etcd", "etcd server binary")
 	f.StringVar(&o.etcdTool, "etcd-tool", "bin/etcd-benchmark", "etcd's benchmark tool")
+	f.StringVar(&o.postgres, "postgres", "", "postgres: the server `binary` (default: from PATH, or Debian's newest)")
+	f.StringVar(&o.nodeModules, "node-modules", "", "interfaces: the `directory` with @grpc/grpc-js and @grpc/proto-loader; adds rows for Node.js")
 	f.BoolVar(&o.write, "write", false, `save the results, and write the page and the README's figures once all sections are saved; "all" skips saved sections`)
 }
 

@@ -26,8 +26,8 @@ import (
 // memoryInterval is the time between samples of a process's peak memory.
 const memoryInterval = 20 * time.Millisecond
 
-// restoreSection loads the data only once: it writes a backup directly, restores it, and then backs
-// up the restored cluster.
+// restoreSection imports an export in both ways. It then writes a backup directly, restores it, and
+// backs up the restored cluster.
 func restoreSection(b *bench) {
 	t := b.table(fmt.Sprintf("%s records with %d-byte values of random text, in key order, into three empty nodes. The backup is an encrypted directory on the same disk.",
 		count(b.records), b.valueSize),
@@ -40,7 +40,7 @@ func restoreSection(b *bench) {
 		rate, ratio := float64(records)/took.Seconds(), ""
 		if importRate == 0 {
 			importRate = rate
-		} else if args[0] == "restore" {
+		} else if args[0] != "backup" {
 			ratio = number(rate / importRate)
 		}
 		t.row(name, count(records), number(took.Seconds()), number(rate), ratio, count(peak>>20),
@@ -58,6 +58,9 @@ func restoreSection(b *bench) {
 	b.writeExport(file)
 	s := start()
 	measure(s, "`kv import`", b.records, "kv", "import", "--format", "tsv", file)
+	s.discard()
+	s = start()
+	measure(s, "`kv import --bulk`", b.records, "kv", "import", "--bulk", "--format", "tsv", file)
 	s.discard()
 	b.must(os.Remove(file))
 

@@ -118,7 +118,8 @@ func putBesideEtcdWatches(f *fixture) step {
 func collectHeadRow(f *fixture) step {
 	const keys = 100
 	return func(int) (int, error) {
-		err := inParallel(f.n, etcdPreparers, func(i int) error { return f.etcdPut(f.item(i % keys)) })
+		put := func(i int) error { return f.etcdPut(f.item(i % keys)) }
+		err := inParallel(f.n, etcdPreparers, put)
 		if err != nil {
 			return 0, err
 		}

@@ -30,7 +30,7 @@ const (
 	elections = "flotilla_elections_started_total"
 )
 
-// store is a cluster of Flotilla or etcd.
+// store is a cluster of Flotilla, etcd or PostgreSQL.
 type store struct {
 	testcluster.Cluster
 	b         *bench
@@ -44,6 +44,11 @@ type store struct {
 	counted   []string // the metrics that inTurns divides by the operations
 	// sidecars are other processes that take turns with the nodes.
 	sidecars []*testcluster.Node
+	// tool is a command to run in place of flotilla-loadtest.
+	tool []string
+	// awaitsTool keeps the load tool's start, which opens the connections, out of the turns.
+	awaitsTool bool
+	postgres   postgresCluster // in place of Nodes
 }
 
 // newFlotilla configures three nodes from the binaries in bin, for clients of the given protocol.
@@ -101,6 +106,7 @@ func (s *store) kill() {
 // discard kills the nodes and frees their disk space.
 func (s *store) discard() {
 	s.kill()
+	s.postgres.discard()
 	for _, n := range s.Nodes {
 		_ = os.RemoveAll(n.Data)
 	}
@@ -238,9 +244,12 @@ func (s *store) start(args ...string) *job {
 			pids = append(pids, n.Cmd.Process.Pid)
 		}
 	}
-	return s.b.startJob(s.Binary("flotilla-loadtest"), slices.Concat(args, s.loadFlags, []string{
+	if len(pids) > 0 {
+		args = slices.Concat(args, []string{"--server-pids", join(pids, ",")})
+	}
+	tool := orDefault(s.tool, s.Binary("flotilla-loadtest"))
+	return s.b.startJob(tool[0], slices.Concat(tool[1:], args, s.loadFlags, []string{
 		"-o", "json", "--store", s.protocol, "--endpoints", strings.Join(s.endpoints, ","),
-		"--server-pids", join(pids, ","),
 		"--records", fmt.Sprint(s.records), "--value-size", fmt.Sprint(s.b.valueSize),
 	})...)
 }

@@ -37,12 +37,16 @@ func (s *store) tolerateTurns() *store {
 }
 
 // freeze stops the store's processes. Only SIGCONT and SIGKILL affect them afterwards.
-func (s *store) freeze() { testcluster.Pause(s.processes()...) }
+func (s *store) freeze() {
+	testcluster.Pause(s.processes()...)
+	s.postgres.signal(syscall.SIGSTOP)
+}
 
 func (s *store) thaw() {
 	for _, p := range s.processes() {
 		p.Signal(syscall.SIGCONT)
 	}
+	s.postgres.signal(syscall.SIGCONT)
 }
 
 // processes returns the running nodes, and whatever else counts as the store's own work.
@@ -73,6 +77,7 @@ func (s *store) cpu() (times [2]time.Duration) {
 	for i, nodes := range [][]*testcluster.Node{s.Nodes, s.sidecars} {
 		times[i], _ = (&testcluster.Cluster{T: s.b, Nodes: nodes}).Usage()
 	}
+	times[0] += s.postgres.cpu()
 	return times
 }
 
@@ -92,8 +97,15 @@ func inTurns(stores []*store, into []series, load string, d time.Duration, flags
 			began := time.Now()
 			if r.thaw(); turn == 0 {
 				r.profiled = r.profile(load, 0, d*time.Duration(len(stores))*4/5)
-				r.job = r.start(slices.Concat(r.workload(load), flags,
-					[]string{"--duration", "24h", "--report-every", "24h", "--timeout", "1m"})...)
+				args := slices.Concat(r.workload(load), flags,
+					[]string{"--duration", "24h", "--report-every", "24h", "--timeout", "1m"})
+				if r.awaitsTool {
+					r.job = r.start(append(args, "--announce")...)
+					r.job.skipTo("begin")
+					began, r.before = time.Now(), r.cpu()
+				} else {
+					r.job = r.start(args...)
+				}
 			}
 			r.signal(syscall.SIGCONT)
 			r.b.sleep(turnLength)
@@ -125,10 +137,12 @@ func (r *runner) finish(into series, load string) {
 	r.profiled()
 	r.freeze()
 	total := result.Total
-	if total.Count == 0 || load == "get" && total.Missing > 0 ||
-		result.Bank != nil && result.Bank.Wrong != "" ||
+	reads := []string{"get", loadtest.MultiGetWorkload, loadtest.ScanWorkload}
+	if total.Count == 0 || slices.Contains(reads, load) && total.Missing > 0 ||
+		result.Bank != nil && (result.Bank.Wrong != "" || result.Bank.Snapshots == 0) ||
 		result.Tree != nil && result.Tree.Wrong != "" {
-		r.b.Fatalf("%s, %s: no operation completed, or the data is wrong:\n%s", r.name, load, &r.job.stderr)
+		r.b.Fatalf("%s, %s: no operation completed, or the data is wrong: %d reads lacked rows; errors: %v\n%s", r.name, load,
+			total.Missing, result.ErrorExamples, &r.job.stderr)
 	}
 	rate := float64(total.Count) / r.ran.Seconds()
 	micros := func(i int) float64 {

@@ -23,6 +23,10 @@ import (
 // writerQueue is the number of lines queued per writer before the reader blocks.
 const writerQueue = 4
 
+// An import suggests --bulk after longImport records, which take several seconds. The check whether
+// that flag is usable pauses the input for at most suggestTimeout.
+const longImport, suggestTimeout = 100_000, 2 * time.Second
+
 // importer is one run of kv import. It assigns lines to writers by key hash, so that the last line
 // for a key wins.
 type importer struct {
@@ -38,6 +42,9 @@ type importer struct {
 	seed    maphash.Seed
 	writers sync.WaitGroup
 	limiter *importLimiter
+
+	suggestAt int64 // the record at which to suggest --bulk; 0 for never
+	checkBulk func(ctx context.Context, c *client.Client, timeout time.Duration) error
 
 	mu struct {
 		sync.Mutex
@@ -91,8 +98,12 @@ sorted pages. The last line for a key wins, and keys that already have their val
 version. If it is interrupted, flotilla health fails until you import the same keys again, or run
 this command with --abandon.`
 
+func newImporter(a *cli.App) *importer {
+	return &importer{app: a, seed: maphash.MakeSeed(), suggestAt: longImport, checkBulk: checkBulk}
+}
+
 func importCommand(a *cli.App) *cobra.Command {
-	im := &importer{app: a, seed: maphash.MakeSeed()}
+	im := newImporter(a)
 	cmd := &cobra.Command{
 		Use:   "import [FILE|-]",
 		Short: "Import keys and values from a TSV, CSV or JSON Lines file",
@@ -116,8 +127,11 @@ func importCommand(a *cli.App) *cobra.Command {
 			if im.window < 1 || im.window > maxWindow {
 				return cli.Usagef("--window must be between 1 and %d", maxWindow)
 			}
-			if im.bulk && cmd.Flags().Changed("window") {
-				return cli.Usagef("--window limits individual writes, and --bulk makes none: omit --window")
+			if cmd.Flags().Changed("window") {
+				if im.bulk {
+					return cli.Usagef("--window limits individual writes, and --bulk makes none: omit --window")
+				}
+				im.suggestAt = 0
 			}
 			if err := im.options.Validate(); err != nil {
 				return err
@@ -188,7 +202,7 @@ func (im *importer) run(ctx context.Context, c *client.Client) error {
 		queues[i] = q
 		im.writers.Go(func() { im.write(c, q) })
 	}
-	line, err := im.feed(queues)
+	line, err := im.feed(ctx, c, queues)
 	for _, q := range queues {
 		close(q)
 	}
@@ -198,8 +212,10 @@ func (im *importer) run(ctx context.Context, c *client.Client) error {
 
 // feed passes records to the writers until the input ends, a line is malformed, or a write fails.
 // It returns the number of the last line read.
-func (im *importer) feed(queues []chan importLine) (number int64, err error) {
-	for {
+func (im *importer) feed(
+	ctx context.Context, c *client.Client, queues []chan importLine,
+) (number int64, err error) {
+	for records := int64(1); ; records++ {
 		r, err := im.rows.Next()
 		if errors.Is(err, io.EOF) {
 			return im.rows.Line, nil
@@ -225,6 +241,10 @@ func (im *importer) feed(queues []chan importLine) (number int64, err error) {
 		}
 		if im.failedAt() != 0 {
 			return r.Line, nil // summarize reports the failed write
+		}
+		if records == im.suggestAt && im.checkBulk(ctx, c, suggestTimeout) == nil {
+			im.status.Clear()
+			im.app.Logf("note   kv import --bulk is several times faster for an input of this size")
 		}
 		if im.status.Due() {
 			im.status.Show(im.progressText())

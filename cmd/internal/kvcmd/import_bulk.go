@@ -94,7 +94,7 @@ func interrupted(ctx context.Context, err error) error {
 
 // prepare does everything that precedes the first write, and returns the sorted records.
 func (b *bulkImport) prepare(ctx context.Context) (rows.Iterator, error) {
-	if err := b.checkCluster(ctx); err != nil {
+	if err := checkBulk(ctx, b.client, b.app.Timeout); err != nil {
 		return nil, err
 	}
 	if err := b.read(ctx); err != nil {
@@ -110,13 +110,13 @@ func (b *bulkImport) prepare(ctx context.Context) (rows.Iterator, error) {
 	return sorted, bulk.Split(ctx, b.client, b.sampler.Keys(), b.app.Timeout)
 }
 
-// checkCluster reports missing permissions and old nodes before a long input is read.
-func (b *bulkImport) checkCluster(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, b.app.Timeout)
+// checkBulk reports missing permissions and old nodes before a long input is read.
+func checkBulk(ctx context.Context, c *client.Client, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	err := bulk.CheckNodes(ctx, b.client)
+	err := bulk.CheckNodes(ctx, c)
 	if err == nil || errors.Is(err, client.ErrDenied) { // the next error explains more
-		_, err = bulk.Now(ctx, b.client, []byte{kv.UserPrefix}, []byte{kv.UserPrefix, 0})
+		_, err = bulk.Now(ctx, c, []byte{kv.UserPrefix}, []byte{kv.UserPrefix, 0})
 	}
 	if errors.Is(err, client.ErrDenied) || errors.Is(err, ops.ErrUnsupported) {
 		return fmt.Errorf("%w; kv import works without --bulk", err)

@@ -26,8 +26,8 @@ const openTimeout = 15 * time.Second
 // Command returns the root of the command tree, for generating documentation.
 func Command() *cobra.Command { return newRoot() }
 
-func newRoot() *cobra.Command {
-	var f flags
+func newRoot(drivers ...Driver) *cobra.Command {
+	f := flags{drivers: drivers}
 	root := &cobra.Command{
 		Use:   "flotilla-loadtest",
 		Short: "Measure a store under load and check its consistency",
@@ -149,7 +149,7 @@ func noArguments(_ *cobra.Command, args []string) error {
 
 func reporter(f *flags) loadtest.Reporter {
 	if f.output == "json" {
-		return loadtest.JSONReporter{Encoder: json.NewEncoder(os.Stdout)}
+		return loadtest.JSONReporter{Encoder: json.NewEncoder(os.Stdout), Announce: f.announce}
 	}
 	return &loadtest.TableReporter{Out: os.Stdout}
 }
@@ -157,14 +157,23 @@ func reporter(f *flags) loadtest.Reporter {
 func open(ctx context.Context, f *flags) (loadtest.Store, error) {
 	ctx, cancel := context.WithTimeout(ctx, openTimeout)
 	defer cancel()
+	if d := f.driver(); d != nil {
+		return d.Open(ctx, f.endpoints, f.clients)
+	}
 	connections := cmp.Or(f.connections, etcdConnections)
 	switch f.store {
 	case storeEtcd:
 		return loadtest.OpenEtcd(ctx, f.endpoints, connections)
 	case storeAPI:
+		if f.batch {
+			connections = f.connections // at least one per endpoint
+		}
 		api, err := loadtest.OpenAPI(ctx, f.endpoints, connections, f.requestIDs)
 		if f.singleUseIDs {
 			api.UseSingleUseIDs()
+		}
+		if f.batch && err == nil {
+			api.UseBatches()
 		}
 		return api, err
 	case storeAPIJSON:

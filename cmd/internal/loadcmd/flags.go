@@ -52,6 +52,19 @@ type flags struct {
 	reportEvery  time.Duration
 	serverPIDs   []int
 	output       string
+	batch        bool
+	announce     bool
+	drivers      []Driver
+}
+
+// driver returns the added driver that --store selects, or nil.
+func (f *flags) driver() *Driver {
+	for _, d := range f.drivers {
+		if d.Name == f.store {
+			return &d
+		}
+	}
+	return nil
 }
 
 func (f *flags) register(s *pflag.FlagSet) {
@@ -59,6 +72,8 @@ func (f *flags) register(s *pflag.FlagSet) {
 		"the store to test: flotilla, etcd, etcd-json, or Flotilla's public API without TLS as api or api-json")
 	s.BoolVar(&f.requestIDs, "request-ids", false, "api, api-json: give each put a request ID")
 	s.BoolVar(&f.singleUseIDs, "single-use-ids", false, "api: give each put a single-use request ID, as the Python client does")
+	s.BoolVar(&f.batch, "batch", false, "api: send concurrent calls together with Batch, by default over one connection per node")
+	s.BoolVar(&f.announce, "announce", false, "load, run: with -o json, print a line of type begin before the first operation")
 	s.StringSliceVar(&f.endpoints, "endpoints", nil,
 		"comma-separated host:port addresses of nodes (default: as for flotilla; for etcd "+defaultEtcd+"; for api "+defaultAPI+")")
 	s.StringVar(&f.context, "context", "", "saved endpoints and credentials to use (see flotilla context)")
@@ -101,11 +116,18 @@ func (f *flags) register(s *pflag.FlagSet) {
 // complete fills in defaults and validates the flags, before any connection is opened.
 func (f *flags) complete(s *pflag.FlagSet) error {
 	isAPI := f.store == storeAPI || f.store == storeAPIJSON
-	if !isAPI && f.store != storeFlotilla && f.store != storeEtcd && f.store != storeEtcdJSON {
+	isEtcd := f.store == storeEtcd || f.store == storeEtcdJSON
+	if f.driver() != nil && len(f.endpoints) == 0 {
+		return usageError{fmt.Errorf("--store %s needs --endpoints", f.store)}
+	}
+	if !isAPI && !isEtcd && f.store != storeFlotilla && f.driver() == nil {
 		return usageError{fmt.Errorf("--store %q: must be flotilla or etcd, or api, api-json or etcd-json", f.store)}
 	}
 	if f.singleUseIDs && f.store != storeAPI {
 		return usageError{errors.New("--single-use-ids needs --store api")}
+	}
+	if f.batch && f.store != storeAPI {
+		return usageError{errors.New("--batch needs --store api")}
 	}
 	if f.requestIDs && !isAPI {
 		return usageError{errors.New("--request-ids needs --store api or --store api-json")}

@@ -35,19 +35,26 @@ const (
 // trigger many collections per second.
 const heapGrowth = 400
 
+// Driver adds a value of --store. It lets another module bring a store's client library.
+type Driver struct {
+	Name string
+	// Open connects for the given number of concurrent operations.
+	Open func(ctx context.Context, endpoints []string, clients int) (loadtest.Store, error)
+}
+
 // Main runs the command and exits the process.
-func Main() {
+func Main(drivers ...Driver) {
 	if os.Getenv("GOGC") == "" {
 		debug.SetGCPercent(heapGrowth)
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	code := run(ctx, os.Args[1:])
+	code := run(ctx, os.Args[1:], drivers...)
 	stop()
 	os.Exit(code)
 }
 
-func run(ctx context.Context, args []string) int {
-	root := newRoot()
+func run(ctx context.Context, args []string, drivers ...Driver) int {
+	root := newRoot(drivers...)
 	complete.Install(root, nil, args)
 	root.SetArgs(args)
 	err := root.ExecuteContext(ctx)

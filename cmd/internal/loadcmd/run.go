@@ -106,6 +106,8 @@ const runHelp = `Run a workload over the loaded records:
   ycsb-b   95 % reads, 5 % updates            ycsb-e   95 % scans of 1 to 100 rows, 5 % inserts
   ycsb-c   reads                              ycsb-f   half reads, half read-modify-writes
   put      updates, uniform                   get      reads, uniform
+  get-100  reads of 100 keys at one snapshot  scan-50  scans of 50 rows
+  insert-1000  writes of 1,000 new rows with ascending keys; needs no loaded records
   txn      half reads, half updates, and a share of transactions that read and write several records
   bank     transactions that transfer money between two accounts; needs no loaded records
   fs       file-system metadata: 25 % creates, 55 % lookups, 10 % listings of 32 files with their
