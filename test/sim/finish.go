@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
@@ -59,6 +60,19 @@ func (s *Sim) checkConverged() error {
 // followerTimeout is how long replicas may continuously differ after the final scan.
 const followerTimeout = 20 * time.Second
 
+// storedVersions returns the number of versions in all replicas.
+func (s *Sim) storedVersions() (sum int64) {
+	for _, n := range s.machines {
+		for _, r := range n.replicas() {
+			state, err := n.store.State().Replica(ids.RangeID(r.Descriptor.RangeId))
+			if err == nil && state != nil {
+				sum += state.Applied.GetStats().GetVersions()
+			}
+		}
+	}
+	return sum
+}
+
 // finish reads everything back and compares it with what was acknowledged.
 func (s *Sim) finish() {
 	if !s.sessions.finish() || !s.watches.finish() || !s.creators.finish() {
@@ -78,10 +92,16 @@ func (s *Sim) finish() {
 	}
 	// Wait for the followers, which may not have learned of the last commit yet. Placement may
 	// have begun another merge since, whose snapshots can be slow, so it has its usual time.
-	done := false
+	// Followers also trail for as long as garbage collection proposes its tiny pages.
+	done, versions := false, s.storedVersions()
 	s.exactAt = s.loop.now
 	s.until(s.loop.now+placementTimeout, func() bool {
 		done = s.converged()
+		if s.loop.now-s.exactAt > followerTimeout {
+			if left := s.storedVersions(); left < versions {
+				versions, s.exactAt = left, s.loop.now
+			}
+		}
 		return done || s.loop.now-s.exactAt > followerTimeout
 	})
 	if !done {
