@@ -142,21 +142,26 @@ type entry struct {
 func (e *entry) fingerprint() uint64 { return fingerprint(e.engineKey, e.raw) }
 
 func currentEntry(it *pebble.Iterator) (e entry, err error) {
+	err = e.read(it)
+	return e, err
+}
+
+func (e *entry) read(it *pebble.Iterator) (err error) {
 	e.engineKey = it.Key()
 	key, ts, ok := DecodeKey(e.engineKey)
 	if !ok {
-		return e, fmt.Errorf("%w: engine key of %d bytes has no valid version", ErrCorrupt,
+		return fmt.Errorf("%w: engine key of %d bytes has no valid version", ErrCorrupt,
 			len(e.engineKey))
 	}
 	if e.raw, err = it.ValueAndErr(); err != nil {
-		return e, fmt.Errorf("read value: %w", err)
+		return fmt.Errorf("read value: %w", err)
 	}
 	if e.version, err = DecodeValue(e.raw); err != nil {
-		return e, err
+		return err
 	}
 	e.key, e.version.Timestamp = key, ts
 	e.keyBytes, e.valueBytes = int64(len(e.engineKey)), int64(len(e.raw))
-	return e, nil
+	return nil
 }
 
 // seek moves to the newest version of key at or below ts, or the newest overall if ts is 0, and

@@ -109,6 +109,7 @@ func (p *page) add(key []byte, v *Version) bool {
 }
 
 func (it *Iterator) scanForward(p *page) error {
+	var e entry
 	for it.first(p.o.Timestamp); it.it.Valid(); {
 		key, ts, ok := DecodeKey(it.it.Key())
 		if !ok {
@@ -119,7 +120,7 @@ func (it *Iterator) scanForward(p *page) error {
 			return nil
 		}
 		p.seen++
-		e, deleted, found, err := it.visible(key, ts, p.o.Timestamp)
+		deleted, found, err := it.visible(key, ts, p.o.Timestamp, &e)
 		if err != nil {
 			return err
 		} else if !found {

@@ -15,9 +15,10 @@ func (it *Iterator) Visit(
 	if !it.narrow(start, end) {
 		return nil
 	}
+	var e entry
 	for it.first(ts); it.it.Valid(); {
 		key, newest, _ := DecodeKey(it.it.Key()) // visible reports a key that cannot be decoded
-		e, deleted, found, err := it.visible(key, newest, ts)
+		deleted, found, err := it.visible(key, newest, ts, &e)
 		if err != nil {
 			return fmt.Errorf("scan: %w", err)
 		} else if !found {

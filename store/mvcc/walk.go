@@ -139,18 +139,19 @@ func (it *Iterator) assertGap(start, end []byte) {
 	}
 }
 
-// visible returns the current key's newest version at or below ts, and the argument of next. If it
-// finds none, it has moved to the following key.
+// visible sets e to the current key's newest version at or below ts, and returns the argument of
+// next. If it finds none, it has moved to the following key. An entry is too large to return for
+// each row.
 func (it *Iterator) visible(
-	key []byte, newest, ts hlc.Timestamp,
-) (e entry, deleted hlc.Timestamp, found bool, err error) {
+	key []byte, newest, ts hlc.Timestamp, e *entry,
+) (deleted hlc.Timestamp, found bool, err error) {
 	if newest > ts && !it.descend(key, ts) {
-		return e, 0, false, nil
+		return 0, false, nil
 	}
-	if e, err = currentEntry(it.it); newest <= ts {
+	if err = e.read(it.it); newest <= ts {
 		deleted = deletedAt(&e.version)
 	}
-	return e, deleted, err == nil, err
+	return deleted, err == nil, err
 }
 
 // EachNewest calls visit with the newest version of each key in [start, end), in order, until it

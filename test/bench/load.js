@@ -39,7 +39,7 @@ function flush() {
   waiting = [];
   if (batch.length === 0) return;
   node().Batch({ calls: batch.map((w) => w.call) })
-    .on("data", ({ results }) => {
+    .on("data", ({ results = [] }) => {
       for (const { index = 0, read, commit, error } of results) {
         if (error) batch[index].fail(error);
         else batch[index].done(read ?? commit);
