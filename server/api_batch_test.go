@@ -278,7 +278,8 @@ func TestABatchWithoutResultsIsConfirmed(t *testing.T) {
 	t.Parallel()
 	r, c := apiNode(t)
 	defer reserveKey(t, r, "k")()
-	stream, err := c.Batch(t.Context(), &apipb.BatchRequest{Calls: []*apipb.BatchCall{commitCall(putOf("k", ""))}})
+	calls := []*apipb.BatchCall{commitCall(putOf("k", ""))}
+	stream, err := c.Batch(t.Context(), &apipb.BatchRequest{Calls: calls})
 	noErrors(t, err)
 	if m, err := stream.Recv(); err != nil || len(m.Results) > 0 {
 		t.Errorf("got %v, %v", m, err)
