@@ -108,7 +108,7 @@ func (b *batcher) sendAll(ctx context.Context, conn *grpc.ClientConn, queue chan
 			}
 		}
 		stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true},
-			apipb.KV_Batch_FullMethodName)
+			apipb.BatchKV_Batch_FullMethodName)
 		if err == nil {
 			_ = stream.SendMsg(&request) // RecvMsg reports a failure
 			err = receiveResults(stream, calls)

@@ -30,6 +30,7 @@ func withAPI(cfg *Config) { cfg.API = "127.0.0.1:0" }
 // apiClient calls a node's public API.
 type apiClient struct {
 	apipb.KVClient
+	apipb.BatchKVClient
 	t    *testing.T
 	conn *grpc.ClientConn
 	url  string
@@ -49,7 +50,9 @@ func (r *testNode) api(t *testing.T, opts ...grpc.DialOption) *apiClient {
 	noErrors(t, err)
 	web := &http.Client{Transport: &http.Transport{}}
 	t.Cleanup(func() { _ = conn.Close(); web.CloseIdleConnections() })
-	return &apiClient{apipb.NewKVClient(conn), t, conn, "http://" + r.server.APIAddr(), web}
+	return &apiClient{
+		apipb.NewKVClient(conn), apipb.NewBatchKVClient(conn), t, conn, "http://" + r.server.APIAddr(), web,
+	}
 }
 
 // apiError returns the Error in a gRPC status, or nil for a success.

@@ -304,7 +304,8 @@ func (n *node) wireServices() {
 	adminpb.RegisterControlServer(n.grpc, &controlService{n: n})
 	adminpb.RegisterClockServer(n.grpc, clockService{n: n})
 	adminpb.RegisterContestsServer(n.grpc, &divergenceService{n: n})
-	n.health = serving.New("", apipb.KV_ServiceDesc.ServiceName)
+	n.health = serving.New("", apipb.KV_ServiceDesc.ServiceName,
+		apipb.BatchKV_ServiceDesc.ServiceName)
 	grpc_health_v1.RegisterHealthServer(n.grpc, n.health)
 }
 

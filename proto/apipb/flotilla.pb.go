@@ -1988,17 +1988,18 @@ const file_proto_apipb_flotilla_proto_rawDesc = "" +
 	"\x0fOUTCOME_UNKNOWN\x10\x0e\x12\r\n" +
 	"\tREAD_ONLY\x10\x0f\x12\f\n" +
 	"\bINTERNAL\x10\x10\x12\x13\n" +
-	"\x0fREQUEST_ABORTED\x10\x112\xb0\x04\n" +
+	"\x0fREQUEST_ABORTED\x10\x112\xee\x03\n" +
 	"\x02KV\x12;\n" +
 	"\x04Read\x12\x18.flotilla.v1.ReadRequest\x1a\x19.flotilla.v1.ReadResponse\x12A\n" +
 	"\x06Commit\x12\x1a.flotilla.v1.CommitRequest\x1a\x1b.flotilla.v1.CommitResponse\x12@\n" +
-	"\x05Batch\x12\x19.flotilla.v1.BatchRequest\x1a\x1a.flotilla.v1.BatchResponse0\x01\x12@\n" +
 	"\x05Watch\x12\x19.flotilla.v1.WatchRequest\x1a\x1a.flotilla.v1.WatchResponse0\x01\x12P\n" +
 	"\vDeleteRange\x12\x1f.flotilla.v1.DeleteRangeRequest\x1a .flotilla.v1.DeleteRangeResponse\x12H\n" +
 	"\rCreateSession\x12!.flotilla.v1.CreateSessionRequest\x1a\x14.flotilla.v1.Session\x12>\n" +
 	"\tKeepAlive\x12\x1b.flotilla.v1.SessionRequest\x1a\x14.flotilla.v1.Session\x12J\n" +
 	"\n" +
-	"EndSession\x12\x1b.flotilla.v1.SessionRequest\x1a\x1f.flotilla.v1.EndSessionResponseB-Z+github.com/flotilla-kv/flotilla/proto/apipbb\x06proto3"
+	"EndSession\x12\x1b.flotilla.v1.SessionRequest\x1a\x1f.flotilla.v1.EndSessionResponse2K\n" +
+	"\aBatchKV\x12@\n" +
+	"\x05Batch\x12\x19.flotilla.v1.BatchRequest\x1a\x1a.flotilla.v1.BatchResponse0\x01B-Z+github.com/flotilla-kv/flotilla/proto/apipbb\x06proto3"
 
 var (
 	file_proto_apipb_flotilla_proto_rawDescOnce sync.Once
@@ -2058,20 +2059,20 @@ var file_proto_apipb_flotilla_proto_depIdxs = []int32{
 	0,  // 15: flotilla.v1.Error.code:type_name -> flotilla.v1.Code
 	3,  // 16: flotilla.v1.KV.Read:input_type -> flotilla.v1.ReadRequest
 	5,  // 17: flotilla.v1.KV.Commit:input_type -> flotilla.v1.CommitRequest
-	9,  // 18: flotilla.v1.KV.Batch:input_type -> flotilla.v1.BatchRequest
-	13, // 19: flotilla.v1.KV.Watch:input_type -> flotilla.v1.WatchRequest
-	16, // 20: flotilla.v1.KV.DeleteRange:input_type -> flotilla.v1.DeleteRangeRequest
-	18, // 21: flotilla.v1.KV.CreateSession:input_type -> flotilla.v1.CreateSessionRequest
-	19, // 22: flotilla.v1.KV.KeepAlive:input_type -> flotilla.v1.SessionRequest
-	19, // 23: flotilla.v1.KV.EndSession:input_type -> flotilla.v1.SessionRequest
+	13, // 18: flotilla.v1.KV.Watch:input_type -> flotilla.v1.WatchRequest
+	16, // 19: flotilla.v1.KV.DeleteRange:input_type -> flotilla.v1.DeleteRangeRequest
+	18, // 20: flotilla.v1.KV.CreateSession:input_type -> flotilla.v1.CreateSessionRequest
+	19, // 21: flotilla.v1.KV.KeepAlive:input_type -> flotilla.v1.SessionRequest
+	19, // 22: flotilla.v1.KV.EndSession:input_type -> flotilla.v1.SessionRequest
+	9,  // 23: flotilla.v1.BatchKV.Batch:input_type -> flotilla.v1.BatchRequest
 	4,  // 24: flotilla.v1.KV.Read:output_type -> flotilla.v1.ReadResponse
 	8,  // 25: flotilla.v1.KV.Commit:output_type -> flotilla.v1.CommitResponse
-	11, // 26: flotilla.v1.KV.Batch:output_type -> flotilla.v1.BatchResponse
-	14, // 27: flotilla.v1.KV.Watch:output_type -> flotilla.v1.WatchResponse
-	17, // 28: flotilla.v1.KV.DeleteRange:output_type -> flotilla.v1.DeleteRangeResponse
-	20, // 29: flotilla.v1.KV.CreateSession:output_type -> flotilla.v1.Session
-	20, // 30: flotilla.v1.KV.KeepAlive:output_type -> flotilla.v1.Session
-	21, // 31: flotilla.v1.KV.EndSession:output_type -> flotilla.v1.EndSessionResponse
+	14, // 26: flotilla.v1.KV.Watch:output_type -> flotilla.v1.WatchResponse
+	17, // 27: flotilla.v1.KV.DeleteRange:output_type -> flotilla.v1.DeleteRangeResponse
+	20, // 28: flotilla.v1.KV.CreateSession:output_type -> flotilla.v1.Session
+	20, // 29: flotilla.v1.KV.KeepAlive:output_type -> flotilla.v1.Session
+	21, // 30: flotilla.v1.KV.EndSession:output_type -> flotilla.v1.EndSessionResponse
+	11, // 31: flotilla.v1.BatchKV.Batch:output_type -> flotilla.v1.BatchResponse
 	24, // [24:32] is the sub-list for method output_type
 	16, // [16:24] is the sub-list for method input_type
 	16, // [16:16] is the sub-list for extension type_name
@@ -2116,7 +2117,7 @@ func file_proto_apipb_flotilla_proto_init() {
 			NumEnums:      1,
 			NumMessages:   22,
 			NumExtensions: 0,
-			NumServices:   1,
+			NumServices:   2,
 		},
 		GoTypes:           file_proto_apipb_flotilla_proto_goTypes,
 		DependencyIndexes: file_proto_apipb_flotilla_proto_depIdxs,

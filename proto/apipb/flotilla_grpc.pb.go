@@ -32,7 +32,6 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	KV_Read_FullMethodName          = "/flotilla.v1.KV/Read"
 	KV_Commit_FullMethodName        = "/flotilla.v1.KV/Commit"
-	KV_Batch_FullMethodName         = "/flotilla.v1.KV/Batch"
 	KV_Watch_FullMethodName         = "/flotilla.v1.KV/Watch"
 	KV_DeleteRange_FullMethodName   = "/flotilla.v1.KV/DeleteRange"
 	KV_CreateSession_FullMethodName = "/flotilla.v1.KV/CreateSession"
@@ -51,11 +50,6 @@ type KVClient interface {
 	Read(ctx context.Context, in *ReadRequest, opts ...grpc.CallOption) (*ReadResponse, error)
 	// Commit applies all of its writes or none, in any ranges.
 	Commit(ctx context.Context, in *CommitRequest, opts ...grpc.CallOption) (*CommitResponse, error)
-	// Batch runs independent reads and commits concurrently, and streams each result when it is ready.
-	// It is neither atomic nor ordered. Over HTTP, each message is one line. If the batch fails with an
-	// Error before its first message, none of its calls has run. If it ends early in any other way,
-	// such as with a gRPC status that lacks flotilla-code, the calls without a result may have run.
-	Batch(ctx context.Context, in *BatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BatchResponse], error)
 	// Watch streams every change to a span once, in version order. Over HTTP, each message is one
 	// line, and a last line {"error": ...} says why the watch ended.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
@@ -97,28 +91,9 @@ func (c *kVClient) Commit(ctx context.Context, in *CommitRequest, opts ...grpc.C
 	return out, nil
 }
 
-func (c *kVClient) Batch(ctx context.Context, in *BatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BatchResponse], error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &KV_ServiceDesc.Streams[0], KV_Batch_FullMethodName, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	x := &grpc.GenericClientStream[BatchRequest, BatchResponse]{ClientStream: stream}
-	if err := x.ClientStream.SendMsg(in); err != nil {
-		return nil, err
-	}
-	if err := x.ClientStream.CloseSend(); err != nil {
-		return nil, err
-	}
-	return x, nil
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type KV_BatchClient = grpc.ServerStreamingClient[BatchResponse]
-
 func (c *kVClient) Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &KV_ServiceDesc.Streams[1], KV_Watch_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &KV_ServiceDesc.Streams[0], KV_Watch_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -186,11 +161,6 @@ type KVServer interface {
 	Read(context.Context, *ReadRequest) (*ReadResponse, error)
 	// Commit applies all of its writes or none, in any ranges.
 	Commit(context.Context, *CommitRequest) (*CommitResponse, error)
-	// Batch runs independent reads and commits concurrently, and streams each result when it is ready.
-	// It is neither atomic nor ordered. Over HTTP, each message is one line. If the batch fails with an
-	// Error before its first message, none of its calls has run. If it ends early in any other way,
-	// such as with a gRPC status that lacks flotilla-code, the calls without a result may have run.
-	Batch(*BatchRequest, grpc.ServerStreamingServer[BatchResponse]) error
 	// Watch streams every change to a span once, in version order. Over HTTP, each message is one
 	// line, and a last line {"error": ...} says why the watch ended.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
@@ -217,9 +187,6 @@ func (UnimplementedKVServer) Read(context.Context, *ReadRequest) (*ReadResponse,
 }
 func (UnimplementedKVServer) Commit(context.Context, *CommitRequest) (*CommitResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Commit not implemented")
-}
-func (UnimplementedKVServer) Batch(*BatchRequest, grpc.ServerStreamingServer[BatchResponse]) error {
-	return status.Error(codes.Unimplemented, "method Batch not implemented")
 }
 func (UnimplementedKVServer) Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error {
 	return status.Error(codes.Unimplemented, "method Watch not implemented")
@@ -292,17 +259,6 @@ func _KV_Commit_Handler(srv interface{}, ctx context.Context, dec func(interface
 	}
 	return interceptor(ctx, in, info, handler)
 }
-
-func _KV_Batch_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(BatchRequest)
-	if err := stream.RecvMsg(m); err != nil {
-		return err
-	}
-	return srv.(KVServer).Batch(m, &grpc.GenericServerStream[BatchRequest, BatchResponse]{ServerStream: stream})
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type KV_BatchServer = grpc.ServerStreamingServer[BatchResponse]
 
 func _KV_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(WatchRequest)
@@ -421,13 +377,127 @@ var KV_ServiceDesc = grpc.ServiceDesc{
 	},
 	Streams: []grpc.StreamDesc{
 		{
-			StreamName:    "Batch",
-			Handler:       _KV_Batch_Handler,
-			ServerStreams: true,
-		},
-		{
 			StreamName:    "Watch",
 			Handler:       _KV_Watch_Handler,
+			ServerStreams: true,
+		},
+	},
+	Metadata: "proto/apipb/flotilla.proto",
+}
+
+const (
+	BatchKV_Batch_FullMethodName = "/flotilla.v1.BatchKV/Batch"
+)
+
+// BatchKVClient is the client API for BatchKV service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// BatchKV carries many calls of KV in one. It is a service of its own, because a new method would
+// break the programs that implement KV's generated interfaces.
+type BatchKVClient interface {
+	// Batch runs independent reads and commits concurrently, and streams each result when it is ready.
+	// It is neither atomic nor ordered. Over HTTP, each message is one line. If the batch fails with an
+	// Error before its first message, none of its calls has run. If it ends early in any other way,
+	// such as with a gRPC status that lacks flotilla-code, the calls without a result may have run.
+	Batch(ctx context.Context, in *BatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BatchResponse], error)
+}
+
+type batchKVClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewBatchKVClient(cc grpc.ClientConnInterface) BatchKVClient {
+	return &batchKVClient{cc}
+}
+
+func (c *batchKVClient) Batch(ctx context.Context, in *BatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BatchResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &BatchKV_ServiceDesc.Streams[0], BatchKV_Batch_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[BatchRequest, BatchResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type BatchKV_BatchClient = grpc.ServerStreamingClient[BatchResponse]
+
+// BatchKVServer is the server API for BatchKV service.
+// All implementations must embed UnimplementedBatchKVServer
+// for forward compatibility.
+//
+// BatchKV carries many calls of KV in one. It is a service of its own, because a new method would
+// break the programs that implement KV's generated interfaces.
+type BatchKVServer interface {
+	// Batch runs independent reads and commits concurrently, and streams each result when it is ready.
+	// It is neither atomic nor ordered. Over HTTP, each message is one line. If the batch fails with an
+	// Error before its first message, none of its calls has run. If it ends early in any other way,
+	// such as with a gRPC status that lacks flotilla-code, the calls without a result may have run.
+	Batch(*BatchRequest, grpc.ServerStreamingServer[BatchResponse]) error
+	mustEmbedUnimplementedBatchKVServer()
+}
+
+// UnimplementedBatchKVServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedBatchKVServer struct{}
+
+func (UnimplementedBatchKVServer) Batch(*BatchRequest, grpc.ServerStreamingServer[BatchResponse]) error {
+	return status.Error(codes.Unimplemented, "method Batch not implemented")
+}
+func (UnimplementedBatchKVServer) mustEmbedUnimplementedBatchKVServer() {}
+func (UnimplementedBatchKVServer) testEmbeddedByValue()                 {}
+
+// UnsafeBatchKVServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to BatchKVServer will
+// result in compilation errors.
+type UnsafeBatchKVServer interface {
+	mustEmbedUnimplementedBatchKVServer()
+}
+
+func RegisterBatchKVServer(s grpc.ServiceRegistrar, srv BatchKVServer) {
+	// If the following call panics, it indicates UnimplementedBatchKVServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&BatchKV_ServiceDesc, srv)
+}
+
+func _BatchKV_Batch_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(BatchRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(BatchKVServer).Batch(m, &grpc.GenericServerStream[BatchRequest, BatchResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type BatchKV_BatchServer = grpc.ServerStreamingServer[BatchResponse]
+
+// BatchKV_ServiceDesc is the grpc.ServiceDesc for BatchKV service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var BatchKV_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "flotilla.v1.BatchKV",
+	HandlerType: (*BatchKVServer)(nil),
+	Methods:     []grpc.MethodDesc{},
+	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "Batch",
+			Handler:       _BatchKV_Batch_Handler,
 			ServerStreams: true,
 		},
 	},

@@ -35,19 +35,30 @@ func (s *Server) newGRPC(opts ...grpc.ServerOption) *grpc.Server {
 		grpc.ReadBufferSize(membudget.ReadBuffer(s.cfg.TLS != nil)),
 		grpc.MaxRecvMsgSize(membudget.MinWindow), // for health checks and reflection
 	})...)
-	desc := grpc.ServiceDesc{
-		ServiceName: apipb.KV_ServiceDesc.ServiceName, Metadata: apipb.KV_ServiceDesc.Metadata,
+	services := apipb.File_proto_apipb_flotilla_proto.Services()
+	for i := range services.Len() {
+		g.RegisterService(s.describe(services.Get(i)), nil)
+	}
+	grpc_health_v1.RegisterHealthServer(g, s.cfg.Health)
+	reflection.Register(g)
+	return g
+}
+
+// describe returns a service with the server's handlers.
+func (s *Server) describe(service protoreflect.ServiceDescriptor) *grpc.ServiceDesc {
+	desc := &grpc.ServiceDesc{
+		ServiceName: string(service.FullName()), Metadata: service.ParentFile().Path(),
 	}
 	for _, m := range s.methods {
+		if service.Methods().ByName(protoreflect.Name(m.name)) == nil {
+			continue
+		}
 		desc.Streams = append(desc.Streams, grpc.StreamDesc{
 			StreamName: m.name, ServerStreams: m.streams(),
 			Handler: func(_ any, stream grpc.ServerStream) error { return s.serveGRPC(m, stream) },
 		})
 	}
-	g.RegisterService(&desc, nil)
-	grpc_health_v1.RegisterHealthServer(g, s.cfg.Health)
-	reflection.Register(g)
-	return g
+	return desc
 }
 
 func (m *method) streams() bool { return m.path == "watch" || m.path == "batch" }

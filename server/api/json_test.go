@@ -74,7 +74,7 @@ func TestJSONHasTheBytesOfProtojson(t *testing.T) {
 		}
 		return line.Bytes(), err
 	}
-	responses := []proto.Message{&apipb.Error{}}
+	responses := []proto.Message{&apipb.Error{}, &apipb.BatchResponse{}}
 	methods := apipb.File_proto_apipb_flotilla_proto.Services().Get(0).Methods()
 	for i := range methods.Len() {
 		kind, err := protoregistry.GlobalTypes.FindMessageByName(methods.Get(i).Output().FullName())

@@ -10,7 +10,7 @@ const flag = (name) => flags[flags.indexOf(`--${name}`) + 1];
 const grpc = require(resolve(modules, "@grpc/grpc-js"));
 const loader = require(resolve(modules, "@grpc/proto-loader"));
 const definition = loader.loadSync(`${__dirname}/../../proto/apipb/flotilla.proto`);
-const { KV } = grpc.loadPackageDefinition(definition).flotilla.v1;
+const { KV, BatchKV } = grpc.loadPackageDefinition(definition).flotilla.v1;
 
 // Half of the usual 256 callers share a batch, so that the nodes and this process work at once.
 const maxCalls = 128;
@@ -18,7 +18,7 @@ const maxCalls = 128;
 const warmUp = 1000;
 
 const nodes = flag("endpoints").split(",").map((address) =>
-  new KV(address, grpc.credentials.createInsecure(), { "grpc.enable_http_proxy": 0 }));
+  new (flags.includes("--batch") ? BatchKV : KV)(address, grpc.credentials.createInsecure(), { "grpc.enable_http_proxy": 0 }));
 let turn = 0;
 const node = () => nodes[turn++ % nodes.length];
 

@@ -143,7 +143,11 @@ func methodsOf(m proto.Message) (all []string) {
 func (r *memoryRig) apiCalls() (all []largeCall) {
 	address, value := r.api[0], noise(kv.DefaultMaxValueBytes)
 	add := func(name, method string, want wanted, m proto.Message) {
-		all = append(all, bothWays("api/"+name, address, "/flotilla.v1.KV/"+method,
+		service := "/flotilla.v1.KV/"
+		if method == "Batch" {
+			service = "/flotilla.v1.BatchKV/"
+		}
+		all = append(all, bothWays("api/"+name, address, service+method,
 			"/v1/"+strings.ToLower(method), want, m)...)
 	}
 	writes := func(n, size int) *apipb.CommitRequest {

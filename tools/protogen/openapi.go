@@ -32,11 +32,13 @@ func openAPI(file protoreflect.FileDescriptor) (string, error) {
 		e := file.Enums().Get(i)
 		schemas[string(e.Name())] = enumSchema(e)
 	}
-	methods := file.Services().Get(0).Methods()
-	for i := range methods.Len() {
-		m := methods.Get(i)
-		name := regexp.MustCompile(`(.)([A-Z])`).ReplaceAllString(string(m.Name()), "$1-$2")
-		paths["/v1/"+strings.ToLower(name)] = object{"post": callOperation(m)}
+	for service := range file.Services().Len() {
+		methods := file.Services().Get(service).Methods()
+		for i := range methods.Len() {
+			m := methods.Get(i)
+			name := regexp.MustCompile(`(.)([A-Z])`).ReplaceAllString(string(m.Name()), "$1-$2")
+			paths["/v1/"+strings.ToLower(name)] = object{"post": callOperation(m)}
+		}
 	}
 	failure := object{"type": "object", "properties": object{"error": ref("Error")}}
 	data, err := json.MarshalIndent(object{
