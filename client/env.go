@@ -47,6 +47,57 @@ func (e liveEnv) DoAll(ctx context.Context, requests []kv.Request) ([]kv.Respons
 	})
 }
 
+// doEach implements clienthook.DoEach.
+func (e liveEnv) doEach(
+	ctx context.Context, calls []*core.Call, handle func(int, *kv.Response, error),
+) {
+	type reply struct {
+		index int
+		*kv.Response
+	}
+	replies, done := make(chan reply, len(calls)), make(chan struct{}, oneResponse)
+	for i, call := range calls {
+		call.Done = func(r *kv.Response) {
+			replies <- reply{i, new(*r)}
+			select {
+			case done <- struct{}{}:
+			default:
+			}
+		}
+	}
+	cause := e.c.start(ctx, func(k *core.Core, now time.Duration) {
+		for _, call := range calls {
+			k.Start(now, call)
+		}
+	})
+	if cause != nil {
+		for i := range calls {
+			handle(i, new(nothingSent()), cause)
+		}
+		return
+	}
+	cancel := func(k *core.Core, now time.Duration) {
+		for _, call := range calls {
+			if call != nil {
+				k.Cancel(now, call)
+			}
+		}
+	}
+	for left := len(calls); left > 0; {
+		for cause = e.await(ctx, done, cancel); len(replies) > 0; left-- {
+			r, why := <-replies, cause
+			switch deadline := calls[r.index].Deadline; {
+			case r.Code != kv.CodeUnavailable && r.Code != kv.CodeUnknownOutcome:
+				why = nil
+			case why == nil && deadline != 0 && e.c.now() >= deadline:
+				why = context.DeadlineExceeded
+			}
+			calls[r.index] = nil
+			handle(r.index, r.Response, why)
+		}
+	}
+}
+
 func (e liveEnv) Post(r kv.Request) {
 	e.c.step(func(k *core.Core, now time.Duration) {
 		if !e.c.mu.closed {

@@ -22,6 +22,11 @@ import (
 //lint:allow init the hook keeps this entry point out of the public API
 func init() {
 	clienthook.EnvOf = func(c any) clienthook.Env { return liveEnv{c.(*Client)} }
+	clienthook.DoEach = func(
+		ctx context.Context, c any, calls []*core.Call, handle func(int, *kv.Response, error),
+	) {
+		liveEnv{c.(*Client)}.doEach(ctx, calls, handle)
+	}
 }
 
 // Do sends a request with internal keys, and converts a failure to an error.

@@ -10,13 +10,15 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
+	"github.com/flotilla-kv/flotilla/server/internal/pool"
 )
 
 // A batch shares only the transport and the authentication. Each of its calls is a call like any
-// other, with its own goroutine, deadline, checks and metrics, so it cannot delay or fail the rest.
-// The embedded client puts their requests into common frames.
+// other, with its own deadline, checks and metrics, and it waits in a goroutine of its own, so it
+// cannot delay or fail the rest. For the commonest calls, see batch_shared.go.
 //
 // Each call also takes over its part of the batch's memory. A batch that held memory while its
 // calls waited for more would break the argument for progress in package membudget. Results wait
@@ -42,8 +44,12 @@ func errTooManyCalls(n int) error {
 	return tooLargef("the batch has %d calls, the limit is %d: split it", n, maxBatchCalls)
 }
 
-// batchResults collects the results of a batch until they are sent.
-type batchResults struct {
+// batchRun runs the calls of a batch, and collects their results until they are sent.
+type batchRun struct {
+	ctx   context.Context // ends with the batch
+	out   transport
+	pool  *pool.Pool
+	extra sync.WaitGroup // the goroutines that are not the pool's
 	// small holds the results that their calls' claims would not count as large.
 	small *membudget.Claim
 
@@ -56,11 +62,11 @@ type batchResults struct {
 
 type batchResult struct {
 	data    []byte           // an encoded BatchResponse
-	claim   *membudget.Claim // holds data; nil if batchResults.small does
+	claim   *membudget.Claim // holds data; nil if batchRun.small does
 	demoted bool
 }
 
-// oneWake is the capacity of batchResults.wake, so that signaling never blocks.
+// oneWake is the capacity of batchRun.wake, so that signaling never blocks.
 const oneWake = 1
 
 // batch runs the calls, and sends their results. It never returns a response.
@@ -71,47 +77,64 @@ func (c *call) batch(r *apipb.BatchRequest) (*apipb.BatchResponse, error) {
 	if len(r.Calls) == 0 {
 		return nil, c.send(&apipb.BatchResponse{})
 	}
-	var extra sync.WaitGroup
-	defer extra.Wait()
 	ctx, cancel := context.WithCancel(c.ctx)
-	defer cancel()
-	results := &batchResults{
+	run := &batchRun{
+		ctx: ctx, out: c.stream, pool: c.s.batchWorkers,
 		small:   c.conn.memory.BatchClaim(membudget.Reply),
 		running: len(r.Calls), wake: make(chan struct{}, oneWake),
 	}
-	defer results.small.Release()
-	for i, request := range r.Calls {
-		r.Calls[i] = nil // the request's memory is released with its call
-		part, err := c.admitPart(ctx, request)
-		if err = cmp.Or(c.malformed[i], err); err != nil {
-			data := part.encodeResult(c.stream, &apipb.BatchResult{Index: uint32(i)}, err)
-			results.small.Add(len(data)) // waiting would block the sender too
-			part.release()
-			results.add(batchResult{data: data})
-			continue
-		}
-		run := func() { results.finish(ctx, part, part.runPart(c.stream, i, request)) }
-		if !c.s.batchWorkers.TryExecute(run) {
-			extra.Go(run)
-		}
-	}
+	defer run.extra.Wait()
+	defer cancel()
+	defer run.small.Release()
+	run.start(c, r.Calls)
 	c.claim.Set(0)
 	c.claim.EndExecution()
 	var err error
 	select {
-	case <-results.wake:
-		results.signal()
+	case <-run.wake:
+		run.signal()
 	case <-time.After(receiptDelay):
 		err = c.send(&apipb.BatchResponse{})
 	}
 	for last := false; !last; {
 		var ready []batchResult
-		ready, last = results.take()
-		if err = results.send(c, ready, last, err); err != nil {
+		ready, last = run.take()
+		if err = run.send(c, ready, last, err); err != nil {
 			cancel()
 		}
 	}
 	return nil, err
+}
+
+// start starts the calls of the batch c.
+func (b *batchRun) start(c *call, requests []*apipb.BatchCall) {
+	var shared []*sharedCall
+	for i, request := range requests {
+		requests[i] = nil // the request's memory is released with its call
+		part, err := c.admitPart(b.ctx, request)
+		if err = cmp.Or(c.malformed[i], err); err != nil {
+			data := part.encodeResult(b.out, i, outcome{err: err})
+			b.small.Add(len(data)) // waiting would block the sender too
+			part.release()
+			b.add(batchResult{data: data})
+		} else if r, ok := part.shares(request); ok {
+			shared = append(shared, &sharedCall{
+				call: part, index: i, request: request, native: core.Call{Request: r},
+			})
+		} else {
+			b.spawn(func() { b.conclude(part, i, part.runPart(i, request)) })
+		}
+	}
+	if len(shared) > 0 {
+		b.spawn(func() { b.runShared(shared) })
+	}
+}
+
+// spawn runs f concurrently. f must belong to a call that has no result yet.
+func (b *batchRun) spawn(f func()) {
+	if !b.pool.TryExecute(f) {
+		b.extra.Go(f)
+	}
 }
 
 // admitPart is Server.begin for one call of a batch.
@@ -141,54 +164,59 @@ func (c *call) admitPart(ctx context.Context, r *apipb.BatchCall) (*call, error)
 	return part, err
 }
 
-// runPart runs one call of a batch, and returns its encoded result.
-func (c *call) runPart(out transport, index int, r *apipb.BatchCall) []byte {
-	result, batchCtx := &apipb.BatchResult{Index: uint32(index)}, c.ctx
-	err := c.fillResult(r, result)
-	if err == nil && c.claim.BeginEncoding(batchCtx) != nil {
-		// Nobody reads this. A write may have been applied.
-		err = errorf(apipb.Code_OUTCOME_UNKNOWN, "the batch has ended")
-	}
-	return c.encodeResult(out, result, err)
+// outcome is what has become of one call of a batch.
+type outcome struct {
+	result *apipb.BatchResult // ignored if err is set
+	err    error
 }
 
-// encodeResult concludes a call of a batch. It encodes the result, or else err.
-func (c *call) encodeResult(out transport, result *apipb.BatchResult, err error) (data []byte) {
-	response := &apipb.BatchResponse{Results: []*apipb.BatchResult{result}}
-	if err == nil {
-		data, err = out.encode(response)
-	}
-	if e := c.conclude(err); e != nil {
-		result.Result = &apipb.BatchResult_Error{Error: e}
-		data, _ = out.encode(response) // errorf has made the message valid UTF-8
-	}
-	return data
+func commitOutcome(done *apipb.CommitResponse, err error) outcome {
+	return outcome{&apipb.BatchResult{Result: &apipb.BatchResult_Commit{Commit: done}}, err}
 }
 
-func (c *call) fillResult(r *apipb.BatchCall, result *apipb.BatchResult) error {
-	read, commit := r.GetRead(), r.GetCommit()
-	if read == nil && commit == nil {
-		return invalidf("call %d needs one of read and commit", result.Index)
-	}
-	if err := c.awaitTurn(); err != nil {
-		return err
-	}
-	if commit != nil {
-		done, err := c.commit(commit)
-		result.Result = &apipb.BatchResult_Commit{Commit: done}
-		return err
-	}
-	got, err := c.read(read)
+func oversizedOutcome() outcome {
+	return outcome{result: &apipb.BatchResult{Result: &apipb.BatchResult_Oversized{Oversized: true}}}
+}
+
+func (c *call) readOutcome(got *apipb.ReadResponse, err error) outcome {
 	size := 0
 	for _, row := range got.GetRows() {
 		size += len(row.Key) + len(row.Value)
 	}
 	if c.env.oversized || c.maxReadBytes > 0 && size > c.maxReadBytes {
-		result.Result = &apipb.BatchResult_Oversized{Oversized: true}
-		return nil
+		return oversizedOutcome()
 	}
-	result.Result = &apipb.BatchResult_Read{Read: got}
-	return err
+	return outcome{&apipb.BatchResult{Result: &apipb.BatchResult_Read{Read: got}}, err}
+}
+
+// runPart runs one call of a batch.
+func (c *call) runPart(index int, r *apipb.BatchCall) outcome {
+	read, commit := r.GetRead(), r.GetCommit()
+	if read == nil && commit == nil {
+		return outcome{err: invalidf("call %d needs one of read and commit", index)}
+	}
+	if err := c.awaitTurn(); err != nil {
+		return outcome{err: err}
+	}
+	if commit != nil {
+		return commitOutcome(c.commit(commit))
+	}
+	return c.readOutcome(c.read(read))
+}
+
+// encodeResult concludes a call of a batch, and encodes its outcome.
+func (c *call) encodeResult(out transport, index int, o outcome) (data []byte) {
+	encode := func(result *apipb.BatchResult) ([]byte, error) {
+		result.Index = uint32(index)
+		return out.encode(&apipb.BatchResponse{Results: []*apipb.BatchResult{result}})
+	}
+	if o.err == nil {
+		data, o.err = encode(o.result)
+	}
+	if e := c.conclude(o.err); e != nil { // errorf has made the message valid UTF-8
+		data, _ = encode(&apipb.BatchResult{Result: &apipb.BatchResult_Error{Error: e}})
+	}
+	return data
 }
 
 // awaitTurn does for a large call of a batch what the transport does for a call of its own.
@@ -206,8 +234,13 @@ func (c *call) awaitTurn() error {
 	return err
 }
 
-// finish releases a call, and queues its result.
-func (b *batchResults) finish(ctx context.Context, c *call, data []byte) {
+// conclude releases a call, and queues its result.
+func (b *batchRun) conclude(c *call, index int, o outcome) {
+	if o.err == nil && c.claim.BeginEncoding(b.ctx) != nil {
+		// Nobody reads this. A write may have been applied.
+		o.err = errorf(apipb.Code_OUTCOME_UNKNOWN, "the batch has ended")
+	}
+	data := c.encodeResult(b.out, index, o)
 	r := batchResult{data: data, demoted: c.demoted}
 	if len(data) > membudget.Small {
 		c.claim.Set(len(data))
@@ -215,7 +248,7 @@ func (b *batchResults) finish(ctx context.Context, c *call, data []byte) {
 		r.claim, c.claim = c.claim, nil
 	} else {
 		c.claim.Release()
-		if b.small.Wait(ctx, len(data)) != nil { // the batch has ended
+		if b.small.Wait(b.ctx, len(data)) != nil { // the batch has ended
 			b.small.Add(len(data))
 		}
 	}
@@ -223,7 +256,7 @@ func (b *batchResults) finish(ctx context.Context, c *call, data []byte) {
 	b.add(r)
 }
 
-func (b *batchResults) add(r batchResult) {
+func (b *batchRun) add(r batchResult) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.ready, b.running = append(b.ready, r), b.running-1
@@ -232,7 +265,7 @@ func (b *batchResults) add(r batchResult) {
 	}
 }
 
-func (b *batchResults) signal() {
+func (b *batchRun) signal() {
 	select {
 	case b.wake <- struct{}{}:
 	default:
@@ -240,7 +273,7 @@ func (b *batchResults) signal() {
 }
 
 // take waits for results, and reports whether they are the last.
-func (b *batchResults) take() (ready []batchResult, last bool) {
+func (b *batchRun) take() (ready []batchResult, last bool) {
 	<-b.wake
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -258,7 +291,7 @@ func (b *batchResults) take() (ready []batchResult, last bool) {
 
 // send sends results of the batch c, the smallest first, and releases them. After an earlier error
 // it only releases them.
-func (b *batchResults) send(c *call, ready []batchResult, last bool, err error) error {
+func (b *batchRun) send(c *call, ready []batchResult, last bool, err error) error {
 	slices.SortFunc(ready, func(a, b batchResult) int { return len(a.data) - len(b.data) })
 	for len(ready) > 0 {
 		n, size := 1, len(ready[0].data)

@@ -139,30 +139,38 @@ func (c *call) start(n int) error {
 	if c.m.streams() {
 		c.claim.EndExecution()
 	}
-	switch {
-	case c.timeout == 0 && c.isLong():
+	if c.timeout == 0 && c.isLong() {
 		c.ctx, c.cancel = context.WithCancel(c.ctx)
-	case c.timeout != 0: // answer shortly before the caller gives up, so that it learns why
-		c.timeout -= min(c.timeout/10, 100*time.Millisecond)
-		c.ctx, c.cancel = context.WithTimeout(c.ctx, c.timeout)
-	default:
-		c.ctx, c.cancel = context.WithTimeout(c.ctx, defaultTimeout)
+	} else {
+		c.ctx, c.cancel = context.WithTimeout(c.ctx, c.timeLimit())
 	}
 	if n > 0 {
 		if err := refusalError(c.conn.gate(c.caller.Name()).Enter(c.ctx, n)); err != nil {
 			return err
 		}
 	}
-	select {
-	case <-s.opened:
-	default:
+	if !s.isOpen() {
 		select {
 		case <-s.opened:
 		case <-c.ctx.Done():
 			return errorf(apipb.Code_UNAVAILABLE, "the node is still starting: try another")
 		}
 	}
-	c.env = meteredEnv{Env: s.env, claim: c.claim, maxBytes: c.maxReadBytes}
+	c.setRunner()
+	return nil
+}
+
+// timeLimit returns how long the call may run. It answers shortly before the caller gives up, so
+// that the caller learns why.
+func (c *call) timeLimit() time.Duration {
+	if c.timeout == 0 {
+		return defaultTimeout
+	}
+	return c.timeout - min(c.timeout/10, 100*time.Millisecond)
+}
+
+func (c *call) setRunner() {
+	c.env = meteredEnv{Env: c.s.env, claim: c.claim, maxBytes: c.maxReadBytes}
 	env := clienthook.Env(&c.env)
 	if c.caller != nil {
 		env = callerEnv{env, c.caller}
@@ -170,7 +178,6 @@ func (c *call) start(n int) error {
 	// Each transaction counts as a client of its own, because a node that sees one reservation of a
 	// client lapse releases the others.
 	c.runner = clienthook.NewTxnRunner(env, rand.Uint64()).(runner)
-	return nil
 }
 
 // isLong reports whether the call may last as long as its caller waits.

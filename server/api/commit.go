@@ -43,11 +43,7 @@ func (c *call) commitIf(
 		return nil, err
 	}
 	if isLonePut(r) && len(lists) == 0 {
-		op := &ops[0]
-		put, err := c.runner.Do(c.ctx, &kv.Request{
-			Verb: kv.VerbPut, Flags: kv.FlagBlind, Key: op.Key, Value: op.Value,
-			Lifetime: op.Lifetime,
-		})
+		put, err := c.runner.Do(c.ctx, new(putRequest(&ops[0])))
 		return &apipb.CommitResponse{Version: uint64(put.Timestamp)}, err
 	}
 	t.Floor = max(c.s.cfg.Now(), t.Snapshot, hlc.Timestamp(r.Issued))
@@ -95,6 +91,12 @@ func isLonePut(r *apipb.CommitRequest) bool {
 	}
 	_, put := r.Writes[0].Operation.(*apipb.Write_Put)
 	return put && r.Writes[0].GetSession() == 0
+}
+
+func putRequest(op *kv.Op) kv.Request {
+	return kv.Request{
+		Verb: kv.VerbPut, Flags: kv.FlagBlind, Key: op.Key, Value: op.Value, Lifetime: op.Lifetime,
+	}
 }
 
 // checkCommit validates and authorizes a commit, so that a bad one leaves no record. It returns

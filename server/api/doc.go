@@ -10,7 +10,7 @@
 // single-use ID in the written versions (single_use.go).
 //
 //   - read.go, commit.go, watch.go, delete_range.go, session.go: the calls
-//   - batch.go, batch_decode.go: many reads and commits in one request
+//   - batch.go, batch_shared.go, batch_decode.go: many reads and commits in one request
 //   - grpc.go, http.go, http_keys.go, http_text.go, json.go: the transports
 //   - cluster.go: versions that another cluster has issued
 //   - browser.go: the guards against web pages

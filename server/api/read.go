@@ -95,10 +95,20 @@ func (c *call) read(r *apipb.ReadRequest) (*apipb.ReadResponse, error) {
 
 // get reads one key. It spares the commonest call the cost of a transaction.
 func (c *call) get(r *apipb.ReadRequest, snapshot uint64) (*apipb.ReadResponse, error) {
-	got, err := c.runner.Do(c.ctx, &kv.Request{
-		Verb: kv.VerbGet, Key: kv.UserKey(nil, r.Keys[0]), Flags: kv.FlagInstant,
-		Timestamp: hlc.Timestamp(snapshot),
-	})
+	got, err := c.runner.Do(c.ctx, new(getRequest(kv.UserKey(nil, r.Keys[0]), snapshot)))
+	return getResponse(r, snapshot, &got, err)
+}
+
+// getRequest takes an internal key.
+func getRequest(key []byte, snapshot uint64) kv.Request {
+	return kv.Request{
+		Verb: kv.VerbGet, Key: key, Flags: kv.FlagInstant, Timestamp: hlc.Timestamp(snapshot),
+	}
+}
+
+func getResponse(
+	r *apipb.ReadRequest, snapshot uint64, got *kv.Response, err error,
+) (*apipb.ReadResponse, error) {
 	if err != nil && got.Code != kv.CodeNotFound {
 		return nil, err
 	}

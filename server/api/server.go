@@ -201,6 +201,16 @@ func (s *Server) runClient(ctx context.Context) {
 	}
 }
 
+// isOpen reports whether client and env are set.
+func (s *Server) isOpen() bool {
+	select {
+	case <-s.opened:
+		return true
+	default:
+		return false
+	}
+}
+
 // userGate returns the gate that all calls of a user share.
 func (s *Server) userGate(user string) *kvservice.Gate {
 	s.mu.Lock()

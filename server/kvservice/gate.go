@@ -35,6 +35,14 @@ func (g *Gate) Close() {
 	g.scheduler.Leave(g.tenant)
 }
 
+// TryEnter is Enter for one request that need not wait. If it fails, call Enter.
+func (g *Gate) TryEnter() bool {
+	if g.rate != nil && g.rate.bucket.Tokens() < 1 { // a refused call must not use the fair share
+		return false
+	}
+	return g.scheduler.Take(g.tenant, 1) == 1 && (g.rate == nil || g.rate.bucket.Allow())
+}
+
 // Enter waits until a call that stands for n > 0 requests may start, or returns a refusal. A call
 // that exceeds the rate limit's burst passes if its first request would, and later calls repay
 // that.
