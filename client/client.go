@@ -28,6 +28,7 @@ type Client struct {
 	ctx     context.Context // cancelled by Close
 	cancel  context.CancelFunc
 	waiters sync.Pool
+	calls   sync.Pool // of *core.Call, which is large, for DoAll; see waiter
 
 	// highest clock stamp received; copied from the core so that it can be read without mu
 	stamp   atomic.Uint64
@@ -116,6 +117,7 @@ func newClient(o options, endpoints []string) *Client {
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.interrupted.Store(newInterruption())
 	c.waiters.New = c.newWaiter
+	c.calls.New = func() any { return new(core.Call) }
 	c.id = randomID()
 	c.txns.env, c.txns.clientID = liveEnv{c}, c.id
 	c.mu.peers = make(map[ids.NodeID]*peer)

@@ -17,10 +17,11 @@ func (e liveEnv) Do(ctx context.Context, request *kv.Request) (kv.Response, erro
 }
 
 func (e liveEnv) DoAll(ctx context.Context, requests []kv.Request) ([]kv.Response, error) {
-	calls, responses := make([]core.Call, len(requests)), make([]kv.Response, len(requests))
+	calls, responses := make([]*core.Call, len(requests)), make([]kv.Response, len(requests))
 	left := len(requests) // guarded by the client's mutex, which is held when Done runs
 	done := make(chan struct{}, oneResponse)
 	for i := range requests {
+		calls[i] = e.c.calls.Get().(*core.Call)
 		calls[i].Request = requests[i]
 		calls[i].Done = func(r *kv.Response) {
 			responses[i] = *r
@@ -29,9 +30,15 @@ func (e liveEnv) DoAll(ctx context.Context, requests []kv.Request) ([]kv.Respons
 			}
 		}
 	}
+	defer func() {
+		for _, call := range calls {
+			*call = core.Call{}
+			e.c.calls.Put(call)
+		}
+	}()
 	err := e.c.start(ctx, func(k *core.Core, now time.Duration) {
-		for i := range calls {
-			k.Start(now, &calls[i])
+		for _, call := range calls {
+			k.Start(now, call)
 		}
 	})
 	if err != nil {
@@ -41,8 +48,8 @@ func (e liveEnv) DoAll(ctx context.Context, requests []kv.Request) ([]kv.Respons
 		return responses, err
 	}
 	return responses, e.await(ctx, done, func(k *core.Core, now time.Duration) {
-		for i := range calls {
-			k.Cancel(now, &calls[i])
+		for _, call := range calls {
+			k.Cancel(now, call)
 		}
 	})
 }

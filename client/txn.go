@@ -416,6 +416,7 @@ func (tx *Tx) end(err error) *core.Commit {
 		t.Writes = append(t.Writes, op)
 		return true
 	})
+	t.Reads = slices.Grow(t.Reads, max(len(tx.reads)-len(t.Writes), 0))
 	for k := range tx.reads {
 		if _, written := tx.writes.Get(k); !written {
 			t.Reads = append(t.Reads, kv.Check{Key: []byte(k)})

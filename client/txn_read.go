@@ -109,8 +109,8 @@ func (r Reader) GetAll(keys ...[]byte) ([]Result, error) {
 		r.prepare(kv.UserKey(nil, keys[0]))
 		tx.fixPresent()
 	}
-	var ops []Op
-	var places []int // the index in keys of each op
+	ops := make([]Op, 0, len(keys))
+	places := make([]int, 0, len(keys)) // the index in keys of each op
 	all := make([]Result, len(keys))
 	for i, key := range keys {
 		k, err := internalKey("get", key)

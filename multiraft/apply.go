@@ -22,9 +22,13 @@ type stagedApply struct {
 	response *raftpb.Message // nil if more entries from the same message follow
 }
 
-// apply applies the committed entries of all groups in one unsynced batch. The batch need not be
-// durable: the entries are, and the applied index is written with the state, so after a restart
-// each group resumes from there.
+// fullApplyBatch is the size at which the next group gets a new batch. Pebble reuses no buffer above
+// 1 MiB, so a larger batch would be allocated and regrown each time.
+const fullApplyBatch = 256 << 10
+
+// apply applies the committed entries of all groups, in as few batches as possible. They need not
+// be synced: the entries are durable, and the applied index is written with the state, so after a
+// restart each group resumes from there.
 func (s *worker) apply() {
 	if len(s.applies) == 0 || s.host.failure.Load() != nil {
 		return
@@ -32,10 +36,18 @@ func (s *worker) apply() {
 	s.applyBegan = s.host.Now()
 	b := s.host.cfg.Store.NewBatch()
 	for i := range s.applies {
+		if b.Len() > fullApplyBatch {
+			s.commitWithTruncations(b)
+			b = s.host.cfg.Store.NewBatch()
+		}
 		b = s.applyGroup(b, s.applies[i].group, s.applies[i].msg)
 		s.applies[i] = storageWork{}
 	}
 	s.applies, s.resumed = s.applies[:0], false
+	s.commitWithTruncations(b)
+}
+
+func (s *worker) commitWithTruncations(b *store.Batch) {
 	for i := range s.staged {
 		s.staged[i].group.stageTruncation(b, s.staged[i].index)
 	}

@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"bytes"
 	"encoding/binary"
 	"fmt"
 	"math"
@@ -269,8 +270,14 @@ func (r *reader) entry(box *boxedEntry, term, index uint64) {
 	}
 }
 
-// copyData copies the entries' data out of the frame into one slab.
+// copyData copies the entries' data out of the frame into one slab, unless they are large.
 func copyData(entries []*raftpb.Entry, total int) {
+	if total >= len(entries)<<10 {
+		for _, e := range entries {
+			e.Data = bytes.Clone(e.Data) // unlike make, it does not clear the memory first
+		}
+		return
+	}
 	slab := make([]byte, 0, total)
 	for _, e := range entries {
 		if e.Data == nil {

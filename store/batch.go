@@ -373,6 +373,10 @@ func (p *PendingSync) Wait() error {
 // minSortedOps is the smallest batch, in operations, that is worth sorting.
 const minSortedOps = 8
 
+// maxSortedOpBytes is the mean size of an operation above which the copy costs more than the sort
+// saves.
+const maxSortedOpBytes = 1 << 10
+
 // maxSpareBatch is the size of the largest buffer that is kept for the next batch.
 const maxSpareBatch = 1 << 20
 
@@ -386,7 +390,7 @@ type operation struct {
 // the previous one, and the writes of many ranges arrive in no particular order. The sort is
 // stable, and a batch with range operations is left unchanged. Sorting invalidates b.references.
 func (b *Batch) sort() error {
-	if b.b.Count() < minSortedOps {
+	if n := int(b.b.Count()); n < minSortedOps || b.b.Len() > n*maxSortedOpBytes {
 		return nil
 	}
 	data := b.b.Repr()

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"hash/crc32"
+	"slices"
 
 	"github.com/cockroachdb/pebble/v2/batchrepr"
 
@@ -41,7 +42,7 @@ func (e *encoder) change(c *logChange, j *journal) {
 			if c.kind == logAppend && old.Segment != 0 { // the batch contains the entry twice
 				j.use(old.Segment).hold(-int(old.size))
 			}
-			e.buf = append(e.buf, make([]byte, checksumBytes+size)...)
+			e.buf = slices.Grow(e.buf, checksumBytes+size)[:begin+size] // overwritten below
 			putEntryValue(e.buf[begin:], entry)
 			binary.LittleEndian.PutUint32(e.buf[begin-checksumBytes:], entrySum(e.buf[begin:]))
 		}
