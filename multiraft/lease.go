@@ -82,8 +82,8 @@ func quorum(half []holder, now leaseTime, ts hlc.Timestamp) (held, short bool) {
 	if len(half) == 0 {
 		return true, true
 	}
-	counted, low := 0, 0
-	for i := range half {
+	counted, low, need := 0, 0, len(half)/2+1
+	for i := 0; i < len(half) && counted < need; i++ { // each peer costs a reading of the clock
 		h := &half[i]
 		if h.peer == nil {
 			counted++
@@ -103,7 +103,6 @@ func quorum(half []holder, now leaseTime, ts hlc.Timestamp) (held, short bool) {
 			low++
 		}
 	}
-	need := len(half)/2 + 1
 	return counted >= need, counted+low >= need
 }
 

@@ -143,7 +143,8 @@ func (f *refresh) Run() {
 		f.answer(f.r.notLeader(false))
 		return
 	}
-	f.term, f.reads = s.lead.term, []kv.Check{{Key: f.req.Key, End: f.req.End}}
+	f.term, f.reads = s.lead.term, make([]kv.Check, 1, 1+len(f.req.Checks))
+	f.reads[0] = kv.Check{Key: f.req.Key, End: f.req.End}
 	for _, c := range f.req.Checks {
 		if !holdsCheck(s.desc, c) {
 			break

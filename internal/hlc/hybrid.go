@@ -85,6 +85,9 @@ func (h *Hybrid) NowOrLast() Timestamp {
 // above the durable bound. In both cases the clock is unchanged. After ErrBound, the next bound
 // covers the timestamp.
 func (h *Hybrid) Update(remote Timestamp) error {
+	if remote <= h.Peek() { // the usual case, which needs no reading of the wall clock
+		return nil
+	}
 	wall := h.wall()
 	h.mu.Lock()
 	defer h.mu.Unlock()

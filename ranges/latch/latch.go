@@ -341,6 +341,9 @@ func (l *Latches) AcquireRecord(h *Hold, op Waiter) {
 // end is empty. It returns free == false, without waiting, if the span has a CrossRange hold or a
 // lock of a transaction other than owner.
 func (l *Latches) AwaitWrites(start, end string, owner any, op Waiter) (free, waits bool) {
+	if l.writes.empty() {
+		return true, false
+	}
 	w, free := &wait{op: op}, true
 	l.writes.over(Span{start, end}, func(o *Hold) {
 		if o.Owner != nil && o.Owner != owner || o.CrossRange {
