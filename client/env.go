@@ -72,6 +72,7 @@ func (e liveEnv) doEach(
 			}
 		}
 	}
+	interrupted := e.c.interruption() // once, because one may come between two waits
 	cause := e.c.start(ctx, func(k *core.Core, now time.Duration) {
 		for _, call := range calls {
 			k.Start(now, call)
@@ -91,7 +92,7 @@ func (e liveEnv) doEach(
 		}
 	}
 	for left := len(calls); left > 0; {
-		for cause = e.await(ctx, done, cancel); len(replies) > 0; left-- {
+		for cause = e.awaitUntil(ctx, interrupted, done, cancel); len(replies) > 0; left-- {
 			r, why := <-replies, cause
 			switch deadline := calls[r.index].Deadline; {
 			case r.Code != kv.CodeUnavailable && r.Code != kv.CodeUnknownOutcome:
@@ -138,7 +139,12 @@ func (e liveEnv) Commit(ctx context.Context, t *core.Commit) (kv.Response, error
 func (e liveEnv) await(
 	ctx context.Context, done <-chan struct{}, cancel func(*core.Core, time.Duration),
 ) (cause error) {
-	interrupted := e.c.interruption()
+	return e.awaitUntil(ctx, e.c.interruption(), done, cancel)
+}
+
+func (e liveEnv) awaitUntil(
+	ctx, interrupted context.Context, done <-chan struct{}, cancel func(*core.Core, time.Duration),
+) (cause error) {
 	select {
 	case <-done:
 		return nil

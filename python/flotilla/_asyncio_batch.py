@@ -37,6 +37,8 @@ _SPARE_SLOTS = 32
 # A batch is stuck after a silence of this many usual latencies, and at least this many seconds.
 _STUCK_LATENCIES = 4
 _STUCK_SECONDS = 0.1
+# A call that fails promptly is retried this often before it counts as stuck.
+_QUICK_RETRIES = 3
 # An overdue batch stays open for about as long as an overdue attempt of a plain call.
 _LATE_ANSWERS = 4
 
@@ -162,6 +164,7 @@ class _Pipeline:
 
     def _close(self, batch: BatchAttempt) -> None:
         self._tasks.cancel(self._open.pop(batch))
+        batch.mark_stuck()
         batch.end(Step.RETRY)
 
     def _note_change(self, batch: BatchAttempt) -> None:
@@ -203,7 +206,9 @@ class AsyncioBatcher(Batcher):
         return woken
 
     async def _retry(self, part: Part, woken: "asyncio.Future[Step]") -> Step:
-        pause = self.loop.call_later(pause_after(part.failures), self._retries.add, part)
+        stuck = part.stuck or part.failures > _QUICK_RETRIES
+        pipeline = self._retries if stuck else self._first
+        pause = self.loop.call_later(pause_after(part.failures), pipeline.add, part)
         expiry = self.loop.call_later(part.deadline - time.monotonic(), part.expire)
         try:
             return await woken
@@ -237,7 +242,10 @@ class AsyncioBatcher(Batcher):
             self._tasks.cancel(task)
         if task.done() and not task.cancelled() and not task.exception():
             return task.result()
-        return part.take_answer() or task.result()
+        if answer := part.take_answer():
+            return answer
+        # Other code may have cancelled the task, but nobody has cancelled this call.
+        return await part.send_plain(self.route, lane) if task.cancelled() else task.result()
 
     async def stop(self) -> None:
         self._first.stop()

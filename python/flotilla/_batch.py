@@ -66,6 +66,7 @@ class Part:
     answer: Json | Error | None = None
     deadline = 0.0  # set when it first leaves a queue
     failures = 0
+    stuck = False  # a batch has kept it waiting for too long
     last_failure: tuple[object, Exception] = ("the client", Exception("earlier calls are slow"))
 
     def __init__(
@@ -194,6 +195,10 @@ class BatchAttempt(Call):
                 connection.close()
         self.end(Step.RETRY)
 
+    def mark_stuck(self) -> None:
+        for part in self.waiting.values():
+            part.stuck = True
+
     def forget(self, part: Part) -> None:
         del self.waiting[part.batches.pop(self)]
         self.on_change(self)
@@ -307,6 +312,7 @@ class BatchAttempt(Call):
         self.overdue = True
         cause = NetworkError(f"no response in {time.monotonic() - self.progressed:.1f} s")
         self._fail(target, cause, broken=self.uploading > 0)
+        self.mark_stuck()
         self._release_calls(Step.RETRY)
         self.on_change(self)
         if not self._late_answers:

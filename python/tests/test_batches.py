@@ -319,6 +319,21 @@ def test_stuck_calls_delay_no_others_and_take_few_connections(
     assert open_count(sockets) == 0
 
 
+def test_a_retry_does_not_wait_behind_stuck_calls(
+    gateway: Gateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_asyncio_batch, "_SPARE_SLOTS", 0)
+    monkeypatch.setattr(_asyncio_batch, "_RETRIES", replace(_asyncio_batch._RETRIES, batches=0))
+    failures = [error("UNAVAILABLE")]
+    gateway.inject = lambda _: failures.pop() if failures else None
+
+    async def test(db: AsyncClient) -> None:
+        assert await asyncio.gather(db.get("a"), db.get("b")) == [None, None]
+        assert not failures
+
+    run(test, gateway.address)
+
+
 def test_a_backlog_of_calls_is_limited_and_delays_no_keep_alive(
     gateway: Gateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:

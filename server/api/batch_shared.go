@@ -106,5 +106,6 @@ func (c *sharedCall) readLarge(size int) outcome {
 	}
 	c.ctx, c.cancel = context.WithTimeout(c.ctx, c.native.Deadline-c.s.env.Now())
 	c.setRunner()
+	c.env.likelyBytes = size
 	return c.readOutcome(c.get(c.request.GetRead(), 0))
 }

@@ -30,6 +30,8 @@ type meteredEnv struct {
 	// maxBytes, if not 0, makes Do fail and set oversized instead of fetching a larger value.
 	maxBytes  int
 	oversized bool
+	// likelyBytes, if not 0, is the size that a leader has reported for the next response.
+	likelyBytes int
 }
 
 func (e *meteredEnv) Do(ctx context.Context, r *kv.Request) (resp kv.Response, cause error) {
@@ -39,7 +41,7 @@ func (e *meteredEnv) Do(ctx context.Context, r *kv.Request) (resp kv.Response, c
 	if r.Verb == kv.VerbScan && e.held.End != nil {
 		r.SetHeldSpan(e.held.Key, e.held.End)
 	}
-	size, err := e.claim.Fetch(ctx, 0, func(limit uint32) (*kv.Response, error) {
+	size, err := e.claim.Fetch(ctx, e.likelyBytes, func(limit uint32) (*kv.Response, error) {
 		bounded := e.maxBytes > 0 && r.Verb == kv.VerbGet
 		if r.ResponseLimit = limit; bounded {
 			r.ResponseLimit = min(limit, uint32(e.maxBytes))
