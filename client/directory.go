@@ -319,7 +319,7 @@ func (c *Client) adminAt(
 	err = f(ctx, adminClient{
 		adminpb.NewAdminClient(conn), adminpb.NewCopiesClient(conn), adminpb.NewAccessClient(conn),
 		adminpb.NewBackupsClient(conn), adminpb.NewRecoveryClient(conn),
-		adminpb.NewUpgradeClient(conn),
+		adminpb.NewUpgradeClient(conn), adminpb.NewQuotasClient(conn),
 		adminpb.NewClockClient(conn), adminpb.NewRevocationsClient(conn),
 	})
 	c.directory.release(conn, err)
@@ -337,6 +337,7 @@ type adminClient struct {
 	adminpb.BackupsClient
 	adminpb.RecoveryClient
 	adminpb.UpgradeClient
+	adminpb.QuotasClient
 	adminpb.ClockClient
 	adminpb.RevocationsClient
 }

@@ -40,9 +40,9 @@ var (
 	// ErrDenied means that the client is not authenticated, or lacks permission for the operation.
 	// Administrators grant permissions with "flotilla access".
 	ErrDenied = errors.New("permission denied")
-	// ErrReadOnly means that the disk of the range's leader is nearly full, or that an
-	// administrator has stopped writes with flotilla mode. Such an error also matches
-	// ErrUnavailable.
+	// ErrReadOnly means that the disk of the range's leader is nearly full, that the key's prefix
+	// has reached its quota, or that an administrator has stopped writes with flotilla mode. Such
+	// an error also matches ErrUnavailable.
 	ErrReadOnly = errors.New("read-only")
 	// ErrInternal indicates a bug in Flotilla. For a write the outcome is unknown, so the error
 	// also matches ErrUnknownOutcome.

@@ -4,21 +4,14 @@ import (
 	"bytes"
 	"context"
 	"iter"
+
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // PrefixEnd returns the end of the span of keys that begin with prefix, for [Client.Scan],
 // [Tx.Scan], [Client.Watch] and [Client.DeleteRange]. If no key follows that span, it returns nil,
 // which those methods take as unbounded. An empty prefix therefore selects all keys.
-func PrefixEnd(prefix []byte) []byte {
-	for i := len(prefix) - 1; i >= 0; i-- {
-		if prefix[i] != 0xff {
-			end := bytes.Clone(prefix[:i+1])
-			end[i]++
-			return end
-		}
-	}
-	return nil
-}
+func PrefixEnd(prefix []byte) []byte { return kv.PrefixEnd(prefix) }
 
 // ScanPrefix is [Client.Scan] for the keys that begin with prefix.
 func (c *Client) ScanPrefix(

@@ -37,6 +37,9 @@ func (s *Server) addActivity(b *browse.Browser) {
 	s.Handle("GET /api/activity/clients", func(r *http.Request) (any, error) {
 		return o.Clients(r.Context(), observe.ClientsOptions{Limit: maxActivityRows})
 	})
+	s.Handle("GET /api/activity/usage", func(r *http.Request) (any, error) {
+		return observe.FetchUsage(r.Context(), s.cfg.Client)
+	})
 	s.Handle("GET /api/activity/locks", func(r *http.Request) (any, error) {
 		prefix, err := HexParam(r, "prefix")
 		if err != nil {

@@ -1,6 +1,7 @@
 package etcd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"strings"
@@ -272,6 +273,7 @@ func (s *Server) unary(
 	call := s.observe(ctx, req)
 	admitted, caller, err := s.authorize(ctx, info.FullMethod, requiredPermissions(req))
 	call.admit(admitted, caller.Name())
+	chargeMemoryTo(ctx, ownerOf(call))
 	if err == nil && s.cfg.UserRate > 0 {
 		err = s.limiter.await(ctx, s.rateLimitKey(ctx, caller))
 		if _, reads := req.(*pb.RangeRequest); reads { // or the delay would count as reading
@@ -311,6 +313,7 @@ func (s *Server) stream(
 		return err
 	}
 	s.clientOf(ctx).Identify(caller.Name(), admittedKeyspace(ctx))
+	chargeMemoryTo(ctx, cmp.Or(caller.Name(), admittedKeyspace(ctx)))
 	if caller == nil {
 		return handle(srv, &authorizedStream{stream, ctx, nil})
 	}

@@ -50,7 +50,7 @@ func TestOnlyTheBusyKeyspaceWaitsForItsShare(t *testing.T) {
 		for i, c := range []struct {
 			keyspace, user string
 			send           func(context.Context) error
-			inFlight       int64
+			inFlight       int
 			want           error
 		}{
 			{"busy", "ann", put, 0, rpctypes.ErrGRPCTimeout},
@@ -62,7 +62,7 @@ func TestOnlyTheBusyKeyspaceWaitsForItsShare(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			call := s.observe(ctx, &pb.PutRequest{})
 			call.admit(context.WithValue(ctx, keyspaceKey{}, c.keyspace), c.user)
-			s.inFlight.Store(c.inFlight)
+			s.inFlight.Add("", c.inFlight-s.inFlight.Total())
 			if err := c.send(call); !errors.Is(err, c.want) {
 				t.Errorf("case %d: got %v, want %v", i, err, c.want)
 			}

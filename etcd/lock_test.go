@@ -85,7 +85,7 @@ const streamsPerWaiter = 2
 func (p *lockPort) awaitWaiters(n int64) {
 	p.t.Helper()
 	wait.For(p.t, fmt.Sprint(n, " calls to wait"), func() bool {
-		return p.s.streams.Load() == n*streamsPerWaiter
+		return int64(p.s.streams.Total()) == n*streamsPerWaiter
 	})
 }
 
@@ -251,7 +251,7 @@ func TestLockWaitersAreBounded(t *testing.T) {
 	t.Parallel()
 	p := newLockPort(t)
 	expectError(t, "the holder", p.lock(p.ctx, 1), nil)
-	p.s.streams.Add(maxStreams)
+	p.s.streams.Add("", 2*maxStreams)
 	if err := p.lock(p.ctx, 2); status.Code(err) != codes.ResourceExhausted {
 		t.Errorf("a waiter beyond the limit: %v", err)
 	}

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
+	"github.com/flotilla-kv/flotilla/internal/fairshare"
 	"github.com/flotilla-kv/flotilla/internal/reqtrace"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -134,12 +135,17 @@ func (r *redirects) allow(ctx context.Context, request []byte, now time.Time) bo
 // unchanged.
 func (s *Server) send(ctx context.Context, head []byte, r *kv.Request) (*kv.Response, error) {
 	r.Trace, _ = ctx.Value(traceKey{}).(*reqtrace.Trace)
-	if err := s.awaitShare(ctx, head, r); err != nil {
+	tenant := s.tenantOf(ctx, head, r)
+	if err := s.awaitShare(ctx, tenant, r); err != nil {
 		return nil, err
 	}
 	resp, err := s.attempt(ctx, head, r, r.Verb != kv.VerbRun)
 	if errors.Is(err, errLeaderLost) { // retry the read as a new request
-		return s.attempt(ctx, head, r, false)
+		resp, err = s.attempt(ctx, head, r, false)
+	}
+	if resp != nil {
+		bytes := len(r.Value) + len(resp.Value)
+		s.cfg.Scheduler.Charge(tenant, fairshare.Cost(bytes, r.Trace.TakeVisitedKeys()))
 	}
 	return resp, err
 }

@@ -15,7 +15,6 @@ import (
 	"errors"
 	"log/slog"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -35,6 +34,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/fairshare"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
+	"github.com/flotilla-kv/flotilla/internal/userlimit"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -133,7 +133,7 @@ type Server struct {
 	saving   sync.Mutex      // held while a snapshot is written and sent
 	calls    gatewayCalls
 	limiter  rateLimiter
-	inFlight atomic.Int64
+	inFlight userlimit.Counter
 
 	auth   authCache
 	tokens tokenExpiry
@@ -144,13 +144,13 @@ type Server struct {
 	leaders    leaderMonitor
 	terms      terms
 	redirects  redirects
-	streams    atomic.Int64 // open watch and keep-alive streams
+	streams    userlimit.Counter // open watch and keep-alive streams
 	// stopping is cancelled to end the watch and keep-alive streams.
 	stopping    context.Context
 	stopStreams context.CancelFunc
 
 	maxResponseBytes int
-	maxRequests      int64
+	maxRequests      int
 
 	pb.UnimplementedKVServer
 	pb.UnimplementedWatchServer
@@ -179,7 +179,7 @@ func New(cfg Config) *Server {
 	s := &Server{cfg: cfg, ctx: context.Background()}
 	// The claim of a range also covers its next page.
 	s.maxResponseBytes = min(MaxResponseBytes, cfg.Memory.Largest()-2*keyspace.PageBytes)
-	s.maxRequests = int64(min(maxRequests, cfg.Memory.MaxCalls()))
+	s.maxRequests = min(maxRequests, cfg.Memory.MaxCalls())
 	s.operations = newOperations(cfg.Activity)
 	s.leaders.s, s.leaders.tick = s, defaultTick
 	s.redirects.period, s.redirects.memory = redirectPeriod, redirectMemory
@@ -308,10 +308,14 @@ func (s *Server) do(ctx context.Context, r *kv.Request, into proto.Message) erro
 func (s *Server) call(
 	ctx context.Context, r *kv.Request, into proto.Message,
 ) (timestamp hlc.Timestamp, err error) {
-	defer s.inFlight.Add(-1)
-	if s.inFlight.Add(1) > s.maxRequests && ctx.Value(urgentKey{}) == nil {
-		return 0, rpctypes.ErrGRPCRequestTooManyRequests
+	owner := ownerOf(ctx)
+	if !s.inFlight.Acquire(owner, s.maxRequests) {
+		if ctx.Value(urgentKey{}) == nil {
+			return 0, rpctypes.ErrGRPCRequestTooManyRequests
+		}
+		s.inFlight.Add(owner, 1)
 	}
+	defer s.inFlight.Add(owner, -1)
 	resp, err := s.fetch(ctx, r)
 	if err != nil {
 		return 0, err

@@ -55,9 +55,9 @@ func (s *Server) openStream(ctx context.Context, head []byte) (*monitoredStream,
 	if err != nil {
 		return nil, err
 	}
-	if s.streams.Add(1) > maxStreams {
+	owner := ownerOf(ctx)
+	if !s.streams.Acquire(owner, maxStreams) {
 		idle.Release()
-		s.streams.Add(-1)
 		return nil, status.Errorf(codes.ResourceExhausted, "etcdserver: this node has reached its limit of %d streams: put several watches on one stream, or use another node", maxStreams)
 	}
 	m := &monitoredStream{ended: make(chan error, firstError)}
@@ -67,7 +67,7 @@ func (s *Server) openStream(ctx context.Context, head []byte) (*monitoredStream,
 	m.close = func() {
 		release()
 		idle.Release()
-		s.streams.Add(-1)
+		s.streams.Add(owner, -1)
 		if state != nil {
 			s.leaders.removeStream(state, m)
 		}
@@ -87,7 +87,7 @@ func (s *Server) admitIdle(ctx context.Context, n int) (*membudget.Watch, error)
 	method, _ := grpc.Method(ctx)
 	conn, cost := s.cfg.Memory.ConnOf(ctx), membudget.WatchCost{
 		Bytes: n, ReadBuffer: membudget.ReadBuffer(s.cfg.TLS != nil),
-		Essential: method != pb.Watch_Watch_FullMethodName,
+		Essential: method != pb.Watch_Watch_FullMethodName, User: ownerOf(ctx),
 	}
 	if m := memoryOf(ctx); m != nil && m.http != nil {
 		conn, cost.ReadBuffer = m.claim.Conn(), 0

@@ -22,8 +22,8 @@ type stagedApply struct {
 	response *raftpb.Message // nil if more entries from the same message follow
 }
 
-// fullApplyBatch is the size at which the next group gets a new batch. Pebble reuses no buffer above
-// 1 MiB, so a larger batch would be allocated and regrown each time.
+// fullApplyBatch is the size at which the next group gets a new batch. Pebble reuses no buffer
+// above 1 MiB, so a larger batch would be allocated and regrown each time.
 const fullApplyBatch = 256 << 10
 
 // apply applies the committed entries of all groups, in as few batches as possible. They need not

@@ -217,13 +217,22 @@ func (c *cluster) backingOff(r *rangeState) bool {
 	return r.failures > 0 && r.cooldownUntil > c.now
 }
 
-// splitAtRule splits a range at a rule boundary.
+// splitAtRule splits a range at the boundary of a rule or a quota. It bisects, so that later splits
+// run in parallel.
 func splitAtRule(c *cluster, r *rangeState) *operator {
-	bounds := c.ruleSet.Bounds(r.desc.GetStart(), r.desc.GetEnd())
-	if len(bounds) == 0 || r.id() == systemRange {
+	if r.id() == systemRange {
 		return nil
 	}
-	at := bounds[len(bounds)/2] // bisect, so that later splits run in parallel
+	if bounds := c.quotaBoundsIn(r.desc); len(bounds) > 0 {
+		at := bounds[len(bounds)/2]
+		return newOperator(r, kindSplit, "a quota starts or ends at "+formatKey(at),
+			step{kind: split, key: at})
+	}
+	bounds := c.ruleSet.Bounds(r.desc.GetStart(), r.desc.GetEnd())
+	if len(bounds) == 0 {
+		return nil
+	}
+	at := bounds[len(bounds)/2]
 	return newOperator(r, kindSplit, fmt.Sprintf("rule %s starts at %s",
 		c.ruleSet.Of(at).Name, formatKey(at)), step{kind: split, key: at})
 }

@@ -128,6 +128,8 @@ func (c *cluster) unmergeable(left, right *rangeState) string {
 	case left.rule.Rule != right.rule.Rule:
 		return fmt.Sprintf("%v follows rule %s but %v follows rule %s", left.id(), left.rule.Name,
 			right.id(), right.rule.Name)
+	case c.isQuotaBound(right.desc.GetStart()):
+		return fmt.Sprintf("a quota starts or ends between %v and %v", left.id(), right.id())
 	case left.id() == systemRange:
 		return "range 1 is the system range and is never merged"
 	}

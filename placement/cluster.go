@@ -48,6 +48,11 @@ type cluster struct {
 	settings        *metapb.PlacementSettings
 	settingsVersion hlc.Timestamp // version of the settings in range 1
 
+	quotas        []*metapb.Quota
+	quotasVersion hlc.Timestamp
+	quotaBounds   [][]byte         // sorted
+	prefixes      []*trackedPrefix // in key order
+
 	dir          *directory
 	ops          btree.Map[uint64, *operator] // running operators by ID
 	opByRange    map[ids.RangeID]*operator

@@ -32,7 +32,7 @@ type rangeState struct {
 	reclaimable bool
 
 	rule      *resolvedRule // non-nil while the range is in the directory
-	straddles bool          // spans a rule boundary
+	straddles bool          // spans the boundary of a rule or a quota
 	home      []*node       // its voters after its operator; see trackPeers
 	countedIn *peerGraph
 	counted   int    // units

@@ -47,6 +47,7 @@ type node struct {
 
 	phase         phase
 	lastReport    time.Duration // initially the time this entry was created
+	informedAt    time.Duration // the report before that, whose reply the node has applied
 	liveSince     time.Duration
 	failures      uint          // recent outages and restarts
 	failedAt      time.Duration // time of the last failure
@@ -188,7 +189,7 @@ func (c *cluster) register(d *metapb.NodeDescriptor, version hlc.Timestamp) {
 
 // recordReport updates n from its report.
 func (c *cluster) recordReport(n *node, r *metapb.NodeReport) {
-	n.lastReport, n.reported = c.now, true
+	n.informedAt, n.lastReport, n.reported = n.lastReport, c.now, true
 	c.claimAddress(n, r.GetNode().GetAddress())
 	if n.phase < phaseLive {
 		n.liveSince = c.now

@@ -117,6 +117,7 @@ func (c *cluster) setRules(s *rules.Set) {
 	for _, r := range s.Rules() {
 		c.resolved[r] = &resolvedRule{Rule: r}
 	}
+	c.trackPrefixes()
 	c.assignPeerGraphs()
 	c.topology++
 	c.sweepAll()
@@ -198,8 +199,8 @@ func idealOf(r *rules.Rule, nodes []rules.Labels) int {
 // assignRule looks up and sets r's rule.
 func (c *cluster) assignRule(r *rangeState) {
 	r.rule = c.ruleFor(r.desc.GetStart())
-	r.straddles = len(c.ruleSet.Bounds(r.desc.GetStart(), r.desc.GetEnd())) > 0 &&
-		r.id() != systemRange
+	ruleBounds := c.ruleSet.Bounds(r.desc.GetStart(), r.desc.GetEnd())
+	r.straddles = len(ruleBounds)+len(c.quotaBoundsIn(r.desc)) > 0 && r.id() != systemRange
 }
 
 // systemRange is the range that holds placement's state. It absorbs only removed keyspaces, and its

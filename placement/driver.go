@@ -233,6 +233,7 @@ func (d *Driver) Step(now time.Duration) {
 		d.planning = d.cluster.complete()
 	}
 	d.reread()
+	d.cluster.measurePrefixes()
 	if !d.planning {
 		d.cluster.reviewSome()
 		return
@@ -376,6 +377,7 @@ func (d *Driver) fillReply(n *node, r *metapb.NodeReport, reply *metapb.NodeRepo
 	if d.loaded {
 		reply.Standing = n.membership.Enum()
 		d.attachAccess(r, reply)
+		d.attachQuotas(reply)
 	}
 	n.ops.Scan(func(_ uint64, op *operator) bool {
 		if order := op.commandFor(c, n.id); order != nil {

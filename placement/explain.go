@@ -303,6 +303,8 @@ func (e *explainer) mergeable() {
 		return
 	case right.rule.Rule != r.rule.Rule:
 		e.addf("it is small and cold, but its right neighbor %v follows rule %s, and ranges with different rules are never merged", right.id(), right.rule.Name)
+	case c.isQuotaBound(right.desc.GetStart()):
+		e.addf("it is small and cold, but a quota starts or ends between it and its right neighbor %v", right.id())
 	case c.sticky(right) > 0:
 		e.addf("it is small and cold, but its right neighbor %v was split off manually; merging them is disabled %s", right.id(), c.describeSticky(right))
 	case !c.smallTogether(r, right):

@@ -20,8 +20,8 @@ import (
 // the previous driver was still in flight.
 const rereadAfter = 10 * time.Second
 
-// readAll reads the membership states, settings, rules and access list. It calls the callback once,
-// unless the tenure ends first.
+// readAll reads the membership states, settings, rules, quotas and access list. It calls the
+// callback once, unless the tenure ends first.
 func (d *Driver) readAll(then func(error)) {
 	start, _ := meta.MembershipSpan()
 	d.readMemberships(start, func(err error) {
@@ -39,7 +39,13 @@ func (d *Driver) readAll(then func(error)) {
 					then(err)
 					return
 				}
-				d.readKey(meta.AccessKey, d.applyAccess, then)
+				d.readKey(meta.QuotasKey, d.applyQuotas, func(err error) {
+					if err != nil {
+						then(err)
+						return
+					}
+					d.readKey(meta.AccessKey, d.applyAccess, then)
+				})
 			})
 		})
 	})

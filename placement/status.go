@@ -148,7 +148,7 @@ func (d *Driver) Status(now time.Duration) *adminpb.StatusReply {
 	if c.settings.GetPaused() {
 		reply.PausedBy = c.settings.GetPausedBy()
 	}
-	reply.HeldHistory = d.describeScanHolds()
+	reply.HeldHistory, reply.NearlyFull = d.describeScanHolds(), d.nearlyFullPrefixes()
 	d.addBackupStatus(reply)
 	return reply
 }

@@ -47,7 +47,8 @@ type gcPass struct {
 func (r *Replica) wantsCollection(s *state) bool {
 	stats := &s.data.Stats
 	return r.maint.gc == nil && !r.maint.uncompacted &&
-		(stats.GarbageBytes >= r.table.gcTrigger || r.maint.gcEligible && stats.MayHaveGarbage())
+		(stats.GarbageBytes >= r.table.gcTrigger || r.maint.gcEligible && stats.MayHaveGarbage() ||
+			stats.GarbageBytes*fullPrefixShare > s.size() && r.inFullPrefix(s))
 }
 
 // collect computes the new GC threshold and starts a pass if it has advanced far enough.
@@ -97,7 +98,7 @@ func (r *Replica) readHorizon(s *state) int64 {
 func (r *Replica) gcStepsFor(s *state) int64 {
 	stats := &s.data.Stats
 	if stats.GarbageBytes >= r.table.gcTrigger && stats.LiveBytes*4 >= s.size() &&
-		stats.Tombstones*denseShare < stats.Versions && !r.diskNearlyFull(s) {
+		stats.Tombstones*denseShare < stats.Versions && !r.needsSpace(s) {
 		return gcCoarseSteps
 	}
 	return gcSteps
@@ -346,18 +347,20 @@ func (r *Replica) isOverwritten(s *state) bool {
 		!r.isKeyspace() && !r.diskNearlyFull(s)
 }
 
-// fullGCWindow caps the GC window while one of a range's disks is nearly full, so that deletions
-// free space quickly. It exceeds both the retention that write IDs need (core.StampMaxAge) and the
-// duration of most scans.
+// fullGCWindow caps the GC window while a range needs space, so that deletions free it quickly. It
+// exceeds both the retention that write IDs need (core.StampMaxAge) and the duration of most scans.
 const fullGCWindow = time.Minute
 
 // gcWindow returns how long the range keeps old versions.
 func (r *Replica) gcWindow(s *state) time.Duration {
-	if r.diskNearlyFull(s) {
+	if r.needsSpace(s) {
 		return min(r.table.cfg.GCWindow, fullGCWindow)
 	}
 	return r.table.cfg.GCWindow
 }
+
+// needsSpace reports whether a disk or a quota may keep the range from growing.
+func (r *Replica) needsSpace(s *state) bool { return r.diskNearlyFull(s) || r.inFullPrefix(s) }
 
 // diskNearlyFull reports whether any replica of the range is on a nearly full disk.
 func (r *Replica) diskNearlyFull(s *state) bool {

@@ -302,7 +302,8 @@ func (rd *read) answer(resp *kv.Response) {
 	rd.done(resp)
 }
 
-// serveReads serves a job's reads from one view, off the Raft worker.
+// serveReads serves a job's reads from one view, off the Raft worker. After scanTurn it returns the
+// remaining scans to the queue, so that the jobs of other ranges get the worker.
 func (r *Replica) serveReads(list []*read) {
 	defer r.stopReadTimer(r.startReadTimer(list))
 	r.traceServing(list)
@@ -315,7 +316,9 @@ func (r *Replica) serveReads(list []*read) {
 	var view readView
 	defer r.table.closeView(&view)
 	var err error
+	var began time.Duration
 	if len(list) > 0 && list[0].long() { // a job has only long reads, or none
+		began = r.table.cfg.Physical.Monotonic()
 		view.all, err = r.openSpan(lower, upper)
 	}
 	if err == nil {
@@ -328,7 +331,11 @@ func (r *Replica) serveReads(list []*read) {
 		return
 	}
 	now, there := r.afterOpen()
-	for _, rd := range list {
+	for i, rd := range list {
+		if i > 0 && rd.long() && r.table.cfg.Physical.Monotonic()-began > scanTurn {
+			r.reads.putBack(list[i:], r)
+			return
+		}
 		resp := rd.checkAgain(now, before)
 		switch {
 		case !there:
@@ -403,9 +410,10 @@ func (rd *read) checkAgain(now, before *state) *kv.Response {
 
 func (rd *read) serve() *kv.Response {
 	rd.witness()
-	before := rd.it.Deleted()
+	deleted, visited := rd.it.Deleted(), rd.it.Visited()
 	resp := rd.verb().read(rd, rd.it)
-	rd.req.Trace.AddDeletedKeys(rd.it.Deleted() - before)
+	rd.req.Trace.AddDeletedKeys(rd.it.Deleted() - deleted)
+	rd.req.Trace.AddVisitedKeys(rd.it.Visited() - visited)
 	return resp
 }
 

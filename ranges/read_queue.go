@@ -1,6 +1,7 @@
 package ranges
 
 import (
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -54,6 +55,21 @@ func (q *readQueue) push(rd *read, r *Replica) {
 		r.table.cfg.Scan(r.serveScans)
 	default:
 		r.table.cfg.Execute(r.serveShort)
+	}
+}
+
+// putBack returns scans to the front of the queue.
+func (q *readQueue) putBack(scans []*read, r *Replica) {
+	for _, rd := range scans {
+		r.traceQueued(rd.req)
+	}
+	q.mu.Lock()
+	q.scans.list = slices.Concat(scans, q.scans.list)
+	start := !q.scans.scheduled
+	q.scans.scheduled = true
+	q.mu.Unlock()
+	if start {
+		r.table.cfg.Scan(r.serveScans)
 	}
 }
 

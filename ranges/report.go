@@ -17,6 +17,7 @@ import (
 //
 //   - The size changed by more than 5%, or by any amount if the range has become idle.
 //   - The load changed by more than 25% or dropped to zero (load.go).
+//   - The range has shrunk at all in a full prefix, which may then accept writes again.
 //   - The reason why a hot range is not split changed.
 //   - A removed keyspace became reclaimable, or was recreated (keyspace_reclaim.go).
 //
@@ -173,7 +174,8 @@ func (r *Replica) reportIsStale(s *state) bool {
 		return true
 	}
 	moved := distance(f.size(), s.size())
-	return moved > reportSizeFloor && moved*reportSizeStep > f.size()
+	return moved > reportSizeFloor && moved*reportSizeStep > f.size() ||
+		s.size() < f.size() && r.inFullPrefix(s)
 }
 
 // reportedExactly reports whether the last report had the current statistics.

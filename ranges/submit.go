@@ -2,6 +2,7 @@ package ranges
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 
@@ -92,7 +93,7 @@ func (r *Replica) admitWrite(req *kv.Request) *kv.Response {
 	case r.table.cfg.Store.WriteStalled():
 		return overLimit("writes are stalled until the storage engine has flushed earlier ones")
 	}
-	if resp := r.refuseFull(s, req); resp != nil {
+	if resp := cmp.Or(r.refuseFull(s, req), r.table.refuseOverQuota(req)); resp != nil {
 		return resp
 	}
 	above := max(req.Identity.Floor, req.Timestamp)
@@ -302,7 +303,7 @@ func internalError(err error) *kv.Response {
 func belowThreshold() *kv.Response {
 	return &kv.Response{
 		Code:    kv.CodeBelowThreshold,
-		Message: "data at that version is no longer kept: nodes keep old versions for their --gc-window, and versions from another cluster or from before this one was created are not valid; read newer data, or read all keys again",
+		Message: "data at that version is no longer kept: nodes keep old versions for their --gc-window, or for a minute on a nearly full disk or in a prefix that has reached its quota, and versions from another cluster or from before this one was created are not valid; read newer data, or read all keys again",
 	}
 }
 

@@ -58,6 +58,7 @@ type Table struct {
 	staged      *stagedAt       // nil if rows is nil
 	buffers     changeBuffers
 	gaps        gaps.Cache
+	full        atomic.Pointer[fullPrefixes] // nil if there are none
 	// lease is groupLease; tests replace it.
 	lease func(r *Replica, term ids.Term, ts hlc.Timestamp) multiraft.LeaseState
 	// gcTrigger is the amount of garbage in bytes at which a range is collected.

@@ -37,6 +37,7 @@
 //   - etcd.go, etcd_compactor.go: the etcd API's ports, backend and automatic compaction
 //   - txn_resolver.go, session_cleanup.go: cleanup after clients that have disappeared
 //   - diskfaults.go, slowdisk.go, long_links.go, cpu.go, evacuate.go: alarms, and shedding leaders
+//   - quotas.go: the persisted list of full prefixes
 //   - security.go: startup checks for TLS, and the persisted access list
 //   - status.go, metrics.go, http.go, resources.go: local status, HTTP endpoints, CPU and memory
 //

@@ -54,6 +54,7 @@ func (n *node) emitMetrics(e metrics.Emitter) {
 	e.Raft(n.host.Metrics())
 	e.RowCache(n.table.RowCache())
 	e.Requests(n.kv)
+	e.Users(n.activity.Users())
 	e.ClientMemory(n.memory.Stats())
 	e.WatchMemory(n.memory.WatchStats())
 	if n.api != nil {
@@ -70,7 +71,9 @@ func (n *node) emitMetrics(e metrics.Emitter) {
 	snapshot, _ := driver.Call(ctx, n.driver, func(
 		d *placement.Driver, now time.Duration, reply func(*metrics.Driver, error),
 	) {
-		reply(&metrics.Driver{Status: d.Status(now), Counts: d.Counts(), Tokens: d.Tokens()}, nil)
+		reply(&metrics.Driver{
+			Status: d.Status(now), Counts: d.Counts(), Tokens: d.Tokens(), Usage: d.Usage(),
+		}, nil)
 	})
 	e.Placement(snapshot)
 }

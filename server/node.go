@@ -238,7 +238,7 @@ func (n *node) wireTable(phys hlc.Clock) (err error) {
 	}
 	// provisional, until the driver sends the current protected timestamp
 	n.table.Protect(n.reporter.protected)
-	return nil
+	return n.loadQuotas()
 }
 
 func (n *node) wireDriver(phys hlc.Clock) {

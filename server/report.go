@@ -261,6 +261,9 @@ func (r *reporter) round(ctx context.Context) error {
 			r.n.cfg.Logger.Info("history for backups", "held", holds)
 		}
 	}
+	if reply.Quotas != nil {
+		r.n.applyQuotas(reply.Quotas)
+	}
 	r.n.updateRegistry(reply.GetNodes(), reply.GetSystemRange())
 	r.n.ApplyAccess(reply.GetAccess())
 	if r.n.setState(reply.Standing); r.n.isDecommissioned() {

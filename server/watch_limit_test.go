@@ -15,6 +15,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/etcd"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
@@ -22,10 +23,11 @@ import (
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
-// leaveForWatches takes all but n bytes of the node's memory for watches.
+// leaveForWatches takes all but n bytes of the node's memory for watches. It does so as etcd's
+// clients, which would otherwise get the reserve for other users.
 func (r *testNode) leaveForWatches(t *testing.T, n int) *membudget.Watch {
 	t.Helper()
-	w, err := r.n.memory.ConnAt(nil).AdmitWatch(membudget.WatchCost{})
+	w, err := r.n.memory.ConnAt(nil).AdmitWatch(membudget.WatchCost{User: etcd.DefaultKeyspace})
 	noErrors(t, err)
 	s := r.n.memory.WatchStats()
 	w.SetExtra(s.Limit - s.Reserved - n)

@@ -7,6 +7,7 @@
 //
 //	0x10 "a/list"    the access list, with users, permissions and token hashes (meta.AccessKey)
 //	0x10 "p/rules"   the placement rules (meta.RulesKey)
+//	0x10 "p/quotas"  the quotas (meta.QuotasKey)
 //	0x18 ...         sessions, and the rows that attach keys to them
 //	0x19 ...         every row of every etcd keyspace: its head, keys, names, leases, attachments
 //	0x20 ...         user keys

@@ -10,8 +10,7 @@ import (
 // Stored reports whether backups hold the row with this internal key. The package comment lists
 // those rows.
 func Stored(key []byte) bool {
-	return key[0] != kv.SystemPrefix && !kv.IsRequestRecord(key) ||
-		string(key) == meta.RulesKey || string(key) == meta.AccessKey
+	return key[0] != kv.SystemPrefix && !kv.IsRequestRecord(key) || meta.IsBackedUp(key)
 }
 
 // NewWatch returns the watch that feeds a LogWriter whose log ends at after.

@@ -48,6 +48,7 @@ type contents struct {
 	backupID string
 
 	rules     *metapb.RuleSet            // nil if none had been set
+	quotas    *metapb.QuotaSet           // likewise
 	access    *metapb.AccessList         // nil if access control was off
 	keyspaces []keyspaces.Info           // sorted by name
 	configs   map[string]*keyspaceConfig // by the keyspace's head
@@ -171,7 +172,7 @@ func (c *contents) read(ctx context.Context, result *Result) error {
 	}
 	system := prefixSpan(kv.SystemPrefix)
 	if slices.ContainsFunc(c.Missing(), system.Overlaps) || c.lost(system) {
-		result.warnf("the backup may lack the users and the placement rules: check them with flotilla access ls and flotilla placement rules get")
+		result.warnf("the backup may lack the users and the placement rules, and the quotas: check them with flotilla access ls, flotilla placement rules get and flotilla usage")
 	}
 	// The manifest is precise enough here, and saves decoding everything twice.
 	_, c.keyBytes = c.Size(c.o.userSpan())
@@ -187,6 +188,9 @@ func (c *contents) addSystemRow(row rows.Row) error {
 	case meta.RulesKey:
 		c.rules = &metapb.RuleSet{}
 		into = c.rules
+	case meta.QuotasKey:
+		c.quotas = &metapb.QuotaSet{}
+		into = c.quotas
 	case meta.AccessKey:
 		c.access = &metapb.AccessList{}
 		into = c.access

@@ -15,6 +15,7 @@
 //	sessions.go      writing and ending sessions
 //	access.go        users, roles and tokens
 //	rules.go         placement rules
+//	quotas.go        quotas
 //	offline.go       the cluster's mode during a restore
 //	standby*.go      a full restore that keeps following the backup, until it is promoted
 //	file.go          restores without a cluster

@@ -28,8 +28,9 @@ type run struct {
 	standby     *standby // set if this is its first copy
 
 	contents *contents
-	rules    *metapb.RuleSet // nil if they stay as they are
-	access   *accessPlan     // nil if the list stays as it is
+	rules    *metapb.RuleSet  // nil if they stay as they are
+	quotas   *metapb.QuotaSet // likewise
+	access   *accessPlan      // nil if the list stays as it is
 
 	loaded int64 // bytes, for the progress
 	result Result
@@ -44,6 +45,7 @@ func Run(ctx context.Context, c *client.Client, b *format.Backup, o Options) (Re
 	}
 	r := &run{o: &o, cluster: newCluster(c, o.Timeout), marker: newMarker(&o, b.Cluster())}
 	defer r.cluster.mode.Drop()
+	defer ops.ExceedQuotas(c)()
 	return r.restore(ctx, b)
 }
 
@@ -165,6 +167,9 @@ func (r *run) plan(ctx context.Context) error {
 	if changed {
 		r.rules = rules
 	}
+	if err := r.planQuotas(ctx); err != nil {
+		return err
+	}
 	if err := r.planAccess(ctx); err != nil {
 		return err
 	}
@@ -264,6 +269,9 @@ func (r *run) prepare(ctx context.Context) error {
 	}
 	if err == nil && r.rules != nil {
 		err = r.cluster.setRules(ctx, r.rules, false)
+	}
+	if err == nil {
+		err = r.cluster.replaceQuotas(ctx, r.quotas, false)
 	}
 	if err == nil && r.access != nil {
 		err = r.access.apply(ctx, r.cluster)

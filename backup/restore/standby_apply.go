@@ -53,7 +53,7 @@ func (s *standby) applyBatch(ctx context.Context, chunk *history.Chunk) error {
 	if err := s.awaitVersion(ctx, chunk.End); err != nil {
 		return err
 	}
-	access, err := s.checkRows(ctx, chunk)
+	changes, err := s.checkRows(ctx, chunk)
 	if err != nil {
 		return err
 	}
@@ -71,8 +71,11 @@ func (s *standby) applyBatch(ctx context.Context, chunk *history.Chunk) error {
 	}
 	defer s.writing.Release(1)
 	err = s.update(ctx, func(r *metapb.StandbyRecord) { r.Target = uint64(chunk.End) })
-	if err == nil && access != nil { // at once, because no epoch fences this write
-		err = access.apply(ctx, s.cluster)
+	if err == nil && changes.access != nil { // at once, because no epoch fences these writes
+		err = changes.access.apply(ctx, s.cluster)
+	}
+	if err == nil {
+		err = s.replaceQuotas(ctx, changes.quotas, false)
 	}
 	if err != nil {
 		return err
@@ -104,12 +107,19 @@ func withGrace(parent context.Context) (context.Context, context.CancelFunc) {
 	}
 }
 
-// checkRows refuses what it can before the batch begins, so that the standby stays promotable. It
-// returns the change of the users, if any.
-func (s *standby) checkRows(ctx context.Context, chunk *history.Chunk) (*accessPlan, error) {
+// settingChanges are the changes of a batch besides its keys. Either may be nil.
+type settingChanges struct {
+	access *accessPlan
+	quotas *metapb.QuotaSet
+}
+
+// checkRows refuses what it can before the batch begins, so that the standby stays promotable.
+func (s *standby) checkRows(
+	ctx context.Context, chunk *history.Chunk,
+) (changes settingChanges, _ error) {
 	sorted, err := chunk.Iterate(ctx)
 	if err != nil {
-		return nil, err
+		return changes, err
 	}
 	var list *metapb.AccessList
 	largest := 0
@@ -120,6 +130,9 @@ func (s *standby) checkRows(ctx context.Context, chunk *history.Chunk) (*accessP
 		case string(row.Key) == meta.AccessKey:
 			list = &metapb.AccessList{}
 			return proto.Unmarshal(row.Value, list)
+		case string(row.Key) == meta.QuotasKey:
+			changes.quotas = &metapb.QuotaSet{}
+			return proto.Unmarshal(row.Value, changes.quotas)
 		case string(row.Key) == meta.RulesKey:
 			s.warnOfRules()
 		case !agent.Stored(row.Key):
@@ -136,11 +149,15 @@ func (s *standby) checkRows(ctx context.Context, chunk *history.Chunk) (*accessP
 	if err == nil && hasUser(list, s.serviceUser()) { // see chooseServiceUser
 		err = s.update(ctx, func(r *metapb.StandbyRecord) { r.ServiceUser = "" })
 	}
+	if err == nil {
+		err = s.replaceQuotas(ctx, changes.quotas, true)
+	}
 	if err != nil || list == nil {
-		return nil, err
+		return changes, err
 	}
 	r, err := s.compareAccess(ctx, list)
-	return r.access, err
+	changes.access = r.access
+	return changes, err
 }
 
 // compareAccess plans to make the cluster's users those of the primary.

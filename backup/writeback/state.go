@@ -131,7 +131,7 @@ func (s *State) Close() error { return s.backup.Close() }
 func (s *State) Contents(ctx context.Context) (c recovery.Contents, err error) {
 	add := func(row rows.Row) error {
 		switch key := string(row.Key); {
-		case key == meta.RulesKey || key == meta.AccessKey:
+		case meta.IsBackedUp(row.Key):
 			c.Records = append(c.Records, &adminpb.CopyRow{
 				Key: []byte(key), Value: bytes.Clone(row.Value), Version: uint64(row.Timestamp),
 			})

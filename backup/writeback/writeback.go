@@ -55,6 +55,7 @@ func needsBackup(plan *adminpb.RecoveryPlan, key []byte) *adminpb.LostSpan {
 func (s *State) Write(
 	ctx context.Context, c ops.Conn, progress func(bulk.Counts),
 ) (*Result, error) {
+	defer ops.ExceedQuotas(c.Client)()
 	w := &writeBack{State: s, conn: c, progress: progress}
 	all := s.rows(ctx, s.keyspaces)
 	err := keyspaces.Each(all, func(name string, source rows.Iterator) error {

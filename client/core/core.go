@@ -77,6 +77,8 @@ type Core struct {
 	effects Effects
 	epoch   uint64 // see SetEpoch
 
+	exceedsQuotas bool
+
 	now        time.Duration // time of the current step
 	cache      rangeCache
 	gates      gateList
@@ -277,6 +279,10 @@ func (c *Core) deliver() {
 	c.finished = c.finished[:0]
 	c.delivering = false
 }
+
+// ExceedQuotas makes the core resend the writes that a quota refuses with kv.Request.ExceedsQuota.
+// An older node would reject that field, but refuses nothing for a quota.
+func (c *Core) ExceedQuotas(on bool) { c.exceedsQuotas = on }
 
 // SetEpoch makes later requests those of the holder of the cluster's mode; see kv.Request.Epoch.
 func (c *Core) SetEpoch(epoch uint64) { c.epoch = epoch }

@@ -89,6 +89,11 @@ func (c *Core) rangeAnswered(
 			c.leaderBusy(now, l, from, r, current)
 			return
 		}
+		if r.RefusedByQuota() && c.exceedsQuotas {
+			l.req.ExceedsQuota = true
+			c.leaderBusy(now, l, from, &kv.Response{}, current)
+			return
+		}
 		if c.retryWithFreshFloor(now, l, r) {
 			return
 		}

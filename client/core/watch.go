@@ -47,6 +47,8 @@ type Watch struct {
 	// Idle, if set for a backup watch, reports whether its owner can wait for the next advance. It
 	// must not block or call the core.
 	Idle func() bool
+	// User is whom a node holds the watch for; see kv.Request.SetUser.
+	User string
 	// Window, if not 0, replaces watchWindow.
 	Window int
 	// Reserve, if set, is called with the bytes that the watch holds, including the batch that was
@@ -286,10 +288,12 @@ func (c *Core) subscribe(now time.Duration, p *segment, n ids.NodeID) {
 	if p.watch.Backup {
 		flags, p.feed.backup = flags|kv.FlagBackup, p.watch
 	}
-	c.sendWatch(now, p.feed, &kv.Request{
+	request := &kv.Request{
 		ID: p.id, Verb: kv.VerbWatch, Key: p.start, End: p.end, Timestamp: p.at,
 		Limit: kv.CreditLimit(room), Flags: flags, Value: p.watch.PreviousPrefix,
-	})
+	}
+	request.SetUser(p.watch.User)
+	c.sendWatch(now, p.feed, request)
 }
 
 // share returns each segment's share of the watch's window.

@@ -1,4 +1,4 @@
-// The Activity page: hot keys, slow requests, clients, and locks with sessions.
+// The Activity page: hot keys, slow requests, clients, usage, and locks with sessions.
 
 import { poll, url } from './api.js';
 import { h, render } from './dom.js';
@@ -18,7 +18,7 @@ const rate = (row, share) => h('span.request-rate', fmt.rate(row.requests_per_se
 const caller = (c) => [c.user && [h('bdi', c.user), ' '], c.user ? muted(c.address) : c.address];
 
 function linkFor(f) {
-  const tab = { hot_key: 'hot', busy_client: 'clients', errors: 'clients', slow_requests: 'slow', stuck_lock: 'locks' }[f.kind];
+  const tab = { hot_key: 'hot', busy_client: 'clients', errors: 'clients', slow_requests: 'slow', stuck_lock: 'locks', quota: 'usage' }[f.kind];
   if (tab) return h('a', { href: `/activity/${tab}` }, tab === 'locks' ? 'Show its waiters' : 'Details');
   return f.nodes?.length > 0 && ui.nodeLinks(f.nodes);
 }
@@ -98,7 +98,40 @@ function slow(report, view, reload) {
 
 const shownOf = (shown, total) => (shown < total ? `${shown} of ${fmt.count(total)}` : total > 0 && fmt.count(total));
 
-const clients = (report) => [missing(report), ui.card({
+const users = (rows) => rows?.some((u) => u.user || u.keyspace) && ui.card({ title: 'Users', flush: true }, ui.table({
+  rows: rows.slice(0, 100),
+  key: (u) => u.label,
+  columns: [
+    { title: 'User', grow: true, cell: (u) => h('bdi', u.label) },
+    { title: 'Connections', num: true, optional: true, cell: (u) => fmt.count(u.connections) },
+    { title: 'Requests', num: true, cell: (u) => fmt.rate(u.requests_per_second) },
+    { title: 'In', num: true, optional: true, cell: (u) => `${fmt.bytes(u.bytes_in_per_second)}/s` },
+    { title: 'Out', num: true, optional: true, cell: (u) => `${fmt.bytes(u.bytes_out_per_second)}/s` },
+    { title: 'In flight', num: true, optional: true, cell: (u) => fmt.count(u.in_flight) },
+    { title: 'Watches', num: true, cell: (u) => fmt.count(u.watches) }],
+}));
+
+const stateTone = (a) => ({ full: 'bad', 'nearly full': 'warn' })[a.state];
+
+const usage = (report) => [
+  report.usage.filter((a) => a.history_held_by && a.quota_bytes).map((a) =>
+    ui.notice('info', keyName(a), `: deleting frees no space yet, because ${a.history_held_by}.`)),
+  ui.card({ title: 'Usage', note: 'One replica, with old versions', flush: true }, ui.table({
+    rows: report.usage,
+    key: (a) => a.label,
+    href: (a) => keyURL(a, true),
+    columns: [
+      { title: 'Prefix or keyspace', grow: true, cell: (a) => [a.keyspace ? ui.badge(a.keyspace) : keyName(a), ' ', a.state && ui.badge(a.state, stateTone(a))] },
+      { title: 'Size', num: true, cell: (a) => fmt.bytes(a.size_bytes) },
+      { title: 'Live', num: true, optional: true, cell: (a) => fmt.bytes(a.live_bytes) },
+      { title: 'Quota', num: true, cell: (a) => a.quota_bytes && h('span.request-rate', fmt.bytes(a.quota_bytes), ui.meter(a.size_bytes / a.quota_bytes, stateTone(a))) },
+      { title: 'Reads', num: true, optional: true, cell: (a) => fmt.rate(a.reads_per_second) },
+      { title: 'Writes', num: true, optional: true, cell: (a) => fmt.rate(a.writes_per_second) },
+      { title: 'Cores', num: true, optional: true, cell: (a) => a.cpu_cores.toFixed(2) }],
+    empty: ui.empty('No prefix is measured', 'An administrator adds one with flotilla quota set PREFIX none, or with a size in place of none.'),
+  }))];
+
+const clients = (report) => [missing(report), users(report.users), ui.card({
   title: 'Clients', note: shownOf(report.clients?.length, report.matched), flush: true,
 }, ui.table({
   rows: report.clients,
@@ -160,7 +193,7 @@ const locks = (report) => [findingList(report.findings, false),
   }))];
 
 const sections = new Map([['hot', ['Hot keys', hot]], ['slow', ['Slow requests', slow]],
-  ['clients', ['Clients', clients]], ['locks', ['Locks and sessions', locks]]]);
+  ['clients', ['Clients', clients]], ['usage', ['Usage', usage]], ['locks', ['Locks and sessions', locks]]]);
 
 export default function mount(view) {
   const name = sections.has(view.path[0]) ? view.path[0] : 'hot';
@@ -171,7 +204,7 @@ export default function mount(view) {
   view.root.append(ui.header('Activity'), ui.tabs([...sections].map(([n, [text]]) =>
     ({ title: text, href: `/activity/${n}`, current: n === name }))), findings, stuck, body);
   const reload = view.load(body, () => url(`/api/activity/${name}`, { sort: view.query.get('sort') }),
-    (report) => draw(report, view, reload), { every: name === 'locks' ? 5000 : 2000 });
+    (report) => draw(report, view, reload), { every: ['locks', 'usage'].includes(name) ? 5000 : 2000 });
 
   // These two only point at a cause. The sections report errors, such as missing permissions.
   const stop = new AbortController(); // repeated denials would fill the audit log

@@ -147,6 +147,24 @@ groups:
           summary: "{{ $labels.instance }} has less than 15% of its disk free."
           runbook: "Enlarge the disk, add nodes, or delete data."
           runbook_url: https://github.com/flotilla-kv/flotilla/blob/main/docs/operate/monitoring.md#runbook
+      - alert: FlotillaPrefixNearlyFull
+        expr: max by (job, prefix) (flotilla_prefix_size_bytes / flotilla_prefix_quota_bytes) >= 0.8
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The prefix {{ $labels.prefix }} of {{ $labels.job }} uses 80% of its quota or more."
+          runbook: "Run `flotilla usage`. Delete data, or raise the quota with `flotilla quota set`."
+          runbook_url: https://github.com/flotilla-kv/flotilla/blob/main/docs/operate/monitoring.md#runbook
+      - alert: FlotillaPrefixFull
+        expr: max by (job, prefix) (flotilla_prefix_size_bytes / flotilla_prefix_quota_bytes) >= 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The prefix {{ $labels.prefix }} of {{ $labels.job }} has reached its quota, and refuses new data."
+          runbook: "Run `flotilla usage`. Delete data, or raise the quota with `flotilla quota set`."
+          runbook_url: https://github.com/flotilla-kv/flotilla/blob/main/docs/operate/monitoring.md#runbook
       - alert: FlotillaKeyspaceNearlyFull
         expr: max by (job, keyspace) (flotilla_keyspace_size_bytes / flotilla_keyspace_quota_bytes) > 0.8
         for: 10m

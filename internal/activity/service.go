@@ -165,8 +165,10 @@ func (s *service) Clients(
 		byRate := cmp.Compare(b.RequestsPerSecond, a.RequestsPerSecond)
 		return cmp.Or(byRate, cmp.Compare(a.Id, b.Id))
 	})
+	users := ByUser(list)
 	return &activitypb.ClientsReply{
 		NodeId: uint64(s.cfg.Self), Total: uint32(len(list)),
 		Clients: list[:min(uint32(len(list)), cmp.Or(r.GetLimit(), defaultClients))],
+		Users:   users[:min(len(users), defaultClients)],
 	}, nil
 }

@@ -14,7 +14,7 @@ type Size int64
 
 var _ pflag.Value = (*Size)(nil)
 
-// units returns the suffixes, longest first.
+// units returns the suffixes. Each comes before any that it ends with.
 func units() []struct {
 	suffix string
 	bytes  int64
@@ -23,16 +23,17 @@ func units() []struct {
 		suffix string
 		bytes  int64
 	}{
-		{"GiB", 1 << 30}, {"MiB", 1 << 20}, {"KiB", 1 << 10},
-		{"GB", 1e9}, {"MB", 1e6}, {"KB", 1e3}, {"B", 1},
+		{"GiB", 1 << 30}, {"MiB", 1 << 20}, {"KiB", 1 << 10}, {"TiB", 1 << 40},
+		{"Gi", 1 << 30}, {"Mi", 1 << 20}, {"Ki", 1 << 10}, {"Ti", 1 << 40},
+		{"TB", 1e12}, {"GB", 1e9}, {"MB", 1e6}, {"KB", 1e3}, {"B", 1},
 	}
 }
 
-// Set parses a size.
+// Set parses a size. Its unit may be in either case.
 func (s *Size) Set(text string) error {
-	number, factor := strings.TrimSpace(text), int64(1)
+	number, factor := strings.ToLower(strings.TrimSpace(text)), int64(1)
 	for _, u := range units() {
-		if rest, ok := strings.CutSuffix(number, u.suffix); ok {
+		if rest, ok := strings.CutSuffix(number, strings.ToLower(u.suffix)); ok {
 			number, factor = strings.TrimSpace(rest), u.bytes
 			break
 		}

@@ -12,24 +12,34 @@
 // In each round, every tenant may start a quantum of requests. Further requests wait for a later
 // round, oldest first. A round ends when the process has a core to spare (idle.go), so requests
 // wait only while all cores are busy. A quiet tenant stays within its quantum, and busy tenants
-// start equal numbers of requests. The quantum grows while rounds are shorter than targetRound, and
+// start requests of equal cost. The quantum grows while rounds are shorter than targetRound, and
 // shrinks otherwise. A tenant bypasses all this if no other has sent a request within activeFor.
 //
 // The users of a keyspace share its quantum, and their waiting requests take turns (share.go).
 //
-// A request is scheduled on the node that receives it from the client. If that node forwards it,
-// the leader schedules it again, because the first node may have cores to spare while the leader
-// has none. Requests that nodes send for themselves outside keyspaces never wait.
+// A request is scheduled on the node that receives it from the client. If that node forwards it to
+// a keyspace, or it is a user's scan, the leader schedules it again, because the first node may
+// have cores to spare while the leader has none. Other requests from nodes never wait.
+//
+// # Cost
+//
+// A request counts as one when it starts. What it has moved and visited is known only at its end,
+// and is then charged as a debt, which later quanta repay (cost.go). Rounds pass quickly while a
+// core is idle, so a debt delays its tenant only on a saturated node. A debt alone would let a
+// whole quantum of scans start together, so a round also starts only as many requests as the
+// tenant's recent ones would fit. Rounds that only repay a debt are short, and must not enlarge the
+// quantum. While costly requests make rounds too long, the pages of scans are cut short. The public
+// API keeps the size of its responses, and waits for a turn after each part of a scan instead.
 //
 // # Safety
 //
-// A request that has started holds nothing, and the scheduler never learns that it has finished. A
-// waiting request depends only on rounds, and a round only on polls of the network, which the Go
-// runtime performs about every 10 ms even if no core is idle. No request therefore waits for the
-// completion of another. Nodes that forward to each other cannot deadlock, and a request that is
-// blocked on a lock, a watch, a slow disk or a missing leader delays nobody here. A request with n
-// of its tenant's requests ahead of it starts within 1 + u(n+1)/minQuantum rounds, if u users of
-// its keyspace wait.
+// A request that has started holds nothing, and the scheduler does not depend on its end. A waiting
+// request depends only on rounds, and a round only on polls of the network, which the Go runtime
+// performs about every 10 ms even if no core is idle. No request therefore waits for the completion
+// of another. Nodes that forward to each other cannot deadlock, and a request that is blocked on a
+// lock, a watch, a slow disk or a missing leader delays nobody here. If a tenant's requests are
+// cheap, one with n others ahead of it starts within 1 + u(n+1)/minQuantum rounds, if u users of
+// its keyspace wait. Each costly request adds at most 1 + maxDebt/minQuantum rounds.
 //
 // # Rejected alternatives
 //
@@ -37,6 +47,7 @@
 //     then caps the throughput on slow disks and long links while cores are idle. It does not
 //     affect local reads, which finish without blocking.
 //   - A smaller quantum: each round costs a log entry and a sync, so throughput falls further.
+//   - Charging the time that a request took. On a saturated node, that is mostly the others' time.
 //   - Fair queues in the Raft workers: that is not where the time goes.
 //   - Delaying a round while a quiet tenant's request is in flight. At best it about halves the
 //     tail, and it makes rounds depend on disks and on other nodes.

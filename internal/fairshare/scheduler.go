@@ -36,13 +36,16 @@ type Scheduler struct {
 	now  func() time.Duration
 	wake signal.Signal // asks Run to end the round
 
-	mu          sync.Mutex
-	last        Tenant        // sender of the latest request
-	lastUntil   time.Duration // until when last is active
-	sharedUntil time.Duration // until when another tenant is active
-	quantum     int
-	shares      map[Tenant]*share // those in use in this round, by Tenant.owner
-	waiting     int               // waiters in all shares
+	mu             sync.Mutex
+	last           Tenant        // sender of the latest request
+	lastUntil      time.Duration // until when last is active
+	sharedUntil    time.Duration // until when another tenant is active
+	congestedUntil time.Duration // see PageBytes
+	quantum        int
+	charged        bool              // a costly request has ended in this round
+	repaying       bool              // a debt holds requests back, so a short round proves nothing
+	shares         map[Tenant]*share // those in use in this round, by Tenant.owner
+	waiting        int               // waiters in all shares
 }
 
 // New returns a scheduler that reads a monotonic clock. The caller must call Run.
@@ -74,6 +77,16 @@ func (s *Scheduler) take(t Tenant, n int, now time.Duration) int {
 	if now >= s.sharedUntil {
 		return n
 	}
+	sh := s.shareOf(t)
+	if len(sh.queues) > 0 {
+		return 0
+	}
+	n = min(n, sh.available(s.quantumOf(t)))
+	sh.start(n)
+	return n
+}
+
+func (s *Scheduler) shareOf(t Tenant) *share {
 	sh := s.shares[t.owner()]
 	if sh == nil {
 		sh = &share{}
@@ -81,16 +94,16 @@ func (s *Scheduler) take(t Tenant, n int, now time.Duration) int {
 			s.wake.Give()
 		}
 	}
-	n = min(n, s.quantumOf(t)-sh.used)
-	sh.used += n
-	return n
+	return sh
 }
 
-func (s *Scheduler) quantumOf(t Tenant) int {
+func (s *Scheduler) quantumOf(t Tenant) int { return s.quantum * factorOf(t) }
+
+func factorOf(t Tenant) int {
 	if t.KeepAlive {
-		return keepAliveFactor * s.quantum
+		return keepAliveFactor
 	}
-	return s.quantum
+	return 1
 }
 
 // Wait blocks until at least one of a tenant's n > 0 requests may start, and returns how many. It
@@ -198,19 +211,26 @@ func (s *Scheduler) nextRound(began time.Duration) {
 	now := s.now()
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	ended := s.quantum
 	if now-began > targetRound {
+		if s.charged {
+			s.congestedUntil = now + congestedFor
+		}
 		s.quantum = max(s.quantum-s.quantum/4, minQuantum)
-	} else {
+	} else if !s.repaying {
 		s.quantum = min(s.quantum+s.quantum/16, maxQuantum)
 	}
+	s.charged, s.repaying = false, false
 	for t, sh := range s.shares {
+		sh.used, sh.started = max(sh.used-ended*factorOf(t), 0), 0
 		switch {
 		case now >= s.sharedUntil: // the tenant is alone
 			s.waiting -= sh.grant(math.MaxInt)
 			delete(s.shares, t)
 		case len(sh.queues) > 0:
-			s.waiting -= sh.grant(s.quantumOf(t))
-		default:
+			s.repaying = s.repaying || sh.used > 0
+			s.waiting -= sh.grant(sh.available(s.quantumOf(t)))
+		case sh.used == 0:
 			delete(s.shares, t)
 		}
 	}

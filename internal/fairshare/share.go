@@ -34,9 +34,11 @@ func (t Tenant) mayBe(other Tenant) bool {
 
 // share is an owner's state in the current round. If it has waiters, its quantum is used up.
 type share struct {
-	used   int
-	queues []*queue // not empty, in round-robin order
-	byUser map[string]*queue
+	used    int // of the quantum; what exceeds it is repaid from later ones
+	started int
+	recent  recentCost
+	queues  []*queue // not empty, in round-robin order
+	byUser  map[string]*queue
 }
 
 // queue holds the waiters of one user, oldest first.
@@ -49,6 +51,16 @@ type queue struct {
 type waiter struct {
 	want, granted int
 	ready         chan struct{} // closed when granted is final
+}
+
+// available returns how many more requests may start in this round.
+func (sh *share) available(quantum int) int {
+	return max(min(quantum-sh.used, sh.recent.affords(quantum)-sh.started), 0)
+}
+
+func (sh *share) start(n int) {
+	sh.used, sh.started = sh.used+n, sh.started+n
+	sh.recent.add(n, 0)
 }
 
 func (sh *share) push(user string, w *waiter) {
@@ -80,7 +92,7 @@ func (sh *share) dropEmpty() {
 	})
 }
 
-// grant begins a round in which limit requests may start. It takes one waiting request from each
+// grant lets up to limit requests start. It takes one waiting request from each
 // user in turn, and returns the number of waiters that it has woken.
 func (sh *share) grant(limit int) (woken int) {
 	wakeFirst := func(q *queue) {
@@ -89,7 +101,8 @@ func (sh *share) grant(limit int) (woken int) {
 		woken++
 	}
 	next := 0
-	for sh.used = 0; sh.used < limit && len(sh.queues) > 0; sh.used++ {
+	for ; limit > 0 && len(sh.queues) > 0; limit-- {
+		sh.start(1)
 		q := sh.queues[next]
 		w := q.waiters[0]
 		if w.granted++; w.granted == w.want {

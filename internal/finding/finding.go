@@ -50,6 +50,7 @@ const (
 	StuckLock       Kind = "stuck_lock"
 	Saturated       Kind = "cpu" // a node uses all its cores itself
 	BackupFailing   Kind = "backup_failing"
+	Quota           Kind = "quota"
 	NoBackup        Kind = "no_backup"
 	Drill           Kind = "drill"
 	Mode            Kind = "mode"
@@ -118,6 +119,7 @@ var definitions = []definition{
 	{StuckLock, Warning, ""},
 	{Saturated, Warning, `add cores or nodes; "flotilla hot --ranges" shows which ranges cause the load`},
 	{BackupFailing, Warning, "fix the error, and the backup's agent will continue"},
+	{Quota, Warning, `delete data, or raise the quota with "flotilla quota set"; "flotilla usage" shows what holds old versions`},
 	{NoBackup, Warning, "run flotilla backup init and flotilla backup run for this cluster"},
 	{Drill, Warning, "end the drill with flotilla standby run --replace, which undoes its writes"},
 	{Mode, Warning, "flotilla mode shows who set it, and how to reopen the cluster"},

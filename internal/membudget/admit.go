@@ -18,6 +18,7 @@ const (
 	// These divide the limit.
 	guaranteedShare = 16 // what a queue may hold although the budget is full
 	connShare       = 8  // what a connection may hold in a queue although the budget is nearly full
+	reserveShare    = 8  // what users who hold little may get beyond the budget
 	pagingShare     = 6  // partial responses, above which no further one is begun
 	copiesShare     = 4  // the most for a stage whose requests are being copied
 )
@@ -140,6 +141,18 @@ func (b *Budget) admit(d demand) {
 	c.update(func() { c.class, c.held = r.class, c.held+d.bytes })
 }
 
+// borrow grants a demand from the reserve, by the rule of package userlimit, and reports whether it
+// did.
+func (b *Budget) borrow(d demand) bool {
+	c := d.claim
+	if c.user == "" || b.users.Of(c.user)+d.bytes > b.limit/reserveShare-b.borrowed {
+		return false
+	}
+	b.admit(d)
+	c.update(func() { c.borrowed += d.bytes })
+	return true
+}
+
 // take grants a demand, unless it must wait.
 func (b *Budget) take(d demand) error {
 	switch c := d.claim; {
@@ -151,9 +164,12 @@ func (b *Budget) take(d demand) error {
 	case c.held+d.bytes > b.Largest():
 		return ErrTooLarge
 	case !b.withinShare(d) || !b.fits(d) || b.next(b.queue(d.rank())) != nil:
-		return ErrOverloaded
+		if !b.borrow(d) {
+			return ErrOverloaded
+		}
+	default:
+		b.admit(d)
 	}
-	b.admit(d)
 	b.grant() // the claim may have left another queue
 	return nil
 }

@@ -5,6 +5,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/userlimit"
 )
 
 // Small is the size up to which a claim is granted at once. The limits on calls bound their sum.
@@ -57,7 +59,9 @@ type Budget struct {
 
 	mu       sync.Mutex
 	held     [stages]int
-	paging   int // what the claims hold that are collecting pages
+	paging   int               // what the claims hold that are collecting pages
+	users    userlimit.Counter // what each user's large claims hold
+	borrowed int               // the sum of Claim.borrowed
 	queues   [stages][classes]queue
 	holders  map[*Conn]struct{} // connections that have a watched claim
 	sweeping bool               // a sweep is scheduled

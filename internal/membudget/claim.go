@@ -27,13 +27,36 @@ type Claim struct {
 	waitsIn  rank // the queue of the last of them
 	paging   bool // see SetPaging
 	released bool
+	user     string // empty if unknown
+	// borrowed is the part of held that came from the reserve; see Budget.borrow.
+	borrowed int
 }
 
 // Claim returns an empty claim. The caller must release it.
-func (c *Conn) Claim(s Stage) *Claim { return &Claim{conn: c, stage: s} }
+func (c *Conn) Claim(s Stage) *Claim { return &Claim{conn: c, stage: s, user: c.User()} }
 
 // BatchClaim is like Claim, for any number of small messages. Large ones cannot crowd those out.
-func (c *Conn) BatchClaim(s Stage) *Claim { return &Claim{conn: c, stage: s, batch: true} }
+func (c *Conn) BatchClaim(s Stage) *Claim {
+	return &Claim{conn: c, stage: s, batch: true, user: c.User()}
+}
+
+// SetUser charges the claim to a user other than its connection's.
+func (c *Claim) SetUser(name string) {
+	b := c.conn.budget
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if c.user != name {
+		c.update(func() { c.user = name })
+	}
+}
+
+// sibling returns an empty claim of the same connection and user.
+func (c *Claim) sibling(s Stage) *Claim {
+	b := c.conn.budget
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return &Claim{conn: c.conn, stage: s, user: c.user}
+}
 
 // Conn returns the connection that the claim is charged to.
 func (c *Claim) Conn() *Conn { return c.conn }
@@ -59,6 +82,7 @@ func (c *Claim) running() (rank, int) {
 func (c *Claim) update(change func()) {
 	c.count(-1)
 	change()
+	c.borrowed = min(c.borrowed, c.held)
 	c.count(1)
 	c.conn.budget.scheduleSweep()
 }
@@ -70,6 +94,10 @@ func (c *Claim) count(sign int) {
 	}
 	b.stats.Waiting += sign * c.waits
 	b.held[c.stage] += sign * c.held
+	b.borrowed += sign * c.borrowed
+	if c.user != "" && c.held > Small {
+		b.users.Add(c.user, sign*c.held)
+	}
 	if c.paging {
 		b.paging += sign * c.held
 	}

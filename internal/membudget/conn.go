@@ -17,6 +17,7 @@ type Conn struct {
 	budget *Budget
 	socket net.Conn     // nil if the connection is not from Listen
 	moved  atomic.Int64 // bytes that the socket has read and written
+	user   atomic.Pointer[string]
 
 	// Guarded by Budget.mu.
 	running  [stages][classes]int
@@ -111,6 +112,21 @@ func (b *Budget) ConnOf(ctx context.Context) *Conn {
 
 // Budget returns the budget that the account belongs to.
 func (c *Conn) Budget() *Budget { return c.budget }
+
+// SetUser names the user of the connection's later claims.
+func (c *Conn) SetUser(name string) {
+	if c.User() != name {
+		c.user.Store(new(name))
+	}
+}
+
+// User returns the name from SetUser, or "".
+func (c *Conn) User() string {
+	if name := c.user.Load(); name != nil {
+		return *name
+	}
+	return ""
+}
 
 // SetShared lifts the limit per connection, for a node that forwards the calls of many clients.
 func (c *Conn) SetShared() {

@@ -17,7 +17,8 @@
 // Claims wait in one queue per Stage and size class. A queue whose claims hold little, not counting
 // those that wait in it, may always grant one more, even if the budget is full. So a huge
 // response does not block ordinary calls, and many ordinary calls do not starve a huge one. Small
-// messages never wait.
+// messages never wait. Neither does a user who holds little: a further eighth is a reserve for
+// those, so that one user with many connections does not make all others queue.
 //
 // # Progress
 //

@@ -23,7 +23,7 @@ func (c *Claim) takeTurn(ctx context.Context, s Stage, timeout time.Duration) er
 	if n <= Small {
 		return nil
 	}
-	turn := c.conn.Claim(s)
+	turn := c.sibling(s)
 	c.turn.Swap(turn).Release()
 	err := turn.request(ctx, demand{claim: turn, bytes: n}, timeout)
 	if err == nil {

@@ -15,7 +15,7 @@ func (c *Claim) Hold(m *framecodec.Raw) *framecodec.Raw {
 	if len(m.Data) <= Small {
 		return m
 	}
-	b, claim := c.conn.budget, c.conn.Claim(c.stage)
+	b, claim := c.conn.budget, c.sibling(c.stage)
 	b.mu.Lock()
 	claim.add(cap(m.Data))
 	if c.held > Small || c.batch {

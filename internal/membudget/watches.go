@@ -5,6 +5,8 @@ import (
 	"math"
 	"runtime/debug"
 	"sync"
+
+	"github.com/flotilla-kv/flotilla/internal/userlimit"
 )
 
 // An idle watch holds goroutines, a stream and often a connection, for as long as its client likes.
@@ -17,6 +19,8 @@ const (
 	connBytes = 28 << 10
 	// essentialShare divides the limit, to give the extra room for WatchCost.Essential.
 	essentialShare = 8
+	// watchReserveShare divides it too, to give the room beyond that for users who hold little.
+	watchReserveShare = 16
 )
 
 // ErrTooManyWatches means that a further watch would exhaust the node.
@@ -29,6 +33,7 @@ type WatchCost struct {
 	ReadBuffer int
 	// Essential admits it somewhat beyond the limit, so that leaked watches end no lease or lock.
 	Essential bool
+	User      string // see package userlimit
 }
 
 // WatchStats describes the memory for watches.
@@ -39,12 +44,15 @@ type WatchStats struct {
 
 type watchCount struct {
 	mu       sync.Mutex
-	reserved int
+	reserved userlimit.Counter
 	refused  uint64
 	conns    map[*Conn]watchConn
 }
 
-type watchConn struct{ watches, bytes int }
+type watchConn struct {
+	watches, bytes int
+	user           string // who is charged for bytes
+}
 
 // watchLimit returns half of the node's memory, of which the runtime's limit is seven eighths. The
 // budget for messages is one eighth, but only up to a size, so it is the second choice.
@@ -61,18 +69,20 @@ func (b *Budget) watchLimit() int { return watchLimit(debug.SetMemoryLimit(-1), 
 func (b *Budget) WatchStats() WatchStats {
 	b.watches.mu.Lock()
 	defer b.watches.mu.Unlock()
-	return WatchStats{b.watchLimit(), b.watches.reserved, b.watches.refused}
+	return WatchStats{b.watchLimit(), b.watches.reserved.Total(), b.watches.refused}
 }
 
 // Watch is the memory of an idle watch. It is not safe for concurrent use.
 type Watch struct {
 	conn         *Conn
+	user         string
 	bytes, extra int
 }
 
 // AdmitWatch counts a watch, which the caller must release once, or returns ErrTooManyWatches.
 func (c *Conn) AdmitWatch(cost WatchCost) (*Watch, error) {
 	all, limit := &c.budget.watches, c.budget.watchLimit()
+	ceiling := limit + limit/essentialShare + limit/watchReserveShare
 	if cost.Essential {
 		limit += limit / essentialShare
 	}
@@ -80,10 +90,10 @@ func (c *Conn) AdmitWatch(cost WatchCost) (*Watch, error) {
 	defer all.mu.Unlock()
 	conn, n := all.conns[c], cost.Bytes
 	if conn.watches++; conn.watches == 1 {
-		conn.bytes = connBytes + cost.ReadBuffer
+		conn.bytes, conn.user = connBytes+cost.ReadBuffer, cost.User
 		n += conn.bytes
 	}
-	if all.reserved+n > limit {
+	if !all.reserved.AcquireN(cost.User, n, limit, ceiling) {
 		all.refused++
 		return nil, ErrTooManyWatches
 	}
@@ -91,8 +101,7 @@ func (c *Conn) AdmitWatch(cost WatchCost) (*Watch, error) {
 		all.conns = map[*Conn]watchConn{}
 	}
 	all.conns[c] = conn
-	all.reserved += n
-	return &Watch{conn: c, bytes: cost.Bytes}, nil
+	return &Watch{conn: c, user: cost.User, bytes: cost.Bytes}, nil
 }
 
 // SetExtra records that the watch takes n bytes more than it was admitted with. That is never
@@ -104,7 +113,7 @@ func (w *Watch) SetExtra(n int) {
 	all := &w.conn.budget.watches
 	all.mu.Lock()
 	defer all.mu.Unlock()
-	all.reserved += n - w.extra
+	all.reserved.Add(w.user, n-w.extra)
 	w.extra = n
 }
 
@@ -116,12 +125,12 @@ func (w *Watch) Release() {
 	all := &w.conn.budget.watches
 	all.mu.Lock()
 	defer all.mu.Unlock()
-	all.reserved -= w.bytes + w.extra
+	all.reserved.Add(w.user, -w.bytes-w.extra)
 	conn := all.conns[w.conn]
 	if conn.watches--; conn.watches > 0 {
 		all.conns[w.conn] = conn
 		return
 	}
-	all.reserved -= conn.bytes
+	all.reserved.Add(conn.user, -conn.bytes)
 	delete(all.conns, w.conn)
 }

@@ -37,6 +37,7 @@ type Trace struct {
 	current atomic.Int64
 	micros  [stages]atomic.Uint32 // of ended stages, except Queue
 	deleted atomic.Uint32
+	visited atomic.Uint32
 	// Range is the range that the request was routed to. It belongs to the submitting goroutine.
 	Range ids.RangeID
 }
@@ -64,6 +65,21 @@ func (t *Trace) AddDeletedKeys(n int) {
 
 // DeletedKeys returns the sum of AddDeletedKeys.
 func (t *Trace) DeletedKeys() int { return int(t.deleted.Load()) }
+
+// AddVisitedKeys counts keys that the request has scanned on this node. A nil Trace ignores them.
+func (t *Trace) AddVisitedKeys(n int) {
+	if t != nil && n > 0 {
+		t.visited.Add(uint32(n))
+	}
+}
+
+// TakeVisitedKeys returns the sum of AddVisitedKeys since its last call. It accepts nil.
+func (t *Trace) TakeVisitedKeys() int {
+	if t == nil || t.visited.Load() == 0 {
+		return 0
+	}
+	return int(t.visited.Swap(0))
+}
 
 func (t *Trace) load() (s Stage, since time.Duration, ok bool) {
 	word := t.current.Load()

@@ -79,9 +79,11 @@ const (
 	SingleUseIDs Cluster = 11
 	// Modes adds the cluster's mode to log entries and the applied state (ranges/mode.go).
 	Modes = SingleUseIDs
+	// Quotas adds the quotas of key prefixes, which an older node would not enforce.
+	Quotas Cluster = 12
 	// Newest is the highest version that this binary supports. Raise it only for a new format,
 	// because doing so locks out older binaries.
-	Newest = SingleUseIDs
+	Newest = Quotas
 )
 
 // OldestRelease returns the oldest release that opens a data directory at version c, or "" if c is
@@ -97,6 +99,8 @@ func (c Cluster) OldestRelease() string {
 		return "v0.4.0"
 	case c <= SingleUseIDs:
 		return "v0.5.0"
+	case c <= Quotas:
+		return "v0.6.0"
 	}
 	return ""
 }

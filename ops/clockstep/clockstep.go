@@ -72,6 +72,7 @@ func (s *step) run(ctx context.Context, last adminpb.SyncPhase) (keys int, err e
 	if err := record.New(s.c).CheckWritable(ctx); err != nil {
 		return 0, err
 	}
+	defer ops.ExceedQuotas(s.c)()
 	s.id, s.owner = rand.Uint64(), record.NewOwner()
 	if keys, err = s.prepare(ctx); err != nil {
 		s.stop(context.WithoutCancel(ctx))

@@ -159,6 +159,7 @@ func newReport(r *adminpb.StatusReply, found availability) *Report {
 	s.addBackups(r)
 	s.addHeldHistory(r)
 	s.addMode(r)
+	s.addQuotas(r)
 	s.addAvailability(found)
 	s.classify(r.GetReady())
 	s.diagnose()

@@ -19,6 +19,7 @@ import (
 type Keyspace struct {
 	Name  string
 	Range ids.RangeID
+	Info  *adminpb.RangeInfo // as last reported
 }
 
 // List returns the keyspaces of a cluster in key order, including deleted ones. It queries the
@@ -31,7 +32,7 @@ func List(ctx context.Context, c *client.Client) (all []Keyspace, err error) {
 	for _, r := range ranges {
 		if d := r.GetDescriptor_(); kv.IsKeyspaceHead(d.GetStart()) {
 			name := string(d.GetStart()[1 : len(d.GetStart())-1])
-			all = append(all, Keyspace{name, ids.RangeID(d.GetRangeId())})
+			all = append(all, Keyspace{name, ids.RangeID(d.GetRangeId()), r})
 		}
 	}
 	return all, err

@@ -23,6 +23,7 @@ type ClientsOptions struct {
 type Clients struct {
 	Coverage
 	Clients []Client `json:"clients"` // busiest first
+	Users   []User   `json:"users"`   // likewise
 	// Matched counts the clients before the limit, and Requests adds up their rates.
 	Matched  int     `json:"matched"`
 	Requests float64 `json:"requests_per_second"`
@@ -93,7 +94,7 @@ func (o *Observer) clients(
 }
 
 func mergeClients(replies []*activitypb.ClientsReply, opts ClientsOptions) *Clients {
-	all := &Clients{}
+	all := &Clients{Users: mergeUsers(replies, opts.User)}
 	// A client chooses its own ID, so the user is part of the key: nobody can add their traffic to
 	// another user's row.
 	index := map[[2]string]int{}

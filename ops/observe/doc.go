@@ -14,6 +14,7 @@
 //   - node.go: the resources of one node
 //   - findings.go, findings_links.go, findings_locks.go: the diagnoses that Top reports
 //   - locks.go, locks_queues.go: locks and elections, which are read from keys and need a quorum
-//   - hot.go, slow.go, clients.go, events.go, heat.go: one report each
+//   - usage.go: the size and load of prefixes and keyspaces, which the placement driver adds up
+//   - hot.go, slow.go, clients.go, users.go, events.go, heat.go: one report each
 //   - text.go: keys and numbers as text
 package observe

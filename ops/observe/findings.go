@@ -63,7 +63,7 @@ func diagnose(t *Top, e evidence) []Finding {
 	})
 	all := slices.Concat(findDown(t), findCutLinks(t.Nodes, finding.LateNodes(alarms)), disks,
 		alarms, findSlowLinks(t.Nodes, alarms), findErrors(t), e.locks.found,
-		findFlood(e.clients), findHotKeys(t, e.hot), findBusyCPUs(t.Nodes), findSlowStage(e.slow))
+		findBusy(e.clients), findHotKeys(t, e.hot), findBusyCPUs(t.Nodes), findSlowStage(e.slow))
 	for i := range all {
 		all[i].Text, all[i].Advice = Escape(all[i].Text), Escape(all[i].Advice)
 	}
@@ -189,6 +189,17 @@ func findHotKeys(t *Top, hot *Hot) (found []Finding) {
 		found = append(found, f)
 	}
 	return found
+}
+
+// findBusy prefers to name one client, because that is easier to find than all of a user's.
+func findBusy(c *Clients) []Finding {
+	flood, users := findFlood(c), findBusyUsers(c)
+	if len(flood) > 0 && c.Clients[0].User != "" {
+		users = slices.DeleteFunc(users, func(f Finding) bool {
+			return strings.HasPrefix(f.Text, "user "+c.Clients[0].User+" ")
+		})
+	}
+	return append(flood, users...)
 }
 
 func findFlood(c *Clients) []Finding {

@@ -38,6 +38,7 @@ type KeyValue struct {
 //	0x10 "d" node ID    metapb.NodeStanding (membership state); active if absent
 //	0x10 "p/settings"   metapb.PlacementSettings; not paused if absent
 //	0x10 "p/rules"      metapb.RuleSet; the configured default rule if absent
+//	0x10 "p/quotas"     metapb.QuotaSet; no quotas if absent
 //	0x10 "a/list"       metapb.AccessList; users are unrestricted if absent
 //	0x10 "p/repaired/"  node ID: the store ID of a node that was decommissioned for self-repair
 //	0x10 "b/list"       metapb.BackupRecords; no backups or unfinished restores if absent
@@ -55,9 +56,15 @@ const (
 	OriginKey     = "\x10c/origin"
 	SettingsKey   = "\x10p/settings"
 	RulesKey      = "\x10p/rules"
+	QuotasKey     = "\x10p/quotas"
 	AccessKey     = "\x10a/list"
 	BackupsKey    = "\x10b/list"
 )
+
+// IsBackedUp reports whether backups hold a record of range 1.
+func IsBackedUp(key []byte) bool {
+	return string(key) == RulesKey || string(key) == QuotasKey || string(key) == AccessKey
+}
 
 // ranges.Bootstrap creates the first node, the system range and the first user range without
 // involving placement. Allocation starts after their IDs.

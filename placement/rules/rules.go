@@ -223,19 +223,17 @@ func layOut(sorted []*Rule) []segment {
 		}
 	}
 	for _, r := range sorted[1:] {
-		start := kv.UserKey(nil, r.Prefix)
+		start, end := Span(r.Prefix)
 		closeUpTo(start)
 		begin(start, r)
-		around = append(around, open{end: prefixEnd(start), rule: r})
+		around = append(around, open{end: end, rule: r})
 	}
 	closeUpTo(nil)
 	return slices.CompactFunc(segments, func(a, b segment) bool { return a.rule == b.rule })
 }
 
-// prefixEnd returns the first key after all keys with the given prefix. The prefix must be a user
-// key in internal form, which never starts with 0xff.
-func prefixEnd(key []byte) []byte {
-	end := bytes.Clone(bytes.TrimRight(key, "\xff"))
-	end[len(end)-1]++
-	return end
+// Span returns the internal keys under a user key prefix.
+func Span(prefix []byte) (start, end []byte) {
+	start = kv.UserKey(nil, prefix)
+	return start, kv.PrefixEnd(start)
 }

@@ -1150,8 +1150,9 @@ type ClientsReply struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	NodeId uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// Busiest first. A user who is not an administrator gets only their own connections.
-	Clients       []*Client `protobuf:"bytes,2,rep,name=clients,proto3" json:"clients,omitempty"`
-	Total         uint32    `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"` // before the limit
+	Clients       []*Client      `protobuf:"bytes,2,rep,name=clients,proto3" json:"clients,omitempty"`
+	Total         uint32         `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"` // before the limit
+	Users         []*UserTraffic `protobuf:"bytes,4,rep,name=users,proto3" json:"users,omitempty"`  // of all connections, also beyond the limit; busiest first
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1207,6 +1208,114 @@ func (x *ClientsReply) GetTotal() uint32 {
 	return 0
 }
 
+func (x *ClientsReply) GetUsers() []*UserTraffic {
+	if x != nil {
+		return x.Users
+	}
+	return nil
+}
+
+// UserTraffic adds up the connections of a user.
+type UserTraffic struct {
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	User              string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
+	Keyspace          string                 `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"` // only without a user
+	Connections       uint32                 `protobuf:"varint,3,opt,name=connections,proto3" json:"connections,omitempty"`
+	RequestsPerSecond float64                `protobuf:"fixed64,4,opt,name=requests_per_second,json=requestsPerSecond,proto3" json:"requests_per_second,omitempty"`
+	BytesInPerSecond  float64                `protobuf:"fixed64,5,opt,name=bytes_in_per_second,json=bytesInPerSecond,proto3" json:"bytes_in_per_second,omitempty"`
+	BytesOutPerSecond float64                `protobuf:"fixed64,6,opt,name=bytes_out_per_second,json=bytesOutPerSecond,proto3" json:"bytes_out_per_second,omitempty"`
+	InFlight          uint32                 `protobuf:"varint,7,opt,name=in_flight,json=inFlight,proto3" json:"in_flight,omitempty"`
+	Watches           uint32                 `protobuf:"varint,8,opt,name=watches,proto3" json:"watches,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *UserTraffic) Reset() {
+	*x = UserTraffic{}
+	mi := &file_proto_activitypb_requests_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UserTraffic) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UserTraffic) ProtoMessage() {}
+
+func (x *UserTraffic) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_activitypb_requests_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UserTraffic.ProtoReflect.Descriptor instead.
+func (*UserTraffic) Descriptor() ([]byte, []int) {
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *UserTraffic) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+func (x *UserTraffic) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *UserTraffic) GetConnections() uint32 {
+	if x != nil {
+		return x.Connections
+	}
+	return 0
+}
+
+func (x *UserTraffic) GetRequestsPerSecond() float64 {
+	if x != nil {
+		return x.RequestsPerSecond
+	}
+	return 0
+}
+
+func (x *UserTraffic) GetBytesInPerSecond() float64 {
+	if x != nil {
+		return x.BytesInPerSecond
+	}
+	return 0
+}
+
+func (x *UserTraffic) GetBytesOutPerSecond() float64 {
+	if x != nil {
+		return x.BytesOutPerSecond
+	}
+	return 0
+}
+
+func (x *UserTraffic) GetInFlight() uint32 {
+	if x != nil {
+		return x.InFlight
+	}
+	return 0
+}
+
+func (x *UserTraffic) GetWatches() uint32 {
+	if x != nil {
+		return x.Watches
+	}
+	return 0
+}
+
 // Client is a client's connection to one node. A native client has one to each node that it uses.
 type Client struct {
 	state               protoimpl.MessageState `protogen:"open.v1"`
@@ -1235,7 +1344,7 @@ type Client struct {
 
 func (x *Client) Reset() {
 	*x = Client{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[15]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1247,7 +1356,7 @@ func (x *Client) String() string {
 func (*Client) ProtoMessage() {}
 
 func (x *Client) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[15]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1260,7 +1369,7 @@ func (x *Client) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Client.ProtoReflect.Descriptor instead.
 func (*Client) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{15}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Client) GetId() uint64 {
@@ -1499,11 +1608,21 @@ const file_proto_activitypb_requests_proto_rawDesc = "" +
 	"\x0eforward_micros\x18\x06 \x01(\x04R\rforwardMicros\"?\n" +
 	"\x0eClientsRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
-	"\x05limit\x18\x02 \x01(\rR\x05limit\"r\n" +
+	"\x05limit\x18\x02 \x01(\rR\x05limit\"\xa8\x01\n" +
 	"\fClientsReply\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x123\n" +
 	"\aclients\x18\x02 \x03(\v2\x19.flotilla.activity.ClientR\aclients\x12\x14\n" +
-	"\x05total\x18\x03 \x01(\rR\x05total\"\xe5\x04\n" +
+	"\x05total\x18\x03 \x01(\rR\x05total\x124\n" +
+	"\x05users\x18\x04 \x03(\v2\x1e.flotilla.activity.UserTrafficR\x05users\"\xa6\x02\n" +
+	"\vUserTraffic\x12\x12\n" +
+	"\x04user\x18\x01 \x01(\tR\x04user\x12\x1a\n" +
+	"\bkeyspace\x18\x02 \x01(\tR\bkeyspace\x12 \n" +
+	"\vconnections\x18\x03 \x01(\rR\vconnections\x12.\n" +
+	"\x13requests_per_second\x18\x04 \x01(\x01R\x11requestsPerSecond\x12-\n" +
+	"\x13bytes_in_per_second\x18\x05 \x01(\x01R\x10bytesInPerSecond\x12/\n" +
+	"\x14bytes_out_per_second\x18\x06 \x01(\x01R\x11bytesOutPerSecond\x12\x1b\n" +
+	"\tin_flight\x18\a \x01(\rR\binFlight\x12\x18\n" +
+	"\awatches\x18\b \x01(\rR\awatches\"\xe5\x04\n" +
 	"\x06Client\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n" +
 	"\bprotocol\x18\x02 \x01(\tR\bprotocol\x12\x18\n" +
@@ -1544,7 +1663,7 @@ func file_proto_activitypb_requests_proto_rawDescGZIP() []byte {
 	return file_proto_activitypb_requests_proto_rawDescData
 }
 
-var file_proto_activitypb_requests_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_proto_activitypb_requests_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_proto_activitypb_requests_proto_goTypes = []any{
 	(*RatesRequest)(nil),        // 0: flotilla.activity.RatesRequest
 	(*RatesReply)(nil),          // 1: flotilla.activity.RatesReply
@@ -1561,7 +1680,8 @@ var file_proto_activitypb_requests_proto_goTypes = []any{
 	(*Stages)(nil),              // 12: flotilla.activity.Stages
 	(*ClientsRequest)(nil),      // 13: flotilla.activity.ClientsRequest
 	(*ClientsReply)(nil),        // 14: flotilla.activity.ClientsReply
-	(*Client)(nil),              // 15: flotilla.activity.Client
+	(*UserTraffic)(nil),         // 15: flotilla.activity.UserTraffic
+	(*Client)(nil),              // 16: flotilla.activity.Client
 }
 var file_proto_activitypb_requests_proto_depIdxs = []int32{
 	2,  // 0: flotilla.activity.RatesReply.intervals:type_name -> flotilla.activity.Interval
@@ -1573,20 +1693,21 @@ var file_proto_activitypb_requests_proto_depIdxs = []int32{
 	11, // 6: flotilla.activity.SlowRequestsReply.requests:type_name -> flotilla.activity.SlowRequest
 	5,  // 7: flotilla.activity.SlowRequest.key:type_name -> flotilla.activity.Key
 	12, // 8: flotilla.activity.SlowRequest.stages:type_name -> flotilla.activity.Stages
-	15, // 9: flotilla.activity.ClientsReply.clients:type_name -> flotilla.activity.Client
-	0,  // 10: flotilla.activity.Requests.Rates:input_type -> flotilla.activity.RatesRequest
-	6,  // 11: flotilla.activity.Requests.HotKeys:input_type -> flotilla.activity.HotKeysRequest
-	9,  // 12: flotilla.activity.Requests.SlowRequests:input_type -> flotilla.activity.SlowRequestsRequest
-	13, // 13: flotilla.activity.Requests.Clients:input_type -> flotilla.activity.ClientsRequest
-	1,  // 14: flotilla.activity.Requests.Rates:output_type -> flotilla.activity.RatesReply
-	7,  // 15: flotilla.activity.Requests.HotKeys:output_type -> flotilla.activity.HotKeysReply
-	10, // 16: flotilla.activity.Requests.SlowRequests:output_type -> flotilla.activity.SlowRequestsReply
-	14, // 17: flotilla.activity.Requests.Clients:output_type -> flotilla.activity.ClientsReply
-	14, // [14:18] is the sub-list for method output_type
-	10, // [10:14] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	16, // 9: flotilla.activity.ClientsReply.clients:type_name -> flotilla.activity.Client
+	15, // 10: flotilla.activity.ClientsReply.users:type_name -> flotilla.activity.UserTraffic
+	0,  // 11: flotilla.activity.Requests.Rates:input_type -> flotilla.activity.RatesRequest
+	6,  // 12: flotilla.activity.Requests.HotKeys:input_type -> flotilla.activity.HotKeysRequest
+	9,  // 13: flotilla.activity.Requests.SlowRequests:input_type -> flotilla.activity.SlowRequestsRequest
+	13, // 14: flotilla.activity.Requests.Clients:input_type -> flotilla.activity.ClientsRequest
+	1,  // 15: flotilla.activity.Requests.Rates:output_type -> flotilla.activity.RatesReply
+	7,  // 16: flotilla.activity.Requests.HotKeys:output_type -> flotilla.activity.HotKeysReply
+	10, // 17: flotilla.activity.Requests.SlowRequests:output_type -> flotilla.activity.SlowRequestsReply
+	14, // 18: flotilla.activity.Requests.Clients:output_type -> flotilla.activity.ClientsReply
+	15, // [15:19] is the sub-list for method output_type
+	11, // [11:15] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_proto_activitypb_requests_proto_init() }
@@ -1600,7 +1721,7 @@ func file_proto_activitypb_requests_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_activitypb_requests_proto_rawDesc), len(file_proto_activitypb_requests_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   16,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1281,6 +1281,7 @@ type StatusReply struct {
 	ProblemKinds   []*ProblemKind    `protobuf:"bytes,31,rep,name=problem_kinds,json=problemKinds,proto3" json:"problem_kinds,omitempty"`    // lacks the problems that older nodes have added
 	Movements      []*Movement       `protobuf:"bytes,32,rep,name=movements,proto3" json:"movements,omitempty"`                              // those in progress
 	HeldHistory    []*HeldHistory    `protobuf:"bytes,33,rep,name=held_history,json=heldHistory,proto3" json:"held_history,omitempty"`       // by long scans
+	NearlyFull     []*PrefixUsage    `protobuf:"bytes,34,rep,name=nearly_full,json=nearlyFull,proto3" json:"nearly_full,omitempty"`          // the prefixes that have reached 80% of their quota
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1472,6 +1473,13 @@ func (x *StatusReply) GetMovements() []*Movement {
 func (x *StatusReply) GetHeldHistory() []*HeldHistory {
 	if x != nil {
 		return x.HeldHistory
+	}
+	return nil
+}
+
+func (x *StatusReply) GetNearlyFull() []*PrefixUsage {
+	if x != nil {
+		return x.NearlyFull
 	}
 	return nil
 }
@@ -5629,7 +5637,7 @@ var File_proto_adminpb_admin_proto protoreflect.FileDescriptor
 
 const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\n" +
-	"\x19proto/adminpb/admin.proto\x12\x0eflotilla.admin\x1a\x1bproto/adminpb/backups.proto\x1a\x17proto/metapb/meta.proto\"\x13\n" +
+	"\x19proto/adminpb/admin.proto\x12\x0eflotilla.admin\x1a\x1bproto/adminpb/backups.proto\x1a\x1aproto/adminpb/quotas.proto\x1a\x17proto/metapb/meta.proto\"\x13\n" +
 	"\x11ShowAccessRequest\"X\n" +
 	"\x0fShowAccessReply\x12-\n" +
 	"\x04list\x18\x01 \x01(\v2\x19.flotilla.meta.AccessListR\x04list\x12\x16\n" +
@@ -5739,7 +5747,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\rsheds_leaders\x18\x04 \x01(\bR\fshedsLeaders\x12\x12\n" +
 	"\x04late\x18\x05 \x01(\bR\x04late\x12\x16\n" +
 	"\x06others\x18\x06 \x03(\x04R\x06others\x12\x18\n" +
-	"\acommand\x18\a \x01(\tR\acommand\"\xba\a\n" +
+	"\acommand\x18\a \x01(\tR\acommand\"\xf8\a\n" +
 	"\vStatusReply\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x06R\tclusterId\x12\x1f\n" +
@@ -5770,7 +5778,9 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x0eoldest_release\x18\x1e \x01(\tR\roldestRelease\x12@\n" +
 	"\rproblem_kinds\x18\x1f \x03(\v2\x1b.flotilla.admin.ProblemKindR\fproblemKinds\x126\n" +
 	"\tmovements\x18  \x03(\v2\x18.flotilla.admin.MovementR\tmovements\x12>\n" +
-	"\fheld_history\x18! \x03(\v2\x1b.flotilla.admin.HeldHistoryR\vheldHistory\"l\n" +
+	"\fheld_history\x18! \x03(\v2\x1b.flotilla.admin.HeldHistoryR\vheldHistory\x12<\n" +
+	"\vnearly_full\x18\" \x03(\v2\x1b.flotilla.admin.PrefixUsageR\n" +
+	"nearlyFull\"l\n" +
 	"\vHeldHistory\x12\x1d\n" +
 	"\n" +
 	"age_millis\x18\x01 \x01(\x03R\tageMillis\x12\x1f\n" +
@@ -6252,14 +6262,15 @@ var file_proto_adminpb_admin_proto_goTypes = []any{
 	(*BackupStatus)(nil),             // 83: flotilla.admin.BackupStatus
 	(*RestoreStatus)(nil),            // 84: flotilla.admin.RestoreStatus
 	(*ModeStatus)(nil),               // 85: flotilla.admin.ModeStatus
-	(*metapb.RangeDescriptor)(nil),   // 86: flotilla.meta.RangeDescriptor
-	(*metapb.RangeStats)(nil),        // 87: flotilla.meta.RangeStats
-	(*metapb.Beginning)(nil),         // 88: flotilla.meta.Beginning
-	(*metapb.PlacementSettings)(nil), // 89: flotilla.meta.PlacementSettings
-	(*metapb.RuleSet)(nil),           // 90: flotilla.meta.RuleSet
-	(*metapb.RangeMode)(nil),         // 91: flotilla.meta.RangeMode
-	(*metapb.NodeReport)(nil),        // 92: flotilla.meta.NodeReport
-	(*metapb.NodeReportReply)(nil),   // 93: flotilla.meta.NodeReportReply
+	(*PrefixUsage)(nil),              // 86: flotilla.admin.PrefixUsage
+	(*metapb.RangeDescriptor)(nil),   // 87: flotilla.meta.RangeDescriptor
+	(*metapb.RangeStats)(nil),        // 88: flotilla.meta.RangeStats
+	(*metapb.Beginning)(nil),         // 89: flotilla.meta.Beginning
+	(*metapb.PlacementSettings)(nil), // 90: flotilla.meta.PlacementSettings
+	(*metapb.RuleSet)(nil),           // 91: flotilla.meta.RuleSet
+	(*metapb.RangeMode)(nil),         // 92: flotilla.meta.RangeMode
+	(*metapb.NodeReport)(nil),        // 93: flotilla.meta.NodeReport
+	(*metapb.NodeReportReply)(nil),   // 94: flotilla.meta.NodeReportReply
 }
 var file_proto_adminpb_admin_proto_depIdxs = []int32{
 	76, // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
@@ -6282,113 +6293,114 @@ var file_proto_adminpb_admin_proto_depIdxs = []int32{
 	16, // 17: flotilla.admin.StatusReply.problem_kinds:type_name -> flotilla.admin.ProblemKind
 	15, // 18: flotilla.admin.StatusReply.movements:type_name -> flotilla.admin.Movement
 	14, // 19: flotilla.admin.StatusReply.held_history:type_name -> flotilla.admin.HeldHistory
-	86, // 20: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	87, // 21: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
-	18, // 22: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
-	80, // 23: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	18, // 24: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
-	18, // 25: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
-	23, // 26: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
-	86, // 27: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
-	86, // 28: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
-	80, // 29: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
-	88, // 30: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
-	80, // 31: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	86, // 32: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
-	88, // 33: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
-	81, // 34: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
-	38, // 35: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
-	38, // 36: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
-	11, // 37: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
-	38, // 38: flotilla.admin.NodesReply.nodes:type_name -> flotilla.admin.NodeProgress
-	41, // 39: flotilla.admin.OperateRequest.merge:type_name -> flotilla.admin.MergeWith
-	42, // 40: flotilla.admin.OperateRequest.relocate:type_name -> flotilla.admin.Relocate
-	43, // 41: flotilla.admin.OperateRequest.scatter:type_name -> flotilla.admin.Scatter
-	44, // 42: flotilla.admin.OperateRequest.transfer:type_name -> flotilla.admin.TransferTo
-	47, // 43: flotilla.admin.OperateReply.operators:type_name -> flotilla.admin.Operator
-	46, // 44: flotilla.admin.OperateReply.scatter:type_name -> flotilla.admin.ScatterProgress
-	47, // 45: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
-	46, // 46: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
-	18, // 47: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
-	89, // 48: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
-	90, // 49: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	90, // 50: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
-	90, // 51: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	87, // 52: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
-	86, // 53: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
-	18, // 54: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
-	23, // 55: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
-	82, // 56: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
-	91, // 57: flotilla.admin.RangeCopy.mode:type_name -> flotilla.meta.RangeMode
-	63, // 58: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
-	68, // 59: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
-	67, // 60: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
-	72, // 61: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
-	71, // 62: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
-	91, // 63: flotilla.admin.SettleAbove.mode:type_name -> flotilla.meta.RangeMode
-	8,  // 64: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
-	17, // 65: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
-	20, // 66: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
-	22, // 67: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
-	25, // 68: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
-	27, // 69: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
-	35, // 70: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
-	37, // 71: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
-	40, // 72: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
-	48, // 73: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
-	50, // 74: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
-	52, // 75: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
-	54, // 76: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
-	56, // 77: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
-	64, // 78: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
-	66, // 79: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
-	70, // 80: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
-	29, // 81: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
-	92, // 82: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
-	33, // 83: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
-	31, // 84: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
-	58, // 85: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
-	82, // 86: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
-	61, // 87: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
-	0,  // 88: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
-	2,  // 89: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
-	4,  // 90: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
-	74, // 91: flotilla.admin.Revocations.RevokedKeys:input_type -> flotilla.admin.RevokedKeysRequest
-	6,  // 92: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
-	13, // 93: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
-	19, // 94: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
-	21, // 95: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
-	24, // 96: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
-	26, // 97: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
-	28, // 98: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
-	36, // 99: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
-	39, // 100: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
-	45, // 101: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
-	49, // 102: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
-	51, // 103: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
-	53, // 104: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
-	55, // 105: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
-	57, // 106: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
-	65, // 107: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
-	69, // 108: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
-	73, // 109: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
-	30, // 110: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
-	93, // 111: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
-	34, // 112: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
-	32, // 113: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
-	59, // 114: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
-	60, // 115: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
-	62, // 116: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
-	1,  // 117: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
-	1,  // 118: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
-	5,  // 119: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
-	75, // 120: flotilla.admin.Revocations.RevokedKeys:output_type -> flotilla.admin.RevokedKeysReply
-	7,  // 121: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
-	93, // [93:122] is the sub-list for method output_type
-	64, // [64:93] is the sub-list for method input_type
-	64, // [64:64] is the sub-list for extension type_name
-	64, // [64:64] is the sub-list for extension extendee
-	0,  // [0:64] is the sub-list for field type_name
+	86, // 20: flotilla.admin.StatusReply.nearly_full:type_name -> flotilla.admin.PrefixUsage
+	87, // 21: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	88, // 22: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
+	18, // 23: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
+	80, // 24: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	18, // 25: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
+	18, // 26: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
+	23, // 27: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
+	87, // 28: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
+	87, // 29: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
+	80, // 30: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
+	89, // 31: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
+	80, // 32: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	87, // 33: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
+	89, // 34: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
+	81, // 35: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
+	38, // 36: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
+	38, // 37: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
+	11, // 38: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
+	38, // 39: flotilla.admin.NodesReply.nodes:type_name -> flotilla.admin.NodeProgress
+	41, // 40: flotilla.admin.OperateRequest.merge:type_name -> flotilla.admin.MergeWith
+	42, // 41: flotilla.admin.OperateRequest.relocate:type_name -> flotilla.admin.Relocate
+	43, // 42: flotilla.admin.OperateRequest.scatter:type_name -> flotilla.admin.Scatter
+	44, // 43: flotilla.admin.OperateRequest.transfer:type_name -> flotilla.admin.TransferTo
+	47, // 44: flotilla.admin.OperateReply.operators:type_name -> flotilla.admin.Operator
+	46, // 45: flotilla.admin.OperateReply.scatter:type_name -> flotilla.admin.ScatterProgress
+	47, // 46: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
+	46, // 47: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
+	18, // 48: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
+	90, // 49: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
+	91, // 50: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	91, // 51: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
+	91, // 52: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	88, // 53: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
+	87, // 54: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
+	18, // 55: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
+	23, // 56: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
+	82, // 57: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
+	92, // 58: flotilla.admin.RangeCopy.mode:type_name -> flotilla.meta.RangeMode
+	63, // 59: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
+	68, // 60: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
+	67, // 61: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
+	72, // 62: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
+	71, // 63: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
+	92, // 64: flotilla.admin.SettleAbove.mode:type_name -> flotilla.meta.RangeMode
+	8,  // 65: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
+	17, // 66: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
+	20, // 67: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
+	22, // 68: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
+	25, // 69: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
+	27, // 70: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
+	35, // 71: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
+	37, // 72: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
+	40, // 73: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
+	48, // 74: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
+	50, // 75: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
+	52, // 76: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
+	54, // 77: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
+	56, // 78: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
+	64, // 79: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
+	66, // 80: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
+	70, // 81: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
+	29, // 82: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
+	93, // 83: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
+	33, // 84: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
+	31, // 85: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
+	58, // 86: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
+	82, // 87: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
+	61, // 88: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
+	0,  // 89: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
+	2,  // 90: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
+	4,  // 91: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
+	74, // 92: flotilla.admin.Revocations.RevokedKeys:input_type -> flotilla.admin.RevokedKeysRequest
+	6,  // 93: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
+	13, // 94: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
+	19, // 95: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
+	21, // 96: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
+	24, // 97: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
+	26, // 98: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
+	28, // 99: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
+	36, // 100: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
+	39, // 101: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
+	45, // 102: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
+	49, // 103: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
+	51, // 104: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
+	53, // 105: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
+	55, // 106: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
+	57, // 107: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
+	65, // 108: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
+	69, // 109: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
+	73, // 110: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
+	30, // 111: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
+	94, // 112: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
+	34, // 113: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
+	32, // 114: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
+	59, // 115: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
+	60, // 116: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
+	62, // 117: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
+	1,  // 118: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
+	1,  // 119: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
+	5,  // 120: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
+	75, // 121: flotilla.admin.Revocations.RevokedKeys:output_type -> flotilla.admin.RevokedKeysReply
+	7,  // 122: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
+	94, // [94:123] is the sub-list for method output_type
+	65, // [65:94] is the sub-list for method input_type
+	65, // [65:65] is the sub-list for extension type_name
+	65, // [65:65] is the sub-list for extension extendee
+	0,  // [0:65] is the sub-list for field type_name
 }
 
 func init() { file_proto_adminpb_admin_proto_init() }
@@ -6397,6 +6409,7 @@ func file_proto_adminpb_admin_proto_init() {
 		return
 	}
 	file_proto_adminpb_backups_proto_init()
+	file_proto_adminpb_quotas_proto_init()
 	file_proto_adminpb_admin_proto_msgTypes[3].OneofWrappers = []any{
 		(*AccessChange_Grant)(nil),
 		(*AccessChange_Revoke)(nil),

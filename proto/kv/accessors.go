@@ -64,6 +64,9 @@ func (r *Response) IsFirstAbort() bool { return r.Count == FirstAbort }
 // RefusedByMode reports whether the cluster's mode, and not a full disk, has refused a request.
 func (r *Response) RefusedByMode() bool { return r.Code == CodeReadOnly && r.Count == ByMode }
 
+// RefusedByQuota reports whether a full prefix has refused a request.
+func (r *Response) RefusedByQuota() bool { return r.Code == CodeReadOnly && r.Count == ByQuota }
+
 // Demoted reports whether a demoted primary or a standby has refused a request.
 func (r *Response) Demoted() bool {
 	return r.Code == CodeReadOnly && r.RetryAfterMillis == RetryNever

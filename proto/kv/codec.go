@@ -41,6 +41,8 @@ import (
 //	 17  op lifetimes
 //	 18  op adds
 //	 19  op issue times
+//	 20  epoch 8
+//	 21  exceeds quota (no field)
 //
 //	identity     client(8) sequence(u) operation(u) floor(8)
 //	ops          count(u) op...
@@ -94,6 +96,7 @@ const (
 	reqOpAdds
 	reqOpIssued
 	reqEpoch
+	reqExceedsQuota
 
 	reqKnown = 1<<iota - 1
 )

@@ -290,6 +290,7 @@ func (d *decoder) rareFields(r *Request, p uint64) (unknown bool) {
 	if p&reqEpoch != 0 {
 		r.Epoch = d.fixed()
 	}
+	r.ExceedsQuota = p&reqExceedsQuota != 0
 	if p&^uint64(reqKnown) != 0 {
 		r.Verb = 0
 		return true

@@ -23,6 +23,7 @@ func (r *Request) present() uint64 {
 		when(anyLifetime(r.Ops), reqOpLifetimes) |
 		when(anyIssued(r.Ops), reqOpIssued) |
 		when(r.Epoch != 0, reqEpoch) |
+		when(r.ExceedsQuota, reqExceedsQuota) |
 		when(anyAdd(r.Ops), reqOpAdds)
 }
 

@@ -64,18 +64,26 @@ func IsKeyspaceHead(key []byte) bool {
 	return ok && len(row) == 0
 }
 
-// SetUser names the user for whom a node forwards a procedure or query. The leader uses the name
-// only for scheduling. It is sent as Expected, which older nodes ignore for these verbs; they would
+// SetUser names the user for whom a node forwards a request. The leader uses the name only to share
+// its resources. It is sent as Expected, which older nodes ignore for these verbs; they would
 // reject a new field.
 func (r *Request) SetUser(name string) {
-	if name != "" && (r.Verb == VerbRun || r.Verb == VerbAsk) {
+	if name != "" && r.namesUser() {
 		r.Expected = []byte(name)
 	}
 }
 
+func (r *Request) namesUser() bool {
+	switch r.Verb {
+	case VerbRun, VerbAsk, VerbGet, VerbPut, VerbScan, VerbWatch:
+		return true
+	}
+	return false
+}
+
 // User returns the name from SetUser, or nil.
 func (r *Request) User() []byte {
-	if r.Verb == VerbRun || r.Verb == VerbAsk {
+	if r.namesUser() {
 		return r.Expected
 	}
 	return nil

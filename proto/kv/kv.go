@@ -129,6 +129,7 @@ type Request struct {
 	Verb            Verb
 	Flags           uint8
 	Expect          Expect
+	ExceedsQuota    bool          // it may write to a full prefix; only for administrators
 	Identity        Identity      // writes only
 	Timestamp       hlc.Timestamp // reads and range deletions; if 0, the leader picks one
 	ExpectedVersion hlc.Timestamp // compare-and-swap; see also PageBytes and accessors.go
@@ -187,7 +188,7 @@ const (
 	CodeCrossRange     Code = 8  // atomic batch spans ranges
 	CodeInvalid        Code = 9  // invalid request; Message has details
 	CodeTooLarge       Code = 10 // key, value or batch above its limit
-	CodeReadOnly       Code = 11 // a disk is nearly full, or see ByMode
+	CodeReadOnly       Code = 11 // a disk is nearly full, or see ByMode and ByQuota
 	CodeBelowThreshold Code = 12 // timestamp at or below the garbage collection threshold
 	CodeInternal       Code = 13 // a bug; Message has details
 	CodeUnknownVerb    Code = 14

@@ -145,6 +145,9 @@ const ReserveBlind = 2
 // ByMode, as the Count of a CodeReadOnly response, means that the cause is the cluster's mode.
 const ByMode = 1
 
+// ByQuota, as the Count of a CodeReadOnly response, means that a prefix has reached its quota.
+const ByQuota = 2
+
 // RetryNever, as the RetryAfterMillis of such a response, means that another cluster is the
 // primary. Clients that do not know this fail the call too, because CodeReadOnly is final.
 const RetryNever = 1<<32 - 1

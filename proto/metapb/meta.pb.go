@@ -1929,9 +1929,10 @@ type NodeReportReply struct {
 	Access      *AccessList `protobuf:"bytes,11,opt,name=access,proto3" json:"access,omitempty"` // absent if the node's list is current
 	// The oldest backup checkpoint that holds back garbage collection, or 0. Absent if the driver
 	// has not read the backup records yet.
-	BackupCheckpoint *uint64     `protobuf:"varint,12,opt,name=backup_checkpoint,json=backupCheckpoint,proto3,oneof" json:"backup_checkpoint,omitempty"`
-	Offline          bool        `protobuf:"varint,13,opt,name=offline,proto3" json:"offline,omitempty"` // the cluster's mode; valid only together with backup_checkpoint
-	Holds            []*ScanHold `protobuf:"bytes,14,rep,name=holds,proto3" json:"holds,omitempty"`      // of all nodes; held_instant is their minimum
+	BackupCheckpoint *uint64      `protobuf:"varint,12,opt,name=backup_checkpoint,json=backupCheckpoint,proto3,oneof" json:"backup_checkpoint,omitempty"`
+	Offline          bool         `protobuf:"varint,13,opt,name=offline,proto3" json:"offline,omitempty"` // the cluster's mode; valid only together with backup_checkpoint
+	Holds            []*ScanHold  `protobuf:"bytes,14,rep,name=holds,proto3" json:"holds,omitempty"`      // of all nodes; held_instant is their minimum
+	Quotas           *QuotaStates `protobuf:"bytes,15,opt,name=quotas,proto3" json:"quotas,omitempty"`    // absent if the driver has not read the quotas yet
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -2057,6 +2058,216 @@ func (x *NodeReportReply) GetHolds() []*ScanHold {
 	return nil
 }
 
+func (x *NodeReportReply) GetQuotas() *QuotaStates {
+	if x != nil {
+		return x.Quotas
+	}
+	return nil
+}
+
+// QuotaSet holds all quotas. It is stored in the system range.
+type QuotaSet struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Quotas        []*Quota               `protobuf:"bytes,1,rep,name=quotas,proto3" json:"quotas,omitempty"` // by prefix
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *QuotaSet) Reset() {
+	*x = QuotaSet{}
+	mi := &file_proto_metapb_meta_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *QuotaSet) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*QuotaSet) ProtoMessage() {}
+
+func (x *QuotaSet) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_metapb_meta_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use QuotaSet.ProtoReflect.Descriptor instead.
+func (*QuotaSet) Descriptor() ([]byte, []int) {
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *QuotaSet) GetQuotas() []*Quota {
+	if x != nil {
+		return x.Quotas
+	}
+	return nil
+}
+
+type Quota struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Prefix        []byte                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`                            // a user key prefix; not empty
+	LimitBytes    int64                  `protobuf:"varint,2,opt,name=limit_bytes,json=limitBytes,proto3" json:"limit_bytes,omitempty"` // 0: the prefix is only measured
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Quota) Reset() {
+	*x = Quota{}
+	mi := &file_proto_metapb_meta_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Quota) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Quota) ProtoMessage() {}
+
+func (x *Quota) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_metapb_meta_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Quota.ProtoReflect.Descriptor instead.
+func (*Quota) Descriptor() ([]byte, []int) {
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *Quota) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *Quota) GetLimitBytes() int64 {
+	if x != nil {
+		return x.LimitBytes
+	}
+	return 0
+}
+
+// QuotaStates lists the prefixes that have reached their quota, and those that may have, because
+// some of their ranges have not reported to this driver.
+type QuotaStates struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Prefixes      []*QuotaState          `protobuf:"bytes,1,rep,name=prefixes,proto3" json:"prefixes,omitempty"` // by prefix
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *QuotaStates) Reset() {
+	*x = QuotaStates{}
+	mi := &file_proto_metapb_meta_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *QuotaStates) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*QuotaStates) ProtoMessage() {}
+
+func (x *QuotaStates) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_metapb_meta_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use QuotaStates.ProtoReflect.Descriptor instead.
+func (*QuotaStates) Descriptor() ([]byte, []int) {
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *QuotaStates) GetPrefixes() []*QuotaState {
+	if x != nil {
+		return x.Prefixes
+	}
+	return nil
+}
+
+type QuotaState struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Prefix        []byte                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	LimitBytes    int64                  `protobuf:"varint,2,opt,name=limit_bytes,json=limitBytes,proto3" json:"limit_bytes,omitempty"`
+	SizeBytes     int64                  `protobuf:"varint,3,opt,name=size_bytes,json=sizeBytes,proto3" json:"size_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *QuotaState) Reset() {
+	*x = QuotaState{}
+	mi := &file_proto_metapb_meta_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *QuotaState) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*QuotaState) ProtoMessage() {}
+
+func (x *QuotaState) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_metapb_meta_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use QuotaState.ProtoReflect.Descriptor instead.
+func (*QuotaState) Descriptor() ([]byte, []int) {
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *QuotaState) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *QuotaState) GetLimitBytes() int64 {
+	if x != nil {
+		return x.LimitBytes
+	}
+	return 0
+}
+
+func (x *QuotaState) GetSizeBytes() int64 {
+	if x != nil {
+		return x.SizeBytes
+	}
+	return 0
+}
+
 // AccessList holds the permissions of all users. It is stored in the system range and on every
 // node.
 type AccessList struct {
@@ -2069,7 +2280,7 @@ type AccessList struct {
 
 func (x *AccessList) Reset() {
 	*x = AccessList{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[18]
+	mi := &file_proto_metapb_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2081,7 +2292,7 @@ func (x *AccessList) String() string {
 func (*AccessList) ProtoMessage() {}
 
 func (x *AccessList) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[18]
+	mi := &file_proto_metapb_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2094,7 +2305,7 @@ func (x *AccessList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessList.ProtoReflect.Descriptor instead.
 func (*AccessList) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{18}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *AccessList) GetVersion() uint64 {
@@ -2125,7 +2336,7 @@ type AccessEntry struct {
 
 func (x *AccessEntry) Reset() {
 	*x = AccessEntry{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[19]
+	mi := &file_proto_metapb_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2137,7 +2348,7 @@ func (x *AccessEntry) String() string {
 func (*AccessEntry) ProtoMessage() {}
 
 func (x *AccessEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[19]
+	mi := &file_proto_metapb_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2150,7 +2361,7 @@ func (x *AccessEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessEntry.ProtoReflect.Descriptor instead.
 func (*AccessEntry) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{19}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *AccessEntry) GetName() string {
@@ -2198,7 +2409,7 @@ type AccessGrant struct {
 
 func (x *AccessGrant) Reset() {
 	*x = AccessGrant{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[20]
+	mi := &file_proto_metapb_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2210,7 +2421,7 @@ func (x *AccessGrant) String() string {
 func (*AccessGrant) ProtoMessage() {}
 
 func (x *AccessGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[20]
+	mi := &file_proto_metapb_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2223,7 +2434,7 @@ func (x *AccessGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessGrant.ProtoReflect.Descriptor instead.
 func (*AccessGrant) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{20}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *AccessGrant) GetPrefix() []byte {
@@ -2250,7 +2461,7 @@ type KeyspaceGrant struct {
 
 func (x *KeyspaceGrant) Reset() {
 	*x = KeyspaceGrant{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[21]
+	mi := &file_proto_metapb_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2262,7 +2473,7 @@ func (x *KeyspaceGrant) String() string {
 func (*KeyspaceGrant) ProtoMessage() {}
 
 func (x *KeyspaceGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[21]
+	mi := &file_proto_metapb_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2275,7 +2486,7 @@ func (x *KeyspaceGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceGrant.ProtoReflect.Descriptor instead.
 func (*KeyspaceGrant) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{21}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *KeyspaceGrant) GetKeyspace() string {
@@ -2302,7 +2513,7 @@ type AccessToken struct {
 
 func (x *AccessToken) Reset() {
 	*x = AccessToken{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[22]
+	mi := &file_proto_metapb_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2314,7 +2525,7 @@ func (x *AccessToken) String() string {
 func (*AccessToken) ProtoMessage() {}
 
 func (x *AccessToken) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[22]
+	mi := &file_proto_metapb_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2327,7 +2538,7 @@ func (x *AccessToken) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessToken.ProtoReflect.Descriptor instead.
 func (*AccessToken) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{22}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *AccessToken) GetHash() []byte {
@@ -2365,7 +2576,7 @@ type Order struct {
 
 func (x *Order) Reset() {
 	*x = Order{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[23]
+	mi := &file_proto_metapb_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2377,7 +2588,7 @@ func (x *Order) String() string {
 func (*Order) ProtoMessage() {}
 
 func (x *Order) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[23]
+	mi := &file_proto_metapb_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2390,7 +2601,7 @@ func (x *Order) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Order.ProtoReflect.Descriptor instead.
 func (*Order) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{23}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Order) GetRangeId() uint64 {
@@ -2483,7 +2694,7 @@ type Rule struct {
 
 func (x *Rule) Reset() {
 	*x = Rule{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[24]
+	mi := &file_proto_metapb_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2495,7 +2706,7 @@ func (x *Rule) String() string {
 func (*Rule) ProtoMessage() {}
 
 func (x *Rule) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[24]
+	mi := &file_proto_metapb_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2508,7 +2719,7 @@ func (x *Rule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rule.ProtoReflect.Descriptor instead.
 func (*Rule) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{24}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Rule) GetName() string {
@@ -2595,7 +2806,7 @@ type KeyspaceSettings struct {
 
 func (x *KeyspaceSettings) Reset() {
 	*x = KeyspaceSettings{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[25]
+	mi := &file_proto_metapb_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2607,7 +2818,7 @@ func (x *KeyspaceSettings) String() string {
 func (*KeyspaceSettings) ProtoMessage() {}
 
 func (x *KeyspaceSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[25]
+	mi := &file_proto_metapb_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2620,7 +2831,7 @@ func (x *KeyspaceSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceSettings.ProtoReflect.Descriptor instead.
 func (*KeyspaceSettings) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{25}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *KeyspaceSettings) GetQuotaBytes() int64 {
@@ -2698,7 +2909,7 @@ type RuleSet struct {
 
 func (x *RuleSet) Reset() {
 	*x = RuleSet{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[26]
+	mi := &file_proto_metapb_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2710,7 +2921,7 @@ func (x *RuleSet) String() string {
 func (*RuleSet) ProtoMessage() {}
 
 func (x *RuleSet) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[26]
+	mi := &file_proto_metapb_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2723,7 +2934,7 @@ func (x *RuleSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RuleSet.ProtoReflect.Descriptor instead.
 func (*RuleSet) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{26}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RuleSet) GetVersion() uint64 {
@@ -2751,7 +2962,7 @@ type PlacementSettings struct {
 
 func (x *PlacementSettings) Reset() {
 	*x = PlacementSettings{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[27]
+	mi := &file_proto_metapb_meta_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2763,7 +2974,7 @@ func (x *PlacementSettings) String() string {
 func (*PlacementSettings) ProtoMessage() {}
 
 func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[27]
+	mi := &file_proto_metapb_meta_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2776,7 +2987,7 @@ func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementSettings.ProtoReflect.Descriptor instead.
 func (*PlacementSettings) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{27}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *PlacementSettings) GetPaused() bool {
@@ -2820,7 +3031,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[28]
+	mi := &file_proto_metapb_meta_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2832,7 +3043,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[28]
+	mi := &file_proto_metapb_meta_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2845,7 +3056,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{28}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Hello) GetProtocolMin() uint32 {
@@ -2944,7 +3155,7 @@ type Beginning struct {
 
 func (x *Beginning) Reset() {
 	*x = Beginning{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[29]
+	mi := &file_proto_metapb_meta_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2956,7 +3167,7 @@ func (x *Beginning) String() string {
 func (*Beginning) ProtoMessage() {}
 
 func (x *Beginning) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[29]
+	mi := &file_proto_metapb_meta_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2969,7 +3180,7 @@ func (x *Beginning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Beginning.ProtoReflect.Descriptor instead.
 func (*Beginning) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{29}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Beginning) GetLife() uint64 {
@@ -3016,7 +3227,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[30]
+	mi := &file_proto_metapb_meta_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3028,7 +3239,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[30]
+	mi := &file_proto_metapb_meta_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3041,7 +3252,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{30}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *SnapshotHeader) GetRangeId() uint64 {
@@ -3295,7 +3506,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"ttl_millis\x18\x01 \x01(\x04R\tttlMillis\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
-	"\aprocess\x18\x03 \x01(\tR\aprocess\"\xff\x04\n" +
+	"\aprocess\x18\x03 \x01(\tR\aprocess\"\xb3\x05\n" +
 	"\x0fNodeReportReply\x12\x1b\n" +
 	"\twant_full\x18\x01 \x01(\bR\bwantFull\x12,\n" +
 	"\x06orders\x18\x02 \x03(\v2\x14.flotilla.meta.OrderR\x06orders\x123\n" +
@@ -3310,9 +3521,25 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x06access\x18\v \x01(\v2\x19.flotilla.meta.AccessListR\x06access\x120\n" +
 	"\x11backup_checkpoint\x18\f \x01(\x04H\x01R\x10backupCheckpoint\x88\x01\x01\x12\x18\n" +
 	"\aoffline\x18\r \x01(\bR\aoffline\x12-\n" +
-	"\x05holds\x18\x0e \x03(\v2\x17.flotilla.meta.ScanHoldR\x05holdsB\v\n" +
+	"\x05holds\x18\x0e \x03(\v2\x17.flotilla.meta.ScanHoldR\x05holds\x122\n" +
+	"\x06quotas\x18\x0f \x01(\v2\x1a.flotilla.meta.QuotaStatesR\x06quotasB\v\n" +
 	"\t_standingB\x14\n" +
-	"\x12_backup_checkpoint\"\\\n" +
+	"\x12_backup_checkpoint\"8\n" +
+	"\bQuotaSet\x12,\n" +
+	"\x06quotas\x18\x01 \x03(\v2\x14.flotilla.meta.QuotaR\x06quotas\"@\n" +
+	"\x05Quota\x12\x16\n" +
+	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x1f\n" +
+	"\vlimit_bytes\x18\x02 \x01(\x03R\n" +
+	"limitBytes\"D\n" +
+	"\vQuotaStates\x125\n" +
+	"\bprefixes\x18\x01 \x03(\v2\x19.flotilla.meta.QuotaStateR\bprefixes\"d\n" +
+	"\n" +
+	"QuotaState\x12\x16\n" +
+	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x1f\n" +
+	"\vlimit_bytes\x18\x02 \x01(\x03R\n" +
+	"limitBytes\x12\x1d\n" +
+	"\n" +
+	"size_bytes\x18\x03 \x01(\x03R\tsizeBytes\"\\\n" +
 	"\n" +
 	"AccessList\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x124\n" +
@@ -3461,7 +3688,7 @@ func file_proto_metapb_meta_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_proto_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_proto_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_proto_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),          // 0: flotilla.meta.ReplicaRole
 	(MergePhase)(0),           // 1: flotilla.meta.MergePhase
@@ -3486,19 +3713,23 @@ var file_proto_metapb_meta_proto_goTypes = []any{
 	(*ScanHold)(nil),          // 20: flotilla.meta.ScanHold
 	(*Session)(nil),           // 21: flotilla.meta.Session
 	(*NodeReportReply)(nil),   // 22: flotilla.meta.NodeReportReply
-	(*AccessList)(nil),        // 23: flotilla.meta.AccessList
-	(*AccessEntry)(nil),       // 24: flotilla.meta.AccessEntry
-	(*AccessGrant)(nil),       // 25: flotilla.meta.AccessGrant
-	(*KeyspaceGrant)(nil),     // 26: flotilla.meta.KeyspaceGrant
-	(*AccessToken)(nil),       // 27: flotilla.meta.AccessToken
-	(*Order)(nil),             // 28: flotilla.meta.Order
-	(*Rule)(nil),              // 29: flotilla.meta.Rule
-	(*KeyspaceSettings)(nil),  // 30: flotilla.meta.KeyspaceSettings
-	(*RuleSet)(nil),           // 31: flotilla.meta.RuleSet
-	(*PlacementSettings)(nil), // 32: flotilla.meta.PlacementSettings
-	(*Hello)(nil),             // 33: flotilla.meta.Hello
-	(*Beginning)(nil),         // 34: flotilla.meta.Beginning
-	(*SnapshotHeader)(nil),    // 35: flotilla.meta.SnapshotHeader
+	(*QuotaSet)(nil),          // 23: flotilla.meta.QuotaSet
+	(*Quota)(nil),             // 24: flotilla.meta.Quota
+	(*QuotaStates)(nil),       // 25: flotilla.meta.QuotaStates
+	(*QuotaState)(nil),        // 26: flotilla.meta.QuotaState
+	(*AccessList)(nil),        // 27: flotilla.meta.AccessList
+	(*AccessEntry)(nil),       // 28: flotilla.meta.AccessEntry
+	(*AccessGrant)(nil),       // 29: flotilla.meta.AccessGrant
+	(*KeyspaceGrant)(nil),     // 30: flotilla.meta.KeyspaceGrant
+	(*AccessToken)(nil),       // 31: flotilla.meta.AccessToken
+	(*Order)(nil),             // 32: flotilla.meta.Order
+	(*Rule)(nil),              // 33: flotilla.meta.Rule
+	(*KeyspaceSettings)(nil),  // 34: flotilla.meta.KeyspaceSettings
+	(*RuleSet)(nil),           // 35: flotilla.meta.RuleSet
+	(*PlacementSettings)(nil), // 36: flotilla.meta.PlacementSettings
+	(*Hello)(nil),             // 37: flotilla.meta.Hello
+	(*Beginning)(nil),         // 38: flotilla.meta.Beginning
+	(*SnapshotHeader)(nil),    // 39: flotilla.meta.SnapshotHeader
 }
 var file_proto_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: flotilla.meta.Replica.role:type_name -> flotilla.meta.ReplicaRole
@@ -3518,29 +3749,32 @@ var file_proto_metapb_meta_proto_depIdxs = []int32{
 	18, // 14: flotilla.meta.RangeFact.behind:type_name -> flotilla.meta.ReplicaLag
 	16, // 15: flotilla.meta.NodeReport.node:type_name -> flotilla.meta.NodeDescriptor
 	17, // 16: flotilla.meta.NodeReport.facts:type_name -> flotilla.meta.RangeFact
-	34, // 17: flotilla.meta.NodeReport.beginnings:type_name -> flotilla.meta.Beginning
+	38, // 17: flotilla.meta.NodeReport.beginnings:type_name -> flotilla.meta.Beginning
 	20, // 18: flotilla.meta.NodeReport.holds:type_name -> flotilla.meta.ScanHold
-	28, // 19: flotilla.meta.NodeReportReply.orders:type_name -> flotilla.meta.Order
+	32, // 19: flotilla.meta.NodeReportReply.orders:type_name -> flotilla.meta.Order
 	16, // 20: flotilla.meta.NodeReportReply.nodes:type_name -> flotilla.meta.NodeDescriptor
 	6,  // 21: flotilla.meta.NodeReportReply.system_range:type_name -> flotilla.meta.RangeDescriptor
 	4,  // 22: flotilla.meta.NodeReportReply.standing:type_name -> flotilla.meta.NodeStanding
-	23, // 23: flotilla.meta.NodeReportReply.access:type_name -> flotilla.meta.AccessList
+	27, // 23: flotilla.meta.NodeReportReply.access:type_name -> flotilla.meta.AccessList
 	20, // 24: flotilla.meta.NodeReportReply.holds:type_name -> flotilla.meta.ScanHold
-	24, // 25: flotilla.meta.AccessList.entries:type_name -> flotilla.meta.AccessEntry
-	25, // 26: flotilla.meta.AccessEntry.grants:type_name -> flotilla.meta.AccessGrant
-	27, // 27: flotilla.meta.AccessEntry.tokens:type_name -> flotilla.meta.AccessToken
-	26, // 28: flotilla.meta.AccessEntry.keyspaces:type_name -> flotilla.meta.KeyspaceGrant
-	3,  // 29: flotilla.meta.Order.kind:type_name -> flotilla.meta.OrderKind
-	29, // 30: flotilla.meta.RuleSet.rules:type_name -> flotilla.meta.Rule
-	34, // 31: flotilla.meta.Hello.beginnings:type_name -> flotilla.meta.Beginning
-	6,  // 32: flotilla.meta.SnapshotHeader.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	13, // 33: flotilla.meta.SnapshotHeader.applied:type_name -> flotilla.meta.AppliedState
-	8,  // 34: flotilla.meta.SnapshotHeader.terms:type_name -> flotilla.meta.TermStart
-	35, // [35:35] is the sub-list for method output_type
-	35, // [35:35] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	25, // 25: flotilla.meta.NodeReportReply.quotas:type_name -> flotilla.meta.QuotaStates
+	24, // 26: flotilla.meta.QuotaSet.quotas:type_name -> flotilla.meta.Quota
+	26, // 27: flotilla.meta.QuotaStates.prefixes:type_name -> flotilla.meta.QuotaState
+	28, // 28: flotilla.meta.AccessList.entries:type_name -> flotilla.meta.AccessEntry
+	29, // 29: flotilla.meta.AccessEntry.grants:type_name -> flotilla.meta.AccessGrant
+	31, // 30: flotilla.meta.AccessEntry.tokens:type_name -> flotilla.meta.AccessToken
+	30, // 31: flotilla.meta.AccessEntry.keyspaces:type_name -> flotilla.meta.KeyspaceGrant
+	3,  // 32: flotilla.meta.Order.kind:type_name -> flotilla.meta.OrderKind
+	33, // 33: flotilla.meta.RuleSet.rules:type_name -> flotilla.meta.Rule
+	38, // 34: flotilla.meta.Hello.beginnings:type_name -> flotilla.meta.Beginning
+	6,  // 35: flotilla.meta.SnapshotHeader.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	13, // 36: flotilla.meta.SnapshotHeader.applied:type_name -> flotilla.meta.AppliedState
+	8,  // 37: flotilla.meta.SnapshotHeader.terms:type_name -> flotilla.meta.TermStart
+	38, // [38:38] is the sub-list for method output_type
+	38, // [38:38] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_proto_metapb_meta_proto_init() }
@@ -3550,14 +3784,14 @@ func file_proto_metapb_meta_proto_init() {
 	}
 	file_proto_metapb_meta_proto_msgTypes[14].OneofWrappers = []any{}
 	file_proto_metapb_meta_proto_msgTypes[17].OneofWrappers = []any{}
-	file_proto_metapb_meta_proto_msgTypes[25].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[29].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_metapb_meta_proto_rawDesc), len(file_proto_metapb_meta_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   31,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -9,6 +9,7 @@
 //   - probe.go, liveness.go: correction of the driver's view by probing the nodes
 //   - ranges.go: lookup, inspection and splitting of ranges
 //   - placement.go: membership states, operators and placement rules
+//   - quotas.go: the usage and quotas of prefixes
 //   - access.go: user permissions and invitations for new nodes
 //   - backups.go: the records of backups and unfinished restores
 //   - recover.go: loss-of-quorum recovery, as planned by package recovery
@@ -87,6 +88,7 @@ type Service struct {
 	adminpb.UnimplementedCopiesServer
 	adminpb.UnimplementedBackupsServer
 	adminpb.UnimplementedUpgradeServer
+	adminpb.UnimplementedQuotasServer
 	adminpb.UnimplementedRevocationsServer
 
 	cfg      Config
@@ -116,6 +118,7 @@ func (a *Service) Register(g grpc.ServiceRegistrar) {
 	adminpb.RegisterCopiesServer(g, a)
 	adminpb.RegisterBackupsServer(g, a)
 	adminpb.RegisterUpgradeServer(g, a)
+	adminpb.RegisterQuotasServer(g, a)
 	adminpb.RegisterRevocationsServer(g, a)
 }
 

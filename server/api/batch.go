@@ -146,7 +146,7 @@ func (c *call) admitPart(ctx context.Context, r *apipb.BatchCall) (*call, error)
 	case *apipb.BatchCall_Commit:
 		m = c.s.method("commit")
 	}
-	part, err := c.s.admit(ctx, m, c.from)
+	part := c.s.newCall(ctx, m, c.from)
 	part.caller, part.foreign, part.timeout = c.caller, c.foreign, c.timeout
 	if own := durationOf(uint64(r.TimeoutMs)); own != 0 {
 		part.limitTimeout(min(own, cmp.Or(c.timeout, own)))
@@ -161,7 +161,7 @@ func (c *call) admitPart(ctx context.Context, r *apipb.BatchCall) (*call, error)
 		part.claim.Inherit(c.claim, size)
 		part.needsTurn = true
 	}
-	return part, err
+	return part, part.admit()
 }
 
 // outcome is what has become of one call of a batch.
@@ -175,7 +175,7 @@ func commitOutcome(done *apipb.CommitResponse, err error) outcome {
 }
 
 func oversizedOutcome() outcome {
-	return outcome{result: &apipb.BatchResult{Result: &apipb.BatchResult_Oversized{Oversized: true}}}
+	return outcome{&apipb.BatchResult{Result: &apipb.BatchResult_Oversized{Oversized: true}}, nil}
 }
 
 func (c *call) readOutcome(got *apipb.ReadResponse, err error) outcome {

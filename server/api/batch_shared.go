@@ -47,6 +47,7 @@ func (c *call) shares(r *apipb.BatchCall) (request kv.Request, ok bool) {
 		return request, false
 	}
 	c.noteKey(key, commit != nil)
+	request.SetUser(c.caller.Name())
 	return request, true
 }
 

@@ -18,6 +18,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/activity"
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/fairshare"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/internal/muxport"
@@ -86,15 +87,15 @@ type call struct {
 	maxReadBytes int
 	needsTurn    bool // it is a large call of a batch; see membudget.Claim.BeginExecution
 
+	counted   bool       // in Server.calls
 	foreign   bool       // another cluster has issued the request's versions; see cluster.go
 	ifDemoted apipb.Code // replaces UNAVAILABLE if the cluster is demoted
 	demoted   bool       // set by end: the caller should connect again
 	sent      bool       // the response's header has been sent
 }
 
-// admit counts a call, and refuses it if the node has too many. The caller must call end, even
-// after an error.
-func (s *Server) admit(ctx context.Context, m *method, from *peer.Peer) (*call, error) {
+// newCall returns a call, for which the caller must call end.
+func (s *Server) newCall(ctx context.Context, m *method, from *peer.Peer) *call {
 	local := from.LocalAddr.(*muxport.Addr)
 	c := &call{
 		s: s, m: m, ctx: ctx, from: from, client: local.Client, conn: local.State.(*connection),
@@ -102,23 +103,41 @@ func (s *Server) admit(ctx context.Context, m *method, from *peer.Peer) (*call, 
 	}
 	c.client.Begin(1, m.operation)
 	c.claim = c.conn.memory.Claim(membudget.Call)
-	calls, limit := s.calls.Add(1)-s.watches.Load(), min(maxCalls, s.cfg.Memory.MaxCalls())
-	if calls > int64(limit) && m.path != "keep-alive" {
-		return c, errorf(apipb.Code_OVERLOADED, "the node has %d calls in progress: send fewer at a time", limit)
-	}
-	return c, nil
+	return c
 }
 
-// begin is like admit, and also authenticates the call.
-func (s *Server) begin(ctx context.Context, m *method, from *peer.Peer) (*call, error) {
-	c, err := s.admit(ctx, m, from)
-	if err != nil || s.cfg.Auth == nil {
-		return c, err
+// admit counts an authenticated call, or refuses it if the node has too many.
+func (c *call) admit() error {
+	user, limit := c.caller.Name(), min(maxCalls, c.s.cfg.Memory.MaxCalls())
+	if user != "" {
+		c.claim.SetUser(user)
+	}
+	if c.m.path == "keep-alive" {
+		c.s.calls.Add(user, 1)
+	} else if !c.s.calls.Acquire(user, limit) {
+		return errorf(apipb.Code_OVERLOADED, "the node has %d calls in progress: send fewer at a time", limit)
+	}
+	c.counted = true
+	return nil
+}
+
+// uncount undoes admit. It is idempotent.
+func (c *call) uncount() {
+	if c.counted {
+		c.counted = false
+		c.s.calls.Add(c.caller.Name(), -1)
+	}
+}
+
+// begin authenticates and admits a call. The caller must call end, even after an error.
+func (s *Server) begin(ctx context.Context, m *method, from *peer.Peer) (c *call, err error) {
+	if c = s.newCall(ctx, m, from); s.cfg.Auth == nil {
+		return c, c.admit()
 	}
 	switch c.caller, err = s.cfg.Auth.Caller(ctx); {
 	case err == nil:
 		c.client.Identify(c.caller.Name(), "")
-		return c, nil
+		return c, c.admit()
 	case status.Code(err) == codes.Unavailable:
 		return c, errorf(apipb.Code_UNAVAILABLE, "%s", status.Convert(err).Message())
 	}
@@ -180,6 +199,18 @@ func (c *call) setRunner() {
 	c.runner = clienthook.NewTxnRunner(env, rand.Uint64()).(runner)
 }
 
+// charge adds the size of a request or a response to the cost of the caller's calls.
+func (c *call) charge(bytes int) {
+	if cost := fairshare.Cost(bytes, 0); cost > 0 {
+		c.conn.gate(c.caller.Name()).Charge(cost)
+	}
+}
+
+// yield charges a part of a scan, and waits for the caller's next turn.
+func (c *call) yield(bytes int) error {
+	return refusalError(c.conn.gate(c.caller.Name()).Yield(c.ctx, fairshare.Cost(bytes, 0)))
+}
+
 // isLong reports whether the call may last as long as its caller waits.
 func (c *call) isLong() bool { return c.m.path == "delete-range" || c.m.path == "watch" }
 
@@ -202,7 +233,7 @@ func (c *call) release() {
 	if c.cancel != nil {
 		c.cancel()
 	}
-	c.s.calls.Add(-1)
+	c.uncount()
 	c.claim.Release()
 	c.client.End(1)
 }
@@ -293,6 +324,7 @@ func (e callerEnv) Do(ctx context.Context, r *kv.Request) (kv.Response, error) {
 	if refusal := kvservice.Authorize(r, perms); refusal != nil {
 		return *refusal, nil
 	}
+	r.SetUser(e.caller.Name())
 	response, err := e.Env.Do(ctx, r)
 	response.Rows, _ = kvservice.RedactAttachments(response.Rows, perms)
 	return response, err
@@ -304,6 +336,7 @@ func (e callerEnv) DoAll(ctx context.Context, requests []kv.Request) ([]kv.Respo
 		if refusal := kvservice.Authorize(&requests[i], perms); refusal != nil {
 			return slices.Repeat([]kv.Response{*refusal}, len(requests)), nil
 		}
+		requests[i].SetUser(e.caller.Name())
 	}
 	return e.Env.DoAll(ctx, requests)
 }

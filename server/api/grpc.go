@@ -134,6 +134,7 @@ func (c *call) receive() (proto.Message, error) {
 	if err != nil {
 		return nil, receiveError(err)
 	}
+	c.charge(len(data))
 	request, elements := c.m.newRequest(), membudget.CountFields(data)-1
 	batch, isBatch := request.(*apipb.BatchRequest)
 	if isBatch {
@@ -164,6 +165,7 @@ func (t grpcTransport) transmit(data []byte, _ bool) error {
 		c.sent = true
 		_ = stream.SetHeader(c.s.cluster) // if it fails, so does SendMsg
 	}
+	c.charge(len(data))
 	out := c.claim.Hold(&framecodec.Raw{Data: data})
 	if c.stream != nil { // only a stream's later messages can block
 		c.claim.BeginTransfer()

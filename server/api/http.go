@@ -173,6 +173,7 @@ func (h *httpCall) readBody() ([]byte, error) {
 	if err == nil {
 		_ = control.SetReadDeadline(time.Time{}) // or it would cancel a long call
 	}
+	h.charge(len(body))
 	return body, receiveError(err)
 }
 
@@ -317,6 +318,7 @@ func (h *httpCall) join(first, second []byte) []byte {
 }
 
 func (h *httpCall) transmit(line []byte, last bool) error {
+	h.charge(len(line))
 	h.claim.BeginTransfer()
 	defer h.claim.EndTransfer()
 	if !h.sent {
@@ -342,6 +344,7 @@ func (h *httpCall) transmit(line []byte, last bool) error {
 
 // write sends a response that is not a stream.
 func (h *httpCall) write(contentType string, data []byte) error {
+	h.charge(len(data))
 	h.claim.Set(len(data)) // the call holds nothing else
 	h.claim.EndExecution()
 	if len(data) > membudget.Small {

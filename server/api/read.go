@@ -17,6 +17,8 @@ const (
 	maxReadParts = 10_000 // keys and spans of one request
 	// pageBytes is the size after which a response ends. gRPC clients accept 4 MiB by default.
 	pageBytes = 1 << 20
+	// A scan waits for its fair share again after each yieldBytes.
+	yieldBytes = 128 << 10
 	// rowOverhead is about the encoded size of a row without its key and value.
 	rowOverhead = 32
 )
@@ -36,6 +38,8 @@ type page struct {
 	bytes   int
 	missing int  // keys without a row
 	full    bool // more rows follow
+	// yield waits for the caller's fair share, after a scan has added so many bytes.
+	yield func(bytes int) error
 }
 
 func (c *call) read(r *apipb.ReadRequest) (*apipb.ReadResponse, error) {
@@ -69,7 +73,7 @@ func (c *call) read(r *apipb.ReadRequest) (*apipb.ReadResponse, error) {
 		defer c.s.groups.end(group, &p)
 	}
 	fill := func(rd reader) error {
-		p = page{request: r, next: from}
+		p = page{request: r, next: from, yield: c.yield}
 		c.env.forget()
 		err := p.fill(&c.env, rd, group)
 		p.next.snapshot = cmp.Or(uint64(rd.Snapshot()), uint64(c.s.cfg.Now()))
@@ -202,11 +206,18 @@ func (p *page) scan(rd reader, span *apipb.Span) error {
 		opts = append(opts,
 			client.WithLimit(int(limit)-len(p.rows)+1)) // one more shows if any follow
 	}
+	yielded := p.bytes
 	for row, err := range rd.Scan(start, end, opts...) {
 		if err != nil || !p.add(row) {
 			return err
 		}
 		p.next.last = row.Key
+		if p.bytes-yielded >= yieldBytes {
+			if err := p.yield(p.bytes - yielded); err != nil {
+				return err
+			}
+			yielded = p.bytes
+		}
 	}
 	return nil
 }

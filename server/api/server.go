@@ -24,6 +24,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/internal/muxport"
+	"github.com/flotilla-kv/flotilla/internal/userlimit"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/server/internal/pool"
@@ -101,7 +102,7 @@ type Server struct {
 	streams     context.Context // ends when watches must move to another node
 	stopStreams context.CancelFunc
 
-	calls, watches atomic.Int64
+	calls, watches userlimit.Counter // a watch stops counting as a call once it is open
 	groups         firstGroups
 	batchWorkers   *pool.Pool
 
@@ -241,5 +242,5 @@ func (s *Server) Stats() (all []Calls, watches int) {
 			all = append(all, c)
 		}
 	}
-	return all, int(s.watches.Load())
+	return all, s.watches.Total()
 }

@@ -80,15 +80,17 @@ func (c *call) admitWatch(r *apipb.WatchRequest) (*openWatch, error) {
 	if err != nil {
 		return nil, err
 	}
-	idle, err := c.conn.memory.AdmitWatch(c.watchCost(len(span.Key) + len(span.End)))
+	cost := c.watchCost(len(span.Key) + len(span.End))
+	cost.User = c.caller.Name()
+	idle, err := c.conn.memory.AdmitWatch(cost)
 	if err != nil {
 		return nil, errorf(apipb.Code_OVERLOADED, "%v", err)
 	}
-	if c.s.watches.Add(1) > maxWatches {
-		c.s.watches.Add(-1)
+	if !c.s.watches.Acquire(cost.User, maxWatches) {
 		idle.Release()
 		return nil, errorf(apipb.Code_OVERLOADED, "the node has reached its limit of %d watches: watch a wider span, or use another node", maxWatches)
 	}
+	c.uncount()
 	c.claim.Set(0) // idle now covers the request
 	c.client.AddWatches(1)
 	ctx, stop := context.WithCancelCause(c.ctx)
@@ -108,7 +110,7 @@ func (c *call) admitWatch(r *apipb.WatchRequest) (*openWatch, error) {
 			ignoreDrain()
 			stop(nil)
 			c.client.AddWatches(-1)
-			c.s.watches.Add(-1)
+			c.s.watches.Add(cost.User, -1)
 			idle.Release()
 		},
 	}, nil
@@ -149,6 +151,7 @@ func (w *openWatch) batches(ctx context.Context) iter.Seq2[client.Batch, error] 
 // configure is a client.WatchOption.
 func (w *openWatch) configure(inner *core.Watch) {
 	client.After(client.Version(w.request.After))(inner)
+	inner.User = w.call.caller.Name()
 	inner.Window, inner.Reserve = watchWindow, w.buffered.reserve
 	inner.MaxBytes = w.call.s.cfg.Memory.Largest() / 4 * 3 // and one more response
 	wake := inner.Changed

@@ -216,6 +216,11 @@ func (a *audit) command(c *Caller, req any, err error) {
 			return
 		}
 		order = r
+	case *adminpb.SetQuotasRequest:
+		if r.GetDryRun() {
+			return
+		}
+		order = r
 	case *adminpb.ChangeAccessRequest:
 		hidden := proto.CloneOf(r)
 		for _, change := range hidden.GetChanges() {

@@ -85,7 +85,8 @@ func authorize(req any, perms *access.Set) error {
 	enough := false
 	switch r := req.(type) {
 	case *adminpb.LookupRequest, *adminpb.ShowAccessRequest, *adminpb.ChangeAccessRequest,
-		*grpc_health_v1.HealthCheckRequest, *grpc_health_v1.HealthListRequest:
+		*adminpb.UsageRequest, *grpc_health_v1.HealthCheckRequest,
+		*grpc_health_v1.HealthListRequest:
 		enough = true // the reply is redacted, or the handler checks the change
 	case *activitypb.HotKeysRequest, *activitypb.SlowRequestsRequest, *activitypb.ClientsRequest,
 		*activitypb.MembersRequest, *activitypb.EventsRequest, *activitypb.LoadRequest:

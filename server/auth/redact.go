@@ -6,6 +6,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/internal/access"
+	"github.com/flotilla-kv/flotilla/placement/rules"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -36,6 +37,14 @@ func redact(reply, req any, perms *access.Set) any {
 				out.Ranges = append(out.Ranges, &adminpb.RangeInfo{
 					Descriptor_: d, LeaderNode: info.GetLeaderNode(),
 				})
+			}
+		}
+		return out
+	case *adminpb.UsageReply:
+		out := &adminpb.UsageReply{Redacted: true}
+		for _, u := range r.GetPrefixes() {
+			if perms.Span(rules.Span(u.GetPrefix()))&access.Read != 0 {
+				out.Prefixes = append(out.Prefixes, u)
 			}
 		}
 		return out

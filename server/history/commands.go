@@ -63,6 +63,8 @@ func describeCommand(e *activitypb.Event, command proto.Message) string {
 		return "resumed placement"
 	case *adminpb.SetRulesRequest:
 		return "replaced the placement rules with " + humanize.Plural(len(c.GetRules().GetRules()), "rule")
+	case *adminpb.SetQuotasRequest:
+		return describeQuotas(c)
 	case *adminpb.ChangeAccessRequest:
 		var all []string
 		for _, change := range c.GetChanges() {
@@ -176,4 +178,22 @@ func describeBackup(e *activitypb.Event, c *adminpb.BackupRecordsRequest) string
 		return "stopped the backup " + c.GetRemoveBackup()
 	}
 	return "raised the cluster version for backups"
+}
+
+func describeQuotas(r *adminpb.SetQuotasRequest) string {
+	if r.GetReplace() {
+		return "replaced the quotas with " + humanize.Plural(len(r.GetSet()), "quota")
+	}
+	var all []string
+	for _, q := range r.GetSet() {
+		limit := "none"
+		if q.GetLimitBytes() != 0 {
+			limit = humanize.Bytes(q.GetLimitBytes())
+		}
+		all = append(all, fmt.Sprintf("set the quota of %q to %s", q.GetPrefix(), limit))
+	}
+	for _, prefix := range r.GetRemove() {
+		all = append(all, fmt.Sprintf("removed the quota of %q", prefix))
+	}
+	return strings.Join(all, "; ")
 }

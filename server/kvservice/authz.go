@@ -92,7 +92,7 @@ func requiredPermissions(v kv.Verb) (perms access.Permissions, known bool) {
 }
 
 func (d *keyCheck) request(r *kv.Request) {
-	if r.Epoch != 0 && d.perms != nil && d.perms.Global()&access.Admin == 0 {
+	if (r.Epoch != 0 || r.ExceedsQuota) && d.perms != nil && d.perms.Global()&access.Admin == 0 {
 		d.deny(access.Admin, nil)
 	}
 	_, row, _ := kv.CutKeyspaceKey(r.Key)

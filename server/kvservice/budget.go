@@ -17,19 +17,24 @@ const (
 	borrowedUnit = 256 << 10
 )
 
-// weight estimates the memory for a request.
-func weight(r *kv.Request) int {
-	return r.Size() + membudget.ElementBytes*(2+len(r.Ops)+len(r.Checks))
+// newClaim returns a claim of the user who sent the request, or for whom a node has forwarded it.
+func (p *pending) newClaim(s membudget.Stage) *membudget.Claim {
+	claim := p.stream.conn.Claim(s)
+	if p.stream.node {
+		claim.SetUser(string(p.request.User()))
+	}
+	return claim
 }
 
 // reserveRequest gives a large request its own claim, or returns a refusal.
 func (p *pending) reserveRequest(in membudget.Frame) *kv.Response {
-	n := weight(p.request)
+	p.size = p.request.Size()
+	n := p.size + membudget.ElementBytes*(2+len(p.request.Ops)+len(p.request.Checks))
 	if n <= membudget.Small {
 		p.weight = n
 		return nil
 	}
-	p.write = p.stream.conn.Claim(membudget.Write)
+	p.write = p.newClaim(membudget.Write)
 	if p.request.Urgent() {
 		p.write.Add(n)
 		return nil
@@ -43,7 +48,7 @@ func (p *pending) Reserve(n int) *kv.Response {
 		return nil
 	}
 	if p.claim == nil {
-		p.claim = p.stream.conn.Claim(membudget.Native)
+		p.claim = p.newClaim(membudget.Native)
 	}
 	refusal := p.claim.GrowOrRefuse(n - p.reserved)
 	if refusal == nil {

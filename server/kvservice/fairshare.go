@@ -17,7 +17,8 @@ type backlog struct {
 	// tenant is the client's. For a node, it is that of the last forwarded request. It is owned by
 	// the reader.
 	tenant  fairshare.Tenant
-	running sync.WaitGroup // a goroutine for each entry of calls, which runs until it is empty
+	client  fairshare.Tenant // immutable; unset for a node
+	running sync.WaitGroup   // a goroutine for each entry of calls, which runs until it is empty
 
 	mu    sync.Mutex
 	calls map[fairshare.Tenant][]ranges.Call // oldest first
@@ -47,16 +48,19 @@ func (c *stream) start(batch []ranges.Call) {
 	}
 	now := batch[:0]
 	for len(batch) > 0 {
-		name, user, n := keyspaceOf(batch[0]), batch[0].Request.User(), 1
-		for n < len(batch) && bytes.Equal(keyspaceOf(batch[n]), name) &&
-			bytes.Equal(batch[n].Request.User(), user) {
-			n++
+		name, user := forwardedFor(batch[0].Request)
+		n := 1
+		for ; n < len(batch); n++ {
+			nextName, nextUser := forwardedFor(batch[n].Request)
+			if !bytes.Equal(nextName, name) || !bytes.Equal(nextUser, user) {
+				break
+			}
 		}
-		if name == nil { // the node's own requests
+		if name == nil && user == nil {
 			now = append(now, batch[:n]...)
 		} else {
 			if t := &c.backlog.tenant; string(name) != t.Keyspace || string(user) != t.User {
-				*t = fairshare.Tenant{Keyspace: string(name), User: string(user), Forwarded: true}
+				*t = forwardedTenant(name, user)
 			}
 			now = c.holdBack(now, batch[:n])
 		}
@@ -65,12 +69,45 @@ func (c *stream) start(batch []ranges.Call) {
 	c.run(now)
 }
 
-// keyspaceOf returns the name of a request's keyspace, or nil.
-func keyspaceOf(call ranges.Call) []byte {
-	if head, _, ok := kv.CutKeyspaceKey(call.Request.Key); ok {
-		return head[1 : len(head)-1]
+// forwardedFor returns the keyspace and the user of a node's request. Both are nil if the leader
+// does not schedule it.
+func forwardedFor(r *kv.Request) (keyspace, user []byte) {
+	if head, _, ok := kv.CutKeyspaceKey(r.Key); ok {
+		return head[1 : len(head)-1], r.User()
 	}
-	return nil
+	if r.Verb == kv.VerbScan {
+		return nil, r.User()
+	}
+	return nil, nil
+}
+
+func forwardedTenant(keyspace, user []byte) fairshare.Tenant {
+	return fairshare.Tenant{Keyspace: string(keyspace), User: string(user), Forwarded: true}
+}
+
+// limitPage shortens the page of a scan of user keys while the node is congested.
+func (k *Service) limitPage(r *kv.Request) {
+	if r.Verb == kv.VerbScan && len(r.Key) > 0 && r.Key[0] == kv.UserPrefix {
+		r.SetPageBytes(k.cfg.Scheduler.PageBytes(r.PageBytes()))
+	}
+}
+
+// chargeShare charges the tenant of a request that has moved so many bytes.
+func (p *pending) chargeShare(bytes int) {
+	c, r := p.stream, p.request
+	cost := fairshare.Cost(bytes, len(r.Ops)+len(r.Checks)+p.trace.TakeVisitedKeys())
+	if cost == 0 {
+		return
+	}
+	t := c.backlog.client
+	if c.node {
+		keyspace, user := forwardedFor(r)
+		if keyspace == nil && user == nil {
+			return
+		}
+		t = forwardedTenant(keyspace, user)
+	}
+	c.k.cfg.Scheduler.Charge(t, cost)
 }
 
 // holdBack moves the current tenant's requests that must wait to the backlog, and appends the
@@ -145,6 +182,7 @@ func (c *stream) submitDelayed(calls []ranges.Call) {
 	now := c.k.cfg.Activity.Now()
 	for _, call := range calls {
 		if r := call.Request; r.Verb.Reads() { // or the delay would count as reading
+			c.k.limitPage(r)
 			r.Trace.Enter(reqtrace.Apply, now)
 		}
 	}

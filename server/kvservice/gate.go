@@ -56,6 +56,17 @@ func (g *Gate) Enter(ctx context.Context, n int) *kv.Response {
 			bucket.ReserveN(now, min(left, bucket.Burst()))
 		}
 	}
+	return g.awaitShare(ctx, n)
+}
+
+// Yield charges a part of a long call, and waits until the next part may start. It does not affect
+// the rate limit.
+func (g *Gate) Yield(ctx context.Context, cost int) *kv.Response {
+	g.Charge(cost)
+	return g.awaitShare(ctx, 1)
+}
+
+func (g *Gate) awaitShare(ctx context.Context, n int) *kv.Response {
 	for n -= g.scheduler.Take(g.tenant, n); n > 0; {
 		granted, err := g.scheduler.Wait(ctx, g.tenant, n)
 		if err != nil {
@@ -65,3 +76,6 @@ func (g *Gate) Enter(ctx context.Context, n int) *kv.Response {
 	}
 	return nil
 }
+
+// Charge adds a fairshare.Cost to a call that has entered. It does not affect the rate limit.
+func (g *Gate) Charge(cost int) { g.scheduler.Charge(g.tenant, cost) }

@@ -179,6 +179,7 @@ type queuedResponse struct {
 type pending struct {
 	stream   *stream
 	request  *kv.Request
+	size     int              // of the encoded request
 	weight   int              // its part of stream.bytes
 	write    *membudget.Claim // for the request, if it is large
 	claim    *membudget.Claim // for the response, if it is large
@@ -212,6 +213,7 @@ func (k *Service) serve(s grpc.ServerStream) error {
 		ready: signal.New(), sent: signal.New(), observer: activity.IsObserver(userAgent(ctx)),
 	}
 	c.conn = k.cfg.Memory.ConnOf(ctx)
+	c.conn.SetUser(c.caller.Name())
 	c.claim = c.conn.BatchClaim(membudget.Native)
 	defer c.claim.Release()
 	c.client = k.Connect(ctx)
@@ -221,6 +223,7 @@ func (k *Service) serve(s grpc.ServerStream) error {
 		c.rate, done = k.rates.open(c.caller.Name())
 		defer done()
 		c.backlog.tenant = k.tenantOf(c.caller.Name())
+		c.backlog.client = c.backlog.tenant
 		defer k.cfg.Scheduler.Leave(c.backlog.tenant)
 	}
 	if _, via := proxy.Origin(ctx, true); c.node || via != 0 {
@@ -379,6 +382,7 @@ func (c *stream) submit(f *kv.Frame, in membudget.Frame, refusal error) error {
 			continue
 		}
 		c.reservations.track(req)
+		c.k.limitPage(req)
 		if req.Verb == kv.VerbRun {
 			c.auditProcedure(req, arrived)
 		}
@@ -399,7 +403,9 @@ func (p *pending) done(r *kv.Response) {
 	}
 	r = p.record(redact(r, p.request, p.perms))
 	p.write.Release()
-	unreserved := max(r.DataBytes()-p.reserved, 0)
+	size := r.DataBytes()
+	p.chargeShare(p.size + size)
+	unreserved := max(size-p.reserved, 0)
 	p.stream.queue(queuedResponse{r, p.weight, p.claim}, unreserved, !p.request.Verb.Reads())
 }
 

@@ -14,6 +14,7 @@ type Driver struct {
 	Status *adminpb.StatusReply
 	Counts []placement.Count
 	Tokens []placement.Tokens
+	Usage  []*adminpb.PrefixUsage
 }
 
 // Placement emits the cluster-wide metrics. d is nil unless the driver is active on this node.
@@ -37,6 +38,7 @@ func (e Emitter) Placement(d *Driver) {
 	}
 	e.movements(s)
 	e.backups(s)
+	e.prefixes(d.Usage)
 }
 
 func (e Emitter) movements(s *adminpb.StatusReply) {

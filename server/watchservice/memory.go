@@ -10,11 +10,13 @@ const streamBytes, readBuffer, watchBytes = 24 << 10, 128 << 10, 640
 
 // admit counts a new watch, and with the first one also the stream. Native watches are essential,
 // because the open watches of the other APIs depend on them. The caller holds s.mu.
-func (s *Session) admit(r *kv.Request) (_ *membudget.Watch, err error) {
+func (s *Session) admit(r *kv.Request, user string) (_ *membudget.Watch, err error) {
 	if s.claim == nil {
 		return nil, nil
 	}
-	cost := membudget.WatchCost{Bytes: streamBytes, ReadBuffer: readBuffer, Essential: true}
+	cost := membudget.WatchCost{
+		Bytes: streamBytes, ReadBuffer: readBuffer, Essential: true, User: user,
+	}
 	if s.idle == nil {
 		if s.idle, err = s.claim.Conn().AdmitWatch(cost); err != nil {
 			return nil, err

@@ -109,8 +109,10 @@ func (k *Service) serve(s grpc.ServerStream) error {
 	session.caller = k.cfg.Caller(ctx)
 	session.client = k.cfg.Connect(ctx)
 	defer session.client.Close()
+	session.node = session.client == nil
 	session.claim = k.cfg.Memory.ConnOf(ctx).Claim(membudget.Native)
 	defer session.claim.Release()
+	session.claim.SetUser(session.caller.Name())
 	session.denied = func(why string) { k.cfg.Denied(ctx, "watch", why) }
 	defer session.caller.Watch(session.recheck)()
 	defer session.Close()

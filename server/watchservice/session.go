@@ -12,6 +12,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
+	"github.com/flotilla-kv/flotilla/internal/userlimit"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges"
 	"github.com/flotilla-kv/flotilla/server/kvservice"
@@ -32,16 +33,16 @@ const (
 
 // Limits counts the watches across all sessions of a node.
 type Limits struct {
-	watches atomic.Int64
+	watches userlimit.Counter
 	counts  func() (replicas, leaders int) // may be nil
 }
 
-func (l *Limits) get() (perStream int, perNode int64) {
+func (l *Limits) get() (perStream, perNode int) {
 	if l.counts != nil {
 		perStream, _ = l.counts()
 	}
 	perStream = max(perStream, maxStreamWatches)
-	return perStream, int64(perStream) * (maxNodeWatches / maxStreamWatches)
+	return perStream, perStream * (maxNodeWatches / maxStreamWatches)
 }
 
 // Session holds the watches of one client. It starts no goroutines: the owner calls Handle for each
@@ -52,6 +53,8 @@ type Session struct {
 	wake   func()
 	caller *access.Caller   // nil means unrestricted
 	client *activity.Client // may be nil
+	node   bool             // the client is a node, which watches on behalf of its callers
+	count  userlimit.Counter
 	denied func(why string) // called when a watch is denied
 
 	claim    *membudget.Claim // for the result of Fill; nil means unlimited
@@ -79,6 +82,7 @@ type Session struct {
 type watch struct {
 	session *Session
 	id      uint64
+	user    string
 	idle    *membudget.Watch
 
 	start, end []byte
@@ -155,10 +159,10 @@ func (s *Session) begin(r *kv.Request) {
 func (s *Session) enter(r *kv.Request) *watch {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	repeated, count := r.ID <= s.highest, len(s.watches)
+	repeated := r.ID <= s.highest
 	s.highest = max(s.highest, r.ID)
 	x := &watch{
-		session: s, id: r.ID, start: r.Key, end: r.End, credit: r.Credit(),
+		session: s, id: r.ID, user: s.userOf(r), start: r.Key, end: r.End, credit: r.Credit(),
 		inParts: r.Flags&kv.FlagParts != 0, backup: r.Flags&kv.FlagBackup != 0,
 	}
 	perStream, perNode := s.limits.get()
@@ -170,18 +174,18 @@ func (s *Session) enter(r *kv.Request) *watch {
 	case repeated:
 		s.refuseLocked(r.ID, kv.CodeInvalid, "watch IDs must increase")
 		return nil
-	case count >= perStream:
+	case !s.count.Acquire(x.user, perStream):
 		s.refuseLocked(r.ID, kv.CodeTooLarge, fmt.Sprintf(
-			"this client has reached the limit of %d watches per node", count))
+			"this client has reached the limit of %d watches per node", perStream))
 		return nil
-	case s.limits.watches.Add(1) > perNode:
-		s.limits.watches.Add(-1)
+	case !s.limits.watches.Acquire(x.user, perNode):
+		s.count.Add(x.user, -1)
 		s.refuseForRoom(r, fmt.Sprintf("the node has reached its limit of %d watches", perNode))
 		return nil
 	}
 	var err error
-	if x.idle, err = s.admit(r); err != nil {
-		s.limits.watches.Add(-1)
+	if x.idle, err = s.admit(r, x.user); err != nil {
+		x.uncount()
 		s.refuseForRoom(r, err.Error())
 		return nil
 	}
@@ -189,6 +193,28 @@ func (s *Session) enter(r *kv.Request) *watch {
 	s.watches[x.id] = x
 	s.order = append(s.order, x)
 	return x
+}
+
+// ownWatches is the user of the watches that nodes hold for keyspaces and for themselves. It is no
+// valid name.
+const ownWatches = "(nodes)"
+
+// userOf returns whom a watch counts for.
+func (s *Session) userOf(r *kv.Request) string {
+	switch {
+	case !s.node:
+		return s.caller.Name()
+	case r.User() != nil:
+		return string(r.User())
+	case len(r.Key) > 0 && r.Key[0] == kv.UserPrefix: // an anonymous caller of the public API
+		return ""
+	}
+	return ownWatches
+}
+
+func (x *watch) uncount() {
+	x.session.count.Add(x.user, -1)
+	x.session.limits.watches.Add(x.user, -1)
 }
 
 // refuseForRoom refuses a watch because the node is full. Only a new watch fails: an open one tries
@@ -293,7 +319,7 @@ func (s *Session) end(id uint64) {
 	if x != nil {
 		x.source.Stop()
 		x.idle.Release()
-		s.limits.watches.Add(-1)
+		x.uncount()
 		s.client.AddWatches(-1)
 	}
 }

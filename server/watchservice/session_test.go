@@ -30,15 +30,13 @@ func TestWatchChecksKeysAndLimits(t *testing.T) {
 	}
 	refuse(3, user, end, kv.CodeInvalid) // a reused ID
 
-	s.limits.watches.Store(maxNodeWatches)
+	s.limits.watches.Add("", maxNodeWatches)
 	refuse(20, user, end, kv.CodeTooLarge)
-	if n := s.limits.watches.Load(); n != maxNodeWatches {
+	if n := s.limits.watches.Total(); n != maxNodeWatches {
 		t.Errorf("a rejected watch was counted: %d", n)
 	}
-	s.limits.watches.Store(0)
-	for id := range uint64(maxStreamWatches) {
-		s.watches[id+100] = nil
-	}
+	s.limits.watches.Add("", -maxNodeWatches)
+	s.count.Add("", maxStreamWatches)
 	refuse(21, user, end, kv.CodeTooLarge)
 }
 
@@ -47,7 +45,7 @@ func TestTheLimitsAllowAWatchOfEveryReplica(t *testing.T) {
 	t.Parallel()
 	for replicas, want := range map[int]int{1: maxStreamWatches, 200_000: 200_000} {
 		l := &Limits{counts: func() (int, int) { return replicas, 0 }}
-		if perStream, perNode := l.get(); perStream != want || perNode != 4*int64(want) {
+		if perStream, perNode := l.get(); perStream != want || perNode != 4*want {
 			t.Errorf("with %d replicas, the limits are %d and %d", replicas, perStream, perNode)
 		}
 	}
@@ -79,7 +77,7 @@ func TestOnlyAdministratorsMayWatchForABackup(t *testing.T) {
 	guard.Install(list)
 	// The node is at its limit, which refuses an authorized watch before the table is used.
 	limits := &Limits{}
-	limits.watches.Store(maxNodeWatches)
+	limits.watches.Add("", 2*maxNodeWatches)
 	for user, want := range map[string]kv.Code{"ann": kv.CodeDenied, "root": kv.CodeTooLarge} {
 		s := NewSession(nil, limits, func() {})
 		s.caller = guard.Caller(user, nil, func() int64 { return 0 })

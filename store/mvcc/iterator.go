@@ -58,6 +58,7 @@ type Iterator struct {
 	keyBuf   [inlineKey]byte
 	gaps     *gaps.Reader // may be nil
 	walk     walk
+	visited  int // see Visited
 }
 
 // NewIterator returns an iterator over the versions of the internal keys in [lower, upper). It

@@ -65,7 +65,7 @@ func (it *Iterator) Scan(o ScanOptions) (rows []kv.KeyValue, resume []byte, err 
 	} else {
 		err = it.scanForward(&p)
 	}
-	if err == nil {
+	if it.visited += p.seen; err == nil {
 		err = it.it.Error()
 	}
 	if err != nil {
@@ -73,6 +73,9 @@ func (it *Iterator) Scan(o ScanOptions) (rows []kv.KeyValue, resume []byte, err 
 	}
 	return p.rows, p.resume, nil
 }
+
+// Visited returns the number of keys, live or not, that Scan and Visit have looked at.
+func (it *Iterator) Visited() int { return it.visited }
 
 // enough reports whether the page must end before the next key.
 func (p *page) enough() bool { return len(p.rows) >= p.o.Limit || p.seen >= maxScanKeys }

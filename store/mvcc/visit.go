@@ -18,6 +18,7 @@ func (it *Iterator) Visit(
 	var e entry
 	for it.first(ts); it.it.Valid(); {
 		key, newest, _ := DecodeKey(it.it.Key()) // visible reports a key that cannot be decoded
+		it.visited++
 		deleted, found, err := it.visible(key, newest, ts, &e)
 		if err != nil {
 			return fmt.Errorf("scan: %w", err)

@@ -70,6 +70,7 @@ func healthy() series {
 		"flotilla_leases_held": "9", "flotilla_leases_led": "9", "flotilla_watch_behind_seconds": "1",
 		"process_open_fds": "100", "process_max_fds": "1000",
 		keyspace("size_bytes"): "70", keyspace("quota_bytes"): "100", keyspace("no_space"): "0",
+		prefix("size_bytes"): "70", prefix("quota_bytes"): "100",
 	}
 }
 
@@ -82,6 +83,7 @@ const (
 func requests(code string) string { return `flotilla_requests_total{verb="put",code="` + code + `"}` }
 func syncs(le string) string      { return `flotilla_store_sync_seconds_bucket{le="` + le + `"}` }
 func keyspace(name string) string { return `flotilla_keyspace_` + name + `{keyspace="orders"}` }
+func prefix(name string) string   { return `flotilla_prefix_` + name + `{prefix="ads/"}` }
 func comparisons(result string) string {
 	return `flotilla_replica_comparisons_total{result="` + result + `"}`
 }
@@ -138,6 +140,8 @@ func scenarios() []scenario {
 		{"disk full", 2, series{"flotilla_store_read_only": "1"}, "DiskFull"},
 		{"keyspace filling", 11, series{keyspace("size_bytes"): "90"}, "KeyspaceNearlyFull"},
 		{"keyspace full", 2, series{keyspace("no_space"): "1"}, "KeyspaceFull"},
+		{"prefix filling", 11, series{prefix("size_bytes"): "80"}, "PrefixNearlyFull"},
+		{"prefix full", 2, series{prefix("size_bytes"): "100"}, "PrefixFull"},
 		{"disk hangs", 2, series{"flotilla_store_sync_stalled": "1"}, "DiskStalled"},
 		{"slow syncs", 13, series{syncs("0.064"): "0+900"}, "DiskSlow"},
 		{"slower than other disks", 16, series{alarm("slow_disk", "warning"): "1"}, "DiskSlow"},

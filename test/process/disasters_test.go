@@ -25,6 +25,7 @@ type runbook struct {
 	blocks []string // the section's console blocks that have not run yet
 	// examples alternates between a value on the page and the one that replaces it.
 	examples []string
+	env      []string // more variables for the commands
 	exitCode int      // of the last command
 	machine  *machine // if set, it runs the commands
 }
@@ -41,8 +42,10 @@ func startRunbook(t *testing.T, heading string) *runbook {
 }
 
 // read loads the commands of a section, all of which the test must run.
-func (r *runbook) read(heading string) {
-	for _, rest := range strings.Split(section(r.t, runbookPage, heading), "```console\n")[1:] {
+func (r *runbook) read(heading string) { r.readFrom(runbookPage, heading) }
+
+func (r *runbook) readFrom(page, heading string) {
+	for _, rest := range strings.Split(section(r.t, page, heading), "```console\n")[1:] {
 		block, _, _ := strings.Cut(rest, "```")
 		r.blocks = append(r.blocks, block)
 	}
@@ -91,6 +94,7 @@ func (r *runbook) shell(script string) *exec.Cmd {
 		"PATH="+filepath.Dir(r.Binary("flotilla"))+":"+os.Getenv("PATH"),
 		"FLOTILLA_ENDPOINTS="+strings.Join(r.Endpoints(), ","),
 		"FLOTILLA_BACKUP=backup", "FLOTILLA_BACKUP_KEY=backup.key")
+	cmd.Env = append(cmd.Env, r.env...)
 	return cmd
 }
 

@@ -55,9 +55,9 @@ func TestOnlyFinalizingOrANewFeatureLocksOutARelease(t *testing.T) {
 
 	expect(true, "ranges ls", "orders")
 	for range 2 {
-		expect(true, "upgrade finalize", "go back to release 0.5.0")
+		expect(true, "upgrade finalize", "before 0.6.0")
 	}
-	expect(true, "status", "go back to release 0.5.0")
+	expect(true, "status", "before 0.6.0")
 	wait.For(t, "the removed keyspace's range to be merged", func() bool {
 		time.Sleep(500 * time.Millisecond)
 		r := c.Flotilla("ranges", "ls")
@@ -85,13 +85,15 @@ func TestAModeLocksOutAReleaseOnlyWithConsent(t *testing.T) {
 	c.awaitOutput("status", "go back to release 0.5.0")
 }
 
-// The current release has the formats of 0.5.0, so even a cluster that it created can go back.
+// Only a quota, or finalizing, ends the way back to 0.5.0.
 func TestStatusOffersNoRollbackToTheRunningRelease(t *testing.T) {
 	long(t)
 	old := filepath.Join(releasedPrograms(t, fifthRelease), "flotilla-node")
-	c := startCluster(t, 1)
+	c := newCluster(t, 1)
+	c.Nodes[0].Executable = old
+	c.StartAll()
+	c.restartAs(c.Nodes[0], "")
 	c.wantCode(0, "kv", "put", "k", "new")
-	c.eventually("upgrade", "finalize")
 	c.awaitOutput("status", "can go back to release 0.5.0")
 
 	c.restartAs(c.Nodes[0], old)

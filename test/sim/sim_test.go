@@ -159,7 +159,7 @@ func TestReplay(t *testing.T) {
 func TestEqualSeedsGiveEqualTraces(t *testing.T) {
 	all := withBackups(baseOptions(3))
 	all.Expiry, all.Modes, all.Removals, all.Queues, all.Gateways = true, true, true, true, 3
-	for _, o := range []Options{all, baseOptions(4)} {
+	for _, o := range []Options{all, baseOptions(5)} {
 		o.Duration, o.FaultInterval, o.TornWrites = 20*time.Second, 500*time.Millisecond, 1
 		var hashes []uint64
 		for range 2 {

@@ -152,10 +152,9 @@ func (s *session) writeBase(ctx context.Context, b *format.Backup, plan *exportP
 }
 
 // backedUp reports whether backups hold a key. Of the cluster's metadata, they have only the
-// placement rules and the access list.
+// placement rules, the quotas and the access list.
 func backedUp(key []byte) bool {
-	return key[0] != kv.SystemPrefix && !kv.IsRequestRecord(key) ||
-		string(key) == meta.RulesKey || string(key) == meta.AccessKey
+	return key[0] != kv.SystemPrefix && !kv.IsRequestRecord(key) || meta.IsBackedUp(key)
 }
 
 // rowIterator implements rows.Iterator with iter.Pull2.

@@ -66,7 +66,7 @@ func TestZeroNeverSilentlySelectsTheDefault(t *testing.T) {
 
 func TestNaNIsNotASize(t *testing.T) {
 	t.Parallel()
-	for _, text := range []string{"", "-1", "NaN", "NaNMiB", "Inf", "1TB", "MiB", "99999999999GiB"} {
+	for _, text := range []string{"", "-1", "NaN", "NaNMiB", "Inf", "1XB", "MiB", "99999999999GiB"} {
 		var s size
 		if err := s.Set(text); err == nil {
 			t.Errorf("%q is %d bytes", text, s)

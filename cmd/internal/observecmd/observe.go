@@ -1,5 +1,5 @@
 // Package observecmd implements the commands that show what a cluster is doing: top, hot, slow,
-// clients and events. They print the reports of package observe, as the console does.
+// clients, usage and events. They print the reports of package observe, as the console does.
 package observecmd
 
 import (
@@ -24,7 +24,8 @@ const maxLimit = 1_000_000
 // Commands returns the commands.
 func Commands(a *cli.App) []*cobra.Command {
 	return []*cobra.Command{
-		topCommand(a), hotCommand(a), slowCommand(a), clientsCommand(a), eventsCommand(a),
+		topCommand(a), hotCommand(a), slowCommand(a), clientsCommand(a), usageCommand(a),
+		eventsCommand(a),
 	}
 }
 

@@ -50,6 +50,7 @@ var clusterSettings = map[string]struct {
 }{
 	"\x10a/list":     {"access_list", "users, permissions and tokens", "access ls", &metapb.AccessList{}},
 	"\x10p/rules":    {"rules", "placement rules", "placement rules get", &metapb.RuleSet{}},
+	"\x10p/quotas":   {"quotas", "quotas", "usage", &metapb.QuotaSet{}},
 	"\x10p/settings": {"placement_settings", "placement settings", "status", &metapb.PlacementSettings{}},
 }
 

@@ -87,7 +87,8 @@ func addCommands(root *cobra.Command, a *cli.App) {
 		clustercmd.StatusCommand(a), clustercmd.HealthCommand(a), consolecmd.Command(a))...)
 	cli.AddSection(root, "Manage the cluster", nodes, ranges, clustercmd.PlacementCommand(a),
 		clustercmd.UpgradeCommand(a), clustercmd.ClockCommand(a), clustercmd.ModeCommand(a))
-	cli.AddSection(root, "Control access", authcmd.CertCommand(a), authcmd.AccessCommand(a))
+	cli.AddSection(root, "Control access", authcmd.CertCommand(a), authcmd.AccessCommand(a),
+		clustercmd.QuotaCommand(a))
 	cli.AddSection(root, "Back up and recover",
 		backupcmd.Command(a), backupcmd.RestoreCommand(a), recovercmd.ClusterCommand(a),
 		backupcmd.StandbyCommand(a))

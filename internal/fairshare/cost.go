@@ -1,0 +1,73 @@
+package fairshare
+
+import "time"
+
+// Costs are in requests of the cheapest kind, such as a get of a small value; see "Cost" in doc.go.
+const (
+	// A request costs one more for so many bytes that it moves, or keys that it visits.
+	bytesPerRequest, keysPerRequest = 4 << 10, 8
+	// maxDebt bounds the rounds that a tenant waits for its earlier requests.
+	maxDebt = 32 * minQuantum
+	// The mean cost of a tenant's requests covers about so many of them, or so many costly ones.
+	recentRequests, recentCharges = 256, 16
+
+	// congestedPageBytes is the size at which a scan's page ends while the node is congested. It
+	// takes about one round to read and send.
+	congestedPageBytes = 128 << 10
+	// congestedFor is how long a node counts as congested after a costly round that took too long.
+	congestedFor = time.Second
+)
+
+// Cost returns what a request has cost beyond its first unit. It is 0 for most.
+func Cost(bytes, keys int) int { return bytes/bytesPerRequest + keys/keysPerRequest }
+
+// Charge adds a Cost to a request that has started. It delays the tenant's later requests.
+func (s *Scheduler) Charge(t Tenant, cost int) {
+	if s == nil || cost <= 0 || t.KeepAlive {
+		return
+	}
+	now := s.now()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if now >= s.sharedUntil {
+		return
+	}
+	sh := s.shareOf(t)
+	sh.used = min(sh.used+cost, s.quantum+maxDebt)
+	sh.recent.add(0, cost)
+	s.charged = true
+}
+
+// PageBytes returns the size at which the page of a scan should end, if the client asks for wanted.
+// A smaller page lets the node turn to other tenants sooner, and costs its client round trips.
+func (s *Scheduler) PageBytes(wanted int) int {
+	if s == nil || wanted <= congestedPageBytes {
+		return wanted
+	}
+	now := s.now()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if now < min(s.sharedUntil, s.congestedUntil) {
+		return congestedPageBytes
+	}
+	return wanted
+}
+
+// recentCost estimates what a tenant's next request will cost.
+type recentCost struct{ requests, charges, charged int }
+
+func (r *recentCost) add(requests, charged int) {
+	r.requests, r.charged = r.requests+requests, r.charged+charged
+	if charged > 0 {
+		r.charges++
+	}
+	if r.requests > recentRequests || r.charges > recentCharges {
+		*r = recentCost{r.requests / 2, r.charges / 2, r.charged / 2}
+	}
+}
+
+// affords returns how many requests fit in a quantum. One always does.
+func (r *recentCost) affords(quantum int) int {
+	n := max(r.requests, r.charges, 1)
+	return max(quantum*n/(n+r.charged), 1)
+}

@@ -1,0 +1,41 @@
+package ops
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+)
+
+// FetchUsage returns the usage of the prefixes that have a quota or a rule, in key order.
+func FetchUsage(ctx context.Context, c Caller) (*adminpb.UsageReply, error) {
+	reply, err := Call(ctx, c, adminpb.QuotasClient.Usage, &adminpb.UsageRequest{})
+	return reply, explainOldNode(err)
+}
+
+// SetQuotas changes the cluster's quotas.
+func SetQuotas(ctx context.Context, c Caller, r *adminpb.SetQuotasRequest) error {
+	_, err := Call(ctx, c, adminpb.QuotasClient.SetQuotas, r)
+	return explainOldNode(err)
+}
+
+func explainOldNode(err error) error {
+	if errors.Is(err, ErrUnsupported) {
+		return Errorf(ErrUnsupported, "a node runs a release without usage and quotas: upgrade all nodes; flotilla status shows their releases")
+	}
+	return err
+}
+
+// ExceedQuotas lets an administrator's client write to full prefixes, until stop is called. It is
+// for tools that bring back or rewrite data that was accepted before.
+func ExceedQuotas(c *client.Client) (stop func()) {
+	set := func(on bool) {
+		clienthook.EnvOf(c).WithCore(func(k *core.Core, _ time.Duration) { k.ExceedQuotas(on) })
+	}
+	set(true)
+	return func() { set(false) }
+}
