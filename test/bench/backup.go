@@ -39,7 +39,9 @@ var peakMemory = regexp.MustCompile(`VmHWM:\s*(\d+) kB`)
 
 func backup(b *bench) {
 	for _, name := range orDefault(b.parts, "base", "throughput", "recovery", "idle") {
-		backupParts()[name](b)
+		if measure := backupParts()[name]; measure != nil { // or it belongs to another section
+			measure(b)
+		}
 	}
 }
 
@@ -53,8 +55,8 @@ func backupParts() map[string]func(*bench) {
 func (o *options) setParts(list string) error {
 	o.parts = split(list)
 	for _, name := range o.parts {
-		if backupParts()[name] == nil {
-			return fmt.Errorf("%q is not base, throughput, recovery or idle", name)
+		if backupParts()[name] == nil && name != "requests" && name != "neighbors" {
+			return fmt.Errorf("%q is not base, throughput, recovery, idle, requests or neighbors", name)
 		}
 	}
 	return nil

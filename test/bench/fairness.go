@@ -34,10 +34,21 @@ type quietTenant func(ctx context.Context, put bool) error
 // do, because a throttled node stops for the rest of a period, whatever it schedules.
 func fairness(b *bench) {
 	nodeCores, toolCores := b.divideCores()
+	b.must(pinSelf(toolCores))
+	if slices.Contains(b.parts, "requests") {
+		busyTenant(b, nodeCores)
+	}
+	if slices.Contains(b.parts, "neighbors") {
+		neighbors(b, 1, nodeCores, scanningNeighbors())
+		neighbors(b, clusterSize, nodeCores, allNeighbors())
+	}
+}
+
+// busyTenant measures a tenant that sends many cheap requests.
+func busyTenant(b *bench, nodeCores []int) {
 	t := b.table(fmt.Sprintf("%d tenants: one is busy, and the others send %s requests/s in total, half of them puts. The nodes share %d of the cores. Each cell is alone / together; %s.",
 		tenants, count(b.rate), len(nodeCores), b.medians()),
 		"nodes", "protocol", "busy tenant", "its ops/s", "ratio", "quiet p50 ms", "p90 ms", "p99 ms", "ratio")
-	b.must(pinSelf(toolCores))
 	for _, nodes := range orDefault(b.nodes, 1, clusterSize) {
 		for _, protocol := range orDefault(b.protocols, "etcd", "flotilla") {
 			if isPublicAPI(protocol) {

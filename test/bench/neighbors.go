@@ -1,0 +1,289 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"net/http"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/certs"
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
+)
+
+const (
+	busyUser, quietUser = "ads", "pay"
+	// scannedRecords is the size of what a neighbor scans, and largeValue that of its large values.
+	scannedRecords, largeValue = 50_000, 1 << 20
+	// neighborWarmup lets the nodes' rates cover the neighbor, so that top can name it.
+	neighborWarmup = 2 * time.Second
+)
+
+// sharedCluster has a busy user and a quiet one.
+type sharedCluster struct {
+	*store
+	busy, quiet *client.Client
+	web         *http.Client // the busy user's
+	api         []string
+}
+
+// neighbor is a busy user's load: so many callers, each of which repeats a step.
+type neighbor struct {
+	name    string
+	callers int
+	step    func(c *sharedCluster, ctx context.Context, caller int) error
+}
+
+func scanningNeighbors() []neighbor {
+	return []neighbor{
+		{"1 scan", 1, (*sharedCluster).scan},
+		{"32 scans", 32, (*sharedCluster).scan},
+		{"1 scan over HTTP", 1, (*sharedCluster).list},
+		{"32 scans over HTTP", 32, (*sharedCluster).list},
+	}
+}
+
+func allNeighbors() []neighbor {
+	return slices.Concat([]neighbor{{"none", 0, nil}}, scanningNeighbors(), []neighbor{
+		{"16 writers of 1 MiB", 16, (*sharedCluster).putLarge},
+		{"5,000 watches of a key with 10 puts a second", 5001, (*sharedCluster).watchOrPut},
+		{"256 slow readers of 1 MiB", 256, (*sharedCluster).readSlowly},
+		{"16 writers that fill a quota", 16, (*sharedCluster).fillQuota},
+	})
+}
+
+// neighbors measures a quiet user beside costly requests of another, and compares two builds.
+func neighbors(b *bench, nodes int, nodeCores []int, all []neighbor) {
+	other, name := b.otherBuild()
+	// With threads to spare, the quiet user does not wait in this process's run queue.
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(64))
+	t := b.table(fmt.Sprintf("A quiet user sends %s gets and %[1]s puts a second beside a busy one. Nodes with TLS: %d, on %d of the cores. Each cell is this build / %s; %s.",
+		count(b.rate), nodes, len(nodeCores), name, b.medians()),
+		"neighbor", "its ops/s", "get p50 ms", "get p99 ms", "put p50 ms",
+		"put p99 ms", "runs with errors", "`top` names it")
+	clusters := []*sharedCluster{
+		b.startShared(b.bin, nodes, nodeCores), b.startShared(other, nodes, nodeCores),
+	}
+	clusters[0].mustRun("quota", "set", busyUser+"/full/", "16MiB")
+	for _, n := range all {
+		gets, puts := comparison{{}, {}}, comparison{{}, {}}
+		var failed, named [2]int
+		for range b.runs {
+			for i, c := range clusters {
+				clusters[1-i].freeze()
+				c.thaw()
+				blamed, err := c.measureBeside(n, gets[i], puts[i])
+				if err != nil {
+					failed[i]++
+					b.Logf("beside %s: %v", n.name, err)
+				}
+				if blamed {
+					named[i]++
+				}
+			}
+		}
+		if failed[0] > 0 {
+			b.Errorf("requests of the quiet user failed beside %s", n.name)
+		}
+		t.row(n.name, gets.medians(throughput), gets.medians(p50), gets.medians(p99),
+			puts.medians(p50), puts.medians(p99), fmt.Sprintf("%d / %d", failed[0], failed[1]),
+			fmt.Sprintf("%d / %d of %d", named[0], named[1], b.runs))
+	}
+	for _, c := range clusters {
+		c.discard()
+	}
+}
+
+func (c *sharedCluster) mustRun(args ...string) {
+	if r := c.Flotilla(args...); r.Code != 0 {
+		c.b.Fatalf("flotilla %s: %s", strings.Join(args, " "), r.Stderr)
+	}
+}
+
+func (b *bench) startShared(bin string, nodes int, cores []int) *sharedCluster {
+	dir := filepath.Join(b.TempDir(), "certs")
+	flags := []string{"--certs", dir}
+	if nodes < clusterSize {
+		flags = append(flags, "--replication", "1")
+	}
+	c := &sharedCluster{store: b.newFlotillaOf(nodes, bin, "flotilla", flags...).tolerateTurns()}
+	c.api = c.addPorts("--api")
+	c.Wrapper = []string{"env", "FLOTILLA_CERTS=" + dir, "FLOTILLA_USER=root"}
+	for _, n := range c.Nodes {
+		n.Wrapper = []string{"env", "GOMEMLIMIT=1GiB", "taskset", "-c", join(cores, ",")}
+	}
+	c.mustRun("cert", "create-ca")
+	c.mustRun("cert", "node", "127.0.0.1")
+	for _, user := range []string{"root", busyUser, quietUser} {
+		c.mustRun("cert", "client", user)
+	}
+	c.launch()
+	c.mustRun("access", "grant", "root", "admin", "--all")
+	open := func(user string) *client.Client {
+		c.mustRun("access", "grant", user, "read,write", user+"/")
+		db, err := client.Open(b.ctx, c.Endpoints(), client.WithCertificate(dir, user))
+		b.must(err)
+		b.Cleanup(func() { _ = db.Close() })
+		return db
+	}
+	c.busy, c.quiet = open(busyUser), open(quietUser)
+	c.mustRun("ranges", "split", "--at", quietUser+"/")
+	id, err := certs.LoadClient(dir, busyUser)
+	b.must(err)
+	settings := id.Client()
+	settings.NextProtos = nil // for HTTP/1.1
+	c.web = &http.Client{
+		Transport: &http.Transport{TLSClientConfig: settings, MaxIdleConnsPerHost: 256},
+	}
+	ops := []client.Op{client.PutOp([]byte(busyUser+"/large"), randomValue(largeValue))}
+	for i := range scannedRecords {
+		ops = append(ops, client.PutOp(fmt.Appendf(nil, "%s/rows/%06d", busyUser, i), randomValue(b.valueSize)))
+	}
+	for part := range slices.Chunk(ops, 1000) {
+		for _, r := range c.busy.Batch(b.ctx, part) {
+			b.must(r.Err)
+		}
+	}
+	_, err = c.quiet.Put(b.ctx, []byte(quietUser+"/read"), nil)
+	b.must(err)
+	return c
+}
+
+func randomValue(size int) []byte {
+	value := make([]byte, size)
+	_, _ = rand.NewChaCha8([32]byte{byte(rand.Uint32())}).Read(value) // never fails
+	return value
+}
+
+// measureBeside runs the quiet user beside a neighbor, and reports whether top names that.
+func (c *sharedCluster) measureBeside(n neighbor, gets, puts series) (named bool, _ error) {
+	c.awaitIdle()
+	ctx, stop := context.WithCancel(c.b.ctx)
+	var busy, quiet sync.WaitGroup
+	defer busy.Wait()
+	defer stop()
+	var steps atomic.Int64
+	for caller := range n.callers {
+		busy.Go(func() {
+			for ctx.Err() == nil {
+				if n.step(c, ctx, caller) == nil {
+					steps.Add(1)
+				}
+			}
+		})
+	}
+	var errs [3]error
+	run := func(i int, into series, request func(context.Context) error) {
+		quiet.Go(func() {
+			errs[i] = c.b.runQuiet([]quietTenant{func(ctx context.Context, _ bool) error {
+				ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+				defer cancel()
+				return request(ctx)
+			}}, neighborWarmup, into)
+		})
+	}
+	run(0, gets, func(ctx context.Context) error {
+		_, err := c.quiet.Get(ctx, []byte(quietUser+"/read"))
+		return err
+	})
+	run(1, puts, func(ctx context.Context) error {
+		_, err := c.quiet.Put(ctx, []byte(quietUser+"/written"), nil)
+		return err
+	})
+	began := time.Now()
+	quiet.Wait()
+	gets.add(throughput, float64(steps.Load())/time.Since(began).Seconds())
+	for _, errs[2] = range c.quiet.WatchPrefix(c.b.ctx, []byte(quietUser+"/")) {
+		break // the first batch shows that the watch is open
+	}
+	top := c.Flotilla("top", "--once", "-o", "json").Stdout
+	named = strings.Contains(top, "user "+busyUser+" ") || strings.Contains(top, `prefix \"`+busyUser)
+	return named, errors.Join(errs[:]...)
+}
+
+func (c *sharedCluster) scan(ctx context.Context, _ int) error {
+	for _, err := range c.busy.ScanPrefix(ctx, []byte(busyUser+"/rows/")) {
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (c *sharedCluster) putLarge(ctx context.Context, _ int) error {
+	_, err := c.busy.Put(ctx, fmt.Appendf(nil, "%s/large/%d", busyUser, rand.Uint32()), randomValue(largeValue))
+	return err
+}
+
+func (c *sharedCluster) fillQuota(ctx context.Context, _ int) error {
+	key := fmt.Appendf(nil, "%s/full/%d", busyUser, rand.Uint32())
+	_, err := c.busy.Put(ctx, key, randomValue(largeValueSize))
+	if errors.Is(err, client.ErrReadOnly) {
+		return nil
+	}
+	return err
+}
+
+func (c *sharedCluster) watchOrPut(ctx context.Context, caller int) (err error) {
+	key := []byte(busyUser + "/watched")
+	if caller == 0 {
+		if err = ctxtime.Sleep(ctx, 100*time.Millisecond); err == nil {
+			_, err = c.busy.Put(ctx, key, nil)
+		}
+		return err
+	}
+	for _, err = range c.busy.WatchPrefix(ctx, key) {
+		if err != nil {
+			break
+		}
+	}
+	return err
+}
+
+func (c *sharedCluster) get(ctx context.Context, caller int, path string) (*http.Response, error) {
+	url := "https://" + c.api[caller%len(c.api)] + path
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	if err != nil {
+		return nil, err
+	}
+	response, err := c.web.Do(request)
+	if err == nil && response.StatusCode != http.StatusOK {
+		return nil, errors.Join(errors.New(response.Status), response.Body.Close())
+	}
+	return response, err
+}
+
+// list discards a page of 1 MiB. Unlike scan, it costs the load tool little, so it saturates nodes.
+func (c *sharedCluster) list(ctx context.Context, caller int) error {
+	response, err := c.get(ctx, caller, "/v1/keys?limit=10000&prefix="+busyUser+"/rows/")
+	if err != nil {
+		return err
+	}
+	_, err = io.Copy(io.Discard, response.Body)
+	return errors.Join(err, response.Body.Close())
+}
+
+// readSlowly gets a large value over HTTP, at 64 KiB a second.
+func (c *sharedCluster) readSlowly(ctx context.Context, caller int) error {
+	response, err := c.get(ctx, caller, "/v1/keys/"+busyUser+"/large")
+	if err != nil {
+		return err
+	}
+	for err == nil {
+		_, err = io.CopyN(io.Discard, response.Body, 16<<10)
+		_ = ctxtime.Sleep(ctx, 250*time.Millisecond) // the next read fails too
+	}
+	if errors.Is(err, io.EOF) {
+		err = nil
+	}
+	return errors.Join(err, response.Body.Close())
+}
