@@ -189,7 +189,10 @@ func (c *cluster) register(d *metapb.NodeDescriptor, version hlc.Timestamp) {
 
 // recordReport updates n from its report.
 func (c *cluster) recordReport(n *node, r *metapb.NodeReport) {
-	n.informedAt, n.lastReport, n.reported = n.lastReport, c.now, true
+	if n.reported {
+		n.informedAt = n.lastReport
+	}
+	n.lastReport, n.reported = c.now, true
 	c.claimAddress(n, r.GetNode().GetAddress())
 	if n.phase < phaseLive {
 		n.liveSince = c.now

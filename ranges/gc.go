@@ -380,7 +380,7 @@ func (t *Table) Protect(holds []*metapb.ScanHold) { t.protected.RecordRemote(hol
 // protected returns the timestamp that the range's garbage collection must not pass because of
 // scans, or 0.
 func (r *Replica) protected(s *state) hlc.Timestamp {
-	return r.table.protected.Oldest(s.desc.GetStart(), s.desc.GetEnd())
+	return r.table.protected.Oldest(s.desc.GetStart(), s.desc.GetEnd(), r.inFullPrefix(s))
 }
 
 // cutsScanOf reports whether a merge with another range would end a scan that only that range keeps

@@ -7,6 +7,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/ranges/protect"
 )
 
 func quotaState(prefix string, size, limit int64) *metapb.QuotaState {
@@ -114,6 +115,7 @@ func TestASmallDeletionInAFullPrefixIsCollectedAndReported(t *testing.T) {
 	for i := range 50 {
 		l.put(fmt.Sprint("b", i), strings.Repeat("v", 1000))
 	}
+	l.table.Protect(metapb.ScanHolds(nil, uint64(protect.Provisional))) // as after a restart
 	r := l.table.find(key("b"))
 	size := r.state.Load().size()
 	l.table.SetQuotaStates([]*metapb.QuotaState{quotaState("b", size, size)})

@@ -21,6 +21,7 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/ranges/protect"
 	"github.com/flotilla-kv/flotilla/server/internal/driver"
 	"github.com/flotilla-kv/flotilla/server/internal/rollout"
 	"github.com/flotilla-kv/flotilla/store"
@@ -37,10 +38,6 @@ const (
 	maxRangesPerReport = 8192
 	maxReportKeyBytes  = 4 << 20
 )
-
-// protectAll is the protected timestamp that the node uses until the driver sends one. It is so old
-// that it blocks all garbage collection.
-const protectAll = hlc.Timestamp(1)
 
 // reporter sends range reports and heartbeats to the placement driver, and executes its commands.
 type reporter struct {
@@ -73,7 +70,7 @@ func newReporter(n *node) *reporter {
 		n: n, wake: signal.New(),
 		dirty: map[ids.RangeID]*metapb.RangeFact{}, full: true,
 		search:    search{lastReply: time.Now()},
-		protected: metapb.ScanHolds(nil, uint64(protectAll)),
+		protected: metapb.ScanHolds(nil, uint64(protect.Provisional)),
 	}
 }
 

@@ -33,7 +33,7 @@
 //
 // # Safety
 //
-// A request that has started holds nothing, and the scheduler does not depend on its end. A waiting
+// A request that has started holds no slot, and the scheduler does not depend on its end. A waiting
 // request depends only on rounds, and a round only on polls of the network, which the Go runtime
 // performs about every 10 ms even if no core is idle. No request therefore waits for the completion
 // of another. Nodes that forward to each other cannot deadlock, and a request that is blocked on a

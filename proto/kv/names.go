@@ -56,7 +56,7 @@ func StripUserKey(internal []byte) (key []byte, ok bool) {
 	return internal[1:], true
 }
 
-// PrefixEnd returns the first key after all keys with a prefix, or nil if there is none.
+// PrefixEnd returns the first key after all keys with a prefix, or nil if no key follows them.
 func PrefixEnd(prefix []byte) []byte {
 	for i := len(prefix) - 1; i >= 0; i-- {
 		if prefix[i] != 0xff {

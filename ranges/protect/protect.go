@@ -23,6 +23,7 @@ package protect
 
 import (
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -40,7 +41,13 @@ const (
 	remoteSteps = 2
 	// maxHolds limits the spans of one step, and of one report. Further ones share a wider span.
 	maxHolds = 64
+	// urgentMillis is how long Provisional keeps a range that needs space from being collected.
+	urgentMillis = 30_000
 )
+
+// Provisional is the timestamp that a node protects, for all keys, until the driver sends the real
+// ones. It is so old that it blocks all garbage collection.
+const Provisional = hlc.Timestamp(1)
 
 // holdsByStep records the holds seen in each recent time step.
 type holdsByStep struct {
@@ -81,6 +88,7 @@ type Tracker struct {
 	window, limit int64 // milliseconds
 	local, remote holdsByStep
 	backup        backupCheckpoint
+	provisionalAt atomic.Int64 // the wall time at which Provisional was last recorded, or 0
 }
 
 // New returns a Tracker for the given GC window that protects a timestamp for at most limit.
@@ -91,8 +99,10 @@ func New(clock hlc.Clock, window, limit time.Duration) *Tracker {
 // now returns the wall time in milliseconds and the number of the current time step.
 func (t *Tracker) now() (wall, step int64) {
 	wall = t.clock.Wall()
-	return wall, wall / max(t.window/stepsPerWindow, 1)
+	return wall, t.stepOf(wall)
 }
+
+func (t *Tracker) stepOf(wall int64) int64 { return wall / max(t.window/stepsPerWindow, 1) }
 
 // RecordScan records that this node served a page at ts, for a scan that needs [start, end).
 // Empty bounds stand for all keys.
@@ -105,9 +115,13 @@ func (t *Tracker) RecordScan(start, end []byte, ts hlc.Timestamp) {
 
 // RecordRemote records the results of Local on all nodes.
 func (t *Tracker) RecordRemote(holds []*metapb.ScanHold) {
-	_, step := t.now()
+	wall, step := t.now()
 	for _, h := range holds {
-		t.remote.note(h, step)
+		if hlc.Timestamp(h.Timestamp) == Provisional {
+			t.provisionalAt.Store(wall)
+		} else {
+			t.remote.note(h, step)
+		}
 	}
 }
 
@@ -121,10 +135,15 @@ func (t *Tracker) Local() (holds []*metapb.ScanHold) {
 }
 
 // Oldest returns the timestamp that the garbage collection of [start, end) must not pass for the
-// sake of scans, or 0.
-func (t *Tracker) Oldest(start, end []byte) hlc.Timestamp {
+// sake of scans, or 0. A step can last for hours, so Provisional lapses sooner if the collection is
+// urgent.
+func (t *Tracker) Oldest(start, end []byte, urgent bool) hlc.Timestamp {
 	wall, step := t.now()
 	oldest := hlc.MaxTimestamp
+	if at := t.provisionalAt.Load(); at != 0 && t.stepOf(at) >= step-remoteSteps &&
+		(!urgent || wall-at < urgentMillis) {
+		oldest = Provisional
+	}
 	lower := func(h *metapb.ScanHold) {
 		if h.Overlaps(start, end) {
 			oldest = min(oldest, hlc.Timestamp(h.Timestamp))

@@ -208,15 +208,16 @@ func (p *page) scan(rd reader, span *apipb.Span) error {
 	}
 	yielded := p.bytes
 	for row, err := range rd.Scan(start, end, opts...) {
+		before := p.bytes
 		if err != nil || !p.add(row) {
 			return err
 		}
 		p.next.last = row.Key
-		if p.bytes-yielded >= yieldBytes {
-			if err := p.yield(p.bytes - yielded); err != nil {
+		if before-yielded >= yieldBytes { // only for earlier rows, or one large row would wait
+			if err := p.yield(before - yielded); err != nil {
 				return err
 			}
-			yielded = p.bytes
+			yielded = before
 		}
 	}
 	return nil
