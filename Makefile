@@ -122,7 +122,7 @@ test-all: ## all that a change must pass; CI runs this
 
 .PHONY: test-release
 test-release: ## the slow checks that a release must pass in addition to test-all
-	@$(MAKE) -j2 timed-cross-build timed-test-python-versions
+	@$(MAKE) -j2 timed-cross-build timed-test-python-versions timed-test-typescript-runtimes
 	@$(MAKE) -j2 timed-canary timed-test-invariants timed-test-exhaustive timed-sites
 	@$(MAKE) -j1 timed-race-rest timed-process-releases timed-process-alone timed-test-kubernetes \
 	  timed-test-size
@@ -210,6 +210,10 @@ test-api-clients: ## the public API from Python, Node.js and grpcurl (test/apicl
 test-python-versions: ## the Python client on a second interpreter, and the clients of older releases
 	@if command -v ruff >/dev/null; then GO=$(GO) test/apiclients/run $(BIN)/api-clients versions; \
 	else echo "$@: SKIPPED without the tools of test/apiclients/run"; fi
+
+.PHONY: test-typescript-runtimes
+test-typescript-runtimes: ## the TypeScript client on Deno and Bun (needs npm)
+	GO=$(GO) test/apiclients/runtimes
 
 .PHONY: test-browser
 test-browser: ## the console in headless Chromium; SCREENSHOTS=DIR also saves screenshots

@@ -2,6 +2,9 @@ module github.com/flotilla-kv/flotilla
 
 go 1.26.0
 
+// An npm package there contains Go source.
+ignore ./typescript/node_modules
+
 require (
 	filippo.io/age v1.3.2
 	github.com/HdrHistogram/hdrhistogram-go v1.4.0

@@ -1,5 +1,5 @@
-// Package apiclients runs one set of conformance cases, cases.json, with the Go client, the Python
-// client, and Node.js with the stock gRPC package. "make test-api-clients" installs the last two.
+// Package apiclients runs one set of conformance cases, cases.json, with the Go, Python and
+// TypeScript clients, and Node.js with the stock gRPC package. "make test-api-clients" installs them.
 //
 // A case is a list of steps, each with the result that it must have. Its keys get a prefix of their
 // own, and its strings stand for the bytes of their code points. A runner for another language takes

@@ -19,7 +19,7 @@ import (
 
 // Each holder appends two lines to one file, whose order is thus the order in real time.
 func TestAllClientsShareALockUnderFaults(t *testing.T) {
-	need(t, *python)
+	need(t, *python+*typescript)
 	t.Parallel()
 	c, apis := startThree(t, "lock/line/")
 	dir := t.TempDir()
@@ -31,9 +31,16 @@ func TestAllClientsShareALockUnderFaults(t *testing.T) {
 		until [ -e "$3" ]; do "$0" lock lock --endpoints "$1" --ttl 30s --timeout 30s -- sh -c '
 			echo enter cli $FLOTILLA_LOCK_TOKEN; sleep 0.02; echo leave cli $FLOTILLA_LOCK_TOKEN' >>"$2" || exit
 		done`, c.Binary("flotilla"), strings.Join(c.Endpoints(), ","), log, stop)}
+	kinds, args := []string{"go", "cli"}, []string{strings.Join(apis, ","), log, stop}
 	for _, kind := range []string{"blocking", "asyncio"} {
-		processes = append(processes, startProcess(t, nil, *python, "-EB",
-			*source+"/python/tests/contender.py", kind, strings.Join(apis, ","), log, stop))
+		if *python != "" {
+			kinds, processes = append(kinds, kind), append(processes, startProcess(t, nil, *python,
+				append([]string{"-EB", *source + "/python/tests/contender.py", kind}, args...)...))
+		}
+	}
+	if *typescript != "" {
+		kinds, processes = append(kinds, "typescript"), append(processes,
+			startProcess(t, nil, *jsRuntime, runtimeArgs("test/programs/contender.mjs", args...)...))
 	}
 	db := c.Open()
 	session, err := db.NewSession(t.Context(), 30*time.Second)
@@ -64,7 +71,7 @@ func TestAllClientsShareALockUnderFaults(t *testing.T) {
 	}
 	breakEachNode(c, func() {
 		from := len(read())
-		for _, kind := range []string{"go", "cli", "blocking", "asyncio"} {
+		for _, kind := range kinds {
 			wait.For(t, kind+" to hold the lock",
 				func() bool { return strings.Count(read()[from:], "leave "+kind) > 1 })
 		}

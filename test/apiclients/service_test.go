@@ -18,6 +18,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/recipes"
+	"github.com/flotilla-kv/flotilla/test/testcluster"
 	"github.com/flotilla-kv/flotilla/test/testport"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
@@ -35,7 +36,7 @@ func startHAProxy(t *testing.T, listen string, apis []string) {
 	startProcess(t, nil, "haproxy", "-db", "-n", "200", "-f", file)
 }
 
-// bank sends transfers to the services of python/examples, which do not recognize a repeated one.
+// bank sends transfers to the example services, which do not recognize a repeated one.
 type bank struct {
 	balances [6]atomic.Int64
 	served   [2]atomic.Int64 // by service
@@ -53,6 +54,34 @@ func (b *bank) transfer(ctx context.Context, t *testing.T, service int, address 
 		b.balances[from].Add(-amount)
 		b.balances[to].Add(amount)
 		b.served[service].Add(1)
+	}
+}
+
+// start sends transfers to two services until stop. progress waits until both have served more.
+func (b *bank) start(t *testing.T, addresses []string) (progress, stop func()) {
+	var customers sync.WaitGroup
+	ctx, cancel := context.WithCancel(t.Context())
+	for i := range 4 {
+		customers.Go(func() { b.transfer(ctx, t, i%2, addresses[i%2]) })
+	}
+	progress = func() {
+		for i := range b.served {
+			want := b.served[i].Load() + 10
+			wait.For(t, "transfers", func() bool { return b.served[i].Load() >= want })
+		}
+	}
+	return progress, func() {
+		cancel()
+		customers.Wait()
+	}
+}
+
+func (b *bank) checkBalances(t *testing.T, db *client.Client) {
+	for i := range b.balances {
+		got, err := db.Get(t.Context(), fmt.Append(nil, "account/", i))
+		if want := fmt.Sprint(b.balances[i].Load()); err != nil || string(got.Value) != want {
+			t.Errorf("account %d has %s, want %s: %v", i, got.Value, want, err)
+		}
 	}
 }
 
@@ -74,19 +103,9 @@ func TestTheExampleServicesSurviveFaults(t *testing.T) {
 	gunicorn.AwaitLog("Listening at", time.Minute)
 
 	var b bank
-	var customers sync.WaitGroup
-	ctx, stop := context.WithCancel(t.Context())
-	defer customers.Wait()
+	ctx := t.Context()
+	progress, stop := b.start(t, addresses[:2])
 	defer stop()
-	for i := range 4 {
-		customers.Go(func() { b.transfer(ctx, t, i%2, addresses[i%2]) })
-	}
-	progress := func() {
-		for i := range b.served {
-			want := b.served[i].Load() + 10
-			wait.For(t, "transfers", func() bool { return b.served[i].Load() >= want })
-		}
-	}
 	breakEachNode(c, progress)
 
 	// Workers of gunicorn are recycled, so uvicorn's turn comes. It then oversleeps its term.
@@ -105,14 +124,52 @@ func TestTheExampleServicesSurviveFaults(t *testing.T) {
 	uvicorn.AwaitLog("is not held", time.Minute)
 	progress()
 	stop()
-	customers.Wait()
+	b.checkBalances(t, db)
+	checkAudits(t, db, began)
+}
 
-	for i := range b.balances {
-		got, err := db.Get(t.Context(), fmt.Append(nil, "account/", i))
-		if want := fmt.Sprint(b.balances[i].Load()); err != nil || string(got.Value) != want {
-			t.Errorf("account %d has %s, want %s: %v", i, got.Value, want, err)
-		}
+// Two processes use the nodes' own addresses, so the client has to fail over by itself.
+func TestTheTypeScriptServiceSurvivesFaults(t *testing.T) {
+	need(t, *typescript)
+	t.Parallel()
+	c, apis := startThree(t, "account/3")
+	db, addresses := c.Open(), testport.Draw(t, 2)
+	began, err := db.Put(t.Context(), []byte("begin"), nil)
+	check(t, err)
+	services := map[string]*testcluster.Node{} // by process ID
+	for _, address := range addresses {
+		_, port, _ := strings.Cut(address, ":")
+		p := startProcess(t, []string{"FLOTILLA_API_ENDPOINTS=" + strings.Join(apis, ",")},
+			*jsRuntime, runtimeArgs("examples/bank.mjs", port)...)
+		p.AwaitLog("listening", time.Minute)
+		services[strconv.Itoa(p.Cmd.Process.Pid)] = p
 	}
+	var b bank
+	progress, stop := b.start(t, addresses)
+	defer stop()
+	breakEachNode(c, progress)
+
+	awaitAuditor := func(except *testcluster.Node) (auditor *testcluster.Node) {
+		wait.For(t, "an audit", func() bool {
+			leader, err := recipes.NewElection(db, []byte("auditor")).Leader(t.Context())
+			audit, _ := db.Get(t.Context(), []byte("audit"))
+			auditor = services[string(leader.Value)]
+			return err == nil && auditor != except &&
+				strings.HasPrefix(string(audit.Value), fmt.Sprint(leader.Term))
+		})
+		return auditor
+	}
+	oversleeps := awaitAuditor(nil)
+	oversleeps.Signal(syscall.SIGSTOP)
+	awaitAuditor(oversleeps)
+	oversleeps.Signal(syscall.SIGCONT)
+	oversleeps.AwaitLog("campaigning again", time.Minute)
+	progress()
+	stop()
+	for _, p := range services {
+		check(t, p.Stop())
+	}
+	b.checkBalances(t, db)
 	checkAudits(t, db, began)
 }
 

@@ -72,7 +72,7 @@ type allow struct {
 // skipped reports whether to ignore directories with this name.
 func skipped(name string) bool {
 	return name != "." && strings.HasPrefix(name, ".") && name != ".ci" ||
-		name == "bin" || name == "testdata" || name == "vendor"
+		name == "bin" || name == "testdata" || name == "vendor" || name == "node_modules"
 }
 
 // load reads the module at root.

@@ -51,6 +51,8 @@ var runLong = flag.Bool("manual.long", false, "also run the pages that take more
 
 var needTools = flag.Bool("manual.api", false, "also run the API and Python guides, which need curl, grpcurl and python3")
 
+var nodeModules = flag.String("manual.node-modules", "", "also run the TypeScript guide, with the client in this directory")
+
 // long marks a parallel test that runs only with -manual.long.
 func long(t *testing.T) {
 	t.Helper()
@@ -106,6 +108,25 @@ func TestPythonGuide(t *testing.T) {
 	for _, program := range blocks(page, "python") {
 		name := strings.Fields(program)[1]
 		if !regexp.MustCompile(`\$ .*python3 .*` + name).MatchString(page) {
+			t.Fatalf("no command runs the example %s", name)
+		}
+		s.write(name, s.ports.Replace(program))
+	}
+	s.follow(page)
+}
+
+// Each JavaScript block begins with a comment that names its file.
+func TestTypeScriptGuide(t *testing.T) {
+	if *nodeModules == "" {
+		t.Skip("SKIPPED: -manual.node-modules runs this test")
+	}
+	t.Parallel()
+	s := newSandbox(t)
+	s.check(os.Symlink(*nodeModules, filepath.Join(s.dir, "node_modules")))
+	page := s.read("docs/guide/typescript.md")
+	for _, program := range blocks(page, "js") {
+		name := strings.Fields(program)[1]
+		if !regexp.MustCompile(`(\$ node .*|from "\./)` + name).MatchString(page) {
 			t.Fatalf("no command runs the example %s", name)
 		}
 		s.write(name, s.ports.Replace(program))

@@ -1,0 +1,136 @@
+// Keys, values, spans and rows, and their conversion to and from the API's messages.
+
+import { Buffer } from "node:buffer";
+import { isUint8Array } from "node:util/types";
+
+import { InvalidArgument, TooLarge } from "./errors.js";
+import type { Bounds, Data, Row, ScanOptions, WatchEvent } from "./types.js";
+import type * as wire from "./wire.js";
+
+const maxKeyBytes = 65_535;
+
+/** A key with one character for each byte, so that `<` and `Map` treat it as the cluster does. */
+export type Key = string;
+
+/** The keys in [start, end). An empty end is unbounded. */
+export interface Span {
+  start: Key;
+  end: Key;
+}
+
+/** Names the type of a wrong argument. Its value may be a secret. */
+export function describe(value: unknown): string {
+  if (value === null || value === undefined) return String(value);
+  if (typeof value !== "object") return `a ${typeof value}`;
+  return `of type ${Object.prototype.toString.call(value).slice("[object ".length, -1)}`;
+}
+
+export function toBuffer(data: unknown, name: string): Buffer {
+  if (isUint8Array(data)) return Buffer.from(data.buffer, data.byteOffset, data.byteLength);
+  if (typeof data !== "string") {
+    throw new InvalidArgument(`${name} is ${describe(data)}: pass a string or a Uint8Array`);
+  }
+  // UTF-8 would replace it, so that different keys would become the same.
+  if (!data.isWellFormed()) {
+    throw new InvalidArgument(`${name} has half of a surrogate pair: pass valid text, or bytes`);
+  }
+  return Buffer.from(data);
+}
+
+export function toKey(data: unknown, name = "the key"): Key {
+  const key = toBuffer(data, name).toString("latin1");
+  if (key === "") throw new InvalidArgument(`${name} is empty: pass at least one byte`);
+  if (key.length > maxKeyBytes) {
+    throw new TooLarge(`${name} has ${key.length} bytes, the limit is ${maxKeyBytes}`);
+  }
+  return key;
+}
+
+export function toKeys(keys: unknown): Key[] {
+  if (typeof keys !== "object" || !keys || isUint8Array(keys) || !(Symbol.iterator in keys)) {
+    throw new InvalidArgument(`the list of keys is ${describe(keys)}: pass an array of keys`);
+  }
+  return Array.from(keys as Iterable<unknown>, (key) => toKey(key));
+}
+
+export const keyBytes = (key: Key): Buffer => Buffer.from(key, "latin1");
+export const quote = (key: Key): string => JSON.stringify(keyBytes(key.slice(0, 100)).toString());
+export const encodeKey = (key: Key): string => keyBytes(key).toString("base64");
+export const decodeKey = (text: string): Key => Buffer.from(text, "base64").toString("latin1");
+export const encodeValue = (data: Data): string => toBuffer(data, "the value").toString("base64");
+
+export const spanOfKey = (key: Key): Span => ({ start: key, end: `${key}\0` });
+
+export function encodeSpan({ start, end }: Span): wire.Span {
+  return { start: encodeKey(start), end: encodeKey(end) };
+}
+
+export function contains({ start, end }: Span, key: Key): boolean {
+  return start <= key && (end === "" || key < end);
+}
+
+function prefixEnd(prefix: Key): Key {
+  let last = prefix.length - 1;
+  while (prefix[last] === "\xff") last--;
+  return last < 0 ? "" : prefix.slice(0, last) + String.fromCharCode(prefix.charCodeAt(last) + 1);
+}
+
+/** Returns the span that a prefix and its bounds select, or undefined if that can have no key. */
+export function toSpan(
+  data: Data,
+  { start, end }: Bounds,
+  { after, reverse }: ScanOptions = {},
+): Span | undefined {
+  const prefix = toBuffer(data, "the prefix").toString("latin1");
+  const span = { start: prefix, end: prefixEnd(prefix) };
+  const bound = (value: Data | undefined, name: string): Key => {
+    const key = value === undefined ? "" : toBuffer(value, name).toString("latin1");
+    // It would select all of the prefix or nothing, and a deletion could not be undone.
+    if (key !== "" && !key.startsWith(prefix) && !(name === "end" && key === span.end)) {
+      throw new InvalidArgument(
+        `${name} is ${quote(key)}, which is outside the prefix ${quote(prefix)}: a bound is a full key, so begin it with the prefix`,
+      );
+    }
+    return key;
+  };
+  const [from, to, last] = [bound(start, "start"), bound(end, "end"), bound(after, "after")];
+  for (const key of [from, last && !reverse ? `${last}\0` : ""]) {
+    if (key > span.start) span.start = key;
+  }
+  for (const key of [to, reverse ? last : ""]) {
+    if (key !== "" && (span.end === "" || key < span.end)) span.end = key;
+  }
+  return contains(span, span.start) ? span : undefined;
+}
+
+const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
+
+class DecodedRow implements Row {
+  readonly key: Uint8Array;
+  readonly value: Uint8Array;
+  readonly version: bigint;
+  readonly expires: Date | undefined;
+
+  constructor(row: wire.Row) {
+    this.key = Buffer.from(row.key, "base64");
+    this.value = Buffer.from(row.value, "base64");
+    this.version = BigInt(row.version);
+    this.expires = row.expires_ms === "0" ? undefined : new Date(Number(row.expires_ms));
+  }
+
+  text(): string {
+    return decoder.decode(this.value);
+  }
+
+  keyText(): string {
+    return decoder.decode(this.key);
+  }
+}
+
+export function decodeRow(row: wire.Row): Row {
+  return new DecodedRow(row);
+}
+
+export function decodeEvent(event: wire.Row & { deleted: boolean }): WatchEvent {
+  return Object.assign(new DecodedRow(event), { deleted: event.deleted });
+}

@@ -1,0 +1,167 @@
+// The endpoints, their addresses, and the choice between them.
+
+import dns from "node:dns";
+import http from "node:http";
+import https from "node:https";
+import { isIP } from "node:net";
+
+import type { Credentials } from "./credentials.js";
+import { describe } from "./data.js";
+import { InvalidArgument } from "./errors.js";
+import { now } from "./wait.js";
+
+// Many load balancers forget a connection after a minute.
+const maxIdleMs = 50_000;
+const maxIdleConnections = 128;
+// A name is looked up again after a failure, and otherwise at the longer interval.
+const minLookupMs = 200;
+const maxLookupMs = 30_000;
+
+/** One address of an endpoint. Until the name has been looked up, it is the name itself. */
+export class Target {
+  /** The random start spreads clients over the targets. */
+  failedAt = -Math.random();
+  refusedBatchAt = -Infinity;
+  #agent: http.Agent | undefined;
+
+  constructor(
+    readonly endpoint: Endpoint,
+    readonly address: string,
+  ) {}
+
+  /** The agent has no limit on sockets, because the callers have theirs. */
+  get agent(): http.Agent {
+    const options = { keepAlive: true, maxFreeSockets: maxIdleConnections, timeout: maxIdleMs };
+    return (this.#agent ??= this.endpoint.tls
+      ? new https.Agent({ ...options, ...this.endpoint.credentials.pems() })
+      : new http.Agent(options));
+  }
+
+  /** Closes the idle connections now, and the others when their requests end. */
+  disconnect(): void {
+    if (!this.#agent) return;
+    this.#agent.maxFreeSockets = 0;
+    for (const socket of Object.values(this.#agent.freeSockets).flat()) socket?.destroy();
+    this.#agent = undefined;
+  }
+
+  toString(): string {
+    const { authority, host } = this.endpoint;
+    return this.address === host ? authority : `${authority} (${this.address})`;
+  }
+}
+
+class Endpoint {
+  readonly tls: boolean;
+  readonly host: string;
+  readonly port: number;
+  readonly authority: string;
+  readonly isName: boolean;
+  targets: Target[];
+  #lookedUpAt = -Infinity;
+
+  constructor(
+    text: string,
+    readonly credentials: Credentials,
+  ) {
+    const full = text.includes("://")
+      ? text
+      : `${credentials.needTls ? "https" : "http"}://${text}`;
+    const url = URL.canParse(full) ? new URL(full) : undefined;
+    if (url?.username || url?.password) {
+      throw new InvalidArgument(
+        "an endpoint has a user or a password: pass a token in the options",
+      );
+    }
+    if (!url || !/^https?:$/.test(url.protocol) || url.href !== `${url.origin}/`) {
+      throw new InvalidArgument(
+        `the endpoint ${JSON.stringify(text)} is not HOST:PORT, or an HTTP URL without a path`,
+      );
+    }
+    this.tls = url.protocol === "https:";
+    if (credentials.needTls && !this.tls) {
+      throw new InvalidArgument(
+        `the endpoint ${JSON.stringify(text)} has no TLS for credentials: use https://`,
+      );
+    }
+    this.host = url.hostname.replace(/^\[|\]$/g, "");
+    this.port = Number(url.port || (this.tls ? 443 : 80));
+    this.authority = url.host;
+    this.isName = isIP(this.host) === 0;
+    this.targets = [new Target(this, this.host)];
+  }
+
+  /** Looks up the name in the background. If that fails, the known addresses stay in use. */
+  refresh(maxAgeMs: number): void {
+    if (!this.isName || now() - this.#lookedUpAt < maxAgeMs) return;
+    this.#lookedUpAt = Infinity;
+    dns.lookup(this.host, { all: true }, (error, found) => {
+      this.#lookedUpAt = now();
+      if (error || found.length === 0) return;
+      const known = this.targets;
+      this.targets = [...new Set(found.map((each) => each.address))].map(
+        (address) => known.find((each) => each.address === address) ?? new Target(this, address),
+      );
+      for (const target of known) if (!this.targets.includes(target)) target.disconnect();
+    });
+  }
+}
+
+/** All calls use one target until it fails, and then the one that failed least recently. */
+export class Targets {
+  readonly #endpoints: Endpoint[];
+  #current: Target | undefined;
+
+  constructor(endpoints: unknown, credentials: Credentials) {
+    const listed: unknown[] = Array.isArray(endpoints) ? endpoints : [endpoints];
+    this.#endpoints = listed.flatMap((list) => {
+      if (typeof list !== "string") {
+        throw new InvalidArgument(
+          `an endpoint is ${describe(list)}: pass "HOST:PORT,HOST:PORT" first, and then the options`,
+        );
+      }
+      const texts = list.split(",").map((text) => text.trim());
+      return texts.filter(Boolean).map((text) => new Endpoint(text, credentials));
+    });
+    if (this.#endpoints.length === 0) {
+      throw new InvalidArgument("there are no endpoints: pass the --api address of a node");
+    }
+  }
+
+  get all(): Target[] {
+    return this.#endpoints.flatMap((endpoint) => endpoint.targets);
+  }
+
+  /** Returns the target for an attempt, if possible one that its call has not tried. */
+  choose(tried: readonly Target[]): Target {
+    for (const endpoint of this.#endpoints) endpoint.refresh(maxLookupMs);
+    const current = this.#current;
+    if (current?.endpoint.targets.includes(current) && !tried.includes(current)) return current;
+    const untried = this.all.filter((target) => !tried.includes(target));
+    const candidates = untried.length > 0 ? untried : this.all;
+    return candidates.reduce((best, target) => (target.failedAt < best.failedAt ? target : best));
+  }
+
+  noteAnswer(target: Target, began: number): void {
+    if (began > target.failedAt && !this.#current?.endpoint.targets.includes(this.#current)) {
+      this.#current = target;
+    }
+  }
+
+  /**
+   * Notes the failure of a request, and returns whether that is news. What has broken one
+   * connection has probably broken the idle ones too.
+   */
+  noteFailure(target: Target, began: number, broken: boolean): boolean {
+    if (began < target.failedAt) return false;
+    target.failedAt = now();
+    if (this.#current === target) this.#current = undefined;
+    if (broken) target.disconnect();
+    target.endpoint.refresh(minLookupMs);
+    return true;
+  }
+
+  disconnect(): void {
+    for (const target of this.all) target.disconnect();
+  }
+}

@@ -1,0 +1,168 @@
+// Watches, which resume on another node after a failure.
+
+import { decodeEvent, encodeSpan, type Span } from "./data.js";
+import { FlotillaError, Unavailable } from "./errors.js";
+import type { Exchange, Listener } from "./exchange.js";
+import { Failure } from "./failure.js";
+import { differ } from "./route.js";
+import { Queue } from "./semaphore.js";
+import type { Transport } from "./transport.js";
+import type { WatchBatch, WatchEvent } from "./types.js";
+import { backoff, onAbort, type Scope, sleep, throwIfAborted, waitFor } from "./wait.js";
+import { isTransient, type Responses } from "./wire.js";
+
+// A node sends a message every 5 seconds.
+const silenceMs = 12_000;
+
+type Item = Responses["watch"] | Failure | FlotillaError;
+
+/** The messages of one connection. It reads only while the loop waits, which bounds its memory. */
+class Stream implements Listener {
+  readonly #items = new Queue<Item>();
+  #wake: ((item: Item) => void) | undefined;
+
+  message(message: Responses["watch"]): void {
+    this.#push(message);
+  }
+
+  end(): void {
+    this.#push(new Failure("the stream has ended"));
+  }
+
+  fail(error: Failure | FlotillaError): void {
+    this.#push(error);
+  }
+
+  stall(): void {
+    this.#push(new Failure(`no message for ${silenceMs} ms`));
+  }
+
+  async next(scope: Scope, exchange: Exchange): Promise<Item> {
+    throwIfAborted(scope);
+    return (
+      this.#items.shift() ??
+      waitFor<Item>(scope, (done) => {
+        this.#wake = done;
+        exchange.resume();
+        return () => {
+          this.#wake = undefined;
+          exchange.pause();
+        };
+      })
+    );
+  }
+
+  #push(item: Item): void {
+    if (this.#wake) this.#wake(item);
+    else this.#items.push(item);
+  }
+}
+
+export interface Position {
+  /** 0 is the present. */
+  version: bigint;
+  cluster: string;
+}
+
+/**
+ * Yields a batch at the start, and one whenever the version advances. Once it has started, it
+ * outlasts any outage.
+ */
+export async function* watch(
+  transport: Transport,
+  scope: Scope,
+  span: Span,
+  from: Position,
+): AsyncGenerator<WatchBatch, void> {
+  const { route } = transport;
+  const position = { ...from };
+  for (let [started, failures] = [false, 0]; ; failures++) {
+    const stream = new Stream();
+    const request = { span: encodeSpan(span), after: String(position.version) };
+    const options = { stream, cluster: position.cluster };
+    const answer = await transport
+      .call({ scope, lane: "watch" }, "watch", request, options)
+      .catch((error: unknown) => {
+        if (!started || !(error instanceof Unavailable)) throw error;
+      });
+    if (answer) {
+      const { message, exchange } = answer;
+      const unlisten = onAbort(scope, () => exchange.cancel());
+      try {
+        throwIfAborted(scope);
+        exchange.stallMs = silenceMs;
+        exchange.pause();
+        position.cluster ||= exchange.cluster;
+        position.version ||= BigInt(message.version);
+        route.noteVersion(position.cluster, BigInt(message.version));
+        if (!started) yield { events: [], ...position };
+        started = true;
+        if (yield* follow(transport, scope, stream, exchange, position)) failures = 0;
+      } finally {
+        unlisten();
+        exchange.cancel();
+      }
+    }
+    // A proxy that cuts every stream must not cause a busy loop.
+    await sleep(scope, backoff(2 ** failures));
+  }
+}
+
+/** Yields the batches of one connection until it fails, and returns whether there was one. */
+async function* follow(
+  { route }: Transport,
+  scope: Scope,
+  stream: Stream,
+  exchange: Exchange,
+  position: Position,
+): AsyncGenerator<WatchBatch, boolean> {
+  let events: WatchEvent[] = [];
+  for (let advanced = false; ;) {
+    const item = await stream.next(scope, exchange);
+    if (item instanceof FlotillaError && !isTransient(item)) throw item;
+    if (item instanceof Error) {
+      exchange.noteFailure(item, true);
+      return advanced;
+    }
+    // A primary that is cut off would never end the stream.
+    if (differ(exchange.cluster, route.cluster)) return advanced;
+    for (const event of item.events) events.push(decodeEvent(event));
+    if (item.version === "0") continue; // the batch has more events
+    position.version = BigInt(item.version);
+    route.noteVersion(position.cluster, position.version);
+    yield { events, ...position };
+    [events, advanced] = [[], true];
+  }
+}
+
+/**
+ * Returns an endless iterator that ends without an error if the client is closed while it runs. Its
+ * `return` also ends a pending `next`, for which that of a generator would wait.
+ */
+export function closable<T>(
+  { closed }: Transport,
+  scope: Scope,
+  open: (scope: Scope) => AsyncIterable<T>,
+  keep: (item: T) => boolean = () => true,
+): AsyncIterableIterator<T> {
+  const left = new AbortController();
+  const items = (async function* () {
+    throwIfAborted(closed);
+    try {
+      for await (const item of open([...scope, left.signal])) if (keep(item)) yield item;
+    } catch (error) {
+      const isReason = (signal: AbortSignal): boolean => signal.aborted && signal.reason === error;
+      if (![...closed, left.signal].some(isReason)) throw error;
+    }
+  })();
+  return {
+    next: () => items.next(),
+    return() {
+      left.abort();
+      return items.return(undefined);
+    },
+    [Symbol.asyncIterator]() {
+      return this;
+    },
+  };
+}

@@ -1,0 +1,182 @@
+import assert from "node:assert/strict";
+import dns from "node:dns";
+import http from "node:http";
+
+import { OutcomeUnknown, TooLarge, Unavailable } from "flotilla-kv";
+
+import { sleep, test, textOf, times } from "./helpers.mjs";
+
+/** Freezes the relay that a client uses. */
+async function freezeCurrent(db, relays) {
+  const before = relays.map((relay) => relay.sent.length);
+  await db.get("k");
+  relays.find((relay, i) => relay.sent.length > before[i]).freeze();
+}
+
+test("a short timeout still fails over from a frozen node", async (rig) => {
+  for (const callers of [1, 50]) {
+    const relays = await times(3, () => rig.relay());
+    const db = rig.connect(
+      relays.map((relay) => relay.address),
+      { timeoutMs: 3000 },
+    );
+    await freezeCurrent(db, relays);
+    await times(callers, () => db.add(`n${callers}`, 1));
+    assert.equal(await textOf(db, `n${callers}`), `${callers}`);
+  }
+});
+
+test("every address of a name is tried", async (rig) => {
+  const first = await rig.relay();
+  const port = Number(first.address.split(":")[1]);
+  const relays = [first, await rig.relay(rig.endpoint, port, "127.0.0.2")];
+  const { lookup } = dns;
+  rig.cleanups.push(() => (dns.lookup = lookup));
+  dns.lookup = (host, options, done) =>
+    host === "localhost"
+      ? setImmediate(
+          done,
+          null,
+          ["127.0.0.1", "127.0.0.2"].map((address) => ({ address, family: 4 })),
+        )
+      : lookup(host, options, done);
+  const db = rig.connect(`localhost:${port}`, { timeoutMs: 3000 });
+  await db.put("k", "v");
+  await freezeCurrent(db, relays);
+  assert.equal(await textOf(db, "k"), "v");
+});
+
+test("connections that a load balancer has forgotten cost one attempt", async (rig) => {
+  const relay = await rig.relay();
+  const db = rig.connect(relay.address, { timeoutMs: 5000 });
+  await times(30, () => db.scan("").next());
+  relay.forgotten = relay.connections;
+  await db.get("k");
+  assert.equal(relay.count("read"), 32);
+});
+
+test("a write whose responses are lost is applied once", async (rig) => {
+  const relay = await rig.relay();
+  const db = rig.connect(relay.address);
+  let responses = 0;
+  relay.onResponse = () => ++responses % 3 === 0 && relay.cut();
+  for (const callers of [1, 1, 1, 40, 40]) await times(callers, () => db.add("n", 1));
+  assert.equal(await textOf(rig.db, "n"), "83");
+});
+
+test("the error says whether a write may have been applied", async (rig) => {
+  const relay = await rig.relay();
+  const db = rig.connect(relay.address, { timeoutMs: 2000 });
+  await db.put("k", "1");
+  relay.onRequest = (data) => data.includes("/v1/commit") && relay.freeze();
+  await assert.rejects(db.put("k", "2"), OutcomeUnknown);
+  await assert.rejects(db.get("k"), Unavailable);
+  const closedPort = rig.connect("127.0.0.1:1", { timeoutMs: 200 });
+  await assert.rejects(closedPort.put("k", "3"), { name: "Unavailable", maybeApplied: false });
+});
+
+test("a large put on a slow link does not start over, and outlasts the timeout", async (rig) => {
+  const relay = await rig.relay();
+  relay.onRequest = (data) => sleep(data.length / 2500);
+  await rig.connect(relay.address, { timeoutMs: 9000 }).put("k", new Uint8Array(7 << 20));
+  assert.equal(relay.count("commit"), 1);
+
+  relay.onResponse = (data) => sleep(data.length / 2500);
+  const row = await rig.connect(relay.address, { timeoutMs: 2000 }).get("k");
+  assert.equal(row.value.length, 7 << 20);
+});
+
+test("a large put to a frozen node ends", async (rig) => {
+  const relay = await rig.relay();
+  relay.onRequest = () => relay.count("commit") > 0 && new Promise(() => {});
+  const put = rig.connect(relay.address, { timeoutMs: 1500 }).put("k", new Uint8Array(7 << 20));
+  await assert.rejects(put, /no answer within/);
+});
+
+test("a proxy's refusal is reported without retries", async (rig) => {
+  let requests = 0;
+  const proxy = await rig.listen(
+    http.createServer((request, response) => {
+      if (request.url.startsWith("/v1/read")) return response.end('{"rows":[],"snapshot":"1"}');
+      requests++;
+      response.writeHead(413).end("too large");
+    }),
+  );
+  await assert.rejects(rig.connect(proxy).put("k", new Uint8Array(2 << 20)), TooLarge);
+  assert.equal(requests, 1);
+});
+
+test("a server that is not a node is reported", async (rig) => {
+  for (const [status, body] of [
+    [404, "not found"],
+    [200, "{}"],
+    [200, "null"],
+    [200, "<html>"],
+  ]) {
+    const server = await rig.server((path, message, response) =>
+      response.writeHead(status).end(body),
+    );
+    const db = rig.connect(server, { timeoutMs: 1000 });
+    await times(3, () => assert.rejects(db.put("k", ""), /is this a node's --api port/));
+  }
+});
+
+test("a rate limit does not cause new connections", async (rig) => {
+  const relay = await rig.relay((await rig.node("--user-rate=50")).endpoint);
+  const db = rig.connect(relay.address);
+  let throttled = 0;
+  relay.onResponse = (data) => (throttled += data.includes("OVERLOADED"));
+  while (throttled < 20) await db.getMany(["a", "b", "c"]);
+  assert.ok(relay.connections <= 2, `${relay.connections} connections`);
+});
+
+test("a timeout above 2^31 ms does not fire at once", async (rig) => {
+  const relay = await rig.relay();
+  relay.onResponse = () => sleep(20);
+  const db = rig.connect(relay.address, { timeoutMs: 2 ** 40 });
+  await db.withLock("lock", () => db.put("k", ""), { waitMs: 2 ** 40 });
+});
+
+test("a log function that throws fails no call", async (rig) => {
+  const relay = await rig.relay();
+  let lines = 0;
+  const db = rig.connect(relay.address, { log: async () => assert.fail(`line ${++lines}`) });
+  relay.onResponse = () => lines === 0 && relay.cut();
+  await db.get("k");
+  assert.ok(lines > 0);
+});
+
+test("scans of a lost range end in time, and keep out neither locks nor other scans", async (rig) => {
+  const relay = await rig.relay();
+  relay.onRequest = (data) => data.includes(btoa("lost/")) && new Promise(() => {});
+  const db = rig.connect(relay.address, { timeoutMs: 4000 });
+  let failed = 0;
+  const stuck = times(200, () =>
+    db
+      .scan("lost/")
+      .next()
+      .catch(() => failed++),
+  );
+  await db.withLock("lock", () => db.scan("healthy/").next(), { waitMs: 0 });
+  assert.equal(failed, 0);
+  while (failed < 200) await db.get("healthy").then(() => sleep(20));
+  await stuck;
+});
+
+test("slow answers count, however many calls are overdue", async (rig) => {
+  const relay = await rig.relay();
+  const db = rig.connect(relay.address, { timeoutMs: 5000 });
+  await db.put("k", "");
+  relay.onRequest = () => relay.count("commit") > 65 && new Promise(() => {});
+  relay.onResponse = (data) => data.includes('{"version"') && sleep(1500);
+  await times(64, (i) => db.put(`k${i}`, new Uint8Array(20_000)));
+});
+
+test("a burst of failed conditions may outlast the timeout", async (rig) => {
+  const relay = await rig.relay();
+  const db = rig.connect(relay.address, { timeoutMs: 3000 });
+  await db.put("k", "");
+  relay.onResponse = () => sleep(250);
+  const put = () => db.put("k", new Uint8Array(13_000), { ifExists: false });
+  await times(1000, () => assert.rejects(put(), { name: "ConditionFailed" }));
+});

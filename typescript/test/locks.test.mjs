@@ -1,0 +1,170 @@
+import assert from "node:assert/strict";
+import { once } from "node:events";
+
+import { Conflict, LockBusy, SessionEnded } from "flotilla-kv";
+
+import { eventually, gate, keysOf, sleep, test, textOf, times } from "./helpers.mjs";
+
+const lost = ({ signal }) => signal.aborted || once(signal, "abort");
+
+test("each call holds the lock alone, and many waiters need few connections", async (rig) => {
+  const relay = await rig.relay();
+  const clients = [rig.connect(relay.address), rig.connect(relay.address)];
+  let [holders, last] = [0, 0n];
+  await times(200, (i) =>
+    clients[i % 2].withLock("lock", async ({ token }) => {
+      assert.ok(++holders === 1 && token > last);
+      last = token;
+      await sleep(0);
+      assert.ok(relay.open.size < 20, `${relay.open.size} connections`);
+      holders--;
+    }),
+  );
+  assert.deepEqual(await keysOf(rig.db.scan("")), []);
+});
+
+test("a lock is not reentrant, and a waiter that gives up leaves the queue", async (rig) => {
+  const never = () => assert.fail("two holders");
+  await rig.db.withLock("lock", async () => {
+    for (const db of [rig.db, rig.connect()]) {
+      await assert.rejects(db.withLock("lock", never, { waitMs: 0 }), LockBusy);
+      await assert.rejects(db.withLock("lock", never, { waitMs: 100 }), LockBusy);
+      const signal = AbortSignal.timeout(100);
+      await assert.rejects(db.withLock("lock", never, { signal }), { name: "TimeoutError" });
+    }
+    assert.equal((await keysOf(rig.db.scan("lock/line/"))).length, 1);
+  });
+  assert.equal(await rig.db.withLock("lock", () => "free", { waitMs: 0 }), "free");
+});
+
+test("an abort asks the holder to stop, but does not release its lock", async (rig) => {
+  const controller = new AbortController();
+  await rig.db.withLock(
+    "lock",
+    async (lock) => {
+      controller.abort("stop");
+      assert.equal(lock.signal.reason, "stop");
+      await assert.rejects(
+        rig.connect().withLock("lock", () => {}, { waitMs: 1500 }),
+        LockBusy,
+      );
+      await rig.db.transact(lock.check);
+    },
+    { signal: controller.signal, ttlMs: 3000 },
+  );
+});
+
+test("a holder that was cut off learns that, and cannot write", async (rig) => {
+  const relay = await rig.relay();
+  const log = [];
+  const db = rig.connect(relay.address, { log: (line) => log.push(line) });
+  await db.withLock(
+    "lock",
+    async (lock) => {
+      relay.freeze();
+      await rig.db.withLock("lock", () => assert.ok(lock.signal.reason instanceof SessionEnded));
+      relay.forgotten = 0;
+      relay.cut();
+      // Another call of the same client does not wait for this function either.
+      await db.withLock("lock", (next) => assert.ok(next.token > lock.token));
+      for (const check of [
+        (tx) => lock.check(tx),
+        (tx) => lock.check(tx).catch(() => {}),
+        (tx) => (lock.check(tx), sleep(100)),
+        (tx) => void lock.check(tx),
+      ]) {
+        const write = async (tx) => tx.put("written", String(await check(tx)));
+        await assert.rejects(db.transact(write), /is not held|await every call/);
+      }
+      await assert.rejects(
+        db.view((view) => lock.check(view)),
+        /would check nothing/,
+      );
+    },
+    { ttlMs: 2000 },
+  );
+  assert.equal(await db.get("written"), undefined);
+  assert.match(log.join("\n"), /no keep-alive was acknowledged/);
+});
+
+test("a blocked event loop ends the session before any timer has run", async ({ db }) => {
+  await db.withSession(
+    (session) => {
+      Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1000);
+      assert.ok(session.signal.aborted);
+    },
+    { ttlMs: 1000 },
+  );
+});
+
+test("a failed cleanup neither replaces an abort, nor leaves the keys until the TTL", async (rig) => {
+  const relay = await rig.relay();
+  const [db, controller] = [rig.connect(relay.address), new AbortController()];
+  await assert.rejects(
+    db.withSession(
+      async (session) => {
+        await db.put("worker", "", { session });
+        relay.freeze();
+        controller.abort();
+        session.signal.throwIfAborted();
+      },
+      { signal: controller.signal, ttlMs: 3_600_000 },
+    ),
+    { name: "AbortError" },
+  );
+  assert.ok(await rig.db.get("worker"));
+  relay.forgotten = relay.connections;
+  await eventually(async () => !(await rig.db.get("worker")));
+});
+
+test("a session outlives its TTL, and ends with its client", async (rig) => {
+  const db = rig.connect();
+  await db.withSession(
+    async (session) => {
+      await db.put("worker", "up", { session });
+      await sleep(4000);
+      assert.equal(await textOf(db, "worker"), "up");
+      db.close();
+      await lost(session);
+    },
+    { ttlMs: 3000 },
+  );
+});
+
+test("an election has one leader after another, and observers see them", async (rig) => {
+  const [first, second] = [rig.db.election("e"), rig.connect().election("e")];
+  assert.equal(await first.leader(), undefined);
+  const [leaders, resign] = [first.observe(), gate()];
+  let next;
+  const term = await first.campaign("one", async ({ term }) => {
+    next = second.campaign("two", () => resign);
+    const { value } = await leaders.next();
+    assert.deepEqual([value.term, value.text()], [term, "one"]);
+    return term;
+  });
+  const { value } = await leaders.next();
+  assert.ok(value.text() === "two" && value.term > term);
+  resign.resolve();
+  await next;
+  const last = leaders.next();
+  rig.db.close();
+  assert.ok((await last).done);
+});
+
+test("an abort's reason is never taken for an error to retry", async (rig) => {
+  const relay = await rig.relay();
+  const [controller, reason] = [new AbortController(), new Conflict("of another task")];
+  relay.onRequest = (data) => data.includes("/v1/read") && controller.abort(reason);
+  const { signal } = controller;
+  await assert.rejects(
+    rig.connect(relay.address).withLock("lock", () => {}, { signal }),
+    reason,
+  );
+});
+
+test("a generator cannot run after its lock was released", async ({ db }) => {
+  await assert.rejects(
+    db.withLock("lock", async function* () {}),
+    /iterator/,
+  );
+});

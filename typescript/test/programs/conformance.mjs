@@ -1,0 +1,142 @@
+// Runs the conformance cases of test/apiclients. Each step is the method of its name.
+
+import { Buffer } from "node:buffer";
+import { readFileSync } from "node:fs";
+
+import { Client, FlotillaError } from "flotilla-kv";
+
+const db = new Client(process.argv[2]);
+const bytes = (text) => (text === undefined ? undefined : Buffer.from(text, "latin1"));
+const text = (data) => Buffer.from(data).toString("latin1");
+
+class Runner {
+  constructor(prefix) {
+    this.prefix = prefix;
+  }
+
+  key(key) {
+    return key === undefined ? undefined : bytes(this.prefix + key);
+  }
+
+  span(s, more) {
+    return [this.key(""), { start: this.key(s.start), end: this.key(s.end), ...more }];
+  }
+
+  pairs(rows) {
+    const name = (row) => text(row.key).slice(this.prefix.length);
+    return rows
+      .map((row) => name(row) + (row.deleted ? " deleted" : `=${text(row.value)}`))
+      .join(" ");
+  }
+
+  async rows(s, reader = db) {
+    const rows = [];
+    const span = this.span(s, { limit: s.limit, reverse: s.reverse });
+    for await (const row of reader.scan(...span)) rows.push(row);
+    return rows;
+  }
+
+  conditions(s) {
+    return {
+      ...("if_exists" in s && { ifExists: s.if_exists }),
+      ...("if_value" in s && { ifValue: bytes(s.if_value) }),
+      ...(s.if_marked && { ifVersion: this.marked }),
+    };
+  }
+
+  async put(s) {
+    this.last = await db.put(this.key(s.key), bytes(s.value), {
+      ttlMs: s.ttl_ms,
+      keepTtl: s.keep_ttl,
+      session: s.session && this.session,
+      ...this.conditions(s),
+    });
+  }
+
+  async delete(s) {
+    await db.delete(this.key(s.key), this.conditions(s));
+  }
+
+  async add(s) {
+    await db.add(this.key(s.key), s.delta);
+  }
+
+  fill(s) {
+    return db.transact((tx) => {
+      for (let i = 0; i < s.count; i++) tx.put(this.key("az"[i % 2] + i), new Uint8Array(s.size));
+    });
+  }
+
+  mark() {
+    this.marked = this.last;
+  }
+
+  start_session() {
+    return new Promise((started) => {
+      this.ended = db.withSession(
+        (session) =>
+          new Promise((end) => {
+            [this.session, this.end] = [session, end];
+            started();
+          }),
+      );
+    });
+  }
+
+  end_session() {
+    this.end();
+    return this.ended;
+  }
+
+  async get(s) {
+    const row = await db.get(this.key(s.key), { snapshot: s.at_mark && this.marked });
+    return row ? `=${text(row.value)}${row.expires ? " expires" : ""}` : "missing";
+  }
+
+  async scan(s) {
+    return this.pairs(await this.rows(s));
+  }
+
+  async count(s) {
+    return String((await this.rows(s)).length);
+  }
+
+  async delete_range(s) {
+    return String(await db.deleteRange(...this.span(s)));
+  }
+
+  async copy(s) {
+    let attempts = 0;
+    await db.transact(async (tx) => {
+      const row = s.key && (await tx.get(this.key(s.key)));
+      tx.put(
+        this.key(s.to),
+        s.key ? (row?.value ?? "") : bytes(this.pairs(await this.rows(s, tx))),
+      );
+      if (++attempts === 1) await this.put({ key: s.interfere, value: "interfered" });
+    });
+    return `${attempts} attempts`;
+  }
+
+  async watch(s) {
+    const all = [];
+    for await (const { events } of db.watch(...this.span(s, { after: this.marked }))) {
+      if (all.push(...events) >= s.count) break;
+    }
+    return this.pairs(all);
+  }
+}
+
+for (const line of readFileSync(0, "utf8").trim().split("\n")) {
+  const { prefix, steps } = JSON.parse(line);
+  const [runner, results] = [new Runner(prefix), []];
+  for (const step of steps) {
+    try {
+      results.push((await runner[step.op](step)) ?? "ok");
+    } catch (error) {
+      if (!(error instanceof FlotillaError)) throw error;
+      results.push(error.code);
+    }
+  }
+  console.log(JSON.stringify(results));
+}

@@ -1,0 +1,34 @@
+// A user's program. It is only compiled, against the installed package.
+
+import { Client, ConditionFailed, type Row, startNode, type Transaction } from "flotilla-kv";
+
+function credit(db: Client | Transaction, key: string, amount: bigint): Promise<bigint> {
+  return db.transact(async (tx) => {
+    const balance = BigInt((await tx.get(key))?.text() ?? 0) + amount;
+    tx.put(key, String(balance));
+    return balance;
+  });
+}
+
+async function first(db: Client | Transaction, signal?: AbortSignal): Promise<Row | undefined> {
+  for await (const row of db.scan("a/", { limit: 1, signal })) return row;
+  return db.get(new Uint8Array([1]), { signal });
+}
+
+export async function main(): Promise<bigint> {
+  const db = new Client((await startNode()).endpoint, { log: console.warn });
+  await db.put("k", "v", { ifExists: false }).catch((error) => error instanceof ConditionFailed);
+  // @ts-expect-error A key is not a number.
+  await db.get(7);
+  // @ts-expect-error A version is not a number.
+  await db.get("k", { snapshot: 7 });
+  // @ts-expect-error A view cannot write.
+  await db.view((view) => view.put("k", "v"));
+  for await (const { events, version } of db.watch("k")) if (events[0]?.deleted) return version;
+  return db.withLock("lock", (lock) =>
+    db.transact(async (tx) => {
+      await Promise.all([lock.check(tx), first(tx, lock.signal)]);
+      return credit(tx, "ada", lock.token);
+    }),
+  );
+}

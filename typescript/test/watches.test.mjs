@@ -1,0 +1,82 @@
+import assert from "node:assert/strict";
+
+import { collect, eventually, sleep, test, times } from "./helpers.mjs";
+
+test("a watch resumes without a gap or a repeat, and yields whole versions", async (rig) => {
+  const relay = await rig.relay();
+  const after = await rig.db.put("begin", "");
+  const write = (i) =>
+    rig.db.transact((tx) => {
+      for (let key = 0; key < 20; key++) tx.put(`k${key}`, `${i}`.padEnd(30_000));
+    });
+  for (let i = 0; i < 10; i++) await write(i);
+  let cutAt = 0;
+  relay.onResponse = () => {
+    if (relay.receivedBytes < cutAt + 2_500_000) return;
+    cutAt = relay.receivedBytes;
+    relay.cut();
+  };
+  const seen = [];
+  for await (const { events } of rig.connect(relay.address).watch("k", { after })) {
+    assert.equal(events.length % 20, 0);
+    if (seen.push(...events.map((event) => Number(event.text()))) >= 200) break;
+  }
+  assert.deepEqual(
+    seen,
+    Array.from({ length: 200 }, (_, i) => Math.floor(i / 20)),
+  );
+  assert.ok(relay.connections > 1);
+  await eventually(() => relay.open.size === 0);
+});
+
+test("a watch outlasts an outage that is longer than the timeout", async (rig) => {
+  const relay = await rig.relay();
+  const watch = rig.connect(relay.address, { timeoutMs: 1000 }).watch("k", { progress: true });
+  assert.deepEqual((await watch.next()).value.events, []);
+  relay.cut("127.0.0.1:1");
+  await rig.db.put("k", "v", { ttlMs: 1 });
+  sleep(2500).then(() => relay.cut(rig.endpoint));
+  const seen = [];
+  for await (const { events } of watch) if (seen.push(...events.map((e) => e.deleted)) > 1) break;
+  assert.deepEqual(seen, [false, true]);
+});
+
+test("closing the client ends a watch, and a signal rejects it", async (rig) => {
+  const relay = await rig.relay();
+  const [db, controller] = [rig.connect(relay.address), new AbortController()];
+  const closed = collect(db.watch("k"));
+  const aborted = collect(db.watch("k", { signal: controller.signal }));
+  const suspended = db.watch("k", { signal: controller.signal, progress: true });
+  await suspended.next();
+  await eventually(() => relay.open.size === 3);
+  controller.abort();
+  await assert.rejects(aborted, { name: "AbortError" });
+  await eventually(() => relay.open.size === 1);
+  await assert.rejects(suspended.next(), { name: "AbortError" });
+  db.close();
+  assert.deepEqual(await closed, []);
+  await eventually(() => relay.open.size === 0);
+});
+
+test("a loop that does not read holds the node back", async (rig) => {
+  const relay = await rig.relay();
+  const watch = rig.connect(relay.address).watch("k", { progress: true });
+  await watch.next();
+  for (let i = 0; i < 6; i++) await times(10, () => rig.db.put("k", new Uint8Array(1 << 20)));
+  await sleep(500);
+  assert.ok(relay.receivedBytes < 40 << 20, `${relay.receivedBytes} bytes`);
+  let count = 0;
+  for await (const { events } of watch) if ((count += events.length) === 60) break;
+});
+
+test("return closes a watch or an observer that is waiting", async (rig) => {
+  const relay = await rig.relay();
+  const db = rig.connect(relay.address);
+  for (const [i, iterator] of [db.watch("k"), db.election("e").observe()].entries()) {
+    const next = iterator.next();
+    await eventually(() => relay.count("watch") > i);
+    await iterator.return();
+    assert.ok((await next).done);
+    await eventually(() => relay.open.size === 0);
+  }
+});
