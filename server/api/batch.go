@@ -161,7 +161,7 @@ func (c *call) admitPart(ctx context.Context, r *apipb.BatchCall) (*call, error)
 		part.claim.Inherit(c.claim, size)
 		part.needsTurn = true
 	}
-	return part, part.admit()
+	return part, part.admit(true)
 }
 
 // outcome is what has become of one call of a batch.

@@ -107,15 +107,19 @@ func (s *Server) newCall(ctx context.Context, m *method, from *peer.Peer) *call 
 }
 
 // admit counts an authenticated call, or refuses it if the node has too many.
-func (c *call) admit() error {
+func (c *call) admit(inBatch bool) error {
 	user, limit := c.caller.Name(), min(maxCalls, c.s.cfg.Memory.MaxCalls())
 	if user != "" {
 		c.claim.SetUser(user)
 	}
+	allowed := limit
+	if inBatch { // a few batches that wait for memory must not keep out other calls
+		allowed = limit * 3 / 4
+	}
 	if c.m.path == "keep-alive" {
 		c.s.calls.Add(user, 1)
-	} else if !c.s.calls.Acquire(user, limit) {
-		return errorf(apipb.Code_OVERLOADED, "the node has %d calls in progress: send fewer at a time", limit)
+	} else if !c.s.calls.AcquireBelow(user, allowed, limit) {
+		return errorf(apipb.Code_OVERLOADED, "the node has %d calls in progress: send fewer at a time", allowed)
 	}
 	c.counted = true
 	return nil
@@ -132,12 +136,12 @@ func (c *call) uncount() {
 // begin authenticates and admits a call. The caller must call end, even after an error.
 func (s *Server) begin(ctx context.Context, m *method, from *peer.Peer) (c *call, err error) {
 	if c = s.newCall(ctx, m, from); s.cfg.Auth == nil {
-		return c, c.admit()
+		return c, c.admit(false)
 	}
 	switch c.caller, err = s.cfg.Auth.Caller(ctx); {
 	case err == nil:
 		c.client.Identify(c.caller.Name(), "")
-		return c, c.admit()
+		return c, c.admit(false)
 	case status.Code(err) == codes.Unavailable:
 		return c, errorf(apipb.Code_UNAVAILABLE, "%s", status.Convert(err).Message())
 	}

@@ -2,6 +2,7 @@ package process
 
 import (
 	"bufio"
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -37,6 +38,9 @@ const (
 
 const wantedBytes = 1_000_000
 
+// refusedInBatch is in the result of a batch's call that exceeds the node's limit of calls.
+const refusedInBatch = "calls in progress: send fewer"
+
 var errNotLeader = errors.New("not the leader")
 
 func encodeProto(m proto.Message) []byte {
@@ -70,6 +74,9 @@ func overGRPC(address, method string, request []byte, want wanted) largeCaller {
 		var in framecodec.Raw
 		err = s.RecvMsg(&in)
 		for size := len(in.Data); err == nil && want == wantData && size < wantedBytes; {
+			if bytes.Contains(in.Data, []byte(refusedInBatch)) {
+				return errRefused
+			}
 			err = s.RecvMsg(&in)
 			size += len(in.Data)
 		}
@@ -120,7 +127,11 @@ func overHTTP(address, method, path string, body []byte, want wanted) largeCalle
 			text, _ := io.ReadAll(resp.Body)
 			err = fmt.Errorf("%s: %s", resp.Status, text)
 		case want == wantData:
-			_, err = io.CopyN(io.Discard, resp.Body, wantedBytes)
+			var data bytes.Buffer
+			if _, err = io.CopyN(&data, resp.Body, wantedBytes); err != nil &&
+				bytes.Contains(data.Bytes(), []byte(refusedInBatch)) {
+				err = errRefused
+			}
 		}
 		return err
 	}
