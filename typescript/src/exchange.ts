@@ -163,6 +163,10 @@ export class Exchange {
     if (endpoint.tls && endpoint.isName) options.servername = endpoint.host;
     const request = (this.#request = (endpoint.tls ? https : http).request(options));
     request.on("response", (response) => this.#receive(response));
+    // If the request is cancelled before it has its socket, Deno loses that without closing it.
+    request.on("socket", (socket) => {
+      if (this.#done) socket.destroy();
+    });
     request.on("error", (error) => this.#failOnNetwork(error));
     if (body.length <= chunkBytes) {
       this.#sent = true;

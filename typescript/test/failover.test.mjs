@@ -4,7 +4,7 @@ import http from "node:http";
 
 import { OutcomeUnknown, TooLarge, Unavailable } from "flotilla-kv";
 
-import { sleep, test, textOf, times } from "./helpers.mjs";
+import { eventually, sleep, test, textOf, times } from "./helpers.mjs";
 
 /** Freezes the relay that a client uses. */
 async function freezeCurrent(db, relays) {
@@ -179,4 +179,22 @@ test("a burst of failed conditions may outlast the timeout", async (rig) => {
   relay.onResponse = () => sleep(250);
   const put = () => db.put("k", new Uint8Array(13_000), { ifExists: false });
   await times(1000, () => assert.rejects(put(), { name: "ConditionFailed" }));
+});
+
+test("an abort at any step of a request's start leaves no connection", async (rig) => {
+  const relay = await rig.relay();
+  relay.freeze();
+  const db = rig.connect(relay.address);
+  for (let i = 0; i < 60; i++) {
+    const controller = new AbortController();
+    const calls = times(3, () => db.get("k", { signal: controller.signal }).catch(() => {}));
+    for (let steps = i % 6; steps > 0; steps--) {
+      await new Promise((resolve) => (steps % 2 ? setImmediate : process.nextTick)(resolve));
+    }
+    controller.abort();
+    await calls;
+  }
+  db.close();
+  await sleep(100);
+  await eventually(() => relay.open.size === 0);
 });
