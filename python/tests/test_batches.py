@@ -328,7 +328,7 @@ def test_a_retry_does_not_wait_behind_stuck_calls(
     gateway.inject = lambda _: failures.pop() if failures else None
 
     async def test(db: AsyncClient) -> None:
-        assert await asyncio.gather(db.get("a"), db.get("b")) == [None, None]
+        assert list(await asyncio.gather(db.get("a"), db.get("b"))) == [None, None]
         assert not failures
 
     run(test, gateway.address)
