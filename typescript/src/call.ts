@@ -240,8 +240,8 @@ export class Call {
 
   #cancelOldest(): void {
     const attempt = this.#open.shift();
-    this.#inDoubt ||= attempt?.exchange?.mayHaveRun ?? false;
     attempt?.cancel();
+    this.#inDoubt ||= attempt?.exchange?.mayStillRun ?? false;
   }
 
   #retry(target: Target, cause: Error, throttled: boolean): void {

@@ -79,6 +79,11 @@ export class Exchange {
     return this.#sent && this.#request?.socket?.connecting !== true;
   }
 
+  /** It is still open, as a batch is for its other calls, or may have been received. */
+  get mayStillRun(): boolean {
+    return !this.#done || this.mayHaveRun;
+  }
+
   /** A large request or response is still moving. */
   get transferring(): boolean {
     const minBytes = Math.max(chunkBytes, (now() - this.began) * minBytesPerMs);

@@ -1,5 +1,7 @@
 import assert from "node:assert/strict";
 
+import { Unavailable } from "flotilla-kv";
+
 import { eventually, sleep, test, textOf, times } from "./helpers.mjs";
 
 test("a lone call is sent by itself, and concurrent ones share a request", async (rig) => {
@@ -101,4 +103,23 @@ test("calls to a lost range stall no others, and take a bounded number of connec
   controller.abort();
   await Promise.all(stuck);
   await eventually(() => open === 0);
+});
+
+test("a write that leaves a batch on its way does not deny that it may be applied", async (rig) => {
+  let applied = 0;
+  // The abort comes before, during and after the upload, which takes several turns.
+  for (let turns = 0; turns < 6; turns++) {
+    const [key, controller] = [`aborted${turns}`, new AbortController()];
+    await rig.db.put("first", ""); // so that the others need no timestamp
+    const write = rig.db.put(key, "", { signal: controller.signal }).catch((error) => error);
+    const others = times(16, (i) => rig.db.put(`other${i}`, new Uint8Array(10_000)));
+    for (let i = 0; i < turns; i++) await new Promise(setImmediate);
+    controller.abort(new Unavailable("the lock was lost"));
+    const [result] = await Promise.all([write, others]);
+    if (result instanceof Error && (await rig.db.get(key))) {
+      applied++;
+      assert.ok(result.maybeApplied, `${result} after ${turns} turns`);
+    }
+  }
+  assert.ok(applied > 0);
 });
