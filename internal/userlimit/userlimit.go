@@ -20,12 +20,7 @@ type Counter struct {
 
 // Acquire adds 1 for a user if that fits a limit or its reserve, and reports whether it did.
 func (c *Counter) Acquire(user string, limit int) bool {
-	return c.AcquireBelow(user, limit, limit)
-}
-
-// AcquireBelow is like Acquire, but counts all above a lower limit as reserve.
-func (c *Counter) AcquireBelow(user string, lower, limit int) bool {
-	return c.AcquireN(user, 1, lower, limit+limit/reserveShare)
+	return c.AcquireN(user, 1, limit, limit+limit/reserveShare)
 }
 
 // AcquireN is like Acquire for n, with a reserve that ends at ceiling.

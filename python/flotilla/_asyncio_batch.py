@@ -29,7 +29,7 @@ class _Limits:
     evicts: bool  # a stuck batch gives up its connection before it is overdue
 
 
-# Together these stay below the 4,096 calls that a small node accepts.
+# Together these are about the 3,072 calls that a small node accepts in batches.
 _FIRST = _Limits(batches=64, active_calls=1024, calls=2048, uploading=1 << 20, evicts=True)
 _RETRIES = _Limits(batches=16, active_calls=512, calls=512, uploading=1 << 18, evicts=False)
 # How many lone or failed calls may be plain calls. Further ones go in batches.

@@ -87,7 +87,8 @@ type call struct {
 	maxReadBytes int
 	needsTurn    bool // it is a large call of a batch; see membudget.Claim.BeginExecution
 
-	counted   bool       // in Server.calls
+	counted, countedInBatch bool // in Server.calls, and in Server.batchCalls
+
 	foreign   bool       // another cluster has issued the request's versions; see cluster.go
 	ifDemoted apipb.Code // replaces UNAVAILABLE if the cluster is demoted
 	demoted   bool       // set by end: the caller should connect again
@@ -112,16 +113,22 @@ func (c *call) admit(inBatch bool) error {
 	if user != "" {
 		c.claim.SetUser(user)
 	}
-	allowed := limit
-	if inBatch { // a few batches that wait for memory must not keep out other calls
-		allowed = limit * 3 / 4
-	}
+	const tooMany = "the node has %d calls in progress: send fewer at a time"
 	if c.m.path == "keep-alive" {
 		c.s.calls.Add(user, 1)
-	} else if !c.s.calls.AcquireBelow(user, allowed, limit) {
-		return errorf(apipb.Code_OVERLOADED, "the node has %d calls in progress: send fewer at a time", allowed)
+	} else if !c.s.calls.Acquire(user, limit) {
+		return errorf(apipb.Code_OVERLOADED, tooMany, limit)
 	}
 	c.counted = true
+	if !inBatch {
+		return nil
+	}
+	// A few batches that wait for memory must not keep out other calls.
+	share := limit * 3 / 4
+	if c.countedInBatch = c.s.batchCalls.Acquire(user, share); !c.countedInBatch {
+		c.uncount()
+		return errorf(apipb.Code_OVERLOADED, tooMany, share)
+	}
 	return nil
 }
 
@@ -130,6 +137,10 @@ func (c *call) uncount() {
 	if c.counted {
 		c.counted = false
 		c.s.calls.Add(c.caller.Name(), -1)
+	}
+	if c.countedInBatch {
+		c.countedInBatch = false
+		c.s.batchCalls.Add(c.caller.Name(), -1)
 	}
 }
 

@@ -3,7 +3,9 @@ package api
 import (
 	"testing"
 
+	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 )
 
@@ -17,6 +19,46 @@ func TestANodeWhoseClockStandsStillDoesNotBlameTheCaller(t *testing.T) {
 	} {
 		if got := errorOf(c.checkVersion("after", uint64(hlc.New(wall, 0)))); got.Code != want {
 			t.Errorf("at %d: got %v, want %v", wall, got, want)
+		}
+	}
+}
+
+func TestBatchesAndPlainCallsLeaveRoomForEachOther(t *testing.T) {
+	type flood struct {
+		user    string
+		inBatch bool
+	}
+	for name, floods := range map[string][]flood{ // the last one must still be admitted
+		"batches, then plain calls":        {{"", true}, {"", false}},
+		"the batches of three users":       {{"a", true}, {"b", true}, {"c", true}, {"a", false}},
+		"another user's plain calls":       {{"a", false}, {"b", true}},
+		"another user's batches":           {{"a", true}, {"b", true}},
+		"another user's calls of any kind": {{"a", true}, {"a", false}, {"b", true}},
+	} {
+		s := &Server{cfg: Config{Memory: membudget.New(64 << 20)}}
+		conn := s.cfg.Memory.ConnAt(nil)
+		var admitted []*call
+		before := 0
+		for _, f := range floods {
+			for before = len(admitted); ; {
+				c := &call{
+					s: s, m: &method{}, claim: conn.Claim(membudget.Call),
+					caller: new(access.Guard).Caller(f.user, nil, nil),
+				}
+				if c.admit(f.inBatch) != nil {
+					break
+				}
+				admitted = append(admitted, c)
+			}
+		}
+		if len(admitted) == before {
+			t.Errorf("%s: the last caller is locked out", name)
+		}
+		for _, c := range admitted {
+			c.uncount()
+		}
+		if calls, inBatches := s.calls.Total(), s.batchCalls.Total(); calls != 0 || inBatches != 0 {
+			t.Errorf("%s: %d calls are still counted, %d of them in batches", name, calls, inBatches)
 		}
 	}
 }

@@ -103,6 +103,7 @@ type Server struct {
 	stopStreams context.CancelFunc
 
 	calls, watches userlimit.Counter // a watch stops counting as a call once it is open
+	batchCalls     userlimit.Counter // those of the calls that are in batches
 	groups         firstGroups
 	batchWorkers   *pool.Pool
 

@@ -36,7 +36,7 @@ interface Limits {
   evicts: boolean;
 }
 
-// Together these stay below the 4,096 calls that a small node accepts.
+// Together these are about the 3,072 calls that a small node accepts in batches.
 const forNewCalls = {
   batches: 64,
   calls: 2048,
