@@ -281,6 +281,6 @@ func (t *tenure) release(ctx context.Context, failure error) {
 		_, err = t.writeRecord(ctx, rec)
 	}
 	if err != nil && !errors.Is(failure, ErrStopped) {
-		t.Logger.Warn("cannot release the backup record, so a standby takes over only after its timeout", "error", err)
+		t.Logger.Warn("cannot release the backup record, so a spare agent takes over only after its timeout", "error", err)
 	}
 }
