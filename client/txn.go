@@ -55,10 +55,10 @@ const (
 // [ErrUnknownOutcome] means that the response to the commit was lost.
 //
 // A read-only transaction is not aborted by writers, however long it runs, and does not block them.
-// f runs once if it starts with a Get and stays within one range, or makes a single scan. Otherwise
-// it may run a second time, at a snapshot verified for the keys it read. If it reads different keys
-// each time it may need more attempts, and after seven it delays writers as a read-write
-// transaction does.
+// f runs once if it starts with a Get and stays within one range, or makes a single scan.
+// Otherwise, or if that range has just been split or moved, it may run a second time, at a snapshot
+// verified for the keys it read. If it reads different keys each time it may need more attempts,
+// and after seven it delays writers as a read-write transaction does.
 //
 // Before it retries, a transaction reserves the contended keys, and others wait for it for at most
 // 5 s. If f repeatedly takes longer than that and conflicts, or repeatedly outlasts the nodes'

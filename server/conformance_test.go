@@ -39,7 +39,11 @@ func TestRealNodesConform(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			check(t, openClient(t, startCluster(t, 3)...))
+			nodes := startCluster(t, 3)
+			// A change of replicas outdates the client's range cache, which costs a read-only
+			// transaction an attempt, and the checks count attempts.
+			nodes[0].healthy(t, 3, 0)
+			check(t, openClient(t, nodes...))
 		})
 	}
 	for name, check := range map[string]func(*testing.T, *client.Client, conformance.Nodes){
