@@ -2,6 +2,7 @@ package server
 
 import (
 	"bufio"
+	"context"
 	"fmt"
 	"net"
 	"net/http"
@@ -17,6 +18,31 @@ func TestTheCommandLineShowsNoToken(t *testing.T) {
 	want := []string{"start", "--join-token", "(hidden)", "--join-token=(hidden)", "--join-token"}
 	if !slices.Equal(got, want) {
 		t.Errorf("%q", got)
+	}
+}
+
+// A node whose metrics are scraped does not listen on loopback, but must still give profiles.
+func TestProfilesAreForTheOwnMachineAtAnyAddress(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		from, to string
+		want     int
+	}{
+		{"127.0.0.1", "127.0.0.1", http.StatusOK},
+		{"::1", "::1", http.StatusOK},
+		{"10.0.0.1", "10.0.0.1", http.StatusOK},
+		{"fd00::1", "fd00::1", http.StatusOK},
+		{"10.0.0.2", "10.0.0.1", http.StatusForbidden},
+		{"fd00::2", "fd00::1", http.StatusForbidden},
+		{"unknown", "unknown", http.StatusForbidden},
+	} {
+		ctx := context.WithValue(t.Context(), http.LocalAddrContextKey, &net.TCPAddr{IP: net.ParseIP(c.to)})
+		request, response := httptest.NewRequestWithContext(ctx, "GET", "/", nil), httptest.NewRecorder()
+		request.RemoteAddr = net.JoinHostPort(c.from, "40000")
+		localOnly(func(http.ResponseWriter, *http.Request) {})(response, request)
+		if response.Code != c.want {
+			t.Errorf("from %s to %s: status %d, want %d", c.from, c.to, response.Code, c.want)
+		}
 	}
 }
 
