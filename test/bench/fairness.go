@@ -39,8 +39,8 @@ func fairness(b *bench) {
 		busyTenant(b, nodeCores)
 	}
 	if slices.Contains(b.parts, "neighbors") {
-		neighbors(b, 1, nodeCores, scanningNeighbors())
-		neighbors(b, clusterSize, nodeCores, allNeighbors())
+		neighbors(b, 1, nodeCores, withWord(scanningNeighbors(), b.neighbors...))
+		neighbors(b, clusterSize, nodeCores, withWord(allNeighbors(), b.neighbors...))
 	}
 }
 

@@ -18,25 +18,24 @@ func headline(page string) (text string, err error) {
 	}
 	// Runs in turns give reliable ratios, but their absolute rates exceed a continuous run's.
 	rates := &table{header: []string{"Throughput, times etcd's", "Puts", "Gets"}}
+	ratio := func(section, column string, row ...string) string {
+		median, _, _ := strings.Cut(cell(section, column, row...), " (")
+		return median
+	}
 	for _, store := range []string{steadyNative, steadyKeyspace} {
 		rates.rows = append(rates.rows, []string{store + ", sustained",
-			cell("steady", "times etcd", steadyPuts, store),
-			cell("steady", "times etcd", steadyGets, store)})
+			ratio("steady", "times etcd", steadyPuts, store),
+			ratio("steady", "times etcd", steadyGets, store)})
 	}
-	for _, ranges := range []string{"1,000 ranges", "10,000 ranges"} {
-		rates.rows = append(rates.rows,
-			[]string{steadyNative + ", " + ranges, cell("range-count", "ratio", "put", ranges), ""})
-	}
-	for _, protocol := range []string{"gRPC", "JSON"} {
-		rates.rows = append(rates.rows, []string{"Flotilla, public API over " + protocol,
-			cell("api", "ratio", "put", protocol), cell("api", "ratio", "get", protocol)})
-	}
+	rates.rows = append(rates.rows,
+		[]string{steadyNative + ", 10,000 ranges", ratio("range-count", "ratio", "put", "10,000 ranges"), ""},
+		[]string{"Flotilla, public API over gRPC", ratio("api", "ratio", "put", "gRPC"), ratio("api", "ratio", "get", "gRPC")})
 	afterKill := func(column string) string {
 		median, _, _ := strings.Cut(cell("failover", column, "SIGKILL"), " / ")
 		return median
 	}
-	continuous := fmt.Sprintf("In a continuous run with default flags and 30%% of the machine's memory for each node, the cluster sustains %s puts a second, and then serves %s gets a second in a short read phase.\nEach node uses up to %s MB of memory, mostly caches and garbage, and %s MB of disk, which includes ten minutes of overwritten values.\n",
-		cell("soak", "ops/s", steadyPuts), cell("soak", "ops/s", steadyGets),
+	continuous := fmt.Sprintf("In a continuous run with default flags and 30%% of the machine's memory for each node, the cluster sustains %s puts a second, with a p99 latency of %s ms.\nEach node uses up to %s MB of memory, mostly caches and garbage, and %s MB of disk, which includes ten minutes of overwritten values.\n",
+		cell("soak", "ops/s", steadyPuts), cell("soak", "p99 ms", steadyPuts),
 		cell("soak", "result", soakMemory), cell("soak", "result", soakDisk))
 	text = fmt.Sprintf("%s\n%sWith 1,000 ranges and a light load, the ranges in use on a killed node serve reads again in %s ms, and writes in %s ms.\nUnder full load, a continuous backup is %s seconds behind at p99.\n",
 		rates.markdown(), continuous, afterKill("dense read"), afterKill("dense write"),

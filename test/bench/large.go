@@ -53,7 +53,12 @@ type contender struct {
 
 func large(b *bench) { b.compareLarge(phases(b.duration), true) }
 
-func largeEtcd(b *bench) { b.compareLarge(phases(b.duration)[:3], false) }
+// largeEtcd leaves out the cold gets, which differ by up to three times between starts of one build.
+func largeEtcd(b *bench) {
+	all := phases(b.duration)
+	all[1].warmup += all[0].duration
+	b.compareLarge(all[1:3], false)
+}
 
 // compareLarge runs the phases on this build, and on the stores that -beside names. Only one store
 // runs at a time, so that none competes with another's compactions or caches.

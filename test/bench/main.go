@@ -34,22 +34,22 @@ import (
 // options holds the flags. For loads, clients and ranges, the zero value selects each section's
 // own default.
 type options struct {
-	duration, timeout          time.Duration
-	gcWindow                   time.Duration
-	runs, rate, peak           int
-	records, valueSize, ranges int
-	memory                     int
-	gigabytes                  float64
-	cpu                        float64
-	loads, beside, nodeFlags   []string
-	parts, protocols           []string
-	links, releases, shapes    []string
-	multiples                  []float64
-	clients, nodes             []int
-	bin, other, etcd, etcdTool string
-	data, profiles             string
-	postgres, nodeModules      string
-	write                      bool
+	duration, timeout           time.Duration
+	gcWindow                    time.Duration
+	runs, rate, peak            int
+	records, valueSize, ranges  int
+	memory                      int
+	gigabytes                   float64
+	cpu                         float64
+	loads, beside, nodeFlags    []string
+	parts, protocols, neighbors []string
+	links, releases, shapes     []string
+	multiples                   []float64
+	clients, nodes              []int
+	bin, other, etcd, etcdTool  string
+	data, profiles              string
+	postgres, nodeModules       string
+	write                       bool
 
 	sections []section
 	all      bool
@@ -94,6 +94,15 @@ func (o *options) register(f *flag.FlagSet) {
 		return nil
 	})
 	f.Func("shapes", "shapes: `list` of the shapes to measure (default: all)", o.setShapes)
+	f.Func("neighbors", "fairness: `list` of words that select neighbors by name, such as watches (default: all)", func(list string) error {
+		o.neighbors = split(list)
+		for _, word := range o.neighbors {
+			if len(withWord(allNeighbors(), word)) == 0 {
+				return fmt.Errorf("no neighbor has %q in its name", word)
+			}
+		}
+		return nil
+	})
 	f.Func("clients", "`list` of concurrency levels, such as 1,64,512", numbers(&o.clients))
 	f.Func("nodes", "scale, spread, fairness: ascending `list` of cluster sizes (default 3,6,9; 3,9; 1,3)", numbers(&o.nodes))
 	f.Float64Var(&o.cpu, "cpu", 0.15, "scale: each node's CPU quota in cores")

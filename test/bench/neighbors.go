@@ -61,8 +61,19 @@ func allNeighbors() []neighbor {
 	})
 }
 
+// withWord returns the neighbors whose names contain one of the words, or all if there is no word.
+func withWord(all []neighbor, words ...string) []neighbor {
+	return slices.DeleteFunc(all, func(n neighbor) bool {
+		named := func(word string) bool { return strings.Contains(n.name, word) }
+		return len(words) > 0 && !slices.ContainsFunc(words, named)
+	})
+}
+
 // neighbors measures a quiet user beside costly requests of another, and compares two builds.
 func neighbors(b *bench, nodes int, nodeCores []int, all []neighbor) {
+	if len(all) == 0 {
+		return
+	}
 	other, name := b.otherBuild()
 	// With threads to spare, the quiet user does not wait in this process's run queue.
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(64))

@@ -36,7 +36,7 @@ func pageSections() []section {
 		{"api", "the public API over gRPC and JSON, compared with etcd", publicAPI,
 			"-duration 2s", etcd, 2},
 		{"against", "this build compared with the previous release", against,
-			"-duration 4s -loads put,get,ycsb-a,ycsb-e", func(b *bench) { b.otherBuild() }, 2.5},
+			"-duration 4s -loads ycsb-e,put,get,ycsb-a", func(b *bench) { b.otherBuild() }, 2.5},
 		{"cluster", "YCSB workloads on three nodes", clusterLoads, "", nil, 1},
 		{"watch", "watch latency", watchLatency, "", nil, 0.5},
 		{"failover", "unavailability when a node is killed or paused", failover,

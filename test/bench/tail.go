@@ -11,13 +11,13 @@ import (
 const (
 	tailShare  = 0.55 // of the peak rate
 	tailWindow = 5 * time.Second
-	// coldSeconds is how long gets are watched after a start and after the puts.
-	coldSeconds = 20
+	// getSeconds is how long gets run before and after the puts.
+	getSeconds = 20
 )
 
 // tail measures the worst moments of a large store: the latency of puts while all replicas compact,
-// and the rate of gets while the caches are cold. Each build runs alone, on a copy of the same
-// data.
+// and the rate of gets once compactions have replaced the cached blocks. Each build runs alone, on
+// a copy of the same data.
 func tail(b *bench) {
 	b.needDuration(tailWindow)
 	names, bins := []string{thisBuild}, []string{b.bin}
@@ -53,28 +53,28 @@ func tail(b *bench) {
 		}
 	}
 	t := b.table(fmt.Sprintf("%s, %s clients. Gets for %d s after a start, then %s puts/s for %v, which is 55%% of the peak of %s, then gets again; %s.",
-		b.dataset(), b.concurrency()[1], coldSeconds, count(rate), b.duration, names[baseline],
+		b.dataset(), b.concurrency()[1], getSeconds, count(rate), b.duration, names[baseline],
 		b.repeats()),
-		"build", "put p99 ms, median window of 5 s", "worst window", "gets/s after a start, worst second",
-		"mean", "gets/s after the puts, worst second", "mean", "errors")
+		"build", "put p99 ms, median window of 5 s", "worst window",
+		"gets/s after the puts, worst second", "mean", "errors")
 	for i, name := range names {
 		m := results[i]
-		t.row(name, m.median("median"), m.median("worst"), m.median("start worst"), m.median("start mean"),
+		t.row(name, m.median("median"), m.median("worst"),
 			m.median("puts worst"), m.median("puts mean"), m.sum(failures))
 	}
 }
 
 func (s *store) measureTail(into series, rate int) {
-	gets := func(after string) {
-		rates := s.windows(into, "get", coldSeconds*time.Second, time.Second)[throughput]
-		into.add(after+" worst", slices.Min(rates))
-		into.add(after+" mean", mean(rates))
+	gets := func() []float64 {
+		return s.windows(into, "get", getSeconds*time.Second, time.Second)[throughput]
 	}
-	gets("start")
+	gets() // fills the caches
 	latencies := s.windows(into, "put", s.b.duration, tailWindow, "--rate", fmt.Sprint(rate))[p99]
 	into.add("median", median(latencies))
 	into.add("worst", slices.Max(latencies))
-	gets("puts")
+	rates := gets()
+	into.add("puts worst", slices.Min(rates))
+	into.add("puts mean", mean(rates))
 }
 
 // windows runs a workload, and returns the rate and the p99 of each window. It adds the errors to a
