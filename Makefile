@@ -76,6 +76,8 @@ QUICK_REWINDS := 2
 SIM_QUICK     := ^Test(Seeds|EqualSeedsGiveEqualTraces)$$
 SIM            = test -vet=off -count=1 -timeout $(SIM_TIMEOUT) ./test/sim
 SIM_SEEDS      = $(SIM) -run '^TestSeeds$$'
+# How long "make endurance" runs.
+LENGTH ?= 2h
 # How long "make fuzz" runs each target.
 FUZZTIME ?= 30s
 
@@ -125,7 +127,8 @@ test-release: ## the slow checks that a release must pass in addition to test-al
 	@$(MAKE) -j2 timed-cross-build timed-test-python-versions timed-test-typescript-runtimes
 	@$(MAKE) -j2 timed-canary timed-test-invariants timed-test-exhaustive timed-sites
 	@$(MAKE) -j1 timed-race-rest timed-process-releases timed-process-alone timed-test-kubernetes \
-	  timed-test-size
+	  timed-test-size timed-test-shipped
+	@$(MAKE) timed-endurance LENGTH=5m
 
 .PHONY: test-long
 test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (needs root)
@@ -330,6 +333,17 @@ process-releases: ## mixed clusters, upgrades and rollbacks with every release, 
 drill: ## two disasters at a time, repaired as the runbook says: FIRST=1 SEEDS=50
 	$(GO) test -count=1 -parallel 3 -timeout 3h -v ./test/process -run 'DisasterDrill|SiteDrill' \
 	  -drill.first=$(FIRST) -drill.seeds=$(SEEDS) -drill.sites=$(SEEDS)
+
+.PHONY: test-shipped
+test-shipped: dist ## the packages and the image in an emulated guest, arm64, go install (needs root)
+	$(GO) test -count=1 -timeout 3h -v ./test/process -run '^TestShipped' -shipped.dist=$(CURDIR)/dist \
+	  -shipped.vm=$(abspath $(BIN))/vm
+
+.PHONY: endurance
+endurance: ## a site under load, through an upgrade and faults (needs root): LENGTH=2h FIRST=1
+	rm -rf $(BIN)/endurance
+	$(GO) test -count=1 -timeout 0 -v ./test/process -run '^TestEndurance' -endurance=$(LENGTH) \
+	  -endurance.seed=$(FIRST) -endurance.out=$(abspath $(BIN))/endurance
 
 .PHONY: test-kubernetes
 test-kubernetes: build ## the storage tests that Kubernetes exports, against three nodes

@@ -27,13 +27,17 @@ type demoHome struct {
 }
 
 func newDemoHome(t *testing.T, binaries ...string) *demoHome {
+	return newDemoHomeFrom(t, filepath.Dir(testcluster.Binary(t, "flotilla")), binaries...)
+}
+
+func newDemoHomeFrom(t *testing.T, dir string, binaries ...string) *demoHome {
 	root, err := os.MkdirTemp("", "flotilla-home-") // other users cannot enter t.TempDir
 	h := &demoHome{t, filepath.Join(root, "bin"), filepath.Join(root, "tmp")}
 	t.Cleanup(func() { _ = os.RemoveAll(root) })
 	err = errors.Join(err, os.Mkdir(h.bin, 0o755), os.Mkdir(h.tmp, 0o755),
 		os.Chmod(root, 0o755), os.Chmod(h.bin, 0o755), os.Chmod(h.tmp, 0o777))
 	for _, name := range binaries {
-		data, readErr := os.ReadFile(testcluster.Binary(t, name))
+		data, readErr := os.ReadFile(filepath.Join(dir, name))
 		syscall.ForkLock.RLock() // a forked child with the file open would make it "busy"
 		err = errors.Join(err, readErr, os.WriteFile(filepath.Join(h.bin, name), data, 0o755))
 		syscall.ForkLock.RUnlock()

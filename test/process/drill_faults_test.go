@@ -141,7 +141,7 @@ func (d *drill) breakClocks() {
 func (d *drill) rollOut() {
 	i := d.random.IntN(len(d.Nodes))
 	replaced, next := d.Nodes[i], d.Nodes[(i+1)%len(d.Nodes)]
-	d.lost[d.nodeName(replaced)] = nil
+	d.lost[nodeName(d.t, replaced)] = nil
 	d.replaceDisk(replaced)
 	d.start(replaced)
 	// The replicas of the lost node move once it is decommissioned, which status advises.
@@ -217,7 +217,7 @@ func (d *drill) damageBackup() {
 func (d *drill) swapAddresses() {
 	d.killAll()
 	a, b := d.Nodes[0], d.Nodes[1+d.random.IntN(2)]
-	names := fmt.Sprint(d.nodeName(a), " and ", d.nodeName(b))
+	names := fmt.Sprint(nodeName(d.t, a), " and ", nodeName(d.t, b))
 	a.Data, b.Data = b.Data, a.Data
 	d.startAll()
 	d.followStatusUntil(names+" to be ready", func() error {
@@ -233,7 +233,7 @@ func (d *drill) corruptDisk() {
 	for _, file := range manifests {
 		d.must(os.WriteFile(file, []byte(strings.Repeat("damage", 100)), 0o600))
 	}
-	d.corrupt, d.lost[d.nodeName(p)] = p, p
+	d.corrupt, d.lost[nodeName(d.t, p)] = p, p
 }
 
 // loseMajority loses two nodes, one of which may be the corrupt one. The survivor may be stale.
@@ -247,7 +247,7 @@ func (d *drill) loseMajority() {
 	}
 	for _, p := range others {
 		if p != survivor {
-			d.lost[d.nodeName(p)] = p
+			d.lost[nodeName(d.t, p)] = p
 			d.replaceDisk(p)
 		}
 	}
@@ -261,7 +261,7 @@ func (d *drill) loseMajority() {
 		d.start(survivor)
 	}
 	d.majorityLost = true
-	d.logf("%s survives; stale: %v; empty pods return: %v", d.nodeName(survivor), stale, podsReturn)
+	d.logf("%s survives; stale: %v; empty pods return: %v", nodeName(d.t, survivor), stale, podsReturn)
 }
 
 // loseSite loses all machines. If a majority is gone already, that happens during its recovery.
@@ -277,7 +277,7 @@ func (d *drill) loseSite() {
 	}
 	d.killAgents()
 	for _, p := range d.Nodes {
-		d.lost[d.nodeName(p)] = p
+		d.lost[nodeName(d.t, p)] = p
 		d.replaceDisk(p)
 	}
 	d.corrupt = nil

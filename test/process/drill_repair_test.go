@@ -137,7 +137,7 @@ func (d *drill) startMachines(status string, noNodeResponds bool) {
 	for _, p := range d.Nodes {
 		missed := regexp.MustCompile(`start n\d+ \(` + regexp.QuoteMeta(p.Listen)).MatchString(status)
 		if (missed || noNodeResponds) && !isRunning(p) && exists(p.Data) {
-			d.logf("starting %s", d.nodeName(p))
+			d.logf("starting %s", nodeName(d.t, p))
 			d.start(p)
 		}
 	}

@@ -160,8 +160,8 @@ func (d *drill) replaceDisk(p *process) {
 func isRunning(p *process) bool { return p.Cmd != nil && !hasExited(p) }
 
 // nodeName returns the ID of the last node that ran on a machine, such as n2.
-func (d *drill) nodeName(p *process) string {
-	all := regexp.MustCompile(`node (n\d+) ready`).FindAllStringSubmatch(textOf(d.t, p.LogPath), -1)
+func nodeName(t *testing.T, p *process) string {
+	all := regexp.MustCompile(`node (n\d+) ready`).FindAllStringSubmatch(textOf(t, p.LogPath), -1)
 	return all[len(all)-1][1]
 }
 

@@ -33,8 +33,14 @@ func section(t *testing.T, page, heading string) string {
 // those of the test network.
 func commands(t *testing.T, n *network, heading string) []string {
 	t.Helper()
+	return commandsOn(t, manual, n, heading)
+}
+
+// commandsOn is like commands, for any page.
+func commandsOn(t *testing.T, page string, n *network, heading string) []string {
+	t.Helper()
 	var blocks []string
-	for i, part := range strings.Split(section(t, manual, heading), "```\n") {
+	for i, part := range strings.Split(section(t, page, heading), "```\n") {
 		if i%2 == 1 {
 			blocks = append(blocks, strings.ReplaceAll(part, "10.0.0.", n.prefix+"."))
 		}

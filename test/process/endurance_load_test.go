@@ -1,0 +1,143 @@
+package process
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
+	"github.com/flotilla-kv/flotilla/loadtest"
+	"github.com/flotilla-kv/flotilla/test/wait"
+)
+
+const (
+	// requestTimeout is the default of the command line, the load generator and the public API.
+	requestTimeout = 10 * time.Second
+
+	accountPrefix, enduringAccounts = "pay/bank", 1000
+	recordPrefix, enduringRecords   = "ads/user", 20_000
+)
+
+// generator is a process of flotilla-loadtest.
+type generator struct {
+	*process
+	name  string
+	began time.Duration
+}
+
+// startLoad starts the load generators and the workloads. stop may be called repeatedly.
+func (e *endurance) startLoad() (stop func()) {
+	e.startGenerators()
+	stepping, stopSteps := context.WithCancel(e.t.Context())
+	watching, stopWatches := context.WithCancel(e.t.Context())
+	var steps, watches sync.WaitGroup
+	for _, w := range e.workloads {
+		c := e.primary.clientsOf(w.user)
+		if w.step != nil {
+			steps.Go(func() { e.repeat(stepping, w, c) })
+		}
+		if w.ring != nil {
+			watches.Go(func() { e.keepWatching(watching, w, c) })
+		}
+	}
+	return sync.OnceFunc(func() {
+		defer watches.Wait()
+		defer stopWatches()
+		stopSteps()
+		steps.Wait()
+		for _, w := range e.workloads {
+			if w.ring != nil && !e.t.Failed() {
+				wait.For(e.t, "the watch of "+w.name, w.ring.caughtUp)
+			}
+		}
+		stopWatches()
+		for _, g := range e.generators {
+			e.stopGenerator(g)
+		}
+	})
+}
+
+func (e *endurance) repeat(running context.Context, w workload, c *tenantClients) {
+	for tick := time.Tick(w.interval); running.Err() == nil; <-tick {
+		// The last step completes, so that its outcome is known.
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(running), requestTimeout)
+		began := e.timeline.now()
+		err := w.step(ctx, c)
+		cancel()
+		if err == nil {
+			e.timeline.succeed(w.name, began)
+		} else if e.timeline.fail(w.name, began, err); errors.Is(err, loadtest.ErrWrongData) {
+			return
+		}
+	}
+}
+
+func (e *endurance) keepWatching(running context.Context, w workload, c *tenantClients) {
+	for {
+		err := w.ring.follow(running, w.via(c))
+		if err != nil && (running.Err() == nil || errors.Is(err, loadtest.ErrWrongData)) {
+			e.timeline.fail(w.name+", watch", e.timeline.now()-watchSilence, err)
+		}
+		if ctxtime.Sleep(running, 100*time.Millisecond) != nil {
+			return
+		}
+	}
+}
+
+func (e *endurance) startGenerators() {
+	records := fmt.Sprintf(" --key-prefix %s --records %d", recordPrefix, enduringRecords)
+	accounts := fmt.Sprintf(" --key-prefix %s --accounts %d", accountPrefix, enduringAccounts)
+	for _, create := range []string{"load --bulk" + records, "run bank --ops 1 --ranges 6" + accounts} {
+		args := strings.Fields(create + " --endpoints " + e.primary.Endpoints()[0])
+		if r := e.primary.Run("", "flotilla-loadtest", args...); r.Code != 0 {
+			e.t.Fatalf("%s: %s", create, r.Stderr)
+		}
+	}
+	for _, g := range []struct{ name, user, release, args string }{
+		{"transfers", "pay", e.current, "bank --rate 20 --hot 10 --ranges 0" + accounts},
+		// An application that nobody upgrades.
+		{"reads and updates", "ads", e.previous, "ycsb-b --rate 100" + records},
+		{"100 watchers", "ads", e.current, "watch --rate 5 --watchers 100 --key-prefix ads/watched"},
+	} {
+		args := fmt.Sprintf("run %s --duration 10000h --report-every %v -o json", g.args, sampleInterval)
+		p := e.primary.spawn(g.user, strings.Fields(g.args)[0], filepath.Join(g.release, "flotilla-loadtest"), args)
+		e.generators = append(e.generators, &generator{p, g.name, e.timeline.now()})
+	}
+}
+
+// stopGenerator interrupts a generator, which then makes its last checks, and records its reports.
+func (e *endurance) stopGenerator(g *generator) {
+	cmd := g.Cmd
+	g.Signal(syscall.SIGINT)
+	finished := false
+	for line := range strings.Lines(g.AwaitExit(wait.Timeout)) {
+		var s loadtest.Second
+		if json.Unmarshal([]byte(line), &s) != nil || s.Type != "second" {
+			finished = finished || strings.HasPrefix(line, `{"type":"result"`)
+			continue
+		}
+		at := g.began + time.Duration(s.Elapsed*float64(time.Second))
+		name := g.name + ", " + s.Operation
+		if s.PerSecond > 0 {
+			e.timeline.add(latencyMetric, name, at, s.P99)
+			e.timeline.countSuccesses(name, int(s.PerSecond*sampleInterval.Seconds()))
+		}
+		if s.Errors > 0 {
+			began := at - sampleInterval - requestTimeout
+			e.timeline.record(failedRequests{name, began, at, int(s.Errors), fmt.Sprint(s.ErrorKinds)})
+		}
+		if s.Missing > 0 {
+			e.t.Errorf("%s: %d reads found nothing at %v", name, s.Missing, at)
+		}
+	}
+	const wrongData = 11
+	if !finished || cmd.ProcessState.ExitCode() == wrongData {
+		e.t.Errorf("%s ended with %v: see %s", g.name, cmd.ProcessState, g.LogPath)
+	}
+}

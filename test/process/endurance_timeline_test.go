@@ -1,0 +1,213 @@
+package process
+
+import (
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/loadtest"
+)
+
+const (
+	sampleInterval = 10 * time.Second
+
+	errorsMetric    = "failed requests"
+	latencyMetric   = "p99 latency, ms"
+	residentMetric  = "resident memory, MB"
+	heapMetric      = "live heap, MB"
+	diskMetric      = "disk, MB"
+	filesMetric     = "open files"
+	goroutineMetric = "goroutines"
+
+	// levelGrowth is the highest growth of a resource that has leveled off.
+	levelGrowth = 1.1
+	// levelLength is the shortest run whose second half follows the upgrade, two GC windows, and the
+	// first pruning of the backup.
+	levelLength = 90 * time.Minute
+)
+
+// timeline records what happens during an endurance run. Times count from its start. It is safe for
+// concurrent use.
+type timeline struct {
+	t     testing.TB
+	began time.Time
+
+	mu        sync.Mutex
+	series    map[string]map[string][]point // by metric and source
+	latencies map[string][]time.Duration    // since the last sample
+	successes map[string]int
+	failures  []failedRequests
+	events    []period
+}
+
+type point struct {
+	at    time.Duration
+	value float64
+}
+
+// failedRequests describes requests that began at or after from, and had failed by to.
+type failedRequests struct {
+	workload string
+	from, to time.Duration
+	count    int
+	reason   string
+}
+
+type period struct {
+	name     string
+	fault    bool
+	from, to time.Duration
+}
+
+func newTimeline(t testing.TB) *timeline {
+	return &timeline{
+		t: t, began: time.Now(), series: map[string]map[string][]point{},
+		latencies: map[string][]time.Duration{}, successes: map[string]int{},
+	}
+}
+
+func (l *timeline) now() time.Duration { return time.Since(l.began) }
+
+func (l *timeline) logf(format string, args ...any) {
+	l.t.Helper()
+	l.t.Logf("%s %8v %s", time.Now().Format(time.TimeOnly), l.now().Round(time.Second), fmt.Sprintf(format, args...))
+}
+
+func (l *timeline) beginEvent(name string, fault bool) (end func()) {
+	l.logf("%s", name)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	i := len(l.events)
+	l.events = append(l.events, period{name, fault, l.now(), math.MaxInt64})
+	return func() {
+		l.logf("  done")
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		l.events[i].to = l.now()
+	}
+}
+
+// inFault reports whether any part of a period is within a fault.
+func (l *timeline) inFault(from, to time.Duration) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return slices.ContainsFunc(l.events, func(p period) bool {
+		return p.fault && from <= p.to && p.from <= to
+	})
+}
+
+func (l *timeline) add(metric, source string, at time.Duration, value float64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.series[metric] == nil {
+		l.series[metric] = map[string][]point{}
+	}
+	l.series[metric][source] = append(l.series[metric][source], point{at, value})
+}
+
+func (l *timeline) succeed(workload string, began time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.latencies[workload] = append(l.latencies[workload], l.now()-began)
+}
+
+func (l *timeline) countSuccesses(workload string, count int) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.successes[workload] += count
+}
+
+// sampleLatencies adds the p99 of each workload's successes since the last call.
+func (l *timeline) sampleLatencies() {
+	l.mu.Lock()
+	all := l.latencies
+	l.latencies = map[string][]time.Duration{}
+	l.mu.Unlock()
+	for workload, took := range all {
+		slices.Sort(took)
+		l.add(latencyMetric, workload, l.now(), took[len(took)*99/100].Seconds()*1000)
+		l.countSuccesses(workload, len(took))
+	}
+}
+
+// fail records a failed request. Wrong data fails the test at once, even during a fault.
+func (l *timeline) fail(workload string, began time.Duration, err error) {
+	if errors.Is(err, loadtest.ErrWrongData) {
+		l.t.Errorf("%s at %v: %v", workload, l.now(), err)
+		return
+	}
+	l.record(failedRequests{workload, began, l.now(), 1, err.Error()})
+}
+
+func (l *timeline) record(f failedRequests) {
+	if !l.inFault(f.from, f.to) {
+		l.logf("OUTSIDE A FAULT: %s: %s", f.workload, f.reason)
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.failures = append(l.failures, f)
+}
+
+// growth divides the mean of a run's last quarter by that of the quarter before. It is NaN if either
+// has no points.
+func growth(points []point, length time.Duration) float64 {
+	var sum, count [2]float64
+	for _, p := range points {
+		if quarter := min(int(4*p.at/length), 3); quarter >= 2 {
+			sum[quarter-2] += p.value
+			count[quarter-2]++
+		}
+	}
+	return sum[1] / count[1] / (sum[0] / count[0])
+}
+
+// violations returns the failures outside faults, and the resources that have not leveled off. The
+// run must have ended.
+func (l *timeline) violations(length time.Duration) (all []string) {
+	for _, f := range l.failures {
+		if !l.inFault(f.from, f.to) {
+			all = append(all, fmt.Sprintf("%s failed outside a fault, at %v: %s", f.workload, f.to.Round(time.Second), f.reason))
+		}
+	}
+	for _, metric := range resourceMetrics() {
+		for source, points := range l.series[metric] {
+			g := growth(points, length)
+			if length >= levelLength && source != restartedNodes && !(g <= levelGrowth) {
+				all = append(all, fmt.Sprintf("%s of %s: the last quarter has %.2f times as much as the third", metric, source, g))
+			}
+		}
+	}
+	return all
+}
+
+func resourceMetrics() []string {
+	return []string{residentMetric, heapMetric, diskMetric, filesMetric, goroutineMetric}
+}
+
+func TestTheTimelineReportsFailuresOutsideFaultsAndGrowth(t *testing.T) {
+	quick(t)
+	const minute, length = time.Minute, 2 * time.Hour
+	l := newTimeline(t)
+	l.events = []period{{"kill", true, 10 * minute, 11 * minute}, {"restart", false, 20 * minute, 21 * minute}}
+	l.failures = []failedRequests{
+		{workload: "ends in a fault", from: 9 * minute, to: 10 * minute},
+		{workload: "begins in a fault", from: 11 * minute, to: 12 * minute},
+		{workload: "after a fault", from: 12 * minute, to: 13 * minute},
+		{workload: "in an operation", from: 20 * minute, to: 21 * minute},
+	}
+	for at := time.Duration(0); at < length; at += minute {
+		l.add(heapMetric, "a cache", at, min(at.Minutes(), 50))
+		l.add(heapMetric, "a leak", at, 100+at.Minutes())
+	}
+	l.add(filesMetric, "a lost source", minute, 10)
+	got := l.violations(length)
+	want := []string{"after a fault", "in an operation", "a leak", "a lost source"}
+	if !slices.EqualFunc(got, want, strings.Contains) {
+		t.Errorf("got %q, want only %q", got, want)
+	}
+}
