@@ -339,11 +339,14 @@ test-shipped: dist ## the packages and the image in an emulated guest, arm64, go
 	$(GO) test -count=1 -timeout 3h -v ./test/process -run '^TestShipped' -shipped.dist=$(CURDIR)/dist \
 	  -shipped.vm=$(abspath $(BIN))/vm
 
+# With cgroup v2, only a process that is alone in its cgroup can limit its children's memory.
+OWN_CGROUP = $(if $(wildcard /run/systemd/system),-exec 'systemd-run --quiet --scope -p Delegate=yes')
+
 .PHONY: endurance
 endurance: ## a site under load, through an upgrade and faults (needs root): LENGTH=2h FIRST=1
 	rm -rf $(BIN)/endurance
-	$(GO) test -count=1 -timeout 0 -v ./test/process -run '^TestEndurance' -endurance=$(LENGTH) \
-	  -endurance.seed=$(FIRST) -endurance.out=$(abspath $(BIN))/endurance
+	$(GO) test -count=1 -timeout 0 -v ./test/process -run '^TestEndurance' $(OWN_CGROUP) \
+	  -endurance=$(LENGTH) -endurance.seed=$(FIRST) -endurance.out=$(abspath $(BIN))/endurance
 
 .PHONY: test-kubernetes
 test-kubernetes: build ## the storage tests that Kubernetes exports, against three nodes

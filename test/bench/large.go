@@ -53,7 +53,7 @@ type contender struct {
 
 func large(b *bench) { b.compareLarge(phases(b.duration), true) }
 
-// largeEtcd leaves out the cold gets, which differ by up to three times between starts of one build.
+// largeEtcd leaves out the cold gets, which vary threefold between starts of one build.
 func largeEtcd(b *bench) {
 	all := phases(b.duration)
 	all[1].warmup += all[0].duration

@@ -94,15 +94,7 @@ func (o *options) register(f *flag.FlagSet) {
 		return nil
 	})
 	f.Func("shapes", "shapes: `list` of the shapes to measure (default: all)", o.setShapes)
-	f.Func("neighbors", "fairness: `list` of words that select neighbors by name, such as watches (default: all)", func(list string) error {
-		o.neighbors = split(list)
-		for _, word := range o.neighbors {
-			if len(withWord(allNeighbors(), word)) == 0 {
-				return fmt.Errorf("no neighbor has %q in its name", word)
-			}
-		}
-		return nil
-	})
+	f.Func("neighbors", "fairness: `list` of words that select neighbors by name, such as watches (default: all)", o.setNeighbors)
 	f.Func("clients", "`list` of concurrency levels, such as 1,64,512", numbers(&o.clients))
 	f.Func("nodes", "scale, spread, fairness: ascending `list` of cluster sizes (default 3,6,9; 3,9; 1,3)", numbers(&o.nodes))
 	f.Float64Var(&o.cpu, "cpu", 0.15, "scale: each node's CPU quota in cores")

@@ -61,6 +61,16 @@ func allNeighbors() []neighbor {
 	})
 }
 
+func (o *options) setNeighbors(list string) error {
+	o.neighbors = split(list)
+	for _, word := range o.neighbors {
+		if len(withWord(allNeighbors(), word)) == 0 {
+			return fmt.Errorf("no neighbor has %q in its name", word)
+		}
+	}
+	return nil
+}
+
 // withWord returns the neighbors whose names contain one of the words, or all if there is no word.
 func withWord(all []neighbor, words ...string) []neighbor {
 	return slices.DeleteFunc(all, func(n neighbor) bool {

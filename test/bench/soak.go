@@ -23,7 +23,7 @@ const (
 	versions                = "versions"
 )
 
-// The rows of a soak that the README shows, besides steadyPuts and steadyGets.
+// The rows of a soak that the README shows, besides steadyPuts.
 const (
 	soakPaced  = "puts at 70% of that rate"
 	soakMemory = "highest " + resident + ", MB per node"

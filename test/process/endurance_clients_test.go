@@ -19,8 +19,8 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 )
 
-// protocol is one way to reach a site. Only the Go client retries: with the others, every failed
-// attempt is an error.
+// protocol is one way to reach a site. Only the Go client tries another node. The others get no more
+// than net/http and gRPC do by themselves, on a new connection to the same node.
 type protocol interface {
 	// get returns nil for a missing key.
 	get(ctx context.Context, key string) ([]byte, error)

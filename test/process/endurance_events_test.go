@@ -17,45 +17,58 @@ import (
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
-// enduranceEvent is a fault, during which requests may fail, or an operation, during which none may.
+// eventKind says what clients may notice of an event.
+type eventKind string
+
+const (
+	// routineOperation must fail no request.
+	routineOperation eventKind = "operation"
+	// minorityFault may fail requests, but every workload must continue within maxOutage.
+	minorityFault eventKind = "fault"
+	// majorityFault may stop workloads until it ends.
+	majorityFault eventKind = "fault of a majority"
+)
+
+func (k eventKind) isFault() bool { return k != routineOperation }
+
 type enduranceEvent struct {
-	name  string
-	fault bool
-	run   func(*endurance)
+	name string
+	kind eventKind
+	run  func(*endurance)
 	// A required event happens even if the run's time is over.
 	required bool
 }
 
 func drawnEvents() []enduranceEvent {
 	return []enduranceEvent{
-		{name: "kill a node", fault: true, run: func(e *endurance) { e.killNodes(1) }},
-		{name: "kill two nodes", fault: true, run: func(e *endurance) { e.killNodes(2) }},
-		{name: "pause a node", fault: true, run: func(e *endurance) { e.pause(e.anyMember().process) }},
-		{name: "cut off a node", fault: true, run: (*endurance).cutOffNode},
-		{name: "partition two nodes from each other", fault: true, run: (*endurance).partNodes},
-		{name: "slow down a link", fault: true, run: (*endurance).slowDownLink},
-		{name: "replace a lost node", fault: true, run: (*endurance).replaceLostNode},
-		{name: "replace a running node", run: (*endurance).replaceRunningNode},
-		{name: "drain and restart a node", run: (*endurance).drainAndRestart},
-		{name: "renew all certificates", run: (*endurance).renewCertificates},
-		{name: "pause the backup agent", run: func(e *endurance) { e.pause(e.agent) }},
-		{name: "pause the standby process", run: func(e *endurance) { e.pause(e.follower) }},
+		{name: "kill a node", kind: minorityFault, run: func(e *endurance) { e.killNodes(1) }},
+		{name: "kill two nodes", kind: majorityFault, run: func(e *endurance) { e.killNodes(2) }},
+		{name: "pause a node", kind: minorityFault, run: func(e *endurance) { e.pause(e.anyMember().process) }},
+		{name: "cut off a node", kind: minorityFault, run: (*endurance).cutOffNode},
+		{name: "partition two nodes from each other", kind: minorityFault, run: (*endurance).partNodes},
+		{name: "slow down a link", kind: minorityFault, run: (*endurance).slowDownLink},
+		{name: "replace a lost node", kind: minorityFault, run: (*endurance).replaceLostNode},
+		{name: "replace a running node", kind: routineOperation, run: (*endurance).replaceRunningNode},
+		{name: "drain and restart a node", kind: routineOperation, run: (*endurance).drainAndRestart},
+		{name: "renew all certificates", kind: routineOperation, run: (*endurance).renewCertificates},
+		{name: "pause the backup agent", kind: routineOperation, run: func(e *endurance) { e.pause(e.agent) }},
+		{name: "pause the standby process", kind: routineOperation, run: func(e *endurance) { e.pause(e.follower) }},
 	}
 }
 
 // events yields the steps of the upgrade, with a fault while both releases run. It then
 // yields all drawn events in a random order, again and again.
 func (e *endurance) events() iter.Seq[enduranceEvent] {
-	faults := slices.DeleteFunc(drawnEvents(), func(event enduranceEvent) bool { return !event.fault })
+	faults := slices.DeleteFunc(drawnEvents(), func(event enduranceEvent) bool { return !event.kind.isFault() })
 	upgrade := func(members []*member) func(*endurance) {
 		return func(*endurance) { e.primary.restart(members...) }
 	}
 	next := []enduranceEvent{
-		{name: "upgrade the standby and the agent", run: (*endurance).upgradeStandbyAndAgent},
-		{name: "upgrade two nodes", run: upgrade(e.primary.members[:2])},
+		{name: "upgrade the standby and the agent", kind: routineOperation, run: (*endurance).upgradeStandbyAndAgent},
+		{name: "upgrade two nodes", kind: routineOperation, run: upgrade(e.primary.members[:2])},
 		faults[e.random.IntN(len(faults))],
-		{name: "upgrade the other nodes", run: upgrade(e.primary.members[2:])},
-		{name: "set quotas, which ends the rollback", run: (*endurance).setQuotas},
+		{name: "upgrade the other nodes", kind: routineOperation, run: upgrade(e.primary.members[2:])},
+		{name: "set quotas, which ends the rollback", kind: routineOperation, run: (*endurance).setQuotas},
 	}
 	for i := range next {
 		next[i].required = true

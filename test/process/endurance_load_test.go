@@ -37,6 +37,10 @@ func (e *endurance) startLoad() (stop func()) {
 	stepping, stopSteps := context.WithCancel(e.t.Context())
 	watching, stopWatches := context.WithCancel(e.t.Context())
 	var steps, watches sync.WaitGroup
+	web := e.httpClient(enduringAdmin, e.network.hub())
+	for _, m := range e.primary.members {
+		watches.Go(func() { e.checkHealth(watching, web, m) })
+	}
 	for _, w := range e.workloads {
 		c := e.primary.clientsOf(w.user)
 		if w.step != nil {
@@ -46,7 +50,10 @@ func (e *endurance) startLoad() (stop func()) {
 			watches.Go(func() { e.keepWatching(watching, w, c) })
 		}
 	}
-	return sync.OnceFunc(func() {
+	return func() {
+		if stepping.Err() != nil {
+			return
+		}
 		defer watches.Wait()
 		defer stopWatches()
 		stopSteps()
@@ -60,7 +67,7 @@ func (e *endurance) startLoad() (stop func()) {
 		for _, g := range e.generators {
 			e.stopGenerator(g)
 		}
-	})
+	}
 }
 
 func (e *endurance) repeat(running context.Context, w workload, c *tenantClients) {
@@ -82,7 +89,11 @@ func (e *endurance) keepWatching(running context.Context, w workload, c *tenantC
 	for {
 		err := w.ring.follow(running, w.via(c))
 		if err != nil && (running.Err() == nil || errors.Is(err, loadtest.ErrWrongData)) {
-			e.timeline.fail(w.name+", watch", e.timeline.now()-watchSilence, err)
+			began := e.timeline.now()
+			if errors.Is(err, errSilentWatch) {
+				began -= watchSilence
+			}
+			e.timeline.fail(w.name+", watch", began, err)
 		}
 		if ctxtime.Sleep(running, 100*time.Millisecond) != nil {
 			return
@@ -114,12 +125,11 @@ func (e *endurance) startGenerators() {
 // stopGenerator interrupts a generator, which then makes its last checks, and records its reports.
 func (e *endurance) stopGenerator(g *generator) {
 	cmd := g.Cmd
+	e.expectExit(g.process)
 	g.Signal(syscall.SIGINT)
-	finished := false
 	for line := range strings.Lines(g.AwaitExit(wait.Timeout)) {
 		var s loadtest.Second
 		if json.Unmarshal([]byte(line), &s) != nil || s.Type != "second" {
-			finished = finished || strings.HasPrefix(line, `{"type":"result"`)
 			continue
 		}
 		at := g.began + time.Duration(s.Elapsed*float64(time.Second))
@@ -136,8 +146,7 @@ func (e *endurance) stopGenerator(g *generator) {
 			e.t.Errorf("%s: %d reads found nothing at %v", name, s.Missing, at)
 		}
 	}
-	const wrongData = 11
-	if !finished || cmd.ProcessState.ExitCode() == wrongData {
+	if !cmd.ProcessState.Success() {
 		e.t.Errorf("%s ended with %v: see %s", g.name, cmd.ProcessState, g.LogPath)
 	}
 }

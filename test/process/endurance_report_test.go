@@ -108,7 +108,7 @@ func highest(points []point) (value float64) {
 }
 
 func (l *timeline) eventTable() string {
-	text := "| at | event | fault | lasted | failed requests |\n|--:|---|---|--:|--:|\n"
+	text := "| at | event | kind | lasted | failed requests |\n|--:|---|---|--:|--:|\n"
 	for _, p := range l.events {
 		failed := 0
 		for _, f := range l.failures {
@@ -117,7 +117,7 @@ func (l *timeline) eventTable() string {
 			}
 		}
 		text += fmt.Sprintf("| %v | %s | %v | %v | %d |\n",
-			p.from.Round(time.Second), p.name, p.fault, (p.to - p.from).Round(time.Second), failed)
+			p.from.Round(time.Second), p.name, p.kind, (p.to - p.from).Round(time.Second), failed)
 	}
 	return text
 }
@@ -180,7 +180,7 @@ func (l *timeline) drawPanel(svg *strings.Builder, metric string, length time.Du
 	fmt.Fprintf(svg, `<text y="-8" font-weight="bold">%s</text>`+"\n", html.EscapeString(metric))
 	for _, p := range l.events {
 		fmt.Fprintf(svg, `<rect x="%.1f" width="%.1f" height="%d" fill="%s"/>`+"\n",
-			x(p.from), x(p.to)-x(p.from), panelHeight, map[bool]string{true: "#fdd", false: "#e4e4e4"}[p.fault])
+			x(p.from), x(p.to)-x(p.from), panelHeight, map[bool]string{true: "#fdd", false: "#e4e4e4"}[p.kind.isFault()])
 	}
 	const ticks = 4
 	for i := range ticks + 1 {

@@ -20,6 +20,8 @@ import (
 // watchSilence is how long a watch of a busy prefix may deliver nothing.
 const watchSilence = 15 * time.Second
 
+var errSilentWatch = errors.New("the watch is silent")
+
 // ring overwrites a fixed set of keys in turn, and reads each one just before. It thus verifies every
 // acknowledged write minutes later, and that a watch has delivered it once, with bounded data.
 type ring struct {
@@ -122,7 +124,7 @@ func (r *ring) step(ctx context.Context, p protocol) error {
 func (r *ring) follow(ctx context.Context, p protocol) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	silence := time.AfterFunc(watchSilence, func() { cancel(errors.New("the watch is silent")) })
+	silence := time.AfterFunc(watchSilence, func() { cancel(errSilentWatch) })
 	defer silence.Stop()
 	err := p.watch(ctx, r.prefix, &r.position, func(value []byte) {
 		silence.Reset(watchSilence)

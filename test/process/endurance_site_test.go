@@ -11,7 +11,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -100,7 +99,6 @@ func (e *endurance) createSites() {
 			e.start(m.process)
 		}
 		s.awaitRecovery()
-		s.checkHealth()
 	}
 	run("access grant backup admin --all")
 	for _, user := range tenants() {
@@ -137,9 +135,7 @@ func (s *enduringSite) awaitRecovery() {
 		if r.Code == 0 && strings.Contains(r.Stdout, fmt.Sprintf("%d of %[1]d", len(s.members))) {
 			return
 		}
-		for p := range s.e.running.all() {
-			s.e.checkAlive(p)
-		}
+		s.e.checkAllAlive()
 		if time.Now().After(deadline) {
 			s.T.Fatalf("the %s has not recovered after %v:\n%s%s", s.name, recoveryTimeout, r.Stdout, r.Stderr)
 		}
@@ -191,21 +187,17 @@ func send(web *http.Client, request *http.Request) ([]byte, error) {
 	return body, nil
 }
 
-// checkHealth polls every member once a second, until the test ends.
-func (s *enduringSite) checkHealth() {
-	var checks sync.WaitGroup
-	web, running := s.e.httpClient(enduringAdmin, s.e.network.hub()), s.T.Context()
-	s.T.Cleanup(checks.Wait)
-	for _, m := range s.members {
-		m.inRotation.Store(true)
-		checks.Go(func() {
-			for ctxtime.Sleep(running, time.Second) == nil {
-				ctx, cancel := context.WithTimeout(running, 2*time.Second)
-				_, err := fetch(ctx, web, "https://"+m.api+"/healthz")
-				cancel()
-				m.inRotation.Store(err == nil)
-			}
-		})
+// checkHealth polls a member once a second. A check must fail only during an event.
+func (e *endurance) checkHealth(running context.Context, web *http.Client, m *member) {
+	for ctxtime.Sleep(running, time.Second) == nil {
+		began := e.timeline.now()
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(running), 2*time.Second)
+		_, err := fetch(ctx, web, "https://"+m.api+"/healthz")
+		cancel()
+		m.inRotation.Store(err == nil)
+		if err != nil && !e.timeline.during(began, e.timeline.now(), routineOperation, minorityFault, majorityFault) {
+			e.timeline.fail("health check", began, err)
+		}
 	}
 }
 

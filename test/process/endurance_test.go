@@ -8,12 +8,14 @@ import (
 	"maps"
 	"math/rand/v2"
 	"os"
+	"os/signal"
 	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/test/testcluster"
 )
 
@@ -59,6 +61,9 @@ func TestEnduranceFromThePreviousRelease(t *testing.T) {
 	if *enduranceLength == 0 {
 		t.Skip("SKIPPED without -endurance: make endurance runs this test")
 	}
+	// Without this, Ctrl-C would leave the namespaces, the cgroups and the data behind.
+	interrupted, stop := signal.NotifyContext(t.Context(), os.Interrupt)
+	defer stop()
 	e := newEndurance(t)
 	e.createSites()
 	e.timeline = newTimeline(t)
@@ -68,9 +73,12 @@ func TestEnduranceFromThePreviousRelease(t *testing.T) {
 	stopLoad := e.startLoad()
 	defer stopLoad()
 
-	pause := min(max(*enduranceLength/60, 10*time.Second), 2*time.Minute)
+	// The shortest pause exceeds the time by which a fault can excuse later failures.
+	pause := min(max(*enduranceLength/60, sampleInterval+requestTimeout), 2*time.Minute)
 	for event := range e.events() {
-		time.Sleep(pause)
+		if ctxtime.Sleep(interrupted, pause) != nil {
+			t.Fatal("interrupted")
+		}
 		if e.checkCalm(); t.Failed() {
 			return
 		}
@@ -82,12 +90,15 @@ func TestEnduranceFromThePreviousRelease(t *testing.T) {
 	stopSampling()
 	stopLoad()
 	e.verifyData()
+	e.checkAllAlive()
 }
 
 func newEndurance(t *testing.T) *endurance {
-	if os.Geteuid() != 0 {
-		t.Fatal("the endurance run needs root, for network namespaces and memory limits")
-	}
+	t.Cleanup(func() {
+		if t.Skipped() {
+			t.Error("the endurance run needs root, iproute2, and the git history")
+		}
+	})
 	e := &endurance{
 		t: t, random: rand.New(rand.NewPCG(*enduranceSeed, 0)), network: newNetwork(t, enduringNodes+1),
 		dir: t.TempDir(), out: cmp.Or(*enduranceOut, t.ArtifactDir()),
@@ -113,19 +124,17 @@ func (e *endurance) backup() string { return filepath.Join(e.dir, "backup") }
 
 // perform runs an event, and waits until the cluster has recovered from it.
 func (e *endurance) perform(event enduranceEvent) {
-	defer e.timeline.beginEvent(event.name, event.fault)()
+	defer e.timeline.beginEvent(event.name, event.kind)()
 	event.run(e)
 	e.primary.awaitRecovery()
-	if event.fault {
+	if event.kind.isFault() {
 		time.Sleep(settleTime)
 	}
 }
 
 // checkCalm fails the test unless all processes run and both sites are healthy.
 func (e *endurance) checkCalm() {
-	for p := range e.running.all() {
-		e.checkAlive(p)
-	}
+	e.checkAllAlive()
 	for _, s := range []*enduringSite{e.primary, e.standby} {
 		if r := s.Flotilla("health"); r.Code != 0 {
 			e.timeline.fail("flotilla health", e.timeline.now(), fmt.Errorf("%s%s", r.Stdout, r.Stderr))
@@ -136,7 +145,7 @@ func (e *endurance) checkCalm() {
 // verifyData compares the primary with the clients' records. It then promotes the standby, which has
 // seen nothing but the backup, and compares that too.
 func (e *endurance) verifyData() {
-	defer e.timeline.beginEvent("verify the data", false)()
+	defer e.timeline.beginEvent("verify the data", routineOperation)()
 	verify := func(s *enduringSite) {
 		ctx, cancel := context.WithTimeout(e.t.Context(), 5*time.Minute)
 		defer cancel()
@@ -152,6 +161,7 @@ func (e *endurance) verifyData() {
 	verify(e.primary)
 	e.primary.wantCode(0, "backup", "verify", "--cluster")
 	e.standby.wantCode(0, "standby", "verify")
+	e.expectExit(e.follower)
 	e.standby.wantCode(0, "standby", "promote", "--from", strings.Join(e.primary.Endpoints(), ","))
 	verify(e.standby)
 }
@@ -181,6 +191,12 @@ func (e *endurance) expectExit(p *process) {
 	e.running.mu.Lock()
 	defer e.running.mu.Unlock()
 	delete(e.running.pids, p)
+}
+
+func (e *endurance) checkAllAlive() {
+	for p := range e.running.all() {
+		e.checkAlive(p)
+	}
 }
 
 func (e *endurance) checkAlive(p *process) {

@@ -15,6 +15,9 @@ import (
 
 const (
 	sampleInterval = 10 * time.Second
+	// maxOutage allows one interval without a success, in which a request to the failed node times
+	// out, but not two.
+	maxOutage = 5 * sampleInterval / 2
 
 	errorsMetric    = "failed requests"
 	latencyMetric   = "p99 latency, ms"
@@ -60,7 +63,7 @@ type failedRequests struct {
 
 type period struct {
 	name     string
-	fault    bool
+	kind     eventKind
 	from, to time.Duration
 }
 
@@ -78,12 +81,12 @@ func (l *timeline) logf(format string, args ...any) {
 	l.t.Logf("%s %8v %s", time.Now().Format(time.TimeOnly), l.now().Round(time.Second), fmt.Sprintf(format, args...))
 }
 
-func (l *timeline) beginEvent(name string, fault bool) (end func()) {
+func (l *timeline) beginEvent(name string, kind eventKind) (end func()) {
 	l.logf("%s", name)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	i := len(l.events)
-	l.events = append(l.events, period{name, fault, l.now(), math.MaxInt64})
+	l.events = append(l.events, period{name, kind, l.now(), math.MaxInt64})
 	return func() {
 		l.logf("  done")
 		l.mu.Lock()
@@ -92,13 +95,17 @@ func (l *timeline) beginEvent(name string, fault bool) (end func()) {
 	}
 }
 
-// inFault reports whether any part of a period is within a fault.
-func (l *timeline) inFault(from, to time.Duration) bool {
+// during reports whether any part of a period is within an event of one of the kinds.
+func (l *timeline) during(from, to time.Duration, kinds ...eventKind) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return slices.ContainsFunc(l.events, func(p period) bool {
-		return p.fault && from <= p.to && p.from <= to
+		return slices.Contains(kinds, p.kind) && from <= p.to && p.from <= to
 	})
+}
+
+func (l *timeline) inFault(from, to time.Duration) bool {
+	return l.during(from, to, minorityFault, majorityFault)
 }
 
 func (l *timeline) add(metric, source string, at time.Duration, value float64) {
@@ -166,12 +173,22 @@ func growth(points []point, length time.Duration) float64 {
 	return sum[1] / count[1] / (sum[0] / count[0])
 }
 
-// violations returns the failures outside faults, and the resources that have not leveled off. The
-// run must have ended.
+// violations returns the failures outside faults, the long outages, and the resources that have not
+// leveled off. The run must have ended.
 func (l *timeline) violations(length time.Duration) (all []string) {
 	for _, f := range l.failures {
 		if !l.inFault(f.from, f.to) {
 			all = append(all, fmt.Sprintf("%s failed outside a fault, at %v: %s", f.workload, f.to.Round(time.Second), f.reason))
+		}
+	}
+	// A workload has a latency for each interval in which it had a success.
+	for workload, points := range l.series[latencyMetric] {
+		last := time.Duration(0)
+		for _, p := range append(slices.Clip(points), point{at: length}) {
+			if p.at-last > maxOutage && !l.during(last, p.at, majorityFault) {
+				all = append(all, fmt.Sprintf("%s had no success from %v to %v", workload, last, p.at))
+			}
+			last = p.at
 		}
 	}
 	for _, metric := range resourceMetrics() {
@@ -189,24 +206,33 @@ func resourceMetrics() []string {
 	return []string{residentMetric, heapMetric, diskMetric, filesMetric, goroutineMetric}
 }
 
-func TestTheTimelineReportsFailuresOutsideFaultsAndGrowth(t *testing.T) {
+func TestTheTimelineReportsFailuresOutagesAndGrowth(t *testing.T) {
 	quick(t)
 	const minute, length = time.Minute, 2 * time.Hour
 	l := newTimeline(t)
-	l.events = []period{{"kill", true, 10 * minute, 11 * minute}, {"restart", false, 20 * minute, 21 * minute}}
+	l.events = []period{
+		{"kill", minorityFault, 10 * minute, 11 * minute}, {"restart", routineOperation, 20 * minute, 21 * minute},
+		{"kill two", majorityFault, 30 * minute, 31 * minute},
+	}
 	l.failures = []failedRequests{
 		{workload: "ends in a fault", from: 9 * minute, to: 10 * minute},
 		{workload: "begins in a fault", from: 11 * minute, to: 12 * minute},
 		{workload: "after a fault", from: 12 * minute, to: 13 * minute},
 		{workload: "in an operation", from: 20 * minute, to: 21 * minute},
 	}
-	for at := time.Duration(0); at < length; at += minute {
+	for at := time.Duration(0); at < length; at += sampleInterval {
+		if at.Truncate(minute) != 10*minute {
+			l.add(latencyMetric, "stops in a fault", at, 1)
+		}
+		if at.Truncate(minute) != 30*minute {
+			l.add(latencyMetric, "stops without a majority", at, 1)
+		}
 		l.add(heapMetric, "a cache", at, min(at.Minutes(), 50))
 		l.add(heapMetric, "a leak", at, 100+at.Minutes())
 	}
 	l.add(filesMetric, "a lost source", minute, 10)
 	got := l.violations(length)
-	want := []string{"after a fault", "in an operation", "a leak", "a lost source"}
+	want := []string{"after a fault", "in an operation", "stops in a fault", "a leak", "a lost source"}
 	if !slices.EqualFunc(got, want, strings.Contains) {
 		t.Errorf("got %q, want only %q", got, want)
 	}

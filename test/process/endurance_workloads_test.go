@@ -52,7 +52,8 @@ func newWorkloads() []workload {
 			step: (&expiries{prefix: "kube/leased/", via: viaEtcd, grace: 3 * time.Minute}).step},
 		{name: "outbox, producer", user: "pay", interval: often, step: box.produce},
 		{name: "outbox, consumer", user: "pay", interval: 3 * often, step: box.consume, verify: box.verify},
-		{name: "transfers", user: "pay", verify: verifyAccounts},
+		// The generator audits the accounts too, but does not say when an audit has failed.
+		{name: "audit of transfers", user: "pay", interval: rarely, step: verifyAccounts, verify: verifyAccounts},
 		{name: "reads and updates", user: "ads", verify: verifyRecords},
 	}
 	for range 3 {
@@ -111,7 +112,27 @@ const producedKey, consumedKey, outboxPrefix = "pay/orders/placed", "pay/orders/
 
 // outbox numbers orders, and queues each in the same transaction. The consumer must get all in order.
 type outbox struct {
-	produced, consumed int64 // the last acknowledged ones
+	produced, consumed progress
+}
+
+// progress is a counter that one client advances.
+type progress struct {
+	acked int64
+	// unknown is how much the failed transactions since then may have added.
+	unknown int64
+}
+
+// advance checks the value that a transaction has read, and records its result.
+func (p *progress) advance(read, added int64, err error) error {
+	switch {
+	case err != nil:
+		p.unknown += added
+		return err
+	case read < p.acked || read > p.acked+p.unknown:
+		return wrongData("a counter is %d after %+v", read, *p)
+	}
+	*p = progress{acked: read + added}
+	return nil
 }
 
 // readCounter returns 0 for a missing key.
@@ -132,14 +153,7 @@ func (o *outbox) produce(ctx context.Context, c *tenantClients) error {
 		tx.Put([]byte(producedKey), fmt.Append(nil, last+1))
 		return recipes.NewQueue(c.db, []byte(outboxPrefix)).PutIn(ctx, tx, fmt.Append(nil, last+1))
 	})
-	switch {
-	case err != nil:
-		return err
-	case last < o.produced:
-		return wrongData("the last order is %d, but %d was acknowledged", last, o.produced)
-	}
-	o.produced = last + 1
-	return nil
+	return o.produced.advance(last, 1, err)
 }
 
 func (o *outbox) consume(ctx context.Context, c *tenantClients) error {
@@ -153,29 +167,26 @@ func (o *outbox) consume(ctx context.Context, c *tenantClients) error {
 		tx.Put([]byte(consumedKey), fmt.Append(nil, last+int64(len(items))))
 		return err
 	})
-	switch {
-	case err != nil:
+	if err = o.consumed.advance(last, int64(len(items)), err); err != nil {
 		return err
-	case last < o.consumed:
-		return wrongData("the last consumed order is %d, but %d was acknowledged", last, o.consumed)
 	}
 	for _, item := range items {
 		if last++; string(item) != fmt.Sprint(last) {
 			return wrongData("the outbox has order %s in place of %d", item, last)
 		}
 	}
-	o.consumed = last
 	return nil
 }
 
 // verify adds one more order, which checks the producer's counter, and then consumes all.
 func (o *outbox) verify(ctx context.Context, c *tenantClients) error {
 	err := o.produce(ctx, c)
-	for before := int64(-1); err == nil && o.consumed != before; {
-		before, err = o.consumed, o.consume(ctx, c)
+	for before := int64(-1); err == nil && o.consumed.acked != before; {
+		before = o.consumed.acked
+		err = o.consume(ctx, c)
 	}
 	if err == nil && o.consumed != o.produced {
-		return wrongData("the outbox has delivered %d of %d orders", o.consumed, o.produced)
+		return wrongData("the outbox has delivered %d of %d orders", o.consumed.acked, o.produced.acked)
 	}
 	return err
 }

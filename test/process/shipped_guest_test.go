@@ -37,7 +37,7 @@ func newGuest(t *testing.T) *guest {
 
 func (g *guest) command(args ...string) *exec.Cmd {
 	cmd := exec.Command("../vm/vm", args...)
-	cmd.Env = append(cmd.Environ(), "VM_IMAGE="+*vmImage, "VM_DIR="+g.dir)
+	cmd.Env = append(cmd.Environ(), "VM_IMAGE="+*vmImage, "VM_DIR="+g.dir, fmt.Sprint("VM_OWNER=", os.Getpid()))
 	return cmd
 }
 

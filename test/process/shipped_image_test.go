@@ -9,7 +9,7 @@ import (
 // buildImage runs the Dockerfile with buildah, because compiling under emulation would take hours.
 // To need no registry, Debian with this machine's Go stands in for the image golang.
 const buildImage = `work=$1 debian=$2
-buildah() { command buildah --root "$work/images" --runroot "$work/run" --storage-driver vfs "$@"; }
+buildah() { command buildah --root "$work/images" --runroot "$work/run" "$@"; }
 base=$(buildah from scratch)
 buildah add --quiet "$base" "$debian" /
 buildah config --env PATH=/usr/local/go/bin:/usr/bin:/usr/sbin --env GOPROXY=off --env GOTOOLCHAIN=local \
@@ -48,7 +48,8 @@ func TestShippedImageAndComposeFileUnderDocker(t *testing.T) {
 	g.vm("up")
 	wantWords(t, g.on(1, "systemctl start docker\n"+flotilla+"health --wait 5m\n"+flotilla+"kv scan"),
 		"3 of 3 nodes live", "old/hello", "world", "acknowledged")
-	wantWords(t, g.on(1, "docker ps --format '{{.Names}}'; docker logs flotilla-node1-1"), "flotilla-backup-1", "limit=1GiB")
+	wantWords(t, g.on(1, "docker logs flotilla-node1-1"), "limit=1GiB")
+	g.on(1, compose+"up --detach backup\n"+retrying(flotilla+"restore --prefix cut --out - | grep acknowledged"))
 
 	// Each container must stop by itself, and keep its data.
 	codes := g.on(1, compose+"--progress quiet --profile backup stop\ndocker inspect --format '{{.State.ExitCode}}' $(docker ps -aq)")

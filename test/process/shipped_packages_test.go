@@ -158,7 +158,7 @@ flotilla kv put late write`)
 flotilla standby verify
 flotilla standby promote --from 10.0.0.1:7001
 flotilla kv get late | sed 's/^/value: /'
-`+retrying("! systemctl is-active flotilla-standby")+`
+`+retrying("systemctl is-active flotilla-standby | grep -x inactive")+`
 test -z "$(find `+agentHome+` -user root)"`), "value: write")
 	g.on(2, `rpm -U --nodeps --replacepkgs flotilla-*.rpm
 systemctl is-active flotilla-node
