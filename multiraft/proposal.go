@@ -85,7 +85,7 @@ func (g *Group) ProposeConfChange(cc *raftpb.ConfChangeV2) error {
 		return err
 	}
 	if entries[0].GetType() != raftpb.EntryConfChangeV2 {
-		g.host.cfg.Logger.Warn("raft replaced a configuration change with an empty entry",
+		g.host.cfg.Logger.Debug("raft replaced a configuration change with an empty entry",
 			"range", g.cfg.Range, "term", g.status.Term, "index", g.applied)
 		return fmt.Errorf("configuration change of range %d refused by raft: %w",
 			g.cfg.Range, ErrDropped)

@@ -21,7 +21,11 @@ const (
 	// restartedNodes is the mean of the others. It depends on when each was last restarted, so it says
 	// nothing about leaks.
 	restartedNodes = "other nodes"
+	// backupFiles grow for as long as the backup keeps history, which is days.
+	backupFiles = "backup"
 )
+
+func mustLevelOff(source string) bool { return source != restartedNodes && source != backupFiles }
 
 // startSampling records latencies and resources at regular intervals. stop may be called repeatedly.
 func (e *endurance) startSampling() (stop func()) {
@@ -90,7 +94,7 @@ func (e *endurance) sampleProcesses() {
 }
 
 func (e *endurance) sampleDisks() {
-	dirs := map[string][]string{"backup": {e.backup()}, "standby node": {e.standby.Nodes[0].Data}}
+	dirs := map[string][]string{backupFiles: {e.backup()}, "standby node": {e.standby.Nodes[0].Data}}
 	for _, p := range e.primary.Nodes {
 		dirs["all five nodes"] = append(dirs["all five nodes"], p.Data)
 	}

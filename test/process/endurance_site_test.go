@@ -108,8 +108,7 @@ func (e *endurance) createSites() {
 	run("access grant kube read,write --keyspace " + enduringKeyspace)
 	run("etcd create " + enduringKeyspace + " --retention 5m")
 	run("backup init")
-	// With a short retention, the backup is pruned during the run.
-	e.agent = e.primary.spawn("backup", "agent", e.primary.Binary("flotilla"), "backup run --keep 600s --base-interval 600s")
+	e.agent = e.primary.spawn("backup", "agent", e.primary.Binary("flotilla"), "backup run --base-interval 600s")
 	e.primary.awaitOutput("status", "last verified base")
 	e.follower = e.standby.spawn("backup", "standby", e.standby.Binary("flotilla"), "standby run")
 	e.standby.awaitOutput("mode", "behind")

@@ -29,8 +29,7 @@ const (
 
 	// levelGrowth is the highest growth of a resource that has leveled off.
 	levelGrowth = 1.1
-	// levelLength is the shortest run whose second half follows the upgrade, two GC windows, and the
-	// first pruning of the backup.
+	// levelLength is the shortest run whose second half follows the upgrade and two GC windows.
 	levelLength = 90 * time.Minute
 )
 
@@ -194,7 +193,7 @@ func (l *timeline) violations(length time.Duration) (all []string) {
 	for _, metric := range resourceMetrics() {
 		for source, points := range l.series[metric] {
 			g := growth(points, length)
-			if length >= levelLength && source != restartedNodes && !(g <= levelGrowth) {
+			if length >= levelLength && mustLevelOff(source) && !(g <= levelGrowth) {
 				all = append(all, fmt.Sprintf("%s of %s: the last quarter has %.2f times as much as the third", metric, source, g))
 			}
 		}

@@ -32,7 +32,7 @@ func TestShippedImageAndComposeFileUnderDocker(t *testing.T) {
 	g.vm("put", filepath.Join(work, "image.tar"), "../../deploy")
 	g.on(1, "systemctl enable --now containerd docker; docker load --input image.tar")
 	// Without its settings, a container must not serve an unprotected cluster.
-	wantWords(t, g.on(1, "! docker run --rm flotilla start --init"), "--insecure")
+	wantWords(t, g.on(1, "! docker run --rm flotilla start --init --advertise node:7001"), "--insecure")
 
 	const compose = "docker compose --file deploy/compose.yaml "
 	var all string
