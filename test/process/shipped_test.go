@@ -113,6 +113,10 @@ func TestShippedArm64BinariesWorkBesideAmd64(t *testing.T) {
 	c.Wrapper = []string{
 		"env", "FLOTILLA_CERTS=" + dir + "/certs", "FLOTILLA_BACKUP=" + dir + "/backup", "FLOTILLA_BACKUP_KEY=" + dir + "/key",
 	}
+	for range 3 {
+		// An emulated node is about ten times slower.
+		c.Add("--certs", dir+"/certs", "--support-duration", "3s")
+	}
 	c.wantCode(0, "cert", "create-ca")
 	c.wantCode(0, "cert", "node", "127.0.0.1")
 	c.wantCode(0, "cert", "client", "ann")
@@ -129,10 +133,6 @@ func TestShippedArm64BinariesWorkBesideAmd64(t *testing.T) {
 		if r.Code != 0 {
 			t.Fatalf("the transfers failed: %+v", r)
 		}
-	}
-	for range 3 {
-		// An emulated node is about ten times slower.
-		c.Add("--certs", dir+"/certs", "--support-duration", "3s")
 	}
 	start(emulated, emulated, amd64)
 	transfer()
