@@ -59,7 +59,9 @@ func drawnEvents() []enduranceEvent {
 // events yields the steps of the upgrade, with a fault while both releases run. It then
 // yields all drawn events in a random order, again and again.
 func (e *endurance) events() iter.Seq[enduranceEvent] {
-	faults := slices.DeleteFunc(drawnEvents(), func(event enduranceEvent) bool { return !event.kind.isFault() })
+	faults := slices.DeleteFunc(drawnEvents(), func(event enduranceEvent) bool {
+		return !event.kind.isFault()
+	})
 	upgrade := func(members []*member) func(*endurance) {
 		return func(*endurance) { e.primary.restart(members...) }
 	}

@@ -179,8 +179,12 @@ func (l *timeline) drawPanel(svg *strings.Builder, metric string, length time.Du
 	y := func(value float64) float64 { return panelHeight * (1 - scale(value)/scale(top)) }
 	fmt.Fprintf(svg, `<text y="-8" font-weight="bold">%s</text>`+"\n", html.EscapeString(metric))
 	for _, p := range l.events {
+		color := "#e4e4e4"
+		if p.kind.isFault() {
+			color = "#fdd"
+		}
 		fmt.Fprintf(svg, `<rect x="%.1f" width="%.1f" height="%d" fill="%s"/>`+"\n",
-			x(p.from), x(p.to)-x(p.from), panelHeight, map[bool]string{true: "#fdd", false: "#e4e4e4"}[p.kind.isFault()])
+			x(p.from), x(p.to)-x(p.from), panelHeight, color)
 	}
 	const ticks = 4
 	for i := range ticks + 1 {

@@ -194,7 +194,8 @@ func (e *endurance) checkHealth(running context.Context, web *http.Client, m *me
 		_, err := fetch(ctx, web, "https://"+m.api+"/healthz")
 		cancel()
 		m.inRotation.Store(err == nil)
-		if err != nil && !e.timeline.during(began, e.timeline.now(), routineOperation, minorityFault, majorityFault) {
+		inEvent := e.timeline.during(began, e.timeline.now(), routineOperation, minorityFault, majorityFault)
+		if err != nil && !inEvent {
 			e.timeline.fail("health check", began, err)
 		}
 	}
