@@ -25,6 +25,8 @@ const (
 	routineOperation eventKind = "operation"
 	// minorityFault may fail requests, but every workload must continue within maxOutage.
 	minorityFault eventKind = "fault"
+	// slowLink is a minorityFault that may stop large values, which alone fill the link.
+	slowLink eventKind = "slow link"
 	// majorityFault may stop workloads until it ends.
 	majorityFault eventKind = "fault of a majority"
 )
@@ -46,7 +48,7 @@ func drawnEvents() []enduranceEvent {
 		{name: "pause a node", kind: minorityFault, run: func(e *endurance) { e.pause(e.anyMember().process) }},
 		{name: "cut off a node", kind: minorityFault, run: (*endurance).cutOffNode},
 		{name: "partition two nodes from each other", kind: minorityFault, run: (*endurance).partNodes},
-		{name: "slow down a link", kind: minorityFault, run: (*endurance).slowDownLink},
+		{name: "slow down a link", kind: slowLink, run: (*endurance).slowDownLink},
 		{name: "replace a lost node", kind: minorityFault, run: (*endurance).replaceLostNode},
 		{name: "replace a running node", kind: routineOperation, run: (*endurance).replaceRunningNode},
 		{name: "drain and restart a node", kind: routineOperation, run: (*endurance).drainAndRestart},

@@ -194,8 +194,8 @@ func (e *endurance) checkHealth(running context.Context, web *http.Client, m *me
 		_, err := fetch(ctx, web, "https://"+m.api+"/healthz")
 		cancel()
 		m.inRotation.Store(err == nil)
-		inEvent := e.timeline.during(began, e.timeline.now(), routineOperation, minorityFault, majorityFault)
-		if err != nil && !inEvent {
+		now := e.timeline.now()
+		if err != nil && !e.timeline.inFault(began, now) && !e.timeline.during(began, now, routineOperation) {
 			e.timeline.fail("health check", began, err)
 		}
 	}

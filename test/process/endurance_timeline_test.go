@@ -27,8 +27,6 @@ const (
 	filesMetric     = "open files"
 	goroutineMetric = "goroutines"
 
-	// levelGrowth is the highest growth of a resource that has leveled off.
-	levelGrowth = 1.1
 	// levelLength is the shortest run whose second half follows the upgrade and two GC windows.
 	levelLength = 90 * time.Minute
 )
@@ -104,7 +102,7 @@ func (l *timeline) during(from, to time.Duration, kinds ...eventKind) bool {
 }
 
 func (l *timeline) inFault(from, to time.Duration) bool {
-	return l.during(from, to, minorityFault, majorityFault)
+	return l.during(from, to, minorityFault, slowLink, majorityFault)
 }
 
 func (l *timeline) add(metric, source string, at time.Duration, value float64) {
@@ -184,7 +182,9 @@ func (l *timeline) violations(length time.Duration) (all []string) {
 	for workload, points := range l.series[latencyMetric] {
 		last := time.Duration(0)
 		for _, p := range append(slices.Clip(points), point{at: length}) {
-			if p.at-last > maxOutage && !l.during(last, p.at, majorityFault) {
+			excused := l.during(last, p.at, majorityFault) ||
+				workload == largeValueWorkload && l.during(last, p.at, slowLink)
+			if p.at-last > maxOutage && !excused {
 				all = append(all, fmt.Sprintf("%s had no success from %v to %v", workload, last, p.at))
 			}
 			last = p.at
@@ -193,12 +193,21 @@ func (l *timeline) violations(length time.Duration) (all []string) {
 	for _, metric := range resourceMetrics() {
 		for source, points := range l.series[metric] {
 			g := growth(points, length)
-			if length >= levelLength && mustLevelOff(source) && !(g <= levelGrowth) {
+			if length >= levelLength && mustLevelOff(source) && !(g <= levelGrowth(metric)) {
 				all = append(all, fmt.Sprintf("%s of %s: the last quarter has %.2f times as much as the third", metric, source, g))
 			}
 		}
 	}
 	return all
+}
+
+// levelGrowth returns the highest growth of a resource that has leveled off. Most follow the node's
+// share of the data and its compactions, whereas most goroutines are in pools of a fixed size.
+func levelGrowth(metric string) float64 {
+	if metric == goroutineMetric {
+		return 1.03
+	}
+	return 1.1
 }
 
 func resourceMetrics() []string {

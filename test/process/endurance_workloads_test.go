@@ -25,6 +25,8 @@ type workload struct {
 	via  func(*tenantClients) protocol
 }
 
+const largeValueWorkload = "large values, gRPC"
+
 func newWorkloads() []workload {
 	const often, rarely = 100 * time.Millisecond, 2 * time.Second
 	const smallValue, largeValue = 1 << 10, 1 << 20
@@ -44,7 +46,7 @@ func newWorkloads() []workload {
 		rings("keys, Go client", "pay", viaNative, often, smallValue),
 		rings("keys, HTTP", "web", viaHTTP, often, smallValue),
 		rings("keys, etcd", "kube", viaEtcd, often, smallValue),
-		rings("large values, gRPC", "media", viaGRPC, rarely, largeValue),
+		rings(largeValueWorkload, "media", viaGRPC, rarely, largeValue),
 		{name: "TTLs, HTTP", user: "web", interval: time.Second / 2,
 			step: (&expiries{prefix: "web/ttl/", via: viaHTTP, grace: expirySlack}).step},
 		// As in etcd, a new leader gives every lease its full time again.
