@@ -138,9 +138,10 @@ func (e *endurance) stopGenerator(g *generator) {
 			e.timeline.add(latencyMetric, name, at, s.P99)
 			e.timeline.countSuccesses(name, int(s.PerSecond*sampleInterval.Seconds()))
 		}
-		if s.Errors > 0 {
+		// The signal above ends the operations in flight.
+		if failed := s.Errors - s.ErrorKinds["interrupted"]; failed > 0 {
 			began := at - sampleInterval - requestTimeout
-			e.timeline.record(failedRequests{name, began, at, int(s.Errors), fmt.Sprint(s.ErrorKinds)})
+			e.timeline.record(failedRequests{name, began, at, int(failed), fmt.Sprint(s.ErrorKinds)})
 		}
 		if s.Missing > 0 {
 			e.t.Errorf("%s: %d reads found nothing at %v", name, s.Missing, at)
