@@ -100,6 +100,7 @@ func (e *endurance) upgradeStandbyAndAgent() {
 // restart is the manual's rolling restart.
 func (s *enduringSite) restart(members ...*member) {
 	for _, m := range members {
+		m.inMaintenance.Store(true)
 		s.e.restart(m.process)
 		s.awaitRecovery()
 	}
@@ -199,6 +200,7 @@ func (e *endurance) replaceLostNode() {
 
 func (e *endurance) replaceRunningNode() {
 	m := e.restartable(1)[0]
+	m.inMaintenance.Store(true)
 	e.expectExit(m.process)
 	cmd := m.Cmd
 	e.primary.wantCode(0, "nodes", "decommission", nodeName(e.t, m.process), "--no-wait")
@@ -210,6 +212,7 @@ func (e *endurance) replaceRunningNode() {
 
 func (e *endurance) drainAndRestart() {
 	m := e.restartable(1)[0]
+	m.inMaintenance.Store(true)
 	e.primary.wantCode(0, "nodes", "drain", nodeName(e.t, m.process))
 	e.restart(m.process)
 	e.primary.eventually("nodes", "undrain", nodeName(e.t, m.process))

@@ -82,15 +82,14 @@ func (l *timeline) workloadTable() string {
 				worst = max(worst, p.value)
 			}
 		}
-		slices.Sort(all)
 		text += fmt.Sprintf("| %s | %d | %d | %d | %.1f | %.0f |\n",
-			name, l.successes[name], failed[true], failed[false], all[len(all)/2], worst)
+			name, l.successes[name], failed[true], failed[false], medianValue(all), worst)
 	}
 	return text
 }
 
 func (l *timeline) resourceTable(length time.Duration) string {
-	text := "| resource | of | highest | last quarter / third quarter |\n|---|---|--:|--:|\n"
+	text := "| resource | of | highest | growth in the last quarter |\n|---|---|--:|--:|\n"
 	for _, metric := range resourceMetrics() {
 		for _, source := range l.sources(metric) {
 			points := l.series[metric][source]

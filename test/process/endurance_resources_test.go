@@ -18,6 +18,8 @@ import (
 
 const (
 	firstNode = "first node"
+	// clientProcess is the test itself.
+	clientProcess = "clients"
 	// restartedNodes is the mean of the others. It depends on when each was last restarted, so it says
 	// nothing about leaks.
 	restartedNodes = "other nodes"
@@ -59,8 +61,8 @@ func (e *endurance) startSampling() (stop func()) {
 		var stats runtime.MemStats
 		runtime.GC()
 		runtime.ReadMemStats(&stats)
-		e.timeline.add(heapMetric, "clients", e.timeline.now(), float64(stats.HeapAlloc)/1e6)
-		e.timeline.add(goroutineMetric, "clients", e.timeline.now(), float64(runtime.NumGoroutine()))
+		e.timeline.add(heapMetric, clientProcess, e.timeline.now(), float64(stats.HeapAlloc)/1e6)
+		e.timeline.add(goroutineMetric, clientProcess, e.timeline.now(), float64(runtime.NumGoroutine()))
 	})
 	return func() { cancel(); samplers.Wait() }
 }
@@ -73,7 +75,7 @@ func (e *endurance) sampleProcesses() {
 	for _, p := range e.primary.Nodes[1:] {
 		sources[p] = restartedNodes
 	}
-	pids := map[string][]int{"clients": {os.Getpid()}}
+	pids := map[string][]int{clientProcess: {os.Getpid()}}
 	for p, pid := range e.running.all() {
 		source := cmp.Or(sources[p], "load generators")
 		pids[source] = append(pids[source], pid)

@@ -23,7 +23,7 @@ const (
 	enduringAdmin    = "root"
 	enduringKeyspace = "orders"
 	// recoveryTimeout is how long a cluster may take to become healthy after an event.
-	recoveryTimeout = 10 * time.Minute
+	recoveryTimeout = 2 * time.Minute
 )
 
 // tenants returns the users. Each owns the prefix of its name, and kube also owns the keyspace.
@@ -44,6 +44,8 @@ type member struct {
 	api, etcd string
 	// inRotation is the result of the last health check, as a load balancer would make it.
 	inRotation atomic.Bool
+	// inMaintenance is set from the moment an operation takes the member out, until the event ends.
+	inMaintenance atomic.Bool
 }
 
 func (e *endurance) env(user string) []string {
@@ -105,6 +107,8 @@ func (e *endurance) createSites() {
 		run(fmt.Sprintf("access grant %s admin %[1]s/", user))
 		run("ranges split --at " + user + "/")
 	}
+	// The outbox's transactions, which detect any loss, then commit across ranges.
+	run("ranges split --at " + outboxPrefix)
 	run("access grant kube read,write --keyspace " + enduringKeyspace)
 	run("etcd create " + enduringKeyspace + " --retention 5m")
 	run("backup init")
@@ -114,16 +118,31 @@ func (e *endurance) createSites() {
 	e.standby.awaitOutput("mode", "behind")
 }
 
-// spawn runs a client of the site in the background.
-func (s *enduringSite) spawn(user, name, executable, args string) *process {
-	p := &process{
+// command returns a client of the site, which has not started.
+func (s *enduringSite) command(user, name, executable, args string) *process {
+	return &process{
 		T: s.T, Executable: executable, Env: s.e.env(user), Wrapper: within(s.e.network.hub()),
 		Flags:   append(strings.Fields(args), "--endpoints", strings.Join(s.Endpoints(), ",")),
 		LogPath: filepath.Join(s.e.out, name+".log"),
 	}
+}
+
+// spawn runs a client of the site in the background.
+func (s *enduringSite) spawn(user, name, executable, args string) *process {
+	p := s.command(user, name, executable, args)
 	s.e.start(p)
 	s.T.Cleanup(p.Kill)
 	return p
+}
+
+// runSlowly runs a command that must succeed, and whose time grows with the length of the run.
+func (s *enduringSite) runSlowly(name, args string) {
+	p := s.command(enduringAdmin, name, s.Binary("flotilla"), args)
+	p.Start()
+	cmd := p.Cmd
+	if output := p.AwaitExit(2*time.Minute + *enduranceLength/4); !cmd.ProcessState.Success() {
+		s.T.Fatalf("flotilla %s ended with %v:\n%s", args, cmd.ProcessState, output)
+	}
 }
 
 // awaitRecovery waits until all nodes are live, and have caught up.
@@ -186,16 +205,17 @@ func send(web *http.Client, request *http.Request) ([]byte, error) {
 	return body, nil
 }
 
-// checkHealth polls a member once a second. A check must fail only during an event.
+// checkHealth polls a member once a second. A check must fail only during a fault, or the member's
+// own maintenance.
 func (e *endurance) checkHealth(running context.Context, web *http.Client, m *member) {
 	for ctxtime.Sleep(running, time.Second) == nil {
-		began := e.timeline.now()
+		began, excused := e.timeline.now(), m.inMaintenance.Load()
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(running), 2*time.Second)
 		_, err := fetch(ctx, web, "https://"+m.api+"/healthz")
 		cancel()
 		m.inRotation.Store(err == nil)
-		now := e.timeline.now()
-		if err != nil && !e.timeline.inFault(began, now) && !e.timeline.during(began, now, routineOperation) {
+		excused = excused || m.inMaintenance.Load() || e.timeline.inFault(began, e.timeline.now())
+		if err != nil && !excused {
 			e.timeline.fail("health check", began, err)
 		}
 	}

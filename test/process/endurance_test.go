@@ -127,6 +127,9 @@ func (e *endurance) perform(event enduranceEvent) {
 	defer e.timeline.beginEvent(event.name, event.kind)()
 	event.run(e)
 	e.primary.awaitRecovery()
+	for _, m := range e.primary.members {
+		m.inMaintenance.Store(false)
+	}
 	if event.kind.isFault() {
 		time.Sleep(settleTime)
 	}
@@ -159,7 +162,7 @@ func (e *endurance) verifyData() {
 		}
 	}
 	verify(e.primary)
-	e.primary.wantCode(0, "backup", "verify", "--cluster")
+	e.primary.runSlowly("verify-backup", "backup verify --cluster")
 	e.standby.wantCode(0, "standby", "verify")
 	e.expectExit(e.follower)
 	e.standby.wantCode(0, "standby", "promote", "--from", strings.Join(e.primary.Endpoints(), ","))

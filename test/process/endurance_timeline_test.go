@@ -157,17 +157,24 @@ func (l *timeline) record(f failedRequests) {
 	l.failures = append(l.failures, f)
 }
 
-// growth divides the mean of a run's last quarter by that of the quarter before. It is NaN if either
-// has no points.
+// growth divides the median of a run's last quarter by the higher one of the two quarters before. A
+// steady leak raises it, unlike a burst or a return to an earlier level. It is NaN if one of these
+// quarters has no points.
 func growth(points []point, length time.Duration) float64 {
-	var sum, count [2]float64
+	var quarters [4][]float64
 	for _, p := range points {
-		if quarter := min(int(4*p.at/length), 3); quarter >= 2 {
-			sum[quarter-2] += p.value
-			count[quarter-2]++
-		}
+		i := min(int(4*p.at/length), 3)
+		quarters[i] = append(quarters[i], p.value)
 	}
-	return sum[1] / count[1] / (sum[0] / count[0])
+	return medianValue(quarters[3]) / max(medianValue(quarters[1]), medianValue(quarters[2]))
+}
+
+// medianValue returns NaN for no values.
+func medianValue(values []float64) float64 {
+	if len(values) == 0 {
+		return math.NaN()
+	}
+	return slices.Sorted(slices.Values(values))[len(values)/2]
 }
 
 // violations returns the failures outside faults, the long outages, and the resources that have not
@@ -193,8 +200,8 @@ func (l *timeline) violations(length time.Duration) (all []string) {
 	for _, metric := range resourceMetrics() {
 		for source, points := range l.series[metric] {
 			g := growth(points, length)
-			if length >= levelLength && mustLevelOff(source) && !(g <= levelGrowth(metric)) {
-				all = append(all, fmt.Sprintf("%s of %s: the last quarter has %.2f times as much as the third", metric, source, g))
+			if length >= levelLength && mustLevelOff(source) && !(g <= levelGrowth(metric, source, points)) {
+				all = append(all, fmt.Sprintf("%s of %s: the last quarter has %.2f times as much as before", metric, source, g))
 			}
 		}
 	}
@@ -202,10 +209,14 @@ func (l *timeline) violations(length time.Duration) (all []string) {
 }
 
 // levelGrowth returns the highest growth of a resource that has leveled off. Most follow the node's
-// share of the data and its compactions, whereas most goroutines are in pools of a fixed size.
-func levelGrowth(metric string) float64 {
-	if metric == goroutineMetric {
+// share of the data and its compactions, whereas most of a node's goroutines are in pools of a fixed
+// size. In a process with few files, two more connections are no sign of a leak.
+func levelGrowth(metric, source string, points []point) float64 {
+	switch {
+	case metric == goroutineMetric && source != clientProcess:
 		return 1.03
+	case metric == filesMetric && highest(points) < 30:
+		return 1.25
 	}
 	return 1.1
 }
@@ -236,6 +247,7 @@ func TestTheTimelineReportsFailuresOutagesAndGrowth(t *testing.T) {
 			l.add(latencyMetric, "stops without a majority", at, 1)
 		}
 		l.add(heapMetric, "a cache", at, min(at.Minutes(), 50))
+		l.add(heapMetric, "a dip", at, 100+math.Abs(75-at.Minutes()))
 		l.add(heapMetric, "a leak", at, 100+at.Minutes())
 	}
 	l.add(filesMetric, "a lost source", minute, 10)

@@ -46,6 +46,7 @@ func newWorkloads() []workload {
 		rings("keys, Go client", "pay", viaNative, often, smallValue),
 		rings("keys, HTTP", "web", viaHTTP, often, smallValue),
 		rings("keys, etcd", "kube", viaEtcd, often, smallValue),
+		rings("keys, gRPC", "ads", viaGRPC, 2*often, smallValue),
 		rings(largeValueWorkload, "media", viaGRPC, rarely, largeValue),
 		{name: "TTLs, HTTP", user: "web", interval: time.Second / 2,
 			step: (&expiries{prefix: "web/ttl/", via: viaHTTP, grace: expirySlack}).step},
