@@ -71,10 +71,11 @@ func (s *enduringSite) clientsOf(user string) *tenantClients {
 	reconnect := grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: requestTimeout}
 	reconnect.Backoff.MaxDelay = time.Second
 	// Without this, a connection that a partition has left in TCP's backoff stalls long after it.
-	probes := grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 30 * time.Second, Timeout: requestTimeout})
+	probes := keepalive.ClientParameters{Time: 30 * time.Second, Timeout: requestTimeout}
 	connect := func(at string, options ...grpc.DialOption) *grpc.ClientConn {
-		conn, err := grpc.NewClient("passthrough:///"+at, append(options, dialer, probes,
-			grpc.WithConnectParams(reconnect), grpc.WithTransportCredentials(credentials.NewTLS(e.tlsConfig(user))),
+		conn, err := grpc.NewClient("passthrough:///"+at, append(options, dialer, grpc.WithConnectParams(reconnect),
+			grpc.WithKeepaliveParams(probes),
+			grpc.WithTransportCredentials(credentials.NewTLS(e.tlsConfig(user))),
 			grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))...)
 		e.must(err)
 		e.t.Cleanup(func() { _ = conn.Close() })
