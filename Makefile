@@ -122,13 +122,15 @@ test-all: ## all that a change must pass; CI runs this
 	@$(MAKE) timed-race-nodes
 	@$(MAKE) timed-process-memory
 
+# This takes hours, so a failed stage does not stop the others.
 .PHONY: test-release
 test-release: ## the slow checks that a release must pass in addition to test-all
-	@$(MAKE) -j2 timed-cross-build timed-test-python-versions timed-test-typescript-runtimes
-	@$(MAKE) -j2 timed-canary timed-test-invariants timed-test-exhaustive timed-sites
-	@$(MAKE) -j1 timed-race-rest timed-process-releases timed-process-alone timed-test-kubernetes \
-	  timed-test-size timed-test-shipped
-	@$(MAKE) timed-endurance LENGTH=5m
+	@code=0; \
+	$(MAKE) -k -j2 timed-cross-build timed-test-python-versions timed-test-typescript-runtimes || code=1; \
+	$(MAKE) -k -j2 timed-canary timed-test-invariants timed-test-exhaustive timed-sites || code=1; \
+	$(MAKE) -k -j1 timed-race-rest timed-process-releases timed-process-alone timed-test-kubernetes \
+	  timed-test-size timed-test-shipped timed-endurance LENGTH=5m || code=1; \
+	exit $$code
 
 .PHONY: test-long
 test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (needs root)

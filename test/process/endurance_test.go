@@ -94,11 +94,7 @@ func TestEnduranceFromThePreviousRelease(t *testing.T) {
 }
 
 func newEndurance(t *testing.T) *endurance {
-	t.Cleanup(func() {
-		if t.Skipped() {
-			t.Error("the endurance run needs root, iproute2, and the git history")
-		}
-	})
+	failIfSkipped(t, "the endurance run needs root, iproute2, and the git history")
 	e := &endurance{
 		t: t, random: rand.New(rand.NewPCG(*enduranceSeed, 0)), network: newNetwork(t, enduringNodes+1),
 		dir: t.TempDir(), out: cmp.Or(*enduranceOut, t.ArtifactDir()),

@@ -21,6 +21,16 @@ buildah build --isolation chroot --pull-never --format docker --volume "$(go env
   --ignorefile deploy/Dockerfile.dockerignore --file deploy/Dockerfile --tag flotilla .
 buildah push --quiet flotilla "docker-archive:$work/image.tar:flotilla:latest"`
 
+// httpToContainer defines "request PORT METHOD PATH [BODY]" for the second node. The guest has no curl.
+const httpToContainer = `request() {
+  local body=${4:-} address
+  address=$(docker inspect --format '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' flotilla-node2-1)
+  exec 3<>"/dev/tcp/$address/$1"
+  printf '%s %s HTTP/1.1\r\nHost: node2:%s\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s' "$2" "$3" "$1" "${#body}" "$body" >&3
+  cat <&3
+}
+`
+
 // Docker runs the image with the commands in the Compose file's comment, and restarts the cluster
 // after a power cut.
 func TestShippedImageAndComposeFileUnderDocker(t *testing.T) {
@@ -42,6 +52,8 @@ func TestShippedImageAndComposeFileUnderDocker(t *testing.T) {
 		}
 	}
 	wantWords(t, all, "3 of 3 nodes live")
+	wantWords(t, g.on(1, httpToContainer+"request 7241 GET /v1/keys/hello"), "200 OK", "world")
+	wantWords(t, g.on(1, httpToContainer+"request 2379 POST /v3/cluster/member/list {}"), "//node1:2379", "//node3:2379")
 	const flotilla = compose + "--progress quiet run --rm flotilla "
 	g.on(1, "sync; "+flotilla+"kv put cut acknowledged")
 	g.vm("cut")

@@ -25,11 +25,21 @@ func shipped(t *testing.T, tools ...string) {
 	if *distDir == "" {
 		t.Skip("SKIPPED without -shipped.dist: make test-shipped runs this test")
 	}
+	failIfSkipped(t, "the tests of what ships need the git history")
 	for _, tool := range tools {
 		if _, err := exec.LookPath(tool); err != nil {
 			t.Fatalf("%v: .ci/run lists the packages that this test needs", err)
 		}
 	}
+}
+
+// failIfSkipped is for a test with a make target of its own, which must not pass without running.
+func failIfSkipped(t *testing.T, needs string) {
+	t.Cleanup(func() {
+		if t.Skipped() {
+			t.Error(needs)
+		}
+	})
 }
 
 // onlyFile returns the one file in a directory that matches a pattern.
@@ -100,8 +110,10 @@ cd "$1"
 // Two of three nodes and all tools are the arm64 binaries. The nodes then swap architectures, so that
 // each opens the other's files, and a backup of one is restored by the other.
 func TestShippedArm64BinariesWorkBesideAmd64(t *testing.T) {
-	shipped(t, "qemu-aarch64")
+	shipped(t, "qemu-aarch64", "dpkg")
 	amd64, arm64, emulated := unpackArchive(t, "amd64"), unpackArchive(t, "arm64"), t.TempDir()
+	runScript(t, `dpkg --extract "$2" "$1"; for name in flotilla flotilla-node; do cmp "$1/usr/bin/$name" "$3/$name"; done`,
+		t.TempDir(), onlyFile(t, *distDir, "*-arm64.deb"), arm64)
 	for _, name := range []string{"flotilla", "flotilla-node", "flotilla-loadtest"} {
 		script := fmt.Appendf(nil, "#!/bin/sh\nexec qemu-aarch64 '%s/%s' \"$@\"\n", arm64, name)
 		if err := os.WriteFile(filepath.Join(emulated, name), script, 0o755); err != nil {
