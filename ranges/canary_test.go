@@ -7,6 +7,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/invariant"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges/logentry"
@@ -20,7 +21,7 @@ func TestPlantedBugsShow(t *testing.T) {
 	all = append(append(all, plantedBlindPuts()...), plantedGC()...)
 	for _, c := range all {
 		canary.Plant(c.bug)
-		if !c.shows(t) {
+		if !c.detected(t) {
 			t.Errorf("%s was not detected", c.bug)
 		}
 		canary.Plant("")
@@ -30,6 +31,21 @@ func TestPlantedBugsShow(t *testing.T) {
 type plantedCase struct {
 	bug   canary.Bug
 	shows func(t *testing.T) bool
+}
+
+// detected reports whether the scenario has a wrong result, or an assertion stops it before that.
+func (c plantedCase) detected(t *testing.T) (found bool) {
+	defer func() {
+		switch p := recover().(type) {
+		case nil:
+		case invariant.Violation:
+			t.Logf("%s: %v", c.bug, p)
+			found = true
+		default:
+			panic(p)
+		}
+	}()
+	return c.shows(t)
 }
 
 func plantedWrites() []plantedCase {
