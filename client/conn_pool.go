@@ -4,11 +4,16 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"google.golang.org/grpc"
 
 	"github.com/flotilla-kv/flotilla/internal/refusal"
 )
+
+// connIdleTimeout is how long a connection stays in the pool without a user. gRPC closes an idle
+// connection's socket after the same time, but keeps its goroutines.
+const connIdleTimeout = 30 * time.Minute
 
 // sharedConn is the connection that the calls and streams to one address share.
 //
@@ -18,10 +23,17 @@ import (
 type sharedConn struct {
 	*grpc.ClientConn
 	addr string
+	idle *time.Timer // fires connIdleTimeout after the last release
 
 	// Guarded by directory.mu.
 	users   int
 	retired bool
+}
+
+// Close closes the connection, and stops its timer.
+func (c *sharedConn) Close() error {
+	c.idle.Stop()
+	return c.ClientConn.Close()
 }
 
 // acquire returns the connection to an address, which the caller must release. gRPC connects when
@@ -43,6 +55,7 @@ func (d *directory) acquire(addr string, opts []grpc.DialOption) (*sharedConn, e
 		return nil, fmt.Errorf("connect to %s: %w", addr, err)
 	}
 	c := &sharedConn{ClientConn: conn, addr: addr, users: 1}
+	c.idle = time.AfterFunc(connIdleTimeout, func() { d.retireIfUnused(c) })
 	d.mu.conns[addr] = append(d.mu.conns[addr], c)
 	return c, nil
 }
@@ -56,11 +69,25 @@ func (d *directory) release(c *sharedConn, err error) {
 	unused := c.retired && c.users == 0 && i >= 0
 	if unused {
 		d.mu.conns[c.addr] = slices.Delete(d.mu.conns[c.addr], i, i+1)
+		if len(d.mu.conns[c.addr]) == 0 {
+			delete(d.mu.conns, c.addr)
+		}
+	} else if i >= 0 {
+		c.idle.Reset(connIdleTimeout)
 	}
 	d.mu.Unlock()
 	if unused {
 		_ = c.Close() // fails only if it is closed already
 	}
+}
+
+// retireIfUnused closes a connection that has no user. Its address may have left the cluster.
+func (d *directory) retireIfUnused(c *sharedConn) {
+	d.mu.Lock()
+	c.retired = c.retired || c.users == 0
+	c.users++
+	d.mu.Unlock()
+	d.release(c, nil)
 }
 
 // drop closes the connections to an address; the next use creates a new one.

@@ -33,8 +33,11 @@ type fakeCluster struct {
 func startFake(t *testing.T, nodes int) fakeCluster {
 	t.Helper()
 	pipes := make(map[string]pipeListener)
-	s, err := clienthook.NewTestCluster(nodes, func(string) (net.Listener, error) {
-		addr := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: len(pipes) + 1}
+	s, err := clienthook.NewTestCluster(nodes, func(at string) (net.Listener, error) {
+		addr := pipes[at].addr // of a node that restarts
+		if addr == nil {
+			addr = &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: len(pipes) + 1}
+		}
 		pipes[addr.String()] = pipeListener{bufconn.Listen(1 << 16), addr}
 		return pipes[addr.String()], nil
 	})

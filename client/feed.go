@@ -80,14 +80,15 @@ func (f *feed) next() []kv.Request {
 	return f.drain()
 }
 
-// run opens a stream whenever there is something to send, until the client closes.
+// removeLocked takes the feed out of the client.
+func (f *feed) removeLocked() bool {
+	delete(f.client.mu.feeds, f.id)
+	return true
+}
+
+// run opens a stream whenever there is something to send.
 func (f *feed) run() {
-	for {
-		select {
-		case <-f.client.ctx.Done():
-			return
-		case <-f.wake:
-		}
+	for f.client.awaitWork(f.wake, f.removeLocked) {
 		if err := f.session(); err != nil {
 			unknown := status.Code(err) == codes.Unimplemented
 			f.client.step(func(k *core.Core, now time.Duration) {

@@ -39,6 +39,10 @@ const (
 	// oneWake is the capacity of wake channels. One pending wake-up is enough, because the receiver
 	// drains the whole queue.
 	oneWake = 1
+
+	// writerIdleTimeout is how long a node's writer waits for a request while it has no stream. It
+	// then exits, because the node may have left the cluster for good.
+	writerIdleTimeout = time.Minute
 )
 
 // peer is the connection to one node: a send queue, and a stream that is opened on demand.
@@ -109,14 +113,41 @@ func (p *peer) recycle(q []kv.Request) {
 	p.spare = q[:0]
 }
 
-// run is the writer goroutine. It runs one session after another until the client closes.
-func (p *peer) run() {
+// awaitWork waits until a writer is woken. It returns false if the client has closed, or if the
+// writer was idle and remove has taken it out of the client. The next request then starts another.
+//
+// No request is left behind: Client.mu is held both to call remove, and to queue a request and wake
+// its writer.
+func (c *Client) awaitWork(wake <-chan struct{}, remove func() bool) bool {
 	for {
 		select {
-		case <-p.client.ctx.Done():
-			return
-		case <-p.wake:
+		case <-c.ctx.Done():
+			return false
+		case <-wake:
+			return true
+		case <-time.After(writerIdleTimeout):
 		}
+		c.mu.Lock()
+		removed := len(wake) == 0 && remove()
+		c.mu.Unlock()
+		if removed {
+			return false
+		}
+	}
+}
+
+// removeLocked takes the peer out of the client, unless its second stream is open.
+func (p *peer) removeLocked() bool {
+	if p.bypass != nil {
+		return false
+	}
+	delete(p.client.mu.peers, p.id)
+	return true
+}
+
+// run is the writer goroutine. It runs one session after another, for as long as there is work.
+func (p *peer) run() {
+	for p.client.awaitWork(p.wake, p.removeLocked) {
 		// The session's error is ignored: the core reports the node to callers as lost or
 		// unreachable.
 		s, _ := p.session()
