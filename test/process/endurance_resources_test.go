@@ -17,7 +17,8 @@ import (
 )
 
 const (
-	firstNode = "first node"
+	firstNode   = "first node"
+	standbyNode = "standby node"
 	// clientProcess is the test itself.
 	clientProcess = "clients"
 	// restartedNodes is the mean of the others. It depends on when each was last restarted, so it says
@@ -52,7 +53,7 @@ func (e *endurance) startSampling() (stop func()) {
 		e.sampleProcesses()
 		e.sampleDisks()
 	})
-	for source, m := range map[string]*member{firstNode: e.primary.members[0], "standby node": e.standby.members[0]} {
+	for source, m := range map[string]*member{firstNode: e.primary.members[0], standbyNode: e.standby.members[0]} {
 		// A node gives profiles only to its own machine.
 		web := e.httpClient(enduringAdmin, e.network.of(m.ID))
 		every(3*sampleInterval, func(ctx context.Context) { e.sampleRuntime(ctx, web, source, m) })
@@ -69,7 +70,7 @@ func (e *endurance) startSampling() (stop func()) {
 
 func (e *endurance) sampleProcesses() {
 	sources := map[*process]string{
-		e.primary.Nodes[0]: firstNode, e.standby.Nodes[0]: "standby node",
+		e.primary.Nodes[0]: firstNode, e.standby.Nodes[0]: standbyNode,
 		e.agent: "backup agent", e.follower: "standby process",
 	}
 	for _, p := range e.primary.Nodes[1:] {
@@ -96,7 +97,7 @@ func (e *endurance) sampleProcesses() {
 }
 
 func (e *endurance) sampleDisks() {
-	dirs := map[string][]string{backupFiles: {e.backup()}, "standby node": {e.standby.Nodes[0].Data}}
+	dirs := map[string][]string{backupFiles: {e.backup()}, standbyNode: {e.standby.Nodes[0].Data}}
 	for _, p := range e.primary.Nodes {
 		dirs["all five nodes"] = append(dirs["all five nodes"], p.Data)
 	}
@@ -147,6 +148,9 @@ func (e *endurance) sampleRuntime(ctx context.Context, web *http.Client, source 
 		value, _ := strconv.ParseFloat(string(found[1]), 64)
 		return value
 	}
-	e.timeline.add(heapMetric, source, e.timeline.now(), read("go_memstats_heap_alloc_bytes")/1e6)
+	// The block cache is most of the heap. It has a limit, below which it empties and fills with each
+	// compaction, by more than a leak would add.
+	heap := read("go_memstats_heap_alloc_bytes") - read("flotilla_store_block_cache_bytes")
+	e.timeline.add(heapMetric, source, e.timeline.now(), heap/1e6)
 	e.timeline.add(goroutineMetric, source, e.timeline.now(), read("go_goroutines"))
 }

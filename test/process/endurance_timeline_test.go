@@ -22,7 +22,7 @@ const (
 	errorsMetric    = "failed requests"
 	latencyMetric   = "p99 latency, ms"
 	residentMetric  = "resident memory, MB"
-	heapMetric      = "live heap, MB"
+	heapMetric      = "live heap without the block cache, MB"
 	diskMetric      = "disk, MB"
 	filesMetric     = "open files"
 	goroutineMetric = "goroutines"
@@ -209,14 +209,15 @@ func (l *timeline) violations(length time.Duration) (all []string) {
 }
 
 // levelGrowth returns the highest growth of a resource that has leveled off. Most follow the node's
-// share of the data and its compactions, whereas most of a node's goroutines are in pools of a fixed
-// size. In a process with few files, two more connections are no sign of a leak.
+// share of the data and its compactions.
 func levelGrowth(metric, source string, points []point) float64 {
 	switch {
 	case metric == goroutineMetric && source != clientProcess:
-		return 1.03
+		return 1.03 // most are in pools of a fixed size
 	case metric == filesMetric && highest(points) < 30:
-		return 1.25
+		return 1.25 // two more connections are no sign of a leak
+	case metric == residentMetric && (source == firstNode || source == standbyNode):
+		return 1.25 // it follows the block cache; heapMetric shows a leak in these nodes sooner
 	}
 	return 1.1
 }
