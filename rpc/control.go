@@ -3,6 +3,7 @@ package rpc
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
 	"sync/atomic"
@@ -50,6 +51,8 @@ type controlConn struct {
 
 	remote atomic.Pointer[string] // the IP address and port that it is connected to, or nil
 	closed atomic.Bool            // it has reached the wrong node; see addressee.go
+
+	unresolved atomic.Int32 // watchdog periods for which the node has had no address
 }
 
 // Control returns clients for a node's Control and Admin services. Safe for concurrent use.
@@ -112,6 +115,26 @@ func (t *Transport) conn(l connKey, opts ...grpc.DialOption) (grpc.ClientConnInt
 		t.controls[l] = c
 	}
 	return c.conn, nil
+}
+
+// closeRemovedControls closes the connections to nodes that have left the cluster. The watchdog
+// calls it, and it waits for unusedLimit calls, so that calls in flight still get their replies.
+func (t *Transport) closeRemovedControls() {
+	t.mu.Lock()
+	all := maps.Clone(t.controls)
+	t.mu.Unlock()
+	for key, c := range all { // order does not matter
+		if _, known := t.cfg.Resolve(c.node); known {
+			c.unresolved.Store(0)
+		} else if c.unresolved.Add(1) > unusedLimit {
+			t.mu.Lock()
+			if t.controls[key] == c {
+				delete(t.controls, key)
+				c.conn.Close()
+			}
+			t.mu.Unlock()
+		}
+	}
 }
 
 func (t *Transport) closeControls() {

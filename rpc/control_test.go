@@ -7,9 +7,12 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/metadata"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
 // headers records a call's response headers.
@@ -38,5 +41,40 @@ func TestAnIdleNodeReportsTheCurrentTime(t *testing.T) {
 	stamp, err := strconv.ParseUint(h.all.Get(stampKey)[0], 10, 64)
 	if err != nil || hlc.Timestamp(stamp).Wall() != 90_000 {
 		t.Errorf("the node reports time %d, %v", hlc.Timestamp(stamp).Wall(), err)
+	}
+}
+
+func TestTheConnectionsToARemovedNodeClose(t *testing.T) {
+	t.Parallel()
+	const stays, leaves = 2, 3
+	book := newBook()
+	tr := startNode(t, book, 1, nil).tr
+	for _, n := range []ids.NodeID{stays, leaves} {
+		book.set(n, "127.0.0.1:1")
+		for _, connect := range []func(ids.NodeID) (grpc.ClientConnInterface, error){tr.Conn, tr.ConnForClients} {
+			if _, err := connect(n); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	book.mu.Lock()
+	delete(book.addrs, leaves)
+	book.mu.Unlock()
+	var all []*controlConn
+	tr.mu.Lock()
+	for _, c := range tr.controls {
+		c.unresolved.Store(unusedLimit)
+		all = append(all, c)
+	}
+	tr.mu.Unlock()
+	wait.For(t, "the watchdog to close two connections", func() bool {
+		tr.mu.Lock()
+		defer tr.mu.Unlock()
+		return len(tr.controls) == 2
+	})
+	for _, c := range all {
+		if closed := c.conn.GetState() == connectivity.Shutdown; closed != (c.node == leaves) {
+			t.Errorf("a connection to %v is closed: %v", c.node, closed)
+		}
 	}
 }

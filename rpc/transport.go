@@ -362,9 +362,9 @@ func (t *Transport) unlink(l *link) {
 	delete(t.links, l)
 }
 
-// watchdog ends unused peers, and closes streams whose peer has stopped responding, for example
-// because it was suspended or lost power. Without a FIN, TCP alone would take many minutes to
-// detect this.
+// watchdog ends unused peers and the connections to removed nodes. It also closes streams whose
+// peer has stopped responding, for example because it was suspended or lost power. Without a FIN,
+// TCP alone would take many minutes to detect this.
 func (t *Transport) watchdog(ctx context.Context) {
 	for {
 		t.cfg.Pause(ctx, watchdogInterval)
@@ -384,6 +384,7 @@ func (t *Transport) watchdog(ctx context.Context) {
 			}
 		}
 		t.mu.Unlock()
+		t.closeRemovedControls()
 	}
 }
 

@@ -53,7 +53,8 @@ func (e *endurance) startSampling() (stop func()) {
 		e.sampleProcesses()
 		e.sampleDisks()
 	})
-	for source, m := range map[string]*member{firstNode: e.primary.members[0], standbyNode: e.standby.members[0]} {
+	profiled := map[string]*member{firstNode: e.primary.members[0], standbyNode: e.standby.members[0]}
+	for source, m := range profiled {
 		// A node gives profiles only to its own machine.
 		web := e.httpClient(enduringAdmin, e.network.of(m.ID))
 		every(3*sampleInterval, func(ctx context.Context) { e.sampleRuntime(ctx, web, source, m) })
