@@ -51,10 +51,11 @@ func TestTheConnectionsToARemovedNodeClose(t *testing.T) {
 	tr := startNode(t, book, 1, nil).tr
 	for _, n := range []ids.NodeID{stays, leaves} {
 		book.set(n, "127.0.0.1:1")
-		for _, connect := range []func(ids.NodeID) (grpc.ClientConnInterface, error){tr.Conn, tr.ConnForClients} {
-			if _, err := connect(n); err != nil {
-				t.Fatal(err)
-			}
+		if _, err := tr.Conn(n); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := tr.ConnForClients(n); err != nil {
+			t.Fatal(err)
 		}
 	}
 	book.mu.Lock()

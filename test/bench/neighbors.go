@@ -34,6 +34,9 @@ type sharedCluster struct {
 	busy, quiet *client.Client
 	web         *http.Client // the busy user's
 	api         []string
+	// pendingRows counts the rows of scans in progress. Concurrent scans end together, so their
+	// number alone would round the rate down to a multiple of the callers.
+	pendingRows atomic.Int64
 }
 
 // neighbor is a busy user's load: so many callers, each of which repeats a step.
@@ -222,7 +225,8 @@ func (c *sharedCluster) measureBeside(n neighbor, gets, puts series) (named bool
 	})
 	began := time.Now()
 	quiet.Wait()
-	gets.add(throughput, float64(steps.Load())/time.Since(began).Seconds())
+	done := float64(steps.Load()) + float64(c.pendingRows.Load())/scannedRecords
+	gets.add(throughput, done/time.Since(began).Seconds())
 	for _, errs[2] = range c.quiet.WatchPrefix(c.b.ctx, []byte(quietUser+"/")) {
 		break // the first batch shows that the watch is open
 	}
@@ -232,10 +236,14 @@ func (c *sharedCluster) measureBeside(n neighbor, gets, puts series) (named bool
 }
 
 func (c *sharedCluster) scan(ctx context.Context, _ int) error {
+	var rows int64
+	defer func() { c.pendingRows.Add(-rows) }()
 	for _, err := range c.busy.ScanPrefix(ctx, []byte(busyUser+"/rows/")) {
 		if err != nil {
 			return err
 		}
+		rows++
+		c.pendingRows.Add(1)
 	}
 	return nil
 }
