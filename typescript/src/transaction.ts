@@ -10,7 +10,7 @@ import type { ScanRequest } from "./snapshot.js";
 import type { Context } from "./transport.js";
 import type * as types from "./types.js";
 import type { CallOptions, Data, Row } from "./types.js";
-import { now, type Scope, throwIfAborted, within } from "./wait.js";
+import { ignore, now, type Scope, throwIfAborted, within } from "./wait.js";
 import type * as wire from "./wire.js";
 
 const maxWrites = 32_768;
@@ -52,7 +52,15 @@ export class Reader implements types.Reader {
   scan(prefix: Data, given: types.ScanOptions = {}): AsyncIterableIterator<Row> {
     checkOptions(given, accepted.txScan);
     const context = this.contextOf(given);
-    return iterate(prefix, given, (scan) => this.attempt.merge(context, scan, this.checked));
+    const rows = iterate(prefix, given, (scan) => this.attempt.merge(context, scan, this.checked));
+    // The attempt reports a step that is not awaited, so that must not be an unhandled rejection.
+    const next = rows.next.bind(rows);
+    rows.next = () => {
+      const step = next();
+      step.catch(ignore);
+      return step;
+    };
+    return rows;
   }
 
   async #get(keys: Key[], given: CallOptions): Promise<(Row | undefined)[]> {

@@ -74,7 +74,8 @@ test("concurrent reads share the snapshot of the first", async (rig) => {
   await writer;
 });
 
-test("a call that is not awaited fails the transaction", async ({ db }) => {
+test("a call that is not awaited fails the transaction, and nothing else", async (rig) => {
+  const { db } = rig;
   let leaked;
   for (const forget of [
     (tx) => tx.get("k"),
@@ -83,13 +84,15 @@ test("a call that is not awaited fails the transaction", async ({ db }) => {
     (tx) => tx.deleteRange("k"),
     (tx) => credit(tx, "k", 1),
   ]) {
+    const client = rig.connect();
     await assert.rejects(
-      db.transact((tx) => {
+      client.transact((tx) => {
         forget((leaked = tx));
         tx.put("written", "");
       }),
       /await every call/,
     );
+    await client.close(); // The call now fails, which must not be an unhandled rejection.
   }
   await assert.rejects(
     db.view((view) => view.scan("k")),
