@@ -5,6 +5,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/test/testcluster"
@@ -46,6 +47,9 @@ func TestTypeScriptUnit(t *testing.T) {
 	bin := filepath.Dir(testcluster.Binary(t, "flotilla"))
 	cmd.Dir, cmd.Env = *typescript, append(os.Environ(), "PATH="+bin+":"+os.Getenv("PATH"))
 	if output, err := cmd.CombinedOutput(); err != nil {
-		t.Errorf("%v:\n%s", err, output)
+		t.Errorf("%v:\n%s", err, passedTest.ReplaceAll(output, nil))
 	}
 }
+
+// passedTest matches what Node.js prints for a test that passes, which would bury the failures.
+var passedTest = regexp.MustCompile(`(?m)^# Subtest: .*\nok .*\n  ---\n(  \w.*\n)*  \.\.\.\n`)

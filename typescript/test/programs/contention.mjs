@@ -1,4 +1,5 @@
 import assert from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
 
 import { Client } from "flotilla-kv";
 
@@ -11,7 +12,7 @@ await db.withLock(
   async (lock) => {
     let done = 0;
     const hot = Array.from({ length: 2000 }, () => increment("hot").then(() => done++));
-    await hot[100];
+    while (done < 100) await sleep(5); // they do not commit in the order of their start
     await Promise.all(Array.from({ length: 10 }, () => increment("other")));
     assert.ok(done < 1500, "another key has waited behind the backlog");
     await Promise.all(hot);
