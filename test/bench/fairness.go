@@ -39,8 +39,13 @@ func fairness(b *bench) {
 		busyTenant(b, nodeCores)
 	}
 	if slices.Contains(b.parts, "neighbors") {
-		neighbors(b, 1, nodeCores, withWord(scanningNeighbors(), b.neighbors...))
-		neighbors(b, clusterSize, nodeCores, withWord(allNeighbors(), b.neighbors...))
+		for _, nodes := range orDefault(b.nodes, 1, clusterSize) {
+			all := allNeighbors()
+			if nodes == 1 {
+				all = scanningNeighbors()
+			}
+			neighbors(b, nodes, nodeCores, withWord(all, b.neighbors...))
+		}
 	}
 }
 

@@ -242,6 +242,8 @@ func sizeFlags(f *flag.FlagSet, o *options) (words []string) {
 			words = append(words, "-other", filepath.Base(o.other))
 		case "loads":
 			words = append(words, "-loads", strings.Join(o.loads, ","))
+		case "neighbors":
+			words = append(words, "-neighbors", strings.Join(o.neighbors, ","))
 		case "parts":
 			words = append(words, "-parts", strings.Join(o.parts, ","))
 		case "protocols":

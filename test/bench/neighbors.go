@@ -37,6 +37,8 @@ type sharedCluster struct {
 	// pendingRows counts the rows of scans in progress. Concurrent scans end together, so their
 	// number alone would round the rate down to a multiple of the callers.
 	pendingRows atomic.Int64
+	// pendingBytes does the same for slow reads.
+	pendingBytes atomic.Int64
 }
 
 // neighbor is a busy user's load: so many callers, each of which repeats a step.
@@ -161,13 +163,7 @@ func (b *bench) startShared(bin string, nodes int, cores []int) *sharedCluster {
 	}
 	c.busy, c.quiet = open(busyUser), open(quietUser)
 	c.mustRun("ranges", "split", "--at", quietUser+"/")
-	id, err := certs.LoadClient(dir, busyUser)
-	b.must(err)
-	settings := id.Client()
-	settings.NextProtos = nil // for HTTP/1.1
-	c.web = &http.Client{
-		Transport: &http.Transport{TLSClientConfig: settings, MaxIdleConnsPerHost: 256},
-	}
+	c.web, c.adminWeb = b.openWeb(dir, busyUser), b.openWeb(dir, "root")
 	ops := []client.Op{client.PutOp([]byte(busyUser+"/large"), randomValue(largeValue))}
 	for i := range scannedRecords {
 		ops = append(ops, client.PutOp(fmt.Appendf(nil, "%s/rows/%06d", busyUser, i), randomValue(b.valueSize)))
@@ -177,9 +173,18 @@ func (b *bench) startShared(bin string, nodes int, cores []int) *sharedCluster {
 			b.must(r.Err)
 		}
 	}
-	_, err = c.quiet.Put(b.ctx, []byte(quietUser+"/read"), nil)
+	_, err := c.quiet.Put(b.ctx, []byte(quietUser+"/read"), nil)
 	b.must(err)
 	return c
+}
+
+// openWeb returns an HTTP/1.1 client with a user's certificate.
+func (b *bench) openWeb(certsDir, user string) *http.Client {
+	id, err := certs.LoadClient(certsDir, user)
+	b.must(err)
+	settings := id.Client()
+	settings.NextProtos = nil
+	return &http.Client{Transport: &http.Transport{TLSClientConfig: settings, MaxIdleConnsPerHost: 256}}
 }
 
 func randomValue(size int) []byte {
@@ -224,8 +229,10 @@ func (c *sharedCluster) measureBeside(n neighbor, gets, puts series) (named bool
 		return err
 	})
 	began := time.Now()
+	defer c.profile(n.name, neighborWarmup, c.b.duration)()
 	quiet.Wait()
-	done := float64(steps.Load()) + float64(c.pendingRows.Load())/scannedRecords
+	done := float64(steps.Load()) + float64(c.pendingRows.Load())/scannedRecords +
+		float64(c.pendingBytes.Load())/largeValue
 	gets.add(throughput, done/time.Since(began).Seconds())
 	for _, errs[2] = range c.quiet.WatchPrefix(c.b.ctx, []byte(quietUser+"/")) {
 		break // the first batch shows that the watch is open
@@ -307,8 +314,12 @@ func (c *sharedCluster) readSlowly(ctx context.Context, caller int) error {
 	if err != nil {
 		return err
 	}
+	var received, n int64
+	defer func() { c.pendingBytes.Add(-received) }()
 	for err == nil {
-		_, err = io.CopyN(io.Discard, response.Body, 16<<10)
+		n, err = io.CopyN(io.Discard, response.Body, 16<<10)
+		received += n
+		c.pendingBytes.Add(n)
 		_ = ctxtime.Sleep(ctx, 250*time.Millisecond) // the next read fails too
 	}
 	if errors.Is(err, io.EOF) {

@@ -22,8 +22,12 @@ func (s *store) profile(label string, delay, d time.Duration) (wait func()) {
 	b.must(os.MkdirAll(b.profiles, 0o755))
 	b.profiled++
 	label = strings.Join(split(s.name+" "+label), "-")
+	scheme, web := "http", http.DefaultClient
+	if s.adminWeb != nil {
+		scheme, web = "https", s.adminWeb
+	}
 	for _, n := range s.Nodes {
-		url := fmt.Sprintf("http://%s/debug/pprof/profile?seconds=%d", n.HTTP, max(1, d/time.Second))
+		url := fmt.Sprintf("%s://%s/debug/pprof/profile?seconds=%d", scheme, n.HTTP, max(1, d/time.Second))
 		name := fmt.Sprintf("%s-%02d-%s-n%d.pprof", b.name, b.profiled, label, n.ID)
 		group.Go(func() {
 			select {
@@ -31,7 +35,7 @@ func (s *store) profile(label string, delay, d time.Duration) (wait func()) {
 			case <-b.ctx.Done():
 			}
 			// A failure is only logged, because some sections kill a node on purpose.
-			if err := b.download(url, filepath.Join(b.profiles, name)); err != nil {
+			if err := b.download(web, url, filepath.Join(b.profiles, name)); err != nil {
 				b.Logf("no profile %s: %v", name, err)
 			}
 		})
@@ -39,12 +43,12 @@ func (s *store) profile(label string, delay, d time.Duration) (wait func()) {
 	return group.Wait
 }
 
-func (b *bench) download(url, path string) error {
+func (b *bench) download(web *http.Client, url, path string) error {
 	request, err := http.NewRequestWithContext(b.ctx, http.MethodGet, url, nil)
 	if err != nil {
 		return err
 	}
-	response, err := http.DefaultClient.Do(request)
+	response, err := web.Do(request)
 	if err != nil {
 		return err
 	}

@@ -49,6 +49,8 @@ type store struct {
 	// awaitsTool keeps the load tool's start, which opens the connections, out of the turns.
 	awaitsTool bool
 	postgres   postgresCluster // in place of Nodes
+	// adminWeb fetches profiles if the nodes have TLS.
+	adminWeb *http.Client
 }
 
 // newFlotilla configures three nodes from the binaries in bin, for clients of the given protocol.
