@@ -184,7 +184,8 @@ func (b *bench) openWeb(certsDir, user string) *http.Client {
 	b.must(err)
 	settings := id.Client()
 	settings.NextProtos = nil
-	return &http.Client{Transport: &http.Transport{TLSClientConfig: settings, MaxIdleConnsPerHost: 256}}
+	transport := &http.Transport{TLSClientConfig: settings, MaxIdleConnsPerHost: 256}
+	return &http.Client{Transport: transport}
 }
 
 func randomValue(size int) []byte {
