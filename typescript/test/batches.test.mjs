@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 
 import { Unavailable } from "flotilla-kv";
 
-import { eventually, sleep, test, textOf, times } from "./helpers.mjs";
+import { eventually, gate, sleep, test, textOf, times } from "./helpers.mjs";
 
 test("a lone call is sent by itself, and concurrent ones share a request", async (rig) => {
   const relay = await rig.relay();
@@ -106,20 +106,21 @@ test("calls to a lost range stall no others, and take a bounded number of connec
 });
 
 test("a write that leaves a batch on its way does not deny that it may be applied", async (rig) => {
-  let applied = 0;
+  const relay = await rig.relay();
+  const db = rig.connect(relay.address);
   // The abort comes before, during and after the upload, which takes several turns.
-  for (let turns = 0; turns < 6; turns++) {
-    const [key, controller] = [`aborted${turns}`, new AbortController()];
-    await rig.db.put("first", ""); // so that the others need no timestamp
-    const write = rig.db.put(key, "", { signal: controller.signal }).catch((error) => error);
-    const others = times(16, (i) => rig.db.put(`other${i}`, new Uint8Array(10_000)));
-    for (let i = 0; i < turns; i++) await new Promise(setImmediate);
+  for (const turns of [0, 1, 2, 3, 4, 5, Infinity]) {
+    const [key, controller, aborted] = [`aborted${turns}`, new AbortController(), gate()];
+    await db.put("first", ""); // so that the others need no timestamp
+    relay.onResponse = (data) => data.includes('"version"') && aborted;
+    // They come first, because a lone call is not batched.
+    const others = times(16, (i) => db.put(`other${i}`, new Uint8Array(10_000)));
+    const write = db.put(key, "", { signal: controller.signal }).catch((error) => error);
+    if (turns === Infinity) await eventually(() => rig.db.get(key));
+    else for (let i = 0; i < turns; i++) await new Promise(setImmediate);
     controller.abort(new Unavailable("the lock was lost"));
+    aborted.resolve();
     const [result] = await Promise.all([write, others]);
-    if (result instanceof Error && (await rig.db.get(key))) {
-      applied++;
-      assert.ok(result.maybeApplied, `${result} after ${turns} turns`);
-    }
+    if (await rig.db.get(key)) assert.ok(result.maybeApplied, `${result} after ${turns} turns`);
   }
-  assert.ok(applied > 0);
 });

@@ -51,8 +51,10 @@ test("connections that a load balancer has forgotten cost one attempt", async (r
   const db = rig.connect(relay.address, { timeoutMs: 5000 });
   await times(30, () => db.scan("").next());
   relay.forgotten = relay.connections;
+  const before = relay.count("read");
   await db.get("k");
-  assert.equal(relay.count("read"), 32);
+  const newConnections = relay.connections - relay.forgotten;
+  assert.equal(relay.count("read") - before, 1 + newConnections);
 });
 
 test("a write whose responses are lost is applied once", async (rig) => {
@@ -75,12 +77,19 @@ test("the error says whether a write may have been applied", async (rig) => {
   await assert.rejects(closedPort.put("k", "3"), { name: "Unavailable", maybeApplied: false });
 });
 
-test("a large put on a slow link does not start over, and outlasts the timeout", async (rig) => {
+test("a large put on a slow link does not start over", async (rig) => {
   const relay = await rig.relay();
   relay.onRequest = (data) => sleep(data.length / 2500);
   await rig.connect(relay.address, { timeoutMs: 9000 }).put("k", new Uint8Array(7 << 20));
   assert.equal(relay.count("commit"), 1);
+});
 
+test("a large get on a slow link outlasts the timeout", async (rig) => {
+  // A busy node might take the whole timeout to begin its response.
+  const value = btoa("v".repeat(7 << 20));
+  const rows = [{ key: btoa("k"), value, version: "1", expires_ms: "0" }];
+  const body = JSON.stringify({ rows, snapshot: "1" });
+  const relay = await rig.relay(await rig.server((path, message, response) => response.end(body)));
   relay.onResponse = (data) => sleep(data.length / 2500);
   const row = await rig.connect(relay.address, { timeoutMs: 2000 }).get("k");
   assert.equal(row.value.length, 7 << 20);
@@ -151,15 +160,19 @@ test("scans of a lost range end in time, and keep out neither locks nor other sc
   relay.onRequest = (data) => data.includes(btoa("lost/")) && new Promise(() => {});
   const db = rig.connect(relay.address, { timeoutMs: 4000 });
   let failed = 0;
-  const stuck = times(200, () =>
+  const scans = 100; // more than their lanes hold
+  const stuck = times(scans, () =>
     db
       .scan("lost/")
       .next()
       .catch(() => failed++),
   );
-  await db.withLock("lock", () => db.scan("healthy/").next(), { waitMs: 0 });
-  assert.equal(failed, 0);
-  while (failed < 200) await db.get("healthy").then(() => sleep(20));
+  const scanHealthy = async () => {
+    await db.scan("healthy/").next();
+    assert.equal(failed, 0);
+  };
+  await db.withLock("lock", scanHealthy, { waitMs: 0 });
+  while (failed < scans) await db.get("healthy").then(() => sleep(20));
   await stuck;
 });
 
@@ -167,7 +180,12 @@ test("slow answers count, however many calls are overdue", async (rig) => {
   const relay = await rig.relay();
   const db = rig.connect(relay.address, { timeoutMs: 5000 });
   await db.put("k", "");
-  relay.onRequest = () => relay.count("commit") > 65 && new Promise(() => {});
+  const sent = new Set();
+  relay.onRequest = (data) => {
+    const id = /"request_id":"[^"]+"/.exec(data)?.[0];
+    if (id && sent.has(id)) return new Promise(() => {}); // only first attempts are answered
+    sent.add(id);
+  };
   relay.onResponse = (data) => data.includes('{"version"') && sleep(1500);
   await times(64, (i) => db.put(`k${i}`, new Uint8Array(20_000)));
 });

@@ -3,7 +3,7 @@ import { inspect } from "node:util";
 
 import { Client, InvalidArgument, startNode, TooLarge, VersionTooOld } from "flotilla-kv";
 
-import { collect, keysOf, sleep, test, textOf, times } from "./helpers.mjs";
+import { collect, eventually, keysOf, sleep, test, textOf, times } from "./helpers.mjs";
 
 test("a wrong argument is an error before anything is sent", async (rig) => {
   const relay = await rig.relay();
@@ -158,9 +158,10 @@ test("a slow scan or view keeps its snapshot, even if its loop never yields", as
 test("close fails the calls in progress, and later ones", async (rig) => {
   const relay = await rig.relay();
   const db = rig.connect(relay.address);
-  await db.put("k", "");
-  relay.freeze();
-  const calls = Promise.allSettled([db.put("k", "v"), db.get("k"), collect(db.scan(""))]);
+  relay.onRequest = () => relay.count("commit") > 0 && relay.freeze();
+  const put = db.put("k", "v");
+  await eventually(() => relay.count("commit") > 0);
+  const calls = Promise.allSettled([put, db.get("k"), collect(db.scan(""))]);
   await sleep(10);
   db.close();
   const names = (await calls).map((call) => call.reason.name);

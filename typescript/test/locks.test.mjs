@@ -20,7 +20,11 @@ test("each call holds the lock alone, and many waiters need few connections", as
       holders--;
     }),
   );
-  assert.deepEqual(await keysOf(rig.db.scan("")), []);
+  // A holder leaves a slow cleanup to the next one.
+  await eventually(async () => {
+    if ((await keysOf(rig.db.scan(""))).length === 0) return true;
+    await rig.db.withLock("lock", () => {});
+  });
 });
 
 test("a lock is not reentrant, and a waiter that gives up leaves the queue", async (rig) => {
@@ -32,7 +36,8 @@ test("a lock is not reentrant, and a waiter that gives up leaves the queue", asy
       const signal = AbortSignal.timeout(100);
       await assert.rejects(db.withLock("lock", never, { signal }), { name: "TimeoutError" });
     }
-    assert.equal((await keysOf(rig.db.scan("lock/line/"))).length, 1);
+    // An aborted call does not wait long for the end of its session.
+    await eventually(async () => (await keysOf(rig.db.scan("lock/line/"))).length === 1);
   });
   assert.equal(await rig.db.withLock("lock", () => "free", { waitMs: 0 }), "free");
 });
