@@ -53,10 +53,20 @@ export class Reader implements types.Reader {
     checkOptions(given, accepted.txScan);
     const context = this.contextOf(given);
     const rows = iterate(prefix, given, (scan) => this.attempt.merge(context, scan, this.checked));
-    // The attempt reports a step that is not awaited, so that must not be an unhandled rejection.
+    // A step that is not awaited must not become an unhandled rejection. A generator that has failed
+    // looks finished, so the later steps repeat the error.
     const next = rows.next.bind(rows);
+    let failure: { error: unknown } | undefined;
+    const check = (result: IteratorResult<Row>): IteratorResult<Row> => {
+      if (failure) throw failure.error;
+      return result;
+    };
+    const fail = (error: unknown): never => {
+      failure = { error };
+      throw error;
+    };
     rows.next = () => {
-      const step = next();
+      const step = next().then(check, fail);
       step.catch(ignore);
       return step;
     };

@@ -49,7 +49,12 @@ test("every address of a name is tried", async (rig) => {
 test("connections that a load balancer has forgotten cost one attempt", async (rig) => {
   const relay = await rig.relay();
   const db = rig.connect(relay.address, { timeoutMs: 5000 });
-  await times(30, () => db.scan("").next());
+  // The test needs idle connections, and the client closes them if it has to repeat a call.
+  await eventually(async () => {
+    const sent = relay.count("read");
+    await times(30, () => db.scan("").next());
+    return relay.count("read") === sent + 30;
+  });
   relay.forgotten = relay.connections;
   const before = relay.count("read");
   await db.get("k");

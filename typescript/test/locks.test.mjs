@@ -31,10 +31,11 @@ test("a lock is not reentrant, and a waiter that gives up leaves the queue", asy
   const never = () => assert.fail("two holders");
   await rig.db.withLock("lock", async () => {
     for (const db of [rig.db, rig.connect()]) {
-      await assert.rejects(db.withLock("lock", never, { waitMs: 0 }), LockBusy);
-      await assert.rejects(db.withLock("lock", never, { waitMs: 100 }), LockBusy);
-      const signal = AbortSignal.timeout(100);
-      await assert.rejects(db.withLock("lock", never, { signal }), { name: "TimeoutError" });
+      // The waiters must leave the queue by themselves, and not by expiry.
+      const wait = (options) => db.withLock("lock", never, { ttlMs: 3_600_000, ...options });
+      await assert.rejects(wait({ waitMs: 0 }), LockBusy);
+      await assert.rejects(wait({ waitMs: 100 }), LockBusy);
+      await assert.rejects(wait({ signal: AbortSignal.timeout(100) }), { name: "TimeoutError" });
     }
     // An aborted call does not wait long for the end of its session.
     await eventually(async () => (await keysOf(rig.db.scan("lock/line/"))).length === 1);

@@ -103,6 +103,20 @@ test("a call that is not awaited fails the transaction, and nothing else", async
   assert.deepEqual(await keysOf(db.scan("")), []);
 });
 
+test("a scan whose unawaited step fails does not look empty", async (rig) => {
+  const signal = AbortSignal.abort(new Error("the step failed"));
+  await rig.db.put("row", "");
+  await assert.rejects(
+    rig.db.transact(async (tx) => {
+      const rows = tx.scan("row", { signal });
+      rows.next();
+      tx.put("count", `${(await keysOf(rows)).length}`);
+    }),
+    /the step failed/,
+  );
+  assert.equal(await rig.db.get("count"), undefined);
+});
+
 test("a transaction that only reads runs at most twice", async (rig) => {
   await rig.db.transact((tx) => Array.from({ length: 3000 }, (_, i) => tx.put(`row/${i}`, "0")));
   let attempts = 0;
