@@ -127,11 +127,13 @@ func (e *endurance) stopGenerator(g *generator) {
 	cmd := g.Cmd
 	e.expectExit(g.process)
 	g.Signal(syscall.SIGINT)
+	reported := false
 	for line := range strings.Lines(g.AwaitExit(wait.Timeout)) {
 		var s loadtest.Second
 		if json.Unmarshal([]byte(line), &s) != nil || s.Type != "second" {
 			continue
 		}
+		reported = true
 		at := g.began + time.Duration(s.Elapsed*float64(time.Second))
 		name := g.name + ", " + s.Operation
 		if s.PerSecond > 0 {
@@ -146,6 +148,9 @@ func (e *endurance) stopGenerator(g *generator) {
 		if s.Missing > 0 {
 			e.t.Errorf("%s: %d reads found nothing at %v", name, s.Missing, at)
 		}
+	}
+	if !reported {
+		e.t.Errorf("%s reported no interval: see %s", g.name, g.LogPath)
 	}
 	if !cmd.ProcessState.Success() {
 		e.t.Errorf("%s ended with %v: see %s", g.name, cmd.ProcessState, g.LogPath)

@@ -23,8 +23,10 @@ func (e *endurance) report() {
 		return
 	}
 	l.sampleFailures(length)
-	if len(l.series[goroutineMetric][firstNode]) == 0 {
-		e.t.Error("the first node's heap and goroutines were never sampled")
+	for _, source := range []string{firstNode, standbyNode} {
+		if len(l.series[goroutineMetric][source]) == 0 {
+			e.t.Errorf("the heap and goroutines of the %s were never sampled", source)
+		}
 	}
 	const shown = 20
 	violations := l.violations(length)

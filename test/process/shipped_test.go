@@ -1,6 +1,7 @@
 package process
 
 import (
+	"encoding/json"
 	"flag"
 	"fmt"
 	"os"
@@ -10,6 +11,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/flotilla-kv/flotilla/loadtest"
 	"github.com/flotilla-kv/flotilla/test/testcluster"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
@@ -141,8 +143,12 @@ func TestShippedArm64BinariesWorkBesideAmd64(t *testing.T) {
 	}
 	transfer := func() {
 		r := c.Run("", "flotilla-loadtest", "run", "bank", "--endpoints", strings.Join(c.Endpoints(), ","),
-			"--accounts", "100", "--ranges", "3", "--clients", "4", "--ops", "200")
-		if r.Code != 0 {
+			"--accounts", "100", "--ranges", "3", "--clients", "4", "--ops", "200", "-o", "json")
+		// The exit code tolerates failed operations.
+		var result loadtest.Result
+		lines := strings.Split(strings.TrimSpace(r.Stdout), "\n")
+		err := json.Unmarshal([]byte(lines[len(lines)-1]), &result)
+		if r.Code != 0 || err != nil || result.Total.Count == 0 || result.Total.Errors > 0 {
 			t.Fatalf("the transfers failed: %+v", r)
 		}
 	}
