@@ -15,6 +15,7 @@
 #   docker compose --file deploy/compose.yaml run --rm flotilla restore --prefix hello --as old/hello
 #   docker compose --file deploy/compose.yaml up --detach backup    # keeps the backup current
 #
+# A node that you decommission keeps restarting and exiting until you remove its service.
 # "--profile backup down" keeps the data. With --volumes, it deletes the data AND the backup. For a
 # permanent cluster with TLS, see docs/operate/operations.md.
 name: flotilla
