@@ -107,3 +107,25 @@ func TestASmallBlockNeedsASlotToBeDecompressed(t *testing.T) {
 	open()
 	wait.For(t, "the read to queue", func() bool { return slots.Stats().NumHadToWait > before })
 }
+
+func TestAGetDoesNotLoadTheHugeValueOfTheNextKey(t *testing.T) {
+	t.Parallel()
+	huge := make([]byte, 256<<10)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(huge)
+	for _, size := range []int{100, 4 << 10} { // smaller rows stay below minBlockPercent
+		o := testOptions(vfs.NewMem())
+		o.Simulated, o.MemTableBytes, o.CacheBytes = true, 16<<20, 64<<20
+		s := mustOpen(t, o)
+		s.with(t, false, func(b *Batch) { // one batch, so that they share a table
+			for name, value := range map[string][]byte{"a": huge, "b": huge[:size], "c": huge} {
+				must(t, s.State().PutLocal(b, name, value))
+			}
+		})
+		must(t, s.Flush())
+		got, err := s.State().GetLocal("b")
+		if loaded := s.db.Metrics().BlockCache.Size; len(got) != size || loaded >= int64(len(huge)) {
+			t.Errorf("a get of %d bytes returned %d, and loaded %d: %v", size, len(got), loaded, err)
+		}
+		must(t, s.Close())
+	}
+}

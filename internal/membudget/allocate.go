@@ -1,8 +1,12 @@
 package membudget
 
 import (
+	"context"
 	"runtime"
 	"runtime/metrics"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 )
 
 // The budget bounds live messages, but not their garbage. Raft, the journal and the engine copy a
@@ -16,6 +20,8 @@ const (
 	pacedShare = 128
 	// writeCopies is about how often a value is copied before it is applied.
 	writeCopies = 12
+	// maxRoomWait bounds awaitRoom, because a heap may also be full of data that stays.
+	maxRoomWait, roomCheckEvery = time.Second, 50 * time.Millisecond
 )
 
 // allocate returns the buffer for a message.
@@ -26,15 +32,35 @@ func allocate(n int) []byte {
 
 // makeRoom waits for a collection if the copies of a message would not fit into the heap, so that
 // messages are not received or run faster than their garbage is freed.
-func makeRoom(n int) {
+func makeRoom(n int) (collected bool) {
 	if n < minPaced {
-		return
+		return false
 	}
+	if limit, heap := readHeap(); !needsCollection(uint64(n), limit, heap) {
+		return false
+	}
+	runtime.GC()
+	return true
+}
+
+// awaitRoom repeats makeRoom while the copies do not fit and over two thirds of the heap are live.
+// Flushes, compactions and watches then still hold copies of earlier writes, which no budget
+// counts. It leaves the call most of its time.
+func awaitRoom(ctx context.Context, n int) {
+	deadline := time.Now().Add(min(maxRoomWait, timeToWait(ctx)/4))
+	for makeRoom(n) && time.Now().Before(deadline) {
+		limit, heap := readHeap()
+		if heap <= limit/3*2 || ctxtime.Sleep(ctx, roomCheckEvery) != nil {
+			return
+		}
+	}
+}
+
+// readHeap returns the runtime's memory limit, and the size of the heap's objects, dead or alive.
+func readHeap() (limit, heap uint64) {
 	s := []metrics.Sample{{Name: "/gc/gomemlimit:bytes"}, {Name: "/memory/classes/heap/objects:bytes"}}
 	metrics.Read(s)
-	if needsCollection(uint64(n), s[0].Value.Uint64(), s[1].Value.Uint64()) {
-		runtime.GC()
-	}
+	return s[0].Value.Uint64(), s[1].Value.Uint64()
 }
 
 func needsCollection(message, limit, heap uint64) bool {

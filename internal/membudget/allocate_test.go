@@ -2,12 +2,15 @@ package membudget
 
 import (
 	"bytes"
+	"context"
 	"io"
 	"math"
 	"net/http"
 	"runtime"
 	"runtime/debug"
 	"testing"
+	"testing/synctest"
+	"time"
 )
 
 func TestOnlyALargeMessageOnASmallFullHeapWaitsForACollection(t *testing.T) {
@@ -41,5 +44,38 @@ func TestReceivingALargeRequestOnAFullHeapForcesACollection(t *testing.T) {
 		if got := after.NumForcedGC - before.NumForcedGC; err != nil || got != want {
 			t.Errorf("%d bytes: %d collections, want %d: %v", size, got, want, err)
 		}
+	}
+}
+
+// This test is not parallel, because it changes the runtime's limit.
+func TestALargeRequestRunsOnlyOnceTheCopiesOfEarlierOnesAreFreed(t *testing.T) {
+	runtime.GC()
+	_, heap := readHeap()
+	limit := 2*heap + 64*mib
+	defer debug.SetMemoryLimit(debug.SetMemoryLimit(int64(limit)))
+	for name, c := range map[string]struct {
+		eighthsInUse           uint64
+		heldFor, timeout, want time.Duration
+	}{
+		"a brief flush":     {7, roomCheckEvery * 5 / 2, time.Minute, 3 * roomCheckEvery},
+		"data that stays":   {7, time.Hour, time.Minute, maxRoomWait},
+		"a short deadline":  {7, time.Hour, 8 * roomCheckEvery, 2 * roomCheckEvery},
+		"a half-empty heap": {4, time.Hour, time.Minute, 0},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, cancel := context.WithTimeout(t.Context(), c.timeout)
+			defer cancel()
+			copies := make([]byte, limit/8*c.eighthsInUse-heap)
+			flush := time.AfterFunc(c.heldFor, func() { copies = nil })
+			defer flush.Stop()
+			claim, began := New(64*mib).ConnAt(nil).Claim(Call), time.Now()
+			claim.Add(int(limit / 8))
+			for range 2 { // only the first turn waits
+				if err := claim.BeginExecution(ctx); err != nil || time.Since(began) != c.want {
+					t.Errorf("%s: waited %v, want %v: %v", name, time.Since(began), c.want, err)
+				}
+			}
+			runtime.KeepAlive(&copies)
+		})
 	}
 }

@@ -17,6 +17,8 @@ type Claim struct {
 	transferring atomic.Int64
 	watched      atomic.Bool           // it is in conn.watched
 	turn         atomic.Pointer[Claim] // see execute.go
+	// awaitedRoom is set by the first turn, so that a call with many waits only once.
+	awaitedRoom atomic.Bool
 
 	// Guarded by Budget.mu, and changed only through update.
 	// class is where the claim was last admitted. It stays there whatever its size becomes, or that

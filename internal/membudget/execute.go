@@ -26,8 +26,11 @@ func (c *Claim) takeTurn(ctx context.Context, s Stage, timeout time.Duration) er
 	turn := c.sibling(s)
 	c.turn.Swap(turn).Release()
 	err := turn.request(ctx, demand{claim: turn, bytes: n}, timeout)
-	if err == nil {
-		makeRoom(n) // the message may have arrived long ago
+	// The message may have arrived long ago, so check the heap again.
+	if err == nil && s == execute && !c.awaitedRoom.Swap(true) {
+		awaitRoom(ctx, n)
+	} else if err == nil {
+		makeRoom(n)
 	}
 	return err
 }
