@@ -26,6 +26,8 @@ const (
 	scannedRecords, largeValue = 50_000, 1 << 20
 	// neighborWarmup lets the nodes' rates cover the neighbor, so that top can name it.
 	neighborWarmup = 2 * time.Second
+	// slowReadTime is how long readSlowly takes.
+	slowReadTime = 16 * time.Second
 )
 
 // sharedCluster has a busy user and a quiet one.
@@ -46,23 +48,28 @@ type neighbor struct {
 	name    string
 	callers int
 	step    func(c *sharedCluster, ctx context.Context, caller int) error
+	// ramp is the time over which the callers start, before the warm-up.
+	ramp time.Duration
 }
 
 func scanningNeighbors() []neighbor {
 	return []neighbor{
-		{"1 scan", 1, (*sharedCluster).scan},
-		{"32 scans", 32, (*sharedCluster).scan},
-		{"1 scan over HTTP", 1, (*sharedCluster).list},
-		{"32 scans over HTTP", 32, (*sharedCluster).list},
+		{"1 scan", 1, (*sharedCluster).scan, 0},
+		{"32 scans", 32, (*sharedCluster).scan, 0},
+		{"1 scan over HTTP", 1, (*sharedCluster).list, 0},
+		{"32 scans over HTTP", 32, (*sharedCluster).list, 0},
 	}
 }
 
 func allNeighbors() []neighbor {
-	return slices.Concat([]neighbor{{"none", 0, nil}}, scanningNeighbors(), []neighbor{
-		{"16 writers of 1 MiB", 16, (*sharedCluster).putLarge},
-		{"5,000 watches of a key with 10 puts a second", 5001, (*sharedCluster).watchOrPut},
-		{"256 slow readers of 1 MiB", 256, (*sharedCluster).readSlowly},
-		{"16 writers that fill a quota", 16, (*sharedCluster).fillQuota},
+	return slices.Concat([]neighbor{{"none", 0, nil, 0}}, scanningNeighbors(), []neighbor{
+		{"16 writers of 1 MiB", 16, (*sharedCluster).putLarge, 0},
+		{"5,000 watches of a key with 10 puts a second", 5001, (*sharedCluster).watchOrPut, 0},
+		// Release 0.5.0 serves about 90 slow readers at a time, so only 64 are the same work for both.
+		{"64 slow readers of 1 MiB", 64, (*sharedCluster).readSlowly, 0},
+		{"256 slow readers of 1 MiB", 256, (*sharedCluster).readSlowly, 0},
+		{"256 slow readers of 1 MiB, staggered", 256, (*sharedCluster).readSlowly, slowReadTime},
+		{"16 writers that fill a quota", 16, (*sharedCluster).fillQuota, 0},
 	})
 }
 
@@ -202,7 +209,12 @@ func (c *sharedCluster) measureBeside(n neighbor, gets, puts series) (named bool
 	defer busy.Wait()
 	defer stop()
 	var steps atomic.Int64
+	progress := func() float64 {
+		return float64(steps.Load()) + float64(c.pendingRows.Load())/scannedRecords +
+			float64(c.pendingBytes.Load())/largeValue
+	}
 	for caller := range n.callers {
+		_ = ctxtime.Sleep(ctx, n.ramp/time.Duration(n.callers)) // the caller then ends too
 		busy.Go(func() {
 			for ctx.Err() == nil {
 				if n.step(c, ctx, caller) == nil {
@@ -229,12 +241,10 @@ func (c *sharedCluster) measureBeside(n neighbor, gets, puts series) (named bool
 		_, err := c.quiet.Put(ctx, []byte(quietUser+"/written"), nil)
 		return err
 	})
-	began := time.Now()
+	began, before := time.Now(), progress()
 	defer c.profile(n.name, neighborWarmup, c.b.duration)()
 	quiet.Wait()
-	done := float64(steps.Load()) + float64(c.pendingRows.Load())/scannedRecords +
-		float64(c.pendingBytes.Load())/largeValue
-	gets.add(throughput, done/time.Since(began).Seconds())
+	gets.add(throughput, (progress()-before)/time.Since(began).Seconds())
 	for _, errs[2] = range c.quiet.WatchPrefix(c.b.ctx, []byte(quietUser+"/")) {
 		break // the first batch shows that the watch is open
 	}
