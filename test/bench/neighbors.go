@@ -26,8 +26,9 @@ const (
 	scannedRecords, largeValue = 50_000, 1 << 20
 	// neighborWarmup lets the nodes' rates cover the neighbor, so that top can name it.
 	neighborWarmup = 2 * time.Second
-	// slowReadTime is how long readSlowly takes.
-	slowReadTime = 16 * time.Second
+	// A slow reader pauses after each part of its value, and so needs slowReadTime for all of it.
+	slowReadBytes, slowReadPause = 16 << 10, 250 * time.Millisecond
+	slowReadTime                 = largeValue / slowReadBytes * slowReadPause
 )
 
 // sharedCluster has a busy user and a quiet one.
@@ -65,7 +66,7 @@ func allNeighbors() []neighbor {
 	return slices.Concat([]neighbor{{"none", 0, nil, 0}}, scanningNeighbors(), []neighbor{
 		{"16 writers of 1 MiB", 16, (*sharedCluster).putLarge, 0},
 		{"5,000 watches of a key with 10 puts a second", 5001, (*sharedCluster).watchOrPut, 0},
-		// Release 0.5.0 serves about 90 slow readers at a time, so only 64 are the same work for both.
+		// Release 0.5.0 has no memory for 256 readers, so only 64 give both builds the same work.
 		{"64 slow readers of 1 MiB", 64, (*sharedCluster).readSlowly, 0},
 		{"256 slow readers of 1 MiB", 256, (*sharedCluster).readSlowly, 0},
 		{"256 slow readers of 1 MiB, staggered", 256, (*sharedCluster).readSlowly, slowReadTime},
@@ -328,10 +329,10 @@ func (c *sharedCluster) readSlowly(ctx context.Context, caller int) error {
 	var received, n int64
 	defer func() { c.pendingBytes.Add(-received) }()
 	for err == nil {
-		n, err = io.CopyN(io.Discard, response.Body, 16<<10)
+		n, err = io.CopyN(io.Discard, response.Body, slowReadBytes)
 		received += n
 		c.pendingBytes.Add(n)
-		_ = ctxtime.Sleep(ctx, 250*time.Millisecond) // the next read fails too
+		_ = ctxtime.Sleep(ctx, slowReadPause) // the next read fails too
 	}
 	if errors.Is(err, io.EOF) {
 		err = nil
