@@ -194,8 +194,8 @@ func (b *bench) backupThroughput() {
 	a.AwaitLog(baseVerified, baseTimeout)
 	stores[0].sidecars = []*testcluster.Node{&a.Node}
 	c := b.compareInTurns(stores, "put", b.concurrency()...)
-	b.table(fmt.Sprintf("With / without an agent on the same cores. Puts of %s bytes from %s clients; %s, with the lowest and highest ratio.",
-		count(b.valueSize), b.concurrency()[1], b.periods()),
+	b.table(fmt.Sprintf("With / without an agent on the same cores. Puts of %s bytes from %s clients; %s, with %s.",
+		count(b.valueSize), b.concurrency()[1], b.periods(), b.interval()),
 		"puts/s", "ratio", "server CPU µs/op", "agent CPU µs/op", "agent's peak MiB", "errors",
 	).row(c.medians(throughput), c.ratioWithInterval(throughput), c.medians(serverCPU),
 		c[0].median(sidecarCPU), count(a.peakMiB()), c.failures())

@@ -37,6 +37,21 @@ func TestMedianInterval(t *testing.T) {
 	}
 }
 
+func TestCaptionSaysWhetherAnIntervalOmitsOutliers(t *testing.T) {
+	for runs := 2; runs <= 20; runs++ {
+		c := comparison{{}, {}}
+		for run := 1; run <= runs; run++ {
+			c[0].add(throughput, float64(run))
+			c[1].add(throughput, 1)
+		}
+		b := &bench{options: &options{runs: runs}}
+		cell, caption := c.ratioWithInterval(throughput), b.interval()
+		if strings.Contains(cell, "(1.00 to") != strings.Contains(caption, "lowest") {
+			t.Errorf("ratios from 1 to %d give %q, with %q", runs, cell, caption)
+		}
+	}
+}
+
 func TestComparisonAlternatesAndResistsDriftAndAnOutlier(t *testing.T) {
 	a, b := &store{protocol: "a"}, &store{protocol: "b"}
 	order := ""

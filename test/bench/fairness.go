@@ -49,41 +49,65 @@ func fairness(b *bench) {
 	}
 }
 
-// busyTenant measures a tenant that sends many cheap requests.
+// tenantCluster has a busy tenant, which the load tool plays, and many quiet ones.
+type tenantCluster struct {
+	*store
+	quiet []quietTenant
+}
+
+// tenantResults holds one build's measurements. Each comparison is alone / together.
+type tenantResults struct{ busy, quiet comparison }
+
+// busyTenant measures a tenant that sends many cheap requests, and compares two builds.
 func busyTenant(b *bench, nodeCores []int) {
-	t := b.table(fmt.Sprintf("%d tenants: one is busy, and the others send %s requests/s in total, half of them puts. The nodes share %d of the cores. Each cell is alone / together; %s.",
+	other, name := b.otherBuild()
+	own := b.table(fmt.Sprintf("%d tenants: one is busy, and the others send %s requests/s in total, half of them puts. The nodes share %d of the cores. Each cell is alone / together; %s.",
 		tenants, count(b.rate), len(nodeCores), b.medians()),
 		"nodes", "protocol", "busy tenant", "its ops/s", "ratio", "quiet p50 ms", "p90 ms", "p99 ms", "ratio")
+	ratios := b.table(b.ratiosCaption(name), "nodes", "protocol", "busy tenant", "its ops/s alone",
+		"together", "quiet p50 alone", "together", "quiet p99 alone", "together")
 	for _, nodes := range orDefault(b.nodes, 1, clusterSize) {
 		for _, protocol := range orDefault(b.protocols, "etcd", "flotilla") {
 			if isPublicAPI(protocol) {
 				b.Fatalf("this section cannot measure %s: give -protocols etcd or flotilla", protocol)
 			}
-			s := b.startPinned(nodes, protocol, nodeCores)
-			quiet := s.openQuietTenants()
-			s.prepare("get")
+			clusters := [2]tenantCluster{
+				b.startTenants(b.bin, nodes, protocol, nodeCores),
+				b.startTenants(other, nodes, protocol, nodeCores),
+			}
 			for _, load := range orDefault(b.loads, "put", "get") {
 				for _, clients := range orDefault(b.clients, 512) {
-					t.row(s.measureFairness(quiet, load, clients)...)
+					label := []string{
+						count(nodes), strings.Replace(protocol, "flotilla", "native", 1),
+						fmt.Sprintf("%s, %d clients", load, clients),
+					}
+					r := b.compareTenants(clusters, load, clients)
+					own.row(slices.Concat(label, r[0].cells())...)
+					ratios.row(slices.Concat(label, r[0].ratiosTo(r[1]))...)
 				}
 			}
-			s.discard()
+			for _, c := range clusters {
+				c.discard()
+			}
 		}
 	}
 }
 
-// startPinned starts a cluster whose nodes all run on the given cores.
-func (b *bench) startPinned(nodes int, protocol string, cores []int) *store {
+// startTenants starts a cluster whose nodes all run on the given cores.
+func (b *bench) startTenants(bin string, nodes int, protocol string, cores []int) tenantCluster {
 	var flags []string
 	if nodes < clusterSize {
 		flags = []string{"--replication", "1"}
 	}
-	s := b.newFlotillaOf(nodes, b.bin, protocol, flags...)
+	s := b.newFlotillaOf(nodes, bin, protocol, flags...).tolerateTurns()
+	s.name, s.Bin = b.versionOf(bin), b.bin // both builds get the same load tool
 	for _, n := range s.Nodes {
 		n.Wrapper = []string{"taskset", "-c", join(cores, ",")}
 	}
 	s.launch()
-	return s
+	quiet := s.openQuietTenants()
+	s.prepare("get")
+	return tenantCluster{s, quiet}
 }
 
 // divideCores gives half of this process's cores to the nodes, and the rest to the load tools.
@@ -149,35 +173,56 @@ func (s *store) openNative(key, value []byte) quietTenant {
 	}
 }
 
-// measureFairness returns a row of the table. Each run measures the busy tenant alone, the quiet
-// ones alone, and all together.
-func (s *store) measureFairness(quiet []quietTenant, load string, clients int) []string {
-	busy, latency := comparison{{}, {}}, comparison{{}, {}}
+func (b *bench) compareTenants(
+	clusters [2]tenantCluster, load string, clients int,
+) (results [2]tenantResults) {
+	for i := range results {
+		results[i] = tenantResults{comparison{{}, {}}, comparison{{}, {}}}
+	}
+	b.alternate([2]*store{clusters[0].store, clusters[1].store}, func(i int) {
+		clusters[i].measureTenants(results[i], load, clients)
+	})
+	for i, r := range results {
+		if failed := r.busy.failures(); failed != "0 / 0" {
+			b.Errorf("%s: requests of the busy tenant failed: %s", clusters[i].name, failed)
+		}
+	}
+	return results
+}
+
+// measureTenants measures the busy tenant alone, the quiet ones alone, and all together.
+func (c tenantCluster) measureTenants(into tenantResults, load string, clients int) {
 	flags := []string{"--clients", fmt.Sprint(clients)}
-	alone := phase{load + " alone", load, fairnessWarmup, s.b.duration}
-	together := phase{load + " together", load, fairnessWarmup, s.b.duration}
-	for range s.b.runs {
-		s.awaitIdle() // with the warm-up, long enough for the quiet tenants to become inactive
-		s.run(busy[0], alone, flags...)
-		s.awaitIdle()
-		s.b.must(s.b.runQuiet(quiet, 0, latency[0]))
-		var group sync.WaitGroup
-		var err error
-		group.Go(func() { err = s.b.runQuiet(quiet, fairnessWarmup, latency[1]) })
-		s.run(busy[1], together, flags...)
-		group.Wait()
-		s.b.must(err)
-	}
-	if failed := busy.failures(); failed != "0 / 0" {
-		s.b.Errorf("requests of the busy tenant failed: %s", failed)
-	}
+	c.awaitIdle() // with the warm-up, long enough for the quiet tenants to become inactive
+	c.run(into.busy[0], phase{load + " alone", load, fairnessWarmup, c.b.duration}, flags...)
+	c.awaitIdle()
+	c.b.must(c.b.runQuiet(c.quiet, 0, into.quiet[0]))
+	var group sync.WaitGroup
+	var err error
+	group.Go(func() { err = c.b.runQuiet(c.quiet, fairnessWarmup, into.quiet[1]) })
+	c.run(into.busy[1], phase{load + " together", load, fairnessWarmup, c.b.duration}, flags...)
+	group.Wait()
+	c.b.must(err)
+}
+
+func (r tenantResults) cells() []string {
 	return []string{
-		count(len(s.Nodes)), strings.Replace(s.protocol, "flotilla", "native", 1),
-		fmt.Sprintf("%s, %d clients", load, clients),
-		busy.medians(throughput), busy[1].ratio(busy[0], throughput),
-		latency.medians(p50), latency.medians(p90), latency.medians(p99),
-		latency[1].ratio(latency[0], p99),
+		r.busy.medians(throughput), r.busy[1].ratio(r.busy[0], throughput),
+		r.quiet.medians(p50), r.quiet.medians(p90), r.quiet.medians(p99),
+		r.quiet[1].ratio(r.quiet[0], p99),
 	}
+}
+
+func (r tenantResults) ratiosTo(other tenantResults) (cells []string) {
+	add := func(own, others comparison, name string) {
+		for i := range own {
+			cells = append(cells, comparison{own[i], others[i]}.ratioWithInterval(name))
+		}
+	}
+	add(r.busy, other.busy, throughput)
+	add(r.quiet, other.quiet, p50)
+	add(r.quiet, other.quiet, p99)
+	return cells
 }
 
 // runQuiet sends the requests of the quiet tenants at random times, without waiting for responses.

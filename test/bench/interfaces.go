@@ -106,8 +106,8 @@ func needsForInterfaces(b *bench) {
 // plain calls in place of batches.
 func interfaces(b *bench) {
 	other, name := b.otherBuild()
-	t := b.table(fmt.Sprintf("This build / %s, which gets plain calls in place of `Batch`. %s; %s, with the lowest and highest ratio.",
-		name, b.bothDatasets(), b.periods()),
+	t := b.table(fmt.Sprintf("This build / %s, which gets plain calls in place of `Batch`. %s; %s, with %s.",
+		name, b.bothDatasets(), b.periods(), b.interval()),
 		"workload", "client", "clients", "ops/s", "ratio", "server CPU µs/op", "ratio", "errors")
 	small := []clientLoad{
 		{"get", 1, viaGo, false},

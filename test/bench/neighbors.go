@@ -104,6 +104,8 @@ func neighbors(b *bench, nodes int, nodeCores []int, all []neighbor) {
 		count(b.rate), nodes, len(nodeCores), name, b.medians()),
 		"neighbor", "its ops/s", "get p50 ms", "get p99 ms", "put p50 ms",
 		"put p99 ms", "runs with errors", "`top` names it")
+	ratios := b.table(b.ratiosCaption(name),
+		"neighbor", "its ops/s", "get p50", "get p99", "put p50", "put p99")
 	clusters := []*sharedCluster{
 		b.startShared(b.bin, nodes, nodeCores), b.startShared(other, nodes, nodeCores),
 	}
@@ -111,26 +113,28 @@ func neighbors(b *bench, nodes int, nodeCores []int, all []neighbor) {
 	for _, n := range all {
 		gets, puts := comparison{{}, {}}, comparison{{}, {}}
 		var failed, named [2]int
-		for range b.runs {
-			for i, c := range clusters {
-				clusters[1-i].freeze()
-				c.thaw()
-				blamed, err := c.measureBeside(n, gets[i], puts[i])
-				if err != nil {
-					failed[i]++
-					b.Logf("beside %s: %v", n.name, err)
-				}
-				if blamed {
-					named[i]++
-				}
+		b.alternate([2]*store{clusters[0].store, clusters[1].store}, func(i int) {
+			blamed, err := clusters[i].measureBeside(n, gets[i], puts[i])
+			if err != nil {
+				failed[i]++
+				b.Logf("beside %s: %v", n.name, err)
 			}
-		}
+			if blamed {
+				named[i]++
+			}
+		})
 		if failed[0] > 0 {
 			b.Errorf("requests of the quiet user failed beside %s", n.name)
 		}
 		t.row(n.name, gets.medians(throughput), gets.medians(p50), gets.medians(p99),
 			puts.medians(p50), puts.medians(p99), fmt.Sprintf("%d / %d", failed[0], failed[1]),
 			fmt.Sprintf("%d / %d of %d", named[0], named[1], b.runs))
+		rate := "" // without a neighbor there is no rate to divide
+		if n.callers > 0 {
+			rate = gets.ratioWithInterval(throughput)
+		}
+		ratios.row(n.name, rate, gets.ratioWithInterval(p50), gets.ratioWithInterval(p99),
+			puts.ratioWithInterval(p50), puts.ratioWithInterval(p99))
 	}
 	for _, c := range clusters {
 		c.discard()

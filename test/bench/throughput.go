@@ -71,6 +71,23 @@ func (c comparison) ratioWithInterval(name string) string {
 	return fmt.Sprintf("%s (%s to %s)", c.ratio(name), number(low), number(high))
 }
 
+// interval describes the parentheses of ratioWithInterval, which omit outliers if runs suffice.
+func (b *bench) interval() string {
+	ranks := make([]float64, b.runs)
+	for i := range ranks {
+		ranks[i] = float64(i)
+	}
+	if omitted, _, _ := medianInterval(ranks); omitted == 0 {
+		return "the lowest and highest ratio"
+	}
+	return "a confidence interval of at least 95%"
+}
+
+// ratiosCaption describes a table whose cells are each a ratioWithInterval.
+func (b *bench) ratiosCaption(other string) string {
+	return fmt.Sprintf("This build divided by %s in the same runs, with %s.", other, b.interval())
+}
+
 func peers(b *bench) {
 	b.nativeVersusEtcd(b.dataset(), orDefault(b.loads, "put", "get"), orDefault(b.clients, 1, 64, 512))
 }
@@ -154,8 +171,8 @@ func resolution(b *bench) { b.compareBuilds(b.bin, "itself") }
 
 func (b *bench) compareBuilds(other, name string) {
 	ranges, loads := cmp.Or(b.ranges, defaultRanges), orDefault(b.loads, "put", "get")
-	t := b.table(fmt.Sprintf("This build / %s. %s in %d ranges or one keyspace, %s clients; %s, with the lowest and highest ratio.",
-		name, b.dataset(), ranges, b.concurrency()[1], b.periods()),
+	t := b.table(fmt.Sprintf("This build / %s. %s in %d ranges or one keyspace, %s clients; %s, with %s.",
+		name, b.dataset(), ranges, b.concurrency()[1], b.periods(), b.interval()),
 		"workload", "ops/s", "ratio", "server CPU µs/op", "ratio", "errors")
 	for _, protocol := range orDefault(b.protocols, "flotilla") {
 		var stores [2]*store

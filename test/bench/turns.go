@@ -189,6 +189,17 @@ func (b *bench) addLatency(c []series, stores []*store, load string, flags ...st
 	}
 }
 
+// alternate measures each of two stores -runs times while the other is frozen. Unlike turns, whole
+// runs can measure latency. The store that goes first alternates, as in compare.
+func (b *bench) alternate(stores [2]*store, measure func(store int)) {
+	compare(b.runs, stores, func(s *store, _ series) {
+		i := slices.Index(stores[:], s)
+		stores[1-i].freeze()
+		s.thaw()
+		measure(i)
+	})
+}
+
 // periods describes the measurements of compareInTurns.
 func (b *bench) periods() string {
 	return fmt.Sprintf("in turns, %s of %v for each", b.repeats(), b.duration)
