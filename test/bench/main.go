@@ -49,7 +49,7 @@ type options struct {
 	bin, other, etcd, etcdTool  string
 	data, profiles              string
 	postgres, nodeModules       string
-	write                       bool
+	write, apart                bool
 
 	sections []section
 	all      bool
@@ -95,6 +95,7 @@ func (o *options) register(f *flag.FlagSet) {
 	})
 	f.Func("shapes", "shapes: `list` of the shapes to measure (default: all)", o.setShapes)
 	f.Func("neighbors", "fairness: `list` of words that select neighbors by name, such as watches (default: all)", o.setNeighbors)
+	f.BoolVar(&o.apart, "apart", false, "fairness: put the quiet user's leader on another node than its neighbor's")
 	f.Func("clients", "`list` of concurrency levels, such as 1,64,512", numbers(&o.clients))
 	f.Func("nodes", "scale, spread, fairness: ascending `list` of cluster sizes (default 3,6,9; 3,9; 1,3)", numbers(&o.nodes))
 	f.Float64Var(&o.cpu, "cpu", 0.15, "scale: each node's CPU quota in cores")
@@ -116,7 +117,7 @@ func (o *options) register(f *flag.FlagSet) {
 	f.StringVar(&o.data, "data", "", "large, large-etcd, tail, memory: `directory` in which to keep loaded data for later runs")
 	f.StringVar(&o.profiles, "profile", "", "`directory` in which to save the nodes' CPU profiles of each measurement")
 	f.StringVar(&o.bin, "bin", "", "directory of the binaries to measure (default: build this tree)")
-	f.StringVar(&o.other, "other", previousCommit, "against, interfaces, -beside other: a commit to build, or a directory of binaries named after their commit")
+	f.StringVar(&o.other, "other", previousCommit, "against, fairness, interfaces, -beside other: a commit to build, or a directory of binaries named after their commit")
 	f.StringVar(&o.etcd, "etcd", "bin/etcd", "etcd server binary")
 	f.StringVar(&o.etcdTool, "etcd-tool", "bin/etcd-benchmark", "etcd's benchmark tool")
 	f.StringVar(&o.postgres, "postgres", "", "postgres: the server `binary` (default: from PATH, or Debian's newest)")
@@ -242,6 +243,8 @@ func sizeFlags(f *flag.FlagSet, o *options) (words []string) {
 			words = append(words, "-other", filepath.Base(o.other))
 		case "loads":
 			words = append(words, "-loads", strings.Join(o.loads, ","))
+		case "apart":
+			words = append(words, "-apart="+given.Value.String())
 		case "neighbors":
 			words = append(words, "-neighbors", strings.Join(o.neighbors, ","))
 		case "parts":

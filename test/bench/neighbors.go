@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -18,6 +19,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/certs"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
+	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
 const (
@@ -110,6 +112,9 @@ func neighbors(b *bench, nodes int, nodeCores []int, all []neighbor) {
 		b.startShared(b.bin, nodes, nodeCores), b.startShared(other, nodes, nodeCores),
 	}
 	clusters[0].mustRun("quota", "set", busyUser+"/full/", "16MiB")
+	for _, c := range clusters {
+		c.mustRun("placement", "pause") // after the quota, which needs it; see placeLeaders
+	}
 	for _, n := range all {
 		gets, puts := comparison{{}, {}}, comparison{{}, {}}
 		var failed, named [2]int
@@ -190,6 +195,34 @@ func (b *bench) startShared(bin string, nodes int, cores []int) *sharedCluster {
 	return c
 }
 
+// placeLeaders makes the first node lead every range, except that -apart gives the quiet user's to
+// the second. Otherwise each cluster keeps a placement by chance, which no number of runs averages
+// out: the kernel shares a core between two nodes, and a node's scheduler between its tenants.
+func (c *sharedCluster) placeLeaders() {
+	wait.NoError(c.b, "the leader transfers", func() (pending error) {
+		list := c.Flotilla("ranges", "ls", "-o", "json")
+		if list.Code != 0 {
+			return errors.New(list.Stderr)
+		}
+		for line := range strings.Lines(list.Stdout) {
+			var r struct {
+				ID, Leader int
+				Start      string
+			}
+			c.b.must(json.Unmarshal([]byte(line), &r))
+			leader := 1
+			if c.b.apart && strings.Contains(r.Start, quietUser) {
+				leader = min(2, len(c.Nodes))
+			}
+			if r.Leader != leader {
+				moved := c.Flotilla("ranges", "transfer", fmt.Sprint("r", r.ID), fmt.Sprint("n", leader))
+				pending = fmt.Errorf("n%d leads r%d: %s", r.Leader, r.ID, moved.Stderr)
+			}
+		}
+		return pending
+	})
+}
+
 // openWeb returns an HTTP/1.1 client with a user's certificate.
 func (b *bench) openWeb(certsDir, user string) *http.Client {
 	id, err := certs.LoadClient(certsDir, user)
@@ -208,6 +241,7 @@ func randomValue(size int) []byte {
 
 // measureBeside runs the quiet user beside a neighbor, and reports whether top names that.
 func (c *sharedCluster) measureBeside(n neighbor, gets, puts series) (named bool, _ error) {
+	c.placeLeaders()
 	c.awaitIdle()
 	ctx, stop := context.WithCancel(c.b.ctx)
 	var busy, quiet sync.WaitGroup
