@@ -102,8 +102,12 @@ func neighbors(b *bench, nodes int, nodeCores []int, all []neighbor) {
 	other, name := b.otherBuild()
 	// With threads to spare, the quiet user does not wait in this process's run queue.
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(64))
-	t := b.table(fmt.Sprintf("A quiet user sends %s gets and %[1]s puts a second beside a busy one. Nodes with TLS: %d, on %d of the cores. Each cell is this build / %s; %s.",
-		count(b.rate), nodes, len(nodeCores), name, b.medians()),
+	leaders := "One leads every range."
+	if b.apart && nodes > 1 {
+		leaders = "The two users have different leaders."
+	}
+	t := b.table(fmt.Sprintf("A quiet user sends %s gets and %[1]s puts a second beside a busy one. Nodes with TLS: %d, on %d of the cores. %s Each cell is this build / %s; %s.",
+		count(b.rate), nodes, len(nodeCores), leaders, name, b.medians()),
 		"neighbor", "its ops/s", "get p50 ms", "get p99 ms", "put p50 ms",
 		"put p99 ms", "runs with errors", "`top` names it")
 	ratios := b.table(b.ratiosCaption(name),
