@@ -205,8 +205,11 @@ func TestLockSurvivesANodeButNotTheQuorum(t *testing.T) {
 	c := startCluster(t, 3)
 	c.Flotilla("lock", "job", "--", "sh", "-c", "echo failed >&2; exit 42").ExpectLine(t, 42, "failed")
 	c.Flotilla("lock", "job", "--", "no-such-command").ExpectLine(t, 127, "no-such-command")
+	// cat both shows the token and blocks, so Ctrl-C ends it whenever it arrives. The shell's read
+	// would miss a signal that arrives just before it, and consume the next line instead.
+	const interruptible = `trap 'echo caught' INT; echo "token $FLOTILLA_LOCK_TOKEN." | cat - /dev/tty; `
 	holder := startOnTerminal(t, c, t.TempDir(), "lock", "job", "--ttl", "6s", "--", "sh", "-c",
-		`trap 'echo caught' INT; echo "token $FLOTILLA_LOCK_TOKEN."; read x; read x; echo "read $x"; `+stubborn)
+		interruptible+`read x; echo "read $x"; `+stubborn)
 	holder.expect("", `token \d+\.`)
 	holder.expect("\x03", "caught")
 	c.Flotilla("lock", "job", "-n", "--", "true").ExpectLine(t, 4, "is busy")
