@@ -47,9 +47,15 @@ func (b *bench) execute(ctx context.Context, limit time.Duration, f func(*bench)
 		b.Logf("interrupted or timed out")
 	}
 	cancel()
-	for _, cleanup := range slices.Backward(b.cleanups) {
+	b.cleanUpAfter(0)
+}
+
+// cleanUpAfter runs and removes all cleanups but the first n, newest first.
+func (b *bench) cleanUpAfter(n int) {
+	for _, cleanup := range slices.Backward(b.cleanups[n:]) {
 		cleanup()
 	}
+	b.cleanups = b.cleanups[:n]
 }
 
 // Helper does nothing.

@@ -58,6 +58,13 @@ type tenantCluster struct {
 // tenantResults holds one build's measurements. Each comparison is alone / together.
 type tenantResults struct{ busy, quiet comparison }
 
+// tenantRow is a load of the busy tenant, and each build's results with it.
+type tenantRow struct {
+	load    string
+	clients int
+	results [2]tenantResults
+}
+
 // busyTenant measures a tenant that sends many cheap requests, and compares two builds.
 func busyTenant(b *bench, nodeCores []int) {
 	other, name := b.otherBuild()
@@ -71,23 +78,14 @@ func busyTenant(b *bench, nodeCores []int) {
 			if isPublicAPI(protocol) {
 				b.Fatalf("this section cannot measure %s: give -protocols etcd or flotilla", protocol)
 			}
-			clusters := [2]tenantCluster{
-				b.startTenants(b.bin, nodes, protocol, nodeCores),
-				b.startTenants(other, nodes, protocol, nodeCores),
-			}
-			for _, load := range orDefault(b.loads, "put", "get") {
-				for _, clients := range orDefault(b.clients, 512) {
-					label := []string{
-						count(nodes), strings.Replace(protocol, "flotilla", "native", 1),
-						fmt.Sprintf("%s, %d clients", load, clients),
-					}
-					r := b.compareTenants(clusters, load, clients)
-					own.row(slices.Concat(label, r[0].cells())...)
-					ratios.row(slices.Concat(label, r[0].ratiosTo(r[1]))...)
+			compared := b.compareTenants([2]string{b.bin, other}, nodes, protocol, nodeCores)
+			for _, row := range compared {
+				label := []string{
+					count(nodes), strings.Replace(protocol, "flotilla", "native", 1),
+					fmt.Sprintf("%s, %d clients", row.load, row.clients),
 				}
-			}
-			for _, c := range clusters {
-				c.discard()
+				own.row(slices.Concat(label, row.results[0].cells())...)
+				ratios.row(slices.Concat(label, row.results[0].ratiosTo(row.results[1]))...)
 			}
 		}
 	}
@@ -174,20 +172,33 @@ func (s *store) openNative(key, value []byte) quietTenant {
 }
 
 func (b *bench) compareTenants(
-	clusters [2]tenantCluster, load string, clients int,
-) (results [2]tenantResults) {
-	for i := range results {
-		results[i] = tenantResults{comparison{{}, {}}, comparison{{}, {}}}
-	}
-	b.alternate([2]*store{clusters[0].store, clusters[1].store}, func(i int) {
-		clusters[i].measureTenants(results[i], load, clients)
-	})
-	for i, r := range results {
-		if failed := r.busy.failures(); failed != "0 / 0" {
-			b.Errorf("%s: requests of the busy tenant failed: %s", clusters[i].name, failed)
+	builds [2]string, nodes int, protocol string, cores []int,
+) (rows []tenantRow) {
+	for _, load := range orDefault(b.loads, "put", "get") {
+		for _, clients := range orDefault(b.clients, 512) {
+			row := tenantRow{load: load, clients: clients}
+			for i := range row.results {
+				row.results[i] = tenantResults{comparison{{}, {}}, comparison{{}, {}}}
+			}
+			rows = append(rows, row)
 		}
 	}
-	return results
+	var clusters [2]tenantCluster
+	start := func(i int) *store {
+		clusters[i] = b.startTenants(builds[i], nodes, protocol, cores)
+		return clusters[i].store
+	}
+	b.alternate(len(rows), start, func(row, i int) {
+		clusters[i].measureTenants(rows[row].results[i], rows[row].load, rows[row].clients)
+	})
+	for _, row := range rows {
+		for i, r := range row.results {
+			if failed := r.busy.failures(); failed != "0 / 0" {
+				b.Errorf("%s: requests of the busy tenant failed: %s", clusters[i].name, failed)
+			}
+		}
+	}
+	return rows
 }
 
 // measureTenants measures the busy tenant alone, the quiet ones alone, and all together.

@@ -28,6 +28,9 @@ const (
 	scannedRecords, largeValue = 50_000, 1 << 20
 	// neighborWarmup lets the nodes' rates cover the neighbor, so that top can name it.
 	neighborWarmup = 2 * time.Second
+	// ballastBytes makes this process collect garbage about equally often with both builds. Small
+	// pages leave it little live heap, and its collections would then limit the rate of the scans.
+	ballastBytes = 256 << 20
 	// A slow reader pauses after each part of its value, and so needs slowReadTime for all of it.
 	slowReadBytes, slowReadPause = 16 << 10, 250 * time.Millisecond
 	slowReadTime                 = largeValue / slowReadBytes * slowReadPause
@@ -102,6 +105,7 @@ func neighbors(b *bench, nodes int, nodeCores []int, all []neighbor) {
 	other, name := b.otherBuild()
 	// With threads to spare, the quiet user does not wait in this process's run queue.
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(64))
+	defer runtime.KeepAlive(make([]byte, ballastBytes))
 	leaders := "One leads every range."
 	if b.apart && nodes > 1 {
 		leaders = "The two users have different leaders."
@@ -112,32 +116,14 @@ func neighbors(b *bench, nodes int, nodeCores []int, all []neighbor) {
 		"put p99 ms", "runs with errors", "`top` names it")
 	ratios := b.table(b.ratiosCaption(name),
 		"neighbor", "its ops/s", "get p50", "get p99", "put p50", "put p99")
-	clusters := []*sharedCluster{
-		b.startShared(b.bin, nodes, nodeCores), b.startShared(other, nodes, nodeCores),
-	}
-	clusters[0].mustRun("quota", "set", busyUser+"/full/", "16MiB")
-	for _, c := range clusters {
-		c.mustRun("placement", "pause") // after the quota, which needs it; see placeLeaders
-	}
-	for _, n := range all {
-		gets, puts := comparison{{}, {}}, comparison{{}, {}}
-		var failed, named [2]int
-		b.alternate([2]*store{clusters[0].store, clusters[1].store}, func(i int) {
-			blamed, err := clusters[i].measureBeside(n, gets[i], puts[i])
-			if err != nil {
-				failed[i]++
-				b.Logf("beside %s: %v", n.name, err)
-			}
-			if blamed {
-				named[i]++
-			}
-		})
-		if failed[0] > 0 {
+	for row, r := range b.compareNeighbors([2]string{b.bin, other}, nodes, nodeCores, all) {
+		n, gets, puts := all[row], r.gets, r.puts
+		if r.failed[0] > 0 {
 			b.Errorf("requests of the quiet user failed beside %s", n.name)
 		}
 		t.row(n.name, gets.medians(throughput), gets.medians(p50), gets.medians(p99),
-			puts.medians(p50), puts.medians(p99), fmt.Sprintf("%d / %d", failed[0], failed[1]),
-			fmt.Sprintf("%d / %d of %d", named[0], named[1], b.runs))
+			puts.medians(p50), puts.medians(p99), fmt.Sprintf("%d / %d", r.failed[0], r.failed[1]),
+			fmt.Sprintf("%d / %d of %d", r.named[0], r.named[1], b.runs))
 		rate := "" // without a neighbor there is no rate to divide
 		if n.callers > 0 {
 			rate = gets.ratioWithInterval(throughput)
@@ -145,9 +131,42 @@ func neighbors(b *bench, nodes int, nodeCores []int, all []neighbor) {
 		ratios.row(n.name, rate, gets.ratioWithInterval(p50), gets.ratioWithInterval(p99),
 			puts.ratioWithInterval(p50), puts.ratioWithInterval(p99))
 	}
-	for _, c := range clusters {
-		c.discard()
+}
+
+// neighborResults holds both builds' measurements beside one neighbor.
+type neighborResults struct {
+	gets, puts    comparison
+	failed, named [2]int // runs with errors, and runs in which top names the neighbor
+}
+
+func (b *bench) compareNeighbors(
+	builds [2]string, nodes int, cores []int, all []neighbor,
+) (results []neighborResults) {
+	for range all {
+		gets, puts := comparison{{}, {}}, comparison{{}, {}}
+		results = append(results, neighborResults{gets: gets, puts: puts})
 	}
+	var clusters [2]*sharedCluster
+	start := func(i int) *store {
+		c := b.startShared(builds[i], nodes, cores)
+		if clusters[i] = c; i == 0 { // release 0.5.0 has no quotas
+			c.mustRun("quota", "set", busyUser+"/full/", "16MiB")
+		}
+		c.mustRun("placement", "pause") // after the quota, which needs it; see placeLeaders
+		return c.store
+	}
+	b.alternate(len(all), start, func(row, i int) {
+		r := &results[row]
+		named, err := clusters[i].measureBeside(all[row], r.gets[i], r.puts[i])
+		if err != nil {
+			r.failed[i]++
+			b.Logf("beside %s: %v", all[row].name, err)
+		}
+		if named {
+			r.named[i]++
+		}
+	})
+	return results
 }
 
 func (c *sharedCluster) mustRun(args ...string) {
@@ -184,10 +203,13 @@ func (b *bench) startShared(bin string, nodes int, cores []int) *sharedCluster {
 	}
 	c.busy, c.quiet = open(busyUser), open(quietUser)
 	c.mustRun("ranges", "split", "--at", quietUser+"/")
+	// Scans split their range by load, in each cluster at another time. That halves the rate of a
+	// list, which must then verify its snapshot, so both builds begin with the split.
+	c.mustRun("ranges", "split", "--at", string(scannedKey(scannedRecords/2)))
 	c.web, c.adminWeb = b.openWeb(dir, busyUser), b.openWeb(dir, "root")
 	ops := []client.Op{client.PutOp([]byte(busyUser+"/large"), randomValue(largeValue))}
 	for i := range scannedRecords {
-		ops = append(ops, client.PutOp(fmt.Appendf(nil, "%s/rows/%06d", busyUser, i), randomValue(b.valueSize)))
+		ops = append(ops, client.PutOp(scannedKey(i), randomValue(b.valueSize)))
 	}
 	for part := range slices.Chunk(ops, 1000) {
 		for _, r := range c.busy.Batch(b.ctx, part) {
@@ -199,9 +221,11 @@ func (b *bench) startShared(bin string, nodes int, cores []int) *sharedCluster {
 	return c
 }
 
+func scannedKey(i int) []byte { return fmt.Appendf(nil, "%s/rows/%06d", busyUser, i) }
+
 // placeLeaders makes the first node lead every range, except that -apart gives the quiet user's to
-// the second. Otherwise each cluster keeps a placement by chance, which no number of runs averages
-// out: the kernel shares a core between two nodes, and a node's scheduler between its tenants.
+// the second. Otherwise a placement by chance would dominate the results: the kernel shares a core
+// between two nodes, and a node's scheduler between its tenants.
 func (c *sharedCluster) placeLeaders() {
 	wait.NoError(c.b, "the leader transfers", func() (pending error) {
 		list := c.Flotilla("ranges", "ls", "-o", "json")
@@ -234,6 +258,7 @@ func (b *bench) openWeb(certsDir, user string) *http.Client {
 	settings := id.Client()
 	settings.NextProtos = nil
 	transport := &http.Transport{TLSClientConfig: settings, MaxIdleConnsPerHost: 256}
+	b.Cleanup(transport.CloseIdleConnections)
 	return &http.Client{Transport: transport}
 }
 

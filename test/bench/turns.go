@@ -189,15 +189,27 @@ func (b *bench) addLatency(c []series, stores []*store, load string, flags ...st
 	}
 }
 
-// alternate measures each of two stores -runs times while the other is frozen. Unlike turns, whole
-// runs can measure latency. The store that goes first alternates, as in compare.
-func (b *bench) alternate(stores [2]*store, measure func(store int)) {
-	compare(b.runs, stores, func(s *store, _ series) {
-		i := slices.Index(stores[:], s)
-		stores[1-i].freeze()
-		s.thaw()
-		measure(i)
-	})
+// alternate measures each row -runs times with each of two builds, while the other is frozen.
+// Unlike turns, whole runs can measure latency. The build that goes first alternates.
+//
+// Each run starts new stores. What a store keeps by chance, such as its splits and leaders, affects
+// all of its runs alike, so a confidence interval over those would be too narrow.
+func (b *bench) alternate(rows int, start func(build int) *store, measure func(row, build int)) {
+	for run := range b.runs {
+		kept, order := len(b.cleanups), []int{run % 2, 1 - run%2}
+		var stores [2]*store
+		for _, i := range order {
+			stores[i] = start(i)
+		}
+		for row := range rows {
+			for _, i := range order {
+				stores[1-i].freeze()
+				stores[i].thaw()
+				measure(row, i)
+			}
+		}
+		b.cleanUpAfter(kept)
+	}
 }
 
 // periods describes the measurements of compareInTurns.
