@@ -189,15 +189,12 @@ func (b *bench) compareTenants(
 		return clusters[i].store
 	}
 	b.alternate(len(rows), start, func(row, i int) {
-		clusters[i].measureTenants(rows[row].results[i], rows[row].load, rows[row].clients)
-	})
-	for _, row := range rows {
-		for i, r := range row.results {
-			if failed := r.busy.failures(); failed != "0 / 0" {
-				b.Errorf("%s: requests of the busy tenant failed: %s", clusters[i].name, failed)
-			}
+		r := rows[row].results[i]
+		clusters[i].measureTenants(r, rows[row].load, rows[row].clients)
+		if failed := r.busy.failures(); failed != "0 / 0" {
+			b.Errorf("%s: requests of the busy tenant failed: %s", clusters[i].name, failed)
 		}
-	}
+	})
 	return rows
 }
 

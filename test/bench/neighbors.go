@@ -26,6 +26,8 @@ const (
 	busyUser, quietUser = "ads", "pay"
 	// scannedRecords is the size of what a neighbor scans, and largeValue that of its large values.
 	scannedRecords, largeValue = 50_000, 1 << 20
+	// Only with a limit of verifiedRows does a list verify a snapshot of its whole span.
+	defaultRows, verifiedRows = 1000, 10_000
 	// neighborWarmup lets the nodes' rates cover the neighbor, so that top can name it.
 	neighborWarmup = 2 * time.Second
 	// ballastBytes makes this process collect garbage about equally often with both builds. Small
@@ -62,8 +64,10 @@ func scanningNeighbors() []neighbor {
 	return []neighbor{
 		{"1 scan", 1, (*sharedCluster).scan, 0},
 		{"32 scans", 32, (*sharedCluster).scan, 0},
-		{"1 scan over HTTP", 1, (*sharedCluster).list, 0},
-		{"32 scans over HTTP", 32, (*sharedCluster).list, 0},
+		{"1 scan over HTTP", 1, listUpTo(verifiedRows), 0},
+		{"32 scans over HTTP", 32, listUpTo(verifiedRows), 0},
+		{"1 scan of 1,000 rows over HTTP", 1, listUpTo(defaultRows), 0},
+		{"32 scans of 1,000 rows over HTTP", 32, listUpTo(defaultRows), 0},
 	}
 }
 
@@ -118,9 +122,6 @@ func neighbors(b *bench, nodes int, nodeCores []int, all []neighbor) {
 		"neighbor", "its ops/s", "get p50", "get p99", "put p50", "put p99")
 	for row, r := range b.compareNeighbors([2]string{b.bin, other}, nodes, nodeCores, all) {
 		n, gets, puts := all[row], r.gets, r.puts
-		if r.failed[0] > 0 {
-			b.Errorf("requests of the quiet user failed beside %s", n.name)
-		}
 		t.row(n.name, gets.medians(throughput), gets.medians(p50), gets.medians(p99),
 			puts.medians(p50), puts.medians(p99), fmt.Sprintf("%d / %d", r.failed[0], r.failed[1]),
 			fmt.Sprintf("%d / %d of %d", r.named[0], r.named[1], b.runs))
@@ -160,7 +161,11 @@ func (b *bench) compareNeighbors(
 		named, err := clusters[i].measureBeside(all[row], r.gets[i], r.puts[i])
 		if err != nil {
 			r.failed[i]++
-			b.Logf("beside %s: %v", all[row].name, err)
+			report := b.Logf
+			if i == 0 {
+				report = b.Errorf // now, so that this cluster's cleanup shows its logs
+			}
+			report("requests of the quiet user failed beside %s: %v", all[row].name, err)
 		}
 		if named {
 			r.named[i]++
@@ -377,14 +382,18 @@ func (c *sharedCluster) get(ctx context.Context, caller int, path string) (*http
 	return response, err
 }
 
-// list discards a page of 1 MiB. Unlike scan, it costs the load tool little, so it saturates nodes.
-func (c *sharedCluster) list(ctx context.Context, caller int) error {
-	response, err := c.get(ctx, caller, "/v1/keys?limit=10000&prefix="+busyUser+"/rows/")
-	if err != nil {
-		return err
+// listUpTo returns a step that discards a page of at most 1 MiB. Unlike scan, it costs the load
+// tool little, so it saturates nodes.
+func listUpTo(rows int) func(*sharedCluster, context.Context, int) error {
+	path := fmt.Sprintf("/v1/keys?limit=%d&prefix=%s/rows/", rows, busyUser)
+	return func(c *sharedCluster, ctx context.Context, caller int) error {
+		response, err := c.get(ctx, caller, path)
+		if err != nil {
+			return err
+		}
+		_, err = io.Copy(io.Discard, response.Body)
+		return errors.Join(err, response.Body.Close())
 	}
-	_, err = io.Copy(io.Discard, response.Body)
-	return errors.Join(err, response.Body.Close())
 }
 
 // readSlowly gets a large value over HTTP, at 64 KiB a second.

@@ -196,6 +196,7 @@ func (b *bench) addLatency(c []series, stores []*store, load string, flags ...st
 // all of its runs alike, so a confidence interval over those would be too narrow.
 func (b *bench) alternate(rows int, start func(build int) *store, measure func(row, build int)) {
 	for run := range b.runs {
+		b.Logf("run %d of %d", run+1, b.runs)
 		kept, order := len(b.cleanups), []int{run % 2, 1 - run%2}
 		var stores [2]*store
 		for _, i := range order {
