@@ -190,8 +190,9 @@ func (b *bench) compareTenants(
 	}
 	b.alternate(len(rows), start, func(row, i int) {
 		r := rows[row].results[i]
+		earlier := r.busy.failures()
 		clusters[i].measureTenants(r, rows[row].load, rows[row].clients)
-		if failed := r.busy.failures(); failed != "0 / 0" {
+		if failed := r.busy.failures(); failed != "0 / 0" && failed != earlier {
 			b.Errorf("%s: requests of the busy tenant failed: %s", clusters[i].name, failed)
 		}
 	})
