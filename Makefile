@@ -32,7 +32,7 @@ PROCESSES ?= 6
 # How many packages are tested at once: one more than the cores, because some mostly wait.
 PACKAGES  ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 1)))
 # Packages with a target of their own.
-SEPARATE := /(test/(process|manual|apiclients|bubble/sites)|sim)$$
+SEPARATE := /(test/(process|manual|apiclients|bubble/(sites|distance|procedures))|sim)$$
 # The packages where most goroutines share memory. CI runs them under the race detector, with
 # ./server/... and the THREADED tests.
 CONCURRENT := ./etcd ./rpc ./store/... ./client ./backup/agent ./internal/membudget ./internal/fairshare
@@ -149,6 +149,7 @@ without-processes:
 	@nice $(MAKE) timed-canary-quick
 	@nice $(MAKE) timed-sim-rest SIM_TIMEOUT=45m
 	@nice $(MAKE) timed-sites SEEDS=6
+	@nice $(MAKE) timed-test-distance
 	@nice $(MAKE) timed-race-compile
 with-processes:
 	@$(MAKE) timed-process-rest
@@ -275,6 +276,10 @@ sim-rest:
 sites: ## drills and switches between two sites, on a fake clock: FIRST=1 SEEDS=50
 	GOGC=300 $(GO) test -vet=off -count=1 -timeout 3h ./test/bubble/sites \
 	  -sites.first=$(FIRST) -sites.seeds=$(SEEDS)
+
+.PHONY: test-distance
+test-distance: ## round trips, conformance and operating procedures over long links, on a fake clock
+	GOGC=300 $(GO) test -vet=off -timeout 45m ./test/bubble/distance ./test/bubble/procedures
 
 CANARY = $(GO) test -vet=off -count=1 -timeout 60m -tags canary -run 'Canary|Planted|Misspelled|SwitchedOff'
 

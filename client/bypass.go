@@ -49,7 +49,7 @@ func (p *peer) runBypass(queue <-chan kv.Request) {
 	c := p.client
 	ctx, cancel := context.WithCancel(c.ctx)
 	defer cancel()
-	s, err := c.race(ctx, p.id, streamMethod, c.directory.routes(p.id), true)
+	s, err := c.race(ctx, opening{node: p.id, method: streamMethod}, c.directory.routes(p.id), true)
 	if err != nil {
 		return
 	}

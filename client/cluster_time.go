@@ -12,7 +12,8 @@ import (
 const (
 	// clockMaxAge is how long the client reuses a node's report on the cluster time.
 	clockMaxAge = time.Second
-	// clockTimeout limits how long the request for that report delays a read.
+	// clockTimeout limits how long the request for that report delays a read. Each endpoint's share
+	// of it is extended by two round trips.
 	clockTimeout = time.Second
 )
 
@@ -38,7 +39,7 @@ func (c *Client) clusterClock(ctx context.Context) *adminpb.ShowClockReply {
 		}
 		next = *last
 	}
-	limited, cancel := context.WithTimeout(ctx, clockTimeout)
+	limited, cancel := context.WithTimeout(ctx, clockTimeout+2*adminShare*c.roundTrip())
 	defer cancel()
 	// The read itself reports an unreachable cluster.
 	_ = c.Admin(limited, func(ctx context.Context, a adminpb.AdminClient) error {

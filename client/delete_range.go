@@ -13,6 +13,9 @@ func (c *Client) DeleteRangeSnapshot(
 	ctx context.Context, start, end []byte,
 ) (deleted int64, before Version, err error) {
 	const verb = "delete range"
+	if err := checkBounds(c.options.strictBounds, start, end); err != nil {
+		return 0, 0, err
+	}
 	lo, hi, err := internalSpan(verb, start, end)
 	if err != nil {
 		return 0, 0, err
@@ -22,4 +25,15 @@ func (c *Client) DeleteRangeSnapshot(
 		return int64(r.Count), 0, err
 	}
 	return int64(r.Count), Version(r.Timestamp), nil
+}
+
+// checkBounds implements [WithStrictBounds].
+func checkBounds(strict bool, start, end []byte) error {
+	if !strict || len(start) > 0 && len(end) > 0 {
+		return nil
+	}
+	return &Error{
+		Verb: "delete range", Kind: ErrInvalid,
+		Detail: "a bound is empty, which would delete every key on that side: pass both bounds, or use a client without WithStrictBounds",
+	}
 }

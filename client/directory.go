@@ -20,6 +20,8 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/netdial"
@@ -38,6 +40,10 @@ const (
 	adminShare = 3
 	// greetHedge is how long Open waits for an endpoint before it also tries the next.
 	greetHedge = 100 * time.Millisecond
+	// greetRoundTrips is what contacting one takes: TCP, the HTTP/2 preface, and the call.
+	greetRoundTrips = 3
+	// maxRoundTrip is the longest round trip for which the client's timeouts are chosen.
+	maxRoundTrip = 300 * time.Millisecond
 	// openPause is how long Open waits before it tries all endpoints again.
 	openPause = 100 * time.Millisecond
 	// maxNodes is the maximum number of addresses that the client stores.
@@ -69,6 +75,8 @@ type directory struct {
 		good      string                // the address that responded last
 		cluster   uint64                // cluster ID; 0 if unknown
 		closed    bool
+
+		prefetches []*prefetch // not used yet
 	}
 }
 
@@ -82,7 +90,7 @@ func checkEndpoints(endpoints []string) ([]string, error) {
 		if _, _, err := net.SplitHostPort(e); err != nil {
 			return nil, &Error{
 				Verb: "open", Kind: ErrInvalid,
-				Detail: fmt.Sprintf("invalid endpoint %q: expected host:port", e),
+				Detail: fmt.Sprintf("invalid endpoint %q: expected host:port, such as db1:7001", e),
 			}
 		}
 		if !slices.Contains(good, e) {
@@ -316,12 +324,16 @@ func (c *Client) adminAt(
 		// and nodes.
 		ctx = metadata.AppendToOutgoingContext(ctx, clusterKey, strconv.FormatUint(id, 10))
 	}
+	began := time.Now()
 	err = f(ctx, adminClient{
 		adminpb.NewAdminClient(conn), adminpb.NewCopiesClient(conn), adminpb.NewAccessClient(conn),
 		adminpb.NewBackupsClient(conn), adminpb.NewRecoveryClient(conn),
 		adminpb.NewUpgradeClient(conn), adminpb.NewQuotasClient(conn),
 		adminpb.NewClockClient(conn), adminpb.NewRevocationsClient(conn),
 	})
+	if err == nil {
+		c.roundTrips.noteCall(time.Since(began))
+	}
 	c.directory.release(conn, err)
 	c.noteError(err)
 	return err
@@ -361,9 +373,15 @@ func (c *Client) awaitEndpoint(ctx context.Context) error {
 		defer cancel()
 	}
 	why := make(map[string]string)
-	for {
+	first := c.directory.candidates()[0]
+	for prefetches := c.startPrefetches(first, clienthook.Prefetch(ctx)); ; prefetches = nil {
+		began := c.now()
 		denied, ok := c.greetFirst(ctx, why)
 		if ok {
+			c.directory.keepPrefetches(first, prefetches)
+			c.step(func(k *core.Core, now time.Duration) {
+				k.AssumeRoundTrip(min((now-began)/greetRoundTrips, maxRoundTrip))
+			})
 			return nil
 		}
 		if denied { // every endpoint rejected the credentials, so retrying is pointless
@@ -460,6 +478,7 @@ func (c *Client) greet(ctx context.Context, addr string) error {
 			return err
 		}
 		c.noteHeaderStamp(header)
+		c.roundTrips.noteGreeting(header)
 		c.directory.setEndpointNode(addr, ids.NodeID(reply.GetAnsweredBy()))
 		for _, n := range reply.GetNodes() {
 			c.directory.learn(n.GetNode())

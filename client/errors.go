@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc/status"
 
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -35,7 +36,7 @@ var (
 	// nearly full.
 	ErrTooOld = errors.New("version too old")
 	// ErrSessionEnded means that the session has ended, or may have ended because no keep-alive was
-	// acknowledged in time.
+	// acknowledged in time. Package recipes also returns it for a lock that is not held.
 	ErrSessionEnded = errors.New("the session has ended")
 	// ErrDenied means that the client is not authenticated, or lacks permission for the operation.
 	// Administrators grant permissions with "flotilla access".
@@ -75,8 +76,10 @@ func (e *Error) Error() string {
 		b.WriteByte(' ')
 		b.WriteString(quoteKey(e.Key))
 	}
-	b.WriteString(": ")
-	b.WriteString(e.Kind.Error())
+	if e.Verb != clienthook.HoldVerb {
+		b.WriteString(": ")
+		b.WriteString(e.Kind.Error())
+	}
 	if e.Detail != "" {
 		b.WriteString(": ")
 		b.WriteString(e.Detail)

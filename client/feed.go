@@ -111,7 +111,8 @@ func (f *feed) session() error {
 	f.mu.Lock()
 	f.mu.end = cancel
 	f.mu.Unlock()
-	s, err := f.client.dial(ctx, f.id, watchMethod)
+	early := first[:frameLen(first)] // a stream that loses the race takes its watches with it
+	s, err := f.client.dial(ctx, opening{node: f.id, method: watchMethod, early: early})
 	if err != nil {
 		return err
 	}
@@ -132,7 +133,7 @@ func (f *feed) session() error {
 			}
 		})
 	}
-	return f.transmit(ctx, s, first)
+	return f.transmit(ctx, s, first[len(early):])
 }
 
 func (f *feed) transmit(ctx context.Context, stream grpc.ClientStream, q []kv.Request) error {

@@ -6,6 +6,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -13,6 +14,21 @@ import (
 func init() {
 	clienthook.Raw = func(c any) clienthook.RawClient { return rawClient{c.(*Client)} }
 	clienthook.Failure = failure
+	clienthook.ScanBytes = func(n int) any { return scanOption(func(s *scan) { s.wanted = n }) }
+	clienthook.ProbeSession = func(ctx context.Context, s any) { s.(*Session).probe(ctx) }
+	clienthook.SessionDependent = func(s any) (<-chan struct{}, func()) {
+		return s.(*Session).newDependent()
+	}
+	clienthook.DeleteOnEnd = func(s any, key []byte, on bool) { s.(*Session).deleteOnEnd(key, on) }
+	clienthook.PrefetchSession = func(tx, s any) { tx.(*Tx).prefetchSession(s.(*Session)) }
+	clienthook.AssumeAbsent = func(tx, s any, key []byte, snapshot uint64) {
+		tx.(*Tx).assumeAbsent(s.(*Session), key, hlc.Timestamp(snapshot))
+	}
+	clienthook.EndSession = func(
+		ctx context.Context, s any, gone clienthook.GoneKeys,
+	) (clienthook.EndedSession, error) {
+		return s.(*Session).end(ctx, gone)
+	}
 	clienthook.NewTxnRunner = func(env clienthook.Env, clientID uint64) any {
 		return &txnRunner{env: env, clientID: clientID}
 	}

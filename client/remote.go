@@ -152,45 +152,77 @@ func (s *retryState) widenRemote(verified []kv.Check) []kv.Check {
 func (c *txnRunner) CreateSession(
 	ctx context.Context, ttl time.Duration, name, process string,
 ) (SessionID, error) {
-	id, err := c.writeSession(ctx, ttl, &metapb.Session{Name: name, Process: process})
-	if err != nil {
-		return 0, err
-	}
-	return id, c.keepAlive(ctx, id, ttl)
+	id, _, _, err := c.createSession(ctx, ttl, &metapb.Session{Name: name, Process: process})
+	return id, err
 }
 
-// KeepAlive extends a session by its TTL, and returns that.
-func (c *txnRunner) KeepAlive(ctx context.Context, id SessionID) (time.Duration, error) {
-	r, cause := c.env.Do(ctx, &kv.Request{Verb: kv.VerbGet, Key: kv.SessionKey(uint64(id))})
-	if r.Code == kv.CodeNotFound {
-		return 0, errSessionGone()
-	} else if r.Code != kv.CodeOK {
-		return 0, failure(sessionVerb, nil, &r, cause)
+// KeepAlive extends a session by its TTL, and returns that. If ttl is 0, it first reads it.
+func (c *txnRunner) KeepAlive(
+	ctx context.Context, id SessionID, ttl time.Duration,
+) (time.Duration, error) {
+	if ttl == 0 {
+		r, cause := c.env.Do(ctx, &kv.Request{Verb: kv.VerbGet, Key: kv.SessionKey(uint64(id))})
+		if r.Code == kv.CodeNotFound {
+			return 0, errSessionGone()
+		} else if r.Code != kv.CodeOK {
+			return 0, failure(sessionVerb, nil, &r, cause)
+		}
+		var row metapb.Session
+		_ = proto.Unmarshal(r.Value, &row) // a corrupt row leaves the TTL at 0
+		ttl = cmp.Or(time.Duration(row.GetTtlMillis())*time.Millisecond, MinSessionTTL)
 	}
-	var row metapb.Session
-	_ = proto.Unmarshal(r.Value, &row) // a corrupt row leaves the TTL at 0
-	ttl := cmp.Or(time.Duration(row.GetTtlMillis())*time.Millisecond, MinSessionTTL)
 	return ttl, c.keepAlive(ctx, id, ttl)
 }
 
-// EndSession implements Client.EndSession.
-func (c *txnRunner) EndSession(ctx context.Context, id SessionID) (found bool, err error) {
-	return c.endSessions(ctx, []SessionID{id}, false)
-}
+// The first rows of several sessions are read together. A larger session takes further requests.
+const sessionsPerRead, firstSessionRows = 256, 64
 
-// Session returns a session of another process, for tx.PutDuring and tx.Detach only. It reads the
+// Sessions returns sessions of other processes, for tx.PutDuring and tx.Detach only. It reads the
 // attached keys to count them. They do not enter the read set, so concurrent transactions can
 // exceed MaxSessionKeys together, which endSessions tolerates.
-func (c *txnRunner) Session(tx *Tx, id SessionID) (*Session, error) {
-	tx.NoConflict().prepare(nil)
-	rows, err := tx.scanSession(id)
+func (c *txnRunner) Sessions(tx *Tx, ids []SessionID) (map[SessionID]*Session, error) {
+	sessions := make(map[SessionID]*Session, len(ids))
+	for len(ids) > 0 {
+		tx.NoConflict().prepare(nil)
+		group, pages := ids[:1], make([]kv.Response, 1)
+		pages[0].More = true
+		if at := tx.currentSnapshot(); at != 0 && len(ids) > 1 {
+			group = ids[:min(len(ids), sessionsPerRead)]
+			scans := make([]kv.Request, len(group))
+			for i, id := range group {
+				span := sessionSpan(id)
+				scans[i] = kv.Request{
+					Verb: kv.VerbScan, Flags: kv.FlagKeysOnly, Key: span.Key, End: span.End,
+					Timestamp: at, Limit: firstSessionRows,
+				}
+			}
+			pages, _ = c.env.DoAll(tx.ctx, scans) // scanSession reports a failure
+		}
+		for i, id := range group {
+			rows := pages[i].Rows
+			if pages[i].Code != kv.CodeOK || pages[i].More {
+				var err error
+				if rows, err = tx.scanSession(id); err != nil {
+					return nil, tx.readFailed(err)
+				}
+			}
+			sessions[id] = tx.remoteSession(id, rows)
+		}
+		ids = ids[len(group):]
+	}
+	return sessions, nil
+}
+
+func (tx *Tx) remoteSession(id SessionID, rows []kv.KeyValue) *Session {
 	s := &Session{id: id, until: time.Now().Add(MaxSessionTTL), keys: map[string]struct{}{}}
 	for _, row := range rows {
 		if isRedacted(row) {
 			s.claimed++
 		} else if _, k, _ := kv.CutSessionKey(row.Key); len(k) > 0 {
 			s.keys[string(k[1:])] = struct{}{}
+		} else {
+			tx.noteSession(id, tx.currentSnapshot())
 		}
 	}
-	return s, tx.readFailed(err)
+	return s
 }

@@ -27,7 +27,8 @@ type scan struct {
 	limit    int           // 0 means no limit
 	at       hlc.Timestamp // the snapshot; 0 until it is chosen
 	count    int           // rows so far
-	pages    int           // pages so far
+	ahead    kv.ReadAhead  // the window of the next page
+	wanted   int           // if not 0, the bytes that are still needed; see clienthook.ScanBytes
 	readTime readTime      // the requested snapshot
 	// held is the span whose history the cluster must keep. It is empty in a transaction or a view,
 	// which may still read any key.
@@ -37,13 +38,6 @@ type scan struct {
 	pageTimeout time.Duration // 0 if only the context's deadline applies
 	snapshot    *Version      // if not nil, receives the snapshot's version
 }
-
-// A loop may leave a scan at any row, so pages start small, and grow by a factor of four up to
-// kv.MaxScanBytes. The bytes fetched are then a bounded multiple of those consumed.
-const (
-	firstPageBytes = 64 << 10
-	growingPages   = 3
-)
 
 // Rows are copied out of their page into blocks of these sizes, so that a key or value that the
 // caller keeps holds little other memory.
@@ -78,8 +72,9 @@ const touchEvery = 2 * time.Second
 //		...
 //	}
 //
-// An error ends the sequence. Rows are fetched in pages as the loop consumes them, and it is safe
-// to break out early. Each use of the sequence starts a new scan.
+// An error ends the sequence. Rows are fetched in growing pages as the loop consumes them, from
+// several ranges at once, and it is safe to break out early. Each use of the sequence starts a new
+// scan.
 //
 // The loop body may be slow: the cluster keeps the snapshot of [start, end) while the scan runs,
 // for up to a day or until a disk is nearly full. After that the scan fails with [ErrTooOld]. Other
@@ -178,11 +173,16 @@ func (c *Client) touch(ctx context.Context, req *kv.Request) {
 // request builds the request for the next page. The first page's request carries the limit for the
 // whole scan; see core.Call.
 func (s *scan) request() *kv.Request {
-	r := &kv.Request{Verb: kv.VerbScan, Key: s.lo, End: s.hi, Flags: s.flags, Timestamp: s.at}
+	r := &kv.Request{
+		Verb: kv.VerbScan, Key: s.lo, End: s.hi, Flags: s.flags, Timestamp: s.at, Ahead: s.ahead,
+	}
 	if left := s.limit - s.count; s.limit > 0 && left <= kv.MaxScanLimit {
 		r.Limit = uint32(left)
-	} else if s.pages < growingPages {
-		r.SetPageBytes(firstPageBytes << (2 * s.pages))
+	}
+	if s.wanted > 0 {
+		r.SetPageBytes(s.wanted)
+	} else if r.Limit == 0 && s.ahead.Bytes() < kv.MaxScanBytes {
+		r.SetPageBytes(s.ahead.Bytes())
 	}
 	if s.at != 0 && s.held.End != nil {
 		r.SetHeldSpan(s.held.Key, s.held.End)
@@ -193,8 +193,10 @@ func (s *scan) request() *kv.Request {
 // take yields the rows of a page and reports whether to fetch another one.
 func (s *scan) take(r *kv.Response, yield func(KeyValue, error) bool) (more bool, err error) {
 	var keys, values block
-	s.at = r.Timestamp
-	s.pages++
+	s.at, s.ahead = r.Timestamp, r.Ahead
+	if s.wanted > 0 {
+		s.wanted = max(s.wanted-r.DataBytes(), min(s.wanted, kv.ReadAhead{}.Bytes()))
+	}
 	if s.snapshot != nil {
 		*s.snapshot = Version(s.at)
 	}

@@ -2,14 +2,18 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -57,12 +61,15 @@ type Session struct {
 	done chan struct{}
 	stop context.CancelFunc
 
+	created hlc.Timestamp // the version of its row
+
 	mu    sync.Mutex
 	until time.Time // the session cannot expire before this time
 	err   error     // why the session ended
 	keys  map[string]struct{}
 	// claimed counts the keys that uncommitted transactions are attaching.
-	claimed int
+	claimed    int
+	dependents dependents
 }
 
 // SessionOption is an option for [Client.NewSession].
@@ -84,15 +91,13 @@ func (c *Client) NewSession(
 	for _, o := range opts {
 		o(row)
 	}
-	id, err := c.txns.writeSession(ctx, ttl, row)
+	id, created, renewed, err := c.txns.createSession(ctx, ttl, row)
 	if err != nil {
 		return nil, err
 	}
 	s := &Session{
 		c: c, id: id, ttl: ttl, done: make(chan struct{}), keys: make(map[string]struct{}),
-	}
-	if err := s.keepAlive(ctx); err != nil {
-		return nil, err
+		until: c.started.Add(renewed + ttl - ttl/sessionMargin), created: created,
 	}
 	run, stop := context.WithCancel(c.ctx)
 	s.stop = stop
@@ -100,31 +105,44 @@ func (c *Client) NewSession(
 	return s, nil
 }
 
-// writeSession stores the row of a new session. The caller must then send a keep-alive.
-func (c *txnRunner) writeSession(
+// createSession creates a session. Its TTL counts from renewed, in the time of env.Now.
+func (c *txnRunner) createSession(
 	ctx context.Context, ttl time.Duration, row *metapb.Session,
-) (SessionID, error) {
+) (id SessionID, created hlc.Timestamp, renewed time.Duration, err error) {
+	value, err := encodeSession(ttl, row)
+	if err != nil {
+		return 0, 0, 0, err
+	}
+	id, renewed = SessionID(min(randomID(), kv.MaxSessionID)), c.env.Now()
+	r, cause := c.env.Do(ctx, &kv.Request{
+		Verb: kv.VerbPut, Key: kv.SessionKey(uint64(id)), Value: value, Limit: kv.TTLLimit(ttl),
+	})
+	if err := failure(sessionVerb, nil, &r, cause); err != nil {
+		return 0, 0, 0, err
+	}
+	// The leader tracks a session from its first keep-alive, which it may have added to the put.
+	if r.SecondsLeft() > 0 && c.env.Now()-renewed < ttl/keepAlives {
+		return id, r.Timestamp, renewed, nil
+	}
+	renewed = c.env.Now()
+	return id, r.Timestamp, renewed, c.keepAlive(ctx, id, ttl)
+}
+
+func encodeSession(ttl time.Duration, row *metapb.Session) ([]byte, error) {
 	if ttl < MinSessionTTL || ttl > MaxSessionTTL {
-		return 0, &Error{Verb: sessionVerb, Kind: ErrInvalid, Detail: fmt.Sprintf(
+		return nil, &Error{Verb: sessionVerb, Kind: ErrInvalid, Detail: fmt.Sprintf(
 			"the TTL is %v, but must be between %v and %v", ttl, MinSessionTTL, MaxSessionTTL)}
 	}
 	if len(row.GetName()) > maxSessionName {
-		return 0, &Error{Verb: sessionVerb, Kind: ErrTooLarge, Detail: fmt.Sprintf(
+		return nil, &Error{Verb: sessionVerb, Kind: ErrTooLarge, Detail: fmt.Sprintf(
 			"the session name has %d bytes, the limit is %d", len(row.GetName()), maxSessionName)}
 	}
 	row.TtlMillis = uint64(ttl.Milliseconds())
 	value, err := proto.Marshal(row)
 	if err != nil {
-		return 0, &Error{Verb: sessionVerb, Kind: ErrInvalid, Detail: err.Error()}
+		return nil, &Error{Verb: sessionVerb, Kind: ErrInvalid, Detail: err.Error()}
 	}
-	id := min(randomID(), kv.MaxSessionID)
-	// The session does not exist yet. This keep-alive makes the leader start tracking sessions
-	// before the row is written.
-	if err := c.keepAlive(ctx, SessionID(id), ttl); err != nil && !errors.Is(err, ErrSessionEnded) {
-		return 0, err
-	}
-	r, cause := c.env.Do(ctx, &kv.Request{Verb: kv.VerbPut, Key: kv.SessionKey(id), Value: value})
-	return SessionID(id), failure(sessionVerb, nil, &r, cause)
+	return value, nil
 }
 
 const (
@@ -234,6 +252,7 @@ func (s *Session) ended(err error) {
 	defer s.mu.Unlock()
 	if s.err == nil {
 		s.err = err
+		s.dependents.closeAll() // first, so that a lock is never done later than its session
 		close(s.done)
 	}
 }
@@ -241,10 +260,21 @@ func (s *Session) ended(err error) {
 // End ends the session and atomically deletes its attached keys. If End returns an error, the
 // session still ends when its TTL expires.
 func (s *Session) End(ctx context.Context) error {
+	_, err := s.end(ctx, nil)
+	return err
+}
+
+// end implements End and clienthook.EndSession.
+func (s *Session) end(
+	ctx context.Context, gone clienthook.GoneKeys,
+) (clienthook.EndedSession, error) {
 	s.stop()
 	s.ended(endedHere())
-	_, err := s.c.EndSession(ctx, s.id)
-	return err
+	ended, err := s.c.txns.endSession(ctx, s.id, gone)
+	if err != nil {
+		return ended, err
+	}
+	return ended, s.deleteDependents(ctx, ended.Deleted)
 }
 
 // Put writes a value and attaches the key to the session; see [Tx.PutDuring].
@@ -297,9 +327,7 @@ func (tx *Tx) PutDuring(s *Session, key, value []byte) error {
 	if err != nil {
 		return err
 	}
-	if _, err := (Reader{tx, true}).get(nil, s.key()); isNotFound(err) {
-		return &Error{Verb: sessionVerb, Kind: ErrSessionEnded, Detail: "cannot attach the key"}
-	} else if err != nil {
+	if err := tx.requireSession(s); err != nil {
 		return err
 	}
 	if err := tx.claim(s, key); err != nil {
@@ -309,6 +337,63 @@ func (tx *Tx) PutDuring(s *Session, key, value []byte) error {
 	tx.set(kv.Op{Key: k, Value: tx.own(value)}, nil)
 	tx.attach(s, k, kv.Op{Value: []byte{}})
 	return nil
+}
+
+// requireSession makes the transaction commit only while a session exists.
+func (tx *Tx) requireSession(s *Session) (err error) {
+	tx.mu.Lock()
+	at := tx.sessionsSeen[s.id]
+	if at != 0 {
+		tx.validateFrom = min(cmp.Or(tx.validateFrom, at), at)
+	}
+	tx.mu.Unlock()
+	if at != 0 {
+		_, err = Reader{tx, true}.record(s.key(), &txRead{})
+	} else if _, err = (Reader{tx, true}).get(nil, s.key()); isNotFound(err) {
+		return &Error{Verb: sessionVerb, Kind: ErrSessionEnded, Detail: "cannot attach the key"}
+	}
+	return err
+}
+
+// noteSession records a timestamp at which a session's row existed, so that PutDuring need not read
+// it. That need not be the snapshot, because the commit validates its reads from the earlier one.
+func (tx *Tx) noteSession(id SessionID, at hlc.Timestamp) {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	if tx.sessionsSeen == nil {
+		tx.sessionsSeen = make(map[SessionID]hlc.Timestamp)
+	}
+	tx.sessionsSeen[id] = at
+}
+
+// prefetchSession implements clienthook.PrefetchSession. After a failure, PutDuring reads the row.
+func (tx *Tx) prefetchSession(s *Session) {
+	r, _ := tx.c.env.Do(tx.ctx, &kv.Request{Verb: kv.VerbGet, Key: s.key(), Flags: kv.FlagInstant})
+	if r.Code == kv.CodeOK && r.Found {
+		tx.noteSession(s.id, r.Instant)
+	}
+}
+
+// assumeAbsent implements clienthook.AssumeAbsent.
+func (tx *Tx) assumeAbsent(s *Session, key []byte, at hlc.Timestamp) {
+	tx.fix(at)
+	absent := &txRead{err: &Error{Verb: "get", Key: bytes.Clone(key), Kind: ErrNotFound}}
+	_, _ = Reader{tx, true}.record(kv.UserKey(nil, key), absent)
+	if tx.c.isCollectable(s.created) {
+		tx.prefetchSession(s) // the commit could not validate the row from its creation
+	} else {
+		tx.noteSession(s.id, s.created)
+	}
+}
+
+// onlyRequiresSessions reports whether reads are all rows that noteSession has recorded. They can
+// then be validated from validateFrom even if that is after the snapshot, so a session may be
+// younger than the snapshot. Writes have their own timestamps. REQUIRES: mu is held.
+func (tx *Tx) onlyRequiresSessions(reads []kv.Check) bool {
+	return !slices.ContainsFunc(reads, func(c kv.Check) bool {
+		id, attached, ok := kv.CutSessionKey(c.Key)
+		return !ok || len(attached) > 0 || len(c.End) > 0 || tx.sessionsSeen[SessionID(id)] == 0
+	})
 }
 
 // unhold detaches a key from the session that this transaction attached it to, if any, because the

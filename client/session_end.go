@@ -1,6 +1,7 @@
 package client
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"iter"
@@ -10,6 +11,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -17,7 +20,8 @@ import (
 // EndSession ends any session in the cluster, as its owner would with [Session.End], for example to
 // release a stuck process's locks. It reports whether the session existed.
 func (c *Client) EndSession(ctx context.Context, id SessionID) (found bool, err error) {
-	return c.txns.EndSession(ctx, id)
+	ended, err := c.txns.EndSession(ctx, id)
+	return ended.Found, err
 }
 
 // SettleSession calls [Client.CleanUpSessions] for one session.
@@ -44,25 +48,100 @@ const (
 	sessionScans = 32
 )
 
+// EndSession implements Client.EndSession.
+func (c *txnRunner) EndSession(ctx context.Context, id SessionID) (clienthook.EndedSession, error) {
+	return c.endSession(ctx, id, nil)
+}
+
+// endSession ends one session. gone may be nil; see clienthook.EndSession.
+//
+// A small session's keys are rarely overwritten, so the first attempt deletes them on the condition
+// that they are not. If some are, as after a second waiter has joined a lock, a read finds them,
+// and the next attempt leaves them out. Neither attempt queues for the keys if it fails. The read
+// cannot overlap the first commit, because the public API's env is not safe for concurrent use.
+func (c *txnRunner) endSession(
+	ctx context.Context, id SessionID, gone clienthook.GoneKeys,
+) (ended clienthook.EndedSession, err error) {
+	retry, complete := retryState{c: c}, false
+	defer retry.release()
+	var rows []kv.KeyValue
+	var at hlc.Timestamp
+	again, err := c.try(ctx, func(tx *Tx) (err error) {
+		var n int
+		if rows, n, err = tx.rowsToEnd([]SessionID{id}, false); err != nil {
+			return err
+		}
+		complete, at = n > 0, tx.currentSnapshot()
+		var outdated map[string]uint64
+		if gone != nil {
+			outdated = gone()
+		}
+		ended, err = tx.deleteSessionRows(rows, len(rows) <= fewKeys, outdated)
+		return err
+	}, &retry)
+	var overwritten map[string]uint64
+	if again && gone == nil && len(rows) <= fewKeys {
+		overwritten = c.overwritten(ctx, rows, at)
+	}
+	if again && len(overwritten) > 0 {
+		again, err = c.try(ctx, func(tx *Tx) (err error) {
+			tx.fix(at)
+			tx.noteSpan(sessionSpan(id))
+			ended, err = tx.deleteSessionRows(rows, true, overwritten)
+			return err
+		}, &retry)
+	}
+	if again {
+		return c.endSessions(ctx, []SessionID{id}, false)
+	} else if err != nil || complete {
+		return ended, err
+	}
+	rest, err := c.endSessions(ctx, []SessionID{id}, false)
+	return ended.Join(rest), err
+}
+
+// overwritten returns the attached keys that do not have their attachment's version at a snapshot,
+// with that version. It leaves out those that it cannot read.
+func (c *txnRunner) overwritten(
+	ctx context.Context, rows []kv.KeyValue, at hlc.Timestamp,
+) map[string]uint64 {
+	var reads []Op
+	versions := make(map[string]uint64)
+	for _, row := range rows {
+		if _, k, _ := kv.CutSessionKey(row.Key); len(k) > 1 {
+			reads, versions[string(k[1:])] = append(reads, versionOp(k[1:])), uint64(row.Version)
+		}
+	}
+	for i, r := range batch(ctx, c.env, reads, at) {
+		key := string(reads[i].op.Key)
+		if r.Err != nil && !isNotFound(r.Err) || uint64(r.Version) == versions[key] {
+			delete(versions, key)
+		}
+	}
+	return versions
+}
+
 // endSessions deletes each session and its keys in one transaction, possibly shared with other
 // sessions. Only an oversized session needs several: one with very long keys, or one that exceeded
 // the key limit because its client lost responses.
 func (c *txnRunner) endSessions(
 	ctx context.Context, ids []SessionID, expiredOnly bool,
-) (found bool, err error) {
+) (ended clienthook.EndedSession, err error) {
 	for len(ids) > 0 && err == nil {
-		var ended int
+		var part clienthook.EndedSession
+		var sessions int
 		err = c.Txn(ctx, func(tx *Tx) error {
 			rows, n, err := tx.rowsToEnd(ids[:min(len(ids), maxEndRows)], expiredOnly)
 			if err != nil {
 				return err
 			}
-			found, ended = found || len(rows) > 0, n
-			return tx.deleteSessionRows(rows)
+			sessions = n
+			part, err = tx.deleteSessionRows(rows, false, nil)
+			return err
 		})
-		ids = ids[ended:]
+		ended, ids = ended.Join(part), ids[sessions:]
 	}
-	return found, err
+	return ended, err
 }
 
 // rowsToEnd returns the rows of as many sessions as one transaction can delete; n is the number of
@@ -88,6 +167,9 @@ func (tx *Tx) rowsToEnd(ids []SessionID, expiredOnly bool) (rows []kv.KeyValue, 
 				if len(rows) == maxEndRows || size > maxEndBytes {
 					if n > 0 {
 						rows = rows[:whole]
+					} else if last := len(rows) - 1; bytes.HasPrefix(row.Key, rows[last].Key) {
+						// A lock must not lose its ticket key before its holder's key.
+						rows = rows[:last]
 					}
 					return rows, n, nil
 				}
@@ -112,44 +194,49 @@ func isRedacted(row kv.KeyValue) bool {
 }
 
 // deleteSessionRows deletes session rows, and any attached keys that have not been overwritten,
-// that is, keys that still have the same version as their attachment row.
-func (tx *Tx) deleteSessionRows(rows []kv.KeyValue) error {
+// that is, keys that still have the same version as their attachment row. The other keys are not
+// added to the read set, so writes to them cause no conflicts. With optimistic it reads no key, and
+// an overwritten one is a conflict. outdated has versions that keys are known not to have.
+func (tx *Tx) deleteSessionRows(
+	rows []kv.KeyValue, optimistic bool, outdated map[string]uint64,
+) (ended clienthook.EndedSession, _ error) {
 	if slices.ContainsFunc(rows, isRedacted) {
-		return &Error{Verb: "end session", Kind: ErrDenied, Detail: "it has keys that you may not read: let it expire, or end it as a user who may read and write all its keys"}
+		return ended, &Error{Verb: "end session", Kind: ErrDenied, Detail: "it has keys that you may not read: let it expire, or end it as a user who may read and write all its keys"}
 	}
-	keys := make([][]byte, 0, len(rows))
-	attached := make([]Version, 0, len(rows))
+	var deletions []kv.Op
+	var reads []Op
 	for _, row := range rows {
-		if _, k, _ := kv.CutSessionKey(row.Key); len(k) > 0 {
-			keys, attached = append(keys, k[1:]), append(attached, Version(row.Version))
+		_, k, _ := kv.CutSessionKey(row.Key)
+		if len(k) > 0 && outdated[string(k[1:])] == uint64(row.Version) {
+			ended.Overwritten++
+		} else if len(k) > 0 {
+			reads = append(reads, versionOp(k[1:]))
+			deletions = append(deletions, kv.Op{
+				Key: k, Delete: true, Expect: kv.ExpectVersion, ExpectedVersion: row.Version,
+			})
 		}
 		tx.set(kv.Op{Key: row.Key, Delete: true}, nil)
 	}
-	return tx.deleteUnchanged(keys, attached)
-}
-
-// deleteUnchanged deletes the keys that still have the given versions. The other keys are not added
-// to the read set, so writes to them cause no conflicts.
-func (tx *Tx) deleteUnchanged(keys [][]byte, versions []Version) error {
-	ops := make([]Op, len(keys))
-	for i, key := range keys {
-		ops[i] = versionOp(key)
+	ended.Found = len(rows) > 0
+	if optimistic {
+		reads = nil
 	}
 	at := tx.currentSnapshot()
-	for i, r := range batch(tx.ctx, tx.c.env, ops, at) {
-		switch {
-		case r.Err != nil && !isNotFound(r.Err):
-			return r.Err
-		case r.Version != versions[i]:
-			continue
+	current := batch(tx.ctx, tx.c.env, reads, at)
+	for i, op := range deletions {
+		if !optimistic {
+			if err := current[i].Err; err != nil && !isNotFound(err) {
+				return ended, err
+			} else if current[i].Version != Version(op.ExpectedVersion) {
+				ended.Overwritten++
+				continue
+			}
+			op.Expect, op.ExpectedVersion = kv.ExpectUnchanged, at
 		}
-		tx.unhold(keys[i])
-		tx.set(kv.Op{
-			Key: kv.UserKey(nil, keys[i]), Delete: true,
-			Expect: kv.ExpectUnchanged, ExpectedVersion: at,
-		}, nil)
+		ended.Deleted = append(ended.Deleted, op.Key[1:])
+		tx.set(op, nil)
 	}
-	return nil
+	return ended, nil
 }
 
 // sessionRows reads all rows of a session.

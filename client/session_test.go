@@ -11,6 +11,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
@@ -494,4 +495,61 @@ func TestForgottenTransactionReleasesItsClaims(t *testing.T) {
 		_, err := fill()
 		return err
 	})
+}
+
+func TestAPrefetchedSessionMustStillExistAtTheCommit(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := startFake(t, 1).open(t)
+		s := begin(t, c)
+		err := c.Txn(t.Context(), func(tx *client.Tx) error {
+			clienthook.PrefetchSession(tx, s)
+			if _, err := c.EndSession(t.Context(), s.ID()); err != nil {
+				return err
+			}
+			_, _ = tx.Get([]byte("k")) // chooses a snapshot after the session's end
+			return tx.PutDuring(s, []byte("k"), nil)
+		})
+		if left := keys(t, c); !errors.Is(err, client.ErrSessionEnded) || len(left) > 0 {
+			t.Errorf("the transaction returned %v, and wrote %q", err, left)
+		}
+	})
+}
+
+// A lock's ticket key is a prefix of its holder's key, and must not be deleted before that.
+func TestAnOversizedSessionDeletesNoKeyBeforeItsExtension(t *testing.T) {
+	t.Parallel()
+	for _, leading := range [][]string{nil, {"0"}} { // one of them puts the limit inside a pair
+		synctest.Test(t, func(t *testing.T) {
+			c := startFake(t, 1).open(t)
+			s, padding := begin(t, c), string(make([]byte, 60_000))
+			for _, key := range leading {
+				attach(t, s, key+padding)
+			}
+			for i := range 40 {
+				attach(t, s, fmt.Sprint(10+i, padding), fmt.Sprint(10+i, padding, "/"))
+			}
+			before, err := c.Put(t.Context(), []byte("start"), nil)
+			if err = errors.Join(err, s.End(t.Context())); err != nil {
+				t.Fatal(err)
+			}
+			var deleted []client.Version
+			for b, err := range c.Watch(t.Context(), []byte("1"), []byte("5"), client.After(before)) {
+				if err != nil {
+					t.Fatal(err)
+				}
+				for _, e := range b.Events {
+					deleted = append(deleted, e.Version)
+				}
+				if len(deleted) == 80 {
+					break
+				}
+			}
+			for pair := range slices.Chunk(deleted, 2) {
+				if pair[0] != pair[1] {
+					t.Errorf("a pair of keys was deleted at %v", pair)
+				}
+			}
+		})
+	}
 }

@@ -73,6 +73,8 @@ type txnRunner struct {
 	env      clienthook.Env
 	clientID uint64
 	readSets readSets
+
+	strictBounds bool // see WithStrictBounds
 }
 
 // Txn implements Client.Txn. The two-phase commit itself is in client/core/txn.go.
@@ -123,6 +125,9 @@ func (tx *Tx) commit(result error, retry *retryState) (again bool, err error) {
 		c.readSets.forget(tx.firstKey)
 	}
 	t, r, cause := retry.commit(ctx, t, function)
+	if tx.dropOptional(&r) {
+		t, r, cause = retry.commit(ctx, tx.end(nil), function)
+	}
 	switch r.Code {
 	case kv.CodeOK:
 		if tx.err == nil {
@@ -202,8 +207,14 @@ type Tx struct {
 	spans  []kv.Check
 	writes btree.Map[string, kv.Op]
 	bytes  int
+	// optional has the keys that only PutIfSpace has written.
+	optional map[string]bool
 	// readBytes is the total size of the keys read, which the commit sends for validation.
 	readBytes int
+
+	// sessionsSeen has the timestamps of noteSession, and validateFrom the lowest that was used.
+	sessionsSeen map[SessionID]hlc.Timestamp
+	validateFrom hlc.Timestamp
 
 	attached attachments
 	holders  map[string]*Session // the session that each key is being attached to
@@ -300,6 +311,10 @@ func (tx *Tx) Delete(key []byte) { tx.write("delete", key, kv.Op{Delete: true}) 
 // and fails the transaction with [ErrTooLarge]. [Client.DeleteRange] has no limit, but is not
 // atomic. After any error, the transaction cannot commit.
 func (tx *Tx) DeleteRange(start, end []byte) (deleted int, err error) {
+	if err := checkBounds(tx.c.strictBounds, start, end); err != nil {
+		tx.set(kv.Op{}, err)
+		return 0, err
+	}
 	for row, err := range tx.Scan(start, end, KeysOnly()) {
 		if err != nil {
 			tx.set(kv.Op{}, err)
@@ -354,6 +369,7 @@ func (tx *Tx) setLocked(op kv.Op, err error) {
 			op.Lifetime = own.Lifetime
 		}
 	}
+	delete(tx.optional, string(op.Key))
 	before, _ := tx.writes.Set(string(op.Key), op)
 	tx.bytes += len(op.Value) - len(before.Value)
 	if before.Key == nil {
@@ -401,8 +417,12 @@ func (tx *Tx) end(err error) *core.Commit {
 	if err != nil {
 		tx.err = err
 	}
-	t := &core.Commit{Since: tx.at, Reads: tx.spans, Current: tx.current}
+	// The spans stay intact, because dropOptional needs a second commit.
+	t := &core.Commit{Since: tx.at, Reads: slices.Clip(tx.spans), Current: tx.current}
 	t.Chosen = tx.chosen || tx.unchecked
+	if tx.validateFrom != 0 && (t.Since == 0 || tx.validateFrom < t.Since) {
+		t.Since, t.Current = tx.validateFrom, nil
+	}
 	if tx.err != nil {
 		if tx.at == 0 || tx.ctx.Err() != nil {
 			return nil
@@ -421,6 +441,9 @@ func (tx *Tx) end(err error) *core.Commit {
 		if _, written := tx.writes.Get(k); !written {
 			t.Reads = append(t.Reads, kv.Check{Key: []byte(k)})
 		}
+	}
+	if len(t.Writes) > 0 && tx.validateFrom > t.Since && tx.onlyRequiresSessions(t.Reads) {
+		t.Since, t.Current = tx.validateFrom, nil
 	}
 	if canary.On(canary.TxnReadsUnchecked) && len(t.Writes) == 0 {
 		t.Reads = nil

@@ -18,7 +18,11 @@ import (
 
 const (
 	// optimisticVerifications is the number of verification attempts made without blocking writers.
+	// None of them begins after optimisticFor, which matters on a long link.
 	optimisticVerifications = 4
+	optimisticFor           = 250 * time.Millisecond
+	// maxOrderedReserve is how long it may take to reserve ranges one at a time.
+	maxOrderedReserve = 250 * time.Millisecond
 	// maxVerifications is the total number of verification attempts. Their backoffs add up to about
 	// two seconds, to outlast the one second for which a node rejects new brief reservations after
 	// it has ended one.
@@ -48,16 +52,19 @@ func (c *txnRunner) verifySnapshot(ctx context.Context, spans []kv.Check) snapsh
 	// function never reads.
 	ctx, cancel := c.env.WithTimeout(ctx, kv.MaxTurn)
 	defer cancel()
-	retry := retryState{c: c}
+	retry, began, reservations := retryState{c: c}, c.env.Now(), 0
+	fastest := kv.MaxTurn // of the verifications, as an estimate of the round trip
 	for try := range maxVerifications {
-		if try > optimisticVerifications && c.backoff(ctx, try-optimisticVerifications) != nil {
+		if reservations > 0 && c.backoff(ctx, reservations) != nil {
 			break
 		}
-		if try >= optimisticVerifications {
-			_, _ = retry.reserve(ctx, spans, kv.FlagBrief) // if ctx has ended, Commit fails too
+		if try >= optimisticVerifications || c.env.Now()-began > optimisticFor {
+			retry.reserveBriefly(ctx, spans, fastest)
+			reservations++
 		}
-		at := c.present()
+		at, sent := c.present(), c.env.Now()
 		r, _ := c.env.Commit(ctx, &core.Commit{Since: at, Reads: spans, Verify: true})
+		fastest = min(fastest, c.env.Now()-sent)
 		retry.release()
 		switch r.Code {
 		case kv.CodeOK:
@@ -68,6 +75,31 @@ func (c *txnRunner) verifySnapshot(ctx context.Context, spans []kv.Check) snapsh
 		}
 	}
 	return snapshot{}
+}
+
+// reserveBriefly blocks the writers of sorted spans, unless a node refuses that. It reserves in key
+// order, like writers, which rules out deadlock. If the first reservation would then expire before
+// the last is granted, it asks all ranges at once, and only that expiry ends a deadlock.
+func (s *retryState) reserveBriefly(ctx context.Context, spans []kv.Check, trip time.Duration) {
+	var keys [][]byte
+	s.c.env.WithCore(func(k *core.Core, _ time.Duration) { keys = k.FirstKeys(spans) })
+	if len(keys) <= 1 || time.Duration(len(keys))*trip <= maxOrderedReserve {
+		_, _ = s.reserve(ctx, spans, kv.FlagBrief) // if ctx has ended, the verification fails too
+		return
+	}
+	s.ticket, s.reserved = s.c.ticket(), keys
+	requests := make([]kv.Request, len(s.reserved))
+	for i, key := range s.reserved {
+		rest := core.Beyond(spans, key)
+		requests[i] = kv.Request{
+			Verb: kv.VerbReserve, Key: key, Checks: rest, Ticket: s.ticket, Flags: kv.FlagBrief,
+			Value: s.modes(rest),
+		}
+	}
+	responses, _ := s.c.env.DoAll(ctx, requests) // if ctx has ended, the verification fails too
+	if slices.ContainsFunc(responses, func(r kv.Response) bool { return r.Code != kv.CodeOK }) {
+		s.release()
+	}
 }
 
 // inOneRange reports whether ordered spans lie within one cached range.

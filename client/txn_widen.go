@@ -1,6 +1,7 @@
 package client
 
 import (
+	"bytes"
 	"slices"
 	"unicode"
 
@@ -25,17 +26,42 @@ func widen(verified, read []kv.Check) []kv.Check {
 		for _, g := range gone {
 			n = max(n, commonPrefix(c.Key, g.Key))
 		}
-		for range widenBy {
-			if n > 2 && unicode.In(rune(c.Key[n-1]), unicode.Letter, unicode.Digit) {
-				n--
-			}
+		if span, ok := prefixSpan(c.Key, n); ok {
+			all.Reads = append(all.Reads, span)
 		}
-		// A prefix of one byte is that of all user keys.
-		if end := PrefixEnd(c.Key[:n]); len(end) > 1 {
-			all.Reads = append(all.Reads, kv.Check{Key: c.Key[:n], End: end})
+		for _, v := range verified {
+			if span, ok := nextRows(v, c); ok {
+				all.Reads = append(all.Reads, span)
+			}
 		}
 	}
 	return all.Footprint()
+}
+
+// nextRows predicts where a scan will stop next, if it has read further than the verified span from
+// the same start. That happens to the first page of a queue whose head is being deleted.
+func nextRows(verified, read kv.Check) (_ kv.Check, ok bool) {
+	switch {
+	case len(verified.End) == 0 || len(read.End) == 0:
+	case bytes.Equal(verified.Key, read.Key):
+		span, ok := prefixSpan(read.End, commonPrefix(verified.End, read.End))
+		return kv.Check{Key: read.Key, End: span.End}, ok
+	case bytes.Equal(verified.End, read.End): // a reverse scan
+		span, ok := prefixSpan(read.Key, commonPrefix(verified.Key, read.Key))
+		return kv.Check{Key: span.Key, End: read.End}, ok
+	}
+	return kv.Check{}, false
+}
+
+// prefixSpan returns the span of a key's first n bytes, less those that widenBy drops.
+func prefixSpan(key []byte, n int) (_ kv.Check, ok bool) {
+	for range widenBy {
+		if n > 2 && unicode.In(rune(key[n-1]), unicode.Letter, unicode.Digit) {
+			n--
+		}
+	}
+	end := PrefixEnd(key[:n])
+	return kv.Check{Key: key[:n], End: end}, len(end) > 1 // one byte is the prefix of all user keys
 }
 
 func commonPrefix(a, b []byte) (n int) {

@@ -179,9 +179,10 @@ func (c *Client) write(
 }
 
 // DeleteRange deletes the keys in [start, end) that exist in a snapshot taken after the call
-// begins, and returns how many it deleted. An empty start or end leaves that side unbounded.
+// begins, and returns how many it deleted. An empty start or end leaves that side unbounded,
+// unless the client has [WithStrictBounds].
 //
-// The deletion proceeds page by page and is not atomic. If ctx ends partway, the error is
+// The deletion proceeds in key order and is not atomic. If ctx ends partway, the error is
 // [ErrUnknownOutcome], and the count includes only keys that are known to be deleted.
 func (c *Client) DeleteRange(ctx context.Context, start, end []byte) (int64, error) {
 	deleted, _, err := c.DeleteRangeSnapshot(ctx, start, end)

@@ -7,8 +7,11 @@ import (
 	"github.com/flotilla-kv/flotilla/ops/observe"
 )
 
-// maxActivityRows limits each table of the Activity page.
-const maxActivityRows = 100
+// The most rows in a response. The page searches and sorts them.
+const (
+	maxHotKeys      = 100
+	maxActivityRows = 1000
+)
 
 // addBrowse adds the Keys and Activity pages.
 func (s *Server) addBrowse() {
@@ -23,11 +26,12 @@ func (s *Server) addActivity(b *browse.Browser) {
 		Style: "/assets/browse.css",
 	})
 	o := s.observer
+	// The page merges /api/top and /api/status itself. Scripts of earlier releases use this route.
 	s.Handle("GET /api/activity/top", func(r *http.Request) (any, error) {
 		return s.topWithStatus(r.Context())
 	})
 	s.Handle("GET /api/activity/hot", func(r *http.Request) (any, error) {
-		return o.Hot(r.Context(), observe.HotOptions{Limit: maxActivityRows})
+		return o.Hot(r.Context(), observe.HotOptions{Limit: maxHotKeys})
 	})
 	s.Handle("GET /api/activity/slow", func(r *http.Request) (any, error) {
 		return o.Slow(r.Context(), observe.SlowOptions{

@@ -9,6 +9,8 @@
 //	dom.js     element construction and in-place updates; it only ever sets text
 //	format.js  numbers, times and keys
 //	ui.js      tables, cards, dialogs and other components, styled by console.css
+//	list.js    searching, sorting and paging, for every table that can be long
+//	health.js  the verdict and the findings, which the frame and the pages share
 //	chart.js   time series charts
 //
 // Keys are arbitrary bytes, so JSON fields and URLs carry them in hex, like key_hex in the CLI's

@@ -3,13 +3,17 @@ package console
 import (
 	"cmp"
 	"context"
+	"fmt"
+	"math"
 	"net/http"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/eventkind"
+	"github.com/flotilla-kv/flotilla/internal/finding"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/ops/health"
@@ -19,6 +23,8 @@ import (
 const (
 	statusMaxAge = time.Second
 	recentStatus = 5 * time.Second // every page polls the status more often
+	// minErrorShare is the share of failing requests that the Overview would print as 1%.
+	minErrorShare = 0.005
 	// maxEvents is the most events in a response. Filters reach older ones.
 	maxEvents = 1000
 )
@@ -44,7 +50,11 @@ func (s *Server) addOverview() {
 	s.top = &cache[observe.Top]{
 		maxAge: statusMaxAge, timeout: s.cfg.Timeout,
 		fetch: func(ctx context.Context) (*observe.Top, error) {
-			return s.observer.Top(ctx, observe.TopOptions{})
+			top, err := s.observer.Top(ctx, observe.TopOptions{})
+			if err == nil {
+				warnOfErrors(top)
+			}
+			return top, err
 		},
 	}
 	s.Handle("GET /api/top", func(r *http.Request) (any, error) { return s.top.get(r.Context()) })
@@ -60,7 +70,7 @@ func (s *Server) addOverview() {
 }
 
 func (s *Server) addNodes() {
-	s.AddPage(Page{Name: "nodes", Title: "Nodes", Module: "/assets/nodes.js"})
+	s.AddPage(Page{Name: "nodes", Title: "Nodes", Module: "/assets/nodes.js", AdminOnly: true})
 	s.Handle("GET /api/nodes/{id}", func(r *http.Request) (any, error) {
 		id, err := strconv.ParseUint(strings.TrimPrefix(r.PathValue("id"), "n"), 10, 63)
 		if err != nil || id == 0 {
@@ -85,6 +95,21 @@ func (s *Server) topWithStatus(ctx context.Context) (*observe.Top, error) {
 	return top.WithStatus(status.Report), nil
 }
 
+// warnOfErrors adds a warning about failures that are too few for flotilla top to report. The
+// Overview prints their share below its verdict, which must not contradict it.
+func warnOfErrors(t *observe.Top) {
+	reported := slices.ContainsFunc(t.Findings,
+		func(f finding.Finding) bool { return f.Kind == finding.Errors })
+	if reported || t.Total.Errors == 0 || t.Total.Errors < minErrorShare*t.Total.Requests {
+		return
+	}
+	share := math.Round(100 * t.Total.Errors / max(t.Total.Requests, t.Total.Errors))
+	f := finding.New(finding.Errors, fmt.Sprintf("%.0f%% of requests fail", share))
+	f.Advice = `each retry counts; "flotilla clients" shows whose requests fail`
+	t.Findings = append(t.Findings, f)
+	finding.Sort(t.Findings)
+}
+
 func (s *Server) fetchStatus(ctx context.Context) (*statusReply, error) {
 	var top *observe.Top
 	var wg sync.WaitGroup
@@ -95,7 +120,7 @@ func (s *Server) fetchStatus(ctx context.Context) (*statusReply, error) {
 		return nil, err
 	}
 	if s.cfg.Dial != nil {
-		report.CheckEndpoints(ctx, s.cfg.Endpoints, s.cfg.Dial)
+		report.CheckEndpoints(ctx, s.cfg.Client, s.cfg.Endpoints, s.cfg.Dial)
 	}
 	if wg.Wait(); top != nil {
 		report = report.With(top.Findings, top.Answered...)

@@ -82,7 +82,8 @@ func (s *Server) addRanges() {
 func (s *Server) fetchRanges(ctx context.Context) (*rangeList, error) {
 	request := &adminpb.ListRangesRequest{}
 	if status := s.status.peek(livenessMaxAge); status == nil || status.Ranges > 0 {
-		all, err := ops.Conn{Client: s.cfg.Client, Timeout: listTimeout}.Ranges(ctx, request)
+		conn := ops.Conn{Client: s.cfg.Client, Timeout: ops.Extend(s.cfg.Client, listTimeout)}
+		all, err := conn.Ranges(ctx, request)
 		if err == nil || describe(err).status != http.StatusServiceUnavailable {
 			return &rangeList{ranges: all}, err
 		}
@@ -190,6 +191,9 @@ func (s *Server) listRanges(r *http.Request) (any, error) {
 		}
 	}
 	sortRanges(page.Ranges, query.Get("sort"))
+	if query.Has("reverse") {
+		slices.Reverse(page.Ranges)
+	}
 	page.Matched = len(page.Ranges)
 	page.Offset = int(min(offset, uint64(max(0, page.Matched-1)/rangesInPage*rangesInPage)))
 	page.Ranges = page.Ranges[page.Offset:min(page.Matched, page.Offset+rangesInPage)]
@@ -250,9 +254,10 @@ func (r *rangeRow) matches(d *metapb.RangeDescriptor, text string) bool {
 	return d.Holds(key) || bytes.HasPrefix(d.GetStart(), key)
 }
 
-// sortRanges sorts in descending order of a column. Any other name keeps the key order.
+// sortRanges sorts by ascending ID, or by a descending figure. Any other name keeps the key order.
 func sortRanges(rows []rangeRow, column string) {
 	value := map[string]func(*rangeRow) float64{
+		"id":     func(r *rangeRow) float64 { return -float64(r.ID) },
 		"size":   func(r *rangeRow) float64 { return float64(r.SizeBytes) },
 		"keys":   func(r *rangeRow) float64 { return float64(r.Keys) },
 		"reads":  func(r *rangeRow) float64 { return r.Reads },

@@ -36,6 +36,8 @@ func TestRangesAreFilteredSortedAndPaged(t *testing.T) {
 		"":                            {11000, 2},
 		"offset=999999":               {11000, 10952},
 		"sort=writes":                 {11000, 11001},
+		"sort=writes&reverse=1":       {11000, 2},
+		"sort=id&reverse=1":           {11000, 11001},
 		"node=2":                      {5500, 3},
 		"q=r77":                       {1, 77},
 		"q=ks-01":                     {10, 12},

@@ -58,6 +58,8 @@ type Page struct {
 	Title string `json:"title"`
 	// Module is the URL path of an ES module whose default export mounts the page (see app.js).
 	Module string `json:"module"`
+	// AdminOnly hides the entry from users who are not cluster administrators.
+	AdminOnly bool `json:"admin_only,omitempty"`
 	// Style is the URL path of an additional style sheet, if any.
 	Style string `json:"-"`
 }

@@ -38,6 +38,9 @@ type authView struct {
 	digest   int64
 	size     int
 
+	// outdated is a hint that this port has changed the users or roles since.
+	outdated atomic.Bool
+
 	compiled      sync.Map // *authpb.User to *access.Set
 	compiledBytes atomic.Int64
 }
@@ -143,8 +146,8 @@ func (c *authCache) set(head []byte, v *authView) {
 	c.bytes.Add(int64(v.size))
 }
 
-// currentAuth returns the current view of a keyspace, and its status. It does not create the
-// keyspace, because the caller may be unauthenticated.
+// currentAuth returns the current view of a keyspace, and its status, or the replica's if the
+// context prefers that. It does not create the keyspace, because the caller may be unauthenticated.
 func (s *Server) currentAuth(
 	ctx context.Context, head []byte,
 ) (*authView, *pb.StatusResponse, error) {
@@ -188,11 +191,15 @@ func (s *Server) authAt(
 	own := false
 	load := func() (any, error) {
 		own = true
-		return s.loadAuth(ctx, head)
+		// The replica's state is the right one if it has the same digest.
+		if v, err := s.loadAuth(replicaFirst(ctx), head); err != nil || v.guardDigest() == digest {
+			return v, err
+		}
+		return s.loadAuth(leaderFirst(ctx), head)
 	}
 	// A shared load began after its own caller had seen this digest, so it is new enough. A read
-	// from the local replica need not be, and must not wait for a leader either.
-	flight := fmt.Sprint(string(head), digest, ctx.Value(localReadKey{}) != nil)
+	// without a leader need not be, and must not wait for one either.
+	flight := fmt.Sprint(string(head), digest, localReadOf(ctx)&^localFirst)
 	v, err, _ := s.auth.loads.Do(flight, load)
 	if err != nil && !own { // the other caller may have been cancelled
 		v, err = load()

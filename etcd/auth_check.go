@@ -200,12 +200,13 @@ func appendPutLeases(leases []int64, req any) []int64 {
 const maxAuthAttempts = 8
 
 // withGuard authorizes a request and calls run with its guard, and repeats both if the view turns
-// out to be stale. current says that v was read after the request arrived.
+// out to be stale. current says that v was read from the leader after the request arrived. Only
+// such a view denies a request, or a user who was just added through another node might be refused.
 func (s *Server) withGuard(
 	ctx context.Context, head []byte, v *authView, current bool, req any,
 	run func(*keyspace.Guard) error,
 ) error {
-	for range maxAuthAttempts {
+	for attempt := range maxAuthAttempts {
 		g, err := s.decide(ctx, head, v, req)
 		if err == nil {
 			if err = run(g); !errors.Is(err, keyspace.ErrAuthChanged) {
@@ -215,10 +216,14 @@ func (s *Server) withGuard(
 			s.auditDenial(ctx, head, err)
 			return err
 		}
-		if v, _, err = s.currentAuth(ctx, head); err != nil {
+		// The replica usually has the change that outdated a view. The next guard verifies that.
+		from := replicaFirst(ctx)
+		if current = attempt > 0 || !errors.Is(err, keyspace.ErrAuthChanged); current {
+			from = leaderFirst(ctx)
+		}
+		if v, _, err = s.currentAuth(from, head); err != nil {
 			return err
 		}
-		current = true
 	}
 	return keyspace.ErrAuthChanged
 }
@@ -251,13 +256,32 @@ func (s *Server) auditName(ctx context.Context, head []byte) string {
 func (s *Server) callAuthorized(
 	ctx context.Context, r *kv.Request, req any, into proto.Message,
 ) (timestamp hlc.Timestamp, err error) {
-	err = s.withGuard(ctx, r.Key, s.auth.get(r.Key), false, req, func(g *keyspace.Guard) error {
+	v := s.auth.get(r.Key)
+	if v != nil && v.outdated.Load() && v.outdated.Swap(false) { // saves a rejected attempt
+		if v, _, err = s.currentAuth(replicaFirst(ctx), r.Key); err != nil {
+			return 0, err
+		}
+	}
+	err = s.withGuard(ctx, r.Key, v, false, req, func(g *keyspace.Guard) error {
 		switch req.(type) {
+		case *pb.CompactionRequest, *pb.AlarmRequest:
+			if g != nil {
+				break
+			}
+			// Without a guard, the leader would take these for the node's own. But a leader that
+			// has no users rejects a guard, so a query must then authorize them.
+			lacksAuth := func(m Member) bool { return m.LacksAuth }
+			if !slices.ContainsFunc(s.cfg.Backend.Members(), lacksAuth) {
+				g = &keyspace.Guard{}
+			} else if _, err := s.authorizeNow(ctx, req); err != nil {
+				return err
+			}
 		case *pb.PutRequest, *pb.TxnRequest:
 			// A write that scanned for a lease's keys would block all other writes. Checking them
 			// beforehand is enough: a key that is attached in between gains nothing from the
-			// writer, because revocations and renewals are checked again.
-			if err := s.checkLeases(ctx, r.Key, g); err != nil {
+			// writer, because revocations and renewals are checked again. The same goes for a key
+			// that the replica does not have yet.
+			if err := s.checkLeases(replicaFirst(ctx), r.Key, g); err != nil {
 				return err
 			}
 			if g != nil {
@@ -304,7 +328,7 @@ func (s *Server) checkLeases(ctx context.Context, head []byte, g *keyspace.Guard
 }
 
 // authorizeAt authorizes a request that reaches the leader without a guard, or not at all. now is
-// the response to a status query that was sent after the request arrived.
+// the response to a status query that was sent in the same context, after the request arrived.
 func (s *Server) authorizeAt(
 	ctx context.Context, head []byte, now *pb.StatusResponse, req any,
 ) error {
@@ -312,7 +336,8 @@ func (s *Server) authorizeAt(
 	if err != nil {
 		return err
 	}
-	return s.withGuard(ctx, head, v, true, req, func(g *keyspace.Guard) error {
+	current := localReadOf(ctx)&localFirst == 0
+	return s.withGuard(ctx, head, v, current, req, func(g *keyspace.Guard) error {
 		return s.checkLeases(ctx, head, g)
 	})
 }
@@ -340,9 +365,15 @@ func (s *Server) authorizeLocal(parent context.Context, req any) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(withoutRedirect(allowLocalRead(parent)), localAuthTimeout)
+	ctx, cancel := context.WithTimeout(withoutRedirect(parent), localAuthTimeout)
 	defer cancel()
-	v, _, err := s.currentAuth(ctx, head)
+	v, _, err := s.currentAuth(withLocalRead(ctx, memberRead), head)
+	if err == nil {
+		if _, err = s.decide(ctx, head, v, req); err == nil {
+			return nil
+		}
+		v, _, err = s.currentAuth(withLocalRead(ctx, localStale), head) // confirms the denial
+	}
 	if err != nil {
 		v = s.auth.get(head)
 	}

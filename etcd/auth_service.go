@@ -121,7 +121,7 @@ func (s *Server) loginSource(ctx context.Context, head []byte) loginSource {
 func (s *Server) hashPassword(ctx context.Context, req any, password string) (string, error) {
 	head, err := s.headOf(ctx)
 	if err == nil {
-		_, err = s.authorizeNow(ctx, req)
+		_, err = s.authorizeNow(replicaFirst(ctx), req)
 	}
 	if err != nil {
 		return "", err
@@ -152,6 +152,9 @@ func (s *Server) changeAuth(
 	header := &pb.ResponseHeader{}
 	if err := s.callOrExplain(ctx, r, req, header); err != nil {
 		return nil, err
+	}
+	if v := s.auth.get(head); v != nil {
+		v.outdated.Store(true)
 	}
 	s.cfg.Logger.Info("audit: changed the users or roles of a keyspace",
 		"keyspace", keyspaceName(head), "user", s.auditName(ctx, head), "call", method,

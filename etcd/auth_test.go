@@ -1,6 +1,7 @@
 package etcd
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -24,6 +25,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/certs"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -327,4 +329,36 @@ func TestAnAuthChangeNamesTheNodeToUpgrade(t *testing.T) {
 			t.Errorf("got %v, and the client's context has %v", err, ctx.Err())
 		}
 	})
+}
+
+// leaderWithoutAuth is a leader of a release in which keyspaces have no users, and so no guards.
+type leaderWithoutAuth struct{ Backend }
+
+func (leaderWithoutAuth) Members() []Member { return mixedBackend{}.Members() }
+
+func (l leaderWithoutAuth) Do(ctx context.Context, r *kv.Request) (*kv.Response, error) {
+	if bytes.HasPrefix(r.Value, (&keyspace.Guard{}).Wrap(nil)) {
+		return &kv.Response{Code: kv.CodeInvalid, Message: "unknown request kind"}, nil
+	}
+	return l.Backend.Do(ctx, r)
+}
+
+func TestCompactionsAndAlarmsWorkWithALeaderThatLacksAuth(t *testing.T) {
+	t.Parallel()
+	m := newMemory()
+	s, other := serve(t, m), serve(t, m)
+	s.cfg.Backend = leaderWithoutAuth{m}
+	check := func(want error) {
+		compaction := &pb.CompactionRequest{Revision: 2}
+		expectError(t, "compact", errorOf(s.Compact(t.Context(), compaction)), want)
+		s.auth.set(kv.KeyspaceHead(DefaultKeyspace), nil)
+		expectError(t, "alarm", errorOf(s.Alarm(t.Context(), &pb.AlarmRequest{})), want)
+	}
+	put(t, s, "k")
+	check(nil)
+	// The list of members may be stale.
+	do(t, other.UserAdd, &pb.AuthUserAddRequest{Name: "root", Password: "p"})
+	do(t, other.UserGrantRole, &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"})
+	do(t, other.AuthEnable, &pb.AuthEnableRequest{})
+	check(rpctypes.ErrGRPCUserEmpty)
 }

@@ -15,6 +15,7 @@ import (
 // A watch is authorized when it is created, and again whenever the keyspace's users or roles have
 // changed. Such a change ends the watchMux before it delivers a later event. Its watchers join the
 // next one, and see that its digest differs from theirs. Their queries for history carry a guard.
+// The replica may authorize a creation, with an old digest, but only the leader repeats the check.
 // A watcher therefore gets no event that was written after it lost its permission.
 
 // errAuthChanged ends a mux when the users or roles of its keyspace change.

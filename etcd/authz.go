@@ -176,7 +176,7 @@ func (s *Server) admitKeyspaceUser(ctx context.Context, caller *access.Caller) e
 	if knows(s.auth.get(head)) {
 		return nil
 	}
-	v, _, err := s.currentAuth(allowLocalRead(ctx), head)
+	v, _, err := s.currentAuth(withLocalRead(ctx, localStale), head)
 	if err == nil && !knows(v) {
 		return denied
 	}

@@ -22,7 +22,7 @@ func (s *Server) awaitShare(ctx context.Context, t fairshare.Tenant, r *kv.Reque
 		return nil
 	}
 	// A quarter of the requests in progress remains for tenants without a backlog.
-	if !t.KeepAlive && s.inFlight.Total() > s.maxRequests*3/4 && s.cfg.Scheduler.Waiting(t) {
+	if !t.KeepAlive && s.inFlight.Total() > s.requestLimit()*3/4 && s.cfg.Scheduler.Waiting(t) {
 		return rpctypes.ErrGRPCRequestTooManyRequests
 	}
 	if _, err := s.cfg.Scheduler.Wait(ctx, t, 1); err != nil {

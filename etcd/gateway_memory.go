@@ -23,6 +23,9 @@ const (
 
 // meteredWriter is the response to a gateway call. Its claim serves the gRPC call too, and lasts
 // until the client has accepted the response.
+//
+// It hides the errors of the client's connection, which the gateway's library would print to
+// stderr. They also cancel the request's context, and that ends the call.
 type meteredWriter struct {
 	http.ResponseWriter
 	claim *membudget.Claim
@@ -43,6 +46,7 @@ func (w *meteredWriter) release() {
 // readBody reserves and reads a request's body, unless it is an open-ended stream of requests.
 func (w *meteredWriter) readBody(r *http.Request) error {
 	if r.ContentLength < 0 && (r.URL.Path == "/v3/watch" || r.URL.Path == "/v3/lease/keepalive") {
+		r.Body = quietBody{r.Body}
 		return nil
 	}
 	body, err := w.claim.ReadBody(r.Context(), r, maxJSONBytes)
@@ -56,21 +60,36 @@ func (w *meteredWriter) readBody(r *http.Request) error {
 	return memoryError(err)
 }
 
+// quietBody is a stream of requests that ends where it fails, as it would for the gateway anyway.
+type quietBody struct{ io.ReadCloser }
+
+func (b quietBody) Read(p []byte) (int, error) {
+	n, err := b.ReadCloser.Read(p)
+	if err != nil {
+		err = io.EOF
+	}
+	return n, err
+}
+
 func (w *meteredWriter) Write(data []byte) (int, error) {
+	if w.Header().Get("Transfer-Encoding") != "" { // the gateway sets it for a stream
+		w.Header().Set("X-Accel-Buffering", "no") // or nginx holds the messages back
+	}
 	w.claim.EndExecution()
 	w.claim.BeginTransfer()
 	defer w.claim.EndTransfer()
-	return w.ResponseWriter.Write(data)
+	_, _ = w.ResponseWriter.Write(data)
+	return len(data), nil
 }
 
 // FlushError is called after each message of a stream, through http.ResponseController.
 func (w *meteredWriter) FlushError() error {
 	w.claim.BeginTransfer()
-	err := http.NewResponseController(w.ResponseWriter).Flush()
+	_ = http.NewResponseController(w.ResponseWriter).Flush()
 	w.claim.EndTransfer()
 	w.unflushed.Add(-1)
 	w.flushed.Give()
-	return err
+	return nil
 }
 
 func (w *meteredWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }

@@ -83,7 +83,7 @@ func (s *Server) runChecks(w http.ResponseWriter, r *http.Request, checks []heal
 	once := func(ctx context.Context) func() (*pb.StatusResponse, error) {
 		return sync.OnceValues(func() (*pb.StatusResponse, error) { return s.healthStatus(ctx, r) })
 	}
-	p := &healthProbe{serializable: once(allowLocalRead(ctx)), linearizable: once(ctx)}
+	p := &healthProbe{serializable: once(withLocalRead(ctx, memberRead)), linearizable: once(ctx)}
 	var report strings.Builder
 	failed := false
 	for _, c := range checks {
@@ -111,7 +111,7 @@ func (s *Server) healthStatus(ctx context.Context, r *http.Request) (*pb.StatusR
 		return nil, err
 	}
 	if r.URL.Query().Get("serializable") == "true" {
-		ctx = allowLocalRead(ctx)
+		ctx = withLocalRead(ctx, memberRead)
 	}
 	now := &pb.StatusResponse{}
 	return now, s.query(ctx, &pb.StatusRequest{}, now, true)

@@ -62,9 +62,6 @@ func (s *Server) DeleteRange(
 func (s *Server) Compact(
 	ctx context.Context, r *pb.CompactionRequest,
 ) (*pb.CompactionResponse, error) {
-	if _, err := s.authorizeNow(ctx, r); err != nil {
-		return nil, err
-	}
 	resp := &pb.CompactionResponse{}
 	if err := s.execute(ctx, r, resp, kv.FlagDelete); err != nil {
 		return nil, err
@@ -98,7 +95,7 @@ func (s *Server) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, er
 		}
 		ctx := ctx
 		if local {
-			ctx = allowLocalRead(ctx)
+			ctx = withLocalRead(ctx, memberRead)
 		}
 		// An older leader does not support this query, so fall back to a procedure.
 		if err := s.query(ctx, r, resp, false); status.Code(err) != codes.Internal {
@@ -137,7 +134,7 @@ func (s *Server) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeRespon
 		return nil, err
 	}
 	if r.Serializable {
-		ctx = allowLocalRead(ctx)
+		ctx = withLocalRead(ctx, memberRead)
 	}
 	r.Limit = max(r.Limit, 0)
 	all, err := s.collect(ctx, r)
@@ -172,7 +169,7 @@ func (s *Server) collect(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResp
 	memory.keep(0)
 	memory.setPaging(true)
 	defer memory.setPaging(false)
-	limit := min(s.maxResponseBytes, (s.cfg.Memory.Largest()-2*keyspace.PageBytes)/memory.copies())
+	limit := s.responseLimit(memory.copies())
 	err := s.pages(ctx, r, func(part *pb.RangeResponse, _ bool) error {
 		all.Header, all.Count = part.Header, part.Count
 		if keyspace.Plain(r) {
@@ -215,7 +212,7 @@ func (s *Server) RangeStream(
 	r.Limit = max(r.Limit, 0)
 	ctx := context.Context(call)
 	if r.Serializable {
-		ctx = allowLocalRead(ctx)
+		ctx = withLocalRead(ctx, memberRead)
 	}
 	return s.pages(ctx, r, func(part *pb.RangeResponse, last bool) error {
 		out := &pb.RangeResponse{Kvs: part.Kvs}
@@ -307,7 +304,9 @@ func (s *Server) pages(
 		if err := take(part, done); err != nil || done {
 			return err
 		}
-		ask.Key = append(bytes.Clone(last[n-1].Key), 0)
+		if ask.Key = append(bytes.Clone(last[n-1].Key), 0); seen == n {
+			ctx = replicaFirst(ctx) // the first page has fixed the revision
+		}
 		ask.Limit = -uncounted
 		if left > 0 {
 			left -= n

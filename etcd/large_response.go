@@ -39,7 +39,7 @@ func (s *Server) sendLarge(ctx context.Context, r *kv.Request) (*kv.Response, er
 	}
 	// Only this call's claim accounts for the response that the leader holds. So the call fetches
 	// it even if its client has gone, which releases it.
-	ctx, cancel := outlast(ctx)
+	ctx, cancel := outlast(leaderFirst(ctx))
 	defer cancel()
 	resp, err := s.send(ctx, r.Key, &kv.Request{
 		Verb: r.Verb, Flags: r.Flags, Key: r.Key, Timestamp: r.Timestamp,
@@ -62,6 +62,8 @@ func (s *Server) sendLarge(ctx context.Context, r *kv.Request) (*kv.Response, er
 	})
 	switch {
 	case err == nil:
+		revision, _ := keyspace.ReportedRevision(r.Value, whole.Value)
+		s.cfg.Floors.find(r.Key).raise(revision)
 		return &whole, nil
 	case r.Verb == kv.VerbRun: // clients must not get an error after which they repeat a write
 		return nil, status.Error(codes.Unknown, "etcdserver: the request was applied, but the leader was lost while it sent the response: read the keys to see the result")

@@ -7,10 +7,8 @@ import (
 	"sync"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -158,6 +156,12 @@ func fromLeader(resp *kv.Response, err error) bool {
 		resp.Code != kv.CodeWrongRange && resp.Code != kv.CodeUnknownOutcome
 }
 
+func (m *leaderMonitor) probe(k *leaderState) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.probeLocked(k)
+}
+
 // probeLocked sends a probe unless one is in flight. The probe is a point read, so it is not queued
 // behind scans, and it does not count against maxRequests.
 func (m *leaderMonitor) probeLocked(k *leaderState) {
@@ -169,10 +173,7 @@ func (m *leaderMonitor) probeLocked(k *leaderState) {
 	k.cancelProbe = cancel
 	m.s.running.Go(func() {
 		defer cancel()
-		resp, err := m.s.cfg.Backend.Do(ctx, &kv.Request{
-			Verb: kv.VerbAsk, Key: k.head, Value: keyspace.Encode(&pb.StatusRequest{}),
-			Limit: kv.ShortQuery,
-		})
+		resp, err := m.s.doAtLeader(ctx, k.head, statusQuery(k.head))
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		k.cancelProbe = nil

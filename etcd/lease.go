@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"math/rand/v2"
+	"sync"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -79,32 +80,21 @@ func (s *Server) LeaseKeepAlive(
 		return err
 	}
 	defer monitored.close()
-	// Recv is interrupted only when the handler returns, so it needs its own goroutine.
-	requests := make(chan *pb.LeaseKeepAliveRequest)
-	s.running.Go(func() {
-		for {
-			r, err := stream.Recv()
-			if err != nil {
-				monitored.interrupt(err)
-				return
-			}
-			select {
-			case requests <- r:
-			case <-ctx.Done():
-				return
-			}
-		}
+	renewing, cancel := context.WithCancel(unmetered(ctx))
+	defer cancel()
+	renewals := s.newPipeline(ctx, func(err error) {
+		monitored.interrupt(err)
+		cancel()
 	})
-	for err == nil {
-		select {
-		case r := <-requests:
-			call := s.observeOnStream(ctx, r)
-			err = s.renew(call, stream, head, r)
-			call.end(nil, err)
-		case err = <-monitored.ended:
-		case <-ctx.Done():
-			err = contextError(ctx, ctx.Err())
-		}
+	defer renewals.close()
+	// Recv is interrupted only when the handler returns, so it needs its own goroutine.
+	s.running.Go(func() {
+		monitored.interrupt(s.receiveRenewals(renewing, stream, head, renewals))
+	})
+	select {
+	case err = <-monitored.ended:
+	case <-ctx.Done():
+		err = contextError(ctx, ctx.Err())
 	}
 	switch {
 	case errors.Is(err, io.EOF):
@@ -118,30 +108,57 @@ func (s *Server) LeaseKeepAlive(
 	return err
 }
 
-// renew renews a lease and sends the response.
-func (s *Server) renew(
-	ctx context.Context, stream pb.Lease_LeaseKeepAliveServer, head []byte,
-	r *pb.LeaseKeepAliveRequest,
+// receiveRenewals handles the requests of a stream until it ends.
+func (s *Server) receiveRenewals(
+	ctx context.Context, stream pb.Lease_LeaseKeepAliveServer, head []byte, renewals *pipeline,
 ) error {
-	// Read the revision first, so that the lease is known to have existed at that revision.
-	now, err := s.queryStatus(ctx, head)
+	for {
+		r, err := stream.Recv()
+		if err != nil {
+			renewals.flush() // a client that has half-closed the stream still gets its responses
+			return err
+		}
+		r = &pb.LeaseKeepAliveRequest{ID: r.ID} // unknown fields may be large
+		accepted := renewals.submit(false, func() func() error {
+			call := s.observeOnStream(ctx, r)
+			resp, err := s.renew(call, head, r)
+			call.end(nil, err)
+			return func() error {
+				if err != nil || renewals.failed {
+					return err
+				}
+				return stream.Send(resp)
+			}
+		})
+		if !accepted {
+			return nil
+		}
+	}
+}
+
+// renew renews a lease. As in etcd, the revision and the permissions come from the node's own
+// state. The renewal does not: only the leader grants it, and then proves that it still leads (see
+// ranges/session.go). Renewals may overtake each other, because none can shorten a deadline. Each
+// starts after its request has arrived, so the TTL counts from no earlier than the client assumes.
+func (s *Server) renew(
+	ctx context.Context, head []byte, r *pb.LeaseKeepAliveRequest,
+) (*pb.LeaseKeepAliveResponse, error) {
+	// Read the revision first, so that the lease is known not to have ended by that revision.
+	local := replicaFirst(context.WithValue(ctx, urgentKey{}, true))
+	now, err := s.queryStatus(local, head)
 	if err == nil {
-		err = s.authorizeAt(context.WithValue(ctx, urgentKey{}, true), head, now, r)
+		err = s.authorizeAt(local, head, now, r)
 	}
 	if err != nil {
-		return err
+		return nil, err
 	}
-	id := r.ID
-	granted, _, err := s.leaseTTL(ctx, id, true)
+	granted, _, err := s.leaseTTL(ctx, r.ID, true)
 	if err == nil && granted < 0 {
-		granted, err = s.recheckLease(ctx, head, id)
+		granted, err = s.recheckLease(ctx, head, r.ID)
 	}
-	if err != nil {
-		return err
-	}
-	return stream.Send(&pb.LeaseKeepAliveResponse{
-		Header: s.header(ctx, now.Header), ID: id, TTL: max(granted, 0),
-	})
+	return reply(&pb.LeaseKeepAliveResponse{
+		Header: s.header(ctx, now.Header), ID: r.ID, TTL: max(granted, 0),
+	}, err)
 }
 
 // recheckLease handles a keep-alive that did not find its lease. A keep-alive reads only the
@@ -189,14 +206,26 @@ func (s *Server) leaseTTL(ctx context.Context, id int64, on bool) (granted, left
 func (s *Server) LeaseTimeToLive(
 	ctx context.Context, r *pb.LeaseTimeToLiveRequest,
 ) (*pb.LeaseTimeToLiveResponse, error) {
+	// The remaining time is read concurrently. That has no effect, and the caller gets it only if
+	// the query is authorized.
+	var left int64
+	var leftErr error
+	var reading sync.WaitGroup
+	defer reading.Wait()
+	aside, cancel := context.WithCancel(withoutRedirect(untraced(ctx)))
+	defer cancel()
+	reading.Go(func() { _, left, leftErr = s.leaseTTL(aside, r.ID, false) })
 	resp := &pb.LeaseTimeToLiveResponse{}
 	if err := s.query(ctx, r, resp, false); err != nil {
 		return nil, err
 	}
 	if resp.GrantedTTL > 0 {
-		_, left, err := s.leaseTTL(ctx, r.ID, false)
-		if err != nil {
-			return nil, err
+		reading.Wait()
+		if leftErr == nil && left < 0 { // the lease may have been granted or restored in between
+			_, left, leftErr = s.leaseTTL(ctx, r.ID, false)
+		}
+		if leftErr != nil {
+			return nil, leftErr
 		}
 		if resp.TTL = left; left < 0 {
 			resp.GrantedTTL, resp.Keys = 0, nil
@@ -211,7 +240,7 @@ func (s *Server) LeaseLeases(
 	ctx context.Context, r *pb.LeaseLeasesRequest,
 ) (*pb.LeaseLeasesResponse, error) {
 	resp := &pb.LeaseLeasesResponse{}
-	if err := s.query(allowLocalRead(ctx), r, resp, false); err != nil {
+	if err := s.query(withLocalRead(ctx, memberRead), r, resp, false); err != nil {
 		return nil, err
 	}
 	s.header(ctx, resp.Header)

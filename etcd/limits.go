@@ -26,7 +26,9 @@ func (s *Server) checkSize(ctx context.Context, r proto.Message) error {
 	if size > keyspace.HighestRequestBytes {
 		return rpctypes.ErrGRPCRequestTooLarge
 	}
-	settings, err := s.keyspaceSettings(ctx)
+	settings, err := s.keyspaceSettings(ctx, func(k *metapb.KeyspaceSettings) bool {
+		return size <= k.GetMaxRequestBytes()
+	})
 	if err == nil && size > settings.GetMaxRequestBytes() {
 		return rpctypes.ErrGRPCRequestTooLarge
 	}
@@ -35,14 +37,20 @@ func (s *Server) checkSize(ctx context.Context, r proto.Message) error {
 
 // txnOpsLimit returns the limit on operations against which a transaction must be validated.
 func (s *Server) txnOpsLimit(ctx context.Context, r *pb.TxnRequest) (int, error) {
-	if ops := keyspace.TxnOps(r); ops <= s.cfg.MaxTxnOps || ops > keyspace.HighestTxnOps {
+	ops := keyspace.TxnOps(r)
+	if ops <= s.cfg.MaxTxnOps || ops > keyspace.HighestTxnOps {
 		return int(s.cfg.MaxTxnOps), nil
 	}
-	settings, err := s.keyspaceSettings(ctx)
+	settings, err := s.keyspaceSettings(ctx, func(k *metapb.KeyspaceSettings) bool {
+		return ops <= k.GetMaxTxnOps()
+	})
 	return int(cmp.Or(settings.GetMaxTxnOps(), s.cfg.MaxTxnOps)), err
 }
 
-func (s *Server) keyspaceSettings(ctx context.Context) (*metapb.KeyspaceSettings, error) {
+// keyspaceSettings returns the replica's settings if they allow a request, or else the leader's.
+func (s *Server) keyspaceSettings(
+	ctx context.Context, allow func(*metapb.KeyspaceSettings) bool,
+) (*metapb.KeyspaceSettings, error) {
 	head, err := s.headOf(ctx)
 	if err != nil {
 		return nil, err
@@ -50,5 +58,8 @@ func (s *Server) keyspaceSettings(ctx context.Context) (*metapb.KeyspaceSettings
 	settings := &metapb.KeyspaceSettings{}
 	r := &kv.Request{Verb: kv.VerbAsk, Key: head, Value: keyspace.SettingsQuery(),
 		Limit: kv.ShortQuery}
-	return settings, s.do(ctx, r, settings)
+	if err := s.do(replicaFirst(ctx), r, settings); err != nil || allow(settings) {
+		return settings, err
+	}
+	return settings, s.do(leaderFirst(ctx), r, settings)
 }

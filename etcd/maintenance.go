@@ -14,12 +14,12 @@ import (
 
 // Alarm implements pb.MaintenanceServer.
 func (s *Server) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.AlarmResponse, error) {
-	if _, err := s.authorizeNow(ctx, r); err != nil {
-		return nil, err
-	}
 	resp := &pb.AlarmResponse{}
 	unnamed := r.Action == pb.AlarmRequest_DEACTIVATE && r.Alarm == pb.AlarmType_NONE
 	if unnamed { // etcd disarms nothing in this case
+		if _, err := s.authorizeNow(replicaFirst(ctx), r); err != nil {
+			return nil, err
+		}
 		r = &pb.AlarmRequest{}
 	}
 	if err := s.execute(ctx, r, resp, kv.FlagDelete); err != nil {
@@ -45,12 +45,17 @@ func (s *Server) Status(ctx context.Context, r *pb.StatusRequest) (*pb.StatusRes
 	if err != nil {
 		return nil, err
 	}
+	ctx = withLocalRead(ctx, memberRead)
 	resp := &pb.StatusResponse{}
-	if err := s.queryKeyspace(allowLocalRead(ctx), head, r, resp, true); err != nil {
+	if err := s.queryKeyspace(ctx, head, r, resp, true); err != nil {
 		return nil, err
 	}
-	if err := s.authorizeAt(allowLocalRead(ctx), head, resp, r); err != nil {
+	if err := s.authorizeAt(ctx, head, resp, r); err != nil {
 		return nil, err
+	}
+	lost := s.leaders.isLost(head)
+	if lost { // the replica may be below the floor
+		resp.Header.Revision = max(resp.Header.Revision, s.cfg.Floors.find(head).load().revision)
 	}
 	s.header(ctx, resp.Header)
 	resp.Version, resp.StorageVersion = version.Version, apiRelease()
@@ -60,7 +65,7 @@ func (s *Server) Status(ctx context.Context, r *pb.StatusRequest) (*pb.StatusRes
 	}
 	resp.RaftTerm, resp.RaftIndex = resp.Header.RaftTerm, uint64(resp.Header.Revision)
 	resp.RaftAppliedIndex = resp.RaftIndex
-	if s.leaders.isLost(head) {
+	if lost {
 		resp.Errors = append(resp.Errors, rpctypes.ErrNoLeader.Error())
 		return resp, nil
 	}
@@ -86,11 +91,12 @@ const (
 func (s *Server) Defragment(
 	ctx context.Context, r *pb.DefragmentRequest,
 ) (*pb.DefragmentResponse, error) {
-	if _, err := s.authorizeNow(ctx, r); err != nil {
+	now, err := s.authorizeNow(replicaFirst(ctx), r)
+	if err != nil {
 		return nil, err
 	}
-	now := &pb.StatusResponse{}
-	for began := time.Now(); time.Since(began) < defragTimeout; {
+	full := len(now.Errors) > 0 || now.DbSizeQuota > 0 && now.DbSize > now.DbSizeQuota
+	for began := time.Now(); full && time.Since(began) < defragTimeout; {
 		if err := s.query(ctx, &pb.StatusRequest{}, now, false); err != nil {
 			return nil, err
 		}
@@ -115,7 +121,7 @@ func (s *Server) Defragment(
 // HashKV implements pb.MaintenanceServer.
 func (s *Server) HashKV(ctx context.Context, r *pb.HashKVRequest) (*pb.HashKVResponse, error) {
 	resp := &pb.HashKVResponse{}
-	if err := s.query(ctx, r, resp, false); err != nil {
+	if err := s.query(replicaFirst(ctx), r, resp, false); err != nil {
 		return nil, err
 	}
 	s.header(ctx, resp.Header)

@@ -44,6 +44,12 @@ func memoryOf(ctx context.Context) *callMemory {
 	return m
 }
 
+// unmetered hides a call's memory, which is not safe for concurrent requests. It is for requests
+// whose number is bounded, and whose responses are small.
+func unmetered(ctx context.Context) context.Context {
+	return context.WithValue(ctx, memoryKey{}, nil)
+}
+
 // beginMemory returns the memory of a new gRPC call. The caller must call end.
 func (s *Server) beginMemory(ctx context.Context) *callMemory {
 	if by, _, _ := s.calls.find(ctx); by.writer != nil {

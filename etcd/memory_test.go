@@ -83,8 +83,10 @@ func (m *memory) Do(ctx context.Context, r *kv.Request) (*kv.Response, error) {
 		return nil, err
 	}
 	result := p.Run(rows)
+	resp := &kv.Response{Value: result.Answer}
 	if len(result.Rows) > 0 {
 		m.clock++
+		resp.Timestamp = m.clock
 		for _, row := range result.Rows {
 			m.changes = append(m.changes, procedure.Change{
 				Key: row.Key, Value: row.Value, Version: m.clock, Deleted: row.Delete,
@@ -93,7 +95,14 @@ func (m *memory) Do(ctx context.Context, r *kv.Request) (*kv.Response, error) {
 		close(m.news)
 		m.news = make(chan struct{})
 	}
-	return &kv.Response{Value: result.Answer}, nil
+	return resp, nil
+}
+
+// replica describes a replica that has every write, and leaves reads to the leader if it can.
+func (m *memory) replica([]byte) Replica {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return Replica{Closed: m.clock}
 }
 
 // lose fails all range watches, as the loss of a leader does.
@@ -102,15 +111,6 @@ func (m *memory) lose() {
 	defer m.mu.Unlock()
 	close(m.lost)
 	m.lost = make(chan struct{})
-}
-
-func isClosed(c <-chan struct{}) bool {
-	select {
-	case <-c:
-		return true
-	default:
-		return false
-	}
 }
 
 func (m *memory) Watch(
@@ -328,4 +328,13 @@ func put(t *testing.T, s *Server, key string) int64 {
 		t.Fatal(err)
 	}
 	return r.Header.Revision
+}
+
+func isClosed(c <-chan struct{}) bool {
+	select {
+	case <-c:
+		return true
+	default:
+		return false
+	}
 }

@@ -29,7 +29,10 @@ type KeyspaceTraffic struct {
 
 // Busiest returns the traffic of at most limit keyspaces, those with the most calls and watchers,
 // and the number of keyspaces that it has left out.
-func (m *Metrics) Busiest(limit int) (top []KeyspaceTraffic, omitted int) {
+// It ignores those that are not shown.
+func (m *Metrics) Busiest(
+	limit int, shown func(name string) bool,
+) (top []KeyspaceTraffic, omitted int) {
 	type candidate struct {
 		name     string
 		calls    *keyspaceCalls
@@ -40,6 +43,9 @@ func (m *Metrics) Busiest(limit int) (top []KeyspaceTraffic, omitted int) {
 	watchers := m.watchers()
 	for name, value := range m.keyspaces.Range {
 		c := candidate{name: name.(string), calls: value.(*keyspaceCalls)}
+		if !shown(c.name) {
+			continue
+		}
 		c.watchers = watchers[string(kv.KeyspaceHead(c.name))]
 		c.weight = uint64(c.watchers)
 		for _, method := range c.calls.byMethod() {

@@ -110,7 +110,7 @@ func TestMetricsComeFromTheLocalReplicaWithoutALeader(t *testing.T) {
 	}
 	want[handledKV("Put", "Unavailable")], want["etcd_server_proposals_failed_total"] = "1", "1"
 	expectSamples(t, p.scrape(""), want)
-	if top, _ := p.s.cfg.Metrics.Busiest(1); top[0].Failures < 2 {
+	if top, _ := p.s.cfg.Metrics.Busiest(1, func(string) bool { return true }); top[0].Failures < 2 {
 		t.Errorf("%d failures, want the put and the range", top[0].Failures)
 	}
 }
@@ -152,7 +152,7 @@ func TestCallCountersAreBounded(t *testing.T) {
 	for range 2 {
 		m.begin("k2", method, unaryCall, evictEvery).endUnary(nil, nil, 0)
 	}
-	top, omitted := m.Busiest(2)
+	top, omitted := m.Busiest(2, func(string) bool { return true })
 	if len(top) != 2 || top[0].Name != "k2" || top[0].Calls["put"] != 3 || top[1].Name != "k1" ||
 		omitted != maxCountedKeyspaces-2 {
 		t.Errorf("the busiest are %v, and %d are omitted", top, omitted)

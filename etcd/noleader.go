@@ -22,7 +22,7 @@ import (
 //
 //   - A call or a new stream that requires a leader fails immediately with "no leader". An open
 //     stream that requires one fails a few seconds later (streams.go).
-//   - Serializable reads and Status are served by the local replica.
+//   - Serializable reads and Status are served by the local replica (local_read.go).
 //   - Every other call waits for a leader, and fails after requestTimeout even if its deadline is
 //     later.
 //
@@ -65,13 +65,6 @@ func requiresLeader(ctx context.Context) bool {
 // metadata.
 func fromClientV3(ctx context.Context) bool {
 	return len(metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataClientAPIVersionKey)) > 0
-}
-
-// localReadKey marks the context of a read that the local replica may serve without a leader.
-type localReadKey struct{}
-
-func allowLocalRead(ctx context.Context) context.Context {
-	return context.WithValue(ctx, localReadKey{}, true)
 }
 
 // redirectKey is the context key for the bytes that identify retries of a call. The default is the
@@ -185,7 +178,10 @@ func (s *Server) attempt(
 	if waits {
 		r.Trace.Enter(reqtrace.Queue, s.cfg.Activity.Now())
 	}
-	resp, err := s.cfg.Backend.Do(ctx, r)
+	if resp := s.readBeforeLeader(ctx, c.state, r); resp != nil {
+		return resp, nil
+	}
+	resp, err := s.doAtLeader(ctx, head, r)
 	if answered = fromLeader(resp, err); err != nil {
 		return nil, interrupted(ctx, err)
 	}
@@ -202,11 +198,8 @@ func (s *Server) withoutLeader(ctx context.Context, r *kv.Request) (*kv.Response
 	if requiresLeader(ctx) {
 		return nil, rpctypes.ErrGRPCNoLeader
 	}
-	if r.Verb == kv.VerbAsk && s.cfg.ReadLocal != nil && ctx.Value(localReadKey{}) != nil {
-		if resp, err := s.cfg.ReadLocal(ctx, r); err == nil && resp.Code == kv.CodeOK {
-			s.terms.markStale(r.Key)
-			return resp, nil
-		}
+	if resp := s.readWithoutLeader(ctx, r); resp != nil {
+		return resp, nil
 	}
 	request := r.Value
 	if request == nil {

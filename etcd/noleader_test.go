@@ -83,7 +83,7 @@ func newTestPort(t *testing.T) *testPort {
 	p.s = New(Config{
 		Backend: p.backend, Logger: slog.New(slog.DiscardHandler), Self: 1, Drain: p.drain,
 		LeaderSuspect: func([]byte) bool { return p.backend.healed.Load() != nil },
-		ReadLocal:     p.backend.memory.Do,
+		ReadLocal:     p.backend.memory.Do, Replica: p.backend.replica,
 	})
 	p.s.leaders.tick, p.s.redirects.period, p.s.redirects.memory = time.Hour, 0, time.Hour
 	g := grpc.NewServer(append(p.s.Options(), grpc.WaitForHandlers(true))...)

@@ -45,7 +45,8 @@ func (s *Server) Serve(ctx context.Context, ln net.Listener, g *grpc.Server) err
 	inner.Go(func() { _ = w.inner.Serve(w.calls) }) // its listener cannot fail
 	// etcd clients use one port for both gRPC and HTTP: the JSON gateway, version and health.
 	port := muxport.Port{
-		GRPC: g, OverHTTP: w.inner, HTTP: w.http, MaxStreams: maxStreams, Logger: s.cfg.Logger,
+		GRPC: g, OverHTTP: membudget.LimitReadAhead(w.inner), HTTP: w.http,
+		MaxStreams: maxStreams, Logger: s.cfg.Logger, CallWindow: s.cfg.Memory.CallWindow(),
 		// A port with its own certificate has no Auth to reject plaintext calls.
 		TLS: s.cfg.TLS, TLSOnly: s.cfg.TLS != nil && s.cfg.Auth == nil,
 		Activity: s.cfg.Activity, GRPCProtocol: activity.Etcd, HTTPProtocol: activity.EtcdHTTP,

@@ -112,6 +112,12 @@ type Config struct {
 	LeaderSuspect func(head []byte) bool
 	// ReadLocal, if set, serves a read from the node's own replica, which may be stale.
 	ReadLocal func(ctx context.Context, r *kv.Request) (*kv.Response, error)
+	// Replica, if set, describes that replica. It must not block, and requires ReadLocal and Age.
+	Replica func(head []byte) Replica
+	// Age returns the cluster time that has passed since a timestamp.
+	Age func(hlc.Timestamp) time.Duration
+	// Floors keeps local reads from going backward. The default is private to the server.
+	Floors *Floors
 	// Activity records the clients and their calls. The default is a private recorder.
 	Activity *activity.Recorder
 	// Metrics counts the calls of each keyspace. The default is private to the server.
@@ -145,12 +151,13 @@ type Server struct {
 	terms      terms
 	redirects  redirects
 	streams    userlimit.Counter // open watch and keep-alive streams
+	pipelined  userlimit.Counter // their requests that have a goroutine of their own
+	queued     userlimit.Counter // those, and the ones that wait to be answered
 	// stopping is cancelled to end the watch and keep-alive streams.
 	stopping    context.Context
 	stopStreams context.CancelFunc
 
 	maxResponseBytes int
-	maxRequests      int
 
 	pb.UnimplementedKVServer
 	pb.UnimplementedWatchServer
@@ -173,13 +180,15 @@ func New(cfg Config) *Server {
 	if cfg.Metrics == nil {
 		cfg.Metrics = &Metrics{}
 	}
+	if cfg.Floors == nil {
+		cfg.Floors = &Floors{}
+	}
 	if cfg.Memory == nil {
 		cfg.Memory = membudget.New(defaults.ClientBytes)
 	}
 	s := &Server{cfg: cfg, ctx: context.Background()}
 	// The claim of a range also covers its next page.
-	s.maxResponseBytes = min(MaxResponseBytes, cfg.Memory.Largest()-2*keyspace.PageBytes)
-	s.maxRequests = min(maxRequests, cfg.Memory.MaxCalls())
+	s.maxResponseBytes = MaxResponseBytes
 	s.operations = newOperations(cfg.Activity)
 	s.leaders.s, s.leaders.tick = s, defaultTick
 	s.redirects.period, s.redirects.memory = redirectPeriod, redirectMemory
@@ -227,6 +236,13 @@ const requestTimeout = 7 * time.Second
 // requests are not yet applied.
 const maxRequests = 16_384
 
+func (s *Server) requestLimit() int { return min(maxRequests, s.cfg.Memory.MaxCalls()) }
+
+// responseLimit returns the size of the largest response, if it is held in that many copies.
+func (s *Server) responseLimit(copies int) int {
+	return min(s.maxResponseBytes, (s.cfg.Memory.Largest()-2*keyspace.PageBytes)/copies)
+}
+
 // execute runs a procedure in the client's keyspace.
 func (s *Server) execute(ctx context.Context, m, into proto.Message, flags uint8) error {
 	head, err := s.headOf(ctx)
@@ -270,7 +286,7 @@ type urgentKey struct{}
 
 // queryStatus reads the current revision for a lease keep-alive. The query is not queued behind
 // scans, and is never rejected because of load: a failed keep-alive could let the lease expire, and
-// deleting its keys would add to the overload. Each stream has at most one such query in flight.
+// deleting its keys would add to the overload. The streams' pipelines bound these queries.
 func (s *Server) queryStatus(ctx context.Context, head []byte) (*pb.StatusResponse, error) {
 	now := &pb.StatusResponse{}
 	ctx = context.WithValue(ctx, urgentKey{}, true)
@@ -309,7 +325,7 @@ func (s *Server) call(
 	ctx context.Context, r *kv.Request, into proto.Message,
 ) (timestamp hlc.Timestamp, err error) {
 	owner := ownerOf(ctx)
-	if !s.inFlight.Acquire(owner, s.maxRequests) {
+	if !s.inFlight.Acquire(owner, s.requestLimit()) {
 		if ctx.Value(urgentKey{}) == nil {
 			return 0, rpctypes.ErrGRPCRequestTooManyRequests
 		}

@@ -22,18 +22,18 @@ const snapshotChunk = 256 << 10
 func (s *Server) Snapshot(
 	r *pb.SnapshotRequest, stream pb.Maintenance_SnapshotServer,
 ) (err error) {
-	if _, err := s.authorizeNow(stream.Context(), r); err != nil {
+	// This query goes to the leader, and raises the floor. A snapshot is a backup, so it must have
+	// every key that was written before, through any node. The replica can then supply the rest.
+	now, err := s.authorizeNow(stream.Context(), r)
+	if err != nil {
 		return err
 	}
+	ctx := replicaFirst(stream.Context())
 	if !s.saving.TryLock() {
 		return status.Error(codes.ResourceExhausted,
 			"etcdserver: this node is already writing a snapshot: use another node, or retry later")
 	}
 	defer s.saving.Unlock()
-	now := &pb.StatusResponse{}
-	if err := s.query(stream.Context(), &pb.StatusRequest{}, now, false); err != nil {
-		return err
-	}
 	path, err := s.cfg.Scratch(now.DbSize)
 	if err != nil {
 		return status.Error(codes.ResourceExhausted, "etcdserver: "+err.Error())
@@ -41,16 +41,19 @@ func (s *Server) Snapshot(
 	saved, err := dbfile.Save(path, func(
 		request, into proto.Message, timestamp uint64,
 	) (uint64, error) {
-		if _, auth := request.(*pb.AuthStatusRequest); auth {
+		switch request.(type) {
+		case *pb.LeaseTimeToLiveRequest:
+			return s.queryAsOf(unmetered(ctx), request, into, timestamp)
+		case *pb.AuthStatusRequest:
 			// Only a caller who may manage users gets their password hashes.
-			_, err := s.authorizeNow(stream.Context(), &pb.AuthUserListRequest{})
+			_, err := s.authorizeNow(ctx, &pb.AuthUserListRequest{})
 			if errors.Is(err, rpctypes.ErrGRPCPermissionDenied) {
 				return timestamp, nil
 			} else if err != nil {
 				return 0, err
 			}
 		}
-		return s.queryAsOf(stream.Context(), request, into, timestamp)
+		return s.queryAsOf(ctx, request, into, timestamp)
 	})
 	if err != nil {
 		return err

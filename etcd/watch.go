@@ -42,6 +42,8 @@ type watchSession struct {
 	head    []byte
 	client  *activity.Client // may be nil
 	running sync.WaitGroup
+	// requests keeps cancellations and progress requests behind the creations that precede them.
+	requests *pipeline
 
 	mu                sync.Mutex // also serializes sends
 	all               map[int64]*watcher
@@ -105,7 +107,9 @@ func (s *Server) Watch(stream watchStream) error {
 		s: s, stream: stream, ctx: ctx, cancel: cancel, head: head, all: map[int64]*watcher{},
 		client: s.clientOf(ctx), abort: monitored.interrupt,
 	}
+	ws.requests = s.newPipeline(ctx, monitored.interrupt)
 	defer ws.running.Wait()
+	defer ws.requests.close()
 	defer ws.end()
 	s.running.Go(func() { monitored.interrupt(ws.receive()) }) // ends with the stream
 	select {
@@ -140,6 +144,7 @@ func (ws *watchSession) receive() error {
 	for {
 		r, err := ws.stream.Recv()
 		if errors.Is(err, io.EOF) {
+			ws.requests.flush()
 			ws.mu.Lock()
 			ws.halfClosed = true
 			ws.endIfUseless()
@@ -150,18 +155,44 @@ func (ws *watchSession) receive() error {
 		if err != nil {
 			return err
 		}
+		accepted := true
 		switch r := r.RequestUnion.(type) {
 		case *pb.WatchRequest_CreateRequest:
-			err = ws.create(r.CreateRequest)
+			accepted = ws.submitCreation(newWatcher(ws, r.CreateRequest))
 		case *pb.WatchRequest_CancelRequest:
-			err = ws.cancelled(r.CancelRequest.GetWatchId())
+			id := r.CancelRequest.GetWatchId()
+			accepted = ws.submitInOrder(func() error { return ws.cancelled(id) })
 		case *pb.WatchRequest_ProgressRequest:
-			err = ws.progress()
+			accepted = ws.submitInOrder(ws.progress)
 		}
-		if err != nil {
-			return err
+		if !accepted {
+			return nil
 		}
 	}
+}
+
+// submitInOrder handles a request that does not wait for the leader.
+func (ws *watchSession) submitInOrder(handle func() error) (accepted bool) {
+	return ws.requests.submit(ws.requests.idle(), func() func() error { return handle })
+}
+
+// submitCreation authorizes a watch concurrently with others, and creates it in its turn. The
+// watcher's memory counts from now on. If it does not fit, the stream waits for the refusal.
+func (ws *watchSession) submitCreation(w *watcher) (accepted bool) {
+	idle, full := ws.s.admitIdle(ws.ctx, w.idleBytes())
+	accepted = ws.requests.submit(full != nil, func() func() error {
+		now, denied := w.authorize(replicaFirst(unmetered(untraced(ws.ctx))))
+		return func() error {
+			if full != nil { // earlier cancellations may have made room
+				idle, full = ws.s.admitIdle(ws.ctx, w.idleBytes())
+			}
+			return ws.create(w, now, denied, idle, full)
+		}
+	})
+	if !accepted {
+		idle.Release()
+	}
+	return accepted
 }
 
 func newWatcher(ws *watchSession, r *pb.WatchCreateRequest) *watcher {
@@ -192,15 +223,13 @@ func shortBound(bound []byte) []byte {
 	return bound
 }
 
-func (ws *watchSession) create(r *pb.WatchCreateRequest) error {
-	ctx, cancel := context.WithCancel(ws.ctx)
-	w := newWatcher(ws, r)
-	w.cancel = cancel
-	now, denied := w.authorize(ctx)
-	memoryOf(ctx).keep(0) // an idle stream holds none of the budget for messages
+// create starts or refuses a watch, given the results of watcher.authorize and Server.admitIdle.
+func (ws *watchSession) create(
+	w *watcher, now *pb.StatusResponse, denied error, idle *membudget.Watch, full error,
+) error {
 	demoted := errors.Is(denied, errDemoted)
 	if denied != nil && !isDenial(denied) && !demoted {
-		cancel()
+		idle.Release()
 		return denied
 	}
 	header := ws.s.header(ws.ctx, now.Header)
@@ -210,15 +239,13 @@ func (ws *watchSession) create(r *pb.WatchCreateRequest) error {
 	w.created, w.first = header.Revision, w.from
 	ws.mu.Lock()
 	defer ws.mu.Unlock()
-	if ws.closed {
-		cancel()
+	if ws.closed || ws.requests.failed {
+		idle.Release()
 		return nil
 	}
-	idle, full := ws.s.admitIdle(ctx, w.idleBytes())
 	refused := ""
 	switch {
 	case full != nil && len(ws.all) == 0: // free the stream too
-		cancel()
 		return full
 	case full != nil:
 		refused = status.Convert(full).Message()
@@ -239,14 +266,14 @@ func (ws *watchSession) create(r *pb.WatchCreateRequest) error {
 	}
 	if refused != "" {
 		idle.Release()
-		cancel()
 		ws.failed = ws.failed || demoted
 		defer ws.endIfUseless()
 		return ws.stream.Send(&pb.WatchResponse{
 			Header: header, WatchId: noWatch, Created: true, Canceled: true, CancelReason: refused,
 		})
 	}
-	ws.all[w.id] = w
+	ctx, cancel := context.WithCancel(ws.ctx)
+	w.cancel, ws.all[w.id] = cancel, w
 	ws.client.AddWatches(1)
 	w.claim = ws.s.newClaim(ctx)
 	ws.running.Go(func() {
@@ -401,17 +428,28 @@ func (w *watcher) leave() {
 
 // catchUp joins the mux and sends the earlier events from history.
 func (w *watcher) catchUp(ctx context.Context) error {
-	s := w.session.s
-	upto, err := s.muxes.join(ctx, w)
+	// A new mux waits for the leader, which the events up to the watch's creation need not do.
+	// A watcher that has had a mux must join first, which skips the revisions that it has reached.
+	if w.currentMux() == nil && w.session.s.muxes.of(w.head) == nil {
+		if err := w.sendUpTo(ctx, w.created); err != nil {
+			return err
+		}
+	}
+	upto, err := w.session.s.muxes.join(ctx, w)
 	if err == nil {
 		err = w.reauthorize(ctx)
 	}
 	if err != nil {
 		return err
 	}
+	return w.sendUpTo(ctx, upto)
+}
+
+// sendUpTo sends events from history until it has passed a revision, which is in the floor.
+func (w *watcher) sendUpTo(ctx context.Context, upto int64) error {
 	for w.from <= upto {
 		resp := &pb.WatchResponse{}
-		err := s.queryWithRetry(ctx, w.head, &pb.WatchCreateRequest{
+		err := w.session.s.queryWithRetry(ctx, w.head, &pb.WatchCreateRequest{
 			Key: w.key, RangeEnd: w.end, StartRevision: w.from, PrevKv: w.prev,
 		}, resp)
 		switch {
@@ -435,7 +473,7 @@ func (w *watcher) catchUp(ctx context.Context) error {
 // elsewhere.
 func (s *Server) queryWithRetry(ctx context.Context, head []byte, m, into proto.Message) error {
 	return s.retryQuery(ctx, func() error {
-		return s.queryKeyspace(ctx, head, m, into, isCheapQuery(m))
+		return s.queryKeyspace(replicaFirst(ctx), head, m, into, isCheapQuery(m))
 	})
 }
 

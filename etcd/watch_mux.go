@@ -356,6 +356,7 @@ func (b *watchMux) broadcast(g *revisionEvents) {
 	if g.revision <= b.revision {
 		return // the revision predates the start of the mux
 	}
+	b.s.cfg.Floors.find(b.head).raise(g.revision)
 	b.revision = g.revision
 	b.wakePending()
 	for w := range b.watchers.candidates(g) {

@@ -42,8 +42,8 @@ func (s *Server) withPrevious(
 			e, known = &mvccpb.Event{Type: e.Type, Kv: e.Kv, PrevKv: known[0].PrevKv}, known[1:]
 		}
 		list = append(list, e)
-		if size += len(e.PrevKv.GetValue()); size > s.maxResponseBytes {
-			return nil, fmt.Errorf("etcdserver: the previous values of revision %d exceed the limit of %d bytes: watch without prev_kv", e.Kv.ModRevision, s.maxResponseBytes)
+		if size += len(e.PrevKv.GetValue()); size > s.responseLimit(1) {
+			return nil, fmt.Errorf("etcdserver: the previous values of revision %d exceed the limit of %d bytes: watch without prev_kv", e.Kv.ModRevision, s.responseLimit(1))
 		}
 	}
 	return list, nil

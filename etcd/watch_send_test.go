@@ -103,7 +103,6 @@ func TestWritesWhileTheMuxStartsAreBatchedLikeLaterOnes(t *testing.T) {
 		"from the next revision": {3, false, 2, []int{1, 1, 2}},
 		"from a future revision": {4, false, 2, []int{1, 2}},
 		"with previous values":   {0, true, 2, []int{1, 1, 2}},
-		"from an old revision":   {2, false, 2, []int{5}},
 		"busy":                   {0, false, maxUnbatched, []int{maxUnbatched + 2}},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -134,5 +133,24 @@ func TestWritesWhileTheMuxStartsAreBatchedLikeLaterOnes(t *testing.T) {
 				t.Errorf("the responses have %v events, want %v", events, c.events)
 			}
 		})
+	}
+}
+
+func TestOldEventsComeTogetherAndDoNotWaitForTheMux(t *testing.T) {
+	t.Parallel()
+	leader := slowLeader{newMemory(), make(chan struct{})}
+	s := serve(t, leader.memory)
+	s.cfg.Backend = leader
+	first := put(t, s, "a")
+	put(t, s, "a")
+	w := open(t, s)
+	w.watch(t, &pb.WatchCreateRequest{Key: []byte("a"), StartRevision: first})
+	if r := w.next(t); len(r.Events) != 2 {
+		t.Errorf("the first response is %v, want both events", r)
+	}
+	last := put(t, s, "a")
+	close(leader.release)
+	if r := w.next(t); len(r.Events) != 1 || r.Events[0].Kv.ModRevision != last {
+		t.Errorf("the second response is %v, want only revision %d", r, last)
 	}
 }

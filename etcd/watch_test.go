@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -14,6 +15,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
@@ -194,4 +196,47 @@ func TestALoadedSnapshotEndsTheWatchesBeforeIt(t *testing.T) {
 	if r := c.next(t); !r.Canceled || r.CompactRevision != 50 {
 		t.Errorf("the watch got %v", r)
 	}
+}
+
+// delayedChanges is a backend whose range watches deliver no change until a channel is closed.
+type delayedChanges struct {
+	Backend
+	until chan struct{}
+}
+
+func (d delayedChanges) Watch(
+	ctx context.Context, start, end, previous []byte, changed func([]Change, hlc.Timestamp) error,
+) error {
+	return d.Backend.Watch(ctx, start, end, previous, func(list []Change, upto hlc.Timestamp) error {
+		if len(list) > 0 {
+			<-d.until
+		}
+		return changed(list, upto)
+	})
+}
+
+func TestAnIdleWatchThatBeganAheadOfItsMuxSurvivesACompaction(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		m, lag := newMemory(), make(chan struct{})
+		s := serve(t, m)
+		s.cfg.Backend = delayedChanges{m, lag}
+		w := open(t, s)
+		w.watch(t, &pb.WatchCreateRequest{Key: []byte("other")})
+		synctest.Wait()
+		from := put(t, s, "k")
+		w.watch(t, &pb.WatchCreateRequest{Key: []byte("idle"), StartRevision: from})
+		synctest.Wait()
+		close(lag)
+		last := put(t, s, "k")
+		synctest.Wait()
+		do(t, s.Compact, &pb.CompactionRequest{Revision: last})
+		synctest.Wait()
+		m.lose()
+		time.Sleep(time.Second)
+		put(t, s, "idle")
+		if got := w.next(t); len(got.Events) != 1 {
+			t.Errorf("the watch got %v, want an event", got)
+		}
+	})
 }

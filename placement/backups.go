@@ -268,6 +268,9 @@ func restoreProblem(s *adminpb.RestoreStatus) string {
 	if m.GetHeader().GetName() == meta.ClockSyncMarker {
 		return "flotilla clock sync has not finished, so some keys would expire late"
 	}
+	if m.GetRefused() {
+		return "" // package health warns of it
+	}
 	what := meta.MarkerSubject(m.GetHeader().GetName(), m.GetDescription())
 	if meta.EndedIncomplete(m.GetHeader().GetName(), m.GetHeader().GetOwner()) {
 		return what + " has ended, but its data is incomplete"

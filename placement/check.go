@@ -224,9 +224,7 @@ func splitAtRule(c *cluster, r *rangeState) *operator {
 		return nil
 	}
 	if bounds := c.quotaBoundsIn(r.desc); len(bounds) > 0 {
-		at := bounds[len(bounds)/2]
-		return newOperator(r, kindSplit, "a quota starts or ends at "+formatKey(at),
-			step{kind: split, key: at})
+		return splitAtQuota(r, bounds[len(bounds)/2])
 	}
 	bounds := c.ruleSet.Bounds(r.desc.GetStart(), r.desc.GetEnd())
 	if len(bounds) == 0 {

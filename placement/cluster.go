@@ -51,6 +51,7 @@ type cluster struct {
 	quotas        []*metapb.Quota
 	quotasVersion hlc.Timestamp
 	quotaBounds   [][]byte         // sorted
+	expedited     [][]byte         // some of them; see expedite
 	prefixes      []*trackedPrefix // in key order
 
 	dir          *directory

@@ -44,6 +44,7 @@ type rangeState struct {
 	cooldownUntil time.Duration // no new operator starts before this time
 	failures      uint          // consecutive failed operators
 	avoid         ids.NodeID    // target of the last failed operator, or 0
+	lateLeader    ids.NodeID    // its target if it failed in a leadership transfer, or 0
 
 	sender ids.NodeID // its key in cluster.awaitsSender, or 0
 }

@@ -23,6 +23,8 @@ type usage struct {
 	ranges    uint64
 }
 
+func (u *usage) history() int64 { return u.bytes - u.liveBytes }
+
 // trackedPrefix is a prefix that has a quota or a rule.
 type trackedPrefix struct {
 	start, end []byte        // internal keys
@@ -31,6 +33,8 @@ type trackedPrefix struct {
 
 	sum      usage
 	measured bool // a walk has been complete; until then, sum is a lower bound
+
+	growth growth
 
 	// The walk in progress. It is complete if reported ranges cover exactly the prefix.
 	cursor     []byte
@@ -90,7 +94,12 @@ func (c *cluster) quotaBoundsIn(d *metapb.RangeDescriptor) [][]byte {
 
 func (c *cluster) measurePrefixes() {
 	for _, p := range c.prefixes {
-		p.walk(c.dir, max(measuredPerStep/len(c.prefixes), minMeasured))
+		before, measured := p.sum, p.measured
+		if p.walk(c.dir, max(measuredPerStep/len(c.prefixes), minMeasured)); measured {
+			// A deletion adds a tombstone, but that is no reason to forget what it has deleted.
+			deleted := max(before.liveBytes-p.sum.liveBytes, 0)
+			p.growth.add(c.now, p.sum.bytes-before.bytes-deleted)
+		}
 	}
 }
 

@@ -50,7 +50,7 @@
 //     to three, both learners catch up before either is promoted.
 //   - A range backs off exponentially after a failed operator, but a learner left on an
 //     unresponsive node is removed immediately. Draining ignores the cooldown that follows
-//     rebalancing.
+//     rebalancing, and the backoff after a transfer that took effect although it had failed.
 //   - A flapping node waits exponentially longer before it receives leaders.
 //   - Every balancing transfer lowers a sum of squares, so balancing terminates in any order.
 //   - Whether a replica should move depends on the cluster, not on the driver's memory of it.

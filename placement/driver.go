@@ -34,6 +34,9 @@ type Config struct {
 	// MaxTransfers limits concurrent leadership transfers; default 8. The limit grows in large
 	// clusters; see rangesPerTransfer.
 	MaxTransfers int
+	// RoundTrip returns the longest round trip between nodes, with which more transfers run at
+	// once. If it is nil, that is 0.
+	RoundTrip func() time.Duration
 	// RangeSize is the size in bytes at which a range's leader splits it. The driver uses it to
 	// explain splits and to reject oversized merges.
 	RangeSize int64
@@ -100,6 +103,9 @@ func (cfg Config) withDefaults() Config {
 	if cfg.MaxMoves <= 0 {
 		cfg.MaxMoves = defaultMaxMoves
 	}
+	if cfg.RoundTrip == nil {
+		cfg.RoundTrip = func() time.Duration { return 0 }
+	}
 	if cfg.MaxTransfers <= 0 {
 		cfg.MaxTransfers = defaultMaxTransfers
 	}
@@ -148,10 +154,10 @@ type Driver struct {
 	edits    *meta.Editor // recreated for each tenure
 	planning bool         // planning is enabled: every live node has sent a full report
 
-	changingMembership bool // a membership change is in progress
-	readTwice          bool // the settings have been reread; see rereadAfter
-	previews           []*preview
-	counts             counts
+	membershipWrites int  // those of the membership change that is in progress
+	readTwice        bool // the settings have been reread; see rereadAfter
+	previews         []*preview
+	counts           counts
 }
 
 // NewDriver returns an inactive driver.
@@ -167,7 +173,7 @@ func (d *Driver) reset(now time.Duration) {
 	d.cluster = newCluster(d.cfg, now)
 	d.edits = meta.NewEditor(d.cfg.KV)
 	d.loading, d.loaded, d.planning, d.loadProblem = false, false, false, ""
-	d.changingMembership, d.readTwice = false, false
+	d.membershipWrites, d.readTwice = 0, false
 	d.version, d.raising, d.retryVersion, d.origin = 0, 0, 0, 0
 	d.records = backupRecords{}
 }

@@ -5,7 +5,9 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/roundtrip"
 )
 
 func (d *Driver) advanceAll() {
@@ -61,10 +63,12 @@ func (d *Driver) end(op *operator, result outcome, why string) {
 		case failed:
 			c.startCooldown(r, baseCooldown<<min(r.failures, maxCooldownDoublings))
 			r.failures++
-			r.avoid = 0
+			r.avoid, r.lateLeader = 0, 0
 			switch s := op.steps[op.at]; s.kind {
 			case addLearner, catchUp, promote, swap:
 				r.avoid = s.node
+			case transferLeader:
+				r.lateLeader = s.node
 			}
 		case succeeded:
 			if op.steps[0].kind != removeLearner {
@@ -115,6 +119,7 @@ func (d *Driver) plan() {
 	}
 	left := d.left()
 	if !paused { // while paused, only manual scatters continue
+		d.splitForNewQuotas()
 		d.repair(&left)
 		d.merge(&left)
 	}
@@ -127,15 +132,18 @@ func (d *Driver) plan() {
 // left returns how many more operators may start.
 func (d *Driver) left() budget {
 	c := d.cluster
+	transfers := max(d.cfg.MaxTransfers, len(c.dir.byID)/rangesPerTransfer)
 	b := budget{
-		transfers: max(d.cfg.MaxTransfers, len(c.dir.byID)/rangesPerTransfer),
+		transfers: roundtrip.Widen(transfers, d.cfg.RoundTrip()),
 		limit:     c.moveLimit(d.cfg.MaxMoves),
 	}
-	b.moves = b.limit
+	b.moves, b.splitBytes = b.limit, int64(d.cfg.MaxMoves)*defaults.RangeSize
 	c.ops.Scan(func(_ uint64, op *operator) bool {
 		switch {
 		case op.from != 0:
 			b.transfers--
+		case op.kind == kindSplit:
+			b.splitBytes -= c.splitCost(op)
 		case op.kind != kindMerge: // merges have a separate limit
 			b.moves--
 		}
@@ -164,6 +172,11 @@ func (d *Driver) repair(left *budget) {
 			counted = true
 		}
 		switch p := check(c, r); {
+		case p.op != nil && p.op.kind == kindSplit && left.splitBytes <= 0:
+			paced = append(paced, r.repairItem())
+		case p.op != nil && p.op.kind == kindSplit:
+			d.begin(p.op)
+			left.splitBytes -= c.splitCost(p.op)
 		case p.op != nil:
 			d.begin(p.op)
 			c.expect(p.op)

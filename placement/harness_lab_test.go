@@ -188,7 +188,8 @@ func (l *lab) plan() {
 	transfers, moves := l.running()
 	l.c.reviewSome()
 	l.c.influence()
-	ops, _ := l.c.schedule(budget{labTransfers - transfers, l.limit - moves, l.limit})
+	left := budget{transfers: labTransfers - transfers, moves: l.limit - moves, limit: l.limit}
+	ops, _ := l.c.schedule(left)
 	for _, op := range ops {
 		if op.reason == "" || l.c.busy(op.rng) {
 			l.t.Fatalf("planned: %v", op)

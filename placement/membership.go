@@ -106,34 +106,51 @@ func (d *Driver) SetStanding(
 	})
 }
 
-// changeMembership updates the nodes one at a time. If another driver has decommissioned one of
-// them in the meantime, the earlier updates are rolled back.
+// changeMembership updates the nodes, all at once. If another driver has decommissioned one of them
+// in the meantime, the other updates are rolled back.
 func (d *Driver) changeMembership(todo []*node, want metapb.NodeStanding, done func(error)) {
-	if len(todo) == 0 {
-		done(nil)
-		return
+	was := map[*node]metapb.NodeStanding{}
+	for _, n := range todo {
+		was[n] = n.membership
 	}
-	n, was := todo[0], todo[0].membership
-	d.log.Info("changing node membership state", "node", uint64(n.id), "op", describeMembership(want))
-	d.storeMembership(n.id, want, func(err error) {
-		if err != nil {
+	wanted := func(*node) metapb.NodeStanding { return want }
+	d.storeAll(todo, "changing node membership state", wanted, func(changed []*node, err error) {
+		if !errors.Is(err, ErrRefused) {
 			done(err)
 			return
 		}
-		d.cancelObsolete(n)
-		d.changeMembership(todo[1:], want, func(err error) {
-			if !errors.Is(err, ErrRefused) {
-				done(err)
-				return
-			}
-			d.log.Info("reverting node membership state", "node", uint64(n.id), "op",
-				describeMembership(was))
-			d.storeMembership(n.id, was, func(error) {
-				d.cancelObsolete(n)
-				done(err)
-			})
-		})
+		old := func(n *node) metapb.NodeStanding { return was[n] }
+		d.storeAll(changed, "reverting node membership state", old,
+			func([]*node, error) { done(err) })
 	})
+}
+
+// storeAll writes the states of some nodes concurrently. It then passes done the nodes whose writes
+// have succeeded, and one of the errors, which is a refusal if there was any.
+func (d *Driver) storeAll(
+	nodes []*node, message string, state func(*node) metapb.NodeStanding, done func([]*node, error),
+) {
+	if len(nodes) == 0 {
+		done(nil, nil)
+		return
+	}
+	var stored []*node
+	var failure error
+	left := len(nodes)
+	for _, n := range nodes {
+		d.log.Info(message, "node", uint64(n.id), "op", describeMembership(state(n)))
+		d.storeMembership(n.id, state(n), func(err error) {
+			if err == nil {
+				d.cancelObsolete(n)
+				stored = append(stored, n)
+			} else if !errors.Is(failure, ErrRefused) {
+				failure = err
+			}
+			if left--; left == 0 {
+				done(stored, failure)
+			}
+		})
+	}
 }
 
 // toChange validates a membership change and returns the nodes that are not yet in the wanted
@@ -145,7 +162,7 @@ func (d *Driver) toChange(of []ids.NodeID, want metapb.NodeStanding) (todo []*no
 		return nil, fmt.Errorf("%w: this node is not the placement driver", meta.ErrRetry)
 	case !d.planning:
 		return nil, fmt.Errorf("%w: not all nodes have reported their ranges yet", meta.ErrRetry)
-	case d.changingMembership:
+	case d.membershipWrites > 0:
 		// Serialize changes: two that are safe alone may be unsafe together.
 		return nil, fmt.Errorf("%w: another membership change is in progress", meta.ErrRetry)
 	}
@@ -180,7 +197,7 @@ func (d *Driver) storeMembership(id ids.NodeID, want metapb.NodeStanding, done f
 func (d *Driver) writeMembership(
 	id ids.NodeID, want metapb.NodeStanding, force bool, done func(error),
 ) {
-	d.changingMembership = true
+	d.membershipWrites++
 	key := meta.MembershipKey(id)
 	d.edits.Start(&meta.Edit{
 		Key: key,
@@ -199,7 +216,7 @@ func (d *Driver) writeMembership(
 			return meta.EncodeNumber(uint64(want)), known != want, nil
 		},
 		Done: func(value []byte, version hlc.Timestamp, err error) {
-			d.changingMembership = false
+			d.membershipWrites--
 			var now metapb.NodeStanding
 			if err == nil {
 				now, err = decodeMembership(key, value, version)
@@ -261,7 +278,7 @@ func (d *Driver) finishDecommissions() {
 		c.observeLeaving(n)
 		// If the directory has a gap, the node may hold unknown ranges.
 		if n.membership != memberDecommissioning || n.holds.Len() > 0 || n.leads.Len() > 0 ||
-			d.changingMembership || c.dir.gaps() > 0 || c.expected(id) {
+			d.membershipWrites > 0 || c.dir.gaps() > 0 || c.expected(id) {
 			continue
 		}
 		d.storeMembership(id, memberDecommissioned, func(err error) {
@@ -308,7 +325,7 @@ func describeMembership(s metapb.NodeStanding) string {
 // just died briefly counts as live. done is called once, possibly before RemoveGone returns. The
 // call is idempotent.
 func (d *Driver) RemoveGone(of []ids.NodeID, done func(error)) {
-	if !d.Active() || d.changingMembership {
+	if !d.Active() || d.membershipWrites > 0 {
 		done(fmt.Errorf("%w: placement cannot change membership right now", meta.ErrRetry))
 		return
 	}

@@ -110,6 +110,26 @@ func TestDrainMovesOnlyLeaders(t *testing.T) {
 	w.quiet(10 * time.Minute)
 }
 
+// A transfer to a node fails when the node starts to leave, but its command may have been executed.
+func TestLeadersThatArriveAsANodeStartsToLeaveMoveOnAtOnce(t *testing.T) {
+	t.Parallel()
+	for _, state := range []metapb.NodeStanding{memberDraining, memberDecommissioning} {
+		t.Run(describeMembership(state), func(t *testing.T) {
+			w := grown(t, 40, 24, 4)
+			leads := func() int { _, n := w.holds(2); return n }
+			w.must(2, memberDraining)
+			w.runUntil(time.Minute, "the node leads no ranges", func() bool { return leads() == 0 })
+			w.run(time.Minute)
+			w.must(2, memberActive)
+			w.runUntil(time.Minute, "the node has not reported a new leader yet", func() bool {
+				return leads() > int(w.progress(2).GetLeadersLeft())
+			})
+			w.must(2, state)
+			w.runUntil(baseCooldown/2, "the leaders move on", func() bool { return leads() == 0 })
+		})
+	}
+}
+
 func TestDecommissionIsPermanent(t *testing.T) {
 	t.Parallel()
 	for seed := range seeds(1, 3) {

@@ -171,3 +171,16 @@ func (c *cluster) countAble() {
 func spare(limit, left int) int {
 	return max(0, left-max(1, limit/balanceShare))
 }
+
+// minSplitCost limits the splits of nearly empty ranges to 256 at a time.
+const minSplitCost = 1 << 20
+
+// splitCost returns what a split at the boundary of a rule or a quota takes from their budget. Its
+// leader reads the range, but copies nothing. A move's place would be wasted on a small range, and
+// 1,000 quotas need 2,000 splits.
+func (c *cluster) splitCost(op *operator) int64 {
+	if r := c.dir.byID[op.rng]; r != nil {
+		return max(r.load.bytes, minSplitCost)
+	}
+	return minSplitCost
+}

@@ -12,6 +12,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/placement/meta"
+	"github.com/flotilla-kv/flotilla/placement/rules"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -67,9 +68,53 @@ func (d *Driver) storeQuotas(r *adminpb.SetQuotasRequest, done func(error)) {
 			if err == nil {
 				err = d.applyQuotas(value, written)
 			}
+			if err == nil && !r.GetReplace() {
+				d.cluster.expedite(r.GetSet())
+			}
 			done(err)
 		},
 	})
+}
+
+// maxExpedited limits the quotas whose splits go first.
+const maxExpedited = 8
+
+// expedite notes quotas that a command is waiting for. Their splits must not queue behind the
+// thousands that a restore may have left.
+func (c *cluster) expedite(quotas []*metapb.Quota) {
+	for _, q := range quotas {
+		start, end := rules.Span(q.GetPrefix())
+		c.expedited = append(c.expedited, start, end)
+	}
+	c.expedited = c.expedited[max(len(c.expedited)-2*maxExpedited, 0):]
+}
+
+// splitForNewQuotas starts the splits at the expedited bounds, and forgets those that exist.
+func (d *Driver) splitForNewQuotas() {
+	c := d.cluster
+	if len(c.expedited) > 0 {
+		c.influence()
+	}
+	c.expedited = slices.DeleteFunc(c.expedited, func(key []byte) bool {
+		r := c.dir.before(key)
+		if r == nil {
+			return false
+		}
+		if !c.isQuotaBound(key) || bytes.Equal(r.desc.GetEnd(), key) {
+			return true
+		}
+		if bytes.Compare(key, r.desc.GetEnd()) < 0 && !c.busy(r.id()) {
+			if op := check(c, r).op; op != nil && op.kind == kindSplit { // repairs come first
+				d.begin(splitAtQuota(r, key))
+			}
+		}
+		return false
+	})
+}
+
+func splitAtQuota(r *rangeState, at []byte) *operator {
+	return newOperator(r, kindSplit, "a quota starts or ends at "+formatKey(at),
+		step{kind: split, key: at})
 }
 
 func decodeQuotas(value []byte) (*metapb.QuotaSet, error) {
@@ -95,15 +140,24 @@ func (d *Driver) applyQuotas(value []byte, written hlc.Timestamp) error {
 	return nil
 }
 
-// attachQuotas tells a node which prefixes are full, or may be.
+// attachQuotas tells a node which prefixes are full, or may be, and which must shed history.
 func (d *Driver) attachQuotas(reply *metapb.NodeReportReply) {
-	reply.Quotas = &metapb.QuotaStates{}
+	states := &metapb.QuotaStates{}
 	for _, p := range d.cluster.prefixes {
-		if limit := p.quota.GetLimitBytes(); limit > 0 && (!p.measured || p.sum.bytes >= limit) {
-			reply.Quotas.Prefixes = append(reply.Quotas.Prefixes, &metapb.QuotaState{
-				Prefix: p.prefix(), LimitBytes: limit, SizeBytes: p.sum.bytes,
-			})
+		switch limit := p.quota.GetLimitBytes(); {
+		case limit > 0 && (!p.measured || p.sum.bytes >= limit):
+			states.Prefixes = append(states.Prefixes, p.state())
+		case p.needsShortHistory():
+			states.ShortHistory = append(states.ShortHistory, p.state())
 		}
+	}
+	reply.Quotas = states
+}
+
+func (p *trackedPrefix) state() *metapb.QuotaState {
+	return &metapb.QuotaState{
+		Prefix: p.prefix(), LimitBytes: p.quota.GetLimitBytes(), SizeBytes: p.sum.bytes,
+		HistoryBytes: p.sum.history(),
 	}
 }
 
@@ -127,7 +181,8 @@ func (d *Driver) Usage() (list []*adminpb.PrefixUsage) {
 		}
 	}
 	holds := d.cluster.scanHolds()
-	var full *trackedPrefix // the last that is full, and not inside another such prefix
+	// The last prefixes that are full or have a short history, and are not inside another such one.
+	var full, short *trackedPrefix
 	for _, p := range d.cluster.prefixes {
 		u := &adminpb.PrefixUsage{
 			Prefix: p.prefix(), Rule: p.rule, Measured: p.measured, Ranges: p.sum.ranges,
@@ -139,12 +194,15 @@ func (d *Driver) Usage() (list []*adminpb.PrefixUsage) {
 		if !u.InFullPrefix && meta.IsFull(p.sum.bytes, p.quota.GetLimitBytes()) {
 			full = p
 		}
+		u.ShortHistory = short != nil && bytes.HasPrefix(p.start, short.start)
+		if !u.ShortHistory && (full == p || p.needsShortHistory()) {
+			short, u.ShortHistory = p, true
+		}
 		if p.quota != nil {
 			u.QuotaBytes = new(p.quota.GetLimitBytes())
 		}
 		for _, h := range holds {
-			if bytes.Compare(h.Start, p.end) < 0 &&
-				(len(h.End) == 0 || bytes.Compare(p.start, h.End) < 0) {
+			if h.Overlaps(p.start, p.end) && (!h.Idle || !u.ShortHistory) {
 				u.ScanHoldMillis = max(u.ScanHoldMillis, d.age(hlc.Timestamp(h.Timestamp).Wall()))
 			}
 		}

@@ -13,6 +13,8 @@ type budget struct {
 	transfers int // pure leadership transfers
 	moves     int // operators that change replicas
 	limit     int // total limit on concurrent moves
+
+	splitBytes int64 // see cluster.splitCost
 }
 
 // scheduler identifies a scheduler. Schedulers rebalance healthy ranges, whereas checkers repair.

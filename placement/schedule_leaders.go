@@ -300,7 +300,9 @@ func (c *cluster) transferBlocker(r *rangeState) string {
 		return "it has no leader to carry out the move"
 	case r.changing():
 		return "a configuration change or merge is in progress"
-	case c.backingOff(r):
+	case c.backingOff(r) && r.leader != r.lateLeader:
+		// A transfer fails when its target starts to drain, but may take effect anyway. The drain
+		// must not wait for that backoff. If the next transfer fails too, it replaces lateLeader.
 		return c.backoffReason(r)
 	case r.lagging(): // only the sender retains the log that the learner needs next
 		return "its leader is sending a snapshot"

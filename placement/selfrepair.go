@@ -143,7 +143,7 @@ func (d *Driver) grantRepair(n *node, done func(*repairpb.ReplaceReply)) {
 		d.cancelObsolete(n)
 		done(&repairpb.ReplaceReply{Decision: repairGranted})
 	}
-	d.changingMembership = true
+	d.membershipWrites++
 	d.edits.Start(&meta.Edit{
 		Key:  repairedKey(n.id),
 		Once: true, // each attempt writes a new version
@@ -151,7 +151,7 @@ func (d *Driver) grantRepair(n *node, done func(*repairpb.ReplaceReply)) {
 			return meta.EncodeNumber(n.desc.GetStoreId()), true, nil
 		},
 		Done: func(_ []byte, _ hlc.Timestamp, err error) {
-			if d.changingMembership = false; err != nil {
+			if d.membershipWrites--; err != nil {
 				finish(err)
 				return
 			}
@@ -184,7 +184,7 @@ func (d *Driver) assessRepair(n *node, stores StoreStates) *repairpb.ReplaceRepl
 		consider(decide(repairUnsafe, "%v is drained, and would return as an active node: undrain it", n.id))
 	case c.settings.GetPaused():
 		consider(decide(repairUnsafe, "placement is paused, so no replica would be rebuilt: resume it"))
-	case d.changingMembership:
+	case d.membershipWrites > 0:
 		consider(decide(repairPending, "another membership change is in progress"))
 	case !d.planning || c.dir.gaps() > 0:
 		consider(decide(repairPending, "%s", c.whyUnknown(d.planning)))

@@ -48,7 +48,7 @@ func (r *Replica) wantsCollection(s *state) bool {
 	stats := &s.data.Stats
 	return r.maint.gc == nil && !r.maint.uncompacted &&
 		(stats.GarbageBytes >= r.table.gcTrigger || r.maint.gcEligible && stats.MayHaveGarbage() ||
-			stats.GarbageBytes*fullPrefixShare > s.size() && r.inFullPrefix(s))
+			r.quotaWantsCollection(s))
 }
 
 // collect computes the new GC threshold and starts a pass if it has advanced far enough.
@@ -360,7 +360,7 @@ func (r *Replica) gcWindow(s *state) time.Duration {
 }
 
 // needsSpace reports whether a disk or a quota may keep the range from growing.
-func (r *Replica) needsSpace(s *state) bool { return r.diskNearlyFull(s) || r.inFullPrefix(s) }
+func (r *Replica) needsSpace(s *state) bool { return r.diskNearlyFull(s) || r.quotaNeedsSpace(s) }
 
 // diskNearlyFull reports whether any replica of the range is on a nearly full disk.
 func (r *Replica) diskNearlyFull(s *state) bool {
@@ -371,7 +371,7 @@ func (r *Replica) diskNearlyFull(s *state) bool {
 		})
 }
 
-// ScanHolds returns the history that long scans have read on this node within the last GC window.
+// ScanHolds returns the history that long scans on this node still need.
 func (t *Table) ScanHolds() []*metapb.ScanHold { return t.protected.Local() }
 
 // Protect holds back garbage collection for the ScanHolds of all nodes.
@@ -380,7 +380,7 @@ func (t *Table) Protect(holds []*metapb.ScanHold) { t.protected.RecordRemote(hol
 // protected returns the timestamp that the range's garbage collection must not pass because of
 // scans, or 0.
 func (r *Replica) protected(s *state) hlc.Timestamp {
-	return r.table.protected.Oldest(s.desc.GetStart(), s.desc.GetEnd(), r.inFullPrefix(s))
+	return r.table.protected.Oldest(s.desc.GetStart(), s.desc.GetEnd(), r.quotaNeedsSpace(s))
 }
 
 // cutsScanOf reports whether a merge with another range would end a scan that only that range keeps

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/roundtrip"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/ranges/descriptor"
 )
@@ -18,8 +19,10 @@ const (
 	// Otherwise a node with thousands of leaders would not finish in time, and the remaining ranges
 	// would fail over, which is slower.
 	leadersPerTransfer = 256
-	// transferTimeout is how long a transfer may take before the next target is tried.
-	transferTimeout = 200 * time.Millisecond
+	// transferTimeout is how long a transfer may take before the next target is tried, besides its
+	// transferTrips: one to bring the target up to date, and one until it requests a vote. A second
+	// target would compete with the first in the election.
+	transferTimeout, transferTrips = 200 * time.Millisecond, 2
 	// scanEvery is how often to scan for leaderships newly gained through splits or elections,
 	// while no range is waiting to be transferred.
 	scanEvery = 50 * time.Millisecond
@@ -38,6 +41,9 @@ const (
 // far. A node that transfers ranges back is probably stopping too and receives no more, so nodes
 // that stop together do not pass leaderships back and forth.
 type Handover struct {
+	// RoundTrip is the longest round trip to another node. Set it before the first Step.
+	RoundTrip time.Duration
+
 	t        *Table
 	scanned  time.Duration
 	began    bool
@@ -100,7 +106,8 @@ func (h *Handover) Step(now time.Duration) (left int) {
 	if !h.began || now-h.scanned >= every {
 		h.scan(now)
 	}
-	rest, limit := h.waiting[:0], maxTransfers+len(h.waiting)/leadersPerTransfer
+	rest := h.waiting[:0]
+	limit := roundtrip.Widen(maxTransfers+len(h.waiting)/leadersPerTransfer, h.RoundTrip)
 	for _, r := range h.waiting {
 		s := r.state.Load()
 		switch {
@@ -166,7 +173,7 @@ func (h *Handover) ended(now time.Duration, d *leaderTransfer) bool {
 	h.mu.Lock()
 	to := d.to
 	h.mu.Unlock()
-	late := now-d.began >= transferTimeout
+	late := now-d.began >= transferTimeout+transferTrips*h.RoundTrip
 	switch {
 	case s.destroyed || !s.lead.isLeader:
 		if to != 0 {

@@ -1,6 +1,9 @@
 package ranges
 
 import (
+	"errors"
+	"slices"
+
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges/procedure"
 )
@@ -10,8 +13,11 @@ import (
 const leaseBatch = 256
 
 // leaseExpiry is a write that expires a batch of leases. Each lease is revoked by its own
-// procedure, with its own timestamp and revision, as in etcd. A lease may have many keys, so they
-// run off the Raft worker. They share one exclusive latch and one entry.
+// procedure, with its own timestamp and revision, as in etcd. They share one latch, one entry, and
+// the budget of a short scan (keyspace_scan.go). Within it, the write is pipelined.
+//
+// Either way, it is refused outside the term of the deadlines, and the leases stay marked as ending
+// until it has finished, which refuses their keep-alives (session.go).
 type leaseExpiry struct {
 	x      *procedureRun
 	all    *sessions
@@ -29,17 +35,45 @@ func (r *Replica) expireLeases(s *sessions, leases []*session) {
 	req := &kv.Request{Verb: kv.VerbRun, Flags: kv.FlagDelete, Key: r.descriptor().GetStart()}
 	w := newWrite(r, req, func(resp *kv.Response) { r.onWorker(func() { e.finished(resp) }) })
 	e.x, w.run.expiry = w.run, e
-	w.term, w.hold.Exclusive = s.term, true
-	w.Run()
+	w.term, e.x.scans = s.term, true
+	r.offWorker(func() func() {
+		v := e.x.newView(trial)
+		e.run(v)
+		v.close()
+		w.hold.Exclusive = v.err != nil // the exclusive run reports any other error than the budget
+		return func() {
+			if r.sessions == s {
+				w.Run()
+			}
+		}
+	})
 }
 
-// begin runs the expiry procedures. The latch is held, so all earlier writes have finished.
+// begin runs the expiry procedures. REQUIRES: as for procedureRun.begin.
 func (e *leaseExpiry) begin() {
+	x := e.x
 	e.leases = e.current(e.leases)
-	e.x.runExclusive(e.all.term, func(v *procedureView) func() {
-		results := e.run(v)
-		return func() { e.stage(v, results) }
-	})
+	if x.w.hold.Exclusive {
+		x.runExclusive(e.all.term, func(v *procedureView) func() {
+			results := e.run(v)
+			return func() { e.stage(v, results) }
+		})
+		return
+	}
+	// Deadlines reflect only applied writes. After one in flight, the row may belong to a new lease
+	// with the same ID, or be missing only until that write fails.
+	if slices.ContainsFunc(e.leases, func(at *session) bool { return e.all.writing[at.id] > 0 }) {
+		x.retryExclusively()
+		return
+	}
+	v := x.newView(pipelined)
+	results := e.run(v)
+	if errors.Is(v.err, errLongScan) {
+		v.close()
+		x.retryExclusively()
+		return
+	}
+	e.stage(v, results)
 }
 
 // current filters out leases that have since been revoked, because a new lease may reuse the ID.
@@ -52,10 +86,11 @@ func (e *leaseExpiry) current(leases []*session) (rest []*session) {
 	return rest
 }
 
-// run runs the procedures off the Raft worker until the entry is full. Get sees the rows that
-// earlier procedures wrote, but scans read only the disk, as Interpreter.Expire permits.
+// run runs the procedures until the entry is full, and may be repeated. Get sees the rows that
+// earlier procedures of the batch wrote, but scans do not, as Interpreter.Expire permits.
 func (e *leaseExpiry) run(v *procedureView) (results []procedure.Result) {
 	x, cfg, size := e.x, &e.x.w.r.table.cfg, 0
+	e.ended, e.postponed = 0, false
 	for _, at := range e.leases {
 		x.proc, v.err = cfg.Interpreter.Parse(x.w.req.Key, cfg.Interpreter.Expire(at.id))
 		if v.err != nil {

@@ -9,8 +9,11 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -152,6 +155,9 @@ func TestLeasesExpireInBatches(t *testing.T) {
 	applied := l.table.replica(s.id).state.Load().applied
 	s.wall += 1000
 	l.table.CheckTransactions()
+	for range 20 { // the first batch is proposed, but reaches no follower yet
+		l.step()
+	}
 	c := l.start(s.request(put("k", "v")))
 	s.runUntilIdle()
 	const before = 1 + leases
@@ -172,6 +178,95 @@ func TestLeasesExpireInBatches(t *testing.T) {
 		t.Errorf("%d leases are counted as expired", n)
 	}
 	s.check()
+}
+
+// An expiry that runs behind unapplied writes must have the effect that it would have after them.
+func TestAnExpiryFollowsTheWritesInFlight(t *testing.T) {
+	t.Parallel()
+	leased := func(key string, lease int64) proto.Message {
+		return &pb.PutRequest{Key: []byte(key), Lease: lease}
+	}
+	var many []proto.Message
+	for i := range 2 * maxPipelinedKeys {
+		many = append(many, leased(fmt.Sprint(i), 7))
+	}
+	revoke, grant := &pb.LeaseRevokeRequest{ID: 7}, &pb.LeaseGrantRequest{ID: 7, TTL: 60}
+	for name, c := range map[string]struct {
+		inFlight []proto.Message
+		keys     int64
+		alive    bool
+	}{
+		"nothing":           {},
+		"a new key":         {inFlight: []proto.Message{leased("b", 7)}},
+		"many new keys":     {inFlight: many},
+		"a detached key":    {inFlight: []proto.Message{leased("a", 0)}, keys: 1},
+		"a revocation":      {inFlight: []proto.Message{revoke}},
+		"a reuse of its ID": {inFlight: []proto.Message{revoke, grant, leased("b", 7)}, keys: 1, alive: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newSpace(t, nil)
+			for _, id := range []int64{7, 8} {
+				must(t, s.run(&pb.LeaseGrantRequest{ID: id, TTL: 2}, &pb.LeaseGrantResponse{}))
+			}
+			must(t, s.run(leased("a", 7), &pb.PutResponse{}))
+			must(t, s.run(leased("other", 8), &pb.PutResponse{}))
+			s.pass(1)
+			l := s.leader(s.id)
+			s.drop = func(from, _ ids.NodeID, _ *multiraft.Message) bool { return from == l.id }
+			for _, m := range c.inFlight {
+				l.start(s.request(m))
+			}
+			s.pass(2)
+			wantCode(t, s.keepAlive(8), kv.CodeUnavailable)
+			late := l.start(s.request(leased("late", 8)))
+			s.drop = nil
+			s.tick(3)
+			s.pass(1)
+			wantCode(t, late.resp, kv.CodeOK)
+			err := keyspace.DecodeResponse(late.resp.Value, &pb.PutResponse{})
+			if !errors.Is(err, rpctypes.ErrGRPCLeaseNotFound) {
+				t.Errorf("attaching a key during the expiry returned %v", err)
+			}
+			if got := s.get(&pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}); got.Count != c.keys {
+				t.Errorf("%d keys are left, want %d", got.Count, c.keys)
+			}
+			if alive := s.keepAlive(7).Code == kv.CodeOK; alive != c.alive {
+				t.Errorf("the lease is alive: %v", alive)
+			}
+			s.check()
+		})
+	}
+}
+
+// Deleting a key reads its value, which must not block the other ranges of the Raft worker.
+func TestALeaseWithLargeValuesExpiresOffTheRaftWorker(t *testing.T) {
+	t.Parallel()
+	for size, want := range map[int]int{1: 1, maxPipelinedBytes / 2: 0} {
+		s := newSpace(t, nil)
+		must(t, s.run(&pb.LeaseGrantRequest{ID: 7, TTL: 2}, &pb.LeaseGrantResponse{}))
+		for _, key := range []string{"a", "b", "c"} {
+			r := &pb.PutRequest{Key: []byte(key), Value: make([]byte, size), Lease: 7}
+			must(t, s.run(r, &pb.PutResponse{}))
+		}
+		cfg := &s.leader(s.id).table.cfg
+		execute := cfg.Execute
+		*s.runs = 0
+		cfg.Execute = func(job func()) {
+			execute(func() {
+				onWorker := *s.runs
+				job()
+				*s.runs = onWorker
+			})
+		}
+		s.pass(4)
+		if *s.runs != want {
+			t.Errorf("with values of %d bytes, the expiry ran %d times on the worker", size, *s.runs)
+		}
+		if left := s.get(&pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}).Count; left != 0 {
+			t.Errorf("%d keys of %d bytes are left", left, size)
+		}
+		s.check()
+	}
 }
 
 // A keep-alive that arrives while its lease is still being granted must not prevent the lease from

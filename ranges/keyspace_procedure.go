@@ -563,9 +563,13 @@ func (v *procedureView) load(rows []procedure.Row) {
 	}
 }
 
-// overlay makes Get return a row that is not staged yet.
+// overlay makes Get return a row that is not staged yet. It reads the value that the row replaces.
 func (v *procedureView) overlay(row *procedure.Row) {
-	v.read.Set(row.Key, mvccRow{newest: v.row(row.Key).newest, value: valueOf(row)})
+	before := v.row(row.Key)
+	if row.Delete && v.mode != exclusive {
+		v.charge(0, len(before.value))
+	}
+	v.read.Set(row.Key, mvccRow{newest: before.newest, value: valueOf(row)})
 }
 
 func (v *procedureView) Size() int64 { return v.x.w.r.state.Load().size() }

@@ -126,3 +126,17 @@ func TestASmallDeletionInAFullPrefixIsCollectedAndReported(t *testing.T) {
 		t.Errorf("the range has reported %d bytes, and had %d", r.load.reported.Load().size(), size)
 	}
 }
+
+// A full disk applies the same test as a full prefix.
+func TestADeletionWithARequestRecordIsAcceptedOnFullDisks(t *testing.T) {
+	t.Parallel()
+	record := kv.Op{Key: kv.RequestRecordKey([]byte("hash")), Value: []byte("digest")}
+	for _, verb := range []kv.Verb{kv.VerbAtomic, kv.VerbLock, kv.VerbCommit} {
+		for _, deletes := range []bool{false, true} {
+			req := &kv.Request{Verb: verb, Ops: []kv.Op{record, {Key: key("a"), Delete: deletes}}}
+			if got := newVerbs()[verb].frees(req); got != deletes {
+				t.Errorf("%v with deletes=%v: frees=%v", verb, deletes, got)
+			}
+		}
+	}
+}

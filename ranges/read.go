@@ -506,14 +506,15 @@ func (rd *read) scan(it *mvcc.Iterator) *kv.Response {
 			return req.ReserveResponse(estimatePage(rows, size, limit, req.PageBytes()))
 		}
 	}
-	if resume == nil && !reverse && !bytes.Equal(rd.end, req.End) {
-		resume = rd.end
-	}
-	if resume == nil && reverse && !bytes.Equal(rd.start, req.Key) {
-		resume = rd.start
+	var descriptors [][]byte
+	if resume == nil && !(bytes.Equal(rd.start, req.Key) && bytes.Equal(rd.end, req.End)) {
+		// The client has missed a split, and would read the rest of its span range by range.
+		if resume, descriptors = rd.end, marshalDescriptors(rd.r.descriptor()); reverse {
+			resume = rd.start
+		}
 	}
 	return &kv.Response{
 		Timestamp: rd.ts, Rows: rows, More: resume != nil, ResumeKey: bytes.Clone(resume),
-		Count: rd.exact(),
+		Count: rd.exact(), Descriptors: descriptors,
 	}
 }

@@ -100,6 +100,12 @@ func (t *Table) openRowCache() error {
 	return nil
 }
 
+// ResizeCaches changes Config.RowCacheBytes, unless that is 0, and Config.ChangeBufferBytes.
+func (t *Table) ResizeCaches(rows, changeBuffers int64) {
+	t.rows.Resize(rows)
+	t.buffers.limit.Store(changeBuffers)
+}
+
 // Close closes the row cache. Later requests are served without it.
 func (t *Table) Close() { t.rows.Close() }
 

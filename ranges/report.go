@@ -173,7 +173,8 @@ func (r *Replica) reportIsStale(s *state) bool {
 	if f == nil || f.term != s.lead.term || f.generation != s.reportedDescriptor().GetGeneration() {
 		return true
 	}
-	moved := distance(f.size(), s.size())
+	// Deletions hardly change the size, but the driver must see that live data has become history.
+	moved := max(distance(f.size(), s.size()), distance(f.stats.LiveBytes, s.data.Stats.LiveBytes))
 	return moved > reportSizeFloor && moved*reportSizeStep > f.size() ||
 		s.size() < f.size() && r.inFullPrefix(s)
 }

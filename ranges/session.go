@@ -89,6 +89,9 @@ type session struct {
 	index  int           // position in the heap
 	ending bool
 	ttl    time.Duration
+	// renewsAfter is the expected time between two renewals of a lease. It is 0 until this leader
+	// has seen one.
+	renewsAfter time.Duration
 }
 
 // now returns the time against which deadlines are measured. It follows the monotonic clock, but
@@ -171,6 +174,37 @@ func checkKeepAlive(t *Table, req *kv.Request) *kv.Response {
 			kv.MaxSessionTTL.String())
 	}
 	return t.refuseBefore(version.Sessions, "sessions are unavailable until every node supports them: upgrade or decommission the older nodes")
+}
+
+// startsSession reports whether a request writes a session's row, and has the TTL of its first
+// keep-alive. Releases up to 0.6.0 ignore that TTL.
+func startsSession(req *kv.Request) bool {
+	return req.Limit != 0 && req.Verb == kv.VerbPut && req.Key[0] == kv.SessionPrefix
+}
+
+// submitPut follows the put that starts a session with a keep-alive, which saves the client a round
+// trip. The response has the seconds left only if that has succeeded.
+func (r *Replica) submitPut(req *kv.Request, done func(*kv.Response)) {
+	if !startsSession(req) {
+		r.submitWrite(req, done)
+		return
+	}
+	r.submitWrite(req, func(resp *kv.Response) {
+		if resp.Code != kv.CodeOK {
+			done(resp)
+			return
+		}
+		written := *resp
+		keepAlive := &kv.Request{
+			Verb: kv.VerbKeepAlive, Key: req.Key, Limit: req.Limit, Epoch: req.Epoch,
+		}
+		r.submitKeepAlive(keepAlive, func(alive *kv.Response) {
+			if alive.Code == kv.CodeOK {
+				written.Count = alive.Count
+			}
+			done(&written)
+		})
+	})
 }
 
 // submitKeepAlive records the deadline on the Raft worker and then reads the session's row.
@@ -263,6 +297,7 @@ func (r *Replica) keepAlive(req *kv.Request, then func(refusal *kv.Response, lef
 			return
 		}
 		ttl = at.ttl
+		at.noteRenewal(now)
 	}
 	all.extend(id, now+ttl, ttl)
 	left := uint32((all.known[id].due - now) / time.Second)

@@ -41,8 +41,8 @@ import (
 
 const (
 	// checkpointEvery is the interval of periodic checkpoints, and how long a session must have
-	// gone without a renewal to be listed in one. Clients renew after a third of the TTL, and
-	// native ones after 5 s at most, so most live sessions are never listed.
+	// gone without a renewal to be listed in one. Native clients renew after 5 s at most, so their
+	// live sessions are never listed. etcd's clients may wait longer: see session.renewsWithin.
 	checkpointEvery = 10 * time.Second
 	// The interval grows by checkpointEvery for every checkpointShare sessions.
 	checkpointShare = 16 << 10
@@ -53,6 +53,8 @@ const (
 	// the limit they list none. A client that renews thousands of leases one by one therefore waits
 	// for only a few commits.
 	maxRewrites = 4
+	// renewalJitter is how early or late an expected renewal may be.
+	renewalJitter = 2 * time.Second
 )
 
 // checkpoints is a leader's record of the checkpoints of its term.
@@ -124,7 +126,7 @@ func (r *Replica) checkpointForTransfer(to ids.ReplicaID) (proceed bool) {
 		return false
 	}
 	c.transferTo = 0
-	r.checkpoint(s, func(ttl, idle time.Duration) bool { return true })
+	r.checkpoint(s, func(*session, time.Duration) bool { return true })
 	return true
 }
 
@@ -136,19 +138,39 @@ func (r *Replica) checkpointIfDue(s *sessions) {
 		return
 	}
 	c.due, c.rewrites = s.passed+checkpointEvery*time.Duration(1+len(s.known)/checkpointShare), 0
-	r.checkpoint(s, c.lists)
+	r.checkpoint(s, s.lists)
 }
 
 // lists reports whether a session that has been idle for the given time belongs in a checkpoint. It
 // is not used for leadership transfers, which checkpoint all sessions.
-func (c *checkpoints) lists(ttl, idle time.Duration) bool {
-	switch {
+func (s *sessions) lists(at *session, idle time.Duration) bool {
+	switch c := &s.checkpoints; {
 	case idle < checkpointEvery || c.rewrites > 2*maxRewrites:
 		return false
+	case at.renewsWithin(c.due-s.passed, idle):
+		return false
 	case c.rewrites > maxRewrites:
-		return idle > ttl/2
+		return idle > at.ttl/2
 	}
 	return true
+}
+
+// noteRenewal predicts the next renewal of a lease. Call it before the deadline moves. etcd's
+// clients renew at once, and then after each third of the TTL. Others keep their own interval.
+func (at *session) noteRenewal(now time.Duration) {
+	idle := at.ttl - (at.due - now)
+	if at.renewsAfter == 0 || idle < checkpointEvery {
+		idle = at.ttl / 3
+	}
+	at.renewsAfter = idle
+}
+
+// renewsWithin reports whether a renewal is expected within d. Such a lease is left out of a
+// checkpoint, so that the renewal need not wait for a commit. A wrong prediction is safe: an
+// unlisted lease can only expire late, and an overdue one is listed in the next checkpoint.
+func (at *session) renewsWithin(d, idle time.Duration) bool {
+	wait := at.renewsAfter - idle
+	return at.renewsAfter != 0 && -renewalJitter <= wait && wait <= d+renewalJitter
 }
 
 // awaitCheckpoint calls then once no future leader can inherit the session's old deadline from a
@@ -167,12 +189,12 @@ func (r *Replica) awaitCheckpoint(s *sessions, id uint64, then func(refusal *kv.
 func (r *Replica) rewriteCheckpoint(s *sessions) {
 	if c := &s.checkpoints; len(c.waiting) > 0 && c.inFlight == 0 && r.leadsIn(s.term) {
 		c.rewrites++
-		r.checkpoint(s, c.lists)
+		r.checkpoint(s, s.lists)
 	}
 }
 
 // checkpoint proposes a checkpoint of the chosen sessions, unless it would change nothing.
-func (r *Replica) checkpoint(s *sessions, chosen func(ttl, idle time.Duration) bool) {
+func (r *Replica) checkpoint(s *sessions, chosen func(at *session, idle time.Duration) bool) {
 	// flush now rather than in propose, so that nothing is evaluated after the list is built
 	r.flush()
 	c := &s.checkpoints
@@ -222,7 +244,7 @@ func (r *Replica) checkpoint(s *sessions, chosen func(ttl, idle time.Duration) b
 
 // remainingTimes lists the chosen sessions, in the order of their deadlines.
 func (r *Replica) remainingTimes(
-	s *sessions, chosen func(ttl, idle time.Duration) bool,
+	s *sessions, chosen func(at *session, idle time.Duration) bool,
 ) (list []logentry.Remaining) {
 	if !r.knowsDeadlines(s) {
 		return nil
@@ -230,7 +252,7 @@ func (r *Replica) remainingTimes(
 	now := s.now(r.table.cfg.Physical.Monotonic())
 	for id, at := range s.known {
 		left := max(at.due-now, 0)
-		if s.writing[id] == 0 && chosen(at.ttl, at.ttl-left) {
+		if s.writing[id] == 0 && chosen(at, at.ttl-left) {
 			list = append(list, logentry.Remaining{ID: id, Time: left})
 		}
 	}

@@ -247,6 +247,52 @@ func TestTheRenewalOfACheckpointedLeaseWaitsForAQuorum(t *testing.T) {
 	wantCode(t, c.resp, kv.CodeOK)
 }
 
+func TestRegularRenewalsOfALeaseWriteNothing(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		ttl     int64
+		unknown []int // seconds between the first renewals, from which the leader learns
+		regular int
+	}{
+		"clientv3":             {ttl: 60, regular: 20},
+		"clientv3, a bit late": {ttl: 100, regular: 34},
+		"Patroni":              {ttl: 30, regular: 11},
+		"at half of the TTL":   {ttl: 90, unknown: []int{45}, regular: 45},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newSpace(t, nil)
+			s.grant(7, c.ttl)
+			wantCode(t, s.keepAlive(7), kv.CodeOK)
+			for _, seconds := range c.unknown {
+				s.pass(seconds)
+				wantCode(t, s.keepAlive(7), kv.CodeOK)
+			}
+			r := s.leader(s.id).table.replica(s.id)
+			for i := range 10 {
+				s.pass(c.regular)
+				applied := r.state.Load().applied
+				wantCode(t, s.keepAlive(7), kv.CodeOK)
+				if r.state.Load().applied != applied {
+					t.Fatalf("renewal %d waited for a log entry", i)
+				}
+			}
+		})
+	}
+}
+
+func TestALeaseWhoseHolderDiesKeepsItsDeadlineBeforeAndAfterARenewalIsDue(t *testing.T) {
+	t.Parallel()
+	for _, idle := range []uint32{20, 89, 112} { // the renewal is due after 100 s
+		s := newSpace(t, nil)
+		s.grant(7, 300)
+		wantCode(t, s.keepAlive(7), kv.CodeOK)
+		s.pass(int(idle))
+		s.changeLeaderUnplanned(s.id, s.otherNode())
+		s.wantLeft(7, 299-idle, 310-idle)
+	}
+}
+
 func TestARenewalAfterAFailedTransferOutlastsItsCheckpoint(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t, nil)

@@ -303,7 +303,7 @@ func internalError(err error) *kv.Response {
 func belowThreshold() *kv.Response {
 	return &kv.Response{
 		Code:    kv.CodeBelowThreshold,
-		Message: "data at that version is no longer kept: nodes keep old versions for their --gc-window, or for a minute on a nearly full disk or in a prefix that has reached its quota, and versions from another cluster or from before this one was created are not valid; read newer data, or read all keys again",
+		Message: "data at that version is no longer kept: nodes keep old versions for their --gc-window, or for a minute on a nearly full disk or in a prefix that has reached its quota or is about to, and versions from another cluster or from before this one was created are not valid; read newer data, or read all keys again",
 	}
 }
 
@@ -334,6 +334,11 @@ func (r *Replica) notLeader(maybe bool) *kv.Response {
 		if resp.Leader != 0 && !r.table.host.IsLive(resp.Leader) {
 			resp.Leader = 0 // the group may not have noticed that its leader is down
 		}
+	}
+	if resp.Leader != 0 && !s.lead.isLeader {
+		// Requests are routed by key alone, so nothing else tells a client that has missed a split
+		// why its hint for one half is wrong for the other.
+		resp.Descriptors = marshalDescriptors(s.desc)
 	}
 	if s.lead.transferee != 0 {
 		resp.RetryAfterMillis = retryMovingMillis
@@ -396,13 +401,18 @@ func clockError(err error) *kv.Response {
 // wrongRange returns a redirect with the local ranges that overlap [start, end), or contain start
 // if end is empty.
 func (t *Table) wrongRange(start, end []byte) *kv.Response {
-	resp := &kv.Response{Code: kv.CodeWrongRange}
-	for _, d := range t.overlapping(start, end) {
+	return &kv.Response{
+		Code: kv.CodeWrongRange, Descriptors: marshalDescriptors(t.overlapping(start, end)...),
+	}
+}
+
+func marshalDescriptors(all ...*metapb.RangeDescriptor) (marshalled [][]byte) {
+	for _, d := range all {
 		if data, err := proto.Marshal(d); err == nil {
-			resp.Descriptors = append(resp.Descriptors, data)
+			marshalled = append(marshalled, data)
 		}
 	}
-	return resp
+	return marshalled
 }
 
 // overlapping returns up to 16 descriptors of initialized local replicas that overlap [start, end),

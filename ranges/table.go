@@ -58,7 +58,8 @@ type Table struct {
 	staged      *stagedAt       // nil if rows is nil
 	buffers     changeBuffers
 	gaps        gaps.Cache
-	full        atomic.Pointer[fullPrefixes] // nil if there are none
+
+	full, shortHistory atomic.Pointer[prefixSet] // see quota.go
 	// lease is groupLease; tests replace it.
 	lease func(r *Replica, term ids.Term, ts hlc.Timestamp) multiraft.LeaseState
 	// gcTrigger is the amount of garbage in bytes at which a range is collected.
@@ -139,11 +140,11 @@ func New(cfg Config) (*Table, error) {
 	}
 	t := &Table{
 		cfg: cfg, verbs: newVerbs(), gcTrigger: gcTriggerBytes, lease: groupLease,
-		protected: protect.New(cfg.Physical, cfg.GCWindow, cfg.ProtectScans),
+		protected: protect.New(cfg.Physical, cfg.GCWindow, fullGCWindow, cfg.ProtectScans),
 	}
 	t.dirty.freezes = newFreezes()
 	t.configureGaps()
-	t.buffers.limit = cfg.ChangeBufferBytes
+	t.buffers.limit.Store(cfg.ChangeBufferBytes)
 	t.buffers.loadSlots = make(chan struct{}, max(cfg.ChangeBufferBytes/kv.MaxFrameBytes, 2))
 	t.buffers.scanSlots = make(chan struct{}, maxCatchUps)
 	if err := t.openRowCache(); err != nil {

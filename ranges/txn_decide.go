@@ -379,6 +379,7 @@ func (e *endTxn) stage() {
 	e.list = e.part()
 	for _, l := range e.list {
 		l.endedBy = e
+		r.latches.SetEnding(&l.w.hold, true)
 		for i := range l.list {
 			if err := e.resolveLock(l, i, commit, at); err != nil {
 				e.failed(err)
@@ -486,7 +487,9 @@ func (e *endTxn) ended(v proposalOutcome) (retained bool) {
 	list := e.list
 	e.list, e.record = nil, nil
 	for _, l := range list {
-		l.endedBy = nil
+		if l.endedBy = nil; v != applied {
+			r.latches.SetEnding(&l.w.hold, false)
+		}
 	}
 	if v == applied && e.req.Verb == kv.VerbResolve && len(r.txns.held[e.id]) > 0 {
 		// Continue before running the waiters, which would start resolving the same locks.

@@ -280,6 +280,9 @@ const (
 	// reservation that is still waiting. However many brief reservations there are, a writer waits
 	// at most this long plus the interval of Table.CheckTransactions.
 	briefTimeout = 100 * time.Millisecond
+	// briefTrips extends it by round trips between nodes: one for the writes in flight, one for the
+	// response and the release, two for the verification, and one for a range that grants later.
+	briefTrips = 5
 	// briefCooldown is how long a range refuses brief reservations after a granted one times out.
 	briefCooldown = time.Second
 )
@@ -298,8 +301,9 @@ func (v *reservation) cancelBrief() {
 
 // expireBrief ends the brief reservations that have timed out.
 func (r *Replica) expireBrief(now time.Duration) {
+	timeout := briefTimeout + briefTrips*r.table.cfg.RoundTrip()
 	for _, v := range r.txns.reserved {
-		if !v.brief() || v.ended() || now-v.arrived <= briefTimeout {
+		if !v.brief() || v.ended() || now-v.arrived <= timeout {
 			continue
 		}
 		if v.since != 0 {

@@ -38,7 +38,7 @@ func newVerbs() []verb {
 	verbs[kv.VerbReadTimestamp] = verb{check: checkKey, submit: (*Replica).submitRead}
 	verbs[kv.VerbNodeTimestamp] = verb{check: checkSpan} // not for one replica; see Table.route
 	verbs[kv.VerbPut] = verb{
-		check: checkPut, submit: (*Replica).submitWrite, frees: never,
+		check: checkPut, submit: (*Replica).submitPut, frees: never,
 		fill: func(w *write, req *kv.Request) {
 			w.add(op{
 				key: req.Key, value: req.Value, identity: req.Identity, lifetime: req.Lifetime,
@@ -123,6 +123,11 @@ func checkPut(t *Table, req *kv.Request) *kv.Response {
 	if resp := t.validateValue(req.Value); resp != nil {
 		return resp
 	}
+	if startsSession(req) {
+		if resp := checkKeepAlive(t, req); resp != nil {
+			return resp
+		}
+	}
 	return t.validateLifetime(req.Key, req.Lifetime, deletesIfEqual(req))
 }
 
@@ -164,10 +169,11 @@ func checkAtomic(t *Table, req *kv.Request) *kv.Response {
 
 func deletesIfEqual(req *kv.Request) bool { return req.Flags&kv.FlagDelete != 0 }
 
-// deletesOnly reports whether a batch only deletes.
+// deletesOnly reports whether a batch only deletes. The record of a request ID does not count: it
+// is small, it expires, and most deletions through the public API have one.
 func deletesOnly(req *kv.Request) bool {
 	for i := range req.Ops {
-		if !req.Ops[i].Delete {
+		if o := &req.Ops[i]; !o.Delete && !kv.IsRequestRecord(o.Key) {
 			return false
 		}
 	}

@@ -341,7 +341,7 @@ func (p *idleClose) ReadReady(err error) {
 
 // changeBuffers tracks all change buffers on a node.
 type changeBuffers struct {
-	limit int64 // Config.ChangeBufferBytes
+	limit atomic.Int64 // Config.ChangeBufferBytes
 
 	watches   atomic.Int64
 	bytes     atomic.Int64
@@ -391,7 +391,7 @@ func (l *changeBuffers) list() (all []*changeBuffer) {
 
 // trim frees the least recently used buffers while the total size is over the limit.
 func (l *changeBuffers) trim() {
-	limit := min(cmp.Or(l.limit, maxRingsBytes), maxRingsBytes)
+	limit := min(cmp.Or(l.limit.Load(), maxRingsBytes), maxRingsBytes)
 	if l.bytes.Load() <= limit {
 		return
 	}

@@ -192,6 +192,9 @@ func (d *deleteRange) write(p deletePage, err error) {
 		More:      p.resume != nil,
 		ResumeKey: p.resume,
 	}
+	if string(p.resume) == w.hold.End {
+		w.resp.Descriptors = marshalDescriptors(r.descriptor()) // the client has missed a split
+	}
 	if len(p.keys) == 0 {
 		// There is nothing to write, so the response counts as a read.
 		resp := w.resp

@@ -182,6 +182,11 @@ func (g *ingest) write(plan *mvcc.IngestPlan, err error) {
 		return
 	}
 	w.resp = kv.Response{Value: plan.Counts.Encode(), ResumeKey: plan.Resume}
+	for i := range plan.Writes { // see kv.Response.IngestedBytes
+		if x := &plan.Writes[i]; !x.Tombstone {
+			w.resp.Count += uint32(len(x.Key) + len(x.Value))
+		}
+	}
 	if len(plan.Writes) == 0 || w.req.Flags&kv.FlagDryRun != 0 {
 		// There is nothing to write, so the response counts as a read.
 		r.latches.Release(&w.hold)

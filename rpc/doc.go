@@ -14,7 +14,7 @@
 //   - Support: datagrams of about 100 bytes, because leases expire if they are late (nodelease.go).
 //     If no stream can be opened, datagrams also carry Raft messages, through a relay if necessary
 //     (detour.go).
-//   - Snapshot: one connection per snapshot, SnapshotSlots at a time in each direction, throttled.
+//   - Snapshot: on connections of their own, SnapshotSlots at a time each way, throttled.
 //   - Control: unary calls to the Admin and Control services, on a persistent connection. It is
 //     closed if it reaches the wrong node (addressee.go).
 //

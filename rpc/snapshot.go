@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"sync"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -48,22 +49,71 @@ func (o *outgoing) finish(err error) {
 
 // sendSnapshots sends queued snapshots one at a time. Run starts SnapshotSlots of these loops.
 func (t *Transport) sendSnapshots(ctx context.Context) {
+	conns := snapshotConns{}
+	defer conns.closeAll()
 	for {
 		o := t.nextSnapshot()
 		if o == nil {
-			select {
-			case <-ctx.Done():
+			if !t.awaitSnapshot(ctx, conns) {
 				return
-			case <-t.snapshotWake:
-				continue
 			}
+			continue
 		}
-		err := t.sendSnapshot(ctx, o)
+		err := t.sendSnapshot(ctx, conns, o)
 		if err == nil {
 			t.metrics.snapshotsSent.Add(1)
+		} else {
+			conns.closeAll() // one may be broken, or wait to reconnect
 		}
 		o.finish(err)
 	}
+}
+
+// A sender keeps its connections for the next snapshot. On a long link, the handshakes take as long
+// as a small snapshot itself.
+const (
+	maxSnapshotConns = 8
+	snapshotConnIdle = 5 * time.Second
+)
+
+// snapshotConns holds one sender's connections by address.
+type snapshotConns map[string]*grpc.ClientConn
+
+func (c snapshotConns) get(t *Transport, addr string) (*grpc.ClientConn, error) {
+	if conn := c[addr]; conn != nil {
+		return conn, nil
+	}
+	if len(c) >= maxSnapshotConns {
+		c.closeAll()
+	}
+	conn, err := t.dialPeer(addr)
+	if err == nil {
+		c[addr] = conn
+	}
+	return conn, err
+}
+
+func (c snapshotConns) closeAll() {
+	for _, conn := range c { // order does not matter
+		conn.Close()
+	}
+	clear(c)
+}
+
+// awaitSnapshot returns true when a snapshot may be queued, and false when ctx ends.
+func (t *Transport) awaitSnapshot(ctx context.Context, conns snapshotConns) bool {
+	var idle <-chan time.Time
+	if len(conns) > 0 {
+		idle = time.After(snapshotConnIdle) //lint:allow clock closes real connections
+	}
+	select {
+	case <-ctx.Done():
+		return false
+	case <-idle:
+		conns.closeAll()
+	case <-t.snapshotWake:
+	}
+	return true
 }
 
 func (t *Transport) nextSnapshot() *outgoing {
@@ -80,7 +130,7 @@ func (t *Transport) nextSnapshot() *outgoing {
 	return o
 }
 
-func (t *Transport) sendSnapshot(ctx context.Context, o *outgoing) error {
+func (t *Transport) sendSnapshot(ctx context.Context, conns snapshotConns, o *outgoing) error {
 	fail := func(err error) error {
 		return fmt.Errorf("send snapshot of r%d to %v: %w", o.header.GetRangeId(), o.to, err)
 	}
@@ -88,11 +138,10 @@ func (t *Transport) sendSnapshot(ctx context.Context, o *outgoing) error {
 	if !ok {
 		return fail(ErrUnknownNode)
 	}
-	conn, err := t.dialPeer(addr)
+	conn, err := conns.get(t, addr)
 	if err != nil {
 		return fail(err)
 	}
-	defer conn.Close()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	l := t.link(cancel)

@@ -196,6 +196,43 @@ func TestAPIReadsContinueAtTheirSnapshot(t *testing.T) {
 	}
 }
 
+// The first pages of spans are fetched in groups, and some of them are incomplete or too large.
+func TestAPIReadsManySpansInOrder(t *testing.T) {
+	t.Parallel()
+	r, c := apiNode(t)
+	r.split(t, 4)
+	var spans []*apipb.Span
+	var keys [][]string // of each span
+	for i := range 40 {
+		prefix := fmt.Sprintf("k%02d/%02d/", i%4, i)
+		spans, keys = append(spans, prefixOf(prefix)), append(keys, nil)
+		for j := range i % 5 {
+			keys[i] = append(keys[i], fmt.Sprint(prefix, j))
+			c.write(putOf(keys[i][j], strings.Repeat("v", 1+i/30*(i%3)*(600<<10))))
+		}
+	}
+	for _, reverse := range []bool{false, true} {
+		for _, limit := range []uint32{0, 7, 50} {
+			request := &apipb.ReadRequest{Spans: spans, Limit: limit, Reverse: reverse}
+			var got []string
+			for more := true; more; more = request.Cursor != "" {
+				page, err := c.Read(t.Context(), request)
+				noErrors(t, err)
+				for _, row := range page.Rows {
+					got = append(got, string(row.Key))
+				}
+				request.Cursor = page.Cursor
+			}
+			if !slices.Equal(got, slices.Concat(keys...)) {
+				t.Errorf("limit %d, reverse %v: got %q", limit, reverse, got)
+			}
+		}
+		for _, k := range keys {
+			slices.Reverse(k)
+		}
+	}
+}
+
 // The highest clock of the leaders is not enough for strict serializability, so every read of the
 // present that crosses ranges must be validated in each of them.
 func TestAPIReadsAcrossRangesAreValidated(t *testing.T) {

@@ -19,7 +19,7 @@ const (
 
 // cacheYield decides how much the block cache gives up.
 type cacheYield struct {
-	cache int64  // its configured size
+	cache int64  // its size for the memory limit
 	bytes int64  // what it has given up
 	cycle uint64 // the collection that was seen last
 }
@@ -37,21 +37,36 @@ func (y *cacheYield) update(limit int64, cycle uint64, live int64) {
 	y.cycle = cycle
 }
 
-// yieldBlockCache applies a cacheYield until ctx is done.
-func (n *node) yieldBlockCache(ctx context.Context) error {
-	y, restore := cacheYield{cache: n.cfg.CacheBytes}, func() {}
+// MemorySizes holds the fields of Config that can change while a node runs.
+type MemorySizes struct{ CacheBytes, RowCacheBytes, EntryCacheBytes, ClientBytes int64 }
+
+// MemorySizes returns the sizes with which a node starts.
+func (c *Config) MemorySizes() MemorySizes {
+	return MemorySizes{c.CacheBytes, c.RowCacheBytes, c.EntryCacheBytes, c.ClientBytes}
+}
+
+// resizeCaches applies Config.Resized and a cacheYield until ctx is done.
+func (n *node) resizeCaches(ctx context.Context) error {
+	sizes, y := n.cfg.MemorySizes(), cacheYield{cache: n.cfg.CacheBytes}
+	shrunk, restore := int64(0), func() {}
 	s := []metrics.Sample{
 		{Name: "/gc/gomemlimit:bytes"}, {Name: "/gc/cycles/total:gc-cycles"}, {Name: "/gc/heap/live:bytes"},
 		{Name: "/memory/classes/heap/stacks:bytes"}, // up to 2/3 of an idle watch
 	}
 	return ctxtime.Every(ctx, heapCheckEvery, func() {
+		if n.cfg.Resized != nil && n.cfg.Resized() != sizes {
+			sizes = n.cfg.Resized()
+			n.memory.SetLimit(sizes.ClientBytes)
+			n.table.ResizeCaches(sizes.RowCacheBytes, sizes.ClientBytes)
+			n.store.ResizeEntryCache(sizes.EntryCacheBytes)
+			y = cacheYield{cache: min(sizes.CacheBytes, n.cfg.CacheBytes), cycle: y.cycle}
+		}
 		metrics.Read(s)
-		before := y.bytes
 		live := int64(s[2].Value.Uint64() + s[3].Value.Uint64())
 		y.update(int64(s[0].Value.Uint64()), s[1].Value.Uint64(), live)
-		if y.bytes != before {
+		if by := n.cfg.CacheBytes - y.cache + y.bytes; by != shrunk {
 			restore()
-			restore = n.store.ShrinkBlockCache(y.bytes)
+			shrunk, restore = by, n.store.ShrinkBlockCache(by)
 		}
 	})
 }

@@ -1,8 +1,13 @@
 package server
 
 import (
+	"fmt"
 	"math"
+	"strings"
+	"sync/atomic"
 	"testing"
+
+	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
 func TestBlockCacheYieldsOnlyWhileTheHeapIsNearlyFull(t *testing.T) {
@@ -27,5 +32,23 @@ func TestBlockCacheYieldsOnlyWhileTheHeapIsNearlyFull(t *testing.T) {
 		if y.bytes != step.want {
 			t.Fatalf("%s: the cache gives up %d bytes, want %d", step.name, y.bytes, step.want)
 		}
+	}
+}
+
+func TestARunningNodeResizesItsBudgetAndCaches(t *testing.T) {
+	t.Parallel()
+	large := MemorySizes{CacheBytes: 64 << 20, EntryCacheBytes: 64 << 20, ClientBytes: 256 << 20}
+	small := MemorySizes{CacheBytes: 1 << 20, EntryCacheBytes: 1 << 10, ClientBytes: 8 << 20}
+	var sizes atomic.Pointer[MemorySizes]
+	sizes.Store(&large)
+	r, c := apiNode(t, func(cfg *Config) { cfg.Resized = func() MemorySizes { return *sizes.Load() } })
+	for _, want := range []MemorySizes{large, small, large} {
+		sizes.Store(&want)
+		wait.For(t, fmt.Sprintf("the sizes %+v", want), func() bool {
+			c.write(putOf("k", strings.Repeat("v", 10<<10)))
+			cached := r.n.store.Metrics().EntryCacheBytes
+			return r.n.memory.Stats().Limit == int(want.ClientBytes) &&
+				(cached > small.EntryCacheBytes) == (want == large)
+		})
 	}
 }

@@ -59,7 +59,7 @@ func openStore(cfg Config, monotonic func() time.Duration) (*store.Store, error)
 		ReserveBytes:    cfg.ReserveBytes,
 		Logger:          cfg.Logger,
 		Monotonic:       monotonic,
-		Newest:          cfg.newest,
+		Newest:          cfg.Newest,
 	})
 	if err != nil {
 		return nil, err
@@ -164,9 +164,7 @@ func (s *Server) identify(ctx context.Context) (*bootInfo, error) {
 			return nil, err
 		}
 		resolveMembers(ctx, known, rec.Node)
-		soon, cancel := context.WithTimeout(ctx, seedCheckTimeout)
-		defer cancel()
-		if err := s.checkSeeds(soon, known); err != nil {
+		if err := s.checkSeeds(ctx, known); err != nil {
 			return nil, err
 		}
 		return &bootInfo{rec.ClusterID, rec.Node, originRestarted, known}, nil
@@ -325,9 +323,11 @@ func (s *Server) descriptor(node ids.NodeID) *metapb.NodeDescriptor {
 		ClientAddress: s.cfg.AdvertiseClients,
 		EtcdAddress:   s.etcdAddr(),
 		EtcdPorts:     s.etcdPortList(),
+
+		MetricsByPermission: new(s.cfg.MetricsByPermission),
 	}
-	if s.cfg.newest > version.First {
-		d.NewestVersion = uint64(s.cfg.newest)
+	if s.cfg.Newest > version.First {
+		d.NewestVersion = uint64(s.cfg.Newest)
 	}
 	return d
 }

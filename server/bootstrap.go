@@ -8,6 +8,8 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/placement/meta"
@@ -104,8 +106,6 @@ func (s *Server) ownAddresses() []string {
 func (s *Server) findOtherCluster(
 	ctx context.Context, addrs []string, own uint64,
 ) (at string, other uint64) {
-	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
-	defer cancel()
 	var mu sync.Mutex
 	var wg sync.WaitGroup
 	for _, addr := range addrs {
@@ -123,12 +123,10 @@ func (s *Server) findOtherCluster(
 }
 
 func (s *Server) fetchStatus(ctx context.Context, addr string) (*adminpb.StatusReply, error) {
-	conn, err := s.auth.Dial(addr)
-	if err != nil {
-		return nil, err
-	}
-	defer conn.Close()
-	return adminpb.NewAdminClient(conn).Status(ctx, &adminpb.StatusRequest{})
+	return callOnce(ctx, s, addr, joinTimeout,
+		func(ctx context.Context, conn *grpc.ClientConn) (*adminpb.StatusReply, error) {
+			return adminpb.NewAdminClient(conn).Status(ctx, &adminpb.StatusRequest{})
+		})
 }
 
 // yield discards this node's cluster after the node has stopped with errOlderCluster. It keeps the

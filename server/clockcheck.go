@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/alarm"
@@ -13,6 +14,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/hlc/osclock"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/roundtrip"
 	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -50,13 +52,17 @@ type clockKeeper struct {
 	kick         signal.Signal // a poll may be due
 	polling      signal.Mutex  // held during a poll, whose votes a step would invalidate
 	lastFastSlew time.Duration // on the monotonic clock; owned by run
+
+	trips atomic.Pointer[pollTrips] // never nil
 }
 
 func newClockKeeper(s *Server, clock *osclock.Clock) *clockKeeper {
-	return &clockKeeper{
+	k := &clockKeeper{
 		Agreement: clocksync.NewAgreement(clock, s.cfg.Logger), s: s, clock: clock,
 		startTimeout: clocksync.StartTimeout, timeout: timeTimeout, kick: signal.New(),
 	}
+	k.trips.Store(&pollTrips{})
+	return k
 }
 
 // begin sets the node's cluster ID, node ID and persisted clock bound, and loads its anchor. It
@@ -111,7 +117,7 @@ func (k *clockKeeper) synchronize(ctx context.Context, nodes []*metapb.NodeDescr
 	addrs, known := k.peersToPoll(nodes)
 	began := time.Now()
 	polling, cancel := context.WithTimeout(ctx, k.startTimeout)
-	answers := make(chan clocksync.Vote)
+	answers := make(chan timedVote)
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer cancel()
@@ -122,7 +128,8 @@ func (k *clockKeeper) synchronize(ctx context.Context, nodes []*metapb.NodeDescr
 	for timedOut := false; !k.Start(votes, known, timedOut); {
 		select {
 		case v := <-answers:
-			votes = append(votes, v)
+			votes = append(votes, v.Vote)
+			k.trips.Store(&pollTrips{longest: max(k.trips.Load().longest, v.roundTrip)})
 		case <-polling.Done():
 			timedOut = true
 		}
@@ -140,13 +147,18 @@ func (k *clockKeeper) synchronize(ctx context.Context, nodes []*metapb.NodeDescr
 	return k.SaveAnchor()
 }
 
+type timedVote struct {
+	clocksync.Vote
+	roundTrip time.Duration
+}
+
 func (k *clockKeeper) queryUntilAnswered(
-	ctx context.Context, addr string, answers chan<- clocksync.Vote,
+	ctx context.Context, addr string, answers chan<- timedVote,
 ) {
 	for ; ctx.Err() == nil; ctxtime.Sleep(ctx, clocksync.RetryInterval) {
-		if v, err := k.query(ctx, addr); err == nil {
+		if v, roundTrip, err := k.query(ctx, addr); err == nil {
 			select {
-			case answers <- v:
+			case answers <- timedVote{v, roundTrip}:
 			case <-ctx.Done():
 			}
 			return
@@ -236,17 +248,23 @@ func (k *clockKeeper) checkRate(slew float64) {
 func (k *clockKeeper) queryAll(ctx context.Context, addrs []string) []clocksync.Vote {
 	var mu sync.Mutex
 	var votes []clocksync.Vote
+	var trips pollTrips
 	var wg sync.WaitGroup
 	for _, addr := range addrs {
 		wg.Go(func() {
-			if v, err := k.query(ctx, addr); err == nil {
-				mu.Lock()
-				defer mu.Unlock()
-				votes = append(votes, v)
+			v, roundTrip, err := k.query(ctx, addr)
+			mu.Lock()
+			defer mu.Unlock()
+			if err == nil {
+				votes, trips.longest = append(votes, v), max(trips.longest, roundTrip)
+			}
+			if err != nil || roundTrip > roundtrip.TooLong {
+				trips.doubtful = append(trips.doubtful, addr)
 			}
 		})
 	}
 	wg.Wait()
+	k.trips.Store(&trips)
 	return votes
 }
 

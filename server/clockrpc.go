@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"sync"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -16,35 +17,29 @@ import (
 
 // query requests one node's time. The call carries no hybrid timestamps, because it must work
 // before the hybrid clock exists and when nodes reject each other's timestamps.
-func (k *clockKeeper) query(ctx context.Context, addr string) (clocksync.Vote, error) {
-	conn, err := k.s.auth.Dial(addr)
-	if err != nil {
-		return clocksync.Vote{}, err
-	}
-	defer conn.Close()
-	ctx, cancel := context.WithTimeout(ctx, k.timeout)
-	defer cancel()
-	before := k.clock.Wall()
-	reply, err := adminpb.NewControlClient(conn).Time(ctx, &adminpb.TimeRequest{
+func (k *clockKeeper) query(
+	ctx context.Context, addr string,
+) (_ clocksync.Vote, roundTrip time.Duration, _ error) {
+	reply, err := k.s.requestTime(ctx, addr, k.timeout, &adminpb.TimeRequest{
 		ClusterId: k.cluster, SteppedMillis: k.Time().Stepped, Skewed: k.Skew() != 0,
 	})
 	if err != nil {
-		return clocksync.Vote{}, err
+		return clocksync.Vote{}, 0, err
 	}
 	if reply.GetClusterId() != k.cluster || reply.GetNodeId() == uint64(k.self) {
-		return clocksync.Vote{}, fmt.Errorf("request the time from %s: unexpected reply from n%d of cluster %016x",
+		return clocksync.Vote{}, 0, fmt.Errorf("request the time from %s: unexpected reply from n%d of cluster %016x",
 			addr, reply.GetNodeId(), reply.GetClusterId())
 	}
-	after := k.clock.Wall()
-	if after-before > k.timeout.Milliseconds() { // the process was paused
-		return clocksync.Vote{}, context.DeadlineExceeded
+	// The peer is too far for an accurate vote, or the process was paused.
+	if reply.received-reply.sent > k.timeout.Milliseconds() {
+		return clocksync.Vote{}, 0, context.DeadlineExceeded
 	}
-	return clocksync.NewVote(before, after, clocksync.Reading{
+	return clocksync.NewVote(reply.sent, reply.received, clocksync.Reading{
 		Wall: reply.GetWallMillis(), Synchronized: reply.GetSettled(), Guessed: reply.GetGuessed(),
 		System: reply.GetSystemMillis(), Floor: reply.GetFloorMillis(),
 		Stepped: reply.GetSteppedMillis(), Skipped: reply.GetSkippedMillis(),
 		SkewedSince: reply.GetSkewedSinceMillis(), Doubts: reply.GetDoubtMillis(),
-	}), nil
+	}), reply.roundTrip, nil
 }
 
 func otherCluster(cluster uint64) error {

@@ -104,6 +104,8 @@ type Config struct {
 	AuditLog string
 	// OpenHTTP serves HTTP without TLS or authentication even if Certs is set.
 	OpenHTTP bool
+	// MetricsByPermission limits what the HTTP port shows to what the caller may read.
+	MetricsByPermission bool
 
 	RangeSize     int64 // size in bytes above which a range is split
 	MaxValueBytes int   // defaults to kv.DefaultMaxValueBytes
@@ -112,6 +114,8 @@ type Config struct {
 	// EntryCacheBytes is the size of the Raft entry cache, and MemTableBytes that of a memtable.
 	EntryCacheBytes int64
 	MemTableBytes   int64
+	// Resized, if set, returns the sizes that suit the memory limit at present.
+	Resized func() MemorySizes
 	// ClientBytes is the memory budget for the in-flight requests of all clients.
 	ClientBytes  int64
 	QuorumReads  bool  // confirm every read with a quorum, to measure the benefit of leases
@@ -171,8 +175,8 @@ type Config struct {
 	suspectAfter time.Duration
 	// adminClock times admin retries, and handshakeClock times handshakeWait. Only tests set them.
 	adminClock, handshakeClock func() time.Time
-	// newest overrides version.Newest, the highest supported cluster version. Only tests set it.
-	newest version.Cluster
+	// Newest overrides version.Newest, the highest supported cluster version. Only tests set it.
+	Newest version.Cluster
 
 	Logger  *slog.Logger
 	Version string // shown in status and metrics
@@ -228,7 +232,7 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.SupportDuration, nodelease.DefaultDuration)
 	setDefault(&c.SupportInterval, nodelease.DefaultInterval)
 	setDefault(&c.Version, "unreleased")
-	setDefault(&c.newest, version.Newest)
+	setDefault(&c.Newest, version.Newest)
 	c.Machine = c.Machine.withDefaults()
 	if c.handshakeClock == nil {
 		c.handshakeClock = time.Now
@@ -272,10 +276,7 @@ func (c Config) Validate() error {
 		fault(!listens || host != "" && (ip == nil || !ip.IsUnspecified()),
 			"--listen %s has no host that other nodes can reach: add --advertise HOST:PORT", c.Listen)
 	}
-	fault(c.Certs != "" || !c.Plaintext, "--accept-plaintext requires --certs: without certificates, no connection uses TLS")
-	fault(c.JoinToken == "" || c.Certs != "" && len(c.Join) > 0, "--join-token needs --certs, the directory for the certificate, and --join, the node that issues it")
-	fault(c.Certs != "" || !c.OpenHTTP, "--open-http requires --certs: without certificates, HTTP is always open")
-	fault(c.Certs == "" || !c.Insecure, "--insecure and --certs are mutually exclusive")
+	c.checkSecurity(fault)
 	fault(len(c.Locality) <= maxLocality, "--locality has %d tiers; the maximum is %d",
 		len(c.Locality), maxLocality)
 	for _, l := range c.Locality {
@@ -323,6 +324,14 @@ func (c Config) Validate() error {
 	return errors.Join(append(faults, c.validateEtcdTLS(),
 		keyspace.CheckMaxTxnOps("--etcd-max-txn-ops", c.EtcdMaxTxnOps),
 		keyspace.CheckMaxRequestBytes("--etcd-max-request-bytes", c.EtcdMaxRequestBytes))...)
+}
+
+func (c *Config) checkSecurity(fault func(ok bool, format string, args ...any)) {
+	fault(c.Certs != "" || !c.Plaintext, "--accept-plaintext requires --certs: without certificates, no connection uses TLS")
+	fault(c.JoinToken == "" || c.Certs != "" && len(c.Join) > 0, "--join-token needs --certs, the directory for the certificate, and --join, the node that issues it")
+	fault(c.Certs != "" || !c.OpenHTTP, "--open-http requires --certs: without certificates, HTTP is always open")
+	fault(c.Certs != "" || !c.MetricsByPermission, "--metrics-by-permission requires --certs: without certificates, every caller may read everything")
+	fault(c.Certs == "" || !c.Insecure, "--insecure and --certs are mutually exclusive")
 }
 
 // otherAddresses validates the optional addresses.

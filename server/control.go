@@ -158,7 +158,7 @@ func (n *node) allocateHere(
 
 // allocateIDs fetches a block of range IDs for this node.
 func (n *node) allocateIDs(ctx context.Context, count uint32) (uint64, uint32, error) {
-	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
+	ctx, cancel := context.WithTimeout(ctx, n.router.Extend(reportTimeout))
 	defer cancel()
 	var reply *adminpb.AllocateRangeIDsReply
 	_, err := n.router.Find(ctx, func(at ids.NodeID) (ids.NodeID, error) {

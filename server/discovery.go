@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/roundtrip"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -78,7 +79,8 @@ func (r *reporter) discover(ctx context.Context) {
 	}
 	r.search.lastRound = now
 	addrs := r.search.addresses(n.cfg.Join, n.registry.List(), n.self, now)
-	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
+	// A member may redirect the call, which then needs a second connection.
+	ctx, cancel := context.WithTimeout(ctx, joinTimeout+2*roundtrip.FirstCall*n.roundTrip())
 	defer cancel()
 	rounds, errs := make([]joinRound, len(addrs)), make([]error, len(addrs))
 	var wg sync.WaitGroup

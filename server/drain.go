@@ -61,7 +61,7 @@ func (n *node) drain(ctx context.Context) {
 	left := 0
 	// a single node has no peer to transfer leaders to
 	if len(n.registry.List()) > 1 && !n.s.skipHandover.Load() {
-		left = handOver(handing, n.table.NewHandover())
+		left = n.handOver(handing, n.table.NewHandover())
 	}
 	if left > 0 {
 		n.cfg.Logger.Warn("stopping while still leading ranges", "count", left)
@@ -85,7 +85,8 @@ func (n *node) awaitClientPorts(ctx context.Context) {
 
 // handOver transfers leaders until the node has led no range for drainGrace, progress stalls, or
 // ctx is done. It returns the number of ranges that the node still leads.
-func handOver(ctx context.Context, h *ranges.Handover) (left int) {
+func (n *node) handOver(ctx context.Context, h *ranges.Handover) (left int) {
+	h.RoundTrip = n.roundTrip()
 	began := time.Now()
 	fewest, progress, empty := -1, began, time.Time{}
 	for ctx.Err() == nil {
@@ -114,7 +115,7 @@ func handOver(ctx context.Context, h *ranges.Handover) (left int) {
 func (n *node) disconnectClients(ctx context.Context) {
 	n.kv.Leave()
 	n.watch.Leave()
-	ctx, cancel := context.WithTimeout(ctx, disconnectTimeout)
+	ctx, cancel := context.WithTimeout(ctx, n.router.Extend(disconnectTimeout))
 	defer cancel()
 	for ctx.Err() == nil && n.kv.Streams()+n.watch.Streams() > 0 {
 		ctxtime.Sleep(ctx, drainEvery)

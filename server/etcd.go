@@ -12,6 +12,7 @@ import (
 	"strconv"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
@@ -112,6 +113,7 @@ func (n *node) serveEtcdAt(ctx context.Context, b *etcdBackend, p etcdPort) erro
 		Backend: b, Keyspace: p.keyspace, Cluster: n.cluster, Self: uint64(n.self),
 		Logger: n.cfg.Logger, UserRate: n.s.cfg.UserRate, Activity: n.activity, History: n.history,
 		LeaderSuspect: n.leaderSuspect, ReadLocal: n.readLocal, Drain: p.drain,
+		Replica: n.etcdReplica, Age: n.ageOf, Floors: &b.floors,
 		Passwords: b.passwords, ProgressEvery: n.s.cfg.EtcdProgressInterval,
 		Metrics: &n.s.etcdMetrics, LocalMetrics: n.localEtcdMetrics,
 		MaxTxnOps: n.s.cfg.EtcdMaxTxnOps, MaxRequestBytes: n.s.cfg.EtcdMaxRequestBytes,
@@ -165,11 +167,23 @@ func (n *node) readLocal(ctx context.Context, r *kv.Request) (*kv.Response, erro
 	return n.submitOwned(ctx, &local)
 }
 
+// etcdReplica implements etcd.Config.Replica.
+func (n *node) etcdReplica(head []byte) etcd.Replica {
+	closed, term, leased := n.table.KeyspaceReplica(head)
+	return etcd.Replica{Closed: closed, Term: uint64(term), Leased: leased}
+}
+
+// ageOf implements etcd.Config.Age.
+func (n *node) ageOf(at hlc.Timestamp) time.Duration {
+	return time.Duration(n.clock.NowOrLast().Wall()-at.Wall()) * time.Millisecond
+}
+
 // etcdBackend executes etcd requests: locally if this node leads the keyspace, and otherwise as a
 // client of the cluster.
 type etcdBackend struct {
 	n         *node
 	passwords *etcd.Passwords // shared by all ports
+	floors    etcd.Floors     // likewise
 	// id and sequence form the write ID of each write that this node executes as the leader.
 	id       uint64
 	sequence atomic.Uint64

@@ -5,11 +5,13 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/roundtrip"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges"
@@ -32,6 +34,8 @@ const (
 type compactor struct {
 	do    func(context.Context, *kv.Request) (*kv.Response, error)
 	marks map[ids.RangeID]compactMark
+	// roundTrip is the longest round trip to another node.
+	roundTrip time.Duration
 }
 
 // compactMark is the compactor's state for one keyspace.
@@ -47,22 +51,30 @@ func (n *node) compactKeyspaces(ctx context.Context) error {
 	}}
 	start := time.Now()
 	return ctxtime.Every(ctx, compactEvery, func() {
+		c.roundTrip = n.roundTrip()
 		c.compactAll(ctx, n.table.Keyspaces(), time.Since(start))
 	})
 }
 
-// compactAll checks every keyspace. Failures are retried on the next call.
+// compactAll checks every keyspace: one at a time on short links, and more on long ones. Failures
+// are retried on the next call.
 func (c *compactor) compactAll(ctx context.Context, led []ranges.Keyspace, now time.Duration) {
-	marks := make(map[ids.RangeID]compactMark, len(led))
+	next := make([]compactMark, len(led))
+	var group errgroup.Group
+	group.SetLimit(roundtrip.Widen(1, c.roundTrip))
 	for i := range led {
-		if ctx.Err() != nil {
-			return
-		}
 		k, m := &led[i], c.marks[led[i].Range]
-		if m.revision != 0 || m.applied != k.Applied {
-			m = c.compact(ctx, k, m, now)
+		if next[i] = m; ctx.Err() == nil && (m.revision != 0 || m.applied != k.Applied) {
+			group.Go(func() error {
+				next[i] = c.compact(ctx, k, m, now)
+				return nil
+			})
 		}
-		marks[k.Range] = m
+	}
+	_ = group.Wait() // the marks record the failures
+	marks := make(map[ids.RangeID]compactMark, len(led))
+	for i, m := range next {
+		marks[led[i].Range] = m
 	}
 	c.marks = marks // drops the keyspaces that this node no longer leads
 }

@@ -2,12 +2,16 @@ package server
 
 import (
 	"context"
+	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/roundtrip"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges"
@@ -72,6 +76,35 @@ func TestHistoryIsKeptForTheRetentionPeriod(t *testing.T) {
 	if o.asked != asked {
 		t.Error("an idle keyspace was queried")
 	}
+}
+
+func TestARoundOfCompactionsFitsItsIntervalOnLongLinks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var led []ranges.Keyspace
+		fakes := map[string]*oneKeyspace{}
+		for i := range 1000 {
+			k := ranges.Keyspace{Range: ids.RangeID(i + 2), Head: kv.KeyspaceHead(fmt.Sprint(i)), Applied: 1}
+			o := &oneKeyspace{}
+			o.now.Revision, o.now.KeepRevisions = int64(100+i), new(int64(10))
+			led, fakes[string(k.Head)] = append(led, k), o
+		}
+		c := &compactor{roundTrip: roundtrip.Supported}
+		c.do = func(ctx context.Context, r *kv.Request) (*kv.Response, error) {
+			time.Sleep(c.roundTrip)
+			return fakes[string(r.Key)].do(ctx, r)
+		}
+		began := time.Now()
+		c.compactAll(t.Context(), led, 0)
+		if took := time.Since(began); took > compactEvery {
+			t.Errorf("the round took %v", took)
+		}
+		c.compactAll(t.Context(), led, compactEvery) // all are idle now
+		for head, o := range fakes {
+			if o.now.Compacted != o.now.Revision-10 || o.asked != 2 {
+				t.Fatalf("%q: compacted %d of %d in %d requests", head, o.now.Compacted, o.now.Revision, o.asked)
+			}
+		}
+	})
 }
 
 func TestHistoryIsKeptForANumberOfRevisions(t *testing.T) {

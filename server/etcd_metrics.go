@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/etcd"
+	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -38,8 +39,9 @@ type keyspaceState struct {
 }
 
 // fullest returns at most limit keyspaces, those closest to their quota, and the number of others.
+// It ignores those that are not shown.
 func (c *keyspaceStates) fullest(
-	ctx context.Context, led []ranges.Keyspace, limit int,
+	ctx context.Context, led []ranges.Keyspace, limit int, shown func(name string) bool,
 	do func(context.Context, *kv.Request) (*kv.Response, error),
 ) (top []metrics.Keyspace, omitted int) {
 	c.mu.Lock()
@@ -53,6 +55,9 @@ func (c *keyspaceStates) fullest(
 			s.Name, s.Keys, s.Leases = string(k.Head[1:len(k.Head)-1]), -1, -1
 		}
 		states[k.Range] = s
+		if !shown(s.Name) {
+			continue
+		}
 		if s.readState(ctx, k.Applied); s.exists {
 			all = append(all, s)
 		}
@@ -103,7 +108,8 @@ func (n *node) emitKeyspaces(e metrics.Emitter) {
 	ctx, cancel := context.WithTimeout(context.Background(), keyspaceScrapeTimeout)
 	defer cancel()
 	led := n.table.Keyspaces()
-	e.Keyspaces(n.s.keyspaceStates.fullest(ctx, led, metrics.MaxKeyspaces, n.submit))
+	states := &n.s.keyspaceStates
+	e.Keyspaces(states.fullest(ctx, led, metrics.MaxKeyspaces, e.ShowsKeyspace, n.submit))
 	e.KeyspaceTraffic(&n.s.etcdMetrics)
 }
 
@@ -116,5 +122,10 @@ func (n *node) localEtcdMetrics(head []byte) etcd.LocalMetrics {
 
 // serveKeyspaceMetrics serves a keyspace's metrics under etcd's names at the node's HTTP port.
 func (s *Server) serveKeyspaceMetrics(w http.ResponseWriter, r *http.Request) {
-	s.etcdMetrics.ServeKeyspace(w, r, r.PathValue("keyspace"))
+	name := r.PathValue("keyspace")
+	if perms := s.auth.HTTPPermissions(r); perms.Keyspace(name)&access.Read == 0 {
+		refuseHTTP(w, perms, "may not read this keyspace")
+		return
+	}
+	s.etcdMetrics.ServeKeyspace(w, r, name)
 }

@@ -94,7 +94,7 @@ func TestTheFullestKeyspacesAreReported(t *testing.T) {
 	}
 	for _, scrape := range []string{"first", "second"} {
 		queries = 0
-		top, omitted := states.fullest(t.Context(), led, 2, do)
+		top, omitted := states.fullest(t.Context(), led, 2, metrics.Emitter{}.ShowsKeyspace, do)
 		if len(top) != 2 || omitted != 1 ||
 			slices.ContainsFunc(top, func(k metrics.Keyspace) bool { return k.Name == "small" }) {
 			t.Errorf("the %s scrape reports %v, and omits %d", scrape, top, omitted)

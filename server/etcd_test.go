@@ -324,6 +324,9 @@ func TestAJSONWatchOutlivesItsRequestBody(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = resp.Body.Close() }()
+	if resp.Header.Get("X-Accel-Buffering") != "no" {
+		t.Errorf("nginx would hold back the events of a response with %v", resp.Header)
+	}
 	answers := json.NewDecoder(resp.Body)
 	for _, want := range []string{"created:true", "events:"} {
 		var answer map[string]any

@@ -38,7 +38,7 @@ func (n *node) evacuate(ctx context.Context) error {
 		}
 		peers := n.registry.Peers()
 		if avoid, ok := e.plan(time.Now(), len(peers), n.admin.ProbePeers(ctx, peers)); ok {
-			handOver(ctx, n.table.NewEvacuation(avoid))
+			n.handOver(ctx, n.table.NewEvacuation(avoid))
 		}
 	})
 }

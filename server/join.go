@@ -12,6 +12,7 @@ import (
 	"syscall"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -23,15 +24,14 @@ import (
 	"github.com/flotilla-kv/flotilla/server/internal/noderpc"
 )
 
-// Timing of join attempts and of progress messages.
+// Timing of join attempts and of progress messages. See callOnce for what the timeouts cover.
 const (
 	joinTimeout = 2 * time.Second
 	joinEvery   = 500 * time.Millisecond
 	noticeEvery = 5 * time.Second
 	// seedCheckTimeout limits how long a restart waits for the --join addresses.
 	seedCheckTimeout = 500 * time.Millisecond
-	// These limit how long a node waits for a process at its former address. An attempt must end
-	// before the connect timeout of rpc.Dial, whose error does not tell silence from a refusal.
+	// These limit how long a node waits for a process at its former address.
 	busyOriginalAttempts = 6
 	busyOriginalTimeout  = 1500 * time.Millisecond
 	// resolveTimeout limits how long a restart waits for DNS.
@@ -91,7 +91,9 @@ func (s *Server) checkSeeds(ctx context.Context, known *adminpb.JoinReply) error
 	replies, errs := make([]*adminpb.TimeReply, len(addrs)), make([]error, len(addrs))
 	var wg sync.WaitGroup
 	for i, addr := range addrs {
-		wg.Go(func() { replies[i], errs[i] = s.checkCluster(ctx, addr, rec.ClusterID) })
+		wg.Go(func() {
+			replies[i], errs[i] = s.checkCluster(ctx, addr, rec.ClusterID, seedCheckTimeout)
+		})
 	}
 	wg.Wait()
 	var strangers []string
@@ -127,14 +129,10 @@ func (s *Server) checkSeeds(ctx context.Context, known *adminpb.JoinReply) error
 // checkCluster asks a node whether it belongs to a cluster, and for its ID. It uses the Time call,
 // which every node answers without a leader.
 func (s *Server) checkCluster(
-	ctx context.Context, addr string, cluster uint64,
+	ctx context.Context, addr string, cluster uint64, timeout time.Duration,
 ) (*adminpb.TimeReply, error) {
-	conn, err := s.auth.Dial(addr)
-	if err != nil {
-		return nil, err
-	}
-	defer conn.Close()
-	return adminpb.NewControlClient(conn).Time(ctx, &adminpb.TimeRequest{ClusterId: cluster})
+	a, err := s.requestTime(ctx, addr, timeout, &adminpb.TimeRequest{ClusterId: cluster})
+	return a.TimeReply, err
 }
 
 // checkDuplicate returns an error if another process is running as this node, on a copy of the data
@@ -150,17 +148,12 @@ func (s *Server) checkDuplicate(ctx context.Context, m *bootInfo) error {
 			addrs = append(addrs, n.GetAddress())
 		}
 	}
-	query := func(addr string, timeout time.Duration) (*adminpb.TimeReply, error) {
-		ctx, cancel := context.WithTimeout(ctx, timeout)
-		defer cancel()
-		return s.checkCluster(ctx, addr, m.cluster)
-	}
 	self := s.store.Identity().Record()
 	twins := make([]bool, len(addrs))
 	var wg sync.WaitGroup
 	for i, addr := range addrs {
 		wg.Go(func() {
-			r, err := query(addr, seedCheckTimeout)
+			r, err := s.checkCluster(ctx, addr, m.cluster, seedCheckTimeout)
 			// A former address that accepts connections may have a busy original. The new address
 			// proves nothing that way, because a proxy in front of this node would accept them too.
 			for range busyOriginalAttempts {
@@ -169,7 +162,7 @@ func (s *Server) checkDuplicate(ctx context.Context, m *bootInfo) error {
 					break
 				}
 				s.cfg.Logger.Info("waiting for the process at this node's former address", "address", addr)
-				r, err = query(addr, busyOriginalTimeout)
+				r, err = s.checkCluster(ctx, addr, m.cluster, busyOriginalTimeout)
 			}
 			// An older release sends no nonce, so its reply always counts as another process.
 			twins[i] = err == nil && r.GetClusterId() == m.cluster &&
@@ -258,11 +251,7 @@ func (m Machine) connectionRefused(ctx context.Context, addr string) bool {
 func (m Machine) probePort(ctx context.Context, addr string, timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	dial := m.Dial
-	if dial == nil {
-		dial = netdial.Dial
-	}
-	conn, err := dial(ctx, addr)
+	conn, err := m.dial(ctx, addr)
 	if err == nil {
 		_ = conn.Close()
 	}
@@ -270,20 +259,17 @@ func (m Machine) probePort(ctx context.Context, addr string, timeout time.Durati
 }
 
 func (s *Server) requestJoin(ctx context.Context, addr string) (*adminpb.JoinReply, error) {
-	conn, err := s.auth.Dial(addr)
-	if err != nil {
-		return nil, err
-	}
-	defer conn.Close()
-	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
-	defer cancel()
 	rec := s.store.Identity().Record()
-	return adminpb.NewControlClient(conn).Join(ctx, &adminpb.JoinRequest{
+	request := &adminpb.JoinRequest{
 		// Send the expected cluster ID, so that a different cluster rejects the node before
 		// registering it.
 		Node: s.descriptor(rec.Node), ClusterId: cmp.Or(rec.ClusterID, s.cfg.Cluster),
 		Beginnings: s.startPositions(),
-	})
+	}
+	return callOnce(ctx, s, addr, joinTimeout,
+		func(ctx context.Context, conn *grpc.ClientConn) (*adminpb.JoinReply, error) {
+			return adminpb.NewControlClient(conn).Join(ctx, request)
+		})
 }
 
 // notices prints what a node is waiting for. It prints a message when it changes, and repeats it

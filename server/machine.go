@@ -19,7 +19,7 @@ type Machine struct {
 	// Duplicate returns another listener for the port of ln. Closing it leaves the port open.
 	Duplicate func(ln net.Listener) (net.Listener, error)
 	ListenUDP func(*net.UDPAddr) (rpc.DatagramConn, error)
-	// Dial connects to another node, except to present Config.JoinToken.
+	// Dial connects to another node.
 	Dial  func(ctx context.Context, addr string) (net.Conn, error)
 	Clock func() *osclock.Clock
 	// Disk holds Config.Data. Snapshots for etcd clients need the operating system's.

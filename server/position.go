@@ -12,6 +12,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/roundtrip"
 	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/rpc"
@@ -131,7 +132,7 @@ func (n *node) awaitHandshakes(ctx context.Context) {
 			return !n.transport.HandshakeDone(p)
 		})
 	}
-	end := n.cfg.handshakeClock().Add(handshakeWait)
+	end := n.cfg.handshakeClock().Add(handshakeWait + roundtrip.FirstCall*n.roundTrip())
 	for ctx.Err() == nil && n.cfg.handshakeClock().Before(end) && !n.rolledBack.Load() && !done() {
 		ctxtime.Sleep(ctx, handshakePollInterval)
 	}

@@ -32,11 +32,15 @@ func (n *node) loadQuotas() error {
 func (n *node) applyQuotas(states *metapb.QuotaStates) {
 	before := n.table.FullPrefixes()
 	n.table.SetQuotaStates(states.GetPrefixes())
+	n.table.SetShortHistory(states.GetShortHistory())
 	full := n.table.FullPrefixes()
 	if slices.EqualFunc(before, full, func(a, b *metapb.QuotaState) bool {
 		return slices.Equal(a.Prefix, b.Prefix) && a.LimitBytes == b.LimitBytes
 	}) {
 		return
+	}
+	if n.table.Leads(systemID) { // all nodes get the same list, so one records it
+		n.history.FullPrefixesChanged(before, full)
 	}
 	data, err := proto.Marshal(&metapb.QuotaStates{Prefixes: full})
 	if err == nil {

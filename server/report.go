@@ -220,6 +220,7 @@ func (r *reporter) run(ctx context.Context) error {
 // means that this binary does not support the cluster version, and stops the node.
 func (r *reporter) round(ctx context.Context) error {
 	r.lastSent, r.asked = time.Now(), false
+	r.n.noteSupportTrip()
 	report := r.compose()
 	reply, tried, err := r.n.report(ctx, report)
 	if err != nil {
@@ -328,7 +329,7 @@ func (n *node) execute(o *metapb.Order) {
 func (n *node) report(
 	ctx context.Context, r *metapb.NodeReport,
 ) (reply *metapb.NodeReportReply, tried []string, err error) {
-	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
+	ctx, cancel := context.WithTimeout(ctx, n.router.Extend(reportTimeout))
 	defer cancel()
 	tried, err = n.router.Find(ctx, func(at ids.NodeID) (redirect ids.NodeID, err error) {
 		if at == n.self {
@@ -341,7 +342,7 @@ func (n *node) report(
 		}
 		// Use a short timeout, so that the report still reaches the new driver if the old one is
 		// hung.
-		trying, cancel := context.WithTimeout(ctx, driver.TryTimeout)
+		trying, cancel := context.WithTimeout(ctx, n.router.Extend(driver.TryTimeout))
 		defer cancel()
 		reply, err = adminpb.NewControlClient(conn).Report(trying, r)
 		if status.Code(err) == codes.DataLoss {

@@ -60,7 +60,7 @@ func (n *node) checkRestored(ctx context.Context) error {
 }
 
 func (n *node) readRestored(ctx context.Context) (bool, error) {
-	ctx, cancel := context.WithTimeout(ctx, restoreCheckTimeout)
+	ctx, cancel := context.WithTimeout(ctx, n.router.Extend(restoreCheckTimeout))
 	defer cancel()
 	reply, err := n.admin.BackupRecords(ctx, &adminpb.BackupRecordsRequest{})
 	// A restore locks out the releases that lack this call.

@@ -98,7 +98,7 @@ func isLoopback(at net.Addr) bool {
 func Certify(ctx context.Context, cfg Config) error {
 	return auth.Enroll(ctx, auth.EnrollConfig{
 		Certs: cfg.Certs, JoinToken: cfg.JoinToken, Join: cfg.Join, Hosts: ownHosts(cfg),
-		Notice: cfg.Notice,
+		Notice: cfg.Notice, Dial: cfg.Machine.Dial,
 	})
 }
 

@@ -96,7 +96,7 @@ func (s *Server) newRepairAttempt(cause string) (*repair.Attempt, error) {
 	return repair.NewAttempt(repair.Config{
 		Dir: s.cfg.directory(), Address: s.advertise, Join: s.otherSeeds(),
 		Cluster: s.cfg.Cluster, Node: s.cfg.Node, ReserveBytes: s.cfg.ReserveBytes,
-		Newest: s.cfg.newest, Dial: s.auth.Dial, Now: time.Now, Sleep: sleep,
+		Newest: s.cfg.Newest, Dial: s.auth.Dial, Now: time.Now, Sleep: sleep,
 	}, cause)
 }
 

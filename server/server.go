@@ -96,7 +96,7 @@ func openPorts(cfg Config) (*Server, error) {
 	s.auth, err = auth.New(auth.Config{
 		Certs: s.cfg.Certs, Plaintext: s.cfg.Plaintext, OpenHTTP: s.cfg.OpenHTTP,
 		AuditLog: s.cfg.AuditLog, Logger: s.cfg.Logger, EtcdTLS: s.cfg.EtcdTLS.External,
-		Dialer: m.Dial,
+		Dialer: m.Dial, MetricsByPermission: s.cfg.MetricsByPermission,
 	})
 	if err != nil {
 		return nil, err
@@ -211,7 +211,8 @@ func (s *Server) HTTPAddr() string { return s.httpLn.Addr().String() }
 func (s *Server) Run(ctx context.Context) error {
 	web := &http.Server{
 		Handler: s.mux(), ReadHeaderTimeout: httpHeaderTimeout, IdleTimeout: httpIdleTimeout,
-		ErrorLog: slog.NewLogLogger(s.cfg.Logger.Handler(), slog.LevelDebug),
+		ErrorLog:    slog.NewLogLogger(s.cfg.Logger.Handler(), slog.LevelDebug),
+		ConnContext: auth.HTTPConnContext,
 	}
 	// HTTP outlives the drain, so that health checks work until the end.
 	outer, stop := context.WithCancel(context.WithoutCancel(ctx))

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
 	"github.com/flotilla-kv/flotilla/internal/alarm"
@@ -51,7 +52,9 @@ const keepDirectory = `keep its data directory, which may hold writes that the c
 
 // decommissionedAt asks the clusters at some addresses for their members. It returns an address
 // whose cluster has decommissioned this node, or "".
-func (s *Server) decommissionedAt(ctx context.Context, addrs []string) string {
+func (s *Server) decommissionedAt(
+	ctx context.Context, addrs []string, timeout time.Duration,
+) string {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	self := s.store.Identity().Record()
@@ -59,13 +62,11 @@ func (s *Server) decommissionedAt(ctx context.Context, addrs []string) string {
 	var wg sync.WaitGroup
 	for _, addr := range addrs {
 		wg.Go(func() {
-			conn, err := s.auth.Dial(addr)
-			if err != nil {
-				return
-			}
-			defer conn.Close()
 			// On error, reply is nil and matches no node.
-			reply, _ := adminpb.NewAdminClient(conn).Nodes(ctx, &adminpb.NodesRequest{})
+			reply, _ := callOnce(ctx, s, addr, timeout,
+				func(ctx context.Context, conn *grpc.ClientConn) (*adminpb.NodesReply, error) {
+					return adminpb.NewAdminClient(conn).Nodes(ctx, &adminpb.NodesRequest{})
+				})
 			// The store ID is random, so a node of an unrelated cluster does not match.
 			if decommissionedIn(reply, self.Node).GetStoreId() == self.StoreID {
 				found.Store(&addr)
@@ -98,11 +99,9 @@ func (s *Server) refuseIfGone(ctx context.Context, m *bootInfo) error {
 	if m.origin != originRestarted {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, seedCheckTimeout)
-	defer cancel()
 	addrs := new(search).addresses(s.otherSeeds(), m.known.GetNodes(), m.node, time.Now())
 	slices.Sort(addrs)
-	if at := s.decommissionedAt(ctx, slices.Compact(addrs)); at != "" {
+	if at := s.decommissionedAt(ctx, slices.Compact(addrs), seedCheckTimeout); at != "" {
 		return fmt.Errorf("%w, according to %s: %v cannot return, because it could cause a split brain: %s",
 			ErrDecommissioned, at, m.node, keepDirectory)
 	}
@@ -118,10 +117,8 @@ func (n *node) watchSplitBrain(ctx context.Context) error {
 			n.s.alarms.Clear(splitBrainAlarm)
 		}
 		addrs := turns.addresses(nil, n.silentMembers(ctx), n.self, time.Now())
-		asking, cancel := context.WithTimeout(ctx, joinTimeout)
-		at := n.s.decommissionedAt(metadata.AppendToOutgoingContext(asking, drivesKey,
-			strconv.FormatUint(uint64(n.self), 10)), addrs)
-		cancel()
+		at := n.s.decommissionedAt(metadata.AppendToOutgoingContext(ctx, drivesKey,
+			strconv.FormatUint(uint64(n.self), 10)), addrs, joinTimeout)
 		if at != "" {
 			return fmt.Errorf("split brain: %w, according to %s, but %v has been serving in a second cluster, and is stopping: %s",
 				ErrDecommissioned, at, n.self, keepDirectory)

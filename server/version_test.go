@@ -23,7 +23,7 @@ func startVersion(t *testing.T, newest version.Cluster, before *testNode, others
 		cfg.Init, cfg.Join = false, []string{others[0].cfg.Listen}
 	}
 	stableLeases(&cfg)
-	cfg.newest = newest
+	cfg.Newest = newest
 	return run(t, cfg)
 }
 
@@ -50,7 +50,7 @@ func TestTheVersionRisesAfterTheLastUpgradeAndLocksOutOldBinaries(t *testing.T) 
 	}
 	second.end()
 	cfg := second.cfg
-	cfg.newest = 1
+	cfg.Newest = 1
 	if _, err := New(cfg); !errors.Is(err, store.ErrNewerVersion) {
 		t.Errorf("an old binary opened the directory: %v", err)
 	}

@@ -66,6 +66,18 @@ func (c *entryCache) add(r *ring, entries []*raftpb.Entry) {
 		c.charge(r, entryCost(e))
 	}
 	c.touch(r)
+	c.evict()
+}
+
+// ResizeEntryCache changes Options.EntryCacheBytes.
+func (s *Store) ResizeEntryCache(size int64) {
+	s.cache.mu.Lock()
+	defer s.cache.mu.Unlock()
+	s.cache.budget = size
+	s.cache.evict()
+}
+
+func (c *entryCache) evict() {
 	for c.bytes > c.budget && c.lru.prev != &c.lru {
 		c.empty(c.lru.prev)
 		c.evictions++

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"slices"
 	"strings"
 	"time"
 
@@ -46,14 +47,14 @@ func (a *agent) acquire(ctx context.Context) (t *tenure, err error) {
 				_, _, _ = a.obeyPromotions(ctx) // claim reports a failing target
 				checked = time.Now()
 			}
-			rec, err := a.readRecord(ctx)
+			rec, all, err := a.readRecord(ctx)
 			if err != nil {
 				return err
 			}
 			if free, err := standby.free(ctx, a, rec); !free {
 				return err
 			}
-			t, err = a.claim(ctx, rec)
+			t, err = a.claim(ctx, rec, all)
 			// Without the record, an agent can report a failure only by exiting.
 			if a.once() && errors.Is(err, history.ErrForked) ||
 				!a.served && errors.Is(err, fs.ErrPermission) {
@@ -78,27 +79,26 @@ func (a *agent) acquire(ctx context.Context) (t *tenure, err error) {
 	return t, nil
 }
 
-// readRecord returns the record, with revision 0 if the backup has none yet.
-func (a *agent) readRecord(ctx context.Context) (record.Backup, error) {
+// readRecord returns the record, with revision 0 if the backup has none yet, and all others.
+func (a *agent) readRecord(ctx context.Context) (rec record.Backup, all record.Records, err error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	rec, err := a.records.Backup(ctx, a.Backup.ID())
-	switch {
-	case errors.Is(err, client.ErrNotFound):
-		if err := a.checkStopped(ctx, a.last); err != nil {
-			return rec, err
-		}
-		return record.Backup{Header: record.Header{Name: a.Backup.ID()}}, nil
-	case err != nil:
-		return rec, err
+	if all, err = a.records.Read(ctx); err != nil {
+		return rec, all, err
 	}
+	rec.Name = a.Backup.ID()
+	i := slices.IndexFunc(all.Backups, func(b record.Backup) bool { return b.Name == rec.Name })
+	if i < 0 {
+		return rec, all, a.checkStopped(ctx, a.last)
+	}
+	rec = all.Backups[i]
 	if rec.Timeline != a.last.Timeline {
 		a.broken = nil // another agent has started a new timeline
 	} else if rec.Checkpoint < a.last.Checkpoint {
 		a.broken = forked(rec, "the cluster's record has an older checkpoint than before")
 	}
 	a.last = rec
-	return rec, nil
+	return rec, all, nil
 }
 
 // writeRecord stores a record, and translates the outcomes that end a tenure.
@@ -129,9 +129,11 @@ func (a *agent) checkStopped(ctx context.Context, seen record.Backup) error {
 }
 
 // claim makes this agent the record's owner, in the recorded timeline if it can continue.
-func (a *agent) claim(ctx context.Context, found record.Backup) (*tenure, error) {
-	recovery, err := a.checkComplete(ctx)
-	if err = cmp.Or(a.checkOverwrite(ctx, found), err); err != nil {
+func (a *agent) claim(
+	ctx context.Context, found record.Backup, all record.Records,
+) (*tenure, error) {
+	recovery, err := a.checkComplete(ctx, all.Restores)
+	if err = cmp.Or(a.checkOverwrite(ctx, found, all.Mode), err); err != nil {
 		return nil, err
 	}
 	if found.Timeline == record.NoTimeline && a.forkNoted {

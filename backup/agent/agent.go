@@ -88,8 +88,7 @@ type rangeClient interface {
 // recordStore is the part of record.Store that the agent uses.
 type recordStore interface {
 	Backup(ctx context.Context, name string) (record.Backup, error)
-	All(ctx context.Context) ([]record.Backup, []record.Restore, error)
-	Mode(ctx context.Context) (*adminpb.ModeStatus, error)
+	Read(ctx context.Context) (record.Records, error)
 	DataBytes(ctx context.Context) (int64, error)
 	EndsRollback(ctx context.Context) (bool, error)
 	LastRecovery(ctx context.Context) (record.Recovery, error)

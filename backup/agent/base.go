@@ -172,12 +172,8 @@ func (t *tenure) runTask(
 		return nil
 	}
 	options.PageBytes, options.Pacer, options.ReadAhead = pacer.PageBytes(), pacer, true
-	ctx, cancel := context.WithCancel(ctx)
 	piece := &piece{Iterator: storedRows{bulk.Export(ctx, t.ranges, options)}, room: partBytes}
-	defer func() {
-		cancel()
-		_ = piece.Close() // never fails
-	}()
+	defer piece.Close() //nolint:errcheck // never fails
 	parts, err := t.Backup.WriteParts(ctx, t.timeline, task.Span, task.At, piece)
 	if err != nil {
 		return err

@@ -155,12 +155,13 @@ func (c *fakeCluster) Backup(context.Context, string) (record.Backup, error) {
 	return rec, nil
 }
 
-func (c *fakeCluster) All(context.Context) (all []record.Backup, markers []record.Restore, _ error) {
-	c.with(func() { all, markers = []record.Backup{c.rec}, c.markers })
-	return all, markers, nil
+func (c *fakeCluster) Read(ctx context.Context) (all record.Records, _ error) {
+	if rec, err := c.Backup(ctx, ""); err == nil {
+		all.Backups = []record.Backup{rec}
+	}
+	c.with(func() { all.Restores = c.markers })
+	return all, nil
 }
-
-func (c *fakeCluster) Mode(context.Context) (*adminpb.ModeStatus, error) { return nil, nil }
 
 func (c *fakeCluster) DataBytes(context.Context) (int64, error) { return 1 << 40, nil }
 

@@ -12,7 +12,7 @@ import (
 
 // A cluster's data is its own only after a real promotion. The marker of a standby's copy pauses
 // the backup, but a drill removes that marker too. The mode's record shows a copy or a drill from
-// before that removal until a real promotion. Reading it after every read of the markers therefore
+// before that removal until a real promotion. Reading it together with the markers therefore
 // keeps drills out of the log, by the argument in pause.go.
 
 var (
@@ -33,13 +33,10 @@ func pausedByMode(r *metapb.ModeRecord) error {
 }
 
 // checkOwnData returns an error unless the cluster's data may continue the timeline.
-func (t *tenure) checkOwnData(ctx context.Context) error {
-	status, err := t.records.Mode(ctx)
-	if err == nil {
-		err = pausedByMode(status.GetRecord())
-	}
+func (t *tenure) checkOwnData(r *metapb.ModeRecord) error {
+	err := pausedByMode(r)
 	// A failback recognizes a promotion's descendants by their timeline.
-	if err == nil && uint64(t.timeline) < status.GetRecord().GetPromoted().GetApplied() {
+	if err == nil && uint64(t.timeline) < r.GetPromoted().GetApplied() {
 		return &brokenError{reason: "the cluster has been promoted"}
 	}
 	return err
@@ -47,14 +44,9 @@ func (t *tenure) checkOwnData(ctx context.Context) error {
 
 // checkOverwrite is pausedByMode for an agent without a tenure. It also notes in the backup that
 // its latest state is outdated.
-func (a *agent) checkOverwrite(ctx context.Context, rec record.Backup) error {
+func (a *agent) checkOverwrite(ctx context.Context, rec record.Backup, r *metapb.ModeRecord) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	status, err := a.records.Mode(ctx)
-	if err != nil {
-		return err
-	}
-	r := status.GetRecord()
 	paused := pausedByMode(r)
 	timeline, _ := parseTimeline(rec.Timeline)
 	note := format.Overwrite{

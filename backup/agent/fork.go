@@ -42,7 +42,7 @@ func (a *agent) withoutRecord(ctx context.Context, newest format.Timeline) error
 	// one. A copy from before the first run has not.
 	row, err := bulk.Export(ctx, a.ranges, bulk.ExportOptions{
 		Start: []byte(meta.BackupsKey), End: []byte(meta.BackupsKey + "\x00"), KeysOnly: true,
-		Timeout: requestTimeout,
+		OneRange: true, Timeout: requestTimeout,
 	}).Next()
 	if err != nil && err != io.EOF {
 		return err

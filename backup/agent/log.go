@@ -85,7 +85,7 @@ func (t *tenure) catchUp(ctx context.Context) error {
 		export := func(after hlc.Timestamp) rows.Iterator {
 			return bulk.Export(ctx, t.ranges, bulk.ExportOptions{
 				Start: all.Start, End: all.End, Versions: true, After: after, At: to,
-				Timeout: requestTimeout,
+				Timeout: requestTimeout, ReadAhead: after != to,
 			})
 		}
 		// While a range is unavailable, each retry would upload all that precedes it again. An
@@ -96,6 +96,7 @@ func (t *tenure) catchUp(ctx context.Context) error {
 			}
 		}
 		changes := storedRows{export(from)}
+		defer changes.Close() //nolint:errcheck // never fails
 		file, err := t.storeLog(ctx, from, to, changes)
 		if err != nil {
 			return t.reclaim(ctx, historyGone(err), to)
@@ -165,7 +166,7 @@ func (t *tenure) follow(ctx context.Context) error {
 	defer running.Wait()
 	defer stop(nil)
 	watch := NewWatch(from)
-	watch.Idle = f.idle.Load
+	watch.Idle, watch.Hurried = f.idle.Load, t.once()
 	running.Go(func() { stop(t.ranges.Watch(watching, watch, f.add)) })
 	running.Go(func() { stop(f.admit(watching)) })
 	tick := time.NewTicker(logTick)

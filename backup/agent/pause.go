@@ -57,13 +57,14 @@ func pausedBy(marker *record.Restore) error {
 
 // checkComplete returns an ErrPaused if no tenure may begin. A recovery ends every timeline, so
 // this is also the place to notice one that has not stored a marker.
-func (a *agent) checkComplete(ctx context.Context) (record.Recovery, error) {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
-	defer cancel()
-	_, markers, err := a.records.All(ctx)
-	if err = cmp.Or(err, pausedBy(blocking(markers))); err != nil {
+func (a *agent) checkComplete(
+	ctx context.Context, markers []record.Restore,
+) (record.Recovery, error) {
+	if err := pausedBy(blocking(markers)); err != nil {
 		return record.Recovery{}, err
 	}
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
 	recovery, err := a.records.LastRecovery(ctx)
 	if recovery.Pending {
 		err = errRecovering
@@ -78,16 +79,16 @@ func (t *tenure) checkOwner(ctx context.Context) ([]record.Restore, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	stored := read(t, &t.stored)
-	backups, markers, err := t.records.All(ctx)
-	for _, b := range backups {
+	all, err := t.records.Read(ctx)
+	for _, b := range all.Backups {
 		if b.Name == stored.Name && (b.Owner != t.owner || b.Checkpoint < stored.Checkpoint) {
 			return nil, errConflict
 		}
 	}
 	if err == nil {
-		err = t.checkOwnData(ctx)
+		err = t.checkOwnData(all.Mode)
 	}
-	return markers, err
+	return all.Restores, err
 }
 
 // completeNow returns a current timestamp at which the log may end.

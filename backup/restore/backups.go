@@ -29,8 +29,11 @@ const (
 
 func agentRuns(b *record.Backup) bool { return b.Owner != "" && b.Silence < agentGone }
 
-// isHeld reports whether the cluster keeps the history since a backup's checkpoint.
-func isHeld(b *record.Backup) bool { return b.Lag < cmp.Or(b.Hold, record.MaxHold) }
+// isHeld reports whether the cluster keeps the history since a backup's checkpoint. The lag
+// alone cannot tell: it stays 0 while timestamps are ahead of the clock, as after a restart.
+func isHeld(b *record.Backup) bool {
+	return b.Hold != record.NoHold && b.Lag < cmp.Or(b.Hold, record.MaxHold)
+}
 
 // findUndo chooses the timestamp and the backup with which a later restore can return. Before a
 // full restore, it also makes sure that the cluster's backups need none of its history.

@@ -147,41 +147,56 @@ func describeKeyspace(current, next *keyspaceConfig) (lines []string) {
 
 // planKeyspaces describes the changes to the keyspaces that the restore loads or removes.
 func (r *run) planKeyspaces(ctx context.Context) error {
+	var plans []keyspacePlan
 	for _, k := range r.contents.keyspaces {
-		if k.Check() != nil {
-			continue
-		}
-		name := Scope{Keyspace: k.Name, As: r.o.As}.Destination().Keyspace
-		saved := r.contents.configs[string(kv.KeyspaceHead(k.Name))]
-		if err := r.planKeyspace(ctx, name, saved, k.Leases); err != nil {
-			return err
+		if k.Check() == nil {
+			plans = append(plans, keyspacePlan{
+				name: Scope{Keyspace: k.Name, As: r.o.As}.Destination().Keyspace,
+				next: r.contents.configs[string(kv.KeyspaceHead(k.Name))], leases: k.Leases,
+			})
 		}
 	}
-	if !r.o.Everything() {
-		return nil
-	}
-	names, err := r.extraKeyspaces(ctx)
-	for _, name := range names {
-		r.result.changef("keyspace %s: remove it with all its keys", name)
-		if err := r.planKeyspace(ctx, name, &keyspaceConfig{}, 0); err != nil {
+	if r.o.Everything() {
+		names, err := r.extraKeyspaces(ctx)
+		if err != nil {
 			return err
 		}
+		for _, name := range names {
+			plans = append(plans, keyspacePlan{name: name, next: &keyspaceConfig{}, remove: true})
+		}
+	}
+	plans, err := inParallel(ctx, plans, r.cluster.withCurrent)
+	for _, p := range plans {
+		r.planKeyspace(p)
 	}
 	return err
 }
 
-func (r *run) planKeyspace(
-	ctx context.Context, name string, next *keyspaceConfig, leases int64,
-) error {
-	current, currentLeases, err := r.cluster.readConfig(ctx, kv.KeyspaceHead(name))
-	if err != nil {
-		return fmt.Errorf("read the settings and users of keyspace %s: %w", name, err)
+// keyspacePlan is a keyspace as it is, and as the restore leaves it.
+type keyspacePlan struct {
+	name                  string
+	current, next         *keyspaceConfig
+	currentLeases, leases int64
+	remove                bool
+}
+
+func (c *cluster) withCurrent(ctx context.Context, p keyspacePlan) (_ keyspacePlan, err error) {
+	if p.current, p.currentLeases, err = c.readConfig(ctx, kv.KeyspaceHead(p.name)); err != nil {
+		return p, fmt.Errorf("read the settings and users of keyspace %s: %w", p.name, err)
+	}
+	return p, nil
+}
+
+func (r *run) planKeyspace(p keyspacePlan) {
+	name, current, next := p.name, p.current, p.next
+	if p.remove {
+		r.result.changef("keyspace %s: remove it with all its keys", name)
 	}
 	for _, line := range describeKeyspace(current, next) {
 		r.result.changef("keyspace %s: %s", name, line)
 	}
-	if currentLeases > 0 {
-		r.result.changef("keyspace %s: replace its %s with the backup's %d", name, humanize.Plural(currentLeases, "lease"), leases)
+	if p.currentLeases > 0 {
+		r.result.changef("keyspace %s: replace its %s with the backup's %d", name, humanize.Plural(p.currentLeases, "lease"), p.leases)
 	}
 	if current.head.Revision > 1 {
 		r.result.changef("keyspace %s: raise the revision and compact the history, which ends all watches", name)
@@ -189,7 +204,6 @@ func (r *run) planKeyspace(
 	if current.auth.Enabled && !next.auth.Enabled {
 		r.result.warnf("this restore turns authentication off in keyspace %s, so its clients need no password: afterwards, add its users again and run etcdctl auth enable", name)
 	}
-	return nil
 }
 
 // readConfig reads the configuration of a keyspace, and counts its leases. It does not create it.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"slices"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -15,6 +16,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
+	"github.com/flotilla-kv/flotilla/ops/keyspaces"
 	"github.com/flotilla-kv/flotilla/ops/mode"
 	"github.com/flotilla-kv/flotilla/ops/record"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -74,10 +76,7 @@ func (c *cluster) now(ctx context.Context) (hlc.Timestamp, error) {
 // discardHistory makes all earlier versions, watch positions and request IDs too old.
 func (c *cluster) discardHistory(ctx context.Context) error {
 	all := format.AllKeys()
-	return bulk.Walk(ctx, c.Conn, all.Start, all.End,
-		func(ctx context.Context, start, end []byte) error {
-			return bulk.RaiseThreshold(ctx, c.Raw(), start, end, c.Timeout)
-		})
+	return bulk.RaiseThreshold(ctx, c.Raw(), all.Start, all.End, c.Timeout)
 }
 
 // first returns the first row in a span. Its key is nil if there is none.
@@ -89,6 +88,20 @@ func (c *cluster) first(ctx context.Context, span format.Span) (rows.Row, error)
 		return rows.Row{}, nil
 	}
 	return row, err
+}
+
+// keyspaceHeads returns the heads of all keyspaces that have a range, even if they have no rows.
+func (c *cluster) keyspaceHeads(ctx context.Context) ([][]byte, error) {
+	span := prefixSpan(kv.KeyspacePrefix)
+	starts, err := bulk.Boundaries(ctx, c.Raw(), span.Start, span.End, c.Timeout)
+	return slices.DeleteFunc(starts, func(key []byte) bool { return !kv.IsKeyspaceHead(key) }), err
+}
+
+// stat is keyspaces.Stat with retries.
+func (c *cluster) stat(ctx context.Context, name string) (keyspaces.State, error) {
+	return retry(ctx, c, func(ctx context.Context) (keyspaces.State, error) {
+		return keyspaces.Stat(ctx, c.Client, name)
+	})
 }
 
 func invalidf(format string, args ...any) error {

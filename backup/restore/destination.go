@@ -60,25 +60,42 @@ func (r *run) checkEmpty(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	for _, k := range existing {
-		s, err := retry(ctx, r.cluster, func(ctx context.Context) (keyspaces.State, error) {
-			return keyspaces.Stat(ctx, r.cluster.Client, k.Name)
+	states, err := inParallel(ctx, existing,
+		func(ctx context.Context, k keyspaces.Info) (keyspaces.State, error) {
+			return r.cluster.stat(ctx, k.Name)
 		})
-		if err != nil {
-			return err
-		}
+	for i, s := range states {
 		if s.Used {
-			return ops.Errorf(client.ErrConflict, "the destination is not empty, keyspace %s has keys or leases: %s", k.Name, remedy)
+			return ops.Errorf(client.ErrConflict, "the destination is not empty, keyspace %s has keys or leases: %s", existing[i].Name, remedy)
 		}
 	}
-	return nil
+	return err
 }
 
 // existingKeyspaces returns the names of the destination's keyspaces, and whether each is removed.
 // It reads their heads, because the driver's list of ranges may lack a new keyspace.
-func (r *run) existingKeyspaces(ctx context.Context) (list []keyspaces.Info, err error) {
-	for span := r.o.Destination().keyspaceSpan(); !span.IsEmpty(); {
-		row, err := r.cluster.first(ctx, span)
+func (r *run) existingKeyspaces(ctx context.Context) ([]keyspaces.Info, error) {
+	c, all := r.cluster, r.o.Destination().keyspaceSpan()
+	starts, err := bulk.Boundaries(ctx, c.Raw(), all.Start, all.End, c.Timeout)
+	if err != nil {
+		return nil, err
+	}
+	var spans []format.Span
+	for _, start := range starts {
+		if kv.IsKeyspaceHead(start) {
+			spans, all.Start = append(spans, format.Span{Start: all.Start, End: start}), start
+		}
+	}
+	lists, err := inParallel(ctx, append(spans, all), c.keyspacesIn)
+	return slices.Concat(lists...), err
+}
+
+// keyspacesIn is existingKeyspaces for a span, which usually has one.
+func (c *cluster) keyspacesIn(
+	ctx context.Context, span format.Span,
+) (list []keyspaces.Info, _ error) {
+	for !span.IsEmpty() {
+		row, err := c.first(ctx, span)
 		if err != nil || row.Key == nil {
 			return list, err
 		}

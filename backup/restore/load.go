@@ -9,7 +9,6 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
 	"github.com/flotilla-kv/flotilla/ops/keyspaces"
-	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // loadKeys loads the native keys that were not attached to sessions.
@@ -25,6 +24,11 @@ func (r *run) loadKeys(ctx context.Context) error {
 			return err
 		}
 	}
+	meter, err := r.newQuotaMeter(ctx)
+	if err != nil {
+		return err
+	}
+	defer r.warnOfQuotas(meter)
 	source := r.contents.userKeys(ctx, &r.result, r.o.Everything())
 	// The source marks the keys that were attached as deleted. A full restore writes them later,
 	// with their sessions. A rollback of a prefix leaves them alone: if such a key still exists,
@@ -43,7 +47,7 @@ func (r *run) loadKeys(ctx context.Context) error {
 	counts, err := bulk.Load(ctx, r.cluster.Raw(), expired, bulk.LoadOptions{
 		Start: span.Start, End: span.End, Replace: r.o.Replace, DryRun: r.o.DryRun,
 		Keep:      func(row rows.Row) bool { return keep && row.Deleted },
-		KeepAfter: keepAfter, Timeout: r.cluster.Timeout,
+		KeepAfter: keepAfter, Timeout: r.cluster.Timeout, Meter: meter,
 		Progress: func(c bulk.Counts) { r.progress(min(c.Bytes, r.contents.keyBytes)) },
 	})
 	r.result.Written, r.result.Unchanged = counts.Written, counts.Unchanged
@@ -63,25 +67,7 @@ func (r *run) loadKeyspaces(ctx context.Context) error {
 	if r.standby != nil {
 		return r.mirrorKeyspaces(ctx)
 	}
-	source := r.contents.keyspaceRows(ctx, func([]byte) {})
-	err := keyspaces.Each(source, func(name string, source rows.Iterator) error {
-		if info, _ := find(r.contents.keyspaces, name); info.Check() != nil {
-			return nil
-		}
-		loaded, err := keyspaces.Load(ctx, r.cluster.Client, source, keyspaces.Options{
-			// A resumed restore finds the keyspaces that it has loaded already.
-			Name: r.o.As, Replace: r.o.Replace || r.result.Resumed, DryRun: r.o.DryRun,
-			Revision: r.o.Revision, SameCluster: r.sameCluster, Timeout: r.cluster.Timeout,
-			NewLeaseIDs: true, Progress: func(k keyspaces.Result) { r.progress(k.Bytes) },
-		})
-		r.loaded += loaded.Bytes
-		r.result.Keyspaces = append(r.result.Keyspaces, KeyspaceResult{
-			Name: loaded.Name, Keys: loaded.Keys, Leases: loaded.Leases, Revision: loaded.Revision,
-			Written: loaded.Written, Unchanged: loaded.Unchanged, Deleted: loaded.Deleted,
-		})
-		return err
-	})
-	if err = errors.Join(err, source.Close()); err != nil || !r.o.Everything() {
+	if err := r.loadSavedKeyspaces(ctx); err != nil || !r.o.Everything() {
 		return err
 	}
 	if err := r.removeKeyspaces(ctx); err != nil || r.o.DryRun || r.sameCluster {
@@ -100,36 +86,41 @@ func (r *run) loadKeyspaces(ctx context.Context) error {
 // reading, which leaves no rows, so only the range boundaries reveal them. It returns the
 // keyspaces that clients have already written to at low revisions.
 func (r *run) raiseOtherKeyspaces(ctx context.Context) (low []string, err error) {
-	c, span := r.cluster, r.o.Destination().keyspaceSpan()
-	starts, err := bulk.Boundaries(ctx, c.Raw(), span.Start, span.End, c.Timeout)
+	heads, err := r.cluster.keyspaceHeads(ctx)
 	if err != nil {
 		return nil, err
 	}
-	for _, head := range starts {
-		if !kv.IsKeyspaceHead(head) {
-			continue
-		}
+	var names []string
+	for _, head := range heads {
 		name := string(head[1 : len(head)-1])
-		if saved, found := find(r.contents.keyspaces, name); found && !saved.Removed {
-			continue
-		}
-		s, err := retry(ctx, c, func(ctx context.Context) (keyspaces.State, error) {
-			return keyspaces.Stat(ctx, c.Client, name)
-		})
-		if err == nil && !s.Used {
-			// Keeping the settings of a deleted keyspace would recreate it.
-			_, err = keyspaces.Clear(ctx, c.Client, keyspaces.Options{
-				Name: name, KeepSettings: s.Exists, Timeout: c.Timeout,
-			})
-		}
-		switch raised := s.Revision >= time.UnixMilli(r.marker.At.Wall()).UnixMicro(); {
-		case s.Used && !raised || errors.Is(err, keyspaces.ErrNotEmpty):
-			low = append(low, name)
-		case err != nil:
-			return nil, err
+		if saved, found := find(r.contents.keyspaces, name); !found || saved.Removed {
+			names = append(names, name)
 		}
 	}
-	return low, nil
+	isLow, err := inParallel(ctx, names, r.raiseKeyspace)
+	for i := range isLow {
+		if isLow[i] {
+			low = append(low, names[i])
+		}
+	}
+	return low, err
+}
+
+// raiseKeyspace is raiseOtherKeyspaces for one keyspace.
+func (r *run) raiseKeyspace(ctx context.Context, name string) (low bool, _ error) {
+	c := r.cluster
+	s, err := c.stat(ctx, name)
+	if err == nil && !s.Used {
+		// Keeping the settings of a deleted keyspace would recreate it.
+		_, err = keyspaces.Clear(ctx, c.Client, keyspaces.Options{
+			Name: name, KeepSettings: s.Exists, Timeout: c.Timeout,
+		})
+	}
+	raised := s.Revision >= time.UnixMilli(r.marker.At.Wall()).UnixMicro()
+	if s.Used && !raised || errors.Is(err, keyspaces.ErrNotEmpty) {
+		return true, nil
+	}
+	return false, err
 }
 
 // extraKeyspaces returns the keyspaces that a full restore removes.
@@ -150,13 +141,10 @@ func (r *run) removeKeyspaces(ctx context.Context) error {
 	if r.result.KeyspacesRemoved = names; err != nil || r.o.DryRun {
 		return err
 	}
-	for _, name := range names {
-		_, err := keyspaces.Clear(ctx, r.cluster.Client, keyspaces.Options{
+	_, err = inParallel(ctx, names, func(ctx context.Context, name string) (any, error) {
+		return keyspaces.Clear(ctx, r.cluster.Client, keyspaces.Options{
 			Name: name, Replace: r.o.Replace, Timeout: r.cluster.Timeout,
 		})
-		if err != nil {
-			return err
-		}
-	}
-	return nil
+	})
+	return err
 }

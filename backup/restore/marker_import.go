@@ -10,6 +10,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/ops"
+	"github.com/flotilla-kv/flotilla/ops/bulk"
 	"github.com/flotilla-kv/flotilla/ops/record"
 )
 
@@ -66,7 +67,8 @@ func MarkImport(
 		return nil
 	}
 	if err := record.RenewDuring(ctx, record.RenewEvery, renew, load); err != nil {
-		m.Owner = "" // so that the health check fails at once
+		m.Owner = "" // so that the health check reports it at once
+		m.Refused = errors.Is(err, bulk.ErrQuota)
 		holder.Stop(ctx, m.stopped)
 		return err
 	}

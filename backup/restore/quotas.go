@@ -5,7 +5,9 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/ops"
+	"github.com/flotilla-kv/flotilla/ops/bulk"
 	"github.com/flotilla-kv/flotilla/placement/meta"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -54,4 +56,35 @@ func (c *cluster) replaceQuotas(ctx context.Context, set *metapb.QuotaSet, dryRu
 		return fmt.Errorf("restore the quotas: %w", err)
 	}
 	return nil
+}
+
+// maxQuotaWarnings limits the prefixes that a restore names.
+const maxQuotaWarnings = 5
+
+// newQuotaMeter returns a meter for the quotas that apply after the restore.
+func (r *run) newQuotaMeter(ctx context.Context) (*bulk.QuotaMeter, error) {
+	if r.standby != nil { // its prefixes are as full as the primary's
+		return bulk.NewQuotaMeter(nil), nil
+	}
+	usage, err := bulk.FetchQuotas(ctx, r.cluster.Conn)
+	if r.quotas != nil && r.o.DryRun {
+		usage = nil
+		for _, q := range r.quotas.GetQuotas() {
+			usage = append(usage, &adminpb.PrefixUsage{Prefix: q.Prefix, QuotaBytes: &q.LimitBytes})
+		}
+	}
+	return bulk.NewQuotaMeter(usage), err
+}
+
+// warnOfQuotas names the prefixes that the restore fills. Their quotas do not stop it.
+func (r *run) warnOfQuotas(meter *bulk.QuotaMeter) {
+	all := meter.Exceeded()
+	for _, g := range all[:min(len(all), maxQuotaWarnings)] {
+		r.result.warnf("the restore adds about %s to the %s of the prefix %q, which then exceeds its quota of %s and refuses new data: see flotilla usage, and raise the quota if it stays full",
+			humanize.Bytes(g.Bytes), humanize.Bytes(g.Usage.GetSizeBytes()), g.Usage.GetPrefix(),
+			humanize.Bytes(g.Usage.GetQuotaBytes()))
+	}
+	if more := len(all) - maxQuotaWarnings; more > 0 {
+		r.result.warnf("the restore also fills %s", humanize.Plural(more, "other quota"))
+	}
 }

@@ -110,7 +110,8 @@ func (s *standby) update(ctx context.Context, edit func(*metapb.StandbyRecord)) 
 
 // release gives up the record, so that the next process need not wait, and stores why.
 func (s *standby) release(ctx context.Context, failure error) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), record.StopTimeout)
+	timeout := ops.Extend(s.Client, record.StopTimeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 	defer cancel()
 	if s.mode.Owns() && s.progress() != nil {
 		_ = s.mode.Release(ctx, func(r *metapb.ModeRecord) {

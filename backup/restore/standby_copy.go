@@ -136,7 +136,7 @@ func (s *standby) warnOfRules() {
 func (r *run) mirrorKeyspaces(ctx context.Context) error {
 	c, span := r.cluster, prefixSpan(kv.KeyspacePrefix)
 	mirror := keyspaces.NewMirror(ctx, c.Conn)
-	err := eachPair(r.contents.Rows(ctx, span), c.export(ctx, span, 0),
+	err := eachPair(r.contents.Rows(ctx, span), c.exportAll(ctx, span, 0),
 		func(saved, own rows.Row) error {
 			if sameKeyspaceRow(saved, own) || saved.Deleted && canary.On(canary.CopyKeepsLostKeys) {
 				return nil
@@ -149,6 +149,13 @@ func (r *run) mirrorKeyspaces(ctx context.Context) error {
 func (c *cluster) export(ctx context.Context, span format.Span, at hlc.Timestamp) rows.Iterator {
 	return bulk.Export(ctx, c.Raw(), bulk.ExportOptions{
 		Start: span.Start, End: span.End, At: at, Timeout: c.Timeout,
+	})
+}
+
+// exportAll is export for a caller that reads all rows, and then closes the iterator.
+func (c *cluster) exportAll(ctx context.Context, span format.Span, at hlc.Timestamp) rows.Iterator {
+	return bulk.Export(ctx, c.Raw(), bulk.ExportOptions{
+		Start: span.Start, End: span.End, At: at, Timeout: c.Timeout, ReadAhead: true,
 	})
 }
 

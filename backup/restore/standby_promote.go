@@ -18,12 +18,10 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/ops"
-	"github.com/flotilla-kv/flotilla/ops/bulk"
 	"github.com/flotilla-kv/flotilla/ops/keyspaces"
 	"github.com/flotilla-kv/flotilla/ops/mode"
 	"github.com/flotilla-kv/flotilla/ops/record"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
-	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
@@ -388,36 +386,31 @@ func (p *promotion) openKeyspaces(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	span, mirror := prefixSpan(kv.KeyspacePrefix), keyspaces.NewMirror(ctx, p.Conn)
-	starts, err := bulk.Boundaries(ctx, p.Raw(), span.Start, span.End, p.Timeout)
-	for i := 0; i < len(starts) && err == nil; i++ {
-		if kv.IsKeyspaceHead(starts[i]) {
-			err = p.openKeyspace(ctx, starts[i], now, mirror)
+	keys, err := p.keyspaceHeads(ctx)
+	if err != nil {
+		return err
+	}
+	heads, err := inParallel(ctx, keys, p.prepareKeyspace)
+	mirror := keyspaces.NewMirror(ctx, p.Conn)
+	for i := 0; i < len(heads) && err == nil; i++ {
+		if heads[i].Loading != 0 {
+			p.warnf("keyspace %s was being imported or restored, and rejects its clients until you repeat that", keys[i][1:len(keys[i])-1])
 		}
+		err = mirror.Add(rows.Row{Key: keys[i], Value: heads[i].Promoted(now)})
 	}
 	return cmp.Or(mirror.Finish(), err)
 }
 
-func (p *promotion) openKeyspace(
-	ctx context.Context, key []byte, now hlc.Timestamp, mirror *keyspaces.Mirror,
-) error {
+// prepareKeyspace returns a keyspace's head, and changes its lease IDs if necessary.
+func (p *promotion) prepareKeyspace(ctx context.Context, key []byte) (head model.Head, _ error) {
 	row, err := p.first(ctx, format.Span{Start: key, End: append(slices.Clip(key), 0)})
-	if err != nil {
-		return err
+	if err == nil {
+		head, err = model.DecodeHead(row.Value)
 	}
-	head, err := model.DecodeHead(row.Value)
-	if err != nil {
-		return err
+	if err == nil && p.losesWrites() {
+		err = keyspaces.ChangeLeaseIDs(ctx, p.Conn, key)
 	}
-	if head.Loading != 0 {
-		p.warnf("keyspace %s was being imported or restored, and rejects its clients until you repeat that", key[1:len(key)-1])
-	}
-	if p.losesWrites() {
-		if err := keyspaces.ChangeLeaseIDs(ctx, p.Conn, key); err != nil {
-			return err
-		}
-	}
-	return mirror.Add(rows.Row{Key: key, Value: head.Promoted(now)})
+	return head, err
 }
 
 func (p *promotion) open(ctx context.Context) error {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"slices"
 
 	"golang.org/x/sync/errgroup"
 
@@ -55,10 +56,15 @@ func (p *promotion) changeSessionIDs(parent context.Context) error {
 // moveSession attaches the keys that still have the given versions to s, and ends their former
 // session. Its attachments then apply to no key, and the nodes clean them up.
 func (r *run) moveSession(ctx context.Context, s *session, attached []rows.Row) error {
-	for _, a := range attached {
-		now, err := r.cluster.do(ctx, &kv.Request{Verb: kv.VerbGet, Key: a.Key})
-		if err == nil && now.Code == kv.CodeOK && now.Timestamp == a.Timestamp {
-			err = r.attach(ctx, s, a.Key, now.Value)
+	get := func(ctx context.Context, a rows.Row) (*kv.Response, error) {
+		return r.cluster.do(ctx, &kv.Request{Verb: kv.VerbGet, Key: a.Key})
+	}
+	for some := range slices.Chunk(attached, callsInFlight) {
+		now, err := inParallel(ctx, some, get)
+		for i := 0; i < len(now) && err == nil; i++ {
+			if now[i].Code == kv.CodeOK && now[i].Timestamp == some[i].Timestamp {
+				err = r.attach(ctx, s, some[i].Key, now[i].Value)
+			}
 		}
 		if err != nil {
 			return err

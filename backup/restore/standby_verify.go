@@ -116,7 +116,7 @@ func (v *verifier) compare(ctx context.Context) error {
 	}
 	span := format.Span{Start: []byte{kv.SessionPrefix}, End: []byte{kv.EndPrefix}}
 	p := Progress{Step: "comparing", Total: saved.totalBytes()}
-	return eachPair(saved.Rows(ctx, span), v.export(ctx, span, v.snapshot),
+	return eachPair(saved.Rows(ctx, span), v.exportAll(ctx, span, v.snapshot),
 		func(left, right rows.Row) error {
 			p.Done += int64(len(left.Key) + len(left.Value))
 			if v.result.Rows%progressRows == 0 {

@@ -14,9 +14,9 @@ import (
 // caller must not modify its byte slices during that time.
 //
 // A scan may cross ranges. Its response is one page: More and ResumeKey describe the rest of the
-// whole span, and Timestamp must be passed to the calls for later pages. A call with Timestamp 0
-// begins a scan, and its Limit applies to the whole scan; pass 0 for no limit or for one above
-// kv.MaxScanLimit. A range deletion processes all its pages and responds once.
+// whole span, and the call for the next page must pass its Timestamp and Ahead. A call with
+// Timestamp 0 begins a scan, and its Limit applies to the whole scan; pass 0 for no limit or for
+// one above kv.MaxScanLimit. A range deletion processes all its pages and responds once.
 type Call struct {
 	Request  kv.Request    // ID and Identity are filled in by the core
 	Deadline time.Duration // monotonic time; 0 for no deadline
@@ -30,7 +30,7 @@ type Call struct {
 	// deletion, Count is then the number of keys known to be deleted. Done may call Start and
 	// Cancel, but must not block.
 	Done func(*kv.Response)
-	// Deleted, if set, receives the running count after each page of a range deletion. It must not
+	// Deleted, if set, receives the running count after each step of a range deletion. It must not
 	// block or call the core.
 	Deleted func(keys uint64)
 
@@ -40,6 +40,8 @@ type Call struct {
 	spanEnd []byte
 	// forWatch marks the search for a watch's leader, which is never shed.
 	forWatch bool
+	// checkOnly marks a range deletion that is one page, with its whole span; see checkPermission.
+	checkOnly bool
 }
 
 // LastRetryBefore returns the LastRetry for a call that starts now and is cancelled at end. It
@@ -54,6 +56,7 @@ type operation struct {
 	sequence uint64     // part of the write ID; shared by all attempts and pages
 	page     subrequest // the request, or the current page of a span
 	ended    bool
+	gaveUp   bool // it was cancelled, or its deadline has passed
 	// unanswered is set at the end if an attempt other than the last may have taken effect, or may
 	// still do so.
 	unanswered bool
@@ -62,9 +65,11 @@ type operation struct {
 	start, end []byte
 	fixed      hlc.Timestamp // the read timestamp; 0 until it is chosen
 	collecting bool
-	pending    []*subrequest // timestamp or look-ahead subrequests in flight, in key order
-	firstEmpty bool          // the first range was empty
-	ahead      int           // number of ranges that lookAhead queries concurrently
+	pending    []*subrequest // concurrent requests; those of a scan's round are in its order
+	reading    *reading      // set for a page that spans ranges; see scan.go
+	deletion   *deletion     // set for a range deletion that has its timestamp; see delete_range.go
+	until      []byte        // the end of the keys that collect or cover queries
+	gaps       []kv.Check    // spans before cursor that turned out to be in further ranges
 	cursor     []byte        // the first key that has not been queried yet
 	covered    []kv.Check    // the spans after cursor whose timestamps nodes have sent, in order
 	asked      []ids.NodeID  // the nodes whose timestamps have been requested
@@ -91,12 +96,9 @@ func (c *Core) begin(now time.Duration, call *Call) {
 	switch {
 	case r.Verb.Keys() == kv.Span && bytes.Compare(op.start, op.end) >= 0:
 		c.end(op, &kv.Response{Timestamp: op.fixed})
-	case r.Verb == kv.VerbDeleteRange && op.fixed == 0:
-		// All attempts of a range deletion must use the same timestamp, so choose it before the
-		// first attempt, even if the span is within one range.
-		c.collect(now, op)
+	case r.Verb == kv.VerbDeleteRange && op.fixed != 0 && !call.checkOnly:
+		c.beginDeletion(now, op)
 	case c.startsEmpty(op, r):
-		op.firstEmpty = true
 		c.collect(now, op)
 	default:
 		c.dispatch(now, &op.page)
@@ -110,54 +112,85 @@ func (c *Core) end(op *operation, r *kv.Response) {
 	}
 	op.ended, op.unanswered = true, op.page.unanswered()
 	c.drop(&op.page)
+	c.dropPending(op)
+	if op.deletion != nil {
+		op.deletion.stop(c)
+	}
+	c.finished = append(c.finished, finishedCall{op.call, r})
+}
+
+// dropPending abandons a call's concurrent requests.
+func (c *Core) dropPending(op *operation) {
 	for _, l := range op.pending {
 		c.drop(l)
 	}
 	op.pending = nil
-	c.finished = append(c.finished, finishedCall{op.call, r})
+	if op.reading != nil {
+		c.timers.disarm(&op.reading.stall)
+		op.reading.stall.run = nil
+	}
 }
 
 // giveUp ends a call that was cancelled, or whose deadline has passed.
 func (c *Core) giveUp(op *operation) {
+	op.gaveUp = true
 	r := &kv.Response{Code: kv.CodeUnavailable, Message: op.lastProblem()}
-	if op.page.inDoubt() || op.deleted > 0 {
+	if op.page.inDoubt() || op.deleted > 0 || op.deletion != nil && op.deletion.commit != nil {
 		r.Code = kv.CodeUnknownOutcome
 	}
 	if k := op.page.waited; k != nil {
 		k.window.delay.gaveUp(c.now - op.page.since)
 	}
-	r.MaybeApplied = op.page.sent
+	op.page.noteAbandoned()
+	for _, l := range op.pending {
+		l.noteAbandoned()
+	}
+	if op.reading != nil && len(op.reading.rows) > 0 {
+		c.endRound(c.now, op) // the error is for the next page to report
+		return
+	}
+	r.MaybeApplied = op.page.sent || r.Code == kv.CodeUnknownOutcome
 	r.Count = uint32(min(op.deleted, 1<<32-1))
 	c.end(op, r)
 }
 
 // lastProblem describes why the operation has not completed, for error messages.
 func (op *operation) lastProblem() string {
-	if op.page.state == subWaits {
+	if d := op.deletion; d != nil && d.listing != nil {
+		return d.listing.op.lastProblem()
+	}
+	if op.reading != nil && len(op.pending) > 0 {
+		return op.pending[0].lastProblem()
+	}
+	return op.page.lastProblem()
+}
+
+func (l *subrequest) lastProblem() string {
+	if l.state == subWaits {
 		return "queued behind earlier requests that the node has not answered yet"
 	}
-	if a := op.page.attempt(op.page.awaited); op.page.state == subSent && a.bytes >= 1<<20 {
+	if a := l.attempt(l.awaited); l.state == subSent && a.bytes >= 1<<20 {
 		return fmt.Sprintf(
 			"node %v has not answered a request of %d MiB yet: on a slow link, allow more time",
 			a.node, a.bytes>>20)
 	}
-	if op.page.state == subSent && op.page.write() {
+	if l.state == subSent && l.write() {
 		// The write may be waiting for a transaction's lock or reservation.
 		return fmt.Sprintf("node %v has not answered yet: it is slow, or a transaction holds the key",
-			op.page.attempt(op.page.awaited).node)
+			l.attempt(l.awaited).node)
 	}
-	if op.page.last != "" {
-		return op.page.last
+	if l.last != "" {
+		return l.last
 	}
-	if g := op.page.gate; g != nil && g.probe != nil && g.probe.last != "" {
+	if g := l.gate; g != nil && g.probe != nil && g.probe.last != "" {
 		return g.probe.last
 	}
-	for _, l := range op.pending {
-		if l.last != "" {
-			return l.last
+	for _, o := range l.op.pending {
+		if o.last != "" && !o.readsAhead() {
+			return o.last
 		}
 	}
-	if op.page.state == subLookup {
+	if l.state == subLookup {
 		return "the range lookup timed out"
 	}
 	return "no response before the deadline"

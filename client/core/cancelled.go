@@ -18,11 +18,14 @@ type cancelledRequest struct {
 	bytes int
 
 	reserves bool // true for a reservation request
+	// late is set if the caller has given up. Otherwise the response is merely not needed, as after
+	// a scan has read too far ahead, and says nothing about the node's load.
+	late bool
 }
 
 // disown stops waiting for an attempt, but keeps its window slot occupied until the node responds
 // or the slot expires.
-func (c *Core) disown(a *attempt) {
+func (c *Core) disown(a *attempt, late bool) {
 	if !a.counted || a.ping {
 		c.freeSlot(a)
 		return
@@ -34,7 +37,7 @@ func (c *Core) disown(a *attempt) {
 	}
 	until := c.now + c.cfg.AttemptTimeout
 	u.byID[a.id] = cancelledRequest{
-		link: a.link, at: a.at, until: until, bytes: a.bytes, reserves: a.reserves,
+		link: a.link, at: a.at, until: until, bytes: a.bytes, reserves: a.reserves, late: late,
 	}
 	u.order = append(u.order, a.id)
 	if u.index == notArmed {
@@ -43,10 +46,10 @@ func (c *Core) disown(a *attempt) {
 }
 
 // answered handles the response to a cancelled request: it frees the request's window slot and
-// reports the response to the window as late.
+// tells the window if the response is late.
 func (u *cancelledRequests) answered(c *Core, id uint64) {
 	if r, ok := u.byID[id]; ok {
-		if !r.reserves {
+		if !r.reserves && r.late {
 			r.link.window.pace(c.now, r.at, true)
 		}
 		u.remove(c, id)

@@ -26,12 +26,10 @@ const (
 	maxLookups = 8 // concurrent lookups; further subrequests queue
 	// ranges fetched per lookup, since neighbouring ranges are often needed next
 	lookupRanges = 64
-	// the same for a watch, which needs all ranges of its span; nodes return no more
+	// the same for a call that needs the ranges of a whole span; nodes return no more
 	spanLookupRanges = 1000
-	collectWindow    = 64 // concurrent timestamp requests per call
-	firstAhead       = 4  // ranges that a scan probes concurrently after finding an empty range
-	growAhead        = 4  // factor by which that number grows if those ranges are also empty
-	maxAttempts      = 8  // unanswered attempts tracked per subrequest
+	spanWindow       = 256 // concurrent requests of one call; kv.ReadAhead holds no more
+	maxAttempts      = 8   // unanswered attempts tracked per subrequest
 
 )
 
@@ -78,6 +76,7 @@ type Core struct {
 	epoch   uint64 // see SetEpoch
 
 	exceedsQuotas bool
+	assumedRTT    time.Duration // see AssumeRoundTrip
 
 	now        time.Duration // time of the current step
 	cache      rangeCache

@@ -9,9 +9,9 @@
 //	                      └── response.go ◄── Response, Lost, Tick
 //
 // A Call is one client operation. It consists of one subrequest (a request to one range), or of
-// several for scans and range deletions: one per range or node to choose the timestamp, then one
-// per page (span.go). A subrequest is sent in one or more attempts, and all attempts of a write
-// carry the same write ID.
+// several for scans and range deletions: one per range or node to choose the timestamp (span.go),
+// then one per range of a page (scan.go, delete_range.go). A subrequest is sent in one or more
+// attempts, and all attempts of a write carry the same write ID.
 //
 // After a leader fails, the client finds its successor within a round trip of the election. It
 // detects a dead node immediately if the stream breaks, and within 200 ms if the node goes silent
@@ -43,6 +43,7 @@
 //     with the stream.
 //  8. A watch batch is complete up to its version, because every segment has received all changes
 //     up to that version. A segment resumes after the last version it received.
+//  9. A range deletion removes keys in key order, wherever it is interrupted (delete_range.go).
 //
 // # Bounds
 //
@@ -58,7 +59,9 @@
 //     (cancelled.go).
 //   - Changes buffered by a watch: watchWindow, plus minSegmentWindow per range. Progress polls in
 //     flight to a node: one.
-//   - Timestamp requests per call, and ranges that a scan probes ahead: collectWindow.
+//   - Concurrent requests of a call that spans ranges: spanWindow.
+//   - A scan's page: one node's page, plus twice maxAheadBytes.
+//   - Keys that a range deletion deletes in one transaction: maxBatchKeys.
 //   - The number of calls is up to the callers.
 //
 // # Rejected alternatives
@@ -66,6 +69,8 @@
 //   - A cache keyed by range ID: a split would need two lookups.
 //   - Retries in the transport, which knows nothing of write IDs.
 //   - A coordinator for scans: the leaders' timestamps suffice, and need no bound on clock offsets.
+//   - Reading ahead between a scan's calls: nodes could not charge the rows to their caller's
+//     memory, and every caller would have to close its scan.
 //   - A timer per call: one timer for the earliest alarm suffices (alarm.go).
 //   - Trying other nodes as soon as a response is late: one busy node would overload the rest.
 //   - Pings from the server: they would not test the path to the server.

@@ -74,6 +74,9 @@ func (f *feed) interval() time.Duration {
 	if f.prompt > 0 {
 		return promptInterval
 	}
+	if f.backup != nil && f.backup.Hurried {
+		return f.backup.resolveGap()
+	}
 	return pollInterval
 }
 

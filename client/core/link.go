@@ -19,6 +19,9 @@ import (
 // suspect: it queries other nodes about the node's ranges, but still accepts its responses. Any
 // frame from the node clears the mark.
 //
+// A request whose caller has given up still counts until the node sends something. Otherwise a
+// client whose deadlines are all below PingAfter would never ping a frozen node.
+//
 // A suspect node may only be busy, and redirecting its requests would then add load, so a false
 // positive must be cheap. Only one range, the scout, queries the other nodes (gate.go). While they
 // report the suspect node as leader, all requests keep waiting for it. Once they report a different
@@ -59,6 +62,7 @@ type link struct {
 	ping    uint64        // ID of the outstanding ping, or 0
 	pinged  time.Duration // when it was sent
 	rtt     time.Duration // shortest recent round-trip time; 0 if unknown
+	owes    bool          // it has sent nothing since a request whose caller has given up
 	suspect bool
 	leaving bool          // the node has announced that it is stopping
 	lost    time.Duration // after the stream breaks, the node is deprioritized until this time
@@ -86,9 +90,21 @@ func (c *Core) healthy(now time.Duration, n ids.NodeID) bool {
 	return k == nil || !k.suspect && !k.leaving && k.lost <= now
 }
 
+// awaited reports whether the node's silence counts against it.
+func (k *link) awaited() bool { return k.outstanding > 0 || k.owes }
+
+// noteAbandoned keeps waiting for the nodes that have left the subrequest unanswered.
+func (l *subrequest) noteAbandoned() {
+	for i := range l.attempts {
+		if a := &l.attempts[i]; a.link.heard <= a.at {
+			a.link.owes = true
+		}
+	}
+}
+
 // expectResponse records one more outstanding request to the node.
 func (c *Core) expectResponse(now time.Duration, k *link) {
-	if k.outstanding == 0 {
+	if !k.awaited() {
 		k.heard, k.excused = now, 0
 	}
 	k.outstanding++
@@ -97,9 +113,22 @@ func (c *Core) expectResponse(now time.Duration, k *link) {
 	}
 }
 
+// AssumeRoundTrip sets the round-trip time of the nodes that have not answered a ping yet. Without
+// it, a distant client would take each node for failed during its first request.
+func (c *Core) AssumeRoundTrip(d time.Duration) { c.assumedRTT = d }
+
+// RoundTrip returns the longest round-trip time to a node, as far as it is known.
+func (c *Core) RoundTrip() time.Duration {
+	longest := c.assumedRTT
+	for _, k := range c.links {
+		longest = max(longest, k.rtt)
+	}
+	return longest
+}
+
 // checkSilence checks whether a node has been silent for too long.
 func (c *Core) checkSilence(now time.Duration, k *link, late time.Duration) {
-	if k.outstanding == 0 {
+	if !k.awaited() {
 		return // the next attempt rearms the alarm
 	}
 	if late > lateWake && k.excused < c.cfg.PingAfter {
@@ -111,7 +140,7 @@ func (c *Core) checkSilence(now time.Duration, k *link, late time.Duration) {
 		return
 	}
 	quiet := k.heard + c.cfg.PingAfter
-	timeout := max(c.cfg.PingAfter, 2*k.rtt) + k.window.bufferDelay()
+	timeout := max(c.cfg.PingAfter, 2*cmp.Or(k.rtt, c.assumedRTT)) + k.window.bufferDelay()
 	if now >= quiet {
 		c.bypass(k, &kv.Request{Verb: verbPing, Key: []byte{kv.UserPrefix}})
 	}
@@ -172,7 +201,7 @@ func (c *Core) suspect(now time.Duration, k *link) {
 // alive records that the node sent a frame, and reports whether it was suspect or lost.
 func (k *link) alive(now time.Duration) (missed bool) {
 	missed = k.suspect || k.lost > now
-	k.heard, k.excused, k.suspect, k.lost = now, 0, false, 0
+	k.heard, k.excused, k.owes, k.suspect, k.lost = now, 0, false, false, 0
 	return missed
 }
 
@@ -279,6 +308,6 @@ func (c *Core) markLost(now time.Duration, n ids.NodeID) {
 		k.redial = now + redialEvery
 	}
 	// unlike a suspect node, a lost node may be dialled again
-	k.lost, k.suspect = now+lostTime, false
+	k.lost, k.owes, k.suspect = now+lostTime, false, false
 	c.disperse(k)
 }

@@ -61,17 +61,53 @@ func (c *Core) refresh(l *subrequest) {
 	}
 }
 
-func (c *Core) startLookup(l *subrequest, stale *entry, fresh bool) *lookup {
-	key, reverse := l.routeKey(), l.reverse()
-	c.nextID++
-	q := &lookup{token: c.nextID, key: key, reverse: reverse, suspect: stale}
-	c.lookups = append(c.lookups, q)
-	r := &adminpb.LookupRequest{Start: key, Reverse: reverse, Limit: 1, AcceptCached: !fresh}
-	if end := l.op.call.spanEnd; end != nil && stale == nil {
-		r.End, r.Limit = end, spanLookupRanges
-	} else if !reverse {
-		r.End, r.Limit = []byte{kv.EndPrefix}, lookupRanges
+// lookUpAhead starts a lookup in the background if one of the n ranges that follow a position in a
+// call's span is not cached, so that the call need not wait when it gets there.
+func (c *Core) lookUpAhead(op *operation, from []byte, n int) {
+	n = min(n, spanWindow)
+	key := c.walk(op, from, func(*entry, []byte, []byte) bool { n--; return n > 0 })
+	reverse := op.page.reverse()
+	asked := func(q *lookup) bool { return bytes.Equal(q.key, key) && q.reverse == reverse }
+	if key == nil || len(c.lookups) >= maxLookups || slices.ContainsFunc(c.lookups, asked) {
+		return
 	}
+	_, end := op.bounds()
+	stale := c.cache.find(key, reverse)
+	c.sendLookup(stale, &adminpb.LookupRequest{
+		Start: key, End: end, Reverse: reverse, Limit: spanLookupRanges, AcceptCached: stale == nil,
+	})
+}
+
+func (c *Core) startLookup(l *subrequest, stale *entry, fresh bool) *lookup {
+	r := &adminpb.LookupRequest{
+		Start: l.routeKey(), End: []byte{kv.EndPrefix}, Reverse: l.reverse(), Limit: lookupRanges,
+		AcceptCached: !fresh,
+	}
+	if end := l.neededUntil(); end != nil && stale == nil {
+		r.End, r.Limit = end, spanLookupRanges
+	} else if r.Reverse {
+		r.End = []byte{kv.SystemPrefix}
+	}
+	return c.sendLookup(stale, r)
+}
+
+// neededUntil returns where the span ends, in the order of the scan, if the call will soon need
+// many of its ranges. Otherwise it returns nil.
+func (l *subrequest) neededUntil() []byte {
+	op := l.op
+	verb := op.page.req.Verb
+	if verb == kv.VerbDeleteRange || verb == kv.VerbRefresh && l != &op.page ||
+		op.page.req.Ahead.Ranges >= fastGrowth {
+		_, end := op.bounds()
+		return end
+	}
+	return op.call.spanEnd
+}
+
+func (c *Core) sendLookup(stale *entry, r *adminpb.LookupRequest) *lookup {
+	c.nextID++
+	q := &lookup{token: c.nextID, key: r.GetStart(), reverse: r.GetReverse(), suspect: stale}
+	c.lookups = append(c.lookups, q)
 	c.effects.Lookup(q.token, r)
 	return q
 }
@@ -137,12 +173,15 @@ func (c *Core) dequeue(now time.Duration) {
 	}
 }
 
-// learn adds the descriptors of a response to the cache.
-func (c *Core) learn(marshalled [][]byte) {
-	for _, b := range marshalled {
-		d := &metapb.RangeDescriptor{}
+// learn adds the descriptors of a response to the cache. A leader hint comes with only one.
+func (c *Core) learn(now time.Duration, r *kv.Response) {
+	for _, b := range r.Descriptors {
+		d, leader := &metapb.RangeDescriptor{}, r.Leader
+		if r.Code != kv.CodeNotLeader || leader != 0 && !c.healthy(now, leader) {
+			leader = 0
+		}
 		if proto.Unmarshal(b, d) == nil {
-			c.cache.merge(d, 0)
+			c.cache.merge(d, leader)
 		}
 	}
 }

@@ -15,8 +15,8 @@ import (
 // node runs the timestamp request of each range that it leads, and returns the highest result and
 // the spans for which it holds. That is all that the argument in span.go needs.
 //
-// These requests are never retried. Whatever their responses do not cover is then requested range
-// by range, which handles moved leaders, failed nodes and nodes of earlier releases.
+// These requests are not retried. Whatever their responses do not cover is then requested range by
+// range, which handles moved leaders, failed nodes and nodes of earlier releases.
 
 // defaultNodeTimestampsFrom is the default of Config.NodeTimestampsFrom. Below it, the requests for
 // all ranges take one round trip and share a few frames anyway. One lookup normally reaches it,
@@ -51,7 +51,12 @@ func (c *Core) askNodes(now time.Duration, op *operation) {
 
 // askNode is dispatch for a request to a node.
 func (c *Core) askNode(now time.Duration, l *subrequest) {
-	if l.sent || !c.healthy(now, l.node) {
+	healthy := c.healthy(now, l.node)
+	if !healthy {
+		// A distant node may only be slow to connect, so a later probe may ask it again.
+		l.op.asked = slices.DeleteFunc(l.op.asked, func(n ids.NodeID) bool { return n == l.node })
+	}
+	if l.sent || !healthy {
 		c.nodeAnswered(now, l, &kv.Response{Code: kv.CodeUnavailable})
 		return
 	}
@@ -78,7 +83,7 @@ func (c *Core) nodeAnswered(now time.Duration, l *subrequest, r *kv.Response) {
 		return
 	}
 	slices.SortFunc(op.covered, func(a, b kv.Check) int { return bytes.Compare(a.Key, b.Key) })
-	c.collectMore(now, op)
+	c.coverMore(now, op)
 }
 
 // nextGap advances the cursor past what the nodes have covered, and reports whether keys remain.
@@ -86,5 +91,5 @@ func (op *operation) nextGap() bool {
 	for len(op.covered) > 0 && bytes.Compare(op.covered[0].Key, op.cursor) <= 0 {
 		op.cursor, op.covered = maxKey(op.cursor, op.covered[0].End), op.covered[1:]
 	}
-	return bytes.Compare(op.cursor, op.end) < 0
+	return bytes.Compare(op.cursor, op.until) < 0
 }

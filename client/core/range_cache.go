@@ -143,6 +143,12 @@ func (rc *rangeCache) find(key []byte, reverse bool) *entry {
 	return nil
 }
 
+// isBoundary reports whether a cached range begins or ends at key.
+func (rc *rangeCache) isBoundary(key []byte) bool {
+	e := rc.predecessor(key, false)
+	return e != nil && (bytes.Equal(e.start, key) || bytes.Equal(e.end(), key))
+}
+
 // merge adds a descriptor by the merge rule, and reports whether the cache contains it now.
 func (rc *rangeCache) merge(d *metapb.RangeDescriptor, leader ids.NodeID) bool {
 	if d == nil || bytes.Compare(d.Start, d.End) >= 0 || len(d.Replicas) == 0 {

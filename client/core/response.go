@@ -18,14 +18,14 @@ func (c *Core) answered(now time.Duration, l *subrequest, from ids.NodeID, r *kv
 		k.rtt = min(k.rtt, now-a.at)
 		if !a.reserves && r.Code != kv.CodeConflict {
 			// the latency of reservations and conflicts reflects contention, not the node's load
-			k.window.onResponse(now, &a, r.Code == kv.CodeOverloaded)
+			k.window.onResponse(now, &a, r.Code)
 		}
 	}
 	// The response to a superseded attempt can complete the subrequest, but does not trigger a
 	// retry.
 	current := l.current(r.ID)
 	c.forget(l, r.ID)
-	c.learn(r.Descriptors)
+	c.learn(now, r)
 	switch {
 	case a.ping && current:
 		c.again(now, l)
@@ -227,6 +227,13 @@ func (c *Core) complete(now time.Duration, l *subrequest, a attempt, r *kv.Respo
 		c.hold(now, l, r)
 		return
 	}
+	if op.exports() {
+		c.noteExportEnd(a, r)
+	}
+	if op.reading != nil && l != &op.page {
+		c.readAhead(now, l, a, r)
+		return
+	}
 	if r.Code != kv.CodeOK {
 		if op.deleted > 0 {
 			r = &kv.Response{
@@ -237,19 +244,13 @@ func (c *Core) complete(now time.Duration, l *subrequest, a attempt, r *kv.Respo
 		c.end(op, r)
 		return
 	}
-	switch l.req.Verb {
-	case kv.VerbReadTimestamp:
-		if l == &op.page { // the call is itself a timestamp request
-			c.end(op, r)
-			return
-		}
-		c.collected(now, l, a, r)
-	case kv.VerbScan:
+	switch {
+	case l != &op.page:
+		c.rangeCovered(now, l, a, r)
+	case l.req.Verb == kv.VerbScan:
 		c.scanned(now, l, a, r)
-	case kv.VerbDeleteRange:
+	case op.deletion != nil:
 		c.deletedPage(now, l, a, r)
-	case kv.VerbRefresh:
-		c.refreshed(now, l, a, r)
 	default:
 		c.end(op, r)
 	}

@@ -60,7 +60,8 @@ func (c *Core) shedLost(now time.Duration, l *subrequest) {
 		}
 	}
 	for _, f := range append(waiting, l) {
-		if sheddable(f.op.call.Request.Verb) && !f.op.call.forWatch && !f.op.ended {
+		call := f.op.call
+		if sheddable(call.Request.Verb) && !call.forWatch && !f.op.ended && !f.readsAhead() {
 			c.giveUp(f.op)
 		}
 	}

@@ -39,25 +39,52 @@ import (
 // not be sent, because clip has started other work instead.
 func (c *Core) clip(now time.Duration, l *subrequest, e *entry) bool {
 	op := l.op
+	if l != &op.page {
+		if l.reverse() {
+			l.req.Key = maxKey(l.want, e.start)
+		} else {
+			l.req.End = minKey(l.want, e.end())
+		}
+		return true
+	}
 	switch l.req.Verb {
-	case kv.VerbReadTimestamp:
-		l.req.End = minKey(l.want, e.end())
+	case kv.VerbReadTimestamp: // the call is for the range of its key
+		l.req.End = nil
 	case kv.VerbAtomic, kv.VerbLock, kv.VerbCommit:
 		return c.checkAtomic(now, l, e)
 	case kv.VerbRefresh:
-		if len(op.end) > 0 {
-			l.req.End = minKey(op.end, e.end())
+		if bytes.Compare(op.end, e.end()) > 0 {
+			c.cover(now, op, op.end)
+			return false
 		}
 	case kv.VerbDeleteRange:
-		l.req.End = minKey(op.end, e.end())
+		if op.fixed == 0 {
+			// All attempts must use the same timestamp, so choose it before the first attempt, even
+			// if the span is within one range.
+			c.collect(now, op)
+			return false
+		}
+		if d := op.deletion; d != nil {
+			l.req.End = minKey(op.end, e.end())
+			d.sentUntil = maxKey(d.sentUntil, l.req.End)
+		}
 	case kv.VerbScan:
 		if l.reverse() {
 			l.req.Key = maxKey(op.start, e.start)
 		} else {
 			l.req.End = minKey(op.end, e.end())
 		}
-		if op.fixed == 0 && l.req.Limit == 0 && op.clipped(l.req.Key, l.req.End) {
+		switch clipped := op.clipped(l.req.Key, l.req.End); {
+		case op.reading != nil, clipped && op.fixed != 0:
+			c.readRound(now, op)
+			return false
+		case clipped && l.req.Limit == 0:
 			c.collect(now, op)
+			return false
+		}
+	case kv.VerbExport:
+		if l.req.Ahead.Ranges > 0 && bytes.Compare(e.end(), op.end) < 0 {
+			c.readRound(now, op)
 			return false
 		}
 	}
@@ -108,84 +135,110 @@ func (e *entry) holdsKey(key []byte) bool {
 	return bytes.Compare(key, e.start) >= 0 && bytes.Compare(key, e.end()) < 0
 }
 
-// refreshed handles one range's response to a refresh request, and continues with the rest of the
-// span.
-func (c *Core) refreshed(now time.Duration, l *subrequest, a attempt, r *kv.Response) {
-	op := l.op
-	if len(op.end) == 0 || bytes.Compare(a.end, op.end) >= 0 {
-		c.end(op, r)
-		return
-	}
-	c.drop(l)
-	l.req.Key = a.end
-	l.hops, l.pauses, l.avoid = 0, 0, 0
-	c.dispatch(now, l)
-}
-
 // collect starts requesting a timestamp from every range in the span.
 func (c *Core) collect(now time.Duration, op *operation) {
 	c.drop(&op.page)
-	op.collecting = true
-	op.cursor = op.start
+	op.collecting, op.cursor, op.until = true, op.start, op.end
 	c.askNodes(now, op)
-	c.collectMore(now, op)
+	c.coverMore(now, op)
 }
 
-// collectMore keeps up to collectWindow timestamp requests in flight. Cached ranges are queried in
-// parallel. For an uncached one it sends a single probe, whose response reveals where the range
-// ends.
-func (c *Core) collectMore(now time.Duration, op *operation) {
-	for !op.ended && !op.probing && op.asking == 0 && len(op.pending) < collectWindow &&
-		op.nextGap() {
-		l := &subrequest{}
-		c.initSub(l, op, &kv.Request{Verb: kv.VerbReadTimestamp, Key: op.cursor})
-		l.want, op.visited = op.end, op.visited+1
-		if e := c.cache.find(op.cursor, false); e != nil && !e.suspect {
-			l.want = minKey(op.end, e.end())
+// cover starts sending the call's request to every range from the start of the span up to until.
+func (c *Core) cover(now time.Duration, op *operation, until []byte) {
+	c.drop(&op.page)
+	op.cursor, op.until = op.start, until
+	c.coverMore(now, op)
+}
+
+// coverMore keeps up to spanWindow requests of collect or cover in flight. Cached ranges are
+// queried in parallel. For an uncached one it sends a single probe, whose response reveals where
+// the range ends.
+func (c *Core) coverMore(now time.Duration, op *operation) {
+	if op.until == nil {
+		return // a nested call has finished
+	}
+	for !op.ended && op.asking == 0 && len(op.pending) < spanWindow {
+		if n := len(op.gaps) - 1; n >= 0 {
+			gap := &op.gaps[n]
+			l, _ := c.coverFirst(op, gap.Key, gap.End)
+			if gap.Key = l.want; bytes.Equal(gap.Key, gap.End) {
+				op.gaps = op.gaps[:n]
+			}
+			c.dispatch(now, l)
+			continue
+		}
+		if op.probing || !op.nextGap() {
+			break
+		}
+		l, cached := c.coverFirst(op, op.cursor, op.until)
+		if op.visited++; cached {
 			op.cursor = l.want
 		} else {
 			op.probing, l.probe = true, true
 		}
-		op.pending = append(op.pending, l)
 		c.dispatch(now, l)
 	}
-	if op.ended || op.probing || len(op.pending) > 0 || !op.collecting {
-		return
+	if !op.ended && len(op.pending) == 0 {
+		c.allCovered(now, op)
 	}
-	op.collecting, op.covered, op.asked = false, nil, nil
-	op.fixed = op.highest
-	if op.firstEmpty {
-		c.lookAhead(now, op, firstAhead)
-		return
-	}
-	c.nextPage(now, op)
 }
 
-// collected handles one range's response to a timestamp request.
-func (c *Core) collected(now time.Duration, l *subrequest, a attempt, r *kv.Response) {
-	op := l.op
+// allCovered continues a call once every range has responded to coverMore.
+func (c *Core) allCovered(now time.Duration, op *operation) {
+	until := op.until
+	switch op.until = nil; {
+	case op.collecting:
+		op.collecting, op.covered, op.asked = false, nil, nil
+		if op.fixed = op.highest; op.page.req.Verb == kv.VerbDeleteRange {
+			c.beginDeletion(now, op)
+		} else {
+			c.nextPage(now, op)
+		}
+	case op.deletion != nil:
+		op.start = until
+		c.deleteMore(now, op, true)
+	default:
+		c.end(op, &kv.Response{})
+	}
+}
+
+// coverFirst adds a request for the first range of [key, end), or for all of it if that range is
+// not cached.
+func (c *Core) coverFirst(op *operation, key, end []byte) (l *subrequest, cached bool) {
+	l = &subrequest{want: end}
+	if op.collecting {
+		c.initSub(l, op, &kv.Request{Verb: kv.VerbReadTimestamp, Key: key})
+	} else {
+		c.initSub(l, op, &op.call.Request)
+		l.req.Key, l.req.Checks, l.req.Timestamp = key, nil, op.fixed
+	}
+	e := c.cache.find(key, false)
+	if cached = e != nil && !e.suspect; cached {
+		l.want = minKey(end, e.end())
+	}
+	op.pending = append(op.pending, l)
+	return l, cached
+}
+
+// rangeCovered handles one range's response to a request of coverMore.
+func (c *Core) rangeCovered(now time.Duration, l *subrequest, a attempt, r *kv.Response) {
+	op, next := l.op, l.reached(a, r)
 	op.highest = max(op.highest, r.Timestamp)
-	next := a.end
+	op.reportProgress()
 	c.drop(l)
+	op.pending = slices.DeleteFunc(op.pending, func(o *subrequest) bool { return o == l })
 	if l.probe {
 		op.cursor, op.probing = next, false
-	} else if bytes.Compare(next, l.want) < 0 {
-		// The range was smaller than cached: continue with the rest of the requested span.
-		l.req.Key = next
-		l.hops, l.pauses, l.avoid = 0, 0, 0
-		c.dispatch(now, l)
-		return
+	} else if bytes.Compare(next, l.want) < 0 { // the range was smaller than cached
+		op.gaps = append(op.gaps, kv.Check{Key: next, End: l.want})
 	}
-	op.pending = slices.DeleteFunc(op.pending, func(o *subrequest) bool { return o == l })
-	if l.probe && op.nextGap() {
+	if op.collecting && l.probe && op.nextGap() {
 		c.askNodes(now, op) // the probe's lookup may have found more leaders
 	}
-	c.collectMore(now, op)
+	c.coverMore(now, op)
 }
 
-// nextPage requests the next page of the span. All pages of a range deletion share a sequence
-// number, so that a node can recognize and count keys that were already deleted by an earlier
-// attempt with different bounds.
+// nextPage requests the next page of the span.
 func (c *Core) nextPage(now time.Duration, op *operation) {
 	l := &op.page
 	l.req.Timestamp = op.fixed
@@ -196,168 +249,40 @@ func (c *Core) nextPage(now time.Duration, op *operation) {
 	c.dispatch(now, l)
 }
 
-// remains returns the rest of the span after a page.
-func remains(l *subrequest, a attempt, r *kv.Response) (start, end []byte, more bool) {
-	start, end = l.op.start, l.op.end
+// reached returns the position up to which a response covers the span, in the order of the request.
+func (l *subrequest) reached(a attempt, r *kv.Response) []byte {
 	switch {
-	case l.reverse() && r.More:
-		end = r.ResumeKey
-	case l.reverse():
-		end = a.key
 	case r.More:
-		start = r.ResumeKey
-	default:
-		start = a.end
+		return r.ResumeKey
+	case l.reverse():
+		return a.key
 	}
-	return start, end, bytes.Compare(start, end) < 0
+	return a.end
 }
 
-// scanned handles the response to a scan request, and normally returns that page to the caller.
-func (c *Core) scanned(now time.Duration, l *subrequest, a attempt, r *kv.Response) {
-	op := l.op
-	if l != &op.page {
-		c.looked(now, l, a, r)
-		return
+// walk visits the ranges of the remaining span in the order of the scan, with the keys that they
+// have of it. It begins at from unless that is nil, and stops when visit returns false. If it stops
+// at a range that is not cached or is suspect, it returns that position.
+func (c *Core) walk(
+	op *operation, from []byte, visit func(e *entry, key, end []byte) bool,
+) (unknown []byte) {
+	at, to := op.bounds()
+	if from != nil {
+		at = from
 	}
-	if op.fixed == 0 && uint32(len(r.Rows)) < l.req.Limit && op.clipped(a.key, a.end) {
-		// The first range alone did not reach the limit, and its timestamp is not valid for the
-		// other ranges.
-		op.firstEmpty = len(r.Rows) == 0 && !r.More && !l.reverse()
-		if op.firstEmpty {
-			c.noteScan(a.key, a.end, false)
-		}
-		c.collect(now, op)
-		return
-	}
-	start, end, more := remains(l, a, r)
-	if more && op.fixed != 0 && len(r.Rows) == 0 && !r.More && !l.reverse() {
-		op.start = start
-		c.lookAhead(now, op, firstAhead)
-		return
-	}
-	r.More, r.ResumeKey = more, nil
-	if more && l.reverse() {
-		r.ResumeKey = end
-	} else if more {
-		r.ResumeKey = start
-	}
-	if op.fixed != 0 {
-		r.Timestamp = op.fixed
-	}
-	c.end(op, r)
-}
-
-// startsEmpty reports whether a scan with a limit begins in a range where the last scan found no
-// keys. If so, trying that range alone is not worthwhile.
-func (c *Core) startsEmpty(op *operation, r *kv.Request) bool {
-	if r.Verb != kv.VerbScan || r.Flags&kv.FlagReverse != 0 || r.Limit == 0 || op.fixed != 0 {
-		return false
-	}
-	e := c.cache.find(op.start, false)
-	return e != nil && e.seemsEmpty(op.start) && bytes.Compare(e.end(), op.end) < 0
-}
-
-// noteScan records whether a scan found keys in [from, end), if end is a range boundary.
-func (c *Core) noteScan(from, end []byte, some bool) {
-	if e := c.cache.find(from, false); e != nil && bytes.Equal(e.end(), end) {
-		e.noteScan(from, some)
-	}
-}
-
-// lookAhead skips empty ranges, such as those that a drained queue leaves behind. It requests one
-// key from each of the next ranges concurrently, and the page begins at the first range that has
-// one. By (2) above, the order of the responses does not matter. An uncached range is left to the
-// next page. Ranges that the last scan found empty do not count against the window.
-func (c *Core) lookAhead(now time.Duration, op *operation, window int) {
-	c.drop(&op.page)
-	op.ahead = window
-	unknown, cursor := 0, op.start
-	for unknown < window && len(op.pending) < collectWindow && bytes.Compare(cursor, op.end) < 0 {
-		e := c.cache.find(cursor, false)
+	for reverse := op.page.reverse(); !bytes.Equal(at, to); {
+		e := c.cache.find(at, reverse)
 		if e == nil || e.suspect {
+			return at
+		}
+		key, end := at, minKey(to, e.end())
+		if at = end; reverse {
+			key, end = maxKey(to, e.start), key
+			at = key
+		}
+		if !visit(e, key, end) {
 			break
 		}
-		if !e.seemsEmpty(cursor) {
-			unknown++
-		}
-		l := &subrequest{}
-		c.initSub(l, op, &kv.Request{
-			Verb: kv.VerbScan, Flags: kv.FlagKeysOnly | op.call.Request.Flags&kv.FlagAnyCopy,
-			Limit: 1, Timestamp: op.fixed, Key: cursor,
-			Value: op.call.Request.Value, // the held span
-		})
-		l.want = minKey(op.end, e.end())
-		cursor = l.want
-		op.pending = append(op.pending, l)
 	}
-	if len(op.pending) == 0 {
-		c.nextPage(now, op)
-		return
-	}
-	for _, l := range slices.Clone(op.pending) {
-		if op.ended {
-			return
-		}
-		c.dispatch(now, l)
-	}
-}
-
-// looked handles one range's response to lookAhead.
-func (c *Core) looked(now time.Duration, l *subrequest, a attempt, r *kv.Response) {
-	op := l.op
-	c.drop(l)
-	some := len(r.Rows) > 0 || r.More
-	if !some && bytes.Compare(a.end, l.want) < 0 {
-		// The range was smaller than cached: continue with the rest of the requested span.
-		l.req.Key = a.end
-		l.hops, l.pauses, l.avoid = 0, 0, 0
-		c.dispatch(now, l)
-		return
-	}
-	l.looked, l.some = true, some
-	// A range of recently deleted values looks empty, but only after all of them have been read.
-	// Dozens of such requests would fill the nodes' queues, and narrow this client's windows.
-	slow := a.link != nil && now-a.at > slowResponse+2*a.link.rtt
-	if c.noteScan(a.key, a.end, some || slow); slow {
-		op.ahead = firstAhead / growAhead
-	}
-	for len(op.pending) > 0 && op.pending[0].looked && !op.pending[0].some {
-		op.start, op.pending = op.pending[0].want, op.pending[1:]
-	}
-	switch {
-	case len(op.pending) > 0 && !op.pending[0].looked:
-		return // an earlier range has not responded yet
-	case len(op.pending) > 0:
-		for _, l := range op.pending {
-			c.drop(l)
-		}
-		op.pending = nil
-		c.nextPage(now, op)
-	case bytes.Compare(op.start, op.end) >= 0:
-		c.end(op, &kv.Response{Timestamp: op.fixed})
-	default:
-		c.lookAhead(now, op, min(growAhead*op.ahead, collectWindow))
-	}
-}
-
-// deletedPage handles a page of a range deletion, and requests the next one.
-//
-// The pages must stay in key order. The event log and backup/history recognize a deletion by that,
-// and a restore could otherwise undo only a part of one that was interrupted.
-func (c *Core) deletedPage(now time.Duration, l *subrequest, a attempt, r *kv.Response) {
-	op := l.op
-	op.deleted += uint64(r.Count)
-	if op.call.Deleted != nil {
-		op.call.Deleted(op.deleted)
-	}
-	c.drop(l)
-	start, _, more := remains(l, a, r)
-	if !more {
-		c.end(op, &kv.Response{
-			Count: uint32(min(op.deleted, 1<<32-1)), Timestamp: op.fixed, Found: op.deleted > 0,
-		})
-		return
-	}
-	op.start = start
-	c.nextPage(now, op)
+	return nil
 }

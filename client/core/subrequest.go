@@ -57,12 +57,13 @@ type subrequest struct {
 
 	node ids.NodeID // kv.VerbNodeTimestamp: the node that it is for
 
-	want    []byte // timestamp and look-ahead requests: end of the requested span
-	probe   bool   // timestamp requests: the span may cover several ranges
+	want    []byte // concurrent requests: where the requested span ends, in the order of the scan
+	probe   bool   // coverMore: the span may cover several ranges
 	refused bool   // a replica could not serve this follower read
 	checked bool   // atomic batches: the range was looked up again before reporting CrossRange
-	looked  bool   // look-ahead: the range has responded
-	some    bool   // look-ahead: the span contains keys
+
+	result *kv.Response // read-ahead: the response, once it has arrived
+	resume []byte       // read-ahead: the position that it reaches
 }
 
 // attempt is one transmission of a subrequest.
@@ -158,7 +159,7 @@ func (c *Core) drop(l *subrequest) {
 		a := &l.attempts[i]
 		delete(c.attempts, a.id)
 		a.link.outstanding--
-		c.disown(a)
+		c.disown(a, l.op.gaveUp)
 	}
 	l.attempts = l.attempts[:0]
 	c.leaveGate(l)

@@ -25,9 +25,9 @@ import (
 //	refresh  The leaders of keys that were only read check that they have not
 //	         changed since S, and advance their clocks to C.
 //	decide   The anchor range writes the commit record. The transaction is now
-//	         committed, and the caller is notified. If all keys that were only
-//	         read are in the anchor range, that range skips the lock step, and
-//	         validates, writes and decides in one request.
+//	         committed, and the caller is notified. If all keys and spans that
+//	         were only read are in the anchor range, that range skips the lock
+//	         step, and validates, writes and decides in one request.
 //	resolve  The other ranges turn their locks into versions at C. The commit
 //	         record is then deleted.
 //
@@ -235,6 +235,9 @@ func (m *commit) atomic() {
 			m.begin()
 			return
 		}
+		if r.Code == kv.CodeOK {
+			m.id = batch.op.page.req.Identity // for commitBatch
+		}
 		m.noteConflict(m.ops, r)
 		m.end(r)
 	})
@@ -301,7 +304,7 @@ func (m *commit) begin() {
 	switch p := m.parts[0]; {
 	case !shared && m.mayStage():
 		m.stage()
-	case m.readsAreIn(p), shared && m.spansAreIn(p):
+	case m.readsAreIn(p), m.spansAreIn(p):
 		p.last, p.sent, p.free = true, true, true
 		m.Unlocked = m.ops[p.from:p.to]
 	}

@@ -56,6 +56,20 @@ func (c *Core) RangesIn(span kv.Check, limit int) (n int) {
 	return max(n, 1)
 }
 
+// FirstKeys returns the first key of sorted spans in each cached range that they overlap.
+func (c *Core) FirstKeys(spans []kv.Check) (keys [][]byte) {
+	var last *entry
+	for _, s := range spans {
+		c.cache.overlapping(s.Key, EndOf(s), func(e *entry) bool {
+			if e != last {
+				last, keys = e, append(keys, maxKey(e.start, s.Key))
+			}
+			return true
+		})
+	}
+	return keys
+}
+
 // Covers reports whether each of reads lies within one of spans.
 func Covers(spans, reads []kv.Check) bool {
 	for _, r := range reads {

@@ -1,6 +1,10 @@
 package core
 
-import "github.com/flotilla-kv/flotilla/proto/kv"
+import (
+	"slices"
+
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
 
 // While a commit waits for an unavailable range, its locks block keys of healthy ranges. Nodes
 // cannot abort it if it is staged, or if the anchor range is the unavailable one. The coordinator
@@ -52,11 +56,12 @@ func (m *commit) abortStalled() {
 // lacksLeader reports whether the commit waits for a range without a leader, and cannot have been
 // decided.
 func (m *commit) lacksLeader() bool {
+	gated := func(l *subrequest) bool { return l.gate != nil }
 	for call := range m.calls {
 		l, verb := &call.op.page, call.Request.Verb
 		undecided := verb == kv.VerbLock || verb == kv.VerbRefresh ||
 			verb == kv.VerbCommit && !l.unanswered()
-		if undecided && l.gate != nil {
+		if undecided && (gated(l) || slices.ContainsFunc(call.op.pending, gated)) {
 			return true
 		}
 	}

@@ -67,14 +67,14 @@ func (s *windowScenario) answerVerb(verb kv.Verb, r kv.Response) {
 	s.answer(0, r)
 }
 
-// The anchor range has the scanned span, and loses its leader after the lock step.
+// The anchor range lacks the scanned span, and loses its leader after the lock step.
 func TestACommitHoldsNoLocksWhileItsRefreshHasNoLeader(t *testing.T) {
 	t.Parallel()
 	s := newWindowScenario(t)
 	s.core.cache.merge(descriptor(2, 2, "\x20", "\x20m", 1, 2, 3), 1)
 	s.core.cache.merge(descriptor(3, 2, "\x20m", "\x21", 1, 2, 3), 1)
 	m := &Commit{
-		Since: 800, Reads: []kv.Check{{Key: key("b")}, {Key: key("c"), End: key("d")}},
+		Since: 800, Reads: []kv.Check{{Key: key("b")}, {Key: key("x"), End: key("y")}},
 		Writes: []kv.Op{{Key: key("a")}, {Key: key("z")}},
 		Done:   func(r *kv.Response) { s.done = append(s.done, r) },
 	}
@@ -85,8 +85,8 @@ func TestACommitHoldsNoLocksWhileItsRefreshHasNoLeader(t *testing.T) {
 	for end := s.now + 2*stallTimeout; s.now < end; s.pass(10 * time.Millisecond) {
 		for len(s.sent) > 0 {
 			resp := kv.Response{Code: kv.CodeNotLeader}
-			if r := s.sent[0]; r.Verb == kv.VerbResolve && string(r.Key) == string(key("z")) {
-				released, resp = true, kv.Response{}
+			if r := s.sent[0]; string(r.Key) >= string(key("m")) {
+				released, resp = released || r.Verb == kv.VerbResolve, kv.Response{}
 			}
 			s.answer(0, resp)
 		}

@@ -47,6 +47,9 @@ type Watch struct {
 	// Idle, if set for a backup watch, reports whether its owner can wait for the next advance. It
 	// must not block or call the core.
 	Idle func() bool
+	// Hurried polls for a backup watch as often as if a change were always waiting. It is for an
+	// owner that waits for several advances and then exits.
+	Hurried bool
 	// User is whom a node holds the watch for; see kv.Request.SetUser.
 	User string
 	// Window, if not 0, replaces watchWindow.
@@ -210,9 +213,19 @@ func (c *Core) newSegment(w *Watch, start, end []byte, at hlc.Timestamp) *segmen
 func (c *Core) route(now time.Duration, p *segment) {
 	for !p.watch.stopped && p.call == nil {
 		e := c.cache.find(p.start, false)
-		if e == nil || e.suspect || e.leader == 0 || !c.healthy(now, e.leader) {
+		if e == nil || e.suspect {
 			c.findLeader(now, p)
 			return
+		}
+		if e.leader == 0 || !c.healthy(now, e.leader) {
+			if p.id != 0 || p.at == 0 || bytes.Compare(e.end(), p.end) >= 0 {
+				c.findLeader(now, p)
+				return
+			}
+			rest := c.splitSegment(p, e.end()) // so that the later ranges do not wait for this one
+			c.findLeader(now, p)
+			p = rest
+			continue
 		}
 		p.inside = !bytes.Equal(p.start, e.start)
 		if p.id != 0 && p.feed.node == e.leader {
@@ -223,14 +236,20 @@ func (c *Core) route(now time.Duration, p *segment) {
 			c.subscribe(now, p, e.leader)
 			return
 		}
-		rest := c.newSegment(p.watch, e.end(), p.end, p.at)
-		p.end = e.end()
-		i, _ := slices.BinarySearchFunc(p.watch.segments, p.start,
-			func(q *segment, key []byte) int { return bytes.Compare(q.start, key) })
-		p.watch.segments = slices.Insert(p.watch.segments, i+1, rest)
+		rest := c.splitSegment(p, e.end())
 		c.subscribe(now, p, e.leader)
 		p = rest
 	}
+}
+
+// splitSegment ends an unsubscribed segment at a key, and returns a new one for the rest.
+func (c *Core) splitSegment(p *segment, at []byte) *segment {
+	rest := c.newSegment(p.watch, at, p.end, p.at)
+	p.end = at
+	i, _ := slices.BinarySearchFunc(p.watch.segments, p.start,
+		func(q *segment, key []byte) int { return bytes.Compare(q.start, key) })
+	p.watch.segments = slices.Insert(p.watch.segments, i+1, rest)
+	return rest
 }
 
 // findLeader finds a segment's leader with an ordinary call.

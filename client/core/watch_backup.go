@@ -18,9 +18,14 @@ const (
 	maxIdle        = 12 * time.Second
 )
 
+// resolveGap returns the time between polls while a change is waiting.
+func (w *Watch) resolveGap() time.Duration {
+	return min(max(time.Duration(len(w.segments))*resolvePerSegment, minResolve), maxResolve)
+}
+
 // resolveSoon schedules polls for a backup watch that has delivered changes above its version.
 func (c *Core) resolveSoon(now time.Duration, w *Watch) {
-	gap := min(max(time.Duration(len(w.segments))*resolvePerSegment, minResolve), maxResolve)
+	gap := w.resolveGap()
 	for _, f := range c.watching.feeds { // the order in which alarms are armed has no effect
 		if len(f.segments) > 0 {
 			c.pollBy(f, max(now, f.progressAt+gap))

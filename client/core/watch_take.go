@@ -59,7 +59,7 @@ func (c *Core) arrived(now time.Duration, p *segment, r *kv.Response) {
 	}
 	from, known := p.feed.node, c.cache.find(p.start, false)
 	c.unsubscribe(p, false)
-	c.learn(r.Descriptors)
+	c.learn(now, r)
 	e := c.cache.find(p.start, false)
 	switch r.Code {
 	case kv.CodeNotLeader:

@@ -16,9 +16,10 @@ import (
 // to them, and if their deadline passes before they are sent, they were definitely not applied.
 //
 // A node's throughput depends on its disks and on other writers, so the byte limit adapts to the
-// responses to large requests. A response slower than slowResponse, or an overload rejection,
-// halves the limit; requests sent before a reduction cannot trigger another. Other responses raise
-// the limit while requests are waiting. Small requests do not queue behind large ones.
+// responses to large requests. A response that takes slowResponse longer than the fastest, or an
+// overload rejection, halves the limit; requests sent before a reduction cannot trigger another.
+// Other responses raise the limit while requests are waiting. Small requests do not queue behind
+// large ones.
 //
 // The request limit adapts in the same way, but less aggressively, since its only purpose is to
 // keep a node from working on abandoned or duplicated requests. A response therefore counts as late
@@ -53,9 +54,12 @@ const (
 	minWindowBytes   = 1 << 20
 	firstWindowBytes = 4 << 20
 	maxWindowBytes   = 32 << 20
-	// slowResponse is the latency above which the byte limit is reduced. It is well below the
-	// default AttemptTimeout.
+	// slowResponse is the queueing delay above which the byte limit is reduced. It is well below
+	// the default AttemptTimeout.
 	slowResponse = 200 * time.Millisecond
+	// maxDistance is the most of a write's latency that is put down to distance and not to a queue:
+	// a round trip of 300 ms to the leader, and another to its followers.
+	maxDistance = 600 * time.Millisecond
 )
 
 // window limits the requests in flight on a link.
@@ -67,6 +71,7 @@ type window struct {
 	bytes        int           // bytes of large requests in flight
 	limit        int           // byte limit; 0 means firstWindowBytes
 	narrowed     time.Duration // when limit was last halved
+	fastest      time.Duration // lowest latency of a large request that succeeded; 0 if none has
 	thinned      time.Duration // when reduced was last halved
 	large        subQueue      // large and small hold the subrequests waiting for capacity
 	small        subQueue
@@ -250,16 +255,21 @@ func (c *Core) proceed(now time.Duration, w *window, l *subrequest) {
 }
 
 // onResponse adapts the window to a response's latency and to overload rejections.
-func (w *window) onResponse(now time.Duration, a *attempt, overloaded bool) {
+func (w *window) onResponse(now time.Duration, a *attempt, code kv.Code) {
+	overloaded := code == kv.CodeOverloaded
 	if !overloaded { // rejections are fast and may be specific to one key, so ignore their latency
 		w.pace(now, a.at, now-a.at > lateResponse+2*a.link.rtt)
 	}
 	if a.bytes == 0 {
 		return
 	}
+	// The link's round-trip time would not do, because it omits the leader's wait for a quorum.
+	if code == kv.CodeOK && (w.fastest == 0 || now-a.at < w.fastest) {
+		w.fastest = max(now-a.at, 1)
+	}
 	limit := w.bytesLimit()
 	switch {
-	case overloaded || now-a.at > slowResponse:
+	case overloaded || now-a.at > slowResponse+min(w.fastest, maxDistance):
 		if a.at >= w.narrowed {
 			w.limit, w.narrowed = max(limit/2, minWindowBytes), now
 		}

@@ -267,3 +267,21 @@ func TestReservationsDoNotBlockOtherRequests(t *testing.T) {
 		t.Errorf("%d of %d calls are done", len(s.done), want)
 	}
 }
+
+// Distance is no reason to shrink the window, even if it lies between the leader and its followers.
+func TestByteWindowGrowsOnALongLink(t *testing.T) {
+	t.Parallel()
+	for _, latency := range []time.Duration{250 * time.Millisecond, maxDistance} {
+		s := newWindowScenario(t)
+		s.put(400, 1<<18, 0)
+		for range 6 {
+			s.now += latency
+			for range len(s.sent) {
+				s.answer(0, kv.Response{Timestamp: 900})
+			}
+		}
+		if s.bytes() < 2*firstWindowBytes {
+			t.Errorf("at %v, %d bytes are in flight", latency, s.bytes())
+		}
+	}
+}

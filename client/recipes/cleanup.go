@@ -4,9 +4,12 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"slices"
+	"sync"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
 )
 
 // Applications lock records by name, so a free lock must leave no key. Its ticket key is deleted by
@@ -22,6 +25,11 @@ import (
 //     from 1 again. Only the key's creator sets the mark, and clients up to 0.3.0 drop it when they
 //     write, so a lock that one of them has used keeps its key. Nothing can protect a 0.2.0 client
 //     that is the first of them to use a name: its tokens start at 1.
+//
+// The ticket key may instead be attached to the holder's session, whose end then deletes it. The
+// conditions still hold by then: a new waiter's write detaches the key. A waiter that finds the
+// queue empty can attach the key as it joins, if condition 2 holds for the earlier tickets. Its own
+// ticket becomes a token only once the condition holds for that too; see confirmAttachment.
 //
 // An election keeps its ticket key, because its observers would not see a term that went back.
 
@@ -50,7 +58,7 @@ func (p *waiter) disposable(ctx context.Context, tx *client.Tx) (tickets, bool, 
 			}
 		}
 	}
-	if tx.Snapshot().Time().UnixMilli()*l.perMilli <= t.last {
+	if l.timeOf(tx.Snapshot()) <= t.last {
 		return t, false, errClockBehind
 	}
 	return t, true, nil
@@ -82,11 +90,16 @@ func (p *waiter) removeWithTickets(ctx context.Context) (ok bool) {
 	if !p.temporary || p.floor != p.ticket || p.taken == 0 {
 		return false
 	}
-	if p.taken.Time().UnixMilli()*p.queue.perMilli <= p.ticket {
+	if p.queue.timeOf(p.taken) <= p.ticket {
 		//lint:allow clock waiting for condition 2 costs less than another transaction
 		time.Sleep(time.Millisecond - time.Since(p.joined))
 	}
-	err := p.queue.c.Txn(ctx, func(tx *client.Tx) (err error) {
+	err := p.queue.c.Txn(ctx, func(tx *client.Tx) error {
+		r, err := tx.Get(p.queue.ticket)
+		if t, err := p.queue.tickets(r.Value, err); err != nil || t.last != p.ticket {
+			ok = false
+			return err // a successor is probably waiting, and should not wait for a scan
+		}
 		if _, ok, err = p.disposable(ctx, tx); !ok {
 			return err
 		}
@@ -105,11 +118,87 @@ func (p *waiter) cleanUp(ctx context.Context) {
 	})
 }
 
+// confirmAttachment establishes condition 2 for a waiter that has attached the ticket key as it
+// joined, or else detaches the key. A deletion has a later version than the commit or this read.
+func (p *waiter) confirmAttachment(ctx context.Context) error {
+	l := p.queue
+	if l.timeOf(p.taken) > p.ticket {
+		return nil
+	}
+	time.Sleep(time.Millisecond) //lint:allow clock waits for the cluster's next millisecond
+	return l.c.Txn(ctx, func(tx *client.Tx) error {
+		r, err := tx.Get(l.ticket)
+		switch {
+		case err != nil && !errors.Is(err, client.ErrNotFound):
+			return err
+		case r.Version != p.taken:
+			return p.verify(ctx)
+		case l.timeOf(tx.Snapshot()) <= p.ticket:
+			tx.Put(l.ticket, r.Value)
+		}
+		return nil
+	})
+}
+
+// CleanUpWithSession makes later calls of Lock and TryLock that find the lock free include
+// [Held.CleanUpWithSession], without a further transaction. Call it before the Mutex is first used.
+func (m *Mutex) CleanUpWithSession() { m.queue.attaches = true }
+
+// EndSession releases the lock and then ends its session. It takes fewer round trips than Unlock
+// and [client.Session.End], or than End alone, because neither step needs a two-phase commit.
+func (h *Held) EndSession(ctx context.Context) error {
+	h.stopMonitor()
+	h.endHold(nil)
+	var gone map[string]uint64
+	var cleaned bool
+	var releasing sync.WaitGroup
+	releasing.Go(func() { gone, cleaned = h.deleteKeys(ctx) })
+	ended, err := clienthook.EndSession(ctx, h.session, func() map[string]uint64 {
+		releasing.Wait()
+		return gone
+	})
+	releasing.Wait()
+	isTicketKey := func(key []byte) bool { return bytes.Equal(key, h.queue.ticket) }
+	if err == nil && !cleaned && !slices.ContainsFunc(ended.Deleted, isTicketKey) {
+		h.cleanUp(ctx)
+	}
+	return err
+}
+
+// deleteKeys deletes a holder's key, and the ticket key if it has been attached since the holder
+// joined, as the end of the session would. It leaves the attachments, so that end still deletes the
+// keys after a failure. It returns the versions that are gone, and whether it has deleted the
+// ticket key.
+//
+// The deletions may take effect in either order. Such a ticket key has no other waiter, and every
+// Check has read it, so its deletion alone releases the lock. One that was attached later may be
+// missing from a Check, and is left to the end of the session.
+func (p *waiter) deleteKeys(ctx context.Context) (gone map[string]uint64, cleaned bool) {
+	ops := []client.Op{client.DeleteOp(p.key)}
+	if p.attachedOnJoin {
+		ops = append(ops, client.DeleteOp(p.queue.ticket, client.IfVersion(p.taken)))
+	}
+	results, gone := p.queue.c.Batch(ctx, ops), map[string]uint64{}
+	if results[0].Err == nil {
+		gone[string(p.key)] = uint64(p.taken)
+		clienthook.DeleteOnEnd(p.session, p.key, false)
+	}
+	if !p.attachedOnJoin {
+		return gone, false
+	}
+	if err := results[1].Err; err == nil || errors.Is(err, client.ErrConflict) {
+		gone[string(p.queue.ticket)] = uint64(p.taken)
+	}
+	return gone, results[1].Err == nil
+}
+
 // CleanUpWithSession makes the lock leave no key even if the session ends without Unlock, as after
 // a crash. Otherwise one key remains until the lock's next use. It costs a transaction and one more
 // of the session's keys, and has no effect once another process waits for the lock.
 func (h *Held) CleanUpWithSession(ctx context.Context) error {
-	// The conditions still hold when the session ends: a new waiter's write detaches the key.
+	if h.attachedOnJoin {
+		return nil
+	}
 	return h.ifDisposable(ctx, func(tx *client.Tx, t tickets) error {
 		h.attached.Store(true)
 		if err := h.Check(tx); err != nil {
@@ -117,15 +206,4 @@ func (h *Held) CleanUpWithSession(ctx context.Context) error {
 		}
 		return tx.PutDuring(h.session, h.queue.ticket, t.encode())
 	})
-}
-
-// checkTickets fails if the ticket key was deleted with the session. An oversized session ends in
-// several transactions, so the lock may have passed on although the waiter's key still exists.
-func (p *waiter) checkTickets(tx *client.Tx) error {
-	r, err := tx.Get(p.queue.ticket)
-	t, err := p.queue.tickets(r.Value, err)
-	if err == nil && (p.ticket < t.floor || p.ticket > t.last) {
-		return p.lost()
-	}
-	return err
 }

@@ -1,14 +1,17 @@
 package recipes_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
 	"github.com/flotilla-kv/flotilla/client/recipes"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 func (p *process) wantLockKeys(when string, want int) {
@@ -94,4 +97,133 @@ func TestCheckFailsOnceTheSessionsEndHasDeletedTheTicketKey(t *testing.T) {
 	if err := p.Txn(t.Context(), held.Check); !errors.Is(err, client.ErrSessionEnded) {
 		t.Errorf("Check returned %v", err)
 	}
+}
+
+// Clients of release 0.6.0 take the millisecond of their snapshot as the ticket of a free lock. The
+// fake clock stands still, so the key must not be deleted in the millisecond of the last token.
+func TestATicketKeyThatIsAttachedOnJoinOutlastsItsToken(t *testing.T) {
+	t.Parallel()
+	for _, ahead := range []time.Duration{0, time.Hour} {
+		synctest.Test(t, func(t *testing.T) {
+			_, c := startWithFakeClock(t)
+			ticketKey, last := []byte(printer+"/line"), time.Now().Add(ahead).UnixMicro()
+			if ahead > 0 {
+				_, err := c.Put(t.Context(), ticketKey, fmt.Append(nil, last, last, " temporary"))
+				must(t, err)
+			}
+			session, err := c.NewSession(t.Context(), time.Minute)
+			must(t, err)
+			p := &process{t, c, session, recipes.NewMutex(c, []byte(printer))}
+			p.lock.CleanUpWithSession()
+			token := p.take().Token()
+			must(t, session.End(t.Context()))
+			must(t, c.Txn(t.Context(), func(tx *client.Tx) error {
+				_, err := tx.Get(ticketKey)
+				if next := tx.Snapshot().Time().UnixMilli() * 1000; err != nil && next <= token {
+					t.Errorf("ahead by %v: token %d could follow %d: %v", ahead, next, token, err)
+				}
+				return nil
+			}))
+		})
+	}
+}
+
+func TestEndSessionLeavesNoKey(t *testing.T) {
+	t.Parallel()
+	for _, interference := range []string{"none", "a waiter", "an overwrite"} {
+		s := clienttest.Start(t, 1)
+		a, b := start(t, s), start(t, s)
+		a.lock.CleanUpWithSession()
+		held := a.take()
+		switch interference {
+		case "a waiter":
+			ctx, cancel := context.WithCancel(t.Context())
+			left := b.enqueue(ctx, 2)
+			cancel()
+			<-left
+			awaitWaiters(t, a.Client, 1)
+		case "an overwrite":
+			_, err := b.Client.Put(t.Context(), held.Key(), nil)
+			must(t, err)
+		}
+		must(t, held.EndSession(t.Context()))
+		b.wantLockKeys("after "+interference, 0)
+	}
+}
+
+func TestALockWhoseReleaseFailsStaysAttachedToItsSession(t *testing.T) {
+	t.Parallel()
+	for _, refused := range []kv.Verb{kv.VerbDelete, kv.VerbCompareAndSwap} {
+		s := clienttest.Start(t, 1)
+		p := start(t, s)
+		p.lock.CleanUpWithSession()
+		held := p.take()
+		_, err := p.Session.Put(t.Context(), []byte(printer+"/other"), nil)
+		must(t, err)
+		s.Fates(func(_ int, r *kv.Request) clienttest.Fate {
+			if r.Verb == refused {
+				return clienttest.Refuse
+			}
+			return clienttest.Serve
+		})
+		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+		defer cancel()
+		if err := held.EndSession(ctx); err == nil {
+			t.Errorf("EndSession succeeded without a %v", refused)
+		}
+		_, err = p.Client.EndSession(t.Context(), p.ID()) // as its expiry would
+		must(t, err)
+		p.wantLockKeys(fmt.Sprintf("after a refused %v", refused), 0)
+	}
+}
+
+// A client of any release takes a missing ticket key for a free lock. A transaction that has
+// passed Check before the ticket key was attached depends only on the holder's key.
+func TestATicketKeyThatWasAttachedLaterOutlastsTheHoldersKey(t *testing.T) {
+	t.Parallel()
+	s := clienttest.Start(t, 1)
+	p := start(t, s)
+	held := p.take()
+	must(t, held.CleanUpWithSession(t.Context()))
+	s.Fates(func(_ int, r *kv.Request) clienttest.Fate {
+		if r.Verb == kv.VerbDelete {
+			return clienttest.Refuse
+		}
+		return clienttest.Serve
+	})
+	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+	defer cancel()
+	if err := held.EndSession(ctx); err == nil {
+		t.Error("EndSession succeeded without deleting the holder's key")
+	}
+	p.wantLockKeys("while the holder's key cannot be deleted", 2)
+}
+
+func TestAnOutdatedPrefetchIsOnlyAHint(t *testing.T) {
+	t.Parallel()
+	s := clienttest.Start(t, 1)
+	a, b := start(t, s), start(t, s)
+	a.lock.Prefetch(t.Context())
+	held := b.take()
+	if _, err := a.lock.TryLock(t.Context(), a.Session); !errors.Is(err, client.ErrConflict) {
+		t.Fatalf("TryLock of a held lock returned %v", err)
+	}
+	must(t, held.Unlock(t.Context()))
+
+	a.lock.Prefetch(t.Context())
+	held = b.take()
+	must(t, held.Unlock(t.Context()))
+	next := a.take()
+	if next.Token() <= held.Token() {
+		t.Errorf("token %d came after %d", next.Token(), held.Token())
+	}
+	must(t, next.Unlock(t.Context()))
+
+	a.lock.Prefetch(t.Context())
+	_, err := b.EndSession(t.Context(), a.ID())
+	must(t, err)
+	if _, err := a.lock.Lock(t.Context(), a.Session); !errors.Is(err, client.ErrSessionEnded) {
+		t.Errorf("Lock with an ended session returned %v", err)
+	}
+	a.wantLockKeys("after its session has ended", 0)
 }

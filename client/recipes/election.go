@@ -9,8 +9,8 @@ import (
 )
 
 // Election elects one leader among competing processes. It works like a [Mutex] whose holder others
-// can observe, so the same caveats about sessions and paused processes apply. The term number is
-// the fencing token.
+// can observe, so the same caveats about sessions and paused processes apply. Its name is a key
+// prefix too, and deleting those keys deposes the leader. The term number is the fencing token.
 //
 // An Election is safe for concurrent use.
 type Election struct{ queue *waitQueue }
@@ -32,8 +32,8 @@ type Leader struct {
 type Leadership struct{ *waiter }
 
 // Campaign blocks until this process is the leader, and then publishes value to observers. If ctx
-// ends first, the candidacy is withdrawn. If the session ends first, the error is
-// [client.ErrSessionEnded].
+// ends first, the candidacy is withdrawn. If the session ends first, or the election's keys are
+// deleted, the error is [client.ErrSessionEnded].
 func (e *Election) Campaign(
 	ctx context.Context, s *client.Session, value []byte,
 ) (*Leadership, error) {

@@ -2,6 +2,7 @@ package recipes
 
 import (
 	"context"
+	"errors"
 
 	"github.com/flotilla-kv/flotilla/client"
 )
@@ -17,8 +18,12 @@ import (
 // instead.
 //
 // A Mutex is safe for concurrent use. It is not reentrant: Lock calls from one process also wait
-// for each other. It owns all keys that begin with its name followed by "/line". The last Unlock
-// deletes them all, unless a client of release 0.3.0 or earlier has used the lock.
+// for each other.
+//
+// Its name is a key prefix: it owns all keys that begin with the name followed by "/line". Deleting
+// or overwriting them, for example with the prefix "NAME/", takes the lock from its holder and
+// fails its waiters; see Held.Done. The last Unlock deletes them all, unless a client of release
+// 0.3.0 or earlier has used the lock.
 type Mutex struct{ queue *waitQueue }
 
 // NewMutex returns the lock with the given name, which is created on first use. A name must not be
@@ -29,11 +34,25 @@ func NewMutex(c *client.Client, name []byte) *Mutex {
 	return &Mutex{queue}
 }
 
+// Prefetch reads whether the lock is free. If it is, the next Lock or TryLock needs no read. Run it
+// just before that call, concurrently with [client.Client.NewSession]. It is only a hint: if it
+// fails, is still running or is outdated, that call reads the lock itself.
+func (m *Mutex) Prefetch(ctx context.Context) {
+	l := m.queue
+	_ = l.c.View(ctx, func(r client.Reader) error {
+		if _, err := r.Get(l.ticket); errors.Is(err, client.ErrNotFound) {
+			l.absent.Store(uint64(r.Snapshot()))
+		}
+		return nil
+	})
+}
+
 // Held represents a lock that this process holds.
 type Held struct{ *waiter }
 
 // Lock blocks until it acquires the lock. If ctx ends first, the caller leaves the queue without
-// the lock. If the session ends first, the error is [client.ErrSessionEnded].
+// the lock. If the session ends first, or the lock's keys are deleted, the error is
+// [client.ErrSessionEnded].
 func (m *Mutex) Lock(ctx context.Context, s *client.Session) (*Held, error) {
 	return m.lock(ctx, s, false)
 }

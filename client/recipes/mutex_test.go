@@ -293,16 +293,22 @@ type pipeListener struct{ *bufconn.Listener }
 
 func (pipeListener) Addr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 1} }
 
-func testFreeLock(t *testing.T) {
+// startWithFakeClock starts a cluster and a client for a test under synctest.
+func startWithFakeClock(t *testing.T) (*clienttest.Server, *client.Client) {
 	pipe := pipeListener{bufconn.Listen(1 << 16)}
 	cluster, err := clienthook.NewTestCluster(1, func(string) (net.Listener, error) { return pipe, nil })
 	must(t, err)
 	s := cluster.(*clienttest.Server)
-	defer s.Close()
+	t.Cleanup(s.Close)
 	c, err := client.Open(t.Context(), s.Endpoints(), client.WithDialOptions(grpc.WithContextDialer(
 		func(ctx context.Context, _ string) (net.Conn, error) { return pipe.DialContext(ctx) })))
 	must(t, err)
-	defer func() { _ = c.Close() }()
+	t.Cleanup(func() { _ = c.Close() })
+	return s, c
+}
+
+func testFreeLock(t *testing.T) {
+	s, c := startWithFakeClock(t)
 	session, err := c.NewSession(t.Context(), time.Minute)
 	must(t, err)
 	p := &process{t, c, session, recipes.NewMutex(c, []byte(printer))}

@@ -19,7 +19,8 @@ import (
 //
 // Scans have to skip deleted keys until they are garbage collected, so consumers start at the floor
 // and raise it periodically. A slow producer cannot insert below the floor, because its transaction
-// reads the floor and retries with a new number if it has changed.
+// reads the floor and retries with a new number if it has changed. The floor stays while the
+// prefix or a disk is full, so that consumers can free space.
 type Queue struct {
 	c           *client.Client
 	next, floor []byte
@@ -187,7 +188,7 @@ func (q *Queue) TakeIn(tx *client.Tx, n int) ([][]byte, error) {
 		return nil, err
 	}
 	if taken-floor >= floorStep {
-		tx.Put(q.floor, strconv.AppendInt(nil, taken+1, 10))
+		tx.PutIfSpace(q.floor, strconv.AppendInt(nil, taken+1, 10))
 	}
 	return items, nil
 }

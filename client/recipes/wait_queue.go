@@ -2,6 +2,7 @@ package recipes
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -13,6 +14,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
 )
 
 // waitQueue is a ticket lock, on which Mutex and Election are built. Its keys are:
@@ -33,16 +35,20 @@ import (
 // restore, and the cluster's time never goes back. The new ticket is therefore above all earlier
 // ones, unless those were issued faster than the clock ticks.
 //
-// The ticket key of a free lock is deleted; see cleanup.go.
+// The ticket key of a free lock is deleted; see cleanup.go. For keys that someone else deletes, see
+// loss.go.
 type waitQueue struct {
 	c         *client.Client
 	ticket    []byte
 	prefix    []byte
 	perMilli  int64 // tickets per millisecond of the cluster's time
 	temporary bool  // a ticket key that this queue creates may be deleted
+	attaches  bool  // a waiter that finds the queue empty attaches the ticket key; see cleanup.go
 
 	// empty is a version of the ticket key at which the queue is known to be empty.
-	empty   atomic.Uint64
+	empty atomic.Uint64
+	// absent is a snapshot without the ticket key, for the next attempt to join, or 0.
+	absent  atomic.Uint64
 	leaving sync.WaitGroup // removals in progress; each stops when its session ends, if not sooner
 }
 
@@ -56,6 +62,10 @@ const (
 	// An election's tickets count milliseconds, because its observers, including those of released
 	// clients, read only up to waitQueue.end.
 	termsPerMilli = 1
+	endOfTerms    = 1e13
+
+	// fullRetryDelay is the pause before a waiter tries again to leave a queue in a full prefix.
+	fullRetryDelay = 500 * time.Millisecond
 )
 
 func newWaitQueue(c *client.Client, name []byte, perMilli int64) *waitQueue {
@@ -72,7 +82,10 @@ func (l *waitQueue) from(ticket int64) []byte {
 // end returns the end key of an election's waiters. It excludes tickets whose first six digits are
 // not all zero: those will not be reached before the year 2286, and such keys may belong to a queue
 // with a longer name.
-func (l *waitQueue) end() []byte { return l.from(1e13) }
+func (l *waitQueue) end() []byte { return l.from(endOfTerms) }
+
+// timeOf returns the lowest ticket that a transaction with this snapshot can take.
+func (l *waitQueue) timeOf(v client.Version) int64 { return v.Time().UnixMilli() * l.perMilli }
 
 // tickets is the value of the ticket key.
 type tickets struct {
@@ -182,6 +195,14 @@ type waiter struct {
 	joined    time.Time   // when the ticket was chosen
 	attached  atomic.Bool // the ticket key may be attached to the session
 
+	attachedOnJoin bool
+
+	mu          sync.Mutex
+	done        <-chan struct{}
+	loss        error  // why the holder is not queued, although it has not left
+	closeDone   func() // nil unless the waiter is a holder
+	stopMonitor func()
+
 	once sync.Once
 	left chan struct{} // closed once the key has been removed
 	err  error
@@ -206,14 +227,44 @@ func (l *waitQueue) join(
 	if err != nil && !errors.Is(err, client.ErrUnknownOutcome) || p.key == nil {
 		return nil, cause(s, err)
 	}
+	clienthook.DeleteOnEnd(s, p.key, true)
 	if p.taken = last.Version(); err == nil && !p.first {
+		var loss error
+		stop := p.monitor(func(err error) { loss = err; cancel() })
 		err = p.await(ctx)
+		stop()
+		err = cmp.Or(loss, err)
+	} else if err == nil && p.attached.Load() {
+		err = p.confirmAttachment(ctx)
 	}
 	if err != nil {
 		p.giveUp()
 		return nil, cause(s, err)
 	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.done, p.closeDone = clienthook.SessionDependent(s)
+	p.stopMonitor = p.monitor(func(loss error) {
+		if p.endHold(loss) {
+			p.giveUp() // the key may remain, and even be detached from the session
+		}
+	})
 	return p, nil
+}
+
+// endHold records that the holder has left, or with a loss, was removed. It reports whether the
+// waiter was still a holder.
+func (p *waiter) endHold(loss error) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.closeDone == nil {
+		return false
+	}
+	if loss != nil {
+		p.closeDone()
+	}
+	p.closeDone, p.loss = nil, loss
+	return true
 }
 
 // cause returns the session's error if it has ended, since that explains any other error.
@@ -227,7 +278,17 @@ func cause(s *client.Session, err error) error {
 // take issues a ticket and writes the waiter's key.
 func (p *waiter) take(ctx context.Context, tx *client.Tx, value []byte, tryOnly bool) error {
 	l := p.queue
+	var reading sync.WaitGroup
+	if at := l.absent.Swap(0); at != 0 {
+		clienthook.AssumeAbsent(tx, p.session, l.ticket, at)
+	} else {
+		reading.Go(func() { clienthook.PrefetchSession(tx, p.session) })
+	}
+	if !l.temporary {
+		reading.Go(func() { l.noteIfEmpty(ctx) })
+	}
 	r, err := tx.Get(l.ticket)
+	reading.Wait()
 	t, err := l.tickets(r.Value, err)
 	if err != nil {
 		return err
@@ -247,22 +308,53 @@ func (p *waiter) take(ctx context.Context, tx *client.Tx, value []byte, tryOnly 
 			Detail: fmt.Sprintf("the lock is already held, with token %d", floor),
 		}
 	}
-	t.last = max(t.last+1, tx.Snapshot().Time().UnixMilli()*l.perMilli)
-	if t.floor = t.last; before != nil {
-		t.floor = floor
+	attach := l.attaches && before == nil && t.temporary && l.timeOf(tx.Snapshot()) > t.last
+	p.attached.Store(attach)
+	p.attachedOnJoin = attach
+	if t.last, err = l.nextTicket(ctx, t, tx.Snapshot()); err != nil {
+		return err
+	}
+	if t.floor = floor; before == nil {
+		t.floor = t.last
+		tx.Delete(l.fence())
 	}
 	p.ticket, p.floor, p.first, p.temporary = t.last, t.floor, before == nil, t.temporary
 	p.joined = time.Now() //lint:allow clock only shortens a wait
 	p.key = fmt.Appendf(l.from(p.ticket), "/%v-%s", p.session.ID(), p.attempt)
-	tx.Put(l.ticket, t.encode())
+	if !attach {
+		tx.Put(l.ticket, t.encode())
+	} else if err := tx.PutDuring(p.session, l.ticket, t.encode()); err != nil {
+		return err
+	}
 	return tx.PutDuring(p.session, p.key, value)
+}
+
+// noteIfEmpty reads an election's ticket key, which outlives its waiters, together with what
+// follows it. If nothing does, take needs no scan after its own read of that key.
+func (l *waitQueue) noteIfEmpty(ctx context.Context) {
+	var version client.Version
+	for kv, err := range l.c.Scan(ctx, l.ticket, l.end(), client.WithLimit(2)) {
+		if err != nil || !bytes.Equal(kv.Key, l.ticket) {
+			return
+		}
+		if t, err := l.tickets(kv.Value, nil); err == nil && t.last < endOfTerms {
+			version = kv.Version
+		}
+	}
+	if version != 0 {
+		l.empty.Store(uint64(version))
+	}
 }
 
 // await blocks until the waiter has no predecessor.
 func (p *waiter) await(ctx context.Context) error {
 	for {
+		var queued error
+		var verifying sync.WaitGroup
+		verifying.Go(func() { queued = p.verify(ctx) })
 		before, at, err := p.before(ctx)
-		if err != nil || before == nil {
+		verifying.Wait()
+		if err = cmp.Or(err, queued); err != nil || before == nil {
 			p.first = err == nil
 			return err
 		}
@@ -285,34 +377,11 @@ func (p *waiter) before(ctx context.Context) ([]byte, client.Version, error) {
 	case err != nil:
 		return nil, 0, err
 	case len(found) == 0 || !bytes.Equal(found[0].Key, p.key):
-		return nil, 0, p.lost()
+		return nil, 0, p.lost(keyDeleted)
 	case len(found) == 1:
 		return nil, at, nil
 	}
 	return found[1].Key, at, nil
-}
-
-func (p *waiter) lost() error {
-	return &client.Error{Verb: "wait for lock", Key: p.key, Kind: client.ErrSessionEnded,
-		Detail: "the session's entry in the wait queue was deleted: create a new session and try again"}
-}
-
-// Done returns a channel that is closed when the session has ended or may have ended. Another
-// process may then hold the lock or be the leader.
-func (p *waiter) Done() <-chan struct{} { return p.session.Done() }
-
-// Check makes tx commit only if this process still holds the lock or leadership at the moment of
-// the commit. Otherwise it returns [client.ErrSessionEnded]. Writes in such a transaction need no
-// fencing token.
-func (p *waiter) Check(tx *client.Tx) error {
-	_, err := tx.Get(p.key)
-	if errors.Is(err, client.ErrNotFound) {
-		return p.lost()
-	}
-	if err == nil && p.attached.Load() {
-		return p.checkTickets(tx)
-	}
-	return err
 }
 
 // giveUp deletes the waiter's key in the background. It retries until it succeeds or the session
@@ -325,7 +394,17 @@ func (p *waiter) giveUp() {
 			cleaned := p.removeWithTickets(ctx)
 			for again := !cleaned; again; {
 				p.err = p.queue.c.Txn(ctx, p.remove)
-				again = errors.Is(p.err, client.ErrUnknownOutcome) && ctx.Err() == nil
+				full := p.taken == 0 && errors.Is(p.err, client.ErrReadOnly)
+				if full {
+					select {
+					case <-time.After(fullRetryDelay): //lint:allow clock backoff
+					case <-ctx.Done():
+					}
+				}
+				again = (full || errors.Is(p.err, client.ErrUnknownOutcome)) && ctx.Err() == nil
+			}
+			if p.err == nil {
+				clienthook.DeleteOnEnd(p.session, p.key, false)
 			}
 			if ctx.Err() != nil {
 				p.err = nil // the key is deleted with the session
@@ -341,14 +420,9 @@ func (p *waiter) giveUp() {
 
 func (p *waiter) remove(tx *client.Tx) error {
 	if p.taken == 0 {
-		// The transaction that enqueued the waiter may still be in flight. It has read the ticket
-		// key, so rewriting that key prevents it from committing.
-		r, err := tx.Get(p.queue.ticket)
-		t, err := p.queue.tickets(r.Value, err)
-		if err != nil {
+		if err := p.abortJoin(tx); err != nil {
 			return err
 		}
-		tx.Put(p.queue.ticket, t.encode())
 	}
 	tx.Delete(p.key)
 	tx.Detach(p.session, p.key)
@@ -358,8 +432,25 @@ func (p *waiter) remove(tx *client.Tx) error {
 	return nil
 }
 
-// leave removes the waiter, and waits for the removal until ctx ends.
+// abortJoin stops the transaction that enqueues the waiter, which may still be in flight. That has
+// read the ticket key, so rewriting the key prevents it from committing. A full prefix refuses the
+// write, so it is left out if the transaction has committed.
+func (p *waiter) abortJoin(tx *client.Tx) error {
+	if _, err := tx.Get(p.key); !errors.Is(err, client.ErrNotFound) {
+		return err
+	}
+	r, err := tx.Get(p.queue.ticket)
+	t, err := p.queue.tickets(r.Value, err)
+	if err == nil {
+		tx.Put(p.queue.ticket, t.encode())
+	}
+	return err
+}
+
+// leave removes a holder, and waits for the removal until ctx ends.
 func (p *waiter) leave(ctx context.Context) error {
+	p.stopMonitor()
+	p.endHold(nil)
 	p.giveUp()
 	select {
 	case <-p.left:

@@ -3,7 +3,12 @@
 import { poll, url } from './api.js';
 import { h, render } from './dom.js';
 import * as fmt from './format.js';
+import * as health from './health.js';
+import { listCard, numberColumn, textColumn } from './list.js';
 import * as ui from './ui.js';
+import { usageCard } from './usage.js';
+
+export const showsFindings = true;
 
 const stages = [['queue', 'Queue'], ['lock_wait', 'Lock wait'], ['raft', 'Raft'], ['fsync', 'Fsync'],
   ['apply', 'Apply'], ['forward', 'Forward']].map(([name, title], i) =>
@@ -13,44 +18,36 @@ const muted = (text) => h('span.muted', text);
 const keyURL = (k, asPrefix = k.truncated) =>
   url('/keys', { keyspace: k.keyspace, [asPrefix ? 'prefix' : 'key']: k.key_hex });
 const keyName = (k) => [k.keyspace && [ui.badge(k.keyspace), ' '], ui.keyText(k.key_hex), k.truncated && '…'];
-const missing = (report) => report.missing?.map((m) => ui.notice('warn', fmt.sentence(m.text)));
-const rate = (row, share) => h('span.request-rate', fmt.rate(row.requests_per_second), ui.meter(share));
+const keyWords = (k) => k && `${k.keyspace ?? ''} ${fmt.key(k.key_hex)}`.trimStart();
+const optional = { optional: true };
+const requestsColumn = (share) => numberColumn('Requests', (row) => row.requests_per_second,
+  (n, row) => h('span.request-rate', fmt.rate(n), ui.meter(share(row))));
+const trafficColumns = [['In', 'bytes_in_per_second'], ['Out', 'bytes_out_per_second']].map(([title, field]) =>
+  numberColumn(title, (row) => row[field], (n) => `${fmt.bytes(n)}/s`, optional));
+const ageColumn = (title, time) => numberColumn(title, (row) => -Date.parse(time(row)), (t) => muted(fmt.ago(-t)), optional);
+const callerWords = (c) => `${c.user ?? ''} ${c.address ?? ''}`.trim();
 const caller = (c) => [c.user && [h('bdi', c.user), ' '], c.user ? muted(c.address) : c.address];
 
-function linkFor(f) {
-  const tab = { hot_key: 'hot', busy_client: 'clients', errors: 'clients', slow_requests: 'slow', stuck_lock: 'locks', quota: 'usage' }[f.kind];
-  if (tab) return h('a', { href: `/activity/${tab}` }, tab === 'locks' ? 'Show its waiters' : 'Details');
-  return f.nodes?.length > 0 && ui.nodeLinks(f.nodes);
-}
-
-// findingList renders findings in their order. Consecutive ones with the same remedy share a notice.
-export function findingList(findings, linked = true) {
-  const groups = [];
-  for (const f of findings ?? []) {
-    const last = groups.at(-1)?.[0];
-    if (f.advice && last?.advice === f.advice && last.severity === f.severity) groups.at(-1).push(f);
-    else groups.push([f]);
-  }
-  return groups.map((group) => ui.notice({ problem: 'bad', warning: 'warn' }[group[0].severity] ?? 'info',
-    group.map((f) => h('div', h('strong', fmt.sentence(f.text)), linked && linkFor(f) && [' · ', linkFor(f)])),
-    group[0].advice && h('.muted', fmt.sentence(group[0].advice))));
-}
-
-function hot(report) {
+function hot(report, view) {
   const keys = report.keys ?? [];
-  return [missing(report), ui.card({ title: 'Hot keys', note: 'Sampled over about ten seconds', flush: true }, ui.table({
+  return listCard(view, {
+    title: 'Hot keys',
+    note: 'Sampled over about ten seconds',
+    controls: ui.coverage(report),
     rows: keys,
     key: (k) => k.label,
     href: (k) => keyURL(k),
+    search: 'Search keys',
+    text: (k) => [keyWords(k), k.range && `r${k.range}`, ...(k.nodes ?? []).map(fmt.node)],
     columns: [
-      { title: 'Key', grow: true, cell: keyName },
-      { title: 'Requests', num: true, cell: (k) => rate(k, k.requests_per_second / keys[0].requests_per_second) },
-      { title: 'Reads', num: true, optional: true, cell: (k) => fmt.rate(k.reads_per_second) },
-      { title: 'Writes', num: true, optional: true, cell: (k) => fmt.rate(k.writes_per_second) },
-      { title: 'Range', optional: true, cell: (k) => k.range && `r${k.range}` },
+      textColumn('Key', keyWords, { grow: true, cell: keyName }),
+      requestsColumn((k) => k.requests_per_second / keys[0].requests_per_second),
+      numberColumn('Reads', (k) => k.reads_per_second, fmt.rate, optional),
+      numberColumn('Writes', (k) => k.writes_per_second, fmt.rate, optional),
+      textColumn('Range', (k) => k.range, { optional: true, cell: (k) => ui.rangeLink(k.range) }),
       { title: 'Nodes', cell: (k) => ui.nodeLinks(k.nodes) }],
     empty: ui.empty('No hot keys', 'No key that you may read stands out. The Clients tab shows where the requests come from.'),
-  }))];
+  });
 }
 
 const totalOf = (times) => stages.reduce((sum, s) => sum + times[s.field], 0);
@@ -66,89 +63,77 @@ function stageBar(times, fraction = 1) {
 function slow(report, view, reload) {
   const requests = report.requests ?? [];
   const scale = Math.max(...requests.map((r) => r.seconds));
-  const controls = ui.segmented('Order', [['', 'Newest'], ['slowest', 'Slowest']], view.query.get('sort') ?? '', (sort) => {
-    view.setQuery({ sort });
-    reload();
-  });
-  return [missing(report), requests.length > 0 && ui.card(
+  return [requests.length > 0 && ui.card(
     { title: 'Time by stage', note: fmt.plural(report.matched, 'slow request') }, stageBar(report.stages),
     h('.legend.stage-legend', stages.map((s) => h('span', h('i.swatch', { style: { background: s.background } }),
       s.title, h('b', fmt.percent(report.stages[s.field] / totalOf(report.stages))))))),
-  ui.card({
-    title: 'Slow requests', controls, flush: true,
+  listCard(view, {
+    title: 'Slow requests',
     note: report.threshold_seconds > 0 && `At least ${fmt.duration(report.threshold_seconds)}`,
-  }, ui.table({
+    controls: ui.coverage(report),
     rows: requests,
+    total: report.matched,
+    onchange: reload, // the slowest need not be among the newest
     key: (r) => `${r.node} ${r.id}`,
+    search: 'Search requests and clients',
+    text: (r) => [r.operation, r.result !== 'ok' && r.result, keyWords(r.key), callerWords(r), fmt.node(r.node), longest(r.stages).title],
     columns: [
-      { title: 'Time', optional: true, cell: (r) => muted(fmt.time(r.time)) },
-      { title: 'Node', cell: (r) => ui.nodeLink(r.node) },
-      { title: 'Request', grow: true, cell: (r) => [r.operation, ' ', r.result !== 'ok' && [ui.badge(r.result, r.failed && 'bad'), ' '],
+      textColumn('Time', (r) => Date.parse(r.time), { optional: true, cell: (r) => muted(fmt.time(r.time)) }),
+      textColumn('Node', (r) => r.node, { cell: (r) => ui.nodeLink(r.node) }),
+      textColumn('Request', (r) => `${r.operation} ${keyWords(r.key) ?? ''}`, { grow: true, cell: (r) => [
+        r.operation, ' ', r.result !== 'ok' && [ui.badge(r.result, r.failed && 'bad'), ' '],
         r.key ? h('a', { href: keyURL(r.key) }, keyName(r.key)) : r.key_hidden && muted('key hidden'),
-        r.keys > 1 && muted(` +${r.keys - 1}`)] },
-      { title: 'Client', optional: true, cell: caller },
-      { title: 'Took', num: true, cell: (r) => fmt.duration(r.seconds) },
+        r.keys > 1 && muted(` +${r.keys - 1}`)] }),
+      textColumn('Client', callerWords, { optional: true, cell: caller }),
+      numberColumn('Took', (r) => r.seconds, fmt.duration, { sort: 'slowest' }),
       { title: 'Stages', optional: true, cell: (r) => h('.stage-cell', stageBar(r.stages, r.seconds / scale)) },
-      { title: 'Mostly', cell: (r) => longest(r.stages).title }],
+      textColumn('Mostly', (r) => longest(r.stages).title)],
     empty: ui.empty('No slow requests', report.threshold_seconds > 0
       ? 'Requests that exceed the threshold appear here, with the time spent in each stage.'
       : 'The log is off. Start the nodes with --slow-request to turn it on.'),
-  }))];
+  })];
 }
 
-const shownOf = (shown, total) => (shown < total ? `${shown} of ${fmt.count(total)}` : total > 0 && fmt.count(total));
-
-const users = (rows) => rows?.some((u) => u.user || u.keyspace) && ui.card({ title: 'Users', flush: true }, ui.table({
-  rows: rows.slice(0, 100),
+const users = (report, view) => report.users?.some((u) => u.user || u.keyspace) && listCard(view, {
+  name: 'users',
+  title: 'Users',
+  notices: ui.openOnly(report),
+  rows: report.users,
+  pageSize: 10,
   key: (u) => u.label,
+  search: 'Search users',
+  text: (u) => [u.label],
   columns: [
-    { title: 'User', grow: true, cell: (u) => h('bdi', u.label) },
-    { title: 'Connections', num: true, optional: true, cell: (u) => fmt.count(u.connections) },
-    { title: 'Requests', num: true, cell: (u) => fmt.rate(u.requests_per_second) },
-    { title: 'In', num: true, optional: true, cell: (u) => `${fmt.bytes(u.bytes_in_per_second)}/s` },
-    { title: 'Out', num: true, optional: true, cell: (u) => `${fmt.bytes(u.bytes_out_per_second)}/s` },
-    { title: 'In flight', num: true, optional: true, cell: (u) => fmt.count(u.in_flight) },
-    { title: 'Watches', num: true, cell: (u) => fmt.count(u.watches) }],
-}));
+    textColumn('User', (u) => u.label, { grow: true, cell: (u) => h('bdi', u.label) }),
+    numberColumn('Connections', (u) => u.connections, fmt.count, optional),
+    numberColumn('Requests', (u) => u.requests_per_second, fmt.rate),
+    numberColumn('Errors', (u) => (report.open_connections_only ? null : u.errors_per_second), fmt.rate),
+    ...trafficColumns,
+    numberColumn('In flight', (u) => u.in_flight, fmt.count, optional),
+    numberColumn('Watches', (u) => u.watches, fmt.count, optional)],
+});
 
-const stateTone = (a) => ({ full: 'bad', 'nearly full': 'warn' })[a.state];
-
-const usage = (report) => [
-  report.usage.filter((a) => a.history_held_by && a.quota_bytes).map((a) =>
-    ui.notice('info', keyName(a), `: deleting frees no space yet, because ${a.history_held_by}.`)),
-  ui.card({ title: 'Usage', note: 'One replica, with old versions', flush: true }, ui.table({
-    rows: report.usage,
-    key: (a) => a.label,
-    href: (a) => keyURL(a, true),
-    columns: [
-      { title: 'Prefix or keyspace', grow: true, cell: (a) => [a.keyspace ? ui.badge(a.keyspace) : keyName(a), ' ', a.state && ui.badge(a.state, stateTone(a))] },
-      { title: 'Size', num: true, cell: (a) => fmt.bytes(a.size_bytes) },
-      { title: 'Live', num: true, optional: true, cell: (a) => fmt.bytes(a.live_bytes) },
-      { title: 'Quota', num: true, cell: (a) => a.quota_bytes && h('span.request-rate', fmt.bytes(a.quota_bytes), ui.meter(a.size_bytes / a.quota_bytes, stateTone(a))) },
-      { title: 'Reads', num: true, optional: true, cell: (a) => fmt.rate(a.reads_per_second) },
-      { title: 'Writes', num: true, optional: true, cell: (a) => fmt.rate(a.writes_per_second) },
-      { title: 'Cores', num: true, optional: true, cell: (a) => a.cpu_cores.toFixed(2) }],
-    empty: ui.empty('No prefix is measured', 'An administrator adds one with flotilla quota set PREFIX none, or with a size in place of none.'),
-  }))];
-
-const clients = (report) => [missing(report), users(report.users), ui.card({
-  title: 'Clients', note: shownOf(report.clients?.length, report.matched), flush: true,
-}, ui.table({
+const clients = (report, view) => [users(report, view), listCard(view, {
+  title: 'Clients',
+  note: report.unlisted_connections > 0 && `${fmt.plural(report.unlisted_connections, 'quieter connection')} left out`,
+  controls: ui.coverage(report),
   rows: report.clients,
+  total: report.matched,
   key: (c) => c.id,
+  search: 'Search clients',
+  text: (c) => [callerWords(c), c.protocol, c.keyspace, c.last_operation, ...c.nodes.map(fmt.node)],
   columns: [
-    { title: 'Client', grow: true, cell: caller },
-    { title: 'Protocol', optional: true, cell: (c) => [c.protocol, ' ', c.keyspace && ui.badge(c.keyspace)] },
-    { title: 'Requests', num: true, cell: (c) => rate(c, c.share) },
-    { title: 'In', num: true, optional: true, cell: (c) => `${fmt.bytes(c.bytes_in_per_second)}/s` },
-    { title: 'Out', num: true, optional: true, cell: (c) => `${fmt.bytes(c.bytes_out_per_second)}/s` },
-    { title: 'Errors', num: true, optional: true, cell: (c) => fmt.count(c.errors) },
-    { title: 'Watches', num: true, optional: true, cell: (c) => fmt.count(c.watches) },
+    textColumn('Client', callerWords, { grow: true, cell: caller }),
+    textColumn('Protocol', (c) => c.protocol, { optional: true, cell: (c) => [c.protocol, ' ', c.keyspace && ui.badge(c.keyspace)] }),
+    requestsColumn((c) => c.share),
+    ...trafficColumns,
+    numberColumn('Errors', (c) => c.errors, fmt.count),
+    numberColumn('Watches', (c) => c.watches, fmt.count, optional),
     { title: 'Nodes', optional: true, cell: (c) => ui.nodeLinks(c.nodes) },
-    { title: 'Connected', num: true, optional: true, cell: (c) => muted(fmt.ago(c.connected)) },
-    { title: 'Last request', cell: (c) => c.last_operation }],
+    ageColumn('Connected', (c) => c.connected),
+    textColumn('Last request', (c) => c.last_operation, optional)],
   empty: ui.empty('No clients', 'Connections appear here. Users other than administrators see only their own.'),
-}))];
+})];
 
 const seconds = (s) => fmt.duration(Math.max(1, Math.floor(s)));
 const held = (l) => l.held_seconds > 0 && `for ${l.held_at_most ? 'at most ' : ''}${seconds(l.held_seconds)}`;
@@ -173,57 +158,67 @@ function lock(l) {
     l.waiting > l.waiters.length && muted(`and ${fmt.count(l.waiting - l.waiters.length)} more`));
 }
 
-const locks = (report) => [findingList(report.findings, false),
-  report.notes.map((note) => ui.notice('info', fmt.sentence(note))),
-  ui.card({ title: 'Locks and elections', note: shownOf(report.locks.length, report.total_locks), flush: true },
-    report.locks.length ? report.locks.map(lock) : ui.empty('No locks are held',
-      'Locks and elections of the Go client, of flotilla lock and of etcd clients appear here. Waits for transaction locks appear under Slow requests.')),
-  ui.card({ title: 'Sessions', note: shownOf(report.sessions.length, report.total_sessions), flush: true }, ui.table({
-    rows: report.sessions,
-    key: (s) => s.id,
-    columns: [
-      { title: 'Session', cell: (s) => h('code', s.id) },
-      { title: 'Client', grow: true, cell: owner },
-      { title: 'Began', num: true, optional: true, cell: (s) => muted(fmt.ago(s.began)) },
-      { title: 'TTL', num: true, optional: true, cell: (s) => fmt.duration(s.ttl_seconds) },
-      { title: 'Keys', num: true, optional: true, cell: (s) => fmt.count(s.keys) },
-      { title: 'Awaits', num: true, optional: true, cell: (s) => s.awaits },
-      { title: 'Holds', num: true, cell: (s) => s.holds }],
-    empty: ui.empty('No sessions', 'A session ties keys to a live client. Only administrators can list sessions.'),
-  }))];
+const ownerWords = (s) => `${s.name ?? ''} ${s.process ?? ''}`.trim();
 
-const sections = new Map([['hot', ['Hot keys', hot]], ['slow', ['Slow requests', slow]],
-  ['clients', ['Clients', clients]], ['usage', ['Usage', usage]], ['locks', ['Locks and sessions', locks]]]);
+const locks = (report, view) => [
+  listCard(view, {
+    title: 'Locks and elections',
+    notices: report.notes.length > 0 && ui.notice('info', report.notes.map((note) => h('div', fmt.sentence(note)))),
+    rows: report.locks,
+    total: report.total_locks,
+    pageSize: 10,
+    draw: lock,
+    search: 'Search locks and holders',
+    text: (l) => [keyWords(l), l.kind, l.value, ...[l.holder, ...l.waiters].flatMap((c) => [c.session, ownerWords(c)])],
+    columns: [textColumn('Name', keyWords), numberColumn('Waiting', (l) => l.waiting), numberColumn('Time held', (l) => l.held_seconds)],
+    empty: ui.empty('No locks are held',
+      'Locks and elections of Flotilla\'s clients, of flotilla lock and of etcd clients appear here. Waits for transaction locks appear under Slow requests.'),
+  }),
+  !ui.cluster.restricted && listCard(view, {
+    name: 'sessions',
+    title: 'Sessions',
+    rows: report.sessions,
+    total: report.total_sessions,
+    key: (s) => s.id,
+    search: 'Search sessions',
+    text: (s) => [s.id, ownerWords(s)],
+    columns: [
+      textColumn('Session', (s) => s.id, { cell: (s) => h('code', s.id) }),
+      textColumn('Client', ownerWords, { grow: true, cell: owner }),
+      ageColumn('Began', (s) => s.began),
+      numberColumn('TTL', (s) => s.ttl_seconds, fmt.duration, optional),
+      numberColumn('Keys', (s) => s.keys, fmt.count, optional),
+      numberColumn('Awaits', (s) => s.awaits, fmt.count, optional),
+      numberColumn('Holds', (s) => s.holds, fmt.count)],
+    empty: ui.empty('No sessions', 'A session ties keys to a live client.'),
+  })];
+
+const sections = new Map([['hot', ['Hot keys', hot]], ['slow', ['Slow requests', slow]], ['clients', ['Clients', clients]],
+  ['usage', ['Usage', (report, view) => usageCard(view, report.usage)]], ['locks', ['Locks', locks]]]);
 
 export default function mount(view) {
   const name = sections.has(view.path[0]) ? view.path[0] : 'hot';
   const [title, draw] = sections.get(name);
-  const [findings, stuck, body] = [h('.stack'), h('.stack'), h('.stack')];
+  const [findings, body] = [h('.stack'), h('.stack')];
   view.setTitle(title);
   // The findings come and go, so they are below the tabs, which must not move under the pointer.
   view.root.append(ui.header('Activity'), ui.tabs([...sections].map(([n, [text]]) =>
-    ({ title: text, href: `/activity/${n}`, current: n === name }))), findings, stuck, body);
-  const reload = view.load(body, () => url(`/api/activity/${name}`, { sort: view.query.get('sort') }),
-    (report) => draw(report, view, reload), { every: ['locks', 'usage'].includes(name) ? 5000 : 2000 });
+    ({ title: text, href: `/activity/${n}`, current: n === name }))), findings, body);
+  const reload = view.load(body, () => url(`/api/activity/${name}`, { sort: view.query.get('sort') }), (report) => {
+    if (name === 'locks') health.update({ stuckLocks: health.stuckLocksOf(report) });
+    if (name === 'usage') health.update({ keyspaces: health.keyspacesOf(report) });
+    return draw(report, view, reload);
+  }, { every: ['locks', 'usage'].includes(name) ? 5000 : 2000 });
 
-  // These two only point at a cause. The sections report errors, such as missing permissions.
-  const stop = new AbortController(); // repeated denials would fill the audit log
-  poll('/api/activity/top', {
+  // Without a status, the nodes' own records may still point at a cause.
+  let top;
+  const drawFindings = () => render(findings,
+    health.findingDigest(health.known.error ? health.findings(top?.findings ?? []) : health.findings(), name));
+  health.follow(view.signal, drawFindings);
+  health.roleChecked.then(() => ui.cluster.restricted || poll('/api/top', {
     every: 4000,
-    signal: AbortSignal.any([view.signal, stop.signal]),
-    onData: (top) => render(findings, findingList(top.findings)),
-    onError: (error) => (error.kind === 'denied' ? stop.abort() : render(findings)),
-  });
-  if (name !== 'locks') showStuckLocks(view, stuck);
-}
-
-// showStuckLocks keeps the findings about stuck locks in an element. They are not fetched with the
-// other findings, because the search visits every keyspace and is open to all users.
-export function showStuckLocks(view, stuck) {
-  view.afterLoading(() => poll('/api/activity/locks', {
-    every: 30000,
     signal: view.signal,
-    onData: (report) => render(stuck, findingList(report.findings)),
-    onError: () => render(stuck),
+    onData: (t) => { top = t; drawFindings(); },
+    onError: () => { top = null; drawFindings(); },
   }));
 }

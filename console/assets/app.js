@@ -2,11 +2,13 @@
 //
 // A page is a module whose default export takes a view (see newView) and fills view.root. It is
 // called again whenever the URL changes, except through view.setQuery. Links are ordinary <a>
-// elements. Pages must not import this module.
+// elements. A module may also export restricted, which replaces the default for users who are not
+// administrators, and showsFindings, for which they are refreshed. Pages must not import this module.
 
 import { poll, saved, url } from './api.js';
 import { h, render } from './dom.js';
 import * as fmt from './format.js';
+import * as health from './health.js';
 import * as ui from './ui.js';
 
 const pages = JSON.parse(document.querySelector('meta[name=pages]').content);
@@ -18,6 +20,7 @@ const modeBanner = h('.mode-banner', { role: 'status' });
 const main = h('main', { tabindex: -1 });
 
 let mounted; // aborts when the current view is left
+let current; // the page that is shown, and its module
 let shortcuts = new Map(); // of the current view
 const staleSources = new Map(); // poll → {since, error}
 
@@ -52,7 +55,9 @@ function newView(root, path, signal) {
           setStale(id);
           onData(data);
         },
-        onError(error) {
+        async onError(error) {
+          if (error.kind === 'denied') await health.roleChecked; // which may replace the view
+          if (signal.aborted) return;
           // These errors are answers, which make the earlier data wrong instead of old.
           if (['denied', 'not-found', 'invalid'].includes(error.kind)) since = undefined;
           setStale(id, since && { since, error });
@@ -97,6 +102,7 @@ function setStale(id, state) {
   if (state) staleSources.set(id, state);
   else staleSources.delete(id);
   const [oldest] = [...staleSources.values()].sort((a, b) => a.since - b.since);
+  main.classList.toggle('outdated', Boolean(oldest));
   render(banner, oldest && ui.notice('warn',
     h('strong', `Not updated since ${fmt.time(oldest.since)}. `), fmt.sentence(oldest.error.message)));
 }
@@ -107,6 +113,11 @@ function navigate(target, { replace } = {}) {
   scrollTo(0, 0);
   route();
 }
+
+const permittedPages = () => pages.filter((p) => !(p.admin_only && ui.cluster.restricted));
+
+const drawNav = () => render(nav, permittedPages().map((p) =>
+  h('a', { key: p.name, href: `/${p.name}`, 'aria-current': p === current.page ? 'page' : null }, ui.icon(p.name), p.title)));
 
 async function route() {
   mounted?.abort();
@@ -119,8 +130,8 @@ async function route() {
 
   const [name = pages[0].name, ...path] = location.pathname.split('/').filter(Boolean);
   const page = pages.find((p) => p.name === name);
-  render(nav, pages.map((p) => h('a', { href: `/${p.name}`, 'aria-current': p === page ? 'page' : null },
-    ui.icon(p.name), p.title)));
+  current = { page };
+  drawNav();
   const root = h('.page', { 'data-page': page?.name });
   const hadFocus = main.contains(document.activeElement);
   main.replaceChildren(root);
@@ -134,7 +145,10 @@ async function route() {
   try {
     const module = await import(page.module);
     view.path = path.map(decodeURIComponent);
-    if (!signal.aborted) await module.default(view);
+    if (signal.aborted) return;
+    current.module = module;
+    await ((ui.cluster.restricted && module.restricted) || module.default)(view);
+    view.afterLoading(() => health.watchKeyspaces(module.showsFindings));
   } catch (error) {
     if (signal.aborted) return;
     render(root, ui.errorState(error));
@@ -188,7 +202,7 @@ function showHelp() {
   const describe = (map) => [...map].map(([key, s]) => [[key], s.description]);
   const el = ui.dialog('Keyboard shortcuts',
     h('.shortcuts',
-      list('Go to', pages.map((p) => [['g', p.name[0]], p.title])),
+      list('Go to', permittedPages().map((p) => [['g', p.name[0]], p.title])),
       list('Everywhere', [...describe(globalShortcuts), [['Esc'], 'Close a dialog or leave a field']]),
       list('On this page', describe(shortcuts))),
     h('footer', ui.button('Close', () => el.close())));
@@ -217,25 +231,32 @@ function handleKey(event) {
   else shortcut.run();
 }
 
-function watchHealth() {
-  const show = (tone, text) => render(healthLink, ui.dot(tone, h('span', text)));
-  show(null, 'Connecting');
-  poll('/api/status', {
-    every: 3000,
-    onData({ health, mode, findings, cluster_id: id }) {
-      const drill = findings?.some((f) => f.kind === 'drill');
-      const state = mode?.summary ?? (drill && 'a standby in a drill, whose writes will be undone');
-      render(modeBanner, state && ui.notice('warn', `The cluster is ${state}.`));
-      ui.cluster.id = id || ui.cluster.id;
-      render(clusterSlot, ui.clusterLabel());
-      show({ healthy: 'ok', degraded: 'warn' }[health] ?? 'bad', health[0].toUpperCase() + health.slice(1));
-    },
-    onError({ kind }) {
-      const neutral = { denied: 'Connected', offline: 'Disconnected', 'signed-out': 'Signed out' }[kind];
-      if (kind === 'slow') show('warn', 'No response'); // the last verdict may be out of date
-      else show(neutral ? null : 'bad', neutral ?? 'Unreachable');
-    },
-  });
+function healthSummary() {
+  const { status, usage, error } = health.known;
+  if (error?.kind === 'slow') return { tone: 'warn', title: 'No response' }; // the last verdict may be out of date
+  if (error) {
+    const neutral = { unsupported: 'Connected', offline: 'Disconnected', 'signed-out': 'Signed out' }[error.kind];
+    return neutral ? { title: neutral } : { tone: 'bad', title: error.kind === 'denied' ? 'No access' : 'Unreachable' };
+  }
+  return status || usage ? health.verdict() : { title: 'Connecting' };
+}
+
+let wasRestricted = false;
+
+function drawHealth() {
+  const { mode, findings, cluster_id: id } = health.known.status ?? {};
+  const drill = findings?.some((f) => f.kind === 'drill');
+  const state = mode?.summary ?? (drill && 'a standby in a drill, whose writes will be undone');
+  render(modeBanner, state && ui.notice('warn', `The cluster is ${state}.`));
+  ui.cluster.id = id || ui.cluster.id;
+  render(clusterSlot, ui.clusterLabel());
+  const { tone, title, warnings, onlyWarnings } = healthSummary();
+  render(healthLink, ui.dot(tone, h('span', onlyWarnings ? warnings : title)),
+    warnings && !onlyWarnings && h('small.muted', warnings));
+  if (wasRestricted === ui.cluster.restricted) return;
+  wasRestricted = ui.cluster.restricted;
+  if (current.module?.restricted) route();
+  else drawNav();
 }
 
 const toolButton = (name, text, onclick) =>
@@ -264,4 +285,5 @@ addEventListener('popstate', route);
 addEventListener('click', followLink);
 addEventListener('keydown', handleKey);
 route();
-watchHealth();
+health.follow(undefined, drawHealth);
+health.watch();

@@ -3,7 +3,7 @@
 
 import { h, svg } from './dom.js';
 import * as fmt from './format.js';
-import { card, segmented, tooltip } from './ui.js';
+import { card, segmented, tooltip, without } from './ui.js';
 
 const size = 1000;
 const paletteSize = 8;
@@ -19,6 +19,16 @@ function niceCeiling(n, base) {
   const unit = base === 1024 && n >= 1024 ? 1024 ** Math.floor(Math.log2(n) / 10) : 1;
   const power = 10 ** Math.floor(Math.log10(n / unit));
   return unit * power * [1, 2, 4, 6, 8, 10].find((m) => m * power * unit >= n * 0.999999);
+}
+
+// axisTop returns the lowest round number above the values at which format can tell the three labels
+// of the axis apart, and calls none of them "less than".
+function axisTop(highest, format) {
+  const base = format(1024).includes('KiB') ? 1024 : 10;
+  const legible = (labels) => new Set(labels).size === labels.length && !labels.some((l) => l.startsWith('<'));
+  let top = niceCeiling(highest, base);
+  while (top < 2 && !legible([top, top / 2, 0].map((v) => format(v)))) top = niceCeiling(1.1 * top, base);
+  return top;
 }
 
 // timeAxis labels round times between two instants, in Unix milliseconds.
@@ -53,7 +63,7 @@ function path(values, x, y, closed) {
 // is a gap. format formats a value. from and to default to the first and last time.
 export function chart({ times, series, format = fmt.compact, from = times[0], to = times.at(-1), label }) {
   const highest = Math.max(0, ...series.map((s) => Math.max(0, ...s.values)));
-  const top = niceCeiling(highest, format(1024).includes('KiB') ? 1024 : 10);
+  const top = axisTop(highest, format);
   const x = (i) => ((size * (times[i] - from)) / (to - from || 1)).toFixed(1);
   const y = (v) => (size - (size * v) / top).toFixed(1);
   const lines = series.map((s, i) => ({ ...s, color: s.color ?? color(i) }));
@@ -70,7 +80,7 @@ export function chart({ times, series, format = fmt.compact, from = times[0], to
   }
 
   return h('figure.chart', { 'aria-label': label },
-    h('.value-axis', [top, top / 2, 0].map((v) => h('span', highest || !v ? format(v) : ''))),
+    h('.value-axis', [top, top / 2, 0].map((v) => h('span', highest || !v ? format(v).replace('.0 ', ' ') : ''))),
     h('.plot', { onpointermove: hover, onpointerleave: () => tooltip() },
       svg('svg', { viewBox: `0 0 ${size} ${size}`, preserveAspectRatio: 'none', 'aria-hidden': true },
         lines.map((s) => svg('g', { style: { color: s.color } },
@@ -104,9 +114,7 @@ export function timeSeries(period, stepSeconds, omitted = []) {
     return out;
   }
   function panel(title, note, format, series, alsoOmitted = []) {
-    const without = [...omitted, ...alsoOmitted].sort((a, b) => a - b).map(fmt.node);
-    const named = without.length > 3 ? fmt.plural(without.length, 'node') : without.join(', ');
-    const controls = named && h('span.toned.warn', { title: without.join(', ') }, `without ${named}`);
+    const controls = without([...omitted, ...alsoOmitted]);
     return card({ title, note, controls }, chart({ times, series, format, label: title }));
   }
   return { values, panel };

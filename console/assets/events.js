@@ -3,31 +3,28 @@
 import { url } from './api.js';
 import { h, render } from './dom.js';
 import * as fmt from './format.js';
+import { listCard, textColumn } from './list.js';
 import * as ui from './ui.js';
 
-const shown = 200;
+const maxEvents = 1000; // in a response
 
-// coverage names the nodes whose records a report lacks.
-export const coverage = (report) => report.missing?.length > 0 &&
-  ui.notice('warn', report.missing.map((m) => h('div', fmt.sentence(m.text))));
+const when = (t) => (new Date(t).toDateString() === new Date().toDateString() ? fmt.time(t) : fmt.dateTime(t));
 
-// eventTable shows events, newest first.
-export function eventTable(events, whenEmpty) {
-  const today = new Date().toDateString();
-  const when = (t) => (new Date(t).toDateString() === today ? fmt.time(t) : fmt.dateTime(t));
-  return ui.table({
-    rows: events?.toReversed(),
-    key: (e) => `${e.node} ${e.time} ${e.kind} ${e.range}`,
-    columns: [
-      { title: 'Time', cell: (e) => h('span.muted', { title: fmt.ago(e.time) }, when(e.time)) },
-      { title: 'Kind', cell: (e) => ui.badge(e.kind, e.warning ? 'warn' : null) },
-      { title: 'Event', wrap: true, cell: (e) => e.text },
-      { title: 'Range', optional: true, cell: (e) => e.range > 0 && h('a', { href: `/ranges/${e.range}` }, `r${e.range}`) },
-      { title: 'Node', optional: true, cell: (e) => ui.nodeLink(e.node) },
-    ],
-    empty: whenEmpty ?? ui.empty('No events', 'Elections, splits, moves and administrative actions appear here.'),
-  });
-}
+const tableOf = (events) => ({
+  rows: events?.toReversed(),
+  key: (e) => `${e.node} ${e.time} ${e.kind} ${e.range}`,
+  columns: [
+    textColumn('Time', (e) => Date.parse(e.time), { cell: (e) => h('span.muted', { title: fmt.ago(e.time) }, when(e.time)) }),
+    textColumn('Kind', (e) => e.kind, { cell: (e) => ui.badge(e.kind, e.warning ? 'warn' : null) }),
+    { title: 'Event', wrap: true, cell: (e) => e.text },
+    textColumn('Range', (e) => e.range, { optional: true, cell: (e) => ui.rangeLink(e.range) }),
+    textColumn('Node', (e) => e.node, { optional: true, cell: (e) => ui.nodeLink(e.node) }),
+  ],
+  empty: ui.empty('No events', 'Elections, splits, moves and administrative actions appear here.'),
+});
+
+// eventTable shows a few events, newest first.
+export const eventTable = (events) => ui.table(tableOf(events));
 
 export default function mount(view) {
   const [kinds, list] = [h('div'), h('div')];
@@ -36,10 +33,7 @@ export default function mount(view) {
     view.setQuery({ offset: '', ...params });
     refresh();
   };
-  view.root.append(
-    ui.header('Events', 'What the nodes have recorded since they started, newest first',
-      ui.search('Search events', param('q'), (q) => filter({ q }))),
-    kinds, ui.card({ flush: true }, list));
+  view.root.append(ui.header('Events', 'What the nodes have recorded since they started'), kinds, list);
 
   const source = () => url('/api/events', { kind: param('kind'), node: param('node'), range: param('range') });
   const refresh = view.load(list, source, (report) => {
@@ -48,15 +42,15 @@ export default function mount(view) {
       ui.segmented('Kind', [['', 'All'], ...report.kinds.map((k) => [k, k[0].toUpperCase() + k.slice(1)])],
         param('kind'), (kind) => filter({ kind })),
       scope && ui.button(`Only ${scope} ✕`, () => filter({ node: '', range: '' }), 'small')));
-    const q = param('q').toLowerCase();
-    const events = (report.events ?? []).filter((e) => e.text.toLowerCase().includes(q));
-    const offset = Math.max(0, Math.min(Number(param('offset')) || 0, events.length - 1));
-    const end = events.length - offset;
-    return [
-      coverage(report),
-      eventTable(events.slice(Math.max(0, end - shown), end),
-        q || param('kind') || scope ? ui.empty('No matching events', 'Change the search or the filters.') : null),
-      ui.pager({ offset, limit: shown, total: events.length, onchange: (to) => filter({ offset: to || '' }) }),
-    ];
+    const count = report.events?.length ?? 0;
+    return listCard(view, {
+      ...tableOf(report.events),
+      ...((param('kind') || scope) && { empty: ui.empty('No matching events', 'Change the filters.') }),
+      title: count < maxEvents ? fmt.plural(count, 'event') : `The newest ${fmt.plural(count, 'event')}`,
+      note: count >= maxEvents && 'Choose a kind to reach older ones',
+      controls: ui.coverage(report),
+      search: 'Search events',
+      text: (e) => [e.text, e.kind],
+    });
   });
 }

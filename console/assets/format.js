@@ -15,13 +15,23 @@ export const compact = orNone((n) => {
   return n > 0 && n < 0.01 ? '<0.01' : String(Number(n.toFixed(n < 1 ? 2 : n < 100 ? 1 : 0)));
 });
 export const rate = orNone((perSecond) => `${compact(perSecond)}/s`);
-export const percent = orNone((f) => (f > 0 && f < 0.005 ? '<1%' : `${Math.round(f * 100)}%`));
+// A range reports its load only after a large change (rates.differs in package ranges), so a low
+// rate cannot be told from none. rangeRate and rangeCores format such figures, and their sums.
+const rangeRateStep = 5;
+export const rangeRate = orNone((n) => (n < rangeRateStep ? `≈0–${rate(rangeRateStep)}` : `≈${rate(Math.round(n))}`));
+export const rangeCores = orNone((n) => (n < 0.01 ? '<0.01' : `≈${compact(n)}`));
+export const rangeRateHelp = `Rates are approximate: each range's reads and writes can be off by ${rangeRateStep} a second or by 25%, whichever is more.`;
+export const percent = orNone((f) => (f > 0 && f < 0.005 ? '<1%' : f >= 0.995 && f < 1 ? '>99%' : `${count(f * 100)}%`));
+// interval formats the whole numbers from first to last, both included.
+export const interval = (first, last) =>
+  (last < first ? 'empty' : last === first ? count(first) : `${count(first)}–${count(last)}`);
 export const plural = (n, noun) => `${count(n)} ${noun}${n === 1 ? '' : 's'}`;
 export const node = (id) => (id ? `n${id}` : none);
 export const sentence = (text) => (/^[a-z]+ /.test(text) && !text.startsWith('flotilla ')
   ? text[0].toUpperCase() + text.slice(1) : text);
 
 export const bytes = orNone((n) => {
+  if (n > 0 && n < 0.5) return '<1 B';
   const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'];
   let i = 0;
   for (; n >= 1024 && i < units.length - 1; i++) n /= 1024;

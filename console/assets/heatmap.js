@@ -14,6 +14,7 @@ const levels = 8; // --heat-1 to --heat-8 in console.css
 const labelHeight = 17;
 
 function target(row) {
+  if (ui.cluster.restricted) return url('/keys', { keyspace: row.keyspace, from: row.start_hex });
   if (row.system) return '/ranges/1';
   if (row.range) return `/ranges/${row.range}`;
   return url('/ranges', { keyspace: row.keyspace, last: row.last_keyspace, start: row.start_hex, end: row.end_hex });
@@ -63,7 +64,7 @@ export function heatMap(load) {
   return h('.heat',
     h('div', { onpointerleave: () => ui.tooltip() }, rows.map(line)),
     timeAxis(times[0], times.at(-1) + step),
-    h('.legend', h('span', 'Each row begins at its key. Click a row to see its range.'),
+    h('.legend', h('span', `Each row begins at its key. Click a row to see its ${ui.cluster.restricted ? 'keys' : 'range'}.`),
       h('span.heat-scale', '0',
         h('i', { style: { background: stripes(Array.from({ length: levels + 1 }, (_, i) => (i / levels) ** 2), 1) } }),
         format(max))));

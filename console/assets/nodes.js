@@ -1,28 +1,30 @@
 // The Nodes page, the page of one node, and the table of nodes that the Overview embeds.
 
-import { findingList } from './activity.js';
 import { url } from './api.js';
 import { timeSeries, windowChoice } from './chart.js';
 import { h, render } from './dom.js';
 import { eventTable } from './events.js';
 import * as fmt from './format.js';
+import { findingList, toneOf } from './health.js';
+import { listCard, numberColumn, textColumn } from './list.js';
 import * as ui from './ui.js';
 
 export const latency = (seconds) => fmt.duration(seconds || null); // 0 means that nothing was measured
-const number = (title, cell, optional) => ({ title, cell, num: true, optional });
-const troubles = { cpu_starved: 'starved of CPU', cpu_throttled: 'throttled', slow_disk: 'slow disk' };
+const optional = { optional: true };
+const troubles = { cpu_starved: 'starved of CPU', cpu_throttled: 'throttled', slow_disk: 'slow disk', slow_link: 'slow link', cpu: 'saturated', disk_low: 'low on disk' };
 
+// stateOf returns a node's tone, and its state in words.
 function stateOf(n, status) {
-  if (status?.down[n.id]) return ui.dot('bad', status.down[n.id]);
-  if (n.read_only) return ui.dot('bad', 'disk full');
-  if (!n.standing) return ui.dot(null, 'responding');
-  if (n.standing !== 'active') return ui.dot('warn', n.standing);
-  const trouble = status.findings.find((f) => troubles[f.kind] && f.nodes.includes(n.id));
-  return trouble ? ui.dot('warn', troubles[trouble.kind]) : ui.dot('ok', 'live');
+  if (status?.down[n.id]) return ['bad', status.down[n.id]];
+  if (n.read_only) return ['bad', 'disk full'];
+  if (!n.standing) return [null, 'responding'];
+  if (n.standing !== 'active') return ['warn', n.standing];
+  const trouble = status.findings.find((f) => f.severity !== 'note' && f.nodes?.includes(n.id));
+  return trouble ? [toneOf(trouble), troubles[trouble.kind] ?? trouble.severity] : ['ok', 'live'];
 }
 
-// nodeTable joins the status with each node's own rates. Either may be missing.
-export function nodeTable(status, top) {
+// nodeCard joins the status with each node's own rates. Either may be missing.
+export function nodeCard(view, status, top, options) {
   const rows = new Map();
   for (const t of top?.nodes ?? []) rows.set(t.node, { ...t, id: t.node, rates: t });
   for (const n of status?.nodes ?? []) {
@@ -32,37 +34,43 @@ export function nodeTable(status, top) {
     const { leaders, replicas } = rates ?? (status.ranges || n.live ? n : {});
     if (!gone) rows.set(n.id, { ...n, rates, leaders, replicas });
   }
-  return ui.table({
-    rows: [...rows.values()].sort((a, b) => a.id - b.id),
+  const state = (n) => stateOf(n, status);
+  // A node in trouble must not hide on a later page.
+  const urgency = (n) => (rows.size > options.pageSize && { bad: 2, warn: 1 }[state(n)[0]]) || 0;
+  return listCard(view, {
+    ...options,
+    rows: [...rows.values()].sort((a, b) => urgency(b) - urgency(a) || a.id - b.id),
     key: (n) => n.id,
     href: (n) => `/nodes/${n.id}`,
+    search: 'Search nodes',
+    text: (n) => [fmt.node(n.id), state(n)[1], n.address, ...n.locality ?? [], n.version],
     columns: [
-      { title: 'Node', cell: (n) => fmt.node(n.id) },
-      { title: 'State', cell: (n) => stateOf(n, status) },
-      { title: 'Address', grow: true, optional: true, cell: (n) => [n.address, ' ', h('span.muted', n.locality?.join(', '))] },
-      number('Requests', (n) => fmt.rate(n.rates?.requests_per_second)),
-      number('p99', (n) => latency(n.rates?.latency.p99_seconds), true),
-      number('Fsync p99', (n) => latency(n.rates?.fsync.p99_seconds)),
-      number('CPU', (n) => fmt.percent(n.rates?.cpu_cores / n.rates?.cores), true),
-      number('CPU wait', (n) => latency(n.rates?.scheduling_delay_seconds), true),
-      number('Leaders', (n) => fmt.count(n.leaders), true),
-      number('Replicas', (n) => fmt.count(n.replicas), true),
-      number('Disk free', (n) => fmt.bytes(n.disk_bytes ? n.disk_free_bytes : null), true),
-      number('Uptime', (n) => fmt.duration((n.live && Math.floor(n.uptime_seconds)) || null), true),
-      { title: 'Version', optional: true, cell: (n) => h('span.muted', n.version) },
+      textColumn('Node', (n) => fmt.node(n.id)),
+      textColumn('State', (n) => state(n)[1], { cell: (n) => ui.dot(...state(n)) }),
+      textColumn('Address', (n) => n.address, { grow: true, optional: true, cell: (n) => [n.address, ' ', h('span.muted', n.locality?.join(', '))] }),
+      numberColumn('Requests', (n) => n.rates?.requests_per_second, fmt.rate),
+      numberColumn('p99', (n) => n.rates?.latency.p99_seconds, latency, optional),
+      numberColumn('Fsync p99', (n) => n.rates?.fsync.p99_seconds, latency),
+      numberColumn('CPU', (n) => n.rates?.cpu_cores / n.rates?.cores, fmt.percent, optional),
+      numberColumn('CPU wait', (n) => n.rates?.scheduling_delay_seconds, latency, optional),
+      numberColumn('Leaders', (n) => n.leaders, fmt.count, optional),
+      numberColumn('Replicas', (n) => n.replicas, fmt.count, optional),
+      numberColumn('Disk free', (n) => (n.disk_bytes ? n.disk_free_bytes : null), fmt.bytes, optional),
+      numberColumn('Uptime', (n) => (n.live && Math.floor(n.uptime_seconds)) || null, fmt.duration, optional),
+      textColumn('Version', (n) => n.version, { optional: true, cell: (n) => h('span.muted', n.version) }),
     ],
     empty: ui.empty('No node is known'),
   });
 }
 
 function listNodes(view) {
-  const table = h('div', ui.loading());
-  view.root.append(ui.header('Nodes'), ui.card({ flush: true }, table));
+  const table = h('div', ui.card({}, ui.loading()));
+  view.root.append(ui.header('Nodes'), table);
   let status;
   let top;
-  const draw = () => render(table, nodeTable(status, top));
+  const draw = () => render(table, nodeCard(view, status, top, { title: 'All nodes', pageSize: 50 }));
   view.poll('/api/status', (s) => { status = s; draw(); },
-    { onError: (error) => status || top || render(table, ui.errorState(error)) });
+    { onError: (error) => status || top || render(table, ui.card({}, ui.errorState(error))) });
   view.poll('/api/top', (t) => { top = t; draw(); });
 }
 
@@ -72,7 +80,7 @@ function summaryOf(id, status) {
   const known = status.ranges || n.live;
   return [
     ui.card({}, h('.node-summary', ui.properties([
-      ['State', stateOf(n, status)],
+      ['State', ui.dot(...stateOf(n, status))],
       ['Address', [n.address, ' ', h('span.muted', n.locality?.join(', '))]],
       n.version && ['Version', n.version],
       n.live && n.uptime_seconds >= 1 && ['Uptime', fmt.duration(Math.floor(n.uptime_seconds))],
@@ -83,17 +91,20 @@ function summaryOf(id, status) {
   ];
 }
 
-const outOf = (part, whole, format) => [ui.meter(part / whole, part > 0.85 * whole ? 'warn' : null),
-  `${format(part)} of ${format(whole)}`];
+// figures lists texts with commas, and lets a line break only between them.
+const figures = (...texts) => texts.map((text, i) => [h('span.figure', text, i < texts.length - 1 && ','), ' ']);
 
-function resourcesOf(n) {
+const outOf = (part, whole, format) => h('.out-of', ui.meter(part / whole, part > 0.85 * whole ? 'warn' : null),
+  figures(`${format(part)} of ${format(whole)}`));
+
+function resourcesOf(view, n) {
   const r = n.resources;
   const cores = Math.min(n.cores, r?.cpu_limit_cores || Infinity);
   const cpu = ui.card('CPU', ui.properties([
     ['Cores in use', outOf(n.cpu_cores, cores, fmt.compact)],
     r && ['Scheduling delay', latency(n.scheduling_delay_seconds)],
     r && ['Throttled', r.cpu_limit_cores ? `${fmt.percent(n.throttled_share)} of the time` : 'No limit is set'],
-    n.stolen_share > 0 && ['Stolen by the hypervisor', fmt.percent(n.stolen_share)]]));
+    n.stolen_share > 0 && ['Stolen', `${fmt.percent(n.stolen_share)} by the hypervisor`]]));
   if (!r) return [cpu, ui.card({}, ui.empty('An older release', 'Upgrade this node to see its memory, disk, background work and round trips.'))];
   return [
     cpu,
@@ -104,32 +115,36 @@ function resourcesOf(n) {
     ui.card('Disk', ui.properties([
       r.disk_bytes > 0 && ['In use', outOf(r.disk_bytes - r.disk_free_bytes, r.disk_bytes, fmt.bytes)],
       ['This store', fmt.bytes(r.store_bytes)],
-      ['Fsync', `${latency(n.fsync.mean_seconds)} on average, p99 ${latency(n.fsync.p99_seconds)}`]])),
+      ['Fsync', figures(`${latency(n.fsync.mean_seconds)} on average`, `p99 ${latency(n.fsync.p99_seconds)}`)]])),
     ui.card('Compaction', ui.properties([
       ['Debt', fmt.bytes(r.compaction_debt_bytes)],
       ['Read amplification', fmt.count(r.read_amplification)],
       ['Write stalls', [fmt.count(r.write_stalls), ' ', r.write_stalled && ui.badge('stalled now', 'bad')]]])),
     ui.card({ title: 'Background work', note: 'Since the node started' }, ui.properties([
-      ['Engine', [`${fmt.plural(r.compactions, 'compaction')}, ${fmt.count(r.flushes)} ${r.flushes === 1 ? 'flush' : 'flushes'} `,
+      ['Engine', [figures(fmt.plural(r.compactions, 'compaction'), `${fmt.count(r.flushes)} ${r.flushes === 1 ? 'flush' : 'flushes'}`),
         r.background_errors > 0 && ui.badge(`${fmt.count(r.background_errors)} failed`, 'bad')]],
-      ['Snapshots', [`${fmt.count(r.snapshots_sent)} sent, ${fmt.count(r.snapshots_installed)} installed `,
+      ['Snapshots', [figures(`${fmt.count(r.snapshots_sent)} sent`, `${fmt.count(r.snapshots_installed)} installed`),
         r.snapshots_sending > 0 && ui.badge(`sending ${fmt.count(r.snapshots_sending)}`, 'info')]],
       ['Expired keys', fmt.count(r.expired_keys)],
-      ['Abandoned transactions', fmt.count(r.resolved_transactions)]])),
-    ui.card({ title: 'Round trips', flush: true }, peersOf(n.links)),
+      ['Abandoned', figures(fmt.plural(r.resolved_transactions, 'transaction'))]])),
+    peersOf(view, n.links),
   ];
 }
 
-const peersOf = (links) => ui.table({
+const peersOf = (view, links) => listCard(view, {
+  title: 'Round trips',
   rows: links,
+  pageSize: 10,
+  search: 'Search peers',
+  text: (l) => [fmt.node(l.peer)],
   key: (l) => l.peer,
   href: (l) => `/nodes/${l.peer}`,
   columns: [
-    { title: 'Peer', cell: (l) => fmt.node(l.peer) },
-    { title: 'Link', grow: true, cell: (l) => (l.relay ? ui.dot('warn', `through ${fmt.node(l.relay)}`)
+    textColumn('Peer', (l) => fmt.node(l.peer)),
+    { title: 'Link', cell: (l) => (l.relay ? ui.dot('warn', `through ${fmt.node(l.relay)}`)
       : !l.hears ? ui.dot('bad', 'silent') : l.connected ? ui.dot('ok', 'direct') : ui.dot('bad', 'no TCP')) },
-    number('Latest', (l) => latency(l.round_trip_seconds)),
-    number('Minimum', (l) => latency(l.min_round_trip_seconds))],
+    numberColumn('Latest', (l) => l.round_trip_seconds, latency),
+    numberColumn('Minimum', (l) => l.min_round_trip_seconds, latency)],
   empty: ui.empty('No peers', 'This node shares no range with another.'),
 });
 
@@ -166,12 +181,14 @@ function showNode(view, id) {
     unsupported: ['An older release', `${name} keeps no records. Upgrade it to see its resources and charts.`],
   };
   render(resources, ui.loading());
-  view.pollFresh(`/api/nodes/${encodeURIComponent(view.path[0])}`, (n) => render(resources, resourcesOf(n)),
+  view.pollFresh(`/api/nodes/${encodeURIComponent(view.path[0])}`, (n) => render(resources, resourcesOf(view, n)),
     (error) => render(resources, ui.card({}, absent[error.kind] ? ui.empty(...absent[error.kind]) : ui.errorState(error))));
   refreshCharts = view.pollFresh(() => url('/api/series', { node: id, window: view.query.get('window') }),
     (report) => render(charts, chartsOf(report)), () => render(charts));
   view.load(events, url('/api/events', { node: id, limit: 8 }), (report) => eventTable(report.events));
 }
+
+export const restricted = (view) => view.root.append(ui.header('Nodes'), ui.adminsOnly('the nodes'));
 
 export default function mount(view) {
   if (view.path.length) showNode(view, Number(view.path[0].replace(/^n/, '')));

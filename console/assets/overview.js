@@ -1,64 +1,95 @@
 // The Overview page. Each part has its own source, so that a slow status delays nothing else.
 
-import { findingList, showStuckLocks } from './activity.js';
 import { url } from './api.js';
 import { color, nodeColor, timeSeries, windowChoice } from './chart.js';
 import { h, render } from './dom.js';
 import { eventTable } from './events.js';
 import * as fmt from './format.js';
-import { latency, nodeTable } from './nodes.js';
+import * as health from './health.js';
+import { latency, nodeCard } from './nodes.js';
 import * as ui from './ui.js';
+import { usageCard } from './usage.js';
+
+export const showsFindings = true;
+
+function recentEvents(view) {
+  const events = h('div');
+  view.load(events, '/api/events?limit=8', (report) => eventTable(report.events));
+  return ui.card({ title: 'Recent events', flush: true, controls: h('a', { href: '/events' }, 'All events') }, events);
+}
 
 export default function mount(view) {
-  const [verdict, findings, stuck, totals, nodes, charts, backups, events] =
-    ['div', '.stack', '.stack', 'div', 'div', '.grid.charts', 'div', 'div'].map((spec) => h(spec));
+  const [verdict, findings, totals, nodes, charts, backups] =
+    ['div', '.stack', 'div', 'div', '.grid.charts', 'div'].map((spec) => h(spec));
   view.root.append(
     ui.header('Overview', null, windowChoice(view, () => refreshCharts())),
-    h('section.card', verdict, totals), findings, stuck,
-    ui.card({ title: 'Nodes', flush: true }, nodes), charts,
-    ui.card({ title: 'Backups', flush: true }, backups),
-    ui.card({ title: 'Recent events', flush: true, controls: h('a', { href: '/events' }, 'All events') }, events));
+    h('section.card', verdict, totals), findings, nodes, charts,
+    ui.card({ title: 'Backups', flush: true }, backups), recentEvents(view));
 
-  let status;
   let top;
-  let hasVerdict = false; // which lists all findings
-  const drawFindings = () => render(findings, !hasVerdict && findingList(top?.findings));
-  const drawNodes = () => render(nodes, nodeTable(status, top));
-  render(verdict, ui.loading());
-  render(nodes, ui.loading());
-  render(backups, ui.loading());
-  view.poll('/api/status', (s) => {
-    status = s;
-    hasVerdict = true;
-    drawFindings();
-    verdict.classList.remove('stale');
-    render(verdict, verdictOf(s));
-    render(backups, backupTable(s));
-    drawNodes();
-  }, {
-    onError(error, stale) {
-      // An old verdict would mislead, so only a slow response keeps it.
-      verdict.classList.toggle('stale', stale && error.kind === 'slow');
-      hasVerdict = stale && error.kind === 'slow';
-      if (!hasVerdict) render(verdict, ui.errorState(error));
-      drawFindings();
-      if (!stale) render(backups, ui.empty('Unknown', 'The state of backups is part of the cluster status.'));
-      if (!stale && !top) render(nodes, ui.empty('Unknown', 'The list of nodes is part of the cluster status.'));
-    },
-  });
+  const drawNodes = () => render(nodes, nodeCard(view, health.known.status, top, { title: 'Nodes', pageSize: 10 }));
+  function drawVerdict() {
+    const { status, error } = health.known;
+    // An old verdict would mislead, so only a slow response keeps it.
+    const hasVerdict = status && (!error || error.kind === 'slow');
+    verdict.classList.toggle('stale', Boolean(hasVerdict && error));
+    render(verdict, hasVerdict ? verdictOf(status) : error ? ui.errorState(error) : ui.loading());
+    render(findings, !hasVerdict && health.findingList(health.findings(top?.findings ?? [])));
+    render(backups, status ? backupTable(status) : error
+      ? ui.empty('Unknown', 'The state of backups is part of the cluster status.') : ui.loading());
+    for (const slot of [nodes, backups]) slot.classList.toggle('stale', Boolean(status && error));
+    if (status || top) drawNodes();
+    else render(nodes, !error && ui.card({}, ui.loading()));
+  }
+  health.follow(view.signal, drawVerdict);
+  view.poll('/api/status', (status) => health.update({ status, error: null }),
+    { onError: (error) => health.update({ error }) });
   view.poll('/api/top', (t) => {
     top = t;
-    render(totals, totalsOf(t.total));
-    drawFindings();
-    drawNodes();
+    render(totals, totalsOf(t));
+    drawVerdict();
   });
   const refreshCharts = view.load(charts, () => url('/api/series', { window: view.query.get('window') }), chartsOf);
-  view.load(events, '/api/events?limit=8', (report) => eventTable(report.events));
-  showStuckLocks(view, stuck);
+}
+
+// restricted shows what a user who is not an administrator may know: their usage and their traffic.
+export function restricted(view) {
+  const [verdict, totals, usage] = [h('div'), h('div'), h('div')];
+  view.root.append(ui.header('Overview', 'Your prefixes and your clients. Only administrators see the cluster\'s health.'),
+    h('section.card', verdict, totals), usage, recentEvents(view));
+  health.follow(view.signal, () => {
+    const { usage: accounts, traffic, error } = health.known;
+    render(totals, traffic && ownTotalsOf(traffic));
+    render(verdict, error ? ui.errorState(error) : accounts ? usageVerdict(accounts) : ui.loading());
+    render(usage, accounts && usageCard(view, accounts));
+    usage.classList.toggle('stale', Boolean(error));
+  });
+}
+
+function usageVerdict(accounts) {
+  const limited = accounts.filter((a) => a.quota_bytes);
+  const measuring = limited.filter((a) => a.state === 'measuring').length;
+  const full = accounts.some((a) => health.quotaTone(a) === 'bad');
+  const { warnings } = health.verdict();
+  const [tone, title] = full ? ['bad', 'Quota reached'] : warnings ? ['warn', 'Needs attention']
+    : !limited.length ? ['info', 'No quota'] : measuring ? ['info', 'Measuring'] : ['ok', 'Within quota'];
+  const headline = !limited.length ? 'No prefix that you may read has a quota'
+    : `${fmt.plural(limited.length, 'quota')} on the prefixes that you may read${measuring ? `, ${fmt.count(measuring)} not measured yet` : ''}`;
+  return health.verdictCard({ tone, title, warnings }, headline);
+}
+
+function ownTotalsOf(report) {
+  const own = (field) => health.ownTotal(report, field);
+  const failing = health.findings().some((f) => f.kind === 'errors');
+  return [h('.stats.totals',
+    ui.stat('Requests', fmt.rate(own('requests_per_second')), ui.coverage(report) || fmt.plural(own('connections'), 'open connection')),
+    ui.stat('Traffic', `${fmt.bytes(own('bytes_in_per_second') + own('bytes_out_per_second'))}/s`, 'sent and received'),
+    ui.stat('Watches', fmt.count(own('watches')), 'open now'),
+    ui.stat('Errors', fmt.percent(report.errorShare), 'of your requests', failing ? 'bad' : null)),
+  ui.openOnly(report)];
 }
 
 function verdictOf(s) {
-  const tone = { healthy: 'ok', degraded: 'warn' }[s.health] ?? 'bad';
   const list = (items) => h('ul', items.map((text) => h('li', fmt.sentence(text))));
   const details = [
     s.notes && ['Notes', list(s.notes)],
@@ -66,18 +97,15 @@ function verdictOf(s) {
     s.operators > 0 && ['Moving', `${fmt.plural(s.operators, 'change')} in progress`],
     s.service && ['Service', fmt.sentence(s.service)],
   ].filter(Boolean);
-  return h('.verdict', { class: tone }, ui.icon(tone), h('div',
-    h('h2', s.health[0].toUpperCase() + s.health.slice(1)), h('p.muted', s.headline),
-    s.findings.length > 0 && h('.stack.findings', findingList(s.findings)),
-    details.length > 0 && ui.properties(details)));
+  return health.verdictCard(health.verdict(), s.headline, details.length > 0 && ui.properties(details));
 }
 
-const totalsOf = (t) => h('.stats.totals',
+const totalsOf = ({ total: t, findings }) => h('.stats.totals',
   ui.stat('Requests', fmt.rate(t.requests_per_second), `${fmt.rate(t.reads_per_second)} reads, ${fmt.rate(t.writes_per_second)} writes`),
   ui.stat('Read p99', latency(t.read_latency.p99_seconds), `median ${latency(t.read_latency.p50_seconds)}`),
   ui.stat('Write p99', latency(t.write_latency.p99_seconds), `median ${latency(t.write_latency.p50_seconds)}`),
   ui.stat('Errors', fmt.rate(t.errors_per_second), `${fmt.percent(t.errors_per_second / t.requests_per_second || 0)} of requests`,
-    t.errors_per_second > 0 ? 'bad' : null));
+    findings.some((f) => f.kind === 'errors') ? 'bad' : null));
 
 function chartsOf(report) {
   if (!report.total?.length) return ui.card({}, ui.empty('No measurements yet', 'Charts appear a few seconds after a node starts.'));

@@ -2,17 +2,24 @@
 
 import { url } from './api.js';
 import { h, render } from './dom.js';
-import { coverage, eventTable } from './events.js';
+import { eventTable } from './events.js';
 import * as fmt from './format.js';
 import { heatMap } from './heatmap.js';
+import { listCard, numberColumn } from './list.js';
 import * as ui from './ui.js';
 
 const metrics = [['requests', 'Requests'], ['reads', 'Reads'], ['writes', 'Writes'], ['bytes', 'Bytes'], ['cpu', 'CPU']];
 const windows = [['2m', '2 min'], ['10m', '10 min'], ['1h', '1 hour']];
 const spanParams = ['key', 'start', 'end', 'keyspace', 'last'];
-const listParams = ['q', 'node', 'problems', 'sort', 'offset', ...spanParams];
+const listParams = ['q', 'node', 'problems', 'sort', 'reverse', 'offset', ...spanParams];
 
 export default (view) => (view.path.length ? showRange(view, view.path[0].replace(/^r/, '')) : listRanges(view));
+
+// Users who are not administrators may see only the load on their keys.
+export function restricted(view) {
+  view.root.append(ui.header('Ranges', !view.path.length && 'The load on the keys that you may read. Only administrators see the list of ranges.'),
+    view.path.length ? ui.adminsOnly('the replicas of a range') : heatCard(view));
+}
 
 const bound = (hex, unbounded) => (hex ? ui.keyText(hex) : h('span.muted', unbounded));
 
@@ -29,87 +36,86 @@ const replicas = (r) => h('span.replicas',
   }, fmt.node(p.node), p.node === r.leader && ' ★', p.role !== 'voter' && ` ${p.role}`)),
   r.no_quorum ? ui.badge('no quorum', 'bad') : !r.leader && ui.badge('no leader', 'warn'));
 
+function heatCard(view) {
+  const [heat, coverage] = [h('div'), h('.row')];
+  const option = (label, name, choices, absent) => ui.segmented(label, choices, view.query.get(name) ?? absent, (value) => {
+    view.setQuery({ [name]: value });
+    refresh();
+  });
+  const source = () => url('/api/load', { metric: view.query.get('metric'), window: view.query.get('window') ?? '2m' });
+  const refresh = view.load(heat, source, (load) => {
+    render(coverage, ui.coverage(load));
+    return heatMap(load);
+  }, { every: 3000 });
+  return ui.card({
+    title: 'Load by key',
+    controls: [coverage, option('Metric', 'metric', metrics, 'requests'), option('Period', 'window', windows, '2m')],
+  }, heat);
+}
+
 function listRanges(view) {
-  const [heat, nodes, filters, list] = ['div', 'div', '.row', 'div'].map((spec) => h(spec));
-  const param = (name, absent = '') => view.query.get(name) ?? absent;
+  const [nodes, list] = [h('div'), h('div')];
+  const param = (name) => view.query.get(name) ?? '';
   const filter = (params) => {
     view.setQuery({ offset: '', ...params });
-    refreshList();
+    refresh();
   };
-  const heatOption = (label, name, choices, absent) => ui.segmented(label, choices, param(name, absent), (value) => {
-    view.setQuery({ [name]: value });
-    refreshHeat();
-  });
-  const listCard = ui.card({
-    title: 'All ranges',
-    flush: true,
-    controls: [filters,
-      ui.segmented('Show', [['', 'All'], ['1', 'With problems']], param('problems'), (problems) => filter({ problems })),
-      ui.search('Key prefix, keyspace or range ID', param('q'), (q) => filter({ q }))],
-  }, list);
-  view.root.append(ui.header('Ranges'),
-    h('.heat-and-nodes',
-      ui.card({
-        title: 'Load by key',
-        controls: [heatOption('Metric', 'metric', metrics, 'requests'), heatOption('Period', 'window', windows, '2m')],
-      }, heat),
-      ui.card({ title: 'By node', flush: true }, nodes)),
-    listCard);
+  view.root.append(ui.header('Ranges'), h('.heat-and-nodes', heatCard(view), nodes), list);
 
-  const refreshHeat = view.load(heat, () => url('/api/load', { metric: param('metric'), window: param('window', '2m') }),
-    (load) => h('.stack', coverage(load), heatMap(load)), { every: 3000 });
   let reveal = [...spanParams, 'node'].some((name) => param(name));
   const source = () => url('/api/ranges', Object.fromEntries(listParams.map((name) => [name, param(name)])));
-  const refreshList = view.load(list, source, (page) => {
-    render(nodes, nodeTable(page.nodes));
-    render(filters,
-      param('node') && ui.button(`On n${param('node')} ✕`, () => filter({ node: '' }), 'small'),
-      spanParams.some((name) => param(name)) && ui.button('Selected keys ✕',
-        () => filter(Object.fromEntries(spanParams.map((name) => [name, '']))), 'small'));
-    if (reveal) requestAnimationFrame(() => listCard.scrollIntoView({ block: 'nearest' }));
+  const refresh = view.load(list, source, (page) => {
+    render(nodes, nodeCard(view, page.nodes));
+    if (reveal) requestAnimationFrame(() => list.scrollIntoView({ block: 'nearest' }));
     reveal = false;
-    return [
-      page.partial && ui.notice('warn', 'The placement driver is unreachable. These are the replicas of one node, so ranges may be missing, and sizes and rates are unknown.'),
-      rangeTable(page, param('sort'), (sort) => filter({ sort: sort === param('sort') ? '' : sort })),
-      ui.pager({ ...page, total: page.matched, onchange: (offset) => filter({ offset: offset || '' }) }),
-    ];
+    const number = (title, format, field) =>
+      numberColumn(title, (r) => (page.partial ? null : r[field]), format, { optional: true });
+    return listCard(view, {
+      title: 'All ranges',
+      controls: [
+        param('node') && ui.button(`On n${param('node')} ✕`, () => filter({ node: '' }), 'small'),
+        spanParams.some((name) => param(name)) && ui.button('Selected keys ✕',
+          () => filter(Object.fromEntries(spanParams.map((name) => [name, '']))), 'small'),
+        ui.segmented('Show', [['', 'All'], ['1', 'With problems']], param('problems'), (problems) => filter({ problems }))],
+      notices: page.partial && ui.notice('warn', 'The placement driver is unreachable. These are the replicas of one node, so ranges may be missing, and sizes and rates are unknown.'),
+      help: fmt.rangeRateHelp,
+      page,
+      onchange: refresh,
+      rows: page.ranges,
+      key: (r) => r.id,
+      href: (r) => `/ranges/${r.id}`,
+      search: 'Key prefix, keyspace or range ID',
+      columns: [
+        { title: 'Range', sort: 'id', cell: (r) => `r${r.id}` },
+        { title: 'Span', grow: true, cell: span },
+        { title: 'Replicas', cell: replicas },
+        number('Size', fmt.bytes, 'size_bytes'),
+        number('Keys', fmt.count, 'keys'),
+        number('Reads', fmt.rangeRate, 'reads_per_second'),
+        number('Writes', fmt.rangeRate, 'writes_per_second'),
+      ],
+      empty: ui.empty('No matching ranges', `The filters exclude all ${fmt.plural(page.total, 'range')}.`),
+    });
   }, { every: 3000 });
 }
 
-function nodeTable(nodes) {
+function nodeCard(view, nodes) {
   const rows = Object.entries(nodes).map(([id, n]) => ({ id, ...n }));
   const bar = (title, field) => {
     const max = Math.max(...rows.map((n) => n[field]));
-    return { title, cell: (n) => [ui.meter(n[field] / max, n.down ? 'bad' : null), fmt.count(n[field])] };
+    return numberColumn(title, (n) => n[field], (count, n) => [fmt.count(count), ui.meter(count / max, n.down ? 'bad' : null)]);
   };
-  return ui.table({
+  return listCard(view, {
+    name: 'nodes',
+    title: 'By node',
     rows,
+    pageSize: 10,
     key: (n) => n.id,
     href: (n) => `/ranges?node=${n.id}`,
+    search: 'Search nodes',
+    text: (n) => [fmt.node(n.id)],
     columns: [{ title: 'Node', cell: (n) => fmt.node(n.id) }, bar('Replicas', 'replicas'), bar('Leaders', 'leaders'),
-      { title: '', cell: (n) => h('a', { href: `/nodes/${n.id}` }, 'Node page') }],
-  });
-}
-
-function rangeTable(page, sorted, onsort) {
-  const number = (title, sort, format, field) =>
-    ({ title, sort, num: true, optional: true, cell: (r) => format(page.partial ? null : r[field]) });
-  return ui.table({
-    rows: page.ranges,
-    sorted,
-    onsort,
-    key: (r) => r.id,
-    href: (r) => `/ranges/${r.id}`,
-    columns: [
-      { title: 'Range', cell: (r) => `r${r.id}` },
-      { title: 'Span', grow: true, cell: span },
-      { title: 'Replicas', cell: replicas },
-      number('Size', 'size', fmt.bytes, 'size_bytes'),
-      number('Keys', 'keys', fmt.count, 'keys'),
-      number('Reads', 'reads', fmt.rate, 'reads_per_second'),
-      number('Writes', 'writes', fmt.rate, 'writes_per_second'),
-    ],
-    empty: ui.empty('No matching ranges', `The filters exclude all ${fmt.plural(page.total, 'range')}.`),
+      { title: '', num: true, cell: (n) => h('a', { href: `/nodes/${n.id}` }, 'Node page') }],
   });
 }
 
@@ -154,7 +160,7 @@ function raftTable(raft) {
       number('Commit', (p) => fmt.count(p.commit)),
       number('Applied', (p) => fmt.count(p.applied), true),
       number('Behind', (p) => fmt.count(Math.max(0, newest - p.applied))),
-      number('Log', (p) => `${fmt.count(p.first_index)}–${fmt.count(p.last_index)}`, true),
+      number('Log', (p) => fmt.interval(p.first_index, p.last_index), true),
       number('Log size', (p) => fmt.bytes(p.log_bytes), true),
     ],
   });

@@ -15,6 +15,7 @@ const icons = {
   theme: 'M14 8A6 6 0 1 1 2 8a6 6 0 0 1 12 0M8 2v12M10 3v10M12 4v8',
   help: 'M14 8A6 6 0 1 1 2 8a6 6 0 0 1 12 0M6.3 6.5A1.7 1.7 0 1 1 8 8.2v.6M8 11v.1',
   search: 'M11.5 7a4.5 4.5 0 1 1-9 0 4.5 4.5 0 0 1 9 0M10.3 10.3 14 14',
+  unfold: 'M4 6l4 4 4-4',
   ok: 'M14 8A6 6 0 1 1 2 8a6 6 0 0 1 12 0M5.5 8.2l1.8 1.8 3.2-3.7',
   warn: 'M8 2.2 14.3 13.3H1.7zM8 6.5v3M8 11.4v.1',
   bad: 'M14 8A6 6 0 1 1 2 8a6 6 0 0 1 12 0M6 6l4 4M10 6l-4 4',
@@ -24,8 +25,9 @@ const icons = {
 export const icon = (name) => svg('svg.icon', { viewBox: '0 0 16 16', 'aria-hidden': true },
   svg('path', { d: icons[name] ?? icons.info }));
 
-// cluster identifies the cluster. The frame adds its ID, if the user may read the status.
-export const cluster = { name: document.querySelector('meta[name=cluster]').content, id: '' };
+// cluster identifies the cluster. The frame adds its ID, if the user may read the status, and
+// otherwise sets restricted: the user is not an administrator.
+export const cluster = { name: document.querySelector('meta[name=cluster]').content, id: '', restricted: false };
 export const clusterLabel = () => h('p.cluster-label',
   h('span', 'Cluster ', h('strong', cluster.name)), ' ', cluster.id && h('code', cluster.id));
 
@@ -33,11 +35,11 @@ export const clusterLabel = () => h('p.cluster-label',
 export const header = (title, subtitle, ...controls) => h('header.page-header',
   h('div', h('h1', title), subtitle && h('p.muted', subtitle)), h('.row', controls));
 
-// card(title, ...children) or card({title, note, controls, flush}, ...children). flush removes the
-// padding, for a table.
+// card(title, ...children) or card({title, note, controls, flush, key}, ...children). flush removes
+// the padding, for a table.
 export function card(options, ...children) {
-  const { title, note, controls, flush } = typeof options === 'string' ? { title: options } : options;
-  return h('section.card',
+  const { title, note, controls, flush, key } = typeof options === 'string' ? { title: options } : options;
+  return h('section.card', { key },
     title && h('header', h('h2', title), note && h('span.muted', note), h('.row', controls)),
     h('.card-body', { class: flush && 'flush' }, children));
 }
@@ -53,8 +55,27 @@ export const notice = (tone, ...children) => h('.notice', { class: tone },
 export const button = (text, onclick, kind) => h('button.button',
   { type: 'button', class: kind, onclick }, text); // kind: primary, danger or small
 
-export const nodeLink = (id) => (id ? h('a', { href: `/nodes/${id}` }, fmt.node(id)) : fmt.node(id));
+// The pages of nodes and ranges are for administrators, so other users get plain text.
+const adminLink = (href, text) => (cluster.restricted ? text : h('a', { href }, text));
+export const rangeLink = (id) => id > 0 && adminLink(`/ranges/${id}`, `r${id}`);
+export const nodeLink = (id) => (id ? adminLink(`/nodes/${id}`, fmt.node(id)) : fmt.node(id));
 export const nodeLinks = (ids) => ids?.map((id, i) => [i > 0 && ', ', nodeLink(id)]);
+
+// without names the nodes whose records a card lacks.
+export function without(ids, title) {
+  const names = ids.toSorted((a, b) => a - b).map(fmt.node);
+  return names.length > 0 && h('span.toned.warn', { title: title ?? names.join(', ') },
+    `without ${names.length > 3 ? fmt.plural(names.length, 'node') : names.join(', ')}`);
+}
+
+// coverage is without for the nodes that are missing from a report.
+export const coverage = ({ missing }) =>
+  missing && without(missing.map((m) => m.node), missing.map((m) => m.text).join('\n'));
+
+// openOnly says so if a report of clients lacks some nodes' closed connections.
+export const openOnly = ({ open_connections_only: ids }) => ids && notice('info',
+  `These figures cover only open connections on ${ids.length > 3 ? fmt.plural(ids.length, 'node') : ids.map(fmt.node).join(', ')}, `,
+  `which ${ids.length > 1 ? 'run' : 'runs'} an older release. A client that connects for each request is not counted there.`);
 
 // keyText shows a key on one line, given in hex.
 export const keyText = (hex) => h('code.key', { title: fmt.key(hex, 1024) }, fmt.key(hex));
@@ -66,6 +87,9 @@ export const properties = (pairs) => h('dl.properties',
 export const empty = (title, ...explanation) => h('.empty', h('strong', title), h('p', explanation));
 export const loading = () => h('.loading', { role: 'status', 'aria-label': 'Loading' },
   h('i'), h('i'), h('i'));
+
+export const adminsOnly = (what) => card({}, empty('For administrators',
+  `Only cluster administrators can see ${what}. `, h('a', { href: '/' }, 'Go to your overview')));
 
 export function errorState(error) {
   const title = {
@@ -93,38 +117,41 @@ export const segmented = (label, choices, selected, onchange) => h('.segmented',
   }, text)));
 
 // search calls onchange when typing pauses. The "/" key focuses a page's first search field.
-export function search(label, value, onchange) {
-  let timer;
-  return h('label.search', icon('search'), h('input', {
-    type: 'search', value, placeholder: label, 'aria-label': label, spellcheck: 'false',
-    autocomplete: 'off', autocapitalize: 'off',
-    oninput({ currentTarget: input }) {
-      clearTimeout(timer);
-      timer = setTimeout(() => input.isConnected && onchange(input.value), 150);
-    },
-  }));
-}
+export const search = (label, value, onchange) => h('label.search', icon('search'), h('input', {
+  type: 'search', value, placeholder: label, 'aria-label': label, spellcheck: 'false',
+  autocomplete: 'off', autocapitalize: 'off',
+  // render may replace the handlers during the pause, so the timer finds both on the element.
+  onsettled: onchange,
+  oninput({ currentTarget: input }) {
+    clearTimeout(input.timer);
+    input.timer = setTimeout(() => input.isConnected && input.onsettled(input.value), 150);
+  },
+}));
+
+const direction = (c, order) => (c === order?.column ? (order.descending ? 'descending' : 'ascending') : null);
+
+export const sortButton = (c, order) => h('button.sort',
+  { type: 'button', class: direction(c, order), 'aria-pressed': c === order.column, onclick: () => order.onsort(c) }, c.title);
 
 // table shows rows. A column is {title, cell(row)}, with optional flags:
 //
 //   num       align to the right        grow  take the remaining width, and truncate
 //   optional  hide on narrow screens    wrap  take the remaining width, and wrap
-//   sort      the value that a click on the heading passes to onsort; `sorted` is the current one
 //
 // key(row) identifies a row across updates. href(row) makes the row a link, which j and k select.
-export function table({ columns, rows, key, href, sorted, onsort, empty: whenEmpty }) {
+// Rows that can be many belong in listCard (list.js), which supplies order.
+export function table({ columns, rows, key, href, order, empty: whenEmpty }) {
   if (!rows?.length) return whenEmpty ?? empty('Nothing to show');
   const classes = (c) => ['num', 'grow', 'wrap', 'optional'].filter((f) => c[f]).join(' ') || null;
-  const heading = (c) => h('th',
-    { class: classes(c), scope: 'col', 'aria-sort': c.sort && c.sort === sorted ? 'other' : null },
-    c.sort ? h('button', { type: 'button', onclick: () => onsort(c.sort) }, c.title) : c.title);
+  const heading = (c) => h('th', { class: classes(c), scope: 'col', 'aria-sort': direction(c, order) },
+    order && c.sort ? sortButton(c, order) : c.title);
   const line = (row) => {
     const target = href?.(row);
     return h('tr', { key: key?.(row), class: target && 'linked', onclick: target && followRow },
       columns.map((c, i) => h('td', { class: classes(c) },
         target && i === 0 ? h('a.row-link', { href: target }, c.cell(row)) : c.cell(row))));
   };
-  return h('.table-scroll', h('table',
+  return h('.table-scroll', { key: 'table' }, h('table',
     h('thead', h('tr', columns.map(heading))), h('tbody', rows.map(line))));
 }
 
@@ -134,8 +161,8 @@ function followRow(event) {
 }
 
 // pager shows the position in a list, and calls onchange with a new offset.
-export const pager = ({ offset, limit, total, onchange }) => total > limit && h('.pager',
-  h('span.muted', `${fmt.count(offset + 1)}–${fmt.count(Math.min(total, offset + limit))} of ${fmt.count(total)}`),
+export const pager = ({ offset, limit, total, onchange }) => total > limit && h('.pager', { key: 'pager' },
+  h('span.muted', `${fmt.interval(offset + 1, Math.min(total, offset + limit))} of ${fmt.count(total)}`),
   [['Previous', Math.max(0, offset - limit), offset === 0],
     ['Next', offset + limit, offset + limit >= total]].map(([text, to, off]) =>
     h('button.button.small', { type: 'button', 'aria-disabled': off, onclick: () => off || onchange(to) }, text)));

@@ -67,6 +67,8 @@ spec:
             - --etcd-advertise=$(POD_NAME).flotilla-peers.$(POD_NAMESPACE).svc:2379
             - --http=:7081
             - --open-http # the kubelet's probes have no client certificate
+            # If teams share the cluster, add --metrics-by-permission. Prometheus then needs HTTPS and
+            # a certificate with permissions: see docs/operate/monitoring.md.
             - --drain-timeout=60s
           env:
             - name: POD_NAME

@@ -2,11 +2,13 @@ package dbfile
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"os"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
@@ -26,10 +28,12 @@ const pageKeys = 10_000
 const (
 	attempts   = 5 // Save starts over if its read timestamp is compacted
 	expiredTTL = 2 // seconds
+	// leaseQueries bounds the queries for TTLs that are in progress together.
+	leaseQueries = 256
 )
 
 // QueryFunc runs an etcd read request against a keyspace at a timestamp (0 means now), and returns
-// the timestamp that it read at.
+// the timestamp that it read at. Queries for the TTLs of leases run concurrently.
 type QueryFunc func(request, into proto.Message, timestamp uint64) (of uint64, err error)
 
 // Save writes the current revision of a keyspace to a new file. It removes the file on error.
@@ -108,13 +112,23 @@ func listLeases(query QueryFunc, timestamp uint64, leases map[int64]int64) error
 	if _, err := query(&pb.LeaseLeasesRequest{}, all, timestamp); err != nil {
 		return err
 	}
-	for _, l := range all.Leases {
-		one := &pb.LeaseTimeToLiveResponse{}
-		if _, err := query(&pb.LeaseTimeToLiveRequest{ID: l.ID}, one, timestamp); err != nil {
+	ttls := make([]int64, len(all.Leases))
+	group, failed := errgroup.WithContext(context.Background())
+	group.SetLimit(leaseQueries)
+	for i := 0; i < len(ttls) && failed.Err() == nil; i++ {
+		group.Go(func() error {
+			one := &pb.LeaseTimeToLiveResponse{}
+			_, err := query(&pb.LeaseTimeToLiveRequest{ID: all.Leases[i].ID}, one, timestamp)
+			ttls[i] = one.GrantedTTL
 			return err
-		}
-		if one.GrantedTTL > 0 { // it may have expired in the meantime
-			leases[l.ID] = one.GrantedTTL
+		})
+	}
+	if err := group.Wait(); err != nil {
+		return err
+	}
+	for i, ttl := range ttls {
+		if ttl > 0 { // it may have expired in the meantime
+			leases[all.Leases[i].ID] = ttl
 		}
 	}
 	return nil

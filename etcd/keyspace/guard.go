@@ -82,7 +82,7 @@ func cutGuard(request []byte) (*Guard, []byte, error) {
 
 // needsGuard reports whether a request is one that clients make for keys, leases or users. Nodes
 // send the others on their own behalf too. They check a client's permission for those beforehand,
-// as etcd does.
+// or add a guard even if authentication is disabled.
 func needsGuard(kind byte) bool {
 	switch kind {
 	case kindPut, kindDelete, kindTxn, kindGrant, kindRevoke, kindChangeAuth,

@@ -11,6 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -58,8 +59,12 @@ func (l Interpreter) Query(head, whole []byte, past procedure.Past) ([]byte, err
 	if err != nil {
 		return nil, err
 	}
-	if request[0] == kindMigrationStatus {
+	switch request[0] {
+	case kindMigrationStatus:
 		return queryMigration(head, now, past), nil
+	case kindLastWrite: // every write replaces the head
+		written, _ := past.Version(head, past.Now())
+		return encodeResponse(codeOK, wrapperspb.UInt64(uint64(written))), nil
 	}
 	if kind := request[0]; now.Loading != 0 &&
 		kind != kindStatus && kind != kindGet && kind != kindReplace && kind != kindAuth {

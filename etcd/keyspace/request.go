@@ -37,6 +37,8 @@ const (
 	kindHash    = 22 // pb.HashKVRequest
 	kindGet     = 23 // no message; returns metapb.KeyspaceSettings
 
+	kindLastWrite = 24 // see LastWriteQuery
+
 	kindBeginReplace = 11 // wrapperspb.UInt64Value
 	kindReplace      = 12 // see Page.Replace; also a query
 	kindMirror       = 13 // see Mirror
@@ -113,6 +115,10 @@ func Kind(request []byte) string {
 	}
 	return cmp.Or(names[request[0]], "unknown")
 }
+
+// LastWriteQuery returns the query for the timestamp of a keyspace's last write, or 0 if there is
+// none. Its response is a wrapperspb.UInt64Value. Releases up to 0.6.0 reject it.
+func LastWriteQuery() []byte { return []byte{kindLastWrite} }
 
 // SettingsQuery returns the query for a keyspace's settings.
 func SettingsQuery() []byte { return []byte{kindGet} }
@@ -286,11 +292,11 @@ func (t *statement) Scans() bool {
 	return t.scans != nil && t.scans() || t.guard.scans() || t.held != nil
 }
 
-// Exclusive implements procedure.Procedure. Only the requests of clients are pipelined if they
-// scan, and not those that may hold a large response.
+// Exclusive implements procedure.Procedure. Only expiries and the requests of clients are
+// pipelined if they scan, and not those that may hold a large response.
 func (t *statement) Exclusive() bool {
 	switch t.kind {
-	case kindPut, kindDelete, kindGrant, kindRevoke:
+	case kindPut, kindDelete, kindGrant, kindRevoke, kindExpire:
 		return t.held != nil
 	case kindTxn:
 		return t.held != nil || readsPast(t.message.(*pb.TxnRequest))

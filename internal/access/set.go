@@ -63,6 +63,17 @@ func (s *Set) Span(start, end []byte) Permissions {
 	return perms
 }
 
+// AnyIn returns the permissions that apply to at least one key in [start, end).
+func (s *Set) AnyIn(start, end []byte) (perms Permissions) {
+	if s == nil {
+		return all
+	}
+	for i := s.from(start); i < len(s.spans) && s.spans[i].start < string(end); i++ {
+		perms |= s.spans[i].perms
+	}
+	return perms
+}
+
 // Missing returns the first key in [start, end) on which the caller lacks one of the permissions.
 func (s *Set) Missing(start, end []byte, perms Permissions) []byte {
 	at := string(start)

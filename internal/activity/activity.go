@@ -5,6 +5,7 @@
 //   - hotkeys.go: the hottest keys, from a sample of the requests
 //   - slow.go: the slow-request log
 //   - clients.go: the connected clients
+//   - users.go: the traffic of each user, including that of connections that have just closed
 //   - service.go: the gRPC service, which redacts what a caller may not see
 //
 // Packages kvservice and etcd report the requests, and leave out those that nodes send. An ordinary

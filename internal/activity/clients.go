@@ -67,8 +67,8 @@ type identity struct{ user, keyspace string }
 
 // traffic is a reading of a client's counters.
 type traffic struct {
-	at                          time.Duration
-	requests, bytesIn, bytesOut uint64
+	at                                  time.Duration
+	requests, errors, bytesIn, bytesOut uint64
 }
 
 type clients struct {
@@ -76,6 +76,8 @@ type clients struct {
 	byOrigin          map[Origin]*Client
 	lastID            uint64
 	bytesIn, bytesOut uint64 // of all clients, up to each one's newer reading
+	// What closed connections counted between the last two ticks, and since the last one.
+	older, newer closedTraffic
 }
 
 // Connect returns the client for a new connection or stream. The caller must close it once.
@@ -110,7 +112,10 @@ func (c *Client) Close() {
 	c.all.mu.Lock()
 	defer c.all.mu.Unlock()
 	if c.streams--; c.streams == 0 {
+		who := c.identity.Load().group()
+		c.all.older.add(who, c.older, c.newer)
 		c.advance(0)
+		c.all.newer.add(who, c.older, c.newer)
 		delete(c.all.byOrigin, c.Origin)
 	}
 }
@@ -170,7 +175,7 @@ func (c *Client) AddWatches(n int) {
 }
 
 func (c *Client) read(now time.Duration) traffic {
-	return traffic{now, c.requests.Load(), c.bytesIn.Load(), c.bytesOut.Load()}
+	return traffic{now, c.requests.Load(), c.errors.Load(), c.bytesIn.Load(), c.bytesOut.Load()}
 }
 
 // advance takes a new reading, and adds its bytes to the node's. The caller holds all.mu.
@@ -190,6 +195,7 @@ func (all *clients) tick(now time.Duration) (bytesIn, bytesOut uint64) {
 	for _, c := range all.byOrigin {
 		c.advance(now)
 	}
+	all.older, all.newer = all.newer, closedTraffic{since: now}
 	return all.bytesIn, all.bytesOut
 }
 
@@ -199,19 +205,31 @@ func (all *clients) count() int {
 	return len(all.byOrigin)
 }
 
-func (all *clients) list(now time.Duration) (list []*activitypb.Client) {
+// list returns the open connections, and entries for MergeUsers that also cover the closed ones.
+func (all *clients) list(
+	now time.Duration,
+) (list []*activitypb.Client, users []*activitypb.UserTraffic) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	for _, c := range all.byOrigin {
-		list = append(list, c.proto(now))
+		p := c.proto(now)
+		u := trafficOf(p)
+		u.ErrorsPerSecond = float64(p.Errors-c.older.errors) / rateSeconds(c.older.at, now)
+		list, users = append(list, p), append(users, u)
 	}
-	return list
+	seconds := rateSeconds(all.older.since, now)
+	return list, all.newer.appendRates(all.older.appendRates(users, seconds), seconds)
+}
+
+// rateSeconds returns the divisor of a rate. Its minimum keeps a first request from being a burst.
+func rateSeconds(from, to time.Duration) float64 {
+	return max(to-from, time.Second).Seconds()
 }
 
 // proto describes the client, with rates since its older reading. The caller holds all.mu.
 func (c *Client) proto(now time.Duration) *activitypb.Client {
 	t, who := c.read(now), c.identity.Load()
-	seconds := max(now-c.older.at, time.Second).Seconds()
+	seconds := rateSeconds(c.older.at, now)
 	p := &activitypb.Client{
 		Id: c.id, Protocol: c.Protocol, Address: c.Address, ViaNode: uint64(c.Via),
 		User: who.user, Keyspace: who.keyspace, ClientId: c.writerID.Load(),
@@ -219,7 +237,7 @@ func (c *Client) proto(now time.Duration) *activitypb.Client {
 		RequestsPerSecond:   float64(t.requests-c.older.requests) / seconds,
 		BytesInPerSecond:    float64(t.bytesIn-c.older.bytesIn) / seconds,
 		BytesOutPerSecond:   float64(t.bytesOut-c.older.bytesOut) / seconds,
-		Requests:            t.requests, Errors: c.errors.Load(),
+		Requests:            t.requests, Errors: t.errors,
 		BytesIn: t.bytesIn, BytesOut: t.bytesOut,
 		InFlight: uint32(max(c.inFlight.Load(), 0)), Watches: uint32(max(c.watches.Load(), 0)),
 	}

@@ -46,6 +46,11 @@ func isUser(perms *access.Set, user string) bool {
 	return user != "" && user == perms.Name() && (perms.Any() || len(perms.Keyspaces()) > 0)
 }
 
+// MaySeeUser reports whether a caller may see a user's connections.
+func MaySeeUser(perms *access.Set, user string) bool {
+	return isAdmin(perms) || isUser(perms, user)
+}
+
 // mayRead also holds for the whole of a truncated key, because grants are for prefixes.
 func mayRead(perms *access.Set, k *key) bool {
 	if k.keyspace != "" {
@@ -152,9 +157,10 @@ func (e *slowEntry) shownTo(perms *access.Set) *activitypb.SlowRequest {
 func (s *service) Clients(
 	ctx context.Context, r *activitypb.ClientsRequest,
 ) (*activitypb.ClientsReply, error) {
-	perms, list := s.permissions(ctx), s.clients.list(s.Now())
+	perms := s.permissions(ctx)
+	list, users := s.clients.list(s.Now())
 	list = slices.DeleteFunc(list, func(c *activitypb.Client) bool {
-		return !isAdmin(perms) && !isUser(perms, c.User)
+		return !MaySeeUser(perms, c.User)
 	})
 	for _, c := range list {
 		if perms.Keyspace(c.Keyspace)&access.Read == 0 {
@@ -165,9 +171,17 @@ func (s *service) Clients(
 		byRate := cmp.Compare(b.RequestsPerSecond, a.RequestsPerSecond)
 		return cmp.Or(byRate, cmp.Compare(a.Id, b.Id))
 	})
-	users := ByUser(list)
+	users = slices.DeleteFunc(users, func(u *activitypb.UserTraffic) bool {
+		return !MaySeeUser(perms, u.User)
+	})
+	for _, u := range users {
+		if perms.Keyspace(u.Keyspace)&access.Read == 0 {
+			u.Keyspace = ""
+		}
+	}
+	users = MergeUsers(users)
 	return &activitypb.ClientsReply{
-		NodeId: uint64(s.cfg.Self), Total: uint32(len(list)),
+		NodeId: uint64(s.cfg.Self), Total: uint32(len(list)), CountsClosedConnections: true,
 		Clients: list[:min(uint32(len(list)), cmp.Or(r.GetLimit(), defaultClients))],
 		Users:   users[:min(len(users), defaultClients)],
 	}, nil

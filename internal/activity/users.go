@@ -4,28 +4,86 @@ import (
 	"cmp"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/proto/activitypb"
 )
 
-// Users returns the traffic of each connected user, the busiest first.
-func (r *Recorder) Users() []*activitypb.UserTraffic { return ByUser(r.clients.list(r.Now())) }
+// maxClosedUsers limits the users in a closedTraffic. Further ones count as anonymous.
+const maxClosedUsers = 1 << 10
+
+// closedTraffic holds what closed connections counted during one tick, by user. Without it, a user
+// who connects for each request would seem idle.
+type closedTraffic struct {
+	since  time.Duration
+	byUser map[identity]traffic
+}
+
+// add counts the difference between two readings of a connection.
+func (c *closedTraffic) add(who identity, from, to traffic) {
+	if from.at = to.at; from == to {
+		return
+	}
+	if c.byUser == nil {
+		c.byUser = map[identity]traffic{}
+	}
+	if _, known := c.byUser[who]; !known && len(c.byUser) >= maxClosedUsers {
+		who = identity{}
+	}
+	sum := c.byUser[who]
+	sum.requests += to.requests - from.requests
+	sum.errors += to.errors - from.errors
+	sum.bytesIn += to.bytesIn - from.bytesIn
+	sum.bytesOut += to.bytesOut - from.bytesOut
+	c.byUser[who] = sum
+}
+
+func (c *closedTraffic) appendRates(
+	users []*activitypb.UserTraffic, seconds float64,
+) []*activitypb.UserTraffic {
+	for who, t := range c.byUser {
+		users = append(users, &activitypb.UserTraffic{
+			User: who.user, Keyspace: who.keyspace,
+			RequestsPerSecond: float64(t.requests) / seconds,
+			ErrorsPerSecond:   float64(t.errors) / seconds,
+			BytesInPerSecond:  float64(t.bytesIn) / seconds,
+			BytesOutPerSecond: float64(t.bytesOut) / seconds,
+		})
+	}
+	return users
+}
+
+// group returns the identity under which traffic is added up: the user, or else the keyspace.
+func (i identity) group() identity {
+	if i.user == "" {
+		return i
+	}
+	return identity{user: strings.ToValidUTF8(i.user, "?")}
+}
+
+// Users returns the traffic of each user who is connected or has just been, the busiest first.
+func (r *Recorder) Users() []*activitypb.UserTraffic {
+	_, users := r.clients.list(r.Now())
+	return MergeUsers(users)
+}
 
 // ByUser adds up the connections of each user, and returns the busiest first. Connections without
 // a user are grouped by their keyspace.
 func ByUser(connections []*activitypb.Client) []*activitypb.UserTraffic {
 	all := make([]*activitypb.UserTraffic, len(connections))
 	for i, c := range connections {
-		all[i] = &activitypb.UserTraffic{
-			User: strings.ToValidUTF8(c.User, "?"), Connections: 1,
-			InFlight: c.InFlight, Watches: c.Watches, RequestsPerSecond: c.RequestsPerSecond,
-			BytesInPerSecond: c.BytesInPerSecond, BytesOutPerSecond: c.BytesOutPerSecond,
-		}
-		if c.User == "" {
-			all[i].Keyspace = c.Keyspace
-		}
+		all[i] = trafficOf(c)
 	}
 	return MergeUsers(all)
+}
+
+func trafficOf(c *activitypb.Client) *activitypb.UserTraffic {
+	who := identity{c.User, c.Keyspace}.group()
+	return &activitypb.UserTraffic{
+		User: who.user, Keyspace: who.keyspace, Connections: 1,
+		InFlight: c.InFlight, Watches: c.Watches, RequestsPerSecond: c.RequestsPerSecond,
+		BytesInPerSecond: c.BytesInPerSecond, BytesOutPerSecond: c.BytesOutPerSecond,
+	}
 }
 
 // MergeUsers adds up the entries of each user, and returns the busiest first. It modifies them.
@@ -41,6 +99,7 @@ func MergeUsers(entries []*activitypb.UserTraffic) (merged []*activitypb.UserTra
 		sum.InFlight += e.InFlight
 		sum.Watches += e.Watches
 		sum.RequestsPerSecond += e.RequestsPerSecond
+		sum.ErrorsPerSecond += e.ErrorsPerSecond
 		sum.BytesInPerSecond += e.BytesInPerSecond
 		sum.BytesOutPerSecond += e.BytesOutPerSecond
 	}

@@ -34,6 +34,10 @@ const (
 	noProof, userProof, joinProof byte = 0, 1, 2
 )
 
+// OffersProof reports whether a client's ALPN protocols request a proof, which only Credentials
+// give.
+func OffersProof(protocols []string) bool { return slices.Contains(protocols, proofProtocol) }
+
 // TokenID identifies a token in a proof request.
 type TokenID [claimBytes]byte
 

@@ -2,6 +2,7 @@ package clienthook
 
 import (
 	"context"
+	"time"
 
 	"google.golang.org/grpc"
 )
@@ -19,6 +20,8 @@ type Connections interface {
 	//
 	//lint:allow bare-id this package may not import ids
 	Learn(node uint64, address, clientAddress string)
+	// RoundTrip estimates the round trip of a call that one node forwards to another.
+	RoundTrip() time.Duration
 	// Call calls f with the connection to an address. With the context that f is given, a node of
 	// another cluster refuses all calls.
 	Call(

@@ -14,9 +14,12 @@ const (
 	Delete   = "delete"   // a range deletion, of native keys or in an etcd keyspace
 	Keyspace = "keyspace" // an etcd keyspace was created, changed, compacted or removed
 	Restore  = "restore"  // a restore or a recovery
+	Quota    = "quota"    // a prefix reached its quota, or takes new data again
 )
 
 // All returns every kind.
 func All() []string {
-	return []string{Election, Split, Merge, Move, Node, Alarm, Admin, Delete, Keyspace, Restore}
+	return []string{
+		Election, Split, Merge, Move, Node, Alarm, Admin, Delete, Keyspace, Restore, Quota,
+	}
 }

@@ -50,20 +50,20 @@ func TestATenantAloneHasNoDebtAndWholePages(t *testing.T) {
 		r.expectTake(busy, 1, 1)
 		r.Charge(busy, maxDebt)
 		r.saturate()
-		if got := r.PageBytes(4 << 20); got != 4<<20 {
+		if got := r.PageBytes(busy, 4<<20); got != 4<<20 {
 			t.Errorf("before any round was slow, a page has %d bytes", got)
 		}
 		r.send(r.t.Context(), busy, 0, 1)
-		if r.round(slow); r.PageBytes(4<<20) != 4<<20 {
+		if r.round(slow); r.PageBytes(busy, 4<<20) != 4<<20 {
 			t.Error("cheap requests have shortened the pages")
 		}
 		r.Charge(busy, 1)
 		r.send(r.t.Context(), busy, 1, minQuantum)
-		if r.round(slow); r.PageBytes(4<<20) != congestedPageBytes {
+		if r.round(slow); r.PageBytes(busy, 4<<20) != congestedPageBytes {
 			t.Error("a congested node serves whole pages")
 		}
 		r.send(r.t.Context(), busy, 1+minQuantum, minQuantum)
-		if r.round(activeFor); r.PageBytes(4<<20) != 4<<20 {
+		if r.round(activeFor); r.PageBytes(busy, 4<<20) != 4<<20 {
 			t.Error("the tenant is alone, but its pages are short")
 		}
 	})

@@ -28,8 +28,16 @@
 // core is idle, so a debt delays its tenant only on a saturated node. A debt alone would let a
 // whole quantum of scans start together, so a round also starts only as many requests as the
 // tenant's recent ones would fit. Rounds that only repay a debt are short, and must not enlarge the
-// quantum. While costly requests make rounds too long, the pages of scans are cut short. The public
-// API keeps the size of its responses, and waits for a turn after each part of a scan instead.
+// quantum.
+//
+// # Pages
+//
+// While costly requests make rounds too long, the pages of scans are cut short (page.go). The
+// public API keeps the size of its responses, and waits for a turn after each part of a scan.
+//
+// A distant client reads one page per round trip, so short pages would hold it far below its share.
+// A tenant therefore earns credit for a longer page while none of its scans waits or runs. A busy
+// tenant is never away, and earns none. The longer page is charged like any other.
 //
 // # Safety
 //

@@ -1,19 +1,34 @@
 package finding
 
 import (
+	"cmp"
 	"fmt"
 	"regexp"
 	"slices"
 	"strconv"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/roundtrip"
 )
 
-// LateNodes returns the nodes that have a Late finding, with its kind.
+// TooFarRemedy is the remedy for a TooFarAlarm. It begins with that of SlowLink.
+const TooFarRemedy = slowLinkRemedy + "; if the distance is intended, move the nodes closer together, and run a standby cluster at the distant site"
+
+// IsLate returns Finding.Late for an alarm. The node does not flag a TooFarAlarm itself, because
+// the tools of release 0.6.0 would blame its CPU.
+func IsLate(alarm string, flagged bool) bool { return flagged || alarm == TooFarAlarm }
+
+// LateNodes returns the nodes that a Late finding is about, with its kind.
 func LateNodes(all []Finding) map[uint64]Kind {
 	late := map[uint64]Kind{}
 	for _, f := range all {
-		if f.Late {
+		switch {
+		case !f.Late:
+		case f.Kind == SlowLink:
+			for _, far := range f.Others {
+				late[far] = cmp.Or(late[far], SlowLink)
+			}
+		default:
 			late[f.Nodes[0]] = f.Kind
 		}
 	}
@@ -21,8 +36,15 @@ func LateNodes(all []Finding) map[uint64]Kind {
 }
 
 // NewUnresponsive describes a running node that seems to be down or cut off, because the node
-// "short" has a CPU finding of the given kind. The two may be the same.
+// "short" has a CPU finding of the given kind. The two may be the same. If the kind is SlowLink,
+// the cause is the distance instead.
 func NewUnresponsive(node, short ids.NodeID, cause Kind) Finding {
+	if cause == SlowLink {
+		f := New(Unresponsive, fmt.Sprintf("%v is running, but loses contact with other nodes, because the round trip to them is longer than %v", node, roundtrip.Supported),
+			uint64(node))
+		f.Advice = TooFarRemedy
+		return f
+	}
 	f := New(Unresponsive, fmt.Sprintf("%v is running, but loses contact with other nodes, because %v is short of CPU time", node, short),
 		uint64(node))
 	f.Advice = cause.Remedy()
@@ -46,6 +68,7 @@ func Explain(all []Finding) []Finding {
 		at := slices.IndexFunc(f.Nodes, func(node uint64) bool { return late[node] != "" })
 		switch {
 		case f.Kind == SlowLink && slices.ContainsFunc(linkEnds(f), isShort),
+			f.Kind == Link && at >= 0 && late[f.Nodes[at]] == SlowLink,
 			(f.Kind == SlowDisk || f.Kind == Saturated) && short[f.Nodes[0]]:
 			continue
 		case (f.Kind == Link || f.Kind == Down || f.Kind == DiskStalled) && at >= 0:

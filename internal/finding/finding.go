@@ -26,7 +26,7 @@ const (
 	DiskFull        Kind = "disk_full"
 	DiskStalled     Kind = "disk_stalled"
 	Alarm           Kind = "alarm"        // any other problem that a node has found in itself
-	Unresponsive    Kind = "unresponsive" // a node responds late because of a shortage of CPU time
+	Unresponsive    Kind = "unresponsive" // a node responds late, for its distance or lack of CPU time
 	Leaderless      Kind = "leaderless"
 	Gap             Kind = "keys_without_range"
 	Halted          Kind = "replica_halted"
@@ -60,9 +60,12 @@ const (
 	SlowRequests    Kind = "slow_requests"
 )
 
-// LongLinkAlarm is the name of the alarm for SlowLink. The alarms for Throttled, Starved, SlowDisk
-// and Recovering have the name of their kind.
-const LongLinkAlarm = "long_round_trip"
+// The names of the alarms for SlowLink. The alarms for Throttled, Starved, SlowDisk and Recovering
+// have the name of their kind.
+const (
+	LongLinkAlarm = "long_round_trip" // too long for leases
+	TooFarAlarm   = "unsupported_round_trip"
+)
 
 // Severity tells how a finding affects the cluster.
 type Severity string
@@ -81,6 +84,8 @@ type definition struct {
 	// the code that makes the finding supplies it.
 	remedy string
 }
+
+const slowLinkRemedy = "check the network between these nodes for congestion"
 
 // definitions lists the kinds, worst first. Among kinds of equal weight, causes precede symptoms.
 var definitions = []definition{
@@ -114,8 +119,8 @@ var definitions = []definition{
 	{Throttled, Warning, "raise or remove the CPU limit of the node's container or service"},
 	{Starved, Warning, "stop or move the other workloads on that machine, or give it more cores"},
 	{SlowDisk, Warning, "check the disk and any other processes that write to it"},
-	{SlowLink, Warning, "check the network between these nodes for congestion"},
-	{Errors, Warning, `clients retry most of these, so applications may see only delays; "flotilla clients" shows whose requests fail`},
+	{SlowLink, Warning, slowLinkRemedy},
+	{Errors, Warning, `"flotilla clients" shows whose requests fail; a quota, a full disk or a missing permission fails a call at once, while an unavailable node may only delay it`},
 	{StuckLock, Warning, ""},
 	{Saturated, Warning, `add cores or nodes; "flotilla hot --ranges" shows which ranges cause the load`},
 	{BackupFailing, Warning, "fix the error, and the backup's agent will continue"},
@@ -149,6 +154,7 @@ type Finding struct {
 	Advice   string   `json:"advice,omitempty"` // the remedy, unless Text ends with it
 	Nodes    []uint64 `json:"nodes,omitempty"`
 	// Late means that a shortage of CPU time is so severe that the node may seem down or cut off.
+	// For SlowLink, it means that Others are so far away that they may.
 	Late bool `json:"-"`
 	// Others lists the other nodes that a node's alarm is about.
 	Others []uint64 `json:"-"`
@@ -175,7 +181,7 @@ func OfAlarm(name string, problem bool) Kind {
 		return k
 	case name == "disk_nearly_full":
 		return DiskFull
-	case name == LongLinkAlarm:
+	case name == LongLinkAlarm, name == TooFarAlarm:
 		return SlowLink
 	case problem:
 		return Alarm

@@ -77,9 +77,9 @@ func (d demand) own() int {
 // usage returns how much of its capacity a stage would use after a grant.
 func (b *Budget) usage(d demand) (used, capacity int) {
 	if stage := d.claim.stage; stage.copies() {
-		return b.held[stage] + d.bytes, b.limit / copiesShare
+		return b.held[stage] + d.bytes, b.limit() / copiesShare
 	}
-	return b.stats.Reserved + d.bytes, b.limit
+	return b.stats.Reserved + d.bytes, b.limit()
 }
 
 // withinShare reports whether a grant would leave enough for other connections.
@@ -93,13 +93,13 @@ func (b *Budget) withinShare(d demand) bool {
 	if owner, n := b.leaving(r); owner == conn {
 		others -= n
 	}
-	return others < b.limit/connShare
+	return others < b.limit()/connShare
 }
 
 // fits reports whether the node can spare the memory.
 func (b *Budget) fits(d demand) bool {
 	r := d.rank()
-	if _, leaving := b.leaving(r); b.queue(r).running-d.own()-leaving < b.limit/guaranteedShare {
+	if _, leaving := b.leaving(r); b.queue(r).running-d.own()-leaving < b.limit()/guaranteedShare {
 		return true
 	}
 	used, capacity := b.usage(d)
@@ -107,7 +107,7 @@ func (b *Budget) fits(d demand) bool {
 		return used <= capacity
 	}
 	// Calls that have begun come first, or the budget would fill with partial responses.
-	return !b.growerWaits(r.stage) && !(d.claim.paging && b.paging >= b.limit/pagingShare)
+	return !b.growerWaits(r.stage) && !(d.claim.paging && b.paging >= b.limit()/pagingShare)
 }
 
 // leaving returns what a call still holds at a rank, if it is next in line for a higher class. One
@@ -145,7 +145,7 @@ func (b *Budget) admit(d demand) {
 // did.
 func (b *Budget) borrow(d demand) bool {
 	c := d.claim
-	if c.user == "" || b.users.Of(c.user)+d.bytes > b.limit/reserveShare-b.borrowed {
+	if c.user == "" || b.users.Of(c.user)+d.bytes > b.limit()/reserveShare-b.borrowed {
 		return false
 	}
 	b.admit(d)

@@ -56,11 +56,18 @@ func awaitRoom(ctx context.Context, n int) {
 	}
 }
 
-// readHeap returns the runtime's memory limit, and the size of the heap's objects, dead or alive.
+// readHeap returns the size of the heap's objects, dead or alive, and their limit. As in the
+// runtime, that is the memory limit less all else in use: stacks, metadata and fragmentation.
 func readHeap() (limit, heap uint64) {
-	s := []metrics.Sample{{Name: "/gc/gomemlimit:bytes"}, {Name: "/memory/classes/heap/objects:bytes"}}
+	s := []metrics.Sample{
+		{Name: "/gc/gomemlimit:bytes"}, {Name: "/memory/classes/heap/objects:bytes"},
+		{Name: "/memory/classes/total:bytes"},
+		{Name: "/memory/classes/heap/free:bytes"}, {Name: "/memory/classes/heap/released:bytes"},
+	}
 	metrics.Read(s)
-	return s[0].Value.Uint64(), s[1].Value.Uint64()
+	limit, heap = s[0].Value.Uint64(), s[1].Value.Uint64()
+	other := s[2].Value.Uint64() - s[3].Value.Uint64() - s[4].Value.Uint64() - heap
+	return limit - min(other, limit), heap
 }
 
 func needsCollection(message, limit, heap uint64) bool {

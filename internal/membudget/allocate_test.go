@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"runtime"
 	"runtime/debug"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -78,4 +79,32 @@ func TestALargeRequestRunsOnlyOnceTheCopiesOfEarlierOnesAreFreed(t *testing.T) {
 			runtime.KeepAlive(&copies)
 		})
 	}
+}
+
+// This test is not parallel, because it changes the runtime's limit.
+func TestStacksCountAgainstTheRoomForALargeMessage(t *testing.T) {
+	runtime.GC()
+	var before runtime.MemStats
+	runtime.ReadMemStats(&before)
+	defer debug.SetMemoryLimit(debug.SetMemoryLimit(int64(before.Sys-before.HeapIdle) + 64*mib))
+	if makeRoom(2 * mib) {
+		t.Error("an empty heap was collected")
+	}
+	done := make(chan struct{})
+	var started, watches sync.WaitGroup
+	for range 56 * mib / (64 << 10) {
+		started.Add(1)
+		watches.Go(func() {
+			var frame [48 << 10]byte // in a stack of 64 KiB
+			started.Done()
+			<-done
+			runtime.KeepAlive(&frame)
+		})
+	}
+	if started.Wait(); !makeRoom(2 * mib) {
+		t.Error("the copies were expected to fit where the stacks are")
+	}
+	close(done)
+	watches.Wait()
+	runtime.GC() // frees the stacks
 }

@@ -52,7 +52,7 @@ func (s Stage) isTurn() bool { return s == execute || s == encode }
 
 // Budget is a node's memory for its clients. It is safe for concurrent use.
 type Budget struct {
-	limit   int
+	size    atomic.Int64
 	began   time.Time
 	watches watchCount
 	uploads atomic.Int64 // bytes that gRPC buffers for requests that wait to be received
@@ -81,7 +81,19 @@ type Stats struct {
 
 // New returns a budget of limit bytes.
 func New(limit int64) *Budget {
-	return &Budget{limit: int(limit), began: time.Now(), holders: map[*Conn]struct{}{}}
+	b := &Budget{began: time.Now(), holders: map[*Conn]struct{}{}}
+	b.size.Store(limit)
+	return b
+}
+
+func (b *Budget) limit() int { return int(b.size.Load()) }
+
+// SetLimit changes the limit. Claims keep what they hold, and ports keep their windows.
+func (b *Budget) SetLimit(limit int64) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.size.Store(limit)
+	b.grant()
 }
 
 // Stats returns the current statistics.
@@ -89,7 +101,7 @@ func (b *Budget) Stats() Stats {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	s := b.stats
-	s.Limit = b.limit
+	s.Limit = b.limit()
 	return s
 }
 
@@ -102,10 +114,10 @@ func (b *Budget) Scarce() bool {
 
 // Largest returns the most that one claim may hold. A large node can spare more than its limit,
 // because its fixed costs are a smaller part of its memory.
-func (b *Budget) Largest() int { return max(2*b.limit-minLargest, minLargest) }
+func (b *Budget) Largest() int { return max(2*b.limit()-minLargest, minLargest) }
 
 // MaxCalls returns how many calls a port may run at once. Each has a goroutine and small messages.
-func (b *Budget) MaxCalls() int { return max(b.limit, minLargest) / Small }
+func (b *Budget) MaxCalls() int { return max(b.limit(), minLargest) / Small }
 
 // retryAfter returns when a request that was refused n bytes should return. It spaces the retries
 // so that they request four times the limit per second, because each may upload its request again.
@@ -115,7 +127,7 @@ func (b *Budget) retryAfter(n int) time.Duration {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	now := b.now()
-	b.retryAt = min(max(b.retryAt, now)+timeFor(n, 4*b.limit), now+maxDelay)
+	b.retryAt = min(max(b.retryAt, now)+timeFor(n, 4*b.limit()), now+maxDelay)
 	return minDelay + min(b.retryAt-now, timeFor(n, bytesPerSecond))
 }
 

@@ -69,7 +69,7 @@ func (c *Conn) sample(now time.Duration) {
 
 // scheduleSweep starts the sweeps before memory is scarce, so that the rates are known by then.
 func (b *Budget) scheduleSweep() {
-	if b.stats.Reserved > b.limit/2 || b.stats.Waiting > 0 {
+	if b.stats.Reserved > b.limit()/2 || b.stats.Waiting > 0 {
 		b.startSweeps()
 	}
 }

@@ -14,8 +14,8 @@ func (c *Claim) Allowance() (allowed, added int) {
 	b := c.conn.budget
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.stats.Waiting == 0 && b.stats.Reserved < b.limit {
-		added = (b.limit/guaranteedShare - b.held[c.stage]) / part
+	if b.stats.Waiting == 0 && b.stats.Reserved < b.limit() {
+		added = (b.limit()/guaranteedShare - b.held[c.stage]) / part
 	}
 	if added <= Small {
 		return Small, 0

@@ -25,7 +25,7 @@ const (
 // gRPC fills their windows while the readers wait for a core. Those of 256 clients fit the limit.
 func (b *Budget) NativeWindow() int32 {
 	const clients, minWindow, maxWindow = 256, 256 << 10, 4 << 20
-	return int32(min(max(b.limit/clients, minWindow), maxWindow))
+	return int32(min(max(b.limit()/clients, minWindow), maxWindow))
 }
 
 // GrowOrRefuse is like TryGrow, but returns a refusal for the native protocol.

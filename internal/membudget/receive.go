@@ -22,7 +22,7 @@ const MinWindow = 64 << 10
 // of each, and widens the window once the rest is read, which costs a larger request a round trip.
 func (b *Budget) CallWindow() int32 {
 	const uploads, minWindow, maxWindow = 512, 128 << 10, 2 << 20
-	return int32(min(max(b.limit/uploads, minWindow), maxWindow))
+	return int32(min(max(b.limit()/uploads, minWindow), maxWindow))
 }
 
 // ReadBuffer returns the size of the read buffer that each connection to such a port keeps. TLS has
@@ -53,6 +53,7 @@ type transportStream interface {
 type Incoming struct {
 	Size       int
 	stream     transportStream
+	body       *limitedBody // may be nil
 	compressed bool
 	limit      int
 }
@@ -65,10 +66,12 @@ func Next(ctx context.Context, limit int) (Incoming, error) {
 		return Incoming{}, status.Error(codes.Internal, "this version of gRPC cannot read a message in parts: build the node with the version in its go.mod")
 	}
 	var header [5]byte
+	body := limitedBodyOf(ctx)
+	body.grant(len(header))
 	if err := stream.ReadMessageHeader(header[:]); err != nil {
 		return Incoming{}, err
 	}
-	in := Incoming{int(binary.BigEndian.Uint32(header[1:])), stream, header[0] != 0, limit}
+	in := Incoming{int(binary.BigEndian.Uint32(header[1:])), stream, body, header[0] != 0, limit}
 	switch {
 	case in.Size > limit: // clients match gRPC's text
 		return in, status.Errorf(codes.ResourceExhausted, "grpc: received message larger than max (%d vs. %d)", in.Size, limit)
@@ -83,6 +86,7 @@ func (in Incoming) ReadFull(into []byte) error {
 	if len(into) == 0 {
 		return nil
 	}
+	in.body.grant(len(into))
 	err := in.stream.ReadMessageHeader(into)
 	if errors.Is(err, io.EOF) {
 		return io.ErrUnexpectedEOF
@@ -100,7 +104,7 @@ func (in Incoming) Receive(ctx context.Context, c *Claim) ([]byte, error) {
 }
 
 func (in Incoming) receive(ctx context.Context, c *Claim) ([]byte, error) {
-	// net/http buffers a gRPC request whether or not it is read, so that one cannot wait.
+	// Under net/http, a large request that waits would hold the window of its whole connection.
 	mayWait := in.Size <= MinWindow || ctx.Value(http.ServerContextKey) == nil
 	if err := c.growForUpload(ctx, in.Size, mayWait); err != nil {
 		return nil, err
@@ -149,7 +153,7 @@ func (in Incoming) ReceiveOnly(ctx context.Context, c *Claim) ([]byte, error) {
 func (c *Claim) growForUpload(ctx context.Context, n int, mayWait bool) error {
 	if b := c.conn.budget; n > Small {
 		buffered := min(int64(n), int64(b.CallWindow()))
-		mayWait = b.uploads.Add(buffered) <= int64(b.limit) && mayWait
+		mayWait = b.uploads.Add(buffered) <= int64(b.limit()) && mayWait
 		defer b.uploads.Add(-buffered)
 	}
 	if !mayWait {

@@ -63,7 +63,7 @@ func watchLimit(runtimeLimit int64, messages int) int {
 	return int(runtimeLimit / 7 * 4)
 }
 
-func (b *Budget) watchLimit() int { return watchLimit(debug.SetMemoryLimit(-1), b.limit) }
+func (b *Budget) watchLimit() int { return watchLimit(debug.SetMemoryLimit(-1), b.limit()) }
 
 // WatchStats returns the current statistics.
 func (b *Budget) WatchStats() WatchStats {

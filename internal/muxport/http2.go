@@ -1,7 +1,6 @@
 package muxport
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"io"
@@ -10,12 +9,11 @@ import (
 	"time"
 
 	"golang.org/x/net/http2"
-	"golang.org/x/net/http2/hpack"
 )
 
-// gRPC clients offer only HTTP/2 in the TLS handshake, but so do some HTTP clients and proxies. The
-// content type of the first request tells them apart. Serving them all with net/http would be
-// simpler, but gRPC is much slower through Port.OverHTTP.
+// The content type of its first request chooses the server of an HTTP/2 connection. Serving them
+// all with net/http would be simpler, but gRPC is much slower through Port.OverHTTP. Later requests
+// may be of the other kind; see Port.OverHTTP and mixedConn.
 //
 // gRPC clients send no request before the server's SETTINGS, and may stay idle for long. Until the
 // first request, the port therefore acts as the server: it exchanges SETTINGS and answers pings.
@@ -23,18 +21,24 @@ import (
 // an acknowledgement that it does not expect, which is a protocol error, so those are dropped.
 
 const (
-	// maxSniffBytes limits what a client may send up to the end of its first request's headers.
-	maxSniffBytes = 128 << 10
-
-	// Sizes from RFC 9113.
-	frameHeaderBytes   = 9
-	defaultFrameBytes  = 16 << 10
-	defaultHeaderTable = 4 << 10
+	// maxHeaderBytes limits a header block, and what a client may send before its first request.
+	maxHeaderBytes = 256 << 10
+	// httpWindow is the HTTP server's flow-control window for a stream.
+	httpWindow = 1 << 20
+	// httpConnWindow is that for a connection. What a stream leaves unread counts against it, so it
+	// must be larger, or one slow gRPC stream would stop all other requests.
+	httpConnWindow = 4 * httpWindow
+	// noRFC7540Priorities is a setting that only the first SETTINGS frame may change (RFC 9218,
+	// section 2.1), so a server that sends it later needs it there. No server here promises to
+	// follow those priorities.
+	noRFC7540Priorities http2.SettingID = 0x9
 )
 
-var errNoPreface = errors.New("the client did not send the HTTP/2 preface")
-
-func isGRPC(contentType string) bool { return strings.HasPrefix(contentType, "application/grpc") }
+// isGRPC reports whether a content type is gRPC's, and not for example gRPC-Web's.
+func isGRPC(contentType string) bool {
+	rest, ok := strings.CutPrefix(contentType, "application/grpc")
+	return ok && (rest == "" || rest[0] == '+' || rest[0] == ';')
+}
 
 // http2Conn is a connection that a server can take over as if it were new.
 type http2Conn struct {
@@ -44,80 +48,81 @@ type http2Conn struct {
 	in, out ackFilter
 }
 
-// sniffHTTP2 reads conn up to its first request. If that takes idleTimeout, or ctx ends first, it
-// tells the client to reconnect and returns an error.
-func sniffHTTP2(ctx context.Context, conn net.Conn, maxStreams int) (*http2Conn, error) {
-	var seen bytes.Buffer
-	r := io.TeeReader(io.LimitReader(conn, maxSniffBytes), &seen)
-	frames := http2.NewFramer(conn, r)
-	frames.SetMaxReadFrameSize(defaultFrameBytes)
-	frames.ReadMetaHeaders = hpack.NewDecoder(defaultHeaderTable, nil)
-	frames.MaxHeaderListSize = maxSniffBytes
+// sniffHTTP2 reads conn up to its first request, which has no deadline. If ctx ends first, it tells
+// the client to reconnect and returns an error.
+func (p *Port) sniffHTTP2(ctx context.Context, conn net.Conn) (*http2Conn, error) {
+	window := uint32(min(max(p.CallWindow, defaultWindow), httpWindow))
 	c := &http2Conn{Conn: conn, in: ackFilter{drop: 1}}
-
-	_ = conn.SetDeadline(time.Now().Add(idleTimeout))
-	keep := context.AfterFunc(ctx, func() { _ = conn.SetDeadline(time.Now()) })
+	c.out.granted = window - defaultWindow
+	frames := http2.NewFramer(conn, nil)
+	_ = conn.SetDeadline(time.Now().Add(sniffTimeout))
 	err := frames.WriteSettings(
-		http2.Setting{ID: http2.SettingMaxConcurrentStreams, Val: uint32(maxStreams)})
-	if err == nil {
-		_, err = io.CopyN(io.Discard, r, int64(len(preface)))
+		http2.Setting{ID: http2.SettingMaxConcurrentStreams, Val: uint32(p.MaxStreams)},
+		http2.Setting{ID: http2.SettingInitialWindowSize, Val: window},
+		http2.Setting{ID: noRFC7540Priorities, Val: 1})
+	if err == nil && c.out.granted > 0 {
+		err = frames.WriteWindowUpdate(0, c.out.granted)
 	}
-	if err == nil && seen.String() != preface {
-		err = errNoPreface
+	keep := context.AfterFunc(ctx, func() { _ = conn.SetDeadline(time.Now()) })
+	c.unread = make([]byte, len(preface))
+	if err == nil {
+		_, err = io.ReadFull(conn, c.unread)
+	}
+	if err == nil && string(c.unread) != preface {
+		err = http2.ConnectionError(http2.ErrCodeProtocol)
 	}
 	if err == nil {
-		err = c.awaitRequest(frames, &seen)
+		_ = conn.SetDeadline(time.Time{})
+		if err = ctx.Err(); err == nil { // or that may have cleared the deadline of its end
+			err = c.awaitRequest(frames)
+		}
 	}
 	if !keep() {
 		err = ctx.Err()
 	}
 	if err != nil { // no stream was processed, so clients retry a request that is on its way
+		code, _ := errors.AsType[http2.ConnectionError](err)
 		_ = conn.SetWriteDeadline(time.Now().Add(refusalTime))
-		_ = frames.WriteGoAway(0, http2.ErrCodeNo, nil)
+		_ = frames.WriteGoAway(0, http2.ErrCode(code), nil)
 		return nil, err
 	}
-	c.unread = append([]byte(preface), c.in.filter(seen.Bytes()[len(preface):])...)
 	return c, nil
 }
 
-// awaitRequest reads frames, which are copied to seen, until a request's headers are complete.
-func (c *http2Conn) awaitRequest(frames *http2.Framer, seen *bytes.Buffer) error {
-	for {
-		before := seen.Len()
-		frame, err := frames.ReadFrame()
-		if _, malformed := errors.AsType[http2.StreamError](err); malformed {
-			return nil // the HTTP server rejects it
-		} else if err != nil {
-			return err
-		}
-		switch f := frame.(type) {
-		case *http2.SettingsFrame:
-			if !f.IsAck() { // the server applies them before it reads any request
-				c.out.drop++
-				err = frames.WriteSettingsAck()
+// awaitRequest adds frames to c.unread until a request's headers are complete. The chosen server
+// rejects those that are malformed.
+func (c *http2Conn) awaitRequest(out *http2.Framer) error {
+	for request := newHeaderBlock(); len(c.unread) <= maxHeaderBytes; {
+		f, err := readFrame(c.Conn, nil)
+		switch {
+		case err != nil:
+		case request.open || f.hasHeaders():
+			err = request.add(f)
+		case f.kind() == http2.FrameSettings && !f.has(http2.FlagSettingsAck):
+			c.out.drop++ // the server applies them before it reads any request
+			err = out.WriteSettingsAck()
+		case f.kind() == http2.FramePing && f.length() == 8 && f.stream() == 0:
+			if !f.has(http2.FlagPingAck) {
+				err = out.WritePing(true, [8]byte(f.payload()))
 			}
-		case *http2.PingFrame:
-			seen.Truncate(before)
-			if !f.IsAck() {
-				err = frames.WritePing(true, f.Data)
-			}
-		case *http2.MetaHeadersFrame:
-			for _, field := range f.RegularFields() {
-				c.grpc = c.grpc || field.Name == "content-type" && isGRPC(field.Value)
-			}
-			return nil
+			f = nil
 		}
 		if err != nil {
 			return err
 		}
+		if c.unread = append(c.unread, c.in.filter(f)...); request.size > 0 && !request.open {
+			c.grpc = request.isGRPC()
+			return nil
+		}
 	}
+	return http2.ConnectionError(http2.ErrCodeEnhanceYourCalm)
 }
 
 func (c *http2Conn) Read(b []byte) (int, error) {
 	for len(c.unread) == 0 {
 		c.unread = nil
 		n, err := c.Conn.Read(b)
-		if c.in.drop == 0 || n == 0 {
+		if c.in.done() || n == 0 {
 			return n, err
 		}
 		c.unread = c.in.filter(b[:n]) // the next read repeats an error
@@ -128,7 +133,7 @@ func (c *http2Conn) Read(b []byte) (int, error) {
 }
 
 func (c *http2Conn) Write(b []byte) (int, error) {
-	if c.out.drop == 0 {
+	if c.out.done() {
 		return c.Conn.Write(b)
 	}
 	if _, err := c.Conn.Write(c.out.filter(b)); err != nil {
@@ -137,30 +142,46 @@ func (c *http2Conn) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// ackFilter removes the first acknowledgements of SETTINGS from a stream of frames.
+// ackFilter removes from a stream of frames what the port has already sent or expects: the first
+// acknowledgements of SETTINGS, and the first bytes of the connection's window.
 type ackFilter struct {
-	drop    int    // how many are still to be removed
-	header  []byte // the start of a frame's header, held back until it is complete
+	drop    int    // how many acknowledgements are still to be removed
+	granted uint32 // how many bytes are still to be taken off WINDOW_UPDATE frames
+	start   frame  // the start of a frame, held back until it can be judged
 	payload int    // how many bytes of the current frame are still to come
 }
 
+func (f *ackFilter) done() bool { return f.drop == 0 && f.granted == 0 }
+
 // filter takes the next bytes of the stream, and returns a copy of those to pass on.
 func (f *ackFilter) filter(b []byte) (kept []byte) {
-	for len(b) > 0 && f.drop > 0 {
+	fill := func(size int) bool {
+		n := min(max(size-len(f.start), 0), len(b))
+		f.start, b = append(f.start, b[:n]...), b[n:]
+		return len(f.start) >= size
+	}
+	for len(b) > 0 && !f.done() {
 		n := min(f.payload, len(b))
 		kept, b, f.payload = append(kept, b[:n]...), b[n:], f.payload-n
-		n = min(frameHeaderBytes-len(f.header), len(b))
-		f.header, b = append(f.header, b[:n]...), b[n:]
-		h, err := http2.ReadFrameHeader(bytes.NewReader(f.header))
-		if err != nil { // incomplete
+		if !fill(frameHeaderBytes) {
 			break
 		}
-		if h.Type == http2.FrameSettings && h.Flags.Has(http2.FlagSettingsAck) && h.Length == 0 {
+		switch h := f.start; {
+		case h.kind() == http2.FrameWindowUpdate && h.stream() == 0 && f.granted > 0:
+			if !fill(frameHeaderBytes + 4) {
+				return kept
+			}
+			repaid := min(f.granted, f.start.number())
+			if f.granted -= repaid; repaid < f.start.number() {
+				kept = append(kept, numberFrame(h.kind(), 0, f.start.number()-repaid)...)
+			}
+		case h.kind() == http2.FrameSettings && h.has(http2.FlagSettingsAck) && h.length() == 0 &&
+			f.drop > 0:
 			f.drop--
-		} else {
-			kept = append(kept, f.header...)
+		default:
+			kept, f.payload = append(kept, h...), h.length()
 		}
-		f.header, f.payload = f.header[:0], int(h.Length)
+		f.start = f.start[:0]
 	}
 	return append(kept, b...)
 }

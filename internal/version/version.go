@@ -34,8 +34,8 @@ package version
 
 // Release is the version that the binaries report, and that scripts/dist puts into package names.
 // Commit 2cdab79 corresponds to v0.1.0, f4a15d1 to v0.2.0, 1f99e95e to v0.3.0, a8b6820c to v0.4.0,
-// and 83a8e9ee to v0.5.0.
-const Release = "v0.6.0"
+// 83a8e9ee to v0.5.0, and 7d7a58b5 to v0.6.0.
+const Release = "v0.7.0"
 
 // Cluster is the version of a cluster's stored formats.
 type Cluster uint64

@@ -52,7 +52,8 @@ func (b *Browser) Permissions(ctx context.Context) Permissions {
 	defer b.mu.Unlock()
 	if time.Since(b.checked) > permissionsLifetime {
 		// Other callers use the result, so this one's cancellation must not affect it.
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), driverTimeout)
+		timeout := ops.Extend(b.c, driverTimeout)
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 		defer cancel()
 		_ = b.c.Admin(ctx, func(ctx context.Context, a adminpb.AdminClient) error {
 			reply, err := a.(adminpb.AccessClient).ShowAccess(ctx, &adminpb.ShowAccessRequest{})

@@ -38,7 +38,7 @@ func (b *Browser) Keyspaces(ctx context.Context, skipDeleted bool) (names []stri
 	if perms := b.Permissions(ctx); !perms.Admin {
 		return perms.Keyspaces, nil
 	}
-	brief, cancel := context.WithTimeout(ctx, driverTimeout)
+	brief, cancel := context.WithTimeout(ctx, ops.Extend(b.c, driverTimeout))
 	defer cancel()
 	listed, err := keyspaces.List(brief, b.c)
 	if err != nil {
@@ -46,7 +46,7 @@ func (b *Browser) Keyspaces(ctx context.Context, skipDeleted bool) (names []stri
 	}
 	names = make([]string, len(listed))
 	var g errgroup.Group
-	g.SetLimit(Parallelism)
+	g.SetLimit(ops.Widen(b.c, Parallelism))
 	for i, k := range listed {
 		if names[i] = k.Name; !skipDeleted {
 			continue

@@ -152,7 +152,7 @@ func (s *Store) Get(ctx context.Context, key []byte) (Entry, error) {
 	e, err := s.reader.get(ctx, key)
 	if n, ok := s.reader.(*native); ok && !e.Expires.IsZero() {
 		// The value is useful even if no node reports the skew.
-		clock, _ := clockstep.Show(ctx, n.c, time.Second)
+		clock, _ := clockstep.Show(ctx, n.c, ops.Extend(n.c, time.Second))
 		e.Expires = kv.ExpiryTime(clockstep.Shift(e.Expires.UnixMilli(), -clock.GetSkewMillis()))
 	}
 	return e, err

@@ -4,6 +4,7 @@
 //
 //	export.go     Export reads a span: the state at a timestamp, or the versions in an interval
 //	load.go       Load writes sorted rows in parallel pages, and can replace a span
+//	quota.go      CheckQuotas and QuotaMeter compare a load with the quotas of its prefixes
 //	split.go      Split prepares ranges for a large load
 //	request.go    requests and errors; Now, Boundaries, RaiseThreshold and CheckNodes
 //	walk.go       Walk visits many ranges at a time; ClusterNow and SetMode
@@ -13,6 +14,10 @@
 // A leader serves the part of a request that its range holds, and says where to continue. This
 // package therefore needs no descriptors, and splits, merges and failovers need no code here:
 // package client routes and retries each request, which is safe because both verbs are idempotent.
+//
+// The client's core reads many small ranges for one page of an export, as it does for a scan. A
+// probe is such a page of an empty interval, and tells where the ranges end. Writes then go to all
+// of them at once.
 //
 // # Loads
 //

@@ -18,6 +18,18 @@ import (
 // milliseconds.
 const defaultPageBytes = 512 << 10
 
+const (
+	// firstAhead is how many further ranges an export requests at first, and after a small range.
+	// The client's core then adapts that window (kv.ReadAhead).
+	firstAhead = 8
+	// pageEvery is how often an export with ReadAhead should get PageBytes. Over a link with a
+	// longer round trip, it requests a multiple. It is half of the interval at a Pacer's rate.
+	pageEvery = 8 * time.Millisecond
+	// maxPageTime limits that multiple to what the link has just carried in this time. The latency
+	// of a slow link grows with the page, and the client repeats a request after twice this time.
+	maxPageTime = time.Second
+)
+
 // ExportOptions selects the rows of an export.
 type ExportOptions struct {
 	// Start and End are any span within [kv.SystemPrefix, kv.EndPrefix).
@@ -31,7 +43,8 @@ type ExportOptions struct {
 	// OneRange ends the export at the end of the range that holds Start; see Exporter.End.
 	OneRange bool
 	KeysOnly bool
-	// ReadAhead fetches the next page while the caller works on one.
+	// ReadAhead is for a caller that wants all rows. It fetches the next page while the caller
+	// works on one, and on a long link it enlarges the pages, up to kv.MaxScanBytes.
 	ReadAhead bool
 
 	PageBytes int           // approximate size of a response; 0 means 512 KiB
@@ -39,20 +52,25 @@ type ExportOptions struct {
 	Timeout   time.Duration // for each request; 0 means that only the context limits it
 }
 
-// Exporter is a rows.Iterator over the rows of a cluster. It holds one or two pages in memory.
+// Exporter is a rows.Iterator over the rows of a cluster. It holds one or two pages in memory. A
+// page may come from many small ranges, and then has up to three times PageBytes.
 //
 // It fails with client.ErrTooOld if a range's GC threshold has reached At, or has passed After. An
 // export of the state protects its timestamp like a scan, as long as it fetches a page at least
 // once per GC window. An export of versions protects nothing.
 type Exporter struct {
 	ctx     context.Context
+	cancel  context.CancelFunc // set with ReadAhead
 	client  Client
 	o       ExportOptions // Start advances with each page, and At is set by the first
 	cursor  []byte        // the position within Start
 	page    []byte        // rows that Next has not returned yet
+	window  kv.ReadAhead  // for the next page
+	fastest time.Duration // with ReadAhead, the lowest latency of a page; 0 before the first
+	carried int           // the last page's bytes per maxPageTime
 	done    bool          // there are no further pages
 	err     error
-	ahead   func() (*kv.Response, error) // waits for the page that is being read ahead
+	ahead   func() fetched // waits for the page that is being read ahead
 	reading sync.WaitGroup
 }
 
@@ -63,7 +81,14 @@ func Export(ctx context.Context, c Client, o ExportOptions) *Exporter {
 		o.PageBytes = defaultPageBytes
 	}
 	o.Start, o.End = bytes.Clone(o.Start), bytes.Clone(o.End)
-	return &Exporter{ctx: ctx, client: c, o: o, done: bytes.Compare(o.Start, o.End) >= 0}
+	e := &Exporter{
+		ctx: ctx, client: c, o: o, done: bytes.Compare(o.Start, o.End) >= 0,
+		window: kv.ReadAhead{Ranges: firstAhead},
+	}
+	if o.ReadAhead {
+		e.ctx, e.cancel = context.WithCancel(ctx)
+	}
+	return e
 }
 
 // Next returns the next row, or io.EOF. An error is final.
@@ -91,9 +116,12 @@ func (e *Exporter) Timestamp() hlc.Timestamp { return e.o.At }
 // ExportOptions.End only with OneRange.
 func (e *Exporter) End() []byte { return e.o.Start }
 
-// Close implements rows.Iterator. It waits for a page that is being read ahead, so cancel the
-// context first. An export holds nothing on the nodes.
+// Close implements rows.Iterator. It abandons a page that is being read ahead. An export holds
+// nothing on the nodes.
 func (e *Exporter) Close() error {
+	if e.cancel != nil {
+		e.cancel()
+	}
 	e.reading.Wait()
 	return nil
 }
@@ -110,11 +138,13 @@ func (e *Exporter) fetch() (err error) {
 		e.ahead = e.request()
 	}
 	e.reading.Wait() // waiting for the mutex in e.ahead would stop a fake clock
-	resp, err := e.ahead()
+	got := e.ahead()
 	e.ahead = nil
-	if err != nil {
-		return err
+	if got.err != nil {
+		return got.err
 	}
+	resp := got.response
+	e.adapt(resp, got.latency)
 	// Copy the key, so that callers who keep it do not keep the whole page.
 	o.At, o.Start, e.page, e.cursor = resp.Timestamp, bytes.Clone(resp.ResumeKey), resp.Value, nil
 	if resp.More {
@@ -122,19 +152,47 @@ func (e *Exporter) fetch() (err error) {
 	}
 	e.done = !resp.More && (o.OneRange || bytes.Equal(o.Start, o.End))
 	if err = o.Pacer.wait(e.ctx, len(e.page)); err == nil && o.ReadAhead && !e.done {
-		ahead := sync.OnceValues(e.request())
+		ahead := sync.OnceValue(e.request())
 		e.ahead = ahead
-		e.reading.Go(func() { _, _ = ahead() })
+		e.reading.Go(func() { _ = ahead() })
 	}
 	return err
 }
 
+// fetched is the outcome of a request.
+type fetched struct {
+	response *kv.Response
+	latency  time.Duration // only with ReadAhead
+	err      error
+}
+
+// adapt chooses the size of the next page, and the ranges that it may span.
+func (e *Exporter) adapt(last *kv.Response, latency time.Duration) {
+	if e.fastest == 0 || latency < e.fastest {
+		e.fastest = latency
+	}
+	e.carried = len(last.Value) * int(maxPageTime/time.Millisecond) / int(latency.Milliseconds()+1)
+	size := e.pageBytes()
+	e.window = last.Ahead.WithBytes(min(last.Ahead.Bytes(), size))
+	if !last.More && len(last.Value) <= size/firstAhead {
+		e.window.Ranges = max(e.window.Ranges, firstAhead)
+	}
+}
+
+func (e *Exporter) pageBytes() int {
+	enlarged := min(e.o.PageBytes*int(e.fastest/pageEvery), e.carried)
+	return min(max(enlarged, e.o.PageBytes), kv.MaxScanBytes)
+}
+
 // request returns a function that fetches the next page. It shares no variable with e.
-func (e *Exporter) request() func() (*kv.Response, error) {
+func (e *Exporter) request() func() fetched {
 	o, ctx, c := e.o, e.ctx, e.client
 	req := &kv.Request{
 		Verb: kv.VerbExport, Key: o.Start, End: o.End, Expected: e.cursor, Timestamp: o.At,
-		ExpectedVersion: o.After, Limit: kv.ExportLimit(o.PageBytes),
+		ExpectedVersion: o.After, Limit: kv.ExportLimit(e.pageBytes()),
+	}
+	if !o.OneRange {
+		req.Ahead = e.window
 	}
 	if o.Versions {
 		req.Flags |= kv.FlagVersions
@@ -142,7 +200,13 @@ func (e *Exporter) request() func() (*kv.Response, error) {
 	if o.KeysOnly {
 		req.Flags |= kv.FlagKeysOnly
 	}
-	return func() (*kv.Response, error) { return do(ctx, c, req, o.Timeout) }
+	return func() (f fetched) {
+		if o.ReadAhead { // the simulator's exports must not read the clock
+			defer func(began time.Time) { f.latency = time.Since(began) }(time.Now())
+		}
+		f.response, f.err = do(ctx, c, req, o.Timeout)
+		return f
+	}
 }
 
 // Pacer limits the total rate of the exports that share it. It is safe for concurrent use.

@@ -24,9 +24,15 @@ import (
 const (
 	// defaultParallel pages fill a range's admission quota for large writes.
 	defaultParallel = 8
+	// distantParallel replaces defaultParallel if each of the first probes takes distantProbe. Most
+	// pages are then on their way, or wait for their probes.
+	distantParallel = 32
+	distantProbe    = 10 * time.Millisecond
 	// maxStaleRetries limits how often in a row a page is retried because the GC threshold passed
 	// its timestamp, which takes a long outage or RaiseThreshold.
 	maxStaleRetries = 3
+
+	distantBytes = (distantParallel - defaultParallel) * kv.MaxIngestBytes
 )
 
 // LoadOptions configures a load.
@@ -45,13 +51,15 @@ type LoadOptions struct {
 	// is written.
 	KeepAfter hlc.Timestamp
 
-	Parallel int // pages in flight; 0 means 8
+	Parallel int // pages in flight; 0 means 8, or 32 on a long link
 	// Timeout, if not 0, fails the load when a request has been waiting that long and no other page
 	// has completed meanwhile.
 	Timeout time.Duration
 	// Progress, if set, receives the totals after each request. Its calls do not overlap, and hold
 	// up the load.
 	Progress func(Counts)
+	// Meter, if set, counts what the load writes, or would write.
+	Meter *QuotaMeter
 }
 
 // Counts describes the completed part of a load. For a dry run it tells what would happen.
@@ -88,7 +96,8 @@ func Load(ctx context.Context, c Client, source rows.Iterator, o LoadOptions) (C
 	group, ctx := errgroup.WithContext(ctx)
 	l := &loader{client: c, o: o, group: group, attached: attached}
 	l.budget = int64(max(cmp.Or(o.Parallel, defaultParallel), 1)) * kv.MaxIngestBytes
-	l.memory = semaphore.NewWeighted(l.budget)
+	l.memory = semaphore.NewWeighted(l.budget + distantBytes)
+	_ = l.memory.TryAcquire(distantBytes) // until noteProbe finds a long link
 	group.Go(func() error { return l.feed(ctx, source) })
 	err = errors.Join(group.Wait(), attached.Close())
 	return l.mu.counts, err
@@ -109,8 +118,9 @@ type loader struct {
 
 	mu struct {
 		sync.Mutex
-		counts    Counts
-		responses int
+		counts             Counts
+		responses          int
+		probes, slowProbes int
 	}
 }
 
@@ -189,20 +199,17 @@ func (l *loader) start(ctx context.Context, p page) error {
 
 // load sends a page, with one request for each range and for each part that a leader accepts.
 func (l *loader) load(ctx context.Context, p page) error {
-	for stale := 0; bytes.Compare(p.start, p.end) < 0; {
-		if !l.o.Replace {
-			// Skip the ranges without rows, and do not latch the keys before the first row.
-			first, _, err := rows.Cut(p.packed)
-			if err != nil {
-				return nil // no rows are left
-			}
-			p.start = first.Key
+	for stale := 0; l.trim(&p); {
+		parts, err := l.probe(ctx, p)
+		if err == nil && len(parts) > 1 {
+			err = l.sendAll(ctx, &p, parts)
+		} else if err == nil {
+			err = l.send(ctx, &p, parts[0])
 		}
-		err := l.send(ctx, &p)
 		switch {
 		case err == nil:
 			stale = 0
-		case errors.Is(err, client.ErrTooOld) && stale < maxStaleRetries:
+		case errors.Is(err, client.ErrTooOld) && stale < maxStaleRetries && len(parts) <= 1:
 			stale++
 		default:
 			return err
@@ -211,15 +218,67 @@ func (l *loader) load(ctx context.Context, p page) error {
 	return nil
 }
 
-// send loads the first part of a page, and removes that part from it.
-func (l *loader) send(ctx context.Context, p *page) error {
-	req := &kv.Request{Verb: kv.VerbIngest, Key: p.start, ExpectedVersion: l.o.KeepAfter}
-	err := l.whileProgressing(ctx, func() (err error) {
-		req.Timestamp, req.End, err = probe(ctx, l.client, p.start, p.end, l.o.Timeout)
+// trim reports whether anything is left of a page. Unless the load replaces its span, it narrows
+// the page to its rows, so that no other key is latched and no range beyond them is probed.
+func (l *loader) trim(p *page) bool {
+	if !l.o.Replace {
+		first, _, err := rows.Cut(p.packed)
+		if err != nil {
+			return false
+		}
+		p.start, p.end = first.Key, append(slices.Clip(rowsBefore(p.packed, p.end).last), 0)
+	}
+	return bytes.Compare(p.start, p.end) < 0
+}
+
+// probe returns the parts of a page that its first ranges hold.
+func (l *loader) probe(ctx context.Context, p page) (parts []probed, err error) {
+	began := time.Now()
+	err = l.whileProgressing(ctx, func() (err error) {
+		parts, err = probe(ctx, l.client, p.start, p.end, l.o.Timeout)
 		return err
 	})
-	if err != nil {
-		return err
+	l.noteProbe(time.Since(began))
+	return parts, err
+}
+
+// noteProbe admits more pages if the first probes were all slow.
+func (l *loader) noteProbe(latency time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.mu.probes++; latency >= distantProbe {
+		l.mu.slowProbes++
+	}
+	if l.o.Parallel == 0 && l.mu.probes == defaultParallel && l.mu.slowProbes == defaultParallel {
+		l.memory.Release(distantBytes)
+	}
+}
+
+// sendAll loads several parts of a page at once, and removes them from it.
+func (l *loader) sendAll(ctx context.Context, p *page, parts []probed) error {
+	group, ctx := errgroup.WithContext(ctx)
+	for _, part := range parts {
+		size := rowsBefore(p.packed, part.end).packed
+		piece := page{start: part.start, end: part.end, packed: p.packed[:size]}
+		p.start, p.packed = part.end, p.packed[size:]
+		if !l.trim(&piece) {
+			continue
+		}
+		group.Go(func() error {
+			if err := l.send(ctx, &piece, part); err != nil && !errors.Is(err, client.ErrTooOld) {
+				return err
+			}
+			return l.load(ctx, piece) // what the leader has not accepted
+		})
+	}
+	return group.Wait()
+}
+
+// send loads the first part of a page, and removes that part from it.
+func (l *loader) send(ctx context.Context, p *page, first probed) error {
+	req := &kv.Request{
+		Verb: kv.VerbIngest, Key: p.start, End: first.end, Timestamp: first.ts,
+		ExpectedVersion: l.o.KeepAfter,
 	}
 	part := rowsBefore(p.packed, req.End)
 	req.Value = p.packed[:part.packed]
@@ -232,8 +291,10 @@ func (l *loader) send(ctx context.Context, p *page) error {
 		req.Flags |= kv.FlagDryRun
 	}
 	var resp *kv.Response
-	err = l.whileProgressing(ctx, func() (err error) {
-		resp, err = do(ctx, l.client, req, l.o.Timeout)
+	err := l.whileProgressing(ctx, func() (err error) {
+		if resp, err = do(ctx, l.client, req, l.o.Timeout); errors.Is(err, ErrQuota) {
+			resp, err = l.skipIfUnchanged(ctx, *req, err)
+		}
 		return err
 	})
 	if err != nil {
@@ -242,8 +303,9 @@ func (l *loader) send(ctx context.Context, p *page) error {
 	if !bytes.Equal(resp.ResumeKey, req.End) {
 		part = rowsBefore(p.packed, resp.ResumeKey)
 	}
+	sent := p.packed[:part.packed]
 	p.start, p.packed = resp.ResumeKey, p.packed[part.packed:]
-	return l.record(resp, part)
+	return l.record(resp, part, sent)
 }
 
 // whileProgressing repeats a request that times out while other pages complete. On a slow link or
@@ -266,13 +328,14 @@ func (l *loader) responses() int {
 }
 
 // record adds a response to the totals.
-func (l *loader) record(resp *kv.Response, part prefix) error {
+func (l *loader) record(resp *kv.Response, part prefix, sent []byte) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	c := &l.mu.counts
+	c, before := &l.mu.counts, l.mu.counts.Written
 	if !c.AddEncoded(resp.Value) {
 		return malformed(kv.VerbIngest)
 	}
+	l.o.Meter.addWritten(sent, part, c.Written-before, resp.IngestedBytes())
 	c.Rows, c.Bytes, l.mu.responses = c.Rows+part.rows, c.Bytes+part.bytes, l.mu.responses+1
 	if l.o.Progress != nil {
 		l.o.Progress(*c)

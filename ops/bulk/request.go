@@ -9,6 +9,8 @@ import (
 	"strings"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
@@ -66,6 +68,8 @@ func failure(req *kv.Request, resp *kv.Response, cause error) error {
 	}
 	r := *resp
 	switch {
+	case r.RefusedByQuota():
+		return quotaError{ops.ResponseError(req.Verb.String(), &r, cause)}
 	case r.Code == kv.CodeDenied:
 		r.Message = "only cluster administrators may export or load in bulk, and " + r.Message
 	case req.Verb == kv.VerbIngest && req.Flags&kv.FlagDryRun == 0 && r.MaybeApplied &&
@@ -75,17 +79,49 @@ func failure(req *kv.Request, resp *kv.Response, cause error) error {
 	return cmp.Or(ops.ResponseError(req.Verb.String(), &r, cause), cause)
 }
 
-// probe returns the end of the part of [start, end) that one range holds, and a timestamp at or
-// above every write to that part that was acknowledged before the call. It exports an empty
-// interval, which reads no data.
+// probed is the part of a span that one range holds.
+type probed struct {
+	start, end []byte
+	// ts is at or above every write to the part that was acknowledged before the probe.
+	ts hlc.Timestamp
+}
+
+// probe returns the first parts of [start, end): at least one, and at most rangesInFlight. It
+// exports an empty interval from their ranges at once, which reads no data.
 func probe(
 	ctx context.Context, c Client, start, end []byte, timeout time.Duration,
-) (ts hlc.Timestamp, limit []byte, err error) {
-	resp, err := do(ctx, c, probeRequest(start, end), timeout)
+) (parts []probed, err error) {
+	req := probeRequest(start, end)
+	req.Ahead.Ranges = rangesInFlight - 1
+	resp, err := do(ctx, c, req, timeout)
 	if err != nil {
-		return 0, nil, err
+		return nil, err
 	}
-	return resp.Timestamp, resp.ResumeKey, nil
+	if len(resp.Rows) == 0 { // only one range was read
+		return []probed{{start, resp.ResumeKey, resp.Timestamp}}, nil
+	}
+	for _, row := range resp.Rows {
+		parts, start = append(parts, probed{start, row.Key, row.Version}), row.Key
+	}
+	return parts, nil
+}
+
+// probeAll calls each with the results of probe, until they cover [start, end).
+func probeAll(
+	ctx context.Context, c Client, start, end []byte, timeout time.Duration,
+	each func([]probed) error,
+) error {
+	for bytes.Compare(start, end) < 0 {
+		parts, err := probe(ctx, c, start, end, timeout)
+		if err == nil {
+			err = each(parts)
+		}
+		if err != nil {
+			return err
+		}
+		start = parts[len(parts)-1].end
+	}
+	return nil
 }
 
 func probeRequest(start, end []byte) *kv.Request {
@@ -96,7 +132,7 @@ func probeRequest(start, end []byte) *kv.Request {
 }
 
 // Now returns a timestamp at or above every write to [start, end) that was acknowledged before the
-// call. It costs one round trip per range. For an empty span it returns 0.
+// call. It costs one round trip per rangesInFlight ranges. For an empty span it returns 0.
 func Now(ctx context.Context, c Client, start, end []byte) (hlc.Timestamp, error) {
 	return now(ctx, c, start, end, 0)
 }
@@ -104,26 +140,30 @@ func Now(ctx context.Context, c Client, start, end []byte) (hlc.Timestamp, error
 func now(
 	ctx context.Context, c Client, start, end []byte, timeout time.Duration,
 ) (highest hlc.Timestamp, err error) {
-	for err == nil && bytes.Compare(start, end) < 0 {
-		var ts hlc.Timestamp
-		ts, start, err = probe(ctx, c, start, end, timeout)
-		highest = max(highest, ts)
-	}
+	err = probeAll(ctx, c, start, end, timeout, func(parts []probed) error {
+		for _, part := range parts {
+			highest = max(highest, part.ts)
+		}
+		return nil
+	})
 	return highest, err
 }
 
 // Boundaries returns the keys in (start, end) at which a range begins. It asks the leaders, so the
-// result includes every split that finished before the call.
+// result includes every split that finished before the call. It may also include boundaries that a
+// merge has removed since the client cached them, as if that merge had come after the call.
 func Boundaries(
 	ctx context.Context, c Client, start, end []byte, timeout time.Duration,
 ) (list [][]byte, err error) {
-	for {
-		_, start, err = probe(ctx, c, start, end, timeout)
-		if err != nil || bytes.Compare(start, end) >= 0 {
-			return list, err
+	err = probeAll(ctx, c, start, end, timeout, func(parts []probed) error {
+		for _, part := range parts {
+			if bytes.Compare(part.end, end) < 0 {
+				list = append(list, part.end)
+			}
 		}
-		list = append(list, start)
-	}
+		return nil
+	})
+	return list, err
 }
 
 // RaiseThreshold raises the GC threshold to the present in every range that holds user keys or
@@ -138,22 +178,31 @@ func RaiseThreshold(ctx context.Context, c Client, start, end []byte, timeout ti
 	for _, prefix := range []byte{kv.SessionPrefix, kv.UserPrefix} {
 		from := slices.MaxFunc([][]byte{start, {prefix}}, bytes.Compare)
 		to := slices.MinFunc([][]byte{end, {prefix + 1}}, bytes.Compare)
-		for bytes.Compare(from, to) < 0 {
-			ts, limit, err := probe(ctx, c, from, to, timeout)
-			if err != nil {
-				return err
-			}
-			resp, err := do(ctx, c, &kv.Request{
-				Verb: kv.VerbIngest, Flags: kv.FlagRaiseThreshold, Timestamp: ts,
-				Key: from, End: limit,
-			}, timeout)
-			if err != nil {
-				return err
-			}
-			from = resp.ResumeKey
+		if err := raiseThreshold(ctx, c, from, to, timeout); err != nil {
+			return err
 		}
 	}
 	return nil
+}
+
+func raiseThreshold(ctx context.Context, c Client, start, end []byte, timeout time.Duration) error {
+	raise := func(ctx context.Context, part probed) error {
+		resp, err := do(ctx, c, &kv.Request{
+			Verb: kv.VerbIngest, Flags: kv.FlagRaiseThreshold, Timestamp: part.ts,
+			Key: part.start, End: part.end,
+		}, timeout)
+		if err != nil {
+			return err
+		}
+		return raiseThreshold(ctx, c, resp.ResumeKey, part.end, timeout) // the range may have split
+	}
+	return probeAll(ctx, c, start, end, timeout, func(parts []probed) error {
+		group, ctx := errgroup.WithContext(ctx)
+		for _, part := range parts {
+			group.Go(func() error { return raise(ctx, part) })
+		}
+		return group.Wait()
+	})
 }
 
 // CheckNodes returns an ErrUnsupported that names the live nodes whose release lacks the verbs.

@@ -15,7 +15,8 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
-const rangesInFlight = 64
+// rangesInFlight is how many ranges get a request at the same time.
+const rangesInFlight = 128
 
 // Walk divides [start, end) into spans, and visits them concurrently. It divides at the range
 // boundaries that the placement driver knows, so a span usually is one range, but may be any part

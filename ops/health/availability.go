@@ -77,13 +77,13 @@ type availability struct {
 	unknown   bool   // some ranges' replica locations are unknown
 }
 
-// ListTimeout bounds each attempt to list the ranges.
+// ListTimeout bounds each attempt to list the ranges, on short links.
 const ListTimeout = time.Second
 
 // checkAvailability checks every range's quorum. It skips the check if all nodes are live and no
 // problem is reported.
 func checkAvailability(
-	ctx context.Context, admin adminpb.AdminClient, r *adminpb.StatusReply,
+	ctx context.Context, admin adminpb.AdminClient, r *adminpb.StatusReply, timeout time.Duration,
 ) (found availability) {
 	at, well := NewLiveness(r.GetNodes()), len(r.GetProblems()) == 0 && !r.GetCollecting()
 	for _, n := range r.GetNodes() {
@@ -93,11 +93,11 @@ func checkAvailability(
 	if well {
 		return availability{}
 	}
-	all, gaps, err := clusterRanges(ctx, admin, r.GetCollecting())
+	all, gaps, err := clusterRanges(ctx, admin, r.GetCollecting(), timeout)
 	if err != nil || len(all) == 0 {
 		// The placement driver is unreachable, possibly after a loss of quorum. Fall back to the
 		// node's own replicas.
-		all = localRanges(ctx, admin)
+		all = localRanges(ctx, admin, timeout)
 		found.unknown = uint64(len(all)) < r.GetRanges()
 	}
 	for _, i := range all {
@@ -115,11 +115,11 @@ func checkAvailability(
 // clusterRanges lists all ranges and the gaps between them. It omits the gaps while a new placement
 // driver is collecting reports, because they are expected then.
 func clusterRanges(
-	ctx context.Context, admin adminpb.AdminClient, collecting bool,
+	ctx context.Context, admin adminpb.AdminClient, collecting bool, timeout time.Duration,
 ) (all []*adminpb.RangeInfo, gaps []string, err error) {
-	ctx, cancel := context.WithTimeout(ctx, ListTimeout)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	request := &adminpb.ListRangesRequest{}
+	request := &adminpb.ListRangesRequest{NoWait: !collecting}
 	page := func() (*adminpb.ListRangesReply, error) { return admin.ListRanges(ctx, request) }
 	all, err = ops.ListPages(request, page)
 	if err != nil || collecting || len(all) == 0 {
@@ -140,8 +140,10 @@ func clusterRanges(
 }
 
 // localRanges lists the ranges that have a replica on the responding node.
-func localRanges(ctx context.Context, admin adminpb.AdminClient) []*adminpb.RangeInfo {
-	ctx, cancel := context.WithTimeout(ctx, ListTimeout)
+func localRanges(
+	ctx context.Context, admin adminpb.AdminClient, timeout time.Duration,
+) []*adminpb.RangeInfo {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	reply, err := admin.Lookup(ctx, &adminpb.LookupRequest{
 		Start: []byte{kv.SystemPrefix}, End: []byte{kv.EndPrefix},
@@ -193,7 +195,7 @@ func bestStatus(ctx context.Context, c *client.Client, support bool) (best *node
 		}
 		a := &nodeView{reply: r}
 		if r.GetRanges() > 0 {
-			a.availability = checkAvailability(ctx, admin, r)
+			a.availability = checkAvailability(ctx, admin, r, ops.Extend(c, ListTimeout))
 		}
 		if a.betterThan(best) {
 			best = a

@@ -85,6 +85,12 @@ func (s *Report) addBackups(reply *adminpb.StatusReply) {
 		if !meta.OwnerGone(r.GetHeader(), status.GetSilentMillis()) {
 			restore.Process = r.GetHeader().GetOwner()
 		}
+		if r.GetRefused() {
+			f := finding.New(finding.Quota, "a quota has stopped "+restore.subject+", so only a part of it is imported")
+			f.Advice = "make room, and " + restore.advice
+			s.Warnings, s.warnings = append(s.Warnings, f.Text), append(s.warnings, f)
+			continue
+		}
 		s.Restores = append(s.Restores, restore)
 	}
 }

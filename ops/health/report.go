@@ -12,6 +12,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
 // The values of Report.Health.
@@ -108,6 +109,8 @@ type Node struct {
 	Progress     *Progress `json:"progress,omitempty"`
 
 	lateBecauseOf uint64 // the node whose shortage of CPU time makes this one seem down, or 0
+
+	metricsByPermission *bool // nil if its release lacks that flag
 }
 
 // Fetch queries the cluster and assesses its health. If support is set, the report includes leases
@@ -144,7 +147,8 @@ func newReport(r *adminpb.StatusReply, found availability) *Report {
 		for _, a := range n.GetAlarms() {
 			if !a.GetProblem() { // other alarms are already in Problems
 				text := fmt.Sprintf("n%d %s", report.ID, a.GetText())
-				s.addWarning(finding.OfAlarm(a.GetName(), false), text, a.GetLate(), report.ID)
+				late := finding.IsLate(a.GetName(), a.GetLate())
+				s.addWarning(finding.OfAlarm(a.GetName(), false), text, late, report.ID)
 				s.warnings[len(s.warnings)-1].Others = a.GetOthers()
 			} else if finding.Kind(a.GetName()) == finding.Recovering {
 				s.gone = append(s.gone, a.GetOthers()...)
@@ -167,7 +171,7 @@ func newReport(r *adminpb.StatusReply, found availability) *Report {
 }
 
 func newNode(n *adminpb.NodeStatus) Node {
-	d := n.GetNode()
+	d := cmp.Or(n.GetNode(), &metapb.NodeDescriptor{})
 	return Node{
 		ID: d.GetNodeId(), Address: d.GetAddress(), HTTPAddress: d.GetHttpAddress(),
 		Locality: d.GetLocality(), Live: n.GetLive(), SilentSeconds: n.GetSilentSeconds(),
@@ -178,7 +182,7 @@ func newNode(n *adminpb.NodeStatus) Node {
 		Version: n.GetVersion(), UptimeSeconds: n.GetUptimeSeconds(),
 		Membership: MembershipName(n.GetStanding()), ReplicaBytes: n.GetReplicaBytes(),
 		CPUMicros: n.GetCpuMicrosPerSecond(), BytesWritten: n.GetWriteBytesPerSecond(),
-		BytesRead: n.GetReadBytesPerSecond(),
+		BytesRead: n.GetReadBytesPerSecond(), metricsByPermission: d.MetricsByPermission,
 	}
 }
 

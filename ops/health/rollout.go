@@ -5,11 +5,18 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
 
-// AdminFunc calls f with the Admin service of some node, like ops.Conn.Admin.
+// nodesAtATime limits the concurrent calls of localStatuses.
+const nodesAtATime = 64
+
+// AdminFunc calls f with the Admin service of some node, like ops.Conn.Admin. It must be safe for
+// concurrent use.
 type AdminFunc func(ctx context.Context, f func(context.Context, adminpb.AdminClient) error) error
 
 // ErrNoRolloutCheck means that waiting is futile: the rollout check needs every node to probe the
@@ -20,16 +27,11 @@ var ErrNoRolloutCheck = errors.New("runs release 0.1.0, so the nodes cannot tell
 // gives the result of its own check, which is also that of /readyz?rollout. Nodes of 0.2.0 and
 // 0.3.0 have no such check, and count as ready.
 func (s *Report) CheckRollout(ctx context.Context, call AdminFunc) error {
+	// In a healthy cluster, the other nodes have been decommissioned.
+	live, replies, errs := s.localStatuses(ctx, call)
 	var first error
-	for _, n := range s.Nodes {
-		if !n.Live {
-			continue // in a healthy cluster, it has been decommissioned
-		}
-		var own *adminpb.StatusReply
-		err := call(ctx, func(ctx context.Context, admin adminpb.AdminClient) (err error) {
-			own, err = admin.Status(ctx, &adminpb.StatusRequest{LocalOnly: true, OfNode: n.ID})
-			return err
-		})
+	for i, n := range live {
+		own, err := replies[i], errs[i]
 		switch {
 		case err != nil:
 			return fmt.Errorf("cannot query n%d: %w", n.ID, err)
@@ -44,4 +46,44 @@ func (s *Report) CheckRollout(ctx context.Context, call AdminFunc) error {
 		}
 	}
 	return first
+}
+
+// CheckVersionStored returns an error unless every live node has a cluster version on its disk. A
+// node stores a new version only when the reply to its next report arrives.
+func (s *Report) CheckVersionStored(ctx context.Context, call AdminFunc, version uint64) error {
+	live, replies, errs := s.localStatuses(ctx, call)
+	for i, n := range live {
+		switch own := replies[i]; {
+		case n.Decommissioned(): // it is about to exit
+		case errs[i] != nil:
+			return fmt.Errorf("cannot query n%d: %w", n.ID, errs[i])
+		case own.GetAnsweredBy() != n.ID:
+			return fmt.Errorf("cannot query n%d: another node responded", n.ID)
+		case own.GetClusterVersion() < version:
+			return fmt.Errorf("n%d has not stored cluster version %d", n.ID, version)
+		}
+	}
+	return nil
+}
+
+// localStatuses queries each live node for its own status.
+func (s *Report) localStatuses(
+	ctx context.Context, call AdminFunc,
+) (live []Node, replies []*adminpb.StatusReply, errs []error) {
+	live = slices.DeleteFunc(slices.Clone(s.Nodes), func(n Node) bool { return !n.Live })
+	replies, errs = make([]*adminpb.StatusReply, len(live)), make([]error, len(live))
+	var group errgroup.Group
+	group.SetLimit(nodesAtATime)
+	for i, n := range live {
+		group.Go(func() error {
+			request := &adminpb.StatusRequest{LocalOnly: true, OfNode: n.ID}
+			errs[i] = call(ctx, func(ctx context.Context, admin adminpb.AdminClient) (err error) {
+				replies[i], err = admin.Status(ctx, request)
+				return err
+			})
+			return nil
+		})
+	}
+	_ = group.Wait() // errs holds the failures
+	return live, replies, errs
 }

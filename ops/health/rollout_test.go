@@ -53,3 +53,25 @@ func TestARolloutWaitsForEveryLiveNode(t *testing.T) {
 		}
 	}
 }
+
+func TestAVersionIsStoredOnceEveryMemberHasIt(t *testing.T) {
+	s := &Report{Nodes: []Node{
+		{ID: 1, Live: true}, {ID: 2, Live: true, Membership: Decommissioned}, {ID: 3, Live: true},
+	}}
+	for want, third := range map[string]*adminpb.StatusReply{
+		"<nil>":                                   {AnsweredBy: 3, ClusterVersion: 7},
+		"n3 has not stored cluster version 7":     {AnsweredBy: 3, ClusterVersion: 6},
+		"cannot query n3: no response":            nil,
+		"cannot query n3: another node responded": {AnsweredBy: 1, ClusterVersion: 7},
+	} {
+		first := &adminpb.StatusReply{AnsweredBy: 1, ClusterVersion: 7}
+		admin := ownStatuses{of: map[uint64]*adminpb.StatusReply{1: first, 3: third}}
+		err := s.CheckVersionStored(t.Context(),
+			func(ctx context.Context, f func(context.Context, adminpb.AdminClient) error) error {
+				return f(ctx, admin)
+			}, 7)
+		if fmt.Sprint(err) != want {
+			t.Errorf("got %v, want %s", err, want)
+		}
+	}
+}

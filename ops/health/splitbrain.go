@@ -9,6 +9,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/finding"
+	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -24,8 +25,11 @@ const probeTimeout = 300 * time.Millisecond
 type Dialer func(ctx context.Context, endpoint string) (*client.Client, error)
 
 // CheckEndpoints adds a problem for each endpoint that is served by a second cluster. It also
-// notes the nodes that answer the caller although the cluster considers them down.
-func (s *Report) CheckEndpoints(ctx context.Context, endpoints []string, dial Dialer) {
+// notes the nodes that answer the caller although the cluster considers them down. c is the client
+// that has fetched the report.
+func (s *Report) CheckEndpoints(
+	ctx context.Context, c *client.Client, endpoints []string, dial Dialer,
+) {
 	if len(endpoints) < 2 {
 		return
 	}
@@ -36,7 +40,7 @@ func (s *Report) CheckEndpoints(ctx context.Context, endpoints []string, dial Di
 		live := func(n Node) bool { return n.Live && !n.Decommissioned() && n.Address == e }
 		if !slices.ContainsFunc(s.Nodes, live) {
 			wg.Go(func() {
-				other, member := s.statusAt(ctx, e, dial)
+				other, member := s.statusAt(ctx, e, dial, ops.Extend(c, probeTimeout))
 				problems[i], answered[i] = s.secondCluster(e, other), member
 			})
 		}
@@ -59,9 +63,9 @@ func (s *Report) CheckEndpoints(ctx context.Context, endpoints []string, dial Di
 // statusAt returns the status at one endpoint. It returns nil if the endpoint does not respond or
 // is a live member of s under another address. down is the endpoint's node if s lists it as down.
 func (s *Report) statusAt(
-	ctx context.Context, endpoint string, dial Dialer,
+	ctx context.Context, endpoint string, dial Dialer, timeout time.Duration,
 ) (r *adminpb.StatusReply, down uint64) {
-	opening, cancel := context.WithTimeout(ctx, probeTimeout)
+	opening, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	c, err := dial(opening, endpoint)
 	if err != nil {

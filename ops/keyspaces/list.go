@@ -3,8 +3,10 @@ package keyspaces
 import (
 	"context"
 	"errors"
+	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
@@ -56,35 +58,51 @@ type Summary struct {
 	Migrating bool `json:"migrating,omitempty"` // it follows another etcd, and is read-only
 }
 
+// summariesAtATime limits the keyspaces that Summarize queries at once, on short links.
+const summariesAtATime = 64
+
 // Summarize returns the keyspaces of a cluster in key order, without the deleted ones.
 func Summarize(ctx context.Context, c *client.Client) ([]Summary, error) {
-	all := []Summary{}
 	listed, err := List(ctx, c)
 	if err != nil {
 		return nil, err
 	}
-	for _, k := range listed {
-		head := kv.KeyspaceHead(k.Name)
-		status, settings := &pb.StatusResponse{}, &metapb.KeyspaceSettings{}
-		query := keyspace.Encode(&pb.StatusRequest{})
-		_, err := Call(ctx, c, &kv.Request{Verb: kv.VerbAsk, Key: head, Value: query}, status)
-		if query = keyspace.SettingsQuery(); err == nil {
-			_, err = Call(ctx, c, &kv.Request{Verb: kv.VerbAsk, Key: head, Value: query}, settings)
-		}
-		if settings.GetRemoved() || errors.Is(err, client.ErrNotFound) { // its range may be gone
-			continue
-		}
-		if err != nil {
-			return nil, err
-		}
-		all = append(all, Summary{
-			Name: k.Name, Range: uint64(k.Range),
-			Revision: status.Header.Revision, Bytes: status.DbSize, Full: len(status.Errors) > 0,
-			Loading: settings.GetLoading(),
-			Quota:   settings.GetQuotaBytes(), Keep: settings.GetKeepSeconds(),
-			KeepRevisions: settings.GetKeepRevisions(), MaxTxnOps: settings.GetMaxTxnOps(),
-			MaxRequestBytes: settings.GetMaxRequestBytes(), Migrating: status.IsLearner,
+	all := make([]Summary, len(listed))
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(ops.Widen(c, summariesAtATime))
+	for i, k := range listed {
+		group.Go(func() (err error) {
+			all[i], err = summarize(ctx, c, k)
+			return err
 		})
 	}
-	return all, nil
+	if err := group.Wait(); err != nil {
+		return nil, err
+	}
+	return slices.DeleteFunc(all, func(s Summary) bool { return s.Name == "" }), nil
+}
+
+// summarize returns the zero Summary for a keyspace that has been deleted.
+func summarize(ctx context.Context, c *client.Client, k Keyspace) (Summary, error) {
+	head := kv.KeyspaceHead(k.Name)
+	status, settings := &pb.StatusResponse{}, &metapb.KeyspaceSettings{}
+	query := keyspace.Encode(&pb.StatusRequest{})
+	_, err := Call(ctx, c, &kv.Request{Verb: kv.VerbAsk, Key: head, Value: query}, status)
+	if query = keyspace.SettingsQuery(); err == nil {
+		_, err = Call(ctx, c, &kv.Request{Verb: kv.VerbAsk, Key: head, Value: query}, settings)
+	}
+	if settings.GetRemoved() || errors.Is(err, client.ErrNotFound) { // its range may be gone
+		return Summary{}, nil
+	}
+	if err != nil {
+		return Summary{}, err
+	}
+	return Summary{
+		Name: k.Name, Range: uint64(k.Range),
+		Revision: status.Header.Revision, Bytes: status.DbSize, Full: len(status.Errors) > 0,
+		Loading: settings.GetLoading(),
+		Quota:   settings.GetQuotaBytes(), Keep: settings.GetKeepSeconds(),
+		KeepRevisions: settings.GetKeepRevisions(), MaxTxnOps: settings.GetMaxTxnOps(),
+		MaxRequestBytes: settings.GetMaxRequestBytes(), Migrating: status.IsLearner,
+	}, nil
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/client"
@@ -62,6 +63,9 @@ type Options struct {
 	Timeout time.Duration
 	// Progress, if set, is called after each page with the totals so far, one call at a time.
 	Progress func(Result)
+	// Creations, if set, is held while the load creates its keyspace. A creation splits a range, so
+	// those of concurrent loads would otherwise wait for each other until they time out.
+	Creations *semaphore.Weighted
 }
 
 // Result describes what a load did, or would do.
@@ -175,6 +179,12 @@ func (l *loader) begin(ctx context.Context) error {
 	if !s.Used && !(s.Loading && l.o.Replace) {
 		if l.o.DryRun {
 			return nil
+		}
+		if turn := l.o.Creations; turn != nil && !s.Exists {
+			if err := turn.Acquire(ctx, 1); err != nil {
+				return err
+			}
+			defer turn.Release(1)
 		}
 		// The leader checks again, because a client may have written in the meantime.
 		err := l.run(ctx, model.BeginImport(l.id), &pb.RangeResponse{})

@@ -189,7 +189,7 @@ func startProxy(t *testing.T, to *side, snapshot []byte) *proxy {
 	listener, err := host.Listen("tcp", fmt.Sprint(host.IP(), ":", 2379+to.n.proxies))
 	must(t, err)
 	p := &proxy{t: t, snapshot: snapshot, to: to, endpoint: Endpoint{
-		Address: listener.Addr().String(), dial: []grpc.DialOption{grpc.WithContextDialer(host.Dial)},
+		Address: listener.Addr().String(), Dial: host.Dial,
 	}}
 	p.server = grpc.NewServer(grpc.UnknownServiceHandler(p.forward), grpc.WaitForHandlers(true))
 	go func() { _ = p.server.Serve(listener) }()

@@ -13,6 +13,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
+	"github.com/flotilla-kv/flotilla/internal/roundtrip"
 	"github.com/flotilla-kv/flotilla/ops/clockstep"
 	"github.com/flotilla-kv/flotilla/ops/keyspaces"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -21,7 +22,7 @@ import (
 
 const (
 	leasesPerRequest = 4096
-	leaseReaders     = 32 // concurrent calls to the source
+	leaseReaders     = 32 // concurrent calls to the source, on a short link
 	// leaseGrace is the time in seconds that a lease's holder has to reach the keyspace after the
 	// cutover, unless its TTL is shorter.
 	leaseGrace = 60
@@ -106,7 +107,9 @@ func (m *migrator) readLeases(
 	if len(ids) == 0 {
 		return nil, clock, nil
 	}
+	began := time.Now()
 	before, err := source.probe(ctx)
+	readers := roundtrip.Widen(leaseReaders, time.Since(began))
 	if err != nil {
 		return nil, clock, err
 	}
@@ -116,7 +119,7 @@ func (m *migrator) readLeases(
 	var mu sync.Mutex
 	leases := sourceLeases{}
 	group, reading := errgroup.WithContext(ctx)
-	group.SetLimit(leaseReaders)
+	group.SetLimit(readers)
 	for _, id := range ids {
 		group.Go(func() error {
 			sent := clock.earliest()

@@ -33,7 +33,8 @@ type Endpoint struct {
 	Address string      // host:port
 	TLS     *tls.Config // nil for plaintext
 
-	dial []grpc.DialOption // only tests set it
+	// Dial replaces the network, unless it is nil. Only tests set it.
+	Dial func(ctx context.Context, address string) (net.Conn, error)
 }
 
 // ParseEndpoint parses host:port, with an optional scheme. Without one, TLS is used if config is
@@ -102,10 +103,14 @@ func connect(ctx context.Context, e Endpoint, user, password string) (_ *member,
 		transport = credentials.NewTLS(e.TLS)
 	}
 	s := &member{address: e.Address}
-	s.conn, err = grpc.NewClient("passthrough:///"+e.Address, append([]grpc.DialOption{
+	opts := []grpc.DialOption{
 		grpc.WithTransportCredentials(transport),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)),
-	}, e.dial...)...)
+	}
+	if e.Dial != nil {
+		opts = append(opts, grpc.WithContextDialer(e.Dial))
+	}
+	s.conn, err = grpc.NewClient("passthrough:///"+e.Address, opts...)
 	if err != nil {
 		return nil, s.failed("connect", err)
 	}

@@ -10,6 +10,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -31,6 +32,8 @@ const (
 	scanKeys = 1000
 	// keysPerRead is half of etcd's default for --max-txn-ops.
 	keysPerRead = 64
+	// concurrentReads lets the comparison keep up with a busy source that is far away.
+	concurrentReads = 16
 	// maxCompared bounds the keys that one pass remembers to avoid comparing them twice.
 	maxCompared = 100_000
 )
@@ -119,10 +122,13 @@ func (m *migrator) compareChanges(
 				compared[string(e.Kv.Key)], keys = true, append(keys, e.Kv.Key)
 			}
 		}
+		group, comparing := errgroup.WithContext(ctx)
+		group.SetLimit(concurrentReads)
 		for some := range slices.Chunk(keys, keysPerRead) {
-			if err := m.compareKeys(ctx, source, some); err != nil {
-				return after, err
-			}
+			group.Go(func() error { return m.compareKeys(comparing, source, some) })
+		}
+		if err := group.Wait(); err != nil {
+			return after, err
 		}
 		after = min(page.Header.Revision, last)
 	}

@@ -14,6 +14,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"os"
 	"os/user"
 	"sync/atomic"
@@ -25,6 +26,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
@@ -181,22 +183,26 @@ func (s *Switch) Release(ctx context.Context, edit func(*metapb.ModeRecord)) err
 	return s.write(ctx, "", edit)
 }
 
+// maxConflicts limits the attempts of one write.
+const maxConflicts = 64
+
 func (s *Switch) write(ctx context.Context, owner string, edit func(*metapb.ModeRecord)) error {
-	ctx, cancel := s.conn.Limit(ctx)
+	waiting, cancel := s.conn.Limit(ctx)
 	defer cancel()
-	if err := s.busy.Acquire(ctx, 1); err != nil {
+	if err := s.busy.Acquire(waiting, 1); err != nil {
 		return errBusy(err)
 	}
 	defer s.busy.Release(1)
-	for base := s.Record(); ; {
-		next := cmp.Or(proto.CloneOf(base), &metapb.ModeRecord{})
-		edit(next)
-		stored, err := s.records.PutMode(ctx, next, owner)
-		if err == nil {
-			s.record.Store(stored)
-		}
-		if !errors.Is(err, client.ErrConflict) {
+	for base, conflicts := s.Record(), 0; ; conflicts++ {
+		began := time.Now()
+		err := s.put(ctx, base, owner, edit)
+		if !errors.Is(err, client.ErrConflict) || conflicts == maxConflicts {
 			return err
+		}
+		// On long links a standby writes its progress without a pause. Attempts at its pace would
+		// all lose, so they start at random times, and the timeout applies to each.
+		if conflicts > 0 {
+			_ = ctxtime.Sleep(ctx, rand.N(1+time.Since(began))) // the read notices the end of ctx
 		}
 		// Within one epoch, the record changes only by its holder's progress, or by a write of
 		// this process whose reply was lost.
@@ -209,6 +215,21 @@ func (s *Switch) write(ctx context.Context, owner string, edit func(*metapb.Mode
 		}
 		base = status.GetRecord()
 	}
+}
+
+// put replaces base with its edited version.
+func (s *Switch) put(
+	ctx context.Context, base *metapb.ModeRecord, owner string, edit func(*metapb.ModeRecord),
+) error {
+	ctx, cancel := s.conn.Limit(ctx)
+	defer cancel()
+	next := cmp.Or(proto.CloneOf(base), &metapb.ModeRecord{})
+	edit(next)
+	stored, err := s.records.PutMode(ctx, next, owner)
+	if err == nil {
+		s.record.Store(stored)
+	}
+	return err
 }
 
 // Demote takes a primary offline, because its standby takes over.

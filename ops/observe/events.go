@@ -134,7 +134,11 @@ func newEvent(node uint64, e *activitypb.Event) Event {
 		if len(e.GetEnd()) > 0 {
 			out.End = new(newKey(e.GetKeyspace(), e.GetEnd(), e.GetTruncated()))
 		}
-		text += describeKeys(e)
+		if e.GetKind() == eventkind.Quota {
+			text = fmt.Sprintf("the prefix %q %s", e.GetStart(), text)
+		} else {
+			text += describeKeys(e)
+		}
 	}
 	if out.Keyspace != "" && (out.Kind == eventkind.Election || out.Kind == eventkind.Move) {
 		text += fmt.Sprintf(" (keyspace %s)", out.Keyspace)

@@ -124,7 +124,7 @@ func findAlarms(states []*activitypb.MembersReply) (found []Finding) {
 		for _, a := range s.GetAlarms() {
 			kind := finding.OfAlarm(a.GetName(), a.GetProblem())
 			f := finding.New(kind, fmt.Sprintf("n%d %s", node, a.GetText()), node)
-			f.Late, f.Others = a.GetLate(), a.GetOthers()
+			f.Late, f.Others = finding.IsLate(a.GetName(), a.GetLate()), a.GetOthers()
 			found = append(found, f)
 		}
 		if s.GetDiskStalled() && !involves(found, finding.DiskFull, node) {

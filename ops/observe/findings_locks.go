@@ -81,7 +81,7 @@ func (o *Observer) stuckLocks(ctx context.Context) lockFindings {
 	if time.Now().Before(last.expires) {
 		return last
 	}
-	ctx, cancel := context.WithTimeout(ctx, lockSearchTimeout)
+	ctx, cancel := context.WithTimeout(ctx, o.extend(lockSearchTimeout))
 	defer cancel()
 	result := lockFindings{incomplete: true, expires: time.Now().Add(lockRetryInterval)}
 	if report, err := o.listLocks(ctx); err == nil {

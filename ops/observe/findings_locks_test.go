@@ -81,7 +81,7 @@ func TestTopLimitsItsSearchForLocks(t *testing.T) {
 func TestTopDoesNotHurryToRepeatASearchThatReachedItsLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		searches := 0
-		o := &Observer{listLocks: func(context.Context) (*Locks, error) {
+		o := &Observer{conns: fakeNet{}, listLocks: func(context.Context) (*Locks, error) {
 			searches++
 			return &Locks{Notes: []string{"only the first keys were searched"}, partial: true}, nil
 		}}

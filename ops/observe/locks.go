@@ -16,6 +16,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/browse"
 )
 
@@ -135,7 +136,7 @@ func ListLocksUntilIdle(
 		return cmp.Or(len(s.found[b])-len(s.found[a]), cmp.Compare(s.oldest(a), s.oldest(b)))
 	})
 	var g errgroup.Group
-	g.SetLimit(browse.Parallelism)
+	g.SetLimit(ops.Widen(s.c, browse.Parallelism))
 	for _, name := range names[:min(len(names), maxLocks)] {
 		g.Go(func() error { return s.check("read a lock", s.add(ctx, name)) })
 	}
@@ -166,7 +167,7 @@ func (s *lockSearch) findAll(ctx context.Context, native bool) error {
 		defer cancel()
 	}
 	var g errgroup.Group
-	g.SetLimit(browse.Parallelism)
+	g.SetLimit(ops.Widen(s.c, browse.Parallelism))
 	if native {
 		g.Go(func() error { return s.check("search the native keys", s.findNative(ctx)) })
 	}

@@ -11,6 +11,8 @@ import (
 	"io"
 	"slices"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
@@ -74,6 +76,7 @@ func (s *lockSearch) readNative(ctx context.Context, name lockName, l *Lock) (
 		_, _ = fmt.Sscan(string(r.Value), &last, &floor)
 	}
 	start, end := fmt.Appendf(nil, "%s/line/%019d", name.name, floor), []byte(name.name+"/line/:")
+	var sessions []client.SessionID
 	for row, err := range s.c.Scan(ctx, start, end, client.WithLimit(maxQueue)) {
 		if err != nil {
 			return nil, err
@@ -83,21 +86,20 @@ func (s *lockSearch) readNative(ctx context.Context, name lockName, l *Lock) (
 		if !ok || owner != name.name {
 			continue
 		}
-		c := newContender(row.Key, row.Version)
-		if len(queue) <= maxWaiters {
-			if err := s.identify(ctx, &c, id); err != nil {
-				return nil, err
-			}
-		}
-		if queue = append(queue, c); len(queue) > 1 {
-			continue
-		}
-		if len(row.Value) > 0 || ticket >= minTerm && ticket < maxTerm {
+		if len(queue) == 0 && (len(row.Value) > 0 || ticket >= minTerm && ticket < maxTerm) {
 			l.setElection(row.Value)
 		}
-		if l.Release = "flotilla session end " + c.Session; c.Session == "" {
-			l.Release = "flotilla kv del --hex " + c.KeyHex
-		}
+		queue, sessions = append(queue, newContender(row.Key, row.Version)), append(sessions, id)
+	}
+	var g errgroup.Group
+	for i := range min(len(queue), 1+maxWaiters) {
+		g.Go(func() error { return s.identify(ctx, &queue[i], sessions[i]) })
+	}
+	if err := g.Wait(); err != nil || len(queue) == 0 {
+		return nil, err
+	}
+	if l.Release = "flotilla session end " + queue[0].Session; queue[0].Session == "" {
+		l.Release = "flotilla kv del --hex " + queue[0].KeyHex
 	}
 	return queue, nil
 }

@@ -28,6 +28,8 @@ func (fakeNet) Addresses() []string { return []string{"hung", "good"} }
 
 func (fakeNet) Learn(uint64, string, string) {}
 
+func (fakeNet) RoundTrip() time.Duration { return 0 }
+
 func (fakeNet) Call(
 	ctx context.Context, addr string, f func(context.Context, grpc.ClientConnInterface) error,
 ) error {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/roundtrip"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/browse"
 	"github.com/flotilla-kv/flotilla/proto/activitypb"
@@ -58,6 +59,11 @@ func New(c *client.Client) *Observer {
 	}
 }
 
+// extend is ops.Extend for the Observer's client.
+func (o *Observer) extend(timeout time.Duration) time.Duration {
+	return timeout + roundtrip.FirstCall*o.conns.RoundTrip()
+}
+
 // Coverage tells which nodes a report is based on.
 type Coverage struct {
 	Time     time.Time     `json:"time"` // when the query began
@@ -90,7 +96,7 @@ func (o *Observer) DiscoverNodes(ctx context.Context) {
 
 // members gets the list of nodes from the first node that answers.
 func (o *Observer) members(ctx context.Context) (membership, error) {
-	ctx, cancel := context.WithTimeout(ctx, membersTimeout)
+	ctx, cancel := context.WithTimeout(ctx, o.extend(membersTimeout))
 	defer cancel()
 	o.mu.Lock()
 	addrs := slices.Concat([]string{o.last.entry}, o.conns.Addresses(), o.last.addresses())
@@ -179,7 +185,7 @@ func collect[T any](ctx context.Context, o *Observer, q query[T]) ([]T, Coverage
 func gather[T any](
 	ctx context.Context, o *Observer, m membership, q query[T],
 ) ([]T, Coverage, error) {
-	ctx, cancel := context.WithTimeout(ctx, nodeTimeout)
+	ctx, cancel := context.WithTimeout(ctx, o.extend(nodeTimeout))
 	defer cancel()
 	cov := Coverage{Time: time.Now(), Answered: []uint64{}, Missing: []MissingNode{}}
 	replies, errs := make([]T, len(m.nodes)), make([]error, len(m.nodes))

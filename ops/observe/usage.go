@@ -55,6 +55,9 @@ type Account struct {
 	State  string  `json:"state,omitempty"`
 	// Held says what keeps a prefix's history from garbage collection, if anything does.
 	Held string `json:"history_held_by,omitempty"`
+	// ShortHistory is set while the prefix keeps old versions for only a minute, to stay within a
+	// quota.
+	ShortHistory bool `json:"short_history,omitempty"`
 }
 
 // FetchUsage reports usage from the ranges' statistics. Users who are not administrators see the
@@ -75,11 +78,11 @@ func FetchUsage(ctx context.Context, c *client.Client) (*Usage, error) {
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, keyspaceTimeout)
+	ctx, cancel := context.WithTimeout(ctx, ops.Extend(c, keyspaceTimeout))
 	defer cancel()
 	accounts := make([]*Account, len(listed))
 	var group errgroup.Group
-	group.SetLimit(keyspacesAtATime)
+	group.SetLimit(ops.Widen(c, keyspacesAtATime))
 	for i, k := range listed {
 		group.Go(func() error {
 			accounts[i] = keyspaceAccount(ctx, c, k)
@@ -93,6 +96,18 @@ func FetchUsage(ctx context.Context, c *client.Client) (*Usage, error) {
 	return all, nil
 }
 
+// FetchQuotas is like FetchUsage, for only the prefixes that have a quota, with or without a limit.
+func FetchQuotas(ctx context.Context, c *client.Client) ([]Account, error) {
+	reply, err := ops.FetchUsage(ctx, c)
+	quotas := []Account{}
+	for _, u := range reply.GetPrefixes() {
+		if u.QuotaBytes != nil {
+			quotas = append(quotas, prefixAccount(u))
+		}
+	}
+	return quotas, err
+}
+
 func prefixAccount(u *adminpb.PrefixUsage) Account {
 	a := Account{
 		Key: newKey("", u.GetPrefix(), false), Rule: u.GetRule(), Quota: u.GetQuotaBytes(),
@@ -101,6 +116,7 @@ func prefixAccount(u *adminpb.PrefixUsage) Account {
 		CPU: round(seconds(uint64(max(u.GetCpuMicrosPerSecond(), 0)))),
 	}
 	a.setState(meta.IsFull(a.Size, a.Quota), u.GetMeasured())
+	a.ShortHistory = u.GetShortHistory()
 	if u.GetInFullPrefix() && a.State != StateFull {
 		a.State = StateInsideFull
 	}

@@ -18,6 +18,7 @@ type User struct {
 	Label       string  `json:"label"`
 	Connections int     `json:"connections"`
 	Requests    float64 `json:"requests_per_second"`
+	Errors      float64 `json:"errors_per_second"` // without the nodes in Clients.OpenOnly
 	BytesIn     float64 `json:"bytes_in_per_second"`
 	BytesOut    float64 `json:"bytes_out_per_second"`
 	InFlight    int     `json:"in_flight"`
@@ -44,8 +45,8 @@ func mergeUsers(replies []*activitypb.ClientsReply, only string) []User {
 		all = append(all, User{
 			User: u.User, Keyspace: u.Keyspace, Label: cmp.Or(label, "(anonymous)"),
 			Connections: int(u.Connections), InFlight: int(u.InFlight), Watches: int(u.Watches),
-			Requests: round(u.RequestsPerSecond),
-			BytesIn:  round(u.BytesInPerSecond), BytesOut: round(u.BytesOutPerSecond),
+			Requests: round(u.RequestsPerSecond), Errors: round(u.ErrorsPerSecond),
+			BytesIn: round(u.BytesInPerSecond), BytesOut: round(u.BytesOutPerSecond),
 		})
 	}
 	return all

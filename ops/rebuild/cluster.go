@@ -35,14 +35,17 @@ type Cluster struct {
 func (r *Cluster) Record(
 	ctx context.Context, s *recovery.Survey, plan *adminpb.RecoveryPlan,
 ) error {
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(parallelSteps)
 	for _, n := range s.Nodes {
-		request := &adminpb.RecordPlanRequest{NodeId: n.GetNodeId(), Plan: plan}
-		_, err := ops.Call(ctx, r.route(n.GetNodeId()), adminpb.RecoveryClient.RecordPlan, request)
-		if err != nil {
+		group.Go(func() error {
+			id := n.GetNodeId()
+			request := &adminpb.RecordPlanRequest{NodeId: id, Plan: plan}
+			_, err := ops.Call(ctx, r.route(id), adminpb.RecoveryClient.RecordPlan, request)
 			return err
-		}
+		})
 	}
-	return nil
+	return group.Wait()
 }
 
 // RunSteps runs the steps of one phase.

@@ -61,7 +61,8 @@ func (h *Holder) Renew(ctx context.Context) error {
 // processes only take longer to see that this one is gone. The marker of a restore must keep its
 // owner: see Restore.EndedIncomplete.
 func (h *Holder) Stop(ctx context.Context, edit func(*Restore)) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), StopTimeout)
+	timeout := ops.Extend(h.conn.Client, StopTimeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 	defer cancel()
 	if h.stored != nil {
 		edit(h.stored)

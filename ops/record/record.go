@@ -94,6 +94,9 @@ type Restore struct {
 	// Full is set if everything is restored. The cluster remembers that after the marker is gone,
 	// and no longer starts new keyspaces at revision 1.
 	Full bool
+	// Refused is set if a quota has stopped a bulk import. That is only a warning, because one
+	// team's full prefix must not make the cluster unhealthy.
+	Refused bool
 }
 
 // IsRecovery reports whether the marker is that of flotilla recover.
@@ -143,6 +146,7 @@ func (r *Restore) encode() *metapb.RestoreRecord {
 	return &metapb.RestoreRecord{
 		Header: r.Header.encode(), Description: meta.OneLine(r.Description),
 		Advice: meta.OneLine(r.Advice), Timestamp: uint64(r.At), State: r.State, Full: r.Full,
+		Refused: r.Refused,
 	}
 }
 
@@ -175,5 +179,6 @@ func decodeRestore(s *adminpb.RestoreStatus) Restore {
 		Header:      decodeHeader(r.GetHeader(), s.GetSilentMillis()),
 		Description: r.GetDescription(), Advice: r.GetAdvice(),
 		At: hlc.Timestamp(r.GetTimestamp()), State: r.GetState(), Full: r.GetFull(),
+		Refused: r.GetRefused(),
 	}
 }

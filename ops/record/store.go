@@ -31,14 +31,28 @@ func (s *Store) Backups(ctx context.Context) ([]Backup, error) {
 
 // All returns the results of Backups and Restores, from one read.
 func (s *Store) All(ctx context.Context) (backups []Backup, restores []Restore, err error) {
+	all, err := s.Read(ctx)
+	return all.Backups, all.Restores, err
+}
+
+// Records holds all records as of one moment. The cluster stores them in one row.
+type Records struct {
+	Backups  []Backup
+	Restores []Restore
+	Mode     *metapb.ModeRecord // nil if it has never been changed
+}
+
+// Read returns all records.
+func (s *Store) Read(ctx context.Context) (all Records, err error) {
 	reply, err := s.call(ctx, "read the backup records", &adminpb.BackupRecordsRequest{})
 	for _, b := range reply.GetBackups() {
-		backups = append(backups, decodeBackup(b))
+		all.Backups = append(all.Backups, decodeBackup(b))
 	}
 	for _, r := range reply.GetRestores() {
-		restores = append(restores, decodeRestore(r))
+		all.Restores = append(all.Restores, decodeRestore(r))
 	}
-	return backups, restores, err
+	all.Mode = reply.GetMode().GetRecord()
+	return all, err
 }
 
 // Backup returns the record of one backup, or client.ErrNotFound.

@@ -1150,11 +1150,13 @@ type ClientsReply struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	NodeId uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// Busiest first. A user who is not an administrator gets only their own connections.
-	Clients       []*Client      `protobuf:"bytes,2,rep,name=clients,proto3" json:"clients,omitempty"`
-	Total         uint32         `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"` // before the limit
-	Users         []*UserTraffic `protobuf:"bytes,4,rep,name=users,proto3" json:"users,omitempty"`  // of all connections, also beyond the limit; busiest first
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Clients []*Client      `protobuf:"bytes,2,rep,name=clients,proto3" json:"clients,omitempty"`
+	Total   uint32         `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"` // before the limit
+	Users   []*UserTraffic `protobuf:"bytes,4,rep,name=users,proto3" json:"users,omitempty"`  // of all connections, also beyond the limit; busiest first
+	// If false, the rates of users cover only open connections, and errors_per_second is 0.
+	CountsClosedConnections bool `protobuf:"varint,5,opt,name=counts_closed_connections,json=countsClosedConnections,proto3" json:"counts_closed_connections,omitempty"`
+	unknownFields           protoimpl.UnknownFields
+	sizeCache               protoimpl.SizeCache
 }
 
 func (x *ClientsReply) Reset() {
@@ -1215,17 +1217,26 @@ func (x *ClientsReply) GetUsers() []*UserTraffic {
 	return nil
 }
 
-// UserTraffic adds up the connections of a user.
+func (x *ClientsReply) GetCountsClosedConnections() bool {
+	if x != nil {
+		return x.CountsClosedConnections
+	}
+	return false
+}
+
+// UserTraffic adds up the connections of a user. The rates cover the last few seconds, and include
+// the connections that have closed in that time.
 type UserTraffic struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
 	User              string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
-	Keyspace          string                 `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"` // only without a user
-	Connections       uint32                 `protobuf:"varint,3,opt,name=connections,proto3" json:"connections,omitempty"`
+	Keyspace          string                 `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`        // only without a user
+	Connections       uint32                 `protobuf:"varint,3,opt,name=connections,proto3" json:"connections,omitempty"` // open now
 	RequestsPerSecond float64                `protobuf:"fixed64,4,opt,name=requests_per_second,json=requestsPerSecond,proto3" json:"requests_per_second,omitempty"`
 	BytesInPerSecond  float64                `protobuf:"fixed64,5,opt,name=bytes_in_per_second,json=bytesInPerSecond,proto3" json:"bytes_in_per_second,omitempty"`
 	BytesOutPerSecond float64                `protobuf:"fixed64,6,opt,name=bytes_out_per_second,json=bytesOutPerSecond,proto3" json:"bytes_out_per_second,omitempty"`
 	InFlight          uint32                 `protobuf:"varint,7,opt,name=in_flight,json=inFlight,proto3" json:"in_flight,omitempty"`
 	Watches           uint32                 `protobuf:"varint,8,opt,name=watches,proto3" json:"watches,omitempty"`
+	ErrorsPerSecond   float64                `protobuf:"fixed64,9,opt,name=errors_per_second,json=errorsPerSecond,proto3" json:"errors_per_second,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -1312,6 +1323,13 @@ func (x *UserTraffic) GetInFlight() uint32 {
 func (x *UserTraffic) GetWatches() uint32 {
 	if x != nil {
 		return x.Watches
+	}
+	return 0
+}
+
+func (x *UserTraffic) GetErrorsPerSecond() float64 {
+	if x != nil {
+		return x.ErrorsPerSecond
 	}
 	return 0
 }
@@ -1608,12 +1626,13 @@ const file_proto_activitypb_requests_proto_rawDesc = "" +
 	"\x0eforward_micros\x18\x06 \x01(\x04R\rforwardMicros\"?\n" +
 	"\x0eClientsRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
-	"\x05limit\x18\x02 \x01(\rR\x05limit\"\xa8\x01\n" +
+	"\x05limit\x18\x02 \x01(\rR\x05limit\"\xe4\x01\n" +
 	"\fClientsReply\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x123\n" +
 	"\aclients\x18\x02 \x03(\v2\x19.flotilla.activity.ClientR\aclients\x12\x14\n" +
 	"\x05total\x18\x03 \x01(\rR\x05total\x124\n" +
-	"\x05users\x18\x04 \x03(\v2\x1e.flotilla.activity.UserTrafficR\x05users\"\xa6\x02\n" +
+	"\x05users\x18\x04 \x03(\v2\x1e.flotilla.activity.UserTrafficR\x05users\x12:\n" +
+	"\x19counts_closed_connections\x18\x05 \x01(\bR\x17countsClosedConnections\"\xd2\x02\n" +
 	"\vUserTraffic\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x1a\n" +
 	"\bkeyspace\x18\x02 \x01(\tR\bkeyspace\x12 \n" +
@@ -1622,7 +1641,8 @@ const file_proto_activitypb_requests_proto_rawDesc = "" +
 	"\x13bytes_in_per_second\x18\x05 \x01(\x01R\x10bytesInPerSecond\x12/\n" +
 	"\x14bytes_out_per_second\x18\x06 \x01(\x01R\x11bytesOutPerSecond\x12\x1b\n" +
 	"\tin_flight\x18\a \x01(\rR\binFlight\x12\x18\n" +
-	"\awatches\x18\b \x01(\rR\awatches\"\xe5\x04\n" +
+	"\awatches\x18\b \x01(\rR\awatches\x12*\n" +
+	"\x11errors_per_second\x18\t \x01(\x01R\x0ferrorsPerSecond\"\xe5\x04\n" +
 	"\x06Client\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n" +
 	"\bprotocol\x18\x02 \x01(\tR\bprotocol\x12\x18\n" +

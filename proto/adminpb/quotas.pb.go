@@ -243,6 +243,7 @@ type PrefixUsage struct {
 	BackupHoldMillis int64 `protobuf:"varint,11,opt,name=backup_hold_millis,json=backupHoldMillis,proto3" json:"backup_hold_millis,omitempty"`
 	ScanHoldMillis   int64 `protobuf:"varint,12,opt,name=scan_hold_millis,json=scanHoldMillis,proto3" json:"scan_hold_millis,omitempty"`
 	InFullPrefix     bool  `protobuf:"varint,13,opt,name=in_full_prefix,json=inFullPrefix,proto3" json:"in_full_prefix,omitempty"` // a shorter prefix has reached its quota, so this one refuses new data
+	ShortHistory     bool  `protobuf:"varint,14,opt,name=short_history,json=shortHistory,proto3" json:"short_history,omitempty"`   // its quota, or that of a shorter prefix, shortens its GC window
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -368,6 +369,13 @@ func (x *PrefixUsage) GetInFullPrefix() bool {
 	return false
 }
 
+func (x *PrefixUsage) GetShortHistory() bool {
+	if x != nil {
+		return x.ShortHistory
+	}
+	return false
+}
+
 var File_proto_adminpb_quotas_proto protoreflect.FileDescriptor
 
 const file_proto_adminpb_quotas_proto_rawDesc = "" +
@@ -384,7 +392,7 @@ const file_proto_adminpb_quotas_proto_rawDesc = "" +
 	"UsageReply\x127\n" +
 	"\bprefixes\x18\x01 \x03(\v2\x1b.flotilla.admin.PrefixUsageR\bprefixes\x12\x1a\n" +
 	"\bredacted\x18\x02 \x01(\bR\bredacted\x12&\n" +
-	"\x0fnode_lag_millis\x18\x03 \x01(\x03R\rnodeLagMillis\"\xe8\x03\n" +
+	"\x0fnode_lag_millis\x18\x03 \x01(\x03R\rnodeLagMillis\"\x8d\x04\n" +
 	"\vPrefixUsage\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x12\n" +
 	"\x04rule\x18\x02 \x01(\tR\x04rule\x12$\n" +
@@ -402,7 +410,8 @@ const file_proto_adminpb_quotas_proto_rawDesc = "" +
 	" \x01(\bR\bmeasured\x12,\n" +
 	"\x12backup_hold_millis\x18\v \x01(\x03R\x10backupHoldMillis\x12(\n" +
 	"\x10scan_hold_millis\x18\f \x01(\x03R\x0escanHoldMillis\x12$\n" +
-	"\x0ein_full_prefix\x18\r \x01(\bR\finFullPrefixB\x0e\n" +
+	"\x0ein_full_prefix\x18\r \x01(\bR\finFullPrefix\x12#\n" +
+	"\rshort_history\x18\x0e \x01(\bR\fshortHistoryB\x0e\n" +
 	"\f_quota_bytes2\x9a\x01\n" +
 	"\x06Quotas\x12M\n" +
 	"\tSetQuotas\x12 .flotilla.admin.SetQuotasRequest\x1a\x1e.flotilla.admin.SetQuotasReply\x12A\n" +

@@ -61,6 +61,10 @@ func (r *Response) RequestEnded() bool { return r.Code == CodeConflict && r.Coun
 // IsFirstAbort reports whether the leader remembers no earlier VerbAbortRequest for the request.
 func (r *Response) IsFirstAbort() bool { return r.Count == FirstAbort }
 
+// IngestedBytes returns the size of the keys and values that a VerbIngest has written, or would in
+// a dry run. Releases up to 0.6.0 leave it 0.
+func (r *Response) IngestedBytes() int64 { return int64(r.Count) }
+
 // RefusedByMode reports whether the cluster's mode, and not a full disk, has refused a request.
 func (r *Response) RefusedByMode() bool { return r.Code == CodeReadOnly && r.Count == ByMode }
 

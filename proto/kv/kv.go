@@ -130,6 +130,7 @@ type Request struct {
 	Flags           uint8
 	Expect          Expect
 	ExceedsQuota    bool          // it may write to a full prefix; only for administrators
+	Ahead           ReadAhead     // scans: that of the last page's response; it is not sent
 	Identity        Identity      // writes only
 	Timestamp       hlc.Timestamp // reads and range deletions; if 0, the leader picks one
 	ExpectedVersion hlc.Timestamp // compare-and-swap; see also PageBytes and accessors.go
@@ -208,9 +209,10 @@ type KeyValue struct {
 type Response struct {
 	ID               uint64
 	Code             Code
-	Found            bool // get, conflict: the key exists; write: it existed (see FlagBlind)
-	More             bool // scan, range deletion: resume at ResumeKey
-	MaybeApplied     bool // with NotLeader, Unavailable: the attempt may still apply
+	Found            bool      // get, conflict: the key exists; write: it existed (see FlagBlind)
+	More             bool      // scan, range deletion: resume at ResumeKey
+	MaybeApplied     bool      // with NotLeader, Unavailable: the attempt may still apply
+	Ahead            ReadAhead // scan: for the next page's request; it is not sent
 	Leader           ids.NodeID
 	RetryAfterMillis uint32
 	Count            uint32        // range deletion: keys deleted by this page; see accessors.go

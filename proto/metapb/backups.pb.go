@@ -312,6 +312,7 @@ type RestoreRecord struct {
 	Timestamp     uint64                 `protobuf:"fixed64,4,opt,name=timestamp,proto3" json:"timestamp,omitempty"`   // of the state that is being restored
 	State         []byte                 `protobuf:"bytes,5,opt,name=state,proto3" json:"state,omitempty"`             // what the restore needs in order to resume
 	Full          bool                   `protobuf:"varint,6,opt,name=full,proto3" json:"full,omitempty"`              // everything is restored; storing the record sets BackupRecords.restored
+	Refused       bool                   `protobuf:"varint,7,opt,name=refused,proto3" json:"refused,omitempty"`        // a quota has stopped this bulk import, which is only a warning
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -384,6 +385,13 @@ func (x *RestoreRecord) GetState() []byte {
 func (x *RestoreRecord) GetFull() bool {
 	if x != nil {
 		return x.Full
+	}
+	return false
+}
+
+func (x *RestoreRecord) GetRefused() bool {
+	if x != nil {
+		return x.Refused
 	}
 	return false
 }
@@ -702,14 +710,15 @@ const file_proto_metapb_backups_proto_rawDesc = "" +
 	"keepMillis\x12\x1f\n" +
 	"\vkeep_weekly\x18\f \x01(\x03R\n" +
 	"keepWeekly\x12!\n" +
-	"\fevery_millis\x18\r \x01(\x03R\veveryMillis\"\xc6\x01\n" +
+	"\fevery_millis\x18\r \x01(\x03R\veveryMillis\"\xe0\x01\n" +
 	"\rRestoreRecord\x123\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.flotilla.meta.RecordHeaderR\x06header\x12 \n" +
 	"\vdescription\x18\x02 \x01(\tR\vdescription\x12\x16\n" +
 	"\x06advice\x18\x03 \x01(\tR\x06advice\x12\x1c\n" +
 	"\ttimestamp\x18\x04 \x01(\x06R\ttimestamp\x12\x14\n" +
 	"\x05state\x18\x05 \x01(\fR\x05state\x12\x12\n" +
-	"\x04full\x18\x06 \x01(\bR\x04full\"\xfe\x03\n" +
+	"\x04full\x18\x06 \x01(\bR\x04full\x12\x18\n" +
+	"\arefused\x18\a \x01(\bR\arefused\"\xfe\x03\n" +
 	"\n" +
 	"ModeRecord\x123\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.flotilla.meta.RecordHeaderR\x06header\x120\n" +

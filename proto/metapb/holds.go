@@ -27,15 +27,23 @@ func (h *ScanHold) Overlaps(start, end []byte) bool {
 	return bytes.Compare(h.Start, end) < 0 && (len(h.End) == 0 || bytes.Compare(start, h.End) < 0)
 }
 
+// implies reports whether h holds everything that another hold of the same span does.
+func (h *ScanHold) implies(o *ScanHold) bool {
+	return h.Timestamp <= o.Timestamp && (o.Idle || !h.Idle)
+}
+
 // AddScanHold returns a list of at most limit holds that covers list and h. In a full list, the
 // last one is widened. It reuses the list, but modifies no hold.
 func AddScanHold(list []*ScanHold, h *ScanHold, limit int) []*ScanHold {
 	for i, o := range list {
 		if bytes.Equal(o.Start, h.Start) && bytes.Equal(o.End, h.End) {
-			if h.Timestamp < o.Timestamp {
-				list[i] = h
+			if o.implies(h) {
+				return list
 			}
-			return list
+			if h.implies(o) {
+				list[i] = h
+				return list
+			}
 		}
 	}
 	if len(list) < limit {
@@ -43,6 +51,7 @@ func AddScanHold(list []*ScanHold, h *ScanHold, limit int) []*ScanHold {
 	}
 	last := list[len(list)-1]
 	wide := &ScanHold{Start: last.Start, End: last.End, Timestamp: min(last.Timestamp, h.Timestamp)}
+	wide.Idle = last.Idle && h.Idle
 	if bytes.Compare(h.Start, wide.Start) < 0 {
 		wide.Start = h.Start
 	}

@@ -1234,9 +1234,10 @@ type NodeDescriptor struct {
 	EtcdAddress   string                 `protobuf:"bytes,10,opt,name=etcd_address,json=etcdAddress,proto3" json:"etcd_address,omitempty"`       // host:port for etcd clients; empty: none
 	// Every port for etcd clients, as KEYSPACE=HOST:PORT. The keyspace of etcd_address is empty, so
 	// the list is empty only if the node has no such port or its release lacks this field.
-	EtcdPorts     []string `protobuf:"bytes,11,rep,name=etcd_ports,json=etcdPorts,proto3" json:"etcd_ports,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	EtcdPorts           []string `protobuf:"bytes,11,rep,name=etcd_ports,json=etcdPorts,proto3" json:"etcd_ports,omitempty"`
+	MetricsByPermission *bool    `protobuf:"varint,12,opt,name=metrics_by_permission,json=metricsByPermission,proto3,oneof" json:"metrics_by_permission,omitempty"` // absent if its release lacks that flag
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *NodeDescriptor) Reset() {
@@ -1344,6 +1345,13 @@ func (x *NodeDescriptor) GetEtcdPorts() []string {
 		return x.EtcdPorts
 	}
 	return nil
+}
+
+func (x *NodeDescriptor) GetMetricsByPermission() bool {
+	if x != nil && x.MetricsByPermission != nil {
+		return *x.MetricsByPermission
+	}
+	return false
 }
 
 // RangeFact is a range report, which the leader sends to the placement driver after a change.
@@ -1791,10 +1799,12 @@ func (x *NodeReport) GetHolds() []*ScanHold {
 
 // ScanHold is the history that a long scan needs: the versions of a span from a timestamp on.
 type ScanHold struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Start         []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"` // internal keys
-	End           []byte                 `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`     // exclusive; empty: no upper bound
-	Timestamp     uint64                 `protobuf:"varint,3,opt,name=timestamp,proto3" json:"timestamp,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Start     []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"` // internal keys
+	End       []byte                 `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`     // exclusive; empty: no upper bound
+	Timestamp uint64                 `protobuf:"varint,3,opt,name=timestamp,proto3" json:"timestamp,omitempty"`
+	// The scan has not read for the short GC window, so it does not hold ranges that have that window.
+	Idle          bool `protobuf:"varint,4,opt,name=idle,proto3" json:"idle,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1848,6 +1858,13 @@ func (x *ScanHold) GetTimestamp() uint64 {
 		return x.Timestamp
 	}
 	return 0
+}
+
+func (x *ScanHold) GetIdle() bool {
+	if x != nil {
+		return x.Idle
+	}
+	return false
 }
 
 // Session is the record that a client stores for its session.
@@ -2165,8 +2182,10 @@ func (x *Quota) GetLimitBytes() int64 {
 // QuotaStates lists the prefixes that have reached their quota, and those that may have, because
 // some of their ranges have not reported to this driver.
 type QuotaStates struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Prefixes      []*QuotaState          `protobuf:"bytes,1,rep,name=prefixes,proto3" json:"prefixes,omitempty"` // by prefix
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Prefixes []*QuotaState          `protobuf:"bytes,1,rep,name=prefixes,proto3" json:"prefixes,omitempty"` // by prefix
+	// The prefixes that still take new data, but whose old versions threaten to fill their quota.
+	ShortHistory  []*QuotaState `protobuf:"bytes,2,rep,name=short_history,json=shortHistory,proto3" json:"short_history,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2208,11 +2227,19 @@ func (x *QuotaStates) GetPrefixes() []*QuotaState {
 	return nil
 }
 
+func (x *QuotaStates) GetShortHistory() []*QuotaState {
+	if x != nil {
+		return x.ShortHistory
+	}
+	return nil
+}
+
 type QuotaState struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Prefix        []byte                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	LimitBytes    int64                  `protobuf:"varint,2,opt,name=limit_bytes,json=limitBytes,proto3" json:"limit_bytes,omitempty"`
 	SizeBytes     int64                  `protobuf:"varint,3,opt,name=size_bytes,json=sizeBytes,proto3" json:"size_bytes,omitempty"`
+	HistoryBytes  int64                  `protobuf:"varint,4,opt,name=history_bytes,json=historyBytes,proto3" json:"history_bytes,omitempty"` // the part of the size that is old versions; an estimate
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2264,6 +2291,13 @@ func (x *QuotaState) GetLimitBytes() int64 {
 func (x *QuotaState) GetSizeBytes() int64 {
 	if x != nil {
 		return x.SizeBytes
+	}
+	return 0
+}
+
+func (x *QuotaState) GetHistoryBytes() int64 {
+	if x != nil {
+		return x.HistoryBytes
 	}
 	return 0
 }
@@ -3426,7 +3460,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x0fvoters_outgoing\x18\x03 \x03(\x04R\x0evotersOutgoing\x12#\n" +
 	"\rlearners_next\x18\x04 \x03(\x04R\flearnersNext\x12\x1d\n" +
 	"\n" +
-	"auto_leave\x18\x05 \x01(\bR\tautoLeave\"\xd7\x02\n" +
+	"auto_leave\x18\x05 \x01(\bR\tautoLeave\"\xaa\x03\n" +
 	"\x0eNodeDescriptor\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x19\n" +
 	"\bstore_id\x18\x02 \x01(\x06R\astoreId\x12\x18\n" +
@@ -3440,7 +3474,9 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\fetcd_address\x18\n" +
 	" \x01(\tR\vetcdAddress\x12\x1d\n" +
 	"\n" +
-	"etcd_ports\x18\v \x03(\tR\tetcdPorts\"\xe5\x04\n" +
+	"etcd_ports\x18\v \x03(\tR\tetcdPorts\x127\n" +
+	"\x15metrics_by_permission\x18\f \x01(\bH\x00R\x13metricsByPermission\x88\x01\x01B\x18\n" +
+	"\x16_metrics_by_permission\"\xe5\x04\n" +
 	"\tRangeFact\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.flotilla.meta.RangeDescriptorR\n" +
@@ -3497,11 +3533,12 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\rwants_version\x18\x1e \x01(\x04R\fwantsVersion\x12)\n" +
 	"\x10queues_snapshots\x18\x1f \x01(\bR\x0fqueuesSnapshots\x12-\n" +
 	"\x05holds\x18  \x03(\v2\x17.flotilla.meta.ScanHoldR\x05holdsB\x11\n" +
-	"\x0f_access_version\"P\n" +
+	"\x0f_access_version\"d\n" +
 	"\bScanHold\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x1c\n" +
-	"\ttimestamp\x18\x03 \x01(\x04R\ttimestamp\"V\n" +
+	"\ttimestamp\x18\x03 \x01(\x04R\ttimestamp\x12\x12\n" +
+	"\x04idle\x18\x04 \x01(\bR\x04idle\"V\n" +
 	"\aSession\x12\x1d\n" +
 	"\n" +
 	"ttl_millis\x18\x01 \x01(\x04R\tttlMillis\x12\x12\n" +
@@ -3530,16 +3567,18 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x05Quota\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x1f\n" +
 	"\vlimit_bytes\x18\x02 \x01(\x03R\n" +
-	"limitBytes\"D\n" +
+	"limitBytes\"\x84\x01\n" +
 	"\vQuotaStates\x125\n" +
-	"\bprefixes\x18\x01 \x03(\v2\x19.flotilla.meta.QuotaStateR\bprefixes\"d\n" +
+	"\bprefixes\x18\x01 \x03(\v2\x19.flotilla.meta.QuotaStateR\bprefixes\x12>\n" +
+	"\rshort_history\x18\x02 \x03(\v2\x19.flotilla.meta.QuotaStateR\fshortHistory\"\x89\x01\n" +
 	"\n" +
 	"QuotaState\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x1f\n" +
 	"\vlimit_bytes\x18\x02 \x01(\x03R\n" +
 	"limitBytes\x12\x1d\n" +
 	"\n" +
-	"size_bytes\x18\x03 \x01(\x03R\tsizeBytes\"\\\n" +
+	"size_bytes\x18\x03 \x01(\x03R\tsizeBytes\x12#\n" +
+	"\rhistory_bytes\x18\x04 \x01(\x03R\fhistoryBytes\"\\\n" +
 	"\n" +
 	"AccessList\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x124\n" +
@@ -3760,21 +3799,22 @@ var file_proto_metapb_meta_proto_depIdxs = []int32{
 	25, // 25: flotilla.meta.NodeReportReply.quotas:type_name -> flotilla.meta.QuotaStates
 	24, // 26: flotilla.meta.QuotaSet.quotas:type_name -> flotilla.meta.Quota
 	26, // 27: flotilla.meta.QuotaStates.prefixes:type_name -> flotilla.meta.QuotaState
-	28, // 28: flotilla.meta.AccessList.entries:type_name -> flotilla.meta.AccessEntry
-	29, // 29: flotilla.meta.AccessEntry.grants:type_name -> flotilla.meta.AccessGrant
-	31, // 30: flotilla.meta.AccessEntry.tokens:type_name -> flotilla.meta.AccessToken
-	30, // 31: flotilla.meta.AccessEntry.keyspaces:type_name -> flotilla.meta.KeyspaceGrant
-	3,  // 32: flotilla.meta.Order.kind:type_name -> flotilla.meta.OrderKind
-	33, // 33: flotilla.meta.RuleSet.rules:type_name -> flotilla.meta.Rule
-	38, // 34: flotilla.meta.Hello.beginnings:type_name -> flotilla.meta.Beginning
-	6,  // 35: flotilla.meta.SnapshotHeader.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	13, // 36: flotilla.meta.SnapshotHeader.applied:type_name -> flotilla.meta.AppliedState
-	8,  // 37: flotilla.meta.SnapshotHeader.terms:type_name -> flotilla.meta.TermStart
-	38, // [38:38] is the sub-list for method output_type
-	38, // [38:38] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	26, // 28: flotilla.meta.QuotaStates.short_history:type_name -> flotilla.meta.QuotaState
+	28, // 29: flotilla.meta.AccessList.entries:type_name -> flotilla.meta.AccessEntry
+	29, // 30: flotilla.meta.AccessEntry.grants:type_name -> flotilla.meta.AccessGrant
+	31, // 31: flotilla.meta.AccessEntry.tokens:type_name -> flotilla.meta.AccessToken
+	30, // 32: flotilla.meta.AccessEntry.keyspaces:type_name -> flotilla.meta.KeyspaceGrant
+	3,  // 33: flotilla.meta.Order.kind:type_name -> flotilla.meta.OrderKind
+	33, // 34: flotilla.meta.RuleSet.rules:type_name -> flotilla.meta.Rule
+	38, // 35: flotilla.meta.Hello.beginnings:type_name -> flotilla.meta.Beginning
+	6,  // 36: flotilla.meta.SnapshotHeader.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	13, // 37: flotilla.meta.SnapshotHeader.applied:type_name -> flotilla.meta.AppliedState
+	8,  // 38: flotilla.meta.SnapshotHeader.terms:type_name -> flotilla.meta.TermStart
+	39, // [39:39] is the sub-list for method output_type
+	39, // [39:39] is the sub-list for method input_type
+	39, // [39:39] is the sub-list for extension type_name
+	39, // [39:39] is the sub-list for extension extendee
+	0,  // [0:39] is the sub-list for field type_name
 }
 
 func init() { file_proto_metapb_meta_proto_init() }
@@ -3782,6 +3822,7 @@ func file_proto_metapb_meta_proto_init() {
 	if File_proto_metapb_meta_proto != nil {
 		return
 	}
+	file_proto_metapb_meta_proto_msgTypes[11].OneofWrappers = []any{}
 	file_proto_metapb_meta_proto_msgTypes[14].OneofWrappers = []any{}
 	file_proto_metapb_meta_proto_msgTypes[17].OneofWrappers = []any{}
 	file_proto_metapb_meta_proto_msgTypes[29].OneofWrappers = []any{}

@@ -97,6 +97,8 @@ type Hold struct {
 	// Owner, if not nil, is the transaction that holds these keys as locks. The hold lasts until
 	// the transaction ends.
 	Owner any
+	// ending marks locks whose resolution has been proposed; see Latches.SetEnding.
+	ending bool
 	// Ticket, if not 0, identifies the request's reservation. The request bypasses the requests
 	// that are waiting for the reservation with the same ticket. The reservation is released when
 	// the request ends.
@@ -284,7 +286,7 @@ func (l *Latches) Lock(h *Hold, op Waiter) (taken int) {
 			case h.reservedBy(o):
 			case overtakes(o, len(own) > 0):
 				o.waitFor(h)
-			case invariant.Enabled && o.Owner != nil:
+			case invariant.Enabled && o.Owner != nil && !o.ending:
 				invariant.Failf("a request that others may wait for waits for a lock of %v", o.Owner)
 			default:
 				h.waitFor(o)

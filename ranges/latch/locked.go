@@ -38,7 +38,16 @@ func (l *Latches) AwaitUnlocked(start, end string, ts hlc.Timestamp, op Waiter) 
 
 // mayLast reports whether the end of a hold may depend on a client or on another range.
 func (h *Hold) mayLast() bool {
-	return h.Owner != nil || h.Reserves || h.CrossRange || h.blockers > 0
+	return h.Owner != nil && !h.ending || h.Reserves || h.CrossRange || h.blockers > 0
+}
+
+// SetEnding records whether the entry that resolves a transaction's locks is in flight. Their end
+// then depends only on this range, so Lock waits for them instead of refusing. If the entry fails,
+// the locks remain, and the requests that Lock has admitted are aborted.
+func (l *Latches) SetEnding(h *Hold, ending bool) {
+	if h.ending = ending; !ending {
+		l.abort(h, func(o *Hold) bool { return o != nil && o.urgent })
+	}
 }
 
 // Narrow shortens the span of a hold that is about to be acquired, so that its wait blocks no

@@ -149,6 +149,7 @@ type Interpreter interface {
 	// Lease returns the ID and TTL of a lease row. ok is false for any other row.
 	Lease(key, value []byte) (id uint64, seconds uint32, ok bool)
 	// Expire returns the request that revokes a lease. Several of these run as a batch in which
-	// Scan does not see earlier writes, so none may scan rows that another writes.
+	// Scan does not see earlier writes, so none may scan rows that another writes. Its procedure
+	// must not be Exclusive.
 	Expire(id uint64) (request []byte)
 }

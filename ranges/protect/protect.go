@@ -10,6 +10,10 @@
 // reading. This works for clients of any version; newer clients also read a key periodically while
 // their caller pauses.
 //
+// A range whose quota needs space has a short GC window. Scans are therefore tracked at two time
+// scales: a scan is reported before the short window can pass it, and stops holding such a range
+// soon after it has ended.
+//
 // Protection is best effort. Reads do not depend on it for correctness, because every read is
 // checked against the GC threshold. If protection fails (a leader runs the first release, or a node
 // cannot reach the placement driver), the scan fails with an explicit error. Protection is also
@@ -49,8 +53,10 @@ const (
 // ones. It is so old that it blocks all garbage collection.
 const Provisional = hlc.Timestamp(1)
 
-// holdsByStep records the holds seen in each recent time step.
+// holdsByStep records the holds seen in each recent time step of a window.
 type holdsByStep struct {
+	window int64 // milliseconds
+
 	mu   sync.Mutex
 	list [stepsPerWindow + 2]stepEntry // ring buffer indexed by step number
 }
@@ -60,9 +66,12 @@ type stepEntry struct {
 	holds []*metapb.ScanHold
 }
 
-func (i *holdsByStep) note(h *metapb.ScanHold, step int64) {
+func (i *holdsByStep) stepOf(wall int64) int64 { return wall / max(i.window/stepsPerWindow, 1) }
+
+func (i *holdsByStep) note(h *metapb.ScanHold, wall int64) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
+	step := i.stepOf(wall)
 	e := &i.list[step%int64(len(i.list))]
 	if e.step != step {
 		*e = stepEntry{step: step}
@@ -70,87 +79,109 @@ func (i *holdsByStep) note(h *metapb.ScanHold, step int64) {
 	e.holds = metapb.AddScanHold(e.holds, h, maxHolds)
 }
 
-// since visits the holds that were recorded in step or later.
-func (i *holdsByStep) since(step int64, visit func(*metapb.ScanHold)) {
+// recent visits the holds that were recorded in the step of wall, or in so many steps before it.
+func (i *holdsByStep) recent(wall, steps int64, visit func(*metapb.ScanHold)) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
+	first := i.stepOf(wall) - steps
 	for _, e := range i.list {
-		for j := 0; e.step >= step && j < len(e.holds); j++ {
+		for j := 0; e.step >= first && j < len(e.holds); j++ {
 			visit(e.holds[j])
 		}
 	}
 }
 
+// The time scales of a Tracker.
+const (
+	shortWindow = iota // first, so that a running scan's hold makes its idle twin redundant
+	normalWindow
+	windows
+)
+
 // Tracker records the read timestamps of long-running scans, both on this node and across the
 // cluster. It is safe for concurrent use.
 type Tracker struct {
 	clock         hlc.Clock
-	window, limit int64 // milliseconds
-	local, remote holdsByStep
+	limit         int64 // milliseconds
+	local, remote [windows]holdsByStep
 	backup        backupCheckpoint
 	provisionalAt atomic.Int64 // the wall time at which Provisional was last recorded, or 0
 }
 
-// New returns a Tracker for the given GC window that protects a timestamp for at most limit.
-func New(clock hlc.Clock, window, limit time.Duration) *Tracker {
-	return &Tracker{clock: clock, window: window.Milliseconds(), limit: limit.Milliseconds()}
+// New returns a Tracker that protects a timestamp for at most limit. window is the GC window, and
+// short is its cap for ranges that need space.
+func New(clock hlc.Clock, window, short, limit time.Duration) *Tracker {
+	t := &Tracker{clock: clock, limit: limit.Milliseconds()}
+	lengths := [windows]time.Duration{normalWindow: window, shortWindow: min(window, short)}
+	for i, w := range lengths {
+		t.local[i].window, t.remote[i].window = w.Milliseconds(), w.Milliseconds()
+	}
+	return t
 }
-
-// now returns the wall time in milliseconds and the number of the current time step.
-func (t *Tracker) now() (wall, step int64) {
-	wall = t.clock.Wall()
-	return wall, t.stepOf(wall)
-}
-
-func (t *Tracker) stepOf(wall int64) int64 { return wall / max(t.window/stepsPerWindow, 1) }
 
 // RecordScan records that this node served a page at ts, for a scan that needs [start, end).
 // Empty bounds stand for all keys.
 func (t *Tracker) RecordScan(start, end []byte, ts hlc.Timestamp) {
-	wall, step := t.now()
-	if age := wall - ts.Wall(); age >= t.window/minAgeDivisor && age <= t.limit {
-		t.local.note(metapb.NewScanHold(start, end, uint64(ts)), step)
+	wall := t.clock.Wall()
+	age := wall - ts.Wall()
+	for i := range t.local {
+		if age >= t.local[i].window/minAgeDivisor && age <= t.limit {
+			h := metapb.NewScanHold(start, end, uint64(ts))
+			h.Idle = i == normalWindow // which matters once its twin has lapsed
+			t.local[i].note(h, wall)
+		}
 	}
 }
 
 // RecordRemote records the results of Local on all nodes.
 func (t *Tracker) RecordRemote(holds []*metapb.ScanHold) {
-	wall, step := t.now()
+	wall := t.clock.Wall()
 	for _, h := range holds {
 		if hlc.Timestamp(h.Timestamp) == Provisional {
 			t.provisionalAt.Store(wall)
-		} else {
-			t.remote.note(h, step)
+			continue
+		}
+		for i := range t.remote {
+			t.remote[i].note(h, wall)
 		}
 	}
 }
 
-// Local returns the holds that were recorded on this node in the last window.
+// Local returns the holds that were recorded on this node, each within its last window.
 func (t *Tracker) Local() (holds []*metapb.ScanHold) {
-	_, step := t.now()
-	t.local.since(step-stepsPerWindow, func(h *metapb.ScanHold) {
+	t.visitLocal(t.clock.Wall(), func(h *metapb.ScanHold) {
 		holds = metapb.AddScanHold(holds, h, maxHolds)
 	})
 	return holds
 }
 
+func (t *Tracker) visitLocal(wall int64, visit func(*metapb.ScanHold)) {
+	for i := range t.local {
+		t.local[i].recent(wall, stepsPerWindow, visit)
+	}
+}
+
 // Oldest returns the timestamp that the garbage collection of [start, end) must not pass for the
-// sake of scans, or 0. A step can last for hours, so Provisional lapses sooner if the collection is
-// urgent.
+// sake of scans, or 0. urgent means that the range has the short window. A normal step can last for
+// hours, so Provisional and the holds of other nodes then lapse sooner.
 func (t *Tracker) Oldest(start, end []byte, urgent bool) hlc.Timestamp {
-	wall, step := t.now()
+	wall, remote := t.clock.Wall(), &t.remote[normalWindow]
 	oldest := hlc.MaxTimestamp
-	if at := t.provisionalAt.Load(); at != 0 && t.stepOf(at) >= step-remoteSteps &&
+	at := t.provisionalAt.Load()
+	if at != 0 && remote.stepOf(at) >= remote.stepOf(wall)-remoteSteps &&
 		(!urgent || wall-at < urgentMillis) {
 		oldest = Provisional
 	}
 	lower := func(h *metapb.ScanHold) {
-		if h.Overlaps(start, end) {
+		if h.Overlaps(start, end) && (!h.Idle || !urgent) {
 			oldest = min(oldest, hlc.Timestamp(h.Timestamp))
 		}
 	}
-	t.local.since(step-stepsPerWindow, lower)
-	t.remote.since(step-remoteSteps, lower)
+	if urgent {
+		remote = &t.remote[shortWindow]
+	}
+	t.visitLocal(wall, lower)
+	remote.recent(wall, remoteSteps, lower)
 	if oldest == hlc.MaxTimestamp {
 		return 0
 	}

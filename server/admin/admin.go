@@ -204,6 +204,15 @@ func (a *Service) awaitDriver(ctx context.Context) (context.Context, context.Can
 	return ctx, cancel
 }
 
+// callShare is like share, for a call to another node, whose distance it allows for. That never
+// takes more than half of the remaining time.
+func (a *Service) callShare(ctx context.Context, limit, steps time.Duration) time.Duration {
+	return share(ctx, a.cfg.Router.Extend(share(ctx, limit, steps)), min(steps, 2))
+}
+
+// RoundTrip returns the longest round trip to another node.
+func (a *Service) RoundTrip() time.Duration { return a.cfg.Router.Distance() }
+
 // share returns the timeout for one of several steps of a request: the caller's remaining time
 // divided by steps, capped at limit. This leaves time to send at least a partial reply.
 func share(ctx context.Context, limit, steps time.Duration) time.Duration {

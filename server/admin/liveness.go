@@ -9,7 +9,6 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/nodelease"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
-	"github.com/flotilla-kv/flotilla/server/internal/noderpc"
 )
 
 // A node that only some peers can reach may indicate a network partition. However, the same symptom
@@ -102,7 +101,7 @@ func (a *Service) probeOnNewConn(ctx context.Context, id ids.NodeID) *adminpb.St
 		return nil
 	}
 	defer conn.Close()
-	ctx, cancel := context.WithTimeout(noderpc.Forward(ctx), share(ctx, probeTimeout, probeSteps))
+	ctx, cancel := a.probeContext(ctx)
 	defer cancel()
 	reply, err := adminpb.NewAdminClient(conn).Status(ctx, &adminpb.StatusRequest{LocalOnly: true})
 	if err != nil || reply.GetAnsweredBy() != uint64(id) || len(reply.GetNodes()) != 1 {

@@ -81,8 +81,7 @@ func (c *lookupCache) before(key string) (start string, r cachedRange, ok bool) 
 	return start, r, ok
 }
 
-// find answers a lookup with consecutive ranges that were stored after a time. In reverse it
-// returns at most one.
+// find answers a lookup with consecutive ranges that were stored after a time.
 func (c *lookupCache) find(r *adminpb.LookupRequest, after time.Time) (found []*adminpb.RangeInfo) {
 	limit := placement.MaxLookup
 	if r.GetLimit() > 0 {
@@ -102,7 +101,11 @@ func (c *lookupCache) find(r *adminpb.LookupRequest, after time.Time) (found []*
 			break
 		}
 		found = append(found, &adminpb.RangeInfo{Descriptor_: d, LeaderNode: cached.leader})
-		if key = d.GetEnd(); r.GetReverse() || bytes.Compare(key, r.GetEnd()) >= 0 {
+		if r.GetReverse() {
+			if key = d.GetStart(); len(r.GetEnd()) == 0 || bytes.Compare(key, r.GetEnd()) <= 0 {
+				break
+			}
+		} else if key = d.GetEnd(); bytes.Compare(key, r.GetEnd()) >= 0 {
 			break
 		}
 	}

@@ -38,6 +38,8 @@ func TestLookupCacheReturnsConsecutiveRecentRanges(t *testing.T) {
 		{start: "c", reverse: true, want: "ac "},
 		{start: "h"},
 		{start: "h", reverse: true, want: "eh "},
+		{start: "h", end: "b", reverse: true, want: "eh ce ac "},
+		{start: "h", end: "c", reverse: true, want: "eh ce "},
 		{start: "i", reverse: true},
 		{start: "c", end: "z", after: 2},
 		{start: "f", end: "z", after: 2, want: "eh "},

@@ -43,7 +43,7 @@ func placementCall[T any](
 }
 
 // maxNodesPerRequest limits the nodes whose membership state one request changes. They are written
-// one at a time, within the call's timeout.
+// at once, so the limit is below meta.MaxEdits.
 const maxNodesPerRequest = 100
 
 // SetStanding drains, reactivates or decommissions nodes. It returns as soon as the cluster accepts

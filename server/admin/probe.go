@@ -49,11 +49,16 @@ type probeResult struct {
 	slow  bool                 // the probe timed out; the node may just be busy
 }
 
+// probeContext returns the context for one round of probes.
+func (a *Service) probeContext(ctx context.Context) (context.Context, context.CancelFunc) {
+	return context.WithTimeout(noderpc.Forward(ctx), a.callShare(ctx, probeTimeout, probeSteps))
+}
+
 // probe requests the local status of nodes in parallel, within probeTimeout.
 func (a *Service) probe(
 	ctx context.Context, nodes []*adminpb.NodeStatus, withSupport bool,
 ) map[ids.NodeID]probeResult {
-	ctx, cancel := context.WithTimeout(noderpc.Forward(ctx), share(ctx, probeTimeout, probeSteps))
+	ctx, cancel := a.probeContext(ctx)
 	defer cancel()
 	r := &adminpb.StatusRequest{LocalOnly: true, Support: withSupport}
 	all := make([]probeResult, len(nodes))
@@ -108,7 +113,7 @@ func (a *Service) probeThrough(
 	ctx context.Context, s *adminpb.NodeStatus, helpers []ids.NodeID,
 ) (reply *adminpb.StatusReply, by ids.NodeID) {
 	of := ids.NodeID(s.GetNode().GetNodeId())
-	ctx, cancel := context.WithTimeout(noderpc.Forward(ctx), share(ctx, probeTimeout, probeSteps))
+	ctx, cancel := a.probeContext(ctx)
 	defer cancel()
 	replies := make([]*adminpb.StatusReply, len(helpers))
 	var wg sync.WaitGroup
@@ -192,7 +197,8 @@ func (a *Service) verifyUnreachable(
 			id := ids.NodeID(s.GetNode().GetNodeId())
 			began := time.Now()
 			found[i], by[i] = a.probeThrough(ctx, s, helpers)
-			if by[i] == a.self || !s.GetLive() || time.Since(began) > probeTimeout/4 {
+			slow := time.Since(began) > a.cfg.Router.Extend(probeTimeout/4)
+			if by[i] == a.self || !s.GetLive() || slow {
 				// reconnect backoff causes an immediate failure, so it cannot explain a slow one
 				return
 			}

@@ -45,7 +45,7 @@ func (a *Service) Lookup(
 			return reply, nil
 		}
 	}
-	asking, cancel := context.WithTimeout(ctx, lookupTimeout)
+	asking, cancel := context.WithTimeout(ctx, a.cfg.Router.Extend(lookupTimeout))
 	defer cancel()
 	reply, err := fromDriver(asking, a, a.cfg.Router.Local.Lookup(r),
 		func(ctx context.Context, c adminpb.AdminClient) (*adminpb.LookupReply, error) {

@@ -102,7 +102,7 @@ func (a *Service) revokedKeysAt(
 		reply.Keys, reply.OwnKeys = identity.RevokedKeys(), identity.OwnKeys()
 		return reply
 	}
-	ctx, cancel := context.WithTimeout(noderpc.Forward(ctx), probeTimeout)
+	ctx, cancel := context.WithTimeout(noderpc.Forward(ctx), a.cfg.Router.Extend(probeTimeout))
 	defer cancel()
 	conn, err := a.cfg.Router.Conn(at)
 	if err == nil {

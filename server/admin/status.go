@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
@@ -14,6 +15,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/finding"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/roundtrip"
 	"github.com/flotilla-kv/flotilla/placement"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -28,6 +30,8 @@ func (a *Service) Status(
 	ctx context.Context, r *adminpb.StatusRequest,
 ) (*adminpb.StatusReply, error) {
 	if r.GetLocalOnly() {
+		// This fails only for a caller inside the node.
+		_ = grpc.SetHeader(ctx, metadata.Pairs(roundtrip.Header, a.RoundTrip().String()))
 		return a.localStatusOf(ctx, r)
 	}
 	if noderpc.IsForwarded(ctx) {
@@ -74,7 +78,7 @@ func (a *Service) driverStatus(
 		reply(d.Status(now), nil)
 	}, func(ctx context.Context, c adminpb.AdminClient) (*adminpb.StatusReply, error) {
 		// The driver may have hung since its last response, so always use a short timeout.
-		ctx, cancel := context.WithTimeout(ctx, share(ctx, driver.TryTimeout, 2))
+		ctx, cancel := context.WithTimeout(ctx, a.callShare(ctx, driver.TryTimeout, 2))
 		defer cancel()
 		return c.Status(ctx, r)
 	})
@@ -106,7 +110,7 @@ func (a *Service) localStatusOf(
 	if of == 0 || of == a.self {
 		return a.cfg.Node.LocalStatus(r.GetSupport()), nil
 	}
-	ctx, cancel := context.WithTimeout(noderpc.Forward(ctx), share(ctx, probeTimeout, probeSteps))
+	ctx, cancel := a.probeContext(ctx)
 	defer cancel()
 	reply, err := a.probeAt(ctx, of, of, &adminpb.StatusRequest{LocalOnly: true})
 	if err != nil {

@@ -38,9 +38,9 @@ type runner interface {
 		client.Version, func() clienthook.Retry, error)
 	CreateSession(ctx context.Context, ttl time.Duration, name, process string) (
 		client.SessionID, error)
-	KeepAlive(context.Context, client.SessionID) (time.Duration, error)
-	EndSession(context.Context, client.SessionID) (found bool, err error)
-	Session(*client.Tx, client.SessionID) (*client.Session, error)
+	KeepAlive(context.Context, client.SessionID, time.Duration) (time.Duration, error)
+	EndSession(context.Context, client.SessionID) (clienthook.EndedSession, error)
+	Sessions(*client.Tx, []client.SessionID) (map[client.SessionID]*client.Session, error)
 }
 
 // transport sends the messages of a response stream.
@@ -71,6 +71,7 @@ type call struct {
 	from   *peer.Peer
 	caller *access.Caller // nil is unrestricted
 	began  time.Duration
+	http2  bool // it is an HTTP request of that version
 
 	timeout time.Duration // that the caller has chosen; 0 if none
 	stream  transport     // set if the response is a stream
@@ -86,6 +87,9 @@ type call struct {
 	// maxReadBytes, if not 0, makes a larger read fail with errOversized.
 	maxReadBytes int
 	needsTurn    bool // it is a large call of a batch; see membudget.Claim.BeginExecution
+
+	// overwrittenKeys is the value of overwrittenKeysHeader, if the response has it.
+	overwrittenKeys string
 
 	counted, countedInBatch bool // in Server.calls, and in Server.batchCalls
 
@@ -353,7 +357,11 @@ func (e callerEnv) DoAll(ctx context.Context, requests []kv.Request) ([]kv.Respo
 		}
 		requests[i].SetUser(e.caller.Name())
 	}
-	return e.Env.DoAll(ctx, requests)
+	responses, err := e.Env.DoAll(ctx, requests)
+	for i := range responses {
+		responses[i].Rows, _ = kvservice.RedactAttachments(responses[i].Rows, perms)
+	}
+	return responses, err
 }
 
 func (e callerEnv) Post(r kv.Request) {

@@ -203,19 +203,16 @@ func (c *call) buffer(tx *client.Tx, r *apipb.CommitRequest) error {
 	if err := c.checkConditions(tx, r.Conditions); err != nil {
 		return err
 	}
-	sessions := map[uint64]*client.Session{}
+	sessions, err := c.runner.Sessions(tx, sessionsOf(r.Writes))
+	if err != nil {
+		return err
+	}
 	for _, w := range r.Writes {
 		var opts []client.CompareOption
 		if option := lifetimeOf(w); option != nil {
 			opts = append(opts, option)
 		}
-		id := w.GetSession()
-		var err error
-		if id != 0 && sessions[id] == nil {
-			if sessions[id], err = c.runner.Session(tx, client.SessionID(id)); err != nil {
-				return err
-			}
-		}
+		id := client.SessionID(w.GetSession())
 		switch op := w.Operation.(type) {
 		case *apipb.Write_Add:
 			tx.Add(w.Key, op.Add, opts...)
@@ -232,6 +229,17 @@ func (c *call) buffer(tx *client.Tx, r *apipb.CommitRequest) error {
 		}
 	}
 	return nil
+}
+
+// sessionsOf returns the distinct sessions of some writes.
+func sessionsOf(writes []*apipb.Write) (ids []client.SessionID) {
+	for _, w := range writes {
+		if id := w.GetSession(); id != 0 {
+			ids = append(ids, client.SessionID(id))
+		}
+	}
+	slices.Sort(ids)
+	return slices.Compact(ids)
 }
 
 func (c *call) checkConditions(tx *client.Tx, all []*apipb.Condition) error {

@@ -32,11 +32,15 @@ type meteredEnv struct {
 	oversized bool
 	// likelyBytes, if not 0, is the size that a leader has reported for the next response.
 	likelyBytes int
+	prefetched  []prefetchedPage // in the order of their scans
 }
 
 func (e *meteredEnv) Do(ctx context.Context, r *kv.Request) (resp kv.Response, cause error) {
 	if r.Verb != kv.VerbGet && r.Verb != kv.VerbScan {
 		return e.Env.Do(ctx, r)
+	}
+	if page, ok := e.takePrefetched(r); ok {
+		return page, nil
 	}
 	if r.Verb == kv.VerbScan && e.held.End != nil {
 		r.SetHeldSpan(e.held.Key, e.held.End)
@@ -81,7 +85,7 @@ func (e *meteredEnv) keep(ctx context.Context, size int) error {
 
 // forget releases what an earlier run of a transaction has read.
 func (e *meteredEnv) forget() {
-	if e.fetched > 0 {
+	if e.prefetched = nil; e.fetched > 0 {
 		e.claim.Add(-e.fetched)
 		e.fetched = 0
 	}

@@ -6,7 +6,9 @@ import "sync"
 // value from its disk even to learn that it is too large, so keys beyond the end of the page waste
 // its time.
 const (
-	firstKeyGroup, maxKeyGroup = 16, 64
+	// Each group after the first is at most keyGroupGrowth times the one before, so the keys that
+	// are fetched in vain are a bounded multiple of those that the page holds.
+	firstKeyGroup, maxKeyGroup, keyGroupGrowth = 16, 1024, 4
 	// The bounds of firstGroups' credit.
 	initialCredit, maxCredit = 4, 256
 	// A read may spend up to maxSpent credits on its first group, as long as it leaves spareCredit.
@@ -51,7 +53,7 @@ func (g *firstGroups) end(group int, p *page) {
 // nextGroup returns how many keys to fetch after a group of the given size: at most those that
 // would fill the page if they were like its rows, and one more. Each missing key raises that limit.
 func (p *page) nextGroup(last int) int {
-	keys := min(max(2*last, firstKeyGroup), maxKeyGroup)
+	keys := min(max(keyGroupGrowth*last, firstKeyGroup), maxKeyGroup)
 	if p.bytes == 0 {
 		return keys
 	}

@@ -46,7 +46,7 @@ func TestReadsFetchFewKeysBeyondTheirPage(t *testing.T) {
 		rd := &countingReader{value: make([]byte, step.size), onlyFirst: step.onlyFirst}
 		p := page{request: &apipb.ReadRequest{Keys: make([][]byte, 16)}}
 		group := groups.begin(16)
-		err := p.fill(&meteredEnv{}, rd, group)
+		err := p.fill(t.Context(), &meteredEnv{}, rd, group)
 		groups.end(group, &p)
 		if err != nil || rd.keys != step.keys || rd.trips != step.trips {
 			t.Errorf("read %d fetched %d keys in %d trips (%v), want %+v", i, rd.keys, rd.trips, err, step)
@@ -60,7 +60,7 @@ func TestManySmallValuesTakeOneRoundUntilOneIsLarge(t *testing.T) {
 	read := func(size int) *countingReader {
 		rd := &countingReader{value: make([]byte, size)}
 		p, group := page{request: &apipb.ReadRequest{Keys: make([][]byte, 100)}}, groups.begin(100)
-		if err := p.fill(&meteredEnv{}, rd, group); err != nil {
+		if err := p.fill(t.Context(), &meteredEnv{}, rd, group); err != nil {
 			t.Fatal(err)
 		}
 		groups.end(group, &p)

@@ -64,6 +64,7 @@ type Config struct {
 	Open      func(context.Context) (*client.Client, error) // opens the embedded client
 	Now       func() hlc.Timestamp                          // the node's clock
 	Tolerated func() hlc.Timestamp                          // bounds the other nodes' clocks
+	Distant   func() bool                                   // if set: a leader may be far away
 	Cluster   uint64
 	OpenGate  func(user string) *kvservice.Gate
 	Activity  *activity.Recorder
@@ -105,6 +106,7 @@ type Server struct {
 	calls, watches userlimit.Counter // a watch stops counting as a call once it is open
 	batchCalls     userlimit.Counter // those of the calls that are in batches
 	groups         firstGroups
+	ttls           sessionTTLs
 	batchWorkers   *pool.Pool
 
 	mu    sync.Mutex
@@ -172,15 +174,17 @@ func (s *Server) Serve(ctx context.Context, ln net.Listener, drain <-chan struct
 	defer cancel()
 	embedded.Go(func() { s.runClient(ctx) })
 	embedded.Go(func() { _ = s.batchWorkers.Run(ctx) })
+	overHTTP := s.newGRPC(membudget.CountReceived()) // for health checks and reflection
+	defer overHTTP.Stop()
 	port := muxport.Port{
-		GRPC: s.newGRPC(grpc.NumStreamWorkers(workers)), OverHTTP: s.newGRPC(),
-		HTTP: http.HandlerFunc(s.serveHTTP), MaxStreams: maxStreams,
+		GRPC:     s.newGRPC(grpc.NumStreamWorkers(workers)),
+		OverHTTP: membudget.LimitReadAhead(overHTTP),
+		HTTP:     http.HandlerFunc(s.serveHTTP), MaxStreams: maxStreams,
 		TLS: s.cfg.TLS, Logger: s.cfg.Logger, Connect: s.connect,
 		Activity: s.cfg.Activity, GRPCProtocol: activity.API, HTTPProtocol: activity.APIHTTP,
 		Drain: drain, DrainTimeout: drainTimeout, StopStreams: s.stopStreams,
-		Stopping: s.stopStreams,
+		Stopping: s.stopStreams, CallWindow: s.cfg.Memory.CallWindow(),
 	}
-	defer port.OverHTTP.Stop()
 	return port.Serve(ctx, ln)
 }
 

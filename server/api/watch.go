@@ -6,8 +6,6 @@ import (
 	"net/http"
 	"sync/atomic"
 
-	"google.golang.org/grpc/credentials"
-
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
@@ -18,9 +16,6 @@ import (
 const (
 	// maxWatches is what a leader accepts from one client, such as this node's embedded one.
 	maxWatches = 1 << 16
-	// watchWindow is what a watch buffers while its caller does not read. The leaders keep the
-	// rest.
-	watchWindow = 128 << 10
 
 	// What an idle watch takes, apart from its connection; see membudget.WatchCost.
 	grpcWatchBytes  = 15 << 10
@@ -40,6 +35,7 @@ type openWatch struct {
 	buffered  watchMemory
 	idle      *membudget.Watch
 	segments  atomic.Int64
+	window    watchWindow
 }
 
 // watch sends changes until it fails. It never returns a response.
@@ -119,12 +115,11 @@ func (c *call) admitWatch(r *apipb.WatchRequest) (*openWatch, error) {
 // watchCost takes the size of the span's bounds.
 func (c *call) watchCost(bounds int) membudget.WatchCost {
 	n := boundCopies * bounds
-	secure, _ := c.from.AuthInfo.(credentials.TLSInfo)
 	switch {
 	case c.ctx.Value(http.ServerContextKey) == nil:
 		buffer := membudget.ReadBuffer(c.s.cfg.TLS != nil)
 		return membudget.WatchCost{Bytes: n + grpcWatchBytes, ReadBuffer: buffer}
-	case secure.State.NegotiatedProtocol == "h2":
+	case c.http2:
 		return membudget.WatchCost{Bytes: n + http2WatchBytes}
 	}
 	return membudget.WatchCost{Bytes: n + http1WatchBytes}
@@ -152,11 +147,12 @@ func (w *openWatch) batches(ctx context.Context) iter.Seq2[client.Batch, error] 
 func (w *openWatch) configure(inner *core.Watch) {
 	client.After(client.Version(w.request.After))(inner)
 	inner.User = w.call.caller.Name()
-	inner.Window, inner.Reserve = watchWindow, w.buffered.reserve
+	inner.Window, inner.Reserve = w.window.size(), w.buffered.reserve
 	inner.MaxBytes = w.call.s.cfg.Memory.Largest() / 4 * 3 // and one more response
 	wake := inner.Changed
 	inner.Changed = func() {
 		w.segments.Store(int64(inner.Segments()))
+		inner.Window = w.window.size()
 		wake()
 	}
 }
@@ -166,9 +162,11 @@ func (w *openWatch) deliver(b client.Batch) error {
 		return err
 	}
 	w.idle.SetExtra(int(w.segments.Load()) * segmentBytes)
+	arrived := w.call.s.env.Now()
 	if err := w.call.sendBatch(b); err != nil {
 		return err
 	}
+	w.window.adapt(b.Events, arrived, w.call.s.env.Now())
 	w.request.After, w.call.ifDemoted = uint64(b.Version), apipb.Code_VERSION_TOO_OLD
 	w.buffered.sent(len(b.Events))
 	return nil

@@ -3,7 +3,8 @@
 // With --certs, every port requires TLS, and a caller is identified by a certificate of the
 // cluster's CA or by a token. Without it, every caller has full access.
 //
-//   - auth.go: TLS configuration of the gRPC and HTTP ports, and keys for datagrams
+//   - auth.go: TLS configuration of the gRPC port, and keys for datagrams
+//   - http.go: TLS and permissions on the HTTP port
 //   - authn.go: authentication, including calls that a node forwards on behalf of a user
 //   - authz.go: authorization of admin RPCs; new RPCs are denied by default
 //   - redact.go: removal of data from replies that the caller may not see
@@ -46,6 +47,8 @@ type Config struct {
 	Logger    *slog.Logger
 	EtcdTLS   certs.External
 	Dialer    func(context.Context, string) (net.Conn, error) // server.Machine.Dial
+
+	MetricsByPermission bool
 }
 
 // logEvery limits how often refused connections are logged.
@@ -67,13 +70,15 @@ type Manager struct {
 	plaintext bool
 	logger    *slog.Logger
 	dialer    func(context.Context, string) (net.Conn, error)
+
+	metricsByPermission bool
 }
 
 // New loads the certificates and opens the audit log.
 func New(cfg Config) (*Manager, error) {
 	m := &Manager{
 		openHTTP: cfg.OpenHTTP, plaintext: cfg.Plaintext, logger: cfg.Logger, dir: cfg.Certs,
-		Guard: &access.Guard{}, dialer: cfg.Dialer,
+		Guard: &access.Guard{}, dialer: cfg.Dialer, metricsByPermission: cfg.MetricsByPermission,
 	}
 	var err error
 	if cfg.EtcdTLS.CertFile != "" {
@@ -166,15 +171,6 @@ func (m *Manager) DialOptions() (opts []grpc.DialOption) {
 // Dial connects to another node.
 func (m *Manager) Dial(addr string) (*grpc.ClientConn, error) {
 	return rpc.Dial(addr, m.DialOptions()...)
-}
-
-// HTTPListener wraps ln so that it requires a client certificate, unless TLS is off or OpenHTTP is
-// set.
-func (m *Manager) HTTPListener(ln net.Listener) net.Listener {
-	if m.Identity == nil || m.openHTTP {
-		return ln
-	}
-	return certs.Listen(ln, m.Identity.Server())
 }
 
 // DatagramKeys returns the AEAD keys for datagrams, or nil without TLS.

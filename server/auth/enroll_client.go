@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"strings"
 	"time"
 
@@ -34,6 +35,9 @@ type EnrollConfig struct {
 	Join      []string          // addresses of cluster members
 	Hosts     []string          // names and IP addresses to put in the certificate
 	Notice    func(line string) // receives progress messages; may be nil
+
+	// Dial replaces the network, unless it is nil.
+	Dial func(ctx context.Context, addr string) (net.Conn, error)
 }
 
 // Enroll obtains a certificate with the join token, and stores it in cfg.Certs. It does nothing if
@@ -58,7 +62,7 @@ func Enroll(ctx context.Context, cfg EnrollConfig) error {
 	for notified := false; ; {
 		var tried []string
 		for _, addr := range cfg.Join {
-			reply, err := certifyAt(ctx, addr, token, request)
+			reply, err := cfg.certifyAt(ctx, addr, token, request)
 			if err == nil {
 				err = request.Store(cfg.Certs, reply.GetCertificate(), reply.GetAuthority())
 				return readonly.Explain(err)
@@ -82,11 +86,17 @@ func Enroll(ctx context.Context, cfg EnrollConfig) error {
 	}
 }
 
-func certifyAt(
+func (cfg EnrollConfig) certifyAt(
 	ctx context.Context, addr string, token *certs.Token, request *certs.Request,
 ) (*adminpb.CertifyReply, error) {
-	conn, err := rpc.Dial(addr, grpc.WithTransportCredentials(token.Credentials()),
-		grpc.WithPerRPCCredentials(token.Caller()))
+	opts := []grpc.DialOption{
+		grpc.WithTransportCredentials(token.Credentials()),
+		grpc.WithPerRPCCredentials(token.Caller()),
+	}
+	if cfg.Dial != nil {
+		opts = append(opts, grpc.WithContextDialer(cfg.Dial))
+	}
+	conn, err := rpc.Dial(addr, opts...)
 	if err != nil {
 		return nil, err
 	}

@@ -18,8 +18,8 @@ const (
 	StartTimeout = 3 * time.Second
 	// RetryInterval is the delay before a starting node queries a silent peer again.
 	RetryInterval = 100 * time.Millisecond
-	// QueryTimeout is the timeout for one time request. It also bounds the error of a vote, which
-	// is at most half the round trip.
+	// QueryTimeout is the timeout for one time request, not counting the handshakes before it. It
+	// also bounds the error of a vote, which is at most half the round trip.
 	QueryTimeout = 500 * time.Millisecond
 	// CheckInterval is how often a running node calls PollDue.
 	CheckInterval = time.Second

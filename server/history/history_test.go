@@ -126,6 +126,17 @@ func TestThePagesOfADeletionAreOneEvent(t *testing.T) {
 	}
 }
 
+func TestThePagesOfADeletionMayArriveInAnyOrder(t *testing.T) {
+	r, ann := newRig(), Caller{User: "ann"}
+	for _, span := range []string{"cd", "ef", "bc", "de", "ab"} {
+		r.Deleted(ann, key(span[:1]), key(span[1:]), 1)
+	}
+	events := r.list(nil).GetEvents()
+	if e := events[0]; len(events) != 1 || e.Keys != 5 || string(e.Start)+string(e.End) != "af" {
+		t.Error(events)
+	}
+}
+
 func TestAUserSeesOnlyWhatTheyMayRead(t *testing.T) {
 	r, root := newRig(), Caller{User: "secret-user", Address: "secret-host:1"}
 	long := "secret/" + strings.Repeat("x", 2*maxKey)
@@ -134,6 +145,7 @@ func TestAUserSeesOnlyWhatTheyMayRead(t *testing.T) {
 		r.Deleted(root, key(k), key(k+"0"), 1)
 		r.Command(root, &adminpb.SplitRangeRequest{Key: key(k)}, nil)
 		r.AddLoad(span(3, k, k+"0"), ranges.Served{Reads: 1})
+		r.FullPrefixesChanged(nil, []*metapb.QuotaState{{Prefix: []byte(k + "/full")}})
 	}
 	r.Deleted(root, key("open/a"), key("secret/z"), 1)
 	r.AddLoad(span(4, "open/z", "secret/a"), ranges.Served{Reads: 1})
@@ -166,7 +178,7 @@ func TestAUserSeesOnlyWhatTheyMayRead(t *testing.T) {
 	}}})
 	r.perms = guard.Of("ann")
 	if got := visible(); strings.Contains(got, "secret") || !strings.Contains(got, "open/k") ||
-		!strings.Contains(got, "mine/") {
+		!strings.Contains(got, "mine/") || !strings.Contains(got, "open/k/full") {
 		t.Errorf("ann sees %q", got)
 	}
 	if cells := r.columns(time.Hour)[0].GetCells(); len(cells) != 2 {

@@ -129,26 +129,52 @@ func (k *kindLog) takeToken(burst float64, now time.Time) bool {
 	return true
 }
 
-// addPage adds e to an open range deletion, if it is a later page of that deletion or continues it
-// in the next range.
+// addPage adds e to an open range deletion, if it is a later page of that deletion or of a
+// neighboring range. The pages of a batch of ranges arrive in any order, so e may also join two.
 func (k *kindLog) addPage(e *activitypb.Event, now time.Time) bool {
-	for _, o := range k.open {
-		d := o.event
-		if !o.paged || e.Keyspace != "" || d.User != e.User || d.Address != e.Address {
-			continue
-		}
-		laterPage := bytes.Equal(d.End, e.End) && bytes.Compare(d.Start, e.Start) < 0
-		if laterPage || len(d.End) > 0 && bytes.Equal(d.End, e.Start) {
-			if !laterPage {
-				d.End, d.Truncated = e.End, d.Truncated || e.Truncated
-			}
-			d.Keys += e.Keys
-			d.Text, o.deadline = deletedText(d.Keys, ""), now.Add(pageGap)
-			return true
-		}
+	i := slices.IndexFunc(k.open, func(o *openEvent) bool { return o.absorb(e, now) })
+	if i < 0 {
+		return false
 	}
-	return false
+	joined := k.open[i]
+	k.open = slices.DeleteFunc(k.open, func(o *openEvent) bool {
+		if o == joined || !o.paged || !areNeighbors(joined.event, o.event) {
+			return false
+		}
+		absorbed := joined.absorb(o.event, now)
+		if absorbed {
+			k.spent-- // return its token
+		}
+		return absorbed
+	})
+	return true
 }
+
+// absorb adds the keys of e to a range deletion that e belongs to, and reports whether it did.
+func (o *openEvent) absorb(e *activitypb.Event, now time.Time) bool {
+	d := o.event
+	if !o.paged || e.Keyspace != "" || d.User != e.User || d.Address != e.Address {
+		return false
+	}
+	switch {
+	case bytes.Equal(d.End, e.End) && bytes.Compare(d.Start, e.Start) < 0: // a later page
+	case endsAt(d, e.Start):
+		d.End, d.Truncated = e.End, d.Truncated || e.Truncated
+	case endsAt(e, d.Start):
+		d.Start, d.Truncated = e.Start, d.Truncated || e.Truncated
+	default:
+		return false
+	}
+	d.Keys += e.Keys
+	d.Text, o.deadline = deletedText(d.Keys, ""), now.Add(pageGap)
+	return true
+}
+
+func endsAt(e *activitypb.Event, key []byte) bool {
+	return len(e.End) > 0 && bytes.Equal(e.End, key)
+}
+
+func areNeighbors(a, b *activitypb.Event) bool { return endsAt(a, b.Start) || endsAt(b, a.Start) }
 
 // summarize adds e to the open event that is similar to it, or opens it.
 func (k *kindLog) summarize(e *activitypb.Event, s summary, now time.Time) {

@@ -41,6 +41,8 @@ func redactEvent(e *activitypb.Event, perms *access.Set) *activitypb.Event {
 			e.Start, e.Truncated = nil, false
 		}
 		return e
+	case e.Kind == eventkind.Quota && perms.Key(internalKey(e.Start))&access.Read != 0:
+		return e
 	case e.Kind != eventkind.Delete || e.Keyspace != "" || e.Start == nil:
 		return nil
 	}

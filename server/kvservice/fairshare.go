@@ -85,10 +85,30 @@ func forwardedTenant(keyspace, user []byte) fairshare.Tenant {
 	return fairshare.Tenant{Keyspace: string(keyspace), User: string(user), Forwarded: true}
 }
 
-// limitPage shortens the page of a scan of user keys while the node is congested.
-func (k *Service) limitPage(r *kv.Request) {
-	if r.Verb == kv.VerbScan && len(r.Key) > 0 && r.Key[0] == kv.UserPrefix {
-		r.SetPageBytes(k.cfg.Scheduler.PageBytes(r.PageBytes()))
+// scanTenant returns the tenant of a scan of user keys, and false for any other request.
+func (c *stream) scanTenant(r *kv.Request) (fairshare.Tenant, bool) {
+	switch {
+	case r.Verb != kv.VerbScan || len(r.Key) == 0 || r.Key[0] != kv.UserPrefix:
+		return fairshare.Tenant{}, false
+	case c.node:
+		return forwardedTenant(nil, r.User()), true
+	}
+	return c.backlog.client, true
+}
+
+// noteScan reports the arrival of a scan to the scheduler.
+func (c *stream) noteScan(r *kv.Request) {
+	if t, ok := c.scanTenant(r); ok {
+		c.k.cfg.Scheduler.ScanArrived(t)
+	}
+}
+
+// limitPages shortens the pages of the scans that are about to start, if the node is congested.
+func (c *stream) limitPages(calls []ranges.Call) {
+	for _, call := range calls {
+		if t, ok := c.scanTenant(call.Request); ok {
+			call.Request.SetPageBytes(c.k.cfg.Scheduler.PageBytes(t, call.Request.PageBytes()))
+		}
 	}
 }
 
@@ -182,9 +202,9 @@ func (c *stream) submitDelayed(calls []ranges.Call) {
 	now := c.k.cfg.Activity.Now()
 	for _, call := range calls {
 		if r := call.Request; r.Verb.Reads() { // or the delay would count as reading
-			c.k.limitPage(r)
 			r.Trace.Enter(reqtrace.Apply, now)
 		}
 	}
+	c.limitPages(calls)
 	c.k.cfg.Submit(calls)
 }

@@ -3,6 +3,7 @@ package kvservice
 import (
 	"context"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -138,5 +139,36 @@ func TestForwardedRequestsWaitByUser(t *testing.T) {
 		if got := len(c.backlog.calls[tenant]); got != want {
 			t.Errorf("%d requests of %s wait, want %d", got, user, want)
 		}
+	}
+}
+
+func TestACongestedNodeGivesALongerPageToAClientThatWasAway(t *testing.T) {
+	t.Parallel()
+	var clock atomic.Int64
+	var slowRounds atomic.Bool
+	scheduler := fairshare.New(func() time.Duration {
+		if slowRounds.Load() {
+			clock.Add(int64(10 * time.Millisecond))
+		}
+		return time.Duration(clock.Load())
+	})
+	c, table, _ := scheduledStream(t)
+	c.k.cfg.Scheduler, c.backlog.client = scheduler, c.backlog.tenant
+	busy := c.k.tenantOf("")
+	scheduler.Take(c.backlog.tenant, 1)
+	scheduler.Take(busy, 1<<20)
+	scheduler.Charge(busy, 1)
+	slowRounds.Store(true)
+	go func() { _ = scheduler.Run(t.Context()) }()
+	if _, err := scheduler.Wait(t.Context(), busy, 1); err != nil {
+		t.Fatal(err)
+	}
+	slowRounds.Store(false)
+	for _, want := range []int{128 << 10, 1 << 20} {
+		submitFrame(t, c, kv.Request{Verb: kv.VerbScan, Key: []byte(" a"), End: []byte(" b")})
+		if got := table.release()[0].req.PageBytes(); got != want {
+			t.Errorf("the page has %d bytes, want %d", got, want)
+		}
+		clock.Add(int64(32 * time.Millisecond))
 	}
 }

@@ -22,6 +22,7 @@ const (
 
 // run submits a batch, and does not retain it.
 func (c *stream) run(batch []ranges.Call) {
+	c.limitPages(batch)
 	other := func(call ranges.Call) bool {
 		return call.Request.Verb != kv.VerbGet && call.Request.Verb != kv.VerbPut
 	}

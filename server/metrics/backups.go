@@ -10,8 +10,13 @@ func (e Emitter) backups(s *adminpb.StatusReply) {
 	e.mode(s.GetMode())
 	e.Flag("promoted_without_backup", "Whether the cluster has taken over from a primary, and has no backup of its own.",
 		meta.PromotedWithoutBackup(s))
-	e.Gauge("restores_unfinished", "Restores that are running or were interrupted.",
-		float64(len(s.GetRestores())))
+	unfinished := 0.0
+	for _, r := range s.GetRestores() {
+		if !r.GetRecord().GetRefused() { // the alerts on quotas cover that
+			unfinished++
+		}
+	}
+	e.Gauge("restores_unfinished", "Restores that are running or were interrupted.", unfinished)
 	for _, b := range s.GetBackups() {
 		r := b.GetRecord()
 		// A target that was emptied and initialized again has two records, so it is not unique.

@@ -34,7 +34,7 @@ func (e Emitter) Keyspaces(fullest []Keyspace, omitted int) {
 
 // KeyspaceTraffic emits the etcd calls that this node has received for its busiest keyspaces.
 func (e Emitter) KeyspaceTraffic(m *etcd.Metrics) {
-	busiest, omitted := m.Busiest(MaxKeyspaces)
+	busiest, omitted := m.Busiest(MaxKeyspaces, e.ShowsKeyspace)
 	e.Gauge("keyspace_traffic_omitted", "Keyspaces with calls at this node that are not among the busiest ones that it reports.", float64(omitted))
 	for _, k := range busiest {
 		name := Label{"keyspace", k.Name}

@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
 
+	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/histogram"
 )
 
@@ -24,12 +25,15 @@ type Collector func(Emitter)
 func (Collector) Describe(chan<- *prometheus.Desc) {}
 
 // Collect implements prometheus.Collector.
-func (c Collector) Collect(ch chan<- prometheus.Metric) { c(Emitter{ch}) }
+func (c Collector) Collect(ch chan<- prometheus.Metric) { c(Emitter{ch: ch}) }
 
 // Emitter sends metrics to one scrape. docs_test.go generates docs/reference/metrics.md from the
 // calls to Gauge, Flag, Counter and Histogram, so their names, descriptions and label names must be
 // literals.
-type Emitter struct{ ch chan<- prometheus.Metric }
+type Emitter struct {
+	ch    chan<- prometheus.Metric
+	perms *access.Set // see For
+}
 
 // Label is a metric label.
 type Label struct{ Name, Value string }

@@ -1,8 +1,10 @@
 package metrics
 
 import (
+	"slices"
 	"strconv"
 
+	"github.com/flotilla-kv/flotilla/internal/activity"
 	"github.com/flotilla-kv/flotilla/proto/activitypb"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
@@ -13,6 +15,9 @@ const MaxUsers = 100
 // prefixes emits the figures of flotilla usage.
 func (e Emitter) prefixes(all []*adminpb.PrefixUsage) {
 	for _, u := range all {
+		if !e.showsPrefix(u.GetPrefix()) {
+			continue
+		}
 		quoted := strconv.Quote(string(u.GetPrefix())) // a label must be valid UTF-8
 		prefix := Label{"prefix", quoted[1 : len(quoted)-1]}
 		e.Gauge("prefix_size_bytes", "Size of a prefix with a quota or a placement rule: the keys and values of one replica, with their history.", float64(u.GetSizeBytes()), prefix)
@@ -28,6 +33,9 @@ func (e Emitter) prefixes(all []*adminpb.PrefixUsage) {
 
 // Users emits the figures of flotilla clients --by user, for the users that are listed first.
 func (e Emitter) Users(all []*activitypb.UserTraffic) {
+	all = slices.DeleteFunc(slices.Clone(all), func(u *activitypb.UserTraffic) bool {
+		return !activity.MaySeeUser(e.perms, u.GetUser())
+	})
 	for _, u := range all[:min(len(all), MaxUsers)] {
 		user := Label{"user", u.GetUser()}
 		keyspace := Label{"keyspace", u.GetKeyspace()}

@@ -79,15 +79,16 @@ type Stats struct {
 type Cache struct {
 	rows        *ristretto.Cache[uint64, *entry]
 	maxRowBytes int
+	tableBytes  int64 // what ristretto has allocated for its counters
 
 	hits, misses, stale, ahead atomic.Uint64
 
-	full   atomic.Bool   // never reset, since rows leave only by eviction
+	full   atomic.Bool   // only Resize resets it, since rows otherwise leave by eviction
 	offers atomic.Uint64 // rows offered since the cache became full
 
 	bypass bypass
 
-	// closing serializes Set and Close: the library panics if they overlap.
+	// closing serializes Set with Close and Clear: the library panics if they overlap.
 	closing sync.RWMutex
 	closed  bool
 }
@@ -97,10 +98,10 @@ type Cache struct {
 func New(size int64) (*Cache, error) {
 	size = max(size, MinBytes)
 	counters := size / counterCost
-	c := &Cache{maxRowBytes: int(size / maxRowDivisor)}
+	c := &Cache{maxRowBytes: int(size / maxRowDivisor), tableBytes: 3 * counters}
 	rows, err := ristretto.NewCache(&ristretto.Config[uint64, *entry]{
 		NumCounters:        counters,
-		MaxCost:            size - 3*counters,
+		MaxCost:            size - c.tableBytes,
 		BufferItems:        getBuffer,
 		IgnoreInternalCost: true, // rowOverhead includes it
 		OnEvict:            func(*ristretto.Item[*entry]) { c.full.Store(true) },
@@ -111,6 +112,24 @@ func New(size int64) (*Cache, error) {
 	}
 	c.rows = rows
 	return c, nil
+}
+
+// Resize changes the size, apart from that of ristretto's tables. A cache that shrinks is emptied,
+// because the library evicts only to admit a row.
+func (c *Cache) Resize(size int64) {
+	if c == nil {
+		return
+	}
+	c.closing.Lock()
+	defer c.closing.Unlock()
+	cost, old := max(size-c.tableBytes, MinBytes/2), c.rows.MaxCost()
+	if c.closed || cost == old {
+		return
+	}
+	if c.rows.UpdateMaxCost(cost); cost < old {
+		c.rows.Clear()
+	}
+	c.full.Store(false)
 }
 
 // Hash returns the cache hash of a key in a range. Every bit depends on both arguments, so other

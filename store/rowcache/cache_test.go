@@ -210,3 +210,25 @@ func TestFullCacheAdmitsAndRefreshesHotRows(t *testing.T) {
 		}
 	})
 }
+
+func TestAResizedCacheKeepsToItsNewSize(t *testing.T) {
+	t.Parallel()
+	c := newCache(t, 4*MinBytes)
+	held := func() (n int64) {
+		c.rows.IterValues(func(e *entry) bool {
+			n += e.cost()
+			return false
+		})
+		return n
+	}
+	for round, size := range []int64{4 * MinBytes, MinBytes, 8 * MinBytes} {
+		c.Resize(size)
+		atOnce := held()
+		for i := range int(size / 3000) {
+			c.put(fmt.Sprint(round, i), 1, 100, strings.Repeat("v", 3000))
+		}
+		if filled := held(); max(atOnce, filled) > size || filled < size/2 {
+			t.Errorf("with a size of %d, it held %d bytes, and then %d", size, atOnce, filled)
+		}
+	}
+}

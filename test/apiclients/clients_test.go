@@ -39,8 +39,11 @@ func check(t *testing.T, err error) {
 	}
 }
 
-// runCases runs all cases through run, with the keys of each divided between two ranges.
-func runCases(t *testing.T, run func(c *testcluster.Cluster, api, input string) (output string)) {
+// runCases runs all cases through run, with the keys of each divided between two ranges. It
+// leaves out the cases that have one of the unsupported operations.
+func runCases(
+	t *testing.T, run func(c *testcluster.Cluster, api, input string) (output string), unsupported ...string,
+) {
 	t.Parallel()
 	c, api := &testcluster.Cluster{T: t}, testport.Draw(t, 1)[0]
 	c.Add("--api", api)
@@ -49,12 +52,23 @@ func runCases(t *testing.T, run func(c *testcluster.Cluster, api, input string) 
 	check(t, err)
 	var cases map[string][]map[string]any
 	check(t, json.Unmarshal(data, &cases))
+	has := func(name string, ops ...string) bool {
+		return slices.ContainsFunc(cases[name], func(s map[string]any) bool {
+			return slices.Contains(ops, s["op"].(string))
+		})
+	}
+	maps.DeleteFunc(cases, func(name string, _ []map[string]any) bool { return has(name, unsupported...) })
 	names := slices.Sorted(maps.Keys(cases))
 	var input strings.Builder
 	for _, name := range names {
 		check(t, json.NewEncoder(&input).Encode(map[string]any{"prefix": name + "/", "steps": cases[name]}))
 		if r := c.Flotilla("ranges", "split", "--at", name+"/m"); r.Code != 0 {
 			t.Fatal(r.Stderr)
+		}
+		if has(name, "exceed_quota") {
+			if r := c.Flotilla("quota", "set", name+"/", "1MiB"); r.Code != 0 {
+				t.Fatal(r.Stderr)
+			}
 		}
 	}
 	output := json.NewDecoder(strings.NewReader(run(c, api, input.String())))
@@ -85,7 +99,9 @@ func need(t *testing.T, flag string) {
 }
 
 func TestGo(t *testing.T) {
-	runCases(t, func(c *testcluster.Cluster, _, input string) string { return runInGo(t, c.Open(), input) })
+	runCases(t, func(c *testcluster.Cluster, _, input string) string {
+		return runInGo(t, c.Open(), input)
+	}, "overlap") // a call blocks, and a batch has no order
 }
 
 func TestPython(t *testing.T) {
@@ -106,7 +122,7 @@ func TestNode(t *testing.T) {
 	need(t, *modules)
 	runCases(t, func(_ *testcluster.Cluster, api, input string) string {
 		return succeed(t, input, "env", "NODE_PATH="+*modules, "node", "conformance.js", api)
-	})
+	}, "lock", "overlap", "increment") // only the client libraries have them
 }
 
 // The Python client's own tests start and kill nodes themselves.

@@ -1,6 +1,7 @@
 package apiclients
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -11,16 +12,22 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/client/recipes"
 )
+
+const sessionTTL = 15 * time.Second
 
 // step is a step of cases.json.
 type step struct {
 	Op, Key, Value, Start, End, To, Interfere string
 	Limit, Count, Size                        int
 	Delta                                     int64
-	Reverse, Session                          bool
+	Reverse, Session, Elect                   bool
+	Holder                                    string // names a lock or leadership within its case
+	During                                    []step // run within the first attempt of a check
 
 	TTL      int64   `json:"ttl_ms"`
+	Wait     int64   `json:"wait_ms"`
 	KeepTTL  bool    `json:"keep_ttl"`
 	IfExists *bool   `json:"if_exists"`
 	IfValue  *string `json:"if_value"`
@@ -35,6 +42,14 @@ type runner struct {
 	prefix     string
 	last, mark client.Version
 	session    *client.Session
+	holders    map[string]holder
+}
+
+// holder is a lock or a leadership.
+type holder struct {
+	done    <-chan struct{}
+	check   func(*client.Tx) error
+	release func(context.Context) error
 }
 
 func runInGo(t *testing.T, c *client.Client, input string) (output string) {
@@ -44,7 +59,7 @@ func runInGo(t *testing.T, c *client.Client, input string) (output string) {
 			Steps  []step
 		}
 		check(t, json.Unmarshal([]byte(line), &in))
-		r := &runner{c: c, ctx: t.Context(), prefix: in.Prefix}
+		r := &runner{c: c, ctx: t.Context(), prefix: in.Prefix, holders: map[string]holder{}}
 		var results []string
 		for _, s := range in.Steps {
 			result, err := r.run(s)
@@ -61,7 +76,7 @@ func runInGo(t *testing.T, c *client.Client, input string) (output string) {
 func codeOf(err error) string {
 	for kind, code := range map[error]string{
 		client.ErrNotFound: "missing", client.ErrConflict: "CONDITION_FAILED", client.ErrTooLarge: "TOO_LARGE",
-		client.ErrInvalid: "INVALID_ARGUMENT", client.ErrSessionEnded: "SESSION_ENDED",
+		client.ErrInvalid: "INVALID_ARGUMENT", client.ErrSessionEnded: "SESSION_ENDED", client.ErrReadOnly: "READ_ONLY",
 	} {
 		if errors.Is(err, kind) {
 			return code
@@ -115,6 +130,9 @@ func (r *runner) run(s step) (result string, err error) {
 		err = r.write(s)
 	case "add":
 		err = r.c.Txn(r.ctx, func(tx *client.Tx) error { tx.Add(r.key(s.Key), s.Delta); return nil })
+	case "increment":
+		sum, err := r.c.Add(r.ctx, r.key(s.Key), s.Delta)
+		return fmt.Sprint(sum), err
 	case "fill":
 		err = r.c.Txn(r.ctx, func(tx *client.Tx) error {
 			for i := range s.Count {
@@ -125,7 +143,7 @@ func (r *runner) run(s step) (result string, err error) {
 	case "mark":
 		r.mark = r.last
 	case "start_session":
-		r.session, err = r.c.NewSession(r.ctx, time.Minute)
+		r.session, err = r.c.NewSession(r.ctx, sessionTTL)
 	case "end_session":
 		err = r.session.End(r.ctx)
 	case "get":
@@ -146,6 +164,21 @@ func (r *runner) run(s step) (result string, err error) {
 		return r.copy(s)
 	case "watch":
 		return r.watch(s)
+	case "exceed_quota":
+		for err == nil {
+			_, err = r.c.Put(r.ctx, r.key(s.Key), nil)
+			waitFor(r.ctx.Done(), 50*time.Millisecond)
+		}
+	case "lock":
+		return r.lock(s)
+	case "unlock":
+		err = r.holders[s.Holder].release(r.ctx)
+	case "check":
+		return r.check(s)
+	case "await_loss":
+		if !waitFor(r.holders[s.Holder].done, time.Minute) {
+			return "still held", nil
+		}
 	default:
 		err = errors.New("unknown step")
 	}
@@ -219,4 +252,58 @@ func (r *runner) watch(s step) (string, error) {
 		}
 	}
 	return "", nil
+}
+
+func waitFor(done <-chan struct{}, limit time.Duration) bool {
+	select {
+	case <-done:
+		return true
+	case <-time.After(limit):
+		return false
+	}
+}
+
+func (r *runner) lock(s step) (_ string, err error) {
+	session := r.session
+	if !s.Session {
+		if session, err = r.c.NewSession(r.ctx, sessionTTL); err != nil {
+			return "", err
+		}
+	}
+	if s.Elect {
+		lead, err := recipes.NewElection(r.c, r.key(s.Key)).Campaign(r.ctx, session, nil)
+		if err == nil {
+			r.holders[s.Holder] = holder{lead.Done(), lead.Check, lead.Resign}
+		}
+		return "ok", err
+	}
+	ctx, cancel := context.WithTimeout(r.ctx, cmp.Or(time.Duration(s.Wait)*time.Millisecond, time.Minute))
+	defer cancel()
+	held, err := recipes.NewMutex(r.c, r.key(s.Key)).Lock(ctx, session)
+	if err == nil {
+		r.holders[s.Holder] = holder{held.Done(), held.Check, held.Unlock}
+	} else if ctx.Err() != nil {
+		return "LOCK_BUSY", session.End(r.ctx)
+	}
+	return "ok", err
+}
+
+// check writes under a lock.
+func (r *runner) check(s step) (string, error) {
+	attempts := 0
+	err := r.c.Txn(r.ctx, func(tx *client.Tx) error {
+		if err := r.holders[s.Holder].check(tx); err != nil {
+			return err
+		}
+		tx.Put(r.key("z"), nil)
+		if attempts++; attempts == 1 {
+			for _, inner := range s.During {
+				if _, err := r.run(inner); err != nil {
+					return err
+				}
+			}
+		}
+		return nil
+	})
+	return fmt.Sprint(attempts, " attempts"), err
 }

@@ -75,7 +75,6 @@ func allNeighbors() []neighbor {
 	return slices.Concat([]neighbor{{"none", 0, nil, 0}}, scanningNeighbors(), []neighbor{
 		{"16 writers of 1 MiB", 16, (*sharedCluster).putLarge, 0},
 		{"5,000 watches of a key with 10 puts a second", 5001, (*sharedCluster).watchOrPut, 0},
-		// Release 0.5.0 has no memory for 256 readers, so only 64 give both builds the same work.
 		{"64 slow readers of 1 MiB", 64, (*sharedCluster).readSlowly, 0},
 		{"256 slow readers of 1 MiB", 256, (*sharedCluster).readSlowly, 0},
 		{"256 slow readers of 1 MiB, staggered", 256, (*sharedCluster).readSlowly, slowReadTime},
@@ -150,9 +149,8 @@ func (b *bench) compareNeighbors(
 	var clusters [2]*sharedCluster
 	start := func(i int) *store {
 		c := b.startShared(builds[i], nodes, cores)
-		if clusters[i] = c; i == 0 { // release 0.5.0 has no quotas
-			c.mustRun("quota", "set", busyUser+"/full/", "16MiB")
-		}
+		clusters[i] = c
+		c.mustRun("quota", "set", busyUser+"/full/", "16MiB")
 		c.mustRun("placement", "pause") // after the quota, which needs it; see placeLeaders
 		return c.store
 	}

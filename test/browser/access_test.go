@@ -1,13 +1,23 @@
 package browser
 
 import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
 	"io"
 	"net/http"
+	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
+	"time"
+
+	"github.com/chromedp/cdproto/page"
 
 	"github.com/flotilla-kv/flotilla/test/testcluster"
+	"github.com/flotilla-kv/flotilla/test/testport"
 )
 
 func TestConsoleUsesTheCallersPermissions(t *testing.T) {
@@ -20,27 +30,123 @@ func TestConsoleUsesTheCallersPermissions(t *testing.T) {
 			}
 		}
 	}
-	node := c.Add("--certs", dir)
+	api := testport.Draw(t, 1)[0]
+	node := c.Add("--certs", dir, "--api", api)
 	run([]string{"cert create-ca", "cert node 127.0.0.1", "cert client root", "cert client ann"}, "--certs", dir)
 	c.KillOnCleanup()
 	node.Start()
-	run([]string{"health --wait 60s", "access grant ann read app/", "ranges split --at secret/7"},
-		"--certs", dir, "--user", "root")
+	run([]string{"health --wait 60s", "access grant ann read,write app/", "quota set app/ 1MiB",
+		"quota set secret/ 1MiB", "ranges split --at secret/7"}, "--certs", dir, "--user", "root")
 
 	root := openTab(t, startConsole(t, c, "--certs", dir, "--user", "root"))
 	root.waitText(".verdict", "1 of 1 node live")
 	root.waitText("td", "secret/7")
 
 	ann := openTab(t, startConsole(t, c, "--certs", dir, "--user", "ann"))
-	ann.waitText(".error", `"ann" is not a cluster administrator`)
-	for _, path := range []string{"/overview", "/ranges", "/ranges/2", "/events"} {
+	ann.waitText(".verdict.ok", "Within quota")
+	ann.waitText("tr.linked", "app/")
+	ann.waitFor("!" + find("nav.pages a", "Nodes"))
+	ann.screenshot("member-overview")
+	for _, path := range []string{
+		"/overview", "/nodes", "/nodes/1", "/ranges", "/ranges/2", "/events", "/keys", "/activity/hot",
+		"/activity/slow", "/activity/clients", "/activity/usage", "/activity/locks",
+	} {
 		ann.visit(path)
-		ann.waitFor("document.querySelector('h1') && !document.querySelector('.loading')")
+		ann.waitText(".health", "Connected")
+		ann.waitFor("document.querySelector('.card') && !document.querySelector('.loading')")
+		ann.waitFor(`!document.querySelector('.error, main a[href^="/nodes"], main a[href^="/ranges"]')`)
 		var text string
 		if ann.eval("document.body.textContent", &text); strings.Contains(text, "secret") {
 			t.Errorf("%s shows a key that ann may not read: %s", path, text)
 		}
+		if path == "/nodes" || path == "/ranges" {
+			ann.screenshot("member-" + path[1:])
+		}
 	}
+
+	t.Run("a connection for each request", func(t *testing.T) {
+		putWithNewConnections(t, dir, "ann", "https://"+api+"/v1/keys/secret/x")
+		b := openTab(t, startConsole(t, c, "--certs", dir, "--user", "ann"))
+		b.waitText(".verdict.warn", "of your requests fail")
+		b.waitFor(find(".stat", "Requests") + ".querySelector('.stat-value').textContent !== '0/s'")
+		b.waitFor("!" + find(".notice", "only open connections"))
+		b.screenshot("member-overview-failing")
+		b.click(".finding a", "Details")
+		b.waitText(`[data-key="list-users"] th`, "Errors")
+		b.screenshot("member-clients-failing")
+	})
+	ann.run(page.BringToFront())
+
+	// Ann fills her prefix, and goes on writing.
+	t.Setenv("FLOTILLA_CERTS", dir)
+	t.Setenv("FLOTILLA_USER", "ann")
+	ctx, stop := context.WithCancel(t.Context())
+	var writing sync.WaitGroup
+	defer writing.Wait()
+	defer stop()
+	writer := c.Open()
+	writing.Go(func() {
+		tick := time.Tick(50 * time.Millisecond)
+		for i := 0; ctx.Err() == nil; i++ {
+			_, _ = writer.Put(ctx, fmt.Appendf(nil, "app/%d", i), make([]byte, 32<<10)) // refused once full
+			<-tick
+		}
+	})
+	ann.visit("/")
+	ann.waitText(".verdict.bad h2", "Quota reached")
+	ann.waitText(".verdict", `"app/" refuses new data`)
+	ann.waitText(".verdict", "of your requests fail")
+	ann.waitText(".health", "2 warnings")
+	ann.screenshot("member-overview-full")
+
+	root.run(page.BringToFront())
+	root.visit("/")
+	root.waitText(".verdict.warn", `"app/" refuses new data`)
+	root.waitText(".verdict.warn", "of requests")
+	root.waitText(".health:has(.dot.warn)", "warnings")
+	root.screenshot("overview-full-prefix")
+}
+
+// putWithNewConnections writes to a URL as curl would, until the test ends.
+func putWithNewConnections(t *testing.T, certs, user, url string) {
+	name := filepath.Join(certs, "client."+user)
+	pair, err := tls.LoadX509KeyPair(name+".crt", name+".key")
+	if err != nil {
+		t.Fatal(err)
+	}
+	ca, err := os.ReadFile(filepath.Join(certs, "ca.crt"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	config := &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: x509.NewCertPool()}
+	config.RootCAs.AppendCertsFromPEM(ca)
+	client := http.Client{Transport: &http.Transport{TLSClientConfig: config, DisableKeepAlives: true}}
+	var writing sync.WaitGroup
+	t.Cleanup(writing.Wait)
+	writing.Go(func() {
+		for tick := time.Tick(200 * time.Millisecond); t.Context().Err() == nil; <-tick {
+			req, _ := http.NewRequestWithContext(t.Context(), http.MethodPut, url, strings.NewReader("v"))
+			if resp, err := client.Do(req); err == nil {
+				_ = resp.Body.Close()
+			}
+		}
+	})
+}
+
+// The replies are those of a cluster in which n2 reports no closed connections and no error rate.
+func TestAMemberIsToldWhenOnlyOpenConnectionsAreCounted(t *testing.T) {
+	b := openConsole(t, "/")
+	b.prepare(`{
+		'/api/status': () => Response.json({error: 'denied', kind: 'denied'}, {status: 403}),
+		'/api/activity/clients': () => ({open_connections_only: [2],
+			users: [{user: 'ann', label: 'ann', connections: 1, watches: 0, requests_per_second: 4,
+				errors_per_second: 0, bytes_in_per_second: 0, bytes_out_per_second: 0}],
+			clients: [{id: 'a', errors: (window.n = (window.n ?? 0) + 1), requests: 4 * n}]}),
+	}`)
+	b.visit("/")
+	b.waitText(".notice", "cover only open connections on n2")
+	b.waitText(".verdict", "25% of your requests fail")
+	b.screenshot("member-overview-older")
 }
 
 func TestNodeSaysHowToOpenTheConsole(t *testing.T) {

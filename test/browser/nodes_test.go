@@ -4,6 +4,8 @@ import "testing"
 
 func TestNodePage(t *testing.T) {
 	b := openConsole(t, "/")
+	b.prepare(withFindings) // on a busy machine, the nodes are starved instead of live
+	b.visit("/")
 	stop := keepBusy(t, sharedCluster(t), "nodes/")
 	b.waitText(".verdict", "3 of 3 nodes live")
 	b.press("gn")

@@ -21,7 +21,7 @@ import (
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
-const wideWindow, narrowWindow, windowHeight = 1440, 420, 900
+const wideWindow, narrowWindow, windowHeight = 1360, 390, 900
 
 // tab is a browser tab. Its methods fail the test on an error. Only the newest tab is visible, and
 // hidden tabs do not poll, so tests do not run in parallel.
@@ -186,8 +186,31 @@ func (b *tab) press(keys string) {
 	}
 }
 
-// screenshot checks that the page fits both widths. With -screenshots, it also saves
-// NAME-THEME-WIDTH.png.
+// prepare edits the replies of API routes, from the next visit on. edits is a JavaScript object that
+// maps a path to a function from the real reply to the prepared one, which may be a Response.
+// It becomes window.edits.
+func (b *tab) prepare(edits string) {
+	b.t.Helper()
+	b.run(chromedp.ActionFunc(func(ctx context.Context) error {
+		_, err := page.AddScriptToEvaluateOnNewDocument(`window.edits = ` + edits + `;
+		window.replies = {};
+		window.fetch = ((original) => async (url, options) => {
+			const [path] = url.split('?');
+			const response = await original(url, options);
+			const reply = edits[path] && response.ok ? edits[path](await response.json()) : response;
+			replies[path] = (replies[path] ?? 0) + 1;
+			return reply instanceof Response ? reply : Response.json(reply);
+		})(window.fetch)`).Do(ctx)
+		return err
+	}))
+}
+
+// clippedTables is JavaScript for the headings of the tables that need scrolling sideways.
+const clippedTables = `[...document.querySelectorAll('.table-scroll')]
+	.filter((e) => e.scrollWidth > e.clientWidth).map((e) => e.querySelector('thead').innerText)`
+
+// screenshot checks that the page fits both widths, and that its tables fit the wide one. With
+// -screenshots, it also saves NAME-THEME-WIDTH.png.
 func (b *tab) screenshot(name string) {
 	b.t.Helper()
 	for _, width := range []int64{narrowWindow, wideWindow} {
@@ -196,6 +219,10 @@ func (b *tab) screenshot(name string) {
 			evaluate("document.documentElement.scrollWidth - innerWidth", &overflow))
 		if overflow > 0 {
 			b.t.Errorf("%s is %d pixels too wide for a window of %d", name, overflow, width)
+		}
+		var clipped []string
+		if b.eval(clippedTables, &clipped); width == wideWindow && len(clipped) > 0 {
+			b.t.Errorf("%s has tables that are cut off in a window of %d: %q", name, width, clipped)
 		}
 		if *screenshots == "" {
 			continue

@@ -12,8 +12,8 @@ import (
 	"github.com/flotilla-kv/flotilla/backup/target"
 )
 
-// Bucket holds one cluster's backup. Its calls take no time. They fail for a host that is cut off
-// from World.Storage, and as SetFaults decides.
+// Bucket holds one cluster's backup. Its calls take no time, unless a host is separated from
+// World.Storage. They fail for a host that is cut off from it, and as SetFaults decides.
 type Bucket struct {
 	*target.Memory
 	// Backup is for the test's own use. No cut affects it.
@@ -56,7 +56,10 @@ type bucketClient struct {
 
 func (c bucketClient) String() string { return c.bucket.name }
 
-func (c bucketClient) admit(writes bool) error {
+func (c bucketClient) admit(ctx context.Context, writes bool) error {
+	if err := c.host.awaitStorage(ctx); err != nil {
+		return err
+	}
 	if !c.host.reaches(c.host.w.Storage.ip) {
 		return errors.New("the bucket is unreachable")
 	}
@@ -67,21 +70,21 @@ func (c bucketClient) admit(writes bool) error {
 }
 
 func (c bucketClient) Put(ctx context.Context, name string, data []byte) error {
-	if err := c.admit(true); err != nil {
+	if err := c.admit(ctx, true); err != nil {
 		return err
 	}
 	return c.bucket.Put(ctx, name, data)
 }
 
 func (c bucketClient) Delete(ctx context.Context, name string) error {
-	if err := c.admit(true); err != nil {
+	if err := c.admit(ctx, true); err != nil {
 		return err
 	}
 	return c.bucket.Delete(ctx, name)
 }
 
 func (c bucketClient) Get(ctx context.Context, name string, limit int64) ([]byte, error) {
-	if err := c.admit(false); err != nil {
+	if err := c.admit(ctx, false); err != nil {
 		return nil, err
 	}
 	return c.bucket.Get(ctx, name, limit)
@@ -90,7 +93,7 @@ func (c bucketClient) Get(ctx context.Context, name string, limit int64) ([]byte
 func (c bucketClient) List(
 	ctx context.Context, prefix, after string,
 ) iter.Seq2[target.Entry, error] {
-	if err := c.admit(false); err != nil {
+	if err := c.admit(ctx, false); err != nil {
 		return func(yield func(target.Entry, error) bool) { yield(target.Entry{}, err) }
 	}
 	return c.bucket.List(ctx, prefix, after)

@@ -19,7 +19,9 @@
 //		time.Sleep(time.Minute)
 //	})
 //
-// Site.Go runs any other tool. The flag -bubble.log prints the logs of all nodes and tools.
+// World.Separate gives links a delay, and World.SecureSite starts a site with TLS, and Site.Go runs
+// any other tool.
+// The flag -bubble.log prints the logs of all nodes and tools.
 //
 // The clock advances only while every goroutine waits for a channel, a timer or a sync.Cond. A test
 // therefore fails if one goroutine waits for a mutex that another holds across a network call.

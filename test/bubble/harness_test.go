@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io/fs"
+	"net"
 	"testing"
 	"time"
 
@@ -81,6 +82,29 @@ func TestClientsFollowTheNameToAPromotedStandby(t *testing.T) {
 		w.check(err)
 		if string(native.Value) != "kept" || string(r.Kvs[0].Value) != "kept" {
 			t.Errorf("the promoted site has %q and %v", native.Value, r.Kvs)
+		}
+	})
+}
+
+func TestADialAndARequestTakeOneRoundTripEach(t *testing.T) {
+	Run(t, func(t *testing.T, w *World) {
+		const rtt = 80 * time.Millisecond
+		w.Separate(rtt, w.Clients, w.Storage)
+		listener, err := w.Storage.Listen("tcp", w.Storage.IP()+":1")
+		w.check(err)
+		began := time.Now()
+		near, err := w.Clients.Dial(t.Context(), listener.Addr().String())
+		w.check(err)
+		far, err := listener.Accept()
+		w.check(err)
+		for _, ends := range [][2]net.Conn{{near, far}, {far, near}} {
+			_, err = ends[0].Write([]byte{1})
+			w.check(err)
+			_, err = ends[1].Read([]byte{0})
+			w.check(err)
+		}
+		if took := time.Since(began); took != 2*rtt {
+			t.Errorf("a dial and a request took %v on the fake clock, want %v", took, 2*rtt)
 		}
 	})
 }

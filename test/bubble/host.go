@@ -53,11 +53,11 @@ func (h *Host) kill() {
 }
 
 // countSend counts a write. Those of one instant count as one.
-func (h *Host) countSend() {
+func (h *Host) countSend(delay time.Duration) {
 	if now := time.Now(); h.sendsLeft > 0 && now.After(h.lastSend) {
 		h.lastSend = now
 		if h.sendsLeft--; h.sendsLeft == 0 {
-			time.AfterFunc(latency*3/2, h.abort)
+			time.AfterFunc(delay*3/2, h.abort)
 		}
 	}
 }
@@ -70,7 +70,7 @@ func (h *Host) reaches(ip netip.Addr) bool {
 
 // Dial connects to host:port. It has the signature of a gRPC dialer.
 func (h *Host) Dial(ctx context.Context, addr string) (net.Conn, error) {
-	for pause := 2 * latency; ; pause = time.Second { // as TCP repeats a lost SYN
+	for pause := h.handshake(addr); ; pause = time.Second { // as TCP repeats a lost SYN
 		if err := ctxtime.Sleep(ctx, pause); err != nil {
 			return nil, &net.OpError{Op: "dial", Net: "tcp", Err: err}
 		}
@@ -82,6 +82,29 @@ func (h *Host) Dial(ctx context.Context, addr string) (net.Conn, error) {
 			return nil, &net.OpError{Op: "dial", Net: "tcp", Err: refused}
 		}
 	}
+}
+
+// handshake returns how long a dial takes. For Name, that is the round trip to its first node.
+func (h *Host) handshake(addr string) time.Duration {
+	h.net.mu.Lock()
+	defer h.net.mu.Unlock()
+	host, _, _ := net.SplitHostPort(addr)
+	to, _ := netip.ParseAddr(host)
+	if host == Name && len(h.net.named) > 0 {
+		to = h.net.named[0]
+	}
+	return 2 * h.net.delay(h.ip, to)
+}
+
+// awaitStorage takes the round trip to the buckets, if World.Separate has set one.
+func (h *Host) awaitStorage(ctx context.Context) error {
+	h.net.mu.Lock()
+	delay := h.net.delays[link{h.ip, h.w.Storage.ip}]
+	h.net.mu.Unlock()
+	if delay == 0 {
+		return nil
+	}
+	return ctxtime.Sleep(ctx, 2*delay)
 }
 
 // connect tries each address of a host once. It reports whether an attempt met a cut link.

@@ -1,6 +1,7 @@
 package bubble
 
 import (
+	"cmp"
 	"net/netip"
 	"sync"
 	"time"
@@ -9,7 +10,8 @@ import (
 // Name is a host name that leads to the site that World.Point has chosen.
 const Name = "flotilla.test"
 
-// latency is the one-way delay of every link. Without it, a busy client would stop the clock.
+// latency is the one-way delay of a link, unless Separate has changed it. Without a delay, a busy
+// client would stop the clock.
 const latency = time.Millisecond
 
 // Place is a *Site with all its nodes and tools, a *Node, or a *Host.
@@ -21,6 +23,7 @@ type link struct{ from, to netip.Addr }
 type network struct {
 	mu        sync.Mutex
 	cut       map[link]bool
+	delays    map[link]time.Duration // one way; latency if absent
 	listeners map[netip.AddrPort]*listener
 	sockets   map[netip.AddrPort]*socket
 	conns     map[*conn]bool
@@ -30,7 +33,7 @@ type network struct {
 
 func newNetwork() *network {
 	return &network{
-		cut: map[link]bool{}, conns: map[*conn]bool{},
+		cut: map[link]bool{}, delays: map[link]time.Duration{}, conns: map[*conn]bool{},
 		listeners: map[netip.AddrPort]*listener{}, sockets: map[netip.AddrPort]*socket{},
 	}
 }
@@ -44,18 +47,42 @@ func (w *World) Heal(a Place, others ...Place) { w.net.setCut(a, others, false) 
 func (n *network) setCut(a Place, others []Place, cut bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	for _, b := range others {
-		for _, x := range a.addresses() {
-			for _, y := range b.addresses() {
-				if x != y {
-					n.cut[link{x, y}], n.cut[link{y, x}] = cut, cut
-				}
-			}
-		}
+	for _, l := range links(a, others) {
+		n.cut[l] = cut
 	}
 	for c := range n.conns {
 		c.changed.Broadcast()
 	}
+}
+
+// Separate sets the round-trip time between a place and some others, for all that is sent from now
+// on. Separate(rtt, site, site) sets it inside a site. A dial takes one round trip, and so does a
+// call to a bucket, which is at World.Storage. Bandwidth is unlimited.
+func (w *World) Separate(rtt time.Duration, a Place, others ...Place) {
+	w.net.mu.Lock()
+	defer w.net.mu.Unlock()
+	for _, l := range links(a, others) {
+		w.net.delays[l] = max(rtt/2, time.Microsecond)
+	}
+}
+
+// delay returns the one-way delay of a link. The caller holds the mutex.
+func (n *network) delay(from, to netip.Addr) time.Duration {
+	return cmp.Or(n.delays[link{from, to}], latency)
+}
+
+// links returns both directions of every link between a place and some others.
+func links(a Place, others []Place) (all []link) {
+	for _, b := range others {
+		for _, x := range a.addresses() {
+			for _, y := range b.addresses() {
+				if x != y {
+					all = append(all, link{x, y}, link{y, x})
+				}
+			}
+		}
+	}
+	return all
 }
 
 // Point makes Name lead to the nodes of a site. As with DNS, open connections are unaffected.

@@ -8,6 +8,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/flotilla-kv/flotilla/internal/certs"
 	"github.com/flotilla-kv/flotilla/internal/hlc/osclock"
 	"github.com/flotilla-kv/flotilla/server"
 	"github.com/flotilla-kv/flotilla/test/wait"
@@ -18,29 +19,51 @@ const dataDir = "/data"
 // Node is a node's address and disk, and its latest process.
 type Node struct {
 	*Process
+	// Certs is the node's directory for certificates, in a secure site. The first start fills it:
+	// with JoinToken if that is set, and otherwise directly from the CA.
+	Certs, JoinToken string
 
-	site  *Site
-	name  string
-	ip    netip.Addr
-	disk  vfs.FS
-	ready chan server.Info
+	site   *Site
+	name   string
+	ip     netip.Addr
+	disk   vfs.FS
+	ready  chan server.Info
+	booted time.Time
 }
 
-// Start starts a stopped node, and waits until it serves.
+func (n *Node) addresses() []netip.Addr { return []netip.Addr{n.ip} }
+
+// Start boots the machine of a stopped node, starts the node, and waits until it serves.
 func (n *Node) Start() {
 	n.site.w.t.Helper()
 	n.Launch()
 	n.awaitReady()
 }
 
-// Launch starts a stopped node, and does not wait.
+// Restart is like Start, but the machine has kept running, so the node can measure its downtime.
+func (n *Node) Restart() {
+	n.site.w.t.Helper()
+	n.launch()
+	n.awaitReady()
+}
+
+// Launch is like Start, but does not wait.
 func (n *Node) Launch() {
-	s, ready, began := n.site, make(chan server.Info, 1), time.Now().Add(-time.Millisecond)
+	n.booted = time.Now().Add(-time.Millisecond)
+	n.launch()
+}
+
+func (n *Node) launch() {
+	s, ready, booted := n.site, make(chan server.Info, 1), n.booted
 	ip, disk, first := n.ip.String(), n.disk, s.cluster == 0
 	cfg := server.Config{
 		Data: dataDir, Listen: ip + NativePort, HTTP: ip + HTTPPort, API: ip + APIPort,
 		Etcd: ip + EtcdPort, CacheBytes: 8 << 20, MemTableBytes: 4 << 20, Init: first,
 		Ready: func(i server.Info) { ready <- i },
+		Certs: n.Certs, JoinToken: n.JoinToken,
+	}
+	if s.secure && n.JoinToken == "" && !certs.HasNode(n.Certs) {
+		s.w.check(s.w.ca.IssueNode(n.Certs, []string{ip}, certificateDays))
 	}
 	for _, other := range s.Nodes {
 		if other != n && !first {
@@ -53,13 +76,18 @@ func (n *Node) Launch() {
 			Listen: p.Listen, Duplicate: duplicate, ListenUDP: p.listenUDP, Dial: p.Dial,
 			Disk: disk, CPUFiles: fstest.MapFS{},
 			Clock: func() *osclock.Clock {
-				return osclock.NewDriven(func() (wall, monotonic time.Duration) {
-					return time.Duration(time.Now().UnixNano()), time.Since(began)
+				boot := booted.String()
+				return osclock.NewDrivenOnBoot(boot, func() (wall, monotonic time.Duration) {
+					return time.Duration(time.Now().UnixNano()), time.Since(booted)
 				})
 			},
 		}
+		cfg.Notice = func(line string) { p.Logger.Info(line) }
 		for _, edit := range s.edits {
 			edit(&cfg)
+		}
+		if err := server.Certify(ctx, cfg); err != nil {
+			return err
 		}
 		node, err := server.New(cfg)
 		if err != nil {

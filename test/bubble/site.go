@@ -1,8 +1,12 @@
 package bubble
 
 import (
+	"context"
 	"fmt"
 	"net/netip"
+	"path/filepath"
+	"slices"
+	"strings"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
@@ -19,8 +23,10 @@ type Site struct {
 	Nodes []*Node
 	Tools *Host
 
-	w     *World
-	edits []func(*server.Config)
+	w             *World
+	edits         []func(*server.Config)
+	secure        bool
+	number, added byte // for addresses: the site's number, and that of its latest node
 	// The rest belongs to the current cluster.
 	cluster uint64
 	client  *client.Client
@@ -30,14 +36,44 @@ type Site struct {
 // Site starts a cluster. The edits change each node's configuration, at every start.
 func (w *World) Site(name string, nodes int, edits ...func(*server.Config)) *Site {
 	w.t.Helper()
-	w.sites++
-	s := &Site{Name: name, Tools: w.host(address(w.sites, 200)), w: w, edits: edits}
-	for i := range byte(nodes) {
-		n := &Node{site: s, name: fmt.Sprint(name, i+1), ip: address(w.sites, i+1)}
-		s.Nodes = append(s.Nodes, n)
+	return (&Site{Name: name, w: w, edits: edits}).create(nodes)
+}
+
+// SecureSite is like Site, with TLS. Its clients need Site.Credentials.
+func (w *World) SecureSite(name string, nodes int, edits ...func(*server.Config)) *Site {
+	w.t.Helper()
+	return (&Site{Name: name, w: w, edits: edits, secure: true}).create(nodes)
+}
+
+func (s *Site) create(nodes int) *Site {
+	s.w.t.Helper()
+	s.w.sites++
+	s.number, s.Tools = s.w.sites, s.w.host(address(s.w.sites, 200))
+	for range nodes {
+		s.AddNode()
 	}
 	s.bootstrap()
 	return s
+}
+
+// AddNode adds a machine with an empty disk. Its node joins the cluster when it is started.
+func (s *Site) AddNode() *Node {
+	s.added++
+	n := &Node{
+		site: s, name: fmt.Sprint(s.Name, s.added), ip: address(s.number, s.added),
+		disk: vfs.NewMem(),
+	}
+	if s.secure {
+		n.Certs = filepath.Join(filepath.Dir(s.w.Certs()), n.name)
+	}
+	s.Nodes = append(s.Nodes, n)
+	return n
+}
+
+// Remove kills a node, and takes it off the site's endpoints.
+func (s *Site) Remove(n *Node) {
+	n.Kill()
+	s.Nodes = slices.DeleteFunc(s.Nodes, func(other *Node) bool { return other == n })
 }
 
 func (s *Site) bootstrap() {
@@ -74,6 +110,9 @@ func (s *Site) IPs() (all []string) {
 	return all
 }
 
+// Endpoints returns the addresses of the nodes, as --endpoints takes them.
+func (s *Site) Endpoints() string { return strings.Join(endpoints(s.IPs()), ",") }
+
 // ClusterID returns the ID of the site's current cluster.
 func (s *Site) ClusterID() uint64 { return s.cluster }
 
@@ -81,9 +120,16 @@ func (s *Site) ClusterID() uint64 { return s.cluster }
 func (s *Site) Client() *client.Client {
 	s.w.t.Helper()
 	if s.client == nil {
-		s.client = s.Tools.Open(s.IPs()...)
+		c, err := s.connect(s.w.t.Context(), s.Tools)
+		s.w.check(err)
+		s.w.t.Cleanup(func() { _ = c.Close() })
+		s.client = c
 	}
 	return s.client
+}
+
+func (s *Site) connect(ctx context.Context, from *Host) (*client.Client, error) {
+	return client.Open(ctx, endpoints(s.IPs()), append(s.Credentials(), from.Dialer())...)
 }
 
 // Kill kills all nodes at once. The site's tools keep running.

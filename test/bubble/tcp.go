@@ -144,14 +144,16 @@ func (c *conn) Write(p []byte) (int, error) {
 		return 0, net.ErrClosed
 	}
 	if len(p) > 0 {
-		c.host.countSend()
+		c.host.countSend(c.delay())
 		c.send(bytes.Clone(p))
 	}
 	return len(p), nil
 }
 
+func (c *conn) delay() time.Duration { return c.host.net.delay(c.host.ip, c.peer.host.ip) }
+
 func (c *conn) send(data []byte) {
-	arrives := time.Now().Add(latency)
+	arrives := time.Now().Add(c.delay())
 	c.peer.unread = append(c.peer.unread, segment{data, arrives})
 	c.peer.wakeAt(arrives)
 }

@@ -26,10 +26,14 @@ type Tool struct {
 	Backup *format.Backup
 }
 
+// Spawn starts a process on the site's host for tools.
+func (s *Site) Spawn(name string, run func(context.Context, *Process) error) *Process {
+	return s.w.start(s.Name+"-"+name, s.Tools.ip, run)
+}
+
 // Go starts a tool for the site's cluster. The bucket may be nil.
 func (s *Site) Go(name string, b *Bucket, run func(context.Context, Tool) error) *Process {
-	name = s.Name + "-" + name
-	return s.w.start(name, s.Tools.ip, func(ctx context.Context, p *Process) (err error) {
+	return s.Spawn(name, func(ctx context.Context, p *Process) (err error) {
 		defer func() { p.Logger.Info("the process ends", "error", err) }()
 		tool := Tool{Process: p}
 		if b != nil {
@@ -37,7 +41,7 @@ func (s *Site) Go(name string, b *Bucket, run func(context.Context, Tool) error)
 				return err
 			}
 		}
-		if tool.Client, err = p.Connect(ctx, s.IPs()...); err != nil {
+		if tool.Client, err = s.connect(ctx, p.Host); err != nil {
 			return err
 		}
 		defer func() { _ = tool.Client.Close() }()

@@ -10,9 +10,8 @@ import (
 )
 
 type datagram struct {
-	data    []byte
-	from    netip.AddrPort
-	arrives time.Time
+	data []byte
+	from netip.AddrPort
 }
 
 type socket struct {
@@ -48,7 +47,6 @@ func (s *socket) ReadFromUDPAddrPort(p []byte) (int, netip.AddrPort, error) {
 	if !open {
 		return 0, netip.AddrPort{}, net.ErrClosed
 	}
-	time.Sleep(time.Until(d.arrives))
 	return copy(p, d.data), d.from, nil
 }
 
@@ -57,9 +55,18 @@ func (s *socket) WriteToUDPAddrPort(p []byte, to netip.AddrPort) (int, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	peer := n.sockets[netip.AddrPortFrom(to.Addr().Unmap(), to.Port())]
-	if peer != nil && !s.host.dead && !peer.host.dead && !n.cut[link{s.host.ip, peer.host.ip}] &&
-		len(peer.queue) < backlog {
-		peer.queue <- datagram{bytes.Clone(p), s.addr, time.Now().Add(latency)}
+	if peer != nil && !s.host.dead && !peer.host.dead && !n.cut[link{s.host.ip, peer.host.ip}] {
+		d := datagram{bytes.Clone(p), s.addr}
+		time.AfterFunc(n.delay(s.host.ip, peer.host.ip), func() { peer.receive(d) })
 	}
 	return len(p), nil
+}
+
+func (s *socket) receive(d datagram) {
+	n := s.host.net
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.sockets[s.addr] == s && len(s.queue) < backlog {
+		s.queue <- d
+	}
 }

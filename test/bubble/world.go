@@ -6,11 +6,16 @@ import (
 	"io"
 	"log/slog"
 	"net/netip"
+	"os"
+	"os/signal"
 	"runtime"
 	"sync"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/certs"
 )
 
 //lint:allow package-var a flag of the test binary
@@ -24,12 +29,18 @@ type World struct {
 	t     *testing.T
 	net   *network
 	sites byte
+	ca    *certs.CA
+	certs string
 }
 
 // Run runs f in a new bubble, and then stops whatever f has started there. The test must not be
 // parallel, because a sync.Pool would carry channels into or out of the bubble, which is fatal.
 func Run(t *testing.T, f func(*testing.T, *World)) {
 	t.Helper()
+	// Commands handle signals, for which the first call starts goroutines that never end.
+	signals := make(chan os.Signal, 1)
+	signal.Notify(signals, syscall.SIGPIPE)
+	signal.Stop(signals)
 	emptyPools()
 	defer emptyPools()
 	done := make(chan struct{})

@@ -28,6 +28,7 @@ var prohibitions = []struct{ importers, imports, why string }{
 // restricted lists the only directories that may import a package or a library. The last four
 // entries keep S3 and age out of the node and the client.
 var restricted = map[string]string{
+	"cmd/clitest":                  "test",
 	"internal/clienthook":          "client server ops test",
 	"github.com/minio/minio-go/v7": "backup/target/s3",
 	"filippo.io/age":               "backup/format/agekey",

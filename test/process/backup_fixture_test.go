@@ -62,6 +62,9 @@ func TestWriteBackupFixture(t *testing.T) {
 	r.put("app/empty", "")
 	r.put("app/name", "Ada")
 	r.put("bin/\x00\xfe", "\x01\xff")
+	r.ok("quota set team/ 1GiB")
+	r.ok("quota set measured/ none")
+	r.ok("quota set removed/ 1MiB")
 	r.ok("backup init")
 	r.ok("backup run --once --every 1h")
 	order("plain", "coffee", 0)
@@ -69,6 +72,8 @@ func TestWriteBackupFixture(t *testing.T) {
 	r.ok("backup run --once --every 1h --base-interval 1s")
 	r.put("app/name", "Grace")
 	r.ok("kv del app/gone")
+	r.ok("quota set team/small/ 1MiB")
+	r.ok("quota rm removed/")
 	order("plain", "cocoa", 0)
 	r.ok("backup run --once --every 1h")
 	r.ok("backup verify", "compared 1 base backup")
@@ -123,5 +128,8 @@ func TestBackupsOfEachFormatRestore(t *testing.T) {
 		_, err = r.admin.EndSession(t.Context(), sessions[0].ID)
 		r.check(err)
 		r.holds("app/", "app/empty= app/name=Grace")
+		if hasQuotas(filepath.Base(dir)) {
+			r.wantFixtureQuotas(t, r.admin)
+		}
 	})
 }

@@ -169,6 +169,20 @@ func TestLockStopsItsCommandBeforeTheNextHolderStarts(t *testing.T) {
 	ended.wantExit(5)
 }
 
+func TestLockStopsItsCommandWhenItsKeysAreDeleted(t *testing.T) {
+	long(t)
+	c := startCluster(t, 1)
+	for name, keys := range map[string][]string{"a": {"--prefix", "a/"}, "b": {"b/line"}} {
+		holder := startOnTerminal(t, c, t.TempDir(), "lock", name, "--", "sh", "-c", stubborn)
+		holder.expect("", "pids ")
+		if r := c.Flotilla(append([]string{"kv", "del"}, keys...)...); r.Code != 0 {
+			t.Fatal(r.Stderr)
+		}
+		holder.expect("", `lost lock .* deleted.*"`+name+`/line"`)
+		holder.wantExit(5)
+	}
+}
+
 func parentOf(pid string) int {
 	status, _ := os.ReadFile("/proc/" + pid + "/status")
 	parent, _ := strconv.Atoi(regexp.MustCompile(`PPid:\s*(\d+)`).FindStringSubmatch(string(status))[1])

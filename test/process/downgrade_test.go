@@ -44,6 +44,7 @@ func nodesGoBack(t *testing.T, release string) {
 	if _, err := session.Put(t.Context(), []byte("held"), nil); err != nil {
 		t.Fatal(err)
 	}
+	checkQuota := c.fullPrefix(t, release)
 	w := startWriters(c, cl, 4)
 
 	backup := " --backup " + t.TempDir()
@@ -74,6 +75,7 @@ func nodesGoBack(t *testing.T, release string) {
 		p.Start()
 		c.AwaitHealthy(90 * time.Second)
 
+		checkQuota(p)
 		written = useKeyspace(t, conns, written)
 		useThird(fmt.Sprint("kv get ttl/", i), fmt.Sprintf("kv put ttl/%d v --ttl 1h", i+1),
 			"backup run --once"+backup)

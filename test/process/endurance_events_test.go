@@ -68,11 +68,11 @@ func (e *endurance) events() iter.Seq[enduranceEvent] {
 		return func(*endurance) { e.primary.restart(members...) }
 	}
 	next := []enduranceEvent{
+		{name: "set quotas", kind: routineOperation, run: (*endurance).setQuotas},
 		{name: "upgrade the standby and the agent", kind: routineOperation, run: (*endurance).upgradeStandbyAndAgent},
 		{name: "upgrade two nodes", kind: routineOperation, run: upgrade(e.primary.members[:2])},
 		faults[e.random.IntN(len(faults))],
 		{name: "upgrade the other nodes", kind: routineOperation, run: upgrade(e.primary.members[2:])},
-		{name: "set quotas, which ends the rollback", kind: routineOperation, run: (*endurance).setQuotas},
 	}
 	for i := range next {
 		next[i].required = true

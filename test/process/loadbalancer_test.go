@@ -1,6 +1,7 @@
 package process
 
 import (
+	"bufio"
 	"context"
 	"errors"
 	"fmt"
@@ -56,18 +57,22 @@ func startBalancer(t *testing.T, n *network, name string) {
 	})
 }
 
+func hubClient(n *network, timeout time.Duration) *http.Client {
+	return &http.Client{Timeout: timeout, Transport: &http.Transport{
+		DisableKeepAlives: true,
+		DialContext: func(ctx context.Context, _, address string) (net.Conn, error) {
+			return dial(n.hub())(ctx, address)
+		},
+	}}
+}
+
 // hubRequest sends a request from the hub, and returns an error unless it succeeds.
 func hubRequest(n *network, method, url string, timeout time.Duration) error {
 	req, err := http.NewRequest(method, "http://"+url, nil)
 	if err != nil {
 		return err
 	}
-	resp, err := (&http.Client{Timeout: timeout, Transport: &http.Transport{
-		DisableKeepAlives: true,
-		DialContext: func(ctx context.Context, _, address string) (net.Conn, error) {
-			return dial(n.hub())(ctx, address)
-		},
-	}}).Do(req)
+	resp, err := hubClient(n, timeout).Do(req)
 	if err != nil {
 		return err
 	}
@@ -79,7 +84,49 @@ func hubRequest(n *network, method, url string, timeout time.Duration) error {
 	return err
 }
 
-func TestLoadBalancersAvoidCutOffAndStoppingNodes(t *testing.T) {
+func TestLoadBalancersAvoidCutOffAndStoppingNodes(t *testing.T) { forEachBalancer(t, testBalancer) }
+
+func TestLoadBalancersDoNotDelayWatches(t *testing.T) {
+	forEachBalancer(t, func(t *testing.T, name string) {
+		c, n := startApart(t, 1, "--api", ":7241", "--insecure")
+		direct := n.address(1, "7241", ":")
+		put := func(at string) error { return hubRequest(n, "PUT", at+"/v1/keys/k", time.Minute) }
+		c.poll("a direct write", func() error { return put(direct) })
+		startBalancer(t, n, name)
+		c.poll("a balanced write", func() error { return put(balancerAddress) })
+		var watches [2]*bufio.Scanner
+		for i, at := range []string{direct, balancerAddress} {
+			resp, err := hubClient(n, time.Minute).Post("http://"+at+"/v1/watch", "application/json",
+				strings.NewReader(`{"span":{"prefix":"aw=="}}`))
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer resp.Body.Close()
+			watches[i] = bufio.NewScanner(resp.Body)
+		}
+		// A corked socket holds back every event for 200 ms, so one prompt event is enough.
+		c.poll("an event arrives as soon through the balancer", func() error {
+			began := time.Now()
+			if err := put(direct); err != nil {
+				t.Fatal(err)
+			}
+			var took [2]time.Duration
+			for i, lines := range watches {
+				for lines.Scan() && !strings.Contains(lines.Text(), `"events"`) {
+				}
+				if took[i] = time.Since(began); lines.Text() == "" {
+					t.Fatalf("watch %d ended: %v", i, lines.Err())
+				}
+			}
+			if took[1] > 2*took[0] {
+				return fmt.Errorf("it took %v, and %v directly", took[1], took[0])
+			}
+			return nil
+		})
+	})
+}
+
+func forEachBalancer(t *testing.T, test func(t *testing.T, name string)) {
 	long(t)
 	for _, name := range []string{"haproxy", "nginx"} {
 		t.Run(name, func(t *testing.T) {
@@ -90,7 +137,7 @@ func TestLoadBalancersAvoidCutOffAndStoppingNodes(t *testing.T) {
 				}
 				t.Skipf("SKIPPED: %s is not installed", name)
 			}
-			testBalancer(t, name)
+			test(t, name)
 		})
 	}
 }

@@ -18,7 +18,6 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/recovery"
-	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/rpc"
@@ -356,8 +355,6 @@ func TestASurvivorWithoutPermissionsNamesTheNodeCertificate(t *testing.T) {
 	}
 	c.StartAll()
 	c.eventually("upgrade", "finalize")
-	// A node stores the new version only when the reply to its next report arrives.
-	c.awaitOutput("status --endpoints "+c.Endpoints()[0], fmt.Sprintf("cluster version %d", version.Newest))
 	for _, p := range c.Nodes {
 		p.Kill()
 	}

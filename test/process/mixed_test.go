@@ -209,6 +209,7 @@ func rollingUpgrade(t *testing.T, release string) {
 	for _, at := range []string{"w1/", "w2/", "w3/"} {
 		c.eventually("ranges", "split", "--at", at)
 	}
+	checkQuota := c.fullPrefix(t, release)
 	w := startWriters(c, c.Open(), 4)
 	for _, p := range c.Nodes {
 		w.awaitProgress(t, 100, 60*time.Second)
@@ -224,6 +225,7 @@ func rollingUpgrade(t *testing.T, release string) {
 		} else if r.Code != 0 {
 			t.Errorf("health --rollout after node %d: exit code %d: %s", p.ID, r.Code, r.Stderr)
 		}
+		checkQuota(p)
 	}
 	if r := c.FlotillaInput(multiRangeTxn, "txn"); r.Code != 0 {
 		t.Errorf("transaction after the upgrade: exit code %d: %s", r.Code, r.Stderr)

@@ -103,6 +103,7 @@ func TestAFullPrefixRefusesEveryKindOfWriteAndNoOthers(t *testing.T) {
 	db := c.Open()
 	others := startWriters(c, db, 1)
 	wantWords(t, c.wantCode(0, "usage"), "flotilla quota set")
+	wantWords(t, c.wantCode(0, "quota", "set", "go/", "none"), "cannot go back")
 	for prefix, put := range map[string]func(int) error{
 		"go/":  putTo(db, numbered("go/")),
 		"one/": putTo(db, func(int) string { return "one/key" }),
@@ -137,6 +138,9 @@ func TestAFullPrefixRefusesEveryKindOfWriteAndNoOthers(t *testing.T) {
 	noError(t, os.WriteFile(file, []byte("go/imported\t1\n"), 0o600))
 	wantWords(t, c.wantCode(5, "kv", "import", file), "its quota is 2.0 MiB")
 	wantWords(t, c.wantCode(5, "kv", "import", "--bulk", file), "its quota is 2.0 MiB")
+	c.wantCode(0, "health")
+	wantWords(t, c.wantCode(0, "quota", "ls"), `"go/inner/"`, "2.0 MiB", observe.StateInsideFull)
+	wantWords(t, c.wantCode(0, "quota", "ls", "-o", "json"), `"quotas"`, `"one/"`)
 	c.wantCode(0, "kv", "get", "go/000000")
 	c.wantCode(0, "kv", "del", "go/000000")
 	if failed := others.fails.Load(); failed != 0 {
@@ -293,8 +297,11 @@ func TestAQuotaIsRefusedBesideAnOlderReleaseAndThenLocksItOut(t *testing.T) {
 	c.wantCode(3, "quota", "rm", "ads/")
 	c.restartAs(c.Nodes[2], old)
 	c.restartAs(c.Nodes[2], "")
-	c.wantCode(0, "quota", "set", "ads/", "1GiB")
-	c.awaitOutput("status", "cannot go back to a release before 0.6.0")
+	wantWords(t, c.wantCode(0, "quota", "set", "ads/", "none"), "cannot go back")
+	if again := c.wantCode(0, "quota", "set", "ads/", "1GiB"); strings.Contains(again, "go back") {
+		t.Errorf("the second quota: %s", again)
+	}
+	c.awaitOutput("status", "can go back to release 0.6.0")
 }
 
 func TestTheTeamsPage(t *testing.T) {

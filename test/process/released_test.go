@@ -36,13 +36,14 @@ const (
 	thirdRelease  = "1f99e95e" // backups, keys with a TTL, and users of keyspaces
 	fourthRelease = "a8b6820c" // parallel commits, and the public API with its request IDs
 	fifthRelease  = "83a8e9ee" // modes, standby clusters and single-use IDs
+	sixthRelease  = "7d7a58b5" // quotas
 
-	previousRelease = fifthRelease
+	previousRelease = sixthRelease
 )
 
 // releasesSince returns a release and all later ones.
 func releasesSince(oldest string) []string {
-	all := []string{firstRelease, secondRelease, thirdRelease, fourthRelease, fifthRelease}
+	all := []string{firstRelease, secondRelease, thirdRelease, fourthRelease, fifthRelease, sixthRelease}
 	return all[slices.Index(all, oldest):]
 }
 
@@ -162,6 +163,7 @@ func releasedCluster(t *testing.T, name string) *cluster {
 		thirdRelease + "/stopped": "127.77.5", thirdRelease + "/killed": "127.77.6",
 		fourthRelease + "/stopped": "127.77.7", fourthRelease + "/killed": "127.77.8",
 		fifthRelease + "/stopped": "127.77.9", fifthRelease + "/killed": "127.77.10",
+		sixthRelease + "/stopped": "127.77.11", sixthRelease + "/killed": "127.77.12",
 	}[name]
 	lockSubnet(t, subnet)
 	dir := t.TempDir()
@@ -255,6 +257,9 @@ func directoriesOpen(t *testing.T, release string) {
 				}
 				sameKeyspace(t, c.Nodes[1], string(releasedFile(t, name, "etcd.tsv")))
 			}
+			if hasQuotas(release) {
+				c.wantFixtureQuotas(t, cl)
+			}
 		})
 	}
 }
@@ -333,15 +338,25 @@ func TestJSONOutputHasAllFieldsOfEachRelease(t *testing.T) {
 
 func answersHaveAllFields(t *testing.T, release string) {
 	c := releasedCluster(t, release+"/stopped")
-	for _, leader := range []string{"n1", "n2"} { // give the placement history some entries
-		c.eventually("ranges", "transfer", "r2", leader)
-	}
 	for block := range strings.SplitSeq(string(releasedFile(t, release, "answers.txt")), "$ ") {
 		question, answer, asked := strings.Cut(block, "\n")
 		if !asked {
 			continue
 		}
-		r := c.Flotilla(append(strings.Fields(question), "-o", "json")...)
+		args := append(strings.Fields(question), "-o", "json")
+		r := c.Flotilla(args...)
+		if question == "placement history" {
+			// The history is in the driver's memory, so any change of driver empties it.
+			c.poll("entries in the placement history", func() error {
+				for _, leader := range []string{"n1", "n2"} {
+					c.eventually("ranges", "transfer", "r2", leader)
+				}
+				if r = c.Flotilla(args...); r.Code == 0 && r.Stdout == "" {
+					return errors.New("it is empty")
+				}
+				return nil
+			})
+		}
 		if r.Code != 0 {
 			t.Errorf("%s: exit code %d: %s", question, r.Code, r.Stderr)
 			continue

@@ -82,13 +82,13 @@ func (f *sessionKeys) etcdPut(key string) {
 }
 
 // awaitStable waits until the sessions are where the test wants them, and the replicas are equal.
-// No split may be due, because a replica that has missed one cannot be chosen.
+// No split may be due, because a replica that has missed one cannot be chosen. No lock may remain,
+// because salvage sets aside every later value of a key whose attachment is unresolved.
 func (f *sessionKeys) awaitStable() {
 	f.t.Helper()
-	f.wantCode(0, "kv", "scan") // waits until the locks' transactions are resolved
 	f.awaitEqualReplicas(f.Nodes[len(f.Nodes)-1], func(r *adminpb.RangeInfo) bool {
 		d, stats := r.GetDescriptor_(), r.GetStats()
-		return stats.GetKeyBytes()+stats.GetValueBytes() <= 64<<10 &&
+		return stats.GetKeyBytes()+stats.GetValueBytes() <= 64<<10 && stats.GetIntents() == 0 &&
 			(d.GetRangeId() != 1 || d.Holds([]byte{kv.SessionPrefix}) != f.split)
 	})
 }
@@ -219,6 +219,9 @@ func TestRangesRecoverMakesNoSessionKeyPermanent(t *testing.T) {
 			}
 		}
 		wantWords(f.t, saved[".ephemeral"], "lock/held/line")
+		if unclear := saved[".maybe-ephemeral"]; strings.Contains(unclear, "overwritten") {
+			f.t.Errorf("a permanent key was set aside: %s", unclear)
+		}
 		wantWords(f.t, saved[".etcd"], `"key":"late"`)
 		f.wantEtcdKey("early")
 		f.check()

@@ -25,3 +25,12 @@ func TestPlantedBugsInScansAreCaught(t *testing.T) {
 		t.Run(string(bug), func(t *testing.T) { catch(t, bug, withQueues) })
 	}
 }
+
+func TestPlantedBugsInSpansAreCaught(t *testing.T) {
+	spans := func(seed uint64) Options { return withSpans(baseOptions(seed)) }
+	for _, bug := range []canary.Bug{
+		canary.ReadAheadSkips, canary.ReadAheadRepeats, canary.DeletionLeavesHoles,
+	} {
+		t.Run(string(bug), func(t *testing.T) { catch(t, bug, spans) })
+	}
+}

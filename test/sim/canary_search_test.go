@@ -49,6 +49,7 @@ var shortBugs = map[canary.Bug]string{
 	canary.BackupRecordsEarly:       "backup checkpoints",
 	canary.BackupEndsUnresolved:     "backup contents",
 	canary.GapOutlivesWrite:         "queues",
+	canary.ReadAheadSkips:           "spans",
 	canary.ScanMissesUnapplied:      "etcd transactions that scan",
 	canary.HandshakeIgnoresRollback: "disk rollbacks",
 }

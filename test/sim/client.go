@@ -33,6 +33,7 @@ type client struct {
 	died  func()               // called when the client dies
 	feeds map[ids.NodeID]*feed // watch streams
 
+	locksSent    int           // lock requests so far
 	stalledUntil time.Duration // requests are delayed until this time
 	// set if a node reported that a write's record may have been garbage collected
 	forgotten bool
@@ -93,6 +94,9 @@ func (c *client) Send(to ids.NodeID, r *kv.Request) {
 			s.count("retries_of_writes")
 		}
 		c.sent[k] = true
+	}
+	if r.Verb == kv.VerbLock {
+		c.locksSent++
 	}
 	n := s.nodes[to]
 	life := c.connGen[to]

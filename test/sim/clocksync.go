@@ -77,7 +77,7 @@ func (n *node) syncClock(serve func()) {
 // checkClock polls the clocks of a running node's peers whenever clocksync.Agreement reports that a
 // poll is due. Unless Options.ClockPolls is set, it stops once the node is synchronized.
 func (n *node) checkClock() {
-	if n.agreement.Synchronized() && !n.sim.options.ClockPolls {
+	if n.agreement.Synchronized() && !n.sim.options.ClockPolls && !n.keepsPolling {
 		return
 	}
 	if n.sim.options.Corrections {

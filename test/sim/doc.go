@@ -59,6 +59,8 @@
 //   - Backups (Options.Backups): no recorded checkpoint is ahead of the log in the target, and no
 //     GC threshold is ahead of the checkpoint. The log holds exactly the committed versions, the
 //     state at random moments equals theirs, and a hole in the log is refused (backup_check.go).
+//   - Spans (Options.Spans): a scan that reads ahead, in either direction, skips and repeats no
+//     key, and an interrupted range deletion leaves no hole (spans.go).
 //   - Queues (Options.Queues): a scan behind deleted keys misses no item, and gives the same result
 //     when it is repeated (queue.go). An etcd transaction's scan sees all earlier ones
 //     (etcd_scan.go).

@@ -24,7 +24,8 @@ func (s *Sim) idle() bool {
 			return false
 		}
 	}
-	return (s.queue == nil || s.queue.open == 0) && s.converged()
+	return (s.queue == nil || s.queue.open == 0) && (s.spans == nil || s.spans.open == 0) &&
+		s.converged()
 }
 
 func (s *Sim) converged() bool {

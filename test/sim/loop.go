@@ -106,6 +106,7 @@ const (
 	concernFeatures
 	concernTornWrite
 	concernQueue
+	concernSpans
 )
 
 func stream(seed uint64, concern uint64) *rand.Rand {

@@ -396,6 +396,8 @@ func (s *Sim) heal() {
 		n.physical.thaw()
 		polling := s.options.ClockPolls || n.agreement == nil || !n.agreement.Synchronized()
 		n.physical.correct(polling)
+		// A poll in progress may have votes from clocks that are corrected only now.
+		n.keepsPolling = n.alive && polling
 		switch {
 		case !n.alive:
 			s.restart(n)

@@ -57,13 +57,15 @@ type node struct {
 	agreement *clocksync.Agreement
 	clock     *hlc.Hybrid
 	bound     *clocksync.Bound
-	host      *multiraft.Host
-	table     *ranges.Table
-	driver    *placement.Driver
-	control   control
-	polling   []bool // whether a pass is scheduled, for each Raft worker
-	syncing   []bool // whether a sync completion is scheduled, for each Raft worker
-	reads     []func()
+	// keepsPolling is Options.ClockPolls for this node alone.
+	keepsPolling bool
+	host         *multiraft.Host
+	table        *ranges.Table
+	driver       *placement.Driver
+	control      control
+	polling      []bool // whether a pass is scheduled, for each Raft worker
+	syncing      []bool // whether a sync completion is scheduled, for each Raft worker
+	reads        []func()
 
 	blindPuts, recounts uint64 // the table's counters at the last check
 

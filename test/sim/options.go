@@ -43,6 +43,7 @@ type Options struct {
 	Removals   bool      // etcd keyspaces are removed and used again
 	Expiry     bool      // clients create, renew and read keys with short TTLs
 	Queues     bool      // clients share a queue, and send etcd transactions that scan
+	Spans      bool      // clients scan and delete a span of many small ranges
 	Backups    bool      // a continuous backup runs; needs Txns.Late to be false
 	Trace      io.Writer // receives the trace; may be nil
 	Logs       bool      // the trace includes the nodes' logs
@@ -70,7 +71,9 @@ func Derive(seed uint64) Options {
 	if chance(r, 0.35) {
 		o = withBackups(o)
 	}
-	o.Queues = chance(r, 0.4)
+	if o.Queues = chance(r, 0.4); chance(r, 0.3) {
+		o = withSpans(o)
+	}
 	return o
 }
 

@@ -216,6 +216,7 @@ func (q *queue) scan(
 		for _, row := range resp.Rows {
 			keys = append(keys, string(row.Key))
 		}
+		r.Ahead = resp.Ahead
 		if more, r.Timestamp = resp.More, resp.Timestamp; r.Flags&kv.FlagReverse != 0 {
 			r.End = resp.ResumeKey
 		} else {

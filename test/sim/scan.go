@@ -23,25 +23,25 @@ func (c *client) scanAt(
 	done func(rows []kv.KeyValue, last *kv.Response),
 ) {
 	var rows []kv.KeyValue
-	var page func(from []byte, at hlc.Timestamp)
-	page = func(from []byte, at hlc.Timestamp) {
+	var page func(from []byte, at hlc.Timestamp, ahead kv.ReadAhead)
+	page = func(from []byte, at hlc.Timestamp, ahead kv.ReadAhead) {
 		c.start(&core.Call{
 			Request: kv.Request{
-				Verb: kv.VerbScan, Flags: flags, Key: from, End: end, Timestamp: at,
+				Verb: kv.VerbScan, Flags: flags, Key: from, End: end, Timestamp: at, Ahead: ahead,
 			},
 			Deadline: deadline,
 			Done: func(r *kv.Response) {
 				rows = append(rows, r.Rows...)
 				if r.Code == kv.CodeOK && r.More {
 					c.sim.count("scan_pages")
-					page(r.ResumeKey, r.Timestamp)
+					page(r.ResumeKey, r.Timestamp, r.Ahead)
 					return
 				}
 				done(rows, r)
 			},
 		})
 	}
-	page(start, at)
+	page(start, at, kv.ReadAhead{})
 }
 
 // scan runs a worker's scan. ok reports whether it succeeded.

@@ -46,6 +46,7 @@ type Sim struct {
 	creators *creators
 	backups  *backups
 	queue    *queue // nil without Options.Queues
+	spans    *spans // nil without Options.Spans
 	// transactors run transactions, and txnHistory records them.
 	transactors []*transactor
 	txnHistory  *txnHistory
@@ -182,6 +183,7 @@ func (s *Sim) run() {
 	s.beginGateways()
 	s.beginModes()
 	s.beginQueue()
+	s.beginSpans()
 	s.rollback.begin()
 	s.watch()
 	end := s.loop.now + s.options.Duration

@@ -52,6 +52,8 @@ var sometimes = []string{
 	"requests_applied", "requests_found", "requests_aborted",
 	"queue_puts", "queue_commits", "queue_loads", "queue_takes", "queue_range_deletions",
 	"queue_reads", "queue_reads_repeated", "etcd_scans",
+	"span_scans", "span_scans_in_reverse", "span_pages_read_ahead", "span_deletions_in_batches",
+	"span_deletions_interrupted",
 }
 
 // sometimesWithoutRollbacks is like sometimes, for the features that -sim.rewind disables.
@@ -157,7 +159,7 @@ func TestReplay(t *testing.T) {
 // Failures can be replayed only if a seed always yields the same trace. One of the runs has every
 // feature, including the backup agents' coroutines, and both tear writes.
 func TestEqualSeedsGiveEqualTraces(t *testing.T) {
-	all := withBackups(baseOptions(3))
+	all := withSpans(withBackups(baseOptions(4)))
 	all.Expiry, all.Modes, all.Removals, all.Queues, all.Gateways = true, true, true, true, 3
 	for _, o := range []Options{all, baseOptions(5)} {
 		o.Duration, o.FaultInterval, o.TornWrites = 20*time.Second, 500*time.Millisecond, 1

@@ -73,6 +73,11 @@ func (s *Sim) stopTransactors() {
 	for _, t := range s.transactors {
 		t.env.stop()
 	}
+	if s.spans != nil {
+		for _, e := range s.spans.envs {
+			e.stop()
+		}
+	}
 	if s.queue != nil {
 		for _, e := range s.queue.envs {
 			e.stop()

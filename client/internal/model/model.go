@@ -173,7 +173,7 @@ func (c *Cluster) admit(node ids.NodeID, r *kv.Request, out *kv.Response) *Range
 	switch {
 	case rg == nil:
 		out.Code, out.Message = kv.CodeInvalid, "key outside the user keyspace"
-	case span && bytes.Compare(r.End, rg.Desc.End) > 0:
+	case span && r.Verb != kv.VerbDeleteRange && bytes.Compare(r.End, rg.Desc.End) > 0:
 		out.Code = kv.CodeWrongRange
 		out.Descriptors = c.descriptors(key, r.End)
 	case rg.Leader != node && !followerServes(rg, r):
@@ -482,8 +482,12 @@ func (c *Cluster) deleteRange(rg *Range, r *kv.Request, out *kv.Response) {
 		out.Code, out.Message = kv.CodeInternal, "range deletion has no timestamp"
 		return
 	}
-	at := max(rg.Clock, r.Timestamp) + 1
-	for _, k := range c.inSpan(r) {
+	at, page := max(rg.Clock, r.Timestamp)+1, *r
+	if bytes.Compare(r.End, rg.Desc.End) > 0 {
+		page.End, out.Descriptors = rg.Desc.End, c.descriptors(r.Key, rg.Desc.End)
+		out.More, out.ResumeKey = true, page.End
+	}
+	for _, k := range c.inSpan(&page) {
 		if int(out.Count) == c.PageRows {
 			out.More, out.ResumeKey = true, []byte(k)
 			break
@@ -506,10 +510,17 @@ func (c *Cluster) deleteRange(rg *Range, r *kv.Request, out *kv.Response) {
 // Lookup implements the Lookup RPC of package adminpb.
 func (c *Cluster) Lookup(r *adminpb.LookupRequest) *adminpb.LookupReply {
 	out := &adminpb.LookupReply{}
-	for _, rg := range c.Ranges {
+	ranges := c.Ranges
+	if r.Reverse {
+		ranges = slices.Clone(ranges)
+		slices.Reverse(ranges)
+	}
+	for _, rg := range ranges {
 		var hit bool
 		switch holds := bytes.Compare(rg.Desc.Start, r.Start) <= 0 &&
 			bytes.Compare(r.Start, rg.Desc.End) < 0; {
+		case r.Reverse && len(r.End) > 0:
+			hit = bytes.Compare(rg.Desc.Start, r.Start) < 0 && bytes.Compare(rg.Desc.End, r.End) > 0
 		case r.Reverse:
 			hit = bytes.Compare(rg.Desc.Start, r.Start) < 0 &&
 				bytes.Compare(r.Start, rg.Desc.End) <= 0

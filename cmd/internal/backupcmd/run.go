@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/flotilla-kv/flotilla/backup/agent"
 	"github.com/flotilla-kv/flotilla/backup/history"
@@ -176,18 +177,17 @@ func startLog(a *cli.App, w io.Writer) *slog.Logger {
 func checkCluster(ctx context.Context, a *cli.App, c *client.Client, cfg agent.Config) error {
 	ctx, cancel := context.WithTimeout(ctx, a.Timeout)
 	defer cancel()
+	var nodes errgroup.Group
+	nodes.Go(func() error { return record.New(c).CheckNodes(ctx) })
 	id, err := ClusterID(ctx, c)
-	if err != nil {
-		return err
-	}
-	if err := cfg.Backup.CheckCluster(id); err != nil {
-		return err
+	if err == nil {
+		err = cfg.Backup.CheckCluster(id)
 	}
 	// The agent retries if the cluster is only unavailable.
-	if err := record.New(c).CheckNodes(ctx); !errors.Is(err, client.ErrUnavailable) {
-		return err
+	if unsupported := nodes.Wait(); err == nil && !errors.Is(unsupported, client.ErrUnavailable) {
+		return unsupported
 	}
-	return nil
+	return err
 }
 
 func printRunResult(a *cli.App, r agent.Result) error {

@@ -4,10 +4,10 @@ import (
 	"context"
 	"errors"
 	"io"
+	"net"
 	"time"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/grpc"
 
 	"github.com/flotilla-kv/flotilla/client"
 )
@@ -31,7 +31,8 @@ type App struct {
 	running  bool     // the command line was parsed successfully
 	session  *Session // nil outside flotilla shell
 
-	dialOptions []grpc.DialOption // tests replace the network
+	// Dial replaces the network, unless it is nil. Only tests set it.
+	Dial func(ctx context.Context, address string) (net.Conn, error)
 }
 
 // Bind adds the global flags to the root command. Before any subcommand runs, unset flags are read

@@ -70,7 +70,7 @@ func (k *ClusterClock) TimeOfDay(ctx context.Context, t time.Time) (time.Time, e
 // renews a report that is over a second old, and keeps it if no node responds.
 func (k *ClusterClock) Display(ctx context.Context, t time.Time) time.Time {
 	if !t.IsZero() && time.Since(k.queried) > time.Second {
-		if r, err := clockstep.Show(ctx, k.c, refreshTimeout); err == nil {
+		if r, err := clockstep.Show(ctx, k.c, ops.Extend(k.c, refreshTimeout)); err == nil {
 			k.report = r
 		}
 		k.queried = time.Now()

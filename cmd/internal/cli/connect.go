@@ -19,11 +19,13 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/endpoints"
 	"github.com/flotilla-kv/flotilla/internal/netdial"
+	"github.com/flotilla-kv/flotilla/internal/roundtrip"
 	"github.com/flotilla-kv/flotilla/ops"
 )
 
 // openTimeout bounds the initial connection, unless the user has set --timeout or DNS is slow. A
-// node that takes longer to respond is probably down.
+// node that takes longer to respond is probably down. It allows for roundtrip.FirstCall round trips
+// at the longest supported distance.
 const openTimeout = 2 * time.Second
 
 // applyEnvironment fills unset global flags from FLOTILLA_* variables, and validates the result.
@@ -143,9 +145,9 @@ func (a *App) openIfRunning(ctx context.Context, t endpoints.Target) (*client.Cl
 func (a *App) openWithin(
 	ctx context.Context, t endpoints.Target, limit time.Duration,
 ) (*client.Client, error) {
-	last := &lastErrors{byEndpoint: map[string]error{}}
+	last, dialer := &lastErrors{byEndpoint: map[string]error{}}, a.newDialer()
 	opts := append(ops.OpenOptions(ctx), client.WithOpenTimeout(limit),
-		client.WithDialOptions(a.dialOptions...),
+		client.WithDialOptions(grpc.WithContextDialer(dialer.Dial)),
 		client.WithDialOptions(grpc.WithChainUnaryInterceptor(last.record)))
 	if t.Token != "" {
 		opts = append(opts, client.WithToken(t.Token))
@@ -163,7 +165,8 @@ func (a *App) openWithin(
 	case errors.Is(err, client.ErrInvalid):
 		return nil, Usagef("%v (from %s)", err, t.Source)
 	case errors.Is(err, client.ErrUnavailable):
-		return nil, unreachableError{err, t, last.contain(isAboutCredentials)}
+		roundTrip := time.Duration(dialer.quickest.Load())
+		return nil, unreachableError{err, t, last.contain(isAboutCredentials), roundTrip}
 	case err != nil && t.Origin != endpoints.FromList:
 		return nil, fmt.Errorf("%w %s", err, provenance(t))
 	}
@@ -190,6 +193,8 @@ type unreachableError struct {
 	target endpoints.Target
 	// refused means that a node is running, and err says how to correct the credentials.
 	refused bool
+	// roundTrip is that to the nearest endpoint that has accepted a connection, or 0.
+	roundTrip time.Duration
 }
 
 // Error returns a message that includes the endpoints, the cause and a suggested fix.
@@ -200,6 +205,10 @@ func (u unreachableError) Error() string {
 	}
 	if u.refused {
 		return text + " " + provenance(u.target)
+	}
+	if u.roundTrip > roundtrip.TooLong {
+		return fmt.Sprintf("%s; the round trip of %v is longer than the %v that Flotilla supports: run this command closer to the cluster %s",
+			text, u.roundTrip.Round(time.Millisecond), roundtrip.Supported, provenance(u.target))
 	}
 	start := "start the nodes"
 	switch origin := u.target.Origin; {

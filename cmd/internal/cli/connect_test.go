@@ -40,10 +40,10 @@ func mismatchedTarget(t *testing.T) (*App, endpoints.Target) {
 	adminpb.RegisterAdminServer(server, plaintextNode{})
 	go func() { _ = server.Serve(listener) }()
 	t.Cleanup(server.Stop)
-	dial := grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+	dial := func(ctx context.Context, _ string) (net.Conn, error) {
 		return listener.DialContext(ctx)
-	})
-	a := &App{Timeout: 3 * time.Second, timeoutSet: true, dialOptions: []grpc.DialOption{dial}}
+	}
+	a := &App{Timeout: 3 * time.Second, timeoutSet: true, Dial: dial}
 	return a, endpoints.Target{Endpoints: []string{"127.0.0.1:1"}, Certs: dir}
 }
 

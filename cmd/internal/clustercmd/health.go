@@ -153,7 +153,7 @@ func checkHealth(
 	// The activity records cannot change the verdict, and a hung node delays them by a second, so
 	// a probe does without them.
 	if cli.IsTerminal(a.Stderr) || a.IsJSON() && s.Health == health.Healthy {
-		ctx, cancel := context.WithTimeout(ctx, trafficTimeout)
+		ctx, cancel := context.WithTimeout(ctx, ops.Extend(c, trafficTimeout))
 		defer cancel()
 		if top, err := observe.New(c).Top(ctx, observe.TopOptions{}); err == nil {
 			s = s.With(top.Findings, top.Answered...)

@@ -14,6 +14,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/bytesize"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/placement/meta"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -28,12 +29,13 @@ func QuotaCommand(a *cli.App) *cobra.Command {
 		Use:   "quota",
 		Short: "Limit or measure the size of a key prefix",
 		Long: `A prefix that has reached its quota refuses new data, as a full disk does. Reads and deletions still
-work, and nothing is ever deleted to meet a quota. flotilla usage lists the quotas. For an etcd
-keyspace, use flotilla etcd create --quota.`,
+work, and nothing is ever deleted to meet a quota. For an etcd keyspace, use
+flotilla etcd create --quota.`,
 		Example: `  flotilla quota set ads/ 50GiB
+  flotilla quota ls
   flotilla quota rm ads/`,
 	})
-	cmd.AddCommand(quotaSetCommand(a), quotaRemoveCommand(a))
+	cmd.AddCommand(quotaSetCommand(a), quotaListCommand(a), quotaRemoveCommand(a))
 	return cmd
 }
 
@@ -46,7 +48,8 @@ func quotaSetCommand(a *cli.App) *cobra.Command {
 they are garbage collected, and the prefixes inside it. The prefix can exceed its quota by 5% plus
 three seconds of writes.
 
-All nodes must support quotas. After the first one is set, they cannot go back to release 0.5.0.`,
+All nodes must support quotas. After the first one is set, even to none, they cannot go back to a
+release without quotas.`,
 		Example: `  flotilla quota set ads/ 50GiB
   flotilla quota set pay/ none`,
 		Args: cli.ExactArgs(2),
@@ -82,8 +85,13 @@ func parseQuota(prefix, size string, inHex bool) (q *metapb.Quota, err error) {
 
 func setQuota(ctx context.Context, a *cli.App, c *client.Client, q *metapb.Quota) error {
 	request := &adminpb.SetQuotasRequest{Set: []*metapb.Quota{q}}
+	// A node that fails here fails the next call too, with a better error.
+	before, _ := ops.Call(ctx, c, adminpb.AdminClient.Status, &adminpb.StatusRequest{})
 	if err := ops.SetQuotas(ctx, c, request); err != nil {
 		return err
+	}
+	if v := version.Cluster(before.GetClusterVersion()); v != 0 && v < version.Quotas {
+		a.Logf("warning: the first quota has ended the rollback: nodes cannot go back to a release before %s", version.Quotas.OldestRelease())
 	}
 	var u *adminpb.PrefixUsage
 	for !u.GetMeasured() && !meta.IsFull(u.GetSizeBytes(), q.LimitBytes) {
@@ -141,7 +149,7 @@ func quotaUsage(
 		return u.QuotaBytes != nil && bytes.Equal(u.GetPrefix(), prefix)
 	})
 	if i < 0 {
-		return nil, ops.Errorf(client.ErrNotFound, "the prefix %q has no quota: flotilla usage lists those that do", prefix)
+		return nil, ops.Errorf(client.ErrNotFound, "the prefix %q has no quota: flotilla quota ls lists those that do", prefix)
 	}
 	return all[i], nil
 }

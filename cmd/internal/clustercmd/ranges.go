@@ -282,9 +282,8 @@ func printRange(a *cli.App, reply *adminpb.ShowRangeReply, hot []observe.HotKey)
 					add("n%d\t%d\t%s\t%s", p.Node, p.Replica, humanize.OrDash(p.Role), p.Error)
 					continue
 				}
-				add("n%d\t%d\t%s\t%s\t%d\t%d\t%d\t%d-%d\t%s\t%s", p.Node, p.Replica, humanize.OrDash(p.Role),
-					humanize.OrDash(p.RaftState), p.Term, p.Commit, p.Applied, p.FirstIndex,
-					p.LastIndex,
+				add("n%d\t%d\t%s\t%s\t%d\t%d\t%d\t%s\t%s\t%s", p.Node, p.Replica, humanize.OrDash(p.Role),
+					humanize.OrDash(p.RaftState), p.Term, p.Commit, p.Applied, p.logSpan(),
 					humanize.Bytes(p.LogBytes), p.Fingerprint)
 			}
 		})
@@ -295,7 +294,7 @@ func printRange(a *cli.App, reply *adminpb.ShowRangeReply, hot []observe.HotKey)
 func clearLeadersWithoutQuorum(
 	ctx context.Context, a *cli.App, c *client.Client, ranges []*adminpb.RangeInfo,
 ) {
-	ctx, cancel := context.WithTimeout(ctx, health.ListTimeout)
+	ctx, cancel := context.WithTimeout(ctx, ops.Extend(c, health.ListTimeout))
 	defer cancel()
 	r, err := ops.Call(ctx, c, adminpb.AdminClient.Status, &adminpb.StatusRequest{})
 	if err != nil || r.GetRanges() == 0 {
@@ -312,4 +311,12 @@ func clearLeadersWithoutQuorum(
 		a.Logf("note   %d of %s cannot serve reads or writes: a majority of their replicas is unreachable",
 			lost, humanize.Plural(len(ranges), "range"))
 	}
+}
+
+// logSpan describes the indexes in the replica's log. An empty log begins after its last index.
+func (p replicaReport) logSpan() string {
+	if p.LastIndex < p.FirstIndex {
+		return "empty"
+	}
+	return fmt.Sprintf("%d-%d", p.FirstIndex, p.LastIndex)
 }

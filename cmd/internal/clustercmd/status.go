@@ -62,7 +62,7 @@ func fetchReport(
 		return nil, nil, ops.StatusError(err)
 	}
 	endpoints, _, _ = a.EndpointList() // already validated when c was opened
-	s.CheckEndpoints(ctx, endpoints, a.ConnectTo)
+	s.CheckEndpoints(ctx, c, endpoints, a.ConnectTo)
 	return s, endpoints, nil
 }
 

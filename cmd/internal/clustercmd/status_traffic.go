@@ -8,6 +8,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/health"
 	"github.com/flotilla-kv/flotilla/ops/observe"
 )
@@ -27,7 +28,7 @@ type traffic struct {
 
 // fetchStatus fetches the cluster's health and its traffic concurrently.
 func fetchStatus(ctx context.Context, a *cli.App, c *client.Client) (s statusReport, err error) {
-	limited, cancel := context.WithTimeout(ctx, trafficTimeout)
+	limited, cancel := context.WithTimeout(ctx, ops.Extend(c, trafficTimeout))
 	defer cancel()
 	var observed []observe.Finding
 	var wg sync.WaitGroup
@@ -36,11 +37,16 @@ func fetchStatus(ctx context.Context, a *cli.App, c *client.Client) (s statusRep
 			s.Traffic, observed = &traffic{top.Total, top.Coverage, top.WindowSeconds}, top.Findings
 		}
 	})
+	shared := false
+	wg.Go(func() { shared = health.SharedByTeams(limited, c) })
 	if s.Report, _, err = fetchReport(ctx, a, c, true); err != nil {
 		cancel()
 	}
 	if wg.Wait(); err == nil && s.Traffic != nil {
 		s.Report = s.With(observed, s.Traffic.Answered...)
+	}
+	if err == nil && shared {
+		s.NoteOpenMetrics()
 	}
 	return s, err
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/observe"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -47,7 +48,7 @@ func hotKeysOf(ctx context.Context, c *client.Client, d *metapb.RangeDescriptor)
 	default:
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, trafficTimeout)
+	ctx, cancel := context.WithTimeout(ctx, ops.Extend(c, trafficTimeout))
 	defer cancel()
 	if opts.Keyspace == "" && len(opts.Start)+len(opts.End) == 0 {
 		opts.Start = []byte{0} // an empty selection would include the keyspaces

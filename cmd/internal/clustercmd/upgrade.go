@@ -10,6 +10,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/health"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -53,6 +54,9 @@ func finalizeUpgrade(ctx context.Context, a *cli.App, c *client.Client) error {
 	if err != nil {
 		return err
 	}
+	if err := awaitVersionStored(ctx, c, s, reply.GetClusterVersion()); err != nil {
+		return err
+	}
 	if a.IsJSON() {
 		return a.PrintJSON(map[string]any{
 			"cluster_version": reply.GetClusterVersion(), "oldest_release": reply.GetOldestRelease(),
@@ -61,6 +65,26 @@ func finalizeUpgrade(ctx context.Context, a *cli.App, c *client.Client) error {
 	a.Logf("OK  the upgrade is finalized: %s",
 		rollbackText(s.Nodes, reply.GetOldestRelease(), reply.GetClusterVersion()))
 	return nil
+}
+
+// awaitVersionStored waits until the data directory of every node has the cluster version. Before
+// that, an older release could still open it.
+func awaitVersionStored(
+	ctx context.Context, c *client.Client, s *health.Report, version uint64,
+) error {
+	var cause error
+	for {
+		err := s.CheckVersionStored(ctx, c.Admin, version)
+		if err == nil {
+			return nil
+		}
+		if cause == nil || ctx.Err() == nil { // the deadline's own error would hide the cause
+			cause = err
+		}
+		if ctxtime.Sleep(ctx, ops.RetryDelay) != nil {
+			return ops.Errorf(client.ErrUnavailable, "the cluster version is raised to %d, but not every node has confirmed it: %v; check flotilla status, and repeat the command", version, cause)
+		}
+	}
 }
 
 // checkUpgraded returns an error unless all nodes are known to run the same release. A node that is

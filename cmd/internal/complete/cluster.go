@@ -69,20 +69,18 @@ func queryFor(r Request, kind string) query {
 
 func runQuery(ctx context.Context, a *cli.App, q query, r Request) []Candidate {
 	timeout := stepTimeout
-	if f := r.Cmd.Flag("timeout"); f != nil && f.Changed { // for a slow or distant cluster
+	if f := r.Cmd.Flag("timeout"); f != nil && f.Changed { // for a slow cluster
 		timeout, _ = time.ParseDuration(f.Value.String()) // the flag has parsed it
 	}
 	if !a.InSession() { // a shell completes faster over its own connection
 		ctx = ops.AsObserver(ctx)
 	}
-	connecting, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	c, release, err := a.Acquire(connecting)
+	c, release, err := a.AcquireWithin(ctx, timeout)
 	if err != nil {
 		return nil
 	}
 	defer release() //nolint:errcheck // only reads were issued
-	ctx, cancel = context.WithTimeout(ctx, timeout)
+	ctx, cancel := context.WithTimeout(ctx, ops.Extend(c, timeout))
 	defer cancel()
 	return q(ctx, c, r.Prefix)
 }

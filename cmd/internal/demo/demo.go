@@ -14,9 +14,11 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
+	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/health"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
 const (
@@ -142,6 +144,10 @@ func (d *Demo) startWorkloads(ctx context.Context) error {
 	g.Go(func() error { return shop.loadEtcd(loading) })
 	if err := g.Wait(); err != nil {
 		return err
+	}
+	quota := &adminpb.SetQuotasRequest{Set: []*metapb.Quota{sampleQuota()}}
+	if err := ops.SetQuotas(ctx, c, quota); err != nil {
+		return fmt.Errorf("set the sample's quota: %w", err)
 	}
 	running, stop := context.WithCancel(context.WithoutCancel(ctx))
 	var workloads sync.WaitGroup

@@ -15,6 +15,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/recipes"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
 // The sample is a small online shop. Every workload rewrites a fixed set of keys, so the data does
@@ -42,7 +43,15 @@ const (
 
 // sampleSplits returns the keys at which the sample's ranges begin.
 func sampleSplits() []string {
-	return []string{"config/", labPrefix, "locks/", "orders/", "orders/0300", "products/", "users/"}
+	return []string{
+		"config/", labPrefix, "locks/", "orders/", "orders/0300", "orders0", "products/", "users/",
+	}
+}
+
+// sampleQuota limits the orders, whose bounds are among sampleSplits. With the old versions of one
+// GC window they take about 0.5 MiB, so only the user can fill the quota.
+func sampleQuota() *metapb.Quota {
+	return &metapb.Quota{Prefix: []byte("orders/"), LimitBytes: 4 << 20}
 }
 
 func pick(i int, words ...string) string { return words[i%len(words)] }

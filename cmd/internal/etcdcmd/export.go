@@ -3,6 +3,7 @@ package etcdcmd
 import (
 	"context"
 	"os"
+	"sync"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/proto"
@@ -34,7 +35,10 @@ their password hashes, but no history. FILE is created only when the snapshot is
 				return err
 			}
 			progress, pages := cli.NewProgress(a.Stderr), 0
+			var counting sync.Mutex // dbfile.Save sends some queries concurrently
 			k.answered = func() {
+				counting.Lock()
+				defer counting.Unlock()
 				pages++
 				progress.Update("exporting %s: %d pages so far", args[0], pages)
 			}

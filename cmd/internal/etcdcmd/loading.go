@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/keyspaces"
+	"github.com/flotilla-kv/flotilla/placement/meta"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
 
@@ -22,8 +24,11 @@ func checkLoading(ctx context.Context, a *cli.App, c *client.Client, name string
 	ctx, cancel := context.WithTimeout(ctx, a.Timeout)
 	defer cancel()
 	status, err := ops.Call(ctx, c, adminpb.AdminClient.Status, &adminpb.StatusRequest{})
-	if all := status.GetRestores(); len(all) > 0 {
-		r := all[0].GetRecord()
+	for _, restore := range status.GetRestores() {
+		r := restore.GetRecord()
+		if strings.HasPrefix(r.GetHeader().GetName(), meta.ImportMarker) {
+			continue // kv import writes to no keyspace
+		}
 		return true, &client.Error{
 			Verb: "load keyspace " + name, Kind: client.ErrConflict,
 			Detail: fmt.Sprintf("it may be waiting for the unfinished restore of %s; first %s", r.GetDescription(), r.GetAdvice()),

@@ -157,6 +157,9 @@ func (f *migrateFlags) run(ctx context.Context, a *cli.App) error {
 	}
 	out := &migrateOutput{a: a, line: cli.NewProgress(a.Stderr)}
 	f.Logf, f.Progress = out.logf, out.progress
+	for i := range f.Endpoints {
+		f.Endpoints[i].Dial = a.Dial
+	}
 	result, err := migrate.Run(ctx, c, f.Options)
 	out.line.Keep()
 	switch {

@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
@@ -97,16 +98,8 @@ func (k keyspaceClient) deleteAll(ctx context.Context) (deleted int64, err error
 		return 0, err
 	}
 	deleted = all.Count
-	leases := &pb.LeaseLeasesResponse{}
-	if err := k.do(ctx, kv.VerbAsk, 0, &pb.LeaseLeasesRequest{}, leases); err != nil {
-		return 0, err
-	}
-	for _, l := range leases.Leases {
-		err := k.do(ctx, kv.VerbRun, kv.FlagDelete, &pb.LeaseRevokeRequest{ID: l.ID},
-			&pb.LeaseRevokeResponse{})
-		if err != nil && !errors.Is(err, rpctypes.ErrGRPCLeaseNotFound) { // it may have expired
-			return deleted, err
-		}
+	if err := k.revokeAll(ctx); err != nil {
+		return deleted, err
 	}
 	for {
 		page := &pb.RangeResponse{}
@@ -128,6 +121,29 @@ func (k keyspaceClient) deleteAll(ctx context.Context) (deleted int64, err error
 			return deleted, err
 		}
 	}
+}
+
+// revocationsAtATime limits the leases that are revoked at once, on short links.
+const revocationsAtATime = 16
+
+func (k keyspaceClient) revokeAll(ctx context.Context) error {
+	leases := &pb.LeaseLeasesResponse{}
+	if err := k.do(ctx, kv.VerbAsk, 0, &pb.LeaseLeasesRequest{}, leases); err != nil {
+		return err
+	}
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(ops.Widen(k.c, revocationsAtATime))
+	for _, l := range leases.Leases {
+		group.Go(func() error {
+			err := k.do(ctx, kv.VerbRun, kv.FlagDelete, &pb.LeaseRevokeRequest{ID: l.ID},
+				&pb.LeaseRevokeResponse{})
+			if errors.Is(err, rpctypes.ErrGRPCLeaseNotFound) { // it has expired
+				return nil
+			}
+			return err
+		})
+	}
+	return group.Wait()
 }
 
 // deleteRule removes the keyspace's placement rule, if any. It does nothing if the user administers

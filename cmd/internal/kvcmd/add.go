@@ -10,6 +10,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/kvfile"
+	"github.com/flotilla-kv/flotilla/ops"
 )
 
 func addCommand(a *cli.App) *cobra.Command {
@@ -43,7 +44,8 @@ first addition starts the window of a rate limit.`,
 					return cli.Usagef("invalid DELTA %q: use a whole number that fits into 64 bits, such as 5 or -1", args[1])
 				}
 			}
-			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			ctx := ops.Prefetch(cmd.Context(), key)
+			return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
 				sum, err := c.AddWith(ctx, key, delta, opts...)
 				switch {
 				case err != nil:

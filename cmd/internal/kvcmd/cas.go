@@ -7,6 +7,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/ops"
 )
 
 func casCommand(a *cli.App) *cobra.Command {
@@ -57,7 +58,8 @@ func casCommand(a *cli.App) *cobra.Command {
 			} else if next, err = readValue(a, args[1]); err != nil {
 				return err
 			}
-			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			ctx := ops.Prefetch(cmd.Context(), key)
+			return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
 				v, err := c.CompareAndSwap(ctx, key, nil, next, opts...)
 				if err != nil {
 					return err

@@ -3,6 +3,7 @@ package kvcmd
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync/atomic"
 
 	"github.com/spf13/cobra"
@@ -10,6 +11,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
 )
 
@@ -43,7 +45,7 @@ page, with which flotilla restore --undelete brings the keys back from a backup.
 				if err != nil {
 					return err
 				}
-				return deleteAll(cmd.Context(), a, keys)
+				return deleteAll(ops.Prefetch(cmd.Context(), keys[0]), a, keys)
 			}
 			open := s.Start != "" && s.End == ""
 			switch {
@@ -62,24 +64,47 @@ page, with which flotilla restore --undelete brings the keys back from a backup.
 	return cmd
 }
 
-// deleteAll deletes keys one by one.
+// deleteAll deletes keys, so that none remains while a later one is gone.
 func deleteAll(ctx context.Context, a *cli.App, keys [][]byte) error {
+	const keysPerTransaction = 500
 	return a.WithProgress(ctx, func(ctx context.Context, c *client.Client, keepAlive func()) error {
-		for i, key := range keys {
-			version, err := c.Delete(ctx, key)
+		deleted := 0
+		for some := range slices.Chunk(keys, keysPerTransaction) {
+			version, err := deleteTogether(ctx, c, some)
 			if err != nil && len(keys) > 1 {
-				err = fmt.Errorf("%w (%d of %d keys deleted)", err, i, len(keys))
+				err = fmt.Errorf("%w (%d of %d keys deleted)", err, deleted, len(keys))
 			}
 			if err != nil {
 				return err
 			}
 			keepAlive()
-			if err := printWrite(a, key, version); err != nil {
-				return err
+			deleted += len(some)
+			for _, key := range some {
+				if err := printWrite(a, key, version); err != nil {
+					return err
+				}
 			}
 		}
 		return nil
 	})
+}
+
+func deleteTogether(ctx context.Context, c *client.Client, keys [][]byte) (client.Version, error) {
+	if len(keys) == 1 {
+		return c.Delete(ctx, keys[0])
+	}
+	var last *client.Tx
+	err := c.Txn(ctx, func(tx *client.Tx) error {
+		last = tx
+		for _, key := range keys {
+			tx.Delete(key)
+		}
+		return nil
+	})
+	if err != nil {
+		return 0, err
+	}
+	return last.Version(), nil
 }
 
 func deleteSpan(ctx context.Context, a *cli.App, start, end []byte) error {

@@ -8,6 +8,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/ops"
 )
 
 func expireCommand(a *cli.App) *cobra.Command {
@@ -32,7 +33,8 @@ is 3. To change the value and keep the expiry, use kv put --keep-ttl.`,
 			} else if args[1] != "never" {
 				return cli.Usagef("invalid TTL %q: give a positive duration from 1ms to 90 years, such as 30s, 15m or 7d, or \"never\"", args[1])
 			}
-			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			ctx := ops.Prefetch(cmd.Context(), key)
+			return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
 				version, err := c.SetTTL(ctx, key, opts...)
 				if err != nil {
 					return err

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -56,6 +57,8 @@ type exporter struct {
 	attached int64 // keys that were omitted because of their sessions
 	denied   bool  // the user may not list sessions
 	expiring kvfile.ExpiryFilter
+
+	keyspaces []keyspaces.Summary // listed while the export runs
 }
 
 func exportCommand(a *cli.App) *cobra.Command {
@@ -110,8 +113,13 @@ func (e *exporter) run(ctx context.Context) error {
 	}
 	began := time.Now()
 	c, err := a.Connect(ctx)
+	var listing sync.WaitGroup
 	if err == nil {
 		defer func() { _ = c.Close() }() // only reads were issued, so the error does not matter
+		brief, cancel := context.WithTimeout(ctx, min(a.Timeout, ops.Extend(c, keyspacesTimeout)))
+		defer listing.Wait()
+		defer cancel()
+		listing.Go(func() { e.keyspaces, _ = keyspaces.Summarize(brief, c) }) // nil on failure
 		e.records, err = kvfile.Export(out, e.format, e.checksum,
 			func(each func(client.KeyValue) error) error { return e.scan(ctx, c, each) })
 	} else if e.checksum {
@@ -126,7 +134,8 @@ func (e *exporter) run(ctx context.Context) error {
 		return fmt.Errorf("the export is incomplete (%s): %w", humanize.Plural(e.records, "record"), err)
 	}
 	a.Logf("exported %s in %.1f s", humanize.Plural(e.records, "record"), time.Since(began).Seconds())
-	e.printOmissions(ctx, c)
+	listing.Wait()
+	e.printOmissions()
 	return nil
 }
 
@@ -223,7 +232,7 @@ const (
 )
 
 // printOmissions lists the data that the export does not contain.
-func (e *exporter) printOmissions(ctx context.Context, c *client.Client) {
+func (e *exporter) printOmissions() {
 	a := e.app
 	if warning := e.expiring.Warning(); warning != "" {
 		a.Logf("warning  %s", warning)
@@ -234,10 +243,8 @@ func (e *exporter) printOmissions(ctx context.Context, c *client.Client) {
 	case e.attached > 0:
 		a.Logf("note   not exported: %s attached to sessions, such as locks (--session-keys exports them)", humanize.Plural(e.attached, "key"))
 	}
-	ctx, cancel := context.WithTimeout(ctx, min(a.Timeout, keyspacesTimeout))
-	defer cancel()
-	switch all, err := keyspaces.Summarize(ctx, c); {
-	case err != nil || len(all) == 0: // the list can miss a keyspace that was just created
+	switch all := e.keyspaces; {
+	case len(all) == 0: // the list can miss a keyspace that was just created
 		a.Logf("note   not exported: etcd keyspaces, if there are any (flotilla etcd ls, flotilla etcd export)")
 	default:
 		var names []string

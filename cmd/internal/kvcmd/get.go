@@ -2,9 +2,11 @@ package kvcmd
 
 import (
 	"bufio"
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -15,6 +17,7 @@ import (
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/kvfile"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/ops"
 )
 
 func getCommand(a *cli.App) *cobra.Command {
@@ -44,13 +47,14 @@ has the time at which it expires.`,
 			for _, o := range asOf {
 				opts = append(opts, o)
 			}
+			ctx := ops.Prefetch(cmd.Context(), slices.MinFunc(keys, bytes.Compare))
 			if len(keys) > 1 {
 				if raw {
 					return cli.Usagef("--raw takes only one key, because it prints no separator between values")
 				}
-				return getAll(cmd.Context(), a, keys, inHex, opts)
+				return getAll(ctx, a, keys, inHex, opts)
 			}
-			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
 				r, err := c.Get(ctx, keys[0], opts...)
 				switch {
 				case err != nil:
@@ -92,21 +96,23 @@ func getAll(
 	return a.WithProgress(ctx, func(ctx context.Context, c *client.Client, keepAlive func()) error {
 		w, clock := bufio.NewWriter(a.Stdout), a.ClusterClock(c)
 		var missing []string
-		for _, key := range keys {
-			r, err := c.Get(ctx, key, opts...)
-			if err == nil && a.IsJSON() {
-				r.Expires, err = clock.TimeOfDay(ctx, r.Expires)
-			}
-			keepAlive()
-			switch {
-			case errors.Is(err, client.ErrNotFound):
-				missing = append(missing, strconv.Quote(string(key)))
-			case err == nil:
-				err = write(w, client.KeyValue{
-					Key: key, Value: r.Value, Version: r.Version, Expires: r.Expires,
-				})
-				fallthrough
-			default:
+		for some := range slices.Chunk(keys, argsInFlight) {
+			get := readAhead(ctx, c, some, opts, a.Timeout/2)
+			for i, key := range some {
+				r, err := get(i)
+				if err == nil && a.IsJSON() {
+					r.Expires, err = clock.TimeOfDay(ctx, r.Expires)
+				}
+				keepAlive()
+				if errors.Is(err, client.ErrNotFound) {
+					missing = append(missing, strconv.Quote(string(key)))
+					continue
+				}
+				if err == nil {
+					err = write(w, client.KeyValue{
+						Key: key, Value: r.Value, Version: r.Version, Expires: r.Expires,
+					})
+				}
 				if err != nil {
 					return errors.Join(err, w.Flush())
 				}
@@ -127,4 +133,44 @@ func joinTruncated(all []string) string {
 		return strings.Join(all[:maxListedKeys], ", ") + " and others"
 	}
 	return strings.Join(all, ", ")
+}
+
+// readAhead reads keys concurrently, and returns a function that gives the result for each.
+//
+// A script may get a flag and then the data that was written before it, so no key may be read at an
+// earlier time than the one before it. Current values therefore come from one transaction. It is
+// not retried, because a retry would reserve busy keys and delay their writers. After a conflict,
+// an error or the timeout, the function gets each key when it is called, so that the keys before a
+// failure are still printed.
+func readAhead(
+	ctx context.Context, c *client.Client, keys [][]byte, opts []client.GetOption,
+	timeout time.Duration,
+) (get func(i int) (client.Result, error)) {
+	ahead, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	var results []client.Result
+	var errs []error
+	readAll := func(get func(key []byte) (client.Result, error)) error {
+		results, errs = inParallel(keys, get)
+		for _, err := range errs {
+			if err != nil && !errors.Is(err, client.ErrNotFound) {
+				return err
+			}
+		}
+		return nil
+	}
+	var err error
+	if len(opts) == 0 {
+		tx := c.Begin(ahead)
+		defer tx.Rollback()
+		if err = readAll(tx.Get); err == nil {
+			err = tx.Commit()
+		}
+	} else {
+		err = readAll(func(key []byte) (client.Result, error) { return c.Get(ahead, key, opts...) })
+	}
+	if err != nil {
+		return func(i int) (client.Result, error) { return c.Get(ctx, keys[i], opts...) }
+	}
+	return func(i int) (client.Result, error) { return results[i], errs[i] }
 }

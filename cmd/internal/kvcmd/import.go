@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"hash/maphash"
 	"io"
 	"os"
 	"sync"
@@ -20,27 +19,21 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 )
 
-// writerQueue is the number of lines queued per writer before the reader blocks.
-const writerQueue = 4
-
 // An import suggests --bulk after longImport records, which take several seconds. The check whether
 // that flag is usable pauses the input for at most suggestTimeout.
 const longImport, suggestTimeout = 100_000, 2 * time.Second
 
-// importer is one run of kv import. It assigns lines to writers by key hash, so that the last line
-// for a key wins.
+// importer is one run of kv import.
 type importer struct {
 	app     *cli.App
 	options kvfile.Options
 	rows    *kvfile.Reader
-	window  int
+	window  int // 0 adapts it
 	bulk    bool
 	dry     bool
 	abandon bool
 	began   time.Time
 	status  *cli.Progress
-	seed    maphash.Seed
-	writers sync.WaitGroup
 	limiter *importLimiter
 
 	suggestAt int64 // the record at which to suggest --bulk; 0 for never
@@ -61,6 +54,7 @@ type importLine struct {
 	end        int64 // last line of a multi-line record
 	key, value []byte
 	expires    time.Time
+	round      int // of the window, when the line was admitted
 }
 
 func (l *importLine) bytes() int { return len(l.key) + len(l.value) }
@@ -99,7 +93,7 @@ version. If it is interrupted, flotilla health fails until you import the same k
 this command with --abandon.`
 
 func newImporter(a *cli.App) *importer {
-	return &importer{app: a, seed: maphash.MakeSeed(), suggestAt: longImport, checkBulk: checkBulk}
+	return &importer{app: a, suggestAt: longImport, checkBulk: checkBulk}
 }
 
 func importCommand(a *cli.App) *cobra.Command {
@@ -124,10 +118,10 @@ func importCommand(a *cli.App) *cobra.Command {
 					*flag = new(f.Value.String() == "true")
 				}
 			}
-			if im.window < 1 || im.window > maxWindow {
-				return cli.Usagef("--window must be between 1 and %d", maxWindow)
-			}
 			if cmd.Flags().Changed("window") {
+				if im.window < 1 || im.window > maxWindow {
+					return cli.Usagef("--window must be between 1 and %d", maxWindow)
+				}
 				if im.bulk {
 					return cli.Usagef("--window limits individual writes, and --bulk makes none: omit --window")
 				}
@@ -180,40 +174,27 @@ func (im *importer) addFlags(cmd *cobra.Command) {
 	flags.Bool("exact", false, "read the file byte for byte as kv export output; --exact=false reads it as ordinary text")
 	flags.BoolVar(&im.dry, "dry-run", false, "print the records in the format of kv scan, and write nothing")
 	flags.BoolVar(&im.options.NoVerify, "no-verify", false, "accept a file that seems truncated or does not match its checksum")
-	flags.IntVar(&im.window, "window", defaultWindow, "maximum number of writes in flight (fewer for large values)")
+	flags.IntVar(&im.window, "window", 0, "maximum number of writes in flight, fewer for large values (default: 256 to 8192, as the latency requires)")
 	flags.Int64Var(&im.options.Skip, "skip-lines", 0, "number of lines to skip at the start")
 	flags.BoolVar(&im.bulk, "bulk", false, "check and sort the whole input, then write it in large pages (for administrators)")
 	flags.BoolVar(&im.abandon, "abandon", false, "give up all interrupted bulk imports, and keep their data as it is")
 	cmd.MarkFlagsMutuallyExclusive("abandon", "dry-run")
 }
 
-const (
-	defaultWindow = 256
-	maxWindow     = 1 << 14
-)
-
-// run distributes the records to the writers and reports the result.
+// run passes the records to the writers and reports the result.
 func (im *importer) run(ctx context.Context, c *client.Client) error {
-	im.limiter = newImportLimiter(ctx, im.app.Timeout)
+	im.limiter = newImportLimiter(ctx, im.app.Timeout, im.window)
 	defer im.limiter.end()
-	queues := make([]chan importLine, im.window)
-	for i := range queues {
-		q := make(chan importLine, writerQueue)
-		queues[i] = q
-		im.writers.Go(func() { im.write(c, q) })
-	}
-	line, err := im.feed(ctx, c, queues)
-	for _, q := range queues {
-		close(q)
-	}
-	im.writers.Wait()
+	writers := newImportWriters(func(l importLine) { im.write(c, l) })
+	line, err := im.feed(ctx, c, writers)
+	writers.wait()
 	return im.summarize(line, err)
 }
 
 // feed passes records to the writers until the input ends, a line is malformed, or a write fails.
 // It returns the number of the last line read.
 func (im *importer) feed(
-	ctx context.Context, c *client.Client, queues []chan importLine,
+	ctx context.Context, c *client.Client, writers *importWriters,
 ) (number int64, err error) {
 	for records := int64(1); ; records++ {
 		r, err := im.rows.Next()
@@ -228,17 +209,15 @@ func (im *importer) feed(
 			im.fail(im.rows.Line+1, im.rows.Line+1, fmt.Errorf("cannot read the input: %w", err))
 			return im.rows.Line, nil
 		}
-		l := importLine{r.Line, im.rows.Line, bytes.Clone(r.Key), bytes.Clone(r.Value), r.Expires}
-		if err := im.limiter.acquire(l.bytes()); err != nil {
+		l := importLine{
+			number: r.Line, end: im.rows.Line,
+			key: bytes.Clone(r.Key), value: bytes.Clone(r.Value), expires: r.Expires,
+		}
+		if l.round, err = im.limiter.acquire(l.bytes()); err != nil {
 			im.fail(r.Line, l.end, err)
 			return r.Line, nil
 		}
-		select {
-		case queues[maphash.Bytes(im.seed, r.Key)%uint64(len(queues))] <- l:
-		case <-im.limiter.Done():
-			im.fail(r.Line, l.end, im.limiter.Err())
-			return r.Line, nil
-		}
+		writers.add(l)
 		if im.failedAt() != 0 {
 			return r.Line, nil // summarize reports the failed write
 		}
@@ -252,25 +231,24 @@ func (im *importer) feed(
 	}
 }
 
-// write runs one writer. After a failure it skips later lines but still writes earlier ones, so
-// that the import can resume at the failed line.
-func (im *importer) write(c *client.Client, q chan importLine) {
-	for l := range q {
-		if f := im.failedAt(); f != 0 && f < l.number {
-			im.limiter.release(l.bytes(), false)
-			continue
-		}
-		_, err := c.PutWith(im.limiter, l.key, l.value, client.ExpiresAt(l.expires))
-		im.limiter.release(l.bytes(), err == nil)
-		if err != nil {
-			im.fail(l.number, l.end, err)
-			continue
-		}
-		im.mu.Lock()
-		im.mu.records++
-		im.mu.bytes += int64(l.bytes())
-		im.mu.Unlock()
+// write writes a line. After a failure it skips later lines but still writes earlier ones, so that
+// the import can resume at the failed line.
+func (im *importer) write(c *client.Client, l importLine) {
+	if f := im.failedAt(); f != 0 && f < l.number {
+		im.limiter.abandon(l.bytes())
+		return
 	}
+	began := time.Now()
+	if _, err := c.PutWith(im.limiter, l.key, l.value, client.ExpiresAt(l.expires)); err != nil {
+		im.fail(l.number, l.end, err) // before a later line can take this one's place
+		im.limiter.abandon(l.bytes())
+		return
+	}
+	im.limiter.acknowledged(l.bytes(), l.round, time.Since(began))
+	im.mu.Lock()
+	im.mu.records++
+	im.mu.bytes += int64(l.bytes())
+	im.mu.Unlock()
 }
 
 // fail records the failure of a line, unless an earlier line has failed.

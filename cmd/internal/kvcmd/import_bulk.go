@@ -50,7 +50,7 @@ func (im *importer) runBulk(ctx context.Context, c *client.Client) (err error) {
 	}
 	var counts bulk.Counts
 	err = restore.MarkImport(ctx, c, b.describe(), func(ctx context.Context) (err error) {
-		counts, err = bulk.Load(ctx, c, rows.Newest(sorted), bulk.LoadOptions{
+		counts, err = bulk.Load(ctx, c, sorted, bulk.LoadOptions{
 			Timeout: im.app.Timeout,
 			Progress: func(n bulk.Counts) {
 				im.status.Update("loaded %s of at most %d", humanize.Plural(n.Rows, "key"), b.records)
@@ -103,7 +103,18 @@ func (b *bulkImport) prepare(ctx context.Context) (rows.Iterator, error) {
 	if err := b.checkValueSize(ctx); err != nil {
 		return nil, err
 	}
-	sorted, err := b.sorter.Iterate(ctx)
+	open := func() (rows.Iterator, error) {
+		sorted, err := b.sorter.Iterate(ctx)
+		if err != nil {
+			return nil, err
+		}
+		return rows.Newest(sorted), nil
+	}
+	err := bulk.CheckQuotas(ctx, ops.Conn{Client: b.client, Timeout: b.app.Timeout}, open)
+	if err != nil {
+		return nil, err
+	}
+	sorted, err := open()
 	if err != nil {
 		return nil, err
 	}

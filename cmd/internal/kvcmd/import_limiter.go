@@ -20,15 +20,18 @@ type importLimiter struct {
 	timeout  time.Duration
 	released chan struct{} // signals that a write has finished
 
-	mu    sync.Mutex
-	lines int
-	bytes int
-	since time.Time // time of the last acknowledgement, or of the first write after an idle period
-	timer *time.Timer
+	mu     sync.Mutex
+	window importWindow
+	lines  int
+	bytes  int
+	since  time.Time // time of the last acknowledgement, or of the first write after an idle period
+	timer  *time.Timer
 }
 
-func newImportLimiter(ctx context.Context, timeout time.Duration) *importLimiter {
+// newImportLimiter returns a limiter with a fixed window, or an adaptive one for 0.
+func newImportLimiter(ctx context.Context, timeout time.Duration, window int) *importLimiter {
 	f := &importLimiter{timeout: timeout, released: make(chan struct{}, oneToken)}
+	f.window = newImportWindow(window)
 	f.Context, f.cancel = context.WithCancelCause(ctx)
 	// checkTimeout uses f.timer, so the timer must not fire before it is assigned.
 	f.timer = time.AfterFunc(math.MaxInt64, f.checkTimeout)
@@ -48,11 +51,14 @@ func (f *importLimiter) Err() error {
 	return context.Cause(f.Context)
 }
 
-// acquire waits until a record of the given size fits within the limit.
-func (f *importLimiter) acquire(bytes int) error {
+// acquire waits until a record of the given size fits within the limits. It returns the window's
+// round, for acknowledged.
+func (f *importLimiter) acquire(bytes int) (round int, _ error) {
 	for {
 		f.mu.Lock()
-		free := f.lines == 0 || f.bytes+bytes <= maxImportBytes
+		full := f.lines >= f.window.size
+		free := f.lines == 0 || !full && f.bytes+bytes <= maxImportBytes
+		f.window.filled, round = f.window.filled || full, f.window.round
 		if free {
 			if f.lines == 0 {
 				f.since = time.Now()
@@ -62,25 +68,35 @@ func (f *importLimiter) acquire(bytes int) error {
 		}
 		f.mu.Unlock()
 		if free {
-			return f.Err()
+			return round, f.Err()
 		}
 		select {
 		case <-f.released:
 		case <-f.Done():
-			return f.Err()
+			return round, f.Err()
 		}
 	}
 }
 
-// release frees the quota held by a record that was written or abandoned.
-func (f *importLimiter) release(bytes int, written bool) {
+// acknowledged frees the quota held by a record that was written.
+func (f *importLimiter) acknowledged(bytes, round int, latency time.Duration) {
 	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.since = time.Now()
+	f.window.acknowledged(round, latency)
+	f.release(bytes)
+}
+
+// abandon frees the quota held by a record that failed or was skipped.
+func (f *importLimiter) abandon(bytes int) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.release(bytes)
+}
+
+func (f *importLimiter) release(bytes int) {
 	f.lines--
 	f.bytes -= bytes
-	if written {
-		f.since = time.Now()
-	}
-	f.mu.Unlock()
 	select {
 	case f.released <- struct{}{}:
 	default:

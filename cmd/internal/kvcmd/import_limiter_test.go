@@ -14,20 +14,20 @@ func TestImportTimesOutOnlyWithoutAcks(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const timeout = 2 * time.Second
-		f := newImportLimiter(t.Context(), timeout)
+		f := newImportLimiter(t.Context(), timeout, 0)
 		defer f.end()
 		time.Sleep(10 * timeout)
 		for range 3 {
-			if err := f.acquire(1); err != nil {
+			if _, err := f.acquire(1); err != nil {
 				t.Fatalf("timed out with no writes in flight: %v", err)
 			}
 		}
 		for range 10 {
 			time.Sleep(timeout * 3 / 4)
-			if err := f.acquire(1); err != nil {
+			if _, err := f.acquire(1); err != nil {
 				t.Fatalf("timed out while other writes were acknowledged: %v", err)
 			}
-			f.release(1, true)
+			f.acknowledged(1, 0, timeout)
 		}
 		time.Sleep(timeout + time.Millisecond)
 		synctest.Wait()
@@ -40,14 +40,17 @@ func TestImportTimesOutOnlyWithoutAcks(t *testing.T) {
 func TestAnImportHoldsABoundedNumberOfBytes(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		f := newImportLimiter(t.Context(), time.Hour)
+		f := newImportLimiter(t.Context(), time.Hour, 0)
 		defer f.end()
-		if err := f.acquire(2 * maxImportBytes); err != nil { // an oversized record is admitted alone
+		if _, err := f.acquire(2 * maxImportBytes); err != nil { // an oversized record is admitted alone
 			t.Fatal(err)
 		}
 		entered := 0
 		go func() {
-			for f.acquire(maxImportBytes/4) == nil {
+			for {
+				if _, err := f.acquire(maxImportBytes / 4); err != nil {
+					return
+				}
 				entered++
 			}
 		}()
@@ -55,7 +58,7 @@ func TestAnImportHoldsABoundedNumberOfBytes(t *testing.T) {
 		if entered != 0 {
 			t.Errorf("%d records admitted while an oversized record holds the whole quota", entered)
 		}
-		f.release(2*maxImportBytes, true)
+		f.abandon(2 * maxImportBytes)
 		synctest.Wait()
 		if entered != 4 {
 			t.Errorf("%d quarter-quota records in flight, want 4", entered)

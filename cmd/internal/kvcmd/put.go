@@ -10,6 +10,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/kvfile"
+	"github.com/flotilla-kv/flotilla/ops"
 )
 
 func putCommand(a *cli.App) *cobra.Command {
@@ -35,7 +36,8 @@ func putCommand(a *cli.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			ctx := ops.Prefetch(cmd.Context(), key)
+			return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
 				version, err := c.PutWith(ctx, key, value, opts...)
 				if err != nil {
 					return err

@@ -1,9 +1,11 @@
 package kvcmd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"math"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -96,25 +98,40 @@ SESSION is hexadecimal, as flotilla session ls prints it, or decimal, as the pub
 			return a.WithProgress(cmd.Context(), func(
 				ctx context.Context, c *client.Client, keepAlive func(),
 			) error {
-				var missing []error
-				for i, readings := range ids {
-					id, err := endFirst(ctx, c, readings)
-					if err != nil {
-						return err
-					}
-					keepAlive()
-					if id == 0 {
-						missing = append(missing, &client.Error{
-							Verb: "end session " + args[i], Kind: client.ErrNotFound,
-						})
-						continue
-					}
-					a.Logf("OK  session %s has ended", id)
-				}
-				return errors.Join(missing...)
+				return endSessions(ctx, a, c, keepAlive, args, ids)
 			})
 		},
 	}
+}
+
+// endSessions ends the sessions that args name. ids has the readings of each argument.
+func endSessions(
+	ctx context.Context, a *cli.App, c *client.Client, keepAlive func(),
+	args []string, ids [][]client.SessionID,
+) error {
+	var missing []error
+	for some := range slices.Chunk(ids, argsInFlight) {
+		ended, errs := inParallel(some, func(either []client.SessionID) (client.SessionID, error) {
+			defer keepAlive()
+			return endFirst(ctx, c, either)
+		})
+		for i, id := range ended {
+			switch {
+			case errs[i] != nil:
+			case id == 0:
+				missing = append(missing, &client.Error{
+					Verb: "end session " + args[i], Kind: client.ErrNotFound,
+				})
+			default:
+				a.Logf("OK  session %s has ended", id)
+			}
+		}
+		if err := cmp.Or(errs...); err != nil {
+			return err
+		}
+		args = args[len(some):]
+	}
+	return errors.Join(missing...)
 }
 
 // endFirst ends the first session that exists and returns it, or 0 if none does.

@@ -14,6 +14,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/roundtrip"
 	"github.com/flotilla-kv/flotilla/loadtest"
 )
 
@@ -22,7 +23,7 @@ const (
 	listTimeout = 20 * time.Second
 	// attemptTimeout limits one attempt to reach nodes that may still be starting, and openPause is
 	// the backoff between attempts.
-	attemptTimeout = time.Second
+	attemptTimeout = roundtrip.FirstCall * roundtrip.Supported
 	openPause      = 10 * time.Millisecond
 )
 
@@ -123,19 +124,23 @@ nodes.`,
 // CPU time that the nodes need to recover.
 const reachConcurrency = 2048
 
+// awaitCluster opens a client, and retries until a node responds.
+func awaitCluster(ctx context.Context, addrs []string, o ...client.Option) (*client.Client, error) {
+	o = append(o, client.WithOpenTimeout(attemptTimeout))
+	for {
+		if c, err := client.Open(ctx, addrs, o...); err == nil || ctx.Err() != nil {
+			return c, err
+		}
+		time.Sleep(openPause)
+	}
+}
+
 // reach retries a read of each range until it succeeds.
 func reach(ctx context.Context, f *flags, ranges int) error {
 	began := time.Now()
-	var cl *client.Client
-	for cl == nil {
-		opened, err := client.Open(ctx, f.endpoints, client.WithOpenTimeout(attemptTimeout))
-		if err != nil && ctx.Err() != nil {
-			return err
-		}
-		if cl = opened; err != nil {
-			cl = nil
-			time.Sleep(openPause)
-		}
+	cl, err := awaitCluster(ctx, f.endpoints)
+	if err != nil {
+		return err
 	}
 	keys := append([][]byte{[]byte(f.keyPrefix)}, loadtest.SplitKeys(f.keyPrefix, ranges)...)
 	var answered atomic.Int64
@@ -168,7 +173,7 @@ func reach(ctx context.Context, f *flags, ranges int) error {
 		})
 	}
 	group.Wait()
-	err := f.print(map[string]any{
+	err = f.print(map[string]any{
 		"type": "reach", "ranges": ranges, "answered": answered.Load(),
 		"first_s": first.Seconds(), "half_s": half.Seconds(), "all_s": all.Seconds(),
 	}, "%d of %d ranges answered: the first after %.2f s, half after %.2f s, the last after %.2f s",

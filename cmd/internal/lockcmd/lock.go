@@ -16,6 +16,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client/recipes"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/ops"
 )
 
 // Exit codes for a command that cannot start, as in POSIX shells.
@@ -40,6 +41,9 @@ If the cluster stops responding, or flotilla is killed, COMMAND and its descenda
 and then SIGKILL, before --ttl lets the lock pass to another process. When COMMAND exits, the
 processes that it leaves behind are stopped too, except for daemons. A paused machine can still
 resume too late, so resources outside the cluster should check the token.
+
+NAME is a key prefix: the lock's keys begin with NAME/line. If they are deleted, for example with
+the prefix NAME/, the lock is lost, and COMMAND is killed within a third of --ttl.
 
 The exit code is COMMAND's, or 128 plus the number of the signal that ended it. It is 4 if the lock
 is busy, 5 if it was lost, and 126 or 127 if COMMAND cannot be run or found.`
@@ -116,19 +120,18 @@ func (l *locker) run(ctx context.Context) error {
 	if err := l.checkCommand(); err != nil {
 		return err
 	}
-	c, release, err := l.app.Acquire(ctx)
+	c, release, err := l.app.Acquire(ops.PrefetchWithSessions(ctx, []byte(l.name)))
 	if err != nil {
 		return err
 	}
 	defer release() //nolint:errcheck // the exit code belongs to the command
-	starting, cancel := context.WithTimeout(ctx, l.app.Timeout)
-	defer cancel()
-	session, err := c.NewSession(starting, l.ttl,
-		client.WithSessionName(l.sessionName()))
+	mutex := recipes.NewMutex(c, []byte(l.name))
+	mutex.CleanUpWithSession()
+	session, err := l.newSession(ctx, c, mutex)
 	if err != nil {
 		return err
 	}
-	held, err := l.acquire(ctx, recipes.NewMutex(c, []byte(l.name)), session)
+	held, err := l.acquire(ctx, mutex, session)
 	defer l.end(session, held)
 	if err != nil {
 		return err
@@ -139,11 +142,11 @@ func (l *locker) run(ctx context.Context) error {
 	defer watching.Wait()
 	defer lose(nil)
 	watching.Go(func() { _ = held.CleanUpWithSession(holding) }) // the lock works without it
-	watching.Go(func() { watchKey(holding, c, held.Key(), lose) })
+	watching.Go(func() { watchKey(holding, c, l.name, held.Key(), lose) })
 	watching.Go(func() {
 		select {
-		case <-session.Done():
-			lose(session.Err())
+		case <-held.Done():
+			lose(held.Err())
 		case <-holding.Done():
 		}
 	})
@@ -151,6 +154,18 @@ func (l *locker) run(ctx context.Context) error {
 		return l.hold(ctx, holding, session, held)
 	}
 	return l.runCommand(ctx, holding, session, held)
+}
+
+// newSession starts the lock's session, and reads the lock meanwhile.
+func (l *locker) newSession(
+	ctx context.Context, c *client.Client, m *recipes.Mutex,
+) (*client.Session, error) {
+	var reading sync.WaitGroup
+	defer reading.Wait()
+	ctx, cancel := context.WithTimeout(ctx, l.app.Timeout)
+	defer cancel()
+	reading.Go(func() { m.Prefetch(ctx) })
+	return c.NewSession(ctx, l.ttl, client.WithSessionName(l.sessionName()))
 }
 
 // checkCommand reports a command that cannot run, before the user waits for the lock.
@@ -220,18 +235,18 @@ func (l *locker) acquire(
 
 // watchKey calls lose if someone ends the session or deletes the holder's key. The lock then passes
 // on at once, long before the next keep-alive would notice.
-func watchKey(ctx context.Context, c *client.Client, key []byte, lose func(error)) {
+func watchKey(ctx context.Context, c *client.Client, name string, key []byte, lose func(error)) {
 	checked := false
 	for batch, err := range c.WatchKey(ctx, key, client.Unordered()) {
 		if err != nil {
-			return // the keep-alives still detect the end of the session
+			return // Held.Done still reports the loss
 		}
 		if checked && len(batch.Events) == 0 {
 			continue
 		}
 		// The first check covers a deletion before the watch began.
 		if _, err = c.Get(ctx, key); errors.Is(err, client.ErrNotFound) {
-			lose(errors.New("its session was ended, or its key was deleted"))
+			lose(fmt.Errorf("its session was ended, or its key was deleted (nothing else may delete the keys that begin with %q)", name+"/line"))
 			return
 		}
 		checked = err == nil
@@ -274,10 +289,11 @@ func (l *locker) end(session *client.Session, held *recipes.Held) {
 	limit := min(l.app.Timeout, time.Until(session.Deadline()))
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
+	end := session.End
 	if held != nil {
-		_ = held.Unlock(ctx) // deletes the ticket key too; End reports a failure to release
+		end = held.EndSession
 	}
-	if err := session.End(ctx); err != nil {
+	if err := end(ctx); err != nil {
 		l.app.Logf("note   the cluster did not confirm the release of lock %q, so it expires after its TTL of %v", l.name, l.ttl)
 	}
 }

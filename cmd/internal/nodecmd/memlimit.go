@@ -1,15 +1,20 @@
 package nodecmd
 
 import (
+	"context"
 	"io/fs"
 	"math"
 	"path"
 	"runtime/debug"
 	"strconv"
 	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
 
 	"github.com/spf13/pflag"
 
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/server"
 	"github.com/flotilla-kv/flotilla/store"
@@ -17,7 +22,7 @@ import (
 
 // A process that exceeds its container's memory limit is killed, and the Go runtime is unaware of
 // that limit: by default the heap grows to twice the live data, caches included. The node therefore
-// reads the limit at startup, passes it to the runtime, and sizes unconfigured caches as fractions
+// follows the limit, passes it to the runtime, and sizes unconfigured caches as fractions
 // of it. A lower GOMEMLIMIT also counts as the limit, which lets several nodes share a machine.
 
 // Each share constant is a divisor: a share of 4 means a quarter of the memory limit. The caches
@@ -152,18 +157,78 @@ func heapLimit(limit int64, c *server.Config, offHeap bool) int64 {
 	return max(limit-c.CacheBytes-store.MaxMemTables*c.MemTableBytes, limit/4)
 }
 
-// applyMemoryLimit sets the runtime's soft memory limit, unless GOMEMLIMIT is lower. It returns the
-// limit in effect, or 0 for no limit.
-func applyMemoryLimit(limit int64) (soft int64) {
-	soft = softLimit()
-	if limit > 0 {
-		soft = min(soft, limit-limit/headroomShare)
+// limitCheckEvery is how often the limit is read. A pod can be resized while it runs.
+const limitCheckEvery = time.Second
+
+// memoryFollower keeps the runtime and the node within the memory limit.
+type memoryFollower struct {
+	root     fs.FS
+	flags    *pflag.FlagSet
+	cfg      server.Config // as the node started
+	explicit int64         // GOMEMLIMIT; see softLimit
+	limit    int64         // in effect; 0 if unknown
+	sizes    atomic.Pointer[server.MemorySizes]
+}
+
+// followMemory returns a follower for a node whose cfg fits limit, and sets cfg.Resized.
+func followMemory(
+	cfg *server.Config, root fs.FS, flags *pflag.FlagSet, limit int64,
+) *memoryFollower {
+	m := &memoryFollower{root: root, flags: flags, cfg: *cfg, explicit: softLimit(), limit: limit}
+	m.sizes.Store(new(cfg.MemorySizes()))
+	cfg.Resized = func() server.MemorySizes { return *m.sizes.Load() }
+	return m
+}
+
+// apply sizes the caches for m.limit, and sets the runtime's soft memory limit unless GOMEMLIMIT is
+// lower. It returns the soft limit in effect, or 0 for no limit.
+func (m *memoryFollower) apply() (soft int64) {
+	c := m.cfg
+	fitMemory(&c, m.flags, lowerLimit(m.limit, m.explicit))
+	// The engine cannot resize its memtables, or enlarge its cache.
+	c.MemTableBytes, c.CacheBytes = m.cfg.MemTableBytes, min(c.CacheBytes, m.cfg.CacheBytes)
+	m.sizes.Store(new(c.MemorySizes()))
+	if soft = m.explicit; m.limit > 0 {
+		heap := heapLimit(m.limit, &c, engineIsOffHeap)
+		soft = min(soft, heap-heap/headroomShare)
 		debug.SetMemoryLimit(soft)
 	}
 	if soft == math.MaxInt64 {
 		return 0
 	}
 	return soft
+}
+
+// start applies the limit, and its changes until stop is called. It returns what apply does.
+func (m *memoryFollower) start(ctx context.Context) (soft int64, stop func()) {
+	soft = m.apply()
+	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx)) // a drain needs memory too
+	var running sync.WaitGroup
+	running.Go(func() { m.run(ctx) })
+	return soft, func() {
+		cancel()
+		running.Wait()
+	}
+}
+
+func (m *memoryFollower) run(ctx context.Context) {
+	previous := m.limit
+	_ = ctxtime.Every(ctx, limitCheckEvery, func() {
+		// A file that could not be read looks like a higher limit, so that must be seen twice.
+		now := memoryLimit(m.root)
+		limit := min(now, previous)
+		if previous = now; limit == 0 || limit == m.limit {
+			return
+		}
+		m.limit = limit
+		soft, sizes := m.apply(), m.sizes.Load()
+		m.cfg.Logger.Info("the memory limit changed", "limit", sizeText(limit), "soft_limit", sizeText(soft),
+			"block_cache", sizeText(sizes.CacheBytes), "row_cache", sizeText(sizes.RowCacheBytes))
+		if memTables := store.MaxMemTables * m.cfg.MemTableBytes; memTables > limit/2 {
+			m.cfg.Logger.Warn("the memtables are too large for the new memory limit: restart the node to resize them",
+				"memtables", sizeText(memTables))
+		}
+	})
 }
 
 // expectedHeap estimates how far the heap grows in the first minutes, given the size of the store

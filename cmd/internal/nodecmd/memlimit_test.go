@@ -1,11 +1,16 @@
 package nodecmd
 
 import (
+	"errors"
+	"fmt"
 	"io"
 	"math"
+	"os"
 	"runtime/debug"
 	"testing"
 	"testing/fstest"
+	"testing/synctest"
+	"time"
 
 	"github.com/spf13/pflag"
 
@@ -132,5 +137,60 @@ func TestExpectedHeapFollowsTheDataAndStaysBelowTheLimit(t *testing.T) {
 		if got := expectedHeap(&server.Config{CacheBytes: c.cache}, c.stored, c.soft); got != c.want {
 			t.Errorf("%+v: got %d", c, got)
 		}
+	}
+}
+
+// Not parallel: it changes the runtime's limit.
+func TestANodeFollowsItsMemoryLimit(t *testing.T) {
+	const gib, none = 1 << 30, math.MaxInt64
+	defer debug.SetMemoryLimit(debug.SetMemoryLimit(-1))
+	type step struct{ limit, soft, cache, client int64 }
+	for name, c := range map[string]struct {
+		explicit int64
+		args     []string
+		steps    []step
+	}{
+		"defaults": {none, nil, []step{
+			{4 * gib, 4 * gib / 8 * 7, gib, gib / 2}, {2 * gib, 2 * gib / 8 * 7, gib / 2, gib / 4},
+			{0, 2 * gib / 8 * 7, gib / 2, gib / 4}, // unreadable
+			{8 * gib, 7 * gib, gib, gib},
+		}},
+		"GOMEMLIMIT": {2 * gib, nil, []step{
+			{4 * gib, 2 * gib, gib / 2, gib / 4}, {gib, gib / 8 * 7, gib / 4, gib / 8},
+			{8 * gib, 2 * gib, gib / 2, gib / 4},
+		}},
+		"a flag": {none, []string{"--cache-size", "1GiB"}, []step{
+			{8 * gib, 7 * gib, gib, gib}, {2 * gib, 2 * gib / 8 * 7, gib, gib / 4},
+		}},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			debug.SetMemoryLimit(c.explicit)
+			f, dir := &flags{memory: c.steps[0].limit}, t.TempDir()
+			fs := pflag.NewFlagSet("", pflag.ContinueOnError)
+			f.register(fs)
+			err := errors.Join(fs.Parse(append([]string{"--data", "d"}, c.args...)),
+				os.CopyFS(dir, fstest.MapFS{"proc/self/cgroup": {Data: []byte("0::/\n")}, "sys/fs/cgroup/x": {}}))
+			cfg, invalid := f.config(fs, io.Discard)
+			if err != nil || invalid != nil {
+				t.Fatal(err, invalid)
+			}
+			_, stop := followMemory(&cfg, os.DirFS(dir), fs, f.memory).start(t.Context())
+			defer stop()
+			for _, want := range c.steps {
+				if err := os.WriteFile(dir+"/sys/fs/cgroup/memory.max", fmt.Append(nil, want.limit), 0o600); err != nil {
+					t.Fatal(err)
+				}
+				time.Sleep(2 * limitCheckEvery)
+				synctest.Wait()
+				sizes := cfg.Resized()
+				got := step{want.limit, debug.SetMemoryLimit(-1), sizes.CacheBytes, sizes.ClientBytes}
+				if engineIsOffHeap && got.soft < want.soft {
+					got.soft = want.soft // see heapLimit
+				}
+				if got != want {
+					t.Errorf("%s: got %+v, want %+v", name, got, want)
+				}
+			}
+		})
 	}
 }

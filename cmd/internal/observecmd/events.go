@@ -66,9 +66,8 @@ With -o json, the output is one report, or with --follow one event per line.`,
 	fs := cmd.Flags()
 	fs.BoolVarP(&follow, "follow", "f", false, "keep printing new events")
 	fs.StringSliceVar(&kinds, "kind", nil,
-		"only these kinds: election, split, merge, move, node, alarm, admin, delete, keyspace or restore")
-	cli.SetChoices(fs, "kind", "election", "split", "merge", "move", "node",
-		"alarm", "admin", "delete", "keyspace", "restore")
+		"only these kinds: election, split, merge, move, node, alarm, admin, delete, keyspace, restore or quota")
+	cli.SetChoices(fs, "kind", eventkind.All()...)
 	fs.StringVar(&f.node, "node", "", "only the events that involve this node")
 	fs.StringVar(&f.id, "range", "", "only the events of this range")
 	fs.StringVar(&f.keyspace, "keyspace", "", "only the events of this etcd keyspace")

@@ -98,14 +98,14 @@ func useReleasedKinds(all []finding.Finding) {
 func fetchTop(
 	ctx context.Context, a *cli.App, c *client.Client, o *observe.Observer, opts observe.TopOptions,
 ) (*observe.Top, error) {
-	limited, cancel := context.WithTimeout(ctx, min(a.Timeout, statusTimeout))
+	limited, cancel := context.WithTimeout(ctx, min(a.Timeout, ops.Extend(c, statusTimeout)))
 	defer cancel()
 	var status *health.Report
 	var wg sync.WaitGroup
 	wg.Go(func() {
 		if status, _ = health.Fetch(limited, c, false); status != nil { // the report tells if not
 			endpoints, _, _ := a.EndpointList() // already validated when c was opened
-			status.CheckEndpoints(limited, endpoints, a.ConnectTo)
+			status.CheckEndpoints(limited, c, endpoints, a.ConnectTo)
 		}
 	})
 	top, err := fetch(ctx, a, o, (*observe.Observer).Top, opts)

@@ -10,6 +10,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/observe"
+	"github.com/flotilla-kv/flotilla/placement/meta"
 )
 
 func usageCommand(a *cli.App) *cobra.Command {
@@ -60,10 +61,13 @@ func printUsage(a *cli.App, all []observe.Account) (err error) {
 		})
 	}
 	if len(all) == 0 || all[0].Keyspace != "" {
-		a.Logf(`no prefix that you can read is measured: an administrator adds one with "flotilla quota set PREFIX none", or with a size in place of none`)
+		a.Logf(`no prefix that you can read is measured: an administrator adds one with "flotilla quota set PREFIX none", or with a size in place of none; after that, nodes cannot go back to a release without quotas`)
 	}
 	for _, u := range all {
-		if u.Held != "" && u.Quota > 0 {
+		if u.ShortHistory && u.State != observe.StateFull {
+			a.Logf("%s keeps old versions for only a minute, to stay within its quota or that of a shorter prefix", u.Label)
+		}
+		if u.Held != "" && (u.ShortHistory || meta.IsNearlyFull(u.Size, u.Quota)) {
 			a.Logf("%s: deleting frees no space yet, because %s", u.Label, u.Held)
 		}
 	}

@@ -25,7 +25,11 @@ import (
 
 // Run executes a command line and returns its exit code.
 func Run(ctx context.Context, args []string, in io.Reader, out, errOut io.Writer) int {
-	a := &cli.App{Stdin: in, Stdout: out, Stderr: errOut}
+	return Execute(ctx, &cli.App{Stdin: in, Stdout: out, Stderr: errOut}, args)
+}
+
+// Execute is like Run, for an App that has not been used yet.
+func Execute(ctx context.Context, a *cli.App, args []string) int {
 	root := Command(a)
 	complete.Install(root, a, args)
 	return a.Execute(backupcmd.WarnOnRetry(ctx, a), root, args)

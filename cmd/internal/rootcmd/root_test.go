@@ -132,12 +132,13 @@ func TestScanAndDeleteSpans(t *testing.T) {
 
 func TestTheTimeoutLimitsEachPageOfADeletion(t *testing.T) {
 	t.Parallel()
-	const pages, delay = 40, 100 * time.Millisecond
+	const pages, pageKeys, delay = 40, 100, 100 * time.Millisecond
 	s, cluster := newShell(t)
-	for i := range pages {
-		cluster.Split(fmt.Sprint("k", i))
-		s.want(cli.ExitOK, "", "kv", "put", fmt.Sprint("k", i), "v")
+	var rows strings.Builder
+	for i := range pages * pageKeys {
+		fmt.Fprintf(&rows, "k%d\tv\n", i)
 	}
+	s.want(cli.ExitOK, rows.String(), "kv", "import", "-")
 	cluster.Fates(func(_ int, r *kv.Request) clienttest.Fate {
 		if r.Verb == kv.VerbDeleteRange {
 			//lint:allow sleep it stands for a slow disk
@@ -146,7 +147,7 @@ func TestTheTimeoutLimitsEachPageOfADeletion(t *testing.T) {
 		return clienttest.Serve
 	})
 	out := s.want(cli.ExitOK, "", "kv", "del", "--all", "-o", "json", "--timeout", fmt.Sprint(pages*delay*3/4))
-	if want := fmt.Sprintf("{\"deleted\":%d}\n", pages); out != want {
+	if want := fmt.Sprintf("{\"deleted\":%d}\n", pages*pageKeys); out != want {
 		t.Errorf("got %q, want %q", out, want)
 	}
 }

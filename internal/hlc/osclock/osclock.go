@@ -123,6 +123,14 @@ func NewDriven(read func() (wall, monotonic time.Duration)) *Clock {
 	}, func() (time.Duration, error) { return 0, errDriven })
 }
 
+// NewDrivenOnBoot is like NewDriven, on a machine whose monotonic time counts from a known boot.
+func NewDrivenOnBoot(bootID string, read func() (wall, monotonic time.Duration)) *Clock {
+	c := NewDriven(read)
+	c.bootID, c.startBoot, c.hasBoot = bootID, c.startMono, true
+	c.boot = func() (time.Duration, error) { return c.read().mono, nil }
+	return c
+}
+
 // errDriven indicates that a clock created by NewDriven has no boot time.
 var errDriven = errors.New("boot time is not available for a test-controlled clock")
 

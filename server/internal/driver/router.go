@@ -35,7 +35,21 @@ type Router struct {
 	SystemLeader func() ids.NodeID
 	// Conn returns the control connection to another node.
 	Conn func(ids.NodeID) (grpc.ClientConnInterface, error)
+	// RoundTrip returns the longest round trip to another node. If it is nil, that is 0.
+	RoundTrip func() time.Duration
 }
+
+// Distance returns the longest round trip to another node.
+func (r *Router) Distance() time.Duration {
+	if r.RoundTrip == nil {
+		return 0
+	}
+	return r.RoundTrip()
+}
+
+// Extend adapts a timeout for short links to the distance between the nodes. It adds the three
+// round trips that a call waits for if its connection has to be established first.
+func (r *Router) Extend(timeout time.Duration) time.Duration { return timeout + 3*r.Distance() }
 
 // errNoDriver means that no candidate answered as the placement driver.
 var errNoDriver = errors.New("cannot reach the placement driver")
@@ -117,7 +131,7 @@ func (r *Router) tryContext(
 	if r.Registry.IsRecentDriver(at) {
 		return context.WithCancel(ctx)
 	}
-	return context.WithTimeout(ctx, TryTimeout)
+	return context.WithTimeout(ctx, r.Extend(TryTimeout))
 }
 
 // StatusError converts a driver error to a gRPC status: NotFound for an unknown range or node,

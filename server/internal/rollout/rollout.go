@@ -33,6 +33,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/roundtrip"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -48,7 +49,7 @@ const (
 	checkTimeout = time.Minute
 	// maxLag is how far a replica that has caught up may be behind a busy leader.
 	maxLag = 500 * time.Millisecond
-	// maxCalls limits the nodes or ranges that are examined at a time.
+	// maxCalls limits the nodes or ranges that are examined at a time, on short links.
 	maxCalls = 16
 )
 
@@ -59,6 +60,8 @@ type Cluster interface {
 	ShowRange(context.Context, *adminpb.ShowRangeRequest) (*adminpb.ShowRangeReply, error)
 	// ProbeFrom returns an error unless a peer reaches this node.
 	ProbeFrom(ctx context.Context, peer ids.NodeID) error
+	// RoundTrip returns the longest round trip to another node.
+	RoundTrip() time.Duration
 }
 
 // Gate holds the result of the check. The zero value has not passed.
@@ -123,7 +126,7 @@ func (c *checker) check(ctx context.Context) error {
 			peers = append(peers, id)
 		}
 	}
-	if err := checkAll(ctx, peers, c.checkReachedBy); err != nil {
+	if err := c.checkAll(ctx, peers, c.checkReachedBy); err != nil {
 		return err
 	}
 	if !live[c.self] {
@@ -133,13 +136,15 @@ func (c *checker) check(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return checkAll(ctx, own, c.checkReplicas)
+	return c.checkAll(ctx, own, c.checkReplicas)
 }
 
 // checkAll checks nodes or ranges in parallel, and stops at the first error.
-func checkAll(ctx context.Context, all []uint64, check func(context.Context, uint64) error) error {
+func (c *checker) checkAll(
+	ctx context.Context, all []uint64, check func(context.Context, uint64) error,
+) error {
 	g, running := errgroup.WithContext(ctx)
-	g.SetLimit(maxCalls)
+	g.SetLimit(roundtrip.Widen(maxCalls, c.RoundTrip()))
 	for _, id := range all {
 		if running.Err() == nil {
 			g.Go(func() error { return check(running, id) })

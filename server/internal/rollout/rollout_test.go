@@ -80,6 +80,8 @@ func (f *fakeCluster) ShowRange(context.Context, *adminpb.ShowRangeRequest) (*ad
 	return reply, nil
 }
 
+func (f *fakeCluster) RoundTrip() time.Duration { return 0 }
+
 func (f *fakeCluster) ProbeFrom(_ context.Context, peer ids.NodeID) error {
 	if slices.Contains([]byte("ds"), f.states[peer-1]) {
 		return errors.New("connection refused")

@@ -4,12 +4,16 @@ package sites
 
 import (
 	"testing"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
 )
 
 // maxPlantedSeeds limits the search for a run in which a bug has an effect. It usually takes a few.
 const maxPlantedSeeds = 60
+
+// slowUploads makes the backup lack the primary's last writes when a switch takes it offline.
+func (r *run) slowUploads() { r.w.Separate(time.Second, r.primary, r.w.Storage) }
 
 func TestEachCheckerCatchesAPlantedBug(t *testing.T) {
 	defer canary.Plant("")
@@ -18,7 +22,7 @@ func TestEachCheckerCatchesAPlantedBug(t *testing.T) {
 		checker checker
 		steps   steps
 	}{
-		canary.SwitchSkipsLastWrites:  {checkWrites, steps{(*run).plannedSwitch}},
+		canary.SwitchSkipsLastWrites:  {checkWrites, steps{(*run).slowUploads, (*run).plannedSwitch}},
 		canary.CopyKeepsLostKeys:      {checkChain, steps{(*run).partition, (*run).plannedSwitch}},
 		canary.APIIgnoresCluster:      {checkWatches, steps{(*run).partition}},
 		canary.PromotionKeepsSessions: {checkLocks, steps{(*run).partition}},

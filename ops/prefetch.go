@@ -1,0 +1,19 @@
+package ops
+
+import (
+	"context"
+
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// Prefetch returns a context with which a new client looks up the range of a key, or of a prefix,
+// while it connects.
+func Prefetch(ctx context.Context, key []byte) context.Context {
+	return clienthook.WithPrefetch(ctx, kv.UserKey(nil, key))
+}
+
+// PrefetchWithSessions is like Prefetch, for a client that also starts a session.
+func PrefetchWithSessions(ctx context.Context, key []byte) context.Context {
+	return clienthook.WithPrefetch(ctx, kv.UserKey(nil, key), []byte{kv.SessionPrefix})
+}

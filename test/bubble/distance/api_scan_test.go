@@ -1,0 +1,101 @@
+package distance
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/proto/apipb"
+	"github.com/flotilla-kv/flotilla/test/bubble"
+)
+
+func TestTheAPIReadsDistantRangesThatAreWrittenAllTheTime(t *testing.T) {
+	bubble.Run(t, func(t *testing.T, w *bubble.World) {
+		c := newCluster(t, w, regions)
+		prefix, keys := c.wide(30)
+		ctx, stop := context.WithCancel(c.ctx)
+		var writers sync.WaitGroup
+		defer writers.Wait()
+		defer stop()
+		for _, key := range keys[len(keys)-3:] { // one for each leader
+			writers.Go(func() {
+				for ; ctx.Err() == nil; time.Sleep(roundTrip / 4) { // several are always in flight
+					writers.Go(func() {
+						if _, err := c.site.Client().Put(c.ctx, key, one); err != nil {
+							t.Error(err)
+						}
+					})
+				}
+			})
+		}
+		time.Sleep(2 * roundTrip)
+		read := func(maxBytes uint32) (rows int, trips time.Duration) {
+			began := time.Now()
+			page, err := c.api.Read(c.ctx, &apipb.ReadRequest{
+				Spans: []*apipb.Span{{Prefix: []byte(prefix)}}, MaxBytes: maxBytes,
+			})
+			c.must(err)
+			t.Logf("%d rows in %v", len(page.GetRows()), time.Since(began))
+			return len(page.GetRows()), time.Since(began) / roundTrip
+		}
+		// A conflict adds a verification, and a second read.
+		if rows, trips := read(0); rows != len(keys) || trips > 24 {
+			t.Errorf("the whole span has %d rows, and took %d round trips", rows, trips)
+		}
+		if rows, trips := read(1); rows != 1 || trips > 6 {
+			t.Errorf("a page of %d rows took %d round trips", rows, trips)
+		}
+	})
+}
+
+// Each attempt reads a little further than the one before, and so beyond what that has verified.
+func TestTheAPIReadsTheFirstPageOfADistantQueue(t *testing.T) {
+	for name, reverse := range map[string]bool{"forward": false, "reverse": true} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Run(t, func(t *testing.T, w *bubble.World) {
+				readQueue(newCluster(t, w, regions), reverse)
+			})
+		})
+	}
+}
+
+func readQueue(c *cluster, reverse bool) {
+	prefix, _ := c.wide(3)
+	var keys [][]byte
+	var puts []client.Op
+	for i := range 500 {
+		keys = append(keys, fmt.Appendf(nil, "%s0001/%05d", prefix, i))
+		puts = append(puts, client.PutOp(keys[i], one))
+	}
+	for _, result := range c.site.Client().Batch(c.ctx, puts) {
+		c.must(result.Err)
+	}
+	if reverse {
+		slices.Reverse(keys)
+	}
+	ctx, stop := context.WithCancel(c.ctx)
+	var consumer sync.WaitGroup
+	defer consumer.Wait()
+	defer stop()
+	consumer.Go(func() {
+		for i := 0; i < len(keys) && ctx.Err() == nil; i++ {
+			if _, err := c.site.Client().Delete(c.ctx, keys[i]); err != nil {
+				c.t.Error(err)
+			}
+		}
+	})
+	time.Sleep(2 * roundTrip)
+	began := time.Now()
+	page, err := c.api.Read(c.ctx, &apipb.ReadRequest{
+		Spans: []*apipb.Span{{Prefix: []byte(prefix)}}, MaxBytes: 1000, Reverse: reverse,
+	})
+	c.must(err)
+	trips := int(time.Since(began) / roundTrip)
+	if c.t.Logf("%d rows in %d round trips", len(page.GetRows()), trips); trips > 40 {
+		c.t.Error("want at most 40 round trips")
+	}
+}

@@ -1,0 +1,60 @@
+package process
+
+import (
+	"path/filepath"
+	"slices"
+	"testing"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/ops/observe"
+)
+
+func hasQuotas(release string) bool { return slices.Contains(releasesSince(sixthRelease), release) }
+
+// wantFixtureQuotas checks the quotas that the data and backup fixtures have in common.
+func (c *cluster) wantFixtureQuotas(t *testing.T, db *client.Client) {
+	t.Helper()
+	for prefix, want := range map[string]int64{"team/": 1 << 30, "team/small/": 1 << 20, "measured/": 0} {
+		if u := c.usageOf(prefix); u.Label == "" || u.Quota != want {
+			t.Errorf("the usage of %s is %+v, want a quota of %d", prefix, u, want)
+		}
+	}
+	if u := c.usageOf("removed/"); u != (observe.Account{}) {
+		t.Errorf("a removed quota is back: %+v", u)
+	}
+	fillPrefix(t, putTo(db, numbered("team/small/")))
+	noError(t, putTo(db, numbered("team/"))(0))
+}
+
+// fullPrefix fills a prefix if the release has quotas. The function that it returns checks that a
+// node, as the prefix's leader, refuses new data and accepts a deletion.
+func (c *cluster) fullPrefix(t *testing.T, release string) (check func(*process)) {
+	t.Helper()
+	if !hasQuotas(release) {
+		return func(*process) {}
+	}
+	db := c.Open()
+	c.eventually("quota", "set", "full/", "1MiB")
+	fillPrefix(t, putTo(db, numbered("full/")))
+	return func(p *process) {
+		t.Helper()
+		node := c.names(p).Replace("#1")
+		c.eventually("ranges", "transfer", c.rangeAt("full/"), node)
+		fillPrefix(t, putTo(db, numbered("full/")))
+		c.wantCode(0, "kv", "del", "--prefix", numbered("full/")(0))
+	}
+}
+
+// The current release has the formats of 0.6.0, so even a cluster that it created can go back.
+func TestAFinalizedClusterGoesBackToTheReleaseWithItsFormats(t *testing.T) {
+	long(t)
+	old := filepath.Join(releasedPrograms(t, sixthRelease), "flotilla-node")
+	c := startCluster(t, 1)
+	c.eventually("upgrade", "finalize")
+	checkQuota := c.fullPrefix(t, sixthRelease)
+	c.awaitOutput("status", "can go back to release 0.6.0")
+
+	c.restartAs(c.Nodes[0], old)
+	checkQuota(c.Nodes[0])
+	c.awaitOutput("status", "cannot go back to a release before 0.6.0")
+}
