@@ -4,12 +4,12 @@ import asyncio
 import contextlib
 import socket
 import threading
-import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
+from . import _clock
 from ._connection import Connection, NetworkError
 from ._endpoints import MAX_CONNECTIONS
-from ._runtime import Flag, Release, Work, deadlock, select_blocking
+from ._runtime import Flag, Release, Work, select_blocking
 
 try:
     import h11
@@ -18,7 +18,7 @@ except ImportError as error:
 
 # Per event loop. A transaction that has reserved a key must be able to commit while the others
 # wait for it at the node, so there are fewer retrying transactions than slots in their lane.
-_LIMITS = {"call": MAX_CONNECTIONS, "keep-alive": 64, "retry": 64, "retrying": 48}
+_LIMITS = {"call": MAX_CONNECTIONS, "keep-alive": 64, "lock": 32, "retry": 64, "retrying": 48}
 # Transactions of one key commit one at a time, so a few are enough to keep the key busy.
 _MAX_RETRYING_PER_KEY = 4
 
@@ -53,16 +53,16 @@ async def _acquire(lock: asyncio.Lock | asyncio.Semaphore, timeout: float | None
 
 
 class _Mutex(asyncio.Lock):
-    def __init__(self, timeout: float | None) -> None:
+    def __init__(self, timeout: float | None, overdue: Callable[[], None]) -> None:
         super().__init__()
-        self._timeout = timeout
+        self._timeout, self._overdue = timeout, overdue
         self._turns = 0
 
     async def __aenter__(self) -> None:
         turns = self._turns
         while not await _acquire(self, self._timeout):
             if self._turns == turns:
-                raise deadlock()
+                self._overdue()
             turns = self._turns
         self._turns += 1
 
@@ -143,8 +143,10 @@ class AsyncioRuntime:
                 task.cancel()
             await asyncio.wait(tasks)
 
-    def mutex(self, timeout: float | None = None) -> _Mutex:
-        return _Mutex(timeout)
+    def mutex(
+        self, timeout: float | None = None, overdue: Callable[[], None] = lambda: None
+    ) -> _Mutex:
+        return _Mutex(timeout, overdue)
 
     def slot(self, lane: str) -> asyncio.Semaphore:
         loop = asyncio.get_running_loop()
@@ -159,10 +161,10 @@ class AsyncioRuntime:
         with contextlib.ExitStack() as held:
             key = held.enter_context(_hottest(self._thread.contended, keys))
             # After an isolated conflict, the next attempt will probably succeed without a slot.
-            deadline = time.monotonic() + (0 if first and key.transactions <= 1 else timeout)
+            deadline = _clock.now() + (0 if first and key.transactions <= 1 else timeout)
             # A hot key's backlog waits for that key's slots, so keys take turns at the shared ones.
             for slots in key.slots, shared:
-                if not await _acquire(slots, deadline - time.monotonic()):
+                if not await _acquire(slots, deadline - _clock.now()):
                     return None
                 held.callback(slots.release)
             return held.pop_all().close

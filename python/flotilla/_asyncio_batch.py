@@ -7,11 +7,11 @@ calls wait for one. So they move to a pipeline of their own, where many share on
 import asyncio
 import functools
 import threading
-import time
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from . import _clock
 from ._batch import BatchAttempt, Batcher, Part, Queue, Step
 from ._call import Route, pause_after
 from ._runtime import Lane, log
@@ -142,7 +142,7 @@ class _Pipeline:
     def _make_room(self) -> bool:
         """Return whether another batch may be sent, after closing slow ones if necessary."""
         limits = self._limits
-        stuck = time.monotonic() - max(_STUCK_SECONDS, _STUCK_LATENCIES * self._latency)
+        stuck = _clock.now() - max(_STUCK_SECONDS, _STUCK_LATENCIES * self._latency)
         while True:
             calls = active = uploading = 0
             for batch in self._open:
@@ -197,6 +197,10 @@ class AsyncioBatcher(Batcher):
     def has_spare_slot(self) -> bool:
         return self._spare.available()
 
+    def suspend(self) -> tuple[Awaitable[object], Callable[[], None]]:
+        woken = self.loop.create_future()
+        return woken, lambda: None if woken.done() else woken.set_result(None)
+
     def submit(self, part: Part) -> Awaitable[Step]:
         woken: asyncio.Future[Step] = self.loop.create_future()
         part.waiter = woken
@@ -209,7 +213,7 @@ class AsyncioBatcher(Batcher):
         stuck = part.stuck or part.failures > _QUICK_RETRIES
         pipeline = self._retries if stuck else self._first
         pause = self.loop.call_later(pause_after(part.failures), pipeline.add, part)
-        expiry = self.loop.call_later(part.deadline - time.monotonic(), part.expire)
+        expiry = self.loop.call_later(part.deadline - _clock.now(), part.expire)
         try:
             return await woken
         finally:

@@ -1,13 +1,16 @@
 """One attempt of a transaction: its snapshot, read set and buffered writes."""
 
+import math
 import os
 import re
 import threading
 from binascii import a2b_base64
 from dataclasses import replace
 
+from . import _clock
 from ._clusters import differ
-from ._errors import Conflict, InvalidArgument, VersionTooOld
+from ._errors import Conflict, InvalidArgument, Unavailable, VersionTooOld
+from ._runtime import Flag
 from ._scan import Scan
 from ._snapshot import Keeper, Snapshot
 from ._types import Json, Row, Span, encode
@@ -21,12 +24,17 @@ class Attempt(Snapshot):
         self.pid = os.getpid()
         self.lock = threading.RLock()  # never held while waiting
         self.ended = self.succeeded = False
+        self.committed = 0  # the version of its writes
         self.nested = 0  # calls in progress
         self.read_error: BaseException | None = None  # the last
         self.keys: dict[bytes, Row | None] = {}
         self.spans: list[Span] = []
         self.writes: dict[bytes, list[Json]] = {}
         self._first_read = keeper.transport.runtime.mutex()
+        self._first_reader: object = None  # the thread or task that began to read first
+        self._read_ended = Flag()
+        self._reads: set[object] = set()  # in progress
+        self._last_read = -math.inf  # when it ended
         self._needs_validation = False
         self._too_old: VersionTooOld | None = None
 
@@ -36,9 +44,27 @@ class Attempt(Snapshot):
         if self.pid != os.getpid():
             raise InvalidArgument("the transaction belongs to the parent process: start another")
 
+    def check_progress(self) -> None:
+        """Raise unless the nested call that has kept others waiting for a timeout is reading."""
+        transport = self.keeper.transport
+        since = _clock.now() - transport.timeout
+        if self._reads or self._last_read >= since:
+            return
+        if transport.route.pool.failed_since(since):  # it may be in a plain call
+            raise Unavailable(
+                "calls to the cluster are failing, and a nested transaction has timed out"
+            )
+        raise InvalidArgument(
+            "nested transactions run one at a time, and this one has waited for the whole timeout: "
+            "do not let one wait for another"
+        )
+
     async def read(self, request: Json, max_bytes: int = 0) -> Json:
         self.check_open()
+        self._reads.add(read := object())
         try:
+            if not self.version:
+                await self._await_first_reader()
             if not self.version:
                 async with self._first_read:
                     if not self.version:  # a read without a snapshot is current by itself
@@ -51,6 +77,18 @@ class Attempt(Snapshot):
         except BaseException as error:
             self.read_error = error
             raise
+        finally:
+            self._last_read = _clock.now()
+            self._reads.discard(read)
+            self._read_ended.set()
+
+    async def _await_first_reader(self) -> None:
+        """Let concurrent reads continue together. A mutex would release them into many batches."""
+        runtime = self.keeper.transport.runtime
+        with self.lock:
+            first = self._first_reader = self._first_reader or runtime.caller()
+        if first != runtime.caller():
+            await runtime.wait(None, self._read_ended)
 
     async def _read_and_hold(self, request: Json, max_bytes: int) -> Json:
         page = await super().read(request, max_bytes)
@@ -94,7 +132,7 @@ class Attempt(Snapshot):
             retry_token = ""
         writes = [] if failed else [w for each in self.writes.values() for w in compact(each)]
         if writes or retry_token or (self._needs_validation and (self.keys or self.spans)):
-            await self.keeper.transport.commit(
+            version = await self.keeper.transport.commit(
                 {
                     "snapshot": str(self.version),
                     "read_keys": [encode(key) for key in self.keys],
@@ -102,8 +140,10 @@ class Attempt(Snapshot):
                     "writes": writes,
                     "retry_token": retry_token,
                     "cluster": self.cluster or (token_cluster if retry_token else ""),
+                    "clock": self.clock,
                 }
             )
+            self.committed = version if writes else 0
 
 
 def replaces(write: Json) -> bool:

@@ -6,15 +6,16 @@ batch. A Batcher decides when calls are sent; everything else is the same for bo
 """
 
 import enum
-import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
+from . import _clock
 from ._call import (
     TRANSIENT,
     Call,
+    RetryClock,
     Route,
     check_doubt,
     decode,
@@ -29,6 +30,7 @@ from ._errors import Conflict, Error, InvalidArgument, from_json
 from ._runtime import Lane, log
 from ._signals import from_handler
 from ._types import Json
+from ._write_order import WriteOrder
 
 _MAX_CALLS = 256
 _MAX_BYTES = 256 << 10
@@ -70,10 +72,17 @@ class Part:
     last_failure: tuple[object, Exception] = ("the client", Exception("earlier calls are slow"))
 
     def __init__(
-        self, path: str, request: Json, timeout: float, queued: float, writes: bool, cluster: str
+        self,
+        path: str,
+        request: Json,
+        timeout: float,
+        queued: float,
+        writes: bool,
+        cluster: str,
+        clock: RetryClock | None,
     ) -> None:
         self.path, self.request, self.writes, self.cluster = path, request, writes, cluster
-        self.timeout, self.queued = timeout, queued
+        self.timeout, self.queued, self.clock = timeout, queued, clock
         self.batches: dict[BatchAttempt, int] = {}  # that may still answer, with its index in each
         self.in_doubt: set[object] = set()
         # A large value is not encoded while it waits, since that would double its memory.
@@ -87,7 +96,7 @@ class Part:
             self.waiter.set_result(step)
 
     def expire(self) -> None:
-        self.deadline = time.monotonic()  # a timer may fire early
+        self.deadline = _clock.now()  # a timer may fire early
         self.wake(Step.RETRY)
 
     def take_answer(self) -> Json | None:
@@ -98,7 +107,7 @@ class Part:
     def restart_wait(self) -> None:
         """Let the call wait for a slot like a new one, with the time that it has left."""
         if self.deadline:
-            self.queued = time.monotonic()
+            self.queued = _clock.now()
             self.timeout, self.deadline = max(self.deadline - self.queued, _MIN_SECONDS), 0.0
 
     def send_plain(self, route: Route, lane: Lane | None) -> Coroutine[Any, Any, Json]:
@@ -109,6 +118,7 @@ class Part:
             self.timeout,
             self.queued,
             lane,
+            self.clock,
             writes=self.writes,
             cluster=self.cluster,
             in_doubt=self.in_doubt,
@@ -134,7 +144,7 @@ class Queue:
         """Remove and return the calls of the next batch. All of them may have been cancelled."""
         cluster = next(iter(self._parts))
         waiting, taken, size = self._parts.pop(cluster), list[Part](), 0
-        route, now = self._route, time.monotonic()
+        route, now = self._route, _clock.now()
         while waiting and len(taken) < _MAX_CALLS:
             if (size := size + len(waiting[0].body) + _ENVELOPE_BYTES) > _MAX_BYTES:
                 break
@@ -143,7 +153,8 @@ class Queue:
             if part.deadline:
                 needed = _MIN_SECONDS
             else:  # nothing interrupts a first attempt before it is overdue
-                part.deadline, needed = route.deadline(part.timeout, part.queued), part.timeout / 2
+                part.deadline = route.deadline(part.timeout, part.queued, part.clock)
+                needed = part.timeout / 2
             if part.deadline - now < needed or route.closed.is_set:
                 part.wake(Step.RETRY)
             else:
@@ -176,7 +187,7 @@ class BatchAttempt(Call):
         self.waiting = dict(enumerate(parts))
         for i, part in self.waiting.items():
             part.batches[self] = i
-        self.began = self.progressed = time.monotonic()
+        self.began = self.progressed = _clock.now()
         self.latency: float | None = None  # of the first result
         # The size of the request, until the node has shown that it has received it.
         self.uploading = sum(len(part.body) + _ENVELOPE_BYTES for part in parts)
@@ -200,6 +211,8 @@ class BatchAttempt(Call):
             part.stuck = True
 
     def forget(self, part: Part) -> None:
+        if not self.released:  # so the call was cancelled, or another batch has answered it
+            self._note_cancelled()
         del self.waiting[part.batches.pop(self)]
         self.on_change(self)
 
@@ -221,20 +234,21 @@ class BatchAttempt(Call):
         until = min(self.began + self._overdue, self._deadline)
         while not route.closed.is_set:
             target, cluster = pool.choose(self._tried), route.clusters.current
-            if time.monotonic() < target.refused_batch + _REFUSED_SECONDS:
+            self._pending = target, _clock.now()
+            if _clock.now() < target.refused_batch + _REFUSED_SECONDS:
                 self.end(Step.UNFIT)
                 break
             if connection := pool.take(target, cluster) or await self._connect(target):
                 self._open[connection], self._expected[connection] = target, cluster
                 return connection
-            if self._tried.issuperset(pool.targets()) or time.monotonic() >= until:
+            if self._tried.issuperset(pool.targets()) or _clock.now() >= until:
                 break
         if self._refusals:  # a plain call decides whether they are definite
             self.end(Step.UNFIT)
         return None
 
     def _encode(self) -> bytes:
-        now, calls = time.monotonic(), []
+        now, calls = _clock.now(), []
         for part in [part for part in self.waiting.values() if part.waiter.done()]:
             del self.waiting[part.batches.pop(self)]
         self._sent = list(self.waiting)
@@ -275,7 +289,7 @@ class BatchAttempt(Call):
             refused = isinstance(error, Error) and error.code not in TRANSIENT
             if status != 200 and (refused or isinstance(error, Refusal)):
                 log.info("%s has refused a batch, so calls are sent separately: %s", target, error)
-                target.refused_batch = time.monotonic()
+                target.refused_batch = _clock.now()
                 self._note_not_run()
                 self.end(Step.UNFIT)
             elif self.waiting and not self.overdue:
@@ -297,7 +311,7 @@ class BatchAttempt(Call):
                 if self._failing:  # the release has made the target current again
                     self._route.pool.avoid(target, broken=False)
                 return
-            self.progressed, self.uploading = time.monotonic(), 0
+            self.progressed, self.uploading = _clock.now(), 0
             try:
                 self._deliver(decode(line)["results"], connection, response)
             except (LookupError, TypeError, ValueError) as error:
@@ -310,7 +324,7 @@ class BatchAttempt(Call):
         if self.overdue or not self.waiting:
             raise error
         self.overdue = True
-        cause = NetworkError(f"no response in {time.monotonic() - self.progressed:.1f} s")
+        cause = NetworkError(f"no response in {_clock.now() - self.progressed:.1f} s")
         self._fail(target, cause, broken=self.uploading > 0)
         self.mark_stuck()
         self._release_calls(Step.RETRY)
@@ -338,6 +352,7 @@ class BatchAttempt(Call):
                 answer, step = None, Step.RETRY
             else:
                 part.in_doubt.discard(self)
+                self._open[connection].note_answer()
                 cluster = self._learn_cluster(connection, response)
                 if isinstance(answer, Conflict):
                     answer._cluster = cluster
@@ -347,6 +362,7 @@ class BatchAttempt(Call):
             if answer is not None or not self.released:
                 part.wake(step)
         if succeeded:
+            self._open[connection].note_answer()
             self._route.note_success(response)
         self.on_change(self)
 
@@ -368,9 +384,10 @@ class BatchAttempt(Call):
 class Batcher(ABC):
     """Sends calls in batches. It serves one event loop, or one batch of the blocking client."""
 
-    def __init__(self, route: Route) -> None:
+    def __init__(self, route: Route, silent_timeouts: int = 1) -> None:
         self.route = route
         self.calls = 0  # in progress, that could share a batch
+        self.order = WriteOrder(self.suspend, silent_timeouts)
 
     async def call(self, part: Part) -> Json:
         """Return the response with its "cluster"."""
@@ -398,13 +415,17 @@ class Batcher(ABC):
         part.failures += 1
         if self.route.closed.is_set:
             raise InvalidArgument("the client is closed")
-        if part.deadline - time.monotonic() < _MIN_SECONDS:
+        if part.deadline - _clock.now() < _MIN_SECONDS:
             source, cause = part.last_failure
             raise timed_out(part.timeout, part.in_doubt, source, cause) from cause
 
     @abstractmethod
     def has_spare_slot(self) -> bool:
         """Return whether a lone or failed call may be sent as a plain call, without a wait."""
+
+    @abstractmethod
+    def suspend(self) -> tuple[Awaitable[object], Callable[[], None]]:
+        """Return what a call awaits, and the function that ends its wait."""
 
     @abstractmethod
     def submit(self, part: Part) -> Awaitable[Step]:

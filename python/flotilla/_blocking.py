@@ -244,8 +244,8 @@ class _Stopped(Exception):
 
 
 def _run_function(
-    start: Callable[[Function[T]], Coroutine[Any, Any, T]], function: Callable[[Transaction], T]
-) -> T:
+    start: Callable[[Function[T]], Coroutine[Any, Any, S]], function: Callable[[Transaction], T]
+) -> S:
     async def call(tx: AsyncTransaction) -> T:
         try:
             result = function(Transaction(tx))
@@ -278,6 +278,9 @@ class Client(_Resource):
         tasks_join: Whether a task that was started inside a transaction, or a thread with a copy
             of its context, joins it without being given tx. That logs a warning. Prefer False,
             with which their transactions are independent.
+        strict_none: Whether a condition, session, snapshot or write's ttl that is None, or an
+            empty bound of delete_range, raises InvalidArgument. Prefer True: otherwise such an
+            argument counts as omitted.
     """
 
     def __init__(
@@ -291,6 +294,7 @@ class Client(_Resource):
         ssl_context: ssl.SSLContext | None = None,
         timeout: float = 30.0,
         tasks_join: bool = True,
+        strict_none: bool = False,
     ) -> None:
         self._core: AsyncClient = _Core(
             endpoints,
@@ -301,10 +305,12 @@ class Client(_Resource):
             ssl_context=ssl_context,
             timeout=timeout,
             tasks_join=tasks_join,
+            strict_none=strict_none,
         )
         self._transport = self._core._transport  # the tests of release 0.4.0 use it
 
     close = _blocking(AsyncClient.close)
+    quit = _blocking(AsyncClient.quit)
     get = _blocking(AsyncClient.get)
     get_row = _blocking(AsyncClient.get_row)
     get_many = _blocking(AsyncClient.get_many)
@@ -312,6 +318,7 @@ class Client(_Resource):
     put = _blocking(AsyncClient.put)
     delete = _blocking(AsyncClient.delete)
     add = _blocking(AsyncClient.add)
+    increment = _blocking(AsyncClient.increment)
     delete_range = _blocking(AsyncClient.delete_range)
 
     def __exit__(self, *_: object) -> None:
@@ -320,11 +327,12 @@ class Client(_Resource):
     def batch(self) -> CallBatch:
         """Collect independent calls in a with block, and send them together at its end.
 
-        A batch is neither atomic nor ordered. Each call returns a Result, and succeeds or fails
-        alone. If any has failed, the end of the block raises BatchFailed. If the block itself
-        raises an exception, nothing is sent.
+        A batch is not atomic, and its calls are not ordered, except for a few writes to one key:
+        see the guide. Each call returns a Result, and succeeds or fails alone. If any has failed,
+        the end of the block raises BatchFailed. If the block itself raises an exception, nothing
+        is sent.
         """
-        return CallBatch(self._core._keeper)
+        return CallBatch(self._core._keeper, self._core._drain)
 
     def transact(self, function: Callable[[Transaction], T]) -> T:
         """Run a function as a strictly serializable transaction, and return its result.
@@ -334,6 +342,13 @@ class Client(_Resource):
         joins that one, and its writes commit only with those of the outer function.
         """
         return _run_function(self._core._transact, function)
+
+    def transact_with_version(self, function: Callable[[Transaction], T]) -> tuple[T, int]:
+        """Like transact, but return the result and the version of the transaction's writes.
+
+        Without writes, the version is the snapshot that it has read. It cannot be nested.
+        """
+        return _run_function(self._core._transact_with_version, function)
 
     @overload
     def transactional(

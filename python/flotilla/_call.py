@@ -7,12 +7,12 @@ the next one starts, and the first answer counts. Every request must be safe to 
 import json
 import logging
 import math
-import time
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
+from . import _clock
 from ._clusters import Clusters
 from ._connection import Connection, NetworkError, Refusal, Response
 from ._endpoints import Pool, Target, jitter
@@ -81,12 +81,31 @@ class Route:
     single_use: bool = False  # the cluster supports single-use request IDs
 
     def note_success(self, response: Response) -> None:
-        self.answered = time.monotonic()
+        self.answered = _clock.now()
         self.single_use = response.header("flotilla-single-use-ids") == "true"
 
-    def deadline(self, timeout: float, queued: float) -> float:
+    def deadline(self, timeout: float, queued: float, clock: "RetryClock | None" = None) -> float:
         """Return a queued call's deadline. Its wait counts only while no other call is answered."""
+        if clock and self.answered > queued:
+            clock.skip(queued, self.answered)
         return max(queued, self.answered) + timeout
+
+
+class RetryClock:
+    """The time that limits the retries of several calls in a row.
+
+    Like the deadline of one call, it does not count a wait in a queue that is moving.
+    """
+
+    _skipped = 0.0
+    _skipped_until = -math.inf  # concurrent calls wait together
+
+    def now(self) -> float:
+        return _clock.now() - self._skipped
+
+    def skip(self, start: float, end: float) -> None:
+        if (seconds := end - max(start, self._skipped_until)) > 0:
+            self._skipped, self._skipped_until = self._skipped + seconds, end
 
 
 @dataclass
@@ -150,7 +169,13 @@ def check_doubt(error: Error, in_doubt: set[object]) -> None:
 
 def timed_out(timeout: float, in_doubt: set[object], source: object, cause: Exception) -> Error:
     kind = OutcomeUnknown if in_doubt else Unavailable
-    return kind(f"no answer within {timeout:.3g} s; last error, from {source}: {cause}")
+    return kind(f"no answer within {timeout:.3g} s; last error, from {_describe(source, cause)}")
+
+
+def _describe(source: object, cause: Exception) -> str:
+    if isinstance(source, Target) and source.answered < 0 and not isinstance(cause, Error):
+        return f"{source}: {cause}{source.endpoint.hint}"
+    return f"{source}: {cause}"
 
 
 async def send_plain(
@@ -160,6 +185,7 @@ async def send_plain(
     timeout: float,
     queued: float,
     lane: Lane | None,
+    clock: RetryClock | None,
     **options: Any,
 ) -> Json:
     """Run a Call with the options, and return the response with its "cluster".
@@ -167,12 +193,14 @@ async def send_plain(
     Without a lane, it needs no slot: a Batcher limits the number of such calls.
     """
     async with route.runtime.slot(lane) if lane else _NO_SLOT:
-        left = route.deadline(timeout, queued) - time.monotonic()
+        left = route.deadline(timeout, queued, clock) - _clock.now()
         if left < min(timeout / 2, MIN_RETRY_SECONDS):
             raise Unavailable(f"no earlier call was answered within {timeout:.3g} s")
         answer = await Call(route, path, request, left, **options).run()
         route.note_success(answer.response)
     answer.fields["cluster"] = answer.cluster
+    if path == "end-session":
+        answer.fields["overwritten_keys"] = answer.response.header("flotilla-overwritten-keys")
     return answer.fields
 
 
@@ -211,7 +239,7 @@ class Call:
             headers += f"Flotilla-Cluster: {cluster}\r\n"
         self._route, self._path, self._headers = route, path, headers
         self._writes, self._serial, self._stream = writes, serial, stream
-        self._timeout, self._deadline = timeout, time.monotonic() + timeout
+        self._timeout, self._deadline = timeout, _clock.now() + timeout
         self._overdue = overdue or _overdue_after(timeout)
         self._open: dict[Connection, Target] = {}  # oldest first
         self._expected: dict[Connection, str] = {}  # the client's cluster when each attempt began
@@ -221,6 +249,7 @@ class Call:
         self._reached = False  # in this round, a target was reached, and did not refuse
         self._failures = self._slow = self._refused = 0
         self._last: tuple[object, Exception] | None = None
+        self._pending: tuple[Target, float] | None = None  # the latest attempt, until it fails
 
     async def run(self) -> Answer:
         try:
@@ -228,7 +257,7 @@ class Call:
                 if self._route.closed.is_set or (self._stream and self._stream.is_set):
                     await idle(self._route.runtime)
                     raise InvalidArgument("the client is closed")
-                if time.monotonic() >= self._deadline:
+                if _clock.now() >= self._deadline:
                     break
                 if answer := await self._attempt() or await self._end_round():
                     return answer
@@ -237,6 +266,9 @@ class Call:
         except Error as error:
             check_doubt(error, self._in_doubt)
             raise
+        except BaseException:  # a cancellation, or the exception of a signal handler
+            self._note_cancelled()
+            raise
         finally:
             # An interrupted call thus never leaves its response for another call to read.
             for connection in self._open:
@@ -244,9 +276,14 @@ class Call:
         source, cause = self._last or ("the client", Exception("the lookup timed out"))
         raise timed_out(self._timeout, self._in_doubt, source, cause) from cause
 
+    def _note_cancelled(self) -> None:
+        if self._pending:
+            self._route.pool.note_cancelled(*self._pending)
+
     async def _attempt(self) -> Answer | None:
-        began, pool = time.monotonic(), self._route.pool
+        began, pool = _clock.now(), self._route.pool
         target, cluster = pool.choose(self._tried), self._route.clusters.current
+        self._pending = target, began
         if len(self._open) == _MAX_OPEN_ATTEMPTS:
             self._close(next(iter(self._open)))
         if connection := pool.take(target, cluster) or await self._connect(target):
@@ -255,8 +292,8 @@ class Call:
             if answer := await self._await_answer(due, connection):
                 return answer
             if connection in self._open:
-                self._fail(target, NetworkError(f"no response in {time.monotonic() - began:.1f} s"))
-        if time.monotonic() - began > self._overdue * 0.8:
+                self._fail(target, NetworkError(f"no response in {_clock.now() - began:.1f} s"))
+        if _clock.now() - began > self._overdue * 0.8:
             self._slow += 1
             if self._slow % max(len(pool.targets()), 3) == 0:
                 self._overdue *= 2
@@ -265,7 +302,7 @@ class Call:
     async def _connect(self, target: Target) -> Connection | None:
         route, endpoint = self._route, target.endpoint
         if target.address is None:
-            seconds = min(self._overdue, self._deadline - time.monotonic())
+            seconds = min(self._overdue, self._deadline - _clock.now())
             await route.runtime.wait(seconds, endpoint.look_up())
             if target in endpoint.targets:
                 self._fail(target, NetworkError(endpoint.lookup_error), reached=False)
@@ -286,7 +323,7 @@ class Call:
 
     async def _send(self, target: Target, connection: Connection) -> float:
         """Send the request, and return when its answer is overdue."""
-        began = time.monotonic()
+        began = _clock.now()
         seconds = self._deadline - began
         if self._serial:
             seconds = min(seconds, self._overdue)
@@ -308,7 +345,7 @@ class Call:
         if self._writes:
             self._in_doubt.add(connection)
         # Buffers on the way may still hold a part of a slow upload.
-        now = time.monotonic()
+        now = _clock.now()
         upload = now - began
         return min(now + connection.stall + upload / 2, self._deadline + upload * 1.5)
 
@@ -316,12 +353,12 @@ class Call:
         """Wait for an answer to any attempt, until the latest has failed."""
         while self._open and (latest is None or latest in self._open):
             sockets = [connection.socket for connection in self._open]
-            seconds = min(until - time.monotonic(), 3600)
+            seconds = min(until - _clock.now(), 3600)
             await self._route.runtime.select(sockets, False, seconds)
             for connection in list(self._open):
                 if connection.readable() and (answer := await self._receive(connection)):
                     return answer
-            if time.monotonic() >= until:
+            if _clock.now() >= until:
                 break
         return None
 
@@ -344,6 +381,7 @@ class Call:
         except Error as error:
             # A transient error leaves a doubt, because a proxy may have tried another node first.
             if error.code not in TRANSIENT:
+                target.note_answer()
                 cluster = self._note_cluster(connection, response)
                 if isinstance(error, Conflict):
                     error._cluster = cluster
@@ -353,6 +391,7 @@ class Call:
                     raise
             cause = error
         else:
+            target.note_answer()
             cluster = self._note_cluster(connection, response)
             if streams:
                 del self._open[connection]
@@ -404,6 +443,8 @@ class Call:
         )
         self._route.pool.avoid(target, broken)
         self._tried.add(target)
+        if self._pending and self._pending[0] is target:
+            self._pending = None
         self._failures += 1
         if isinstance(cause, Refusal):
             self._refusals[target] = cause
@@ -411,7 +452,7 @@ class Call:
             self._reached = True
         # An attempt that the deadline cuts short says little, and so does a closed port.
         telling = reached or self._last is None or not isinstance(self._last[1], Refusal)
-        if self._last is None or (telling and time.monotonic() < self._deadline):
+        if self._last is None or (telling and _clock.now() < self._deadline):
             self._last = (target, cause)
 
     async def _end_round(self) -> Answer | None:
@@ -419,7 +460,7 @@ class Call:
         targets = self._route.pool.targets()
         if not self._tried.issuperset(targets):
             return None
-        until = min(time.monotonic() + pause_after(self._failures), self._deadline)
+        until = min(_clock.now() + pause_after(self._failures), self._deadline)
         # A few bad certificates must not end a call while most nodes are restarting.
         definite = 2 * len(self._refusals) >= len(targets) or any(
             r.of_client for r in self._refusals.values()
@@ -429,11 +470,11 @@ class Call:
             tries = min(r.tries for r in self._refusals.values())
             if self._refused >= tries or self._slow or until == self._deadline:
                 target, refusal = self._refusals.popitem()
-                raise refusal.kind(f"{target}: {refusal}")
+                raise refusal.kind(_describe(target, refusal))
         else:
             self._refused = 0
         self._tried, self._refusals, self._reached = set(), {}, False
         if answer := await self._await_answer(until):
             return answer
-        await self._route.runtime.wait(until - time.monotonic(), self._route.closed)
+        await self._route.runtime.wait(until - _clock.now(), self._route.closed)
         return None

@@ -1,19 +1,32 @@
 """The explicit batch. Its calls run the same coroutines as the client's own."""
 
 import os
-import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import Any, Generic, TypeVar
 
+from . import _clock
 from ._batch import BatchAttempt, Batcher, Part, Queue, Step
 from ._call import Route, pause_after
+from ._drain import Drain
 from ._errors import BatchFailed, Error, InvalidArgument, Unavailable
 from ._runtime import Lane, run
 from ._snapshot import Keeper, Snapshot
 from ._transport import Transport
-from ._types import AnySession, Data, Duration, Json, Row, encode, lifetime, single_write, to_bytes
+from ._types import (
+    OMITTED,
+    AnySession,
+    Data,
+    Duration,
+    Json,
+    Row,
+    encode,
+    lifetime,
+    single_write,
+    snapshot_of,
+    to_bytes,
+)
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -83,8 +96,8 @@ async def _prepare_writes(transport: Transport, results: list[Result[object]]) -
 
 
 class _Calls(ABC):
-    def __init__(self, keeper: Keeper) -> None:
-        self._keeper = keeper
+    def __init__(self, keeper: Keeper, drain: Drain) -> None:
+        self._keeper, self._drain, self._warn = keeper, drain, keeper.transport.warn
         self._results: list[Result[object]] = []
         self._used = False
         self._open_in = 0  # a process
@@ -108,36 +121,38 @@ class _Calls(ABC):
         key: Data,
         value: Data,
         *,
-        ttl: Duration | None = None,
+        ttl: Duration | None = OMITTED,
         keep_ttl: bool = False,
-        session: AnySession | None = None,
-        if_exists: bool | None = None,
-        if_version: int | None = None,
-        if_value: Data | None = None,
+        session: AnySession | None = OMITTED,
+        if_exists: bool | None = OMITTED,
+        if_version: int | None = OMITTED,
+        if_value: Data | None = OMITTED,
     ) -> Result[int]:
         """Add a call of Client.put."""
-        write = {"put": encode(value), **lifetime(ttl, keep_ttl, session)}
-        return self._commit(single_write(key, write, if_exists, if_version, if_value))
+        write = {"put": encode(value), **lifetime(self._warn, ttl, keep_ttl, session)}
+        return self._commit(single_write(self._warn, key, write, if_exists, if_version, if_value))
 
     def delete(
         self,
         key: Data,
         *,
-        session: AnySession | None = None,
-        if_exists: bool | None = None,
-        if_version: int | None = None,
-        if_value: Data | None = None,
+        session: AnySession | None = OMITTED,
+        if_exists: bool | None = OMITTED,
+        if_version: int | None = OMITTED,
+        if_value: Data | None = OMITTED,
     ) -> Result[int]:
         """Add a call of Client.delete."""
-        write = {"delete": True, **lifetime(None, session=session)}
-        return self._commit(single_write(key, write, if_exists, if_version, if_value))
+        write = {"delete": True, **lifetime(self._warn, session=session)}
+        return self._commit(single_write(self._warn, key, write, if_exists, if_version, if_value))
 
-    def add(self, key: Data, delta: int, *, ttl: Duration | None = None) -> Result[int]:
+    def add(self, key: Data, delta: int, *, ttl: Duration | None = OMITTED) -> Result[int]:
         """Add a call of Client.add."""
-        return self._commit(single_write(key, {"add": str(delta), **lifetime(ttl)}))
+        return self._commit(
+            single_write(self._warn, key, {"add": str(delta), **lifetime(self._warn, ttl)})
+        )
 
     def _read(self, key: Data, snapshot: int) -> _Operation[Row | None]:
-        keeper, wanted, version = self._keeper, to_bytes(key), int(snapshot or 0)
+        keeper, wanted, version = self._keeper, to_bytes(key), snapshot_of(self._warn, snapshot)
 
         async def read(batcher: Batcher | None) -> Row | None:
             return (await Snapshot(keeper, version, batcher=batcher).rows([wanted])).get(wanted)
@@ -146,7 +161,7 @@ class _Calls(ABC):
 
     def _commit(self, request: Json) -> Result[int]:
         transport = self._keeper.transport
-        return self._add(lambda batcher: transport.commit(request, batcher), writes=True)
+        return self._add(lambda batcher: transport.write(request, batcher), writes=True)
 
     def _add(self, operation: _Operation[T], writes: bool) -> Result[T]:
         if not self._open_in:
@@ -166,7 +181,12 @@ class _Calls(ABC):
             return
         if pid != os.getpid():  # or both processes would send the writes
             raise InvalidArgument("the batch belongs to the parent process: start another")
-        await self._run(transport, results)
+        try:
+            async with self._drain.call():
+                await self._run(transport, results)
+        except InvalidArgument as error:  # the client is closing
+            for result in results:
+                result._finish(error)
         if errors := tuple(result._error for result in results if result._error):
             failure = BatchFailed(
                 f"{len(errors)} of {len(results)} calls have failed; the first error: {errors[0]}"
@@ -192,12 +212,12 @@ class CallBatch(_Calls):
         run(self._exit(failed=kind is not None))
 
     async def _run(self, transport: Transport, results: list[Result[object]]) -> None:
-        began, silence = time.monotonic(), _MAX_SILENT_TIMEOUTS * transport.timeout
+        began, silence = _clock.now(), _MAX_SILENT_TIMEOUTS * transport.timeout
         for i in range(0, len(results), _WINDOW):
             window = results[i : i + _WINDOW]
             if len(results) == 1:
                 await results[0]._run(None)
-            elif time.monotonic() < transport.route.deadline(silence, began):
+            elif _clock.now() < transport.route.deadline(silence, began):
                 await _prepare_writes(transport, window)
                 await _BlockingBatcher(transport.route, transport.timeout).run(window)
             else:
@@ -253,7 +273,7 @@ class _BlockingBatcher(Batcher):
     """Runs calls in one thread, with one request at a time. The slowest kinds of call go last."""
 
     def __init__(self, route: Route, timeout: float) -> None:
-        super().__init__(route)
+        super().__init__(route, _MAX_SILENT_TIMEOUTS)
         self._timeout = timeout
         self._woken: deque[_Waiter] = deque()
         self._first, self._retries = Queue(route), Queue(route)
@@ -264,6 +284,10 @@ class _BlockingBatcher(Batcher):
 
     def has_spare_slot(self) -> bool:
         return False
+
+    def suspend(self) -> tuple[Awaitable[object], Callable[[], None]]:
+        waiter = _Waiter(self._woken)
+        return waiter, lambda: waiter.set_result(Step.ANSWERED)
 
     def submit(self, part: Part) -> Awaitable[Step]:
         part.waiter = waiter = _Waiter(self._woken)
@@ -278,9 +302,11 @@ class _BlockingBatcher(Batcher):
         if self.route.closed.is_set:
             raise InvalidArgument("the client is closed")
         # One call that is stuck must not use up the time of those behind it.
-        now = time.monotonic()
+        now = _clock.now()
         self._plain_began = self._plain_began or now
         if now < self.route.deadline(_MAX_SILENT_TIMEOUTS * self._timeout, self._plain_began):
+            if part.clock:
+                part.clock.skip(part.queued, now)
             part.queued = now
         return await part.send_plain(self.route, lane)
 

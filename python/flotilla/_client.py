@@ -1,5 +1,6 @@
 """The client's calls. The blocking client in _blocking.py runs the same code."""
 
+import functools
 import inspect
 import math
 import os
@@ -13,8 +14,9 @@ from ._call_batch import AsyncCallBatch
 from ._connection import Connection, Response
 from ._decorator import Decorated, Transactional, check_finished, named
 from ._delete_range import delete_range
+from ._drain import Drain
 from ._endpoints import Endpoint, Pool
-from ._errors import InvalidArgument
+from ._errors import Error, InvalidArgument, OutcomeUnknown
 from ._lock import Acquiring, AsyncElection, AsyncLock
 from ._opening import Opening
 from ._runtime import Flag, Runtime
@@ -27,6 +29,7 @@ from ._transaction import (
     AsyncTransaction,
     Function,
     enclosing,
+    in_function,
     innermost,
     transact,
     view,
@@ -34,15 +37,18 @@ from ._transaction import (
 )
 from ._transport import Transport
 from ._types import (
+    OMITTED,
     AnySession,
     Data,
     Duration,
+    Json,
     Row,
     Span,
     encode,
     key_list,
     lifetime,
     single_write,
+    snapshot_of,
     to_bytes,
 )
 from ._wait_queue import Waiting, WaitQueue
@@ -84,6 +90,7 @@ class AsyncClient:
         ssl_context: ssl.SSLContext | None = None,
         timeout: float = 30.0,
         tasks_join: bool = True,
+        strict_none: bool = False,
     ) -> None:
         if endpoints is None:
             endpoints = os.environ.get("FLOTILLA_API_ENDPOINTS") or _DEFAULT_ENDPOINT
@@ -104,8 +111,9 @@ class AsyncClient:
         parsed = [Endpoint(address, secure) for address in addresses]
         tls = TLS(ssl_context, ca_file, cert_file, key_file) if any(e.tls for e in parsed) else None
         route = Route(*self._io(), Pool(parsed), tls, headers, Flag())
-        self._transport = Transport(route, timeout, self._batcher(route))
+        self._transport = Transport(route, timeout, self._batcher(route), strict_none)
         self._keeper = Keeper(self._transport)
+        self._drain = Drain(self._transport, functools.partial(in_function, self._keeper))
         self._tasks_join = tasks_join
         self._waiting: Waiting = {}
 
@@ -126,6 +134,18 @@ class AsyncClient:
         if self._transport.batcher:
             await self._transport.batcher().stop()
 
+    async def quit(self) -> None:
+        """Wait for the reads, writes and transactions in progress, refuse new ones, and close.
+
+        It stops waiting if none of them ends for a whole timeout. It does not wait for scans,
+        watches, sessions or locks, or for a call that cannot end before quit returns: one that
+        the calling signal handler has interrupted, or the caller's own transaction.
+        """
+        try:
+            await self._drain.wait()
+        finally:
+            await self.close()
+
     async def __aenter__(self) -> "AsyncClient":
         return self
 
@@ -143,12 +163,14 @@ class AsyncClient:
     async def get_row(self, key: Data, *, snapshot: int = 0) -> Row | None:
         """Return a key's value, version and expiry, or None if it does not exist."""
         key = to_bytes(key)
-        return (await Snapshot(self._keeper, snapshot).rows([key])).get(key)
+        async with self._drain.call():
+            return (await self._snapshot(snapshot).rows([key])).get(key)
 
     async def get_many(self, keys: Iterable[Data], *, snapshot: int = 0) -> list[bytes | None]:
         """Return the values of several keys, from one snapshot."""
         wanted = key_list(keys)
-        rows = await Snapshot(self._keeper, snapshot).rows(wanted)
+        async with self._drain.call():
+            rows = await self._snapshot(snapshot).rows(wanted)
         return [rows[key].value if key in rows else None for key in wanted]
 
     def scan(
@@ -170,69 +192,102 @@ class AsyncClient:
         snapshot while the iterator exists, for up to a day or until a disk is nearly full.
         """
         span = Span.of(prefix, start, end, self._transport.warn, "scan")
-        return Scan(Snapshot(self._keeper, snapshot), span, check_limit(limit), reverse, keys_only)
+        return Scan(self._snapshot(snapshot), span, check_limit(limit), reverse, keys_only)
 
     async def put(
         self,
         key: Data,
         value: Data,
         *,
-        ttl: Duration | None = None,
+        ttl: Duration | None = OMITTED,
         keep_ttl: bool = False,
-        session: AnySession | None = None,
-        if_exists: bool | None = None,
-        if_version: int | None = None,
-        if_value: Data | None = None,
+        session: AnySession | None = OMITTED,
+        if_exists: bool | None = OMITTED,
+        if_version: int | None = OMITTED,
+        if_value: Data | None = OMITTED,
     ) -> int:
         """Store a value, and return its version.
 
         The value expires after ttl, or with keep_ttl when the previous one would have, or when a
         session ends. If a condition does not hold, the call raises ConditionFailed.
         """
-        write = {"put": encode(value), **lifetime(ttl, keep_ttl, session)}
-        return await self._transport.commit(
-            single_write(key, write, if_exists, if_version, if_value)
+        write = {"put": encode(value), **lifetime(self._transport.warn, ttl, keep_ttl, session)}
+        return await self._write(
+            single_write(self._transport.warn, key, write, if_exists, if_version, if_value)
         )
 
     async def delete(
         self,
         key: Data,
         *,
-        session: AnySession | None = None,
-        if_exists: bool | None = None,
-        if_version: int | None = None,
-        if_value: Data | None = None,
+        session: AnySession | None = OMITTED,
+        if_exists: bool | None = OMITTED,
+        if_version: int | None = OMITTED,
+        if_value: Data | None = OMITTED,
     ) -> int:
         """Delete a key, which need not exist, and return the version of the deletion.
 
         Pass the session of an attached key, or it still counts towards the session's 2,047 keys.
         """
-        write = {"delete": True, **lifetime(None, session=session)}
-        return await self._transport.commit(
-            single_write(key, write, if_exists, if_version, if_value)
+        write = {"delete": True, **lifetime(self._transport.warn, session=session)}
+        return await self._write(
+            single_write(self._transport.warn, key, write, if_exists, if_version, if_value)
         )
 
-    async def add(self, key: Data, delta: int, *, ttl: Duration | None = None) -> int:
-        """Add to a decimal integer, and return the version, at which get finds the sum.
+    async def add(self, key: Data, delta: int, *, ttl: Duration | None = OMITTED) -> int:
+        """Add to a decimal integer, and return the version, not the sum: for that, use increment.
 
         A missing key counts as 0. ttl applies only if the key has no expiry yet.
         """
-        return await self._transport.commit(single_write(key, {"add": str(delta), **lifetime(ttl)}))
+        return await self._write(
+            single_write(
+                self._transport.warn,
+                key,
+                {"add": str(delta), **lifetime(self._transport.warn, ttl)},
+            )
+        )
+
+    async def increment(self, key: Data, delta: int = 1, *, ttl: Duration | None = OMITTED) -> int:
+        """Add like add, and return the sum just after this addition.
+
+        That takes a second request, and the permission to read the key. If only that request
+        fails, the call raises OutcomeUnknown, since the addition must not be repeated.
+        """
+        key = to_bytes(key)
+        request = single_write(
+            self._transport.warn, key, {"add": str(delta), **lifetime(self._transport.warn, ttl)}
+        )
+        failure = "the addition was applied, but its sum cannot be read"
+        async with self._drain.call():
+            version = await self._transport.write(request)
+            try:
+                rows = await Snapshot(self._keeper, version).rows([key])
+            except Error as error:
+                raise OutcomeUnknown(f"{failure}: {error}") from error
+        if key not in rows:
+            raise OutcomeUnknown(f"{failure}: the key has expired")
+        return int(rows[key].value)
 
     def batch(self) -> AsyncCallBatch:
         """Collect calls in an async with block, and run them at its end; see Client.batch."""
-        return AsyncCallBatch(self._keeper)
+        return AsyncCallBatch(self._keeper, self._drain)
 
     async def delete_range(
-        self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", all_keys: bool = False
+        self,
+        prefix: Data = b"",
+        *,
+        start: Data = OMITTED,
+        end: Data = OMITTED,
+        all_keys: bool = False,
     ) -> int:
         """Delete the keys that scan would return, so the bounds are full keys. It is not atomic.
 
         Without a prefix, start or end, all_keys must be true. The result is the number of keys
         that the last attempt deleted. The call outlasts the timeout while it makes progress.
         """
-        span = Span.of(prefix, start, end, self._transport.warn, "delete_range")
-        return await delete_range(self._transport, span, all_keys)
+        span = Span.to_delete(prefix, start, end, all_keys, self._transport.warn)
+        async with self._drain.call():
+            return await delete_range(self._transport, span, all_keys)
 
     @overload
     async def transact(self, function: Callable[[AsyncTransaction], Awaitable[T]]) -> T: ...
@@ -244,6 +299,18 @@ class AsyncClient:
         It must wait for the tasks that join it; see tasks_join in Client.
         """
         return await self._transact(_awaited(function))
+
+    @overload
+    async def transact_with_version(
+        self, function: Callable[[AsyncTransaction], Awaitable[T]]
+    ) -> tuple[T, int]: ...
+    @overload
+    async def transact_with_version(
+        self, function: Callable[[AsyncTransaction], T]
+    ) -> tuple[T, int]: ...
+    async def transact_with_version(self, function: Callable[[AsyncTransaction], Any]) -> Any:
+        """Like transact, but also return the version; see Client.transact_with_version."""
+        return await self._transact_with_version(_awaited(function))
 
     @overload
     def transactional(
@@ -303,15 +370,36 @@ class AsyncClient:
         """Return the election with a name, which no lock may have."""
         return AsyncElection(WaitQueue(self._keeper, self._waiting, to_bytes(name), is_lock=False))
 
+    def _snapshot(self, version: int) -> Snapshot:
+        return Snapshot(self._keeper, snapshot_of(self._transport.warn, version))
+
+    async def _write(self, request: Json) -> int:
+        async with self._drain.call():
+            return await self._transport.write(request)
+
+    async def _transact_with_version(self, function: Function[T]) -> tuple[T, int]:
+        async def call(tx: AsyncTransaction) -> tuple[T, AsyncTransaction]:
+            if tx._outer:
+                raise InvalidArgument(
+                    "a nested transaction has no version: ask for that of the outermost one"
+                )
+            return await function(tx), tx
+
+        result, tx = await self._transact(named(call, function))
+        version = tx._attempt.committed or tx.snapshot
+        return result, version or int((await self._transport.new_version())[0])
+
     async def _transact(self, function: Function[T], given: AsyncTransaction | None = None) -> T:
         keeper, name = self._keeper, function.__qualname__
         if outer := innermost(given) if given else enclosing(keeper, self._tasks_join, name):
             return await outer._join(function, keeper, writable=True)
         warn_of_other_clients(keeper, self._tasks_join, name)
-        return await transact(keeper, function)
+        async with self._drain.call():
+            return await transact(keeper, function)
 
     async def _view(self, function: Function[T], snapshot: int) -> T:
-        name = function.__qualname__
+        name, snapshot = function.__qualname__, snapshot_of(self._transport.warn, snapshot)
         if not snapshot and (outer := enclosing(self._keeper, self._tasks_join, name)):
             return await outer._join(function, self._keeper, writable=False)
-        return await view(self._keeper, function, snapshot)
+        async with self._drain.call():
+            return await view(self._keeper, function, snapshot)

@@ -8,10 +8,10 @@ import os
 import socket
 import ssl
 import sys
-import time
 from collections.abc import Callable
 from typing import Any, Protocol, TypeVar, cast
 
+from . import _clock
 from ._errors import Error, Unauthenticated, Unavailable
 from ._runtime import Runtime, run
 
@@ -161,7 +161,7 @@ class Connection:
             await self._wait(write)
 
     async def _wait(self, write: bool) -> None:
-        seconds = min(self.stall, self.deadline - time.monotonic())
+        seconds = min(self.stall, self.deadline - _clock.now())
         if not await self._runtime.select([self.socket], write, seconds):
             raise Stalled("the connection timed out")
 

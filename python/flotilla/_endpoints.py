@@ -6,11 +6,11 @@ import os
 import random
 import socket
 import threading
-import time
 from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
+from . import _clock
 from ._clusters import differ
 from ._connection import Address, Connection
 from ._errors import InvalidArgument
@@ -20,6 +20,11 @@ MAX_CONNECTIONS = 128
 # Many load balancers forget a connection after a minute.
 _MAX_IDLE_SECONDS = 50.0
 _LOOKUP_INTERVAL_SECONDS = 0.2
+# After cancelled calls have waited this long for a target in vain, it counts as failed.
+_SILENT_SECONDS = 0.1
+# After this long, so do its idle connections.
+_BROKEN_SECONDS = 1.0
+_USUAL_API_PORT = 7241
 
 # Unlike the module's functions, this is independent of the application's seed, and of forks.
 jitter = random.SystemRandom().random
@@ -35,6 +40,14 @@ class Target:
     failed: float = field(default_factory=lambda: -jitter())
     # When it last refused a batch.
     refused_batch: float = -math.inf
+    # When it last answered a call.
+    answered: float = -math.inf
+    # How long cancelled calls have waited for it since then, and up to when that is counted.
+    silence: float = 0.0
+    silent_until: float = -math.inf
+
+    def note_answer(self) -> None:
+        self.answered, self.silence = _clock.now(), 0.0
 
     def __str__(self) -> str:
         if self.address is None or self.address[1][0] == self.endpoint.host:
@@ -56,6 +69,12 @@ class Endpoint:
         if tls and not self.tls:
             raise InvalidArgument(f"the endpoint {text!r} has no TLS for credentials: use https://")
         self.authority = f"[{self.host}]" if ":" in self.host else self.host
+        self.hint = ""  # for errors, if nothing has ever answered there
+        if not url.port:
+            self.hint = (
+                f"; the endpoint has no port, which means {self._port}: "
+                f"add that of the node's --api, as in {self.authority}:{_USUAL_API_PORT}"
+            )
         if self._port != (443 if self.tls else 80):
             self.authority += f":{self._port}"
         self.targets = [Target(self, None)]
@@ -72,10 +91,10 @@ class Endpoint:
     def look_up(self) -> Flag:
         """Refresh the targets. This takes a thread, because getaddrinfo has no timeout."""
         done, began, pid = self._lookup
-        age = time.monotonic() - began
+        age = _clock.now() - began
         if pid != os.getpid() or age > (_LOOKUP_INTERVAL_SECONDS if done.is_set else 10):
             done = Flag()
-            self._lookup = (done, time.monotonic(), os.getpid())
+            self._lookup = (done, _clock.now(), os.getpid())
             try:
                 threading.Thread(target=self._resolve, args=[done], daemon=True).start()
             except RuntimeError:  # the interpreter is shutting down
@@ -122,6 +141,9 @@ class Pool:
     def targets(self) -> list[Target]:
         return [target for endpoint in self._endpoints for target in endpoint.targets]
 
+    def failed_since(self, when: float) -> bool:
+        return any(target.failed >= max(when, 0) for target in self.targets())
+
     def choose(self, tried: Container[Target]) -> Target:
         if self._pid != os.getpid():
             self.clear()
@@ -136,17 +158,30 @@ class Pool:
 
     def avoid(self, target: Target, broken: bool = True) -> None:
         """Note a failure. What has broken one connection has probably broken the idle ones too."""
-        target.failed = time.monotonic()
+        target.failed = _clock.now()
         if self._current is target:
             self._current = None
         if broken:
             _close_all(self._idle.pop(target, []))
 
+    def note_cancelled(self, target: Target, began: float) -> None:
+        """Note an attempt whose caller has stopped waiting.
+
+        If all callers do so before their attempts are overdue, nothing else reveals a frozen node.
+        An answer to any other call shows that only this one was slow.
+        """
+        if target.answered < began:
+            now = _clock.now()
+            target.silence += now - max(began, target.silent_until)
+            target.silent_until = now
+            if target.silence >= _SILENT_SECONDS:
+                self.avoid(target, broken=target.silence >= _BROKEN_SECONDS)
+
     def take(self, target: Target, cluster: str) -> Connection | None:
         """Return an idle connection, but none on which a replaced cluster may still answer."""
         while idle := _pop(self._idle.get(target, [])):
             connection, expires = idle
-            current = time.monotonic() < expires and not differ(connection.cluster, cluster)
+            current = _clock.now() < expires and not differ(connection.cluster, cluster)
             if current and not connection.readable():
                 return connection
             connection.close()
@@ -157,7 +192,7 @@ class Pool:
         current = self._current
         if current is None or current not in current.endpoint.targets:
             self._current = target
-        now, kept = time.monotonic(), self._idle.setdefault(target, [])
+        now, kept = _clock.now(), self._idle.setdefault(target, [])
         if reusable and len(kept) < MAX_CONNECTIONS:
             kept.append((connection, now + _MAX_IDLE_SECONDS))
         else:

@@ -1,8 +1,8 @@
 """The exit path of sessions, locks and leaderships."""
 
 import sys
-import time
 
+from . import _clock
 from ._errors import Error
 from ._runtime import Flag, Work, idle
 from ._signals import from_handler
@@ -11,6 +11,8 @@ from ._transport import ExitTimeout, Transport, exit_deadline
 # How long a caller waits for the cluster. This is enough to fail over from a silent node.
 _EXIT_SECONDS = 4.0
 _INTERRUPTED_EXIT_SECONDS = 1.0
+# It waits at least for a new connection, and for the end of a session across regions.
+_EXIT_ROUND_TRIPS = 8
 
 
 def interrupted() -> bool:
@@ -28,7 +30,8 @@ async def finish(transport: Transport, work: Work, what: str, tidy: Work | None 
     if transport.closed.is_set:
         return await idle(transport.runtime)
     confirmed, done = Flag(), Flag()
-    seconds = min(_INTERRUPTED_EXIT_SECONDS if interrupted() else _EXIT_SECONDS, transport.timeout)
+    seconds = _INTERRUPTED_EXIT_SECONDS if interrupted() else _EXIT_SECONDS
+    seconds = min(max(seconds, _EXIT_ROUND_TRIPS * transport.round_trip), transport.timeout)
 
     async def run() -> None:
         try:
@@ -45,7 +48,7 @@ async def finish(transport: Transport, work: Work, what: str, tidy: Work | None 
     try:
         transport.runtime.spawn(run, "exit")
     except RuntimeError:  # the interpreter is shutting down
-        previous = exit_deadline.set(time.monotonic() + seconds)
+        previous = exit_deadline.set(_clock.now() + seconds)
         try:
             await run()
         finally:

@@ -4,11 +4,12 @@ import base64
 import contextlib
 import math
 import os
-import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from typing import TypeVar
 
+from . import _clock
+from ._attempt import Attempt
 from ._errors import Conflict, Error, InvalidArgument, LockBusy, SessionEnded, Unavailable
 from ._exit import finish
 from ._opening import Opening
@@ -17,15 +18,14 @@ from ._session import AsyncSession
 from ._snapshot import Snapshot
 from ._transaction import AsyncTransaction, transact
 from ._types import Data, Duration, Leader, Span, to_bytes, to_timeout
-from ._wait_queue import WaitQueue
+from ._wait_queue import END_OF_TERMS, Waiter, WaitQueue
 
 H = TypeVar("H", bound="Holder")
 
-# How often a waiter looks at the queue, in case its watch is on a frozen node.
+# How often an observer looks at the queue, in case its watch is on a frozen node.
 _RECHECK_SECONDS = 5.0
+_MAX_VERIFY_SECONDS = 3.0
 _RETRY_SECONDS = 0.2
-# Keys with higher tickets may belong to an election with a longer name.
-_END_OF_TERMS = 10**13
 
 
 class _Entry:
@@ -34,20 +34,27 @@ class _Entry:
     def __init__(self, queue: WaitQueue, session: AsyncSession, owns_session: bool) -> None:
         self._queue, self._runtime = queue, queue.transport.runtime
         self._session, self._owns_session = session, owns_session
-        self._key = b""  # set once a commit may write it
-        self.ticket = self._floor = 0
+        self._waiter = Waiter(queue)
         self._joined = self._left = False
+        self._clean = False  # it has left no key for WaitQueue.clean_up
         self._released = Flag()
 
     @property
+    def ticket(self) -> int:
+        return self._waiter.ticket
+
+    @property
     def alive(self) -> bool:
-        return self._session.alive and not self._released.is_set
+        return self._session.alive and not self._released.is_set and not self._waiter.lost.is_set
 
     async def acquire(self, value: bytes, deadline: float) -> None:
         try:
             await self._join(value, deadline)
+            if self._waiter.attached and not await self._waiter.confirm_attachment():
+                raise self._lost()
             with self._queue.waiting(self.ticket):
                 await self._await_turn(deadline)
+            self._session._holders.add(self._waiter)
         except GeneratorExit:
             raise
         except BaseException:
@@ -56,75 +63,95 @@ class _Entry:
 
     async def wait(self, timeout: float | None) -> bool:
         if self.alive:
-            return await self._runtime.wait(timeout, self._session._ended, self._released)
+            ended = self._session._ended, self._released, self._waiter.lost
+            return await self._runtime.wait(timeout, *ended)
         await idle(self._runtime)
         return True
 
     async def check(self, tx: AsyncTransaction) -> None:
         if not tx._checked:
             raise InvalidArgument("check needs a transaction: a view or no_conflict checks nothing")
-        if await tx.get(self._key) is None:
-            if self.alive and self._queue.time_of(tx.snapshot) <= self.ticket:
+        queue, waiter, attempt = self._queue, self._waiter, tx._attempt
+        # Every new waiter rewrites the ticket key, so the fence takes its place in the read set.
+        rows = await attempt.get_rows([waiter.key, queue.key], checked=False)
+        with attempt.lock:
+            attempt.check_open()
+            attempt.spans += (Span(key, key + b"\0") for key in (waiter.key, queue.fence))
+        if waiter.lost.is_set or not waiter.is_queued(attempt.cluster, *rows):
+            if self.alive and queue.exact_time_of(tx.snapshot) <= self.ticket:
                 raise SessionEnded("the transaction is older than the lock: take the lock first")
             raise self._lost()
 
     def _lost(self) -> SessionEnded:
         return SessionEnded(
-            f"{self._queue.name!r} is not held: it was given up, or its session has ended "
-            "or belongs to the parent process"
+            f"{self._queue.name!r} is not held: it was given up, its session has ended or belongs "
+            "to the parent process, or its keys were deleted or overwritten. Acquire it again, "
+            f"and let nothing else write or delete the keys that begin with {self._queue.key!r}"
         )
 
     def _busy(self) -> LockBusy:
         return LockBusy(f"{self._queue.name!r} is held by another process, thread or task")
 
     async def _join(self, value: bytes, deadline: float) -> None:
-        queue = self._queue
+        queue, waiter = self._queue, self._waiter
         suffix = b"/%016x-%s" % (self._session.id, base64.b32encode(os.urandom(5)))
 
-        async def take_ticket(tx: AsyncTransaction) -> None:
-            self._key = b""  # the previous attempt has conflicted
+        async def take_ticket(tx: AsyncTransaction) -> Attempt:
+            waiter.key = b""  # the previous attempt has conflicted
             if not self._session.alive:
                 raise self._lost()
-            tickets = queue.parse(await tx.get(queue.key))
-            lowest = await queue.lowest(tickets)
-            if lowest is not None and time.monotonic() >= deadline:
+            tickets, empty = await queue.read_tickets(tx)
+            lowest = None if empty else await queue.lowest(tickets)
+            if lowest is not None and _clock.now() >= deadline:
                 raise self._busy()
-            self.ticket = tickets.last = max(tickets.last + 1, queue.time_of(tx.snapshot))
-            self._floor = tickets.floor = self.ticket if lowest is None else lowest
-            self._key = queue.key_of(self.ticket) + suffix
-            tx.put(queue.key, tickets.encode())
-            tx.put(self._key, value, session=self._session)
+            waiter.temporary = tickets.temporary
+            disposable = tickets.temporary and queue.time_of(tx.snapshot) > tickets.last
+            waiter.attached = self._owns_session and lowest is None and disposable
+            waiter.ticket = tickets.last = await queue.next_ticket(tickets, tx.snapshot, empty)
+            waiter.floor = tickets.floor = waiter.ticket if lowest is None else lowest
+            waiter.key = queue.key_of(waiter.ticket) + suffix
+            if lowest is None:
+                tx.delete(queue.fence)
+            if waiter.attached:  # so that the end of the session leaves no key
+                tx.put(queue.key, tickets.encode(), session=self._session)
+            else:
+                tx.put(queue.key, tickets.encode())
+            tx.put(waiter.key, value, session=self._session)
+            return tx._attempt
 
         while not self._joined:
             try:
-                await transact(queue.keeper, take_ticket, admit_by=deadline)
-                self._joined = True
+                attempt = await transact(queue.keeper, take_ticket, admit_by=deadline)
+                waiter.written, self._joined = (attempt.cluster, attempt.committed), True
+                if not self._owns_session:
+                    self._session._waiters.add(waiter)
             except Error as error:
                 if not error.maybe_applied:
-                    self._key = b""
+                    waiter.key = b""
                 if not isinstance(error, Conflict):  # which means that many others are joining
                     raise
 
     async def _await_turn(self, deadline: float) -> None:
         queue = self._queue
-        span = Span(queue.key_of(self._floor), self._key + b"\0")
-        while self._floor != self.ticket and self._session.alive:
+        ttl = self._session._ttl
+        recheck = min(ttl / 7, _MAX_VERIFY_SECONDS)  # with a failover, within a keep-alive interval
+        while self._waiter.floor != self.ticket and self._session.alive:
             try:
-                rows, version = await queue.waiters(span, 2, reverse=True)
-                if not rows or rows[0].key != self._key:
+                queued, key, version = await self._waiter.position(ttl)
+                if not queued:
                     raise self._lost()
-                if len(rows) == 1:
+                if key is None:
                     break
-                if (seconds := min(deadline - time.monotonic(), _RECHECK_SECONDS)) <= 0:
+                if (seconds := min(deadline - _clock.now(), recheck)) <= 0:
                     raise self._busy()
                 if ahead := queue.ahead_of(self.ticket):
                     # A watch takes a connection, so only the client's first waiter has one.
                     await self._runtime.wait(seconds, ahead, self._session._ended)
                 else:
-                    predecessor = Span(rows[1].key, rows[1].key + b"\0")
+                    predecessor = Span(key, key + b"\0")
                     await queue.await_change(predecessor, version, seconds, self._session._ended)
             except Unavailable:  # the session decides how long an outage may last
-                if time.monotonic() >= deadline:
+                if _clock.now() >= deadline:
                     raise
                 await self._session.wait(_RETRY_SECONDS)
         if not self._session.alive:
@@ -141,25 +168,35 @@ class _Entry:
         await self._exit()
 
     async def _exit(self) -> None:
+        self._session._holders.discard(self._waiter)
         self._released.set()
         if self._owns_session:
             self._session._stop()  # from here on, the TTL covers an interruption
         what = f"the release of a lock or leadership of session {self._session.id:016x}"
-        tidy = self._queue.clean_up if self._key else None  # or the lock's next user does it
-        await finish(self._queue.transport, self._leave, what, tidy)
+        await finish(self._queue.transport, self._leave, what, self._clean_up)
+
+    async def _clean_up(self) -> None:
+        key = self._waiter.key
+        if key and (self._queue.is_lock or self._owns_session) and not self._clean:
+            await self._queue.clean_up(key)
 
     async def _leave(self) -> None:
-        queue = self._queue
+        queue, waiter, key = self._queue, self._waiter, self._waiter.key
 
         async def remove(tx: AsyncTransaction) -> None:
-            if not self._joined:
+            if not self._joined and await tx.get(key) is None:
                 # The commit may still be in flight. It has read the ticket key, so this stops it.
+                # A full prefix refuses this write, but it must not keep a waiter that has joined.
                 tx.put(queue.key, queue.parse(await tx.get(queue.key)).encode())
-            tx.delete(self._key, session=self._session)
+            tx.delete(key, session=self._session)
 
         if self._owns_session:
             await self._session._delete()
-        while self._key and not self._owns_session:
+            only_attached = waiter.attached or not waiter.temporary
+            self._clean = self._joined and only_attached and self._session._deleted_all
+        elif self._joined:
+            self._clean = await waiter.remove_with_tickets(self._session.id)
+        while key and not self._owns_session and not self._clean:
             try:
                 with contextlib.suppress(SessionEnded):
                     await transact(queue.keeper, remove)
@@ -167,6 +204,7 @@ class _Entry:
             except Error:
                 if await self._session.wait(_RETRY_SECONDS):
                     raise  # the key is deleted with the session
+        self._session._waiters.discard(self._waiter)
         self._left = True
 
 
@@ -203,7 +241,11 @@ class Holder:
         return self._entry.alive
 
     async def wait(self, timeout: Duration | None = None) -> bool:
-        """Wait until it was given up or may have been lost, and return whether that is so."""
+        """Wait until it was given up or may have been lost, and return whether that is so.
+
+        Its name is a key prefix, so deleting or overwriting those keys loses it too. That is
+        noticed within one keep-alive interval, and does not end a session that was passed in.
+        """
         return await self._entry.wait(to_timeout(timeout))
 
     async def check(self, tx: AsyncTransaction) -> None:
@@ -232,8 +274,9 @@ class Holder:
                 entry = await self._acquire(deadline)
             # A block that has lost the lock must not pass check with this entry, or release it.
             while (running := self._blocks.setdefault(pid, block)) is not block:
-                seconds = to_timeout(deadline - time.monotonic())
-                if not await self._runtime.wait(seconds, running.ended, entry._session._ended):
+                seconds = to_timeout(deadline - _clock.now())
+                lost = entry._session._ended, entry._waiter.lost
+                if not await self._runtime.wait(seconds, running.ended, *lost):
                     raise entry._busy()
                 if not entry.alive:
                     raise entry._lost()
@@ -273,7 +316,7 @@ class Holder:
 
     def _deadline(self) -> float:
         seconds = to_timeout(self._timeout)
-        return math.inf if seconds is None else time.monotonic() + seconds
+        return math.inf if seconds is None else _clock.now() + seconds
 
     async def _open(self: H) -> H:
         self._entry = self._unused[os.getpid()] = await self._acquire(self._deadline())
@@ -357,7 +400,7 @@ async def _find_leader(queue: WaitQueue) -> tuple[Leader | None, Span, int]:
     """Return the leader, and a span that changes after a version if the leader does."""
     row = (await Snapshot(queue.keeper).rows([queue.key])).get(queue.key)
     floor = queue.parse(row.value if row else None).floor
-    span = Span(queue.key_of(floor), queue.key_of(_END_OF_TERMS))
+    span = Span(queue.key_of(floor), queue.key_of(END_OF_TERMS))
     rows, version = await queue.waiters(span, 1)
     if not rows:
         return None, span, version

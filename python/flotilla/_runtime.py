@@ -15,12 +15,10 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any, Literal, Protocol, TypeVar
 
-from ._errors import InvalidArgument
-
 T = TypeVar("T")
 Work = Callable[[], Coroutine[Any, Any, None]]
 # Calls wait only for others of their own lane.
-Lane = Literal["call", "retry", "keep-alive"]
+Lane = Literal["call", "retry", "keep-alive", "lock"]
 Release = Callable[[], None]
 
 _IDLE_SECONDS = 0.005
@@ -55,8 +53,13 @@ class Runtime(Protocol):
     async def stop(self) -> None:
         """Cancel the background work, if it cannot be left to end by itself."""
 
-    def mutex(self, timeout: float | None = None) -> AbstractAsyncContextManager[Any]:
-        """Return a new mutex that may be held while waiting. One turn may last for timeout."""
+    def mutex(
+        self, timeout: float | None = None, overdue: Callable[[], None] = lambda: None
+    ) -> AbstractAsyncContextManager[Any]:
+        """Return a new mutex that may be held while waiting.
+
+        A waiter calls overdue, which may raise, whenever one turn has lasted for timeout.
+        """
 
     def slot(self, lane: Lane) -> AbstractAsyncContextManager[Any]:
         """Return what limits the number of calls in progress."""
@@ -97,15 +100,9 @@ def select_blocking(sockets: Sequence[socket.socket], write: bool, timeout: floa
     return bool(poll.poll(timeout * 1000))
 
 
-def deadlock() -> InvalidArgument:
-    return InvalidArgument(
-        "nested transactions run one at a time, and this one has waited for the whole timeout: "
-        "do not let one wait for another"
-    )
-
-
 class _Mutex:
-    def __init__(self, timeout: float | None) -> None:
+    def __init__(self, timeout: float | None, overdue: Callable[[], None]) -> None:
+        self._overdue = overdue
         self._timeout = min(timeout or -1, threading.TIMEOUT_MAX)
         self._lock = threading.RLock()
         self._turns = 0
@@ -114,7 +111,7 @@ class _Mutex:
         turns = self._turns
         while not self._lock.acquire(timeout=self._timeout):
             if self._turns == turns:
-                raise deadlock()
+                self._overdue()
             turns = self._turns
         self._turns += 1
 
@@ -153,8 +150,10 @@ class BlockingRuntime:
     async def stop(self) -> None:
         pass
 
-    def mutex(self, timeout: float | None = None) -> AbstractAsyncContextManager[Any]:
-        return _Mutex(timeout)
+    def mutex(
+        self, timeout: float | None = None, overdue: Callable[[], None] = lambda: None
+    ) -> AbstractAsyncContextManager[Any]:
+        return _Mutex(timeout, overdue)
 
     def slot(self, lane: Lane) -> AbstractAsyncContextManager[Any]:
         return nullcontext()  # each call needs a thread

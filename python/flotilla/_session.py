@@ -5,11 +5,13 @@ import os
 import sys
 import time
 
+from . import _clock
 from ._errors import Error, SessionEnded
 from ._exit import finish, interrupted
 from ._runtime import Flag, idle, log
-from ._transport import ExitTimeout, Transport
+from ._transport import ExitTimeout, Transport, read_lane
 from ._types import Duration, to_millis, to_timeout
+from ._wait_queue import Waiter, delete_keys, verify
 
 # The clocks of the client and of a node may each run 2.5% fast or slow.
 _TRUSTED_SHARE = 0.95
@@ -24,7 +26,7 @@ def _now() -> float:
         return time.clock_gettime(time.CLOCK_BOOTTIME)
     if sys.platform == "darwin":
         return time.clock_gettime(time.CLOCK_MONOTONIC)
-    return time.monotonic()
+    return _clock.now()
 
 
 class AsyncSession:
@@ -46,14 +48,19 @@ class AsyncSession:
         self._lost = False  # it has ended without being closed
         self._abandoned = False  # its keep-alives have stopped with its client or event loop
         self._exited = False
+        self._deleted_all = False  # a node has reported that its end has deleted all its keys
+        self._holders: set[Waiter] = set()  # its locks and leaderships
+        self._waiters: set[Waiter] = set()  # those that were given it, until they have left
+        self._verifying = False
         self._failure = "the process or its event loop was paused"
 
     @classmethod
     async def _start(cls, transport: Transport, ttl: Duration, name: str) -> "AsyncSession":
-        ttl_ms, deadline = to_millis(ttl), time.monotonic() + transport.timeout
+        ttl_ms, deadline = to_millis(ttl), _clock.now() + transport.timeout
         while True:
             asked = _now()
             created = await transport.call("create-session", {"ttl_ms": ttl_ms, "name": name})
+            transport.note_round_trip(_now() - asked)
             session = cls(transport, int(created["session"]), ttl_ms / 1000)
             session._until = asked + session._ttl * _TRUSTED_SHARE
             try:
@@ -61,7 +68,7 @@ class AsyncSession:
                     await session._keep_alive(transport.timeout)
                 break
             except SessionEnded:
-                if time.monotonic() >= deadline:
+                if _clock.now() >= deadline:
                     raise
         try:
             transport.on_close.add(session._abandon)
@@ -112,7 +119,11 @@ class AsyncSession:
 
     async def _delete(self) -> None:
         if self._stop():
-            await self._transport.call("end-session", {"session": str(self.id)}, writes=True)
+            request = {"session": str(self.id)}
+            response = await self._transport.call("end-session", request, writes=True)
+            self._deleted_all = response["overwritten_keys"] == "0"
+            if not self._deleted_all:
+                await delete_keys(list(self._waiters.copy()))
 
     def _stop(self) -> bool:
         """Stop the keep-alives, and return whether this process can end the session."""
@@ -132,6 +143,7 @@ class AsyncSession:
             log.log(level, "session %016x has ended: %s", self.id, reason)
             self._lost = level >= logging.WARNING
             self._ended.set()
+            self._holders.clear()
             self._transport.on_close.discard(self._abandon)
             self._transport.clusters.sessions.discard(self._renew)
 
@@ -157,18 +169,22 @@ class AsyncSession:
 
     async def _keep_alive(self, timeout: float) -> None:
         asked = _now()
-        overdue = min(self._ttl / 10, _MAX_OVERDUE_SECONDS)  # leaves time for the other nodes
+        overdue = self._transport.overdue_for(self._ttl, _MAX_OVERDUE_SECONDS)
         request = {"session": str(self.id)}
         await self._transport.call(
             "keep-alive", request, timeout=timeout, overdue=overdue, lane="keep-alive"
         )
+        self._transport.note_round_trip(_now() - asked)
         self._until = max(self._until, asked + self._ttl * _TRUSTED_SHARE)
 
     async def _run(self) -> None:
         pause, paused = self._pause(), self._failure
         try:
             while self.alive:
-                await self._transport.runtime.wait(pause, self._ended)
+                due = _now() + pause
+                for share in 0.5, 1:
+                    await self._transport.runtime.wait((due - _now()) * share, self._ended)
+                    self._verify_holders()
                 if not self.alive:
                     break
                 try:
@@ -181,6 +197,23 @@ class AsyncSession:
                     pause, self._failure = min(0.5, self._until - _now()), str(error)
         finally:
             self._abandon()
+
+    def _verify_holders(self) -> None:
+        """Read the keys of all holders at once, in the background: keep-alives must not wait."""
+
+        async def run() -> None:
+            read_lane.set("lock")  # not in a batch, or behind calls at a frozen node
+            try:
+                await verify(self._holders, self.id, self._ttl)
+            finally:
+                self._verifying = False
+
+        if self._holders and self.alive and not self._verifying:
+            self._verifying = True
+            try:
+                self._transport.runtime.spawn(run, f"locks of session {self.id}")
+            except RuntimeError:  # no thread can be started now
+                self._verifying = False
 
     def _pause(self) -> float:
         due = self._until - self._ttl * 2 / 3 - _now()

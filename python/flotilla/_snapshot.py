@@ -3,11 +3,12 @@
 import contextlib
 import math
 import os
-import time
 import weakref
 from collections.abc import Sequence
 
+from . import _clock
 from ._batch import Batcher
+from ._call import RetryClock
 from ._errors import Error
 from ._transport import Transport
 from ._types import Json, Row, Span, encode, row_of
@@ -40,10 +41,10 @@ class Keeper:
 
     def starved(self) -> bool:
         """Return whether the caller must touch, because it keeps the event loop from doing so."""
-        return bool(self._held) and time.monotonic() > self._touched + 1.5 * _TOUCH_SECONDS
+        return bool(self._held) and _clock.now() > self._touched + 1.5 * _TOUCH_SECONDS
 
     async def touch(self) -> None:
-        self._touched = time.monotonic()
+        self._touched = _clock.now()
         held = self._held.copy()
         pages = {
             ref: snapshot.next_page for ref in held if (snapshot := ref()) and snapshot.next_page
@@ -59,14 +60,14 @@ class Keeper:
                 request = {"spans": [span], "keys_only": True, "snapshot": str(version)}
                 await self.transport.read(request, timeout=_TOUCH_SECONDS)
                 break
-        self._touched = time.monotonic()
+        self._touched = _clock.now()
 
     def _drop(self, reference: "weakref.ref[Snapshot]") -> None:
         self._held.pop(reference, None)
 
     def _start(self) -> None:
         if self._held and not self._running_in and not self.transport.closed.is_set:
-            self._running_in, self._touched = os.getpid(), time.monotonic()
+            self._running_in, self._touched = os.getpid(), _clock.now()
             with contextlib.suppress(RuntimeError):  # the interpreter is shutting down
                 self.transport.runtime.spawn(self._run, "snapshots")
 
@@ -82,6 +83,9 @@ class Keeper:
 class Snapshot:
     """Reads at one version. If that is 0, the first read chooses it."""
 
+    clock: RetryClock | None = None  # of its transaction
+    overdue: float | None = None  # see Call; a read in a batch ignores it
+
     def __init__(
         self, keeper: Keeper, version: int = 0, cluster: str = "", batcher: Batcher | None = None
     ) -> None:
@@ -94,7 +98,12 @@ class Snapshot:
         if self.version:
             request = {**request, "snapshot": str(self.version)}
         page = await self.keeper.transport.read(
-            request, max_bytes, cluster=self.cluster, batcher=self._batcher
+            request,
+            max_bytes,
+            cluster=self.cluster,
+            batcher=self._batcher,
+            clock=self.clock,
+            overdue=self.overdue,
         )
         self.cluster = self.cluster or page["cluster"]
         self.version = int(page["snapshot"])

@@ -4,12 +4,13 @@ import contextlib
 import math
 import os
 import sys
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from typing import TypeVar
 
+from . import _clock
 from ._attempt import Attempt, MergedScan, compact, replaces
+from ._call import RetryClock
 from ._errors import Conflict, InvalidArgument, PermissionDenied, TooLarge
 from ._runtime import log
 from ._scan import check_limit
@@ -17,6 +18,7 @@ from ._signals import from_handler, in_handler
 from ._snapshot import Keeper
 from ._transport import read_lane
 from ._types import (
+    OMITTED,
     AnySession,
     Data,
     Duration,
@@ -28,6 +30,7 @@ from ._types import (
     lifetime,
     to_bytes,
 )
+from ._warnings import Warner
 
 T = TypeVar("T")
 
@@ -45,6 +48,10 @@ class AsyncReader:
     def __init__(self, attempt: Attempt, checked: bool) -> None:
         self._attempt = attempt
         self._checked = checked  # the reads enter the read set
+
+    @property
+    def _warn(self) -> Warner:
+        return self._attempt.keeper.transport.warn
 
     @property
     def snapshot(self) -> int:
@@ -76,7 +83,7 @@ class AsyncReader:
         keys_only: bool = False,
     ) -> AsyncIterator[Row]:
         """Iterate like Client.scan. Only the part that the loop consumes can cause a conflict."""
-        span = Span.of(prefix, start, end, self._attempt.keeper.transport.warn, "scan")
+        span = Span.of(prefix, start, end, self._warn, "scan")
         return MergedScan(
             self._attempt, span, check_limit(limit), reverse, keys_only, self._checked
         )
@@ -99,7 +106,8 @@ class AsyncTransaction(AsyncReader):
         self._undo: list[tuple[bytes, Json]] | None = [] if outer else None
         self._returned = self._failed = False
         # Concurrent nested calls would overwrite each other's updates, or read unfinished ones.
-        self._nested_call = attempt.keeper.transport.runtime.mutex(attempt.keeper.transport.timeout)
+        transport = attempt.keeper.transport
+        self._nested_call = transport.runtime.mutex(transport.timeout, attempt.check_progress)
 
     @property
     def no_conflict(self) -> AsyncReader:
@@ -111,32 +119,37 @@ class AsyncTransaction(AsyncReader):
         key: Data,
         value: Data,
         *,
-        ttl: Duration | None = None,
+        ttl: Duration | None = OMITTED,
         keep_ttl: bool = False,
-        session: AnySession | None = None,
+        session: AnySession | None = OMITTED,
     ) -> None:
         """Store a value at the commit. The options are those of Client.put."""
-        self._write(key, {"put": encode(value), **lifetime(ttl, keep_ttl, session)})
+        self._write(key, {"put": encode(value), **lifetime(self._warn, ttl, keep_ttl, session)})
 
-    def delete(self, key: Data, *, session: AnySession | None = None) -> None:
+    def delete(self, key: Data, *, session: AnySession | None = OMITTED) -> None:
         """Delete a key at the commit. The option is that of Client.delete."""
-        self._write(key, {"delete": True, **lifetime(None, session=session)})
+        self._write(key, {"delete": True, **lifetime(self._warn, session=session)})
 
-    def add(self, key: Data, delta: int, *, ttl: Duration | None = None) -> None:
+    def add(self, key: Data, delta: int, *, ttl: Duration | None = OMITTED) -> None:
         """Add to a counter at the commit. Additions do not conflict unless the counter is read."""
-        self._write(key, {"add": str(delta), **lifetime(ttl)})
+        self._write(key, {"add": str(delta), **lifetime(self._warn, ttl)})
 
     async def delete_range(
-        self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", all_keys: bool = False
+        self,
+        prefix: Data = b"",
+        *,
+        start: Data = OMITTED,
+        end: Data = OMITTED,
+        all_keys: bool = False,
     ) -> int:
         """Delete at the commit the keys that scan returns, and return their number.
 
         Any other write to the span is a conflict. Without a prefix, start or end, all_keys must
         be true.
         """
-        if all_keys == bool(prefix or start or end):
+        if all_keys == any(part and part is not OMITTED for part in (prefix, start, end)):
             raise InvalidArgument("give either a prefix, a start or an end, or all_keys=True")
-        span = Span.of(prefix, start, end, self._attempt.keeper.transport.warn, "delete_range")
+        span = Span.to_delete(prefix, start, end, all_keys, self._warn)
         rows = self.scan(start=span.start, end=span.end, limit=_MAX_WRITES + 1, keys_only=True)
         keys = [row.key async for row in rows]
         if len(keys) > _MAX_WRITES:
@@ -254,6 +267,12 @@ def _inherited(keeper: Keeper) -> AsyncTransaction | None:
     return None if in_handler(since=AsyncTransaction._call.__code__) else tx
 
 
+def in_function(keeper: Keeper) -> bool:
+    """Return whether the caller runs within the function of a transaction or view."""
+    tx = _inherited(keeper)
+    return tx is not None and not tx._attempt.ended
+
+
 def innermost(given: AsyncTransaction) -> AsyncTransaction:
     """Return the nested call of a given transaction in which the caller runs, or else that one."""
     tx = _inherited(given._attempt.keeper)
@@ -326,12 +345,14 @@ async def transact(keeper: Keeper, function: Function[T], admit_by: float = math
 async def _retry(
     keeper: Keeper, function: Function[T], admit_by: float, at_end: contextlib.ExitStack
 ) -> T:
-    deadline = time.monotonic() + keeper.transport.timeout
+    clock = RetryClock()
+    deadline = clock.now() + keeper.transport.timeout
     token, version, attempts = "", 0, 0
     cluster = ""  # of the token and the version
     admitted = False
     while True:
         attempt, attempts = Attempt(keeper, version, cluster if version else ""), attempts + 1
+        attempt.clock = clock
         tx = AsyncTransaction(attempt, checked=True, writable=True)
         committing = False  # a Conflict that the function raises is its own
         try:
@@ -352,7 +373,7 @@ async def _retry(
         except Conflict as conflict:
             # However slow a read-only function is, it gets the attempt that cannot conflict.
             verified = conflict.snapshot and attempts == 1
-            if not committing or (time.monotonic() >= deadline and not verified):
+            if not committing or (clock.now() >= deadline and not verified):
                 raise
             log.debug("attempt %d of a transaction has conflicted: %s", attempts, conflict)
             if conflict.retry_token:  # a repeated request gets none
@@ -360,7 +381,8 @@ async def _retry(
             version = conflict.snapshot
             if not version and not admitted:
                 attempt.end()
-                admitted = await _admit(attempt, attempts == 1, min(deadline, admit_by), at_end)
+                seconds = min(deadline - clock.now(), admit_by - _clock.now())
+                admitted = await _admit(attempt, attempts == 1, seconds, at_end)
                 token = token if admitted else ""
         finally:
             attempt.end()
@@ -374,7 +396,7 @@ def _is_timeout(error: Exception) -> bool:
 
 
 async def _admit(
-    failed: Attempt, first: bool, deadline: float, at_end: contextlib.ExitStack
+    failed: Attempt, first: bool, timeout: float, at_end: contextlib.ExitStack
 ) -> bool:
     """Wait until a transaction may use its retry token, and return whether it may.
 
@@ -388,7 +410,7 @@ async def _admit(
     keys = reads.intersection(failed.writes) | {
         span.start for span in failed.spans if any(key in span for key in failed.writes)
     }
-    release = await transport.runtime.admit_retry(keys, deadline - time.monotonic(), first)
+    release = await transport.runtime.admit_retry(keys, timeout, first)
     if release is None:
         return False
     at_end.callback(release)

@@ -2,12 +2,12 @@
 
 import math
 import os
-import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 
+from . import _clock
 from ._batch import Batcher, Part
-from ._call import MAX_PAUSE_SECONDS, MIN_RETRY_SECONDS, Route, send_plain
+from ._call import MAX_PAUSE_SECONDS, MIN_RETRY_SECONDS, RetryClock, Route, send_plain
 from ._clusters import differ
 from ._errors import Conflict, RequestAborted
 from ._runtime import Lane, log
@@ -22,6 +22,9 @@ _SINGLE_USE_VERSION_SECONDS = 1.0
 _MIN_BATCHED_TIMEOUT = 0.9
 # How long answers from a new cluster wait for the sessions to learn whether they exist there.
 _RENEWAL_SECONDS = 1.0
+# The longest round trip for which the timeouts of sessions and locks allow: 300 ms to the node,
+# and as much from there to the leader.
+_MAX_ROUND_TRIP_SECONDS = 0.6
 
 # A retrying transaction may have reserved a key, and the calls that wait for it can fill a lane.
 read_lane: ContextVar[Lane] = ContextVar("flotilla.read_lane", default="call")
@@ -41,15 +44,29 @@ class Transport:
     """
 
     def __init__(
-        self, route: Route, timeout: float, batcher: Callable[[], Batcher] | None = None
+        self,
+        route: Route,
+        timeout: float,
+        batcher: Callable[[], Batcher] | None = None,
+        strict_none: bool = False,
     ) -> None:
         self.batcher = batcher
         self.route, self.runtime, self.closed = route, route.runtime, route.closed
         self.timeout, self.clusters = timeout, route.clusters
-        self.warn = Warner()
+        self.warn = Warner(strict_none)
         self.retrying: set[object] = set()  # the transactions that are admitted to retry
         self.on_close: set[Callable[[], object]] = self.closed.waiters
         self._version = ("0", "", -math.inf)  # a recent one, its cluster, and when it was requested
+        self.round_trip = 0.0  # to the leader of the sessions; 0 before the first session
+
+    def note_round_trip(self, seconds: float) -> None:
+        """Note how long a session's call has taken. A slow one is more likely a failover."""
+        limit = 2 * self.round_trip or _MAX_ROUND_TRIP_SECONDS
+        self.round_trip = min(seconds, limit, _MAX_ROUND_TRIP_SECONDS)
+
+    def overdue_for(self, ttl: float, limit: float) -> float:
+        """Return when a call for a session also tries another node, with time left for that."""
+        return max(min(ttl / 10, limit), min(2 * self.round_trip, ttl / 3))
 
     def close(self) -> None:
         self.closed.set()
@@ -68,10 +85,11 @@ class Transport:
         cluster: str = "",
         lane: Lane = "call",
         batcher: Batcher | None = None,
+        clock: RetryClock | None = None,
     ) -> Json:
         """Send a request, and return the response with its "cluster". See Call for the options."""
         seconds = self.timeout if timeout is None else max(timeout, 0.01)
-        queued = time.monotonic()
+        queued = _clock.now()
         if queued >= exit_deadline.get():
             raise ExitTimeout("the cluster has not answered, and the process is exiting")
         seconds = min(seconds, exit_deadline.get() - queued)
@@ -87,7 +105,9 @@ class Transport:
                 lone, batcher = batcher, None
                 lone.calls += 1
         if batcher:
-            response = await batcher.call(Part(path, request, seconds, queued, writes, cluster))
+            response = await batcher.call(
+                Part(path, request, seconds, queued, writes, cluster, clock)
+            )
         else:
             try:
                 response = await send_plain(
@@ -97,6 +117,7 @@ class Transport:
                     seconds,
                     queued,
                     None if lone else lane,
+                    clock,
                     writes=writes,
                     overdue=overdue,
                     serial=serial,
@@ -112,9 +133,10 @@ class Transport:
 
     async def _await_renewals(self) -> None:
         """Keep the application from using a new cluster's data under a lock that it has lost."""
-        renewals, deadline = self.clusters.renewals, time.monotonic() + _RENEWAL_SECONDS
+        renewals = self.clusters.renewals
+        deadline = _clock.now() + _RENEWAL_SECONDS + 3 * self.round_trip  # for a new connection
         for done in renewals:
-            await self.runtime.wait(deadline - time.monotonic(), done)
+            await self.runtime.wait(deadline - _clock.now(), done)
         renewals.clear()
 
     def _note_version(self, version: str, cluster: str, asked: float) -> None:
@@ -125,14 +147,17 @@ class Transport:
         """Return a version that can date a request ID, and its cluster."""
         version, cluster, asked = self._version
         max_age = _SINGLE_USE_VERSION_SECONDS if self.route.single_use else _VERSION_SECONDS
-        if time.monotonic() - asked >= max_age or self.clusters.differs(cluster):
+        if _clock.now() - asked >= max_age or self.clusters.differs(cluster):
             return None
         return version, cluster
 
     async def new_version(
-        self, timeout: float | None = None, batcher: Batcher | None = None
+        self,
+        timeout: float | None = None,
+        batcher: Batcher | None = None,
+        clock: RetryClock | None = None,
     ) -> tuple[str, str]:
-        response = await self.read({}, timeout=timeout, batcher=batcher)
+        response = await self.read({}, timeout=timeout, batcher=batcher, clock=clock)
         return response["snapshot"], response["cluster"]
 
     async def read(
@@ -142,8 +167,10 @@ class Transport:
         timeout: float | None = None,
         cluster: str = "",
         batcher: Batcher | None = None,
+        clock: RetryClock | None = None,
+        overdue: float | None = None,
     ) -> Json:
-        asked = time.monotonic()
+        asked = _clock.now()
         # Nodes of release 0.4.0 would refuse the field, but they ignore the header.
         headers = f"Flotilla-Max-Bytes: {max_bytes}\r\n" if max_bytes else ""
         response = await self.call(
@@ -152,31 +179,47 @@ class Transport:
             timeout=timeout,
             headers=headers,
             cluster=cluster,
+            overdue=overdue and min(overdue, self.timeout / 2),
             lane=read_lane.get(),
             batcher=batcher,
+            clock=clock,
         )
         if not request.get("snapshot") and not request.get("cursor"):
             self._note_version(response["snapshot"], response["cluster"], asked)
         return response
 
-    async def commit(self, request: Json, batcher: Batcher | None = None) -> int:
+    def write(self, request: Json, batcher: Batcher | None = None) -> Awaitable[int]:
+        """Commit a single write, in order with the caller's other writes to its key."""
+        shared = batcher or (self.batcher() if self.batcher else None)
+        if shared is None:  # a thread's calls do not overlap
+            return self.commit(request)
+        return shared.order.run(
+            request, self.timeout, lambda left: self.commit(request, batcher, timeout=left)
+        )
+
+    async def commit(
+        self, request: Json, batcher: Batcher | None = None, timeout: float | None = None
+    ) -> int:
         """Commit under a new request ID, and return the version.
 
-        "cluster" has issued the request's snapshot and retry token.
+        "cluster" has issued the request's snapshot and retry token. "clock" is its transaction's.
         """
         cluster = request.pop("cluster", "")
+        clock: RetryClock = request.pop("clock", None) or RetryClock()
         # The node queues such a commit after a conflict, and a second attempt would not wait.
         serial = bool(request.get("retry_token"))
         lane: Lane = "retry" if serial else "call"
         if not request.get("writes"):
-            response = await self.call("commit", request, serial=serial, cluster=cluster, lane=lane)
+            response = await self.call(
+                "commit", request, serial=serial, cluster=cluster, lane=lane, clock=clock
+            )
             return int(response["version"])
-        issued, issuer = self.recent_version() or await self.new_version(batcher=batcher)
-        deadline, pause = time.monotonic() + self.timeout, 0.0
+        issued, issuer = self.recent_version() or await self.new_version(timeout, batcher, clock)
+        deadline, pause = clock.now() + (timeout or self.timeout), 0.0
         while True:
             if differ(cluster, issuer):
                 raise Conflict("another cluster has taken over since the transaction's reads")
-            asked = time.monotonic()
+            asked = _clock.now()
             attempt = {**request, "request_id": os.urandom(16).hex(), "issued": issued}
             if self.route.single_use:
                 attempt["single_use_id"] = True
@@ -184,15 +227,16 @@ class Transport:
                 response = await self.call(
                     "commit",
                     attempt,
-                    timeout=deadline - asked,
+                    timeout=deadline - clock.now(),
                     writes=True,
                     serial=serial,
                     cluster=cluster or issuer,
                     lane=lane,
                     batcher=batcher,
+                    clock=clock,
                 )
             except RequestAborted as error:
-                if time.monotonic() + pause + MIN_RETRY_SECONDS >= deadline:
+                if clock.now() + pause + MIN_RETRY_SECONDS >= deadline:
                     raise
                 log.info("commit is retried with a new request ID: %s", error)
             else:
@@ -200,4 +244,4 @@ class Transport:
                 return int(response["version"])
             await self.runtime.wait(pause)  # the node's clock may be behind that of a new leader
             pause = min(2 * pause + 0.005, MAX_PAUSE_SECONDS)
-            issued, issuer = await self.new_version(deadline - time.monotonic(), batcher)
+            issued, issuer = await self.new_version(deadline - clock.now(), batcher, clock)

@@ -1,5 +1,6 @@
 """The values that calls take and return, and their JSON forms."""
 
+import json
 import math
 from binascii import a2b_base64, b2a_base64
 from collections.abc import Iterable
@@ -17,6 +18,15 @@ Duration = float | timedelta
 Json = dict[str, Any]
 
 _EPOCH = datetime.fromtimestamp(0, timezone.utc)
+
+
+class _Omitted:
+    def __repr__(self) -> str:
+        return "<omitted>"
+
+
+# The default of an argument for which None or b"" is probably the result of a failed lookup.
+OMITTED: Any = _Omitted()
 
 
 def to_bytes(data: Data) -> bytes:
@@ -60,6 +70,10 @@ class Row:
     value: bytes
     version: int
     expires: datetime | None = None
+
+    def json(self) -> Any:
+        """Return the value, parsed as JSON."""
+        return json.loads(self.value)
 
 
 @dataclass(frozen=True)
@@ -124,6 +138,19 @@ class Span:
                 )
         return cls(max(prefix, start), min(filter(None, (end, after)), default=b""))
 
+    @classmethod
+    def to_delete(
+        cls, prefix: Data, start: Data, end: Data, all_keys: bool, warn: Warner
+    ) -> "Span":
+        for name, bound, side in ("start", start, "lower"), ("end", end, "upper"):
+            if bound is not OMITTED and not to_bytes(bound) and not all_keys:
+                warn.of_void_argument(
+                    f"{name} is empty, so delete_range has no {side} bound: "
+                    f"omit {name} if you mean that"
+                )
+        start, end = (b"" if bound is OMITTED else bound for bound in (start, end))
+        return cls.of(prefix, start, end, warn, "delete_range")
+
     def __contains__(self, key: bytes) -> bool:
         return self.start <= key and (not self.end or key < self.end)
 
@@ -137,16 +164,37 @@ class AnySession(Protocol):
     id: int
 
 
+def snapshot_of(warn: Warner, snapshot: int | None) -> int:
+    """Return the version to read, or 0 for the latest."""
+    if snapshot is None:
+        warn.of_void_argument(
+            "snapshot is None, so the call reads the latest data: omit snapshot if you mean that",
+            logs=False,
+        )
+    return int(snapshot or 0)
+
+
 def lifetime(
-    ttl: Duration | None, keep_ttl: bool = False, session: AnySession | None = None
+    warn: Warner,
+    ttl: Duration | None = OMITTED,
+    keep_ttl: bool = False,
+    session: AnySession | None = OMITTED,
 ) -> Json:
     """Return the lifetime of a Write."""
     fields: Json = {}
-    if ttl is not None:
+    if ttl is None:
+        warn.of_void_argument(
+            "ttl is None, so the call sets no expiry: omit ttl if you mean that", logs=False
+        )
+    elif ttl is not OMITTED:
         fields["ttl_ms"] = to_millis(ttl)
     if keep_ttl:
         fields["keep_ttl"] = True
-    if session is not None:
+    if session is None:
+        warn.of_void_argument(
+            "session is None, so the write belongs to no session: omit session if you mean that"
+        )
+    elif session is not OMITTED:
         fields["session"] = str(session.id)
     if len(fields) > 1:
         raise InvalidArgument("give only one of ttl, keep_ttl and session")
@@ -154,19 +202,26 @@ def lifetime(
 
 
 def single_write(
+    warn: Warner,
     key: Data,
     write: Json,
-    exists: bool | None = None,
-    version: int | None = None,
-    value: Data | None = None,
+    exists: bool | None = OMITTED,
+    version: int | None = OMITTED,
+    value: Data | None = OMITTED,
 ) -> Json:
     """Return the commit of one Write, with conditions on its key."""
     k = encode(key)
     conditions: list[Json] = []
-    if exists is not None:
+    if exists is None or version is None or value is None:
+        name = "if_exists" if exists is None else "if_version" if version is None else "if_value"
+        warn.of_void_argument(
+            f"{name} is None, so it checks nothing: omit it, or for a key that must not exist, "
+            "pass if_exists=False"
+        )
+    if exists is not None and exists is not OMITTED:
         conditions.append({"key": k, "exists": exists})
-    if version is not None:
+    if version is not None and version is not OMITTED:
         conditions.append({"key": k, "version": str(version)})
-    if value is not None:
+    if value is not None and value is not OMITTED:
         conditions.append({"key": k, "value": encode(value)})
     return {"conditions": conditions, "writes": [{"key": k, **write}]}

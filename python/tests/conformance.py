@@ -2,6 +2,7 @@
 
 import json
 import sys
+import time
 from collections.abc import Iterable
 from typing import Any
 
@@ -10,6 +11,8 @@ from bridge import connect_async
 import flotilla
 
 Step = dict[str, Any]
+
+SESSION_TTL = 15
 
 
 class Runner:
@@ -20,6 +23,7 @@ class Runner:
         self.prefix = prefix
         self.last = self.marked = 0
         self.session: flotilla.Session | None = None
+        self.holders: dict[str, flotilla.Lock | flotilla.Leadership] = {}
 
     def key(self, key: str = "") -> bytes:
         return (self.prefix + key).encode("latin1")
@@ -53,6 +57,20 @@ class Runner:
     def add(self, s: Step) -> None:
         self.db.add(self.key(s["key"]), s["delta"])
 
+    def increment(self, s: Step) -> int:
+        return self.db.increment(self.key(s["key"]), s["delta"])
+
+    def overlap(self, s: Step) -> str:
+        """Start several writes at once, repeatedly, and return the distinct outcomes."""
+        outcomes = set()
+        for _ in range(s["count"]):
+            with self.db.batch() as batch:
+                for write in s["writes"]:
+                    arguments = [write[name] for name in ("value", "delta") if name in write]
+                    getattr(batch, write["op"])(self.key(s["key"]), *arguments)
+            outcomes.add(self.get(s))
+        return " ".join(sorted(outcomes))
+
     def fill(self, s: Step) -> None:
         def write(tx: flotilla.Transaction) -> None:
             for i in range(s["count"]):
@@ -64,7 +82,7 @@ class Runner:
         self.marked = self.last
 
     def start_session(self, _: Step) -> None:
-        self.session = self.db.session(60)
+        self.session = self.db.session(SESSION_TTL)
 
     def end_session(self, _: Step) -> None:
         assert self.session is not None
@@ -107,6 +125,45 @@ class Runner:
             while len(events) < s["count"]:
                 events += next(watch).events
         return self.pairs(events)
+
+    def exceed_quota(self, s: Step) -> None:
+        while True:
+            self.db.put(self.key(s["key"]), b"")
+            time.sleep(0.05)
+
+    def lock(self, s: Step) -> None:
+        options: dict[str, Any] = {
+            "timeout": s.get("wait_ms", 60_000) / 1000,
+            "ttl": SESSION_TTL,
+            "session": self.session if "session" in s else None,
+        }
+        name = self.key(s["key"])
+        self.holders[s.get("holder", "")] = (
+            self.db.election(name).campaign(**options)
+            if "elect" in s
+            else self.db.lock(name, **options)
+        )
+
+    def unlock(self, s: Step) -> None:
+        self.holders[s["holder"]].__exit__(None, None, None)
+
+    def check(self, s: Step) -> str:
+        attempts = 0
+
+        def run(tx: flotilla.Transaction) -> None:
+            nonlocal attempts
+            self.holders[s["holder"]].check(tx)
+            tx.put(self.key("z"), b"")
+            attempts += 1
+            for step in s.get("during", []) if attempts == 1 else []:
+                self.run(step)
+
+        self.db.transact(run)
+        return f"{attempts} attempts"
+
+    def await_loss(self, s: Step) -> str:
+        holder = self.holders[s["holder"]]
+        return "ok" if holder.wait(60) and not holder.alive else "still held"
 
     def run(self, s: Step) -> str:
         try:

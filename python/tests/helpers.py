@@ -79,6 +79,7 @@ class Proxy(http.server.ThreadingHTTPServer):
         proxy = self
         self.aborts = 0  # responses with REQUEST_ABORTED
         self.garbles = False  # cuts the requests short
+        self.cluster: Callable[[bytes], str] | None = None  # names the cluster of a response
 
         class Handler(http.server.BaseHTTPRequestHandler):
             def do_POST(self) -> None:
@@ -95,6 +96,8 @@ class Proxy(http.server.ThreadingHTTPServer):
                     self.send_header("Content-Type", "application/json")
                     if value := response.getheader("Flotilla-Single-Use-Ids"):
                         self.send_header("Flotilla-Single-Use-Ids", value)
+                    if proxy.cluster:
+                        self.send_header("Flotilla-Cluster", proxy.cluster(body))
                     self.end_headers()
                     self.wfile.write(body)
 

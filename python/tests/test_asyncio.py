@@ -5,6 +5,7 @@ import contextlib
 import functools
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
 from typing import Any, TypeVar
 from unittest import mock
 
@@ -14,6 +15,7 @@ from helpers import WAIT_SECONDS, eventually
 import flotilla
 from flotilla import AsyncClient, AsyncTransaction, Client, InvalidArgument
 from flotilla._asyncio import _LIMITS, AsyncioRuntime
+from flotilla._asyncio_batch import _FIRST, _RETRIES
 from flotilla._connection import Connection
 from flotilla.testing import Node
 
@@ -162,6 +164,10 @@ def test_contending_tasks_share_connections(
 ) -> None:
     for lane in _LIMITS:
         monkeypatch.setitem(_LIMITS, lane, 2)
+    # Calls that can be batched have limits of their own, which matter when commits are slow.
+    monkeypatch.setattr("flotilla._asyncio_batch._SPARE_SLOTS", 1)
+    monkeypatch.setattr("flotilla._asyncio_batch._FIRST", replace(_FIRST, batches=1))
+    monkeypatch.setattr("flotilla._asyncio_batch._RETRIES", replace(_RETRIES, batches=1))
     tasks, opened, counts, connect = 24, list[Connection](), [0], Connection.open
 
     async def count(self: Connection, *args: Any) -> None:

@@ -66,6 +66,7 @@ class Gateway(http.server.ThreadingHTTPServer):
         self.closing = threading.Event()
         self.refusal: tuple[int, Json] | None = None  # of every batch
         self.inject: Callable[[bytes], Json | None] = lambda _: None  # replaces a batch's result
+        self.inject_plain: Callable[[bytes], Json | None] = lambda _: None
         self.loses: Callable[[], bool] = lambda: False  # ends a response before its next message
         threading.Thread(target=self.serve_forever, args=[0.01]).start()
 
@@ -99,6 +100,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
         gateway.requests.append(request)
         if path == "batch" and gateway.refusal:
             return self.reply(gateway.refusal[0], [], [gateway.refusal[1]])
+        if path == "commit" and (injected := gateway.inject_plain(request.keys[0])):
+            return self.reply(409, [], [injected])
         with contextlib.closing(http.client.HTTPConnection(gateway.node)) as node:
             node.request("POST", self.path, body, dict(self.headers))
             response = node.getresponse()

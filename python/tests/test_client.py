@@ -1,15 +1,20 @@
 """Tests against real nodes. "make test-api-clients" runs them."""
 
+import asyncio
 import random
+import signal
 import threading
+import time
 import unittest
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from bridge import connect_async
-from helpers import FIRST_PORT, WAIT_SECONDS, Cluster, Connect, Proxy
+from helpers import FIRST_PORT, WAIT_SECONDS, Cluster, Connect, Proxy, Relay, eventually
 
 import flotilla
+from flotilla.testing import Node
 
 
 class ClientTest(unittest.TestCase):
@@ -227,3 +232,108 @@ class ClientTest(unittest.TestCase):
 
 class AsyncClientTest(ClientTest):
     connect = staticmethod(connect_async)
+
+
+def test_each_increment_returns_its_own_sum(db: flotilla.Client) -> None:
+    with ThreadPoolExecutor(8) as pool:
+        assert sorted(pool.map(db.increment, ["n"] * 40)) == list(range(1, 41))
+    assert db.increment("n", -50) == -10
+
+
+def test_an_increment_without_its_sum_is_not_reported_as_unapplied(
+    connect: Connect, relay: Relay, flotilla_db: flotilla.Client
+) -> None:
+    db, refusal = connect(relay.address), b"HTTP/1.1 403 No\r\nContent-Length: 0\r\n\r\n"
+    relay.on_request = lambda r: setattr(relay, "reply", refusal if b'"keys"' in r else b"")
+    with pytest.raises(flotilla.OutcomeUnknown, match="was applied"):
+        db.increment("n")
+    assert flotilla_db.get("n") == b"1"
+
+
+def test_a_transaction_returns_its_version(db: flotilla.Client) -> None:
+    _, written = db.transact_with_version(lambda tx: tx.put("k", '{"a": [1]}'))
+    row = db.get_row("k")
+    assert row and (row.version, row.json()) == (written, {"a": [1]})
+    value, read = db.transact_with_version(lambda tx: tx.get("k"))
+    _, idle = db.transact_with_version(lambda _: None)
+    db.delete("k")
+    assert db.get("k", snapshot=read) == db.get("k", snapshot=idle) == value == row.value
+    with pytest.raises(flotilla.InvalidArgument, match="nested"):
+        db.transact(lambda _: db.transact_with_version(lambda _: None))
+
+
+def test_quit_lets_a_transaction_finish_and_refuses_new_calls(
+    db: flotilla.Client, flotilla_db: flotilla.Client
+) -> None:
+    began, refused = threading.Event(), threading.Event()
+
+    def slow(tx: flotilla.Transaction) -> None:
+        began.set()
+        refused.wait(WAIT_SECONDS)
+        tx.put("k", db.get("other") or "done")
+
+    with ThreadPoolExecutor(2) as pool:
+        transaction = pool.submit(db.transact, slow)
+        began.wait(WAIT_SECONDS)
+        closing = pool.submit(db.quit)
+        with pytest.raises(flotilla.InvalidArgument, match="closed"):
+            eventually(lambda: db.get("k"))
+        refused.set()
+    assert (transaction.result(), closing.result()) == (None, None)
+    assert flotilla_db.get("k") == b"done"
+    assert db._transport.closed.is_set
+
+
+def test_quit_waits_for_tasks_that_have_not_started(
+    flotilla_node: Node, flotilla_db: flotilla.Client
+) -> None:
+    async def main() -> None:
+        db = flotilla.AsyncClient(flotilla_node.endpoint)
+        tasks = [asyncio.ensure_future(db.add("n", 1)) for _ in range(300)]
+        await db.quit()
+        assert all(task.result() for task in tasks)
+
+    asyncio.run(main())
+    assert flotilla_db.get("n") == b"300"
+
+
+def test_quit_gives_up_on_a_function_that_does_not_return(db: flotilla.Client) -> None:
+    began, closed = threading.Event(), threading.Event()
+
+    def stuck(_: flotilla.Reader) -> bool:
+        began.set()
+        return closed.wait(WAIT_SECONDS)
+
+    with ThreadPoolExecutor(1) as pool:
+        view = pool.submit(db.view, stuck)
+        began.wait(WAIT_SECONDS)
+        db._transport.timeout = 0.1
+        db.quit()
+        closed.set()
+    assert view.result()
+
+
+@pytest.mark.parametrize("in_handler", [True, False])
+def test_quit_waits_for_other_threads_but_not_for_its_own(
+    flotilla_node: Node, flotilla_db: flotilla.Client, in_handler: bool
+) -> None:
+    db = flotilla.Client(flotilla_node.endpoint, timeout=WAIT_SECONDS)
+    began = threading.Event()
+
+    def other(tx: flotilla.Transaction) -> None:
+        began.set()
+        eventually(lambda: db._core._drain._draining)
+        tx.put("k", "done")
+
+    previous = signal.signal(signal.SIGUSR1, lambda *_: db.quit())
+    try:
+        with ThreadPoolExecutor(1) as pool:
+            transaction = pool.submit(db.transact, other)
+            began.wait(WAIT_SECONDS)
+            start = time.monotonic()
+            db.view(lambda _: signal.raise_signal(signal.SIGUSR1) if in_handler else db.quit())
+            assert time.monotonic() - start < db._transport.timeout
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    transaction.result()
+    assert flotilla_db.get("k") == b"done" and db._transport.closed.is_set

@@ -51,6 +51,8 @@ export class Attempt extends Snapshot {
   readError: unknown;
   /** Keeps the attempt from committing, even if its function has caught or ignored the error. */
   failedCheck: { error: unknown } | undefined;
+  /** The version of its writes, once they are committed. */
+  committed = 0n;
   #ended = false;
   #reads = 0;
   #readAt = now();
@@ -99,7 +101,11 @@ export class Attempt extends Snapshot {
     return this.track(async () => {
       this.checkOpen();
       // Of concurrent reads, the first chooses the snapshot for the others.
-      const queued = this.version === 0n && (await this.#firstRead.acquire(context.scope));
+      let first = this.version === 0n && (await this.#firstRead.acquire(context.scope));
+      if (first && this.version !== 0n) {
+        this.#firstRead.release();
+        first = false;
+      }
       this.#reads++;
       try {
         this.#needsValidation ||= this.version !== 0n; // a read without one is current by itself
@@ -113,7 +119,7 @@ export class Attempt extends Snapshot {
       } finally {
         this.#reads--;
         this.#readAt = now();
-        if (queued) this.#firstRead.release();
+        if (first) this.#firstRead.release();
       }
     });
   }
@@ -212,7 +218,9 @@ export class Attempt extends Snapshot {
       writes,
       retry_token: token,
     };
-    await transport.commit(this.context, request, this.cluster || (token && retry.cluster));
+    const cluster = this.cluster || (token && retry.cluster);
+    const version = await transport.commit(this.context, request, cluster);
+    if (writes.length > 0) this.committed = version;
   }
 
   /** Returns the keys that it has updated. Attempts that only read a key can commit together. */

@@ -10,6 +10,7 @@ import { Failure, Refusal } from "./failure.js";
 import type { Route } from "./route.js";
 import { Queue, Semaphore } from "./semaphore.js";
 import type { Target } from "./targets.js";
+import { afterInput } from "./timers.js";
 import { after, now, type Timer } from "./wait.js";
 import { type BatchResult, isTransient, type Responses, toError } from "./wire.js";
 
@@ -206,7 +207,7 @@ class Pipeline {
   flushSoon(): void {
     if (this.#flushDue || this.#queues.size === 0) return;
     this.#flushDue = true;
-    setImmediate(() => {
+    afterInput(() => {
       this.#flushDue = false;
       this.#flush();
     });

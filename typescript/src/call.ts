@@ -9,6 +9,7 @@ import { Failure, Refusal } from "./failure.js";
 import type { Route } from "./route.js";
 import type { Semaphore } from "./semaphore.js";
 import type { Target } from "./targets.js";
+import { inMicrotask } from "./timers.js";
 import { after, backoff, ignore, now, onAbort, type Scope, Timer } from "./wait.js";
 import { isTransient, type Path } from "./wire.js";
 
@@ -45,6 +46,8 @@ export interface Request {
   batching?: Batching | undefined;
   /** Receives the messages of a watch after the first. */
   stream?: Listener | undefined;
+  /** Receives the call's deadline when it is first sent. A wait in a queue may have moved that. */
+  onSend?: ((deadline: number) => void) | undefined;
 }
 
 export interface Batching {
@@ -116,7 +119,10 @@ export class Call {
 
   /** Notes that an attempt is being sent, and returns the time that a node may take for it. */
   begin(): number {
-    this.#deadline ??= this.#due();
+    if (this.#deadline === undefined) {
+      this.#deadline = this.#due();
+      this.request.onSend?.(this.#deadline);
+    }
     const left = Math.min(this.#deadline - now(), this.request.serial ? this.overdueMs : Infinity);
     return Math.ceil(Math.min(Math.max(left, minAttemptMs), maxAttemptMs));
   }
@@ -245,7 +251,7 @@ export class Call {
   }
 
   #retry(target: Target, cause: Error, throttled: boolean): void {
-    this.#releaseSlot(false); // calls take turns, so those at a lost range cannot keep a lane
+    this.#releaseSlot(); // calls take turns, so those at a lost range cannot keep a lane
     if (++this.#failures > quickRetries) this.stuck = true;
     const unreachable = cause instanceof Failure && cause.unreachable;
     // An attempt that the deadline cuts short says little, and so does a closed port.
@@ -270,7 +276,9 @@ export class Call {
     // A few bad certificates must not end a call while most nodes are restarting.
     const byMost = endsRound && !this.#reached && 2 * this.#refusals.length >= targets;
     if (refusal && (refusal.ofClient || byMost) && this.#refused >= refusal.tries) {
-      this.#end(new refusal.kind(`${String(this.#last?.target)}: ${refusal.message}`));
+      const target = this.#last?.target;
+      const hint = refusal.ofClient ? "" : (target?.endpoint.hint ?? "");
+      this.#end(new refusal.kind(`${String(target)}: ${refusal.message}${hint}`));
     } else if (endsRound && !byMost && !refusal?.ofClient) {
       this.#refused = 0;
     }
@@ -290,7 +298,7 @@ export class Call {
     }
     const { target, cause } = this.#last ?? { target: this.#open[0]?.exchange?.target };
     const reason = target
-      ? `last error, from ${String(target)}: ${cause?.message ?? "no response"}`
+      ? `last error, from ${String(target)}: ${cause?.message ?? "no response"}${target.endpoint.hint}`
       : "earlier calls got none either";
     const message = `no answer within ${Math.round(this.request.timeoutMs)} ms; ${reason}`;
     this.#finish();
@@ -300,6 +308,7 @@ export class Call {
 
   /** The reason is a FlotillaError if the client was closed, or the signal is that of a lock. */
   #abort(reason: unknown): void {
+    if (!this.route.closed) for (const { exchange } of this.#open) exchange?.noteCancellation();
     if (reason instanceof errors.FlotillaError) {
       this.#end(reason);
     } else {
@@ -324,16 +333,18 @@ export class Call {
     this.#unlisten();
     this.#stopWaiting();
     while (this.#open.length > 0) this.#cancelOldest();
-    const { batching } = this.request;
+    const { batching, lane } = this.request;
     if (batching) batching.calls--;
     if (batching && answered) batching.progressAt = now();
-    this.#releaseSlot(answered);
+    // An overdue call has given up its slot, but its answer still shows that the lane moves.
+    if (answered && !this.#fitsBatch) lane.progressAt = now();
+    this.#releaseSlot();
   }
 
-  #releaseSlot(answered: boolean): void {
+  #releaseSlot(): void {
     const slot = this.#slot;
     this.#slot = undefined;
     // Later, so that the next call reuses the connection, and is not sent if it was aborted too.
-    if (slot) queueMicrotask(() => slot.release(answered));
+    if (slot) inMicrotask(() => slot.release());
   }
 }

@@ -4,7 +4,7 @@ import { Attempt } from "./attempt.js";
 import { environment } from "./credentials.js";
 import { decodeRow, type Key, toKey, toKeys, toSpan } from "./data.js";
 import { deleteRange } from "./delete-range.js";
-import { InvalidArgument } from "./errors.js";
+import { FlotillaError, InvalidArgument, OutcomeUnknown } from "./errors.js";
 import { Election, Locks } from "./lock.js";
 import {
   accepted,
@@ -16,30 +16,45 @@ import {
   deleteOf,
   putOf,
   spanToDelete,
+  type UndefinedOptions,
 } from "./options.js";
 import { Retrier } from "./retry.js";
 import { Route } from "./route.js";
 import { Session } from "./session.js";
 import { Keeper, Snapshot } from "./snapshot.js";
+import { usualPort } from "./targets.js";
 import { iterate, Reader } from "./transaction.js";
 import { type Context, Transport } from "./transport.js";
 import type * as types from "./types.js";
-import type { CallOptions, Conditions, Data, Row, SnapshotOptions } from "./types.js";
-import { throwIfAborted, within } from "./wait.js";
+import type { CallOptions, Conditions, Data, JsonRow, SnapshotOptions } from "./types.js";
+import { isAborted, throwIfAborted, within } from "./wait.js";
 import { closable, watch } from "./watch.js";
+import { WriteOrder } from "./write-order.js";
 
-const defaultEndpoint = "127.0.0.1:7241"; // the first node of "make cluster"
+declare global {
+  // A program's own settings may have neither the types of Node.js nor the library that has this.
+  interface SymbolConstructor {
+    readonly asyncDispose: unique symbol;
+  }
+}
+
+const defaultEndpoint = `127.0.0.1:${usualPort}`; // the first node of "make cluster"
 
 /**
  * A client of one cluster. Create one for the process, and share it. It connects when it is first
  * used, fails over between nodes, sends concurrent calls in batches, and applies each write at most
  * once. While it is idle, it does not keep the process alive.
+ *
+ * Overlapping calls are not ordered, so await a write before a call that depends on it. The guide
+ * describes the exception: a few overlapping writes to one key take effect in call order.
  */
 export class Client {
   readonly #transport: Transport;
   readonly #keeper: Keeper;
   readonly #retrier: Retrier;
   readonly #locks: Locks;
+  readonly #order: WriteOrder;
+  readonly #undefined: UndefinedOptions;
 
   /**
    * @param endpoints The nodes' `--api` addresses, as an array or separated by commas. The default
@@ -52,20 +67,50 @@ export class Client {
     this.#keeper = new Keeper(this.#transport);
     this.#retrier = new Retrier(this.#keeper);
     this.#locks = new Locks(this.#retrier);
+    this.#order = new WriteOrder(this.#transport);
+    this.#undefined = this.#transport.route.undefinedOptions;
   }
 
-  /** Fails the calls in progress, and ends the watches. Sessions and locks end after their TTL. */
+  /**
+   * Fails the calls in progress, and ends the watches. Sessions and locks end after their TTL. To
+   * let the calls finish, use `quit`.
+   */
   close(): void {
     this.#transport.close();
   }
 
+  /**
+   * Waits for the calls in progress, and then closes the client. The functions of transactions,
+   * views, sessions and locks get `timeoutMs` to return, and new calls are accepted only while one
+   * of them runs. If the signal aborts, the client closes at once.
+   */
+  async quit(options: CallOptions = {}): Promise<void> {
+    checkOptions(options, accepted.call);
+    const { closed, drain, route } = this.#transport;
+    try {
+      await drain.wait(within(closed, options.signal), route.timeoutMs);
+    } catch (error) {
+      if (!isAborted(closed)) throw error;
+    } finally {
+      this.close();
+    }
+  }
+
+  /** Calls `quit`, for `await using`. */
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.quit();
+  }
+
   /** Returns a key's row, or undefined if the key does not exist. */
-  async get(key: Data, options: SnapshotOptions = {}): Promise<Row | undefined> {
+  async get(key: Data, options: SnapshotOptions = {}): Promise<JsonRow | undefined> {
     return (await this.#get([toKey(key)], options))[0];
   }
 
   /** Returns the rows of several keys, from one snapshot. */
-  async getMany(keys: Iterable<Data>, options: SnapshotOptions = {}): Promise<(Row | undefined)[]> {
+  async getMany(
+    keys: Iterable<Data>,
+    options: SnapshotOptions = {},
+  ): Promise<(JsonRow | undefined)[]> {
     return this.#get(toKeys(keys), options);
   }
 
@@ -76,8 +121,9 @@ export class Client {
   scan(
     prefix: Data,
     options: types.ScanOptions & SnapshotOptions = {},
-  ): AsyncIterableIterator<Row> {
+  ): AsyncIterableIterator<JsonRow> {
     checkOptions(options, accepted.scan);
+    this.#undefined.check("scan", options);
     const [context, snapshot] = [
       this.#contextOf(options),
       new Snapshot(this.#keeper, options.snapshot),
@@ -88,20 +134,24 @@ export class Client {
   /** Stores a value, and returns its version. */
   async put(key: Data, value: Data, options: types.Lifetime & Conditions = {}): Promise<bigint> {
     checkOptions(options, accepted.put);
-    const request = commitOf(putOf(toKey(key), value, options), options);
-    return this.#transport.commit(this.#contextOf(options), request);
+    this.#undefined.check("put", options);
+    const k = toKey(key);
+    const request = commitOf(putOf(k, value, options), options);
+    return this.#order.commit(this.#contextOf(options), k, request);
   }
 
   /** Deletes a key, which need not exist, and returns the version of the deletion. */
   async delete(key: Data, options: types.DeleteOptions & Conditions = {}): Promise<bigint> {
     checkOptions(options, accepted.delete);
-    const request = commitOf(deleteOf(toKey(key), options), options);
-    return this.#transport.commit(this.#contextOf(options), request);
+    this.#undefined.check("delete", options);
+    const k = toKey(key);
+    return this.#order.commit(this.#contextOf(options), k, commitOf(deleteOf(k, options), options));
   }
 
   /**
-   * Adds to a decimal integer. A missing key counts as 0. The result is a version, and not the sum:
-   * a `get` with that `snapshot` returns the sum.
+   * Adds to a decimal integer. A missing key counts as 0.
+   *
+   * @returns The version of the write, **not the sum**. For that, use {@link increment}.
    */
   async add(
     key: Data,
@@ -109,8 +159,30 @@ export class Client {
     options: types.AddOptions & CallOptions = {},
   ): Promise<bigint> {
     checkOptions(options, accepted.add);
-    const writes = [addOf(toKey(key), delta, options)];
-    return this.#transport.commit(this.#contextOf(options), { writes });
+    return this.#add(this.#contextOf(options), toKey(key), delta, options);
+  }
+
+  /**
+   * Adds like {@link add}, and returns the sum just after this addition. That takes a second
+   * request, and the permission to read the key.
+   */
+  async increment(
+    key: Data,
+    delta: bigint | number = 1,
+    options: types.AddOptions & CallOptions = {},
+  ): Promise<bigint> {
+    checkOptions(options, accepted.add);
+    const [context, k] = [this.#contextOf(options), toKey(key)];
+    const version = await this.#add(context, k, delta, options);
+    try {
+      const [row] = await new Snapshot(this.#keeper, version).rows(context, [k]);
+      if (!row) throw new FlotillaError("the key has expired");
+      return BigInt(decodeRow(row).text());
+    } catch (cause) {
+      if (!(cause instanceof FlotillaError)) throw cause;
+      const message = `the addition was applied, but its sum cannot be read: ${cause.message}`;
+      throw new OutcomeUnknown(message, { cause });
+    }
   }
 
   /**
@@ -118,7 +190,7 @@ export class Client {
    * makes progress. The result is the number of keys that its last attempt has deleted.
    */
   async deleteRange(prefix: Data, options: types.DeleteRangeOptions = {}): Promise<number> {
-    const span = spanToDelete(prefix, options);
+    const span = spanToDelete(prefix, options, this.#undefined);
     return span ? deleteRange(this.#transport, this.#contextOf(options), span) : 0;
   }
 
@@ -128,12 +200,33 @@ export class Client {
    * written. Only calls through `tx` belong to the transaction.
    */
   async transact<T>(
-    run: (tx: types.Transaction) => T | PromiseLike<T>,
+    run: (tx: types.Transaction<JsonRow>) => T | PromiseLike<T>,
     options: CallOptions = {},
   ): Promise<T> {
     checkFunction(run);
     checkOptions(options, accepted.call);
-    return this.#retrier.transact(this.#contextOf(options).scope, run);
+    return this.#host(() => this.#retrier.transact(this.#contextOf(options).scope, run));
+  }
+
+  /** Like {@link transact}, but also returns the version, for `ifVersion`, `snapshot` or `after`. */
+  async transactWithVersion<T>(
+    run: (tx: types.Transaction<JsonRow>) => T | PromiseLike<T>,
+    options: CallOptions = {},
+  ): Promise<types.Committed<T>> {
+    checkFunction(run);
+    checkOptions(options, accepted.call);
+    const context = this.#contextOf(options);
+    const [result, attempt] = await this.#host(() =>
+      this.#retrier.transact(
+        context.scope,
+        async (tx) => [checkResult(await run(tx)), tx.attempt] as const,
+      ),
+    );
+    const version =
+      attempt.committed ||
+      attempt.version ||
+      BigInt((await this.#transport.read(context, {})).message.snapshot);
+    return { result, version };
   }
 
   /**
@@ -141,15 +234,16 @@ export class Client {
    * read, it may miss a write that was acknowledged just before the call.
    */
   async view<T>(
-    run: (view: types.Reader) => T | PromiseLike<T>,
+    run: (view: types.Reader<JsonRow>) => T | PromiseLike<T>,
     options: SnapshotOptions = {},
   ): Promise<T> {
     checkFunction(run);
     checkOptions(options, accepted.get);
+    this.#undefined.check("get", options);
     const attempt = new Attempt(this.#keeper, this.#contextOf(options), options.snapshot);
     try {
       throwIfAborted(attempt.context.scope);
-      return checkResult(await run(new Reader(attempt, false)));
+      return checkResult(await this.#host(async () => run(new Reader(attempt, false))));
     } finally {
       attempt.end();
     }
@@ -159,8 +253,12 @@ export class Client {
    * Yields every change to the keys with a prefix, once and in order. It starts with the loop, and
    * resumes after any failure of a node. Leaving the loop or closing the client ends it.
    */
-  watch(prefix: Data, options: types.WatchOptions = {}): AsyncIterableIterator<types.WatchBatch> {
+  watch(
+    prefix: Data,
+    options: types.WatchOptions = {},
+  ): AsyncIterableIterator<types.WatchBatch<JsonRow>> {
     checkOptions(options, accepted.watch);
+    this.#undefined.check("watch", options);
     const span = toSpan(prefix, options);
     if (!span) throw new InvalidArgument("the watch can have no keys: start must be below end");
     const { after: version = 0n, progress = false } = options;
@@ -183,7 +281,8 @@ export class Client {
   ): Promise<T> {
     checkFunction(run);
     checkOptions(options, accepted.session);
-    return Session.run(this.#transport, this.#contextOf(options).scope, options, run);
+    const { scope } = this.#contextOf(options);
+    return this.#host(() => Session.run(this.#transport, scope, options, run));
   }
 
   /**
@@ -195,22 +294,41 @@ export class Client {
     run: (lock: types.Lock) => T | PromiseLike<T>,
     options: types.LockOptions = {},
   ): Promise<T> {
-    return this.#locks.hold(this.#locks.queue(name, true), "", run, options);
+    return this.#host(() => this.#locks.hold(this.#locks.queue(name, true), "", run, options));
   }
 
   /** Returns the election with a name, which no lock may have. */
   election(name: Data): types.Election {
-    return new Election(this.#locks, name);
+    const election = new Election(this.#locks, name);
+    const campaign = election.campaign.bind(election);
+    election.campaign = (value, run, options) => this.#host(() => campaign(value, run, options));
+    return election;
   }
 
-  async #get(keys: Key[], options: SnapshotOptions): Promise<(Row | undefined)[]> {
+  #add(
+    context: Context,
+    key: Key,
+    delta: bigint | number,
+    options: types.AddOptions,
+  ): Promise<bigint> {
+    this.#undefined.check("add", options);
+    return this.#order.commit(context, key, { writes: [addOf(key, delta, options)] });
+  }
+
+  #host<T>(run: () => Promise<T>): Promise<T> {
+    return this.#transport.drain.host(run);
+  }
+
+  async #get(keys: Key[], options: SnapshotOptions): Promise<(JsonRow | undefined)[]> {
     checkOptions(options, accepted.get);
+    this.#undefined.check("get", options);
     const snapshot = new Snapshot(this.#keeper, options.snapshot);
     const rows = await snapshot.rows(this.#contextOf(options), keys);
     return rows.map((row) => row && decodeRow(row));
   }
 
   #contextOf({ signal }: CallOptions): Context {
-    return { scope: within(this.#transport.closed, signal) };
+    const { closed, drain } = this.#transport;
+    return { scope: drain.admit(within(closed, signal)) };
   }
 }

@@ -4,7 +4,7 @@ import { Buffer } from "node:buffer";
 import { isUint8Array } from "node:util/types";
 
 import { InvalidArgument, TooLarge } from "./errors.js";
-import type { Bounds, Data, Row, ScanOptions, WatchEvent } from "./types.js";
+import type { Bounds, Data, JsonRow, ScanOptions, WatchEvent } from "./types.js";
 import type * as wire from "./wire.js";
 
 const maxKeyBytes = 65_535;
@@ -105,15 +105,22 @@ export function toSpan(
 
 const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
 
-class DecodedRow implements Row {
+/** Unlike `Buffer.from`, it does not use the shared pool, which holds other keys' values. */
+function decodeBytes(base64: string): Buffer {
+  const bytes = Buffer.alloc(Buffer.byteLength(base64, "base64"));
+  bytes.write(base64, "base64");
+  return bytes;
+}
+
+class DecodedRow implements JsonRow {
   readonly key: Uint8Array;
   readonly value: Uint8Array;
   readonly version: bigint;
   readonly expires: Date | undefined;
 
   constructor(row: wire.Row) {
-    this.key = Buffer.from(row.key, "base64");
-    this.value = Buffer.from(row.value, "base64");
+    this.key = decodeBytes(row.key);
+    this.value = decodeBytes(row.value);
     this.version = BigInt(row.version);
     this.expires = row.expires_ms === "0" ? undefined : new Date(Number(row.expires_ms));
   }
@@ -122,15 +129,20 @@ class DecodedRow implements Row {
     return decoder.decode(this.value);
   }
 
+  // eslint-disable-next-line @typescript-eslint/no-unnecessary-type-parameters
+  json<T>(): T {
+    return JSON.parse(this.text()) as T;
+  }
+
   keyText(): string {
     return decoder.decode(this.key);
   }
 }
 
-export function decodeRow(row: wire.Row): Row {
+export function decodeRow(row: wire.Row): JsonRow {
   return new DecodedRow(row);
 }
 
-export function decodeEvent(event: wire.Row & { deleted: boolean }): WatchEvent {
+export function decodeEvent(event: wire.Row & { deleted: boolean }): WatchEvent & JsonRow {
   return Object.assign(new DecodedRow(event), { deleted: event.deleted });
 }

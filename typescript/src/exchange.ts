@@ -3,11 +3,13 @@
 import { Buffer } from "node:buffer";
 import http from "node:http";
 import https from "node:https";
+import type { Socket } from "node:net";
 
 import { FlotillaError } from "./errors.js";
 import { Failure, httpFailure, networkFailure } from "./failure.js";
 import type { Route } from "./route.js";
 import type { Target } from "./targets.js";
+import { afterInput, inMicrotask } from "./timers.js";
 import { now, Timer } from "./wait.js";
 import { type ErrorMessage, type Path, requiredField, toError } from "./wire.js";
 
@@ -17,6 +19,11 @@ const maxMessageLength = 256 << 20;
 const bufferedBytesPerMs = 256;
 // A transfer that is at least this fast may outlast its call's timeout.
 const minBytesPerMs = 16;
+// A call with a short deadline is cancelled before it is overdue. Once such calls have waited this
+// long in total since a target's last answer, later ones prefer another target, which costs little.
+const suspectMs = 100;
+// After this long, its idle connections are closed too.
+const brokenMs = 1000;
 
 export interface Listener {
   message(message: object): void;
@@ -47,11 +54,15 @@ export class Exchange {
   status = 0;
   /** The cluster that is answering. */
   cluster = "";
+  /** After the end of a session: how many of its keys had been overwritten, if the node says so. */
+  overwrittenKeys: string | string[] | undefined;
   #singleUse = false;
   #expectedCluster: string;
   #request: http.ClientRequest | undefined;
   #response: http.IncomingMessage | undefined;
   #timer: Timer | undefined;
+  /** The request has had an open connection, so some of it may have left this host. */
+  #connected = false;
   #sent = false;
   #done = false;
   #bytes = 0;
@@ -70,13 +81,14 @@ export class Exchange {
     try {
       this.#send();
     } catch (error) {
-      queueMicrotask(() => this.#failOnNetwork(error as Error));
+      inMicrotask(() => this.#failOnNetwork(error as Error));
     }
   }
 
   /** The server may have received the whole request. */
   get mayHaveRun(): boolean {
-    return this.#sent && this.#request?.socket?.connecting !== true;
+    // If a reused connection breaks, Deno sends the request again on a new one.
+    return this.#sent && (this.#connected || this.#request?.socket?.connecting !== true);
   }
 
   /** It is still open, as a batch is for its other calls, or may have been received. */
@@ -133,6 +145,14 @@ export class Exchange {
     }
   }
 
+  /** Notes that the application has cancelled a call that this request had not answered. */
+  noteCancellation(): void {
+    const ms = this.target.addSilence(this.movedAt);
+    if (ms < suspectMs) return;
+    const cause = new Failure(`calls were cancelled after ${Math.round(ms)} ms without an answer`);
+    this.noteFailure(cause, ms >= brokenMs);
+  }
+
   #watchProgress(): void {
     this.#timer?.cancel();
     this.#timer = new Timer(
@@ -171,6 +191,8 @@ export class Exchange {
     // If the request is cancelled before it has its socket, Deno loses that without closing it.
     request.on("socket", (socket) => {
       if (this.#done) socket.destroy();
+      else if (socket.connecting) this.#followHandshakes(socket);
+      else this.#connected ||= request.reusedSocket || !socket.destroyed;
     });
     request.on("error", (error) => this.#failOnNetwork(error));
     if (body.length <= chunkBytes) {
@@ -179,6 +201,15 @@ export class Exchange {
     } else {
       this.#upload(request, Buffer.from(body));
     }
+  }
+
+  /** Each handshake takes a round trip, which must not make the request overdue. */
+  #followHandshakes(socket: Socket): void {
+    socket.once("connect", () => {
+      this.#connected = true;
+      this.#moved(0);
+    });
+    socket.once("secureConnect", () => this.#moved(0));
   }
 
   #upload(request: http.ClientRequest, rest: Buffer): void {
@@ -191,7 +222,7 @@ export class Exchange {
       if (error || this.#done || this.#response) return;
       this.#moved(chunkBytes);
       // A proxy that refuses the request resets the connection, so read its response first.
-      setImmediate(() => {
+      afterInput(() => {
         if (!this.#done && !this.#response) this.#upload(request, rest.subarray(chunkBytes));
       });
     });
@@ -205,9 +236,11 @@ export class Exchange {
   #receive(response: http.IncomingMessage): void {
     if (this.#done) response.socket.destroy();
     this.#response = response;
+    this.#connected = true;
     this.status = response.statusCode ?? 0;
     this.cluster = String(response.headers["flotilla-cluster"] ?? "");
     this.#singleUse = response.headers["flotilla-single-use-ids"] === "true";
+    this.overwrittenKeys = response.headers["flotilla-overwritten-keys"];
     const { path } = this.outgoing;
     const hasLines = this.status === 200 && (path === "batch" || path === "watch");
     response.setEncoding("utf8");
@@ -257,9 +290,10 @@ export class Exchange {
   }
 
   #failOnNetwork(error: Error): void {
+    const inHandshake = this.target.endpoint.tls && !this.#response && !this.#request?.reusedSocket;
     // A proxy resets the connection if it leaves an upload unread.
     if (this.status === 413) this.#fail(httpFailure(this.status, this.#text));
-    else this.#fail(networkFailure(error, this.target.endpoint.tls && !this.#response));
+    else this.#fail(networkFailure(error, this.#connected, inHandshake));
   }
 
   #fail(failure: Failure): void {

@@ -31,15 +31,18 @@ export class Refusal extends Failure {
 const clientCertificateRefused = /alert.*(certificate|unknown.?ca|denied)/i;
 const serverCertificateRefused = /cert|issuer|signature|invalid_(ca|purpose)/i;
 const noTls = /wrong.version.number|packet.length.too.long|InvalidContentType/i;
-const unreachable = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|EMFILE|ENFILE|EADDRNOTAVAIL)$/;
 
-/** Explains an error of the socket or of the TLS handshake. */
-export function networkFailure(error: NodeJS.ErrnoException, tls: boolean): Failure {
+/**
+ * Explains an error of the socket or of the TLS handshake. Its code does not tell whether anything
+ * was sent: after an ICMP message, an open socket fails with `ECONNREFUSED` too.
+ */
+export function networkFailure(
+  error: NodeJS.ErrnoException,
+  connected: boolean,
+  tls: boolean,
+): Failure {
   const code = error.code ?? "";
   const text = (error.message.includes(code) ? error.message : `${code} ${error.message}`).trim();
-  if (unreachable.test(code) || error.syscall === "connect" || error.syscall === "getaddrinfo") {
-    return Object.assign(new Failure(text), { notRun: true, unreachable: true });
-  }
   if (tls && clientCertificateRefused.test(text)) {
     return new Refusal(
       errors.Unauthenticated,
@@ -62,6 +65,7 @@ export function networkFailure(error: NodeJS.ErrnoException, tls: boolean): Fail
       false,
     );
   }
+  if (!connected) return Object.assign(new Failure(text), { notRun: true, unreachable: true });
   return new Failure(code.startsWith("HPE_") ? `${text}; is this a node's --api port?` : text);
 }
 

@@ -2,7 +2,7 @@
 
 import { Buffer } from "node:buffer";
 
-import { decodeRow, describe, keyBytes, toBuffer, toKey } from "./data.js";
+import { decodeRow, describe, keyBytes, spanOfKey, toBuffer, toKey } from "./data.js";
 import { InvalidArgument, SessionEnded, Unavailable } from "./errors.js";
 import { accepted, checkFunction, checkOptions } from "./options.js";
 import type { Retrier } from "./retry.js";
@@ -10,26 +10,36 @@ import { Semaphores } from "./semaphore.js";
 import { Session } from "./session.js";
 import { Transaction } from "./transaction.js";
 import type * as types from "./types.js";
-import { after, ignore, now, onAbort, type Scope, sleep, within } from "./wait.js";
+import { after, ignore, now, onAbort, type Scope, sleep, waitFor, within } from "./wait.js";
 import { type Entry, recheckMs, retryMs, WaitQueue } from "./wait-queue.js";
 import { closable } from "./watch.js";
 import type * as wire from "./wire.js";
 
 // The lock's next user also deletes its ticket key, so the caller does not wait long for that.
 const cleanUpMs = 1000;
+// Nobody else deletes an overwritten key, so the attempt goes on for long enough to fail over.
+const backgroundCleanUpMs = 4000;
 
 /** A lock or leadership that is held. */
 class Holder implements types.Lock, types.Leadership {
   readonly #queue: WaitQueue;
   readonly #entry: Entry;
+  readonly #session: Session;
+  /** The application has taken the session, and so may have made it oversized. */
+  #shared = false;
+  declare readonly session: Session;
 
-  constructor(
-    queue: WaitQueue,
-    entry: Entry,
-    readonly session: Session,
-  ) {
+  constructor(queue: WaitQueue, entry: Entry, session: Session) {
     this.#queue = queue;
     this.#entry = entry;
+    this.#session = session;
+    Object.defineProperty(this, "session", {
+      enumerable: true,
+      get: (): Session => {
+        this.#shared = true;
+        return session;
+      },
+    });
   }
 
   get token(): bigint {
@@ -41,7 +51,7 @@ class Holder implements types.Lock, types.Leadership {
   }
 
   get signal(): AbortSignal {
-    return this.session.signal;
+    return this.#session.signal;
   }
 
   // A property, so that it can be taken out of its object.
@@ -64,8 +74,13 @@ class Holder implements types.Lock, types.Leadership {
   };
 
   async #check(tx: Transaction): Promise<void> {
-    if (await tx.get(keyBytes(this.#entry.key))) return;
-    if (!this.session.ended.aborted && this.#queue.timeOf(tx.attempt.version) <= this.token) {
+    const [queue, entry, { attempt }] = [this.#queue, this.#entry, tx];
+    // Every new waiter rewrites the ticket key, so the fence takes its place in the read set.
+    const rows = await attempt.get(attempt.context, [entry.key, queue.key], false);
+    attempt.spans.push(spanOfKey(entry.key), spanOfKey(queue.fence));
+    if (this.#shared && queue.isAttached(entry, rows[1])) attempt.spans.push(spanOfKey(queue.key));
+    if (queue.isQueued(entry, attempt, ...rows)) return;
+    if (!this.#session.ended.aborted && queue.exactTimeOf(attempt.version) <= this.token) {
       throw new SessionEnded("the transaction is older than the lock: take the lock first");
     }
     throw this.#queue.lost();
@@ -102,16 +117,19 @@ export class Locks {
       ttlMs: options.ttlMs,
       name: `${queue.isLock ? "lock" : "election"} ${label}`,
     };
-    const tickets = { taken: false };
+    const tickets: { taken: boolean; entry?: Entry; session?: Session } = { taken: false };
     try {
       return await Session.run(transport, scope, settings, async (session) => {
         const waiting = [...scope, session.ended];
         tickets.taken = true; // even a commit that fails may be applied
         const entry = await queue.join(waiting, session, value, deadline);
-        await queue.awaitTurn(waiting, entry, deadline);
+        Object.assign(tickets, { entry, session });
+        await queue.confirmAttachment(waiting, entry);
+        await queue.awaitTurn(waiting, session, entry, deadline);
         session.signal.throwIfAborted();
         // A function that has lost the lock must not keep it from the client's other calls.
         const unlisten = onAbort([session.ended], () => release());
+        queue.monitor(session, entry).catch(ignore);
         try {
           return await run(new Holder(queue, entry, session));
         } finally {
@@ -119,17 +137,28 @@ export class Locks {
         }
       });
     } finally {
-      if (tickets.taken && queue.isLock) await cleanUp(queue, transport.closed);
+      const { taken, entry, session } = tickets;
+      const clean = session?.deletedAll && (entry?.attached || !entry?.temporary);
+      if (entry ? !clean : taken && queue.isLock) await cleanUp(queue, transport.closed, entry);
       release();
     }
   }
 }
 
-async function cleanUp(queue: WaitQueue, scope: Scope): Promise<void> {
+async function cleanUp(queue: WaitQueue, scope: Scope, entry?: Entry): Promise<void> {
   const timeout = new AbortController();
-  const timer = after(cleanUpMs, () => timeout.abort());
-  await queue.cleanUp([...scope, timeout.signal]).catch(ignore);
-  timer.cancel();
+  const limit = after(backgroundCleanUpMs, () => timeout.abort());
+  await waitFor<unknown>([], (done) => {
+    const timer = after(cleanUpMs, () => done(undefined));
+    void queue
+      .cleanUp([...scope, timeout.signal], entry)
+      .catch(ignore)
+      .then(() => {
+        limit.cancel();
+        done(undefined);
+      });
+    return () => timer.cancel();
+  });
 }
 
 export class Election implements types.Election {

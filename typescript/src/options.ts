@@ -1,6 +1,8 @@
 // Checks of arguments. JavaScript callers have no compiler, and a misspelled condition or TTL that
 // was ignored would write the wrong thing.
 
+import process from "node:process";
+
 import { describe, encodeKey, encodeValue, type Key, type Span, toSpan } from "./data.js";
 import { InvalidArgument } from "./errors.js";
 import type * as types from "./types.js";
@@ -57,6 +59,7 @@ export const accepted = {
     cert: checkedLater,
     key: checkedLater,
     log: callback,
+    strictUndefined: flag,
   } satisfies Checks<types.ClientOptions>,
   call,
   get: { signal, snapshot: version },
@@ -99,6 +102,59 @@ export function checkOptions(options: unknown, checks: Partial<Record<string, Ch
       const given = isNumber ? `the ${typeof value} ${value}` : describe(value);
       throw new InvalidArgument(`${name} is ${given}, but must be ${wanted}`);
     }
+  }
+}
+
+/** What an option that is `undefined` does, and whether that is harmful enough for a warning. */
+type Effects = readonly (readonly [name: string, effect: string, warns?: boolean])[];
+
+const latest = ["snapshot", "reads the latest data"] as const;
+const noTtl = ["ttlMs", "sets no expiry"] as const;
+const openBounds: Effects = [
+  ["start", "begins at the start of the prefix"],
+  ["end", "continues to the end of the prefix"],
+];
+const effects = {
+  get: [latest],
+  scan: [...openBounds, latest],
+  watch: openBounds,
+  put: [noTtl, ["session", "writes a key that no session deletes", true]],
+  delete: [["session", "deletes the key even if the session has ended", true]],
+  add: [noTtl],
+  deleteRange: [
+    ["start", "deletes from the start of the prefix", true],
+    ["end", "deletes to the end of the prefix", true],
+  ],
+} satisfies Record<string, Effects>;
+
+/** Checks for options that are present but `undefined`, as in `{ end: row?.value }`. */
+export class UndefinedOptions {
+  readonly #warned = new Set<string>();
+
+  constructor(private readonly strict: boolean) {}
+
+  /** The options must have passed `checkOptions`. */
+  check(call: keyof typeof effects, options: object): void {
+    for (const [name, effect, warns] of effects[call] as Effects) {
+      if (!(name in options) || Reflect.get(options, name) !== undefined) continue;
+      this.report(name, "undefined", effect, warns);
+    }
+  }
+
+  /** Reports an option that is present, but counts as absent. */
+  report(name: string, value: "undefined" | "empty", effect: string, warns = false): void {
+    const problem = `${name} is ${value}, so the call ${effect}`;
+    if (this.strict) {
+      throw new InvalidArgument(
+        `${problem}, which strictUndefined refuses: pass a value, or omit ${name} if you mean that`,
+      );
+    }
+    if (!warns || this.#warned.has(problem)) return;
+    this.#warned.add(problem);
+    process.emitWarning(
+      `${problem}: omit ${name} if you mean that, and create the client with strictUndefined: true to refuse such calls`,
+      { type: "FlotillaWarning", code: "FLOTILLA_UNDEFINED_OPTION" },
+    );
   }
 }
 
@@ -170,14 +226,19 @@ export function commitOf(write: wire.Write, options: types.Conditions): wire.Com
 export function spanToDelete(
   prefix: types.Data,
   options: types.DeleteRangeOptions,
+  undefinedOptions: UndefinedOptions,
 ): Span | undefined {
   checkOptions(options, accepted.deleteRange);
+  undefinedOptions.check("deleteRange", options);
   const span = toSpan(prefix, options);
   if (options.end?.length === 0) {
     throw new InvalidArgument("end is empty: to delete up to the end of the prefix, omit it");
   }
   if ((span?.start === "" && span.end === "") !== (options.allKeys ?? false)) {
     throw new InvalidArgument("give either a prefix, a start or an end, or allKeys: true");
+  }
+  if (options.start?.length === 0 && !options.allKeys) {
+    undefinedOptions.report("start", "empty", "deletes from the start of the prefix", true);
   }
   return span;
 }

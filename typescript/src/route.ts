@@ -5,6 +5,7 @@
 // to release 0.5.0 send none.
 
 import { Credentials } from "./credentials.js";
+import { UndefinedOptions } from "./options.js";
 import { Targets } from "./targets.js";
 import type { ClientOptions } from "./types.js";
 import { ignore, sleep } from "./wait.js";
@@ -12,6 +13,9 @@ import { ignore, sleep } from "./wait.js";
 const defaultTimeoutMs = 30_000;
 // How long answers from a new cluster wait for the sessions to learn whether they exist there.
 const renewalMs = 1000;
+// The longest round trip for which the timeouts of sessions and locks allow: 300 ms to the node, and
+// as much from there to the leader.
+const maxRoundTripMs = 600;
 // No cluster has this ID, so each refuses the versions that come with it.
 const ambiguous = "0000000000000000";
 
@@ -32,6 +36,8 @@ export class Route {
   readonly timeoutMs: number;
   readonly credentials: Credentials;
   readonly targets: Targets;
+  readonly undefinedOptions: UndefinedOptions;
+  closed = false;
   /** The cluster supports single-use request IDs. */
   singleUse = false;
   /** The last cluster to answer. */
@@ -40,6 +46,8 @@ export class Route {
   readonly sessions = new Set<() => Promise<unknown>>();
   /** Set while the sessions find out whether they exist in a new cluster. */
   renewal: Promise<void> | undefined;
+  /** To the leader of the sessions. It is 0 before the first session. */
+  roundTripMs = 0;
   #lingering: Lingering[] = [];
   readonly #newest = new Map<string, bigint>();
   readonly #log: ((message: string) => unknown) | undefined;
@@ -47,6 +55,7 @@ export class Route {
   constructor(endpoints: unknown, options: ClientOptions) {
     this.timeoutMs = options.timeoutMs ?? defaultTimeoutMs;
     this.#log = options.log;
+    this.undefinedOptions = new UndefinedOptions(options.strictUndefined ?? false);
     this.credentials = new Credentials(options, (message) => this.log(message));
     this.targets = new Targets(endpoints, this.credentials);
   }
@@ -61,6 +70,11 @@ export class Route {
     if (this.#lingering.length > maxLingering) this.#lingering.shift()?.close();
   }
 
+  /** Notes how long a session's call has taken. A slow one is more likely a failover. */
+  noteRoundTrip(ms: number): void {
+    this.roundTripMs = Math.min(ms, 2 * this.roundTripMs || maxRoundTripMs, maxRoundTripMs);
+  }
+
   noteCluster(cluster: string): void {
     const previous = this.cluster;
     this.cluster = cluster || previous;
@@ -68,7 +82,8 @@ export class Route {
     this.log(`cluster ${cluster} has replaced cluster ${previous}`);
     this.targets.disconnect();
     const renewed = Promise.all([...this.sessions].map((renew) => renew()));
-    const renewal = Promise.race([renewed, sleep([], renewalMs, false)]).then(() => {
+    const ms = renewalMs + 3 * this.roundTripMs; // for a new connection
+    const renewal = Promise.race([renewed, sleep([], ms, false)]).then(() => {
       if (this.renewal === renewal) this.renewal = undefined;
     });
     this.renewal = renewal;

@@ -1,5 +1,6 @@
 // Sessions, and their keep-alives.
 
+import { overdueAfter } from "./call.js";
 import { SessionEnded } from "./errors.js";
 import { checkResult } from "./options.js";
 import type { Transport } from "./transport.js";
@@ -22,15 +23,21 @@ const defaultTtlMs = 10_000;
 const trustedShare = 0.95;
 // Bounds how long it takes to notice that someone else has ended the session.
 const maxIntervalMs = 5000;
+const maxVerifyMs = 3000;
+const maxVerifyOverdueMs = 1500;
 const maxOverdueMs = 3000;
 const retryMs = 500;
 // How long the caller waits for the end of its session, normally and after an abort.
 const exitMs = 4000;
 const abortedExitMs = 1000;
+// It waits at least for a new connection, and for the end of a session across regions.
+const exitRoundTrips = 8;
 
 export class Session implements types.Session {
   /** Aborts when the session may have ended. */
   readonly ended: AbortSignal;
+  /** A node has reported that the session's end has deleted all its keys. */
+  deletedAll = false;
   readonly #ender = new AbortController();
   /** Also aborts with the caller's signal, which asks the function to return. */
   readonly #stopper = new AbortController();
@@ -66,7 +73,10 @@ export class Session implements types.Session {
       return checkResult(await run(session));
     } finally {
       session.#end(new SessionEnded("the session's function has returned"));
-      const ms = isAborted(scope) ? abortedExitMs : exitMs;
+      const ms = Math.max(
+        isAborted(scope) ? abortedExitMs : exitMs,
+        exitRoundTrips * transport.route.roundTripMs,
+      );
       await waitFor<unknown>([], (done) => {
         const timer = after(ms, () => done(undefined)); // the call may also wait in a queue
         void session.#delete(ms).then(done);
@@ -88,6 +98,7 @@ export class Session implements types.Session {
         ttl_ms: ttlMs,
         name,
       });
+      transport.route.noteRoundTrip(now() - askedAt);
       const session = new Session(transport, BigInt(message.session), ttlMs, askedAt);
       try {
         // The creation may have taken much of the TTL.
@@ -102,6 +113,27 @@ export class Session implements types.Session {
   get signal(): AbortSignal {
     this.#checkExpiry(); // the timer is late if the event loop was blocked
     return this.#stopper.signal;
+  }
+
+  /** How often its lock reads its keys. With one failover, that fits a keep-alive interval. */
+  get verifyMs(): number {
+    return Math.min(this.#ttlMs / 7, maxVerifyMs);
+  }
+
+  /** When such a read also tries another node. */
+  get verifyOverdueMs(): number {
+    return this.#overdueMs(maxVerifyOverdueMs);
+  }
+
+  /** Returns when a call for the session also tries another node, with time left for that. */
+  #overdueMs(limit: number): number {
+    const { roundTripMs } = this.#transport.route;
+    return Math.max(Math.min(this.#ttlMs / 10, limit), Math.min(2 * roundTripMs, this.#ttlMs / 3));
+  }
+
+  /** Ends the session of a lock that was lost. The log omits the reason, which has a key. */
+  loseLock(reason: SessionEnded): void {
+    this.#lose("its lock's keys were deleted or overwritten, or someone has ended it", reason);
   }
 
   #start(scope: Scope): void {
@@ -150,10 +182,11 @@ export class Session implements types.Session {
 
   async #keepAlive(scope: Scope, timeoutMs: number): Promise<void> {
     const askedAt = now();
-    const overdueMs = Math.min(this.#ttlMs / 10, maxOverdueMs); // leaves time for the other nodes
+    const overdueMs = this.#overdueMs(maxOverdueMs);
     const request = { session: String(this.id) };
     const options = { timeoutMs, overdueMs };
     await this.#transport.call({ scope, lane: "session" }, "keep-alive", request, options);
+    this.#transport.route.noteRoundTrip(now() - askedAt);
     this.#until = Math.max(this.#until, askedAt + this.#ttlMs * trustedShare);
   }
 
@@ -163,11 +196,11 @@ export class Session implements types.Session {
     }
   }
 
-  #lose(reason: string): void {
+  #lose(reason: string, error?: SessionEnded): void {
     if (this.ended.aborted) return;
     const message = `session ${this.id.toString(16).padStart(16, "0")} has ended: ${reason}`;
     this.#transport.route.log(message);
-    this.#end(new SessionEnded(message));
+    this.#end(error ?? new SessionEnded(message));
   }
 
   #end(reason: SessionEnded): void {
@@ -181,8 +214,13 @@ export class Session implements types.Session {
     const { closed, route } = this.#transport;
     try {
       const request = { session: String(this.id) };
-      const options = { timeoutMs: Math.min(timeoutMs, route.timeoutMs) };
-      await this.#transport.call({ scope: closed, lane: "lock" }, "end-session", request, options);
+      const limit = Math.min(timeoutMs, route.timeoutMs);
+      // A second attempt would conflict with the first, but must have time to start.
+      const expectedMs = Math.min(exitRoundTrips * route.roundTripMs, (limit * 2) / 3);
+      const options = { timeoutMs: limit, overdueMs: Math.max(overdueAfter(limit), expectedMs) };
+      const context = { scope: closed, lane: "lock" } as const;
+      const { exchange } = await this.#transport.call(context, "end-session", request, options);
+      this.deletedAll = exchange.overwrittenKeys === "0";
     } catch (error) {
       if (isAborted(closed) || now() >= this.#until) return;
       route.log(

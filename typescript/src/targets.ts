@@ -10,6 +10,8 @@ import { describe } from "./data.js";
 import { InvalidArgument } from "./errors.js";
 import { now } from "./wait.js";
 
+/** The `--api` port of "make cluster" and of the Kubernetes manifest. */
+export const usualPort = 7241;
 // Many load balancers forget a connection after a minute.
 const maxIdleMs = 50_000;
 const maxIdleConnections = 128;
@@ -23,6 +25,8 @@ export class Target {
   failedAt = -Math.random();
   refusedBatchAt = -Infinity;
   #agent: http.Agent | undefined;
+  #silentMs = 0;
+  #countedUntil = -Infinity;
 
   constructor(
     readonly endpoint: Endpoint,
@@ -35,6 +39,20 @@ export class Target {
     return (this.#agent ??= this.endpoint.tls
       ? new https.Agent({ ...options, ...this.endpoint.credentials.pems() })
       : new http.Agent(options));
+  }
+
+  /**
+   * Counts a wait that ends now without an answer, and returns the total since the last answer.
+   * Waits that overlap count once, so that cancelling many calls together proves nothing.
+   */
+  addSilence(since: number): number {
+    const from = Math.max(since, this.#countedUntil);
+    this.#countedUntil = now();
+    return (this.#silentMs += this.#countedUntil - from);
+  }
+
+  endSilence(): void {
+    [this.#silentMs, this.#countedUntil] = [0, now()];
   }
 
   /** Closes the idle connections now, and the others when their requests end. */
@@ -57,6 +75,8 @@ class Endpoint {
   readonly port: number;
   readonly authority: string;
   readonly isName: boolean;
+  /** For the end of an error message, until a node has answered here. */
+  hint: string;
   targets: Target[];
   #lookedUpAt = -Infinity;
 
@@ -87,6 +107,9 @@ class Endpoint {
     this.host = url.hostname.replace(/^\[|\]$/g, "");
     this.port = Number(url.port || (this.tls ? 443 : 80));
     this.authority = url.host;
+    this.hint = /:\d+\/?$/.test(text)
+      ? ""
+      : `; the endpoint has no port, which means ${this.port}: add the node's --api port, as in ${url.hostname}:${usualPort}`;
     this.isName = isIP(this.host) === 0;
     this.targets = [new Target(this, this.host)];
   }
@@ -142,7 +165,14 @@ export class Targets {
     return candidates.reduce((best, target) => (target.failedAt < best.failedAt ? target : best));
   }
 
+  /** Reports whether a request has failed or become overdue since a time. */
+  failedSince(time: number): boolean {
+    return this.all.some((target) => target.failedAt > time);
+  }
+
   noteAnswer(target: Target, began: number): void {
+    target.endSilence();
+    target.endpoint.hint = "";
     if (began > target.failedAt && !this.#current?.endpoint.targets.includes(this.#current)) {
       this.#current = target;
     }

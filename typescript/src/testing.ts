@@ -36,8 +36,13 @@ export interface TestNode {
   close(): Promise<void>;
 }
 
-/** Starts a cluster of one node, in a temporary directory and on free loopback ports. */
-export async function startNode(options: NodeOptions = {}): Promise<TestNode> {
+/**
+ * Starts a cluster of one node, in a temporary directory and on free loopback ports. `await using`
+ * closes it.
+ */
+export async function startNode(
+  options: NodeOptions = {},
+): Promise<TestNode & { [Symbol.asyncDispose](): Promise<void> }> {
   checkOptions(options, accepted.node);
   const { binary = "flotilla-node", flags = [], signal } = options;
   const directory = mkdtempSync(join(tmpdir(), "flotilla-"));
@@ -77,7 +82,8 @@ export async function startNode(options: NodeOptions = {}): Promise<TestNode> {
       const running = child.pid !== undefined && (child.exitCode ?? child.signalCode) === null;
       const output = readFileSync(logPath, "utf8");
       const [, nativeEndpoint, endpoint] = /^ +client +(\S+) .*^ +api +(\S+) /ms.exec(output) ?? [];
-      if (nativeEndpoint && endpoint) return { endpoint, nativeEndpoint, close };
+      if (nativeEndpoint && endpoint)
+        return { endpoint, nativeEndpoint, close, [Symbol.asyncDispose]: close };
       if (child.exitCode === 127) {
         throw new FlotillaError(
           `cannot find ${binary}: install Flotilla or run "make build", and add its directory to PATH, or pass the option binary`,

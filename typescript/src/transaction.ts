@@ -2,14 +2,14 @@
 
 import type { Attempt } from "./attempt.js";
 import { decodeKey, decodeRow, type Key, toKey, toKeys, toSpan } from "./data.js";
-import { InvalidArgument, TooLarge } from "./errors.js";
+import { InvalidArgument, TooLarge, Unavailable } from "./errors.js";
 import * as options from "./options.js";
 import { accepted, checkOptions, checkResult } from "./options.js";
-import { Semaphore } from "./semaphore.js";
+import { type Deadline, Semaphore } from "./semaphore.js";
 import type { ScanRequest } from "./snapshot.js";
 import type { Context } from "./transport.js";
 import type * as types from "./types.js";
-import type { CallOptions, Data, Row } from "./types.js";
+import type { CallOptions, Data, JsonRow } from "./types.js";
 import { ignore, now, type Scope, throwIfAborted, within } from "./wait.js";
 import type * as wire from "./wire.js";
 
@@ -20,7 +20,7 @@ export function iterate(
   prefix: Data,
   given: types.ScanOptions,
   scan: (request: ScanRequest) => AsyncIterable<wire.Row>,
-): AsyncIterableIterator<Row> {
+): AsyncIterableIterator<JsonRow> {
   const span = toSpan(prefix, given, given);
   const { limit = Infinity, reverse, keysOnly } = given;
   return (async function* () {
@@ -29,7 +29,7 @@ export function iterate(
   })();
 }
 
-export class Reader implements types.Reader {
+export class Reader implements types.Reader<JsonRow> {
   /** @param checked The reads enter the read set. */
   constructor(
     readonly attempt: Attempt,
@@ -41,23 +41,24 @@ export class Reader implements types.Reader {
     return this.attempt.version || undefined;
   }
 
-  get(key: Data, given: CallOptions = {}): Promise<Row | undefined> {
+  get(key: Data, given: CallOptions = {}): Promise<JsonRow | undefined> {
     return this.attempt.track(async () => (await this.#get([toKey(key)], given))[0]);
   }
 
-  getMany(keys: Iterable<Data>, given: CallOptions = {}): Promise<(Row | undefined)[]> {
+  getMany(keys: Iterable<Data>, given: CallOptions = {}): Promise<(JsonRow | undefined)[]> {
     return this.attempt.track(async () => this.#get(toKeys(keys), given));
   }
 
-  scan(prefix: Data, given: types.ScanOptions = {}): AsyncIterableIterator<Row> {
+  scan(prefix: Data, given: types.ScanOptions = {}): AsyncIterableIterator<JsonRow> {
     checkOptions(given, accepted.txScan);
+    this.undefinedOptions.check("scan", given);
     const context = this.contextOf(given);
     const rows = iterate(prefix, given, (scan) => this.attempt.merge(context, scan, this.checked));
     // A step that is not awaited must not become an unhandled rejection. A generator that has failed
     // looks finished, so the later steps repeat the error.
     const next = rows.next.bind(rows);
     let failure: { error: unknown } | undefined;
-    const check = (result: IteratorResult<Row>): IteratorResult<Row> => {
+    const check = (result: IteratorResult<JsonRow>): IteratorResult<JsonRow> => {
       if (failure) throw failure.error;
       return result;
     };
@@ -73,12 +74,16 @@ export class Reader implements types.Reader {
     return rows;
   }
 
-  async #get(keys: Key[], given: CallOptions): Promise<(Row | undefined)[]> {
+  async #get(keys: Key[], given: CallOptions): Promise<(JsonRow | undefined)[]> {
     checkOptions(given, accepted.call);
     const context = this.contextOf(given);
     throwIfAborted(context.scope);
     const rows = await this.attempt.get(context, keys, this.checked);
     return rows.map((row) => row && decodeRow(row));
+  }
+
+  protected get undefinedOptions(): options.UndefinedOptions {
+    return this.attempt.keeper.transport.route.undefinedOptions;
   }
 
   protected checkOpen(): void {
@@ -91,7 +96,7 @@ export class Reader implements types.Reader {
   }
 }
 
-export class Transaction extends Reader implements types.Transaction {
+export class Transaction extends Reader implements types.Transaction<JsonRow> {
   /** If this is a nested call: the writes to undo if it fails. */
   readonly #undo: Map<wire.Write, Key> | undefined;
   // Concurrent nested calls would overwrite each other's updates, or read unfinished ones.
@@ -108,28 +113,31 @@ export class Transaction extends Reader implements types.Transaction {
     this.#undo = outer && new Map();
   }
 
-  get noConflict(): types.Reader {
+  get noConflict(): types.Reader<JsonRow> {
     return new Reader(this.attempt, false, this.scope);
   }
 
   put(key: Data, value: Data, given: types.Lifetime = {}): void {
     checkOptions(given, accepted.txPut);
+    this.undefinedOptions.check("put", given);
     this.#write(toKey(key), (k) => options.putOf(k, value, given));
   }
 
   delete(key: Data, given: types.DeleteOptions = {}): void {
     checkOptions(given, accepted.txDelete);
+    this.undefinedOptions.check("delete", given);
     this.#write(toKey(key), (k) => options.deleteOf(k, given));
   }
 
   add(key: Data, delta: bigint | number, given: types.AddOptions = {}): void {
     checkOptions(given, accepted.txAdd);
+    this.undefinedOptions.check("add", given);
     this.#write(toKey(key), (k) => options.addOf(k, delta, given));
   }
 
   deleteRange(prefix: Data, given: types.DeleteRangeOptions = {}): Promise<number> {
     return this.attempt.track(async () => {
-      const span = options.spanToDelete(prefix, given);
+      const span = options.spanToDelete(prefix, given, this.undefinedOptions);
       if (!span) return 0;
       const keys: Key[] = [];
       const earlier = new Set(this.attempt.writesIn(span).flatMap(([, writes]) => writes));
@@ -148,17 +156,25 @@ export class Transaction extends Reader implements types.Transaction {
   }
 
   transact<T>(
-    run: (tx: types.Transaction) => T | PromiseLike<T>,
+    run: (tx: types.Transaction<JsonRow>) => T | PromiseLike<T>,
     given: CallOptions = {},
   ): Promise<T> {
     return this.attempt.track(async () => {
       options.checkFunction(run);
       checkOptions(given, accepted.call);
       const { scope } = this.contextOf(given);
-      const [queuedAt, { timeoutMs }] = [now(), this.attempt.keeper.transport.route];
+      const [queuedAt, { timeoutMs, targets }] = [now(), this.attempt.keeper.transport.route];
+      // The call ahead is not waiting for this one while it reads, and a read has its own timeout.
+      const until: Deadline = (at) => Math.max(queuedAt, at, this.attempt.activeAt) + timeoutMs;
       this.#nested++;
       try {
-        if (!(await this.#turn.acquire(scope, (at) => Math.max(queuedAt, at) + timeoutMs))) {
+        if (!(await this.#turn.acquire(scope, until))) {
+          // It may be waiting for a call of the client instead.
+          if (targets.failedSince(queuedAt)) {
+            throw new Unavailable(
+              "a nested transaction has waited too long for another, while requests to the cluster were failing: try again, and inside one, use the tx that it was given",
+            );
+          }
           throw new InvalidArgument(
             "a nested transaction has waited too long for another: inside one, use the tx that it was given",
           );
@@ -170,7 +186,10 @@ export class Transaction extends Reader implements types.Transaction {
     });
   }
 
-  async #join<T>(run: (tx: types.Transaction) => T | PromiseLike<T>, scope: Scope): Promise<T> {
+  async #join<T>(
+    run: (tx: types.Transaction<JsonRow>) => T | PromiseLike<T>,
+    scope: Scope,
+  ): Promise<T> {
     const inner = new Transaction(this.attempt, scope, this);
     try {
       this.checkOpen();

@@ -4,6 +4,7 @@ import { randomUUID } from "node:crypto";
 
 import { Batcher, maxCallBytes } from "./batcher.js";
 import { type Answer, Call, overdueAfter, type Request } from "./call.js";
+import { Drain } from "./drain.js";
 import { Conflict, FlotillaError, InvalidArgument, RequestAborted, TooLarge } from "./errors.js";
 import { differ, type Route } from "./route.js";
 import { Semaphore } from "./semaphore.js";
@@ -16,7 +17,7 @@ const maxRequestBytes = 32 << 20;
 const versionMs = 5000;
 const singleUseVersionMs = 1000;
 // With less time than this, a new attempt would probably have an unknown outcome.
-const minRetryMs = 100;
+export const minRetryMs = 100;
 
 /** The calls in each lane, which have connections of their own. No call waits for another lane. */
 export const laneSlots = { call: 64, stuck: 32, retry: 64, session: 32, lock: 32, watch: 32 };
@@ -29,6 +30,8 @@ export interface Context {
    * the lane "call" and all batches. Keep-alives, and the steps of a lock, must not wait either.
    */
   lane?: keyof typeof laneSlots | undefined;
+  /** Limits the time after which a call also tries another node. */
+  overdueMs?: number | undefined;
 }
 
 type Options = Partial<
@@ -38,6 +41,7 @@ type Options = Partial<
 export class Transport {
   /** Aborts when the client is closed. Every scope includes it. */
   readonly closed: Scope;
+  readonly drain = new Drain();
   readonly #closer = new AbortController();
   readonly #batcher: Batcher;
   readonly #lanes = {
@@ -56,12 +60,13 @@ export class Transport {
   }
 
   close(): void {
+    this.route.closed = true;
     this.#closer.abort(new InvalidArgument("the client is closed"));
     this.route.targets.disconnect();
   }
 
   async call<P extends Path>(
-    { scope, lane = "call" }: Context,
+    { scope, lane = "call", overdueMs = Infinity }: Context,
     path: P,
     message: object,
     options: Options = {},
@@ -81,7 +86,7 @@ export class Transport {
       body,
       scope,
       timeoutMs,
-      overdueMs: options.overdueMs ?? overdueAfter(timeoutMs),
+      overdueMs: options.overdueMs ?? Math.min(overdueMs, overdueAfter(timeoutMs)),
       cluster: options.cluster ?? "",
       writes: options.writes,
       serial: options.serial,
@@ -91,7 +96,10 @@ export class Transport {
         lane === "call" || (lane === "lock" && path === "read") ? this.#lanes.stuck : undefined,
       batching: fitsBatch ? this.#batcher : undefined,
       stream: options.stream,
+      onSend: options.onSend,
     };
+    const drains = lane !== "session" && lane !== "watch"; // those go on until the client closes
+    if (drains) this.drain.calls++;
     try {
       const answer = await new Promise<Answer<object>>((resolve, reject) => {
         new Call(this.route, request, resolve, reject);
@@ -105,6 +113,8 @@ export class Transport {
         Error.captureStackTrace(error);
       }
       throw error;
+    } finally {
+      if (drains) this.drain.calls--;
     }
   }
 
@@ -122,16 +132,38 @@ export class Transport {
   }
 
   /** Commits under a new request ID. `cluster` has issued the snapshot and the retry token. */
-  async commit(context: Context, request: CommitRequest, cluster = ""): Promise<bigint> {
-    const { route } = this;
+  async commit(
+    context: Context,
+    request: CommitRequest,
+    cluster = "",
+    timeoutMs = this.route.timeoutMs,
+  ): Promise<bigint> {
     // The node queues such a commit after a conflict, and a second attempt would not wait.
     const serial = Boolean(request.retry_token);
     if (request.writes.length === 0) {
       const { message } = await this.call(context, "commit", request, { serial, cluster });
       return BigInt(message.version);
     }
-    let issued = this.#recentVersion() ?? (await this.#newVersion(context, route.timeoutMs));
-    const deadline = now() + route.timeoutMs;
+    this.drain.calls++; // also in the pauses between its requests
+    try {
+      return await this.#write(context, request, { timeoutMs, serial, cluster });
+    } finally {
+      this.drain.calls--;
+    }
+  }
+
+  async #write(
+    context: Context,
+    request: CommitRequest,
+    { timeoutMs, serial, cluster }: { timeoutMs: number; serial: boolean; cluster: string },
+  ): Promise<bigint> {
+    const { route } = this;
+    let issued = this.#recentVersion() ?? (await this.#newVersion(context, { timeoutMs }));
+    // Each request gets the time that is left, and moves the deadline by its wait in a burst.
+    let deadline = now() + timeoutMs;
+    const onSend = (moved: number): void => {
+      deadline = moved;
+    };
     for (let aborts = 0; ; aborts++) {
       if (differ(cluster, issued.cluster)) {
         throw new Conflict("another cluster has taken over since the transaction's reads");
@@ -141,16 +173,24 @@ export class Transport {
       if (route.singleUse) request.single_use_id = true;
       else delete request.single_use_id;
       const askedAt = now();
-      const timeoutMs = deadline - askedAt;
       try {
-        const options = { timeoutMs, serial, writes: true, cluster: cluster || issued.cluster };
+        const options = {
+          timeoutMs: deadline - askedAt,
+          onSend,
+          serial,
+          writes: true,
+          cluster: cluster || issued.cluster,
+        };
         const { message, exchange } = await this.call(context, "commit", request, options);
         return this.#noteVersion(message.version, exchange.cluster, askedAt);
       } catch (error) {
         if (!(error instanceof RequestAborted) || now() + minRetryMs >= deadline) throw error;
       }
       await sleep(context.scope, backoff(aborts)); // the node's clock may be behind a new leader's
-      issued = await this.#newVersion(context, Math.max(deadline - now(), minRetryMs));
+      issued = await this.#newVersion(context, {
+        timeoutMs: Math.max(deadline - now(), minRetryMs),
+        onSend,
+      });
     }
   }
 
@@ -170,9 +210,9 @@ export class Transport {
 
   async #newVersion(
     context: Context,
-    timeoutMs: number,
+    options: Options,
   ): Promise<{ version: string; cluster: string }> {
-    const { message, exchange } = await this.read(context, {}, { timeoutMs });
+    const { message, exchange } = await this.read(context, {}, options);
     return { version: message.snapshot, cluster: exchange.cluster };
   }
 }

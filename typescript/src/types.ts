@@ -19,6 +19,12 @@ export interface ClientOptions {
   key?: Pem | undefined;
   /** Receives a line for each failure that the client handles by itself. */
   log?: ((message: string) => void) | undefined;
+  /**
+   * Refuses a `start`, `end`, `snapshot`, `session` or write's `ttlMs` that is present but
+   * `undefined`, and a deletion's empty `start`. Otherwise those count as absent, so
+   * `{ end: row?.value }` can delete a whole prefix.
+   */
+  strictUndefined?: boolean | undefined;
 }
 
 export interface CallOptions {
@@ -110,7 +116,7 @@ export interface Session {
   readonly signal: AbortSignal;
 }
 
-/** A key and its value. Like any `Buffer`, the two may be views of a larger `ArrayBuffer`. */
+/** A key and its value. Each has an `ArrayBuffer` of its own, of exactly its size. */
 export interface Row {
   readonly key: Uint8Array;
   readonly value: Uint8Array;
@@ -123,6 +129,13 @@ export interface Row {
   keyText(): string;
 }
 
+/** The rows that the client returns. Programs implement `Row` in stubs, so that cannot grow. */
+export interface JsonRow extends Row {
+  /** Parses the value as JSON, or throws a `SyntaxError`. The type is not checked. */
+  // eslint-disable-next-line @typescript-eslint/no-unnecessary-type-parameters
+  json<T = unknown>(): T;
+}
+
 /** A change to a key. */
 export interface WatchEvent extends Row {
   /** The key was deleted or has expired. The value is then empty. */
@@ -130,8 +143,8 @@ export interface WatchEvent extends Row {
 }
 
 /** All changes of one or more versions, in order. */
-export interface WatchBatch {
-  readonly events: WatchEvent[];
+export interface WatchBatch<R extends Row = Row> {
+  readonly events: (WatchEvent & R)[];
   /** A new watch can resume `after` this version. */
   readonly version: bigint;
   /** The cluster that has issued the version. Store the two together. */
@@ -139,19 +152,19 @@ export interface WatchBatch {
 }
 
 /** Reads from one snapshot. It is valid only until its function returns. */
-export interface Reader {
+export interface Reader<R extends Row = Row> {
   /** The version that is read, or undefined before the first read has chosen it. */
   readonly snapshot: bigint | undefined;
-  get(key: Data, options?: CallOptions): Promise<Row | undefined>;
-  getMany(keys: Iterable<Data>, options?: CallOptions): Promise<(Row | undefined)[]>;
+  get(key: Data, options?: CallOptions): Promise<R | undefined>;
+  getMany(keys: Iterable<Data>, options?: CallOptions): Promise<(R | undefined)[]>;
   /** In a transaction, only the part that the loop consumes can cause a conflict. */
-  scan(prefix: Data, options?: ScanOptions): AsyncIterableIterator<Row>;
+  scan(prefix: Data, options?: ScanOptions): AsyncIterableIterator<R>;
 }
 
 /** One attempt of a transaction. Reads see its writes, which are buffered and need no `await`. */
-export interface Transaction extends Reader {
+export interface Transaction<R extends Row = Row> extends Reader<R> {
   /** Reads that never cause a retry. What they return may have changed by the commit. */
-  readonly noConflict: Reader;
+  readonly noConflict: Reader<R>;
   put(key: Data, value: Data, options?: Lifetime): void;
   delete(key: Data, options?: DeleteOptions): void;
   /** Additions do not conflict, unless the transaction also reads the key. */
@@ -162,7 +175,15 @@ export interface Transaction extends Reader {
    * Runs a function as a part of this transaction. If it throws, the writes through its own `tx`
    * are undone. Concurrent calls run one at a time.
    */
-  transact<T>(run: (tx: Transaction) => T | PromiseLike<T>, options?: CallOptions): Promise<T>;
+  transact<T>(run: (tx: Transaction<R>) => T | PromiseLike<T>, options?: CallOptions): Promise<T>;
+}
+
+/** The outcome of `transactWithVersion`. */
+export interface Committed<T> {
+  /** What the function has returned. */
+  readonly result: T;
+  /** The version of the writes. Without any, it is a snapshot at which the reads hold. */
+  readonly version: bigint;
 }
 
 /** What a lock and a leadership have in common. */

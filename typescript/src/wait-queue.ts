@@ -1,12 +1,22 @@
 // The ticket lock on which locks and elections are built. Its keys and rules are those of the Go
-// package client/recipes, whose wait_queue.go and cleanup.go have the safety arguments:
+// package client/recipes, whose wait_queue.go, cleanup.go and loss.go have the safety arguments:
 //
 //     NAME/line                                      the last ticket, and a floor for all waiters
 //     NAME/line/0000000000000000042/SESSION-ATTEMPT  a waiter, with its ticket
 
 import { randomBytes } from "node:crypto";
 
-import { decodeKey, decodeRow, type Key, keyBytes, quote, type Span, spanOfKey } from "./data.js";
+import {
+  decodeKey,
+  decodeRow,
+  encodeKey,
+  encodeSpan,
+  type Key,
+  keyBytes,
+  quote,
+  type Span,
+  spanOfKey,
+} from "./data.js";
 import {
   Conflict,
   InvalidArgument,
@@ -16,20 +26,23 @@ import {
   VersionTooOld,
 } from "./errors.js";
 import type { Retrier } from "./retry.js";
+import { differ } from "./route.js";
 import type { Session } from "./session.js";
 import { Snapshot } from "./snapshot.js";
 import type { Transaction } from "./transaction.js";
 import type { Context } from "./transport.js";
 import type { Data, Row } from "./types.js";
-import { after, now, type Scope, sleep, throwIfAborted } from "./wait.js";
+import { after, ignore, now, type Scope, sleep, throwIfAborted } from "./wait.js";
 import { type Position, watch } from "./watch.js";
 import type * as wire from "./wire.js";
 
 // The bits of a version that follow its milliseconds.
 const logicalBits = 18n;
-// How often a waiter looks at the queue, in case its watch is on a frozen node.
+// How often an observer looks at the queue, in case its watch is on a frozen node.
 export const recheckMs = 5000;
 export const retryMs = 200;
+// A watch needs a new connection.
+const watchRoundTrips = 3;
 // Keys with higher tickets may belong to an election with a longer name.
 const endOfTerms = 10n ** 13n;
 
@@ -46,6 +59,32 @@ export interface Entry {
   key: Key;
   ticket: bigint;
   floor: bigint;
+  /** The ticket key must be deleted once the queue is empty. */
+  temporary: boolean;
+  /** The ticket key was attached to the session. */
+  attached: boolean;
+  /** The version of its key, and the cluster in which the key has that version. */
+  version: bigint;
+  cluster: string;
+}
+
+/** Returns whether a waiter's key is as it was written. An overwrite detaches it from the session. */
+function isUnchanged(entry: Entry, own: wire.Row, cluster: string): boolean {
+  const version = BigInt(own.version); // 0 for a transaction's own write
+  // After a planned switch, the session and its keys continue under new versions.
+  if (version && differ(entry.cluster, cluster)) Object.assign(entry, { version, cluster });
+  return version === entry.version;
+}
+
+function decodeTickets(row: Row): Tickets | undefined {
+  const text = row.text();
+  const [, last, floor] = /^(\d{1,19}) (\d{1,19})/.exec(text) ?? [];
+  if (last === undefined || floor === undefined) return undefined;
+  return { last: BigInt(last), floor: BigInt(floor), temporary: text.endsWith(" temporary") };
+}
+
+function verifying(scope: Scope, session: Session): Context {
+  return { scope, lane: "lock", overdueMs: session.verifyOverdueMs };
 }
 
 function foreign(key: Key): InvalidArgument {
@@ -56,6 +95,8 @@ function foreign(key: Key): InvalidArgument {
 
 export class WaitQueue {
   readonly key: Key;
+  /** It never exists. A new holder deletes it, which conflicts with the checks of the last. */
+  readonly fence: Key;
 
   constructor(
     readonly retrier: Retrier,
@@ -63,6 +104,7 @@ export class WaitQueue {
     readonly isLock: boolean,
   ) {
     this.key = `${name}/line`;
+    this.fence = this.#keyOf(0n);
   }
 
   busy(): LockBusy {
@@ -71,13 +113,53 @@ export class WaitQueue {
 
   lost(): SessionEnded {
     return new SessionEnded(
-      `${quote(this.name)} is not held: it was released, or its session has ended`,
+      `${quote(this.name)} is not held: it was released, its session has ended, or its keys were deleted or overwritten. Acquire it again, and let nothing else write or delete the keys that begin with ${quote(this.key)}`,
     );
   }
 
   /** Returns a version as a ticket. Locks count microseconds, and elections milliseconds. */
   timeOf(version: bigint): bigint {
     return (version >> logicalBits) * (this.isLock ? 1000n : 1n);
+  }
+
+  /** Like timeOf, but orders the tickets of a lock within a millisecond. */
+  exactTimeOf(version: bigint): bigint {
+    const logical = this.isLock ? version % (1n << logicalBits) : 0n;
+    return this.timeOf(version) + (logical < 999n ? logical : 999n);
+  }
+
+  /** Returns whether newcomers see a waiter. A floor falls only if the ticket key was reset. */
+  isQueued(entry: Entry, { cluster }: Snapshot, own?: wire.Row, ticketKey?: wire.Row): boolean {
+    if (!own || !ticketKey || !isUnchanged(entry, own, cluster)) return false;
+    const [{ floor, ticket }, tickets] = [entry, decodeTickets(decodeRow(ticketKey))];
+    return !!tickets && floor <= tickets.floor && tickets.floor <= ticket && ticket <= tickets.last;
+  }
+
+  /**
+   * Returns whether the ticket key ends with the holder's session. An oversized session ends in
+   * several transactions, so it may go before the holder's key, and clients up to release 0.6.0 then
+   * take the lock without deleting the fence.
+   */
+  isAttached(entry: Entry, ticketKey?: wire.Row): boolean {
+    const tickets = ticketKey && decodeTickets(decodeRow(ticketKey));
+    return entry.attached && tickets?.last === entry.ticket; // a waiter's write detaches it
+  }
+
+  /** Reads a holder's keys until it is not queued. Anyone may delete or overwrite them. */
+  async monitor(session: Session, entry: Entry): Promise<void> {
+    const context = verifying([session.ended], session);
+    for (;;) {
+      await sleep(context.scope, session.verifyMs);
+      const snapshot = new Snapshot(this.retrier.keeper);
+      // The session decides how long an outage may last.
+      const rows = await snapshot.rows(context, [entry.key, this.key]).catch(ignore);
+      if (!rows || this.isQueued(entry, snapshot, ...rows)) continue;
+      session.loseLock(this.lost());
+      // The key may be detached, and the holder's function may never return.
+      const { closed } = this.retrier.keeper.transport;
+      if (rows[0]) await this.retrier.transact(closed, (tx) => tx.delete(keyBytes(entry.key)));
+      return;
+    }
   }
 
   ticketOf(row: wire.Row): bigint {
@@ -90,23 +172,26 @@ export class WaitQueue {
   /** Takes a ticket. After any failure, the caller must end the session. */
   async join(scope: Scope, session: Session, value: Data, deadline: number): Promise<Entry> {
     const suffix = `/${session.id.toString(16).padStart(16, "0")}-${randomBytes(4).toString("hex")}`;
-    const takeTicket = async (tx: Transaction): Promise<Entry> => {
-      const tickets = this.#parse(await tx.get(keyBytes(this.key)));
-      const lowest = await this.#lowest(tx, tickets);
+    const takeTicket = async (tx: Transaction) => {
+      const { tickets, empty } = await this.#readTickets(tx);
+      const lowest = empty ? undefined : await this.#lowest(tx, tickets);
       if (lowest !== undefined && now() >= deadline) throw this.busy();
-      const time = this.timeOf(tx.attempt.version);
-      const ticket = time > tickets.last ? time : tickets.last + 1n;
-      const entry = { key: this.#keyOf(ticket) + suffix, ticket, floor: lowest ?? ticket };
-      tx.put(
-        keyBytes(this.key),
-        `${ticket} ${entry.floor}${tickets.temporary ? " temporary" : ""}`,
-      );
+      const ticket = await this.#nextTicket(tx, tickets, empty);
+      const { temporary, last } = tickets;
+      // The end of the session then leaves no key.
+      const attached = temporary && lowest === undefined && this.timeOf(tx.attempt.version) > last;
+      const [key, floor] = [this.#keyOf(ticket) + suffix, lowest ?? ticket];
+      const entry = { key, ticket, floor, temporary, attached };
+      const text = `${ticket} ${floor}${temporary ? " temporary" : ""}`;
+      tx.put(keyBytes(this.key), text, attached ? { session } : {});
+      if (lowest === undefined) tx.delete(keyBytes(this.fence));
       tx.put(keyBytes(entry.key), value, { session });
-      return entry;
+      return { entry, attempt: tx.attempt };
     };
     for (;;) {
       try {
-        return await this.retrier.transact(scope, takeTicket, deadline);
+        const { entry, attempt } = await this.retrier.transact(scope, takeTicket, deadline);
+        return { ...entry, version: attempt.committed, cluster: attempt.cluster };
       } catch (error) {
         throwIfAborted(scope);
         if (!(error instanceof Conflict)) throw error; // which means that many others are joining
@@ -114,17 +199,30 @@ export class WaitQueue {
     }
   }
 
-  async awaitTurn(scope: Scope, entry: Entry, deadline: number): Promise<void> {
-    const span = { start: this.#keyOf(entry.floor), end: `${entry.key}\0` };
+  /** Detaches the ticket key unless the cluster's time has passed the ticket, as the next must. */
+  async confirmAttachment(scope: Scope, entry: Entry): Promise<void> {
+    if (!entry.attached || this.timeOf(entry.version) > entry.ticket) return;
+    await sleep(scope, 1);
+    const queued = await this.retrier.transact(scope, async (tx) => {
+      const { attempt } = tx;
+      const [own, row] = await attempt.get(attempt.context, [entry.key, this.key], true);
+      if (row?.version === String(entry.version) && this.timeOf(attempt.version) <= entry.ticket) {
+        tx.put(keyBytes(this.key), decodeRow(row).value);
+        entry.attached = false;
+      }
+      return this.isQueued(entry, attempt, own, row);
+    });
+    if (!queued) throw this.lost();
+  }
+
+  async awaitTurn(scope: Scope, session: Session, entry: Entry, deadline: number): Promise<void> {
     while (entry.floor !== entry.ticket) {
       try {
-        const {
-          rows: [own, ahead],
-          position,
-        } = await this.#waiters({ scope, lane: "lock" }, span, 2, true);
-        if (!own || decodeKey(own.key) !== entry.key) throw this.lost();
+        const { ahead, position } = await this.#predecessor(verifying(scope, session), entry);
         if (!ahead) return;
-        const ms = Math.min(deadline - now(), recheckMs);
+        // A watch that is cancelled while it opens makes its node suspect.
+        const openingMs = watchRoundTrips * this.retrier.keeper.transport.route.roundTripMs;
+        const ms = Math.min(deadline - now(), session.verifyMs + openingMs);
         if (ms <= 0) throw this.busy();
         await this.awaitChange(scope, spanOfKey(decodeKey(ahead.key)), position, ms);
       } catch (error) {
@@ -164,10 +262,13 @@ export class WaitQueue {
     }
   }
 
-  /** Deletes the ticket key of a free lock. */
-  async cleanUp(scope: Scope): Promise<void> {
+  /** Deletes an entry's key if it has outlived its session, and the ticket key of a free lock. */
+  async cleanUp(scope: Scope, entry?: Entry): Promise<void> {
+    const keys = (entry ? [this.key, entry.key] : [this.key]).map(keyBytes);
     const remove = async (tx: Transaction): Promise<boolean> => {
-      const row = await tx.get(keyBytes(this.key));
+      const [row, own] = await tx.getMany(keys);
+      if (own) tx.delete(own.key);
+      if (own || !this.isLock) return !this.isLock;
       const tickets = this.#parse(row);
       if (!row || !tickets.temporary || (await this.#lowest(tx, tickets)) !== undefined)
         return true;
@@ -188,10 +289,62 @@ export class WaitQueue {
 
   #parse(row: Row | undefined): Tickets {
     if (!row) return { last: 0n, floor: 1n, temporary: this.isLock };
-    const text = row.text();
-    const [, last, floor] = /^(\d{1,19}) (\d{1,19})/.exec(text) ?? [];
-    if (last === undefined || floor === undefined) throw foreign(this.key);
-    return { last: BigInt(last), floor: BigInt(floor), temporary: text.endsWith(" temporary") };
+    const tickets = decodeTickets(row);
+    if (!tickets) throw foreign(this.key);
+    return tickets;
+  }
+
+  /**
+   * Reads the ticket key, and tells whether no waiter follows it. An election's ticket key outlives
+   * its waiters, so one request reads both. A lock may have too many deleted waiters for that, but
+   * a free one has no ticket key.
+   */
+  async #readTickets(tx: Transaction): Promise<{ tickets: Tickets; empty: boolean }> {
+    if (this.isLock)
+      return { tickets: this.#parse(await tx.get(keyBytes(this.key))), empty: false };
+    const { attempt } = tx;
+    const span = { start: this.key, end: this.#keyOf(endOfTerms) };
+    const rows: wire.Row[] = [];
+    for await (const row of attempt.scan(attempt.context, { span, limit: 2 })) rows.push(row);
+    const row = rows[0]?.key === encodeKey(this.key) ? rows.shift() : undefined;
+    attempt.keys.set(this.key, row);
+    const tickets = this.#parse(row && decodeRow(row));
+    return { tickets, empty: rows.length === 0 && tickets.last < endOfTerms };
+  }
+
+  /** Returns a ticket above all that were issued, even if the ticket key has lost them. */
+  async #nextTicket(tx: Transaction, { last }: Tickets, empty: boolean): Promise<bigint> {
+    const time = this.exactTimeOf(tx.attempt.version);
+    const ticket = time > last ? time : last + 1n;
+    if (last > 0n || this.isLock || empty) return ticket;
+    const { scope, lane = "lock" } = tx.attempt.context;
+    const span = { start: this.#keyOf(ticket), end: this.#keyOf(endOfTerms) };
+    const { rows } = await this.#waiters({ scope, lane }, span, 1, true);
+    return rows[0] ? this.ticketOf(rows[0]) + 1n : ticket;
+  }
+
+  /** Returns the waiter before an entry, and fails unless the entry is queued. */
+  async #predecessor(
+    context: Context,
+    entry: Entry,
+  ): Promise<{ ahead?: wire.Row; position: Position }> {
+    const snapshot = new Snapshot(this.retrier.keeper);
+    const span = encodeSpan({ start: this.#keyOf(entry.floor), end: `${entry.key}\0` });
+    const request: wire.ReadRequest = { keys: [encodeKey(this.key)], spans: [span], reverse: true };
+    const rows: wire.Row[] = [];
+    do {
+      request.limit = 3 - rows.length;
+      const page = await snapshot.read(context, request);
+      rows.push(...page.rows);
+      request.cursor = page.cursor;
+    } while (request.cursor && rows.length < 3);
+    // Without the ticket key, the second row is not the entry's own.
+    const [tickets, own, ahead] = rows;
+    if (own?.key !== encodeKey(entry.key) || !this.isQueued(entry, snapshot, own, tickets)) {
+      throw this.lost();
+    }
+    if (ahead) this.ticketOf(ahead);
+    return { ahead, position: { version: snapshot.version, cluster: snapshot.cluster } };
   }
 
   /** Returns the current waiters in a span. */

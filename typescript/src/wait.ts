@@ -1,9 +1,11 @@
 // Cancellation and timers.
 
+import { afterInput, now, startTimer } from "./timers.js";
+
+export { now };
+
 /** The signals that end a piece of work. Unlike AbortSignal.any, a list leaves nothing behind. */
 export type Scope = readonly AbortSignal[];
-
-export const now = (): number => performance.now();
 
 export function ignore(): void {
   // For a result that nobody needs.
@@ -44,15 +46,12 @@ export function onAbort(scope: Scope, listener: (reason: unknown) => void): () =
   };
 }
 
-// setTimeout fires at once if it is given more.
-const maxTimeoutMs = 2 ** 31 - 1;
-
 /**
  * A timer whose time may be moved later without cost. It fires after pending input has been read,
  * so that a blocked event loop does not cause a timeout.
  */
 export class Timer {
-  #handle: NodeJS.Timeout | undefined;
+  #stop: (() => void) | undefined;
 
   constructor(
     private readonly due: () => number,
@@ -63,20 +62,18 @@ export class Timer {
   }
 
   cancel(): void {
-    clearTimeout(this.#handle);
-    this.#handle = undefined;
+    this.#stop?.();
+    this.#stop = undefined;
   }
 
   #arm(): void {
-    const ms = Math.min(Math.max(Math.ceil(this.due() - now()), 0), maxTimeoutMs);
-    this.#handle = setTimeout(() => {
-      setImmediate(() => {
-        if (this.#handle === undefined) return;
-        if (now() < this.due()) this.#arm();
-        else this.fire();
-      });
-    }, ms);
-    if (!this.keepsProcessAlive) this.#handle.unref();
+    const check = (): void => {
+      if (!this.#stop) return;
+      if (now() < this.due()) this.#arm();
+      else this.fire();
+    };
+    const ms = Math.max(Math.ceil(this.due() - now()), 0);
+    this.#stop = startTimer(ms, () => afterInput(check), this.keepsProcessAlive);
   }
 }
 

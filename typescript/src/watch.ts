@@ -7,7 +7,7 @@ import { Failure } from "./failure.js";
 import { differ } from "./route.js";
 import { Queue } from "./semaphore.js";
 import type { Transport } from "./transport.js";
-import type { WatchBatch, WatchEvent } from "./types.js";
+import type { JsonRow, WatchBatch } from "./types.js";
 import { backoff, onAbort, type Scope, sleep, throwIfAborted, waitFor } from "./wait.js";
 import { isTransient, type Responses } from "./wire.js";
 
@@ -73,7 +73,7 @@ export async function* watch(
   scope: Scope,
   span: Span,
   from: Position,
-): AsyncGenerator<WatchBatch, void> {
+): AsyncGenerator<WatchBatch<JsonRow>, void> {
   const { route } = transport;
   const position = { ...from };
   for (let [started, failures] = [false, 0]; ; failures++) {
@@ -115,8 +115,8 @@ async function* follow(
   stream: Stream,
   exchange: Exchange,
   position: Position,
-): AsyncGenerator<WatchBatch, boolean> {
-  let events: WatchEvent[] = [];
+): AsyncGenerator<WatchBatch<JsonRow>, boolean> {
+  let events: WatchBatch<JsonRow>["events"] = [];
   for (let advanced = false; ;) {
     const item = await stream.next(scope, exchange);
     if (item instanceof FlotillaError && !isTransient(item)) throw item;

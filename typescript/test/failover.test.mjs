@@ -4,7 +4,7 @@ import http from "node:http";
 
 import { OutcomeUnknown, TooLarge, Unavailable } from "flotilla-kv";
 
-import { eventually, sleep, test, textOf, times } from "./helpers.mjs";
+import { collect, eventually, gate, runProgram, sleep, test, textOf, times } from "./helpers.mjs";
 
 /** Freezes the relay that a client uses. */
 async function freezeCurrent(db, relays) {
@@ -204,6 +204,16 @@ test("a burst of failed conditions may outlast the timeout", async (rig) => {
   await times(1000, () => assert.rejects(put(), { name: "ConditionFailed" }));
 });
 
+test("a burst may outlast the timeout at a node whose every answer is overdue", async (rig) => {
+  const timeoutMs = 6000;
+  const slow = await rig.server(async (_path, _message, response) => {
+    await sleep(timeoutMs / 5 + 100);
+    response.end(JSON.stringify({ rows: [], snapshot: "1", cursor: "" }));
+  });
+  const db = rig.connect(slow, { timeoutMs });
+  await times(400, () => collect(db.scan("k"))); // scans share no batch
+});
+
 test("an abort at any step of a request's start leaves no connection", async (rig) => {
   const relay = await rig.relay();
   relay.freeze();
@@ -220,4 +230,103 @@ test("an abort at any step of a request's start leaves no connection", async (ri
   db.close();
   await sleep(100);
   await eventually(() => relay.open.size === 0);
+});
+
+test("a write may have been applied, whichever error ends its open connection", async (rig) => {
+  const { createConnection } = http.Agent.prototype;
+  rig.cleanups.push(() => (http.Agent.prototype.createConnection = createConnection));
+  const errors = [
+    { code: "ECONNREFUSED", syscall: "read" },
+    { code: "EADDRNOTAVAIL", syscall: "write" },
+    { code: "EHOSTUNREACH", syscall: "connect" },
+  ];
+  for (const error of errors) {
+    for (const callers of [1, 3]) {
+      const [relay, sockets] = [await rig.relay(), []];
+      let broken = false;
+      http.Agent.prototype.createConnection = function (options, ...rest) {
+        if (broken) ((options.port = 1), sockets.push(undefined));
+        return (sockets[sockets.length] = createConnection.call(this, options, ...rest));
+      };
+      relay.onRequest = () => {
+        if (broken || relay.sent.split('"request_id"').length <= callers) return;
+        broken = true;
+        for (const socket of [...sockets])
+          socket.destroy(Object.assign(new Error(error.code), error));
+      };
+      relay.onResponse = (data) => data.includes('{"version"') && gate();
+      const db = rig.connect(relay.address);
+      const writes = times(callers, () => assert.rejects(db.add("n", 1), OutcomeUnknown));
+      await eventually(() => sockets.includes(undefined));
+      db.close();
+      await writes;
+    }
+  }
+});
+
+test("a write whose connection never opens was not applied", async (rig) => {
+  const server = http.createServer((request, response) => {
+    server.close();
+    response.setHeader("Connection", "close").end('{"rows":[],"snapshot":"1"}');
+  });
+  let failures = 0;
+  const db = rig.connect(await rig.listen(server), { log: () => ++failures === 2 && db.close() });
+  await assert.rejects(db.put("k", ""), { message: /closed/, maybeApplied: false });
+});
+
+test("calls that are cancelled before they are overdue still fail over", async (rig) => {
+  for (const callers of [1, 20]) {
+    const relays = await times(2, () => rig.relay());
+    const db = rig.connect(
+      relays.map((relay) => relay.address),
+      { timeoutMs: 3_600_000 },
+    );
+    await freezeCurrent(db, relays);
+    const healthy = relays.find((relay) => relay.forgotten === 0);
+    const before = healthy.sent.length;
+    for (let rounds = 0; healthy.sent.length === before; rounds++) {
+      assert.ok(rounds < 30, "the calls stay with the frozen node");
+      await times(callers, () => db.get("k", { signal: AbortSignal.timeout(30) }).catch(() => {}));
+    }
+  }
+});
+
+test("cancelled calls do not take a client from a node that answers others", async (rig) => {
+  const relays = await times(2, () => rig.relay());
+  const db = rig.connect(
+    relays.map((relay) => relay.address),
+    { timeoutMs: 3_600_000 },
+  );
+  for (const relay of relays) relay.onRequest = (data) => data.includes(btoa("lost")) && gate();
+  await db.get("k");
+  const controller = new AbortController();
+  const cancelled = times(3, () => db.get("lost", { signal: controller.signal }).catch(() => {}));
+  await sleep(200);
+  await db.get("k");
+  controller.abort();
+  await Promise.all([cancelled, db.get("k")]);
+  assert.equal(relays.filter((relay) => relay.connections > 0).length, 1);
+});
+
+test("a write that is aborted after a long wait in a burst is sent again", async (rig) => {
+  const error = { code: "REQUEST_ABORTED", maybe_applied: false };
+  let abortedId;
+  const server = await rig.server((path, message, response) => {
+    if (path === "/v1/read") return response.end('{"rows":[],"snapshot":"1"}');
+    abortedId ??= message.request_id;
+    if (message.request_id === abortedId) response.writeHead(409).end(JSON.stringify({ error }));
+    else response.end('{"version":"2"}');
+  });
+  assert.equal(await runProgram("long-burst.mjs", server), "2\n");
+});
+
+test("the error for an endpoint without a port suggests the API's", async (rig) => {
+  // The requests go to a closed port, whatever listens on the default ones.
+  const { createConnection } = http.Agent.prototype;
+  rig.cleanups.push(() => (http.Agent.prototype.createConnection = createConnection));
+  http.Agent.prototype.createConnection = (options) => createConnection({ ...options, port: 1 });
+  const errorOf = (endpoint) => rig.connect(endpoint, { timeoutMs: 100 }).get("k").catch(String);
+  assert.match(await errorOf("127.0.0.1"), /no port, which means 80.* 127\.0\.0\.1:7241/);
+  assert.match(await errorOf("http://127.0.0.1/"), /no port/);
+  assert.doesNotMatch(await errorOf("127.0.0.1:80"), /no port/);
 });

@@ -181,3 +181,107 @@ test("startNode says why it has failed", async () => {
   await assert.rejects(startNode({ binary: "no-such-binary" }), /cannot find no-such-binary/);
   await assert.rejects(startNode({ flags: ["--no-such-flag"] }), /no-such-flag/);
 });
+
+test("an undefined option that widens a call is refused under strictUndefined", async (rig) => {
+  const db = rig.connect(rig.endpoint, { strictUndefined: true });
+  await db.put("log/1", "1");
+  for (const [name, call] of [
+    ["start", (db, options) => db.deleteRange("log/", options)],
+    ["end", (db, options) => db.deleteRange("log/", options)],
+    ["end", (db, options) => db.scan("log/", options)],
+    ["session", (db, options) => db.put("log/1", "2", options)],
+    ["session", (db, options) => db.delete("log/1", options)],
+    ["ttlMs", (db, options) => db.put("log/1", "2", options)],
+    ["ttlMs", (db, options) => db.add("log/1", 1, options)],
+    ["ttlMs", (_, options) => db.increment("log/1", 1, options)],
+    ["start", (_, options) => db.watch("log/", options)],
+    ["snapshot", (_, options) => db.get("log/1", options)],
+    ["snapshot", (_, options) => db.view(() => {}, options)],
+  ]) {
+    const options = { [name]: undefined };
+    const refusal = { name: "InvalidArgument", message: new RegExp(`^${name} is undefined`) };
+    await assert.rejects(async () => call(db, options), refusal, `${call}`);
+    await assert.rejects(
+      db.transact((tx) => call(tx, options)),
+      refusal,
+      `${call}`,
+    );
+  }
+  const [row] = await collect(db.scan("log/", { after: undefined, signal: undefined }));
+  assert.equal(row.text(), "1");
+});
+
+test("a deletion's empty start is refused under strictUndefined", async (rig) => {
+  const db = rig.connect(rig.endpoint, { strictUndefined: true });
+  await db.put("log/1", "1");
+  for (const start of ["", new Uint8Array()]) {
+    const call = (db) => db.deleteRange("log/", { start });
+    const refusal = { name: "InvalidArgument", message: /^start is empty/ };
+    await assert.rejects(call(db), refusal);
+    await assert.rejects(db.transact(call), refusal);
+    assert.deepEqual(await keysOf(db.scan("log/", { start })), ["log/1"]);
+  }
+});
+
+test("by default, an undefined bound of a deletion causes one warning", async (rig) => {
+  const [{ db }, warnings] = [rig, []];
+  const listener = ({ code, message }) => warnings.push(`${code} ${message.split(",")[0]}`);
+  process.on("warning", listener);
+  rig.cleanups.push(() => process.off("warning", listener));
+  await db.put("log/1", "", { ttlMs: undefined });
+  assert.equal(await db.deleteRange("log/", { end: undefined }), 1);
+  await db.deleteRange("log/", { end: undefined });
+  await db.transact((tx) => tx.deleteRange("log/", { start: undefined }));
+  await db.deleteRange("log/", { start: "" });
+  assert.deepEqual(warnings, [
+    "FLOTILLA_UNDEFINED_OPTION end is undefined",
+    "FLOTILLA_UNDEFINED_OPTION start is undefined",
+    "FLOTILLA_UNDEFINED_OPTION start is empty",
+  ]);
+});
+
+test("every key and value has a buffer of its own", async ({ db }) => {
+  const after = await db.put("first", "");
+  await times(5, (i) => db.put(`k${i}`, "v".repeat(i)));
+  const rows = [
+    await db.get("k3"),
+    ...(await collect(db.scan("k"))),
+    ...(await db.watch("k", { after }).next()).value.events,
+    await db.transact((tx) => (tx.put("own", "write"), tx.get("own"))),
+  ];
+  const election = db.election("election");
+  const leader = await election.campaign("me", () => election.leader());
+  const all = [leader.value, ...rows.flatMap((row) => [row.key, row.value])];
+  for (const bytes of all) {
+    assert.ok(Buffer.isBuffer(bytes));
+    assert.equal(bytes.buffer.byteLength, bytes.length);
+  }
+  assert.equal(new Set(all.map((bytes) => bytes.buffer)).size, all.length);
+});
+
+test("json parses a value", async ({ db }) => {
+  await db.put("user", '{"name": "Zoë"}');
+  assert.deepEqual((await db.get("user")).json(), { name: "Zoë" });
+});
+
+test("each increment returns its own sum", async (rig) => {
+  const clients = [rig.db, rig.connect()];
+  const sums = await times(300, (i) => clients[i % 2].increment("n"));
+  assert.deepEqual(
+    sums.map(Number).sort((a, b) => a - b),
+    await times(300, (i) => i + 1),
+  );
+  assert.equal(await rig.db.increment("n", -(1n << 60n)), 300n - (1n << 60n));
+
+  const relay = await rig.relay();
+  relay.onResponse = (data) => data.includes('{"version"') && sleep(20);
+  assert.equal(await rig.connect(relay.address).increment("brief", 5, { ttlMs: 1 }), 5n);
+});
+
+test("an increment whose sum cannot be read does not deny its addition", async (rig) => {
+  const relay = await rig.relay();
+  const db = rig.connect(relay.address);
+  relay.onRequest = (data) => data.includes('"keys"') && db.close();
+  await assert.rejects(db.increment("n"), { maybeApplied: true, message: /was applied/ });
+  assert.equal(await textOf(rig.db, "n"), "1");
+});

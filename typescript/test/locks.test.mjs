@@ -93,6 +93,118 @@ test("a holder that was cut off learns that, and cannot write", async (rig) => {
   assert.match(log.join("\n"), /no keep-alive was acknowledged/);
 });
 
+test("a check conflicts with the deletion of a ticket key that ends with the session", ({ db }) =>
+  db.withLock("lock", async (lock) => {
+    await db.put("other", "", { session: lock.session });
+    const write = db.transact(async (tx) => {
+      await lock.check(tx);
+      await db.delete("lock/line"); // as the first transaction that ends an oversized session may
+      tx.put("written", "");
+    });
+    await assert.rejects(write, /is not held/);
+  }));
+
+test("a waiter learns that its own key or the ticket key was deleted", async (rig) => {
+  for (const index of [-1, 0]) {
+    await rig.db.withLock("lock", async () => {
+      const waiter = rig.connect().withLock("lock", () => assert.fail("two holders"));
+      const failed = assert.rejects(waiter, /deleted or overwritten/);
+      await eventually(async () => (await keysOf(rig.db.scan("lock/line/"))).length === 2);
+      await rig.db.delete((await keysOf(rig.db.scan("lock/"))).at(index));
+      await failed;
+    });
+  }
+});
+
+test("a holder whose prefix was deleted gets the cause, and the log gets no key", async (rig) => {
+  const log = [];
+  const db = rig.connect(rig.endpoint, { log: (line) => log.push(line) });
+  await db.withLock("cart/7", async (lock) => {
+    await db.deleteRange("cart/7/");
+    await lost(lock);
+    assert.ok(lock.signal.reason instanceof SessionEnded);
+    assert.match(lock.signal.reason.message, /deleted or overwritten.*cart\/7\/line/);
+    await db.withLock("cart/7", (next) => assert.ok(next.token > lock.token));
+  });
+  assert.match(log.join("\n"), /deleted or overwritten/);
+  assert.doesNotMatch(log.join("\n"), /cart/);
+});
+
+/** Puts the keys of all waiters again, which detaches them from their sessions. */
+async function rewrite(db) {
+  for await (const row of db.scan("x/line/")) await db.put(row.key, row.value);
+}
+
+const isFree = async (db) => (await keysOf(db.scan("x/line/"))).length === 0;
+
+for (const [kind, hold] of Object.entries({
+  lock: (db, run, options) => db.withLock("x", run, options),
+  election: (db, run, options) => db.election("x").campaign("me", run, options),
+})) {
+  test(`${kind}: an overwritten key is a loss, and is deleted`, (rig) =>
+    hold(rig.db, async (holder) => {
+      const waiter = hold(rig.connect(), () => assert.fail("two holders"));
+      const failed = assert.rejects(waiter, /deleted or overwritten/);
+      await eventually(async () => (await keysOf(rig.db.scan("x/line/"))).length === 2);
+      await rig.db.transact(rewrite);
+      await assert.rejects(rig.db.transact(holder.check), /deleted or overwritten/);
+      await Promise.all([lost(holder), failed]);
+      await eventually(() => isFree(rig.db));
+    }));
+
+  test(`${kind}: a release deletes a key that was just overwritten`, async ({ db }) => {
+    await hold(db, () => rewrite(db));
+    await eventually(() => isFree(db));
+  });
+}
+
+test("a planned switch of clusters gives a key a new version, but is not a loss", async (rig) => {
+  const copied = Buffer.from("copied by the standby").toString("base64");
+  let cluster = "000000000000000a";
+  const proxy = await rig.server(async (path, message, response) => {
+    const request = { method: "POST", body: JSON.stringify(message) };
+    const answer = await fetch(`http://${rig.endpoint}${path}`, request);
+    const body = await answer.text();
+    if (body.includes(copied)) cluster = "000000000000000b";
+    response.writeHead(answer.status, { "Flotilla-Cluster": cluster }).end(body);
+  });
+  const db = rig.connect(proxy);
+  await db.withLock("x", async (lock) => {
+    const [key] = await keysOf(db.scan("x/line/"));
+    await rig.db.put(key, Buffer.from(copied, "base64"), { session: lock.session });
+    await eventually(() => cluster.endsWith("b"));
+    await db.transact(lock.check);
+    assert.ok(!lock.signal.aborted);
+    await rewrite(rig.db);
+    await assert.rejects(db.transact(lock.check), SessionEnded);
+  });
+});
+
+for (const role of ["holder", "waiter"]) {
+  test(`a ${role} leaves a silent node as soon as its keep-alives would`, async (rig) => {
+    const [relay, repeated] = [await rig.relay(), gate()];
+    const db = rig.connect(relay.address);
+    let first;
+    const run = async () => {
+      relay.onRequest = (data) => {
+        if (!data.includes("/v1/read")) return;
+        if (first !== undefined) return repeated.resolve(relay.count("keep-alive") - first);
+        first = relay.count("keep-alive");
+        return repeated;
+      };
+      assert.ok((await repeated) < 3, "three keep-alives were sent before the read was repeated");
+    };
+    if (role === "holder") return db.withLock("x", run, { ttlMs: 3000 });
+    let waiter;
+    await rig.db.withLock("x", async () => {
+      waiter = db.withLock("x", () => {}, { ttlMs: 3000 });
+      await eventually(() => relay.count("watch") > 0);
+      await run();
+    });
+    await waiter;
+  });
+}
+
 test("a blocked event loop ends the session before any timer has run", async ({ db }) => {
   await db.withSession(
     (session) => {

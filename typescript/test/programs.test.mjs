@@ -26,3 +26,9 @@ test("a program that closes nothing exits by itself, and leaves no node", async 
   await eventually(() => readdirSync(directory).length === 0);
   rmdirSync(directory);
 });
+
+for (const when of ["before", "after"]) {
+  test(`fake timers that are installed ${when} the import block nothing`, async (rig) => {
+    assert.equal(await runProgram("fake-timers.mjs", `${when} ${rig.endpoint}`), "done\n");
+  });
+}

@@ -6,7 +6,7 @@ import { join } from "node:path";
 
 import { PermissionDenied, Unauthenticated } from "flotilla-kv";
 
-import { eventually, run, test, times } from "./helpers.mjs";
+import { eventually, gate, run, sleep, test, times } from "./helpers.mjs";
 
 // A refusal must not wait for this.
 const timeoutMs = 3_600_000;
@@ -84,6 +84,25 @@ test("a revoked certificate is refused, and its replacement is picked up", async
   for (const kind of ["crt", "key"]) rmSync(join(dir, `client.ada.${kind}`));
   await cli("cert", "client", "ada");
   await db.put("ada/k", "");
+});
+
+test("the time of a handshake does not count as a node's silence", async (rig) => {
+  const { ca, read } = await createCertificates(rig);
+  const [arrived, logged, abort] = [gate(), gate(), new AbortController()];
+  const pems = { cert: read("node.crt"), key: read("node.key") };
+  const relay = await rig.relay(await rig.listen(https.createServer(pems, arrived.resolve)));
+  let answeredAt;
+  relay.onResponse = async () => {
+    answeredAt ??= await sleep(300).then(() => performance.now());
+  };
+  const db = rig.connect(relay.address, { ca, log: logged.resolve });
+  const aborted = assert.rejects(db.get("k", { signal: abort.signal }));
+  await arrived;
+  await sleep(150);
+  abort.abort();
+  await aborted;
+  const [, ms] = /(\d+) ms/.exec(await logged);
+  assert.ok(Number(ms) <= Math.ceil(performance.now() - answeredAt), await logged);
 });
 
 test("one endpoint with a bad certificate is avoided", async (rig) => {

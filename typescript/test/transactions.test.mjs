@@ -260,3 +260,36 @@ test("a transaction that waits to retry keeps no key from a nested one", async (
   );
   assert.equal(await textOf(db, "stock"), "20");
 });
+
+test("transactWithVersion returns the version of the attempt that has committed", async (rig) => {
+  const { db } = rig;
+  let attempts = 0;
+  const written = await db.transactWithVersion(async (tx) => {
+    await tx.get("k");
+    if (++attempts === 1) await db.put("k", "other");
+    tx.put("k", "mine");
+    return attempts;
+  });
+  assert.deepEqual(written, { result: 2, version: (await db.get("k")).version });
+  for (const run of [(tx) => tx.get("k"), () => {}]) {
+    const { version } = await db.transactWithVersion(run);
+    assert.equal((await db.get("k", { snapshot: version })).text(), "mine");
+  }
+  await assert.rejects(
+    db.transactWithVersion((tx) => tx.scan("k")),
+    /iterator/,
+  );
+});
+
+test("an outage is not blamed on a nested transaction", async (rig) => {
+  const relay = await rig.relay();
+  relay.freeze();
+  const db = rig.connect(relay.address, { timeoutMs: 300 });
+  const helpers = [(tx) => tx.get("k"), () => db.get("k").catch(() => db.get("k"))];
+  await times(helpers.length, (i) =>
+    db.transact(async (tx) => {
+      const call = () => tx.transact((inner) => sleep(10).then(() => helpers[i](inner)));
+      await times(3, () => assert.rejects(call(), { name: "Unavailable" }));
+    }),
+  );
+});

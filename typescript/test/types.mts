@@ -16,7 +16,7 @@ async function first(db: Client | Transaction, signal?: AbortSignal): Promise<Ro
 }
 
 export async function main(): Promise<bigint> {
-  const db = new Client((await startNode()).endpoint, { log: console.warn });
+  const db = new Client((await startNode()).endpoint, { strictUndefined: true, log: console.warn });
   await db.put("k", "v", { ifExists: false }).catch((error) => error instanceof ConditionFailed);
   // @ts-expect-error A key is not a number.
   await db.get(7);
@@ -24,6 +24,16 @@ export async function main(): Promise<bigint> {
   await db.get("k", { snapshot: 7 });
   // @ts-expect-error A view cannot write.
   await db.view((view) => view.put("k", "v"));
+  const { result, version: committed } = await db.transactWithVersion((tx) => credit(tx, "a", 1n));
+  await db.put("k", "v", { ifVersion: committed + result + (await db.increment("n")) });
+  const user: { name: string } | undefined = (await db.get("user"))?.json<{ name: string }>();
+  // @ts-expect-error The type of JSON is unknown, unless it is given.
+  (await db.get(user?.name ?? "user"))?.json().name;
+  await db.transact(async (tx) =>
+    tx.transact(async (tx) => (await tx.noConflict.get("k"))?.json()),
+  );
+  await db.view(async (view) => (await view.getMany(["k"]))[0]?.json());
+  for await (const { events } of db.watch("k")) events[0]?.json();
   for await (const { events, version } of db.watch("k")) if (events[0]?.deleted) return version;
   return db.withLock("lock", (lock) =>
     db.transact(async (tx) => {

@@ -1,7 +1,9 @@
 // Runs the conformance cases of test/apiclients. Each step is the method of its name.
 
 import { Buffer } from "node:buffer";
+import { once } from "node:events";
 import { readFileSync } from "node:fs";
+import { setTimeout as sleep } from "node:timers/promises";
 
 import { Client, FlotillaError } from "flotilla-kv";
 
@@ -10,6 +12,8 @@ const bytes = (text) => (text === undefined ? undefined : Buffer.from(text, "lat
 const text = (data) => Buffer.from(data).toString("latin1");
 
 class Runner {
+  holders = {};
+
   constructor(prefix) {
     this.prefix = prefix;
   }
@@ -19,7 +23,10 @@ class Runner {
   }
 
   span(s, more) {
-    return [this.key(""), { start: this.key(s.start), end: this.key(s.end), ...more }];
+    const bounds = ["start", "end"]
+      .filter((name) => name in s)
+      .map((name) => [name, this.key(s[name])]);
+    return [this.key(""), { ...Object.fromEntries(bounds), ...more }];
   }
 
   pairs(rows) {
@@ -59,6 +66,20 @@ class Runner {
 
   async add(s) {
     await db.add(this.key(s.key), s.delta);
+  }
+
+  async increment(s) {
+    return String(await db.increment(this.key(s.key), s.delta));
+  }
+
+  // Starts several writes at once, repeatedly, and returns the distinct outcomes.
+  async overlap(s) {
+    const outcomes = new Set();
+    for (let i = 0; i < s.count; i++) {
+      await Promise.all(s.writes.map((write) => this[write.op]({ ...write, key: s.key })));
+      outcomes.add(await this.get(s));
+    }
+    return [...outcomes].sort().join(" ");
   }
 
   fill(s) {
@@ -125,18 +146,64 @@ class Runner {
     }
     return this.pairs(all);
   }
+
+  async exceed_quota(s) {
+    for (;;) await sleep(50, await db.put(this.key(s.key), ""));
+  }
+
+  // A lock has its own session here. It also gets its own client, whose calls would take turns.
+  lock(s) {
+    const client = new Client(process.argv[2]);
+    const [name, options] = [this.key(s.key), { ttlMs: 15_000, waitMs: s.wait_ms ?? 60_000 }];
+    return new Promise((acquired, failed) => {
+      const hold = (held) =>
+        new Promise((release) => {
+          this.holders[s.holder] = { held, release, released };
+          acquired();
+        });
+      const released = (
+        s.elect
+          ? client.election(name).campaign("", hold, options)
+          : client.withLock(name, hold, options)
+      )
+        .catch(failed)
+        .finally(() => client.close());
+    });
+  }
+
+  unlock(s) {
+    this.holders[s.holder].release();
+    return this.holders[s.holder].released;
+  }
+
+  async check(s) {
+    let attempts = 0;
+    await db.transact(async (tx) => {
+      await this.holders[s.holder].held.check(tx);
+      tx.put(this.key("z"), "");
+      if (++attempts === 1) for (const step of s.during ?? []) await this.run(step);
+    });
+    return `${attempts} attempts`;
+  }
+
+  async await_loss(s) {
+    const { signal } = this.holders[s.holder].held;
+    if (!signal.aborted) await once(signal, "abort", { signal: AbortSignal.timeout(60_000) });
+  }
+
+  async run(s) {
+    try {
+      return (await this[s.op](s)) ?? "ok";
+    } catch (error) {
+      if (!(error instanceof FlotillaError)) throw error;
+      return error.code;
+    }
+  }
 }
 
 for (const line of readFileSync(0, "utf8").trim().split("\n")) {
   const { prefix, steps } = JSON.parse(line);
   const [runner, results] = [new Runner(prefix), []];
-  for (const step of steps) {
-    try {
-      results.push((await runner[step.op](step)) ?? "ok");
-    } catch (error) {
-      if (!(error instanceof FlotillaError)) throw error;
-      results.push(error.code);
-    }
-  }
+  for (const step of steps) results.push(await runner.run(step));
   console.log(JSON.stringify(results));
 }
