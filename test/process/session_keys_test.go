@@ -43,7 +43,7 @@ func insideAndOutsideR1(t *testing.T, nodes int, test func(*sessionKeys)) {
 			for i := range locks {
 				f.lock(fmt.Sprintf("lock/%01000d", i))
 			}
-			f.awaitStable()
+			f.splitNearlyFullRanges()
 			test(f)
 		})
 	}
@@ -51,7 +51,8 @@ func insideAndOutsideR1(t *testing.T, nodes int, test func(*sessionKeys)) {
 
 func startForSessionKeys(t *testing.T, nodes int) *sessionKeys {
 	f := &sessionKeys{t: t}
-	f.cluster = newCluster(t, nodes, "--replication", fmt.Sprint(nodes), "--range-size", "64KiB")
+	f.cluster = newCluster(t, nodes, "--replication", fmt.Sprint(nodes), "--range-size", "64KiB",
+		"--load-split-cpu=-1s")
 	for _, conn := range f.withEtcd() {
 		f.etcd = append(f.etcd, pb.NewKVClient(conn))
 	}
@@ -81,16 +82,31 @@ func (f *sessionKeys) etcdPut(key string) {
 	})
 }
 
-// awaitStable waits until the sessions are where the test wants them, and the replicas are equal.
-// No split may be due, because a replica that has missed one cannot be chosen. No lock may remain,
-// because salvage sets aside every later value of a key whose attachment is unresolved.
-func (f *sessionKeys) awaitStable() {
+// awaitStable waits until the sessions are where the test wants them, the replicas are equal, and no
+// split is due. No lock may remain, because salvage sets aside every later value of a key whose
+// attachment is unresolved. It returns the size of each range.
+func (f *sessionKeys) awaitStable() (sizes map[uint64]int64) {
 	f.t.Helper()
+	sizes = map[uint64]int64{}
 	f.awaitEqualReplicas(f.Nodes[len(f.Nodes)-1], func(r *adminpb.RangeInfo) bool {
 		d, stats := r.GetDescriptor_(), r.GetStats()
-		return stats.GetKeyBytes()+stats.GetValueBytes() <= 64<<10 && stats.GetIntents() == 0 &&
+		sizes[d.GetRangeId()] = stats.GetKeyBytes() + stats.GetValueBytes()
+		return sizes[d.GetRangeId()] <= 64<<10 && stats.GetIntents() == 0 &&
 			(d.GetRangeId() != 1 || d.Holds([]byte{kv.SessionPrefix}) != f.split)
 	})
+	return sizes
+}
+
+// splitNearlyFullRanges leaves room for write in every range. A replica that has missed a split
+// cannot be chosen in a recovery, and the sizes that automatic splits leave depend on their timing.
+func (f *sessionKeys) splitNearlyFullRanges() {
+	f.t.Helper()
+	for id, size := range f.awaitStable() {
+		if size > 56<<10 {
+			f.wantCode(0, "ranges", "split", fmt.Sprint("r", id))
+		}
+	}
+	f.awaitStable()
 }
 
 // write writes the keys that check expects.
