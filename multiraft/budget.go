@@ -18,6 +18,9 @@ const (
 	// nodelease.
 	electionTicks  = 10
 	heartbeatTicks = 2
+	// activeTicks is how long a follower's response shows that it is active. Responses are a
+	// heartbeat interval apart on a link of any length, and this allows one to be missing.
+	activeTicks = 2*heartbeatTicks + 1
 
 	// defaultInboxBytes bounds the total size of a node's inboxes. Beyond it the host applies
 	// backpressure: it drops appends with entries, which Raft resends, and rejects tasks with

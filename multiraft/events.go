@@ -144,7 +144,7 @@ func (g *Group) handleEvent(k eventKind, n ids.NodeID) bool {
 func (g *Group) beginSilence(n ids.NodeID) {
 	for i := range g.peers {
 		if g.peers[i].node == n {
-			g.peers[i].seen = g.worker.now
+			g.peers[i].seen, g.peers[i].activeUntil = g.worker.now, 0
 		}
 	}
 }
