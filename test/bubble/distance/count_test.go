@@ -27,6 +27,9 @@ type operation struct {
 	// growth is how many more round trips it may take at 10 n than at n. It is at least 1, because
 	// counts are rounded. A comment must name the window that explains more.
 	growth int
+	// aftermath is how long the background work that the call starts may go on. That work takes
+	// latches, and would delay the next operation at some phases of its timers.
+	aftermath time.Duration
 	// manual is the operation's row in the manual, if it has one. It describes the larger size.
 	manual string
 }
@@ -83,6 +86,7 @@ func measure(t *testing.T, l layout, operations []operation) [][]time.Duration {
 				began := time.Now()
 				call()
 				times[i] = append(times[i], time.Since(began).Round(time.Millisecond))
+				time.Sleep(o.aftermath)
 			}
 		}
 	})

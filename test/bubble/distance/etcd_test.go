@@ -20,6 +20,7 @@ type etcdCall struct {
 	n                        int
 	follower, leader, client int
 	onlyWithAuth             bool
+	aftermath                time.Duration
 	manual                   string
 	prepare                  func(e *etcdClient, n int) (call func())
 }
@@ -30,7 +31,7 @@ func registerEtcd(lists ...[]etcdCall) bool {
 			for _, call := range list {
 				o := operation{
 					name: fmt.Sprintf("etcd: %s (%s)", call.name, role), n: call.n,
-					regions: call.follower, client: call.client,
+					regions: call.follower, client: call.client, aftermath: call.aftermath,
 					prepare: func(c *cluster, n int) func() { return call.prepare(c.etcd(role), n) },
 				}
 				switch role {
@@ -153,6 +154,7 @@ var etcdKeyCalls = []etcdCall{
 	{name: "serializable Txn", client: 1, prepare: etcdReadTxn(true)},
 	{
 		name: "Compact", follower: 2, leader: 1, client: 1,
+		aftermath: 3 * time.Second, // garbage collection starts within a second
 		prepare: func(e *etcdClient, _ int) func() {
 			r := &pb.CompactionRequest{Revision: e.put("k")}
 			return func() { e.ok(e.Compact(e.root, r)) }
