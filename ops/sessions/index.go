@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/binary"
 	"io"
+	"sync"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
@@ -13,17 +14,26 @@ import (
 // sortMemory limits the memory of an Index. The rest goes to a temporary file.
 const sortMemory = 16 << 20
 
-// Index holds attachments in the order of their keys. It is not safe for concurrent use, and must
-// be closed.
+// Index holds attachments in the order of their keys. It is not safe for concurrent use, except
+// through cursors, and must be closed.
 type Index struct {
 	config     rows.SorterConfig
 	start, end []byte
 	// byKey has a row for each attachment, with the attached key and the attachment's version. Its
 	// value is the session's ID, or empty if the attachment is deleted or unresolved.
-	byKey *rows.Sorter
+	byKey  *rows.Sorter
+	sorted bool // a cursor has read byKey
 
-	pass rows.Iterator // over byKey; nil until Find is called
-	next rows.Row      // of pass, unless err is set
+	lookups sync.Mutex // held during each lookup, because cursors share byKey
+	cursor  Cursor     // for Find
+}
+
+// Cursor is a position in an index. Different cursors may be used concurrently, while no rows are
+// added to the index. The zero value is ready for use.
+type Cursor struct {
+	over *rows.Sorter // that pass reads; nil until the first lookup
+	pass rows.Iterator
+	next rows.Row // of pass, unless err is set
 	err  error
 	last []byte // the key that was looked up last
 }
@@ -50,9 +60,9 @@ func (x *Index) add(row rows.Row, resolved bool) error {
 	if !ok || bytes.Compare(key, x.start) < 0 || bytes.Compare(key, x.end) >= 0 {
 		return nil
 	}
-	if x.pass != nil { // a sorter takes no rows once it has sorted
+	if x.sorted { // a sorter takes no rows once it has sorted
 		sorted, err := x.byKey.Sort(context.Background())
-		if x.byKey, x.pass = rows.NewSorter(x.config), nil; err == nil {
+		if x.byKey, x.sorted = rows.NewSorter(x.config), false; err == nil {
 			err = rows.Each(sorted, x.byKey.Add)
 		}
 		if err != nil {
@@ -82,16 +92,27 @@ type Match struct {
 
 // Find looks up a version of an internal key. Ascending keys share one pass over the index, and any
 // other key starts a new pass.
-func (x *Index) Find(ctx context.Context, key []byte, version hlc.Timestamp) (m Match, err error) {
-	if x.pass == nil || bytes.Compare(key, x.last) <= 0 {
-		if x.pass, err = x.byKey.Iterate(ctx); err != nil {
+func (x *Index) Find(ctx context.Context, key []byte, version hlc.Timestamp) (Match, error) {
+	return x.FindWith(ctx, &x.cursor, key, version)
+}
+
+// FindWith is like Find, with a separate pass for each cursor.
+func (x *Index) FindWith(
+	ctx context.Context, c *Cursor, key []byte, version hlc.Timestamp,
+) (m Match, err error) {
+	x.lookups.Lock()
+	defer x.lookups.Unlock()
+	if c.over != x.byKey || bytes.Compare(key, c.last) <= 0 {
+		c.over = nil
+		if c.pass, err = x.byKey.Iterate(ctx); err != nil {
 			return m, err
 		}
-		x.next, x.err = x.pass.Next()
+		x.sorted, c.over = true, x.byKey
+		c.next, c.err = c.pass.Next()
 	}
-	x.last = append(x.last[:0], key...)
-	for ; x.err == nil && bytes.Compare(x.next.Key, key) <= 0; x.next, x.err = x.pass.Next() {
-		switch a := x.next; {
+	c.last = append(c.last[:0], key...)
+	for ; c.err == nil && bytes.Compare(c.next.Key, key) <= 0; c.next, c.err = c.pass.Next() {
+		switch a := c.next; {
 		case !bytes.Equal(a.Key, key):
 		case a.Deleted:
 			m.Possible = m.Possible || version < a.Timestamp
@@ -103,10 +124,10 @@ func (x *Index) Find(ctx context.Context, key []byte, version hlc.Timestamp) (m 
 			}
 		}
 	}
-	if x.err == io.EOF {
+	if c.err == io.EOF {
 		return m, nil
 	}
-	return m, x.err
+	return m, c.err
 }
 
 // Mark returns the rows of keys, with those that are attached turned into deletions. It first

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -95,4 +96,30 @@ func TestAnIndexThatLostRowsAnswersNoLookup(t *testing.T) {
 	if row, err := x.Mark(t.Context(), rows.FromSlice([]rows.Row{{Key: user("lock")}}), nil).Next(); err == nil {
 		t.Errorf("got %+v", row)
 	}
+}
+
+func TestCursorsLookUpConcurrentlyAndSeeLaterRows(t *testing.T) {
+	t.Parallel()
+	const keys = 300
+	x, cursors := spilling(t.TempDir()), make([]Cursor, 4)
+	for round := range 2 {
+		first := round * keys // above the earlier keys, so only the new rows can restart a pass
+		for i := first; i < first+keys; i += 2 {
+			check(t, x.Add(attachment(1, fmt.Sprintf("%03d", i), 7)))
+		}
+		var running sync.WaitGroup
+		for c := range cursors {
+			running.Go(func() {
+				for i := first; i < first+keys; i++ {
+					m, err := x.FindWith(t.Context(), &cursors[c], user(fmt.Sprintf("%03d", i)), 7)
+					if err != nil || m.Attached != (i%2 == 0) {
+						t.Errorf("cursor %d, key %d: %+v, %v", c, i, m, err)
+						return
+					}
+				}
+			})
+		}
+		running.Wait()
+	}
+	check(t, x.Close())
 }

@@ -5,12 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 
 	"github.com/spf13/cobra"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/mode"
 	"github.com/flotilla-kv/flotilla/ops/replicas"
@@ -59,7 +61,7 @@ func RecoverCommand(a *cli.App) *cobra.Command {
   flotilla kv import --format jsonl r7-n1.jsonl`,
 		Args: cli.RangeArgs(0, 1),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			s := rangeRecovery{app: a, saveDir: saveDir}
+			s := rangeRecovery{app: a, saveDir: saveDir, done: map[uint64]bool{}}
 			if len(args) == 1 == all {
 				return cli.Usagef("specify either a RANGE or --all")
 			}
@@ -112,6 +114,7 @@ type rangeRecovery struct {
 	// sessionReplicas were read into attached, and are ordered by start key.
 	sessionReplicas []*adminpb.RangeCopy
 	sessionsLoaded  bool
+	loading         signal.Mutex // held by loadSessions
 }
 
 // restoreMode gives the recovered ranges the cluster's mode, if it has one. That fails while other
@@ -142,7 +145,7 @@ func (s *rangeRecovery) recoverAll(ctx context.Context) error {
 	}
 	// Sessions precede their keys: a replica shows its last writes only once it is halted.
 	slices.SortStableFunc(reply.GetCopies(), byStart)
-	var done int
+	var leaderless []uint64
 	for _, x := range reply.GetCopies() {
 		if x.GetNodeId() != s.keep {
 			continue
@@ -150,19 +153,16 @@ func (s *rangeRecovery) recoverAll(ctx context.Context) error {
 		if x.GetError() != "" {
 			return fmt.Errorf("n%d is not responding: %s", s.keep, x.GetError())
 		}
-		id := x.GetRange().GetDescriptor_().GetRangeId()
-		if !s.done[id] { // it may have been recovered along with an overlapping range
-			if err := s.recoverRange(ctx, id); err != nil {
-				return err
-			}
-		}
-		done++
+		leaderless = append(leaderless, rangeOf(x))
+	}
+	if err := s.recoverEach(ctx, leaderless, (*worker).recoverRange); err != nil {
+		return err
 	}
 	left, err := s.removeSuperseded(ctx)
 	if err != nil {
 		return err
 	}
-	if done += left; done == 0 {
+	if len(leaderless)+left == 0 {
 		s.app.Logf("nothing to recover: every range with a replica on n%d has a leader", s.keep)
 	}
 	return nil
@@ -170,23 +170,27 @@ func (s *rangeRecovery) recoverAll(ctx context.Context) error {
 
 // removeSuperseded removes replicas that were unreachable when their ranges were recovered from the
 // kept node. It returns the number of ranges affected.
-func (s *rangeRecovery) removeSuperseded(ctx context.Context) (count int, err error) {
+func (s *rangeRecovery) removeSuperseded(ctx context.Context) (int, error) {
 	all, err := replicas.List(ctx, s.conn, 0)
+	if err != nil {
+		return 0, err
+	}
+	var superseded []uint64
 	for _, x := range all {
-		id := rangeOf(x)
-		if !x.GetSuperseded() || s.done[id] {
-			continue
-		}
-		related, err := replicas.List(ctx, s.conn, ids.RangeID(id))
-		if err == nil && s.keptNodeHas(related) {
-			err = s.recoverRange(ctx, id)
-			count++
-		}
-		if err != nil {
-			return count, err
+		if x.GetSuperseded() {
+			superseded = append(superseded, rangeOf(x))
 		}
 	}
-	return count, err
+	var count atomic.Int64
+	err = s.recoverEach(ctx, superseded, func(w *worker, ctx context.Context, id uint64) error {
+		related, err := replicas.List(ctx, s.conn, ids.RangeID(id))
+		if err != nil || !s.keptNodeHas(related) {
+			return err
+		}
+		count.Add(1)
+		return w.recoverRange(ctx, id)
+	})
+	return int(count.Load()), err
 }
 
 // keptNodeHas reports whether one of the replicas is on the kept node.
@@ -197,7 +201,7 @@ func (s *rangeRecovery) keptNodeHas(found []*adminpb.RangeCopy) bool {
 }
 
 // recoverRange recovers a range and all ranges that overlap it.
-func (s *rangeRecovery) recoverRange(ctx context.Context, id uint64) (err error) {
+func (s *worker) recoverRange(ctx context.Context, id uint64) (err error) {
 	for range maxRecoverAttempts {
 		if err = s.tryRecover(ctx, id); !errors.Is(err, client.ErrConflict) {
 			break
@@ -206,18 +210,21 @@ func (s *rangeRecovery) recoverRange(ctx context.Context, id uint64) (err error)
 	return err
 }
 
-func (s *rangeRecovery) tryRecover(ctx context.Context, id uint64) error {
-	a, c, keep := s.app, s.conn, s.keep
+func (s *worker) tryRecover(ctx context.Context, id uint64) error {
+	c, keep := s.conn, s.keep
 	found, err := replicas.List(ctx, c, ids.RangeID(id))
 	if err != nil {
 		return err
 	}
 	s.keepAlive()
+	if s.concurrent && !independent(id, found) {
+		return errDependent
+	}
 	request := &adminpb.SettleRequest{RangeId: id, KeepNode: keep, GoneNodes: s.gone}
 	kept := s.keptNodeHas(found)
 	for _, x := range found {
 		if x.GetError() != "" && !slices.Contains(s.gone, x.GetNodeId()) {
-			a.Logf("n%d is not responding (%s); any replica that it holds remains until you run this command again",
+			s.logf("n%d is not responding (%s); any replica that it holds remains until you run this command again",
 				x.GetNodeId(), x.GetError())
 		}
 		if !kept || x.GetContest() == nil || x.GetRange() == nil || x.GetNodeId() == keep {
@@ -235,12 +242,9 @@ func (s *rangeRecovery) tryRecover(ctx context.Context, id uint64) error {
 		return err
 	}
 	s.keepAlive()
-	if s.done == nil {
-		s.done = make(map[uint64]bool)
-	}
 	for _, id := range reply.GetRanges() {
-		s.done[id] = true
-		a.Logf("r%d recovered from the replica on n%d", id, keep)
+		s.recovered = append(s.recovered, id)
+		s.logf("r%d recovered from the replica on n%d", id, keep)
 	}
 	return nil
 }

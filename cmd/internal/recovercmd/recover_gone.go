@@ -35,7 +35,9 @@ func (s *rangeRecovery) run(ctx context.Context) error {
 			err = s.recoverAll(ctx)
 		}
 	default:
-		err = s.recoverRange(ctx, s.id)
+		w := s.newWorker()
+		err = w.recoverRange(ctx, s.id)
+		w.report()
 	}
 	if err != nil || len(s.gone) == 0 {
 		return err

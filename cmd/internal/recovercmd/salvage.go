@@ -38,6 +38,7 @@ type salvage struct {
 	records        *salvageFile // everything else
 
 	attached *sessions.Index
+	cursor   *sessions.Cursor
 	// informed is set if attached must have the attachments of the replica's keys.
 	informed bool
 	warnings []string
@@ -66,7 +67,7 @@ func (s *salvage) add(ctx context.Context, theirs, ours *adminpb.CopyRow, collec
 	row := client.KeyValue{
 		Key: user, Value: theirs.GetValue(), Expires: kv.ExpiryTime(theirs.GetExpiry()),
 	}
-	switch m, err := s.attached.Find(ctx, key, hlc.Timestamp(theirs.GetVersion())); {
+	switch m, err := s.attached.FindWith(ctx, s.cursor, key, hlc.Timestamp(theirs.GetVersion())); {
 	case err != nil:
 		return err
 	case theirs.GetDeleted():
@@ -107,7 +108,7 @@ func (s *rangeRecovery) survivorReaders(
 }
 
 // saveNewer saves the data in replica x that is newer than that of the surviving replicas.
-func (s *rangeRecovery) saveNewer(
+func (s *worker) saveNewer(
 	ctx context.Context, x *adminpb.RangeCopy, found []*adminpb.RangeCopy,
 ) error {
 	a, keep, id, from := s.app, s.keep, rangeOf(x), x.GetNodeId()
@@ -126,7 +127,7 @@ func (s *rangeRecovery) saveNewer(
 		records:   &salvageFile{app: a, path: name + ".records"},
 
 		maybeEphemeral: &salvageFile{app: a, path: name + ".maybe-ephemeral", write: kvfile.WriteJSON},
-		attached:       s.attached, informed: s.sessionsCover(from),
+		attached:       s.attached, cursor: &s.cursor, informed: s.sessionsCover(from),
 	}
 	others := s.survivorReaders(x, found)
 	readers := append(slices.Clone(others), s.reader(x))
@@ -149,11 +150,11 @@ func (s *rangeRecovery) saveNewer(
 			return n.records.addJSON(newIntentRecord(i))
 		})
 	}
-	return n.finish(a, from, keep, err)
+	return n.finish(s.logf, from, keep, err)
 }
 
 // finish completes the files and reports their contents. If err is set, it discards them instead.
-func (s *salvage) finish(a *cli.App, from, keep uint64, err error) error {
+func (s *salvage) finish(logf func(string, ...any), from, keep uint64, err error) error {
 	for _, f := range []struct {
 		file         *salvageFile
 		noun, format string
@@ -171,14 +172,14 @@ func (s *salvage) finish(a *cli.App, from, keep uint64, err error) error {
 		show := f.file.count > 0 || f.file == s.values &&
 			s.ephemeral.count+s.maybeEphemeral.count+s.etcd.count+s.records.count == 0
 		if err = f.file.finish(err); err == nil && show {
-			a.Logf(f.format, from, humanize.Plural(f.file.count, f.noun), keep, f.file.where())
+			logf(f.format, from, humanize.Plural(f.file.count, f.noun), keep, f.file.where())
 		}
 	}
 	if err != nil {
 		return err
 	}
 	for _, warning := range s.warnings {
-		a.Logf("n%d %s", from, warning)
+		logf("n%d %s", from, warning)
 	}
 	return nil
 }

@@ -42,6 +42,8 @@ func byStart(a, b *adminpb.RangeCopy) int {
 // loadSessions must be called before a replica is removed. The first call reads all reachable
 // replicas with sessions. Later calls read that replica again, since it may have been halted since.
 func (s *rangeRecovery) loadSessions(ctx context.Context, removed *adminpb.RangeCopy) error {
+	s.loading.Lock()
+	defer s.loading.Unlock()
 	if s.sessionsLoaded {
 		return s.reader(removed).AddAttachments(ctx, s.attached)
 	}

@@ -1,0 +1,187 @@
+package rootcmd
+
+import (
+	"bytes"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// leaderless is a fake cluster without a quorum, whose ranges r1 to rN are in key order. r1 is the
+// system range. n2 has a newer key than n1 in each of the others, which a session owns in odd ones.
+type leaderless struct {
+	f *fakeAdmin
+	// edit may change the result of each listing of one range, and settle decides each recovery.
+	edit   func(id uint64, found []*adminpb.RangeCopy) []*adminpb.RangeCopy
+	settle func(id uint64) error
+
+	mu     sync.Mutex
+	events []string // "+ID" when a recovery begins, and "-ID" when it ends
+}
+
+func newLeaderless(t *testing.T, ranges uint64) *leaderless {
+	l := &leaderless{
+		edit:   func(_ uint64, found []*adminpb.RangeCopy) []*adminpb.RangeCopy { return found },
+		settle: func(uint64) error { return nil },
+	}
+	l.f, _ = newFake(t)
+	key := func(id uint64) []byte { return kv.UserKey(nil, fmt.Appendf(nil, "%03d", id)) }
+	replica := func(node, id uint64) *adminpb.RangeCopy {
+		x := sessionReplica(node, id, string(key(id)), string(key(id+1)))
+		if id == 1 {
+			x = sessionReplica(node, id, "\x10", "\x20")
+		}
+		x.Contest = &metapb.Contest{RangeId: id}
+		return x
+	}
+	l.f.replicas.list = func(r *adminpb.CopiesRequest) (list []*adminpb.RangeCopy) {
+		switch id := r.GetRangeId(); {
+		case id != 0:
+			return l.edit(id, []*adminpb.RangeCopy{replica(1, id), replica(2, id)})
+		case len(r.GetEnd()) > 0:
+			return []*adminpb.RangeCopy{replica(2, 1)}
+		case r.GetLeaderless():
+			for id := ranges; id > 0; id-- {
+				list = append(list, replica(1, id))
+			}
+		}
+		return list
+	}
+	l.f.replicas.read = func(r *adminpb.ReadCopyRequest) *adminpb.ReadCopyReply {
+		page := &adminpb.ReadCopyReply{}
+		switch id := r.GetRangeId(); {
+		case r.GetNodeId() == 1 || r.GetIntents():
+		case id == 1:
+			for odd := uint64(3); odd <= ranges; odd += 2 {
+				page.Rows = append(page.Rows, &adminpb.CopyRow{Key: kv.AttachedKey(5, key(odd)), Version: 9})
+			}
+		default:
+			page.Rows = []*adminpb.CopyRow{{Key: key(id), Version: 9}}
+		}
+		return page
+	}
+	l.f.replicas.settle = func(r *adminpb.SettleRequest) (*adminpb.SettleReply, error) {
+		l.record("+", r.GetRangeId())
+		defer l.record("-", r.GetRangeId())
+		return &adminpb.SettleReply{Ranges: []uint64{r.GetRangeId()}}, l.settle(r.GetRangeId())
+	}
+	return l
+}
+
+func (l *leaderless) record(sign string, id uint64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.events = append(l.events, fmt.Sprint(sign, id))
+}
+
+// recoverAll runs the command, and returns the ranges that it reports as recovered.
+func (l *leaderless) recoverAll(t *testing.T, saveDir string, wantCode int) (recovered []string) {
+	t.Helper()
+	var out bytes.Buffer
+	args := []string{"--endpoints", l.f.addr, "ranges", "recover", "--all", "--keep", "n1", "--save", saveDir}
+	if code := Run(t.Context(), args, nil, &out, &out); code != wantCode {
+		t.Fatalf("exit code %d, want %d: %s", code, wantCode, &out)
+	}
+	for line := range strings.Lines(out.String()) {
+		if id, _, ok := strings.Cut(line, " recovered from"); ok {
+			recovered = append(recovered, id)
+		}
+	}
+	return recovered
+}
+
+func rangeNames(first, last int) (names []string) {
+	for id := first; id <= last; id++ {
+		names = append(names, fmt.Sprint("r", id))
+	}
+	return names
+}
+
+func TestRecoverAllRunsOnlyIndependentRangesTogether(t *testing.T) {
+	t.Parallel()
+	const ranges, merging, overlapping = 40, 5, 20
+	l := newLeaderless(t, ranges)
+	l.edit = func(id uint64, found []*adminpb.RangeCopy) []*adminpb.RangeCopy {
+		switch id {
+		case merging:
+			found[1].Range.Descriptor_.Merge = &metapb.MergeMark{RangeId: id + 1}
+		case overlapping:
+			found = append(found, fakeReplica(3, 99))
+		}
+		return found
+	}
+	later := make(chan struct{})
+	l.settle = func(id uint64) error {
+		switch id {
+		case 2:
+			select {
+			case <-later:
+			case <-t.Context().Done():
+			}
+		case 4:
+			close(later)
+		}
+		return nil
+	}
+	dir := t.TempDir()
+	if got := l.recoverAll(t, dir, cli.ExitOK); !slices.Equal(got, rangeNames(1, ranges)) {
+		t.Errorf("the output has %v, want all ranges in order", got)
+	}
+	for _, id := range []int{1, merging, overlapping} {
+		at := 2 * (id - 1) // each earlier range has begun and ended
+		if got, want := l.events[at:at+2], []string{fmt.Sprint("+", id), fmt.Sprint(-id)}; !slices.Equal(got, want) {
+			t.Errorf("r%d did not run alone and in its turn: %v", id, l.events)
+		}
+	}
+	for id := 2; id <= ranges; id++ {
+		name := fmt.Sprintf("r%d-n2.%s", id, []string{"jsonl", "ephemeral"}[id%2])
+		data, err := os.ReadFile(filepath.Join(dir, name))
+		if want := fmt.Sprintf(`"key":"%03d"`, id); err != nil || !bytes.Contains(data, []byte(want)) {
+			t.Errorf("%s has %q, want %s: %v", name, data, want, err)
+		}
+	}
+}
+
+func TestRecoverAllPostponesARangeThatHasBecomeDependent(t *testing.T) {
+	t.Parallel()
+	l := newLeaderless(t, 6)
+	var listings atomic.Int64
+	l.edit = func(id uint64, found []*adminpb.RangeCopy) []*adminpb.RangeCopy {
+		if id == 3 && listings.Add(1) > 1 { // a node has returned
+			found = append(found, fakeReplica(3, 99))
+		}
+		return found
+	}
+	l.recoverAll(t, t.TempDir(), cli.ExitOK)
+	if len(l.events) != 12 || !slices.Equal(l.events[10:], []string{"+3", "-3"}) {
+		t.Errorf("r3 did not run once, after the others: %v", l.events)
+	}
+}
+
+func TestRecoverAllReportsItsWindowAfterAnError(t *testing.T) {
+	t.Parallel()
+	l := newLeaderless(t, 40)
+	l.settle = func(id uint64) error {
+		if id == 3 {
+			return status.Error(codes.FailedPrecondition, "refused")
+		}
+		return nil
+	}
+	want := append(rangeNames(1, 2), rangeNames(4, 16)...)
+	if got := l.recoverAll(t, t.TempDir(), cli.ExitError); !slices.Equal(got, want) || len(l.events) != 2*16 {
+		t.Errorf("the output has %v, want %v; the recoveries were %v", got, want, l.events)
+	}
+}
