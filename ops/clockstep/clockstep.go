@@ -23,7 +23,7 @@ import (
 const (
 	// renewEvery is a fraction of the time after which nodes end a pause.
 	renewEvery = 3 * time.Second
-	// writers is how many keys are rewritten concurrently.
+	// writers is how many keys are checked or rewritten concurrently.
 	writers = 64
 	// batchSize is how many keys are rewritten per checkpoint.
 	batchSize = 256
@@ -156,7 +156,17 @@ func (s *step) extendAll(ctx context.Context, paused client.Version) (keys int, 
 			return 0, err
 		}
 	}
+	var rows []client.KeyValue
 	var batch []move
+	flush := func() error {
+		moves, counted, err := s.plan(ctx, rows)
+		rows, batch, keys = rows[:0], append(batch, moves...), keys+counted
+		if err == nil && len(batch) >= batchSize {
+			err = s.extendBatch(ctx, batch[:batchSize])
+			batch = slices.Delete(batch, 0, batchSize)
+		}
+		return err
+	}
 	for row, err := range s.c.Scan(ctx, nil, nil, keysOnly, limit) {
 		if err != nil {
 			return keys, err
@@ -164,30 +174,48 @@ func (s *step) extendAll(ctx context.Context, paused client.Version) (keys int, 
 		if row.Expires.IsZero() {
 			continue
 		}
-		aged, err := s.aged(ctx, row)
-		if err != nil {
-			return keys, err
+		row.Key = bytes.Clone(row.Key)
+		if rows = append(rows, row); len(rows) == batchSize {
+			if err := flush(); err != nil {
+				return keys, err
+			}
 		}
-		if aged {
+	}
+	if err := flush(); err != nil {
+		return keys, err
+	}
+	return keys, s.extendBatch(ctx, batch)
+}
+
+// plan returns the moves that rows need, in order, and the number of rows that have not aged. The
+// rows are checked concurrently, because each may need a read of its history.
+func (s *step) plan(ctx context.Context, rows []client.KeyValue) (_ []move, keys int, _ error) {
+	aged, moved := make([]bool, len(rows)), make([]time.Duration, len(rows))
+	g, ctx := errgroup.WithContext(ctx)
+	g.SetLimit(writers)
+	for i, row := range rows {
+		g.Go(func() (err error) {
+			if aged[i], err = s.aged(ctx, row); err == nil && !aged[i] {
+				moved[i], err = s.moved(ctx, row)
+			}
+			return err
+		})
+	}
+	if err := g.Wait(); err != nil {
+		return nil, 0, err
+	}
+	var moves []move
+	for i, row := range rows {
+		if aged[i] {
 			continue
 		}
 		keys++
-		moved, err := s.moved(ctx, row)
-		if err != nil {
-			return keys, err
-		}
-		if moved < s.by {
-			to := time.UnixMilli(Shift(row.Expires.UnixMilli(), (s.by - moved).Milliseconds()))
-			batch = append(batch, move{bytes.Clone(row.Key), row.Expires, to})
-		}
-		if len(batch) == batchSize {
-			if err := s.extendBatch(ctx, batch); err != nil {
-				return keys, err
-			}
-			batch = batch[:0]
+		if moved[i] < s.by {
+			to := time.UnixMilli(Shift(row.Expires.UnixMilli(), (s.by - moved[i]).Milliseconds()))
+			moves = append(moves, move{row.Key, row.Expires, to})
 		}
 	}
-	return keys, s.extendBatch(ctx, batch)
+	return moves, keys, nil
 }
 
 // aged reports whether the time of the step has passed since a row's expiry was set.
