@@ -85,9 +85,11 @@ func (c *cluster) arrange(l layout) {
 	switch l {
 	case near:
 	case regions:
-		c.w.Separate(roundTrip, nodes[0], nodes[1], nodes[2])
-		c.w.Separate(roundTrip, nodes[1], nodes[2])
-		c.w.Separate(roundTrip, c.w.Clients, nodes[1], nodes[2])
+		for i, node := range nodes {
+			for _, earlier := range nodes[:i] {
+				c.w.Separate(roundTrip, node, earlier, c.w.Clients)
+			}
+		}
 	case farClient:
 		c.w.Separate(roundTrip, c.w.Clients, c.site)
 	}
