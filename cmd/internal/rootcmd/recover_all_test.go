@@ -142,7 +142,7 @@ func TestRecoverAllRunsOnlyIndependentRangesTogether(t *testing.T) {
 	}
 	for _, id := range []int{1, merging, overlapping} {
 		at := 2 * (id - 1) // each earlier range has begun and ended
-		if got, want := l.events[at:at+2], []string{fmt.Sprint("+", id), fmt.Sprint(-id)}; !slices.Equal(got, want) {
+		if !slices.Equal(l.events[at:at+2], []string{fmt.Sprint("+", id), fmt.Sprint(-id)}) {
 			t.Errorf("r%d did not run alone and in its turn: %v", id, l.events)
 		}
 	}
