@@ -82,8 +82,13 @@ func (c *txnRunner) verifySnapshot(ctx context.Context, spans []kv.Check) snapsh
 // the last is granted, it asks all ranges at once, and only that expiry ends a deadlock.
 func (s *retryState) reserveBriefly(ctx context.Context, spans []kv.Check, trip time.Duration) {
 	var keys [][]byte
-	s.c.env.WithCore(func(k *core.Core, _ time.Duration) { keys = k.FirstKeys(spans) })
-	if len(keys) <= 1 || time.Duration(len(keys))*trip <= maxOrderedReserve {
+	var ordered time.Duration
+	s.c.env.WithCore(func(k *core.Core, _ time.Duration) {
+		keys = k.FirstKeys(spans)
+		// A verification ends at its first conflict, so trip may be that to the nearest leader.
+		ordered = max(time.Duration(len(keys))*trip, k.SerialRoundTrips(keys))
+	})
+	if len(keys) <= 1 || ordered <= maxOrderedReserve {
 		_, _ = s.reserve(ctx, spans, kv.FlagBrief) // if ctx has ended, the verification fails too
 		return
 	}

@@ -62,6 +62,7 @@ type link struct {
 	ping    uint64        // ID of the outstanding ping, or 0
 	pinged  time.Duration // when it was sent
 	rtt     time.Duration // shortest recent round-trip time; 0 if unknown
+	latency time.Duration // like rtt, but from requests, so it is known without a ping
 	owes    bool          // it has sent nothing since a request whose caller has given up
 	suspect bool
 	leaving bool          // the node has announced that it is stopping
@@ -235,6 +236,14 @@ func (c *Core) ponged(now time.Duration, k *link) {
 		trip = min(trip, k.rtt+k.rtt/4+1)
 	}
 	k.rtt = trip
+}
+
+// noteLatency lowers the estimate at once, but raises it only over many slow responses.
+func (k *link) noteLatency(took time.Duration) {
+	if k.latency > 0 {
+		took = min(took, k.latency+k.latency/4+1)
+	}
+	k.latency = took
 }
 
 // Lost reports that the stream to a node broke or could not be opened. The core immediately resends

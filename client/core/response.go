@@ -19,6 +19,7 @@ func (c *Core) answered(now time.Duration, l *subrequest, from ids.NodeID, r *kv
 		if !a.reserves && r.Code != kv.CodeConflict {
 			// the latency of reservations and conflicts reflects contention, not the node's load
 			k.window.onResponse(now, &a, r.Code)
+			k.noteLatency(now - a.at)
 		}
 	}
 	// The response to a superseded attempt can complete the subrequest, but does not trigger a

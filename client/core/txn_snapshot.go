@@ -3,6 +3,7 @@ package core
 import (
 	"bytes"
 	"slices"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -68,6 +69,18 @@ func (c *Core) FirstKeys(spans []kv.Check) (keys [][]byte) {
 		})
 	}
 	return keys
+}
+
+// SerialRoundTrips returns how long it takes to reach the leaders of keys one after another. It
+// counts only the leaders and round-trip times that are known.
+func (c *Core) SerialRoundTrips(keys [][]byte) (sum time.Duration) {
+	for _, key := range keys {
+		if e := c.cache.find(key, false); e != nil && c.links[e.leader] != nil {
+			k := c.links[e.leader]
+			sum += max(k.rtt, k.latency)
+		}
+	}
+	return sum
 }
 
 // Covers reports whether each of reads lies within one of spans.

@@ -99,3 +99,61 @@ func readQueue(c *cluster, reverse bool) {
 		c.t.Error("want at most 40 round trips")
 	}
 }
+
+// A lock at the nearby leader fails a verification at once. That must not make the other leaders
+// seem nearby too: reserving their ranges one at a time takes longer than a reservation lasts.
+func TestTheAPIReadsDistantRangesBesideATransaction(t *testing.T) {
+	// On the shorter link, no node is silent for long enough to be pinged.
+	for _, trip := range []time.Duration{roundTrip / 5, roundTrip} {
+		t.Run(trip.String(), func(t *testing.T) {
+			bubble.Run(t, func(t *testing.T, w *bubble.World) {
+				readBesideTransaction(newCluster(t, w, regions), trip)
+			})
+		})
+	}
+}
+
+func readBesideTransaction(c *cluster, trip time.Duration) {
+	prefix, keys := c.wide(60)
+	nodes := c.site.Nodes
+	c.w.Separate(trip, nodes[0], nodes[1], nodes[2])
+	c.w.Separate(trip, nodes[1], nodes[2])
+	c.w.Separate(trip, c.w.Clients, nodes[1], nodes[2])
+	time.Sleep(12 * time.Second) // for the estimates of round-trip times
+	written := keys[:3]          // one for each leader
+	update := func(tx *client.Tx) error {
+		for _, key := range written {
+			tx.Put(key, one)
+		}
+		return nil
+	}
+	ctx, stop := context.WithCancel(c.ctx)
+	var writer sync.WaitGroup
+	defer writer.Wait()
+	defer stop()
+	writer.Go(func() {
+		for ctx.Err() == nil {
+			began := time.Now()
+			if err := c.db.Txn(c.ctx, update); err != nil {
+				c.t.Error(err)
+				return
+			}
+			if trips := int(time.Since(began) / trip); trips > 30 {
+				c.t.Errorf("a transaction took %d round trips, want at most 30", trips)
+			}
+		}
+	})
+	for range 5 {
+		time.Sleep(2 * trip)
+		began := time.Now()
+		page, err := c.api.Read(c.ctx, &apipb.ReadRequest{
+			Spans: []*apipb.Span{{Prefix: []byte(prefix)}},
+		})
+		c.must(err)
+		c.equal("the number of rows", len(page.GetRows()), len(keys))
+		trips := int(time.Since(began) / trip)
+		if c.t.Logf("a read took %d round trips", trips); trips > 45 {
+			c.t.Error("want at most 45 round trips")
+		}
+	}
+}
