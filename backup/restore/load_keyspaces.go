@@ -18,8 +18,9 @@ import (
 // loaded while the next ones are read. It counts rowMemory for each row.
 const smallKeyspaceBytes, rowMemory = 1 << 20, 128
 
-// creationsInFlight new keyspaces are split off well within a request's timeout, even at 300 ms.
-const creationsInFlight = 4
+// creationsInFlight is 1 because consecutive keyspaces are split off the same range. It refuses a
+// split during another and keeps no queue, so later creations could starve an earlier one.
+const creationsInFlight = 1
 
 // keyspaceLoads is the loading of all keyspaces in a backup.
 type keyspaceLoads struct {

@@ -11,7 +11,7 @@ import (
 	"github.com/flotilla-kv/flotilla/test/bubble"
 )
 
-// Each new keyspace splits a range, so concurrent loads wait for each other, within their timeouts.
+// Each new keyspace splits a range, so concurrent loads must take turns, outside their timeouts.
 func TestARestoreCreatesManyKeyspacesOverTheLongestLink(t *testing.T) {
 	const keyspaces, longest = 40, 300 * time.Millisecond
 	bubble.Run(t, func(t *testing.T, w *bubble.World) {
