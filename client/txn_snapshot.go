@@ -49,8 +49,13 @@ type snapshot struct {
 // not safety.
 func (c *txnRunner) verifySnapshot(ctx context.Context, spans []kv.Check) snapshot {
 	// Use a timeout, because the spans may include an unavailable range that the transaction's
-	// function never reads.
-	ctx, cancel := c.env.WithTimeout(ctx, kv.MaxTurn)
+	// function never reads. Giving up leads to reserving one range at a time, so the timeout grows
+	// with the cost of that.
+	limit := kv.MaxTurn
+	c.env.WithCore(func(k *core.Core, _ time.Duration) {
+		limit += k.SerialRoundTrips(k.FirstKeys(spans))
+	})
+	ctx, cancel := c.env.WithTimeout(ctx, limit)
 	defer cancel()
 	retry, began, reservations := retryState{c: c}, c.env.Now(), 0
 	fastest := kv.MaxTurn // of the verifications, as an estimate of the round trip

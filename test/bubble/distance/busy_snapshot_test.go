@@ -8,6 +8,9 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/test/bubble"
 )
 
@@ -63,5 +66,51 @@ func TestANearbyReaderDoesNotDeadlockWithTransactions(t *testing.T) {
 		if n := stalled.Load(); n > 0 {
 			t.Errorf("%d transfers took over 250 ms", n)
 		}
+	})
+}
+
+// busyEnv fails every validation of reads until a time, as if their keys were being written.
+type busyEnv struct {
+	clienthook.Env
+	until    time.Time
+	reserved int // ranges, with reservations that are not brief
+}
+
+func (e *busyEnv) Commit(ctx context.Context, commit *core.Commit) (kv.Response, error) {
+	r, err := e.Env.Commit(ctx, commit)
+	if time.Now().Before(e.until) {
+		return kv.Response{Code: kv.CodeConflict}, nil
+	}
+	return r, err
+}
+
+func (e *busyEnv) Do(ctx context.Context, r *kv.Request) (kv.Response, error) {
+	if r.Verb == kv.VerbReserve && r.Flags&kv.FlagBrief == 0 {
+		e.reserved++
+	}
+	return e.Env.Do(ctx, r)
+}
+
+// Reserving distant ranges one at a time takes longer than further verifications, and blocks writers.
+func TestAReaderOfDistantRangesKeepsVerifying(t *testing.T) {
+	bubble.Run(t, func(t *testing.T, w *bubble.World) {
+		c := newCluster(t, w, regions)
+		prefix, keys := c.wide(100)
+		env := &busyEnv{Env: clienthook.EnvOf(c.db), until: time.Now().Add(kv.MaxTurn + 20*roundTrip)}
+		runner := clienthook.NewTxnRunner(env, ^kv.TicketClient+1).(interface {
+			Txn(context.Context, func(*client.Tx) error) error
+		})
+		var rows int
+		c.must(runner.Txn(c.ctx, func(tx *client.Tx) error {
+			rows = 0
+			for _, err := range tx.Scan([]byte(prefix), client.PrefixEnd([]byte(prefix))) {
+				if rows++; err != nil {
+					return err
+				}
+			}
+			return nil
+		}))
+		c.equal("the number of rows", rows, len(keys))
+		c.equal("the number of ranges that were reserved", env.reserved, 0)
 	})
 }
