@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"sync/atomic"
 
 	"github.com/spf13/cobra"
@@ -115,6 +116,7 @@ type rangeRecovery struct {
 	sessionReplicas []*adminpb.RangeCopy
 	sessionsLoaded  bool
 	loading         signal.Mutex // held by loadSessions
+	warning         sync.Mutex   // held by warnf
 }
 
 // restoreMode gives the recovered ranges the cluster's mode, if it has one. That fails while other

@@ -65,6 +65,14 @@ func (w *worker) logf(format string, args ...any) {
 	}
 }
 
+// warnf prints a line at once, even while other workers run. No file has the warnings about a
+// replica, so they must be printed before it is removed.
+func (w *worker) warnf(format string, args ...any) {
+	w.warning.Lock()
+	defer w.warning.Unlock()
+	w.app.Logf(format, args...)
+}
+
 // report prints the worker's output, and records its ranges as done. No worker may be running.
 func (w *worker) report() {
 	for _, line := range w.lines {
@@ -152,10 +160,14 @@ func runTogether(ctx context.Context, workers []*worker, ranges []uint64, f reco
 	for _, w := range workers {
 		w.report()
 	}
-	for _, err := range errs {
+	var failed []error
+	for i, err := range errs {
 		if err != nil && !errors.Is(err, errDependent) {
-			return err
+			failed = append(failed, fmt.Errorf("r%d: %w", ranges[i], err))
 		}
+	}
+	if len(failed) > 0 {
+		return errors.Join(failed...)
 	}
 	for i, id := range ranges {
 		if errs[i] != nil {

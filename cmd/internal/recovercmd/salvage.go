@@ -150,7 +150,13 @@ func (s *worker) saveNewer(
 			return n.records.addJSON(newIntentRecord(i))
 		})
 	}
-	return n.finish(s.logf, from, keep, err)
+	if err := n.finish(s.logf, from, keep, err); err != nil {
+		return err
+	}
+	for _, warning := range n.warnings {
+		s.warnf("n%d %s", from, warning)
+	}
+	return nil
 }
 
 // finish completes the files and reports their contents. If err is set, it discards them instead.
@@ -175,13 +181,7 @@ func (s *salvage) finish(logf func(string, ...any), from, keep uint64, err error
 			logf(f.format, from, humanize.Plural(f.file.count, f.noun), keep, f.file.where())
 		}
 	}
-	if err != nil {
-		return err
-	}
-	for _, warning := range s.warnings {
-		logf("n%d %s", from, warning)
-	}
-	return nil
+	return err
 }
 
 // salvageFile is an output file that is created on the first write.

@@ -185,3 +185,51 @@ func TestRecoverAllReportsItsWindowAfterAnError(t *testing.T) {
 		t.Errorf("the output has %v, want %v; the recoveries were %v", got, want, l.events)
 	}
 }
+
+// A warning is in no file, so it would be lost if the command were killed after the removal.
+func TestRecoverAllWarnsBeforeItRemovesAReplica(t *testing.T) {
+	t.Parallel()
+	l := newLeaderless(t, 4)
+	l.f.replicas.read = func(r *adminpb.ReadCopyRequest) *adminpb.ReadCopyReply {
+		if r.GetNodeId() == 1 || r.GetRangeId() == 1 || r.GetIntents() {
+			return &adminpb.ReadCopyReply{}
+		}
+		head := kv.KeyspaceHead(fmt.Sprint("k", r.GetRangeId()))
+		return &adminpb.ReadCopyReply{Rows: []*adminpb.CopyRow{{Key: head, Version: 9}}}
+	}
+	stderr, err := os.Create(filepath.Join(t.TempDir(), "stderr"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer stderr.Close()
+	l.settle = func(id uint64) error {
+		printed, err := os.ReadFile(stderr.Name())
+		if id > 1 && !bytes.Contains(printed, fmt.Appendf(nil, `etcd keyspace "k%d"`, id)) {
+			t.Errorf("r%d is recovered before its warning; the output is %q", id, printed)
+		}
+		return err
+	}
+	args := []string{"--endpoints", l.f.addr, "ranges", "recover", "--all", "--keep", "n1", "--save", t.TempDir()}
+	if code := Run(t.Context(), args, nil, stderr, stderr); code != cli.ExitOK {
+		t.Fatalf("exit code %d", code)
+	}
+}
+
+func TestRecoverAllNamesEachRangeThatFailed(t *testing.T) {
+	t.Parallel()
+	l := newLeaderless(t, 6)
+	l.settle = func(id uint64) error {
+		if id == 3 || id == 5 {
+			return status.Error(codes.FailedPrecondition, "refused")
+		}
+		return nil
+	}
+	var out bytes.Buffer
+	args := []string{"--endpoints", l.f.addr, "ranges", "recover", "--all", "--keep", "n1", "--save", t.TempDir()}
+	code := Run(t.Context(), args, nil, &out, &out)
+	for _, want := range []string{"r3: ", "r5: "} {
+		if code != cli.ExitError || !strings.Contains(out.String(), want) {
+			t.Errorf("exit code %d, and the output lacks %q: %s", code, want, &out)
+		}
+	}
+}
