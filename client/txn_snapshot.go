@@ -48,9 +48,7 @@ type snapshot struct {
 // brief reservation blocks writers for those round trips. The reservation affects only progress,
 // not safety.
 func (c *txnRunner) verifySnapshot(ctx context.Context, spans []kv.Check) snapshot {
-	// Use a timeout, because the spans may include an unavailable range that the transaction's
-	// function never reads. Giving up leads to reserving one range at a time, so the timeout grows
-	// with the cost of that.
+	// Giving up leads to reserving one range at a time, so the timeout grows with the cost of that.
 	limit := kv.MaxTurn
 	c.env.WithCore(func(k *core.Core, _ time.Duration) {
 		limit += k.SerialRoundTrips(k.FirstKeys(spans))
@@ -68,7 +66,7 @@ func (c *txnRunner) verifySnapshot(ctx context.Context, spans []kv.Check) snapsh
 			reservations++
 		}
 		at, sent := c.present(), c.env.Now()
-		r, _ := c.env.Commit(ctx, &core.Commit{Since: at, Reads: spans, Verify: true})
+		r := c.verifyOnce(ctx, at, spans)
 		fastest = min(fastest, c.env.Now()-sent)
 		retry.release()
 		switch r.Code {
@@ -80,6 +78,17 @@ func (c *txnRunner) verifySnapshot(ctx context.Context, spans []kv.Check) snapsh
 		}
 	}
 	return snapshot{}
+}
+
+// verifyOnce makes one verification. Its timeout does not grow with the number of ranges, because
+// the spans may include an unavailable range that the transaction's function never reads.
+func (c *txnRunner) verifyOnce(
+	ctx context.Context, at hlc.Timestamp, spans []kv.Check,
+) kv.Response {
+	ctx, cancel := c.env.WithTimeout(ctx, kv.MaxTurn)
+	defer cancel()
+	r, _ := c.env.Commit(ctx, &core.Commit{Since: at, Reads: spans, Verify: true})
+	return r
 }
 
 // reserveBriefly blocks the writers of sorted spans, unless a node refuses that. It reserves in key

@@ -114,3 +114,42 @@ func TestAReaderOfDistantRangesKeepsVerifying(t *testing.T) {
 		c.equal("the number of ranges that were reserved", env.reserved, 0)
 	})
 }
+
+// stalledEnv never answers a verification, as if one of its ranges had no quorum.
+type stalledEnv struct {
+	clienthook.Env
+	stalled int
+}
+
+func (e *stalledEnv) Commit(ctx context.Context, commit *core.Commit) (kv.Response, error) {
+	if !commit.Verify {
+		return e.Env.Commit(ctx, commit)
+	}
+	e.stalled++
+	<-ctx.Done()
+	return kv.Response{Code: kv.CodeUnavailable}, ctx.Err()
+}
+
+// A wait that grew with the ranges would use up the timeout of a scan that stops before that range.
+func TestAReaderOfDistantRangesGivesUpOnAnUnavailableOne(t *testing.T) {
+	bubble.Run(t, func(t *testing.T, w *bubble.World) {
+		c := newCluster(t, w, regions)
+		prefix, _ := c.wide(100)
+		env := &stalledEnv{Env: clienthook.EnvOf(c.db)}
+		runner := clienthook.NewTxnRunner(env, ^kv.TicketClient+1).(interface {
+			Txn(context.Context, func(*client.Tx) error) error
+		})
+		start, end := []byte(prefix), []byte(prefix+"0060")
+		began := time.Now()
+		c.must(runner.Txn(c.ctx, func(tx *client.Tx) error {
+			for _, err := range tx.Scan(start, end) {
+				return err
+			}
+			return nil
+		}))
+		c.equal("the number of verifications", env.stalled, 1)
+		if took, limit := time.Since(began), kv.MaxTurn+15*roundTrip; took > limit {
+			t.Errorf("the scan took %v, want at most %v", took, limit)
+		}
+	})
+}
