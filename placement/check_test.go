@@ -288,7 +288,7 @@ func TestLeadershipStaysWhileALearnerNeedsTheLog(t *testing.T) {
 		{"the target is not responding to its leader", true, []uint64{2}, 0},
 	} {
 		c, r := situation(3, "sss", s.caughtUp, 1, voter(1, 1), voter(2, 2), learner(3, 3))
-		r.silent = s.silent
+		r.anomalies = &anomalies{caughtUp: r.caughtUp, silent: s.silent, silentAt: c.now}
 		c.nodes[1].pending.leaders = 5
 		ops, _ := spreadLeaders(c, 8)
 		if len(ops) != s.want {

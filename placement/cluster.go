@@ -55,6 +55,7 @@ type cluster struct {
 	prefixes      []*trackedPrefix // in key order
 
 	dir          *directory
+	noAnomalies  *anomalies                   // empty and read-only
 	ops          btree.Map[uint64, *operator] // running operators by ID
 	opByRange    map[ids.RangeID]*operator
 	lastOperator uint64 // most recently assigned ID
@@ -148,6 +149,7 @@ func newCluster(cfg Config, now time.Duration) *cluster {
 		nextPhase:    now,
 		opByRange:    make(map[ids.RangeID]*operator),
 		dir:          newDirectory(),
+		noAnomalies:  &anomalies{},
 		settings:     &metapb.PlacementSettings{},
 		unbalanced:   true,
 		balanceAt:    never,
@@ -213,7 +215,7 @@ func (c *cluster) applyDescriptor(r *rangeState, d *metapb.RangeDescriptor) *ran
 		bytes.Equal(r.desc.GetEnd(), d.GetEnd()) {
 		// Fast path: only the replicas changed, so nothing else can overlap.
 		c.weigh(r, -1)
-		c.replaceDescriptor(r, d)
+		c.replaceDescriptor(r, c.dir.intern(d, r))
 		c.weigh(r, +1)
 		r.changedAt = c.now
 		c.trackMergeCandidate(r)
@@ -228,7 +230,7 @@ func (c *cluster) applyDescriptor(r *rangeState, d *metapb.RangeDescriptor) *ran
 		c.evict(v)
 	}
 	if r == nil {
-		r = &rangeState{cooldownUntil: never, mergeAt: never, since: never}
+		r = &rangeState{anomalies: c.noAnomalies, cooldownUntil: never, mergeAt: never, since: never}
 	} else {
 		c.weigh(r, -1)
 		c.hold(r, false)
@@ -318,18 +320,26 @@ func (c *cluster) setLeader(r *rangeState, leader ids.NodeID, term ids.Term) {
 }
 
 func (c *cluster) observe(r *rangeState, f *metapb.RangeFact) {
+	c.unbalanced = c.unbalanced || len(r.behind) != len(f.GetBehind()) ||
+		!slices.Equal(r.silent, f.GetSilent())
 	c.weigh(r, -1)
-	r.stats, r.load, r.hotBecause = f.GetStats(), c.effectiveLoad(r, f), f.GetHotBecause()
-	c.unbalanced = c.unbalanced || len(r.behind) != len(f.GetBehind())
-	r.behind = f.GetBehind()
+	r.stats, r.load, r.anomalies = f.GetStats(), c.effectiveLoad(r, f), c.anomaliesOf(r, f)
 	c.weigh(r, +1)
-	if !slices.Equal(r.silent, f.GetSilent()) {
-		c.unbalanced = true
-	}
-	r.caughtUp, r.silent, r.silentAt = f.GetCaughtUp(), f.GetSilent(), c.now
-	r.reclaimable = f.GetReclaimable()
-	c.noteHalted(r, f.GetHalted())
+	c.awaitHalted(r)
 	c.trackMergeCandidate(r)
+}
+
+// anomaliesOf extracts the anomalies from a report about r.
+func (c *cluster) anomaliesOf(r *rangeState, f *metapb.RangeFact) *anomalies {
+	if len(f.GetCaughtUp())+len(f.GetSilent())+len(f.GetHalted())+len(f.GetBehind()) == 0 &&
+		f.GetHotBecause() == "" && !f.GetReclaimable() {
+		return c.noAnomalies
+	}
+	return &anomalies{
+		caughtUp: f.GetCaughtUp(), silent: f.GetSilent(), silentAt: c.now,
+		halted: c.noteHalted(r, f.GetHalted()), behind: f.GetBehind(),
+		hotBecause: f.GetHotBecause(), reclaimable: f.GetReclaimable(),
+	}
 }
 
 // dropUnreportedLeaders clears n as the leader of every range missing from its full report.

@@ -13,23 +13,16 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
-// rangeState is the driver's view of one range.
+// rangeState is the driver's view of one range. There may be millions, so fields that are usually
+// empty belong in anomalies.
 type rangeState struct {
 	desc   *metapb.RangeDescriptor // immutable; shared with replies
 	leader ids.NodeID              // 0 if unknown
 	term   ids.Term                // Raft term of the report that set leader and the fields below
 
-	stats    *metapb.RangeStats
-	caughtUp []uint64 // replica IDs of learners that have caught up
-	silent   []uint64 // replica IDs not responding to the leader; see unresponsive
-	silentAt time.Duration
-	halted   []haltedReplica      // as reported by the leader
-	behind   []*metapb.ReplicaLag // likewise
-	load     load                 // measured by the leader
-	// hotBecause is the leader's reason for not splitting a hot range.
-	hotBecause string
-	// reclaimable is set if the range is a removed keyspace that may be merged.
-	reclaimable bool
+	stats *metapb.RangeStats
+	load  load // measured by the leader
+	*anomalies
 
 	rule      *resolvedRule // non-nil while the range is in the directory
 	straddles bool          // spans the boundary of a rule or a quota
@@ -47,6 +40,20 @@ type rangeState struct {
 	lateLeader    ids.NodeID    // its target if it failed in a leadership transfer, or 0
 
 	sender ids.NodeID // its key in cluster.awaitsSender, or 0
+}
+
+// anomalies holds the parts of a leader's report that are empty for most ranges. Those ranges all
+// share cluster.noAnomalies, so a report replaces the value instead of modifying it.
+type anomalies struct {
+	caughtUp []uint64 // replica IDs of learners that have caught up
+	silent   []uint64 // replica IDs not responding to the leader; see unresponsive
+	silentAt time.Duration
+	halted   []haltedReplica
+	behind   []*metapb.ReplicaLag
+	// hotBecause is the leader's reason for not splitting a hot range.
+	hotBecause string
+	// reclaimable is set if the range is a removed keyspace that may be merged.
+	reclaimable bool
 }
 
 func (r *rangeState) id() ids.RangeID { return ids.RangeID(r.desc.GetRangeId()) }
@@ -74,6 +81,8 @@ type directory struct {
 	byStart  btree.Map[string, *rangeState]
 	floors   btree.Map[string, floor] // by start key; disjoint from each other and from ranges
 	adjacent int                      // number of neighboring pairs with no gap between them
+
+	replicas map[replicaKey]*metapb.Replica // see intern
 }
 
 // floor is the minimum generation that a descriptor needs to fill a gap.
@@ -83,7 +92,10 @@ type floor struct {
 }
 
 func newDirectory() *directory {
-	return &directory{byID: make(map[ids.RangeID]*rangeState)}
+	return &directory{
+		byID:     make(map[ids.RangeID]*rangeState),
+		replicas: make(map[replicaKey]*metapb.Replica),
+	}
 }
 
 func wellFormed(d *metapb.RangeDescriptor) bool {
@@ -142,32 +154,39 @@ func (dir *directory) floorsOver(start, end string, visit func(at string, f floo
 	})
 }
 
-// insert adds r. Its span must not overlap any range; see admit and remove.
+// insert adds r, and interns its descriptor. Its span must not overlap any range; see admit and
+// remove.
 func (dir *directory) insert(r *rangeState) {
-	start, end := string(r.desc.GetStart()), string(r.desc.GetEnd())
-	dir.carve(start, end)
-	dir.adjacent += dir.adjacencyDelta(r)
+	dir.carve(string(r.desc.GetStart()), string(r.desc.GetEnd()))
+	before, after := dir.around(r)
+	r.desc = dir.intern(r.desc, before, after)
+	dir.adjacent += adjacencyDelta(before, r, after)
 	dir.byID[r.id()] = r
-	_, replaced := dir.byStart.Set(start, r)
+	_, replaced := dir.byStart.Set(r.startKey(), r)
 	invariant.Check(!replaced, "range %d overlaps another range in the directory", r.id())
 }
 
 // remove deletes r and records a generation floor for its span.
 func (dir *directory) remove(r *rangeState) {
-	start, end := string(r.desc.GetStart()), string(r.desc.GetEnd())
+	start, end := r.startKey(), string(r.desc.GetEnd())
 	_, found := dir.byStart.Delete(start)
 	invariant.Check(found, "range %d is missing from the directory's key index", r.id())
 	delete(dir.byID, r.id())
-	dir.adjacent -= dir.adjacencyDelta(r)
+	before, after := dir.around(r)
+	dir.adjacent -= adjacencyDelta(before, r, after)
 	dir.floors.Set(start, floor{end: end, generation: r.generation() + 1})
 }
 
-// adjacencyDelta returns the change in dir.adjacent from inserting r, which must be absent.
-func (dir *directory) adjacencyDelta(r *rangeState) int {
-	var before, after *rangeState
-	start := string(r.desc.GetStart())
+// around returns the nearest range on each side of r, which must be absent. Either may be nil.
+func (dir *directory) around(r *rangeState) (before, after *rangeState) {
+	start := r.startKey()
 	dir.byStart.Descend(start, func(_ string, o *rangeState) bool { before = o; return false })
 	dir.byStart.Ascend(start, func(_ string, o *rangeState) bool { after = o; return false })
+	return before, after
+}
+
+// adjacencyDelta returns the change in directory.adjacent from inserting r between two ranges.
+func adjacencyDelta(before, r, after *rangeState) int {
 	return adjacency(before, r) + adjacency(r, after) - adjacency(before, after)
 }
 

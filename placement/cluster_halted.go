@@ -74,9 +74,9 @@ func (c *cluster) describeDistrust() string {
 		names(on))
 }
 
-// noteHalted records the halted replicas that r's leader reported.
-func (c *cluster) noteHalted(r *rangeState, replicas []uint64) {
-	var now []haltedReplica
+// noteHalted returns the halted replicas that r's leader reported, and distrusts the nodes of those
+// that are new.
+func (c *cluster) noteHalted(r *rangeState, replicas []uint64) (now []haltedReplica) {
 	for _, id := range replicas {
 		i := slices.IndexFunc(r.halted, func(h haltedReplica) bool { return h.replica == id })
 		if i >= 0 {
@@ -90,8 +90,7 @@ func (c *cluster) noteHalted(r *rangeState, replicas []uint64) {
 			}
 		}
 	}
-	r.halted = now
-	c.awaitHalted(r)
+	return now
 }
 
 // awaitHalted schedules a review of r for when its halted replicas count as lost.

@@ -5,6 +5,7 @@ import (
 	"flag"
 	"fmt"
 	"math/rand/v2"
+	"reflect"
 	"slices"
 	"testing"
 
@@ -169,6 +170,9 @@ func verify(t testing.TB, c *cluster) {
 	if tolerates != c.tolerates || under != c.under.Len() || leaderless != c.leaderless.Len() {
 		t.Fatalf("tolerates %v %v under %d %d leaderless %d %d", c.tolerates, tolerates,
 			c.under.Len(), under, c.leaderless.Len(), leaderless)
+	}
+	if !reflect.DeepEqual(c.noAnomalies, &anomalies{}) {
+		t.Fatalf("the shared empty anomalies were modified: %+v", c.noAnomalies)
 	}
 	verifyLists(t, c, repairQueue)
 	verifyOperators(t, c)
