@@ -151,6 +151,8 @@ type plan struct {
 	why string
 	// lasting means that many ranges may have that obstacle for hours, so retries must be rare.
 	lasting bool
+	// wholeSet means that no range of the same replica set can be changed until a node changes.
+	wholeSet bool
 }
 
 // check returns the next change that r needs, if one can start now. It is a pure function of the
@@ -158,7 +160,7 @@ type plan struct {
 // including those of an earlier driver.
 func check(c *cluster, r *rangeState) plan {
 	if c.hasNoLeader(r) || r.changing() {
-		return plan{}
+		return plan{wholeSet: true}
 	}
 	if c.backingOff(r) {
 		return c.rollBack(r)
@@ -180,7 +182,8 @@ func (c *cluster) rollBack(r *rangeState) plan {
 	return plan{}
 }
 
-// nextChange implements check for a range that has a leader and no change in progress.
+// nextChange implements check for a range that has a leader and no change in progress. The choice
+// of a case must use only those properties of r that setKey encodes.
 func (c *cluster) nextChange(r *rangeState) plan {
 	s := c.summarize(r)
 	replicas := r.rule.Replicas
@@ -201,7 +204,8 @@ func (c *cluster) nextChange(r *rangeState) plan {
 		return plan{op: removeLearners(r, s.useless)}
 	case len(s.learners) > 0:
 		if (len(s.dead) > 0 || len(s.voters) < replicas) && s.waiting > 0 {
-			return plan{} // keep the learners: they may be needed once an unavailable node returns
+			// Keep the learners: they may be needed once an unavailable node returns.
+			return plan{wholeSet: true}
 		}
 		return plan{op: removeLearners(r, s.learners)}
 	case r.straddles:
@@ -209,7 +213,7 @@ func (c *cluster) nextChange(r *rangeState) plan {
 	case len(s.dead) == 0 && c.collisions(r) > c.current(r.rule).ideal:
 		return spread(c, r, s)
 	}
-	return plan{}
+	return plan{wholeSet: true}
 }
 
 // backingOff reports whether r is in backoff after a failed operator.

@@ -161,7 +161,7 @@ func TestCheckerPlansFromRangeStateAlone(t *testing.T) {
 		if after := fmt.Sprint(*r, c.checkQueue.Len(), c.ops.Len()); after != before {
 			t.Errorf("%s: the checker modified its input", s.story)
 		}
-		if got != "" && r.health.need == needNothing {
+		if got != "" && r.set.health.need == needNothing {
 			t.Errorf("%s: operator planned for a range that needs no repair", s.story)
 		}
 		verify(t, c)
@@ -204,7 +204,7 @@ func TestVotersAndQuorumAgreeWithANaiveModel(t *testing.T) {
 		}
 		c, r := situation(3, nodes, false, 1, replicas...)
 		want := naiveTolerance(replicas, nodes)
-		if got := int(r.health.tolerates); got != want {
+		if got := int(r.set.health.tolerates); got != want {
 			t.Fatalf("%v on %q: tolerates %d, want %d", replicas, nodes, got, want)
 		}
 		verify(t, c)

@@ -2,7 +2,6 @@ package placement
 
 import (
 	"bytes"
-	"cmp"
 	"slices"
 	"time"
 
@@ -61,23 +60,26 @@ type cluster struct {
 	lastOperator uint64 // most recently assigned ID
 	history      history
 
-	// repairQueue holds the ranges that need a change, most at risk first. checkQueue is the subset
-	// that has not been checked since the last event that could unblock it.
-	repairQueue *btree.BTreeG[repairItem]
-	checkQueue  *btree.BTreeG[repairItem]
-	// awaitsSender holds, by leader, the queued ranges whose leader is at its snapshot limit.
-	awaitsSender btree.Map[ids.NodeID, *btree.BTreeG[repairItem]]
-	timers       *btree.BTreeG[rangeTimer] // ranges to review at a given time
-	mergeable    *btree.BTreeG[rangeTimer] // small, cold ranges by earliest merge time
+	sets    btree.Map[uint64, *replicaSet] // by ID
+	lastSet uint64                         // most recently assigned ID
 
-	under      btree.Set[ids.RangeID]
-	leaderless btree.Set[ids.RangeID]
-	changing   btree.Set[ids.RangeID] // in a joint configuration or merging
-	halted     btree.Set[ids.RangeID] // ranges with a halted replica
-	tolerates  [maxTolerates + 1]int  // number of ranges, indexed by failures tolerated
-	missing    int64                  // sum of health.missing
-	movements  movements
-	reviews    uint64 // total range reviews, a measure of work done
+	// The ranges that need a change; see cluster_queue.go.
+	repairQueue  *btree.BTreeG[repairItem]
+	checkQueue   *btree.BTreeG[repairItem]
+	awaitsSender btree.Map[ids.NodeID, *btree.BTreeG[repairItem]]
+
+	timers    *btree.BTreeG[rangeTimer] // ranges to review at a given time
+	mergeable *btree.BTreeG[rangeTimer] // small, cold ranges by earliest merge time
+
+	leaderUnknown btree.Set[ids.RangeID]
+	changing      btree.Set[ids.RangeID] // in a joint configuration or merging
+	halted        btree.Set[ids.RangeID] // ranges with a halted replica
+	under         int                    // number of under-replicated ranges
+	tolerates     [maxTolerates + 1]int  // number of ranges, indexed by failures tolerated
+	missing       int64                  // bytes that all repairs must copy
+	movements     movements
+	reviews       uint64 // total reviews of ranges and replica sets, a measure of work done
+	checks        uint64 // total checks of queued ranges; likewise
 
 	unbalanced bool          // leader counts or nodes changed since the schedulers last ran
 	balanceAt  time.Duration // time of the next unconditional balance check
@@ -92,20 +94,6 @@ type rangeTimer struct {
 	id    ids.RangeID
 }
 
-// repairItem is an entry in the repair queue. Ranges that one more failure would make unavailable
-// sort first, then those that have waited longest.
-type repairItem struct {
-	need      need
-	tolerates uint8
-	since     time.Duration
-	id        ids.RangeID
-}
-
-func repairOrder(a, b repairItem) bool {
-	return cmp.Or(cmp.Compare(a.need, b.need), cmp.Compare(a.tolerates, b.tolerates),
-		cmp.Compare(a.since, b.since), cmp.Compare(a.id, b.id)) < 0
-}
-
 // need is the kind of change that a range needs, most urgent first.
 type need uint8
 
@@ -116,7 +104,6 @@ const (
 	needLeave               // has replicas on decommissioning nodes
 	needRule                // violates its rule or spans a rule boundary
 	needNothing
-	needs = int(needNothing)
 )
 
 // maxTolerates caps the tracked number of failures that a range tolerates.
@@ -124,13 +111,12 @@ const maxTolerates = 7
 
 // health is the state derived from a range's replicas, rule and nodes.
 type health struct {
-	counted    bool
 	need       need
 	under      bool
 	leaderless bool
 	changing   bool
 	halted     bool
-	missing    int64 // bytes that its repair must copy
+	missing    int64 // replicas that its repair must copy
 	tolerates  uint8
 }
 
@@ -160,8 +146,7 @@ func newCluster(cfg Config, now time.Duration) *cluster {
 	alone := btree.Options{NoLocks: true}
 	c.timers = btree.NewBTreeGOptions(restOrder, alone)
 	c.mergeable = btree.NewBTreeGOptions(restOrder, alone)
-	c.repairQueue = btree.NewBTreeGOptions(repairOrder, alone)
-	c.checkQueue = btree.NewBTreeGOptions(repairOrder, alone)
+	c.repairQueue, c.checkQueue = newRepairQueue(), newRepairQueue()
 	c.setRules(rules.Default(cfg.ReplicationFactor))
 	return c
 }
@@ -230,7 +215,7 @@ func (c *cluster) applyDescriptor(r *rangeState, d *metapb.RangeDescriptor) *ran
 		c.evict(v)
 	}
 	if r == nil {
-		r = &rangeState{anomalies: c.noAnomalies, cooldownUntil: never, mergeAt: never, since: never}
+		r = &rangeState{anomalies: c.noAnomalies, cooldownUntil: never, mergeAt: never}
 	} else {
 		c.weigh(r, -1)
 		c.hold(r, false)
@@ -248,10 +233,12 @@ func (c *cluster) applyDescriptor(r *rangeState, d *metapb.RangeDescriptor) *ran
 
 // evict removes a range that a newer descriptor has superseded.
 func (c *cluster) evict(r *rangeState) {
+	s := r.set
+	c.untrack(r)
+	c.dropIfEmpty(s)
 	c.setLeader(r, 0, r.term)
 	c.weigh(r, -1)
 	c.hold(r, false)
-	c.untrack(r)
 	c.dequeueMerge(r)
 	r.countedIn.add(r.home, -r.counted)
 	c.dir.remove(r)
@@ -357,80 +344,6 @@ func (c *cluster) dropUnreportedLeaders(n *node, reported map[ids.RangeID]bool) 
 	}
 }
 
-// review recomputes r's health after a change to its replicas, its leader or one of its nodes.
-func (c *cluster) review(r *rangeState) { c.reviewSince(r, c.now) }
-
-// reviewSince is like review, but for a change that happened earlier. The repair queue orders r by
-// the time of that change, even if another review has run since.
-func (c *cluster) reviewSince(r *rangeState, since time.Duration) {
-	c.reviews++
-	c.untrack(r)
-	h := c.assess(r)
-	h.counted = true
-	r.health = h
-	c.tolerates[h.tolerates]++
-	c.missing += h.missing
-	if h.under {
-		c.under.Insert(r.id())
-	}
-	if h.leaderless {
-		c.leaderless.Insert(r.id())
-	}
-	if h.changing {
-		c.changing.Insert(r.id())
-	}
-	if h.halted {
-		c.halted.Insert(r.id())
-	}
-	if h.need != needNothing {
-		if r.since == never || since < r.since {
-			r.since = since
-		}
-		c.repairQueue.Set(r.repairItem())
-		c.checkQueue.Set(r.repairItem())
-	} else {
-		r.since = never
-	}
-	c.trackMisplacedLeader(r)
-	c.trackPeers(r, c.opByRange[r.id()])
-}
-
-// repairItem returns r's entry in the repair queue.
-func (r *rangeState) repairItem() repairItem {
-	return repairItem{r.health.need, r.health.tolerates, r.since, r.id()}
-}
-
-// untrack removes r from all health counters and queues.
-func (c *cluster) untrack(r *rangeState) {
-	if !r.health.counted {
-		return
-	}
-	c.tolerates[r.health.tolerates]--
-	c.missing -= r.health.missing
-	if r.health.under {
-		c.under.Delete(r.id())
-	}
-	if r.health.leaderless {
-		c.leaderless.Delete(r.id())
-	}
-	if r.health.changing {
-		c.changing.Delete(r.id())
-	}
-	if r.health.halted {
-		c.halted.Delete(r.id())
-	}
-	if r.health.need != needNothing {
-		c.repairQueue.Delete(r.repairItem())
-		c.checkQueue.Delete(r.repairItem())
-		c.stopAwaitingSender(r)
-	}
-	r.health = health{}
-}
-
-// wake schedules a recheck of the whole repair queue after a node change. The B-tree copy is
-// copy-on-write, so this is cheap.
-func (c *cluster) wake() { c.checkQueue = c.repairQueue.Copy() }
-
 // fireTimers reviews ranges whose cooldown has ended or whose halted replica now counts as lost.
 func (c *cluster) fireTimers() {
 	for {
@@ -456,10 +369,11 @@ func (c *cluster) condition(r *rangeState) health {
 	if c.sweep.behind() {
 		return c.assess(r)
 	}
-	return r.health
+	return r.set.health
 }
 
-// assess computes r's health without modifying r.
+// assess computes r's health without modifying r. It must use only those properties of r that
+// setKey encodes.
 func (c *cluster) assess(r *rangeState) health {
 	var in, out half
 	var room [maxVoters]rules.Labels
@@ -511,7 +425,7 @@ func (c *cluster) assess(r *rangeState) health {
 		h.need = needRule
 	}
 	if dead || few || leaves || misplaced || h.need == needRule && !r.straddles {
-		h.missing = int64(max(1, r.rule.goal()-in.live)) * r.load.bytes
+		h.missing = int64(max(1, r.rule.goal()-in.live))
 	}
 	return h
 }

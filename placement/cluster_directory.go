@@ -25,21 +25,20 @@ type rangeState struct {
 	*anomalies
 
 	rule      *resolvedRule // non-nil while the range is in the directory
+	ruleEpoch uint32        // value of sweep.epoch when rule and straddles were set
 	straddles bool          // spans the boundary of a rule or a quota
-	home      []*node       // its voters after its operator; see trackPeers
+	home      []*node       // its voters after its operator; immutable; see trackPeers
 	countedIn *peerGraph
-	counted   int    // units
-	health    health // derived; see cluster.review
+	counted   int         // units
+	set       *replicaSet // holds its health; see cluster.review
 
-	since         time.Duration // when it entered the repair queue, or never
+	since         time.Duration // see member
 	changedAt     time.Duration // when this driver first saw its descriptor
 	mergeAt       time.Duration // when it is due in the merge queue, or never
 	cooldownUntil time.Duration // no new operator starts before this time
 	failures      uint          // consecutive failed operators
 	avoid         ids.NodeID    // target of the last failed operator, or 0
 	lateLeader    ids.NodeID    // its target if it failed in a leadership transfer, or 0
-
-	sender ids.NodeID // its key in cluster.awaitsSender, or 0
 }
 
 // anomalies holds the parts of a leader's report that are empty for most ranges. Those ranges all

@@ -131,13 +131,18 @@ func (r *rangeState) haltedOn(n ids.NodeID) *haltedReplica {
 
 // phaseOf returns the phase of r's replica on n, which is n's phase unless the replica has halted.
 func (c *cluster) phaseOf(r *rangeState, n *node) phase {
-	switch h := r.haltedOn(n.id); {
+	return min(n.phase, c.phaseLimit(r, n.id))
+}
+
+// phaseLimit returns the best phase that r's replica on a node can have, whatever the node's.
+func (c *cluster) phaseLimit(r *rangeState, n ids.NodeID) phase {
+	switch h := r.haltedOn(n); {
 	case h == nil:
-		return n.phase
+		return phaseStable
 	case c.now-h.since >= c.deadAfter:
 		return phaseDead
 	default:
-		return min(n.phase, phaseSuspect)
+		return phaseSuspect
 	}
 }
 

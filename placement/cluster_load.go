@@ -120,8 +120,8 @@ func (w *warmSet) descend(limit int64, visit func(warmth) bool) {
 }
 
 // weigh adds r to (sign 1) or subtracts it from (sign -1) the load totals and warm sets of its
-// nodes. It is called before and after every change to r's replicas, leader or load, so the totals
-// never need to be recomputed.
+// nodes, and the size of its replica set. It is called before and after every change to r's
+// replicas, leader or load, so the totals never need to be recomputed.
 func (c *cluster) weigh(r *rangeState, sign int64) {
 	held, led := r.load.held(), r.load.led()
 	if sign < 0 {
@@ -134,6 +134,10 @@ func (c *cluster) weigh(r *rangeState, sign int64) {
 		if r.load.applied >= warmApplied {
 			n.sched.writeHeavy.change(warmth{r.load.applied, r.id()}, sign)
 		}
+	}
+	if s := r.set; s != nil {
+		s.bytes += held.bytes
+		c.missing += s.health.missing * held.bytes
 	}
 	c.sched.loadsMoved = true
 	if r.leader != 0 {

@@ -80,6 +80,7 @@ type node struct {
 
 	holds btree.Set[ids.RangeID] // replicas of any role
 	leads btree.Set[ids.RangeID]
+	sets  btree.Map[uint64, *replicaSet] // those in which it has a replica or leads, by ID
 	// reviewPending is set while the node is queued in the sweep.
 	reviewPending bool
 
@@ -181,6 +182,9 @@ func (c *cluster) register(d *metapb.NodeDescriptor, version hlc.Timestamp) {
 	if labels := rules.ParseLabels(d.GetLocality()); !slices.Equal(labels, n.labels) {
 		n.labels = labels
 		c.reviewOf(n)
+		if n.sets.Len() > 0 && c.prefersLeaders() {
+			c.sweepAll() // misplaced leaders are tracked per range
+		}
 	}
 	c.registryVersion = max(c.registryVersion, version)
 	c.topology++

@@ -95,7 +95,7 @@ func TestSuspectLeaderCountsAsLeaderless(t *testing.T) {
 	w := grown(t, 20, 5, 3)
 	d := w.node(w.driver).d
 	c := d.cluster
-	if c.leaderless.Len() != 0 {
+	if leaderless, _ := c.leaderless(); leaderless != 0 {
 		t.Fatal("not idle")
 	}
 	led := c.nodes[3].leads.Len()

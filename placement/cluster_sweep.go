@@ -4,6 +4,8 @@ import (
 	"math"
 	"time"
 
+	"github.com/tidwall/btree"
+
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/placement/rules"
 )
@@ -15,51 +17,57 @@ type resolvedRule struct {
 	fit   int    // number of replicas that can be placed on nodes that are not leaving, live or not
 	ideal int    // best collision score achievable on the nodes that are not dead
 
-	peers *peerGraph // nil without a peer limit
+	peers *peerGraph             // nil without a peer limit
+	sets  map[string]*replicaSet // by setKey
 }
 
 // goal returns how many live voters a range should have, given the rule and the available nodes.
 func (u *resolvedRule) goal() int { return oddFloor(min(u.Replicas, u.fit)) }
 
-// sweep reviews ranges incrementally, one batch per Step: first the ranges of changed nodes, then
-// all ranges if the rules or their resolution changed.
+// sweep does reviews incrementally, one batch per Step. The replica sets of changed nodes come
+// first. A pass over all sets follows if the resolution of a rule has changed. If the rules or the
+// quotas themselves have changed, that pass begins with the ranges, to assign their new rules.
 //
 // Node state (phase, membership, labels) is updated immediately, and per-range decisions use it.
-// Only the counters and queues lag behind; they are correct as of each range's last review, and
+// Only the counters and queues lag behind; they are correct as of each set's last review, and
 // Status reports the lag.
 //
 // While node reviews are pending, only urgent ranges are repaired (see nextToCheck), because an
 // unreviewed range may have a higher priority than any range that is not urgent. A range is queued
 // by the time its node changed, not by the time of its review, so the final order is the same as
-// with an immediate review. A flapping node delays other repairs only if it has more ranges than
+// with an immediate review. A flapping node delays other repairs only if it has more sets than
 // can be reviewed between two of its changes.
 type sweep struct {
-	running bool
-	again   bool   // run another sweep, because something changed during this one
-	from    string // key at which the scan resumes
+	running, again      bool   // again: run another pass, because something changed during this one
+	ranges, rangesAgain bool   // this pass, and the next, has ranges to visit
+	epoch               uint32 // incremented by changes of the rules and the quotas
+	fromKey             string // key at which the pass resumes
+	fromSet             uint64 // set ID at which it resumes after the ranges
 
 	nodes []changedNode // reviewed first, in order of change
-	next  ids.RangeID   // range ID at which the review of nodes[0] resumes
+	next  uint64        // set ID at which the review of nodes[0] resumes
 }
 
-// changedNode is a node whose ranges need a review.
+// changedNode is a node whose replica sets need a review.
 type changedNode struct {
 	node *node
 	at   time.Duration // time of the change
 }
 
-// Per-Step review limits, for a full sweep and for changed nodes. A review takes a few
-// microseconds, and losing a third of 1,000 nodes can affect a million ranges.
+// Per-Step review limits, for a pass and for changed nodes. A review takes a few microseconds, and
+// without a peer limit, each of a million ranges may be in a set of its own.
 const (
 	maxSwept    = 2000
 	maxReviewed = 4096
+	// maxVisited includes the ranges that a pass skips, because they have their new rule already.
+	maxVisited = 32 * maxSwept
 )
 
-// behind reports whether ranges of changed nodes are waiting for review.
+// behind reports whether replica sets of changed nodes are waiting for review.
 func (s *sweep) behind() bool { return len(s.nodes) > 0 }
 
-// reviewOf queues a review of every range that n holds or leads. A node is queued at most once; if
-// it changes during its review, it is queued again.
+// reviewOf queues a review of every replica set of n. A node is queued at most once; if it changes
+// during its review, it is queued again.
 func (c *cluster) reviewOf(n *node) {
 	if !n.reviewPending {
 		n.reviewPending = true
@@ -67,7 +75,7 @@ func (c *cluster) reviewOf(n *node) {
 	}
 }
 
-// reviewSome reviews the next batch of ranges of changed nodes.
+// reviewSome reviews the next batch of replica sets of changed nodes.
 func (c *cluster) reviewSome() {
 	s := &c.sweep
 	for left := maxReviewed; s.behind(); {
@@ -75,7 +83,7 @@ func (c *cluster) reviewSome() {
 		if s.next == 0 {
 			first.node.reviewPending = false // later changes queue the node again
 		}
-		if s.next, left = c.reviewFrom(first, s.next, left); s.next != 0 {
+		if s.next, left = c.reviewSets(&first.node.sets, s.next, first.at, left); s.next != 0 {
 			return
 		}
 		s.nodes = s.nodes[1:]
@@ -83,31 +91,23 @@ func (c *cluster) reviewSome() {
 	s.nodes = nil
 }
 
-// reviewFrom reviews up to left ranges of a node, starting at from. It returns the resume ID (0
-// when done) and the remaining budget.
-func (c *cluster) reviewFrom(
-	n changedNode, from ids.RangeID, left int,
-) (next ids.RangeID, remain int) {
-	held, led := n.node.holds.Iter(), n.node.leads.Iter()
-	holds, leads := held.Seek(from), led.Seek(from)
-	for ; holds || leads; left-- {
-		if !leads || holds && held.Key() <= led.Key() {
-			next = held.Key()
-		} else {
-			next = led.Key()
+// reviewSets reviews sets, starting at the ID from, for a change at the given time. It returns the
+// ID at which to resume (0 when done), and what remains of the budget left.
+func (c *cluster) reviewSets(
+	sets *btree.Map[uint64, *replicaSet], from uint64, since time.Duration, left int,
+) (next uint64, remain int) {
+	sets.Ascend(from, func(id uint64, s *replicaSet) bool {
+		if left > 0 {
+			left -= c.reviewSet(s, since, left)
 		}
-		if left == 0 {
-			return next, 0
+		if left == 0 { // s is not reviewed, or may have more times to reset
+			next = id
+			return false
 		}
-		if holds && held.Key() == next {
-			holds = held.Next()
-		}
-		if leads && led.Key() == next {
-			leads = led.Next()
-		}
-		c.reviewSince(c.dir.byID[next], n.at)
-	}
-	return 0, left
+		left--
+		return true
+	})
+	return next, left
 }
 
 // setRules installs a rule set. Each range keeps its old rule until the sweep reaches it.
@@ -115,7 +115,7 @@ func (c *cluster) setRules(s *rules.Set) {
 	c.ruleSet = s
 	c.resolved = make(map[*rules.Rule]*resolvedRule, len(s.Rules()))
 	for _, r := range s.Rules() {
-		c.resolved[r] = &resolvedRule{Rule: r}
+		c.resolved[r] = &resolvedRule{Rule: r, sets: make(map[string]*replicaSet)}
 	}
 	c.trackPrefixes()
 	c.assignPeerGraphs()
@@ -151,7 +151,7 @@ func (c *cluster) current(u *resolvedRule) *resolvedRule {
 	}
 	u.ideal = idealOf(u.Rule, usable)
 	if !fresh && (u.goal() != goal || u.ideal != ideal) {
-		c.sweepAll()
+		c.sweepSets()
 	}
 	return u
 }
@@ -198,7 +198,7 @@ func idealOf(r *rules.Rule, nodes []rules.Labels) int {
 
 // assignRule looks up and sets r's rule.
 func (c *cluster) assignRule(r *rangeState) {
-	r.rule = c.ruleFor(r.desc.GetStart())
+	r.rule, r.ruleEpoch = c.ruleFor(r.desc.GetStart()), c.sweep.epoch
 	ruleBounds := c.ruleSet.Bounds(r.desc.GetStart(), r.desc.GetEnd())
 	r.straddles = len(ruleBounds)+len(c.quotaBoundsIn(r.desc)) > 0 && r.id() != systemRange
 }
@@ -207,13 +207,16 @@ func (c *cluster) assignRule(r *rangeState) {
 // leader splits it only to move the sessions into a separate range.
 const systemRange = ids.RangeID(1)
 
-// sweepAll schedules an incremental review of every range.
+// sweepSets schedules an incremental review of every replica set.
+func (c *cluster) sweepSets() { c.sweep.running, c.sweep.again = true, c.sweep.running }
+
+// sweepAll is like sweepSets, but also reassigns the rule of every range that is known now.
 func (c *cluster) sweepAll() {
-	if c.sweep.running {
-		c.sweep.again = true
-		return
+	s := &c.sweep
+	if s.epoch++; len(c.dir.byID) > 0 {
+		s.ranges, s.rangesAgain = true, s.ranges || s.rangesAgain
 	}
-	c.sweep.running, c.sweep.from = true, ""
+	c.sweepSets()
 }
 
 // sweepSome re-resolves the rules if nodes have changed, and runs the next batch of the sweep.
@@ -225,21 +228,37 @@ func (c *cluster) sweepSome() {
 		}
 	}
 	c.reviewSome()
-	if !c.sweep.running || c.sweep.behind() {
+	s, left := &c.sweep, maxSwept
+	if !s.running || s.behind() {
 		return
 	}
-	var some []*rangeState
-	c.dir.byStart.Ascend(c.sweep.from, func(_ string, r *rangeState) bool {
-		some = append(some, r)
-		return len(some) < maxSwept
+	if s.ranges {
+		if left = c.sweepRanges(left); s.ranges {
+			return
+		}
+	}
+	if s.fromSet, _ = c.reviewSets(&c.sets, s.fromSet, c.now, left); s.fromSet == 0 {
+		s.running, s.ranges, s.again, s.rangesAgain = s.again, s.rangesAgain, false, false
+	}
+}
+
+// sweepRanges assigns new rules to the next batch of ranges, and returns what remains of the budget
+// left.
+func (c *cluster) sweepRanges(left int) (remain int) {
+	s := &c.sweep
+	from, visited := s.fromKey, 0
+	s.ranges, s.fromKey = false, ""
+	c.dir.byStart.Ascend(from, func(start string, r *rangeState) bool {
+		if visited++; left == 0 || visited > maxVisited {
+			s.ranges, s.fromKey = true, start
+			return false
+		}
+		if r.ruleEpoch != s.epoch {
+			c.assignRule(r)
+			c.review(r)
+			left--
+		}
+		return true
 	})
-	for _, r := range some {
-		c.assignRule(r)
-		c.review(r)
-	}
-	if len(some) == maxSwept {
-		c.sweep.from = string(some[maxSwept-1].desc.GetEnd())
-		return
-	}
-	c.sweep.running, c.sweep.again, c.sweep.from = c.sweep.again, false, ""
+	return left
 }

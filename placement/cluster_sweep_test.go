@@ -66,14 +66,12 @@ type lostZone struct {
 	reports []*metapb.NodeReport
 	now     time.Duration
 	lost    bool // the first zone is down
-	behind  int  // steps that ended with reviews pending
 }
 
 // run advances time. No step may exceed the review limit, and no report may trigger reviews.
 func (z *lostZone) run(long time.Duration) {
 	z.t.Helper()
 	c := z.d.cluster
-	z.behind = 0
 	for end := z.now + long; z.now < end; z.now += 250 * time.Millisecond {
 		before := c.reviews
 		for n, r := range z.reports {
@@ -88,9 +86,6 @@ func (z *lostZone) run(long time.Duration) {
 		if got := c.reviews - before; got > maxReviewed+maxSwept {
 			z.t.Fatalf("at %v one step reviewed %d ranges", z.now, got)
 		}
-		if c.sweep.behind() {
-			z.behind++
-		}
 	}
 	if c.sweep.behind() || c.sweep.running {
 		z.t.Fatal("reviews never finish")
@@ -98,7 +93,7 @@ func (z *lostZone) run(long time.Duration) {
 	verify(z.t, c)
 }
 
-func TestZoneLossAndReturnAreReviewedInBatches(t *testing.T) {
+func TestZoneLossAndReturnAreReviewedPerReplicaSet(t *testing.T) {
 	t.Parallel()
 	const ranges = 3 * maxReviewed
 	d, reports := threeZones(t, 9, ranges)
@@ -106,28 +101,34 @@ func TestZoneLossAndReturnAreReviewedInBatches(t *testing.T) {
 	d.Pause(true, "a test", func(*metapb.PlacementSettings, error) {})
 	c := d.cluster
 	z := &lostZone{t: t, d: d, reports: reports, now: time.Minute, lost: true}
-	want := func(when string, leaderless, repairQueue, parts int) {
+	want := func(when string, long time.Duration, leaderless, repairs int) {
 		t.Helper()
-		if c.leaderless.Len() != leaderless || c.repairQueue.Len() != repairQueue || z.behind < parts-1 {
-			t.Fatalf("%s: %d of %d ranges without a leader, %d of %d need repair; %d steps of %d",
-				when, c.leaderless.Len(), leaderless, c.repairQueue.Len(), repairQueue, z.behind+1, parts)
+		before := c.reviews
+		z.run(long)
+		got, _ := c.leaderless()
+		if n := len(queued(c, c.repairQueue)); got != leaderless || n != repairs {
+			t.Fatalf("%s: %d of %d ranges without a leader, %d of %d need repair", when, got,
+				leaderless, n, repairs)
+		}
+		// Each set is reviewed for its node, and in up to two passes.
+		if got := int(c.reviews - before); got > 3*c.sets.Len() || c.sets.Len() != 9 {
+			t.Fatalf("%s: %d reviews of %d sets", when, got, c.sets.Len())
 		}
 	}
-	z.run(30 * time.Second)
-	want("silent", ranges/3, 0, 3)
-	z.run(time.Minute)
-	want("given up", ranges/3, ranges, 3)
+	want("silent", 30*time.Second, ranges/3, 0)
+	want("given up", time.Minute, ranges/3, ranges)
 	z.lost = false
-	z.run(30 * time.Second)
-	want("back", 0, 0, 3)
+	want("back", 30*time.Second, 0, 0)
 }
 
 // The counters are incomplete while reviews are pending.
 func TestStatusReportsPendingReviews(t *testing.T) {
 	t.Parallel()
-	d, _ := threeZones(t, 9, 3*maxReviewed)
-	d.cluster.reviewOf(d.cluster.nodes[1])
-	d.cluster.reviewOf(d.cluster.nodes[4])
+	const nodes = 3 * (maxReviewed/9 + 1) // each is in three sets
+	d, _ := threeZones(t, nodes, nodes)
+	for _, id := range d.cluster.order {
+		d.cluster.reviewOf(d.cluster.nodes[id])
+	}
 	s := d.Status(time.Minute)
 	if !d.cluster.sweep.behind() || s.GetTolerates() != 0 ||
 		!strings.Contains(strings.Join(s.GetProblems(), "; "), "placement is still rechecking ranges") {
@@ -136,8 +137,8 @@ func TestStatusReportsPendingReviews(t *testing.T) {
 }
 
 // fiveReplicas returns eight nodes with five-replica ranges. All have a replica on n6, and the last
-// few also have one on n7.
-func fiveReplicas(many, few int) *cluster {
+// few also have one on n7. With apart, a different leader puts each in a replica set of its own.
+func fiveReplicas(many, few int, apart bool) *cluster {
 	c, _ := situation(5, "ssssssss", false, 1, voting(1, 2, 3, 4, 5)...)
 	key := func(n int) []byte { return binary.BigEndian.AppendUint64([]byte{0x20}, uint64(n)) }
 	for i := range many {
@@ -146,7 +147,11 @@ func fiveReplicas(many, few int) *cluster {
 		if i >= many-few {
 			d.Replicas = voting(1, 2, 3, 6, 7)
 		}
-		c.applyReport(1, &metapb.RangeFact{LeaderNode: 1, Term: 1, Descriptor_: d})
+		leader := uint64(1)
+		if apart {
+			leader = uint64(i + 10)
+		}
+		c.applyReport(1, &metapb.RangeFact{LeaderNode: leader, Term: 1, Descriptor_: d})
 	}
 	return c
 }
@@ -154,7 +159,7 @@ func fiveReplicas(many, few int) *cluster {
 func TestTheMostEndangeredComeFirstAlthoughTheyAreReviewedLast(t *testing.T) {
 	t.Parallel()
 	const many, few = 2*maxReviewed + 100, 10
-	c := fiveReplicas(many, few)
+	c := fiveReplicas(many, few, true)
 	last := c.dir.byID[many+99]
 	began := c.now
 	for _, id := range []ids.NodeID{6, 7} {
@@ -165,7 +170,7 @@ func TestTheMostEndangeredComeFirstAlthoughTheyAreReviewedLast(t *testing.T) {
 		before := c.reviews
 		c.reviewSome()
 		if got := c.reviews - before; got > maxReviewed {
-			t.Fatalf("%d ranges were reviewed immediately", got)
+			t.Fatalf("%d sets were reviewed immediately", got)
 		}
 		if !c.sweep.behind() {
 			if parts < 3 {
@@ -177,8 +182,8 @@ func TestTheMostEndangeredComeFirstAlthoughTheyAreReviewedLast(t *testing.T) {
 			t.Fatalf("%v is queued for repair before all higher-risk ranges are known", r.id())
 		}
 		// Decisions about a range do not wait for its review.
-		if parts == 1 && (last.health.need != needNothing || c.condition(last).need != needUrgent) {
-			t.Fatalf("%+v, now %+v", last.health, c.condition(last))
+		if parts == 1 && (last.set.health.need != needNothing || c.condition(last).need != needUrgent) {
+			t.Fatalf("%+v, now %+v", last.set.health, c.condition(last))
 		}
 		c.now += 250 * time.Millisecond
 	}
@@ -187,7 +192,7 @@ func TestTheMostEndangeredComeFirstAlthoughTheyAreReviewedLast(t *testing.T) {
 	var want []repairItem
 	for id, r := range c.dir.byID {
 		if h := c.assess(r); h.need != needNothing {
-			want = append(want, repairItem{h.need, h.tolerates, began, id})
+			want = append(want, repairItem{h.need, h.tolerates, member{began, id}, 0})
 		}
 	}
 	sort.Slice(want, func(i, j int) bool { return repairOrder(want[i], want[j]) })
@@ -206,7 +211,7 @@ func TestTheMostEndangeredComeFirstAlthoughTheyAreReviewedLast(t *testing.T) {
 func TestANodeThatChangesDuringItsReviewIsReviewedAgain(t *testing.T) {
 	t.Parallel()
 	const many = 2*maxReviewed + 100
-	c := fiveReplicas(many, 10)
+	c := fiveReplicas(many, 10, true)
 	n := c.nodes[6]
 	for range 3 {
 		n.lastReport = 0
@@ -224,8 +229,8 @@ func TestANodeThatChangesDuringItsReviewIsReviewedAgain(t *testing.T) {
 	for c.sweep.behind() {
 		c.reviewSome()
 	}
-	if c.repairQueue.Len() != many {
-		t.Fatalf("%d of %d ranges need repair", c.repairQueue.Len(), many)
+	if got := len(queued(c, c.repairQueue)); got != many {
+		t.Fatalf("%d of %d ranges need repair", got, many)
 	}
 	verify(t, c)
 }
@@ -234,7 +239,7 @@ func TestANodeThatChangesDuringItsReviewIsReviewedAgain(t *testing.T) {
 func TestWarmupsEndInBatches(t *testing.T) {
 	t.Parallel()
 	const many = 2*maxWarmupsEnded + 5
-	c := fiveReplicas(many, 0)
+	c := fiveReplicas(many, 0, false)
 	tell := func(leader, term, cpu uint64) {
 		for i := range uint64(many) {
 			c.applyReport(ids.NodeID(leader), &metapb.RangeFact{LeaderNode: leader, Term: term,

@@ -171,7 +171,10 @@ func (d *Driver) repair(left *budget) {
 			c.influence()
 			counted = true
 		}
+		c.checks++
 		switch p := check(c, r); {
+		case p.wholeSet:
+			c.checkQueue.Delete(r.rest())
 		case p.op != nil && p.op.kind == kindSplit && left.splitBytes <= 0:
 			paced = append(paced, r.repairItem())
 		case p.op != nil && p.op.kind == kindSplit:
@@ -194,21 +197,6 @@ func (d *Driver) repair(left *budget) {
 	}
 	for _, w := range paced {
 		c.checkQueue.Set(w)
-	}
-}
-
-// nextToCheck pops the next range from the check queue. It skips busy ranges, which are reviewed
-// when their operator ends. While reviews are pending it returns only urgent ranges; see sweep.
-func (c *cluster) nextToCheck() *rangeState {
-	for {
-		w, ok := c.checkQueue.Min()
-		if !ok || w.need > needUrgent && c.sweep.behind() {
-			return nil
-		}
-		c.checkQueue.Delete(w)
-		if !c.busy(w.id) {
-			return c.dir.byID[w.id]
-		}
 	}
 }
 

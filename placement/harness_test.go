@@ -7,7 +7,10 @@ import (
 	"math/rand/v2"
 	"reflect"
 	"slices"
+	"sort"
 	"testing"
+
+	"github.com/tidwall/btree"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
@@ -118,8 +121,9 @@ func verify(t testing.TB, c *cluster) {
 	t.Helper()
 	holds, leads := make(map[ids.NodeID]int), make(map[ids.NodeID]int)
 	var tolerates [maxTolerates + 1]int
-	var repairQueue [needs]int
-	under, leaderless, seams := 0, 0, 0
+	var leaderless []ids.RangeID
+	var missing int64
+	under, changing, halted, seams := 0, 0, 0, 0
 	for c.resolvedAt != c.topology || c.sweep.running || c.sweep.behind() {
 		c.sweepSome() // pending reviews are not an error
 	}
@@ -148,18 +152,14 @@ func verify(t testing.TB, c *cluster) {
 			leads[r.leader]++
 		}
 		h := c.assess(r)
-		if h.counted = true; h != r.health {
-			t.Fatalf("%v: health %+v, should be %+v", r.id(), r.health, h)
-		}
-		if h.need != needNothing {
-			repairQueue[h.need]++
-		}
-		if h.under {
-			under++
+		if h != r.set.health {
+			t.Fatalf("%v: health %+v, should be %+v", r.id(), r.set.health, h)
 		}
 		if h.leaderless {
-			leaderless++
+			leaderless = append(leaderless, r.id())
 		}
+		under, missing = under+boolToInt(h.under), missing+h.missing*r.load.bytes
+		changing, halted = changing+boolToInt(h.changing), halted+boolToInt(h.halted)
 		tolerates[h.tolerates]++
 		return true
 	})
@@ -167,14 +167,20 @@ func verify(t testing.TB, c *cluster) {
 		t.Fatalf("%d adjacent pairs, want %d; %d ranges by ID, %d by key", c.dir.adjacent, seams,
 			len(c.dir.byID), c.dir.byStart.Len())
 	}
-	if tolerates != c.tolerates || under != c.under.Len() || leaderless != c.leaderless.Len() {
-		t.Fatalf("tolerates %v %v under %d %d leaderless %d %d", c.tolerates, tolerates,
-			c.under.Len(), under, c.leaderless.Len(), leaderless)
+	got := fmt.Sprint(c.tolerates, c.under, c.missing, c.changing.Len(), c.halted.Len())
+	if want := fmt.Sprint(tolerates, under, missing, changing, halted); got != want {
+		t.Fatalf("tolerates, under, missing, changing and halted are %s, want %s", got, want)
+	}
+	slices.Sort(leaderless)
+	if count, named := c.leaderless(); count != len(leaderless) ||
+		!slices.Equal(named, leaderless[:min(count, maxNamed)]) {
+		t.Fatalf("%d ranges are leaderless, among them %v; want %v", count, named, leaderless)
 	}
 	if !reflect.DeepEqual(c.noAnomalies, &anomalies{}) {
 		t.Fatalf("the shared empty anomalies were modified: %+v", c.noAnomalies)
 	}
-	verifyLists(t, c, repairQueue)
+	verifySets(t, c)
+	verifyQueues(t, c)
 	verifyOperators(t, c)
 	for id, n := range c.nodes {
 		if n.holds.Len() != holds[id] || n.leads.Len() != leads[id] {
@@ -184,32 +190,73 @@ func verify(t testing.TB, c *cluster) {
 	}
 }
 
-// verifyLists checks the repair and check queues.
-func verifyLists(t testing.TB, c *cluster, repairQueue [needs]int) {
+// verifySets checks the replica sets and their indexes.
+func verifySets(t testing.TB, c *cluster) {
 	t.Helper()
-	var listed [needs]int
-	c.repairQueue.Scan(func(w repairItem) bool {
-		listed[w.need]++
-		if r := c.dir.byID[w.id]; r == nil || r.repairItem() != w {
-			t.Fatalf("queue entry %+v does not match its range", w)
+	ranges, indexed, needing := 0, 0, 0
+	for id, s := range c.sets.Scan {
+		var bytes int64
+		for m := range s.ranges.Scan {
+			r := c.dir.byID[m.id]
+			if r == nil || r.set != s || r.since != m.since || r.rule != s.rule ||
+				string(c.setKey(nil, r)) != s.key || m.since != never && !s.needsChange() {
+				t.Fatalf("%+v does not belong in set %+v", m, s)
+			}
+			bytes += r.load.bytes
 		}
-		return true
-	})
-	c.checkQueue.Scan(func(w repairItem) bool {
-		if _, ok := c.repairQueue.Get(w); !ok {
+		if s.ranges.Len() == 0 || s.bytes != bytes || s.rule.sets[s.key] != s {
+			t.Fatalf("set %+v has %d ranges with %d bytes", s, s.ranges.Len(), bytes)
+		}
+		for _, n := range s.nodes {
+			if known, _ := n.sets.Get(id); known != s {
+				t.Fatalf("%v lacks set %+v", n.id, s)
+			}
+		}
+		ranges, indexed = ranges+s.ranges.Len(), indexed+len(s.nodes)
+		needing += boolToInt(s.needsChange())
+	}
+	for _, n := range c.nodes {
+		indexed -= n.sets.Len()
+	}
+	if ranges != len(c.dir.byID) || indexed != 0 || needing != c.repairQueue.Len() {
+		t.Fatalf("sets hold %d of %d ranges; nodes list %d too many; %d need a change, %d are queued",
+			ranges, len(c.dir.byID), -indexed, needing, c.repairQueue.Len())
+	}
+}
+
+// queued returns the ranges of a queue that are not busy, in order.
+func queued(c *cluster, queue *btree.BTreeG[repairItem]) (all []repairItem) {
+	queue = queue.Copy()
+	for r := c.pop(queue, needNothing); r != nil; r = c.pop(queue, needNothing) {
+		all = append(all, r.repairItem())
+	}
+	return all
+}
+
+// verifyQueues checks the repair queue and its subsets.
+func verifyQueues(t testing.TB, c *cluster) {
+	t.Helper()
+	var want []repairItem
+	for id, r := range c.dir.byID {
+		if r.set.needsChange() && !c.busy(id) {
+			want = append(want, r.repairItem())
+		}
+	}
+	sort.Slice(want, func(i, j int) bool { return repairOrder(want[i], want[j]) })
+	if got := queued(c, c.repairQueue); !slices.Equal(got, want) {
+		t.Fatalf("the repair queue is %v, want %v", got, want)
+	}
+	for _, w := range queued(c, c.checkQueue) {
+		if w.need == needNothing {
 			t.Fatalf("%+v is queued for a check, but needs no repair", w)
 		}
-		return true
-	})
+	}
 	for sender, queue := range c.awaitsSender.Scan {
-		for w := range queue.Scan {
-			if _, ok := c.repairQueue.Get(w); !ok || c.dir.byID[w.id].leader != sender {
+		for _, w := range queued(c, queue) {
+			if w.need == needNothing || c.dir.byID[w.id].leader != sender {
 				t.Fatalf("%+v waits for %v, but needs no repair or has another leader", w, sender)
 			}
 		}
-	}
-	if listed != repairQueue {
-		t.Fatalf("queue sizes by need are %v, want %v", listed, repairQueue)
 	}
 }
 

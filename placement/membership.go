@@ -456,32 +456,19 @@ func (l *leavers) any(r *rules.Rule) bool {
 
 // checkQuorums returns an error if a range would lose quorum without the leaving nodes because its
 // other replicas are unavailable. A range with no other replicas passes, since its replica is moved
-// first. It scans either the leaving or the unavailable replicas, whichever set is smaller.
+// first.
 func (l *leavers) checkQuorums() error {
-	var silent []*node
-	for _, id := range l.c.order {
-		if n := l.c.nodes[id]; !l.among[n] && n.phase < phaseLive {
-			silent = append(silent, n)
-		}
-	}
-	seen := make(map[ids.RangeID]bool)
+	seen := make(map[*replicaSet]bool)
 	count, example := 0, ids.RangeID(0)
-	look := func(id ids.RangeID) bool {
-		if !seen[id] && l.stops(l.c.dir.byID[id]) {
-			if count++; count == 1 {
-				example = id
+	for _, n := range l.nodes {
+		for _, s := range n.sets.Scan {
+			if r := l.c.sample(s); !seen[s] && l.stops(r) {
+				if count == 0 || r.id() < example {
+					example = r.id()
+				}
+				count, seen[s] = count+s.ranges.Len(), true
 			}
-			seen[id] = true
 		}
-		return true
-	}
-	side := l.nodes
-	if countReplicas(silent)+l.c.halted.Len() < countReplicas(side) {
-		side = silent
-		l.c.halted.Scan(look)
-	}
-	for _, n := range side {
-		n.holds.Scan(look)
 	}
 	if count == 0 {
 		return nil
@@ -494,13 +481,6 @@ func (l *leavers) checkQuorums() error {
 	}
 	return fmt.Errorf("%w: %s would lose quorum without %v, because %s", ErrRefused,
 		plural(count, "range", example), l, why)
-}
-
-func countReplicas(nodes []*node) (count int) {
-	for _, n := range nodes {
-		count += n.holds.Len()
-	}
-	return count
 }
 
 // stops reports whether r would lose quorum without the leaving nodes because its other replicas

@@ -3,8 +3,6 @@ package placement
 import (
 	"time"
 
-	"github.com/tidwall/btree"
-
 	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 )
@@ -106,43 +104,6 @@ func (n *node) roomFor(bytes int64, limit int) bool {
 func (c *cluster) maySend(n *node) bool { return n.freeSends()+repairReserve > 0 }
 
 func (n *node) freeSends() int { return sendLimit + n.window.extra - n.pending.sending }
-
-// awaitSender keeps a range out of the check queue until its leader may send a snapshot. The repair
-// queue has each dead node's ranges together, and they have few leaders, so they would otherwise
-// hold up the ranges of all other dead nodes.
-func (c *cluster) awaitSender(r *rangeState) {
-	c.stopAwaitingSender(r)
-	queue, ok := c.awaitsSender.Get(r.leader)
-	if !ok {
-		queue = btree.NewBTreeGOptions(repairOrder, btree.Options{NoLocks: true})
-		c.awaitsSender.Set(r.leader, queue)
-	}
-	queue.Set(r.repairItem())
-	r.sender = r.leader
-}
-
-func (c *cluster) stopAwaitingSender(r *rangeState) {
-	if queue, ok := c.awaitsSender.Get(r.sender); ok {
-		if queue.Delete(r.repairItem()); queue.Len() == 0 {
-			c.awaitsSender.Delete(r.sender)
-		}
-	}
-	r.sender = 0
-}
-
-// resumeSenders returns as many waiting ranges to the check queue as their leaders can send, most
-// at risk first. REQUIRES: influence is up to date.
-func (c *cluster) resumeSenders() {
-	senders, queues := c.awaitsSender.KeyValues()
-	for i, queue := range queues {
-		free := c.node(senders[i]).freeSends() + repairReserve
-		for range min(free, queue.Len()) {
-			first, _ := queue.Min()
-			c.stopAwaitingSender(c.dir.byID[first.id])
-			c.checkQueue.Set(first)
-		}
-	}
-}
 
 // maySendForBalance is like maySend, but leaves room for repair.
 func (c *cluster) maySendForBalance(n *node) bool { return n.freeSends() > 0 }

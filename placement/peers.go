@@ -215,14 +215,17 @@ func (c *cluster) trackPeers(r *rangeState, op *operator) {
 		voters, _ = op.finalVoters(c, r, voters)
 	}
 	slices.Sort(voters)
-	if g == r.countedIn && r.counted == r.units() &&
-		slices.EqualFunc(r.home, voters, func(n *node, id ids.NodeID) bool { return n.id == id }) {
+	same := func(n *node, id ids.NodeID) bool { return n.id == id }
+	if g == r.countedIn && r.counted == r.units() && slices.EqualFunc(r.home, voters, same) {
 		return
 	}
 	r.countedIn.add(r.home, -r.counted)
-	r.countedIn, r.counted, r.home = g, r.units(), make([]*node, len(voters))
-	for i, id := range voters {
-		r.home[i] = c.node(id)
+	r.countedIn, r.counted, r.home = g, r.units(), slices.Clip(r.set.nodes)
+	if !slices.EqualFunc(r.home, voters, same) {
+		r.home = make([]*node, len(voters))
+		for i, id := range voters {
+			r.home[i] = c.node(id)
+		}
 	}
 	g.add(r.home, r.counted)
 	c.layout++

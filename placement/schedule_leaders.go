@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/placement/rules"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
@@ -218,6 +219,13 @@ func (c *cluster) trackMisplacedLeader(r *rangeState) {
 	} else if c.sched.misplacedLeaders.Len() > 0 {
 		c.sched.misplacedLeaders.Delete(r.id())
 	}
+}
+
+// prefersLeaders reports whether any rule has leader preferences.
+func (c *cluster) prefersLeaders() bool {
+	return slices.ContainsFunc(c.ruleSet.Rules(), func(r *rules.Rule) bool {
+		return len(r.Leaders) > 0
+	})
 }
 
 func (c *cluster) leaderMisplaced(r *rangeState) bool {

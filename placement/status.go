@@ -136,8 +136,8 @@ func (d *Driver) Status(now time.Duration) *adminpb.StatusReply {
 		}
 	}
 	reply.Ranges = uint64(len(c.dir.byID))
-	reply.UnderReplicated = uint64(c.under.Len())
-	reply.Leaderless = uint64(c.leaderless.Len())
+	leaderless, _ := c.leaderless()
+	reply.UnderReplicated, reply.Leaderless = uint64(c.under), uint64(leaderless)
 	reply.Tolerates = c.minTolerance()
 	// Assume the worst: nodes that have not reported yet may be dead.
 	reply.Tolerates -= min(reply.Tolerates, uint32(c.unheard()))
@@ -201,7 +201,7 @@ func (c *cluster) unheard() (count int) {
 }
 
 // mayLeaveNow returns unresponsive nodes that could be decommissioned together right now. It
-// considers only a few, because the result is advisory and the check scans their ranges.
+// considers only a few, because the result is advisory and the check scans their replica sets.
 func (c *cluster) mayLeaveNow(planning bool) []uint64 {
 	if !planning {
 		return nil
@@ -301,20 +301,17 @@ func (c *cluster) problems(planning bool) (all []finding.Entry) {
 		all = append(all, problem(finding.Gap, 0, "%s to no known range: %s", what, cause))
 	}
 	all = slices.Concat(all, c.haltedProblems(), c.recoveryProblems())
-	if c.under.Len() > 0 {
+	if c.under > 0 {
 		all = append(all, problem(finding.UnderReplicated, 0, "%d of %d ranges under-replicated",
-			c.under.Len(), len(c.dir.byID)))
+			c.under, len(c.dir.byID)))
 	}
-	named := 0
-	c.leaderless.Scan(func(id ids.RangeID) bool {
-		if named++; named > maxNamed {
-			all = append(all, problem(finding.Leaderless, 0, "%d more ranges have no leader",
-				c.leaderless.Len()-maxNamed))
-			return false
-		}
+	leaderless, named := c.leaderless()
+	for _, id := range named {
 		all = append(all, problem(finding.Leaderless, 0, "%v has no leader", id))
-		return true
-	})
+	}
+	if more := leaderless - len(named); more > 0 {
+		all = append(all, problem(finding.Leaderless, 0, "%d more ranges have no leader", more))
+	}
 	return append(all, c.stuckChanges()...)
 }
 

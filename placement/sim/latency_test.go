@@ -41,8 +41,8 @@ func TestLargeConstrainedScatterIsIncremental(t *testing.T) {
 		return [3]uint64{at(0), at(1), at(2)}
 	}
 	c.fullReports()
-	c.second()
 	c.d.Pause(true, "a test", func(*metapb.PlacementSettings, error) {})
+	c.second()
 	c.d.SetRules(&adminpb.SetRulesRequest{Rules: &metapb.RuleSet{
 		Version: c.d.Rules().GetVersion(),
 		Rules:   []*metapb.Rule{{Name: "all", Replicas: 3, Require: []string{"zone=a"}}}},
