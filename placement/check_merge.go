@@ -26,7 +26,7 @@ const (
 
 // smallAndCold reports whether r, considered alone, qualifies for a merge.
 func (c *cluster) smallAndCold(r *rangeState) bool {
-	return c.mergeBelow > 0 && r.id() != systemRange && r.stats != nil &&
+	return c.mergeBelow > 0 && r.id() != systemRange && r.stats != "" &&
 		r.load.bytes < c.mergeBelow && r.load.cpu < coldCPU &&
 		r.load.writes+r.load.reads < coldOperations
 }

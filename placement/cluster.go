@@ -310,7 +310,8 @@ func (c *cluster) observe(r *rangeState, f *metapb.RangeFact) {
 	c.unbalanced = c.unbalanced || len(r.behind) != len(f.GetBehind()) ||
 		!slices.Equal(r.silent, f.GetSilent())
 	c.weigh(r, -1)
-	r.stats, r.load, r.anomalies = f.GetStats(), c.effectiveLoad(r, f), c.anomaliesOf(r, f)
+	r.stats, r.load = packStats(f.GetStats()), c.effectiveLoad(r, f)
+	r.anomalies = c.anomaliesOf(r, f)
 	c.weigh(r, +1)
 	c.awaitHalted(r)
 	c.trackMergeCandidate(r)

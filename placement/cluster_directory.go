@@ -20,13 +20,11 @@ type rangeState struct {
 	leader ids.NodeID              // 0 if unknown
 	term   ids.Term                // Raft term of the report that set leader and the fields below
 
-	stats *metapb.RangeStats
+	stats packedStats
 	load  load // measured by the leader
 	*anomalies
 
 	rule      *resolvedRule // non-nil while the range is in the directory
-	ruleEpoch uint32        // value of sweep.epoch when rule and straddles were set
-	straddles bool          // spans the boundary of a rule or a quota
 	home      []*node       // its voters after its operator; immutable; see trackPeers
 	countedIn *peerGraph
 	counted   int         // units
@@ -36,9 +34,12 @@ type rangeState struct {
 	changedAt     time.Duration // when this driver first saw its descriptor
 	mergeAt       time.Duration // when it is due in the merge queue, or never
 	cooldownUntil time.Duration // no new operator starts before this time
-	failures      uint          // consecutive failed operators
 	avoid         ids.NodeID    // target of the last failed operator, or 0
 	lateLeader    ids.NodeID    // its target if it failed in a leadership transfer, or 0
+	failures      uint32        // consecutive failed operators
+
+	ruleEpoch uint32 // value of sweep.epoch when rule and straddles were set
+	straddles bool   // spans the boundary of a rule or a quota
 }
 
 // anomalies holds the parts of a leader's report that are empty for most ranges. Those ranges all
@@ -62,9 +63,9 @@ func (r *rangeState) generation() ids.Generation {
 
 func (r *rangeState) info() *adminpb.RangeInfo {
 	return &adminpb.RangeInfo{
-		Descriptor_: r.desc, LeaderNode: uint64(r.leader), Term: uint64(r.term), Stats: r.stats,
-		CpuMicrosPerSecond: uint64(max(0, r.load.cpu)),
-		WritesPerSecond:    float64(r.load.writes), ReadsPerSecond: float64(r.load.reads),
+		Descriptor_: r.desc, LeaderNode: uint64(r.leader), Term: uint64(r.term),
+		Stats: r.stats.unpack(), CpuMicrosPerSecond: uint64(max(0, r.load.cpu)),
+		WritesPerSecond: float64(r.load.writes), ReadsPerSecond: float64(r.load.reads),
 	}
 }
 

@@ -2,6 +2,7 @@ package placement
 
 import (
 	"bytes"
+	"encoding/binary"
 	"slices"
 	"unsafe"
 
@@ -80,4 +81,38 @@ func (dir *directory) internReplica(p *metapb.Replica) *metapb.Replica {
 // never change.
 func (r *rangeState) startKey() string {
 	return unsafe.String(unsafe.SliceData(r.desc.GetStart()), len(r.desc.GetStart()))
+}
+
+// packedStats is a metapb.RangeStats as a sequence of varints, in a fifth of the memory. It is
+// empty if the leader has reported none. Fields of a later release are dropped.
+type packedStats string
+
+func statsFields(s *metapb.RangeStats) [9]*int64 {
+	return [...]*int64{&s.Keys, &s.Versions, &s.Tombstones, &s.KeyBytes, &s.ValueBytes,
+		&s.LiveBytes, &s.Intents, &s.GarbageBytes, &s.Expiring}
+}
+
+func packStats(s *metapb.RangeStats) packedStats {
+	if s == nil {
+		return ""
+	}
+	var room [64]byte
+	packed := room[:0]
+	for _, field := range statsFields(s) {
+		packed = binary.AppendVarint(packed, *field)
+	}
+	return packedStats(packed)
+}
+
+// unpack returns the statistics, or nil if there are none.
+func (p packedStats) unpack() *metapb.RangeStats {
+	if p == "" {
+		return nil
+	}
+	s, rest := &metapb.RangeStats{}, []byte(p)
+	for _, field := range statsFields(s) {
+		value, size := binary.Varint(rest)
+		*field, rest = value, rest[size:]
+	}
+	return s
 }

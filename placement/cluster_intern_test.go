@@ -1,6 +1,7 @@
 package placement
 
 import (
+	"math"
 	"testing"
 
 	"google.golang.org/protobuf/encoding/protowire"
@@ -26,8 +27,8 @@ func variants[M proto.Message](t *testing.T, m M) (all []M) {
 			v.Set(f, protoreflect.ValueOfEnum(1))
 		case f.Kind() == protoreflect.BytesKind:
 			v.Set(f, protoreflect.ValueOfBytes([]byte{1}))
-		case f.Kind() == protoreflect.Int64Kind:
-			v.Set(f, protoreflect.ValueOfInt64(1))
+		case f.Kind() == protoreflect.Int64Kind, f.Kind() == protoreflect.Sint64Kind:
+			v.Set(f, protoreflect.ValueOfInt64(math.MinInt64))
 		case f.Kind() == protoreflect.Uint64Kind, f.Kind() == protoreflect.Fixed64Kind:
 			v.Set(f, protoreflect.ValueOfUint64(1))
 		default:
@@ -50,6 +51,16 @@ func TestInterningKeepsEveryField(t *testing.T) {
 	for _, d := range all {
 		if got := dir.intern(d); !proto.Equal(got, d) {
 			t.Errorf("{%v} became {%v}", d, got)
+		}
+	}
+}
+
+func TestPackingKeepsEveryStatistic(t *testing.T) {
+	t.Parallel()
+	all := variants(t, &metapb.RangeStats{})
+	for _, s := range append(all[:len(all)-1], nil, &metapb.RangeStats{}) {
+		if got := packStats(s).unpack(); !proto.Equal(got, s) {
+			t.Errorf("{%v} became {%v}", s, got)
 		}
 	}
 }

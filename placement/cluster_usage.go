@@ -109,10 +109,10 @@ func (p *trackedPrefix) walk(dir *directory, limit int) {
 		start, end := r.desc.GetStart(), r.desc.GetEnd()
 		// A range that begins before the cursor spans a bound, or has just been merged.
 		counts := bytes.Compare(start, p.cursor) >= 0 && bytes.Compare(end, p.end) <= 0 &&
-			r.stats != nil
+			r.stats != ""
 		if counts {
 			p.partial.add(r.load)
-			p.partial.liveBytes += min(max(r.stats.GetLiveBytes(), 0), r.load.bytes)
+			p.partial.liveBytes += min(max(r.stats.unpack().GetLiveBytes(), 0), r.load.bytes)
 			p.partial.ranges++
 		}
 		p.incomplete = p.incomplete || !counts || !bytes.Equal(start, p.cursor)

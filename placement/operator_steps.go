@@ -164,8 +164,7 @@ const slowestSnapshot = 8 << 20
 func (s step) timeout(r *rangeState) time.Duration {
 	switch s.kind {
 	case catchUp:
-		bytes := r.stats.GetKeyBytes() + r.stats.GetValueBytes()
-		return max(catchUpTimeout, time.Duration(bytes/slowestSnapshot)*time.Second)
+		return max(catchUpTimeout, time.Duration(r.load.bytes/slowestSnapshot)*time.Second)
 	case transferLeader:
 		return transferTimeout
 	case merge:

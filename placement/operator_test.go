@@ -267,7 +267,7 @@ func TestUnsupportedRulesKeepDriverInactive(t *testing.T) {
 func TestALearnerHasTimeForItsSnapshotHoweverLarge(t *testing.T) {
 	t.Parallel()
 	for _, bytes := range []int64{0, 64 << 20, 8 << 30, 100 << 30} {
-		got := step{kind: catchUp}.timeout(&rangeState{stats: &metapb.RangeStats{ValueBytes: bytes}})
+		got := step{kind: catchUp}.timeout(&rangeState{load: load{bytes: bytes}})
 		if got < catchUpTimeout || got < 2*time.Duration(bytes/(32<<20))*time.Second {
 			t.Errorf("%v for %d MiB", got, bytes>>20)
 		}

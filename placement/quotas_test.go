@@ -21,7 +21,7 @@ func directoryOf(bounds ...string) *directory {
 			desc: &metapb.RangeDescriptor{
 				RangeId: uint64(i + 2), Start: []byte("\x20" + bounds[i]), End: []byte("\x20" + bounds[i+1]),
 			},
-			stats: &metapb.RangeStats{}, load: load{bytes: 1 << (i / 2)},
+			stats: packStats(&metapb.RangeStats{}), load: load{bytes: 1 << (i / 2)},
 		})
 	}
 	return dir
