@@ -29,7 +29,7 @@ import (
 
 // Timing and size limits of reports.
 const (
-	reportEvery    = 100 * time.Millisecond // minimum interval between reports
+	reportEvery    = 100 * time.Millisecond // minimum interval between whole reports
 	heartbeatEvery = time.Second
 	eagerEvery     = 200 * time.Millisecond // heartbeat interval while the node expects news
 	reportTimeout  = 2 * time.Second
@@ -184,6 +184,9 @@ func (r *reporter) due() time.Duration {
 
 // run sends reports until ctx is done. Changes are sent immediately, but at most once per
 // reportEvery. An idle node wakes up only for heartbeats.
+//
+// The parts of a full report follow each other without a pause. Each is sent only after the driver
+// has answered the previous one, so the driver sets the pace and serves others in between.
 func (r *reporter) run(ctx context.Context) error {
 	var checking sync.WaitGroup
 	defer checking.Wait()
@@ -211,7 +214,9 @@ func (r *reporter) run(ctx context.Context) error {
 		if r.n.ready.Load() {
 			startChecks()
 		}
-		ctxtime.Sleep(ctx, reportEvery)
+		if r.parts.next == 0 {
+			ctxtime.Sleep(ctx, reportEvery)
+		}
 	}
 	return nil
 }
