@@ -203,6 +203,22 @@ func (t *Table) Reports() []*metapb.RangeFact {
 	return reports
 }
 
+// Applied returns the applied indexes of the local replicas of some ranges. It is safe for
+// concurrent use, and costs the Raft workers nothing.
+func (t *Table) Applied(rangeIDs []uint64) *adminpb.AppliedReply {
+	reply := &adminpb.AppliedReply{
+		Indexes: make([]uint64, len(rangeIDs)), Leads: make([]bool, len(rangeIDs)),
+	}
+	for i, id := range rangeIDs {
+		if r := t.replica(ids.RangeID(id)); r != nil {
+			if s := r.state.Load(); !s.lead.halted && !s.destroyed {
+				reply.Indexes[i], reply.Leads[i] = uint64(s.applied), s.leads()
+			}
+		}
+	}
+	return reply
+}
+
 // Describe reports the status of the local replica of range id. done is called once, on any
 // goroutine, with false if there is no such replica.
 func (t *Table) Describe(

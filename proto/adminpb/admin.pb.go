@@ -4458,6 +4458,103 @@ func (x *SetRulesReply) GetBytesToRemove() uint64 {
 	return 0
 }
 
+type AppliedRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	RangeIds      []uint64               `protobuf:"varint,1,rep,packed,name=range_ids,json=rangeIds,proto3" json:"range_ids,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AppliedRequest) Reset() {
+	*x = AppliedRequest{}
+	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AppliedRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AppliedRequest) ProtoMessage() {}
+
+func (x *AppliedRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AppliedRequest.ProtoReflect.Descriptor instead.
+func (*AppliedRequest) Descriptor() ([]byte, []int) {
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{58}
+}
+
+func (x *AppliedRequest) GetRangeIds() []uint64 {
+	if x != nil {
+		return x.RangeIds
+	}
+	return nil
+}
+
+// AppliedReply has an element in each list for each range of the request.
+type AppliedReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Indexes       []uint64               `protobuf:"varint,1,rep,packed,name=indexes,proto3" json:"indexes,omitempty"` // 0 if the node has no such replica, or it has halted
+	Leads         []bool                 `protobuf:"varint,2,rep,packed,name=leads,proto3" json:"leads,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AppliedReply) Reset() {
+	*x = AppliedReply{}
+	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AppliedReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AppliedReply) ProtoMessage() {}
+
+func (x *AppliedReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AppliedReply.ProtoReflect.Descriptor instead.
+func (*AppliedReply) Descriptor() ([]byte, []int) {
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{59}
+}
+
+func (x *AppliedReply) GetIndexes() []uint64 {
+	if x != nil {
+		return x.Indexes
+	}
+	return nil
+}
+
+func (x *AppliedReply) GetLeads() []bool {
+	if x != nil {
+		return x.Leads
+	}
+	return nil
+}
+
 type HeldRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	RangeId uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
@@ -4471,7 +4568,7 @@ type HeldRequest struct {
 
 func (x *HeldRequest) Reset() {
 	*x = HeldRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4483,7 +4580,7 @@ func (x *HeldRequest) String() string {
 func (*HeldRequest) ProtoMessage() {}
 
 func (x *HeldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4496,7 +4593,7 @@ func (x *HeldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldRequest.ProtoReflect.Descriptor instead.
 func (*HeldRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{58}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *HeldRequest) GetRangeId() uint64 {
@@ -4531,7 +4628,7 @@ type HeldReply struct {
 
 func (x *HeldReply) Reset() {
 	*x = HeldReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4543,7 +4640,7 @@ func (x *HeldReply) String() string {
 func (*HeldReply) ProtoMessage() {}
 
 func (x *HeldReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4556,7 +4653,7 @@ func (x *HeldReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldReply.ProtoReflect.Descriptor instead.
 func (*HeldReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{59}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *HeldReply) GetKnown() bool {
@@ -4591,7 +4688,7 @@ type ContestReply struct {
 
 func (x *ContestReply) Reset() {
 	*x = ContestReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4603,7 +4700,7 @@ func (x *ContestReply) String() string {
 func (*ContestReply) ProtoMessage() {}
 
 func (x *ContestReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4616,7 +4713,7 @@ func (x *ContestReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ContestReply.ProtoReflect.Descriptor instead.
 func (*ContestReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{60}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ContestReply) GetSettled() uint64 {
@@ -4636,7 +4733,7 @@ type ClaimRequest struct {
 
 func (x *ClaimRequest) Reset() {
 	*x = ClaimRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4648,7 +4745,7 @@ func (x *ClaimRequest) String() string {
 func (*ClaimRequest) ProtoMessage() {}
 
 func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4661,7 +4758,7 @@ func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRequest.ProtoReflect.Descriptor instead.
 func (*ClaimRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{61}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ClaimRequest) GetNodeId() uint64 {
@@ -4686,7 +4783,7 @@ type ClaimReply struct {
 
 func (x *ClaimReply) Reset() {
 	*x = ClaimReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4698,7 +4795,7 @@ func (x *ClaimReply) String() string {
 func (*ClaimReply) ProtoMessage() {}
 
 func (x *ClaimReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4711,7 +4808,7 @@ func (x *ClaimReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimReply.ProtoReflect.Descriptor instead.
 func (*ClaimReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{62}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{64}
 }
 
 // RangeCopy is the state of one node's replica of a range.
@@ -4732,7 +4829,7 @@ type RangeCopy struct {
 
 func (x *RangeCopy) Reset() {
 	*x = RangeCopy{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4744,7 +4841,7 @@ func (x *RangeCopy) String() string {
 func (*RangeCopy) ProtoMessage() {}
 
 func (x *RangeCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4757,7 +4854,7 @@ func (x *RangeCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeCopy.ProtoReflect.Descriptor instead.
 func (*RangeCopy) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{63}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *RangeCopy) GetNodeId() uint64 {
@@ -4838,7 +4935,7 @@ type CopiesRequest struct {
 
 func (x *CopiesRequest) Reset() {
 	*x = CopiesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4850,7 +4947,7 @@ func (x *CopiesRequest) String() string {
 func (*CopiesRequest) ProtoMessage() {}
 
 func (x *CopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4863,7 +4960,7 @@ func (x *CopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiesRequest.ProtoReflect.Descriptor instead.
 func (*CopiesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{64}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *CopiesRequest) GetRangeId() uint64 {
@@ -4910,7 +5007,7 @@ type CopiesReply struct {
 
 func (x *CopiesReply) Reset() {
 	*x = CopiesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4922,7 +5019,7 @@ func (x *CopiesReply) String() string {
 func (*CopiesReply) ProtoMessage() {}
 
 func (x *CopiesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4935,7 +5032,7 @@ func (x *CopiesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiesReply.ProtoReflect.Descriptor instead.
 func (*CopiesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{65}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *CopiesReply) GetCopies() []*RangeCopy {
@@ -4957,7 +5054,7 @@ type ReadCopyRequest struct {
 
 func (x *ReadCopyRequest) Reset() {
 	*x = ReadCopyRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4969,7 +5066,7 @@ func (x *ReadCopyRequest) String() string {
 func (*ReadCopyRequest) ProtoMessage() {}
 
 func (x *ReadCopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4982,7 +5079,7 @@ func (x *ReadCopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopyRequest.ProtoReflect.Descriptor instead.
 func (*ReadCopyRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{66}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ReadCopyRequest) GetRangeId() uint64 {
@@ -5030,7 +5127,7 @@ type CopyIntent struct {
 
 func (x *CopyIntent) Reset() {
 	*x = CopyIntent{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5042,7 +5139,7 @@ func (x *CopyIntent) String() string {
 func (*CopyIntent) ProtoMessage() {}
 
 func (x *CopyIntent) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5055,7 +5152,7 @@ func (x *CopyIntent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyIntent.ProtoReflect.Descriptor instead.
 func (*CopyIntent) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{67}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *CopyIntent) GetKey() []byte {
@@ -5128,7 +5225,7 @@ type CopyRow struct {
 
 func (x *CopyRow) Reset() {
 	*x = CopyRow{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5140,7 +5237,7 @@ func (x *CopyRow) String() string {
 func (*CopyRow) ProtoMessage() {}
 
 func (x *CopyRow) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5153,7 +5250,7 @@ func (x *CopyRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRow.ProtoReflect.Descriptor instead.
 func (*CopyRow) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{68}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *CopyRow) GetKey() []byte {
@@ -5205,7 +5302,7 @@ type ReadCopyReply struct {
 
 func (x *ReadCopyReply) Reset() {
 	*x = ReadCopyReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5217,7 +5314,7 @@ func (x *ReadCopyReply) String() string {
 func (*ReadCopyReply) ProtoMessage() {}
 
 func (x *ReadCopyReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5230,7 +5327,7 @@ func (x *ReadCopyReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopyReply.ProtoReflect.Descriptor instead.
 func (*ReadCopyReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{69}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *ReadCopyReply) GetRows() []*CopyRow {
@@ -5278,7 +5375,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5290,7 +5387,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5303,7 +5400,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{70}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *SettleRequest) GetRangeId() uint64 {
@@ -5363,7 +5460,7 @@ type SettleAbove struct {
 
 func (x *SettleAbove) Reset() {
 	*x = SettleAbove{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5375,7 +5472,7 @@ func (x *SettleAbove) String() string {
 func (*SettleAbove) ProtoMessage() {}
 
 func (x *SettleAbove) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5388,7 +5485,7 @@ func (x *SettleAbove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleAbove.ProtoReflect.Descriptor instead.
 func (*SettleAbove) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{71}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *SettleAbove) GetGeneration() uint64 {
@@ -5443,7 +5540,7 @@ type CopyName struct {
 
 func (x *CopyName) Reset() {
 	*x = CopyName{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5455,7 +5552,7 @@ func (x *CopyName) String() string {
 func (*CopyName) ProtoMessage() {}
 
 func (x *CopyName) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5468,7 +5565,7 @@ func (x *CopyName) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyName.ProtoReflect.Descriptor instead.
 func (*CopyName) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{72}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *CopyName) GetRangeId() uint64 {
@@ -5494,7 +5591,7 @@ type SettleReply struct {
 
 func (x *SettleReply) Reset() {
 	*x = SettleReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5506,7 +5603,7 @@ func (x *SettleReply) String() string {
 func (*SettleReply) ProtoMessage() {}
 
 func (x *SettleReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5519,7 +5616,7 @@ func (x *SettleReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleReply.ProtoReflect.Descriptor instead.
 func (*SettleReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{73}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *SettleReply) GetRanges() []uint64 {
@@ -5538,7 +5635,7 @@ type RevokedKeysRequest struct {
 
 func (x *RevokedKeysRequest) Reset() {
 	*x = RevokedKeysRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5550,7 +5647,7 @@ func (x *RevokedKeysRequest) String() string {
 func (*RevokedKeysRequest) ProtoMessage() {}
 
 func (x *RevokedKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5563,7 +5660,7 @@ func (x *RevokedKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokedKeysRequest.ProtoReflect.Descriptor instead.
 func (*RevokedKeysRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{74}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *RevokedKeysRequest) GetAdd() [][]byte {
@@ -5584,7 +5681,7 @@ type RevokedKeysReply struct {
 
 func (x *RevokedKeysReply) Reset() {
 	*x = RevokedKeysReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[75]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5596,7 +5693,7 @@ func (x *RevokedKeysReply) String() string {
 func (*RevokedKeysReply) ProtoMessage() {}
 
 func (x *RevokedKeysReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[75]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5609,7 +5706,7 @@ func (x *RevokedKeysReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokedKeysReply.ProtoReflect.Descriptor instead.
 func (*RevokedKeysReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{75}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *RevokedKeysReply) GetKeys() [][]byte {
@@ -6027,7 +6124,12 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x0franges_to_split\x18\t \x01(\x04R\rrangesToSplit\x12,\n" +
 	"\x12replicas_to_remove\x18\n" +
 	" \x01(\x04R\x10replicasToRemove\x12&\n" +
-	"\x0fbytes_to_remove\x18\v \x01(\x04R\rbytesToRemove\"X\n" +
+	"\x0fbytes_to_remove\x18\v \x01(\x04R\rbytesToRemove\"-\n" +
+	"\x0eAppliedRequest\x12\x1b\n" +
+	"\trange_ids\x18\x01 \x03(\x04R\brangeIds\">\n" +
+	"\fAppliedReply\x12\x18\n" +
+	"\aindexes\x18\x01 \x03(\x04R\aindexes\x12\x14\n" +
+	"\x05leads\x18\x02 \x03(\bR\x05leads\"X\n" +
 	"\vHeldRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x18\n" +
@@ -6142,13 +6244,14 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x06Copies\x12D\n" +
 	"\x06Copies\x12\x1d.flotilla.admin.CopiesRequest\x1a\x1b.flotilla.admin.CopiesReply\x12J\n" +
 	"\bReadCopy\x12\x1f.flotilla.admin.ReadCopyRequest\x1a\x1d.flotilla.admin.ReadCopyReply\x12D\n" +
-	"\x06Settle\x12\x1d.flotilla.admin.SettleRequest\x1a\x1b.flotilla.admin.SettleReply2\xf2\x02\n" +
+	"\x06Settle\x12\x1d.flotilla.admin.SettleRequest\x1a\x1b.flotilla.admin.SettleReply2\xbb\x03\n" +
 	"\aControl\x12>\n" +
 	"\x04Join\x12\x1b.flotilla.admin.JoinRequest\x1a\x19.flotilla.admin.JoinReply\x12C\n" +
 	"\x06Report\x12\x19.flotilla.meta.NodeReport\x1a\x1e.flotilla.meta.NodeReportReply\x12b\n" +
 	"\x10AllocateRangeIDs\x12'.flotilla.admin.AllocateRangeIDsRequest\x1a%.flotilla.admin.AllocateRangeIDsReply\x12>\n" +
 	"\x04Time\x12\x1b.flotilla.admin.TimeRequest\x1a\x19.flotilla.admin.TimeReply\x12>\n" +
-	"\x04Held\x12\x1b.flotilla.admin.HeldRequest\x1a\x19.flotilla.admin.HeldReply2\x8e\x01\n" +
+	"\x04Held\x12\x1b.flotilla.admin.HeldRequest\x1a\x19.flotilla.admin.HeldReply\x12G\n" +
+	"\aApplied\x12\x1e.flotilla.admin.AppliedRequest\x1a\x1c.flotilla.admin.AppliedReply2\x8e\x01\n" +
 	"\bContests\x12?\n" +
 	"\aContest\x12\x16.flotilla.meta.Contest\x1a\x1c.flotilla.admin.ContestReply\x12A\n" +
 	"\x05Claim\x12\x1c.flotilla.admin.ClaimRequest\x1a\x1a.flotilla.admin.ClaimReply2\xf6\x01\n" +
@@ -6174,7 +6277,7 @@ func file_proto_adminpb_admin_proto_rawDescGZIP() []byte {
 	return file_proto_adminpb_admin_proto_rawDescData
 }
 
-var file_proto_adminpb_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 76)
+var file_proto_adminpb_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 78)
 var file_proto_adminpb_admin_proto_goTypes = []any{
 	(*ShowAccessRequest)(nil),        // 0: flotilla.admin.ShowAccessRequest
 	(*ShowAccessReply)(nil),          // 1: flotilla.admin.ShowAccessReply
@@ -6234,81 +6337,83 @@ var file_proto_adminpb_admin_proto_goTypes = []any{
 	(*GetRulesReply)(nil),            // 55: flotilla.admin.GetRulesReply
 	(*SetRulesRequest)(nil),          // 56: flotilla.admin.SetRulesRequest
 	(*SetRulesReply)(nil),            // 57: flotilla.admin.SetRulesReply
-	(*HeldRequest)(nil),              // 58: flotilla.admin.HeldRequest
-	(*HeldReply)(nil),                // 59: flotilla.admin.HeldReply
-	(*ContestReply)(nil),             // 60: flotilla.admin.ContestReply
-	(*ClaimRequest)(nil),             // 61: flotilla.admin.ClaimRequest
-	(*ClaimReply)(nil),               // 62: flotilla.admin.ClaimReply
-	(*RangeCopy)(nil),                // 63: flotilla.admin.RangeCopy
-	(*CopiesRequest)(nil),            // 64: flotilla.admin.CopiesRequest
-	(*CopiesReply)(nil),              // 65: flotilla.admin.CopiesReply
-	(*ReadCopyRequest)(nil),          // 66: flotilla.admin.ReadCopyRequest
-	(*CopyIntent)(nil),               // 67: flotilla.admin.CopyIntent
-	(*CopyRow)(nil),                  // 68: flotilla.admin.CopyRow
-	(*ReadCopyReply)(nil),            // 69: flotilla.admin.ReadCopyReply
-	(*SettleRequest)(nil),            // 70: flotilla.admin.SettleRequest
-	(*SettleAbove)(nil),              // 71: flotilla.admin.SettleAbove
-	(*CopyName)(nil),                 // 72: flotilla.admin.CopyName
-	(*SettleReply)(nil),              // 73: flotilla.admin.SettleReply
-	(*RevokedKeysRequest)(nil),       // 74: flotilla.admin.RevokedKeysRequest
-	(*RevokedKeysReply)(nil),         // 75: flotilla.admin.RevokedKeysReply
-	(*metapb.AccessList)(nil),        // 76: flotilla.meta.AccessList
-	(*metapb.AccessGrant)(nil),       // 77: flotilla.meta.AccessGrant
-	(*metapb.AccessToken)(nil),       // 78: flotilla.meta.AccessToken
-	(*metapb.KeyspaceGrant)(nil),     // 79: flotilla.meta.KeyspaceGrant
-	(*metapb.NodeDescriptor)(nil),    // 80: flotilla.meta.NodeDescriptor
-	(metapb.NodeStanding)(0),         // 81: flotilla.meta.NodeStanding
-	(*metapb.Contest)(nil),           // 82: flotilla.meta.Contest
-	(*BackupStatus)(nil),             // 83: flotilla.admin.BackupStatus
-	(*RestoreStatus)(nil),            // 84: flotilla.admin.RestoreStatus
-	(*ModeStatus)(nil),               // 85: flotilla.admin.ModeStatus
-	(*PrefixUsage)(nil),              // 86: flotilla.admin.PrefixUsage
-	(*metapb.RangeDescriptor)(nil),   // 87: flotilla.meta.RangeDescriptor
-	(*metapb.RangeStats)(nil),        // 88: flotilla.meta.RangeStats
-	(*metapb.Beginning)(nil),         // 89: flotilla.meta.Beginning
-	(*metapb.PlacementSettings)(nil), // 90: flotilla.meta.PlacementSettings
-	(*metapb.RuleSet)(nil),           // 91: flotilla.meta.RuleSet
-	(*metapb.RangeMode)(nil),         // 92: flotilla.meta.RangeMode
-	(*metapb.NodeReport)(nil),        // 93: flotilla.meta.NodeReport
-	(*metapb.NodeReportReply)(nil),   // 94: flotilla.meta.NodeReportReply
+	(*AppliedRequest)(nil),           // 58: flotilla.admin.AppliedRequest
+	(*AppliedReply)(nil),             // 59: flotilla.admin.AppliedReply
+	(*HeldRequest)(nil),              // 60: flotilla.admin.HeldRequest
+	(*HeldReply)(nil),                // 61: flotilla.admin.HeldReply
+	(*ContestReply)(nil),             // 62: flotilla.admin.ContestReply
+	(*ClaimRequest)(nil),             // 63: flotilla.admin.ClaimRequest
+	(*ClaimReply)(nil),               // 64: flotilla.admin.ClaimReply
+	(*RangeCopy)(nil),                // 65: flotilla.admin.RangeCopy
+	(*CopiesRequest)(nil),            // 66: flotilla.admin.CopiesRequest
+	(*CopiesReply)(nil),              // 67: flotilla.admin.CopiesReply
+	(*ReadCopyRequest)(nil),          // 68: flotilla.admin.ReadCopyRequest
+	(*CopyIntent)(nil),               // 69: flotilla.admin.CopyIntent
+	(*CopyRow)(nil),                  // 70: flotilla.admin.CopyRow
+	(*ReadCopyReply)(nil),            // 71: flotilla.admin.ReadCopyReply
+	(*SettleRequest)(nil),            // 72: flotilla.admin.SettleRequest
+	(*SettleAbove)(nil),              // 73: flotilla.admin.SettleAbove
+	(*CopyName)(nil),                 // 74: flotilla.admin.CopyName
+	(*SettleReply)(nil),              // 75: flotilla.admin.SettleReply
+	(*RevokedKeysRequest)(nil),       // 76: flotilla.admin.RevokedKeysRequest
+	(*RevokedKeysReply)(nil),         // 77: flotilla.admin.RevokedKeysReply
+	(*metapb.AccessList)(nil),        // 78: flotilla.meta.AccessList
+	(*metapb.AccessGrant)(nil),       // 79: flotilla.meta.AccessGrant
+	(*metapb.AccessToken)(nil),       // 80: flotilla.meta.AccessToken
+	(*metapb.KeyspaceGrant)(nil),     // 81: flotilla.meta.KeyspaceGrant
+	(*metapb.NodeDescriptor)(nil),    // 82: flotilla.meta.NodeDescriptor
+	(metapb.NodeStanding)(0),         // 83: flotilla.meta.NodeStanding
+	(*metapb.Contest)(nil),           // 84: flotilla.meta.Contest
+	(*BackupStatus)(nil),             // 85: flotilla.admin.BackupStatus
+	(*RestoreStatus)(nil),            // 86: flotilla.admin.RestoreStatus
+	(*ModeStatus)(nil),               // 87: flotilla.admin.ModeStatus
+	(*PrefixUsage)(nil),              // 88: flotilla.admin.PrefixUsage
+	(*metapb.RangeDescriptor)(nil),   // 89: flotilla.meta.RangeDescriptor
+	(*metapb.RangeStats)(nil),        // 90: flotilla.meta.RangeStats
+	(*metapb.Beginning)(nil),         // 91: flotilla.meta.Beginning
+	(*metapb.PlacementSettings)(nil), // 92: flotilla.meta.PlacementSettings
+	(*metapb.RuleSet)(nil),           // 93: flotilla.meta.RuleSet
+	(*metapb.RangeMode)(nil),         // 94: flotilla.meta.RangeMode
+	(*metapb.NodeReport)(nil),        // 95: flotilla.meta.NodeReport
+	(*metapb.NodeReportReply)(nil),   // 96: flotilla.meta.NodeReportReply
 }
 var file_proto_adminpb_admin_proto_depIdxs = []int32{
-	76, // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
+	78, // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
 	3,  // 1: flotilla.admin.ChangeAccessRequest.changes:type_name -> flotilla.admin.AccessChange
-	77, // 2: flotilla.admin.AccessChange.grant:type_name -> flotilla.meta.AccessGrant
-	77, // 3: flotilla.admin.AccessChange.revoke:type_name -> flotilla.meta.AccessGrant
-	78, // 4: flotilla.admin.AccessChange.add_token:type_name -> flotilla.meta.AccessToken
-	79, // 5: flotilla.admin.AccessChange.grant_keyspace:type_name -> flotilla.meta.KeyspaceGrant
-	79, // 6: flotilla.admin.AccessChange.revoke_keyspace:type_name -> flotilla.meta.KeyspaceGrant
+	79, // 2: flotilla.admin.AccessChange.grant:type_name -> flotilla.meta.AccessGrant
+	79, // 3: flotilla.admin.AccessChange.revoke:type_name -> flotilla.meta.AccessGrant
+	80, // 4: flotilla.admin.AccessChange.add_token:type_name -> flotilla.meta.AccessToken
+	81, // 5: flotilla.admin.AccessChange.grant_keyspace:type_name -> flotilla.meta.KeyspaceGrant
+	81, // 6: flotilla.admin.AccessChange.revoke_keyspace:type_name -> flotilla.meta.KeyspaceGrant
 	9,  // 7: flotilla.admin.NodeSupport.pairs:type_name -> flotilla.admin.SupportPair
-	80, // 8: flotilla.admin.NodeStatus.node:type_name -> flotilla.meta.NodeDescriptor
+	82, // 8: flotilla.admin.NodeStatus.node:type_name -> flotilla.meta.NodeDescriptor
 	10, // 9: flotilla.admin.NodeStatus.support:type_name -> flotilla.admin.NodeSupport
-	81, // 10: flotilla.admin.NodeStatus.standing:type_name -> flotilla.meta.NodeStanding
+	83, // 10: flotilla.admin.NodeStatus.standing:type_name -> flotilla.meta.NodeStanding
 	12, // 11: flotilla.admin.NodeStatus.alarms:type_name -> flotilla.admin.Alarm
 	11, // 12: flotilla.admin.StatusReply.nodes:type_name -> flotilla.admin.NodeStatus
-	82, // 13: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
-	83, // 14: flotilla.admin.StatusReply.backups:type_name -> flotilla.admin.BackupStatus
-	84, // 15: flotilla.admin.StatusReply.restores:type_name -> flotilla.admin.RestoreStatus
-	85, // 16: flotilla.admin.StatusReply.mode:type_name -> flotilla.admin.ModeStatus
+	84, // 13: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
+	85, // 14: flotilla.admin.StatusReply.backups:type_name -> flotilla.admin.BackupStatus
+	86, // 15: flotilla.admin.StatusReply.restores:type_name -> flotilla.admin.RestoreStatus
+	87, // 16: flotilla.admin.StatusReply.mode:type_name -> flotilla.admin.ModeStatus
 	16, // 17: flotilla.admin.StatusReply.problem_kinds:type_name -> flotilla.admin.ProblemKind
 	15, // 18: flotilla.admin.StatusReply.movements:type_name -> flotilla.admin.Movement
 	14, // 19: flotilla.admin.StatusReply.held_history:type_name -> flotilla.admin.HeldHistory
-	86, // 20: flotilla.admin.StatusReply.nearly_full:type_name -> flotilla.admin.PrefixUsage
-	87, // 21: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	88, // 22: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
+	88, // 20: flotilla.admin.StatusReply.nearly_full:type_name -> flotilla.admin.PrefixUsage
+	89, // 21: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	90, // 22: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
 	18, // 23: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
-	80, // 24: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	82, // 24: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
 	18, // 25: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
 	18, // 26: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
 	23, // 27: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
-	87, // 28: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
-	87, // 29: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
-	80, // 30: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
-	89, // 31: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
-	80, // 32: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	87, // 33: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
-	89, // 34: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
-	81, // 35: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
+	89, // 28: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
+	89, // 29: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
+	82, // 30: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
+	91, // 31: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
+	82, // 32: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	89, // 33: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
+	91, // 34: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
+	83, // 35: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
 	38, // 36: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
 	38, // 37: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
 	11, // 38: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
@@ -6322,22 +6427,22 @@ var file_proto_adminpb_admin_proto_depIdxs = []int32{
 	47, // 46: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
 	46, // 47: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
 	18, // 48: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
-	90, // 49: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
-	91, // 50: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	91, // 51: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
-	91, // 52: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	88, // 53: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
-	87, // 54: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
+	92, // 49: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
+	93, // 50: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	93, // 51: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
+	93, // 52: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	90, // 53: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
+	89, // 54: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
 	18, // 55: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
 	23, // 56: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
-	82, // 57: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
-	92, // 58: flotilla.admin.RangeCopy.mode:type_name -> flotilla.meta.RangeMode
-	63, // 59: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
-	68, // 60: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
-	67, // 61: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
-	72, // 62: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
-	71, // 63: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
-	92, // 64: flotilla.admin.SettleAbove.mode:type_name -> flotilla.meta.RangeMode
+	84, // 57: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
+	94, // 58: flotilla.admin.RangeCopy.mode:type_name -> flotilla.meta.RangeMode
+	65, // 59: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
+	70, // 60: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
+	69, // 61: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
+	74, // 62: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
+	73, // 63: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
+	94, // 64: flotilla.admin.SettleAbove.mode:type_name -> flotilla.meta.RangeMode
 	8,  // 65: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
 	17, // 66: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
 	20, // 67: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
@@ -6352,52 +6457,54 @@ var file_proto_adminpb_admin_proto_depIdxs = []int32{
 	52, // 76: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
 	54, // 77: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
 	56, // 78: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
-	64, // 79: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
-	66, // 80: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
-	70, // 81: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
+	66, // 79: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
+	68, // 80: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
+	72, // 81: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
 	29, // 82: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
-	93, // 83: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
+	95, // 83: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
 	33, // 84: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
 	31, // 85: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
-	58, // 86: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
-	82, // 87: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
-	61, // 88: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
-	0,  // 89: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
-	2,  // 90: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
-	4,  // 91: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
-	74, // 92: flotilla.admin.Revocations.RevokedKeys:input_type -> flotilla.admin.RevokedKeysRequest
-	6,  // 93: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
-	13, // 94: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
-	19, // 95: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
-	21, // 96: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
-	24, // 97: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
-	26, // 98: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
-	28, // 99: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
-	36, // 100: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
-	39, // 101: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
-	45, // 102: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
-	49, // 103: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
-	51, // 104: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
-	53, // 105: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
-	55, // 106: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
-	57, // 107: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
-	65, // 108: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
-	69, // 109: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
-	73, // 110: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
-	30, // 111: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
-	94, // 112: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
-	34, // 113: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
-	32, // 114: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
-	59, // 115: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
-	60, // 116: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
-	62, // 117: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
-	1,  // 118: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
-	1,  // 119: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
-	5,  // 120: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
-	75, // 121: flotilla.admin.Revocations.RevokedKeys:output_type -> flotilla.admin.RevokedKeysReply
-	7,  // 122: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
-	94, // [94:123] is the sub-list for method output_type
-	65, // [65:94] is the sub-list for method input_type
+	60, // 86: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
+	58, // 87: flotilla.admin.Control.Applied:input_type -> flotilla.admin.AppliedRequest
+	84, // 88: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
+	63, // 89: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
+	0,  // 90: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
+	2,  // 91: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
+	4,  // 92: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
+	76, // 93: flotilla.admin.Revocations.RevokedKeys:input_type -> flotilla.admin.RevokedKeysRequest
+	6,  // 94: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
+	13, // 95: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
+	19, // 96: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
+	21, // 97: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
+	24, // 98: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
+	26, // 99: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
+	28, // 100: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
+	36, // 101: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
+	39, // 102: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
+	45, // 103: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
+	49, // 104: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
+	51, // 105: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
+	53, // 106: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
+	55, // 107: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
+	57, // 108: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
+	67, // 109: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
+	71, // 110: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
+	75, // 111: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
+	30, // 112: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
+	96, // 113: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
+	34, // 114: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
+	32, // 115: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
+	61, // 116: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
+	59, // 117: flotilla.admin.Control.Applied:output_type -> flotilla.admin.AppliedReply
+	62, // 118: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
+	64, // 119: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
+	1,  // 120: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
+	1,  // 121: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
+	5,  // 122: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
+	77, // 123: flotilla.admin.Revocations.RevokedKeys:output_type -> flotilla.admin.RevokedKeysReply
+	7,  // 124: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
+	95, // [95:125] is the sub-list for method output_type
+	65, // [65:95] is the sub-list for method input_type
 	65, // [65:65] is the sub-list for extension type_name
 	65, // [65:65] is the sub-list for extension extendee
 	0,  // [0:65] is the sub-list for field type_name
@@ -6434,7 +6541,7 @@ func file_proto_adminpb_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_adminpb_admin_proto_rawDesc), len(file_proto_adminpb_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   76,
+			NumMessages:   78,
 			NumExtensions: 0,
 			NumServices:   7,
 		},

@@ -831,6 +831,7 @@ const (
 	Control_AllocateRangeIDs_FullMethodName = "/flotilla.admin.Control/AllocateRangeIDs"
 	Control_Time_FullMethodName             = "/flotilla.admin.Control/Time"
 	Control_Held_FullMethodName             = "/flotilla.admin.Control/Held"
+	Control_Applied_FullMethodName          = "/flotilla.admin.Control/Applied"
 )
 
 // ControlClient is the client API for Control service.
@@ -847,6 +848,9 @@ type ControlClient interface {
 	Time(ctx context.Context, in *TimeRequest, opts ...grpc.CallOption) (*TimeReply, error)
 	// Held returns the checksum of a node's replica at a log index, for consistency checks.
 	Held(ctx context.Context, in *HeldRequest, opts ...grpc.CallOption) (*HeldReply, error)
+	// Applied returns the applied indexes of a node's replicas, for the check of a rolling restart.
+	// Releases up to 0.6.0 lack it.
+	Applied(ctx context.Context, in *AppliedRequest, opts ...grpc.CallOption) (*AppliedReply, error)
 }
 
 type controlClient struct {
@@ -907,6 +911,16 @@ func (c *controlClient) Held(ctx context.Context, in *HeldRequest, opts ...grpc.
 	return out, nil
 }
 
+func (c *controlClient) Applied(ctx context.Context, in *AppliedRequest, opts ...grpc.CallOption) (*AppliedReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AppliedReply)
+	err := c.cc.Invoke(ctx, Control_Applied_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ControlServer is the server API for Control service.
 // All implementations must embed UnimplementedControlServer
 // for forward compatibility.
@@ -921,6 +935,9 @@ type ControlServer interface {
 	Time(context.Context, *TimeRequest) (*TimeReply, error)
 	// Held returns the checksum of a node's replica at a log index, for consistency checks.
 	Held(context.Context, *HeldRequest) (*HeldReply, error)
+	// Applied returns the applied indexes of a node's replicas, for the check of a rolling restart.
+	// Releases up to 0.6.0 lack it.
+	Applied(context.Context, *AppliedRequest) (*AppliedReply, error)
 	mustEmbedUnimplementedControlServer()
 }
 
@@ -945,6 +962,9 @@ func (UnimplementedControlServer) Time(context.Context, *TimeRequest) (*TimeRepl
 }
 func (UnimplementedControlServer) Held(context.Context, *HeldRequest) (*HeldReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Held not implemented")
+}
+func (UnimplementedControlServer) Applied(context.Context, *AppliedRequest) (*AppliedReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method Applied not implemented")
 }
 func (UnimplementedControlServer) mustEmbedUnimplementedControlServer() {}
 func (UnimplementedControlServer) testEmbeddedByValue()                 {}
@@ -1057,6 +1077,24 @@ func _Control_Held_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Control_Applied_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AppliedRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ControlServer).Applied(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Control_Applied_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ControlServer).Applied(ctx, req.(*AppliedRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Control_ServiceDesc is the grpc.ServiceDesc for Control service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1083,6 +1121,10 @@ var Control_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Held",
 			Handler:    _Control_Held_Handler,
+		},
+		{
+			MethodName: "Applied",
+			Handler:    _Control_Applied_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -8,6 +8,7 @@
 //   - status.go: cluster status, also when the placement driver is unreachable
 //   - probe.go, liveness.go: correction of the driver's view by probing the nodes
 //   - ranges.go: lookup, inspection and splitting of ranges
+//   - applied.go, probe_from.go: what package rollout needs to know about other nodes
 //   - placement.go: membership states, operators and placement rules
 //   - quotas.go: the usage and quotas of prefixes
 //   - access.go: user permissions and invitations for new nodes

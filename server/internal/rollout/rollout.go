@@ -15,8 +15,8 @@
 //
 // Nothing in the cluster waits for the result, and no node's result depends on another's, so a cold
 // start cannot deadlock. A passed check is final: otherwise the failure of one node would make all
-// the others unready. The check uses only calls that release 0.3.0 serves, because an upgrade is
-// when it matters most.
+// the others unready. The check works with peers of any release from 0.3.0 on, because an upgrade
+// is when it matters most.
 package rollout
 
 import (
@@ -25,7 +25,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -47,17 +46,16 @@ const (
 	pauseDivisor = 20
 	// checkTimeout limits one check. The next one skips the ranges that have caught up.
 	checkTimeout = time.Minute
-	// maxLag is how far a replica that has caught up may be behind a busy leader.
-	maxLag = 500 * time.Millisecond
-	// maxCalls limits the nodes or ranges that are examined at a time, on short links.
-	maxCalls = 16
+	// maxProbes limits the peers that are probed at a time, on short links.
+	maxProbes = 16
 )
 
 // Cluster is the part of the node's Admin service that the check uses.
 type Cluster interface {
 	Status(context.Context, *adminpb.StatusRequest) (*adminpb.StatusReply, error)
 	ListRanges(context.Context, *adminpb.ListRangesRequest) (*adminpb.ListRangesReply, error)
-	ShowRange(context.Context, *adminpb.ShowRangeRequest) (*adminpb.ShowRangeReply, error)
+	// Applied returns the applied indexes of a node's replicas of some ranges.
+	Applied(ctx context.Context, node ids.NodeID, rangeIDs []uint64) (*adminpb.AppliedReply, error)
 	// ProbeFrom returns an error unless a peer reaches this node.
 	ProbeFrom(ctx context.Context, peer ids.NodeID) error
 	// RoundTrip returns the longest round trip to another node.
@@ -87,8 +85,8 @@ func load(p *atomic.Pointer[error]) error {
 
 // Run repeats the check until it passes or ctx ends.
 func (g *Gate) Run(ctx context.Context, self ids.NodeID, cluster Cluster) {
-	c := &checker{Cluster: cluster, self: uint64(self)}
-	own := &checker{Cluster: cluster, self: uint64(self), selfOnly: true}
+	c := &checker{Cluster: cluster, self: uint64(self), caughtUp: map[uint64]bool{}}
+	own := &checker{Cluster: cluster, self: c.self, caughtUp: map[uint64]bool{}, selfOnly: true}
 	for began := time.Now(); ctx.Err() == nil; {
 		err := c.check(ctx)
 		if g.result.Store(&err); err == nil {
@@ -104,8 +102,8 @@ func (g *Gate) Run(ctx context.Context, self ids.NodeID, cluster Cluster) {
 type checker struct {
 	Cluster
 	self     uint64
-	selfOnly bool     // see Gate.SelfErr
-	caughtUp sync.Map // the IDs of the ranges that have passed checkReplicas
+	selfOnly bool            // see Gate.SelfErr
+	caughtUp map[uint64]bool // the IDs of the ranges that have passed checkReplicas
 }
 
 // nodeSet is a set of node IDs.
@@ -126,28 +124,27 @@ func (c *checker) check(ctx context.Context) error {
 			peers = append(peers, id)
 		}
 	}
-	if err := c.checkAll(ctx, peers, c.checkReachedBy); err != nil {
+	if err := c.checkPeers(ctx, peers); err != nil {
 		return err
 	}
 	if !live[c.self] {
 		return errors.New("the cluster does not count this node as live yet")
 	}
-	own, err := c.checkRanges(ctx, view{status, live})
+	v := view{status, live}
+	own, err := c.checkRanges(ctx, v)
 	if err != nil {
 		return err
 	}
-	return c.checkAll(ctx, own, c.checkReplicas)
+	return c.checkReplicas(ctx, v, own)
 }
 
-// checkAll checks nodes or ranges in parallel, and stops at the first error.
-func (c *checker) checkAll(
-	ctx context.Context, all []uint64, check func(context.Context, uint64) error,
-) error {
+// checkPeers checks that the peers reach this node, and stops at the first error.
+func (c *checker) checkPeers(ctx context.Context, peers []uint64) error {
 	g, running := errgroup.WithContext(ctx)
-	g.SetLimit(roundtrip.Widen(maxCalls, c.RoundTrip()))
-	for _, id := range all {
+	g.SetLimit(roundtrip.Widen(maxProbes, c.RoundTrip()))
+	for _, id := range peers {
 		if running.Err() == nil {
-			g.Go(func() error { return check(running, id) })
+			g.Go(func() error { return c.checkReachedBy(running, id) })
 		}
 	}
 	if err := g.Wait(); err != nil {
@@ -163,8 +160,10 @@ func (c *checker) checkReachedBy(ctx context.Context, peer uint64) error {
 	return nil
 }
 
-// checkRanges checks every range, and returns those with a voter on this node.
-func (c *checker) checkRanges(ctx context.Context, v view) (own []uint64, err error) {
+// checkRanges checks every range, and returns those with a voter on this node that have not caught
+// up yet.
+func (c *checker) checkRanges(ctx context.Context, v view) (own []ownRange, err error) {
+	sets := voterSets{}
 	errGap := errors.New("some ranges have no leader yet")
 	skipGaps := c.selfOnly && v.degraded() // a new driver does not know the lost ranges
 	for next := []byte{kv.SystemPrefix}; !bytes.Equal(next, []byte{kv.EndPrefix}); {
@@ -195,8 +194,9 @@ func (c *checker) checkRanges(ctx context.Context, v view) (own []uint64, err er
 			if err != nil {
 				return nil, err
 			}
-			if h := voters(d); slices.Contains(h[0], c.self) || slices.Contains(h[1], c.self) {
-				own = append(own, d.GetRangeId())
+			id, set := d.GetRangeId(), sets.of(d)
+			if slices.Contains(set.nodes, c.self) && !c.caughtUp[id] {
+				own = append(own, ownRange{id: id, voters: set})
 			}
 		}
 	}
@@ -206,7 +206,7 @@ func (c *checker) checkRanges(ctx context.Context, v view) (own []uint64, err er
 // checkSpare checks that a range can spare a node.
 func checkSpare(v view, r *adminpb.RangeInfo) error {
 	d := r.GetDescriptor_()
-	switch missing := neededVoter(d, v.live); {
+	switch missing := neededVoter(voters(d), v.live); {
 	case missing != 0:
 		return fmt.Errorf("r%d cannot spare a node until n%d is back or its replica is replaced", d.GetRangeId(), missing)
 	case !v.live[r.GetLeaderNode()]:
@@ -217,56 +217,23 @@ func checkSpare(v view, r *adminpb.RangeInfo) error {
 	return nil
 }
 
-// checkReplicas checks that this node's replica of a range has caught up, and enough others.
-func (c *checker) checkReplicas(ctx context.Context, id uint64) error {
-	if _, ok := c.caughtUp.Load(id); ok {
-		return nil
-	}
-	// The followers of a busy range always trail its leader, so they get time to reach the commit
-	// index that was seen first.
-	var target uint64
-	for waited := time.Duration(0); ; waited += minPause {
-		shown, err := c.ShowRange(ctx, &adminpb.ShowRangeRequest{RangeId: id})
-		if err != nil {
-			return fmt.Errorf("cannot examine r%d: %s", id, noderpc.ErrorText(err))
-		}
-		for _, r := range shown.GetReplicas() {
-			if target == 0 && r.GetRaftState() == "leader" {
-				target = r.GetCommit()
-			}
-		}
-		current := nodeSet{}
-		for _, r := range shown.GetReplicas() {
-			current[r.GetNodeId()] = target > 0 && r.GetError() == "" && r.GetApplied() >= target
-		}
-		var behind uint64
-		if !current[c.self] {
-			behind = c.self
-		} else if !c.selfOnly {
-			behind = neededVoter(shown.GetRange().GetDescriptor_(), current)
-		}
-		if behind == 0 {
-			c.caughtUp.Store(id, true)
-			return nil
-		}
-		if waited >= maxLag {
-			return fmt.Errorf("the replica of r%d on n%d has not caught up yet", id, behind)
-		}
-		ctxtime.Sleep(ctx, minPause)
-	}
-}
-
 // minRedundant is the smallest number of voters that survives a failure.
 const minRedundant = 3
 
 // neededVoter returns 0 if the usable voters of a range include all of them, or more than a quorum.
 // Otherwise it returns the node of a voter that is not usable.
-func neededVoter(d *metapb.RangeDescriptor, usable nodeSet) uint64 {
-	for _, nodes := range voters(d) {
-		all := len(nodes)
-		missing := slices.DeleteFunc(nodes, func(n uint64) bool { return usable[n] })
-		if len(missing) > 0 && all-len(missing) <= all/2+1 {
-			return missing[0]
+func neededVoter(halves [2][]uint64, usable nodeSet) uint64 {
+	for _, nodes := range halves {
+		var missing, count uint64
+		for _, n := range slices.Backward(nodes) {
+			if usable[n] {
+				count++
+			} else {
+				missing = n
+			}
+		}
+		if missing != 0 && count <= uint64(len(nodes)/2+1) {
+			return missing
 		}
 	}
 	return 0

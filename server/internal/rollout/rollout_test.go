@@ -23,7 +23,6 @@ type fakeCluster struct {
 	hosts  string // addresses, if they matter
 	under  uint64
 	gap    bool
-	commit uint64
 }
 
 func (f *fakeCluster) Status(context.Context, *adminpb.StatusRequest) (*adminpb.StatusReply, error) {
@@ -63,21 +62,20 @@ func (f *fakeCluster) ListRanges(
 	return &adminpb.ListRangesReply{Ranges: []*adminpb.RangeInfo{f.info()}}, nil
 }
 
-func (f *fakeCluster) ShowRange(context.Context, *adminpb.ShowRangeRequest) (*adminpb.ShowRangeReply, error) {
-	f.commit += 1000
-	reply := &adminpb.ShowRangeReply{Range: f.info()}
-	for _, r := range reply.Range.GetDescriptor_().GetReplicas() {
-		info := &adminpb.ReplicaInfo{NodeId: r.NodeId, Applied: f.commit - 500}
-		switch f.states[r.NodeId-1] {
-		case 'b':
-			info.Applied = 1
-		case 'd', 'h':
-			info.Error = "failed"
-		}
-		reply.Replicas = append(reply.Replicas, info)
+// Applied lets the leader apply an entry per millisecond, and the followers trail it by 50.
+func (f *fakeCluster) Applied(_ context.Context, node ids.NodeID, _ []uint64) (*adminpb.AppliedReply, error) {
+	index := uint64(time.Now().UnixMilli())
+	switch state := f.states[node-1]; {
+	case state == 'd':
+		return nil, errors.New("connection refused")
+	case state == 'h':
+		index = 0
+	case state == 'b':
+		index = 1
+	case node != 1:
+		index -= 50
 	}
-	reply.Replicas[0].RaftState, reply.Replicas[0].Commit = "leader", f.commit
-	return reply, nil
+	return &adminpb.AppliedReply{Indexes: []uint64{index}, Leads: []bool{node == 1}}, nil
 }
 
 func (f *fakeCluster) RoundTrip() time.Duration { return 0 }

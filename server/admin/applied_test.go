@@ -1,0 +1,45 @@
+package admin
+
+import (
+	"context"
+	"slices"
+	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+)
+
+// olderNode leads r1, follows r2, has halted its replica of r3, and has no r4. Other calls fail.
+type olderNode struct{ adminpb.AdminClient }
+
+func (olderNode) ShowRange(
+	_ context.Context, r *adminpb.ShowRangeRequest, _ ...grpc.CallOption,
+) (*adminpb.ShowRangeReply, error) {
+	replica := &adminpb.ReplicaInfo{Applied: 10 * r.GetRangeId(), RaftState: "follower"}
+	switch id := r.GetRangeId(); {
+	case !r.GetLocalOnly() || id > 4:
+		return nil, status.Error(codes.Unavailable, "connection refused")
+	case id == 1:
+		replica.RaftState = "leader"
+	case id == 3:
+		replica.Error = "this replica has halted"
+	case id == 4:
+		return nil, status.Error(codes.NotFound, "no replica")
+	}
+	return &adminpb.ShowRangeReply{Replicas: []*adminpb.ReplicaInfo{replica}}, nil
+}
+
+func TestAnOlderNodeGivesItsAppliedIndexesRangeByRange(t *testing.T) {
+	reply, err := appliedByRange(t.Context(), olderNode{}, []uint64{4, 1, 3, 2}, 2)
+	if err != nil || !slices.Equal(reply.GetIndexes(), []uint64{0, 10, 0, 20}) ||
+		!slices.Equal(reply.GetLeads(), []bool{false, true, false, false}) {
+		t.Errorf("got %v, %v", reply, err)
+	}
+	_, err = appliedByRange(t.Context(), olderNode{}, []uint64{1, 5, 2}, 2)
+	if status.Code(err) != codes.Unavailable {
+		t.Errorf("after a failed call: %v", err)
+	}
+}
