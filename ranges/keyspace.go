@@ -31,13 +31,18 @@ type Keyspace struct {
 	Applied ids.Index // increases with every write
 }
 
-// Keyspaces returns the keyspaces that this node leads. It is safe for concurrent use.
+// Keyspaces returns the keyspaces that this node leads, in the order of their names. It visits no
+// range of native keys, and is safe for concurrent use.
 func (t *Table) Keyspaces() (led []Keyspace) {
-	for _, r := range t.all() {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	start, end := []byte{kv.KeyspacePrefix}, []byte{kv.KeyspacePrefix + 1}
+	t.mu.spans.visit(start, end, func(r *Replica) bool {
 		if s := r.state.Load(); s.leads() && r.isKeyspace() {
 			led = append(led, Keyspace{r.id, s.desc.GetStart(), s.applied})
 		}
-	}
+		return true
+	})
 	return led
 }
 
