@@ -19,9 +19,9 @@
 //
 // A gap is a period without a success. The longest gap is reported overall, per operation and per
 // range. Ranges are listed at the start; one that splits during the run is measured as a whole and
-// marked. For a store without ranges, the keyspace is divided into equal buckets. A rarely used
-// range has long gaps without any failure, so compare its gap with its mean interval between
-// successes.
+// marked. For a store without ranges, or with too many to list, the keyspace is divided into equal
+// buckets. A rarely used range has long gaps without any failure, so compare its gap with its mean
+// interval between successes.
 //
 // # Probes
 //

@@ -150,12 +150,17 @@ func (g *gaps) result(w *gap, end time.Duration) Gap {
 func (g *gaps) rangeResults(end time.Duration, atEnd []Range) []RangeGap {
 	all := make([]RangeGap, len(g.ranges))
 	for i, r := range g.ranges {
-		same := func(o Range) bool {
-			return o.ID == r.ID && bytes.Equal(o.Start, r.Start) && bytes.Equal(o.End, r.End)
-		}
 		all[i] = RangeGap{
 			Gap: g.result(&g.byRange[i], end), Range: r.ID, Start: quoted(r.Start),
-			Changed: atEnd != nil && !slices.ContainsFunc(atEnd, same),
+			Changed: atEnd != nil,
+		}
+	}
+	for _, now := range atEnd {
+		if i, ok := g.locate(now.Start); ok {
+			if r := g.ranges[i]; r.ID == now.ID && bytes.Equal(r.Start, now.Start) &&
+				bytes.Equal(r.End, now.End) {
+				all[i].Changed = false
+			}
 		}
 	}
 	slices.SortStableFunc(all, func(a, b RangeGap) int { return cmp.Compare(b.Millis, a.Millis) })

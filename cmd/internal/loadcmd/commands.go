@@ -181,5 +181,5 @@ func open(ctx context.Context, f *flags) (loadtest.Store, error) {
 	case storeEtcdJSON:
 		return loadtest.OpenJSON(ctx, loadtest.EtcdDialect(), f.endpoints, false)
 	}
-	return loadtest.OpenFlotilla(ctx, f.endpoints, f.connections, userRanges)
+	return loadtest.OpenFlotilla(ctx, f.endpoints, f.connections, trackedRanges)
 }

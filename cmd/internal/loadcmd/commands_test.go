@@ -63,8 +63,11 @@ func TestBankUsesItsOwnRanges(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
-	if ranges, err := userRanges(t.Context(), c); err != nil || len(ranges) != 3 {
+	if ranges, err := userRanges(t.Context(), c, 3); err != nil || len(ranges) != 3 {
 		t.Errorf("%d ranges, %v", len(ranges), err)
+	}
+	if _, err := userRanges(t.Context(), c, 2); err == nil || !strings.Contains(err.Error(), "more than 2 ranges") {
+		t.Errorf("beyond the limit: %v", err)
 	}
 	for row, err := range c.Scan(t.Context(), nil, nil, client.WithLimit(1)) {
 		if err != nil {

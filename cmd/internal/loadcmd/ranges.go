@@ -42,10 +42,13 @@ const (
 const listRetry = 100 * time.Millisecond
 
 // listRanges lists the user ranges, retrying until they cover the keyspace without gaps. A
-// placement driver that has just moved to another node takes some time to discover all ranges.
-func listRanges(ctx context.Context, c *client.Client) (all []*adminpb.RangeInfo, err error) {
+// placement driver that has just moved to another node takes some time to discover all ranges. It
+// fails as soon as it has found more than limit.
+func listRanges(
+	ctx context.Context, c *client.Client, limit int,
+) (all []*adminpb.RangeInfo, err error) {
 	for {
-		all, err = listOnce(ctx, c)
+		all, err = listOnce(ctx, c, limit)
 		if err != nil || tiles(all) {
 			return all, err
 		}
@@ -55,7 +58,9 @@ func listRanges(ctx context.Context, c *client.Client) (all []*adminpb.RangeInfo
 	}
 }
 
-func listOnce(ctx context.Context, c *client.Client) (all []*adminpb.RangeInfo, err error) {
+func listOnce(
+	ctx context.Context, c *client.Client, limit int,
+) (all []*adminpb.RangeInfo, err error) {
 	request := &adminpb.ListRangesRequest{Start: []byte{kv.UserPrefix}, End: []byte{kv.EndPrefix}}
 	for {
 		var page []*adminpb.RangeInfo
@@ -71,6 +76,9 @@ func listOnce(ctx context.Context, c *client.Client) (all []*adminpb.RangeInfo, 
 			if _, inside := kv.StripUserKey(r.GetDescriptor_().GetStart()); inside {
 				all = append(all, r)
 			}
+		}
+		if len(all) > limit {
+			return nil, fmt.Errorf("the cluster has more than %d ranges, which is too many to list", limit)
 		}
 		last := page[len(page)-1].GetDescriptor_().GetEnd()
 		if bytes.Compare(last, request.End) >= 0 || bytes.Compare(last, request.Start) <= 0 {
@@ -93,9 +101,16 @@ func tiles(all []*adminpb.RangeInfo) bool {
 	return bytes.Compare(at, []byte{kv.EndPrefix}) >= 0
 }
 
-// userRanges lists the user ranges, with their bounds as user keys.
-func userRanges(ctx context.Context, c *client.Client) ([]loadtest.Range, error) {
-	listed, err := listRanges(ctx, c)
+// maxTracked is the most ranges for which a run reports a gap each. It uses buckets of keys beyond.
+const maxTracked = 100_000
+
+func trackedRanges(ctx context.Context, c *client.Client) ([]loadtest.Range, error) {
+	return userRanges(ctx, c, maxTracked)
+}
+
+// userRanges is like listRanges, with the bounds as user keys.
+func userRanges(ctx context.Context, c *client.Client, limit int) ([]loadtest.Range, error) {
+	listed, err := listRanges(ctx, c, limit)
 	var all []loadtest.Range
 	for _, r := range listed {
 		d := r.GetDescriptor_()
@@ -221,7 +236,7 @@ func (f *flags) print(object map[string]any, format string, args ...any) error {
 func presplit(
 	ctx context.Context, c *client.Client, keys [][]byte, parallel int,
 ) (made int, err error) {
-	there, err := userRanges(ctx, c)
+	there, err := userRanges(ctx, c, math.MaxInt)
 	if err != nil {
 		return 0, err
 	}
@@ -284,7 +299,7 @@ func spread(ctx context.Context, c *client.Client, f *flags, r *rangeFlags) erro
 	began, ordered := time.Now(), 0
 	fewest, better := math.MaxInt, began
 	for quiet := 0; ; {
-		listed, err := listRanges(ctx, c)
+		listed, err := listRanges(ctx, c, math.MaxInt)
 		if err != nil {
 			return err
 		}
