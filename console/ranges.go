@@ -1,19 +1,17 @@
 package console
 
 import (
-	"bytes"
 	"cmp"
-	"context"
 	"encoding/hex"
+	"math"
 	"net/http"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/rangesearch"
 	"github.com/flotilla-kv/flotilla/internal/recovery"
-	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/observe"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -21,11 +19,10 @@ import (
 )
 
 const (
-	rangesMaxAge = 2 * time.Second
 	rangesInPage = 50
-	heatMapRows  = 48
-	// listTimeout limits the wait for one page from the placement driver, which may not exist.
-	listTimeout = 3 * time.Second
+	// rangesInSearch is the step in which the limit of a search grows, so that pages share one.
+	rangesInSearch = 10 * rangesInPage
+	heatMapRows    = 48
 	// livenessMaxAge is how long a status remains evidence of which nodes are down.
 	livenessMaxAge = 15 * time.Second
 )
@@ -54,15 +51,9 @@ type replicaRow struct {
 	Down bool   `json:"down,omitempty"`
 }
 
-// rangeList holds the ranges in key order. If partial is set, they are only one node's replicas.
-type rangeList struct {
-	ranges  []*adminpb.RangeInfo
-	partial bool
-}
-
 func (s *Server) addRanges() {
 	s.AddPage(Page{Name: "ranges", Title: "Ranges", Module: "/assets/ranges.js"})
-	s.ranges = &cache[rangeList]{maxAge: rangesMaxAge, timeout: s.cfg.Timeout, fetch: s.fetchRanges}
+	s.ranges = &rangeSearches{timeout: s.cfg.Timeout, fetch: s.fetchRanges}
 	s.Handle("GET /api/ranges", s.listRanges)
 	s.Handle("GET /api/ranges/{id}", s.showRange)
 	s.Handle("GET /api/ranges/{id}/explain", s.explainRange)
@@ -75,29 +66,6 @@ func (s *Server) addRanges() {
 			Window: window, Metric: r.URL.Query().Get("metric"), Rows: heatMapRows,
 		})
 	})
-}
-
-// fetchRanges lists the ranges that the placement driver knows. Without a driver, it lists a node's
-// own replicas.
-func (s *Server) fetchRanges(ctx context.Context) (*rangeList, error) {
-	request := &adminpb.ListRangesRequest{}
-	if status := s.status.peek(livenessMaxAge); status == nil || status.Ranges > 0 {
-		conn := ops.Conn{Client: s.cfg.Client, Timeout: ops.Extend(s.cfg.Client, listTimeout)}
-		all, err := conn.Ranges(ctx, request)
-		if err == nil || describe(err).status != http.StatusServiceUnavailable {
-			return &rangeList{ranges: all}, err
-		}
-	}
-	request.Start = []byte{kv.SystemPrefix}
-	all, err := ops.ListPages(request, func() (*adminpb.ListRangesReply, error) {
-		reply, err := ops.Call(ctx, s.cfg.Client, adminpb.AdminClient.Lookup,
-			&adminpb.LookupRequest{Start: request.GetStart(), End: []byte{kv.EndPrefix}})
-		return &adminpb.ListRangesReply{Ranges: reply.GetRanges()}, err
-	})
-	if len(all) == 0 && err != nil {
-		return nil, err
-	}
-	return &rangeList{ranges: all, partial: true}, nil
 }
 
 // downNodes returns the nodes that are certainly down. It does not wait for a status, which is slow
@@ -141,11 +109,6 @@ func newRangeRow(info *adminpb.RangeInfo, down []uint64) rangeRow {
 	return row
 }
 
-func (r *rangeRow) hasProblem() bool {
-	return r.Leader == 0 ||
-		slices.ContainsFunc(r.Replicas, func(p replicaRow) bool { return p.Down })
-}
-
 // rangePage is one page of the ranges that match a request's filters.
 type rangePage struct {
 	Ranges  []rangeRow `json:"ranges"`
@@ -167,60 +130,60 @@ type nodeCounts struct {
 func (s *Server) listRanges(r *http.Request) (any, error) {
 	p, query := numberParams{r: r}, r.URL.Query()
 	node, offset := p.get("node", 0), p.get("offset", 0)
-	inSpan, err := spanFilter(r)
+	start, end, err := spanFilter(r)
 	if err := cmp.Or(p.err, err); err != nil {
 		return nil, err
 	}
-	list, err := s.ranges.get(r.Context())
+	down := s.downNodes()
+	found, err := s.ranges.get(r.Context(), &adminpb.RangeSearch{
+		Limit: ((min(offset, math.MaxInt32)+rangesInPage)/rangesInSearch + 1) * rangesInSearch,
+		Sort:  strings.ToValidUTF8(query.Get("sort"), "?"), Reverse: query.Has("reverse"),
+		Node: node, Problems: query.Has("problems"), DownNodes: down,
+		Text: []byte(query.Get("q")), Start: start, End: end,
+	})
 	if err != nil {
 		return nil, err
 	}
+	tally, matches := found.reply.GetTally(), found.reply.GetRanges()
 	page := &rangePage{
-		Ranges: []rangeRow{}, Limit: rangesInPage, Total: len(list.ranges), Partial: list.partial,
+		Ranges: []rangeRow{}, Limit: rangesInPage, Matched: int(tally.GetMatched()),
+		Total: int(rangesearch.Total(tally)), Partial: found.partial,
 		Nodes: map[uint64]*nodeCounts{},
 	}
-	down, search, problemsOnly := s.downNodes(), query.Get("q"), query.Has("problems")
-	for _, info := range list.ranges {
-		row := newRangeRow(info, down)
-		page.count(&row)
-		onNode := slices.ContainsFunc(row.Replicas,
-			func(p replicaRow) bool { return p.Node == node })
-		if (node == 0 || onNode) && (!problemsOnly || row.hasProblem()) &&
-			inSpan(info.GetDescriptor_()) && row.matches(info.GetDescriptor_(), search) {
-			page.Ranges = append(page.Ranges, row)
-		}
+	for _, set := range tally.GetSets() {
+		page.count(set, down)
 	}
-	sortRanges(page.Ranges, query.Get("sort"))
-	if query.Has("reverse") {
-		slices.Reverse(page.Ranges)
+	page.Offset = int(min(offset, uint64(max(0, len(matches)-1)/rangesInPage*rangesInPage)))
+	for _, info := range matches[page.Offset:min(len(matches), page.Offset+rangesInPage)] {
+		page.Ranges = append(page.Ranges, newRangeRow(info, down))
 	}
-	page.Matched = len(page.Ranges)
-	page.Offset = int(min(offset, uint64(max(0, page.Matched-1)/rangesInPage*rangesInPage)))
-	page.Ranges = page.Ranges[page.Offset:min(page.Matched, page.Offset+rangesInPage)]
 	return page, nil
 }
 
-func (p *rangePage) count(row *rangeRow) {
+func (p *rangePage) count(set *adminpb.ReplicaSetCount, down []uint64) {
+	row := newRangeRow(&adminpb.RangeInfo{
+		Descriptor_: &metapb.RangeDescriptor{Replicas: set.GetReplicas()},
+		LeaderNode:  set.GetLeaderNode(),
+	}, down)
 	for _, replica := range row.Replicas {
 		if p.Nodes[replica.Node] == nil {
 			p.Nodes[replica.Node] = &nodeCounts{Down: replica.Down}
 		}
-		p.Nodes[replica.Node].Replicas++
+		p.Nodes[replica.Node].Replicas += int(set.GetRanges())
 		if replica.Node == row.Leader {
-			p.Nodes[replica.Node].Leaders++
+			p.Nodes[replica.Node].Leaders += int(set.GetRanges())
 		}
 	}
 }
 
-// spanFilter selects ranges by the parameters of a link: a native key, a span of native keys, or a
-// span of keyspaces.
-func spanFilter(r *http.Request) (func(*metapb.RangeDescriptor) bool, error) {
+// spanFilter returns the span that the parameters of a link select: a native key, a span of native
+// keys, or a span of keyspaces. start is nil if they select none.
+func spanFilter(r *http.Request) (start, end []byte, err error) {
 	query := r.URL.Query()
 	key, err1 := HexParam(r, "key")
 	from, err2 := HexParam(r, "start")
 	to, err3 := HexParam(r, "end")
-	var start []byte
-	end := []byte{kv.EndPrefix}
+	end = []byte{kv.EndPrefix}
 	switch name := query.Get("keyspace"); {
 	case name != "":
 		start = kv.KeyspaceHead(name)
@@ -232,40 +195,5 @@ func spanFilter(r *http.Request) (func(*metapb.RangeDescriptor) bool, error) {
 	case len(from) > 0:
 		start = kv.UserKey(nil, from)
 	}
-	return func(d *metapb.RangeDescriptor) bool {
-		return start == nil || d.GetRangeId() != ids.SystemRange &&
-			bytes.Compare(d.GetStart(), end) < 0 && bytes.Compare(start, d.GetEnd()) < 0
-	}, cmp.Or(err1, err2, err3)
-}
-
-// matches reports whether text is the range's ID, part of its keyspace's name, or the prefix of a
-// key that it would hold.
-func (r *rangeRow) matches(d *metapb.RangeDescriptor, text string) bool {
-	id := strconv.FormatUint(r.ID, 10)
-	switch {
-	case text == "" || text == id || text == "r"+id:
-		return true
-	case r.System:
-		return text == "system"
-	case r.Keyspace != "":
-		return strings.Contains("etcd "+r.Keyspace, text)
-	}
-	key := kv.UserKey(nil, []byte(text))
-	return d.Holds(key) || bytes.HasPrefix(d.GetStart(), key)
-}
-
-// sortRanges sorts by ascending ID, or by a descending figure. Any other name keeps the key order.
-func sortRanges(rows []rangeRow, column string) {
-	value := map[string]func(*rangeRow) float64{
-		"id":     func(r *rangeRow) float64 { return -float64(r.ID) },
-		"size":   func(r *rangeRow) float64 { return float64(r.SizeBytes) },
-		"keys":   func(r *rangeRow) float64 { return float64(r.Keys) },
-		"reads":  func(r *rangeRow) float64 { return r.Reads },
-		"writes": func(r *rangeRow) float64 { return r.Writes },
-	}[column]
-	if value != nil {
-		slices.SortFunc(rows, func(a, b rangeRow) int {
-			return cmp.Or(cmp.Compare(value(&b), value(&a)), cmp.Compare(a.ID, b.ID))
-		})
-	}
+	return start, end, cmp.Or(err1, err2, err3)
 }

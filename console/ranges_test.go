@@ -5,18 +5,18 @@ import (
 	"fmt"
 	"net/http/httptest"
 	"testing"
-	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/rangesearch"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
 func TestRangesAreFilteredSortedAndPaged(t *testing.T) {
-	list := &rangeList{}
+	list := &adminpb.ListRangesReply{}
 	add := func(start, end []byte) {
-		id := uint64(len(list.ranges) + 2)
-		list.ranges = append(list.ranges, &adminpb.RangeInfo{
+		id := uint64(len(list.Ranges) + 2)
+		list.Ranges = append(list.Ranges, &adminpb.RangeInfo{
 			LeaderNode: 1, WritesPerSecond: float64(id), Descriptor_: &metapb.RangeDescriptor{
 				RangeId: id, Start: start, End: end, Replicas: []*metapb.Replica{{NodeId: 1 + id%2}},
 			},
@@ -30,11 +30,15 @@ func TestRangesAreFilteredSortedAndPaged(t *testing.T) {
 		add(kv.UserKey(nil, fmt.Appendf(nil, "k%05d", i)), kv.UserKey(nil, fmt.Appendf(nil, "k%05d", i+1)))
 	}
 	s := New(Config{})
-	s.ranges.maxAge = time.Hour
-	s.ranges.fetch = func(context.Context) (*rangeList, error) { return list, nil }
+	s.ranges.fetch = func(_ context.Context, query *adminpb.RangeSearch) (*foundRanges, error) {
+		search := rangesearch.New(query)
+		search.Merge(list)
+		return &foundRanges{reply: search.Reply()}, nil
+	}
 	for query, want := range map[string][2]int{ // matches, and the first one's ID
 		"":                            {11000, 2},
 		"offset=999999":               {11000, 10952},
+		"offset=475":                  {11000, 477},
 		"sort=writes":                 {11000, 11001},
 		"sort=writes&reverse=1":       {11000, 2},
 		"sort=id&reverse=1":           {11000, 11001},
@@ -51,7 +55,10 @@ func TestRangesAreFilteredSortedAndPaged(t *testing.T) {
 		}
 		page := reply.(*rangePage)
 		got := [2]int{page.Matched, int(page.Ranges[0].ID)}
-		if got != want || len(page.Ranges) > rangesInPage {
+		if n := page.Nodes; page.Total != 11000 || *n[1] != (nodeCounts{Replicas: 5500, Leaders: 5500}) {
+			t.Errorf("%q: got %d ranges in total, and %+v on n1", query, page.Total, n[1])
+		}
+		if got != want || len(page.Ranges) != min(want[0], rangesInPage) {
 			t.Errorf("%q: got %v in %d rows, want %v", query, got, len(page.Ranges), want)
 		}
 	}

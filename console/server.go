@@ -74,7 +74,7 @@ type Server struct {
 	observer *observe.Observer
 	status   *cache[statusReply]
 	top      *cache[observe.Top]
-	ranges   *cache[rangeList]
+	ranges   *rangeSearches
 
 	requests, streams chan struct{} // semaphores
 }

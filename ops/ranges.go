@@ -8,6 +8,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/rangesearch"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -24,18 +25,14 @@ func ListRanges(
 	ctx context.Context, request *adminpb.ListRangesRequest,
 	ask func() (*adminpb.ListRangesReply, error),
 ) (all []*adminpb.RangeInfo, gaps []string, err error) {
-	start, began := request.GetStart(), time.Now()
-	for {
+	start := request.GetStart()
+	err = AwaitNoGaps(ctx, func() (bool, error) {
 		request.Start = start
 		all, err = ListPages(request, ask)
 		gaps = FindGaps(all, start, request.GetEnd())
-		if err != nil || len(gaps) == 0 || time.Since(began) > gapTimeout {
-			return all, gaps, err
-		}
-		if ctxtime.Sleep(ctx, gapRetryInterval) != nil {
-			return all, gaps, nil
-		}
-	}
+		return len(gaps) > 0, err
+	})
+	return all, gaps, err
 }
 
 // FindGaps describes the parts of a span that no listed range covers. An empty bound is unbounded.
@@ -98,4 +95,36 @@ func ListPages(
 		}
 		request.Start = last
 	}
+}
+
+// SearchRanges searches all ranges, and returns the first matches and the tally. list returns the
+// page that begins at a request's start. It may ignore the search, as older drivers do.
+func SearchRanges(
+	query *adminpb.RangeSearch,
+	list func(*adminpb.ListRangesRequest) (*adminpb.ListRangesReply, error),
+) (*adminpb.ListRangesReply, error) {
+	search := rangesearch.New(query)
+	for start := []byte(nil); bytes.Compare(start, []byte{kv.EndPrefix}) < 0; start = search.End() {
+		page, err := list(&adminpb.ListRangesRequest{Start: start, Search: query})
+		if err != nil {
+			return search.Reply(), err
+		}
+		if search.Merge(page); bytes.Compare(search.End(), start) <= 0 {
+			break // no range is known beyond start
+		}
+	}
+	return search.Reply(), nil
+}
+
+// AwaitNoGaps repeats a listing while it has gaps, until they count as persistent.
+func AwaitNoGaps(ctx context.Context, list func() (hasGaps bool, err error)) error {
+	hasGaps, err := list()
+	// The wait begins only now, because one listing of a large cluster can take longer.
+	for began := time.Now(); err == nil && hasGaps && time.Since(began) <= gapTimeout; {
+		if ctxtime.Sleep(ctx, gapRetryInterval) != nil {
+			break
+		}
+		hasGaps, err = list()
+	}
+	return err
 }

@@ -62,11 +62,16 @@ func (r *rangeState) generation() ids.Generation {
 }
 
 func (r *rangeState) info() *adminpb.RangeInfo {
-	return &adminpb.RangeInfo{
-		Descriptor_: r.desc, LeaderNode: uint64(r.leader), Term: uint64(r.term),
-		Stats: r.stats.unpack(), CpuMicrosPerSecond: uint64(max(0, r.load.cpu)),
-		WritesPerSecond: float64(r.load.writes), ReadsPerSecond: float64(r.load.reads),
-	}
+	info := &adminpb.RangeInfo{Stats: r.stats.unpack()}
+	r.describe(info)
+	return info
+}
+
+// describe sets all fields of info except for the statistics, which take an allocation.
+func (r *rangeState) describe(info *adminpb.RangeInfo) {
+	info.Descriptor_, info.LeaderNode, info.Term = r.desc, uint64(r.leader), uint64(r.term)
+	info.CpuMicrosPerSecond = uint64(max(0, r.load.cpu))
+	info.WritesPerSecond, info.ReadsPerSecond = float64(r.load.writes), float64(r.load.reads)
 }
 
 // directory caches range descriptors, ordered by start key. Spans never overlap but may leave gaps.

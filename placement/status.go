@@ -87,6 +87,9 @@ func (d *Driver) List(r *adminpb.ListRangesRequest) *adminpb.ListRangesReply {
 	if len(end) == 0 {
 		end = []byte{0xff}
 	}
+	if r.GetSearch() != nil {
+		return d.search(r.GetStart(), end, r.GetSearch())
+	}
 	bytes := 0
 	d.cluster.dir.overlapped(r.GetStart(), end, func(s *rangeState) bool {
 		reply.Ranges = append(reply.Ranges, s.info())

@@ -1,6 +1,7 @@
 package health
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"time"
@@ -11,7 +12,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/finding"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
-	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/rangesearch"
 	"github.com/flotilla-kv/flotilla/internal/recovery"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -77,7 +78,7 @@ type availability struct {
 	unknown   bool   // some ranges' replica locations are unknown
 }
 
-// ListTimeout bounds each attempt to list the ranges, on short links.
+// ListTimeout bounds each call that lists ranges, on short links.
 const ListTimeout = time.Second
 
 // checkAvailability checks every range's quorum. It skips the check if all nodes are live and no
@@ -93,65 +94,72 @@ func checkAvailability(
 	if well {
 		return availability{}
 	}
-	all, gaps, err := clusterRanges(ctx, admin, r.GetCollecting(), timeout)
-	if err != nil || len(all) == 0 {
+	tally, gap, err := tallyRanges(ctx, admin, r.GetCollecting(), timeout)
+	if err != nil || len(tally.GetSets()) == 0 {
 		// The placement driver is unreachable, possibly after a loss of quorum. Fall back to the
 		// node's own replicas.
-		all = localRanges(ctx, admin, timeout)
-		found.unknown = uint64(len(all)) < r.GetRanges()
+		tally = tallyLocalRanges(ctx, admin, timeout)
+		found.unknown = rangesearch.Total(tally) < r.GetRanges()
 	}
-	for _, i := range all {
-		switch quorum(i.GetDescriptor_(), at) {
+	for _, set := range tally.GetSets() {
+		switch quorum(&metapb.RangeDescriptor{Replicas: set.GetReplicas()}, at) {
 		case absent:
-			found.lost++
+			found.lost += set.GetRanges()
 		case uncertain:
-			found.uncertain++
+			found.uncertain += set.GetRanges()
 		}
 	}
-	found.gap = len(gaps) > 0
+	found.gap = gap
 	return found
 }
 
-// clusterRanges lists all ranges and the gaps between them. It omits the gaps while a new placement
-// driver is collecting reports, because they are expected then.
-func clusterRanges(
+// tallyRanges counts all ranges by replica set, and reports whether they leave a gap. It ignores
+// gaps while a new placement driver is collecting reports, because they are expected then.
+func tallyRanges(
 	ctx context.Context, admin adminpb.AdminClient, collecting bool, timeout time.Duration,
-) (all []*adminpb.RangeInfo, gaps []string, err error) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	request := &adminpb.ListRangesRequest{NoWait: !collecting}
-	page := func() (*adminpb.ListRangesReply, error) { return admin.ListRanges(ctx, request) }
-	all, err = ops.ListPages(request, page)
-	if err != nil || collecting || len(all) == 0 {
-		return all, nil, err
+) (tally *adminpb.RangeTally, gap bool, err error) {
+	page := func(request *adminpb.ListRangesRequest) (*adminpb.ListRangesReply, error) {
+		ctx, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		request.NoWait = !collecting
+		return admin.ListRanges(ctx, request)
 	}
-	// If the system range is not listed, check only the user keys. The system range must be
-	// available, since the placement driver responded.
-	from := []byte{kv.UserPrefix}
-	if d := all[0].GetDescriptor_(); d.GetRangeId() == ids.SystemRange {
-		from = d.GetStart()
-	}
-	if len(ops.FindGaps(all, from, nil)) == 0 {
-		return all, nil, nil
-	}
-	request.Start = from
-	_, gaps, err = ops.ListRanges(ctx, request, page)
-	return all, gaps, err
+	err = ops.AwaitNoGaps(ctx, func() (bool, error) {
+		reply, err := ops.SearchRanges(&adminpb.RangeSearch{}, page)
+		tally = reply.GetTally()
+		gap = err == nil && !collecting && hasGap(tally)
+		return gap, err
+	})
+	return tally, gap, err
 }
 
-// localRanges lists the ranges that have a replica on the responding node.
-func localRanges(
+// hasGap reports whether some keys belong to none of the ranges, if there are any. If the system
+// range is missing, it checks only the user keys: that range is available, since the placement
+// driver has responded.
+func hasGap(t *adminpb.RangeTally) bool {
+	if len(t.GetSets()) == 0 {
+		return false
+	}
+	from := []byte{kv.SystemPrefix}
+	if bytes.Compare(t.GetStart(), from) > 0 {
+		from = []byte{kv.UserPrefix}
+	}
+	return bytes.Compare(t.GetStart(), from) > 0 || bytes.Compare(t.GetGapEnd(), from) > 0 ||
+		bytes.Compare(t.GetEnd(), []byte{kv.EndPrefix}) < 0
+}
+
+// tallyLocalRanges counts the ranges that have a replica on the responding node.
+func tallyLocalRanges(
 	ctx context.Context, admin adminpb.AdminClient, timeout time.Duration,
-) []*adminpb.RangeInfo {
+) *adminpb.RangeTally {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	reply, err := admin.Lookup(ctx, &adminpb.LookupRequest{
+	reply, _ := admin.Lookup(ctx, &adminpb.LookupRequest{ // after an error, none are known
 		Start: []byte{kv.SystemPrefix}, End: []byte{kv.EndPrefix},
 	})
-	if err != nil {
-		return nil
-	}
-	return reply.GetRanges()
+	search := rangesearch.New(&adminpb.RangeSearch{})
+	search.Merge(&adminpb.ListRangesReply{Ranges: reply.GetRanges()})
+	return search.Reply().GetTally()
 }
 
 // nodeView is one node's view of the cluster.

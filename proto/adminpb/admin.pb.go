@@ -1898,10 +1898,13 @@ func (x *LookupReply) GetNodes() []*metapb.NodeDescriptor {
 }
 
 type ListRangesRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Start         []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
-	End           []byte                 `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
-	NoWait        bool                   `protobuf:"varint,3,opt,name=no_wait,json=noWait,proto3" json:"no_wait,omitempty"` // answer even if a new placement driver still lacks some reports
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Start  []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
+	End    []byte                 `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
+	NoWait bool                   `protobuf:"varint,3,opt,name=no_wait,json=noWait,proto3" json:"no_wait,omitempty"` // answer even if a new placement driver still lacks some reports
+	// If set, the reply has only the first matches, in the search's order, and a tally. A driver of
+	// release 0.6.0 or earlier ignores it, and sends no tally.
+	Search        *RangeSearch `protobuf:"bytes,4,opt,name=search,proto3" json:"search,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1957,9 +1960,17 @@ func (x *ListRangesRequest) GetNoWait() bool {
 	return false
 }
 
+func (x *ListRangesRequest) GetSearch() *RangeSearch {
+	if x != nil {
+		return x.Search
+	}
+	return nil
+}
+
 type ListRangesReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ranges        []*RangeInfo           `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	Tally         *RangeTally            `protobuf:"bytes,2,opt,name=tally,proto3" json:"tally,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2001,6 +2012,263 @@ func (x *ListRangesReply) GetRanges() []*RangeInfo {
 	return nil
 }
 
+func (x *ListRangesReply) GetTally() *RangeTally {
+	if x != nil {
+		return x.Tally
+	}
+	return nil
+}
+
+// RangeSearch selects and orders ranges. A range must pass every filter that is set.
+type RangeSearch struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Limit uint64                 `protobuf:"varint,1,opt,name=limit,proto3" json:"limit,omitempty"` // 0 asks only for the tally
+	// "id" is ascending; "size", "keys", "reads" and "writes" are descending. Any other is key order.
+	Sort      string   `protobuf:"bytes,2,opt,name=sort,proto3" json:"sort,omitempty"`
+	Reverse   bool     `protobuf:"varint,3,opt,name=reverse,proto3" json:"reverse,omitempty"`
+	Node      uint64   `protobuf:"varint,4,opt,name=node,proto3" json:"node,omitempty"`         // has a replica
+	Problems  bool     `protobuf:"varint,5,opt,name=problems,proto3" json:"problems,omitempty"` // it has no leader, or a replica on one of down_nodes
+	DownNodes []uint64 `protobuf:"varint,6,rep,packed,name=down_nodes,json=downNodes,proto3" json:"down_nodes,omitempty"`
+	// The range's ID, part of its keyspace's name, or the prefix of a key that it would hold.
+	Text []byte `protobuf:"bytes,7,opt,name=text,proto3" json:"text,omitempty"`
+	// It overlaps this span, and is not the system range.
+	Start         []byte `protobuf:"bytes,8,opt,name=start,proto3" json:"start,omitempty"`
+	End           []byte `protobuf:"bytes,9,opt,name=end,proto3" json:"end,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RangeSearch) Reset() {
+	*x = RangeSearch{}
+	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RangeSearch) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RangeSearch) ProtoMessage() {}
+
+func (x *RangeSearch) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RangeSearch.ProtoReflect.Descriptor instead.
+func (*RangeSearch) Descriptor() ([]byte, []int) {
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *RangeSearch) GetLimit() uint64 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *RangeSearch) GetSort() string {
+	if x != nil {
+		return x.Sort
+	}
+	return ""
+}
+
+func (x *RangeSearch) GetReverse() bool {
+	if x != nil {
+		return x.Reverse
+	}
+	return false
+}
+
+func (x *RangeSearch) GetNode() uint64 {
+	if x != nil {
+		return x.Node
+	}
+	return 0
+}
+
+func (x *RangeSearch) GetProblems() bool {
+	if x != nil {
+		return x.Problems
+	}
+	return false
+}
+
+func (x *RangeSearch) GetDownNodes() []uint64 {
+	if x != nil {
+		return x.DownNodes
+	}
+	return nil
+}
+
+func (x *RangeSearch) GetText() []byte {
+	if x != nil {
+		return x.Text
+	}
+	return nil
+}
+
+func (x *RangeSearch) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *RangeSearch) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+// RangeTally describes all ranges that one call has searched.
+type RangeTally struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Matched       uint64                 `protobuf:"varint,1,opt,name=matched,proto3" json:"matched,omitempty"`
+	Sets          []*ReplicaSetCount     `protobuf:"bytes,2,rep,name=sets,proto3" json:"sets,omitempty"`                   // of all ranges, whether they match or not
+	Start         []byte                 `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`                 // of the first range; empty if there is none
+	End           []byte                 `protobuf:"bytes,4,opt,name=end,proto3" json:"end,omitempty"`                     // of the last range, where the next call continues
+	GapEnd        []byte                 `protobuf:"bytes,5,opt,name=gap_end,json=gapEnd,proto3" json:"gap_end,omitempty"` // of the last gap between two of the ranges, if any
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RangeTally) Reset() {
+	*x = RangeTally{}
+	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RangeTally) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RangeTally) ProtoMessage() {}
+
+func (x *RangeTally) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RangeTally.ProtoReflect.Descriptor instead.
+func (*RangeTally) Descriptor() ([]byte, []int) {
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *RangeTally) GetMatched() uint64 {
+	if x != nil {
+		return x.Matched
+	}
+	return 0
+}
+
+func (x *RangeTally) GetSets() []*ReplicaSetCount {
+	if x != nil {
+		return x.Sets
+	}
+	return nil
+}
+
+func (x *RangeTally) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *RangeTally) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *RangeTally) GetGapEnd() []byte {
+	if x != nil {
+		return x.GapEnd
+	}
+	return nil
+}
+
+// ReplicaSetCount counts the ranges with the same leader, and the same roles on the same nodes.
+type ReplicaSetCount struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Replicas      []*metapb.Replica      `protobuf:"bytes,1,rep,name=replicas,proto3" json:"replicas,omitempty"` // of one of them
+	LeaderNode    uint64                 `protobuf:"varint,2,opt,name=leader_node,json=leaderNode,proto3" json:"leader_node,omitempty"`
+	Ranges        uint64                 `protobuf:"varint,3,opt,name=ranges,proto3" json:"ranges,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReplicaSetCount) Reset() {
+	*x = ReplicaSetCount{}
+	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReplicaSetCount) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReplicaSetCount) ProtoMessage() {}
+
+func (x *ReplicaSetCount) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReplicaSetCount.ProtoReflect.Descriptor instead.
+func (*ReplicaSetCount) Descriptor() ([]byte, []int) {
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *ReplicaSetCount) GetReplicas() []*metapb.Replica {
+	if x != nil {
+		return x.Replicas
+	}
+	return nil
+}
+
+func (x *ReplicaSetCount) GetLeaderNode() uint64 {
+	if x != nil {
+		return x.LeaderNode
+	}
+	return 0
+}
+
+func (x *ReplicaSetCount) GetRanges() uint64 {
+	if x != nil {
+		return x.Ranges
+	}
+	return 0
+}
+
 type ShowRangeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
@@ -2012,7 +2280,7 @@ type ShowRangeRequest struct {
 
 func (x *ShowRangeRequest) Reset() {
 	*x = ShowRangeRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2024,7 +2292,7 @@ func (x *ShowRangeRequest) String() string {
 func (*ShowRangeRequest) ProtoMessage() {}
 
 func (x *ShowRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2037,7 +2305,7 @@ func (x *ShowRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShowRangeRequest.ProtoReflect.Descriptor instead.
 func (*ShowRangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{22}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ShowRangeRequest) GetRangeId() uint64 {
@@ -2081,7 +2349,7 @@ type ReplicaInfo struct {
 
 func (x *ReplicaInfo) Reset() {
 	*x = ReplicaInfo{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2093,7 +2361,7 @@ func (x *ReplicaInfo) String() string {
 func (*ReplicaInfo) ProtoMessage() {}
 
 func (x *ReplicaInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2106,7 +2374,7 @@ func (x *ReplicaInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaInfo.ProtoReflect.Descriptor instead.
 func (*ReplicaInfo) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{23}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ReplicaInfo) GetNodeId() uint64 {
@@ -2203,7 +2471,7 @@ type ShowRangeReply struct {
 
 func (x *ShowRangeReply) Reset() {
 	*x = ShowRangeReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2215,7 +2483,7 @@ func (x *ShowRangeReply) String() string {
 func (*ShowRangeReply) ProtoMessage() {}
 
 func (x *ShowRangeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2228,7 +2496,7 @@ func (x *ShowRangeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShowRangeReply.ProtoReflect.Descriptor instead.
 func (*ShowRangeReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{24}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ShowRangeReply) GetRange() *RangeInfo {
@@ -2258,7 +2526,7 @@ type SplitRangeRequest struct {
 
 func (x *SplitRangeRequest) Reset() {
 	*x = SplitRangeRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2270,7 +2538,7 @@ func (x *SplitRangeRequest) String() string {
 func (*SplitRangeRequest) ProtoMessage() {}
 
 func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2283,7 +2551,7 @@ func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeRequest.ProtoReflect.Descriptor instead.
 func (*SplitRangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{25}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SplitRangeRequest) GetRangeId() uint64 {
@@ -2317,7 +2585,7 @@ type SplitRangeReply struct {
 
 func (x *SplitRangeReply) Reset() {
 	*x = SplitRangeReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2329,7 +2597,7 @@ func (x *SplitRangeReply) String() string {
 func (*SplitRangeReply) ProtoMessage() {}
 
 func (x *SplitRangeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2342,7 +2610,7 @@ func (x *SplitRangeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeReply.ProtoReflect.Descriptor instead.
 func (*SplitRangeReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{26}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SplitRangeReply) GetLeft() *metapb.RangeDescriptor {
@@ -2369,7 +2637,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2381,7 +2649,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2394,7 +2662,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{27}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *TransferLeaderRequest) GetRangeId() uint64 {
@@ -2420,7 +2688,7 @@ type TransferLeaderReply struct {
 
 func (x *TransferLeaderReply) Reset() {
 	*x = TransferLeaderReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2432,7 +2700,7 @@ func (x *TransferLeaderReply) String() string {
 func (*TransferLeaderReply) ProtoMessage() {}
 
 func (x *TransferLeaderReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2445,7 +2713,7 @@ func (x *TransferLeaderReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderReply.ProtoReflect.Descriptor instead.
 func (*TransferLeaderReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{28}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *TransferLeaderReply) GetLeaderNode() uint64 {
@@ -2466,7 +2734,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2478,7 +2746,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2491,7 +2759,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{29}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *JoinRequest) GetNode() *metapb.NodeDescriptor {
@@ -2535,7 +2803,7 @@ type JoinReply struct {
 
 func (x *JoinReply) Reset() {
 	*x = JoinReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2547,7 +2815,7 @@ func (x *JoinReply) String() string {
 func (*JoinReply) ProtoMessage() {}
 
 func (x *JoinReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2560,7 +2828,7 @@ func (x *JoinReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinReply.ProtoReflect.Descriptor instead.
 func (*JoinReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{30}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *JoinReply) GetClusterId() uint64 {
@@ -2637,7 +2905,7 @@ type TimeRequest struct {
 
 func (x *TimeRequest) Reset() {
 	*x = TimeRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2649,7 +2917,7 @@ func (x *TimeRequest) String() string {
 func (*TimeRequest) ProtoMessage() {}
 
 func (x *TimeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2662,7 +2930,7 @@ func (x *TimeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeRequest.ProtoReflect.Descriptor instead.
 func (*TimeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{31}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *TimeRequest) GetClusterId() uint64 {
@@ -2706,7 +2974,7 @@ type TimeReply struct {
 
 func (x *TimeReply) Reset() {
 	*x = TimeReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2718,7 +2986,7 @@ func (x *TimeReply) String() string {
 func (*TimeReply) ProtoMessage() {}
 
 func (x *TimeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2731,7 +2999,7 @@ func (x *TimeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeReply.ProtoReflect.Descriptor instead.
 func (*TimeReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{32}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *TimeReply) GetClusterId() uint64 {
@@ -2828,7 +3096,7 @@ type AllocateRangeIDsRequest struct {
 
 func (x *AllocateRangeIDsRequest) Reset() {
 	*x = AllocateRangeIDsRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2840,7 +3108,7 @@ func (x *AllocateRangeIDsRequest) String() string {
 func (*AllocateRangeIDsRequest) ProtoMessage() {}
 
 func (x *AllocateRangeIDsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2853,7 +3121,7 @@ func (x *AllocateRangeIDsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllocateRangeIDsRequest.ProtoReflect.Descriptor instead.
 func (*AllocateRangeIDsRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{33}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *AllocateRangeIDsRequest) GetNodeId() uint64 {
@@ -2881,7 +3149,7 @@ type AllocateRangeIDsReply struct {
 
 func (x *AllocateRangeIDsReply) Reset() {
 	*x = AllocateRangeIDsReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2893,7 +3161,7 @@ func (x *AllocateRangeIDsReply) String() string {
 func (*AllocateRangeIDsReply) ProtoMessage() {}
 
 func (x *AllocateRangeIDsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2906,7 +3174,7 @@ func (x *AllocateRangeIDsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllocateRangeIDsReply.ProtoReflect.Descriptor instead.
 func (*AllocateRangeIDsReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{34}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *AllocateRangeIDsReply) GetFirst() uint64 {
@@ -2945,7 +3213,7 @@ type SetStandingRequest struct {
 
 func (x *SetStandingRequest) Reset() {
 	*x = SetStandingRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2957,7 +3225,7 @@ func (x *SetStandingRequest) String() string {
 func (*SetStandingRequest) ProtoMessage() {}
 
 func (x *SetStandingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2970,7 +3238,7 @@ func (x *SetStandingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetStandingRequest.ProtoReflect.Descriptor instead.
 func (*SetStandingRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{35}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *SetStandingRequest) GetNodeId() uint64 {
@@ -3011,7 +3279,7 @@ type SetStandingReply struct {
 
 func (x *SetStandingReply) Reset() {
 	*x = SetStandingReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3023,7 +3291,7 @@ func (x *SetStandingReply) String() string {
 func (*SetStandingReply) ProtoMessage() {}
 
 func (x *SetStandingReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3036,7 +3304,7 @@ func (x *SetStandingReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetStandingReply.ProtoReflect.Descriptor instead.
 func (*SetStandingReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{36}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *SetStandingReply) GetNode() *NodeProgress {
@@ -3061,7 +3329,7 @@ type NodesRequest struct {
 
 func (x *NodesRequest) Reset() {
 	*x = NodesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3073,7 +3341,7 @@ func (x *NodesRequest) String() string {
 func (*NodesRequest) ProtoMessage() {}
 
 func (x *NodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3086,7 +3354,7 @@ func (x *NodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodesRequest.ProtoReflect.Descriptor instead.
 func (*NodesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{37}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{40}
 }
 
 // NodeProgress is the placement driver's view of a node, and what must still move off it.
@@ -3111,7 +3379,7 @@ type NodeProgress struct {
 
 func (x *NodeProgress) Reset() {
 	*x = NodeProgress{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3123,7 +3391,7 @@ func (x *NodeProgress) String() string {
 func (*NodeProgress) ProtoMessage() {}
 
 func (x *NodeProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3136,7 +3404,7 @@ func (x *NodeProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeProgress.ProtoReflect.Descriptor instead.
 func (*NodeProgress) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{38}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *NodeProgress) GetStatus() *NodeStatus {
@@ -3218,7 +3486,7 @@ type NodesReply struct {
 
 func (x *NodesReply) Reset() {
 	*x = NodesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3230,7 +3498,7 @@ func (x *NodesReply) String() string {
 func (*NodesReply) ProtoMessage() {}
 
 func (x *NodesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3243,7 +3511,7 @@ func (x *NodesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodesReply.ProtoReflect.Descriptor instead.
 func (*NodesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{39}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *NodesReply) GetNodes() []*NodeProgress {
@@ -3269,7 +3537,7 @@ type OperateRequest struct {
 
 func (x *OperateRequest) Reset() {
 	*x = OperateRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3281,7 +3549,7 @@ func (x *OperateRequest) String() string {
 func (*OperateRequest) ProtoMessage() {}
 
 func (x *OperateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3294,7 +3562,7 @@ func (x *OperateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperateRequest.ProtoReflect.Descriptor instead.
 func (*OperateRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{40}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *OperateRequest) GetRangeId() uint64 {
@@ -3385,7 +3653,7 @@ type MergeWith struct {
 
 func (x *MergeWith) Reset() {
 	*x = MergeWith{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3397,7 +3665,7 @@ func (x *MergeWith) String() string {
 func (*MergeWith) ProtoMessage() {}
 
 func (x *MergeWith) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3410,7 +3678,7 @@ func (x *MergeWith) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeWith.ProtoReflect.Descriptor instead.
 func (*MergeWith) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{41}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *MergeWith) GetRightId() uint64 {
@@ -3430,7 +3698,7 @@ type Relocate struct {
 
 func (x *Relocate) Reset() {
 	*x = Relocate{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3442,7 +3710,7 @@ func (x *Relocate) String() string {
 func (*Relocate) ProtoMessage() {}
 
 func (x *Relocate) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3455,7 +3723,7 @@ func (x *Relocate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Relocate.ProtoReflect.Descriptor instead.
 func (*Relocate) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{42}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *Relocate) GetNodes() []uint64 {
@@ -3476,7 +3744,7 @@ type Scatter struct {
 
 func (x *Scatter) Reset() {
 	*x = Scatter{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3488,7 +3756,7 @@ func (x *Scatter) String() string {
 func (*Scatter) ProtoMessage() {}
 
 func (x *Scatter) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3501,7 +3769,7 @@ func (x *Scatter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scatter.ProtoReflect.Descriptor instead.
 func (*Scatter) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{43}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *Scatter) GetStart() []byte {
@@ -3527,7 +3795,7 @@ type TransferTo struct {
 
 func (x *TransferTo) Reset() {
 	*x = TransferTo{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3539,7 +3807,7 @@ func (x *TransferTo) String() string {
 func (*TransferTo) ProtoMessage() {}
 
 func (x *TransferTo) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3552,7 +3820,7 @@ func (x *TransferTo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferTo.ProtoReflect.Descriptor instead.
 func (*TransferTo) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{44}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *TransferTo) GetNodeId() uint64 {
@@ -3576,7 +3844,7 @@ type OperateReply struct {
 
 func (x *OperateReply) Reset() {
 	*x = OperateReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3588,7 +3856,7 @@ func (x *OperateReply) String() string {
 func (*OperateReply) ProtoMessage() {}
 
 func (x *OperateReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3601,7 +3869,7 @@ func (x *OperateReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperateReply.ProtoReflect.Descriptor instead.
 func (*OperateReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{45}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *OperateReply) GetOperators() []*Operator {
@@ -3651,7 +3919,7 @@ type ScatterProgress struct {
 
 func (x *ScatterProgress) Reset() {
 	*x = ScatterProgress{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3663,7 +3931,7 @@ func (x *ScatterProgress) String() string {
 func (*ScatterProgress) ProtoMessage() {}
 
 func (x *ScatterProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3676,7 +3944,7 @@ func (x *ScatterProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScatterProgress.ProtoReflect.Descriptor instead.
 func (*ScatterProgress) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{46}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ScatterProgress) GetId() uint64 {
@@ -3768,7 +4036,7 @@ type Operator struct {
 
 func (x *Operator) Reset() {
 	*x = Operator{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3780,7 +4048,7 @@ func (x *Operator) String() string {
 func (*Operator) ProtoMessage() {}
 
 func (x *Operator) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3793,7 +4061,7 @@ func (x *Operator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operator.ProtoReflect.Descriptor instead.
 func (*Operator) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{47}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *Operator) GetId() uint64 {
@@ -3878,7 +4146,7 @@ type OperatorsRequest struct {
 
 func (x *OperatorsRequest) Reset() {
 	*x = OperatorsRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3890,7 +4158,7 @@ func (x *OperatorsRequest) String() string {
 func (*OperatorsRequest) ProtoMessage() {}
 
 func (x *OperatorsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3903,7 +4171,7 @@ func (x *OperatorsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperatorsRequest.ProtoReflect.Descriptor instead.
 func (*OperatorsRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{48}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *OperatorsRequest) GetHistory() bool {
@@ -3946,7 +4214,7 @@ type OperatorsReply struct {
 
 func (x *OperatorsReply) Reset() {
 	*x = OperatorsReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3958,7 +4226,7 @@ func (x *OperatorsReply) String() string {
 func (*OperatorsReply) ProtoMessage() {}
 
 func (x *OperatorsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3971,7 +4239,7 @@ func (x *OperatorsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperatorsReply.ProtoReflect.Descriptor instead.
 func (*OperatorsReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{49}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *OperatorsReply) GetOperators() []*Operator {
@@ -4012,7 +4280,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4024,7 +4292,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4037,7 +4305,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{50}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ExplainRequest) GetRangeId() uint64 {
@@ -4064,7 +4332,7 @@ type ExplainReply struct {
 
 func (x *ExplainReply) Reset() {
 	*x = ExplainReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4076,7 +4344,7 @@ func (x *ExplainReply) String() string {
 func (*ExplainReply) ProtoMessage() {}
 
 func (x *ExplainReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4089,7 +4357,7 @@ func (x *ExplainReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainReply.ProtoReflect.Descriptor instead.
 func (*ExplainReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{51}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ExplainReply) GetRange() *RangeInfo {
@@ -4116,7 +4384,7 @@ type PauseRequest struct {
 
 func (x *PauseRequest) Reset() {
 	*x = PauseRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4128,7 +4396,7 @@ func (x *PauseRequest) String() string {
 func (*PauseRequest) ProtoMessage() {}
 
 func (x *PauseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4141,7 +4409,7 @@ func (x *PauseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseRequest.ProtoReflect.Descriptor instead.
 func (*PauseRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{52}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *PauseRequest) GetPaused() bool {
@@ -4167,7 +4435,7 @@ type PauseReply struct {
 
 func (x *PauseReply) Reset() {
 	*x = PauseReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4179,7 +4447,7 @@ func (x *PauseReply) String() string {
 func (*PauseReply) ProtoMessage() {}
 
 func (x *PauseReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4192,7 +4460,7 @@ func (x *PauseReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseReply.ProtoReflect.Descriptor instead.
 func (*PauseReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{53}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *PauseReply) GetSettings() *metapb.PlacementSettings {
@@ -4210,7 +4478,7 @@ type GetRulesRequest struct {
 
 func (x *GetRulesRequest) Reset() {
 	*x = GetRulesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4222,7 +4490,7 @@ func (x *GetRulesRequest) String() string {
 func (*GetRulesRequest) ProtoMessage() {}
 
 func (x *GetRulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4235,7 +4503,7 @@ func (x *GetRulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRulesRequest.ProtoReflect.Descriptor instead.
 func (*GetRulesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{54}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{57}
 }
 
 type GetRulesReply struct {
@@ -4247,7 +4515,7 @@ type GetRulesReply struct {
 
 func (x *GetRulesReply) Reset() {
 	*x = GetRulesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4259,7 +4527,7 @@ func (x *GetRulesReply) String() string {
 func (*GetRulesReply) ProtoMessage() {}
 
 func (x *GetRulesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4272,7 +4540,7 @@ func (x *GetRulesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRulesReply.ProtoReflect.Descriptor instead.
 func (*GetRulesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{55}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *GetRulesReply) GetRules() *metapb.RuleSet {
@@ -4292,7 +4560,7 @@ type SetRulesRequest struct {
 
 func (x *SetRulesRequest) Reset() {
 	*x = SetRulesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4304,7 +4572,7 @@ func (x *SetRulesRequest) String() string {
 func (*SetRulesRequest) ProtoMessage() {}
 
 func (x *SetRulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4317,7 +4585,7 @@ func (x *SetRulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRulesRequest.ProtoReflect.Descriptor instead.
 func (*SetRulesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{56}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *SetRulesRequest) GetRules() *metapb.RuleSet {
@@ -4353,7 +4621,7 @@ type SetRulesReply struct {
 
 func (x *SetRulesReply) Reset() {
 	*x = SetRulesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4365,7 +4633,7 @@ func (x *SetRulesReply) String() string {
 func (*SetRulesReply) ProtoMessage() {}
 
 func (x *SetRulesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4378,7 +4646,7 @@ func (x *SetRulesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRulesReply.ProtoReflect.Descriptor instead.
 func (*SetRulesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{57}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *SetRulesReply) GetRules() *metapb.RuleSet {
@@ -4467,7 +4735,7 @@ type AppliedRequest struct {
 
 func (x *AppliedRequest) Reset() {
 	*x = AppliedRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4479,7 +4747,7 @@ func (x *AppliedRequest) String() string {
 func (*AppliedRequest) ProtoMessage() {}
 
 func (x *AppliedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4492,7 +4760,7 @@ func (x *AppliedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppliedRequest.ProtoReflect.Descriptor instead.
 func (*AppliedRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{58}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *AppliedRequest) GetRangeIds() []uint64 {
@@ -4513,7 +4781,7 @@ type AppliedReply struct {
 
 func (x *AppliedReply) Reset() {
 	*x = AppliedReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4525,7 +4793,7 @@ func (x *AppliedReply) String() string {
 func (*AppliedReply) ProtoMessage() {}
 
 func (x *AppliedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4538,7 +4806,7 @@ func (x *AppliedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppliedReply.ProtoReflect.Descriptor instead.
 func (*AppliedReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{59}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *AppliedReply) GetIndexes() []uint64 {
@@ -4568,7 +4836,7 @@ type HeldRequest struct {
 
 func (x *HeldRequest) Reset() {
 	*x = HeldRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4580,7 +4848,7 @@ func (x *HeldRequest) String() string {
 func (*HeldRequest) ProtoMessage() {}
 
 func (x *HeldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4593,7 +4861,7 @@ func (x *HeldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldRequest.ProtoReflect.Descriptor instead.
 func (*HeldRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{60}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *HeldRequest) GetRangeId() uint64 {
@@ -4628,7 +4896,7 @@ type HeldReply struct {
 
 func (x *HeldReply) Reset() {
 	*x = HeldReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4640,7 +4908,7 @@ func (x *HeldReply) String() string {
 func (*HeldReply) ProtoMessage() {}
 
 func (x *HeldReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4653,7 +4921,7 @@ func (x *HeldReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldReply.ProtoReflect.Descriptor instead.
 func (*HeldReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{61}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *HeldReply) GetKnown() bool {
@@ -4688,7 +4956,7 @@ type ContestReply struct {
 
 func (x *ContestReply) Reset() {
 	*x = ContestReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4700,7 +4968,7 @@ func (x *ContestReply) String() string {
 func (*ContestReply) ProtoMessage() {}
 
 func (x *ContestReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4713,7 +4981,7 @@ func (x *ContestReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ContestReply.ProtoReflect.Descriptor instead.
 func (*ContestReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{62}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *ContestReply) GetSettled() uint64 {
@@ -4733,7 +5001,7 @@ type ClaimRequest struct {
 
 func (x *ClaimRequest) Reset() {
 	*x = ClaimRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4745,7 +5013,7 @@ func (x *ClaimRequest) String() string {
 func (*ClaimRequest) ProtoMessage() {}
 
 func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4758,7 +5026,7 @@ func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRequest.ProtoReflect.Descriptor instead.
 func (*ClaimRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{63}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ClaimRequest) GetNodeId() uint64 {
@@ -4783,7 +5051,7 @@ type ClaimReply struct {
 
 func (x *ClaimReply) Reset() {
 	*x = ClaimReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4795,7 +5063,7 @@ func (x *ClaimReply) String() string {
 func (*ClaimReply) ProtoMessage() {}
 
 func (x *ClaimReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4808,7 +5076,7 @@ func (x *ClaimReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimReply.ProtoReflect.Descriptor instead.
 func (*ClaimReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{64}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{67}
 }
 
 // RangeCopy is the state of one node's replica of a range.
@@ -4829,7 +5097,7 @@ type RangeCopy struct {
 
 func (x *RangeCopy) Reset() {
 	*x = RangeCopy{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4841,7 +5109,7 @@ func (x *RangeCopy) String() string {
 func (*RangeCopy) ProtoMessage() {}
 
 func (x *RangeCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4854,7 +5122,7 @@ func (x *RangeCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeCopy.ProtoReflect.Descriptor instead.
 func (*RangeCopy) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{65}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *RangeCopy) GetNodeId() uint64 {
@@ -4935,7 +5203,7 @@ type CopiesRequest struct {
 
 func (x *CopiesRequest) Reset() {
 	*x = CopiesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4947,7 +5215,7 @@ func (x *CopiesRequest) String() string {
 func (*CopiesRequest) ProtoMessage() {}
 
 func (x *CopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4960,7 +5228,7 @@ func (x *CopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiesRequest.ProtoReflect.Descriptor instead.
 func (*CopiesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{66}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *CopiesRequest) GetRangeId() uint64 {
@@ -5007,7 +5275,7 @@ type CopiesReply struct {
 
 func (x *CopiesReply) Reset() {
 	*x = CopiesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5019,7 +5287,7 @@ func (x *CopiesReply) String() string {
 func (*CopiesReply) ProtoMessage() {}
 
 func (x *CopiesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5032,7 +5300,7 @@ func (x *CopiesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiesReply.ProtoReflect.Descriptor instead.
 func (*CopiesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{67}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *CopiesReply) GetCopies() []*RangeCopy {
@@ -5054,7 +5322,7 @@ type ReadCopyRequest struct {
 
 func (x *ReadCopyRequest) Reset() {
 	*x = ReadCopyRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5066,7 +5334,7 @@ func (x *ReadCopyRequest) String() string {
 func (*ReadCopyRequest) ProtoMessage() {}
 
 func (x *ReadCopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5079,7 +5347,7 @@ func (x *ReadCopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopyRequest.ProtoReflect.Descriptor instead.
 func (*ReadCopyRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{68}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *ReadCopyRequest) GetRangeId() uint64 {
@@ -5127,7 +5395,7 @@ type CopyIntent struct {
 
 func (x *CopyIntent) Reset() {
 	*x = CopyIntent{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5139,7 +5407,7 @@ func (x *CopyIntent) String() string {
 func (*CopyIntent) ProtoMessage() {}
 
 func (x *CopyIntent) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5152,7 +5420,7 @@ func (x *CopyIntent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyIntent.ProtoReflect.Descriptor instead.
 func (*CopyIntent) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{69}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *CopyIntent) GetKey() []byte {
@@ -5225,7 +5493,7 @@ type CopyRow struct {
 
 func (x *CopyRow) Reset() {
 	*x = CopyRow{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5237,7 +5505,7 @@ func (x *CopyRow) String() string {
 func (*CopyRow) ProtoMessage() {}
 
 func (x *CopyRow) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5250,7 +5518,7 @@ func (x *CopyRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRow.ProtoReflect.Descriptor instead.
 func (*CopyRow) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{70}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *CopyRow) GetKey() []byte {
@@ -5302,7 +5570,7 @@ type ReadCopyReply struct {
 
 func (x *ReadCopyReply) Reset() {
 	*x = ReadCopyReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5314,7 +5582,7 @@ func (x *ReadCopyReply) String() string {
 func (*ReadCopyReply) ProtoMessage() {}
 
 func (x *ReadCopyReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5327,7 +5595,7 @@ func (x *ReadCopyReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopyReply.ProtoReflect.Descriptor instead.
 func (*ReadCopyReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{71}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *ReadCopyReply) GetRows() []*CopyRow {
@@ -5375,7 +5643,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5387,7 +5655,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5400,7 +5668,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{72}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *SettleRequest) GetRangeId() uint64 {
@@ -5460,7 +5728,7 @@ type SettleAbove struct {
 
 func (x *SettleAbove) Reset() {
 	*x = SettleAbove{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5472,7 +5740,7 @@ func (x *SettleAbove) String() string {
 func (*SettleAbove) ProtoMessage() {}
 
 func (x *SettleAbove) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5485,7 +5753,7 @@ func (x *SettleAbove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleAbove.ProtoReflect.Descriptor instead.
 func (*SettleAbove) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{73}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *SettleAbove) GetGeneration() uint64 {
@@ -5540,7 +5808,7 @@ type CopyName struct {
 
 func (x *CopyName) Reset() {
 	*x = CopyName{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5552,7 +5820,7 @@ func (x *CopyName) String() string {
 func (*CopyName) ProtoMessage() {}
 
 func (x *CopyName) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5565,7 +5833,7 @@ func (x *CopyName) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyName.ProtoReflect.Descriptor instead.
 func (*CopyName) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{74}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *CopyName) GetRangeId() uint64 {
@@ -5591,7 +5859,7 @@ type SettleReply struct {
 
 func (x *SettleReply) Reset() {
 	*x = SettleReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[75]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5603,7 +5871,7 @@ func (x *SettleReply) String() string {
 func (*SettleReply) ProtoMessage() {}
 
 func (x *SettleReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[75]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5616,7 +5884,7 @@ func (x *SettleReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleReply.ProtoReflect.Descriptor instead.
 func (*SettleReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{75}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *SettleReply) GetRanges() []uint64 {
@@ -5635,7 +5903,7 @@ type RevokedKeysRequest struct {
 
 func (x *RevokedKeysRequest) Reset() {
 	*x = RevokedKeysRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[76]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5647,7 +5915,7 @@ func (x *RevokedKeysRequest) String() string {
 func (*RevokedKeysRequest) ProtoMessage() {}
 
 func (x *RevokedKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[76]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5660,7 +5928,7 @@ func (x *RevokedKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokedKeysRequest.ProtoReflect.Descriptor instead.
 func (*RevokedKeysRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{76}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *RevokedKeysRequest) GetAdd() [][]byte {
@@ -5681,7 +5949,7 @@ type RevokedKeysReply struct {
 
 func (x *RevokedKeysReply) Reset() {
 	*x = RevokedKeysReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[77]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5693,7 +5961,7 @@ func (x *RevokedKeysReply) String() string {
 func (*RevokedKeysReply) ProtoMessage() {}
 
 func (x *RevokedKeysReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[77]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5706,7 +5974,7 @@ func (x *RevokedKeysReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokedKeysReply.ProtoReflect.Descriptor instead.
 func (*RevokedKeysReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{77}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *RevokedKeysReply) GetKeys() [][]byte {
@@ -5914,13 +6182,38 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x10reads_per_second\x18\a \x01(\x01R\x0ereadsPerSecond\"u\n" +
 	"\vLookupReply\x121\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x19.flotilla.admin.RangeInfoR\x06ranges\x123\n" +
-	"\x05nodes\x18\x02 \x03(\v2\x1d.flotilla.meta.NodeDescriptorR\x05nodes\"T\n" +
+	"\x05nodes\x18\x02 \x03(\v2\x1d.flotilla.meta.NodeDescriptorR\x05nodes\"\x89\x01\n" +
 	"\x11ListRangesRequest\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x17\n" +
-	"\ano_wait\x18\x03 \x01(\bR\x06noWait\"D\n" +
+	"\ano_wait\x18\x03 \x01(\bR\x06noWait\x123\n" +
+	"\x06search\x18\x04 \x01(\v2\x1b.flotilla.admin.RangeSearchR\x06search\"v\n" +
 	"\x0fListRangesReply\x121\n" +
-	"\x06ranges\x18\x01 \x03(\v2\x19.flotilla.admin.RangeInfoR\x06ranges\"^\n" +
+	"\x06ranges\x18\x01 \x03(\v2\x19.flotilla.admin.RangeInfoR\x06ranges\x120\n" +
+	"\x05tally\x18\x02 \x01(\v2\x1a.flotilla.admin.RangeTallyR\x05tally\"\xdc\x01\n" +
+	"\vRangeSearch\x12\x14\n" +
+	"\x05limit\x18\x01 \x01(\x04R\x05limit\x12\x12\n" +
+	"\x04sort\x18\x02 \x01(\tR\x04sort\x12\x18\n" +
+	"\areverse\x18\x03 \x01(\bR\areverse\x12\x12\n" +
+	"\x04node\x18\x04 \x01(\x04R\x04node\x12\x1a\n" +
+	"\bproblems\x18\x05 \x01(\bR\bproblems\x12\x1d\n" +
+	"\n" +
+	"down_nodes\x18\x06 \x03(\x04R\tdownNodes\x12\x12\n" +
+	"\x04text\x18\a \x01(\fR\x04text\x12\x14\n" +
+	"\x05start\x18\b \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\t \x01(\fR\x03end\"\x9c\x01\n" +
+	"\n" +
+	"RangeTally\x12\x18\n" +
+	"\amatched\x18\x01 \x01(\x04R\amatched\x123\n" +
+	"\x04sets\x18\x02 \x03(\v2\x1f.flotilla.admin.ReplicaSetCountR\x04sets\x12\x14\n" +
+	"\x05start\x18\x03 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x04 \x01(\fR\x03end\x12\x17\n" +
+	"\agap_end\x18\x05 \x01(\fR\x06gapEnd\"~\n" +
+	"\x0fReplicaSetCount\x122\n" +
+	"\breplicas\x18\x01 \x03(\v2\x16.flotilla.meta.ReplicaR\breplicas\x12\x1f\n" +
+	"\vleader_node\x18\x02 \x01(\x04R\n" +
+	"leaderNode\x12\x16\n" +
+	"\x06ranges\x18\x03 \x01(\x04R\x06ranges\"^\n" +
 	"\x10ShowRangeRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x1d\n" +
@@ -6277,7 +6570,7 @@ func file_proto_adminpb_admin_proto_rawDescGZIP() []byte {
 	return file_proto_adminpb_admin_proto_rawDescData
 }
 
-var file_proto_adminpb_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 78)
+var file_proto_adminpb_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 81)
 var file_proto_adminpb_admin_proto_goTypes = []any{
 	(*ShowAccessRequest)(nil),        // 0: flotilla.admin.ShowAccessRequest
 	(*ShowAccessReply)(nil),          // 1: flotilla.admin.ShowAccessReply
@@ -6301,213 +6594,221 @@ var file_proto_adminpb_admin_proto_goTypes = []any{
 	(*LookupReply)(nil),              // 19: flotilla.admin.LookupReply
 	(*ListRangesRequest)(nil),        // 20: flotilla.admin.ListRangesRequest
 	(*ListRangesReply)(nil),          // 21: flotilla.admin.ListRangesReply
-	(*ShowRangeRequest)(nil),         // 22: flotilla.admin.ShowRangeRequest
-	(*ReplicaInfo)(nil),              // 23: flotilla.admin.ReplicaInfo
-	(*ShowRangeReply)(nil),           // 24: flotilla.admin.ShowRangeReply
-	(*SplitRangeRequest)(nil),        // 25: flotilla.admin.SplitRangeRequest
-	(*SplitRangeReply)(nil),          // 26: flotilla.admin.SplitRangeReply
-	(*TransferLeaderRequest)(nil),    // 27: flotilla.admin.TransferLeaderRequest
-	(*TransferLeaderReply)(nil),      // 28: flotilla.admin.TransferLeaderReply
-	(*JoinRequest)(nil),              // 29: flotilla.admin.JoinRequest
-	(*JoinReply)(nil),                // 30: flotilla.admin.JoinReply
-	(*TimeRequest)(nil),              // 31: flotilla.admin.TimeRequest
-	(*TimeReply)(nil),                // 32: flotilla.admin.TimeReply
-	(*AllocateRangeIDsRequest)(nil),  // 33: flotilla.admin.AllocateRangeIDsRequest
-	(*AllocateRangeIDsReply)(nil),    // 34: flotilla.admin.AllocateRangeIDsReply
-	(*SetStandingRequest)(nil),       // 35: flotilla.admin.SetStandingRequest
-	(*SetStandingReply)(nil),         // 36: flotilla.admin.SetStandingReply
-	(*NodesRequest)(nil),             // 37: flotilla.admin.NodesRequest
-	(*NodeProgress)(nil),             // 38: flotilla.admin.NodeProgress
-	(*NodesReply)(nil),               // 39: flotilla.admin.NodesReply
-	(*OperateRequest)(nil),           // 40: flotilla.admin.OperateRequest
-	(*MergeWith)(nil),                // 41: flotilla.admin.MergeWith
-	(*Relocate)(nil),                 // 42: flotilla.admin.Relocate
-	(*Scatter)(nil),                  // 43: flotilla.admin.Scatter
-	(*TransferTo)(nil),               // 44: flotilla.admin.TransferTo
-	(*OperateReply)(nil),             // 45: flotilla.admin.OperateReply
-	(*ScatterProgress)(nil),          // 46: flotilla.admin.ScatterProgress
-	(*Operator)(nil),                 // 47: flotilla.admin.Operator
-	(*OperatorsRequest)(nil),         // 48: flotilla.admin.OperatorsRequest
-	(*OperatorsReply)(nil),           // 49: flotilla.admin.OperatorsReply
-	(*ExplainRequest)(nil),           // 50: flotilla.admin.ExplainRequest
-	(*ExplainReply)(nil),             // 51: flotilla.admin.ExplainReply
-	(*PauseRequest)(nil),             // 52: flotilla.admin.PauseRequest
-	(*PauseReply)(nil),               // 53: flotilla.admin.PauseReply
-	(*GetRulesRequest)(nil),          // 54: flotilla.admin.GetRulesRequest
-	(*GetRulesReply)(nil),            // 55: flotilla.admin.GetRulesReply
-	(*SetRulesRequest)(nil),          // 56: flotilla.admin.SetRulesRequest
-	(*SetRulesReply)(nil),            // 57: flotilla.admin.SetRulesReply
-	(*AppliedRequest)(nil),           // 58: flotilla.admin.AppliedRequest
-	(*AppliedReply)(nil),             // 59: flotilla.admin.AppliedReply
-	(*HeldRequest)(nil),              // 60: flotilla.admin.HeldRequest
-	(*HeldReply)(nil),                // 61: flotilla.admin.HeldReply
-	(*ContestReply)(nil),             // 62: flotilla.admin.ContestReply
-	(*ClaimRequest)(nil),             // 63: flotilla.admin.ClaimRequest
-	(*ClaimReply)(nil),               // 64: flotilla.admin.ClaimReply
-	(*RangeCopy)(nil),                // 65: flotilla.admin.RangeCopy
-	(*CopiesRequest)(nil),            // 66: flotilla.admin.CopiesRequest
-	(*CopiesReply)(nil),              // 67: flotilla.admin.CopiesReply
-	(*ReadCopyRequest)(nil),          // 68: flotilla.admin.ReadCopyRequest
-	(*CopyIntent)(nil),               // 69: flotilla.admin.CopyIntent
-	(*CopyRow)(nil),                  // 70: flotilla.admin.CopyRow
-	(*ReadCopyReply)(nil),            // 71: flotilla.admin.ReadCopyReply
-	(*SettleRequest)(nil),            // 72: flotilla.admin.SettleRequest
-	(*SettleAbove)(nil),              // 73: flotilla.admin.SettleAbove
-	(*CopyName)(nil),                 // 74: flotilla.admin.CopyName
-	(*SettleReply)(nil),              // 75: flotilla.admin.SettleReply
-	(*RevokedKeysRequest)(nil),       // 76: flotilla.admin.RevokedKeysRequest
-	(*RevokedKeysReply)(nil),         // 77: flotilla.admin.RevokedKeysReply
-	(*metapb.AccessList)(nil),        // 78: flotilla.meta.AccessList
-	(*metapb.AccessGrant)(nil),       // 79: flotilla.meta.AccessGrant
-	(*metapb.AccessToken)(nil),       // 80: flotilla.meta.AccessToken
-	(*metapb.KeyspaceGrant)(nil),     // 81: flotilla.meta.KeyspaceGrant
-	(*metapb.NodeDescriptor)(nil),    // 82: flotilla.meta.NodeDescriptor
-	(metapb.NodeStanding)(0),         // 83: flotilla.meta.NodeStanding
-	(*metapb.Contest)(nil),           // 84: flotilla.meta.Contest
-	(*BackupStatus)(nil),             // 85: flotilla.admin.BackupStatus
-	(*RestoreStatus)(nil),            // 86: flotilla.admin.RestoreStatus
-	(*ModeStatus)(nil),               // 87: flotilla.admin.ModeStatus
-	(*PrefixUsage)(nil),              // 88: flotilla.admin.PrefixUsage
-	(*metapb.RangeDescriptor)(nil),   // 89: flotilla.meta.RangeDescriptor
-	(*metapb.RangeStats)(nil),        // 90: flotilla.meta.RangeStats
-	(*metapb.Beginning)(nil),         // 91: flotilla.meta.Beginning
-	(*metapb.PlacementSettings)(nil), // 92: flotilla.meta.PlacementSettings
-	(*metapb.RuleSet)(nil),           // 93: flotilla.meta.RuleSet
-	(*metapb.RangeMode)(nil),         // 94: flotilla.meta.RangeMode
-	(*metapb.NodeReport)(nil),        // 95: flotilla.meta.NodeReport
-	(*metapb.NodeReportReply)(nil),   // 96: flotilla.meta.NodeReportReply
+	(*RangeSearch)(nil),              // 22: flotilla.admin.RangeSearch
+	(*RangeTally)(nil),               // 23: flotilla.admin.RangeTally
+	(*ReplicaSetCount)(nil),          // 24: flotilla.admin.ReplicaSetCount
+	(*ShowRangeRequest)(nil),         // 25: flotilla.admin.ShowRangeRequest
+	(*ReplicaInfo)(nil),              // 26: flotilla.admin.ReplicaInfo
+	(*ShowRangeReply)(nil),           // 27: flotilla.admin.ShowRangeReply
+	(*SplitRangeRequest)(nil),        // 28: flotilla.admin.SplitRangeRequest
+	(*SplitRangeReply)(nil),          // 29: flotilla.admin.SplitRangeReply
+	(*TransferLeaderRequest)(nil),    // 30: flotilla.admin.TransferLeaderRequest
+	(*TransferLeaderReply)(nil),      // 31: flotilla.admin.TransferLeaderReply
+	(*JoinRequest)(nil),              // 32: flotilla.admin.JoinRequest
+	(*JoinReply)(nil),                // 33: flotilla.admin.JoinReply
+	(*TimeRequest)(nil),              // 34: flotilla.admin.TimeRequest
+	(*TimeReply)(nil),                // 35: flotilla.admin.TimeReply
+	(*AllocateRangeIDsRequest)(nil),  // 36: flotilla.admin.AllocateRangeIDsRequest
+	(*AllocateRangeIDsReply)(nil),    // 37: flotilla.admin.AllocateRangeIDsReply
+	(*SetStandingRequest)(nil),       // 38: flotilla.admin.SetStandingRequest
+	(*SetStandingReply)(nil),         // 39: flotilla.admin.SetStandingReply
+	(*NodesRequest)(nil),             // 40: flotilla.admin.NodesRequest
+	(*NodeProgress)(nil),             // 41: flotilla.admin.NodeProgress
+	(*NodesReply)(nil),               // 42: flotilla.admin.NodesReply
+	(*OperateRequest)(nil),           // 43: flotilla.admin.OperateRequest
+	(*MergeWith)(nil),                // 44: flotilla.admin.MergeWith
+	(*Relocate)(nil),                 // 45: flotilla.admin.Relocate
+	(*Scatter)(nil),                  // 46: flotilla.admin.Scatter
+	(*TransferTo)(nil),               // 47: flotilla.admin.TransferTo
+	(*OperateReply)(nil),             // 48: flotilla.admin.OperateReply
+	(*ScatterProgress)(nil),          // 49: flotilla.admin.ScatterProgress
+	(*Operator)(nil),                 // 50: flotilla.admin.Operator
+	(*OperatorsRequest)(nil),         // 51: flotilla.admin.OperatorsRequest
+	(*OperatorsReply)(nil),           // 52: flotilla.admin.OperatorsReply
+	(*ExplainRequest)(nil),           // 53: flotilla.admin.ExplainRequest
+	(*ExplainReply)(nil),             // 54: flotilla.admin.ExplainReply
+	(*PauseRequest)(nil),             // 55: flotilla.admin.PauseRequest
+	(*PauseReply)(nil),               // 56: flotilla.admin.PauseReply
+	(*GetRulesRequest)(nil),          // 57: flotilla.admin.GetRulesRequest
+	(*GetRulesReply)(nil),            // 58: flotilla.admin.GetRulesReply
+	(*SetRulesRequest)(nil),          // 59: flotilla.admin.SetRulesRequest
+	(*SetRulesReply)(nil),            // 60: flotilla.admin.SetRulesReply
+	(*AppliedRequest)(nil),           // 61: flotilla.admin.AppliedRequest
+	(*AppliedReply)(nil),             // 62: flotilla.admin.AppliedReply
+	(*HeldRequest)(nil),              // 63: flotilla.admin.HeldRequest
+	(*HeldReply)(nil),                // 64: flotilla.admin.HeldReply
+	(*ContestReply)(nil),             // 65: flotilla.admin.ContestReply
+	(*ClaimRequest)(nil),             // 66: flotilla.admin.ClaimRequest
+	(*ClaimReply)(nil),               // 67: flotilla.admin.ClaimReply
+	(*RangeCopy)(nil),                // 68: flotilla.admin.RangeCopy
+	(*CopiesRequest)(nil),            // 69: flotilla.admin.CopiesRequest
+	(*CopiesReply)(nil),              // 70: flotilla.admin.CopiesReply
+	(*ReadCopyRequest)(nil),          // 71: flotilla.admin.ReadCopyRequest
+	(*CopyIntent)(nil),               // 72: flotilla.admin.CopyIntent
+	(*CopyRow)(nil),                  // 73: flotilla.admin.CopyRow
+	(*ReadCopyReply)(nil),            // 74: flotilla.admin.ReadCopyReply
+	(*SettleRequest)(nil),            // 75: flotilla.admin.SettleRequest
+	(*SettleAbove)(nil),              // 76: flotilla.admin.SettleAbove
+	(*CopyName)(nil),                 // 77: flotilla.admin.CopyName
+	(*SettleReply)(nil),              // 78: flotilla.admin.SettleReply
+	(*RevokedKeysRequest)(nil),       // 79: flotilla.admin.RevokedKeysRequest
+	(*RevokedKeysReply)(nil),         // 80: flotilla.admin.RevokedKeysReply
+	(*metapb.AccessList)(nil),        // 81: flotilla.meta.AccessList
+	(*metapb.AccessGrant)(nil),       // 82: flotilla.meta.AccessGrant
+	(*metapb.AccessToken)(nil),       // 83: flotilla.meta.AccessToken
+	(*metapb.KeyspaceGrant)(nil),     // 84: flotilla.meta.KeyspaceGrant
+	(*metapb.NodeDescriptor)(nil),    // 85: flotilla.meta.NodeDescriptor
+	(metapb.NodeStanding)(0),         // 86: flotilla.meta.NodeStanding
+	(*metapb.Contest)(nil),           // 87: flotilla.meta.Contest
+	(*BackupStatus)(nil),             // 88: flotilla.admin.BackupStatus
+	(*RestoreStatus)(nil),            // 89: flotilla.admin.RestoreStatus
+	(*ModeStatus)(nil),               // 90: flotilla.admin.ModeStatus
+	(*PrefixUsage)(nil),              // 91: flotilla.admin.PrefixUsage
+	(*metapb.RangeDescriptor)(nil),   // 92: flotilla.meta.RangeDescriptor
+	(*metapb.RangeStats)(nil),        // 93: flotilla.meta.RangeStats
+	(*metapb.Replica)(nil),           // 94: flotilla.meta.Replica
+	(*metapb.Beginning)(nil),         // 95: flotilla.meta.Beginning
+	(*metapb.PlacementSettings)(nil), // 96: flotilla.meta.PlacementSettings
+	(*metapb.RuleSet)(nil),           // 97: flotilla.meta.RuleSet
+	(*metapb.RangeMode)(nil),         // 98: flotilla.meta.RangeMode
+	(*metapb.NodeReport)(nil),        // 99: flotilla.meta.NodeReport
+	(*metapb.NodeReportReply)(nil),   // 100: flotilla.meta.NodeReportReply
 }
 var file_proto_adminpb_admin_proto_depIdxs = []int32{
-	78, // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
-	3,  // 1: flotilla.admin.ChangeAccessRequest.changes:type_name -> flotilla.admin.AccessChange
-	79, // 2: flotilla.admin.AccessChange.grant:type_name -> flotilla.meta.AccessGrant
-	79, // 3: flotilla.admin.AccessChange.revoke:type_name -> flotilla.meta.AccessGrant
-	80, // 4: flotilla.admin.AccessChange.add_token:type_name -> flotilla.meta.AccessToken
-	81, // 5: flotilla.admin.AccessChange.grant_keyspace:type_name -> flotilla.meta.KeyspaceGrant
-	81, // 6: flotilla.admin.AccessChange.revoke_keyspace:type_name -> flotilla.meta.KeyspaceGrant
-	9,  // 7: flotilla.admin.NodeSupport.pairs:type_name -> flotilla.admin.SupportPair
-	82, // 8: flotilla.admin.NodeStatus.node:type_name -> flotilla.meta.NodeDescriptor
-	10, // 9: flotilla.admin.NodeStatus.support:type_name -> flotilla.admin.NodeSupport
-	83, // 10: flotilla.admin.NodeStatus.standing:type_name -> flotilla.meta.NodeStanding
-	12, // 11: flotilla.admin.NodeStatus.alarms:type_name -> flotilla.admin.Alarm
-	11, // 12: flotilla.admin.StatusReply.nodes:type_name -> flotilla.admin.NodeStatus
-	84, // 13: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
-	85, // 14: flotilla.admin.StatusReply.backups:type_name -> flotilla.admin.BackupStatus
-	86, // 15: flotilla.admin.StatusReply.restores:type_name -> flotilla.admin.RestoreStatus
-	87, // 16: flotilla.admin.StatusReply.mode:type_name -> flotilla.admin.ModeStatus
-	16, // 17: flotilla.admin.StatusReply.problem_kinds:type_name -> flotilla.admin.ProblemKind
-	15, // 18: flotilla.admin.StatusReply.movements:type_name -> flotilla.admin.Movement
-	14, // 19: flotilla.admin.StatusReply.held_history:type_name -> flotilla.admin.HeldHistory
-	88, // 20: flotilla.admin.StatusReply.nearly_full:type_name -> flotilla.admin.PrefixUsage
-	89, // 21: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	90, // 22: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
-	18, // 23: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
-	82, // 24: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	18, // 25: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
-	18, // 26: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
-	23, // 27: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
-	89, // 28: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
-	89, // 29: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
-	82, // 30: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
-	91, // 31: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
-	82, // 32: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	89, // 33: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
-	91, // 34: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
-	83, // 35: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
-	38, // 36: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
-	38, // 37: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
-	11, // 38: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
-	38, // 39: flotilla.admin.NodesReply.nodes:type_name -> flotilla.admin.NodeProgress
-	41, // 40: flotilla.admin.OperateRequest.merge:type_name -> flotilla.admin.MergeWith
-	42, // 41: flotilla.admin.OperateRequest.relocate:type_name -> flotilla.admin.Relocate
-	43, // 42: flotilla.admin.OperateRequest.scatter:type_name -> flotilla.admin.Scatter
-	44, // 43: flotilla.admin.OperateRequest.transfer:type_name -> flotilla.admin.TransferTo
-	47, // 44: flotilla.admin.OperateReply.operators:type_name -> flotilla.admin.Operator
-	46, // 45: flotilla.admin.OperateReply.scatter:type_name -> flotilla.admin.ScatterProgress
-	47, // 46: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
-	46, // 47: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
-	18, // 48: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
-	92, // 49: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
-	93, // 50: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	93, // 51: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
-	93, // 52: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	90, // 53: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
-	89, // 54: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
-	18, // 55: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
-	23, // 56: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
-	84, // 57: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
-	94, // 58: flotilla.admin.RangeCopy.mode:type_name -> flotilla.meta.RangeMode
-	65, // 59: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
-	70, // 60: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
-	69, // 61: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
-	74, // 62: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
-	73, // 63: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
-	94, // 64: flotilla.admin.SettleAbove.mode:type_name -> flotilla.meta.RangeMode
-	8,  // 65: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
-	17, // 66: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
-	20, // 67: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
-	22, // 68: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
-	25, // 69: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
-	27, // 70: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
-	35, // 71: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
-	37, // 72: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
-	40, // 73: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
-	48, // 74: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
-	50, // 75: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
-	52, // 76: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
-	54, // 77: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
-	56, // 78: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
-	66, // 79: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
-	68, // 80: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
-	72, // 81: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
-	29, // 82: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
-	95, // 83: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
-	33, // 84: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
-	31, // 85: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
-	60, // 86: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
-	58, // 87: flotilla.admin.Control.Applied:input_type -> flotilla.admin.AppliedRequest
-	84, // 88: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
-	63, // 89: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
-	0,  // 90: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
-	2,  // 91: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
-	4,  // 92: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
-	76, // 93: flotilla.admin.Revocations.RevokedKeys:input_type -> flotilla.admin.RevokedKeysRequest
-	6,  // 94: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
-	13, // 95: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
-	19, // 96: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
-	21, // 97: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
-	24, // 98: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
-	26, // 99: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
-	28, // 100: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
-	36, // 101: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
-	39, // 102: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
-	45, // 103: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
-	49, // 104: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
-	51, // 105: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
-	53, // 106: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
-	55, // 107: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
-	57, // 108: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
-	67, // 109: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
-	71, // 110: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
-	75, // 111: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
-	30, // 112: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
-	96, // 113: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
-	34, // 114: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
-	32, // 115: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
-	61, // 116: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
-	59, // 117: flotilla.admin.Control.Applied:output_type -> flotilla.admin.AppliedReply
-	62, // 118: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
-	64, // 119: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
-	1,  // 120: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
-	1,  // 121: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
-	5,  // 122: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
-	77, // 123: flotilla.admin.Revocations.RevokedKeys:output_type -> flotilla.admin.RevokedKeysReply
-	7,  // 124: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
-	95, // [95:125] is the sub-list for method output_type
-	65, // [65:95] is the sub-list for method input_type
-	65, // [65:65] is the sub-list for extension type_name
-	65, // [65:65] is the sub-list for extension extendee
-	0,  // [0:65] is the sub-list for field type_name
+	81,  // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
+	3,   // 1: flotilla.admin.ChangeAccessRequest.changes:type_name -> flotilla.admin.AccessChange
+	82,  // 2: flotilla.admin.AccessChange.grant:type_name -> flotilla.meta.AccessGrant
+	82,  // 3: flotilla.admin.AccessChange.revoke:type_name -> flotilla.meta.AccessGrant
+	83,  // 4: flotilla.admin.AccessChange.add_token:type_name -> flotilla.meta.AccessToken
+	84,  // 5: flotilla.admin.AccessChange.grant_keyspace:type_name -> flotilla.meta.KeyspaceGrant
+	84,  // 6: flotilla.admin.AccessChange.revoke_keyspace:type_name -> flotilla.meta.KeyspaceGrant
+	9,   // 7: flotilla.admin.NodeSupport.pairs:type_name -> flotilla.admin.SupportPair
+	85,  // 8: flotilla.admin.NodeStatus.node:type_name -> flotilla.meta.NodeDescriptor
+	10,  // 9: flotilla.admin.NodeStatus.support:type_name -> flotilla.admin.NodeSupport
+	86,  // 10: flotilla.admin.NodeStatus.standing:type_name -> flotilla.meta.NodeStanding
+	12,  // 11: flotilla.admin.NodeStatus.alarms:type_name -> flotilla.admin.Alarm
+	11,  // 12: flotilla.admin.StatusReply.nodes:type_name -> flotilla.admin.NodeStatus
+	87,  // 13: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
+	88,  // 14: flotilla.admin.StatusReply.backups:type_name -> flotilla.admin.BackupStatus
+	89,  // 15: flotilla.admin.StatusReply.restores:type_name -> flotilla.admin.RestoreStatus
+	90,  // 16: flotilla.admin.StatusReply.mode:type_name -> flotilla.admin.ModeStatus
+	16,  // 17: flotilla.admin.StatusReply.problem_kinds:type_name -> flotilla.admin.ProblemKind
+	15,  // 18: flotilla.admin.StatusReply.movements:type_name -> flotilla.admin.Movement
+	14,  // 19: flotilla.admin.StatusReply.held_history:type_name -> flotilla.admin.HeldHistory
+	91,  // 20: flotilla.admin.StatusReply.nearly_full:type_name -> flotilla.admin.PrefixUsage
+	92,  // 21: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	93,  // 22: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
+	18,  // 23: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
+	85,  // 24: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	22,  // 25: flotilla.admin.ListRangesRequest.search:type_name -> flotilla.admin.RangeSearch
+	18,  // 26: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
+	23,  // 27: flotilla.admin.ListRangesReply.tally:type_name -> flotilla.admin.RangeTally
+	24,  // 28: flotilla.admin.RangeTally.sets:type_name -> flotilla.admin.ReplicaSetCount
+	94,  // 29: flotilla.admin.ReplicaSetCount.replicas:type_name -> flotilla.meta.Replica
+	18,  // 30: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
+	26,  // 31: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
+	92,  // 32: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
+	92,  // 33: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
+	85,  // 34: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
+	95,  // 35: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
+	85,  // 36: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	92,  // 37: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
+	95,  // 38: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
+	86,  // 39: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
+	41,  // 40: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
+	41,  // 41: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
+	11,  // 42: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
+	41,  // 43: flotilla.admin.NodesReply.nodes:type_name -> flotilla.admin.NodeProgress
+	44,  // 44: flotilla.admin.OperateRequest.merge:type_name -> flotilla.admin.MergeWith
+	45,  // 45: flotilla.admin.OperateRequest.relocate:type_name -> flotilla.admin.Relocate
+	46,  // 46: flotilla.admin.OperateRequest.scatter:type_name -> flotilla.admin.Scatter
+	47,  // 47: flotilla.admin.OperateRequest.transfer:type_name -> flotilla.admin.TransferTo
+	50,  // 48: flotilla.admin.OperateReply.operators:type_name -> flotilla.admin.Operator
+	49,  // 49: flotilla.admin.OperateReply.scatter:type_name -> flotilla.admin.ScatterProgress
+	50,  // 50: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
+	49,  // 51: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
+	18,  // 52: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
+	96,  // 53: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
+	97,  // 54: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	97,  // 55: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
+	97,  // 56: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	93,  // 57: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
+	92,  // 58: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
+	18,  // 59: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
+	26,  // 60: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
+	87,  // 61: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
+	98,  // 62: flotilla.admin.RangeCopy.mode:type_name -> flotilla.meta.RangeMode
+	68,  // 63: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
+	73,  // 64: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
+	72,  // 65: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
+	77,  // 66: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
+	76,  // 67: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
+	98,  // 68: flotilla.admin.SettleAbove.mode:type_name -> flotilla.meta.RangeMode
+	8,   // 69: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
+	17,  // 70: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
+	20,  // 71: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
+	25,  // 72: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
+	28,  // 73: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
+	30,  // 74: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
+	38,  // 75: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
+	40,  // 76: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
+	43,  // 77: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
+	51,  // 78: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
+	53,  // 79: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
+	55,  // 80: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
+	57,  // 81: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
+	59,  // 82: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
+	69,  // 83: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
+	71,  // 84: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
+	75,  // 85: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
+	32,  // 86: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
+	99,  // 87: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
+	36,  // 88: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
+	34,  // 89: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
+	63,  // 90: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
+	61,  // 91: flotilla.admin.Control.Applied:input_type -> flotilla.admin.AppliedRequest
+	87,  // 92: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
+	66,  // 93: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
+	0,   // 94: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
+	2,   // 95: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
+	4,   // 96: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
+	79,  // 97: flotilla.admin.Revocations.RevokedKeys:input_type -> flotilla.admin.RevokedKeysRequest
+	6,   // 98: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
+	13,  // 99: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
+	19,  // 100: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
+	21,  // 101: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
+	27,  // 102: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
+	29,  // 103: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
+	31,  // 104: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
+	39,  // 105: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
+	42,  // 106: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
+	48,  // 107: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
+	52,  // 108: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
+	54,  // 109: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
+	56,  // 110: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
+	58,  // 111: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
+	60,  // 112: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
+	70,  // 113: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
+	74,  // 114: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
+	78,  // 115: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
+	33,  // 116: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
+	100, // 117: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
+	37,  // 118: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
+	35,  // 119: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
+	64,  // 120: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
+	62,  // 121: flotilla.admin.Control.Applied:output_type -> flotilla.admin.AppliedReply
+	65,  // 122: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
+	67,  // 123: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
+	1,   // 124: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
+	1,   // 125: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
+	5,   // 126: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
+	80,  // 127: flotilla.admin.Revocations.RevokedKeys:output_type -> flotilla.admin.RevokedKeysReply
+	7,   // 128: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
+	99,  // [99:129] is the sub-list for method output_type
+	69,  // [69:99] is the sub-list for method input_type
+	69,  // [69:69] is the sub-list for extension type_name
+	69,  // [69:69] is the sub-list for extension extendee
+	0,   // [0:69] is the sub-list for field type_name
 }
 
 func init() { file_proto_adminpb_admin_proto_init() }
@@ -6528,8 +6829,8 @@ func file_proto_adminpb_admin_proto_init() {
 		(*AccessChange_GrantKeyspace)(nil),
 		(*AccessChange_RevokeKeyspace)(nil),
 	}
-	file_proto_adminpb_admin_proto_msgTypes[25].OneofWrappers = []any{}
-	file_proto_adminpb_admin_proto_msgTypes[40].OneofWrappers = []any{
+	file_proto_adminpb_admin_proto_msgTypes[28].OneofWrappers = []any{}
+	file_proto_adminpb_admin_proto_msgTypes[43].OneofWrappers = []any{
 		(*OperateRequest_Merge)(nil),
 		(*OperateRequest_Relocate)(nil),
 		(*OperateRequest_Scatter)(nil),
@@ -6541,7 +6842,7 @@ func file_proto_adminpb_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_adminpb_admin_proto_rawDesc), len(file_proto_adminpb_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   78,
+			NumMessages:   81,
 			NumExtensions: 0,
 			NumServices:   7,
 		},
