@@ -263,6 +263,28 @@ func wantRedacted(t *testing.T, ann *client.Client) {
 	}
 }
 
+// The driver searches ranges before their bounds are clipped, so a search would tell the
+// administrator of a prefix how a neighbor's key begins.
+func TestOnlyAClusterAdministratorMaySearchRanges(t *testing.T) {
+	t.Parallel()
+	_, root, ann := secured(t, map[string]access.Permissions{"a/": access.Read | access.Admin})
+	list := func(c *client.Client, search *adminpb.RangeSearch) error {
+		return c.Admin(t.Context(), func(ctx context.Context, a adminpb.AdminClient) error {
+			_, err := a.ListRanges(ctx, &adminpb.ListRangesRequest{
+				Start: []byte("\x20a/"), End: []byte("\x20a0"), Search: search,
+			})
+			return err
+		})
+	}
+	search := &adminpb.RangeSearch{Limit: 1, Text: []byte("Z")}
+	if err := errors.Join(list(ann, nil), list(root, search)); err != nil {
+		t.Fatal(err)
+	}
+	if err := list(ann, search); !strings.Contains(fmt.Sprint(err), "not a cluster administrator") {
+		t.Errorf("a search by the administrator of a prefix: %v", err)
+	}
+}
+
 // Revocation also applies to tokens and to open watches.
 func TestRevokedPermissionsEndImmediately(t *testing.T) {
 	t.Parallel()

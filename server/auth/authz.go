@@ -96,7 +96,8 @@ func authorize(req any, perms *access.Set) error {
 	case *adminpb.StatusRequest:
 		enough = r.GetLocalOnly()
 	case *adminpb.ListRangesRequest:
-		enough = kv.OfUsers(r.GetStart()) &&
+		// A search matches and sorts by the bounds and statistics that redact removes.
+		enough = r.GetSearch() == nil && kv.OfUsers(r.GetStart()) &&
 			perms.Span(r.GetStart(), r.GetEnd())&access.Admin != 0 && len(r.GetEnd()) > 0
 	case *adminpb.SplitRangeRequest:
 		enough = r.GetRangeId() == 0 && perms.Key(r.GetKey())&access.Admin != 0
