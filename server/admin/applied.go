@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 
@@ -17,7 +18,8 @@ import (
 // maxShowRanges limits the calls in flight that replace one Applied call, on short links.
 const maxShowRanges = 4
 
-// Applied returns the applied indexes of a node's replicas of some ranges.
+// Applied returns the applied indexes of a node's replicas of some ranges. With an error it may
+// return a partial reply, in which the index is 0 for each range without an answer.
 func (a *Service) Applied(
 	ctx context.Context, node ids.NodeID, rangeIDs []uint64,
 ) (*adminpb.AppliedReply, error) {
@@ -71,8 +73,5 @@ func appliedByRange(
 			return err
 		})
 	}
-	if err := g.Wait(); err != nil {
-		return nil, err
-	}
-	return reply, ctx.Err() // some may have been skipped
+	return reply, cmp.Or(g.Wait(), ctx.Err()) // some may have been skipped
 }

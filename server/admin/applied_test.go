@@ -38,8 +38,8 @@ func TestAnOlderNodeGivesItsAppliedIndexesRangeByRange(t *testing.T) {
 		!slices.Equal(reply.GetLeads(), []bool{false, true, false, false}) {
 		t.Errorf("got %v, %v", reply, err)
 	}
-	_, err = appliedByRange(t.Context(), olderNode{}, []uint64{1, 5, 2}, 2)
-	if status.Code(err) != codes.Unavailable {
-		t.Errorf("after a failed call: %v", err)
+	reply, err = appliedByRange(t.Context(), olderNode{}, []uint64{1, 5}, 1)
+	if status.Code(err) != codes.Unavailable || !slices.Equal(reply.GetIndexes(), []uint64{10, 0}) {
+		t.Errorf("after a failed call: %v, %v", reply, err)
 	}
 }

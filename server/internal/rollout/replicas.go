@@ -128,7 +128,7 @@ func (c *checker) examine(r *ownRange, answers map[uint64]*answer, current nodeS
 // answer is what a node has said about its replicas of a batch's ranges, in the order of the batch.
 type answer struct {
 	rangeIDs []uint64
-	reply    *adminpb.AppliedReply // nil if the node is down, or the call has failed
+	reply    *adminpb.AppliedReply // nil if the node is down; nil or partial after an error
 	err      error
 	next     int
 }
@@ -166,11 +166,7 @@ func (c *checker) askVoters(ctx context.Context, v view, batch []ownRange) map[u
 		if !v.live[n] {
 			continue
 		}
-		calls.Go(func() {
-			if a.reply, a.err = c.Applied(ctx, ids.NodeID(n), a.rangeIDs); a.err != nil {
-				a.reply = nil
-			}
-		})
+		calls.Go(func() { a.reply, a.err = c.Applied(ctx, ids.NodeID(n), a.rangeIDs) })
 	}
 	calls.Wait()
 	return answers

@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -118,5 +119,38 @@ func TestALiveNodeThatDoesNotAnswerFailsTheCheck(t *testing.T) {
 		if waited := time.Since(began); waited != maxLag {
 			t.Errorf("it waited %v, want %v", waited, maxLag)
 		}
+	})
+}
+
+// slowCluster has peers that answer range by range, and need two checks for a batch.
+type slowCluster struct{ *wideCluster }
+
+func (s slowCluster) Applied(
+	ctx context.Context, node ids.NodeID, rangeIDs []uint64,
+) (*adminpb.AppliedReply, error) {
+	reply, err := s.wideCluster.Applied(ctx, node, rangeIDs)
+	if node == 5 {
+		return reply, err
+	}
+	for i := range rangeIDs {
+		if err := ctxtime.Sleep(ctx, 3*checkTimeout/batchSize); err != nil {
+			clear(reply.Indexes[i:])
+			clear(reply.Leads[i:])
+			return reply, err
+		}
+	}
+	return reply, nil
+}
+
+func TestACheckThatTimesOutKeepsTheAnswersOfSlowPeers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWideCluster()
+		w.ranges = batchSize
+		c := w.checker()
+		c.Cluster = slowCluster{w}
+		if err := c.check(t.Context()); err == nil {
+			t.Fatal("the first check passed without all answers")
+		}
+		w.check(t, c, "<nil>")
 	})
 }

@@ -54,7 +54,8 @@ const (
 type Cluster interface {
 	Status(context.Context, *adminpb.StatusRequest) (*adminpb.StatusReply, error)
 	ListRanges(context.Context, *adminpb.ListRangesRequest) (*adminpb.ListRangesReply, error)
-	// Applied returns the applied indexes of a node's replicas of some ranges.
+	// Applied returns the applied indexes of a node's replicas of some ranges. With an error it may
+	// return a partial reply, in which the index is 0 for each range without an answer.
 	Applied(ctx context.Context, node ids.NodeID, rangeIDs []uint64) (*adminpb.AppliedReply, error)
 	// ProbeFrom returns an error unless a peer reaches this node.
 	ProbeFrom(ctx context.Context, peer ids.NodeID) error
