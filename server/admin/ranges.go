@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
@@ -134,6 +135,9 @@ func (a *Service) localLookup(r *adminpb.LookupRequest) *adminpb.LookupReply {
 func (a *Service) ListRanges(
 	ctx context.Context, r *adminpb.ListRangesRequest,
 ) (*adminpb.ListRangesReply, error) {
+	if !maySearch(ctx) {
+		r.Search = nil
+	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	if !r.GetNoWait() {
@@ -145,12 +149,23 @@ func (a *Service) ListRanges(
 	) {
 		reply(d.List(r), nil)
 	}, func(ctx context.Context, c adminpb.AdminClient) (*adminpb.ListRangesReply, error) {
-		return c.ListRanges(ctx, r)
+		return c.ListRanges(metadata.AppendToOutgoingContext(ctx, knowsSearchKey, "1"), r)
 	})
 	if err != nil {
 		return nil, driver.StatusError(err)
 	}
 	return reply, nil
+}
+
+// knowsSearchKey is the metadata key with which a node says that it has authorized a search.
+const knowsSearchKey = "flotilla-knows-search"
+
+// maySearch reports whether the search of an incoming call has been authorized. A node of release
+// 0.6.0 forwards the field for any user without knowing it, and cannot redact the tally. That call
+// gets a plain list, which tools search themselves.
+func maySearch(ctx context.Context) bool {
+	knows := len(metadata.ValueFromIncomingContext(ctx, knowsSearchKey)) > 0
+	return knows || !noderpc.IsForwarded(ctx)
 }
 
 // describe returns the state of this node's replica of a range.
