@@ -178,10 +178,3 @@ func (n *node) allocateIDs(ctx context.Context, count uint32) (uint64, uint32, e
 	})
 	return reply.GetFirst(), reply.GetCount(), err
 }
-
-// Applied serves the rollout check of another node.
-func (c *controlService) Applied(
-	_ context.Context, r *adminpb.AppliedRequest,
-) (*adminpb.AppliedReply, error) {
-	return c.n.table.Applied(r.GetRangeIds()), nil
-}

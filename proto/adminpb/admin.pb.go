@@ -6537,13 +6537,14 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x06Copies\x12D\n" +
 	"\x06Copies\x12\x1d.flotilla.admin.CopiesRequest\x1a\x1b.flotilla.admin.CopiesReply\x12J\n" +
 	"\bReadCopy\x12\x1f.flotilla.admin.ReadCopyRequest\x1a\x1d.flotilla.admin.ReadCopyReply\x12D\n" +
-	"\x06Settle\x12\x1d.flotilla.admin.SettleRequest\x1a\x1b.flotilla.admin.SettleReply2\xbb\x03\n" +
+	"\x06Settle\x12\x1d.flotilla.admin.SettleRequest\x1a\x1b.flotilla.admin.SettleReply2\xf2\x02\n" +
 	"\aControl\x12>\n" +
 	"\x04Join\x12\x1b.flotilla.admin.JoinRequest\x1a\x19.flotilla.admin.JoinReply\x12C\n" +
 	"\x06Report\x12\x19.flotilla.meta.NodeReport\x1a\x1e.flotilla.meta.NodeReportReply\x12b\n" +
 	"\x10AllocateRangeIDs\x12'.flotilla.admin.AllocateRangeIDsRequest\x1a%.flotilla.admin.AllocateRangeIDsReply\x12>\n" +
 	"\x04Time\x12\x1b.flotilla.admin.TimeRequest\x1a\x19.flotilla.admin.TimeReply\x12>\n" +
-	"\x04Held\x12\x1b.flotilla.admin.HeldRequest\x1a\x19.flotilla.admin.HeldReply\x12G\n" +
+	"\x04Held\x12\x1b.flotilla.admin.HeldRequest\x1a\x19.flotilla.admin.HeldReply2R\n" +
+	"\aRollout\x12G\n" +
 	"\aApplied\x12\x1e.flotilla.admin.AppliedRequest\x1a\x1c.flotilla.admin.AppliedReply2\x8e\x01\n" +
 	"\bContests\x12?\n" +
 	"\aContest\x12\x16.flotilla.meta.Contest\x1a\x1c.flotilla.admin.ContestReply\x12A\n" +
@@ -6766,7 +6767,7 @@ var file_proto_adminpb_admin_proto_depIdxs = []int32{
 	36,  // 88: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
 	34,  // 89: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
 	63,  // 90: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
-	61,  // 91: flotilla.admin.Control.Applied:input_type -> flotilla.admin.AppliedRequest
+	61,  // 91: flotilla.admin.Rollout.Applied:input_type -> flotilla.admin.AppliedRequest
 	87,  // 92: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
 	66,  // 93: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
 	0,   // 94: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
@@ -6796,7 +6797,7 @@ var file_proto_adminpb_admin_proto_depIdxs = []int32{
 	37,  // 118: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
 	35,  // 119: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
 	64,  // 120: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
-	62,  // 121: flotilla.admin.Control.Applied:output_type -> flotilla.admin.AppliedReply
+	62,  // 121: flotilla.admin.Rollout.Applied:output_type -> flotilla.admin.AppliedReply
 	65,  // 122: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
 	67,  // 123: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
 	1,   // 124: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
@@ -6844,7 +6845,7 @@ func file_proto_adminpb_admin_proto_init() {
 			NumEnums:      0,
 			NumMessages:   81,
 			NumExtensions: 0,
-			NumServices:   7,
+			NumServices:   8,
 		},
 		GoTypes:           file_proto_adminpb_admin_proto_goTypes,
 		DependencyIndexes: file_proto_adminpb_admin_proto_depIdxs,

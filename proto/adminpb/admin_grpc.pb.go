@@ -831,7 +831,6 @@ const (
 	Control_AllocateRangeIDs_FullMethodName = "/flotilla.admin.Control/AllocateRangeIDs"
 	Control_Time_FullMethodName             = "/flotilla.admin.Control/Time"
 	Control_Held_FullMethodName             = "/flotilla.admin.Control/Held"
-	Control_Applied_FullMethodName          = "/flotilla.admin.Control/Applied"
 )
 
 // ControlClient is the client API for Control service.
@@ -848,9 +847,6 @@ type ControlClient interface {
 	Time(ctx context.Context, in *TimeRequest, opts ...grpc.CallOption) (*TimeReply, error)
 	// Held returns the checksum of a node's replica at a log index, for consistency checks.
 	Held(ctx context.Context, in *HeldRequest, opts ...grpc.CallOption) (*HeldReply, error)
-	// Applied returns the applied indexes of a node's replicas, for the check of a rolling restart.
-	// Releases up to 0.6.0 lack it.
-	Applied(ctx context.Context, in *AppliedRequest, opts ...grpc.CallOption) (*AppliedReply, error)
 }
 
 type controlClient struct {
@@ -911,16 +907,6 @@ func (c *controlClient) Held(ctx context.Context, in *HeldRequest, opts ...grpc.
 	return out, nil
 }
 
-func (c *controlClient) Applied(ctx context.Context, in *AppliedRequest, opts ...grpc.CallOption) (*AppliedReply, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(AppliedReply)
-	err := c.cc.Invoke(ctx, Control_Applied_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 // ControlServer is the server API for Control service.
 // All implementations must embed UnimplementedControlServer
 // for forward compatibility.
@@ -935,9 +921,6 @@ type ControlServer interface {
 	Time(context.Context, *TimeRequest) (*TimeReply, error)
 	// Held returns the checksum of a node's replica at a log index, for consistency checks.
 	Held(context.Context, *HeldRequest) (*HeldReply, error)
-	// Applied returns the applied indexes of a node's replicas, for the check of a rolling restart.
-	// Releases up to 0.6.0 lack it.
-	Applied(context.Context, *AppliedRequest) (*AppliedReply, error)
 	mustEmbedUnimplementedControlServer()
 }
 
@@ -962,9 +945,6 @@ func (UnimplementedControlServer) Time(context.Context, *TimeRequest) (*TimeRepl
 }
 func (UnimplementedControlServer) Held(context.Context, *HeldRequest) (*HeldReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Held not implemented")
-}
-func (UnimplementedControlServer) Applied(context.Context, *AppliedRequest) (*AppliedReply, error) {
-	return nil, status.Error(codes.Unimplemented, "method Applied not implemented")
 }
 func (UnimplementedControlServer) mustEmbedUnimplementedControlServer() {}
 func (UnimplementedControlServer) testEmbeddedByValue()                 {}
@@ -1077,24 +1057,6 @@ func _Control_Held_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Control_Applied_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(AppliedRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(ControlServer).Applied(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Control_Applied_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(ControlServer).Applied(ctx, req.(*AppliedRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 // Control_ServiceDesc is the grpc.ServiceDesc for Control service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1122,9 +1084,115 @@ var Control_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "Held",
 			Handler:    _Control_Held_Handler,
 		},
+	},
+	Streams:  []grpc.StreamDesc{},
+	Metadata: "proto/adminpb/admin.proto",
+}
+
+const (
+	Rollout_Applied_FullMethodName = "/flotilla.admin.Rollout/Applied"
+)
+
+// RolloutClient is the client API for Rollout service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// Rollout serves the check of a rolling restart. It is for nodes only, and releases up to 0.6.0
+// lack it.
+type RolloutClient interface {
+	// Applied returns the applied indexes of a node's replicas.
+	Applied(ctx context.Context, in *AppliedRequest, opts ...grpc.CallOption) (*AppliedReply, error)
+}
+
+type rolloutClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewRolloutClient(cc grpc.ClientConnInterface) RolloutClient {
+	return &rolloutClient{cc}
+}
+
+func (c *rolloutClient) Applied(ctx context.Context, in *AppliedRequest, opts ...grpc.CallOption) (*AppliedReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AppliedReply)
+	err := c.cc.Invoke(ctx, Rollout_Applied_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// RolloutServer is the server API for Rollout service.
+// All implementations must embed UnimplementedRolloutServer
+// for forward compatibility.
+//
+// Rollout serves the check of a rolling restart. It is for nodes only, and releases up to 0.6.0
+// lack it.
+type RolloutServer interface {
+	// Applied returns the applied indexes of a node's replicas.
+	Applied(context.Context, *AppliedRequest) (*AppliedReply, error)
+	mustEmbedUnimplementedRolloutServer()
+}
+
+// UnimplementedRolloutServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedRolloutServer struct{}
+
+func (UnimplementedRolloutServer) Applied(context.Context, *AppliedRequest) (*AppliedReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method Applied not implemented")
+}
+func (UnimplementedRolloutServer) mustEmbedUnimplementedRolloutServer() {}
+func (UnimplementedRolloutServer) testEmbeddedByValue()                 {}
+
+// UnsafeRolloutServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to RolloutServer will
+// result in compilation errors.
+type UnsafeRolloutServer interface {
+	mustEmbedUnimplementedRolloutServer()
+}
+
+func RegisterRolloutServer(s grpc.ServiceRegistrar, srv RolloutServer) {
+	// If the following call panics, it indicates UnimplementedRolloutServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&Rollout_ServiceDesc, srv)
+}
+
+func _Rollout_Applied_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AppliedRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RolloutServer).Applied(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Rollout_Applied_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RolloutServer).Applied(ctx, req.(*AppliedRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+// Rollout_ServiceDesc is the grpc.ServiceDesc for Rollout service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var Rollout_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "flotilla.admin.Rollout",
+	HandlerType: (*RolloutServer)(nil),
+	Methods: []grpc.MethodDesc{
 		{
 			MethodName: "Applied",
-			Handler:    _Control_Applied_Handler,
+			Handler:    _Rollout_Applied_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -114,6 +114,7 @@ func New(cfg Config) *Service {
 // Register adds the services to a gRPC server.
 func (a *Service) Register(g grpc.ServiceRegistrar) {
 	adminpb.RegisterAdminServer(g, a)
+	adminpb.RegisterRolloutServer(g, rolloutService{table: a.table})
 	adminpb.RegisterRecoveryServer(g, newRecoveryService(a))
 	adminpb.RegisterAccessServer(g, a)
 	adminpb.RegisterCopiesServer(g, a)

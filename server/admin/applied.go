@@ -12,11 +12,24 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/roundtrip"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/ranges"
 	"github.com/flotilla-kv/flotilla/server/internal/noderpc"
 )
 
 // maxShowRanges limits the calls in flight that replace one Applied call, on short links.
 const maxShowRanges = 4
+
+// rolloutService answers the Applied calls of other nodes.
+type rolloutService struct {
+	adminpb.UnimplementedRolloutServer
+	table *ranges.Table
+}
+
+func (s rolloutService) Applied(
+	_ context.Context, r *adminpb.AppliedRequest,
+) (*adminpb.AppliedReply, error) {
+	return s.table.Applied(r.GetRangeIds()), nil
+}
 
 // Applied returns the applied indexes of a node's replicas of some ranges. With an error it may
 // return a partial reply, in which the index is 0 for each range without an answer.
@@ -33,7 +46,7 @@ func (a *Service) Applied(
 	calling, cancel := context.WithTimeout(ctx, a.cfg.Router.Extend(noderpc.Timeout))
 	defer cancel()
 	request := &adminpb.AppliedRequest{RangeIds: rangeIDs}
-	reply, err := adminpb.NewControlClient(conn).Applied(calling, request)
+	reply, err := adminpb.NewRolloutClient(conn).Applied(calling, request)
 	switch n := len(rangeIDs); {
 	case status.Code(err) == codes.Unimplemented:
 		window := roundtrip.Widen(maxShowRanges, a.RoundTrip())
