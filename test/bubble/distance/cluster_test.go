@@ -22,6 +22,11 @@ import (
 // The round-trip times of a long link and of a short one.
 const roundTrip, shortTrip = 100 * time.Millisecond, 100 * time.Microsecond
 
+// memTableBytes holds a whole import, which takes almost no fake time over short links. It could
+// otherwise fill all memtables while a paced flush sleeps. Pebble's stalled writer then holds a
+// mutex, which stops the fake clock, so the flush would never resume.
+const memTableBytes = 32 << 20
+
 type layout string
 
 const near, regions, farClient layout = "near", "regions", "client"
@@ -46,7 +51,9 @@ type cluster struct {
 
 func newCluster(t *testing.T, w *bubble.World, l layout) *cluster {
 	c := &cluster{t: t, ctx: t.Context(), w: w, layout: l, doing: "set-up", split: map[int]bool{}}
-	c.site = w.Site("a", 3, func(cfg *server.Config) { cfg.SupportDuration = time.Second })
+	c.site = w.Site("a", 3, func(cfg *server.Config) {
+		cfg.SupportDuration, cfg.MemTableBytes = time.Second, memTableBytes
+	})
 	c.nearby(func() {
 		pause := &adminpb.PauseRequest{Paused: true}
 		_, err := ops.Call(c.ctx, c.site.Client(), adminpb.AdminClient.Pause, pause)
