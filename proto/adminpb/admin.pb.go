@@ -2136,7 +2136,7 @@ type RangeTally struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Matched       uint64                 `protobuf:"varint,1,opt,name=matched,proto3" json:"matched,omitempty"`
 	Sets          []*ReplicaSetCount     `protobuf:"bytes,2,rep,name=sets,proto3" json:"sets,omitempty"`                   // of all ranges, whether they match or not
-	Start         []byte                 `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`                 // of the first range; empty if there is none
+	Start         []byte                 `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`                 // of the first range; empty without any ranges
 	End           []byte                 `protobuf:"bytes,4,opt,name=end,proto3" json:"end,omitempty"`                     // of the last range, where the next call continues
 	GapEnd        []byte                 `protobuf:"bytes,5,opt,name=gap_end,json=gapEnd,proto3" json:"gap_end,omitempty"` // of the last gap between two of the ranges, if any
 	unknownFields protoimpl.UnknownFields
