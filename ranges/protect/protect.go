@@ -40,9 +40,16 @@ const (
 	// A scan is recorded only once it is older than 1/minAgeDivisor of a window, so that short
 	// scans cost nothing.
 	minAgeDivisor = 4
+	// spreadMillis is the time that a hold is given to reach all nodes: the client's next read, a
+	// report from its node, a reply to every other node, and a retry of each. These periods do not
+	// shrink with the window, so in a short window scans are recorded earlier, or from their start.
+	spreadMillis = 10_000
 	// remoteSteps is how many steps the holds of other nodes stay valid. After the placement driver
 	// moves to another node, it needs that long to collect reports from all nodes.
 	remoteSteps = 2
+	// minRemoteMillis is the least time that they stay valid, however short the window. It spans a
+	// heartbeat and a report that times out, so that they cannot lapse between two replies.
+	minRemoteMillis = 4000
 	// maxHolds limits the spans of one step, and of one report. Further ones share a wider span.
 	maxHolds = 64
 	// urgentMillis is how long Provisional keeps a range that needs space from being collected.
@@ -114,7 +121,8 @@ func New(clock hlc.Clock, window, short, limit time.Duration) *Tracker {
 	t := &Tracker{clock: clock, limit: limit.Milliseconds()}
 	lengths := [windows]time.Duration{normalWindow: window, shortWindow: min(window, short)}
 	for i, w := range lengths {
-		t.local[i].window, t.remote[i].window = w.Milliseconds(), w.Milliseconds()
+		t.local[i].window = w.Milliseconds()
+		t.remote[i].window = max(w.Milliseconds(), minRemoteMillis*stepsPerWindow/remoteSteps)
 	}
 	return t
 }
@@ -125,7 +133,8 @@ func (t *Tracker) RecordScan(start, end []byte, ts hlc.Timestamp) {
 	wall := t.clock.Wall()
 	age := wall - ts.Wall()
 	for i := range t.local {
-		if age >= t.local[i].window/minAgeDivisor && age <= t.limit {
+		window := t.local[i].window
+		if age >= min(window/minAgeDivisor, window-spreadMillis) && age <= t.limit {
 			h := metapb.NewScanHold(start, end, uint64(ts))
 			h.Idle = i == normalWindow // which matters once its twin has lapsed
 			t.local[i].note(h, wall)
